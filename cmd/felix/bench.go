@@ -49,28 +49,28 @@ If the record counts do not match, the run is invalid: bench prints the reason a
 		scenario    load.Scenario
 		short, long string
 	}{
-		{load.Pub, "Measure publishing",
+		{load.ScenarioPublish, "Measure publishing",
 			"Publish records and wait for their acks.\n" +
 				"The default is 64 publishers with 64 batches in flight each."},
-		{load.E2E, "Measure end-to-end latency from publisher to subscriber",
+		{load.ScenarioEndToEnd, "Measure end-to-end latency from publisher to subscriber",
 			"Publish records, subscribe to every shard, and measure the latency of each record.\n" +
 				"The default is 8 publishers with 8 batches in flight each, and one subscriber.\n" +
 				"Timestamps are carried in the payload, which requires a --size of at least 16 bytes."},
-		{load.FanOut, "Measure delivery to many subscribers",
+		{load.ScenarioFanOut, "Measure delivery to many subscribers",
 			"Deliver every record to many subscribers. The default is one publisher with 16 batches of\n" +
 				"64 records in flight, one shard and 10 subscribers."},
-		{load.Queue, "Measure a work queue",
+		{load.ScenarioQueue, "Measure a work queue",
 			"Publish jobs and process them in one consumer group. The default is 8 consumers with 64\n" +
 				"workers each. A worker acks every job and waits for the response. --in-flight limits each\n" +
 				"publisher's unfinished jobs. At the end, every job must be acked, dead-lettered or still queued."},
-		{load.Cache, "Measure cache puts or gets",
+		{load.ScenarioCache, "Measure cache puts or gets",
 			"Put values, or get them with --get. Each client has one request in flight. The default is\n" +
 				"64 clients with 48 keys each. At the end, every key must hold the last value written to it."},
-		{load.Watch, "Measure cache watches",
+		{load.ScenarioWatch, "Measure cache watches",
 			"Put values and measure how long each change takes to reach the watchers of the cache.\n" +
 				"The default is one client and 50 watchers. Every watcher must receive every change.\n" +
 				"Timestamps are carried in the value, which requires a --size of at least 16 bytes."},
-		{load.Count, "Measure counters",
+		{load.ScenarioCounter, "Measure counters",
 			"Increment counters. Each client has one request in flight. The default is 64 clients and\n" +
 				"1,000 counters. At the end, the counters must add up to the number of acknowledged adds."},
 	} {
@@ -81,7 +81,7 @@ If the record counts do not match, the run is invalid: bench prints the reason a
 
 // benchScenarioCommand returns the subcommand of `felix bench` that runs scenario.
 func (a *app) benchScenarioCommand(scenario load.Scenario, short, long string) *cobra.Command {
-	o := benchOptions{Config: load.Defaults(scenario), ackMode: "batch"}
+	o := benchOptions{Config: load.DefaultConfig(scenario), ackMode: "batch"}
 	cmd := &cobra.Command{
 		Use:         string(scenario),
 		Short:       short,
@@ -95,48 +95,48 @@ func (a *app) benchScenarioCommand(scenario load.Scenario, short, long string) *
 	inFlight := "unacknowledged"
 	keys := "number of keys per publisher; 0 sends all records to shard 0 without a key"
 	switch scenario {
-	case load.Queue:
+	case load.ScenarioQueue:
 		inFlight = "unprocessed"
-	case load.Cache, load.Watch:
+	case load.ScenarioCache, load.ScenarioWatch:
 		keys = "number of keys per client"
-	case load.Count:
+	case load.ScenarioCounter:
 		keys = "number of counters, shared by all clients"
 	}
-	f.Float64Var(&o.Rate, "rate", o.Rate,
+	f.Float64Var(&o.RecordsPerSec, "rate", o.RecordsPerSec,
 		benchOperationNoun(o.Config)+" per second across all "+scenario.SenderNoun()+"; 0 runs a closed loop")
 	f.IntVar(&o.Publishers, scenario.SenderNoun(), o.Publishers, "number of "+scenario.SenderNoun())
-	f.IntVar(&o.Keys, "keys", o.Keys, keys)
-	if scenario != load.Count {
-		f.IntVar(&o.Size, "size", o.Size, "payload size in bytes")
+	f.IntVar(&o.KeysPerPublisher, "keys", o.KeysPerPublisher, keys)
+	if scenario != load.ScenarioCounter {
+		f.IntVar(&o.PayloadBytes, "size", o.PayloadBytes, "payload size in bytes")
 	}
-	if scenario == load.Cache {
-		f.BoolVar(&o.Get, "get", false, "get values instead of putting them")
+	if scenario == load.ScenarioCache {
+		f.BoolVar(&o.CacheGets, "get", false, "get values instead of putting them")
 	}
 	if o.Subscribers > 0 {
 		f.IntVar(&o.Subscribers, scenario.ReceiverNoun(), o.Subscribers, "number of "+scenario.ReceiverNoun())
 	}
 	kind := "cache"
 	switch scenario {
-	case load.Queue:
-		f.IntVar(&o.Workers, "workers", o.Workers,
+	case load.ScenarioQueue:
+		f.IntVar(&o.WorkersPerConsumer, "workers", o.WorkersPerConsumer,
 			"number of workers per consumer; each waits for the response to its ack")
-		f.IntVar(&o.AckBatch, "ack-batch", o.AckBatch, "number of jobs that a worker receives and acks together")
-		f.IntVar(&o.Backlog, "backlog", 0,
+		f.IntVar(&o.JobsPerAck, "ack-batch", o.JobsPerAck, "number of jobs that a worker receives and acks together")
+		f.IntVar(&o.BacklogJobs, "backlog", 0,
 			"number of jobs to publish in advance; only their consumption is measured")
 		fallthrough
-	case load.Pub, load.E2E, load.FanOut:
+	case load.ScenarioPublish, load.ScenarioEndToEnd, load.ScenarioFanOut:
 		kind = "stream"
-		f.IntVar(&o.InFlight, "in-flight", o.InFlight, "maximum number of "+inFlight+" batches per publisher")
-		f.IntVar(&o.Batch, "batch", o.Batch, "number of records per batch")
+		f.IntVar(&o.InFlightBatches, "in-flight", o.InFlightBatches, "maximum number of "+inFlight+" batches per publisher")
+		f.IntVar(&o.BatchRecords, "batch", o.BatchRecords, "number of records per batch")
 	}
 	f.IntVar(&o.Shards, "shards", o.Shards, "number of shards in the benchmark "+kind)
 	f.StringVar((*string)(&o.Durability), "durability", string(o.Durability),
 		"durability of the benchmark "+kind+": memory, on_commit, periodic or none")
 	switch scenario {
-	case load.E2E, load.FanOut:
-		f.IntVar(&o.Slow, "slow", 0, "number of subscribers that never read")
+	case load.ScenarioEndToEnd, load.ScenarioFanOut:
+		f.IntVar(&o.SlowSubscribers, "slow", 0, "number of subscribers that never read")
 		fallthrough
-	case load.Pub:
+	case load.ScenarioPublish:
 		f.StringVar(&o.ackMode, "acks", o.ackMode, "acknowledgement mode, as in felix pub: none, each or batch")
 		f.StringVar(&o.Stream, "stream", "", "use this existing stream instead of creating a stream")
 		complete := func(cmd *cobra.Command, _ []string, toComplete string) ([]string, cobra.ShellCompDirective) {
@@ -167,12 +167,12 @@ func (o *benchOptions) validate(cmd *cobra.Command) error {
 	switch o.ackMode {
 	case "batch":
 	case "none":
-		o.Unacked = true
+		o.NoAcks = true
 		err = rejectFlags("--acks none does not wait for acks", "in-flight")
 	case "each":
 		err = rejectFlags("--acks each sends one record at a time", "in-flight", "batch")
 		if err == nil {
-			o.InFlight, o.Batch = 1, 1
+			o.InFlightBatches, o.BatchRecords = 1, 1
 		}
 	default:
 		err = usageError(cmd, fmt.Sprintf("invalid --acks %q; use none, each or batch", o.ackMode))
@@ -212,11 +212,11 @@ func (a *app) runBench(cmd *cobra.Command, o *benchOptions) (err error) {
 	var profiling sync.WaitGroup
 	var profileErr error
 	profiled := false
-	c.Progress = func(p load.Progress) {
-		if o.profileDir != "" && p.Measuring && p.Run == 1 && !profiled {
+	c.OnProgress = func(p load.Progress) {
+		if o.profileDir != "" && p.Measuring && p.RunNumber == 1 && !profiled {
 			profiled = true
-			took := min(p.Total-p.Elapsed, time.Minute)
-			profiling.Go(func() { profileErr = broker.loadTarget.Profile(ctx, o.profileDir, took) })
+			took := min(p.PhaseDuration-p.PhaseElapsed, time.Minute)
+			profiling.Go(func() { profileErr = broker.loadTarget.CollectProfiles(ctx, o.profileDir, took) })
 		}
 		view.showProgress(p)
 	}
@@ -248,7 +248,7 @@ func (a *app) runBench(cmd *cobra.Command, o *benchOptions) (err error) {
 func benchRunError(ctx context.Context, report *load.Report) error {
 	var reasons []string
 	for _, r := range report.Runs {
-		reasons = append(reasons, r.VoidReasons...)
+		reasons = append(reasons, r.InvalidReasons...)
 	}
 	switch {
 	case ctx.Err() != nil:
@@ -256,7 +256,7 @@ func benchRunError(ctx context.Context, report *load.Report) error {
 			exitFailure, "interrupted", "a signal stopped the measurement early, so the results are partial",
 			"run the command again to start over",
 		}
-	case report.Void:
+	case report.Invalid:
 		return &userError{
 			exitFailure, "the run is invalid", strings.Join(reasons, "; "),
 			"retry on a broker without other clients, and lower --rate if records were missing",
@@ -269,7 +269,7 @@ func benchRunError(ctx context.Context, report *load.Report) error {
 // cause is known.
 func explainBenchError(cmd *cobra.Command, err error, stream string) error {
 	switch {
-	case errors.Is(err, load.ErrInvalid):
+	case errors.Is(err, load.ErrInvalidConfig):
 		return usageError(cmd, strings.ReplaceAll(err.Error(), "\n", "; "))
 	case errors.Is(err, load.ErrNoStream):
 		return &userError{
@@ -317,7 +317,7 @@ func (a *app) openBenchBroker(cmd *cobra.Command, o *benchOptions) (*benchBroker
 		return nil, err
 	}
 	c := load.Felix{
-		Addr: a.serverAddrList, Admin: a.adminAddr, CAFile: a.caFile, Tenant: a.tenant, Namespace: a.namespace,
+		Addr: a.serverAddrList, AdminAddr: a.adminAddr, CAFile: a.caFile, Tenant: a.tenant, Namespace: a.namespace,
 		Token: token, Transport: a.clientTransport,
 	}
 	ready, ok, err := a.findLocalBroker(writeAccess)
@@ -325,15 +325,15 @@ func (a *app) openBenchBroker(cmd *cobra.Command, o *benchOptions) (*benchBroker
 		return nil, err
 	}
 	if ok {
-		c.Addr, c.Cores = ready.Listen, len(ready.Ports)
-		c.CAFile, c.Admin = cmp.Or(c.CAFile, ready.CAFile), cmp.Or(c.Admin, ready.Admin)
+		c.Addr, c.ListenerCount = ready.Listen, len(ready.Ports)
+		c.CAFile, c.AdminAddr = cmp.Or(c.CAFile, ready.CAFile), cmp.Or(c.AdminAddr, ready.Admin)
 	}
-	if c.Admin != "" {
+	if c.AdminAddr != "" {
 		admin := a.newAdminClient(cmd, writeAccess)
 		if admin.resolveErr != nil {
 			return nil, admin.resolveErr
 		}
-		c.Admin, c.AdminTransport, c.AdminToken = admin.client.BaseURL, admin.client.Transport, admin.client.Token
+		c.AdminAddr, c.AdminTransport, c.AdminToken = admin.client.BaseURL, admin.client.Transport, admin.client.Token
 	} else if o.Stream == "" {
 		return nil, &userError{
 			exitUsage, "creating the benchmark stream needs the broker's admin address",
@@ -341,7 +341,7 @@ func (a *app) openBenchBroker(cmd *cobra.Command, o *benchOptions) (*benchBroker
 			"add `--admin HOST:PORT` (felixd prints HOST:PORT at startup), or select an existing stream with --stream",
 		}
 	}
-	if o.profileDir != "" && c.Admin == "" {
+	if o.profileDir != "" && c.AdminAddr == "" {
 		return nil, usageError(cmd, "--profile needs the broker's admin address; set --admin")
 	}
 	// Connect once before the run, so that a connection failure is reported with a helpful message.
@@ -378,7 +378,7 @@ func (a *app) startBenchBroker(ctx context.Context, o *benchOptions) (*benchBrok
 			"fix the cause and retry, or select a running broker with --server and --admin",
 		}
 	}
-	b := &benchBroker{loadTarget: process.Felix(), process: process, dataDir: cmp.Or(o.dataDir, os.TempDir())}
+	b := &benchBroker{loadTarget: process.FelixTarget(), process: process, dataDir: cmp.Or(o.dataDir, os.TempDir())}
 	b.loadTarget.Tenant, b.loadTarget.Namespace = a.tenant, a.namespace
 	b.loadTarget.Token = a.token
 	b.loadTarget.Transport = a.clientTransport

@@ -26,10 +26,10 @@ func benchJSON(t *testing.T, environ []string, enough func(*load.Report) bool, a
 			t.Fatalf("felix %s: exit code %d, %v\n%s%s", strings.Join(full, " "), code, err, stdout, stderr)
 		}
 		nothing := slices.ContainsFunc(r.Runs, func(one load.RunReport) bool {
-			return slices.Contains(one.VoidReasons, "nothing was acknowledged in the measured period")
+			return slices.Contains(one.InvalidReasons, "nothing was acknowledged in the measured period")
 		})
 		if enough(&r) && !nothing || d > 10*time.Second {
-			if code != exitOK || stderr != "" || r.Void || r.Acked != r.Offered || r.Delivered != r.Expected {
+			if code != exitOK || stderr != "" || r.Invalid || r.AckedRecords != r.OfferedRecords || r.DeliveredRecords != r.ExpectedDeliveries {
 				t.Errorf("felix %s: exit code %d\n%s%s", strings.Join(full, " "), code, stdout, stderr)
 			}
 			return &r
@@ -41,10 +41,10 @@ func TestBench(t *testing.T) {
 	t.Run("temporary broker", func(t *testing.T) {
 		dir := t.TempDir()
 		r := benchJSON(t, []string{"FELIX_QUIC_LISTENERS=1"}, func(r *load.Report) bool {
-			return r.E2E != nil && r.Ack != nil && r.BrokerCPUCores != nil && *r.BrokerCPUCores > 0
+			return r.EndToEndLatency != nil && r.AckLatency != nil && r.BrokerCPUCores != nil && *r.BrokerCPUCores > 0
 		},
 			"e2e", "--durability", "on_commit", "--shards", "3", "--rate", "500", "--publishers", "2", "--subscribers", "3", "--slow", "1", "--data", dir)
-		if r.Config.Scenario != load.E2E || r.ClientCPUCores == nil || r.BrokerRSSMB == nil || *r.SyncsPerSec <= 0 || r.Runs[0].CountedAt != "broker" || r.Config.Rate != 500 || r.Expected != 2*r.Acked {
+		if r.Config.Scenario != load.ScenarioEndToEnd || r.ClientCPUCores == nil || r.BrokerRSSMB == nil || *r.SyncsPerSec <= 0 || r.Runs[0].ThroughputCountedBy != "broker" || r.Config.RecordsPerSec != 500 || r.ExpectedDeliveries != 2*r.AckedRecords {
 			t.Errorf("%+v", r)
 		}
 		if _, err := os.Stat(filepath.Join(dir, "lanes")); err != nil {
@@ -53,12 +53,12 @@ func TestBench(t *testing.T) {
 	})
 	f := newFixture(t, broker.Config{})
 	t.Run("running broker", func(t *testing.T) {
-		r := benchJSON(t, f.environ, func(r *load.Report) bool { return r.Ack != nil }, "pub", "--publishers", "2", "--size", "0", "--keys", "0", "--batch", "8")
-		if r.Config.Size != 0 || r.Config.Keys != 0 || r.E2E != nil || r.DeliveredPerSec != nil {
+		r := benchJSON(t, f.environ, func(r *load.Report) bool { return r.AckLatency != nil }, "pub", "--publishers", "2", "--size", "0", "--keys", "0", "--batch", "8")
+		if r.Config.PayloadBytes != 0 || r.Config.KeysPerPublisher != 0 || r.EndToEndLatency != nil || r.DeliveredPerSec != nil {
 			t.Errorf("%+v", r)
 		}
-		r = benchJSON(t, f.environ, func(r *load.Report) bool { return r.E2E != nil }, "fanout", "--subscribers", "3")
-		if r.Expected != 3*r.Acked || r.Config.Batch != 64 {
+		r = benchJSON(t, f.environ, func(r *load.Report) bool { return r.EndToEndLatency != nil }, "fanout", "--subscribers", "3")
+		if r.ExpectedDeliveries != 3*r.AckedRecords || r.Config.BatchRecords != 64 {
 			t.Errorf("%+v", r)
 		}
 		if n := f.broker.Catalog().Counts().Streams; n != 0 {
@@ -70,8 +70,10 @@ func TestBench(t *testing.T) {
 			"queue --consumers 2 --workers 4 --batch 4 --in-flight 4 --durability periodic", "cache --clients 3", "cache --get --keys 5 --size 0", "watch --watchers 3 --durability on_commit",
 			"counter --keys 3 --rate 1000",
 		} {
-			r := benchJSON(t, f.environ, func(r *load.Report) bool { return r.Ack != nil && (r.DeliveredPerSec == nil || r.E2E != nil) }, strings.Fields(line)...)
-			if r.Runs[0].CountedAt != "broker" || r.Remaining+r.DeadLetters != 0 {
+			r := benchJSON(t, f.environ, func(r *load.Report) bool {
+				return r.AckLatency != nil && (r.DeliveredPerSec == nil || r.EndToEndLatency != nil)
+			}, strings.Fields(line)...)
+			if r.Runs[0].ThroughputCountedBy != "broker" || r.UnfinishedJobs+r.DeadLetters != 0 {
 				t.Errorf("%s: %+v", line, r)
 			}
 		}
@@ -97,8 +99,8 @@ func TestBench(t *testing.T) {
 	})
 	t.Run("existing stream", func(t *testing.T) {
 		f.mustRun("", "stream", "create", "orders", "--shards", "2", "--memory", "--on-slow", "block")
-		r := benchJSON(t, f.environ, func(r *load.Report) bool { return r.Ack != nil }, "pub", "--stream", "orders", "--acks", "each", "--publishers", "2", "--runs", "2")
-		if len(r.Runs) != 3 || r.Config.Stream != "orders" || r.Config.InFlight != 1 || r.Config.Batch != 1 {
+		r := benchJSON(t, f.environ, func(r *load.Report) bool { return r.AckLatency != nil }, "pub", "--stream", "orders", "--acks", "each", "--publishers", "2", "--runs", "2")
+		if len(r.Runs) != 3 || r.Config.Stream != "orders" || r.Config.InFlightBatches != 1 || r.Config.BatchRecords != 1 {
 			t.Errorf("%+v", r)
 		}
 		f.mustRun("", "stream", "info", "orders")
@@ -196,7 +198,7 @@ func TestBenchInterrupted(t *testing.T) {
 		}
 		if format == "json" {
 			var r load.Report
-			if err := json.Unmarshal([]byte(stdout), &r); err != nil || !r.Runs[0].Interrupted || r.Acked != r.Offered || r.Acked < 2000 {
+			if err := json.Unmarshal([]byte(stdout), &r); err != nil || !r.Runs[0].Interrupted || r.AckedRecords != r.OfferedRecords || r.AckedRecords < 2000 {
 				t.Errorf("%v\n%s", err, stdout)
 			}
 		}
@@ -227,21 +229,21 @@ func TestPrintBench(t *testing.T) {
 	p := func(v float64) *float64 { return &v }
 	l := &load.Latency{Min: 61.2, P50: 120, P90: 240.5, P99: 1234, P999: 2345, P9999: 34567, Max: 1_234_567}
 	metrics := load.Metrics{
-		Offered: 1_234_567, Acked: 1_234_500, Rejected: 60, Unknown: 7, Expected: 2_469_000, Delivered: 2_469_000,
-		AckedPerSec: 123_456.7, DeliveredPerSec: p(246_913.4), PayloadMBPerSec: 63.21, Ack: l, AckUncorrected: l, E2E: l, E2EUncorrected: l,
-		BrokerCPUCores: p(0.951), ClientCPUCores: p(0.42), BrokerCPUSecPerMillion: p(7.712), ClientCPUSecPerMillion: p(3.4), ZeroedGroupShare: p(0.998),
-		BrokerRSSMB: p(123.4), SyncsPerSec: p(5432.1), RecordsPerSync: p(22.73), PacketBytes: p(1311.6), SocketMB: p(7.340032), KernelDrops: p(3),
+		OfferedRecords: 1_234_567, AckedRecords: 1_234_500, RejectedRecords: 60, UnknownOutcomeRecords: 7, ExpectedDeliveries: 2_469_000, DeliveredRecords: 2_469_000,
+		AckedPerSec: 123_456.7, DeliveredPerSec: p(246_913.4), PayloadMBPerSec: 63.21, AckLatency: l, UncorrectedAckLatency: l, EndToEndLatency: l, UncorrectedEndToEndLatency: l,
+		BrokerCPUCores: p(0.951), ClientCPUCores: p(0.42), BrokerCPUMicrosPerRecord: p(7.712), ClientCPUMicrosPerRecord: p(3.4), PrezeroedCommitGroupRatio: p(0.998),
+		BrokerRSSMB: p(123.4), SyncsPerSec: p(5432.1), RecordsPerSync: p(22.73), MeanPacketBytes: p(1311.6), SocketBufferMB: p(7.340032), KernelPacketDrops: p(3),
 	}
 	report := &load.Report{
-		Config: load.Config{Rate: 123_457}, Metrics: metrics,
-		Runs: []load.RunReport{{Metrics: metrics, Discarded: true, Notes: []string{"one note"}}, {Metrics: metrics, CountedAt: "broker", Notes: []string{"one note", "another\nnote"}, VoidReasons: []string{"it is only a test"}}},
+		Config: load.Config{RecordsPerSec: 123_457}, Metrics: metrics,
+		Runs: []load.RunReport{{Metrics: metrics, Discarded: true, Warnings: []string{"one note"}}, {Metrics: metrics, ThroughputCountedBy: "broker", Warnings: []string{"one note", "another\nnote"}, InvalidReasons: []string{"it is only a test"}}},
 	}
 	var all strings.Builder
 	if err := printBenchReport(&all, report); err != nil {
 		t.Fatal(err)
 	}
 	all.WriteString("----\n")
-	small := &load.Report{Metrics: load.Metrics{Offered: 5, Acked: 5, AckedPerSec: 5, Ack: l}, Runs: []load.RunReport{{CountedAt: "generator"}}}
+	small := &load.Report{Metrics: load.Metrics{OfferedRecords: 5, AckedRecords: 5, AckedPerSec: 5, AckLatency: l}, Runs: []load.RunReport{{ThroughputCountedBy: "generator"}}}
 	if err := printBenchReport(&all, small); err != nil {
 		t.Fatal(err)
 	}
@@ -251,9 +253,9 @@ func TestPrintBench(t *testing.T) {
 func TestBenchProgressLine(t *testing.T) {
 	ms := time.Millisecond
 	for want, p := range map[string]load.Progress{
-		"run 1/1 3/10 s  1.23M/s  p99 4 ms ▃▅█":                               {Run: 1, TotalRuns: 1, Measuring: true, Elapsed: 3 * time.Second, Total: 10 * time.Second, AckedRate: 1_234_567},
-		"first run warm-up 1/2 s  950/s in, 12.3k/s out  p99 4 ms ▃▅█":        {TotalRuns: 5, Elapsed: time.Second, Total: 2 * time.Second, AckedRate: 950, DeliveredRate: 12_345},
-		"run 2/3 3/10 s  0/s  p99 4 ms ▃▅█  17 failed  broker not responding": {Run: 2, TotalRuns: 3, Measuring: true, Elapsed: 3 * time.Second, Total: 10 * time.Second, Failed: 17, BrokerUnreachable: true},
+		"run 1/1 3/10 s  1.23M/s  p99 4 ms ▃▅█":                               {RunNumber: 1, TotalRuns: 1, Measuring: true, PhaseElapsed: 3 * time.Second, PhaseDuration: 10 * time.Second, AckedRate: 1_234_567},
+		"first run warm-up 1/2 s  950/s in, 12.3k/s out  p99 4 ms ▃▅█":        {TotalRuns: 5, PhaseElapsed: time.Second, PhaseDuration: 2 * time.Second, AckedRate: 950, DeliveredRate: 12_345},
+		"run 2/3 3/10 s  0/s  p99 4 ms ▃▅█  17 failed  broker not responding": {RunNumber: 2, TotalRuns: 3, Measuring: true, PhaseElapsed: 3 * time.Second, PhaseDuration: 10 * time.Second, FailedRecords: 17, BrokerUnreachable: true},
 	} {
 		if got := formatProgress(p, []time.Duration{ms, 2 * ms, 4 * ms}); got != want {
 			t.Errorf("got  %q\nwant %q", got, want)

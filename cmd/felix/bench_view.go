@@ -42,14 +42,14 @@ func (v *benchView) printHeader(ctx context.Context) error {
 		{"felix", broker.Version()},
 		{"broker", v.broker.description},
 		{"machine", fmt.Sprintf("%s, %s, %s, %s, GOMAXPROCS %d, load %s",
-			pluralize(m.CPUs, "CPU"), cmp.Or(m.CPU, "unknown"), formatBytes(m.MemoryMB*1e6), m.Kernel,
+			pluralize(m.CPUs, "CPU"), cmp.Or(m.CPUModel, "unknown"), formatBytes(m.MemoryMB*1e6), m.KernelVersion,
 			m.GOMAXPROCS, cmp.Or(m.LoadAverage, "unknown"))},
 		{"sockets", fmt.Sprintf("rmem_max %s, wmem_max %s", formatBytes(m.RmemMax), formatBytes(m.WmemMax))},
 		{map[bool]string{true: "cache", false: "stream"}[c.Scenario.UsesCache()], v.describeStream()},
 		{"load", v.describeLoad()},
 	}
-	if c.Stream == "" && c.Durability != load.Memory && v.broker.dataDir != "" {
-		took, err := load.SyncTime(ctx, v.broker.dataDir, 4<<10, 64)
+	if c.Stream == "" && c.Durability != load.InMemory && v.broker.dataDir != "" {
+		took, err := load.MeasureSyncLatency(ctx, v.broker.dataDir, 4<<10, 64)
 		text := "a sync of 4 KiB takes " + formatDuration(took) + " in " + v.broker.dataDir
 		if err != nil {
 			text = "cannot measure the sync latency: " + rootCause(err).Error()
@@ -60,10 +60,10 @@ func (v *benchView) printHeader(ctx context.Context) error {
 	if c.Scenario.UsesCache() {
 		loop = "closed loop: each client has one request in flight"
 	}
-	if c.Rate > 0 {
+	if c.RecordsPerSec > 0 {
 		noun := benchOperationNoun(c)
 		loop = fmt.Sprintf("open loop, %s %s/s; corrected latencies are measured from each %s's scheduled time",
-			humanize.Comma(int64(c.Rate)), noun, strings.TrimSuffix(noun, "s"))
+			humanize.Comma(int64(c.RecordsPerSec)), noun, strings.TrimSuffix(noun, "s"))
 	}
 	rows = append(rows, []string{"", loop}, []string{"", fmt.Sprintf("%v after %v of warm-up", c.Duration, c.Warmup)})
 	if err := printTable(w, nil, rows); err != nil {
@@ -79,8 +79,8 @@ func (v *benchView) describeStream() string {
 		return c.Stream + ", existing"
 	}
 	return pluralize(c.Shards, "shard") + ", " + map[load.Durability]string{
-		load.Memory: "in memory", load.OnCommit: "durable, on_commit: an ack means on disk",
-		load.Periodic: "durable, periodic: an ack means written", load.NoSync: "durable, none: an ack means written",
+		load.InMemory: "in memory", load.SyncOnCommit: "durable, on_commit: an ack means on disk",
+		load.SyncPeriodically: "durable, periodic: an ack means written", load.NoSync: "durable, none: an ack means written",
 	}[c.Durability]
 }
 
@@ -88,13 +88,13 @@ func (v *benchView) describeStream() string {
 // "puts".
 func benchOperationNoun(c load.Config) string {
 	switch {
-	case c.Get:
+	case c.CacheGets:
 		return "gets"
-	case c.Scenario == load.Cache, c.Scenario == load.Watch:
+	case c.Scenario == load.ScenarioCache, c.Scenario == load.ScenarioWatch:
 		return "puts"
-	case c.Scenario == load.Count:
+	case c.Scenario == load.ScenarioCounter:
 		return "adds"
-	case c.Scenario == load.Queue:
+	case c.Scenario == load.ScenarioQueue:
 		return "jobs"
 	}
 	return "records"
@@ -102,41 +102,41 @@ func benchOperationNoun(c load.Config) string {
 
 func (v *benchView) describeLoad() string {
 	c := v.config
-	if c.Scenario == load.Count {
-		return pluralize(c.Publishers, "client") + ", " + pluralize(c.Keys, "counter")
+	if c.Scenario == load.ScenarioCounter {
+		return pluralize(c.Publishers, "client") + ", " + pluralize(c.KeysPerPublisher, "counter")
 	}
 	if c.Scenario.UsesCache() {
 		text := fmt.Sprintf("%s with %s each, %s of %s",
-			pluralize(c.Publishers, "client"), pluralize(c.Keys, "key"), benchOperationNoun(c), formatBytes(int64(c.Size)))
-		if c.Scenario == load.Watch {
+			pluralize(c.Publishers, "client"), pluralize(c.KeysPerPublisher, "key"), benchOperationNoun(c), formatBytes(int64(c.PayloadBytes)))
+		if c.Scenario == load.ScenarioWatch {
 			text += ", " + pluralize(c.Subscribers, "watcher")
 		}
 		return text
 	}
-	text := fmt.Sprintf("%s x %s x %d", pluralize(c.Publishers, "publisher"), formatBytes(int64(c.Size)), c.Batch)
+	text := fmt.Sprintf("%s x %s x %d", pluralize(c.Publishers, "publisher"), formatBytes(int64(c.PayloadBytes)), c.BatchRecords)
 	switch {
-	case c.Unacked:
+	case c.NoAcks:
 		text += ", without acks"
-	case c.InFlight == 1:
+	case c.InFlightBatches == 1:
 		text += ", one at a time"
 	default:
-		text += fmt.Sprintf(", %d in flight each", c.InFlight)
+		text += fmt.Sprintf(", %d in flight each", c.InFlightBatches)
 	}
-	text += ", " + pluralize(c.Keys, "key") + " each"
-	if c.Scenario == load.Queue {
-		text += fmt.Sprintf(", %s with %s each", pluralize(c.Subscribers, "consumer"), pluralize(c.Workers, "worker"))
-		if c.AckBatch > 1 {
-			text += fmt.Sprintf(", %d jobs per ack", c.AckBatch)
+	text += ", " + pluralize(c.KeysPerPublisher, "key") + " each"
+	if c.Scenario == load.ScenarioQueue {
+		text += fmt.Sprintf(", %s with %s each", pluralize(c.Subscribers, "consumer"), pluralize(c.WorkersPerConsumer, "worker"))
+		if c.JobsPerAck > 1 {
+			text += fmt.Sprintf(", %d jobs per ack", c.JobsPerAck)
 		}
-		if c.Backlog > 0 {
-			text += fmt.Sprintf("; backlog of %s jobs", humanize.Comma(int64(c.Backlog)))
+		if c.BacklogJobs > 0 {
+			text += fmt.Sprintf("; backlog of %s jobs", humanize.Comma(int64(c.BacklogJobs)))
 		}
 		return text
 	}
 	if c.Subscribers > 0 {
 		text += ", " + pluralize(c.Subscribers, "subscriber")
-		if c.Slow > 0 {
-			text += fmt.Sprintf(", %d of which do not read", c.Slow)
+		if c.SlowSubscribers > 0 {
+			text += fmt.Sprintf(", %d of which do not read", c.SlowSubscribers)
 		}
 	}
 	return text
@@ -147,7 +147,7 @@ func (v *benchView) showProgress(p load.Progress) {
 	if !v.stderrIsTerminal {
 		return
 	}
-	v.recentP99s = append(v.recentP99s, p.P99)
+	v.recentP99s = append(v.recentP99s, p.P99Latency)
 	if len(v.recentP99s) > sparklineSamples {
 		v.recentP99s = v.recentP99s[1:]
 	}
@@ -157,22 +157,22 @@ func (v *benchView) showProgress(p load.Progress) {
 
 // formatProgress formats the progress line, which fits in 80 columns except for very long runs.
 func formatProgress(p load.Progress, p99 []time.Duration) string {
-	name := fmt.Sprintf("run %d/%d", p.Run, p.TotalRuns)
-	if p.Run == 0 {
+	name := fmt.Sprintf("run %d/%d", p.RunNumber, p.TotalRuns)
+	if p.RunNumber == 0 {
 		name = "first run"
 	}
 	if !p.Measuring {
 		name += " warm-up"
 	}
-	text := fmt.Sprintf("%s %.0f/%.0f s  %s/s", name, p.Elapsed.Seconds(), p.Total.Seconds(), formatShortCount(p.AckedRate))
+	text := fmt.Sprintf("%s %.0f/%.0f s  %s/s", name, p.PhaseElapsed.Seconds(), p.PhaseDuration.Seconds(), formatShortCount(p.AckedRate))
 	if p.DeliveredRate > 0 {
 		text += fmt.Sprintf(" in, %s/s out", formatShortCount(p.DeliveredRate))
 	}
 	if last := p99[len(p99)-1]; last > 0 {
 		text += fmt.Sprintf("  p99 %s %s", formatDuration(last), sparkline(p99))
 	}
-	if p.Failed > 0 {
-		text += fmt.Sprintf("  %s failed", formatShortCount(float64(p.Failed)))
+	if p.FailedRecords > 0 {
+		text += fmt.Sprintf("  %s failed", formatShortCount(float64(p.FailedRecords)))
 	}
 	if p.BrokerUnreachable {
 		text += "  broker not responding"
@@ -226,35 +226,35 @@ func printBenchReport(w io.Writer, r *load.Report) error {
 	rate := func(n float64) string { return humanize.Comma(int64(n + 0.5)) }
 	noun := benchOperationNoun(r.Config)
 	rows := [][]string{
-		{"offered", comma(r.Offered) + " " + noun},
-		{"results", fmt.Sprintf("%s acknowledged, %s rejected, %s unknown", comma(r.Acked), comma(r.Rejected), comma(r.Unknown))},
+		{"offered", comma(r.OfferedRecords) + " " + noun},
+		{"results", fmt.Sprintf("%s acknowledged, %s rejected, %s unknown", comma(r.AckedRecords), comma(r.RejectedRecords), comma(r.UnknownOutcomeRecords))},
 	}
-	if r.Config.Scenario == load.Queue {
+	if r.Config.Scenario == load.ScenarioQueue {
 		rows = append(rows, []string{"finished", fmt.Sprintf("%s of %s, %s, %s left",
-			comma(r.Delivered), comma(r.Expected), pluralize(int(r.DeadLetters), "dead letter"), comma(r.Remaining))})
+			comma(r.DeliveredRecords), comma(r.ExpectedDeliveries), pluralize(int(r.DeadLetters), "dead letter"), comma(r.UnfinishedJobs))})
 	} else if r.DeliveredPerSec != nil {
 		rows = append(rows, []string{"delivered", fmt.Sprintf("%s of %s expected, %s duplicates, %s in gaps",
-			comma(r.Delivered), comma(r.Expected), comma(r.Duplicates), comma(r.Gaps))})
+			comma(r.DeliveredRecords), comma(r.ExpectedDeliveries), comma(r.DuplicateDeliveries), comma(r.MissedRecords))})
 	}
-	countedAt := r.Runs[len(r.Runs)-1].CountedAt
+	countedAt := r.Runs[len(r.Runs)-1].ThroughputCountedBy
 	text := fmt.Sprintf("%s %s/s, counted at the %s", rate(r.AckedPerSec), noun, countedAt)
 	if r.DeliveredPerSec != nil {
 		text = fmt.Sprintf("%s %s/s in, counted at the %s; %s %[2]s/s out",
 			rate(r.AckedPerSec), noun, countedAt, rate(*r.DeliveredPerSec))
 	}
-	if r.Config.Backlog > 0 {
+	if r.Config.BacklogJobs > 0 {
 		text = fmt.Sprintf("%s %s/s finished", rate(*r.DeliveredPerSec), noun)
 	}
 	rows = append(rows, []string{"rate", text}, []string{"payload", fmt.Sprintf("%.1f MB/s", r.PayloadMBPerSec)})
 	if r.ClientCPUCores != nil {
 		text := fmt.Sprintf("generator %.2f cores", *r.ClientCPUCores)
-		if r.ClientCPUSecPerMillion != nil {
-			text += fmt.Sprintf(", %.3g s per million %s", *r.ClientCPUSecPerMillion, noun)
+		if r.ClientCPUMicrosPerRecord != nil {
+			text += fmt.Sprintf(", %.3g s per million %s", *r.ClientCPUMicrosPerRecord, noun)
 		}
 		if r.BrokerCPUCores != nil {
 			broker := fmt.Sprintf("broker %.2f cores", *r.BrokerCPUCores)
-			if r.BrokerCPUSecPerMillion != nil {
-				broker += fmt.Sprintf(", %.3g s per million %s", *r.BrokerCPUSecPerMillion, noun)
+			if r.BrokerCPUMicrosPerRecord != nil {
+				broker += fmt.Sprintf(", %.3g s per million %s", *r.BrokerCPUMicrosPerRecord, noun)
 			}
 			text = broker + "; " + text
 		}
@@ -265,18 +265,18 @@ func printBenchReport(w io.Writer, r *load.Report) error {
 	}
 	if r.SyncsPerSec != nil && *r.SyncsPerSec > 0 && r.RecordsPerSync != nil {
 		text := fmt.Sprintf("%s syncs/s of %.3g records", rate(*r.SyncsPerSec), *r.RecordsPerSync)
-		if r.ZeroedGroupShare != nil {
-			text += fmt.Sprintf(", %.0f %% of the writes into zeroed blocks", *r.ZeroedGroupShare*100)
+		if r.PrezeroedCommitGroupRatio != nil {
+			text += fmt.Sprintf(", %.0f %% of the writes into zeroed blocks", *r.PrezeroedCommitGroupRatio*100)
 		}
 		rows = append(rows, []string{"disk", text})
 	}
-	if r.PacketBytes != nil {
-		text := fmt.Sprintf("mean packet size %.0f B", *r.PacketBytes)
-		if r.SocketMB != nil {
-			text += ", socket buffers of " + formatBytes(int64(*r.SocketMB*1e6))
+	if r.MeanPacketBytes != nil {
+		text := fmt.Sprintf("mean packet size %.0f B", *r.MeanPacketBytes)
+		if r.SocketBufferMB != nil {
+			text += ", socket buffers of " + formatBytes(int64(*r.SocketBufferMB*1e6))
 		}
-		if r.KernelDrops != nil {
-			text += fmt.Sprintf(", %s dropped by the kernel", rate(*r.KernelDrops))
+		if r.KernelPacketDrops != nil {
+			text += fmt.Sprintf(", %s dropped by the kernel", rate(*r.KernelPacketDrops))
 		}
 		rows = append(rows, []string{"network", text})
 	}
@@ -302,16 +302,16 @@ func printLatencies(w io.Writer, r *load.Report) error {
 		}
 		rows = append(rows, row)
 	}
-	if r.Config.Rate > 0 {
-		add("ack, corrected", r.Ack)
-		add("ack, uncorrected", r.AckUncorrected)
-		add("end to end, corrected", r.E2E)
-		add("end to end, uncorrected", r.E2EUncorrected)
+	if r.Config.RecordsPerSec > 0 {
+		add("ack, corrected", r.AckLatency)
+		add("ack, uncorrected", r.UncorrectedAckLatency)
+		add("end to end, corrected", r.EndToEndLatency)
+		add("end to end, uncorrected", r.UncorrectedEndToEndLatency)
 	} else {
-		add("ack", r.Ack)
-		add("end to end", r.E2E)
+		add("ack", r.AckLatency)
+		add("end to end", r.EndToEndLatency)
 	}
-	add("consumer ack", r.Finish)
+	add("consumer ack", r.JobAckLatency)
 	if len(rows) == 0 {
 		return nil
 	}
@@ -330,8 +330,8 @@ func printRuns(w io.Writer, r *load.Report) error {
 				name = "first, not counted"
 			}
 			p99 := "-"
-			if run.Ack != nil {
-				p99 = formatDuration(time.Duration(run.Ack.P99 * float64(time.Microsecond)))
+			if run.AckLatency != nil {
+				p99 = formatDuration(time.Duration(run.AckLatency.P99 * float64(time.Microsecond)))
 			}
 			rows = append(rows, []string{name, humanize.Comma(int64(run.AckedPerSec + 0.5)), p99})
 		}
@@ -342,7 +342,7 @@ func printRuns(w io.Writer, r *load.Report) error {
 	}
 	var notes []string
 	for _, run := range r.Runs {
-		notes = append(notes, run.Notes...)
+		notes = append(notes, run.Warnings...)
 	}
 	seen := map[string]bool{}
 	for _, note := range notes {
@@ -355,7 +355,7 @@ func printRuns(w io.Writer, r *load.Report) error {
 		fmt.Fprintln(w)
 	}
 	for _, run := range r.Runs {
-		for _, reason := range run.VoidReasons {
+		for _, reason := range run.InvalidReasons {
 			fmt.Fprintf(w, "INVALID: %s\n", replaceControlChars(reason))
 		}
 	}

@@ -65,18 +65,18 @@ func (a *app) runClusterDemo(ctx context.Context) (r clusterDemoResult, err erro
 		return r, err
 	}
 	defer c.Close()
-	w, err := load.StartVerifier(ctx, c, "orders", clusterDemoShardCount)
+	w, err := load.StartDeliveryVerifier(ctx, c, "orders", clusterDemoShardCount)
 	if err != nil {
 		return r, err
 	}
 	printStep("publishing  to %d shards, two led by each broker, and one subscriber; the client knows only a's address",
 		clusterDemoShardCount)
-	if _, err := w.MaxAckWait(ctx, clusterDemoRecordsPerPhase); err != nil {
+	if _, err := w.MeasureMaxAckWait(ctx, clusterDemoRecordsPerPhase); err != nil {
 		return r, err
 	}
 
 	killed := k.StopNode(0, syscall.SIGKILL)
-	gap, err := w.MaxAckWait(ctx, clusterDemoRecordsPerPhase)
+	gap, err := w.MeasureMaxAckWait(ctx, clusterDemoRecordsPerPhase)
 	r.MaxAckWaitMillis = gap.Milliseconds()
 	if killed != nil || err != nil {
 		return r, errors.Join(killed, err)
@@ -89,7 +89,7 @@ func (a *app) runClusterDemo(ctx context.Context) (r clusterDemoResult, err erro
 	}
 	r.CatchUpMillis = time.Since(began).Milliseconds()
 	printStep("start a     after %d ms it had caught up and was a leader again", r.CatchUpMillis)
-	_, err = w.MaxAckWait(ctx, clusterDemoRecordsPerPhase)
+	_, err = w.MeasureMaxAckWait(ctx, clusterDemoRecordsPerPhase)
 	if err == nil {
 		r.AckedRecords, err = w.Finish(ctx)
 	}

@@ -30,8 +30,8 @@ import (
 	"felix/perf/load"
 )
 
-// benchstat is the pinned version of the comparison tool. The go command downloads it on first use.
-const benchstat = "golang.org/x/perf/cmd/benchstat@v0.0.0-20260908200009-22c9c6c9d4da"
+// benchstatPackage is the pinned version of the comparison tool. The go command downloads it on first use.
+const benchstatPackage = "golang.org/x/perf/cmd/benchstat@v0.0.0-20260908200009-22c9c6c9d4da"
 
 // A workload is a named benchmark: the defaults of a scenario, modified by configure. The "Lone"
 // workloads have a single publisher with one record in flight.
@@ -42,13 +42,13 @@ type workload struct {
 }
 
 var workloads = []workload{
-	{"Pub", load.Pub, func(*load.Config) {}},
-	{"Pub/batch=64", load.Pub, func(c *load.Config) { c.Batch = 64 }},
-	{"Pub/on_commit", load.Pub, func(c *load.Config) { c.Durability = load.OnCommit }},
-	{"E2E", load.E2E, func(*load.Config) {}},
-	{"FanOut", load.FanOut, func(*load.Config) {}},
-	{"Lone/memory", load.Pub, func(c *load.Config) { c.Publishers, c.InFlight = 1, 1 }},
-	{"Lone/on_commit", load.Pub, func(c *load.Config) { c.Publishers, c.InFlight, c.Durability = 1, 1, load.OnCommit }},
+	{"Pub", load.ScenarioPublish, func(*load.Config) {}},
+	{"Pub/batch=64", load.ScenarioPublish, func(c *load.Config) { c.BatchRecords = 64 }},
+	{"Pub/on_commit", load.ScenarioPublish, func(c *load.Config) { c.Durability = load.SyncOnCommit }},
+	{"E2E", load.ScenarioEndToEnd, func(*load.Config) {}},
+	{"FanOut", load.ScenarioFanOut, func(*load.Config) {}},
+	{"Lone/memory", load.ScenarioPublish, func(c *load.Config) { c.Publishers, c.InFlightBatches = 1, 1 }},
+	{"Lone/on_commit", load.ScenarioPublish, func(c *load.Config) { c.Publishers, c.InFlightBatches, c.Durability = 1, 1, load.SyncOnCommit }},
 }
 
 func main() {
@@ -60,15 +60,15 @@ func main() {
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
 	defer stop()
-	if err := compare(ctx, *old, *only, *runs, *duration, *dir); err != nil {
+	if err := compareRevisions(ctx, *old, *only, *runs, *duration, *dir); err != nil {
 		fmt.Fprintln(os.Stderr, "compare:", err)
 		stop()
 		os.Exit(1)
 	}
 }
 
-func compare(ctx context.Context, old, only string, runs int, duration time.Duration, dir string) (err error) {
-	pattern, err := regexp.Compile(only)
+func compareRevisions(ctx context.Context, oldRevision, workloadPattern string, runs int, duration time.Duration, dir string) (err error) {
+	pattern, err := regexp.Compile(workloadPattern)
 	if err != nil {
 		return err
 	}
@@ -78,15 +78,15 @@ func compare(ctx context.Context, old, only string, runs int, duration time.Dura
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(work)) }()
 	tree := filepath.Join(work, "tree")
-	if err := runCommand(ctx, "git", "worktree", "add", "--detach", tree, old); err != nil {
+	if err := runCommand(ctx, "git", "worktree", "add", "--detach", tree, oldRevision); err != nil {
 		return err
 	}
 	defer func() {
 		err = errors.Join(err, runCommand(context.WithoutCancel(ctx), "git", "worktree", "remove", "--force", tree))
 	}()
-	sides := [2]string{filepath.Join(work, "old"), filepath.Join(work, "new")}
+	executables := [2]string{filepath.Join(work, "old"), filepath.Join(work, "new")}
 	for i, root := range []string{tree, ""} {
-		if err := load.Build(ctx, root, sides[i], "./cmd/felixd"); err != nil {
+		if err := load.BuildProgram(ctx, root, executables[i], "./cmd/felixd"); err != nil {
 			return err
 		}
 	}
@@ -94,24 +94,24 @@ func compare(ctx context.Context, old, only string, runs int, duration time.Dura
 		return err
 	}
 	files := [2]string{filepath.Join(dir, "old.txt"), filepath.Join(dir, "new.txt")}
-	text := [2]string{load.BenchmarkUnits, load.BenchmarkUnits}
+	text := [2]string{load.BenchstatUnitsHeader, load.BenchstatUnitsHeader}
 	for round := range runs + 1 {
 		fmt.Fprintf(os.Stderr, "round %d of %d\n", round, runs)
 		for _, cell := range workloads {
-			for turn := range sides {
+			for turn := range executables {
 				side := (turn + round) % 2
 				if !pattern.MatchString(cell.name) {
 					continue
 				}
-				c := load.Defaults(cell.scenario)
+				c := load.DefaultConfig(cell.scenario)
 				c.Duration, c.Warmup = duration, time.Second
 				cell.configure(&c)
-				r, err := load.RunIsolated(ctx, 3, load.ProcessConfig{Command: []string{sides[side]}}, load.FelixTarget, c)
+				r, err := load.RunIsolated(ctx, 3, load.ProcessConfig{Command: []string{executables[side]}}, load.FelixTarget, c)
 				if err != nil {
-					return fmt.Errorf("%s, %s: %w", cell.name, filepath.Base(sides[side]), err)
+					return fmt.Errorf("%s, %s: %w", cell.name, filepath.Base(executables[side]), err)
 				}
 				if round > 0 {
-					text[side] += r.Benchmark(cell.name)
+					text[side] += r.FormatBenchmarkLine(cell.name)
 				}
 			}
 		}
@@ -121,7 +121,7 @@ func compare(ctx context.Context, old, only string, runs int, duration time.Dura
 			}
 		}
 	}
-	return runCommand(ctx, "go", "run", benchstat, files[0], files[1])
+	return runCommand(ctx, "go", "run", benchstatPackage, files[0], files[1])
 }
 
 // runCommand runs a program with this process's standard output and standard error.

@@ -17,7 +17,7 @@ import (
 	"felix/broker/api"
 )
 
-const adminTimeout = 10 * time.Second
+const createStreamTimeout = 10 * time.Second
 
 var errForbidden = errors.New("permission denied")
 
@@ -41,7 +41,7 @@ func (f Felix) AdminRequest(ctx context.Context, method, path string, body any) 
 
 // adminClient returns a REST client for f.Admin that leaves no idle connection behind.
 func (f Felix) adminClient() *api.Client {
-	c := &api.Client{BaseURL: f.Admin, Token: f.AdminToken, Transport: f.AdminTransport, DisableKeepAlives: true}
+	c := &api.Client{BaseURL: f.AdminAddr, Token: f.AdminToken, Transport: f.AdminTransport, DisableKeepAlives: true}
 	if !strings.Contains(c.BaseURL, "://") {
 		c.BaseURL = "http://" + c.BaseURL
 	}
@@ -55,15 +55,15 @@ func (f Felix) adminClient() *api.Client {
 // namespace if they do not exist.
 func (f Felix) CreateStream(ctx context.Context, name string, c Config) error {
 	f = f.withDefaultNames()
-	ctx, cancel := context.WithTimeout(ctx, adminTimeout)
+	ctx, cancel := context.WithTimeout(ctx, createStreamTimeout)
 	defer cancel()
 	kind := c.Scenario.resourceKind()
-	stream := map[string]any{kind: name, "shards": c.Shards, "durable": c.Durability != Memory}
+	stream := map[string]any{kind: name, "shards": c.Shards, "durable": c.Durability != InMemory}
 	switch {
-	case c.Durability != Memory:
+	case c.Durability != InMemory:
 		stream["fsync_mode"] = string(c.Durability)
 	case kind == "cache":
-	case c.Slow > 0:
+	case c.SlowSubscribers > 0:
 		stream["on_slow"] = "drop_new"
 	default: // Slow subscribers apply backpressure, so no record is lost.
 		stream["on_slow"] = "block"
@@ -105,23 +105,23 @@ func (f Felix) collectionPath(kind string) string {
 	return api.NamespacePath(f.Tenant, f.Namespace) + "/" + kind + "s"
 }
 
-// metricNames maps the broker's Prometheus metrics to Counters. Series that map to the same
+// countersByMetricName maps the broker's Prometheus metrics to Counters. Series that map to the same
 // Counter, such as those of different cores and lanes, are summed.
-var metricNames = map[string]Counter{
-	"process_start_time_seconds":             StartTime,
+var countersByMetricName = map[string]CounterName{
+	"process_start_time_seconds":             ProcessStartTime,
 	"process_cpu_seconds_total":              CPUSeconds,
 	"process_resident_memory_bytes":          RSSBytes,
 	"felix_publish_records_total":            AppendedRecords,
 	"felix_cache_requests_total":             AppendedRecords,
-	"felix_storage_sync_batch_appends_count": Syncs,
-	"felix_storage_groups_total":             Groups,
-	"felix_storage_groups_zeroed_total":      ZeroedGroups,
+	"felix_storage_sync_batch_appends_count": DiskSyncs,
+	"felix_storage_groups_total":             CommitGroups,
+	"felix_storage_groups_zeroed_total":      PrezeroedCommitGroups,
 	"felix_udp_packets_received_total":       Packets,
 	"felix_udp_packets_sent_total":           Packets,
 	"felix_udp_bytes_received_total":         PacketBytes,
 	"felix_udp_bytes_sent_total":             PacketBytes,
-	"felix_udp_kernel_drops_total":           KernelDrops,
-	"felix_udp_read_buffer_bytes":            SocketBytes,
+	"felix_udp_kernel_drops_total":           KernelPacketDrops,
+	"felix_udp_read_buffer_bytes":            SocketBufferBytes,
 }
 
 // parseMetrics extracts Counters from the Prometheus text format. It skips unknown metrics and
@@ -135,7 +135,7 @@ func parseMetrics(text []byte) Counters {
 			continue
 		}
 		name, _, _ := strings.Cut(line[:space], "{")
-		counter, ok := metricNames[name]
+		counter, ok := countersByMetricName[name]
 		value, err := strconv.ParseFloat(line[space+1:], 64)
 		if ok && err == nil {
 			c[counter] += value
@@ -147,11 +147,11 @@ func parseMetrics(text []byte) Counters {
 	return c
 }
 
-// Profile collects the broker's CPU, allocation, mutex and block profiles concurrently, and blocks
+// CollectProfiles collects the broker's CPU, allocation, mutex and block profiles concurrently, and blocks
 // for the given duration (at least one second). It writes them to dir as cpu.pprof, allocs.pprof,
 // mutex.pprof and block.pprof. The mutex and block profiles are empty unless they were enabled when
 // the broker started.
-func (f Felix) Profile(ctx context.Context, dir string, duration time.Duration) error {
+func (f Felix) CollectProfiles(ctx context.Context, dir string, duration time.Duration) error {
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return err
 	}

@@ -17,34 +17,34 @@ import (
 // keys, so each key must finally hold the value of its last acknowledged put. Counters are shared
 // by all clients.
 type cacheClient struct {
-	cache  *client.Cache
-	call   func(ctx context.Context, key int, value []byte) error
-	keys   []string
-	index  int
-	settle Settle
+	cache         *client.Cache
+	sendRequest   func(ctx context.Context, key int, value []byte) error
+	keys          []string
+	clientIndex   int
+	reportOutcome OutcomeFunc
 	// by key index: prefix of the last acknowledged value; nil if none or unknown
-	lastPut        [][]byte
-	mismatchedGets int // number of gets that returned an unexpected value
+	lastPutPrefixes [][]byte
+	mismatchedGets  int // number of gets that returned an unexpected value
 }
 
 // newCacheClient returns a client that puts values, gets values or adds to counters, depending on
 // the scenario. For gets, it first puts a value under each key.
-func (s *felixStream) newCacheClient(ctx context.Context, index int, keys []string, settle Settle) (*cacheClient, error) {
-	k := &cacheClient{cache: s.writer.Cache(s.name), keys: keys, index: index, settle: settle, lastPut: make([][]byte, len(keys))}
+func (s *felixStream) newCacheClient(ctx context.Context, index int, keys []string, reportOutcome OutcomeFunc) (*cacheClient, error) {
+	k := &cacheClient{cache: s.publishClient.Cache(s.name), keys: keys, clientIndex: index, reportOutcome: reportOutcome, lastPutPrefixes: make([][]byte, len(keys))}
 	s.cacheClients = append(s.cacheClients, k)
-	k.call = k.put
+	k.sendRequest = k.put
 	switch {
-	case s.config.Scenario == Count:
-		k.call = func(ctx context.Context, key int, _ []byte) error {
+	case s.config.Scenario == ScenarioCounter:
+		k.sendRequest = func(ctx context.Context, key int, _ []byte) error {
 			_, err := k.cache.Add(ctx, counterName((key+index)%len(keys)), 1)
 			return err
 		}
-	case s.config.Get:
-		k.call = k.get
+	case s.config.CacheGets:
+		k.sendRequest = k.get
 		errs := make([]error, len(keys))
 		var putting sync.WaitGroup
 		for i, key := range keys {
-			value := bytes.Repeat([]byte(key), s.config.Size/len(key)+1)[:s.config.Size]
+			value := bytes.Repeat([]byte(key), s.config.PayloadBytes/len(key)+1)[:s.config.PayloadBytes]
 			putting.Go(func() { errs[i] = k.put(ctx, i, value) })
 		}
 		putting.Wait()
@@ -57,38 +57,38 @@ func counterName(i int) string { return fmt.Sprintf("counter-%d", i) }
 
 // valuePrefix returns the part of a value that is kept for verification. The timestamps in this
 // prefix distinguish the value from other values.
-func valuePrefix(value []byte) []byte { return value[:min(len(value), StampBytes)] }
+func valuePrefix(value []byte) []byte { return value[:min(len(value), TimestampHeaderBytes)] }
 
 func (k *cacheClient) put(ctx context.Context, key int, value []byte) error {
-	k.lastPut[key] = nil
+	k.lastPutPrefixes[key] = nil
 	err := k.cache.Put(ctx, k.keys[key], value, 0)
 	if err == nil {
-		k.lastPut[key] = slices.Clone(valuePrefix(value))
+		k.lastPutPrefixes[key] = slices.Clone(valuePrefix(value))
 	}
 	return err
 }
 
 func (k *cacheClient) get(ctx context.Context, key int, _ []byte) error {
 	value, _, err := k.cache.Get(ctx, k.keys[key])
-	if err == nil && !bytes.Equal(valuePrefix(value), k.lastPut[key]) {
+	if err == nil && !bytes.Equal(valuePrefix(value), k.lastPutPrefixes[key]) {
 		k.mismatchedGets++
 	}
 	return err
 }
 
-func (k *cacheClient) Publish(ctx context.Context, token, key int, records [][]byte) {
-	outcome := Outcome{Status: Acked}
-	if err := k.call(ctx, key, records[0]); err != nil {
+func (k *cacheClient) Publish(ctx context.Context, batchID, key int, records [][]byte) {
+	outcome := PublishOutcome{Status: Acked}
+	if err := k.sendRequest(ctx, key, records[0]); err != nil {
 		outcome = outcomeFromError(err)
 	}
-	k.settle(token, outcome, time.Now())
+	k.reportOutcome(batchID, outcome, time.Now())
 }
 
 // Flush returns immediately, because Publish is synchronous.
 func (k *cacheClient) Flush(context.Context) error { return nil }
 
-// watch starts a watch on all keys of the cache and returns a Receive for its changes.
-func (s *felixStream) watch(ctx context.Context, c *client.Client) (Receive, error) {
+// startWatch starts a watch on all keys of the cache and returns a Receive for its changes.
+func (s *felixStream) startWatch(ctx context.Context, c *client.Client) (ReceiveFunc, error) {
 	watching, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	// The cache is empty, so the first change must be the Synced marker, which confirms that the
 	// watch is established.
@@ -123,46 +123,46 @@ func (s *felixStream) watch(ctx context.Context, c *client.Client) (Receive, err
 	}, nil
 }
 
-// Check implements Checker.
-func (s *felixStream) Check(ctx context.Context, b *CheckCounts) error {
+// CheckFinalState implements Checker.
+func (s *felixStream) CheckFinalState(ctx context.Context, b *FinalCounts) error {
 	switch {
-	case s.config.Scenario == Queue:
+	case s.config.Scenario == ScenarioQueue:
 		return s.checkQueue(ctx, b)
-	case s.config.Scenario == Count:
+	case s.config.Scenario == ScenarioCounter:
 		return s.checkCounters(ctx, b)
 	case s.config.Scenario.UsesCache():
-		return s.checkValues(ctx)
+		return s.checkCacheValues(ctx)
 	}
 	return nil
 }
 
 // checkCounters verifies that the sum of all counters equals the number of acknowledged adds. Adds
 // with an unknown outcome may or may not be included.
-func (s *felixStream) checkCounters(ctx context.Context, b *CheckCounts) error {
+func (s *felixStream) checkCounters(ctx context.Context, b *FinalCounts) error {
 	sum := int64(0)
-	for i := range s.config.Keys {
+	for i := range s.config.KeysPerPublisher {
 		n, _, err := s.cacheClients[0].cache.Counter(ctx, counterName(i))
 		if err != nil {
 			return fmt.Errorf("read counter %d: %w", i, err)
 		}
 		sum += n
 	}
-	if sum < b.Acked || sum > b.Acked+b.Unknown {
+	if sum < b.AckedRecords || sum > b.AckedRecords+b.UnknownOutcomeRecords {
 		return fmt.Errorf("counters sum to %d, but %d adds were acknowledged and %d have an unknown outcome",
-			sum, b.Acked, b.Unknown)
+			sum, b.AckedRecords, b.UnknownOutcomeRecords)
 	}
 	return nil
 }
 
-// checkValues verifies that every get returned the expected value and that each key holds the value
+// checkCacheValues verifies that every get returned the expected value and that each key holds the value
 // of its last acknowledged put.
-func (s *felixStream) checkValues(ctx context.Context) error {
+func (s *felixStream) checkCacheValues(ctx context.Context) error {
 	missing := make(map[string][]byte)
 	for _, k := range s.cacheClients {
 		if k.mismatchedGets > 0 {
 			return fmt.Errorf("%d gets did not return the value that the client had stored", k.mismatchedGets)
 		}
-		for i, value := range k.lastPut {
+		for i, value := range k.lastPutPrefixes {
 			if value != nil {
 				missing[k.keys[i]] = value
 			}

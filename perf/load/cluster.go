@@ -26,8 +26,8 @@ import (
 // A Cluster is a set of broker processes on this machine that form a felix cluster. The nodes are
 // named a, b, c and so on. It is not safe for concurrent use.
 type Cluster struct {
-	Configs     []ProcessConfig // by node; may be modified before the node starts
-	Peers       []string        // by node: the HOST:PORT of its peer listener
+	NodeConfigs []ProcessConfig // by node; may be modified before the node starts
+	PeerAddrs   []string        // by node: the HOST:PORT of its peer listener
 	Brokers     []*Process      // by node; nil if the node is not running
 	listenAddrs []string
 	dir         string
@@ -51,17 +51,17 @@ func NewCluster(c ProcessConfig, n int) (*Cluster, error) {
 			return nil, errors.Join(err, k.Close())
 		}
 		defer l.Close()
-		k.Peers = append(k.Peers, l.Addr().String())
+		k.PeerAddrs = append(k.PeerAddrs, l.Addr().String())
 	}
-	for i, addr := range k.Peers {
+	for i, addr := range k.PeerAddrs {
 		nodeConfig := c
 		nodeConfig.DataDir = filepath.Join(dir, NodeName(i))
 		nodeConfig.Env = append(slices.Clip(c.Env),
 			"FELIX_NODE_ID="+NodeName(i),
 			"FELIX_PEER_LISTEN="+addr,
-			"FELIX_CLUSTER_PEERS="+strings.Join(k.Peers, ","),
+			"FELIX_CLUSTER_PEERS="+strings.Join(k.PeerAddrs, ","),
 			"FELIX_CLUSTER_SECRET_FILE="+secret)
-		k.Configs = append(k.Configs, nodeConfig)
+		k.NodeConfigs = append(k.NodeConfigs, nodeConfig)
 	}
 	return k, os.WriteFile(secret, []byte(rand.Text()+rand.Text()), 0o600)
 }
@@ -95,19 +95,19 @@ func (k *Cluster) Start(ctx context.Context) error {
 	if err := errors.Join(errs...); err != nil {
 		return err
 	}
-	return k.Await(ctx, func(r *broker.ClusterReport) bool { return r.Stable })
+	return k.AwaitStatus(ctx, func(r *broker.ClusterReport) bool { return r.Stable })
 }
 
 // StartNode starts node i and waits until it is ready. A restarted node reuses its previous client
 // address, unless that address is now in use.
 func (k *Cluster) StartNode(ctx context.Context, i int) (err error) {
-	c := k.Configs[i]
+	c := k.NodeConfigs[i]
 	if previous := k.listenAddrs[i]; previous != "" {
 		c.Args = append([]string{"--listen", previous}, c.Args...)
 	}
 	k.Brokers[i], err = StartProcess(ctx, c)
 	if err != nil && strings.Contains(err.Error(), "in use") {
-		k.Brokers[i], err = StartProcess(ctx, k.Configs[i])
+		k.Brokers[i], err = StartProcess(ctx, k.NodeConfigs[i])
 	}
 	if err == nil {
 		k.listenAddrs[i] = k.Brokers[i].Listen
@@ -133,20 +133,20 @@ func (k *Cluster) Close() (err error) {
 	return errors.Join(err, os.RemoveAll(k.dir))
 }
 
-// Report fetches the cluster status from the broker's REST API.
-func (p *Process) Report(ctx context.Context) (*broker.ClusterReport, error) {
-	return Felix{Admin: p.Admin}.adminClient().Cluster(ctx)
+// FetchClusterReport fetches the cluster status from the broker's REST API.
+func (p *Process) FetchClusterReport(ctx context.Context) (*broker.ClusterReport, error) {
+	return Felix{AdminAddr: p.Admin}.adminClient().Cluster(ctx)
 }
 
-// Await blocks until condition holds for the cluster status of every running node. It returns an
+// AwaitStatus blocks until condition holds for the cluster status of every running node. It returns an
 // error after two minutes, or if a status request fails.
-func (k *Cluster) Await(ctx context.Context, condition func(*broker.ClusterReport) bool) error {
+func (k *Cluster) AwaitStatus(ctx context.Context, condition func(*broker.ClusterReport) bool) error {
 	end := time.Now().Add(2 * time.Minute)
 	for i := 0; i < len(k.Brokers); i++ {
 		if k.Brokers[i] == nil {
 			continue
 		}
-		r, err := k.Brokers[i].Report(ctx)
+		r, err := k.Brokers[i].FetchClusterReport(ctx)
 		switch {
 		case err != nil:
 			return err
@@ -161,29 +161,29 @@ func (k *Cluster) Await(ctx context.Context, condition func(*broker.ClusterRepor
 	return nil
 }
 
-// A Verifier checks that a stream loses, duplicates and reorders no records, for example during a
+// A DeliveryVerifier checks that a stream loses, duplicates and reorders no records, for example during a
 // failover. It publishes sequence-numbered records to each shard of a new stream, one at a time,
 // and reads them back with a subscription. It also measures the longest wait for an ack.
-type Verifier struct {
-	client  *client.Client
-	stream  string
-	shards  []shardProgress
-	stop    atomic.Bool
-	tasks   sync.WaitGroup
-	sub     *client.Subscription
-	failure atomic.Pointer[error]
+type DeliveryVerifier struct {
+	client        *client.Client
+	stream        string
+	shards        []shardProgress
+	stopRequested atomic.Bool
+	publishers    sync.WaitGroup
+	sub           *client.Subscription
+	firstErr      atomic.Pointer[error]
 }
 
 // shardProgress counts the acknowledged and received records of one shard.
 type shardProgress struct {
-	acked, received atomic.Uint64
-	maxAckWaitNanos atomic.Int64 // longest wait for an ack since the last call of MaxAckWait
+	ackedRecords, receivedRecords atomic.Uint64
+	maxAckWaitNanos               atomic.Int64 // longest wait for an ack since the last call of MeasureMaxAckWait
 }
 
-// StartVerifier creates the stream and starts publishing and reading in the background. Call Finish
+// StartDeliveryVerifier creates the stream and starts publishing and reading in the background. Call Finish
 // to stop it.
-func StartVerifier(ctx context.Context, c *client.Client, stream string, shards int) (w *Verifier, err error) {
-	w = &Verifier{client: c, stream: stream, shards: make([]shardProgress, shards)}
+func StartDeliveryVerifier(ctx context.Context, c *client.Client, stream string, shards int) (w *DeliveryVerifier, err error) {
+	w = &DeliveryVerifier{client: c, stream: stream, shards: make([]shardProgress, shards)}
 	if err := c.CreateStream(ctx, stream, client.StreamOptions{Shards: uint32(shards)}); err != nil {
 		return nil, err
 	}
@@ -191,16 +191,16 @@ func StartVerifier(ctx context.Context, c *client.Client, stream string, shards 
 	if err != nil {
 		return nil, err
 	}
-	go func() { w.fail(w.follow(ctx)) }() // exits when the subscription is closed
+	go func() { w.recordError(w.receiveLoop(ctx)) }() // exits when the subscription is closed
 	for i := range w.shards {
-		w.tasks.Go(func() { w.fail(w.publish(ctx, i)) })
+		w.publishers.Go(func() { w.recordError(w.publishLoop(ctx, i)) })
 	}
 	return w, nil
 }
 
-func (w *Verifier) fail(err error) {
+func (w *DeliveryVerifier) recordError(err error) {
 	if err != nil {
-		w.failure.CompareAndSwap(nil, &err)
+		w.firstErr.CompareAndSwap(nil, &err)
 	}
 }
 
@@ -208,9 +208,9 @@ func verifierRecord(shard uint32, number uint64) []byte {
 	return binary.LittleEndian.AppendUint64(binary.LittleEndian.AppendUint32(make([]byte, 244, 256), shard), number)
 }
 
-func (w *Verifier) publish(ctx context.Context, shard int) error {
-	for s := &w.shards[shard]; !w.stop.Load(); s.acked.Add(1) {
-		began, number := time.Now(), s.acked.Load()
+func (w *DeliveryVerifier) publishLoop(ctx context.Context, shard int) error {
+	for s := &w.shards[shard]; !w.stopRequested.Load(); s.ackedRecords.Add(1) {
+		began, number := time.Now(), s.ackedRecords.Load()
 		ack, err := w.client.Publish(ctx, w.stream, verifierRecord(uint32(shard), number), client.ToShard(uint32(shard)))
 		if err == nil && uint64(ack.Offset) != number {
 			err = fmt.Errorf("record %d of shard %d was acknowledged at the wrong offset %d", number, shard, ack.Offset)
@@ -225,16 +225,16 @@ func (w *Verifier) publish(ctx context.Context, shard int) error {
 	return nil
 }
 
-func (w *Verifier) follow(ctx context.Context) error {
+func (w *DeliveryVerifier) receiveLoop(ctx context.Context) error {
 	for m, err := range w.sub.All(ctx) {
 		if errors.Is(err, client.ErrClosed) {
 			break
 		}
-		err = cmp.Or(err, checkRecord(&m, w.shards[m.Shard].received.Load()))
+		err = cmp.Or(err, checkRecord(&m, w.shards[m.Shard].receivedRecords.Load()))
 		if err != nil {
 			return err
 		}
-		w.shards[m.Shard].received.Add(1)
+		w.shards[m.Shard].receivedRecords.Add(1)
 	}
 	return nil
 }
@@ -247,10 +247,10 @@ func checkRecord(m *client.Msg, number uint64) error {
 	return nil
 }
 
-// await blocks until condition holds for every shard. It returns an error if ctx is done or a
+// awaitAllShards blocks until condition holds for every shard. It returns an error if ctx is done or a
 // background goroutine has failed.
-func (w *Verifier) await(ctx context.Context, condition func(i int) bool) error {
-	for i := 0; w.failure.Load() == nil; {
+func (w *DeliveryVerifier) awaitAllShards(ctx context.Context, condition func(i int) bool) error {
+	for i := 0; w.firstErr.Load() == nil; {
 		if i == len(w.shards) || ctx.Err() != nil {
 			return ctx.Err()
 		} else if condition(i) {
@@ -259,17 +259,17 @@ func (w *Verifier) await(ctx context.Context, condition func(i int) bool) error 
 			time.Sleep(5 * time.Millisecond)
 		}
 	}
-	return *w.failure.Load()
+	return *w.firstErr.Load()
 }
 
-// MaxAckWait blocks until every shard has acknowledged the given number of additional records. It
+// MeasureMaxAckWait blocks until every shard has acknowledged the given number of additional records. It
 // returns the longest wait for a single ack since the previous call.
-func (w *Verifier) MaxAckWait(ctx context.Context, records uint64) (longest time.Duration, err error) {
+func (w *DeliveryVerifier) MeasureMaxAckWait(ctx context.Context, records uint64) (longest time.Duration, err error) {
 	var targets []uint64
 	for i := range w.shards {
-		targets = append(targets, w.shards[i].acked.Load()+records)
+		targets = append(targets, w.shards[i].ackedRecords.Load()+records)
 	}
-	err = w.await(ctx, func(i int) bool { return w.shards[i].acked.Load() >= targets[i] })
+	err = w.awaitAllShards(ctx, func(i int) bool { return w.shards[i].ackedRecords.Load() >= targets[i] })
 	for i := range w.shards {
 		longest = max(longest, time.Duration(w.shards[i].maxAckWaitNanos.Swap(0)))
 	}
@@ -279,14 +279,14 @@ func (w *Verifier) MaxAckWait(ctx context.Context, records uint64) (longest time
 // Finish stops publishing and returns the number of acknowledged records. It returns an error if a
 // publish failed, or if the live subscription or a new subscription from the earliest offset did
 // not receive every record exactly once and in order.
-func (w *Verifier) Finish(ctx context.Context) (acked uint64, err error) {
-	w.stop.Store(true)
-	w.tasks.Wait()
+func (w *DeliveryVerifier) Finish(ctx context.Context) (acked uint64, err error) {
+	w.stopRequested.Store(true)
+	w.publishers.Wait()
 	defer w.sub.Close()
 	for i := range w.shards {
-		acked += w.shards[i].acked.Load()
+		acked += w.shards[i].ackedRecords.Load()
 	}
-	if err := w.await(ctx, func(i int) bool { return w.shards[i].received.Load() == w.shards[i].acked.Load() }); err != nil {
+	if err := w.awaitAllShards(ctx, func(i int) bool { return w.shards[i].receivedRecords.Load() == w.shards[i].ackedRecords.Load() }); err != nil {
 		return acked, err
 	}
 	again, err := w.client.Subscribe(ctx, w.stream, client.FromEarliest())

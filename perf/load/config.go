@@ -10,20 +10,22 @@ import (
 type Scenario string
 
 const (
-	Pub Scenario = "pub" // publishers only
+	ScenarioPublish Scenario = "pub" // publishers only
 	// publishers and subscribers of all shards; measures end-to-end latency
-	E2E    Scenario = "e2e"
-	FanOut Scenario = "fanout" // few publishers, many subscribers
+	ScenarioEndToEnd Scenario = "e2e"
+	ScenarioFanOut   Scenario = "fanout" // few publishers, many subscribers
 
-	Queue Scenario = "queue"   // publishers and the consumers of one consumer group
-	Cache Scenario = "cache"   // clients that put or get cache values
-	Watch Scenario = "watch"   // clients that put values, and watchers of all changes
-	Count Scenario = "counter" // clients that add to counters
+	ScenarioQueue   Scenario = "queue"   // publishers and the consumers of one consumer group
+	ScenarioCache   Scenario = "cache"   // clients that put or get cache values
+	ScenarioWatch   Scenario = "watch"   // clients that put values, and watchers of all changes
+	ScenarioCounter Scenario = "counter" // clients that add to counters
 )
 
 // UsesCache reports whether the scenario sends requests to a cache instead of a stream. Each cache
 // client has one request in flight at a time.
-func (s Scenario) UsesCache() bool { return s == Cache || s == Watch || s == Count }
+func (s Scenario) UsesCache() bool {
+	return s == ScenarioCache || s == ScenarioWatch || s == ScenarioCounter
+}
 
 // SenderNoun returns the plural noun for the scenario's senders, as used in flags and messages.
 func (s Scenario) SenderNoun() string {
@@ -36,9 +38,9 @@ func (s Scenario) SenderNoun() string {
 // ReceiverNoun returns the plural noun for the scenario's receivers, as used in flags and messages.
 func (s Scenario) ReceiverNoun() string {
 	switch s {
-	case Queue:
+	case ScenarioQueue:
 		return "consumers"
-	case Watch:
+	case ScenarioWatch:
 		return "watchers"
 	}
 	return "subscribers"
@@ -48,29 +50,29 @@ func (s Scenario) ReceiverNoun() string {
 type Durability string
 
 const (
-	// Memory keeps records in memory only.
-	Memory   Durability = "memory"
-	OnCommit Durability = "on_commit" // acknowledged after fsync
-	Periodic Durability = "periodic"  // acknowledged after the write; fsync every 250 ms
-	NoSync   Durability = "none"      // acknowledged after the write; no fsync
+	// InMemory keeps records in memory only.
+	InMemory         Durability = "memory"
+	SyncOnCommit     Durability = "on_commit" // acknowledged after fsync
+	SyncPeriodically Durability = "periodic"  // acknowledged after the write; fsync every 250 ms
+	NoSync           Durability = "none"      // acknowledged after the write; no fsync
 )
 
 // Limits of a Config. Validate rejects values outside them.
 const (
-	maxPublishers  = 4096
-	maxInFlight    = 4096
-	maxSubscribers = 1024
-	maxBatch       = 65536
-	maxBatchBytes  = 15 << 20
-	maxKeys        = 4096
-	maxShards      = 1024
-	maxWorkers     = 4096 // total over all consumers
-	maxAckBatch    = 1000
-	maxBacklog     = 100_000_000
-	maxRuns        = 100
-	minDuration    = 10 * time.Millisecond
-	maxDuration    = 24 * time.Hour
-	maxRate        = 1e9
+	maxPublishers      = 4096
+	maxInFlightBatches = 4096
+	maxSubscribers     = 1024
+	maxBatchRecords    = 65536
+	maxBatchBytes      = 15 << 20
+	maxKeys            = 4096
+	maxShards          = 1024
+	maxWorkers         = 4096 // total over all consumers
+	maxJobsPerAck      = 1000
+	maxBacklogJobs     = 100_000_000
+	maxRuns            = 100
+	minDuration        = 10 * time.Millisecond
+	maxDuration        = 24 * time.Hour
+	maxRecordsPerSec   = 1e9
 )
 
 // Config describes a benchmark. Zero fields are not replaced by defaults, so start with the result
@@ -78,26 +80,26 @@ const (
 type Config struct {
 	Scenario Scenario `json:"scenario"`
 
-	// Rate is the target number of records per second over all publishers (open loop). Zero selects
-	// a closed loop, in which each publisher sends as fast as InFlight allows.
-	Rate float64 `json:"rate"`
+	// RecordsPerSec is the target number of records per second over all publishers (open loop). Zero selects
+	// a closed loop, in which each publisher sends as fast as InFlightBatches allows.
+	RecordsPerSec float64 `json:"rate"`
 	// Publishers is the number of concurrent publishers or cache clients.
 	Publishers int `json:"publishers"`
-	// InFlight is the maximum number of unacknowledged batches per publisher. If InFlight and Batch
+	// InFlightBatches is the maximum number of unacknowledged batches per publisher. If InFlightBatches and Batch
 	// are both 1, the publisher uses the synchronous publish call. In the Queue scenario, a batch
 	// stays in flight until consumers have finished as many jobs as it contains.
-	InFlight int `json:"in_flight"`
-	// Unacked publishes without requesting acks. InFlight is then ignored.
-	Unacked bool `json:"unacked"`
-	// Size is the length of each payload in bytes. End-to-end latency is measured only if Size is
-	// at least StampBytes.
-	Size int `json:"size"`
-	// Batch is the number of records published together.
-	Batch int `json:"batch"`
-	// Keys is the number of keys that each publisher cycles through. Zero publishes records without
+	InFlightBatches int `json:"in_flight"`
+	// NoAcks publishes without requesting acks. InFlightBatches is then ignored.
+	NoAcks bool `json:"unacked"`
+	// PayloadBytes is the length of each payload in bytes. End-to-end latency is measured only if Size is
+	// at least TimestampHeaderBytes.
+	PayloadBytes int `json:"size"`
+	// BatchRecords is the number of records published together.
+	BatchRecords int `json:"batch"`
+	// KeysPerPublisher is the number of keys that each publisher cycles through. Zero publishes records without
 	// a key, which all go to shard 0. In the Count scenario, it is the number of counters, which
 	// all clients share.
-	Keys int `json:"keys"`
+	KeysPerPublisher int `json:"keys"`
 
 	// Stream names an existing stream to use. If it is empty, each run creates a temporary stream
 	// with the given Shards and Durability.
@@ -107,19 +109,19 @@ type Config struct {
 
 	// Subscribers is the number of subscribers, consumers or watchers. Slow is how many of the
 	// subscribers never read; the others read the whole stream.
-	Subscribers int `json:"subscribers"`
-	Slow        int `json:"slow"`
-	// Workers is the number of jobs that each consumer processes concurrently.
-	Workers int `json:"workers"`
-	// AckBatch is the maximum number of jobs that a worker acknowledges in one request.
-	AckBatch int `json:"ack_batch"`
-	// Backlog is the number of jobs to publish before the consumers start. If it is positive,
+	Subscribers     int `json:"subscribers"`
+	SlowSubscribers int `json:"slow"`
+	// WorkersPerConsumer is the number of jobs that each consumer processes concurrently.
+	WorkersPerConsumer int `json:"workers"`
+	// JobsPerAck is the maximum number of jobs that a worker acknowledges in one request.
+	JobsPerAck int `json:"ack_batch"`
+	// BacklogJobs is the number of jobs to publish before the consumers start. If it is positive,
 	// nothing is published during the measurement, which ends early once the last job is finished.
 	// If it is zero, publishers and consumers run concurrently.
-	Backlog int `json:"backlog"`
-	// Get makes cache clients get values instead of putting them. The values are stored before the
+	BacklogJobs int `json:"backlog"`
+	// CacheGets makes cache clients get values instead of putting them. The values are stored before the
 	// run starts.
-	Get bool `json:"get"`
+	CacheGets bool `json:"get"`
 
 	// Duration is the length of the measured period, which follows the Warmup period.
 	Duration time.Duration `json:"duration_ns"`
@@ -128,40 +130,40 @@ type Config struct {
 	// first and discarded, because the first run on a fresh process is slower.
 	Runs int `json:"runs"`
 
-	// Progress, if not nil, is called after each sample. Calls are never concurrent, and sampling
+	// OnProgress, if not nil, is called after each sample. Calls are never concurrent, and sampling
 	// is blocked until the call returns.
-	Progress func(Progress) `json:"-"`
+	OnProgress func(Progress) `json:"-"`
 }
 
 // receiverCount returns the number of subscribers, including slow ones, or the total number of
 // workers in the Queue scenario.
 func (c Config) receiverCount() int {
-	if c.Scenario == Queue {
-		return c.Subscribers * c.Workers
+	if c.Scenario == ScenarioQueue {
+		return c.Subscribers * c.WorkersPerConsumer
 	}
 	return c.Subscribers
 }
 
-// Defaults returns the default Config for a scenario.
-func Defaults(scenario Scenario) Config {
+// DefaultConfig returns the default Config for a scenario.
+func DefaultConfig(scenario Scenario) Config {
 	c := Config{
-		Scenario: scenario, Publishers: 64, InFlight: 64, Size: 256, Batch: 1, Keys: 48, Shards: 48, Durability: Memory,
+		Scenario: scenario, Publishers: 64, InFlightBatches: 64, PayloadBytes: 256, BatchRecords: 1, KeysPerPublisher: 48, Shards: 48, Durability: InMemory,
 		Duration: 10 * time.Second, Warmup: 2 * time.Second, Runs: 1,
 	}
 	switch scenario {
-	case E2E:
-		c.Publishers, c.InFlight, c.Subscribers = 8, 8, 1
-	case FanOut:
-		c.Publishers, c.InFlight, c.Batch, c.Keys, c.Shards, c.Subscribers = 1, 16, 64, 0, 1, 10
-	case Queue:
-		c.Publishers, c.InFlight, c.Batch, c.Shards, c.Durability = 4, 32, 64, 8, OnCommit
-		c.Subscribers, c.Workers, c.AckBatch = 8, 64, 1
-	case Cache:
-		c.InFlight, c.Shards = 1, 8
-	case Count:
-		c.InFlight, c.Shards, c.Keys, c.Size = 1, 8, 1000, 0
-	case Watch:
-		c.Publishers, c.InFlight, c.Shards, c.Subscribers = 1, 1, 1, 50
+	case ScenarioEndToEnd:
+		c.Publishers, c.InFlightBatches, c.Subscribers = 8, 8, 1
+	case ScenarioFanOut:
+		c.Publishers, c.InFlightBatches, c.BatchRecords, c.KeysPerPublisher, c.Shards, c.Subscribers = 1, 16, 64, 0, 1, 10
+	case ScenarioQueue:
+		c.Publishers, c.InFlightBatches, c.BatchRecords, c.Shards, c.Durability = 4, 32, 64, 8, SyncOnCommit
+		c.Subscribers, c.WorkersPerConsumer, c.JobsPerAck = 8, 64, 1
+	case ScenarioCache:
+		c.InFlightBatches, c.Shards = 1, 8
+	case ScenarioCounter:
+		c.InFlightBatches, c.Shards, c.KeysPerPublisher, c.PayloadBytes = 1, 8, 1000, 0
+	case ScenarioWatch:
+		c.Publishers, c.InFlightBatches, c.Shards, c.Subscribers = 1, 1, 1, 50
 	}
 	return c
 }
@@ -177,44 +179,44 @@ func (c Config) Validate(t Target) error {
 			addProblem("%s is %d; give a number from %d to %d", name, value, low, high)
 		}
 	}
-	if c.Rate < 0 || c.Rate > maxRate || c.Rate != c.Rate {
-		addProblem("rate is %v; give records per second, at most %.0f, or 0 for a closed loop", c.Rate, float64(maxRate))
+	if c.RecordsPerSec < 0 || c.RecordsPerSec > maxRecordsPerSec || c.RecordsPerSec != c.RecordsPerSec {
+		addProblem("rate is %v; give records per second, at most %.0f, or 0 for a closed loop", c.RecordsPerSec, float64(maxRecordsPerSec))
 	}
 	checkRange(c.Scenario.SenderNoun(), c.Publishers, 1, maxPublishers)
-	if !c.Unacked {
-		checkRange("in-flight", c.InFlight, 1, maxInFlight)
+	if !c.NoAcks {
+		checkRange("in-flight", c.InFlightBatches, 1, maxInFlightBatches)
 	}
-	checkRange("size", c.Size, 0, maxBatchBytes)
-	checkRange("batch", c.Batch, 1, maxBatch)
-	if c.Size*c.Batch > maxBatchBytes {
+	checkRange("size", c.PayloadBytes, 0, maxBatchBytes)
+	checkRange("batch", c.BatchRecords, 1, maxBatchRecords)
+	if c.PayloadBytes*c.BatchRecords > maxBatchBytes {
 		addProblem("batches of %d records of %d bytes do not fit into a frame; give at most %d bytes in all",
-			c.Batch, c.Size, maxBatchBytes)
+			c.BatchRecords, c.PayloadBytes, maxBatchBytes)
 	}
 	// minimum returns the lower limit of an option: 1 if the scenario requires it, and otherwise 0.
 	minimum := func(needed bool) int { return map[bool]int{true: 1}[needed] }
-	checkRange("keys", c.Keys, minimum(c.Scenario.UsesCache()), maxKeys)
+	checkRange("keys", c.KeysPerPublisher, minimum(c.Scenario.UsesCache()), maxKeys)
 	if c.Stream == "" {
 		checkRange("shards", c.Shards, 1, maxShards)
 		switch c.Durability {
-		case Memory, OnCommit, Periodic, NoSync:
+		case InMemory, SyncOnCommit, SyncPeriodically, NoSync:
 		default:
 			addProblem("durability is %q; give memory, on_commit, periodic or none", c.Durability)
 		}
 	}
-	checkRange(c.Scenario.ReceiverNoun(), c.Subscribers, minimum(c.Scenario == Queue || c.Scenario == Watch), maxSubscribers)
-	if c.Scenario == Queue {
-		checkRange("workers", c.Workers, 1, maxWorkers/max(c.Subscribers, 1))
-		checkRange("ack-batch", c.AckBatch, 1, maxAckBatch)
-		checkRange("backlog", c.Backlog, 0, maxBacklog)
-		if c.Backlog > 0 && c.Rate > 0 {
-			addProblem("rate is %v, but rate and backlog cannot be combined; remove one of them", c.Rate)
+	checkRange(c.Scenario.ReceiverNoun(), c.Subscribers, minimum(c.Scenario == ScenarioQueue || c.Scenario == ScenarioWatch), maxSubscribers)
+	if c.Scenario == ScenarioQueue {
+		checkRange("workers", c.WorkersPerConsumer, 1, maxWorkers/max(c.Subscribers, 1))
+		checkRange("ack-batch", c.JobsPerAck, 1, maxJobsPerAck)
+		checkRange("backlog", c.BacklogJobs, 0, maxBacklogJobs)
+		if c.BacklogJobs > 0 && c.RecordsPerSec > 0 {
+			addProblem("rate is %v, but rate and backlog cannot be combined; remove one of them", c.RecordsPerSec)
 		}
-		if c.Durability == Memory {
+		if c.Durability == InMemory {
 			addProblem("durability is memory, but consumer groups need a durable stream; give on_commit, periodic or none")
 		}
 	}
-	if c.Slow < 0 || c.Slow > 0 && c.Slow >= c.Subscribers {
-		addProblem("slow is %d of %d subscribers; leave at least one that reads", c.Slow, c.Subscribers)
+	if c.SlowSubscribers < 0 || c.SlowSubscribers > 0 && c.SlowSubscribers >= c.Subscribers {
+		addProblem("slow is %d of %d subscribers; leave at least one that reads", c.SlowSubscribers, c.Subscribers)
 	}
 	if c.Duration < minDuration || c.Duration > maxDuration {
 		addProblem("duration is %v; give %v to %v", c.Duration, minDuration, maxDuration)
@@ -223,8 +225,8 @@ func (c Config) Validate(t Target) error {
 		addProblem("warmup is %v; give 0 to %v", c.Warmup, maxDuration)
 	}
 	checkRange("runs", c.Runs, 1, maxRuns)
-	sent, enough := c.wireBytes(c.Rate*(c.Duration+c.Warmup).Seconds()), minUnackedBytes(t)
-	if c.Unacked && c.Rate > 0 && sent < enough {
+	sent, enough := c.wireBytes(c.RecordsPerSec*(c.Duration+c.Warmup).Seconds()), minBytesForNoAckRun(t)
+	if c.NoAcks && c.RecordsPerSec > 0 && sent < enough {
 		addProblem("this rate sends %.0f MB without acks, but client and network buffers hold %.0f MB, "+
 			"and a valid run must send at least twice that; raise rate, duration or size", sent/1e6, enough/2e6)
 	}
@@ -235,8 +237,8 @@ func (c Config) Validate(t Target) error {
 const recordOverheadBytes = 4
 
 // wireBytes returns the approximate encoded size of n records.
-func (c Config) wireBytes(n float64) float64 { return n * float64(c.Size+recordOverheadBytes) }
+func (c Config) wireBytes(n float64) float64 { return n * float64(c.PayloadBytes+recordOverheadBytes) }
 
-// minUnackedBytes returns the minimum number of bytes that a run without acks must send to be
+// minBytesForNoAckRun returns the minimum number of bytes that a run without acks must send to be
 // valid. A smaller run would mostly measure how fast buffers fill.
-func minUnackedBytes(t Target) float64 { return 2 * float64(t.Info().BufferBytes) }
+func minBytesForNoAckRun(t Target) float64 { return 2 * float64(t.Info().MaxBufferedBytes) }

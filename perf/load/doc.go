@@ -2,10 +2,10 @@
 // record counts, and reports throughput, latency and the resource usage of both
 // sides. The felix bench command and the programs under perf use it.
 //
-//	report, err := load.Run(ctx, target, load.Defaults(load.Pub))
+//	report, err := load.Run(ctx, target, load.DefaultConfig(load.ScenarioPublish))
 //
 // The package implements scheduling, in-flight windows, latency histograms and
-// validation. A [Target] implements the transport: [Felix] uses the public Go
+// validation. A [Target] implements the transport: [FelixTarget] uses the public Go
 // client, and perf/harness/matrix has a Target for NATS.
 //
 //	schedule -> publisher -> Target ... broker ... Target -> reader
@@ -43,7 +43,7 @@
 //     the broker did not restart.
 //  2. Every reading subscriber received every acknowledged record exactly once.
 //     The consumers of a queue count as a single subscriber.
-//  3. The broker's final state passes the [Checker]: every job is finished,
+//  3. The broker's final state passes the [FinalStateChecker]: every job is finished,
 //     dead-lettered or unprocessed, every key holds its last written value, and
 //     the counters sum to the number of acknowledged adds.
 //  4. A run without acks sent at least twice the capacity of all buffers, and

@@ -39,7 +39,9 @@ type fakeTarget struct {
 	closed       int
 }
 
-func (f *fakeTarget) Info() Info { return Info{Broker: "fake", BufferBytes: f.buffers} }
+func (f *fakeTarget) Info() TargetInfo {
+	return TargetInfo{BrokerName: "fake", MaxBufferedBytes: f.buffers}
+}
 
 func (f *fakeTarget) Open(_ context.Context, c Config) (Stream, error) {
 	if c.Stream == "nowhere" {
@@ -58,7 +60,7 @@ func (f *fakeTarget) Close(context.Context) error {
 	return nil
 }
 
-func (f *fakeTarget) Counters(context.Context) (Counters, error) {
+func (f *fakeTarget) FetchCounters(context.Context) (Counters, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.counterCalls++
@@ -68,29 +70,29 @@ func (f *fakeTarget) Counters(context.Context) (Counters, error) {
 	case f.fault.gone && f.counterCalls > 1:
 		return nil, errors.New("connection refused")
 	}
-	c := Counters{StartTime: 1, AppendedRecords: float64(f.records), CPUSeconds: float64(f.counterCalls) / 100, RSSBytes: 5e6, Syncs: float64(f.batches)}
+	c := Counters{ProcessStartTime: 1, AppendedRecords: float64(f.records), CPUSeconds: float64(f.counterCalls) / 100, RSSBytes: 5e6, DiskSyncs: float64(f.batches)}
 	if f.records > 0 {
 		c[AppendedRecords] += float64(f.fault.appended)
 	}
 	if f.fault.restart {
-		c[StartTime] = float64(f.counterCalls)
+		c[ProcessStartTime] = float64(f.counterCalls)
 	}
 	return c, nil
 }
 
-func (f *fakeTarget) Publisher(_ context.Context, _ int, keys []string, settle Settle) (Publisher, error) {
+func (f *fakeTarget) NewPublisher(_ context.Context, _ int, keys []string, reportOutcome OutcomeFunc) (Publisher, error) {
 	f.keys = append(f.keys, keys...)
-	return &fakePublisher{f, settle}, nil
+	return &fakePublisher{f, reportOutcome}, nil
 }
 
 type fakePublisher struct {
 	f      *fakeTarget
-	settle Settle
+	settle OutcomeFunc
 }
 
 func (p *fakePublisher) Flush(context.Context) error { return p.f.fault.flush }
 
-func (p *fakePublisher) Publish(_ context.Context, token, _ int, records [][]byte) {
+func (p *fakePublisher) Publish(_ context.Context, batchID, _ int, records [][]byte) {
 	f := p.f
 	f.mu.Lock()
 	f.batches++
@@ -99,16 +101,16 @@ func (p *fakePublisher) Publish(_ context.Context, token, _ int, records [][]byt
 	if f.slow != nil {
 		f.slow(number)
 	}
-	outcome := Outcome{Status: Acked}
-	if f.config.Unacked {
-		outcome.Status = Sent
+	outcome := PublishOutcome{Status: Acked}
+	if f.config.NoAcks {
+		outcome.Status = SentWithoutAck
 	}
 	switch number {
 	case f.fault.reject:
-		p.settle(token, Outcome{Rejected, errors.New("too many")}, time.Now())
+		p.settle(batchID, PublishOutcome{Rejected, errors.New("too many")}, time.Now())
 		return
 	case f.fault.unknown:
-		outcome = Outcome{Unknown, errors.New("the ack was lost")}
+		outcome = PublishOutcome{OutcomeUnknown, errors.New("the ack was lost")}
 	}
 	f.mu.Lock()
 	for _, record := range records {
@@ -125,14 +127,14 @@ func (p *fakePublisher) Publish(_ context.Context, token, _ int, records [][]byt
 	}
 	f.mu.Unlock()
 	if number != f.fault.silent {
-		p.settle(token, outcome, time.Now())
+		p.settle(batchID, outcome, time.Now())
 	}
 	if number == f.fault.double {
-		p.settle(token, outcome, time.Now())
+		p.settle(batchID, outcome, time.Now())
 	}
 }
 
-func (f *fakeTarget) Subscribe(_ context.Context, _ int, slow bool) (Receive, error) {
+func (f *fakeTarget) Subscribe(_ context.Context, _ int, slow bool) (ReceiveFunc, error) {
 	if slow {
 		return nil, nil // Receive is never called for a slow subscriber.
 	}

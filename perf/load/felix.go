@@ -22,10 +22,10 @@ import (
 type Felix struct {
 	// Addr is the HOST:PORT of the broker.
 	Addr string
-	// Admin is the HOST:PORT or http://HOST:PORT of the broker's admin listener. If it is empty,
+	// AdminAddr is the HOST:PORT or http://HOST:PORT of the broker's admin listener. If it is empty,
 	// Config.Stream must name an existing stream, and the results are not checked against the
 	// broker's metrics.
-	Admin string
+	AdminAddr string
 	// AdminTransport sends the requests to Admin. Nil means http.DefaultTransport.
 	AdminTransport http.RoundTripper
 	// AdminToken returns the bearer token for a request to Admin. Nil means Token.
@@ -40,31 +40,31 @@ type Felix struct {
 	Transport client.Transport
 	// PublishOptions are applied to every publisher.
 	PublishOptions []client.PublishOption
-	// Cores is the number of addresses that the broker advertises, one per listening core. A client
+	// ListenerCount is the number of addresses that the broker advertises, one per listening core. A client
 	// opens a connection to each of them.
-	Cores int
+	ListenerCount int
 }
 
 const (
 	// maxReaderClients limits the number of clients used by reading subscribers. Additional
 	// subscribers share these clients round-robin.
 	maxReaderClients = 64
-	// clientDeadline is how long the client retries a request.
-	clientDeadline = 15 * time.Second
-	// connectionBytes is the maximum that the client and the kernel buffer per connection: 4 client
+	// clientRetryTimeout is how long the client retries a request.
+	clientRetryTimeout = 15 * time.Second
+	// bufferBytesPerConnection is the maximum that the client and the kernel buffer per connection: 4 client
 	// streams of 4 MiB for publishing, a send window of 64 MiB, and 14 MiB in the buffers of both
 	// sockets.
-	connectionBytes = (16 + 64 + 14) << 20
+	bufferBytesPerConnection = (16 + 64 + 14) << 20
 )
 
 // Info implements Target.
-func (f Felix) Info() Info {
-	return Info{Broker: "felix", BufferBytes: int64(max(f.Cores, 1)) * connectionBytes}
+func (f Felix) Info() TargetInfo {
+	return TargetInfo{BrokerName: "felix", MaxBufferedBytes: int64(max(f.ListenerCount, 1)) * bufferBytesPerConnection}
 }
 
-// Counters implements Target by reading the broker's /metrics endpoint.
-func (f Felix) Counters(ctx context.Context) (Counters, error) {
-	if f.Admin == "" {
+// FetchCounters implements Target by reading the broker's /metrics endpoint.
+func (f Felix) FetchCounters(ctx context.Context) (Counters, error) {
+	if f.AdminAddr == "" {
 		return Counters{}, nil
 	}
 	response, err := f.AdminRequest(ctx, http.MethodGet, "/metrics", nil)
@@ -80,46 +80,46 @@ func (f Felix) withDefaultNames() Felix {
 // Open implements Target.
 func (f Felix) Open(ctx context.Context, c Config) (Stream, error) {
 	f = f.withDefaultNames()
-	s := &felixStream{felix: f, config: c, name: c.Stream}
+	s := &felixStream{target: f, config: c, name: c.Stream}
 	var err error
-	s.writer, err = f.Dial(ctx)
+	s.publishClient, err = f.Dial(ctx)
 	if err != nil {
 		return nil, err
 	}
 	switch {
-	case c.Stream == "" && f.Admin == "":
+	case c.Stream == "" && f.AdminAddr == "":
 		err = errors.New("no stream to use: specify an existing stream, or an admin address to create one")
 	case c.Stream == "":
 		s.name = "bench-" + strings.ToLower(rand.Text())
 		err = f.CreateStream(ctx, s.name, c)
-	case f.Admin != "":
+	case f.AdminAddr != "":
 		_, err = f.AdminRequest(ctx, http.MethodGet, f.collectionPath("stream")+"/"+url.PathEscape(c.Stream), nil)
 	default: // If the broker creates streams on first use, this request creates the stream.
-		_, err = s.writer.StreamInfo(ctx, c.Stream)
+		_, err = s.publishClient.StreamInfo(ctx, c.Stream)
 		if errors.Is(err, client.ErrNotFound) {
 			err = fmt.Errorf("%w: %q in namespace %s of tenant %s", ErrNoStream, c.Stream, f.Namespace, f.Tenant)
 		}
 	}
 	if err != nil {
-		return nil, errors.Join(err, s.writer.Close())
+		return nil, errors.Join(err, s.publishClient.Close())
 	}
 	return s, nil
 }
 
 // A felixStream implements Stream for a felix stream or cache. It owns the clients of one run.
 type felixStream struct {
-	felix  Felix
-	config Config
-	name   string
-	writer *client.Client // shared by all publishers
+	target        Felix
+	config        Config
+	name          string
+	publishClient *client.Client // shared by all publishers
 
-	mu          sync.Mutex
-	readers     []*client.Client // clients of reading subscribers; guarded by mu
-	slowClients []*client.Client // one client per slow subscriber; guarded by mu
+	mu                    sync.Mutex
+	readerClients         []*client.Client // clients of reading subscribers; guarded by mu
+	slowSubscriberClients []*client.Client // one client per slow subscriber; guarded by mu
 
-	cacheClients []*cacheClient  // cache scenarios: one per publisher
-	groups       []*client.Group // Queue scenario: one per consumer
-	stopWatches  []func()        // Watch scenario: one per watcher
+	cacheClients   []*cacheClient  // cache scenarios: one per publisher
+	consumerGroups []*client.Group // Queue scenario: one per consumer
+	stopWatches    []func()        // Watch scenario: one per watcher
 }
 
 // Dial returns a new client for the broker. The client uses one connection per broker core, and the
@@ -128,7 +128,7 @@ func (f Felix) Dial(ctx context.Context) (*client.Client, error) {
 	f = f.withDefaultNames()
 	options := []client.Option{
 		client.WithTenant(f.Tenant), client.WithNamespace(f.Namespace), client.WithToken(f.Token),
-		client.WithTuning(client.Tuning{RetryTimeout: clientDeadline, CloseTimeout: clientDeadline}),
+		client.WithTuning(client.Tuning{RetryTimeout: clientRetryTimeout, CloseTimeout: clientRetryTimeout}),
 		client.WithTransport(f.Transport),
 	}
 	if f.CAFile != "" {
@@ -140,36 +140,36 @@ func (f Felix) Dial(ctx context.Context) (*client.Client, error) {
 	return client.Dial(ctx, f.Addr, options...)
 }
 
-func (s *felixStream) Publisher(ctx context.Context, index int, keys []string, settle Settle) (Publisher, error) {
+func (s *felixStream) NewPublisher(ctx context.Context, index int, keys []string, reportOutcome OutcomeFunc) (Publisher, error) {
 	if s.config.Scenario.UsesCache() {
-		return s.newCacheClient(ctx, index, keys, settle)
+		return s.newCacheClient(ctx, index, keys, reportOutcome)
 	}
-	options := slices.Clone(s.felix.PublishOptions)
-	if s.config.Unacked {
+	options := slices.Clone(s.target.PublishOptions)
+	if s.config.NoAcks {
 		options = append(options, client.NoAck())
 	}
-	out, err := s.writer.Publisher(s.name, options...)
+	out, err := s.publishClient.Publisher(s.name, options...)
 	if err != nil {
 		return nil, err
 	}
-	window := s.config.window()
+	window := s.config.maxBatchesInFlight()
 	p := &felixPublisher{
-		out:         out,
-		synchronous: !s.config.Unacked && window == 1 && s.config.Batch == 1,
-		keyOptions:  [][]client.PublishOption{nil},
+		publisher:    out,
+		synchronous:  !s.config.NoAcks && window == 1 && s.config.BatchRecords == 1,
+		optionsByKey: [][]client.PublishOption{nil},
 	}
 	for _, key := range keys {
-		p.keyOptions = append(p.keyOptions, []client.PublishOption{client.Key(key)})
+		p.optionsByKey = append(p.optionsByKey, []client.PublishOption{client.Key(key)})
 	}
-	for token := range window {
-		p.callbacks = append(p.callbacks, func(_ client.Ack, err error) {
+	for batchID := range window {
+		p.ackCallbacks = append(p.ackCallbacks, func(_ client.Ack, err error) {
 			switch {
 			case err != nil:
-				settle(token, outcomeFromError(err), time.Now())
-			case s.config.Unacked:
-				settle(token, Outcome{Status: Sent}, time.Time{})
+				reportOutcome(batchID, outcomeFromError(err), time.Now())
+			case s.config.NoAcks:
+				reportOutcome(batchID, PublishOutcome{Status: SentWithoutAck}, time.Time{})
 			default:
-				settle(token, Outcome{Status: Acked}, time.Now())
+				reportOutcome(batchID, PublishOutcome{Status: Acked}, time.Now())
 			}
 		})
 	}
@@ -177,47 +177,47 @@ func (s *felixStream) Publisher(ctx context.Context, index int, keys []string, s
 }
 
 // outcomeFromError classifies a client error as Rejected or Unknown.
-func outcomeFromError(err error) Outcome {
+func outcomeFromError(err error) PublishOutcome {
 	var rejection *client.Error
 	if errors.As(err, &rejection) && rejection.Retry != client.RetryOutcomeUnknown {
-		return Outcome{Rejected, err}
+		return PublishOutcome{Rejected, err}
 	}
-	return Outcome{Unknown, err}
+	return PublishOutcome{OutcomeUnknown, err}
 }
 
 // A felixPublisher implements Publisher with the client's completion callbacks, which run on the
 // goroutine that reads the acks.
 type felixPublisher struct {
-	out         *client.Publisher
-	synchronous bool                      // use the blocking Publish call, with one record in flight
-	keyOptions  [][]client.PublishOption  // indexed by key index + 1; element 0 means no key
-	callbacks   []func(client.Ack, error) // indexed by token
+	publisher    *client.Publisher
+	synchronous  bool                      // use the blocking Publish call, with one record in flight
+	optionsByKey [][]client.PublishOption  // indexed by key index + 1; element 0 means no key
+	ackCallbacks []func(client.Ack, error) // indexed by token
 }
 
-func (p *felixPublisher) Publish(ctx context.Context, token, key int, records [][]byte) {
-	options, done := p.keyOptions[key+1], p.callbacks[token]
+func (p *felixPublisher) Publish(ctx context.Context, batchID, key int, records [][]byte) {
+	options, done := p.optionsByKey[key+1], p.ackCallbacks[batchID]
 	switch {
 	case p.synchronous:
-		done(p.out.Publish(ctx, records[0], options...))
+		done(p.publisher.Publish(ctx, records[0], options...))
 	case len(records) == 1:
-		p.out.PublishAsync(ctx, records[0], done, options...)
+		p.publisher.PublishAsync(ctx, records[0], done, options...)
 	default:
-		p.out.PublishBatchAsync(ctx, records, done, options...)
+		p.publisher.PublishBatchAsync(ctx, records, done, options...)
 	}
 }
 
-func (p *felixPublisher) Flush(ctx context.Context) error { return p.out.Flush(ctx) }
+func (p *felixPublisher) Flush(ctx context.Context) error { return p.publisher.Flush(ctx) }
 
-func (s *felixStream) Subscribe(ctx context.Context, index int, slow bool) (Receive, error) {
-	if s.config.Scenario == Queue {
+func (s *felixStream) Subscribe(ctx context.Context, index int, slow bool) (ReceiveFunc, error) {
+	if s.config.Scenario == ScenarioQueue {
 		return s.newQueueWorker(ctx, index)
 	}
 	c, err := s.subscriberClient(ctx, index, slow)
 	if err != nil {
 		return nil, err
 	}
-	if s.config.Scenario == Watch {
-		return s.watch(ctx, c)
+	if s.config.Scenario == ScenarioWatch {
+		return s.startWatch(ctx, c)
 	}
 	sub, err := c.Subscribe(ctx, s.name, client.FromLatest())
 	if err != nil {
@@ -245,17 +245,17 @@ func (s *felixStream) Subscribe(ctx context.Context, index int, slow bool) (Rece
 func (s *felixStream) subscriberClient(ctx context.Context, index int, slow bool) (*client.Client, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if slot := index % maxReaderClients; !slow && slot < len(s.readers) {
-		return s.readers[slot], nil
+	if slot := index % maxReaderClients; !slow && slot < len(s.readerClients) {
+		return s.readerClients[slot], nil
 	}
-	c, err := s.felix.Dial(ctx)
+	c, err := s.target.Dial(ctx)
 	switch {
 	case err != nil:
 		return nil, err
 	case slow:
-		s.slowClients = append(s.slowClients, c)
+		s.slowSubscriberClients = append(s.slowSubscriberClients, c)
 	default:
-		s.readers = append(s.readers, c)
+		s.readerClients = append(s.readerClients, c)
 	}
 	return c, nil
 }
@@ -267,11 +267,11 @@ func (s *felixStream) Close(ctx context.Context) error {
 		end()
 	}
 	var closing sync.WaitGroup
-	for _, g := range s.groups {
+	for _, g := range s.consumerGroups {
 		closing.Go(func() { _ = g.Close() })
 	}
 	closing.Wait()
-	for _, c := range append(append(s.readers, s.slowClients...), s.writer) {
+	for _, c := range append(append(s.readerClients, s.slowSubscriberClients...), s.publishClient) {
 		closing.Go(func() { _ = c.Close() }) // All relevant acks have already been received.
 	}
 	closing.Wait()
@@ -279,7 +279,7 @@ func (s *felixStream) Close(ctx context.Context) error {
 		return nil
 	}
 	kind := s.config.Scenario.resourceKind()
-	if err := s.felix.deleteResource(ctx, kind, s.name); err != nil {
+	if err := s.target.deleteResource(ctx, kind, s.name); err != nil {
 		return fmt.Errorf("delete temporary %s %s: %w", kind, s.name, err)
 	}
 	return nil

@@ -16,7 +16,7 @@ import (
 // bufferless is a Target that reports no buffers, so that short runs without acks are valid.
 type bufferless struct{ Target }
 
-func (b bufferless) Info() Info { return Info{} }
+func (b bufferless) Info() TargetInfo { return TargetInfo{} }
 
 // TestScenariosAgainstRealBroker briefly runs every scenario against an embedded broker over real
 // sockets.
@@ -30,22 +30,22 @@ func TestScenariosAgainstRealBroker(t *testing.T) {
 			t.Error(err)
 		}
 	}()
-	target := Felix{Addr: server.Addr().String(), Admin: server.AdminAddr().String(), CAFile: server.CAFile(), Cores: len(server.Ports())}
+	target := Felix{Addr: server.Addr().String(), AdminAddr: server.AdminAddr().String(), CAFile: server.CAFile(), ListenerCount: len(server.Ports())}
 	for name, change := range map[string]func(c *Config){
 		"pub":         func(c *Config) { c.Subscribers = 0 },
-		"one by one":  func(c *Config) { c.InFlight, c.Batch, c.Keys = 1, 1, 0 },
-		"unacked":     func(c *Config) { c.Unacked = true },
-		"durable":     func(c *Config) { c.Durability, c.Subscribers, c.Slow = OnCommit, 3, 1 },
-		"tenant open": func(c *Config) { c.Rate = 2000 },
+		"one by one":  func(c *Config) { c.InFlightBatches, c.BatchRecords, c.KeysPerPublisher = 1, 1, 0 },
+		"unacked":     func(c *Config) { c.NoAcks = true },
+		"durable":     func(c *Config) { c.Durability, c.Subscribers, c.SlowSubscribers = SyncOnCommit, 3, 1 },
+		"tenant open": func(c *Config) { c.RecordsPerSec = 2000 },
 		"quic":        func(*Config) {},
 	} {
 		t.Run(name, func(t *testing.T) {
-			c := Defaults(E2E)
-			c.Publishers, c.Batch, c.Shards, c.Warmup, c.Duration = 3, 5, 6, 0, 100*time.Millisecond
+			c := DefaultConfig(ScenarioEndToEnd)
+			c.Publishers, c.BatchRecords, c.Shards, c.Warmup, c.Duration = 3, 5, 6, 0, 100*time.Millisecond
 			change(&c)
 			target := target
 			target.Transport = client.TCP
-			if c.Unacked {
+			if c.NoAcks {
 				target.Transport = client.QUIC // The packet metrics cover UDP only.
 			}
 			target.Tenant, _, _ = strings.Cut(name, " ")
@@ -53,10 +53,10 @@ func TestScenariosAgainstRealBroker(t *testing.T) {
 				target.Transport = client.QUIC
 			}
 			r := runUntilMeasured(t, bufferless{target}, c)
-			if r.Void || r.Acked == 0 || r.Acked != r.Offered || r.Delivered != r.Acked*int64(c.Subscribers-c.Slow) || r.CountedAt != "broker" {
-				t.Errorf("void %q, notes %q, %+v", r.VoidReasons, r.Notes, r)
+			if r.Invalid || r.AckedRecords == 0 || r.AckedRecords != r.OfferedRecords || r.DeliveredRecords != r.AckedRecords*int64(c.Subscribers-c.SlowSubscribers) || r.ThroughputCountedBy != "broker" {
+				t.Errorf("void %q, notes %q, %+v", r.InvalidReasons, r.Warnings, r)
 			}
-			if (r.Ack == nil) != c.Unacked || (r.E2E == nil) != (c.Subscribers == 0) || r.BrokerCPUCores == nil || (r.PacketBytes == nil) != (target.Transport == client.TCP) {
+			if (r.AckLatency == nil) != c.NoAcks || (r.EndToEndLatency == nil) != (c.Subscribers == 0) || r.BrokerCPUCores == nil || (r.MeanPacketBytes == nil) != (target.Transport == client.TCP) {
 				t.Errorf("%+v", r.Metrics)
 			}
 		})
@@ -67,15 +67,15 @@ func TestScenariosAgainstRealBroker(t *testing.T) {
 		disturb  func(ctx context.Context, s *felixStream) error // runs before the final check
 		void     string
 	}{
-		"queue": {scenario: Queue},
-		"queue, a job too many": {scenario: Queue, void: "jobs, but the group", disturb: func(ctx context.Context, s *felixStream) error {
-			if _, err := s.writer.Publish(ctx, s.name, nil); err != nil {
+		"queue": {scenario: ScenarioQueue},
+		"queue, a job too many": {scenario: ScenarioQueue, void: "jobs, but the group", disturb: func(ctx context.Context, s *felixStream) error {
+			if _, err := s.publishClient.Publish(ctx, s.name, nil); err != nil {
 				return err
 			}
-			got := make(chan error, len(s.groups)) // any consumer may have the job
+			got := make(chan error, len(s.consumerGroups)) // any consumer may have the job
 			ctx, stop := context.WithCancel(ctx)
 			defer stop()
-			for _, g := range s.groups {
+			for _, g := range s.consumerGroups {
 				go func() {
 					for m, err := range g.Messages(ctx) {
 						if err == nil {
@@ -88,32 +88,32 @@ func TestScenariosAgainstRealBroker(t *testing.T) {
 			}
 			return <-got
 		}},
-		"puts": {scenario: Cache, change: func(c *Config) { c.Durability = OnCommit }},
-		"puts, another's value": {scenario: Cache, void: "1 of 144 keys do not hold the last value written", disturb: func(ctx context.Context, s *felixStream) error {
+		"puts": {scenario: ScenarioCache, change: func(c *Config) { c.Durability = SyncOnCommit }},
+		"puts, another's value": {scenario: ScenarioCache, void: "1 of 144 keys do not hold the last value written", disturb: func(ctx context.Context, s *felixStream) error {
 			return s.cacheClients[0].cache.Put(ctx, s.cacheClients[0].keys[3], nil, 0)
 		}},
-		"gets":     {scenario: Cache, change: func(c *Config) { c.Get = true }},
-		"watches":  {scenario: Watch, change: func(c *Config) { c.Shards = 3 }},
-		"counters": {scenario: Count},
-		"counters, another add": {scenario: Count, void: "counters sum to", disturb: func(ctx context.Context, s *felixStream) error {
+		"gets":     {scenario: ScenarioCache, change: func(c *Config) { c.CacheGets = true }},
+		"watches":  {scenario: ScenarioWatch, change: func(c *Config) { c.Shards = 3 }},
+		"counters": {scenario: ScenarioCounter},
+		"counters, another add": {scenario: ScenarioCounter, void: "counters sum to", disturb: func(ctx context.Context, s *felixStream) error {
 			_, err := s.cacheClients[0].cache.Add(ctx, counterName(0), 1)
 			return err
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			c := Defaults(tt.scenario)
+			c := DefaultConfig(tt.scenario)
 			c.Publishers, c.Subscribers, c.Warmup, c.Duration = 3, min(c.Subscribers, 3), 0, 100*time.Millisecond
-			if c.Scenario == Queue {
-				c.InFlight, c.Batch = 3, 5
+			if c.Scenario == ScenarioQueue {
+				c.InFlightBatches, c.BatchRecords = 3, 5
 			}
 			if tt.change != nil {
 				tt.change(&c)
 			}
 			r := runUntilMeasured(t, disturbed{target, tt.disturb}, c)
-			if r.Void != (tt.void != "") || tt.void != "" && !hasText(r.VoidReasons, tt.void) || r.Acked != r.Offered || r.CountedAt != "broker" {
-				t.Errorf("void %q, notes %q, %+v", r.VoidReasons, r.Notes, r)
+			if r.Invalid != (tt.void != "") || tt.void != "" && !hasText(r.InvalidReasons, tt.void) || r.AckedRecords != r.OfferedRecords || r.ThroughputCountedBy != "broker" {
+				t.Errorf("void %q, notes %q, %+v", r.InvalidReasons, r.Warnings, r)
 			}
-			if (r.Finish == nil) != (c.Scenario != Queue) || r.Delivered != r.Expected || c.Scenario == Watch && r.Delivered != 3*r.Acked {
+			if (r.JobAckLatency == nil) != (c.Scenario != ScenarioQueue) || r.DeliveredRecords != r.ExpectedDeliveries || c.Scenario == ScenarioWatch && r.DeliveredRecords != 3*r.AckedRecords {
 				t.Errorf("%+v", r.Metrics)
 			}
 		})
@@ -126,11 +126,11 @@ func TestScenariosAgainstRealBroker(t *testing.T) {
 			t.Fatal(err)
 		}
 		target := target
-		target.Admin = ""
-		c := Defaults(E2E)
+		target.AdminAddr = ""
+		c := DefaultConfig(ScenarioEndToEnd)
 		c.Stream, c.Warmup, c.Duration = "orders", 0, 100*time.Millisecond
-		if r := runUntilMeasured(t, target, c); r.Void || r.CountedAt != "generator" || !hasText(r.Notes, "no broker metrics") {
-			t.Errorf("%q %+v", r.VoidReasons, r)
+		if r := runUntilMeasured(t, target, c); r.Invalid || r.ThroughputCountedBy != "generator" || !hasText(r.Warnings, "no broker metrics") {
+			t.Errorf("%q %+v", r.InvalidReasons, r)
 		}
 		c.Stream = "nowhere"
 		if _, err := Run(t.Context(), target, c); !errors.Is(err, ErrNoStream) || !strings.Contains(err.Error(), `"nowhere"`) {
@@ -141,11 +141,11 @@ func TestScenariosAgainstRealBroker(t *testing.T) {
 			t.Error(err)
 		}
 	})
-	counters, err := target.Counters(t.Context())
+	counters, err := target.FetchCounters(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
-	for name, counter := range metricNames {
+	for name, counter := range countersByMetricName {
 		if _, ok := counters[counter]; !ok {
 			t.Errorf("the broker does not export %s", name)
 		}
@@ -174,13 +174,13 @@ func (d disturbed) Open(ctx context.Context, c Config) (Stream, error) {
 
 func (s disturbedStream) Close(ctx context.Context) error { return s.felixStream.Close(ctx) }
 
-func (s disturbedStream) Check(ctx context.Context, b *CheckCounts) error {
+func (s disturbedStream) CheckFinalState(ctx context.Context, b *FinalCounts) error {
 	if s.disturb != nil {
 		if err := s.disturb(ctx, s.felixStream); err != nil {
 			return err
 		}
 	}
-	return s.felixStream.Check(ctx, b)
+	return s.felixStream.CheckFinalState(ctx, b)
 }
 
 // runUntilMeasured repeats a run with twice the duration until it yields measurements. On a busy
@@ -193,7 +193,7 @@ func runUntilMeasured(t *testing.T, target Target, c Config) RunReport {
 			t.Fatal(err)
 		}
 		r := report.Runs[0]
-		if r.AckedPerSec > 0 && (c.Subscribers == 0 || r.E2E != nil && (c.Scenario != Queue || r.Finish != nil)) || c.Duration > 20*time.Second {
+		if r.AckedPerSec > 0 && (c.Subscribers == 0 || r.EndToEndLatency != nil && (c.Scenario != ScenarioQueue || r.JobAckLatency != nil)) || c.Duration > 20*time.Second {
 			return r
 		}
 	}
@@ -202,7 +202,7 @@ func runUntilMeasured(t *testing.T, target Target, c Config) RunReport {
 func TestParseMetrics(t *testing.T) {
 	c := parseMetrics([]byte("# HELP x\nfelix_publish_records_total 12\nfelix_storage_groups_total{lane=\"0\"} 3\nfelix_storage_groups_total{lane=\"1\"} 4\n" +
 		"felix_udp_packets_received_total 5\nfelix_udp_packets_sent_total 6\nprocess_cpu_seconds_total 1.25\nfelix_unknown 1\nnonsense\n\n"))
-	if len(c) != 4 || c[AppendedRecords] != 12 || c[Groups] != 7 || c[Packets] != 11 || c[CPUSeconds] != 1.25 {
+	if len(c) != 4 || c[AppendedRecords] != 12 || c[CommitGroups] != 7 || c[Packets] != 11 || c[CPUSeconds] != 1.25 {
 		t.Errorf("%v", c)
 	}
 }
@@ -227,7 +227,7 @@ func TestProcessStartAndStop(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if f := p.Felix(); f.Addr != "127.0.0.1:5" || f.Admin != "127.0.0.1:8" || f.CAFile != "ca.pem" || f.Cores != 2 {
+	if f := p.FelixTarget(); f.Addr != "127.0.0.1:5" || f.AdminAddr != "127.0.0.1:8" || f.CAFile != "ca.pem" || f.ListenerCount != 2 {
 		t.Errorf("%+v", f)
 	}
 	if err := p.Stop(); err != nil {

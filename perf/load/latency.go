@@ -8,54 +8,54 @@ import (
 )
 
 const (
-	maxLatency     = int64(10 * time.Minute) // larger latencies are clamped to this value
-	latencyDigits  = 3
-	latencyStripes = 8
+	maxLatencyNanos          = int64(10 * time.Minute) // larger latencies are clamped to this value
+	latencySignificantDigits = 3
+	histogramStripeCount     = 8
 )
 
-// A recorder collects latencies from many goroutines. It is striped by goroutine index to reduce
+// A latencyRecorder collects latencies from many goroutines. It is striped by goroutine index to reduce
 // lock contention.
 //
 // It keeps two histograms. The corrected latency starts at a batch's scheduled time, which corrects
 // for coordinated omission. The uncorrected latency starts when the batch was actually sent. In a
 // closed loop they are equal, and only the uncorrected latency is recorded.
-type recorder struct {
+type latencyRecorder struct {
 	openLoop bool
-	stripes  [latencyStripes]struct {
+	stripes  [histogramStripeCount]struct {
 		mu    sync.Mutex
-		since latencies // recorded since the last call of collect
+		since latencyHistograms // recorded since the last call of collect
 	}
 
 	// These fields are owned by the goroutine that calls collect.
-	total    latencies
-	interval latencies // gathered by the last call of collect
+	total        latencyHistograms
+	lastInterval latencyHistograms // gathered by the last call of collect
 }
 
-type latencies struct{ corrected, sent *hdrhistogram.Histogram }
+type latencyHistograms struct{ corrected, uncorrected *hdrhistogram.Histogram }
 
-func newLatencies() latencies {
-	return latencies{hdrhistogram.New(1, maxLatency, latencyDigits), hdrhistogram.New(1, maxLatency, latencyDigits)}
+func newLatencyHistograms() latencyHistograms {
+	return latencyHistograms{hdrhistogram.New(1, maxLatencyNanos, latencySignificantDigits), hdrhistogram.New(1, maxLatencyNanos, latencySignificantDigits)}
 }
 
-func newRecorder(openLoop bool) *recorder {
-	r := &recorder{openLoop: openLoop, total: newLatencies(), interval: newLatencies()}
+func newLatencyRecorder(openLoop bool) *latencyRecorder {
+	r := &latencyRecorder{openLoop: openLoop, total: newLatencyHistograms(), lastInterval: newLatencyHistograms()}
 	for i := range r.stripes {
-		r.stripes[i].since = newLatencies()
+		r.stripes[i].since = newLatencyHistograms()
 	}
 	return r
 }
 
-// recordLatency adds n occurrences of a latency to h, clamped to the range from 1 ns to maxLatency.
+// recordLatency adds n occurrences of a latency to h, clamped to the range from 1 ns to maxLatencyNanos.
 func recordLatency(h *hdrhistogram.Histogram, nanos, n int64) {
 	// cannot fail: the value is within h's range
-	_ = h.RecordValues(min(max(nanos, 1), maxLatency), n)
+	_ = h.RecordValues(min(max(nanos, 1), maxLatencyNanos), n)
 }
 
 // add records n occurrences of a corrected and an uncorrected latency, both in nanoseconds.
-func (r *recorder) add(stripe int, corrected, sent, n int64) {
-	s := &r.stripes[stripe%latencyStripes]
+func (r *latencyRecorder) add(stripe int, corrected, sent, n int64) {
+	s := &r.stripes[stripe%histogramStripeCount]
 	s.mu.Lock()
-	recordLatency(s.since.sent, sent, n)
+	recordLatency(s.since.uncorrected, sent, n)
 	if r.openLoop {
 		recordLatency(s.since.corrected, corrected, n)
 	}
@@ -64,58 +64,58 @@ func (r *recorder) add(stripe int, corrected, sent, n int64) {
 
 // addCorrected records n occurrences of a corrected latency, in nanoseconds, for batches that were
 // scheduled but never sent.
-func (r *recorder) addCorrected(stripe int, corrected, n int64) {
-	s := &r.stripes[stripe%latencyStripes]
+func (r *latencyRecorder) addCorrected(stripe int, corrected, n int64) {
+	s := &r.stripes[stripe%histogramStripeCount]
 	s.mu.Lock()
 	recordLatency(s.since.corrected, corrected, n)
 	s.mu.Unlock()
 }
 
-// collect drains the stripes into r.interval, replacing its contents, and adds them to r.total.
-func (r *recorder) collect() {
-	r.interval.reset()
+// mergeStripes drains the stripes into r.interval, replacing its contents, and adds them to r.total.
+func (r *latencyRecorder) mergeStripes() {
+	r.lastInterval.reset()
 	for i := range r.stripes {
 		s := &r.stripes[i]
 		s.mu.Lock()
-		r.interval.add(s.since)
+		r.lastInterval.add(s.since)
 		s.since.reset()
 		s.mu.Unlock()
 	}
-	r.total.add(r.interval)
+	r.total.add(r.lastInterval)
 }
 
-func (l latencies) add(o latencies) {
+func (l latencyHistograms) add(o latencyHistograms) {
 	l.corrected.Merge(o.corrected)
-	l.sent.Merge(o.sent)
+	l.uncorrected.Merge(o.uncorrected)
 }
 
-func (l latencies) reset() {
+func (l latencyHistograms) reset() {
 	l.corrected.Reset()
-	l.sent.Reset()
+	l.uncorrected.Reset()
 }
 
 // correctedHistogram returns the histogram of corrected latencies in l. In a closed loop, this is
 // the uncorrected histogram.
-func (r *recorder) correctedHistogram(l latencies) *hdrhistogram.Histogram {
+func (r *latencyRecorder) correctedHistogram(l latencyHistograms) *hdrhistogram.Histogram {
 	if r.openLoop {
 		return l.corrected
 	}
-	return l.sent
+	return l.uncorrected
 }
 
 // p99 returns the 99th percentile of the corrected latency in the last interval, or 0 if the
 // interval was empty.
-func (r *recorder) p99() time.Duration {
-	return time.Duration(r.correctedHistogram(r.interval).ValueAtPercentile(99))
+func (r *latencyRecorder) p99() time.Duration {
+	return time.Duration(r.correctedHistogram(r.lastInterval).ValueAtPercentile(99))
 }
 
 // distributions returns the corrected and uncorrected latency distributions of the whole run. Each
 // is nil if nothing was recorded.
-func (r *recorder) distributions() (corrected, sent *Latency) {
-	return distribution(r.correctedHistogram(r.total)), distribution(r.total.sent)
+func (r *latencyRecorder) distributions() (corrected, sent *Latency) {
+	return summarizeHistogram(r.correctedHistogram(r.total)), summarizeHistogram(r.total.uncorrected)
 }
 
-func distribution(h *hdrhistogram.Histogram) *Latency {
+func summarizeHistogram(h *hdrhistogram.Histogram) *Latency {
 	if h.TotalCount() == 0 {
 		return nil
 	}

@@ -16,27 +16,27 @@ import (
 // Machine describes the host of the load generator. Fields that the operating system does not
 // provide are zero.
 type Machine struct {
-	Time        string `json:"time"` // start of the benchmark, RFC 3339 in UTC
-	CPU         string `json:"cpu"`
-	CPUs        int    `json:"cpus"`
-	GOMAXPROCS  int    `json:"gomaxprocs"`
-	MemoryMB    int64  `json:"memory_mb"`
-	Kernel      string `json:"kernel"`
-	Go          string `json:"go"`
-	RmemMax     int64  `json:"rmem_max"`
-	WmemMax     int64  `json:"wmem_max"`
-	LoadAverage string `json:"load_average"`
+	BenchmarkStartTime string `json:"time"` // start of the benchmark, RFC 3339 in UTC
+	CPUModel           string `json:"cpu"`
+	CPUs               int    `json:"cpus"`
+	GOMAXPROCS         int    `json:"gomaxprocs"`
+	MemoryMB           int64  `json:"memory_mb"`
+	KernelVersion      string `json:"kernel"`
+	GoVersion          string `json:"go"`
+	RmemMax            int64  `json:"rmem_max"`
+	WmemMax            int64  `json:"wmem_max"`
+	LoadAverage        string `json:"load_average"`
 }
 
 // ThisMachine returns a description of the current host.
 func ThisMachine() Machine {
 	m := Machine{
-		Time: time.Now().UTC().Format(time.RFC3339), Go: runtime.Version(),
-		CPU: procField("/proc/cpuinfo", "model name"), CPUs: runtime.NumCPU(), GOMAXPROCS: runtime.GOMAXPROCS(0),
-		RmemMax: procInt("/proc/sys/net/core/rmem_max"), WmemMax: procInt("/proc/sys/net/core/wmem_max"),
+		BenchmarkStartTime: time.Now().UTC().Format(time.RFC3339), GoVersion: runtime.Version(),
+		CPUModel: readProcField("/proc/cpuinfo", "model name"), CPUs: runtime.NumCPU(), GOMAXPROCS: runtime.GOMAXPROCS(0),
+		RmemMax: readProcInt("/proc/sys/net/core/rmem_max"), WmemMax: readProcInt("/proc/sys/net/core/wmem_max"),
 	}
-	m.Kernel = platform.KernelVersion()
-	kib, _ := strconv.ParseInt(strings.TrimSuffix(procField("/proc/meminfo", "MemTotal"), " kB"), 10, 64)
+	m.KernelVersion = platform.KernelVersion()
+	kib, _ := strconv.ParseInt(strings.TrimSuffix(readProcField("/proc/meminfo", "MemTotal"), " kB"), 10, 64)
 	m.MemoryMB = kib * 1024 / 1e6
 	load, _ := os.ReadFile("/proc/loadavg")
 	if parts := strings.Fields(string(load)); len(parts) > 2 {
@@ -45,9 +45,9 @@ func ThisMachine() Machine {
 	return m
 }
 
-// procField returns the value of the first "name : value" line in file, or "" if there is no such
+// readProcField returns the value of the first "name : value" line in file, or "" if there is no such
 // line.
-func procField(file, name string) string {
+func readProcField(file, name string) string {
 	content, _ := os.ReadFile(file)
 	for line := range strings.Lines(string(content)) {
 		if key, value, ok := strings.Cut(line, ":"); ok && strings.TrimSpace(key) == name {
@@ -57,16 +57,16 @@ func procField(file, name string) string {
 	return ""
 }
 
-func procInt(file string) int64 {
+func readProcInt(file string) int64 {
 	content, _ := os.ReadFile(file)
 	n, _ := strconv.ParseInt(strings.TrimSpace(string(content)), 10, 64)
 	return n
 }
 
-// SyncTime returns the median duration of writing size bytes and calling fdatasync, over the given
+// MeasureSyncLatency returns the median duration of writing size bytes and calling fdatasync, over the given
 // number of rounds, on the file system of dir. Like the write-ahead log, it overwrites blocks that
 // are already allocated.
-func SyncTime(ctx context.Context, dir string, size, rounds int) (median time.Duration, err error) {
+func MeasureSyncLatency(ctx context.Context, dir string, size, rounds int) (median time.Duration, err error) {
 	file, err := os.CreateTemp(dir, "felix-sync-*")
 	if err != nil {
 		return 0, err

@@ -8,24 +8,24 @@ import (
 	"felix/affinity/platform"
 )
 
-// A sample is a snapshot of the generator's and the broker's counters. Times are on the run's
+// A counterSample is a snapshot of the generator's and the broker's counters. Times are on the run's
 // clock.
-type sample struct {
-	brokerNanos int64 // when the broker's counters arrived; clientNanos if it has none
-	clientNanos int64 // when the generator's counters were read, before querying the broker
-	acked       int64 // records acknowledged, or sent without requesting an ack
-	failed      int64
-	delivered   int64
-	broker      Counters // nil if the broker did not respond
-	clientCPU   time.Duration
+type counterSample struct {
+	brokerReadAtNanos int64 // when the broker's counters arrived; clientReadAtNanos if it has none
+	clientReadAtNanos int64 // when the generator's counters were read, before querying the broker
+	ackedRecords      int64 // records acknowledged, or sent without requesting an ack
+	failedRecords     int64
+	deliveredRecords  int64
+	brokerCounters    Counters // nil if the broker did not respond
+	clientCPU         time.Duration
 }
 
 // fetchCounters requests the broker's counters and updates r.lastCounters, r.countersErr and
 // r.peakRSSBytes. It returns nil if the request fails.
 func (r *run) fetchCounters(ctx context.Context) Counters {
-	ctx, cancel := context.WithTimeout(ctx, countersTimeout)
+	ctx, cancel := context.WithTimeout(ctx, fetchCountersTimeout)
 	defer cancel()
-	counters, err := r.target.Counters(ctx)
+	counters, err := r.target.FetchCounters(ctx)
 	r.countersErr = err
 	if err != nil {
 		return nil
@@ -35,30 +35,30 @@ func (r *run) fetchCounters(ctx context.Context) Counters {
 	return counters
 }
 
-// sample appends a new sample to r.samples and calls Config.Progress.
-func (r *run) sample(ctx context.Context) {
-	s := sample{clientCPU: platform.ProcessCPUTime()}
+// takeSample appends a new sample to r.samples and calls Config.OnProgress.
+func (r *run) takeSample(ctx context.Context) {
+	s := counterSample{clientCPU: platform.ProcessCPUTime()}
 	for _, p := range r.publishers {
 		p.mu.Lock()
-		s.acked += p.tally.acked + p.tally.sent
-		s.failed += p.tally.rejected + p.tally.unknown
+		s.ackedRecords += p.counts.acked + p.counts.sentWithoutAck
+		s.failedRecords += p.counts.rejected + p.counts.unknownOutcome
 		p.mu.Unlock()
 	}
 	for _, reader := range r.readers {
-		s.delivered += reader.delivered.Load()
+		s.deliveredRecords += reader.deliveredRecords.Load()
 	}
-	s.clientNanos = r.now()
-	s.brokerNanos = s.clientNanos
-	s.broker = r.fetchCounters(context.WithoutCancel(ctx))
-	if len(s.broker) > 0 {
-		s.brokerNanos = r.now()
+	s.clientReadAtNanos = r.elapsedNanos()
+	s.brokerReadAtNanos = s.clientReadAtNanos
+	s.brokerCounters = r.fetchCounters(context.WithoutCancel(ctx))
+	if len(s.brokerCounters) > 0 {
+		s.brokerReadAtNanos = r.elapsedNanos()
 	}
-	r.acks.collect()
-	r.deliveries.collect()
-	if r.config.Progress != nil {
-		r.config.Progress(r.progressFromSample(s))
+	r.ackLatencies.mergeStripes()
+	r.deliveryLatencies.mergeStripes()
+	if r.config.OnProgress != nil {
+		r.config.OnProgress(r.progressFromSample(s))
 	}
-	if s.clientNanos < r.begin {
+	if s.clientReadAtNanos < r.measureStartNanos {
 		// Keep only the latest warm-up sample, for the next progress rate.
 		r.samples = r.samples[:0]
 	}
@@ -67,47 +67,47 @@ func (r *run) sample(ctx context.Context) {
 
 // A Progress is a periodic status update of a running benchmark.
 type Progress struct {
-	Run, TotalRuns int           // Run starts at 1; the discarded first run is 0
-	Measuring      bool          // the warm-up is over
-	Elapsed        time.Duration // time spent in the current phase (warm-up or measurement)
-	Total          time.Duration // length of the current phase
+	RunNumber, TotalRuns int           // Run starts at 1; the discarded first run is 0
+	Measuring            bool          // the warm-up is over
+	PhaseElapsed         time.Duration // time spent in the current phase (warm-up or measurement)
+	PhaseDuration        time.Duration // length of the current phase
 	// records per second since the last update; from broker metrics if available
 	AckedRate     float64
 	DeliveredRate float64 // records received per second, summed over all subscribers
 	// end-to-end latency, or ack latency without subscribers; 0 if there is no data
-	P99               time.Duration
-	Failed            int64 // records so far that were rejected or have an unknown outcome
+	P99Latency        time.Duration
+	FailedRecords     int64 // records so far that were rejected or have an unknown outcome
 	BrokerUnreachable bool  // the last request for the broker's counters failed
 }
 
 // progressFromSample computes a status update from s and the previous sample.
-func (r *run) progressFromSample(s sample) Progress {
+func (r *run) progressFromSample(s counterSample) Progress {
 	p := Progress{
-		Run: r.number, TotalRuns: r.config.Runs,
-		Measuring: s.clientNanos >= r.begin,
-		Elapsed:   time.Duration(s.clientNanos-r.begin) + r.config.Warmup,
-		Total:     r.config.Warmup,
-		P99:       max(r.acks.p99(), r.deliveries.p99()), Failed: s.failed, BrokerUnreachable: s.broker == nil,
+		RunNumber: r.number, TotalRuns: r.config.Runs,
+		Measuring:     s.clientReadAtNanos >= r.measureStartNanos,
+		PhaseElapsed:  time.Duration(s.clientReadAtNanos-r.measureStartNanos) + r.config.Warmup,
+		PhaseDuration: r.config.Warmup,
+		P99Latency:    max(r.ackLatencies.p99(), r.deliveryLatencies.p99()), FailedRecords: s.failedRecords, BrokerUnreachable: s.brokerCounters == nil,
 	}
 	if p.Measuring {
-		p.Elapsed, p.Total = p.Elapsed-p.Total, time.Duration(r.end-r.begin)
+		p.PhaseElapsed, p.PhaseDuration = p.PhaseElapsed-p.PhaseDuration, time.Duration(r.measureEndNanos-r.measureStartNanos)
 	}
 	if len(r.samples) > 0 {
 		before := r.samples[len(r.samples)-1]
-		p.AckedRate = float64(s.acked-before.acked) / seconds(s.clientNanos-before.clientNanos)
-		if n, ok := s.broker.since(before.broker, AppendedRecords); ok {
-			p.AckedRate = n / seconds(s.brokerNanos-before.brokerNanos)
+		p.AckedRate = float64(s.ackedRecords-before.ackedRecords) / nanosToSeconds(s.clientReadAtNanos-before.clientReadAtNanos)
+		if n, ok := s.brokerCounters.increaseSince(before.brokerCounters, AppendedRecords); ok {
+			p.AckedRate = n / nanosToSeconds(s.brokerReadAtNanos-before.brokerReadAtNanos)
 		}
-		p.DeliveredRate = float64(s.delivered-before.delivered) / seconds(s.clientNanos-before.clientNanos)
+		p.DeliveredRate = float64(s.deliveredRecords-before.deliveredRecords) / nanosToSeconds(s.clientReadAtNanos-before.clientReadAtNanos)
 	}
 	return p
 }
 
-func seconds(nanos int64) float64 { return float64(nanos) / 1e9 }
+func nanosToSeconds(nanos int64) float64 { return float64(nanos) / 1e9 }
 
-// report validates the finished run and builds its RunReport.
-func (r *run) report(f runTotals) RunReport {
-	first := slices.IndexFunc(r.samples, func(s sample) bool { return s.clientNanos >= r.begin })
+// buildReport validates the finished run and builds its RunReport.
+func (r *run) buildReport(f runTotals) RunReport {
+	first := slices.IndexFunc(r.samples, func(s counterSample) bool { return s.clientReadAtNanos >= r.measureStartNanos })
 	measured := r.samples[max(first, 0):]
 	if first < 0 {
 		measured = nil
@@ -115,43 +115,43 @@ func (r *run) report(f runTotals) RunReport {
 	var result RunReport
 	if len(measured) > 1 {
 		from, to := measured[0], measured[len(measured)-1]
-		f.madeProgress = to.acked > from.acked || to.delivered > from.delivered
-		result.Seconds = seconds(to.clientNanos - from.clientNanos)
+		f.madeProgress = to.ackedRecords > from.ackedRecords || to.deliveredRecords > from.deliveredRecords
+		result.MeasuredSeconds = nanosToSeconds(to.clientReadAtNanos - from.clientReadAtNanos)
 		r.fillRates(&result, measured)
-		r.fillUsage(&result.Metrics, from, to)
+		r.fillResourceUsage(&result.Metrics, from, to)
 	}
 	f.validate(&result)
-	result.Ack, result.AckUncorrected = r.acks.distributions()
-	result.E2E, result.E2EUncorrected = r.deliveries.distributions()
-	_, result.Finish = r.finishes.distributions()
+	result.AckLatency, result.UncorrectedAckLatency = r.ackLatencies.distributions()
+	result.EndToEndLatency, result.UncorrectedEndToEndLatency = r.deliveryLatencies.distributions()
+	_, result.JobAckLatency = r.jobAckLatencies.distributions()
 	return result
 }
 
 // fillRates sets the throughput fields of result from the samples of the measured period.
-func (r *run) fillRates(result *RunReport, measured []sample) {
-	counted := func(s sample) int64 { return s.clientNanos }
-	rate, ok := medianRate(measured, func(s sample) int64 { return s.brokerNanos }, func(s sample) (float64, bool) {
-		n, ok := s.broker[AppendedRecords]
+func (r *run) fillRates(result *RunReport, measured []counterSample) {
+	counted := func(s counterSample) int64 { return s.clientReadAtNanos }
+	rate, ok := medianRate(measured, func(s counterSample) int64 { return s.brokerReadAtNanos }, func(s counterSample) (float64, bool) {
+		n, ok := s.brokerCounters[AppendedRecords]
 		return n, ok
 	})
-	result.CountedAt = "broker"
+	result.ThroughputCountedBy = "broker"
 	if !ok {
-		result.CountedAt = "generator"
-		rate, _ = medianRate(measured, counted, func(s sample) (float64, bool) { return float64(s.acked), true })
+		result.ThroughputCountedBy = "generator"
+		rate, _ = medianRate(measured, counted, func(s counterSample) (float64, bool) { return float64(s.ackedRecords), true })
 	}
 	result.AckedPerSec = rate
 	if len(r.readers) > 0 {
-		rate, _ = medianRate(measured, counted, func(s sample) (float64, bool) { return float64(s.delivered), true })
+		rate, _ = medianRate(measured, counted, func(s counterSample) (float64, bool) { return float64(s.deliveredRecords), true })
 		result.DeliveredPerSec = &rate
 	}
-	result.PayloadMBPerSec = rate * float64(r.config.Size) / 1e6
+	result.PayloadMBPerSec = rate * float64(r.config.PayloadBytes) / 1e6
 }
 
 // medianRate returns the median per-second increase of a counter between consecutive samples,
 // ignoring the first and last tenth of the period. ok is false if a sample lacks the counter or the
 // counter decreased.
-func medianRate(samples []sample, at func(sample) int64, value func(sample) (float64, bool)) (rate float64, ok bool) {
-	first, last := at(samples[0]), at(samples[len(samples)-1])
+func medianRate(samples []counterSample, timeOf func(counterSample) int64, counterOf func(counterSample) (float64, bool)) (rate float64, ok bool) {
+	first, last := timeOf(samples[0]), timeOf(samples[len(samples)-1])
 	// A sampler that was starved of CPU takes two samples almost at once. Such an interval is too
 	// short to give a meaningful rate.
 	minInterval := (last - first) / int64(len(samples)) / 4
@@ -160,16 +160,16 @@ func medianRate(samples []sample, at func(sample) int64, value func(sample) (flo
 	var all, inner []float64
 	before := samples[0]
 	for _, s := range samples[1:] {
-		from, to := at(before), at(s)
+		from, to := timeOf(before), timeOf(s)
 		if to-from <= minInterval {
 			continue
 		}
-		then, known := value(before)
-		now, ok := value(s)
+		then, known := counterOf(before)
+		now, ok := counterOf(s)
 		if !known || !ok || now < then {
 			return 0, false
 		}
-		rate := (now - then) / seconds(to-from)
+		rate := (now - then) / nanosToSeconds(to-from)
 		all = append(all, rate)
 		if from >= first+margin && to <= last-margin {
 			inner = append(inner, rate)
@@ -182,12 +182,12 @@ func medianRate(samples []sample, at func(sample) int64, value func(sample) (flo
 	return median(inner), len(inner) > 0
 }
 
-// fillUsage sets the resource usage fields of g, for both the generator and the broker, from the
+// fillResourceUsage sets the resource usage fields of g, for both the generator and the broker, from the
 // difference between two samples.
-func (r *run) fillUsage(g *Metrics, from, to sample) {
-	took, acked := seconds(to.clientNanos-from.clientNanos), float64(to.acked-from.acked)
-	if r.config.Backlog > 0 {
-		acked = float64(to.delivered - from.delivered)
+func (r *run) fillResourceUsage(g *Metrics, from, to counterSample) {
+	took, acked := nanosToSeconds(to.clientReadAtNanos-from.clientReadAtNanos), float64(to.ackedRecords-from.ackedRecords)
+	if r.config.BacklogJobs > 0 {
+		acked = float64(to.deliveredRecords - from.deliveredRecords)
 	}
 	perMillion := func(cpu float64) *float64 {
 		if acked == 0 {
@@ -197,32 +197,32 @@ func (r *run) fillUsage(g *Metrics, from, to sample) {
 	}
 	// ratio returns the increase of one counter divided by the increase of another, or nil if
 	// either is unknown or the divisor is zero.
-	ratio := func(name, of Counter) *float64 {
-		n, ok := to.broker.since(from.broker, name)
-		d, known := to.broker.since(from.broker, of)
+	ratio := func(name, of CounterName) *float64 {
+		n, ok := to.brokerCounters.increaseSince(from.brokerCounters, name)
+		d, known := to.brokerCounters.increaseSince(from.brokerCounters, of)
 		if !ok || !known || d == 0 {
 			return nil
 		}
 		return new(n / d)
 	}
 	client := (to.clientCPU - from.clientCPU).Seconds()
-	g.ClientCPUCores, g.ClientCPUSecPerMillion = new(client/took), perMillion(client)
-	if cpu, ok := to.broker.since(from.broker, CPUSeconds); ok {
-		g.BrokerCPUCores, g.BrokerCPUSecPerMillion = new(cpu/seconds(to.brokerNanos-from.brokerNanos)), perMillion(cpu)
+	g.ClientCPUCores, g.ClientCPUMicrosPerRecord = new(client/took), perMillion(client)
+	if cpu, ok := to.brokerCounters.increaseSince(from.brokerCounters, CPUSeconds); ok {
+		g.BrokerCPUCores, g.BrokerCPUMicrosPerRecord = new(cpu/nanosToSeconds(to.brokerReadAtNanos-from.brokerReadAtNanos)), perMillion(cpu)
 	}
-	if syncs, ok := to.broker.since(from.broker, Syncs); ok {
-		g.SyncsPerSec = new(syncs / seconds(to.brokerNanos-from.brokerNanos))
+	if syncs, ok := to.brokerCounters.increaseSince(from.brokerCounters, DiskSyncs); ok {
+		g.SyncsPerSec = new(syncs / nanosToSeconds(to.brokerReadAtNanos-from.brokerReadAtNanos))
 	}
-	if drops, ok := r.lastCounters.since(from.broker, KernelDrops); ok {
-		g.KernelDrops = new(drops)
+	if drops, ok := r.lastCounters.increaseSince(from.brokerCounters, KernelPacketDrops); ok {
+		g.KernelPacketDrops = new(drops)
 	}
 	if r.peakRSSBytes > 0 {
 		g.BrokerRSSMB = new(r.peakRSSBytes / 1e6)
 	}
-	if n := r.lastCounters[SocketBytes]; n > 0 {
-		g.SocketMB = new(n / 1e6)
+	if n := r.lastCounters[SocketBufferBytes]; n > 0 {
+		g.SocketBufferMB = new(n / 1e6)
 	}
-	g.RecordsPerSync = ratio(AppendedRecords, Syncs)
-	g.ZeroedGroupShare = ratio(ZeroedGroups, Groups)
-	g.PacketBytes = ratio(PacketBytes, Packets)
+	g.RecordsPerSync = ratio(AppendedRecords, DiskSyncs)
+	g.PrezeroedCommitGroupRatio = ratio(PrezeroedCommitGroups, CommitGroups)
+	g.MeanPacketBytes = ratio(PacketBytes, Packets)
 }

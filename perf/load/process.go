@@ -43,9 +43,9 @@ const (
 type Process struct {
 	broker.ReadyInfo // set once it is ready
 	cmd              *exec.Cmd
-	dir              string        // temporary directory, removed when the process is stopped
+	tempDir          string        // temporary directory, removed when the process is stopped
 	exited           chan struct{} // closed when the process has exited
-	err              error         // result of cmd.Wait; set before exited is closed
+	exitErr          error         // result of cmd.Wait; set before exited is closed
 }
 
 // StartProcess starts a broker and blocks until it accepts connections. The broker listens on free
@@ -70,17 +70,17 @@ func LaunchProcess(c ProcessConfig) (*Process, error) {
 	if err != nil {
 		return nil, err
 	}
-	p := &Process{dir: dir, exited: make(chan struct{})}
+	p := &Process{tempDir: dir, exited: make(chan struct{})}
 	if c.DataDir == "" {
 		c.DataDir = filepath.Join(dir, "data")
 	}
-	logFile, err := os.Create(p.file("stderr.log"))
+	logFile, err := os.Create(p.tempFilePath("stderr.log"))
 	if err != nil {
 		return nil, errors.Join(err, os.RemoveAll(dir))
 	}
 	defer logFile.Close()
 	args := append(c.Command[1:len(c.Command):len(c.Command)],
-		"--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--data", c.DataDir, "--ready-file", p.file("ready"))
+		"--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--data", c.DataDir, "--ready-file", p.tempFilePath("ready"))
 	p.cmd = exec.Command(c.Command[0], append(args, c.Args...)...)
 	for _, entry := range os.Environ() {
 		if !strings.HasPrefix(entry, "FELIX_") {
@@ -99,13 +99,13 @@ func LaunchProcess(c ProcessConfig) (*Process, error) {
 		return nil, errors.Join(err, os.RemoveAll(dir))
 	}
 	go func() {
-		p.err = p.cmd.Wait()
+		p.exitErr = p.cmd.Wait()
 		close(p.exited)
 	}()
 	return p, nil
 }
 
-func (p *Process) file(name string) string { return filepath.Join(p.dir, name) }
+func (p *Process) tempFilePath(name string) string { return filepath.Join(p.tempDir, name) }
 
 // awaitReady waits for the broker's ready file and parses it. The broker writes the file
 // atomically.
@@ -114,7 +114,7 @@ func (p *Process) awaitReady(ctx context.Context) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, readyTimeout, late)
 	defer cancel()
 	for {
-		content, err := os.ReadFile(p.file("ready"))
+		content, err := os.ReadFile(p.tempFilePath("ready"))
 		if err == nil {
 			return json.Unmarshal(content, &p.ReadyInfo)
 		}
@@ -130,17 +130,17 @@ func (p *Process) awaitReady(ctx context.Context) error {
 
 // LogTail returns the last 64 KiB of the broker's standard error.
 func (p *Process) LogTail() string {
-	output, _ := os.ReadFile(p.file("stderr.log"))
+	output, _ := os.ReadFile(p.tempFilePath("stderr.log"))
 	return strings.TrimSpace(string(output[max(len(output)-maxLogTailBytes, 0):]))
 }
 
-// Felix returns a Target for the broker in this process.
-func (p *Process) Felix() Felix {
-	return Felix{Addr: p.Listen, Admin: p.Admin, CAFile: p.CAFile, Cores: len(p.Ports)}
+// FelixTarget returns a Target for the broker in this process.
+func (p *Process) FelixTarget() Felix {
+	return Felix{Addr: p.Listen, AdminAddr: p.Admin, CAFile: p.CAFile, ListenerCount: len(p.Ports)}
 }
 
 // FelixTarget returns p.Felix() as a Target, for use with RunIsolated.
-func FelixTarget(p *Process) Target { return p.Felix() }
+func FelixTarget(p *Process) Target { return p.FelixTarget() }
 
 // Exited returns a channel that is closed when the process exits. The caller must still call Stop
 // or StopWithSignal to remove its temporary files.
@@ -158,7 +158,7 @@ func (p *Process) Stop() error { return p.StopWithSignal(syscall.SIGTERM) }
 func (p *Process) StopWithSignal(signal syscall.Signal) (err error) {
 	select {
 	case <-p.exited:
-		err = fmt.Errorf("the broker exited unexpectedly: %v", p.err)
+		err = fmt.Errorf("the broker exited unexpectedly: %v", p.exitErr)
 	default:
 		_ = p.cmd.Process.Signal(signal)
 		select {
@@ -173,22 +173,22 @@ func (p *Process) StopWithSignal(signal syscall.Signal) (err error) {
 			expected = p.cmd.ProcessState.Success()
 		}
 		if !expected {
-			err = fmt.Errorf("the broker exited with %v after signal %q", p.err, signal)
+			err = fmt.Errorf("the broker exited with %v after signal %q", p.exitErr, signal)
 		}
 	}
 	if err != nil {
 		err = fmt.Errorf("%w: %s", err, p.LogTail())
 	}
-	return errors.Join(err, os.RemoveAll(p.dir))
+	return errors.Join(err, os.RemoveAll(p.tempDir))
 }
 
-// Build runs "go build" in dir to compile the package name into the executable file program. An
+// BuildProgram runs "go build" in dir to compile the package name into the executable file program. An
 // error includes the output of the go command.
-func Build(ctx context.Context, dir, program, name string) error {
-	cmd := exec.CommandContext(ctx, "go", "build", "-o", program, name)
+func BuildProgram(ctx context.Context, dir, outputPath, pkg string) error {
+	cmd := exec.CommandContext(ctx, "go", "build", "-o", outputPath, pkg)
 	cmd.Dir = dir
 	if text, err := cmd.CombinedOutput(); err != nil {
-		return fmt.Errorf("go build %s in %q: %w\n%s", name, dir, err, text)
+		return fmt.Errorf("go build %s in %q: %w\n%s", pkg, dir, err, text)
 	}
 	return nil
 }

@@ -9,32 +9,32 @@ import (
 	"felix/client"
 )
 
-// benchGroup is the name of the consumer group. The group is deleted with its stream.
-const benchGroup = "bench"
+// consumerGroupName is the name of the consumer group. The group is deleted with its stream.
+const consumerGroupName = "bench"
 
-// ackBatchWait is the longest that a worker waits to fill a batch of jobs before it acknowledges
+// ackBatchLinger is the longest that a worker waits to fill a batch of jobs before it acknowledges
 // them.
-const ackBatchWait = 10 * time.Millisecond
+const ackBatchLinger = 10 * time.Millisecond
 
 // newQueueWorker returns the Receive of one worker of a consumer. The first worker of each consumer
 // also opens the consumer. A worker receives one or more jobs, acknowledges them, and reports them
 // once the broker has confirmed the ack.
-func (s *felixStream) newQueueWorker(ctx context.Context, index int) (Receive, error) {
-	if index%s.config.Workers == 0 {
-		c, err := s.subscriberClient(ctx, len(s.groups), false)
+func (s *felixStream) newQueueWorker(ctx context.Context, index int) (ReceiveFunc, error) {
+	if index%s.config.WorkersPerConsumer == 0 {
+		c, err := s.subscriberClient(ctx, len(s.consumerGroups), false)
 		if err != nil {
 			return nil, err
 		}
 		// Prefetch enough that as many jobs are buffered as are being processed.
-		g, err := c.Group(s.name, benchGroup, client.Prefetch(min(2*s.config.Workers*s.config.AckBatch, 10_000)))
+		g, err := c.Group(s.name, consumerGroupName, client.Prefetch(min(2*s.config.WorkersPerConsumer*s.config.JobsPerAck, 10_000)))
 		if err != nil {
 			return nil, err
 		}
-		s.groups = append(s.groups, g)
+		s.consumerGroups = append(s.consumerGroups, g)
 	}
-	g := s.groups[len(s.groups)-1]
-	if s.config.AckBatch > 1 {
-		return newBatchWorker(g, s.config.AckBatch), nil
+	g := s.consumerGroups[len(s.consumerGroups)-1]
+	if s.config.JobsPerAck > 1 {
+		return newBatchWorker(g, s.config.JobsPerAck), nil
 	}
 	return func(ctx context.Context, handle func(Record)) error {
 		for m, err := range g.Messages(ctx) {
@@ -56,10 +56,10 @@ func (s *felixStream) newQueueWorker(ctx context.Context, index int) (Receive, e
 
 // newBatchWorker returns a Receive that collects up to maxJobs jobs and acknowledges them in one
 // request. A stale claim fails the run, because the error does not identify the affected job.
-func newBatchWorker(g *client.Group, maxJobs int) Receive {
+func newBatchWorker(g *client.Group, maxJobs int) ReceiveFunc {
 	var claims []client.Claim
 	return func(ctx context.Context, handle func(Record)) error {
-		batchCtx, cancel := context.WithTimeout(ctx, ackBatchWait)
+		batchCtx, cancel := context.WithTimeout(ctx, ackBatchLinger)
 		defer cancel()
 		claims = claims[:0]
 		for m, err := range g.Messages(batchCtx) {
@@ -86,20 +86,20 @@ func newBatchWorker(g *client.Group, maxJobs int) Receive {
 }
 
 // checkQueue verifies that every job in the stream is finished, dead-lettered or still unprocessed.
-func (s *felixStream) checkQueue(ctx context.Context, b *CheckCounts) error {
-	shards, err := s.groups[0].Describe(ctx)
+func (s *felixStream) checkQueue(ctx context.Context, b *FinalCounts) error {
+	shards, err := s.consumerGroups[0].Describe(ctx)
 	if err != nil {
 		return fmt.Errorf("describe consumer group: %w", err)
 	}
-	source := int64(0)
+	totalJobs := int64(0)
 	for _, shard := range shards {
-		source += int64(shard.Tail)
+		totalJobs += int64(shard.Tail)
 		b.DeadLetters += int64(shard.DeadLetters)
-		b.Remaining += int64(shard.Tail - shard.Committed)
+		b.UnfinishedJobs += int64(shard.Tail - shard.Committed)
 	}
-	if source != b.Finished+b.DeadLetters+b.Remaining {
+	if totalJobs != b.FinishedJobs+b.DeadLetters+b.UnfinishedJobs {
 		return fmt.Errorf("the stream has %d jobs, but the group accounts for %d: %d finished, %d dead-lettered, %d remaining",
-			source, b.Finished+b.DeadLetters+b.Remaining, b.Finished, b.DeadLetters, b.Remaining)
+			totalJobs, b.FinishedJobs+b.DeadLetters+b.UnfinishedJobs, b.FinishedJobs, b.DeadLetters, b.UnfinishedJobs)
 	}
 	return nil
 }

@@ -11,69 +11,69 @@ import (
 // that were not discarded, and all other values are medians. Its JSON form is stable: keys are
 // never omitted, and null means not measured.
 type Report struct {
-	Broker  string  `json:"broker"`
-	Config  Config  `json:"config"`
-	Machine Machine `json:"machine"`
+	BrokerName string  `json:"broker"`
+	Config     Config  `json:"config"`
+	Machine    Machine `json:"machine"`
 	Metrics
 	Runs []RunReport `json:"runs"`
 }
 
 // A RunReport is the result of a single run.
 type RunReport struct {
-	Discarded   bool    `json:"discarded"`   // the extra first run, which is excluded from the totals
-	Interrupted bool    `json:"interrupted"` // the context was canceled before the run completed
-	Seconds     float64 `json:"seconds"`     // length of the measured period
-	CountedAt   string  `json:"counted_at"`  // source of acked_per_sec: "broker" or "generator"
+	Discarded           bool    `json:"discarded"`   // the extra first run, which is excluded from the totals
+	Interrupted         bool    `json:"interrupted"` // the context was canceled before the run completed
+	MeasuredSeconds     float64 `json:"seconds"`     // length of the measured period
+	ThroughputCountedBy string  `json:"counted_at"`  // source of acked_per_sec: "broker" or "generator"
 	// why the results are invalid; empty for a valid run
-	VoidReasons []string `json:"void_reasons"`
-	Notes       []string `json:"notes"` // warnings that do not invalidate the run
+	InvalidReasons []string `json:"void_reasons"`
+	Warnings       []string `json:"notes"` // warnings that do not invalidate the run
 	Metrics
 }
 
 // Metrics are the measurements of one run, or the aggregate of several runs. Nil pointers mean not
 // measured.
 type Metrics struct {
-	Offered  int64 `json:"offered_msgs"`  // records passed to Publish
-	Acked    int64 `json:"acked_msgs"`    // acknowledged or, without acks, counted by the broker
-	Rejected int64 `json:"rejected_msgs"` // certainly not stored
-	Unknown  int64 `json:"unknown_msgs"`  // may or may not have been stored
+	OfferedRecords        int64 `json:"offered_msgs"`  // records passed to Publish
+	AckedRecords          int64 `json:"acked_msgs"`    // acknowledged or, without acks, counted by the broker
+	RejectedRecords       int64 `json:"rejected_msgs"` // certainly not stored
+	UnknownOutcomeRecords int64 `json:"unknown_msgs"`  // may or may not have been stored
 	// deliveries expected, summed over reading subscribers
-	Expected   int64 `json:"expected_msgs"`
-	Delivered  int64 `json:"delivered_msgs"` // deliveries received, excluding duplicates
-	Duplicates int64 `json:"duplicate_msgs"` // deliveries of an offset that was already passed
-	Gaps       int64 `json:"gap_msgs"`       // offsets that subscribers missed
+	ExpectedDeliveries  int64 `json:"expected_msgs"`
+	DeliveredRecords    int64 `json:"delivered_msgs"` // deliveries received, excluding duplicates
+	DuplicateDeliveries int64 `json:"duplicate_msgs"` // deliveries of an offset that was already passed
+	MissedRecords       int64 `json:"gap_msgs"`       // offsets that subscribers missed
 
-	DeadLetters int64 `json:"dead_letter_msgs"` // Queue scenario: dead-lettered jobs
-	Remaining   int64 `json:"left_msgs"`        // Queue scenario: jobs unfinished after the run
+	DeadLetters    int64 `json:"dead_letter_msgs"` // Queue scenario: dead-lettered jobs
+	UnfinishedJobs int64 `json:"left_msgs"`        // Queue scenario: jobs unfinished after the run
 
-	// Void is true if a consistency check failed, which makes the results invalid.
-	Void bool `json:"void"`
+	// Invalid is true if a consistency check failed, which makes the results invalid.
+	Invalid bool `json:"void"`
 
 	AckedPerSec     float64  `json:"acked_per_sec"`
 	DeliveredPerSec *float64 `json:"delivered_per_sec"`
 	// 10^6 bytes/s; delivered if there are readers, else acked
 	PayloadMBPerSec float64 `json:"payload_mb_per_sec"`
 
-	Ack            *Latency `json:"ack_us"`             // from a batch's scheduled time to its ack
-	AckUncorrected *Latency `json:"ack_us_uncorrected"` // from the call of Publish to the ack
-	E2E            *Latency `json:"e2e_us"`             // from a record's scheduled time to its delivery
-	E2EUncorrected *Latency `json:"e2e_us_uncorrected"`
+	AckLatency                 *Latency `json:"ack_us"`             // from a batch's scheduled time to its ack
+	UncorrectedAckLatency      *Latency `json:"ack_us_uncorrected"` // from the call of Publish to the ack
+	EndToEndLatency            *Latency `json:"e2e_us"`             // from a record's scheduled time to its delivery
+	UncorrectedEndToEndLatency *Latency `json:"e2e_us_uncorrected"`
 	// Queue scenario: from receiving a job to the confirmation of its ack
-	Finish *Latency `json:"finish_us"`
+	JobAckLatency *Latency `json:"finish_us"`
 
 	BrokerCPUCores *float64 `json:"broker_cpu_cores"`
 	ClientCPUCores *float64 `json:"client_cpu_cores"`
 	// per million acked records
-	BrokerCPUSecPerMillion *float64 `json:"broker_cpu_sec_per_million"`
-	ClientCPUSecPerMillion *float64 `json:"client_cpu_sec_per_million"`
-	BrokerRSSMB            *float64 `json:"broker_rss_mb"` // peak resident memory, in 10^6 bytes
-	SyncsPerSec            *float64 `json:"syncs_per_sec"`
-	RecordsPerSync         *float64 `json:"records_per_sync"`
-	ZeroedGroupShare       *float64 `json:"zeroed_group_share"`
-	PacketBytes            *float64 `json:"packet_bytes"` // mean UDP payload at the broker, both directions
-	SocketMB               *float64 `json:"socket_mb"`    // receive buffer size of the broker's sockets
+	BrokerCPUMicrosPerRecord  *float64 `json:"broker_cpu_sec_per_million"`
+	ClientCPUMicrosPerRecord  *float64 `json:"client_cpu_sec_per_million"`
+	BrokerRSSMB               *float64 `json:"broker_rss_mb"` // peak resident memory, in 10^6 bytes
+	SyncsPerSec               *float64 `json:"syncs_per_sec"`
+	RecordsPerSync            *float64 `json:"records_per_sync"`
+	PrezeroedCommitGroupRatio *float64 `json:"zeroed_group_share"`
+	MeanPacketBytes           *float64 `json:"packet_bytes"` // mean UDP payload at the broker, both directions
+	SocketBufferMB            *float64 `json:"socket_mb"`    // receive buffer size of the broker's sockets
 	// datagrams dropped because a receive buffer was full
-	KernelDrops *float64 `json:"kernel_drops"`
+	KernelPacketDrops *float64 `json:"kernel_drops"`
 }
 
 // A Latency is a distribution in microseconds.
@@ -87,9 +87,9 @@ type Latency struct {
 	Max   float64 `json:"max"`
 }
 
-// Median aggregates the metrics of several runs. Counts are summed, and every other value is the
+// AggregateMetrics aggregates the metrics of several runs. Counts are summed, and every other value is the
 // median over the runs that measured it. The result is void if any run is void.
-func Median(runs []Metrics) (all Metrics) {
+func AggregateMetrics(runs []Metrics) (all Metrics) {
 	var values []reflect.Value
 	for i := range runs {
 		values = append(values, reflect.ValueOf(&runs[i]).Elem())
@@ -149,9 +149,9 @@ func median(values []float64) float64 {
 	return (sorted[middle-1] + sorted[middle]) / 2
 }
 
-// Benchmark formats the measured throughput, latency and CPU cost as one line of the Go benchmark
+// FormatBenchmarkLine formats the measured throughput, latency and CPU cost as one line of the Go benchmark
 // format, which benchstat reads.
-func (f *Metrics) Benchmark(name string) string {
+func (f *Metrics) FormatBenchmarkLine(name string) string {
 	line := fmt.Sprintf("Benchmark%s 1 %.0f acked/s %.4g MB/s", name, f.AckedPerSec, f.PayloadMBPerSec)
 	add := func(value *float64, unit string) {
 		if value != nil {
@@ -159,19 +159,19 @@ func (f *Metrics) Benchmark(name string) string {
 		}
 	}
 	add(f.DeliveredPerSec, "delivered/s")
-	if f.Ack != nil {
-		add(&f.Ack.P50, "ack-p50-us")
-		add(&f.Ack.P99, "ack-p99-us")
+	if f.AckLatency != nil {
+		add(&f.AckLatency.P50, "ack-p50-us")
+		add(&f.AckLatency.P99, "ack-p99-us")
 	}
-	if f.E2E != nil {
-		add(&f.E2E.P50, "e2e-p50-us")
-		add(&f.E2E.P99, "e2e-p99-us")
+	if f.EndToEndLatency != nil {
+		add(&f.EndToEndLatency.P50, "e2e-p50-us")
+		add(&f.EndToEndLatency.P99, "e2e-p99-us")
 	}
-	add(f.BrokerCPUSecPerMillion, "broker-cpu-us/record")
-	add(f.ClientCPUSecPerMillion, "client-cpu-us/record")
+	add(f.BrokerCPUMicrosPerRecord, "broker-cpu-us/record")
+	add(f.ClientCPUMicrosPerRecord, "client-cpu-us/record")
 	return line + "\n"
 }
 
-// BenchmarkUnits is the header of a benchmark file. It declares to benchstat the units for which
+// BenchstatUnitsHeader is the header of a benchmark file. It declares to benchstat the units for which
 // higher values are better.
-const BenchmarkUnits = "Unit acked/s better=higher\nUnit delivered/s better=higher\nUnit MB/s better=higher\n"
+const BenchstatUnitsHeader = "Unit acked/s better=higher\nUnit delivered/s better=higher\nUnit MB/s better=higher\n"

@@ -13,8 +13,8 @@ import (
 
 // Timeouts and intervals of a run.
 const (
-	countersTimeout = 2 * time.Second  // for one request for the broker's counters
-	closeTimeout    = 10 * time.Second // for the final check, and again for cleanup
+	fetchCountersTimeout = 2 * time.Second  // for one request for the broker's counters
+	closeTimeout         = 10 * time.Second // for the final check, and again for cleanup
 	// drainIdleTimeout is how long the end of a run waits for outstanding acks and records while
 	// none arrive. interruptedIdleTimeout replaces it if the run was interrupted.
 	drainIdleTimeout       = 10 * time.Second
@@ -22,21 +22,21 @@ const (
 	pollInterval           = 5 * time.Millisecond
 )
 
-// ErrInvalid is wrapped by the error of Run if Config.Validate fails.
-var ErrInvalid = errors.New("invalid benchmark configuration")
+// ErrInvalidConfig is wrapped by the error of Run if Config.Validate fails.
+var ErrInvalidConfig = errors.New("invalid benchmark configuration")
 
 // Run executes the benchmark that c describes against target and blocks until all runs are
 // complete.
 //
-// It returns an error if c is invalid (ErrInvalid), if the stream does not exist (ErrNoStream) or
+// It returns an error if c is invalid (ErrInvalidConfig), if the stream does not exist (ErrNoStream) or
 // cannot be created, or if a publisher, a subscriber or the backlog cannot be set up. Later
 // failures are recorded in the report instead. If ctx is canceled, Run stops sending, waits for
 // in-flight records and returns a partial report.
 func Run(ctx context.Context, target Target, c Config) (*Report, error) {
 	if err := c.Validate(target); err != nil {
-		return nil, fmt.Errorf("%w: %w", ErrInvalid, err)
+		return nil, fmt.Errorf("%w: %w", ErrInvalidConfig, err)
 	}
-	report := &Report{Broker: target.Info().Broker, Config: c, Machine: ThisMachine()}
+	report := &Report{BrokerName: target.Info().BrokerName, Config: c, Machine: ThisMachine()}
 	first := 1
 	if c.Runs > 1 {
 		first = 0
@@ -56,7 +56,7 @@ func Run(ctx context.Context, target Target, c Config) (*Report, error) {
 			counted = append(counted, r.Metrics)
 		}
 	}
-	report.Metrics = Median(counted)
+	report.Metrics = AggregateMetrics(counted)
 	return report, nil
 }
 
@@ -65,9 +65,9 @@ func Run(ctx context.Context, target Target, c Config) (*Report, error) {
 // is void, RunIsolated logs the error and retries with twice the duration, for
 // at most tries attempts in total.
 func RunIsolated(
-	ctx context.Context, tries int, p ProcessConfig, newTarget func(*Process) Target, c Config,
+	ctx context.Context, maxAttempts int, p ProcessConfig, newTarget func(*Process) Target, c Config,
 ) (f Metrics, err error) {
-	for range tries {
+	for range maxAttempts {
 		f, err = runIsolatedOnce(ctx, p, newTarget, c)
 		if err == nil || ctx.Err() != nil {
 			break
@@ -88,8 +88,8 @@ func runIsolatedOnce(ctx context.Context, p ProcessConfig, newTarget func(*Proce
 	if err != nil {
 		return f, err
 	}
-	if run := report.Runs[0]; run.Void || run.Interrupted {
-		return f, fmt.Errorf("the run is void or was interrupted: %q", append(run.VoidReasons, run.Notes...))
+	if run := report.Runs[0]; run.Invalid || run.Interrupted {
+		return f, fmt.Errorf("the run is void or was interrupted: %q", append(run.InvalidReasons, run.Warnings...))
 	}
 	return report.Metrics, nil
 }
@@ -98,44 +98,46 @@ func runIsolatedOnce(ctx context.Context, p ProcessConfig, newTarget func(*Proce
 // not change once publishing has started, except that begin and end are set after a backlog has
 // been published.
 type run struct {
-	config   Config
-	target   Target
-	number   int
-	schedule schedule
-	stamps   stamper
+	config     Config
+	target     Target
+	number     int
+	schedule   sendSchedule
+	timestamps timestampCodec
 
 	publishers []*publisher
 	readers    []*reader
 
-	epoch time.Time // time zero of the run's clock
-	begin int64     // start of the measured period, on the run's clock
-	end   int64
+	clockOrigin       time.Time // time zero of the run's clock
+	measureStartNanos int64     // start of the measured period, on the run's clock
+	measureEndNanos   int64
 
-	acks, deliveries, finishes *recorder
-	jobs                       jobWindow
+	ackLatencies, deliveryLatencies, jobAckLatencies *latencyRecorder
+	jobBackpressure                                  jobBackpressure
 
 	// These fields are owned by the goroutine that calls execute.
-	samples      []sample // the last warm-up sample, then all samples of the measured period
-	lastCounters Counters // from the last successful fetchCounters
-	countersErr  error    // error of the last fetchCounters
+	samples      []counterSample // the last warm-up sample, then all samples of the measured period
+	lastCounters Counters        // from the last successful fetchCounters
+	countersErr  error           // error of the last fetchCounters
 	peakRSSBytes float64
 }
 
-// now returns the time on the run's clock, in monotonic nanoseconds since r.epoch.
-func (r *run) now() int64 { return int64(time.Since(r.epoch)) }
+// elapsedNanos returns the time on the run's clock, in monotonic nanoseconds since r.epoch.
+func (r *run) elapsedNanos() int64 { return int64(time.Since(r.clockOrigin)) }
 
 // inMeasuredPeriod reports whether a time on the run's clock lies in the measured period.
-func (r *run) inMeasuredPeriod(due int64) bool { return due >= r.begin && due < r.end }
+func (r *run) inMeasuredPeriod(scheduledAt int64) bool {
+	return scheduledAt >= r.measureStartNanos && scheduledAt < r.measureEndNanos
+}
 
 // execute opens a stream with new connections, generates the load, waits for outstanding records
 // and returns the validated report.
 func (r *run) execute(ctx context.Context) (result RunReport, err error) {
 	c := &r.config
 	r.schedule = c.schedule()
-	r.stamps = stamper(rand.Uint64())
-	r.acks = newRecorder(r.schedule.isOpenLoop())
-	r.deliveries = newRecorder(r.schedule.isOpenLoop())
-	r.finishes = newRecorder(false)
+	r.timestamps = timestampCodec(rand.Uint64())
+	r.ackLatencies = newLatencyRecorder(r.schedule.isOpenLoop())
+	r.deliveryLatencies = newLatencyRecorder(r.schedule.isOpenLoop())
+	r.jobAckLatencies = newLatencyRecorder(false)
 	stream, err := r.target.Open(ctx, *c)
 	if err != nil {
 		return result, err
@@ -147,17 +149,17 @@ func (r *run) execute(ctx context.Context) (result RunReport, err error) {
 		case err != nil:
 			err = errors.Join(err, closing)
 		case closing != nil:
-			result.Notes = append(result.Notes, closing.Error())
+			result.Warnings = append(result.Warnings, closing.Error())
 		}
 	}()
-	if err := r.open(ctx, stream); err != nil {
+	if err := r.openClients(ctx, stream); err != nil {
 		return result, err
 	}
 	// drainCtx governs the waits for in-flight batches. It is detached from ctx, so that an
 	// interrupted run can still collect its acks.
 	drainCtx, cancelDrain := context.WithCancel(context.WithoutCancel(ctx))
 	defer cancelDrain()
-	f := runTotals{unacked: c.Unacked, before: r.fetchCounters(ctx), minUnackedBytes: minUnackedBytes(r.target)}
+	f := runTotals{noAcks: c.NoAcks, countersBefore: r.fetchCounters(ctx), minSentBytes: minBytesForNoAckRun(r.target)}
 
 	stop, settled := make(chan struct{}), make(chan struct{})
 	var publishing, receiving sync.WaitGroup
@@ -170,74 +172,76 @@ func (r *run) execute(ctx context.Context) (result RunReport, err error) {
 			close(settled)
 		}()
 	}
-	r.epoch = time.Now()
-	if c.Backlog > 0 {
+	r.clockOrigin = time.Now()
+	if c.BacklogJobs > 0 {
 		// Nothing is measured while the backlog is published.
-		r.begin, r.end = math.MaxInt64, math.MaxInt64
+		r.measureStartNanos, r.measureEndNanos = math.MaxInt64, math.MaxInt64
 		publish(ctx.Done())
-		if !r.await(ctx, func() bool { return isClosed(settled) }) {
+		if !r.awaitUnlessIdle(ctx, func() bool { return isClosed(settled) }) {
 			cancelDrain()
 			<-settled
-			return result, fmt.Errorf("publish backlog of %d jobs: timed out waiting for acks", c.Backlog)
+			return result, fmt.Errorf("publish backlog of %d jobs: timed out waiting for acks", c.BacklogJobs)
 		}
-		r.jobs.backlog, r.jobs.backlogDone = int64(c.Backlog), make(chan struct{})
+		r.jobBackpressure.backlogJobs, r.jobBackpressure.backlogDone = int64(c.BacklogJobs), make(chan struct{})
 	}
-	r.begin = r.now() + int64(c.Warmup)
-	r.end = r.begin + int64(c.Duration)
+	r.measureStartNanos = r.elapsedNanos() + int64(c.Warmup)
+	r.measureEndNanos = r.measureStartNanos + int64(c.Duration)
 	// Readers outlive drainCtx.
 	reading, stopReading := context.WithCancel(context.WithoutCancel(ctx))
 	defer stopReading()
 	for _, s := range r.readers {
 		receiving.Go(func() { s.receiveLoop(reading) })
 	}
-	if c.Backlog == 0 {
+	if c.BacklogJobs == 0 {
 		publish(stop)
 	}
-	f.completed = r.measure(ctx)
-	stopped := r.now()
+	f.completed = r.sampleUntilEnd(ctx)
+	stopped := r.elapsedNanos()
 	close(stop)
 
-	if !r.await(ctx, func() bool { return isClosed(settled) }) {
+	if !r.awaitUnlessIdle(ctx, func() bool { return isClosed(settled) }) {
 		cancelDrain()
 		<-settled
 	}
 	for _, p := range r.publishers {
-		f.tally.add(p.snapshot())
-		f.missed += p.recordMissed(min(r.end, stopped))
-		if f.tally.err == nil {
-			f.tally.err = p.flushErr
+		f.published.add(p.snapshotCounts())
+		f.unsentRecords += p.recordUnsentBatches(min(r.measureEndNanos, stopped))
+		if f.published.firstErr == nil {
+			f.published.firstErr = p.flushErr
 		}
 	}
-	f.sentBytes = c.wireBytes(float64(f.tally.offered))
+	f.sentBytes = c.wireBytes(float64(f.published.offered))
 	// Records sent without acks may not have been appended by the broker yet.
-	r.await(ctx, func() bool {
-		f.after = r.fetchCounters(context.WithoutCancel(ctx))
-		appended, ok := f.after.since(f.before, AppendedRecords)
-		return !ok || int64(appended) >= f.tally.sent
+	r.awaitUnlessIdle(ctx, func() bool {
+		f.countersAfter = r.fetchCounters(context.WithoutCancel(ctx))
+		appended, ok := f.countersAfter.increaseSince(f.countersBefore, AppendedRecords)
+		return !ok || int64(appended) >= f.published.sentWithoutAck
 	})
 	f.countersErr = r.countersErr
-	r.await(ctx, func() bool { return r.receivedAll(f.tally.acked + f.tally.sent + f.tally.unknown) })
+	r.awaitUnlessIdle(ctx, func() bool {
+		return r.receivedAll(f.published.acked + f.published.sentWithoutAck + f.published.unknownOutcome)
+	})
 	stopReading()
 	receiving.Wait()
 	for _, s := range r.readers {
-		f.readers = append(f.readers, readerTotals{s.delivered.Load(), s.duplicates.Load(), s.gaps.Load(), s.err})
+		f.readers = append(f.readers, readerTotals{s.deliveredRecords.Load(), s.duplicateRecords.Load(), s.missedRecords.Load(), s.err})
 	}
-	if c.Scenario == Queue {
+	if c.Scenario == ScenarioQueue {
 		f.mergeConsumers()
 	}
-	if checker, ok := stream.(Checker); ok {
+	if checker, ok := stream.(FinalStateChecker); ok {
 		f.checkBrokerState(ctx, checker)
 	}
-	r.acks.collect()
-	r.deliveries.collect()
-	r.finishes.collect()
-	return r.report(f), nil
+	r.ackLatencies.mergeStripes()
+	r.deliveryLatencies.mergeStripes()
+	r.jobAckLatencies.mergeStripes()
+	return r.buildReport(f), nil
 }
 
-// open opens the subscribers and then the publishers, so that no record is missed.
-func (r *run) open(ctx context.Context, stream Stream) error {
+// openClients opens the subscribers and then the publishers, so that no record is missed.
+func (r *run) openClients(ctx context.Context, stream Stream) error {
 	for i := range r.config.receiverCount() {
-		slow := i >= r.config.receiverCount()-r.config.Slow
+		slow := i >= r.config.receiverCount()-r.config.SlowSubscribers
 		receive, err := stream.Subscribe(ctx, i, slow)
 		if err != nil {
 			return fmt.Errorf("open %s (%d of %d): %w", r.config.Scenario.ReceiverNoun(), i+1, r.config.receiverCount(), err)
@@ -256,24 +260,24 @@ func (r *run) open(ctx context.Context, stream Stream) error {
 	return nil
 }
 
-// measure takes periodic samples until the measured period ends or the backlog is finished. It
+// sampleUntilEnd takes periodic samples until the measured period ends or the backlog is finished. It
 // returns false if ctx is canceled first.
-func (r *run) measure(ctx context.Context) (ended bool) {
+func (r *run) sampleUntilEnd(ctx context.Context) (ended bool) {
 	interval := int64(r.config.Duration) / max(10, int64(r.config.Duration/time.Second))
-	for at := r.begin - int64(r.config.Warmup)/interval*interval; at <= r.end; at += interval {
+	for at := r.measureStartNanos - int64(r.config.Warmup)/interval*interval; at <= r.measureEndNanos; at += interval {
 		// sleep does not check ctx when the next sample is already overdue.
-		if ctx.Err() != nil || !sleep(ctx, r.jobs.backlogDone, time.Duration(at-r.now())) {
-			r.sample(ctx) // Include the final partial interval.
+		if ctx.Err() != nil || !sleep(ctx, r.jobBackpressure.backlogDone, time.Duration(at-r.elapsedNanos())) {
+			r.takeSample(ctx) // Include the final partial interval.
 			return ctx.Err() == nil
 		}
-		r.sample(ctx)
+		r.takeSample(ctx)
 	}
 	return true
 }
 
-// await polls until done returns true. It returns false if there is no activity for
+// awaitUnlessIdle polls until done returns true. It returns false if there is no activity for
 // drainIdleTimeout, or for interruptedIdleTimeout once ctx is canceled.
-func (r *run) await(ctx context.Context, done func() bool) bool {
+func (r *run) awaitUnlessIdle(ctx context.Context, done func() bool) bool {
 	seen, since := r.activityCount(), time.Now()
 	for !done() {
 		if now := r.activityCount(); now != seen {
@@ -297,11 +301,11 @@ func (r *run) activityCount() int64 {
 	n := int64(r.lastCounters[AppendedRecords])
 	for _, p := range r.publishers {
 		p.mu.Lock()
-		n += p.tally.settled()
+		n += p.counts.settledRecords()
 		p.mu.Unlock()
 	}
 	for _, s := range r.readers {
-		n += s.delivered.Load()
+		n += s.deliveredRecords.Load()
 	}
 	return n
 }
@@ -311,11 +315,11 @@ func (r *run) activityCount() int64 {
 func (r *run) receivedAll(records int64) bool {
 	finished := int64(0)
 	for _, s := range r.readers {
-		covered := s.delivered.Load() + s.gaps.Load()
+		covered := s.deliveredRecords.Load() + s.missedRecords.Load()
 		finished += covered
-		if covered < records && r.config.Scenario != Queue {
+		if covered < records && r.config.Scenario != ScenarioQueue {
 			return false
 		}
 	}
-	return r.config.Scenario != Queue || finished >= records
+	return r.config.Scenario != ScenarioQueue || finished >= records
 }

@@ -17,8 +17,8 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // shortConfig returns a run of 200 batches of 4 records, for use with the fake clock of synctest.
 func shortConfig() Config {
-	c := Defaults(E2E)
-	c.Rate, c.Batch, c.Publishers, c.InFlight, c.Size, c.Keys, c.Subscribers = 4000, 4, 2, 4, 64, 3, 2
+	c := DefaultConfig(ScenarioEndToEnd)
+	c.RecordsPerSec, c.BatchRecords, c.Publishers, c.InFlightBatches, c.PayloadBytes, c.KeysPerPublisher, c.Subscribers = 4000, 4, 2, 4, 64, 3, 2
 	c.Warmup, c.Duration = 50*time.Millisecond, 150*time.Millisecond
 	return c
 }
@@ -52,21 +52,21 @@ func assertNear(t *testing.T, name string, got, want float64) {
 func TestRunReportsCountsAndRates(t *testing.T) {
 	f := &fakeTarget{}
 	report, r := runWithFakeClock(t, f, shortConfig())
-	if r.Void || len(r.VoidReasons)+len(r.Notes) > 0 {
-		t.Errorf("void: %q, notes: %q", r.VoidReasons, r.Notes)
+	if r.Invalid || len(r.InvalidReasons)+len(r.Warnings) > 0 {
+		t.Errorf("void: %q, notes: %q", r.InvalidReasons, r.Warnings)
 	}
 	// 4,000 records per second for 200 ms.
-	if r.Offered != 800 || r.Acked != 800 || r.Rejected+r.Unknown+r.Duplicates+r.Gaps != 0 || r.Expected != 1600 || r.Delivered != 1600 {
+	if r.OfferedRecords != 800 || r.AckedRecords != 800 || r.RejectedRecords+r.UnknownOutcomeRecords+r.DuplicateDeliveries+r.MissedRecords != 0 || r.ExpectedDeliveries != 1600 || r.DeliveredRecords != 1600 {
 		t.Errorf("%+v", r.Metrics)
 	}
 	if r.AckedPerSec < 3500 || r.AckedPerSec > 4500 || *r.DeliveredPerSec < 7000 || *r.DeliveredPerSec > 9000 {
 		t.Errorf("acked %v/s, delivered %v/s", r.AckedPerSec, *r.DeliveredPerSec)
 	}
 	assertNear(t, "records per sync", *r.RecordsPerSync, 4)
-	if r.CountedAt != "broker" || r.BrokerCPUCores == nil || *r.BrokerRSSMB != 5 || report.AckedPerSec != r.AckedPerSec || len(f.keys) != 6 {
+	if r.ThroughputCountedBy != "broker" || r.BrokerCPUCores == nil || *r.BrokerRSSMB != 5 || report.AckedPerSec != r.AckedPerSec || len(f.keys) != 6 {
 		t.Errorf("%+v, keys %q", r, f.keys)
 	}
-	for name, l := range map[string]*Latency{"ack": r.Ack, "ack uncorrected": r.AckUncorrected, "e2e": r.E2E, "e2e uncorrected": r.E2EUncorrected} {
+	for name, l := range map[string]*Latency{"ack": r.AckLatency, "ack uncorrected": r.UncorrectedAckLatency, "e2e": r.EndToEndLatency, "e2e uncorrected": r.UncorrectedEndToEndLatency} {
 		if l == nil || l.Max > 0.002 { // No time passes on the fake clock.
 			t.Errorf("%s: %+v", name, l)
 		}
@@ -83,18 +83,18 @@ func TestCoordinatedOmissionIsCorrected(t *testing.T) {
 		}
 	}}
 	c := shortConfig()
-	c.Publishers, c.Batch, c.Rate, c.Size = 1, 1, 1000, StampBytes
+	c.Publishers, c.BatchRecords, c.RecordsPerSec, c.PayloadBytes = 1, 1, 1000, TimestampHeaderBytes
 	_, r := runWithFakeClock(t, f, c)
-	if r.Void {
-		t.Errorf("void: %q", r.VoidReasons)
+	if r.Invalid {
+		t.Errorf("void: %q", r.InvalidReasons)
 	}
 	// 150 batches are measured. One took 40 ms, and the next 39 were late by 39, 38, ... 1 ms.
-	assertNear(t, "uncorrected max", r.AckUncorrected.Max, 40_000)
-	assertNear(t, "corrected max", r.Ack.Max, 40_000)
-	assertNear(t, "corrected p99", r.Ack.P99, 39_000)
-	assertNear(t, "corrected e2e p90", r.E2E.P90, 25_000)
-	if r.AckUncorrected.P99 > 1 || r.Ack.P50 > 1 || r.E2EUncorrected.P90 > 1 {
-		t.Errorf("%+v %+v %+v", r.AckUncorrected, r.Ack, r.E2EUncorrected)
+	assertNear(t, "uncorrected max", r.UncorrectedAckLatency.Max, 40_000)
+	assertNear(t, "corrected max", r.AckLatency.Max, 40_000)
+	assertNear(t, "corrected p99", r.AckLatency.P99, 39_000)
+	assertNear(t, "corrected e2e p90", r.EndToEndLatency.P90, 25_000)
+	if r.UncorrectedAckLatency.P99 > 1 || r.AckLatency.P50 > 1 || r.UncorrectedEndToEndLatency.P90 > 1 {
+		t.Errorf("%+v %+v %+v", r.UncorrectedAckLatency, r.AckLatency, r.UncorrectedEndToEndLatency)
 	}
 }
 
@@ -103,20 +103,20 @@ func TestCoordinatedOmissionIsCorrected(t *testing.T) {
 func TestRateNotReached(t *testing.T) {
 	f := &fakeTarget{slow: func(int) { <-time.After(10 * time.Millisecond) }}
 	c := shortConfig()
-	c.Publishers, c.Batch, c.Rate, c.Warmup, c.Duration = 1, 1, 200, 0, time.Second
+	c.Publishers, c.BatchRecords, c.RecordsPerSec, c.Warmup, c.Duration = 1, 1, 200, 0, time.Second
 	_, r := runWithFakeClock(t, f, c)
-	if r.Void || !hasText(r.Notes, "target rate not reached: 100 scheduled records were not sent") {
-		t.Errorf("void %q, notes %q", r.VoidReasons, r.Notes)
+	if r.Invalid || !hasText(r.Warnings, "target rate not reached: 100 scheduled records were not sent") {
+		t.Errorf("void %q, notes %q", r.InvalidReasons, r.Warnings)
 	}
-	if r.Offered != 100 || r.Ack.Max < 490_000 || r.Ack.P50 < 240_000 || r.AckUncorrected.Max > 10_100 {
-		t.Errorf("offered %d, corrected %+v, uncorrected %+v", r.Offered, r.Ack, r.AckUncorrected)
+	if r.OfferedRecords != 100 || r.AckLatency.Max < 490_000 || r.AckLatency.P50 < 240_000 || r.UncorrectedAckLatency.Max > 10_100 {
+		t.Errorf("offered %d, corrected %+v, uncorrected %+v", r.OfferedRecords, r.AckLatency, r.UncorrectedAckLatency)
 	}
 }
 
 // TestFaultyTargetVoidsRun injects one fault at a time and checks the resulting void reasons, notes
 // and counts.
 func TestFaultyTargetVoidsRun(t *testing.T) {
-	unacked := func(c *Config) { c.Unacked = true }
+	unacked := func(c *Config) { c.NoAcks = true }
 	noSubscribers := func(c *Config) { c.Subscribers = 0 }
 	for name, tt := range map[string]struct {
 		inject func(f *fakeTarget)
@@ -144,7 +144,7 @@ func TestFaultyTargetVoidsRun(t *testing.T) {
 		"unacked, rejected":     {inject: func(f *fakeTarget) { f.fault.reject = 30 }, change: []func(*Config){unacked}, void: "4 of 800 records did not reach"},
 		"unacked, in buffers": {
 			inject: func(f *fakeTarget) { f.buffers, f.slow = 1<<20, func(int) { <-time.After(time.Millisecond) } },
-			change: []func(*Config){unacked, func(c *Config) { c.Rate = 0 }}, void: "buffers hold 1 MB; send at least twice that",
+			change: []func(*Config){unacked, func(c *Config) { c.RecordsPerSec = 0 }}, void: "buffers hold 1 MB; send at least twice that",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -156,13 +156,13 @@ func TestFaultyTargetVoidsRun(t *testing.T) {
 				change(&c)
 			}
 			report, r := runWithFakeClock(t, f, c)
-			if r.Void != (tt.void != "") || report.Void != r.Void || tt.void != "" && !hasText(r.VoidReasons, tt.void) {
-				t.Errorf("void %v: %q, want %q", r.Void, r.VoidReasons, tt.void)
+			if r.Invalid != (tt.void != "") || report.Invalid != r.Invalid || tt.void != "" && !hasText(r.InvalidReasons, tt.void) {
+				t.Errorf("void %v: %q, want %q", r.Invalid, r.InvalidReasons, tt.void)
 			}
-			if tt.note != "" && !hasText(r.Notes, tt.note) || tt.note == "" && tt.void == "" && len(r.Notes) > 0 {
-				t.Errorf("notes %q, want %q", r.Notes, tt.note)
+			if tt.note != "" && !hasText(r.Warnings, tt.note) || tt.note == "" && tt.void == "" && len(r.Warnings) > 0 {
+				t.Errorf("notes %q, want %q", r.Warnings, tt.note)
 			}
-			if got := [4]int64{r.Acked, r.Rejected, r.Unknown, r.Delivered}; tt.counts[0] > 0 && got != tt.counts {
+			if got := [4]int64{r.AckedRecords, r.RejectedRecords, r.UnknownOutcomeRecords, r.DeliveredRecords}; tt.counts[0] > 0 && got != tt.counts {
 				t.Errorf("acked, rejected, unknown, delivered are %v, want %v", got, tt.counts)
 			}
 		})
@@ -183,11 +183,11 @@ func TestInterruptedRunReportsPartialResults(t *testing.T) {
 				t.Fatal(err)
 			}
 			r := report.Runs[0]
-			if len(report.Runs) != 1 || !r.Interrupted || !hasText(r.Notes, "interrupted") || r.Offered != r.Acked || r.Offered == 0 || r.Delivered != r.Expected {
+			if len(report.Runs) != 1 || !r.Interrupted || !hasText(r.Warnings, "interrupted") || r.OfferedRecords != r.AckedRecords || r.OfferedRecords == 0 || r.DeliveredRecords != r.ExpectedDeliveries {
 				t.Errorf("%d runs, %+v", len(report.Runs), r)
 			}
-			if warming := at < c.Warmup; warming != r.Void || !warming && (r.AckedPerSec < 3500 || r.AckedPerSec > 4500) {
-				t.Errorf("after %v: void %q, %v/s", at, r.VoidReasons, r.AckedPerSec)
+			if warming := at < c.Warmup; warming != r.Invalid || !warming && (r.AckedPerSec < 3500 || r.AckedPerSec > 4500) {
+				t.Errorf("after %v: void %q, %v/s", at, r.InvalidReasons, r.AckedPerSec)
 			}
 		})
 	}
@@ -195,15 +195,15 @@ func TestInterruptedRunReportsPartialResults(t *testing.T) {
 
 func TestFirstOfSeveralRunsIsDiscarded(t *testing.T) {
 	c := shortConfig()
-	c.Runs, c.Slow, c.Subscribers = 3, 1, 3
+	c.Runs, c.SlowSubscribers, c.Subscribers = 3, 1, 3
 	var updates []Progress
-	c.Progress = func(p Progress) { updates = append(updates, p) }
+	c.OnProgress = func(p Progress) { updates = append(updates, p) }
 	report, r := runWithFakeClock(t, &fakeTarget{}, c)
-	if len(report.Runs) != 4 || !report.Runs[0].Discarded || report.Runs[1].Discarded || report.Offered != 3*800 || report.Void || r.Delivered != 1600 {
+	if len(report.Runs) != 4 || !report.Runs[0].Discarded || report.Runs[1].Discarded || report.OfferedRecords != 3*800 || report.Invalid || r.DeliveredRecords != 1600 {
 		t.Errorf("%d runs, %+v", len(report.Runs), report.Metrics)
 	}
 	last := updates[len(updates)-1]
-	if updates[0].Measuring || updates[0].Run != 0 || !last.Measuring || last.Run != 3 || last.Elapsed != c.Duration || last.AckedRate < 3500 || last.AckedRate > 4500 {
+	if updates[0].Measuring || updates[0].RunNumber != 0 || !last.Measuring || last.RunNumber != 3 || last.PhaseElapsed != c.Duration || last.AckedRate < 3500 || last.AckedRate > 4500 {
 		t.Errorf("%+v ... %+v", updates[0], last)
 	}
 }
@@ -220,23 +220,23 @@ func TestRunErrors(t *testing.T) {
 		t.Error(err)
 	}
 	for want, change := range map[string]func(*Config){
-		"rate is -1; give records per second":                            func(c *Config) { c.Rate = -1 },
+		"rate is -1; give records per second":                            func(c *Config) { c.RecordsPerSec = -1 },
 		"publishers is 5000; give a number from 1 to 4096":               func(c *Config) { c.Publishers = 5000 },
-		"in-flight is 0; give a number from 1 to 4096":                   func(c *Config) { c.InFlight = 0 },
-		"batches of 64 records of 1000000 bytes do not fit into a frame": func(c *Config) { c.Batch, c.Size = 64, 1_000_000 },
+		"in-flight is 0; give a number from 1 to 4096":                   func(c *Config) { c.InFlightBatches = 0 },
+		"batches of 64 records of 1000000 bytes do not fit into a frame": func(c *Config) { c.BatchRecords, c.PayloadBytes = 64, 1_000_000 },
 		`durability is "disk"; give memory, on_commit, periodic or none`: func(c *Config) { c.Durability = "disk" },
-		"slow is 2 of 2 subscribers; leave at least one that reads":      func(c *Config) { c.Slow = 2 },
+		"slow is 2 of 2 subscribers; leave at least one that reads":      func(c *Config) { c.SlowSubscribers = 2 },
 		"duration is -1s; give 10ms to 24h0m0s":                          func(c *Config) { c.Duration = -time.Second },
-		"buffers hold 1074 MB":                                           func(c *Config) { c.Unacked = true },
+		"buffers hold 1074 MB":                                           func(c *Config) { c.NoAcks = true },
 	} {
 		c := shortConfig()
 		change(&c)
-		if _, err := Run(t.Context(), &fakeTarget{buffers: 1 << 30}, c); !errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), want) {
+		if _, err := Run(t.Context(), &fakeTarget{buffers: 1 << 30}, c); !errors.Is(err, ErrInvalidConfig) || !strings.Contains(err.Error(), want) {
 			t.Errorf("%v\nwant %s", err, want)
 		}
 	}
-	for _, s := range []Scenario{Pub, E2E, FanOut, Queue, Cache, Watch, Count} {
-		if err := Defaults(s).Validate(&fakeTarget{}); err != nil {
+	for _, s := range []Scenario{ScenarioPublish, ScenarioEndToEnd, ScenarioFanOut, ScenarioQueue, ScenarioCache, ScenarioWatch, ScenarioCounter} {
+		if err := DefaultConfig(s).Validate(&fakeTarget{}); err != nil {
 			t.Errorf("%s: %v", s, err)
 		}
 	}

@@ -14,37 +14,37 @@ const maxTrackedShards = 65536
 type reader struct {
 	run     *run
 	index   int
-	receive Receive
+	receive ReceiveFunc
 
 	// in records; written only by the reader's goroutine
-	delivered, duplicates, gaps atomic.Int64
-	err                         error // why the subscription failed; valid after receiveLoop returns
+	deliveredRecords, duplicateRecords, missedRecords atomic.Int64
+	err                                               error // why the subscription failed; valid after receiveLoop returns
 
 	// Owned by the reader's goroutine.
-	next []uint64 // next expected offset by shard; 0 before the first record
+	nextOffsets []uint64 // next expected offset by shard; 0 before the first record
 
 	// These fields describe the current call of receive: the arrival time of its records, their
 	// counts, and the timestamps and length of the latest sequence of records with identical
 	// timestamps.
-	now                                     int64
-	callDelivered, callDuplicates, callGaps int64
-	due, sent, sameStampCount               int64
+	arrivalNanos                                              int64
+	pendingDelivered, pendingDuplicates, pendingMissed        int64
+	batchScheduledAtNanos, batchSentAtNanos, batchRecordCount int64
 }
 
 // receiveLoop receives records until ctx is canceled or the subscription fails.
 func (s *reader) receiveLoop(ctx context.Context) {
 	handle := s.handleRecord
 	for {
-		s.now = -1
+		s.arrivalNanos = -1
 		err := s.receive(ctx, handle)
 		s.flushLatencies()
-		s.duplicates.Add(s.callDuplicates)
-		s.gaps.Add(s.callGaps)
-		s.delivered.Add(s.callDelivered)
-		if s.run.config.Scenario == Queue {
-			s.run.jobs.update(int64(s.run.config.Batch), s.callDelivered)
+		s.duplicateRecords.Add(s.pendingDuplicates)
+		s.missedRecords.Add(s.pendingMissed)
+		s.deliveredRecords.Add(s.pendingDelivered)
+		if s.run.config.Scenario == ScenarioQueue {
+			s.run.jobBackpressure.releaseFinishedBatches(int64(s.run.config.BatchRecords), s.pendingDelivered)
 		}
-		s.callDelivered, s.callDuplicates, s.callGaps = 0, 0, 0
+		s.pendingDelivered, s.pendingDuplicates, s.pendingMissed = 0, 0, 0
 		if err != nil {
 			if ctx.Err() == nil {
 				s.err = err
@@ -56,39 +56,39 @@ func (s *reader) receiveLoop(ctx context.Context) {
 
 // handleRecord counts a received record and tracks its latency.
 func (s *reader) handleRecord(r Record) {
-	if s.now < 0 {
-		s.now = s.run.now() // All records of one call share an arrival time.
+	if s.arrivalNanos < 0 {
+		s.arrivalNanos = s.run.elapsedNanos() // All records of one call share an arrival time.
 	}
 	if r.HasOffset && !s.trackOffset(r.Shard, r.Offset) {
-		s.callDuplicates++
+		s.pendingDuplicates++
 		return
 	}
-	s.callDelivered++
+	s.pendingDelivered++
 	if !r.ReceivedAt.IsZero() { // A job was delivered at ReceivedAt and is finished now.
-		taken := int64(r.ReceivedAt.Sub(s.run.epoch))
+		taken := int64(r.ReceivedAt.Sub(s.run.clockOrigin))
 		if s.run.inMeasuredPeriod(taken) {
-			s.run.finishes.add(s.index, 0, s.now-taken, 1)
+			s.run.jobAckLatencies.add(s.index, 0, s.arrivalNanos-taken, 1)
 		}
-		s.now = taken
+		s.arrivalNanos = taken
 	}
-	due, sent, ok := s.run.stamps.get(r.Payload, s.now)
+	scheduledAt, sent, ok := s.run.timestamps.decode(r.Payload, s.arrivalNanos)
 	switch {
 	case !ok:
-	case due == s.due && sent == s.sent:
-		s.sameStampCount++ // Records of one batch have identical timestamps.
+	case scheduledAt == s.batchScheduledAtNanos && sent == s.batchSentAtNanos:
+		s.batchRecordCount++ // Records of one batch have identical timestamps.
 	default:
 		s.flushLatencies()
-		s.due, s.sent, s.sameStampCount = due, sent, 1
+		s.batchScheduledAtNanos, s.batchSentAtNanos, s.batchRecordCount = scheduledAt, sent, 1
 	}
 }
 
 // flushLatencies records the latency of the pending records with identical timestamps in a single
 // histogram update.
 func (s *reader) flushLatencies() {
-	if s.sameStampCount > 0 && s.run.inMeasuredPeriod(s.due) {
-		s.run.deliveries.add(s.index, s.now-s.due, s.now-s.sent, s.sameStampCount)
+	if s.batchRecordCount > 0 && s.run.inMeasuredPeriod(s.batchScheduledAtNanos) {
+		s.run.deliveryLatencies.add(s.index, s.arrivalNanos-s.batchScheduledAtNanos, s.arrivalNanos-s.batchSentAtNanos, s.batchRecordCount)
 	}
-	s.due, s.sent, s.sameStampCount = -1, -1, 0
+	s.batchScheduledAtNanos, s.batchSentAtNanos, s.batchRecordCount = -1, -1, 0
 }
 
 // trackOffset advances the shard's expected offset and counts any gap. It returns false if the
@@ -97,15 +97,15 @@ func (s *reader) trackOffset(shard uint32, offset uint64) bool {
 	if shard >= maxTrackedShards {
 		return true
 	}
-	for int(shard) >= len(s.next) {
-		s.next = append(s.next, 0)
+	for int(shard) >= len(s.nextOffsets) {
+		s.nextOffsets = append(s.nextOffsets, 0)
 	}
-	if next := s.next[shard]; next > 0 {
+	if next := s.nextOffsets[shard]; next > 0 {
 		if offset < next {
 			return false
 		}
-		s.callGaps += int64(offset - next)
+		s.pendingMissed += int64(offset - next)
 	}
-	s.next[shard] = offset + 1
+	s.nextOffsets[shard] = offset + 1
 	return true
 }

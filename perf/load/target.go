@@ -10,22 +10,22 @@ import (
 // use.
 type Target interface {
 	// Info describes the target. The result must not change.
-	Info() Info
+	Info() TargetInfo
 	// Open creates the stream that c describes, or opens the existing stream c.Stream. The error
 	// wraps ErrNoStream if that stream does not exist.
 	Open(ctx context.Context, c Config) (Stream, error)
-	// Counters fetches the broker's current metrics. Unsupported counters are omitted, so the map
+	// FetchCounters fetches the broker's current metrics. Unsupported counters are omitted, so the map
 	// may be empty. An error means that the broker could not be queried.
-	Counters(ctx context.Context) (Counters, error)
+	FetchCounters(ctx context.Context) (Counters, error)
 }
 
-// Info describes a Target.
-type Info struct {
-	Broker string // the broker's name and, if known, its version
-	// BufferBytes is the maximum amount of data that can be buffered between Publish and the
+// TargetInfo describes a Target.
+type TargetInfo struct {
+	BrokerName string // the broker's name and, if known, its version
+	// MaxBufferedBytes is the maximum amount of data that can be buffered between Publish and the
 	// broker's log: in client queues, flow-control windows and socket buffers. A run without acks
 	// must send at least twice this amount.
-	BufferBytes int64
+	MaxBufferedBytes int64
 }
 
 // ErrNoStream is returned by Target.Open if the stream named in Config.Stream does not exist.
@@ -34,12 +34,12 @@ var ErrNoStream = errors.New("stream not found")
 // A Stream is the stream, queue or cache that one run uses. Its methods must be safe for concurrent
 // use.
 type Stream interface {
-	// Publisher creates a publisher that uses the given keys and reports the outcome of each batch
+	// NewPublisher creates a publisher that uses the given keys and reports the outcome of each batch
 	// to settle.
-	Publisher(ctx context.Context, index int, keys []string, settle Settle) (Publisher, error)
+	NewPublisher(ctx context.Context, index int, keys []string, reportOutcome OutcomeFunc) (Publisher, error)
 	// Subscribe creates a subscriber. It blocks until every record published afterwards is certain
 	// to be delivered. If slow is true, the returned Receive is never called.
-	Subscribe(ctx context.Context, index int, slow bool) (Receive, error)
+	Subscribe(ctx context.Context, index int, slow bool) (ReceiveFunc, error)
 	// Close closes all publishers, subscribers and connections. It deletes the stream if Open
 	// created it.
 	Close(ctx context.Context) error
@@ -50,37 +50,37 @@ type Publisher interface {
 	// Publish starts publishing a batch, which token identifies in the call of Settle. key is an
 	// index into the publisher's keys, or -1 for no key. Publish blocks under backpressure and must
 	// not retain records. The outcome may be reported before or after it returns.
-	Publish(ctx context.Context, token, key int, records [][]byte)
+	Publish(ctx context.Context, batchID, key int, records [][]byte)
 	// Flush is called after the last Publish. It blocks until every batch has an outcome and, in a
 	// run without acks, until the broker has read all batches. An error means that records may have
 	// been lost.
 	Flush(ctx context.Context) error
 }
 
-// Settle reports the outcome of the batch identified by token. It must be called exactly once per
+// OutcomeFunc reports the outcome of the batch identified by token. It must be called exactly once per
 // call of Publish, from any goroutine. at is the arrival time of the ack, and is ignored for other
 // outcomes.
-type Settle func(token int, o Outcome, at time.Time)
+type OutcomeFunc func(batchID int, o PublishOutcome, at time.Time)
 
-// An Outcome is the result of publishing a batch.
-type Outcome struct {
-	Status Status
+// An PublishOutcome is the result of publishing a batch.
+type PublishOutcome struct {
+	Status PublishStatus
 	Err    error // set if Status is Rejected or Unknown
 }
 
-// A Status classifies the outcome of a batch.
-type Status uint8
+// A PublishStatus classifies the outcome of a batch.
+type PublishStatus uint8
 
 const (
-	Sent     Status = iota // passed to the transport without requesting an ack
-	Acked                  // acknowledged by the broker
-	Rejected               // certainly not stored by the broker
-	Unknown                // may or may not have been stored
+	SentWithoutAck PublishStatus = iota // passed to the transport without requesting an ack
+	Acked                               // acknowledged by the broker
+	Rejected                            // certainly not stored by the broker
+	OutcomeUnknown                      // may or may not have been stored
 )
 
-// Receive blocks until records are available and calls handle for each of them, in offset order
+// ReceiveFunc blocks until records are available and calls handle for each of them, in offset order
 // within a shard. It is called by a single goroutine. An error ends the subscription.
-type Receive func(ctx context.Context, take func(Record)) error
+type ReceiveFunc func(ctx context.Context, handle func(Record)) error
 
 // A Record is a received record. Payload is valid only until the callback of Receive returns.
 type Record struct {
@@ -91,47 +91,47 @@ type Record struct {
 	ReceivedAt time.Time // Queue scenario: when the consumer received the finished job
 }
 
-// A Checker is a Stream that can verify the broker's final state against the acknowledged
+// A FinalStateChecker is a Stream that can verify the broker's final state against the acknowledged
 // operations. Run calls it at the end of each run.
-type Checker interface {
-	// Check fills in the DeadLetters and Remaining counts. It returns an error if the broker's
+type FinalStateChecker interface {
+	// CheckFinalState fills in the DeadLetters and Remaining counts. It returns an error if the broker's
 	// state is inconsistent with the other counts.
-	Check(ctx context.Context, books *CheckCounts) error
+	CheckFinalState(ctx context.Context, counts *FinalCounts) error
 }
 
-// CheckCounts are the totals of a run that are exchanged with a Checker.
-type CheckCounts struct {
+// FinalCounts are the totals of a run that are exchanged with a Checker.
+type FinalCounts struct {
 	// records or requests that were acknowledged, or have an unknown outcome
-	Acked, Unknown         int64
-	Finished               int64 // jobs that consumers have acknowledged
-	DeadLetters, Remaining int64 // dead-lettered and unfinished jobs; set by the Checker
+	AckedRecords, UnknownOutcomeRecords int64
+	FinishedJobs                        int64 // jobs that consumers have acknowledged
+	DeadLetters, UnfinishedJobs         int64 // dead-lettered and unfinished jobs; set by the Checker
 }
 
-// A Counter names a broker metric. Values are cumulative since the broker started, unless noted
+// A CounterName names a broker metric. Values are cumulative since the broker started, unless noted
 // otherwise.
-type Counter string
+type CounterName string
 
 const (
-	StartTime Counter = "start_time" // process start in Unix seconds; used to detect a restart
+	ProcessStartTime CounterName = "start_time" // process start in Unix seconds; used to detect a restart
 	// records appended, plus cache requests served
-	AppendedRecords Counter = "appended_records"
-	Syncs           Counter = "syncs"         // disk syncs
-	Groups          Counter = "groups"        // commit groups written to the log
-	ZeroedGroups    Counter = "zeroed_groups" // commit groups written to pre-zeroed blocks
-	Packets         Counter = "packets"       // UDP datagrams received and sent
-	PacketBytes     Counter = "packet_bytes"  // payload bytes of those datagrams
-	KernelDrops     Counter = "kernel_drops"  // datagrams dropped because a receive buffer was full
-	CPUSeconds      Counter = "cpu_seconds"   // CPU time of the broker process
-	RSSBytes        Counter = "rss_bytes"     // current resident memory (a gauge)
-	SocketBytes     Counter = "socket_bytes"  // receive buffer size of a socket (a gauge)
+	AppendedRecords       CounterName = "appended_records"
+	DiskSyncs             CounterName = "syncs"         // disk syncs
+	CommitGroups          CounterName = "groups"        // commit groups written to the log
+	PrezeroedCommitGroups CounterName = "zeroed_groups" // commit groups written to pre-zeroed blocks
+	Packets               CounterName = "packets"       // UDP datagrams received and sent
+	PacketBytes           CounterName = "packet_bytes"  // payload bytes of those datagrams
+	KernelPacketDrops     CounterName = "kernel_drops"  // datagrams dropped because a receive buffer was full
+	CPUSeconds            CounterName = "cpu_seconds"   // CPU time of the broker process
+	RSSBytes              CounterName = "rss_bytes"     // current resident memory (a gauge)
+	SocketBufferBytes     CounterName = "socket_bytes"  // receive buffer size of a socket (a gauge)
 )
 
 // Counters is a snapshot of a broker's metrics. A missing key means that the value is unknown.
-type Counters map[Counter]float64
+type Counters map[CounterName]float64
 
-// since returns the increase of a counter from before to c. The result is false if either snapshot
+// increaseSince returns the increase of a counter from before to c. The result is false if either snapshot
 // lacks the counter or the counter was reset.
-func (c Counters) since(before Counters, name Counter) (float64, bool) {
+func (c Counters) increaseSince(before Counters, name CounterName) (float64, bool) {
 	now, ok := c[name]
 	then, was := before[name]
 	return now - then, ok && was && now >= then

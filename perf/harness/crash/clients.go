@@ -14,26 +14,26 @@ import (
 
 // These constants shape the load of one publisher.
 const (
-	publishWindow       = 8  // batches in flight
-	maxBatchRecords     = 32 // records
-	maxSmallRecordBytes = 600
-	maxLargeRecordBytes = 200_000 // maximum bytes; one in largeEvery batches has a large record
-	largeEvery          = 100
-	keysPerSender       = 16
+	maxBatchesInFlight    = 8  // batches in flight
+	maxBatchRecords       = 32 // records
+	maxSmallRecordBytes   = 600
+	maxLargeRecordBytes   = 200_000 // maximum bytes; one in batchesPerLargeRecord batches has a large record
+	batchesPerLargeRecord = 100
+	keysPerSender         = 16
 )
 
-// settleTimeout limits how long a publish waits for the broker to restart.
-const settleTimeout = 2 * time.Minute
+// publishRetryTimeout limits how long a publish waits for the broker to restart.
+const publishRetryTimeout = 2 * time.Minute
 
-// A pendingBatch is a batch in flight. It holds the sender's records [first, first+n).
+// A pendingBatch is a batch in flight. It holds the sender's records [firstSequence, first+n).
 type pendingBatch struct {
-	result chan outcome // capacity 1
-	first  uint32
-	n      int
+	result        chan publishResult // capacity 1
+	firstSequence uint32
+	recordCount   int
 }
 
-// An outcome is the result of a publish.
-type outcome struct {
+// An publishResult is the result of a publish.
+type publishResult struct {
 	ack client.Ack
 	err error
 }
@@ -41,18 +41,18 @@ type outcome struct {
 // A publisher sends random batches and records them in the oracle. It is not safe for concurrent
 // use.
 type publisher struct {
-	oracle    *oracle
-	guarantee guarantee
-	id        uint32
-	p         *client.Publisher
-	rand      *rand.Rand
-	keys      [][]byte
-	pending   []pendingBatch // oldest first
+	oracle          *oracle
+	guarantee       deliveryGuarantee
+	senderID        uint32
+	clientPublisher *client.Publisher
+	rand            *rand.Rand
+	keys            [][]byte
+	pendingBatches  []pendingBatch // oldest first
 
 	mustSucceed bool // every batch must be acknowledged, even across a kill
 }
 
-func newPublisher(l *oracle, c *client.Client, stream string, m guarantee, source *rand.Rand) (*publisher, error) {
+func newPublisher(l *oracle, c *client.Client, stream string, m deliveryGuarantee, source *rand.Rand) (*publisher, error) {
 	var opts []client.PublishOption
 	switch m {
 	case atMostOnce:
@@ -64,125 +64,125 @@ func newPublisher(l *oracle, c *client.Client, stream string, m guarantee, sourc
 	if err != nil {
 		return nil, err
 	}
-	pub := &publisher{oracle: l, guarantee: m, id: l.newSender(stream, m), p: p,
+	pub := &publisher{oracle: l, guarantee: m, senderID: l.registerSender(stream, m), clientPublisher: p,
 		rand: rand.New(rand.NewPCG(source.Uint64(), source.Uint64()))}
 	for i := range keysPerSender {
-		pub.keys = append(pub.keys, fmt.Appendf(nil, "key-%d-%d", pub.id, i))
+		pub.keys = append(pub.keys, fmt.Appendf(nil, "key-%d-%d", pub.senderID, i))
 	}
 	return pub, nil
 }
 
 // send publishes one batch with a random key, without waiting for the result.
-func (p *publisher) send(ctx context.Context) { p.sendTo(ctx, p.rand.IntN(len(p.keys))) }
+func (p *publisher) send(ctx context.Context) { p.sendWithKey(ctx, p.rand.IntN(len(p.keys))) }
 
-// sendTo publishes one batch with the key at the given index, without waiting for the result.
-func (p *publisher) sendTo(ctx context.Context, key int) {
+// sendWithKey publishes one batch with the key at the given index, without waiting for the result.
+func (p *publisher) sendWithKey(ctx context.Context, key int) {
 	n := 1
 	if p.rand.IntN(3) > 0 {
 		n += p.rand.IntN(maxBatchRecords)
 	}
-	large := p.rand.IntN(largeEvery) == 0
-	f := pendingBatch{result: make(chan outcome, 1), n: n}
+	large := p.rand.IntN(batchesPerLargeRecord) == 0
+	f := pendingBatch{result: make(chan publishResult, 1), recordCount: n}
 	batch := make([][]byte, n)
 	for i := range batch {
 		size := p.rand.IntN(maxSmallRecordBytes)
 		if large && i == 0 {
 			size = p.rand.IntN(maxLargeRecordBytes)
 		}
-		batch[i] = make([]byte, headerBytes+size)
-		for at := headerBytes; at < len(batch[i]); at += 8 {
+		batch[i] = make([]byte, recordHeaderBytes+size)
+		for at := recordHeaderBytes; at < len(batch[i]); at += 8 {
 			batch[i][at] = byte(p.rand.Uint32())
 		}
-		number := p.oracle.send(p.id, batch[i])
+		number := p.oracle.registerRecord(p.senderID, batch[i])
 		if i == 0 {
-			f.first = number
+			f.firstSequence = number
 		}
 	}
-	p.p.PublishBatchAsync(ctx, batch, func(ack client.Ack, err error) { f.result <- outcome{ack, err} }, client.Key(p.keys[key]))
-	p.pending = append(p.pending, f)
+	p.clientPublisher.PublishBatchAsync(ctx, batch, func(ack client.Ack, err error) { f.result <- publishResult{ack, err} }, client.Key(p.keys[key]))
+	p.pendingBatches = append(p.pendingBatches, f)
 }
 
 // run publishes until stop is cancelled, and calls acked for each acknowledged batch. It leaves the
 // remaining batches in flight. Cancelling stop also aborts publishes that are still waiting for
 // buffer space or a connection; those were never sent.
-func (p *publisher) run(ctx, stop context.Context, acked func()) error {
-	for stop.Err() == nil {
-		for len(p.pending) < publishWindow && stop.Err() == nil {
-			p.send(stop)
+func (p *publisher) run(ctx, stopCtx context.Context, onAck func()) error {
+	for stopCtx.Err() == nil {
+		for len(p.pendingBatches) < maxBatchesInFlight && stopCtx.Err() == nil {
+			p.send(stopCtx)
 		}
 		select {
-		case o := <-p.pending[0].result:
-			p.pending[0].result <- o
-			ok, err := p.awaitOldest(ctx)
+		case o := <-p.pendingBatches[0].result:
+			p.pendingBatches[0].result <- o
+			ok, err := p.awaitOldestBatch(ctx)
 			if err != nil {
 				return err
 			}
 			if ok {
-				acked()
+				onAck()
 			}
-		case <-stop.Done():
+		case <-stopCtx.Done():
 		}
 	}
 	return nil
 }
 
-// settle waits for all batches in flight.
-func (p *publisher) settle(ctx context.Context) error {
-	for len(p.pending) > 0 {
-		if _, err := p.awaitOldest(ctx); err != nil {
+// awaitPendingBatches waits for all batches in flight.
+func (p *publisher) awaitPendingBatches(ctx context.Context) error {
+	for len(p.pendingBatches) > 0 {
+		if _, err := p.awaitOldestBatch(ctx); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// awaitOldest waits for the oldest batch and records its result in the oracle. ok reports whether
+// awaitOldestBatch waits for the oldest batch and records its result in the oracle. ok reports whether
 // the batch was acknowledged.
-func (p *publisher) awaitOldest(ctx context.Context) (ok bool, err error) {
-	f := p.pending[0]
+func (p *publisher) awaitOldestBatch(ctx context.Context) (ok bool, err error) {
+	f := p.pendingBatches[0]
 	var ack client.Ack
 	select {
 	case o := <-f.result:
 		ack, err = o.ack, o.err
 	case <-ctx.Done():
-		return false, fmt.Errorf("sender %d: wait for a publish response: %w", p.id, ctx.Err())
+		return false, fmt.Errorf("sender %d: wait for a publish response: %w", p.senderID, ctx.Err())
 	}
-	p.pending = p.pending[1:]
+	p.pendingBatches = p.pendingBatches[1:]
 	if err == nil {
-		return true, p.oracle.ack(p.id, f.first, f.n, ack)
+		return true, p.oracle.recordAck(p.senderID, f.firstSequence, f.recordCount, ack)
 	}
 	rejection := new(client.Error)
 	// cancelled before it was sent
 	withdrawn := errors.Is(err, context.Canceled) && !errors.Is(err, client.ErrOutcomeUnknown)
 	switch {
 	case p.mustSucceed && !withdrawn:
-		return false, fmt.Errorf("record %d of surviving sender %d: %w", f.first, p.id, err)
+		return false, fmt.Errorf("record %d of surviving sender %d: %w", f.firstSequence, p.senderID, err)
 	case errors.Is(err, client.ErrOutcomeUnknown) || errors.Is(err, client.ErrClosed):
 	case errors.As(err, &rejection): // not sent, or not applied
-		p.oracle.reject(p.id, f.first, f.n)
+		p.oracle.recordRejection(p.senderID, f.firstSequence, f.recordCount)
 	default:
-		return false, fmt.Errorf("record %d of sender %d: %w", f.first, p.id, err)
+		return false, fmt.Errorf("record %d of sender %d: %w", f.firstSequence, p.senderID, err)
 	}
 	return false, nil
 }
 
-// A survivingSubscriber reads all shards of a stream across broker restarts.
-type survivingSubscriber struct {
-	sub    *client.Subscription
-	oracle *oracle
-	stream string
-	scans  map[uint32]*scan
+// A reconnectingSubscriber reads all shards of a stream across broker restarts.
+type reconnectingSubscriber struct {
+	sub           *client.Subscription
+	oracle        *oracle
+	stream        string
+	shardCheckers map[uint32]*shardChecker
 
 	done chan struct{}
 	err  error // set before done is closed; nil if close stopped the subscriber
 }
 
-func startSubscriber(ctx context.Context, l *oracle, c *client.Client, stream string) (*survivingSubscriber, error) {
+func startSubscriber(ctx context.Context, l *oracle, c *client.Client, stream string) (*reconnectingSubscriber, error) {
 	sub, err := c.Subscribe(ctx, stream, client.FromEarliest())
 	if err != nil {
 		return nil, fmt.Errorf("subscribe to %s: %w", stream, err)
 	}
-	f := &survivingSubscriber{sub: sub, oracle: l, stream: stream, scans: make(map[uint32]*scan), done: make(chan struct{})}
+	f := &reconnectingSubscriber{sub: sub, oracle: l, stream: stream, shardCheckers: make(map[uint32]*shardChecker), done: make(chan struct{})}
 	go func() {
 		defer close(f.done)
 		f.err = f.run()
@@ -190,7 +190,7 @@ func startSubscriber(ctx context.Context, l *oracle, c *client.Client, stream st
 	return f, nil
 }
 
-func (f *survivingSubscriber) run() error {
+func (f *reconnectingSubscriber) run() error {
 	for {
 		m, err := f.sub.Next(context.Background())
 		if errors.Is(err, client.ErrClosed) {
@@ -199,10 +199,10 @@ func (f *survivingSubscriber) run() error {
 		if err != nil {
 			return fmt.Errorf("surviving subscription to %s: %w", f.stream, err)
 		}
-		p := f.scans[m.Shard]
+		p := f.shardCheckers[m.Shard]
 		if p == nil {
-			p = f.oracle.newScan(shardID{f.stream, m.Shard}, delivered)
-			f.scans[m.Shard] = p
+			p = f.oracle.newShardChecker(shardID{f.stream, m.Shard}, observedInDelivery)
+			f.shardCheckers[m.Shard] = p
 		}
 		if err := p.checkNext(m.Offset, m.Data); err != nil {
 			return fmt.Errorf("subscription: %w", err)
@@ -211,7 +211,7 @@ func (f *survivingSubscriber) run() error {
 }
 
 // close stops the subscriber and returns any violation that it found.
-func (f *survivingSubscriber) close() error {
+func (f *reconnectingSubscriber) close() error {
 	err := f.sub.Close()
 	<-f.done
 	return errors.Join(err, f.err)
@@ -222,7 +222,7 @@ func (f *survivingSubscriber) close() error {
 func verifyStream(ctx context.Context, l *oracle, c *client.Client, stream string, shards uint32) error {
 	var wait sync.WaitGroup
 	errs := make([]error, shards)
-	id := l.newSender(stream, atMostOnce)
+	id := l.registerSender(stream, atMostOnce)
 	keys := make([][]byte, shards)
 	for i, found := 0, uint32(0); found < shards; i++ {
 		key := fmt.Appendf(nil, "marker-%d", i)
@@ -239,8 +239,8 @@ func verifyStream(ctx context.Context, l *oracle, c *client.Client, stream strin
 }
 
 func verifyShard(ctx context.Context, l *oracle, c *client.Client, p shardID, id uint32, key []byte) error {
-	marker := make([]byte, headerBytes)
-	number := l.send(id, marker)
+	marker := make([]byte, recordHeaderBytes)
+	number := l.registerRecord(id, marker)
 	ack, err := c.Publish(ctx, p.stream, marker, client.Key(key))
 	if err != nil {
 		return fmt.Errorf("%v: publish a marker: %w", p, err)
@@ -248,7 +248,7 @@ func verifyShard(ctx context.Context, l *oracle, c *client.Client, p shardID, id
 	if !ack.HasOffset || ack.Shard != p.shard {
 		return fmt.Errorf("%v: unexpected ack for the marker: %+v", p, ack)
 	}
-	if err := l.ack(id, number, 1, ack); err != nil {
+	if err := l.recordAck(id, number, 1, ack); err != nil {
 		return err
 	}
 	sub, err := c.Subscribe(ctx, p.stream, client.Shard(p.shard), client.FromEarliest())
@@ -256,15 +256,15 @@ func verifyShard(ctx context.Context, l *oracle, c *client.Client, p shardID, id
 		return fmt.Errorf("%v: read back: %w", p, err)
 	}
 	defer sub.Close()
-	reading := l.newScan(p, readBack)
-	for reading.next <= ack.Offset {
+	reading := l.newShardChecker(p, observedInReadBack)
+	for reading.nextOffset <= ack.Offset {
 		m, err := sub.Next(ctx)
 		if err != nil {
-			return fmt.Errorf("%v: read back at %d of %d: %w", p, reading.next, ack.Offset, err)
+			return fmt.Errorf("%v: read back at %d of %d: %w", p, reading.nextOffset, ack.Offset, err)
 		}
 		if err := reading.checkNext(m.Offset, m.Data); err != nil {
 			return fmt.Errorf("read back: %w", err)
 		}
 	}
-	return reading.finish()
+	return reading.checkEndOfShard()
 }

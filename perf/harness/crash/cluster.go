@@ -31,26 +31,26 @@ import (
 // A cluster is three brokers under continuous load.
 type cluster struct {
 	*load.Cluster
-	sc      *scenario.Run
-	ctx     context.Context
-	witness *load.Verifier
-	stalls  []time.Duration
+	scenarioRun   *scenario.Run
+	ctx           context.Context
+	verifier      *load.DeliveryVerifier
+	publishStalls []time.Duration
 }
 
-func (k *cluster) must(err error) { k.sc.Must(err) }
+func (k *cluster) must(err error) { k.scenarioRun.Must(err) }
 
 // runOnCluster starts a cluster and its workloads, calls inject, and then verifies the streams, the
 // cache and the work queue. If prepare is not nil, it is called before the brokers start and may
 // change their configuration.
 func runOnCluster(sc *scenario.Run, prepare, inject func(*cluster)) {
 	felixd := sc.Executable("felixd")
-	timeout := 3*time.Minute + *outage + time.Duration(*rounds)*10*time.Second + min(*mixed, mixedFaultsPerCluster)
+	timeout := 3*time.Minute + *outageDuration + time.Duration(*faultRounds)*10*time.Second + min(*mixedFaultsDuration, mixedFaultTimePerCluster)
 	ctx, cancel := context.WithTimeout(sc.Context(), timeout)
 	defer cancel()
 	brokers, err := load.NewCluster(load.ProcessConfig{
 		Command: []string{felixd}, Env: []string{"GOMAXPROCS=2", "FELIX_DURABLE_SEGMENT_BYTES=8MiB"},
 	}, 3)
-	k := &cluster{Cluster: brokers, sc: sc, ctx: ctx}
+	k := &cluster{Cluster: brokers, scenarioRun: sc, ctx: ctx}
 	k.must(err)
 	defer func() {
 		for i, b := range k.Brokers {
@@ -64,10 +64,10 @@ func runOnCluster(sc *scenario.Run, prepare, inject func(*cluster)) {
 		prepare(k)
 	}
 	k.must(k.Start(ctx))
-	k.witness, err = load.StartVerifier(ctx, k.dial(0), "orders", 6)
+	k.verifier, err = load.StartDeliveryVerifier(ctx, k.dial(0), "orders", 6)
 	k.must(err)
 	check := k.startCacheLoad()
-	queue := k.startQueue()
+	queue := k.startQueueLoad()
 	k.awaitProgress()
 
 	inject(k)
@@ -76,43 +76,43 @@ func runOnCluster(sc *scenario.Run, prepare, inject func(*cluster)) {
 	k.awaitProgress()
 	calls := check()
 	jobs := queue.check()
-	acked, err := k.witness.Finish(ctx)
+	acked, err := k.verifier.Finish(ctx)
 	k.must(err)
 	sc.Logf("%d records acknowledged and read back, %d calls to a cache linearizable, %d queued records finished",
 		acked, calls, jobs)
-	slices.Sort(k.stalls)
-	if len(k.stalls) > 0 {
-		n := len(k.stalls)
+	slices.Sort(k.publishStalls)
+	if len(k.publishStalls) > 0 {
+		n := len(k.publishStalls)
 		sc.Logf("longest wait for an ack in %d rounds: median %v, p90 %v, max %v",
-			n, k.stalls[n/2], k.stalls[n*9/10], k.stalls[n-1])
+			n, k.publishStalls[n/2], k.publishStalls[n*9/10], k.publishStalls[n-1])
 	}
 }
 
 // dial connects a client to broker i. The client retries for longer than any outage lasts.
 func (k *cluster) dial(i int) *client.Client {
 	c, err := client.Dial(k.ctx, k.Brokers[i].Listen, client.WithCAFile(k.Brokers[i].CAFile), client.WithTransport(transport),
-		client.WithTuning(client.Tuning{RetryTimeout: *outage + time.Minute, Attempts: 1000}))
+		client.WithTuning(client.Tuning{RetryTimeout: *outageDuration + time.Minute, Attempts: 1000}))
 	k.must(err)
-	k.sc.Cleanup(func() { c.Close() })
+	k.scenarioRun.Cleanup(func() { c.Close() })
 	return c
 }
 
 // awaitProgress blocks until every shard has acknowledged 20 more records, and returns the longest
 // wait for an acknowledgement.
 func (k *cluster) awaitProgress() time.Duration {
-	gap, err := k.witness.MaxAckWait(k.ctx, 20)
+	gap, err := k.verifier.MeasureMaxAckWait(k.ctx, 20)
 	k.must(err)
 	return gap
 }
 
-// injectInTurn injects a fault into each broker in turn, -rounds times in total, and records how
+// injectIntoEachBroker injects a fault into each broker in turn, -rounds times in total, and records how
 // long publishers stall. After each round it calls the repair function, if inject returned one, and
 // restarts the brokers that are down.
-func (k *cluster) injectInTurn(inject func(round, broker int) (repair func())) {
-	for round := range *rounds {
+func (k *cluster) injectIntoEachBroker(inject func(round, broker int) (repair func())) {
+	for round := range *faultRounds {
 		k.awaitProgress()
 		repair := inject(round, round%3)
-		k.stalls = append(k.stalls, k.awaitProgress())
+		k.publishStalls = append(k.publishStalls, k.awaitProgress())
 		if repair != nil {
 			repair()
 		}
@@ -120,16 +120,16 @@ func (k *cluster) injectInTurn(inject func(round, broker int) (repair func())) {
 	}
 }
 
-// stopInTurn sends the signal to each broker in turn and restarts it.
-func (k *cluster) stopInTurn(signal syscall.Signal) {
-	k.injectInTurn(func(_, i int) func() {
+// restartEachBroker sends the signal to each broker in turn and restarts it.
+func (k *cluster) restartEachBroker(signal syscall.Signal) {
+	k.injectIntoEachBroker(func(_, i int) func() {
 		k.must(k.StopNode(i, signal))
 		return nil
 	})
 }
 
-// A cacheCall is the input of a cache operation: a put, or a get if value is empty.
-type cacheCall struct{ key, value string }
+// A cacheOperation is the input of a cache operation: a put, or a get if value is empty.
+type cacheOperation struct{ key, value string }
 
 // startCacheLoad starts one client per broker that puts and gets a few keys. The returned function
 // stops the clients, checks that their history is linearizable, and returns the number of calls.
@@ -146,7 +146,7 @@ func (k *cluster) startCacheLoad() (check func() (calls int)) {
 				<-time.After(rand.N(10 * time.Millisecond))
 				// Switch to new keys every 20 s, because the cost of the check grows quickly with
 				// the length of a key's history.
-				call := cacheCall{key: fmt.Sprint(time.Since(began).Truncate(20*time.Second), rand.N(4))}
+				call := cacheOperation{key: fmt.Sprint(time.Since(began).Truncate(20*time.Second), rand.N(4))}
 				op := porcupine.Operation{ClientId: i, Call: int64(time.Since(began))}
 				var got []byte
 				var err error
@@ -174,24 +174,24 @@ func (k *cluster) startCacheLoad() (check func() (calls int)) {
 		callers.Wait()
 		byKey := map[string][]porcupine.Operation{}
 		for _, op := range slices.Concat(histories[:]...) {
-			key := op.Input.(cacheCall).key
+			key := op.Input.(cacheOperation).key
 			byKey[key] = append(byKey[key], op)
 		}
 		for key, history := range byKey {
 			calls += len(history)
-			if !porcupine.CheckOperations(registerModel, history) {
-				k.sc.Errorf("the %d calls for the key %q are not linearizable", len(history), key)
+			if !porcupine.CheckOperations(linearizableRegisterModel, history) {
+				k.scenarioRun.Errorf("the %d calls for the key %q are not linearizable", len(history), key)
 			}
 		}
 		return calls
 	}
 }
 
-// registerModel is the sequential specification of one cache key.
-var registerModel = porcupine.Model{
+// linearizableRegisterModel is the sequential specification of one cache key.
+var linearizableRegisterModel = porcupine.Model{
 	Init: func() any { return "" },
 	Step: func(state, input, output any) (bool, any) {
-		if value := input.(cacheCall).value; value != "" {
+		if value := input.(cacheOperation).value; value != "" {
 			return true, value
 		}
 		return output == state, state
@@ -200,58 +200,58 @@ var registerModel = porcupine.Model{
 
 // clusterScenarios returns the scenarios that run on three brokers.
 func clusterScenarios() []scenario.Scenario {
-	var proxy network
+	var proxy peerProxy
 	define := func(name, summary string, prepare, inject func(*cluster)) scenario.Scenario {
 		run := func(sc *scenario.Run) { runOnCluster(sc, prepare, inject) }
 		return scenario.Scenario{Name: "cluster/" + name, Summary: summary, Run: run}
 	}
 	return []scenario.Scenario{
 		define("leader-killed", "kill each broker in turn", nil,
-			func(k *cluster) { k.stopInTurn(syscall.SIGKILL) }),
+			func(k *cluster) { k.restartEachBroker(syscall.SIGKILL) }),
 		define("rolling-restart", "drain and restart each broker in turn", nil,
-			func(k *cluster) { k.stopInTurn(syscall.SIGTERM) }),
-		define("random-kills", "kill up to three brokers at random moments", nil, randomKills),
-		define("freeze", "freeze each broker in turn with SIGSTOP", nil, freezeInTurn),
+			func(k *cluster) { k.restartEachBroker(syscall.SIGTERM) }),
+		define("random-kills", "kill up to three brokers at random moments", nil, killRandomBrokers),
+		define("freeze", "freeze each broker in turn with SIGSTOP", nil, freezeEachBroker),
 		define("quorum-loss", "kill two brokers", nil, killQuorum),
 		define("cpu-starvation", "saturate the CPUs and count elections", nil, starveCPUs),
 		define("full-disk", "fill one broker's disk; skipped unless run as root", mountSmallDisk, fillDisk),
 		define("partition", "isolate each broker in one or both directions",
-			proxy.interpose, proxy.partitionInTurn),
-		define("catalog-in-partition", "send catalog commands to an isolated broker", proxy.interpose,
-			func(k *cluster) { proxy.catalogInPartition(k, 0) }),
+			proxy.start, proxy.partitionEachBroker),
+		define("catalog-in-partition", "send catalog commands to an isolated broker", proxy.start,
+			func(k *cluster) { proxy.checkCatalogDuringPartition(k, 0) }),
 		define("recreated-stream", "recreate a stream while its subscribers' broker is frozen", nil,
-			func(k *cluster) { recreateWhileFrozen(k, 0) }),
+			func(k *cluster) { recreateStreamWhileBrokerFrozen(k, 0) }),
 		define("bit-flip-in-tail", "flip bits at the end of one broker's logs", nil,
-			func(k *cluster) { corruptTail(k, 1, 0, flipBits) }),
+			func(k *cluster) { corruptLogTail(k, 1, 0, flipCommitGroupHeaderBits) }),
 		define("zeroed-tail", "zero the end of one broker's logs", nil,
-			func(k *cluster) { corruptTail(k, 1, durableEndDelay, zeroGroups) }),
-		{Name: "cluster/mixed", Summary: "inject random faults for the time given by -mixed", OnRequest: true,
+			func(k *cluster) { corruptLogTail(k, 1, durableEndPersistWait, zeroLastCommitGroups) }),
+		{Name: "cluster/mixed", Summary: "inject random faults for the time given by -mixed", OnlyIfNamed: true,
 			Run: func(sc *scenario.Run) {
-				for left := *mixed; left > 0 && !sc.Failed(); left -= mixedFaultsPerCluster {
-					sc.Scope(func(sc *scenario.Run) {
-						runOnCluster(sc, proxy.interpose,
-							func(k *cluster) { proxy.mixedFaults(k, min(left, mixedFaultsPerCluster)) })
+				for left := *mixedFaultsDuration; left > 0 && !sc.Failed(); left -= mixedFaultTimePerCluster {
+					sc.RunInSubscope(func(sc *scenario.Run) {
+						runOnCluster(sc, proxy.start,
+							func(k *cluster) { proxy.injectMixedFaults(k, min(left, mixedFaultTimePerCluster)) })
 					})
 				}
 			}},
-		{Name: "cluster/upgrade", Summary: "rolling upgrade from the revision given by -old", OnRequest: true,
+		{Name: "cluster/upgrade", Summary: "rolling upgrade from the revision given by -old", OnlyIfNamed: true,
 			Run: func(sc *scenario.Run) { runOnCluster(sc, useOldRevision, rollingUpgrade) }},
 	}
 }
 
 // rollingUpgrade restarts each broker in turn with the current build.
 func rollingUpgrade(k *cluster) {
-	k.injectInTurn(func(_, i int) func() {
+	k.injectIntoEachBroker(func(_, i int) func() {
 		k.must(k.StopNode(i, syscall.SIGTERM))
-		k.Configs[i].Command = []string{k.sc.Executable("felixd")}
+		k.NodeConfigs[i].Command = []string{k.scenarioRun.Executable("felixd")}
 		return nil
 	})
 }
 
-// randomKills kills one to three brokers at a time, usually without waiting for the cluster to
+// killRandomBrokers kills one to three brokers at a time, usually without waiting for the cluster to
 // recover. Brokers therefore die during catch-up, leadership transfers and elections.
-func randomKills(k *cluster) {
-	for kills := 0; kills < *rounds; {
+func killRandomBrokers(k *cluster) {
+	for kills := 0; kills < *faultRounds; {
 		victims := rand.Perm(3)[:max(1, rand.N(10)-6)]
 		for _, i := range victims {
 			<-time.After(rand.N(200 * time.Millisecond))
@@ -267,14 +267,16 @@ func randomKills(k *cluster) {
 	}
 }
 
-// freezeInTurn freezes each broker in turn. It also checks that a client that only subscribes, and
+// freezeEachBroker freezes each broker in turn. It also checks that a client that only subscribes, and
 // whose seed address is not the first frozen broker, keeps receiving records.
-func freezeInTurn(k *cluster) {
+func freezeEachBroker(k *cluster) {
 	k.must(k.dial(1).CreateStream(k.ctx, "news", client.StreamOptions{Shards: 3}))
 	sub, err := k.dial(1).Subscribe(k.ctx, "news")
 	k.must(err)
 	checkSubscriber := sync.OnceFunc(func() {
-		defer func(began time.Time) { k.sc.Logf("the subscriber needed another %v to catch up", time.Since(began)) }(time.Now())
+		defer func(began time.Time) {
+			k.scenarioRun.Logf("the subscriber needed another %v to catch up", time.Since(began))
+		}(time.Now())
 		c := k.dial(1)
 		for shard := range uint32(3) {
 			_, err := c.Publish(k.ctx, "news", nil, client.ToShard(shard))
@@ -283,7 +285,7 @@ func freezeInTurn(k *cluster) {
 			k.must(err)
 		}
 	})
-	k.injectInTurn(func(_, i int) func() {
+	k.injectIntoEachBroker(func(_, i int) func() {
 		k.must(syscall.Kill(k.Brokers[i].PID, syscall.SIGSTOP))
 		return func() {
 			checkSubscriber()
@@ -295,10 +297,10 @@ func freezeInTurn(k *cluster) {
 // killQuorum kills two brokers and checks that no publish is acknowledged during the outage.
 func killQuorum(k *cluster) {
 	k.must(errors.Join(k.StopNode(0, syscall.SIGKILL), k.StopNode(1, syscall.SIGKILL)))
-	ctx, cancel := context.WithTimeout(k.ctx, *outage)
+	ctx, cancel := context.WithTimeout(k.ctx, *outageDuration)
 	defer cancel()
-	if _, err := k.witness.MaxAckWait(ctx, 3); !errors.Is(err, context.DeadlineExceeded) {
-		k.sc.Errorf("publishing without a quorum: got %v, want a timeout", err)
+	if _, err := k.verifier.MeasureMaxAckWait(ctx, 3); !errors.Is(err, context.DeadlineExceeded) {
+		k.scenarioRun.Errorf("publishing without a quorum: got %v, want a timeout", err)
 	}
 }
 
@@ -306,7 +308,7 @@ func killQuorum(k *cluster) {
 func starveCPUs(k *cluster) {
 	terms := func() (sum int) {
 		k.must(k.Start(k.ctx))
-		r, err := k.Brokers[0].Report(k.ctx)
+		r, err := k.Brokers[0].FetchClusterReport(k.ctx)
 		k.must(err)
 		for _, lane := range r.Lanes {
 			sum += int(lane.Term)
@@ -314,31 +316,31 @@ func starveCPUs(k *cluster) {
 		return sum
 	}
 	before := terms()
-	ctx, cancel := context.WithTimeout(k.ctx, *outage)
+	ctx, cancel := context.WithTimeout(k.ctx, *outageDuration)
 	defer cancel()
 	var burners sync.WaitGroup
 	for range 4 {
 		burners.Go(func() { exec.CommandContext(ctx, "sh", "-c", "while :; do :; done").Run() })
 	}
 	burners.Wait()
-	k.stalls = append(k.stalls, k.awaitProgress())
-	k.sc.Logf("%d elections in %v", terms()-before, *outage)
+	k.publishStalls = append(k.publishStalls, k.awaitProgress())
+	k.scenarioRun.Logf("%d elections in %v", terms()-before, *outageDuration)
 }
 
 // mountSmallDisk puts the data of the third broker on a small tmpfs. It skips the scenario if
 // mounting is not permitted.
 func mountSmallDisk(k *cluster) {
-	dir := k.sc.TempDir()
+	dir := k.scenarioRun.TempDir()
 	if err := syscall.Mount("tmpfs", dir, "tmpfs", 0, "size=600m"); err != nil {
-		k.sc.Skipf("mount tmpfs: %v", err)
+		k.scenarioRun.Skipf("mount tmpfs: %v", err)
 	}
-	k.sc.Cleanup(func() { syscall.Unmount(dir, syscall.MNT_DETACH) })
-	k.Configs[2].DataDir = filepath.Join(dir, "data")
+	k.scenarioRun.Cleanup(func() { syscall.Unmount(dir, syscall.MNT_DETACH) })
+	k.NodeConfigs[2].DataDir = filepath.Join(dir, "data")
 }
 
 // fillDisk fills the third broker's disk, checks that publishing continues, and frees the space.
 func fillDisk(k *cluster) {
-	ballast, err := os.Create(filepath.Join(k.Configs[2].DataDir, "../ballast"))
+	ballast, err := os.Create(filepath.Join(k.NodeConfigs[2].DataDir, "../ballast"))
 	k.must(err)
 	defer ballast.Close()
 	megabyte := make([]byte, 1<<20)
@@ -347,49 +349,49 @@ func fillDisk(k *cluster) {
 	}
 	c := k.dial(2)
 	k.must(c.CreateStream(k.ctx, "films", client.StreamOptions{Shards: 3}))
-	k.must(k.Await(k.ctx, func(r *broker.ClusterReport) bool {
+	k.must(k.AwaitStatus(k.ctx, func(r *broker.ClusterReport) bool {
 		for shard := range uint32(3) {
 			_, err := c.Publish(k.ctx, "films", megabyte, client.ToShard(shard))
 			k.must(err)
 		}
 		return strings.Count(strings.Join(r.Faults, "\n"), "c full") >= 3
 	}))
-	k.stalls = append(k.stalls, k.awaitProgress())
+	k.publishStalls = append(k.publishStalls, k.awaitProgress())
 	k.must(ballast.Truncate(0))
 }
 
 // useOldRevision builds felixd from the revision given by -old and starts the brokers with it.
 func useOldRevision(k *cluster) {
-	dir := k.sc.TempDir()
-	unpack := exec.Command("sh", "-c", `git -C "$0" archive "$1" | tar -xC "$2"`, k.sc.RepoRoot(), *oldRev, dir)
+	dir := k.scenarioRun.TempDir()
+	unpack := exec.Command("sh", "-c", `git -C "$0" archive "$1" | tar -xC "$2"`, k.scenarioRun.RepoRoot(), *oldRevision, dir)
 	if out, err := unpack.CombinedOutput(); err != nil {
-		k.sc.Fatalf("check out revision %s: %v: %s", *oldRev, err, out)
+		k.scenarioRun.Fatalf("check out revision %s: %v: %s", *oldRevision, err, out)
 	}
-	k.must(load.Build(k.ctx, dir, "felixd", "./cmd/felixd"))
-	for i := range k.Configs {
-		k.Configs[i].Command = []string{filepath.Join(dir, "felixd")}
+	k.must(load.BuildProgram(k.ctx, dir, "felixd", "./cmd/felixd"))
+	for i := range k.NodeConfigs {
+		k.NodeConfigs[i].Command = []string{filepath.Join(dir, "felixd")}
 	}
 }
 
-// A network is a TCP proxy in front of each broker's peer port. A partition blocks traffic
+// A peerProxy is a TCP proxy in front of each broker's peer port. A partition blocks traffic
 // silently, without closing connections.
-type network struct {
-	current atomic.Pointer[partition]
+type peerProxy struct {
+	activePartition atomic.Pointer[networkPartition]
 }
 
-// A partition isolates one broker's inbound connections, its outbound connections, or both.
-type partition struct {
-	broker, pid       int
-	inbound, outbound bool
-	repaired          chan struct{}
+// A networkPartition isolates one broker's inbound connections, its outbound connections, or both.
+type networkPartition struct {
+	brokerIndex, pid            int
+	blockInbound, blockOutbound bool
+	healed                      chan struct{}
 }
 
-// interpose starts the proxies and configures the brokers to reach each other through them.
-func (n *network) interpose(k *cluster) {
+// start starts the proxies and configures the brokers to reach each other through them.
+func (n *peerProxy) start(k *cluster) {
 	var addrs []string
 	var tasks sync.WaitGroup
-	k.sc.Cleanup(tasks.Wait)
-	for to := range k.Peers {
+	k.scenarioRun.Cleanup(tasks.Wait)
+	for to := range k.PeerAddrs {
 		l, err := load.ListenLowPort()
 		k.must(err)
 		context.AfterFunc(k.ctx, func() { l.Close() })
@@ -401,31 +403,31 @@ func (n *network) interpose(k *cluster) {
 		})
 	}
 	for i, addr := range addrs {
-		k.Configs[i].Args = []string{"--peer-advertise", addr, "--cluster-peers", strings.Join(addrs, ",")}
+		k.NodeConfigs[i].Args = []string{"--peer-advertise", addr, "--cluster-peers", strings.Join(addrs, ",")}
 	}
 }
 
 // forward copies data from an accepted connection to broker "to", pausing while a partition affects
 // the connection.
-func (n *network) forward(k *cluster, front net.Conn, to int) {
-	defer front.Close()
-	back, err := net.Dial("tcp", k.Peers[to])
+func (n *peerProxy) forward(k *cluster, clientConn net.Conn, targetBroker int) {
+	defer clientConn.Close()
+	back, err := net.Dial("tcp", k.PeerAddrs[targetBroker])
 	if err != nil {
 		return
 	}
 	defer back.Close()
 	go func() {
-		io.Copy(front, back)
-		front.Close()
+		io.Copy(clientConn, back)
+		clientConn.Close()
 	}()
-	var checked *partition
+	var checked *networkPartition
 	for b := make([]byte, 64<<10); err == nil; {
-		read, readErr := front.Read(b)
-		if c := n.current.Load(); c != checked && c != nil {
+		read, readErr := clientConn.Read(b)
+		if c := n.activePartition.Load(); c != checked && c != nil {
 			checked = c
-			if c.inbound && c.broker == to || c.outbound && hasPort(c.pid, front.RemoteAddr().(*net.TCPAddr).Port) {
+			if c.blockInbound && c.brokerIndex == targetBroker || c.blockOutbound && processOwnsPort(c.pid, clientConn.RemoteAddr().(*net.TCPAddr).Port) {
 				select {
-				case <-c.repaired:
+				case <-c.healed:
 				case <-k.ctx.Done():
 				}
 			}
@@ -435,8 +437,8 @@ func (n *network) forward(k *cluster, front net.Conn, to int) {
 	}
 }
 
-// hasPort reports whether the process owns a TCP socket with the given local port.
-func hasPort(pid, port int) bool {
+// processOwnsPort reports whether the process owns a TCP socket with the given local port.
+func processOwnsPort(pid, port int) bool {
 	table, _ := os.ReadFile("/proc/net/tcp")
 	sockets := regexp.MustCompile(fmt.Sprintf(`: \w+:%04X(?: +\S+){7} +(\d+)`, port)).FindAllSubmatch(table, -1)
 	files, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fd/*", pid))
@@ -446,22 +448,22 @@ func hasPort(pid, port int) bool {
 	})
 }
 
-// partitionInTurn isolates each broker from its peers, in one or both directions, while clients can
+// partitionEachBroker isolates each broker from its peers, in one or both directions, while clients can
 // still reach it. The isolated broker must lose the leadership of all lanes that have shards.
-func (n *network) partitionInTurn(k *cluster) {
-	k.injectInTurn(func(round, i int) func() {
+func (n *peerProxy) partitionEachBroker(k *cluster) {
+	k.injectIntoEachBroker(func(round, i int) func() {
 		direction := (round + round/3) % 3
-		c := &partition{i, k.Brokers[i].PID, direction != 1, direction != 0, make(chan struct{})}
-		n.current.Store(c)
+		c := &networkPartition{i, k.Brokers[i].PID, direction != 1, direction != 0, make(chan struct{})}
+		n.activePartition.Store(c)
 		return func() {
-			r, err := k.Brokers[(i+1)%3].Report(k.ctx)
+			r, err := k.Brokers[(i+1)%3].FetchClusterReport(k.ctx)
 			k.must(err)
 			for _, lane := range r.Lanes {
 				if lane.Shards > 0 && lane.Leader == load.NodeName(i) {
-					k.sc.Errorf("isolated broker %s still leads lane %d", lane.Leader, lane.ID)
+					k.scenarioRun.Errorf("isolated broker %s still leads lane %d", lane.Leader, lane.ID)
 				}
 			}
-			close(c.repaired)
+			close(c.healed)
 		}
 	})
 }

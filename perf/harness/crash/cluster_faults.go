@@ -19,30 +19,30 @@ import (
 	"felix/perf/load"
 )
 
-// mixedFaultsPerCluster limits how long one cluster runs under mixed faults. Longer runs use
+// mixedFaultTimePerCluster limits how long one cluster runs under mixed faults. Longer runs use
 // several clusters in turn, which limits the disk space that the logs take.
-const mixedFaultsPerCluster = 3 * time.Minute
+const mixedFaultTimePerCluster = 3 * time.Minute
 
-// mixedFaults injects randomly chosen faults, one at a time, until duration has passed.
-func (n *network) mixedFaults(k *cluster, duration time.Duration) {
+// injectMixedFaults injects randomly chosen faults, one at a time, until duration has passed.
+func (n *peerProxy) injectMixedFaults(k *cluster, duration time.Duration) {
 	faults := []struct {
 		name   string
 		inject func(broker int)
 	}{
 		{"kill", func(i int) { k.must(k.StopNode(i, syscall.SIGKILL)) }},
 		{"restart", func(i int) { k.must(k.StopNode(i, syscall.SIGTERM)) }},
-		{"random kills", func(int) { randomKills(k) }},
+		{"random kills", func(int) { killRandomBrokers(k) }},
 		{"quorum loss", func(i int) { loseQuorum(k, i) }},
-		{"catalog commands in a partition", func(i int) { n.catalogInPartition(k, i) }},
-		{"stream recreated during a freeze", func(i int) { recreateWhileFrozen(k, i) }},
-		{"bit flip in the log tail", func(i int) { corruptTail(k, i, 0, flipBits) }},
-		{"zeroed log tail", func(i int) { corruptTail(k, i, durableEndDelay, zeroGroups) }},
+		{"catalog commands in a partition", func(i int) { n.checkCatalogDuringPartition(k, i) }},
+		{"stream recreated during a freeze", func(i int) { recreateStreamWhileBrokerFrozen(k, i) }},
+		{"bit flip in the log tail", func(i int) { corruptLogTail(k, i, 0, flipCommitGroupHeaderBits) }},
+		{"zeroed log tail", func(i int) { corruptLogTail(k, i, durableEndPersistWait, zeroLastCommitGroups) }},
 	}
 	end := time.Now().Add(duration)
-	for time.Now().Before(end) && !k.sc.Failed() {
+	for time.Now().Before(end) && !k.scenarioRun.Failed() {
 		fault := faults[mathrand.N(len(faults))]
 		broker := mathrand.N(len(k.Brokers))
-		k.sc.Logf("fault: %s, broker %s", fault.name, load.NodeName(broker))
+		k.scenarioRun.Logf("fault: %s, broker %s", fault.name, load.NodeName(broker))
 		fault.inject(broker)
 		k.must(k.Start(k.ctx))
 		k.awaitProgress()
@@ -53,31 +53,31 @@ func (n *network) mixedFaults(k *cluster, duration time.Duration) {
 func loseQuorum(k *cluster, survivor int) {
 	k.must(k.StopNode((survivor+1)%3, syscall.SIGKILL))
 	k.must(k.StopNode((survivor+2)%3, syscall.SIGKILL))
-	<-time.After(*outage)
+	<-time.After(*outageDuration)
 }
 
 const namespacesPath = "/v1/tenants/default/namespaces"
 
-// catalogInPartition isolates a broker, changes the catalog through the other two, and sends the
+// checkCatalogDuringPartition isolates a broker, changes the catalog through the other two, and sends the
 // isolated broker commands that its stale catalog could serve. Any such result would be wrong.
-func (n *network) catalogInPartition(k *cluster, isolated int) {
+func (n *peerProxy) checkCatalogDuringPartition(k *cluster, isolated int) {
 	connected := (isolated + 1) % 3
 	deleted, created := uniqueName("deleted"), uniqueName("created")
-	k.awaitStatus(isolated, http.MethodPost, namespacesPath, deleted, http.StatusCreated, http.StatusOK)
+	k.retryAdminRequest(isolated, http.MethodPost, namespacesPath, deleted, http.StatusCreated, http.StatusOK)
 
-	isolation := &partition{isolated, k.Brokers[isolated].PID, true, true, make(chan struct{})}
-	n.current.Store(isolation)
-	defer close(isolation.repaired)
+	isolation := &networkPartition{isolated, k.Brokers[isolated].PID, true, true, make(chan struct{})}
+	n.activePartition.Store(isolation)
+	defer close(isolation.healed)
 	k.awaitProgress()
-	k.awaitStatus(connected, http.MethodDelete, namespacesPath+"/"+deleted, "", http.StatusNoContent, http.StatusNotFound)
-	k.awaitStatus(connected, http.MethodPost, namespacesPath, created, http.StatusCreated, http.StatusOK)
+	k.retryAdminRequest(connected, http.MethodDelete, namespacesPath+"/"+deleted, "", http.StatusNoContent, http.StatusNotFound)
+	k.retryAdminRequest(connected, http.MethodPost, namespacesPath, created, http.StatusCreated, http.StatusOK)
 
 	expectNoResult := func(method, path, namespace string) {
-		status, err := k.request(isolated, method, path, namespace)
+		status, err := k.sendAdminRequest(isolated, method, path, namespace)
 		if err != nil {
-			k.sc.Errorf("%s %s %s: %v", method, path, namespace, err)
+			k.scenarioRun.Errorf("%s %s %s: %v", method, path, namespace, err)
 		} else if status < http.StatusInternalServerError {
-			k.sc.Errorf("%s %s %s: isolated broker %s responded with status %d from its stale catalog",
+			k.scenarioRun.Errorf("%s %s %s: isolated broker %s responded with status %d from its stale catalog",
 				method, path, namespace, load.NodeName(isolated), status)
 		}
 	}
@@ -89,9 +89,9 @@ func (n *network) catalogInPartition(k *cluster, isolated int) {
 
 func uniqueName(prefix string) string { return prefix + "-" + strings.ToLower(rand.Text()) }
 
-// request sends a REST request to a broker and returns the response's status. If namespace is not
+// sendAdminRequest sends a REST request to a broker and returns the response's status. If namespace is not
 // empty, the body of the request describes that namespace.
-func (k *cluster) request(broker int, method, path, namespace string) (int, error) {
+func (k *cluster) sendAdminRequest(broker int, method, path, namespace string) (int, error) {
 	body := ""
 	if namespace != "" {
 		body = fmt.Sprintf(`{"namespace":%q}`, namespace)
@@ -110,26 +110,26 @@ func (k *cluster) request(broker int, method, path, namespace string) (int, erro
 	return response.StatusCode, response.Body.Close()
 }
 
-// awaitStatus repeats a request while the broker is unavailable. The final status must be applied,
+// retryAdminRequest repeats a request while the broker is unavailable. The final status must be applied,
 // or alreadyApplied if an earlier attempt took effect.
-func (k *cluster) awaitStatus(broker int, method, path, namespace string, applied, alreadyApplied int) {
+func (k *cluster) retryAdminRequest(broker int, method, path, namespace string, successStatus, repeatStatus int) {
 	for {
-		status, err := k.request(broker, method, path, namespace)
+		status, err := k.sendAdminRequest(broker, method, path, namespace)
 		k.must(err)
-		if status == applied || status == alreadyApplied {
+		if status == successStatus || status == repeatStatus {
 			return
 		}
 		if status < http.StatusInternalServerError {
-			k.sc.Fatalf("%s %s %s: status %d, want %d", method, path, namespace, status, applied)
+			k.scenarioRun.Fatalf("%s %s %s: status %d, want %d", method, path, namespace, status, successStatus)
 		}
 		<-time.After(pollInterval)
 	}
 }
 
-// recreateWhileFrozen deletes, recreates and refills a stream while a broker is frozen. The
+// recreateStreamWhileBrokerFrozen deletes, recreates and refills a stream while a broker is frozen. The
 // subscribers that this broker serves miss the deletion. When they reconnect, they must get an
 // error instead of the new stream's records.
-func recreateWhileFrozen(k *cluster, frozen int) {
+func recreateStreamWhileBrokerFrozen(k *cluster, frozen int) {
 	const shards, oldRecords, newRecords = 6, 3, 5
 	connected := (frozen + 1) % 3
 	stream := uniqueName("recreated")
@@ -161,7 +161,7 @@ func recreateWhileFrozen(k *cluster, frozen int) {
 	pid := k.Brokers[frozen].PID
 	k.must(syscall.Kill(pid, syscall.SIGSTOP))
 	k.awaitProgress()
-	k.awaitStatus(connected, http.MethodDelete, path, "", http.StatusNoContent, http.StatusNotFound)
+	k.retryAdminRequest(connected, http.MethodDelete, path, "", http.StatusNoContent, http.StatusNotFound)
 	fill("new", newRecords)
 	// The kill discards the notification that the broker would send after SIGCONT.
 	k.must(k.StopNode(frozen, syscall.SIGKILL))
@@ -170,10 +170,10 @@ func recreateWhileFrozen(k *cluster, frozen int) {
 		m, err := sub.Next(k.ctx)
 		k.must(k.ctx.Err())
 		if err == nil {
-			k.sc.Errorf("shard %d: a subscriber of the deleted stream received %q at offset %d", shard, m.Data, m.Offset)
+			k.scenarioRun.Errorf("shard %d: a subscriber of the deleted stream received %q at offset %d", shard, m.Data, m.Offset)
 		}
 	}
-	k.awaitStatus(connected, http.MethodDelete, path, "", http.StatusNoContent, http.StatusNotFound)
+	k.retryAdminRequest(connected, http.MethodDelete, path, "", http.StatusNoContent, http.StatusNotFound)
 }
 
 // createStream creates a stream and repeats the request if a leader change interrupts it.
@@ -188,17 +188,17 @@ func (k *cluster) createStream(c *client.Client, stream string, shards uint32) {
 }
 
 const (
-	// durableEndDelay is longer than a broker takes to record the durable end of an idle log.
-	durableEndDelay = 2 * time.Second
-	// electionWindow is longer than two brokers need to elect a leader, if they are willing to.
-	electionWindow = 4 * time.Second
+	// durableEndPersistWait is longer than a broker takes to record the durable end of an idle log.
+	durableEndPersistWait = 2 * time.Second
+	// electionWait is longer than two brokers need to elect a leader, if they are willing to.
+	electionWait = 4 * time.Second
 )
 
-// corruptTail has two brokers acknowledge records while the third is down, and corrupts the end of
+// corruptLogTail has two brokers acknowledge records while the third is down, and corrupts the end of
 // the victim's logs. It then starts the victim and the outdated broker before the broker with the
 // intact logs. If those two elect a leader, the witness sees an offset that is used twice.
 // The victim outlives the intact broker by delay.
-func corruptTail(k *cluster, victim int, delay time.Duration, corrupt func(segment []byte, groups []int)) {
+func corruptLogTail(k *cluster, victim int, delay time.Duration, corrupt func(segment []byte, groups []int)) {
 	intact, outdated := (victim+1)%3, (victim+2)%3
 	k.must(k.StopNode(outdated, syscall.SIGKILL))
 	k.awaitProgress()
@@ -206,10 +206,10 @@ func corruptTail(k *cluster, victim int, delay time.Duration, corrupt func(segme
 	<-time.After(delay)
 	k.must(k.StopNode(victim, syscall.SIGKILL))
 
-	lanes, err := filepath.Glob(filepath.Join(k.Configs[victim].DataDir, "lanes", "lane-*"))
+	lanes, err := filepath.Glob(filepath.Join(k.NodeConfigs[victim].DataDir, "lanes", "lane-*"))
 	k.must(err)
 	if len(lanes) == 0 {
-		k.sc.Fatalf("no lanes in %s", k.Configs[victim].DataDir)
+		k.scenarioRun.Fatalf("no lanes in %s", k.NodeConfigs[victim].DataDir)
 	}
 	for _, lane := range lanes {
 		k.must(corruptNewestSegment(lane, corrupt))
@@ -219,7 +219,7 @@ func corruptTail(k *cluster, victim int, delay time.Duration, corrupt func(segme
 	var starts sync.WaitGroup
 	starts.Go(func() { errs[victim] = k.StartNode(k.ctx, victim) })
 	starts.Go(func() { errs[outdated] = k.StartNode(k.ctx, outdated) })
-	<-time.After(electionWindow)
+	<-time.After(electionWait)
 	errs[intact] = k.StartNode(k.ctx, intact)
 	starts.Wait()
 	k.must(errors.Join(errs...))
@@ -227,10 +227,10 @@ func corruptTail(k *cluster, victim int, delay time.Duration, corrupt func(segme
 
 // These constants describe the log format; see package wal.
 const (
-	logBlockBytes    = 4096
-	groupMagic       = "FXG1"
-	groupSequenceAt  = 32
-	groupHeaderBytes = 112
+	logBlockBytes             = 4096
+	commitGroupMagic          = "FXG1"
+	commitGroupSequenceOffset = 32
+	commitGroupHeaderBytes    = 112
 )
 
 // corruptNewestSegment applies corrupt to the segment that holds the lane's newest commit group.
@@ -251,7 +251,7 @@ func corruptNewestSegment(lane string, corrupt func(segment []byte, groups []int
 		if err != nil {
 			return err
 		}
-		groups, sequence := findGroups(data)
+		groups, sequence := findCommitGroups(data)
 		if sequence > newestSequence {
 			newestPath = path
 			newestData = data
@@ -266,14 +266,14 @@ func corruptNewestSegment(lane string, corrupt func(segment []byte, groups []int
 	return os.WriteFile(newestPath, newestData, 0o600)
 }
 
-// findGroups returns the positions of a segment's commit groups and the last sequence number. It
+// findCommitGroups returns the positions of a segment's commit groups and the last sequence number. It
 // ignores the older groups that remain at the end of a recycled file.
-func findGroups(segment []byte) (positions []int, lastSequence uint64) {
+func findCommitGroups(segment []byte) (positions []int, lastSequence uint64) {
 	for at := 0; at+logBlockBytes <= len(segment); at += logBlockBytes {
-		if !bytes.HasPrefix(segment[at:], []byte(groupMagic)) {
+		if !bytes.HasPrefix(segment[at:], []byte(commitGroupMagic)) {
 			continue
 		}
-		sequence := binary.LittleEndian.Uint64(segment[at+groupSequenceAt:])
+		sequence := binary.LittleEndian.Uint64(segment[at+commitGroupSequenceOffset:])
 		if sequence > lastSequence {
 			positions = append(positions, at)
 			lastSequence = sequence
@@ -282,17 +282,17 @@ func findGroups(segment []byte) (positions []int, lastSequence uint64) {
 	return positions, lastSequence
 }
 
-// flipBits flips one bit in the header of each of the last commit groups. The very last group may
+// flipCommitGroupHeaderBits flips one bit in the header of each of the last commit groups. The very last group may
 // not have been acknowledged yet, so corrupting only that group would rarely put a record at risk.
-func flipBits(segment []byte, groups []int) {
+func flipCommitGroupHeaderBits(segment []byte, groups []int) {
 	const corruptGroups = 3
 	for _, at := range groups[max(0, len(groups)-corruptGroups):] {
-		segment[at+mathrand.N(groupHeaderBytes)] ^= 1 << mathrand.N(8)
+		segment[at+mathrand.N(commitGroupHeaderBytes)] ^= 1 << mathrand.N(8)
 	}
 }
 
-// zeroGroups overwrites the last commit groups with zeros, as if the disk had lost the writes.
-func zeroGroups(segment []byte, groups []int) {
+// zeroLastCommitGroups overwrites the last commit groups with zeros, as if the disk had lost the writes.
+func zeroLastCommitGroups(segment []byte, groups []int) {
 	const zeroedGroups = 8
 	first := groups[max(0, len(groups)-zeroedGroups)]
 	clear(segment[first:])

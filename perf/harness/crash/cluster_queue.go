@@ -10,13 +10,13 @@ import (
 )
 
 const (
-	queueStream  = "tasks"
-	queueGroup   = "workers"
-	queueShards  = 3
-	queueBurst   = 8 // records per publish, so that several acks are in flight together
-	queuePause   = 50 * time.Millisecond
-	queueLease   = 2 * time.Second
-	pollInterval = 50 * time.Millisecond
+	queueStream          = "tasks"
+	queueGroup           = "workers"
+	queueShards          = 3
+	queueBatchRecords    = 8 // records per publish, so that several acks are in flight together
+	queuePublishInterval = 50 * time.Millisecond
+	queueLeaseDuration   = 2 * time.Second
+	pollInterval         = 50 * time.Millisecond
 )
 
 // A queuePosition identifies a record of the queue's stream.
@@ -41,8 +41,8 @@ type queueChecker struct {
 	acked    map[queuePosition]bool
 }
 
-// startQueue starts a producer and one consumer per broker.
-func (k *cluster) startQueue() *queueChecker {
+// startQueueLoad starts a producer and one consumer per broker.
+func (k *cluster) startQueueLoad() *queueChecker {
 	q := &queueChecker{
 		cluster:  k,
 		received: make(map[queuePosition]bool),
@@ -54,10 +54,10 @@ func (k *cluster) startQueue() *queueChecker {
 	var produceCtx, consumeCtx context.Context
 	produceCtx, q.stopProducer = context.WithCancel(k.ctx)
 	consumeCtx, q.stopConsumers = context.WithCancel(k.ctx)
-	k.sc.Cleanup(q.stop)
+	k.scenarioRun.Cleanup(q.stop)
 	q.producer.Go(func() { q.produce(produceCtx, producer) })
 	for i := range k.Brokers {
-		group, err := k.dial(i).Group(queueStream, queueGroup, client.Visibility(queueLease))
+		group, err := k.dial(i).Group(queueStream, queueGroup, client.Visibility(queueLeaseDuration))
 		k.must(err)
 		q.groups = append(q.groups, group)
 		q.consumers.Go(func() { q.consume(consumeCtx, group) })
@@ -67,16 +67,16 @@ func (k *cluster) startQueue() *queueChecker {
 
 // produce publishes until stop ends. It finishes the publish in flight, so that the tail of every
 // shard is final when produce returns.
-func (q *queueChecker) produce(stop context.Context, c *client.Client) {
+func (q *queueChecker) produce(stopCtx context.Context, c *client.Client) {
 	ctx := q.cluster.ctx
-	batch := make([][]byte, queueBurst)
-	for shard := uint32(0); stop.Err() == nil; shard = (shard + 1) % queueShards {
+	batch := make([][]byte, queueBatchRecords)
+	for shard := uint32(0); stopCtx.Err() == nil; shard = (shard + 1) % queueShards {
 		_, err := c.PublishBatch(ctx, queueStream, batch, client.ToShard(shard))
 		if err != nil && ctx.Err() == nil {
-			q.cluster.sc.Errorf("publish to shard %d of the queue: %v", shard, err)
+			q.cluster.scenarioRun.Errorf("publish to shard %d of the queue: %v", shard, err)
 			return
 		}
-		<-time.After(queuePause)
+		<-time.After(queuePublishInterval)
 	}
 }
 
@@ -86,7 +86,7 @@ func (q *queueChecker) consume(ctx context.Context, group *client.Group) {
 			return
 		}
 		if err != nil {
-			q.cluster.sc.Errorf("consume the queue: %v", err)
+			q.cluster.scenarioRun.Errorf("consume the queue: %v", err)
 			return
 		}
 		q.consumers.Go(func() { q.process(ctx, group, claim) })
@@ -102,8 +102,8 @@ func (q *queueChecker) process(ctx context.Context, group *client.Group, claim c
 
 	// A broker that was frozen may send an old delivery late, which is harmless. The record is
 	// unfinished only if the cluster still honours the lease.
-	if alreadyAcked && group.Extend(ctx, claim, queueLease) == nil {
-		q.cluster.sc.Errorf("record %+v is leased again after Ack returned nil", position)
+	if alreadyAcked && group.Extend(ctx, claim, queueLeaseDuration) == nil {
+		q.cluster.scenarioRun.Errorf("record %+v is leased again after Ack returned nil", position)
 	}
 	err := group.Ack(ctx, claim)
 	if err == nil {
@@ -145,14 +145,14 @@ func (q *queueChecker) check() (records int) {
 		for offset := range shard.Tail {
 			position := queuePosition{shard.Shard, offset}
 			if !q.received[position] {
-				k.sc.Errorf("record %+v is finished, but no consumer received it", position)
+				k.scenarioRun.Errorf("record %+v is finished, but no consumer received it", position)
 			}
 		}
 	}
 	for _, letter := range deadLetters {
 		position := queuePosition{letter.Shard, letter.Offset}
 		if q.acked[position] {
-			k.sc.Errorf("record %+v is a dead letter although Ack returned nil", position)
+			k.scenarioRun.Errorf("record %+v is a dead letter although Ack returned nil", position)
 		}
 	}
 	return records
@@ -165,7 +165,7 @@ func (q *queueChecker) awaitDrained() []client.GroupInfo {
 	for {
 		current, err := q.groups[0].Describe(k.ctx)
 		if err != nil {
-			k.sc.Fatalf("wait for the queue to drain from %+v: %v", shards, err)
+			k.scenarioRun.Fatalf("wait for the queue to drain from %+v: %v", shards, err)
 		}
 		shards = current
 		drained := true

@@ -40,7 +40,7 @@
 //
 // These inject faults into three brokers (cluster.go, cluster_faults.go) while three workloads run:
 //
-//   - A load.Verifier publishes and subscribes, and none of its operations may fail.
+//   - A load.DeliveryVerifier publishes and subscribes, and none of its operations may fail.
 //   - Clients put and get cache keys, and their history must be linearizable.
 //   - A work queue is consumed, and a record must stay finished once Ack has returned nil
 //     (cluster_queue.go).

@@ -11,28 +11,28 @@ import (
 	"felix/perf/load"
 )
 
-// A host runs successive broker processes on the same data directory and ports.
-type host struct {
-	felixd string
-	dir    string
-	args   []string // passed to every felixd
-	ready  broker.ReadyInfo
+// A brokerHost runs successive broker processes on the same data directory and ports.
+type brokerHost struct {
+	felixdPath string
+	dir        string
+	args       []string // passed to every felixd
+	readyInfo  broker.ReadyInfo
 }
 
 // config returns the configuration of the next broker. After the first start it reuses the same
 // ports.
-func (h *host) config(args ...string) load.ProcessConfig {
-	if h.ready.Listen != "" {
-		args = append(args, "--listen", h.ready.Listen)
+func (h *brokerHost) config(args ...string) load.ProcessConfig {
+	if h.readyInfo.Listen != "" {
+		args = append(args, "--listen", h.readyInfo.Listen)
 		var ports []string
-		for _, p := range h.ready.Ports {
+		for _, p := range h.readyInfo.Ports {
 			ports = append(ports, strconv.Itoa(int(p)))
 		}
 		if len(ports) > 0 {
 			args = append(args, "--listener-ports", strings.Join(ports, ","))
 		}
 	}
-	return load.ProcessConfig{Command: []string{h.felixd}, Args: append(args, h.args...),
+	return load.ProcessConfig{Command: []string{h.felixdPath}, Args: append(args, h.args...),
 		DataDir: filepath.Join(h.dir, "data")}
 }
 
@@ -40,14 +40,14 @@ func (h *host) config(args ...string) load.ProcessConfig {
 const maxStartAttempts = 20
 
 // start starts felixd and returns when clients can connect.
-func (h *host) start(ctx context.Context, args ...string) (b *load.Process, err error) {
+func (h *brokerHost) start(ctx context.Context, args ...string) (b *load.Process, err error) {
 	for range maxStartAttempts {
 		b, err = load.StartProcess(ctx, h.config(args...))
 		if err == nil {
-			h.ready = b.ReadyInfo
+			h.readyInfo = b.ReadyInfo
 			return b, nil
 		}
-		if !strings.Contains(err.Error(), "in use") || h.ready.Listen == "" || ctx.Err() != nil {
+		if !strings.Contains(err.Error(), "in use") || h.readyInfo.Listen == "" || ctx.Err() != nil {
 			break
 		}
 	}

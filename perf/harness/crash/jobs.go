@@ -34,50 +34,50 @@ func runWorker(address string) {
 }
 
 const (
-	jobShards   = 4
-	jobWindow   = 32 // records that a consumer prefetches
-	jobAttempts = 5  // the broker's default delivery limit
+	jobShards        = 4
+	jobPrefetchCount = 32 // records that a consumer prefetches
+	maxJobAttempts   = 5  // the broker's default delivery limit
 )
 
 // A jobHistory collects the events that consumers have reported for one record.
 type jobHistory struct {
-	deliveries   [jobAttempts + 1]uint8 // number of deliveries, by attempt number
-	ackedAttempt uint8                  // highest attempt whose ack succeeded, or 0
+	deliveries   [maxJobAttempts + 1]uint8 // number of deliveries, by attempt number
+	ackedAttempt uint8                     // highest attempt whose ack succeeded, or 0
 	poison       bool
 	workers      [2]uint16 // IDs of the last two consumers that intended to ack the record
 }
 
-// A jobRun is the state of the jobs scenario: a broker and a group of consumer processes.
-type jobRun struct {
-	host    *host
+// A jobsScenario is the state of the jobs scenario: a broker and a group of consumer processes.
+type jobsScenario struct {
+	host    *brokerHost
 	broker  *load.Process
 	client  *client.Client
 	group   *client.Group
 	workers []*jobWorker // running consumers
 	wg      sync.WaitGroup
 
-	mu           sync.Mutex
-	histories    [jobShards][]jobHistory // by offset; guarded by mu
-	settled      int                     // acked records; guarded by mu
-	repeats      int                     // deliveries that repeated an attempt number; guarded by mu
-	failed       error                   // first unexpected exit of a consumer; guarded by mu
-	killed       map[uint16]bool         // by consumer ID; guarded by mu
-	lastWorkerID uint16                  // ID of the newest consumer
+	mu               sync.Mutex
+	histories        [jobShards][]jobHistory // by offset; guarded by mu
+	ackedJobs        int                     // acked records; guarded by mu
+	repeatedAttempts int                     // deliveries that repeated an attempt number; guarded by mu
+	workerErr        error                   // first unexpected exit of a consumer; guarded by mu
+	killedWorkerIDs  map[uint16]bool         // by consumer ID; guarded by mu
+	lastWorkerID     uint16                  // ID of the newest consumer
 }
 
 // A jobWorker is a consumer process.
 type jobWorker struct {
-	id    uint16
-	cmd   *exec.Cmd
-	ready bool          // the process has installed its signal handlers
-	idle  chan struct{} // receives once at startup and once per pause; closed on exit
+	id         uint16
+	cmd        *exec.Cmd
+	ready      bool          // the process has installed its signal handlers
+	becameIdle chan struct{} // receives once at startup and once per pause; closed on exit
 }
 
 // startWorker starts a consumer process.
-func (r *jobRun) startWorker() error {
+func (r *jobsScenario) startWorker() error {
 	r.lastWorkerID++
-	w := &jobWorker{id: r.lastWorkerID, cmd: exec.Command(os.Args[0]), idle: make(chan struct{}, 2)}
-	w.cmd.Env = append(os.Environ(), workerAddressEnv+"="+r.host.ready.Listen, workerCAFileEnv+"="+r.host.ready.CAFile)
+	w := &jobWorker{id: r.lastWorkerID, cmd: exec.Command(os.Args[0]), becameIdle: make(chan struct{}, 2)}
+	w.cmd.Env = append(os.Environ(), workerAddressEnv+"="+r.host.readyInfo.Listen, workerCAFileEnv+"="+r.host.readyInfo.CAFile)
 	w.cmd.Stderr = os.Stderr
 	w.cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	events, err := w.cmd.StdoutPipe()
@@ -90,46 +90,46 @@ func (r *jobRun) startWorker() error {
 	r.workers = append(r.workers, w)
 	r.wg.Go(func() {
 		r.readEvents(w, bufio.NewReaderSize(events, 64<<10))
-		close(w.idle)
+		close(w.becameIdle)
 		_ = w.cmd.Wait()
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		if !r.killed[w.id] && r.failed == nil {
-			r.failed = fmt.Errorf("consumer %d exited unexpectedly: %v", w.id, w.cmd.ProcessState)
+		if !r.killedWorkerIDs[w.id] && r.workerErr == nil {
+			r.workerErr = fmt.Errorf("consumer %d exited unexpectedly: %v", w.id, w.cmd.ProcessState)
 		}
 	})
 	return nil
 }
 
 // killWorker kills the consumer at index i of r.workers.
-func (r *jobRun) killWorker(i int) error {
+func (r *jobsScenario) killWorker(i int) error {
 	w := r.workers[i]
 	r.workers = slices.Delete(r.workers, i, i+1)
 	r.mu.Lock()
-	r.killed[w.id] = true
+	r.killedWorkerIDs[w.id] = true
 	r.mu.Unlock()
 	return w.cmd.Process.Kill()
 }
 
-// pause makes all consumers finish their current records, and returns when they are idle. SIGUSR2
+// pauseWorkers makes all consumers finish their current records, and returns when they are idle. SIGUSR2
 // resumes them.
-func (r *jobRun) pause() error {
+func (r *jobsScenario) pauseWorkers() error {
 	for _, w := range r.workers {
 		if !w.ready {
-			<-w.idle
+			<-w.becameIdle
 			w.ready = true
 		}
 	}
-	if err := r.signal(syscall.SIGUSR1); err != nil {
+	if err := r.signalWorkers(syscall.SIGUSR1); err != nil {
 		return err
 	}
 	for _, w := range r.workers {
-		<-w.idle
+		<-w.becameIdle
 	}
 	return nil
 }
 
-func (r *jobRun) signal(s os.Signal) (err error) {
+func (r *jobsScenario) signalWorkers(s os.Signal) (err error) {
 	for _, w := range r.workers {
 		err = errors.Join(err, w.cmd.Process.Signal(s))
 	}
@@ -139,24 +139,24 @@ func (r *jobRun) signal(s os.Signal) (err error) {
 // A consumer reports events on its standard output. Each event has jobEventBytes bytes: kind (1),
 // attempt (1), shard (2) and offset (4), in big-endian order. These are the kinds.
 const (
-	jobWorked = 'w' // received the record and will ack it
-	jobFails  = 'f' // received the record and will nack it once
-	jobPoison = 'p' // received the record and will nack every delivery
-	jobAcked  = 'a' // the ack succeeded
-	jobIdle   = 's' // started or paused; see jobWorker.idle
+	eventWillAck        = 'w' // received the record and will ack it
+	eventWillNackOnce   = 'f' // received the record and will nack it once
+	eventWillAlwaysNack = 'p' // received the record and will nack every delivery
+	eventAcked          = 'a' // the ack succeeded
+	eventWorkerIdle     = 's' // started or paused; see jobWorker.becameIdle
 
 	jobEventBytes = 8
 )
 
 // readEvents records a consumer's events until the process exits.
-func (r *jobRun) readEvents(w *jobWorker, events io.Reader) {
+func (r *jobsScenario) readEvents(w *jobWorker, events io.Reader) {
 	var e [jobEventBytes]byte
 	for {
 		if _, err := io.ReadFull(events, e[:]); err != nil {
 			return
 		}
-		if e[0] == jobIdle {
-			w.idle <- struct{}{}
+		if e[0] == eventWorkerIdle {
+			w.becameIdle <- struct{}{}
 			continue
 		}
 		attempt, shard, offset := e[1], binary.BigEndian.Uint16(e[2:]), int(binary.BigEndian.Uint32(e[4:]))
@@ -166,19 +166,19 @@ func (r *jobRun) readEvents(w *jobWorker, events io.Reader) {
 		}
 		b := &r.histories[shard][offset]
 		switch e[0] {
-		case jobAcked:
+		case eventAcked:
 			if b.ackedAttempt == 0 {
-				r.settled++
+				r.ackedJobs++
 			}
 			b.ackedAttempt = max(b.ackedAttempt, attempt)
-		case jobWorked:
+		case eventWillAck:
 			b.workers = [2]uint16{w.id, b.workers[0]}
 			fallthrough
 		default:
-			b.poison = e[0] == jobPoison
+			b.poison = e[0] == eventWillAlwaysNack
 			b.deliveries[attempt]++
 			if b.deliveries[attempt] > 1 {
-				r.repeats++
+				r.repeatedAttempts++
 			}
 		}
 		r.mu.Unlock()
@@ -188,7 +188,7 @@ func (r *jobRun) readEvents(w *jobWorker, events io.Reader) {
 // stableGroupState polls the group until its state stops changing, and returns that state. By then
 // the paused consumers have filled their prefetch windows, and exhausted records have been
 // dead-lettered.
-func (r *jobRun) stableGroupState(ctx context.Context) (now [jobShards]client.GroupInfo, err error) {
+func (r *jobsScenario) stableGroupState(ctx context.Context) (now [jobShards]client.GroupInfo, err error) {
 	same := 0
 	for last := now; ; last = now {
 		shards, err := r.group.Describe(ctx)
@@ -210,11 +210,11 @@ func (r *jobRun) stableGroupState(ctx context.Context) (now [jobShards]client.Gr
 	}
 }
 
-// restart stops the broker and starts it again. An unplanned restart uses SIGKILL. A planned
+// restartBroker stops the broker and starts it again. An unplanned restart uses SIGKILL. A planned
 // restart drains the broker and checks that the group's state is unchanged afterwards. If
 // checkAttempts is set, it also verifies the attempt counts, which is valid only before any process
 // has been killed.
-func (r *jobRun) restart(ctx context.Context, planned, checkAttempts bool) (err error) {
+func (r *jobsScenario) restartBroker(ctx context.Context, planned, checkAttempts bool) (err error) {
 	if !planned {
 		if err := kill(r.broker); err != nil {
 			return err
@@ -222,7 +222,7 @@ func (r *jobRun) restart(ctx context.Context, planned, checkAttempts bool) (err 
 		r.broker, err = r.host.start(ctx)
 		return err
 	}
-	if err := r.pause(); err != nil {
+	if err := r.pauseWorkers(); err != nil {
 		return err
 	}
 	before, err := r.stableGroupState(ctx)
@@ -233,7 +233,7 @@ func (r *jobRun) restart(ctx context.Context, planned, checkAttempts bool) (err 
 		return err
 	}
 	// frozen consumers cannot poll
-	if err := errors.Join(r.signal(syscall.SIGSTOP), r.broker.Stop()); err != nil {
+	if err := errors.Join(r.signalWorkers(syscall.SIGSTOP), r.broker.Stop()); err != nil {
 		return err
 	}
 	r.broker, err = r.host.start(ctx)
@@ -244,11 +244,11 @@ func (r *jobRun) restart(ctx context.Context, planned, checkAttempts bool) (err 
 	if err == nil && after != before {
 		err = fmt.Errorf("planned restart changed the group state to %+v from %+v", after, before)
 	}
-	return errors.Join(err, r.signal(syscall.SIGCONT), r.signal(syscall.SIGUSR2))
+	return errors.Join(err, r.signalWorkers(syscall.SIGCONT), r.signalWorkers(syscall.SIGUSR2))
 }
 
 // isFinished reports whether all n records are acked or dead-lettered.
-func (r *jobRun) isFinished(ctx context.Context, n int) (bool, error) {
+func (r *jobsScenario) isFinished(ctx context.Context, n int) (bool, error) {
 	shards, err := r.group.Describe(ctx)
 	for _, s := range shards {
 		if s.Committed != s.Tail || s.InFlight+s.AwaitingRedelivery > 0 {
@@ -262,8 +262,8 @@ func (r *jobRun) isFinished(ctx context.Context, n int) (bool, error) {
 	return n == 0, err
 }
 
-// unseenAttempts returns the number of attempts that the broker counted but no consumer reported.
-func (b *jobHistory) unseenAttempts() (n int) {
+// unreportedAttempts returns the number of attempts that the broker counted but no consumer reported.
+func (b *jobHistory) unreportedAttempts() (n int) {
 	for attempt := 1; attempt < len(b.deliveries); attempt++ {
 		if b.deliveries[attempt] == 0 && slices.Max(b.deliveries[attempt:]) > 0 {
 			n++
@@ -274,12 +274,12 @@ func (b *jobHistory) unseenAttempts() (n int) {
 
 // checkAttempts returns an error if an attempt number was delivered twice or skipped. The consumers
 // must be paused, and none may have been killed.
-func (r *jobRun) checkAttempts() error {
+func (r *jobsScenario) checkAttempts() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for shard := range r.histories {
 		for offset := range r.histories[shard] {
-			if b := &r.histories[shard][offset]; b.unseenAttempts() > 0 || slices.Max(b.deliveries[:]) > 1 {
+			if b := &r.histories[shard][offset]; b.unreportedAttempts() > 0 || slices.Max(b.deliveries[:]) > 1 {
 				return fmt.Errorf("record %d of shard %d: attempt skipped or repeated without a kill: %v", offset, shard, b.deliveries)
 			}
 		}
@@ -291,7 +291,7 @@ func (r *jobRun) checkAttempts() error {
 // of records that were acked, dead-lettered, or finished by a consumer that was killed before it
 // could report the ack; the number of dead letters that were not poison records; and the number of
 // attempts that no consumer reported.
-func (r *jobRun) checkOutcomes(ctx context.Context) (acked, dead, unconfirmed, healthy, missed int, err error) {
+func (r *jobsScenario) checkOutcomes(ctx context.Context) (acked, dead, unconfirmed, healthy, missed int, err error) {
 	letters, err := r.group.DeadLetters(ctx)
 	isDead := make(map[client.DeadLetter]bool, len(letters))
 	for _, d := range letters {
@@ -307,7 +307,7 @@ func (r *jobRun) checkOutcomes(ctx context.Context) (acked, dead, unconfirmed, h
 					violation = "was redelivered after its ack"
 				}
 			}
-			missed += b.unseenAttempts()
+			missed += b.unreportedAttempts()
 			switch {
 			case letter && b.ackedAttempt > 0:
 				violation = "was both acked and dead-lettered"
@@ -318,7 +318,7 @@ func (r *jobRun) checkOutcomes(ctx context.Context) (acked, dead, unconfirmed, h
 				}
 			case b.ackedAttempt > 0:
 				acked++
-			case r.killed[b.workers[0]] || r.killed[b.workers[1]]:
+			case r.killedWorkerIDs[b.workers[0]] || r.killedWorkerIDs[b.workers[1]]:
 				unconfirmed++ // the consumer was killed before it could report the ack
 			default:
 				violation = "is lost"
@@ -335,21 +335,21 @@ func (r *jobRun) checkOutcomes(ctx context.Context) (acked, dead, unconfirmed, h
 // stream. In the end every record must be acked or dead-lettered, and no acked record may have been
 // redelivered. A planned restart must preserve the group's state and every attempt count.
 func killConsumers(sc *scenario.Run) {
-	n, consumers, restarts := *jobs, 32, 10
+	n, consumers, restarts := *jobCount, 32, 10
 	if n == 0 {
 		n, consumers, restarts = 10_000, 6, 4
 	}
 	dir := sc.TempDir()
 	felixd := sc.Executable("felixd")
 	ctx, end := context.WithCancel(sc.Context())
-	r := &jobRun{host: &host{felixd: felixd, dir: dir}, killed: make(map[uint16]bool)}
+	r := &jobsScenario{host: &brokerHost{felixdPath: felixd, dir: dir}, killedWorkerIDs: make(map[uint16]bool)}
 	var err error
 	r.broker, err = r.host.start(ctx)
 	sc.Must(err)
 	defer func() { r.broker.Stop() }()
-	sc.Must(r.broker.Felix().CreateStream(ctx, "jobs", load.Config{Shards: jobShards, Durability: load.OnCommit}))
-	r.client, err = client.Dial(ctx, r.host.ready.Listen, client.WithCAFile(r.host.ready.CAFile),
-		client.WithTuning(client.Tuning{RetryTimeout: settleTimeout}))
+	sc.Must(r.broker.FelixTarget().CreateStream(ctx, "jobs", load.Config{Shards: jobShards, Durability: load.SyncOnCommit}))
+	r.client, err = client.Dial(ctx, r.host.readyInfo.Listen, client.WithCAFile(r.host.readyInfo.CAFile),
+		client.WithTuning(client.Tuning{RetryTimeout: publishRetryTimeout}))
 	sc.Must(err)
 	defer r.client.Close()
 	r.group, err = r.client.Group("jobs", "workers")
@@ -382,11 +382,11 @@ func killConsumers(sc *scenario.Run) {
 	defer every.Stop()
 	for over := false; !over; {
 		r.mu.Lock()
-		settled, failed := r.settled, r.failed
+		settled, failed := r.ackedJobs, r.workerErr
 		r.mu.Unlock()
 		sc.Must(failed)
 		if restartsDone < restarts && settled >= n*(restartsDone+1)/(restarts+2) {
-			sc.Must(r.restart(ctx, restartsDone < restarts/2, kills == 0))
+			sc.Must(r.restartBroker(ctx, restartsDone < restarts/2, kills == 0))
 			restartsDone++
 			continue
 		}
@@ -412,14 +412,14 @@ func killConsumers(sc *scenario.Run) {
 	sc.Logf("%d records in %v: %d acked, %d dead letters, of which %d were not poison, %d finished by consumers "+
 		"that were killed before reporting it; %d consumers and %d of %d brokers killed; %d attempts seen twice, %d never seen",
 		n, took.Round(time.Second), acked, dead, healthy, unconfirmed,
-		kills, restartsDone-restarts/2, restartsDone, r.repeats, missed)
+		kills, restartsDone-restarts/2, restartsDone, r.repeatedAttempts, missed)
 	sc.Must(err)
 	if acked+dead+unconfirmed != n || dead < n/100 || restartsDone != restarts {
 		sc.Errorf("totals do not match: want %d finished records, at least %d dead letters and %d restarts", n, n/100, restarts)
 	}
 	// An attempt can go unreported only if it was prefetched by a killed consumer, or in flight
 	// from a killed broker.
-	if limit := (kills + consumers*(restartsDone-restarts/2)) * jobWindow; missed > limit {
+	if limit := (kills + consumers*(restartsDone-restarts/2)) * jobPrefetchCount; missed > limit {
 		sc.Errorf("%d attempts were never seen by a consumer; the kills explain at most %d", missed, limit)
 	}
 }
@@ -436,7 +436,7 @@ func consumeJobs(address, ca string) error {
 	if err != nil {
 		return err
 	}
-	g, err := c.Group("jobs", "workers", client.Prefetch(jobWindow), client.Visibility(8*time.Second))
+	g, err := c.Group("jobs", "workers", client.Prefetch(jobPrefetchCount), client.Visibility(8*time.Second))
 	if err != nil {
 		return err
 	}
@@ -450,14 +450,14 @@ func consumeJobs(address, ca string) error {
 	var pause sync.RWMutex
 	signals := make(chan os.Signal, 4)
 	signal.Notify(signals, syscall.SIGUSR1, syscall.SIGUSR2)
-	if err := report(jobIdle, new(client.Claim)); err != nil {
+	if err := report(eventWorkerIdle, new(client.Claim)); err != nil {
 		return err
 	}
 	go func() {
 		for s := range signals {
 			if s == syscall.SIGUSR1 {
 				pause.Lock()
-				_ = report(jobIdle, new(client.Claim)) // fails only if the parent has exited
+				_ = report(eventWorkerIdle, new(client.Claim)) // fails only if the parent has exited
 			} else {
 				pause.Unlock()
 			}
@@ -466,17 +466,17 @@ func consumeJobs(address, ca string) error {
 	work := func(m *client.Claim) error {
 		pause.RLock()
 		defer pause.RUnlock()
-		kind := byte(jobWorked)
+		kind := byte(eventWillAck)
 		switch number := binary.BigEndian.Uint64(m.Data) % 100; {
 		case number == 13:
-			kind = jobPoison
+			kind = eventWillAlwaysNack
 		case number%20 == 7 && m.Attempts == 1:
-			kind = jobFails
+			kind = eventWillNackOnce
 		}
 		if err := report(kind, m); err != nil {
 			return err
 		}
-		if kind != jobWorked {
+		if kind != eventWillAck {
 			return g.Nack(ctx, *m, 0)
 		}
 		switch err := g.Ack(ctx, *m); {
@@ -486,10 +486,10 @@ func consumeJobs(address, ca string) error {
 		case err != nil:
 			return err
 		}
-		return report(jobAcked, m)
+		return report(eventAcked, m)
 	}
 	ended := make(chan error, 1)
-	for range jobWindow / 2 {
+	for range jobPrefetchCount / 2 {
 		go func() {
 			for m, err := range g.Messages(ctx) {
 				if err == nil {

@@ -18,11 +18,11 @@ import (
 
 // killConfig configures runKillCycles.
 type killConfig struct {
-	Felixd string // path of the executable
-	Dir    string // parent of the data directory
-	Cycles int    // number of kills under load
-	Seed   uint64
-	Args   []string // additional arguments of felixd
+	FelixdPath string // path of the executable
+	Dir        string // parent of the data directory
+	KillCycles int    // number of kills under load
+	Seed       uint64
+	Args       []string // additional arguments of felixd
 }
 
 // A killReport counts the work that runKillCycles did.
@@ -35,51 +35,51 @@ type killReport struct {
 }
 
 const (
-	shards        = 6
-	cycleTimeout  = 1 * time.Minute // a cycle normally takes seconds
-	maxAcks       = 2000            // maximum number of acknowledged batches before a kill
-	maxKillDelay  = 3 * time.Millisecond
-	maxStartDelay = 60 * time.Millisecond
+	shardsPerStream     = 6
+	cycleTimeout        = 1 * time.Minute // a cycle normally takes seconds
+	maxAcksBeforeKill   = 2000            // maximum number of acknowledged batches before a kill
+	maxKillDelay        = 3 * time.Millisecond
+	maxStartupKillDelay = 60 * time.Millisecond
 )
 
-// modes lists the fsync modes. Each has one stream, named after the mode.
-var modes = [...]load.Durability{load.OnCommit, load.Periodic, load.NoSync}
+// fsyncModes lists the fsync modes. Each has one stream, named after the mode.
+var fsyncModes = [...]load.Durability{load.SyncOnCommit, load.SyncPeriodically, load.NoSync}
 
-// A killRun is the state of the kill cycles on one data directory.
-type killRun struct {
-	c      killConfig
+// A killScenario is the state of the kill cycles on one data directory.
+type killScenario struct {
+	config killConfig
 	rand   *rand.Rand
 	report killReport
 
-	host        *host
-	oracle      *oracle
-	survivor    *client.Client         // reconnects after every kill
-	publishers  []*publisher           // the survivor's publishers, one per mode
-	subscribers []*survivingSubscriber // the survivor's subscriptions, one per mode
+	host            *brokerHost
+	oracle          *oracle
+	longLivedClient *client.Client            // reconnects after every kill
+	publishers      []*publisher              // the survivor's publishers, one per mode
+	subscribers     []*reconnectingSubscriber // the survivor's subscriptions, one per mode
 }
 
 // runKillCycles repeatedly kills and restarts a broker on one data directory, and returns at the
 // first violation. Each cycle reads the whole directory back, so callers should switch to a new
 // directory after about 20 cycles.
 func runKillCycles(ctx context.Context, c killConfig) (_ killReport, err error) {
-	r := &killRun{c: c, rand: rand.New(rand.NewPCG(c.Seed, 0)), oracle: newOracle()}
-	r.host = &host{felixd: c.Felixd, dir: c.Dir, args: c.Args}
+	r := &killScenario{config: c, rand: rand.New(rand.NewPCG(c.Seed, 0)), oracle: newOracle()}
+	r.host = &brokerHost{felixdPath: c.FelixdPath, dir: c.Dir, args: c.Args}
 	if err := r.withCycleTimeout(ctx, r.createStreams); err != nil {
 		return r.report, fmt.Errorf("create the streams: %w", err)
 	}
-	defer func() { err = errors.Join(err, r.closeSurvivors()) }()
-	for i := range c.Cycles {
-		if err := r.withCycleTimeout(ctx, r.cycle); err != nil {
+	defer func() { err = errors.Join(err, r.closeLongLivedClient()) }()
+	for i := range c.KillCycles {
+		if err := r.withCycleTimeout(ctx, r.runCycle); err != nil {
 			return r.report, fmt.Errorf("cycle %d: %w", i, err)
 		}
 	}
-	err = r.withCycleTimeout(ctx, r.finish)
+	err = r.withCycleTimeout(ctx, r.verifyAndShutDown)
 	l := &r.oracle.counts
 	r.report.Acked, r.report.Delivered, r.report.Read = l.acked, l.seen, l.read
 	return r.report, err
 }
 
-func (r *killRun) withCycleTimeout(ctx context.Context, f func(context.Context) error) error {
+func (r *killScenario) withCycleTimeout(ctx context.Context, f func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, cycleTimeout)
 	defer cancel()
 	return f(ctx)
@@ -87,37 +87,37 @@ func (r *killRun) withCycleTimeout(ctx context.Context, f func(context.Context) 
 
 // createStreams creates one stream per mode and kills the broker immediately. The streams must
 // survive in the catalog.
-func (r *killRun) createStreams(ctx context.Context) error {
+func (r *killScenario) createStreams(ctx context.Context) error {
 	b, err := r.host.start(ctx)
 	if err != nil {
 		return err
 	}
-	for _, mode := range modes {
-		err = errors.Join(err, b.Felix().CreateStream(ctx, string(mode), load.Config{Shards: shards, Durability: mode}))
+	for _, mode := range fsyncModes {
+		err = errors.Join(err, b.FelixTarget().CreateStream(ctx, string(mode), load.Config{Shards: shardsPerStream, Durability: mode}))
 	}
 	return errors.Join(err, kill(b))
 }
 
-func (r *killRun) dial(ctx context.Context, opts ...client.Option) (*client.Client, error) {
-	opts = append(opts, client.WithTransport(transport), client.WithCAFile(r.host.ready.CAFile),
+func (r *killScenario) dial(ctx context.Context, opts ...client.Option) (*client.Client, error) {
+	opts = append(opts, client.WithTransport(transport), client.WithCAFile(r.host.readyInfo.CAFile),
 		client.WithTuning(client.Tuning{CloseTimeout: 100 * time.Millisecond}))
-	return client.Dial(ctx, r.host.ready.Listen, opts...)
+	return client.Dial(ctx, r.host.readyInfo.Listen, opts...)
 }
 
-// startSurvivors starts the client, publishers and subscriptions that outlive the kills.
-func (r *killRun) startSurvivors(ctx context.Context) (err error) {
-	r.survivor, err = r.dial(ctx, client.WithTuning(client.Tuning{RetryTimeout: settleTimeout}))
+// startLongLivedClient starts the client, publishers and subscriptions that outlive the kills.
+func (r *killScenario) startLongLivedClient(ctx context.Context) (err error) {
+	r.longLivedClient, err = r.dial(ctx, client.WithTuning(client.Tuning{RetryTimeout: publishRetryTimeout}))
 	if err != nil {
 		return err
 	}
-	for _, mode := range modes {
-		p, err := newPublisher(r.oracle, r.survivor, string(mode), idempotent, r.rand)
+	for _, mode := range fsyncModes {
+		p, err := newPublisher(r.oracle, r.longLivedClient, string(mode), idempotent, r.rand)
 		if err != nil {
 			return err
 		}
 		p.mustSucceed = true
 		r.publishers = append(r.publishers, p)
-		f, err := startSubscriber(ctx, r.oracle, r.survivor, string(mode))
+		f, err := startSubscriber(ctx, r.oracle, r.longLivedClient, string(mode))
 		if err != nil {
 			return err
 		}
@@ -126,23 +126,23 @@ func (r *killRun) startSurvivors(ctx context.Context) (err error) {
 	return nil
 }
 
-// closeSurvivors closes everything that startSurvivors started. Later calls do nothing.
-func (r *killRun) closeSurvivors() error {
-	if r.survivor == nil {
+// closeLongLivedClient closes everything that startLongLivedClient started. Later calls do nothing.
+func (r *killScenario) closeLongLivedClient() error {
+	if r.longLivedClient == nil {
 		return nil
 	}
 	var errs []error
 	for _, f := range r.subscribers {
 		errs = append(errs, f.close())
 	}
-	errs = append(errs, r.survivor.Close())
-	r.survivor = nil
+	errs = append(errs, r.longLivedClient.Close())
+	r.longLivedClient = nil
 	return errors.Join(errs...)
 }
 
-// cycle starts the broker, verifies the data that the previous broker left, applies load and kills
+// runCycle starts the broker, verifies the data that the previous broker left, applies load and kills
 // the broker.
-func (r *killRun) cycle(ctx context.Context) error {
+func (r *killScenario) runCycle(ctx context.Context) error {
 	if r.rand.IntN(4) == 0 {
 		if err := r.killDuringStartup(ctx); err != nil {
 			return err
@@ -152,14 +152,14 @@ func (r *killRun) cycle(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if err := r.verify(ctx); err != nil {
+	if err := r.verifyStreams(ctx); err != nil {
 		return errors.Join(err, killWithStackDump(b))
 	}
-	mode := r.rand.IntN(len(modes))
+	mode := r.rand.IntN(len(fsyncModes))
 	if r.rand.IntN(3) > 0 {
 		mode = 0
 	}
-	acks := int64(math.Exp(r.rand.Float64() * math.Log(maxAcks))) // log-uniform
+	acks := int64(math.Exp(r.rand.Float64() * math.Log(maxAcksBeforeKill))) // log-uniform
 	delay := time.Duration(r.rand.Int64N(int64(maxKillDelay)))
 	if err := r.loadAndKill(ctx, b, mode, acks, delay); err != nil {
 		return err
@@ -169,21 +169,21 @@ func (r *killRun) cycle(ctx context.Context) error {
 }
 
 // killDuringStartup starts a broker and kills it after a random delay, whether or not it is ready.
-func (r *killRun) killDuringStartup(ctx context.Context) error {
+func (r *killScenario) killDuringStartup(ctx context.Context) error {
 	b, err := load.LaunchProcess(r.host.config())
 	if err != nil {
 		return err
 	}
-	<-time.After(time.Duration(r.rand.Int64N(int64(maxStartDelay))))
+	<-time.After(time.Duration(r.rand.Int64N(int64(maxStartupKillDelay))))
 	r.report.StartupKills++
 	_ = kill(b) // an early exit means a port was in use, or the next start reports the cause
 	return nil
 }
 
-// verify waits for the surviving publishers' batches and reads all streams back.
-func (r *killRun) verify(ctx context.Context) error {
-	if r.survivor == nil {
-		if err := r.startSurvivors(ctx); err != nil {
+// verifyStreams waits for the surviving publishers' batches and reads all streams back.
+func (r *killScenario) verifyStreams(ctx context.Context) error {
+	if r.longLivedClient == nil {
+		if err := r.startLongLivedClient(ctx); err != nil {
 			return err
 		}
 	}
@@ -193,10 +193,10 @@ func (r *killRun) verify(ctx context.Context) error {
 	for _, p := range r.publishers {
 		if active {
 			for i := range p.keys {
-				p.sendTo(ctx, i)
+				p.sendWithKey(ctx, i)
 			}
 		}
-		if err := p.settle(ctx); err != nil {
+		if err := p.awaitPendingBatches(ctx); err != nil {
 			return err
 		}
 	}
@@ -205,8 +205,8 @@ func (r *killRun) verify(ctx context.Context) error {
 		return err
 	}
 	defer c.Close()
-	for _, mode := range modes {
-		if err := verifyStream(ctx, r.oracle, c, string(mode), shards); err != nil {
+	for _, mode := range fsyncModes {
+		if err := verifyStream(ctx, r.oracle, c, string(mode), shardsPerStream); err != nil {
 			return err
 		}
 	}
@@ -221,15 +221,15 @@ func (r *killRun) verify(ctx context.Context) error {
 }
 
 // loadAndKill publishes until the broker has acknowledged acks batches, and kills it after delay.
-func (r *killRun) loadAndKill(ctx context.Context, b *load.Process, mode int, acks int64, delay time.Duration) (err error) {
+func (r *killScenario) loadAndKill(ctx context.Context, b *load.Process, mode int, acks int64, delay time.Duration) (err error) {
 	c, err := r.dial(ctx)
 	if err != nil {
 		return err
 	}
 	defer c.Close()
 	var shortLived []*publisher
-	for _, m := range []guarantee{atMostOnce, atMostOnce, atMostOnce, atLeastOnce, idempotent} {
-		p, err := newPublisher(r.oracle, c, string(modes[mode]), m, r.rand)
+	for _, m := range []deliveryGuarantee{atMostOnce, atMostOnce, atMostOnce, atLeastOnce, idempotent} {
+		p, err := newPublisher(r.oracle, c, string(fsyncModes[mode]), m, r.rand)
 		if err != nil {
 			return err
 		}
@@ -280,7 +280,7 @@ func (r *killRun) loadAndKill(ctx context.Context, b *load.Process, mode int, ac
 	// Close the short-lived client, so that its batches in flight complete without being resent.
 	_ = c.Close() // unsent batches are expected
 	for _, p := range shortLived {
-		if err := p.settle(ctx); err != nil {
+		if err := p.awaitPendingBatches(ctx); err != nil {
 			return err
 		}
 	}
@@ -288,7 +288,7 @@ func (r *killRun) loadAndKill(ctx context.Context, b *load.Process, mode int, ac
 }
 
 // verifyOffline checks the lanes' files while no broker is running.
-func (r *killRun) verifyOffline() error {
+func (r *killScenario) verifyOffline() error {
 	lanes, err := filepath.Glob(filepath.Join(r.host.dir, "data", "lanes", "lane-*"))
 	if err != nil || len(lanes) == 0 {
 		return fmt.Errorf("no lanes found in %s (error: %v)", r.host.dir, err)
@@ -308,15 +308,15 @@ func (r *killRun) verifyOffline() error {
 	return nil
 }
 
-// finish verifies the data that the last kill left, and shuts the broker down gracefully.
-func (r *killRun) finish(ctx context.Context) error {
+// verifyAndShutDown verifies the data that the last kill left, and shuts the broker down gracefully.
+func (r *killScenario) verifyAndShutDown(ctx context.Context) error {
 	b, err := r.host.start(ctx)
 	if err != nil {
 		return err
 	}
 	// The subscriptions need no separate check: the oracle has verified that their records are
 	// contiguous and were read back.
-	if err := errors.Join(r.verify(ctx), r.closeSurvivors()); err != nil {
+	if err := errors.Join(r.verifyStreams(ctx), r.closeLongLivedClient()); err != nil {
 		return errors.Join(err, killWithStackDump(b))
 	}
 	if err := b.Stop(); err != nil {

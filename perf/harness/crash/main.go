@@ -11,13 +11,13 @@ import (
 )
 
 var (
-	cycles = flag.Int("cycles", 8, "kill: number of kill-and-recover cycles")
-	seed   = flag.Uint64("seed", 0, "kill: random seed, to repeat the choices of an earlier run (default: random)")
-	jobs   = flag.Int("jobs", 0, "jobs: number of records for 32 consumers (default: 10,000 records for 6 consumers)")
-	rounds = flag.Int("rounds", 3, "cluster: number of times that a scenario injects its fault")
-	outage = flag.Duration("outage", 3*time.Second, "cluster: duration of a quorum loss or of CPU starvation")
-	mixed  = flag.Duration("mixed", mixedFaultsPerCluster, "cluster/mixed: how long to inject random faults")
-	oldRev = flag.String("old", "HEAD^", "cluster/upgrade: git `revision` to upgrade from; its formats must be compatible")
+	killCycles          = flag.Int("cycles", 8, "kill: number of kill-and-recover cycles")
+	seed                = flag.Uint64("seed", 0, "kill: random seed, to repeat the choices of an earlier run (default: random)")
+	jobCount            = flag.Int("jobs", 0, "jobs: number of records for 32 consumers (default: 10,000 records for 6 consumers)")
+	faultRounds         = flag.Int("rounds", 3, "cluster: number of times that a scenario injects its fault")
+	outageDuration      = flag.Duration("outage", 3*time.Second, "cluster: duration of a quorum loss or of CPU starvation")
+	mixedFaultsDuration = flag.Duration("mixed", mixedFaultTimePerCluster, "cluster/mixed: how long to inject random faults")
+	oldRevision         = flag.String("old", "HEAD^", "cluster/upgrade: git `revision` to upgrade from; its formats must be compatible")
 
 	transport = client.Auto // set by -transport
 )
@@ -34,8 +34,8 @@ func main() {
 		Name: "crash",
 		Description: "Crash kills, freezes and partitions brokers under load, and verifies that no acknowledged\n" +
 			"record is lost, duplicated or reordered.",
-		Timeout:    10 * time.Minute,
-		CheckLeaks: true,
+		ScenarioTimeout:     10 * time.Minute,
+		CheckGoroutineLeaks: true,
 		Scenarios: append([]scenario.Scenario{
 			{Name: "kill", Summary: "kill a standalone broker under load and verify its data", Run: killAndRecover},
 			{Name: "jobs", Summary: "kill the consumers and the broker of a work queue", Run: killConsumers},
@@ -43,14 +43,14 @@ func main() {
 	}.Main())
 }
 
-// cyclesPerDirectory is the number of cycles after which the kill scenario starts a new data
+// cyclesPerDataDir is the number of cycles after which the kill scenario starts a new data
 // directory.
-const cyclesPerDirectory = 20
+const cyclesPerDataDir = 20
 
 // killAndRecover runs the kill scenario. After a failure it keeps the data directory for analysis.
 func killAndRecover(sc *scenario.Run) {
-	if *cycles < 1 {
-		sc.Fatalf("-cycles is %d; it must be at least 1", *cycles)
+	if *killCycles < 1 {
+		sc.Fatalf("-cycles is %d; it must be at least 1", *killCycles)
 	}
 	felixd := sc.Executable("felixd")
 	nextSeed := *seed
@@ -58,11 +58,11 @@ func killAndRecover(sc *scenario.Run) {
 		nextSeed = 1 + rand.Uint64N(1e6)
 	}
 	sc.Logf("-seed %d", nextSeed)
-	for left := *cycles; left > 0; left -= cyclesPerDirectory {
+	for left := *killCycles; left > 0; left -= cyclesPerDataDir {
 		dir, err := os.MkdirTemp("", "felix-crash-")
 		sc.Must(err)
 		report, err := runKillCycles(sc.Context(), killConfig{
-			Felixd: felixd, Dir: dir, Cycles: min(left, cyclesPerDirectory), Seed: nextSeed,
+			FelixdPath: felixd, Dir: dir, KillCycles: min(left, cyclesPerDataDir), Seed: nextSeed,
 			Args: []string{"--segment-bytes", "4 MiB"}, // small, so that cycles cross segment boundaries
 		})
 		sc.Logf("%+v", report)

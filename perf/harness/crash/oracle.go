@@ -9,9 +9,9 @@ import (
 	"felix/client"
 )
 
-// headerBytes is the size of the header of every record: the sender's ID (4 bytes) and the record's
+// recordHeaderBytes is the size of the header of every record: the sender's ID (4 bytes) and the record's
 // sequence number (8 bytes), both counted from 0.
-const headerBytes = 12
+const recordHeaderBytes = 12
 
 // A shardID identifies a shard of a stream.
 type shardID struct {
@@ -21,16 +21,16 @@ type shardID struct {
 
 func (p shardID) String() string { return fmt.Sprintf("%s/%d", p.stream, p.shard) }
 
-// evidence is a bit set of the ways in which a record was observed. Bits are never cleared.
-type evidence uint8
+// observationFlags is a bit set of the ways in which a record was observed. Bits are never cleared.
+type observationFlags uint8
 
 const (
-	acked     evidence = 1 << iota
-	delivered          // by a surviving subscriber
-	readBack           // by the verifier after a restart
+	observedInAck      observationFlags = 1 << iota
+	observedInDelivery                  // by a surviving subscriber
+	observedInReadBack                  // by the verifier after a restart
 )
 
-func (e evidence) String() string {
+func (e observationFlags) String() string {
 	text := ""
 	for i, word := range [...]string{"acknowledged", "delivered", "read"} {
 		if e&(1<<i) != 0 {
@@ -43,70 +43,70 @@ func (e evidence) String() string {
 	return text[2:]
 }
 
-// An entry describes the record that was observed at an offset.
-type entry struct {
-	checksum uint64
-	sender   uint32
-	number   uint32
-	observed evidence // 0 if the offset has not been observed
+// An observedRecord describes the record that was observed at an offset.
+type observedRecord struct {
+	checksum     uint64
+	senderID     uint32
+	sequence     uint32
+	observations observationFlags // 0 if the offset has not been observed
 }
 
-// A guarantee is the delivery guarantee with which a sender publishes.
-type guarantee uint8
+// A deliveryGuarantee is the delivery guarantee with which a sender publishes.
+type deliveryGuarantee uint8
 
 const (
-	atMostOnce  guarantee = iota // stored at most once
-	atLeastOnce                  // may be stored again after an unknown outcome
-	idempotent                   // stored once and in order
+	atMostOnce  deliveryGuarantee = iota // stored at most once
+	atLeastOnce                          // may be stored again after an unknown outcome
+	idempotent                           // stored once and in order
 )
 
 // A sender is the oracle's state for one publisher. Its records are numbered in the order in which
 // they were sent.
 type sender struct {
-	guarantee guarantee
-	stream    string
-	checksums []uint64
-	rejected  map[uint32]bool // sequence numbers that the broker rejected
+	guarantee         deliveryGuarantee
+	stream            string
+	recordChecksums   []uint64
+	rejectedSequences map[uint32]bool // sequence numbers that the broker rejected
 }
 
 // An oracle records everything that was sent to, acknowledged by and received from the brokers of
 // one data directory, and detects contradictions. It is safe for concurrent use.
 type oracle struct {
-	seed maphash.Seed
+	checksumSeed maphash.Seed
 
-	mu      sync.Mutex
-	senders []*sender
-	known   map[shardID][]entry // by offset
-	counts  struct{ acked, seen, read int64 }
+	mu              sync.Mutex
+	senders         []*sender
+	observedRecords map[shardID][]observedRecord // by offset
+	counts          struct{ acked, seen, read int64 }
 }
 
 func newOracle() *oracle {
-	return &oracle{seed: maphash.MakeSeed(), known: make(map[shardID][]entry)}
+	return &oracle{checksumSeed: maphash.MakeSeed(), observedRecords: make(map[shardID][]observedRecord)}
 }
 
-// newSender registers a sender and returns its ID.
-func (l *oracle) newSender(stream string, m guarantee) uint32 {
+// registerSender registers a sender and returns its ID.
+func (l *oracle) registerSender(stream string, m deliveryGuarantee) uint32 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.senders = append(l.senders, &sender{guarantee: m, stream: stream, rejected: make(map[uint32]bool)})
+	l.senders = append(l.senders, &sender{guarantee: m, stream: stream, rejectedSequences: make(map[uint32]bool)})
 	return uint32(len(l.senders) - 1)
 }
 
-// send writes the header into the first headerBytes bytes of record, stores the checksum and
+// registerRecord writes the header into the first recordHeaderBytes bytes of record, stores the checksum and
 // returns the sequence number. It must be called before the record is published.
-func (l *oracle) send(id uint32, record []byte) (number uint32) {
+func (l *oracle) registerRecord(id uint32, record []byte) (number uint32) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	s := l.senders[id]
-	number = uint32(len(s.checksums))
+	number = uint32(len(s.recordChecksums))
 	binary.LittleEndian.PutUint32(record, id)
 	binary.LittleEndian.PutUint64(record[4:], uint64(number))
-	s.checksums = append(s.checksums, maphash.Bytes(l.seed, record))
+	s.recordChecksums = append(s.recordChecksums, maphash.Bytes(l.checksumSeed, record))
 	return number
 }
 
-// ack records that the broker acknowledged the sender's records [first, first+n).
-func (l *oracle) ack(id, first uint32, n int, ack client.Ack) error {
+// recordAck records that the broker acknowledged the sender's records [firstSequence, first+n).
+func (l *oracle) recordAck(id, first uint32, n int, ack client.Ack) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	s := l.senders[id]
@@ -116,20 +116,20 @@ func (l *oracle) ack(id, first uint32, n int, ack client.Ack) error {
 		return fmt.Errorf("%v: record %d of sender %d was acknowledged without an offset", p, first, id)
 	}
 	for i := range uint32(n) {
-		e := entry{checksum: s.checksums[first+i], sender: id, number: first + i, observed: acked}
-		if err := l.observe(p, ack.Offset+client.Offset(i), e); err != nil {
+		e := observedRecord{checksum: s.recordChecksums[first+i], senderID: id, sequence: first + i, observations: observedInAck}
+		if err := l.recordObservation(p, ack.Offset+client.Offset(i), e); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// reject records that the broker did not store the sender's records [first, first+n).
-func (l *oracle) reject(id, first uint32, n int) {
+// recordRejection records that the broker did not store the sender's records [firstSequence, first+n).
+func (l *oracle) recordRejection(id, first uint32, n int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for i := range uint32(n) {
-		l.senders[id].rejected[first+i] = true
+		l.senders[id].rejectedSequences[first+i] = true
 	}
 }
 
@@ -137,123 +137,123 @@ func (l *oracle) reject(id, first uint32, n int) {
 // a corrupt offset causes an error instead of a huge allocation.
 const maxOffsetJump = 1 << 24
 
-// observe adds an observation of an offset, and returns an error if it contradicts an earlier
+// recordObservation adds an observation of an offset, and returns an error if it contradicts an earlier
 // observation. The caller holds l.mu.
-func (l *oracle) observe(p shardID, offset client.Offset, e entry) error {
-	known := l.known[p]
+func (l *oracle) recordObservation(p shardID, offset client.Offset, e observedRecord) error {
+	known := l.observedRecords[p]
 	if offset >= client.Offset(len(known)+maxOffsetJump) {
 		return fmt.Errorf("%v: offset %d is implausible: only %d offsets are known", p, offset, len(known))
 	}
 	for client.Offset(len(known)) <= offset {
-		known = append(known, entry{})
+		known = append(known, observedRecord{})
 	}
-	l.known[p] = known
+	l.observedRecords[p] = known
 	old := &known[offset]
-	if old.observed != 0 && (old.checksum != e.checksum || old.sender != e.sender || old.number != e.number) {
+	if old.observations != 0 && (old.checksum != e.checksum || old.senderID != e.senderID || old.sequence != e.sequence) {
 		return fmt.Errorf("%v: offset %d is used twice: record %d of sender %d was %v there, now %d of %d is %v",
-			p, offset, old.number, old.sender, old.observed, e.number, e.sender, e.observed)
+			p, offset, old.sequence, old.senderID, old.observations, e.sequence, e.senderID, e.observations)
 	}
-	e.observed |= old.observed
+	e.observations |= old.observations
 	*old = e
 	return nil
 }
 
-// identify decodes a record's header and checks that the record was sent to this stream, is
+// identifyRecord decodes a record's header and checks that the record was sent to this stream, is
 // unmodified and was not rejected. The caller holds l.mu.
-func (l *oracle) identify(p shardID, offset client.Offset, data []byte) (entry, *sender, error) {
-	if len(data) < headerBytes {
-		return entry{}, nil, fmt.Errorf("%v: the record at %d has %d bytes and was never sent", p, offset, len(data))
+func (l *oracle) identifyRecord(p shardID, offset client.Offset, data []byte) (observedRecord, *sender, error) {
+	if len(data) < recordHeaderBytes {
+		return observedRecord{}, nil, fmt.Errorf("%v: the record at %d has %d bytes and was never sent", p, offset, len(data))
 	}
 	id, number := binary.LittleEndian.Uint32(data), binary.LittleEndian.Uint64(data[4:])
-	if uint64(id) >= uint64(len(l.senders)) || number >= uint64(len(l.senders[id].checksums)) {
-		return entry{}, nil, fmt.Errorf("%v: the record at %d claims to be number %d of sender %d, which was never sent",
+	if uint64(id) >= uint64(len(l.senders)) || number >= uint64(len(l.senders[id].recordChecksums)) {
+		return observedRecord{}, nil, fmt.Errorf("%v: the record at %d claims to be number %d of sender %d, which was never sent",
 			p, offset, number, id)
 	}
 	s := l.senders[id]
-	e := entry{checksum: maphash.Bytes(l.seed, data), sender: id, number: uint32(number)}
+	e := observedRecord{checksum: maphash.Bytes(l.checksumSeed, data), senderID: id, sequence: uint32(number)}
 	switch {
-	case e.checksum != s.checksums[number]:
+	case e.checksum != s.recordChecksums[number]:
 		return e, s, fmt.Errorf("%v: the record at %d is number %d of sender %d, but its content differs",
 			p, offset, number, id)
 	case s.stream != p.stream:
 		return e, s, fmt.Errorf("%v: the record at %d was sent to %s", p, offset, s.stream)
-	case s.rejected[e.number]:
+	case s.rejectedSequences[e.sequence]:
 		return e, s, fmt.Errorf("%v: the record at %d, number %d of sender %d, was rejected but is stored",
 			p, offset, number, id)
 	}
 	return e, s, nil
 }
 
-// A scan checks one sequential read of a shard, starting at offset 0. It is not safe for concurrent
+// A shardChecker checks one sequential read of a shard, starting at offset 0. It is not safe for concurrent
 // use.
-type scan struct {
-	oracle        *oracle
-	shard         shardID
-	evidence      evidence
-	next          client.Offset
-	lastSequence  map[uint32]uint32          // latest sequence number of each idempotent sender
-	seenSequences map[uint32]map[uint32]bool // sequence numbers seen of each at-most-once sender
+type shardChecker struct {
+	oracle               *oracle
+	shard                shardID
+	observationKind      observationFlags
+	nextOffset           client.Offset
+	lastSequenceBySender map[uint32]uint32          // latest sequence number of each idempotent sender
+	seenSequences        map[uint32]map[uint32]bool // sequence numbers seen of each at-most-once sender
 }
 
-func (l *oracle) newScan(p shardID, how evidence) *scan {
-	return &scan{
-		oracle: l, shard: p, evidence: how,
-		lastSequence:  make(map[uint32]uint32),
-		seenSequences: make(map[uint32]map[uint32]bool),
+func (l *oracle) newShardChecker(p shardID, how observationFlags) *shardChecker {
+	return &shardChecker{
+		oracle: l, shard: p, observationKind: how,
+		lastSequenceBySender: make(map[uint32]uint32),
+		seenSequences:        make(map[uint32]map[uint32]bool),
 	}
 }
 
 // checkNext checks the next record of the shard.
-func (p *scan) checkNext(offset client.Offset, data []byte) error {
+func (p *shardChecker) checkNext(offset client.Offset, data []byte) error {
 	l := p.oracle
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if offset != p.next {
-		return fmt.Errorf("%v: got offset %d, want %d (%v)", p.shard, offset, p.next, p.evidence)
+	if offset != p.nextOffset {
+		return fmt.Errorf("%v: got offset %d, want %d (%v)", p.shard, offset, p.nextOffset, p.observationKind)
 	}
-	p.next++
-	e, s, err := l.identify(p.shard, offset, data)
+	p.nextOffset++
+	e, s, err := l.identifyRecord(p.shard, offset, data)
 	if err != nil {
 		return err
 	}
 	switch s.guarantee {
 	case idempotent:
-		if last, ok := p.lastSequence[e.sender]; ok && e.number <= last {
+		if last, ok := p.lastSequenceBySender[e.senderID]; ok && e.sequence <= last {
 			return fmt.Errorf("%v: record %d of idempotent sender %d is at %d, after its record %d",
-				p.shard, e.number, e.sender, offset, last)
+				p.shard, e.sequence, e.senderID, offset, last)
 		}
-		p.lastSequence[e.sender] = e.number
+		p.lastSequenceBySender[e.senderID] = e.sequence
 	case atMostOnce:
-		if p.seenSequences[e.sender] == nil {
-			p.seenSequences[e.sender] = make(map[uint32]bool)
+		if p.seenSequences[e.senderID] == nil {
+			p.seenSequences[e.senderID] = make(map[uint32]bool)
 		}
-		if p.seenSequences[e.sender][e.number] {
+		if p.seenSequences[e.senderID][e.sequence] {
 			return fmt.Errorf("%v: record %d of at-most-once sender %d is stored again at %d",
-				p.shard, e.number, e.sender, offset)
+				p.shard, e.sequence, e.senderID, offset)
 		}
-		p.seenSequences[e.sender][e.number] = true
+		p.seenSequences[e.senderID][e.sequence] = true
 	}
-	switch p.evidence {
-	case delivered:
+	switch p.observationKind {
+	case observedInDelivery:
 		l.counts.seen++
-	case readBack:
+	case observedInReadBack:
 		l.counts.read++
 	}
-	e.observed = p.evidence
-	return l.observe(p.shard, offset, e)
+	e.observations = p.observationKind
+	return l.recordObservation(p.shard, offset, e)
 }
 
-// finish is called at the end of the shard. It returns an error if a record was observed earlier at
+// checkEndOfShard is called at the end of the shard. It returns an error if a record was observed earlier at
 // an offset that this scan did not reach.
-func (p *scan) finish() error {
+func (p *shardChecker) checkEndOfShard() error {
 	l := p.oracle
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	known := l.known[p.shard]
-	for offset := int(p.next); offset < len(known); offset++ {
-		if e := known[offset]; e.observed != 0 {
+	known := l.observedRecords[p.shard]
+	for offset := int(p.nextOffset); offset < len(known); offset++ {
+		if e := known[offset]; e.observations != 0 {
 			return fmt.Errorf("%v ends at %d, but record %d of sender %d was %v at %d",
-				p.shard, p.next, e.number, e.sender, e.observed, offset)
+				p.shard, p.nextOffset, e.sequence, e.senderID, e.observations, offset)
 		}
 	}
 	return nil

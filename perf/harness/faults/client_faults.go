@@ -27,15 +27,15 @@ func (s *deployment) startForFanout(shards int) {
 		n.settings["max_frame_bytes"], n.settings["publish_conn_inflight_bytes"] = "1MiB", "2MiB"
 	}
 	s.startAll()
-	s.nodes[0].run(fmt.Sprint("felix stream create clicks --memory --max-lag 1h --tenant acme --shards ", shards))
+	s.nodes[0].runShell(fmt.Sprint("felix stream create clicks --memory --max-lag 1h --tenant acme --shards ", shards))
 }
 
-var acme = client.WithTenant("acme")
+var withAcmeTenant = client.WithTenant("acme")
 
-// subscribeMany opens 6,000 subscriptions to "clicks".
-func (n *node) subscribeMany(opts ...client.SubscribeOption) {
+// openManySubscriptions opens 6,000 subscriptions to "clicks".
+func (n *node) openManySubscriptions(opts ...client.SubscribeOption) {
 	for range 12 {
-		readers := n.dial("readers", acme, client.WithTransport(client.QUIC))
+		readers := n.dial("readers", withAcmeTenant, client.WithTransport(client.QUIC))
 		for range 500 {
 			_, err := readers.Subscribe(n.Context(), "clicks", append(opts, client.QueueCapacity(1))...)
 			n.Must(err)
@@ -46,23 +46,23 @@ func (n *node) subscribeMany(opts ...client.SubscribeOption) {
 // throttleDelivery sets a delivery quota, so that sending to the subscribers does not take the CPU
 // time that the broker's core needs.
 func (n *node) throttleDelivery() {
-	n.await("records arrive", 0, func() bool { return n.status("/v1/status").Metrics["in_bytes"] > 100_000 })
-	n.remediate("felix tenant quota acme --deliver-bytes 100KiB")
-	n.allowed[health.QuotaExceeded] = "acme"
+	n.await("records arrive", 0, func() bool { return n.fetchStatus("/v1/status").Metrics["in_bytes"] > 100_000 })
+	n.runRemediation("felix tenant quota acme --deliver-bytes 100KiB")
+	n.allowedProblems[health.QuotaExceeded] = "acme"
 }
 
-// hotCore makes one core lead two busy lanes while the other brokers are idle.
-func hotCore(sc *scenario.Run) {
+// injectHotCore makes one core lead two busy lanes while the other brokers are idle.
+func injectHotCore(sc *scenario.Run) {
 	a, _, _ := newThreeNodes(sc)
 	a.startForFanout(6)
 	defer a.startLoad()()
 	var busy []uint32
 	a.await("fx-1 leads all shards", 0, func() bool {
 		busy = nil
-		for _, s := range a.status("/v1/status?stream=clicks").Streams {
+		for _, s := range a.fetchStatus("/v1/status?stream=clicks").Streams {
 			for i, shard := range s.Shards {
 				if shard.Broker != a.name {
-					a.run(fmt.Sprintf("felix cluster move %d fx-1", shard.Lane))
+					a.runShell(fmt.Sprintf("felix cluster move %d fx-1", shard.Lane))
 					return false
 				} else if shard.Core == 0 {
 					busy = append(busy, uint32(i))
@@ -71,14 +71,14 @@ func hotCore(sc *scenario.Run) {
 		}
 		return len(busy) >= 2
 	})
-	p, err := a.dial("web", acme).Publisher("clicks", client.NoAck())
+	p, err := a.dial("web", withAcmeTenant).Publisher("clicks", client.NoAck())
 	a.Must(err)
-	a.subscribeMany(client.Shard(busy[0]))
-	a.subscribeMany(client.Shard(busy[1]))
+	a.openManySubscriptions(client.Shard(busy[0]))
+	a.openManySubscriptions(client.Shard(busy[1]))
 	var rate atomic.Int64 // records per second and shard
 	rate.Store(100)
 	record, last, due := make([]byte, 32<<10), time.Now(), 0.0
-	defer a.every(5*time.Millisecond, func(ctx context.Context) {
+	defer a.repeatInBackground(5*time.Millisecond, func(ctx context.Context) {
 		due += min(time.Since(last).Seconds(), 0.05) * float64(rate.Load())
 		last = time.Now()
 		for ; due > 0; due-- {
@@ -87,73 +87,73 @@ func hotCore(sc *scenario.Run) {
 		}
 	})()
 	a.throttleDelivery()
-	a.allowed[health.ShardHot] = "clicks"
+	a.allowedProblems[health.ShardHot] = "clicks"
 	// Raise the rate until it just saturates the core, so that half of the load saturates no core.
-	stopRamp := a.every(2*health.EvaluationInterval, func(context.Context) {
-		s := a.status("/v1/status")
+	stopRamp := a.repeatInBackground(2*health.EvaluationInterval, func(context.Context) {
+		s := a.fetchStatus("/v1/status")
 		if load := s.Brokers[0].CoreLoads[0]; load < 0.92 {
 			rate.Store(int64(float64(rate.Load()) / max(load, 0.5)))
 		}
 	})
-	a.await("the core is saturated", waitSlack, func() bool { return a.status("/v1/status").Metrics["busiest_core"] > 0.92 })
-	a.startTimer()
+	a.await("the core is saturated", extraWaitTime, func() bool { return a.fetchStatus("/v1/status").Metrics["busiest_core"] > 0.92 })
+	a.startFaultTimer()
 	hot := a.expectProblem(health.CoreHot, "fx-1", 0)
 	stopRamp()
 	if !strings.Contains(hot.SuggestedCommand, "cluster move") {
 		sc.Fatalf("suggested command is not a lane move: %s", hot.SuggestedCommand)
 	}
-	a.remediate(hot.SuggestedCommand)
+	a.runRemediation(hot.SuggestedCommand)
 	a.expectResolved(health.CoreHot, 0)
 }
 
-// hotShard publishes all records with the same key.
-func hotShard(sc *scenario.Run) {
+// injectHotShard publishes all records with the same key.
+func injectHotShard(sc *scenario.Run) {
 	n := newStandalone(sc)
 	n.startForFanout(8)
 	defer n.startLoad()()
-	n.subscribeMany()
+	n.openManySubscriptions()
 	var keys, sent atomic.Int64
 	keys.Store(1)
-	p, err := n.dial("web", acme).Publisher("clicks", client.NoAck())
+	p, err := n.dial("web", withAcmeTenant).Publisher("clicks", client.NoAck())
 	n.Must(err)
 	record := make([]byte, 32<<10)
-	defer n.every(0, func(ctx context.Context) {
+	defer n.repeatInBackground(0, func(ctx context.Context) {
 		key := client.Key(fmt.Sprint("guest", sent.Add(1)%keys.Load()))
 		p.PublishAsync(ctx, record, nil, key)
 	})()
 	n.throttleDelivery()
 	hot := n.expectProblem(health.ShardHot, "clicks", 0)
-	n.remediate(n.expectProblem(health.CoreHot, "fx-1", 0).SuggestedCommand)
-	n.expectOrder(health.ShardHot, health.CoreHot)
-	log, _ := os.ReadFile(n.file("log"))
-	if _, metrics := n.get("/metrics"); len(hot.HotKeys) != 1 || hot.HotKeys[0].Key != "guest0" ||
+	n.runRemediation(n.expectProblem(health.CoreHot, "fx-1", 0).SuggestedCommand)
+	n.expectProblemOrder(health.ShardHot, health.CoreHot)
+	log, _ := os.ReadFile(n.homePath("log"))
+	if _, metrics := n.adminGet("/metrics"); len(hot.HotKeys) != 1 || hot.HotKeys[0].Key != "guest0" ||
 		strings.Contains(string(log)+string(metrics), "guest0") {
 		sc.Errorf("hot keys are %v; want only guest0, and no key in the log or the metrics", hot.HotKeys)
 	}
-	n.remediate(hot.SuggestedCommand)
+	n.runRemediation(hot.SuggestedCommand)
 	keys.Store(1000)
 	n.expectResolved(health.ShardHot, 0)
 	n.expectResolved(health.CoreHot, 0)
 }
 
-func slowSubscriber(sc *scenario.Run) {
+func injectSlowSubscriber(sc *scenario.Run) {
 	a, b, c := newThreeNodes(sc)
 	a.startAll()
 	defer a.startLoad()()
-	a.run("felix stream create payments --retention 20m --max-lag 20s")
+	a.runShell("felix stream create payments --retention 20m --max-lag 20s")
 	billing := b.spawn("felix sub payments")
-	a.await("the subscriber connects", 0, func() bool { return a.status("/v1/status?stream=payments").SubscriberCount == 1 })
+	a.await("the subscriber connects", 0, func() bool { return a.fetchStatus("/v1/status?stream=payments").SubscriberCount == 1 })
 	billing.Signal(syscall.SIGSTOP)
 	// exceeds the socket buffers
-	a.run("head -c 24000000 /dev/zero | base64 -w 65536 | felix pub payments")
-	a.publishSteadily("payments", 100)
+	a.runShell("head -c 24000000 /dev/zero | base64 -w 65536 | felix pub payments")
+	a.publishAtFixedRate("payments", 100)
 	losing := c.expectProblem(health.RetentionOverrun, "felix@", 10*time.Second)
 	behind := a.expectProblem(health.SubscriberLag, "felix@", 20*time.Second)
-	a.expectOrder(health.SubscriberLag, health.RetentionOverrun)
-	c.remediate(losing.SuggestedCommand)
+	a.expectProblemOrder(health.SubscriberLag, health.RetentionOverrun)
+	c.runRemediation(losing.SuggestedCommand)
 	c.expectResolved(health.RetentionOverrun, 0)
 	for _, n := range a.nodes {
-		if out := n.remediate(behind.SuggestedCommand); !strings.Contains(out, behind.Subscriber) {
+		if out := n.runRemediation(behind.SuggestedCommand); !strings.Contains(out, behind.Subscriber) {
 			sc.Errorf("%s does not list the lagging subscriber:\n%s", n.name, out)
 		}
 	}
@@ -161,30 +161,30 @@ func slowSubscriber(sc *scenario.Run) {
 	a.expectResolved(health.SubscriberLag, 0)
 }
 
-func stuckGroup(sc *scenario.Run) {
+func injectStuckConsumerGroup(sc *scenario.Run) {
 	n := newStandalone(sc)
 	n.settings["group_visibility_timeout_ms"] = "1000"
 	n.start()
 	defer n.startLoad()()
-	n.run("felix pub jobs 1 2 3 && felix group create jobs mail")
+	n.runShell("felix pub jobs 1 2 3 && felix group create jobs mail")
 	// Dead letters that exist when a group is first measured do not count as new.
-	n.await("the group is measured", 0, func() bool { return n.status("/v1/status?stream=jobs").SubscriberCount == 1 })
-	n.startTimer()
+	n.await("the group is measured", 0, func() bool { return n.fetchStatus("/v1/status?stream=jobs").SubscriberCount == 1 })
+	n.startFaultTimer()
 	worker := n.spawn("felix consume jobs --group mail -- test -e fixed")
 	p := n.expectProblem(health.GroupStuck, "mail", 0)
-	n.remediate(p.SuggestedCommand + " && touch fixed")
-	n.remediate(lastQuoted(p.Advice))
+	n.runRemediation(p.SuggestedCommand + " && touch fixed")
+	n.runRemediation(lastBackquotedText(p.Advice))
 	n.expectResolved(health.GroupStuck, 0)
 
 	worker.Kill()
 	// The problem is reported after ten lease durations, and the client's default lease is 30 s.
 	g, err := n.dial("worker").Group("jobs", "mail", client.Visibility(2*time.Second))
 	n.Must(err)
-	n.remediate("felix pub jobs 4")
+	n.runRemediation("felix pub jobs 4")
 	for claim, err := range g.Messages(sc.Context()) {
 		n.Must(err)
-		stop := n.every(300*time.Millisecond, func(ctx context.Context) { g.Extend(ctx, claim, 2*time.Second) })
-		n.remediate(n.expectProblem(health.GroupStuck, "mail has held", 20*time.Second).SuggestedCommand)
+		stop := n.repeatInBackground(300*time.Millisecond, func(ctx context.Context) { g.Extend(ctx, claim, 2*time.Second) })
+		n.runRemediation(n.expectProblem(health.GroupStuck, "mail has held", 20*time.Second).SuggestedCommand)
 		stop()
 		n.Must(g.Ack(sc.Context(), claim))
 		break
@@ -192,74 +192,74 @@ func stuckGroup(sc *scenario.Run) {
 	n.expectResolved(health.GroupStuck, 0)
 }
 
-// slowLink starts a proxy that limits traffic to the broker to 160 KiB/s, and returns its address.
-func (n *node) slowLink() string {
+// startThrottledProxy starts a proxy that limits traffic to the broker to 160 KiB/s, and returns its address.
+func (n *node) startThrottledProxy() string {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	n.Must(err)
 	context.AfterFunc(n.Context(), func() { l.Close() })
-	n.every(0, func(context.Context) {
+	n.repeatInBackground(0, func(context.Context) {
 		near, err := l.Accept()
 		if err != nil {
 			return
 		}
-		far, err := net.Dial("tcp", n.addr(0))
+		far, err := net.Dial("tcp", n.listenAddr(0))
 		if err != nil {
 			near.Close()
 			return
 		}
 		context.AfterFunc(n.Context(), func() { near.Close(); far.Close() })
-		n.background.Go(func() { io.Copy(near, far) })
-		n.every(100*time.Millisecond, func(context.Context) { io.CopyN(far, near, 16<<10) })
+		n.backgroundTasks.Go(func() { io.Copy(near, far) })
+		n.repeatInBackground(100*time.Millisecond, func(context.Context) { io.CopyN(far, near, 16<<10) })
 	})
 	return l.Addr().String()
 }
 
-// fullMemory exhausts the memory for publishes in flight by sending large batches slowly.
-func fullMemory(sc *scenario.Run) {
+// exhaustPublishMemory exhausts the memory for publishes in flight by sending large batches slowly.
+func exhaustPublishMemory(sc *scenario.Run) {
 	n := newStandalone(sc)
 	for _, key := range []string{"publish_inflight_bytes", "publish_conn_inflight_bytes", "max_frame_bytes"} {
 		n.settings[key] = "4MiB"
 	}
-	n.settings["advertise"] = n.slowLink()
+	n.settings["advertise"] = n.startThrottledProxy()
 	n.start()
 	defer n.startLoad()()
-	n.run("felix stream create scans --memory")
+	n.runShell("felix stream create scans --memory")
 	for range 4 {
 		c := n.dialAt(n.settings["advertise"], "scanner", client.WithTransport(client.TCP))
-		n.every(0, func(ctx context.Context) { c.Publish(ctx, "scans", make([]byte, 900<<10)) })
+		n.repeatInBackground(0, func(ctx context.Context) { c.Publish(ctx, "scans", make([]byte, 900<<10)) })
 	}
-	n.startTimer()
-	n.remediateSetting(n.expectProblem(health.MemoryFull, "scanner", 0))
+	n.startFaultTimer()
+	n.applyAdvisedSetting(n.expectProblem(health.MemoryFull, "scanner", 0))
 	n.expectResolved(health.MemoryFull, 0)
 }
 
-func rejectedClient(sc *scenario.Run) {
+func publishWithoutPermission(sc *scenario.Run) {
 	n := newStandalone(sc)
 	n.start()
-	n.key = strings.TrimSpace(n.run("felix key create ann --role admin,operator 2>/dev/null"))
+	n.operatorAPIKey = strings.TrimSpace(n.runShell("felix key create ann --role admin,operator 2>/dev/null"))
 	defer n.startLoad()()
-	n.run("felix stream create invoices && felix key create shop --role publisher --stream orders --out shop.key")
-	shop := n.dial("webshop", client.WithKeyFile(n.file("shop.key")))
-	n.startTimer()
-	n.every(200*time.Millisecond, func(ctx context.Context) { shop.Publish(ctx, "invoices", nil) })
-	n.remediate(lastQuoted(n.remediate(n.expectProblem(health.ClientRejected, "webshop", 2*time.Second).SuggestedCommand)))
+	n.runShell("felix stream create invoices && felix key create shop --role publisher --stream orders --out shop.key")
+	shop := n.dial("webshop", client.WithKeyFile(n.homePath("shop.key")))
+	n.startFaultTimer()
+	n.repeatInBackground(200*time.Millisecond, func(ctx context.Context) { shop.Publish(ctx, "invoices", nil) })
+	n.runRemediation(lastBackquotedText(n.runRemediation(n.expectProblem(health.ClientRejected, "webshop", 2*time.Second).SuggestedCommand)))
 	n.expectResolved(health.ClientRejected, 20*time.Second)
 }
 
-func reachedQuota(sc *scenario.Run) {
+func exceedPublishQuota(sc *scenario.Run) {
 	n := newStandalone(sc)
 	n.start()
 	defer n.startLoad()()
-	n.remediate("felix tenant create acme && felix tenant quota acme --publish-records 5")
+	n.runRemediation("felix tenant create acme && felix tenant quota acme --publish-records 5")
 	c := n.dial("acme", client.WithTenant("acme"))
-	n.every(20*time.Millisecond, func(ctx context.Context) { c.Publish(ctx, "events", nil) })
+	n.repeatInBackground(20*time.Millisecond, func(ctx context.Context) { c.Publish(ctx, "events", nil) })
 	p := n.expectProblem(health.QuotaExceeded, "acme", 0)
-	sc.Logf("%v", n.remediate(p.SuggestedCommand))
-	n.remediate(p.SuggestedCommand + " --publish-records 1000")
+	sc.Logf("%v", n.runRemediation(p.SuggestedCommand))
+	n.runRemediation(p.SuggestedCommand + " --publish-records 1000")
 	n.expectResolved(health.QuotaExceeded, 0)
 }
 
-func nearLimits(sc *scenario.Run) {
+func approachConnectionLimits(sc *scenario.Run) {
 	n := newStandalone(sc)
 	n.settings["max_client_connections"] = "70"
 	n.start()
@@ -268,16 +268,16 @@ func nearLimits(sc *scenario.Run) {
 		_, err := n.dial("one of many").StreamInfo(sc.Context(), "orders")
 		n.Must(err)
 	}
-	n.startTimer()
-	n.allowed[health.NearLimit] = "fx-1"
-	n.remediateSetting(n.expectProblem(health.NearLimit, "70 clients", 0))
+	n.startFaultTimer()
+	n.allowedProblems[health.NearLimit] = "fx-1"
+	n.applyAdvisedSetting(n.expectProblem(health.NearLimit, "70 clients", 0))
 	n.expectResolved(health.NearLimit, 0)
 
-	for _, l := range n.status("/v1/status").Brokers[0].Limits {
+	for _, l := range n.fetchStatus("/v1/status").Brokers[0].Limits {
 		if l.Resource == "TCP connections" {
-			n.remediate(fmt.Sprintf("prlimit --pid %d --nofile=%d:", n.ready.PID, 2*l.Used+12))
+			n.runRemediation(fmt.Sprintf("prlimit --pid %d --nofile=%d:", n.readyInfo.PID, 2*l.Used+12))
 		}
 	}
-	n.remediate(n.expectProblem(health.NearLimit, "TCP connections", 0).SuggestedCommand)
+	n.runRemediation(n.expectProblem(health.NearLimit, "TCP connections", 0).SuggestedCommand)
 	n.expectResolved(health.NearLimit, 0)
 }

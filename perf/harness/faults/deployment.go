@@ -24,45 +24,45 @@ import (
 	"felix/perf/harness/internal/scenario"
 )
 
-// waitSlack is added to the expected duration of every wait, to allow for a busy machine.
-const waitSlack = time.Minute
+// extraWaitTime is added to the expected duration of every wait, to allow for a busy machine.
+const extraWaitTime = time.Minute
 
 // A deployment is a set of brokers on this machine, with the state of the scenario that uses them.
 type deployment struct {
 	*scenario.Run
-	programsDir string // directory of felix and felixd
-	dir         string
-	nodes       []*node
-	key         string // API key of an operator; empty until the scenario creates one
+	programsDir    string // directory of felix and felixd
+	dir            string
+	nodes          []*node
+	operatorAPIKey string // API key of an operator; empty until the scenario creates one
 
-	timerStart time.Time // start of the latest fault or remediation
+	faultTimerStart time.Time // start of the latest fault or remediation
 	// expected problems, with a string that their text must contain
-	allowed map[health.Code]string
+	allowedProblems map[health.Code]string
 
-	background sync.WaitGroup
+	backgroundTasks sync.WaitGroup
 }
 
 // A node emulates a machine that runs one broker. It has its own home directory and ports.
 type node struct {
 	*deployment
-	name, home string
-	port       int // client port; the next two are the admin and peer ports
-	settings   map[string]string
-	command    []string // starts the broker
-	process    *exec.Cmd
-	ready      broker.ReadyInfo
+	name, homeDir string
+	basePort      int // client port; the next two are the admin and peer ports
+	settings      map[string]string
+	brokerCommand []string // starts the broker
+	process       *exec.Cmd
+	readyInfo     broker.ReadyInfo
 }
 
 // newDeployment prepares brokers with the given names, without starting them. In fault scenarios
 // their data is on a tmpfs, which other processes cannot slow down or fill.
 func newDeployment(sc *scenario.Run, names ...string) *deployment {
-	injectsFault := strings.HasPrefix(sc.Name(), faultGroup)
+	injectsFault := strings.HasPrefix(sc.Name(), faultScenarioPrefix)
 	if injectsFault && os.Geteuid() != 0 {
 		sc.Fatalf("this scenario needs root")
 	}
 	programsDir := filepath.Dir(sc.Executable("felix"))
 	dir, err := os.MkdirTemp("", "faults-") // short, because Unix socket paths are limited
-	s := &deployment{Run: sc, programsDir: programsDir, dir: dir, allowed: map[health.Code]string{}}
+	s := &deployment{Run: sc, programsDir: programsDir, dir: dir, allowedProblems: map[health.Code]string{}}
 	s.Must(err)
 	sc.Cleanup(func() { os.RemoveAll(dir) })
 	if injectsFault {
@@ -70,11 +70,11 @@ func newDeployment(sc *scenario.Run, names ...string) *deployment {
 	}
 	sc.Cleanup(s.close)
 	for _, name := range names {
-		n := &node{deployment: s, name: name, home: filepath.Join(dir, name), port: freePorts()}
-		n.command = []string{sc.Executable("felixd")}
+		n := &node{deployment: s, name: name, homeDir: filepath.Join(dir, name), basePort: allocatePortRange()}
+		n.brokerCommand = []string{sc.Executable("felixd")}
 		n.settings = map[string]string{
 			"node_name": name, "data": n.dataDir(), "listeners": "1", "segment_bytes": "4MiB",
-			"listen": n.addr(0), "admin": n.addr(1), "peer_listen": n.addr(2),
+			"listen": n.listenAddr(0), "admin": n.listenAddr(1), "peer_listen": n.listenAddr(2),
 		}
 		s.Must(os.MkdirAll(n.dataDir(), 0o700))
 		s.nodes = append(s.nodes, n)
@@ -82,52 +82,54 @@ func newDeployment(sc *scenario.Run, names ...string) *deployment {
 	return s
 }
 
-var lastPort atomic.Int32
+var lastAllocatedPort atomic.Int32
 
-// freePorts returns the first of three consecutive free ports. They are below the kernel's
+// allocatePortRange returns the first of three consecutive free ports. They are below the kernel's
 // ephemeral range, so they are still free when a broker restarts.
-func freePorts() int {
-	lastPort.CompareAndSwap(0, 10000+3*mathrand.Int32N(6000))
-	port := int(lastPort.Add(3))
+func allocatePortRange() int {
+	lastAllocatedPort.CompareAndSwap(0, 10000+3*mathrand.Int32N(6000))
+	port := int(lastAllocatedPort.Add(3))
 	for i := range 3 {
 		l, err := net.Listen("tcp", fmt.Sprint("127.0.0.1:", port+i))
 		if err != nil {
-			return freePorts()
+			return allocatePortRange()
 		}
 		l.Close()
 	}
 	return port
 }
 
-func (n *node) addr(i int) string       { return fmt.Sprint("127.0.0.1:", n.port+i) }
-func (n *node) file(name string) string { return filepath.Join(n.home, name) }
-func (n *node) dataDir() string         { return n.file("data") }
+func (n *node) listenAddr(portOffset int) string {
+	return fmt.Sprint("127.0.0.1:", n.basePort+portOffset)
+}
+func (n *node) homePath(name string) string { return filepath.Join(n.homeDir, name) }
+func (n *node) dataDir() string             { return n.homePath("data") }
 
-func (s *deployment) mountTmpfs(at, size string) {
-	s.Must(unix.Mount("tmpfs", at, "tmpfs", 0, "mode=700,size="+size))
-	s.Cleanup(func() { unix.Unmount(at, unix.MNT_DETACH) })
+func (s *deployment) mountTmpfs(dir, size string) {
+	s.Must(unix.Mount("tmpfs", dir, "tmpfs", 0, "mode=700,size="+size))
+	s.Cleanup(func() { unix.Unmount(dir, unix.MNT_DETACH) })
 }
 
 // await polls done and fails the scenario if it is not true within the expected time plus
-// waitSlack.
+// extraWaitTime.
 func (s *deployment) await(condition string, expected time.Duration, done func() bool) {
-	for deadline := time.Now().Add(expected + waitSlack); !done(); <-time.After(200 * time.Millisecond) {
+	for deadline := time.Now().Add(expected + extraWaitTime); !done(); <-time.After(200 * time.Millisecond) {
 		s.Must(context.Cause(s.Context()))
 		if time.Now().After(deadline) {
-			s.Fatalf("wait until %s: timed out after %v", condition, expected+waitSlack)
+			s.Fatalf("wait until %s: timed out after %v", condition, expected+extraWaitTime)
 		}
 	}
 }
 
-// every calls do repeatedly in the background, with a pause between calls, until stop is called or
+// repeatInBackground calls do repeatedly in the background, with a pause between calls, until stop is called or
 // the scenario ends.
-func (s *deployment) every(pause time.Duration, do func(context.Context)) (stop func()) {
+func (s *deployment) repeatInBackground(pause time.Duration, action func(context.Context)) (stop func()) {
 	ctx, cancel := context.WithCancel(s.Context())
 	done := make(chan struct{})
-	s.background.Go(func() {
+	s.backgroundTasks.Go(func() {
 		defer close(done)
 		for ctx.Err() == nil {
-			do(ctx)
+			action(ctx)
 			if pause > 0 {
 				<-time.After(pause)
 			}
@@ -136,17 +138,17 @@ func (s *deployment) every(pause time.Duration, do func(context.Context)) (stop 
 	return func() { cancel(); <-done }
 }
 
-// shell returns a command that runs a shell line in the node's home directory and environment.
-func (n *node) shell(line string, args ...string) *exec.Cmd {
+// shellCommand returns a command that runs a shell line in the node's home directory and environment.
+func (n *node) shellCommand(line string, args ...string) *exec.Cmd {
 	cmd := exec.Command("sh", append([]string{"-c", line, "sh"}, args...)...)
-	cmd.Dir, cmd.SysProcAttr = n.home, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	cmd.Env = []string{"HOME=" + n.home, "LANG=C.UTF-8", "PATH=" + n.home + ":" + n.programsDir + ":" + os.Getenv("PATH")}
+	cmd.Dir, cmd.SysProcAttr = n.homeDir, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	cmd.Env = []string{"HOME=" + n.homeDir, "LANG=C.UTF-8", "PATH=" + n.homeDir + ":" + n.programsDir + ":" + os.Getenv("PATH")}
 	return cmd
 }
 
-// run runs a shell line and returns its output. It fails the scenario if the command fails.
-func (n *node) run(line string) string {
-	out, err := n.shell(line).CombinedOutput()
+// runShell runs a shell line and returns its output. It fails the scenario if the command fails.
+func (n *node) runShell(line string) string {
+	out, err := n.shellCommand(line).CombinedOutput()
 	if err != nil {
 		n.Fatalf("%s$ %s\n%s%v", n.name, line, out, err)
 	}
@@ -155,7 +157,7 @@ func (n *node) run(line string) string {
 
 // spawn starts a program that runs until the scenario ends.
 func (n *node) spawn(line string) *os.Process {
-	cmd := n.shell("exec " + line)
+	cmd := n.shellCommand("exec " + line)
 	n.Must(cmd.Start())
 	n.Cleanup(func() { cmd.Process.Kill(); cmd.Wait() })
 	return cmd.Process
@@ -164,17 +166,17 @@ func (n *node) spawn(line string) *os.Process {
 // writeConfig writes the configuration file.
 func (n *node) writeConfig() {
 	text, _ := json.Marshal(n.settings) // JSON is YAML
-	n.Must(os.WriteFile(n.file("felix.yaml"), text, 0o600))
+	n.Must(os.WriteFile(n.homePath("felix.yaml"), text, 0o600))
 }
 
 func (n *node) start(args ...string) {
 	n.writeConfig()
-	os.Remove(n.file("ready"))
-	n.process = n.shell(`exec "$@" --config felix.yaml --ready-file ready 2>>log`, append(n.command, args...)...)
+	os.Remove(n.homePath("ready"))
+	n.process = n.shellCommand(`exec "$@" --config felix.yaml --ready-file ready 2>>log`, append(n.brokerCommand, args...)...)
 	n.Must(n.process.Start())
 	n.await(n.name+" starts", 0, func() bool {
-		text, _ := os.ReadFile(n.file("ready"))
-		return json.Unmarshal(text, &n.ready) == nil
+		text, _ := os.ReadFile(n.homePath("ready"))
+		return json.Unmarshal(text, &n.readyInfo) == nil
 	})
 }
 
@@ -188,10 +190,10 @@ func (n *node) stop(sig syscall.Signal) {
 	}
 }
 
-// invite creates a join token for n and returns the path of its file.
-func (n *node) invite() string {
-	n.nodes[0].run("felix cluster invite --auto --no-wait " + n.file("felix.join"))
-	return n.file("felix.join")
+// createJoinToken creates a join token for n and returns the path of its file.
+func (n *node) createJoinToken() string {
+	n.nodes[0].runShell("felix cluster invite --auto --no-wait " + n.homePath("felix.join"))
+	return n.homePath("felix.join")
 }
 
 // startAll starts the first broker and joins the others to it.
@@ -201,25 +203,25 @@ func (s *deployment) startAll() {
 		return
 	}
 	for _, n := range s.nodes[1:] {
-		n.start("--join", n.invite())
+		n.start("--join", n.createJoinToken())
 	}
 	s.awaitStable()
 	s.await("all brokers report their status", 0, func() bool {
-		return len(s.nodes[0].status("/v1/status").Brokers) == len(s.nodes)
+		return len(s.nodes[0].fetchStatus("/v1/status").Brokers) == len(s.nodes)
 	})
 }
 
 // awaitStable waits until all brokers have joined and the cluster is healthy.
 func (s *deployment) awaitStable() {
-	s.nodes[0].run(fmt.Sprint("felix cluster status --wait 2m --brokers ", len(s.nodes)))
+	s.nodes[0].runShell(fmt.Sprint("felix cluster status --wait 2m --brokers ", len(s.nodes)))
 }
 
 func (n *node) dial(name string, opts ...client.Option) *client.Client {
-	return n.dialAt(n.addr(0), name, opts...)
+	return n.dialAt(n.listenAddr(0), name, opts...)
 }
 
 func (n *node) dialAt(addr, name string, opts ...client.Option) *client.Client {
-	usual := []client.Option{client.WithName(name), client.WithCAFile(n.ready.CAFile), client.WithToken(n.key)}
+	usual := []client.Option{client.WithName(name), client.WithCAFile(n.readyInfo.CAFile), client.WithToken(n.operatorAPIKey)}
 	c, err := client.Dial(n.Context(), addr, append(usual, opts...)...)
 	n.Must(err)
 	n.Cleanup(func() { c.Close() })
@@ -231,13 +233,13 @@ func (n *node) dialAt(addr, name string, opts ...client.Option) *client.Client {
 func (s *deployment) startLoad() (verify func()) {
 	const shards = 6
 	n := s.nodes[0]
-	n.run(fmt.Sprint("felix stream create orders --retention-bytes 2MiB --shards ", shards))
+	n.runShell(fmt.Sprint("felix stream create orders --retention-bytes 2MiB --shards ", shards))
 	c := n.dial("background")
 	sub, err := c.Subscribe(s.Context(), "orders")
 	s.Must(err)
-	s.every(20*time.Millisecond, func(ctx context.Context) { sub.NextBatch(ctx) })
+	s.repeatInBackground(20*time.Millisecond, func(ctx context.Context) { sub.NextBatch(ctx) })
 	acked := map[[2]uint64]string{}
-	stop := s.every(25*time.Millisecond, func(ctx context.Context) {
+	stop := s.repeatInBackground(25*time.Millisecond, func(ctx context.Context) {
 		text, shard := rand.Text(), mathrand.Uint32N(shards)
 		if ack, err := c.Publish(ctx, "orders", []byte(text), client.ToShard(shard)); err == nil {
 			acked[[2]uint64{uint64(shard), uint64(ack.Offset)}] = text
@@ -249,7 +251,7 @@ func (s *deployment) startLoad() (verify func()) {
 			return
 		}
 		all := len(acked)
-		for line := range strings.Lines(n.run("felix sub orders --until-end -o json 2>/dev/null --token='" + s.key + "'")) {
+		for line := range strings.Lines(n.runShell("felix sub orders --until-end -o json 2>/dev/null --token='" + s.operatorAPIKey + "'")) {
 			var r struct {
 				Shard, Offset uint64
 				Payload       string
@@ -267,7 +269,7 @@ func (s *deployment) startLoad() (verify func()) {
 
 // close kills the brokers and fails the scenario if their logs report an unexpected problem.
 func (s *deployment) close() {
-	s.background.Wait()
+	s.backgroundTasks.Wait()
 	for _, n := range s.nodes {
 		n.stop(syscall.SIGKILL)
 	}
@@ -275,11 +277,11 @@ func (s *deployment) close() {
 		for _, l := range n.logLines("problem begins") {
 			if strings.Contains(l.Msg, "other virtual machines steal") {
 				s.Logf("%s reported a problem caused by the host: %s", n.name, l.Msg)
-			} else if name, ok := s.allowed[l.Code]; !ok || !strings.Contains(l.Msg, name) {
+			} else if name, ok := s.allowedProblems[l.Code]; !ok || !strings.Contains(l.Msg, name) {
 				s.Errorf("false alarm from %s at %s: %s", n.name, l.Time, l.Msg)
 			}
 		}
-		if log, _ := os.ReadFile(n.file("log")); s.Failed() {
+		if log, _ := os.ReadFile(n.homePath("log")); s.Failed() {
 			s.Logf("the log of %s ends with\n%s", n.name, log[max(len(log)-1500, 0):])
 		}
 	}
@@ -293,7 +295,7 @@ type logLine struct {
 
 // logLines returns the lines of the broker's log whose message starts with prefix.
 func (n *node) logLines(prefix string) (lines []logLine) {
-	log, _ := os.ReadFile(n.file("log"))
+	log, _ := os.ReadFile(n.homePath("log"))
 	for text := range strings.Lines(string(log)) {
 		if l := (logLine{}); json.Unmarshal([]byte(text), &l) == nil && strings.HasPrefix(l.Msg, prefix) {
 			lines = append(lines, l)

@@ -44,41 +44,41 @@ func (n *node) restart() {
 	n.awaitStable()
 }
 
-func partialUpgrade(sc *scenario.Run) {
+func runPartialUpgrade(sc *scenario.Run) {
 	a, b, c := newThreeNodes(sc)
-	a.command = a.buildNextVersion()
+	a.brokerCommand = a.buildNextVersion()
 	a.startAll()
-	a.run("felix pub orders before")
-	b.command = a.command
+	a.runShell("felix pub orders before")
+	b.brokerCommand = a.brokerCommand
 	b.restart()
-	a.startTimer()
-	a.remediate(a.expectProblem(health.UpgradeIncomplete, "fx-3 runs", time.Hour).SuggestedCommand)
-	c.command = a.command
+	a.startFaultTimer()
+	a.runRemediation(a.expectProblem(health.UpgradeIncomplete, "fx-3 runs", time.Hour).SuggestedCommand)
+	c.brokerCommand = a.brokerCommand
 	c.restart()
 	a.expectResolved(health.UpgradeIncomplete, 0)
-	if got := a.run("felix sub orders --until-end"); !strings.Contains(got, "before") {
+	if got := a.runShell("felix sub orders --until-end"); !strings.Contains(got, "before") {
 		sc.Errorf("record lost in the upgrade: the stream contains %q", got)
 	}
 }
 
-// noFalseAlarms saturates three brokers, restarts them 20 times and upgrades them. Any reported
+// checkNoFalseAlarms saturates three brokers, restarts them 20 times and upgrades them. Any reported
 // problem fails the scenario.
-func noFalseAlarms(sc *scenario.Run) {
+func checkNoFalseAlarms(sc *scenario.Run) {
 	a, _, _ := newThreeNodes(sc)
 	next := a.buildNextVersion()
 	for _, n := range a.nodes {
 		delete(n.settings, "segment_bytes")
 	}
 	a.startAll()
-	a.run("felix stream create flood --shards 12 --retention-bytes 128MiB")
-	a.run("felix pub flood idle --count 2000 --acks each") // idle baseline for sync latency
+	a.runShell("felix stream create flood --shards 12 --retention-bytes 128MiB")
+	a.runShell("felix pub flood idle --count 2000 --acks each") // idle baseline for sync latency
 	c := a.dial("flood")
 	sub, err := c.Subscribe(sc.Context(), "flood")
 	a.Must(err)
 	var sent, read atomic.Int64
 	// limits the subscriber's lag, since it shares the CPUs
 	unread := make(chan struct{}, 100_000)
-	a.every(0, func(ctx context.Context) {
+	a.repeatInBackground(0, func(ctx context.Context) {
 		if _, err := sub.Next(ctx); err == nil {
 			read.Add(1)
 			<-unread
@@ -90,7 +90,7 @@ func noFalseAlarms(sc *scenario.Run) {
 	p, err := c.Publisher("flood")
 	a.Must(err)
 	record := make([]byte, 256)
-	a.every(0, func(ctx context.Context) {
+	a.repeatInBackground(0, func(ctx context.Context) {
 		select {
 		case unread <- struct{}{}:
 			p.PublishAsync(ctx, record, func(client.Ack, error) {}, client.ToShard(uint32(sent.Add(1)%12)))
@@ -98,12 +98,12 @@ func noFalseAlarms(sc *scenario.Run) {
 		}
 	})
 	const restarts = 20
-	ticker := time.NewTicker(*quietDuration / (restarts + 4))
+	ticker := time.NewTicker(*noFalseAlarmsDuration / (restarts + 4))
 	for i := range restarts + 3 {
 		n, before := a.nodes[i%3], read.Load()
 		<-ticker.C
 		if i >= restarts {
-			n.command = next
+			n.brokerCommand = next
 		}
 		n.restart()
 		if read.Load() == before {
@@ -114,11 +114,11 @@ func noFalseAlarms(sc *scenario.Run) {
 	sc.Logf("%d records published, %d read", sent.Load(), read.Load())
 }
 
-// operationsGuide runs every command of docs/operations.md on the broker that its prompt names.
-func operationsGuide(sc *scenario.Run) {
+// runOperationsGuideCommands runs every command of docs/operations.md on the broker that its prompt names.
+func runOperationsGuideCommands(sc *scenario.Run) {
 	a, _, _ := newThreeNodes(sc)
 	for _, k := range health.ProblemKinds {
-		a.allowed[k.Code] = "" // the machine may be busy, so any problem is allowed
+		a.allowedProblems[k.Code] = "" // the machine may be busy, so any problem is allowed
 	}
 	a.startAll()
 	defer a.startLoad()()
@@ -138,13 +138,13 @@ func operationsGuide(sc *scenario.Run) {
 			n.start()
 		case "systemctl stop felixd":
 			n.stop(syscall.SIGTERM)
-			a.await(n.name+" is reported as down", 0, func() bool { return a.status("/v1/status").Metrics["brokers"] == 2 })
+			a.await(n.name+" is reported as down", 0, func() bool { return a.fetchStatus("/v1/status").Metrics["brokers"] == 2 })
 			// emulates a new machine on which the package has started a broker
-			n.run("rm -r data")
+			n.runShell("rm -r data")
 			n.start("--listen", "127.0.0.1:0", "--admin", "off")
-			n.settings["join"] = a.file("felix.join")
+			n.settings["join"] = a.homePath("felix.join")
 		default:
-			n.run(line)
+			n.runShell(line)
 		}
 	}
 }

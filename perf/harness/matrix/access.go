@@ -25,7 +25,7 @@ import (
 
 // This file measures the cost of access control.
 
-type object = map[string]any
+type jsonObject = map[string]any
 
 const defaultTenantPath = "/v1/tenants/default"
 
@@ -40,50 +40,50 @@ func must[T any](v T, err error) T {
 // adminTarget returns a target that sends REST requests through the broker's admin socket, which
 // needs no credentials.
 func adminTarget(p *load.Process) load.Felix {
-	f := p.Felix()
+	f := p.FelixTarget()
 	f.AdminTransport = &http.Transport{DialContext: func(context.Context, string, string) (net.Conn, error) {
 		return net.Dial("unix", p.AdminSocket)
 	}}
 	return f
 }
 
-// post sends a POST request and returns the named field of the response.
-func post(f load.Felix, path string, body object, field string) string {
-	var response object
+// postAndReadField sends a POST request and returns the named field of the response.
+func postAndReadField(f load.Felix, path string, body jsonObject, field string) string {
+	var response jsonObject
 	json.Unmarshal(must(f.AdminRequest(context.Background(), "POST", path, body)), &response)
 	return fmt.Sprint(response[field])
 }
 
-func publishRule(subject, on string) object {
-	return object{"subject": subject, "action": "stream.publish", "object": "stream:" + on}
+func newPublishRule(subject, on string) jsonObject {
+	return jsonObject{"subject": subject, "action": "stream.publish", "object": "stream:" + on}
 }
 
-// withToken creates an API key with the given number of rules, of which only the last allows
+// newTargetWithToken creates an API key with the given number of rules, of which only the last allows
 // publishing. It returns a target that authenticates as that key. Creating the first key makes the
 // broker require tokens.
-func withToken(p *load.Process, name string, rules int) load.Felix {
-	f, outside := adminTarget(p), p.Felix()
-	outside.Token = post(f, defaultTenantPath+"/keys", object{"name": name}, "key")
+func newTargetWithToken(p *load.Process, name string, rules int) load.Felix {
+	f, outside := adminTarget(p), p.FelixTarget()
+	outside.Token = postAndReadField(f, defaultTenantPath+"/keys", jsonObject{"name": name}, "key")
 	for i := range rules - 1 {
-		post(f, defaultTenantPath+"/rbac/policies", publishRule("key:"+name, fmt.Sprint("default/default/other", i)), "")
+		postAndReadField(f, defaultTenantPath+"/rbac/policies", newPublishRule("key:"+name, fmt.Sprint("default/default/other", i)), "")
 	}
-	post(f, defaultTenantPath+"/rbac/policies", publishRule("key:"+name, "default/*/*"), "")
-	f.Token = post(outside, defaultTenantPath+"/token/exchange", nil, "felix_token")
+	postAndReadField(f, defaultTenantPath+"/rbac/policies", newPublishRule("key:"+name, "default/*/*"), "")
+	f.Token = postAndReadField(outside, defaultTenantPath+"/token/exchange", nil, "felix_token")
 	return f
 }
 
-// measureAccess prints the measurements of docs/security.md. The cost of publishing with a token is
-// measured by measureCells.
-func measureAccess(sc *scenario.Run) {
+// measureAccessControlCost prints the measurements of docs/security.md. The cost of publishing with a token is
+// measured by measureBenchmarkCases.
+func measureAccessControlCost(sc *scenario.Run) {
 	felixd := sc.Executable("felixd")
-	for _, measure := range []func(*scenario.Run, *load.Process){measureExchange, measureRevocation, measureForgery} {
-		sc.Scope(func(sc *scenario.Run) {
+	for _, measure := range []func(*scenario.Run, *load.Process){measureTokenExchange, measureRevocationDelay, measureForgedTokenFlood} {
+		sc.RunInSubscope(func(sc *scenario.Run) {
 			p := must(load.StartProcess(sc.Context(), load.ProcessConfig{Command: []string{felixd}}))
 			defer p.Stop()
 			measure(sc, p)
 		})
 	}
-	measureStart(sc, felixd)
+	measureStartupWithManyRules(sc, felixd)
 }
 
 // timeRequest returns the duration of an HTTP request. Connections are reused between calls.
@@ -99,17 +99,17 @@ func timeRequest(sc *scenario.Run, method, url, token string) time.Duration {
 	return time.Since(begun)
 }
 
-func measureExchange(sc *scenario.Run, p *load.Process) {
+func measureTokenExchange(sc *scenario.Run, p *load.Process) {
 	const issuer = "https://id.invalid"
 	defer http.DefaultClient.CloseIdleConnections()
-	key, f := must(rsa.GenerateKey(rand.Reader, 2048)), withToken(p, "shop", 1)
+	key, f := must(rsa.GenerateKey(rand.Reader, 2048)), newTargetWithToken(p, "shop", 1)
 	signer := must(jose.NewSigner(jose.SigningKey{Algorithm: jose.RS256, Key: key}, nil))
-	post(f, defaultTenantPath+"/idp-issuers", object{"issuer": issuer, "audiences": []string{"felix"},
-		"claim_mappings": object{"groups_claim": "groups"}, "jwks": object{"keys": []jose.JSONWebKey{{Key: key.Public()}}}}, "")
-	post(f, defaultTenantPath+"/rbac/policies", publishRule("group:"+issuer+"#staff", "default/*/*"), "")
+	postAndReadField(f, defaultTenantPath+"/idp-issuers", jsonObject{"issuer": issuer, "audiences": []string{"felix"},
+		"claim_mappings": jsonObject{"groups_claim": "groups"}, "jwks": jsonObject{"keys": []jose.JSONWebKey{{Key: key.Public()}}}}, "")
+	postAndReadField(f, defaultTenantPath+"/rbac/policies", newPublishRule("group:"+issuer+"#staff", "default/*/*"), "")
 	tokens := make([]string, 1000)
 	for i := range tokens {
-		tokens[i] = must(jwt.Signed(signer).Claims(object{
+		tokens[i] = must(jwt.Signed(signer).Claims(jsonObject{
 			"iss": issuer, "aud": "felix", "sub": fmt.Sprint(i), "groups": "staff", "exp": time.Now().Add(time.Hour).Unix(),
 		}).Serialize())
 	}
@@ -127,11 +127,11 @@ func measureExchange(sc *scenario.Run, p *load.Process) {
 		medianOf(exchange), medianOf(bare), medianOf(write))
 }
 
-func measureRevocation(sc *scenario.Run, p *load.Process) {
+func measureRevocationDelay(sc *scenario.Run, p *load.Process) {
 	var worst [2]time.Duration
 	for run := range 2 * opts.runs {
 		name := fmt.Sprint("shop", run)
-		f := withToken(p, name, 1)
+		f := newTargetWithToken(p, name, 1)
 		c := must(f.Dial(sc.Context()))
 		var last atomic.Pointer[time.Time]
 		var publishers sync.WaitGroup
@@ -144,12 +144,12 @@ func measureRevocation(sc *scenario.Run, p *load.Process) {
 				}
 			})
 		}
-		<-time.After(warmup)
+		<-time.After(warmupDuration)
 		revokedAt := time.Now()
 		if run%2 == 0 {
-			must(f.AdminRequest(sc.Context(), "DELETE", defaultTenantPath+"/rbac/policies", publishRule("key:"+name, "default/*/*")))
+			must(f.AdminRequest(sc.Context(), "DELETE", defaultTenantPath+"/rbac/policies", newPublishRule("key:"+name, "default/*/*")))
 		} else {
-			post(f, defaultTenantPath+"/refresh-tokens/revoke", object{"principal_id": "key:" + name}, "")
+			postAndReadField(f, defaultTenantPath+"/refresh-tokens/revoke", jsonObject{"principal_id": "key:" + name}, "")
 		}
 		publishers.Wait()
 		worst[run%2] = max(worst[run%2], last.Load().Sub(revokedAt))
@@ -159,12 +159,12 @@ func measureRevocation(sc *scenario.Run, p *load.Process) {
 		worst[0], worst[1])
 }
 
-// measureForgery measures publish latency while 48 attackers send up to 10,000 forged tokens per
+// measureForgedTokenFlood measures publish latency while 48 attackers send up to 10,000 forged tokens per
 // second in total: first over persistent connections to the admin listener, then with a new client
 // handshake per token. The broker may process fewer.
-func measureForgery(sc *scenario.Run, p *load.Process) {
-	good, c := withToken(p, "shop", 1), load.Defaults(load.Pub)
-	c.Publishers, c.InFlight, c.Duration, c.Warmup = 1, 1, opts.duration, warmup
+func measureForgedTokenFlood(sc *scenario.Run, p *load.Process) {
+	good, c := newTargetWithToken(p, "shop", 1), load.DefaultConfig(load.ScenarioPublish)
+	c.Publishers, c.InFlightBatches, c.Duration, c.Warmup = 1, 1, opts.runDuration, warmupDuration
 	attacker, cut := good, strings.LastIndexByte(good.Token, '.')+1
 	attacker.Token, attacker.Transport = good.Token[:cut]+"forged"+good.Token[cut+6:], client.TCP
 	web := &http.Transport{MaxIdleConnsPerHost: 48}
@@ -190,7 +190,7 @@ func measureForgery(sc *scenario.Run, p *load.Process) {
 				}
 			})
 		}
-		p99[kind] = append(p99[kind], must(load.Run(sc.Context(), good, c)).Ack.P99)
+		p99[kind] = append(p99[kind], must(load.Run(sc.Context(), good, c)).AckLatency.P99)
 		stop()
 		attackers.Wait()
 		rejectionRate[kind] = append(rejectionRate[kind], float64(rejected.Load())/time.Since(begun).Seconds())
@@ -201,7 +201,7 @@ func measureForgery(sc *scenario.Run, p *load.Process) {
 	}
 }
 
-func measureStart(sc *scenario.Run, felixd string) {
+func measureStartupWithManyRules(sc *scenario.Run, felixd string) {
 	dirs := [2]string{sc.TempDir(), sc.TempDir()}
 	var took [2][]time.Duration
 	var rss [2][]float64
@@ -211,15 +211,15 @@ func measureStart(sc *scenario.Run, felixd string) {
 		f := adminTarget(p)
 		if run > 1 {
 			took[run%2] = append(took[run%2], time.Since(begun))
-			rss[run%2] = append(rss[run%2], must(f.Counters(sc.Context()))[load.RSSBytes]/(1<<20))
+			rss[run%2] = append(rss[run%2], must(f.FetchCounters(sc.Context()))[load.RSSBytes]/(1<<20))
 		}
 		for i := 0; run == 1 && i < 10_000; i++ {
 			tenant, name := fmt.Sprint("t", i/10), fmt.Sprint("k", i)
 			if i%10 == 0 {
-				post(f, "/v1/tenants", object{"tenant_id": tenant}, "")
+				postAndReadField(f, "/v1/tenants", jsonObject{"tenant_id": tenant}, "")
 			}
-			post(f, "/v1/tenants/"+tenant+"/keys", object{"name": name}, "")
-			post(f, "/v1/tenants/"+tenant+"/rbac/policies", publishRule("key:"+name, tenant+"/default/"+name), "")
+			postAndReadField(f, "/v1/tenants/"+tenant+"/keys", jsonObject{"name": name}, "")
+			postAndReadField(f, "/v1/tenants/"+tenant+"/rbac/policies", newPublishRule("key:"+name, tenant+"/default/"+name), "")
 		}
 		must(0, p.Stop())
 	}

@@ -22,13 +22,13 @@ import (
 	"felix/perf/load"
 )
 
-// ceilings holds the limits of the machine without a broker, indexed like ceilingNames. The server
+// machineLimits holds the limits of the machine without a broker, indexed like machineLimitNames. The server
 // runs in a separate process, as a broker would.
-type ceilings [len(ceilingNames)]float64
+type machineLimits [len(machineLimitNames)]float64
 
-// ceilingNames describes each ceiling. The part before the colon is its unit in the benchmark
+// machineLimitNames describes each ceiling. The part before the colon is its unit in the benchmark
 // output.
-var ceilingNames = [...]string{
+var machineLimitNames = [...]string{
 	"L-records/s: a bare loop on QUIC that retains and acknowledges records of 256 B",
 	"E-us: one such record and its ack, p50",
 	"S-MB/s: the same loop with records of 64 KiB",
@@ -39,11 +39,11 @@ var ceilingNames = [...]string{
 }
 
 const (
-	loopRecord  = 256
-	bulkRecord  = 64 << 10
-	echoRounds  = 2000
-	ringRecords = 1024 // records retained per stream; only those up to loopRecord bytes
-	alpn        = "ceiling"
+	smallRecordBytes         = 256
+	largeRecordBytes         = 64 << 10
+	roundTripSamples         = 2000
+	retainedRecordsPerStream = 1024 // records retained per stream; only those up to smallRecordBytes bytes
+	alpn                     = "ceiling"
 )
 
 var quicConfig = &quic.Config{
@@ -52,11 +52,11 @@ var quicConfig = &quic.Config{
 	InitialPacketSize: 1452, DisablePathMTUDiscovery: true,
 }
 
-// serveCeiling runs a minimal broker until ctx is cancelled. It reads length-prefixed records,
+// serveMinimalBroker runs a minimal broker until ctx is cancelled. It reads length-prefixed records,
 // retains the latest ones, and acknowledges each with the record's first 8 bytes. It serves QUIC on
 // the client address and TLS over TCP on the admin address.
-func serveCeiling(ctx context.Context, s serverFlags) error {
-	certificate, err := s.certificate()
+func serveMinimalBroker(ctx context.Context, s serverFlags) error {
+	certificate, err := s.writeTestCertificate()
 	if err != nil {
 		return err
 	}
@@ -108,8 +108,8 @@ func serveCeiling(ctx context.Context, s serverFlags) error {
 
 // serveStream serves one stream until its connection closes.
 func serveStream(s io.ReadWriteCloser) {
-	ring := make([][]byte, ringRecords)
-	buf := make([]byte, 4*bulkRecord)
+	ring := make([][]byte, retainedRecordsPerStream)
+	buf := make([]byte, 4*largeRecordBytes)
 	var acks []byte
 	for have, next := 0, 0; ; {
 		n, err := s.Read(buf[have:])
@@ -122,7 +122,7 @@ func serveStream(s io.ReadWriteCloser) {
 				break
 			}
 			record := buf[at+4 : at+4+size]
-			if size <= loopRecord {
+			if size <= smallRecordBytes {
 				ring[next%len(ring)] = slices.Clone(record)
 				next++
 			}
@@ -139,35 +139,35 @@ func serveStream(s io.ReadWriteCloser) {
 	}
 }
 
-// measureCeilings measures all ceilings. Each throughput is measured for d.
-func measureCeilings(ctx context.Context, d time.Duration) (c ceilings, err error) {
-	p, err := load.StartProcess(ctx, serverProcess("serve-ceiling"))
+// measureMachineLimits measures all ceilings. Each throughput is measured for d.
+func measureMachineLimits(ctx context.Context, d time.Duration) (c machineLimits, err error) {
+	p, err := load.StartProcess(ctx, serverProcessConfig("serve-ceiling"))
 	if err != nil {
 		return c, err
 	}
 	defer func() { err = errors.Join(err, p.Stop()) }()
-	loop, err1 := measureThroughput(ctx, p, client.QUIC, 8, 8, 64, loopRecord, d)
+	loop, err1 := measureThroughput(ctx, p, client.QUIC, 8, 8, 64, smallRecordBytes, d)
 	single, err2 := measureRoundTrip(ctx, p, client.QUIC)
-	bulk, err3 := measureThroughput(ctx, p, client.QUIC, 2, 1, 32, bulkRecord, d)
+	bulk, err3 := measureThroughput(ctx, p, client.QUIC, 2, 1, 32, largeRecordBytes, d)
 	singleTCP, err4 := measureRoundTrip(ctx, p, client.TCP)
-	bulkTCP, err5 := measureThroughput(ctx, p, client.TCP, 1, 1, 32, bulkRecord, d)
-	small, err6 := load.SyncTime(ctx, os.TempDir(), 4<<10, 500)
-	large, err7 := load.SyncTime(ctx, os.TempDir(), 1<<20, 50)
-	return ceilings{loop, single, bulk * bulkRecord / 1e6, singleTCP, bulkTCP * bulkRecord / 1e6,
+	bulkTCP, err5 := measureThroughput(ctx, p, client.TCP, 1, 1, 32, largeRecordBytes, d)
+	small, err6 := load.MeasureSyncLatency(ctx, os.TempDir(), 4<<10, 500)
+	large, err7 := load.MeasureSyncLatency(ctx, os.TempDir(), 1<<20, 50)
+	return machineLimits{loop, single, bulk * largeRecordBytes / 1e6, singleTCP, bulkTCP * largeRecordBytes / 1e6,
 		float64(small) / 1e3, (1 << 20) / 1e6 / large.Seconds()}, errors.Join(err1, err2, err3, err4, err5, err6, err7)
 }
 
-// An opener opens a stream on a connection. Over TCP it returns the connection itself.
-type opener func(context.Context) (io.ReadWriter, error)
+// An openStreamFunc opens a stream on a connection. Over TCP it returns the connection itself.
+type openStreamFunc func(context.Context) (io.ReadWriter, error)
 
-// connect opens a connection on a new socket. The caller must call end to close it.
-func connect(ctx context.Context, p *load.Process, over client.Transport) (open opener, end func(), err error) {
+// dialMinimalBroker opens a connection on a new socket. The caller must call end to close it.
+func dialMinimalBroker(ctx context.Context, p *load.Process, transportKind client.Transport) (open openStreamFunc, closeConn func(), err error) {
 	roots, err := loadCertPool(p.CAFile)
 	if err != nil {
 		return nil, nil, err
 	}
 	config := &tls.Config{RootCAs: roots, NextProtos: []string{alpn}}
-	if over == client.TCP {
+	if transportKind == client.TCP {
 		conn, err := (&tls.Dialer{Config: config}).DialContext(ctx, "tcp", p.Admin)
 		return func(context.Context) (io.ReadWriter, error) { return conn, nil }, func() { conn.Close() }, err
 	}
@@ -176,22 +176,22 @@ func connect(ctx context.Context, p *load.Process, over client.Transport) (open 
 		return nil, nil, err
 	}
 	transport := &quic.Transport{Conn: socket}
-	end = func() {
+	closeConn = func() {
 		transport.Close()
 		socket.Close()
 	}
 	to := net.UDPAddrFromAddrPort(netip.MustParseAddrPort(p.Listen))
 	conn, err := transport.Dial(ctx, to, config, quicConfig)
 	if err != nil {
-		end()
+		closeConn()
 	}
-	return func(ctx context.Context) (io.ReadWriter, error) { return conn.OpenStreamSync(ctx) }, end, err
+	return func(ctx context.Context) (io.ReadWriter, error) { return conn.OpenStreamSync(ctx) }, closeConn, err
 }
 
 // measureThroughput returns the acknowledged records per second of conns connections, each with the
 // given number of streams and inFlight records of size bytes per stream.
 func measureThroughput(
-	ctx context.Context, p *load.Process, over client.Transport, conns, streams, inFlight, size int, d time.Duration,
+	ctx context.Context, p *load.Process, transportKind client.Transport, conns, streams, inFlight, size int, d time.Duration,
 ) (perSecond float64, err error) {
 	var working sync.WaitGroup
 	defer working.Wait() // runs after the connections are closed
@@ -199,7 +199,7 @@ func measureThroughput(
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	for range conns {
-		open, end, err := connect(ctx, p, over)
+		open, end, err := dialMinimalBroker(ctx, p, transportKind)
 		if err != nil {
 			return 0, err
 		}
@@ -210,7 +210,7 @@ func measureThroughput(
 				return 0, err
 			}
 			window := make(chan struct{}, inFlight)
-			working.Go(func() { send(ctx, s, window, size) })
+			working.Go(func() { sendRecords(ctx, s, window, size) })
 			working.Go(func() {
 				buf := make([]byte, 64<<10)
 				for have := 0; ; {
@@ -237,8 +237,8 @@ func measureThroughput(
 	return perSecond, nil
 }
 
-// send keeps the window full, and writes all records that fit with one call.
-func send(ctx context.Context, s io.Writer, window chan struct{}, size int) {
+// sendRecords keeps the window full, and writes all records that fit with one call.
+func sendRecords(ctx context.Context, s io.Writer, window chan struct{}, size int) {
 	record := append(binary.BigEndian.AppendUint32(nil, uint32(size)), make([]byte, size)...)
 	var buf []byte
 	for {
@@ -248,7 +248,7 @@ func send(ctx context.Context, s io.Writer, window chan struct{}, size int) {
 			return
 		}
 		buf = append(buf[:0], record...)
-		for room := true; room && len(buf) < 4*bulkRecord; {
+		for room := true; room && len(buf) < 4*largeRecordBytes; {
 			select {
 			case window <- struct{}{}:
 				buf = append(buf, record...)
@@ -263,8 +263,8 @@ func send(ctx context.Context, s io.Writer, window chan struct{}, size int) {
 }
 
 // measureRoundTrip returns the median round-trip time of a single record, in microseconds.
-func measureRoundTrip(ctx context.Context, p *load.Process, over client.Transport) (micros float64, err error) {
-	open, end, err := connect(ctx, p, over)
+func measureRoundTrip(ctx context.Context, p *load.Process, transportKind client.Transport) (micros float64, err error) {
+	open, end, err := dialMinimalBroker(ctx, p, transportKind)
 	if err != nil {
 		return 0, err
 	}
@@ -273,9 +273,9 @@ func measureRoundTrip(ctx context.Context, p *load.Process, over client.Transpor
 	if err != nil {
 		return 0, err
 	}
-	record := append(binary.BigEndian.AppendUint32(nil, loopRecord), make([]byte, loopRecord)...)
+	record := append(binary.BigEndian.AppendUint32(nil, smallRecordBytes), make([]byte, smallRecordBytes)...)
 	var took []float64
-	for range echoRounds {
+	for range roundTripSamples {
 		begun := time.Now()
 		if _, err := s.Write(record); err != nil {
 			return 0, err

@@ -16,94 +16,96 @@ import (
 	"felix/perf/load"
 )
 
-// A cell is one benchmark whose result is compared with a target. The target is derived from other
+// A benchmarkCase is one benchmark whose result is compared with a target. The target is derived from other
 // cells of the same session: factor * baseline + addend.
-type cell struct {
-	name      string
-	config    load.Config
-	metric    metric
-	baseline  string  // name of the cell that the target is based on
-	factor    float64 // 0 if this cell has no target
-	addend    string  // name of a cell that is added to the target; optional
-	newTarget func(*load.Process) load.Target
+type benchmarkCase struct {
+	name               string
+	config             load.Config
+	metric             metric
+	baselineCaseName   string  // name of the cell that the target is based on
+	baselineMultiplier float64 // 0 if this cell has no target
+	addedCaseName      string  // name of a cell that is added to the target; optional
+	newTarget          func(*load.Process) load.Target
 }
 
-// echoCell names the round trip of a record over TLS on TCP without a broker.
-const echoCell = "loop"
+// rawRoundTripCaseName names the round trip of a record over TLS on TCP without a broker.
+const rawRoundTripCaseName = "loop"
 
-// cells returns the cells that -only selects. It does not include echoCell.
-func cells() (all []cell) {
+// selectedBenchmarkCases returns the cells that -only selects. It does not include rawRoundTripCaseName.
+func selectedBenchmarkCases() (all []benchmarkCase) {
 	add := func(name string, f metric, of string, times float64, s load.Scenario, senders int, d load.Durability,
 		change func(c *load.Config)) {
-		c := load.Defaults(s)
-		c.Publishers, c.InFlight, c.Batch, c.Durability = senders, 1, 1, d
+		c := load.DefaultConfig(s)
+		c.Publishers, c.InFlightBatches, c.BatchRecords, c.Durability = senders, 1, 1, d
 		if change != nil {
 			change(&c)
 		}
-		all = append(all, cell{name, c, f, of, times, "", load.FelixTarget})
+		all = append(all, benchmarkCase{name, c, f, of, times, "", load.FelixTarget})
 	}
-	add("publish, lone, memory", ackP50, "", 0, load.Pub, 1, load.Memory, nil)
-	add("publish, 64, memory", acked, "", 0, load.Pub, 64, load.Memory, nil)
-	add("publish, lone, disk", ackP50, "", 0, load.Pub, 1, load.OnCommit, nil)
-	add("publish, 64, disk", acked, "", 0, load.Pub, 64, load.OnCommit, nil)
-	get := func(c *load.Config) { c.Get = true }
-	add("get, lone, memory", ackP50, echoCell, 1.25, load.Cache, 1, load.Memory, get)
-	add("get, 64, memory", acked, "publish, 64, memory", 0.8, load.Cache, 64, load.Memory, get)
-	add("put, lone, disk", ackP50, "publish, lone, disk", 1.1, load.Cache, 1, load.OnCommit, nil)
-	add("put, 64, disk", acked, "publish, 64, disk", 0.8, load.Cache, 64, load.OnCommit, nil)
-	add("add, 64, disk", acked, "put, 64, disk", 0.7, load.Count, 64, load.OnCommit, nil)
+	add("publish, lone, memory", ackLatencyP50, "", 0, load.ScenarioPublish, 1, load.InMemory, nil)
+	add("publish, 64, memory", ackedRate, "", 0, load.ScenarioPublish, 64, load.InMemory, nil)
+	add("publish, lone, disk", ackLatencyP50, "", 0, load.ScenarioPublish, 1, load.SyncOnCommit, nil)
+	add("publish, 64, disk", ackedRate, "", 0, load.ScenarioPublish, 64, load.SyncOnCommit, nil)
+	get := func(c *load.Config) { c.CacheGets = true }
+	add("get, lone, memory", ackLatencyP50, rawRoundTripCaseName, 1.25, load.ScenarioCache, 1, load.InMemory, get)
+	add("get, 64, memory", ackedRate, "publish, 64, memory", 0.8, load.ScenarioCache, 64, load.InMemory, get)
+	add("put, lone, disk", ackLatencyP50, "publish, lone, disk", 1.1, load.ScenarioCache, 1, load.SyncOnCommit, nil)
+	add("put, 64, disk", ackedRate, "publish, 64, disk", 0.8, load.ScenarioCache, 64, load.SyncOnCommit, nil)
+	add("add, 64, disk", ackedRate, "put, 64, disk", 0.7, load.ScenarioCounter, 64, load.SyncOnCommit, nil)
 	for _, n := range []int{1, 50, 500} {
 		few := func(c *load.Config) {
 			// low enough to avoid queueing
-			c.Subscribers, c.Shards, c.Keys, c.Rate = n, 1, 1, float64(min(200, 10_000/n))
+			c.Subscribers, c.Shards, c.KeysPerPublisher, c.RecordsPerSec = n, 1, 1, float64(min(200, 10_000/n))
 		}
 		to := fmt.Sprintf("event to %d", n)
-		add(to, endP50, "", 0, load.FanOut, 1, load.OnCommit, few)
-		add(fmt.Sprintf("change to %d", n), endP50, to, 1.2, load.Watch, 1, load.OnCommit, few)
+		add(to, endToEndLatencyP50, "", 0, load.ScenarioFanOut, 1, load.SyncOnCommit, few)
+		add(fmt.Sprintf("change to %d", n), endToEndLatencyP50, to, 1.2, load.ScenarioWatch, 1, load.SyncOnCommit, few)
 	}
-	lone := func(c *load.Config) { c.Rate, c.Subscribers, c.Workers, c.Shards, c.Keys = 200, 1, 1, 1, 0 }
-	add("job to a waiting worker", endP50, "event to 1", 1.2, load.Queue, 1, load.OnCommit, lone)
-	add("ack of a lone worker", finishP50, "publish, lone, disk", 1, load.Queue, 1, load.OnCommit, lone)
-	all[len(all)-1].addend = echoCell
-	add("jobs, 128 acked together", delivered, "", 0, load.Queue, 4, load.OnCommit, func(c *load.Config) {
-		c.InFlight, c.Batch, c.Workers, c.AckBatch = 32, 64, 4, 128
+	lone := func(c *load.Config) {
+		c.RecordsPerSec, c.Subscribers, c.WorkersPerConsumer, c.Shards, c.KeysPerPublisher = 200, 1, 1, 1, 0
+	}
+	add("job to a waiting worker", endToEndLatencyP50, "event to 1", 1.2, load.ScenarioQueue, 1, load.SyncOnCommit, lone)
+	add("ack of a lone worker", jobAckLatencyP50, "publish, lone, disk", 1, load.ScenarioQueue, 1, load.SyncOnCommit, lone)
+	all[len(all)-1].addedCaseName = rawRoundTripCaseName
+	add("jobs, 128 acked together", deliveredRate, "", 0, load.ScenarioQueue, 4, load.SyncOnCommit, func(c *load.Config) {
+		c.InFlightBatches, c.BatchRecords, c.WorkersPerConsumer, c.JobsPerAck = 32, 64, 4, 128
 	})
-	full := func(c *load.Config) { c.InFlight = 64 }
-	unacked := func(c *load.Config) { c.InFlight, c.Unacked = 64, true }
-	tokens := func(p *load.Process) load.Target { return withToken(p, "shop", 1000) }
-	add("full, at most once", acked, "", 0, load.Pub, 64, load.Memory, full)
+	full := func(c *load.Config) { c.InFlightBatches = 64 }
+	unacked := func(c *load.Config) { c.InFlightBatches, c.NoAcks = 64, true }
+	tokens := func(p *load.Process) load.Target { return newTargetWithToken(p, "shop", 1000) }
+	add("full, at most once", ackedRate, "", 0, load.ScenarioPublish, 64, load.InMemory, full)
 	all[len(all)-1].newTarget = func(p *load.Process) load.Target {
-		f := p.Felix()
+		f := p.FelixTarget()
 		f.PublishOptions = []client.PublishOption{client.AtMostOnce()}
 		return f
 	}
-	add("full", acked, "full, at most once", 0.95, load.Pub, 64, load.Memory, full)
-	add("full, tokens", acked, "full", 0.99, load.Pub, 64, load.Memory, full)
+	add("full", ackedRate, "full, at most once", 0.95, load.ScenarioPublish, 64, load.InMemory, full)
+	add("full, tokens", ackedRate, "full", 0.99, load.ScenarioPublish, 64, load.InMemory, full)
 	all[len(all)-1].newTarget = tokens
-	add("full, no acks", acked, "", 0, load.Pub, 64, load.Memory, unacked)
-	add("full, no acks, tokens", acked, "full, no acks", 0.99, load.Pub, 64, load.Memory, unacked)
+	add("full, no acks", ackedRate, "", 0, load.ScenarioPublish, 64, load.InMemory, unacked)
+	add("full, no acks, tokens", ackedRate, "full, no acks", 0.99, load.ScenarioPublish, 64, load.InMemory, unacked)
 	all[len(all)-1].newTarget = tokens
-	return slices.DeleteFunc(all, func(c cell) bool { return !opts.only.MatchString(c.name) })
+	return slices.DeleteFunc(all, func(c benchmarkCase) bool { return !opts.workloadFilter.MatchString(c.name) })
 }
 
-// measureCells runs all cells in turn, -runs times, and prints their medians and targets.
-func measureCells(sc *scenario.Run) {
+// measureBenchmarkCases runs all cells in turn, -runs times, and prints their medians and targets.
+func measureBenchmarkCases(sc *scenario.Run) {
 	ctx, felixd := sc.Context(), sc.Executable("felixd")
 	runs := map[string][]float64{}
 	for range opts.runs {
-		p, err := load.StartProcess(ctx, serverProcess("serve-ceiling"))
+		p, err := load.StartProcess(ctx, serverProcessConfig("serve-ceiling"))
 		sc.Must(err)
 		micros, err := measureRoundTrip(ctx, p, client.TCP)
 		sc.Must(errors.Join(err, p.Stop()))
-		runs[echoCell] = append(runs[echoCell], micros)
-		for _, c := range cells() {
-			c.config.Duration, c.config.Warmup = opts.duration, opts.duration/4
-			if c.config.Unacked {
+		runs[rawRoundTripCaseName] = append(runs[rawRoundTripCaseName], micros)
+		for _, c := range selectedBenchmarkCases() {
+			c.config.Duration, c.config.Warmup = opts.runDuration, opts.runDuration/4
+			if c.config.NoAcks {
 				c.config.Duration *= 2
 			}
 			broker := load.ProcessConfig{Command: []string{felixd}}
-			figures, err := load.RunIsolated(ctx, maxAttempts, broker, c.newTarget, c.config)
-			if v := c.metric.value(&figures); err == nil && v != nil {
+			figures, err := load.RunIsolated(ctx, maxRunAttempts, broker, c.newTarget, c.config)
+			if v := c.metric.extractValue(&figures); err == nil && v != nil {
 				runs[c.name] = append(runs[c.name], *v)
 			} else {
 				sc.Fatalf("%s: %v", c.name, err)
@@ -116,21 +118,21 @@ func measureCells(sc *scenario.Run) {
 		}
 		return medianOf(runs[name])
 	}
-	fmt.Printf("%-24s %s us\n", echoCell, formatNumber(median(echoCell)))
-	for _, c := range cells() {
+	fmt.Printf("%-24s %s us\n", rawRoundTripCaseName, formatNumber(median(rawRoundTripCaseName)))
+	for _, c := range selectedBenchmarkCases() {
 		v := median(c.name)
 		fmt.Printf("%-24s %s (%s to %s)", c.name, c.metric.format(v), formatNumber(slices.Min(runs[c.name])),
 			formatNumber(slices.Max(runs[c.name])))
-		if goal := c.factor*median(c.baseline) + median(c.addend); c.factor > 0 {
+		if goal := c.baselineMultiplier*median(c.baselineCaseName) + median(c.addedCaseName); c.baselineMultiplier > 0 {
 			fmt.Printf(", target %s, ratio %.2f", formatNumber(goal), v/goal)
 		}
 		fmt.Println()
 	}
 }
 
-// measureWatchStart measures the time until a watch has received all values of a cache. A client's
+// measureWatchInitialSync measures the time until a watch has received all values of a cache. A client's
 // first watch reuses an open client stream, and its second watch opens a new one.
-func measureWatchStart(sc *scenario.Run) {
+func measureWatchInitialSync(sc *scenario.Run) {
 	ctx := sc.Context()
 	p, err := load.StartProcess(ctx, load.ProcessConfig{Command: []string{sc.Executable("felixd")}})
 	sc.Must(err)
@@ -138,7 +140,7 @@ func measureWatchStart(sc *scenario.Run) {
 	for _, keys := range []int{100, 1000, 10_000} {
 		var took [2][]time.Duration
 		for run := range 21 {
-			c, err := p.Felix().Dial(ctx)
+			c, err := p.FelixTarget().Dial(ctx)
 			sc.Must(err)
 			k := c.Cache(fmt.Sprintf("small-%d", keys))
 			fillCache(sc, k, 1, 256)
@@ -168,18 +170,18 @@ func measureWatchStart(sc *scenario.Run) {
 func measureIdleConnections(sc *scenario.Run) {
 	const clients = 2000
 	broker := load.ProcessConfig{Command: []string{sc.Executable("felixd")}, Env: []string{"FELIX_MAX_CONNECTIONS_PER_IP=0"}}
-	for _, over := range []client.Transport{client.TCP, client.QUIC} {
-		sc.Scope(func(sc *scenario.Run) {
+	for _, transportKind := range []client.Transport{client.TCP, client.QUIC} {
+		sc.RunInSubscope(func(sc *scenario.Run) {
 			p := must(load.StartProcess(sc.Context(), broker))
 			defer p.Stop()
-			f := p.Felix()
-			f.Transport = over
-			before := must(f.Counters(sc.Context()))[load.RSSBytes]
+			f := p.FelixTarget()
+			f.Transport = transportKind
+			before := must(f.FetchCounters(sc.Context()))[load.RSSBytes]
 			for range clients {
 				defer must(f.Dial(sc.Context())).Close()
 			}
-			after := must(f.Counters(sc.Context()))[load.RSSBytes]
-			fmt.Printf("an idle client over %v: %.0f KiB\n", over, (after-before)/clients/1024)
+			after := must(f.FetchCounters(sc.Context()))[load.RSSBytes]
+			fmt.Printf("an idle client over %v: %.0f KiB\n", transportKind, (after-before)/clients/1024)
 		})
 	}
 }
@@ -197,14 +199,14 @@ func measureRecovery(sc *scenario.Run) {
 	p, err := load.StartProcess(ctx, broker)
 	sc.Must(err)
 	defer func() { _ = p.StopWithSignal(syscall.SIGKILL) }()
-	c, err := p.Felix().Dial(ctx)
+	c, err := p.FelixTarget().Dial(ctx)
 	sc.Must(err)
 	const values, jobs = 1_000_000, 100_000
-	before, err := p.Felix().Counters(ctx)
+	before, err := p.FelixTarget().FetchCounters(ctx)
 	sc.Must(err)
 	fillCache(sc, c.Cache("large"), values, 4096)
 	leaseJobs(sc, c, jobs)
-	after, err := p.Felix().Counters(ctx)
+	after, err := p.FelixTarget().FetchCounters(ctx)
 	sc.Must(err)
 	fmt.Printf("%d values of 4 KiB and %d leased jobs: %.0f MB of additional memory\n", values, jobs,
 		(after[load.RSSBytes]-before[load.RSSBytes])/1e6)
@@ -214,7 +216,7 @@ func measureRecovery(sc *scenario.Run) {
 	p, err = load.StartProcess(ctx, broker)
 	sc.Must(err)
 	ready := time.Since(begun)
-	c, err = p.Felix().Dial(ctx)
+	c, err = p.FelixTarget().Dial(ctx)
 	sc.Must(err)
 	defer c.Close()
 	value, _, err := c.Cache("large").Get(ctx, fmt.Sprint(values-1))

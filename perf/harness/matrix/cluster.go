@@ -16,9 +16,9 @@ import (
 	"felix/perf/load"
 )
 
-// A setup starts brokers and returns the target to load. Any proxies that it starts stop when ctx
+// A clusterSetupFunc starts brokers and returns the target to load. Any proxies that it starts stop when ctx
 // is cancelled.
-type setup func(ctx context.Context, k *load.Cluster) (load.Target, error)
+type clusterSetupFunc func(ctx context.Context, k *load.Cluster) (load.Target, error)
 
 // measureClusters prints each run in Go's benchmark format. -only is matched against
 // "WORKLOAD/setup=NAME".
@@ -26,22 +26,22 @@ func measureClusters(sc *scenario.Run) {
 	felixd := sc.Executable("felixd")
 	setups := []struct {
 		name string
-		setup
+		clusterSetupFunc
 	}{
-		{"standalone", setupStandalone}, {"three", setupThree}, {"forwarded", setupForwarded},
-		{"rejoined", setupRejoined}, {"distant", setupDistant}, {"nats", setupNATS},
+		{"standalone", setupStandalone}, {"three", setupThreeNodes}, {"forwarded", setupForwardingCluster},
+		{"rejoined", setupClusterWithRejoinedNode}, {"distant", setupClusterWithPeerDelay}, {"nats", setupNATS},
 	}
 	for round := range opts.runs {
 		for turn := range setups {
 			s := setups[(turn+round)%len(setups)]
-			if err := measureCluster(sc.Context(), felixd, s.name, s.setup); err != nil {
+			if err := measureCluster(sc.Context(), felixd, s.name, s.clusterSetupFunc); err != nil {
 				sc.Errorf("%s: %v", s.name, err)
 			}
 		}
 	}
 }
 
-func measureCluster(ctx context.Context, felixd, name string, start setup) (err error) {
+func measureCluster(ctx context.Context, felixd, name string, start clusterSetupFunc) (err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	k, err := load.NewCluster(load.ProcessConfig{Command: []string{felixd}}, 3)
@@ -53,15 +53,15 @@ func measureCluster(ctx context.Context, felixd, name string, start setup) (err 
 	for _, shape := range [][4]int{
 		{1, 1, 1, 256}, {64, 1, 1, 256}, {64, 1, 1, 1024}, {64, 64, 1, 256}, {64, 64, 1, 1024}, {32, 1, 64, 4096},
 	} {
-		c := load.Defaults(load.Pub)
-		c.Publishers, c.InFlight, c.Batch, c.Size = shape[0], shape[1], shape[2], shape[3]
-		c.Durability, c.Shards, c.Keys, c.Runs, c.Duration, c.Warmup = load.OnCommit, 1, 0, 1, opts.duration, warmup/2
-		cell := fmt.Sprintf("%dx%dx%d-%dB/setup=%s", c.Publishers, c.InFlight, c.Batch, c.Size, name)
-		if !opts.only.MatchString(cell) {
+		c := load.DefaultConfig(load.ScenarioPublish)
+		c.Publishers, c.InFlightBatches, c.BatchRecords, c.PayloadBytes = shape[0], shape[1], shape[2], shape[3]
+		c.Durability, c.Shards, c.KeysPerPublisher, c.Runs, c.Duration, c.Warmup = load.SyncOnCommit, 1, 0, 1, opts.runDuration, warmupDuration/2
+		cell := fmt.Sprintf("%dx%dx%d-%dB/setup=%s", c.Publishers, c.InFlightBatches, c.BatchRecords, c.PayloadBytes, name)
+		if !opts.workloadFilter.MatchString(cell) {
 			continue
 		}
 		if k.Brokers[0] == nil {
-			c.Warmup = 4 * warmup // the logs are creating their first segments
+			c.Warmup = 4 * warmupDuration // the logs are creating their first segments
 		}
 		target, err := started()
 		if err != nil {
@@ -71,12 +71,12 @@ func measureCluster(ctx context.Context, felixd, name string, start setup) (err 
 		if err != nil {
 			return err
 		}
-		if r.Void || r.Ack == nil || r.BrokerCPUSecPerMillion == nil {
-			fmt.Printf("%s is invalid at %.0f acks/s: %v\n", cell, r.AckedPerSec, r.Runs[0].VoidReasons)
+		if r.Invalid || r.AckLatency == nil || r.BrokerCPUMicrosPerRecord == nil {
+			fmt.Printf("%s is invalid at %.0f acks/s: %v\n", cell, r.AckedPerSec, r.Runs[0].InvalidReasons)
 			continue
 		}
 		fmt.Printf("BenchmarkCluster/%s 1 %.0f acks/s %.0f p50-us %.0f p99-us %.2f cpu-us/ack\n", cell, r.AckedPerSec,
-			r.Ack.P50, r.Ack.P99, *r.BrokerCPUSecPerMillion)
+			r.AckLatency.P50, r.AckLatency.P99, *r.BrokerCPUMicrosPerRecord)
 	}
 	return nil
 }
@@ -85,14 +85,14 @@ func measureCluster(ctx context.Context, felixd, name string, start setup) (err 
 // records are counted by their acknowledgements.
 type clusterTarget struct {
 	load.Target
-	k *load.Cluster
+	cluster *load.Cluster
 }
 
-func (t clusterTarget) Counters(ctx context.Context) (load.Counters, error) {
+func (t clusterTarget) FetchCounters(ctx context.Context) (load.Counters, error) {
 	all := load.Counters{}
-	for _, b := range t.k.Brokers {
+	for _, b := range t.cluster.Brokers {
 		if b != nil {
-			one, err := b.Felix().Counters(ctx)
+			one, err := b.FelixTarget().FetchCounters(ctx)
 			if err != nil {
 				return nil, err
 			}
@@ -103,64 +103,64 @@ func (t clusterTarget) Counters(ctx context.Context) (load.Counters, error) {
 }
 
 func setupStandalone(ctx context.Context, k *load.Cluster) (load.Target, error) {
-	k.Configs[0].Env = nil
+	k.NodeConfigs[0].Env = nil
 	if err := k.StartNode(ctx, 0); err != nil {
 		return nil, err
 	}
-	return k.Brokers[0].Felix(), nil
+	return k.Brokers[0].FelixTarget(), nil
 }
 
-func setupThree(ctx context.Context, k *load.Cluster) (load.Target, error) {
+func setupThreeNodes(ctx context.Context, k *load.Cluster) (load.Target, error) {
 	if err := k.Start(ctx); err != nil {
 		return nil, err
 	}
-	return k.Brokers[0].Felix(), nil
+	return k.Brokers[0].FelixTarget(), nil
 }
 
-// setupForwarded makes broker b lead every lane but advertise an unreachable address, so that
+// setupForwardingCluster makes broker b lead every lane but advertise an unreachable address, so that
 // broker a must forward all publishes.
-func setupForwarded(ctx context.Context, k *load.Cluster) (load.Target, error) {
-	k.Configs[1].Args = []string{"--advertise", "127.0.0.9"}
+func setupForwardingCluster(ctx context.Context, k *load.Cluster) (load.Target, error) {
+	k.NodeConfigs[1].Args = []string{"--advertise", "127.0.0.9"}
 	if err := k.Start(ctx); err != nil {
 		return nil, err
 	}
-	r, err := k.Brokers[0].Report(ctx)
+	r, err := k.Brokers[0].FetchClusterReport(ctx)
 	for lane := 0; err == nil && lane < len(r.Lanes)-1; lane++ {
 		move := map[string]any{"verb": "move", "lane": lane, "node": "b"}
-		_, err = k.Brokers[0].Felix().AdminRequest(ctx, http.MethodPost, "/v1/cluster/commands", move)
+		_, err = k.Brokers[0].FelixTarget().AdminRequest(ctx, http.MethodPost, "/v1/cluster/commands", move)
 	}
-	return k.Brokers[0].Felix(), errors.Join(err, k.Start(ctx))
+	return k.Brokers[0].FelixTarget(), errors.Join(err, k.Start(ctx))
 }
 
-// setupRejoined kills a broker, publishes without it, and lets it catch up.
-func setupRejoined(ctx context.Context, k *load.Cluster) (load.Target, error) {
-	target, err := setupThree(ctx, k)
+// setupClusterWithRejoinedNode kills a broker, publishes without it, and lets it catch up.
+func setupClusterWithRejoinedNode(ctx context.Context, k *load.Cluster) (load.Target, error) {
+	target, err := setupThreeNodes(ctx, k)
 	err = errors.Join(err, k.StopNode(1, syscall.SIGKILL))
 	if err != nil {
 		return nil, err
 	}
-	c := load.Defaults(load.Pub)
-	c.Durability, c.InFlight, c.Runs, c.Duration, c.Warmup = load.OnCommit, 1, 1, warmup, 0
+	c := load.DefaultConfig(load.ScenarioPublish)
+	c.Durability, c.InFlightBatches, c.Runs, c.Duration, c.Warmup = load.SyncOnCommit, 1, 1, warmupDuration, 0
 	_, err = load.Run(ctx, clusterTarget{target, k}, c)
 	return target, errors.Join(err, k.Start(ctx))
 }
 
-// setupDistant delays all traffic between brokers by one millisecond.
-func setupDistant(ctx context.Context, k *load.Cluster) (load.Target, error) {
-	for i, addr := range k.Peers {
+// setupClusterWithPeerDelay delays all traffic between brokers by one millisecond.
+func setupClusterWithPeerDelay(ctx context.Context, k *load.Cluster) (load.Target, error) {
+	for i, addr := range k.PeerAddrs {
 		l, err := load.ListenLowPort()
 		if err != nil {
 			return nil, err
 		}
 		context.AfterFunc(ctx, func() { l.Close() })
-		k.Configs[i].Args = []string{"--peer-advertise", l.Addr().String()}
+		k.NodeConfigs[i].Args = []string{"--peer-advertise", l.Addr().String()}
 		go func() {
 			for front, err := l.Accept(); err == nil; front, err = l.Accept() {
 				go forwardDelayed(front, addr)
 			}
 		}()
 	}
-	return setupThree(ctx, k)
+	return setupThreeNodes(ctx, k)
 }
 
 // forwardDelayed proxies a connection to addr, and delays the data in that direction by one
@@ -198,12 +198,12 @@ func forwardDelayed(front net.Conn, addr string) {
 // leads the streams.
 func setupNATS(ctx context.Context, k *load.Cluster) (load.Target, error) {
 	var starts sync.WaitGroup
-	errs := make([]error, len(k.Peers))
-	for i := range k.Peers {
-		routes := strings.Join(append(k.Peers[i:len(k.Peers):len(k.Peers)], k.Peers[:i]...), ",")
-		k.Configs[i] = serverProcess("serve-nats", "--sync-always", "--routes", routes)
+	errs := make([]error, len(k.PeerAddrs))
+	for i := range k.PeerAddrs {
+		routes := strings.Join(append(k.PeerAddrs[i:len(k.PeerAddrs):len(k.PeerAddrs)], k.PeerAddrs[:i]...), ",")
+		k.NodeConfigs[i] = serverProcessConfig("serve-nats", "--sync-always", "--routes", routes)
 		starts.Go(func() { errs[i] = k.StartNode(ctx, i) })
 	}
 	starts.Wait()
-	return natsTarget{k.Brokers[0], replicated}, errors.Join(errs...)
+	return natsTarget{k.Brokers[0], modeReplicatedStream}, errors.Join(errs...)
 }

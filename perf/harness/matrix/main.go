@@ -13,19 +13,19 @@ import (
 
 // options are the command-line flags.
 type options struct {
-	only     *regexp.Regexp
-	runs     int
-	duration time.Duration
-	outDir   string
+	workloadFilter *regexp.Regexp
+	runs           int
+	runDuration    time.Duration
+	outDir         string
 }
 
-var opts = options{only: regexp.MustCompile("")}
+var opts = options{workloadFilter: regexp.MustCompile("")}
 
 func main() {
 	runServerIfRequested()
 
 	flag.Func("only", "nats, cells, cluster: select workloads by `regexp`", func(text string) (err error) {
-		opts.only, err = regexp.Compile(text)
+		opts.workloadFilter, err = regexp.Compile(text)
 		return err
 	})
 	opts.runs = 10
@@ -36,7 +36,7 @@ func main() {
 		}
 		return err
 	})
-	flag.DurationVar(&opts.duration, "duration", time.Second,
+	flag.DurationVar(&opts.runDuration, "duration", time.Second,
 		"measured time of a run; nats triples it for workloads without acks or with an fsync per commit")
 	flag.StringVar(&opts.outDir, "o", "",
 		"nats: `directory` below which perf/results/ and docs/nats.svg are written (default: the source tree)")
@@ -44,21 +44,21 @@ func main() {
 		Name: "matrix",
 		Description: "Matrix benchmarks felix against NATS and against the limits of the machine. Run it on an idle\n" +
 			"machine. The nats scenario overwrites the recorded results unless -o is set.",
-		CheckLeaks: true,
+		CheckGoroutineLeaks: true,
 		Scenarios: []scenario.Scenario{
 			{Name: "nats", Summary: "felix over TCP and QUIC against NATS; 45 minutes", Run: compareWithNATS},
 			{Name: "cluster", Summary: "three brokers against one, and against NATS R3; 15 minutes",
-				Run: measureClusters, OnRequest: true},
+				Run: measureClusters, OnlyIfNamed: true},
 			{Name: "cells", Summary: "queues, caches and tokens against plain streams",
-				Run: measureCells, OnRequest: true},
+				Run: measureBenchmarkCases, OnlyIfNamed: true},
 			{Name: "watch-start", Summary: "time until a watch has all values of a cache",
-				Run: measureWatchStart, OnRequest: true},
+				Run: measureWatchInitialSync, OnlyIfNamed: true},
 			{Name: "idle-connections", Summary: "broker memory per idle client",
-				Run: measureIdleConnections, OnRequest: true},
+				Run: measureIdleConnections, OnlyIfNamed: true},
 			{Name: "recovery", Summary: "restart time after a crash; writes 4 GiB",
-				Run: measureRecovery, OnRequest: true},
+				Run: measureRecovery, OnlyIfNamed: true},
 			{Name: "access", Summary: "cost of token exchange, revocation and forged tokens",
-				Run: measureAccess, OnRequest: true},
+				Run: measureAccessControlCost, OnlyIfNamed: true},
 		},
 	}.Main())
 }

@@ -25,16 +25,16 @@ func TestMain(m *testing.M) {
 // and that the pairs of README.md exist.
 func TestPairsAreValid(t *testing.T) {
 	seen := map[string]bool{}
-	for _, p := range pairs() {
+	for _, p := range allComparisons() {
 		if err := p.config.Validate(natsTarget{}); err != nil || seen[p.name] {
 			t.Errorf("%s: %v, twice %v", p.name, err, seen[p.name])
 		}
 		seen[p.name] = true
-		if kept := p.config.Durability != load.Memory; kept != slices.Contains([]mode{file, fileKeys, plainAck, doubleAck}, p.mode) {
+		if kept := p.config.Durability != load.InMemory; kept != slices.Contains([]natsMode{modeFileStream, modeFileKV, modeQueuePlainAck, modeQueueDoubleAck}, p.mode) {
 			t.Errorf("%s: NATS as %s against %s", p.name, p.mode, p.config.Durability)
 		}
 	}
-	for name := range readmePairs {
+	for name := range readmeLabelsByComparison {
 		if !seen[name] {
 			t.Errorf("there is no pair %s for the front page", name)
 		}
@@ -47,32 +47,32 @@ func TestPairsAreValid(t *testing.T) {
 // TestReportRanksPairs gives felix over TCP twice, half and the same throughput as NATS in three
 // pairs, and felix over QUIC about a third.
 func TestReportRanksPairs(t *testing.T) {
-	s := &session{ceilings: []ceilings{{1e6}, {3e6}, {2e6}}}
+	s := &benchmarkSession{machineLimitsByRound: []machineLimits{{1e6}, {3e6}, {2e6}}}
 	for i, factor := range []float64{2, 0.5, 1} {
-		r := &result{pair: pairs()[i]}
+		r := &comparisonResult{comparison: allComparisons()[i]}
 		random := rand.New(rand.NewPCG(0, uint64(i)))
 		for range 10 {
-			for side, rate := range [len(sides)]float64{factor * 1e6, 0.3e6, 1e6} {
-				r.runs[side] = append(r.runs[side], load.Metrics{AckedPerSec: rate * (1 + 0.02*random.Float64())})
+			for side, rate := range [len(comparedBrokers)]float64{factor * 1e6, 0.3e6, 1e6} {
+				r.runsByBroker[side] = append(r.runsByBroker[side], load.Metrics{AckedPerSec: rate * (1 + 0.02*random.Float64())})
 			}
 		}
-		s.pairs = append(s.pairs, r)
+		s.results = append(s.results, r)
 	}
-	lost := &result{pair: pairs()[3], failure: "felix: count mismatch"}
-	s.pairs = append(s.pairs, lost)
-	rows := s.rows()
-	if len(rows) != 3 || rows[0].advantage > 0.6 || !rows[0].significant ||
-		rows[1].significant || rows[2].advantage < 1.8 || !rows[2].significant || rows[0].medians[1] > 0.4e6 {
+	lost := &comparisonResult{comparison: allComparisons()[3], failureReason: "felix: count mismatch"}
+	s.results = append(s.results, lost)
+	rows := s.buildReportRows()
+	if len(rows) != 3 || rows[0].speedupOverNATS > 0.6 || !rows[0].significant ||
+		rows[1].significant || rows[2].speedupOverNATS < 1.8 || !rows[2].significant || rows[0].mediansByBroker[1] > 0.4e6 {
 		t.Errorf("%+v", rows)
 	}
-	page := s.page()
+	page := s.renderMarkdown()
 	for _, want := range []string{"| 0.5 x |", "| not significant |", "| 2 x |",
 		"256 B | 2 M | 1 M | 3 M |", lost.name + " was abandoned: felix: count mismatch"} {
 		if !strings.Contains(page, want) {
 			t.Errorf("%q is missing in\n%s", want, page)
 		}
 	}
-	if n := strings.Count(s.benchmarks(), "\nBenchmarkPair/"); n != 90 {
+	if n := strings.Count(s.formatBenchmarkLines(), "\nBenchmarkPair/"); n != 90 {
 		t.Errorf("%d runs are written", n)
 	}
 }
@@ -82,13 +82,13 @@ func TestReportRanksPairs(t *testing.T) {
 func TestShortSessionWritesReports(t *testing.T) {
 	dir := t.TempDir()
 	felixd := filepath.Join(dir, "felixd")
-	if err := load.Build(t.Context(), "../../..", felixd, "./cmd/felixd"); err != nil {
+	if err := load.BuildProgram(t.Context(), "../../..", felixd, "./cmd/felixd"); err != nil {
 		t.Fatal(err)
 	}
 	err := runSession(t.Context(), felixd, options{
-		only: regexp.MustCompile("^(core-256B-64|jetstream-memory-256B-64|waiting-sync-1KiB|" +
+		workloadFilter: regexp.MustCompile("^(core-256B-64|jetstream-memory-256B-64|waiting-sync-1KiB|" +
 			"lone-request-1|fanout10-256B-64|queue-acks-answered|get-64|watch-50)$"),
-		runs: 1, duration: 300 * time.Millisecond, outDir: dir,
+		runs: 1, runDuration: 300 * time.Millisecond, outDir: dir,
 	})
 	want := 24
 	if err != nil {

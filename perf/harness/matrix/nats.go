@@ -19,62 +19,62 @@ import (
 	"felix/perf/load"
 )
 
-// A mode selects the NATS feature that a target uses.
-type mode string
+// A natsMode selects the NATS feature that a target uses.
+type natsMode string
 
 const (
-	core   mode = "core"              // publish and subscribe without storage
-	memory mode = "JetStream, memory" // a stream in memory
-	file   mode = "JetStream, files"  // a stream in files
+	modeCoreNATS     natsMode = "core"              // publish and subscribe without storage
+	modeMemoryStream natsMode = "JetStream, memory" // a stream in memory
+	modeFileStream   natsMode = "JetStream, files"  // a stream in files
 
-	replicated mode = "JetStream, files, R3"
+	modeReplicatedStream natsMode = "JetStream, files, R3"
 
-	requests mode = "request and reply" // a second client echoes each request
+	modeRequestReply natsMode = "request and reply" // a second client echoes each request
 
-	// These modes use a file-backed JetStream work queue with periodic fsync. With plainAck the
-	// consumer only sends its ack; with doubleAck it also waits for the server's confirmation.
-	plainAck  mode = "work queue, acks sent"
-	doubleAck mode = "work queue, acks confirmed"
+	// These modes use a file-backed JetStream work queue with periodic fsync. With modeQueuePlainAck the
+	// consumer only sends its ack; with modeQueueDoubleAck it also waits for the server's confirmation.
+	modeQueuePlainAck  natsMode = "work queue, acks sent"
+	modeQueueDoubleAck natsMode = "work queue, acks confirmed"
 	// These modes use JetStream key-value buckets.
-	memoryKeys mode = "KV, memory"
-	fileKeys   mode = "KV, files"
+	modeMemoryKV natsMode = "KV, memory"
+	modeFileKV   natsMode = "KV, files"
 )
 
 // These constants limit the buffers of a NATS run.
 const (
-	streamRecords = 65536 // per in-memory stream, as in felix
-	streamBytes   = 64 << 20
+	maxMemoryStreamRecords = 65536 // per in-memory stream, as in felix
+	maxMemoryStreamBytes   = 64 << 20
 	// nats.go's buffer per subscriber; an overflow invalidates the run
-	pendingBytes       = 256 << 20
-	maxBufferedRecords = 64 << 10       // records buffered between nats.go and the load generator
-	noDeadline         = 48 * time.Hour // without a deadline, nats.go starts a timer for every call
+	maxSubscriberPendingBytes = 256 << 20
+	maxBufferedRecords        = 64 << 10       // records buffered between nats.go and the load generator
+	nearInfiniteTimeout       = 48 * time.Hour // without a deadline, nats.go starts a timer for every call
 )
 
 // A natsTarget implements load.Target for a NATS server.
 type natsTarget struct {
 	server *load.Process
-	mode   mode
+	mode   natsMode
 }
 
-func (t natsTarget) Info() load.Info {
+func (t natsTarget) Info() load.TargetInfo {
 	// Per connection, this is the user-space buffering plus the kernel's maximum socket buffers.
-	return load.Info{Broker: "nats-server, " + string(t.mode),
-		BufferBytes: int64(connections()) * (64<<10 + tcpMax("rmem") + tcpMax("wmem"))}
+	return load.TargetInfo{BrokerName: "nats-server, " + string(t.mode),
+		MaxBufferedBytes: int64(publisherConnCount()) * (64<<10 + maxTCPBufferBytes("rmem") + maxTCPBufferBytes("wmem"))}
 }
 
-func tcpMax(which string) (n int64) {
-	text, _ := os.ReadFile("/proc/sys/net/ipv4/tcp_" + which)
+func maxTCPBufferBytes(sysctlSuffix string) (n int64) {
+	text, _ := os.ReadFile("/proc/sys/net/ipv4/tcp_" + sysctlSuffix)
 	_, _ = fmt.Sscan(string(text), new(int64), new(int64), &n)
 	return n
 }
 
-// connections returns the number of connections that the publishers share. It matches the felix
+// publisherConnCount returns the number of connections that the publishers share. It matches the felix
 // client over TCP, which opens four per listening core.
-func connections() int { return 4 * min(runtime.NumCPU(), 8) }
+func publisherConnCount() int { return 4 * min(runtime.NumCPU(), 8) }
 
-func (t natsTarget) Counters(ctx context.Context) (load.Counters, error) {
-	c, err := t.server.Felix().Counters(ctx)
-	if t.mode == requests || t.mode == memoryKeys {
+func (t natsTarget) FetchCounters(ctx context.Context) (load.Counters, error) {
+	c, err := t.server.FelixTarget().FetchCounters(ctx)
+	if t.mode == modeRequestReply || t.mode == modeMemoryKV {
 		delete(c, load.AppendedRecords) // it would count replies and omit gets
 	}
 	return c, err
@@ -83,15 +83,15 @@ func (t natsTarget) Counters(ctx context.Context) (load.Counters, error) {
 // A natsStream implements load.Stream. It has one subject per shard.
 type natsStream struct {
 	natsTarget
-	config load.Config
-	name   string
-	conns  []*nats.Conn // shared by the publishers, round robin
+	config         load.Config
+	name           string
+	publisherConns []*nats.Conn // shared by the publishers, round robin
 
 	mu              sync.Mutex
 	subscriberConns []*nats.Conn // the subscribers' connections; guarded by mu
 
-	bucket jetstream.KeyValue // nil unless the mode uses a bucket
-	jobs   chan jetstream.Msg // feeds the workers of the newest queue consumer
+	bucket             jetstream.KeyValue // nil unless the mode uses a bucket
+	newestConsumerJobs chan jetstream.Msg // feeds the workers of the newest queue consumer
 }
 
 func (t natsTarget) Open(ctx context.Context, c load.Config) (load.Stream, error) {
@@ -103,34 +103,34 @@ func (t natsTarget) Open(ctx context.Context, c load.Config) (load.Stream, error
 }
 
 func (s *natsStream) open(ctx context.Context) error {
-	for range connections() {
+	for range publisherConnCount() {
 		nc, err := s.connect()
 		if err != nil {
 			return err
 		}
-		s.conns = append(s.conns, nc)
+		s.publisherConns = append(s.publisherConns, nc)
 	}
 	switch s.mode {
-	case core:
+	case modeCoreNATS:
 		return nil
-	case requests:
+	case modeRequestReply:
 		return s.startResponder(ctx)
-	case memoryKeys, fileKeys:
+	case modeMemoryKV, modeFileKV:
 		return s.openBucket(ctx)
 	}
-	js, err := jetstream.New(s.conns[0])
+	js, err := jetstream.New(s.publisherConns[0])
 	for shard := 0; err == nil && shard < s.config.Shards; shard++ {
 		c := jetstream.StreamConfig{Name: fmt.Sprintf("%s-%d",
 			s.name, shard), Subjects: []string{s.subject(shard)}, Storage: jetstream.FileStorage}
-		if s.mode == memory {
+		if s.mode == modeMemoryStream {
 			c.Storage, c.Discard = jetstream.MemoryStorage, jetstream.DiscardOld
-			c.MaxMsgs, c.MaxBytes = streamRecords, streamBytes
+			c.MaxMsgs, c.MaxBytes = maxMemoryStreamRecords, maxMemoryStreamBytes
 		}
-		if s.config.Scenario == load.Queue {
+		if s.config.Scenario == load.ScenarioQueue {
 			c.Retention = jetstream.WorkQueuePolicy
 		}
-		if s.mode == replicated {
-			err = s.createReplicated(ctx, js, c)
+		if s.mode == modeReplicatedStream {
+			err = s.createReplicatedStream(ctx, js, c)
 		} else {
 			_, err = js.CreateStream(ctx, c)
 		}
@@ -138,11 +138,11 @@ func (s *natsStream) open(ctx context.Context) error {
 	return err
 }
 
-// createReplicated creates a stream with three replicas, and moves its leadership to the server
+// createReplicatedStream creates a stream with three replicas, and moves its leadership to the server
 // that the clients are connected to.
-func (s *natsStream) createReplicated(ctx context.Context, js jetstream.JetStream, c jetstream.StreamConfig) (err error) {
+func (s *natsStream) createReplicatedStream(ctx context.Context, js jetstream.JetStream, c jetstream.StreamConfig) (err error) {
 	c.Replicas = 3
-	here := s.conns[0].ConnectedServerName()
+	here := s.publisherConns[0].ConnectedServerName()
 	for range 50 {
 		var made jetstream.Stream
 		made, err = js.CreateStream(ctx, c)
@@ -150,7 +150,7 @@ func (s *natsStream) createReplicated(ctx context.Context, js jetstream.JetStrea
 			return nil
 		}
 		request := fmt.Appendf(nil, `{"placement":{"preferred":%q}}`, here)
-		s.conns[0].Request("$JS.API.STREAM.LEADER.STEPDOWN."+c.Name, request, time.Second)
+		s.publisherConns[0].Request("$JS.API.STREAM.LEADER.STEPDOWN."+c.Name, request, time.Second)
 		<-time.After(100 * time.Millisecond)
 	}
 	return fmt.Errorf("server %s did not become the leader of %s: %v", here, c.Name, err)
@@ -185,7 +185,7 @@ func flush(ctx context.Context, nc *nats.Conn) error {
 func (s *natsStream) Close(context.Context) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, nc := range append(s.conns, s.subscriberConns...) {
+	for _, nc := range append(s.publisherConns, s.subscriberConns...) {
 		nc.Close()
 	}
 	return nil
@@ -194,17 +194,17 @@ func (s *natsStream) Close(context.Context) error {
 // A publisher implements load.Publisher. Its send function publishes a batch and reports the
 // outcome to settle.
 type publisher struct {
-	conn     *nats.Conn // nil for requests to felix
-	subjects []string   // indexed by key number + 1; index 0 is for records without a key
-	settle   load.Settle
-	send     func(token int, subject string, records [][]byte)
-	stop     func() // waits for work that send started; may be nil
+	conn          *nats.Conn // nil for requests to felix
+	subjects      []string   // indexed by key number + 1; index 0 is for records without a key
+	reportOutcome load.OutcomeFunc
+	send          func(batchID int, subject string, records [][]byte)
+	stop          func() // waits for work that send started; may be nil
 }
 
-func (s *natsStream) Publisher(
-	ctx context.Context, index int, keys []string, settle load.Settle,
+func (s *natsStream) NewPublisher(
+	ctx context.Context, index int, keys []string, reportOutcome load.OutcomeFunc,
 ) (load.Publisher, error) {
-	p := &publisher{conn: s.conns[index%len(s.conns)], subjects: []string{s.subject(0)}, settle: settle}
+	p := &publisher{conn: s.publisherConns[index%len(s.publisherConns)], subjects: []string{s.subject(0)}, reportOutcome: reportOutcome}
 	for _, key := range keys {
 		h := fnv.New32a()
 		h.Write([]byte(key))
@@ -213,33 +213,33 @@ func (s *natsStream) Publisher(
 	js, err := jetstream.New(p.conn)
 	switch {
 	case s.bucket != nil:
-		return p, s.useBucket(ctx, p, keys)
-	case s.mode == core && s.config.Unacked:
-		p.send = func(token int, subject string, records [][]byte) {
-			if p.write(token, subject, records) {
-				settle(token, load.Outcome{Status: load.Sent}, time.Time{})
+		return p, s.configureBucketPublisher(ctx, p, keys)
+	case s.mode == modeCoreNATS && s.config.NoAcks:
+		p.send = func(batchID int, subject string, records [][]byte) {
+			if p.write(batchID, subject, records) {
+				reportOutcome(batchID, load.PublishOutcome{Status: load.SentWithoutAck}, time.Time{})
 			}
 		}
-	case s.mode == core:
-		p.ackByPing(s.config.InFlight)
-	case s.mode == requests:
+	case s.mode == modeCoreNATS:
+		p.usePingAsAck(s.config.InFlightBatches)
+	case s.mode == modeRequestReply:
 		p.useBlockingCalls(func(ctx context.Context, subject string, record []byte) error {
 			_, err := p.conn.RequestWithContext(ctx, subject, record)
 			return err
 		})
-	case s.config.InFlight == 1 && s.config.Batch == 1:
+	case s.config.InFlightBatches == 1 && s.config.BatchRecords == 1:
 		p.useBlockingCalls(func(ctx context.Context, subject string, record []byte) error {
 			_, err := js.Publish(ctx, subject, record)
 			return err
 		})
 	default:
-		err = p.ackByHandler(s.config)
+		err = p.useAsyncAckHandler(s.config)
 	}
 	return p, err
 }
 
-func (p *publisher) Publish(_ context.Context, token, key int, records [][]byte) {
-	p.send(token, p.subjects[key+1], records)
+func (p *publisher) Publish(_ context.Context, batchID, key int, records [][]byte) {
+	p.send(batchID, p.subjects[key+1], records)
 }
 
 // Flush waits for a ping response, which the server sends after reading all earlier messages.
@@ -253,20 +253,20 @@ func (p *publisher) Flush(ctx context.Context) error {
 	return flush(ctx, p.conn)
 }
 
-// outcome converts a publish error. After an error the outcome is unknown, because part of the
+// outcomeFromError converts a publish error. After an error the outcome is unknown, because part of the
 // batch may have been stored.
-func outcome(err error) load.Outcome {
+func outcomeFromError(err error) load.PublishOutcome {
 	if err != nil {
-		return load.Outcome{Status: load.Unknown, Err: err}
+		return load.PublishOutcome{Status: load.OutcomeUnknown, Err: err}
 	}
-	return load.Outcome{Status: load.Acked}
+	return load.PublishOutcome{Status: load.Acked}
 }
 
 // write publishes a batch without waiting. On failure it settles the batch and returns false.
-func (p *publisher) write(token int, subject string, records [][]byte) (ok bool) {
+func (p *publisher) write(batchID int, subject string, records [][]byte) (ok bool) {
 	for _, record := range records {
 		if err := p.conn.Publish(subject, record); err != nil {
-			p.settle(token, outcome(err), time.Now())
+			p.reportOutcome(batchID, outcomeFromError(err), time.Now())
 			return false
 		}
 	}
@@ -275,40 +275,40 @@ func (p *publisher) write(token int, subject string, records [][]byte) (ok bool)
 
 // useBlockingCalls makes p publish single records by calling f, which waits for the response.
 func (p *publisher) useBlockingCalls(f func(ctx context.Context, subject string, record []byte) error) {
-	ctx, cancel := context.WithTimeout(context.Background(), noDeadline)
+	ctx, cancel := context.WithTimeout(context.Background(), nearInfiniteTimeout)
 	p.stop = cancel
-	p.send = func(token int, subject string, records [][]byte) {
+	p.send = func(batchID int, subject string, records [][]byte) {
 		err := f(ctx, subject, records[0])
-		p.settle(token, outcome(err), time.Now())
+		p.reportOutcome(batchID, outcomeFromError(err), time.Now())
 	}
 }
 
-// ackByPing makes p treat the response to a ping after a batch as the batch's acknowledgement: the
+// usePingAsAck makes p treat the response to a ping after a batch as the batch's acknowledgement: the
 // server has then read the batch and queued it for every subscriber. One ping covers all waiting
 // batches.
-func (p *publisher) ackByPing(inFlight int) {
+func (p *publisher) usePingAsAck(inFlight int) {
 	tokens := make(chan int, inFlight) // large enough that sending never blocks
 	var pinging sync.WaitGroup
 	started := false
-	p.send = func(token int, subject string, records [][]byte) {
+	p.send = func(batchID int, subject string, records [][]byte) {
 		if !started {
 			started = true
 			pinging.Go(func() {
-				for token := range tokens {
-					waiting := []int{token}
+				for batchID := range tokens {
+					waiting := []int{batchID}
 					for range len(tokens) {
 						waiting = append(waiting, <-tokens)
 					}
-					o := outcome(flush(context.Background(), p.conn))
+					o := outcomeFromError(flush(context.Background(), p.conn))
 					at := time.Now()
-					for _, token := range waiting {
-						p.settle(token, o, at)
+					for _, batchID := range waiting {
+						p.reportOutcome(batchID, o, at)
 					}
 				}
 			})
 		}
-		if p.write(token, subject, records) {
-			tokens <- token
+		if p.write(batchID, subject, records) {
+			tokens <- batchID
 		}
 	}
 	p.stop = func() {
@@ -317,50 +317,50 @@ func (p *publisher) ackByPing(inFlight int) {
 	}
 }
 
-// A batch holds the reusable messages of one in-flight token and tracks their acknowledgements.
-type batch struct {
-	messages []nats.Msg
-	unacked  atomic.Int64          // messages not yet acknowledged
-	err      atomic.Pointer[error] // error of any failed message
+// A inFlightBatch holds the reusable messages of one in-flight token and tracks their acknowledgements.
+type inFlightBatch struct {
+	messages        []nats.Msg
+	unackedMessages atomic.Int64          // messages not yet acknowledged
+	err             atomic.Pointer[error] // error of any failed message
 }
 
-// ackByHandler makes p publish to JetStream asynchronously and process acknowledgements in the
+// useAsyncAckHandler makes p publish to JetStream asynchronously and process acknowledgements in the
 // callbacks of nats.go.
-func (p *publisher) ackByHandler(c load.Config) error {
-	batches, owner := make([]batch, c.InFlight), make(map[*nats.Msg]int, c.InFlight*c.Batch)
-	for token := range batches {
-		batches[token].messages = make([]nats.Msg, c.Batch)
-		for i := range batches[token].messages {
-			m := &batches[token].messages[i]
-			m.Data = make([]byte, c.Size)
-			owner[m] = token
+func (p *publisher) useAsyncAckHandler(c load.Config) error {
+	batches, owner := make([]inFlightBatch, c.InFlightBatches), make(map[*nats.Msg]int, c.InFlightBatches*c.BatchRecords)
+	for batchID := range batches {
+		batches[batchID].messages = make([]nats.Msg, c.BatchRecords)
+		for i := range batches[batchID].messages {
+			m := &batches[batchID].messages[i]
+			m.Data = make([]byte, c.PayloadBytes)
+			owner[m] = batchID
 		}
 	}
 	acknowledged := func(m *nats.Msg, err error) {
-		token := owner[m]
-		b := &batches[token]
+		batchID := owner[m]
+		b := &batches[batchID]
 		if err != nil {
 			b.err.Store(&err)
 		}
-		if b.unacked.Add(-1) > 0 {
+		if b.unackedMessages.Add(-1) > 0 {
 			return
 		}
-		o := outcome(nil)
+		o := outcomeFromError(nil)
 		if failed := b.err.Swap(nil); failed != nil {
-			o = outcome(*failed)
+			o = outcomeFromError(*failed)
 		}
-		p.settle(token, o, time.Now())
+		p.reportOutcome(batchID, o, time.Now())
 	}
 	js, err := jetstream.New(p.conn,
 		// the load generator limits the window
-		jetstream.WithPublishAsyncMaxPending(c.InFlight*c.Batch+1),
+		jetstream.WithPublishAsyncMaxPending(c.InFlightBatches*c.BatchRecords+1),
 		jetstream.WithPublishAsyncAckHandler(func(_ jetstream.JetStream, m *nats.Msg, _ *jetstream.PubAck) {
 			acknowledged(m, nil)
 		}),
 		jetstream.WithPublishAsyncErrHandler(func(_ jetstream.JetStream, m *nats.Msg, err error) { acknowledged(m, err) }))
-	p.send = func(token int, subject string, records [][]byte) {
-		b := &batches[token]
-		b.unacked.Store(int64(len(records)))
+	p.send = func(batchID int, subject string, records [][]byte) {
+		b := &batches[batchID]
+		b.unackedMessages.Store(int64(len(records)))
 		for i, record := range records {
 			m := &b.messages[i]
 			m.Subject = subject
@@ -375,19 +375,19 @@ func (p *publisher) ackByHandler(c load.Config) error {
 
 // A subscriber receives every record of a stream on its own connection.
 type subscriber struct {
-	mu      sync.Mutex
-	ready   []*nats.Msg   // guarded by mu
-	more    chan struct{} // signalled when ready becomes non-empty
-	drained chan struct{} // signalled when a full buffer has been taken
-	spare   []*nats.Msg   // owned by receive
+	mu             sync.Mutex
+	buffered       []*nats.Msg   // guarded by mu
+	bufferNonEmpty chan struct{} // signalled when ready becomes non-empty
+	bufferDrained  chan struct{} // signalled when a full buffer has been taken
+	spareBuffer    []*nats.Msg   // owned by receive
 }
 
-func (s *natsStream) Subscribe(ctx context.Context, index int, _ bool) (load.Receive, error) {
-	if s.config.Scenario == load.Queue {
-		return s.worker(ctx, index)
+func (s *natsStream) Subscribe(ctx context.Context, index int, _ bool) (load.ReceiveFunc, error) {
+	if s.config.Scenario == load.ScenarioQueue {
+		return s.newQueueWorker(ctx, index)
 	}
 	if s.bucket != nil {
-		return s.watch(ctx)
+		return s.startWatch(ctx)
 	}
 	nc, err := s.connect()
 	if err != nil {
@@ -396,14 +396,14 @@ func (s *natsStream) Subscribe(ctx context.Context, index int, _ bool) (load.Rec
 	s.mu.Lock()
 	s.subscriberConns = append(s.subscriberConns, nc)
 	s.mu.Unlock()
-	in := &subscriber{more: make(chan struct{}, 1), drained: make(chan struct{}, 1)}
+	in := &subscriber{bufferNonEmpty: make(chan struct{}, 1), bufferDrained: make(chan struct{}, 1)}
 	closed := make(chan struct{})
 	nc.SetClosedHandler(func(*nats.Conn) { close(closed) })
 	sub, err := nc.Subscribe(s.name+".*", func(m *nats.Msg) { in.deliver(m, closed) })
 	if err != nil {
 		return nil, err
 	}
-	return in.receive, errors.Join(sub.SetPendingLimits(-1, pendingBytes), flush(ctx, nc))
+	return in.receive, errors.Join(sub.SetPendingLimits(-1, maxSubscriberPendingBytes), flush(ctx, nc))
 }
 
 // notify sends a signal on c unless one is already pending.
@@ -417,36 +417,36 @@ func notify(c chan struct{}) {
 // deliver is the callback that nats.go calls for each record. It blocks while the buffer is full.
 func (s *subscriber) deliver(m *nats.Msg, closed <-chan struct{}) {
 	s.mu.Lock()
-	s.ready = append(s.ready, m)
-	n := len(s.ready)
+	s.buffered = append(s.buffered, m)
+	n := len(s.buffered)
 	s.mu.Unlock()
 	if n == 1 {
-		notify(s.more)
+		notify(s.bufferNonEmpty)
 	}
 	if n >= maxBufferedRecords {
 		select {
-		case <-s.drained:
+		case <-s.bufferDrained:
 		case <-closed:
 		}
 	}
 }
 
 // receive waits for records and passes all buffered records to take.
-func (s *subscriber) receive(ctx context.Context, take func(load.Record)) error {
+func (s *subscriber) receive(ctx context.Context, handle func(load.Record)) error {
 	select {
-	case <-s.more:
+	case <-s.bufferNonEmpty:
 	case <-ctx.Done():
 		return ctx.Err()
 	}
 	s.mu.Lock()
-	s.ready, s.spare = s.spare[:0], s.ready
+	s.buffered, s.spareBuffer = s.spareBuffer[:0], s.buffered
 	s.mu.Unlock()
-	if len(s.spare) >= maxBufferedRecords {
-		notify(s.drained)
+	if len(s.spareBuffer) >= maxBufferedRecords {
+		notify(s.bufferDrained)
 	}
-	for i, m := range s.spare {
-		take(load.Record{Payload: m.Data})
-		s.spare[i] = nil
+	for i, m := range s.spareBuffer {
+		handle(load.Record{Payload: m.Data})
+		s.spareBuffer[i] = nil
 	}
 	return nil
 }

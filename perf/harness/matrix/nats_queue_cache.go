@@ -13,10 +13,10 @@ import (
 	"felix/perf/load"
 )
 
-// worker returns the receive function of one queue worker. Each consumer has its own connection and
+// newQueueWorker returns the receive function of one queue worker. Each consumer has its own connection and
 // its own JetStream stream. That favours NATS, because felix's consumers share a stream.
-func (s *natsStream) worker(ctx context.Context, index int) (load.Receive, error) {
-	if index%s.config.Workers == 0 {
+func (s *natsStream) newQueueWorker(ctx context.Context, index int) (load.ReceiveFunc, error) {
+	if index%s.config.WorkersPerConsumer == 0 {
 		nc, err := s.connect()
 		if err != nil {
 			return nil, err
@@ -26,14 +26,14 @@ func (s *natsStream) worker(ctx context.Context, index int) (load.Receive, error
 		if err != nil {
 			return nil, err
 		}
-		stream := fmt.Sprintf("%s-%d", s.name, index/s.config.Workers%s.config.Shards)
+		stream := fmt.Sprintf("%s-%d", s.name, index/s.config.WorkersPerConsumer%s.config.Shards)
 		consumer, err := js.CreateOrUpdateConsumer(ctx, stream, jetstream.ConsumerConfig{
 			Durable: "workers", AckPolicy: jetstream.AckExplicitPolicy, MaxAckPending: 10_000,
 		})
 		if err != nil {
 			return nil, err
 		}
-		jobs := make(chan jetstream.Msg, s.config.Workers)
+		jobs := make(chan jetstream.Msg, s.config.WorkersPerConsumer)
 		closed := make(chan struct{})
 		nc.SetClosedHandler(func(*nats.Conn) { close(closed) })
 		if _, err := consumer.Consume(func(m jetstream.Msg) {
@@ -41,24 +41,24 @@ func (s *natsStream) worker(ctx context.Context, index int) (load.Receive, error
 			case jobs <- m:
 			case <-closed:
 			}
-		}, jetstream.PullMaxMessages(2*s.config.Workers)); err != nil {
+		}, jetstream.PullMaxMessages(2*s.config.WorkersPerConsumer)); err != nil {
 			return nil, err
 		}
-		s.jobs = jobs
+		s.newestConsumerJobs = jobs
 	}
-	jobs := s.jobs
-	return func(ctx context.Context, take func(load.Record)) error {
+	jobs := s.newestConsumerJobs
+	return func(ctx context.Context, handle func(load.Record)) error {
 		select {
 		case m := <-jobs:
 			taken := time.Now()
 			var err error
-			if s.mode == doubleAck {
+			if s.mode == modeQueueDoubleAck {
 				err = m.DoubleAck(ctx)
 			} else {
 				err = m.Ack()
 			}
 			if err == nil {
-				take(load.Record{Payload: m.Data(), ReceivedAt: taken})
+				handle(load.Record{Payload: m.Data(), ReceivedAt: taken})
 			}
 			return err
 		case <-ctx.Done():
@@ -69,20 +69,20 @@ func (s *natsStream) worker(ctx context.Context, index int) (load.Receive, error
 
 // openBucket creates the key-value bucket of a run.
 func (s *natsStream) openBucket(ctx context.Context) error {
-	js, err := jetstream.New(s.conns[0])
+	js, err := jetstream.New(s.publisherConns[0])
 	if err != nil {
 		return err
 	}
 	c := jetstream.KeyValueConfig{Bucket: s.name, Storage: jetstream.FileStorage}
-	if s.mode == memoryKeys {
+	if s.mode == modeMemoryKV {
 		c.Storage = jetstream.MemoryStorage
 	}
 	s.bucket, err = js.CreateKeyValue(ctx, c)
 	return err
 }
 
-// useBucket makes p put values or, in a get workload, fills the bucket and makes p get values.
-func (s *natsStream) useBucket(ctx context.Context, p *publisher, keys []string) error {
+// configureBucketPublisher makes p put values or, in a get workload, fills the bucket and makes p get values.
+func (s *natsStream) configureBucketPublisher(ctx context.Context, p *publisher, keys []string) error {
 	js, err := jetstream.New(p.conn)
 	if err != nil {
 		return err
@@ -96,10 +96,10 @@ func (s *natsStream) useBucket(ctx context.Context, p *publisher, keys []string)
 		_, err := bucket.Put(ctx, key, value)
 		return err
 	})
-	if !s.config.Get {
+	if !s.config.CacheGets {
 		return nil
 	}
-	value := make([]byte, s.config.Size)
+	value := make([]byte, s.config.PayloadBytes)
 	for _, key := range keys {
 		if _, err := bucket.Put(ctx, key, value); err != nil {
 			return err
@@ -115,8 +115,8 @@ func (s *natsStream) useBucket(ctx context.Context, p *publisher, keys []string)
 	return nil
 }
 
-// watch subscribes to all changes of the bucket on a new connection.
-func (s *natsStream) watch(ctx context.Context) (load.Receive, error) {
+// startWatch subscribes to all changes of the bucket on a new connection.
+func (s *natsStream) startWatch(ctx context.Context) (load.ReceiveFunc, error) {
 	nc, err := s.connect()
 	if err != nil {
 		return nil, err
@@ -137,10 +137,10 @@ func (s *natsStream) watch(ctx context.Context) (load.Receive, error) {
 	if first := <-watcher.Updates(); first != nil {
 		return nil, fmt.Errorf("new bucket already contains key %q", first.Key())
 	}
-	return func(ctx context.Context, take func(load.Record)) error {
+	return func(ctx context.Context, handle func(load.Record)) error {
 		select {
 		case change := <-watcher.Updates():
-			take(load.Record{Payload: change.Value()})
+			handle(load.Record{Payload: change.Value()})
 			return nil
 		case <-ctx.Done():
 			return errors.Join(ctx.Err(), watcher.Stop()) // stops the watcher's goroutine

@@ -16,9 +16,9 @@ import (
 )
 
 // writeReports writes the results so far as benchmark text, as a Markdown page and as a chart.
-func (s *session) writeReports() error {
+func (s *benchmarkSession) writeReports() error {
 	for name, text := range map[string]string{
-		"perf/results/session.txt": s.benchmarks(), "perf/results/session.md": s.page(), "docs/nats.svg": s.chart(),
+		"perf/results/session.txt": s.formatBenchmarkLines(), "perf/results/session.md": s.renderMarkdown(), "docs/nats.svg": s.renderSVGChart(),
 	} {
 		name = filepath.Join(s.outDir, name)
 		if err := os.MkdirAll(filepath.Dir(name), 0o755); err != nil {
@@ -31,23 +31,23 @@ func (s *session) writeReports() error {
 	return nil
 }
 
-// benchmarks returns every run in Go's benchmark format.
-func (s *session) benchmarks() string {
+// formatBenchmarkLines returns every run in Go's benchmark format.
+func (s *benchmarkSession) formatBenchmarkLines() string {
 	m := &s.machine
 	var b strings.Builder
 	fmt.Fprintf(&b, "date: %s\ncommit: %s\ncpu: %s x %d\nkernel: %s\ngo: %s\n%s",
-		m.Time, s.commit, m.CPU, m.CPUs, m.Kernel, m.Go, load.BenchmarkUnits)
-	for _, r := range s.pairs {
-		for side, runs := range r.runs {
+		m.BenchmarkStartTime, s.gitCommit, m.CPUModel, m.CPUs, m.KernelVersion, m.GoVersion, load.BenchstatUnitsHeader)
+	for _, r := range s.results {
+		for side, runs := range r.runsByBroker {
 			for i := range runs {
-				b.WriteString(runs[i].Benchmark("Pair/" + r.name + "/broker=" + sides[side].name))
+				b.WriteString(runs[i].FormatBenchmarkLine("Pair/" + r.name + "/broker=" + comparedBrokers[side].name))
 			}
 		}
 	}
-	for _, c := range s.ceilings {
+	for _, c := range s.machineLimitsByRound {
 		b.WriteString("BenchmarkCeiling 1")
 		for i, value := range c {
-			unit, _, _ := strings.Cut(ceilingNames[i], ":")
+			unit, _, _ := strings.Cut(machineLimitNames[i], ":")
 			fmt.Fprintf(&b, " %.4g %s", value, unit)
 		}
 		b.WriteString("\n")
@@ -55,25 +55,25 @@ func (s *session) benchmarks() string {
 	return b.String()
 }
 
-// A row is the comparison of one pair.
-type row struct {
-	*result
-	medians     [len(sides)]float64
-	advantage   float64 // advantage of felix over TCP relative to NATS
-	significant bool    // the difference is statistically significant
+// A reportRow is the comparison of one pair.
+type reportRow struct {
+	*comparisonResult
+	mediansByBroker [len(comparedBrokers)]float64
+	speedupOverNATS float64 // advantage of felix over TCP relative to NATS
+	significant     bool    // the difference is statistically significant
 }
 
-// rows compares the pairs that have runs on all sides, and sorts them from felix's worst result to
+// buildReportRows compares the pairs that have runs on all sides, and sorts them from felix's worst result to
 // its best.
-func (s *session) rows() (rows []row) {
-	for _, r := range s.pairs {
-		var samples [len(sides)]*benchmath.Sample
-		var medians [len(sides)]float64
+func (s *benchmarkSession) buildReportRows() (rows []reportRow) {
+	for _, r := range s.results {
+		var samples [len(comparedBrokers)]*benchmath.Sample
+		var medians [len(comparedBrokers)]float64
 		least := math.MaxInt
-		for side := range sides {
+		for side := range comparedBrokers {
 			var values []float64
-			for i := range r.runs[side] {
-				if v := r.metric.value(&r.runs[side][i]); v != nil {
+			for i := range r.runsByBroker[side] {
+				if v := r.metric.extractValue(&r.runsByBroker[side][i]); v != nil {
 					values = append(values, *v)
 				}
 			}
@@ -84,35 +84,35 @@ func (s *session) rows() (rows []row) {
 		if least == 0 {
 			continue
 		}
-		times := medians[0] / medians[natsSide]
+		times := medians[0] / medians[natsBrokerIndex]
 		if r.metric.lowerIsBetter {
 			times = 1 / times
 		}
-		c := benchmath.AssumeNothing.Compare(samples[0], samples[natsSide])
-		rows = append(rows, row{r, medians, times, c.P < c.Alpha})
+		c := benchmath.AssumeNothing.Compare(samples[0], samples[natsBrokerIndex])
+		rows = append(rows, reportRow{r, medians, times, c.P < c.Alpha})
 	}
-	slices.SortStableFunc(rows, func(a, b row) int { return cmp.Compare(a.advantage, b.advantage) })
+	slices.SortStableFunc(rows, func(a, b reportRow) int { return cmp.Compare(a.speedupOverNATS, b.speedupOverNATS) })
 	return rows
 }
 
-func (r row) verdict() string {
+func (r reportRow) formatSpeedup() string {
 	if !r.significant {
 		return "not significant"
 	}
-	if r.advantage >= 10 {
-		return fmt.Sprintf("%.0f x", r.advantage)
+	if r.speedupOverNATS >= 10 {
+		return fmt.Sprintf("%.0f x", r.speedupOverNATS)
 	}
-	return fmt.Sprintf("%.2g x", r.advantage)
+	return fmt.Sprintf("%.2g x", r.speedupOverNATS)
 }
 
 // label describes the guarantee, record size and batch size of a pair.
-func (r row) label() string {
-	text := fmt.Sprintf("%s, %d B", r.guarantee, r.config.Size)
-	if r.config.Size >= 1024 {
-		text = fmt.Sprintf("%s, %d KiB", r.guarantee, r.config.Size/1024)
+func (r reportRow) label() string {
+	text := fmt.Sprintf("%s, %d B", r.guarantee, r.config.PayloadBytes)
+	if r.config.PayloadBytes >= 1024 {
+		text = fmt.Sprintf("%s, %d KiB", r.guarantee, r.config.PayloadBytes/1024)
 	}
-	if r.config.Batch > 1 {
-		text += fmt.Sprintf(" x %d", r.config.Batch)
+	if r.config.BatchRecords > 1 {
+		text += fmt.Sprintf(" x %d", r.config.BatchRecords)
 	}
 	return text
 }
@@ -133,26 +133,26 @@ func (f metric) format(v float64) string {
 	return strings.Replace(formatNumber(v)+f.unit, " k us", " ms", 1)
 }
 
-// tableRows formats rows for a Markdown table, with label in the first column.
-func tableRows(rows []row, label func(r row) string) string {
+// formatTableRows formats rows for a Markdown table, with label in the first column.
+func formatTableRows(rows []reportRow, label func(r reportRow) string) string {
 	text := ""
 	for _, r := range rows {
 		text += "| " + label(r)
-		for _, median := range r.medians {
+		for _, median := range r.mediansByBroker {
 			text += " | " + r.metric.format(median)
 		}
-		text += " | " + r.verdict() + " |\n"
+		text += " | " + r.formatSpeedup() + " |\n"
 	}
 	return text
 }
 
-// page returns the Markdown report. The parts between markers are copied into README.md and
+// renderMarkdown returns the Markdown report. The parts between markers are copied into README.md and
 // docs/comparison.md.
-func (s *session) page() string {
-	rows := s.rows()
-	first := slices.DeleteFunc(slices.Clone(rows), func(r row) bool { return readmePairs[r.name] == "" })
+func (s *benchmarkSession) renderMarkdown() string {
+	rows := s.buildReportRows()
+	first := slices.DeleteFunc(slices.Clone(rows), func(r reportRow) bool { return readmeLabelsByComparison[r.name] == "" })
 	m := &s.machine
-	day, _, _ := strings.Cut(m.Time, "T")
+	day, _, _ := strings.Cut(m.BenchmarkStartTime, "T")
 	var b strings.Builder
 	fmt.Fprintf(&b, `# felix and NATS
 
@@ -179,8 +179,8 @@ with the load generator, %[7]s, %[8]s, nats-server %[1]s,
 ![How many times better felix is, pair by pair](/docs/nats.svg)
 <!-- /pairs -->
 `,
-		server.VERSION, tableRows(first, func(r row) string { return readmePairs[r.name] }), m.CPUs, m.CPU, day,
-		len(s.ceilings), m.Kernel, m.Go, s.commit, tableRows(rows, row.label))
+		server.VERSION, formatTableRows(first, func(r reportRow) string { return readmeLabelsByComparison[r.name] }), m.CPUs, m.CPUModel, day,
+		len(s.machineLimitsByRound), m.KernelVersion, m.GoVersion, s.gitCommit, formatTableRows(rows, reportRow.label))
 	b.WriteString(`
 ## CPU
 
@@ -191,8 +191,8 @@ Microseconds per acked record of the broker and of the generator, which share th
 `)
 	for _, r := range rows {
 		b.WriteString("| " + r.name)
-		for _, runs := range r.runs {
-			b.WriteString(" | " + formatCPU(load.Median(runs)))
+		for _, runs := range r.runsByBroker {
+			b.WriteString(" | " + formatCPU(load.AggregateMetrics(runs)))
 		}
 		b.WriteString(" |\n")
 	}
@@ -204,43 +204,45 @@ The limits of the machine without a broker, measured in the same session: median
 | | | | |
 |---|---|---|---|
 `)
-	for i, name := range ceilingNames {
+	for i, name := range machineLimitNames {
 		var values []float64
-		for _, c := range s.ceilings {
+		for _, c := range s.machineLimitsByRound {
 			values = append(values, c[i])
 		}
 		slices.Sort(values)
 		least, middle, most := values[0], values[len(values)/2], values[len(values)-1]
 		fmt.Fprintf(&b, "| %s | %s | %s | %s |\n", name, formatNumber(middle), formatNumber(least), formatNumber(most))
 	}
-	for _, r := range s.pairs {
-		if r.failure != "" {
-			fmt.Fprintf(&b, "\nThe pair %s was abandoned: %s\n", r.name, r.failure)
+	for _, r := range s.results {
+		if r.failureReason != "" {
+			fmt.Fprintf(&b, "\nThe pair %s was abandoned: %s\n", r.name, r.failureReason)
 		}
 	}
 	return b.String()
 }
 
 func formatCPU(f load.Metrics) string {
-	if f.BrokerCPUSecPerMillion == nil || f.ClientCPUSecPerMillion == nil {
+	if f.BrokerCPUMicrosPerRecord == nil || f.ClientCPUMicrosPerRecord == nil {
 		return "-"
 	}
-	return fmt.Sprintf("%.3g + %.3g", *f.BrokerCPUSecPerMillion, *f.ClientCPUSecPerMillion)
+	return fmt.Sprintf("%.3g + %.3g", *f.BrokerCPUMicrosPerRecord, *f.ClientCPUMicrosPerRecord)
 }
 
 // The chart has one bar per pair, from 1 to felix's advantage, on a logarithmic scale. These are
 // its dimensions in pixels.
 const (
-	barHeight  = 22
-	barLeft    = 450 // position of the ratio 1/4
-	decade     = 150 // chartWidth of a factor of ten
-	chartWidth = 930
+	barHeight         = 22
+	barAreaLeftPixels = 450 // position of the ratio 1/4
+	pixelsPerDecade   = 150 // chartWidth of a factor of ten
+	chartWidth        = 930
 )
 
-func (s *session) chart() string {
-	rows := s.rows()
+func (s *benchmarkSession) renderSVGChart() string {
+	rows := s.buildReportRows()
 	height := barHeight*(len(rows)+2) + 10
-	x := func(times float64) float64 { return barLeft + decade*math.Log10(min(max(times, 0.25), 250)/0.25) }
+	x := func(times float64) float64 {
+		return barAreaLeftPixels + pixelsPerDecade*math.Log10(min(max(times, 0.25), 250)/0.25)
+	}
 	var b strings.Builder
 	text := func(x float64, y int, format string, args ...any) {
 		fmt.Fprintf(&b, `<text x="%.0f" y="%d">%s</text>`+"\n", x, y, fmt.Sprintf(format, args...))
@@ -257,13 +259,13 @@ func (s *session) chart() string {
 		switch {
 		case !r.significant:
 			colour = "#999"
-		case r.advantage < 1:
+		case r.speedupOverNATS < 1:
 			colour = "#c53"
 		}
-		y, from, to := barHeight*(i+2), min(x(1), x(r.advantage)), max(x(1), x(r.advantage))
+		y, from, to := barHeight*(i+2), min(x(1), x(r.speedupOverNATS)), max(x(1), x(r.speedupOverNATS))
 		text(10, y+5, "%s", r.label())
 		fmt.Fprintf(&b, `<path d="M%.0f %dH%.0f" stroke="%s" stroke-width="16"/>`+"\n", from, y, to+1, colour)
-		text(to+6, y+5, "%.2g", r.advantage)
+		text(to+6, y+5, "%.2g", r.speedupOverNATS)
 	}
 	b.WriteString("</svg>\n")
 	return b.String()

@@ -13,15 +13,15 @@ import (
 // request.
 type requestTarget struct {
 	load.Felix
-	handlers int // maximum number of concurrent handlers
+	maxConcurrentHandlers int // maximum number of concurrent handlers
 }
 
 // serviceStream is the stream that receives the requests.
 const serviceStream = "service"
 
-// Counters omits the record count, because the broker does not count requests as records.
-func (t requestTarget) Counters(ctx context.Context) (load.Counters, error) {
-	c, err := t.Felix.Counters(ctx)
+// FetchCounters omits the record count, because the broker does not count requests as records.
+func (t requestTarget) FetchCounters(ctx context.Context) (load.Counters, error) {
+	c, err := t.Felix.FetchCounters(ctx)
 	delete(c, load.AppendedRecords)
 	return c, err
 }
@@ -40,9 +40,9 @@ func (t requestTarget) Open(ctx context.Context, c load.Config) (load.Stream, er
 	}
 	s := &requestStream{caller: caller, server: server}
 	ctx, stop := context.WithCancelCause(ctx)
-	s.serving.Go(func() {
+	s.serveTask.Go(func() {
 		reply := func(_ context.Context, data []byte) ([]byte, error) { return data, nil }
-		stop(server.Serve(ctx, serviceStream, reply, client.Concurrency(t.handlers)))
+		stop(server.Serve(ctx, serviceStream, reply, client.Concurrency(t.maxConcurrentHandlers)))
 	})
 	for err = client.ErrNoServer; errors.Is(err, client.ErrNoServer); {
 		_, err = caller.Request(ctx, serviceStream, nil)
@@ -56,11 +56,11 @@ func (t requestTarget) Open(ctx context.Context, c load.Config) (load.Stream, er
 // A requestStream implements load.Stream with a calling client and a serving client.
 type requestStream struct {
 	caller, server *client.Client
-	serving        sync.WaitGroup // waits for Serve to return
+	serveTask      sync.WaitGroup // waits for Serve to return
 }
 
-func (s *requestStream) Publisher(_ context.Context, _ int, _ []string, settle load.Settle) (load.Publisher, error) {
-	p := &publisher{subjects: []string{serviceStream}, settle: settle}
+func (s *requestStream) NewPublisher(_ context.Context, _ int, _ []string, reportOutcome load.OutcomeFunc) (load.Publisher, error) {
+	p := &publisher{subjects: []string{serviceStream}, reportOutcome: reportOutcome}
 	p.useBlockingCalls(func(_ context.Context, stream string, record []byte) error {
 		// Use no deadline: felix would forward it to the server, which starts a timer. NATS does
 		// not.
@@ -71,12 +71,12 @@ func (s *requestStream) Publisher(_ context.Context, _ int, _ []string, settle l
 }
 
 // Subscribe is not supported, because requests are not stored.
-func (s *requestStream) Subscribe(context.Context, int, bool) (load.Receive, error) {
+func (s *requestStream) Subscribe(context.Context, int, bool) (load.ReceiveFunc, error) {
 	return nil, errors.ErrUnsupported
 }
 
 func (s *requestStream) Close(context.Context) error {
 	err := errors.Join(s.caller.Close(), s.server.Close())
-	s.serving.Wait()
+	s.serveTask.Wait()
 	return err
 }

@@ -26,22 +26,22 @@ import (
 	"felix/perf/load"
 )
 
-// servers maps the first command-line argument to a server. The program runs itself with one of
+// serversBySubcommand maps the first command-line argument to a server. The program runs itself with one of
 // these arguments to get a server in a separate process.
-var servers = map[string]func(ctx context.Context, s serverFlags) error{
-	"serve-ceiling": serveCeiling,
+var serversBySubcommand = map[string]func(ctx context.Context, s serverFlags) error{
+	"serve-ceiling": serveMinimalBroker,
 	"serve-nats":    serveNATS,
 }
 
 // runServerIfRequested runs this process as a server and exits, if the first argument names a server.
 func runServerIfRequested() {
-	if len(os.Args) < 2 || servers[os.Args[1]] == nil {
+	if len(os.Args) < 2 || serversBySubcommand[os.Args[1]] == nil {
 		return
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	s, err := parseServerFlags(os.Args[2:])
 	if err == nil {
-		err = servers[os.Args[1]](ctx, s)
+		err = serversBySubcommand[os.Args[1]](ctx, s)
 	}
 	stop()
 	if err != nil {
@@ -50,41 +50,41 @@ func runServerIfRequested() {
 	os.Exit(0)
 }
 
-// serverProcess returns the configuration that runs this executable as the named server.
-func serverProcess(name string, args ...string) load.ProcessConfig {
+// serverProcessConfig returns the configuration that runs this executable as the named server.
+func serverProcessConfig(name string, args ...string) load.ProcessConfig {
 	return load.ProcessConfig{Command: []string{"/proc/self/exe", name}, Args: args}
 }
 
 // serverFlags holds the flags that load.StartProcess passes to every broker, and the additional
 // flags of serveNATS.
 type serverFlags struct {
-	data, readyFile string
-	routes          string
-	syncAlways      bool
+	dataDir, readyFile string
+	clusterRoutes      string
+	syncAlways         bool
 }
 
 func parseServerFlags(args []string) (s serverFlags, err error) {
 	flags := flag.NewFlagSet("server", flag.ContinueOnError)
 	flags.String("listen", "", "ignored; the server uses a free loopback port")
 	flags.String("admin", "", "ignored, like -listen")
-	flags.StringVar(&s.data, "data", "", "data directory")
+	flags.StringVar(&s.dataDir, "data", "", "data directory")
 	flags.StringVar(&s.readyFile, "ready-file", "", "file to write when clients can connect")
 	flags.BoolVar(&s.syncAlways, "sync-always", false, "JetStream syncs before each acknowledgement")
-	flags.StringVar(&s.routes, "routes", "", "addresses of a cluster, this server's first")
+	flags.StringVar(&s.clusterRoutes, "routes", "", "addresses of a cluster, this server's first")
 	err = flags.Parse(args)
-	return s, errors.Join(err, os.MkdirAll(s.data, 0o700))
+	return s, errors.Join(err, os.MkdirAll(s.dataDir, 0o700))
 }
 
-func (s serverFlags) caFile() string { return filepath.Join(s.data, "cert.pem") }
+func (s serverFlags) caFile() string { return filepath.Join(s.dataDir, "cert.pem") }
 
 // writeReadyFile tells the parent process that clients can connect.
 func (s serverFlags) writeReadyFile(listen, admin string) error {
 	return broker.ReadyInfo{Listen: listen, Admin: admin, CAFile: s.caFile(), PID: os.Getpid()}.WriteFile(s.readyFile)
 }
 
-// certificate returns the loopback certificate of net/http/httptest, and writes it to caFile for
+// writeTestCertificate returns the loopback certificate of net/http/httptest, and writes it to caFile for
 // the clients.
-func (s serverFlags) certificate() (tls.Certificate, error) {
+func (s serverFlags) writeTestCertificate() (tls.Certificate, error) {
 	web := httptest.NewTLSServer(nil)
 	defer web.Close()
 	c := web.TLS.Certificates[0]
@@ -105,20 +105,20 @@ func loadCertPool(file string) (*x509.CertPool, error) {
 // serveNATS runs a NATS server with TLS and JetStream until ctx is cancelled. It exports its
 // counters under felix's metric names, so that the same code reads both brokers.
 func serveNATS(ctx context.Context, s serverFlags) error {
-	certificate, err := s.certificate()
+	certificate, err := s.writeTestCertificate()
 	if err != nil {
 		return err
 	}
 	options := &server.Options{
 		ServerName: "peer", Host: "127.0.0.1", Port: server.RANDOM_PORT, NoSigs: true,
 		TLS: true, TLSConfig: &tls.Config{Certificates: []tls.Certificate{certificate}, MinVersion: tls.VersionTLS13},
-		JetStream: true, StoreDir: filepath.Join(s.data, "store"), SyncAlways: s.syncAlways,
+		JetStream: true, StoreDir: filepath.Join(s.dataDir, "store"), SyncAlways: s.syncAlways,
 		JetStreamMaxMemory: 8 << 30, JetStreamMaxStore: 64 << 30,
 	}
-	if own, _, _ := strings.Cut(s.routes, ","); own != "" {
+	if own, _, _ := strings.Cut(s.clusterRoutes, ","); own != "" {
 		port := int(netip.MustParseAddrPort(own).Port())
 		options.ServerName = fmt.Sprint("peer", port)
-		options.Routes = server.RoutesFromStr("nats://" + strings.ReplaceAll(s.routes, ",", ",nats://"))
+		options.Routes = server.RoutesFromStr("nats://" + strings.ReplaceAll(s.clusterRoutes, ",", ",nats://"))
 		options.Cluster = server.ClusterOpts{
 			Name: "three", Host: options.Host, Port: port, TLSConfig: options.TLSConfig.Clone(),
 		}
@@ -132,7 +132,7 @@ func serveNATS(ctx context.Context, s serverFlags) error {
 	if !ns.ReadyForConnections(time.Minute) {
 		return errors.New("nats-server is not ready after a minute")
 	}
-	for s.routes != "" && ctx.Err() == nil &&
+	for s.clusterRoutes != "" && ctx.Err() == nil &&
 		(!ns.JetStreamIsCurrent() || ns.JetStreamIsLeader() && len(ns.JetStreamClusterPeers()) < 3) {
 		<-time.After(10 * time.Millisecond)
 	}

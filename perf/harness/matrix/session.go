@@ -14,8 +14,8 @@ import (
 	"felix/perf/load"
 )
 
-// warmup is the unmeasured time at the start of a run.
-const warmup = 500 * time.Millisecond
+// warmupDuration is the unmeasured time at the start of a run.
+const warmupDuration = 500 * time.Millisecond
 
 // compareWithNATS runs the nats scenario.
 func compareWithNATS(sc *scenario.Run) {
@@ -32,63 +32,63 @@ func runSession(ctx context.Context, felixd string, o options) error {
 	if err != nil {
 		return err
 	}
-	s := &session{options: o, felixd: felixd, machine: load.ThisMachine()}
+	s := &benchmarkSession{options: o, felixdPath: felixd, machine: load.ThisMachine()}
 	commit, _ := exec.CommandContext(ctx, "git", "-C", root, "describe", "--always", "--dirty", "--abbrev=12").Output()
-	s.commit = strings.TrimSpace(string(commit))
-	for _, p := range pairs() {
-		if o.only.MatchString(p.name) {
-			s.pairs = append(s.pairs, &result{pair: p})
+	s.gitCommit = strings.TrimSpace(string(commit))
+	for _, p := range allComparisons() {
+		if o.workloadFilter.MatchString(p.name) {
+			s.results = append(s.results, &comparisonResult{comparison: p})
 		}
 	}
-	if len(s.pairs) == 0 {
-		return fmt.Errorf("no pair matches -only %q", o.only)
+	if len(s.results) == 0 {
+		return fmt.Errorf("no pair matches -only %q", o.workloadFilter)
 	}
 	return s.measure(ctx)
 }
 
-// A session holds all measurements of one execution of the nats scenario.
-type session struct {
+// A benchmarkSession holds all measurements of one execution of the nats scenario.
+type benchmarkSession struct {
 	options
-	machine  load.Machine
-	commit   string
-	felixd   string
-	pairs    []*result
-	ceilings []ceilings
+	machine              load.Machine
+	gitCommit            string
+	felixdPath           string
+	results              []*comparisonResult
+	machineLimitsByRound []machineLimits
 }
 
-// A result holds the runs of a pair so far.
-type result struct {
-	pair
-	runs    [len(sides)][]load.Metrics // by side, without the warm-up round
-	failure string                     // the error that ended this pair's runs, if any
+// A comparisonResult holds the runs of a pair so far.
+type comparisonResult struct {
+	comparison
+	runsByBroker  [len(comparedBrokers)][]load.Metrics // by side, without the warm-up round
+	failureReason string                               // the error that ended this pair's runs, if any
 }
 
-// sides lists the brokers that a pair compares: felix over TCP, which its client prefers, felix
+// comparedBrokers lists the brokers that a pair compares: felix over TCP, which its client prefers, felix
 // over QUIC, and NATS.
-var sides = [...]struct {
+var comparedBrokers = [...]struct {
 	name string
 	over client.Transport // unused for NATS
 }{{"felix-tcp", client.TCP}, {"felix-quic", client.QUIC}, {"nats", client.Auto}}
 
-const natsSide = len(sides) - 1 // index of NATS in sides
+const natsBrokerIndex = len(comparedBrokers) - 1 // index of NATS in sides
 
-// maxAttempts limits how often a failed or invalid run is attempted. Each attempt is twice as long
+// maxRunAttempts limits how often a failed or invalid run is attempted. Each attempt is twice as long
 // as the previous one.
-const maxAttempts = 4
+const maxRunAttempts = 4
 
 // measure runs a warm-up round and then the measured rounds, and writes the reports after each
 // measured round.
-func (s *session) measure(ctx context.Context) (err error) {
+func (s *benchmarkSession) measure(ctx context.Context) (err error) {
 	begun := time.Now()
 	for round := range s.runs + 1 {
-		for i, r := range s.pairs {
+		for i, r := range s.results {
 			fmt.Fprintf(os.Stderr, "%v: round %d of %d, pair %d of %d: %s\n",
-				time.Since(begun).Round(time.Second), round, s.runs, i+1, len(s.pairs), r.name)
-			for turn := range sides {
-				if r.failure != "" {
+				time.Since(begun).Round(time.Second), round, s.runs, i+1, len(s.results), r.name)
+			for turn := range comparedBrokers {
+				if r.failureReason != "" {
 					break
 				}
-				if err := s.runOnce(ctx, r, (turn+round)%len(sides), round > 0); err != nil {
+				if err := s.runOnce(ctx, r, (turn+round)%len(comparedBrokers), round > 0); err != nil {
 					return err
 				}
 			}
@@ -96,18 +96,18 @@ func (s *session) measure(ctx context.Context) (err error) {
 		if round == 0 {
 			continue
 		}
-		c, err := measureCeilings(ctx, s.duration)
+		c, err := measureMachineLimits(ctx, s.runDuration)
 		if err != nil {
 			return fmt.Errorf("ceilings: %w", err)
 		}
-		s.ceilings = append(s.ceilings, c)
+		s.machineLimitsByRound = append(s.machineLimitsByRound, c)
 		if err := s.writeReports(); err != nil {
 			return err
 		}
 	}
-	for _, r := range s.pairs {
-		if r.failure != "" {
-			err = errors.Join(err, fmt.Errorf("pair %s was abandoned: %s", r.name, r.failure))
+	for _, r := range s.results {
+		if r.failureReason != "" {
+			err = errors.Join(err, fmt.Errorf("pair %s was abandoned: %s", r.name, r.failureReason))
 		}
 	}
 	return err
@@ -115,34 +115,34 @@ func (s *session) measure(ctx context.Context) (err error) {
 
 // runOnce runs a pair once on one side. It returns an error only if ctx is cancelled; a pair that
 // fails is excluded from later rounds.
-func (s *session) runOnce(ctx context.Context, r *result, side int, counts bool) error {
+func (s *benchmarkSession) runOnce(ctx context.Context, r *comparisonResult, brokerIndex int, keepResult bool) error {
 	c := r.config
-	c.Duration, c.Warmup = s.duration, warmup
-	if c.Unacked || c.Durability == load.OnCommit {
+	c.Duration, c.Warmup = s.runDuration, warmupDuration
+	if c.NoAcks || c.Durability == load.SyncOnCommit {
 		c.Duration *= 3 // records in flight would distort a shorter run
 	}
-	broker := load.ProcessConfig{Command: []string{s.felixd}}
+	broker := load.ProcessConfig{Command: []string{s.felixdPath}}
 	newTarget := func(p *load.Process) load.Target {
-		f := p.Felix()
-		f.Transport = sides[side].over
-		if r.mode == requests {
-			return requestTarget{f, r.handlers}
+		f := p.FelixTarget()
+		f.Transport = comparedBrokers[brokerIndex].over
+		if r.mode == modeRequestReply {
+			return requestTarget{f, r.requestHandlerCount}
 		}
 		return f
 	}
-	if side == natsSide {
-		always := c.Durability == load.OnCommit && c.Scenario != load.Queue
-		broker = serverProcess("serve-nats", fmt.Sprintf("--sync-always=%v", always))
+	if brokerIndex == natsBrokerIndex {
+		always := c.Durability == load.SyncOnCommit && c.Scenario != load.ScenarioQueue
+		broker = serverProcessConfig("serve-nats", fmt.Sprintf("--sync-always=%v", always))
 		newTarget = func(p *load.Process) load.Target { return natsTarget{p, r.mode} }
 	}
-	figures, err := load.RunIsolated(ctx, maxAttempts, broker, newTarget, c)
+	figures, err := load.RunIsolated(ctx, maxRunAttempts, broker, newTarget, c)
 	switch {
 	case ctx.Err() != nil:
 		return ctx.Err()
 	case err != nil:
-		r.failure = fmt.Sprintf("%s: %v", sides[side].name, err)
-	case counts:
-		r.runs[side] = append(r.runs[side], figures)
+		r.failureReason = fmt.Sprintf("%s: %v", comparedBrokers[brokerIndex].name, err)
+	case keepResult:
+		r.runsByBroker[brokerIndex] = append(r.runsByBroker[brokerIndex], figures)
 	}
 	return nil
 }

@@ -33,11 +33,11 @@ const (
 
 // These are the ways in which a client disconnects.
 const (
-	closeConnection = iota // closes the connection with code 0
-	vanish                 // closes its socket without notifying the broker
-	resetStreams           // resets every stream, then closes the connection
-	halfRequest            // sends half a frame, then behaves like vanish
-	disconnectModes        // number of modes
+	closeConnection     = iota // closes the connection with code 0
+	closeSocketSilently        // closes its socket without notifying the broker
+	resetStreams               // resets every stream, then closes the connection
+	sendHalfFrame              // sends half a frame, then behaves like vanish
+	disconnectModeCount        // number of modes
 )
 
 // resourceUsage holds the counts that must return to their baseline after all clients have left.
@@ -51,16 +51,16 @@ type resourceUsage struct {
 func (b embeddedBroker) resourceUsage() resourceUsage {
 	s := b.Stats()
 	return resourceUsage{
-		Goroutines: runtime.NumGoroutine(), Files: openFiles(b.DataDir()),
+		Goroutines: runtime.NumGoroutine(), Files: countOpenFiles(b.DataDir()),
 		Connections: s.Connections, Unauthenticated: s.Unauthenticated, Streams: s.Streams,
 		Subscriptions: s.Subscriptions,
 		Ingress:       s.IngressBytes, Slots: s.SlotsInUse, Waiting: s.SlotsWaiting, Bytes: s.HeldBytes - s.RingBytes,
 	}
 }
 
-// openFiles returns the number of file descriptors of this process. It excludes files below
+// countOpenFiles returns the number of file descriptors of this process. It excludes files below
 // excludedDir, because the number of log files depends on the data written.
-func openFiles(excludedDir string) (n int) {
+func countOpenFiles(excludedDir string) (n int) {
 	const descriptors = "/proc/self/fd"
 	entries, _ := os.ReadDir(descriptors)
 	for _, e := range entries {
@@ -73,17 +73,17 @@ func openFiles(excludedDir string) (n int) {
 	return n
 }
 
-// churn has n clients connect, publish, subscribe and disconnect in random ways, and checks that
+// runConnectionChurn has n clients connect, publish, subscribe and disconnect in random ways, and checks that
 // the broker releases all their resources. A client that vanishes holds its resources until the
 // idle timeout.
-func churn(ctx context.Context, logf logFunc, n int) (err error) {
+func runConnectionChurn(ctx context.Context, logf logFunc, n int) (err error) {
 	b, err := startBroker(ctx, broker.StreamConfig{Name: churnStream, Durable: true, OnSlow: broker.CatchUp}, nil)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, b.Close()) }()
 	// A warm-up round allocates the rings, pools and runtime goroutines that the process keeps.
-	if err := churnRound(ctx, b, 4*disconnectModes); err != nil {
+	if err := runChurnRound(ctx, b, 4*disconnectModeCount); err != nil {
 		return err
 	}
 	// Take the baseline once the counts have been stable for a second, so that pending timers have
@@ -101,7 +101,7 @@ func churn(ctx context.Context, logf logFunc, n int) (err error) {
 		return err
 	}
 	start := time.Now()
-	if err := churnRound(ctx, b, n); err != nil {
+	if err := runChurnRound(ctx, b, n); err != nil {
 		return err
 	}
 	took := time.Since(start)
@@ -120,7 +120,7 @@ func churn(ctx context.Context, logf logFunc, n int) (err error) {
 	return nil
 }
 
-func churnRound(ctx context.Context, b embeddedBroker, n int) error {
+func runChurnRound(ctx context.Context, b embeddedBroker, n int) error {
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(b.CertificatePEM())
 	group := newTaskGroup(ctx)
@@ -129,10 +129,10 @@ func churnRound(ctx context.Context, b embeddedBroker, n int) error {
 	for range churnWorkers {
 		group.start(func(ctx context.Context) error {
 			for left.Add(-1) >= 0 {
-				err := churnClient(ctx, b.Addr(), roots)
+				err := runChurnClient(ctx, b.Addr(), roots)
 				// the client was starved of CPU; retry
 				for errors.As(err, new(*quic.IdleTimeoutError)) {
-					err = churnClient(ctx, b.Addr(), roots)
+					err = runChurnClient(ctx, b.Addr(), roots)
 				}
 				if err != nil {
 					return err
@@ -144,8 +144,8 @@ func churnRound(ctx context.Context, b embeddedBroker, n int) error {
 	return group.wait()
 }
 
-// churnClient runs one client directly on QUIC, so that it can misbehave.
-func churnClient(ctx context.Context, addr netip.AddrPort, roots *x509.CertPool) error {
+// runChurnClient runs one client directly on QUIC, so that it can misbehave.
+func runChurnClient(ctx context.Context, addr netip.AddrPort, roots *x509.CertPool) error {
 	socket, err := udp.Listen(netip.MustParseAddrPort("127.0.0.1:0"), udp.Options{})
 	if err != nil {
 		return err
@@ -185,7 +185,7 @@ func churnClient(ctx context.Context, addr netip.AddrPort, roots *x509.CertPool)
 	if _, err := io.ReadFull(events, make([]byte, wire.HeaderBytes)); err != nil {
 		return err
 	}
-	switch rand.IntN(disconnectModes) {
+	switch rand.IntN(disconnectModeCount) {
 	case resetStreams:
 		events.CancelRead(0)
 		stream.CancelRead(0)
@@ -193,7 +193,7 @@ func churnClient(ctx context.Context, addr netip.AddrPort, roots *x509.CertPool)
 		fallthrough
 	case closeConnection:
 		return conn.CloseWithError(0, "")
-	case halfRequest:
+	case sendHalfFrame:
 		_, err = stream.Write(publish[:len(publish)/2])
 	}
 	return err // the deferred calls close the transport without notifying the broker

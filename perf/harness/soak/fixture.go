@@ -17,12 +17,12 @@ type embeddedBroker struct{ *broker.Broker }
 
 // startBroker starts an embedded broker with one stream. If change is not nil, it may modify the
 // configuration.
-func startBroker(ctx context.Context, stream broker.StreamConfig, change func(*broker.Config)) (embeddedBroker, error) {
+func startBroker(ctx context.Context, stream broker.StreamConfig, configure func(*broker.Config)) (embeddedBroker, error) {
 	var c broker.Config
 	c.Limits.AckWait = time.Minute // a slow disk must not fail the run
 	c.Limits.Connections, c.Limits.ConnectionsPerIP = -1, -1
-	if change != nil {
-		change(&c)
+	if configure != nil {
+		configure(&c)
 	}
 	b, err := broker.Start(ctx, c)
 	if err != nil {
@@ -105,9 +105,9 @@ func checkRecord(m client.Msg, next client.Offset) error {
 // A producer publishes numbered records to a stream, one batch at a time, until it is stopped. It
 // checks the offset of every acknowledgement.
 type producer struct {
-	acked  atomic.Uint64 // number of acknowledged records, which is also the next offset
-	cancel context.CancelFunc
-	tasks  *taskGroup
+	ackedRecords atomic.Uint64 // number of acknowledged records, which is also the next offset
+	cancel       context.CancelFunc
+	tasks        *taskGroup
 }
 
 // producerBatchRecords is large enough that a single batch in flight keeps a broker busy.
@@ -125,7 +125,7 @@ func startProducer(ctx context.Context, c *client.Client, stream string, size in
 	p.tasks.start(func(ctx context.Context) error {
 		records := make([][]byte, producerBatchRecords)
 		for running.Err() == nil {
-			next := p.acked.Load()
+			next := p.ackedRecords.Load()
 			for i := range records { // the publisher may still reference the previous records
 				records[i] = newRecord(next+uint64(i), size)
 			}
@@ -136,7 +136,7 @@ func startProducer(ctx context.Context, c *client.Client, stream string, size in
 			if err != nil {
 				return err
 			}
-			p.acked.Add(producerBatchRecords)
+			p.ackedRecords.Add(producerBatchRecords)
 		}
 		return nil
 	})
@@ -147,5 +147,5 @@ func startProducer(ctx context.Context, c *client.Client, stream string, size in
 func (p *producer) stop() (records uint64, err error) {
 	p.cancel()
 	err = p.tasks.wait()
-	return p.acked.Load(), err
+	return p.ackedRecords.Load(), err
 }

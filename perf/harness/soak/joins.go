@@ -13,26 +13,26 @@ import (
 )
 
 const (
-	joinWorkers = 8
-	// A subscription starts at most joinHistory records before the tail, and reads joinBeyond
+	catchUpWorkers = 8
+	// A subscription starts at most maxCatchUpRecords records before the tail, and reads liveRecordsToRead
 	// records past that tail, so that it crosses from history to live records.
-	joinHistory = 5000
-	joinBeyond  = 64
+	maxCatchUpRecords = 5000
+	liveRecordsToRead = 64
 )
 
-// joins starts n subscriptions in the history of a stream that is written at full rate, and follows
+// runCatchUpSubscriptions starts n subscriptions in the history of a stream that is written at full rate, and follows
 // each into live records. Half of them use an in-memory stream, and half a durable stream.
-func joins(ctx context.Context, logf logFunc, n int) error {
+func runCatchUpSubscriptions(ctx context.Context, logf logFunc, n int) error {
 	for _, stream := range []broker.StreamConfig{{Name: "memory", OnSlow: broker.Block},
 		{Name: "durable", Durable: true, OnSlow: broker.CatchUp}} {
-		if err := joinStream(ctx, logf, stream, (n+1)/2); err != nil {
+		if err := runCatchUpOnStream(ctx, logf, stream, (n+1)/2); err != nil {
 			return fmt.Errorf("%s: %w", stream.Name, err)
 		}
 	}
 	return nil
 }
 
-func joinStream(ctx context.Context, logf logFunc, stream broker.StreamConfig, n int) (err error) {
+func runCatchUpOnStream(ctx context.Context, logf logFunc, stream broker.StreamConfig, n int) (err error) {
 	b, err := startBroker(ctx, stream, nil)
 	if err != nil {
 		return err
@@ -51,7 +51,7 @@ func joinStream(ctx context.Context, logf logFunc, stream broker.StreamConfig, n
 	var left, tooOld atomic.Int64
 	left.Store(int64(n))
 	group := newTaskGroup(ctx)
-	for range joinWorkers {
+	for range catchUpWorkers {
 		group.start(func(ctx context.Context) error {
 			c, err := b.dial(ctx)
 			if err != nil {
@@ -59,11 +59,11 @@ func joinStream(ctx context.Context, logf logFunc, stream broker.StreamConfig, n
 			}
 			defer c.Close()
 			for left.Add(-1) >= 0 {
-				err := join(ctx, c, stream.Name, p)
+				err := subscribeAndCatchUp(ctx, c, stream.Name, p)
 				// the start offset was already evicted; retry
 				for errors.As(err, new(*client.CursorError)) {
 					tooOld.Add(1)
-					err = join(ctx, c, stream.Name, p)
+					err = subscribeAndCatchUp(ctx, c, stream.Name, p)
 				}
 				if err != nil {
 					return err
@@ -88,16 +88,16 @@ func joinStream(ctx context.Context, logf logFunc, stream broker.StreamConfig, n
 	return nil
 }
 
-// join subscribes at a random recent offset and reads past the tail at the time of subscribing.
-func join(ctx context.Context, c *client.Client, stream string, p *producer) error {
-	tail := client.Offset(p.acked.Load())
-	start := tail - client.Offset(rand.Uint64N(min(uint64(tail), joinHistory)+1))
+// subscribeAndCatchUp subscribes at a random recent offset and reads past the tail at the time of subscribing.
+func subscribeAndCatchUp(ctx context.Context, c *client.Client, stream string, p *producer) error {
+	tail := client.Offset(p.ackedRecords.Load())
+	start := tail - client.Offset(rand.Uint64N(min(uint64(tail), maxCatchUpRecords)+1))
 	sub, err := c.Subscribe(ctx, stream, client.FromOffset(start))
 	if err != nil {
 		return err
 	}
 	defer sub.Close()
-	for next := start; next < tail+joinBeyond; next++ {
+	for next := start; next < tail+liveRecordsToRead; next++ {
 		m, err := sub.Next(ctx)
 		if err == nil {
 			err = checkRecord(m, next)

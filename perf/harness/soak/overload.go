@@ -10,23 +10,23 @@ import (
 )
 
 const (
-	overloadPublishers      = 16 // enough to saturate a broker
-	overloadFactor          = 10 // multiple of overloadPublishers in the overload phase
-	overloadBudgetBytes     = 256 << 20
-	maxResidentBytes        = 320 << 20 // maximum resident memory with that budget, in bytes
-	minThroughputRatio      = 0.8       // fraction of the saturated throughput that must remain
-	minSecondsForThroughput = 10        // seconds; shorter runs are too noisy to compare
+	saturationPublishers        = 16 // enough to saturate a broker
+	overloadFactor              = 10 // multiple of saturationPublishers in the overload phase
+	overloadMemoryBudgetBytes   = 256 << 20
+	maxResidentBytes            = 320 << 20 // maximum resident memory with that budget, in bytes
+	minThroughputRatio          = 0.8       // fraction of the saturated throughput that must remain
+	minSecondsToCheckThroughput = 10        // seconds; shorter runs are too noisy to compare
 )
 
-// overload runs a saturation phase and an overload phase, each for the given number of seconds
+// runOverload runs a saturation phase and an overload phase, each for the given number of seconds
 // against a new felixd process. It checks the broker's memory and throughput.
-func overload(ctx context.Context, logf logFunc, felixd string, seconds int) error {
+func runOverload(ctx context.Context, logf logFunc, felixd string, seconds int) error {
 	broker := load.ProcessConfig{Command: []string{felixd},
-		Args: []string{"--memory-budget", strconv.Itoa(overloadBudgetBytes)}}
+		Args: []string{"--memory-budget", strconv.Itoa(overloadMemoryBudgetBytes)}}
 	var rates []float64
-	for _, publishers := range []int{overloadPublishers, overloadPublishers * overloadFactor} {
-		c := load.Defaults(load.E2E)
-		c.Publishers, c.InFlight, c.Size = publishers, 64, 1<<10
+	for _, publishers := range []int{saturationPublishers, saturationPublishers * overloadFactor} {
+		c := load.DefaultConfig(load.ScenarioEndToEnd)
+		c.Publishers, c.InFlightBatches, c.PayloadBytes = publishers, 64, 1<<10
 		c.Duration = time.Duration(seconds) * time.Second
 		c.Warmup = c.Duration / 10
 		r, err := load.RunIsolated(ctx, 1, broker, load.FelixTarget, c)
@@ -34,14 +34,14 @@ func overload(ctx context.Context, logf logFunc, felixd string, seconds int) err
 			return fmt.Errorf("%d publishers: %w", publishers, err)
 		}
 		logf("%d publishers: %.0f records/s, %d acknowledged, %d rejected, broker %.0f MB",
-			publishers, r.AckedPerSec, r.Acked, r.Rejected, *r.BrokerRSSMB)
-		if *r.BrokerRSSMB*1e6 > maxResidentBytes || r.Unknown > 0 {
+			publishers, r.AckedPerSec, r.AckedRecords, r.RejectedRecords, *r.BrokerRSSMB)
+		if *r.BrokerRSSMB*1e6 > maxResidentBytes || r.UnknownOutcomeRecords > 0 {
 			return fmt.Errorf("%d publishers: %d records with unknown outcome, %.0f MB of memory with a budget of %d MB",
-				publishers, r.Unknown, *r.BrokerRSSMB, overloadBudgetBytes/1_000_000)
+				publishers, r.UnknownOutcomeRecords, *r.BrokerRSSMB, overloadMemoryBudgetBytes/1_000_000)
 		}
 		rates = append(rates, r.AckedPerSec)
 	}
-	if seconds >= minSecondsForThroughput && rates[1] < minThroughputRatio*rates[0] {
+	if seconds >= minSecondsToCheckThroughput && rates[1] < minThroughputRatio*rates[0] {
 		return fmt.Errorf("throughput under overload is %.0f records/s, below %g times the saturated %.0f",
 			rates[1], minThroughputRatio, rates[0])
 	}

@@ -12,41 +12,41 @@ import (
 )
 
 const (
-	slowSubscribers = 20
-	slowStalled     = 4        // subscribers that do not read until the end
-	slowRecordBytes = 16 << 10 // bytes
-	// slowBurst is the number of records that are published before waiting for the healthy
+	totalSubscribers        = 20
+	stalledSubscribers      = 4        // subscribers that do not read until the end
+	slowScenarioRecordBytes = 16 << 10 // bytes
+	// publishBurstRecords is the number of records that are published before waiting for the healthy
 	// subscribers. It is smaller than their queues, so they lose nothing even on a slow machine.
-	slowBurst = 128
-	// stalledQueue is the queue capacity of a stalled subscriber, in frames.
-	stalledQueue = 4
+	publishBurstRecords = 128
+	// stalledQueueFrames is the queue capacity of a stalled subscriber, in frames.
+	stalledQueueFrames = 4
 )
 
-// slow publishes at least n records while some subscribers do not read, and then lets them resume.
+// runStalledSubscribers publishes at least n records while some subscribers do not read, and then lets them resume.
 // On a durable stream they must receive every record. On an in-memory stream they must receive
 // every record that is not covered by a reported gap.
-func slow(ctx context.Context, logf logFunc, n int) error {
+func runStalledSubscribers(ctx context.Context, logf logFunc, n int) error {
 	for _, stream := range []broker.StreamConfig{{Name: "memory", OnSlow: broker.DropNew},
 		{Name: "durable", Durable: true, OnSlow: broker.CatchUp}} {
-		if err := slowStream(ctx, logf, stream, uint64(n+1)/2); err != nil {
+		if err := runStalledSubscribersOnStream(ctx, logf, stream, uint64(n+1)/2); err != nil {
 			return fmt.Errorf("%s: %w", stream.Name, err)
 		}
 	}
 	return nil
 }
 
-// A slowReader is a subscriber of the slow scenario.
-type slowReader struct {
-	sub    *client.Subscription
-	next   atomic.Uint64 // next expected offset
-	missed atomic.Uint64 // records in reported gaps
+// A checkingSubscriber is a subscriber of the slow scenario.
+type checkingSubscriber struct {
+	sub           *client.Subscription
+	nextOffset    atomic.Uint64 // next expected offset
+	missedRecords atomic.Uint64 // records in reported gaps
 }
 
-// read checks records and gaps until the context is cancelled.
-func (s *slowReader) read(ctx context.Context) error {
+// readAndCheck checks records and gaps until the context is cancelled.
+func (s *checkingSubscriber) readAndCheck(ctx context.Context) error {
 	for {
 		m, err := s.sub.Next(ctx)
-		next := client.Offset(s.next.Load())
+		next := client.Offset(s.nextOffset.Load())
 		var gap *client.GapError
 		switch {
 		case ctx.Err() != nil:
@@ -55,8 +55,8 @@ func (s *slowReader) read(ctx context.Context) error {
 			if gap.From != next || gap.To <= gap.From {
 				return fmt.Errorf("gap from %d to %d does not start at the next offset, %d", gap.From, gap.To, next)
 			}
-			s.missed.Add(uint64(gap.To - gap.From))
-			s.next.Store(uint64(gap.To))
+			s.missedRecords.Add(uint64(gap.To - gap.From))
+			s.nextOffset.Store(uint64(gap.To))
 			continue
 		case err == nil:
 			err = checkRecord(m, next)
@@ -64,18 +64,18 @@ func (s *slowReader) read(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		s.next.Add(1)
+		s.nextOffset.Add(1)
 	}
 }
 
-func slowStream(ctx context.Context, logf logFunc, stream broker.StreamConfig, n uint64) (err error) {
+func runStalledSubscribersOnStream(ctx context.Context, logf logFunc, stream broker.StreamConfig, n uint64) (err error) {
 	b, err := startBroker(ctx, stream, nil)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, b.Close()) }()
-	readers := make([]slowReader, slowSubscribers)
-	stalled, healthy := readers[:slowStalled], readers[slowStalled:]
+	readers := make([]checkingSubscriber, totalSubscribers)
+	stalled, healthy := readers[:stalledSubscribers], readers[stalledSubscribers:]
 	for i := range readers {
 		c, err := b.dial(ctx)
 		if err != nil {
@@ -83,8 +83,8 @@ func slowStream(ctx context.Context, logf logFunc, stream broker.StreamConfig, n
 		}
 		defer c.Close()
 		var opts []client.SubscribeOption
-		if i < slowStalled {
-			opts = append(opts, client.QueueCapacity(stalledQueue))
+		if i < stalledSubscribers {
+			opts = append(opts, client.QueueCapacity(stalledQueueFrames))
 		}
 		readers[i].sub, err = c.Subscribe(ctx, stream.Name, opts...)
 		if err != nil {
@@ -104,10 +104,10 @@ func slowStream(ctx context.Context, logf logFunc, stream broker.StreamConfig, n
 	reading, stop := context.WithCancel(ctx)
 	defer stop()
 	published := uint64(0)
-	caughtUp := func(readers []slowReader) func() bool {
+	caughtUp := func(readers []checkingSubscriber) func() bool {
 		return func() bool {
 			for i := range readers {
-				if readers[i].next.Load() < published {
+				if readers[i].nextOffset.Load() < published {
 					return false
 				}
 			}
@@ -116,7 +116,7 @@ func slowStream(ctx context.Context, logf logFunc, stream broker.StreamConfig, n
 	}
 	publish := func(records int) error {
 		for range records {
-			publisher.PublishAsync(ctx, newRecord(published, slowRecordBytes), nil)
+			publisher.PublishAsync(ctx, newRecord(published, slowScenarioRecordBytes), nil)
 			published++
 		}
 		if err := publisher.Flush(ctx); err != nil {
@@ -125,21 +125,21 @@ func slowStream(ctx context.Context, logf logFunc, stream broker.StreamConfig, n
 		return await(group.ctx, "the healthy subscribers", caughtUp(healthy))
 	}
 	for i := range healthy {
-		group.start(func(context.Context) error { return healthy[i].read(reading) })
+		group.start(func(context.Context) error { return healthy[i].readAndCheck(reading) })
 	}
 	// Keep publishing until the stalled subscribers have lost records or fallen back to reading the
 	// log.
 	affected := func() bool {
 		states := b.SubscriptionStates()
-		return b.Stats().EventsDropped > 0 || states["catching_up"]+states["blocked_by_peer"] >= slowStalled
+		return b.Stats().EventsDropped > 0 || states["catching_up"]+states["blocked_by_peer"] >= stalledSubscribers
 	}
 	for published < n || !affected() {
-		if err := publish(slowBurst); err != nil {
+		if err := publish(publishBurstRecords); err != nil {
 			return err
 		}
 	}
 	for i := range stalled {
-		group.start(func(context.Context) error { return stalled[i].read(reading) })
+		group.start(func(context.Context) error { return stalled[i].readAndCheck(reading) })
 	}
 	// A gap is reported only together with the next record, so publish single records until the
 	// stalled subscribers have received the latest.
@@ -157,9 +157,9 @@ func slowStream(ctx context.Context, logf logFunc, stream broker.StreamConfig, n
 	}
 	missed, dropped := uint64(0), b.Stats().EventsDropped
 	for i := range readers {
-		missed += readers[i].missed.Load()
-		if i >= slowStalled && readers[i].missed.Load() > 0 {
-			return fmt.Errorf("healthy subscriber %d missed %d records", i, readers[i].missed.Load())
+		missed += readers[i].missedRecords.Load()
+		if i >= stalledSubscribers && readers[i].missedRecords.Load() > 0 {
+			return fmt.Errorf("healthy subscriber %d missed %d records", i, readers[i].missedRecords.Load())
 		}
 	}
 	logf("%s: %d records, %d subscribers, of which %d stalled and missed %d",

@@ -29,8 +29,8 @@ func (r *Run) RepoRoot() string {
 	return root
 }
 
-// A builder holds the executables that all scenarios of a program share.
-type builder struct {
+// A executableBuilder holds the executables that all scenarios of a program share.
+type executableBuilder struct {
 	prebuiltDir string // value of -programs
 
 	mu  sync.Mutex
@@ -41,7 +41,7 @@ type builder struct {
 // builds it in the root module, so that it has the same dependency versions as a release. All
 // executables are in the same directory.
 func (r *Run) Executable(name string) string {
-	b := r.programs
+	b := r.executables
 	if b.prebuiltDir != "" {
 		path, err := filepath.Abs(filepath.Join(b.prebuiltDir, name))
 		r.Must(err)
@@ -56,13 +56,13 @@ func (r *Run) Executable(name string) string {
 	}
 	path := filepath.Join(b.dir, name)
 	if _, err := os.Stat(path); err != nil {
-		r.Must(load.Build(r.ctx, r.RepoRoot(), path, "./cmd/"+name))
+		r.Must(load.BuildProgram(r.ctx, r.RepoRoot(), path, "./cmd/"+name))
 	}
 	return path
 }
 
 // close removes the executables that were built.
-func (b *builder) close() {
+func (b *executableBuilder) close() {
 	if b.dir != "" {
 		os.RemoveAll(b.dir)
 	}

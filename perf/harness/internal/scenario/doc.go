@@ -5,7 +5,7 @@
 //
 // An argument selects the scenario of that name, or a whole group: "cluster" selects every
 // scenario whose name starts with "cluster/". Without arguments, the program runs all scenarios
-// that are not marked OnRequest.
+// that are not marked OnlyIfNamed.
 //
 // The exit code is 0 if no scenario failed, 1 if a scenario failed or the program was
 // interrupted, and 2 for a usage error.

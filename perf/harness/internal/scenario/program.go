@@ -35,8 +35,8 @@ type Scenario struct {
 	// Parallel allows the scenario to run concurrently with other parallel scenarios. They start
 	// after all sequential scenarios have finished.
 	Parallel bool
-	// OnRequest excludes the scenario unless an argument gives its exact name.
-	OnRequest bool
+	// OnlyIfNamed excludes the scenario unless an argument gives its exact name.
+	OnlyIfNamed bool
 }
 
 // A Program is a command that runs scenarios.
@@ -45,10 +45,10 @@ type Program struct {
 	Description string // first paragraph of the usage text
 	Scenarios   []Scenario
 
-	// Timeout is the default of the -timeout flag, which limits each scenario. Zero means no limit.
-	Timeout time.Duration
-	// CheckLeaks makes the program fail if goroutines are still running after the last scenario.
-	CheckLeaks bool
+	// ScenarioTimeout is the default of the -timeout flag, which limits each scenario. Zero means no limit.
+	ScenarioTimeout time.Duration
+	// CheckGoroutineLeaks makes the program fail if goroutines are still running after the last scenario.
+	CheckGoroutineLeaks bool
 }
 
 // Main parses the command line, including the flags that the program has registered on
@@ -58,7 +58,7 @@ func (p Program) Main() int {
 	context.AfterFunc(ctx, stop) // let a second signal terminate the process
 	code := p.run(ctx, flag.CommandLine, os.Args[1:], os.Stdout)
 	stop()
-	if code == exitOK && p.CheckLeaks {
+	if code == exitOK && p.CheckGoroutineLeaks {
 		if err := goleak.Find(); err != nil {
 			fmt.Fprintf(os.Stderr, "%s: %v\n", p.Name, err)
 			return exitFailure
@@ -68,7 +68,7 @@ func (p Program) Main() int {
 }
 
 func (p Program) run(ctx context.Context, flags *flag.FlagSet, args []string, out io.Writer) int {
-	timeout := flags.Duration("timeout", p.Timeout, "time limit of each scenario; 0 means no limit")
+	timeout := flags.Duration("timeout", p.ScenarioTimeout, "time limit of each scenario; 0 means no limit")
 	programsDir := flags.String("programs", "", "`directory` with prebuilt felixd and felix (default: build them)")
 	parallel := 1
 	if slices.ContainsFunc(p.Scenarios, func(s Scenario) bool { return s.Parallel }) {
@@ -86,12 +86,12 @@ func (p Program) run(ctx context.Context, flags *flag.FlagSet, args []string, ou
 		return exitUsage
 	}
 
-	programs := &builder{prebuiltDir: *programsDir}
+	programs := &executableBuilder{prebuiltDir: *programsDir}
 	defer programs.close()
 	logger := log.New(out, "", log.Ltime)
 	runs := make([]*Run, len(selected))
 	for i, s := range selected {
-		runs[i] = &Run{scenario: s, logger: logger, programs: programs}
+		runs[i] = &Run{scenario: s, logger: logger, executables: programs}
 	}
 	for _, r := range runs {
 		if !r.scenario.Parallel {
@@ -142,7 +142,7 @@ func (p Program) selectScenarios(args []string) ([]Scenario, error) {
 	}
 	var selected []Scenario
 	for _, s := range p.Scenarios {
-		if len(args) == 0 && !s.OnRequest || slices.ContainsFunc(args, s.matches) {
+		if len(args) == 0 && !s.OnlyIfNamed || slices.ContainsFunc(args, s.matches) {
 			selected = append(selected, s)
 		}
 	}
@@ -150,7 +150,7 @@ func (p Program) selectScenarios(args []string) ([]Scenario, error) {
 }
 
 func (s Scenario) matches(arg string) bool {
-	return s.Name == arg || !s.OnRequest && strings.HasPrefix(s.Name, arg+"/")
+	return s.Name == arg || !s.OnlyIfNamed && strings.HasPrefix(s.Name, arg+"/")
 }
 
 func (p Program) printUsage(flags *flag.FlagSet) {
@@ -159,7 +159,7 @@ func (p Program) printUsage(flags *flag.FlagSet) {
 	fmt.Fprintln(w, "Scenarios (those marked * run only if named; GROUP selects the others in GROUP/):")
 	for _, s := range p.Scenarios {
 		mark := " "
-		if s.OnRequest {
+		if s.OnlyIfNamed {
 			mark = "*"
 		}
 		fmt.Fprintf(w, "%s %-29s %s\n", mark, s.Name, s.Summary)

@@ -14,20 +14,20 @@ func TestSelectionAndExitCode(t *testing.T) {
 	program := Program{Name: "demo", Scenarios: []Scenario{
 		{Name: "parallel", Run: note, Parallel: true},
 		{Name: "group/a", Run: note},
-		{Name: "group/slow", Run: note, OnRequest: true},
-		{Name: "skip", OnRequest: true, Run: func(r *Run) { r.Skipf("unsupported") }},
-		{Name: "hang", OnRequest: true, Run: func(r *Run) { <-r.Context().Done() }},
-		{Name: "error", OnRequest: true, Run: func(r *Run) {
+		{Name: "group/slow", Run: note, OnlyIfNamed: true},
+		{Name: "skip", OnlyIfNamed: true, Run: func(r *Run) { r.Skipf("unsupported") }},
+		{Name: "hang", OnlyIfNamed: true, Run: func(r *Run) { <-r.Context().Done() }},
+		{Name: "error", OnlyIfNamed: true, Run: func(r *Run) {
 			r.Errorf("failed")
 			note(r)
 		}},
-		{Name: "fatal", OnRequest: true, Run: func(r *Run) {
+		{Name: "fatal", OnlyIfNamed: true, Run: func(r *Run) {
 			r.Cleanup(func() { trace = append(trace, "first") })
 			r.Cleanup(func() { trace = append(trace, r.Context().Err().Error()) })
 			r.Must(errors.New("failed"))
 			note(r)
 		}},
-		{Name: "panic", OnRequest: true, Run: func(r *Run) {
+		{Name: "panic", OnlyIfNamed: true, Run: func(r *Run) {
 			r.Cleanup(func() { note(r) })
 			panic("failed")
 		}},

@@ -14,19 +14,19 @@ import (
 	"time"
 )
 
-// shutdownGrace is how long a cancelled scenario may take to return and clean up. After that the
+// shutdownGracePeriod is how long a cancelled scenario may take to return and clean up. After that the
 // program panics and prints the stacks of all goroutines.
-const shutdownGrace = 3 * time.Minute
+const shutdownGracePeriod = 3 * time.Minute
 
 // A Run is one execution of a scenario. It collects failures and owns the scenario's resources.
 // Its methods are safe for concurrent use.
 type Run struct {
-	scenario Scenario
-	logger   *log.Logger
-	programs *builder
-	ctx      context.Context
-	failed   atomic.Bool
-	skipped  bool
+	scenario    Scenario
+	logger      *log.Logger
+	executables *executableBuilder
+	ctx         context.Context
+	failed      atomic.Bool
+	skipped     bool
 
 	mu       sync.Mutex
 	cleanups []func() // guarded by mu
@@ -50,9 +50,9 @@ func (r *Run) execute(ctx context.Context, timeout time.Duration) {
 	context.AfterFunc(r.ctx, func() {
 		select {
 		case <-done:
-		case <-time.After(shutdownGrace):
+		case <-time.After(shutdownGracePeriod):
 			debug.SetTraceback("all")
-			panic(fmt.Sprintf("%s is still running %v after: %v", r.Name(), shutdownGrace, context.Cause(r.ctx)))
+			panic(fmt.Sprintf("%s is still running %v after: %v", r.Name(), shutdownGracePeriod, context.Cause(r.ctx)))
 		}
 	})
 
@@ -68,11 +68,11 @@ func (r *Run) execute(ctx context.Context, timeout time.Duration) {
 	r.Logf("%s after %.1f s", result, time.Since(start).Seconds())
 }
 
-// Scope runs f with its own context and cleanup functions, and returns after those have run. A
+// RunInSubscope runs f with its own context and cleanup functions, and returns after those have run. A
 // failure within f fails the scenario but does not terminate the caller.
-func (r *Run) Scope(f func(*Run)) {
+func (r *Run) RunInSubscope(f func(*Run)) {
 	ctx, cancel := context.WithCancel(r.ctx)
-	inner := &Run{scenario: r.scenario, logger: r.logger, programs: r.programs, ctx: ctx}
+	inner := &Run{scenario: r.scenario, logger: r.logger, executables: r.executables, ctx: ctx}
 	inner.callAndCleanUp(f, cancel)
 	if inner.Failed() {
 		r.failed.Store(true)
@@ -81,19 +81,19 @@ func (r *Run) Scope(f func(*Run)) {
 
 // callAndCleanUp calls f, cancels the context and runs the cleanup functions.
 func (r *Run) callAndCleanUp(f func(*Run), cancel context.CancelFunc) {
-	r.call(func() { f(r) })
+	r.callInGoroutine(func() { f(r) })
 	if cause := context.Cause(r.ctx); cause != nil {
 		r.Errorf("%v", cause)
 	}
 	cancel()
 	for cleanup := r.popCleanup(); cleanup != nil; cleanup = r.popCleanup() {
-		r.call(cleanup)
+		r.callInGoroutine(cleanup)
 	}
 }
 
-// call runs f on a new goroutine, which Fatalf and Skipf can terminate, and waits for it. A panic
+// callInGoroutine runs f on a new goroutine, which Fatalf and Skipf can terminate, and waits for it. A panic
 // fails the scenario instead of the program, so that the cleanup functions still run.
-func (r *Run) call(f func()) {
+func (r *Run) callInGoroutine(f func()) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
@@ -150,7 +150,7 @@ func (r *Run) Logf(format string, args ...any) {
 // Errorf reports a failed check. The scenario continues.
 func (r *Run) Errorf(format string, args ...any) {
 	r.failed.Store(true)
-	r.Logf("ERROR%s: %s", callSites(), fmt.Sprintf(format, args...))
+	r.Logf("ERROR%s: %s", formatCallSites(), fmt.Sprintf(format, args...))
 }
 
 // Fatalf reports a failed check and terminates the calling goroutine after running its deferred
@@ -178,8 +178,8 @@ func (r *Run) Skipf(format string, args ...any) {
 // Failed reports whether a check has failed.
 func (r *Run) Failed() bool { return r.failed.Load() }
 
-// callSites returns the source positions of the callers in package main, innermost first.
-func callSites() string {
+// formatCallSites returns the source positions of the callers in package main, innermost first.
+func formatCallSites() string {
 	pcs := make([]uintptr, 32)
 	frames := runtime.CallersFrames(pcs[:runtime.Callers(1, pcs)])
 	var sites []string
