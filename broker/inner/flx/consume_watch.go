@@ -68,7 +68,7 @@ func (c *consumer) attach(l *core.Loop) {
 	}
 }
 
-// watchGroup waits for the group to be deleted, or for a seek to raise the shard's RevokedBelow
+// watchGroup waits for the group to be deleted, or for a seek to raise the shard's RevokedBelowSequence
 // above known. It notifies the client and, after a seek, watches again.
 func (c *consumer) watchGroup(l *core.Loop, sh *shard.Shard, known uint64) {
 	r := &shardRequest{consumer: c}
