@@ -87,8 +87,8 @@ func (s LoopStats) StalledSince(prev LoopStats) bool {
 	return waits && s.Tasks == prev.Tasks
 }
 
-// Metrics calls emit with the exported name and the value of each metric in s.
-func (s LoopStats) Metrics(emit func(name string, value float64)) {
+// EmitMetrics calls emit with the exported name and the value of each metric in s.
+func (s LoopStats) EmitMetrics(emit func(name string, value float64)) {
 	emit("felix_core_passes_total", float64(s.Passes))
 	emit("felix_core_tasks_total", float64(s.Tasks))
 	emit("felix_core_wakes_total", float64(s.Wakeups))

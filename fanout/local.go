@@ -63,8 +63,8 @@ type Counters struct {
 	LaggedSubscriptions  atomic.Uint64 // subscriptions ended by EndOnDrop
 }
 
-// Metrics calls emit with the exported name and the value of each metric.
-func (c *Counters) Metrics(emit func(name string, value float64)) {
+// EmitMetrics calls emit with the exported name and the value of each metric.
+func (c *Counters) EmitMetrics(emit func(name string, value float64)) {
 	emit("felix_event_frames_sealed_total", float64(c.FramesSealed.Load()))
 	emit("felix_event_encodes_total", float64(c.FramesEncoded.Load()))
 	emit("felix_sub_queue_enqueued_total", float64(c.FramesDelivered.Load()))

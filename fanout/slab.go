@@ -243,8 +243,8 @@ func (p *SlabPool) InUseBytes() int64 { return p.inUseBytes.Load() }
 // RingBytes returns the total size of the slabs that are in rings. It is included in InUseBytes.
 func (p *SlabPool) RingBytes() int64 { return p.ringBytes.Load() }
 
-// Metrics calls emit with the exported name and the value of each memory metric.
-func (p *SlabPool) Metrics(emit func(name string, value float64)) {
+// EmitMetrics calls emit with the exported name and the value of each memory metric.
+func (p *SlabPool) EmitMetrics(emit func(name string, value float64)) {
 	held, rings := float64(p.InUseBytes()), float64(p.RingBytes())
 	emit("felix_event_bytes_held", held)
 	emit("felix_replay_ring_bytes", rings)

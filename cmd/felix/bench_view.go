@@ -34,7 +34,7 @@ func newBenchView(a *app, c load.Config, broker *benchBroker) *benchView {
 // printHeader prints the machine and the benchmark configuration. It prints nothing for JSON
 // output, where the report contains this information.
 func (v *benchView) printHeader(ctx context.Context) error {
-	if v.app.outputFormat == "json" {
+	if v.app.isStructuredOutput() {
 		return nil
 	}
 	m, c, w := load.ThisMachine(), v.config, v.app.stdout

@@ -22,7 +22,7 @@ import (
 )
 
 // maxOIDCDiscoveryBytes limits the discovery document that is read from an identity provider.
-const maxOIDCDiscoveryBytes = 256 << 20
+const maxOIDCDiscoveryBytes = 1 << 20
 
 // A savedLogin holds the identity provider settings and the tokens that `felix login` saves in a
 // context.

@@ -22,7 +22,7 @@ type errorFieldRefs struct {
 
 // encodeOrDecodeErrorFields encodes or decodes the optional "code", "retry" and "detail" fields.
 // The last two are ignored if there is no code.
-func (f *fieldCodec) errorFields(p errorFieldRefs) {
+func (f *fieldCodec) encodeOrDecodeErrorFields(p errorFieldRefs) {
 	if f.input == nil {
 		f.writeErrorFields(p)
 		return

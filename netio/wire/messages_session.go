@@ -134,7 +134,7 @@ func (m *Error) encodeOrDecode(f *fieldCodec) {
 
 // encodeOrDecodeErrorFields encodes or decodes the code, retry class and detail of m.
 func (m *Error) encodeOrDecodeErrorFields(f *fieldCodec) {
-	f.errorFields(errorFieldRefs{
+	f.encodeOrDecodeErrorFields(errorFieldRefs{
 		code:             &m.Code,
 		codeName:         &m.CodeName,
 		retry:            &m.Retry,

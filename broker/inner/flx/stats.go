@@ -117,9 +117,9 @@ func (s *Server) Stats() Stats {
 	return st
 }
 
-// Metrics calls emit for each of the server's metrics, with its Prometheus name and labels. It may
+// EmitMetrics calls emit for each of the server's metrics, with its Prometheus name and labels. It may
 // emit a name several times, such as once per core, and the caller must sum those values.
-func (s *Server) Metrics(emit func(name string, value float64)) {
+func (s *Server) EmitMetrics(emit func(name string, value float64)) {
 	count := func(name string, value uint64) { emit(name, float64(value)) }
 	gauge := func(name string, value int64) { emit(name, float64(max(value, 0))) }
 	st, c, conns := s.Stats(), &s.counters, s.listener.Stats()

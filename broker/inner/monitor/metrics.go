@@ -93,17 +93,17 @@ func (m *Monitor) Collect() SampleSet {
 	if n := config.Node(); n != nil {
 		n.EmitMetrics(emit)
 	}
-	config.Server.Metrics(emit)
-	config.Slabs.Metrics(emit)
+	config.Server.EmitMetrics(emit)
+	config.Slabs.EmitMetrics(emit)
 	config.Catalog.Counts().EmitMetrics(emit)
 	for _, host := range config.Hosts {
-		host.FanoutCounters().Metrics(emit)
-		host.GroupCounters().Metrics(emit)
-		host.CacheCounters().Metrics(emit)
+		host.FanoutCounters().EmitMetrics(emit)
+		host.GroupCounters().EmitMetrics(emit)
+		host.CacheCounters().EmitMetrics(emit)
 	}
 	for _, loop := range config.Loops {
 		stats := loop.StatsOffCore()
-		stats.Metrics(withLabel(emit, "core", uint64(stats.ID)))
+		stats.EmitMetrics(withLabel(emit, "core", uint64(stats.ID)))
 	}
 	for _, lane := range config.Store.Stats() {
 		emit := withLabel(emit, "lane", lane.ID)

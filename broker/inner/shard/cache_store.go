@@ -73,8 +73,8 @@ type CacheCounters struct {
 
 var cacheOpNames = [...]string{"get", "put", "delete", "counter_get", "counter_add"}
 
-// Metrics calls emit with the metric name and current value of each counter.
-func (c *CacheCounters) Metrics(emit func(name string, value float64)) {
+// EmitMetrics calls emit with the metric name and current value of each counter.
+func (c *CacheCounters) EmitMetrics(emit func(name string, value float64)) {
 	for op, name := range cacheOpNames {
 		emit(`felix_cache_requests_total{op="`+name+`"}`, float64(c.Requests[op].Load()))
 	}

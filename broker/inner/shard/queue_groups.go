@@ -72,8 +72,8 @@ type GroupCounters struct {
 	PollsAtInFlightLimit atomic.Uint64 // polls that got no records because of the in-flight limit
 }
 
-// Metrics calls emit with the metric name and current value of each counter.
-func (c *GroupCounters) Metrics(emit func(name string, value float64)) {
+// EmitMetrics calls emit with the metric name and current value of each counter.
+func (c *GroupCounters) EmitMetrics(emit func(name string, value float64)) {
 	emit("felix_group_records_total", float64(c.Delivered.Load()))
 	emit("felix_group_redeliveries_total", float64(c.Redelivered.Load()))
 	emit("felix_group_settled_total", float64(c.Settled.Load()))

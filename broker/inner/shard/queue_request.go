@@ -188,7 +188,7 @@ type GroupRequest struct {
 // byteLimit returns the effective size limit for a poll's records.
 func (r *GroupRequest) byteLimit() int { return min(cmp.Or(r.MaxBytes, MaxReadBytes), MaxReadBytes) }
 
-// A GroupSettlement applies an Ack, Nack, Extend, StartAttempt or ReleasePrefetched to the records [From, To) of one
+// A GroupSettlement applies an ack, nack, extension, attempt start or release to the records [From, To) of one
 // delivery. Records for which the operation is invalid are skipped. The request fields have the
 // same meaning as in GroupRequest.
 type GroupSettlement struct {
