@@ -67,7 +67,8 @@ func (s *Server) leaderOf(shard *shard.Shard) (owner wire.ShardOwnerHint, ok boo
 		return owner, false
 	}
 	b := (*c).EndpointFor(route)
-	return wire.ShardOwnerHint{NodeID: b.NodeID, Addr: b.Addr, Generation: service.LeaderGeneration(shard, uint64(route.Term))}, true
+	generation := service.LeaderGeneration(shard, uint64(route.Term))
+	return wire.ShardOwnerHint{NodeID: b.NodeID, Addr: b.Addr, Generation: generation}, true
 }
 
 // cachedLeaderOf is Server.leaderOf with a per-core cache, for the acks of forwarded publishes.

@@ -160,11 +160,24 @@ func (sub *subscription) cursor() service.SubscriptionCursor {
 // info describes the subscription. It must be called on the shard's loop.
 func (sub *subscription) info(now time.Duration, v shard.SubscriptionView) service.SubscriptionInfo {
 	return service.SubscriptionInfo{
-		SubscriptionCursor: sub.cursor(),
-		SubscriptionID:     sub.ID, ConnectionID: sub.conn.id, RemoteAddr: sub.conn.transport.RemoteAddr().String(),
-		Principal: sub.client.session.Principal, ClientName: sub.client.session.ClientName, DequeuedRecords: v.TakenRecords, NextRecordAppendMicros: v.OldestUnreadMicros,
-		OverflowPolicy: sub.Policy, State: sub.stateName(v.State), QueueDepth: v.QueuedFrames, QueueCapacity: sub.QueueFrames, DroppedRecords: v.DroppedRecords,
-		NextOffset: v.Position, TailOffset: v.Tail, LagRecords: v.LagRecords, LagBytes: v.LagBytes, Age: now - sub.registeredAt,
+		SubscriptionCursor:     sub.cursor(),
+		SubscriptionID:         sub.ID,
+		ConnectionID:           sub.conn.id,
+		RemoteAddr:             sub.conn.transport.RemoteAddr().String(),
+		Principal:              sub.client.session.Principal,
+		ClientName:             sub.client.session.ClientName,
+		DequeuedRecords:        v.TakenRecords,
+		NextRecordAppendMicros: v.OldestUnreadMicros,
+		OverflowPolicy:         sub.Policy,
+		State:                  sub.stateName(v.State),
+		QueueDepth:             v.QueuedFrames,
+		QueueCapacity:          sub.QueueFrames,
+		DroppedRecords:         v.DroppedRecords,
+		NextOffset:             v.Position,
+		TailOffset:             v.Tail,
+		LagRecords:             v.LagRecords,
+		LagBytes:               v.LagBytes,
+		Age:                    now - sub.registeredAt,
 	}
 }
 

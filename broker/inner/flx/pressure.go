@@ -35,7 +35,8 @@ func (s *Server) Pressure() Pressure {
 				Max: int64(limits.Connections)},
 			{Resource: "clients from one address", Setting: "max_connections_per_ip", Used: s.listener.MaxClientsFromOneIP(),
 				Max: int64(limits.ConnectionsPerIP)},
-			{Resource: "TCP connections", Setting: health.OpenFilesSetting, Used: conns.TCPConnections, Max: netio.MaxTCPConnections()},
+			{Resource: "TCP connections", Setting: health.OpenFilesSetting, Used: conns.TCPConnections,
+				Max: netio.MaxTCPConnections()},
 		},
 		Rejections: s.service.Rejections(), QuotaHits: s.service.TakeQuotaHits(),
 	}

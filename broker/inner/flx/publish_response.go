@@ -30,7 +30,9 @@ func (p *publish) appendResponse(dst []byte) []byte {
 		}
 		if p.Forwarded && st.flags.Has(wire.FlagAckOwner) {
 			if owner := st.conn.coreState.cachedLeaderOf(p.Shard); owner.NodeID != "" {
-				return wire.AppendAck(dst, &wire.Ack{RequestID: p.requestID, Owner: &owner, Offset: p.BaseOffset, HasOffset: hasOffset})
+				return wire.AppendAck(dst, &wire.Ack{
+					RequestID: p.requestID, Owner: &owner, Offset: p.BaseOffset, HasOffset: hasOffset,
+				})
 			}
 		}
 		return wire.AppendAckOK(dst, p.requestID, p.BaseOffset, hasOffset)

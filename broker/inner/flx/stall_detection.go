@@ -92,7 +92,8 @@ func (s *Server) CheckSubscribers() (stalled []StalledSubscriber) {
 			}
 			stalled = append(stalled, StalledSubscriber{
 				SubscriptionCursor: sub.cursor(), Peer: sub.conn.transport.RemoteAddr().String(), State: st.State.String(),
-				QueuedFrames: st.QueuedFrames, NextOffset: st.Next, DequeuedRecords: st.TakenRecords, NewlyStalled: !before.stalled,
+				QueuedFrames: st.QueuedFrames, NextOffset: st.Next, DequeuedRecords: st.TakenRecords,
+				NewlyStalled: !before.stalled,
 			})
 		}
 		sub.lastSnapshot = now
