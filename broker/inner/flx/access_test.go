@@ -72,6 +72,7 @@ func codeOf(response wire.Message) wire.Code {
 // for another tenant, and with an expired session. It does so on a healthy broker, a broker with a
 // failed disk, and a draining broker.
 func TestEveryRequestIsAuthorized(t *testing.T) {
+	t.Parallel()
 	for name, need := range requestRequirements {
 		if _, ok := requestsByType("t1")[name]; !ok && need.Actions != 0 && name != "serve" {
 			t.Errorf("no request of type %s is sent here", name)
@@ -167,6 +168,7 @@ func TestEveryRequestIsAuthorized(t *testing.T) {
 // TestEveryMessageNeedsAToken sends each type of message as the first frame of a stream, and after
 // an invalid token.
 func TestEveryMessageNeedsAToken(t *testing.T) {
+	t.Parallel()
 	f := startServer(t, fixtureOptions{auto: true, change: func(c *testConfig) { c.Sessions = tokenSessions() }})
 	dead := issueToken(t, "ann", time.Now(), -time.Second)
 	all := requestsByType("t1")

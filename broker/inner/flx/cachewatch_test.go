@@ -194,6 +194,7 @@ func TestWatches(t *testing.T) {
 
 // A watcher that does not read receives a resume offset, and misses no change if it resumes there.
 func TestWatchLagged(t *testing.T) {
+	t.Parallel()
 	f := startServer(t, fixtureOptions{log: true})
 	f.createPeopleCache(1)
 	p, k := f.connect(), f.connect().openAuthenticated()

@@ -265,6 +265,7 @@ func TestTooManyCalls(t *testing.T) {
 
 // The broker stops reading from a client that does not read the errors for its serve frames.
 func TestRejectedResponderGetsBackpressure(t *testing.T) {
+	t.Parallel()
 	f := startServer(t, fixtureOptions{})
 	p := f.connect()
 	k := p.openCaller()

@@ -150,6 +150,7 @@ func TestInvalidConsumerRequestsAreRejected(t *testing.T) {
 // TestConsumerReadsTheLog consumes records that are no longer in memory, and records that are
 // larger than a claim.
 func TestConsumerReadsTheLog(t *testing.T) {
+	t.Parallel()
 	_, p := startGroups(t, fixtureOptions{})
 	const records = 40
 	for i := range records {

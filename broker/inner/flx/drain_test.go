@@ -89,6 +89,7 @@ func TestDrainRejectsNewStreams(t *testing.T) {
 }
 
 func TestDrainDoesNotWaitForAPeerThatDoesNotRead(t *testing.T) {
+	t.Parallel()
 	f := startServer(t, fixtureOptions{})
 	f.createStream("updates", 1, fanout.DropNew)
 	p := f.connect()

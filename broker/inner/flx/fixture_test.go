@@ -8,11 +8,14 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
+	"flag"
+	"fmt"
 	"io"
 	"math/big"
 	"net"
 	"net/netip"
 	"path/filepath"
+	"runtime"
 	"strings"
 	"testing"
 	"time"
@@ -33,7 +36,11 @@ import (
 	"felix/wal/record"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+func TestMain(m *testing.M) {
+	// Parallel tests mostly wait for timeouts and flow control. The command line can override this value.
+	flag.Set("test.parallel", fmt.Sprint(max(4, runtime.GOMAXPROCS(0))))
+	goleak.VerifyTestMain(m)
+}
 
 // testTimeout limits every wait in these tests. It is far longer than a loaded machine needs.
 const testTimeout = 30 * time.Second

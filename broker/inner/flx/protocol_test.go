@@ -424,6 +424,7 @@ func TestAuthTimeout(t *testing.T) {
 }
 
 func TestFullPublishWindowPausesTheReader(t *testing.T) {
+	t.Parallel()
 	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.PublishWindow = 4 }})
 	f.createStream("updates", 1, fanout.DropNew)
 	k := f.connect().openAuthenticated()
@@ -482,6 +483,7 @@ func TestLargeFrames(t *testing.T) {
 
 // An incomplete frame holds shared memory, so its stream ends if the rest does not arrive.
 func TestIncompleteFrameTimesOut(t *testing.T) {
+	t.Parallel()
 	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.FrameTimeout = 50 * time.Millisecond }})
 	f.createStream("updates", 1, fanout.DropNew)
 	p := f.connect()

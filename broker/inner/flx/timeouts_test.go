@@ -85,6 +85,7 @@ func (d hungDisk) Write(file wal.File, bufs [][]byte, off int64, sync bool) erro
 // Cache, group and commit requests time out on a hung disk, with an error that names the affected
 // object. Their changes are applied later.
 func TestHungDisk(t *testing.T) {
+	t.Parallel()
 	var gate atomic.Pointer[chan struct{}]
 	f := startServer(t, fixtureOptions{log: true, cores: 1, disk: func(b wal.Backend) wal.Backend { return hungDisk{b, &gate} },
 		change: func(c *testConfig) { c.Limits.AckWait = 200 * time.Millisecond }})
@@ -229,6 +230,7 @@ func TestQueueStalled(t *testing.T) {
 // When an idempotent batch is rejected for lack of a slot, all later batches get the same error
 // until it is resent. None gets sequence_gap.
 func TestQueueWaitKeepsSequences(t *testing.T) {
+	t.Parallel()
 	f := startServer(t, fixtureOptions{cores: 1, change: func(c *testConfig) { c.Limits.Slots, c.Limits.QueueWait = 1, time.Second }})
 	f.createStream("updates", 1, fanout.DropNew)
 	k := f.connect().openAuthenticated()

@@ -64,6 +64,7 @@ func TestResponsesDoNotAccumulate(t *testing.T) {
 }
 
 func TestUnreadResponsesResetTheStream(t *testing.T) {
+	t.Parallel()
 	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.ResponseTimeout = 50 * time.Millisecond }})
 	f.createStream("updates", 1, fanout.DropNew)
 	p := f.connect()
