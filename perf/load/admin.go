@@ -39,7 +39,8 @@ func (f Felix) AdminRequest(ctx context.Context, method, path string, body any) 
 	return nil, err
 }
 
-// adminClient returns a REST client for f.Admin that leaves no idle connection behind.
+// adminClient returns a REST client for f.AdminAddr. The client closes its connection after each
+// request.
 func (f Felix) adminClient() *api.Client {
 	c := &api.Client{BaseURL: f.AdminAddr, Token: f.AdminToken, Transport: f.AdminTransport, DisableKeepAlives: true}
 	if !strings.Contains(c.BaseURL, "://") {
@@ -105,8 +106,8 @@ func (f Felix) collectionPath(kind string) string {
 	return api.NamespacePath(f.Tenant, f.Namespace) + "/" + kind + "s"
 }
 
-// countersByMetricName maps the broker's Prometheus metrics to Counters. Series that map to the same
-// Counter, such as those of different cores and lanes, are summed.
+// countersByMetricName maps the names of the broker's Prometheus metrics to counter names. Series
+// that map to the same counter, such as the series of different cores and lanes, are summed.
 var countersByMetricName = map[string]CounterName{
 	"process_start_time_seconds":             ProcessStartTime,
 	"process_cpu_seconds_total":              CPUSeconds,

@@ -13,16 +13,17 @@ import (
 	"felix/client"
 )
 
-// A cacheClient is a Publisher that sends cache requests, one at a time. No other client writes its
-// keys, so each key must finally hold the value of its last acknowledged put. Counters are shared
-// by all clients.
+// A cacheClient is a Publisher that sends cache requests, one at a time. Each client writes its own
+// keys, so after the run each key must hold the value of the client's last acknowledged put. In
+// ScenarioCounter, all clients add to the same counters instead.
 type cacheClient struct {
 	cache         *client.Cache
 	sendRequest   func(ctx context.Context, key int, value []byte) error
 	keys          []string
 	clientIndex   int
 	reportOutcome OutcomeFunc
-	// by key index: prefix of the last acknowledged value; nil if none or unknown
+	// lastPutPrefixes holds, for each key, the prefix of the last acknowledged value. An element is
+	// nil if the key has no value or if the outcome of its last put is unknown.
 	lastPutPrefixes [][]byte
 	mismatchedGets  int // number of gets that returned an unexpected value
 }
@@ -87,7 +88,8 @@ func (k *cacheClient) Publish(ctx context.Context, batchID, key int, records [][
 // Flush returns immediately, because Publish is synchronous.
 func (k *cacheClient) Flush(context.Context) error { return nil }
 
-// startWatch starts a watch on all keys of the cache and returns a Receive for its changes.
+// startWatch starts a watch on all keys of the cache and returns a ReceiveFunc that delivers the
+// changes.
 func (s *felixStream) startWatch(ctx context.Context, c *client.Client) (ReceiveFunc, error) {
 	watching, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	// The cache is empty, so the first change must be the Synced marker, which confirms that the
@@ -123,7 +125,7 @@ func (s *felixStream) startWatch(ctx context.Context, c *client.Client) (Receive
 	}, nil
 }
 
-// CheckFinalState implements Checker.
+// CheckFinalState implements FinalStateChecker.
 func (s *felixStream) CheckFinalState(ctx context.Context, b *FinalCounts) error {
 	switch {
 	case s.config.Scenario == ScenarioQueue:

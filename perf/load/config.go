@@ -11,7 +11,7 @@ type Scenario string
 
 const (
 	ScenarioPublish Scenario = "pub" // publishers only
-	// publishers and subscribers of all shards; measures end-to-end latency
+	// ScenarioEndToEnd runs publishers and subscribers, and measures end-to-end latency.
 	ScenarioEndToEnd Scenario = "e2e"
 	ScenarioFanOut   Scenario = "fanout" // few publishers, many subscribers
 
@@ -76,29 +76,30 @@ const (
 )
 
 // Config describes a benchmark. Zero fields are not replaced by defaults, so start with the result
-// of Defaults and modify it.
+// of DefaultConfig and modify it.
 type Config struct {
 	Scenario Scenario `json:"scenario"`
 
-	// RecordsPerSec is the target number of records per second over all publishers (open loop). Zero selects
-	// a closed loop, in which each publisher sends as fast as InFlightBatches allows.
+	// RecordsPerSec is the target rate of all publishers together (open loop). Zero selects a
+	// closed loop, in which each publisher sends as fast as InFlightBatches allows.
 	RecordsPerSec float64 `json:"rate"`
 	// Publishers is the number of concurrent publishers or cache clients.
 	Publishers int `json:"publishers"`
-	// InFlightBatches is the maximum number of unacknowledged batches per publisher. If InFlightBatches and Batch
-	// are both 1, the publisher uses the synchronous publish call. In the Queue scenario, a batch
-	// stays in flight until consumers have finished as many jobs as it contains.
+	// InFlightBatches is the maximum number of unacknowledged batches per publisher. If
+	// InFlightBatches and BatchRecords are both 1, the publisher uses the synchronous publish call.
+	// In ScenarioQueue, a batch stays in flight until consumers have finished as many jobs as the
+	// batch contains.
 	InFlightBatches int `json:"in_flight"`
-	// NoAcks publishes without requesting acks. InFlightBatches is then ignored.
+	// NoAcks makes publishers send without requesting acks. InFlightBatches is then ignored.
 	NoAcks bool `json:"unacked"`
-	// PayloadBytes is the length of each payload in bytes. End-to-end latency is measured only if Size is
-	// at least TimestampHeaderBytes.
+	// PayloadBytes is the length of each payload. End-to-end latency is measured only if
+	// PayloadBytes is at least TimestampHeaderBytes.
 	PayloadBytes int `json:"size"`
 	// BatchRecords is the number of records published together.
 	BatchRecords int `json:"batch"`
-	// KeysPerPublisher is the number of keys that each publisher cycles through. Zero publishes records without
-	// a key, which all go to shard 0. In the Count scenario, it is the number of counters, which
-	// all clients share.
+	// KeysPerPublisher is the number of keys that each publisher cycles through. If it is zero,
+	// records have no key and all go to shard 0. In ScenarioCounter, it is the number of counters,
+	// which all clients share.
 	KeysPerPublisher int `json:"keys"`
 
 	// Stream names an existing stream to use. If it is empty, each run creates a temporary stream
@@ -107,8 +108,8 @@ type Config struct {
 	Shards     int        `json:"shards"`
 	Durability Durability `json:"durability"`
 
-	// Subscribers is the number of subscribers, consumers or watchers. Slow is how many of the
-	// subscribers never read; the others read the whole stream.
+	// Subscribers is the number of subscribers, consumers or watchers. SlowSubscribers is how many
+	// of the subscribers never read; the others read the whole stream.
 	Subscribers     int `json:"subscribers"`
 	SlowSubscribers int `json:"slow"`
 	// WorkersPerConsumer is the number of jobs that each consumer processes concurrently.
@@ -135,8 +136,8 @@ type Config struct {
 	OnProgress func(Progress) `json:"-"`
 }
 
-// receiverCount returns the number of subscribers, including slow ones, or the total number of
-// workers in the Queue scenario.
+// receiverCount returns the number of subscribers, including slow subscribers. In ScenarioQueue, it
+// returns the total number of workers of all consumers.
 func (c Config) receiverCount() int {
 	if c.Scenario == ScenarioQueue {
 		return c.Subscribers * c.WorkersPerConsumer

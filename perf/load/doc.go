@@ -5,12 +5,12 @@
 //	report, err := load.Run(ctx, target, load.DefaultConfig(load.ScenarioPublish))
 //
 // The package implements scheduling, in-flight windows, latency histograms and
-// validation. A [Target] implements the transport: [FelixTarget] uses the public Go
+// validation. A [Target] implements the transport: [Felix] uses the public Go
 // client, and perf/harness/matrix has a Target for NATS.
 //
 //	schedule -> publisher -> Target ... broker ... Target -> reader
 //	                ^          |          |                    |
-//	                +- Settle -+       Counters        offsets, timestamps
+//	                +- outcome +       Counters        offsets, timestamps
 //	                |                     |                    |
 //	                +------> samples, validation, Report <-----+
 //
@@ -20,9 +20,9 @@
 //     tenth of the measured period. Samples are taken about once per second, and
 //     at least ten times per run. Records are counted by the broker's metrics if
 //     these are available, and otherwise by acks.
-//   - In an open loop (Rate > 0), each batch has a fixed scheduled time. Latency
+//   - In an open loop (RecordsPerSec > 0), each batch has a fixed scheduled time. Latency
 //     from that time is corrected for coordinated omission; latency from the call
-//     of Publish is not. In a closed loop (Rate = 0), both start at the call, and
+//     of Publish is not. In a closed loop (no rate), both start at the call, and
 //     they do not predict latency under a load that arrives at its own pace.
 //   - A cache client sends one request at a time. Each response counts as the
 //     ack of a batch of one record.
@@ -36,7 +36,7 @@
 //
 // # Validation
 //
-// A run is void, meaning that its results are invalid, unless all of the
+// A run is invalid ("void" in reports) unless all of the
 // following hold. The report lists each violation.
 //
 //  1. The broker's count of appended records agrees with the generator's, and
@@ -50,8 +50,8 @@
 //     the broker counted every record.
 //  5. At least one record was acknowledged or received in the measured period.
 //
-// An interruption or a rejected record is reported as a note, and does not by
-// itself make a run void.
+// An interruption or a rejected record is reported as a warning, and does not by
+// itself make a run invalid.
 //
 // # Threading
 //

@@ -26,9 +26,10 @@ type Felix struct {
 	// Config.Stream must name an existing stream, and the results are not checked against the
 	// broker's metrics.
 	AdminAddr string
-	// AdminTransport sends the requests to Admin. Nil means http.DefaultTransport.
+	// AdminTransport sends the requests to AdminAddr. Nil means http.DefaultTransport.
 	AdminTransport http.RoundTripper
-	// AdminToken returns the bearer token for a request to Admin. Nil means Token.
+	// AdminToken returns the bearer token for a request to AdminAddr. If it is nil, the Token field
+	// is used.
 	AdminToken func(context.Context) (string, error)
 	// CAFile is the path of a PEM file with the trusted CA certificates. If it is empty, the system
 	// roots are used.
@@ -51,9 +52,9 @@ const (
 	maxReaderClients = 64
 	// clientRetryTimeout is how long the client retries a request.
 	clientRetryTimeout = 15 * time.Second
-	// bufferBytesPerConnection is the maximum that the client and the kernel buffer per connection: 4 client
-	// streams of 4 MiB for publishing, a send window of 64 MiB, and 14 MiB in the buffers of both
-	// sockets.
+	// bufferBytesPerConnection is the maximum amount of data that the client and the kernel buffer
+	// for one connection. It is the sum of four 4 MiB client streams for publishing, a 64 MiB send
+	// window, and 14 MiB of socket buffers at the two ends.
 	bufferBytesPerConnection = (16 + 64 + 14) << 20
 )
 
@@ -118,8 +119,8 @@ type felixStream struct {
 	slowSubscriberClients []*client.Client // one client per slow subscriber; guarded by mu
 
 	cacheClients   []*cacheClient  // cache scenarios: one per publisher
-	consumerGroups []*client.Group // Queue scenario: one per consumer
-	stopWatches    []func()        // Watch scenario: one per watcher
+	consumerGroups []*client.Group // ScenarioQueue: one per consumer
+	stopWatches    []func()        // ScenarioWatch: one per watcher
 }
 
 // Dial returns a new client for the broker. The client uses one connection per broker core, and the
@@ -176,7 +177,7 @@ func (s *felixStream) NewPublisher(ctx context.Context, index int, keys []string
 	return p, nil
 }
 
-// outcomeFromError classifies a client error as Rejected or Unknown.
+// outcomeFromError classifies a client error as Rejected or OutcomeUnknown.
 func outcomeFromError(err error) PublishOutcome {
 	var rejection *client.Error
 	if errors.As(err, &rejection) && rejection.Retry != client.RetryOutcomeUnknown {
@@ -191,7 +192,7 @@ type felixPublisher struct {
 	publisher    *client.Publisher
 	synchronous  bool                      // use the blocking Publish call, with one record in flight
 	optionsByKey [][]client.PublishOption  // indexed by key index + 1; element 0 means no key
-	ackCallbacks []func(client.Ack, error) // indexed by token
+	ackCallbacks []func(client.Ack, error) // indexed by batch ID
 }
 
 func (p *felixPublisher) Publish(ctx context.Context, batchID, key int, records [][]byte) {

@@ -23,12 +23,12 @@ type latencyRecorder struct {
 	openLoop bool
 	stripes  [histogramStripeCount]struct {
 		mu    sync.Mutex
-		since latencyHistograms // recorded since the last call of collect
+		since latencyHistograms // recorded since the last call of mergeStripes
 	}
 
-	// These fields are owned by the goroutine that calls collect.
+	// These fields are owned by the goroutine that calls mergeStripes.
 	total        latencyHistograms
-	lastInterval latencyHistograms // gathered by the last call of collect
+	lastInterval latencyHistograms // gathered by the last call of mergeStripes
 }
 
 type latencyHistograms struct{ corrected, uncorrected *hdrhistogram.Histogram }
@@ -71,7 +71,8 @@ func (r *latencyRecorder) addCorrected(stripe int, corrected, n int64) {
 	s.mu.Unlock()
 }
 
-// mergeStripes drains the stripes into r.interval, replacing its contents, and adds them to r.total.
+// mergeStripes moves the latencies of all stripes into r.lastInterval, replacing its contents, and
+// also adds them to r.total.
 func (r *latencyRecorder) mergeStripes() {
 	r.lastInterval.reset()
 	for i := range r.stripes {

@@ -26,7 +26,8 @@ func (c Config) maxBatchesInFlight() int {
 // A sendSchedule assigns each batch a fixed send time in an open-loop run. Batches are evenly spaced
 // and assigned to the publishers round-robin, so that publishers do not send in bursts.
 type sendSchedule struct {
-	// time between consecutive batches over all publishers; 0 in a closed loop
+	// intervalNanos is the time between consecutive batches of all publishers together. It is 0 in
+	// a closed loop.
 	intervalNanos float64
 	publishers    int
 }
@@ -46,8 +47,8 @@ func (s sendSchedule) sendTimeNanos(i, k int) int64 {
 	return int64(s.intervalNanos * (float64(k)*float64(s.publishers) + float64(i)))
 }
 
-// A publisher sends batches to a Publisher according to the schedule and the in-flight window, and
-// counts their outcomes.
+// A publisher generates batches, sends them to the target's Publisher, and counts their outcomes.
+// It follows the send schedule and limits the number of batches in flight.
 type publisher struct {
 	run             *run
 	index           int
@@ -55,24 +56,24 @@ type publisher struct {
 	payloads        [][]byte
 	flushErr        error // valid after publishLoop has returned
 
-	// inFlightBatches holds the in-flight batches, indexed by token. A slot belongs to the publishing
-	// goroutine until it calls Publish, and to settle afterwards.
+	// inFlightBatches is indexed by batch ID. An element belongs to the publishing goroutine until
+	// that goroutine calls Publish, and to recordOutcome afterwards.
 	inFlightBatches []inFlightBatch
-	freeBatchIDs    []int // free tokens owned by the publishing goroutine
+	freeBatchIDs    []int // owned by the publishing goroutine
 
 	offeredRecords atomic.Int64 // records passed to Publish; written only by the publishing goroutine
 
 	mu               sync.Mutex
-	releasedBatchIDs []int // tokens released by settle; guarded by mu, like the fields below
+	releasedBatchIDs []int // IDs of completed batches; guarded by mu, like the fields below
 	awaitingWake     bool  // the publishing goroutine is waiting on wake
 	wake             chan struct{}
 	counts           publishCounts
 }
 
-// A inFlightBatch holds the timestamps of an in-flight batch.
+// An inFlightBatch holds the timestamps of a batch whose outcome has not been reported yet.
 type inFlightBatch struct {
 	scheduledAtNanos, sentAtNanos int64       // scheduled and actual send time, on the run's clock
-	inFlight                      atomic.Bool // true between the calls of Publish and settle
+	inFlight                      atomic.Bool // true between the calls of Publish and recordOutcome
 }
 
 // publishCounts counts published records by outcome.
@@ -146,7 +147,7 @@ func (p *publisher) publishLoop(drainCtx context.Context, stop <-chan struct{}) 
 		p.send(drainCtx, batchID, k, scheduledAt, now)
 	}
 	p.flushErr = p.targetPublisher.Flush(drainCtx)
-	for { // Do not rely on the target's Flush to have settled every batch.
+	for { // Do not rely on the target's Flush to have reported every outcome.
 		p.mu.Lock()
 		p.awaitingWake = p.counts.settledRecords() < p.offeredRecords.Load()
 		waiting := p.awaitingWake
@@ -187,8 +188,8 @@ func sleep(ctx context.Context, stop <-chan struct{}, d time.Duration) bool {
 	return false
 }
 
-// acquireBatchID blocks until a slot in the window is free and returns its token. ok is false if the
-// run ends first.
+// acquireBatchID blocks until another batch may be in flight, and returns an unused ID for that
+// batch. ok is false if the run ends first.
 func (p *publisher) acquireBatchID(drainCtx context.Context, stop <-chan struct{}) (batchID int, ok bool) {
 	for len(p.freeBatchIDs) == 0 {
 		p.mu.Lock()
@@ -212,7 +213,7 @@ func (p *publisher) acquireBatchID(drainCtx context.Context, stop <-chan struct{
 	return batchID, true
 }
 
-// send publishes batch k.
+// send timestamps the payloads and publishes them as this publisher's k-th batch.
 func (p *publisher) send(drainCtx context.Context, batchID, k int, scheduledAt, now int64) {
 	c := &p.run.config
 	s := &p.inFlightBatches[batchID]
@@ -231,8 +232,9 @@ func (p *publisher) send(drainCtx context.Context, batchID, k int, scheduledAt, 
 	p.targetPublisher.Publish(drainCtx, batchID, key, p.payloads)
 }
 
-// recordOutcome records the outcome of a batch and frees its slot, unless the Queue scenario must hold the
-// slot until the jobs are finished. It implements Settle.
+// recordOutcome is the publisher's OutcomeFunc. It counts the outcome of a batch and releases the
+// batch's ID for reuse. In ScenarioQueue, the ID of an acknowledged batch is released later, by
+// jobBackpressure.
 func (p *publisher) recordOutcome(batchID int, outcome PublishOutcome, at time.Time) {
 	r := p.run
 	if !p.inFlightBatches[batchID].inFlight.Swap(false) {
@@ -283,26 +285,27 @@ func (p *publisher) unlockAndWake() {
 	}
 }
 
-// A jobBackpressure applies backpressure from queue consumers to publishers. An acknowledged batch keeps
-// its slot in the publisher's window until consumers have finished as many jobs as the batch
-// contains.
+// A jobBackpressure keeps publishers from running ahead of queue consumers. An acknowledged batch
+// still counts as in flight until consumers have finished as many jobs as the batch contains.
 type jobBackpressure struct {
 	mu                sync.Mutex
-	finishedJobs      int64             // finished jobs that have not yet released a slot
-	unfinishedBatches []unfinishedBatch // slots of acknowledged batches, oldest first
+	finishedJobs      int64             // finished jobs that have not yet released a batch
+	unfinishedBatches []unfinishedBatch // oldest first
 
 	backlogJobs int64         // Config.BacklogJobs; 0 if jobs are published during the run
 	backlogDone chan struct{} // closed when the backlog is finished; nil without a backlog
 }
 
-// A unfinishedBatch identifies an occupied slot in a publisher's window.
+// An unfinishedBatch identifies an acknowledged batch of jobs that still counts against its
+// publisher's in-flight limit.
 type unfinishedBatch struct {
 	publisher *publisher
 	batchID   int
 }
 
-// releaseFinishedBatches adds newly finished jobs and newly acknowledged batches. It releases one held slot for
-// every batch finished jobs, where batch is the batch size.
+// releaseFinishedBatches registers newly finished jobs and newly acknowledged batches. Each time
+// the finished jobs add up to a whole batch, it returns the ID of the oldest unfinished batch to
+// that batch's publisher.
 func (j *jobBackpressure) releaseFinishedBatches(batchRecords, finishedJobs int64, published ...unfinishedBatch) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
@@ -323,13 +326,13 @@ func (j *jobBackpressure) releaseFinishedBatches(batchRecords, finishedJobs int6
 	}
 }
 
-// maxUnsentLatencySamples limits the number of histogram updates in recordUnsentBatches. If more batches were
-// missed, each update represents several of them.
+// maxUnsentLatencySamples limits the number of histogram updates in recordUnsentBatches. If there
+// are more unsent batches than this, each update represents several batches.
 const maxUnsentLatencySamples = 100_000
 
-// recordUnsentBatches returns the number of records that were scheduled before end but never sent. For
-// each missed batch, it records the time from its scheduled time to end as a lower bound of its
-// latency.
+// recordUnsentBatches accounts for the batches that were scheduled before the given end time but
+// never sent, and returns the number of records in them. As the latency of such a batch, it records
+// a lower bound: the interval from the scheduled time to the end time.
 func (p *publisher) recordUnsentBatches(end int64) (records int64) {
 	r := p.run
 	if !r.schedule.isOpenLoop() {
@@ -352,8 +355,8 @@ func (p *publisher) recordUnsentBatches(end int64) (records int64) {
 	return records
 }
 
-// snapshotCounts returns the publisher's current counts. Records that are still in flight count as
-// unknown.
+// snapshotCounts returns the publisher's current counts. Records that are still in flight are
+// counted as having an unknown outcome.
 func (p *publisher) snapshotCounts() publishCounts {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -16,9 +16,9 @@ const consumerGroupName = "bench"
 // them.
 const ackBatchLinger = 10 * time.Millisecond
 
-// newQueueWorker returns the Receive of one worker of a consumer. The first worker of each consumer
-// also opens the consumer. A worker receives one or more jobs, acknowledges them, and reports them
-// once the broker has confirmed the ack.
+// newQueueWorker returns the ReceiveFunc of one worker of a consumer. The first worker of each
+// consumer also opens the consumer. A worker receives one or more jobs, acknowledges them, and
+// reports them once the broker has confirmed the ack.
 func (s *felixStream) newQueueWorker(ctx context.Context, index int) (ReceiveFunc, error) {
 	if index%s.config.WorkersPerConsumer == 0 {
 		c, err := s.subscriberClient(ctx, len(s.consumerGroups), false)
@@ -54,8 +54,8 @@ func (s *felixStream) newQueueWorker(ctx context.Context, index int) (ReceiveFun
 	}, nil
 }
 
-// newBatchWorker returns a Receive that collects up to maxJobs jobs and acknowledges them in one
-// request. A stale claim fails the run, because the error does not identify the affected job.
+// newBatchWorker returns a ReceiveFunc that collects up to maxJobs jobs and acknowledges them in
+// one request. A stale claim fails the run, because the error does not identify the affected job.
 func newBatchWorker(g *client.Group, maxJobs int) ReceiveFunc {
 	var claims []client.Claim
 	return func(ctx context.Context, handle func(Record)) error {

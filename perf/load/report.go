@@ -24,7 +24,7 @@ type RunReport struct {
 	Interrupted         bool    `json:"interrupted"` // the context was canceled before the run completed
 	MeasuredSeconds     float64 `json:"seconds"`     // length of the measured period
 	ThroughputCountedBy string  `json:"counted_at"`  // source of acked_per_sec: "broker" or "generator"
-	// why the results are invalid; empty for a valid run
+	// InvalidReasons lists the consistency checks that failed. It is empty for a valid run.
 	InvalidReasons []string `json:"void_reasons"`
 	Warnings       []string `json:"notes"` // warnings that do not invalidate the run
 	Metrics
@@ -37,33 +37,35 @@ type Metrics struct {
 	AckedRecords          int64 `json:"acked_msgs"`    // acknowledged or, without acks, counted by the broker
 	RejectedRecords       int64 `json:"rejected_msgs"` // certainly not stored
 	UnknownOutcomeRecords int64 `json:"unknown_msgs"`  // may or may not have been stored
-	// deliveries expected, summed over reading subscribers
+	// ExpectedDeliveries is summed over all subscribers that read.
 	ExpectedDeliveries  int64 `json:"expected_msgs"`
 	DeliveredRecords    int64 `json:"delivered_msgs"` // deliveries received, excluding duplicates
 	DuplicateDeliveries int64 `json:"duplicate_msgs"` // deliveries of an offset that was already passed
 	MissedRecords       int64 `json:"gap_msgs"`       // offsets that subscribers missed
 
-	DeadLetters    int64 `json:"dead_letter_msgs"` // Queue scenario: dead-lettered jobs
-	UnfinishedJobs int64 `json:"left_msgs"`        // Queue scenario: jobs unfinished after the run
+	DeadLetters    int64 `json:"dead_letter_msgs"` // ScenarioQueue: dead-lettered jobs
+	UnfinishedJobs int64 `json:"left_msgs"`        // ScenarioQueue: jobs unfinished after the run
 
 	// Invalid is true if a consistency check failed, which makes the results invalid.
 	Invalid bool `json:"void"`
 
 	AckedPerSec     float64  `json:"acked_per_sec"`
 	DeliveredPerSec *float64 `json:"delivered_per_sec"`
-	// 10^6 bytes/s; delivered if there are readers, else acked
+	// PayloadMBPerSec is the payload throughput in 10^6 bytes per second. It counts delivered
+	// records if the run has subscribers that read, and acknowledged records otherwise.
 	PayloadMBPerSec float64 `json:"payload_mb_per_sec"`
 
 	AckLatency                 *Latency `json:"ack_us"`             // from a batch's scheduled time to its ack
 	UncorrectedAckLatency      *Latency `json:"ack_us_uncorrected"` // from the call of Publish to the ack
 	EndToEndLatency            *Latency `json:"e2e_us"`             // from a record's scheduled time to its delivery
 	UncorrectedEndToEndLatency *Latency `json:"e2e_us_uncorrected"`
-	// Queue scenario: from receiving a job to the confirmation of its ack
+	// JobAckLatency is the time from receiving a job until the broker confirms its ack. It is
+	// measured only in ScenarioQueue.
 	JobAckLatency *Latency `json:"finish_us"`
 
 	BrokerCPUCores *float64 `json:"broker_cpu_cores"`
 	ClientCPUCores *float64 `json:"client_cpu_cores"`
-	// per million acked records
+	// These two fields are the CPU time per acknowledged record.
 	BrokerCPUMicrosPerRecord  *float64 `json:"broker_cpu_sec_per_million"`
 	ClientCPUMicrosPerRecord  *float64 `json:"client_cpu_sec_per_million"`
 	BrokerRSSMB               *float64 `json:"broker_rss_mb"` // peak resident memory, in 10^6 bytes
@@ -72,7 +74,7 @@ type Metrics struct {
 	PrezeroedCommitGroupRatio *float64 `json:"zeroed_group_share"`
 	MeanPacketBytes           *float64 `json:"packet_bytes"` // mean UDP payload at the broker, both directions
 	SocketBufferMB            *float64 `json:"socket_mb"`    // receive buffer size of the broker's sockets
-	// datagrams dropped because a receive buffer was full
+	// KernelPacketDrops counts the datagrams that were dropped because a receive buffer was full.
 	KernelPacketDrops *float64 `json:"kernel_drops"`
 }
 
@@ -87,8 +89,8 @@ type Latency struct {
 	Max   float64 `json:"max"`
 }
 
-// AggregateMetrics aggregates the metrics of several runs. Counts are summed, and every other value is the
-// median over the runs that measured it. The result is void if any run is void.
+// AggregateMetrics combines the metrics of several runs. Counts are summed, and every other value
+// is the median over the runs that measured it. The result is invalid if any run is invalid.
 func AggregateMetrics(runs []Metrics) (all Metrics) {
 	var values []reflect.Value
 	for i := range runs {
@@ -98,7 +100,8 @@ func AggregateMetrics(runs []Metrics) (all Metrics) {
 	return all
 }
 
-// aggregate combines values into out by the rules of Median, recursing into structs and pointers.
+// aggregate combines the values by the rules of AggregateMetrics and stores the result in out. It
+// recurses into structs and pointers.
 func aggregate(out reflect.Value, values []reflect.Value) {
 	switch out.Kind() {
 	case reflect.Struct:

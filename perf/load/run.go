@@ -60,10 +60,9 @@ func Run(ctx context.Context, target Target, c Config) (*Report, error) {
 	return report, nil
 }
 
-// RunIsolated starts a new broker process, executes one run against it and stops
-// the process. newTarget returns the Target for the process. If the run fails or
-// is void, RunIsolated logs the error and retries with twice the duration, for
-// at most tries attempts in total.
+// RunIsolated starts a new broker process, executes one run against it and stops the process.
+// newTarget returns the Target for the process. If the run fails or is invalid, RunIsolated logs
+// the error and retries with twice the duration, up to maxAttempts attempts in total.
 func RunIsolated(
 	ctx context.Context, maxAttempts int, p ProcessConfig, newTarget func(*Process) Target, c Config,
 ) (f Metrics, err error) {
@@ -95,8 +94,8 @@ func runIsolatedOnce(ctx context.Context, p ProcessConfig, newTarget func(*Proce
 }
 
 // A run is the state of a single benchmark run. Its configuration, publishers, readers and clock do
-// not change once publishing has started, except that begin and end are set after a backlog has
-// been published.
+// not change once publishing has started. The exception is the measured period, which is set only
+// after the backlog, if any, has been published.
 type run struct {
 	config     Config
 	target     Target
@@ -295,8 +294,8 @@ func (r *run) awaitUnlessIdle(ctx context.Context, done func() bool) bool {
 	return true
 }
 
-// activityCount returns a number that increases whenever a batch is settled, a record is received
-// or the broker reports more appended records.
+// activityCount returns a number that increases whenever the outcome of a batch is reported, a
+// record is received or the broker reports more appended records.
 func (r *run) activityCount() int64 {
 	n := int64(r.lastCounters[AppendedRecords])
 	for _, p := range r.publishers {
@@ -311,7 +310,7 @@ func (r *run) activityCount() int64 {
 }
 
 // receivedAll reports whether every reader has received or skipped at least the given number of
-// records. In the Queue scenario, it compares the sum over all workers instead.
+// records. In ScenarioQueue, it compares the sum over all workers instead.
 func (r *run) receivedAll(records int64) bool {
 	finished := int64(0)
 	for _, s := range r.readers {

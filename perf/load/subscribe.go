@@ -16,16 +16,16 @@ type reader struct {
 	index   int
 	receive ReceiveFunc
 
-	// in records; written only by the reader's goroutine
+	// These counters are written only by the reader's goroutine.
 	deliveredRecords, duplicateRecords, missedRecords atomic.Int64
 	err                                               error // why the subscription failed; valid after receiveLoop returns
 
 	// Owned by the reader's goroutine.
 	nextOffsets []uint64 // next expected offset by shard; 0 before the first record
 
-	// These fields describe the current call of receive: the arrival time of its records, their
-	// counts, and the timestamps and length of the latest sequence of records with identical
-	// timestamps.
+	// These fields describe the current call of receive. The pending counts are added to the totals
+	// when the call returns. The batch fields describe the latest consecutive records that have
+	// identical timestamps.
 	arrivalNanos                                              int64
 	pendingDelivered, pendingDuplicates, pendingMissed        int64
 	batchScheduledAtNanos, batchSentAtNanos, batchRecordCount int64

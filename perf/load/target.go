@@ -34,11 +34,11 @@ var ErrNoStream = errors.New("stream not found")
 // A Stream is the stream, queue or cache that one run uses. Its methods must be safe for concurrent
 // use.
 type Stream interface {
-	// NewPublisher creates a publisher that uses the given keys and reports the outcome of each batch
-	// to settle.
+	// NewPublisher creates a publisher that uses the given keys and calls reportOutcome once for
+	// each batch.
 	NewPublisher(ctx context.Context, index int, keys []string, reportOutcome OutcomeFunc) (Publisher, error)
 	// Subscribe creates a subscriber. It blocks until every record published afterwards is certain
-	// to be delivered. If slow is true, the returned Receive is never called.
+	// to be delivered. If slow is true, the returned ReceiveFunc is never called.
 	Subscribe(ctx context.Context, index int, slow bool) (ReceiveFunc, error)
 	// Close closes all publishers, subscribers and connections. It deletes the stream if Open
 	// created it.
@@ -47,9 +47,9 @@ type Stream interface {
 
 // A Publisher sends batches of records. It is used by a single goroutine.
 type Publisher interface {
-	// Publish starts publishing a batch, which token identifies in the call of Settle. key is an
-	// index into the publisher's keys, or -1 for no key. Publish blocks under backpressure and must
-	// not retain records. The outcome may be reported before or after it returns.
+	// Publish starts publishing a batch. It passes batchID to the OutcomeFunc, either before or
+	// after it returns. key is an index into the publisher's keys, or -1 for no key. Publish blocks
+	// under backpressure and must not retain records.
 	Publish(ctx context.Context, batchID, key int, records [][]byte)
 	// Flush is called after the last Publish. It blocks until every batch has an outcome and, in a
 	// run without acks, until the broker has read all batches. An error means that records may have
@@ -57,15 +57,15 @@ type Publisher interface {
 	Flush(ctx context.Context) error
 }
 
-// OutcomeFunc reports the outcome of the batch identified by token. It must be called exactly once per
-// call of Publish, from any goroutine. at is the arrival time of the ack, and is ignored for other
-// outcomes.
+// An OutcomeFunc reports the outcome of the batch with the given ID. It must be called exactly once
+// per call of Publish, from any goroutine. The time argument is the arrival time of the ack, and is
+// ignored for other outcomes.
 type OutcomeFunc func(batchID int, o PublishOutcome, at time.Time)
 
-// An PublishOutcome is the result of publishing a batch.
+// A PublishOutcome is the result of publishing a batch.
 type PublishOutcome struct {
 	Status PublishStatus
-	Err    error // set if Status is Rejected or Unknown
+	Err    error // set if Status is Rejected or OutcomeUnknown
 }
 
 // A PublishStatus classifies the outcome of a batch.
@@ -78,33 +78,34 @@ const (
 	OutcomeUnknown                      // may or may not have been stored
 )
 
-// ReceiveFunc blocks until records are available and calls handle for each of them, in offset order
-// within a shard. It is called by a single goroutine. An error ends the subscription.
+// A ReceiveFunc blocks until records are available and calls handle for each record, in offset
+// order within a shard. It is called by a single goroutine. An error ends the subscription.
 type ReceiveFunc func(ctx context.Context, handle func(Record)) error
 
-// A Record is a received record. Payload is valid only until the callback of Receive returns.
+// A Record is a received record. Payload is valid only until the callback of the ReceiveFunc
+// returns.
 type Record struct {
 	Shard      uint32
 	Offset     uint64
 	HasOffset  bool // Offset is set, and offsets are consecutive within a shard
 	Payload    []byte
-	ReceivedAt time.Time // Queue scenario: when the consumer received the finished job
+	ReceivedAt time.Time // ScenarioQueue: when the consumer received the finished job
 }
 
 // A FinalStateChecker is a Stream that can verify the broker's final state against the acknowledged
 // operations. Run calls it at the end of each run.
 type FinalStateChecker interface {
-	// CheckFinalState fills in the DeadLetters and Remaining counts. It returns an error if the broker's
-	// state is inconsistent with the other counts.
+	// CheckFinalState sets counts.DeadLetters and counts.UnfinishedJobs. It returns an error if the
+	// broker's state is inconsistent with the other counts.
 	CheckFinalState(ctx context.Context, counts *FinalCounts) error
 }
 
-// FinalCounts are the totals of a run that are exchanged with a Checker.
+// FinalCounts are the totals of a run that a FinalStateChecker compares with the broker's state.
 type FinalCounts struct {
-	// records or requests that were acknowledged, or have an unknown outcome
+	// These two fields count published records or cache requests.
 	AckedRecords, UnknownOutcomeRecords int64
 	FinishedJobs                        int64 // jobs that consumers have acknowledged
-	DeadLetters, UnfinishedJobs         int64 // dead-lettered and unfinished jobs; set by the Checker
+	DeadLetters, UnfinishedJobs         int64 // set by the FinalStateChecker
 }
 
 // A CounterName names a broker metric. Values are cumulative since the broker started, unless noted
@@ -113,7 +114,7 @@ type CounterName string
 
 const (
 	ProcessStartTime CounterName = "start_time" // process start in Unix seconds; used to detect a restart
-	// records appended, plus cache requests served
+	// AppendedRecords counts the records appended plus the cache requests served.
 	AppendedRecords       CounterName = "appended_records"
 	DiskSyncs             CounterName = "syncs"         // disk syncs
 	CommitGroups          CounterName = "groups"        // commit groups written to the log
@@ -129,8 +130,8 @@ const (
 // Counters is a snapshot of a broker's metrics. A missing key means that the value is unknown.
 type Counters map[CounterName]float64
 
-// increaseSince returns the increase of a counter from before to c. The result is false if either snapshot
-// lacks the counter or the counter was reset.
+// increaseSince returns how much the named counter has increased since an earlier snapshot. The
+// second result is false if either snapshot lacks the counter or the counter was reset.
 func (c Counters) increaseSince(before Counters, name CounterName) (float64, bool) {
 	now, ok := c[name]
 	then, was := before[name]

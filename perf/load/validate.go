@@ -22,7 +22,7 @@ type runTotals struct {
 	completed      bool    // the run was not interrupted
 	unsentRecords  int64   // records that were scheduled but never sent
 	finalCounts    FinalCounts
-	checkErr       error // result of Checker.CheckFinalState
+	checkErr       error // result of CheckFinalState
 }
 
 // mergeConsumers combines the totals of all queue workers into a single reader, because each job is
@@ -52,7 +52,7 @@ type readerTotals struct {
 	err                                               error
 }
 
-// validate writes the final counts to r and cross-checks them. It marks r as void if they are
+// validate writes the final counts to r and cross-checks them. It marks r as invalid if they are
 // inconsistent.
 func (f *runTotals) validate(r *RunReport) {
 	r.InvalidReasons, r.Warnings = []string{}, []string{}

@@ -14,10 +14,10 @@ import (
 
 // These constants shape the load of one publisher.
 const (
-	maxBatchesInFlight    = 8  // batches in flight
-	maxBatchRecords       = 32 // records
+	maxBatchesInFlight    = 8 // per publisher
+	maxBatchRecords       = 32
 	maxSmallRecordBytes   = 600
-	maxLargeRecordBytes   = 200_000 // maximum bytes; one in batchesPerLargeRecord batches has a large record
+	maxLargeRecordBytes   = 200_000
 	batchesPerLargeRecord = 100
 	keysPerSender         = 16
 )
@@ -25,21 +25,22 @@ const (
 // publishRetryTimeout limits how long a publish waits for the broker to restart.
 const publishRetryTimeout = 2 * time.Minute
 
-// A pendingBatch is a batch in flight. It holds the sender's records [firstSequence, first+n).
+// A pendingBatch is a batch in flight. It holds recordCount records with consecutive sequence
+// numbers, starting at firstSequence.
 type pendingBatch struct {
 	result        chan publishResult // capacity 1
 	firstSequence uint32
 	recordCount   int
 }
 
-// An publishResult is the result of a publish.
+// A publishResult is the ack or the error of a publish.
 type publishResult struct {
 	ack client.Ack
 	err error
 }
 
-// A publisher sends random batches and records them in the oracle. It is not safe for concurrent
-// use.
+// A publisher sends random batches and registers them with the oracle, which later checks that the
+// broker stored them correctly. It is not safe for concurrent use.
 type publisher struct {
 	oracle          *oracle
 	guarantee       deliveryGuarantee
@@ -102,9 +103,9 @@ func (p *publisher) sendWithKey(ctx context.Context, key int) {
 	p.pendingBatches = append(p.pendingBatches, f)
 }
 
-// run publishes until stop is cancelled, and calls acked for each acknowledged batch. It leaves the
-// remaining batches in flight. Cancelling stop also aborts publishes that are still waiting for
-// buffer space or a connection; those were never sent.
+// run publishes until stopCtx is cancelled, and calls onAck for each acknowledged batch. It leaves
+// the remaining batches in flight. Cancelling stopCtx also aborts publishes that are still waiting
+// for buffer space or a connection; such batches are never sent.
 func (p *publisher) run(ctx, stopCtx context.Context, onAck func()) error {
 	for stopCtx.Err() == nil {
 		for len(p.pendingBatches) < maxBatchesInFlight && stopCtx.Err() == nil {
@@ -217,8 +218,8 @@ func (f *reconnectingSubscriber) close() error {
 	return errors.Join(err, f.err)
 }
 
-// verifyStream publishes a marker to every shard of a stream, reads each shard from offset 0 to its
-// marker, and checks the records against the oracle.
+// verifyStream reads a whole stream back and checks its records against the oracle. To find the end
+// of each shard, it first publishes a marker record to the shard.
 func verifyStream(ctx context.Context, l *oracle, c *client.Client, stream string, shards uint32) error {
 	var wait sync.WaitGroup
 	errs := make([]error, shards)

@@ -267,8 +267,9 @@ func killRandomBrokers(k *cluster) {
 	}
 }
 
-// freezeEachBroker freezes each broker in turn. It also checks that a client that only subscribes, and
-// whose seed address is not the first frozen broker, keeps receiving records.
+// freezeEachBroker suspends each broker in turn with SIGSTOP. While the first broker is suspended,
+// it also checks that a subscribe-only client, which was dialed to another broker, keeps receiving
+// records.
 func freezeEachBroker(k *cluster) {
 	k.must(k.dial(1).CreateStream(k.ctx, "news", client.StreamOptions{Shards: 3}))
 	sub, err := k.dial(1).Subscribe(k.ctx, "news")
@@ -407,8 +408,8 @@ func (n *peerProxy) start(k *cluster) {
 	}
 }
 
-// forward copies data from an accepted connection to broker "to", pausing while a partition affects
-// the connection.
+// forward copies data from an accepted connection to the target broker. It pauses while a partition
+// affects the connection.
 func (n *peerProxy) forward(k *cluster, clientConn net.Conn, targetBroker int) {
 	defer clientConn.Close()
 	back, err := net.Dial("tcp", k.PeerAddrs[targetBroker])

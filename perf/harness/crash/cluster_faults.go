@@ -58,8 +58,9 @@ func loseQuorum(k *cluster, survivor int) {
 
 const namespacesPath = "/v1/tenants/default/namespaces"
 
-// checkCatalogDuringPartition isolates a broker, changes the catalog through the other two, and sends the
-// isolated broker commands that its stale catalog could serve. Any such result would be wrong.
+// checkCatalogDuringPartition checks that an isolated broker does not serve requests from its stale
+// catalog. It isolates one broker, creates and deletes namespaces through the other two, and
+// expects the isolated broker to fail requests for those namespaces.
 func (n *peerProxy) checkCatalogDuringPartition(k *cluster, isolated int) {
 	connected := (isolated + 1) % 3
 	deleted, created := uniqueName("deleted"), uniqueName("created")
@@ -110,8 +111,8 @@ func (k *cluster) sendAdminRequest(broker int, method, path, namespace string) (
 	return response.StatusCode, response.Body.Close()
 }
 
-// retryAdminRequest repeats a request while the broker is unavailable. The final status must be applied,
-// or alreadyApplied if an earlier attempt took effect.
+// retryAdminRequest repeats a REST request while the broker responds with a server error. The final
+// HTTP status must be successStatus, or repeatStatus if an earlier attempt already took effect.
 func (k *cluster) retryAdminRequest(broker int, method, path, namespace string, successStatus, repeatStatus int) {
 	for {
 		status, err := k.sendAdminRequest(broker, method, path, namespace)
@@ -190,14 +191,17 @@ func (k *cluster) createStream(c *client.Client, stream string, shards uint32) {
 const (
 	// durableEndPersistWait is longer than a broker takes to record the durable end of an idle log.
 	durableEndPersistWait = 2 * time.Second
-	// electionWait is longer than two brokers need to elect a leader, if they are willing to.
+	// electionWait is longer than two brokers need to elect a leader.
 	electionWait = 4 * time.Second
 )
 
-// corruptLogTail has two brokers acknowledge records while the third is down, and corrupts the end of
-// the victim's logs. It then starts the victim and the outdated broker before the broker with the
-// intact logs. If those two elect a leader, the witness sees an offset that is used twice.
-// The victim outlives the intact broker by delay.
+// corruptLogTail checks that a broker with a corrupt log tail cannot help elect a leader that lacks
+// acknowledged records.
+//
+// It stops one broker, so that only the victim and the third broker store new records. It then
+// kills the third broker, waits for the given delay, kills the victim and corrupts the end of the
+// victim's logs. The victim and the outdated broker restart first. If they elect a leader, the
+// delivery verifier sees an offset that is used twice.
 func corruptLogTail(k *cluster, victim int, delay time.Duration, corrupt func(segment []byte, groups []int)) {
 	intact, outdated := (victim+1)%3, (victim+2)%3
 	k.must(k.StopNode(outdated, syscall.SIGKILL))

@@ -65,8 +65,8 @@ func (k *cluster) startQueueLoad() *queueChecker {
 	return q
 }
 
-// produce publishes until stop ends. It finishes the publish in flight, so that the tail of every
-// shard is final when produce returns.
+// produce publishes until stopCtx is cancelled. It finishes the publish in flight, so that the tail
+// of every shard is final when produce returns.
 func (q *queueChecker) produce(stopCtx context.Context, c *client.Client) {
 	ctx := q.cluster.ctx
 	batch := make([][]byte, queueBatchRecords)

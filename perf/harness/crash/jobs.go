@@ -111,8 +111,8 @@ func (r *jobsScenario) killWorker(i int) error {
 	return w.cmd.Process.Kill()
 }
 
-// pauseWorkers makes all consumers finish their current records, and returns when they are idle. SIGUSR2
-// resumes them.
+// pauseWorkers makes all consumer processes finish their current records, and returns when they are
+// idle. Sending them SIGUSR2 resumes them.
 func (r *jobsScenario) pauseWorkers() error {
 	for _, w := range r.workers {
 		if !w.ready {
@@ -287,10 +287,13 @@ func (r *jobsScenario) checkAttempts() error {
 	return nil
 }
 
-// checkOutcomes compares each record's history with the group's dead letters. It returns the number
-// of records that were acked, dead-lettered, or finished by a consumer that was killed before it
-// could report the ack; the number of dead letters that were not poison records; and the number of
-// attempts that no consumer reported.
+// checkOutcomes compares each record's history with the group's dead letters, and returns these
+// counts:
+//   - acked: records that were acked.
+//   - dead: records that were dead-lettered.
+//   - unconfirmed: records whose consumer was killed before it could report the ack.
+//   - healthy: dead letters that were not poison records.
+//   - missed: delivery attempts that no consumer reported.
 func (r *jobsScenario) checkOutcomes(ctx context.Context) (acked, dead, unconfirmed, healthy, missed int, err error) {
 	letters, err := r.group.DeadLetters(ctx)
 	isDead := make(map[client.DeadLetter]bool, len(letters))
@@ -424,8 +427,8 @@ func killConsumers(sc *scenario.Run) {
 	}
 }
 
-// consumeJobs is the main loop of a consumer process, and runs until the process is killed. Of
-// every 100 records it fails one on every delivery and five on their first delivery.
+// consumeJobs is the main loop of a consumer process, and runs until the process is killed. It
+// nacks 1% of the records on every delivery, and another 5% on their first delivery only.
 func consumeJobs(address, ca string) error {
 	ctx := context.Background()
 	c, err := client.Dial(ctx, address, client.WithCAFile(ca))

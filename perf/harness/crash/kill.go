@@ -54,8 +54,8 @@ type killScenario struct {
 	host            *brokerHost
 	oracle          *oracle
 	longLivedClient *client.Client            // reconnects after every kill
-	publishers      []*publisher              // the survivor's publishers, one per mode
-	subscribers     []*reconnectingSubscriber // the survivor's subscriptions, one per mode
+	publishers      []*publisher              // of longLivedClient, one per fsync mode
+	subscribers     []*reconnectingSubscriber // of longLivedClient, one per fsync mode
 }
 
 // runKillCycles repeatedly kills and restarts a broker on one data directory, and returns at the
@@ -85,8 +85,8 @@ func (r *killScenario) withCycleTimeout(ctx context.Context, f func(context.Cont
 	return f(ctx)
 }
 
-// createStreams creates one stream per mode and kills the broker immediately. The streams must
-// survive in the catalog.
+// createStreams creates one stream per fsync mode and kills the broker immediately. The streams
+// must survive in the catalog.
 func (r *killScenario) createStreams(ctx context.Context) error {
 	b, err := r.host.start(ctx)
 	if err != nil {
@@ -180,7 +180,8 @@ func (r *killScenario) killDuringStartup(ctx context.Context) error {
 	return nil
 }
 
-// verifyStreams waits for the surviving publishers' batches and reads all streams back.
+// verifyStreams waits for the long-lived client's batches in flight, then reads all streams back
+// and checks them against the oracle.
 func (r *killScenario) verifyStreams(ctx context.Context) error {
 	if r.longLivedClient == nil {
 		if err := r.startLongLivedClient(ctx); err != nil {
@@ -220,7 +221,8 @@ func (r *killScenario) verifyStreams(ctx context.Context) error {
 	return nil
 }
 
-// loadAndKill publishes until the broker has acknowledged acks batches, and kills it after delay.
+// loadAndKill publishes until the broker has acknowledged the given number of batches, keeps
+// publishing for the given delay, and then kills the broker.
 func (r *killScenario) loadAndKill(ctx context.Context, b *load.Process, mode int, acks int64, delay time.Duration) (err error) {
 	c, err := r.dial(ctx)
 	if err != nil {

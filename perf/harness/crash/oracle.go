@@ -92,8 +92,9 @@ func (l *oracle) registerSender(stream string, m deliveryGuarantee) uint32 {
 	return uint32(len(l.senders) - 1)
 }
 
-// registerRecord writes the header into the first recordHeaderBytes bytes of record, stores the checksum and
-// returns the sequence number. It must be called before the record is published.
+// registerRecord assigns the sender's next sequence number to a record and returns that number. It
+// writes the header into the first recordHeaderBytes bytes of the record and stores the record's
+// checksum. It must be called before the record is published.
 func (l *oracle) registerRecord(id uint32, record []byte) (number uint32) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -105,7 +106,8 @@ func (l *oracle) registerRecord(id uint32, record []byte) (number uint32) {
 	return number
 }
 
-// recordAck records that the broker acknowledged the sender's records [firstSequence, first+n).
+// recordAck notes that the broker acknowledged n consecutive records of a sender, starting at the
+// given sequence number.
 func (l *oracle) recordAck(id, first uint32, n int, ack client.Ack) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -124,7 +126,8 @@ func (l *oracle) recordAck(id, first uint32, n int, ack client.Ack) error {
 	return nil
 }
 
-// recordRejection records that the broker did not store the sender's records [firstSequence, first+n).
+// recordRejection notes that the broker did not store n consecutive records of a sender, starting
+// at the given sequence number.
 func (l *oracle) recordRejection(id, first uint32, n int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -137,8 +140,8 @@ func (l *oracle) recordRejection(id, first uint32, n int) {
 // a corrupt offset causes an error instead of a huge allocation.
 const maxOffsetJump = 1 << 24
 
-// recordObservation adds an observation of an offset, and returns an error if it contradicts an earlier
-// observation. The caller holds l.mu.
+// recordObservation notes that record e was seen at the given offset, and returns an error if a
+// different record was seen there before. The caller holds l.mu.
 func (l *oracle) recordObservation(p shardID, offset client.Offset, e observedRecord) error {
 	known := l.observedRecords[p]
 	if offset >= client.Offset(len(known)+maxOffsetJump) {

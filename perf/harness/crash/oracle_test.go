@@ -49,7 +49,7 @@ func TestOracleDetectsViolations(t *testing.T) {
 	for _, test := range []struct {
 		name  string
 		steps []step
-		more  func(t *testing.T, s *fixture, p *shardChecker) error // runs before finish
+		more  func(t *testing.T, s *fixture, p *shardChecker) error // runs before checkEndOfShard
 		want  string                                                // expected error text, or "" for success
 	}{
 		{name: "complete", steps: all},

@@ -60,8 +60,9 @@ func (n *node) metricsReportProblem(code health.Code) bool {
 // startFaultTimer records the current time as the start of a fault or of its remediation.
 func (s *deployment) startFaultTimer() { s.faultTimerStart = time.Now() }
 
-// expectProblem waits for a problem with the given code, and checks that every interface reports it
-// and that its text contains name. limit is the documented detection time of the problem.
+// expectProblem waits for a health problem with the given code. It checks that /ready, the metrics,
+// the log, the CLI and the console all report the problem, and that its description contains
+// wantText. limit is the documented detection time of the problem.
 func (n *node) expectProblem(code health.Code, wantText string, limit time.Duration) (p *health.Problem) {
 	if _, ok := n.allowedProblems[code]; !ok {
 		n.allowedProblems[code] = wantText
@@ -94,7 +95,8 @@ func (n *node) expectProblem(code health.Code, wantText string, limit time.Durat
 	return p
 }
 
-// runRemediation starts the timer and runs a command exactly as a problem suggested it.
+// runRemediation starts the fault timer, runs a shell command that a problem report suggested, and
+// returns the command's output.
 func (n *node) runRemediation(line string) string {
 	n.startFaultTimer()
 	return n.runShell(line)
@@ -106,7 +108,8 @@ func lastBackquotedText(text string) string {
 	return parts[max(len(parts)-2, 0)]
 }
 
-// applyAdvisedSetting applies the setting that the problem's advice names, and runs its command.
+// applyAdvisedSetting writes the setting from p.Advice to the broker's configuration file, and runs
+// p.SuggestedCommand.
 func (n *node) applyAdvisedSetting(p *health.Problem) {
 	key, value, _ := strings.Cut(lastBackquotedText(p.Advice), ": ")
 	n.settings[key] = value

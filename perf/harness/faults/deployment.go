@@ -36,7 +36,8 @@ type deployment struct {
 	operatorAPIKey string // API key of an operator; empty until the scenario creates one
 
 	faultTimerStart time.Time // start of the latest fault or remediation
-	// expected problems, with a string that their text must contain
+	// allowedProblems maps the code of each expected problem to a string that the problem's log
+	// message must contain.
 	allowedProblems map[health.Code]string
 
 	backgroundTasks sync.WaitGroup
@@ -121,8 +122,8 @@ func (s *deployment) await(condition string, expected time.Duration, done func()
 	}
 }
 
-// repeatInBackground calls do repeatedly in the background, with a pause between calls, until stop is called or
-// the scenario ends.
+// repeatInBackground calls action repeatedly on a new goroutine, with a pause between calls, until
+// stop is called or the scenario ends.
 func (s *deployment) repeatInBackground(pause time.Duration, action func(context.Context)) (stop func()) {
 	ctx, cancel := context.WithCancel(s.Context())
 	done := make(chan struct{})

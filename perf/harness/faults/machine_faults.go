@@ -26,8 +26,8 @@ import (
 
 // This file contains the faults of disks, machines and networks.
 
-// limitWithCgroup moves the broker into a new cgroup and sets a limit. v1 and v2 give that limit as
-// "FILE VALUE" for cgroup v1 and v2.
+// limitWithCgroup moves the broker into a new cgroup and sets a resource limit. v1Limit and v2Limit
+// give that limit as "FILE VALUE" for cgroup v1 and v2.
 func (n *node) limitWithCgroup(controller, v1Limit, v2Limit string) {
 	root, limit := "/sys/fs/cgroup/"+controller, v1Limit
 	if _, err := os.Stat(root); err != nil {

@@ -22,12 +22,13 @@ import (
 	"felix/perf/load"
 )
 
-// machineLimits holds the limits of the machine without a broker, indexed like machineLimitNames. The server
-// runs in a separate process, as a broker would.
+// machineLimits holds the best throughput and latency that the machine's network stack and disk
+// reach without a broker. It is indexed like machineLimitNames. The network measurements use a
+// minimal server in a separate process.
 type machineLimits [len(machineLimitNames)]float64
 
-// machineLimitNames describes each ceiling. The part before the colon is its unit in the benchmark
-// output.
+// machineLimitNames describes each element of machineLimits. The part before the colon is the
+// element's unit in the benchmark output.
 var machineLimitNames = [...]string{
 	"L-records/s: a bare loop on QUIC that retains and acknowledges records of 256 B",
 	"E-us: one such record and its ack, p50",
@@ -42,7 +43,7 @@ const (
 	smallRecordBytes         = 256
 	largeRecordBytes         = 64 << 10
 	roundTripSamples         = 2000
-	retainedRecordsPerStream = 1024 // records retained per stream; only those up to smallRecordBytes bytes
+	retainedRecordsPerStream = 1024 // larger records than smallRecordBytes are not retained
 	alpn                     = "ceiling"
 )
 
@@ -139,7 +140,8 @@ func serveStream(s io.ReadWriteCloser) {
 	}
 }
 
-// measureMachineLimits measures all ceilings. Each throughput is measured for d.
+// measureMachineLimits measures the throughput and latency of QUIC, TCP and the disk without a
+// broker. Each network throughput is measured for the duration d.
 func measureMachineLimits(ctx context.Context, d time.Duration) (c machineLimits, err error) {
 	p, err := load.StartProcess(ctx, serverProcessConfig("serve-ceiling"))
 	if err != nil {
@@ -160,7 +162,8 @@ func measureMachineLimits(ctx context.Context, d time.Duration) (c machineLimits
 // An openStreamFunc opens a stream on a connection. Over TCP it returns the connection itself.
 type openStreamFunc func(context.Context) (io.ReadWriter, error)
 
-// dialMinimalBroker opens a connection on a new socket. The caller must call end to close it.
+// dialMinimalBroker connects to the server of serveMinimalBroker from a new socket. The caller must
+// call closeConn to close the connection.
 func dialMinimalBroker(ctx context.Context, p *load.Process, transportKind client.Transport) (open openStreamFunc, closeConn func(), err error) {
 	roots, err := loadCertPool(p.CAFile)
 	if err != nil {
@@ -237,7 +240,9 @@ func measureThroughput(
 	return perSecond, nil
 }
 
-// sendRecords keeps the window full, and writes all records that fit with one call.
+// sendRecords writes records of the given size to s until ctx is cancelled or a write fails. The
+// capacity of the window channel limits the records in flight. Records are combined into one write
+// where possible.
 func sendRecords(ctx context.Context, s io.Writer, window chan struct{}, size int) {
 	record := append(binary.BigEndian.AppendUint32(nil, uint32(size)), make([]byte, size)...)
 	var buf []byte

@@ -16,22 +16,24 @@ import (
 	"felix/perf/load"
 )
 
-// A benchmarkCase is one benchmark whose result is compared with a target. The target is derived from other
-// cells of the same session: factor * baseline + addend.
+// A benchmarkCase is one benchmark whose result is compared with a goal. The goal is derived from
+// the results of other cases: the baseline case's result times baselineMultiplier, plus the added
+// case's result.
 type benchmarkCase struct {
 	name               string
 	config             load.Config
 	metric             metric
-	baselineCaseName   string  // name of the cell that the target is based on
-	baselineMultiplier float64 // 0 if this cell has no target
-	addedCaseName      string  // name of a cell that is added to the target; optional
+	baselineCaseName   string  // the case that the goal is based on
+	baselineMultiplier float64 // 0 if this case has no goal
+	addedCaseName      string  // a case whose result is added to the goal; optional
 	newTarget          func(*load.Process) load.Target
 }
 
 // rawRoundTripCaseName names the round trip of a record over TLS on TCP without a broker.
 const rawRoundTripCaseName = "loop"
 
-// selectedBenchmarkCases returns the cells that -only selects. It does not include rawRoundTripCaseName.
+// selectedBenchmarkCases returns the cases that the -only flag selects. The result never includes
+// the case named rawRoundTripCaseName.
 func selectedBenchmarkCases() (all []benchmarkCase) {
 	add := func(name string, f metric, of string, times float64, s load.Scenario, senders int, d load.Durability,
 		change func(c *load.Config)) {
@@ -88,7 +90,8 @@ func selectedBenchmarkCases() (all []benchmarkCase) {
 	return slices.DeleteFunc(all, func(c benchmarkCase) bool { return !opts.workloadFilter.MatchString(c.name) })
 }
 
-// measureBenchmarkCases runs all cells in turn, -runs times, and prints their medians and targets.
+// measureBenchmarkCases runs each selected case as often as the -runs flag specifies, and prints
+// the median and the goal of each case.
 func measureBenchmarkCases(sc *scenario.Run) {
 	ctx, felixd := sc.Context(), sc.Executable("felixd")
 	runs := map[string][]float64{}

@@ -44,7 +44,8 @@ const (
 const (
 	maxMemoryStreamRecords = 65536 // per in-memory stream, as in felix
 	maxMemoryStreamBytes   = 64 << 20
-	// nats.go's buffer per subscriber; an overflow invalidates the run
+	// maxSubscriberPendingBytes is the size of the buffer that nats.go keeps per subscriber. An
+	// overflow invalidates the run.
 	maxSubscriberPendingBytes = 256 << 20
 	maxBufferedRecords        = 64 << 10       // records buffered between nats.go and the load generator
 	nearInfiniteTimeout       = 48 * time.Hour // without a deadline, nats.go starts a timer for every call
@@ -191,8 +192,8 @@ func (s *natsStream) Close(context.Context) error {
 	return nil
 }
 
-// A publisher implements load.Publisher. Its send function publishes a batch and reports the
-// outcome to settle.
+// A publisher implements load.Publisher. Its send function publishes a batch and passes the result
+// to reportOutcome.
 type publisher struct {
 	conn          *nats.Conn // nil for requests to felix
 	subjects      []string   // indexed by key number + 1; index 0 is for records without a key
@@ -262,7 +263,8 @@ func outcomeFromError(err error) load.PublishOutcome {
 	return load.PublishOutcome{Status: load.Acked}
 }
 
-// write publishes a batch without waiting. On failure it settles the batch and returns false.
+// write publishes a batch without waiting for an ack. On failure it reports the batch's outcome and
+// returns false.
 func (p *publisher) write(batchID int, subject string, records [][]byte) (ok bool) {
 	for _, record := range records {
 		if err := p.conn.Publish(subject, record); err != nil {
@@ -317,7 +319,7 @@ func (p *publisher) usePingAsAck(inFlight int) {
 	}
 }
 
-// A inFlightBatch holds the reusable messages of one in-flight token and tracks their acknowledgements.
+// An inFlightBatch holds the reusable messages of one batch ID and tracks their acknowledgements.
 type inFlightBatch struct {
 	messages        []nats.Msg
 	unackedMessages atomic.Int64          // messages not yet acknowledged
@@ -377,7 +379,7 @@ func (p *publisher) useAsyncAckHandler(c load.Config) error {
 type subscriber struct {
 	mu             sync.Mutex
 	buffered       []*nats.Msg   // guarded by mu
-	bufferNonEmpty chan struct{} // signalled when ready becomes non-empty
+	bufferNonEmpty chan struct{} // signalled when buffered becomes non-empty
 	bufferDrained  chan struct{} // signalled when a full buffer has been taken
 	spareBuffer    []*nats.Msg   // owned by receive
 }
@@ -431,7 +433,7 @@ func (s *subscriber) deliver(m *nats.Msg, closed <-chan struct{}) {
 	}
 }
 
-// receive waits for records and passes all buffered records to take.
+// receive waits for records and calls handle for each buffered record.
 func (s *subscriber) receive(ctx context.Context, handle func(load.Record)) error {
 	select {
 	case <-s.bufferNonEmpty:

@@ -4,7 +4,8 @@ import (
 	"felix/perf/load"
 )
 
-// A comparison is a workload that felix and NATS both run with the same guarantee.
+// A comparison is a workload that felix and NATS both run with the same guarantee. Reports call it
+// a pair.
 type comparison struct {
 	name                string
 	guarantee           string      // description for the report
@@ -14,7 +15,8 @@ type comparison struct {
 	requestHandlerCount int // concurrent request handlers of felix
 }
 
-// A metric is the measurement that a pair or a cell compares.
+// A metric selects the measurement, such as throughput or median latency, by which benchmark runs
+// are compared.
 type metric struct {
 	unit          string // appended to the number
 	lowerIsBetter bool
@@ -44,7 +46,7 @@ var (
 	}}
 )
 
-// allComparisons returns all pairs, grouped by guarantee.
+// allComparisons returns every workload that is run on both felix and NATS, grouped by guarantee.
 func allComparisons() (all []comparison) {
 	shapes := []struct {
 		name        string
@@ -114,7 +116,8 @@ func allComparisons() (all []comparison) {
 	return append(all, comparison{"watch-50", "50 watchers get every change", c, modeMemoryKV, endToEndLatencyP50, 0})
 }
 
-// readmeLabelsByComparison maps the pairs that README.md shows, one of each kind, to their labels there.
+// readmeLabelsByComparison maps the name of each comparison that README.md shows to its label in
+// README.md.
 var readmeLabelsByComparison = map[string]string{
 	"core-4KiB-64":            "no acks, in memory, batches of 64 x 4 KiB",
 	"fanout50-4KiB-64":        "50 subscribers, in memory, batches of 64 x 4 KiB",

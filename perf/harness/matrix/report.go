@@ -55,16 +55,16 @@ func (s *benchmarkSession) formatBenchmarkLines() string {
 	return b.String()
 }
 
-// A reportRow is the comparison of one pair.
+// A reportRow summarizes the results of one comparison between felix and NATS.
 type reportRow struct {
 	*comparisonResult
 	mediansByBroker [len(comparedBrokers)]float64
-	speedupOverNATS float64 // advantage of felix over TCP relative to NATS
+	speedupOverNATS float64 // how many times better felix over TCP is than NATS
 	significant     bool    // the difference is statistically significant
 }
 
-// buildReportRows compares the pairs that have runs on all sides, and sorts them from felix's worst result to
-// its best.
+// buildReportRows returns a row for each comparison that has results for all brokers. The rows are
+// sorted from felix's worst result to its best.
 func (s *benchmarkSession) buildReportRows() (rows []reportRow) {
 	for _, r := range s.results {
 		var samples [len(comparedBrokers)]*benchmath.Sample
@@ -105,7 +105,7 @@ func (r reportRow) formatSpeedup() string {
 	return fmt.Sprintf("%.2g x", r.speedupOverNATS)
 }
 
-// label describes the guarantee, record size and batch size of a pair.
+// label describes the guarantee, record size and batch size of the row's workload.
 func (r reportRow) label() string {
 	text := fmt.Sprintf("%s, %d B", r.guarantee, r.config.PayloadBytes)
 	if r.config.PayloadBytes >= 1024 {
@@ -228,12 +228,12 @@ func formatCPU(f load.Metrics) string {
 	return fmt.Sprintf("%.3g + %.3g", *f.BrokerCPUMicrosPerRecord, *f.ClientCPUMicrosPerRecord)
 }
 
-// The chart has one bar per pair, from 1 to felix's advantage, on a logarithmic scale. These are
-// its dimensions in pixels.
+// The chart has one bar per comparison, which extends from 1 to felix's speedup over NATS on a
+// logarithmic scale. These are the chart's dimensions in pixels.
 const (
 	barHeight         = 22
 	barAreaLeftPixels = 450 // position of the ratio 1/4
-	pixelsPerDecade   = 150 // chartWidth of a factor of ten
+	pixelsPerDecade   = 150 // width of a factor of ten
 	chartWidth        = 930
 )
 

@@ -26,7 +26,7 @@ func compareWithNATS(sc *scenario.Run) {
 	sc.Must(runSession(sc.Context(), sc.Executable("felixd"), o))
 }
 
-// runSession measures the pairs that o selects and writes the reports below o.outDir.
+// runSession runs the comparisons that o selects and writes the reports below o.outDir.
 func runSession(ctx context.Context, felixd string, o options) error {
 	root, err := scenario.RepoRoot()
 	if err != nil {
@@ -56,21 +56,21 @@ type benchmarkSession struct {
 	machineLimitsByRound []machineLimits
 }
 
-// A comparisonResult holds the runs of a pair so far.
+// A comparisonResult holds the metrics of the runs that a comparison has completed so far.
 type comparisonResult struct {
 	comparison
-	runsByBroker  [len(comparedBrokers)][]load.Metrics // by side, without the warm-up round
-	failureReason string                               // the error that ended this pair's runs, if any
+	runsByBroker  [len(comparedBrokers)][]load.Metrics // without the warm-up round
+	failureReason string                               // the error that ended the comparison, if any
 }
 
-// comparedBrokers lists the brokers that a pair compares: felix over TCP, which its client prefers, felix
-// over QUIC, and NATS.
+// comparedBrokers lists the brokers on which each workload runs: felix over TCP (the client's
+// default), felix over QUIC, and NATS.
 var comparedBrokers = [...]struct {
 	name string
 	over client.Transport // unused for NATS
 }{{"felix-tcp", client.TCP}, {"felix-quic", client.QUIC}, {"nats", client.Auto}}
 
-const natsBrokerIndex = len(comparedBrokers) - 1 // index of NATS in sides
+const natsBrokerIndex = len(comparedBrokers) - 1 // index in comparedBrokers
 
 // maxRunAttempts limits how often a failed or invalid run is attempted. Each attempt is twice as long
 // as the previous one.
@@ -113,8 +113,8 @@ func (s *benchmarkSession) measure(ctx context.Context) (err error) {
 	return err
 }
 
-// runOnce runs a pair once on one side. It returns an error only if ctx is cancelled; a pair that
-// fails is excluded from later rounds.
+// runOnce runs a comparison's workload once on one broker. It returns an error only if ctx is
+// cancelled. If the run fails, the comparison is excluded from later rounds.
 func (s *benchmarkSession) runOnce(ctx context.Context, r *comparisonResult, brokerIndex int, keepResult bool) error {
 	c := r.config
 	c.Duration, c.Warmup = s.runDuration, warmupDuration

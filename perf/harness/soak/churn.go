@@ -27,7 +27,7 @@ import (
 const (
 	churnWorkers = 8
 	churnStream  = "churn"
-	// the idle timeout, after which the broker drops a silent client
+	// churnIdleTimeout is the time after which the broker drops a silent client.
 	churnIdleTimeout = 2 * time.Second
 )
 
@@ -36,7 +36,7 @@ const (
 	closeConnection     = iota // closes the connection with code 0
 	closeSocketSilently        // closes its socket without notifying the broker
 	resetStreams               // resets every stream, then closes the connection
-	sendHalfFrame              // sends half a frame, then behaves like vanish
+	sendHalfFrame              // sends half a frame, then closes its socket silently
 	disconnectModeCount        // number of modes
 )
 
@@ -44,7 +44,9 @@ const (
 type resourceUsage struct {
 	Goroutines, Files                     int
 	Connections, Unauthenticated, Streams int64
-	// Bytes counts event frames held only by subscribers
+	// Ingress is the IngressBytes statistic of the broker. Slots and Waiting count the
+	// slots that are in use and waiting. Bytes counts the event frames that only subscribers still
+	// hold.
 	Subscriptions, Ingress, Slots, Waiting, Bytes int64
 }
 

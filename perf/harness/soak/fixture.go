@@ -15,8 +15,8 @@ import (
 // An embeddedBroker is a broker that runs in this process.
 type embeddedBroker struct{ *broker.Broker }
 
-// startBroker starts an embedded broker with one stream. If change is not nil, it may modify the
-// configuration.
+// startBroker starts an embedded broker with one stream. If configure is not nil, it is called
+// first and may modify the broker's configuration.
 func startBroker(ctx context.Context, stream broker.StreamConfig, configure func(*broker.Config)) (embeddedBroker, error) {
 	var c broker.Config
 	c.Limits.AckWait = time.Minute // a slow disk must not fail the run

@@ -20,8 +20,9 @@ const (
 	liveRecordsToRead = 64
 )
 
-// runCatchUpSubscriptions starts n subscriptions in the history of a stream that is written at full rate, and follows
-// each into live records. Half of them use an in-memory stream, and half a durable stream.
+// runCatchUpSubscriptions starts n subscriptions at past offsets of a stream that is written at
+// full rate, and checks that each catches up to the live records. Half of the subscriptions use an
+// in-memory stream, and half use a durable stream.
 func runCatchUpSubscriptions(ctx context.Context, logf logFunc, n int) error {
 	for _, stream := range []broker.StreamConfig{{Name: "memory", OnSlow: broker.Block},
 		{Name: "durable", Durable: true, OnSlow: broker.CatchUp}} {
@@ -88,7 +89,8 @@ func runCatchUpOnStream(ctx context.Context, logf logFunc, stream broker.StreamC
 	return nil
 }
 
-// subscribeAndCatchUp subscribes at a random recent offset and reads past the tail at the time of subscribing.
+// subscribeAndCatchUp subscribes at a random recent offset and checks records until it has passed
+// the offset that was the tail when it subscribed.
 func subscribeAndCatchUp(ctx context.Context, c *client.Client, stream string, p *producer) error {
 	tail := client.Offset(p.ackedRecords.Load())
 	start := tail - client.Offset(rand.Uint64N(min(uint64(tail), maxCatchUpRecords)+1))

@@ -13,8 +13,8 @@ import (
 
 const (
 	totalSubscribers        = 20
-	stalledSubscribers      = 4        // subscribers that do not read until the end
-	slowScenarioRecordBytes = 16 << 10 // bytes
+	stalledSubscribers      = 4 // subscribers that do not read until the end
+	slowScenarioRecordBytes = 16 << 10
 	// publishBurstRecords is the number of records that are published before waiting for the healthy
 	// subscribers. It is smaller than their queues, so they lose nothing even on a slow machine.
 	publishBurstRecords = 128
@@ -35,7 +35,8 @@ func runStalledSubscribers(ctx context.Context, logf logFunc, n int) error {
 	return nil
 }
 
-// A checkingSubscriber is a subscriber of the slow scenario.
+// A checkingSubscriber reads a subscription and checks that every offset is either received or
+// covered by a reported gap.
 type checkingSubscriber struct {
 	sub           *client.Subscription
 	nextOffset    atomic.Uint64 // next expected offset

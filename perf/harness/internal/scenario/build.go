@@ -29,7 +29,8 @@ func (r *Run) RepoRoot() string {
 	return root
 }
 
-// A executableBuilder holds the executables that all scenarios of a program share.
+// An executableBuilder builds the executables that all scenarios of a program share, and holds
+// their directory.
 type executableBuilder struct {
 	prebuiltDir string // value of -programs
 
