@@ -107,7 +107,8 @@ func (v *benchView) describeLoad() string {
 	}
 	if c.Scenario.UsesCache() {
 		text := fmt.Sprintf("%s with %s each, %s of %s",
-			pluralize(c.Publishers, "client"), pluralize(c.KeysPerPublisher, "key"), benchOperationNoun(c), formatBytes(int64(c.PayloadBytes)))
+			pluralize(c.Publishers, "client"), pluralize(c.KeysPerPublisher, "key"), benchOperationNoun(c),
+			formatBytes(int64(c.PayloadBytes)))
 		if c.Scenario == load.ScenarioWatch {
 			text += ", " + pluralize(c.Subscribers, "watcher")
 		}
@@ -164,7 +165,8 @@ func formatProgress(p load.Progress, p99 []time.Duration) string {
 	if !p.Measuring {
 		name += " warm-up"
 	}
-	text := fmt.Sprintf("%s %.0f/%.0f s  %s/s", name, p.PhaseElapsed.Seconds(), p.PhaseDuration.Seconds(), formatShortCount(p.AckedRate))
+	text := fmt.Sprintf("%s %.0f/%.0f s  %s/s", name, p.PhaseElapsed.Seconds(), p.PhaseDuration.Seconds(),
+		formatShortCount(p.AckedRate))
 	if p.DeliveredRate > 0 {
 		text += fmt.Sprintf(" in, %s/s out", formatShortCount(p.DeliveredRate))
 	}
@@ -227,11 +229,13 @@ func printBenchReport(w io.Writer, r *load.Report) error {
 	noun := benchOperationNoun(r.Config)
 	rows := [][]string{
 		{"offered", comma(r.OfferedRecords) + " " + noun},
-		{"results", fmt.Sprintf("%s acknowledged, %s rejected, %s unknown", comma(r.AckedRecords), comma(r.RejectedRecords), comma(r.UnknownOutcomeRecords))},
+		{"results", fmt.Sprintf("%s acknowledged, %s rejected, %s unknown", comma(r.AckedRecords),
+			comma(r.RejectedRecords), comma(r.UnknownOutcomeRecords))},
 	}
 	if r.Config.Scenario == load.ScenarioQueue {
 		rows = append(rows, []string{"finished", fmt.Sprintf("%s of %s, %s, %s left",
-			comma(r.DeliveredRecords), comma(r.ExpectedDeliveries), pluralize(int(r.DeadLetters), "dead letter"), comma(r.UnfinishedJobs))})
+			comma(r.DeliveredRecords), comma(r.ExpectedDeliveries),
+			pluralize(int(r.DeadLetters), "dead letter"), comma(r.UnfinishedJobs))})
 	} else if r.DeliveredPerSec != nil {
 		rows = append(rows, []string{"delivered", fmt.Sprintf("%s of %s expected, %s duplicates, %s in gaps",
 			comma(r.DeliveredRecords), comma(r.ExpectedDeliveries), comma(r.DuplicateDeliveries), comma(r.MissedRecords))})

@@ -30,7 +30,8 @@ import (
 	"felix/perf/load"
 )
 
-// benchstatPackage is the pinned version of the comparison tool. The go command downloads it on first use.
+// benchstatPackage is the pinned version of the comparison tool. The go command downloads it on
+// first use.
 const benchstatPackage = "golang.org/x/perf/cmd/benchstat@v0.0.0-20260908200009-22c9c6c9d4da"
 
 // A workload is a named benchmark: the defaults of a scenario, modified by configure. The "Lone"
@@ -48,7 +49,8 @@ var workloads = []workload{
 	{"E2E", load.ScenarioEndToEnd, func(*load.Config) {}},
 	{"FanOut", load.ScenarioFanOut, func(*load.Config) {}},
 	{"Lone/memory", load.ScenarioPublish, func(c *load.Config) { c.Publishers, c.InFlightBatches = 1, 1 }},
-	{"Lone/on_commit", load.ScenarioPublish, func(c *load.Config) { c.Publishers, c.InFlightBatches, c.Durability = 1, 1, load.SyncOnCommit }},
+	{"Lone/on_commit", load.ScenarioPublish,
+		func(c *load.Config) { c.Publishers, c.InFlightBatches, c.Durability = 1, 1, load.SyncOnCommit }},
 }
 
 func main() {
@@ -67,7 +69,9 @@ func main() {
 	}
 }
 
-func compareRevisions(ctx context.Context, oldRevision, workloadPattern string, runs int, duration time.Duration, dir string) (err error) {
+func compareRevisions(
+	ctx context.Context, oldRevision, workloadPattern string, runs int, duration time.Duration, dir string,
+) (err error) {
 	pattern, err := regexp.Compile(workloadPattern)
 	if err != nil {
 		return err
@@ -106,7 +110,7 @@ func compareRevisions(ctx context.Context, oldRevision, workloadPattern string, 
 				c := load.DefaultConfig(cell.scenario)
 				c.Duration, c.Warmup = duration, time.Second
 				cell.configure(&c)
-				r, err := load.RunIsolated(ctx, 3, load.ProcessConfig{Command: []string{executables[side]}}, load.FelixTarget, c)
+				r, err := load.RunIsolated(ctx, 3, load.ProcessConfig{Command: []string{executables[side]}}, load.NewFelixTarget, c)
 				if err != nil {
 					return fmt.Errorf("%s, %s: %w", cell.name, filepath.Base(executables[side]), err)
 				}

@@ -148,10 +148,10 @@ func parseMetrics(text []byte) Counters {
 	return c
 }
 
-// CollectProfiles collects the broker's CPU, allocation, mutex and block profiles concurrently, and blocks
-// for the given duration (at least one second). It writes them to dir as cpu.pprof, allocs.pprof,
-// mutex.pprof and block.pprof. The mutex and block profiles are empty unless they were enabled when
-// the broker started.
+// CollectProfiles collects the broker's CPU, allocation, mutex and block profiles concurrently, and
+// blocks for the given duration (at least one second). It writes them to dir as cpu.pprof,
+// allocs.pprof, mutex.pprof and block.pprof. The mutex and block profiles are empty unless they
+// were enabled when the broker started.
 func (f Felix) CollectProfiles(ctx context.Context, dir string, duration time.Duration) error {
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return err

@@ -30,8 +30,11 @@ type cacheClient struct {
 
 // newCacheClient returns a client that puts values, gets values or adds to counters, depending on
 // the scenario. For gets, it first puts a value under each key.
-func (s *felixStream) newCacheClient(ctx context.Context, index int, keys []string, reportOutcome OutcomeFunc) (*cacheClient, error) {
-	k := &cacheClient{cache: s.publishClient.Cache(s.name), keys: keys, clientIndex: index, reportOutcome: reportOutcome, lastPutPrefixes: make([][]byte, len(keys))}
+func (s *felixStream) newCacheClient(
+	ctx context.Context, index int, keys []string, reportOutcome OutcomeFunc,
+) (*cacheClient, error) {
+	k := &cacheClient{cache: s.publishClient.Cache(s.name), keys: keys, clientIndex: index,
+		reportOutcome: reportOutcome, lastPutPrefixes: make([][]byte, len(keys))}
 	s.cacheClients = append(s.cacheClients, k)
 	k.sendRequest = k.put
 	switch {
@@ -156,8 +159,8 @@ func (s *felixStream) checkCounters(ctx context.Context, b *FinalCounts) error {
 	return nil
 }
 
-// checkCacheValues verifies that every get returned the expected value and that each key holds the value
-// of its last acknowledged put.
+// checkCacheValues verifies that every get returned the expected value and that each key holds the
+// value of its last acknowledged put.
 func (s *felixStream) checkCacheValues(ctx context.Context) error {
 	missing := make(map[string][]byte)
 	for _, k := range s.cacheClients {

@@ -138,8 +138,8 @@ func (p *Process) FetchClusterReport(ctx context.Context) (*broker.ClusterReport
 	return Felix{AdminAddr: p.Admin}.adminClient().Cluster(ctx)
 }
 
-// AwaitStatus blocks until condition holds for the cluster status of every running node. It returns an
-// error after two minutes, or if a status request fails.
+// AwaitStatus blocks until condition holds for the cluster status of every running node. It returns
+// an error after two minutes, or if a status request fails.
 func (k *Cluster) AwaitStatus(ctx context.Context, condition func(*broker.ClusterReport) bool) error {
 	end := time.Now().Add(2 * time.Minute)
 	for i := 0; i < len(k.Brokers); i++ {
@@ -161,9 +161,9 @@ func (k *Cluster) AwaitStatus(ctx context.Context, condition func(*broker.Cluste
 	return nil
 }
 
-// A DeliveryVerifier checks that a stream loses, duplicates and reorders no records, for example during a
-// failover. It publishes sequence-numbered records to each shard of a new stream, one at a time,
-// and reads them back with a subscription. It also measures the longest wait for an ack.
+// A DeliveryVerifier checks that a stream loses, duplicates and reorders no records, for example
+// during a failover. It publishes sequence-numbered records to each shard of a new stream, one at a
+// time, and reads them back with a subscription. It also measures the longest wait for an ack.
 type DeliveryVerifier struct {
 	client        *client.Client
 	stream        string
@@ -180,8 +180,8 @@ type shardProgress struct {
 	maxAckWaitNanos               atomic.Int64 // longest wait for an ack since the last call of MeasureMaxAckWait
 }
 
-// StartDeliveryVerifier creates the stream and starts publishing and reading in the background. Call Finish
-// to stop it.
+// StartDeliveryVerifier creates the stream and starts publishing and reading in the background.
+// Call Finish to stop it.
 func StartDeliveryVerifier(ctx context.Context, c *client.Client, stream string, shards int) (w *DeliveryVerifier, err error) {
 	w = &DeliveryVerifier{client: c, stream: stream, shards: make([]shardProgress, shards)}
 	if err := c.CreateStream(ctx, stream, client.StreamOptions{Shards: uint32(shards)}); err != nil {
@@ -247,8 +247,8 @@ func checkRecord(m *client.Msg, number uint64) error {
 	return nil
 }
 
-// awaitAllShards blocks until condition holds for every shard. It returns an error if ctx is done or a
-// background goroutine has failed.
+// awaitAllShards blocks until condition holds for every shard. It returns an error if ctx is done
+// or a background goroutine has failed.
 func (w *DeliveryVerifier) awaitAllShards(ctx context.Context, condition func(i int) bool) error {
 	for i := 0; w.firstErr.Load() == nil; {
 		if i == len(w.shards) || ctx.Err() != nil {
@@ -262,8 +262,8 @@ func (w *DeliveryVerifier) awaitAllShards(ctx context.Context, condition func(i 
 	return *w.firstErr.Load()
 }
 
-// MeasureMaxAckWait blocks until every shard has acknowledged the given number of additional records. It
-// returns the longest wait for a single ack since the previous call.
+// MeasureMaxAckWait blocks until every shard has acknowledged the given number of additional
+// records. It returns the longest wait for a single ack since the previous call.
 func (w *DeliveryVerifier) MeasureMaxAckWait(ctx context.Context, records uint64) (longest time.Duration, err error) {
 	var targets []uint64
 	for i := range w.shards {
@@ -286,7 +286,8 @@ func (w *DeliveryVerifier) Finish(ctx context.Context) (acked uint64, err error)
 	for i := range w.shards {
 		acked += w.shards[i].ackedRecords.Load()
 	}
-	if err := w.awaitAllShards(ctx, func(i int) bool { return w.shards[i].receivedRecords.Load() == w.shards[i].ackedRecords.Load() }); err != nil {
+	caughtUp := func(i int) bool { return w.shards[i].receivedRecords.Load() == w.shards[i].ackedRecords.Load() }
+	if err := w.awaitAllShards(ctx, caughtUp); err != nil {
 		return acked, err
 	}
 	again, err := w.client.Subscribe(ctx, w.stream, client.FromEarliest())

@@ -120,8 +120,8 @@ type Config struct {
 	// nothing is published during the measurement, which ends early once the last job is finished.
 	// If it is zero, publishers and consumers run concurrently.
 	BacklogJobs int `json:"backlog"`
-	// CacheGets makes cache clients get values instead of putting them. The values are stored before the
-	// run starts.
+	// CacheGets makes cache clients get values instead of putting them. The values are stored
+	// before the run starts.
 	CacheGets bool `json:"get"`
 
 	// Duration is the length of the measured period, which follows the Warmup period.
@@ -148,7 +148,8 @@ func (c Config) receiverCount() int {
 // DefaultConfig returns the default Config for a scenario.
 func DefaultConfig(scenario Scenario) Config {
 	c := Config{
-		Scenario: scenario, Publishers: 64, InFlightBatches: 64, PayloadBytes: 256, BatchRecords: 1, KeysPerPublisher: 48, Shards: 48, Durability: InMemory,
+		Scenario: scenario, Publishers: 64, InFlightBatches: 64, PayloadBytes: 256, BatchRecords: 1,
+		KeysPerPublisher: 48, Shards: 48, Durability: InMemory,
 		Duration: 10 * time.Second, Warmup: 2 * time.Second, Runs: 1,
 	}
 	switch scenario {
@@ -181,7 +182,8 @@ func (c Config) Validate(t Target) error {
 		}
 	}
 	if c.RecordsPerSec < 0 || c.RecordsPerSec > maxRecordsPerSec || c.RecordsPerSec != c.RecordsPerSec {
-		addProblem("rate is %v; give records per second, at most %.0f, or 0 for a closed loop", c.RecordsPerSec, float64(maxRecordsPerSec))
+		addProblem("rate is %v; give records per second, at most %.0f, or 0 for a closed loop", c.RecordsPerSec,
+			float64(maxRecordsPerSec))
 	}
 	checkRange(c.Scenario.SenderNoun(), c.Publishers, 1, maxPublishers)
 	if !c.NoAcks {
@@ -204,7 +206,8 @@ func (c Config) Validate(t Target) error {
 			addProblem("durability is %q; give memory, on_commit, periodic or none", c.Durability)
 		}
 	}
-	checkRange(c.Scenario.ReceiverNoun(), c.Subscribers, minimum(c.Scenario == ScenarioQueue || c.Scenario == ScenarioWatch), maxSubscribers)
+	checkRange(c.Scenario.ReceiverNoun(), c.Subscribers,
+		minimum(c.Scenario == ScenarioQueue || c.Scenario == ScenarioWatch), maxSubscribers)
 	if c.Scenario == ScenarioQueue {
 		checkRange("workers", c.WorkersPerConsumer, 1, maxWorkers/max(c.Subscribers, 1))
 		checkRange("ack-batch", c.JobsPerAck, 1, maxJobsPerAck)

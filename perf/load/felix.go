@@ -41,8 +41,8 @@ type Felix struct {
 	Transport client.Transport
 	// PublishOptions are applied to every publisher.
 	PublishOptions []client.PublishOption
-	// ListenerCount is the number of addresses that the broker advertises, one per listening core. A client
-	// opens a connection to each of them.
+	// ListenerCount is the number of addresses that the broker advertises, one per listening core.
+	// A client opens a connection to each of them.
 	ListenerCount int
 }
 

@@ -13,8 +13,8 @@ const (
 	histogramStripeCount     = 8
 )
 
-// A latencyRecorder collects latencies from many goroutines. It is striped by goroutine index to reduce
-// lock contention.
+// A latencyRecorder collects latencies from many goroutines. It is striped by goroutine index to
+// reduce lock contention.
 //
 // It keeps two histograms. The corrected latency starts at a batch's scheduled time, which corrects
 // for coordinated omission. The uncorrected latency starts when the batch was actually sent. In a
@@ -34,7 +34,8 @@ type latencyRecorder struct {
 type latencyHistograms struct{ corrected, uncorrected *hdrhistogram.Histogram }
 
 func newLatencyHistograms() latencyHistograms {
-	return latencyHistograms{hdrhistogram.New(1, maxLatencyNanos, latencySignificantDigits), hdrhistogram.New(1, maxLatencyNanos, latencySignificantDigits)}
+	return latencyHistograms{hdrhistogram.New(1, maxLatencyNanos, latencySignificantDigits),
+		hdrhistogram.New(1, maxLatencyNanos, latencySignificantDigits)}
 }
 
 func newLatencyRecorder(openLoop bool) *latencyRecorder {
@@ -45,7 +46,8 @@ func newLatencyRecorder(openLoop bool) *latencyRecorder {
 	return r
 }
 
-// recordLatency adds n occurrences of a latency to h, clamped to the range from 1 ns to maxLatencyNanos.
+// recordLatency adds n occurrences of a latency to h, clamped to the range from 1 ns to
+// maxLatencyNanos.
 func recordLatency(h *hdrhistogram.Histogram, nanos, n int64) {
 	// cannot fail: the value is within h's range
 	_ = h.RecordValues(min(max(nanos, 1), maxLatencyNanos), n)

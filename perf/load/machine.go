@@ -63,9 +63,9 @@ func readProcInt(file string) int64 {
 	return n
 }
 
-// MeasureSyncLatency returns the median duration of writing size bytes and calling fdatasync, over the given
-// number of rounds, on the file system of dir. Like the write-ahead log, it overwrites blocks that
-// are already allocated.
+// MeasureSyncLatency returns the median duration of writing size bytes and calling fdatasync, over
+// the given number of rounds, on the file system of dir. Like the write-ahead log, it overwrites
+// blocks that are already allocated.
 func MeasureSyncLatency(ctx context.Context, dir string, size, rounds int) (median time.Duration, err error) {
 	file, err := os.CreateTemp(dir, "felix-sync-*")
 	if err != nil {

@@ -67,14 +67,16 @@ func (r *run) takeSample(ctx context.Context) {
 
 // A Progress is a periodic status update of a running benchmark.
 type Progress struct {
-	RunNumber, TotalRuns int           // Run starts at 1; the discarded first run is 0
+	RunNumber, TotalRuns int           // RunNumber starts at 1; the discarded first run is 0
 	Measuring            bool          // the warm-up is over
 	PhaseElapsed         time.Duration // time spent in the current phase (warm-up or measurement)
 	PhaseDuration        time.Duration // length of the current phase
-	// records per second since the last update; from broker metrics if available
+	// AckedRate is the number of records per second since the last update. It comes from the
+	// broker's metrics if they are available.
 	AckedRate     float64
 	DeliveredRate float64 // records received per second, summed over all subscribers
-	// end-to-end latency, or ack latency without subscribers; 0 if there is no data
+	// P99Latency is the larger of the end-to-end and ack latencies since the last update. It is 0
+	// if there is no data.
 	P99Latency        time.Duration
 	FailedRecords     int64 // records so far that were rejected or have an unknown outcome
 	BrokerUnreachable bool  // the last request for the broker's counters failed
@@ -87,7 +89,8 @@ func (r *run) progressFromSample(s counterSample) Progress {
 		Measuring:     s.clientReadAtNanos >= r.measureStartNanos,
 		PhaseElapsed:  time.Duration(s.clientReadAtNanos-r.measureStartNanos) + r.config.Warmup,
 		PhaseDuration: r.config.Warmup,
-		P99Latency:    max(r.ackLatencies.p99(), r.deliveryLatencies.p99()), FailedRecords: s.failedRecords, BrokerUnreachable: s.brokerCounters == nil,
+		P99Latency:    max(r.ackLatencies.p99(), r.deliveryLatencies.p99()), FailedRecords: s.failedRecords,
+		BrokerUnreachable: s.brokerCounters == nil,
 	}
 	if p.Measuring {
 		p.PhaseElapsed, p.PhaseDuration = p.PhaseElapsed-p.PhaseDuration, time.Duration(r.measureEndNanos-r.measureStartNanos)
@@ -98,7 +101,8 @@ func (r *run) progressFromSample(s counterSample) Progress {
 		if n, ok := s.brokerCounters.increaseSince(before.brokerCounters, AppendedRecords); ok {
 			p.AckedRate = n / nanosToSeconds(s.brokerReadAtNanos-before.brokerReadAtNanos)
 		}
-		p.DeliveredRate = float64(s.deliveredRecords-before.deliveredRecords) / nanosToSeconds(s.clientReadAtNanos-before.clientReadAtNanos)
+		p.DeliveredRate = float64(s.deliveredRecords-before.deliveredRecords) /
+			nanosToSeconds(s.clientReadAtNanos-before.clientReadAtNanos)
 	}
 	return p
 }
@@ -130,10 +134,11 @@ func (r *run) buildReport(f runTotals) RunReport {
 // fillRates sets the throughput fields of result from the samples of the measured period.
 func (r *run) fillRates(result *RunReport, measured []counterSample) {
 	counted := func(s counterSample) int64 { return s.clientReadAtNanos }
-	rate, ok := medianRate(measured, func(s counterSample) int64 { return s.brokerReadAtNanos }, func(s counterSample) (float64, bool) {
-		n, ok := s.brokerCounters[AppendedRecords]
-		return n, ok
-	})
+	rate, ok := medianRate(measured, func(s counterSample) int64 { return s.brokerReadAtNanos },
+		func(s counterSample) (float64, bool) {
+			n, ok := s.brokerCounters[AppendedRecords]
+			return n, ok
+		})
 	result.ThroughputCountedBy = "broker"
 	if !ok {
 		result.ThroughputCountedBy = "generator"
@@ -141,7 +146,8 @@ func (r *run) fillRates(result *RunReport, measured []counterSample) {
 	}
 	result.AckedPerSec = rate
 	if len(r.readers) > 0 {
-		rate, _ = medianRate(measured, counted, func(s counterSample) (float64, bool) { return float64(s.deliveredRecords), true })
+		rate, _ = medianRate(measured, counted,
+			func(s counterSample) (float64, bool) { return float64(s.deliveredRecords), true })
 		result.DeliveredPerSec = &rate
 	}
 	result.PayloadMBPerSec = rate * float64(r.config.PayloadBytes) / 1e6
@@ -150,7 +156,8 @@ func (r *run) fillRates(result *RunReport, measured []counterSample) {
 // medianRate returns the median per-second increase of a counter between consecutive samples,
 // ignoring the first and last tenth of the period. ok is false if a sample lacks the counter or the
 // counter decreased.
-func medianRate(samples []counterSample, timeOf func(counterSample) int64, counterOf func(counterSample) (float64, bool)) (rate float64, ok bool) {
+func medianRate(samples []counterSample, timeOf func(counterSample) int64,
+	counterOf func(counterSample) (float64, bool)) (rate float64, ok bool) {
 	first, last := timeOf(samples[0]), timeOf(samples[len(samples)-1])
 	// A sampler that was starved of CPU takes two samples almost at once. Such an interval is too
 	// short to give a meaningful rate.
@@ -182,8 +189,8 @@ func medianRate(samples []counterSample, timeOf func(counterSample) int64, count
 	return median(inner), len(inner) > 0
 }
 
-// fillResourceUsage sets the resource usage fields of g, for both the generator and the broker, from the
-// difference between two samples.
+// fillResourceUsage sets the resource usage fields of g, for both the generator and the broker,
+// from the difference between two samples.
 func (r *run) fillResourceUsage(g *Metrics, from, to counterSample) {
 	took, acked := nanosToSeconds(to.clientReadAtNanos-from.clientReadAtNanos), float64(to.ackedRecords-from.ackedRecords)
 	if r.config.BacklogJobs > 0 {
@@ -208,7 +215,8 @@ func (r *run) fillResourceUsage(g *Metrics, from, to counterSample) {
 	client := (to.clientCPU - from.clientCPU).Seconds()
 	g.ClientCPUCores, g.ClientCPUMicrosPerRecord = new(client/took), perMillion(client)
 	if cpu, ok := to.brokerCounters.increaseSince(from.brokerCounters, CPUSeconds); ok {
-		g.BrokerCPUCores, g.BrokerCPUMicrosPerRecord = new(cpu/nanosToSeconds(to.brokerReadAtNanos-from.brokerReadAtNanos)), perMillion(cpu)
+		g.BrokerCPUCores = new(cpu / nanosToSeconds(to.brokerReadAtNanos-from.brokerReadAtNanos))
+		g.BrokerCPUMicrosPerRecord = perMillion(cpu)
 	}
 	if syncs, ok := to.brokerCounters.increaseSince(from.brokerCounters, DiskSyncs); ok {
 		g.SyncsPerSec = new(syncs / nanosToSeconds(to.brokerReadAtNanos-from.brokerReadAtNanos))

@@ -27,14 +27,16 @@ type ProcessConfig struct {
 	// Env holds additional NAME=VALUE entries. The broker also inherits this process's environment,
 	// except for FELIX_ variables.
 	Env []string
-	// DataDir is where the broker keeps its data. Empty means a temporary directory that is removed with the process.
+	// DataDir is where the broker keeps its data. Empty means a temporary directory that is removed
+	// with the process.
 	DataDir string
 }
 
 // Limits for starting and stopping a broker process.
 const (
 	readyTimeout = 60 * time.Second // recovering a 20 GiB log takes about 10 s
-	// covers the default 25 s drain and shutdown; then the process is killed
+	// stopTimeout is how long a broker may take to exit before it is killed. It covers the default
+	// drain time of 25 s and the shutdown.
 	stopTimeout     = 40 * time.Second
 	maxLogTailBytes = 64 << 10 // how much of the end of the broker's log LogTail returns
 )
@@ -139,8 +141,8 @@ func (p *Process) FelixTarget() Felix {
 	return Felix{Addr: p.Listen, AdminAddr: p.Admin, CAFile: p.CAFile, ListenerCount: len(p.Ports)}
 }
 
-// FelixTarget returns p.Felix() as a Target, for use with RunIsolated.
-func FelixTarget(p *Process) Target { return p.FelixTarget() }
+// NewFelixTarget returns p.FelixTarget() as a Target, for use with RunIsolated.
+func NewFelixTarget(p *Process) Target { return p.FelixTarget() }
 
 // Exited returns a channel that is closed when the process exits. The caller must still call Stop
 // or StopWithSignal to remove its temporary files.
@@ -182,8 +184,8 @@ func (p *Process) StopWithSignal(signal syscall.Signal) (err error) {
 	return errors.Join(err, os.RemoveAll(p.tempDir))
 }
 
-// BuildProgram runs "go build" in dir to compile the package name into the executable file program. An
-// error includes the output of the go command.
+// BuildProgram runs "go build" in dir to compile pkg into an executable at outputPath.
+// An error includes the output of the go command.
 func BuildProgram(ctx context.Context, dir, outputPath, pkg string) error {
 	cmd := exec.CommandContext(ctx, "go", "build", "-o", outputPath, pkg)
 	cmd.Dir = dir

@@ -11,8 +11,8 @@ import (
 	"time"
 )
 
-// maxBatchesInFlightWithoutAcks limits the batches per publisher that a target may hold without reporting an
-// outcome, in a run without acks.
+// maxBatchesInFlightWithoutAcks limits the batches per publisher that a target may hold without
+// reporting an outcome, in a run without acks.
 const maxBatchesInFlightWithoutAcks = 64
 
 // maxBatchesInFlight returns the maximum number of in-flight batches per publisher.
@@ -41,8 +41,8 @@ func (c Config) schedule() sendSchedule {
 
 func (s sendSchedule) isOpenLoop() bool { return s.intervalNanos > 0 }
 
-// sendTimeNanos returns the scheduled time of batch k of publisher i, on the run's clock. It is computed
-// directly from k, so rounding errors do not accumulate.
+// sendTimeNanos returns the scheduled time of batch k of publisher i, on the run's clock. It is
+// computed directly from k, so rounding errors do not accumulate.
 func (s sendSchedule) sendTimeNanos(i, k int) int64 {
 	return int64(s.intervalNanos * (float64(k)*float64(s.publishers) + float64(i)))
 }
@@ -102,7 +102,8 @@ func (t *publishCounts) add(o publishCounts) {
 // newPublisher creates the publisher with the given index. Its payloads and keys are pseudo-random,
 // but identical in every run.
 func newPublisher(ctx context.Context, r *run, stream Stream, index int) (*publisher, error) {
-	p := &publisher{run: r, index: index, wake: make(chan struct{}, 1), inFlightBatches: make([]inFlightBatch, r.config.maxBatchesInFlight())}
+	p := &publisher{run: r, index: index, wake: make(chan struct{}, 1),
+		inFlightBatches: make([]inFlightBatch, r.config.maxBatchesInFlight())}
 	for batchID := range p.inFlightBatches {
 		p.freeBatchIDs = append(p.freeBatchIDs, batchID)
 	}
@@ -128,7 +129,8 @@ func newPublisher(ctx context.Context, r *run, stream Stream, index int) (*publi
 // aborts every wait.
 func (p *publisher) publishLoop(drainCtx context.Context, stop <-chan struct{}) {
 	r := p.run
-	for k := 0; !isClosed(stop) && (r.config.BacklogJobs == 0 || k*r.config.BatchRecords*r.config.Publishers < r.config.BacklogJobs); k++ {
+	for k := 0; !isClosed(stop) && (r.config.BacklogJobs == 0 ||
+		k*r.config.BatchRecords*r.config.Publishers < r.config.BacklogJobs); k++ {
 		scheduledAt := int64(0)
 		if r.schedule.isOpenLoop() {
 			scheduledAt = r.schedule.sendTimeNanos(p.index, k)
@@ -366,11 +368,12 @@ func (p *publisher) snapshotCounts() publishCounts {
 	return t
 }
 
-// TimestampHeaderBytes is the size of the two timestamps, scheduled and sent, at the start of a payload.
+// TimestampHeaderBytes is the size of the two timestamps, scheduled and sent, at the start of a
+// payload.
 const TimestampHeaderBytes = 16
 
-// A timestampCodec writes and reads the two timestamps at the start of a payload. Its value is a random
-// per-run mask that is XORed with the timestamps, so that records from other sources are not
+// A timestampCodec writes and reads the two timestamps at the start of a payload. Its value is a
+// random per-run mask that is XORed with the timestamps, so that records from other sources are not
 // mistaken for records of this run.
 type timestampCodec uint64
 

@@ -26,7 +26,8 @@ func (s *felixStream) newQueueWorker(ctx context.Context, index int) (ReceiveFun
 			return nil, err
 		}
 		// Prefetch enough that as many jobs are buffered as are being processed.
-		g, err := c.Group(s.name, consumerGroupName, client.Prefetch(min(2*s.config.WorkersPerConsumer*s.config.JobsPerAck, 10_000)))
+		g, err := c.Group(s.name, consumerGroupName,
+			client.Prefetch(min(2*s.config.WorkersPerConsumer*s.config.JobsPerAck, 10_000)))
 		if err != nil {
 			return nil, err
 		}

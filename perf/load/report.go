@@ -152,8 +152,8 @@ func median(values []float64) float64 {
 	return (sorted[middle-1] + sorted[middle]) / 2
 }
 
-// FormatBenchmarkLine formats the measured throughput, latency and CPU cost as one line of the Go benchmark
-// format, which benchstat reads.
+// FormatBenchmarkLine formats the measured throughput, latency and CPU cost as one line of the Go
+// benchmark format, which benchstat reads.
 func (f *Metrics) FormatBenchmarkLine(name string) string {
 	line := fmt.Sprintf("Benchmark%s 1 %.0f acked/s %.4g MB/s", name, f.AckedPerSec, f.PayloadMBPerSec)
 	add := func(value *float64, unit string) {
@@ -175,6 +175,6 @@ func (f *Metrics) FormatBenchmarkLine(name string) string {
 	return line + "\n"
 }
 
-// BenchstatUnitsHeader is the header of a benchmark file. It declares to benchstat the units for which
-// higher values are better.
+// BenchstatUnitsHeader is the header of a benchmark file. It declares to benchstat the units for
+// which higher values are better.
 const BenchstatUnitsHeader = "Unit acked/s better=higher\nUnit delivered/s better=higher\nUnit MB/s better=higher\n"

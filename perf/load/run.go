@@ -28,10 +28,10 @@ var ErrInvalidConfig = errors.New("invalid benchmark configuration")
 // Run executes the benchmark that c describes against target and blocks until all runs are
 // complete.
 //
-// It returns an error if c is invalid (ErrInvalidConfig), if the stream does not exist (ErrNoStream) or
-// cannot be created, or if a publisher, a subscriber or the backlog cannot be set up. Later
-// failures are recorded in the report instead. If ctx is canceled, Run stops sending, waits for
-// in-flight records and returns a partial report.
+// It returns an error if c is invalid (ErrInvalidConfig), if the stream does not exist
+// (ErrNoStream) or cannot be created, or if a publisher, a subscriber or the backlog cannot be set
+// up. Later failures are recorded in the report instead. If ctx is canceled, Run stops sending,
+// waits for in-flight records and returns a partial report.
 func Run(ctx context.Context, target Target, c Config) (*Report, error) {
 	if err := c.Validate(target); err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrInvalidConfig, err)
@@ -223,7 +223,8 @@ func (r *run) execute(ctx context.Context) (result RunReport, err error) {
 	stopReading()
 	receiving.Wait()
 	for _, s := range r.readers {
-		f.readers = append(f.readers, readerTotals{s.deliveredRecords.Load(), s.duplicateRecords.Load(), s.missedRecords.Load(), s.err})
+		f.readers = append(f.readers, readerTotals{s.deliveredRecords.Load(), s.duplicateRecords.Load(),
+			s.missedRecords.Load(), s.err})
 	}
 	if c.Scenario == ScenarioQueue {
 		f.mergeConsumers()

@@ -86,7 +86,8 @@ func (s *reader) handleRecord(r Record) {
 // histogram update.
 func (s *reader) flushLatencies() {
 	if s.batchRecordCount > 0 && s.run.inMeasuredPeriod(s.batchScheduledAtNanos) {
-		s.run.deliveryLatencies.add(s.index, s.arrivalNanos-s.batchScheduledAtNanos, s.arrivalNanos-s.batchSentAtNanos, s.batchRecordCount)
+		s.run.deliveryLatencies.add(s.index, s.arrivalNanos-s.batchScheduledAtNanos,
+			s.arrivalNanos-s.batchSentAtNanos, s.batchRecordCount)
 	}
 	s.batchScheduledAtNanos, s.batchSentAtNanos, s.batchRecordCount = -1, -1, 0
 }

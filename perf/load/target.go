@@ -14,8 +14,8 @@ type Target interface {
 	// Open creates the stream that c describes, or opens the existing stream c.Stream. The error
 	// wraps ErrNoStream if that stream does not exist.
 	Open(ctx context.Context, c Config) (Stream, error)
-	// FetchCounters fetches the broker's current metrics. Unsupported counters are omitted, so the map
-	// may be empty. An error means that the broker could not be queried.
+	// FetchCounters fetches the broker's current metrics. Unsupported counters are omitted, so the
+	// map may be empty. An error means that the broker could not be queried.
 	FetchCounters(ctx context.Context) (Counters, error)
 }
 

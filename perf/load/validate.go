@@ -62,8 +62,10 @@ func (f *runTotals) validate(r *RunReport) {
 	note := func(format string, args ...any) { r.Warnings = append(r.Warnings, fmt.Sprintf(format, args...)) }
 
 	t := f.published
-	r.OfferedRecords, r.AckedRecords, r.RejectedRecords, r.UnknownOutcomeRecords = t.offered, t.acked, t.rejected, t.unknownOutcome
-	restarted := f.countersBefore[ProcessStartTime] != f.countersAfter[ProcessStartTime] && len(f.countersBefore) > 0 && len(f.countersAfter) > 0
+	r.OfferedRecords, r.AckedRecords = t.offered, t.acked
+	r.RejectedRecords, r.UnknownOutcomeRecords = t.rejected, t.unknownOutcome
+	restarted := f.countersBefore[ProcessStartTime] != f.countersAfter[ProcessStartTime] &&
+		len(f.countersBefore) > 0 && len(f.countersAfter) > 0
 	appended, counted := f.countersAfter.increaseSince(f.countersBefore, AppendedRecords)
 	switch {
 	case f.countersErr != nil:
@@ -100,7 +102,8 @@ func (f *runTotals) validate(r *RunReport) {
 		note("%d records rejected, %d with unknown outcome%s", r.RejectedRecords, r.UnknownOutcomeRecords, first)
 	}
 	if f.unsentRecords > 0 {
-		note("target rate not reached: %d scheduled records were not sent; their latency runs to the end of the run", f.unsentRecords)
+		note("target rate not reached: %d scheduled records were not sent; their latency runs to the end of the run",
+			f.unsentRecords)
 	}
 	if !f.completed {
 		r.Interrupted = true

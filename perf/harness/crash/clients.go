@@ -99,7 +99,8 @@ func (p *publisher) sendWithKey(ctx context.Context, key int) {
 			f.firstSequence = number
 		}
 	}
-	p.clientPublisher.PublishBatchAsync(ctx, batch, func(ack client.Ack, err error) { f.result <- publishResult{ack, err} }, client.Key(p.keys[key]))
+	p.clientPublisher.PublishBatchAsync(ctx, batch,
+		func(ack client.Ack, err error) { f.result <- publishResult{ack, err} }, client.Key(p.keys[key]))
 	p.pendingBatches = append(p.pendingBatches, f)
 }
 
@@ -137,8 +138,8 @@ func (p *publisher) awaitPendingBatches(ctx context.Context) error {
 	return nil
 }
 
-// awaitOldestBatch waits for the oldest batch and records its result in the oracle. ok reports whether
-// the batch was acknowledged.
+// awaitOldestBatch waits for the oldest batch and records its result in the oracle. ok reports
+// whether the batch was acknowledged.
 func (p *publisher) awaitOldestBatch(ctx context.Context) (ok bool, err error) {
 	f := p.pendingBatches[0]
 	var ack client.Ack
@@ -183,7 +184,8 @@ func startSubscriber(ctx context.Context, l *oracle, c *client.Client, stream st
 	if err != nil {
 		return nil, fmt.Errorf("subscribe to %s: %w", stream, err)
 	}
-	f := &reconnectingSubscriber{sub: sub, oracle: l, stream: stream, shardCheckers: make(map[uint32]*shardChecker), done: make(chan struct{})}
+	f := &reconnectingSubscriber{sub: sub, oracle: l, stream: stream,
+		shardCheckers: make(map[uint32]*shardChecker), done: make(chan struct{})}
 	go func() {
 		defer close(f.done)
 		f.err = f.run()

@@ -44,7 +44,8 @@ func (k *cluster) must(err error) { k.scenarioRun.Must(err) }
 // change their configuration.
 func runOnCluster(sc *scenario.Run, prepare, inject func(*cluster)) {
 	felixd := sc.Executable("felixd")
-	timeout := 3*time.Minute + *outageDuration + time.Duration(*faultRounds)*10*time.Second + min(*mixedFaultsDuration, mixedFaultTimePerCluster)
+	timeout := 3*time.Minute + *outageDuration + time.Duration(*faultRounds)*10*time.Second +
+		min(*mixedFaultsDuration, mixedFaultTimePerCluster)
 	ctx, cancel := context.WithTimeout(sc.Context(), timeout)
 	defer cancel()
 	brokers, err := load.NewCluster(load.ProcessConfig{
@@ -105,9 +106,9 @@ func (k *cluster) awaitProgress() time.Duration {
 	return gap
 }
 
-// injectIntoEachBroker injects a fault into each broker in turn, -rounds times in total, and records how
-// long publishers stall. After each round it calls the repair function, if inject returned one, and
-// restarts the brokers that are down.
+// injectIntoEachBroker injects a fault into each broker in turn, -rounds times in total, and
+// records how long publishers stall. After each round it calls the repair function, if inject
+// returned one, and restarts the brokers that are down.
 func (k *cluster) injectIntoEachBroker(inject func(round, broker int) (repair func())) {
 	for round := range *faultRounds {
 		k.awaitProgress()
@@ -426,7 +427,8 @@ func (n *peerProxy) forward(k *cluster, clientConn net.Conn, targetBroker int) {
 		read, readErr := clientConn.Read(b)
 		if c := n.activePartition.Load(); c != checked && c != nil {
 			checked = c
-			if c.blockInbound && c.brokerIndex == targetBroker || c.blockOutbound && processOwnsPort(c.pid, clientConn.RemoteAddr().(*net.TCPAddr).Port) {
+			if c.blockInbound && c.brokerIndex == targetBroker ||
+				c.blockOutbound && processOwnsPort(c.pid, clientConn.RemoteAddr().(*net.TCPAddr).Port) {
 				select {
 				case <-c.healed:
 				case <-k.ctx.Done():
@@ -449,8 +451,8 @@ func processOwnsPort(pid, port int) bool {
 	})
 }
 
-// partitionEachBroker isolates each broker from its peers, in one or both directions, while clients can
-// still reach it. The isolated broker must lose the leadership of all lanes that have shards.
+// partitionEachBroker isolates each broker from its peers, in one or both directions, while clients
+// can still reach it. The isolated broker must lose the leadership of all lanes that have shards.
 func (n *peerProxy) partitionEachBroker(k *cluster) {
 	k.injectIntoEachBroker(func(round, i int) func() {
 		direction := (round + round/3) % 3

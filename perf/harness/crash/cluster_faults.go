@@ -90,8 +90,8 @@ func (n *peerProxy) checkCatalogDuringPartition(k *cluster, isolated int) {
 
 func uniqueName(prefix string) string { return prefix + "-" + strings.ToLower(rand.Text()) }
 
-// sendAdminRequest sends a REST request to a broker and returns the response's status. If namespace is not
-// empty, the body of the request describes that namespace.
+// sendAdminRequest sends a REST request to a broker and returns the response's status. If namespace
+// is not empty, the body of the request describes that namespace.
 func (k *cluster) sendAdminRequest(broker int, method, path, namespace string) (int, error) {
 	body := ""
 	if namespace != "" {
@@ -127,8 +127,8 @@ func (k *cluster) retryAdminRequest(broker int, method, path, namespace string, 
 	}
 }
 
-// recreateStreamWhileBrokerFrozen deletes, recreates and refills a stream while a broker is frozen. The
-// subscribers that this broker serves miss the deletion. When they reconnect, they must get an
+// recreateStreamWhileBrokerFrozen deletes, recreates and refills a stream while a broker is frozen.
+// The subscribers that this broker serves miss the deletion. When they reconnect, they must get an
 // error instead of the new stream's records.
 func recreateStreamWhileBrokerFrozen(k *cluster, frozen int) {
 	const shards, oldRecords, newRecords = 6, 3, 5
@@ -270,8 +270,8 @@ func corruptNewestSegment(lane string, corrupt func(segment []byte, groups []int
 	return os.WriteFile(newestPath, newestData, 0o600)
 }
 
-// findCommitGroups returns the positions of a segment's commit groups and the last sequence number. It
-// ignores the older groups that remain at the end of a recycled file.
+// findCommitGroups returns the positions of a segment's commit groups and the last sequence number.
+// It ignores the older groups that remain at the end of a recycled file.
 func findCommitGroups(segment []byte) (positions []int, lastSequence uint64) {
 	for at := 0; at+logBlockBytes <= len(segment); at += logBlockBytes {
 		if !bytes.HasPrefix(segment[at:], []byte(commitGroupMagic)) {
@@ -286,8 +286,9 @@ func findCommitGroups(segment []byte) (positions []int, lastSequence uint64) {
 	return positions, lastSequence
 }
 
-// flipCommitGroupHeaderBits flips one bit in the header of each of the last commit groups. The very last group may
-// not have been acknowledged yet, so corrupting only that group would rarely put a record at risk.
+// flipCommitGroupHeaderBits flips one bit in the header of each of the last commit groups. The very
+// last group may not have been acknowledged yet, so corrupting only that group would rarely put a
+// record at risk.
 func flipCommitGroupHeaderBits(segment []byte, groups []int) {
 	const corruptGroups = 3
 	for _, at := range groups[max(0, len(groups)-corruptGroups):] {
@@ -295,7 +296,8 @@ func flipCommitGroupHeaderBits(segment []byte, groups []int) {
 	}
 }
 
-// zeroLastCommitGroups overwrites the last commit groups with zeros, as if the disk had lost the writes.
+// zeroLastCommitGroups overwrites the last commit groups with zeros, as if the disk had lost the
+// writes.
 func zeroLastCommitGroups(segment []byte, groups []int) {
 	const zeroedGroups = 8
 	first := groups[max(0, len(groups)-zeroedGroups)]

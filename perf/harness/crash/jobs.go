@@ -280,7 +280,8 @@ func (r *jobsScenario) checkAttempts() error {
 	for shard := range r.histories {
 		for offset := range r.histories[shard] {
 			if b := &r.histories[shard][offset]; b.unreportedAttempts() > 0 || slices.Max(b.deliveries[:]) > 1 {
-				return fmt.Errorf("record %d of shard %d: attempt skipped or repeated without a kill: %v", offset, shard, b.deliveries)
+				return fmt.Errorf("record %d of shard %d: attempt skipped or repeated without a kill: %v",
+					offset, shard, b.deliveries)
 			}
 		}
 	}

@@ -93,7 +93,8 @@ func (r *killScenario) createStreams(ctx context.Context) error {
 		return err
 	}
 	for _, mode := range fsyncModes {
-		err = errors.Join(err, b.FelixTarget().CreateStream(ctx, string(mode), load.Config{Shards: shardsPerStream, Durability: mode}))
+		err = errors.Join(err, b.FelixTarget().CreateStream(ctx, string(mode),
+			load.Config{Shards: shardsPerStream, Durability: mode}))
 	}
 	return errors.Join(err, kill(b))
 }

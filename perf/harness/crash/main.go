@@ -11,13 +11,15 @@ import (
 )
 
 var (
-	killCycles          = flag.Int("cycles", 8, "kill: number of kill-and-recover cycles")
-	seed                = flag.Uint64("seed", 0, "kill: random seed, to repeat the choices of an earlier run (default: random)")
-	jobCount            = flag.Int("jobs", 0, "jobs: number of records for 32 consumers (default: 10,000 records for 6 consumers)")
+	killCycles = flag.Int("cycles", 8, "kill: number of kill-and-recover cycles")
+	seed       = flag.Uint64("seed", 0, "kill: random seed, to repeat the choices of an earlier run (default: random)")
+	jobCount   = flag.Int("jobs", 0,
+		"jobs: number of records for 32 consumers (default: 10,000 records for 6 consumers)")
 	faultRounds         = flag.Int("rounds", 3, "cluster: number of times that a scenario injects its fault")
 	outageDuration      = flag.Duration("outage", 3*time.Second, "cluster: duration of a quorum loss or of CPU starvation")
 	mixedFaultsDuration = flag.Duration("mixed", mixedFaultTimePerCluster, "cluster/mixed: how long to inject random faults")
-	oldRevision         = flag.String("old", "HEAD^", "cluster/upgrade: git `revision` to upgrade from; its formats must be compatible")
+	oldRevision         = flag.String("old", "HEAD^",
+		"cluster/upgrade: git `revision` to upgrade from; its formats must be compatible")
 
 	transport = client.Auto // set by -transport
 )

@@ -9,8 +9,8 @@ import (
 	"felix/client"
 )
 
-// recordHeaderBytes is the size of the header of every record: the sender's ID (4 bytes) and the record's
-// sequence number (8 bytes), both counted from 0.
+// recordHeaderBytes is the size of the header of every record: the sender's ID (4 bytes) and the
+// record's sequence number (8 bytes), both counted from 0.
 const recordHeaderBytes = 12
 
 // A shardID identifies a shard of a stream.
@@ -187,8 +187,8 @@ func (l *oracle) identifyRecord(p shardID, offset client.Offset, data []byte) (o
 	return e, s, nil
 }
 
-// A shardChecker checks one sequential read of a shard, starting at offset 0. It is not safe for concurrent
-// use.
+// A shardChecker checks one sequential read of a shard, starting at offset 0. It is not safe for
+// concurrent use.
 type shardChecker struct {
 	oracle               *oracle
 	shard                shardID
@@ -246,8 +246,8 @@ func (p *shardChecker) checkNext(offset client.Offset, data []byte) error {
 	return l.recordObservation(p.shard, offset, e)
 }
 
-// checkEndOfShard is called at the end of the shard. It returns an error if a record was observed earlier at
-// an offset that this scan did not reach.
+// checkEndOfShard is called at the end of the shard. It returns an error if a record was observed
+// earlier at an offset that this scan did not reach.
 func (p *shardChecker) checkEndOfShard() error {
 	l := p.oracle
 	l.mu.Lock()

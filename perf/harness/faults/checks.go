@@ -74,7 +74,8 @@ func (n *node) expectProblem(code health.Code, wantText string, limit time.Durat
 			began = l.Time
 		}
 	}
-	n.Logf("%s reported after %.1f s, limit %v: %s\n%s\n%s\n$ %s", code, began.Sub(n.faultTimerStart).Seconds(), limit, p.Description,
+	n.Logf("%s reported after %.1f s, limit %v: %s\n%s\n%s\n$ %s", code, began.Sub(n.faultTimerStart).Seconds(),
+		limit, p.Description,
 		p.Impact, p.Advice, p.SuggestedCommand)
 	// exits with 1 if urgent
 	doctor, _ := n.shellCommand("felix doctor --only " + string(code)).CombinedOutput()
@@ -161,7 +162,8 @@ var closeBrowser = func() {}
 // browserTabMu allows only one open tab at a time, because the console does not poll in a hidden tab.
 var browserTabMu sync.Mutex
 
-// consoleProblemText returns the text that the console's overview shows for problems with the given code.
+// consoleProblemText returns the text that the console's overview shows for problems with the given
+// code.
 func (n *node) consoleProblemText(code health.Code) (text string) {
 	browserTabMu.Lock()
 	defer browserTabMu.Unlock()

@@ -95,7 +95,8 @@ func injectHotCore(sc *scenario.Run) {
 			rate.Store(int64(float64(rate.Load()) / max(load, 0.5)))
 		}
 	})
-	a.await("the core is saturated", extraWaitTime, func() bool { return a.fetchStatus("/v1/status").Metrics["busiest_core"] > 0.92 })
+	a.await("the core is saturated", extraWaitTime,
+		func() bool { return a.fetchStatus("/v1/status").Metrics["busiest_core"] > 0.92 })
 	a.startFaultTimer()
 	hot := a.expectProblem(health.CoreHot, "fx-1", 0)
 	stopRamp()
@@ -192,7 +193,8 @@ func injectStuckConsumerGroup(sc *scenario.Run) {
 	n.expectResolved(health.GroupStuck, 0)
 }
 
-// startThrottledProxy starts a proxy that limits traffic to the broker to 160 KiB/s, and returns its address.
+// startThrottledProxy starts a proxy that limits traffic to the broker to 160 KiB/s, and returns
+// its address.
 func (n *node) startThrottledProxy() string {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	n.Must(err)
@@ -242,7 +244,8 @@ func publishWithoutPermission(sc *scenario.Run) {
 	shop := n.dial("webshop", client.WithKeyFile(n.homePath("shop.key")))
 	n.startFaultTimer()
 	n.repeatInBackground(200*time.Millisecond, func(ctx context.Context) { shop.Publish(ctx, "invoices", nil) })
-	n.runRemediation(lastBackquotedText(n.runRemediation(n.expectProblem(health.ClientRejected, "webshop", 2*time.Second).SuggestedCommand)))
+	p := n.expectProblem(health.ClientRejected, "webshop", 2*time.Second)
+	n.runRemediation(lastBackquotedText(n.runRemediation(p.SuggestedCommand)))
 	n.expectResolved(health.ClientRejected, 20*time.Second)
 }
 

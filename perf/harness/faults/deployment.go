@@ -252,7 +252,8 @@ func (s *deployment) startLoad() (verify func()) {
 			return
 		}
 		all := len(acked)
-		for line := range strings.Lines(n.runShell("felix sub orders --until-end -o json 2>/dev/null --token='" + s.operatorAPIKey + "'")) {
+		stored := n.runShell("felix sub orders --until-end -o json 2>/dev/null --token='" + s.operatorAPIKey + "'")
+		for line := range strings.Lines(stored) {
 			var r struct {
 				Shard, Offset uint64
 				Payload       string

@@ -95,8 +95,8 @@ func fillStandaloneDisk(sc *scenario.Run) {
 	n.runShell("felix pub logs again")
 }
 
-// fillReplicaDisk fills the disk of one of three brokers. The records that this broker cannot replicate
-// must not be reported as corruption.
+// fillReplicaDisk fills the disk of one of three brokers. The records that this broker cannot
+// replicate must not be reported as corruption.
 func fillReplicaDisk(sc *scenario.Run) {
 	a, _, c := newThreeNodes(sc)
 	c.mountTmpfs(c.dataDir(), "260m")
@@ -117,8 +117,8 @@ func fillReplicaDisk(sc *scenario.Run) {
 	a.expectResolved(health.UnderReplicated, 0)
 }
 
-// corruptAndReadRecord changes one byte of the record "victim" on the node's disk, reads the record, and
-// returns the read error.
+// corruptAndReadRecord changes one byte of the record "victim" on the node's disk, reads the
+// record, and returns the read error.
 func (n *node) corruptAndReadRecord() error {
 	files, _ := filepath.Glob(filepath.Join(n.dataDir(), "lanes", "*", "*.seg"))
 	for _, file := range files {
@@ -172,8 +172,8 @@ func corruptReplica(sc *scenario.Run) {
 	}
 }
 
-// restartWithEmptyDisk restarts a broker with an empty data directory, first with its old join token and then
-// without a token.
+// restartWithEmptyDisk restarts a broker with an empty data directory, first with its old join
+// token and then without a token.
 func restartWithEmptyDisk(sc *scenario.Run) {
 	a, _, c := newThreeNodes(sc)
 	a.startAll()
@@ -241,7 +241,8 @@ func injectLeaderFlapping(sc *scenario.Run) {
 		a.awaitStable()
 	}
 	p := a.expectProblem(health.LeaderFlapping, "fx-3", 0)
-	a.await("the problem names its cause", 0, func() bool { return strings.Contains(a.findProblem(p.Code).Description, "no CPU") })
+	a.await("the problem names its cause", 0,
+		func() bool { return strings.Contains(a.findProblem(p.Code).Description, "no CPU") })
 	a.runRemediation(p.SuggestedCommand)
 	a.expectResolved(health.LeaderFlapping, 0)
 }
@@ -251,7 +252,8 @@ func injectClockSkew(sc *scenario.Run) {
 	a.start()
 	b.start("--join", b.createJoinToken())
 	broker, err := broker.Start(sc.Context(), broker.Config{
-		DataDir: c.dataDir(), Log: broker.LogConfig{SegmentBytes: 4 << 20}, Cluster: broker.ClusterConfig{Name: c.name, Join: c.createJoinToken()},
+		DataDir: c.dataDir(), Log: broker.LogConfig{SegmentBytes: 4 << 20},
+		Cluster: broker.ClusterConfig{Name: c.name, Join: c.createJoinToken()},
 		Now: func() time.Time {
 			if _, err := os.Stat(c.homePath("ahead")); err == nil {
 				return time.Now().Add(time.Hour)
@@ -299,7 +301,8 @@ func expireCertificate(sc *scenario.Run) {
 	}
 	n.writeCertificate(10 * time.Second)
 	n.runShell("felixd reload")
-	n.await("the certificate expires", 0, func() bool { return strings.Contains(n.findProblem(health.CertExpiring).Description, "expired") })
+	n.await("the certificate expires", 0,
+		func() bool { return strings.Contains(n.findProblem(health.CertExpiring).Description, "expired") })
 	n.allowedProblems[health.ConfigNotApplied] = "has expired"
 	n.startFaultTimer()
 	p := n.expectProblem(health.CertExpiring, "expired", 0)
@@ -383,7 +386,8 @@ func reloadInvalidConfig(sc *scenario.Run) {
 	n.signal(syscall.SIGHUP)
 	n.signal(syscall.SIGHUP)
 	p := n.expectProblem(health.ConfigNotApplied, "fx-1", 0)
-	if out, err := n.shellCommand(p.SuggestedCommand).CombinedOutput(); err == nil || !strings.Contains(string(out), "mean log_level") {
+	if out, err := n.shellCommand(p.SuggestedCommand).CombinedOutput(); err == nil ||
+		!strings.Contains(string(out), "mean log_level") {
 		sc.Errorf("%v: %s", err, out)
 	}
 	delete(n.settings, "log_levle")

@@ -25,12 +25,15 @@ func main() {
 		ScenarioTimeout: 2 * time.Hour, // each wait has its own, shorter limit
 		Scenarios: []scenario.Scenario{
 			{Name: "operations", Summary: "run every command of docs/operations.md", Run: runOperationsGuideCommands},
-			{Name: "no-false-alarms", Summary: "full load, 20 restarts and an upgrade", Run: checkNoFalseAlarms, OnlyIfNamed: true},
-			{Name: "partial-upgrade", Summary: "leave one broker outdated for an hour", Run: runPartialUpgrade, OnlyIfNamed: true},
+			{Name: "no-false-alarms", Summary: "full load, 20 restarts and an upgrade", Run: checkNoFalseAlarms,
+				OnlyIfNamed: true},
+			{Name: "partial-upgrade", Summary: "leave one broker outdated for an hour", Run: runPartialUpgrade,
+				OnlyIfNamed: true},
 
 			// These two need all CPUs, so they do not run in parallel.
 			{Name: faultScenarioPrefix + "hot-shard", Summary: "publish all records with one key", Run: injectHotShard},
-			{Name: faultScenarioPrefix + "hot-core", Summary: "saturate one core while other brokers are idle", Run: injectHotCore},
+			{Name: faultScenarioPrefix + "hot-core", Summary: "saturate one core while other brokers are idle",
+				Run: injectHotCore},
 
 			// The slowest scenarios come first, to shorten a parallel run.
 			fault("full-replica", "fill the disk of one of three brokers", fillReplicaDisk),

@@ -114,7 +114,8 @@ func checkNoFalseAlarms(sc *scenario.Run) {
 	sc.Logf("%d records published, %d read", sent.Load(), read.Load())
 }
 
-// runOperationsGuideCommands runs every command of docs/operations.md on the broker that its prompt names.
+// runOperationsGuideCommands runs every command of docs/operations.md on the broker that its prompt
+// names.
 func runOperationsGuideCommands(sc *scenario.Run) {
 	a, _, _ := newThreeNodes(sc)
 	for _, k := range health.ProblemKinds {

@@ -65,18 +65,20 @@ func newTargetWithToken(p *load.Process, name string, rules int) load.Felix {
 	f, outside := adminTarget(p), p.FelixTarget()
 	outside.Token = postAndReadField(f, defaultTenantPath+"/keys", jsonObject{"name": name}, "key")
 	for i := range rules - 1 {
-		postAndReadField(f, defaultTenantPath+"/rbac/policies", newPublishRule("key:"+name, fmt.Sprint("default/default/other", i)), "")
+		postAndReadField(f, defaultTenantPath+"/rbac/policies",
+			newPublishRule("key:"+name, fmt.Sprint("default/default/other", i)), "")
 	}
 	postAndReadField(f, defaultTenantPath+"/rbac/policies", newPublishRule("key:"+name, "default/*/*"), "")
 	f.Token = postAndReadField(outside, defaultTenantPath+"/token/exchange", nil, "felix_token")
 	return f
 }
 
-// measureAccessControlCost prints the measurements of docs/security.md. The cost of publishing with a token is
-// measured by measureBenchmarkCases.
+// measureAccessControlCost prints the measurements of docs/security.md. The cost of publishing with
+// a token is measured by measureBenchmarkCases.
 func measureAccessControlCost(sc *scenario.Run) {
 	felixd := sc.Executable("felixd")
-	for _, measure := range []func(*scenario.Run, *load.Process){measureTokenExchange, measureRevocationDelay, measureForgedTokenFlood} {
+	for _, measure := range []func(*scenario.Run, *load.Process){measureTokenExchange, measureRevocationDelay,
+		measureForgedTokenFlood} {
 		sc.RunInSubscope(func(sc *scenario.Run) {
 			p := must(load.StartProcess(sc.Context(), load.ProcessConfig{Command: []string{felixd}}))
 			defer p.Stop()
@@ -105,7 +107,8 @@ func measureTokenExchange(sc *scenario.Run, p *load.Process) {
 	key, f := must(rsa.GenerateKey(rand.Reader, 2048)), newTargetWithToken(p, "shop", 1)
 	signer := must(jose.NewSigner(jose.SigningKey{Algorithm: jose.RS256, Key: key}, nil))
 	postAndReadField(f, defaultTenantPath+"/idp-issuers", jsonObject{"issuer": issuer, "audiences": []string{"felix"},
-		"claim_mappings": jsonObject{"groups_claim": "groups"}, "jwks": jsonObject{"keys": []jose.JSONWebKey{{Key: key.Public()}}}}, "")
+		"claim_mappings": jsonObject{"groups_claim": "groups"},
+		"jwks":           jsonObject{"keys": []jose.JSONWebKey{{Key: key.Public()}}}}, "")
 	postAndReadField(f, defaultTenantPath+"/rbac/policies", newPublishRule("group:"+issuer+"#staff", "default/*/*"), "")
 	tokens := make([]string, 1000)
 	for i := range tokens {
@@ -147,7 +150,8 @@ func measureRevocationDelay(sc *scenario.Run, p *load.Process) {
 		<-time.After(warmupDuration)
 		revokedAt := time.Now()
 		if run%2 == 0 {
-			must(f.AdminRequest(sc.Context(), "DELETE", defaultTenantPath+"/rbac/policies", newPublishRule("key:"+name, "default/*/*")))
+			must(f.AdminRequest(sc.Context(), "DELETE", defaultTenantPath+"/rbac/policies",
+				newPublishRule("key:"+name, "default/*/*")))
 		} else {
 			postAndReadField(f, defaultTenantPath+"/refresh-tokens/revoke", jsonObject{"principal_id": "key:" + name}, "")
 		}
@@ -159,9 +163,9 @@ func measureRevocationDelay(sc *scenario.Run, p *load.Process) {
 		worst[0], worst[1])
 }
 
-// measureForgedTokenFlood measures publish latency while 48 attackers send up to 10,000 forged tokens per
-// second in total: first over persistent connections to the admin listener, then with a new client
-// handshake per token. The broker may process fewer.
+// measureForgedTokenFlood measures publish latency while 48 attackers send up to 10,000 forged
+// tokens per second in total: first over persistent connections to the admin listener, then with a
+// new client handshake per token. The broker may process fewer.
 func measureForgedTokenFlood(sc *scenario.Run, p *load.Process) {
 	good, c := newTargetWithToken(p, "shop", 1), load.DefaultConfig(load.ScenarioPublish)
 	c.Publishers, c.InFlightBatches, c.Duration, c.Warmup = 1, 1, opts.runDuration, warmupDuration

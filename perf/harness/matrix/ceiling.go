@@ -164,7 +164,9 @@ type openStreamFunc func(context.Context) (io.ReadWriter, error)
 
 // dialMinimalBroker connects to the server of serveMinimalBroker from a new socket. The caller must
 // call closeConn to close the connection.
-func dialMinimalBroker(ctx context.Context, p *load.Process, transportKind client.Transport) (open openStreamFunc, closeConn func(), err error) {
+func dialMinimalBroker(
+	ctx context.Context, p *load.Process, transportKind client.Transport,
+) (open openStreamFunc, closeConn func(), err error) {
 	roots, err := loadCertPool(p.CAFile)
 	if err != nil {
 		return nil, nil, err

@@ -42,7 +42,7 @@ func selectedBenchmarkCases() (all []benchmarkCase) {
 		if change != nil {
 			change(&c)
 		}
-		all = append(all, benchmarkCase{name, c, f, of, times, "", load.FelixTarget})
+		all = append(all, benchmarkCase{name, c, f, of, times, "", load.NewFelixTarget})
 	}
 	add("publish, lone, memory", ackLatencyP50, "", 0, load.ScenarioPublish, 1, load.InMemory, nil)
 	add("publish, 64, memory", ackedRate, "", 0, load.ScenarioPublish, 64, load.InMemory, nil)
@@ -133,8 +133,8 @@ func measureBenchmarkCases(sc *scenario.Run) {
 	}
 }
 
-// measureWatchInitialSync measures the time until a watch has received all values of a cache. A client's
-// first watch reuses an open client stream, and its second watch opens a new one.
+// measureWatchInitialSync measures the time until a watch has received all values of a cache. A
+// client's first watch reuses an open client stream, and its second watch opens a new one.
 func measureWatchInitialSync(sc *scenario.Run) {
 	ctx := sc.Context()
 	p, err := load.StartProcess(ctx, load.ProcessConfig{Command: []string{sc.Executable("felixd")}})

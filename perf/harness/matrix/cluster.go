@@ -16,8 +16,8 @@ import (
 	"felix/perf/load"
 )
 
-// A clusterSetupFunc starts brokers and returns the target to load. Any proxies that it starts stop when ctx
-// is cancelled.
+// A clusterSetupFunc starts brokers and returns the target to load. Any proxies that it starts stop
+// when ctx is cancelled.
 type clusterSetupFunc func(ctx context.Context, k *load.Cluster) (load.Target, error)
 
 // measureClusters prints each run in Go's benchmark format. -only is matched against
@@ -55,7 +55,8 @@ func measureCluster(ctx context.Context, felixd, name string, start clusterSetup
 	} {
 		c := load.DefaultConfig(load.ScenarioPublish)
 		c.Publishers, c.InFlightBatches, c.BatchRecords, c.PayloadBytes = shape[0], shape[1], shape[2], shape[3]
-		c.Durability, c.Shards, c.KeysPerPublisher, c.Runs, c.Duration, c.Warmup = load.SyncOnCommit, 1, 0, 1, opts.runDuration, warmupDuration/2
+		c.Durability, c.Shards, c.KeysPerPublisher = load.SyncOnCommit, 1, 0
+		c.Runs, c.Duration, c.Warmup = 1, opts.runDuration, warmupDuration/2
 		cell := fmt.Sprintf("%dx%dx%d-%dB/setup=%s", c.Publishers, c.InFlightBatches, c.BatchRecords, c.PayloadBytes, name)
 		if !opts.workloadFilter.MatchString(cell) {
 			continue

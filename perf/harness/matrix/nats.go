@@ -31,8 +31,9 @@ const (
 
 	modeRequestReply natsMode = "request and reply" // a second client echoes each request
 
-	// These modes use a file-backed JetStream work queue with periodic fsync. With modeQueuePlainAck the
-	// consumer only sends its ack; with modeQueueDoubleAck it also waits for the server's confirmation.
+	// These modes use a file-backed JetStream work queue with periodic fsync. With
+	// modeQueuePlainAck the consumer only sends its ack; with modeQueueDoubleAck it also waits for
+	// the server's confirmation.
 	modeQueuePlainAck  natsMode = "work queue, acks sent"
 	modeQueueDoubleAck natsMode = "work queue, acks confirmed"
 	// These modes use JetStream key-value buckets.
@@ -69,8 +70,8 @@ func maxTCPBufferBytes(sysctlSuffix string) (n int64) {
 	return n
 }
 
-// publisherConnCount returns the number of connections that the publishers share. It matches the felix
-// client over TCP, which opens four per listening core.
+// publisherConnCount returns the number of connections that the publishers share. It matches the
+// felix client over TCP, which opens four per listening core.
 func publisherConnCount() int { return 4 * min(runtime.NumCPU(), 8) }
 
 func (t natsTarget) FetchCounters(ctx context.Context) (load.Counters, error) {
@@ -205,7 +206,8 @@ type publisher struct {
 func (s *natsStream) NewPublisher(
 	ctx context.Context, index int, keys []string, reportOutcome load.OutcomeFunc,
 ) (load.Publisher, error) {
-	p := &publisher{conn: s.publisherConns[index%len(s.publisherConns)], subjects: []string{s.subject(0)}, reportOutcome: reportOutcome}
+	p := &publisher{conn: s.publisherConns[index%len(s.publisherConns)], subjects: []string{s.subject(0)},
+		reportOutcome: reportOutcome}
 	for _, key := range keys {
 		h := fnv.New32a()
 		h.Write([]byte(key))
@@ -254,8 +256,8 @@ func (p *publisher) Flush(ctx context.Context) error {
 	return flush(ctx, p.conn)
 }
 
-// outcomeFromError converts a publish error. After an error the outcome is unknown, because part of the
-// batch may have been stored.
+// outcomeFromError converts a publish error. After an error the outcome is unknown, because part of
+// the batch may have been stored.
 func outcomeFromError(err error) load.PublishOutcome {
 	if err != nil {
 		return load.PublishOutcome{Status: load.OutcomeUnknown, Err: err}

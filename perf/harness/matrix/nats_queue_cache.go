@@ -13,8 +13,9 @@ import (
 	"felix/perf/load"
 )
 
-// newQueueWorker returns the receive function of one queue worker. Each consumer has its own connection and
-// its own JetStream stream. That favours NATS, because felix's consumers share a stream.
+// newQueueWorker returns the receive function of one queue worker. Each consumer has its own
+// connection and its own JetStream stream. That favours NATS, because felix's consumers share a
+// stream.
 func (s *natsStream) newQueueWorker(ctx context.Context, index int) (load.ReceiveFunc, error) {
 	if index%s.config.WorkersPerConsumer == 0 {
 		nc, err := s.connect()
@@ -81,7 +82,8 @@ func (s *natsStream) openBucket(ctx context.Context) error {
 	return err
 }
 
-// configureBucketPublisher makes p put values or, in a get workload, fills the bucket and makes p get values.
+// configureBucketPublisher makes p put values or, in a get workload, fills the bucket and makes p
+// get values.
 func (s *natsStream) configureBucketPublisher(ctx context.Context, p *publisher, keys []string) error {
 	js, err := jetstream.New(p.conn)
 	if err != nil {

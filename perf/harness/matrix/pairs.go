@@ -91,7 +91,8 @@ func allComparisons() (all []comparison) {
 	c.Durability, c.KeysPerPublisher, c.Shards = load.InMemory, 0, 1
 	all = append(all,
 		comparison{"lone-request-1", "request and reply, one handler", c, modeRequestReply, ackLatencyP50, 1},
-		comparison{"lone-request-64", "request and reply, felix with 64 handlers, as by default", c, modeRequestReply, ackLatencyP50, 64})
+		comparison{"lone-request-64", "request and reply, felix with 64 handlers, as by default", c,
+			modeRequestReply, ackLatencyP50, 64})
 
 	c = load.DefaultConfig(load.ScenarioFanOut)
 	add(1, "fanout10", "in memory, 10 subscribers get everything", modeCoreNATS, deliveredRate, c)
@@ -101,7 +102,8 @@ func allComparisons() (all []comparison) {
 	c = load.DefaultConfig(load.ScenarioQueue)
 	all = append(all,
 		comparison{"queue-acks-answered", "work queue, each ack on disk and confirmed", c, modeQueueDoubleAck, deliveredRate, 0},
-		comparison{"queue-acks-sent", "work queue, each ack on disk and confirmed; NATS only sends it", c, modeQueuePlainAck, deliveredRate, 0})
+		comparison{"queue-acks-sent", "work queue, each ack on disk and confirmed; NATS only sends it", c,
+			modeQueuePlainAck, deliveredRate, 0})
 	c = load.DefaultConfig(load.ScenarioCache)
 	c.CacheGets = true
 	all = append(all, comparison{"get-64", "64 clients get values", c, modeMemoryKV, ackedRate, 0})

@@ -18,7 +18,8 @@ import (
 // writeReports writes the results so far as benchmark text, as a Markdown page and as a chart.
 func (s *benchmarkSession) writeReports() error {
 	for name, text := range map[string]string{
-		"perf/results/session.txt": s.formatBenchmarkLines(), "perf/results/session.md": s.renderMarkdown(), "docs/nats.svg": s.renderSVGChart(),
+		"perf/results/session.txt": s.formatBenchmarkLines(), "perf/results/session.md": s.renderMarkdown(),
+		"docs/nats.svg": s.renderSVGChart(),
 	} {
 		name = filepath.Join(s.outDir, name)
 		if err := os.MkdirAll(filepath.Dir(name), 0o755); err != nil {
@@ -179,7 +180,8 @@ with the load generator, %[7]s, %[8]s, nats-server %[1]s,
 ![How many times better felix is, pair by pair](/docs/nats.svg)
 <!-- /pairs -->
 `,
-		server.VERSION, formatTableRows(first, func(r reportRow) string { return readmeLabelsByComparison[r.name] }), m.CPUs, m.CPUModel, day,
+		server.VERSION, formatTableRows(first, func(r reportRow) string { return readmeLabelsByComparison[r.name] }),
+		m.CPUs, m.CPUModel, day,
 		len(s.machineLimitsByRound), m.KernelVersion, m.GoVersion, s.gitCommit, formatTableRows(rows, reportRow.label))
 	b.WriteString(`
 ## CPU

@@ -59,7 +59,9 @@ type requestStream struct {
 	serveTask      sync.WaitGroup // waits for Serve to return
 }
 
-func (s *requestStream) NewPublisher(_ context.Context, _ int, _ []string, reportOutcome load.OutcomeFunc) (load.Publisher, error) {
+func (s *requestStream) NewPublisher(
+	_ context.Context, _ int, _ []string, reportOutcome load.OutcomeFunc,
+) (load.Publisher, error) {
 	p := &publisher{subjects: []string{serviceStream}, reportOutcome: reportOutcome}
 	p.useBlockingCalls(func(_ context.Context, stream string, record []byte) error {
 		// Use no deadline: felix would forward it to the server, which starts a timer. NATS does

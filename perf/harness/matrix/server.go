@@ -26,8 +26,8 @@ import (
 	"felix/perf/load"
 )
 
-// serversBySubcommand maps the first command-line argument to a server. The program runs itself with one of
-// these arguments to get a server in a separate process.
+// serversBySubcommand maps the first command-line argument to a server. The program runs itself
+// with one of these arguments to get a server in a separate process.
 var serversBySubcommand = map[string]func(ctx context.Context, s serverFlags) error{
 	"serve-ceiling": serveMinimalBroker,
 	"serve-nats":    serveNATS,
@@ -82,8 +82,8 @@ func (s serverFlags) writeReadyFile(listen, admin string) error {
 	return broker.ReadyInfo{Listen: listen, Admin: admin, CAFile: s.caFile(), PID: os.Getpid()}.WriteFile(s.readyFile)
 }
 
-// writeTestCertificate returns the loopback certificate of net/http/httptest, and writes it to caFile for
-// the clients.
+// writeTestCertificate returns the loopback certificate of net/http/httptest, and writes it to
+// caFile for the clients.
 func (s serverFlags) writeTestCertificate() (tls.Certificate, error) {
 	web := httptest.NewTLSServer(nil)
 	defer web.Close()

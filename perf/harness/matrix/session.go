@@ -43,7 +43,7 @@ func runSession(ctx context.Context, felixd string, o options) error {
 	if len(s.results) == 0 {
 		return fmt.Errorf("no pair matches -only %q", o.workloadFilter)
 	}
-	return s.measure(ctx)
+	return s.runRounds(ctx)
 }
 
 // A benchmarkSession holds all measurements of one execution of the nats scenario.
@@ -76,9 +76,9 @@ const natsBrokerIndex = len(comparedBrokers) - 1 // index in comparedBrokers
 // as the previous one.
 const maxRunAttempts = 4
 
-// measure runs a warm-up round and then the measured rounds, and writes the reports after each
+// runRounds runs a warm-up round and then the measured rounds, and writes the reports after each
 // measured round.
-func (s *benchmarkSession) measure(ctx context.Context) (err error) {
+func (s *benchmarkSession) runRounds(ctx context.Context) (err error) {
 	begun := time.Now()
 	for round := range s.runs + 1 {
 		for i, r := range s.results {

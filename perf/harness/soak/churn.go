@@ -44,7 +44,7 @@ const (
 type resourceUsage struct {
 	Goroutines, Files                     int
 	Connections, Unauthenticated, Streams int64
-	// Ingress is the IngressBytes statistic of the broker. Slots and Waiting count the
+	// Ingress counts the bytes of publishes in flight. Slots and Waiting count the
 	// slots that are in use and waiting. Bytes counts the event frames that only subscribers still
 	// hold.
 	Subscriptions, Ingress, Slots, Waiting, Bytes int64
@@ -75,9 +75,9 @@ func countOpenFiles(excludedDir string) (n int) {
 	return n
 }
 
-// runConnectionChurn has n clients connect, publish, subscribe and disconnect in random ways, and checks that
-// the broker releases all their resources. A client that vanishes holds its resources until the
-// idle timeout.
+// runConnectionChurn has n clients connect, publish, subscribe and disconnect in random ways, and
+// checks that the broker releases all their resources. A client that vanishes holds its resources
+// until the idle timeout.
 func runConnectionChurn(ctx context.Context, logf logFunc, n int) (err error) {
 	b, err := startBroker(ctx, broker.StreamConfig{Name: churnStream, Durable: true, OnSlow: broker.CatchUp}, nil)
 	if err != nil {

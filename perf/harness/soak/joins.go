@@ -14,8 +14,8 @@ import (
 
 const (
 	catchUpWorkers = 8
-	// A subscription starts at most maxCatchUpRecords records before the tail, and reads liveRecordsToRead
-	// records past that tail, so that it crosses from history to live records.
+	// A subscription starts at most maxCatchUpRecords records before the tail, and reads
+	// liveRecordsToRead records past that tail, so that it crosses from history to live records.
 	maxCatchUpRecords = 5000
 	liveRecordsToRead = 64
 )

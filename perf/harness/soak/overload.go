@@ -29,7 +29,7 @@ func runOverload(ctx context.Context, logf logFunc, felixd string, seconds int) 
 		c.Publishers, c.InFlightBatches, c.PayloadBytes = publishers, 64, 1<<10
 		c.Duration = time.Duration(seconds) * time.Second
 		c.Warmup = c.Duration / 10
-		r, err := load.RunIsolated(ctx, 1, broker, load.FelixTarget, c)
+		r, err := load.RunIsolated(ctx, 1, broker, load.NewFelixTarget, c)
 		if err != nil {
 			return fmt.Errorf("%d publishers: %w", publishers, err)
 		}

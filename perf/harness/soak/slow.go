@@ -22,9 +22,9 @@ const (
 	stalledQueueFrames = 4
 )
 
-// runStalledSubscribers publishes at least n records while some subscribers do not read, and then lets them resume.
-// On a durable stream they must receive every record. On an in-memory stream they must receive
-// every record that is not covered by a reported gap.
+// runStalledSubscribers publishes at least n records while some subscribers do not read, and then
+// lets them resume. On a durable stream they must receive every record. On an in-memory stream they
+// must receive every record that is not covered by a reported gap.
 func runStalledSubscribers(ctx context.Context, logf logFunc, n int) error {
 	for _, stream := range []broker.StreamConfig{{Name: "memory", OnSlow: broker.DropNew},
 		{Name: "durable", Durable: true, OnSlow: broker.CatchUp}} {

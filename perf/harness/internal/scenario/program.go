@@ -45,9 +45,11 @@ type Program struct {
 	Description string // first paragraph of the usage text
 	Scenarios   []Scenario
 
-	// ScenarioTimeout is the default of the -timeout flag, which limits each scenario. Zero means no limit.
+	// ScenarioTimeout is the default of the -timeout flag, which limits each scenario. Zero means
+	// no limit.
 	ScenarioTimeout time.Duration
-	// CheckGoroutineLeaks makes the program fail if goroutines are still running after the last scenario.
+	// CheckGoroutineLeaks makes the program fail if goroutines are still running after the last
+	// scenario.
 	CheckGoroutineLeaks bool
 }
 

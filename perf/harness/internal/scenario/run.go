@@ -14,8 +14,8 @@ import (
 	"time"
 )
 
-// shutdownGracePeriod is how long a cancelled scenario may take to return and clean up. After that the
-// program panics and prints the stacks of all goroutines.
+// shutdownGracePeriod is how long a cancelled scenario may take to return and clean up. After that
+// the program panics and prints the stacks of all goroutines.
 const shutdownGracePeriod = 3 * time.Minute
 
 // A Run is one execution of a scenario. It collects failures and owns the scenario's resources.
@@ -68,8 +68,8 @@ func (r *Run) execute(ctx context.Context, timeout time.Duration) {
 	r.Logf("%s after %.1f s", result, time.Since(start).Seconds())
 }
 
-// RunInSubscope runs f with its own context and cleanup functions, and returns after those have run. A
-// failure within f fails the scenario but does not terminate the caller.
+// RunInSubscope runs f with its own context and cleanup functions, and returns after those have
+// run. A failure within f fails the scenario but does not terminate the caller.
 func (r *Run) RunInSubscope(f func(*Run)) {
 	ctx, cancel := context.WithCancel(r.ctx)
 	inner := &Run{scenario: r.scenario, logger: r.logger, executables: r.executables, ctx: ctx}
@@ -91,8 +91,8 @@ func (r *Run) callAndCleanUp(f func(*Run), cancel context.CancelFunc) {
 	}
 }
 
-// callInGoroutine runs f on a new goroutine, which Fatalf and Skipf can terminate, and waits for it. A panic
-// fails the scenario instead of the program, so that the cleanup functions still run.
+// callInGoroutine runs f on a new goroutine, which Fatalf and Skipf can terminate, and waits for
+// it. A panic fails the scenario instead of the program, so that the cleanup functions still run.
 func (r *Run) callInGoroutine(f func()) {
 	done := make(chan struct{})
 	go func() {
