@@ -110,7 +110,8 @@ func compareRevisions(
 				c := load.DefaultConfig(cell.scenario)
 				c.Duration, c.Warmup = duration, time.Second
 				cell.configure(&c)
-				r, err := load.RunIsolated(ctx, 3, load.ProcessConfig{Command: []string{executables[side]}}, load.NewFelixTarget, c)
+				r, err := load.RunIsolated(ctx, 3, load.ProcessConfig{Command: []string{executables[side]}},
+					load.NewFelixTarget, c)
 				if err != nil {
 					return fmt.Errorf("%s, %s: %w", cell.name, filepath.Base(executables[side]), err)
 				}
