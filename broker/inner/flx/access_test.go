@@ -237,7 +237,7 @@ func TestRevokedPermissionEndsRunningOperations(t *testing.T) {
 						c.mu.Lock()
 						defer c.mu.Unlock()
 						for st := range c.streams {
-							waits = waits || len(st.groups.polls) > 0
+							waits = waits || len(st.groupHandler.waitingPolls) > 0
 						}
 					})
 				}

@@ -37,10 +37,10 @@ func newPublishPath(t testing.TB, principal string) *publishPath {
 	slabs := fanout.NewSlabPool(fanout.SlabPoolConfig{})
 	host := shard.NewHost(group.Loop(0), shard.HostConfig{Slabs: slabs, Limits: fanout.Limits{RingBytes: 1 << 20}})
 	group.Loop(0).AddPoller(host)
-	s := &Server{group: group}
+	s := &Server{coreGroup: group}
 	s.limits.Store(new(Limits{}.WithDefaults()))
 	streams := catalog.New(catalog.Config{Hosts: []*shard.Host{host}, AutoCreate: true, AutoCreateShards: 48})
-	s.ingressBytes, s.largeFrameBytes, s.hugeFrameBytes = flow.NewBudget(1<<30), flow.NewBudget(1<<30), flow.NewBudget(1<<30)
+	s.ingressBudget, s.largeFrameBudget, s.hugeFrameBudget = flow.NewBudget(1<<30), flow.NewBudget(1<<30), flow.NewBudget(1<<30)
 	s.memory = netio.NewMemory(netio.MemoryConfig{}, netio.MemoryUsage{}, 0)
 	s.service, err = service.New(service.Config{
 		Cores: group, Catalog: streams, Sessions: anonymousSessions(), Now: time.Now, Limits: ServiceLimits(Limits{}),
@@ -49,16 +49,16 @@ func newPublishPath(t testing.TB, principal string) *publishPath {
 		t.Fatal(err)
 	}
 	s.cores = []*coreState{newCoreState(s, 0)}
-	c := &conn{server: s, loop: group.Loop(0), coreState: s.cores[0], ingressBytes: flow.NewBudget(1 << 30)}
+	c := &conn{server: s, loop: group.Loop(0), coreState: s.cores[0], ingressBudget: flow.NewBudget(1 << 30)}
 	d := &publishPath{t: t, stream: newClientStream(c, nil, unusedSendStream{}), hosts: []*shard.Host{host}, ins: s.cores, group: group}
-	d.stream.flags = wire.DefaultClientFlags
+	d.stream.supportedFrameFlags = wire.DefaultClientFlags
 	credentials := service.Credentials{Tenant: "default", Token: "x", ClientName: "test"}
 	d.stream.session, err = s.service.Authenticate(sessionConn{}, credentials)
 	if err != nil {
 		t.Fatal(err)
 	}
 	d.stream.session.Principal = principal
-	d.stream.writer.broken = true // there is no client, so responses are encoded and dropped
+	d.stream.writer.sendFailed = true // there is no client, so responses are encoded and dropped
 	if _, err := streams.EnsureStream(t.Context(), "default", "default", "updates"); err != nil {
 		t.Fatal(err)
 	}
@@ -67,7 +67,7 @@ func newPublishPath(t testing.TB, principal string) *publishPath {
 
 // pass simulates one read of the stream and the loop pass that processes it.
 func (d *publishPath) pass(frames []byte) {
-	c, err := d.stream.conn.server.chunks.Borrow(context.Background(), d.stream.conn.chunkBudgets(), len(frames))
+	c, err := d.stream.conn.server.chunkPool.Borrow(context.Background(), d.stream.conn.chunkBudgets(), len(frames))
 	if err != nil {
 		d.t.Fatal(err)
 	}
@@ -76,8 +76,8 @@ func (d *publishPath) pass(frames []byte) {
 		d.t.Fatal("the frames were not taken: ", err)
 	}
 	c.Release()
-	l, r := d.group.Loop(0), d.stream.outbox.run
-	d.stream.outbox.run = nil
+	l, r := d.group.Loop(0), d.stream.outbox.unpostedRun
+	d.stream.outbox.unpostedRun = nil
 	r.Run(l)
 	d.hosts[0].Poll(l)
 	d.ins[0].dispatcher.Poll(l)

@@ -70,7 +70,7 @@ func (a *authenticator) authenticate(h wire.Header, body []byte) error {
 			fmt.Sprintf("the first frame of a stream must be auth, got %s", service.TruncateName(m.MessageType())))
 	}
 	// Record the client's features before any rejection, because they determine the error format.
-	st.flags = auth.OfferedFlags()
+	st.supportedFrameFlags = auth.OfferedFlags()
 	if auth.HasClientFeatures {
 		st.features = auth.ClientFeatures
 	}

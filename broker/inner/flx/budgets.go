@@ -7,8 +7,9 @@ import (
 	"felix/netio/wire"
 )
 
-// This file limits products of quantities that have limits of their own: consumers times shards,
-// pending polls times the size of their records, and unauthenticated streams times their frames.
+// This file bounds memory that grows with the product of two separately limited quantities:
+// consumers times shards, pending polls times record size, and unauthenticated streams times frame
+// size.
 
 const (
 	// A shard wait is a pending request for records. A consumer has one per shard, and a long poll
@@ -19,12 +20,13 @@ const (
 	maxShardWaitsPerConn    = 1 << 14
 	budgetBytesPerShardWait = 8 << 10
 
-	// maxFetches limits the responses with claimed records that are read and encoded at a time. The
-	// size of a record is not known before it is read, so each may exceed its reservation by a frame.
-	// Further responses wait.
-	maxFetches = 4
+	// maxConcurrentFetches limits how many responses with claimed records are read and encoded at
+	// once. Further responses wait. Record sizes are unknown before the read, so each response may
+	// exceed its memory reservation by one frame.
+	maxConcurrentFetches = 4
 
-	// Auth frames above smallAuthBytes share largeAuthBudgetBytes while they arrive, and wait at the limit.
+	// Auth frames larger than smallAuthBytes reserve memory from a shared budget of
+	// largeAuthBudgetBytes while they are read. They wait if that budget is exhausted.
 	smallAuthBytes       = 4 << 10
 	largeAuthBudgetBytes = 16 << 20
 )
@@ -32,7 +34,7 @@ const (
 // reserveShardWaits reserves n shard waits from the budgets of the connection and the broker. The
 // caller returns them with releaseShardWaits.
 func (c *conn) reserveShardWaits(n int) *rejection {
-	if tryReserveBoth(c.shardWaits, c.server.shardWaits, int64(n)) {
+	if tryReserveConnAndBroker(c.shardWaitBudget, c.server.shardWaitBudget, int64(n)) {
 		return nil
 	}
 	return rejectf(wire.CodeOverloaded, "too many consumers and polls are waiting for records (each counts "+
@@ -41,27 +43,27 @@ func (c *conn) reserveShardWaits(n int) *rejection {
 }
 
 func (c *conn) releaseShardWaits(n int) {
-	c.shardWaits.Release(int64(n))
-	c.server.shardWaits.Release(int64(n))
+	c.shardWaitBudget.Release(int64(n))
+	c.server.shardWaitBudget.Release(int64(n))
 }
 
-// beginFetch blocks until fewer than maxFetches responses are being built, and then reserves the
+// beginRecordFetch blocks until fewer than maxConcurrentFetches responses are being built, and then reserves the
 // estimated size of the response. It returns the reserved bytes. The result is 0 if ctx has ended,
-// because that response is dropped immediately. The caller must call endFetch.
-func (s *Server) beginFetch(ctx context.Context, estimateBytes int64) int64 {
-	s.fetches <- struct{}{}
-	if s.pageBytes.Reserve(ctx, estimateBytes) != nil {
+// because that response is dropped immediately. The caller must call endRecordFetch.
+func (s *Server) beginRecordFetch(ctx context.Context, estimateBytes int64) int64 {
+	s.fetchSemaphore <- struct{}{}
+	if s.responseBudget.Reserve(ctx, estimateBytes) != nil {
 		return 0
 	}
 	return estimateBytes
 }
 
-// endFetch releases the semaphore of beginFetch and replaces the estimated reservation with the
+// endRecordFetch releases the semaphore of beginRecordFetch and replaces the estimated reservation with the
 // actual size of the response.
-func (s *Server) endFetch(reservedBytes, actualBytes int64) {
-	s.pageBytes.ForceReserve(actualBytes)
-	s.pageBytes.Release(reservedBytes)
-	<-s.fetches
+func (s *Server) endRecordFetch(reservedBytes, actualBytes int64) {
+	s.responseBudget.ForceReserve(actualBytes)
+	s.responseBudget.Release(reservedBytes)
+	<-s.fetchSemaphore
 }
 
 // reserveAuthFrame waits for memory for the first frame of a stream. The frame then has
@@ -72,12 +74,12 @@ func (a *authenticator) reserveAuthFrame(bytes int64) (release func(), err error
 	if bytes <= smallAuthBytes {
 		return func() {}, nil
 	}
-	if err := server.authFrameBytes.Reserve(st.conn.transport.Context(), bytes); err != nil {
+	if err := server.authFrameBudget.Reserve(st.conn.transport.Context(), bytes); err != nil {
 		return nil, err
 	}
 	timeout := time.AfterFunc(server.limits.Load().FrameTimeout, st.recv.CancelRead)
 	return func() {
 		timeout.Stop()
-		server.authFrameBytes.Release(bytes)
+		server.authFrameBudget.Release(bytes)
 	}, nil
 }

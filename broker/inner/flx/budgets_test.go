@@ -14,7 +14,7 @@ import (
 func TestConsumersTimesShardsAreLimited(t *testing.T) {
 	f := startServer(t, fixtureOptions{log: true})
 	f.createDurable("updates", 4)
-	f.server.shardWaits.SetLimit(5)
+	f.server.shardWaitBudget.SetLimit(5)
 	p := f.connect()
 	first, second := p.openWithFeatures(wire.FeaturePushConsumers), p.openWithFeatures(wire.FeaturePushConsumers)
 	first.send(consumeRequest(nil))
@@ -30,31 +30,31 @@ func TestConsumersTimesShardsAreLimited(t *testing.T) {
 	second.mustReject(wire.CodeOverloaded, "once per shard")
 
 	p.close()
-	waitFor(t, "the waits to be released", func() bool { return f.server.shardWaits.Held() == 0 })
+	waitFor(t, "the waits to be released", func() bool { return f.server.shardWaitBudget.Held() == 0 })
 }
 
 func TestUnreadPollResponsesWaitForMemory(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{})
 	const recordBytes, polls = 1 << 20, 24
 	p.publish(strings.Repeat("x", recordBytes))
-	f.server.pageBytes.SetLimit(2 * recordBytes)
+	f.server.responseBudget.SetLimit(2 * recordBytes)
 	k := p.openAuthenticated()
 	for i := range polls {
 		scope := groupScope()
 		scope.Group = fmt.Sprint("g", i)
 		k.send(&wire.GroupPoll{GroupScope: scope, MaxRecords: 1})
 	}
-	tooMuch := func() bool { return f.server.pageBytes.Held() > 12*recordBytes }
-	waitFor(t, "a response to wait", func() bool { return f.server.pageBytes.WaiterCount() > 0 || tooMuch() })
+	tooMuch := func() bool { return f.server.responseBudget.Held() > 12*recordBytes }
+	waitFor(t, "a response to wait", func() bool { return f.server.responseBudget.WaiterCount() > 0 || tooMuch() })
 	if tooMuch() {
-		t.Fatalf("unread responses hold %d bytes", f.server.pageBytes.Held())
+		t.Fatalf("unread responses hold %d bytes", f.server.responseBudget.Held())
 	}
 	for range polls {
 		if m, ok := k.readMessage().(*wire.GroupRecords); !ok || len(m.Records) != 1 {
 			t.Fatalf("got %T, want one record", m)
 		}
 	}
-	waitFor(t, "the memory to be released", func() bool { return f.server.pageBytes.Held() == 0 })
+	waitFor(t, "the memory to be released", func() bool { return f.server.responseBudget.Held() == 0 })
 }
 
 func TestStalledSubscribersShareOneEncoding(t *testing.T) {
@@ -84,7 +84,7 @@ func TestStalledSubscribersShareOneEncoding(t *testing.T) {
 	before := heap()
 	groupPeer{reader}.publish(strings.Repeat("x", recordBytes))
 	waitFor(t, "every subscription to write", func() bool {
-		writing := f.server.subscribers.list(func(sub *subscription) bool { return sub.writes.Load() > 0 })
+		writing := f.server.subscribers.list(func(sub *subscription) bool { return sub.writeCount.Load() > 0 })
 		return len(writing) == subscribers
 	})
 	if grown := heap() - before; grown > subscribers/2*recordBytes {
@@ -96,25 +96,25 @@ func TestStalledSubscribersShareOneEncoding(t *testing.T) {
 	}
 	p.close()
 	waitFor(t, "the encoding to be released", func() bool {
-		f.server.encodings.mu.Lock()
-		defer f.server.encodings.mu.Unlock()
-		return len(f.server.encodings.all) == 0
+		f.server.sharedEncodings.mu.Lock()
+		defer f.server.sharedEncodings.mu.Unlock()
+		return len(f.server.sharedEncodings.byKey) == 0
 	})
 }
 
 func TestLargeAuthFramesShareABudget(t *testing.T) {
 	f := startServer(t, fixtureOptions{})
 	const frameBytes = 2 * smallAuthBytes
-	f.server.authFrameBytes.SetLimit(frameBytes)
+	f.server.authFrameBudget.SetLimit(frameBytes)
 	p := f.connect()
 	p.openAuthenticated()
 	for range 2 {
 		p.open().writeRaw(wire.AppendHeader(nil, wire.Header{Length: frameBytes}))
 	}
-	waitFor(t, "the second frame to wait", func() bool { return f.server.authFrameBytes.WaiterCount() == 1 })
+	waitFor(t, "the second frame to wait", func() bool { return f.server.authFrameBudget.WaiterCount() == 1 })
 	p.openAuthenticated() // a small frame does not wait
 	p.close()
-	waitFor(t, "the memory to be released", func() bool { return f.server.authFrameBytes.Held() == 0 })
+	waitFor(t, "the memory to be released", func() bool { return f.server.authFrameBudget.Held() == 0 })
 }
 
 // The outcome of a forwarded request comes from another broker, so it can have any value.

@@ -85,7 +85,7 @@ func TestCacheRequests(t *testing.T) {
 		t.Errorf("a value beyond the frame: %.200s", messageJSON(e))
 	}
 	k = f.connect().openAuthenticated() // an oversized frame ends its stream
-	for _, size := range []int{smallValueBytes, smallValueBytes + 1, 300_000, 12_582_000} {
+	for _, size := range []int{maxOnLoopValueBytes, maxOnLoopValueBytes + 1, 300_000, 12_582_000} {
 		value := []byte(strings.Repeat(long, size/len(long)+1)[:size])
 		k.send(&wire.CachePut{CacheKey: key, Value: value, RequestID: 1, HasRequestID: true})
 		if m, ok := k.readMessage().(*wire.CacheOK); !ok {
@@ -219,13 +219,13 @@ func TestAbandonedCacheFetchReleasesItsChunk(t *testing.T) {
 				f := startServer(t, fixtureOptions{log: true})
 				f.createCache()
 				cache := f.catalog.Caches().Resolve([]byte("t1"), []byte("default"), []byte("c"))
-				key := strings.Repeat("k", smallKeyBytes+1)
+				key := strings.Repeat("k", maxUnchargedKeyBytes+1)
 				for cache.ShardFor([]byte(key), true).Index() != shardIndex {
 					key += "k"
 				}
 				p := f.connect()
 				k := p.openAuthenticated()
-				k.send(&wire.CachePut{CacheKey: cacheKey(key), Value: make([]byte, 2*smallValueBytes)})
+				k.send(&wire.CachePut{CacheKey: cacheKey(key), Value: make([]byte, 2*maxOnLoopValueBytes)})
 				if m, ok := k.readMessage().(*wire.OK); !ok {
 					t.Fatalf("put: %+v", m)
 				}
@@ -234,12 +234,12 @@ func TestAbandonedCacheFetchReleasesItsChunk(t *testing.T) {
 				}
 
 				// Hold the fetch at its memory reservation, and stall the loops before it resubmits.
-				pages := f.server.pageBytes
-				pages.ForceReserve(pageBudgetBytes)
+				pages := f.server.responseBudget
+				pages.ForceReserve(responseBudgetBytes)
 				k.send(&wire.CacheGet{CacheKey: cacheKey(key), RequestID: 1, HasRequestID: true})
 				waitFor(t, "the fetch to wait for memory", func() bool { return pages.WaiterCount() == 1 })
 				resume := f.stallLoops()
-				pages.Release(pageBudgetBytes)
+				pages.Release(responseBudgetBytes)
 				if cause == "disconnect" {
 					waitFor(t, "the fetch to get its memory", func() bool { return pages.WaiterCount() == 0 })
 					p.close()

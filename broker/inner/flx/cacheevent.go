@@ -7,7 +7,7 @@ import (
 
 // cacheEventEncoder encodes watch events as FLX1 cache_event frames.
 type cacheEventEncoder struct {
-	binary bool // use the binary frame instead of the JSON message
+	useBinaryFrames bool // use the binary frame instead of the JSON message
 }
 
 // AppendEvent implements shard.EventEncoder.
@@ -16,7 +16,7 @@ func (enc cacheEventEncoder) AppendEvent(dst []byte, event shard.CacheEvent) []b
 		Key: string(event.Key), Value: event.Value, HasValue: event.HasValue,
 		Offset: event.Version, ExpiresAtMillis: event.ExpiresAtMillis,
 	}
-	if enc.binary {
+	if enc.useBinaryFrames {
 		return e.AppendFrame(dst)
 	}
 	return wire.AppendMessage(dst, &e)

@@ -37,12 +37,12 @@ func (h *subscribeHandler) handleWatch(m *wire.CacheWatch) error {
 		return st.outbox.rejectWith(rejected)
 	}
 	sub := &subscription{
-		conn: st.conn, shard: sh, client: st, layout: wire.EventsHeadFlags,
+		conn: st.conn, shard: sh, clientStream: st, frameLayout: wire.EventsHeadFlags,
 		authorizedEpoch: st.session.LastAuthorizedEpoch(),
 	}
 	sub.ID, sub.QueueFrames = id, watchQueueFrames
 	sub.watch = &shard.Watch{Queue: &sub.Subscription, Key: m.Key, FromVersion: m.FromOffset, HasFromVersion: m.HasFromOffset,
-		SendCurrentValues: m.Retained, Encoder: cacheEventEncoder{binary: st.features.Has(wire.FeatureBinaryCacheEvents)}}
+		SendCurrentValues: m.Retained, Encoder: cacheEventEncoder{useBinaryFrames: st.features.Has(wire.FeatureBinaryCacheEvents)}}
 	if m.HasPrefix {
 		sub.watch.Key, sub.watch.IsPrefix = m.Prefix, true
 	}
@@ -55,7 +55,7 @@ func (h *subscribeHandler) handleWatch(m *wire.CacheWatch) error {
 		server.counters.subscribesRejected.Add(1)
 		return h.replyFailure(err, sh.Stream())
 	}
-	server.counters.subscribes.Add(1)
+	server.counters.subscribesAccepted.Add(1)
 	response := &wire.CacheWatchStarted{SubscriptionID: id, ResumeOffset: sub.watch.VersionBase + sub.watch.FirstLiveOffset,
 		Resnapshot: sub.watch.HistoryTrimmed, RetainedCount: sub.watch.InitialValueCount, HasRetainedCount: m.Retained}
 	if st.features.Has(wire.FeatureIncarnations) {
@@ -90,7 +90,7 @@ func (h *subscribeHandler) routeWatch(m *wire.CacheWatch) (*shard.Shard, *reject
 	if isPrefix {
 		key = m.Prefix
 	}
-	s, rejected := h.stream.router.resolve(&h.stream.request.required, service.KeySubresource(key, isPrefix),
+	s, rejected := h.stream.router.resolve(&h.stream.request.requiredPermissions, service.KeySubresource(key, isPrefix),
 		[]byte(m.TenantID), []byte(m.Namespace), []byte(m.Cache))
 	switch {
 	case rejected != nil:
@@ -106,17 +106,17 @@ func (h *subscribeHandler) routeWatch(m *wire.CacheWatch) (*shard.Shard, *reject
 	return s.Shards[m.Shard], nil
 }
 
-// A watchResult is a channel that receives the result of Shard.Watch.
-type watchResult chan error
+// A watchStartResult is a channel that receives the result of Shard.Watch.
+type watchStartResult chan error
 
-func (w watchResult) OnWatching(_ *core.Loop, err error) { w <- err }
+func (w watchStartResult) OnWatching(_ *core.Loop, err error) { w <- err }
 
 // startWatch registers the watch with its shard, and blocks until the shard has determined the
 // initial events or the connection ends.
 func (sub *subscription) startWatch() error {
-	ctx, done := sub.conn.transport.Context(), make(watchResult, 1)
+	ctx, done := sub.conn.transport.Context(), make(watchStartResult, 1)
 	sub.watch.Done = done
-	err := sub.conn.postTo(sub.shard.Owner(), core.Func(func(l *core.Loop) {
+	err := sub.conn.postToCore(sub.shard.Owner(), core.Func(func(l *core.Loop) {
 		sub.registeredAt = l.Now()
 		sub.shard.Watch(l, sub.watch)
 	}))
@@ -144,7 +144,7 @@ func (sub *subscription) writeInitialEvents(ctx context.Context) (finished bool,
 		sub.conn.server.memory.AddEncodedEvents(int64(reservedBytes))
 		sub.conn.transport.BeginWrite(reservedBytes)
 		sub.beginWrite()
-		_, err = sub.events.Write(events)
+		_, err = sub.eventStream.Write(events)
 		sub.endWrite()
 		sub.conn.transport.EndWrite(reservedBytes)
 		sub.conn.server.memory.AddEncodedEvents(-int64(reservedBytes))
@@ -157,7 +157,7 @@ func (sub *subscription) writeInitialEvents(ctx context.Context) (finished bool,
 		// The history is gone. A watch that resumes at this offset starts with the current values.
 		sub.close(&wire.CacheWatchLagged{ResumeFrom: sub.watch.VersionBase + cursor.Requested})
 	} else {
-		sub.close(sub.client.errorFor(logReadRejection(failed)))
+		sub.close(sub.clientStream.toWireError(logReadRejection(failed)))
 	}
 	return true, nil
 }
@@ -168,7 +168,7 @@ func (sub *subscription) finishWatch(reason fanout.EndReason) {
 	case fanout.Lagged:
 		sub.close(&wire.CacheWatchLagged{ResumeFrom: sub.watch.VersionBase + sub.Stats().Next})
 	case fanout.Deleted:
-		sub.close(sub.client.errorFor(notFound("cache", c.Tenant, c.Namespace, c.Name)))
+		sub.close(sub.clientStream.toWireError(notFoundRejection("cache", c.Tenant, c.Namespace, c.Name)))
 	default:
 		sub.close(nil)
 	}

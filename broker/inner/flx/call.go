@@ -54,34 +54,35 @@ const (
 // A responderPool holds the responders of a stream. It is attached to the stream's first shard for
 // as long as it is not empty.
 type responderPool struct {
-	responders    []*responder
-	nextIndex     int           // where the next round-robin scan starts
-	lastCallID    uint64        // ID of the most recently dispatched call
-	timer         core.Timer    // fires no later than needed for the earliest call deadline
-	timerDeadline time.Duration // when timer fires
-	nextScanTime  time.Duration // timer does not fire before this time; see onTimer
-	onTimerFunc   func(*core.Loop)
+	responders           []*responder
+	nextResponderIndex   int           // where the next round-robin scan starts
+	lastCallID           uint64        // ID of the most recently dispatched call
+	callTimeoutTimer     core.Timer    // fails the calls whose deadline has passed
+	timerDeadline        time.Duration // when timer fires
+	nextTimeoutScan      time.Duration // timer does not fire before this time; see failExpiredCalls
+	failExpiredCallsFunc func(*core.Loop)
 }
 
 // A responder is a client stream that replies to calls. Its immutable fields may be read anywhere.
 // The other fields belong to the pool's loop, except for authorizedEpoch.
 type responder struct {
-	shard       *shard.Shard  // first shard of the served stream; immutable
-	stream      *clientStream // immutable
-	serveID     uint64        // ID of the client's serve frame; immutable
-	maxInFlight int           // limit on concurrent calls; immutable
-	// session epoch of the last permission check; owned by Server.reauthorizeLoop
+	shard            *shard.Shard  // first shard of the served stream; immutable
+	stream           *clientStream // immutable
+	serveRequestID   uint64        // ID of the client's serve frame; immutable
+	maxInFlightCalls int           // limit on concurrent calls; immutable
+	// authorizedEpoch is the session's permission epoch at the last permission check.
+	// Server.reauthorizeLoop owns it.
 	authorizedEpoch uint64
-	inFlight        map[uint64]pendingCall
+	inFlightCalls   map[uint64]pendingCall
 	stalled         bool // the client is not reading, and gets no calls until it replies
-	hasLeft         bool // the client gets no more calls and has been notified
+	hasLeftPool     bool // the client gets no more calls and has been notified
 }
 
 // A pendingCall is a call that was dispatched to a responder and has no reply yet.
 type pendingCall struct {
-	caller   *clientStream // nil once the caller has received a failure
-	callerID uint64        // the ID that the caller chose for the call
-	deadline time.Duration
+	caller          *clientStream // nil once the caller has received a failure
+	callerRequestID uint64        // the ID that the caller chose for the call
+	deadline        time.Duration
 }
 
 // A callFrame is a request, reply or failure in transit between two clients. It belongs to the
@@ -90,7 +91,7 @@ type callFrame struct {
 	wire.Call
 	server      *Server
 	chunk       *flow.Chunk   // holds Payload; nil if the broker created the frame
-	caller      *clientStream // waits for the reply; nil when the frame ends a serve
+	caller      *clientStream // waits for the reply; nil in the response to a serve frame
 	shard       *shard.Shard  // first shard of the stream that a request addresses
 	responder   *responder    // receives the request or has sent the reply
 	destination *clientStream // receives the frame; nil until the pool has routed it
@@ -98,18 +99,18 @@ type callFrame struct {
 
 // Call results, which index coreCounters.calls.
 const (
-	callNoResponder = iota // the stream has no responder
-	callBusy               // all responders are at capacity
-	callDispatched         // passed to a responder
-	callReplied            // dispatched, and the caller got the response
-	callLost               // dispatched, and the outcome is unknown to the caller
+	callNoResponder    = iota // the stream has no responder
+	callRespondersBusy        // all responders are at capacity
+	callDispatched            // passed to a responder
+	callReplied               // dispatched, and the caller got the response
+	callOutcomeUnknown        // dispatched, and the outcome is unknown to the caller
 	numCallResults
 )
 
 var errDraining = &rejection{code: wire.CodeDraining, message: "broker is shutting down; connect to another broker"}
 
 func (s *Server) newCallFrame() *callFrame {
-	f, _ := s.callFrames.Get().(*callFrame)
+	f, _ := s.callFramePool.Get().(*callFrame)
 	if f == nil {
 		f = new(callFrame)
 	}
@@ -124,7 +125,7 @@ func (f *callFrame) release() {
 	}
 	s := f.server
 	*f = callFrame{}
-	s.callFrames.Put(f)
+	s.callFramePool.Put(f)
 }
 
 // setFailure turns f into a failure frame with the same ID, and releases its chunk.
@@ -158,10 +159,10 @@ func (h *callHandler) handleFrame(c *flow.Chunk, body []byte) error {
 		st.reader.reportMalformed(err)
 		return st.outbox.reject(wire.CodeInvalidRequest, err.Error())
 	}
-	if st.outbox.run != nil || st.outbox.firstCacheRequest != nil || f.Kind == wire.CallServe {
+	if st.outbox.unpostedRun != nil || st.outbox.firstCacheRequest != nil || f.Kind == wire.CallServe {
 		st.outbox.flush() // preserves the order of arrival
 	}
-	st.outbox.usesLoop = true // the loop writes all further responses
+	st.outbox.respondsViaLoop = true // the loop writes all further responses
 	var rejected *rejection
 	switch f.Kind {
 	case wire.CallServe:
@@ -170,10 +171,10 @@ func (h *callHandler) handleFrame(c *flow.Chunk, body []byte) error {
 			f.release()
 			return nil
 		}
-		st.pending.addRequest()
+		st.pendingRequests.addRequest()
 		f.caller, f.destination = st, st
 	case wire.CallRequest:
-		st.pending.addRequest()
+		st.pendingRequests.addRequest()
 		f.caller = st
 		rejected = h.routeRequest(f)
 		if rejected != nil {
@@ -234,14 +235,14 @@ func (h *callHandler) handleServe(f *callFrame) *rejection {
 	st := h.stream
 	r := h.responder.Load()
 	switch {
-	case r != nil && r.serveID == f.ID && f.Limit == 0:
-		r.post(func(l *core.Loop) { r.leave(l, nil) })
+	case r != nil && r.serveRequestID == f.ID && f.Limit == 0:
+		r.postToPoolLoop(func(l *core.Loop) { r.leavePool(l, nil) })
 		return nil
 	case r != nil || f.Limit == 0:
 		return invalidRequest("invalid serve frame: a client stream can register only once, " +
 			"with a limit of at least 1")
 	}
-	if rejected := st.messages.checkRequestRate(); rejected != nil {
+	if rejected := st.messageHandler.checkRequestRate(); rejected != nil {
 		return rejected
 	}
 	s, rejected := st.router.resolve(&serveRequirement, nil, f.Tenant, f.Namespace, f.Stream)
@@ -253,19 +254,19 @@ func (h *callHandler) handleServe(f *callFrame) *rejection {
 	}
 	maxInFlight := int(min(int64(f.Limit), int64(st.conn.server.limits.Load().PendingRequests)))
 	r = &responder{
-		shard: s.Shards[0], stream: st, serveID: f.ID, maxInFlight: maxInFlight,
-		authorizedEpoch: st.session.LastAuthorizedEpoch(), inFlight: make(map[uint64]pendingCall),
+		shard: s.Shards[0], stream: st, serveRequestID: f.ID, maxInFlightCalls: maxInFlight,
+		authorizedEpoch: st.session.LastAuthorizedEpoch(), inFlightCalls: make(map[uint64]pendingCall),
 	}
 	h.responder.Store(r) // before the post, so that a concurrent drain notifies the responder
-	r.post(r.join)
+	r.postToPoolLoop(r.joinPool)
 	return nil
 }
 
-// post runs f on the pool's loop. Errors are ignored because the loop outlives every connection.
-func (r *responder) post(f core.Func) { _ = r.stream.conn.postTo(r.shard.Owner(), f) }
+// postToPoolLoop runs f on the pool's loop. Errors are ignored because the loop outlives every connection.
+func (r *responder) postToPoolLoop(f core.Func) { _ = r.stream.conn.postToCore(r.shard.Owner(), f) }
 
-// join adds the responder to its stream's pool, and creates the pool if necessary.
-func (r *responder) join(l *core.Loop) {
+// joinPool adds the responder to its stream's pool, and creates the pool if necessary.
+func (r *responder) joinPool(l *core.Loop) {
 	config := &r.shard.Stream().Config
 	pool, _ := r.shard.Attachment.(*responderPool)
 	switch {
@@ -274,10 +275,10 @@ func (r *responder) join(l *core.Loop) {
 		return
 	case pool == nil:
 		pool = new(responderPool)
-		pool.onTimerFunc = pool.onTimer
+		pool.failExpiredCallsFunc = pool.failExpiredCalls
 		r.shard.Attachment = pool
 	case len(pool.responders) >= maxResponders:
-		r.leave(l, &rejection{
+		r.leavePool(l, &rejection{
 			code:    wire.CodeLimitExceeded,
 			message: fmt.Sprintf("limit of %d responders reached for stream %s", maxResponders, config.Name),
 		})
@@ -286,15 +287,15 @@ func (r *responder) join(l *core.Loop) {
 	pool.responders = append(pool.responders, r)
 }
 
-// leave stops dispatching calls to the responder and responds to its serve frame. The response is a
+// leavePool stops dispatching calls to the responder and responds to its serve frame. The response is a
 // failure with the given cause, or an empty reply if cause is nil.
-func (r *responder) leave(l *core.Loop, cause *rejection) {
-	if r.hasLeft {
+func (r *responder) leavePool(l *core.Loop, cause *rejection) {
+	if r.hasLeftPool {
 		return
 	}
-	r.hasLeft = true
+	r.hasLeftPool = true
 	f := r.stream.conn.server.newCallFrame()
-	f.destination, f.Kind, f.ID = r.stream, wire.CallReply, r.serveID
+	f.destination, f.Kind, f.ID = r.stream, wire.CallReply, r.serveRequestID
 	if cause != nil {
 		f.setFailure(cause)
 	}
@@ -304,18 +305,18 @@ func (r *responder) leave(l *core.Loop, cause *rejection) {
 // disconnect fails the responder's calls in flight and removes it from the pool. It is called after
 // the responder's reader has stopped.
 func (r *responder) disconnect(l *core.Loop) {
-	r.leave(l, nil)
-	for _, call := range r.inFlight {
+	r.leavePool(l, nil)
+	for _, call := range r.inFlightCalls {
 		call.failOutcomeUnknown(l, "the responder disconnected before it replied")
 	}
-	clear(r.inFlight)
+	clear(r.inFlightCalls)
 	pool, _ := r.shard.Attachment.(*responderPool)
 	if pool == nil {
 		return // the responder never joined
 	}
 	pool.responders = slices.DeleteFunc(pool.responders, func(other *responder) bool { return other == r })
 	if len(pool.responders) == 0 {
-		l.Disarm(&pool.timer)
+		l.Disarm(&pool.callTimeoutTimer)
 		r.shard.Attachment = nil
 	}
 }
@@ -333,7 +334,7 @@ func (r *responder) evict(l *core.Loop) {
 	if r.shard.Stream().Deleted() {
 		cause = shard.StreamDeleted
 	}
-	r.leave(l, shardRejection(cause, r.shard))
+	r.leavePool(l, shardRejection(cause, r.shard))
 }
 
 // Run implements core.Task. It performs the frame's next routing step, or sends the frame to the
@@ -367,7 +368,7 @@ func dispatchCall(l *core.Loop, f *callFrame) {
 		switch {
 		case f.server.draining.Load():
 			cause = errDraining // the responders left because of the drain
-		case result == callBusy:
+		case result == callRespondersBusy:
 			cause = &rejection{code: wire.CodeOverloaded, message: "all responders of the stream are busy"}
 		}
 		f.destination = f.caller
@@ -380,7 +381,7 @@ func dispatchCall(l *core.Loop, f *callFrame) {
 		wait = min(wait, time.Duration(f.Limit)*time.Millisecond)
 	}
 	pool.lastCallID++
-	r.inFlight[pool.lastCallID] = pendingCall{f.caller, f.ID, l.Now() + wait}
+	r.inFlightCalls[pool.lastCallID] = pendingCall{f.caller, f.ID, l.Now() + wait}
 	pool.armTimer(l, l.Now()+wait)
 	f.responder, f.destination = r, r.stream
 	f.ID, f.Tenant, f.Namespace, f.Stream = pool.lastCallID, nil, nil, nil
@@ -393,18 +394,18 @@ func (pool *responderPool) pickResponder() (best *responder, result int) {
 	if pool == nil {
 		return nil, callNoResponder
 	}
-	first := pool.nextIndex
+	first := pool.nextResponderIndex
 	for i := range pool.responders {
 		index := (first + i) % len(pool.responders)
 		r := pool.responders[index]
-		if r.hasLeft {
+		if r.hasLeftPool {
 			continue
 		}
-		result = max(result, callBusy)
-		if len(r.inFlight) < r.maxInFlight && !r.stalled && (best == nil || len(r.inFlight) < len(best.inFlight)) {
+		result = max(result, callRespondersBusy)
+		if len(r.inFlightCalls) < r.maxInFlightCalls && !r.stalled && (best == nil || len(r.inFlightCalls) < len(best.inFlightCalls)) {
 			best, result = r, callDispatched
-			pool.nextIndex = index + 1
-			if len(r.inFlight) == 0 {
+			pool.nextResponderIndex = index + 1
+			if len(r.inFlightCalls) == 0 {
 				break
 			}
 		}
@@ -416,16 +417,16 @@ func (pool *responderPool) pickResponder() (best *responder, result int) {
 // generates when it cannot deliver a request.
 func routeReply(l *core.Loop, f *callFrame) {
 	r := f.responder
-	call := r.inFlight[f.ID]
-	delete(r.inFlight, f.ID)
+	call := r.inFlightCalls[f.ID]
+	delete(r.inFlightCalls, f.ID)
 	// only deliverCallFrame sets a code
-	r.stalled = f.Code == wire.CodeOverloaded && len(r.inFlight) > 0
+	r.stalled = f.Code == wire.CodeOverloaded && len(r.inFlightCalls) > 0
 	if call.caller == nil { // the call has timed out, or the ID is unknown
 		f.release()
 		return
 	}
 	f.server.cores[l.ID()].countCall(callReplied)
-	f.caller, f.destination, f.ID = call.caller, call.caller, call.callerID
+	f.caller, f.destination, f.ID = call.caller, call.caller, call.callerRequestID
 	f.Run(l)
 }
 
@@ -435,38 +436,38 @@ func (call *pendingCall) failOutcomeUnknown(l *core.Loop, cause string) {
 		return
 	}
 	f := call.caller.conn.server.newCallFrame()
-	f.server.cores[l.ID()].countCall(callLost)
-	f.caller, f.destination, f.ID = call.caller, call.caller, call.callerID
+	f.server.cores[l.ID()].countCall(callOutcomeUnknown)
+	f.caller, f.destination, f.ID = call.caller, call.caller, call.callerRequestID
 	f.setFailure(&rejection{code: wire.CodeUnacknowledged, message: cause})
 	call.caller = nil
 	f.Run(l)
 }
 
-// armTimer ensures that the pool's timer fires no later than until, or at nextScanTime if that is
-// later.
+// armTimer ensures that the pool's timer fires by the given deadline, but never before
+// nextTimeoutScan.
 func (pool *responderPool) armTimer(l *core.Loop, until time.Duration) {
-	until = max(until, pool.nextScanTime)
-	if !pool.timer.Armed() || until < pool.timerDeadline {
+	until = max(until, pool.nextTimeoutScan)
+	if !pool.callTimeoutTimer.Armed() || until < pool.timerDeadline {
 		pool.timerDeadline = until
-		l.Arm(&pool.timer, until-l.Now(), pool.onTimerFunc)
+		l.Arm(&pool.callTimeoutTimer, until-l.Now(), pool.failExpiredCallsFunc)
 	}
 }
 
-// onTimer fails the calls whose deadline has passed. They still count as in flight at their
-// responders. Because it scans every call, it delays the next scan by one microsecond per call,
-// which keeps its share of the loop's time small.
-func (pool *responderPool) onTimer(l *core.Loop) {
-	pool.nextScanTime = l.Now()
+// failExpiredCalls fails the calls whose deadline has passed. These calls still count as in flight
+// at their responders. The method scans every call, so it postpones the next scan by one
+// microsecond per call to limit its share of the loop's time.
+func (pool *responderPool) failExpiredCalls(l *core.Loop) {
+	pool.nextTimeoutScan = l.Now()
 	for _, r := range pool.responders {
-		pool.nextScanTime += time.Duration(len(r.inFlight)) * time.Microsecond
+		pool.nextTimeoutScan += time.Duration(len(r.inFlightCalls)) * time.Microsecond
 	}
 	for _, r := range pool.responders {
-		for number, call := range r.inFlight {
+		for number, call := range r.inFlightCalls {
 			switch {
 			case call.caller == nil:
 			case call.deadline <= l.Now():
 				call.failOutcomeUnknown(l, "timed out waiting for the responder's reply")
-				r.inFlight[number] = call
+				r.inFlightCalls[number] = call
 			default:
 				pool.armTimer(l, call.deadline)
 			}
@@ -482,8 +483,8 @@ func deliverCallFrame(l *core.Loop, f *callFrame) {
 	if f.chunk != nil {
 		n := int64(len(f.Payload))
 		switch {
-		case int64(len(w.encoded))+n <= maxCallBytesPerStream && f.server.callBytes.TryReserve(n):
-			w.reserved.callBytes += n
+		case int64(len(w.encodedResponses))+n <= maxCallBytesPerStream && f.server.callPayloadBudget.TryReserve(n):
+			w.reservation.callBytes += n
 		case isRequest: // return the failure to the pool in place of a reply
 			f.setFailure(&rejection{code: wire.CodeOverloaded, message: "the responder is not reading its requests"})
 			f.destination = nil
@@ -496,12 +497,12 @@ func deliverCallFrame(l *core.Loop, f *callFrame) {
 		}
 	}
 	if !isRequest && f.caller == st {
-		w.reserved.responses++
+		w.reservation.responseCount++
 	}
-	w.encoded = wire.AppendCall(w.encoded, &f.Call)
+	w.encodedResponses = wire.AppendCall(w.encodedResponses, &f.Call)
 	f.release()
 	if w.closed { // the stream is closed, so drop the frame
-		st.writer.releaseWritten()
+		st.writer.releaseWrittenResponses()
 		return
 	}
 	st.conn.coreState.queueResponses(st)
@@ -509,5 +510,5 @@ func deliverCallFrame(l *core.Loop, f *callFrame) {
 
 func (cs *coreState) countCall(result int) {
 	cs.counters.calls[result]++
-	cs.active = true
+	cs.activeSinceLastPoll = true
 }

@@ -15,8 +15,8 @@ import (
 // callsInFlight returns the number of dispatched calls that have no result yet.
 func (f *fixture) callsInFlight() (n int64) {
 	for _, cs := range f.server.cores {
-		c := &cs.shared.calls
-		n += int64(c[callDispatched].Load() - c[callReplied].Load() - c[callLost].Load())
+		c := &cs.sharedCounters.calls
+		n += int64(c[callDispatched].Load() - c[callReplied].Load() - c[callOutcomeUnknown].Load())
 	}
 	return n
 }
@@ -233,7 +233,7 @@ func TestCallsToStalledResponderAreLimited(t *testing.T) {
 		caller.sendCall(wire.Call{Kind: wire.CallRequest, ID: i, Payload: data})
 	}
 	caller.readCall(wire.CallFailure)
-	if held := f.server.callBytes.Held(); held > 2*maxCallBytesPerStream {
+	if held := f.server.callPayloadBudget.Held(); held > 2*maxCallBytesPerStream {
 		t.Errorf("%d bytes wait for one server", held)
 	}
 }
@@ -252,7 +252,7 @@ func TestTooManyCalls(t *testing.T) {
 	}
 	caller.writeRaw(all)
 	waitFor(t, "the caller's reader to wait", func() bool {
-		waits := func(c *conn) bool { return c.pendingResponses.WaiterCount() == 1 }
+		waits := func(c *conn) bool { return c.pendingResponseBudget.WaiterCount() == 1 }
 		return slices.ContainsFunc(f.server.connections(), waits) && f.server.Stats().IngressBytes == 0
 	})
 	caller.sendCall(wire.Call{Kind: wire.CallRequest, ID: 3})
@@ -279,7 +279,7 @@ func TestRejectedResponderGetsBackpressure(t *testing.T) {
 			}
 		}
 	}()
-	waitFor(t, "its reader to wait", func() bool { return f.server.connections()[0].pendingResponses.WaiterCount() == 1 })
+	waitFor(t, "its reader to wait", func() bool { return f.server.connections()[0].pendingResponseBudget.WaiterCount() == 1 })
 	p.close()
 	<-stopped
 }
@@ -289,16 +289,16 @@ func TestCallExpiryScanIsRateLimited(t *testing.T) {
 	f := startServer(t, fixtureOptions{cores: 1})
 	f.onLoop(0, func(l *core.Loop) {
 		const n = 10_000
-		r := &responder{inFlight: make(map[uint64]pendingCall)}
+		r := &responder{inFlightCalls: make(map[uint64]pendingCall)}
 		for i := range uint64(n) {
-			r.inFlight[i] = pendingCall{}
+			r.inFlightCalls[i] = pendingCall{}
 		}
 		s := &responderPool{responders: []*responder{r}}
-		s.onTimer(l)
+		s.failExpiredCalls(l)
 		s.armTimer(l, l.Now())
 		if pause := s.timerDeadline - l.Now(); pause != n*time.Microsecond {
 			t.Errorf("it looks again after %v", pause)
 		}
-		l.Disarm(&s.timer)
+		l.Disarm(&s.callTimeoutTimer)
 	})
 }

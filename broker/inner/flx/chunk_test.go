@@ -20,9 +20,9 @@ func TestPartialLargeFramesDoNotBlockSmallFrames(t *testing.T) {
 		k.writeRaw(wire.AppendHeader(nil, wire.Header{Flags: wire.FlagPublishBatch, Length: most}))
 		k.writeRaw(make([]byte, 5<<10))
 	}
-	waitFor(t, "a chunk for one", func() bool { return f.server.ingressBytes.Held() >= most })
+	waitFor(t, "a chunk for one", func() bool { return f.server.ingressBudget.Held() >= most })
 	waitFor(t, "the other to wait for one", func() bool {
-		return f.server.hugeFrameBytes.WaiterCount()+f.server.largeFrameBytes.WaiterCount()+f.server.ingressBytes.WaiterCount() == 1
+		return f.server.hugeFrameBudget.WaiterCount()+f.server.largeFrameBudget.WaiterCount()+f.server.ingressBudget.WaiterCount() == 1
 	})
 	k := f.connect().openAuthenticated()
 	for i, size := range []int{100, 100 << 10, 900 << 10} {
@@ -45,7 +45,7 @@ func TestStalledFramesYieldMemoryToWaiters(t *testing.T) {
 	for range 8 {
 		p.openAuthenticated().writeRaw(frame[:5<<10])
 	}
-	waitFor(t, "their chunks", func() bool { return f.server.largeFrameBytes.Held() == 8<<20 })
+	waitFor(t, "their chunks", func() bool { return f.server.largeFrameBudget.Held() == 8<<20 })
 	begun := time.Now()
 	k := p.openAuthenticated()
 	k.writeRaw(frame)

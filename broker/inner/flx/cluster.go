@@ -74,29 +74,29 @@ func (s *Server) leaderOf(shard *shard.Shard) (owner wire.ShardOwnerHint, ok boo
 // cachedLeaderOf is Server.leaderOf with a per-core cache, for the acks of forwarded publishes.
 func (cs *coreState) cachedLeaderOf(sh *shard.Shard) wire.ShardOwnerHint {
 	route, _ := sh.Route()
-	owner := cs.owners[route]
+	owner := cs.leaderCache[route]
 	if owner.NodeID == "" {
 		owner, _ = cs.server.leaderOf(sh)
-		if len(cs.owners) > maxCachedOwners || cs.owners == nil {
-			cs.owners = make(map[shard.Route]wire.ShardOwnerHint)
+		if len(cs.leaderCache) > maxCachedLeaders || cs.leaderCache == nil {
+			cs.leaderCache = make(map[shard.Route]wire.ShardOwnerHint)
 		}
-		cs.owners[route] = owner
+		cs.leaderCache[route] = owner
 	}
 	owner.Generation = service.LeaderGeneration(sh, uint64(route.Term))
 	return owner
 }
 
-// maxCachedOwners limits the cache of cachedLeaderOf. The cache is cleared when it exceeds the
+// maxCachedLeaders limits the cache of cachedLeaderOf. The cache is cleared when it exceeds the
 // limit.
-const maxCachedOwners = 1024
+const maxCachedLeaders = 1024
 
-// finishMoved closes the event stream of a subscription whose shard has moved to another broker,
+// finishAfterLeaderMoved closes the event stream of a subscription whose shard has moved to another broker,
 // and sends the client the new leader if it is known.
-func (sub *subscription) finishMoved() {
+func (sub *subscription) finishAfterLeaderMoved() {
 	// on failure the client looks the leader up itself
-	_, _ = sub.shard.AwaitLeaderOffCore(sub.events.Context())
-	if !sub.client.features.Has(wire.FeatureShardMoved) {
-		sub.close(sub.client.errorFor(shardRejection(shard.NotLeader, sub.shard)))
+	_, _ = sub.shard.AwaitLeaderOffCore(sub.eventStream.Context())
+	if !sub.clientStream.features.Has(wire.FeatureShardMoved) {
+		sub.close(sub.clientStream.toWireError(shardRejection(shard.NotLeader, sub.shard)))
 		return
 	}
 	owner, _ := sub.conn.server.leaderOf(sub.shard)

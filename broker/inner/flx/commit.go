@@ -41,14 +41,14 @@ func (h *publishHandler) handleCommit(c *flow.Chunk, m *wire.Commit) error {
 		return err
 	}
 	to := newRouteTarget(m.Scope, m.EntityKey, true, m.Shard, m.HasShard)
-	_, p.rejected = h.stream.router.route(&h.stream.request.required, nil, to)
-	if p.rejected != nil {
+	_, p.rejection = h.stream.router.route(&h.stream.request.requiredPermissions, nil, to)
+	if p.rejection != nil {
 		return nil
 	}
 	commit.KeyPrefix = stateKey(m.EntityKey, "")
 	bytes, rejected := h.commitBytes(m, len(commit.KeyPrefix))
 	if rejected != nil {
-		p.rejected = rejected
+		p.rejection = rejected
 		return nil
 	}
 	commit.Changes = make([]shard.StateChange, len(m.Changes))
@@ -63,8 +63,8 @@ func (h *publishHandler) handleCommit(c *flow.Chunk, m *wire.Commit) error {
 	return nil
 }
 
-// commitBytes returns the size of a commit's changes in the log, where each key has a prefix of
-// prefixBytes, or the limit that the commit exceeds.
+// commitBytes returns the size that a commit's changes have in the log, counting prefixBytes extra
+// for each key. It returns a rejection if the commit exceeds a limit.
 func (h *publishHandler) commitBytes(m *wire.Commit, prefixBytes int) (int, *rejection) {
 	if len(m.Changes) > maxCommitChanges {
 		return 0, invalidRequest("the commit has %d changes; the limit is %d", len(m.Changes),
@@ -103,9 +103,9 @@ func (h *publishHandler) newCommit(
 // admitCommit routes and validates p, and charges bytes to the tenant's quota. It sets p.rejected
 // on failure.
 func (h *publishHandler) admitCommit(p *publish, to routeTarget, bytes int) {
-	h.admit(p, &h.stream.request.required, to, bytes)
-	if p.rejected == nil {
-		p.rejected = cmp.Or(validateCommit(p), h.stream.router.requireLeader(p.Shard))
+	h.admit(p, &h.stream.request.requiredPermissions, to, bytes)
+	if p.rejection == nil {
+		p.rejection = cmp.Or(validateCommit(p), h.stream.router.requireLeader(p.Shard))
 	}
 }
 

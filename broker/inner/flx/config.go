@@ -33,7 +33,8 @@ type Config struct {
 	// ClusterID lets clients verify which cluster they have reached; see wire.BrokerIdentity.
 	ClusterID string
 
-	// TLS holds the certificate. NextProtos is set per ClientHello and need not be given.
+	// TLS holds the server's certificate. Its NextProtos may be empty, because the listener sets it
+	// for each handshake.
 	TLS            *tls.Config
 	RequireALPN    bool
 	MaxPacketBytes int // largest UDP payload; see udp.PacketSizes
@@ -169,11 +170,11 @@ func (s *Server) SetLimits(l Limits) {
 	s.limits.Store(&l)
 	s.listener.SetLimits(l.listenerLimits())
 	s.memory.SetPublishBytes(l.IngressBytes)
-	s.ingressBytes.SetLimit(l.IngressBytes)
-	s.largeFrameBytes.SetLimit(l.IngressBytes / 4)
-	s.hugeFrameBytes.SetLimit(l.IngressBytes / 4)
+	s.ingressBudget.SetLimit(l.IngressBytes)
+	s.largeFrameBudget.SetLimit(l.IngressBytes / 4)
+	s.hugeFrameBudget.SetLimit(l.IngressBytes / 4)
 	for _, c := range s.connections() {
-		c.ingressBytes.SetLimit(l.ConnectionBytes)
+		c.ingressBudget.SetLimit(l.ConnectionBytes)
 	}
 }
 

@@ -25,24 +25,24 @@ type conn struct {
 	loop      *core.Loop // that core's event loop
 	coreState *coreState // the server's state on that core
 
-	requestRate        flow.RequestRateLimiter // enforces Limits.RequestsPerSecond
+	requestRateLimiter flow.RequestRateLimiter // enforces Limits.RequestsPerSecond
 	reconnectScheduled atomic.Bool             // see scheduleReconnect
 	authMu             sync.Mutex              // held while credentials are verified
 	authFailures       int                     // number of rejected tokens; guarded by authMu
 
-	ingressBytes     *flow.Budget  // bytes in this connection's chunks
-	pendingResponses *flow.Budget  // enforces Limits.PendingRequests
-	settleRanges     *flow.Budget  // settle ranges that wait for their shards
-	preauthSlots     chan struct{} // semaphore for Limits.PreauthStreams
+	ingressBudget          *flow.Budget  // bytes in this connection's chunks
+	pendingResponseBudget  *flow.Budget  // enforces Limits.PendingRequests
+	settleRangeBudget      *flow.Budget  // settle ranges that wait for their shards
+	preauthStreamSemaphore chan struct{} // semaphore for Limits.PreauthStreams
 
-	shardWaits *flow.Budget // consumers and polls that wait for records
+	shardWaitBudget *flow.Budget // consumers and polls that wait for records
 
 	mu                   sync.Mutex
 	streams              map[*clientStream]struct{}  // every stream with a reader; guarded by mu
 	draining             bool                        // no new requests are accepted; guarded by mu
 	drainDone            chan struct{}               // closed when draining and no authenticated stream is left
 	drainDoneClosed      bool                        // guarded by mu
-	subscriptions        int                         // number of open subscriptions; guarded by mu
+	subscriptionCount    int                         // number of open subscriptions; guarded by mu
 	subscriptionAccounts map[uint64]*service.Account // the tenant's account by subscription ID; guarded by mu
 	lastSubscriptionID   uint64                      // guarded by mu
 
@@ -61,21 +61,21 @@ func (connHandler) CloseMessage(code netio.CloseCode, reason string) []byte {
 func (h connHandler) ServeConn(transport *netio.Conn) {
 	s, id := h.server, transport.Core()
 	c := &conn{
-		server:               s,
-		id:                   s.counters.lastConnID.Add(1),
-		transport:            transport,
-		core:                 id,
-		loop:                 s.group.Loop(id),
-		coreState:            s.cores[id],
-		ingressBytes:         flow.NewBudget(s.limits.Load().ConnectionBytes),
-		pendingResponses:     flow.NewBudget(int64(s.limits.Load().PendingRequests)),
-		settleRanges:         flow.NewBudget(maxPendingRangesPerConn),
-		preauthSlots:         make(chan struct{}, s.limits.Load().PreauthStreams),
-		streams:              make(map[*clientStream]struct{}),
-		subscriptionAccounts: make(map[uint64]*service.Account),
-		drainDone:            make(chan struct{}),
+		server:                 s,
+		id:                     s.counters.lastConnID.Add(1),
+		transport:              transport,
+		core:                   id,
+		loop:                   s.coreGroup.Loop(id),
+		coreState:              s.cores[id],
+		ingressBudget:          flow.NewBudget(s.limits.Load().ConnectionBytes),
+		pendingResponseBudget:  flow.NewBudget(int64(s.limits.Load().PendingRequests)),
+		settleRangeBudget:      flow.NewBudget(maxPendingSettleRangesPerConn),
+		preauthStreamSemaphore: make(chan struct{}, s.limits.Load().PreauthStreams),
+		streams:                make(map[*clientStream]struct{}),
+		subscriptionAccounts:   make(map[uint64]*service.Account),
+		drainDone:              make(chan struct{}),
 
-		shardWaits: flow.NewBudget(maxShardWaitsPerConn),
+		shardWaitBudget: flow.NewBudget(maxShardWaitsPerConn),
 	}
 	s.addConn(c)
 	defer s.removeConn(c)
@@ -89,9 +89,9 @@ func (h connHandler) ServeConn(transport *netio.Conn) {
 	c.goroutines.Wait()
 }
 
-// tryReserveBoth reserves n from both the connection's and the broker's budget, or from neither. It
+// tryReserveConnAndBroker reserves n from both the connection's and the broker's budget, or from neither. It
 // does not block, and reports whether it succeeded.
-func tryReserveBoth(conn, broker *flow.Budget, n int64) bool {
+func tryReserveConnAndBroker(conn, broker *flow.Budget, n int64) bool {
 	if !conn.TryReserve(n) {
 		return false
 	}
@@ -107,7 +107,7 @@ func tryReserveBoth(conn, broker *flow.Budget, n int64) bool {
 // starting a goroutine per stream. It returns false if the connection has ended.
 func (c *conn) acquirePreauthSlot() bool {
 	select {
-	case c.preauthSlots <- struct{}{}:
+	case c.preauthStreamSemaphore <- struct{}{}:
 		return true
 	case <-c.transport.Context().Done():
 		return false
@@ -124,7 +124,7 @@ func (c *conn) startStream(st *clientStream) {
 	if draining {
 		st.drain()
 	}
-	c.server.counters.streams.Add(1)
+	c.server.counters.openStreams.Add(1)
 	c.goroutines.Go(func() {
 		st.serve()
 		c.mu.Lock()
@@ -161,17 +161,17 @@ func (c *conn) checkDrainDoneLocked() {
 }
 
 var (
-	errSubscriptionLimit = errors.New("too many subscriptions on this connection")
-	errSubscriptionID    = errors.New("subscription id is in use on this connection")
+	errSubscriptionLimit   = errors.New("too many subscriptions on this connection")
+	errSubscriptionIDInUse = errors.New("subscription id is in use on this connection")
 )
 
-// reserveSubscription registers a subscription under requestedID, or under an unused ID if hasID is
+// reserveSubscription registers a subscription under requestedID, or under an unused ID if hasRequestID is
 // false, and returns the ID. The caller has already charged the subscription to account, and
 // releaseSubscription undoes that charge.
 func (c *conn) reserveSubscription(requestedID uint64, hasID bool, account *service.Account) (uint64, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.subscriptions >= c.server.limits.Load().Subscriptions {
+	if c.subscriptionCount >= c.server.limits.Load().Subscriptions {
 		return 0, errSubscriptionLimit
 	}
 	id := requestedID
@@ -184,11 +184,11 @@ func (c *conn) reserveSubscription(requestedID uint64, hasID bool, account *serv
 			}
 		}
 	} else if _, taken := c.subscriptionAccounts[id]; taken {
-		return 0, errSubscriptionID
+		return 0, errSubscriptionIDInUse
 	}
 	c.subscriptionAccounts[id] = account
-	c.subscriptions++
-	c.server.counters.subscriptions.Add(1)
+	c.subscriptionCount++
+	c.server.counters.openSubscriptions.Add(1)
 	return id, nil
 }
 
@@ -196,24 +196,25 @@ func (c *conn) releaseSubscription(id uint64) {
 	c.mu.Lock()
 	c.subscriptionAccounts[id].ReleaseSubscription()
 	delete(c.subscriptionAccounts, id)
-	c.subscriptions--
+	c.subscriptionCount--
 	c.mu.Unlock()
-	c.server.counters.subscriptions.Add(-1)
+	c.server.counters.openSubscriptions.Add(-1)
 }
 
-// postTo runs t on the loop of core to. The task passes through the inbox of the connection's core,
+// postToCore runs t on the loop of core to. The task passes through the inbox of the connection's core,
 // so that each inbox is fed only by the goroutines of its own core and all traffic between cores
 // uses the rings.
-func (c *conn) postTo(to core.ID, t core.Task) error {
+func (c *conn) postToCore(to core.ID, t core.Task) error {
 	if to == c.core {
 		return c.loop.PostOffCore(t)
 	}
 	return c.loop.PostOffCore(core.Func(func(l *core.Loop) { l.Send(to, t) }))
 }
 
-// shutdown drains the connection and then closes it. Closing discards data that has not been sent
-// yet, so the client first gets linger to read its last responses. Requests that wait for their
-// shard may take until ctx ends, but a client that does not read gets no extra time.
+// shutdown drains the connection and then closes it. Closing discards unsent data, so shutdown
+// first waits for the linger duration to let the client read its last responses. It waits for
+// requests in flight until ctx ends, but does not wait longer for a client that has stopped
+// reading.
 func (c *conn) shutdown(ctx context.Context, linger time.Duration) {
 	c.drain()
 	quiet := c.drainDone
@@ -249,8 +250,8 @@ func (c *conn) hasPendingWork(ctx context.Context) bool {
 		result <- slices.ContainsFunc(streams, func(st *clientStream) bool {
 			w := &st.writer
 			// Wait for a client that confirms the close, unless it has stopped reading its responses.
-			return w.oldest != nil || st.outbox.unackedWindow.InFlight() > 0 || st.pending.keepsStreamOpen() ||
-				st.confirmsClose() && w.readerDone == w.closed
+			return w.oldestPublish != nil || st.outbox.unackedPublishWindow.InFlight() > 0 || st.pendingRequests.keepsStreamOpen() ||
+				st.clientConfirmsClose() && w.readerDone == w.closed
 		})
 	}))
 	if err != nil {

@@ -27,47 +27,50 @@ import (
 const (
 	// maxConsumerRecords is the largest max_records that a consumer may request.
 	maxConsumerRecords = 10_000
-	// claimBytes is the target size of one claim. A claim of more than twice this size is encoded
-	// by a goroutine instead of the event loop.
-	claimBytes = 256 << 10
-	// maxRecordBytes is the largest record that fits an event frame of a consumer.
-	maxRecordBytes = wire.MaxFrameBytes - 1024
+	// targetClaimBytes is the amount of record data that a consumer asks for in one claim. A claim
+	// of more than twice this size is encoded by a goroutine instead of the event loop.
+	targetClaimBytes = 256 << 10
+	// maxConsumerRecordBytes is the largest record that fits an event frame of a consumer.
+	maxConsumerRecordBytes = wire.MaxFrameBytes - 1024
 )
 
 // A consumer is a client stream that receives the records of a consumer group. It belongs to the
-// connection's loop, except for the immutable fields, authorizedEpoch and openSettles.
+// connection's loop, except for the immutable fields, authorizedEpoch and unpostedSettles.
 type consumer struct {
-	stream      *clientStream  // this field and the fields up to groupExists are immutable
-	shards      []*shard.Shard // all shards of the consumed stream
-	group       string
-	member      uint32 // identifies this consumer's leases; random unless the client chose it
-	maxRecords  int    // limit on the records that the client holds at once
-	visibility  time.Duration
-	groupExists bool // the client has attached before, so the group is not created
-	// session epoch of the last permission check; owned by Server.reauthorizeLoop
+	stream            *clientStream  // this field and the fields up to groupExists are immutable
+	shards            []*shard.Shard // all shards of the consumed stream
+	group             string
+	memberID          uint32 // identifies this consumer's leases; random unless the client chose it
+	maxHeldRecords    int    // limit on the records that the client holds at once
+	visibilityTimeout time.Duration
+	groupExists       bool // the client has attached before, so the group is not created
+	// authorizedEpoch is the session's permission epoch at the last permission check.
+	// Server.reauthorizeLoop owns it.
 	authorizedEpoch uint64
 
-	openSettles *settleBatch // settles of the current read; owned by the stream's reader
+	unpostedSettles *settleBatch // settles of the current read; owned by the stream's reader
 
-	waits            []shardWait  // one for each shard
-	ready            []*shardWait // shards that have records, in round-robin order
+	shardWaits       []shardWait  // one for each shard
+	readyShards      []*shardWait // shards that have records, in round-robin order
 	claim            groupClaim   // at most one claim is in flight
 	deliveredRecords uint64       // includes records that the client held before it reconnected
 	finishedRecords  uint64       // delivered records that the client has finished
 	started          bool         // delivery has started
-	soloMode         bool         // deliver nothing more until the client has finished all its records
-	stopped          bool         // delivery has ended permanently
-	needsLeave       bool         // the reader has stopped, and the shards have not been notified yet
-	pendingLeaves    int          // shards that have not released the consumer's leases yet
-	releaseOnClose   bool         // the client has sent wire.SettleClose
-	previousReleased bool         // the client has sent wire.SettleLeave
+	// the client holds a record that must be delivered alone, so delivery pauses until it finishes
+	soloDeliveryInProgress bool
+	stopped                bool // delivery has ended permanently
+	mustLeaveGroup         bool // the reader has stopped, and the shards have not been notified yet
+	pendingShardLeaves     int  // shards that have not released the consumer's leases yet
+	releaseLeasesOnClose   bool // the client has sent wire.SettleClose
+	previousMemberReleased bool // the client has sent wire.SettleLeave
 
-	sentBytes       uint64 // total size of the records in event frames
-	windowBytes     uint64 // no claim starts once sentBytes has reached this value
-	settleResponses uint64 // number of settle frames that have received a response
+	sentBytes uint64 // total size of the records in event frames
+	// flow control limit from the client; no claim starts once sentBytes has reached it
+	sendLimitBytes      uint64
+	settleResponseCount uint64 // number of settle frames that have received a response
 
-	pendingCreates int             // shards that have not created the group yet
-	watches        []*shardRequest // the current watch of each shard; nil until the group exists
+	pendingGroupCreates int                     // shards that have not created the group yet
+	groupWatches        []*consumerShardRequest // the current watch of each shard; nil until the group exists
 
 	pendingSettles []*settleBatch // batches without a response, oldest first
 }
@@ -77,9 +80,9 @@ type consumer struct {
 // connection's loop owns the other fields.
 type shardWait struct {
 	service.GroupOperation
-	consumer      *consumer
-	skipsSolo     bool // the wait ignores records that must be delivered alone
-	offerDeclined bool // the client has no capacity, so the shard's offer was declined
+	consumer               *consumer
+	ignoresSoloRecords     bool // the wait ignores records that must be delivered alone
+	offeredRecordsDeclined bool // the client has no capacity, so the shard's offer was declined
 }
 
 // handleConsume serves a group_consume request, which turns the client stream into a consumer.
@@ -87,14 +90,14 @@ type shardWait struct {
 func (h *groupHandler) handleConsume(m *wire.GroupConsume) error {
 	st := h.stream
 	c := &consumer{
-		stream: st, group: m.Group, member: cmp.Or(m.MemberID, uint32(st.conn.server.randomUint64()), 1),
-		windowBytes: math.MaxUint64, deliveredRecords: min(m.HeldRecords, maxConsumerRecords),
-		maxRecords: int(min(m.MaxRecords, maxConsumerRecords+1)), visibility: durationFromMillis(m.VisibilityMillis),
+		stream: st, group: m.Group, memberID: cmp.Or(m.MemberID, uint32(st.conn.server.randomUint64()), 1),
+		sendLimitBytes: math.MaxUint64, deliveredRecords: min(m.HeldRecords, maxConsumerRecords),
+		maxHeldRecords: int(min(m.MaxRecords, maxConsumerRecords+1)), visibilityTimeout: durationFromMillis(m.VisibilityMillis),
 		groupExists: m.MustExist,
 	}
 	rejected := c.route(m)
 	if rejected != nil {
-		e := st.errorFor(rejected)
+		e := st.toWireError(rejected)
 		e.RequestID, e.HasRequestID = m.RequestID, true
 		return st.outbox.reply(e)
 	}
@@ -109,7 +112,7 @@ func (c *consumer) start(l *core.Loop) {
 	}
 	c.started = true
 	if c.groupExists {
-		c.attach(l)
+		c.attachToGroup(l)
 	} else {
 		c.createGroup(l)
 	}
@@ -119,7 +122,7 @@ func (c *consumer) start(l *core.Loop) {
 // c.shards. It returns nil on success.
 func (c *consumer) route(m *wire.GroupConsume) *rejection {
 	st := c.stream
-	if other := st.groups.consumer.Load(); other != nil {
+	if other := st.groupHandler.consumer.Load(); other != nil {
 		return invalidRequest("this client stream already consumes group %s; open a new stream", other.group)
 	}
 	if st.draining.Load() {
@@ -128,35 +131,35 @@ func (c *consumer) route(m *wire.GroupConsume) *rejection {
 	if err := record.CheckName("group", m.Group); err != nil {
 		return invalidRequest("%v", err)
 	}
-	if c.maxRecords < 1 || c.maxRecords > maxConsumerRecords {
+	if c.maxHeldRecords < 1 || c.maxHeldRecords > maxConsumerRecords {
 		return invalidRequest("max_records is %d; a consumer may hold 1 to %d records", m.MaxRecords, maxConsumerRecords)
 	}
-	s, rejected := st.router.resolve(&st.request.required, service.GroupSubresource(m.Group),
+	s, rejected := st.router.resolve(&st.request.requiredPermissions, service.GroupSubresource(m.Group),
 		[]byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
 	if rejected != nil {
 		return rejected
 	}
 	if !s.Config.Durable {
-		return groupNeedsDurableStream(m.Stream)
+		return nonDurableGroupRejection(m.Stream)
 	}
-	if rejected := checkDelay(s.Shards[0], c.group, c.visibility, 1); rejected != nil {
+	if rejected := checkVisibilityDelay(s.Shards[0], c.group, c.visibilityTimeout, 1); rejected != nil {
 		return rejected
 	}
 	if rejected := st.conn.reserveShardWaits(len(s.Shards)); rejected != nil {
 		return rejected // after a successful reservation, clientStream.serve releases the waits
 	}
 	c.shards = s.Shards
-	c.waits = make([]shardWait, len(s.Shards))
+	c.shardWaits = make([]shardWait, len(s.Shards))
 	c.authorizedEpoch = st.session.LastAuthorizedEpoch()
 	for i, shard := range s.Shards {
-		c.waits[i].consumer, c.waits[i].Shard = c, shard
+		c.shardWaits[i].consumer, c.shardWaits[i].Shard = c, shard
 	}
 	return nil
 }
 
-// checkDelay rejects a visibility timeout or redelivery delay that is below minDelay or above the
+// checkVisibilityDelay rejects a visibility timeout or redelivery delay that is below minDelay or above the
 // shard's maximum.
-func checkDelay(s *shard.Shard, group string, d, minDelay time.Duration) *rejection {
+func checkVisibilityDelay(s *shard.Shard, group string, d, minDelay time.Duration) *rejection {
 	if maxDelay := s.GroupLimits().MaxVisibility; d < minDelay || d > maxDelay {
 		return invalidRequest("group %s: a visibility timeout or delay must be from %v up to %v, got %v",
 			group, minDelay, maxDelay, d)
@@ -164,15 +167,15 @@ func checkDelay(s *shard.Shard, group string, d, minDelay time.Duration) *reject
 	return nil
 }
 
-// submit sends the wait to its shard. If skipsSolo is true, records that must be delivered alone do
-// not complete the wait.
+// submit sends the wait to its shard. If the argument is true, the wait ignores records that may be
+// delivered only to a consumer that holds no other records.
 func (w *shardWait) submit(l *core.Loop, skipsSolo bool) {
 	c := w.consumer
 	w.GroupRequest = shard.GroupRequest{
-		Op: shard.GroupPoll, Group: c.group, MemberID: c.member, Wait: true, HoldsOtherRecords: skipsSolo, ForwardToLeader: true,
+		Op: shard.GroupPoll, Group: c.group, MemberID: c.memberID, Wait: true, HoldsOtherRecords: skipsSolo, ForwardToLeader: true,
 		MustExist: true,
 	}
-	w.skipsSolo, w.offerDeclined = skipsSolo, false
+	w.ignoresSoloRecords, w.offeredRecordsDeclined = skipsSolo, false
 	c.dispatcher().SubmitGroupDeferred(l, &w.GroupOperation, w)
 }
 
@@ -184,7 +187,7 @@ func (w *shardWait) OnComplete(l *core.Loop) {
 	case w.Outcome != shard.Succeeded:
 		c.fail(groupRejection(w.Shard, &w.GroupRequest))
 	default:
-		c.ready = append(c.ready, w)
+		c.readyShards = append(c.readyShards, w)
 		c.claimNext(l)
 	}
 }
@@ -201,34 +204,34 @@ func (c *consumer) dispatcher() *service.Dispatcher { return c.stream.conn.coreS
 func (c *consumer) claimNext(l *core.Loop) {
 	heldRecords := int(c.deliveredRecords - c.finishedRecords)
 	if heldRecords == 0 {
-		c.soloMode = false
-		for i := range c.waits {
-			if w := &c.waits[i]; w.skipsSolo {
-				w.skipsSolo = false
+		c.soloDeliveryInProgress = false
+		for i := range c.shardWaits {
+			if w := &c.shardWaits[i]; w.ignoresSoloRecords {
+				w.ignoresSoloRecords = false
 				w.cancel(l)
 			}
 		}
 	}
 	switch {
-	case c.stopped || c.claim.inFlight || len(c.ready) == 0 || c.stream.writer.writeBlocked:
-	case c.soloMode || heldRecords >= c.maxRecords || c.sentBytes >= c.windowBytes:
-		for _, w := range c.ready {
-			if !w.offerDeclined {
-				w.offerDeclined = true
+	case c.stopped || c.claim.inFlight || len(c.readyShards) == 0 || c.stream.writer.writeBlocked:
+	case c.soloDeliveryInProgress || heldRecords >= c.maxHeldRecords || c.sentBytes >= c.sendLimitBytes:
+		for _, w := range c.readyShards {
+			if !w.offeredRecordsDeclined {
+				w.offeredRecordsDeclined = true
 				w.cancel(l)
 			}
 		}
 	default:
-		w := c.ready[0]
-		c.ready = append(c.ready[:0], c.ready[1:]...)
+		w := c.readyShards[0]
+		c.readyShards = append(c.readyShards[:0], c.readyShards[1:]...)
 		claim := &c.claim
-		claim.wait, claim.Shard, claim.inFlight = w, w.Shard, true
+		claim.shardWait, claim.Shard, claim.inFlight = w, w.Shard, true
 		claim.GroupRequest = shard.GroupRequest{
-			Op: shard.GroupPoll, Group: c.group, MemberID: c.member, HoldsOtherRecords: heldRecords > 0, Delay: c.visibility,
-			MaxRecords: min(c.maxRecords-heldRecords, max(w.OfferedRecords, 1)), MaxBytes: claimBytes, Claims: claim.Claims[:0],
+			Op: shard.GroupPoll, Group: c.group, MemberID: c.memberID, HoldsOtherRecords: heldRecords > 0, Delay: c.visibilityTimeout,
+			MaxRecords: min(c.maxHeldRecords-heldRecords, max(w.OfferedRecords, 1)), MaxBytes: targetClaimBytes, Claims: claim.Claims[:0],
 			ForwardToLeader: true, Prefetch: true, MustExist: true,
 		}
-		if !w.offerDeclined {
+		if !w.offeredRecordsDeclined {
 			claim.OfferedRecords = w.OfferedRecords
 		}
 		c.dispatcher().SubmitGroupDeferred(l, &claim.GroupOperation, claim)
@@ -239,7 +242,7 @@ func (c *consumer) claimNext(l *core.Loop) {
 // single groupClaim.
 type groupClaim struct {
 	service.GroupOperation
-	wait         *shardWait
+	shardWait    *shardWait
 	inFlight     bool // owned by the connection's loop
 	records      []shard.GroupRecord
 	scratch      []byte // reused buffer for records with timestamps
@@ -248,13 +251,13 @@ type groupClaim struct {
 
 // OnComplete implements service.Completer. It encodes the claimed records for the client.
 func (claim *groupClaim) OnComplete(l *core.Loop) {
-	c := claim.wait.consumer
+	c := claim.shardWait.consumer
 	out := &c.stream.writer
 	switch {
 	case claim.Outcome != shard.Succeeded:
 		c.fail(groupRejection(claim.Shard, &claim.GroupRequest))
 	case len(claim.Claims) == 0:
-	case c.stopped || out.closed || out.broken:
+	case c.stopped || out.closed || out.sendFailed:
 		claim.ReturnClaims(l)
 	default:
 		size := 0
@@ -264,12 +267,12 @@ func (claim *groupClaim) OnComplete(l *core.Loop) {
 				size += len(claim.records[i].Payload)
 			}
 		}
-		if claim.NeedsDiskRead || size > 2*claimBytes {
+		if claim.NeedsDiskRead || size > 2*targetClaimBytes {
 			// safe: the reader does not exit before the consumer has left
 			c.stream.conn.goroutines.Go(claim.fetchRecords)
 			return
 		}
-		out.encoded = claim.appendFrames(out.encoded, claim.records)
+		out.encodedResponses = claim.appendFrames(out.encodedResponses, claim.records)
 		claim.Release()
 	}
 	claim.finishClaim(l, len(claim.records))
@@ -277,20 +280,20 @@ func (claim *groupClaim) OnComplete(l *core.Loop) {
 	claim.records = claim.records[:0]
 }
 
-// finishClaim accounts for n records that were encoded for the client, waits for the shard again
-// and starts the next claim.
+// finishClaim is called after n claimed records have been encoded for the client. It updates the
+// consumer's counters, resubmits the shard's wait and starts the next claim.
 func (claim *groupClaim) finishClaim(l *core.Loop, n int) {
-	c := claim.wait.consumer
+	c := claim.shardWait.consumer
 	claim.inFlight = false
 	c.deliveredRecords += uint64(n)
 	c.sentBytes += claim.encodedBytes
 	claim.encodedBytes = 0
 	maxAttempts := c.shards[0].GroupLimits().MaxAttempts
 	lastAttempt := n == 1 && claim.Claims[0].Attempts > 1 && int(claim.Claims[0].Attempts) >= maxAttempts
-	c.soloMode = c.soloMode || claim.SoloDeliveryReserved || lastAttempt
+	c.soloDeliveryInProgress = c.soloDeliveryInProgress || claim.SoloDeliveryReserved || lastAttempt
 	if n > 0 {
 		c.stream.conn.coreState.queueResponses(c.stream)
-		if len(c.stream.writer.encoded) > claimBytes {
+		if len(c.stream.writer.encodedResponses) > targetClaimBytes {
 			c.stream.writer.flush()
 		}
 	}
@@ -298,7 +301,7 @@ func (claim *groupClaim) finishClaim(l *core.Loop, n int) {
 		c.leaveIfIdle(l)
 		return
 	}
-	claim.wait.submit(l, claim.SoloDeliveryPending)
+	claim.shardWait.submit(l, claim.SoloDeliveryPending)
 	c.claimNext(l)
 }
 
@@ -331,7 +334,7 @@ func (claim *groupClaim) appendFrames(dst []byte, records []shard.GroupRecord) [
 		dst = wire.AppendEvents(dst, &e)
 		records = records[n:]
 	}
-	if cap(claim.scratch) > 2*claimBytes {
+	if cap(claim.scratch) > 2*targetClaimBytes {
 		claim.scratch = nil
 	}
 	return dst
@@ -340,10 +343,10 @@ func (claim *groupClaim) appendFrames(dst []byte, records []shard.GroupRecord) [
 // fetchRecords reads and encodes claimed records that are large or only in the log, and passes the
 // frames to the connection's loop. It runs on a goroutine of its own.
 func (claim *groupClaim) fetchRecords() {
-	st := claim.wait.consumer.stream
-	reservedBytes := st.conn.server.beginFetch(st.send.Context(), 2*claimBytes)
-	records, err := claim.RecordsOffCore(claim.records[:0], claimBytes, record.LengthPrefixBytes)
-	if len(records) == 1 && len(records[0].Payload) > maxRecordBytes {
+	st := claim.shardWait.consumer.stream
+	reservedBytes := st.conn.server.beginRecordFetch(st.send.Context(), 2*targetClaimBytes)
+	records, err := claim.RecordsOffCore(claim.records[:0], targetClaimBytes, record.LengthPrefixBytes)
+	if len(records) == 1 && len(records[0].Payload) > maxConsumerRecordBytes {
 		claim.RejectOversizedOffCore(&records[0])
 		records = nil
 	}
@@ -351,13 +354,13 @@ func (claim *groupClaim) fetchRecords() {
 	clear(records)
 	claim.records = records[:0]
 	claim.Release()
-	st.conn.server.endFetch(reservedBytes, int64(len(frames)))
+	st.conn.server.endRecordFetch(reservedBytes, int64(len(frames)))
 	_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
 		if err != nil {
-			claim.wait.consumer.fail(logReadRejection(err))
+			claim.shardWait.consumer.fail(logReadRejection(err))
 		}
-		st.writer.encoded = append(st.writer.encoded, frames...)
-		st.writer.reserved.pageBytes += int64(len(frames))
+		st.writer.encodedResponses = append(st.writer.encodedResponses, frames...)
+		st.writer.reservation.responseBytes += int64(len(frames))
 		claim.finishClaim(l, len(records))
 	}))
 }
@@ -369,7 +372,7 @@ func (c *consumer) fail(cause *rejection) {
 	}
 	c.stopped = true
 	out := &c.stream.writer
-	out.encoded = wire.AppendMessage(out.encoded, c.stream.errorFor(cause))
+	out.encodedResponses = wire.AppendMessage(out.encodedResponses, c.stream.toWireError(cause))
 	c.stream.conn.coreState.queueResponses(c.stream)
 	// the responses of this pass may have been written already
 	c.stream.conn.loop.WakeOffCore()
@@ -379,12 +382,12 @@ func (c *consumer) fail(cause *rejection) {
 // onReaderDone stops the consumer and cancels its waiting requests. The stream's reader calls it
 // when it has stopped reading.
 func (c *consumer) onReaderDone() {
-	c.stream.pending.addRequest()
+	c.stream.pendingRequests.addRequest()
 	c.stream.outbox.enqueue(core.Func(func(l *core.Loop) {
 		c.stopped = true
-		c.needsLeave = true
-		for i, watch := range c.watches {
-			c.waits[i].cancel(l)
+		c.mustLeaveGroup = true
+		for i, watch := range c.groupWatches {
+			c.shardWaits[i].cancel(l)
 			watch.cancel(l)
 		}
 		c.leaveIfIdle(l)
@@ -394,16 +397,16 @@ func (c *consumer) onReaderDone() {
 // leaveIfIdle notifies the shards that the consumer is gone, provided that the reader has stopped
 // and no claim or settle is in flight. It waits for the shards only if they have leases to release.
 func (c *consumer) leaveIfIdle(l *core.Loop) {
-	if !c.needsLeave || c.claim.inFlight || len(c.pendingSettles) > 0 {
+	if !c.mustLeaveGroup || c.claim.inFlight || len(c.pendingSettles) > 0 {
 		return
 	}
-	c.needsLeave = false
-	if c.releaseOnClose {
-		c.pendingLeaves = len(c.shards)
-		c.sendToAllShards(l, shard.GroupLeave, c.member, service.CompleterFunc(c.onShardLeft))
+	c.mustLeaveGroup = false
+	if c.releaseLeasesOnClose {
+		c.pendingShardLeaves = len(c.shards)
+		c.sendToAllShards(l, shard.GroupLeave, c.memberID, service.CompleterFunc(c.onShardLeft))
 		return
 	}
-	c.sendToAllShards(l, shard.GroupDisconnect, c.member, nil)
+	c.sendToAllShards(l, shard.GroupDisconnect, c.memberID, nil)
 	c.finishLeave()
 }
 
@@ -418,31 +421,32 @@ func (c *consumer) sendToAllShards(l *core.Loop, op shard.GroupOp, member uint32
 
 // onShardLeft is called when a shard has released the leases of the leaving consumer.
 func (c *consumer) onShardLeft(*core.Loop) {
-	c.pendingLeaves--
-	if c.pendingLeaves == 0 {
+	c.pendingShardLeaves--
+	if c.pendingShardLeaves == 0 {
 		c.finishLeave()
 	}
 }
 
-// finishLeave completes the pending request that onReaderDone added, so that the stream can close.
+// finishLeave allows the stream to close after the consumer has left its group. It releases the
+// pending request with which onReaderDone kept the stream open.
 func (c *consumer) finishLeave() {
-	c.stream.pending.release(writeReservation{responses: 1})
+	c.stream.pendingRequests.release(writeReservation{responseCount: 1})
 	c.stream.conn.coreState.queueResponses(c.stream)
 	c.stream.conn.loop.WakeOffCore()
 }
 
-// A settleBatch holds the settle frames that one read of a consumer's stream returned. The reader
-// builds it, and the connection's loop owns it once it is posted.
+// A settleBatch holds the settle frames that arrived in one read from a consumer's stream. The
+// stream's reader builds the batch, and the connection's loop owns it once it is posted.
 type settleBatch struct {
-	consumer        *consumer
-	rejections      []*rejection // one per frame; nil if the frame succeeded
-	finishedRecords uint64       // the client's count of finished records, from the last frame
-	startsDelivery  bool         // an empty frame signalled that the client is ready for records
-	controls        settleControls
-	parts           []*shardSettle
-	pendingParts    int // parts that their shard has not completed yet
+	consumer            *consumer
+	frameRejections     []*rejection // one per frame; nil if the frame succeeded
+	finishedRecords     uint64       // the client's count of finished records, from the last frame
+	startsDelivery      bool         // an empty frame signalled that the client is ready for records
+	controls            settleControls
+	shardSettles        []*shardSettle
+	pendingShardSettles int // parts that their shard has not completed yet
 
-	records        int   // total number of records in the admitted frames
+	recordCount    int   // total number of records in the admitted frames
 	reservedRanges int64 // ranges charged to the connection and the broker; see admit
 }
 
@@ -460,26 +464,29 @@ var settleOps = [...]shard.GroupOp{
 	wire.SettleRelease: shard.GroupReleasePrefetched,
 }
 
-// settleControls holds the latest control operation of each kind in a settleBatch.
+// settleControls holds the operations of a settleBatch that configure the consumer instead of
+// settling records: wire.SettleWindow, wire.SettleLeave and wire.SettleClose. The latest of each
+// kind wins.
 type settleControls struct {
-	windowBytes    uint64
-	hasWindow      bool
-	previousMember uint32 // the member that wire.SettleLeave names; 0 for none
-	releaseOnClose bool
+	sendLimitBytes       uint64
+	hasSendLimit         bool
+	previousMemberID     uint32 // the member that wire.SettleLeave names; 0 for none
+	releaseLeasesOnClose bool
 }
 
-// extract records the control operations among settles and returns the other settles, in the same array.
+// extract stores the control operations from settles in c and returns the remaining entries. It
+// filters the slice in place.
 func (c *settleControls) extract(settles []wire.Settle) []wire.Settle {
 	rest := settles[:0]
 	for _, s := range settles {
 		switch s.Op {
 		case wire.SettleWindow:
-			c.windowBytes = uint64(s.From)
-			c.hasWindow = true
+			c.sendLimitBytes = uint64(s.From)
+			c.hasSendLimit = true
 		case wire.SettleLeave:
-			c.previousMember = uint32(s.From)
+			c.previousMemberID = uint32(s.From)
 		case wire.SettleClose:
-			c.releaseOnClose = true
+			c.releaseLeasesOnClose = true
 		default:
 			rest = append(rest, s)
 		}
@@ -487,18 +494,18 @@ func (c *settleControls) extract(settles []wire.Settle) []wire.Settle {
 	return rest
 }
 
-// applyControls applies the control operations of a settleBatch. Only the first wire.SettleLeave of
-// a stream has an effect, because a client has one previous member per reconnection. This limits
-// the requests to the shards.
+// applyControls applies the control operations of a settleBatch. Only the first wire.SettleLeave on
+// a stream has an effect: a reconnected client has just one previous member ID, and each leave
+// costs a request to every shard.
 func (c *consumer) applyControls(l *core.Loop, s *settleControls) {
-	if s.hasWindow {
-		c.windowBytes = s.windowBytes
+	if s.hasSendLimit {
+		c.sendLimitBytes = s.sendLimitBytes
 	}
-	if s.previousMember != 0 && !c.previousReleased {
-		c.previousReleased = true
-		c.sendToAllShards(l, shard.GroupReleaseAllPrefetched, s.previousMember, nil)
+	if s.previousMemberID != 0 && !c.previousMemberReleased {
+		c.previousMemberReleased = true
+		c.sendToAllShards(l, shard.GroupReleaseAllPrefetched, s.previousMemberID, nil)
 	}
-	c.releaseOnClose = c.releaseOnClose || s.releaseOnClose
+	c.releaseLeasesOnClose = c.releaseLeasesOnClose || s.releaseLeasesOnClose
 }
 
 // handleSettle parses and validates a settle frame, and adds it to the consumer's open batch.
@@ -519,14 +526,14 @@ func (h *groupHandler) handleSettle(body []byte) error {
 		st.outbox.reject(wire.CodeInvalidRequest, err.Error())
 		return errEndStream
 	}
-	if c.openSettles != nil && c.openSettles.records >= maxSettleRecords {
+	if c.unpostedSettles != nil && c.unpostedSettles.recordCount >= maxSettleRecords {
 		st.outbox.flush() // limits the work of one task on a shard's loop
 	}
-	if c.openSettles == nil {
-		c.openSettles = &settleBatch{consumer: c}
+	if c.unpostedSettles == nil {
+		c.unpostedSettles = &settleBatch{consumer: c}
 	}
-	st.pending.addRequest()
-	s := c.openSettles
+	st.pendingRequests.addRequest()
+	s := c.unpostedSettles
 	s.finishedRecords = done
 	s.startsDelivery = s.startsDelivery || len(settles) == 0
 	settles = s.controls.extract(settles)
@@ -536,10 +543,10 @@ func (h *groupHandler) handleSettle(body []byte) error {
 	if rejected == nil {
 		rejected = s.admit(settles)
 	}
-	s.rejections = append(s.rejections, rejected)
+	s.frameRejections = append(s.frameRejections, rejected)
 	if rejected == nil {
 		for i := range settles {
-			s.add(&settles[i], len(s.rejections)-1)
+			s.add(&settles[i], len(s.frameRejections)-1)
 		}
 	}
 	return nil
@@ -567,7 +574,7 @@ func (c *consumer) validateSettles(settles []wire.Settle) *rejection {
 			minDelay = time.Millisecond
 		}
 		delay := durationFromMillis(uint64(s.DelayMillis))
-		if rejected := checkDelay(c.shards[0], c.group, delay, minDelay); rejected != nil {
+		if rejected := checkVisibilityDelay(c.shards[0], c.group, delay, minDelay); rejected != nil {
 			return rejected
 		}
 	}
@@ -581,8 +588,8 @@ func (s *settleBatch) add(m *wire.Settle, frame int) {
 	part := func(o shard.GroupOp) *shardSettle {
 		p := &shardSettle{batch: s}
 		p.Shard = sh
-		p.GroupRequest = shard.GroupRequest{Op: o, Group: c.group, MemberID: c.member, ForwardToLeader: true}
-		s.parts = append(s.parts, p)
+		p.GroupRequest = shard.GroupRequest{Op: o, Group: c.group, MemberID: c.memberID, ForwardToLeader: true}
+		s.shardSettles = append(s.shardSettles, p)
 		return p
 	}
 	to := m.From + record.Offset(m.RecordCount)
@@ -593,9 +600,9 @@ func (s *settleBatch) add(m *wire.Settle, frame int) {
 		return
 	}
 	var p *shardSettle // only the shard's newest part may be extended, to preserve order
-	for i := len(s.parts) - 1; i >= max(len(s.parts)-len(c.shards), 0) && p == nil; i-- {
-		if s.parts[i].Shard == sh {
-			p = s.parts[i]
+	for i := len(s.shardSettles) - 1; i >= max(len(s.shardSettles)-len(c.shards), 0) && p == nil; i-- {
+		if s.shardSettles[i].Shard == sh {
+			p = s.shardSettles[i]
 		}
 	}
 	if p == nil || p.Op != shard.GroupSettle {
@@ -603,7 +610,7 @@ func (s *settleBatch) add(m *wire.Settle, frame int) {
 	}
 	p.frameIndexes = append(p.frameIndexes, frame)
 	p.Settlements = append(p.Settlements, shard.GroupSettlement{
-		Op: op, MemberID: c.member, DeliveryID: m.DeliveryID, From: m.From, To: to,
+		Op: op, MemberID: c.memberID, DeliveryID: m.DeliveryID, From: m.From, To: to,
 		Delay: durationFromMillis(uint64(m.DelayMillis)), Resent: m.Resent,
 	})
 }
@@ -613,8 +620,8 @@ func (s *settleBatch) Run(l *core.Loop) {
 	c := s.consumer
 	c.finishedRecords = min(max(c.finishedRecords, s.finishedRecords), c.deliveredRecords)
 	c.pendingSettles = append(c.pendingSettles, s)
-	s.pendingParts = len(s.parts)
-	for _, p := range s.parts {
+	s.pendingShardSettles = len(s.shardSettles)
+	for _, p := range s.shardSettles {
 		c.dispatcher().SubmitGroupDeferred(l, &p.GroupOperation, p)
 	}
 	c.applyControls(l, &s.controls)
@@ -625,7 +632,8 @@ func (s *settleBatch) Run(l *core.Loop) {
 	c.respondToSettles()
 }
 
-// OnComplete implements service.Completer. It records the result of each settle under its frame.
+// OnComplete implements service.Completer. It stores the error of each failed settlement as the
+// result of the frame that contained it.
 func (p *shardSettle) OnComplete(l *core.Loop) {
 	s := p.batch
 	for i, frame := range p.frameIndexes {
@@ -637,11 +645,11 @@ func (p *shardSettle) OnComplete(l *core.Loop) {
 			continue
 		}
 		// A stale claim means that the other records are settled, so any other failure replaces it.
-		if first := s.rejections[frame]; first == nil || first.code == wire.CodeStaleClaim {
-			s.rejections[frame] = groupRejection(p.Shard, r)
+		if first := s.frameRejections[frame]; first == nil || first.code == wire.CodeStaleClaim {
+			s.frameRejections[frame] = groupRejection(p.Shard, r)
 		}
 	}
-	s.pendingParts--
+	s.pendingShardSettles--
 	s.consumer.respondToSettles()
 	s.consumer.leaveIfIdle(l)
 }
@@ -651,29 +659,29 @@ func (p *shardSettle) OnComplete(l *core.Loop) {
 func (c *consumer) respondToSettles() {
 	n := 0
 	out := &c.stream.writer
-	for ; n < len(c.pendingSettles) && c.pendingSettles[n].pendingParts == 0; n++ {
+	for ; n < len(c.pendingSettles) && c.pendingSettles[n].pendingShardSettles == 0; n++ {
 		c.pendingSettles[n].release()
 		settled := uint32(0)
 		flushSettled := func() {
 			if settled > 0 {
-				out.encoded = wire.AppendConsumerHeader(out.encoded, wire.ConsumerHeader{SettledFrames: settled})
+				out.encodedResponses = wire.AppendConsumerHeader(out.encodedResponses, wire.ConsumerHeader{SettledFrames: settled})
 				settled = 0
 			}
 		}
-		for _, rejected := range c.pendingSettles[n].rejections {
-			c.settleResponses++
+		for _, rejected := range c.pendingSettles[n].frameRejections {
+			c.settleResponseCount++
 			if rejected == nil {
 				settled++
 				continue
 			}
 			flushSettled()
-			e := c.stream.errorFor(rejected)
-			e.RequestID, e.HasRequestID = c.settleResponses, true
-			out.encoded = wire.AppendMessage(out.encoded, e)
+			e := c.stream.toWireError(rejected)
+			e.RequestID, e.HasRequestID = c.settleResponseCount, true
+			out.encodedResponses = wire.AppendMessage(out.encodedResponses, e)
 		}
 		flushSettled()
-		out.reserved.responses += int32(len(c.pendingSettles[n].rejections)) - 1
-		c.stream.writer.responseQueued(0)
+		out.reservation.responseCount += int32(len(c.pendingSettles[n].frameRejections)) - 1
+		c.stream.writer.onResponseQueued(0)
 	}
 	c.pendingSettles = append(c.pendingSettles[:0], c.pendingSettles[n:]...)
 }

@@ -9,21 +9,21 @@ import (
 	"felix/netio/wire"
 )
 
-// A coreState is the server's state on one core. It is a poller of the core's loop, which owns it,
-// and writes the responses of each pass.
+// A coreState holds the server's state for one core. The core's event loop owns it, and polls it at
+// the end of each pass to write the queued responses.
 type coreState struct {
 	server     *Server
 	dispatcher *service.Dispatcher
 
 	streamsToFlush []*clientStream                     // streams with responses to write, without duplicates
-	owners         map[shard.Route]wire.ShardOwnerHint // see cachedLeaderOf
+	leaderCache    map[shard.Route]wire.ShardOwnerHint // see cachedLeaderOf
 
-	counters coreCounters
-	active   bool // there was activity since the last Poll
-	shared   sharedCoreCounters
+	counters            coreCounters
+	activeSinceLastPoll bool // there was activity since the last Poll
+	sharedCounters      sharedCoreCounters
 }
 
-// coreCounters are the private counters of a coreState.
+// coreCounters are the statistics of one core. Only that core's event loop may access them.
 type coreCounters struct {
 	jsonPublishes uint64                 // publishes that get a JSON response
 	calls         [numCallResults]uint64 // request-reply calls, by result
@@ -43,16 +43,16 @@ func newCoreState(s *Server, id core.ID) *coreState {
 // schedules the stream for the next Poll if there is output to write or the stream can be closed.
 func (cs *coreState) queueResponses(st *clientStream) {
 	w := &st.writer
-	for p := w.oldest; p != nil && p.responseReady; p = w.oldest {
-		w.oldest = p.next
-		if w.oldest == nil {
-			w.newest = nil
+	for p := w.oldestPublish; p != nil && p.responseReady; p = w.oldestPublish {
+		w.oldestPublish = p.next
+		if w.oldestPublish == nil {
+			w.newestPublish = nil
 		}
-		w.encoded = p.appendResponse(w.encoded)
-		w.windowCredits++
+		w.encodedResponses = p.appendResponse(w.encodedResponses)
+		w.heldWindowCredits++
 		p.run.unref()
 	}
-	if !w.flushQueued && (len(w.encoded) > 0 || st.writer.canClose()) {
+	if !w.flushQueued && (len(w.encodedResponses) > 0 || st.writer.canClose()) {
 		w.flushQueued = true
 		cs.streamsToFlush = append(cs.streamsToFlush, st)
 	}
@@ -61,9 +61,9 @@ func (cs *coreState) queueResponses(st *clientStream) {
 // Poll implements core.Poller. It writes the responses of this pass, one write per stream.
 func (cs *coreState) Poll(l *core.Loop) (did int) {
 	// Update the counters first, so that a client that has a response finds it counted.
-	if cs.active || len(cs.streamsToFlush) > 0 {
-		cs.active = false
-		cs.shareCounters()
+	if cs.activeSinceLastPoll || len(cs.streamsToFlush) > 0 {
+		cs.activeSinceLastPoll = false
+		cs.copyToSharedCounters()
 		cs.server.memory.CheckBudget()
 	}
 	if len(cs.streamsToFlush) > 0 {
@@ -78,8 +78,8 @@ func (cs *coreState) Poll(l *core.Loop) (did int) {
 	return did
 }
 
-func (cs *coreState) shareCounters() {
-	c, seen := &cs.counters, &cs.shared
+func (cs *coreState) copyToSharedCounters() {
+	c, seen := &cs.counters, &cs.sharedCounters
 	seen.jsonPublishes.Store(c.jsonPublishes)
 	for result, n := range c.calls {
 		if n != seen.calls[result].Load() {

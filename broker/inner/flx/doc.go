@@ -124,8 +124,8 @@
 //     offer wire.FeatureRecordKey. The publisher's principal and the append time are returned there
 //     too, and in event frames if the client offers those layouts. Such frames are encoded for each
 //     subscription. All other subscriptions share the stored frames.
-//   - Attributes are stored with their records. Clients that offer wire.FeatureAttributes receive the
-//     stored frames, and other clients receive frames that are encoded again with only the payloads.
+//   - Attributes are stored with their records. Clients that offer wire.FeatureRecordAttributes receive
+//     the stored frames, and other clients receive frames that are encoded again with only the payloads.
 //   - The loop writes responses itself. Waking a goroutine costs more than TryWriteAll, which copies
 //     at most one packet of data into the next QUIC frame, or makes one system call over TCP.
 //   - A subscription's event stream is opened after the subscription is registered and before the

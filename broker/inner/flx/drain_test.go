@@ -105,7 +105,7 @@ func TestDrainDoesNotWaitForAPeerThatDoesNotRead(t *testing.T) {
 			}
 		}
 	}()
-	waitFor(t, "a full window", func() bool { return st.outbox.ackedWindow.Full() && f.queueResponseBytes(st, 0) })
+	waitFor(t, "a full window", func() bool { return st.outbox.ackedPublishWindow.Full() && f.queueResponseBytes(st, 0) })
 	if err := f.server.Drain(t.Context()); err != nil {
 		t.Fatalf("Drain: %v", err)
 	}

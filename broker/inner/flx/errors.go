@@ -20,9 +20,9 @@ type rejection struct {
 	reason        string // machine-readable detail; may be empty
 	// retryAfterMillis is the minimum wait before a retry, or 0 if there is none.
 	retryAfterMillis uint64
-	// producerReason makes the response a publish_refused message if its Kind is not 0.
-	producerReason wire.RefusalReason
-	movedShard     *shard.Shard // for not_leader, the shard whose leader the response names
+	// publishRefusalReason makes the response a publish_refused message if its Kind is not 0.
+	publishRefusalReason wire.RefusalReason
+	movedShard           *shard.Shard // for not_leader, the shard whose leader the response names
 }
 
 // rejectf returns a rejection with a formatted message and the default retry class of code.
@@ -33,7 +33,7 @@ func rejectf(code wire.Code, format string, args ...any) *rejection {
 // producerRejection returns a rejection that is sent as publish_refused, for a wrong sequence
 // number or expected offset.
 func producerRejection(cause wire.RefusalReason, format string, args ...any) *rejection {
-	return &rejection{producerReason: cause, message: fmt.Sprintf(format, args...)}
+	return &rejection{publishRefusalReason: cause, message: fmt.Sprintf(format, args...)}
 }
 
 func (r *rejection) retryClass() wire.Retry {
@@ -99,7 +99,8 @@ func rejectionFor(err error) *rejection {
 	return &r
 }
 
-// shardRejection converts a failure that any request to s can have; see service.ShardError.
+// shardRejection converts a shard outcome that is not specific to one request type, such as a lost
+// leadership, to a rejection. See service.ShardError.
 func shardRejection(o shard.Outcome, s *shard.Shard) *rejection {
 	return rejectionFor(service.ShardError(o, s))
 }
@@ -109,8 +110,8 @@ func groupRejection(s *shard.Shard, r *shard.GroupRequest) *rejection {
 	return rejectionFor(service.GroupError(s, r))
 }
 
-// notFound reports a missing object; noun is "stream" or "cache".
-func notFound(noun, tenant, namespace, name string) *rejection {
+// notFoundRejection reports a missing object; noun is "stream" or "cache".
+func notFoundRejection(noun, tenant, namespace, name string) *rejection {
 	return rejectionFor(service.NotFound(noun, tenant, namespace, name))
 }
 
@@ -146,14 +147,14 @@ func (st *clientStream) rejectionMessage(r *rejection, id uint64) wire.Message {
 			r = rejectf(r.code, "%s: %s at %s", r.message, owner.NodeID, owner.Addr)
 		}
 	}
-	e := st.errorFor(r)
+	e := st.toWireError(r)
 	e.RequestID, e.HasRequestID = id, id > 0 && shared
 	return e
 }
 
-// errorFor converts r to a JSON error. It omits the code and details if the client does not support
+// toWireError converts r to a JSON error. It omits the code and details if the client does not support
 // them.
-func (st *clientStream) errorFor(r *rejection) *wire.Error {
+func (st *clientStream) toWireError(r *rejection) *wire.Error {
 	hasCode := st.features.Has(wire.FeatureErrorCodes)
 	return &wire.Error{
 		Message: r.message, Code: r.code, Retry: r.retryClass(), HasCode: hasCode,

@@ -9,19 +9,19 @@ import (
 	"felix/netio/wire"
 )
 
-// maxCoalescedBytes is the largest write of events that is copied into one buffer with its marker,
-// which saves a system call.
+// maxCoalescedBytes is the largest write of events that is copied into one buffer together with the
+// subscription's hello frame. The copy saves a system call.
 const maxCoalescedBytes = 16 << 10
 
 // An eventMux interleaves the events of a client stream's subscriptions with the stream's
 // responses. It is always used over TCP, and over QUIC if the client offers
 // wire.FeatureInlineEvents. Other clients get a separate stream for each subscription.
 type eventMux struct {
-	send            netio.SendStream
-	ctx             context.Context // canceled when the stream ends
-	cancel          context.CancelFunc
-	deliveryStarted chan struct{} // closed when the client has sent a deliver message
-	subscriptions   atomic.Int32  // number of open inlineEventStreams
+	send              netio.SendStream
+	ctx               context.Context // canceled when the stream ends
+	cancel            context.CancelFunc
+	deliveryStarted   chan struct{} // closed when the client has sent a deliver message
+	subscriptionCount atomic.Int32  // number of subscriptions that use the mux
 
 	writeMu    sync.Mutex         // serializes the writes of the subscriptions
 	lastWriter *inlineEventStream // wrote the most recent events; guarded by writeMu
@@ -53,7 +53,7 @@ func (h *subscribeHandler) openEventStream(ctx context.Context, id uint64) (neti
 		_, err = events.Write(wire.AppendMessage(nil, &wire.EventStreamHello{SubscriptionID: id}))
 		return events, err
 	}
-	f.subscriptions.Add(1)
+	f.subscriptionCount.Add(1)
 	return &inlineEventStream{f, id, wire.AppendMessage(nil, &wire.EventStreamHello{SubscriptionID: id})}, nil
 }
 
@@ -69,9 +69,9 @@ func (f *eventMux) startDelivery() {
 // An inlineEventStream is the netio.PushStream of a subscription whose events go through an
 // eventMux.
 type inlineEventStream struct {
-	mux    *eventMux
-	id     uint64
-	marker []byte // hello frame that precedes the events after a switch of subscription
+	mux            *eventMux
+	subscriptionID uint64
+	helloFrame     []byte // hello frame that precedes the events after a switch of subscription
 }
 
 func (e *inlineEventStream) Context() context.Context { return e.mux.ctx }
@@ -90,11 +90,11 @@ func (e *inlineEventStream) Write(b []byte) (int, error) {
 	if f.lastWriter != e {
 		f.lastWriter = e
 		if len(b) <= maxCoalescedBytes {
-			f.scratch = append(append(f.scratch[:0], e.marker...), b...)
+			f.scratch = append(append(f.scratch[:0], e.helloFrame...), b...)
 			_, err := f.send.Write(f.scratch)
 			return len(b), err
 		}
-		if _, err := f.send.Write(e.marker); err != nil {
+		if _, err := f.send.Write(e.helloFrame); err != nil {
 			return 0, err
 		}
 	}
@@ -103,11 +103,11 @@ func (e *inlineEventStream) Write(b []byte) (int, error) {
 
 // Close sends subscription_ended. The client stream stays open.
 func (e *inlineEventStream) Close() error {
-	e.mux.subscriptions.Add(-1)
+	e.mux.subscriptionCount.Add(-1)
 	if e.mux.ctx.Err() != nil {
 		return nil
 	}
-	_, err := e.mux.send.Write(wire.AppendMessage(nil, &wire.SubscriptionEnded{SubscriptionID: e.id}))
+	_, err := e.mux.send.Write(wire.AppendMessage(nil, &wire.SubscriptionEnded{SubscriptionID: e.subscriptionID}))
 	return err
 }
 

@@ -70,8 +70,8 @@ func (s *Server) Subscriptions(
 	limit = min(limit, wire.MaxSubscriptionsPageSize)
 	// Build one list at a time, because a long list is expensive in memory and CPU time.
 	select {
-	case s.listSemaphore <- struct{}{}:
-		defer func() { <-s.listSemaphore }()
+	case s.subscriptionListSemaphore <- struct{}{}:
+		defer func() { <-s.subscriptionListSemaphore }()
 	case <-ctx.Done():
 		return nil, false, context.Cause(ctx)
 	}
@@ -121,7 +121,7 @@ func (sub *subscription) matches(q *service.SubscriptionQuery) bool {
 	case q.TenantID != "" && q.TenantID != c.Tenant, q.Namespace != "" && q.Namespace != c.Namespace,
 		q.Stream != "" && q.Stream != c.Name,
 		q.HasShard && q.Shard != sub.shard.Index(), q.Dropping && sub.Stats().DroppedRecords == 0,
-		q.Principal != "" && q.Principal != sub.client.session.Principal:
+		q.Principal != "" && q.Principal != sub.clientStream.session.Principal:
 		return false
 	}
 	return !q.HasAfter || sub.cursor().Compare(q.After) > 0
@@ -164,8 +164,8 @@ func (sub *subscription) info(now time.Duration, v shard.SubscriptionView) servi
 		SubscriptionID:         sub.ID,
 		ConnectionID:           sub.conn.id,
 		RemoteAddr:             sub.conn.transport.RemoteAddr().String(),
-		Principal:              sub.client.session.Principal,
-		ClientName:             sub.client.session.ClientName,
+		Principal:              sub.clientStream.session.Principal,
+		ClientName:             sub.clientStream.session.ClientName,
 		DequeuedRecords:        v.TakenRecords,
 		NextRecordAppendMicros: v.OldestUnreadMicros,
 		OverflowPolicy:         sub.Policy,
@@ -185,7 +185,7 @@ func (sub *subscription) info(now time.Duration, v shard.SubscriptionView) servi
 // index and the loop's time. If it returns an error, the loops may still be calling visit.
 func (s *Server) inspectSubscriptions(ctx context.Context, subs []*subscription,
 	visit func(i int, now time.Duration, v shard.SubscriptionView)) error {
-	byCore := make([][]int, len(s.group.Loops()))
+	byCore := make([][]int, len(s.coreGroup.Loops()))
 	for i, sub := range subs {
 		owner := sub.shard.Owner()
 		byCore[owner] = append(byCore[owner], i)
@@ -222,7 +222,7 @@ const postRetryInterval = 5 * time.Millisecond
 // postWithContext is like Loop.PostOffCore but gives up when ctx ends, so that a stalled loop
 // cannot block monitoring requests.
 func (s *Server) postWithContext(ctx context.Context, to core.ID, t core.Task) error {
-	loop := s.group.Loop(to)
+	loop := s.coreGroup.Loop(to)
 	for !loop.TryPostOffCore(t) {
 		if s.ctx.Err() != nil {
 			return core.ErrClosed
@@ -269,10 +269,10 @@ func (s *Server) SubscriptionStates() map[string]int64 {
 // broker.
 func (h *metadataHandler) listSubscriptions(m *wire.SubscriptionsList) error {
 	st := h.stream
-	if err := st.session.Authorize(&st.request.required, rbac.ClusterObject); err != nil {
+	if err := st.session.Authorize(&st.request.requiredPermissions, rbac.ClusterObject); err != nil {
 		return st.outbox.rejectWith(rejectionFor(err))
 	}
-	if rejected := st.outbox.requireOwnStream(m.MessageType()); rejected != nil {
+	if rejected := st.outbox.requireDedicatedStream(m.MessageType()); rejected != nil {
 		return st.outbox.rejectWith(rejected)
 	}
 	if m.HasLimit && (m.Limit < 1 || m.Limit > wire.MaxSubscriptionsPageSize) {
@@ -295,10 +295,10 @@ func (h *metadataHandler) listSubscriptions(m *wire.SubscriptionsList) error {
 	q.Limit = max(min(q.Limit, server.limits.Load().FrameBytes/inspectEntryBytes-1), 1)
 	ctx := st.conn.transport.Context()
 	reservedBytes := int64(q.Limit * 2 * inspectEntryBytes) // the entries and their JSON encoding
-	if err := server.pageBytes.Reserve(ctx, reservedBytes); err != nil {
+	if err := server.responseBudget.Reserve(ctx, reservedBytes); err != nil {
 		return err
 	}
-	defer server.pageBytes.Release(reservedBytes)
+	defer server.responseBudget.Release(reservedBytes)
 	page, more, err := server.Subscriptions(ctx, q)
 	if errors.Is(err, core.ErrClosed) {
 		return st.outbox.reject(wire.CodeDraining, "broker is shutting down; connect to another broker")
@@ -316,7 +316,7 @@ func (h *metadataHandler) listSubscriptions(m *wire.SubscriptionsList) error {
 		response.NextCursor = wire.SubscriptionCursor{Scope: last.Scope, Shard: last.Shard, SubscriberID: last.SubscriberID}
 		response.HasNextCursor = true
 	}
-	return st.outbox.writePage(wire.AppendMessage(nil, response))
+	return st.outbox.writeLargeResponse(wire.AppendMessage(nil, response))
 }
 
 // subscriptionEntry converts i to FLX1, which has no catch_up policy.
@@ -339,16 +339,16 @@ func subscriptionEntry(i *service.SubscriptionInfo) wire.SubscriptionEntry {
 // the stream.
 func (h *metadataHandler) inspectShard(m *wire.ShardInspect) error {
 	st := h.stream
-	found, err := st.session.LookupAnyTenant(&st.request.required, m.Kind == wire.ShardKindCache, m.TenantID, m.Namespace, m.Name)
+	found, err := st.session.LookupAnyTenant(&st.request.requiredPermissions, m.Kind == wire.ShardKindCache, m.TenantID, m.Namespace, m.Name)
 	if err != nil {
 		return st.outbox.rejectWith(rejectionFor(err))
 	}
 	if found == nil {
-		rejected := notFound(m.Kind.String(), m.TenantID, m.Namespace, m.Name)
+		rejected := notFoundRejection(m.Kind.String(), m.TenantID, m.Namespace, m.Name)
 		return st.outbox.rejectWith(rejected)
 	}
 	if m.Shard >= uint32(len(found.Shards)) {
-		return st.outbox.rejectWith(shardOutOfRange(found, m.Shard))
+		return st.outbox.rejectWith(shardOutOfRangeRejection(found, m.Shard))
 	}
 	shard := found.Shards[m.Shard]
 	result := make(chan record.Offset, 1)

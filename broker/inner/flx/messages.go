@@ -27,37 +27,37 @@ func (h *messageHandler) handle(c *flow.Chunk, body []byte) error {
 		return h.rejectMalformed(err)
 	}
 	var known bool
-	st.request.required, known = requestRequirements[m.MessageType()]
+	st.request.requiredPermissions, known = requestRequirements[m.MessageType()]
 	if st.send == nil {
 		return h.handleUnidirectional(c, m)
 	}
 	if !known {
-		return h.handleUnlisted(m)
+		return h.handleNonRequest(m)
 	}
 	switch m := m.(type) {
 	case *wire.PublishMessage:
-		return st.publishes.handleBatch(c, singleRecordBatch(m))
+		return st.publishHandler.handleBatch(c, singleRecordBatch(m))
 	case *wire.PublishBatch:
-		return st.publishes.handleBatch(c, m)
+		return st.publishHandler.handleBatch(c, m)
 	case *wire.PublishIdempotent:
-		return st.publishes.handleIdempotent(c, m)
+		return st.publishHandler.handleIdempotent(c, m)
 	case *wire.PublishIf:
-		return st.publishes.handlePublishIf(c, m)
+		return st.publishHandler.handlePublishIf(c, m)
 	case *wire.Commit:
-		return st.publishes.handleCommit(c, m)
+		return st.publishHandler.handleCommit(c, m)
 	case *wire.PublishWidth:
 		st.router.setShardLayout(m)
 		return nil
 	case *wire.CacheGet, *wire.CachePut, *wire.CacheDelete, *wire.CachePutIf, *wire.CacheDeleteIf, *wire.CounterGet,
 		*wire.CounterAdd, *wire.StateGet:
-		st.caches.handle(c, m)
+		st.cacheHandler.handle(c, m)
 		return nil
 	case *wire.GroupPoll, *wire.GroupSettle, *wire.GroupExtend, *wire.GroupRequest, *wire.GroupSeek:
-		st.groups.handle(m)
+		st.groupHandler.handle(m)
 		return nil
 	}
 	if _, ok := m.(*wire.Deliver); ok {
-		if f := st.subscriptions.inlineEventMux(); f != nil {
+		if f := st.subscribeHandler.inlineEventMux(); f != nil {
 			f.startDelivery()
 			return nil
 		}
@@ -69,29 +69,29 @@ func (h *messageHandler) handle(c *flow.Chunk, body []byte) error {
 	case *wire.ProducerInit:
 		return st.outbox.reply(&wire.ProducerInitOK{RequestID: m.RequestID, ProducerID: st.conn.server.randomUint64()})
 	case *wire.Subscribe:
-		return st.subscriptions.handleSubscribe(m)
+		return st.subscribeHandler.handleSubscribe(m)
 	case *wire.CacheWatch:
-		return st.subscriptions.handleWatch(m)
+		return st.subscribeHandler.handleWatch(m)
 	case *wire.GroupConsume:
-		return st.groups.handleConsume(m)
+		return st.groupHandler.handleConsume(m)
 	case *wire.StreamCreate:
-		return st.metadata.createStream(m)
+		return st.metadataHandler.createStream(m)
 	case *wire.StreamDelete:
-		return st.metadata.deleteStream(m)
+		return st.metadataHandler.deleteStream(m)
 	case *wire.StreamShards:
-		return st.metadata.streamShards(m)
+		return st.metadataHandler.handleStreamShards(m)
 	case *wire.CacheShards:
-		return st.metadata.cacheShards(m)
+		return st.metadataHandler.handleCacheShards(m)
 	case *wire.ShardOwners:
-		return st.metadata.shardOwners(m)
+		return st.metadataHandler.handleShardOwners(m)
 	case *wire.StreamRead:
-		return st.reads.handleRead(m)
+		return st.readHandler.handleRead(m)
 	case *wire.OffsetForTime:
-		return st.reads.handleOffsetForTime(m)
+		return st.readHandler.handleOffsetForTime(m)
 	case *wire.ShardInspect:
-		return st.metadata.inspectShard(m)
+		return st.metadataHandler.inspectShard(m)
 	case *wire.SubscriptionsList:
-		return st.metadata.listSubscriptions(m)
+		return st.metadataHandler.listSubscriptions(m)
 	case *wire.Topology:
 		return st.outbox.reply(&wire.TopologyView{Brokers: st.conn.server.topology()})
 	case *wire.Extension:
@@ -100,8 +100,8 @@ func (h *messageHandler) handle(c *flow.Chunk, body []byte) error {
 	return st.outbox.reject(wire.CodeInvalidRequest, fmt.Sprintf("%s is not supported on this stream", m.MessageType()))
 }
 
-// handleUnlisted handles a message whose type has no entry in requestRequirements.
-func (h *messageHandler) handleUnlisted(m wire.Message) error {
+// handleNonRequest handles a message whose type has no entry in requestRequirements.
+func (h *messageHandler) handleNonRequest(m wire.Message) error {
 	st := h.stream
 	if auth, ok := m.(*wire.Auth); ok {
 		return st.authenticator.renewSession(auth)
@@ -124,7 +124,7 @@ func (h *messageHandler) checkRequestRate() *rejection {
 	if limit < 0 {
 		return nil
 	}
-	wait := st.conn.requestRate.Take(server.group.NowOffCore(), limit)
+	wait := st.conn.requestRateLimiter.Take(server.coreGroup.NowOffCore(), limit)
 	if wait == 0 {
 		return nil
 	}
@@ -145,11 +145,11 @@ func (h *messageHandler) handleUnidirectional(c *flow.Chunk, m wire.Message) err
 	switch m := m.(type) {
 	case *wire.PublishMessage:
 		if m.Ack == wire.AckNone {
-			return st.publishes.handleBatch(c, singleRecordBatch(m))
+			return st.publishHandler.handleBatch(c, singleRecordBatch(m))
 		}
 	case *wire.PublishBatch:
 		if m.Ack == wire.AckNone {
-			return st.publishes.handleBatch(c, m)
+			return st.publishHandler.handleBatch(c, m)
 		}
 	case *wire.PublishWidth:
 		st.router.setShardLayout(m)
@@ -171,28 +171,28 @@ func (h *messageHandler) rejectMalformed(err error) error {
 			return nil // no response, because an error would end the client's publish stream
 		case wire.TypePublish, wire.TypePublishBatch, wire.TypePublishIdempotent, wire.TypePublishIf:
 			if bad.HasRequestID {
-				return st.publishes.rejectPublish(bad.RequestID, true,
+				return st.publishHandler.rejectPublish(bad.RequestID, true,
 					&rejection{code: wire.CodeInvalidRequest, message: err.Error()})
 			}
 		}
 	}
-	e := st.errorFor(&rejection{code: wire.CodeInvalidRequest, message: err.Error()})
+	e := st.toWireError(&rejection{code: wire.CodeInvalidRequest, message: err.Error()})
 	if bad != nil && st.features.Has(wire.FeatureMultiplexedRequests) {
 		e.RequestID, e.HasRequestID = bad.RequestID, bad.HasRequestID
 	}
 	return st.outbox.reply(e)
 }
 
-// maxEchoBytes limits the request type and extension name that an unsupported response repeats. All
+// maxEchoedNameBytes limits the request type and extension name that an unsupported response repeats. All
 // known types are shorter than 32 bytes.
-const maxEchoBytes = 256
+const maxEchoedNameBytes = 256
 
 func (h *messageHandler) replyUnsupported(m *wire.Unsupported) error {
 	st := h.stream
 	if !st.features.Has(wire.FeatureUnsupported) {
 		return errEndStream
 	}
-	if n := len(m.RequestType) + len(m.Extension); n > maxEchoBytes {
+	if n := len(m.RequestType) + len(m.Extension); n > maxEchoedNameBytes {
 		return st.outbox.reject(wire.CodeInvalidRequest, fmt.Sprintf("unknown request type of %d bytes", n))
 	}
 	return st.outbox.reply(m)

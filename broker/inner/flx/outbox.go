@@ -15,13 +15,13 @@ import (
 type outbox struct {
 	stream *clientStream
 
-	run                                 *publishRun   // publishes that are not posted yet; nil if there are none
+	unpostedRun                         *publishRun   // publishes that are not posted yet; nil if there are none
 	firstCacheRequest, lastCacheRequest *cacheRequest // cache requests that are not posted yet
-	lastTask                            core.Task     // the latest task of enqueue, which flush posts
-	usesLoop                            bool          // a task was posted, so all further responses go through the loop
+	unpostedTask                        core.Task     // the most recently enqueued task, which is not posted yet
+	respondsViaLoop                     bool          // a task was posted, so all further responses go through the loop
 
-	ackedWindow   flow.Window // limits the pending responses in the publish queue
-	unackedWindow flow.Window // limits the unacknowledged publishes in flight
+	ackedPublishWindow   flow.Window // limits the pending responses in the publish queue
+	unackedPublishWindow flow.Window // limits the unacknowledged publishes in flight
 }
 
 // replyStatus responds with ok if err is nil, and otherwise with the error.
@@ -32,20 +32,21 @@ func (o *outbox) replyStatus(err error) error {
 	return o.reply(&wire.OK{})
 }
 
-// requireOwnStream rejects a request with a large response on a stream whose responses go through
-// the loop. The queue of such a stream is limited only by count, not by size.
-func (o *outbox) requireOwnStream(request string) *rejection {
-	if o.usesLoop || o.run != nil {
+// requireDedicatedStream rejects a request that has a large response if the stream also carries
+// publishes or pipelined requests. Responses on such a stream wait in a queue that limits their
+// number but not their size.
+func (o *outbox) requireDedicatedStream(request string) *rejection {
+	if o.respondsViaLoop || o.unpostedRun != nil {
 		return rejectf(wire.CodeInvalidRequest,
 			"%s cannot share a client stream with publishes or pipelined requests; open a new stream", request)
 	}
 	return nil
 }
 
-// writePage writes a large response whose memory the caller has reserved from Server.pageBytes. It
+// writeLargeResponse writes a large response whose memory the caller has reserved from Server.responseBudget. It
 // blocks, and resets the stream after pageWriteTimeout. The caller must have checked
-// requireOwnStream.
-func (o *outbox) writePage(frame []byte) error {
+// requireDedicatedStream.
+func (o *outbox) writeLargeResponse(frame []byte) error {
 	st := o.stream
 	timeout := time.AfterFunc(pageWriteTimeout, func() { st.send.CancelWrite() })
 	defer timeout.Stop()
@@ -72,20 +73,20 @@ func (o *outbox) reply(m wire.Message) error {
 		return errEndStream
 	}
 	frame := wire.AppendMessage(nil, m)
-	if o.usesLoop || o.run != nil || o.firstCacheRequest != nil {
-		if err := o.awaitWindow(&o.ackedWindow); err != nil {
+	if o.respondsViaLoop || o.unpostedRun != nil || o.firstCacheRequest != nil {
+		if err := o.awaitWindowCredit(&o.ackedPublishWindow); err != nil {
 			return err
 		}
-		o.ackedWindow.Acquire()
-		o.openRun().add().encodedResponse = frame
+		o.ackedPublishWindow.Acquire()
+		o.currentPublishRun().add().encodedResponse = frame
 		return nil
 	}
 	return o.stream.writer.writeBlocking(frame)
 }
 
-// awaitWindow blocks until window has credit. Before it blocks, it flushes the outbox so that
+// awaitWindowCredit blocks until window has credit. Before it blocks, it flushes the outbox so that
 // credit can return.
-func (o *outbox) awaitWindow(window *flow.Window) error {
+func (o *outbox) awaitWindowCredit(window *flow.Window) error {
 	if !window.Full() {
 		return nil
 	}
@@ -93,58 +94,58 @@ func (o *outbox) awaitWindow(window *flow.Window) error {
 	return window.Wait(o.stream.conn.transport.Context())
 }
 
-// openRun returns the run to which the next publish is added. It starts a new run if there is none
+// currentPublishRun returns the run to which the next publish is added. It starts a new run if there is none
 // or the current run is full.
-func (o *outbox) openRun() *publishRun {
-	if r := o.run; r != nil && len(r.publishes) >= maxRunPublishes {
-		o.run = nil
+func (o *outbox) currentPublishRun() *publishRun {
+	if r := o.unpostedRun; r != nil && len(r.publishes) >= maxPublishesPerRun {
+		o.unpostedRun = nil
 		o.enqueue(r)
 	}
-	if o.run == nil {
-		o.run = o.stream.conn.server.runs.get(o.stream)
+	if o.unpostedRun == nil {
+		o.unpostedRun = o.stream.conn.server.publishRunPool.get(o.stream)
 	}
-	return o.run
+	return o.unpostedRun
 }
 
 // flush posts all queued work to the connection's loop. If at most one request is in flight and the
 // loop is idle, the calling goroutine runs the loop itself, since it is about to block anyway. With
-// more requests in flight, that would cause many small passes.
+// more requests in flight it only posts the work, so that the loop can handle them in one pass.
 func (o *outbox) flush() {
 	st := o.stream
 	if req := o.firstCacheRequest; req != nil {
 		o.firstCacheRequest, o.lastCacheRequest = nil, nil
 		o.enqueue(req)
 	}
-	if c := st.groups.consumer.Load(); c != nil && c.openSettles != nil {
-		s := c.openSettles
-		c.openSettles = nil
+	if c := st.groupHandler.consumer.Load(); c != nil && c.unpostedSettles != nil {
+		s := c.unpostedSettles
+		c.unpostedSettles = nil
 		o.enqueue(s)
 	}
-	if r := o.run; r != nil {
-		o.run = nil
+	if r := o.unpostedRun; r != nil {
+		o.unpostedRun = nil
 		o.enqueue(r)
 	}
-	if t := o.lastTask; t != nil {
-		o.lastTask = nil
+	if t := o.unpostedTask; t != nil {
+		o.unpostedTask = nil
 		post := st.conn.loop.PostOffCore
-		if o.ackedWindow.InFlight()+o.unackedWindow.InFlight()+int(st.pending.count.Load()) <= 1 {
+		if o.ackedPublishWindow.InFlight()+o.unackedPublishWindow.InFlight()+int(st.pendingRequests.count.Load()) <= 1 {
 			post = st.conn.loop.RunOffCore
 		}
-		o.checkPosted(post(t))
+		o.panicIfPostFailed(post(t))
 	}
 }
 
 // enqueue queues a task for the connection's loop, which from then on writes all responses of the
 // stream. The most recent task is held back until flush or the next enqueue.
 func (o *outbox) enqueue(t core.Task) {
-	o.usesLoop = true
-	if o.lastTask != nil {
-		o.checkPosted(o.stream.conn.loop.PostOffCore(o.lastTask))
+	o.respondsViaLoop = true
+	if o.unpostedTask != nil {
+		o.panicIfPostFailed(o.stream.conn.loop.PostOffCore(o.unpostedTask))
 	}
-	o.lastTask = t
+	o.unpostedTask = t
 }
 
-func (o *outbox) checkPosted(err error) {
+func (o *outbox) panicIfPostFailed(err error) {
 	if err != nil {
 		panic(fmt.Sprintf("BUG: flx: loop of core %d was closed before its connections: %v", o.stream.conn.core, err))
 	}

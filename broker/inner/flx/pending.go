@@ -13,41 +13,41 @@ type pendingRequests struct {
 
 // A writeReservation records the budgets that encoded frames occupy until they are written.
 type writeReservation struct {
-	responses int32 // number of pending requests that the frames complete
-	callBytes int64 // reserved from Server.callBytes
-	pageBytes int64 // reserved from Server.pageBytes
+	responseCount int32 // number of pending requests that the frames complete
+	callBytes     int64 // reserved from Server.callPayloadBudget
+	responseBytes int64 // reserved from Server.responseBudget
 }
 
 // release returns a reservation after its frames have been written or dropped.
 func (p *pendingRequests) release(d writeReservation) {
 	st := p.stream
-	if d.responses > 0 {
-		st.conn.pendingResponses.Release(int64(d.responses))
-		p.count.Add(-d.responses)
+	if d.responseCount > 0 {
+		st.conn.pendingResponseBudget.Release(int64(d.responseCount))
+		p.count.Add(-d.responseCount)
 		if st.draining.Load() && !p.keepsStreamOpen() {
 			st.wakeReader()
 		}
 	}
 	if d.callBytes > 0 {
-		st.conn.server.callBytes.Release(d.callBytes)
+		st.conn.server.callPayloadBudget.Release(d.callBytes)
 	}
-	if d.pageBytes > 0 {
-		st.conn.server.pageBytes.Release(d.pageBytes)
+	if d.responseBytes > 0 {
+		st.conn.server.responseBudget.Release(d.responseBytes)
 	}
 }
 
-// keepsStreamOpen reports whether the stream must still be read while it drains. That is the case
-// for a responder, whose replies still arrive, and for a stream with pending requests, whose new
-// requests are rejected so that the client sends them elsewhere.
+// keepsStreamOpen reports whether a draining stream must still be read. A responder's stream is
+// read because its replies still arrive. A stream with pending requests is read so that new
+// requests are rejected and the client sends them elsewhere.
 func (p *pendingRequests) keepsStreamOpen() bool {
 	st := p.stream
-	return st.abortReason.Load() == nil && (st.calls.responder.Load() != nil || p.count.Load() > 0)
+	return st.abortReason.Load() == nil && (st.callHandler.responder.Load() != nil || p.count.Load() > 0)
 }
 
 // addRequest counts a request until its response is written. It never blocks; the reader applies
 // backpressure later, in awaitCapacity.
 func (p *pendingRequests) addRequest() {
-	p.stream.conn.pendingResponses.ForceReserve(1)
+	p.stream.conn.pendingResponseBudget.ForceReserve(1)
 	p.count.Add(1)
 }
 
@@ -55,7 +55,7 @@ func (p *pendingRequests) addRequest() {
 // Limits.PendingRequests. The requests of a single read can exceed the limit.
 func (p *pendingRequests) atLimit() bool {
 	c := p.stream.conn
-	return p.count.Load() > 0 && c.pendingResponses.Held() >= int64(c.server.limits.Load().PendingRequests)
+	return p.count.Load() > 0 && c.pendingResponseBudget.Held() >= int64(c.server.limits.Load().PendingRequests)
 }
 
 // awaitCapacity blocks while the stream is at its limit. The caller must not hold a chunk, because
@@ -65,9 +65,9 @@ func (p *pendingRequests) awaitCapacity() error {
 	if !p.atLimit() {
 		return nil
 	}
-	if err := st.conn.pendingResponses.Reserve(st.conn.transport.Context(), 1); err != nil {
+	if err := st.conn.pendingResponseBudget.Reserve(st.conn.transport.Context(), 1); err != nil {
 		return err
 	}
-	st.conn.pendingResponses.Release(1)
+	st.conn.pendingResponseBudget.Release(1)
 	return nil
 }

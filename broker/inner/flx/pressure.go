@@ -28,7 +28,7 @@ func (s *Server) Pressure() Pressure {
 	p := Pressure{
 		Memory: health.Memory{
 			UsedBytes: memory.Held(), BudgetBytes: memory.Budget, PublishInFlightLimitBytes: limits.IngressBytes,
-			WaitingPublishers: s.ingressBytes.WaiterCount() + s.largeFrameBytes.WaiterCount() + s.hugeFrameBytes.WaiterCount(),
+			WaitingPublishers: s.ingressBudget.WaiterCount() + s.largeFrameBudget.WaiterCount() + s.hugeFrameBudget.WaiterCount(),
 		},
 		Limits: []health.ResourceLimit{
 			{Resource: "clients", Setting: "max_client_connections", Used: conns.Clients,
@@ -43,15 +43,15 @@ func (s *Server) Pressure() Pressure {
 	if p.Memory.WaitingPublishers > 0 {
 		p.Memory.TopClient, p.Memory.TopClientBytes = s.topIngressClient()
 		// A connection's budget is charged even while it waits for the broker's budget.
-		p.Memory.TopClientBytes = min(p.Memory.TopClientBytes, s.ingressBytes.Held())
+		p.Memory.TopClientBytes = min(p.Memory.TopClientBytes, s.ingressBudget.Held())
 	}
 	for _, u := range s.listener.UDPStats() {
 		p.Datagrams += u.PacketsReceived
 		p.DroppedDatagrams += u.KernelDrops
 		p.UDP = health.UDP{BufferBytes: u.ReadBufferBytes / 2, RequestedBufferBytes: udp.DefaultBufferBytes}
 	}
-	for i := range s.counters.events {
-		p.SentBytes += s.counters.events[i].bytes.Load()
+	for i := range s.counters.deliveredPerCore {
+		p.SentBytes += s.counters.deliveredPerCore[i].bytes.Load()
 	}
 	return p
 }
@@ -65,7 +65,7 @@ func (s *Server) topIngressClient() (name string, bytes int64) {
 		for st := range c.streams {
 			if st.authenticated.Load() {
 				client := st.session.ClientName
-				held[client] += c.ingressBytes.Held()
+				held[client] += c.ingressBudget.Held()
 				if held[client] > bytes {
 					name, bytes = client, held[client]
 				}

@@ -9,8 +9,9 @@ import (
 	"felix/netio/flow"
 )
 
-// A publish is one publish frame, or a response that must keep its place among the responses to
-// publishes. It is stored in its run. The reader fills it in, and the connection's loop then owns it.
+// A publish is a publish request in flight. It can also hold the encoded response to another
+// request, which must be written in order with the publish responses. The stream's reader fills it
+// in, and the connection's loop owns it once its publishRun is posted.
 type publish struct {
 	service.Publish
 
@@ -19,8 +20,8 @@ type publish struct {
 	respondInJSON bool // the response is a JSON message instead of a binary ack
 	responseReady bool // the response may be written once all earlier responses are
 
-	// rejected is the error for the client, unless the error follows from the shard's outcome.
-	rejected *rejection
+	// rejection is the error for the client, unless the error follows from the shard's outcome.
+	rejection *rejection
 	// encodedResponse is a complete response that the reader has encoded. Such an entry is not a
 	// publish.
 	encodedResponse []byte
@@ -40,14 +41,15 @@ type publishRun struct {
 	batch service.Batch
 }
 
-// maxRunPublishes limits the length of a publishRun, so that one stream's backlog cannot monopolize
+// maxPublishesPerRun limits the length of a publishRun, so that one stream's backlog cannot monopolize
 // the loop.
-const maxRunPublishes = 256
+const maxPublishesPerRun = 256
 
-// A runPool recycles publishRuns together with their slices. It is safe for concurrent use.
-type runPool struct{ sync.Pool }
+// A publishRunPool recycles publishRun values together with their slices. It is safe for concurrent
+// use.
+type publishRunPool struct{ sync.Pool }
 
-func (p *runPool) get(st *clientStream) *publishRun {
+func (p *publishRunPool) get(st *clientStream) *publishRun {
 	r, _ := p.Get().(*publishRun)
 	if r == nil {
 		r = new(publishRun)
@@ -72,7 +74,7 @@ func (r *publishRun) Run(l *core.Loop) {
 	st := r.stream
 	cs := st.conn.coreState
 	r.refs = len(r.publishes) + 1 // the extra reference keeps r from being recycled during this call
-	cs.active = true
+	cs.activeSinceLastPoll = true
 	r.batch.Begin(l, cs.dispatcher, st.session)
 	for i := range r.publishes {
 		p := &r.publishes[i]
@@ -86,7 +88,7 @@ func (r *publishRun) Run(l *core.Loop) {
 		switch {
 		case p.encodedResponse != nil:
 			p.OnComplete(l)
-		case p.rejected != nil:
+		case p.rejection != nil:
 			r.batch.CountRejected(p.WantsAck)
 			p.OnComplete(l)
 		default:
@@ -102,9 +104,9 @@ func (r *publishRun) Run(l *core.Loop) {
 func (p *publish) OnComplete(l *core.Loop) {
 	st := p.run.stream
 	cs := st.conn.coreState
-	cs.active = true
+	cs.activeSinceLastPoll = true
 	if p.Err != nil && (p.WantsAck || p.Idempotent) {
-		p.rejected = rejectionFor(p.Err)
+		p.rejection = rejectionFor(p.Err)
 	}
 	if p.Idempotent && p.Commit == nil && p.Outcome != shard.Appended {
 		st.writer.propagateRejection(l, p)
@@ -119,7 +121,7 @@ func (p *publish) OnComplete(l *core.Loop) {
 		cs.queueResponses(st)
 		return
 	}
-	st.outbox.unackedWindow.Release(1)
+	st.outbox.unackedPublishWindow.Release(1)
 	p.run.unref()
 	if st.writer.readerDone {
 		cs.queueResponses(st)
@@ -129,7 +131,7 @@ func (p *publish) OnComplete(l *core.Loop) {
 // OnTimeout implements service.Handler. The client learns that the outcome is unknown.
 func (p *publish) OnTimeout(_ *core.Loop, err error) {
 	st := p.run.stream
-	p.rejected = rejectionFor(err)
+	p.rejection = rejectionFor(err)
 	p.responseReady = true
 	p.run.refs++ // the response and the shard now release the run independently
 	st.conn.coreState.queueResponses(st)
@@ -147,6 +149,6 @@ func (r *publishRun) unref() {
 	}
 	r.chunk, r.stream, r.batch = nil, nil, service.Batch{}
 	clear(r.publishes)
-	r.publishes = r.publishes[:0] // maxRunPublishes limits the retained capacity
-	server.runs.Put(r)
+	r.publishes = r.publishes[:0] // maxPublishesPerRun limits the retained capacity
+	server.publishRunPool.Put(r)
 }

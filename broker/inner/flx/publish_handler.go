@@ -24,7 +24,7 @@ func (h *publishHandler) handleFrame(c *flow.Chunk, flags wire.Flags, body []byt
 		return errEndStream // a unidirectional stream cannot carry the ack
 	}
 	if !f.Acked() && !st.session.ChargeUnacked(len(body), f.Count) {
-		h.countShed(f.Tenant, f.Namespace, f.Stream, f.Count)
+		h.countShedPublish(f.Tenant, f.Namespace, f.Stream, f.Count)
 		return nil
 	}
 	p, err := h.newPublish(c, f.Acked())
@@ -45,14 +45,14 @@ func (h *publishHandler) handleFrame(c *flow.Chunk, flags wire.Flags, body []byt
 // admit routes p to its shard and admits it. bytes is the size that counts towards the quota.
 func (h *publishHandler) admit(p *publish, need *rbac.Requirement, to routeTarget, bytes int) {
 	p.Key = to.key
-	p.Shard, p.rejected = h.stream.router.route(need, nil, to)
-	if p.rejected == nil {
-		p.rejected = rejectionFor(h.stream.session.AdmitPublish(&p.Publish, bytes))
+	p.Shard, p.rejection = h.stream.router.route(need, nil, to)
+	if p.rejection == nil {
+		p.rejection = rejectionFor(h.stream.session.AdmitPublish(&p.Publish, bytes))
 	}
 }
 
-// countShed counts an unacknowledged publish that was dropped because of the tenant's quota.
-func (h *publishHandler) countShed(tenant, namespace, name []byte, records uint32) {
+// countShedPublish counts an unacknowledged publish that was dropped because of the tenant's quota.
+func (h *publishHandler) countShedPublish(tenant, namespace, name []byte, records uint32) {
 	target, _ := h.stream.router.resolve(&publishRequirement, nil, tenant, namespace, name)
 	h.stream.session.CountShedForQuota(target, records)
 }
@@ -61,14 +61,14 @@ func (h *publishHandler) countShed(tenant, namespace, name []byte, records uint3
 // window is full.
 func (h *publishHandler) newPublish(c *flow.Chunk, acked bool) (*publish, error) {
 	st := h.stream
-	w := &st.outbox.unackedWindow
+	w := &st.outbox.unackedPublishWindow
 	if acked {
-		w = &st.outbox.ackedWindow
+		w = &st.outbox.ackedPublishWindow
 	}
-	if err := st.outbox.awaitWindow(w); err != nil {
+	if err := st.outbox.awaitWindowCredit(w); err != nil {
 		return nil, err
 	}
-	r := st.outbox.openRun()
+	r := st.outbox.currentPublishRun()
 	if r.chunk == nil {
 		r.chunk = c
 		c.Retain()
@@ -101,12 +101,12 @@ func (h *publishHandler) rejectPublish(requestID uint64, asJSON bool, cause *rej
 	if st.send == nil {
 		return errEndStream
 	}
-	if err := st.outbox.awaitWindow(&st.outbox.ackedWindow); err != nil {
+	if err := st.outbox.awaitWindowCredit(&st.outbox.ackedPublishWindow); err != nil {
 		return err
 	}
-	st.outbox.ackedWindow.Acquire()
-	p := st.outbox.openRun().add()
-	p.WantsAck, p.requestID, p.respondInJSON, p.rejected = true, requestID, asJSON, cause
+	st.outbox.ackedPublishWindow.Acquire()
+	p := st.outbox.currentPublishRun().add()
+	p.WantsAck, p.requestID, p.respondInJSON, p.rejection = true, requestID, asJSON, cause
 	return nil
 }
 
@@ -119,7 +119,7 @@ func (h *publishHandler) handleBatch(c *flow.Chunk, m *wire.PublishBatch) error 
 		return st.outbox.reject(wire.CodeInvalidRequest, "an acked publish needs a request_id")
 	}
 	if !acked && !st.session.ChargeUnacked(len(m.Records), m.Count) {
-		h.countShed([]byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream), m.Count)
+		h.countShedPublish([]byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream), m.Count)
 		return nil
 	}
 	p, err := h.newPublish(c, acked)
@@ -128,7 +128,7 @@ func (h *publishHandler) handleBatch(c *flow.Chunk, m *wire.PublishBatch) error 
 	}
 	p.respondInJSON, p.requestID = true, m.RequestID
 	p.Records, p.RecordCount = m.Records, m.Count
-	h.admit(p, &st.request.required, newRouteTarget(m.Scope, m.Key, m.HasKey, m.Shard, m.HasShard), len(m.Records))
+	h.admit(p, &st.request.requiredPermissions, newRouteTarget(m.Scope, m.Key, m.HasKey, m.Shard, m.HasShard), len(m.Records))
 	return nil
 }
 
@@ -140,6 +140,6 @@ func (h *publishHandler) handleIdempotent(c *flow.Chunk, m *wire.PublishIdempote
 	p.respondInJSON, p.requestID = true, m.RequestID
 	p.Records, p.RecordCount = m.Records, m.Count
 	p.Idempotent, p.ProducerID, p.Sequence = true, m.ProducerID, m.Sequence
-	h.admit(p, &h.stream.request.required, newRouteTarget(m.Scope, m.Key, m.HasKey, m.Shard, m.HasShard), len(m.Records))
+	h.admit(p, &h.stream.request.requiredPermissions, newRouteTarget(m.Scope, m.Key, m.HasKey, m.Shard, m.HasShard), len(m.Records))
 	return nil
 }

@@ -23,12 +23,12 @@ func (p *publish) appendResponse(dst []byte) []byte {
 				Shard: p.Shard.Index(), HasShard: st.features.Has(wire.FeatureExactResults),
 			})
 		}
-		hasOffset := st.flags.Has(wire.FlagAckOffset) && p.Outcome != shard.SequenceReused || p.Commit != nil
+		hasOffset := st.supportedFrameFlags.Has(wire.FlagAckOffset) && p.Outcome != shard.SequenceReused || p.Commit != nil
 		if asJSON {
 			return wire.AppendMessage(dst,
 				&wire.PublishOK{RequestID: p.requestID, Offset: p.BaseOffset, HasOffset: hasOffset})
 		}
-		if p.Forwarded && st.flags.Has(wire.FlagAckOwner) {
+		if p.Forwarded && st.supportedFrameFlags.Has(wire.FlagAckOwner) {
 			if owner := st.conn.coreState.cachedLeaderOf(p.Shard); owner.NodeID != "" {
 				return wire.AppendAck(dst, &wire.Ack{
 					RequestID: p.requestID, Owner: &owner, Offset: p.BaseOffset, HasOffset: hasOffset,
@@ -37,29 +37,29 @@ func (p *publish) appendResponse(dst []byte) []byte {
 		}
 		return wire.AppendAckOK(dst, p.requestID, p.BaseOffset, hasOffset)
 	}
-	if rejected.producerReason.Kind != 0 {
+	if rejected.publishRefusalReason.Kind != 0 {
 		return wire.AppendMessage(dst,
-			&wire.PublishRefused{RequestID: p.requestID, Reason: rejected.producerReason, Message: rejected.message})
+			&wire.PublishRefused{RequestID: p.requestID, Reason: rejected.publishRefusalReason, Message: rejected.message})
 	}
 	if isCommit || rejected.movedShard != nil {
 		return wire.AppendMessage(dst, st.rejectionMessage(rejected, p.requestID))
 	}
 	if asJSON {
-		return wire.AppendMessage(dst, &wire.PublishError{RequestID: p.requestID, Error: *st.errorFor(rejected)})
+		return wire.AppendMessage(dst, &wire.PublishError{RequestID: p.requestID, Error: *st.toWireError(rejected)})
 	}
-	hasCode := st.features.Has(wire.FeatureErrorCodes) && st.flags.Has(wire.FlagAckCode)
+	hasCode := st.features.Has(wire.FeatureErrorCodes) && st.supportedFrameFlags.Has(wire.FlagAckCode)
 	return wire.AppendAck(dst, &wire.Ack{
 		RequestID: p.requestID, Failed: true, Message: rejected.message,
 		Code: rejected.code, Retry: rejected.retryClass(), HasCode: hasCode,
 		Reason: rejected.reason, RetryAfterMillis: rejected.retryAfterMillis,
-		HasDetail: hasCode && rejected.hasDetail() && st.flags.Has(wire.FlagAckDetail),
+		HasDetail: hasCode && rejected.hasDetail() && st.supportedFrameFlags.Has(wire.FlagAckDetail),
 	})
 }
 
 // finalRejection returns the error for the client, or nil if p was appended or is a duplicate.
 func (p *publish) finalRejection(client wire.Features) *rejection {
-	if p.rejected != nil {
-		return p.rejected
+	if p.rejection != nil {
+		return p.rejection
 	}
 	return p.outcomeRejection(client)
 }

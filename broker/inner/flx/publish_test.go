@@ -74,7 +74,7 @@ func TestRecycledRunsDoNotAllocate(t *testing.T) {
 	for range 2 {
 		r.stream = &clientStream{conn: &conn{server: new(Server), coreState: new(coreState)}}
 		before := cap(r.publishes)
-		for range maxRunPublishes {
+		for range maxPublishesPerRun {
 			r.add().requestID = 7
 		}
 		if before != 0 && cap(r.publishes) != before {
@@ -82,7 +82,7 @@ func TestRecycledRunsDoNotAllocate(t *testing.T) {
 		}
 		r.refs = 1
 		r.unref()
-		if len(r.publishes) != 0 || cap(r.publishes) < maxRunPublishes {
+		if len(r.publishes) != 0 || cap(r.publishes) < maxPublishesPerRun {
 			t.Errorf("length %d and capacity %d after use", len(r.publishes), cap(r.publishes))
 		}
 		if r.add().requestID != 0 {

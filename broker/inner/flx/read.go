@@ -18,9 +18,9 @@ import (
 // goroutine, never on an event loop.
 
 const (
-	// pageBudgetBytes limits the total memory of pages and other large responses, from the read
+	// responseBudgetBytes limits the total memory of pages and other large responses, from the read
 	// until the response is written. At the limit, requests wait in order.
-	pageBudgetBytes = 64 << 20
+	responseBudgetBytes = 64 << 20
 	// pageBuildBytes is reserved while a page is built, regardless of the requested size. The data
 	// is in memory nearly four times: as read, as records, and as base64 in JSON. A page may also
 	// consist of a single record that exceeds the requested size.
@@ -42,7 +42,7 @@ type readHandler struct {
 // handleRead serves a stream_read request with a page of committed records.
 func (h *readHandler) handleRead(m *wire.StreamRead) error {
 	st := h.stream
-	if rejected := st.outbox.requireOwnStream("stream_read"); rejected != nil {
+	if rejected := st.outbox.requireDedicatedStream("stream_read"); rejected != nil {
 		return st.outbox.rejectWith(rejected)
 	}
 	sh, rejected := h.routeRead("stream_read", m.Scope, m.Shard)
@@ -66,10 +66,10 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 		maxBytes = int(min(uint64(maxBytes), m.MaxBytes))
 	}
 	reservedBytes := int64(pageBuildBytes)
-	if err := server.pageBytes.Reserve(st.conn.transport.Context(), reservedBytes); err != nil {
+	if err := server.responseBudget.Reserve(st.conn.transport.Context(), reservedBytes); err != nil {
 		return err
 	}
-	defer func() { server.pageBytes.Release(reservedBytes) }()
+	defer func() { server.responseBudget.Release(reservedBytes) }()
 	page, next, err := sh.ReadOffCore(m.From, m.End, maxRecords, maxBytes)
 	if err != nil || sh.Stream().Deleted() {
 		return h.replyFailure(sh, err)
@@ -79,7 +79,7 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 			page[i].Key = nil
 		}
 	}
-	n, ok := fitPage(page, server.limits.Load().FrameBytes)
+	n, ok := countRecordsThatFit(page, server.limits.Load().FrameBytes)
 	if !ok && st.features.Has(wire.FeatureExtendedResponses) {
 		n, ok = 1, true
 	}
@@ -110,14 +110,14 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 	frame := wire.AppendMessage(nil, response)
 	if spare := reservedBytes - int64(len(frame)); spare > 0 {
 		reservedBytes -= spare
-		server.pageBytes.Release(spare) // only the frame stays in memory during the write
+		server.responseBudget.Release(spare) // only the frame stays in memory during the write
 	}
-	return st.outbox.writePage(frame)
+	return st.outbox.writeLargeResponse(frame)
 }
 
-// fitPage returns how many records of page fit into one JSON frame. ok is false if even the first
+// countRecordsThatFit returns how many records of page fit into one JSON frame. ok is false if even the first
 // record is too large.
-func fitPage(page []shard.Record, frameBytes int) (n int, ok bool) {
+func countRecordsThatFit(page []shard.Record, frameBytes int) (n int, ok bool) {
 	size := recordOverheadBytes // for the enclosing message
 	for i, r := range page {
 		size += base64.StdEncoding.EncodedLen(len(r.Payload)+len(r.Key)) +
@@ -146,7 +146,7 @@ func (h *readHandler) handleOffsetForTime(m *wire.OffsetForTime) error {
 // routeRead authorizes a read and returns its shard, which must be durable and led by this broker.
 func (h *readHandler) routeRead(request string, s wire.Scope, shardID uint32) (*shard.Shard, *rejection) {
 	st := h.stream
-	found, rejected := st.router.route(&st.request.required, nil, newRouteTarget(s, nil, false, shardID, true))
+	found, rejected := st.router.route(&st.request.requiredPermissions, nil, newRouteTarget(s, nil, false, shardID, true))
 	if rejected == nil && !found.Stream().Config.Durable {
 		rejected = rejectf(wire.CodeInvalidRequest, "%s requires a durable stream, but stream %s is in memory; "+
 			"subscribe from the earliest record or from an offset", request, s.Stream)
@@ -167,7 +167,7 @@ func (h *readHandler) routeRead(request string, s wire.Scope, shardID uint32) (*
 func (h *readHandler) replyFailure(shard *shard.Shard, err error) error {
 	st := h.stream
 	if s := shard.Stream(); s.Deleted() {
-		return st.outbox.rejectWith(notFound("stream", s.Config.Tenant, s.Config.Namespace, s.Config.Name))
+		return st.outbox.rejectWith(notFoundRejection("stream", s.Config.Tenant, s.Config.Namespace, s.Config.Name))
 	}
 	var cursor *fanout.CursorError
 	if errors.As(err, &cursor) {

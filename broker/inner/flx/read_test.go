@@ -128,7 +128,7 @@ func TestStreamRead(t *testing.T) {
 	if e := k.wantError(wire.CodeInvalidRequest); !strings.Contains(e.Message, "cannot share a client stream") {
 		t.Errorf("%q", e.Message)
 	}
-	waitFor(t, "no pages to be held", func() bool { return f.server.pageBytes.Held() == 0 })
+	waitFor(t, "no pages to be held", func() bool { return f.server.responseBudget.Held() == 0 })
 }
 
 // TestStreamReadFitsTheFrame reads records that exceed one JSON frame together, and a record that
@@ -288,7 +288,7 @@ func TestLogFailureEncodings(t *testing.T) {
 		shard.StorageFailed:  {wire.CodeStorage, wire.RetryRetry, 0, "nothing was appended"},
 		shard.OutcomeUnknown: {wire.CodeStorage, wire.RetryOutcomeUnknown, 0, "next start"},
 	} {
-		st := &clientStream{flags: wire.DefaultClientFlags, features: allFeatures}
+		st := &clientStream{supportedFrameFlags: wire.DefaultClientFlags, features: allFeatures}
 		p := &publish{run: &publishRun{stream: st}, requestID: 3}
 		p.WantsAck = true
 		p.Outcome = outcome
@@ -340,7 +340,7 @@ func TestFitPage(t *testing.T) {
 		{[]int{1, 900}, 1 << 10, 1, true},
 	} {
 		p := page(tt.sizes...)
-		n, ok := fitPage(p, tt.limit)
+		n, ok := countRecordsThatFit(p, tt.limit)
 		if n != tt.n || ok != tt.ok {
 			t.Errorf("%v in %d: %d, %v", tt.sizes, tt.limit, n, ok)
 		}

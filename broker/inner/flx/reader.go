@@ -13,16 +13,16 @@ import (
 	"felix/netio/wire"
 )
 
-// maxCarryBytes is the largest part of an incomplete frame that a reader copies aside, so that it
-// can release its chunk between reads.
-const maxCarryBytes = 4 << 10
+// maxPartialFrameBytes is the largest part of an incomplete frame that a reader copies to its own
+// buffer, so that it can release its chunk between reads.
+const maxPartialFrameBytes = 4 << 10
 
 // A frameReader reads a stream into memory chunks, splits the bytes into frames, and passes each
 // frame to its handler. It runs on the stream's reader goroutine.
 type frameReader struct {
 	stream *clientStream
 
-	carry             []byte // start of an incomplete frame, kept while the reader holds no chunk
+	partialFrame      []byte // start of an incomplete frame, kept while the reader holds no chunk
 	frameTimer        frameTimer
 	expectsHeartbeats bool // the client sends heartbeat frames
 }
@@ -47,18 +47,18 @@ func (fr *frameReader) readFrames() error {
 		}
 	}()
 	for {
-		if st.draining.Load() && !st.pending.keepsStreamOpen() {
+		if st.draining.Load() && !st.pendingRequests.keepsStreamOpen() {
 			return errEndStream
 		}
 		if c == nil {
 			// The reader holds no chunk here, so it may block without tying up memory.
 			st.session.Throttle(st.drainStarted)
-			err := st.pending.awaitCapacity()
+			err := st.pendingRequests.awaitCapacity()
 			if err == nil {
 				err = fr.awaitData()
 			}
 			if err != nil {
-				return fr.translateReadError(err, len(fr.carry))
+				return fr.translateReadError(err, len(fr.partialFrame))
 			}
 			c, err = fr.borrowChunk(size)
 			if err != nil {
@@ -69,8 +69,8 @@ func (fr *frameReader) readFrames() error {
 			}
 			// the size of the next frame is not known yet
 			readLimit = min(len(c.Buf), flow.MaxReadChunkBytes)
-			filled = copy(c.Buf, fr.carry)
-			fr.carry = fr.carry[:0]
+			filled = copy(c.Buf, fr.partialFrame)
+			fr.partialFrame = fr.partialFrame[:0]
 		}
 		n, readErr := st.recv.Read(c.Buf[filled:readLimit])
 		filled += n
@@ -82,20 +82,20 @@ func (fr *frameReader) readFrames() error {
 		}
 		if readErr != nil {
 			if timer.expired.Load() {
-				fr.carry = append(fr.carry[:0], rest[:min(len(rest), maxCarryBytes)]...)
+				fr.partialFrame = append(fr.partialFrame[:0], rest[:min(len(rest), maxPartialFrameBytes)]...)
 				c.Release() // first, because writing the error may block too
 				c = nil
-				return fr.rejectSlowFrame(fr.carry)
+				return fr.rejectSlowFrame(fr.partialFrame)
 			}
 			return fr.translateReadError(readErr, len(rest))
 		}
 		size = nextChunkSize(size, filled, need)
-		throttled := st.session.NeedsThrottle() || st.pending.atLimit()
+		throttled := st.session.NeedsThrottle() || st.pendingRequests.atLimit()
 		fits := len(rest) > 0 && need <= len(c.Buf) && c.HasSingleReference()
 		switch {
-		case len(rest) <= maxCarryBytes && (throttled || !fits && need <= flow.MaxReadChunkBytes):
+		case len(rest) <= maxPartialFrameBytes && (throttled || !fits && need <= flow.MaxReadChunkBytes):
 			timer.stop()
-			fr.carry = append(fr.carry[:0], rest...)
+			fr.partialFrame = append(fr.partialFrame[:0], rest...)
 			c.Release()
 			c = nil
 			continue
@@ -114,7 +114,7 @@ func (fr *frameReader) readFrames() error {
 			}
 			// Release the chunk before waiting for another, because the frame may need the whole
 			// budget.
-			fr.carry = append(fr.carry[:0], rest...)
+			fr.partialFrame = append(fr.partialFrame[:0], rest...)
 			c.Release()
 			c, err = fr.borrowChunk(size)
 			if err != nil {
@@ -124,8 +124,8 @@ func (fr *frameReader) readFrames() error {
 				timer.stop()
 				continue
 			}
-			filled = copy(c.Buf, fr.carry)
-			fr.carry = nil
+			filled = copy(c.Buf, fr.partialFrame)
+			fr.partialFrame = nil
 		}
 		readLimit = len(c.Buf)
 		if throttled || need > flow.MaxReadChunkBytes {
@@ -145,17 +145,17 @@ func (fr *frameReader) awaitData() error {
 	return err
 }
 
-// nextChunkSize returns the size of the next chunk, given how many bytes of the current one were
-// filled. The size doubles after a full chunk and halves after a nearly empty one. It is at least
-// need, the size of the incomplete frame.
-func nextChunkSize(size, filled, need int) int {
+// nextChunkSize returns the size of the next read buffer. The size doubles if the last read filled
+// the current chunk, and halves if it left the chunk nearly empty. The result is at least
+// neededBytes, the size of the incomplete frame.
+func nextChunkSize(size, filled, neededBytes int) int {
 	switch {
 	case filled >= size && size < flow.MaxReadChunkBytes:
 		size = min(2*size, flow.MaxReadChunkBytes) // larger chunks have separate budgets
 	case filled < size/4 && size > flow.MinChunkBytes:
 		size /= 2
 	}
-	return max(min(size, flow.MaxPooledBytes), need)
+	return max(min(size, flow.MaxPooledBytes), neededBytes)
 }
 
 // borrowChunk blocks until a chunk is available. With Limits.ShedUnacked it may drop the next frame
@@ -170,21 +170,21 @@ func (fr *frameReader) borrowChunk(size int) (*flow.Chunk, error) {
 			return nil, err
 		}
 	}
-	return c.server.chunks.Borrow(c.transport.Context(), c.chunkBudgets(), size)
+	return c.server.chunkPool.Borrow(c.transport.Context(), c.chunkBudgets(), size)
 }
 
 // tryBorrowChunk returns a chunk without blocking, or nil if the budgets are exhausted.
 func (fr *frameReader) tryBorrowChunk(size int) *flow.Chunk {
-	return fr.stream.conn.server.chunks.TryBorrow(fr.stream.conn.chunkBudgets(), size)
+	return fr.stream.conn.server.chunkPool.TryBorrow(fr.stream.conn.chunkBudgets(), size)
 }
 
 // chunkBudgets returns the budgets to which the connection's chunks are charged.
 func (c *conn) chunkBudgets() flow.Budgets {
 	return flow.Budgets{
-		Conn:           c.ingressBytes,
-		UnpooledChunks: c.server.hugeFrameBytes,
-		LargeChunks:    c.server.largeFrameBytes,
-		AllChunks:      c.server.ingressBytes,
+		Conn:           c.ingressBudget,
+		UnpooledChunks: c.server.hugeFrameBudget,
+		LargeChunks:    c.server.largeFrameBudget,
+		AllChunks:      c.server.ingressBudget,
 	}
 }
 
@@ -208,31 +208,31 @@ const (
 	frameCheckInterval = 5 * time.Second
 )
 
-// startFrameTimer starts the timeout for an incomplete frame of need bytes, unless it is already
-// running.
-func (fr *frameReader) startFrameTimer(need int) {
+// startFrameTimer starts the timeout for an incomplete frame whose total size is frameBytes. It
+// does nothing if the timeout is already running.
+func (fr *frameReader) startFrameTimer(frameBytes int) {
 	p := &fr.frameTimer
 	if p.frameBytes.Load() != 0 {
 		return
 	}
 	limit := fr.stream.conn.server.limits.Load().FrameTimeout
-	timeout := limit + time.Duration(need)*time.Second/minFrameBytesPerSecond
-	p.deadline.Store(int64(fr.stream.conn.server.group.NowOffCore() + timeout))
+	timeout := limit + time.Duration(frameBytes)*time.Second/minFrameBytesPerSecond
+	p.deadline.Store(int64(fr.stream.conn.server.coreGroup.NowOffCore() + timeout))
 	p.bytesAtLastCheck.Store(p.bytesRead.Load())
 	if p.timer == nil {
 		p.timer = time.AfterFunc(min(frameCheckInterval, limit), fr.checkFrameProgress)
 	} else {
 		p.timer.Reset(min(frameCheckInterval, limit))
 	}
-	p.frameBytes.Store(int64(need))
+	p.frameBytes.Store(int64(frameBytes))
 }
 
-// recordRead counts a read of n bytes, after which filled bytes of the frame are present. It stops
-// the timer once the frame is complete, because a complete frame may wait for the publish window
+// recordRead counts a read of n bytes. bufferedBytes is how much of the frame has now arrived. The
+// timer stops once the frame is complete, because a complete frame may wait for the publish window
 // indefinitely.
-func (p *frameTimer) recordRead(n, filled int) {
+func (p *frameTimer) recordRead(n, bufferedBytes int) {
 	p.bytesRead.Add(int64(n))
-	if need := p.frameBytes.Load(); need != 0 && int64(filled) >= need {
+	if need := p.frameBytes.Load(); need != 0 && int64(bufferedBytes) >= need {
 		p.stop()
 	}
 }
@@ -252,7 +252,7 @@ func (fr *frameReader) checkFrameProgress() {
 	read := p.bytesRead.Load()
 	slow := read-p.bytesAtLastCheck.Swap(read) < int64(minFrameBytesPerSecond*pause/time.Second)
 	budgets := st.conn.chunkBudgets()
-	if int64(server.group.NowOffCore()) < p.deadline.Load() && !(slow && budgets.HasWaiters(need)) {
+	if int64(server.coreGroup.NowOffCore()) < p.deadline.Load() && !(slow && budgets.HasWaiters(need)) {
 		p.timer.Reset(pause)
 		return
 	}
@@ -260,31 +260,31 @@ func (fr *frameReader) checkFrameProgress() {
 	st.recv.CancelRead()
 }
 
-// rejectSlowFrame sends an error for a frame that has timed out, and returns errEndStream. part is
-// the start of that frame.
-func (fr *frameReader) rejectSlowFrame(part []byte) error {
+// rejectSlowFrame sends an error for a frame that has timed out, and returns errEndStream.
+// framePrefix holds the first bytes of that frame.
+func (fr *frameReader) rejectSlowFrame(framePrefix []byte) error {
 	st := fr.stream
 	const cause = "timed out waiting for the rest of a frame, which was discarded; send smaller frames"
 	st.conn.server.counters.slowFrames.Add(1)
 	st.conn.warn(netio.LogSlowFrame, cause)
-	if len(part) < wire.HeaderBytes {
+	if len(framePrefix) < wire.HeaderBytes {
 		return errEndStream
 	}
-	if h, err := wire.ParseHeader(part[:wire.HeaderBytes]); err == nil && h.Flags.Has(wire.FlagPublishBatch) {
-		st.publishes.rejectFrame(h.Flags, part[wire.HeaderBytes:], cause)
+	if h, err := wire.ParseHeader(framePrefix[:wire.HeaderBytes]); err == nil && h.Flags.Has(wire.FlagPublishBatch) {
+		st.publishHandler.rejectFrame(h.Flags, framePrefix[wire.HeaderBytes:], cause)
 	} else {
 		st.outbox.reject(wire.CodeInvalidRequest, cause)
 	}
 	return errEndStream
 }
 
-// translateReadError converts a read error to the reason why the stream ends. left is nonzero if a
-// frame is incomplete, which makes an EOF unexpected.
-func (fr *frameReader) translateReadError(err error, left int) error {
+// translateReadError converts a read error to the reason why the stream ends. unparsedBytes is
+// nonzero if a frame is incomplete, which makes an EOF unexpected.
+func (fr *frameReader) translateReadError(err error, unparsedBytes int) error {
 	if fr.stream.draining.Load() && isTimeout(err) {
 		return errEndStream
 	}
-	if errors.Is(err, io.EOF) && left > 0 {
+	if errors.Is(err, io.EOF) && unparsedBytes > 0 {
 		fr.reportMalformed(io.ErrUnexpectedEOF)
 		return io.ErrUnexpectedEOF
 	}
@@ -303,7 +303,7 @@ func (fr *frameReader) parseFrames(c *flow.Chunk, b []byte) (rest []byte, need i
 	for {
 		h, body, rest, ok, err := wire.SplitFrame(b, uint32(st.conn.server.limits.Load().FrameBytes))
 		if err != nil {
-			return nil, 0, fr.rejectUnreadable(h, b, err)
+			return nil, 0, fr.rejectInvalidHeader(h, b, err)
 		}
 		if !ok {
 			return b, wire.HeaderBytes + int(h.Length), nil
@@ -320,13 +320,13 @@ func (fr *frameReader) parseFrames(c *flow.Chunk, b []byte) (rest []byte, need i
 		}
 		switch kind {
 		case wire.FramePublish:
-			err = st.publishes.handleFrame(c, h.Flags, body)
+			err = st.publishHandler.handleFrame(c, h.Flags, body)
 		case wire.FrameMessage:
-			err = st.messages.handle(c, body)
+			err = st.messageHandler.handle(c, body)
 		case wire.FrameCall:
-			err = st.calls.handleFrame(c, body)
+			err = st.callHandler.handleFrame(c, body)
 		case wire.FrameConsumer:
-			err = st.groups.handleSettle(body)
+			err = st.groupHandler.handleSettle(body)
 		default:
 			err = fr.rejectUnknownFlags(h, body)
 		}
@@ -336,16 +336,16 @@ func (fr *frameReader) parseFrames(c *flow.Chunk, b []byte) (rest []byte, need i
 	}
 }
 
-// rejectUnreadable ends a stream after an invalid or oversized frame header h, because the next
+// rejectInvalidHeader ends a stream after an invalid or oversized frame header h, because the next
 // frame boundary cannot be found. b starts with that frame.
-func (fr *frameReader) rejectUnreadable(h wire.Header, b []byte, err error) error {
+func (fr *frameReader) rejectInvalidHeader(h wire.Header, b []byte, err error) error {
 	if errors.Is(err, wire.ErrFrameTooLarge) {
 		fr.reportOversized(h)
 		// The body is never read. A publish is still rejected by its request ID, which arrives with
 		// the header unless a packet boundary separates them.
 		reason := strings.TrimPrefix(err.Error(), "wire: ")
 		if h.Flags.Has(wire.FlagPublishBatch) {
-			fr.stream.publishes.rejectFrame(h.Flags, b[wire.HeaderBytes:], reason)
+			fr.stream.publishHandler.rejectFrame(h.Flags, b[wire.HeaderBytes:], reason)
 		} else {
 			fr.stream.outbox.reject(wire.CodeInvalidRequest, reason)
 		}
@@ -357,20 +357,20 @@ func (fr *frameReader) rejectUnreadable(h wire.Header, b []byte, err error) erro
 
 // reportMalformed counts a malformed frame and writes a rate-limited log line.
 func (fr *frameReader) reportMalformed(err error) {
-	fr.stream.conn.server.counters.malformed.Add(1)
+	fr.stream.conn.server.counters.malformedFrames.Add(1)
 	fr.stream.conn.warn(netio.LogMalformedFrame, "%v", err)
 }
 
 // reportOversized counts a frame that exceeds the size limit and writes a rate-limited log line.
 func (fr *frameReader) reportOversized(h wire.Header) {
-	fr.stream.conn.server.counters.oversized.Add(1)
+	fr.stream.conn.server.counters.oversizedFrames.Add(1)
 	fr.stream.conn.warn(netio.LogOversizedFrame, "frame of %d bytes exceeds the size limit", h.Length)
 }
 
 // rejectUnknownFlags rejects a complete frame whose flags are unknown or were not negotiated.
 func (fr *frameReader) rejectUnknownFlags(h wire.Header, body []byte) error {
 	st := fr.stream
-	st.conn.server.counters.unknownFlags.Add(1)
+	st.conn.server.counters.unknownFlagFrames.Add(1)
 	st.conn.warn(netio.LogUnknownFlags, "flags %#04x", uint16(h.Flags))
 	if st.send == nil {
 		return errEndStream
@@ -380,7 +380,7 @@ func (fr *frameReader) rejectUnknownFlags(h wire.Header, body []byte) error {
 		reason = err.Error()
 	}
 	if h.Flags.Has(wire.FlagPublishBatch) {
-		return st.publishes.rejectFrame(h.Flags, body, reason)
+		return st.publishHandler.rejectFrame(h.Flags, body, reason)
 	}
 	return st.outbox.reject(wire.CodeInvalidRequest, reason)
 }

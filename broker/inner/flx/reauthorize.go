@@ -47,8 +47,8 @@ func (c *conn) streamsToReauthorize() (list []*clientStream) {
 		if !st.authenticated.Load() {
 			continue
 		}
-		epoch, r, g := st.session.PermissionEpoch(), st.calls.responder.Load(), st.groups.consumer.Load()
-		if st.reauthorizer.checkedEpoch != epoch || r != nil && r.authorizedEpoch != epoch ||
+		epoch, r, g := st.session.PermissionEpoch(), st.callHandler.responder.Load(), st.groupHandler.consumer.Load()
+		if st.reauthorizer.checkedPermissionEpoch != epoch || r != nil && r.authorizedEpoch != epoch ||
 			g != nil && g.authorizedEpoch != epoch {
 			list = append(list, st)
 		}
@@ -61,7 +61,7 @@ func (c *conn) streamsToReauthorize() (list []*clientStream) {
 type reauthorizer struct {
 	stream *clientStream
 
-	checkedEpoch uint64 // session epoch for which the stream was last checked
+	checkedPermissionEpoch uint64 // session epoch for which the stream was last checked
 }
 
 // checkStream aborts the stream if its session is revoked. Otherwise it ends the stream's
@@ -75,22 +75,22 @@ func (z *reauthorizer) checkStream() {
 		}
 		return
 	}
-	z.checkedEpoch = epoch
-	if r := st.calls.responder.Load(); r != nil {
+	z.checkedPermissionEpoch = epoch
+	if r := st.callHandler.responder.Load(); r != nil {
 		object := service.PermissionObject(r.shard.Stream())
 		if cause := z.checkOperation(&r.authorizedEpoch, "serve", object); cause != nil {
-			r.post(func(l *core.Loop) { r.leave(l, cause) })
+			r.postToPoolLoop(func(l *core.Loop) { r.leavePool(l, cause) })
 		}
 	}
-	if c := st.groups.consumer.Load(); c != nil {
+	if c := st.groupHandler.consumer.Load(); c != nil {
 		object := service.PermissionObject(c.shards[0].Stream(), c.group)
 		if cause := z.checkOperation(&c.authorizedEpoch, wire.TypeGroupConsume, object); cause != nil {
 			_ = st.conn.loop.PostOffCore(core.Func(func(*core.Loop) { c.fail(cause) }))
 		}
 	}
-	if st.pending.count.Load() > 0 {
+	if st.pendingRequests.count.Load() > 0 {
 		_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
-			for poll := range st.groups.polls {
+			for poll := range st.groupHandler.waitingPolls {
 				object := service.PermissionObject(poll.Shard.Stream(), poll.Group)
 				if grants.Authorize(requestRequirements[wire.TypeGroupPoll], object) != nil {
 					poll.cancelPoll(l) // the client's next poll is rejected
@@ -102,7 +102,7 @@ func (z *reauthorizer) checkStream() {
 
 // reauthorize ends the subscription if its client has lost the permission to read it.
 func (sub *subscription) reauthorize() {
-	stop, st := sub.cancel.Load(), sub.client
+	stop, st := sub.cancel.Load(), sub.clientStream
 	if stop == nil || sub.authorizedEpoch == st.session.PermissionEpoch() {
 		return // a subscription that has not started is checked in a later round
 	}

@@ -10,12 +10,13 @@ import (
 )
 
 const (
-	// maxRejectedBatches limits the rejections that a stream remembers. The publish window limits
-	// them too, because only batches in that window can follow a rejected batch. At the limit the
-	// oldest rejection is forgotten, and the batches after it get the shard's own error.
+	// maxRejectedBatches limits how many rejected idempotent batches a stream remembers. A stream
+	// also remembers no more than the size of its publish window. At the limit the oldest entry is
+	// forgotten, and the batches that followed it fail with the shard's sequence error.
 	maxRejectedBatches = 1024
-	// rejectedBatchTTL is how long a rejection is remembered in addition to Limits.QueueWait. It
-	// outlasts the batches that the client sent before it received the rejection.
+	// rejectedBatchTTL plus Limits.QueueWait is how long a stream remembers a rejected batch. That
+	// is long enough for all batches that the client sent before it learned of the rejection to
+	// complete.
 	rejectedBatchTTL = 5 * time.Second
 )
 
@@ -24,7 +25,7 @@ const (
 type rejectedBatch struct {
 	producerID uint64
 	shard      *shard.Shard // nil if the batch was not routed; matches every shard
-	reason     *rejection
+	rejection  *rejection
 	expiresAt  time.Duration // on the clock of the event loops
 }
 
@@ -34,7 +35,7 @@ type rejectedBatch struct {
 // it did nothing wrong. It runs on the connection's loop.
 func (w *responseWriter) propagateRejection(l *core.Loop, p *publish) {
 	st := p.run.stream
-	cause := p.rejected
+	cause := p.rejection
 	if p.Outcome != shard.Pending {
 		cause = p.outcomeRejection(st.features) // even if the batch has already timed out
 	}
@@ -43,14 +44,14 @@ func (w *responseWriter) propagateRejection(l *core.Loop, p *publish) {
 	}
 	now := l.Now()
 	switch class := cause.retryClass(); {
-	case cause.producerReason.Kind == wire.RefusalSequenceGap, cause.producerReason.Kind == wire.RefusalUnknownProducer:
+	case cause.publishRefusalReason.Kind == wire.RefusalSequenceGap, cause.publishRefusalReason.Kind == wire.RefusalUnknownProducer:
 		i := slices.IndexFunc(w.rejectedBatches, func(r rejectedBatch) bool {
 			return r.producerID == p.ProducerID && (r.shard == nil || r.shard == p.Shard) && r.expiresAt > now
 		})
 		if i >= 0 && !p.TimedOut() {
-			p.rejected = w.rejectedBatches[i].reason
+			p.rejection = w.rejectedBatches[i].rejection
 		}
-	case cause.producerReason.Kind == 0 &&
+	case cause.publishRefusalReason.Kind == 0 &&
 		(class == wire.RetryRetry || class == wire.RetryAfter || cause.code == wire.CodeLeadershipLost):
 		w.rejectedBatches = slices.DeleteFunc(w.rejectedBatches, func(r rejectedBatch) bool {
 			return r.producerID == p.ProducerID && r.shard == p.Shard

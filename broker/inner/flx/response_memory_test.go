@@ -36,7 +36,7 @@ func TestConnectionWithUnreadWatchesIsClosedAtTheMemoryBudget(t *testing.T) {
 
 func TestLongDeadLetterListNeedsMemory(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{})
-	const letters = smallDeadLetterList + 1
+	const letters = maxUnchargedDeadLetters + 1
 	p.publish(make([]string, letters)...)
 	sh := f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("updates")).Shards[0]
 	poll := &shard.GroupRequest{Op: shard.GroupPoll, Group: "g", MaxRecords: letters}
@@ -52,13 +52,13 @@ func TestLongDeadLetterListNeedsMemory(t *testing.T) {
 
 	k := p.openAuthenticated()
 	list := &wire.GroupRequest{Type: wire.TypeGroupDeadLetters, GroupScope: groupScope()}
-	f.server.pageBytes.ForceReserve(pageBudgetBytes)
+	f.server.responseBudget.ForceReserve(responseBudgetBytes)
 	k.send(list)
 	k.mustReject(wire.CodeOverloaded, "dead letters")
-	f.server.pageBytes.Release(pageBudgetBytes)
+	f.server.responseBudget.Release(responseBudgetBytes)
 	k.send(list)
 	if m, ok := k.readMessage().(*wire.GroupDeadLetterList); !ok || len(m.Offsets) != letters {
 		t.Fatalf("got %T, want %d offsets", m, letters)
 	}
-	waitFor(t, "the memory to be released", func() bool { return f.server.pageBytes.Held() == 0 })
+	waitFor(t, "the memory to be released", func() bool { return f.server.responseBudget.Held() == 0 })
 }

@@ -25,8 +25,8 @@ const maxShardLayouts = 1024
 // A shardLayout is the shard count and routing function that a client assumes for a stream. FLX1
 // calls it the width.
 type shardLayout struct {
-	shards  uint32
-	routing record.Routing
+	shardCount uint32
+	routing    record.Routing
 }
 
 // A routeTarget holds the fields of a request that select its shard.
@@ -59,7 +59,7 @@ func checkIncarnation(s *shard.Stream, expected record.Incarnation) *rejection {
 	return r
 }
 
-func shardOutOfRange(s *shard.Stream, shard uint32) *rejection {
+func shardOutOfRangeRejection(s *shard.Stream, shard uint32) *rejection {
 	return rejectf(wire.CodeInvalidRequest, "shard %d is out of range: stream %s has %d shards", shard, s.Config.Name,
 		len(s.Shards))
 }
@@ -70,7 +70,8 @@ func scopeKey[S ~string | ~[]byte](tenant, namespace, name S) string {
 	return string(tenant) + "\x00" + string(namespace) + "\x00" + string(name)
 }
 
-// resolve is service.Session.Resolve with the error converted for the client.
+// resolve looks up a stream or cache by name and checks that the session has the required
+// permission. It wraps service.Session.Resolve and converts the error to a rejection.
 func (sr *shardRouter) resolve(
 	need *rbac.Requirement, subresource service.Subresource, tenant, namespace, name []byte,
 ) (*shard.Stream, *rejection) {
@@ -78,7 +79,8 @@ func (sr *shardRouter) resolve(
 	return found, rejectionFor(err)
 }
 
-// requireLeader rejects a request that shards do not forward, unless this broker leads the shard.
+// requireLeader returns a rejection unless this broker leads the shard. It is used for requests
+// that cannot be forwarded to the leader.
 func (sr *shardRouter) requireLeader(sh *shard.Shard) *rejection {
 	return rejectionFor(service.RequireLeader(sr.stream.conn.transport.Context(), sh))
 }
@@ -106,7 +108,7 @@ func (sr *shardRouter) route(
 	if to.hasShard {
 		w = to.layout
 	}
-	stale := w.shards != 0 && (w.shards != shards || w.routing != s.Config.Routing)
+	stale := w.shardCount != 0 && (w.shardCount != shards || w.routing != s.Config.Routing)
 	switch {
 	case len(to.key) > shard.MaxKeyBytes:
 		return nil, rejectf(wire.CodeInvalidRequest, "the key has %d bytes; the limit is %d", len(to.key),
@@ -114,9 +116,9 @@ func (sr *shardRouter) route(
 	case stale && (to.hasShard || to.hasKey):
 		return nil, rejectf(wire.CodeStaleWidth,
 			"stream %s has %d shards (%s), but the client routed by %d (%s); refresh the shard count",
-			to.stream, shards, s.Config.Routing, w.shards, w.routing)
+			to.stream, shards, s.Config.Routing, w.shardCount, w.routing)
 	case to.hasShard && to.shard >= shards:
-		return nil, shardOutOfRange(s, to.shard)
+		return nil, shardOutOfRangeRejection(s, to.shard)
 	case to.hasShard:
 		return s.Shards[to.shard], nil
 	case !to.hasKey:

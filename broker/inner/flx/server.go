@@ -27,35 +27,35 @@ const ALPN = "felix/1"
 // A Server serves FLX1 clients. It owns their sockets, connections and streams. Its methods are
 // safe for concurrent use unless their comments state otherwise.
 type Server struct {
-	config  Config
-	limits  atomic.Pointer[Limits] // current limits; see SetLimits
-	group   *core.Group
-	service *service.Service
-	rand    io.Reader
-	log     *slog.Logger
+	config    Config
+	limits    atomic.Pointer[Limits] // current limits; see SetLimits
+	coreGroup *core.Group
+	service   *service.Service
+	rand      io.Reader
+	log       *slog.Logger
 
-	cores           []*coreState // by core
-	listener        *netio.Server
-	memory          *netio.Memory
-	ingressBytes    *flow.Budget // bytes in the chunks of all connections
-	largeFrameBytes *flow.Budget // the part of ingressBytes used by frames above 64 KiB
-	hugeFrameBytes  *flow.Budget // the part of ingressBytes used by frames above 1 MiB
-	pageBytes       *flow.Budget // bytes of read, cache and poll responses that are not yet written
-	callBytes       *flow.Budget // bytes of call payloads that are not yet written
-	settleRanges    *flow.Budget // settle ranges that wait for their shards
-	chunks          flow.ChunkPool
+	cores             []*coreState // by core
+	listener          *netio.Server
+	memory            *netio.Memory
+	ingressBudget     *flow.Budget // bytes in the chunks of all connections
+	largeFrameBudget  *flow.Budget // the part of ingressBytes used by frames above 64 KiB
+	hugeFrameBudget   *flow.Budget // the part of ingressBytes used by frames above 1 MiB
+	responseBudget    *flow.Budget // bytes of read, cache and poll responses that are not yet written
+	callPayloadBudget *flow.Budget // bytes of call payloads that are not yet written
+	settleRangeBudget *flow.Budget // settle ranges that wait for their shards
+	chunkPool         flow.ChunkPool
 
-	shardWaits     *flow.Budget  // consumers and polls that wait for records
-	authFrameBytes *flow.Budget  // bytes of large auth frames that are being read
-	fetches        chan struct{} // semaphore of beginFetch
-	encodings      sharedEncodings
+	shardWaitBudget *flow.Budget  // consumers and polls that wait for records
+	authFrameBudget *flow.Budget  // bytes of large auth frames that are being read
+	fetchSemaphore  chan struct{} // semaphore of beginRecordFetch
+	sharedEncodings sharedEncodings
 
-	runs          runPool
-	callFrames    sync.Pool
-	cacheRequests sync.Pool
+	publishRunPool   publishRunPool
+	callFramePool    sync.Pool
+	cacheRequestPool sync.Pool
 
-	subscribers   subscriptionRegistry // all open subscriptions
-	listSemaphore chan struct{}        // allows one call of Subscriptions at a time
+	subscribers               subscriptionRegistry // all open subscriptions
+	subscriptionListSemaphore chan struct{}        // allows one call of Subscriptions at a time
 
 	coreEndpoints []wire.Broker // advertised address of each listening core; may be empty
 
@@ -74,17 +74,17 @@ type Server struct {
 	counters serverCounters
 }
 
-// Listen creates a server and binds its sockets. The error names each address that cannot be bound,
-// with a remedy. The server accepts connections after Start, and responds only once every loop has
-// its Poller.
+// Listen creates a server and binds its sockets. On failure, the error names each address that
+// could not be bound and suggests a remedy. The caller must add Server.Poller to every event loop
+// and then call Start.
 func Listen(config Config) (*Server, error) {
 	s := &Server{
-		config:  config,
-		group:   config.Group,
-		service: config.Service,
-		rand:    config.Rand,
-		log:     config.Logger,
-		conns:   make(map[*conn]struct{}),
+		config:    config,
+		coreGroup: config.Group,
+		service:   config.Service,
+		rand:      config.Rand,
+		log:       config.Logger,
+		conns:     make(map[*conn]struct{}),
 
 		instanceID: rand.Text(),
 	}
@@ -99,20 +99,20 @@ func Listen(config Config) (*Server, error) {
 	if s.config.DrainLinger == 0 {
 		s.config.DrainLinger = 100 * time.Millisecond
 	}
-	cores := len(s.group.Loops())
+	cores := len(s.coreGroup.Loops())
 
-	s.ingressBytes = flow.NewBudget(limits.IngressBytes)
-	s.largeFrameBytes, s.hugeFrameBytes = flow.NewBudget(limits.IngressBytes/4), flow.NewBudget(limits.IngressBytes/4)
-	s.pageBytes = flow.NewBudget(pageBudgetBytes)
-	s.callBytes = flow.NewBudget(callBudgetBytes)
-	s.settleRanges = flow.NewBudget(maxPendingRanges)
-	s.shardWaits = flow.NewBudget(max(minShardWaits, config.Memory.BudgetBytes/budgetBytesPerShardWait))
-	s.authFrameBytes = flow.NewBudget(largeAuthBudgetBytes)
-	s.fetches = make(chan struct{}, maxFetches)
-	usage := netio.MemoryUsage{Publishes: s.ingressBytes, Pages: s.pageBytes, Calls: s.callBytes}
+	s.ingressBudget = flow.NewBudget(limits.IngressBytes)
+	s.largeFrameBudget, s.hugeFrameBudget = flow.NewBudget(limits.IngressBytes/4), flow.NewBudget(limits.IngressBytes/4)
+	s.responseBudget = flow.NewBudget(responseBudgetBytes)
+	s.callPayloadBudget = flow.NewBudget(callBudgetBytes)
+	s.settleRangeBudget = flow.NewBudget(maxPendingSettleRanges)
+	s.shardWaitBudget = flow.NewBudget(max(minShardWaits, config.Memory.BudgetBytes/budgetBytesPerShardWait))
+	s.authFrameBudget = flow.NewBudget(largeAuthBudgetBytes)
+	s.fetchSemaphore = make(chan struct{}, maxConcurrentFetches)
+	usage := netio.MemoryUsage{Publishes: s.ingressBudget, Pages: s.responseBudget, Calls: s.callPayloadBudget}
 	s.memory = netio.NewMemory(config.Memory, usage, limits.IngressBytes)
-	s.listSemaphore = make(chan struct{}, 1)
-	s.counters.events = make([]eventCounters, cores)
+	s.subscriptionListSemaphore = make(chan struct{}, 1)
+	s.counters.deliveredPerCore = make([]eventCounters, cores)
 	listener, err := netio.Listen(netio.Config{
 		Group:          config.Group,
 		Handler:        connHandler{s},
@@ -191,7 +191,7 @@ func (s *Server) addConn(c *conn) {
 	if s.draining.Load() {
 		c.drain()
 	}
-	c.ingressBytes.SetLimit(s.limits.Load().ConnectionBytes) // SetLimits may have run since c was made
+	c.ingressBudget.SetLimit(s.limits.Load().ConnectionBytes) // SetLimits may have run since c was made
 	s.conns[c] = struct{}{}
 }
 

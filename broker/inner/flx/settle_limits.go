@@ -10,23 +10,23 @@ import (
 const (
 	// maxSettleRecords limits the records that one frame names. No consumer holds more.
 	maxSettleRecords = maxConsumerRecords
-	// maxPendingRanges limits the ranges that wait for their shards in the whole broker, and
-	// maxPendingRangesPerConn limits them per connection. At the limit a frame is rejected as
+	// maxPendingSettleRanges limits the ranges that wait for their shards in the whole broker, and
+	// maxPendingSettleRangesPerConn limits them per connection. At the limit a frame is rejected as
 	// overloaded. The first range of a frame is exempt, because Limits.PendingRequests counts
 	// frames.
-	maxPendingRanges        = 1 << 15
-	maxPendingRangesPerConn = maxPendingRanges / 2
+	maxPendingSettleRanges        = 1 << 15
+	maxPendingSettleRangesPerConn = maxPendingSettleRanges / 2
 )
 
 // checkSettleBytes rejects a frame with too many ranges before it is parsed.
 func (c *consumer) checkSettleBytes(bodyBytes int) *rejection {
 	if bodyBytes > wire.SettleFrameBodyBytes(maxSettleRecords) {
-		return c.tooManySettles()
+		return c.tooManySettlesRejection()
 	}
 	return nil
 }
 
-func (c *consumer) tooManySettles() *rejection {
+func (c *consumer) tooManySettlesRejection() *rejection {
 	return invalidRequest("group %s: one frame settles more than %d records; split it", c.group,
 		maxSettleRecords)
 }
@@ -44,17 +44,17 @@ func (s *settleBatch) admit(settles []wire.Settle) *rejection {
 		records += int(m.RecordCount)
 	}
 	if records > maxSettleRecords {
-		return c.tooManySettles()
+		return c.tooManySettlesRejection()
 	}
 	if extra := int64(len(settles) - 1); extra > 0 {
 		conn := c.stream.conn
-		if !tryReserveBoth(conn.settleRanges, conn.server.settleRanges, extra) {
+		if !tryReserveConnAndBroker(conn.settleRangeBudget, conn.server.settleRangeBudget, extra) {
 			return rejectf(wire.CodeOverloaded,
 				"group %s: too many settles are pending; nothing was applied, try again", c.group)
 		}
 		s.reservedRanges += extra
 	}
-	s.records += records
+	s.recordCount += records
 	return nil
 }
 
@@ -62,7 +62,7 @@ func (s *settleBatch) admit(settles []wire.Settle) *rejection {
 func (s *settleBatch) release() {
 	if s.reservedRanges > 0 {
 		conn := s.consumer.stream.conn
-		conn.settleRanges.Release(s.reservedRanges)
-		conn.server.settleRanges.Release(s.reservedRanges)
+		conn.settleRangeBudget.Release(s.reservedRanges)
+		conn.server.settleRangeBudget.Release(s.reservedRanges)
 	}
 }

@@ -11,17 +11,17 @@ import (
 // nextHeader returns the header of the next frame without consuming it. It blocks until the whole
 // header is in fr.carry.
 func (fr *frameReader) nextHeader() (wire.Header, error) {
-	for len(fr.carry) < wire.HeaderBytes {
+	for len(fr.partialFrame) < wire.HeaderBytes {
 		var b [wire.HeaderBytes]byte
-		n, err := fr.stream.recv.Read(b[:wire.HeaderBytes-len(fr.carry)])
-		fr.carry = append(fr.carry, b[:n]...)
-		if err != nil && len(fr.carry) < wire.HeaderBytes {
-			return wire.Header{}, fr.translateReadError(err, len(fr.carry))
+		n, err := fr.stream.recv.Read(b[:wire.HeaderBytes-len(fr.partialFrame)])
+		fr.partialFrame = append(fr.partialFrame, b[:n]...)
+		if err != nil && len(fr.partialFrame) < wire.HeaderBytes {
+			return wire.Header{}, fr.translateReadError(err, len(fr.partialFrame))
 		}
 	}
-	h, err := wire.ParseHeader(fr.carry)
+	h, err := wire.ParseHeader(fr.partialFrame)
 	if err != nil {
-		return h, fr.rejectUnreadable(h, fr.carry, err)
+		return h, fr.rejectInvalidHeader(h, fr.partialFrame, err)
 	}
 	return h, nil
 }
@@ -38,7 +38,7 @@ func (fr *frameReader) shedNextFrame() (shed bool, err error) {
 	h, err := fr.nextHeader()
 	// a heartbeat must not wait for a chunk either
 	if err == nil && fr.expectsHeartbeats && h.IsHeartbeat() {
-		fr.carry = append(fr.carry[:0], fr.carry[wire.HeaderBytes:]...)
+		fr.partialFrame = append(fr.partialFrame[:0], fr.partialFrame[wire.HeaderBytes:]...)
 		return true, nil
 	}
 	unacked := h.Flags.Kind() == wire.FramePublish && !h.Flags.Has(wire.FlagPublishAcked)
@@ -47,9 +47,9 @@ func (fr *frameReader) shedNextFrame() (shed bool, err error) {
 	}
 	var buf [shedPrefixBytes]byte
 	frame := wire.HeaderBytes + int(h.Length)
-	carried := min(len(fr.carry), frame)
-	head := buf[:copy(buf[:], fr.carry[:carried])]
-	fr.carry = append(fr.carry[:0], fr.carry[carried:]...)
+	carried := min(len(fr.partialFrame), frame)
+	head := buf[:copy(buf[:], fr.partialFrame[:carried])]
+	fr.partialFrame = append(fr.partialFrame[:0], fr.partialFrame[carried:]...)
 	left := frame - carried
 	for n := min(left, len(buf)-len(head)); n > 0; n = min(left, len(buf)-len(head)) {
 		got, err := st.recv.Read(buf[len(head) : len(head)+n])

@@ -51,7 +51,7 @@ func TestShedWithoutBytes(t *testing.T) {
 	stream := f.createStream("updates", 1, fanout.DropNew)
 	k := f.connect().openAuthenticated()
 	all := f.server.limits.Load().IngressBytes
-	if err := f.server.ingressBytes.Reserve(t.Context(), all); err != nil {
+	if err := f.server.ingressBudget.Reserve(t.Context(), all); err != nil {
 		t.Fatal(err)
 	}
 	for i, size := range []int{0, 10, 500, 5000, 500_000} {
@@ -61,7 +61,7 @@ func TestShedWithoutBytes(t *testing.T) {
 	k.publish(unackedBatch("nowhere", "", "x"))
 	k.publish(batch(1, "updates", "", "acked"))
 	waitFor(t, "it to be dropped", func() bool { return f.server.Stats().PublishShed == 6 })
-	f.server.ingressBytes.Release(all)
+	f.server.ingressBudget.Release(all)
 	if a := k.readAck(); a.Failed || a.RequestID != 1 || a.Offset != 0 {
 		t.Fatalf("ack %+v", a)
 	}

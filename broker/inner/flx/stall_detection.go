@@ -8,7 +8,7 @@ import (
 	"felix/wal/record"
 )
 
-// Values of subscription.phase, which describe the state of the subscription's goroutine.
+// Values of subscription.writerPhase, which describe the state of the subscription's goroutine.
 const (
 	writerOpening uint32 = iota // the event stream is not open yet
 	writerWaiting               // waiting for frames in the queue
@@ -22,7 +22,7 @@ const statePeerBlocked = "blocked_by_peer"
 // stateName returns the name of state, or statePeerBlocked if two consecutive checks found the
 // subscription in the same write.
 func (sub *subscription) stateName(state fanout.State) string {
-	if at := sub.blockedWrite.Load(); at != 0 && at == sub.writes.Load() && sub.phase.Load() == writerWriting {
+	if at := sub.blockedWriteNumber.Load(); at != 0 && at == sub.writeCount.Load() && sub.writerPhase.Load() == writerWriting {
 		return statePeerBlocked
 	}
 	return state.String()
@@ -31,20 +31,20 @@ func (sub *subscription) stateName(state fanout.State) string {
 // beginWrite marks the start of a write to the event stream, for stall detection. endWrite marks
 // its end.
 func (sub *subscription) beginWrite() {
-	sub.writes.Add(1)
-	sub.phase.Store(writerWriting)
+	sub.writeCount.Add(1)
+	sub.writerPhase.Store(writerWriting)
 }
 
-func (sub *subscription) endWrite() { sub.phase.Store(writerWaiting) }
+func (sub *subscription) endWrite() { sub.writerPhase.Store(writerWaiting) }
 
 // A subscriberSnapshot is the state of a subscription at one call of CheckSubscribers.
 type subscriberSnapshot struct {
 	valid           bool
-	phase           uint32
-	writes          uint64
+	writerPhase     uint32
+	writeCount      uint64
 	state           fanout.State
-	next            record.Offset
-	taken           uint64
+	nextOffset      record.Offset
+	dequeuedRecords uint64
 	hasQueuedFrames bool
 	stalled         bool // the check reported the subscription as stalled
 }
@@ -76,16 +76,16 @@ func (s *Server) CheckSubscribers() (stalled []StalledSubscriber) {
 	s.subscribers.list(func(sub *subscription) bool {
 		st := sub.Stats()
 		now := subscriberSnapshot{
-			valid: true, phase: sub.phase.Load(), writes: sub.writes.Load(),
-			state: st.State, next: st.Next, taken: st.TakenRecords, hasQueuedFrames: st.QueuedFrames > 0,
+			valid: true, writerPhase: sub.writerPhase.Load(), writeCount: sub.writeCount.Load(),
+			state: st.State, nextOffset: st.Next, dequeuedRecords: st.TakenRecords, hasQueuedFrames: st.QueuedFrames > 0,
 		}
 		before := sub.lastSnapshot
-		same := before.valid && now.phase == before.phase && now.writes == before.writes
-		if same && now.phase == writerWriting {
-			sub.blockedWrite.Store(now.writes)
+		same := before.valid && now.writerPhase == before.writerPhase && now.writeCount == before.writeCount
+		if same && now.writerPhase == writerWriting {
+			sub.blockedWriteNumber.Store(now.writeCount)
 		}
-		if same && now.phase == writerWaiting && now.state == before.state && now.next == before.next &&
-			now.taken == before.taken && now.hasWork() && before.hasWork() {
+		if same && now.writerPhase == writerWaiting && now.state == before.state && now.nextOffset == before.nextOffset &&
+			now.dequeuedRecords == before.dequeuedRecords && now.hasWork() && before.hasWork() {
 			now.stalled = true
 			if !before.stalled {
 				s.counters.subscriberStalls.Add(1)

@@ -12,13 +12,13 @@ import (
 
 // serverCounters holds the counters that are updated outside the event loops.
 type serverCounters struct {
-	events []eventCounters // indexed by the connection's core
+	deliveredPerCore []eventCounters // indexed by the connection's core
 
-	streams, subscriptions                         atomic.Int64
-	authFailures                                   atomic.Uint64
-	malformed, unknownFlags, oversized, slowFrames atomic.Uint64
-	subscribes, subscribesRejected                 atomic.Uint64
-	streamsAbandoned                               atomic.Uint64 // streams that Close did not wait for
+	openStreams, openSubscriptions                                  atomic.Int64
+	authFailures                                                    atomic.Uint64
+	malformedFrames, unknownFlagFrames, oversizedFrames, slowFrames atomic.Uint64
+	subscribesAccepted, subscribesRejected                          atomic.Uint64
+	streamsAbandoned                                                atomic.Uint64 // streams that Close did not wait for
 
 	subscriberStalls, requestsRejected atomic.Uint64
 	lastConnID                         atomic.Uint64 // ID of the most recent connection
@@ -32,7 +32,7 @@ type eventCounters struct {
 
 // countDelivered counts a frame that was written to a subscriber.
 func (s *Server) countDelivered(session core.ID, f *fanout.Frame) {
-	c := &s.counters.events[session]
+	c := &s.counters.deliveredPerCore[session]
 	c.frames.Add(1)
 	c.records.Add(uint64(f.RecordCount))
 	c.bytes.Add(uint64(len(f.Records()) - 4*int(f.RecordCount)))
@@ -78,19 +78,19 @@ func (s *Server) Stats() Stats {
 	st := Stats{
 		Connections:             conns.Clients,
 		Unauthenticated:         conns.Unauthenticated,
-		Streams:                 c.streams.Load(),
-		Subscriptions:           c.subscriptions.Load(),
-		IngressBytes:            s.ingressBytes.Held(),
+		Streams:                 c.openStreams.Load(),
+		Subscriptions:           c.openSubscriptions.Load(),
+		IngressBytes:            s.ingressBudget.Held(),
 		RejectedTotalLimit:      conns.RejectedTotalLimit,
 		RejectedPerIPLimit:      conns.RejectedPerIPLimit,
 		RejectedUnauthenticated: conns.RejectedUnauthenticated,
 		RetriesSent:             conns.RetriesSent,
 		AuthTimeouts:            conns.AuthTimeouts,
-		MalformedFrames:         c.malformed.Load(),
-		UnknownFlags:            c.unknownFlags.Load(),
-		OversizedFrames:         c.oversized.Load(),
+		MalformedFrames:         c.malformedFrames.Load(),
+		UnknownFlags:            c.unknownFlagFrames.Load(),
+		OversizedFrames:         c.oversizedFrames.Load(),
 		SlowFrames:              c.slowFrames.Load(),
-		Subscribes:              c.subscribes.Load(),
+		Subscribes:              c.subscribesAccepted.Load(),
 		StreamsAbandoned:        c.streamsAbandoned.Load(),
 		SubscriberStalls:        c.subscriberStalls.Load(),
 		RequestsRejected:        c.requestsRejected.Load(),
@@ -147,7 +147,7 @@ func (s *Server) EmitMetrics(emit func(name string, value float64)) {
 	count("felix_publish_records_total", st.PublishRecords)
 	count("felix_publish_bytes_total", st.PublishBytes)
 	for _, cs := range s.cores {
-		count("felix_broker_json_publishes_total", cs.shared.jsonPublishes.Load())
+		count("felix_broker_json_publishes_total", cs.sharedCounters.jsonPublishes.Load())
 	}
 	tenants := st.Tenants
 	if n := len(tenants); n == 0 || tenants[n-1].Tenant != service.OverflowTenant {
@@ -184,12 +184,12 @@ func (s *Server) EmitMetrics(emit func(name string, value float64)) {
 
 	inFlight := int64(0)
 	for _, cs := range s.cores {
-		calls := &cs.shared.calls
-		replied, lost := calls[callReplied].Load(), calls[callLost].Load()
+		calls := &cs.sharedCounters.calls
+		replied, lost := calls[callReplied].Load(), calls[callOutcomeUnknown].Load()
 		inFlight += int64(calls[callDispatched].Load() - replied - lost)
 		count(`felix_service_requests_total{result="ok"}`, replied)
 		count(`felix_service_requests_total{result="lost"}`, lost)
-		count(`felix_service_requests_total{result="busy"}`, calls[callBusy].Load())
+		count(`felix_service_requests_total{result="busy"}`, calls[callRespondersBusy].Load())
 		count(`felix_service_requests_total{result="no_server"}`, calls[callNoResponder].Load())
 	}
 	gauge("felix_service_requests_in_flight", inFlight)
@@ -201,8 +201,8 @@ func (s *Server) EmitMetrics(emit func(name string, value float64)) {
 	count("felix_sub_watchdog_stalls_total", st.SubscriberStalls)
 	count(`felix_subscribe_requests_total{result="ok"}`, st.Subscribes)
 	count(`felix_subscribe_requests_total{result="error"}`, c.subscribesRejected.Load())
-	for i := range c.events {
-		e := &c.events[i]
+	for i := range c.deliveredPerCore {
+		e := &c.deliveredPerCore[i]
 		count("felix_event_frames_sent_total", e.frames.Load())
 		count("felix_event_records_sent_total", e.records.Load())
 		count("felix_event_bytes_sent_total", e.bytes.Load())

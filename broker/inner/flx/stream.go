@@ -25,10 +25,10 @@ type clientStream struct {
 	send netio.SendStream // nil on a unidirectional stream, which gets no responses
 
 	// The auth message sets these fields. Other goroutines may read them once authenticated is true.
-	authenticated atomic.Bool
-	session       *service.Session // nil until the credentials have been verified
-	flags         wire.Flags       // frame layouts that the client can read
-	features      wire.Features    // protocol features that the client supports
+	authenticated       atomic.Bool
+	session             *service.Session // nil until the credentials have been verified
+	supportedFrameFlags wire.Flags       // frame layouts that the client can read
+	features            wire.Features    // protocol features that the client supports
 
 	draining     atomic.Bool               // the reader must stop at the next frame boundary
 	drainStarted chan struct{}             // closed when draining is set
@@ -37,31 +37,31 @@ type clientStream struct {
 	request currentRequest
 
 	// Input.
-	authenticator authenticator
-	reauthorizer  reauthorizer
-	reader        frameReader
-	messages      messageHandler
-	router        shardRouter
+	authenticator  authenticator
+	reauthorizer   reauthorizer
+	reader         frameReader
+	messageHandler messageHandler
+	router         shardRouter
 
 	// One handler for each family of requests.
-	publishes     publishHandler
-	caches        cacheHandler
-	groups        groupHandler
-	calls         callHandler
-	subscriptions subscribeHandler
-	reads         readHandler
-	metadata      metadataHandler
+	publishHandler   publishHandler
+	cacheHandler     cacheHandler
+	groupHandler     groupHandler
+	callHandler      callHandler
+	subscribeHandler subscribeHandler
+	readHandler      readHandler
+	metadataHandler  metadataHandler
 
 	// Output.
-	outbox  outbox
-	pending pendingRequests
-	writer  responseWriter
+	outbox          outbox
+	pendingRequests pendingRequests
+	writer          responseWriter
 }
 
 // currentRequest describes the JSON message that the stream's reader is serving.
 type currentRequest struct {
-	id       uint64           // 0 if the message has no request ID
-	required rbac.Requirement // the permissions that the message needs
+	id                  uint64           // 0 if the message has no request ID
+	requiredPermissions rbac.Requirement // the permissions that the message needs
 }
 
 // errEndStream makes the reader stop. The stream closes after its pending responses, which include
@@ -73,20 +73,20 @@ func newClientStream(c *conn, recv netio.ReceiveStream, send netio.SendStream) *
 	st.authenticator.stream = st
 	st.reauthorizer.stream = st
 	st.reader.stream = st
-	st.messages.stream = st
+	st.messageHandler.stream = st
 	st.outbox.stream = st
 	st.writer.stream = st
-	st.pending.stream = st
+	st.pendingRequests.stream = st
 	st.router.stream = st
-	st.publishes.stream = st
-	st.caches.stream = st
-	st.groups.stream = st
-	st.calls.stream = st
-	st.subscriptions.stream = st
-	st.reads.stream = st
-	st.metadata.stream = st
-	st.outbox.ackedWindow = flow.NewWindow(c.server.publishWindow())
-	st.outbox.unackedWindow = flow.NewWindow(c.server.limits.Load().UnackedWindow)
+	st.publishHandler.stream = st
+	st.cacheHandler.stream = st
+	st.groupHandler.stream = st
+	st.callHandler.stream = st
+	st.subscribeHandler.stream = st
+	st.readHandler.stream = st
+	st.metadataHandler.stream = st
+	st.outbox.ackedPublishWindow = flow.NewWindow(c.server.publishWindow())
+	st.outbox.unackedPublishWindow = flow.NewWindow(c.server.limits.Load().UnackedWindow)
 	st.writer.done = make(chan struct{})
 	return st
 }
@@ -96,15 +96,15 @@ func (st *clientStream) drain() {
 	if !st.draining.Swap(true) {
 		close(st.drainStarted)
 	}
-	if r := st.calls.responder.Load(); r != nil {
-		r.post(func(l *core.Loop) { r.leave(l, cmp.Or(st.abortReason.Load(), errDraining)) })
+	if r := st.callHandler.responder.Load(); r != nil {
+		r.postToPoolLoop(func(l *core.Loop) { r.leavePool(l, cmp.Or(st.abortReason.Load(), errDraining)) })
 	}
-	if st.pending.count.Load() > 0 {
-		_ = st.conn.loop.PostOffCore(core.Func(st.groups.cancelPolls))
+	if st.pendingRequests.count.Load() > 0 {
+		_ = st.conn.loop.PostOffCore(core.Func(st.groupHandler.cancelPolls))
 	}
 	// An unauthenticated stream keeps reading, so that its auth message can be rejected with
 	// draining. If it authenticates concurrently, its reader sees the draining flag.
-	if st.authenticated.Load() && !st.pending.keepsStreamOpen() {
+	if st.authenticated.Load() && !st.pendingRequests.keepsStreamOpen() {
 		st.wakeReader()
 	}
 }
@@ -115,20 +115,20 @@ func (st *clientStream) wakeReader() { st.recv.SetReadDeadline(time.Unix(1, 0)) 
 // serve is the stream's reader goroutine. It handles frames until the stream ends, and then waits
 // until all responses are written.
 func (st *clientStream) serve() {
-	defer st.conn.server.counters.streams.Add(-1)
+	defer st.conn.server.counters.openStreams.Add(-1)
 	err := st.authenticator.readAuthFrame()
-	<-st.conn.preauthSlots // releases the slot from conn.acquirePreauthSlot
+	<-st.conn.preauthStreamSemaphore // releases the slot from conn.acquirePreauthSlot
 	if err == nil {
 		err = st.reader.readFrames()
 	}
 	cause := st.abortReason.Load()
 	if cause != nil && st.send != nil && errors.Is(err, errEndStream) {
 		// the write below may block
-		defer time.AfterFunc(confirmTimeout, st.send.CancelWrite).Stop()
+		defer time.AfterFunc(closeConfirmationTimeout, st.send.CancelWrite).Stop()
 		st.request.id = 0
 		st.outbox.rejectWith(cause)
 	}
-	confirms := errors.Is(err, errEndStream) && st.draining.Load() && st.confirmsClose()
+	confirms := errors.Is(err, errEndStream) && st.draining.Load() && st.clientConfirmsClose()
 	if err != nil && !errors.Is(err, io.EOF) && !confirms {
 		// Stop the client from sending data that will never be read.
 		st.recv.CancelRead()
@@ -138,38 +138,38 @@ func (st *clientStream) serve() {
 		// a client could otherwise evade its quota with a stream per publish
 		st.session.Throttle(st.drainStarted)
 	}
-	if r := st.calls.responder.Load(); r != nil {
-		r.post(r.disconnect)
+	if r := st.callHandler.responder.Load(); r != nil {
+		r.postToPoolLoop(r.disconnect)
 	}
-	if c := st.groups.consumer.Load(); c != nil {
+	if c := st.groupHandler.consumer.Load(); c != nil {
 		c.onReaderDone()
 	}
 	st.finish()
-	if c := st.groups.consumer.Load(); c != nil {
+	if c := st.groupHandler.consumer.Load(); c != nil {
 		st.conn.releaseShardWaits(len(c.shards))
 	}
 	if confirms {
-		st.awaitConfirmation()
+		st.awaitCloseConfirmation()
 	}
 	if st.session != nil {
 		st.session.Release()
 	}
 }
 
-// confirmTimeout is how long a draining broker waits for a client to read its last responses.
-const confirmTimeout = 2 * time.Second
+// closeConfirmationTimeout is how long a draining broker waits for a client to read its last responses.
+const closeConfirmationTimeout = 2 * time.Second
 
-// confirmsClose reports whether the client closes its side of the stream after it has read the last
+// clientConfirmsClose reports whether the client closes its side of the stream after it has read the last
 // response.
-func (st *clientStream) confirmsClose() bool {
+func (st *clientStream) clientConfirmsClose() bool {
 	return st.authenticated.Load() && st.features.Has(wire.FeatureGracefulPublishClose) && st.send != nil
 }
 
-// awaitConfirmation blocks until the client closes its side of the stream, or for confirmTimeout.
+// awaitCloseConfirmation blocks until the client closes its side of the stream, or for closeConfirmationTimeout.
 // Closing the connection earlier could discard responses in flight. Data that the client sends
 // meanwhile is discarded.
-func (st *clientStream) awaitConfirmation() {
-	timer := time.AfterFunc(confirmTimeout, st.recv.CancelRead)
+func (st *clientStream) awaitCloseConfirmation() {
+	timer := time.AfterFunc(closeConfirmationTimeout, st.recv.CancelRead)
 	defer timer.Stop()
 	st.recv.SetReadDeadline(time.Time{}) // clears the deadline that wakeReader set
 	io.Copy(io.Discard, st.recv)
@@ -180,7 +180,7 @@ func (st *clientStream) awaitConfirmation() {
 // indefinitely.
 func (st *clientStream) finish() {
 	st.outbox.flush()
-	if !st.outbox.usesLoop {
+	if !st.outbox.respondsViaLoop {
 		if st.send != nil {
 			st.writer.closeStream()
 		}
@@ -193,12 +193,12 @@ func (st *clientStream) finish() {
 	if err != nil {
 		return
 	}
-	if st.pending.count.Load() > 0 {
+	if st.pendingRequests.count.Load() > 0 {
 		// Stop waiting for responses if the client abandons the stream.
 		defer context.AfterFunc(st.send.Context(), func() {
 			_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
-				st.writer.broken = true
-				st.groups.cancelPolls(l)
+				st.writer.sendFailed = true
+				st.groupHandler.cancelPolls(l)
 				st.conn.coreState.queueResponses(st)
 			}))
 		})()
@@ -217,7 +217,7 @@ func (st *clientStream) finish() {
 		// Mark the writer as broken, so that no more goroutines start for the closing connection.
 		broken := make(chan struct{})
 		markBroken := core.Func(func(*core.Loop) {
-			st.writer.broken = true
+			st.writer.sendFailed = true
 			close(broken)
 		})
 		if st.conn.loop.PostOffCore(markBroken) == nil {

@@ -20,8 +20,8 @@ const (
 	// openEventStreamTimeout limits the wait for QUIC stream credit. A client allows 1,024 open
 	// event streams at once.
 	openEventStreamTimeout = 10 * time.Second
-	// eventWriteBytes is how much a subscription dequeues at a time. Frames that are adjacent in
-	// memory are sent in one write of up to this size.
+	// eventWriteBytes is the number of bytes that a subscription takes from its queue at a time.
+	// Frames that are adjacent in memory are sent in one write of up to this size.
 	eventWriteBytes = 256 << 10
 )
 
@@ -29,19 +29,20 @@ const (
 // the records. Its goroutine runs writeLoop, which drains the fanout queue.
 type subscription struct {
 	fanout.Subscription
-	conn   *conn
-	shard  *shard.Shard
-	watch  *shard.Watch  // nil unless this is a cache watch
-	client *clientStream // the stream on which the client subscribed
-	events netio.PushStream
-	refill refillTask
-	frames []*fanout.Frame // dequeued and not yet written
-	buffer []byte          // reused for frames that are encoded again
-	layout wire.Flags      // the event frame layout that the client reads
-	// readsAttributes is true if the client supports record attributes.
-	readsAttributes bool
+	conn           *conn
+	shard          *shard.Shard
+	watch          *shard.Watch  // nil unless this is a cache watch
+	clientStream   *clientStream // the stream on which the client subscribed
+	eventStream    netio.PushStream
+	refill         refillTask
+	dequeuedFrames []*fanout.Frame // dequeued and not yet written
+	reencodeBuffer []byte          // reused for frames that are encoded again
+	frameLayout    wire.Flags      // the event frame layout that the client reads
+	// supportsAttributes is true if the client supports record attributes.
+	supportsAttributes bool
 
-	// session epoch of the last permission check; owned by Server.reauthorizeLoop
+	// authorizedEpoch is the session's permission epoch at the last permission check.
+	// Server.reauthorizeLoop owns it.
 	authorizedEpoch uint64
 	cancel          atomic.Pointer[context.CancelCauseFunc] // stops writeLoop; the cause is a *rejection
 
@@ -49,9 +50,9 @@ type subscription struct {
 	registeredAt time.Duration      // set by the shard's loop, on its clock
 	lastSnapshot subscriberSnapshot // owned by CheckSubscribers
 
-	phase        atomic.Uint32 // writerOpening, writerWaiting, ...; set by writeLoop
-	writes       atomic.Uint64 // number of writes started; set by writeLoop
-	blockedWrite atomic.Uint64 // value of writes when CheckSubscribers found a write blocked
+	writerPhase        atomic.Uint32 // writerOpening, writerWaiting, ...; set by writeLoop
+	writeCount         atomic.Uint64 // number of writes started; set by writeLoop
+	blockedWriteNumber atomic.Uint64 // value of writes when CheckSubscribers found a write blocked
 }
 
 // A subscribeHandler starts subscriptions and cache watches. It runs on the stream's reader goroutine.
@@ -66,14 +67,14 @@ type subscribeHandler struct {
 func (h *subscribeHandler) handleSubscribe(m *wire.Subscribe) error {
 	st := h.stream
 	server := st.conn.server
-	s, rejected := st.router.resolve(&st.request.required, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
+	s, rejected := st.router.resolve(&st.request.requiredPermissions, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
 	if rejected == nil {
 		rejected = checkIncarnation(s, m.Incarnation)
 	}
 	if rejected == nil && m.Shard >= uint32(len(s.Shards)) {
-		rejected = shardOutOfRange(s, m.Shard)
+		rejected = shardOutOfRangeRejection(s, m.Shard)
 	}
-	offsets := st.flags.Has(wire.FlagEventOffsets)
+	offsets := st.supportedFrameFlags.Has(wire.FlagEventOffsets)
 	start := m.Start
 	if rejected == nil && !offsets && start.Kind == record.StartOffset {
 		rejected = rejectf(wire.CodeInvalidRequest, "a start offset requires a client that has negotiated event offsets")
@@ -95,7 +96,7 @@ func (h *subscribeHandler) handleSubscribe(m *wire.Subscribe) error {
 		server.counters.subscribesRejected.Add(1)
 		return st.outbox.rejectWith(rejected)
 	}
-	sub := &subscription{conn: st.conn, shard: s.Shards[m.Shard], client: st, authorizedEpoch: st.session.LastAuthorizedEpoch()}
+	sub := &subscription{conn: st.conn, shard: s.Shards[m.Shard], clientStream: st, authorizedEpoch: st.session.LastAuthorizedEpoch()}
 	sub.ID = id
 	sub.QueueFrames = server.limits.Load().SubscriberQueue
 	if m.HasQueueCapacity {
@@ -105,9 +106,9 @@ func (h *subscribeHandler) handleSubscribe(m *wire.Subscribe) error {
 	sub.EndOnDrop = s.Config.Durable && offsets && st.features.Has(wire.FeatureSubscriptionLagged)
 	sub.refill.sub = sub
 	const exact = wire.FlagEventPublisher | wire.FlagEventTimestamps
-	sub.layout = wire.FlagEventBatchShared | st.flags&(wire.FlagEventOffsets|exact)
-	sub.readsAttributes = st.features.Has(wire.FeatureRecordAttributes)
-	sub.OneBatchPerFrame = sub.layout&exact != 0
+	sub.frameLayout = wire.FlagEventBatchShared | st.supportedFrameFlags&(wire.FlagEventOffsets|exact)
+	sub.supportsAttributes = st.features.Has(wire.FeatureRecordAttributes)
+	sub.OneBatchPerFrame = sub.frameLayout&exact != 0
 
 	from, tail, err := sub.register(start)
 	if err == nil {
@@ -118,7 +119,7 @@ func (h *subscribeHandler) handleSubscribe(m *wire.Subscribe) error {
 		server.counters.subscribesRejected.Add(1)
 		return h.replyFailure(err, s)
 	}
-	server.counters.subscribes.Add(1)
+	server.counters.subscribesAccepted.Add(1)
 	response := &wire.Subscribed{SubscriptionID: id}
 	if offsets {
 		response.StartOffset, response.HasStartOffset = from, true
@@ -165,7 +166,7 @@ func (h *subscribeHandler) reserveID(requestedID uint64, hasID bool) (uint64, *r
 func (sub *subscription) register(start record.Start) (from, tail record.Offset, err error) {
 	ctx := sub.conn.transport.Context()
 	done := make(chan struct{})
-	postErr := sub.conn.postTo(sub.shard.Owner(), core.Func(func(l *core.Loop) {
+	postErr := sub.conn.postToCore(sub.shard.Owner(), core.Func(func(l *core.Loop) {
 		err = shard.ErrNotLeader
 		if sub.shard.ServedLocally() {
 			from, tail, err = sub.shard.Topic().Subscribe(l, &sub.Subscription, start)
@@ -192,11 +193,11 @@ func (sub *subscription) open() error {
 	sub.conn.server.subscribers.add(sub)
 	ctx, cancel := context.WithTimeout(sub.conn.transport.Context(), openEventStreamTimeout)
 	defer cancel()
-	events, err := sub.client.subscriptions.openEventStream(ctx, sub.ID)
+	events, err := sub.clientStream.subscribeHandler.openEventStream(ctx, sub.ID)
 	if err == nil {
-		sub.events = events
+		sub.eventStream = events
 		if sub.watch == nil {
-			err = sub.conn.postTo(sub.shard.Owner(), core.Func(func(l *core.Loop) {
+			err = sub.conn.postToCore(sub.shard.Owner(), core.Func(func(l *core.Loop) {
 				sub.shard.Topic().Start(l, &sub.Subscription)
 			}))
 		}
@@ -212,7 +213,7 @@ func (sub *subscription) open() error {
 // after the shard has ended the subscription.
 func (sub *subscription) unregister() {
 	done := make(chan struct{})
-	err := sub.conn.postTo(sub.shard.Owner(), core.Func(func(l *core.Loop) {
+	err := sub.conn.postToCore(sub.shard.Owner(), core.Func(func(l *core.Loop) {
 		if sub.watch != nil {
 			sub.shard.Unwatch(l, sub.watch)
 		} else {
@@ -234,7 +235,7 @@ func (h *subscribeHandler) replyFailure(err error, s *shard.Stream) error {
 		return st.outbox.reply(&wire.SubscribeCursorError{Reason: cursor.Reason, RequestedOffset: cursor.Requested,
 			AvailableOffset: cursor.Available})
 	case errors.Is(err, fanout.ErrDeleted):
-		rejected := notFound(s.Config.Kind.Noun(), s.Config.Tenant, s.Config.Namespace, s.Config.Name)
+		rejected := notFoundRejection(s.Config.Kind.Noun(), s.Config.Tenant, s.Config.Namespace, s.Config.Name)
 		return st.outbox.reject(rejected.code, rejected.message)
 	case errors.Is(err, shard.ErrNotLeader):
 		return st.outbox.reject(wire.CodeNotLeader, err.Error())
@@ -258,11 +259,11 @@ func (h *subscribeHandler) replyFailure(err error, s *shard.Stream) error {
 // until either ends, and then releases the subscription.
 func (sub *subscription) writeLoop() {
 	// ctx ends when the client stops the stream, disconnects or loses its permission.
-	ctx, stop := context.WithCancelCause(sub.events.Context())
+	ctx, stop := context.WithCancelCause(sub.eventStream.Context())
 	defer stop(nil)
 	sub.cancel.Store(&stop)
 	finished, err := false, error(nil)
-	sub.phase.Store(writerWaiting)
+	sub.writerPhase.Store(writerWaiting)
 	if sub.watch != nil {
 		finished, err = sub.writeInitialEvents(ctx)
 	}
@@ -270,8 +271,8 @@ func (sub *subscription) writeLoop() {
 		if sub.Wait(ctx) != nil || ctx.Err() != nil {
 			break
 		}
-		sub.frames = sub.TakeFrames(sub.frames[:0], eventWriteBytes)
-		if sub.NeedsRefill() && sub.conn.postTo(sub.shard.Owner(), &sub.refill) != nil {
+		sub.dequeuedFrames = sub.TakeFrames(sub.dequeuedFrames[:0], eventWriteBytes)
+		if sub.NeedsRefill() && sub.conn.postToCore(sub.shard.Owner(), &sub.refill) != nil {
 			break
 		}
 		err = sub.writeFrames()
@@ -280,30 +281,30 @@ func (sub *subscription) writeLoop() {
 		}
 		if reason, ended := sub.Finished(); ended {
 			// waiting for a new leader must not count as a stall
-			sub.phase.Store(writerClosing)
+			sub.writerPhase.Store(writerClosing)
 			sub.finish(reason)
 			finished = true
 		}
 	}
 	if cause, ok := context.Cause(ctx).(*rejection); ok && !finished {
-		sub.close(sub.client.errorFor(cause))
+		sub.close(sub.clientStream.toWireError(cause))
 		finished = true
 	}
-	sub.phase.Store(writerClosing)
-	fanout.ReleaseAll(sub.frames)
+	sub.writerPhase.Store(writerClosing)
+	fanout.ReleaseAll(sub.dequeuedFrames)
 	sub.unregister()
 	sub.conn.server.subscribers.remove(sub)
 	if !finished {
-		sub.events.CancelWrite()
+		sub.eventStream.CancelWrite()
 	}
 	sub.conn.releaseSubscription(sub.ID)
-	sub.client.session.Release()
+	sub.clientStream.session.Release()
 }
 
 // writeFrames writes and releases the dequeued frames. It combines frames that are adjacent in
 // memory into one write.
 func (sub *subscription) writeFrames() error {
-	frames := sub.frames
+	frames := sub.dequeuedFrames
 	for len(frames) > 0 {
 		var (
 			b      []byte
@@ -318,15 +319,15 @@ func (sub *subscription) writeFrames() error {
 		sub.beginWrite()
 		sub.conn.transport.BeginWrite(len(b))
 		// A wait for the delivery quota counts as a write that the client blocks.
-		sub.client.session.Account.AwaitDeliveryQuota(sub.events.Context(), len(b))
-		_, err := sub.events.Write(b)
+		sub.clientStream.session.Account.AwaitDeliveryQuota(sub.eventStream.Context(), len(b))
+		_, err := sub.eventStream.Write(b)
 		sub.endWrite()
 		sub.conn.transport.EndWrite(len(b))
 		if shared != nil {
-			sub.conn.server.encodings.release(shared)
+			sub.conn.server.sharedEncodings.release(shared)
 		}
 		if err != nil {
-			sub.frames = frames
+			sub.dequeuedFrames = frames
 			return err
 		}
 		for _, f := range frames[:n] {
@@ -335,7 +336,7 @@ func (sub *subscription) writeFrames() error {
 		fanout.ReleaseAll(frames[:n])
 		frames = frames[n:]
 	}
-	sub.frames = sub.frames[:0]
+	sub.dequeuedFrames = sub.dequeuedFrames[:0]
 	return nil
 }
 
@@ -343,9 +344,9 @@ func (sub *subscription) writeFrames() error {
 // encoding them again.
 func (sub *subscription) countPassthroughFrames(frames []*fanout.Frame) int {
 	switch {
-	case sub.layout != wire.EventsHeadFlags:
+	case sub.frameLayout != wire.EventsHeadFlags:
 		return 0
-	case sub.readsAttributes:
+	case sub.supportsAttributes:
 		return len(frames)
 	}
 	if i := slices.IndexFunc(frames, (*fanout.Frame).HasAttributes); i >= 0 {
@@ -358,14 +359,14 @@ func (sub *subscription) countPassthroughFrames(frames []*fanout.Frame) int {
 func (sub *subscription) encode(b []byte, frames []*fanout.Frame) []byte {
 	var payloads []byte
 	for _, f := range frames {
-		e := wire.Events{Flags: sub.layout, BaseOffset: f.BaseOffset, Count: f.RecordCount, Records: f.Records(),
+		e := wire.Events{Flags: sub.frameLayout, BaseOffset: f.BaseOffset, Count: f.RecordCount, Records: f.Records(),
 			Publisher: f.Publisher()}
 		if len(e.Publisher) == 0 {
 			e.Flags &^= wire.FlagEventPublisher
 		}
 		switch {
 		case !f.HasAttributes():
-		case sub.readsAttributes:
+		case sub.supportsAttributes:
 			e.Flags |= wire.FlagEventAttributes
 		default:
 			payloads = slices.Grow(payloads[:0], len(e.Records))
@@ -407,27 +408,27 @@ func appendTimestampedEvents(b []byte, e wire.Events, micros uint64) []byte {
 func (sub *subscription) finish(reason fanout.EndReason) {
 	switch {
 	case reason == fanout.LeaderMoved:
-		sub.finishMoved()
+		sub.finishAfterLeaderMoved()
 	case sub.watch != nil:
 		sub.finishWatch(reason)
-	case reason == fanout.Deleted && sub.client.features.Has(wire.FeatureStreamDeleted):
+	case reason == fanout.Deleted && sub.clientStream.features.Has(wire.FeatureStreamDeleted):
 		sub.close(&wire.StreamDeleted{SubscriptionID: sub.ID})
 	case reason == fanout.Lagged:
 		sub.close(&wire.SubscriptionLagged{SubscriptionID: sub.ID, ResumeFrom: sub.Stats().Next})
 	case reason == fanout.Failed:
-		sub.close(sub.client.errorFor(logReadRejection(sub.Err())))
+		sub.close(sub.clientStream.toWireError(logReadRejection(sub.Err())))
 	default:
 		sub.close(nil)
 	}
 }
 
-// close writes last, unless it is nil, and closes the event stream.
-func (sub *subscription) close(last wire.Message) {
+// close writes finalMessage, unless it is nil, and closes the event stream.
+func (sub *subscription) close(finalMessage wire.Message) {
 	sub.beginWrite()
-	if last != nil {
-		sub.events.Write(wire.AppendMessage(nil, last))
+	if finalMessage != nil {
+		sub.eventStream.Write(wire.AppendMessage(nil, finalMessage))
 	}
-	sub.events.Close()
+	sub.eventStream.Close()
 }
 
 // A refillTask makes the shard's loop read more of the log for a subscription that is catching up.

@@ -8,19 +8,20 @@ import (
 	"felix/netio/wire"
 )
 
-// A responseWriter writes a stream's responses: publish acks in request order, and all others
-// as they become ready. It belongs to the connection's loop, except for writeBlocking, and for
-// closeStream on a stream that never used the loop.
+// A responseWriter writes a stream's responses. Publish acks are written in request order, and
+// other responses as soon as they are ready. The connection's loop owns the writer. Other
+// goroutines may call only writeBlocking, and closeStream if the stream has never used the loop.
 type responseWriter struct {
 	stream *clientStream
 
-	oldest, newest *publish         // queue of publishes that await a response; linked by next
-	encoded        []byte           // responses that are ready to be written
-	windowCredits  int32            // ackedWindow credits that encoded holds
-	reserved       writeReservation // other budgets that encoded holds
-	flushQueued    bool             // the stream is in coreState.streamsToFlush
-	writeBlocked   bool             // a goroutine is writing, so encoded must wait
-	broken         bool             // the sending side has failed, so responses are dropped
+	oldestPublish, newestPublish *publish // queue of publishes that await a response; linked by next
+	encodedResponses             []byte   // responses that are ready to be written
+	// publishes whose ackedPublishWindow credit is released once the buffer is written
+	heldWindowCredits int32
+	reservation       writeReservation // other budgets that are released once the buffer is written
+	flushQueued       bool             // the stream is in coreState.streamsToFlush
+	writeBlocked      bool             // a goroutine is writing to the stream, so the loop must not write
+	sendFailed        bool             // the sending side has failed, so responses are dropped
 
 	rejectedBatches []rejectedBatch // oldest first; at most maxRejectedBatches
 
@@ -36,20 +37,20 @@ const maxIdleBufferBytes, maxIdleConsumerBufferBytes = 16 << 10, 128 << 10
 
 // enqueuePublish appends p to the queue of publishes that await a response.
 func (w *responseWriter) enqueuePublish(p *publish) {
-	if w.newest == nil {
-		w.oldest = p
+	if w.newestPublish == nil {
+		w.oldestPublish = p
 	} else {
-		w.newest.next = p
+		w.newestPublish.next = p
 	}
-	w.newest = p
+	w.newestPublish = p
 }
 
 // canClose reports whether the sending side can be closed: the reader has stopped, all accepted
 // requests have completed, including unacknowledged publishes, and all responses are written.
 func (w *responseWriter) canClose() bool {
-	return w.readerDone && w.oldest == nil && len(w.encoded) == 0 && !w.writeBlocked && !w.closed &&
-		w.stream.outbox.unackedWindow.InFlight() == 0 &&
-		(w.stream.pending.count.Load() == 0 || w.broken)
+	return w.readerDone && w.oldestPublish == nil && len(w.encodedResponses) == 0 && !w.writeBlocked && !w.closed &&
+		w.stream.outbox.unackedPublishWindow.InFlight() == 0 &&
+		(w.stream.pendingRequests.count.Load() == 0 || w.sendFailed)
 }
 
 // flush writes the encoded responses without blocking, and closes the stream if it is finished. If
@@ -59,59 +60,59 @@ func (w *responseWriter) flush() {
 	if w.writeBlocked {
 		return
 	}
-	if len(w.encoded) > 0 {
-		if !w.broken {
-			switch err := w.stream.send.TryWriteAll(w.encoded); err {
+	if len(w.encodedResponses) > 0 {
+		if !w.sendFailed {
+			switch err := w.stream.send.TryWriteAll(w.encodedResponses); err {
 			case nil:
 			case netio.ErrWouldBlock:
 				w.flushInBackground()
 				return
 			default:
-				w.broken = true
+				w.sendFailed = true
 			}
 		}
-		w.releaseWritten()
+		w.releaseWrittenResponses()
 	}
 	if w.canClose() {
 		w.closed = true
-		if w.stream.send != nil && !w.broken {
+		if w.stream.send != nil && !w.sendFailed {
 			w.closeStream()
 		}
 		close(w.done)
 	}
 }
 
-// releaseWritten empties the response buffer and releases the window credits and budgets that it
+// releaseWrittenResponses empties the response buffer and releases the window credits and budgets that it
 // held.
-func (w *responseWriter) releaseWritten() {
+func (w *responseWriter) releaseWrittenResponses() {
 	st := w.stream
-	st.chargeResponse(len(w.encoded))
-	st.outbox.ackedWindow.Release(w.windowCredits)
-	st.pending.release(w.reserved)
-	w.windowCredits, w.reserved = 0, writeReservation{}
-	if n := cap(w.encoded); n > maxIdleConsumerBufferBytes || n > maxIdleBufferBytes && st.groups.consumer.Load() == nil {
-		w.encoded = nil
+	st.chargeResponse(len(w.encodedResponses))
+	st.outbox.ackedPublishWindow.Release(w.heldWindowCredits)
+	st.pendingRequests.release(w.reservation)
+	w.heldWindowCredits, w.reservation = 0, writeReservation{}
+	if n := cap(w.encodedResponses); n > maxIdleConsumerBufferBytes || n > maxIdleBufferBytes && st.groupHandler.consumer.Load() == nil {
+		w.encodedResponses = nil
 	}
-	w.encoded = w.encoded[:0]
+	w.encodedResponses = w.encodedResponses[:0]
 }
 
 // flushInBackground writes the encoded responses on a new goroutine. The stream's reader is still
 // running or waits for done, so the connection outlives that goroutine.
 func (w *responseWriter) flushInBackground() {
 	st := w.stream
-	buf, count, reserved := w.encoded, w.windowCredits, w.reserved
-	w.encoded, w.windowCredits, w.reserved = nil, 0, writeReservation{}
+	buf, count, reserved := w.encodedResponses, w.heldWindowCredits, w.reservation
+	w.encodedResponses, w.heldWindowCredits, w.reservation = nil, 0, writeReservation{}
 	w.writeBlocked = true
 	st.conn.goroutines.Go(func() {
 		err := w.writeBlocking(buf)
 		// The loop outlives every connection; an error means that the broker is gone without Close.
 		_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
 			w.writeBlocked = false
-			w.broken = w.broken || err != nil
-			st.outbox.ackedWindow.Release(count)
-			st.pending.release(reserved)
+			w.sendFailed = w.sendFailed || err != nil
+			st.outbox.ackedPublishWindow.Release(count)
+			st.pendingRequests.release(reserved)
 			w.flush()
-			if c := st.groups.consumer.Load(); c != nil {
+			if c := st.groupHandler.consumer.Load(); c != nil {
 				c.claimNext(l)
 			}
 		}))
@@ -125,44 +126,44 @@ func (w *responseWriter) respondTimeout(id uint64, hasID, isRead bool, err error
 	if isRead {
 		cause.retryOverride = wire.RetryRetry
 	}
-	e := w.stream.errorFor(cause)
+	e := w.stream.toWireError(cause)
 	e.RequestID, e.HasRequestID = id, hasID && w.stream.features.Has(wire.FeatureMultiplexedRequests)
-	w.encoded = wire.AppendMessage(w.encoded, e)
-	w.responseQueued(0)
+	w.encodedResponses = wire.AppendMessage(w.encodedResponses, e)
+	w.onResponseQueued(0)
 }
 
-// acquireStream gives the calling goroutine exclusive use of the sending side until releaseStream.
-// It blocks until the loop has decided, and returns false if other responses must be written first
-// or the stream is broken.
-func (w *responseWriter) acquireStream() bool {
+// tryAcquireSendStream gives the calling goroutine exclusive use of the sending side until it calls
+// releaseSendStream. It blocks for a round trip to the loop, and returns false if other responses
+// must be written first or the stream has failed.
+func (w *responseWriter) tryAcquireSendStream() bool {
 	acquired := make(chan bool, 1)
 	err := w.stream.conn.loop.PostOffCore(core.Func(func(*core.Loop) {
-		free := !w.writeBlocked && !w.broken && len(w.encoded) == 0
+		free := !w.writeBlocked && !w.sendFailed && len(w.encodedResponses) == 0
 		w.writeBlocked = w.writeBlocked || free
 		acquired <- free
 	}))
 	return err == nil && <-acquired
 }
 
-// releaseStream returns the sending side to the loop after the caller has written one response. err
+// releaseSendStream returns the sending side to the loop after the caller has written one response. err
 // is the result of that write.
-func (w *responseWriter) releaseStream(err error) {
+func (w *responseWriter) releaseSendStream(err error) {
 	st := w.stream
 	_ = st.conn.loop.PostOffCore(core.Func(func(*core.Loop) {
 		w.writeBlocked = false
-		w.broken = w.broken || err != nil
-		st.pending.release(writeReservation{responses: 1})
+		w.sendFailed = w.sendFailed || err != nil
+		st.pendingRequests.release(writeReservation{responseCount: 1})
 		st.conn.coreState.queueResponses(st)
 	}))
 }
 
-// responseQueued accounts for a response that was appended to w.encoded, and schedules its write.
-// pageBytes is the amount that the response has reserved from Server.pageBytes.
-func (w *responseWriter) responseQueued(pageBytes int64) {
-	w.reserved.responses++
-	w.reserved.pageBytes += pageBytes
+// onResponseQueued accounts for a response that was appended to w.encoded, and schedules its write.
+// pageBytes is the amount that the response has reserved from Server.responseBudget.
+func (w *responseWriter) onResponseQueued(pageBytes int64) {
+	w.reservation.responseCount++
+	w.reservation.responseBytes += pageBytes
 	if w.closed { // the stream is closed, so drop the response
-		w.releaseWritten()
+		w.releaseWrittenResponses()
 		return
 	}
 	w.stream.conn.coreState.queueResponses(w.stream)
@@ -189,9 +190,9 @@ func (w *responseWriter) writeBlocking(b []byte) error {
 // get Config.DrainLinger to send their queued frames.
 func (w *responseWriter) closeStream() {
 	st := w.stream
-	f := st.subscriptions.mux
+	f := st.subscribeHandler.mux
 	switch {
-	case f == nil || f.subscriptions.Load() == 0:
+	case f == nil || f.subscriptionCount.Load() == 0:
 		st.send.Close()
 	// a normal drain closes the whole connection instead
 	case !st.draining.Load() || st.abortReason.Load() != nil:

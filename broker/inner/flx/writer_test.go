@@ -35,7 +35,7 @@ func (f *fixture) queueResponseBytes(st *clientStream, n int) (waiting bool) {
 	f.t.Helper()
 	result := make(chan bool, 1)
 	err := st.conn.loop.PostOffCore(core.Func(func(*core.Loop) {
-		st.writer.encoded = append(st.writer.encoded, make([]byte, n)...)
+		st.writer.encodedResponses = append(st.writer.encodedResponses, make([]byte, n)...)
 		st.writer.flush()
 		result <- st.writer.writeBlocked
 	}))
