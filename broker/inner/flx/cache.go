@@ -164,7 +164,8 @@ func (req *cacheRequest) route(key *wire.CacheKey) *rejection {
 		return cmp.Or(requireDurableForCommit(shard), st.router.requireLeader(shard))
 	}
 	tenant, namespace, name := []byte(key.TenantID), []byte(key.Namespace), []byte(key.Cache)
-	s, rejected := st.router.resolve(&st.request.requiredPermissions, service.KeySubresource(key.Key, false), tenant, namespace, name)
+	s, rejected := st.router.resolve(&st.request.requiredPermissions, service.KeySubresource(key.Key, false),
+		tenant, namespace, name)
 	writes := req.Op == shard.PutValue || req.Op == shard.AddCounter
 	if rejected == nil && writes {
 		rejected = rejectionFor(st.session.AdmitCacheWrite(s, len(req.Value)))
@@ -268,7 +269,8 @@ func (req *cacheRequest) fetchLargeValue() {
 }
 
 // resubmit sends the request to its shard again, and blocks until the shard has responded or ctx
-// ends. If it returns ctx.Err(), the shard may still own the request, and the caller must call abandon.
+// ends. If it returns ctx.Err(), the shard may still own the request, and the caller must call
+// abandonFetch.
 func (req *cacheRequest) resubmit(ctx context.Context) error {
 	c := req.stream.conn
 	done := make(chan struct{})
@@ -317,7 +319,9 @@ func (req *cacheRequest) buildResponse() wire.Message {
 		req.rejection = req.outcomeRejection()
 	}
 	if req.rejection != nil && req.rejection.publishRefusalReason.Kind != 0 {
-		return &wire.PublishRefused{RequestID: req.requestID, Reason: req.rejection.publishRefusalReason, Message: req.rejection.message}
+		return &wire.PublishRefused{
+			RequestID: req.requestID, Reason: req.rejection.publishRefusalReason, Message: req.rejection.message,
+		}
 	}
 	if req.rejection != nil {
 		return req.stream.rejectionMessage(req.rejection, req.requestID)

@@ -42,7 +42,8 @@ func (h *subscribeHandler) handleWatch(m *wire.CacheWatch) error {
 	}
 	sub.ID, sub.QueueFrames = id, watchQueueFrames
 	sub.watch = &shard.Watch{Queue: &sub.Subscription, Key: m.Key, FromVersion: m.FromOffset, HasFromVersion: m.HasFromOffset,
-		SendCurrentValues: m.Retained, Encoder: cacheEventEncoder{useBinaryFrames: st.features.Has(wire.FeatureBinaryCacheEvents)}}
+		SendCurrentValues: m.Retained,
+		Encoder:           cacheEventEncoder{useBinaryFrames: st.features.Has(wire.FeatureBinaryCacheEvents)}}
 	if m.HasPrefix {
 		sub.watch.Key, sub.watch.IsPrefix = m.Prefix, true
 	}

@@ -402,7 +402,8 @@ func (pool *responderPool) pickResponder() (best *responder, result int) {
 			continue
 		}
 		result = max(result, callRespondersBusy)
-		if len(r.inFlightCalls) < r.maxInFlightCalls && !r.stalled && (best == nil || len(r.inFlightCalls) < len(best.inFlightCalls)) {
+		if len(r.inFlightCalls) < r.maxInFlightCalls && !r.stalled &&
+			(best == nil || len(r.inFlightCalls) < len(best.inFlightCalls)) {
 			best, result = r, callDispatched
 			pool.nextResponderIndex = index + 1
 			if len(r.inFlightCalls) == 0 {

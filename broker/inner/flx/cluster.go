@@ -12,8 +12,8 @@ import (
 	"felix/netio/wire"
 )
 
-// This file provides the addresses that clients need when another broker leads a shard. Shards
-// forward publishes and cache requests themselves, so these only name the leader in their response.
+// This file provides the addresses that clients need when another broker leads a shard. Publishes
+// and cache requests are forwarded to the leader, so their responses name it only as a hint.
 
 // A Cluster provides the client-facing addresses of the cluster's brokers. Its methods must not
 // block, because event loops call them.

@@ -250,7 +250,8 @@ func (c *conn) hasPendingWork(ctx context.Context) bool {
 		result <- slices.ContainsFunc(streams, func(st *clientStream) bool {
 			w := &st.writer
 			// Wait for a client that confirms the close, unless it has stopped reading its responses.
-			return w.oldestPublish != nil || st.outbox.unackedPublishWindow.InFlight() > 0 || st.pendingRequests.keepsStreamOpen() ||
+			return w.oldestPublish != nil || st.outbox.unackedPublishWindow.InFlight() > 0 ||
+				st.pendingRequests.keepsStreamOpen() ||
 				st.clientConfirmsClose() && w.readerDone == w.closed
 		})
 	}))

@@ -169,13 +169,13 @@ func checkVisibilityDelay(s *shard.Shard, group string, d, minDelay time.Duratio
 
 // submit sends the wait to its shard. If the argument is true, the wait ignores records that may be
 // delivered only to a consumer that holds no other records.
-func (w *shardWait) submit(l *core.Loop, skipsSolo bool) {
+func (w *shardWait) submit(l *core.Loop, ignoreSoloRecords bool) {
 	c := w.consumer
 	w.GroupRequest = shard.GroupRequest{
-		Op: shard.GroupPoll, Group: c.group, MemberID: c.memberID, Wait: true, HoldsOtherRecords: skipsSolo, ForwardToLeader: true,
-		MustExist: true,
+		Op: shard.GroupPoll, Group: c.group, MemberID: c.memberID, Wait: true, HoldsOtherRecords: ignoreSoloRecords,
+		ForwardToLeader: true, MustExist: true,
 	}
-	w.ignoresSoloRecords, w.offeredRecordsDeclined = skipsSolo, false
+	w.ignoresSoloRecords, w.offeredRecordsDeclined = ignoreSoloRecords, false
 	c.dispatcher().SubmitGroupDeferred(l, &w.GroupOperation, w)
 }
 
@@ -227,8 +227,10 @@ func (c *consumer) claimNext(l *core.Loop) {
 		claim := &c.claim
 		claim.shardWait, claim.Shard, claim.inFlight = w, w.Shard, true
 		claim.GroupRequest = shard.GroupRequest{
-			Op: shard.GroupPoll, Group: c.group, MemberID: c.memberID, HoldsOtherRecords: heldRecords > 0, Delay: c.visibilityTimeout,
-			MaxRecords: min(c.maxHeldRecords-heldRecords, max(w.OfferedRecords, 1)), MaxBytes: targetClaimBytes, Claims: claim.Claims[:0],
+			Op: shard.GroupPoll, Group: c.group, MemberID: c.memberID, HoldsOtherRecords: heldRecords > 0,
+			Delay:      c.visibilityTimeout,
+			MaxRecords: min(c.maxHeldRecords-heldRecords, max(w.OfferedRecords, 1)), MaxBytes: targetClaimBytes,
+			Claims:          claim.Claims[:0],
 			ForwardToLeader: true, Prefetch: true, MustExist: true,
 		}
 		if !w.offeredRecordsDeclined {
@@ -664,7 +666,8 @@ func (c *consumer) respondToSettles() {
 		settled := uint32(0)
 		flushSettled := func() {
 			if settled > 0 {
-				out.encodedResponses = wire.AppendConsumerHeader(out.encodedResponses, wire.ConsumerHeader{SettledFrames: settled})
+				header := wire.ConsumerHeader{SettledFrames: settled}
+				out.encodedResponses = wire.AppendConsumerHeader(out.encodedResponses, header)
 				settled = 0
 			}
 		}

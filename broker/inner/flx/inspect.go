@@ -319,7 +319,8 @@ func (h *metadataHandler) listSubscriptions(m *wire.SubscriptionsList) error {
 	return st.outbox.writeLargeResponse(wire.AppendMessage(nil, response))
 }
 
-// subscriptionEntry converts i to FLX1, which has no catch_up policy.
+// subscriptionEntry converts the description of a subscription to its FLX1 representation. FLX1 has
+// no name for the catch_up overflow policy.
 func subscriptionEntry(i *service.SubscriptionInfo) wire.SubscriptionEntry {
 	policy := i.OverflowPolicy
 	if policy == fanout.CatchUp {
@@ -339,7 +340,8 @@ func subscriptionEntry(i *service.SubscriptionInfo) wire.SubscriptionEntry {
 // the stream.
 func (h *metadataHandler) inspectShard(m *wire.ShardInspect) error {
 	st := h.stream
-	found, err := st.session.LookupAnyTenant(&st.request.requiredPermissions, m.Kind == wire.ShardKindCache, m.TenantID, m.Namespace, m.Name)
+	found, err := st.session.LookupAnyTenant(&st.request.requiredPermissions, m.Kind == wire.ShardKindCache,
+		m.TenantID, m.Namespace, m.Name)
 	if err != nil {
 		return st.outbox.rejectWith(rejectionFor(err))
 	}

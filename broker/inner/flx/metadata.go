@@ -32,7 +32,8 @@ func (h *metadataHandler) deleteStream(m *wire.StreamDelete) error {
 func (h *metadataHandler) handleStreamShards(m *wire.StreamShards) error {
 	st := h.stream
 	view := &wire.StreamShardsView{RequestID: m.RequestID}
-	s, rejected := st.router.resolve(&st.request.requiredPermissions, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
+	s, rejected := st.router.resolve(&st.request.requiredPermissions, nil,
+		[]byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
 	switch {
 	case rejected == nil:
 		view.Shards, view.Routing = uint32(len(s.Shards)), s.Config.Routing
@@ -47,7 +48,8 @@ func (h *metadataHandler) handleStreamShards(m *wire.StreamShards) error {
 func (h *metadataHandler) handleCacheShards(m *wire.CacheShards) error {
 	st := h.stream
 	view := &wire.CacheShardsView{RequestID: m.RequestID}
-	s, rejected := st.router.resolve(&st.request.requiredPermissions, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Cache))
+	s, rejected := st.router.resolve(&st.request.requiredPermissions, nil,
+		[]byte(m.TenantID), []byte(m.Namespace), []byte(m.Cache))
 	switch {
 	case rejected == nil:
 		view.Shards = uint32(len(s.Shards))

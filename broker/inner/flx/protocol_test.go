@@ -617,7 +617,7 @@ func TestReaderRejectionPropagatesToLaterBatches(t *testing.T) {
 	}
 }
 
-// With FeatureNamedShard, a publish names its shard and the shard count that the client assumed,
+// With FeatureBinaryPublishShard, a publish names its shard and the shard count that the client assumed,
 // and all acks are binary.
 func TestNamedShard(t *testing.T) {
 	f := startServer(t, fixtureOptions{})

@@ -6,8 +6,8 @@ import (
 	"felix/netio/wire"
 )
 
-// A publishHandler turns publish frames, publish messages and commits into entries of a run. It
-// runs on the stream's reader goroutine.
+// A publishHandler converts publish frames, publish messages and commits to entries of a
+// publishRun. It runs on the stream's reader goroutine.
 type publishHandler struct {
 	stream *clientStream
 }
@@ -42,7 +42,8 @@ func (h *publishHandler) handleFrame(c *flow.Chunk, flags wire.Flags, body []byt
 	return nil
 }
 
-// admit routes p to its shard and admits it. bytes is the size that counts towards the quota.
+// admit authorizes the publish, selects its shard and charges the given number of bytes to the
+// tenant's quota.
 func (h *publishHandler) admit(p *publish, need *rbac.Requirement, to routeTarget, bytes int) {
 	p.Key = to.key
 	p.Shard, p.rejection = h.stream.router.route(need, nil, to)
@@ -57,8 +58,8 @@ func (h *publishHandler) countShedPublish(tenant, namespace, name []byte, record
 	h.stream.session.CountShedForQuota(target, records)
 }
 
-// newPublish adds an entry to the open run and returns it. It blocks while the stream's publish
-// window is full.
+// newPublish adds an entry to the current publishRun and returns it. It blocks while the stream's
+// publish window is full.
 func (h *publishHandler) newPublish(c *flow.Chunk, acked bool) (*publish, error) {
 	st := h.stream
 	w := &st.outbox.unackedPublishWindow
@@ -110,8 +111,8 @@ func (h *publishHandler) rejectPublish(requestID uint64, asJSON bool, cause *rej
 	return nil
 }
 
-// handleBatch handles a JSON publish. Its records were decoded into new memory and do not refer to
-// c.
+// handleBatch handles a JSON publish. Its records were decoded into newly allocated memory, so they
+// do not refer to the chunk.
 func (h *publishHandler) handleBatch(c *flow.Chunk, m *wire.PublishBatch) error {
 	st := h.stream
 	acked := m.Ack != wire.AckNone
@@ -140,6 +141,7 @@ func (h *publishHandler) handleIdempotent(c *flow.Chunk, m *wire.PublishIdempote
 	p.respondInJSON, p.requestID = true, m.RequestID
 	p.Records, p.RecordCount = m.Records, m.Count
 	p.Idempotent, p.ProducerID, p.Sequence = true, m.ProducerID, m.Sequence
-	h.admit(p, &h.stream.request.requiredPermissions, newRouteTarget(m.Scope, m.Key, m.HasKey, m.Shard, m.HasShard), len(m.Records))
+	h.admit(p, &h.stream.request.requiredPermissions,
+		newRouteTarget(m.Scope, m.Key, m.HasKey, m.Shard, m.HasShard), len(m.Records))
 	return nil
 }

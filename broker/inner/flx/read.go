@@ -21,9 +21,10 @@ const (
 	// responseBudgetBytes limits the total memory of pages and other large responses, from the read
 	// until the response is written. At the limit, requests wait in order.
 	responseBudgetBytes = 64 << 20
-	// pageBuildBytes is reserved while a page is built, regardless of the requested size. The data
-	// is in memory nearly four times: as read, as records, and as base64 in JSON. A page may also
-	// consist of a single record that exceeds the requested size.
+	// pageBuildBytes is the memory reserved while a stream_read response is built, regardless of
+	// the requested size. The data is in memory nearly four times: as read from the log, as
+	// records, and as base64 in JSON. A response may also consist of a single record that exceeds
+	// the requested size.
 	pageBuildBytes = 4 * shard.MaxReadBytes
 	// recordOverheadBytes is an upper limit on the JSON size of a record without its payload,
 	// attributes and publisher.

@@ -39,7 +39,8 @@ func (s *Server) reauthorizeLoop() {
 	}
 }
 
-// streamsToReauthorize returns the streams whose session epoch has changed since their last check.
+// streamsToReauthorize returns the streams whose permissions may have changed since their last
+// check.
 func (c *conn) streamsToReauthorize() (list []*clientStream) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -115,10 +116,9 @@ func (sub *subscription) reauthorize() {
 	}
 }
 
-// checkOperation authorizes a running operation again, and returns the rejection if it is no longer
-// permitted. It stores the checked
-// epoch in *authorizedEpoch. An expired session instead closes the whole
-// connection, so that the client reconnects.
+// checkOperation checks the permission of a running operation again, and returns a rejection if it
+// is no longer permitted. It stores the permission epoch of the check in *authorizedEpoch. If the
+// session has expired, it closes the connection instead, so that the client reconnects.
 func (z *reauthorizer) checkOperation(authorizedEpoch *uint64, request string, object rbac.Object) *rejection {
 	epoch, err := z.stream.session.Reauthorize(requestRequirements[request], object)
 	if epoch != 0 {

@@ -44,7 +44,8 @@ func (w *responseWriter) propagateRejection(l *core.Loop, p *publish) {
 	}
 	now := l.Now()
 	switch class := cause.retryClass(); {
-	case cause.publishRefusalReason.Kind == wire.RefusalSequenceGap, cause.publishRefusalReason.Kind == wire.RefusalUnknownProducer:
+	case cause.publishRefusalReason.Kind == wire.RefusalSequenceGap,
+		cause.publishRefusalReason.Kind == wire.RefusalUnknownProducer:
 		i := slices.IndexFunc(w.rejectedBatches, func(r rejectedBatch) bool {
 			return r.producerID == p.ProducerID && (r.shard == nil || r.shard == p.Shard) && r.expiresAt > now
 		})

@@ -38,8 +38,8 @@ type Server struct {
 	listener          *netio.Server
 	memory            *netio.Memory
 	ingressBudget     *flow.Budget // bytes in the chunks of all connections
-	largeFrameBudget  *flow.Budget // the part of ingressBytes used by frames above 64 KiB
-	hugeFrameBudget   *flow.Budget // the part of ingressBytes used by frames above 1 MiB
+	largeFrameBudget  *flow.Budget // the part of ingressBudget used by frames above 64 KiB
+	hugeFrameBudget   *flow.Budget // the part of ingressBudget used by frames above 1 MiB
 	responseBudget    *flow.Budget // bytes of read, cache and poll responses that are not yet written
 	callPayloadBudget *flow.Budget // bytes of call payloads that are not yet written
 	settleRangeBudget *flow.Budget // settle ranges that wait for their shards

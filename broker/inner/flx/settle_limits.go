@@ -8,7 +8,8 @@ import (
 // a task and about 600 bytes of memory until its shard has responded.
 
 const (
-	// maxSettleRecords limits the records that one frame names. No consumer holds more.
+	// maxSettleRecords limits the records that one settle frame may cover. It equals the most
+	// records that a consumer can hold.
 	maxSettleRecords = maxConsumerRecords
 	// maxPendingSettleRanges limits the ranges that wait for their shards in the whole broker, and
 	// maxPendingSettleRangesPerConn limits them per connection. At the limit a frame is rejected as
@@ -31,7 +32,8 @@ func (c *consumer) tooManySettlesRejection() *rejection {
 		maxSettleRecords)
 }
 
-// admit checks the size of a frame and reserves its ranges until release is called.
+// admit rejects a settle frame that covers too many records or ranges. Otherwise it reserves the
+// frame's offset ranges from the budgets of the connection and the broker until release is called.
 func (s *settleBatch) admit(settles []wire.Settle) *rejection {
 	c := s.consumer
 	records := 0
@@ -58,7 +60,7 @@ func (s *settleBatch) admit(settles []wire.Settle) *rejection {
 	return nil
 }
 
-// release returns the reservations of admit, once every shard has responded.
+// release returns the ranges that admit reserved. It is called once every shard has responded.
 func (s *settleBatch) release() {
 	if s.reservedRanges > 0 {
 		conn := s.consumer.stream.conn

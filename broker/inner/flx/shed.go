@@ -9,7 +9,7 @@ import (
 // would have to wait for memory.
 
 // nextHeader returns the header of the next frame without consuming it. It blocks until the whole
-// header is in fr.carry.
+// header is in fr.partialFrame.
 func (fr *frameReader) nextHeader() (wire.Header, error) {
 	for len(fr.partialFrame) < wire.HeaderBytes {
 		var b [wire.HeaderBytes]byte

@@ -52,7 +52,7 @@ type subscription struct {
 
 	writerPhase        atomic.Uint32 // writerOpening, writerWaiting, ...; set by writeLoop
 	writeCount         atomic.Uint64 // number of writes started; set by writeLoop
-	blockedWriteNumber atomic.Uint64 // value of writes when CheckSubscribers found a write blocked
+	blockedWriteNumber atomic.Uint64 // value of writeCount when CheckSubscribers found a write blocked
 }
 
 // A subscribeHandler starts subscriptions and cache watches. It runs on the stream's reader goroutine.
@@ -67,7 +67,8 @@ type subscribeHandler struct {
 func (h *subscribeHandler) handleSubscribe(m *wire.Subscribe) error {
 	st := h.stream
 	server := st.conn.server
-	s, rejected := st.router.resolve(&st.request.requiredPermissions, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
+	s, rejected := st.router.resolve(&st.request.requiredPermissions, nil,
+		[]byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
 	if rejected == nil {
 		rejected = checkIncarnation(s, m.Incarnation)
 	}
@@ -96,7 +97,9 @@ func (h *subscribeHandler) handleSubscribe(m *wire.Subscribe) error {
 		server.counters.subscribesRejected.Add(1)
 		return st.outbox.rejectWith(rejected)
 	}
-	sub := &subscription{conn: st.conn, shard: s.Shards[m.Shard], clientStream: st, authorizedEpoch: st.session.LastAuthorizedEpoch()}
+	sub := &subscription{
+		conn: st.conn, shard: s.Shards[m.Shard], clientStream: st, authorizedEpoch: st.session.LastAuthorizedEpoch(),
+	}
 	sub.ID = id
 	sub.QueueFrames = server.limits.Load().SubscriberQueue
 	if m.HasQueueCapacity {

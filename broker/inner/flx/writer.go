@@ -90,7 +90,8 @@ func (w *responseWriter) releaseWrittenResponses() {
 	st.outbox.ackedPublishWindow.Release(w.heldWindowCredits)
 	st.pendingRequests.release(w.reservation)
 	w.heldWindowCredits, w.reservation = 0, writeReservation{}
-	if n := cap(w.encodedResponses); n > maxIdleConsumerBufferBytes || n > maxIdleBufferBytes && st.groupHandler.consumer.Load() == nil {
+	n := cap(w.encodedResponses)
+	if n > maxIdleConsumerBufferBytes || n > maxIdleBufferBytes && st.groupHandler.consumer.Load() == nil {
 		w.encodedResponses = nil
 	}
 	w.encodedResponses = w.encodedResponses[:0]
@@ -158,10 +159,10 @@ func (w *responseWriter) releaseSendStream(err error) {
 }
 
 // onResponseQueued accounts for a response that was appended to w.encoded, and schedules its write.
-// pageBytes is the amount that the response has reserved from Server.responseBudget.
-func (w *responseWriter) onResponseQueued(pageBytes int64) {
+// reservedBytes is the amount that the response has reserved from Server.responseBudget.
+func (w *responseWriter) onResponseQueued(reservedBytes int64) {
 	w.reservation.responseCount++
-	w.reservation.responseBytes += pageBytes
+	w.reservation.responseBytes += reservedBytes
 	if w.closed { // the stream is closed, so drop the response
 		w.releaseWrittenResponses()
 		return
