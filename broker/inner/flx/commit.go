@@ -100,8 +100,8 @@ func (h *publishHandler) newCommit(
 	return p, nil
 }
 
-// admitCommit routes and validates p, and charges bytes to the tenant's quota. It sets p.rejected
-// on failure.
+// admitCommit routes and validates p, and charges the given number of bytes to the tenant's quota.
+// It sets p.rejection on failure.
 func (h *publishHandler) admitCommit(p *publish, to routeTarget, bytes int) {
 	h.admit(p, &h.stream.request.requiredPermissions, to, bytes)
 	if p.rejection == nil {

@@ -158,8 +158,8 @@ func (w *responseWriter) releaseSendStream(err error) {
 	}))
 }
 
-// onResponseQueued accounts for a response that was appended to w.encoded, and schedules its write.
-// reservedBytes is the amount that the response has reserved from Server.responseBudget.
+// onResponseQueued accounts for a response that was appended to w.encodedResponses, and schedules
+// its write. reservedBytes is the amount that the response has reserved from Server.responseBudget.
 func (w *responseWriter) onResponseQueued(reservedBytes int64) {
 	w.reservation.responseCount++
 	w.reservation.responseBytes += reservedBytes
