@@ -358,7 +358,7 @@ func (req *groupRequest) fetchRecords() {
 	response := req.buildPollResponse(records)
 	if err == nil && st.writer.tryAcquireSendStream() {
 		timeout := time.AfterFunc(pageWriteTimeout, st.send.CancelWrite)
-		err = wire.WriteGroupRecords(st.send, response)
+		err = wire.WriteGroupRecords(chargingWriter{st}, response)
 		timeout.Stop()
 		if err != nil {
 			req.ReturnClaimsOffCore()

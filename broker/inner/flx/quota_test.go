@@ -252,6 +252,32 @@ func TestDeliveryQuota(t *testing.T) {
 	}
 }
 
+// A poll response counts towards the delivery quota, whether the event loop writes it or, because
+// it is large, a goroutine does.
+func TestPollResponsesAreChargedToDeliveryQuota(t *testing.T) {
+	for name, size := range map[string]int{"small": maxOnLoopPollBytes / 4, "large": 8 * maxOnLoopPollBytes} {
+		t.Run(name, func(t *testing.T) {
+			f, p := startGroups(t, fixtureOptions{})
+			p.publish(strings.Repeat("x", size))
+			f.setQuota(rbac.Quota{DeliverBytesPerSec: 1 << 30})
+			k := p.openAuthenticated()
+			k.send(&wire.GroupPoll{GroupScope: groupScope(), MaxRecords: 1, RequestID: 9})
+			if m, ok := k.readMessage().(*wire.GroupRecords); !ok || len(m.Records) != 1 {
+				t.Fatalf("poll response %#v, want one record", m)
+			}
+			charged := int64(0)
+			waitFor(t, "the response to be charged", func() bool {
+				// The reader charges earlier responses when it has handled another request.
+				k.send(&wire.PublishWidth{Scope: scopeOf("updates")})
+				f.service.MeasureUsage()
+				_, _, used := f.service.Quota("t1")
+				charged += used.DeliverBytesPerSec
+				return charged >= int64(size)
+			})
+		})
+	}
+}
+
 // A tenant at its storage quota cannot publish to durable streams until data is trimmed.
 func TestStorageQuota(t *testing.T) {
 	f := startServer(t, fixtureOptions{log: true})

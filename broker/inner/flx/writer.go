@@ -146,6 +146,17 @@ func (w *responseWriter) tryAcquireSendStream() bool {
 	return err == nil && <-acquired
 }
 
+// A chargingWriter writes to a stream's sending side and charges the written bytes to the tenant's
+// delivery quota. It may be used only between tryAcquireSendStream and releaseSendStream.
+type chargingWriter struct{ stream *clientStream }
+
+// Write implements io.Writer. It blocks until the transport has accepted b.
+func (w chargingWriter) Write(b []byte) (int, error) {
+	n, err := w.stream.send.Write(b)
+	w.stream.chargeResponse(n)
+	return n, err
+}
+
 // releaseSendStream returns the sending side to the loop after the caller has written one response. err
 // is the result of that write.
 func (w *responseWriter) releaseSendStream(err error) {
