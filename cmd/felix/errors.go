@@ -161,6 +161,11 @@ func explainClientError(err error) *userError {
 	case errors.Is(err, client.ErrNotFound):
 		p.exitCode = exitNotFound
 		p.hint = fmt.Sprintf("`felix %s ls`, or `felix %[1]s create %s`", resourceKind(clientErr), clientErr.Stream)
+		// Unlike the REST API, FLX1 has no reason code for a missing tenant or namespace.
+		if strings.Contains(clientErr.Message, "namespace not found") ||
+			strings.Contains(clientErr.Message, "tenant not found") {
+			p.hint = hintCheckNamespace
+		}
 	case errors.Is(err, client.ErrUnauthenticated):
 		p.exitCode, p.summary, p.hint = exitDenied, "authentication failed", hintProvideCredential
 	case errors.Is(err, client.ErrForbidden):

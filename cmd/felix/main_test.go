@@ -236,6 +236,16 @@ func TestStreamCreateCreatesNamespace(t *testing.T) {
 	}
 }
 
+func TestPublishToMissingNamespaceSuggestsCheckingFlags(t *testing.T) {
+	f := newFixture(t, broker.Config{AutoCreate: broker.Off})
+	for _, flag := range []string{"--namespace", "--tenant"} {
+		code, _, stderr := runCommand(t.Context(), f.environ, "", flag, "none", "pub", "orders", "hello")
+		if code != exitNotFound || !strings.Contains(stderr, hintCheckNamespace) {
+			t.Errorf("%s none: exit code %d, %q", flag, code, stderr)
+		}
+	}
+}
+
 // TestFindsLocalBroker checks that the discovery file is used, and that the environment and flags
 // override it.
 func TestFindsLocalBroker(t *testing.T) {
