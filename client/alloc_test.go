@@ -24,7 +24,7 @@ func TestAllocations(t *testing.T) {
 	data := make([]byte, 256)
 	// packed batches n publishes to shard 0 into one frame, except for the first, which the writer
 	// may already have taken.
-	l, io := p.topic.shardQueues(4)[0], ios[0]
+	l, io := p.target.shardQueues(4)[0], ios[0]
 	packed := func(n int, start func()) {
 		io.gate.Lock()
 		start()
@@ -140,7 +140,7 @@ func offlineSubscription(c *Client, perFrame int) *Subscription {
 		e.Records = record.Append(e.Records, make([]byte, 256))
 	}
 	frame := wire.AppendEvents(nil, &e)
-	s := &Subscription{client: c, topic: c.streamTopic("default", "orders"), stream: "orders", batches: make(chan *eventBatch, maxBufferedEventBatches), positions: make([]Offset, 1)}
+	s := &Subscription{client: c, target: c.getStreamState("default", "orders"), stream: "orders", batches: make(chan *eventBatch, maxBufferedEventBatches), positions: make([]Offset, 1)}
 	s.ctx, s.cancel = context.WithCancelCause(context.Background())
 	x := &shardSubscription{sub: s}
 	s.shards = []*shardSubscription{x}

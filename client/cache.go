@@ -190,18 +190,18 @@ func (k *Cache) wireKey(key string) wire.CacheKey {
 	return wire.CacheKey{CacheScope: k.wireScope(), Key: key}
 }
 
-// getTopic validates the name of the cache and returns its routing state.
-func (k *Cache) getTopic() (*topic, error) {
+// getCacheState validates the name of the cache and returns its routing state.
+func (k *Cache) getCacheState() (*streamOrCache, error) {
 	if err := record.CheckName("cache", k.name); err != nil {
 		return nil, invalidf("cache", k.name, "%v", err)
 	}
-	return k.client.getTopic(topicKey{k.client.config.namespace, k.name, true}), nil
+	return k.client.getStreamOrCache(streamOrCacheKey{k.client.config.namespace, k.name, true}), nil
 }
 
 // sendCacheRequest sends q to the owner of key's shard, with retries, and returns a response of
 // type T.
 func sendCacheRequest[T wire.Message](k *Cache, ctx context.Context, key string, q request) (response T, err error) {
-	q.topic, err = k.getTopic()
+	q.target, err = k.getCacheState()
 	if err != nil {
 		return response, err
 	}

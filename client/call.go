@@ -50,7 +50,7 @@ func (c *Client) Request(ctx context.Context, stream string, data []byte) ([]byt
 	if len(data) > wire.MaxCallBytes {
 		return nil, invalidf(op, stream, "request has %d bytes; the maximum is %d", len(data), wire.MaxCallBytes)
 	}
-	t := c.streamTopic(c.config.namespace, stream)
+	t := c.getStreamState(c.config.namespace, stream)
 	var retries retryState
 	for {
 		reply, err := t.callOnce(ctx, data)
@@ -101,7 +101,7 @@ func (c *Client) Serve(ctx context.Context, stream string, handler func(context.
 	}
 	v.handlerSlots = make(chan struct{}, v.concurrency)
 	defer v.streamClosers.Wait()
-	t := c.streamTopic(c.config.namespace, stream)
+	t := c.getStreamState(c.config.namespace, stream)
 	var retries retryState
 	for {
 		start := c.elapsed()
@@ -133,7 +133,7 @@ type callServer struct {
 // serveOnce registers the server with the broker and handles requests over one connection. It
 // returns the reason why requests stopped arriving. Requests that were already received are still
 // completed in the background.
-func (srv *callServer) serveOnce(ctx context.Context, c *Client, t *topic) error {
+func (srv *callServer) serveOnce(ctx context.Context, c *Client, t *streamOrCache) error {
 	ctx, cancel := c.withCloseCancel(ctx)
 	defer cancel()
 	b, err := t.brokerForCalls(ctx)
@@ -238,9 +238,9 @@ func (srv *callServer) handleRequest(s *requestStream, f *wire.Call) {
 	s.sendOneWay(&response)
 }
 
-// brokerForCalls returns the owner of the topic's shard 0, which routes the topic's request-reply
+// brokerForCalls returns the owner of the stream's shard 0, which routes the stream's request-reply
 // calls.
-func (t *topic) brokerForCalls(ctx context.Context) (*remoteBroker, error) {
+func (t *streamOrCache) brokerForCalls(ctx context.Context) (*remoteBroker, error) {
 	r, err := t.getRoute(ctx, "route")
 	if err != nil {
 		return nil, err
@@ -249,7 +249,7 @@ func (t *topic) brokerForCalls(ctx context.Context) (*remoteBroker, error) {
 }
 
 // callOnce sends a request without retrying and waits for the reply.
-func (t *topic) callOnce(ctx context.Context, data []byte) ([]byte, error) {
+func (t *streamOrCache) callOnce(ctx context.Context, data []byte) ([]byte, error) {
 	const op = "request"
 	ctx, cancel := t.client.withCloseCancel(ctx)
 	defer cancel()
@@ -292,7 +292,7 @@ func newCallEncoder(f *wire.Call) requestEncoder {
 }
 
 // decodeCallResult converts the reply to a call into a payload or an error.
-func decodeCallResult(s *requestStream, a reply, op string, t *topic) ([]byte, error) {
+func decodeCallResult(s *requestStream, a reply, op string, t *streamOrCache) ([]byte, error) {
 	name := t.scope.Stream
 	switch f := a.call; {
 	case f == nil:

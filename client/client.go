@@ -32,8 +32,8 @@ type Client struct {
 	cancelCalls context.CancelFunc
 	closed      chan struct{} // closed when shutdown has finished
 
-	entryBroker *remoteBroker // resolves routes, and serves shards whose owner is unreachable
-	topics      atomic.Pointer[map[topicKey]*topic]
+	entryBroker      *remoteBroker // resolves routes, and serves shards whose owner is unreachable
+	streamsAndCaches atomic.Pointer[map[streamOrCacheKey]*streamOrCache]
 
 	// retryNoServerUntil is the time on the client clock until which ErrNoServer is retried,
 	// because servers may be reconnecting.
@@ -113,7 +113,7 @@ func newClient(config config) *Client {
 	c.callCtx, c.cancelCalls = context.WithCancel(c.ctx)
 	c.closing = c.callCtx.Done()
 	c.pin = new(clusterPin)
-	c.topics.Store(&map[topicKey]*topic{})
+	c.streamsAndCaches.Store(&map[streamOrCacheKey]*streamOrCache{})
 	c.entryBroker = newRemoteBroker(c, "")
 	return c
 }
@@ -146,7 +146,7 @@ func (c *Client) maintenanceLoop() {
 			c.updateTopology(m)
 			cancel()
 		}
-		for _, t := range *c.topics.Load() {
+		for _, t := range *c.streamsAndCaches.Load() {
 			if t.recentlyUsed.Swap(false) {
 				ctx, cancel := context.WithTimeout(c.ctx, routeRefreshInterval)
 				// On failure, keep the old route.
@@ -269,9 +269,9 @@ func (c *Client) shutdown(ctx, ackCtx context.Context) error {
 		return nil
 	}
 	defer close(c.closed)
-	topics := slices.Collect(maps.Values(*c.topics.Load()))
+	streamsAndCaches := slices.Collect(maps.Values(*c.streamsAndCaches.Load()))
 	// Wait before stopping anything, because retries and new streams need a running client.
-	waitForPublishes(ackCtx, topics)
+	waitForPublishes(ackCtx, streamsAndCaches)
 	c.mu.Lock()
 	c.spawnDisabled = true
 	subs := slices.Collect(maps.Keys(c.subscriptions))
@@ -280,12 +280,12 @@ func (c *Client) shutdown(ctx, ackCtx context.Context) error {
 	for _, s := range subs {
 		s.stop(closedError("subscribe", s.stream))
 	}
-	for _, t := range topics {
+	for _, t := range streamsAndCaches {
 		for _, l := range t.shardQueues(0) {
 			l.failWaiters(outcomeUnknownError("publish", t.scope.Stream, ErrClosed))
 		}
 	}
-	waitForPublishes(ctx, topics)
+	waitForPublishes(ctx, streamsAndCaches)
 	var streams []*publishStream
 	for _, b := range c.brokers() {
 		for _, s := range b.publishHolders {
@@ -314,9 +314,9 @@ func (c *Client) shutdown(ctx, ackCtx context.Context) error {
 	return err
 }
 
-// waitForPublishes blocks until the topics have no pending publishes or ctx ends.
-func waitForPublishes(ctx context.Context, topics []*topic) {
-	for _, t := range topics {
+// waitForPublishes blocks until the given streams have no pending publishes or ctx ends.
+func waitForPublishes(ctx context.Context, streamsAndCaches []*streamOrCache) {
+	for _, t := range streamsAndCaches {
 		// This amount exceeds the budget, so it is granted only when the budget is unused.
 		const all = math.MaxInt32
 		if t.bufferBudget.Reserve(ctx, all) == nil {

@@ -157,7 +157,7 @@ func (c *conn) recordTopology(m wire.Message) {
 
 // refreshRouteAfterForward refreshes the route, at a limited rate, after a broker has reported that
 // it forwarded a publish to another broker.
-func (t *topic) refreshRouteAfterForward() {
+func (t *streamOrCache) refreshRouteAfterForward() {
 	now, last := int64(t.client.elapsed()), t.lastRouteRefreshAfterForward.Load()
 	if (last == 0 || now-last > int64(stallCheckInterval)) && t.lastRouteRefreshAfterForward.CompareAndSwap(last, now) {
 		t.routeFetch.startOrJoin(t.client, t.fetchRoute)

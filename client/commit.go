@@ -102,7 +102,7 @@ func (c *Client) writeToShard(ctx context.Context, s wire.Scope, q *request) (re
 	if err := record.CheckName("stream", s.Stream); err != nil {
 		return response, false, invalidf("publish", s.Stream, "%v", err)
 	}
-	q.topic = c.streamTopic(s.Namespace, s.Stream)
+	q.target = c.getStreamState(s.Namespace, s.Stream)
 	if s.Incarnation != 0 {
 		q.requiredFeatures |= wire.FeatureIncarnations
 	}
@@ -112,7 +112,7 @@ func (c *Client) writeToShard(ctx context.Context, s wire.Scope, q *request) (re
 	case *wire.CommitOK:
 		if m.HasShard && m.Shard != q.shard {
 			// The stream was recreated with another number of shards since the route was fetched.
-			q.topic.route.Store(nil)
+			q.target.route.Store(nil)
 			response.Shard = m.Shard
 		}
 		response.Offset = m.Offset
@@ -146,7 +146,7 @@ func (c *Client) StateGet(ctx context.Context, stream, entity, key string) (Stat
 	}
 	m := &wire.StateGet{Scope: c.wireScope(stream), EntityKey: []byte(entity), Key: key}
 	v, err := sendRequest[*wire.StateValue](c, ctx, &request{
-		message: m, requestID: &m.RequestID, topic: c.streamTopic(m.Namespace, stream), key: entity, hasKey: true,
+		message: m, requestID: &m.RequestID, target: c.getStreamState(m.Namespace, stream), key: entity, hasKey: true,
 		requiredFeatures: wire.FeatureAtomicCommit, retryMode: retryIdempotent,
 	})
 	if err != nil {

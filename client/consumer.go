@@ -27,7 +27,7 @@ type consumerStream struct {
 
 	// Group.mu guards the following fields.
 	receivedBytes        int64 // total size of the records received
-	windowBytes          int64 // most recent limit sent with wire.SettleWindow
+	windowBytes          int64 // most recent limit sent with wire.SettleSetPrefetchLimit
 	hasWindow            bool
 	needsFlush           bool              // frames were added since the last flush
 	closed               bool              // wire.SettleClose was sent, and nothing may follow it
@@ -401,7 +401,7 @@ func (g *Group) consumeLoop() {
 // openStream opens a consumer stream and resends the settles that have no response. It also renews
 // all open leases, which transfers them to the new stream.
 func (g *Group) openStream(op string) (*consumerStream, error) {
-	t := g.getTopic()
+	t := g.getStreamState()
 	r, err := t.getRoute(g.ctx, op)
 	if err != nil {
 		return nil, err

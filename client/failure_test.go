@@ -328,7 +328,7 @@ func testCloseEndsCalls(t *testing.T, b *fakeBroker) {
 	go func() { _, err := c.StreamInfo(ctx, "orders"); question <- err }()
 	<-asked
 	eventually(t, "two publishes wait", func() bool {
-		return p.topic.bufferBudget.WaiterCount() == 2
+		return p.target.bufferBudget.WaiterCount() == 2
 	})
 	closed := make(chan error, 1)
 	go func() { closed <- c.Close() }()
@@ -447,7 +447,7 @@ func TestNotFoundRetry(t *testing.T) {
 	check(t, err)
 	asked.Store(0)
 	b.set(func() { delete(b.streams, "orders") })
-	c.streamTopic("default", "orders").route.Store(nil)
+	c.getStreamState("default", "orders").route.Store(nil)
 	_, err = c.Subscribe(within(t), "orders")
 	check(t, err)
 }

@@ -290,7 +290,9 @@ func (g *Group) spawn(f func()) {
 	}
 }
 
-func (g *Group) getTopic() *topic { return g.client.streamTopic(g.client.config.namespace, g.stream) }
+func (g *Group) getStreamState() *streamOrCache {
+	return g.client.getStreamState(g.client.config.namespace, g.stream)
+}
 
 func (g *Group) wireScope(shard uint32) wire.GroupScope {
 	return wire.GroupScope{Scope: g.client.wireScope(g.stream), Shard: shard, Group: g.name}
@@ -298,7 +300,7 @@ func (g *Group) wireScope(shard uint32) wire.GroupScope {
 
 func (g *Group) newRequest(m wire.Message, id *uint64, shard uint32, required wire.Features, mode retryMode) *request {
 	return &request{
-		message: m, requestID: id, topic: g.getTopic(), shard: shard,
+		message: m, requestID: id, target: g.getStreamState(), shard: shard,
 		requiredFeatures: wire.FeatureConsumerGroup | required, retryMode: mode,
 	}
 }

@@ -114,7 +114,7 @@ func (g *Group) Delete(ctx context.Context) error {
 func requestAllShards[T wire.Message](g *Group, ctx context.Context, kind string, required wire.Features, mode retryMode) (
 	[]T, error,
 ) {
-	r, err := g.client.freshRoute(ctx, g.getTopic(), "group")
+	r, err := g.client.freshRoute(ctx, g.getStreamState(), "group")
 	if err != nil {
 		return nil, err
 	}
@@ -164,7 +164,7 @@ func (g *Group) seek(ctx context.Context, ifNew bool, options []SubscribeOption)
 	if err := errors.Join(problems...); err != nil {
 		return invalidf(op, g.stream, "%v", err)
 	}
-	r, err := g.client.freshRoute(ctx, g.getTopic(), op)
+	r, err := g.client.freshRoute(ctx, g.getStreamState(), op)
 	if err != nil {
 		return err
 	}

@@ -29,7 +29,7 @@ var _ idempotentMessage = (*wire.CachePut)(nil)
 // sendIdempotent sends an idempotent write and retries it until the broker responds or the retry
 // policy gives up.
 func (q *request) sendIdempotent(c *Client, ctx context.Context) (wire.Message, error) {
-	t := q.topic
+	t := q.target
 	select {
 	case t.idempotentWriteSlots <- struct{}{}:
 		defer func() { <-t.idempotentWriteSlots }()
@@ -68,7 +68,7 @@ func (q *request) sendIdempotent(c *Client, ctx context.Context) (wire.Message, 
 // fails if an earlier attempt may have been applied, because the broker could not deduplicate the
 // write under a different producer ID.
 func (q *request) assignProducer() error {
-	t := q.topic
+	t := q.target
 	switch {
 	case q.idempotencyKey == nil, q.idempotencyKey.HasSequence && q.producerShard == q.shard:
 		return nil

@@ -10,8 +10,8 @@ package client
 //
 // # Terms
 //
-//	topic             the client's state for one stream or cache: route, shard queues, buffer budget
-//	route             the shard count of a topic and the owner of each shard
+//	streamOrCache     the client's state for one stream or cache: route, shard queues, buffer budget
+//	route             the shard count of a stream or cache and the owner of each shard
 //	owner             the broker, or the core of a broker, that leads a shard
 //	entry broker      the broker that the client reached through a seed address; it resolves routes
 //	                  and serves the shards whose owner is unknown or unreachable
@@ -22,7 +22,7 @@ package client
 // # The path of a publish
 //
 //	caller   options -> message (on the stack) -> route (cached, refreshed every 5 s)
-//	         -> reserve bytes in the topic's budget -> append to the newest frame of the shard queue
+//	         -> reserve bytes in the stream's budget -> append to the newest frame of the shard queue
 //	writer   takes one frame from each shard queue in round-robin order, assigns its sequence
 //	         number and request ID, and sends all collected frames in one write
 //	reader   parses all acks of one read -> shard queues -> completes the publishes
@@ -118,7 +118,7 @@ package client
 //
 // # Limits
 //
-//	per topic           16 MiB of unacknowledged records; further publishes block
+//	per stream or cache 16 MiB of unacknowledged records; further publishes block
 //	                    1,024 idempotent writes in flight; further writes block
 //	per shard queue     64 frames in flight, which is the broker's deduplication window
 //	per frame           1,024 records and 32 KiB, or a single larger publish of up to 16 MiB
@@ -129,7 +129,7 @@ package client
 //	per subscription    16 buffered reads of 4 KiB to 1 MiB (or one larger frame) each, then backpressure
 //	per connection      32 concurrent queries, each on its own control stream; 4 idle streams are kept
 //	per dial attempt    6 s; after 1 s the entry broker serves the shards of an unresponsive owner
-//	cached              4,096 topics, 1,024 owner addresses, 64 addresses from Dial, 15 advertised seeds
+//	cached              4,096 routes, 1,024 owner addresses, 64 addresses from Dial, 15 advertised seeds
 //
 // # Design decisions
 //

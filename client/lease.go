@@ -286,8 +286,8 @@ func (g *Group) freeQueuedBytes(h *groupDelivery) {
 }
 
 // updatePrefetchWindow sends the broker a new limit on the bytes that it may deliver
-// (wire.SettleWindow). To save frames, it sends the limit only if it has shrunk, or has grown by at
-// least half of PrefetchBytes.
+// (wire.SettleSetPrefetchLimit). To save frames, it sends the limit only if it has shrunk, or has
+// grown by at least half of PrefetchBytes.
 func (g *Group) updatePrefetchWindow() {
 	cs := g.activeStream
 	if cs == nil {
@@ -302,5 +302,5 @@ func (g *Group) updatePrefetchWindow() {
 	}
 	cs.hasWindow = true
 	cs.windowBytes = window
-	g.enqueueSettle(&settleRequest{op: wire.SettleWindow, opArgument: uint64(window)})
+	g.enqueueSettle(&settleRequest{op: wire.SettleSetPrefetchLimit, opArgument: uint64(window)})
 }

@@ -222,15 +222,15 @@ func (c *Client) Publish(ctx context.Context, stream string, data []byte, opts .
 // or does not fit into a frame of 16 MiB.
 func (c *Client) PublishBatch(ctx context.Context, stream string, batch [][]byte, opts ...PublishOption) (Ack, error) {
 	var o publishOptions
-	t, err := c.resolvePublishTopic(stream, &o, opts)
+	t, err := c.resolvePublishTarget(stream, &o, opts)
 	if err != nil {
 		return Ack{}, err
 	}
 	return c.publishAndWait(ctx, t, &publishInput{records: batch, publishOptions: o})
 }
 
-// resolvePublishTopic applies opts to o, validates the stream name and returns the stream's topic.
-func (c *Client) resolvePublishTopic(stream string, o *publishOptions, opts []PublishOption) (*topic, error) {
+// resolvePublishTarget applies opts to o, validates the stream name and returns the stream's state.
+func (c *Client) resolvePublishTarget(stream string, o *publishOptions, opts []PublishOption) (*streamOrCache, error) {
 	o.namespace = c.config.namespace
 	if err := o.apply(stream, opts); err != nil {
 		return nil, err
@@ -238,12 +238,12 @@ func (c *Client) resolvePublishTopic(stream string, o *publishOptions, opts []Pu
 	if err := record.CheckName("stream", stream); err != nil {
 		return nil, invalidf("publish", stream, "%v", err)
 	}
-	return c.streamTopic(o.namespace, stream), nil
+	return c.getStreamState(o.namespace, stream), nil
 }
 
 // publishAndWait enqueues m and blocks until it completes or ctx ends. It reroutes m if the
 // stream's shard count has changed.
-func (c *Client) publishAndWait(ctx context.Context, t *topic, m *publishInput) (Ack, error) {
+func (c *Client) publishAndWait(ctx context.Context, t *streamOrCache, m *publishInput) (Ack, error) {
 	var retries retryState
 	for {
 		p := c.newPendingPublish()
@@ -287,9 +287,9 @@ func (c *Client) publishAndWait(ctx context.Context, t *topic, m *publishInput) 
 }
 
 // enqueuePublish selects the shard for m, adds m to that shard's queue and returns the queue. It
-// blocks until the route is known and the topic's buffer has space. After an error, m is never
+// blocks until the route is known and the stream's buffer has space. After an error, m is never
 // sent.
-func (t *topic) enqueuePublish(ctx context.Context, m *publishInput, p *pendingPublish) (*shardQueue, error) {
+func (t *streamOrCache) enqueuePublish(ctx context.Context, m *publishInput, p *pendingPublish) (*shardQueue, error) {
 	c, stream := t.client, t.scope.Stream
 	bytes := m.encodedBytes()
 	switch maxBytes := wire.MaxFrameBytes - maxPublishHeaderBytes - len(t.concatenatedNames); {
@@ -386,7 +386,7 @@ func (c *Client) completePublish(p *pendingPublish, ack Ack, err error) {
 // a client share its connections.
 type Publisher struct {
 	client  *Client
-	topic   *topic
+	target  *streamOrCache
 	options publishOptions
 	closed  atomic.Bool
 
@@ -406,19 +406,19 @@ type Publisher struct {
 // publisher or the client after use.
 func (c *Client) Publisher(stream string, opts ...PublishOption) (*Publisher, error) {
 	var o publishOptions
-	t, err := c.resolvePublishTopic(stream, &o, opts)
+	t, err := c.resolvePublishTarget(stream, &o, opts)
 	if err != nil {
 		return nil, err
 	}
 	return &Publisher{
-		client: c, topic: t, options: o, epochDrained: make(chan struct{}, 1), flushLock: make(chan struct{}, 1),
+		client: c, target: t, options: o, epochDrained: make(chan struct{}, 1), flushLock: make(chan struct{}, 1),
 	}, nil
 }
 
 // applyOptions applies the publisher's options and then opts to m. It fails if the publisher is
 // closed.
 func (p *Publisher) applyOptions(m *publishInput, opts []PublishOption) error {
-	stream := p.topic.scope.Stream
+	stream := p.target.scope.Stream
 	m.publishOptions = p.options
 	if err := m.apply(stream, opts); err != nil {
 		return err
@@ -443,7 +443,7 @@ func (p *Publisher) PublishBatch(ctx context.Context, batch [][]byte, opts ...Pu
 	if err := p.applyOptions(&m, opts); err != nil {
 		return Ack{}, err
 	}
-	return p.client.publishAndWait(ctx, p.topic, &m)
+	return p.client.publishAndWait(ctx, p.target, &m)
 }
 
 // PublishAsync publishes one record without waiting for the acknowledgement. data is copied before
@@ -482,7 +482,7 @@ func (p *Publisher) startPublish(ctx context.Context, m *publishInput, done func
 	pending.callback = done
 	pending.flushEpoch = p.flushEpoch.Load()
 	p.inFlight[pending.flushEpoch&1].Add(1)
-	q, err := p.topic.enqueuePublish(ctx, m, pending)
+	q, err := p.target.enqueuePublish(ctx, m, pending)
 	switch {
 	case err != nil:
 		p.client.completePublish(pending, Ack{}, err)
@@ -531,14 +531,14 @@ func (p *Publisher) saveFirstError(err error) {
 // error if NoAck publishes may have been lost. If the context ends first, the error matches both
 // the context's error and ErrOutcomeUnknown.
 func (p *Publisher) Flush(ctx context.Context) error {
-	stream := p.topic.scope.Stream
+	stream := p.target.scope.Stream
 	select {
 	case p.flushLock <- struct{}{}:
 		defer func() { <-p.flushLock }()
 	case <-ctx.Done():
 		return outcomeUnknownError("flush", stream, context.Cause(ctx))
 	}
-	for _, q := range p.topic.shardQueues(0) {
+	for _, q := range p.target.shardQueues(0) {
 		if q.hasUnconfirmedNoAck() {
 			m := publishInput{
 				isFlushMarker:  true,

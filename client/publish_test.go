@@ -222,7 +222,7 @@ func (c lateContext) Done() <-chan struct{} { return c.done() }
 func TestPublishEndsWithContext(t *testing.T) {
 	c, _ := offline()
 	defer c.Close()
-	reservedBytes := c.streamTopic("default", "orders").bufferBudget
+	reservedBytes := c.getStreamState("default", "orders").bufferBudget
 	ended := make(chan struct{})
 	close(ended)
 	ctx := lateContext{t.Context(), func() <-chan struct{} {

@@ -192,7 +192,7 @@ func TestPublishBlocksOnFullBuffer(t *testing.T) {
 	go func() { waiting <- <-start(short, p, data) }()
 	waits := func(n int) func() bool {
 		return func() bool {
-			return p.topic.bufferBudget.WaiterCount() == n
+			return p.target.bufferBudget.WaiterCount() == n
 		}
 	}
 	eventually(t, "a publish waits", waits(1))
@@ -219,7 +219,7 @@ func TestPublishBlocksOnFullBuffer(t *testing.T) {
 	if got := b.published.Load(); got != 6+more {
 		t.Errorf("%d records stored", got)
 	}
-	eventually(t, "nothing is held", func() bool { return p.topic.bufferBudget.Held() == 0 })
+	eventually(t, "nothing is held", func() bool { return p.target.bufferBudget.Held() == 0 })
 }
 
 // A NoAck publish returns without waiting for the broker.

@@ -23,7 +23,7 @@ const (
 	maxFrameRecords = 1024
 	// maxPooledFrameBytes is the largest buffer capacity with which a frame returns to the pool.
 	maxPooledFrameBytes = 1 << 20
-	// publishOverheadBytes is charged to the topic's budget for each publish, in addition to its
+	// publishOverheadBytes is charged to the stream's budget for each publish, in addition to its
 	// records. It is an upper bound for the bookkeeping in a frame.
 	publishOverheadBytes = 64
 	// maxPublishHeaderBytes is the maximum size of a publish frame before its records, excluding the
@@ -50,7 +50,7 @@ type publishFrame struct {
 	publishes     []framedPublish // in record order; empty for NoAck frames
 	buf           []byte
 	recordsPos    int   // index in buf of the first record
-	reservedBytes int64 // bytes reserved in the topic's budget
+	reservedBytes int64 // bytes reserved in the stream's budget
 
 	producerID, sequence uint64 // as last sent; 0 if unsent or not idempotent
 	inFlight             bool   // written and not yet acknowledged
@@ -78,7 +78,7 @@ type framedPublish struct {
 // newFrame returns an empty, pooled frame that is configured for m and has space for bytes of
 // records.
 func (c *Client) newFrame(q *shardQueue, m *publishInput, r *route, bytes int) *publishFrame {
-	head := maxPublishHeaderBytes + len(q.topic.concatenatedNames)
+	head := maxPublishHeaderBytes + len(q.target.concatenatedNames)
 	pool := &c.framePool
 	if bytes > maxFrameBytes {
 		pool = &c.largeFramePool
@@ -100,7 +100,7 @@ func (c *Client) newFrame(q *shardQueue, m *publishInput, r *route, bytes int) *
 
 // release drops a reference to f. The last reference returns f to the pool.
 func (f *publishFrame) release() {
-	c := f.queue.topic.client
+	c := f.queue.target.client
 	if f.refs.Add(-1) > 0 || cap(f.buf) > maxPooledFrameBytes {
 		return
 	}
@@ -153,7 +153,7 @@ func (f *publishFrame) removePublish(i int) {
 // encode writes the head with the given request ID and returns the encoded frame, which points into
 // f.buf.
 func (f *publishFrame) encode(requestID uint64) []byte {
-	t := f.queue.topic
+	t := f.queue.target
 	w := wire.Publish{
 		Flags:  wire.FlagPublishBatch | wire.FlagPublishShard,
 		Tenant: t.tenant, Namespace: t.namespace, Stream: t.stream, Count: f.recordCount,
@@ -176,13 +176,13 @@ func (f *publishFrame) encode(requestID uint64) []byte {
 // complete reports the frame's result to each of its publishes, and releases its budget reservation
 // and the queue's reference.
 func (f *publishFrame) complete() {
-	topic := f.queue.topic
+	target := f.queue.target
 	ack := Ack{Offset: f.baseOffset, HasOffset: f.hasOffset, Shard: f.queue.shard}
 	for _, u := range f.publishes {
-		topic.client.completePublish(u.pending, ack, f.err)
+		target.client.completePublish(u.pending, ack, f.err)
 		ack.Offset += Offset(u.recordCount)
 	}
-	topic.bufferBudget.Release(f.reservedBytes)
+	target.bufferBudget.Release(f.reservedBytes)
 	f.release()
 }
 
@@ -625,7 +625,7 @@ func (s *publishStream) dispatchResults() (err error) {
 	for i := range s.parsedResults {
 		a := &s.parsedResults[i]
 		if a.forwarded {
-			a.frame.queue.topic.refreshRouteAfterForward()
+			a.frame.queue.target.refreshRouteAfterForward()
 		}
 		a.frame.queue.handleResult(a.frame, a)
 		a.frame = nil

@@ -19,8 +19,8 @@ import (
 // A request is a message for the owner of a shard, with its routing and retry state.
 type request struct {
 	message          wire.Message
-	requestID        *uint64 // points to the request ID field of message
-	topic            *topic  // target stream or cache
+	requestID        *uint64        // points to the request ID field of message
+	target           *streamOrCache // target stream or cache
 	shard            uint32
 	key              string // selects the shard if keyed is set
 	hasKey           bool
@@ -42,15 +42,15 @@ func sendRequest[T wire.Message](c *Client, ctx context.Context, q *request) (T,
 		q.idempotencyKey = m.Idempotency()
 		q.requiredFeatures |= wire.FeatureIdempotentWrites
 		m, err := q.sendIdempotent(c, ctx)
-		return expectResponse[T](q.op, q.topic.scope.Stream, m, err)
+		return expectResponse[T](q.op, q.target.scope.Stream, m, err)
 	}
-	m, err := retryLoop(c, ctx, q.retryMode, q.op, q.topic.scope.Stream, q.sendOnce)
-	return expectResponse[T](q.op, q.topic.scope.Stream, m, err)
+	m, err := retryLoop(c, ctx, q.retryMode, q.op, q.target.scope.Stream, q.sendOnce)
+	return expectResponse[T](q.op, q.target.scope.Stream, m, err)
 }
 
 // sendOnce routes q to the owner of its shard and makes a single attempt.
 func (q *request) sendOnce(ctx context.Context) (wire.Message, error) {
-	t := q.topic
+	t := q.target
 	if ctx.Err() != nil || t.client.callCtx.Err() != nil {
 		return nil, t.client.canceledError(ctx, q.op, t.scope.Stream)
 	}
@@ -83,7 +83,7 @@ func (q *request) sendOnce(ctx context.Context) (wire.Message, error) {
 
 // roundTrip sends q on s and waits for the response. An error response is returned as an *Error.
 func (q *request) roundTrip(ctx context.Context, s *requestStream) (wire.Message, error) {
-	name := q.topic.scope.Stream
+	name := q.target.scope.Stream
 	response, err := s.startRequest(ctx, func(b []byte, id uint64) ([]byte, error) {
 		*q.requestID = id
 		return wire.AppendRequest(b, q.message)

@@ -28,8 +28,8 @@ import (
 //  3. After a failure the queue is inactive, and writes nothing until no frame is in flight.
 //  4. At most maxFramesInFlight frames are in flight.
 type shardQueue struct {
-	topic *topic
-	shard uint32
+	target *streamOrCache
+	shard  uint32
 
 	// mu guards all following fields. Unlock it with unlockAndNotify if frames may have
 	// completed.
@@ -60,9 +60,9 @@ type shardQueue struct {
 // sequence numbers that the broker remembers per producer for deduplication.
 const maxFramesInFlight = 64
 
-// shardQueues returns the topic's shard queues, indexed by shard, after creating queues until there
+// shardQueues returns the stream's shard queues, indexed by shard, after creating queues until there
 // are at least n. The caller must not modify the slice.
-func (t *topic) shardQueues(n uint32) []*shardQueue {
+func (t *streamOrCache) shardQueues(n uint32) []*shardQueue {
 	if queues := t.queues.Load(); queues != nil && len(*queues) >= int(n) {
 		return *queues
 	}
@@ -73,7 +73,7 @@ func (t *topic) shardQueues(n uint32) []*shardQueue {
 		queues = append(queues, *known...)
 	}
 	for len(queues) < int(n) {
-		queues = append(queues, &shardQueue{topic: t, shard: uint32(len(queues))})
+		queues = append(queues, &shardQueue{target: t, shard: uint32(len(queues))})
 	}
 	t.queues.Store(&queues)
 	return queues
@@ -95,7 +95,7 @@ func (q *shardQueue) addPublish(
 		if existingFrameOnly {
 			return false
 		}
-		f = q.topic.client.newFrame(q, m, r, bytes)
+		f = q.target.client.newFrame(q, m, r, bytes)
 		if m.guarantee == noAck {
 			q.noAckFramesQueued++
 		}
@@ -158,13 +158,13 @@ func (q *shardQueue) scheduleWrite() {
 	if q.active || q.connecting || q.framesInFlight > 0 || len(q.frames) == 0 {
 		return
 	}
-	c := q.topic.client
+	c := q.target.client
 	if s, _ := q.currentStream(); s != nil && q.retryAt <= c.elapsed() && q.activate(s) {
 		return
 	}
 	q.connecting = c.spawn(q.connectLoop)
 	if !q.connecting {
-		q.retryOrFailAll(closedError("publish", q.topic.scope.Stream))
+		q.retryOrFailAll(closedError("publish", q.target.scope.Stream))
 	}
 }
 
@@ -179,11 +179,11 @@ func (q *shardQueue) deactivate() { q.active, q.scheduled = false, false }
 // currentStream returns the publish stream that the cached route assigns to the shard, or nil if
 // none has been opened. known is false if there is no cached route.
 func (q *shardQueue) currentStream() (s *publishStream, known bool) {
-	r := q.topic.route.Load()
+	r := q.target.route.Load()
 	if r == nil {
 		return nil, false
 	}
-	return r.holderForShard(q.topic.client, q.shard).stream.Load(), true
+	return r.holderForShard(q.target.client, q.shard).stream.Load(), true
 }
 
 // activate starts sending on s from the oldest frame, with a new producer ID if necessary. It
@@ -220,7 +220,7 @@ func (q *shardQueue) activate(s *publishStream) bool {
 // if it is nil, nothing is saved. The caller must hold q.mu.
 func (q *shardQueue) recordNoAckLoss(cause *Error) {
 	if cause != nil && q.noAckFramesWritten != q.noAckFramesConfirmed {
-		q.noAckErr = outcomeUnknownError("flush", q.topic.scope.Stream, cause)
+		q.noAckErr = outcomeUnknownError("flush", q.target.scope.Stream, cause)
 		q.noAckFramesConfirmed = q.noAckFramesWritten
 	}
 }
@@ -231,7 +231,7 @@ var errProducerStateLost = errors.New(
 // connectLoop looks for a publish stream, with backoff, until the queue is active or all its frames
 // have failed.
 func (q *shardQueue) connectLoop() {
-	c, stream := q.topic.client, q.topic.scope.Stream
+	c, stream := q.target.client, q.target.scope.Stream
 	q.mu.Lock()
 	defer q.unlockAndNotify()
 	for q.connecting {
@@ -255,7 +255,7 @@ func (q *shardQueue) connectLoop() {
 // findStream returns the publish stream that serves the shard. It fetches the route and opens the
 // stream if necessary.
 func (q *shardQueue) findStream(ctx context.Context) (*publishStream, error) {
-	r, err := q.topic.getRoute(ctx, "publish")
+	r, err := q.target.getRoute(ctx, "publish")
 	if err != nil {
 		return nil, err
 	}
@@ -265,7 +265,7 @@ func (q *shardQueue) findStream(ctx context.Context) (*publishStream, error) {
 			Message: fmt.Sprintf("the shard count of the stream has changed to %d", r.shardCount),
 		}
 	}
-	return r.holderForShard(q.topic.client, q.shard).getStream(ctx)
+	return r.holderForShard(q.target.client, q.shard).getStream(ctx)
 }
 
 // nextFrame returns the next frame to write on s, or nil if no frame can be written now. It assigns
@@ -364,9 +364,9 @@ func (q *shardQueue) retryOrFailAll(e *Error) {
 // retryOrFail keeps f for another attempt after failure e, or fails f if the retry policy gives up.
 // The caller must hold q.mu, and the queue must be inactive.
 func (q *shardQueue) retryOrFail(f *publishFrame, e *Error) {
-	c := q.topic.client
+	c := q.target.client
 	if e.Retry != RetryAfter {
-		q.topic.route.Store(nil)
+		q.target.route.Store(nil)
 	}
 	if f.storedFramesAtLastFailure != q.storedFrames {
 		// The shard is making progress, so earlier rejections do not count towards the limit.
@@ -391,7 +391,7 @@ var retryModeByGuarantee = [...]retryMode{
 // have been stored. It reclaims the frame's sequence number if possible, and otherwise requests a
 // new producer ID. The caller must hold q.mu.
 func (q *shardQueue) failFrame(f *publishFrame, e *Error) {
-	e = e.withOp("publish", q.topic.scope.Stream)
+	e = e.withOp("publish", q.target.scope.Stream)
 	if f.retries.maybeApplied && e.Retry != RetryOutcomeUnknown {
 		unknown := *e
 		unknown.Retry = RetryOutcomeUnknown // an earlier attempt may have been applied
@@ -433,7 +433,7 @@ func (q *shardQueue) cancelPublish(ctx context.Context, p *pendingPublish) error
 		}
 		if i := slices.IndexFunc(f.publishes, func(u framedPublish) bool { return u.pending == p }); i >= 0 {
 			f.removePublish(i)
-			e := contextError("publish", q.topic.scope.Stream, ctx)
+			e := contextError("publish", q.target.scope.Stream, ctx)
 			if f.lastErr != nil {
 				e.Message += "; last attempt: " + f.lastErr.Error()
 			}
@@ -455,7 +455,7 @@ func (q *shardQueue) failWaiters(err error) {
 	}
 	q.mu.Unlock()
 	for _, u := range publishes {
-		q.topic.client.completePublish(u.pending, Ack{}, err)
+		q.target.client.completePublish(u.pending, Ack{}, err)
 	}
 }
 

@@ -377,7 +377,7 @@ func TestUnsentPublishIsCanceled(t *testing.T) {
 	gaveUp, cancel := context.WithCancel(ctx)
 	results := make(chan error, 10)
 	var under []<-chan outcome
-	l := p.topic.shardQueues(1)[0]
+	l := p.target.shardQueues(1)[0]
 	gathered := func() int {
 		l.mu.Lock()
 		defer l.mu.Unlock()
@@ -468,7 +468,7 @@ func TestRejectedPublishesApplyBackpressure(t *testing.T) {
 		}
 	})
 	eventually(t, "publishes to wait for room", func() bool {
-		return p.topic.bufferBudget.WaiterCount() > 0
+		return p.target.bufferBudget.WaiterCount() > 0
 	})
 	if got := begun.Load(); got > reservedBytes/size {
 		t.Errorf("%d publishes were taken, %d have room", got, reservedBytes/size)

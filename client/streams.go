@@ -14,27 +14,27 @@ import (
 	"felix/wal/record"
 )
 
-// maxTopics limits the streams and caches whose routes are cached. At the limit, topics that were
-// not used recently are evicted, and their routes are fetched again on the next use.
-const maxTopics = 4096
+// maxCachedRoutes limits the streams and caches whose routes are cached. At the limit, entries that
+// were not used recently are evicted, and their routes are fetched again on the next use.
+const maxCachedRoutes = 4096
 
 const (
-	// routeRefreshInterval is how often the shard count and shard owners of topics in use are
-	// refreshed.
+	// routeRefreshInterval is how often the shard count and shard owners of streams and caches in use
+	// are refreshed.
 	routeRefreshInterval = 5 * time.Second
 	// shardOwnersTimeout limits the wait for the shard_owners response. Without that response, the
 	// entry broker serves all shards.
 	shardOwnersTimeout = time.Second
 )
 
-// A topicKey identifies a stream or cache within the client's tenant.
-type topicKey struct {
+// A streamOrCacheKey identifies a stream or cache within the client's tenant.
+type streamOrCacheKey struct {
 	namespace, stream string
 	isCache           bool
 }
 
-// A topic is the client's state for one stream or cache. It is safe for concurrent use.
-type topic struct {
+// A streamOrCache is the client's state for one stream or cache. It is safe for concurrent use.
+type streamOrCache struct {
 	lastRouteRefreshAfterForward atomic.Int64 // on the client clock; see refreshRouteAfterForward
 
 	client                    *Client
@@ -48,7 +48,7 @@ type topic struct {
 	queues            atomic.Pointer[[]*shardQueue] // indexed by shard; replaced under mu
 	roundRobinCounter atomic.Uint32                 // modulo the shard count, the shard for records without a key
 	bufferBudget      *flow.Budget                  // limits the bytes of unacknowledged publishes
-	recentlyUsed      atomic.Bool                   // set if the topic was used since the last refresh
+	recentlyUsed      atomic.Bool                   // set if the stream or cache was used since the last refresh
 
 	idempotentWriteSlots chan struct{} // semaphore that limits in-flight idempotent writes
 
@@ -70,45 +70,45 @@ type route struct {
 	holderByShard []*publishStreamHolder
 }
 
-// streamTopic returns the topic of a stream, creating it if necessary.
-func (c *Client) streamTopic(namespace, stream string) *topic {
-	return c.getTopic(topicKey{namespace: namespace, stream: stream})
+// getStreamState returns the client's state for a stream, creating it if necessary.
+func (c *Client) getStreamState(namespace, stream string) *streamOrCache {
+	return c.getStreamOrCache(streamOrCacheKey{namespace: namespace, stream: stream})
 }
 
-// getTopic returns the topic for key, creating it if necessary. The map is copied on write, so
-// lookups take no lock.
-func (c *Client) getTopic(key topicKey) *topic {
-	if t := (*c.topics.Load())[key]; t != nil {
+// getStreamOrCache returns the state for key, creating it if necessary. The map is copied on write,
+// so lookups take no lock.
+func (c *Client) getStreamOrCache(key streamOrCacheKey) *streamOrCache {
+	if t := (*c.streamsAndCaches.Load())[key]; t != nil {
 		return t
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	known := *c.topics.Load()
+	known := *c.streamsAndCaches.Load()
 	if t := known[key]; t != nil {
 		return t
 	}
 	scope := wire.Scope{TenantID: c.config.tenant, Namespace: key.namespace, Stream: key.stream}
-	t := &topic{
+	t := &streamOrCache{
 		client: c, isCache: key.isCache, scope: scope, bufferBudget: flow.NewBudget(c.config.maxBufferedBytes),
 		tenant: []byte(scope.TenantID), namespace: []byte(key.namespace), stream: []byte(key.stream),
 		idempotentWriteSlots: make(chan struct{}, maxIdempotentWrites), idleProducers: make(map[uint32][]wire.IdempotencyKey),
 	}
 	t.concatenatedNames = scope.TenantID + key.namespace + key.stream
-	grown := make(map[topicKey]*topic, len(known)+1)
+	grown := make(map[streamOrCacheKey]*streamOrCache, len(known)+1)
 	for k, v := range known {
-		if len(known) < maxTopics || v.recentlyUsed.Load() || v.bufferBudget.Held() > 0 {
+		if len(known) < maxCachedRoutes || v.recentlyUsed.Load() || v.bufferBudget.Held() > 0 {
 			grown[k] = v
 		}
 	}
-	if len(grown) >= maxTopics {
-		maps.DeleteFunc(grown, func(_ topicKey, t *topic) bool { return t.bufferBudget.Held() == 0 })
+	if len(grown) >= maxCachedRoutes {
+		maps.DeleteFunc(grown, func(_ streamOrCacheKey, t *streamOrCache) bool { return t.bufferBudget.Held() == 0 })
 	}
 	grown[key] = t
-	c.topics.Store(&grown)
+	c.streamsAndCaches.Store(&grown)
 	return t
 }
 
-func (t *topic) markUsed() {
+func (t *streamOrCache) markUsed() {
 	if !t.recentlyUsed.Load() {
 		t.recentlyUsed.Store(true)
 	}
@@ -116,14 +116,14 @@ func (t *topic) markUsed() {
 
 // invalidateRoutes discards all cached routes.
 func (c *Client) invalidateRoutes() {
-	for _, t := range *c.topics.Load() {
+	for _, t := range *c.streamsAndCaches.Load() {
 		t.route.Store(nil)
 	}
 }
 
 // getRoute returns the cached route, or makes one attempt to fetch it. op is the operation name for
 // errors.
-func (t *topic) getRoute(ctx context.Context, op string) (*route, error) {
+func (t *streamOrCache) getRoute(ctx context.Context, op string) (*route, error) {
 	t.markUsed()
 	if r := t.route.Load(); r != nil {
 		return r, nil
@@ -132,7 +132,7 @@ func (t *topic) getRoute(ctx context.Context, op string) (*route, error) {
 }
 
 // connForShard returns a connection to the broker that serves the shard.
-func (t *topic) connForShard(ctx context.Context, op string, shard uint32) (*conn, error) {
+func (t *streamOrCache) connForShard(ctx context.Context, op string, shard uint32) (*conn, error) {
 	r, err := t.getRoute(ctx, op)
 	if err != nil {
 		return nil, err
@@ -143,8 +143,8 @@ func (t *topic) connForShard(ctx context.Context, op string, shard uint32) (*con
 	return r.holderForShard(t.client, shard).broker.getConn(ctx)
 }
 
-// routeWithRetry is like topic.getRoute, but retries according to the retry policy.
-func (c *Client) routeWithRetry(ctx context.Context, t *topic, op string) (*route, error) {
+// routeWithRetry is like streamOrCache.getRoute, but retries according to the retry policy.
+func (c *Client) routeWithRetry(ctx context.Context, t *streamOrCache, op string) (*route, error) {
 	if r := t.route.Load(); r != nil {
 		t.markUsed()
 		return r, nil
@@ -156,7 +156,7 @@ func (c *Client) routeWithRetry(ctx context.Context, t *topic, op string) (*rout
 
 // freshRoute is like routeWithRetry, but bypasses the cache. Operations that must cover every shard
 // use it, because the stream or cache may have been recreated with a different shard count.
-func (c *Client) freshRoute(ctx context.Context, t *topic, op string) (*route, error) {
+func (c *Client) freshRoute(ctx context.Context, t *streamOrCache, op string) (*route, error) {
 	t.markUsed()
 	return retry(c, ctx, retryIdempotent, op, t.scope.Stream, func(ctx context.Context) (*route, error) {
 		return t.routeFetch.startOrJoin(c, t.fetchRoute).wait(ctx, c, op, t.scope.Stream)
@@ -177,7 +177,7 @@ func (r *route) checkPositions(op, name string, positions map[uint32]Offset) err
 
 // fetchRoute requests the shard count and the shard owners from the entry broker and caches the
 // route. It must run through t.routeFetch.
-func (t *topic) fetchRoute() (*route, error) {
+func (t *streamOrCache) fetchRoute() (*route, error) {
 	const op = "route"
 	c, name := t.client, t.scope.Stream
 	ctx, cancel := context.WithTimeout(c.ctx, c.config.RetryTimeout)
@@ -278,7 +278,7 @@ type ShardOwner = wire.ShardOwner
 // not exist.
 func (c *Client) StreamInfo(ctx context.Context, stream string) (StreamInfo, error) {
 	const op = "stream info"
-	t := c.streamTopic(c.config.namespace, stream)
+	t := c.getStreamState(c.config.namespace, stream)
 	return retry(c, ctx, retryIdempotent, op, stream, func(ctx context.Context) (StreamInfo, error) {
 		r, err := t.routeFetch.startOrJoin(c, t.fetchRoute).wait(ctx, c, op, stream)
 		if err != nil {
@@ -435,7 +435,7 @@ func (c *Client) queryShardOwner(ctx context.Context, op, stream string, shard u
 	if err := record.CheckName("stream", stream); err != nil {
 		return nil, invalidf(op, stream, "%v", err)
 	}
-	t := c.streamTopic(c.config.namespace, stream)
+	t := c.getStreamState(c.config.namespace, stream)
 	return retry(c, ctx, retryIdempotent, op, stream, func(ctx context.Context) (wire.Message, error) {
 		conn, err := t.connForShard(ctx, op, shard)
 		if err != nil {

@@ -449,7 +449,7 @@ func TestEventStreamEnds(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := newClient(defaultConfig())
-			x := &shardSubscription{sub: &Subscription{client: c, topic: c.streamTopic("default", "orders"), stream: "orders"}}
+			x := &shardSubscription{sub: &Subscription{client: c, target: c.getStreamState("default", "orders"), stream: "orders"}}
 			x.sub.shards = []*shardSubscription{x}
 			f := feedFrom(x.sub, bytes.NewReader(wire.AppendMessage(nil, tt.last)))
 			check(t, f.fillBuffer())

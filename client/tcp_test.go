@@ -278,7 +278,7 @@ func TestFailoverFromSilentBroker(t *testing.T) {
 	l := newTCPLink(t, b.addr(), "127.0.0.1:0")
 	c := l.dial(b)
 	c.config.dialTimeout = 200 * time.Millisecond
-	_, err := c.routeWithRetry(within(t), c.streamTopic("default", "orders"), "publish")
+	_, err := c.routeWithRetry(within(t), c.getStreamState("default", "orders"), "publish")
 	check(t, err)
 	l.stalled.Add(1)
 	defer l.stalled.Done()

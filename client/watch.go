@@ -67,7 +67,7 @@ const watchOp = "cache watch"
 // watch implements Watch. It returns nil if yield returns false, and otherwise the error that ended
 // the watch.
 func (k *Cache) watch(ctx context.Context, o WatchOptions, yield func(Change, error) bool) error {
-	t, err := k.getTopic()
+	t, err := k.getCacheState()
 	switch {
 	case err != nil:
 		return err
@@ -100,7 +100,7 @@ func (k *Cache) watch(ctx context.Context, o WatchOptions, yield func(Change, er
 	allStarted := make(chan struct{}) // closed when starting reaches 0
 	syncing := make(map[uint32]bool)  // shards whose values are being delivered
 	for shard := first; shard < end; shard++ {
-		x := &watchedShard{cache: k, topic: t, options: o, shard: shard, inSnapshot: o.Retained, events: arrived,
+		x := &watchedShard{cache: k, target: t, options: o, shard: shard, inSnapshot: o.Retained, events: arrived,
 			shardCount: r.shardCount, allShardsStarted: allStarted}
 		x.nextOffset, x.hasNextOffset = o.From[shard]
 		if o.From != nil && !x.hasNextOffset {
@@ -171,7 +171,7 @@ type watchEvent struct {
 // A watchedShard is the state of one shard of a watch. Its goroutine owns it.
 type watchedShard struct {
 	cache            *Cache
-	topic            *topic
+	target           *streamOrCache
 	options          WatchOptions
 	shard            uint32
 	events           chan<- watchEvent
@@ -237,7 +237,7 @@ var errHistoryGone = errors.New("the broker no longer has the changes needed to 
 // watchOnce starts the watch on the shard's owner and delivers changes until it is interrupted. It
 // returns the reason.
 func (w *watchedShard) watchOnce(ctx context.Context) error {
-	t, name := w.topic, w.cache.name
+	t, name := w.target, w.cache.name
 	conn, err := t.connForShard(ctx, watchOp, w.shard)
 	if w.acceptedByBroker && errors.Is(err, ErrInvalid) {
 		return recreatedError(watchOp, name, "the cache was recreated without shard %d; watch again", w.shard)

@@ -24,12 +24,12 @@ type checkpointShard struct {
 
 // A checkpointSlot is the location of a snapshot slot's latest value in a checkpoint.
 type checkpointSlot struct {
-	shard        uint64
-	slot         uint8
-	dirIndex     uint16 // position in the group's directory
-	segmentEpoch uint64
-	groupPos     int64
-	offset       record.Offset
+	shard             uint64
+	snapshotSlotIndex uint8
+	dirIndex          uint16 // position in the group's directory
+	segmentEpoch      uint64
+	groupPos          int64
+	offset            record.Offset
 }
 
 const (
@@ -62,7 +62,7 @@ func appendCheckpoint(dst []byte, c *checkpoint) []byte {
 		dst = le.AppendUint64(dst, uint64(r.groupPos))
 		dst = le.AppendUint64(dst, uint64(r.offset))
 		dst = le.AppendUint16(dst, r.dirIndex)
-		dst = append(dst, r.slot, 0, 0, 0, 0, 0)
+		dst = append(dst, r.snapshotSlotIndex, 0, 0, 0, 0, 0)
 	}
 	return append(dst, c.replicaState...)
 }
@@ -103,7 +103,7 @@ func parseCheckpoint(p []byte, c *checkpoint) error {
 		}
 		c.slots = append(c.slots, checkpointSlot{shard: le.Uint64(p), segmentEpoch: le.Uint64(p[8:]),
 			groupPos: int64(le.Uint64(p[16:])), offset: record.Offset(le.Uint64(p[24:])),
-			dirIndex: le.Uint16(p[32:]), slot: p[34]})
+			dirIndex: le.Uint16(p[32:]), snapshotSlotIndex: p[34]})
 		p = p[checkpointSlotSize:]
 	}
 	c.replicaState = append(c.replicaState, p...)

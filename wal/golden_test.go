@@ -146,7 +146,7 @@ func TestGoldenCheckpoint(t *testing.T) {
 	want := checkpoint{
 		shards:        []checkpointShard{{id: 1, start: 2, end: 3, lastAppendMicros: 4}},
 		segmentEpochs: []uint64{5, 6},
-		slots:         []checkpointSlot{{shard: 1, slot: 7, dirIndex: 8, segmentEpoch: 6, groupPos: 3 * blockSize, offset: 9}},
+		slots:         []checkpointSlot{{shard: 1, snapshotSlotIndex: 7, dirIndex: 8, segmentEpoch: 6, groupPos: 3 * blockSize, offset: 9}},
 		replicaState:  []byte("replica state"),
 	}
 	var got checkpoint

@@ -417,7 +417,7 @@ func (x *index) applyCheckpoint(c *checkpoint, lookup func(epoch uint64) *segmen
 	for i := range c.slots {
 		r := &c.slots[i]
 		s := x.ensureShard(r.shard)
-		s.slots = append(s.slots, slotLocation{slot: r.slot, dirIndex: r.dirIndex, seg: lookup(r.segmentEpoch),
+		s.slots = append(s.slots, slotLocation{slot: r.snapshotSlotIndex, dirIndex: r.dirIndex, seg: lookup(r.segmentEpoch),
 			groupPos: r.groupPos, offset: r.offset})
 	}
 }
@@ -433,7 +433,7 @@ func (x *index) buildCheckpoint() *checkpoint {
 			if r.seg != nil {
 				c.slots = append(c.slots, checkpointSlot{id, r.slot, r.dirIndex, r.seg.epoch, r.groupPos, r.offset})
 			} else if x.replicaID != 0 { // missing here, but another replica has it
-				c.slots = append(c.slots, checkpointSlot{shard: id, slot: r.slot, offset: r.offset})
+				c.slots = append(c.slots, checkpointSlot{shard: id, snapshotSlotIndex: r.slot, offset: r.offset})
 			}
 		}
 	}

@@ -184,7 +184,7 @@ func (x *index) liveData(s *segment) (ranges []liveRange, slots []checkpointSlot
 		}
 		for _, r := range sh.slots {
 			if r.seg == s {
-				slots = append(slots, checkpointSlot{shard: id, slot: r.slot})
+				slots = append(slots, checkpointSlot{shard: id, snapshotSlotIndex: r.slot})
 			}
 		}
 	}
@@ -210,12 +210,12 @@ func (l *Lane) moveLiveBatches(s *segment) error {
 		}
 	}
 	for _, r := range slots {
-		value, offset, ok, err := l.ReadSnapshotSlotOffCore(r.shard, r.slot)
+		value, offset, ok, err := l.ReadSnapshotSlotOffCore(r.shard, r.snapshotSlotIndex)
 		if err != nil {
 			return err
 		}
 		if ok {
-			b := Batch{Kind: KindSnapshotSlot, Slot: r.slot, Shard: r.shard, Base: offset, Records: value,
+			b := Batch{Kind: KindSnapshotSlot, Slot: r.snapshotSlotIndex, Shard: r.shard, Base: offset, Records: value,
 				Time: l.now().UnixMicro()}
 			if err := m.add(&b); err != nil {
 				return err

@@ -121,9 +121,12 @@ func (r *recovery) findCorruptTailHeader(expectedPos groupPosition) error {
 	return nil
 }
 
-// reportUncertainTail sets Recovered.UncertainTail if a replica's log may have been longer than it
-// is now. It also restores the term and vote from the END file and the discarded groups. endKnown
-// is true if no group can have followed the last group with a readable header.
+// reportUncertainTail sets Recovered.UncertainTail if the replica may have lost entries from the
+// end of its log. It also restores the term and vote from the END file and from the headers of the
+// discarded commit groups.
+//
+// endKnown is true if recovery has established that nothing was written after the last readable
+// commit group header. If it is false, the number of lost entries is unknown.
 func (r *recovery) reportUncertainTail(endKnown bool) error {
 	r.restoreVote(r.endRecord.term, r.endRecord.vote)
 	limit := r.endRecord.lostTailLimit

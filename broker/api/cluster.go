@@ -71,7 +71,7 @@ const (
 	ReplicaCatchingUp  = "catching_up" // the replica is fetching records that it is missing
 	ReplicaUncertain   = "uncertain"   // the replica may have lost entries that it acknowledged
 	ReplicaStalled     = "stalled"     // the replica is missing records and cannot fetch them
-	ReplicaFull        = "full"        // the replica's disk is full
+	ReplicaDiskFull    = "full"        // the replica's disk is full
 	ReplicaFailed      = "failed"      // the replica has stopped after an error, or is being replaced
 	ReplicaUnreachable = "unreachable" // the replica's node is unreachable
 )

@@ -70,10 +70,10 @@ const (
 
 	// The following operations concern the consumer, not records. Their only argument is Settle.From.
 
-	// SettleWindow limits prefetching: the broker starts a delivery only while the event frames of
-	// this stream have carried fewer than From bytes of records (Events.Records). Before the first
-	// window there is no limit.
-	SettleWindow SettleOp = 7
+	// SettleSetPrefetchLimit limits prefetching: the broker starts a delivery only while the event
+	// frames of this stream have carried fewer than From bytes of records (Events.Records). Before
+	// the first window there is no limit.
+	SettleSetPrefetchLimit SettleOp = 7
 	// SettleLeave returns the unstarted records that are still leased to member From, an earlier
 	// stream of this consumer. The consumer sends it after it has extended every lease that it
 	// knows of, at most once per stream.

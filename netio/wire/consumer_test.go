@@ -9,7 +9,7 @@ import (
 func TestConsumerFrames(t *testing.T) {
 	settles := []Settle{
 		{Op: SettleAck, Shard: 3, DeliveryID: 1 << 60, From: 1 << 50, RecordCount: 64, Resent: true},
-		{Op: SettleWindow, From: 1 << 24},
+		{Op: SettleSetPrefetchLimit, From: 1 << 24},
 		{Op: SettleNack, DeliveryID: 1, RecordCount: 1, DelayMillis: 1<<32 - 1},
 	}
 	frame := AppendSettles(nil, 9, settles)

@@ -30,7 +30,7 @@ func TestExtensionFramesMatchGolden(t *testing.T) {
 		"settles": &settleFrame{done: 9, settles: []Settle{
 			{Op: SettleAck, Resent: true, Shard: 2, DeliveryID: 3, From: 4, RecordCount: 5, DelayMillis: 6},
 			{Op: SettleNack}, {Op: SettleDeadLetter}, {Op: SettleExtend}, {Op: SettleStart},
-			{Op: SettleRelease}, {Op: SettleWindow}, {Op: SettleLeave}, {Op: SettleClose},
+			{Op: SettleRelease}, {Op: SettleSetPrefetchLimit}, {Op: SettleLeave}, {Op: SettleClose},
 		}},
 		"consumer_delivery": &ConsumerHeader{DeliveryID: 1, Sequence: 2, Shard: 3, Attempts: 4, Redelivered: true},
 		"consumer_response": &ConsumerHeader{SettledFrames: 5},

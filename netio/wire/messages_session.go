@@ -179,7 +179,8 @@ func (m *Extension) encodeOrDecode(f *fieldCodec) {
 	f.optionalRawJSONField("body", &m.Body)
 }
 
-// Unsupported returns the response to m for a peer that offered FeatureUnsupported.
+// Unsupported builds the response that tells the sender that the extension requested by m is not
+// supported. Send it only to a peer that offered FeatureUnsupported.
 func (m *Extension) Unsupported() *Unsupported {
 	return &Unsupported{
 		RequestType:  TypeExtension,

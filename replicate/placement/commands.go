@@ -256,7 +256,7 @@ func (v *View) CancelMove(id uint64) (*Step, error) {
 	if i < 0 {
 		return rejectf("%s is not moving, so there is nothing to cancel", lane.Name())
 	}
-	reason := v.cancelReplica(&lane, &lane.Replicas[i])
+	reason := v.cancelReplicaAddition(&lane, &lane.Replicas[i])
 	return laneStep(lane, reason), nil
 }
 

@@ -120,7 +120,7 @@ func (v *View) finishMembershipChange(lane *Lane) string {
 			c.Role = RoleLearner
 		}
 	}
-	return v.cancelReplica(lane, &lane.Replicas[stuck])
+	return v.cancelReplicaAddition(lane, &lane.Replicas[stuck])
 }
 
 // isReplicaStuck reports whether placement should stop waiting for a replica to catch up.
@@ -130,9 +130,9 @@ func (v *View) isReplicaStuck(lane *Lane, c Replica) bool {
 		v.UnreachableFor[c.Node()] > cancelMoveAfter || v.Node(c.Node()).State == Leaving
 }
 
-// cancelReplica marks the new replica c as leaving, and returns a description of the step. If an
-// operator had pinned the lane's leadership to c's node, it also removes the pin.
-func (v *View) cancelReplica(lane *Lane, c *Replica) string {
+// cancelReplicaAddition marks the new replica c as leaving, and returns a description of the step.
+// If an operator had pinned the lane's leadership to c's node, it also removes the pin.
+func (v *View) cancelReplicaAddition(lane *Lane, c *Replica) string {
 	c.Role = RoleLeaving
 	c.Replaces = 0
 	lane.MembersRevision = v.NextRevision
@@ -157,7 +157,7 @@ func (v *View) promoteLearners(lane *Lane) string {
 		switch {
 		case c.Role != RoleLearner || keepWaiting:
 		case v.isReplicaStuck(lane, *c):
-			return v.cancelReplica(lane, c)
+			return v.cancelReplicaAddition(lane, c)
 		case !v.ReplicaStatus(lane, c.ID).InSync:
 		case c.Replaces == 0:
 			inSync = append(inSync, c)

@@ -29,7 +29,7 @@ import (
 var refreshTokenCache = shard.StreamConfig{Name: "refresh-tokens", Kind: shard.KindCache}
 
 // errBusy is wrapped by temporary errors after which nothing has changed. It maps to api.CodeBusy.
-var errBusy = errors.New("nothing was changed; try again")
+var errBusy = errors.New("the request had no effect and can be retried")
 
 // tokenHandler returns a handler that calls the issue function, responds with the new tokens and
 // records an audit event. The request body is optional.

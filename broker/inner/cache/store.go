@@ -139,15 +139,15 @@ func (s *Store) setMetadata(t *table, i int, old, updated entryMetadata) {
 	entry := s.entryAt(slot.arenaRef)
 	slot.expiresSeconds = updated.encode(entry)
 	t.trackExpiry(slot.expiresSeconds)
-	s.adjustCounts(old, len(keyOf(entry)), -1)
-	s.adjustCounts(updated, len(keyOf(entry)), 1)
+	s.adjustEntryTotals(old, len(keyOf(entry)), -1)
+	s.adjustEntryTotals(updated, len(keyOf(entry)), 1)
 }
 
 // logOverheadBytes is the approximate size of a change in the log, excluding its key and value.
 const logOverheadBytes = 24
 
-// adjustCounts adjusts the totals for adding (n is 1) or removing (n is -1) an entry.
-func (s *Store) adjustCounts(e entryMetadata, keyBytes, n int) {
+// adjustEntryTotals adjusts the totals for adding (n is 1) or removing (n is -1) an entry.
+func (s *Store) adjustEntryTotals(e entryMetadata, keyBytes, n int) {
 	switch {
 	case e.flags&(flagAbsent|flagDeleted) != 0:
 	case e.flags&flagCounter != 0:
@@ -163,7 +163,7 @@ func (s *Store) adjustCounts(e entryMetadata, keyBytes, n int) {
 
 // removeKey removes the key in slot i of t and updates the counts.
 func (s *Store) removeKey(t *table, i int, old entryMetadata) {
-	s.adjustCounts(old, len(keyOf(s.entryAt(t.slots[i].arenaRef))), -1)
+	s.adjustEntryTotals(old, len(keyOf(s.entryAt(t.slots[i].arenaRef))), -1)
 	s.remove(t, i)
 }
 

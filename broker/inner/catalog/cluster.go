@@ -414,13 +414,13 @@ func RestoreStandalone(
 		st.lanes = nil
 		for _, l := range st.layout.DataLanes() {
 			st.lanes = append(st.lanes, Lane{
-				ID: l.ID, RestoredHashSeed: l.HashSeed, LostLogIDs: make([]uint64, l.OffsetGeneration),
+				ID: l.ID, HashSeedOverride: l.HashSeed, LostLogIDs: make([]uint64, l.OffsetGeneration),
 			})
 		}
 	}
 	for i := range st.lanes {
 		l := &st.lanes[i]
-		l.RestoredHashSeed = l.HashSeed()
+		l.HashSeedOverride = l.HashSeed()
 		l.LogID, err = restoreLog(l.ID, st.shardCountByLane[l.ID] > 0)
 		if err != nil {
 			return nil, err

@@ -65,7 +65,7 @@ func goldenEntries() []entry {
 		Before: json.RawMessage(`{"max_lag_seconds":60}`), After: json.RawMessage(`{"max_lag_seconds":1}`),
 	}
 	entries := []entry{
-		{Op: opSetLanes, LaneSet: []Lane{{ID: 1, LogID: 2, LostLogIDs: []uint64{3}, RestoredHashSeed: 4}}},
+		{Op: opSetLanes, LaneSet: []Lane{{ID: 1, LogID: 2, LostLogIDs: []uint64{3}, HashSeedOverride: 4}}},
 		{Op: opCreateTenant, Tenant: "t", DisplayName: "T"},
 		{Op: opCreateNamespace, Tenant: "t", Namespace: "n", DisplayName: "N"},
 		{Op: opCreateStream, Config: durable, ShardLanes: []uint64{1, 1}, Origin: shard.Origin{Incarnation: 6, BaseOffset: 7}},

@@ -21,12 +21,12 @@ const (
 const (
 	// maxTotalTextBytes limits all display names, regions and lists of settled groups together.
 	maxTotalTextBytes = 8 << 20
-	// maxAccessBytesPerTenant limits the rules, groupings, keys, issuers and denylist of one tenant,
-	// and maxTotalAccessBytes limits their total over all tenants. Revocations may exceed these limits
-	// by a quarter, so that an administrator can lock out a leaked credential even if the catalog
-	// is full.
-	maxAccessBytesPerTenant = 8 << 20
-	maxTotalAccessBytes     = 32 << 20
+	// maxAccessControlBytesPerTenant limits the rules, groupings, keys, issuers and denylist of one
+	// tenant, and maxAccessControlBytesAllTenants limits their total over all tenants. Revocations
+	// may exceed these limits by a quarter, so that an administrator can lock out a leaked credential
+	// even if the catalog is full.
+	maxAccessControlBytesPerTenant  = 8 << 20
+	maxAccessControlBytesAllTenants = 32 << 20
 )
 
 // accessChangeOverheadBytes is the most by which an access change can grow a tenant's JSON beyond
@@ -123,7 +123,7 @@ func (st *State) checkAccessStateSize(t *tenant, c *rbac.Change) error {
 	if c.Remove || c.DenySubject == "*" || c.Quota != nil || c.SigningKeyGeneration != nil {
 		return nil // these changes add at most a few numbers to a tenant
 	}
-	tenantLimit, totalLimit := maxAccessBytesPerTenant, maxTotalAccessBytes
+	tenantLimit, totalLimit := maxAccessControlBytesPerTenant, maxAccessControlBytesAllTenants
 	replacesKey := c.Key != nil && t.accessOrEmpty().APIKeys[c.Key.Name].Name != ""
 	if c.DenySubject != "" || c.TokenReplay != nil || replacesKey {
 		tenantLimit += tenantLimit / 4

@@ -122,7 +122,7 @@ func TestRemovedDenylistEntriesDoNotFillATenant(t *testing.T) {
 		access.Apply(&rbac.Change{DenySubject: subject}, 2*i+1)
 		access.Apply(&rbac.Change{DenySubject: subject, Remove: true}, 2*i+2)
 	}
-	if size := len(mustMarshalJSON(access)); size > maxAccessBytesPerTenant/4 {
+	if size := len(mustMarshalJSON(access)); size > maxAccessControlBytesPerTenant/4 {
 		t.Errorf("removed denylist entries take %d bytes", size)
 	}
 }

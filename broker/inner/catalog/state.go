@@ -39,13 +39,13 @@ type Lane struct {
 	// for an unknown ID. The number of losses determines the range of offsets that the lane's
 	// shards use.
 	LostLogIDs []uint64 `json:"lost_log_ids,omitempty"`
-	// RestoredHashSeed preserves the hash seed of a lane that was restored from a backup under a
-	// new LogID. It is zero for other lanes.
-	RestoredHashSeed uint64 `json:"restored_hash_seed,omitempty"`
+	// HashSeedOverride is the hash seed to use instead of LogID. It preserves the seed of a lane
+	// that was restored from a backup under a new LogID, and is zero for other lanes.
+	HashSeedOverride uint64 `json:"restored_hash_seed,omitempty"`
 }
 
 // HashSeed returns the seed of the hash functions that the lane's state machines use.
-func (l Lane) HashSeed() uint64 { return cmp.Or(l.RestoredHashSeed, l.LogID) }
+func (l Lane) HashSeed() uint64 { return cmp.Or(l.HashSeedOverride, l.LogID) }
 
 // A State is the metadata that results from applying journal entries in revision order. It does no
 // I/O and takes no part in opening streams, so all brokers that apply the same entries reach the

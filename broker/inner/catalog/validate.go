@@ -144,11 +144,12 @@ func checkSettings(cfg *shard.StreamConfig, settings shard.Settings) error {
 	if r.SettledGroups != "" {
 		groups := strings.Split(r.SettledGroups, ",")
 		if !durable {
-			reject("retention settled is %q, but an in-memory stream has no consumer groups; "+
+			reject("the retention setting \"settled\" is %q, but an in-memory stream has no consumer groups; "+
 				"omit it, or create a durable stream", r.SettledGroups)
 		}
 		if len(groups) > maxRetentionGroups {
-			reject("retention settled names %d groups; use at most %d", len(groups), maxRetentionGroups)
+			reject("the retention setting \"settled\" lists %d consumer groups; list at most %d",
+				len(groups), maxRetentionGroups)
 			groups = groups[:maxRetentionGroups] // limits the length of the error
 		}
 		for _, name := range groups {

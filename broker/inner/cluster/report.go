@@ -115,7 +115,7 @@ func ReportLane(v *placement.View, lane *placement.Lane) api.LaneReport {
 		case status.Failure != "" || lane.ReplicaOn(c.Node()).ID != c.ID:
 			replica.State = api.ReplicaFailed
 		case status.DiskFull:
-			replica.State, stalled = api.ReplicaFull, true
+			replica.State, stalled = api.ReplicaDiskFull, true
 		case status.RepairStalled:
 			replica.State, stalled = api.ReplicaStalled, true
 		case status.TailUncertain:

@@ -238,9 +238,11 @@ func (h *callHandler) handleServe(f *callFrame) *rejection {
 	case r != nil && r.serveRequestID == f.ID && f.Limit == 0:
 		r.postToPoolLoop(func(l *core.Loop) { r.leavePool(l, nil) })
 		return nil
-	case r != nil || f.Limit == 0:
-		return invalidRequest("invalid serve frame: a client stream can register only once, " +
-			"with a limit of at least 1")
+	case r != nil:
+		return invalidRequest("invalid serve frame: this client stream is already registered as a responder; " +
+			"open another client stream")
+	case f.Limit == 0:
+		return invalidRequest("invalid serve frame: the limit on concurrent calls is 0; it must be at least 1")
 	}
 	if rejected := st.messageHandler.checkRequestRate(); rejected != nil {
 		return rejected

@@ -61,18 +61,20 @@ type Limits struct {
 	// address. -1 means no limit. See netio.Conn.Authenticate for the definition of a client.
 	Connections, ConnectionsPerIP int
 	// UnauthenticatedPerIP and Unauthenticated limit the connections that have no authenticated
-	// stream, per source address and in total.
+	// client stream, per source address and in total.
 	UnauthenticatedPerIP, Unauthenticated int
 	// HandshakesPerSecond is the handshake rate per listening core above which clients must validate
 	// their address with a QUIC Retry. Validated clients are exempt. -1 means no limit.
 	HandshakesPerSecond int
-	// AuthTimeout is how long a connection has to authenticate its first stream. -1 means no limit.
+	// AuthTimeout is how long a connection has to authenticate its first client stream. -1 means no
+	// limit.
 	AuthTimeout time.Duration
-	// PreauthFrameBytes is the largest frame payload on an unauthenticated stream.
+	// PreauthFrameBytes is the largest frame payload on an unauthenticated client stream.
 	PreauthFrameBytes int
-	// PreauthStreams limits the unauthenticated streams of a connection that are read concurrently.
+	// PreauthStreams limits how many unauthenticated client streams of a connection are read
+	// concurrently.
 	PreauthStreams int
-	// FrameBytes is the largest frame payload on an authenticated stream.
+	// FrameBytes is the largest frame payload on an authenticated client stream.
 	FrameBytes int
 	// Subscriptions limits the subscriptions and cache watches of a connection.
 	Subscriptions int
@@ -87,14 +89,15 @@ type Limits struct {
 	// SubscriberQueue is the default capacity of a subscriber's queue in frames, and
 	// SubscriberQueueMax is the largest capacity that a client may request.
 	SubscriberQueue, SubscriberQueueMax int
-	// ResponseTimeout is how long a write of responses may block before the stream is reset. The
-	// published clients time out by themselves within the default.
+	// ResponseTimeout is how long the broker waits for a client to accept response data before it
+	// resets the client stream. The default is long enough that the published Python and Rust
+	// clients reach their own timeouts first.
 	ResponseTimeout time.Duration
 	// FrameTimeout is how long the rest of a partly received frame may take to arrive, plus one
-	// second per 64 KiB of the frame. While other streams wait for the frame's memory, its stream
-	// is also ended if it sends less than 64 KiB per second for 5 s.
+	// second per 64 KiB of the frame. While other client streams wait for the frame's memory, its
+	// client stream is also ended if it sends less than 64 KiB per second for 5 s.
 	FrameTimeout time.Duration
-	// QueueWait limits the total time that an acknowledged publish waits for a slot and for
+	// QueueWait limits the total time that a publish that requests an ack waits for a slot and for
 	// capacity at its shard.
 	QueueWait time.Duration
 	// AckWait is how long a request waits for its shard's response. It must be longer than the time
@@ -102,14 +105,15 @@ type Limits struct {
 	AckWait time.Duration
 	// ReadRecords limits the records in a stream_read response.
 	ReadRecords int
-	// PublishWindow limits the acknowledged publishes of a stream that await a response. With -1
-	// the broker does not advertise pipelining, but still enforces the default window.
+	// PublishWindow limits how many publishes on one client stream may be waiting for their acks.
+	// With -1 the broker does not advertise pipelining to clients, but still enforces the default
+	// limit.
 	PublishWindow int
-	// UnackedWindow limits the unacknowledged publishes in flight on a stream.
+	// UnackedWindow limits the fire-and-forget publishes in flight on a client stream.
 	UnackedWindow int
-	// ShedUnacked drops and counts unacknowledged publishes that would have to wait for a slot, for
-	// memory or for their tenant's quota. By default their stream waits, and the transport's flow
-	// control slows the publisher down.
+	// ShedUnacked makes the broker drop and count fire-and-forget publishes that would have to wait
+	// for a slot, for memory or for their tenant's quota. By default their client stream waits, and
+	// the transport's flow control slows the publisher down.
 	ShedUnacked bool
 	// ConnectionBytes and IngressBytes limit the memory for received publishes, per connection and
 	// in total. Frames above 64 KiB may use a quarter of IngressBytes, and frames above 1 MiB
@@ -117,9 +121,10 @@ type Limits struct {
 	ConnectionBytes, IngressBytes int64
 	// Slots limits the publish frames in flight per core.
 	Slots int
-	// Streams and UniStreams limit the open bidirectional and unidirectional streams of a connection.
+	// Streams and UniStreams limit the open bidirectional and unidirectional client streams of a
+	// connection.
 	Streams, UniStreams int
-	// The initial and maximum receive windows of a stream and of a connection, in bytes.
+	// The initial and maximum receive windows of a client stream and of a connection, in bytes.
 	InitialStreamWindow, InitialConnectionWindow, MaxStreamWindow, MaxConnectionWindow int
 }
 

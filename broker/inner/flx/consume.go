@@ -467,8 +467,8 @@ var settleOps = [...]shard.GroupOp{
 }
 
 // settleControls holds the operations of a settleBatch that configure the consumer instead of
-// settling records: wire.SettleWindow, wire.SettleLeave and wire.SettleClose. The latest of each
-// kind wins.
+// settling records: wire.SettleSetPrefetchLimit, wire.SettleLeave and wire.SettleClose. The latest
+// of each kind wins.
 type settleControls struct {
 	sendLimitBytes       uint64
 	hasSendLimit         bool
@@ -482,7 +482,7 @@ func (c *settleControls) extract(settles []wire.Settle) []wire.Settle {
 	rest := settles[:0]
 	for _, s := range settles {
 		switch s.Op {
-		case wire.SettleWindow:
+		case wire.SettleSetPrefetchLimit:
 			c.sendLimitBytes = uint64(s.From)
 			c.hasSendLimit = true
 		case wire.SettleLeave:

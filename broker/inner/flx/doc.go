@@ -71,16 +71,17 @@
 //
 //  1. A publish completes exactly once, on its connection's loop. Only that loop releases its slot,
 //     its window credit and its reference to the chunk.
-//  2. Every acknowledged publish gets exactly one response, and an unacknowledged publish gets none.
-//     The responses to publishes are written in request order.
+//  2. Every publish that requests an ack gets exactly one response, and a fire-and-forget publish
+//     gets none. The responses to publishes are written in request order.
 //  3. A chunk is recycled when every request that refers to it has completed. The byte budgets are
 //     charged with the memory of the chunks that are in use.
 //  4. A stream's reader holds a chunk only while it has an incomplete frame or is passing requests
 //     on. It never holds a chunk while it waits at a frame boundary.
 //  5. A frame with an unknown flag is rejected. The flag is never ignored.
-//  6. An acknowledged publish that its shard has not accepted within Limits.QueueWait is rejected,
-//     and none of its records are stored. Idempotent batches that follow a rejected batch get the
-//     same error, never sequence_gap, until the client resends that batch (rejected_batches.go).
+//  6. If a publish requests an ack and its shard has not accepted it within Limits.QueueWait, it is
+//     rejected, and none of its records are stored. Idempotent batches that follow a rejected batch
+//     get the same error, never sequence_gap, until the client resends that batch
+//     (rejected_batches.go).
 //  7. Identity belongs to the client stream and may expire before the stream ends. Tenant, principal,
 //     flags and features come from the stream's own auth message. Its service.Session decides what
 //     it may do, and this package never looks up a stream in the catalog directly.
@@ -110,8 +111,8 @@
 //
 // A publish reserves, in this order, bytes from its connection's budget, bytes from the broker's
 // budget, its tenant's quota and a slot. Package service enforces the last two. A stream that has
-// exceeded its quota with unacknowledged publishes pauses at the next frame boundary, so it can be
-// ahead of the quota by one read: a chunk or one large frame. Unacknowledged publishes wait at each
+// exceeded its quota with fire-and-forget publishes pauses at the next frame boundary, so it can be
+// ahead of the quota by one read: a chunk or one large frame. Fire-and-forget publishes wait at each
 // of these limits, or are dropped if Limits.ShedUnacked is set. netio.Memory describes the overall
 // memory budget.
 //

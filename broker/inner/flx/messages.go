@@ -138,8 +138,8 @@ func (h *messageHandler) checkRequestRate() *rejection {
 	}
 }
 
-// handleUnidirectional handles a message on a unidirectional stream. Anything other than an
-// unacknowledged publish or publish_width ends the stream.
+// handleUnidirectional handles a message on a unidirectional stream. Anything other than a
+// fire-and-forget publish or publish_width ends the stream.
 func (h *messageHandler) handleUnidirectional(c *flow.Chunk, m wire.Message) error {
 	st := h.stream
 	switch m := m.(type) {

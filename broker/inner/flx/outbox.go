@@ -21,7 +21,7 @@ type outbox struct {
 	respondsViaLoop                     bool          // a task was posted, so all further responses go through the loop
 
 	ackedPublishWindow   flow.Window // limits the pending responses in the publish queue
-	unackedPublishWindow flow.Window // limits the unacknowledged publishes in flight
+	unackedPublishWindow flow.Window // limits the fire-and-forget publishes in flight
 }
 
 // replyStatus responds with ok if err is nil, and otherwise with the error.

@@ -52,7 +52,7 @@ func (h *publishHandler) admit(p *publish, need *rbac.Requirement, to routeTarge
 	}
 }
 
-// countShedPublish counts an unacknowledged publish that was dropped because of the tenant's quota.
+// countShedPublish counts a fire-and-forget publish that was dropped because of the tenant's quota.
 func (h *publishHandler) countShedPublish(tenant, namespace, name []byte, records uint32) {
 	target, _ := h.stream.router.resolve(&publishRequirement, nil, tenant, namespace, name)
 	h.stream.session.CountShedForQuota(target, records)
@@ -80,9 +80,9 @@ func (h *publishHandler) newPublish(c *flow.Chunk, acked bool) (*publish, error)
 	return p, nil
 }
 
-// rejectFrame rejects a publish frame, using the request ID at the start of its body. If an
-// acknowledged publish is too short to contain an ID, the stream ends, because the client would
-// wait for its ack forever.
+// rejectFrame rejects a publish frame, using the request ID at the start of its body. If a publish
+// that requests an ack is too short to contain an ID, the client stream ends, because the client
+// would wait for its ack forever.
 func (h *publishHandler) rejectFrame(flags wire.Flags, body []byte, reason string) error {
 	if !flags.Has(wire.FlagPublishAcked) {
 		return nil // the client expects no response

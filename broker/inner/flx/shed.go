@@ -5,7 +5,7 @@ import (
 	"felix/netio/wire"
 )
 
-// This file implements load shedding for Limits.ShedUnacked: it drops unacknowledged publishes that
+// This file implements load shedding for Limits.ShedUnacked: it drops fire-and-forget publishes that
 // would have to wait for memory.
 
 // nextHeader returns the header of the next frame without consuming it. It blocks until the whole
@@ -30,7 +30,7 @@ func (fr *frameReader) nextHeader() (wire.Header, error) {
 // three names of maximum length and a short key.
 const shedPrefixBytes = 1 << 10
 
-// shedNextFrame reads and discards the next frame if it is an unacknowledged publish or a
+// shedNextFrame reads and discards the next frame if it is a fire-and-forget publish or a
 // heartbeat, and reports whether it did. Other frames need a response, so they must wait for a
 // chunk.
 func (fr *frameReader) shedNextFrame() (shed bool, err error) {

@@ -56,7 +56,7 @@ type Stats struct {
 
 	PublishAcked    uint64 // frames that were acknowledged as successful
 	PublishRejected uint64 // frames that got an error response
-	PublishDropped  uint64 // unacknowledged frames that were not appended
+	PublishDropped  uint64 // fire-and-forget frames that were not appended
 	PublishShed     uint64 // the part of PublishDropped caused by Limits.ShedUnacked
 
 	MalformedFrames, UnknownFlags, OversizedFrames, SlowFrames uint64

@@ -46,7 +46,7 @@ func (w *responseWriter) enqueuePublish(p *publish) {
 }
 
 // canClose reports whether the sending side can be closed: the reader has stopped, all accepted
-// requests have completed, including unacknowledged publishes, and all responses are written.
+// requests have completed, including fire-and-forget publishes, and all responses are written.
 func (w *responseWriter) canClose() bool {
 	return w.readerDone && w.oldestPublish == nil && len(w.encodedResponses) == 0 && !w.writeBlocked && !w.closed &&
 		w.stream.outbox.unackedPublishWindow.InFlight() == 0 &&

@@ -57,11 +57,11 @@ type tenantCounters struct {
 type TenantStats struct {
 	Tenant string
 
-	QueueRejected uint64 // acknowledged publishes rejected after waiting for a slot
-	QueueShed     uint64 // unacknowledged publishes dropped for lack of a slot or of memory
-	QuotaRejected uint64 // acknowledged publishes rejected because of the tenant's quota
-	QuotaWaits    uint64 // pauses of a session whose unacknowledged publishes exceeded the quota
-	QuotaShed     uint64 // unacknowledged publishes dropped because of the tenant's quota
+	QueueRejected uint64 // publishes that requested an ack and were rejected after waiting for a slot
+	QueueShed     uint64 // fire-and-forget publishes dropped for lack of a slot or of memory
+	QuotaRejected uint64 // publishes that requested an ack and were rejected because of the tenant's quota
+	QuotaWaits    uint64 // pauses of a session whose fire-and-forget publishes exceeded the quota
+	QuotaShed     uint64 // fire-and-forget publishes dropped because of the tenant's quota
 }
 
 func (t *TenantStats) add(c *tenantCounters) {

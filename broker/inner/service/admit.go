@@ -46,7 +46,7 @@ func (s *Session) AdmitCacheWrite(cache *shard.Stream, valueBytes int) error {
 	return s.Account.ChargePublish(valueBytes, 1)
 }
 
-// ChargeUnacked records an unacknowledged publish against the tenant's quota. Normally it returns
+// ChargeUnacked records a fire-and-forget publish against the tenant's quota. Normally it returns
 // true, and the next call of Throttle waits until the quota covers the publish.
 //
 // If Limits.ShedUnacked is set, it charges the quota immediately and returns false if the quota is
@@ -62,14 +62,14 @@ func (s *Session) ChargeUnacked(bytes int, records uint32) (accepted bool) {
 	return true
 }
 
-// CountShedForQuota counts an unacknowledged publish that was dropped because ChargeUnacked
+// CountShedForQuota counts a fire-and-forget publish that was dropped because ChargeUnacked
 // returned false. target is nil if the stream is unknown.
 func (s *Session) CountShedForQuota(target *shard.Stream, records uint32) {
 	s.Account.counters.quotaShed.Add(1)
 	s.countShed(target, records)
 }
 
-// CountShedForMemory counts an unacknowledged publish that was dropped because there was no memory
+// CountShedForMemory counts a fire-and-forget publish that was dropped because there was no memory
 // to read it into. target is nil if the stream is unknown.
 func (s *Session) CountShedForMemory(target *shard.Stream, records uint32) {
 	s.Account.counters.queueShed.Add(1)
@@ -98,7 +98,7 @@ func (s *Session) NeedsThrottle() bool {
 	return s.unchargedResponseBytes.Load() > 0 || !s.tryChargePendingPublishes()
 }
 
-// tryChargePendingPublishes charges the session's outstanding unacknowledged publishes to the quota
+// tryChargePendingPublishes charges the session's outstanding fire-and-forget publishes to the quota
 // if that is possible without waiting. It reports whether none remain outstanding.
 func (s *Session) tryChargePendingPublishes() bool {
 	if s.unchargedPublishes == (flow.Volume{}) {
@@ -111,7 +111,7 @@ func (s *Session) tryChargePendingPublishes() bool {
 	return true
 }
 
-// Throttle blocks until the tenant's quotas have covered the session's unacknowledged publishes and
+// Throttle blocks until the tenant's quotas have covered the session's fire-and-forget publishes and
 // its responses. It returns early when stop is closed or the connection ends. The caller must not
 // hold memory that other clients may be waiting for.
 func (s *Session) Throttle(stop <-chan struct{}) {

@@ -43,7 +43,7 @@ type Dispatcher struct {
 	unsentBatchCount                    int // number of non-nil entries in both
 
 	inFlightBatches    deadlineList[*Batch]     // batches with incomplete publishes; Limits.AckWait
-	queuedBatches      deadlineList[*Batch]     // batches with acknowledged publishes that wait for a slot; Limits.QueueWait
+	queuedBatches      deadlineList[*Batch]     // batches that request acks and wait for a slot; Limits.QueueWait
 	inFlightOperations deadlineList[*operation] // cache and group operations that can time out; Limits.AckWait
 
 	counters       publishCounters

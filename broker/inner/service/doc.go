@@ -43,15 +43,15 @@
 //     until then.
 //  4. OnTimeout is called at most once, before OnComplete. It means that the outcome is unknown: the
 //     shard still has the request and may apply it.
-//  5. An acknowledged publish that has not reached its shard's log within Limits.QueueWait is
-//     rejected, and none of its records are stored.
+//  5. If a publish requests an ack and has not reached its shard's log within Limits.QueueWait, it
+//     is rejected, and none of its records are stored.
 //  6. Requests of one kind from one core reach their shard in the order in which they were
 //     dispatched, and CancelPoll never overtakes its poll.
 //
 // # Quotas
 //
-// An acknowledged publish that exceeds the tenant's rate is rejected with the time to wait. An
-// unacknowledged publish has already been read when it is counted, so it is let through, and its
+// If a publish requests an ack and exceeds the tenant's rate, it is rejected with the time to wait. A
+// fire-and-forget publish has already been read when it is counted, so it is let through, and its
 // session pauses afterwards until the quota has covered it. With Limits.ShedUnacked it is dropped
 // instead. Responses are charged to the delivery rate after they were sent, and subscriptions before
 // they write. Stored bytes are compared with their quota once per second. In a cluster, the brokers

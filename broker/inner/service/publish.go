@@ -13,7 +13,7 @@ import (
 // in WantsAck and the Append, except for Done and Deadline.
 type Publish struct {
 	shard.Append
-	// WantsAck is true if the client waits for a response. An unacknowledged publish never times out.
+	// WantsAck is true if the client waits for a response. A fire-and-forget publish never times out.
 	WantsAck bool
 	// Err is set before OnComplete if the publish was rejected or shed while it waited for a slot.
 	// Otherwise the result is in Append.Outcome.
@@ -34,7 +34,7 @@ type Publish struct {
 // TimedOut reports whether OnTimeout has been called. Call it on the core that submitted p.
 func (p *Publish) TimedOut() bool { return p.timedOut }
 
-// errShed is the error of an unacknowledged publish that was dropped because no slot was free and
+// errShed is the error of a fire-and-forget publish that was dropped because no slot was free and
 // Limits.ShedUnacked is set.
 var errShed = &Error{Kind: KindQueueFull, Message: "publish queue full"}
 
@@ -49,9 +49,9 @@ type Batch struct {
 	queueDeadline time.Duration // when Limits.QueueWait ends
 	shedUnacked   bool
 
-	first, last       *Publish // the acknowledged publishes, in order
+	first, last       *Publish // the publishes that request an ack, in order
 	incompleteCount   int      // publishes that have not completed
-	awaitingSlotCount int      // acknowledged publishes that wait for a slot
+	awaitingSlotCount int      // publishes that request an ack and wait for a slot
 
 	inFlightLink, queuedLink deadlineLink[*Batch] // in the lists of the dispatcher
 }
@@ -132,7 +132,7 @@ func (p *Publish) dispatch(l *core.Loop) {
 	p.batch.dispatcher.dispatch(l, &p.roundTrip, p.Shard.Owner(), sendBatched, callbacks, callbacks)
 }
 
-// shed drops an unacknowledged publish that found no free slot.
+// shed drops a fire-and-forget publish that found no free slot.
 func (p *Publish) shed(l *core.Loop) {
 	p.Err = errShed
 	p.batch.dispatcher.counters.shed++
@@ -194,8 +194,8 @@ func (c *publishCallbacks) OnAppended(l *core.Loop, _ *shard.Append) {
 // OnComplete implements Completer. It is called when the publish has returned to the origin core.
 func (c *publishCallbacks) OnComplete(l *core.Loop) { (*Publish)(c).complete(l) }
 
-// expirePublishes times out the acknowledged publishes whose shard has not responded within
-// Limits.AckWait. They keep their slots, because the shard may still append them.
+// expirePublishes times out the publishes that request an ack and whose shard has not responded
+// within Limits.AckWait. They keep their slots, because the shard may still append them.
 func (d *Dispatcher) expirePublishes(l *core.Loop) {
 	timeout := d.service.limits.Load().AckWait
 	for b := d.inFlightBatches.popExpired(l, timeout); b != nil; b = d.inFlightBatches.popExpired(l, timeout) {
@@ -214,8 +214,8 @@ func (d *Dispatcher) expirePublishes(l *core.Loop) {
 	d.inFlightBatches.armTimer(l, timeout)
 }
 
-// rejectQueuedPublishes rejects the acknowledged publishes that have waited Limits.QueueWait for a
-// slot.
+// rejectQueuedPublishes rejects the publishes that request an ack and have waited Limits.QueueWait
+// for a slot.
 func (d *Dispatcher) rejectQueuedPublishes(l *core.Loop) {
 	timeout := d.service.limits.Load().QueueWait
 	for b := d.queuedBatches.popExpired(l, timeout); b != nil; b = d.queuedBatches.popExpired(l, timeout) {

@@ -27,7 +27,7 @@ const (
 	QuotaFromCatalog = "set"        // the catalog; publish rates that are 0 there come from QuotaConfig
 )
 
-// A Quota limits a tenant's publish rate, for acknowledged and unacknowledged publishes together. It
+// A Quota limits a tenant's publish rate, counting publishes whether or not they request an ack. It
 // applies unless the catalog has a rate for the tenant. A zero field means no limit.
 type Quota struct {
 	BytesPerSec int64 // bytes of publish requests per second

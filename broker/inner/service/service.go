@@ -34,12 +34,13 @@ type Limits struct {
 	PublishSlotsPerCore int
 	// MaxBatchBytes limits the size of the records of one publish. A larger publish is rejected.
 	MaxBatchBytes int
-	// QueueWait is how long an acknowledged publish may wait, in total, for a slot and for its shard
-	// to accept it. It is then rejected.
+	// QueueWait is how long a publish that requests an ack may wait, in total, for a slot and for
+	// its shard to accept it. It is then rejected.
 	QueueWait time.Duration
 	// AckWait is how long a request may wait for the response of its shard before it times out.
 	AckWait time.Duration
-	// ShedUnacked drops unacknowledged publishes that would have to wait for a slot or for quota.
+	// ShedUnacked makes the service drop fire-and-forget publishes instead of making them wait for
+	// a free slot or for the tenant's quota.
 	ShedUnacked bool
 }
 
@@ -53,7 +54,7 @@ type Service struct {
 	dispatchers        []*Dispatcher // indexed by core
 	accounts           accountTable
 	rejections         rejectionTable
-	shedBeforeDispatch atomic.Uint64 // unacknowledged publishes dropped before they reached a core
+	shedBeforeDispatch atomic.Uint64 // fire-and-forget publishes dropped before they reached a core
 }
 
 // New returns a Service. It returns an error if config.Quotas is invalid.

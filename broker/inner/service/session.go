@@ -63,7 +63,7 @@ type Session struct {
 	refs            atomic.Int32                 // see Retain
 	lookupCache     lookupCache
 
-	unchargedPublishes     flow.Volume  // unacknowledged publishes not yet charged to the quota
+	unchargedPublishes     flow.Volume  // fire-and-forget publishes not yet charged to the quota
 	unchargedResponseBytes atomic.Int64 // response bytes not yet charged to the quota
 }
 

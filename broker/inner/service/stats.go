@@ -43,9 +43,9 @@ type Stats struct {
 	Records      uint64 // records that were appended
 	PayloadBytes uint64 // bytes that were appended, without length prefixes
 
-	Acked    uint64 // acknowledged publishes that succeeded
-	Rejected uint64 // acknowledged publishes that failed or timed out
-	Dropped  uint64 // unacknowledged publishes that were not appended
+	Acked    uint64 // publishes that requested an ack and succeeded
+	Rejected uint64 // publishes that requested an ack and failed or timed out
+	Dropped  uint64 // fire-and-forget publishes that were not appended
 	Shed     uint64 // the part of Dropped that Limits.ShedUnacked caused
 
 	SlotsInUse             int64  // publishes that hold a slot

@@ -304,7 +304,7 @@ func (cl *changelog) bufferChange(slot uint8, change []byte) {
 		cl.buffer = binary.BigEndian.AppendUint32(cl.buffer, uint32(1+len(change)))
 		cl.buffer = append(append(cl.buffer, slot), change...)
 		cl.bufferedChanges++
-		cl.checkpoint.markChanged(slot, cl.appendedOffset)
+		cl.checkpoint.markPartitionChanged(slot, cl.appendedOffset)
 	}
 }
 

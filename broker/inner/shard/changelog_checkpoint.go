@@ -55,9 +55,9 @@ func slotOf(kind changeKind, partition int) uint8 {
 // this factor times n before the next partition is written.
 const checkpointSpacingFactor = 8
 
-// markChanged records that the partition with the given slot has changed. end is the offset after
-// the change.
-func (c *checkpoint) markChanged(slot uint8, end record.Offset) {
+// markPartitionChanged records that the partition with the given slot has changed. end is the
+// offset after the change.
+func (c *checkpoint) markPartitionChanged(slot uint8, end record.Offset) {
 	if slot < slotFirstPartition {
 		return
 	}

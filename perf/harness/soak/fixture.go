@@ -131,7 +131,7 @@ func startProducer(ctx context.Context, c *client.Client, stream string, size in
 			}
 			ack, err := publisher.PublishBatch(ctx, records)
 			if err == nil && (!ack.HasOffset || uint64(ack.Offset) != next) {
-				err = fmt.Errorf("record %d was acknowledged as %+v", next, ack)
+				err = fmt.Errorf("publish to stream %s: got ack %+v, want offset %d", stream, ack, next)
 			}
 			if err != nil {
 				return err
