@@ -63,6 +63,7 @@ func startWithStreams(t testing.TB, streams int) *Broker {
 }
 
 func TestMetricsOf10000Streams(t *testing.T) {
+	t.Parallel()
 	b := startWithStreams(t, 10_000)
 	c, text := mustDial(t, b), ""
 	await(t, "the last stream among the busiest, and cores with time", func() bool {

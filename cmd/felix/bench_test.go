@@ -38,6 +38,7 @@ func benchJSON(t *testing.T, environ []string, enough func(*load.Report) bool, a
 }
 
 func TestBench(t *testing.T) {
+	t.Parallel()
 	t.Run("temporary broker", func(t *testing.T) {
 		dir := t.TempDir()
 		r := benchJSON(t, []string{"FELIX_QUIC_LISTENERS=1"}, func(r *load.Report) bool {

@@ -9,6 +9,7 @@ import (
 )
 
 func TestClusterCommands(t *testing.T) {
+	t.Parallel()
 	dir := t.TempDir()
 	node := func(name, token string) *fixture {
 		c := broker.Config{DataDir: filepath.Join(dir, name), Cluster: broker.ClusterConfig{Name: name, Join: token}}

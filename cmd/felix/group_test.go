@@ -33,6 +33,7 @@ func TestGroupScenario(t *testing.T) {
 
 // TestConsume runs a handler that always fails on one record, which must then be dead-lettered.
 func TestConsume(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t, broker.Config{Groups: broker.GroupLimits{MaxAttempts: 3}})
 	f.mustRun("", "pub", "jobs", "a", "bad", "c")
 	ctx, stop := context.WithCancel(t.Context())

@@ -12,6 +12,7 @@ import (
 )
 
 func TestDurableRecordsSurviveRestart(t *testing.T) {
+	t.Parallel()
 	for _, cores := range []int{1, 2, 4} {
 		for _, kill := range []bool{false, true} {
 			t.Run(fmt.Sprintf("cores=%d/kill=%v", cores, kill), func(t *testing.T) {

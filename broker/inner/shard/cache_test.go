@@ -132,6 +132,7 @@ func TestCacheResponsesWaitOnlyForTheirKey(t *testing.T) {
 // The test writes more values than fit in memory, compacts the log, and reads everything back:
 // immediately, after a shutdown, and after a crash.
 func TestCacheSurvivesCompactionAndRestart(t *testing.T) {
+	t.Parallel()
 	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}}
 	o := options{host: HostConfig{Limits: fanout.Limits{BudgetBytes: 4 << 20}}} // 1 MiB of values
 	b := openBroker(t, o, d)
@@ -187,6 +188,7 @@ func TestCacheSurvivesCompactionAndRestart(t *testing.T) {
 // A deleted key must not reappear after a crash because its tombstone was removed before its value
 // (nats-server 8505).
 func TestDeletedKeyStaysDeletedAfterCrash(t *testing.T) {
+	t.Parallel()
 	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}}
 	b := openBroker(t, options{}, d)
 	cfg := StreamConfig{Name: "c", Kind: KindCache, Durable: true}
@@ -260,6 +262,7 @@ func TestCorruptCacheRejectsPossiblyStaleKeys(t *testing.T) {
 
 // No key expires early when the wall clock jumps, and expired keys are deleted within a second.
 func TestKeyExpiryIgnoresClockJumps(t *testing.T) {
+	t.Parallel()
 	var wall atomic.Int64
 	wall.Store(time.Date(2026, 12, 1, 0, 0, 0, 0, time.UTC).UnixMicro())
 	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}, wal: wal.Options{

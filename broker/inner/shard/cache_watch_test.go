@@ -234,6 +234,7 @@ func TestWatchesShareScans(t *testing.T) {
 // The log keeps a watch's unread initial values until the pin times out. A watch that asks for
 // trimmed changes gets the current values instead.
 func TestCompactionWaitsForWatches(t *testing.T) {
+	t.Parallel()
 	b := openBroker(t, options{host: HostConfig{Limits: fanout.Limits{BudgetBytes: 2 << 20}}}, durable{dir: t.TempDir()})
 	s := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true, FsyncMode: wal.None}).Shards[0]
 	big := strings.Repeat("x", 32<<10)
