@@ -263,13 +263,18 @@ func TestOneQuietShardDoesNotPinTheDisk(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	for deadline := time.After(time.Minute); r.lane.StatsOffCore().Segments > 4; {
+	// The segment count can be low before the quiet shard's batch has been relocated.
+	reclaimed := func() bool {
+		s := r.lane.StatsOffCore()
+		return s.Segments <= 4 && s.RelocatedBatches > 0
+	}
+	for deadline := time.After(time.Minute); !reclaimed(); {
 		r.publish(1, 1, 10, OnCommit)
 		r.lane.manager.reclaimNeeded.Store(true)
 		r.lane.manager.wakeUp()
 		select {
 		case <-deadline:
-			t.Fatalf("%d segments stay", r.lane.StatsOffCore().Segments)
+			t.Fatalf("segments were not reclaimed: %+v", r.lane.StatsOffCore())
 		default:
 		}
 	}
