@@ -9,11 +9,11 @@ import (
 	"sync/atomic"
 	"time"
 
-	"felix/broker/inner/admin"
-	"felix/broker/inner/auth"
-	"felix/broker/inner/auth/jwks"
-	"felix/broker/inner/catalog"
-	"felix/broker/inner/datadir"
+	"felix/broker/internal/admin"
+	"felix/broker/internal/auth"
+	"felix/broker/internal/auth/jwks"
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/datadir"
 	"felix/broker/rbac"
 	"felix/replicate/placement"
 )

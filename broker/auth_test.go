@@ -16,7 +16,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/inner/auth"
+	"felix/broker/internal/auth"
 	"felix/broker/rbac"
 	"felix/client"
 )

@@ -18,10 +18,10 @@ import (
 	"time"
 
 	"felix/affinity/platform"
-	"felix/broker/inner/catalog"
-	"felix/broker/inner/cluster"
-	"felix/broker/inner/datadir"
-	"felix/broker/inner/shard"
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/cluster"
+	"felix/broker/internal/datadir"
+	"felix/broker/internal/shard"
 	"felix/wal"
 )
 

@@ -19,7 +19,7 @@ import (
 	"time"
 
 	"felix/broker/api"
-	"felix/broker/inner/datadir"
+	"felix/broker/internal/datadir"
 	"felix/client"
 	"felix/netio/wire"
 )

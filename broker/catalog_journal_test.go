@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"felix/broker/inner/catalog"
+	"felix/broker/internal/catalog"
 )
 
 const journalHeader = "felix catalog 4\n"

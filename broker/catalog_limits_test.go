@@ -9,9 +9,9 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/inner/catalog"
-	"felix/broker/inner/cluster"
-	"felix/broker/inner/datadir"
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/cluster"
+	"felix/broker/internal/datadir"
 	"felix/replicate/placement"
 )
 

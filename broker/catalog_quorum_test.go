@@ -10,8 +10,8 @@ import (
 	"sync"
 	"testing"
 
-	"felix/broker/inner/catalog"
-	"felix/broker/inner/shard"
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 )
 

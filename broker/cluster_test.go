@@ -18,7 +18,7 @@ import (
 	"time"
 
 	"felix/broker/api"
-	"felix/broker/inner/shard"
+	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/client"
 	"felix/replicate/placement"

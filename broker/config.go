@@ -13,12 +13,12 @@ import (
 
 	"github.com/go-jose/go-jose/v4"
 
-	"felix/broker/inner/admin"
-	"felix/broker/inner/auth"
-	"felix/broker/inner/catalog"
-	"felix/broker/inner/flx"
-	"felix/broker/inner/service"
-	"felix/broker/inner/shard"
+	"felix/broker/internal/admin"
+	"felix/broker/internal/auth"
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/flx"
+	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
 	"felix/fanout"
 	"felix/wal"
 	"felix/wal/record"

@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"felix/affinity/platform"
-	"felix/broker/inner/datadir"
+	"felix/broker/internal/datadir"
 )
 
 // ReadyInfo tells clients and tools how to connect to a running broker. felixd writes it to its

@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"felix/broker/api"
-	"felix/broker/inner/datadir"
+	"felix/broker/internal/datadir"
 )
 
 const credentialRefreshInterval = 30 * time.Second

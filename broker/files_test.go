@@ -98,7 +98,7 @@ func TestStartWithMissingOrCorruptFiles(t *testing.T) {
 		return "partial"
 	}
 
-	text, err := os.ReadFile("inner/datadir/doc.go")
+	text, err := os.ReadFile("internal/datadir/doc.go")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -15,7 +15,7 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/inner/datadir"
+	"felix/broker/internal/datadir"
 	"felix/replicate/peer"
 	"felix/replicate/placement"
 )

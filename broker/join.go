@@ -17,9 +17,9 @@ import (
 	"time"
 
 	"felix/broker/api"
-	"felix/broker/inner/catalog"
-	"felix/broker/inner/cluster"
-	"felix/broker/inner/datadir"
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/cluster"
+	"felix/broker/internal/datadir"
 	"felix/core"
 	"felix/replicate/peer"
 	"felix/replicate/placement"

@@ -21,7 +21,7 @@ import (
 // layers lists every package of the root module with the packages that its production code may
 // import. A package may import only packages that are listed before it, and the top-level folders
 // are listed in one piece, so imports run in one direction between packages and between folders.
-// A line that starts with a space continues the previous line, and "~" stands for "broker/inner/".
+// A line that starts with a space continues the previous line, and "~" stands for "broker/internal/".
 const layers = `
 affinity/platform:
 affinity:              affinity/platform
@@ -94,7 +94,7 @@ type layer struct {
 
 func parseLayers() []layer {
 	var table []layer
-	text := strings.NewReplacer("~", "broker/inner/", "\n ", " ").Replace(layers)
+	text := strings.NewReplacer("~", "broker/internal/", "\n ", " ").Replace(layers)
 	for line := range strings.Lines(text) {
 		if pkg, imports, ok := strings.Cut(line, ":"); ok {
 			table = append(table, layer{pkg, strings.Fields(imports)})
@@ -298,7 +298,7 @@ func TestRulesDetectViolations(t *testing.T) {
 		{"lower layer", "core/a.go", importOwn("affinity"), ""},
 		{"higher layer", "core/a.go", importOwn("netio"), "may import only [affinity]"},
 		{"higher layer in a test", "core/a_test.go", importOwn("netio"), ""},
-		{"continued line", "broker/a.go", importOwn("broker/inner/monitor"), ""},
+		{"continued line", "broker/a.go", importOwn("broker/internal/monitor"), ""},
 		{"unknown package", "util/a.go", "", "is not in the layers table"},
 		{"QUIC outside its file", "netio/a.go", importQUIC, "only netio/quic.go"},
 		{"QUIC in its file", "netio/quic.go", importQUIC, ""},

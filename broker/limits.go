@@ -8,9 +8,9 @@ import (
 	"strings"
 	"time"
 
-	"felix/broker/inner/auth"
-	"felix/broker/inner/service"
-	"felix/broker/inner/shard"
+	"felix/broker/internal/auth"
+	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/fanout"
 	"felix/netio/udp"

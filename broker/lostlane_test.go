@@ -9,7 +9,7 @@ import (
 	"strings"
 	"testing"
 
-	"felix/broker/inner/datadir"
+	"felix/broker/internal/datadir"
 	"felix/client"
 	"felix/wal"
 	"felix/wal/record"

@@ -25,9 +25,9 @@ import (
 
 	"felix/affinity/platform"
 	"felix/broker/api"
-	"felix/broker/inner/auth"
-	"felix/broker/inner/cluster"
-	"felix/broker/inner/datadir"
+	"felix/broker/internal/auth"
+	"felix/broker/internal/cluster"
+	"felix/broker/internal/datadir"
 	"felix/broker/rbac"
 	"felix/replicate/peer"
 	"felix/replicate/placement"

@@ -11,8 +11,8 @@ import (
 	"time"
 
 	"felix/broker/health"
-	"felix/broker/inner/monitor"
-	"felix/broker/inner/shard"
+	"felix/broker/internal/monitor"
+	"felix/broker/internal/shard"
 )
 
 // await polls until condition is true, and fails the test after testTimeout.

@@ -2,7 +2,7 @@ package broker
 
 import (
 	"felix/affinity/platform"
-	"felix/broker/inner/datadir"
+	"felix/broker/internal/datadir"
 )
 
 // This file has the functions for tools that work on a data directory while no broker is running.

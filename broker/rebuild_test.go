@@ -8,8 +8,8 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/inner/catalog"
-	"felix/broker/inner/shard"
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/shard"
 	"felix/client"
 )
 

@@ -12,9 +12,9 @@ import (
 	"strings"
 	"time"
 
-	"felix/broker/inner/catalog"
-	"felix/broker/inner/cluster"
-	"felix/broker/inner/datadir"
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/cluster"
+	"felix/broker/internal/datadir"
 	"felix/replicate/peer"
 	"felix/replicate/placement"
 )

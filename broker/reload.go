@@ -14,8 +14,8 @@ import (
 	"felix/affinity"
 	"felix/affinity/platform"
 	"felix/broker/api"
-	"felix/broker/inner/flx"
-	"felix/broker/inner/shard"
+	"felix/broker/internal/flx"
+	"felix/broker/internal/shard"
 )
 
 type (

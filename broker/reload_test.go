@@ -12,7 +12,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/inner/shard"
+	"felix/broker/internal/shard"
 )
 
 // withSource returns *c with a ConfigSource that rereads c, as an embedding program might.

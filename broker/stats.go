@@ -5,10 +5,10 @@ import (
 	"slices"
 
 	"felix/broker/health"
-	"felix/broker/inner/datadir"
-	"felix/broker/inner/flx"
-	"felix/broker/inner/monitor"
-	"felix/broker/inner/service"
+	"felix/broker/internal/datadir"
+	"felix/broker/internal/flx"
+	"felix/broker/internal/monitor"
+	"felix/broker/internal/service"
 )
 
 // Stats is a snapshot of a broker's main counters. The fields are read one after another, so they

@@ -21,8 +21,8 @@ import (
 	"github.com/chromedp/chromedp"
 
 	"felix/broker/health"
-	"felix/broker/inner/admin"
-	"felix/broker/inner/auth"
+	"felix/broker/internal/admin"
+	"felix/broker/internal/auth"
 	"felix/broker/rbac"
 )
 

@@ -15,7 +15,7 @@ import (
 
 	"felix/broker"
 	"felix/broker/api"
-	"felix/broker/inner/shard"
+	"felix/broker/internal/shard"
 	"felix/client/clienttest"
 	"felix/wal/record"
 )

@@ -1,0 +1,464 @@
+package admin
+
+import (
+	"context"
+	"crypto/tls"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"net/http"
+	"net/http/pprof"
+	"net/netip"
+	"strconv"
+	"strings"
+	"sync"
+	"syscall"
+	"time"
+
+	"felix/broker/api"
+	"felix/broker/health"
+	"felix/broker/internal/auth"
+	"felix/broker/internal/auth/jwks"
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
+	"felix/broker/rbac"
+)
+
+// Limits of the admin listener.
+const (
+	maxConnections     = 64
+	maxHeaderBytes     = 16 << 10 // net/http allows 4 KiB more, so the largest token fits
+	maxBodyBytes       = 64 << 10
+	maxProfileDuration = 60 * time.Second
+	headerTimeout      = 5 * time.Second
+	bodyTimeout        = 10 * time.Second
+	responseTimeout    = 30 * time.Second // does not apply to profiles, backups and event streams
+	idleTimeout        = 60 * time.Second
+	shutdownTimeout    = 2 * time.Second // how long Close waits for requests in progress
+)
+
+// Config contains the addresses and dependencies of a Server.
+type Config struct {
+	// ListenAddr is the TCP address to bind. Port 0 selects a free port, and the zero value disables
+	// TCP.
+	ListenAddr netip.AddrPort
+	TLS        *tls.Config // for ListenAddr; nil means plain HTTP
+	// SocketPath is the path of a Unix socket that grants every permission to root and to the user
+	// who runs the broker. An empty path disables the socket.
+	SocketPath string
+	// Catalog is the metadata that the REST routes read and change.
+	Catalog *catalog.Catalog
+	// Sessions authenticates requests.
+	Sessions *auth.Sessions
+	// Now returns the current time.
+	Now func() time.Time
+	// ProviderKeys caches the public keys of identity providers.
+	ProviderKeys *jwks.Cache
+	// TokenTTL is the lifetime of the tokens that the server issues.
+	TokenTTL time.Duration
+	// ListSubscriptions returns one page of this broker's subscriptions and whether more pages follow.
+	ListSubscriptions func(context.Context, service.SubscriptionQuery) (page []service.SubscriptionInfo, more bool, err error)
+	// IsLive reports whether the broker is alive, for /live. It must not block.
+	IsLive func() bool
+	Health Health
+	// Service admits publishes, cache requests and group requests, and dispatches them to their shards.
+	Service *service.Service
+	// OnAuthRejected, if not nil, is called for each request that fails authentication or
+	// authorization.
+	OnAuthRejected func(health.AuthRejection)
+	// Readiness returns the response to /ready. It must not block.
+	Readiness func() api.Readiness
+	// WriteMetrics writes the broker's metrics in the Prometheus text format.
+	WriteMetrics func(w io.Writer)
+	// RotateSigningSecret replaces the secret from which token signing keys are derived. If leaked is set,
+	// all tokens signed with the previous secret are revoked immediately.
+	RotateSigningSecret func(ctx context.Context, leaked bool) error
+	// Quota returns a tenant's limits, the source of those limits, and the tenant's current usage.
+	Quota func(tenant string) (q rbac.Quota, from string, used service.Usage)
+	// StandaloneNode describes this broker. It is used only while the broker is standalone.
+	StandaloneNode func() api.Node
+	Cluster        Cluster
+	Diagnostics    Diagnostics
+	Configuration  Configuration
+	// WriteBackup writes a backup to the writer. If the backup fails, it also writes the error
+	// there.
+	WriteBackup func(context.Context, io.Writer) error
+	// Logger receives the errors of net/http. Nil discards them.
+	Logger *slog.Logger
+}
+
+// A Server serves the REST API, the console, metrics and health probes over HTTP. Its methods may
+// be called from any goroutine.
+type Server struct {
+	config          Config
+	listeners       []net.Listener // the TCP listener, if there is one, comes first
+	http            http.Server
+	mux             http.ServeMux
+	routes          map[string]methodHandlers // handlers by path pattern
+	conns           connTable
+	serveGoroutines sync.WaitGroup
+
+	// shutdownCtx is canceled on shutdown. It ends the open event streams, which would otherwise
+	// block http.Server.Shutdown.
+	shutdownCtx     context.Context
+	eventStreams    eventStreamLimiter
+	statusPages     statusPageCache
+	consoleSessions sessionTable
+
+	scanLimiter, downloadLimiter *readLimiter
+	identityProviderSlots        chan struct{} // semaphore with maxIdentityProviderCalls slots
+}
+
+// Listen binds the configured TCP address and Unix socket. If that fails, the error includes a
+// remedy for the operator. The server does not respond to requests until Start is called.
+func Listen(config Config) (*Server, error) {
+	s := &Server{
+		config:                config,
+		routes:                map[string]methodHandlers{},
+		conns:                 connTable{byConn: map[net.Conn]*connInfo{}},
+		eventStreams:          eventStreamLimiter{byHost: map[string]int{}},
+		consoleSessions:       sessionTable{authSessions: config.Sessions, byID: map[sessionID]*consoleSession{}},
+		scanLimiter:           newReadLimiter(),
+		downloadLimiter:       newReadLimiter(),
+		identityProviderSlots: make(chan struct{}, maxIdentityProviderCalls),
+	}
+	if config.ListenAddr.IsValid() {
+		listener, err := net.Listen("tcp", config.ListenAddr.String())
+		if err != nil {
+			return nil, bindError(config.ListenAddr, err)
+		}
+		if config.TLS != nil {
+			listener = tls.NewListener(listener, config.TLS)
+		}
+		s.listeners = append(s.listeners, listener)
+	}
+	if config.SocketPath != "" {
+		socket, err := listenSocket(config.SocketPath)
+		if err != nil {
+			s.Close()
+			return nil, err
+		}
+		s.listeners = append(s.listeners, socket)
+	}
+	logger := config.Logger
+	if logger == nil {
+		logger = slog.New(slog.DiscardHandler)
+	}
+	s.registerRoutes()
+	s.http = http.Server{
+		Handler:           s.withCrossSiteProtection(limitBody(&s.mux)),
+		ReadHeaderTimeout: headerTimeout,
+		ReadTimeout:       bodyTimeout,
+		WriteTimeout:      responseTimeout,
+		IdleTimeout:       idleTimeout,
+		MaxHeaderBytes:    maxHeaderBytes,
+		ErrorLog:          slog.NewLogLogger(logger.Handler(), slog.LevelDebug),
+		ConnContext:       s.conns.add,
+		ConnState:         s.conns.setState,
+	}
+	s.http.RegisterOnShutdown(s.conns.closeUnused)
+	closing, endEvents := context.WithCancel(context.Background())
+	s.shutdownCtx = closing
+	s.http.RegisterOnShutdown(endEvents)
+	return s, nil
+}
+
+// bindError converts a failure to bind addr into a message with a remedy for the operator.
+func bindError(addr netip.AddrPort, err error) error {
+	switch {
+	case errors.Is(err, syscall.EADDRINUSE):
+		return fmt.Errorf("bind admin address %s: port is in use; stop the process that uses it, "+
+			"or choose another port with --admin (0 selects a free port)", addr)
+	case errors.Is(err, syscall.EADDRNOTAVAIL):
+		return fmt.Errorf("bind admin address %s: not an address of this machine; choose a local address", addr)
+	case errors.Is(err, syscall.EACCES):
+		return fmt.Errorf("bind admin address %s: permission denied; choose a port of 1024 or higher", addr)
+	}
+	return fmt.Errorf("bind admin address %s: %w; choose another address", addr, err)
+}
+
+// Start serves requests in the background until Close is called.
+func (s *Server) Start() {
+	for _, l := range s.listeners {
+		s.serveGoroutines.Go(func() {
+			if err := s.http.Serve(l); err != nil && !errors.Is(err, http.ErrServerClosed) && s.config.Logger != nil {
+				s.config.Logger.Error("admin: listener failed; restart the broker to serve this address again",
+					"address", l.Addr(), "error", err)
+			}
+		})
+	}
+}
+
+// Addr returns the bound TCP address. It returns the zero value if the server has only a Unix
+// socket.
+func (s *Server) Addr() netip.AddrPort {
+	if !s.config.ListenAddr.IsValid() {
+		return netip.AddrPort{}
+	}
+	addr := s.listeners[0].Addr().(*net.TCPAddr).AddrPort()
+	return netip.AddrPortFrom(addr.Addr().Unmap(), addr.Port())
+}
+
+// Close stops accepting requests, waits up to shutdownTimeout for requests in progress, and then
+// closes all connections. It returns after the listeners have stopped.
+func (s *Server) Close() error {
+	ctx, cancel := context.WithTimeout(context.Background(), shutdownTimeout)
+	defer cancel()
+	err := s.http.Shutdown(ctx)
+	if errors.Is(err, context.DeadlineExceeded) {
+		err = s.http.Close() // a profile or a slow client is still active
+	}
+	for _, l := range s.listeners {
+		l.Close() // Shutdown does not close the listeners if Start was never called
+	}
+	s.serveGoroutines.Wait()
+	return err
+}
+
+// registerRoutes registers all routes of the server.
+func (s *Server) registerRoutes() {
+	s.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
+		writeError(w, http.StatusNotFound, api.CodeNotFound,
+			fmt.Sprintf("no route matches %s; GET / lists the main routes", r.URL.Path))
+	})
+	s.registerRoute("GET /{$}", s.getIndex)
+	s.registerRoute("GET /live", s.getLive)
+	s.registerRoute("GET /ready", s.getReady)
+	s.registerRoute("GET /metrics", s.getMetrics)
+	s.registerRoute("GET /debug/pprof/", getProfile)
+	s.registerRoute("POST /debug/pprof/", pprof.Symbol)
+	s.registerRoute("POST /v1/cluster/rotate-secret", s.withAudit("rotate_secret", s.rotateSecret))
+	s.registerRoute("GET /v1/audit", s.listAudit)
+	s.registerSettingsRoutes()
+	s.registerDiagnosticsRoutes()
+	s.registerClusterRoutes()
+	s.registerStatusRoutes()
+	s.registerConsoleRoutes()
+	s.registerRecordRoutes()
+	s.registerRoute("GET /v1/openapi.json", s.getOpenAPI)
+	s.registerRoute("GET /v1/whoami", s.whoami)
+	s.registerRoute("GET /v1/tenants", s.listTenants)
+	s.registerRoute("POST /v1/tenants", s.createTenant)
+	const tenant = " /v1/tenants/{tenant}"
+	s.registerRoute("GET"+tenant, s.getTenant)
+	s.registerRoute("DELETE"+tenant, s.deleteTenant)
+	s.registerRoute("GET"+tenant+"/quota", s.getQuota)
+	s.registerRoute("PUT"+tenant+"/quota", s.putQuota)
+	s.registerRoute("DELETE"+tenant+"/quota", s.putQuota)
+	s.registerAccessRoutes(tenant)
+	const namespaces = tenant + "/namespaces"
+	s.registerRoute("GET"+namespaces, s.listNamespaces)
+	s.registerRoute("POST"+namespaces, s.createNamespace)
+	const namespace = namespaces + "/{namespace}"
+	s.registerRoute("GET"+namespace, s.getNamespace)
+	s.registerRoute("DELETE"+namespace, s.deleteNamespace)
+	s.registerRoute("GET"+namespace+"/subscriptions", s.listSubscriptions)
+	s.registerRoute("GET"+namespace+"/streams", s.listStreams)
+	s.registerRoute("POST"+namespace+"/streams", s.createStream)
+	const stream = namespace + "/streams/{stream}"
+	s.registerRoute("GET"+stream, s.getStream)
+	s.registerRoute("PATCH"+stream, s.patchStream)
+	s.registerRoute("DELETE"+stream, s.deleteStream)
+	s.registerRoute("POST"+stream+"/trim", s.withAudit("trim_stream", s.trimStream))
+	s.registerRoute("GET"+stream+"/subscriptions", s.listSubscriptions)
+	s.registerRoute("GET"+stream+"/groups", s.withGroupHandler((*groupHandler).list))
+	s.registerRoute("POST"+stream+"/groups", s.withAudit("create_group", s.withGroupHandler((*groupHandler).create)))
+	const group = stream + "/groups/{group}"
+	s.registerRoute("GET"+group, s.withGroupHandler((*groupHandler).describe))
+	s.registerRoute("DELETE"+group, s.withAudit("delete_group", s.withGroupHandler((*groupHandler).remove)))
+	s.registerRoute("POST"+group+"/seek", s.withAudit("seek_group", s.withGroupHandler((*groupHandler).seekGroup)))
+	s.registerRoute("GET"+group+"/dead-letters", s.withGroupHandler((*groupHandler).listDeadLetters))
+	s.registerRoute("POST"+group+"/dead-letters/redrive",
+		s.withAudit("redrive", s.withGroupHandler(redriveOrDiscardHandler(shard.GroupRedrive))))
+	s.registerRoute("POST"+group+"/dead-letters/discard",
+		s.withAudit("discard", s.withGroupHandler(redriveOrDiscardHandler(shard.GroupDiscardDeadLetter))))
+	s.registerRoute("GET"+namespace+"/caches", s.listCaches)
+	s.registerRoute("POST"+namespace+"/caches", s.createCache)
+	const cache = namespace + "/caches/{cache}"
+	s.registerRoute("GET"+cache, s.getCache)
+	s.registerRoute("PATCH"+cache, s.patchCache)
+	s.registerRoute("DELETE"+cache, s.deleteCache)
+}
+
+// withCrossSiteProtection protects next against cross-site requests and DNS rebinding; see the package
+// documentation. It also redirects a browser that requests / to the console.
+func (s *Server) withCrossSiteProtection(next http.Handler) http.Handler {
+	origin := http.NewCrossOriginProtection()
+	loopback := s.Addr().Addr().IsLoopback()
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("X-Content-Type-Options", "nosniff")
+		if connOf(r).viaUnixSocket {
+			next.ServeHTTP(w, r)
+			return
+		}
+		if loopback && !isAddressOrLocalhost(r.Host) {
+			writeError(w, http.StatusForbidden, api.CodeForbidden, fmt.Sprintf(
+				"host name %q is not allowed on a loopback listener; use the address http://%s", r.Host, s.Addr()))
+			return
+		}
+		if err := origin.Check(r); err != nil {
+			writeError(w, http.StatusForbidden, api.CodeForbidden,
+				"cross-origin request rejected; use a command-line tool or this broker's console")
+			return
+		}
+		if r.URL.Path == "/" && acceptsMediaType(r, "text/html") {
+			http.Redirect(w, r, "/console/", http.StatusFound)
+			return
+		}
+		next.ServeHTTP(w, r)
+	})
+}
+
+// limitBody limits the body size of every request, including unauthenticated requests. It also
+// makes Request.FormValue read parameters from the URL only. Otherwise FormValue would parse the
+// body, and could buffer 32 MiB of a multipart body and write the rest to temporary files.
+func limitBody(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if strings.HasPrefix(strings.ToLower(r.Header.Get("Content-Type")), "multipart/") {
+			w.Header().Set("Connection", "close") // so that the body is not read
+			writeError(w, http.StatusBadRequest, api.CodeInvalidRequest,
+				"multipart bodies are not accepted; send JSON, and put parameters in the URL")
+			return
+		}
+		limited := *r
+		limited.Form = r.URL.Query()
+		// The extra byte lets readBody tell a body that is too large from one that is cut short.
+		limited.Body = http.MaxBytesReader(w, r.Body, maxBodyBytes+1)
+		next.ServeHTTP(w, &limited)
+	})
+}
+
+// isAddressOrLocalhost reports whether the Host of a request is an IP address or localhost.
+func isAddressOrLocalhost(host string) bool {
+	if name, _, err := net.SplitHostPort(host); err == nil {
+		host = name
+	}
+	host = strings.TrimSuffix(strings.TrimPrefix(host, "["), "]")
+	_, err := netip.ParseAddr(host)
+	return err == nil || strings.EqualFold(host, "localhost")
+}
+
+// methodHandlers maps the HTTP methods of one path to their handlers. Unlike http.ServeMux, it
+// rejects an unsupported method with a JSON error.
+type methodHandlers map[string]http.HandlerFunc
+
+func (m methodHandlers) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	method := r.Method
+	if method == http.MethodHead {
+		method = http.MethodGet // net/http discards the response body
+	}
+	if handle, ok := m[method]; ok {
+		handle(w, r)
+		return
+	}
+	var allowed []string
+	for _, known := range []string{http.MethodGet, http.MethodPost, http.MethodPut, http.MethodPatch, http.MethodDelete} {
+		if _, ok := m[known]; ok {
+			allowed = append(allowed, known)
+		}
+	}
+	w.Header().Set("Allow", strings.Join(allowed, ", "))
+	writeError(w, http.StatusMethodNotAllowed, api.CodeMethodNotAllowed,
+		fmt.Sprintf("%s accepts %s, not %s", r.URL.Path, strings.Join(allowed, ", "), r.Method))
+}
+
+func (s *Server) getIndex(w http.ResponseWriter, r *http.Request) {
+	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
+	io.WriteString(w, "felix\n\n/live\n/ready\n/metrics\n/debug/pprof/\n/v1/openapi.json\n/v1/whoami\n/v1/tenants\n"+
+		"/v1/tenants/default/quota\n/v1/tenants/default/namespaces\n/v1/tenants/default/namespaces/default/streams\n"+
+		"/v1/tenants/default/namespaces/default/caches\n/console/\n")
+}
+
+func (s *Server) getLive(w http.ResponseWriter, r *http.Request) {
+	live := s.config.IsLive()
+	writeJSON(w, probeStatus(live), map[string]bool{"live": live})
+}
+
+// getReady serves /ready. The route is public, but details are included only for callers who may
+// see them.
+func (s *Server) getReady(w http.ResponseWriter, r *http.Request) {
+	response, caller := s.config.Readiness(), callerOf(r)
+	if s.authenticate(r, caller) != nil {
+		caller.grants = nil
+	}
+	if response.Reasons == nil || !health.CanViewCluster(caller.grants) {
+		response.Reasons = []string{} // the reasons contain file names and addresses
+	}
+	response.Problems = health.VisibleProblems(caller.grants, response.Problems)
+	writeJSON(w, probeStatus(response.Ready), response)
+}
+
+// probeStatus returns the HTTP status for a liveness or readiness probe.
+func probeStatus(healthy bool) int {
+	if healthy {
+		return http.StatusOK
+	}
+	return http.StatusServiceUnavailable
+}
+
+func (s *Server) getMetrics(w http.ResponseWriter, r *http.Request) {
+	w.Header().Set("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
+	s.config.WriteMetrics(w)
+}
+
+// getProfile serves net/http/pprof, limited to maxProfileDuration. Package pprof extends the write
+// deadline itself. The read deadline is cleared here, because its expiry would cancel the request
+// while the profile is running.
+func getProfile(w http.ResponseWriter, r *http.Request) {
+	if text := r.FormValue("seconds"); text != "" {
+		seconds, err := strconv.ParseFloat(text, 64)
+		if err != nil || !(seconds > 0 && seconds <= maxProfileDuration.Seconds()) {
+			writeError(w, http.StatusBadRequest, api.CodeInvalidRequest,
+				fmt.Sprintf("seconds is %q; give a number above 0, at most %v", text, maxProfileDuration.Seconds()))
+			return
+		}
+	}
+	if err := http.NewResponseController(w).SetReadDeadline(time.Time{}); err != nil {
+		writeError(w, http.StatusInternalServerError, api.CodeInternal,
+			"clear the connection's read deadline: "+err.Error())
+		return
+	}
+	switch strings.TrimPrefix(r.URL.Path, "/debug/pprof/") {
+	case "cmdline":
+		pprof.Cmdline(w, r)
+	case "profile":
+		pprof.Profile(w, r)
+	case "symbol":
+		pprof.Symbol(w, r)
+	case "trace":
+		pprof.Trace(w, r)
+	default:
+		pprof.Index(w, r)
+	}
+}
+
+// writeJSON sends a JSON response. Write errors are ignored, because they only mean that the client
+// has disconnected.
+func writeJSON(w http.ResponseWriter, status int, body any) {
+	w.Header().Set("Content-Type", "application/json")
+	w.WriteHeader(status)
+	encoder := json.NewEncoder(w)
+	encoder.SetEscapeHTML(false)
+	encoder.Encode(body)
+}
+
+// writeError sends an error response and records it for the audit log.
+func writeError(w http.ResponseWriter, status int, code, message string) {
+	body := api.Error{Code: code, Message: message}
+	if o, ok := w.(*auditWriter); ok {
+		if code == api.CodeNotFound && o.notFoundReason != nil {
+			body.Reason = o.notFoundReason()
+		}
+		o.errorStatus, o.errorBody = status, body
+	}
+	writeJSON(w, status, body)
+}
+
+// writeInvalid sends a 400 response with a formatted message.
+func writeInvalid(w http.ResponseWriter, format string, args ...any) {
+	writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, fmt.Sprintf(format, args...))
+}

@@ -1,0 +1,107 @@
+package admin
+
+import (
+	"context"
+	"net/http"
+
+	"felix/broker/api"
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/shard"
+)
+
+// toStreamRequest returns the settings that a cache has in common with a stream, so that the same
+// code can validate both.
+func toStreamRequest(b *api.CacheRequest) *api.StreamRequest {
+	return &api.StreamRequest{Stream: b.Cache, Shards: b.Shards, ReplicationFactor: b.ReplicationFactor,
+		Consistency: b.Consistency, Durable: b.Durable, FsyncMode: b.FsyncMode}
+}
+
+func (s *Server) listCaches(w http.ResponseWriter, r *http.Request) {
+	ctx, cancel := context.WithTimeout(r.Context(), storageStatsTimeout)
+	defer cancel()
+	writeList(w, r, func(p catalog.Page) ([]*shard.Stream, string, error) {
+		return s.config.Catalog.Caches().Streams(r.PathValue("tenant"), r.PathValue("namespace"), p)
+	}, func(cache *shard.Stream) api.Cache { return cacheWithStatsJSON(ctx, cache) })
+}
+
+func (s *Server) createCache(w http.ResponseWriter, r *http.Request) {
+	body := api.CacheRequest{Durable: new(true)}
+	if !readBody(w, r, &body) {
+		return
+	}
+	config, err := parseStreamConfig(toStreamRequest(&body))
+	if err != nil {
+		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, err.Error())
+		return
+	}
+	config.Tenant, config.Namespace = r.PathValue("tenant"), r.PathValue("namespace")
+	config.Kind = shard.KindCache
+	if body.DisplayName != nil {
+		config.DisplayName = *body.DisplayName
+	}
+	cache, created, err := s.config.Catalog.CreateStream(r.Context(), config)
+	if err != nil {
+		writeFailure(w, err)
+		return
+	}
+	writeCreated(w, created, cacheJSON(cache), nil)
+}
+
+func (s *Server) getCache(w http.ResponseWriter, r *http.Request) {
+	cache, err := s.findCache(r)
+	if err != nil {
+		writeFailure(w, err)
+		return
+	}
+	ctx, cancel := context.WithTimeout(r.Context(), storageStatsTimeout)
+	defer cancel()
+	writeJSON(w, http.StatusOK, cacheWithStatsJSON(ctx, cache))
+}
+
+func (s *Server) findCache(r *http.Request) (*shard.Stream, error) {
+	return s.config.Catalog.Caches().Stream(r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("cache"))
+}
+
+func (s *Server) patchCache(w http.ResponseWriter, r *http.Request) {
+	var body api.CacheRequest
+	if !readBody(w, r, &body) {
+		return
+	}
+	cache, err := s.findCache(r)
+	if err != nil {
+		writeFailure(w, err)
+		return
+	}
+	patch, err := parseStreamPatch(toStreamRequest(&body), cache)
+	if err == nil {
+		patch.DisplayName = body.DisplayName
+		c := &cache.Config
+		cache, err = s.config.Catalog.Caches().PatchStream(r.Context(), c.Tenant, c.Namespace, c.Name, patch)
+	}
+	if err != nil {
+		writeFailure(w, err)
+		return
+	}
+	writeJSON(w, http.StatusOK, cacheJSON(cache))
+}
+
+func (s *Server) deleteCache(w http.ResponseWriter, r *http.Request) {
+	tenant, namespace, name := r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("cache")
+	writeNoContent(w, s.config.Catalog.Caches().DeleteStream(r.Context(), tenant, namespace, name))
+}
+
+// cacheWithStatsJSON describes a cache, including its entry counts if they can be collected
+// before ctx ends.
+func cacheWithStatsJSON(ctx context.Context, cache *shard.Stream) api.Cache {
+	response := cacheJSON(cache)
+	if c, err := cache.CacheContents(ctx); err == nil {
+		response.Contents = &api.CacheContents{Values: c.Values, Counters: c.Counters, Bytes: c.Bytes}
+	}
+	return response
+}
+
+func cacheJSON(cache *shard.Stream) api.Cache {
+	s := streamJSON(cache)
+	return api.Cache{Cache: s.Stream, DisplayName: cache.Settings().DisplayName, Shards: s.Shards,
+		ReplicationFactor: s.ReplicationFactor, Consistency: s.Consistency, Durable: s.Durable, FsyncMode: s.FsyncMode}
+}

@@ -1,0 +1,254 @@
+package admin
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net/http"
+	"strconv"
+	"time"
+
+	"felix/broker/api"
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/cluster"
+	"felix/broker/rbac"
+	"felix/replicate"
+	"felix/replicate/placement"
+)
+
+// This file contains the routes behind `felix cluster` and `felix backup`. The cluster routes of
+// the published tools are in nodes.go.
+
+// A Cluster manages this broker's cluster membership and local denylist. A standalone broker also
+// has a Cluster, so that it can invite other brokers.
+type Cluster interface {
+	// Node returns the broker's cluster node, or nil if the broker is standalone.
+	Node() *cluster.Node
+	// Invite creates a join token for one broker. If auto is true, the broker may join without an
+	// operator's approval.
+	Invite(auto bool) (api.Invitation, error)
+	// GetOrDecideInvitation returns the invitation with the given ID. If decision is not empty, it first
+	// accepts or declines the invitation.
+	GetOrDecideInvitation(id string, decision api.InvitationState) (api.Invitation, error)
+	// SetDenied adds a principal or group to this broker's local denylist, or removes it. The entry
+	// lasts until the broker stops. SetDenied returns an *rbac.LimitError if the denylist is full,
+	// and an error that wraps rbac.ErrNotFound if the entry to remove does not exist.
+	SetDenied(tenant, subject string, denied bool) error
+	// IsDenied reports whether a principal or group is on this broker's local denylist.
+	IsDenied(tenant, subject string) bool
+}
+
+func (s *Server) registerClusterRoutes() {
+	s.registerRoute("GET /v1/cluster", func(w http.ResponseWriter, _ *http.Request) {
+		writeJSON(w, http.StatusOK, s.clusterReport())
+	})
+	s.registerRoute("GET /v1/cluster/lanes/{lane}", s.getLane)
+	s.registerRoute("POST /v1/cluster/commands", s.postClusterCommand)
+	s.registerRoute("POST /v1/cluster/recover", s.withAudit("recover_cluster", s.recoverCluster))
+	s.registerRoute("POST /v1/cluster/invitations", s.withAudit("invite", s.createInvitation))
+	s.registerRoute("GET /v1/cluster/invitations/{invitation}", s.getOrPatchInvitation)
+	s.registerRoute("PATCH /v1/cluster/invitations/{invitation}", s.withAudit("decide_invitation", s.getOrPatchInvitation))
+	s.registerRoute("POST /v1/cluster/local-denylist", s.withAudit("deny_locally", s.changeLocalDenylist))
+	s.registerRoute("GET /v1/backup", s.withAudit("backup", s.streamBackup))
+	s.registerNodeRoutes()
+}
+
+// clusterNode returns the broker's cluster node, or nil if the broker is standalone.
+func (s *Server) clusterNode() *cluster.Node {
+	if s.config.Cluster == nil {
+		return nil
+	}
+	return s.config.Cluster.Node()
+}
+
+// clusterReport returns the state of the cluster. A standalone broker reports itself as the only
+// node.
+func (s *Server) clusterReport() *api.ClusterReport {
+	if n := s.clusterNode(); n != nil {
+		return n.Report()
+	}
+	own := s.config.StandaloneNode()
+	return &api.ClusterReport{
+		Self: own.NodeID, Stable: true, Lanes: []api.LaneReport{}, Faults: []string{},
+		Nodes: []api.NodeReport{{Name: own.NodeID, State: own.Status.Lifecycle,
+			ClientAddr: own.Spec.ClientAddr}},
+	}
+}
+
+var errStandalone = fmt.Errorf("%w: this is the only broker, so its shards cannot be moved; add brokers with "+
+	"`felix cluster invite`, or stop this broker gracefully with SIGTERM", placement.ErrRejected)
+
+func (s *Server) laneDetail(v *placement.View, id uint64) api.LaneDetail {
+	lane := api.LaneDetail{LaneReport: cluster.ReportLane(v, v.Lane(id)), HostedShards: []api.LaneShard{}}
+	for _, shard := range s.config.Catalog.ShardsIn(id) {
+		lane.HostedShards = append(lane.HostedShards, api.LaneShard{Name: shard.Stream().ShardName(shard.Index())})
+	}
+	return lane
+}
+
+func (s *Server) getLane(w http.ResponseWriter, r *http.Request) {
+	id, err := strconv.ParseUint(r.PathValue("lane"), 10, 64)
+	if n := s.clusterNode(); err == nil && n != nil && n.Catalog.Layout().Lane(id) != nil {
+		writeJSON(w, http.StatusOK, s.laneDetail(n.View(), id))
+		return
+	}
+	writeFailure(w, fmt.Errorf("lane %w: %q; `felix cluster lanes` lists them", placement.ErrNotFound, r.PathValue("lane")))
+}
+
+func (s *Server) postClusterCommand(w http.ResponseWriter, r *http.Request) {
+	var c api.ClusterCommand
+	if readBody(w, r, &c) {
+		done, err := s.runClusterCommand(r.Context(), &c)
+		writeResult(w, done, err)
+	}
+}
+
+// runClusterCommand executes a cluster command. The result lists the affected lanes in their state before
+// the command.
+func (s *Server) runClusterCommand(ctx context.Context, c *api.ClusterCommand) (done api.CommandResult, err error) {
+	n := s.clusterNode()
+	if n == nil {
+		return done, errStandalone
+	}
+	before := n.View()
+	step, err := n.ExecuteCommand(ctx, c.DryRun, func(v *placement.View) (*placement.Step, error) {
+		switch c.Verb {
+		case "drain":
+			return v.DrainNode(c.Node)
+		case "undrain":
+			return v.UndrainNode(c.Node)
+		case "remove":
+			return v.RemoveNode(c.Node)
+		case "move":
+			return v.PinLeader(c.Lane, c.Node)
+		case "pause", "resume":
+			return v.SetPaused(c.Verb == "pause")
+		}
+		return nil, fmt.Errorf("%w: verb is %q; give drain, undrain, remove, move, pause or resume",
+			catalog.ErrInvalid, c.Verb)
+	})
+	step = cmp.Or(step, new(placement.Step))
+	done = api.CommandResult{Description: step.Reason, DryRun: c.DryRun, Lanes: []api.LaneDetail{}}
+	for _, lane := range before.DataLanes() {
+		if step.Lane(lane.ID) != nil || len(step.Nodes) > 0 && lane.ReplicaOn(step.Nodes[0].ID) != nil {
+			done.Lanes = append(done.Lanes, s.laneDetail(before, lane.ID))
+		}
+	}
+	return done, err
+}
+
+// recoverCluster recovers the cluster from the permanent loss of nodes. It always plans the
+// recovery first, so that the response can report from which offset each shard may lose records.
+func (s *Server) recoverCluster(w http.ResponseWriter, r *http.Request) {
+	var c api.ClusterCommand
+	if !readBody(w, r, &c) {
+		return
+	}
+	n := s.clusterNode()
+	if n == nil {
+		writeFailure(w, errStandalone)
+		return
+	}
+	step, v, err := n.Recover(r.Context(), c.LostNodes, true)
+	if err != nil {
+		writeFailure(w, err)
+		return
+	}
+	done := api.CommandResult{Description: step.Reason, DryRun: c.DryRun}
+	for _, next := range step.Lanes {
+		lane, ends := s.laneDetail(v, next.ID), map[uint64]uint64{}
+		if !next.BootstrapEmpty || next.ID == replicate.CatalogLane {
+			lane.SourceNode = v.NodeName(next.PreferredLeader)
+			ends = n.EndOffsets(r.Context(), next.PreferredLeader, next.ID)
+		}
+		lane.HostedShards = lane.HostedShards[:0]
+		for _, shard := range s.config.Catalog.ShardsIn(next.ID) {
+			if shard.Stream().Config.Durable {
+				lane.HostedShards = append(lane.HostedShards, api.LaneShard{
+					Name:              shard.Stream().ShardName(shard.Index()),
+					IntactBelowOffset: new(ends[shard.ID()]),
+				})
+			}
+		}
+		done.Lanes = append(done.Lanes, lane)
+	}
+	if !c.DryRun {
+		_, _, err = n.Recover(context.WithoutCancel(r.Context()), c.LostNodes, false)
+	}
+	writeResult(w, done, err)
+}
+
+func (s *Server) createInvitation(w http.ResponseWriter, r *http.Request) {
+	var body api.InvitationRequest
+	if readBody(w, r, &body) {
+		invitation, err := s.config.Cluster.Invite(body.AutoApprove)
+		writeResult(w, invitation, err)
+	}
+}
+
+func (s *Server) getOrPatchInvitation(w http.ResponseWriter, r *http.Request) {
+	var body api.InvitationRequest
+	if r.Method != http.MethodPatch || readBody(w, r, &body) {
+		found, err := s.config.Cluster.GetOrDecideInvitation(r.PathValue("invitation"), body.State)
+		writeResult(w, found, err)
+	}
+}
+
+func (s *Server) changeLocalDenylist(w http.ResponseWriter, r *http.Request) {
+	var body api.LocalDenyRequest
+	if !readBody(w, r, &body) {
+		return
+	}
+	result := api.LocalDenyResult{LocalDenyRequest: body}
+	var err error
+	// A removal is not validated, so that it still works after the tenant or its keys have changed.
+	if body.Denied {
+		result.UnknownKey, err = s.validateLocalDeny(body.Tenant, body.Subject)
+	}
+	if err == nil {
+		err = s.config.Cluster.SetDenied(body.Tenant, body.Subject, body.Denied)
+	}
+	writeResult(w, result, err)
+}
+
+// validateLocalDeny validates a new entry for the local denylist. An unknown key is reported but is
+// not an error, because a broker without a quorum may not have received the key yet.
+func (s *Server) validateLocalDeny(tenant, subject string) (unknownKey bool, err error) {
+	if _, err := s.config.Catalog.Tenant(tenant); err != nil {
+		return false, err
+	}
+	if subject == "" {
+		return false, fmt.Errorf("%w: subject is empty; give a principal or a group", catalog.ErrInvalid)
+	}
+	if len(subject) > rbac.MaxSubjectBytes {
+		return false, fmt.Errorf("%w: subject has %d bytes; give at most %d", catalog.ErrInvalid,
+			len(subject), rbac.MaxSubjectBytes)
+	}
+	s.config.Catalog.ViewAccess(tenant, func(t *rbac.Tenant) {
+		if t.APIKeys[subject].Name != "" {
+			err = fmt.Errorf("%w: %q is the name of a key; give key:%[2]s", catalog.ErrInvalid, subject)
+		}
+		unknownKey = t.IsUnknownKey(subject)
+	})
+	return unknownKey, err
+}
+
+func (s *Server) streamBackup(w http.ResponseWriter, r *http.Request) {
+	w.Header().Set("Content-Type", "application/octet-stream")
+	// Clear the read deadline, because its expiry would cancel the request and truncate the backup.
+	_ = http.NewResponseController(w).SetReadDeadline(time.Time{})
+	// WriteBackup reports any error in the response stream.
+	_ = s.config.WriteBackup(r.Context(), perWriteTimeoutWriter{w})
+}
+
+// A perWriteTimeoutWriter applies responseTimeout to each write instead of the whole response.
+type perWriteTimeoutWriter struct{ w http.ResponseWriter }
+
+func (p perWriteTimeoutWriter) Write(b []byte) (int, error) {
+	timeout := time.AfterFunc(responseTimeout, func() { http.NewResponseController(p.w).SetWriteDeadline(time.Unix(1, 0)) })
+	defer timeout.Stop()
+	if err := http.NewResponseController(p.w).SetWriteDeadline(time.Time{}); err != nil {
+		return 0, err
+	}
+	return p.w.Write(b)
+}

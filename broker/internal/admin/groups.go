@@ -1,0 +1,515 @@
+package admin
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"felix/broker/api"
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
+	"felix/wal/record"
+)
+
+// zeroUnitTrimmer removes trailing zero units from a formatted duration, so that "2h0m0s" becomes
+// "2h".
+var zeroUnitTrimmer = strings.NewReplacer("h0m0s", "h", "m0s", "m")
+
+// A groupHandler serves one request about the consumer groups of a stream. A method that reports
+// failure has already written the error response.
+type groupHandler struct {
+	service        *service.Service
+	w              http.ResponseWriter
+	r              *http.Request // its context expires after shardRequestTimeout
+	stream         *shard.Stream
+	group          string // name of the group; empty if the request names none
+	appliedSummary string // describes the changes applied so far, for error messages
+}
+
+// withGroupHandler returns a handler that looks up the stream in the path and calls serve. It rejects
+// in-memory streams, which cannot have consumer groups.
+func (s *Server) withGroupHandler(serve func(c *groupHandler)) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		stream, err := s.findStream(r)
+		if err == nil && !stream.Config.Durable {
+			err = fmt.Errorf("%w stream %q: it is in memory, and consumer groups require a durable stream",
+				catalog.ErrInvalid, stream.Config.Name)
+		}
+		if err != nil {
+			writeFailure(w, err)
+			return
+		}
+		ctx, cancel := context.WithTimeout(r.Context(), shardRequestTimeout)
+		defer cancel()
+		serve(&groupHandler{service: s.config.Service, w: w, r: r.WithContext(ctx), stream: stream, group: r.PathValue("group")})
+	}
+}
+
+func (c *groupHandler) rejectInvalid(format string, args ...any) {
+	writeInvalid(c.w, format, args...)
+}
+
+// sendToShards sends request(i) to shards[i], for all shards concurrently, and waits for the
+// responses. It fails if any shard fails.
+func (c *groupHandler) sendToShards(shards []*shard.Shard, request func(i int) shard.GroupRequest) (
+	responses []*shard.GroupRequest, ok bool,
+) {
+	for i := range shards {
+		r := request(i)
+		r.Group = c.group
+		responses = append(responses, &r)
+	}
+	if len(responses) == 0 {
+		return nil, true
+	}
+	op := responses[0].Op
+	changes := op != shard.GroupDescribe && op != shard.GroupListDeadLetters
+	if err := c.service.DoGroups(c.r.Context(), shards, responses); err != nil {
+		if changes {
+			c.appendToSummary("the change may have been applied to some shards")
+		}
+		c.fail(err)
+		return nil, false
+	}
+	if changes {
+		c.summarizeOutcomes(responses)
+	}
+	for i, r := range responses {
+		var failure *service.Error
+		if !errors.As(service.GroupError(shards[i], r), &failure) {
+			continue
+		}
+		message := failure.Message
+		if c.appliedSummary != "" {
+			writePartialFailure(c.w, c.appliedSummary, message)
+			return nil, false
+		}
+		switch failure.Kind {
+		case service.KindNotFound, service.KindGroupDeleted:
+			writeError(c.w, http.StatusNotFound, api.CodeNotFound, message)
+		case service.KindInvalid:
+			writeError(c.w, http.StatusBadRequest, api.CodeInvalidRequest, message)
+		case service.KindLimitExceeded:
+			writeError(c.w, http.StatusConflict, api.CodeLimitExceeded, message)
+		default:
+			writeError(c.w, http.StatusServiceUnavailable, api.CodeBusy, message)
+		}
+		return nil, false
+	}
+	return responses, true
+}
+
+// summarizeOutcomes counts the per-shard requests that took effect or have an unknown outcome, and
+// appends the counts to c.appliedSummary.
+func (c *groupHandler) summarizeOutcomes(requests []*shard.GroupRequest) {
+	applied, unknown := 0, 0
+	for _, r := range requests {
+		switch r.Outcome {
+		case shard.Succeeded:
+			if r.Applied || r.Op != shard.GroupSeek && r.Op != shard.GroupDelete {
+				applied++
+			}
+		case shard.OutcomeUnknown, shard.LeaderLost:
+			unknown++
+		}
+	}
+	change := groupOpResultPhrases[requests[0].Op]
+	if applied > 0 {
+		c.appendToSummary(fmt.Sprintf("%d of %d %s", applied, len(requests), change))
+	}
+	if unknown > 0 {
+		c.appendToSummary(fmt.Sprintf("possibly %d of %d %s", unknown, len(requests), change))
+	}
+}
+
+// groupOpResultPhrases describes the effect of each consumer group operation. The error message for
+// a partial failure uses it after a count, as in "2 of 4 shards have the new position".
+var groupOpResultPhrases = map[shard.GroupOp]string{
+	shard.GroupSeek:              "shards have the new position",
+	shard.GroupConfigure:         "shards have the new settings",
+	shard.GroupDelete:            "shards have deleted the group",
+	shard.GroupRedrive:           "dead letters were redriven",
+	shard.GroupDiscardDeadLetter: "dead letters were discarded",
+}
+
+func (c *groupHandler) appendToSummary(text string) {
+	if c.appliedSummary != "" {
+		c.appliedSummary += "; "
+	}
+	c.appliedSummary += text
+}
+
+// fail sends an error response for err. If some changes have already been applied, the response
+// also describes them.
+func (c *groupHandler) fail(err error) {
+	if c.appliedSummary == "" {
+		writeFailure(c.w, err)
+		return
+	}
+	writePartialFailure(c.w, c.appliedSummary, err.Error())
+}
+
+// writePartialFailure sends the error response for a request that was applied only in part. The
+// argument progress describes the applied changes, and cause describes the failure.
+func writePartialFailure(w http.ResponseWriter, progress, cause string) {
+	writeError(w, http.StatusServiceUnavailable, api.CodeIncomplete, progress+"; then: "+cause)
+}
+
+// findGroup returns a slice that contains the requested group, or is empty if the group does not
+// exist.
+func (c *groupHandler) findGroup() (groups []api.Group, ok bool) {
+	groups, _, err := c.readPage(shard.GroupSelection{Name: c.group, Limit: 1})
+	if err != nil {
+		c.fail(err)
+		return nil, false
+	}
+	return groups, true
+}
+
+// readPage returns the selected groups, sorted by name, and the cursor of the next page.
+func (c *groupHandler) readPage(selection shard.GroupSelection) (groups []api.Group, next string, err error) {
+	views, next, err := c.stream.Groups(c.r.Context(), selection)
+	if err != nil {
+		return nil, "", err
+	}
+	for _, v := range views {
+		if n := len(groups); n == 0 || groups[n-1].Group != v.Name {
+			groups = append(groups, api.Group{Group: v.Name})
+		}
+		g := &groups[len(groups)-1]
+		if g.MaxInFlight == 0 && g.RetryDelays == nil {
+			g.MaxInFlight = v.Config.MaxInFlight
+			for _, delay := range v.Config.RetryDelays {
+				g.RetryDelays = append(g.RetryDelays, zeroUnitTrimmer.Replace(delay.String()))
+			}
+		}
+		addGroupShard(g, c.stream.Shards[v.Shard], &v.GroupInfo)
+	}
+	return groups, next, nil
+}
+
+// addGroupShard appends the group's state in one shard to g.Shards and adds it to the totals of g.
+func addGroupShard(g *api.Group, shard *shard.Shard, i *shard.GroupInfo) {
+	records := api.GroupCounts{
+		Lag: uint64(i.Tail - i.NextOffset), InFlight: i.InFlight, AwaitingRedelivery: i.AwaitingRedelivery,
+		DeadLetters: i.DeadLetters, DeadLetterBytes: i.DeadLetterBytes, LostRecords: i.LostRecords,
+	}
+	if page, _, err := shard.ReadOffCore(i.Position, i.Tail, 1, 1); err == nil && len(page) > 0 {
+		records.OldestUnprocessedTime = time.UnixMicro(page[0].AppendMicros).UTC()
+	}
+	g.Shards = append(g.Shards, api.GroupShard{
+		Shard: shard.Index(), Position: uint64(i.Position), Tail: uint64(i.Tail), GroupCounts: records,
+	})
+	g.Lag += records.Lag
+	g.InFlight += records.InFlight
+	g.AwaitingRedelivery += records.AwaitingRedelivery
+	g.DeadLetters += records.DeadLetters
+	g.DeadLetterBytes += records.DeadLetterBytes
+	g.LostRecords += records.LostRecords
+	if at := records.OldestUnprocessedTime; !at.IsZero() &&
+		(g.OldestUnprocessedTime.IsZero() || at.Before(g.OldestUnprocessedTime)) {
+		g.OldestUnprocessedTime = at
+	}
+}
+
+func (c *groupHandler) list() {
+	writeList(c.w, c.r, func(p catalog.Page) ([]api.Group, string, error) {
+		return c.readPage(shard.GroupSelection{After: p.After, Limit: cmp.Or(p.Limit, catalog.DefaultPageSize)})
+	}, func(g api.Group) api.Group {
+		g.Shards = nil
+		return g
+	})
+}
+
+// writeGroup responds with the current state of the group.
+func (c *groupHandler) writeGroup(status int) {
+	groups, ok := c.findGroup()
+	switch {
+	case !ok:
+	case len(groups) == 0:
+		c.writeNotFound()
+	default:
+		writeJSON(c.w, status, groups[0])
+	}
+}
+
+func (c *groupHandler) describe() { c.writeGroup(http.StatusOK) }
+
+func (c *groupHandler) writeNotFound() {
+	writeFailure(c.w, fmt.Errorf("group %w: %q of stream %q", catalog.ErrNotFound, c.group, c.stream.Config.Name))
+}
+
+// requireGroup reports whether the group exists in any shard. If not, it responds with an error.
+func (c *groupHandler) requireGroup() bool {
+	groups, ok := c.findGroup()
+	if ok && len(groups) == 0 {
+		c.writeNotFound()
+		return false
+	}
+	return ok
+}
+
+// create creates a group. If the group already exists, create changes its settings but not its
+// position.
+func (c *groupHandler) create() {
+	body := api.GroupRequest{Start: "earliest"}
+	if !readBody(c.w, c.r, &body) {
+		return
+	}
+	if err := record.CheckName("group", body.Group); err != nil {
+		c.rejectInvalid("%v", err)
+		return
+	}
+	c.group = body.Group
+	delays, ok := c.parseRetryDelays(&body)
+	if !ok {
+		return
+	}
+	moved, ok := c.seek(&body, true)
+	if !ok || !c.configure(&body, delays) {
+		return
+	}
+	status := http.StatusOK
+	if moved {
+		status = http.StatusCreated
+	}
+	c.writeGroup(status)
+}
+
+func (c *groupHandler) seekGroup() {
+	var body api.GroupRequest
+	if !readBody(c.w, c.r, &body) {
+		return
+	}
+	if _, ok := c.seek(&body, false); ok {
+		c.writeGroup(http.StatusOK)
+	}
+}
+
+// seek moves the group to the position in the request. With onlyIfNew, it skips the shards in which
+// the group already exists. The first result reports whether any shard was changed.
+func (c *groupHandler) seek(body *api.GroupRequest, onlyIfNew bool) (moved, ok bool) {
+	shards := c.stream.Shards
+	if body.Shard != nil {
+		if int(*body.Shard) >= len(shards) {
+			c.rejectInvalid("shard is %d; give a number from 0 to %d", *body.Shard, len(shards)-1)
+			return false, false
+		}
+		shards = shards[*body.Shard : *body.Shard+1]
+	}
+	start := record.Start{Kind: record.StartLatest}
+	switch {
+	case body.Offset != nil && len(shards) > 1:
+		c.rejectInvalid("offset is %d, but offsets are per shard and the stream has %d shards; specify the shard",
+			*body.Offset, len(shards))
+		return false, false
+	case body.Offset != nil:
+		start = record.Start{Kind: record.StartOffset, Offset: record.Offset(*body.Offset)}
+	case body.Time.IsZero() && body.Start == "earliest":
+		start.Kind = record.StartEarliest
+	case body.Time.IsZero() && body.Start != "latest":
+		c.rejectInvalid("start is %q; give earliest or latest, or an offset or a time instead", body.Start)
+		return false, false
+	}
+	// Resolve all times first, so that a failed lookup moves no shard.
+	starts := slices.Repeat([]record.Start{start}, len(shards))
+	for i, shard := range shards {
+		if body.Time.IsZero() {
+			break
+		}
+		first, found, err := shard.OffsetForTimeOffCore(body.Time.UnixMicro())
+		if err != nil {
+			c.fail(fmt.Errorf("look up offset by time in shard %d: %w", shard.Index(), err))
+			return false, false
+		}
+		if found {
+			starts[i] = record.Start{Kind: record.StartOffset, Offset: first}
+		}
+	}
+	responses, ok := c.sendToShards(shards, func(i int) shard.GroupRequest {
+		return shard.GroupRequest{Op: shard.GroupSeek, Start: starts[i], OnlyIfNewGroup: onlyIfNew}
+	})
+	return slices.ContainsFunc(responses, func(r *shard.GroupRequest) bool { return r.Applied }), ok
+}
+
+// parseRetryDelays parses and validates the retry delays of a request.
+func (c *groupHandler) parseRetryDelays(body *api.GroupRequest) (delays []time.Duration, ok bool) {
+	if body.RetryDelays != nil {
+		for _, text := range *body.RetryDelays {
+			delay, err := time.ParseDuration(text)
+			if err != nil || delay < 0 || len(*body.RetryDelays) > shard.MaxRetryDelays {
+				c.rejectInvalid("retry_delays is %q; give up to %d durations such as 1s, 10s and 1m",
+					*body.RetryDelays, shard.MaxRetryDelays)
+				return nil, false
+			}
+			delays = append(delays, delay)
+		}
+	}
+	return delays, true
+}
+
+// configure applies the settings that are present in the request and keeps all other settings.
+func (c *groupHandler) configure(body *api.GroupRequest, delays []time.Duration) (ok bool) {
+	if body.MaxInFlight == nil && body.RetryDelays == nil {
+		return true
+	}
+	current, ok := c.sendToShards(c.stream.Shards, func(int) shard.GroupRequest {
+		return shard.GroupRequest{Op: shard.GroupDescribe}
+	})
+	if !ok {
+		return false
+	}
+	_, ok = c.sendToShards(c.stream.Shards, func(i int) shard.GroupRequest {
+		r := shard.GroupRequest{Op: shard.GroupConfigure, Config: current[i].Info.Config}
+		if body.MaxInFlight != nil {
+			r.Config.MaxInFlight = *body.MaxInFlight
+		}
+		if body.RetryDelays != nil {
+			r.Config.RetryDelays = delays
+		}
+		return r
+	})
+	return ok
+}
+
+func (c *groupHandler) remove() {
+	responses, ok := c.sendToShards(c.stream.Shards, func(int) shard.GroupRequest {
+		return shard.GroupRequest{Op: shard.GroupDelete}
+	})
+	switch {
+	case !ok:
+	case slices.ContainsFunc(responses, func(r *shard.GroupRequest) bool { return r.Applied }):
+		c.w.WriteHeader(http.StatusNoContent)
+	default:
+		c.writeNotFound()
+	}
+}
+
+// maxDeadLetterPageBytes limits the total size of the payloads and keys in a page of dead letters.
+// The last item of a page may exceed the limit.
+const maxDeadLetterPageBytes = 4 << 20
+
+// deadLetterBatchSize is the number of dead letters that are redriven or discarded concurrently.
+const deadLetterBatchSize = 512
+
+// deadLetterReasons maps a dead letter's stored reason code to api.DeadLetter.Reason.
+var deadLetterReasons = [...]string{"", "attempts", "consumer", "too_large"}
+
+// listDeadLetters lists the dead letters of a group, sorted by shard and offset.
+func (c *groupHandler) listDeadLetters() {
+	responses, ok := c.fetchDeadLetters()
+	if !ok {
+		return
+	}
+	page := api.List[api.DeadLetter]{Items: []api.DeadLetter{}}
+	cursor := c.r.FormValue("cursor")
+	afterShard, afterOffset, _ := strings.Cut(cursor, "/")
+	first, err1 := strconv.Atoi(afterShard)
+	after, err2 := strconv.ParseUint(afterOffset, 10, 64)
+	if cursor != "" && (err1 != nil || err2 != nil) {
+		c.rejectInvalid("cursor is %q; use the next_cursor of the previous page", cursor)
+		return
+	}
+	remainingBytes := maxDeadLetterPageBytes
+	for i, r := range responses {
+		for _, letter := range r.DeadLetters {
+			if cursor != "" && (i < first || i == first && uint64(letter.Offset) <= after) {
+				continue
+			}
+			if remainingBytes <= 0 || len(page.Items) == catalog.DefaultPageSize {
+				last := page.Items[len(page.Items)-1]
+				page.NextCursor = fmt.Sprintf("%d/%d", last.Shard, last.Offset)
+				writeJSON(c.w, http.StatusOK, page)
+				return
+			}
+			item := api.DeadLetter{Shard: uint32(i), Offset: uint64(letter.Offset)}
+			if d, err := c.stream.Shards[i].DeadLetterOffCore(letter); err == nil {
+				item.Attempts = d.Attempts
+				item.Reason = record.EnumName(deadLetterReasons[:], d.Reason)
+				item.Publisher = d.Publisher
+				item.Appended = time.UnixMicro(d.AppendedMicros).UTC()
+				if d.DeadLetteredMicros != 0 {
+					item.Time = time.UnixMicro(d.DeadLetteredMicros).UTC()
+				}
+				stored := shard.Record{Payload: d.Payload, HasAttributes: d.HasAttributes, Key: d.Key}
+				key, headers, payload := splitRecord(&stored)
+				item.RecordContent = api.NewRecordContent(key, headers.All(), payload)
+				remainingBytes -= len(d.Payload) + len(d.Key)
+			}
+			page.Items = append(page.Items, item)
+		}
+	}
+	writeJSON(c.w, http.StatusOK, page)
+}
+
+// fetchDeadLetters returns the group's dead letters, in one response per shard.
+func (c *groupHandler) fetchDeadLetters() (responses []*shard.GroupRequest, ok bool) {
+	return c.sendToShards(c.stream.Shards, func(int) shard.GroupRequest {
+		return shard.GroupRequest{Op: shard.GroupListDeadLetters}
+	})
+}
+
+// redriveOrDiscardHandler returns a handler that redrives or discards, depending on op, one dead letter
+// or all dead letters.
+func redriveOrDiscardHandler(op shard.GroupOp) func(c *groupHandler) {
+	return func(c *groupHandler) {
+		var body api.DeadLetterRequest
+		if !readBody(c.w, c.r, &body) {
+			return
+		}
+		if body.All == (body.Offset != nil) {
+			c.rejectInvalid("specify either the offset and shard of one dead letter, or all: true")
+			return
+		}
+		index := int(*cmp.Or(body.Shard, new(uint32)))
+		if index >= len(c.stream.Shards) {
+			c.rejectInvalid("shard is %d; give a number from 0 to %d", index, len(c.stream.Shards)-1)
+			return
+		}
+		var shards []*shard.Shard
+		var offsets []record.Offset
+		if body.Offset != nil {
+			shards, offsets = c.stream.Shards[index:index+1], []record.Offset{record.Offset(*body.Offset)}
+		} else {
+			responses, ok := c.fetchDeadLetters()
+			if !ok {
+				return
+			}
+			for i, r := range responses {
+				if body.Shard != nil && i != index {
+					continue
+				}
+				for _, letter := range r.DeadLetters {
+					shards = append(shards, c.stream.Shards[i])
+					offsets = append(offsets, letter.Offset)
+				}
+			}
+		}
+		if len(offsets) == 0 && !c.requireGroup() {
+			return
+		}
+		for first := 0; first < len(offsets); first += deadLetterBatchSize {
+			batch := shards[first:min(first+deadLetterBatchSize, len(shards))]
+			responses, ok := c.sendToShards(batch, func(i int) shard.GroupRequest {
+				return shard.GroupRequest{Op: op, Offset: offsets[first+i]}
+			})
+			if !ok {
+				return
+			}
+			if body.Offset != nil && !responses[0].Applied {
+				c.rejectInvalid("shard %d has no dead letter at offset %d; list them first", index, *body.Offset)
+				return
+			}
+			c.appliedSummary = "" // one total replaces the counts of the batches
+			c.appendToSummary(fmt.Sprintf("%d of %d %s", first+len(batch), len(offsets), groupOpResultPhrases[op]))
+		}
+		writeJSON(c.w, http.StatusOK, api.DeadLetterResult{AffectedCount: len(offsets)})
+	}
+}

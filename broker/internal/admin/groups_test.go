@@ -1,0 +1,143 @@
+package admin
+
+import (
+	"encoding/json"
+	"strings"
+	"testing"
+
+	"felix/broker/internal/shard"
+	"felix/core"
+	"felix/wal/record"
+)
+
+type appended chan struct{}
+
+func (c appended) OnAppended(*core.Loop, *shard.Append) { c <- struct{}{} }
+
+// publish appends records to shard 0 of a stream.
+func (f *fixture) publish(stream string, payloads ...string) *shard.Shard {
+	f.t.Helper()
+	s, err := f.catalog.Stream("t1", "n1", stream)
+	if err != nil {
+		f.t.Fatal(err)
+	}
+	a := &shard.Append{Shard: s.Shards[0], RecordCount: uint32(len(payloads)), Done: make(appended, 1)}
+	for _, payload := range payloads {
+		a.Records = record.Append(a.Records, []byte(payload))
+	}
+	if err := f.group.Loop(a.Shard.Owner()).PostOffCore(core.Func(func(l *core.Loop) { a.Shard.Append(l, a) })); err != nil {
+		f.t.Fatal(err)
+	}
+	<-a.Done.(appended)
+	return a.Shard
+}
+
+func TestGroups(t *testing.T) {
+	f := startFixture(t, true)
+	f.createNamespace()
+	f.do("POST", streams, `{"stream":"s","durable":true,"shards":2}`)
+	f.do("POST", streams, `{"stream":"m"}`)
+	const groups = streams + "/s/groups"
+	f.wantError("GET", streams+"/m/groups", "", 400, "invalid_request", "in memory")
+	f.wantError("GET", streams+"/x/groups", "", 404, "not_found", "stream not found")
+	f.want("GET", groups, "", 200, `{"items":[]}`)
+	sh := f.publish("s", "a", "b", "\xff", "d")
+
+	// stableJSON sends a request and returns the response with sorted keys, and without timestamps
+	// and zero values.
+	stableJSON := func(method, path, body string, status int) string {
+		t.Helper()
+		got, text := f.do(method, path, body)
+		if got != status {
+			t.Fatalf("%s %s: %d %s", method, path, got, text)
+		}
+		var responseBody any
+		if err := json.Unmarshal([]byte(text), &responseBody); err != nil {
+			t.Fatal(err)
+		}
+		var strip func(any)
+		strip = func(v any) {
+			switch v := v.(type) {
+			case map[string]any:
+				for _, name := range []string{"oldest_time", "time", "appended"} {
+					// the fixture's clock starts at the Unix epoch
+					if at, ok := v[name]; ok && !strings.HasPrefix(at.(string), "1970-01-01T00:00:") {
+						t.Errorf("%s is %v", name, at)
+					}
+					delete(v, name)
+				}
+				for name, inner := range v {
+					if inner == 0.0 {
+						delete(v, name)
+					}
+					strip(inner)
+				}
+			case []any:
+				for _, inner := range v {
+					strip(inner)
+				}
+			}
+		}
+		strip(responseBody)
+		out, _ := json.Marshal(responseBody)
+		return string(out)
+	}
+	check := func(what, got, want string) {
+		t.Helper()
+		if got != want {
+			t.Errorf("%s:\n got %s\nwant %s", what, got, want)
+		}
+	}
+	check("created", stableJSON("POST", groups, `{"group":"g","retry_delays":["10s","1m","2h"]}`, 201),
+		`{"group":"g","lag":4,"retry_delays":["10s","1m","2h"],"shards":[{"lag":4,"tail":4},{"shard":1}]}`)
+	check("configured", stableJSON("POST", groups, `{"group":"g","max_in_flight":9,"retry_delays":["1s"]}`, 200),
+		`{"group":"g","lag":4,"max_in_flight":9,"retry_delays":["1s"],"shards":[{"lag":4,"tail":4},{"shard":1}]}`)
+	check("listed", stableJSON("GET", groups, "", 200), `{"items":[{"group":"g","lag":4,"max_in_flight":9,"retry_delays":["1s"]}]}`)
+
+	send := func(requests ...shard.GroupRequest) {
+		t.Helper()
+		for _, r := range requests {
+			r.Group = "g"
+			if err := shard.DoGroupsOffCore(t.Context(), []*shard.Shard{sh}, []*shard.GroupRequest{&r}); err != nil || r.Outcome != shard.Succeeded {
+				t.Fatal(err, r.Outcome)
+			}
+		}
+	}
+	send(shard.GroupRequest{Op: shard.GroupPoll, MaxRecords: 3}, shard.GroupRequest{Op: shard.GroupAck, Offset: 0},
+		shard.GroupRequest{Op: shard.GroupDeadLetter, Offset: 1}, shard.GroupRequest{Op: shard.GroupDeadLetter, Offset: 2})
+	check("described", stableJSON("GET", groups+"/g", "", 200),
+		`{"dead_letter_bytes":8192,"dead_letters":2,"group":"g","lag":1,"max_in_flight":9,"retry_delays":["1s"],"shards":[`+
+			`{"dead_letter_bytes":8192,"dead_letters":2,"lag":1,"position":3,"tail":4},{"shard":1}]}`)
+	check("dead letters", stableJSON("GET", groups+"/g/dead-letters", "", 200),
+		`{"items":[{"attempts":1,"offset":1,"payload":"b","reason":"consumer"},{"attempts":1,"offset":2,"payload_base64":"/w==","reason":"consumer"}]}`)
+	check("after a cursor", stableJSON("GET", groups+"/g/dead-letters?cursor=0/1", "", 200),
+		`{"items":[{"attempts":1,"offset":2,"payload_base64":"/w==","reason":"consumer"}]}`)
+	f.want("POST", groups+"/g/dead-letters/redrive", `{"shard":0,"offset":1}`, 200, `{"changed":1}`)
+	f.wantError("POST", groups+"/g/dead-letters/redrive", `{"offset":1}`, 400, "invalid_request", "not a dead letter")
+	f.wantError("POST", groups+"/g/dead-letters/discard", `{"offset":1}`, 400, "invalid_request", "no dead letter")
+	f.want("POST", groups+"/g/dead-letters/discard", `{"all":true,"shard":1}`, 200, `{"changed":0}`)
+	f.wantError("POST", groups+"/x/dead-letters/redrive", `{"all":true}`, 404, "not_found", "group not found")
+	f.want("POST", groups+"/g/dead-letters/discard", `{"all":true}`, 200, `{"changed":1}`)
+	f.want("POST", groups+"/g/dead-letters/discard", `{"all":true}`, 200, `{"changed":0}`)
+	check("moved", stableJSON("POST", groups+"/g/seek", `{"offset":2,"shard":0}`, 200),
+		`{"group":"g","lag":2,"max_in_flight":9,"retry_delays":["1s"],"shards":[{"lag":2,"position":2,"tail":4},{"shard":1}]}`)
+	check("moved to a time", stableJSON("POST", groups+"/g/seek", `{"time":"1970-01-01T00:00:00Z"}`, 200),
+		`{"group":"g","lag":4,"max_in_flight":9,"retry_delays":["1s"],"shards":[{"lag":4,"tail":4},{"shard":1}]}`)
+
+	for _, rejected := range []struct{ path, body, word string }{
+		{"", `{"group":"a/b"}`, "group name"},
+		{"", `{"group":"g","retry_delays":["soon"]}`, "retry_delays"},
+		{"/g/seek", `{}`, "earliest or latest"},
+		{"/g/seek", `{"offset":1}`, "specify the shard"},
+		{"/g/seek", `{"offset":5,"shard":0}`, "offset 5"},
+		{"/g/seek", `{"start":"latest","shard":2}`, "from 0 to 1"},
+		{"/g/dead-letters/discard", `{}`, "all: true"},
+		{"/g/dead-letters/discard", `{"all":true,"offset":1}`, "all: true"},
+	} {
+		f.wantError("POST", groups+rejected.path, rejected.body, 400, "invalid_request", rejected.word)
+	}
+	f.wantError("GET", groups+"/g/dead-letters?cursor=x", "", 400, "invalid_request", "next_cursor")
+	f.wantError("GET", groups+"/x", "", 404, "not_found", "group not found")
+	f.want("DELETE", groups+"/g", "", 204, "")
+	f.wantError("DELETE", groups+"/g", "", 404, "not_found", "group not found")
+}

@@ -1,0 +1,253 @@
+package admin
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"strconv"
+
+	"felix/broker/api"
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
+	"felix/replicate/placement"
+)
+
+// This file contains the cluster routes that the published tools use. Those tools address
+// individual shards, but felix moves a shard's whole lane.
+
+func (s *Server) registerNodeRoutes() {
+	s.registerRoute("GET /v1/nodes", s.listNodes)
+	s.registerRoute("GET /v1/nodes/{node}", s.getNode)
+	s.registerRoute("POST /v1/nodes/{node}/drain", s.nodeCommandHandler("drain"))
+	s.registerRoute("POST /v1/nodes/{node}/deregister", s.nodeCommandHandler("remove"))
+	s.registerRoute("GET /v1/shard-assignments", s.listShards)
+	s.registerRoute("POST /v1/shard-moves", s.moveShard)
+	const shard = "/{tenant}/{namespace}/{stream}/{shard}"
+	s.registerRoute("DELETE /v1/shard-moves"+shard, s.withShard(s.cancelMove))
+	s.registerRoute("POST /v1/placement/abandon"+shard, s.withShard(s.abandonShard))
+	s.registerRoute("POST /v1/placement/pause", s.placementCommandHandler("pause"))
+	s.registerRoute("POST /v1/placement/resume", s.placementCommandHandler("resume"))
+}
+
+func (s *Server) nodeViews() (all []api.NodeView) {
+	for _, n := range s.clusterReport().Nodes {
+		var v api.NodeView
+		v.Node.NodeID = n.Name
+		v.Node.Spec.ClientAddr = n.ClientAddr
+		v.Node.Spec.Zone = n.Zone
+		v.Node.Status.Lifecycle = n.State
+		if n.UnreachableMillis > 0 {
+			v.Node.Status.Lifecycle = "down"
+		}
+		v.Placement.Eligible = v.Node.Status.Lifecycle == "active"
+		v.Placement.HeartbeatAgeMillis = n.UnreachableMillis
+		all = append(all, v)
+	}
+	return all
+}
+
+func (s *Server) listNodes(w http.ResponseWriter, r *http.Request) {
+	writeJSON(w, http.StatusOK, api.List[api.NodeView]{Items: s.nodeViews()})
+}
+
+// findNode returns the node named in the request path.
+func (s *Server) findNode(r *http.Request) (api.NodeView, error) {
+	var names []string
+	for _, v := range slices.Backward(s.nodeViews()) {
+		if v.Node.NodeID == r.PathValue("node") {
+			return v, nil
+		}
+		names = append(names, v.Node.NodeID)
+	}
+	return api.NodeView{}, fmt.Errorf("node %w: %q; the known nodes are %q",
+		placement.ErrNotFound, r.PathValue("node"), names)
+}
+
+func (s *Server) getNode(w http.ResponseWriter, r *http.Request) {
+	v, err := s.findNode(r)
+	writeResult(w, v, err)
+}
+
+// nodeCommandHandler returns a handler that runs a cluster command on the node in the path and responds
+// with the node's new state.
+func (s *Server) nodeCommandHandler(verb string) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		v, err := s.findNode(r)
+		if err == nil {
+			_, err = s.runClusterCommand(r.Context(), &api.ClusterCommand{Verb: verb, Node: v.Node.NodeID})
+		}
+		if updated, findErr := s.findNode(r); findErr == nil {
+			v = updated
+		} else {
+			v.Node.Status.Lifecycle = string(placement.Removed)
+		}
+		writeResult(w, v.Node, err)
+	}
+}
+
+// newAssignmentLookup takes a snapshot of the cluster and returns a function that looks up a shard's
+// leader and replicas in it.
+func (s *Server) newAssignmentLookup() func(*shard.Shard) api.Assignment {
+	report, lanes := s.clusterReport(), map[uint64]api.LaneReport{}
+	for _, lane := range report.Lanes {
+		lanes[lane.ID] = lane
+	}
+	return func(shard *shard.Shard) api.Assignment {
+		c := &shard.Stream().Config
+		a := api.Assignment{
+			TenantID: c.Tenant, Namespace: c.Namespace, Stream: c.Name, Kind: c.Kind.Noun(), Shard: shard.Index(),
+			Leader: report.Self, Replicas: []string{report.Self}, Generation: 1, State: "active",
+		}
+		if report.Cluster == "" {
+			return a
+		}
+		lane := lanes[shard.LaneID()]
+		a.Lane = &lane.ID
+		a.Leader = lane.Leader
+		a.Generation = service.LeaderGeneration(shard, lane.Term)
+		a.Replicas = []string{}
+		for _, replica := range lane.Replicas {
+			if c.Durable || replica.Node == lane.Leader {
+				a.Replicas = append(a.Replicas, replica.Node)
+			}
+		}
+		if lane.Health != api.LaneHealthy {
+			a.State = lane.Health
+		}
+		return a
+	}
+}
+
+func (s *Server) listShards(w http.ResponseWriter, r *http.Request) {
+	assignmentOf, leader := s.newAssignmentLookup(), r.FormValue("leader")
+	writeList(w, r, func(p catalog.Page) (page []*shard.Shard, next string, err error) {
+		page, next = catalog.Paginate(slices.DeleteFunc(s.config.Catalog.Shards(), func(shard *shard.Shard) bool {
+			return leader != "" && assignmentOf(shard).Leader != leader
+		}), p, shardCursor)
+		return page, next, nil
+	}, assignmentOf)
+}
+
+// shardCursor returns the list cursor of a shard. Cursors sort in the same order as Catalog.Shards,
+// because the separator is a newline, which sorts before every character of a name.
+func shardCursor(shard *shard.Shard) string {
+	c := &shard.Stream().Config
+	return fmt.Sprintf("%s\n%s\n%s\n%s\n%04d", c.Tenant, c.Namespace, c.Kind.Noun(), c.Name, shard.Index())
+}
+
+func (s *Server) moveShard(w http.ResponseWriter, r *http.Request) {
+	var m api.MoveRequest
+	if !readBody(w, r, &m) {
+		return
+	}
+	shard, n := s.findShard(w, &m), s.clusterNode()
+	if shard == nil {
+		return
+	} else if n == nil {
+		writeShardConflict(w, shard, api.CodeConflict, fmt.Sprintf("cannot move to %q: %q is the only broker",
+			m.Destination, s.clusterReport().Self))
+		return
+	}
+	v := n.View()
+	command := api.ClusterCommand{Verb: "move", Lane: shard.LaneID(), Node: m.Destination, DryRun: m.DryRun}
+	done, err := s.runClusterCommand(r.Context(), &command)
+	move := api.MoveResult{
+		Assignment:  s.newAssignmentLookup()(shard),
+		Description: "the shard is already on that node",
+		DryRun:      m.DryRun,
+	}
+	if lane := v.Lane(shard.LaneID()); err == nil && len(done.Lanes) > 0 {
+		move.LaneShards = done.Lanes[0].HostedShards
+		move.Description = fmt.Sprintf("%s; all its %d shards move", done.Description, len(move.LaneShards))
+		if to, _ := v.NodeByName(m.Destination); to.Zone != "" && lane.ReplicaOn(to.ID) == nil {
+			move.ZonesBefore = v.ZonesAfterMove(lane, 0, 0)
+			move.ZonesAfter = v.ZonesAfterMove(lane, v.VoterToReplace(lane, to.ID), to.ID)
+		}
+	}
+	writeResult(w, move, err)
+}
+
+func (s *Server) cancelMove(w http.ResponseWriter, r *http.Request, shard *shard.Shard) {
+	var step *placement.Step
+	err := errStandalone
+	if n := s.clusterNode(); n != nil {
+		step, err = n.ExecuteCommand(r.Context(), false, func(v *placement.View) (*placement.Step, error) {
+			return v.CancelMove(shard.LaneID())
+		})
+	}
+	if errors.Is(err, placement.ErrRejected) {
+		writeShardConflict(w, shard, api.CodeNotMoving, "is not moving, so there is nothing to cancel")
+		return
+	}
+	move := api.MoveResult{Assignment: s.newAssignmentLookup()(shard), Description: cmp.Or(step, new(placement.Step)).Reason}
+	writeResult(w, move, err)
+}
+
+// abandonShard always responds with a conflict. A single shard cannot be abandoned, because
+// recovery applies to whole lanes.
+func (s *Server) abandonShard(w http.ResponseWriter, _ *http.Request, shard *shard.Shard) {
+	if leader := s.newAssignmentLookup()(shard).Leader; leader != "" {
+		writeShardConflict(w, shard, api.CodeNotStranded, "is served by "+leader+", so its records are not abandoned")
+		return
+	}
+	writeShardConflict(w, shard, api.CodeConflict, "is in a lane without a quorum; restart the missing brokers, "+
+		"or recover from the remaining replicas with `felix cluster recover --lost NODES`")
+}
+
+func writeShardConflict(w http.ResponseWriter, shard *shard.Shard, code, why string) {
+	writeError(w, http.StatusConflict, code, shard.Stream().ShardName(shard.Index())+" "+why)
+}
+
+// withShard returns a handler that looks up the shard in the request path and passes it to handle.
+func (s *Server) withShard(handle func(http.ResponseWriter, *http.Request, *shard.Shard)) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		m := api.MoveRequest{
+			TenantID: r.PathValue("tenant"), Namespace: r.PathValue("namespace"), Stream: r.PathValue("stream"),
+			Kind: r.FormValue("kind"),
+		}
+		index, err := strconv.ParseUint(r.PathValue("shard"), 10, 32)
+		if err != nil {
+			writeError(w, http.StatusBadRequest, api.CodeInvalidRequest,
+				fmt.Sprintf("shard is %q; give a number", r.PathValue("shard")))
+			return
+		}
+		m.Shard = uint32(index)
+		if shard := s.findShard(w, &m); shard != nil {
+			handle(w, r, shard)
+		}
+	}
+}
+
+// findShard returns the shard that a request names. If there is none, it writes the error response.
+func (s *Server) findShard(w http.ResponseWriter, m *api.MoveRequest) *shard.Shard {
+	view := s.config.Catalog
+	if m.Kind == shard.KindCache.Noun() {
+		view = view.Caches()
+	}
+	stream, err := view.Stream(m.TenantID, m.Namespace, m.Stream)
+	switch {
+	case err != nil:
+		writeFailure(w, err)
+	case m.Shard >= stream.Config.Shards:
+		writeError(w, http.StatusNotFound, api.CodeNotFound,
+			fmt.Sprintf("shard %d not found: the stream has %d shards, numbered from 0", m.Shard, stream.Config.Shards))
+	default:
+		return stream.Shards[m.Shard]
+	}
+	return nil
+}
+
+// placementCommandHandler returns a handler that pauses or resumes placement. On a standalone broker it
+// succeeds without any effect.
+func (s *Server) placementCommandHandler(verb string) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		var err error
+		if s.clusterNode() != nil {
+			_, err = s.runClusterCommand(r.Context(), &api.ClusterCommand{Verb: verb})
+		}
+		writeResult(w, api.PlacementState{Paused: verb == "pause"}, err)
+	}
+}

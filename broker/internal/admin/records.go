@@ -1,0 +1,264 @@
+package admin
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"maps"
+	"net/http"
+	"slices"
+	"strconv"
+	"time"
+	"unicode/utf8"
+
+	"felix/broker/api"
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
+	"felix/fanout"
+	"felix/wal/record"
+)
+
+// This file contains the routes for browsing records and for publishing a single record. They are
+// meant for people; applications should use an FLX1 client.
+
+const (
+	recordsPath = " /v1/tenants/{tenant}/namespaces/{namespace}/streams/{stream}/records"
+
+	// The default and the maximum number of records in a page.
+	defaultPageRecords = 50
+	maxPageRecords     = 200
+	// pagePayloadBudgetBytes is the payload budget of a page. Each payload is truncated to this budget
+	// divided by the page's record limit.
+	pagePayloadBudgetBytes = 128 << 10
+	// maxConcurrentReads and maxConcurrentReadsPerTenant limit the concurrent requests that hold records in memory, in
+	// total and per tenant. Scans and downloads are limited separately, because a download lasts as
+	// long as its client takes to read it. Further requests wait for up to recordRequestTimeout.
+	maxConcurrentReads          = 4
+	maxConcurrentReadsPerTenant = 2
+	// recordRequestTimeout limits a scan, including its wait for a slot, and a publish.
+	recordRequestTimeout = 8 * time.Second
+	// liveTailInterval is the time between the events of a live tail.
+	liveTailInterval = time.Second
+)
+
+func (s *Server) registerRecordRoutes() {
+	s.registerRoute("GET"+recordsPath, s.serveEvents(liveTailInterval, s.listRecords))
+	s.registerRoute("POST"+recordsPath, s.publishRecord)
+	s.registerRoute("GET"+recordsPath+"/{shard}/{offset}/payload", s.getPayload)
+}
+
+func (s *Server) findStream(r *http.Request) (*shard.Stream, error) {
+	return s.config.Catalog.Stream(r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream"))
+}
+
+// A readLimiter limits concurrent record reads with one global semaphore and a set of per-tenant
+// semaphores. Tenants whose names hash to the same index share a semaphore.
+type readLimiter struct {
+	globalSlots chan struct{}
+	tenantSlots [64]chan struct{}
+}
+
+func newReadLimiter() *readLimiter {
+	rs := &readLimiter{globalSlots: make(chan struct{}, maxConcurrentReads)}
+	for i := range rs.tenantSlots {
+		rs.tenantSlots[i] = make(chan struct{}, maxConcurrentReadsPerTenant)
+	}
+	return rs
+}
+
+// run waits for a tenant slot and a global slot, and then calls read. It returns an error that
+// wraps errBusy if no slot becomes free within recordRequestTimeout.
+func (rs *readLimiter) run(r *http.Request, read func(context.Context) error) error {
+	ctx, cancel := context.WithTimeout(r.Context(), recordRequestTimeout)
+	defer cancel()
+	tenant := crc32.ChecksumIEEE([]byte(r.PathValue("tenant"))) % uint32(len(rs.tenantSlots))
+	for _, slots := range []chan struct{}{rs.tenantSlots[tenant], rs.globalSlots} {
+		select {
+		case slots <- struct{}{}:
+			defer func() { <-slots }()
+		case <-ctx.Done():
+			return fmt.Errorf("%d other requests are reading records: %w", cap(slots), errBusy)
+		}
+	}
+	return read(ctx)
+}
+
+// listRecords is the nextEventFunc for a page of records; newScan describes the query parameters. The
+// event ID encodes the end offsets of the shards, so that the next event of a live tail contains
+// only newer records.
+func (s *Server) listRecords(r *http.Request, lastID string) (any, string, error) {
+	stream, err := s.findStream(r)
+	if err != nil {
+		return nil, "", err
+	}
+	c, err := newScan(stream, r, lastID)
+	if err != nil {
+		return nil, "", fmt.Errorf("%w: %w", catalog.ErrInvalid, err)
+	}
+	if err := s.scanLimiter.run(r, c.run); err != nil {
+		return nil, "", err
+	}
+	id := c.formatOffsets(func(p *shardScan) record.Offset { return p.endOffset })
+	return c.page, id, s.config.Service.ChargeRead(stream.Config.Tenant, c.pageBytes)
+}
+
+// splitRecord returns the key, headers and payload of a record. A record without its own key gets
+// the key of its batch.
+func splitRecord(r *shard.Record) (key []byte, headers record.Headers, payload []byte) {
+	key, headers, payload = r.Split()
+	if key == nil {
+		key = r.Key
+	}
+	return key, headers, payload
+}
+
+// recordJSON copies a record into its API form. It truncates the payload to maxPayloadBytes without
+// splitting a UTF-8 character.
+func recordJSON(shard uint32, r *shard.Record, maxPayloadBytes int) api.Record {
+	key, headers, payload := splitRecord(r)
+	item := api.Record{
+		RecordPosition: api.RecordPosition{Shard: shard, Offset: uint64(r.Offset)},
+		Time:           time.UnixMicro(r.AppendMicros).UTC(),
+		Publisher:      r.Publisher,
+		Bytes:          len(payload),
+		Truncated:      len(payload) > maxPayloadBytes,
+	}
+	if item.Truncated {
+		end := maxPayloadBytes
+		for end > maxPayloadBytes-utf8.UTFMax && !utf8.RuneStart(payload[end]) {
+			end--
+		}
+		payload = payload[:end]
+	}
+	item.RecordContent = api.NewRecordContent(key, headers.All(), payload)
+	return item
+}
+
+// getPayload sends the complete payload of a record as an attachment, so that a browser never
+// renders or executes it.
+func (s *Server) getPayload(w http.ResponseWriter, r *http.Request) {
+	err := s.downloadLimiter.run(r, func(context.Context) error {
+		stream, err := s.findStream(r)
+		if err != nil {
+			return err
+		}
+		shard, err := strconv.Atoi(r.PathValue("shard"))
+		if err != nil || shard < 0 || shard >= len(stream.Shards) {
+			return fmt.Errorf("shard %w: %.40q; give a number from 0 to %d", catalog.ErrNotFound, r.PathValue("shard"),
+				len(stream.Shards)-1)
+		}
+		offset, err := parseOffset(r.PathValue("offset"))
+		if err != nil {
+			return fmt.Errorf("%w: %w", catalog.ErrInvalid, err)
+		}
+		page, _, err := stream.Shards[shard].ReadOffCore(offset, offset+1, 1, 1)
+		if errors.As(err, new(*fanout.CursorError)) || err == nil && len(page) == 0 {
+			err = fmt.Errorf("record %w: shard %d has no offset %d; it was deleted or has not been written yet",
+				catalog.ErrNotFound, shard, offset)
+		}
+		if err != nil {
+			return err
+		}
+		_, _, payload := page[0].Split()
+		if err := s.config.Service.ChargeRead(r.PathValue("tenant"), len(payload)); err != nil {
+			return err
+		}
+		w.Header().Set("Content-Type", "application/octet-stream")
+		w.Header().Set("Content-Disposition", "attachment")
+		w.Header().Set("Content-Length", strconv.Itoa(len(payload)))
+		w.Write(payload)
+		return nil
+	})
+	if err != nil {
+		writeFailure(w, err)
+	}
+}
+
+func (s *Server) publishRecord(w http.ResponseWriter, r *http.Request) {
+	var body api.PublishRequest
+	if !readBody(w, r, &body) {
+		return
+	}
+	stream, err := s.findStream(r)
+	if err != nil {
+		writeFailure(w, err)
+		return
+	}
+	a, err := newAppend(&body, stream)
+	if err != nil {
+		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, err.Error())
+		return
+	}
+	a.Publisher, a.CallerIdentity = callerOf(r).Principal, callerOf(r).forwardedIdentity
+	ctx, cancel := context.WithTimeout(r.Context(), recordRequestTimeout)
+	defer cancel()
+	offset, err := s.config.Service.Publish(ctx, a)
+	if err != nil {
+		writeFailure(w, err)
+		return
+	}
+	writeJSON(w, http.StatusCreated, api.RecordPosition{Shard: a.Shard.Index(), Offset: uint64(offset)})
+}
+
+// newAppend validates a publish request and encodes it as a batch of one record.
+func newAppend(b *api.PublishRequest, stream *shard.Stream) (a *shard.Append, err error) {
+	key, payload := b.KeyBase64, b.PayloadBase64
+	if (b.Payload == nil) == (payload == nil) || b.Key != nil && key != nil {
+		return nil, errors.New("specify exactly one of payload and payload_base64, and at most one of key and key_base64")
+	}
+	if b.Payload != nil {
+		payload = []byte(*b.Payload)
+	}
+	if b.Key != nil {
+		key = []byte(*b.Key)
+	}
+	if len(key) > shard.MaxKeyBytes {
+		return nil, fmt.Errorf("the key has %d bytes; give at most %d", len(key), shard.MaxKeyBytes)
+	}
+	var headers record.Headers
+	for _, name := range slices.Sorted(maps.Keys(b.Headers)) {
+		headers, err = record.AddHeader(headers, name, b.Headers[name])
+		if err != nil {
+			return nil, err
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(b.HeadersBase64)) {
+		headers, err = record.AddHeader(headers, name, string(b.HeadersBase64[name]))
+		if err != nil {
+			return nil, err
+		}
+	}
+	shardID := *cmp.Or(b.Shard, new(stream.ShardFor(key, key != nil).Index()))
+	if shardID >= stream.Config.Shards {
+		return nil, fmt.Errorf("shard is %d; give a number from 0 to %d", shardID, stream.Config.Shards-1)
+	}
+	a = &shard.Append{Shard: stream.Shards[shardID], RecordCount: 1, Key: key, HasAttributes: key != nil || headers != nil}
+	if a.HasAttributes {
+		a.Records = record.AppendWithAttributes(nil, string(key), key != nil, headers, payload)
+	} else {
+		a.Records = record.Append(nil, payload)
+	}
+	return a, nil
+}
+
+// writeServiceError sends the HTTP error response for an error from package service. The error's
+// message states whether anything was stored.
+func writeServiceError(w http.ResponseWriter, rejection *service.Error) {
+	status, code := http.StatusServiceUnavailable, api.CodeUnavailable
+	switch rejection.Kind {
+	case service.KindQuotaExceeded:
+		status, code = http.StatusTooManyRequests, api.CodeQuotaReached
+	case service.KindOverloaded, service.KindQueueFull:
+		code = api.CodeBusy
+	case service.KindInvalid:
+		status, code = http.StatusBadRequest, api.CodeInvalidRequest
+	case service.KindForbidden:
+		status, code = http.StatusForbidden, api.CodeForbidden
+	case service.KindNotFound:
+		status, code = http.StatusNotFound, api.CodeNotFound
+	}
+	writeError(w, status, code, rejection.Message)
+}

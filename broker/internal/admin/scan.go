@@ -1,0 +1,294 @@
+package admin
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"net/http"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"felix/broker/api"
+	"felix/broker/internal/shard"
+	"felix/fanout"
+	"felix/wal/record"
+)
+
+// Limits of one scan. Once a limit is reached, the scan starts no further read and returns a cursor
+// from which the client can continue.
+const (
+	maxScanRecords = 100_000
+	maxScanBytes   = 32 << 20
+	maxScanTime    = 2 * time.Second
+	// maxPageBytes ends a page early if its keys and headers, which are never truncated, are large.
+	maxPageBytes = 512 << 10
+)
+
+// A recordScan collects one page of records from one or more shards of a stream, merged by append time.
+// Consecutive pages contain each record exactly once and keep the order within each shard. The
+// order across shards is exact unless the scan reaches one of its limits.
+type recordScan struct {
+	shards  []*shardScan
+	forward bool // oldest record first; otherwise newest first
+	// startTime is the append time at which a forward scan starts. It is zero if none was given.
+	startTime  time.Time
+	keyFilter  string // exact key to match; empty matches every key
+	searchText []byte // substring to find in the key, the headers or the payload
+	maxRecords int
+
+	readRecords, readBytes, pageBytes int
+	page                              api.RecordPage
+}
+
+// A shardScan is a scan's progress in one shard.
+type shardScan struct {
+	*shard.Shard
+	endOffset              record.Offset  // end offset of the shard when the scan began
+	unreadStart, unreadEnd record.Offset  // range of unread offsets; unreadEnd is exclusive
+	clientChoseStart       bool           // if set, requested records that were already deleted are counted
+	pendingMatches         []shard.Record // matching records not yet in the page, in scan order
+	lastSortKey            int64          // sort key of the last record read
+	recordsPerRead         int            // records in the next read; starts at 1, as a record can be 16 MiB
+}
+
+// newScan creates a scan from the query parameters "shard", "key", "find", "limit", "cursor", and
+// either "offset" or "time". Given an offset or a time, the scan runs forward from that position.
+// Otherwise it runs backward from the end of the stream, and stops at the offsets encoded in
+// lastEventID, if any. A key restricts the scan to the key's shard, unless a shard is given.
+func newScan(stream *shard.Stream, r *http.Request, lastEventID string) (*recordScan, error) {
+	c := &recordScan{keyFilter: r.FormValue("key"), searchText: []byte(r.FormValue("find")), maxRecords: defaultPageRecords}
+	onlyShard := -1
+	if c.keyFilter != "" {
+		onlyShard = int(stream.ShardFor([]byte(c.keyFilter), true).Index())
+	}
+	err := errors.Join(parseIntParam(r, "shard", 0, len(stream.Shards)-1, &onlyShard), parseTimeParam(r, "time", &c.startTime),
+		parseIntParam(r, "limit", 1, maxPageRecords, &c.maxRecords))
+	if err != nil {
+		return nil, err
+	}
+	for i, shard := range stream.Shards {
+		if onlyShard < 0 || i == onlyShard {
+			c.shards = append(c.shards, &shardScan{Shard: shard, unreadEnd: math.MaxUint64,
+				lastSortKey: math.MinInt64, recordsPerRead: 1})
+		}
+	}
+	offset, cursor := r.FormValue("offset"), r.FormValue("cursor")
+	c.forward = offset != "" || !c.startTime.IsZero()
+	setStart := func(p *shardScan, o record.Offset) { p.unreadStart, p.clientChoseStart = o, true }
+	switch {
+	case (c.forward || cursor != "") && (lastEventID != "" || acceptsMediaType(r, "text/event-stream")):
+		err = errors.New("a live tail begins at the end; leave out offset, time and cursor")
+	case offset != "" && !c.startTime.IsZero():
+		err = errors.New("give an offset or a time, not both")
+	case offset != "" && len(c.shards) > 1:
+		err = fmt.Errorf("offsets are per shard and the stream has %d shards; specify the shard", len(c.shards))
+	case lastEventID != "":
+		err = c.parseOffsets(lastEventID, setStart)
+	case cursor != "" && c.forward:
+		err = c.parseOffsets(cursor, setStart)
+	case cursor != "":
+		err = c.parseOffsets(cursor, func(p *shardScan, o record.Offset) { p.unreadEnd = o })
+	case offset != "":
+		c.shards[0].unreadStart, err = parseOffset(offset)
+		c.shards[0].clientChoseStart = true
+	}
+	return c, err
+}
+
+func parseOffset(text string) (record.Offset, error) {
+	n, err := strconv.ParseUint(text, 10, 64)
+	if err != nil {
+		return 0, fmt.Errorf("offset is %.40q; give a non-negative integer", text)
+	}
+	return record.Offset(n), nil
+}
+
+// formatOffsets encodes one offset per shard as a cursor or event ID. It uses base 36, so that the
+// offsets of 1,024 shards fit in a request header.
+func (c *recordScan) formatOffsets(offsetOf func(*shardScan) record.Offset) string {
+	var words []string
+	for _, p := range c.shards {
+		words = append(words, strconv.FormatUint(uint64(offsetOf(p)), 36))
+	}
+	return strings.Join(words, ".")
+}
+
+// parseOffsets decodes the result of formatOffsets and calls set for each shard.
+func (c *recordScan) parseOffsets(text string, set func(*shardScan, record.Offset)) error {
+	words := strings.Split(text, ".")
+	for i, word := range words {
+		n, err := strconv.ParseUint(word, 36, 64)
+		if err != nil || len(words) != len(c.shards) {
+			return fmt.Errorf("cursor is %.40q; give the next_cursor of a page with the same parameters", text)
+		}
+		set(c.shards[i], record.Offset(n))
+	}
+	return nil
+}
+
+// run performs the scan and stores the result in c.page.
+func (c *recordScan) run(ctx context.Context) error {
+	for _, p := range c.shards {
+		if err := c.resolveRange(ctx, p); err != nil {
+			return err
+		}
+	}
+	ctx, cancel := context.WithTimeout(ctx, maxScanTime)
+	defer cancel()
+	before := c.countUnread()
+	maxPayloadBytes := pagePayloadBudgetBytes / c.maxRecords
+	c.page.Items = []api.Record{}
+	for len(c.page.Items) < c.maxRecords && c.pageBytes < maxPageBytes {
+		mayRead := c.readRecords < maxScanRecords && c.readBytes < maxScanBytes && ctx.Err() == nil
+		p := c.nextShard(mayRead)
+		if p == nil {
+			break
+		}
+		if len(p.pendingMatches) > 0 {
+			c.page.Items = append(c.page.Items, recordJSON(p.Index(), &p.pendingMatches[0], maxPayloadBytes))
+			key, headers, payload := splitRecord(&p.pendingMatches[0])
+			c.pageBytes += len(key) + len(headers) + min(len(payload), maxPayloadBytes)
+			p.pendingMatches = p.pendingMatches[1:]
+		} else if err := c.readShard(p); err != nil {
+			return err
+		}
+	}
+	cursor := c.formatOffsets(c.rewindUnsentMatches)
+	c.page.RemainingRecords = c.countUnread()
+	if c.page.RemainingRecords > 0 {
+		c.page.NextCursor = cursor
+	}
+	c.page.ScannedRecords = before - c.page.RemainingRecords
+	return nil
+}
+
+// resolveRange resolves the scan's start time to an offset and clamps the range of p to the records that
+// the shard currently stores.
+func (c *recordScan) resolveRange(ctx context.Context, p *shardScan) error {
+	contents, err := p.ContentsOffCore(ctx)
+	if err != nil {
+		return err
+	}
+	if !c.startTime.IsZero() && !p.clientChoseStart {
+		var found bool
+		p.unreadStart, found, err = p.OffsetForTimeOffCore(c.startTime.UnixMicro())
+		if !found {
+			p.unreadStart = contents.End
+		}
+	}
+	p.endOffset = contents.End
+	p.unreadEnd = min(p.unreadEnd, contents.End)
+	c.skipTrimmed(p, contents.Start)
+	return err
+}
+
+// skipTrimmed advances the shard's scan to start, which is the oldest offset that the shard still
+// stores. If the client had requested the skipped records, they are counted in the page.
+func (c *recordScan) skipTrimmed(p *shardScan, start record.Offset) {
+	if p.clientChoseStart && p.unreadStart < start && !record.CrossesGeneration(p.unreadStart, start) {
+		c.page.TrimmedRecords += uint64(start - p.unreadStart)
+	}
+	p.unreadStart = min(max(p.unreadStart, start), p.unreadEnd)
+}
+
+// countUnread returns the number of unread records in all shards.
+func (c *recordScan) countUnread() (records uint64) {
+	for _, p := range c.shards {
+		records += uint64(p.unreadEnd - p.unreadStart)
+	}
+	return records
+}
+
+// sortKey returns a sort key for r that increases in scan order.
+func (c *recordScan) sortKey(r *shard.Record) int64 {
+	if c.forward {
+		return r.AppendMicros
+	}
+	return -r.AppendMicros
+}
+
+// nextShard returns the shard that has the next record in scan order, or the shard that must be
+// read to find that record. If mayRead is false, it considers only records that have already been
+// read. It returns nil if no records are left.
+func (c *recordScan) nextShard(mayRead bool) (first *shardScan) {
+	least := int64(math.MaxInt64)
+	for _, p := range c.shards {
+		rank := p.lastSortKey
+		if len(p.pendingMatches) > 0 {
+			rank = c.sortKey(&p.pendingMatches[0])
+		} else if !mayRead || p.unreadStart == p.unreadEnd {
+			continue
+		}
+		if rank < least {
+			first, least = p, rank
+		}
+	}
+	return first
+}
+
+// readShard reads the next batch of records from a shard and keeps those that match the filters.
+// The log can only be read forward. If a backward scan gets a batch that ends before p.unreadEnd,
+// it therefore discards the batch, and the next call reads the newer records first.
+func (c *recordScan) readShard(p *shardScan) error {
+	from := p.unreadStart
+	if !c.forward {
+		from = p.unreadEnd - min(record.Offset(p.recordsPerRead), p.unreadEnd-p.unreadStart)
+	}
+	page, next, err := p.ReadOffCore(from, p.unreadEnd, p.recordsPerRead, 0)
+	if trimmed, ok := errors.AsType[*fanout.CursorError](err); ok && trimmed.Available > from {
+		c.skipTrimmed(p, trimmed.Available)
+		return nil
+	} else if err != nil {
+		return err
+	} else if len(page) == 0 {
+		return fmt.Errorf("%s: offset %d is not readable yet: %w", p.Stream().ShardName(p.Index()), from, errBusy)
+	}
+	size := 0
+	for i := range page {
+		size += len(page[i].Payload) + len(page[i].Key)
+	}
+	c.readRecords += len(page)
+	c.readBytes += size
+	switch {
+	case c.forward:
+		p.unreadStart = next
+	case next < p.unreadEnd:
+		p.recordsPerRead = int(p.unreadEnd - next)
+		return nil
+	default:
+		p.unreadEnd = from
+		slices.Reverse(page)
+	}
+	if size < shard.MaxReadBytes/8 {
+		p.recordsPerRead = min(4*p.recordsPerRead, shard.MaxReadRecords/len(c.shards))
+	}
+	p.lastSortKey = c.sortKey(&page[len(page)-1])
+	p.pendingMatches = slices.DeleteFunc(page, func(r shard.Record) bool {
+		key, headers, payload := splitRecord(&r)
+		if c.keyFilter != "" && string(key) != c.keyFilter {
+			return true
+		}
+		text := c.searchText
+		return !bytes.Contains(payload, text) && !bytes.Contains(key, text) && !bytes.Contains(headers, text)
+	})
+	return nil
+}
+
+// rewindUnsentMatches marks the matches that did not fit in the page as unread. It returns the offset at which
+// the next page continues in this shard.
+func (c *recordScan) rewindUnsentMatches(p *shardScan) record.Offset {
+	if c.forward {
+		if len(p.pendingMatches) > 0 {
+			p.unreadStart = p.pendingMatches[0].Offset
+		}
+		return p.unreadStart
+	}
+	if len(p.pendingMatches) > 0 {
+		p.unreadEnd = p.pendingMatches[0].Offset + 1
+	}
+	return p.unreadEnd
+}

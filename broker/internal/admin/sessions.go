@@ -1,0 +1,319 @@
+package admin
+
+import (
+	"cmp"
+	"crypto/rand"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"felix/broker/internal/auth"
+	"felix/broker/internal/auth/jwks"
+	"felix/broker/rbac"
+)
+
+// This file implements sign-in for the web console. A session consists of two random secrets, and a
+// request must present both. The cookie secret is hidden from scripts, but the browser sends it to
+// every port of the host. The header secret ("proof" in JSON) is kept in the page's localStorage,
+// where only the console's own origin can read it.
+
+const (
+	// sessionSecretHeader is the request header that carries a console session's second secret,
+	// which must accompany the session cookie.
+	sessionSecretHeader = "Felix-Session"
+	// maxConsoleSessions limits the number of sessions. At the limit, a sign-in evicts a session.
+	// The victim is chosen by the tenant with the most sessions, then by the principal with the
+	// most sessions, and then by the longest idle time.
+	maxConsoleSessions = 1024
+	// sessionIdleTimeout is how long a session lasts without a request.
+	sessionIdleTimeout = 12 * time.Hour
+	// maxIdentityProviderCalls limits the concurrent calls to identity providers on behalf of users who are
+	// not signed in. Further requests wait for up to headerTimeout and then fail as busy.
+	maxIdentityProviderCalls = 4
+)
+
+var errSignedOut = fmt.Errorf("%w: the session has ended, or the broker has restarted; sign in again",
+	auth.ErrUnauthenticated)
+
+// A sessionID identifies a console session. It is the hash of the session's cookie secret and
+// header secret.
+type sessionID [sha256.Size]byte
+
+func newSessionID(cookie, headerSecret string) sessionID {
+	return sha256.Sum256([]byte(cookie + "\n" + headerSecret))
+}
+
+// A consoleSession is the session of a browser that has signed in to the console. Its auth.Session
+// stays open, so that revoking the credential also ends the console session.
+type consoleSession struct {
+	*auth.Session
+	lastUsed time.Time
+}
+
+// A sessionTable holds the console sessions of this broker. It is safe for concurrent use.
+type sessionTable struct {
+	authSessions *auth.Sessions
+	mu           sync.Mutex
+	byID         map[sessionID]*consoleSession
+}
+
+// add stores an open session and takes ownership of it. It also removes idle sessions, and evicts a
+// session if the table is full.
+func (l *sessionTable) add(id sessionID, session *auth.Session, now time.Time) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	tenants, principals := map[string]int{}, map[string]int{}
+	for other, info := range l.byID {
+		if now.Sub(info.lastUsed) > sessionIdleTimeout {
+			l.removeLocked(other)
+			continue
+		}
+		tenants[info.Tenant]++
+		principals[info.Principal]++
+	}
+	if len(l.byID) == maxConsoleSessions {
+		l.removeLocked(slices.MaxFunc(slices.Collect(maps.Keys(l.byID)), func(i, j sessionID) int {
+			a, b := l.byID[i], l.byID[j]
+			return cmp.Or(tenants[a.Tenant]-tenants[b.Tenant], principals[a.Principal]-principals[b.Principal],
+				b.lastUsed.Compare(a.lastUsed))
+		}))
+	}
+	l.byID[id] = &consoleSession{session, now}
+}
+
+// getAndTouch returns a session and resets its idle timer. It returns nil if the session does not exist or
+// has been idle for too long.
+func (l *sessionTable) getAndTouch(id sessionID, now time.Time) *auth.Session {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	found := l.byID[id]
+	if found == nil || now.Sub(found.lastUsed) > sessionIdleTimeout {
+		return nil
+	}
+	found.lastUsed = now
+	return found.Session
+}
+
+func (l *sessionTable) remove(id sessionID) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.removeLocked(id)
+}
+
+func (l *sessionTable) removeLocked(id sessionID) {
+	if found := l.byID[id]; found != nil {
+		delete(l.byID, id)
+		l.authSessions.Close(found.Session)
+	}
+}
+
+// sessionCookie returns the session cookie without a value. Its name includes the port, because
+// browsers share cookies among all brokers on one host, including brokers reached through local
+// tunnels.
+func sessionCookie(r *http.Request) *http.Cookie {
+	_, port, _ := net.SplitHostPort(r.Host)
+	return &http.Cookie{
+		Name: "felix" + port, Path: "/", HttpOnly: true, SameSite: http.SameSiteStrictMode,
+		Secure: r.TLS != nil || strings.HasPrefix(r.Header.Get("Origin"), "https:"),
+	}
+}
+
+// sessionIDOf returns the ID of the session that a request presents, or the zero ID if it has no
+// cookie.
+func sessionIDOf(r *http.Request) sessionID {
+	cookie, err := r.Cookie(sessionCookie(r).Name)
+	if err != nil {
+		return sessionID{}
+	}
+	return newSessionID(cookie.Value, r.Header.Get(sessionSecretHeader))
+}
+
+// authenticateSession identifies the caller by the request's console session. A session normally
+// expires with its credential. Because an identity provider's token is valid for only minutes, a
+// session from such a token continues for auth.Config.ExpiryGrace after the token expires.
+func (s *Server) authenticateSession(r *http.Request, caller *callerInfo) error {
+	id, now := sessionIDOf(r), s.config.Now()
+	session := s.consoleSessions.getAndTouch(id, now)
+	if session == nil {
+		return errSignedOut
+	}
+	var until time.Time
+	if session.Kind != auth.KindProviderToken {
+		s.config.Catalog.ViewAccess(session.Tenant, func(t *rbac.Tenant) { until = session.ExpiresAt(t) })
+	}
+	err := errSignedOut
+	if until.IsZero() || now.Before(until) {
+		err = s.setCaller(r, caller, session)
+	}
+	if err == errSignedOut || errors.Is(err, auth.ErrRevoked) || errors.Is(err, auth.ErrSessionExpired) {
+		s.consoleSessions.remove(id)
+	}
+	return err
+}
+
+// routeByConsoleFeature maps each optional console feature to the route that it needs. The console shows
+// a feature only to users who are authorized for its route.
+var routeByConsoleFeature = map[string]string{
+	"read": "GET" + recordsPath, "publish": "POST" + recordsPath,
+	"settings": "GET /v1/settings", "reload": "POST /v1/reload",
+}
+
+// A sessionInfo describes the console's current user. It is the response of GET /console/session.
+type sessionInfo struct {
+	SignedIn        bool            `json:"signed_in"`
+	Principal       string          `json:"principal,omitempty"`
+	AllowedFeatures map[string]bool `json:"allowed,omitempty"` // keyed like routeByConsoleFeature
+	Error           string          `json:"error,omitempty"`   // why authentication failed
+	Issuers         []string        `json:"issuers,omitempty"` // identity providers at which the user can sign in
+}
+
+// getSession describes the current user and the features that the user may use on the tenant,
+// namespace and stream in the query.
+func (s *Server) getSession(w http.ResponseWriter, r *http.Request) {
+	caller, response := callerOf(r), sessionInfo{AllowedFeatures: map[string]bool{}}
+	name := func(param string) string { return cmp.Or(r.FormValue(param), "default") }
+	if err := s.authenticate(r, caller); err != nil {
+		response.Error = err.Error()
+		s.config.Catalog.ViewAccess(name("tenant"), func(t *rbac.Tenant) {
+			for _, issuer := range issuersOf(t, nil) {
+				if issuer.ConsoleOAuthClient.ClientID != "" {
+					response.Issuers = append(response.Issuers, issuer.URL)
+				}
+			}
+		})
+	} else {
+		response.SignedIn, response.Principal = true, caller.Principal
+		for feature, route := range routeByConsoleFeature {
+			need := rbac.RouteRequirements[route]
+			response.AllowedFeatures[feature] = caller.grants.Authorize(need, need.ResolveObject(name)) == nil
+		}
+	}
+	w.Header().Set(assetsVersionHeader, assetsVersion())
+	writeJSON(w, http.StatusOK, response)
+}
+
+func (s *Server) signInWithAPIKey(w http.ResponseWriter, r *http.Request) {
+	response, err := s.signIn(w, r, presentedCredentials(r))
+	writeResult(w, response, err)
+}
+
+// signIn starts a new console session and ends the request's previous session, if any. It sets the
+// cookie and returns a response body that contains the session's header secret.
+func (s *Server) signIn(w http.ResponseWriter, r *http.Request, credentials auth.Request) (any, error) {
+	session, err := s.config.Sessions.Open(credentials, s.config.Now())
+	if err != nil {
+		return nil, err
+	}
+	caller := callerOf(r)
+	err = s.setCaller(r, caller, session)
+	// A public identity provider authenticates anyone, so its users need a permission to get a session.
+	if err == nil && session.Kind == auth.KindProviderToken && caller.grants.IsEmpty() {
+		err = noPermissionsError(&session.Credential, false)
+	}
+	if err != nil {
+		s.config.Sessions.Close(session)
+		return nil, err
+	}
+	cookie, proof := sessionCookie(r), rand.Text()
+	cookie.Value = rand.Text()
+	s.consoleSessions.remove(sessionIDOf(r))
+	s.consoleSessions.add(newSessionID(cookie.Value, proof), session, s.config.Now())
+	http.SetCookie(w, cookie)
+	event := s.newAuditEvent(r, "sign_in")
+	event.Tenant = session.Tenant
+	s.config.Catalog.AuditRateLimited(event)
+	return jsonObject{"proof": proof}, nil
+}
+
+func (s *Server) signOut(w http.ResponseWriter, r *http.Request) {
+	s.consoleSessions.remove(sessionIDOf(r))
+	cookie := sessionCookie(r)
+	cookie.MaxAge = -1
+	http.SetCookie(w, cookie)
+	w.WriteHeader(http.StatusNoContent)
+}
+
+// A codeFlowRequest is the request body of both steps of the OAuth authorization code flow. The
+// page stores the state and the verifier between the steps, so that unauthenticated users consume
+// no memory on the broker.
+type codeFlowRequest struct {
+	Issuer       string `json:"issuer"`
+	Code         string `json:"code"`
+	PKCEVerifier string `json:"verifier"`
+}
+
+// codeFlowHandler returns a handler for one step of the OAuth authorization code flow. Each tenant
+// has its own redirect URI to prevent mix-up attacks (RFC 9700, section 4.4). With a shared URI,
+// one tenant's provider could forward a browser to another tenant's provider and then receive the
+// code.
+func (s *Server) codeFlowHandler(
+	step func(http.ResponseWriter, *http.Request, *jwks.AuthCodeFlow) (any, error),
+) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		var body codeFlowRequest
+		if !readBody(w, r, &body) {
+			return
+		}
+		tenant := r.PathValue("tenant")
+		flow := jwks.AuthCodeFlow{
+			RedirectURI:  r.Header.Get("Origin") + oauthRedirectPathPrefix + tenant,
+			Code:         body.Code,
+			PKCEVerifier: body.PKCEVerifier,
+		}
+		s.config.Catalog.ViewAccess(tenant, func(t *rbac.Tenant) { flow.Issuer = t.Issuers[body.Issuer] })
+		if flow.Issuer.ConsoleOAuthClient.ClientID == "" {
+			writeFailure(w, fmt.Errorf("issuer %w: %.200q; an administrator can add it: felix issuer add --console-client-id",
+				rbac.ErrNotFound, body.Issuer))
+			return
+		}
+		select {
+		case s.identityProviderSlots <- struct{}{}:
+			defer func() { <-s.identityProviderSlots }()
+			response, err := step(w, r, &flow)
+			writeResult(w, response, err)
+		case <-r.Context().Done(): // the connection was closed, possibly by eviction
+		// Waiting for a slot, instead of failing at once, keeps a flood of requests from starving
+		// others.
+		case <-time.After(headerTimeout):
+			writeFailure(w, fmt.Errorf("%d other sign-ins are in progress: %w", maxIdentityProviderCalls, errBusy))
+		}
+	}
+}
+
+// beginCodeFlow returns the provider's authorization URL, and the state and PKCE verifier that the
+// page must store.
+func (s *Server) beginCodeFlow(_ http.ResponseWriter, r *http.Request, flow *jwks.AuthCodeFlow) (any, error) {
+	state := rand.Text()
+	flow.PKCEVerifier = rand.Text() + rand.Text() // RFC 7636 requires at least 43 characters
+	url, err := s.config.ProviderKeys.AuthorizeURL(r.Context(), flow, state)
+	if err != nil {
+		return nil, fmt.Errorf("%w; %w", err, errBusy)
+	}
+	return jsonObject{"url": url, "state": state, "verifier": flow.PKCEVerifier}, nil
+}
+
+// signInWithAuthCode redeems an authorization code at the provider and starts a session with the
+// resulting token.
+func (s *Server) signInWithAuthCode(w http.ResponseWriter, r *http.Request, flow *jwks.AuthCodeFlow) (any, error) {
+	token, idToken, err := s.config.ProviderKeys.RedeemCode(r.Context(), flow)
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", auth.ErrUnauthenticated, err)
+	}
+	// Depending on the provider, either the access token or the ID token is a JWT meant for the broker.
+	_, err = s.verifyToken(r, token)
+	if err != nil && idToken != "" {
+		token = idToken
+		_, err = s.verifyToken(r, token)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return s.signIn(w, r, auth.Request{Tenant: r.PathValue("tenant"), Token: token, Audience: auth.AudienceControlPlane})
+}

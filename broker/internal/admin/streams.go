@@ -1,0 +1,417 @@
+package admin
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"net/http"
+	"strings"
+	"time"
+
+	"felix/broker/api"
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/shard"
+	"felix/fanout"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+func (s *Server) listStreams(w http.ResponseWriter, r *http.Request) {
+	ctx, cancel := context.WithTimeout(r.Context(), storageStatsTimeout)
+	defer cancel()
+	writeList(w, r, func(p catalog.Page) ([]*shard.Stream, string, error) {
+		return s.config.Catalog.Streams(r.PathValue("tenant"), r.PathValue("namespace"), p)
+	}, func(stream *shard.Stream) api.Stream {
+		response := streamWithStatsJSON(ctx, stream)
+		response.ShardContents = nil
+		return response
+	})
+}
+
+func (s *Server) createStream(w http.ResponseWriter, r *http.Request) {
+	var body api.StreamRequest
+	if !readBody(w, r, &body) {
+		return
+	}
+	config, err := parseStreamConfig(&body)
+	if err != nil {
+		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, err.Error())
+		return
+	}
+	config.Tenant, config.Namespace = r.PathValue("tenant"), r.PathValue("namespace")
+	stream, created, err := s.config.Catalog.CreateStream(r.Context(), config)
+	if err != nil {
+		writeFailure(w, err)
+		return
+	}
+	writeCreated(w, created, streamJSON(stream), nil)
+}
+
+func (s *Server) getStream(w http.ResponseWriter, r *http.Request) {
+	stream, err := s.findStream(r)
+	if err != nil {
+		writeFailure(w, err)
+		return
+	}
+	ctx, cancel := context.WithTimeout(r.Context(), storageStatsTimeout)
+	defer cancel()
+	writeJSON(w, http.StatusOK, streamWithStatsJSON(ctx, stream))
+}
+
+func (s *Server) patchStream(w http.ResponseWriter, r *http.Request) {
+	tenant, namespace, name := r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream")
+	var body api.StreamRequest
+	if !readBody(w, r, &body) {
+		return
+	}
+	current, err := s.config.Catalog.Stream(tenant, namespace, name)
+	if err != nil {
+		writeFailure(w, err)
+		return
+	}
+	patch, err := parseStreamPatch(&body, current)
+	if err != nil {
+		writeFailure(w, err)
+		return
+	}
+	stream, err := s.config.Catalog.PatchStream(r.Context(), tenant, namespace, name, patch)
+	if err != nil {
+		writeFailure(w, err)
+		return
+	}
+	writeJSON(w, http.StatusOK, streamJSON(stream))
+}
+
+func (s *Server) deleteStream(w http.ResponseWriter, r *http.Request) {
+	tenant, namespace, name := r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream")
+	writeNoContent(w, s.config.Catalog.DeleteStream(r.Context(), tenant, namespace, name))
+}
+
+func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
+	var body api.TrimRequest
+	if !readBody(w, r, &body) {
+		return
+	}
+	stream, err := s.findStream(r)
+	if err != nil {
+		writeFailure(w, err)
+		return
+	}
+	below := record.Offset(math.MaxUint64)
+	micros := int64(shard.AnyTime)
+	shards := stream.Shards
+	switch {
+	case body.BeforeOffset != nil && body.BeforeTime == nil && !body.All:
+		below = record.Offset(*body.BeforeOffset)
+	case body.BeforeTime != nil && body.BeforeOffset == nil && !body.All:
+		micros = body.BeforeTime.UnixMicro()
+	case !body.All || body.BeforeOffset != nil || body.BeforeTime != nil:
+		writeInvalid(w, "specify exactly one of before_offset, before_time and all")
+		return
+	}
+	if body.Shard != nil {
+		if *body.Shard >= stream.Config.Shards {
+			writeInvalid(w, "shard is %d; give a number from 0 to %d", *body.Shard, stream.Config.Shards-1)
+			return
+		}
+		shards = shards[*body.Shard : *body.Shard+1]
+	}
+	ctx, cancel := context.WithTimeout(r.Context(), shardRequestTimeout)
+	defer cancel()
+	if !stream.Config.Durable {
+		// An in-memory shard has no quorum of its own, so use the catalog's quorum to check that
+		// this broker is not partitioned from the cluster.
+		if err := s.config.Catalog.RequireQuorum(ctx); err != nil {
+			writeFailure(w, err)
+			return
+		}
+	}
+	for i, shard := range shards {
+		if err := trimShard(ctx, shard, below, micros); err != nil {
+			// A trim that timed out or lost its leader may still take effect.
+			progress := fmt.Sprintf("%d of %d shards were trimmed, and shard %d may have been",
+				i, len(shards), shard.Index())
+			writePartialFailure(w, progress, err.Error())
+			return
+		}
+	}
+	writeJSON(w, http.StatusOK, streamWithStatsJSON(ctx, stream))
+}
+
+// trimShard deletes the oldest records of a shard. In a cluster, it first confirms the shard's
+// leader with a quorum. Otherwise a partitioned leader could find nothing to delete and report
+// success while its successor has records.
+func trimShard(ctx context.Context, shard *shard.Shard, beforeOffset record.Offset, beforeMicros int64) error {
+	if _, clustered := shard.Route(); clustered {
+		if _, err := shard.EndOffCore(ctx); err != nil {
+			return err
+		}
+	}
+	return shard.TrimOffCore(ctx, beforeOffset, beforeMicros)
+}
+
+// parseStreamConfig converts a create request to a stream configuration. The error lists every
+// invalid field.
+func parseStreamConfig(b *api.StreamRequest) (shard.StreamConfig, error) {
+	c := shard.StreamConfig{Name: b.Stream, Shards: 1, ReplicationFactor: 1}
+	var problems []string
+	reject := func(format string, args ...any) { problems = append(problems, fmt.Sprintf(format, args...)) }
+	if b.Shards != nil {
+		c.Shards = *b.Shards
+		if c.Shards < 1 || c.Shards > shard.MaxShards {
+			reject("shards is %d; give a number from 1 to %d", c.Shards, shard.MaxShards)
+		}
+	}
+	if b.ReplicationFactor != nil {
+		c.ReplicationFactor = *b.ReplicationFactor
+		if c.ReplicationFactor != 1 {
+			reject("replication_factor is %d, but only 1 is accepted; give 1 or leave it out", c.ReplicationFactor)
+		}
+	}
+	c.Durable = b.Durable != nil && *b.Durable
+	c.HasFsyncMode = b.FsyncMode != nil
+	parseFsyncMode(b, reject, c.Durable, &c.FsyncMode)
+	if b.MaxLagSeconds != nil {
+		c.MaxLag = time.Duration(*b.MaxLagSeconds) * time.Second
+	}
+	if b.Region != nil {
+		c.Region = *b.Region
+	}
+	parseEnum(reject, "kind", b.Kind, shard.ParseKind, &c.Kind, "Stream or Queue")
+	parseEnum(reject, "consistency", b.Consistency, shard.ParseConsistency, &c.Consistency, validConsistencies)
+	parseEnum(reject, "delivery", b.Delivery, shard.ParseDelivery, &c.Delivery, validDeliveries)
+	parseEnum(reject, "routing", b.Routing, record.ParseRouting, &c.Routing, "modulo or jump_hash")
+	parseSlowSubscriberPolicy(b, reject, c.Durable, &c.OnSlow)
+	c.HasOnSlow = b.OnSlow != nil
+	if b.Retention != nil {
+		c.Retention = parseRetention(b.Retention, reject)
+	}
+	if len(problems) > 0 {
+		return c, errors.New(strings.Join(problems, "; "))
+	}
+	return c, nil
+}
+
+// Lists of valid values, for error messages.
+const (
+	validConsistencies = "Leader or Quorum"
+	validDeliveries    = "AtLeastOnce or AtMostOnce"
+)
+
+// parseStreamPatch converts a PATCH request to a catalog patch. The request may include an
+// immutable field only with its current value.
+func parseStreamPatch(b *api.StreamRequest, current *shard.Stream) (catalog.Patch, error) {
+	var patch catalog.Patch
+	var problems []string
+	reject := func(format string, args ...any) { problems = append(problems, fmt.Sprintf(format, args...)) }
+	existing := streamJSON(current)
+	err := cmp.Or(
+		checkUnchanged("stream", optionalStreamName(b), existing.Stream),
+		checkUnchanged("kind", b.Kind, existing.Kind),
+		checkUnchanged("shards", b.Shards, existing.Shards),
+		checkUnchanged("replication_factor", b.ReplicationFactor, existing.ReplicationFactor),
+		checkUnchanged("durable", b.Durable, existing.Durable),
+		checkUnchanged("region", b.Region, existing.Region),
+		checkUnchanged("routing", b.Routing, current.Config.Routing.String()),
+	)
+	if err != nil {
+		return patch, err
+	}
+	if b.MaxLagSeconds != nil {
+		patch.MaxLag = new(time.Duration(*b.MaxLagSeconds) * time.Second)
+	}
+	if b.Consistency != nil {
+		patch.Consistency = new(shard.Consistency)
+		parseEnum(reject, "consistency", b.Consistency, shard.ParseConsistency, patch.Consistency, validConsistencies)
+	}
+	if b.Delivery != nil {
+		patch.Delivery = new(shard.Delivery)
+		parseEnum(reject, "delivery", b.Delivery, shard.ParseDelivery, patch.Delivery, validDeliveries)
+	}
+	if b.FsyncMode != nil {
+		patch.FsyncMode = new(wal.Mode)
+		parseFsyncMode(b, reject, current.Config.Durable, patch.FsyncMode)
+	}
+	if b.OnSlow != nil {
+		patch.OnSlow = new(fanout.Policy)
+		parseSlowSubscriberPolicy(b, reject, current.Config.Durable, patch.OnSlow)
+	}
+	if b.Retention != nil {
+		retention := parseRetention(b.Retention, reject)
+		patch.Retention = &retention
+	}
+	if len(problems) > 0 {
+		return patch, fmt.Errorf("%w: %s", catalog.ErrInvalid, strings.Join(problems, "; "))
+	}
+	return patch, nil
+}
+
+// optionalStreamName returns the stream name in the request, or nil if the request has none.
+func optionalStreamName(b *api.StreamRequest) *string {
+	if b.Stream == "" {
+		return nil
+	}
+	return &b.Stream
+}
+
+// checkUnchanged returns a conflict error if a request sets an immutable field to a different
+// value.
+func checkUnchanged[T comparable](field string, given *T, current T) error {
+	if given == nil || *given == current {
+		return nil
+	}
+	return &catalog.ConflictError{Object: "the stream", Field: field, Existing: fmt.Sprint(current),
+		Requested: fmt.Sprint(*given)}
+}
+
+// parseEnum parses an optional enum value from a request and stores it in *field. It does nothing
+// if the value is absent (nil), and calls reject if the value is invalid.
+func parseEnum[T any](
+	reject func(string, ...any), name string, given *string,
+	parseValue func(string) (T, bool), field *T, validValues string,
+) {
+	if given == nil {
+		return
+	}
+	value, ok := parseValue(*given)
+	if !ok {
+		reject("%s is %q; give %s", name, *given, validValues)
+		return
+	}
+	*field = value
+}
+
+// parseSlowSubscriberPolicy parses the request's slow-subscriber policy into field.
+func parseSlowSubscriberPolicy(b *api.StreamRequest, reject func(string, ...any), durable bool, field *fanout.Policy) {
+	if durable {
+		parseEnum(reject, "on_slow", b.OnSlow, fanout.ParsePolicy, field, "catch_up, drop_new, drop_old or block")
+	} else {
+		parseEnum(reject, "on_slow", b.OnSlow, parseInMemorySlowPolicy, field,
+			"drop_new, drop_old or block; catch_up requires a durable stream")
+	}
+}
+
+// parseFsyncMode parses the request's fsync mode into field. Only a durable stream may have an
+// fsync mode.
+func parseFsyncMode(b *api.StreamRequest, reject func(string, ...any), durable bool, field *wal.Mode) {
+	if b.FsyncMode != nil && !durable {
+		reject("fsync_mode is %q, but the stream is in memory; leave it out, or create the stream with durable true",
+			*b.FsyncMode)
+		return
+	}
+	parseEnum(reject, "fsync_mode", b.FsyncMode, wal.ParseMode, field, "on_commit, periodic or none")
+}
+
+// parseInMemorySlowPolicy parses a slow-subscriber policy that is valid for an in-memory stream.
+func parseInMemorySlowPolicy(name string) (fanout.Policy, bool) {
+	policy, ok := fanout.ParsePolicy(name)
+	return policy, ok && policy != fanout.CatchUp
+}
+
+// parseRetention validates and converts retention limits. Zero is rejected because it could mean
+// either "keep nothing" or "keep everything".
+func parseRetention(r *api.RetentionRequest, reject func(string, ...any)) (retention shard.Retention) {
+	if r.MaxAgeSeconds != nil {
+		const limit = 100 * 365 * 24 * 3600
+		if n := *r.MaxAgeSeconds; n == 0 || n > limit {
+			reject("retention.max_age_seconds is %d; give a number from 1 to %d, "+
+				"or leave it out for the broker's setting", n, limit)
+		} else {
+			retention.MaxAge = time.Duration(n) * time.Second
+		}
+	}
+	if r.MaxSizeBytes != nil {
+		const limit = 1 << 50
+		if n := *r.MaxSizeBytes; n == 0 || n > limit {
+			reject("retention.max_size_bytes is %d; give a number from 1 to %d, "+
+				"or leave it out for the broker's setting", n, limit)
+		} else {
+			retention.MaxSizeBytes = int64(n)
+		}
+	}
+	retention.SettledGroups = strings.Join(r.SettledByGroups, ",")
+	return retention
+}
+
+func streamJSON(s *shard.Stream) api.Stream {
+	c, settings := s.Config, s.Settings()
+	response := api.Stream{
+		Stream:            c.Name,
+		Kind:              c.Kind.String(),
+		Shards:            c.Shards,
+		ReplicationFactor: max(c.ReplicationFactor, 1),
+		Consistency:       cmp.Or(settings.Consistency, c.Consistency.String()),
+		Delivery:          cmp.Or(settings.Delivery, c.Delivery.String()),
+		Durable:           c.Durable,
+		Region:            c.Region,
+		OnSlow:            settings.OnSlow.String(),
+		MaxLagSeconds:     uint32(settings.MaxLag / time.Second),
+	}
+	if c.Routing != record.RoutingModulo {
+		response.Routing = c.Routing.String()
+	}
+	response.ShedFrames, response.ShedRecords = s.ShedTotals()
+	if c.Durable {
+		response.FsyncMode = settings.FsyncMode.String()
+	}
+	if r := settings.Retention; r != (shard.Retention{}) {
+		response.Retention = &api.Retention{
+			MaxAgeSeconds: uint64(r.MaxAge / time.Second),
+			MaxSizeBytes:  uint64(r.MaxSizeBytes),
+		}
+		if r.SettledGroups != "" {
+			response.Retention.SettledByGroups = strings.Split(r.SettledGroups, ",")
+		}
+	}
+	return response
+}
+
+// storageStatsTimeout limits how long a request waits for the event loops to report the contents of
+// streams and caches.
+const storageStatsTimeout = 2 * time.Second
+
+// shardRequestTimeout limits a trim or a consumer group request. Shards that were changed before the
+// timeout stay changed.
+const shardRequestTimeout = 8 * time.Second
+
+// streamWithStatsJSON describes a stream, including its contents if they can be collected before
+// ctx ends.
+func streamWithStatsJSON(ctx context.Context, stream *shard.Stream) api.Stream {
+	response := streamJSON(stream)
+	contents, err := stream.Contents(ctx)
+	if err != nil {
+		return response
+	}
+	for _, c := range contents {
+		h := api.StreamContents{Records: c.RecordCount, Bytes: c.Bytes, FirstOffset: uint64(c.Start), NextOffset: uint64(c.End)}
+		if c.FirstTimeMicros != 0 {
+			h.FirstTime = time.UnixMicro(c.FirstTimeMicros).UTC()
+		}
+		if c.LastTimeMicros != 0 {
+			h.LastTime = time.UnixMicro(c.LastTimeMicros).UTC()
+		}
+		response.ShardContents = append(response.ShardContents, h)
+		all := response.Contents
+		if all == nil || all.Records == 0 {
+			first := h
+			response.Contents = &first
+			continue
+		}
+		if h.Records == 0 {
+			continue
+		}
+		all.Records += h.Records
+		all.Bytes += h.Bytes
+		all.FirstOffset = min(all.FirstOffset, h.FirstOffset)
+		all.NextOffset = max(all.NextOffset, h.NextOffset)
+		if h.FirstTime.Before(all.FirstTime) {
+			all.FirstTime = h.FirstTime
+		}
+		if h.LastTime.After(all.LastTime) {
+			all.LastTime = h.LastTime
+		}
+	}
+	return response
+}

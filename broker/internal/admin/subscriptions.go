@@ -1,0 +1,98 @@
+package admin
+
+import (
+	"fmt"
+	"net/http"
+	"strconv"
+	"strings"
+	"time"
+
+	"felix/broker/api"
+	"felix/broker/health"
+	"felix/broker/internal/service"
+	"felix/netio/wire"
+)
+
+// listSubscriptions lists the subscriptions of a namespace or a stream, sorted by stream, shard and
+// subscriber ID.
+func (s *Server) listSubscriptions(w http.ResponseWriter, r *http.Request) {
+	q := service.SubscriptionQuery{Limit: wire.MaxSubscriptionsPageSize}
+	q.TenantID, q.Namespace, q.Stream = r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream")
+	var err error
+	if q.Stream != "" {
+		_, err = s.config.Catalog.Stream(q.TenantID, q.Namespace, q.Stream)
+	} else {
+		_, err = s.config.Catalog.Namespace(q.TenantID, q.Namespace)
+	}
+	if err != nil {
+		writeFailure(w, err)
+		return
+	}
+	if text := r.FormValue("limit"); text != "" {
+		q.Limit, err = strconv.Atoi(text)
+		if err != nil || q.Limit < 1 || q.Limit > wire.MaxSubscriptionsPageSize {
+			writeInvalid(w, "limit is %q; give a number from 1 to %d", text, wire.MaxSubscriptionsPageSize)
+			return
+		}
+	}
+	if text := r.FormValue("dropping"); text != "" {
+		q.Dropping, err = strconv.ParseBool(text)
+		if err != nil {
+			writeInvalid(w, "dropping is %q; give true or false", text)
+			return
+		}
+	}
+	if text := r.FormValue("cursor"); text != "" {
+		q.HasAfter = parseSubscriptionCursor(text, &q.After)
+		if !q.HasAfter {
+			writeInvalid(w, "cursor is %q; give the next_cursor of the previous page", text)
+			return
+		}
+		q.After.TenantID, q.After.Namespace = q.TenantID, q.Namespace
+	}
+	page, more, err := s.config.ListSubscriptions(r.Context(), q)
+	if err != nil {
+		writeFailure(w, err)
+		return
+	}
+	response := api.List[api.Subscription]{Items: make([]api.Subscription, len(page))}
+	for i := range page {
+		response.Items[i] = subscriptionJSON(&page[i])
+	}
+	if more {
+		response.NextCursor = formatSubscriptionCursor(page[len(page)-1].SubscriptionCursor)
+	}
+	writeJSON(w, http.StatusOK, response)
+}
+
+func subscriptionJSON(i *service.SubscriptionInfo) api.Subscription {
+	return api.Subscription{
+		Stream: i.Stream, Shard: i.Shard, SubscriberID: i.SubscriberID, SubscriptionID: i.SubscriptionID,
+		Connection: i.ConnectionID, Peer: i.RemoteAddr, State: i.State, Policy: i.OverflowPolicy.String(),
+		QueueDepth: i.QueueDepth, QueueCapacity: i.QueueCapacity, DroppedRecords: i.DroppedRecords,
+		Position: uint64(i.NextOffset), Tail: uint64(i.TailOffset), LagRecords: i.LagRecords, LagBytes: i.LagBytes,
+		AgeMillis: uint64(max(i.Age, 0) / time.Millisecond),
+		Name:      i.ClientName, Lag: health.SecondsOf(i.LagDuration),
+	}
+}
+
+// formatSubscriptionCursor encodes a list position as STREAM/SHARD/SUBSCRIBER_ID. The tenant and namespace are
+// left out, because the request path contains them.
+func formatSubscriptionCursor(c service.SubscriptionCursor) string {
+	return fmt.Sprintf("%s/%d/%d", c.Stream, c.Shard, c.SubscriberID)
+}
+
+// parseSubscriptionCursor decodes the result of formatSubscriptionCursor into c and reports whether text was valid.
+func parseSubscriptionCursor(text string, c *service.SubscriptionCursor) bool {
+	parts := strings.Split(text, "/")
+	if len(parts) != 3 {
+		return false
+	}
+	shard, err := strconv.ParseUint(parts[1], 10, 32)
+	if err != nil {
+		return false
+	}
+	c.Stream, c.Shard = parts[0], uint32(shard)
+	c.SubscriberID, err = strconv.ParseUint(parts[2], 10, 64)
+	return err == nil
+}

@@ -1,0 +1,275 @@
+package admin
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"time"
+
+	"felix/broker/api"
+	"felix/broker/internal/auth"
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/shard"
+	"felix/broker/rbac"
+	"felix/wal/record"
+)
+
+// This file issues felix tokens in exchange for an identity provider's token, an API key or a
+// refresh token.
+//
+// The successive refresh tokens of one login form a chain, which is stored as a value in an
+// internal cache. Using a refresh token updates its chain with a compare-and-swap. If two requests
+// present the same token concurrently, one of them loses and reads the chain again.
+
+// refreshTokenCache is the internal cache that stores the refresh token chains.
+var refreshTokenCache = shard.StreamConfig{Name: "refresh-tokens", Kind: shard.KindCache}
+
+// errBusy is wrapped by temporary errors after which nothing has changed. It maps to api.CodeBusy.
+var errBusy = errors.New("the request had no effect and can be retried")
+
+// tokenHandler returns a handler that calls the issue function, responds with the new tokens and
+// records an audit event. The request body is optional.
+func tokenHandler[T any](s *Server, issue func(*http.Request, *T) (*api.Tokens, error)) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		body := new(T)
+		if r.ContentLength != 0 && !readBody(w, r, body) {
+			return
+		}
+		ctx, cancel := context.WithTimeout(r.Context(), bodyTimeout)
+		defer cancel()
+		tokens, err := issue(r.WithContext(ctx), body)
+		if err == nil {
+			s.config.Catalog.AuditRateLimited(s.newAuditEvent(r, "issue_token"))
+		}
+		writeResult(w, tokens, err)
+	}
+}
+
+// exchangeToken issues a felix token in exchange for the request's API key or identity provider
+// token. A provider token also starts a refresh token chain.
+func (s *Server) exchangeToken(r *http.Request, body *api.ExchangeRequest) (*api.Tokens, error) {
+	credentials, err := s.verifyToken(r, bearerToken(r))
+	if err != nil {
+		return nil, err
+	}
+	id, now := credentials.Identity, s.config.Now()
+	callerOf(r).Identity = id
+	if credentials.Kind != auth.KindProviderToken && credentials.Kind != auth.KindAPIKey {
+		return nil, fmt.Errorf("%w: only an identity provider's token or an API key can be exchanged; send it in "+
+			"the header Authorization: Bearer", auth.ErrUnauthenticated)
+	}
+	id.Scope, err = rbac.BuildScope(id.Tenant, body.Actions, body.Resources, body.Permissions)
+	if err != nil {
+		return nil, err
+	}
+	// Each try picks a random storage key for the chain. The first half of the tries accept only a
+	// free key. The second half may also replace another chain of the same principal.
+	const tries = 16
+	for try := range tries {
+		var tokens *api.Tokens
+		var chain *auth.RefreshChain
+		var first auth.RefreshToken
+		s.config.Catalog.ViewAccess(id.Tenant, func(t *rbac.Tenant) {
+			// Check the credential again, because the new token carries the tenant's current revision.
+			err = credentials.CheckNotRevoked(t)
+			switch {
+			case err != nil:
+			case t.Grants(id).IsEmpty():
+				err = noPermissionsError(credentials, id.Scope != nil)
+			case credentials.Kind == auth.KindAPIKey:
+				tokens, err = s.issueToken(t, id, body.Audience, now, credentials.ExpiresAt(t))
+			default:
+				var random [64]byte
+				rand.Read(random[:])
+				chain, first = auth.NewRefreshChain(t, id, body.Audience, random, now)
+				tokens, err = s.issueToken(t, chain.Identity, body.Audience, now, chain.Expires)
+			}
+		})
+		if err != nil || chain == nil {
+			return tokens, err
+		}
+		put := &shard.CacheRequest{Condition: shard.IfAbsent}
+		if try >= tries/2 {
+			if other, version, err := s.readRefreshChain(r, first); err == nil && other.Principal == id.Principal {
+				put.Condition, put.Version = shard.IfVersion, version
+			}
+		}
+		if err := s.storeRefreshChain(r, put, chain, first, tokens, now); err != nil || put.Applied {
+			return tokens, err
+		}
+	}
+	return nil, &rbac.LimitError{
+		Resource: "logins of a tenant", Limit: auth.MaxRefreshChains, Hint: "use the identity provider's token directly",
+	}
+}
+
+// noPermissionsError returns the error for a caller who has no permissions. The message names the
+// caller's principal and groups, so that an administrator can write a rule for them. If restricted
+// is true, the message refers only to the permissions that the caller requested.
+func noPermissionsError(caller *auth.Credential, restricted bool) error {
+	groups := fmt.Sprintf("groups %q", caller.Groups)
+	if caller.GroupsOmittedByProvider {
+		groups = "the provider omitted the groups because there are too many: use app roles, with groups_claim roles"
+	}
+	permissions := "any permission"
+	if restricted {
+		permissions = "any of the requested permissions"
+	}
+	return fmt.Errorf("%w: no rule of tenant %q gives principal %s (%s) %s; an administrator can run: "+
+		"felix access grant %[3]s ROLE", rbac.ErrForbidden, caller.Tenant, caller.Principal, groups, permissions)
+}
+
+// verifyToken verifies a token for the tenant in the path. Unlike authenticate, it waits for the
+// identity provider's keys to be fetched if the token's key is not cached.
+func (s *Server) verifyToken(r *http.Request, token string) (*auth.Credential, error) {
+	credentials := auth.Request{Tenant: r.PathValue("tenant"), Token: token, Audience: auth.AudienceControlPlane}
+	session, err := s.config.Sessions.Open(credentials, s.config.Now())
+	if unknown, ok := errors.AsType[*auth.UnknownSigningKeyError](err); ok {
+		// only administrators may see the cause
+		if s.config.ProviderKeys.AwaitFetch(r.Context(), &unknown.Issuer) != nil {
+			return nil, fmt.Errorf("cannot fetch the keys of issuer %q (felix issuer test shows the cause): %w",
+				unknown.Issuer.URL, errBusy)
+		}
+		session, err = s.config.Sessions.Open(credentials, s.config.Now())
+	}
+	if err != nil {
+		return nil, err
+	}
+	s.conns.markAuthenticated(connOf(r), session.Tenant)
+	defer s.config.Sessions.Close(session)
+	return &session.Credential, nil
+}
+
+// issueToken signs a token that expires after Config.TokenTTL, but no later than credentialExpiry.
+// A zero credentialExpiry means that the underlying credential never expires.
+func (s *Server) issueToken(
+	t *rbac.Tenant, id rbac.Identity, audience string, now, credentialExpiry time.Time,
+) (*api.Tokens, error) {
+	audience = cmp.Or(audience, auth.AudienceBroker)
+	if audience != auth.AudienceBroker && audience != auth.AudienceControlPlane {
+		return nil, fmt.Errorf("%w audience %.100q: use %s or %s", rbac.ErrInvalid, audience, auth.AudienceBroker,
+			auth.AudienceControlPlane)
+	}
+	now = now.Truncate(time.Second)
+	expires := now.Add(s.config.TokenTTL)
+	if !credentialExpiry.IsZero() && credentialExpiry.Before(expires) {
+		expires = credentialExpiry
+	}
+	token, err := s.config.Sessions.Config().MintToken(t, id, []string{audience}, now, expires)
+	return &api.Tokens{FelixToken: token, TokenType: "Bearer", ExpiresIn: int64(expires.Sub(now).Seconds())}, err
+}
+
+// refreshToken exchanges a refresh token for new tokens. If the token has been used before, it
+// revokes the whole chain.
+func (s *Server) refreshToken(r *http.Request, body *api.RefreshRequest) (*api.Tokens, error) {
+	token, err := auth.ParseRefreshToken(body.RefreshToken)
+	if err != nil || !s.config.Catalog.HasAccessControl() {
+		return nil, auth.ErrInvalidRefreshToken
+	}
+	// Retry until the request times out. A retry means that a concurrent request has used the token.
+	for {
+		chain, version, err := s.readRefreshChain(r, token)
+		if err != nil {
+			return nil, err
+		}
+		var tokens *api.Tokens
+		var next auth.RefreshToken
+		now, audience := s.config.Now(), cmp.Or(body.Audience, chain.Audience)
+		s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) {
+			next, err = chain.Rotate(t, token, []byte(rand.Text()), now)
+			switch {
+			case err != nil:
+			case chain.Audience != "" && audience != chain.Audience || t.Grants(chain.Identity).IsEmpty():
+				err = auth.ErrInvalidRefreshToken
+			default:
+				tokens, err = s.issueToken(t, chain.Identity, audience, now, chain.Expires)
+			}
+		})
+		if err != nil && err != auth.ErrRefreshTokenReplayed {
+			return nil, err
+		}
+		callerOf(r).Identity = chain.Identity
+		if err != nil { // the token was replayed
+			return nil, cmp.Or(s.revokeRefreshChain(r, chain, token), auth.ErrInvalidRefreshToken)
+		}
+		put := &shard.CacheRequest{Condition: shard.IfVersion, Version: version}
+		if err := s.storeRefreshChain(r, put, chain, next, tokens, now); err != nil || put.Applied {
+			return tokens, err
+		}
+	}
+}
+
+// readRefreshChain returns the chain stored under the token's storage key, and its version for a
+// compare-and-swap.
+func (s *Server) readRefreshChain(r *http.Request, token auth.RefreshToken) (*auth.RefreshChain, record.Offset, error) {
+	chain, get := new(auth.RefreshChain), &shard.CacheRequest{Op: shard.GetValue, Key: token.StorageKey}
+	if err := s.doRefreshCacheRequest(r.Context(), get); err != nil {
+		return nil, 0, err
+	}
+	if !get.Found || json.Unmarshal(get.Result, chain) != nil {
+		return nil, 0, auth.ErrInvalidRefreshToken
+	}
+	return chain, get.CurrentVersion, nil
+}
+
+// storeRefreshChain stores a refresh token chain with the conditional cache write in the put
+// argument, and adds the refresh token to the response. The caller must check put.Applied to learn
+// whether the condition held.
+func (s *Server) storeRefreshChain(
+	r *http.Request, put *shard.CacheRequest, c *auth.RefreshChain, token auth.RefreshToken,
+	response *api.Tokens, now time.Time,
+) (err error) {
+	put.Op = shard.PutValue
+	put.Key = token.StorageKey
+	put.TTL = max(c.Expires.Sub(now), time.Millisecond)
+	response.RefreshToken = token.Text()
+	response.RefreshExpiresIn = int64(put.TTL.Seconds())
+	put.Value, err = json.Marshal(c)
+	if err != nil {
+		return err
+	}
+	return s.doRefreshCacheRequest(r.Context(), put)
+}
+
+// revokeRefreshChain deletes a chain whose refresh token was replayed, and revokes the tokens issued from
+// it. It ignores cancellation of the request, so that an attacker cannot stop it by disconnecting.
+// If the tenant's list of revoked chains is full, it denylists the principal instead.
+func (s *Server) revokeRefreshChain(r *http.Request, c *auth.RefreshChain, token auth.RefreshToken) error {
+	ctx := catalog.WithActor(context.WithoutCancel(r.Context()), s.auditActor(r))
+	deleteCtx, cancel := context.WithTimeout(ctx, bodyTimeout)
+	defer cancel()
+	now := s.config.Now()
+	replay := &rbac.RefreshTokenReplay{ChainID: c.RefreshChainID, DetectedUnix: now.Unix(),
+		RevokedUntilUnix: now.Add(2 * auth.TokenLifetime).Unix()}
+	if s.doRefreshCacheRequest(deleteCtx, &shard.CacheRequest{Op: shard.DeleteValue, Key: token.StorageKey}) != nil {
+		replay.RevokedUntilUnix = max(replay.RevokedUntilUnix, c.Expires.Unix())
+	}
+	_, err := s.config.Catalog.ChangeAccess(ctx, rootIdentity, c.Tenant, rbac.Change{TokenReplay: replay})
+	if errors.As(err, new(*rbac.LimitError)) {
+		_, err = s.config.Catalog.ChangeAccess(ctx, rootIdentity, c.Tenant, rbac.Change{DenySubject: c.Principal})
+	}
+	return err
+}
+
+// doRefreshCacheRequest runs a request on refreshTokenCache and converts its outcome to an error.
+func (s *Server) doRefreshCacheRequest(ctx context.Context, q *shard.CacheRequest) error {
+	sh, err := s.config.Catalog.InternalShard(ctx, refreshTokenCache)
+	if err == nil {
+		q.Shard = sh
+		err = s.config.Service.DoCache(ctx, q)
+	}
+	switch {
+	case err != nil:
+		return err
+	// PossiblyStale means that nothing was found or applied.
+	case q.Outcome == shard.Succeeded, q.Outcome == shard.PossiblyStale:
+		return nil
+	case q.Outcome == shard.OutcomeUnknown, q.Outcome == shard.LeaderLost:
+		return errors.New("store refresh token: outcome unknown after disk failure or leader change")
+	}
+	return fmt.Errorf("refresh token storage is unavailable (%v): %w", q.Outcome, errBusy)
+}

@@ -1,0 +1,470 @@
+package catalog
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"felix/broker/internal/shard"
+	"felix/fanout"
+	"felix/replicate/placement"
+	"felix/wal/record"
+)
+
+// This file implements the audit trail. The audit event of a catalog change is part of the change's
+// journal entry, so both become durable together. The event is flushed to an internal stream later,
+// so a full or failed lane never delays a change. Events that do not belong to a catalog change
+// exist only in memory until they are flushed.
+//
+//	entry.Audit, Audit, AuditRateLimited -> auditBuffer -> FlushAudit -> audit stream -> ReadAudit
+//
+// Invariant: revisions never decrease along the audit stream. At startup, the stream's last event
+// therefore shows which journaled events have already been flushed.
+
+const (
+	// auditMaxAge and auditMaxBytes are the retention limits of the audit stream.
+	auditMaxAge   = 30 * 24 * time.Hour
+	auditMaxBytes = 16 << 30
+	// maxPendingAuditEvents limits the number of events that have not been flushed. At the limit, a
+	// journaled event evicts the oldest pending event. Other events are already dropped at half the
+	// limit. Both cases count as dropped events.
+	maxPendingAuditEvents = 32_768
+	// maxPendingAuditBytes limits the text of pending events, with the same rules as
+	// maxPendingAuditEvents.
+	maxPendingAuditBytes = 16 << 20
+	// auditBatchBytes is the approximate size of one append to the audit stream.
+	auditBatchBytes = 128 << 10
+	// maxAuditEventsPerKeyPerMinute is how many events with the same rateLimitKey are recorded in a
+	// minute. AuditRateLimited only counts further events.
+	maxAuditEventsPerKeyPerMinute = 10
+	// maxAuditRateLimitKeys limits how many keys AuditRateLimited counts separately. Beyond it, events
+	// with new keys are counted together, by action.
+	maxAuditRateLimitKeys = 1024
+	// maxAuditTextRunes is the length at which client-controlled text in an event is truncated.
+	maxAuditTextRunes = 512
+)
+
+var auditStreamConfig = shard.StreamConfig{
+	Name: "audit", Retention: shard.Retention{MaxAge: auditMaxAge, MaxSizeBytes: auditMaxBytes},
+}
+
+// An Actor records who made an audited request, when, and from which network address.
+type Actor struct {
+	Time            time.Time `json:"time"`
+	Principal       string    `json:"principal,omitempty"` // empty if unknown
+	PrincipalTenant string    `json:"principal_tenant,omitempty"`
+	RemoteAddr      string    `json:"from,omitempty"` // for example the client's host:port
+}
+
+// An AuditEvent is one record of the audit trail. It never contains secrets or record payloads.
+type AuditEvent struct {
+	Actor
+	// Tenant is the tenant whose administrators may read the event. If it is empty, only cluster
+	// administrators may.
+	Tenant string          `json:"tenant_id,omitempty"`
+	Action string          `json:"action"`
+	Object string          `json:"object,omitempty"`
+	Before json.RawMessage `json:"before,omitempty"` // the object's settings before the change
+	After  json.RawMessage `json:"after,omitempty"`  // the object's settings after the change
+	Reason string          `json:"reason,omitempty"` // why the request was rejected
+	// SuppressedCount is the number of rate-limited events that this event summarizes, or zero.
+	SuppressedCount int `json:"count,omitempty"`
+	// Revision is the revision of the entry that contains the event. An event outside the journal
+	// gets the revision of the latest journaled event.
+	Revision uint64 `json:"revision"`
+
+	journaled bool   // the event is stored in the journal
+	bufferSeq uint64 // position in this process's auditBuffer
+}
+
+// textBytes returns the total size of the event's variable-length fields.
+func (v *AuditEvent) textBytes() int {
+	return len(v.Principal) + len(v.Object) + len(v.Before) + len(v.After) + len(v.Reason)
+}
+
+type actorContextKey struct{}
+
+// WithActor returns a context that causes catalog changes made with it to be audited and attributed
+// to actor.
+func WithActor(ctx context.Context, actor Actor) context.Context {
+	return context.WithValue(ctx, actorContextKey{}, actor)
+}
+
+// withoutActor returns a context whose changes are not audited, for the broker's own changes.
+func withoutActor(ctx context.Context) context.Context {
+	return context.WithValue(ctx, actorContextKey{}, nil)
+}
+
+func (c *Catalog) auditEnabled() bool { return c.cfg.AuditEnabled != nil && c.cfg.AuditEnabled() }
+
+// newAuditEvent returns the audit event for e. It must be called before e is applied, because it
+// reads the previous settings.
+func (st *State) newAuditEvent(e *entry, actor Actor) *AuditEvent {
+	v := &AuditEvent{Actor: actor, Tenant: e.Tenant, Action: e.Op, Revision: e.Revision}
+	var before, after any
+	cfg := e.Config
+	switch e.Op {
+	case opChangeAccess:
+		v.Action, v.Object, before, after = st.tenantAccess(e.Tenant).DescribeForAudit(e.AccessChange)
+	case opChangeLayout:
+		v.Action, v.Object = "change_cluster", e.LayoutStep.Reason
+	case opCreateStream:
+		after = auditSettings(cfg, cfg.Settings())
+	case opPatchStream:
+		s := st.streams[e.StreamID]
+		cfg = &s.Config
+		before = auditSettings(cfg, s.Settings())
+		after = auditSettings(cfg, *e.Settings)
+	case opDeleteStream:
+		s := st.streams[e.StreamID]
+		cfg = &s.Config
+		before = auditSettings(cfg, s.Settings())
+	default:
+		v.Object = strings.TrimSuffix(joinPath(e.Tenant, e.Namespace), "/")
+	}
+	if cfg != nil {
+		v.Tenant = cfg.Tenant
+		v.Object = streamPath(cfg)
+		v.Action = strings.Replace(e.Op, "stream", cfg.Kind.Noun(), 1)
+	}
+	v.Before, v.After = mustMarshalJSON(before), mustMarshalJSON(after)
+	return v
+}
+
+// auditSettings returns a stream's settings under their REST API keys. Empty strings and zero
+// limits are omitted.
+func auditSettings(cfg *shard.StreamConfig, s shard.Settings) map[string]any {
+	all := map[string]any{
+		"shards": cfg.Shards, "durable": cfg.Durable, "on_slow": s.OnSlow.String(), "display_name": s.DisplayName,
+		"max_age_seconds": int64(s.Retention.MaxAge.Seconds()), "max_size_bytes": s.Retention.MaxSizeBytes,
+		"settled": s.Retention.SettledGroups, "consistency": s.Consistency, "delivery": s.Delivery,
+		"max_lag_seconds": int64(s.MaxLag.Seconds()),
+	}
+	if cfg.Durable {
+		all["fsync_mode"] = s.FsyncMode.String()
+	}
+	maps.DeleteFunc(all, func(_ string, v any) bool { return v == "" || v == int64(0) })
+	return all
+}
+
+// An auditBuffer holds the audit events that have not been flushed to the audit stream yet. It is
+// safe for concurrent use.
+type auditBuffer struct {
+	mu      sync.Mutex
+	pending []*AuditEvent // oldest first
+	// pendingBytes is an upper bound on the text in pending. addLocked recomputes the exact value
+	// when the bound reaches a limit.
+	pendingBytes          int
+	lastSeq               uint64 // seq of the most recently added event
+	droppedEvents         uint64 // events dropped because the buffer was full
+	lastJournaledRevision uint64 // revision of the latest journaled event; other events get this revision
+	rateWindows           map[rateLimitKey]*rateWindow
+
+	// flushLock is a mutex whose acquisition can be canceled (capacity 1). It guards the fields below.
+	flushLock        chan struct{}
+	appendDone       <-chan shard.Outcome   // receives the result of the append in flight; nil if none
+	isInCurrentBatch func(*AuditEvent) bool // reports whether an event is part of that append
+	flushedRevision  uint64                 // revision of the newest journaled event flushed by this node
+}
+
+// A rateLimitKey identifies the events that AuditRateLimited counts together.
+type rateLimitKey struct{ tenant, principal, principalTenant, action, object string }
+
+// A rateWindow counts the events with one rateLimitKey during one minute.
+type rateWindow struct {
+	start      time.Time
+	eventCount int
+	lastEvent  AuditEvent
+}
+
+// addLocked appends v to the pending events, and drops v or older events if the buffer is full. The
+// caller holds t.mu.
+func (t *auditBuffer) addLocked(v AuditEvent) {
+	limit, limitBytes := maxPendingAuditEvents, maxPendingAuditBytes
+	if !v.journaled {
+		limit /= 2
+		limitBytes /= 2
+	}
+	size := v.textBytes()
+	if t.pendingBytes+size > limitBytes && len(t.pending) < limit {
+		t.pendingBytes = 0
+		for _, event := range t.pending {
+			t.pendingBytes += event.textBytes()
+		}
+	}
+	for len(t.pending) >= limit || len(t.pending) > 0 && t.pendingBytes+size > limitBytes {
+		t.droppedEvents++
+		if !v.journaled {
+			return
+		}
+		t.pendingBytes -= t.pending[0].textBytes()
+		t.pending[0] = nil
+		t.pending = t.pending[1:]
+	}
+	t.pendingBytes += size
+	if v.journaled {
+		t.lastJournaledRevision = v.Revision
+	}
+	t.lastSeq++
+	v.Revision, v.bufferSeq = t.lastJournaledRevision, t.lastSeq
+	t.pending = append(t.pending, &v)
+}
+
+// discardThroughRevision removes the journaled events up to and including revision, because a node
+// of the cluster has flushed them.
+func (t *auditBuffer) discardThroughRevision(revision uint64) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.pending = slices.DeleteFunc(t.pending, func(v *AuditEvent) bool { return v.journaled && v.Revision <= revision })
+}
+
+// add appends v to the pending events. journaled is true if the journal also stores v.
+func (t *auditBuffer) add(v AuditEvent, journaled bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	v.journaled = journaled
+	t.addLocked(v)
+}
+
+// pendingEntries returns the unflushed journaled events as entries, so that a snapshot preserves
+// them.
+func (t *auditBuffer) pendingEntries() (entries []entry) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, v := range t.pending {
+		if v.journaled {
+			entries = append(entries, entry{Op: opAudit, Audit: v})
+		}
+	}
+	return entries
+}
+
+// discardFlushed runs at startup and removes the replayed events that auditStream already contains.
+// If the stream's last event has expired or is unreadable, nothing is removed, and the events are
+// flushed a second time.
+func (t *auditBuffer) discardFlushed(auditStream *stream, revision uint64) {
+	t.lastJournaledRevision = revision
+	t.droppedEvents = 0
+	if auditStream == nil || auditStream.Shards[0].Committed() == 0 {
+		return
+	}
+	var last AuditEvent
+	page, _, err := auditStream.Shards[0].ReadOffCore(auditStream.Shards[0].Committed()-1, 0, 1, 0)
+	if err == nil && len(page) == 1 && json.Unmarshal(page[0].Payload, &last) == nil {
+		flushed := func(v *AuditEvent) bool { return v.Revision <= last.Revision }
+		t.pending = slices.Clone(slices.DeleteFunc(t.pending, flushed))
+	}
+}
+
+// Audit records an event that is not a catalog change, if auditing is enabled. It never waits for
+// the disk, so a crash before the next FlushAudit loses the event.
+func (c *Catalog) Audit(v AuditEvent) {
+	if c.auditEnabled() {
+		c.state.audit.add(v, false)
+	}
+}
+
+// AuditRateLimited is like Audit, for events that clients can trigger at any rate, such as rejected
+// requests. It records at most 10 events per minute for each combination of tenant, principal,
+// action and object. The object is ignored for rejections. Further events are only counted; see
+// SummarizeSuppressedEvents.
+func (c *Catalog) AuditRateLimited(v AuditEvent) {
+	if !c.auditEnabled() {
+		return
+	}
+	c.stateMu.RLock()
+	if c.state.tenants.byName[v.Tenant] == nil {
+		// Nonexistent tenants share a key, so that they cannot use up the rate windows.
+		v.Tenant = ""
+	}
+	c.stateMu.RUnlock()
+	v.Object = fmt.Sprintf("%.*s", maxAuditTextRunes, v.Object)
+	v.Reason = fmt.Sprintf("%.*s", maxAuditTextRunes, v.Reason)
+	t := c.state.audit
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	key := rateLimitKey{v.Tenant, v.Principal, v.PrincipalTenant, v.Action, v.Object}
+	if v.Reason != "" {
+		key.object = ""
+	}
+	if t.rateWindows[key] == nil && len(t.rateWindows) >= maxAuditRateLimitKeys {
+		key = rateLimitKey{action: v.Action}
+	}
+	r := t.rateWindows[key]
+	if r == nil {
+		r = &rateWindow{start: v.Time}
+		t.rateWindows[key] = r
+	}
+	r.eventCount++
+	r.lastEvent = v
+	if r.eventCount <= maxAuditEventsPerKeyPerMinute {
+		t.addLocked(v)
+	}
+}
+
+// SummarizeSuppressedEvents closes the one-minute windows of AuditRateLimited that have ended by
+// now. For each window that suppressed events, it records one event with their number in
+// SuppressedCount.
+func (c *Catalog) SummarizeSuppressedEvents(now time.Time) {
+	t := c.state.audit
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for key, r := range t.rateWindows {
+		if now.Sub(r.start) < time.Minute {
+			continue
+		}
+		delete(t.rateWindows, key)
+		if v := r.lastEvent; r.eventCount > maxAuditEventsPerKeyPerMinute {
+			v.Tenant, v.Principal = key.tenant, key.principal
+			v.SuppressedCount = r.eventCount - maxAuditEventsPerKeyPerMinute
+			t.addLocked(v)
+		}
+	}
+}
+
+// AuditBacklog returns the number of audit events that are waiting to be flushed, and the number
+// that were dropped because the buffer was full.
+func (c *Catalog) AuditBacklog() (pending int, dropped uint64) {
+	t := c.state.audit
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return len(t.pending), t.droppedEvents
+}
+
+// FlushAudit appends the pending audit events to the audit stream and blocks until they are
+// durable. After an error, the unflushed events stay pending for the next call.
+func (c *Catalog) FlushAudit(ctx context.Context) error {
+	t := c.state.audit
+	select {
+	case t.flushLock <- struct{}{}:
+		defer func() { <-t.flushLock }()
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+	for {
+		if t.appendDone == nil {
+			if pending, _ := c.AuditBacklog(); pending == 0 {
+				return c.replicateAuditFlushProgress(ctx)
+			}
+			shard, err := c.InternalShard(ctx, auditStreamConfig)
+			if err != nil {
+				return err
+			}
+			// Every node has the journaled events, so only the node that serves the shard flushes
+			// them.
+			a := t.nextBatch(shard.ServedLocally())
+			if a.RecordCount == 0 {
+				return c.replicateAuditFlushProgress(ctx)
+			}
+			done, err := shard.AppendOffCore(a)
+			if err != nil {
+				return err
+			}
+			t.appendDone = done
+		}
+		select {
+		case outcome := <-t.appendDone:
+			t.appendDone = nil
+			if outcome != shard.Appended {
+				return fmt.Errorf("append to the audit stream: %v", outcome)
+			}
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+		t.mu.Lock()
+		for _, v := range t.pending {
+			if v.journaled && t.isInCurrentBatch(v) {
+				t.flushedRevision = v.Revision
+			}
+		}
+		t.pending = slices.DeleteFunc(t.pending, t.isInCurrentBatch)
+		t.mu.Unlock()
+	}
+}
+
+// replicateAuditFlushProgress records in the cluster layout how far this node has flushed the
+// journaled events, so that the other nodes can discard them. It does nothing on a standalone
+// broker.
+func (c *Catalog) replicateAuditFlushProgress(ctx context.Context) error {
+	step := &placement.Step{Layout: placement.Layout{AuditedRevision: c.state.audit.flushedRevision}}
+	if l := c.Layout(); l == nil || l.AuditedRevision >= step.AuditedRevision {
+		return nil
+	}
+	_, err := c.ChangeLayout(withoutActor(ctx), func(*placement.Layout, uint64) (*placement.Step, error) {
+		return step, nil
+	})
+	return err
+}
+
+// nextBatch encodes the oldest pending events, about auditBatchBytes in total, as one append, and
+// sets t.isInCurrentBatch to match them. It skips journaled events unless includeJournaled is set.
+func (t *auditBuffer) nextBatch(includeJournaled bool) *shard.Append {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	a := new(shard.Append)
+	var last uint64
+	for _, v := range t.pending {
+		if len(a.Records) < auditBatchBytes && (includeJournaled || !v.journaled) {
+			a.Records = record.Append(a.Records, mustMarshalJSON(v))
+			a.RecordCount++
+			last = v.bufferSeq
+		}
+	}
+	t.isInCurrentBatch = func(v *AuditEvent) bool { return v.bufferSeq <= last && (includeJournaled || !v.journaled) }
+	return a
+}
+
+// ReadAudit returns one page of the audit events whose time is not earlier than startTime, oldest
+// first. If tenant is not empty, it returns only that tenant's events, and omits the events of a
+// deleted tenant of the same name.
+//
+// next is the cursor of the following page, or "" at the end. An empty page does not mean the end.
+// ReadAudit blocks on the disk.
+func (c *Catalog) ReadAudit(tenant string, startTime time.Time, p Page) (events []AuditEvent, next string, err error) {
+	var current Tenant
+	if tenant != "" {
+		current, err = c.Tenant(tenant)
+		if err != nil {
+			return nil, "", err
+		}
+	}
+	var from record.Offset
+	if _, err := fmt.Sscan(cmp.Or(p.After, "0"), &from); err != nil || from > math.MaxInt64 {
+		return nil, "", fmt.Errorf("%w cursor %q: use the next_cursor of the previous page", ErrInvalid, p.After)
+	}
+	c.mu.Lock()
+	s := c.state.internalStreams[auditStreamConfig.Name]
+	c.mu.Unlock()
+	if s == nil {
+		return nil, "", nil
+	}
+	first, _, err := s.Shards[0].OffsetForTimeOffCore(max(startTime.UnixMicro(), 0))
+	if err != nil {
+		return nil, "", err
+	}
+	page, end, err := s.Shards[0].ReadOffCore(max(from, first), 0, p.limit(), 0)
+	if errors.As(err, new(*fanout.CursorError)) {
+		err = fmt.Errorf("%w cursor %q: outside the retained audit trail; omit the cursor", ErrInvalid, p.After)
+	}
+	if err != nil || len(page) == 0 {
+		return nil, "", err
+	}
+	for _, r := range page {
+		var v AuditEvent
+		if err := json.Unmarshal(r.Payload, &v); err != nil {
+			return nil, "", fmt.Errorf("decode audit event at offset %d: %w", r.Offset, err)
+		}
+		if !v.Time.Before(startTime) && (tenant == "" || v.Tenant == tenant && v.Revision >= current.Revision) {
+			events = append(events, v)
+		}
+	}
+	return events, fmt.Sprint(uint64(end)), nil
+}

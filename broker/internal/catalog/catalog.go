@@ -1,0 +1,505 @@
+package catalog
+
+import (
+	"context"
+	"fmt"
+	"hash/maphash"
+	"maps"
+	"math/bits"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"github.com/puzpuzpuz/xsync/v3"
+
+	"felix/broker/internal/shard"
+	"felix/fanout"
+	"felix/replicate/placement"
+	"felix/wal"
+)
+
+// Config configures a Catalog. New copies it.
+type Config struct {
+	// Hosts holds the shard host of each core, indexed by core. The lanes of State must already be
+	// attached to the hosts. Hosts is required.
+	Hosts []*shard.Host
+	// State is the result of replaying the journal. Nil means an empty catalog.
+	State *State
+	// Journal stores changes durably. If it is nil, the catalog exists only in memory.
+	Journal Journal
+	// Entropy supplies the values that distinguish a stream or cache from earlier ones with the
+	// same name.
+	Entropy Entropy
+	// AutoCreate allows EnsureStream to create a missing tenant, namespace and stream on first use.
+	AutoCreate bool
+	// AutoCreateShards is the shard count of auto-created streams, at most shard.MaxShards. Zero
+	// means 1.
+	AutoCreateShards uint32
+	// AutoCreateDurable makes auto-created streams durable, with the slow-subscriber policy
+	// catch_up. It has no effect if the broker has no lanes.
+	AutoCreateDurable bool
+	// InMemoryOverflowPolicy is the default slow-subscriber policy of in-memory streams.
+	InMemoryOverflowPolicy fanout.Policy
+	// DefaultFsync is the default fsync mode of durable streams.
+	DefaultFsync wal.Mode
+	// OnAccessChange, if not nil, is called after a tenant's access state has changed or the tenant
+	// was deleted. It is called with an empty tenant after the cluster's signing secrets have
+	// changed. It may run on any goroutine, and no catalog lock is held.
+	OnAccessChange func(tenant string)
+	// AuditEnabled reports whether events are recorded in the audit trail. The broker disables
+	// auditing while it runs without access control. Nil disables auditing.
+	AuditEnabled func() bool
+	// MaxAutoCreatedStreams limits the number of auto-created streams that have not been created
+	// explicitly since. At the limit, EnsureStream returns a *LimitError. Zero means 1,024.
+	MaxAutoCreatedStreams int
+	// MaxTenants, MaxNamespaces, MaxStreams and MaxTotalShards limit the size of the whole catalog.
+	// A command that would exceed a limit returns a *LimitError. Zero means 4,096, 16,384, 65,536
+	// and 131,072, respectively.
+	MaxTenants, MaxNamespaces, MaxStreams, MaxTotalShards int
+}
+
+// A Catalog holds a broker's metadata (its State) and keeps the shards of its streams open. It is
+// safe for concurrent use. Methods that take a context may block and must not be called on an event
+// loop.
+type Catalog struct {
+	*sharedState
+	kind shard.Kind // KindCache if the stream methods operate on caches; see Caches
+}
+
+// Caches returns a view of the same catalog in which the stream methods (Stream, Streams, Resolve
+// and so on) operate on caches instead of streams.
+func (c *Catalog) Caches() *Catalog { return &Catalog{c.sharedState, shard.KindCache} }
+
+// sharedState holds the data that a Catalog shares with its Caches view.
+type sharedState struct {
+	// OrphanShards lists the shards that New found in the lanes but that belong to no known stream.
+	// RecoveryWarnings holds messages for the operator from the recovery of the lanes.
+	OrphanShards     []shard.OrphanShard
+	RecoveryWarnings []string
+
+	cfg           Config
+	laneIDsByHost [][]uint64 // omits hosts without lanes
+	nameHashSeed  maphash.Seed
+
+	// streamsByNameHash is the lock-free index for Resolve. It maps the hash of a stream's full
+	// name to all streams with that hash. A stored slice is never modified, only replaced. Writers
+	// hold mu.
+	streamsByNameHash *xsync.MapOf[uint64, []*shard.Stream]
+
+	// mu guards state and serializes commands. It is held while the journal writes to disk.
+	mu    sync.Mutex
+	state *State
+	// stateMu is locked, after mu, while an entry is applied to state. Readers that must not wait for
+	// the disk, such as ViewAccess, lock only stateMu.
+	stateMu sync.RWMutex
+	// deletedStreamsPruneThreshold is the size of state.deletedStreams above which
+	// pruneDeletedStreams runs next.
+	deletedStreamsPruneThreshold int
+
+	// descriptionMu serializes storeStreamDescription, so that an older description of a stream cannot
+	// overwrite a newer one. It is locked before mu.
+	descriptionMu sync.Mutex
+
+	// The remaining fields are used only in a cluster; see cluster.go.
+	layout          atomic.Pointer[placement.Layout]
+	appliedRevision atomic.Pointer[appliedRevision]
+	streamsByID     *xsync.MapOf[uint64, *shard.Stream]
+	proposalLock    chan struct{} // capacity 1; held by the command that owns pendingProposal
+	pendingProposal *proposal     // guarded by mu
+}
+
+// New returns a Catalog for cfg.State and opens its streams. It must be called before the event
+// loops start. On a standalone broker it recovers the shards from the lanes, which blocks on the
+// disk. It panics if cfg is invalid.
+func New(cfg Config) *Catalog {
+	if len(cfg.Hosts) == 0 || cfg.AutoCreateShards > shard.MaxShards {
+		panic(fmt.Sprintf("BUG: catalog: invalid Config: %d hosts, AutoCreateShards %d", len(cfg.Hosts), cfg.AutoCreateShards))
+	}
+	setDefault(&cfg.AutoCreateShards, 1)
+	setDefault(&cfg.MaxAutoCreatedStreams, 1024)
+	setDefault(&cfg.MaxTenants, 4096)
+	setDefault(&cfg.MaxNamespaces, 16384)
+	setDefault(&cfg.MaxStreams, 65536)
+	setDefault(&cfg.MaxTotalShards, 131072)
+	// The random seed affects only the in-memory name index, so it does not make the state
+	// nondeterministic.
+	c := &Catalog{sharedState: &sharedState{cfg: cfg, state: cfg.State, nameHashSeed: maphash.MakeSeed()}}
+	c.streamsByNameHash = xsync.NewMapOf[uint64, []*shard.Stream]()
+	c.streamsByID = xsync.NewMapOf[uint64, *shard.Stream]()
+	c.proposalLock = make(chan struct{}, 1)
+	if c.state == nil {
+		c.state = newState()
+	}
+	for _, h := range cfg.Hosts {
+		if ids := h.LaneIDs(); len(ids) > 0 {
+			c.laneIDsByHost = append(c.laneIDsByHost, ids)
+		}
+	}
+	if c.state.layout == nil {
+		c.state.renewInMemoryOrigins(cfg.Entropy)
+	}
+	for _, id := range slices.Sorted(maps.Keys(c.state.streams)) {
+		c.openStream(c.state.streams[id])
+	}
+	if c.state.layout != nil {
+		c.startClusterMode() // A cluster opens its lanes later, while the event loops run.
+		return c
+	}
+	c.OrphanShards, c.RecoveryWarnings = shard.Recover(cfg.Hosts, func(id uint64) *shard.Stream {
+		if s := c.state.streams[id]; s != nil {
+			return s.Stream
+		}
+		return c.state.deletedStreams[id]
+	})
+	c.state.audit.discardFlushed(c.state.internalStreams[auditStreamConfig.Name], c.state.revision)
+	for _, o := range c.OrphanShards {
+		// Never reuse an orphan's stream ID.
+		c.state.revision = max(c.state.revision, o.Stream)
+	}
+	for _, s := range c.state.streams {
+		if s.Config.Durable {
+			s.RestoreDescription(s.toCreateEntry().encode())
+		}
+	}
+	return c
+}
+
+// setDefault sets *field to value if it is zero.
+func setDefault[T int | uint32](field *T, value T) {
+	if *field == 0 {
+		*field = value
+	}
+}
+
+// execute runs a command that changes the catalog.
+//
+// plan validates the command against the current state and returns the entry that implements it, or
+// nil if nothing needs to change. execute writes the entry to the journal and applies it. If the
+// command succeeds and onApplied is not nil, onApplied is then called to read the resulting state.
+// Both callbacks run with c.mu held.
+//
+// execute returns the entry's revision, or 0 if there was no entry. It blocks until the shards of
+// any deleted streams are closed.
+func (c *Catalog) execute(ctx context.Context, plan func() (*entry, error), onApplied func()) (revision uint64, err error) {
+	if err := ctx.Err(); err != nil {
+		return 0, err
+	}
+	c.mu.Lock()
+	if c.state.layout != nil {
+		c.mu.Unlock()
+		return c.executeInCluster(ctx, plan, onApplied)
+	}
+	var deleted []*shard.Stream
+	e, err := c.prepareEntry(ctx, plan)
+	if e != nil {
+		deleted, err = c.writeAndApply(e)
+	}
+	if err == nil && onApplied != nil {
+		onApplied()
+	}
+	c.mu.Unlock()
+	if e == nil || err != nil {
+		return 0, err
+	}
+	return e.Revision, c.afterApply(ctx, e, deleted)
+}
+
+// prepareEntry calls plan, checks the resulting entry against the cluster version and the size
+// limits, and adds its revision and audit event. It returns a nil entry if the command is rejected
+// or changes nothing. The caller holds c.mu.
+func (c *Catalog) prepareEntry(ctx context.Context, plan func() (*entry, error)) (*entry, error) {
+	e, err := plan()
+	if e == nil || err != nil {
+		return nil, err
+	}
+	if layout, feature := c.state.layout, e.featureRequiringVersion2(); layout != nil && layout.ProtocolVersion < 2 && feature != "" {
+		return nil, fmt.Errorf("%w: not all brokers support %s yet; finish upgrading the cluster first",
+			placement.ErrRejected, feature)
+	}
+	if err := c.state.checkSizeLimits(e); err != nil {
+		return nil, err
+	}
+	e.Revision = c.state.revision + 1
+	// Access changes other than quotas are always audited. This covers the change that enables
+	// access control, which is made while auditing is still disabled.
+	actor, hasActor := ctx.Value(actorContextKey{}).(Actor)
+	if hasActor && (c.auditEnabled() || e.Op == opChangeAccess && e.AccessChange.Quota == nil) {
+		e.Audit = c.state.newAuditEvent(e, actor)
+	}
+	return e, nil
+}
+
+// writeAndApply writes e to the journal, applies it, updates the name index, and returns the
+// streams that e deleted. The caller holds c.mu.
+func (c *Catalog) writeAndApply(e *entry) (deleted []*shard.Stream, err error) {
+	if err := c.appendToJournal(e); err != nil {
+		if c.state.layout == nil {
+			// The entry may have reached the disk, so its revision must not be reused.
+			c.state.revision++
+		}
+		return nil, err
+	}
+	c.stateMu.Lock()
+	created, deleted, err := c.state.apply(e)
+	c.stateMu.Unlock()
+	if err != nil {
+		panic(fmt.Sprintf("BUG: catalog: apply validated entry %+v: %v", e, err))
+	}
+	for _, s := range deleted {
+		c.unregisterStream(s)
+	}
+	if created != nil {
+		c.openStream(created)
+	}
+	c.compactJournal()
+	return deleted, nil
+}
+
+// afterApply calls Config.OnAccessChange if e affects access, and closes the shards of the deleted
+// streams. It runs without c.mu, because posting to a busy event loop can block.
+func (c *Catalog) afterApply(ctx context.Context, e *entry, deleted []*shard.Stream) (err error) {
+	secretsChanged := e.LayoutStep != nil && e.LayoutStep.TokenSecrets != nil
+	if (e.Op == opChangeAccess || e.Op == opDeleteTenant || secretsChanged) && c.cfg.OnAccessChange != nil {
+		c.cfg.OnAccessChange(e.Tenant)
+	}
+	for _, s := range deleted {
+		if closeErr := s.Close(ctx); closeErr != nil {
+			err = fmt.Errorf("%s is deleted; its shards are still closing: %w", quotedName(&s.Config), closeErr)
+		}
+	}
+	return err
+}
+
+// storeStreamDescription stores the current definition of a durable stream in the lane of its first
+// shard, so that Rebuild can recreate the stream if the journal is lost. It does nothing for an
+// in-memory stream.
+func (c *Catalog) storeStreamDescription(target *shard.Stream) {
+	if !target.Config.Durable {
+		return
+	}
+	c.descriptionMu.Lock()
+	defer c.descriptionMu.Unlock()
+	c.mu.Lock()
+	var text []byte
+	if s := c.state.streams[target.ID]; s != nil {
+		text = s.toCreateEntry().encode()
+	}
+	c.mu.Unlock()
+	if text != nil {
+		target.StoreDescription(text)
+	}
+}
+
+// openStream creates the shards of s and, unless s is internal, adds s to the name index for
+// Resolve.
+func (c *Catalog) openStream(s *stream) {
+	if c.state.layout != nil {
+		c.openStreamInCluster(s)
+	} else {
+		s.Open(c.cfg.Hosts, s.shardLaneIDs)
+	}
+	if isInternal(&s.Config) {
+		return
+	}
+	h := c.hashName(&s.Config)
+	list, _ := c.streamsByNameHash.Load(h)
+	c.streamsByNameHash.Store(h, append(slices.Clone(list), s.Stream))
+}
+
+// unregisterStream removes a deleted stream from the name index. The caller must still close its
+// shards.
+func (c *Catalog) unregisterStream(s *shard.Stream) {
+	if !s.Config.Durable {
+		c.streamsByID.Delete(s.ID)
+	}
+	h := c.hashName(&s.Config)
+	list, _ := c.streamsByNameHash.Load(h)
+	list = slices.DeleteFunc(slices.Clone(list), func(other *shard.Stream) bool { return other == s })
+	if len(list) == 0 {
+		c.streamsByNameHash.Delete(h)
+	} else {
+		c.streamsByNameHash.Store(h, list)
+	}
+	if len(c.state.deletedStreams) > c.deletedStreamsPruneThreshold {
+		c.pruneDeletedStreams()
+		c.deletedStreamsPruneThreshold = 2*len(c.state.deletedStreams) + 64
+	}
+}
+
+// pruneDeletedStreams removes from state.deletedStreams the streams whose data every lane has
+// purged. In a cluster it removes only the oldest streams; see pruneOldestDeletedStreams.
+func (c *Catalog) pruneDeletedStreams() {
+	if c.state.layout != nil {
+		c.pruneOldestDeletedStreams()
+		return
+	}
+	maps.DeleteFunc(c.state.deletedStreams, func(_ uint64, s *shard.Stream) bool { return s.Purged() })
+}
+
+// Resolve returns the stream with the given name, or nil if there is none. It does not lock,
+// allocate or retain its arguments, and may be called on an event loop.
+func (c *Catalog) Resolve(tenant, namespace, stream []byte) *shard.Stream {
+	h := combineHashes(maphash.Bytes(c.nameHashSeed, tenant), maphash.Bytes(c.nameHashSeed, namespace),
+		maphash.Bytes(c.nameHashSeed, stream))
+	list, _ := c.streamsByNameHash.Load(h)
+	for _, s := range list {
+		cfg := &s.Config
+		if cfg.Name == string(stream) && cfg.Namespace == string(namespace) &&
+			cfg.Tenant == string(tenant) && c.matchesKind(s) {
+			return s
+		}
+	}
+	return nil
+}
+
+// combineHashes mixes the hashes of the three parts of a stream's name into a key of the name
+// index.
+func combineHashes(tenant, namespace, stream uint64) uint64 {
+	h := bits.RotateLeft64(tenant*0x9e3779b97f4a7c15, 29) ^ namespace
+	return bits.RotateLeft64(h*0x9e3779b97f4a7c15, 29) ^ stream
+}
+
+// hashName returns a stream's key in the name index. It must match the key that Resolve computes.
+func (c *Catalog) hashName(cfg *shard.StreamConfig) uint64 {
+	return combineHashes(maphash.String(c.nameHashSeed, cfg.Tenant), maphash.String(c.nameHashSeed, cfg.Namespace),
+		maphash.String(c.nameHashSeed, cfg.Name))
+}
+
+// matchesKind reports whether s belongs to this view of the catalog: a cache for the Caches view,
+// and a stream or queue otherwise.
+func (c *Catalog) matchesKind(s *shard.Stream) bool {
+	return (s.Config.Kind == shard.KindCache) == (c.kind == shard.KindCache)
+}
+
+// EachStream calls f for every stream, in no particular order, until f returns false. It takes no
+// lock, so it may miss streams that are created or deleted concurrently. It may be called on an
+// event loop.
+func (c *Catalog) EachStream(f func(*shard.Stream) bool) {
+	c.streamsByNameHash.Range(func(_ uint64, list []*shard.Stream) bool {
+		for _, s := range list {
+			if c.matchesKind(s) && !f(s) {
+				return false
+			}
+		}
+		return true
+	})
+}
+
+// Counts holds the number of objects of each type in a catalog. Streams excludes caches and
+// internal streams. AutoCreatedStreams counts auto-created streams and caches.
+type Counts struct{ Tenants, Namespaces, Streams, Caches, AutoCreatedStreams, Shards int }
+
+// EmitMetrics calls emit with the name and value of each metric derived from c.
+func (c Counts) EmitMetrics(emit func(name string, value float64)) {
+	emit("felix_tenants", float64(c.Tenants))
+	emit("felix_namespaces", float64(c.Namespaces))
+	emit("felix_streams", float64(c.Streams))
+	emit("felix_caches", float64(c.Caches))
+	emit("felix_shards", float64(c.Shards))
+}
+
+// Counts returns the current number of objects in the catalog.
+func (c *Catalog) Counts() Counts {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	st := c.state
+	streams := len(st.streams) - st.cacheCount - len(st.internalStreams)
+	return Counts{len(st.tenants.names), st.namespaceCount, streams, st.cacheCount, st.autoCreatedCount, st.shardCount}
+}
+
+// Tenant returns the named tenant, or an error that wraps ErrNotFound or ErrInvalid.
+func (c *Catalog) Tenant(name string) (Tenant, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	t, err := c.state.findTenant(name)
+	if err != nil {
+		return Tenant{}, err
+	}
+	return t.Tenant, nil
+}
+
+// Tenants returns one page of tenants, sorted by name. next is the cursor of the following page, or
+// "" on the last page.
+func (c *Catalog) Tenants(p Page) (list []Tenant, next string, err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	found, next := c.state.tenants.page(p)
+	for _, t := range found {
+		list = append(list, t.Tenant)
+	}
+	return list, next, nil
+}
+
+// Namespace returns the named namespace, or an error that wraps ErrNotFound or ErrInvalid.
+func (c *Catalog) Namespace(tenant, name string) (Namespace, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	n, err := c.state.findNamespace(tenant, name)
+	if err != nil {
+		return Namespace{}, err
+	}
+	return n.Namespace, nil
+}
+
+// Namespaces returns one page of a tenant's namespaces, sorted by name. next is the cursor of the
+// following page, or "" on the last page.
+func (c *Catalog) Namespaces(tenant string, p Page) (list []Namespace, next string, err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	t, err := c.state.findTenant(tenant)
+	if err != nil {
+		return nil, "", err
+	}
+	found, next := t.namespaces.page(p)
+	for _, n := range found {
+		list = append(list, n.Namespace)
+	}
+	return list, next, nil
+}
+
+// Stream returns the named stream, or an error that wraps ErrNotFound or ErrInvalid. Unlike
+// Resolve, it may block while a command writes to the journal.
+func (c *Catalog) Stream(tenant, namespace, name string) (*shard.Stream, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	s, err := c.state.findStream(c.kind, tenant, namespace, name)
+	if err != nil {
+		return nil, err
+	}
+	return s.Stream, nil
+}
+
+// Streams returns one page of a namespace's streams, sorted by name. next is the cursor of the
+// following page, or "" on the last page.
+func (c *Catalog) Streams(tenant, namespace string, p Page) (list []*shard.Stream, next string, err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	n, err := c.state.findNamespace(tenant, namespace)
+	if err != nil {
+		return nil, "", err
+	}
+	found, next := n.tableFor(c.kind).page(p)
+	for _, s := range found {
+		list = append(list, s.Stream)
+	}
+	return list, next, nil
+}
+
+// Shards returns the shards of all caches and streams except internal streams, ordered by tenant,
+// namespace, kind (caches first), name and shard index.
+func (c *Catalog) Shards() (list []*shard.Shard) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, tenant := range c.state.tenants.names {
+		namespaces := &c.state.tenants.byName[tenant].namespaces
+		for _, namespace := range namespaces.names {
+			for _, kind := range []shard.Kind{shard.KindCache, shard.KindStream} {
+				names := namespaces.byName[namespace].tableFor(kind)
+				for _, name := range names.names {
+					list = append(list, names.byName[name].Shards...)
+				}
+			}
+		}
+	}
+	return list
+}

@@ -1,0 +1,375 @@
+package catalog
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"felix/broker/health"
+	"felix/broker/internal/shard"
+	"felix/fanout"
+	"felix/wal"
+)
+
+// This file contains the commands. Each command passes a plan function to execute. That function
+// checks all limits and naming rules, and only reads the state.
+
+// SetLanes records the lanes of a standalone broker. Every later startup requires exactly these
+// lanes.
+func (c *Catalog) SetLanes(ctx context.Context, lanes []Lane) error {
+	_, err := c.execute(ctx, func() (*entry, error) { return &entry{Op: opSetLanes, LaneSet: lanes}, nil }, nil)
+	return err
+}
+
+// CreateTenant creates a tenant. If the tenant already exists, created is false, and the error is a
+// *ConflictError if displayName is neither empty nor equal to the existing display name.
+func (c *Catalog) CreateTenant(ctx context.Context, name, displayName string) (t Tenant, created bool, err error) {
+	if err := checkDisplayName(displayName); err != nil {
+		return t, false, err
+	}
+	revision, err := c.execute(ctx, func() (*entry, error) {
+		e := &entry{Op: opCreateTenant, Tenant: name, DisplayName: displayName}
+		if existing := c.state.tenants.byName[name]; existing != nil {
+			err := checkSameDisplayName("tenant", name, existing.DisplayName, displayName)
+			return e.keepIfAutoCreated(existing.autoCreated), err
+		}
+		if err := checkName("tenant", name); err != nil {
+			return nil, err
+		}
+		return e, c.checkTenantLimit()
+	}, func() { t = c.state.tenants.byName[name].Tenant })
+	return t, revision > 0 && t.Revision == revision, err
+}
+
+// CreateNamespace creates a namespace in an existing tenant. If the namespace already exists,
+// created is false, and the error is a *ConflictError if displayName is neither empty nor equal to
+// the existing display name.
+func (c *Catalog) CreateNamespace(
+	ctx context.Context, tenant, name, displayName string,
+) (n Namespace, created bool, err error) {
+	if err := checkDisplayName(displayName); err != nil {
+		return n, false, err
+	}
+	revision, err := c.execute(ctx, func() (*entry, error) {
+		t, err := c.state.findTenant(tenant)
+		if err != nil {
+			return nil, err
+		}
+		e := &entry{Op: opCreateNamespace, Tenant: tenant, Namespace: name, DisplayName: displayName}
+		if existing := t.namespaces.byName[name]; existing != nil {
+			err := checkSameDisplayName("namespace", joinPath(tenant, name), existing.DisplayName, displayName)
+			return e.keepIfAutoCreated(existing.autoCreated), err
+		}
+		if err := checkName("namespace", name); err != nil {
+			return nil, err
+		}
+		return e, c.checkNamespaceLimit()
+	}, func() { n = c.state.tenants.byName[tenant].namespaces.byName[name].Namespace })
+	return n, revision > 0 && n.Revision == revision, err
+}
+
+// keepIfAutoCreated returns the entry for an explicit create of an object that already exists. If the
+// object was auto-created, it returns e, which makes the object permanent. Otherwise nothing needs
+// to change, and it returns nil.
+func (e *entry) keepIfAutoCreated(auto bool) *entry {
+	if auto {
+		return e
+	}
+	return nil
+}
+
+// checkSameDisplayName returns a *ConflictError if a request to create an existing object specifies
+// a display name that is neither empty nor equal to the existing display name.
+func checkSameDisplayName(noun, name, have, want string) error {
+	if want == "" || want == have {
+		return nil
+	}
+	return &ConflictError{
+		Object: fmt.Sprintf("%s %q", noun, name), Field: "display name",
+		Existing: fmt.Sprintf("%q", have), Requested: fmt.Sprintf("%q", want),
+	}
+}
+
+// CreateStream creates a stream, or a cache if cfg.Kind is KindCache, in an existing namespace. If
+// it already exists with the same configuration, created is false. If it exists with a different
+// configuration, the error is a *ConflictError. Other rejections wrap ErrInvalid or ErrNotFound, or
+// are a *LimitError.
+func (c *Catalog) CreateStream(
+	ctx context.Context, cfg shard.StreamConfig,
+) (s *shard.Stream, created bool, err error) {
+	revision, err := c.execute(ctx, func() (*entry, error) {
+		if err := c.normalizeStreamConfig(&cfg); err != nil {
+			return nil, err
+		}
+		n, err := c.state.findNamespace(cfg.Tenant, cfg.Namespace)
+		if err != nil {
+			return nil, err
+		}
+		if existing := n.tableFor(cfg.Kind).byName[cfg.Name]; existing != nil {
+			e := &entry{Op: opCreateStream, StreamID: existing.ID, Config: &cfg, ShardLanes: existing.shardLaneIDs}
+			err := checkConfigConflict(quotedName(&cfg), existing.currentConfig(), cfg)
+			return e.keepIfAutoCreated(existing.autoCreated), err
+		}
+		return c.newCreateStreamEntry(&cfg), c.checkStreamLimits(&cfg)
+	}, func() {
+		n := c.state.tenants.byName[cfg.Tenant].namespaces.byName[cfg.Namespace]
+		s = n.tableFor(cfg.Kind).byName[cfg.Name].Stream
+	})
+	if revision > 0 {
+		c.storeStreamDescription(s)
+	}
+	return s, revision > 0 && s.ID == revision, err
+}
+
+// CreateStreamWithParents is like CreateStream, but first creates the tenant and the namespace if
+// they do not exist.
+func (c *Catalog) CreateStreamWithParents(ctx context.Context, cfg shard.StreamConfig) error {
+	if _, _, err := c.CreateTenant(ctx, cfg.Tenant, ""); err != nil {
+		return err
+	}
+	if _, _, err := c.CreateNamespace(ctx, cfg.Tenant, cfg.Namespace, ""); err != nil {
+		return err
+	}
+	_, _, err := c.CreateStream(ctx, cfg)
+	return err
+}
+
+// newCreateStreamEntry returns the entry that creates a new stream, with its origin and lanes
+// chosen.
+func (c *Catalog) newCreateStreamEntry(cfg *shard.StreamConfig) *entry {
+	e := &entry{Op: opCreateStream, Config: cfg, Origin: c.newOrigin(cfg)}
+	if c.state.layout != nil {
+		c.assignClusterLanes(e)
+	} else if cfg.Durable {
+		e.ShardLanes = c.assignStandaloneLanes(cfg.Shards)
+	}
+	return e
+}
+
+// assignStandaloneLanes chooses a lane for each shard of a new durable stream. It distributes the
+// shards with shard.AssignRoundRobin over the hosts that have lanes, and picks the lane with the
+// fewest shards on each host.
+func (c *Catalog) assignStandaloneLanes(shards uint32) []uint64 {
+	lanes, added := make([]uint64, shards), make(map[uint64]int)
+	for i := range lanes {
+		ids := c.laneIDsByHost[shard.AssignRoundRobin(c.state.revision+1, i, len(c.laneIDsByHost))]
+		best := ids[0]
+		for _, id := range ids[1:] {
+			if c.state.shardCountByLane[id]+added[id] < c.state.shardCountByLane[best]+added[best] {
+				best = id
+			}
+		}
+		added[best]++
+		lanes[i] = best
+	}
+	return lanes
+}
+
+// hasWAL reports whether the broker has a write-ahead log, which durable streams require.
+func (c *Catalog) hasWAL() bool { return len(c.laneIDsByHost) > 0 || c.state.layout != nil }
+
+// AutoCreateEnabled reports whether EnsureStream creates missing streams.
+func (c *Catalog) AutoCreateEnabled() bool { return c.cfg.AutoCreate }
+
+// EnsureStream returns the named stream. If the stream does not exist and Config.AutoCreate is set,
+// it creates the stream, along with a missing tenant or namespace, as Config.AutoCreateShards and
+// Config.AutoCreateDurable specify. It never recreates a deleted tenant, namespace or stream.
+// Rejections wrap ErrNotFound or ErrInvalid, or are a *LimitError.
+func (c *Catalog) EnsureStream(ctx context.Context, tenant, namespace, name string) (s *shard.Stream, err error) {
+	revision, err := c.execute(ctx, func() (*entry, error) {
+		_, err := c.state.findStream(c.kind, tenant, namespace, name)
+		if err == nil || !c.cfg.AutoCreate {
+			return nil, err
+		}
+		cfg := shard.StreamConfig{Tenant: tenant, Namespace: namespace, Name: name, Shards: c.cfg.AutoCreateShards,
+			Kind: c.kind, Durable: c.cfg.AutoCreateDurable && c.hasWAL()}
+		if err := c.normalizeStreamConfig(&cfg); err != nil {
+			return nil, err
+		}
+		streamKey := tombstoneKey(c.kind, joinPath(tenant, namespace, name))
+		for _, p := range []string{tenant, joinPath(tenant, namespace), streamKey} {
+			if c.state.tombstones.has(p) {
+				return nil, fmt.Errorf("%s %w: %q was deleted; create it again to use it", c.kind.Noun(), ErrNotFound, p)
+			}
+		}
+		err = checkBelowLimit("streams created on first use", c.state.autoCreatedCount, c.cfg.MaxAutoCreatedStreams,
+			"create this stream explicitly, or delete an auto-created stream")
+		if err != nil {
+			return nil, err
+		}
+		if _, err := c.state.findTenant(tenant); err != nil {
+			if err := c.checkTenantLimit(); err != nil {
+				return nil, err
+			}
+		}
+		if _, err := c.state.findNamespace(tenant, namespace); err != nil {
+			if err := c.checkNamespaceLimit(); err != nil {
+				return nil, err
+			}
+		}
+		e := c.newCreateStreamEntry(&cfg)
+		e.AutoCreated = true
+		e.skipJournal = !cfg.Durable
+		return e, c.checkStreamLimits(&cfg)
+	}, func() {
+		s = c.state.tenants.byName[tenant].namespaces.byName[namespace].tableFor(c.kind).byName[name].Stream
+	})
+	if revision > 0 {
+		c.storeStreamDescription(s)
+	}
+	return s, err
+}
+
+func (c *Catalog) checkTenantLimit() error {
+	return checkBelowLimit("tenants", len(c.state.tenants.names), c.cfg.MaxTenants, "delete a tenant")
+}
+
+func (c *Catalog) checkNamespaceLimit() error {
+	return checkBelowLimit("namespaces", c.state.namespaceCount, c.cfg.MaxNamespaces, "delete a namespace")
+}
+
+// checkStreamLimits returns a *LimitError if a new stream with cfg would exceed its tenant's quota
+// or a limit of the catalog.
+func (c *Catalog) checkStreamLimits(cfg *shard.StreamConfig) error {
+	shards := int(cfg.Shards)
+	if t := c.state.tenants.byName[cfg.Tenant]; t != nil && t.access != nil {
+		q := &t.access.Quota
+		const hint = "delete a stream or cache, or ask the operator for a larger quota"
+		if err := checkQuota("streams and caches of the tenant", t.streamCount+1, q.Streams, hint); err != nil {
+			return err
+		}
+		if err := checkQuota("shards of the tenant", t.shardCount+shards, q.Shards, hint); err != nil {
+			return err
+		}
+	}
+	err := checkBelowLimit("streams", len(c.state.streams), c.cfg.MaxStreams, "delete a stream or cache")
+	if err != nil {
+		return err
+	}
+	return checkBelowLimit("shards of all streams", c.state.shardCount+shards-1, c.cfg.MaxTotalShards,
+		"delete a stream or cache, or request fewer shards")
+}
+
+// Limits returns the current usage and the maximum of the catalog's stream and shard limits, for
+// health reports.
+func (c *Catalog) Limits() []health.ResourceLimit {
+	n := c.Counts()
+	return []health.ResourceLimit{
+		{Resource: "streams and caches", Used: int64(n.Streams + n.Caches), Max: int64(c.cfg.MaxStreams)},
+		{Resource: "auto-created streams", Used: int64(n.AutoCreatedStreams), Max: int64(c.cfg.MaxAutoCreatedStreams)},
+		{Resource: "shards", Used: int64(n.Shards), Max: int64(c.cfg.MaxTotalShards)},
+	}
+}
+
+// checkQuota returns a *LimitError if newTotal exceeds quota. A quota of 0 is unlimited.
+func checkQuota(resource string, newTotal int, quota int64, hint string) error {
+	if quota == 0 || int64(newTotal) <= quota {
+		return nil
+	}
+	return &LimitError{Resource: resource, Limit: int(quota), Hint: hint}
+}
+
+// checkBelowLimit returns a *LimitError if count has reached limit, so that nothing more can be
+// added.
+func checkBelowLimit(resource string, count, limit int, hint string) error {
+	if count < limit {
+		return nil
+	}
+	return &LimitError{Resource: resource, Limit: limit, Hint: hint}
+}
+
+// A Patch lists changes to the settings of a stream or cache. A nil field leaves its setting
+// unchanged.
+type Patch struct {
+	OnSlow      *fanout.Policy
+	FsyncMode   *wal.Mode // only for durable streams
+	Retention   *shard.Retention
+	MaxLag      *time.Duration
+	DisplayName *string // only for caches
+	// Consistency and Delivery are stored and reported, but do not affect the broker's behavior.
+	Consistency *shard.Consistency
+	Delivery    *shard.Delivery
+}
+
+// PatchStream changes a stream's settings and blocks until its shards have applied the new
+// retention. Existing subscriptions keep their slow-subscriber policy. Rejections wrap ErrInvalid
+// or ErrNotFound. If ctx ends while PatchStream waits for the shards, it returns the context's
+// error, and the change still takes effect.
+func (c *Catalog) PatchStream(ctx context.Context, tenant, namespace, name string, p Patch) (*shard.Stream, error) {
+	var s *stream
+	revision, err := c.execute(ctx, func() (e *entry, err error) {
+		s, err = c.state.findStream(c.kind, tenant, namespace, name)
+		if err != nil {
+			return nil, err
+		}
+		settings := s.Settings()
+		if p.OnSlow != nil {
+			settings.OnSlow = *p.OnSlow
+		}
+		if p.FsyncMode != nil {
+			settings.FsyncMode = *p.FsyncMode
+		}
+		if p.Retention != nil {
+			settings.Retention = *p.Retention
+		}
+		if p.MaxLag != nil {
+			settings.MaxLag = *p.MaxLag
+		}
+		if p.DisplayName != nil {
+			settings.DisplayName = *p.DisplayName
+		}
+		if p.Consistency != nil {
+			settings.Consistency = p.Consistency.String()
+		}
+		if p.Delivery != nil {
+			settings.Delivery = p.Delivery.String()
+		}
+		if settings == s.Settings() {
+			return nil, nil
+		}
+		e = &entry{Op: opPatchStream, StreamID: s.ID, Settings: &settings, skipJournal: s.isVolatile()}
+		return e, checkSettings(&s.Config, settings)
+	}, nil)
+	switch {
+	case err != nil:
+		return nil, err
+	case revision == 0:
+		return s.Stream, nil
+	}
+	c.storeStreamDescription(s.Stream)
+	return s.Stream, s.ApplyRetention(ctx)
+}
+
+// DeleteStream deletes a stream. It blocks until every shard has ended its subscriptions with
+// fanout.Deleted, rejects appends with shard.StreamDeleted, and has released its memory. If ctx
+// ends during that wait, DeleteStream returns the context's error, and the deletion continues in
+// the background.
+func (c *Catalog) DeleteStream(ctx context.Context, tenant, namespace, name string) error {
+	_, err := c.execute(ctx, func() (*entry, error) {
+		s, err := c.state.findStream(c.kind, tenant, namespace, name)
+		if err != nil {
+			return nil, err
+		}
+		return &entry{Op: opDeleteStream, StreamID: s.ID, skipJournal: s.isVolatile()}, nil
+	}, nil)
+	return err
+}
+
+// DeleteNamespace deletes a namespace and all its streams and caches. It blocks like DeleteStream.
+func (c *Catalog) DeleteNamespace(ctx context.Context, tenant, name string) error {
+	_, err := c.execute(ctx, func() (*entry, error) {
+		_, err := c.state.findNamespace(tenant, name)
+		return &entry{Op: opDeleteNamespace, Tenant: tenant, Namespace: name}, err
+	}, nil)
+	return err
+}
+
+// DeleteTenant deletes a tenant with its access state and all its namespaces. It blocks like
+// DeleteStream.
+func (c *Catalog) DeleteTenant(ctx context.Context, name string) error {
+	_, err := c.execute(ctx, func() (*entry, error) {
+		_, err := c.state.findTenant(name)
+		return &entry{Op: opDeleteTenant, Tenant: name}, err
+	}, nil)
+	return err
+}

@@ -1,0 +1,61 @@
+package catalog
+
+import (
+	"context"
+
+	"felix/broker/internal/shard"
+)
+
+// internalTenant is the tenant and namespace name of the broker's internal streams, such as the
+// audit stream. It is not a valid name for clients. Internal streams are never listed or resolved
+// by name, so no request can reach them, regardless of its permissions.
+const internalTenant = "_felix"
+
+func isInternal(cfg *shard.StreamConfig) bool { return cfg.Tenant == internalTenant }
+
+// InternalShard returns the only shard of an internal durable stream or cache, and creates it on
+// the first call. Callers set only the name, kind and retention in cfg. It fails if the broker has
+// no lanes.
+func (c *Catalog) InternalShard(ctx context.Context, cfg shard.StreamConfig) (*shard.Shard, error) {
+	c.stateMu.RLock()
+	s := c.state.internalStreams[cfg.Name]
+	c.stateMu.RUnlock()
+	// In a cluster, skip the read barrier if the stream is already open.
+	if s != nil && c.StreamByID(s.ID) != nil {
+		return s.Shards[0], nil
+	}
+	revision, err := c.execute(withoutActor(ctx), func() (*entry, error) {
+		if c.state.internalStreams[cfg.Name] != nil {
+			return nil, nil
+		}
+		// Validation would reject internalTenant, so use a placeholder name.
+		cfg.Tenant, cfg.Namespace = "felix", "felix"
+		cfg.Durable = true
+		cfg.HasFsyncMode = true
+		if err := c.normalizeStreamConfig(&cfg); err != nil {
+			return nil, err
+		}
+		cfg.Tenant, cfg.Namespace = internalTenant, internalTenant
+		return c.newCreateStreamEntry(&cfg), nil
+	}, func() { s = c.state.internalStreams[cfg.Name] })
+	if err != nil {
+		return nil, err
+	}
+	if revision > 0 {
+		c.storeStreamDescription(s.Stream)
+	}
+	return s.Shards[0], nil
+}
+
+// createInternalStream applies a create_stream entry for an internal stream.
+func (st *State) createInternalStream(e *entry) *stream {
+	if stale := st.internalStreams[e.Config.Name]; stale != nil {
+		// An earlier create failed although its entry reached the journal. That stream was never used.
+		delete(st.streams, stale.ID)
+	}
+	s := &stream{Stream: shard.NewStream(e.Revision, *e.Config), shardLaneIDs: e.ShardLanes}
+	s.SetOrigin(e.Origin)
+	st.streams[s.ID] = s
+	st.internalStreams[s.Config.Name] = s
+	return s
+}

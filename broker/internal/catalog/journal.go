@@ -1,0 +1,334 @@
+package catalog
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"iter"
+	"maps"
+	"slices"
+
+	"felix/broker/internal/shard"
+	"felix/broker/rbac"
+	"felix/replicate/placement"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// A Journal stores the entries of a catalog durably.
+type Journal interface {
+	// Append durably stores an entry, and may block on the disk. The catalog calls it before the
+	// change takes effect, with increasing revisions, never concurrently and never on an event
+	// loop. If Append returns an error, the command fails, although the entry may still be replayed
+	// after a restart.
+	Append(revision uint64, entry []byte) error
+}
+
+// A Compactor is a Journal that can replace its entries with a snapshot. The catalog calls its
+// methods after each entry has taken effect, never concurrently and never on an event loop.
+type Compactor interface {
+	// CompactionDue reports whether the journal has grown enough to be worth a snapshot.
+	CompactionDue() bool
+	// Compact may replace the journal with snapshot, which it may iterate several times before it
+	// returns. It returns no error, because the command that triggered it has already succeeded;
+	// the journal must log a failure itself.
+	Compact(snapshot iter.Seq[[]byte])
+}
+
+// maxDeletedNamesPerEntry is the maximum number of deleted names in one entry of
+// State.SnapshotEntries.
+const maxDeletedNamesPerEntry = 1024
+
+// ErrJournalWrite is wrapped by the error of a command whose entry could not be written. The running
+// catalog is unchanged, but the change may appear after a restart.
+var ErrJournalWrite = errors.New("catalog journal write failed")
+
+// Values of entry.Op. They are part of the stored format. The three stream ops also apply to
+// caches.
+const (
+	opSetLanes        = "set_lanes"
+	opCreateTenant    = "create_tenant"
+	opDeleteTenant    = "delete_tenant"
+	opCreateNamespace = "create_namespace"
+	opDeleteNamespace = "delete_namespace"
+	opCreateStream    = "create_stream"
+	opPatchStream     = "patch_stream"
+	opDeleteStream    = "delete_stream"
+	opChangeAccess    = "access" // changes a tenant's permissions, credentials or quota
+	// opChangeLayout changes the cluster layout. A cluster's first such entry also lists the in-memory
+	// streams.
+	opChangeLayout = "layout"
+	opSnapshot     = "snapshot"      // replaces all entries up to its revision
+	opSnapshotPart = "snapshot_part" // holds part of the next snapshot entry; has no revision
+	opDeletedNames = "deleted_names" // only in snapshots: tombstones
+	opAccessState  = "access_state"  // only in snapshots: a tenant's complete access state
+	opAudit        = "audit"         // only in snapshots: an audit event that has not been flushed
+)
+
+// An entry is one change to the catalog. It is stored as JSON in the journal, in backups, in the
+// catalog lane of a cluster and, as a stream description, in data lanes. The golden files in
+// testdata pin the keys and enum numbers. The field comments name the ops that use each field.
+type entry struct {
+	Revision    uint64 `json:"revision"`
+	Op          string `json:"op"`
+	Tenant      string `json:"tenant,omitempty"`
+	Namespace   string `json:"namespace,omitempty"`
+	DisplayName string `json:"display_name,omitempty"`
+	// StreamID identifies an existing stream. It is zero for a new stream, whose ID is Revision.
+	StreamID uint64 `json:"stream_id,omitempty"`
+
+	Config      *shard.StreamConfig `json:"config,omitempty"`       // create_stream
+	AutoCreated bool                `json:"auto_created,omitempty"` // create_stream
+	ShardLanes  []uint64            `json:"shard_lanes,omitempty"`  // create_stream: see stream.shardLaneIDs
+	Origin      shard.Origin        `json:"origin,omitzero"`        // create_stream
+	// CreationTerms holds the Raft term of each shard's lane. Only a create_stream entry for an
+	// in-memory stream in a cluster uses it.
+	CreationTerms []wal.Term `json:"creation_terms,omitempty"`
+
+	Settings         *shard.Settings `json:"settings,omitempty"`      // patch_stream
+	LaneSet          []Lane          `json:"lane_set,omitempty"`      // set_lanes
+	AccessChange     *rbac.Change    `json:"access_change,omitempty"` // access
+	AccessState      *rbac.Tenant    `json:"access_state,omitempty"`  // access_state
+	LayoutStep       *placement.Step `json:"layout_step,omitempty"`   // layout
+	Entries          []entry         `json:"entries,omitempty"`       // snapshot, snapshot_part, layout
+	HasAccessControl bool            `json:"secured,omitempty"`       // snapshot
+
+	// DeletedNames lists deleted names, oldest first, and NextBaseOffsets holds the base offset for
+	// the next object with each name. Only deleted_names entries use them.
+	DeletedNames    []string                 `json:"deleted_names,omitempty"`
+	NextBaseOffsets map[string]record.Offset `json:"next_bases,omitempty"`
+
+	// Audit is the audit event for this change, or nil if the change is not audited.
+	Audit *AuditEvent `json:"audit,omitempty"`
+
+	skipJournal bool // the entry concerns a volatile stream and is not written to the journal
+}
+
+// featureRequiringVersion2 returns the name of a feature in e that requires cluster version 2, or
+// "" if e uses no such feature.
+func (e *entry) featureRequiringVersion2() string {
+	switch {
+	case e.Config != nil && e.Config.MaxLag != 0, e.Settings != nil && e.Settings.MaxLag != 0:
+		return "max_lag"
+	case e.AccessChange != nil && e.AccessChange.Issuer != nil && e.AccessChange.Issuer.ConsoleOAuthClient != (rbac.ConsoleClient{}):
+		return "console clients for issuers"
+	}
+	return ""
+}
+
+func (e *entry) encode() []byte { return mustMarshalJSON(e) }
+
+// mustMarshalJSON returns v as JSON, or nil if v is nil. It panics if v cannot be encoded.
+func mustMarshalJSON(v any) []byte {
+	if v == nil {
+		return nil
+	}
+	b, err := json.Marshal(v)
+	if err != nil {
+		panic(fmt.Sprintf("BUG: catalog: encode %+v as JSON: %v", v, err))
+	}
+	return b
+}
+
+// parseEntry decodes an entry. It rejects unknown keys, so that an entry in another format version
+// is never decoded partially.
+func parseEntry(b []byte) (*entry, error) {
+	e := new(entry)
+	d := json.NewDecoder(bytes.NewReader(b))
+	d.DisallowUnknownFields()
+	return e, d.Decode(e)
+}
+
+// appendToJournal writes e to the journal, unless e is volatile or the catalog has no journal.
+func (c *Catalog) appendToJournal(e *entry) error {
+	if c.cfg.Journal == nil || e.skipJournal {
+		return nil
+	}
+	if err := c.cfg.Journal.Append(e.Revision, e.encode()); err != nil {
+		return fmt.Errorf("%w: %s: %w", ErrJournalWrite, e.Op, err)
+	}
+	return nil
+}
+
+// Replay applies the entries of a journal to an empty State and returns the result. It fails on an
+// unknown op or key, because ignoring either would silently lose metadata.
+func Replay(entries [][]byte) (*State, error) {
+	r := NewReplayer()
+	for _, b := range entries {
+		if err := r.Apply(b); err != nil {
+			return nil, err
+		}
+	}
+	return r.State()
+}
+
+// A Replayer rebuilds a State like Replay, but accepts the journal's entries one at a time.
+type Replayer struct {
+	state      *State
+	entryCount int
+	inSnapshot bool // the last entry was a snapshot_part, so more entries must follow
+}
+
+// NewReplayer returns a Replayer with an empty state.
+func NewReplayer() *Replayer { return &Replayer{state: newState()} }
+
+// Apply applies the next entry and does not keep encoded. After an error the Replayer is unusable.
+func (r *Replayer) Apply(encoded []byte) error {
+	r.entryCount++
+	if err := r.apply(encoded); err != nil {
+		return fmt.Errorf("catalog entry %d (%.200s): %w: restore the journal from a backup, or start "+
+			"the version that wrote it", r.entryCount, encoded, err)
+	}
+	return nil
+}
+
+func (r *Replayer) apply(encoded []byte) error {
+	e, err := parseEntry(encoded)
+	if err != nil {
+		return err
+	}
+	r.inSnapshot = e.Op == opSnapshotPart
+	if r.inSnapshot {
+		_, _, err = r.state.applyOp(e)
+	} else {
+		_, _, err = r.state.apply(e)
+	}
+	return err
+}
+
+// ErrIncompleteSnapshot is wrapped by the error for a journal that ends in the middle of a snapshot.
+var ErrIncompleteSnapshot = errors.New("catalog journal is truncated")
+
+// State returns the state after the last entry, or an error if that state is not consistent.
+func (r *Replayer) State() (*State, error) {
+	if r.inSnapshot {
+		return nil, fmt.Errorf("%w after entry %d, inside a snapshot: restore the journal from a backup",
+			ErrIncompleteSnapshot, r.entryCount)
+	}
+	st := r.state
+	for _, s := range st.streams {
+		if s.Config.Durable && len(s.shardLaneIDs) != int(s.Config.Shards) {
+			return nil, fmt.Errorf("%s has %d shards and %d lanes: restore the journal from a backup", quotedName(&s.Config),
+				s.Config.Shards, len(s.shardLaneIDs))
+		}
+		for i, id := range s.shardLaneIDs {
+			known := st.layout != nil && st.layout.Lane(id) != nil
+			if !known && !slices.ContainsFunc(st.lanes, func(l Lane) bool { return l.ID == id }) {
+				return nil, fmt.Errorf("shard %d of %s is assigned to unknown lane %d: restore the journal from a "+
+					"backup", i, quotedName(&s.Config), id)
+			}
+		}
+	}
+	return st, nil
+}
+
+// Snapshot returns the whole catalog as a single encoded entry, which can replace all earlier
+// entries of a journal. It may be called from any goroutine.
+func (c *Catalog) Snapshot() []byte {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.pruneDeletedStreams()
+	return c.state.snapshot().encode()
+}
+
+// CompactJournal passes a snapshot to the journal if the journal is a Compactor and compaction is
+// due. It blocks on the disk. Commands compact automatically, so the broker calls this only once,
+// at startup.
+func (c *Catalog) CompactJournal() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.compactJournal()
+}
+
+// compactJournal implements CompactJournal. The caller holds c.mu, so no entry is appended
+// concurrently.
+func (c *Catalog) compactJournal() {
+	if j, ok := c.cfg.Journal.(Compactor); ok && j.CompactionDue() {
+		c.pruneDeletedStreams()
+		j.Compact(c.state.SnapshotEntries())
+	}
+}
+
+// SnapshotEntries returns a snapshot of the state as a sequence of small entries, one for each
+// object, so that the whole encoded snapshot never has to be in memory. The state must not change
+// during an iteration.
+func (st *State) SnapshotEntries() iter.Seq[[]byte] {
+	all := st.snapshot()
+	return func(yield func([]byte) bool) {
+		part := func(e entry) bool {
+			return yield((&entry{Op: opSnapshotPart, Entries: []entry{e}}).encode())
+		}
+		for _, e := range all.Entries {
+			if e.Op != opDeletedNames && !part(e) {
+				return
+			}
+			for names := range slices.Chunk(e.DeletedNames, maxDeletedNamesPerEntry) {
+				bases := make(map[string]record.Offset)
+				for _, name := range names {
+					if base, ok := e.NextBaseOffsets[name]; ok {
+						bases[name] = base
+					}
+				}
+				if !part(entry{Op: opDeletedNames, DeletedNames: names, NextBaseOffsets: bases}) {
+					return
+				}
+			}
+		}
+		last := *all
+		last.Entries = nil
+		yield(last.encode())
+	}
+}
+
+// snapshot returns a snapshot entry that recreates st, except for its volatile streams.
+func (st *State) snapshot() *entry {
+	all := []entry{{Op: opSetLanes, LaneSet: st.lanes}}
+	if st.layout != nil {
+		all = append(all, entry{Op: opChangeLayout, LayoutStep: &placement.Step{Layout: *st.layout}})
+	}
+	for _, tenant := range st.tenants.names {
+		t := st.tenants.byName[tenant]
+		if !t.autoCreated {
+			all = append(all, entry{Revision: t.Revision, Op: opCreateTenant, Tenant: tenant,
+				DisplayName: t.DisplayName})
+		}
+		if t.access != nil {
+			all = append(all, entry{Revision: t.Revision, Op: opAccessState, Tenant: tenant, AccessState: t.access})
+		}
+		for _, namespace := range t.namespaces.names {
+			n := t.namespaces.byName[namespace]
+			if !n.autoCreated {
+				all = append(all, entry{Revision: n.Revision, Op: opCreateNamespace, Tenant: tenant,
+					Namespace: namespace, DisplayName: n.DisplayName})
+			}
+			for _, byKind := range []*sortedMap[*stream]{&n.streams, &n.caches} {
+				for _, name := range byKind.names {
+					if s := byKind.byName[name]; !s.isVolatile() {
+						all = append(all, *s.toCreateEntry())
+					}
+				}
+			}
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(st.internalStreams)) {
+		all = append(all, *st.internalStreams[name].toCreateEntry())
+	}
+	all = append(all, st.audit.pendingEntries()...)
+	for _, id := range slices.Sorted(maps.Keys(st.deletedStreams)) {
+		all = append(all, entry{Op: opDeleteStream, StreamID: id})
+	}
+	all = append(all, entry{
+		Op: opDeletedNames, DeletedNames: st.tombstones.names(), NextBaseOffsets: st.tombstones.nextBaseOffsets,
+	})
+	return &entry{Revision: st.revision, Op: opSnapshot, Entries: all, HasAccessControl: st.hasAccessControl}
+}
+
+// toCreateEntry returns a create_stream entry that recreates s with its current settings.
+func (s *stream) toCreateEntry() *entry {
+	cfg := s.currentConfig()
+	return &entry{
+		Revision: s.ID, Op: opCreateStream, Config: &cfg, AutoCreated: s.autoCreated,
+		ShardLanes: s.shardLaneIDs, CreationTerms: s.laneTermsAtCreation, Origin: s.Origin(),
+	}
+}

@@ -1,0 +1,151 @@
+package catalog
+
+import (
+	"fmt"
+	"unicode/utf8"
+
+	"felix/broker/internal/shard"
+	"felix/broker/rbac"
+)
+
+// Limits on individual text fields, in bytes. Longer text is rejected with ErrInvalid.
+const (
+	maxDisplayNameBytes = 256
+	maxRegionBytes      = 128
+)
+
+// Limits on the size of the whole catalog, in bytes of JSON. They are needed because every broker
+// holds the catalog in memory, and the limits on object counts and field lengths alone would allow
+// a far larger catalog. A command that would exceed one of these limits is rejected with a
+// *LimitError.
+const (
+	// maxTotalTextBytes limits all display names, regions and lists of settled groups together.
+	maxTotalTextBytes = 8 << 20
+	// maxAccessControlBytesPerTenant limits the rules, groupings, keys, issuers and denylist of one
+	// tenant, and maxAccessControlBytesAllTenants limits their total over all tenants. Revocations
+	// may exceed these limits by a quarter, so that an administrator can lock out a leaked credential
+	// even if the catalog is full.
+	maxAccessControlBytesPerTenant  = 8 << 20
+	maxAccessControlBytesAllTenants = 32 << 20
+)
+
+// accessChangeOverheadBytes is the most by which an access change can grow a tenant's JSON beyond
+// the size of the change itself. It covers added revisions and field names.
+const accessChangeOverheadBytes = 256
+
+// checkTextField returns an error that wraps ErrInvalid if a text field is too long or is not UTF-8,
+// which the journal's JSON would change silently.
+func checkTextField(field, text string, limitBytes int) error {
+	if len(text) > limitBytes {
+		return fmt.Errorf("%w %s %.32q...: it has %d bytes; use at most %d",
+			ErrInvalid, field, text, len(text), limitBytes)
+	}
+	if !utf8.ValidString(text) {
+		return fmt.Errorf("%w %s %q: use valid UTF-8", ErrInvalid, field, text)
+	}
+	return nil
+}
+
+func checkDisplayName(name string) error {
+	return checkTextField("display name", name, maxDisplayNameBytes)
+}
+
+// encodedTextBytes returns the number of bytes that the given fields count towards maxTotalTextBytes.
+func encodedTextBytes(fields ...string) (n int) {
+	for _, field := range fields {
+		if field != "" {
+			n += len(mustMarshalJSON(field))
+		}
+	}
+	return n
+}
+
+func streamTextBytes(cfg *shard.StreamConfig, settings shard.Settings) int {
+	return encodedTextBytes(cfg.Region, settings.DisplayName, settings.Retention.SettledGroups)
+}
+
+// checkSizeLimits returns a *LimitError if e would take the catalog over a limit in bytes. An entry
+// that adds nothing always passes.
+func (st *State) checkSizeLimits(e *entry) error {
+	added := 0
+	switch e.Op {
+	case opChangeAccess:
+		return st.checkAccessStateSize(st.tenants.byName[e.Tenant], e.AccessChange)
+	case opCreateTenant, opCreateNamespace:
+		added = encodedTextBytes(e.DisplayName)
+	case opCreateStream:
+		added = streamTextBytes(e.Config, e.Config.Settings())
+	case opPatchStream:
+		s := st.streams[e.StreamID]
+		added = streamTextBytes(&s.Config, *e.Settings) - streamTextBytes(&s.Config, s.Settings())
+	}
+	if added <= 0 || st.totalTextBytes+added <= maxTotalTextBytes {
+		return nil
+	}
+	return &LimitError{
+		Resource: "bytes of display names, regions and settled groups",
+		Limit:    maxTotalTextBytes,
+		Hint:     "omit this text, or delete objects that have such text",
+	}
+}
+
+// An accessStateSize is an upper bound on the size of a tenant's access state as JSON. Measuring takes
+// time in proportion to the size, so it is done only when the bound reaches a limit.
+type accessStateSize struct {
+	bytes   int
+	isExact bool
+}
+
+// estimateAccessChangeBytes returns an upper bound on the growth of a tenant's access state caused
+// by c.
+func estimateAccessChangeBytes(c *rbac.Change) int {
+	return len(mustMarshalJSON(c)) + accessChangeOverheadBytes
+}
+
+// recomputeAccessStateSize replaces the upper bound in t.accessStateSize with the exact size.
+func (t *tenant) recomputeAccessStateSize() {
+	if t.access != nil && !t.accessStateSize.isExact {
+		t.accessStateSize = accessStateSize{bytes: len(mustMarshalJSON(t.access)), isExact: true}
+	}
+}
+
+// totalAccessStateBytes returns an upper bound on the size of all tenants' access state.
+func (st *State) totalAccessStateBytes() (n int) {
+	for _, t := range st.tenants.byName {
+		n += t.accessStateSize.bytes
+	}
+	return n
+}
+
+// checkAccessStateSize implements checkSizeLimits for an access change. It may replace cached upper
+// bounds with exact sizes.
+func (st *State) checkAccessStateSize(t *tenant, c *rbac.Change) error {
+	if c.Remove || c.DenySubject == "*" || c.Quota != nil || c.SigningKeyGeneration != nil {
+		return nil // these changes add at most a few numbers to a tenant
+	}
+	tenantLimit, totalLimit := maxAccessControlBytesPerTenant, maxAccessControlBytesAllTenants
+	replacesKey := c.Key != nil && t.accessOrEmpty().APIKeys[c.Key.Name].Name != ""
+	if c.DenySubject != "" || c.TokenReplay != nil || replacesKey {
+		tenantLimit += tenantLimit / 4
+		totalLimit += totalLimit / 4
+	}
+	const resource = "bytes of rules, groupings, keys, issuers and denylist entries"
+	const hint = "remove entries that are no longer needed"
+	added := estimateAccessChangeBytes(c)
+	if t.accessStateSize.bytes+added > tenantLimit {
+		t.recomputeAccessStateSize()
+	}
+	if t.accessStateSize.bytes+added > tenantLimit {
+		return &LimitError{Resource: fmt.Sprintf("%s of tenant %q", resource, t.Name), Limit: tenantLimit, Hint: hint}
+	}
+	if st.totalAccessStateBytes()+added <= totalLimit {
+		return nil
+	}
+	for _, other := range st.tenants.byName {
+		other.recomputeAccessStateSize()
+	}
+	if st.totalAccessStateBytes()+added > totalLimit {
+		return &LimitError{Resource: resource + " of all tenants", Limit: totalLimit, Hint: hint}
+	}
+	return nil
+}

@@ -1,0 +1,142 @@
+package catalog
+
+import (
+	"slices"
+
+	"felix/broker/internal/shard"
+	"felix/replicate/placement"
+	"felix/wal/record"
+)
+
+// This file chooses the shard.Origin of streams and caches. Offsets jump by a different amount for
+// each kind of discontinuity:
+//
+//	multiples of 2^48   a lane was lost (record.OffsetsPerGeneration)
+//	multiples of 2^40   an in-memory stream lost its records (shard.InMemoryOffsetsPerTerm)
+//	multiples of 2^32   a stream was deleted and created again (recreateOffsetGap)
+
+const (
+	// recreateOffsetGap is the distance between the base offsets of successive streams or caches with
+	// the same name. The base of a stream wraps to 0 after 256 steps.
+	recreateOffsetGap record.Offset = 1 << 32
+	// rollbackVersionGap is added to the versions of a cache that may have lost its newest changes. It
+	// exceeds the number of changes that can have been lost.
+	rollbackVersionGap record.Offset = 1 << 40
+	// minVersionWithOrigins is the first version of the peer protocol in which catalog entries
+	// contain a shard.Origin.
+	minVersionWithOrigins = 3
+	// incarnationMask limits an incarnation, the random ID of a stream, to 53 bits, so that JSON
+	// readers that use float64 can represent it exactly.
+	incarnationMask = 1<<53 - 1
+)
+
+// Entropy supplies random numbers and the time, from which the catalog derives values that
+// distinguish a stream from earlier streams with the same name. The zero value is for tests: both
+// values are then 0.
+type Entropy struct {
+	Random    func() uint64
+	NowMicros func() int64 // wall clock, in microseconds since 1970
+}
+
+// newIncarnation returns a new random incarnation, or 0 if e has no random source.
+func (e Entropy) newIncarnation() record.Incarnation {
+	if e.Random == nil {
+		return 0
+	}
+	return record.Incarnation(e.Random() & incarnationMask)
+}
+
+// cacheBaseVersion returns the first version of a new durable cache: the current time in
+// microseconds, or minBase if that is greater. A shard makes fewer than one change per microsecond,
+// so the result exceeds every version of an earlier cache with the same name, even if the catalog
+// has forgotten that cache.
+func (e Entropy) cacheBaseVersion(minBase record.Offset) record.Offset {
+	if e.NowMicros == nil {
+		return minBase
+	}
+	return max(minBase, record.Offset(max(e.NowMicros(), 0)))
+}
+
+// newOrigin chooses the incarnation and the base offset of a stream or cache that is being created.
+// The caller holds c.mu.
+func (c *Catalog) newOrigin(cfg *shard.StreamConfig) shard.Origin {
+	if layout := c.state.layout; layout != nil && layout.ProtocolVersion < minVersionWithOrigins {
+		return shard.Origin{} // A rolling upgrade is in progress, and older nodes would reject it.
+	}
+	o := shard.Origin{Incarnation: c.cfg.Entropy.newIncarnation()}
+	next := c.state.tombstones.nextBaseOffset(tombstoneKey(cfg.Kind, streamPath(cfg)))
+	switch {
+	case cfg.Kind != shard.KindCache:
+		o.BaseOffset = next
+	// An in-memory cache derives its versions from the clock and needs no base.
+	case cfg.Durable:
+		o.BaseOffset = c.cfg.Entropy.cacheBaseVersion(next)
+	}
+	return o
+}
+
+// successorBaseOffset returns the base offset for a stream or cache that is created under the same
+// name after s has been deleted.
+func (s *stream) successorBaseOffset() record.Offset {
+	next := s.Origin().BaseOffset + recreateOffsetGap
+	if s.Config.Kind == shard.KindCache {
+		return next
+	}
+	return next % shard.InMemoryOffsetsPerTerm
+}
+
+// renewInMemoryOrigins gives the in-memory streams of a standalone broker a new origin at startup,
+// because their records are gone. The offset range is chosen at random rather than from a counter,
+// so that startup needs no write to the journal. It must run before the streams are opened.
+func (st *State) renewInMemoryOrigins(e Entropy) {
+	if e.Random == nil {
+		return
+	}
+	for _, s := range st.streams {
+		if s.Config.Durable || s.Config.Kind == shard.KindCache {
+			continue
+		}
+		epoch := record.Offset(1 + e.Random()%(shard.InMemoryTermsBeforeWrap-1))
+		base := epoch*shard.InMemoryOffsetsPerTerm + s.Origin().BaseOffset%shard.InMemoryOffsetsPerTerm
+		s.SetOrigin(shard.Origin{Incarnation: e.newIncarnation(), BaseOffset: base})
+	}
+}
+
+// renewRestoredOrigins gives every stream and cache a new origin after a restore from a backup,
+// because clients may have seen offsets and versions that were assigned after the backup was made.
+func (st *State) renewRestoredOrigins(e Entropy) {
+	for _, s := range st.streams {
+		o := shard.Origin{Incarnation: e.newIncarnation(), BaseOffset: s.Origin().BaseOffset}
+		if s.Config.Kind == shard.KindCache && s.Config.Durable {
+			o.BaseOffset = e.cacheBaseVersion(o.BaseOffset + recreateOffsetGap)
+		}
+		s.SetOrigin(o)
+	}
+}
+
+// renewRolledBackOrigins handles a layout step that forces lanes to recover from a single replica.
+// That replica may lack committed entries, so the streams and caches in those lanes get a new
+// origin, which lets clients detect the rollback. A lane that restarts empty needs no new origins,
+// because its offsets jump. No randomness is used, because every node must compute the same result.
+func (st *State) renewRolledBackOrigins(step *placement.Step) {
+	if st.layout == nil {
+		return
+	}
+	for _, lane := range step.Lanes {
+		before := st.layout.Lane(lane.ID)
+		if before == nil || before.BootstrapRevision == lane.BootstrapRevision || lane.BootstrapEmpty {
+			continue
+		}
+		for _, s := range st.streams {
+			if !s.Config.Durable || !slices.Contains(s.shardLaneIDs, lane.ID) {
+				continue
+			}
+			o := s.Origin()
+			o.Incarnation = (s.Incarnation() + record.Incarnation(lane.BootstrapRevision)) & incarnationMask
+			if s.Config.Kind == shard.KindCache {
+				o.BaseOffset += rollbackVersionGap
+			}
+			s.SetOrigin(o)
+		}
+	}
+}

@@ -1,0 +1,520 @@
+package catalog
+
+import (
+	"cmp"
+	"fmt"
+	"iter"
+	"strings"
+
+	"felix/broker/internal/shard"
+	"felix/broker/rbac"
+	"felix/replicate/placement"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// maxTombstones limits the number of deleted names that are remembered. Beyond it, the oldest name
+// is forgotten and can be auto-created again.
+const maxTombstones = 65536
+
+// A Tenant is the top level of the naming hierarchy. It owns namespaces, permissions and a quota.
+type Tenant struct {
+	Name, DisplayName string
+	Revision          uint64 // revision at which the tenant was created
+}
+
+// A Namespace groups streams and caches within a tenant.
+type Namespace struct {
+	Tenant, Name, DisplayName string
+	Revision                  uint64 // revision at which the namespace was created
+}
+
+// A Lane identifies one lane of a standalone broker's write-ahead log.
+type Lane struct {
+	ID uint64 `json:"id"`
+	// LogID is the ID in the header of each of the lane's segments. A directory whose segments have
+	// another ID does not belong to this lane.
+	LogID uint64 `json:"log_id"`
+	// LostLogIDs lists the IDs of the lane's earlier logs that were lost, oldest first, with zero
+	// for an unknown ID. The number of losses determines the range of offsets that the lane's
+	// shards use.
+	LostLogIDs []uint64 `json:"lost_log_ids,omitempty"`
+	// HashSeedOverride is the hash seed to use instead of LogID. It preserves the seed of a lane
+	// that was restored from a backup under a new LogID, and is zero for other lanes.
+	HashSeedOverride uint64 `json:"restored_hash_seed,omitempty"`
+}
+
+// HashSeed returns the seed of the hash functions that the lane's state machines use.
+func (l Lane) HashSeed() uint64 { return cmp.Or(l.HashSeedOverride, l.LogID) }
+
+// A State is the metadata that results from applying journal entries in revision order. It does no
+// I/O and takes no part in opening streams, so all brokers that apply the same entries reach the
+// same State. It is not safe for concurrent use; a Catalog guards its State with locks.
+type State struct {
+	revision uint64
+	lanes    []Lane            // standalone lanes, in the order of their assignment to cores
+	layout   *placement.Layout // supersedes lanes in a cluster; nil if standalone
+	tenants  sortedMap[*tenant]
+	streams  map[uint64]*stream // by ID, including caches and internal streams
+	// deletedStreams holds the deleted durable streams that may still have data in a lane, by ID.
+	deletedStreams  map[uint64]*shard.Stream
+	internalStreams map[string]*stream // internal streams, by name
+	tombstones      tombstones
+	audit           *auditBuffer // audit events that have not been flushed
+
+	// hasAccessControl is set by the first access change other than a quota, and is never cleared.
+	hasAccessControl bool
+
+	namespaceCount, shardCount int
+	cacheCount                 int            // number of caches in streams
+	autoCreatedCount           int            // number of auto-created streams and caches
+	shardCountByLane           map[uint64]int // by lane ID
+	totalTextBytes             int            // see maxTotalTextBytes
+}
+
+// tenant, namespace and stream are the catalog's records of these objects. autoCreatedCount is true
+// from an object's creation on first use until it is created explicitly.
+type (
+	tenant struct {
+		Tenant
+		autoCreated     bool
+		namespaces      sortedMap[*namespace]
+		access          *rbac.Tenant // nil until the first access change
+		accessStateSize accessStateSize
+
+		streamCount, shardCount int // current counts, including caches
+	}
+	namespace struct {
+		Namespace
+		autoCreated     bool
+		streams, caches sortedMap[*stream]
+	}
+	stream struct {
+		*shard.Stream
+		autoCreated         bool
+		shardLaneIDs        []uint64   // lane ID of each shard; nil for a standalone in-memory stream
+		laneTermsAtCreation []wal.Term // term of each lane when an in-memory stream was created
+	}
+)
+
+// isVolatile reports whether s is an auto-created in-memory stream of a standalone broker. Such a
+// stream is never written to the journal.
+func (s *stream) isVolatile() bool { return s.autoCreated && s.shardLaneIDs == nil }
+
+// tableFor returns the namespace's caches if kind is KindCache, and its streams otherwise.
+func (n *namespace) tableFor(kind shard.Kind) *sortedMap[*stream] {
+	if kind == shard.KindCache {
+		return &n.caches
+	}
+	return &n.streams
+}
+
+// currentConfig returns the stream's configuration with all patches applied.
+func (s *stream) currentConfig() shard.StreamConfig {
+	cfg, settings := s.Config, s.Settings()
+	cfg.OnSlow = settings.OnSlow
+	cfg.FsyncMode = settings.FsyncMode
+	cfg.Retention = settings.Retention
+	cfg.DisplayName = settings.DisplayName
+	cfg.MaxLag = settings.MaxLag
+	if settings.Consistency != "" {
+		cfg.Consistency, _ = shard.ParseConsistency(settings.Consistency)
+	}
+	if settings.Delivery != "" {
+		cfg.Delivery, _ = shard.ParseDelivery(settings.Delivery)
+	}
+	return cfg
+}
+
+func newState() *State {
+	return &State{streams: make(map[uint64]*stream), deletedStreams: make(map[uint64]*shard.Stream),
+		internalStreams: make(map[string]*stream), shardCountByLane: make(map[uint64]int),
+		audit: &auditBuffer{rateWindows: make(map[rateLimitKey]*rateWindow), flushLock: make(chan struct{}, 1)}}
+}
+
+// Lanes returns the lanes that a standalone broker must open at startup, in the order of their
+// assignment to cores. The result is empty before the first SetLanes. It is the State's own slice,
+// not a copy.
+func (st *State) Lanes() []Lane { return st.lanes }
+
+// ShardsIn iterates over the shards assigned to a lane, and yields the stream ID and shard index of
+// each.
+func (st *State) ShardsIn(lane uint64) iter.Seq2[uint64, uint32] {
+	return func(yield func(uint64, uint32) bool) {
+		for id, s := range st.streams {
+			for i, shardLane := range s.shardLaneIDs {
+				if shardLane == lane && !yield(id, uint32(i)) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// FirstOffset returns the offset at which the shards of a stream began. The stream must exist.
+func (st *State) FirstOffset(stream uint64) record.Offset { return st.streams[stream].FirstOffset() }
+
+// Revision returns the revision of the last applied entry.
+func (st *State) Revision() uint64 { return st.revision }
+
+// HasAccessControl reports whether access control was ever configured, that is, whether any access
+// change other than a quota was applied. A secured broker never again accepts arbitrary tokens.
+func (st *State) HasAccessControl() bool { return st.hasAccessControl }
+
+// HasStreamID reports whether id belongs to an existing stream, or to a deleted stream whose shards
+// the lanes may still have to remove.
+func (st *State) HasStreamID(id uint64) bool {
+	return st.streams[id] != nil || st.deletedStreams[id] != nil
+}
+
+// ShardName returns a human-readable name for a shard, even if its stream is no longer in the
+// catalog.
+func (st *State) ShardName(stream uint64, index uint32) string {
+	if s := st.streams[stream]; s != nil {
+		return s.ShardName(index)
+	}
+	return fmt.Sprintf("shard %d of stream %d (not in the catalog)", index, stream)
+}
+
+// apply applies e and returns the stream that it created and the streams that it deleted. It
+// ignores an entry whose revision was already applied. It fails only if e has an unknown op.
+func (st *State) apply(e *entry) (created *stream, deleted []*shard.Stream, err error) {
+	if e.Revision <= st.revision {
+		return nil, nil, nil
+	}
+	created, deleted, err = st.applyOp(e)
+	st.revision = e.Revision
+	return created, deleted, err
+}
+
+// applyOp is like apply, but neither checks nor advances the revision. Entries nested in a snapshot
+// or a layout entry are applied this way.
+func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, err error) {
+	if e.Audit != nil {
+		st.audit.add(*e.Audit, !e.skipJournal)
+	}
+	switch e.Op {
+	case opAudit:
+	case opChangeLayout:
+		st.renewRolledBackOrigins(e.LayoutStep)
+		st.layout = st.layout.Apply(e.LayoutStep)
+		st.audit.discardThroughRevision(st.layout.AuditedRevision)
+		fallthrough
+	case opSnapshot, opSnapshotPart:
+		st.hasAccessControl = st.hasAccessControl || e.HasAccessControl
+		for i := range e.Entries {
+			if _, _, err := st.applyOp(&e.Entries[i]); err != nil {
+				return nil, nil, err
+			}
+		}
+	case opSetLanes:
+		st.lanes = e.LaneSet
+	case opCreateTenant:
+		t := st.ensureTenant(e.Tenant, e.Revision)
+		t.autoCreated = false
+		st.setDisplayName(&t.DisplayName, cmp.Or(e.DisplayName, t.DisplayName))
+	case opCreateNamespace:
+		n := st.ensureNamespace(e.Tenant, e.Namespace, e.Revision)
+		n.autoCreated = false
+		st.setDisplayName(&n.DisplayName, cmp.Or(e.DisplayName, n.DisplayName))
+	case opCreateStream:
+		if isInternal(e.Config) {
+			return st.createInternalStream(e), nil, nil
+		}
+		return st.createStream(e)
+	case opPatchStream:
+		if s := st.streams[e.StreamID]; s != nil {
+			st.totalTextBytes -= streamTextBytes(&s.Config, s.Settings())
+			s.SetSettings(*e.Settings)
+			st.totalTextBytes += streamTextBytes(&s.Config, s.Settings())
+		}
+	case opDeleteStream:
+		if s := st.streams[e.StreamID]; s != nil {
+			return nil, st.deleteStream(s, nil), nil
+		}
+		// The stream is unknown, as when a snapshot lists a deletion that a lane may not have
+		// completed.
+		s := shard.NewStream(e.StreamID, shard.StreamConfig{})
+		s.MarkDeleted()
+		st.deletedStreams[s.ID] = s
+	case opDeleteNamespace:
+		if t := st.tenants.byName[e.Tenant]; t != nil && t.namespaces.byName[e.Namespace] != nil {
+			deleted = st.deleteNamespace(t, t.namespaces.byName[e.Namespace], nil)
+		}
+		// Add the tombstone even if the namespace is unknown: an auto-created namespace may not be in
+		// the journal.
+		st.tombstones.add(joinPath(e.Tenant, e.Namespace))
+	case opDeleteTenant:
+		if t := st.tenants.byName[e.Tenant]; t != nil {
+			for i := len(t.namespaces.names) - 1; i >= 0; i-- {
+				deleted = st.deleteNamespace(t, t.namespaces.byName[t.namespaces.names[i]], deleted)
+			}
+			st.tenants.remove(t.Name)
+			st.totalTextBytes -= encodedTextBytes(t.DisplayName)
+		}
+		st.tombstones.add(e.Tenant)
+	case opChangeAccess:
+		t := st.ensureTenant(e.Tenant, e.Revision)
+		t.autoCreated = false
+		if t.access == nil {
+			t.access = rbac.NewTenant(t.Name)
+		}
+		t.access.Apply(e.AccessChange, e.Revision)
+		t.accessStateSize = accessStateSize{bytes: t.accessStateSize.bytes + estimateAccessChangeBytes(e.AccessChange)}
+		st.hasAccessControl = st.hasAccessControl || e.AccessChange.Quota == nil
+	case opAccessState:
+		t := st.ensureTenant(e.Tenant, e.Revision)
+		t.access = e.AccessState
+		t.recomputeAccessStateSize()
+	case opDeletedNames:
+		for _, name := range e.DeletedNames {
+			st.tombstones.add(name)
+			st.tombstones.setNextBaseOffset(name, e.NextBaseOffsets[name])
+		}
+	default:
+		err = fmt.Errorf("unknown op %q", e.Op)
+	}
+	return nil, deleted, err
+}
+
+// setDisplayName sets *field to name and updates st.totalTextBytes.
+func (st *State) setDisplayName(field *string, name string) {
+	st.totalTextBytes += encodedTextBytes(name) - encodedTextBytes(*field)
+	*field = name
+}
+
+// ensureTenant returns the named tenant, and adds it as auto-created if it is missing. Auto-created
+// tenants have no journal entry of their own.
+func (st *State) ensureTenant(name string, revision uint64) *tenant {
+	t := st.tenants.byName[name]
+	if t == nil {
+		t = &tenant{Tenant: Tenant{Name: name, Revision: revision}, autoCreated: true}
+		st.tenants.put(name, t)
+		st.tombstones.remove(name)
+	}
+	return t
+}
+
+// ensureNamespace returns the named namespace, and adds it and its tenant as auto-created if they
+// are missing.
+func (st *State) ensureNamespace(tenant, name string, revision uint64) *namespace {
+	t := st.ensureTenant(tenant, revision)
+	n := t.namespaces.byName[name]
+	if n == nil {
+		n = &namespace{Namespace: Namespace{Tenant: tenant, Name: name, Revision: revision}, autoCreated: true}
+		t.namespaces.put(name, n)
+		st.namespaceCount++
+		st.tombstones.remove(joinPath(tenant, name))
+	}
+	return n
+}
+
+// createStream applies a create_stream entry. A new stream gets the entry's revision as its ID. If
+// the entry refers to an existing stream, createStream updates that stream's lanes, origin and
+// autoCreatedCount flag instead.
+func (st *State) createStream(e *entry) (created *stream, deleted []*shard.Stream, err error) {
+	cfg, id := e.Config, cmp.Or(e.StreamID, e.Revision)
+	names := st.ensureNamespace(cfg.Tenant, cfg.Namespace, e.Revision).tableFor(cfg.Kind)
+	if existing := names.byName[cfg.Name]; existing != nil {
+		if existing.ID == id {
+			// Bootstrapping a cluster assigns lanes to in-memory streams.
+			if existing.shardLaneIDs == nil {
+				st.updateCounts(existing, -1)
+				existing.shardLaneIDs = e.ShardLanes
+				st.updateCounts(existing, 1)
+			}
+			if e.Origin != (shard.Origin{}) {
+				// The first node may have renewed the origin at startup.
+				existing.SetOrigin(e.Origin)
+			}
+			if existing.autoCreated && !e.AutoCreated {
+				existing.autoCreated = false
+				st.autoCreatedCount--
+			}
+			return nil, nil, nil
+		}
+		// An earlier create of this name failed although its entry reached the journal. That stream
+		// was never used, so replace it.
+		deleted = st.deleteStream(existing, nil)
+	}
+	created = &stream{
+		Stream: shard.NewStream(id, *cfg), autoCreated: e.AutoCreated,
+		shardLaneIDs: e.ShardLanes, laneTermsAtCreation: e.CreationTerms,
+	}
+	created.SetOrigin(e.Origin)
+	names.put(cfg.Name, created)
+	st.streams[id] = created
+	st.tombstones.remove(tombstoneKey(cfg.Kind, streamPath(cfg)))
+	st.updateCounts(created, 1)
+	return created, deleted, nil
+}
+
+// updateCounts adds s to the counters of the catalog and its tenant if delta is 1, and removes s if
+// delta is -1.
+func (st *State) updateCounts(s *stream, delta int) {
+	st.shardCount += delta * int(s.Config.Shards)
+	st.totalTextBytes += delta * streamTextBytes(&s.Config, s.Settings())
+	t := st.tenants.byName[s.Config.Tenant]
+	t.streamCount += delta
+	t.shardCount += delta * int(s.Config.Shards)
+	if s.Config.Kind == shard.KindCache {
+		st.cacheCount += delta
+	}
+	if s.autoCreated {
+		st.autoCreatedCount += delta
+	}
+	for _, lane := range s.shardLaneIDs {
+		st.shardCountByLane[lane] += delta
+	}
+}
+
+// deleteStream removes s from the state and adds its tombstone. It appends s to the given list of
+// deleted streams and returns the list.
+func (st *State) deleteStream(s *stream, deleted []*shard.Stream) []*shard.Stream {
+	cfg := &s.Config
+	st.tenants.byName[cfg.Tenant].namespaces.byName[cfg.Namespace].tableFor(cfg.Kind).remove(cfg.Name)
+	name := tombstoneKey(cfg.Kind, streamPath(cfg))
+	st.tombstones.add(name)
+	st.tombstones.setNextBaseOffset(name, s.successorBaseOffset())
+	delete(st.streams, s.ID)
+	st.updateCounts(s, -1)
+	if s.Config.Durable {
+		st.deletedStreams[s.ID] = s.Stream
+	}
+	s.MarkDeleted()
+	return append(deleted, s.Stream)
+}
+
+// deleteNamespace removes a namespace with all its streams and caches. It appends them to the given
+// list of deleted streams and returns the list.
+func (st *State) deleteNamespace(t *tenant, n *namespace, deleted []*shard.Stream) []*shard.Stream {
+	for _, all := range []*sortedMap[*stream]{&n.streams, &n.caches} {
+		for i := len(all.names) - 1; i >= 0; i-- {
+			deleted = st.deleteStream(all.byName[all.names[i]], deleted)
+		}
+	}
+	t.namespaces.remove(n.Name)
+	st.namespaceCount--
+	st.totalTextBytes -= encodedTextBytes(n.DisplayName)
+	st.tombstones.add(joinPath(t.Name, n.Name))
+	return deleted
+}
+
+func (st *State) findTenant(name string) (*tenant, error) {
+	t := st.tenants.byName[name]
+	if t == nil {
+		return nil, cmp.Or(checkName("tenant", name), fmt.Errorf("tenant %w: %q", ErrNotFound, name))
+	}
+	return t, nil
+}
+
+func (st *State) findNamespace(tenantName, name string) (*namespace, error) {
+	t, err := st.findTenant(tenantName)
+	if err != nil {
+		return nil, err
+	}
+	n := t.namespaces.byName[name]
+	if n == nil {
+		return nil, cmp.Or(checkName("namespace", name),
+			fmt.Errorf("namespace %w: %q", ErrNotFound, joinPath(tenantName, name)))
+	}
+	return n, nil
+}
+
+func (st *State) findStream(kind shard.Kind, tenantName, namespaceName, name string) (*stream, error) {
+	// The error must start with "stream not found" even if the tenant or namespace is missing,
+	// because published tools match that text.
+	full := joinPath(tenantName, namespaceName, name)
+	n, err := st.findNamespace(tenantName, namespaceName)
+	if err != nil {
+		return nil, cmp.Or(checkNames(kind, tenantName, namespaceName, name),
+			fmt.Errorf("%s %w: %q: %s", kind.Noun(), ErrNotFound, full, err))
+	}
+	s := n.tableFor(kind).byName[name]
+	if s == nil {
+		return nil, cmp.Or(checkName(kind.Noun(), name), fmt.Errorf("%s %w: %q", kind.Noun(), ErrNotFound, full))
+	}
+	return s, nil
+}
+
+// joinPath joins names into a path for messages and tombstones. The path is unambiguous, because
+// names cannot contain a slash.
+func joinPath(names ...string) string { return strings.Join(names, "/") }
+
+func streamPath(cfg *shard.StreamConfig) string { return joinPath(cfg.Tenant, cfg.Namespace, cfg.Name) }
+
+// quotedName returns the kind and path of a stream or cache for messages, such as `stream "t/n/s"`.
+func quotedName(cfg *shard.StreamConfig) string {
+	return fmt.Sprintf("%s %q", cfg.Kind.Noun(), streamPath(cfg))
+}
+
+// tombstoneKey returns the tombstone key of a stream or cache. Cache keys have a prefix, because a
+// cache and a stream may have the same path.
+func tombstoneKey(kind shard.Kind, path string) string {
+	if kind == shard.KindCache {
+		return "cache " + path
+	}
+	return path
+}
+
+// tombstones is a set of deleted names. It keeps clients that retry every few seconds from
+// auto-creating a deleted object again. Beyond maxTombstones names, the oldest name is forgotten.
+type tombstones struct {
+	seqByName   map[string]uint64 // sequence number of each name's latest add
+	oldestFirst []tombstone       // oldest first; an element is stale if its seq differs from seqByName
+	lastSeq     uint64
+	// nextBaseOffsets maps the key of a deleted stream or cache to the Origin.BaseOffset of its
+	// successor.
+	nextBaseOffsets map[string]record.Offset
+}
+
+type tombstone struct {
+	name string
+	seq  uint64
+}
+
+func (t *tombstones) has(name string) bool { return t.seqByName[name] != 0 }
+
+func (t *tombstones) add(name string) {
+	if t.seqByName == nil {
+		t.seqByName = make(map[string]uint64)
+	}
+	t.lastSeq++
+	t.seqByName[name] = t.lastSeq
+	t.oldestFirst = append(t.oldestFirst, tombstone{name, t.lastSeq})
+	for len(t.seqByName) > maxTombstones || len(t.oldestFirst) > 2*maxTombstones {
+		if oldest := t.oldestFirst[0]; t.seqByName[oldest.name] == oldest.seq {
+			t.remove(oldest.name)
+		}
+		t.oldestFirst = t.oldestFirst[1:]
+	}
+}
+
+func (t *tombstones) remove(name string) {
+	delete(t.seqByName, name)
+	delete(t.nextBaseOffsets, name)
+}
+
+func (t *tombstones) nextBaseOffset(name string) record.Offset { return t.nextBaseOffsets[name] }
+
+// setNextBaseOffset records the base offset for the next stream or cache that is created under a
+// deleted name. The name must already be in the set.
+func (t *tombstones) setNextBaseOffset(name string, base record.Offset) {
+	if base == 0 {
+		return
+	}
+	if t.nextBaseOffsets == nil {
+		t.nextBaseOffsets = make(map[string]record.Offset)
+	}
+	t.nextBaseOffsets[name] = base
+}
+
+// names returns the deleted names, oldest first.
+func (t *tombstones) names() (names []string) {
+	for _, entry := range t.oldestFirst {
+		if t.seqByName[entry.name] == entry.seq {
+			names = append(names, entry.name)
+		}
+	}
+	return names
+}

@@ -1,0 +1,193 @@
+package catalog
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"felix/broker/internal/shard"
+	"felix/broker/rbac"
+	"felix/fanout"
+	"felix/replicate/placement"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// Sentinel errors for use with errors.Is. The catalog wraps them with the object's name and, where
+// possible, a remedy.
+var (
+	ErrNotFound = rbac.ErrNotFound
+	ErrInvalid  = rbac.ErrInvalid
+)
+
+// A ConflictError reports an attempt to create an object that already exists with a different
+// configuration.
+type ConflictError struct {
+	Object              string // such as `stream "t1/default/updates"`
+	Field               string // the first field that differs
+	Existing, Requested string // the existing and the requested value
+}
+
+func (e *ConflictError) Error() string {
+	return fmt.Sprintf("%s exists with %s %s, not %s: use it as it is, or delete it first", e.Object, e.Field, e.Existing,
+		e.Requested)
+}
+
+// A LimitError reports that a command would exceed a limit or a quota.
+type LimitError = rbac.LimitError
+
+// checkName returns an error that wraps ErrInvalid if name is not a valid name. noun is the type of
+// object, for the error message.
+func checkName(noun, name string) error {
+	if err := record.CheckName(noun, name); err != nil {
+		return fmt.Errorf("%w %w", ErrInvalid, err)
+	}
+	return nil
+}
+
+func checkNames(kind shard.Kind, tenant, namespace, name string) error {
+	return errors.Join(checkName("tenant", tenant), checkName("namespace", namespace), checkName(kind.Noun(), name))
+}
+
+// normalizeStreamConfig fills in the defaults of cfg and validates it. The returned error lists
+// every problem and wraps ErrInvalid.
+func (c *Catalog) normalizeStreamConfig(cfg *shard.StreamConfig) error {
+	setDefault(&cfg.Shards, 1)
+	setDefault(&cfg.ReplicationFactor, 1)
+	if cfg.OnSlow == 0 && !cfg.HasOnSlow {
+		cfg.OnSlow = c.cfg.InMemoryOverflowPolicy
+		if cfg.Durable {
+			cfg.OnSlow = fanout.CatchUp
+		}
+	}
+	if cfg.Durable && cfg.FsyncMode == 0 && !cfg.HasFsyncMode {
+		cfg.FsyncMode = c.cfg.DefaultFsync
+	}
+	cfg.HasOnSlow, cfg.HasFsyncMode = true, true
+	errs := []error{checkNames(cfg.Kind, cfg.Tenant, cfg.Namespace, cfg.Name)}
+	reject := func(format string, args ...any) { errs = append(errs, invalidConfigError(cfg, format, args...)) }
+	if cfg.Shards > shard.MaxShards {
+		reject("shards is %d; use 1 to %d", cfg.Shards, shard.MaxShards)
+	}
+	if cfg.Routing > record.RoutingJumpHash {
+		reject("routing is %d; use modulo or jump_hash", uint8(cfg.Routing))
+	}
+	if cfg.Kind > shard.KindCache {
+		reject("kind is %d; use Stream, Queue or Cache", uint8(cfg.Kind))
+	}
+	if cfg.Kind == shard.KindCache && cfg.Routing != record.RoutingModulo {
+		reject("routing is %v; omit it: the protocol defines how cache keys map to shards", cfg.Routing)
+	}
+	if _, ok := shard.ParseConsistency(cfg.Consistency.String()); !ok {
+		reject("consistency is %d; use Leader or Quorum", uint8(cfg.Consistency))
+	}
+	if _, ok := shard.ParseDelivery(cfg.Delivery.String()); !ok {
+		reject("delivery is %d; use AtLeastOnce or AtMostOnce", uint8(cfg.Delivery))
+	}
+	if l := c.state.layout; l != nil {
+		nodes := len(l.NodesInState(placement.Active, placement.Draining))
+		if int(cfg.ReplicationFactor) > min(nodes, placement.ReplicationFactor) {
+			reject("replication_factor is %d, but the cluster has %d nodes and keeps at most %d replicas; "+
+				"omit it, or add nodes", cfg.ReplicationFactor, nodes, placement.ReplicationFactor)
+		}
+	}
+	if cfg.Durable && !c.hasWAL() {
+		reject("durable is true, but this broker has no write-ahead log; " +
+			"set durable to false to keep the records in memory")
+	}
+	errs = append(errs, checkTextField("region", cfg.Region, maxRegionBytes))
+	errs = append(errs, checkSettings(cfg, cfg.Settings()))
+	return errors.Join(errs...)
+}
+
+// invalidConfigError returns an error that wraps ErrInvalid and names the stream or cache.
+func invalidConfigError(cfg *shard.StreamConfig, format string, args ...any) error {
+	return fmt.Errorf("%w %s %q: %s", ErrInvalid, cfg.Kind.Noun(), cfg.Name, fmt.Sprintf(format, args...))
+}
+
+// maxRetentionGroups limits the number of consumer groups in a retention rule, because each group's
+// progress is checked once per second.
+const maxRetentionGroups = 16
+
+// checkSettings validates the settings that a Patch can change. The returned error lists every
+// problem and wraps ErrInvalid.
+func checkSettings(cfg *shard.StreamConfig, settings shard.Settings) error {
+	onSlow := settings.OnSlow
+	r := settings.Retention
+	durable := cfg.Durable
+	errs := []error{checkDisplayName(settings.DisplayName)}
+	reject := func(format string, args ...any) { errs = append(errs, invalidConfigError(cfg, format, args...)) }
+	switch {
+	case onSlow == fanout.CatchUp && !durable:
+		reject("on_slow is catch_up, which requires a durable stream; use drop_new, drop_old or block")
+	case onSlow > fanout.CatchUp:
+		reject("on_slow is %d; use drop_new, drop_old, block or, for a durable stream, catch_up", uint8(onSlow))
+	}
+	switch {
+	case settings.FsyncMode > wal.None:
+		reject("fsync mode is %d; use on_commit, periodic or none", uint8(settings.FsyncMode))
+	case settings.FsyncMode != wal.OnCommit && !durable:
+		reject("fsync mode is %v, but the stream is in memory; omit it, or create a durable stream",
+			settings.FsyncMode)
+	}
+	if r.MaxAge != 0 && r.MaxAge < time.Second {
+		reject("retention max age is %v; use at least 1s, or omit it", r.MaxAge)
+	}
+	if r.MaxSizeBytes < 0 {
+		reject("retention max size is %d bytes; use at least 1, or omit it", r.MaxSizeBytes)
+	}
+	if r != (shard.Retention{}) && cfg.Kind == shard.KindCache {
+		reject("retention does not apply to caches; omit it: entries stay until they expire or are deleted")
+	}
+	if r.SettledGroups != "" {
+		groups := strings.Split(r.SettledGroups, ",")
+		if !durable {
+			reject("the retention setting \"settled\" is %q, but an in-memory stream has no consumer groups; "+
+				"omit it, or create a durable stream", r.SettledGroups)
+		}
+		if len(groups) > maxRetentionGroups {
+			reject("the retention setting \"settled\" lists %d consumer groups; list at most %d",
+				len(groups), maxRetentionGroups)
+			groups = groups[:maxRetentionGroups] // limits the length of the error
+		}
+		for _, name := range groups {
+			errs = append(errs, checkName("group", name))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// checkConfigConflict compares the configuration of an existing stream with a requested
+// configuration. It returns a *ConflictError for the first field that differs, or nil if they
+// match. A zero MaxLag or an empty DisplayName in the request matches any value.
+func checkConfigConflict(object string, existing, requested shard.StreamConfig) error {
+	for _, f := range []struct {
+		name                string
+		existing, requested any
+	}{
+		{"shards", existing.Shards, requested.Shards},
+		{"routing", existing.Routing, requested.Routing},
+		{"kind", existing.Kind, requested.Kind},
+		{"durable", existing.Durable, requested.Durable},
+		{"on_slow", existing.OnSlow, requested.OnSlow},
+		{"fsync mode", existing.FsyncMode, requested.FsyncMode},
+		{"max age", existing.Retention.MaxAge, requested.Retention.MaxAge},
+		{"max size", existing.Retention.MaxSizeBytes, requested.Retention.MaxSizeBytes},
+		{"retention settled", existing.Retention.SettledGroups, requested.Retention.SettledGroups},
+		{"replication factor", existing.ReplicationFactor, requested.ReplicationFactor},
+		{"consistency", existing.Consistency, requested.Consistency},
+		{"delivery", existing.Delivery, requested.Delivery},
+		{"region", existing.Region, requested.Region},
+		{"max_lag", existing.MaxLag, cmp.Or(requested.MaxLag, existing.MaxLag)},
+		{"display name", existing.DisplayName, cmp.Or(requested.DisplayName, existing.DisplayName)},
+	} {
+		if f.existing != f.requested {
+			return &ConflictError{
+				Object: object, Field: f.name, Existing: fmt.Sprint(f.existing), Requested: fmt.Sprint(f.requested),
+			}
+		}
+	}
+	return nil
+}

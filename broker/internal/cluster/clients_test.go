@@ -1,0 +1,341 @@
+package cluster_test
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"felix/broker/internal/shard"
+	"felix/core"
+	"felix/fanout"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// This file holds the simulated clients, and the history of responses against which the replicas
+// are verified.
+
+const simShards = 3
+
+type history struct {
+	w       *world
+	done    atomic.Bool
+	slow    atomic.Bool // makes clients pause longer, for scenarios that only wait
+	clients sync.WaitGroup
+
+	mu        sync.Mutex
+	records   map[position]string // acknowledged, or seen by a subscriber
+	rejected  map[string]bool     // payloads whose publish was rejected, and so must not be stored
+	trimmed   record.Offset       // highest requested trim offset of the stream "short"
+	sum       int64               // acknowledged value of the counter
+	version   record.Offset       // highest observed version of the cache value
+	finished  map[record.Offset]bool
+	responses int
+}
+
+type position struct {
+	stream string
+	shard  int
+	offset record.Offset
+}
+
+func (p *process) shard(stream string, index int) *shard.Shard {
+	names := p.catalog
+	if stream == "cache" {
+		names = names.Caches()
+	}
+	return names.Resolve([]byte("t"), []byte("n"), []byte(stream)).Shards[index]
+}
+
+// runClient starts a client that calls do repeatedly, each time on a random node. It ends once the
+// history is done and do returns true.
+func (b *history) runClient(do func(p *process, rng *rand.Rand) (mayEnd bool)) {
+	rng := rand.New(rand.NewPCG(b.w.seed, b.w.rng.Uint64()))
+	b.clients.Go(func() {
+		for mayEnd := false; !(mayEnd && b.done.Load()) && !b.w.t.Failed(); {
+			pause := []time.Duration{time.Millisecond, 20 * time.Millisecond, 3 * time.Second}[rng.IntN(3)]
+			if b.slow.Load() {
+				pause = 10 * time.Second
+			}
+			sleep(time.Duration(rng.Int64N(int64(pause))))
+			if p := b.w.randomProcess(rng); p != nil {
+				select {
+				case b.w.publishing <- struct{}{}:
+				default:
+				}
+				mayEnd = do(p, rng)
+			}
+		}
+	})
+}
+
+// expectRecord adds a record to the history, and fails the test if its position held a different
+// record before.
+func (b *history) expectRecord(at position, payload string) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if before, ok := b.records[at]; ok && before != payload {
+		b.w.t.Errorf("%v was %.20q and is %.20q", at, before, payload)
+	}
+	b.records[at] = payload
+	b.responses++
+}
+
+// publish pipelines batches and returns their outcomes. The outcome is Pending if the process has
+// stopped.
+func (p *process) publish(s *shard.Shard, batches ...*shard.Append) []shard.Outcome {
+	outcomes, responses := make([]shard.Outcome, len(batches)), make([]<-chan shard.Outcome, len(batches))
+	for i, a := range batches {
+		responses[i], _ = s.AppendOffCore(a)
+		sleep(p.w.jitter(string(a.Records), 500*time.Microsecond))
+	}
+	for i := range batches {
+		select {
+		case o := <-responses[i]:
+			if p.ctx.Err() == nil {
+				outcomes[i] = o
+			}
+		case <-p.ctx.Done():
+		}
+	}
+	return outcomes
+}
+
+func singleRecord(payload string) *shard.Append {
+	return &shard.Append{Records: record.Append(nil, []byte(payload)), RecordCount: 1}
+}
+
+// producer publishes idempotent batches, and retries each until it is acknowledged.
+func (b *history) producer(shardID int) {
+	next := uint64(0)
+	payload := func(sequence uint64) string { return fmt.Sprintf("idempotent %d %d", shardID, sequence) }
+	b.runClient(func(p *process, rng *rand.Rand) bool {
+		batches := make([]*shard.Append, 1+rng.IntN(4))
+		for i := range batches {
+			a := singleRecord(payload(next + uint64(i)))
+			a.Idempotent, a.ProducerID, a.Sequence, batches[i] = true, 7, next+uint64(i), a
+		}
+		for i, o := range p.publish(p.shard("long", shardID), batches...) {
+			switch o {
+			case shard.Appended, shard.Duplicate:
+				b.expectRecord(position{"long", shardID, batches[i].BaseOffset}, payload(next))
+				next++
+			case shard.SequenceGap, shard.UnknownProducer, shard.SequenceExpired, shard.SequenceReused:
+				// for later batches, the previous ack may stem from an earlier attempt
+				if i == 0 {
+					b.w.t.Errorf("the producer of shard %d got %v for %d", shardID, o, next)
+				}
+				return false
+			default:
+				return false
+			}
+		}
+		return true
+	})
+}
+
+// publisher publishes records without retries, several at a time. It also trims the stream "short"
+// as it goes.
+func (b *history) publisher(stream string, shardID int) {
+	count := 0
+	b.runClient(func(p *process, rng *rand.Rand) bool {
+		batches := make([]*shard.Append, 1+rng.IntN(3))
+		for i := range batches {
+			count++
+			batches[i] = singleRecord(fmt.Sprint(stream, " ", count, strings.Repeat(".", rng.IntN(1<<rng.IntN(15)))))
+		}
+		end := record.Offset(0)
+		for i, o := range p.publish(p.shard(stream, shardID), batches...) {
+			switch payload := string(batches[i].Records[record.LengthPrefixBytes:]); o {
+			case shard.Appended:
+				if batches[i].BaseOffset < end {
+					b.w.t.Errorf("%.20q has overtaken the record before it", payload)
+				}
+				end = batches[i].BaseOffset + 1
+				b.expectRecord(position{stream, shardID, end - 1}, payload)
+			case shard.Pending, shard.LeaderLost, shard.OutcomeUnknown:
+			default:
+				b.locked(func() { b.rejected[payload] = true })
+			}
+		}
+		if stream == "short" && end > 8 && rng.IntN(4) == 0 {
+			b.locked(func() { b.trimmed = end - 8 })
+			ctx, cancel := context.WithTimeout(p.ctx, time.Second+1)
+			defer cancel()
+			p.shard(stream, shardID).TrimOffCore(ctx, end-8, shard.AnyTime)
+		}
+		return true
+	})
+}
+
+func (b *history) locked(f func()) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	f()
+}
+
+// subscriber subscribes to a shard on any node that believes that it is the leader.
+func (b *history) subscriber(shard int) {
+	b.runClient(func(p *process, rng *rand.Rand) bool {
+		s, sub, here := p.shard("long", shard), &fanout.Subscription{Policy: fanout.CatchUp}, make(chan bool, 1)
+		loop := p.group.Loop(s.Owner())
+		if loop.PostOffCore(core.Func(func(l *core.Loop) {
+			if s.ServedLocally() {
+				s.Topic().Subscribe(l, sub, record.Start{Kind: record.StartLatest})
+				s.Topic().Start(l, sub)
+			}
+			here <- s.ServedLocally()
+		})) != nil || !<-here {
+			return true
+		}
+		ctx, cancel := context.WithTimeout(p.ctx, 5*time.Second+1)
+		defer cancel()
+		for ended := false; !ended && sub.Wait(ctx) == nil && p.ctx.Err() == nil; _, ended = sub.Finished() {
+			for _, f := range sub.TakeFrames(nil, 1<<20) {
+				at := position{"long", shard, f.BaseOffset}
+				for payload := range record.All(f.Records()) {
+					b.expectRecord(at, string(payload))
+					at.offset++
+				}
+				f.Release()
+			}
+		}
+		loop.PostOffCore(core.Func(func(l *core.Loop) { s.Topic().Unsubscribe(l, sub) }))
+		return true
+	})
+}
+
+func (p *process) doCache(r *shard.CacheRequest) bool {
+	r.Key = []byte("key")
+	return p.shard("cache", 0).DoCacheOffCore(p.ctx, r) == nil && p.ctx.Err() == nil && r.Outcome == shard.Succeeded
+}
+
+// counter increments a counter by one, and retries each increment until it is acknowledged.
+func (b *history) counter() {
+	sum := int64(0)
+	b.runClient(func(p *process, _ *rand.Rand) bool {
+		r := &shard.CacheRequest{
+			Op: shard.AddCounter, Delta: 1, Idempotent: true, ProducerID: 9, Sequence: uint64(sum),
+		}
+		if !p.doCache(r) {
+			return false
+		}
+		if sum++; r.Counter != sum {
+			b.w.t.Errorf("the counter is %d after %d additions", r.Counter, sum)
+		}
+		b.locked(func() { b.sum = sum })
+		return true
+	})
+}
+
+// reader reads and writes the cache, and checks that no read is older than a response that preceded
+// it.
+func (b *history) reader() {
+	b.runClient(func(p *process, rng *rand.Rand) bool {
+		var sum int64
+		var version record.Offset
+		b.locked(func() { sum, version = b.sum, b.version })
+		r := &shard.CacheRequest{
+			Op: []shard.CacheOp{shard.GetCounter, shard.GetValue, shard.PutValue}[rng.IntN(3)],
+		}
+		if r.Op == shard.PutValue {
+			r.Value, r.TTL = []byte("value"), 24*time.Hour
+		}
+		switch {
+		case !p.doCache(r):
+			return false
+		case r.Op == shard.GetCounter && r.Counter < sum:
+			b.w.t.Errorf("the counter has gone back from %d to %d", sum, r.Counter)
+		case r.Op != shard.GetCounter && r.CurrentVersion < version:
+			b.w.t.Errorf("the version has gone back from %d to %d", version, r.CurrentVersion)
+		case r.Op != shard.GetCounter:
+			b.locked(func() { b.version = max(b.version, r.CurrentVersion) })
+		}
+		return true
+	})
+}
+
+// worker consumes a shard in strict order, and checks that no acknowledged record is redelivered.
+func (b *history) worker(shardID int) {
+	ask := func(p *process, r *shard.GroupRequest) bool {
+		r.Group = "workers"
+		err := shard.DoGroupsOffCore(p.ctx, []*shard.Shard{p.shard("long", shardID)}, []*shard.GroupRequest{r})
+		return err == nil && p.ctx.Err() == nil && r.Outcome == shard.Succeeded
+	}
+	ask(b.w.running()[0], &shard.GroupRequest{
+		Op: shard.GroupConfigure, Config: shard.GroupConfig{MaxInFlight: 1},
+	})
+	b.runClient(func(p *process, _ *rand.Rand) bool {
+		poll := &shard.GroupRequest{Op: shard.GroupPoll, MaxRecords: 1, Delay: time.Second}
+		if !ask(p, poll) || len(poll.Claims) == 0 {
+			return true
+		}
+		at := poll.Claims[0].From
+		if b.finished[at] {
+			b.w.t.Errorf("record %d was acknowledged, but is redelivered", at)
+		}
+		b.finished[at] = ask(p, &shard.GroupRequest{Op: shard.GroupAck, Offset: at, DeliveryID: poll.DeliveryID})
+		return true
+	})
+}
+
+// contents reads a shard from the disk of a process. ok is false if any part is unreadable.
+func (p *process) contents(s *shard.Shard) (start record.Offset, payloads []string, ok bool) {
+	log := p.catalog.Lane(p.catalog.Layout().Lane(s.LaneID())).Log()
+	id := s.Stream().ID*shard.MaxShards + uint64(s.Index())
+	start, end, _ := log.RangeOffCore(id)
+	r := log.NewReaderOffCore(id, start)
+	defer r.Close()
+	for r.Offset() < end {
+		batches, err := r.Read(wal.ReadLimits{})
+		if err != nil {
+			return 0, nil, false
+		}
+		for i := range batches {
+			for payload := range record.All(batches[i].Records) {
+				payloads = append(payloads, string(payload))
+			}
+		}
+	}
+	return start, payloads, true
+}
+
+// verifyShard checks that all replicas of a shard are identical and agree with the history.
+func (b *history) verifyShard(stream string, shard int) {
+	var start record.Offset
+	var payloads []string
+	b.w.eventually(fmt.Sprintf("shard %d of %s is identical on all replicas", shard, stream), func() bool {
+		replicas := 0
+		for _, p := range b.w.running() {
+			if s := p.shard(stream, shard); p.catalog.Layout().Lane(s.LaneID()).ReplicaOn(p.m.id) != nil {
+				from, have, ok := p.contents(s)
+				if replicas++; !ok || replicas > 1 && (from != start || !slices.Equal(have, payloads)) {
+					return false
+				}
+				start, payloads = from, have
+			}
+		}
+		return replicas == min(3, len(b.w.running()))
+	})
+	t, seen := b.w.t, map[string]bool{}
+	if start > 0 && (stream != "short" || start > b.trimmed) {
+		t.Errorf("shard %d of %s starts at %d, but no trim requested that", shard, stream, start)
+	}
+	for _, payload := range payloads {
+		if seen[payload] || b.rejected[payload] {
+			t.Errorf("%.20q is stored twice, or although it was rejected", payload)
+		}
+		seen[payload] = true
+	}
+	for at, payload := range b.records {
+		if i := int(at.offset - start); at.stream == stream && at.shard == shard && i >= 0 &&
+			(i >= len(payloads) || payloads[i] != payload) {
+			t.Errorf("%.20q is not at %v", payload, at)
+		}
+	}
+}

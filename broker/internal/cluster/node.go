@@ -1,0 +1,470 @@
+package cluster
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"felix/broker/health"
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/shard"
+	"felix/replicate"
+	"felix/replicate/peer"
+	"felix/replicate/placement"
+	"felix/wal"
+)
+
+// NodeID identifies a node of a cluster.
+type NodeID = replicate.NodeID
+
+// CatalogLane is the ID of the lane that replicates the catalog.
+const CatalogLane = replicate.CatalogLane
+
+// ProtocolVersion is the version of the peer protocol and of the contents of replicated logs.
+// During a rolling upgrade a node also supports the previous version, and uses new features only
+// once the layout shows that every node supports them.
+//
+//	2  max_lag for streams, console clients for issuers, Node.Query
+//	3  tail requests of uncertain replicas, origins of streams and caches
+//	4  explicit snake_case JSON keys; not compatible with earlier versions
+const ProtocolVersion = 4
+
+// minProtocolVersion is the oldest version whose peers and data this binary can work with.
+const minProtocolVersion = 4
+
+// A Network sends frames to other nodes; peer.Mesh implements it and documents the methods.
+// Incoming frames reach the Node through the methods of peer.Host.
+type Network interface {
+	Send(to NodeID, channel int, head []byte, parts ...[]byte) bool
+	Flush()
+}
+
+// Config configures a Node. Every field is required unless it is marked optional.
+type Config struct {
+	Self            NodeID
+	ProcessID       uint64   // random, and different at each start
+	ProtocolVersion int      // protocol version to announce; only tests override the constant
+	Addr            string   // host:port at which peers reach this node
+	SeedAddrs       []string // peer addresses to try besides those in the catalog; optional
+	Zone            string   // failure domain; optional
+
+	Hosts   []*shard.Host // one per core
+	Catalog *catalog.Catalog
+	Network Network
+
+	// Dir is the directory that holds one subdirectory per replica.
+	Dir string
+	// LogOptions returns the options for a lane's log. Their FS must be set.
+	LogOptions func(lane uint64, host *shard.Host) wal.Options
+	// LowOnDisk reports whether the disk is too full to accept another replica.
+	LowOnDisk func() bool
+	// RepairBytesPerSec returns the rate limit for fetching missing records. It must be positive.
+	RepairBytesPerSec func() int64
+	// Rejoin marks all local replicas as lost. It is for a disk that was restored from an old image.
+	Rejoin bool
+
+	// AuthorizeForwarded checks the permissions of a forwarded request; see shard.Directory.
+	AuthorizeForwarded func(caller []byte, stream *shard.Stream, r *shard.CacheRequest) bool
+
+	// HandleQuery returns the response to a query that a node has sent with Node.Query.
+	HandleQuery func(ctx context.Context, query json.RawMessage) (any, error)
+
+	Now     func() time.Time     // the wall clock
+	Elapsed func() time.Duration // the monotonic clock
+	Log     *slog.Logger
+}
+
+// A Node is this broker's membership in a cluster. It tracks the other nodes and runs the local
+// replicas. All points in time in a Node are values of Config.Elapsed.
+type Node struct {
+	Config
+	ctx    context.Context
+	cancel context.CancelFunc
+	tasks  sync.WaitGroup
+
+	// Each of these wakes one worker goroutine; see Start.
+	wakeReconcile, wakeReplicas, wakeRepair, wakeCatalog, wakePlacement wakeup
+
+	rpcs          rpcTable
+	lastHeartbeat heartbeatState // owned by the reconcile worker
+
+	// These locks are held across disk I/O. They are channels of capacity 1, because
+	// testing/synctest does not advance time while a goroutine waits for a mutex.
+	catalogApplyLock chan struct{} // serializes applying catalog entries
+	replicaFilesLock chan struct{} // serializes opening, closing and deleting replicas
+
+	electionsWon, fetchedBytes, corruptionsFound, replicasLost atomic.Uint64 // see EmitMetrics
+
+	stopping             atomic.Bool                   // TransferLeadership was called
+	lowOnDisk            atomic.Bool                   // latest result of Config.LowOnDisk
+	removed              atomic.Bool                   // a peer has reported that this node was removed
+	recovering           atomic.Bool                   // Recover is running
+	skipCatalogWaitUntil atomic.Int64                  // see awaitCatalog
+	lastRepairAt         atomic.Int64                  // when corruption was last repaired
+	recoveryEntry        atomic.Pointer[recoveryEntry] // the latest, for peers that lack it
+	clientAddrs          atomic.Pointer[[]string]      // see SetClientAddrs
+	gossip               atomic.Pointer[[]byte]        // see ExchangeGossip
+
+	mu                sync.Mutex
+	peers             map[NodeID]*peerState   // includes the local node
+	replicas          map[uint64]localReplica // by lane ID
+	faults            map[string]health.Fault // by subject
+	leaders           map[uint64]shard.Route  // last known leader, by lane ID
+	startedAt         time.Duration
+	catalogUpToDateAt time.Duration // when the catalog was last known to be up to date
+	diskFailedUntil   time.Duration // the node accepts no new replica until then
+	slowDiskUntil     time.Duration // the node avoids leadership until then
+}
+
+// A peerState is the local node's knowledge of one node, from its handshakes and heartbeats.
+type peerState struct {
+	processID uint64
+	addr      string // most recently learned peer address
+	// status is immutable. It is nil before the first heartbeat and after the process has died.
+	status          *placement.NodeStatus
+	gossip          []byte
+	lastHeartbeatAt time.Duration // arrival of the latest heartbeat
+	clockOffset     time.Duration // the node's wall clock minus the local wall clock
+	hasClockOffset  bool
+
+	// These fields are kept when status is cleared.
+	announcedShutdown bool // the latest heartbeat announced a planned shutdown
+	clientAddr        string
+	failoverTimes     []time.Duration // see recordFailoversLocked
+}
+
+// A wakeup wakes a worker goroutine. Notifications that arrive while the worker is busy are
+// coalesced.
+type wakeup chan struct{}
+
+func (a wakeup) notify() {
+	select {
+	case a <- struct{}{}:
+	default:
+	}
+}
+
+// New returns a Node and switches the hosts to cluster mode. The catalog must have a layout before
+// Start is called.
+func New(c Config) *Node {
+	n := &Node{
+		Config:           c,
+		wakeReconcile:    make(wakeup, 1),
+		wakeReplicas:     make(wakeup, 1),
+		wakeRepair:       make(wakeup, 1),
+		wakeCatalog:      make(wakeup, 1),
+		wakePlacement:    make(wakeup, 1),
+		catalogApplyLock: make(chan struct{}, 1),
+		replicaFilesLock: make(chan struct{}, 1),
+		peers:            map[NodeID]*peerState{},
+		replicas:         map[uint64]localReplica{},
+		faults:           map[string]health.Fault{},
+		leaders:          map[uint64]shard.Route{},
+		startedAt:        c.Elapsed(),
+		// A random first ID keeps responses to a previous process from matching new RPCs.
+		rpcs: rpcTable{pending: map[uint64]pendingRPC{}, lastID: c.ProcessID >> 1},
+	}
+	n.ctx, n.cancel = context.WithCancel(context.Background())
+	for _, h := range c.Hosts {
+		h.JoinOffCore(shardPeersAdapter{n, c.Network})
+	}
+	return n
+}
+
+// Start opens the local replicas, which blocks on the disk, and then starts the worker goroutines.
+// The event loops must be running.
+func (n *Node) Start() {
+	n.syncReplicas()
+	n.Rejoin = false
+	n.mu.Lock()
+	// The node received no heartbeats while it recovered its logs, so restart the peers' timeouts.
+	n.startedAt = n.Elapsed()
+	for _, p := range n.peers {
+		p.lastHeartbeatAt = n.startedAt
+	}
+	n.mu.Unlock()
+	n.runWorker(n.wakeReconcile, n.reconcile)
+	n.runWorker(n.wakeReplicas, n.syncReplicas)
+	n.runWorker(n.wakeRepair, n.repairReplicas)
+	n.runWorker(n.wakeCatalog, n.followCatalog)
+	n.runWorker(n.wakePlacement, n.runPlacement)
+	n.tasks.Go(func() {
+		defer n.wakeAll()
+		// Heartbeats are aligned with the ticks of the event loops, so that an idle node wakes up
+		// rarely.
+		for tick := 1; sleep(n.ctx, heartbeatInterval-n.Elapsed()%heartbeatInterval); tick++ {
+			n.wakeReconcile.notify()
+			if tick%3 == 0 {
+				n.wakeAll()
+			}
+		}
+	})
+}
+
+// runWorker starts a goroutine that calls the work function once immediately and again after each
+// wakeup, until the node closes.
+func (n *Node) runWorker(a wakeup, work func()) {
+	n.tasks.Go(func() {
+		for ; n.ctx.Err() == nil; <-a {
+			work()
+		}
+	})
+}
+
+// sleep waits for d or until ctx is done, and reports whether ctx is still live.
+func sleep(ctx context.Context, d time.Duration) bool {
+	timer := time.NewTimer(d)
+	defer timer.Stop()
+	select {
+	case <-timer.C:
+	case <-ctx.Done():
+	}
+	return ctx.Err() == nil
+}
+
+// SetClientAddrs publishes the addresses at which this node serves clients; see
+// placement.NodeStatus.ClientAddrs. Until it is called, the node reports that it should not lead.
+func (n *Node) SetClientAddrs(clients []string) {
+	n.clientAddrs.Store(&clients)
+	n.wakeReconcile.notify()
+}
+
+// Close stops the node's goroutines and closes its replicas. The network must already be closed,
+// and the event loops must still be running.
+func (n *Node) Close() error {
+	n.cancel()
+	n.tasks.Wait()
+	var errs []error
+	for _, lane := range n.Catalog.Layout().Lanes {
+		errs = append(errs, n.closeReplica(&lane))
+	}
+	return errors.Join(errs...)
+}
+
+// Hello returns this node's handshake message.
+func (n *Node) Hello() peer.Hello {
+	return peer.Hello{
+		ClusterID: n.Catalog.Layout().ClusterID, Node: n.Self, ProcessID: n.ProcessID,
+		ProtocolVersion: n.ProtocolVersion, Addr: n.Addr,
+	}
+}
+
+// Admit implements peer.Host. It accepts a peer only if it is a current member with the registered
+// key, has a compatible version, and is not a second process of a running node. The error is shown
+// to the operators of both nodes.
+func (n *Node) Admit(h peer.Hello, key string) error {
+	layout := n.Catalog.Layout()
+	known := layout.Node(h.Node)
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	switch {
+	case h.ClusterID != layout.ClusterID:
+		return fmt.Errorf("node at %s has the data of cluster %s, but this is cluster %s; "+
+			"start it with an empty data directory to join", h.Addr, h.ClusterID, layout.ClusterID)
+	case known == nil:
+		// A valid certificate is not enough, because a removed node still has the authority's key.
+		return fmt.Errorf("node at %s is %w", h.Addr, peer.ErrUnknownPeer)
+	case isRemoved(known) || known.KeyFingerprint != key:
+		return fmt.Errorf("node %s at %s %w", known.Name, h.Addr, peer.ErrRemoved)
+	}
+	if err := CheckVersion(layout, h.ProtocolVersion); err != nil {
+		return fmt.Errorf("node at %s: %w", h.Addr, err)
+	}
+	p := n.peerLocked(h.Node)
+	isClone := p.processID != h.ProcessID && n.isReachable(p)
+	if h.Node == n.Self {
+		isClone = h.ProcessID != n.ProcessID
+	}
+	if isClone {
+		return fmt.Errorf("process at %s claims to be node %s, which is already running; stop it if it is "+
+			"a clone, and never start two brokers from the same disk image", h.Addr, layout.NodeName(h.Node))
+	}
+	p.processID, p.addr = h.ProcessID, h.Addr
+	return nil
+}
+
+// Removed reports whether this node was removed from the cluster, according to the catalog or to
+// another member. A removed node runs no replica, because several removed nodes could otherwise
+// form a quorum and acknowledge writes that the cluster never receives.
+func (n *Node) Removed() bool { return n.removed.Load() || isRemoved(n.Catalog.Layout().Node(n.Self)) }
+
+// CheckVersion returns an error unless a binary with the given protocol version can be a member of the
+// cluster with the given layout. The version must equal the cluster's or be one higher.
+func CheckVersion(layout *placement.Layout, version int) error {
+	switch {
+	case layout.ProtocolVersion < minProtocolVersion:
+		return fmt.Errorf("the cluster uses protocol version %d, and versions before %d are not supported; "+
+			"run the felix release that created it", layout.ProtocolVersion, minProtocolVersion)
+	case version < layout.ProtocolVersion:
+		return fmt.Errorf("protocol version %d would misread the logs, which the cluster has upgraded to "+
+			"version %d; start a newer felix", version, layout.ProtocolVersion)
+	case version > layout.ProtocolVersion+1:
+		return fmt.Errorf("protocol version %d is too new for the cluster's version %d; "+
+			"upgrade all nodes one version at a time", version, layout.ProtocolVersion)
+	}
+	return nil
+}
+
+// peerLocked returns the state of a node, and creates it on first use. The caller holds n.mu.
+func (n *Node) peerLocked(id NodeID) *peerState {
+	if n.peers[id] == nil {
+		n.peers[id] = &peerState{lastHeartbeatAt: n.Elapsed()}
+	}
+	return n.peers[id]
+}
+
+// isReachable reports whether a node has sent a heartbeat within unreachableAfter and is not known
+// to be dead. The caller holds n.mu.
+func (n *Node) isReachable(p *peerState) bool {
+	return p.status != nil && n.Elapsed()-p.lastHeartbeatAt < unreachableAfter
+}
+
+// Addrs returns the addresses at which a node may be listening, most likely first. It returns nil
+// for a removed node.
+func (n *Node) Addrs(id NodeID) (addrs []string) {
+	n.mu.Lock()
+	hints := []string{n.peerLocked(id).addr}
+	n.mu.Unlock()
+	if known := n.Catalog.Layout().Node(id); known != nil {
+		if isRemoved(known) {
+			return nil
+		}
+		hints = append(hints, known.Addr)
+	}
+	for _, addr := range append(hints, n.SeedAddrs...) {
+		if addr != "" && addr != n.Addr && !slices.Contains(addrs, addr) {
+			addrs = append(addrs, addr)
+		}
+	}
+	return addrs
+}
+
+// isRemoved reports whether a node is unknown, removed, or declared lost by a recovery.
+func isRemoved(n *placement.Node) bool {
+	return n == nil || n.State == placement.Removed || n.KeyFingerprint == ""
+}
+
+// OnConnect records that a connection to a node is established. It schedules a full status for the
+// next heartbeat, because that node may have missed earlier messages.
+func (n *Node) OnConnect(id NodeID) {
+	n.OnRejected(id, nil)
+	n.lastHeartbeat.mustResendStatus.Store(true)
+	n.wakeAll()
+}
+
+// OnRejected raises a fault for a rejected handshake with a node, or clears that fault if cause is
+// nil. If cause wraps peer.ErrRemoved, the local node stops its replicas.
+func (n *Node) OnRejected(id NodeID, cause error) {
+	n.SetFault(health.PeerRejected, "the node "+n.Catalog.Layout().NodeName(id), cause)
+	if errors.Is(cause, peer.ErrRemoved) {
+		n.removed.Store(true)
+		n.wakeReplicas.notify()
+	}
+}
+
+// OnDisconnect fails the requests in flight to a node after a connection to or from it has ended.
+// If dead is true, the node's process has exited, and the lanes that it led start an election at
+// once.
+func (n *Node) OnDisconnect(id NodeID, dead bool) {
+	if dead {
+		n.mu.Lock()
+		n.peerLocked(id).status = nil
+		n.mu.Unlock()
+	}
+	for _, h := range n.Hosts {
+		h.PeerLostOffCore(id, dead)
+	}
+	n.rpcs.failAll(id)
+	n.wakeReconcile.notify()
+}
+
+// SetFault records err as the current fault of the given subject, such as "the clock", so that
+// Report and Faults include it. The error is logged only if the subject had no fault before. A nil
+// err clears the fault.
+func (n *Node) SetFault(code health.Code, subject string, err error) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if err == nil {
+		delete(n.faults, subject)
+		return
+	}
+	if n.faults[subject].Text == "" && n.ctx.Err() == nil {
+		n.Log.Warn("cluster: " + subject + ": " + err.Error())
+	}
+	if wal.IsOutOfSpace(err) {
+		code = health.DiskFull // nothing is wrong with the disk itself
+	}
+	critical := errors.Is(err, errNoIntactReplica) || errors.Is(err, replicate.ErrDiverged)
+	n.faults[subject] = health.Fault{Code: code, Text: subject + ": " + err.Error(), Critical: critical}
+}
+
+// shardPeersAdapter adapts a Node to shard.Peers, which documents the methods.
+type shardPeersAdapter struct {
+	n *Node
+	Network
+}
+
+func (k shardPeersAdapter) Self() NodeID { return k.n.Self }
+
+func (k shardPeersAdapter) NotifyChanged() {
+	k.n.wakeReconcile.notify()
+	k.n.wakeCatalog.notify()
+}
+
+func (k shardPeersAdapter) Warn(message string) { k.n.Log.Warn(message) }
+
+func (k shardPeersAdapter) DeletedStream(id uint64) *shard.Stream {
+	if s := k.n.Catalog.StreamByID(id); s != nil && s.Deleted() {
+		return s
+	}
+	return nil
+}
+
+// Call sends an RPC to the leader of a shard. If the RPC fails but is safe to retry, Call returns a
+// NotLeader response instead of an error, so that the caller looks up the leader again.
+func (k shardPeersAdapter) Call(ctx context.Context, to NodeID, q *shard.RPCRequest) (*shard.RPCResponse, error) {
+	a := new(shard.RPCResponse)
+	_, err := k.n.call(ctx, to, rpcRequest{Shard: q}, a)
+	if errors.Is(err, errNotConnected) || errors.Is(err, errNoResponse) && q.Retryable() && ctx.Err() == nil {
+		return &shard.RPCResponse{NotLeader: true}, nil
+	}
+	return a, err
+}
+
+// shardDirectory adapts a Node to shard.Directory, which documents the methods.
+type shardDirectory Node
+
+func (d *shardDirectory) Lane(id uint64) *shard.Lane {
+	if lane := d.Catalog.Layout().Lane(id); lane != nil {
+		return d.Catalog.Lane(lane)
+	}
+	return nil
+}
+
+func (d *shardDirectory) Shard(stream uint64, index uint32) (*shard.Shard, shard.Outcome) {
+	// A stream's ID is the catalog revision that created it.
+	created := func(ctx context.Context) bool { return d.Catalog.WaitForRevision(ctx, stream) == nil }
+	if d.Catalog.Revision() < stream && !(*Node)(d).awaitCatalog(created) {
+		return nil, shard.NoLeader
+	}
+	if s := d.Catalog.StreamByID(stream); s != nil && !s.Deleted() && int(index) < len(s.Shards) {
+		return s.Shards[index], shard.Pending
+	}
+	return nil, shard.StreamDeleted
+}
+
+func (d *shardDirectory) Authorize(caller []byte, of *shard.Stream, r *shard.CacheRequest) bool {
+	if d.Config.AuthorizeForwarded(caller, of, r) {
+		return true
+	}
+	// The permission may have been granted in a revision that this node has not applied yet.
+	return (*Node)(d).awaitCatalog(func(ctx context.Context) bool {
+		return d.Catalog.CatchUp(ctx) == nil && d.Config.AuthorizeForwarded(caller, of, r)
+	})
+}

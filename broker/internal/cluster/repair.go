@@ -1,0 +1,205 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"felix/broker/health"
+	"felix/broker/internal/shard"
+	"felix/replicate"
+	"felix/replicate/placement"
+	"felix/wal"
+)
+
+const (
+	// repairStalledAfter is how long the repair of a replica may make no progress before it is reported
+	// as stalled.
+	repairStalledAfter = 2 * time.Minute
+	// maxRangesPerFetch limits the missing ranges that are requested in one RPC.
+	maxRangesPerFetch = 4096
+)
+
+// repairReplicas fetches the records that the local replicas are missing. It takes one chunk per
+// lane in turn, until no lane makes progress.
+func (n *Node) repairReplicas() {
+	for busy := true; busy && n.ctx.Err() == nil; {
+		busy = false
+		v := n.View()
+		for _, lane := range slices.Backward(v.Lanes) {
+			c, _ := n.lookupLocalReplica(lane.ID)
+			local := v.ReplicaStatus(&lane, c.id)
+			if c.open && local.Initialized && (!local.InSync || c.unrecoverable || c.missingRecords > 0) {
+				busy = n.repairChunk(v, &lane, local) || busy
+			}
+		}
+	}
+}
+
+// repairChunk fetches one chunk of a replica's missing records from a peer, and then sleeps as long
+// as RepairBytesPerSec requires. It reports whether the caller should continue. If no peer has the
+// records, it marks them unrecoverable.
+func (n *Node) repairChunk(v *placement.View, lane *placement.Lane, local placement.ReplicaStatus) bool {
+	log, start := n.Catalog.Lane(lane).Log(), n.Elapsed()
+	missing, wasCorrupt := log.MissingRangesOffCore(), log.HasCorruptionOffCore()
+	at := log.AppliedIndexOffCore()
+	n.updateMissingRanges(lane, local.LogGeneration, missing, at)
+	if len(missing) == 0 {
+		return false
+	}
+
+	others := slices.DeleteFunc(local.Members.All(), func(id uint64) bool { return id == local.ID })
+	for _, c := range lane.Replicas {
+		if lane.AppliedRevision < lane.BootstrapRevision && c.Role == placement.RoleLeaving && c.ID != local.ID {
+			others = append(others, c.ID) // survived a recovery; its log no longer grows
+		}
+	}
+	// unavailable stays true only if every peer that matters confirms that it lacks the records.
+	unavailable, asOf := true, at
+	for _, id := range others {
+		survivor := !slices.Contains(local.Members.All(), id)
+		if status := v.ReplicaStatus(lane, id); !status.Initialized {
+			if survivor && status.Failure == "" &&
+				v.UnreachableFor[replicate.NodeOf(id)] < placement.ReplaceUnreachableAfter {
+				unavailable = false
+			}
+			// Only a sole voter gives up without a response from this peer.
+			unavailable = unavailable && local.Members.IsSoleVoter(local.ID)
+			continue
+		}
+		for ranges := range slices.Chunk(missing, maxRangesPerFetch) {
+			var settled [2]uint64
+			request := rpcRequest{FetchRecords: &fetchRequest{Lane: lane.ID, Ranges: ranges}}
+			chunk, err := n.call(n.ctx, replicate.NodeOf(id), request, &settled)
+			if len(chunk) == 0 {
+				c, _ := n.lookupLocalReplica(lane.ID)
+				unavailable = unavailable && err == nil
+				if !survivor {
+					// A lagging peer may still receive the records.
+					unavailable = unavailable && settled[0] >= c.missingSinceIndex
+					asOf = max(asOf, settled[1])
+				}
+				continue
+			}
+			err = log.BackfillOffCore(chunk)
+			if errors.Is(err, wal.ErrBusy) {
+				return sleep(n.ctx, 10*time.Millisecond)
+			}
+			if err != nil {
+				n.SetFault(health.DiskCorrupt, "the records of "+lane.Name(),
+					fmt.Errorf("store records fetched from %s: %w", v.NodeName(replicate.NodeOf(id)), err))
+				unavailable = false
+				break
+			}
+			n.fetchedBytes.Add(uint64(len(chunk)))
+			if wasCorrupt && !log.HasCorruptionOffCore() {
+				n.corruptionsFound.Add(1)
+				n.lastRepairAt.Store(int64(n.Elapsed()))
+				n.Log.Warn("log: corrupt records found by a read were repaired",
+					"lane", lane.ID, "from", v.NodeName(replicate.NodeOf(id)))
+			}
+			budget := time.Duration(len(chunk)) * time.Second / time.Duration(n.RepairBytesPerSec())
+			return sleep(n.ctx, budget-(n.Elapsed()-start)) && !slices.Equal(missing, log.MissingRangesOffCore())
+		}
+	}
+	if unavailable {
+		n.markUnrecoverable(lane, local.LogGeneration, at, asOf)
+	}
+	return false
+}
+
+// updateMissingRanges stores the ranges that a lane's local replica is missing as of the given Raft
+// index. Any change counts as progress of the repair, and clears the replica's unrecoverable flag.
+func (n *Node) updateMissingRanges(lane *placement.Lane, generation uint64, missing []wal.MissingRange, appliedIndex uint64) {
+	before, _ := n.lookupLocalReplica(lane.ID)
+	if before.logGeneration == generation && slices.Equal(before.missingRanges, missing) {
+		return
+	}
+	n.updateReplica(lane.ID, func(c *localReplica) {
+		c.logGeneration = generation
+		c.missingRanges = missing
+		c.missingSinceIndex = appliedIndex
+		c.unavailableAtIndex = 0
+		c.unrecoverable = false
+		c.lastProgressAt = n.Elapsed()
+		c.missingRecords = 0
+		for _, k := range missing {
+			c.missingRecords += uint64(max(k.To, k.From+1) - k.From)
+		}
+	})
+	n.SetFault(health.DiskCorrupt, "the records of "+lane.Name(), nil)
+	if len(missing) == 0 {
+		n.wakeReconcile.notify()
+	}
+}
+
+var errNoIntactReplica = errors.New("corrupt on every replica; reads of them fail, and other records " +
+	"are still served; restore a backup, or discard them with `felix stream trim`")
+
+// markUnrecoverable gives up on missing records that no peer has, so that the replica can serve
+// without them. The peers may merely have trimmed those records. They therefore count as lost only
+// once the local replica has applied the log as far as the peers had, that is, once localIndex has
+// reached peerIndex.
+func (n *Node) markUnrecoverable(lane *placement.Lane, generation, localIndex, peerIndex uint64) {
+	var lost uint64
+	n.updateReplica(lane.ID, func(c *localReplica) {
+		if c.unavailableAtIndex == 0 {
+			c.unavailableAtIndex = peerIndex
+		}
+		if c.logGeneration == generation && localIndex >= c.unavailableAtIndex && !c.unrecoverable {
+			c.unrecoverable = true
+			lost = c.missingRecords
+		}
+	})
+	if lost > 0 {
+		n.SetFault(health.DiskCorrupt, "the records of "+lane.Name(),
+			fmt.Errorf("%d records are %w", lost, errNoIntactReplica))
+		n.wakeReconcile.notify()
+	}
+}
+
+// FetchSnapshot requests the snapshot of a lane from the lane's leader. It also returns a function
+// that fetches the records listed in the snapshot from that leader.
+func (n *Node) FetchSnapshot(ctx context.Context, id uint64) (*wal.Snapshot, RangeFetcher, error) {
+	v := n.View()
+	from := replicate.NodeOf(v.Leader(v.Lane(id)).ID)
+	if from == 0 {
+		return nil, nil, fmt.Errorf("lane %d: %w", id, shard.ErrNoLeader)
+	}
+	encoded, err := n.call(ctx, from, rpcRequest{SnapshotOfLane: &id}, nil)
+	if err != nil {
+		return nil, nil, fmt.Errorf("lane %d (%w): %w", id, err, shard.ErrNoLeader)
+	}
+	s, err := wal.ParseSnapshot(encoded)
+	if err == nil && len(s.Members) == 0 { // the leader has just closed its replica
+		err = fmt.Errorf("lane %d: %w", id, shard.ErrNoLeader)
+	}
+	return s, func(missing wal.MissingRange, pauseCompaction bool) ([]byte, error) {
+		request := &fetchRequest{Lane: id, Ranges: []wal.MissingRange{missing}, PauseCompaction: pauseCompaction}
+		chunk, err := n.call(ctx, from, rpcRequest{FetchRecords: request}, nil)
+		if err != nil {
+			err = fmt.Errorf("lane %d (%w): %w", id, err, shard.ErrNoLeader)
+		}
+		return chunk, err
+	}, err
+}
+
+// A RangeFetcher reads the first chunk of a range of records from a lane's leader, in the format of
+// wal.Lane.FetchOffCore. If pauseCompaction is true, the leader first pauses compaction so that the
+// range stays readable.
+type RangeFetcher func(missing wal.MissingRange, pauseCompaction bool) ([]byte, error)
+
+// EndOffsets asks a node for the end offsets of a lane's shards, and returns them by shard ID. The
+// map is empty if the RPC fails.
+func (n *Node) EndOffsets(ctx context.Context, node NodeID, lane uint64) map[uint64]uint64 {
+	ends := map[uint64]uint64{}
+	encoded, _ := n.call(ctx, node, rpcRequest{SnapshotOfLane: &lane}, nil)
+	if s, err := wal.ParseSnapshot(encoded); err == nil {
+		for _, t := range s.Shards {
+			ends[t.ID] = uint64(t.End)
+		}
+	}
+	return ends
+}

@@ -1,0 +1,280 @@
+package cluster
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"felix/broker/internal/shard"
+	"felix/replicate"
+	"felix/replicate/peer"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// The frame kinds of this package, which follow those of package shard. The numbers are part of the
+// peer protocol. The package documentation describes the formats.
+const (
+	frameHeartbeat   = 3
+	frameRPCRequest  = 4
+	frameRPCResponse = 5
+)
+
+// This fails to compile if package shard takes one of the frame kinds above.
+const _ uint = frameHeartbeat - shard.NumLaneFrameKinds
+
+const (
+	// rpcTimeout limits how long a caller waits for an RPC, and how long its handler may run.
+	rpcTimeout = 10 * time.Second
+	// maxConcurrentRPCs limits the inbound RPCs that run at a time; further requests are rejected. The
+	// limit is high because each waiting consumer holds a poll and a watch for each shard.
+	maxConcurrentRPCs = 1 << 16
+)
+
+var (
+	// errNotConnected means that the request was not sent.
+	errNotConnected = errors.New("not connected")
+	// errNoResponse means that the request may or may not have been executed.
+	errNoResponse = errors.New("no response")
+)
+
+// An rpcRequest is a request to another node. Exactly one field is set, and selects the method.
+type rpcRequest struct {
+	// Shard is a request to the leader of a shard. The result is a shard.RPCResponse.
+	Shard *shard.RPCRequest `json:"shard,omitempty"`
+	// FetchRecords requests records. The response payload holds the records, and the JSON result is an
+	// array of the lane's applied index before and after the read.
+	FetchRecords *fetchRequest `json:"fetch,omitempty"`
+	// SnapshotOfLane requests the wal.Snapshot of the lane with this ID, as the payload.
+	SnapshotOfLane *uint64 `json:"snapshot_of_lane,omitempty"`
+	// CatalogAfterRevision requests the catalog entries after this revision, as the payload.
+	CatalogAfterRevision *uint64 `json:"catalog_after,omitempty"`
+	// RecoverLostNodes runs Node.Recover with these nodes declared lost.
+	RecoverLostNodes *[]string `json:"recover,omitempty"`
+	// SalvageCatalog runs Node.salvageCatalog. The result is the node's catalog revision.
+	SalvageCatalog bool `json:"salvage_catalog,omitempty"`
+	// Query is passed to Config.HandleQuery.
+	Query json.RawMessage `json:"query,omitempty"`
+}
+
+// A fetchRequest asks a peer for records that the caller is missing.
+type fetchRequest struct {
+	Lane   uint64             `json:"lane"`
+	Ranges []wal.MissingRange `json:"ranges"`
+	// PauseCompaction keeps the peer from compacting the lane while a backup reads it.
+	PauseCompaction bool `json:"pause_compaction,omitempty"`
+}
+
+// An rpcTable tracks the RPCs in flight.
+type rpcTable struct {
+	mu           sync.Mutex
+	lastID       uint64
+	pending      map[uint64]pendingRPC // outbound RPCs, by ID
+	inboundCount atomic.Int32          // number of inbound RPCs that are being handled
+}
+
+// A pendingRPC is an outbound RPC that awaits its response.
+type pendingRPC struct {
+	to       NodeID
+	response chan []byte // capacity 1; receives nil if the RPC fails
+}
+
+// complete delivers the response to a pending RPC, or fails the RPC if response is nil. It does
+// nothing if the RPC was sent to a node other than the given sender.
+func (c *rpcTable) complete(id uint64, sender NodeID, response []byte) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if rpc, ok := c.pending[id]; ok && rpc.to == sender {
+		delete(c.pending, id)
+		rpc.response <- response
+	}
+}
+
+// failAll fails all pending RPCs to a node.
+func (c *rpcTable) failAll(to NodeID) {
+	c.mu.Lock()
+	ids := slices.Sorted(maps.Keys(c.pending))
+	c.mu.Unlock()
+	for _, id := range ids {
+		c.complete(id, to, nil)
+	}
+}
+
+// call sends an RPC to a node, which may be the local node, and waits up to rpcTimeout for the
+// response. It decodes the JSON result into result, which may be nil, and returns the binary
+// payload.
+func (n *Node) call(ctx context.Context, to NodeID, r rpcRequest, result any) ([]byte, error) {
+	ctx, cancel := context.WithTimeout(ctx, rpcTimeout)
+	defer cancel()
+	defer context.AfterFunc(n.ctx, cancel)()
+	c, response := &n.rpcs, make(chan []byte, 1)
+	c.mu.Lock()
+	c.lastID++
+	id := c.lastID
+	c.pending[id] = pendingRPC{to, response}
+	c.mu.Unlock()
+	defer context.AfterFunc(ctx, func() { c.complete(id, to, nil) })()
+
+	err := errNoResponse
+	if to == n.Self {
+		c.complete(id, to, slices.Concat(n.handleRPC(ctx, &r)...))
+	} else {
+		head := record.AppendUvarints(nil, frameRPCRequest, id)
+		if !n.send(to, replicate.ChannelBulk, head, mustEncodeJSON(r)) {
+			err = errNotConnected
+			c.complete(id, to, nil)
+		}
+	}
+	if frame := <-response; frame != nil {
+		var payload []byte
+		payload, err = parseRPCResponse(frame, result)
+		if err == nil {
+			return payload, nil
+		}
+	}
+	return nil, fmt.Errorf("node %s: %w", n.Catalog.Layout().NodeName(to), err)
+}
+
+// encodeRPCResponse returns the parts of a response frame that follow its kind and ID.
+func encodeRPCResponse(result any, payload []byte, err error) [][]byte {
+	if err != nil {
+		return [][]byte{record.AppendBytes(nil, err.Error())}
+	}
+	const noError = 0 // length of the error text
+	return [][]byte{record.AppendBytes([]byte{noError}, mustEncodeJSON(result)), payload}
+}
+
+// parseRPCResponse reverses encodeRPCResponse. It decodes the result into result, which may be nil.
+func parseRPCResponse(b []byte, result any) (payload []byte, err error) {
+	f := record.NewDecoder(b)
+	errorText, encodedResult := f.Bytes(), f.Bytes()
+	if len(errorText) > 0 {
+		return nil, errors.New(string(errorText))
+	}
+	if err := json.Unmarshal(encodedResult, &result); err != nil {
+		return nil, err
+	}
+	return f.Rest(), nil
+}
+
+// send sends one frame and flushes it. It returns false if the frame was dropped.
+func (n *Node) send(to NodeID, channel int, head []byte, parts ...[]byte) bool {
+	defer n.Network.Flush()
+	return n.Network.Send(to, channel, head, parts...)
+}
+
+func mustEncodeJSON(v any) []byte {
+	b, err := json.Marshal(v)
+	if err != nil {
+		panic(fmt.Sprintf("BUG: cluster: encode %+v as JSON: %v", v, err))
+	}
+	return b
+}
+
+// Receive handles a frame from an admitted peer and takes ownership of it. more reports whether
+// further frames are ready on the same connection. The frames of one channel must be passed
+// sequentially. After an error the caller must close the connection.
+func (n *Node) Receive(from NodeID, frame []byte, more bool) error {
+	if isRemoved(n.Catalog.Layout().Node(from)) {
+		return peer.ErrUnknownPeer
+	}
+	f := record.NewDecoder(frame)
+	switch kind := f.Uvarint(); {
+	case kind < shard.NumLaneFrameKinds:
+		return shard.ReceiveOffCore((*shardDirectory)(n), from, frame, more)
+	case kind == frameHeartbeat:
+		return n.onHeartbeat(from, &f)
+	case kind == frameRPCRequest:
+		return n.onRPCRequest(from, f.Uvarint(), f.Rest())
+	case kind == frameRPCResponse:
+		n.rpcs.complete(f.Uvarint(), from, f.Rest())
+		return nil
+	default:
+		return fmt.Errorf("receive from peer: unknown frame kind %d", kind)
+	}
+}
+
+// onRPCRequest starts a goroutine that handles an inbound RPC and sends the response.
+func (n *Node) onRPCRequest(from NodeID, id uint64, text []byte) error {
+	var r rpcRequest
+	if err := json.Unmarshal(text, &r); err != nil {
+		return err
+	}
+	head := record.AppendUvarints(nil, frameRPCResponse, id)
+	serving := n.rpcs.inboundCount.Add(1)
+	if serving > maxConcurrentRPCs {
+		n.rpcs.inboundCount.Add(-1)
+		n.send(from, replicate.ChannelBulk, record.AppendBytes(head, "too many concurrent peer requests; retry"))
+		return nil
+	}
+	n.tasks.Go(func() {
+		defer n.rpcs.inboundCount.Add(-1)
+		ctx, cancel := context.WithTimeout(n.ctx, rpcTimeout)
+		defer cancel()
+		response := n.handleRPC(ctx, &r)
+		// Retry, because the outbound connection may come up a moment after the inbound connection.
+		for !n.send(from, replicate.ChannelBulk, head, response...) {
+			if !sleep(ctx, 10*time.Millisecond) {
+				return
+			}
+		}
+	})
+	return nil
+}
+
+// handleRPC executes a request and returns the encoded response.
+func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) [][]byte {
+	var result any
+	var payload []byte
+	var err error
+	switch {
+	case r.Shard != nil:
+		result = shard.RPCResponse{NotLeader: true}
+		if shard, _ := (*shardDirectory)(n).Shard(r.Shard.Stream, r.Shard.Shard); shard != nil {
+			result, err = shard.HandleRPCOffCore(ctx, r.Shard)
+		}
+	case r.FetchRecords != nil:
+		log := n.laneLog(r.FetchRecords.Lane)
+		if r.FetchRecords.PauseCompaction {
+			log.PauseCompactionOffCore()
+		}
+		from := log.AppliedIndexOffCore()
+		payload, err = log.FetchOffCore(r.FetchRecords.Ranges)
+		result = [2]uint64{from, log.AppliedIndexOffCore()}
+	case r.SnapshotOfLane != nil:
+		log := n.laneLog(*r.SnapshotOfLane)
+		commit := log.CommitIndexOffCore()
+		for !log.PollApplied(commit) {
+			if !sleep(ctx, time.Millisecond) {
+				break
+			}
+		}
+		payload, err = log.SnapshotOffCore().Append(nil), ctx.Err()
+	case r.CatalogAfterRevision != nil:
+		payload = n.catalogEntriesAfter(*r.CatalogAfterRevision)
+	case r.RecoverLostNodes != nil:
+		_, _, err = n.Recover(ctx, *r.RecoverLostNodes, false)
+	case r.Query != nil:
+		result, err = n.HandleQuery(ctx, r.Query)
+	case r.SalvageCatalog:
+		result, err = n.salvageCatalog(ctx)
+	default:
+		err = errors.New("unknown RPC method; upgrade that node")
+	}
+	return encodeRPCResponse(result, payload, err)
+}
+
+// laneLog returns the local log of a lane, or an empty placeholder if this node has no replica of
+// it.
+func (n *Node) laneLog(id uint64) *wal.Lane {
+	if lane := (*shardDirectory)(n).Lane(id); lane != nil {
+		return lane.Log()
+	}
+	return wal.NewPlaceholder()
+}

@@ -1,0 +1,461 @@
+package cluster_test
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"hash/crc32"
+	"log/slog"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/cluster"
+	"felix/broker/internal/shard"
+	"felix/core"
+	"felix/fanout"
+	"felix/replicate"
+	"felix/replicate/placement"
+	"felix/wal"
+	"felix/wal/faultfs"
+)
+
+// This file simulates machines, disks and the network. Everything above them is production code.
+// Time is that of a synctest bubble, and every delay is derived from the seed.
+
+const diskBytes = 64 << 20
+
+type world struct {
+	t         *testing.T
+	seed      uint64
+	rng       *rand.Rand // used only by the scenario
+	startedAt time.Time
+	tasks     sync.WaitGroup
+
+	publishing chan struct{} // signals a waiting scenario that a client is about to publish
+	corrupted  *machine
+
+	mu          sync.Mutex
+	machines    []*machine
+	partitioned map[[2]*machine]bool // drops frames from the first machine to the second
+	flaky       bool                 // Raft messages are dropped, delayed, duplicated and reordered
+	addrs       int
+	log         strings.Builder
+	trace       uint32 // checksum of the time and size of every frame
+}
+
+// A machine is a host with a disk that outlives its processes. The scenario holds world.mu to
+// change fields that processes read.
+type machine struct {
+	name, zone, addr  string
+	id                cluster.NodeID
+	cores, version    int
+	disk              *faultfs.Disk
+	journal           [][]byte
+	process           *process
+	rejoin            bool
+	repairBytesPerSec atomic.Int64
+
+	skew      atomic.Int64 // offset of the wall clock, in nanoseconds
+	drift     int64        // drift of the wall clock, in parts per thousand
+	syncDelay atomic.Int64 // added to each sync, in nanoseconds
+	syncFails atomic.Bool  // syncs fail with EIO
+}
+
+type process struct {
+	w       *world
+	m       *machine
+	key     string
+	ctx     context.Context // done when the process stops
+	end     context.CancelFunc
+	group   *core.Group
+	hosts   []*shard.Host
+	catalog *catalog.Catalog
+	node    *cluster.Node
+	started chan struct{}
+	readers sync.WaitGroup
+
+	links map[cluster.NodeID]*link // guarded by world.mu
+}
+
+// A link holds the connections from one process to a node.
+type link struct {
+	to     *process // nil while disconnected
+	queues [replicate.NumChannels]chan packet
+}
+
+type packet struct {
+	due   time.Time
+	frame []byte
+}
+
+func sleep(d time.Duration) { <-time.After(d) }
+
+// jitter returns a duration below n that depends only on the seed, the time and subject, and not on
+// earlier calls.
+func (w *world) jitter(subject string, n time.Duration) time.Duration {
+	source := rand.NewPCG(w.seed<<32|uint64(crc32.ChecksumIEEE([]byte(subject))), uint64(time.Since(w.startedAt)))
+	return time.Duration(source.Uint64() % uint64(n))
+}
+
+func (w *world) Write(line []byte) (int, error) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	fmt.Fprintf(&w.log, "%12.6f %s", time.Since(w.startedAt).Seconds(), line)
+	return len(line), nil
+}
+
+func (w *world) logf(format string, args ...any) { fmt.Fprintf(w, "== "+format+"\n", args...) }
+
+func (w *world) locked(f func()) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	f()
+}
+
+func (w *world) newAddr() string {
+	w.addrs++
+	return fmt.Sprintf("10.0.0.%d:1", w.addrs)
+}
+
+func (w *world) newMachine(name string) *machine {
+	m := &machine{
+		name: name, zone: fmt.Sprint("zone", name[0]%3), addr: w.newAddr(), cores: 1 + w.rng.IntN(5)/4,
+		version: cluster.ProtocolVersion,
+		disk:    faultfs.New(diskBytes), drift: w.rng.Int64N(5) - 2,
+	}
+	w.locked(func() { w.machines = append(w.machines, m) })
+	return m
+}
+
+// Append implements catalog.Journal.
+func (p *process) Append(_ uint64, entry []byte) error {
+	p.w.locked(func() {
+		if p.ctx.Err() == nil {
+			p.m.journal = append(slices.Clip(p.m.journal), entry)
+		}
+	})
+	return nil
+}
+
+// boot starts a broker as package broker does. Without a layout in its journal it is standalone,
+// with one lane per core.
+func (w *world) boot(m *machine) *process {
+	p := &process{
+		w: w, m: m, key: fmt.Sprint("key", m.id), links: map[cluster.NodeID]*link{}, started: make(chan struct{}),
+	}
+	p.ctx, p.end = context.WithCancel(context.Background())
+	sleep(1 + w.jitter(m.name, time.Millisecond))
+	start := time.Now()
+	var err error
+	p.group, err = core.NewGroup(core.Config{Cores: m.cores, Now: func() time.Duration { return time.Since(start) + 1 }})
+	w.must(err)
+	m.disk.InjectFaults(func(op faultfs.Op) error {
+		if op.Kind != faultfs.OpSync || p.ctx.Err() != nil {
+			return nil
+		}
+		sleep(50*time.Microsecond + w.jitter(m.name+op.Path, time.Millisecond) + time.Duration(m.syncDelay.Load()))
+		if m.syncFails.Load() {
+			return syscall.EIO
+		}
+		return nil
+	})
+	slabs := fanout.NewSlabPool(fanout.SlabPoolConfig{})
+	for _, loop := range p.group.Loops() {
+		h := shard.NewHost(loop, shard.HostConfig{Slabs: slabs, NowMicros: func() int64 {
+			return p.now().UnixMicro()
+		}})
+		loop.AddPoller(h.LanePoller())
+		loop.AddPoller(h)
+		p.hosts = append(p.hosts, h)
+	}
+	state, err := catalog.Replay(m.journal)
+	w.must(err)
+	var lanes []catalog.Lane
+	for i := 0; i < m.cores && state.Layout() == nil; i++ {
+		log, recovered, err := wal.Open(cluster.LaneDir("lanes", uint64(i)), p.options(m.disk)(uint64(i), p.hosts[i]))
+		w.must(err)
+		p.hosts[i].AddLane(uint64(i), log, recovered)
+		lanes = append(lanes, catalog.Lane{ID: uint64(i), LogID: recovered.LogID})
+	}
+	p.catalog = catalog.New(catalog.Config{Hosts: p.hosts, State: state, Journal: p})
+	p.group.Start()
+	if lanes != nil {
+		w.must(p.catalog.SetLanes(p.ctx, lanes))
+	} else {
+		p.startNode(func() {})
+	}
+	w.locked(func() { m.process = p })
+	return p
+}
+
+func (p *process) now() time.Time {
+	return time.Now().Add(time.Duration(p.m.skew.Load() + int64(time.Since(p.w.startedAt))/1000*p.m.drift))
+}
+
+func (p *process) options(disk *faultfs.Disk) func(uint64, *shard.Host) wal.Options {
+	return func(lane uint64, h *shard.Host) wal.Options {
+		return wal.Options{
+			Lane: lane, Now: p.now, FS: disk, Backend: wal.BackendSync, Notify: h.Loop().WakeOffCore,
+			RunOwnerInline: h.Loop().WakeInlineOffCore,
+			SegmentBytes:   256 << 10, ZeroAheadBytes: -1, SpareSegments: 1, ReserveBytes: 1, CheckpointBytes: 64 << 10,
+			SyncMarkerDelay: 250*time.Millisecond + time.Duration(lane+1),
+		}
+	}
+}
+
+// startNode creates the process's cluster node, calls first, and then starts the node.
+func (p *process) startNode(first func()) {
+	w, m, start := p.w, p.m, time.Now()
+	var seeds []string
+	for _, other := range w.machines[:min(3, len(w.machines))] {
+		seeds = append(seeds, other.addr)
+	}
+	withoutTime := func(_ []string, a slog.Attr) slog.Attr {
+		if a.Key == slog.TimeKey {
+			return slog.String("at", m.name)
+		}
+		return a
+	}
+	node := cluster.New(cluster.Config{
+		Self: m.id, ProcessID: w.rng.Uint64(), ProtocolVersion: m.version, Addr: m.addr,
+		SeedAddrs: seeds, Zone: m.zone, Hosts: p.hosts,
+		Catalog: p.catalog, Network: p, Dir: "lanes", LogOptions: p.options(m.disk), LowOnDisk: func() bool { return false },
+		RepairBytesPerSec: func() int64 { return cmp.Or(m.repairBytesPerSec.Load(), 64<<20) },
+		Rejoin:            m.rejoin, Now: p.now, Elapsed: func() time.Duration { return time.Since(start) + 1000 },
+		AuthorizeForwarded: func(caller []byte, _ *shard.Stream, _ *shard.CacheRequest) bool {
+			return string(caller) != "mallory"
+		},
+		Log: slog.New(slog.NewTextHandler(w, &slog.HandlerOptions{ReplaceAttr: withoutTime})),
+	})
+	first()
+	w.locked(func() { p.node, m.rejoin = node, false })
+	w.tasks.Go(func() {
+		node.Start()
+		node.SetClientAddrs([]string{"clients"})
+		close(p.started)
+	})
+}
+
+// bootstrap turns a standalone machine into a cluster of one node.
+func (w *world) bootstrap(m *machine) {
+	p := m.process
+	m.id, p.key = 1, "key1"
+	p.startNode(func() { w.must(p.catalog.BootstrapCluster("sim", m.version, m.layoutNode(), nil)) })
+}
+
+func (m *machine) layoutNode() placement.Node {
+	return placement.Node{Name: m.name, KeyFingerprint: fmt.Sprint("key", m.id), Addr: m.addr, Zone: m.zone, Cores: m.cores}
+}
+
+// join admits a machine with an empty disk to the cluster and boots it.
+func (w *world) join(m *machine) {
+	m.id = 0
+	w.eventually(m.name+" is admitted", func() bool {
+		p := w.randomProcess(w.rng)
+		if p.catalog.CatchUp(p.ctx) != nil {
+			return false
+		}
+		m.id = cmp.Or(m.id, cluster.NodeID(len(p.catalog.Layout().Nodes)+1))
+		_, err := p.node.ExecuteCommand(p.ctx, false, func(v *placement.View) (*placement.Step, error) { return v.AdmitNode(m.layoutNode()) })
+		m.journal = [][]byte{p.catalog.Snapshot()}
+		return err == nil
+	})
+	w.boot(m)
+}
+
+// randomProcess returns a random running process, or nil if there is none.
+func (w *world) randomProcess(rng *rand.Rand) *process {
+	if all := w.running(); len(all) > 0 {
+		return all[rng.IntN(len(all))]
+	}
+	return nil
+}
+
+func (w *world) running() (all []*process) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for _, m := range w.machines {
+		if m.process != nil {
+			all = append(all, m.process)
+		}
+	}
+	return all
+}
+
+// stop ends the process of a machine. The peers notice a killed process at once, but a power cut
+// only by timeout.
+func (w *world) stop(m *machine, power bool) {
+	p := m.process
+	if p == nil {
+		return
+	}
+	w.locked(func() { p.end(); m.process = nil })
+	if power {
+		m.disk = m.disk.Crash(faultfs.CrashMode(w.rng.IntN(5)), w.rng)
+	} else {
+		m.disk = m.disk.CrashProcess()
+		for _, other := range w.running() {
+			if other.node != nil && other.m.id != m.id {
+				sleep(w.jitter(other.m.name, time.Millisecond))
+				other.node.OnDisconnect(m.id, true)
+			}
+		}
+	}
+	w.tasks.Go(func() { // the cleanup is invisible to the other machines
+		if p.node != nil {
+			<-p.started
+			p.readers.Wait()
+			p.node.Close()
+		}
+		for _, h := range p.hosts {
+			h.CloseOffCore()
+		}
+		p.group.Close()
+	})
+}
+
+func (p *process) Flush() {}
+
+// Send implements cluster.Network.
+func (p *process) Send(to cluster.NodeID, channel int, head []byte, parts ...[]byte) bool {
+	w, frame := p.w, slices.Concat(append([][]byte{head}, parts...)...)
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if p.ctx.Err() != nil {
+		return false
+	}
+	k := p.links[to]
+	if k == nil {
+		k = new(link)
+		p.links[to] = k
+		w.tasks.Go(func() { p.dial(to, k) })
+	}
+	if k.to == nil {
+		return false
+	}
+	way := p.m.name + k.to.m.name + string(rune('0'+channel))
+	due := time.Now().Add(20*time.Microsecond + w.jitter(way, 300*time.Microsecond))
+	w.trace += uint32(due.UnixNano()) ^ uint32(len(frame))
+	if luck := w.jitter(way+string(head), 100); w.flaky && frame[0] == 0 && luck < 30 {
+		if peer := k.to; luck >= 10 && peer.ctx.Err() == nil {
+			peer.readers.Go(func() {
+				sleep(w.jitter(way+string(frame), 400*time.Millisecond))
+				peer.node.Receive(p.m.id, frame, false)
+			})
+		}
+		if luck < 20 {
+			return true
+		}
+	}
+	select {
+	case k.queues[channel] <- packet{due, frame}:
+		return true
+	default:
+		return false
+	}
+}
+
+// dial keeps reconnecting to a node until the process stops.
+func (p *process) dial(to cluster.NodeID, k *link) {
+	w, way := p.w, fmt.Sprint(p.m.name, to)
+	for wait := time.Millisecond; p.ctx.Err() == nil; wait = min(2*wait, 500*time.Millisecond) {
+		sleep(wait + w.jitter(way, wait))
+		addrs := p.node.Addrs(to)
+		for _, peer := range w.running() {
+			reached := false
+			w.locked(func() {
+				reached = peer.node != nil && p.ctx.Err() == nil && slices.Contains(addrs, peer.m.addr) &&
+					!w.partitioned[[2]*machine{p.m, peer.m}]
+			})
+			if reached && peer.node.Admit(p.node.Hello(), p.key) == nil && p.node.Admit(peer.node.Hello(), peer.key) == nil &&
+				peer.node.Self == to {
+				p.connect(k, peer)
+				wait = time.Millisecond
+				break
+			}
+		}
+	}
+}
+
+// connect delivers frames until one is lost. As with TCP, the connections then fail after a delay.
+func (p *process) connect(k *link, peer *process) {
+	w, broken := p.w, make(chan time.Duration, replicate.NumChannels+1)
+	var over atomic.Bool
+	w.locked(func() {
+		k.to = peer
+		for i := range k.queues {
+			queue := make(chan packet, 512)
+			k.queues[i] = queue
+			w.tasks.Go(func() {
+				for next := range queue {
+					if wait := time.Until(next.due); wait > 0 {
+						sleep(wait)
+					}
+					if !over.Load() && !p.deliver(peer, next.frame) && !over.Swap(true) {
+						broken <- w.jitter(p.m.name+peer.m.name, 2*time.Second)
+					}
+				}
+			})
+		}
+	})
+	p.node.OnConnect(peer.node.Self)
+	stop := context.AfterFunc(p.ctx, func() { broken <- 0 })
+	sleep(<-broken)
+	stop()
+	w.locked(func() {
+		k.to = nil
+		for _, queue := range k.queues {
+			close(queue)
+		}
+	})
+	p.node.OnDisconnect(peer.node.Self, false)
+}
+
+func (p *process) deliver(peer *process, frame []byte) (ok bool) {
+	p.w.locked(func() {
+		if ok = p.ctx.Err() == nil && peer.ctx.Err() == nil && !p.w.partitioned[[2]*machine{p.m, peer.m}]; ok {
+			peer.readers.Add(1)
+		}
+	})
+	if !ok {
+		return false
+	}
+	defer peer.readers.Done()
+	return peer.node.Receive(p.node.Self, frame, false) == nil
+}
+
+func (w *world) must(err error) {
+	w.t.Helper()
+	if err != nil {
+		w.t.Fatal(err)
+	}
+}
+
+// eventually polls condition, and fails the test after three simulated minutes.
+func (w *world) eventually(description string, condition func() bool) {
+	w.t.Helper()
+	for start := time.Now(); !condition(); sleep(50*time.Millisecond + time.Since(start)/10 + w.jitter(description, time.Millisecond)) {
+		if time.Since(start) > 3*time.Minute {
+			for _, p := range w.running() {
+				w.logf("%s: %+v", p.m.name, p.node.Report())
+				w.logf("%s: %+v", p.m.name, p.node.View().NodeStatuses[p.m.id])
+			}
+			w.t.Fatalf("timed out waiting until %s", description)
+		}
+	}
+}
+
+// awaitStable waits until every running node reports a stable cluster.
+func (w *world) awaitStable() {
+	w.t.Helper()
+	w.eventually("the cluster is stable", func() bool {
+		return !slices.ContainsFunc(w.running(), func(p *process) bool { return !p.node.Report().Stable })
+	})
+}

@@ -1,0 +1,511 @@
+package datadir
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/VictoriaMetrics/metrics"
+
+	"felix/broker/health"
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/shard"
+	"felix/replicate"
+	"felix/wal"
+)
+
+const (
+	// laneDirPrefix begins the directory name of each lane: lane-0, lane-1 and so on.
+	laneDirPrefix = "lane-"
+
+	// A temporary data directory uses small segments and zeroes little space in advance, so that
+	// brokers in tests start quickly.
+	tempDirSegmentBytes   = 8 << 20
+	tempDirZeroAheadBytes = 1 << 20
+
+	// catalogSegmentBytes is the segment size of the lane that holds a cluster's catalog.
+	catalogSegmentBytes = 4 << 20
+)
+
+// StoreConfig configures a Store.
+type StoreConfig struct {
+	// Hosts has the shard host of each core. The lanes are assigned to them round-robin.
+	Hosts []*shard.Host
+
+	// Backend, SegmentBytes and SyncInterval are passed to every lane; see wal.Options.
+	Backend      wal.BackendKind
+	SegmentBytes int64
+	SyncInterval time.Duration
+	// AcceptLostLane is a comma-separated list of lost lanes whose records the operator gives up.
+	AcceptLostLane string
+
+	Now     func() time.Time     // wall clock
+	Elapsed func() time.Duration // monotonic clock
+	Logger  *slog.Logger
+	Metrics *metrics.Set // receives the histograms of write and sync latency
+}
+
+// A Store manages the lanes of a data directory and the catalog journal that lists them. Call Open,
+// create the catalog from the result, and then call AttachCatalog. The methods that report on
+// lanes may be called from any goroutine after that.
+type Store struct {
+	config StoreConfig
+	dir    *Dir
+	log    *slog.Logger
+	meter  *diskMeter
+
+	journal         *Journal
+	catalog         *catalog.Catalog // set by AttachCatalog
+	standaloneLanes []openLane       // standalone only; in the order of their assignment to cores
+	// unsavedLanes is the list of lanes that AttachCatalog must store in the catalog. It is nil
+	// unless this start has created a lane.
+	unsavedLanes   []catalog.Lane
+	lostLaneFaults []health.Fault // lost lanes that the operator has accepted
+	corruptions    []corruption   // found during recovery
+}
+
+// An openLane is an open write-ahead log with the broker's own statistics about it.
+type openLane struct {
+	*wal.Lane
+	startupStats  LaneStats     // the statistics that are fixed once the lane is open
+	unsyncedBytes *atomic.Int64 // written since the last sync
+}
+
+// LaneStats holds a lane's statistics since the broker started.
+type LaneStats struct {
+	ID               uint64
+	TimesLost        int           // times that the lane was lost and recreated, across restarts
+	RecoveryDuration time.Duration // time taken to recover the lane at startup
+	TruncatedBytes   int64         // size of the torn tail that recovery discarded
+	UnsyncedBytes    int64         // bytes written since the last sync
+	wal.Stats
+}
+
+// A corruption is an unreadable part of the log, with the affected records if they are known.
+type corruption struct {
+	description    string
+	affectedRanges []wal.ShardRange
+}
+
+// NewStore returns a store for dir. It does not access the disk.
+func NewStore(dir *Dir, config StoreConfig) *Store {
+	meter := newDiskMeter(config.Metrics, config.Elapsed)
+	return &Store{config: config, dir: dir, log: config.Logger, meter: meter}
+}
+
+// Open replays the journal and returns the catalog state. On a standalone broker it also opens the
+// lanes and assigns them to the cores, whose number may differ from the previous start. The first
+// start creates a lane per core. The store must be closed even if Open fails.
+func (s *Store) Open() (state *catalog.State, err error) {
+	s.journal, state, err = s.dir.LoadJournal()
+	if err != nil {
+		return nil, err
+	}
+	s.journal.log = s.log
+	root := s.dir.LanesPath()
+	if err := os.MkdirAll(root, 0o700); err != nil {
+		return nil, s.dir.accessError(err)
+	}
+	if state.Layout() != nil { // the cluster node opens its own replicas
+		return state, s.journal.checkNotTruncated(state.Revision())
+	}
+	onDisk, err := listLaneIDs(root)
+	if err != nil {
+		return nil, err
+	}
+	lanes := state.Lanes()
+	var lost []uint64
+	if len(lanes) == 0 {
+		lanes, err = s.initialLanes(root, onDisk)
+		s.unsavedLanes = lanes
+	} else {
+		lost, err = s.acceptedLostLanes(root, lanes)
+		if err == nil {
+			err = checkLaneDirs(root, lanes, append(onDisk, lost...))
+		}
+	}
+	if err == nil {
+		err = s.journal.checkNotTruncated(state.Revision())
+	}
+	if err != nil {
+		return nil, err
+	}
+	for i := range lanes {
+		if slices.Contains(lost, lanes[i].ID) {
+			if err := s.recreateLostLane(root, &lanes[i], state); err != nil {
+				return nil, err
+			}
+			s.unsavedLanes = lanes
+		}
+	}
+	return state, s.openLanes(root, lanes, state)
+}
+
+// Journal returns the journal that Open has loaded.
+func (s *Store) Journal() *Journal { return s.journal }
+
+// AttachCatalog completes the start. It records newly created lanes in the catalog or, if there are
+// none, updates catalog.end and compacts the journal.
+func (s *Store) AttachCatalog(c *catalog.Catalog) error {
+	s.catalog = c
+	if s.unsavedLanes != nil {
+		return c.SetLanes(context.Background(), s.unsavedLanes)
+	}
+	if err := s.journal.syncRevisionFile(); err != nil {
+		return err
+	}
+	c.CompactJournal()
+	return nil
+}
+
+// checkLaneDirs returns an error for each lane that is only in the catalog or only on disk.
+func checkLaneDirs(root string, lanes []catalog.Lane, onDisk []uint64) error {
+	var errs []error
+	for _, lane := range lanes {
+		if !slices.Contains(onDisk, lane.ID) {
+			errs = append(errs, fmt.Errorf("lane %d is missing: it is in the catalog, but directory %s does "+
+				"not exist; move it back or restore it from a backup, %s",
+				lane.ID, LanePath(root, lane.ID), lostLaneAdvice(lane)))
+		}
+	}
+	for _, id := range onDisk {
+		if !slices.ContainsFunc(lanes, func(lane catalog.Lane) bool { return lane.ID == id }) {
+			errs = append(errs, fmt.Errorf("lane %d in %s is not in the catalog; move it elsewhere, or "+
+				"restore the catalog that it belongs to", id, LanePath(root, id)))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// initialLanes returns a lane per core for an empty catalog. It reuses empty lane directories,
+// which an interrupted first start leaves. If a lane contains shards, the catalog was lost, and
+// initialLanes returns an error.
+func (s *Store) initialLanes(root string, onDisk []uint64) (lanes []catalog.Lane, err error) {
+	var nonEmpty []string
+	for _, id := range onDisk {
+		log, records, err := inspectLane(root, id)
+		if err != nil {
+			return nil, err
+		}
+		if len(log.Shards) > 0 {
+			nonEmpty = append(nonEmpty,
+				fmt.Sprintf("lane %d has %d shards with %d records", id, len(log.Shards), records))
+		}
+		lanes = append(lanes, catalog.Lane{ID: id})
+	}
+	if len(nonEmpty) > 0 {
+		return nil, fmt.Errorf("catalog %s is missing or empty, but the log contains data: %s; restore the "+
+			"catalog from a backup, rebuild it (%s), or move %s and %s elsewhere to start over",
+			s.journal.path, strings.Join(nonEmpty, ", "), rebuildCommand(s.journal.path), root,
+			s.journal.revisionFilePath())
+	}
+	for id := uint64(0); len(lanes) < len(s.config.Hosts); id++ {
+		if !slices.Contains(onDisk, id) {
+			lanes = append(lanes, catalog.Lane{ID: id})
+		}
+	}
+	return lanes, nil
+}
+
+// openLanes recovers the lanes in parallel, adds them to their hosts, and stores each log's ID in
+// lanes.
+func (s *Store) openLanes(root string, lanes []catalog.Lane, state *catalog.State) error {
+	opened := make([]openLane, len(lanes))
+	recovered := make([]*wal.Recovered, len(lanes))
+	errs := make([]error, len(lanes))
+	host := func(i int) *shard.Host { return s.config.Hosts[i%len(s.config.Hosts)] }
+	var wg sync.WaitGroup
+	for i, lane := range lanes {
+		loop := host(i).Loop()
+		wg.Go(func() {
+			l := &opened[i]
+			l.startupStats = LaneStats{ID: lane.ID, TimesLost: len(lane.LostLogIDs)}
+			l.unsyncedBytes = new(atomic.Int64)
+			options := s.laneOptions(lane, loop.WakeOffCore, loop.WakeInlineOffCore, l.unsyncedBytes)
+			start := s.config.Elapsed()
+			l.Lane, recovered[i], errs[i] = wal.Open(LanePath(root, lane.ID), options)
+			l.startupStats.RecoveryDuration = s.config.Elapsed() - start
+		})
+	}
+	wg.Wait()
+	for i, lane := range opened {
+		id := lanes[i].ID
+		if errs[i] == nil && recovered[i].ReplicaID != 0 {
+			err := fmt.Errorf("lane %d is a replica from a cluster, but catalog %s does not belong to a "+
+				"cluster; restore the catalog, or rejoin with an empty data directory", id, s.journal.path)
+			errs[i] = errors.Join(err, lane.Close())
+		}
+		if errs[i] != nil {
+			errs[i] = withPermissionAdvice(errs[i])
+			if errors.Is(errs[i], wal.ErrLostLog) {
+				errs[i] = fmt.Errorf("%w (catalog %s refers to that log), %s",
+					errs[i], s.journal.path, lostLaneAdvice(lanes[i]))
+			}
+			continue
+		}
+		r := recovered[i]
+		lanes[i].LogID = r.LogID
+		r.LogID = lanes[i].HashSeed()
+		host(i).AddLane(id, lane.Lane, r)
+		if r.DiscardedTail != nil {
+			lane.startupStats.TruncatedBytes = r.DiscardedTail.Bytes
+		}
+		s.standaloneLanes = append(s.standaloneLanes, lane)
+		s.reportRecovery(id, r, state)
+	}
+	return errors.Join(errs...)
+}
+
+// withPermissionAdvice adds a remedy to an error that is caused by file permissions or by a
+// read-only file system. It returns other errors unchanged.
+func withPermissionAdvice(err error) error {
+	var pathErr *fs.PathError
+	if errors.As(err, &pathErr) && (errors.Is(err, fs.ErrPermission) || errors.Is(err, syscall.EROFS)) {
+		return fmt.Errorf("access log file %s: %w; make everything in that directory readable and "+
+			"writable for this user", pathErr.Path, pathErr.Err)
+	}
+	return err
+}
+
+// LaneName returns the name of a lane's directory, such as "lane-0".
+func LaneName(id uint64) string { return laneDirPrefix + strconv.FormatUint(id, 10) }
+
+// LanePath returns the path of a lane's directory under root.
+func LanePath(root string, id uint64) string { return filepath.Join(root, LaneName(id)) }
+
+// listLaneIDs returns the IDs of the lane directories under root. It ignores all other entries.
+func listLaneIDs(root string) ([]uint64, error) {
+	entries, err := os.ReadDir(root)
+	if err != nil {
+		return nil, fmt.Errorf("list lanes in %s: %w; make the directory readable for this user",
+			root, UnwrapPathError(err))
+	}
+	var ids []uint64
+	for _, e := range entries {
+		digits, ok := strings.CutPrefix(e.Name(), laneDirPrefix)
+		id, err := strconv.ParseUint(digits, 10, 32)
+		if ok && err == nil && strconv.FormatUint(id, 10) == digits && e.IsDir() {
+			ids = append(ids, id)
+		}
+	}
+	return ids, nil
+}
+
+// inspectLane reads a lane that is not open, and counts its records.
+func inspectLane(root string, id uint64) (log *wal.Inspection, records uint64, err error) {
+	log, err = wal.Inspect(nil, LanePath(root, id))
+	if err != nil {
+		return nil, 0, withPermissionAdvice(err)
+	}
+	for _, shard := range log.Shards {
+		records += shard.RecordCount
+	}
+	return log, records, nil
+}
+
+// MayHaveRecords reports whether any lane contains records or is unreadable. It does not need the
+// catalog. The lanes must not be open.
+func (d *Dir) MayHaveRecords() bool {
+	ids, _ := listLaneIDs(d.LanesPath()) // a new directory has no lanes/
+	return slices.ContainsFunc(ids, func(id uint64) bool {
+		_, records, err := inspectLane(d.LanesPath(), id)
+		return err != nil || records > 0
+	})
+}
+
+func (s *Store) laneOptions(lane catalog.Lane, notify, runOwner func(), unsynced *atomic.Int64) wal.Options {
+	o := wal.Options{
+		Lane:           lane.ID,
+		LogID:          lane.LogID,
+		Now:            s.config.Now,
+		Notify:         notify,
+		RunOwnerInline: runOwner,
+		Backend:        s.config.Backend,
+		WrapBackend:    s.meter.backendWrapper(unsynced),
+		SegmentBytes:   s.config.SegmentBytes,
+		SyncInterval:   s.config.SyncInterval,
+		Log:            func(line string) { s.log.Warn(line) },
+	}
+	if s.dir.temporary && o.SegmentBytes == 0 {
+		o.SegmentBytes = tempDirSegmentBytes
+		o.ZeroAheadBytes = tempDirZeroAheadBytes
+	}
+	return o
+}
+
+// ReplicaOptions returns the log options for a cluster's replica of lane id that runs on host.
+func (s *Store) ReplicaOptions(id uint64, host *shard.Host) wal.Options {
+	loop := host.Loop()
+	o := s.laneOptions(catalog.Lane{ID: id}, loop.WakeOffCore, loop.WakeInlineOffCore, new(atomic.Int64))
+	o.FS = wal.OSFS{}
+	if id == replicate.CatalogLane {
+		o.SegmentBytes = catalogSegmentBytes
+		o.ZeroAheadBytes = -1
+		o.ReserveBytes = 1 // the catalog may use the disk space that the data lanes leave free
+	}
+	return o
+}
+
+// StandaloneLaneIDs returns the IDs of the lanes that Open has opened. It is empty if the broker
+// started as a cluster member.
+func (s *Store) StandaloneLaneIDs() (ids []uint64) {
+	for _, lane := range s.standaloneLanes {
+		ids = append(ids, lane.startupStats.ID)
+	}
+	return ids
+}
+
+// StandaloneLane returns the log of a lane. id must be among StandaloneLaneIDs.
+func (s *Store) StandaloneLane(id uint64) *wal.Lane {
+	return s.standaloneLanes[slices.Index(s.StandaloneLaneIDs(), id)].Lane
+}
+
+// localLanes returns the data lanes that currently have a log on this broker.
+func (s *Store) localLanes() (lanes []openLane) {
+	layout := s.catalog.Layout()
+	if layout == nil {
+		return s.standaloneLanes
+	}
+	for _, lane := range layout.DataLanes() {
+		log := s.catalog.Lane(&lane).Log()
+		if !log.IsPlaceholderOffCore() {
+			lanes = append(lanes, openLane{log, LaneStats{ID: lane.ID, TimesLost: lane.OffsetGeneration}, new(atomic.Int64)})
+		}
+	}
+	return lanes
+}
+
+// reportRecovery logs the findings of a lane's recovery, and keeps corruption and losses for /ready.
+func (s *Store) reportRecovery(id uint64, r *wal.Recovered, state *catalog.State) {
+	for _, notice := range r.Warnings {
+		s.log.Warn("log: "+notice, "lane", id)
+	}
+	if r.DiscardedTail != nil {
+		s.log.Warn("log: discarded a torn or corrupt tail", "lane", id, "segment", r.DiscardedTail.Segment,
+			"byte", r.DiscardedTail.Position, "bytes", r.DiscardedTail.Bytes)
+	}
+	for _, d := range r.Corruption {
+		text := d.Describe(func(shard uint64) string { return describeLogShard(state, shard) })
+		s.log.Error("log: found corruption; reads of the lost records fail, and all other records are served",
+			"corruption", text)
+		s.corruptions = append(s.corruptions, corruption{text, d.Shards})
+	}
+	s.reportLostLane(id, r.Shards, state)
+}
+
+// DecodeLogShardID decodes the number under which the log stores a shard into the stream's ID and the
+// shard's index. isState is true if the number refers to the shard's consumer group and key-value
+// state rather than to its records.
+func DecodeLogShardID(number uint64) (stream uint64, index uint32, isState bool) {
+	id := number &^ shard.ChangelogIDBit
+	return id / shard.MaxShards, uint32(id % shard.MaxShards), id != number
+}
+
+// describeLogShard returns a human-readable name for a shard number of the log.
+func describeLogShard(state *catalog.State, number uint64) string {
+	stream, index, isState := DecodeLogShardID(number)
+	if isState {
+		return "groups and keys of " + state.ShardName(stream, index)
+	}
+	return state.ShardName(stream, index)
+}
+
+// StreamName returns the name that identifies a stream in health reports.
+func StreamName(s *shard.Stream) health.StreamName {
+	return health.StreamName{Tenant: s.Config.Tenant, Namespace: s.Config.Namespace, Stream: s.Config.Name}
+}
+
+// Close writes all accepted records, and closes the lanes and the journal. The event loops must be
+// running.
+func (s *Store) Close() error {
+	var errs []error
+	for _, host := range s.config.Hosts {
+		errs = append(errs, host.CloseOffCore())
+	}
+	if s.journal != nil {
+		errs = append(errs, s.journal.Close())
+	}
+	return errors.Join(errs...)
+}
+
+// LaneErrors describes each lane that has stopped after a disk error.
+func (s *Store) LaneErrors() (texts []string) {
+	for _, lane := range s.localLanes() {
+		if err := lane.Err(); err != nil {
+			texts = append(texts, fmt.Sprintf("lane %d: %v", lane.startupStats.ID, err))
+		}
+	}
+	return texts
+}
+
+// LostLaneFaults returns a fault for each lane that was lost, for as long as AcceptLostLane is set.
+// The caller must not modify the result.
+func (s *Store) LostLaneFaults() []health.Fault { return s.lostLaneFaults }
+
+// Corruptions describes the corruption that recovery and reads have found. An item disappears once
+// its records have been trimmed.
+func (s *Store) Corruptions() (texts []string) {
+	found := slices.Clone(s.corruptions)
+	for _, host := range s.config.Hosts {
+		for _, d := range host.CorruptionOffCore() {
+			text := strings.TrimPrefix(d.Error(), "wal: ")
+			found = append(found, corruption{text, []wal.ShardRange{{Shard: d.Shard, To: d.To}}})
+		}
+	}
+	if found == nil {
+		return nil
+	}
+	lanes := s.localLanes()
+	streams := map[uint64]*shard.Stream{}
+	for stream := range s.catalog.EachStream {
+		streams[stream.ID] = stream
+	}
+	for _, c := range found {
+		retained := len(c.affectedRanges) == 0
+		for _, r := range c.affectedRanges {
+			if !slices.ContainsFunc(lanes, func(lane openLane) bool {
+				start, _, known := lane.RangeOffCore(r.Shard)
+				return known && start < r.To
+			}) {
+				continue
+			}
+			retained = true
+			id, index, isState := DecodeLogShardID(r.Shard)
+			if streams[id] != nil && !isState {
+				name := StreamName(streams[id])
+				flags := fmt.Sprintf(" --shard %d --before %d", index, r.To)
+				c.description += "; to delete these and all earlier records, run `" +
+					name.FormatCLICommand("stream trim", flags, name.Stream) + "`"
+			}
+		}
+		if retained {
+			texts = append(texts, c.description)
+		}
+	}
+	return texts
+}
+
+// Stats returns the statistics of the data lanes on this broker.
+func (s *Store) Stats() (list []LaneStats) {
+	for _, lane := range s.localLanes() {
+		stats := lane.startupStats
+		stats.UnsyncedBytes = lane.unsyncedBytes.Load()
+		stats.Stats = lane.StatsOffCore()
+		list = append(list, stats)
+	}
+	return list
+}
+
+// TakeSyncLatencies returns the durations of all lanes' syncs since the previous call.
+func (s *Store) TakeSyncLatencies() shard.LatencyHistogram { return s.meter.takeSyncLatencies() }

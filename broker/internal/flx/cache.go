@@ -1,0 +1,385 @@
+package flx
+
+import (
+	"cmp"
+	"context"
+	"encoding/base64"
+	"time"
+
+	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
+	"felix/core"
+	"felix/netio/flow"
+	"felix/netio/wire"
+)
+
+// This file serves cache requests, counter requests and state_get. A stream may have many of them
+// in flight. Each is executed on arrival and gets its response on completion, so it can overtake an
+// earlier request that waits for the disk.
+//
+//	stream's reader     authorizes, validates and routes; the requests of one read are posted together
+//	shard's loop        executes the request
+//	connection's loop   encodes the response, which is written at the end of the pass
+//	a goroutine         for a value above maxOnLoopValueBytes: reserves memory, resubmits and encodes
+//
+// A rejected request gets an error with a code, and the stream stays open. These requests are
+// exempt from Limits.RequestsPerSecond, because a client sends all its cache traffic over one
+// connection.
+
+// maxOnLoopValueBytes is the largest value that an event loop copies and encodes itself.
+const maxOnLoopValueBytes = 4 << 10
+
+// maxUnchargedKeyBytes is the longest key whose memory is not charged to the ingress budget.
+// Limits.PendingRequests bounds the total size of such keys. A request with a longer key retains
+// the chunk that it was read into, and that chunk is charged.
+const maxUnchargedKeyBytes = 512
+
+// A cacheRequest is an in-flight request for a cache, a counter or keyed state. It belongs to the
+// goroutine or event loop that is currently processing it.
+type cacheRequest struct {
+	service.CacheOperation
+	stream                *clientStream
+	request               wire.Message // the response repeats its names and key
+	requestID             uint64
+	hasRequestID          bool
+	chunk                 *flow.Chunk // retained to account for a value or a long key; otherwise nil
+	rejection             *rejection
+	omitValueFromResponse bool // the client may delete the value but not read it
+
+	// The connection's loop owns these fields.
+	resubmitInFlight bool // resubmit has sent the request, and the shard has not responded yet
+	// fetchLargeValue has stopped waiting, so the shard's response releases the request
+	fetchAbandoned bool
+
+	next *cacheRequest // the next request from the same read
+}
+
+// An idempotentMessage is a write request that can carry a producer ID and a sequence number, which
+// the shard uses to discard duplicates.
+type idempotentMessage interface {
+	Idempotency() *wire.IdempotencyKey
+}
+
+// cacheHandler.handle finds these writes with a type assertion. If one of them lost the method, the
+// assertion would fail silently and a retried write could be applied twice.
+var (
+	_ idempotentMessage = (*wire.CachePut)(nil)
+	_ idempotentMessage = (*wire.CachePutIf)(nil)
+	_ idempotentMessage = (*wire.CacheDelete)(nil)
+	_ idempotentMessage = (*wire.CacheDeleteIf)(nil)
+	_ idempotentMessage = (*wire.CounterAdd)(nil)
+)
+
+// A cacheHandler serves requests for caches, counters and keyed state.
+type cacheHandler struct {
+	stream *clientStream
+}
+
+// handle validates and routes a cache request that was read into c, and queues it in the outbox.
+func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message) {
+	st := h.stream
+	req, _ := st.conn.server.cacheRequestPool.Get().(*cacheRequest)
+	if req == nil {
+		req = new(cacheRequest)
+	}
+	req.stream, req.request, req.hasRequestID = st, m, true
+	req.MaxResultBytes = maxOnLoopValueBytes
+	req.CallerIdentity = st.session.EncodedIdentity()
+	var key *wire.CacheKey
+	var ttl uint64
+	var expires bool
+	switch m := m.(type) {
+	case *wire.CacheGet:
+		req.Op, key, req.requestID, req.hasRequestID = shard.GetValue, &m.CacheKey, m.RequestID, m.HasRequestID
+	case *wire.CacheDelete:
+		req.Op, key, req.requestID, req.hasRequestID = shard.DeleteValue, &m.CacheKey, m.RequestID, m.HasRequestID
+	case *wire.CachePut:
+		req.Op, key, req.requestID, req.hasRequestID = shard.PutValue, &m.CacheKey, m.RequestID, m.HasRequestID
+		req.Value, ttl, expires = m.Value, m.TTLMillis, m.HasTTL
+	case *wire.CachePutIf:
+		req.Op, key, req.requestID = shard.PutValue, &m.CacheKey, m.RequestID
+		req.Condition, req.Version = shard.IfVersion, m.Version
+		req.Value, ttl, expires = m.Value, m.TTLMillis, m.HasTTL
+		if m.IfAbsent {
+			req.Condition = shard.IfAbsent
+		}
+	case *wire.CacheDeleteIf:
+		req.Op, key, req.requestID = shard.DeleteValue, &m.CacheKey, m.RequestID
+		req.Condition, req.Version = shard.IfVersion, m.Version
+	case *wire.CounterGet:
+		req.Op, key, req.requestID = shard.GetCounter, &m.CacheKey, m.RequestID
+	case *wire.CounterAdd:
+		req.Op, key, req.requestID, req.Delta = shard.AddCounter, &m.CacheKey, m.RequestID, m.Delta
+	case *wire.StateGet:
+		req.Op, key, req.requestID = shard.GetValue, &wire.CacheKey{Key: string(stateKey(m.EntityKey, m.Key))}, m.RequestID
+	}
+	if m, ok := m.(idempotentMessage); ok && st.features.Has(wire.FeatureIdempotentWrites) {
+		id := m.Idempotency()
+		req.Idempotent, req.ProducerID, req.Sequence = id.HasSequence, id.ProducerID, id.Sequence
+	}
+	req.Key = []byte(key.Key)
+	req.TTL = time.Duration(ttl) * time.Millisecond
+	const maxTTLMillis = uint64(shard.MaxTTL / time.Millisecond)
+	if expires && (ttl == 0 || ttl > maxTTLMillis) {
+		req.rejection = invalidRequest("ttl_ms is %d; it must be 1 to %d, or omitted for a value that does not expire",
+			ttl, maxTTLMillis)
+	} else {
+		req.rejection = req.route(key)
+	}
+	if req.rejection == nil && (len(req.Value) > 0 || len(req.Key) > maxUnchargedKeyBytes) {
+		req.chunk = c
+		c.Retain()
+	}
+	st.pendingRequests.addRequest()
+	if st.outbox.lastCacheRequest == nil {
+		st.outbox.firstCacheRequest = req
+	} else {
+		st.outbox.lastCacheRequest.next = req
+	}
+	st.outbox.lastCacheRequest = req
+}
+
+// route validates and authorizes the request, and sets req.Shard. It returns nil on success.
+func (req *cacheRequest) route(key *wire.CacheKey) *rejection {
+	st := req.stream
+	// A stored value must fit into the response to a later get.
+	names := len(key.TenantID) + len(key.Namespace) + len(key.Cache) + len(key.Key)
+	availableBytes := st.conn.server.limits.Load().FrameBytes - responseOverheadBytes - maxJSONBytesPerByte*names
+	maxValueBytes := base64.StdEncoding.DecodedLen(max(availableBytes, 0))
+	switch {
+	case st.draining.Load():
+		return errDraining
+	case len(req.Key) > shard.MaxKeyBytes:
+		return invalidRequest("the key has %d bytes; the limit is %d", len(req.Key), shard.MaxKeyBytes)
+	case len(req.Value) > maxValueBytes:
+		return invalidRequest("the value has %d bytes; the limit for this key is %d", len(req.Value), maxValueBytes)
+	}
+	if m, ok := req.request.(*wire.StateGet); ok {
+		to := newRouteTarget(m.Scope, m.EntityKey, true, m.Shard, m.HasShard)
+		shard, rejected := st.router.route(&st.request.requiredPermissions, nil, to)
+		req.Shard = shard
+		if rejected != nil {
+			return rejected
+		}
+		return cmp.Or(requireDurableForCommit(shard), st.router.requireLeader(shard))
+	}
+	tenant, namespace, name := []byte(key.TenantID), []byte(key.Namespace), []byte(key.Cache)
+	s, rejected := st.router.resolve(&st.request.requiredPermissions, service.KeySubresource(key.Key, false),
+		tenant, namespace, name)
+	writes := req.Op == shard.PutValue || req.Op == shard.AddCounter
+	if rejected == nil && writes {
+		rejected = rejectionFor(st.session.AdmitCacheWrite(s, len(req.Value)))
+	}
+	if rejected != nil {
+		return rejected
+	}
+	req.Shard = s.ShardFor(req.Key, true)
+	if req.Op == shard.DeleteValue {
+		req.omitValueFromResponse = !st.session.Allows(cacheReadRequirement, service.PermissionObject(s).CacheKey(key.Key))
+	}
+	return nil
+}
+
+// responseOverheadBytes is an upper limit on the size of a cache response without its names, key
+// and value.
+const responseOverheadBytes = 256
+
+// Run implements core.Task. It submits req and the requests that are linked to it, on the
+// connection's loop.
+func (req *cacheRequest) Run(l *core.Loop) {
+	for req != nil {
+		next := req.next
+		req.next = nil
+		if req.rejection != nil {
+			req.OnComplete(l)
+		} else {
+			req.stream.conn.coreState.dispatcher.SubmitCache(l, &req.CacheOperation, req)
+		}
+		req = next
+	}
+}
+
+// OnComplete implements service.Handler. It queues the response for the next write.
+func (req *cacheRequest) OnComplete(*core.Loop) {
+	st := req.stream
+	if req.TimedOut() {
+		req.release()
+		return
+	}
+	needsFetch := req.Outcome == shard.TooLarge && req.ValueBytes > req.MaxResultBytes
+	if req.rejection == nil && needsFetch && !st.writer.sendFailed {
+		st.conn.goroutines.Go(req.fetchLargeValue) // safe: the reader does not exit before this response
+		return
+	}
+	before := len(st.writer.encodedResponses)
+	st.writer.encodedResponses = wire.AppendMessage(st.writer.encodedResponses, req.buildResponse())
+	reservedBytes := int64(len(st.writer.encodedResponses) - before)
+	st.conn.server.responseBudget.ForceReserve(reservedBytes)
+	req.release()
+	st.writer.onResponseQueued(reservedBytes)
+}
+
+// OnTimeout implements service.Handler.
+func (req *cacheRequest) OnTimeout(_ *core.Loop, err error) {
+	req.stream.writer.respondTimeout(req.requestID, req.hasRequestID, req.Op == shard.GetValue || req.Op == shard.GetCounter, err)
+}
+
+// fetchLargeValue completes a request whose value was too large to copy on the loop. The shard has
+// not applied the request, so it is resubmitted once memory for the value is reserved. It runs on a
+// goroutine of its own.
+func (req *cacheRequest) fetchLargeValue() {
+	st := req.stream
+	server, connCtx := st.conn.server, st.conn.transport.Context()
+	reservedBytes := int64(0)
+	limit := server.limits.Load().AckWait
+	ctx, cancel := context.WithTimeout(connCtx, limit)
+	defer cancel()
+	for size := 0; req.Outcome == shard.TooLarge && req.ValueBytes > size; {
+		server.responseBudget.Release(reservedBytes)
+		size = req.ValueBytes
+		reservedBytes = 3 * int64(size) // the value and its base64 encoding
+		err := server.responseBudget.Reserve(connCtx, reservedBytes)
+		if err != nil {
+			reservedBytes = 0
+		} else {
+			req.MaxResultBytes = size
+			err = req.resubmit(ctx)
+			if err != nil && err == ctx.Err() {
+				server.responseBudget.Release(reservedBytes)
+				req.abandonFetch(connCtx.Err() == nil, limit)
+				return
+			}
+		}
+		if err != nil {
+			req.rejection = errDraining // the connection or the loop is gone
+			break
+		}
+	}
+	frame := wire.AppendMessage(nil, req.buildResponse())
+	server.responseBudget.Release(reservedBytes - int64(len(frame)))
+	req.release()
+	_ = st.conn.loop.PostOffCore(core.Func(func(*core.Loop) {
+		if out := &st.writer; len(out.encodedResponses) == 0 {
+			out.encodedResponses = frame
+		} else {
+			out.encodedResponses = append(out.encodedResponses, frame...)
+		}
+		st.writer.onResponseQueued(int64(len(frame)))
+	}))
+}
+
+// resubmit sends the request to its shard again, and blocks until the shard has responded or ctx
+// ends. If it returns ctx.Err(), the shard may still own the request, and the caller must call
+// abandonFetch.
+func (req *cacheRequest) resubmit(ctx context.Context) error {
+	c := req.stream.conn
+	done := make(chan struct{})
+	onComplete := service.CompleterFunc(func(*core.Loop) {
+		req.resubmitInFlight = false
+		if req.fetchAbandoned {
+			req.release()
+		}
+		close(done)
+	})
+	err := c.loop.PostOffCore(core.Func(func(l *core.Loop) {
+		req.resubmitInFlight = true
+		c.coreState.dispatcher.SubmitCacheWithoutTimeout(l, &req.CacheOperation, onComplete)
+	}))
+	if err != nil {
+		return err
+	}
+	select {
+	case <-done:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+// abandonFetch is called when fetchLargeValue stops waiting for the shard. It sends a timeout error if
+// the client is still connected, and releases the request once the shard has responded.
+func (req *cacheRequest) abandonFetch(connected bool, waited time.Duration) {
+	_ = req.stream.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
+		if connected {
+			req.OnTimeout(l, service.TimeoutError(req.Shard, waited))
+		} else {
+			req.stream.writer.onResponseQueued(0)
+		}
+		if req.resubmitInFlight {
+			req.fetchAbandoned = true
+		} else {
+			req.release()
+		}
+	}))
+}
+
+// buildResponse returns the response message for the completed or rejected request.
+func (req *cacheRequest) buildResponse() wire.Message {
+	if req.rejection == nil {
+		req.rejection = req.outcomeRejection()
+	}
+	if req.rejection != nil && req.rejection.publishRefusalReason.Kind != 0 {
+		return &wire.PublishRefused{
+			RequestID: req.requestID, Reason: req.rejection.publishRefusalReason, Message: req.rejection.message,
+		}
+	}
+	if req.rejection != nil {
+		return req.stream.rejectionMessage(req.rejection, req.requestID)
+	}
+	switch m := req.request.(type) {
+	case *wire.CachePut:
+		if !req.hasRequestID {
+			return &wire.OK{}
+		}
+		return &wire.CacheOK{RequestID: req.requestID}
+	case *wire.CacheGet:
+		return &wire.CacheValue{
+			CacheKey: m.CacheKey, Value: req.Result, HasValue: req.Found,
+			RequestID: req.requestID, HasRequestID: req.hasRequestID, Version: req.CurrentVersion,
+			HasVersion: req.Found && req.stream.features.Has(wire.FeatureCacheConditional),
+		}
+	case *wire.CacheDelete:
+		return &wire.CacheValue{
+			CacheKey: m.CacheKey, Value: req.Result, HasValue: req.Found && !req.omitValueFromResponse,
+			RequestID: req.requestID, HasRequestID: req.hasRequestID,
+		}
+	case *wire.StateGet:
+		return &wire.StateValue{
+			Value: req.Result, HasValue: req.Found, Version: req.CurrentVersion, HasVersion: req.Found,
+			AsOf: req.CommittedOffset - 1, HasAsOf: req.CommittedOffset > 0, RequestID: req.requestID,
+		}
+	case *wire.CounterGet, *wire.CounterAdd:
+		return &wire.CounterValue{Value: req.Counter, HasValue: req.Found || req.Applied, RequestID: req.requestID}
+	}
+	exists := req.Found // before the request; an applied put or delete changes it
+	if req.Applied {
+		exists = req.Op == shard.PutValue
+	}
+	return &wire.CacheConditionResult{
+		Applied: req.Applied, Version: req.CurrentVersion, HasVersion: exists, RequestID: req.requestID,
+	}
+}
+
+// outcomeRejection converts the shard's outcome to an error for the client. It returns nil if the
+// request succeeded.
+func (req *cacheRequest) outcomeRejection() *rejection {
+	if rejected := sequenceRejection(req.Outcome, req.ProducerID, req.Sequence, req.ExpectedSequence); rejected != nil {
+		return rejected
+	}
+	return rejectionFor(service.CacheError(&req.CacheRequest))
+}
+
+// release releases the request's chunk and returns the request to the pool. A small result buffer
+// is kept for reuse.
+func (req *cacheRequest) release() {
+	if req.chunk != nil {
+		req.chunk.Release()
+	}
+	server, result := req.stream.conn.server, req.Result[:0]
+	if cap(result) > maxOnLoopValueBytes {
+		result = nil
+	}
+	*req = cacheRequest{}
+	req.Result = result
+	server.cacheRequestPool.Put(req)
+}

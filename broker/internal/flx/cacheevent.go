@@ -1,0 +1,23 @@
+package flx
+
+import (
+	"felix/broker/internal/shard"
+	"felix/netio/wire"
+)
+
+// cacheEventEncoder encodes watch events as FLX1 cache_event frames.
+type cacheEventEncoder struct {
+	useBinaryFrames bool // use the binary frame instead of the JSON message
+}
+
+// AppendEvent implements shard.EventEncoder.
+func (enc cacheEventEncoder) AppendEvent(dst []byte, event shard.CacheEvent) []byte {
+	e := wire.CacheEvent{
+		Key: string(event.Key), Value: event.Value, HasValue: event.HasValue,
+		Offset: event.Version, ExpiresAtMillis: event.ExpiresAtMillis,
+	}
+	if enc.useBinaryFrames {
+		return e.AppendFrame(dst)
+	}
+	return wire.AppendMessage(dst, &e)
+}

@@ -1,0 +1,302 @@
+package flx
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"felix/broker/internal/service"
+	"felix/core"
+	"felix/netio"
+	"felix/netio/flow"
+	"felix/netio/wire"
+)
+
+// A conn is one client connection. It belongs to the core whose socket accepted it, and lives until the connection
+// ends and every goroutine of its streams has returned.
+type conn struct {
+	server    *Server
+	id        uint64 // unique within the server, starting at 1
+	transport *netio.Conn
+	core      core.ID    // the core whose socket accepted the connection
+	loop      *core.Loop // that core's event loop
+	coreState *coreState // the server's state on that core
+
+	requestRateLimiter flow.RequestRateLimiter // enforces Limits.RequestsPerSecond
+	reconnectScheduled atomic.Bool             // see scheduleReconnect
+	authMu             sync.Mutex              // held while credentials are verified
+	authFailures       int                     // number of rejected tokens; guarded by authMu
+
+	ingressBudget          *flow.Budget  // bytes in this connection's chunks
+	pendingResponseBudget  *flow.Budget  // enforces Limits.PendingRequests
+	settleRangeBudget      *flow.Budget  // settle ranges that wait for their shards
+	preauthStreamSemaphore chan struct{} // semaphore for Limits.PreauthStreams
+
+	shardWaitBudget *flow.Budget // consumers and polls that wait for records
+
+	mu                   sync.Mutex
+	streams              map[*clientStream]struct{}  // every stream with a reader; guarded by mu
+	draining             bool                        // no new requests are accepted; guarded by mu
+	drainDone            chan struct{}               // closed when draining and no authenticated stream is left
+	drainDoneClosed      bool                        // guarded by mu
+	subscriptionCount    int                         // number of open subscriptions; guarded by mu
+	subscriptionAccounts map[uint64]*service.Account // the tenant's account by subscription ID; guarded by mu
+	lastSubscriptionID   uint64                      // guarded by mu
+
+	goroutines sync.WaitGroup // stream readers, event writers and background writes
+}
+
+// connHandler implements netio.Handler for a Server.
+type connHandler struct{ server *Server }
+
+// CloseMessage encodes the goodbye frame that ends a TCP connection.
+func (connHandler) CloseMessage(code netio.CloseCode, reason string) []byte {
+	return wire.AppendMessage(nil, &wire.Goodbye{CloseCode: uint64(code), Message: reason})
+}
+
+// ServeConn starts a reader for each stream of the connection, and returns when all have finished.
+func (h connHandler) ServeConn(transport *netio.Conn) {
+	s, id := h.server, transport.Core()
+	c := &conn{
+		server:                 s,
+		id:                     s.counters.lastConnID.Add(1),
+		transport:              transport,
+		core:                   id,
+		loop:                   s.coreGroup.Loop(id),
+		coreState:              s.cores[id],
+		ingressBudget:          flow.NewBudget(s.limits.Load().ConnectionBytes),
+		pendingResponseBudget:  flow.NewBudget(int64(s.limits.Load().PendingRequests)),
+		settleRangeBudget:      flow.NewBudget(maxPendingSettleRangesPerConn),
+		preauthStreamSemaphore: make(chan struct{}, s.limits.Load().PreauthStreams),
+		streams:                make(map[*clientStream]struct{}),
+		subscriptionAccounts:   make(map[uint64]*service.Account),
+		drainDone:              make(chan struct{}),
+
+		shardWaitBudget: flow.NewBudget(maxShardWaitsPerConn),
+	}
+	s.addConn(c)
+	defer s.removeConn(c)
+	transport.AcceptStreams(func(recv netio.ReceiveStream, send netio.SendStream) bool {
+		if !c.acquirePreauthSlot() {
+			return false
+		}
+		c.startStream(newClientStream(c, recv, send))
+		return true
+	})
+	c.goroutines.Wait()
+}
+
+// tryReserveConnAndBroker reserves n from both the connection's and the broker's budget, or from neither. It
+// does not block, and reports whether it succeeded.
+func tryReserveConnAndBroker(conn, broker *flow.Budget, n int64) bool {
+	if !conn.TryReserve(n) {
+		return false
+	}
+	if !broker.TryReserve(n) {
+		conn.Release(n)
+		return false
+	}
+	return true
+}
+
+// acquirePreauthSlot blocks until the connection may have another unauthenticated stream. The
+// stream's reader releases the slot. Blocking the accept loop keeps an unauthenticated client from
+// starting a goroutine per stream. It returns false if the connection has ended.
+func (c *conn) acquirePreauthSlot() bool {
+	select {
+	case c.preauthStreamSemaphore <- struct{}{}:
+		return true
+	case <-c.transport.Context().Done():
+		return false
+	}
+}
+
+// startStream starts the reader goroutine of a new stream. If the connection is draining, the
+// stream's auth message is rejected.
+func (c *conn) startStream(st *clientStream) {
+	c.mu.Lock()
+	c.streams[st] = struct{}{}
+	draining := c.draining
+	c.mu.Unlock()
+	if draining {
+		st.drain()
+	}
+	c.server.counters.openStreams.Add(1)
+	c.goroutines.Go(func() {
+		st.serve()
+		c.mu.Lock()
+		delete(c.streams, st)
+		c.checkDrainDoneLocked()
+		c.mu.Unlock()
+	})
+}
+
+// drain makes every stream finish the requests that it has accepted, and rejects new streams.
+func (c *conn) drain() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.draining = true
+	for st := range c.streams {
+		st.drain()
+	}
+	c.checkDrainDoneLocked()
+}
+
+// checkDrainDoneLocked closes drainDone if the connection is draining and has no authenticated
+// stream left. The caller holds mu.
+func (c *conn) checkDrainDoneLocked() {
+	if !c.draining || c.drainDoneClosed {
+		return
+	}
+	for st := range c.streams {
+		if st.authenticated.Load() {
+			return
+		}
+	}
+	c.drainDoneClosed = true
+	close(c.drainDone)
+}
+
+var (
+	errSubscriptionLimit   = errors.New("too many subscriptions on this connection")
+	errSubscriptionIDInUse = errors.New("subscription id is in use on this connection")
+)
+
+// reserveSubscription registers a subscription under requestedID, or under an unused ID if hasRequestID is
+// false, and returns the ID. The caller has already charged the subscription to account, and
+// releaseSubscription undoes that charge.
+func (c *conn) reserveSubscription(requestedID uint64, hasID bool, account *service.Account) (uint64, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.subscriptionCount >= c.server.limits.Load().Subscriptions {
+		return 0, errSubscriptionLimit
+	}
+	id := requestedID
+	if !hasID {
+		for {
+			c.lastSubscriptionID++
+			id = c.lastSubscriptionID
+			if _, taken := c.subscriptionAccounts[id]; !taken {
+				break
+			}
+		}
+	} else if _, taken := c.subscriptionAccounts[id]; taken {
+		return 0, errSubscriptionIDInUse
+	}
+	c.subscriptionAccounts[id] = account
+	c.subscriptionCount++
+	c.server.counters.openSubscriptions.Add(1)
+	return id, nil
+}
+
+func (c *conn) releaseSubscription(id uint64) {
+	c.mu.Lock()
+	c.subscriptionAccounts[id].ReleaseSubscription()
+	delete(c.subscriptionAccounts, id)
+	c.subscriptionCount--
+	c.mu.Unlock()
+	c.server.counters.openSubscriptions.Add(-1)
+}
+
+// postToCore runs t on the loop of core to. The task passes through the inbox of the connection's core,
+// so that each inbox is fed only by the goroutines of its own core and all traffic between cores
+// uses the rings.
+func (c *conn) postToCore(to core.ID, t core.Task) error {
+	if to == c.core {
+		return c.loop.PostOffCore(t)
+	}
+	return c.loop.PostOffCore(core.Func(func(l *core.Loop) { l.Send(to, t) }))
+}
+
+// shutdown drains the connection and then closes it. Closing discards unsent data, so shutdown
+// first waits for the linger duration to let the client read its last responses. It waits for
+// requests in flight until ctx ends, but does not wait longer for a client that has stopped
+// reading.
+func (c *conn) shutdown(ctx context.Context, linger time.Duration) {
+	c.drain()
+	quiet := c.drainDone
+	for pause := time.NewTimer(linger); ; pause.Reset(linger) {
+		select {
+		case <-quiet:
+			quiet = nil // wait for one more linger period
+			continue
+		case <-pause.C:
+			if quiet != nil && c.hasPendingWork(ctx) {
+				continue
+			}
+		case <-c.transport.Context().Done():
+		case <-ctx.Done():
+		}
+		pause.Stop()
+		break
+	}
+	c.transport.Close(netio.CloseShutdown, "broker shutting down")
+}
+
+// hasPendingWork reports whether the connection has a publish or another request in flight. It
+// blocks until the loop has checked or ctx ends.
+func (c *conn) hasPendingWork(ctx context.Context) bool {
+	c.mu.Lock()
+	streams := make([]*clientStream, 0, len(c.streams))
+	for st := range c.streams {
+		streams = append(streams, st)
+	}
+	c.mu.Unlock()
+	result := make(chan bool, 1)
+	err := c.loop.PostOffCore(core.Func(func(*core.Loop) {
+		result <- slices.ContainsFunc(streams, func(st *clientStream) bool {
+			w := &st.writer
+			// Wait for a client that confirms the close, unless it has stopped reading its responses.
+			return w.oldestPublish != nil || st.outbox.unackedPublishWindow.InFlight() > 0 ||
+				st.pendingRequests.keepsStreamOpen() ||
+				st.clientConfirmsClose() && w.readerDone == w.closed
+		})
+	}))
+	if err != nil {
+		return false
+	}
+	select {
+	case busy := <-result:
+		return busy
+	case <-ctx.Done():
+		return false
+	}
+}
+
+// warn writes a rate-limited log line about the connection's client.
+func (c *conn) warn(cause netio.LogCause, format string, args ...any) {
+	c.server.listener.PeerLog().Warn(cause, c.transport.RemoteAddr(), format, args...)
+}
+
+// reconnectDelay is how long a connection stays open after scheduleReconnect. It is long enough for
+// requests in flight to complete, and shorter than the time for which clients retry.
+const reconnectDelay = time.Second
+
+// scheduleReconnect drains and closes the connection after reconnectDelay, which forces the client
+// to reconnect and authenticate again. This is necessary because clients keep using an open stream
+// however often it rejects their requests. It may be called from any goroutine other than the loop.
+func (c *conn) scheduleReconnect() {
+	if c.reconnectScheduled.Swap(true) {
+		return
+	}
+	ctx, due := c.transport.Context(), make(chan struct{})
+	err := c.loop.PostOffCore(core.Func(func(l *core.Loop) {
+		l.Arm(new(core.Timer), reconnectDelay, func(*core.Loop) { close(due) })
+	}))
+	if err != nil {
+		return // the broker is shutting down
+	}
+	c.server.goroutines.Go(func() {
+		select {
+		case <-due:
+			// a shard can wait for its disk indefinitely
+			ctx, cancel := context.WithTimeout(ctx, c.server.limits.Load().AckWait)
+			defer cancel()
+			c.shutdown(ctx, c.server.config.DrainLinger)
+		case <-ctx.Done():
+		}
+	})
+}

@@ -1,0 +1,690 @@
+package flx
+
+import (
+	"cmp"
+	"math"
+	"time"
+
+	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
+	"felix/core"
+	"felix/netio/wire"
+	"felix/wal/record"
+)
+
+// This file serves streaming consumers, a felix extension to FLX1 (see wire.GroupConsume). Each
+// consumer has one client stream that carries the records of all shards.
+//
+//	shard's loop        completes a shardWait when it has records, and offers the consumer a share
+//	connection's loop   claims records from each ready shard in turn, while the client has capacity
+//	a goroutine         reads claimed records that are large or only in the log
+//	stream's reader     collects the settle frames of one read in a settleBatch
+//	connection's loop   distributes the settles to the shards, and responds to the frames in order
+//
+// Leases outlive the stream, because the application may still be processing the records. They are
+// released at the end of the stream only if the consumer has sent wire.SettleClose.
+
+const (
+	// maxConsumerRecords is the largest max_records that a consumer may request.
+	maxConsumerRecords = 10_000
+	// targetClaimBytes is the amount of record data that a consumer asks for in one claim. A claim
+	// of more than twice this size is encoded by a goroutine instead of the event loop.
+	targetClaimBytes = 256 << 10
+	// maxConsumerRecordBytes is the largest record that fits an event frame of a consumer.
+	maxConsumerRecordBytes = wire.MaxFrameBytes - 1024
+)
+
+// A consumer is a client stream that receives the records of a consumer group. It belongs to the
+// connection's loop, except for the immutable fields, authorizedEpoch and unpostedSettles.
+type consumer struct {
+	stream            *clientStream  // this field and the fields up to groupExists are immutable
+	shards            []*shard.Shard // all shards of the consumed stream
+	group             string
+	memberID          uint32 // identifies this consumer's leases; random unless the client chose it
+	maxHeldRecords    int    // limit on the records that the client holds at once
+	visibilityTimeout time.Duration
+	groupExists       bool // the client has attached before, so the group is not created
+	// authorizedEpoch is the session's permission epoch at the last permission check.
+	// Server.reauthorizeLoop owns it.
+	authorizedEpoch uint64
+
+	unpostedSettles *settleBatch // settles of the current read; owned by the stream's reader
+
+	shardWaits       []shardWait  // one for each shard
+	readyShards      []*shardWait // shards that have records, in round-robin order
+	claim            groupClaim   // at most one claim is in flight
+	deliveredRecords uint64       // includes records that the client held before it reconnected
+	finishedRecords  uint64       // delivered records that the client has finished
+	started          bool         // delivery has started
+	// the client holds a record that must be delivered alone, so delivery pauses until it finishes
+	soloDeliveryInProgress bool
+	stopped                bool // delivery has ended permanently
+	mustLeaveGroup         bool // the reader has stopped, and the shards have not been notified yet
+	pendingShardLeaves     int  // shards that have not released the consumer's leases yet
+	releaseLeasesOnClose   bool // the client has sent wire.SettleClose
+	previousMemberReleased bool // the client has sent wire.SettleLeave
+
+	sentBytes uint64 // total size of the records in event frames
+	// flow control limit from the client; no claim starts once sentBytes has reached it
+	sendLimitBytes      uint64
+	settleResponseCount uint64 // number of settle frames that have received a response
+
+	pendingGroupCreates int                     // shards that have not created the group yet
+	groupWatches        []*consumerShardRequest // the current watch of each shard; nil until the group exists
+
+	pendingSettles []*settleBatch // batches without a response, oldest first
+}
+
+// A shardWait is a request that completes when a shard has records for a consumer. It claims no
+// records itself. The shard's loop owns the GroupOperation while it is in flight, and the
+// connection's loop owns the other fields.
+type shardWait struct {
+	service.GroupOperation
+	consumer               *consumer
+	ignoresSoloRecords     bool // the wait ignores records that must be delivered alone
+	offeredRecordsDeclined bool // the client has no capacity, so the shard's offer was declined
+}
+
+// handleConsume serves a group_consume request, which turns the client stream into a consumer.
+// Delivery starts when the client sends an empty settle frame.
+func (h *groupHandler) handleConsume(m *wire.GroupConsume) error {
+	st := h.stream
+	c := &consumer{
+		stream: st, group: m.Group, memberID: cmp.Or(m.MemberID, uint32(st.conn.server.randomUint64()), 1),
+		sendLimitBytes: math.MaxUint64, deliveredRecords: min(m.HeldRecords, maxConsumerRecords),
+		maxHeldRecords: int(min(m.MaxRecords, maxConsumerRecords+1)), visibilityTimeout: durationFromMillis(m.VisibilityMillis),
+		groupExists: m.MustExist,
+	}
+	rejected := c.route(m)
+	if rejected != nil {
+		e := st.toWireError(rejected)
+		e.RequestID, e.HasRequestID = m.RequestID, true
+		return st.outbox.reply(e)
+	}
+	h.consumer.Store(c)
+	return st.outbox.reply(&wire.OK{})
+}
+
+// start begins delivery, after creating the group if necessary. Later calls have no effect.
+func (c *consumer) start(l *core.Loop) {
+	if c.started || c.stopped {
+		return
+	}
+	c.started = true
+	if c.groupExists {
+		c.attachToGroup(l)
+	} else {
+		c.createGroup(l)
+	}
+}
+
+// route validates and authorizes a group_consume request, reserves its shard waits and sets
+// c.shards. It returns nil on success.
+func (c *consumer) route(m *wire.GroupConsume) *rejection {
+	st := c.stream
+	if other := st.groupHandler.consumer.Load(); other != nil {
+		return invalidRequest("this client stream already consumes group %s; open a new stream", other.group)
+	}
+	if st.draining.Load() {
+		return errDraining
+	}
+	if err := record.CheckName("group", m.Group); err != nil {
+		return invalidRequest("%v", err)
+	}
+	if c.maxHeldRecords < 1 || c.maxHeldRecords > maxConsumerRecords {
+		return invalidRequest("max_records is %d; a consumer may hold 1 to %d records", m.MaxRecords, maxConsumerRecords)
+	}
+	s, rejected := st.router.resolve(&st.request.requiredPermissions, service.GroupSubresource(m.Group),
+		[]byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
+	if rejected != nil {
+		return rejected
+	}
+	if !s.Config.Durable {
+		return nonDurableGroupRejection(m.Stream)
+	}
+	if rejected := checkVisibilityDelay(s.Shards[0], c.group, c.visibilityTimeout, 1); rejected != nil {
+		return rejected
+	}
+	if rejected := st.conn.reserveShardWaits(len(s.Shards)); rejected != nil {
+		return rejected // after a successful reservation, clientStream.serve releases the waits
+	}
+	c.shards = s.Shards
+	c.shardWaits = make([]shardWait, len(s.Shards))
+	c.authorizedEpoch = st.session.LastAuthorizedEpoch()
+	for i, shard := range s.Shards {
+		c.shardWaits[i].consumer, c.shardWaits[i].Shard = c, shard
+	}
+	return nil
+}
+
+// checkVisibilityDelay rejects a visibility timeout or redelivery delay that is below minDelay or above the
+// shard's maximum.
+func checkVisibilityDelay(s *shard.Shard, group string, d, minDelay time.Duration) *rejection {
+	if maxDelay := s.GroupLimits().MaxVisibility; d < minDelay || d > maxDelay {
+		return invalidRequest("group %s: a visibility timeout or delay must be from %v up to %v, got %v",
+			group, minDelay, maxDelay, d)
+	}
+	return nil
+}
+
+// submit sends the wait to its shard. If the argument is true, the wait ignores records that may be
+// delivered only to a consumer that holds no other records.
+func (w *shardWait) submit(l *core.Loop, ignoreSoloRecords bool) {
+	c := w.consumer
+	w.GroupRequest = shard.GroupRequest{
+		Op: shard.GroupPoll, Group: c.group, MemberID: c.memberID, Wait: true, HoldsOtherRecords: ignoreSoloRecords,
+		ForwardToLeader: true, MustExist: true,
+	}
+	w.ignoresSoloRecords, w.offeredRecordsDeclined = ignoreSoloRecords, false
+	c.dispatcher().SubmitGroupDeferred(l, &w.GroupOperation, w)
+}
+
+// OnComplete implements service.Completer. The shard has records, or the wait was canceled.
+func (w *shardWait) OnComplete(l *core.Loop) {
+	c := w.consumer
+	switch {
+	case c.stopped:
+	case w.Outcome != shard.Succeeded:
+		c.fail(groupRejection(w.Shard, &w.GroupRequest))
+	default:
+		c.readyShards = append(c.readyShards, w)
+		c.claimNext(l)
+	}
+}
+
+// cancel cancels the wait. If the wait has already completed, the records that the shard offered
+// pass to other consumers.
+func (w *shardWait) cancel(l *core.Loop) { w.consumer.dispatcher().CancelPoll(l, &w.GroupOperation) }
+
+// dispatcher returns the dispatcher of the consumer's core.
+func (c *consumer) dispatcher() *service.Dispatcher { return c.stream.conn.coreState.dispatcher }
+
+// claimNext claims records from the next ready shard if the client has capacity for them. Otherwise
+// it declines the shards' offers, so that other consumers get the records.
+func (c *consumer) claimNext(l *core.Loop) {
+	heldRecords := int(c.deliveredRecords - c.finishedRecords)
+	if heldRecords == 0 {
+		c.soloDeliveryInProgress = false
+		for i := range c.shardWaits {
+			if w := &c.shardWaits[i]; w.ignoresSoloRecords {
+				w.ignoresSoloRecords = false
+				w.cancel(l)
+			}
+		}
+	}
+	switch {
+	case c.stopped || c.claim.inFlight || len(c.readyShards) == 0 || c.stream.writer.writeBlocked:
+	case c.soloDeliveryInProgress || heldRecords >= c.maxHeldRecords || c.sentBytes >= c.sendLimitBytes:
+		for _, w := range c.readyShards {
+			if !w.offeredRecordsDeclined {
+				w.offeredRecordsDeclined = true
+				w.cancel(l)
+			}
+		}
+	default:
+		w := c.readyShards[0]
+		c.readyShards = append(c.readyShards[:0], c.readyShards[1:]...)
+		claim := &c.claim
+		claim.shardWait, claim.Shard, claim.inFlight = w, w.Shard, true
+		claim.GroupRequest = shard.GroupRequest{
+			Op: shard.GroupPoll, Group: c.group, MemberID: c.memberID, HoldsOtherRecords: heldRecords > 0,
+			Delay:      c.visibilityTimeout,
+			MaxRecords: min(c.maxHeldRecords-heldRecords, max(w.OfferedRecords, 1)), MaxBytes: targetClaimBytes,
+			Claims:          claim.Claims[:0],
+			ForwardToLeader: true, Prefetch: true, MustExist: true,
+		}
+		if !w.offeredRecordsDeclined {
+			claim.OfferedRecords = w.OfferedRecords
+		}
+		c.dispatcher().SubmitGroupDeferred(l, &claim.GroupOperation, claim)
+	}
+}
+
+// A groupClaim is a request that leases records from a shard for a consumer. Each consumer reuses a
+// single groupClaim.
+type groupClaim struct {
+	service.GroupOperation
+	shardWait    *shardWait
+	inFlight     bool // owned by the connection's loop
+	records      []shard.GroupRecord
+	scratch      []byte // reused buffer for records with timestamps
+	encodedBytes uint64 // encoded by appendFrames and not yet counted by finishClaim
+}
+
+// OnComplete implements service.Completer. It encodes the claimed records for the client.
+func (claim *groupClaim) OnComplete(l *core.Loop) {
+	c := claim.shardWait.consumer
+	out := &c.stream.writer
+	switch {
+	case claim.Outcome != shard.Succeeded:
+		c.fail(groupRejection(claim.Shard, &claim.GroupRequest))
+	case len(claim.Claims) == 0:
+	case c.stopped || out.closed || out.sendFailed:
+		claim.ReturnClaims(l)
+	default:
+		size := 0
+		if !claim.NeedsDiskRead {
+			claim.records = claim.RecordsInMemory(claim.records[:0])
+			for i := range claim.records {
+				size += len(claim.records[i].Payload)
+			}
+		}
+		if claim.NeedsDiskRead || size > 2*targetClaimBytes {
+			// safe: the reader does not exit before the consumer has left
+			c.stream.conn.goroutines.Go(claim.fetchRecords)
+			return
+		}
+		out.encodedResponses = claim.appendFrames(out.encodedResponses, claim.records)
+		claim.Release()
+	}
+	claim.finishClaim(l, len(claim.records))
+	clear(claim.records)
+	claim.records = claim.records[:0]
+}
+
+// finishClaim is called after n claimed records have been encoded for the client. It updates the
+// consumer's counters, resubmits the shard's wait and starts the next claim.
+func (claim *groupClaim) finishClaim(l *core.Loop, n int) {
+	c := claim.shardWait.consumer
+	claim.inFlight = false
+	c.deliveredRecords += uint64(n)
+	c.sentBytes += claim.encodedBytes
+	claim.encodedBytes = 0
+	maxAttempts := c.shards[0].GroupLimits().MaxAttempts
+	lastAttempt := n == 1 && claim.Claims[0].Attempts > 1 && int(claim.Claims[0].Attempts) >= maxAttempts
+	c.soloDeliveryInProgress = c.soloDeliveryInProgress || claim.SoloDeliveryReserved || lastAttempt
+	if n > 0 {
+		c.stream.conn.coreState.queueResponses(c.stream)
+		if len(c.stream.writer.encodedResponses) > targetClaimBytes {
+			c.stream.writer.flush()
+		}
+	}
+	if c.stopped {
+		c.leaveIfIdle(l)
+		return
+	}
+	claim.shardWait.submit(l, claim.SoloDeliveryPending)
+	c.claimNext(l)
+}
+
+// appendFrames encodes claimed records and appends them to dst. Consecutive records with the same
+// metadata share one consumer header and one event frame.
+func (claim *groupClaim) appendFrames(dst []byte, records []shard.GroupRecord) []byte {
+	for len(records) > 0 {
+		first, n := &records[0], 0
+		claim.scratch = claim.scratch[:0]
+		for ; n < len(records) && len(claim.scratch) < eventWriteBytes; n++ {
+			r := &records[n]
+			if r.Attempts != first.Attempts || r.Publisher != first.Publisher || r.HasAttributes != first.HasAttributes ||
+				r.Offset != first.Offset+record.Offset(n) || n > 0 && r.Offset == claim.FirstNewOffset {
+				break
+			}
+			claim.scratch = wire.AppendTimedRecord(claim.scratch, uint64(max(r.AppendMicros, 0)), r.Payload)
+		}
+		e := wire.Events{
+			Flags:      wire.EventsHeadFlags | wire.FlagEventTimestamps | wire.FlagEventPublisher,
+			BaseOffset: first.Offset, Count: uint32(n), Records: claim.scratch, Publisher: []byte(first.Publisher),
+		}
+		if first.HasAttributes {
+			e.Flags |= wire.FlagEventAttributes
+		}
+		dst = wire.AppendConsumerHeader(dst, wire.ConsumerHeader{
+			DeliveryID: claim.DeliveryID, Shard: claim.Shard.Index(), Attempts: first.Attempts,
+			Redelivered: first.Offset < claim.FirstNewOffset, Sequence: claim.DeliverySequence,
+		})
+		claim.encodedBytes += uint64(len(claim.scratch))
+		dst = wire.AppendEvents(dst, &e)
+		records = records[n:]
+	}
+	if cap(claim.scratch) > 2*targetClaimBytes {
+		claim.scratch = nil
+	}
+	return dst
+}
+
+// fetchRecords reads and encodes claimed records that are large or only in the log, and passes the
+// frames to the connection's loop. It runs on a goroutine of its own.
+func (claim *groupClaim) fetchRecords() {
+	st := claim.shardWait.consumer.stream
+	reservedBytes := st.conn.server.beginRecordFetch(st.send.Context(), 2*targetClaimBytes)
+	records, err := claim.RecordsOffCore(claim.records[:0], targetClaimBytes, record.LengthPrefixBytes)
+	if len(records) == 1 && len(records[0].Payload) > maxConsumerRecordBytes {
+		claim.RejectOversizedOffCore(&records[0])
+		records = nil
+	}
+	frames := claim.appendFrames(nil, records)
+	clear(records)
+	claim.records = records[:0]
+	claim.Release()
+	st.conn.server.endRecordFetch(reservedBytes, int64(len(frames)))
+	_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
+		if err != nil {
+			claim.shardWait.consumer.fail(logReadRejection(err))
+		}
+		st.writer.encodedResponses = append(st.writer.encodedResponses, frames...)
+		st.writer.reservation.responseBytes += int64(len(frames))
+		claim.finishClaim(l, len(records))
+	}))
+}
+
+// fail stops delivery, sends the client an error and stops reading the stream.
+func (c *consumer) fail(cause *rejection) {
+	if c.stopped {
+		return
+	}
+	c.stopped = true
+	out := &c.stream.writer
+	out.encodedResponses = wire.AppendMessage(out.encodedResponses, c.stream.toWireError(cause))
+	c.stream.conn.coreState.queueResponses(c.stream)
+	// the responses of this pass may have been written already
+	c.stream.conn.loop.WakeOffCore()
+	c.stream.recv.CancelRead()
+}
+
+// onReaderDone stops the consumer and cancels its waiting requests. The stream's reader calls it
+// when it has stopped reading.
+func (c *consumer) onReaderDone() {
+	c.stream.pendingRequests.addRequest()
+	c.stream.outbox.enqueue(core.Func(func(l *core.Loop) {
+		c.stopped = true
+		c.mustLeaveGroup = true
+		for i, watch := range c.groupWatches {
+			c.shardWaits[i].cancel(l)
+			watch.cancel(l)
+		}
+		c.leaveIfIdle(l)
+	}))
+}
+
+// leaveIfIdle notifies the shards that the consumer is gone, provided that the reader has stopped
+// and no claim or settle is in flight. It waits for the shards only if they have leases to release.
+func (c *consumer) leaveIfIdle(l *core.Loop) {
+	if !c.mustLeaveGroup || c.claim.inFlight || len(c.pendingSettles) > 0 {
+		return
+	}
+	c.mustLeaveGroup = false
+	if c.releaseLeasesOnClose {
+		c.pendingShardLeaves = len(c.shards)
+		c.sendToAllShards(l, shard.GroupLeave, c.memberID, service.CompleterFunc(c.onShardLeft))
+		return
+	}
+	c.sendToAllShards(l, shard.GroupDisconnect, c.memberID, nil)
+	c.finishLeave()
+}
+
+// sendToAllShards sends a request about a group member to every shard. done may be nil if a failure
+// would only delay a redelivery.
+func (c *consumer) sendToAllShards(l *core.Loop, op shard.GroupOp, member uint32, done service.Completer) {
+	for _, sh := range c.shards {
+		request := shard.GroupRequest{Op: op, Group: c.group, MemberID: member, ForwardToLeader: true}
+		c.dispatcher().SubmitGroupDeferred(l, &service.GroupOperation{GroupRequest: request, Shard: sh}, done)
+	}
+}
+
+// onShardLeft is called when a shard has released the leases of the leaving consumer.
+func (c *consumer) onShardLeft(*core.Loop) {
+	c.pendingShardLeaves--
+	if c.pendingShardLeaves == 0 {
+		c.finishLeave()
+	}
+}
+
+// finishLeave allows the stream to close after the consumer has left its group. It releases the
+// pending request with which onReaderDone kept the stream open.
+func (c *consumer) finishLeave() {
+	c.stream.pendingRequests.release(writeReservation{responseCount: 1})
+	c.stream.conn.coreState.queueResponses(c.stream)
+	c.stream.conn.loop.WakeOffCore()
+}
+
+// A settleBatch holds the settle frames that arrived in one read from a consumer's stream. The
+// stream's reader builds the batch, and the connection's loop owns it once it is posted.
+type settleBatch struct {
+	consumer            *consumer
+	frameRejections     []*rejection // one per frame; nil if the frame succeeded
+	finishedRecords     uint64       // the client's count of finished records, from the last frame
+	startsDelivery      bool         // an empty frame signalled that the client is ready for records
+	controls            settleControls
+	shardSettles        []*shardSettle
+	pendingShardSettles int // parts that their shard has not completed yet
+
+	recordCount    int   // total number of records in the admitted frames
+	reservedRanges int64 // ranges charged to the connection and the broker; see admit
+}
+
+// A shardSettle is the part of a settleBatch that goes to one shard. It holds either a list of
+// settlements or a single dead letter.
+type shardSettle struct {
+	service.GroupOperation
+	batch        *settleBatch
+	frameIndexes []int // for each settlement, the index of its frame in the batch
+}
+
+var settleOps = [...]shard.GroupOp{
+	wire.SettleAck: shard.GroupAck, wire.SettleNack: shard.GroupNack, wire.SettleDeadLetter: shard.GroupDeadLetter,
+	wire.SettleExtend: shard.GroupExtend, wire.SettleStart: shard.GroupStartAttempt,
+	wire.SettleRelease: shard.GroupReleasePrefetched,
+}
+
+// settleControls holds the operations of a settleBatch that configure the consumer instead of
+// settling records: wire.SettleSetPrefetchLimit, wire.SettleLeave and wire.SettleClose. The latest
+// of each kind wins.
+type settleControls struct {
+	sendLimitBytes       uint64
+	hasSendLimit         bool
+	previousMemberID     uint32 // the member that wire.SettleLeave names; 0 for none
+	releaseLeasesOnClose bool
+}
+
+// extract stores the control operations from settles in c and returns the remaining entries. It
+// filters the slice in place.
+func (c *settleControls) extract(settles []wire.Settle) []wire.Settle {
+	rest := settles[:0]
+	for _, s := range settles {
+		switch s.Op {
+		case wire.SettleSetPrefetchLimit:
+			c.sendLimitBytes = uint64(s.From)
+			c.hasSendLimit = true
+		case wire.SettleLeave:
+			c.previousMemberID = uint32(s.From)
+		case wire.SettleClose:
+			c.releaseLeasesOnClose = true
+		default:
+			rest = append(rest, s)
+		}
+	}
+	return rest
+}
+
+// applyControls applies the control operations of a settleBatch. Only the first wire.SettleLeave on
+// a stream has an effect: a reconnected client has just one previous member ID, and each leave
+// costs a request to every shard.
+func (c *consumer) applyControls(l *core.Loop, s *settleControls) {
+	if s.hasSendLimit {
+		c.sendLimitBytes = s.sendLimitBytes
+	}
+	if s.previousMemberID != 0 && !c.previousMemberReleased {
+		c.previousMemberReleased = true
+		c.sendToAllShards(l, shard.GroupReleaseAllPrefetched, s.previousMemberID, nil)
+	}
+	c.releaseLeasesOnClose = c.releaseLeasesOnClose || s.releaseLeasesOnClose
+}
+
+// handleSettle parses and validates a settle frame, and adds it to the consumer's open batch.
+func (h *groupHandler) handleSettle(body []byte) error {
+	st := h.stream
+	c := h.consumer.Load()
+	if c == nil {
+		return st.outbox.reject(wire.CodeInvalidRequest, "received a settle frame before group_consume")
+	}
+	rejected := c.checkSettleBytes(len(body))
+	if rejected != nil {
+		body = body[:wire.SettleFrameBodyBytes(1)] // the count of finished records is still valid
+	}
+	var few [4]wire.Settle
+	settles, done, err := wire.ParseSettles(few[:0], body)
+	if err != nil {
+		st.reader.reportMalformed(err)
+		st.outbox.reject(wire.CodeInvalidRequest, err.Error())
+		return errEndStream
+	}
+	if c.unpostedSettles != nil && c.unpostedSettles.recordCount >= maxSettleRecords {
+		st.outbox.flush() // limits the work of one task on a shard's loop
+	}
+	if c.unpostedSettles == nil {
+		c.unpostedSettles = &settleBatch{consumer: c}
+	}
+	st.pendingRequests.addRequest()
+	s := c.unpostedSettles
+	s.finishedRecords = done
+	s.startsDelivery = s.startsDelivery || len(settles) == 0
+	settles = s.controls.extract(settles)
+	if rejected == nil {
+		rejected = c.validateSettles(settles)
+	}
+	if rejected == nil {
+		rejected = s.admit(settles)
+	}
+	s.frameRejections = append(s.frameRejections, rejected)
+	if rejected == nil {
+		for i := range settles {
+			s.add(&settles[i], len(s.frameRejections)-1)
+		}
+	}
+	return nil
+}
+
+// validateSettles rejects a frame that has an invalid shard, range, delivery ID or delay.
+func (c *consumer) validateSettles(settles []wire.Settle) *rejection {
+	for i := range settles {
+		s := &settles[i]
+		switch {
+		case int(s.Shard) >= len(c.shards):
+			return invalidRequest("group %s: shard %d is out of range: the stream has %d shards",
+				c.group, s.Shard, len(c.shards))
+		case s.RecordCount == 0 || s.RecordCount > shard.MaxPollRecords:
+			return invalidRequest("group %s: a settle names %d records; it must name 1 to %d", c.group, s.RecordCount,
+				shard.MaxPollRecords)
+		case s.From > math.MaxUint64-record.Offset(s.RecordCount):
+			return invalidRequest("group %s: a settle of %d records from offset %d ends beyond the largest offset",
+				c.group, s.RecordCount, s.From)
+		case s.DeliveryID == 0:
+			return invalidRequest("group %s: the settle of offset %d has no delivery ID", c.group, s.From)
+		}
+		minDelay := time.Duration(0)
+		if s.Op == wire.SettleExtend {
+			minDelay = time.Millisecond
+		}
+		delay := durationFromMillis(uint64(s.DelayMillis))
+		if rejected := checkVisibilityDelay(c.shards[0], c.group, delay, minDelay); rejected != nil {
+			return rejected
+		}
+	}
+	return nil
+}
+
+// add appends a settle to the batch's part for its shard. frame is the index of the settle's frame
+// in the batch.
+func (s *settleBatch) add(m *wire.Settle, frame int) {
+	c, op, sh := s.consumer, settleOps[m.Op], s.consumer.shards[m.Shard]
+	part := func(o shard.GroupOp) *shardSettle {
+		p := &shardSettle{batch: s}
+		p.Shard = sh
+		p.GroupRequest = shard.GroupRequest{Op: o, Group: c.group, MemberID: c.memberID, ForwardToLeader: true}
+		s.shardSettles = append(s.shardSettles, p)
+		return p
+	}
+	to := m.From + record.Offset(m.RecordCount)
+	if op == shard.GroupDeadLetter {
+		p := part(op)
+		p.Offset, p.DeliveryID, p.frameIndexes = m.From, m.DeliveryID, []int{frame}
+		p.Resent = m.Resent
+		return
+	}
+	var p *shardSettle // only the shard's newest part may be extended, to preserve order
+	for i := len(s.shardSettles) - 1; i >= max(len(s.shardSettles)-len(c.shards), 0) && p == nil; i-- {
+		if s.shardSettles[i].Shard == sh {
+			p = s.shardSettles[i]
+		}
+	}
+	if p == nil || p.Op != shard.GroupSettle {
+		p = part(shard.GroupSettle)
+	}
+	p.frameIndexes = append(p.frameIndexes, frame)
+	p.Settlements = append(p.Settlements, shard.GroupSettlement{
+		Op: op, MemberID: c.memberID, DeliveryID: m.DeliveryID, From: m.From, To: to,
+		Delay: durationFromMillis(uint64(m.DelayMillis)), Resent: m.Resent,
+	})
+}
+
+// Run implements core.Task. It submits the batch's parts to their shards, on the connection's loop.
+func (s *settleBatch) Run(l *core.Loop) {
+	c := s.consumer
+	c.finishedRecords = min(max(c.finishedRecords, s.finishedRecords), c.deliveredRecords)
+	c.pendingSettles = append(c.pendingSettles, s)
+	s.pendingShardSettles = len(s.shardSettles)
+	for _, p := range s.shardSettles {
+		c.dispatcher().SubmitGroupDeferred(l, &p.GroupOperation, p)
+	}
+	c.applyControls(l, &s.controls)
+	if s.startsDelivery {
+		c.start(l)
+	}
+	c.claimNext(l)
+	c.respondToSettles()
+}
+
+// OnComplete implements service.Completer. It stores the error of each failed settlement as the
+// result of the frame that contained it.
+func (p *shardSettle) OnComplete(l *core.Loop) {
+	s := p.batch
+	for i, frame := range p.frameIndexes {
+		r := &p.GroupRequest
+		if r.Outcome == shard.Succeeded && p.Op == shard.GroupSettle {
+			r = p.Settlements[i].Rejected
+		}
+		if r == nil || r.Outcome == shard.Succeeded {
+			continue
+		}
+		// A stale claim means that the other records are settled, so any other failure replaces it.
+		if first := s.frameRejections[frame]; first == nil || first.code == wire.CodeStaleClaim {
+			s.frameRejections[frame] = groupRejection(p.Shard, r)
+		}
+	}
+	s.pendingShardSettles--
+	s.consumer.respondToSettles()
+	s.consumer.leaveIfIdle(l)
+}
+
+// respondToSettles encodes the responses for the completed batches at the head of the queue.
+// Consecutive successful frames share one response.
+func (c *consumer) respondToSettles() {
+	n := 0
+	out := &c.stream.writer
+	for ; n < len(c.pendingSettles) && c.pendingSettles[n].pendingShardSettles == 0; n++ {
+		c.pendingSettles[n].release()
+		settled := uint32(0)
+		flushSettled := func() {
+			if settled > 0 {
+				header := wire.ConsumerHeader{SettledFrames: settled}
+				out.encodedResponses = wire.AppendConsumerHeader(out.encodedResponses, header)
+				settled = 0
+			}
+		}
+		for _, rejected := range c.pendingSettles[n].frameRejections {
+			c.settleResponseCount++
+			if rejected == nil {
+				settled++
+				continue
+			}
+			flushSettled()
+			e := c.stream.toWireError(rejected)
+			e.RequestID, e.HasRequestID = c.settleResponseCount, true
+			out.encodedResponses = wire.AppendMessage(out.encodedResponses, e)
+		}
+		flushSettled()
+		out.reservation.responseCount += int32(len(c.pendingSettles[n].frameRejections)) - 1
+		c.stream.writer.onResponseQueued(0)
+	}
+	c.pendingSettles = append(c.pendingSettles[:0], c.pendingSettles[n:]...)
+}

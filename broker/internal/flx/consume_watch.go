@@ -1,0 +1,104 @@
+package flx
+
+import (
+	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
+	"felix/core"
+	"felix/netio/wire"
+	"felix/wal/record"
+)
+
+// This file attaches a consumer to its group, and reports seeks and deletions to it. A consumer
+// creates its group once, in every shard. All its later requests need the group to exist.
+
+// A consumerShardRequest is a consumer's request to create or watch its group on one shard. Its response is
+// handled on the connection's loop.
+type consumerShardRequest struct {
+	service.GroupOperation
+	consumer  *consumer
+	onSuccess func(*core.Loop) // not called if the consumer has stopped
+}
+
+func (r *consumerShardRequest) send(l *core.Loop) {
+	r.Group = r.consumer.group
+	r.ForwardToLeader = true
+	r.consumer.dispatcher().SubmitGroupDeferred(l, &r.GroupOperation, r)
+}
+
+// OnComplete implements service.Completer.
+func (r *consumerShardRequest) OnComplete(l *core.Loop) {
+	switch c := r.consumer; {
+	case c.stopped:
+	case r.Outcome != shard.Succeeded:
+		c.fail(groupRejection(r.Shard, &r.GroupRequest))
+	default:
+		r.onSuccess(l)
+	}
+}
+
+// cancel cancels the request if it is waiting at its shard.
+func (r *consumerShardRequest) cancel(l *core.Loop) {
+	r.consumer.dispatcher().CancelPoll(l, &r.GroupOperation)
+}
+
+// createGroup creates the group in every shard that does not have it, and then attaches c.
+func (c *consumer) createGroup(l *core.Loop) {
+	c.pendingGroupCreates = len(c.shards)
+	created := func(l *core.Loop) {
+		c.pendingGroupCreates--
+		if c.pendingGroupCreates == 0 {
+			c.sendGroupNotice(0, 0)
+			c.attachToGroup(l)
+		}
+	}
+	for _, sh := range c.shards {
+		r := &consumerShardRequest{consumer: c, onSuccess: created}
+		r.Shard = sh
+		r.Op = shard.GroupSeek
+		r.OnlyIfNewGroup = true
+		r.Start = record.Start{Kind: record.StartEarliest}
+		r.send(l)
+	}
+}
+
+// attachToGroup starts to wait for records and for changes to the group.
+func (c *consumer) attachToGroup(l *core.Loop) {
+	c.groupWatches = make([]*consumerShardRequest, len(c.shards))
+	for i, shard := range c.shards {
+		c.watchGroup(l, shard, 0)
+		c.shardWaits[i].submit(l, false)
+	}
+}
+
+// watchGroup asks the shard to report when the group is deleted or a seek revokes deliveries.
+// knownRevokedBelow is the last RevokedBelowSequence that the consumer has seen. The client is
+// notified of either event, and after a seek the watch is renewed.
+func (c *consumer) watchGroup(l *core.Loop, sh *shard.Shard, knownRevokedBelow uint64) {
+	r := &consumerShardRequest{consumer: c}
+	r.Shard = sh
+	r.GroupRequest = shard.GroupRequest{
+		Op: shard.GroupWatch, Wait: true, MustExist: true, RevokedBelowSequence: knownRevokedBelow,
+	}
+	r.onSuccess = func(l *core.Loop) {
+		if r.RevokedBelowSequence > knownRevokedBelow {
+			c.sendGroupNotice(sh.Index(), r.RevokedBelowSequence)
+		}
+		c.watchGroup(l, sh, r.RevokedBelowSequence)
+	}
+	c.groupWatches[sh.Index()] = r
+	r.send(l)
+}
+
+// sendGroupNotice notifies the client that the shard has revoked all deliveries whose sequence number is
+// less than revokedBelow. If both arguments are zero, the notice reports that the group has been
+// created.
+func (c *consumer) sendGroupNotice(shard uint32, revokedBelow uint64) {
+	out := &c.stream.writer
+	if out.closed || out.sendFailed {
+		return
+	}
+	notice := wire.ConsumerHeader{IsNotice: true, Shard: shard, RevokedBelowSequence: revokedBelow}
+	out.encodedResponses = wire.AppendConsumerHeader(out.encodedResponses, notice)
+	c.stream.conn.coreState.queueResponses(c.stream)
+	c.stream.conn.loop.WakeOffCore() // the responses of this pass may have been written already
+}

@@ -1,0 +1,394 @@
+package flx
+
+import (
+	"encoding/base64"
+	"math"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
+	"felix/broker/rbac"
+	"felix/core"
+	"felix/netio/wire"
+	"felix/wal/record"
+)
+
+// This file serves consumer group requests. A stream may have many of them in flight. Each is
+// executed on arrival and gets its response on completion, so it can overtake an earlier long poll.
+//
+//	stream's reader     authorizes, validates and routes
+//	connection's loop   arms the timer of a long poll, and submits the request
+//	shard's loop        executes the request
+//	connection's loop   encodes the response, which is written at the end of the pass
+//	a goroutine         for records above maxOnLoopPollBytes or only in the log: reads and encodes them,
+//	                    directly to the stream if no other response is queued
+//
+// A poll completes without records when it times out, when the broker drains, or when its client
+// disconnects. If the response cannot be written, the claimed records are returned to the group.
+
+// maxOnLoopPollBytes is the largest poll response that an event loop encodes itself.
+const maxOnLoopPollBytes = 8 << 10
+
+// A response that lists more than maxUnchargedDeadLetters dead letters reserves
+// deadLetterEntryBytes per entry from the server's response memory budget. The request is rejected
+// as overloaded if that budget is exhausted.
+const maxUnchargedDeadLetters, deadLetterEntryBytes = 256, len("18446744073709551615,")
+
+// A groupRequest is an in-flight request for a consumer group. It belongs to the goroutine or event
+// loop that is currently processing it.
+type groupRequest struct {
+	service.GroupOperation
+	stream          *clientStream
+	requestID       uint64
+	maxWait         time.Duration // how long a poll may wait for records
+	authorizedEpoch uint64        // session epoch in which the request was authorized
+	pollTimer       core.Timer    // cancels a poll after maxWait
+	rejection       *rejection
+
+	holdsShardWait bool // see conn.reserveShardWaits
+
+	incarnation         record.Incarnation // the stream's incarnation when the request was routed
+	deadLetterMustExist bool               // a discard fails if there is no such dead letter
+}
+
+// groupOps maps the message types of wire.GroupSettle and wire.GroupRequest to shard operations.
+var groupOps = map[string]shard.GroupOp{
+	wire.TypeGroupAck:         shard.GroupAck,
+	wire.TypeGroupNack:        shard.GroupNack,
+	wire.TypeGroupDeadLetter:  shard.GroupDeadLetter,
+	wire.TypeGroupDiscard:     shard.GroupDiscardDeadLetter,
+	wire.TypeGroupRedrive:     shard.GroupRedrive,
+	wire.TypeGroupDeadLetters: shard.GroupListDeadLetters,
+	wire.TypeGroupDescribe:    shard.GroupDescribe,
+	wire.TypeGroupDelete:      shard.GroupDelete,
+}
+
+// A groupHandler serves a stream's requests for consumer groups.
+type groupHandler struct {
+	stream *clientStream
+
+	waitingPolls map[*groupRequest]struct{} // polls that wait at their shards; owned by the connection's loop
+	consumer     atomic.Pointer[consumer]   // nil unless the stream consumes a group
+}
+
+// handle validates and routes a consumer group request, and queues it in the outbox.
+func (h *groupHandler) handle(m wire.Message) {
+	st := h.stream
+	req := &groupRequest{stream: st, requestID: st.request.id}
+	var g *wire.GroupScope
+	switch m := m.(type) {
+	case *wire.GroupPoll:
+		g, req.maxWait = &m.GroupScope, durationFromMillis(m.WaitMillis)
+		req.MaxRecords = int(min(m.MaxRecords, shard.MaxPollRecords))
+		req.Delay = durationFromMillis(m.VisibilityMillis)
+		if n := len(m.Consumer); m.HasConsumer && (n == 0 || n > wire.MaxNameBytes) {
+			req.rejection = invalidRequest("the consumer name has %d bytes; it must have 1 to %d, or be omitted",
+				n, wire.MaxNameBytes)
+		} else if m.HasConsumer {
+			req.MemberID, req.ReclaimLeases = shard.GroupMemberID(st.session.Principal, m.Consumer), m.Reclaim
+			req.ConnectionID = st.conn.clientID()
+		}
+	case *wire.GroupSettle:
+		g, req.Offset, req.Attempts = &m.GroupScope, m.Offset, m.Attempts
+		req.Delay = durationFromMillis(m.DelayMillis)
+		req.Op = groupOps[m.Type]
+		req.deadLetterMustExist = m.MustExist && st.features.Has(wire.FeatureExactResults)
+	case *wire.GroupExtend:
+		g, req.Op, req.Offset, req.Attempts = &m.GroupScope, shard.GroupExtend, m.Offset, m.Attempts
+		req.Delay = durationFromMillis(m.ExtendMillis)
+		if req.Delay == 0 {
+			req.rejection = invalidRequest("extend_ms is 0; it must be positive, or use group_nack to release the record")
+		}
+	case *wire.GroupSeek:
+		g, req.Op, req.Start, req.OnlyIfNewGroup = &m.GroupScope, shard.GroupSeek, m.Start, m.OnlyIfNewGroup
+	case *wire.GroupRequest:
+		g, req.Op = &m.GroupScope, groupOps[m.Type]
+	}
+	req.Group = g.Group
+	if req.rejection == nil {
+		req.rejection = req.route(g)
+	}
+	// Audit the request instead of its outcome, which is known only on a loop that must not take locks.
+	if req.rejection == nil && st.request.requiredPermissions.Actions == rbac.GroupManage {
+		st.session.Audit(catalog.AuditEvent{
+			Tenant: st.session.Tenant,
+			Action: "request_" + m.MessageType(),
+			Object: service.PermissionObject(req.Shard.Stream(), req.Group).String(),
+			After:  wire.AppendMessage(nil, m)[wire.HeaderBytes:],
+		})
+	}
+	st.pendingRequests.addRequest()
+	st.outbox.enqueue(req)
+}
+
+// route validates and authorizes the request, and sets req.Shard. It returns nil on success.
+func (req *groupRequest) route(g *wire.GroupScope) *rejection {
+	st := req.stream
+	if st.draining.Load() {
+		return errDraining
+	}
+	if err := record.CheckName("group", g.Group); err != nil {
+		return invalidRequest("%v", err)
+	}
+	to := newRouteTarget(g.Scope, nil, false, g.Shard, true)
+	sh, rejected := st.router.route(&st.request.requiredPermissions, service.GroupSubresource(g.Group), to)
+	if rejected == nil && !sh.Stream().Config.Durable {
+		rejected = nonDurableGroupRejection(g.Stream)
+	}
+	// the shard caps an extension and reports the result
+	if rejected == nil && req.Op != shard.GroupExtend {
+		rejected = checkVisibilityDelay(sh, g.Group, req.Delay, 0)
+	}
+	if rejected == nil {
+		rejected = st.router.requireLeader(sh)
+	}
+	if rejected == nil && req.maxWait > 0 {
+		rejected = st.conn.reserveShardWaits(1)
+		req.holdsShardWait = rejected == nil
+	}
+	if rejected == nil {
+		req.Shard = sh
+		req.maxWait = min(req.maxWait, sh.GroupLimits().MaxWait)
+		req.Wait = req.maxWait > 0
+		req.authorizedEpoch = st.session.LastAuthorizedEpoch()
+		req.incarnation = sh.Stream().Incarnation()
+	}
+	return rejected
+}
+
+func nonDurableGroupRejection(stream string) *rejection {
+	return invalidRequest("consumer groups require a durable stream, but stream %s is in memory; "+
+		"create a durable stream, or subscribe", stream)
+}
+
+// durationFromMillis converts milliseconds to a Duration, and saturates instead of overflowing.
+func durationFromMillis(n uint64) time.Duration {
+	return time.Duration(min(n, math.MaxInt64/uint64(time.Millisecond))) * time.Millisecond
+}
+
+// clientID returns a number that identifies the connection's client. All TCP connections of one
+// client have the same number.
+func (c *conn) clientID() uint64 {
+	if secret := c.transport.ClientSecret(); secret != "" {
+		return record.KeyHash([]byte(secret))
+	}
+	return c.id
+}
+
+// Run implements core.Task. It submits the request, on the connection's loop.
+func (req *groupRequest) Run(l *core.Loop) {
+	st := req.stream
+	if req.rejection != nil {
+		req.OnComplete(l)
+		return
+	}
+	if req.Wait {
+		if st.groupHandler.waitingPolls == nil {
+			st.groupHandler.waitingPolls = make(map[*groupRequest]struct{})
+		}
+		st.groupHandler.waitingPolls[req] = struct{}{}
+		l.Arm(&req.pollTimer, req.maxWait, req.cancelPoll)
+		// The stream may have drained or lost the permission before the poll was registered.
+		req.Wait = !st.draining.Load() && req.authorizedEpoch == st.session.PermissionEpoch()
+	}
+	st.conn.coreState.dispatcher.SubmitGroup(l, &req.GroupOperation, req)
+}
+
+// cancelPoll makes a waiting poll complete.
+func (req *groupRequest) cancelPoll(l *core.Loop) {
+	req.stream.conn.coreState.dispatcher.CancelPoll(l, &req.GroupOperation)
+}
+
+// cancelPolls makes all waiting polls of the stream complete.
+func (h *groupHandler) cancelPolls(l *core.Loop) {
+	for poll := range h.waitingPolls {
+		poll.cancelPoll(l)
+	}
+}
+
+// OnTimeout implements service.Handler.
+func (req *groupRequest) OnTimeout(_ *core.Loop, err error) {
+	req.stream.writer.respondTimeout(req.requestID, true, false, err)
+}
+
+// OnComplete implements service.Handler. It queues the response for the next write.
+func (req *groupRequest) OnComplete(l *core.Loop) {
+	st := req.stream
+	l.Disarm(&req.pollTimer)
+	delete(st.groupHandler.waitingPolls, req)
+	if req.holdsShardWait {
+		st.conn.releaseShardWaits(1)
+	}
+	if req.TimedOut() {
+		return
+	}
+	out := &st.writer
+	reservedBytes := int64(0)
+	if len(req.DeadLetters) > maxUnchargedDeadLetters {
+		reservedBytes = int64(len(req.DeadLetters) * deadLetterEntryBytes)
+		if !st.conn.server.responseBudget.TryReserve(reservedBytes) {
+			reservedBytes = 0
+			req.rejection = rejectf(wire.CodeOverloaded,
+				"group %s: not enough memory to list %d dead letters; try again", req.Group, len(req.DeadLetters))
+		}
+	}
+	switch {
+	case len(req.Claims) == 0 || req.Outcome != shard.Succeeded:
+		req.Release()
+		out.encodedResponses = wire.AppendMessage(out.encodedResponses, req.buildResponse())
+	case out.closed || out.sendFailed:
+		req.ReturnClaims(l)
+	case !req.canEncodeOnLoop():
+		st.conn.goroutines.Go(req.fetchRecords) // safe: the reader does not exit before this response
+		return
+	default:
+		out.encodedResponses = wire.AppendMessage(out.encodedResponses, req.buildPollResponse(req.RecordsInMemory(nil)))
+		req.Release()
+	}
+	st.writer.onResponseQueued(reservedBytes)
+}
+
+// buildResponse returns the response message for a request that returns no records.
+func (req *groupRequest) buildResponse() wire.Message {
+	if req.deadLetterMustExist && req.Outcome == shard.Succeeded && !req.Applied {
+		req.Outcome = shard.DeadLetterNotFound
+	}
+	// the next poll gets the redirect
+	moved := req.Op == shard.GroupPoll && req.Outcome == shard.NotLeader
+	if req.rejection == nil && req.Outcome != shard.Succeeded && !moved {
+		req.rejection = groupRejection(req.Shard, &req.GroupRequest)
+	}
+	if req.rejection != nil {
+		return req.stream.rejectionMessage(req.rejection, req.requestID)
+	}
+	switch req.Op {
+	case shard.GroupPoll:
+		return &wire.GroupRecords{RequestID: req.requestID}
+	case shard.GroupExtend:
+		return &wire.GroupExtended{VisibleMillis: uint64(req.GrantedDelay.Milliseconds()), RequestID: req.requestID}
+	case shard.GroupSeek:
+		position := &wire.GroupPosition{Offset: req.Position, Moved: req.Applied, RequestID: req.requestID}
+		if req.stream.features.Has(wire.FeaturePushConsumers) {
+			position.RevokedBelowSequence = req.RevokedBelowSequence
+		}
+		return position
+	case shard.GroupDelete:
+		return &wire.GroupDeleted{Existed: req.Applied, RequestID: req.requestID}
+	case shard.GroupListDeadLetters:
+		list := &wire.GroupDeadLetterList{Offsets: make([]record.Offset, len(req.DeadLetters)), RequestID: req.requestID}
+		for i, letter := range req.DeadLetters {
+			list.Offsets[i] = letter.Offset
+		}
+		if req.stream.features.Has(wire.FeatureIncarnations) {
+			list.Incarnation = req.incarnation
+		}
+		return list
+	case shard.GroupDescribe:
+		i := &req.Info
+		return &wire.GroupInfo{
+			Committed: i.Position, HasCommitted: i.Exists, Tail: i.Tail, InFlight: i.InFlight,
+			AwaitingRedelivery: i.AwaitingRedelivery, DeadLetters: i.DeadLetters, RequestID: req.requestID,
+		}
+	}
+	return &wire.CacheOK{RequestID: req.requestID}
+}
+
+// buildPollResponse returns the response to a poll that has claimed records. The response refers to
+// the records' payloads, which are valid until req.Release.
+func (req *groupRequest) buildPollResponse(records []shard.GroupRecord) *wire.GroupRecords {
+	features := req.stream.features
+	response := &wire.GroupRecords{Records: make([]wire.GroupRecord, len(records)), RequestID: req.requestID}
+	for i := range records {
+		r, to := &records[i], &response.Records[i]
+		to.Offset, to.Attempts = r.Offset, uint32(r.Attempts)
+		_, _, to.Payload = r.Split()
+		if features.Has(wire.FeatureGroupSkipped) {
+			to.SkippedBefore = r.LostBefore
+		}
+		if features.Has(wire.FeatureGroupPublisher) {
+			to.Publisher = r.Publisher
+		}
+		if features.Has(wire.FeatureRecordTimestamps) {
+			to.TimestampMicros = uint64(max(r.AppendMicros, 0))
+		}
+	}
+	return response
+}
+
+// canEncodeOnLoop reports whether the claimed records are in memory and small enough to encode on the event
+// loop.
+func (req *groupRequest) canEncodeOnLoop() bool {
+	bytes := req.MemoryBytes
+	for _, run := range req.Claims {
+		bytes += int(run.To-run.From) * recordOverheadBytes
+	}
+	return !req.NeedsDiskRead && bytes <= min(maxOnLoopPollBytes, req.stream.conn.server.limits.Load().FrameBytes/2)
+}
+
+// fetchRecords reads and encodes the response to a poll whose records are large or only in the log.
+// It runs on a goroutine of its own.
+func (req *groupRequest) fetchRecords() {
+	st, server := req.stream, req.stream.conn.server
+	reservedBytes, maxFrameBytes := int64(0), server.limits.Load().FrameBytes
+	if req.NeedsDiskRead {
+		reservedBytes = server.beginRecordFetch(st.send.Context(), pageBuildBytes/2)
+	}
+	records, err := req.RecordsOffCore(nil, min(shard.MaxReadBytes, maxFrameBytes/4*3), recordOverheadBytes)
+	size := int64(0) // size of the records as JSON
+	for i := range records {
+		size += int64(base64.StdEncoding.EncodedLen(len(records[i].Payload)) + recordOverheadBytes)
+	}
+	if req.NeedsDiskRead {
+		server.endRecordFetch(reservedBytes, 2*size) // the records and their encoding
+		reservedBytes = 2 * size
+	}
+	if st.features.Has(wire.FeatureExtendedResponses) {
+		maxFrameBytes = wire.MaxStreamRecordsBytes
+	}
+	records = slices.DeleteFunc(records, func(r shard.GroupRecord) bool {
+		tooLarge := base64.StdEncoding.EncodedLen(len(r.Payload))+recordOverheadBytes > maxFrameBytes
+		if tooLarge {
+			req.RejectOversizedOffCore(&r)
+		}
+		return tooLarge
+	})
+	response := req.buildPollResponse(records)
+	if err == nil && st.writer.tryAcquireSendStream() {
+		timeout := time.AfterFunc(pageWriteTimeout, st.send.CancelWrite)
+		err = wire.WriteGroupRecords(chargingWriter{st}, response)
+		timeout.Stop()
+		if err != nil {
+			req.ReturnClaimsOffCore()
+		}
+		req.Release()
+		server.responseBudget.Release(reservedBytes)
+		st.writer.releaseSendStream(err)
+		return
+	}
+	message := wire.Message(response)
+	if err != nil {
+		req.rejection = logReadRejection(err)
+		message = req.buildResponse()
+	}
+	if !req.NeedsDiskRead { // until now the records used only the shard's memory
+		reservedBytes = server.beginRecordFetch(st.send.Context(), size)
+	}
+	frame := wire.AppendMessage(nil, message)
+	req.Release()
+	if req.NeedsDiskRead {
+		server.responseBudget.ForceReserve(int64(len(frame)))
+		server.responseBudget.Release(reservedBytes)
+	} else {
+		server.endRecordFetch(reservedBytes, int64(len(frame)))
+	}
+	_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
+		if st.writer.closed || st.writer.sendFailed {
+			req.ReturnClaims(l)
+		}
+		st.writer.encodedResponses = append(st.writer.encodedResponses, frame...)
+		st.writer.onResponseQueued(int64(len(frame)))
+	}))
+}

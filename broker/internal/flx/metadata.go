@@ -1,0 +1,83 @@
+package flx
+
+import (
+	"time"
+
+	"felix/broker/internal/shard"
+	"felix/netio/wire"
+)
+
+// A metadataHandler serves requests that create, delete or describe streams, shards and
+// subscriptions. It runs on the stream's reader goroutine.
+type metadataHandler struct {
+	stream *clientStream
+}
+
+// createStream serves a stream_create request.
+func (h *metadataHandler) createStream(m *wire.StreamCreate) error {
+	st := h.stream
+	return st.outbox.replyStatus(st.session.CreateStream(&st.request.requiredPermissions, shard.StreamConfig{
+		Tenant: m.TenantID, Namespace: m.Namespace, Name: m.Stream, Shards: m.Shards, Durable: !m.InMemory,
+		// A value above the range of int64 becomes negative here, and the catalog rejects it.
+		Retention: shard.Retention{MaxAge: time.Duration(m.MaxAgeNanos), MaxSizeBytes: int64(m.MaxBytes)},
+	}))
+}
+
+// deleteStream serves a stream_delete request.
+func (h *metadataHandler) deleteStream(m *wire.StreamDelete) error {
+	st := h.stream
+	return st.outbox.replyStatus(st.session.DeleteStream(&st.request.requiredPermissions, m.TenantID, m.Namespace, m.Stream))
+}
+
+func (h *metadataHandler) handleStreamShards(m *wire.StreamShards) error {
+	st := h.stream
+	view := &wire.StreamShardsView{RequestID: m.RequestID}
+	s, rejected := st.router.resolve(&st.request.requiredPermissions, nil,
+		[]byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
+	switch {
+	case rejected == nil:
+		view.Shards, view.Routing = uint32(len(s.Shards)), s.Config.Routing
+	case rejected.isAccessDenied():
+		return st.outbox.reject(rejected.code, rejected.message)
+	case st.features.Has(wire.FeatureExtendedResponses):
+		view.Rejection = *st.toWireError(rejected)
+	}
+	return st.outbox.reply(view) // 0 shards means that the stream was not found
+}
+
+func (h *metadataHandler) handleCacheShards(m *wire.CacheShards) error {
+	st := h.stream
+	view := &wire.CacheShardsView{RequestID: m.RequestID}
+	s, rejected := st.router.resolve(&st.request.requiredPermissions, nil,
+		[]byte(m.TenantID), []byte(m.Namespace), []byte(m.Cache))
+	switch {
+	case rejected == nil:
+		view.Shards = uint32(len(s.Shards))
+	case rejected.isAccessDenied():
+		return st.outbox.reject(rejected.code, rejected.message)
+	}
+	return st.outbox.reply(view)
+}
+
+// handleShardOwners serves a shard_owners request. A standalone broker presents each core as a broker, so
+// that cluster-aware clients connect to the port of the core that owns the shard. In a cluster, the
+// owner is on the node that leads the shard's lane.
+func (h *metadataHandler) handleShardOwners(m *wire.ShardOwners) error {
+	st := h.stream
+	view := &wire.ShardOwnersView{RequestID: m.RequestID}
+	need := requestRequirements[wire.TypeStreamShards]
+	if m.Kind == wire.ShardKindCache {
+		need = requestRequirements[wire.TypeCacheShards]
+	}
+	s, rejected := st.router.resolve(&need, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Name))
+	switch {
+	case rejected == nil:
+		view.Owners = make([]wire.ShardOwner, len(s.Shards))
+		for i, shard := range s.Shards {
+			view.Owners[i] = st.conn.server.ownerOf(shard)
+		}
+	case rejected.isAccessDenied():
+		return st.outbox.reject(rejected.code, rejected.message)
+	}
+	return st.outbox.reply(view)
+}

@@ -1,0 +1,190 @@
+package flx
+
+import (
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"math"
+	"strings"
+	"time"
+
+	"felix/broker/internal/shard"
+	"felix/fanout"
+	"felix/netio/wire"
+	"felix/wal"
+)
+
+// This file serves stream_read and offset_for_time. They wait for the disk on the stream's reader
+// goroutine, never on an event loop.
+
+const (
+	// responseBudgetBytes limits the total memory of pages and other large responses, from the read
+	// until the response is written. At the limit, requests wait in order.
+	responseBudgetBytes = 64 << 20
+	// pageBuildBytes is the memory reserved while a stream_read response is built, regardless of
+	// the requested size. The data is in memory nearly four times: as read from the log, as
+	// records, and as base64 in JSON. A response may also consist of a single record that exceeds
+	// the requested size.
+	pageBuildBytes = 4 * shard.MaxReadBytes
+	// recordOverheadBytes is an upper limit on the JSON size of a record without its payload,
+	// attributes and publisher.
+	recordOverheadBytes = 128
+	// maxJSONBytesPerByte is the longest JSON escape sequence for one byte of text.
+	maxJSONBytesPerByte = 6
+	// pageWriteTimeout is how long a client has to read a page before its stream is reset.
+	pageWriteTimeout = 10 * time.Second
+)
+
+// A readHandler serves reads of a shard's log. It blocks the stream's reader goroutine while it reads.
+type readHandler struct {
+	stream *clientStream
+}
+
+// handleRead serves a stream_read request with a page of committed records.
+func (h *readHandler) handleRead(m *wire.StreamRead) error {
+	st := h.stream
+	if rejected := st.outbox.requireDedicatedStream("stream_read"); rejected != nil {
+		return st.outbox.rejectWith(rejected)
+	}
+	sh, rejected := h.routeRead("stream_read", m.Scope, m.Shard)
+	if rejected != nil {
+		return st.outbox.rejectWith(rejected)
+	}
+	response := &wire.StreamRecords{NextOffset: m.From, RequestID: m.RequestID}
+	if st.features.Has(wire.FeatureIncarnations) {
+		response.Incarnation = sh.Stream().Incarnation()
+	}
+	if m.HasEnd && m.End <= m.From {
+		return st.outbox.reply(response)
+	}
+	server := st.conn.server
+	limits := server.limits.Load()
+	maxRecords, maxBytes := limits.ReadRecords, min(shard.MaxReadBytes, limits.FrameBytes)
+	if m.MaxRecords > 0 {
+		maxRecords = int(min(uint64(maxRecords), m.MaxRecords))
+	}
+	if m.MaxBytes > 0 {
+		maxBytes = int(min(uint64(maxBytes), m.MaxBytes))
+	}
+	reservedBytes := int64(pageBuildBytes)
+	if err := server.responseBudget.Reserve(st.conn.transport.Context(), reservedBytes); err != nil {
+		return err
+	}
+	defer func() { server.responseBudget.Release(reservedBytes) }()
+	page, next, err := sh.ReadOffCore(m.From, m.End, maxRecords, maxBytes)
+	if err != nil || sh.Stream().Deleted() {
+		return h.replyFailure(sh, err)
+	}
+	if !st.features.Has(wire.FeatureRecordKey) {
+		for i := range page {
+			page[i].Key = nil
+		}
+	}
+	n, ok := countRecordsThatFit(page, server.limits.Load().FrameBytes)
+	if !ok && st.features.Has(wire.FeatureExtendedResponses) {
+		n, ok = 1, true
+	}
+	if !ok {
+		return st.outbox.reject(wire.CodeInvalidRequest,
+			fmt.Sprintf("the record at offset %d has %d bytes, which in JSON exceed a frame of %d; "+
+				"subscribe at that offset to read it",
+				page[0].Offset, len(page[0].Payload), server.limits.Load().FrameBytes))
+	}
+	if n < len(page) {
+		next = page[n].Offset
+	}
+	response.NextOffset = next
+	response.Records = make([]wire.StreamRecord, n)
+	for i, r := range page[:n] {
+		key, headers, payload := r.Split()
+		if !st.features.Has(wire.FeatureRecordAttributes) {
+			key, headers = nil, nil
+		}
+		if key == nil {
+			key = r.Key
+		}
+		response.Records[i] = wire.StreamRecord{
+			Offset: r.Offset, Payload: payload, Publisher: r.Publisher, TimestampMicros: uint64(max(r.AppendMicros, 0)),
+			Key: key, HasKey: key != nil, Headers: headers,
+		}
+	}
+	frame := wire.AppendMessage(nil, response)
+	if spare := reservedBytes - int64(len(frame)); spare > 0 {
+		reservedBytes -= spare
+		server.responseBudget.Release(spare) // only the frame stays in memory during the write
+	}
+	return st.outbox.writeLargeResponse(frame)
+}
+
+// countRecordsThatFit returns how many records of page fit into one JSON frame. ok is false if even the first
+// record is too large.
+func countRecordsThatFit(page []shard.Record, frameBytes int) (n int, ok bool) {
+	size := recordOverheadBytes // for the enclosing message
+	for i, r := range page {
+		size += base64.StdEncoding.EncodedLen(len(r.Payload)+len(r.Key)) +
+			maxJSONBytesPerByte*len(r.Publisher) + recordOverheadBytes
+		// Each record repeats the key of its batch, which was read once.
+		if size > frameBytes || i > 0 && size > pageBuildBytes/2 {
+			return i, i > 0
+		}
+	}
+	return len(page), true
+}
+
+// handleOffsetForTime serves an offset_for_time request, which looks up an offset by append time.
+func (h *readHandler) handleOffsetForTime(m *wire.OffsetForTime) error {
+	shard, rejected := h.routeRead("offset_for_time", m.Scope, m.Shard)
+	if rejected != nil {
+		return h.stream.outbox.rejectWith(rejected)
+	}
+	offset, ok, err := shard.OffsetForTimeOffCore(int64(min(m.AtMicros, math.MaxInt64)))
+	if err != nil || shard.Stream().Deleted() {
+		return h.replyFailure(shard, err)
+	}
+	return h.stream.outbox.reply(&wire.OffsetValue{Offset: offset, HasOffset: ok, RequestID: m.RequestID})
+}
+
+// routeRead authorizes a read and returns its shard, which must be durable and led by this broker.
+func (h *readHandler) routeRead(request string, s wire.Scope, shardID uint32) (*shard.Shard, *rejection) {
+	st := h.stream
+	found, rejected := st.router.route(&st.request.requiredPermissions, nil, newRouteTarget(s, nil, false, shardID, true))
+	if rejected == nil && !found.Stream().Config.Durable {
+		rejected = rejectf(wire.CodeInvalidRequest, "%s requires a durable stream, but stream %s is in memory; "+
+			"subscribe from the earliest record or from an offset", request, s.Stream)
+	}
+	if rejected != nil {
+		return nil, rejected
+	}
+	// Confirm the leadership first, because only the current leader knows where the log ends.
+	if _, clustered := found.Route(); clustered && found.ServedLocally() {
+		if _, err := found.EndOffCore(st.conn.transport.Context()); err != nil {
+			return nil, shardRejection(shard.NoLeader, found)
+		}
+	}
+	return found, st.router.requireLeader(found)
+}
+
+// replyFailure responds to a read that failed with err, or whose stream was deleted.
+func (h *readHandler) replyFailure(shard *shard.Shard, err error) error {
+	st := h.stream
+	if s := shard.Stream(); s.Deleted() {
+		return st.outbox.rejectWith(notFoundRejection("stream", s.Config.Tenant, s.Config.Namespace, s.Config.Name))
+	}
+	var cursor *fanout.CursorError
+	if errors.As(err, &cursor) {
+		return st.outbox.reply(&wire.SubscribeCursorError{Reason: cursor.Reason, RequestedOffset: cursor.Requested,
+			AvailableOffset: cursor.Available})
+	}
+	return st.outbox.rejectWith(logReadRejection(err))
+}
+
+// logReadRejection converts an error from reading the log. Corruption is fatal, and other errors
+// may be retried.
+func logReadRejection(err error) *rejection {
+	r := &rejection{code: wire.CodeStorage, retryOverride: wire.RetryRetry,
+		message: "the log cannot be read: " + strings.TrimPrefix(err.Error(), "wal: ")}
+	if errors.As(err, new(*wal.CorruptionError)) {
+		r.retryOverride = wire.RetryFatal
+	}
+	return r
+}

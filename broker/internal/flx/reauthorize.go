@@ -1,0 +1,128 @@
+package flx
+
+import (
+	"time"
+
+	"felix/broker/internal/service"
+	"felix/broker/rbac"
+	"felix/core"
+	"felix/netio/wire"
+)
+
+// Package service authorizes each request; requestRequirements lists the permissions that it needs.
+// This file ends the operations that outlive their request once the client has lost the permission
+// for them: streams, subscriptions, watches, polls, consumers and responders.
+
+// reauthorizeInterval is the time between permission checks of long-running operations.
+const reauthorizeInterval = 500 * time.Millisecond
+
+// reauthorizeLoop periodically ends the operations whose client has lost the permission for them.
+// It returns when the server closes.
+func (s *Server) reauthorizeLoop() {
+	ticker := time.NewTicker(reauthorizeInterval)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ticker.C:
+		case <-s.ctx.Done():
+			return
+		}
+		for _, c := range s.connections() {
+			for _, st := range c.streamsToReauthorize() {
+				st.reauthorizer.checkStream()
+			}
+		}
+		s.subscribers.list(func(sub *subscription) bool {
+			sub.reauthorize()
+			return false
+		})
+	}
+}
+
+// streamsToReauthorize returns the streams whose permissions may have changed since their last
+// check.
+func (c *conn) streamsToReauthorize() (list []*clientStream) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for st := range c.streams {
+		if !st.authenticated.Load() {
+			continue
+		}
+		epoch, r, g := st.session.PermissionEpoch(), st.callHandler.responder.Load(), st.groupHandler.consumer.Load()
+		if st.reauthorizer.checkedPermissionEpoch != epoch || r != nil && r.authorizedEpoch != epoch ||
+			g != nil && g.authorizedEpoch != epoch {
+			list = append(list, st)
+		}
+	}
+	return list
+}
+
+// A reauthorizer checks a stream's long-running operations again after the client's permissions
+// have changed. It runs on the goroutine of Server.reauthorizeLoop.
+type reauthorizer struct {
+	stream *clientStream
+
+	checkedPermissionEpoch uint64 // session epoch for which the stream was last checked
+}
+
+// checkStream aborts the stream if its session is revoked. Otherwise it ends the stream's
+// responder, consumer and polls if they are no longer permitted.
+func (z *reauthorizer) checkStream() {
+	st := z.stream
+	grants, epoch, err := st.session.Grants()
+	if err != nil {
+		if err != service.ErrSessionExpired {
+			st.abort(rejectionFor(err))
+		}
+		return
+	}
+	z.checkedPermissionEpoch = epoch
+	if r := st.callHandler.responder.Load(); r != nil {
+		object := service.PermissionObject(r.shard.Stream())
+		if cause := z.checkOperation(&r.authorizedEpoch, "serve", object); cause != nil {
+			r.postToPoolLoop(func(l *core.Loop) { r.leavePool(l, cause) })
+		}
+	}
+	if c := st.groupHandler.consumer.Load(); c != nil {
+		object := service.PermissionObject(c.shards[0].Stream(), c.group)
+		if cause := z.checkOperation(&c.authorizedEpoch, wire.TypeGroupConsume, object); cause != nil {
+			_ = st.conn.loop.PostOffCore(core.Func(func(*core.Loop) { c.fail(cause) }))
+		}
+	}
+	if st.pendingRequests.count.Load() > 0 {
+		_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
+			for poll := range st.groupHandler.waitingPolls {
+				object := service.PermissionObject(poll.Shard.Stream(), poll.Group)
+				if grants.Authorize(requestRequirements[wire.TypeGroupPoll], object) != nil {
+					poll.cancelPoll(l) // the client's next poll is rejected
+				}
+			}
+		}))
+	}
+}
+
+// reauthorize ends the subscription if its client has lost the permission to read it.
+func (sub *subscription) reauthorize() {
+	stop, st := sub.cancel.Load(), sub.clientStream
+	if stop == nil || sub.authorizedEpoch == st.session.PermissionEpoch() {
+		return // a subscription that has not started is checked in a later round
+	}
+	request, object := wire.TypeSubscribe, service.PermissionObject(sub.shard.Stream())
+	if w := sub.watch; w != nil {
+		request, object = wire.TypeCacheWatch, service.KeySubresource(w.Key, w.IsPrefix)(object)
+	}
+	if cause := st.reauthorizer.checkOperation(&sub.authorizedEpoch, request, object); cause != nil {
+		(*stop)(cause)
+	}
+}
+
+// checkOperation checks the permission of a running operation again, and returns a rejection if it
+// is no longer permitted. It stores the permission epoch of the check in *authorizedEpoch. If the
+// session has expired, it closes the connection instead, so that the client reconnects.
+func (z *reauthorizer) checkOperation(authorizedEpoch *uint64, request string, object rbac.Object) *rejection {
+	epoch, err := z.stream.session.Reauthorize(requestRequirements[request], object)
+	if epoch != 0 {
+		*authorizedEpoch = epoch
+	}
+	return rejectionFor(err)
+}

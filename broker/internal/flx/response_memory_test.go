@@ -1,0 +1,64 @@
+package flx
+
+import (
+	"testing"
+
+	"felix/broker/internal/shard"
+	"felix/netio/wire"
+)
+
+func TestConnectionWithUnreadWatchesIsClosedAtTheMemoryBudget(t *testing.T) {
+	const valueBytes, watches = 1 << 20, 48
+	f := startServer(t, fixtureOptions{log: true, change: func(c *testConfig) { c.Memory.BudgetBytes = 32 << 20 }})
+	f.createCache()
+	writer := f.connect().openAuthenticated()
+	writer.send(&wire.CachePut{CacheKey: cacheKey("k"), Value: make([]byte, valueBytes)})
+	writer.readMessage()
+
+	p := f.connect()
+	k := p.openAuthenticated()
+	watch := &wire.CacheWatch{Key: "k", HasKey: true, Retained: true}
+	watch.TenantID, watch.Namespace, watch.Cache = "t1", "default", "c"
+	var requests []byte
+	for range watches {
+		requests = wire.AppendMessage(requests, watch)
+	}
+	k.writeRaw(requests)
+	waitFor(t, "a connection to be closed", func() bool { return f.server.memory.Stats().ConnectionsClosed > 0 })
+	p.awaitEnd()
+	waitFor(t, "the memory to be released", func() bool { return f.server.memory.Stats().Frames == 0 })
+
+	writer.send(&wire.CachePut{CacheKey: cacheKey("k")})
+	if m, ok := writer.readMessage().(*wire.OK); !ok {
+		t.Errorf("the other connection got %#v", m)
+	}
+}
+
+func TestLongDeadLetterListNeedsMemory(t *testing.T) {
+	f, p := startGroups(t, fixtureOptions{})
+	const letters = maxUnchargedDeadLetters + 1
+	p.publish(make([]string, letters)...)
+	sh := f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("updates")).Shards[0]
+	poll := &shard.GroupRequest{Op: shard.GroupPoll, Group: "g", MaxRecords: letters}
+	err := shard.DoGroupsOffCore(t.Context(), []*shard.Shard{sh}, []*shard.GroupRequest{poll})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer poll.Release()
+	for _, r := range poll.RecordsInMemory(nil) {
+		poll.RejectOversizedOffCore(&r)
+	}
+	waitFor(t, "the dead letters", func() bool { return p.info().DeadLetters == letters })
+
+	k := p.openAuthenticated()
+	list := &wire.GroupRequest{Type: wire.TypeGroupDeadLetters, GroupScope: groupScope()}
+	f.server.responseBudget.ForceReserve(responseBudgetBytes)
+	k.send(list)
+	k.mustReject(wire.CodeOverloaded, "dead letters")
+	f.server.responseBudget.Release(responseBudgetBytes)
+	k.send(list)
+	if m, ok := k.readMessage().(*wire.GroupDeadLetterList); !ok || len(m.Offsets) != letters {
+		t.Fatalf("got %T, want %d offsets", m, letters)
+	}
+	waitFor(t, "the memory to be released", func() bool { return f.server.responseBudget.Held() == 0 })
+}

@@ -1,0 +1,141 @@
+package flx
+
+import (
+	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
+	"felix/broker/rbac"
+	"felix/netio/wire"
+	"felix/wal/record"
+)
+
+// A shardRouter selects the shard that a request is for, and detects clients that route by an
+// outdated shard count. It belongs to the stream's reader goroutine.
+type shardRouter struct {
+	stream *clientStream
+
+	layouts    map[string]shardLayout // from publish_width messages, by scopeKey
+	lastStream *shard.Stream          // the stream of the previous request
+	lastLayout shardLayout            // the entry of layouts for lastStream
+}
+
+// maxShardLayouts limits the layouts that a client stream remembers. At the limit all are
+// forgotten, and keyed batches are routed without a check for a stale shard count.
+const maxShardLayouts = 1024
+
+// A shardLayout is the shard count and routing function that a client assumes for a stream. FLX1
+// calls it the width.
+type shardLayout struct {
+	shardCount uint32
+	routing    record.Routing
+}
+
+// A routeTarget holds the fields of a request that select its shard.
+type routeTarget struct {
+	tenant, namespace, stream []byte
+	key                       []byte
+	hasKey                    bool // distinguishes an empty key from no key
+	shard                     uint32
+	hasShard                  bool
+	layout                    shardLayout        // the layout by which the client chose shard; zero if unknown
+	incarnation               record.Incarnation // expected by the client; zero accepts any
+}
+
+func newRouteTarget(s wire.Scope, key []byte, hasKey bool, shard uint32, hasShard bool) routeTarget {
+	return routeTarget{
+		tenant: []byte(s.TenantID), namespace: []byte(s.Namespace), stream: []byte(s.Stream),
+		key: key, hasKey: hasKey, shard: shard, hasShard: hasShard, incarnation: s.Incarnation,
+	}
+}
+
+// checkIncarnation rejects a request whose offsets belong to another incarnation of s.
+func checkIncarnation(s *shard.Stream, expected record.Incarnation) *rejection {
+	if expected == 0 || expected == s.Incarnation() {
+		return nil
+	}
+	r := rejectf(wire.CodeInvalidRequest, "stream %s is incarnation %d, not %d: it was recreated, "+
+		"restored or emptied by a restart; discard saved offsets and start again from the earliest "+
+		"or latest record", s.Config.Name, s.Incarnation(), expected)
+	r.reason = wire.ReasonIncarnationMismatch
+	return r
+}
+
+func shardOutOfRangeRejection(s *shard.Stream, shard uint32) *rejection {
+	return rejectf(wire.CodeInvalidRequest, "shard %d is out of range: stream %s has %d shards", shard, s.Config.Name,
+		len(s.Shards))
+}
+
+// scopeKey joins three names into a map key. The separator is NUL, which valid names cannot
+// contain.
+func scopeKey[S ~string | ~[]byte](tenant, namespace, name S) string {
+	return string(tenant) + "\x00" + string(namespace) + "\x00" + string(name)
+}
+
+// resolve looks up a stream or cache by name and checks that the session has the required
+// permission. It wraps service.Session.Resolve and converts the error to a rejection.
+func (sr *shardRouter) resolve(
+	need *rbac.Requirement, subresource service.Subresource, tenant, namespace, name []byte,
+) (*shard.Stream, *rejection) {
+	found, err := sr.stream.session.Resolve(need, subresource, tenant, namespace, name)
+	return found, rejectionFor(err)
+}
+
+// requireLeader returns a rejection unless this broker leads the shard. It is used for requests
+// that cannot be forwarded to the leader.
+func (sr *shardRouter) requireLeader(sh *shard.Shard) *rejection {
+	return rejectionFor(service.RequireLeader(sr.stream.conn.transport.Context(), sh))
+}
+
+// route authorizes a request and returns its shard. An explicit shard takes precedence over the
+// key, and a request with neither goes to shard 0.
+func (sr *shardRouter) route(
+	need *rbac.Requirement, subresource service.Subresource, to routeTarget,
+) (*shard.Shard, *rejection) {
+	s, rejected := sr.resolve(need, subresource, to.tenant, to.namespace, to.stream)
+	if rejected == nil {
+		rejected = checkIncarnation(s, to.incarnation)
+	}
+	if rejected != nil {
+		return nil, rejected
+	}
+	shards := uint32(len(s.Shards))
+	if s != sr.lastStream {
+		sr.lastStream, sr.lastLayout = s, shardLayout{}
+		if len(sr.layouts) > 0 {
+			sr.lastLayout = sr.layouts[scopeKey(to.tenant, to.namespace, to.stream)]
+		}
+	}
+	w := sr.lastLayout
+	if to.hasShard {
+		w = to.layout
+	}
+	stale := w.shardCount != 0 && (w.shardCount != shards || w.routing != s.Config.Routing)
+	switch {
+	case len(to.key) > shard.MaxKeyBytes:
+		return nil, rejectf(wire.CodeInvalidRequest, "the key has %d bytes; the limit is %d", len(to.key),
+			shard.MaxKeyBytes)
+	case stale && (to.hasShard || to.hasKey):
+		return nil, rejectf(wire.CodeStaleWidth,
+			"stream %s has %d shards (%s), but the client routed by %d (%s); refresh the shard count",
+			to.stream, shards, s.Config.Routing, w.shardCount, w.routing)
+	case to.hasShard && to.shard >= shards:
+		return nil, shardOutOfRangeRejection(s, to.shard)
+	case to.hasShard:
+		return s.Shards[to.shard], nil
+	case !to.hasKey:
+		return s.Shards[0], nil
+	}
+	return s.ShardFor(to.key, true), nil
+}
+
+// setShardLayout handles a publish_width message, which declares the layout by which the client
+// routes keyed batches. The message has no response.
+func (sr *shardRouter) setShardLayout(m *wire.PublishWidth) {
+	if m.TenantID != sr.stream.session.Tenant || len(m.Namespace) > wire.MaxNameBytes || len(m.Stream) > wire.MaxNameBytes {
+		return // no valid publish can use this name
+	}
+	if sr.layouts == nil || len(sr.layouts) >= maxShardLayouts {
+		sr.layouts = make(map[string]shardLayout)
+	}
+	sr.layouts[scopeKey(m.TenantID, m.Namespace, m.Stream)] = shardLayout{m.Shards, m.Routing}
+	sr.lastStream = nil // invalidates lastLayout
+}

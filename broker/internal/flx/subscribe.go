@@ -1,0 +1,443 @@
+package flx
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"felix/broker/internal/shard"
+	"felix/core"
+	"felix/fanout"
+	"felix/netio"
+	"felix/netio/wire"
+	"felix/wal/record"
+)
+
+const (
+	// openEventStreamTimeout limits the wait for QUIC stream credit. A client allows 1,024 open
+	// event streams at once.
+	openEventStreamTimeout = 10 * time.Second
+	// eventWriteBytes is the number of bytes that a subscription takes from its queue at a time.
+	// Frames that are adjacent in memory are sent in one write of up to this size.
+	eventWriteBytes = 256 << 10
+)
+
+// A subscription is a client's position in one shard, together with the event stream that carries
+// the records. Its goroutine runs writeLoop, which drains the fanout queue.
+type subscription struct {
+	fanout.Subscription
+	conn           *conn
+	shard          *shard.Shard
+	watch          *shard.Watch  // nil unless this is a cache watch
+	clientStream   *clientStream // the stream on which the client subscribed
+	eventStream    netio.PushStream
+	refill         refillTask
+	dequeuedFrames []*fanout.Frame // dequeued and not yet written
+	reencodeBuffer []byte          // reused for frames that are encoded again
+	frameLayout    wire.Flags      // the event frame layout that the client reads
+	// supportsAttributes is true if the client supports record attributes.
+	supportsAttributes bool
+
+	// authorizedEpoch is the session's permission epoch at the last permission check.
+	// Server.reauthorizeLoop owns it.
+	authorizedEpoch uint64
+	cancel          atomic.Pointer[context.CancelCauseFunc] // stops writeLoop; the cause is a *rejection
+
+	subscriberID uint64             // unique within the server
+	registeredAt time.Duration      // set by the shard's loop, on its clock
+	lastSnapshot subscriberSnapshot // owned by CheckSubscribers
+
+	writerPhase        atomic.Uint32 // writerOpening, writerWaiting, ...; set by writeLoop
+	writeCount         atomic.Uint64 // number of writes started; set by writeLoop
+	blockedWriteNumber atomic.Uint64 // value of writeCount when CheckSubscribers found a write blocked
+}
+
+// A subscribeHandler starts subscriptions and cache watches. It runs on the stream's reader goroutine.
+type subscribeHandler struct {
+	stream *clientStream
+
+	mux *eventMux // carries inline events; nil until it is needed
+}
+
+// handleSubscribe serves a subscribe request. It registers the subscription, opens its event
+// stream, sends the response and starts delivery.
+func (h *subscribeHandler) handleSubscribe(m *wire.Subscribe) error {
+	st := h.stream
+	server := st.conn.server
+	s, rejected := st.router.resolve(&st.request.requiredPermissions, nil,
+		[]byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
+	if rejected == nil {
+		rejected = checkIncarnation(s, m.Incarnation)
+	}
+	if rejected == nil && m.Shard >= uint32(len(s.Shards)) {
+		rejected = shardOutOfRangeRejection(s, m.Shard)
+	}
+	offsets := st.supportedFrameFlags.Has(wire.FlagEventOffsets)
+	start := m.Start
+	if rejected == nil && !offsets && start.Kind == record.StartOffset {
+		rejected = rejectf(wire.CodeInvalidRequest, "a start offset requires a client that has negotiated event offsets")
+	}
+	if rejected == nil {
+		rejected = st.router.requireLeader(s.Shards[m.Shard])
+	}
+	if rejected != nil {
+		server.counters.subscribesRejected.Add(1)
+		return st.outbox.rejectWith(rejected)
+	}
+	if start.Kind == record.StartOffset && start.Offset >= wire.LiveOffsetBias {
+		// the client resumes at the live_offset that it received
+		start.Offset -= wire.LiveOffsetBias
+	}
+
+	id, rejected := h.reserveID(m.SubscriptionID, m.HasSubscriptionID)
+	if rejected != nil {
+		server.counters.subscribesRejected.Add(1)
+		return st.outbox.rejectWith(rejected)
+	}
+	sub := &subscription{
+		conn: st.conn, shard: s.Shards[m.Shard], clientStream: st, authorizedEpoch: st.session.LastAuthorizedEpoch(),
+	}
+	sub.ID = id
+	sub.QueueFrames = server.limits.Load().SubscriberQueue
+	if m.HasQueueCapacity {
+		sub.QueueFrames = int(min(max(m.QueueCapacity, 1), uint64(server.limits.Load().SubscriberQueueMax)))
+	}
+	sub.Policy = s.Settings().OnSlow
+	sub.EndOnDrop = s.Config.Durable && offsets && st.features.Has(wire.FeatureSubscriptionLagged)
+	sub.refill.sub = sub
+	const exact = wire.FlagEventPublisher | wire.FlagEventTimestamps
+	sub.frameLayout = wire.FlagEventBatchShared | st.supportedFrameFlags&(wire.FlagEventOffsets|exact)
+	sub.supportsAttributes = st.features.Has(wire.FeatureRecordAttributes)
+	sub.OneBatchPerFrame = sub.frameLayout&exact != 0
+
+	from, tail, err := sub.register(start)
+	if err == nil {
+		err = sub.open()
+	}
+	if err != nil {
+		st.conn.releaseSubscription(id)
+		server.counters.subscribesRejected.Add(1)
+		return h.replyFailure(err, s)
+	}
+	server.counters.subscribesAccepted.Add(1)
+	response := &wire.Subscribed{SubscriptionID: id}
+	if offsets {
+		response.StartOffset, response.HasStartOffset = from, true
+		response.LiveOffset, response.HasLiveOffset = wire.LiveOffsetBias+tail, true
+	}
+	if st.features.Has(wire.FeatureIncarnations) {
+		response.Incarnation = s.Incarnation()
+		response.Shards = s.Config.Shards
+	}
+	if m.HasQueueCapacity {
+		response.QueueCapacity, response.HasQueueCapacity = uint64(sub.QueueFrames), true
+	}
+	// The response must precede the events, which may share its stream. The subscription outlives
+	// the requesting stream, so it starts even if the response fails.
+	err = st.outbox.reply(response)
+	st.session.Retain()
+	st.conn.goroutines.Go(sub.writeLoop)
+	return err
+}
+
+// reserveID charges a subscription or watch to the limits of its tenant and connection, and returns
+// its ID.
+func (h *subscribeHandler) reserveID(requestedID uint64, hasID bool) (uint64, *rejection) {
+	st := h.stream
+	if err := st.session.Account.AcquireSubscription(); err != nil {
+		return 0, rejectionFor(err)
+	}
+	id, err := st.conn.reserveSubscription(requestedID, hasID, st.session.Account)
+	if err != nil {
+		st.session.Account.ReleaseSubscription()
+	}
+	switch {
+	case errors.Is(err, errSubscriptionLimit):
+		return 0, &rejection{code: wire.CodeLimitExceeded, message: fmt.Sprintf(
+			"%v: at most %d; close some or use another connection", err, st.conn.server.limits.Load().Subscriptions)}
+	case err != nil:
+		return 0, &rejection{code: wire.CodeInvalidRequest, message: fmt.Sprintf("%v: %d", err, requestedID)}
+	}
+	return id, nil
+}
+
+// register adds the subscription to its shard, and returns its start offset and the shard's tail.
+// No records are queued until open is called.
+func (sub *subscription) register(start record.Start) (from, tail record.Offset, err error) {
+	ctx := sub.conn.transport.Context()
+	done := make(chan struct{})
+	postErr := sub.conn.postToCore(sub.shard.Owner(), core.Func(func(l *core.Loop) {
+		err = shard.ErrNotLeader
+		if sub.shard.ServedLocally() {
+			from, tail, err = sub.shard.Topic().Subscribe(l, &sub.Subscription, start)
+		}
+		sub.registeredAt = l.Now()
+		close(done)
+	}))
+	if postErr != nil {
+		return 0, 0, postErr
+	}
+	// The loop responds within one pass. Waiting unconditionally keeps register and unregister in
+	// order.
+	<-done
+	if err == nil && ctx.Err() != nil {
+		sub.unregister()
+		err = context.Cause(ctx)
+	}
+	return from, tail, err
+}
+
+// open adds the subscription to the server's registry, opens its event stream and starts delivery.
+// It unregisters the subscription on failure.
+func (sub *subscription) open() error {
+	sub.conn.server.subscribers.add(sub)
+	ctx, cancel := context.WithTimeout(sub.conn.transport.Context(), openEventStreamTimeout)
+	defer cancel()
+	events, err := sub.clientStream.subscribeHandler.openEventStream(ctx, sub.ID)
+	if err == nil {
+		sub.eventStream = events
+		if sub.watch == nil {
+			err = sub.conn.postToCore(sub.shard.Owner(), core.Func(func(l *core.Loop) {
+				sub.shard.Topic().Start(l, &sub.Subscription)
+			}))
+		}
+	}
+	if err != nil {
+		sub.conn.server.subscribers.remove(sub)
+		sub.unregister()
+	}
+	return err
+}
+
+// unregister removes the subscription from its shard and waits for the removal. It is safe to call
+// after the shard has ended the subscription.
+func (sub *subscription) unregister() {
+	done := make(chan struct{})
+	err := sub.conn.postToCore(sub.shard.Owner(), core.Func(func(l *core.Loop) {
+		if sub.watch != nil {
+			sub.shard.Unwatch(l, sub.watch)
+		} else {
+			sub.shard.Topic().Unsubscribe(l, &sub.Subscription)
+		}
+		close(done)
+	}))
+	if err == nil {
+		<-done
+	}
+}
+
+// replyFailure responds to a subscribe or cache_watch request that failed with err.
+func (h *subscribeHandler) replyFailure(err error, s *shard.Stream) error {
+	st := h.stream
+	var cursor *fanout.CursorError
+	switch {
+	case errors.As(err, &cursor):
+		return st.outbox.reply(&wire.SubscribeCursorError{Reason: cursor.Reason, RequestedOffset: cursor.Requested,
+			AvailableOffset: cursor.Available})
+	case errors.Is(err, fanout.ErrDeleted):
+		rejected := notFoundRejection(s.Config.Kind.Noun(), s.Config.Tenant, s.Config.Namespace, s.Config.Name)
+		return st.outbox.reject(rejected.code, rejected.message)
+	case errors.Is(err, shard.ErrNotLeader):
+		return st.outbox.reject(wire.CodeNotLeader, err.Error())
+	case errors.Is(err, fanout.ErrTooManySubscriptions):
+		return st.outbox.reject(wire.CodeLimitExceeded, err.Error())
+	case errors.Is(err, shard.ErrLogFailed):
+		return st.outbox.rejectWith(&rejection{code: wire.CodeStorage, retryOverride: wire.RetryRetry, message: err.Error()})
+	case errors.Is(err, shard.ErrPossiblyStale):
+		return st.outbox.rejectWith(&rejection{code: wire.CodeStorage, retryOverride: wire.RetryFatal, message: err.Error()})
+	case errors.Is(err, shard.ErrTooManyKeys):
+		return st.outbox.reject(wire.CodeLimitExceeded, err.Error())
+	case errors.Is(err, context.DeadlineExceeded):
+		return st.outbox.reject(wire.CodeLimitExceeded,
+			fmt.Sprintf("could not open an event stream within %s: the client's stream limit is reached",
+				openEventStreamTimeout))
+	}
+	return err // the connection is going away
+}
+
+// writeLoop is the subscription's goroutine. It copies frames from the queue to the event stream
+// until either ends, and then releases the subscription.
+func (sub *subscription) writeLoop() {
+	// ctx ends when the client stops the stream, disconnects or loses its permission.
+	ctx, stop := context.WithCancelCause(sub.eventStream.Context())
+	defer stop(nil)
+	sub.cancel.Store(&stop)
+	finished, err := false, error(nil)
+	sub.writerPhase.Store(writerWaiting)
+	if sub.watch != nil {
+		finished, err = sub.writeInitialEvents(ctx)
+	}
+	for err == nil && !finished {
+		if sub.Wait(ctx) != nil || ctx.Err() != nil {
+			break
+		}
+		sub.dequeuedFrames = sub.TakeFrames(sub.dequeuedFrames[:0], eventWriteBytes)
+		if sub.NeedsRefill() && sub.conn.postToCore(sub.shard.Owner(), &sub.refill) != nil {
+			break
+		}
+		err = sub.writeFrames()
+		if err != nil {
+			break
+		}
+		if reason, ended := sub.Finished(); ended {
+			// waiting for a new leader must not count as a stall
+			sub.writerPhase.Store(writerClosing)
+			sub.finish(reason)
+			finished = true
+		}
+	}
+	if cause, ok := context.Cause(ctx).(*rejection); ok && !finished {
+		sub.close(sub.clientStream.toWireError(cause))
+		finished = true
+	}
+	sub.writerPhase.Store(writerClosing)
+	fanout.ReleaseAll(sub.dequeuedFrames)
+	sub.unregister()
+	sub.conn.server.subscribers.remove(sub)
+	if !finished {
+		sub.eventStream.CancelWrite()
+	}
+	sub.conn.releaseSubscription(sub.ID)
+	sub.clientStream.session.Release()
+}
+
+// writeFrames writes and releases the dequeued frames. It combines frames that are adjacent in
+// memory into one write.
+func (sub *subscription) writeFrames() error {
+	frames := sub.dequeuedFrames
+	for len(frames) > 0 {
+		var (
+			b      []byte
+			n      int
+			shared *sharedEncoding
+		)
+		if stored := sub.countPassthroughFrames(frames); stored > 0 {
+			b, n = fanout.Coalesce(frames[:stored])
+		} else {
+			b, n, shared = sub.reencode(frames)
+		}
+		sub.beginWrite()
+		sub.conn.transport.BeginWrite(len(b))
+		// A wait for the delivery quota counts as a write that the client blocks.
+		sub.clientStream.session.Account.AwaitDeliveryQuota(sub.eventStream.Context(), len(b))
+		_, err := sub.eventStream.Write(b)
+		sub.endWrite()
+		sub.conn.transport.EndWrite(len(b))
+		if shared != nil {
+			sub.conn.server.sharedEncodings.release(shared)
+		}
+		if err != nil {
+			sub.dequeuedFrames = frames
+			return err
+		}
+		for _, f := range frames[:n] {
+			sub.conn.server.countDelivered(sub.conn.core, f)
+		}
+		fanout.ReleaseAll(frames[:n])
+		frames = frames[n:]
+	}
+	sub.dequeuedFrames = sub.dequeuedFrames[:0]
+	return nil
+}
+
+// countPassthroughFrames returns how many leading frames can be sent as they are stored, without
+// encoding them again.
+func (sub *subscription) countPassthroughFrames(frames []*fanout.Frame) int {
+	switch {
+	case sub.frameLayout != wire.EventsHeadFlags:
+		return 0
+	case sub.supportsAttributes:
+		return len(frames)
+	}
+	if i := slices.IndexFunc(frames, (*fanout.Frame).HasAttributes); i >= 0 {
+		return i
+	}
+	return len(frames)
+}
+
+// encode appends frames to b in the client's layout, which differs from the stored layout.
+func (sub *subscription) encode(b []byte, frames []*fanout.Frame) []byte {
+	var payloads []byte
+	for _, f := range frames {
+		e := wire.Events{Flags: sub.frameLayout, BaseOffset: f.BaseOffset, Count: f.RecordCount, Records: f.Records(),
+			Publisher: f.Publisher()}
+		if len(e.Publisher) == 0 {
+			e.Flags &^= wire.FlagEventPublisher
+		}
+		switch {
+		case !f.HasAttributes():
+		case sub.supportsAttributes:
+			e.Flags |= wire.FlagEventAttributes
+		default:
+			payloads = slices.Grow(payloads[:0], len(e.Records))
+			for r := range record.All(e.Records) {
+				_, _, payload := record.SplitAttributes(r)
+				payloads = record.Append(payloads, payload)
+			}
+			e.Records = payloads
+		}
+		if e.Flags.Has(wire.FlagEventTimestamps) {
+			b = appendTimestampedEvents(b, e, uint64(max(f.AppendMicros, 0)))
+		} else {
+			b = wire.AppendEvents(b, &e)
+		}
+	}
+	return b
+}
+
+// appendTimestampedEvents appends e to b with a timestamp before each record. It splits e into
+// several frames, because the timestamps of many small records could exceed the client's frame
+// limit.
+func appendTimestampedEvents(b []byte, e wire.Events, micros uint64) []byte {
+	var timed []byte
+	for left := e.Records; len(left) > 0; e.BaseOffset += record.Offset(e.Count) {
+		timed, e.Count = timed[:0], 0
+		for len(left) > 0 && len(timed) < eventWriteBytes {
+			var payload []byte
+			payload, left = record.Next(left)
+			timed = wire.AppendTimedRecord(timed, micros, payload)
+			e.Count++
+		}
+		e.Records = timed
+		b = wire.AppendEvents(b, &e)
+	}
+	return b
+}
+
+// finish closes the event stream, with a final message for reason if the client supports one.
+func (sub *subscription) finish(reason fanout.EndReason) {
+	switch {
+	case reason == fanout.LeaderMoved:
+		sub.finishAfterLeaderMoved()
+	case sub.watch != nil:
+		sub.finishWatch(reason)
+	case reason == fanout.Deleted && sub.clientStream.features.Has(wire.FeatureStreamDeleted):
+		sub.close(&wire.StreamDeleted{SubscriptionID: sub.ID})
+	case reason == fanout.Lagged:
+		sub.close(&wire.SubscriptionLagged{SubscriptionID: sub.ID, ResumeFrom: sub.Stats().Next})
+	case reason == fanout.Failed:
+		sub.close(sub.clientStream.toWireError(logReadRejection(sub.Err())))
+	default:
+		sub.close(nil)
+	}
+}
+
+// close writes finalMessage, unless it is nil, and closes the event stream.
+func (sub *subscription) close(finalMessage wire.Message) {
+	sub.beginWrite()
+	if finalMessage != nil {
+		sub.eventStream.Write(wire.AppendMessage(nil, finalMessage))
+	}
+	sub.eventStream.Close()
+}
+
+// A refillTask makes the shard's loop read more of the log for a subscription that is catching up.
+// At most one is in flight per subscription, because NeedsRefill reports each pause only once.
+type refillTask struct{ sub *subscription }
+
+func (t *refillTask) Run(l *core.Loop) {
+	t.sub.shard.Topic().Refill(l, &t.sub.Subscription)
+}

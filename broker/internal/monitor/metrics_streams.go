@@ -1,0 +1,156 @@
+package monitor
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+
+	"felix/broker/health"
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
+)
+
+// This file emits the series whose labels contain names that clients choose. There are at most
+// 2,200 such series.
+
+// These constants limit the shards, consumer groups and caches that have their own series. A stream
+// or a group is included with all of its local shards or not at all, so sums over shards are correct.
+const (
+	MaxLabeledShards      = 128
+	MaxLabeledGroupShards = 128 // a group counts once for each shard
+	MaxLabeledCaches      = 100
+)
+
+func streamLabels(tenant, namespace, stream string) string {
+	return fmt.Sprintf("tenant=%q,namespace=%q,stream=%q", tenant, namespace, stream)
+}
+
+// emitTrafficMetrics emits the rates of the first health.MaxBusiestStreams streams, and combines
+// all other streams under the overflow label.
+func emitTrafficMetrics(streams []health.Stream, emit emitFunc) {
+	emitTraffic := func(labels string, t health.Traffic) {
+		labels = "{" + labels + "}"
+		emit("felix_stream_in_records_per_second"+labels, t.InRecordsPerSec)
+		emit("felix_stream_in_bytes_per_second"+labels, t.InBytesPerSec)
+		emit("felix_stream_out_records_per_second"+labels, t.OutRecordsPerSec)
+		emit("felix_stream_ack_p99_seconds"+labels, float64(t.AckP99))
+		emit("felix_stream_lag_seconds"+labels, float64(t.Lag))
+		emit("felix_stream_stored_bytes"+labels, float64(t.StoredBytes))
+	}
+	var overflow health.Traffic
+	for i := range streams {
+		if s := &streams[i]; i < health.MaxBusiestStreams {
+			emitTraffic(streamLabels(s.Tenant, s.Namespace, s.Stream), s.Traffic)
+		} else {
+			overflow.Add(s.Traffic)
+		}
+	}
+	if len(streams) > health.MaxBusiestStreams {
+		emitTraffic(streamLabels(service.OverflowTenant, service.OverflowTenant, service.OverflowTenant), overflow)
+	}
+}
+
+// emitStoredDataMetrics emits the sizes and positions of shards, consumer groups and caches. It omits
+// the series that the event loops do not provide before ctx ends.
+func (m *Monitor) emitStoredDataMetrics(ctx context.Context, emit emitFunc) {
+	shardsLeft, groupShardsLeft := MaxLabeledShards, MaxLabeledGroupShards
+	for _, s := range m.labeledStreams() {
+		if ctx.Err() != nil {
+			return
+		}
+		labels := streamLabels(s.Config.Tenant, s.Config.Namespace, s.Config.Name)
+		shardsLeft -= emitShardMetrics(ctx, s, labels, shardsLeft, emit)
+		groupShardsLeft -= emitGroupMetrics(ctx, s, labels, groupShardsLeft, emit)
+	}
+	for _, s := range oldestStreams(m.config.Catalog.Caches(), MaxLabeledCaches) {
+		c, err := s.CacheContents(ctx)
+		if err != nil {
+			return
+		}
+		labels := fmt.Sprintf(`{tenant=%q,namespace=%q,cache=%q}`,
+			s.Config.Tenant, s.Config.Namespace, s.Config.Name)
+		emit("felix_cache_values"+labels, float64(c.Values))
+		emit("felix_cache_counters"+labels, float64(c.Counters))
+		emit("felix_cache_bytes"+labels, float64(c.Bytes))
+	}
+}
+
+// labeledStreams returns the streams that get their own metric series. If there are too many
+// streams, it selects the busiest. Otherwise it returns all streams, oldest first, so that the set
+// of series stays stable.
+func (m *Monitor) labeledStreams() (streams []*shard.Stream) {
+	byTraffic := m.LocalReport().Streams
+	if len(byTraffic) <= health.MaxBusiestStreams {
+		return oldestStreams(m.config.Catalog, health.MaxBusiestStreams)
+	}
+	for _, busy := range byTraffic[:health.MaxBusiestStreams] {
+		s, err := m.config.Catalog.Stream(busy.Tenant, busy.Namespace, busy.Stream)
+		if err == nil { // the stream may have been deleted since it was measured
+			streams = append(streams, s)
+		}
+	}
+	return streams
+}
+
+// oldestStreams returns up to n streams or caches of c, in the order of their creation.
+func oldestStreams(c *catalog.Catalog, n int) []*shard.Stream {
+	list := slices.SortedFunc(c.EachStream, func(a, b *shard.Stream) int { return cmp.Compare(a.ID, b.ID) })
+	return list[:min(n, len(list))]
+}
+
+// emitShardMetrics emits the series of the shards of s that this broker leads, unless there are
+// more than limit. It returns the number of shards emitted.
+func emitShardMetrics(ctx context.Context, s *shard.Stream, streamLabels string, limit int, emit emitFunc) int {
+	local := slices.DeleteFunc(slices.Clone(s.Shards), func(sh *shard.Shard) bool { return !sh.ServedLocally() })
+	if len(local) == 0 || len(local) > limit {
+		return 0
+	}
+	contents, err := s.Contents(ctx)
+	if err != nil {
+		return 0
+	}
+	for _, shard := range local {
+		c := contents[shard.Index()]
+		labels := fmt.Sprintf(`{%s,shard="%d"}`, streamLabels, shard.Index())
+		emit("felix_stream_records"+labels, float64(c.RecordCount))
+		emit("felix_stream_bytes"+labels, float64(c.Bytes))
+		emit("felix_stream_first_offset"+labels, float64(c.Start))
+		emit("felix_stream_next_offset"+labels, float64(c.End))
+		emit("felix_stream_first_timestamp_seconds"+labels, float64(c.FirstTimeMicros)/1e6)
+		emit("felix_stream_last_timestamp_seconds"+labels, float64(c.LastTimeMicros)/1e6)
+	}
+	return len(local)
+}
+
+// emitGroupMetrics emits the series of the consumer groups of s, for at most limit pairs of group
+// and shard. It returns the number of pairs emitted.
+func emitGroupMetrics(
+	ctx context.Context, s *shard.Stream, streamLabels string, limit int, emit emitFunc,
+) (emitted int) {
+	if limit == 0 {
+		return 0
+	}
+	views, _, _ := s.Groups(ctx, shard.GroupSelection{Limit: limit}) // empty after a timeout
+	byName := map[string][]shard.GroupView{}
+	for _, g := range views {
+		byName[g.Name] = append(byName[g.Name], g)
+	}
+	for _, name := range slices.Sorted(maps.Keys(byName)) {
+		if emitted+len(byName[name]) > limit {
+			continue
+		}
+		for _, g := range byName[name] {
+			emitted++
+			labels := fmt.Sprintf(`{%s,group=%q,shard="%d"}`, streamLabels, name, g.Shard)
+			oldestMicros := s.Shards[g.Shard].AppendMicrosOffCore(g.Position)
+			emit("felix_group_depth"+labels, float64(uint64(g.Tail-g.NextOffset)+g.InFlight+g.AwaitingRedelivery))
+			emit("felix_group_in_flight"+labels, float64(g.InFlight))
+			emit("felix_group_dead_letters"+labels, float64(g.DeadLetters))
+			emit("felix_group_oldest_timestamp_seconds"+labels, float64(oldestMicros)/1e6)
+		}
+	}
+	return emitted
+}

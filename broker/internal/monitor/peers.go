@@ -1,0 +1,253 @@
+package monitor
+
+import (
+	"context"
+	"crypto/tls"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"slices"
+	"sync"
+	"syscall"
+	"time"
+
+	"felix/broker/health"
+	"felix/broker/internal/cluster"
+	"felix/broker/internal/flx"
+	"felix/broker/internal/service"
+	"felix/replicate/placement"
+)
+
+// This file exchanges reports between brokers, so that any broker can describe its whole cluster.
+
+// peerReportTTL is how long a peer's last report is used while no newer report arrives.
+const peerReportTTL = 3 * health.EvaluationInterval
+
+// A peerQuery requests a peerReport from another broker, or a subscriptionPage if Subscriptions is
+// set.
+type peerQuery struct {
+	// FullReport requests all streams and subscribers instead of a summary.
+	FullReport    bool                       `json:"full,omitempty"`
+	Subscriptions *service.SubscriptionQuery `json:"subscriptions,omitempty"`
+}
+
+// A peerReport is a broker's response to a query for its measurements.
+type peerReport struct {
+	Report     *health.Report `json:"report"`
+	SystemTime time.Time      `json:"system_time"` // the responder's wall clock
+	// NodesWithDataLoss names the members that the responder knows to have lost their data directory.
+	NodesWithDataLoss []string `json:"data_lost,omitempty"`
+
+	receivedAt time.Duration
+	// clockOffset is a conservative estimate of the responder's clock minus the local clock.
+	clockOffset time.Duration
+}
+
+// A subscriptionPage is a broker's response to a query for its subscriptions.
+type subscriptionPage struct {
+	Subscriptions []service.SubscriptionInfo `json:"subscriptions"`
+	HasMore       bool                       `json:"more"`
+}
+
+// HandleQuery responds to a query from another broker's monitor. It implements
+// cluster.Config.HandleQuery.
+func (m *Monitor) HandleQuery(ctx context.Context, body json.RawMessage) (any, error) {
+	var query peerQuery
+	if err := json.Unmarshal(body, &query); err != nil {
+		return nil, err
+	}
+	if query.Subscriptions != nil {
+		page, more, err := m.config.Server.Subscriptions(ctx, *query.Subscriptions)
+		return subscriptionPage{page, more}, err
+	}
+	response := peerReport{Report: m.LocalReport(), SystemTime: m.config.SystemNow()}
+	if response.Report == nil {
+		return nil, errors.New("broker is still starting")
+	}
+	if query.FullReport {
+		response.Report = response.Report.WithoutRemoteStreams()
+	} else {
+		response.Report = response.Report.Summary()
+	}
+	for name := range m.nodesWithDataLoss.Range {
+		response.NodesWithDataLoss = append(response.NodesWithDataLoss, name.(string))
+	}
+	return response, nil
+}
+
+// queryPeers sends query to all reachable peers in parallel, and calls handle with each response.
+// The calls of handle do not overlap. It returns the errors of the peers that did not respond.
+func queryPeers[R any](
+	ctx context.Context, n *cluster.Node, query peerQuery, handle func(nodeName string, response R),
+) (err error) {
+	var mu sync.Mutex
+	var wg sync.WaitGroup
+	view := n.View()
+	for id, status := range view.NodeStatuses {
+		if id == n.Self || status.ProtocolVersion < 2 { // queries were added in peer protocol version 2
+			continue
+		}
+		wg.Go(func() {
+			var response R
+			queryErr := n.Query(ctx, id, query, &response)
+			mu.Lock()
+			defer mu.Unlock()
+			err = errors.Join(err, queryErr)
+			if queryErr == nil {
+				handle(view.NodeName(id), response)
+			}
+		})
+	}
+	wg.Wait()
+	return err
+}
+
+// pollPeers fetches the peers' report summaries, and checks whether unreachable members have
+// restarted without their data.
+func (m *Monitor) pollPeers() {
+	n := m.config.Node()
+	if n == nil {
+		return
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), peerQueryTimeout)
+	defer cancel()
+	sentAt := m.config.SystemNow()
+	// The error is ignored, because the health rules report peers that do not respond.
+	_ = queryPeers(ctx, n, peerQuery{}, func(nodeName string, r peerReport) {
+		r.receivedAt = m.config.Elapsed()
+		// The peer read its clock between sentAt and now. Only the distance from that interval
+		// counts, so network latency never looks like clock skew.
+		r.clockOffset = max(r.SystemTime.Sub(m.config.SystemNow()), 0) + min(r.SystemTime.Sub(sentAt), 0)
+		m.peerReports[nodeName] = r
+	})
+	maps.DeleteFunc(m.peerReports, func(_ string, r peerReport) bool {
+		return m.config.Elapsed()-r.receivedAt > peerReportTTL
+	})
+	view := n.View()
+	for _, node := range view.NodesInState(placement.Active, placement.Draining) {
+		unreachableFor := view.UnreachableFor[node.ID]
+		if unreachableFor == 0 {
+			m.nodesWithDataLoss.Delete(node.Name)
+		} else if unreachableFor > health.EvaluationInterval && !m.hasLostData(node.Name) &&
+			restartedAsStandalone(ctx, node, n.ClientAddr(node.ID)) {
+			m.MarkDataLost(node.Name)
+		}
+	}
+}
+
+// restartedAsStandalone reports whether a member has restarted as a standalone broker: its client port
+// accepts connections but its peer port is closed. A cluster member always opens its peer port
+// first, so such a broker must have lost its data directory.
+func restartedAsStandalone(ctx context.Context, node placement.Node, clientAddr string) bool {
+	// No data is sent, so the certificate need not be verified.
+	dialer := tls.Dialer{Config: &tls.Config{InsecureSkipVerify: true, NextProtos: []string{flx.ALPN}}}
+	conn, err := dialer.DialContext(ctx, "tcp", clientAddr)
+	if err != nil {
+		return false
+	}
+	conn.Close()
+	conn, err = new(net.Dialer).DialContext(ctx, "tcp", node.Addr)
+	if err == nil {
+		conn.Close()
+	}
+	return errors.Is(err, syscall.ECONNREFUSED)
+}
+
+// MarkDataLost records that the named member has restarted with an empty data directory. The mark
+// is cleared when the member is reachable again.
+func (m *Monitor) MarkDataLost(nodeName string) { m.nodesWithDataLoss.Store(nodeName, true) }
+
+// hasLostData reports whether this broker or a peer has marked the member with MarkDataLost.
+func (m *Monitor) hasLostData(nodeName string) bool {
+	_, lost := m.nodesWithDataLoss.Load(nodeName)
+	for _, r := range m.peerReports {
+		lost = lost || slices.Contains(r.NodesWithDataLoss, nodeName)
+	}
+	return lost
+}
+
+// mergeReports builds the cluster's status from the local report, the peers' summaries and the
+// cluster node's state. The caller then evaluates the health rules to fill in the problems.
+func (m *Monitor) mergeReports(local *health.Report) *health.Status {
+	reports := []*health.Report{local}
+	clockOffsets := []time.Duration{0}
+	for _, r := range m.peerReports {
+		reports = append(reports, r.Report)
+		clockOffsets = append(clockOffsets, r.clockOffset)
+	}
+	s := health.Merge(reports...)
+	medianOffset := health.Median(clockOffsets)
+	for i := range s.Brokers {
+		s.Brokers[i].ClockSkew = health.SecondsOf(m.peerReports[s.Brokers[i].Name].clockOffset - medianOffset)
+	}
+	if n := m.config.Node(); n != nil {
+		n.FillHealthStatus(s)
+	}
+	var reachable, leaderless, missingRecords float64
+	for i, b := range s.Brokers {
+		s.Brokers[i].DataLost = b.UnreachableFor > 0 && m.hasLostData(b.Name)
+		if b.UnreachableFor == 0 {
+			reachable++
+		}
+	}
+	for _, lane := range s.Lanes {
+		missingRecords += float64(lane.MissingRecords)
+		if lane.Leader == "" {
+			leaderless++
+		}
+	}
+	s.Metrics["brokers"] = reachable
+	s.Metrics["leaderless"] = leaderless
+	s.Metrics["fetched"] = max(-m.replicaLagTrend.add(m.config.Elapsed(), missingRecords), 0)
+	return s
+}
+
+// Status returns the cluster's status with all streams and subscribers. It fetches the peers' full
+// reports on demand, at most once per evaluation, which can take up to peerQueryTimeout. The caller
+// must not modify the result. It implements admin.Health.
+func (m *Monitor) Status(ctx context.Context) *health.Status {
+	n := m.config.Node()
+	if n == nil {
+		return m.LatestStatus()
+	}
+	m.fullStatusMu.Lock()
+	defer m.fullStatusMu.Unlock()
+	if latest := m.LatestStatus(); m.statusAtLastFullFetch != latest {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), peerQueryTimeout)
+		defer cancel()
+		reports := []*health.Report{m.LocalReport()}
+		// If a peer does not respond, health.Shard.Broker stays empty for the shards that it leads.
+		_ = queryPeers(ctx, n, peerQuery{FullReport: true}, func(_ string, r peerReport) {
+			reports = append(reports, r.Report)
+		})
+		merged := health.Merge(reports...)
+		m.statusAtLastFullFetch = latest
+		m.cachedFullStatus = new(*latest)
+		m.cachedFullStatus.Streams = merged.Streams
+		m.cachedFullStatus.Subscribers = merged.Subscribers
+	}
+	return m.cachedFullStatus
+}
+
+// Subscriptions returns a page of the subscriptions on all reachable brokers of the cluster, and
+// whether more follow. query.Limit must be positive.
+func (m *Monitor) Subscriptions(
+	ctx context.Context, query service.SubscriptionQuery,
+) (page []service.SubscriptionInfo, more bool, err error) {
+	page, more, err = m.config.Server.Subscriptions(ctx, query)
+	n := m.config.Node()
+	if n == nil || err != nil {
+		return page, more, err
+	}
+	err = queryPeers(ctx, n, peerQuery{Subscriptions: &query}, func(_ string, p subscriptionPage) {
+		page = append(page, p.Subscriptions...)
+		more = more || p.HasMore
+	})
+	if err != nil {
+		return nil, false, fmt.Errorf("list the subscriptions of other brokers: %w", err)
+	}
+	slices.SortFunc(page, service.SubscriptionInfo.Compare)
+	return page[:min(len(page), query.Limit)], more || len(page) > query.Limit, nil
+}

@@ -1,0 +1,425 @@
+package monitor
+
+import (
+	"cmp"
+	"context"
+	"math"
+	"slices"
+	"time"
+
+	"felix/broker/health"
+	"felix/broker/internal/datadir"
+	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
+	"felix/wal/record"
+)
+
+const (
+	// maxSamplesPerInterval is how many shards and subscribers are sampled per health.EvaluationInterval. A
+	// broker that has more samples them less often, but at least every maxSampleInterval.
+	maxSamplesPerInterval = 5000
+	maxSampleInterval     = 3 * health.EvaluationInterval
+
+	// timestampReadBudget limits the time that a sample spends reading record timestamps from disk.
+	timestampReadBudget = 50 * time.Millisecond
+
+	// maxLargestStreams is how many of the largest streams a snapshot lists.
+	maxLargestStreams = 3
+)
+
+// A trafficSnapshot is a sample of a broker's streams and subscribers. It is immutable once it is
+// published.
+type trafficSnapshot struct {
+	streams        []health.Stream
+	subscribers    []health.Subscriber
+	totalTraffic   health.Traffic
+	ackLatencies   shard.LatencyHistogram
+	growingStreams []health.StreamUsage // durable streams that will take more disk space
+	largestStreams []health.StreamUsage // in descending order of size
+	catalogLimits  []health.ResourceLimit
+}
+
+// A trafficSampler produces trafficSnapshots. It keeps the earlier samples that rates need.
+type trafficSampler struct {
+	config              *Config
+	sampleTime          time.Duration     // time of the current sample
+	streamSizeTrends    map[uint64]*trend // of non-empty durable streams, by stream ID
+	subscriberHistories map[subscriberKey]*subscriberHistory
+}
+
+// A subscriberKey identifies a consumer group or a subscription on a shard.
+type subscriberKey struct {
+	shard          *shard.Shard
+	group          string // empty for a subscription
+	subscriptionID uint64 // 0 for a group
+}
+
+// A subscriberHistory holds the recent samples of a subscription or a consumer group on a shard.
+type subscriberHistory struct {
+	lastSeen         time.Duration
+	deliveredRecords trend // records
+	tailOffset       trend // the shard's next offset
+	lostRecords      trend // records
+	lagSeconds       trend
+
+	firstUnsentOffset       record.Offset
+	firstUnsentAppendMicros int64         // append time of that record, or 0 if unknown
+	timestampReadAt         time.Duration // when that time was last read from the log
+
+	// The remaining fields apply only to consumer groups.
+	deadLetterCounts       []uint64      // at each sample of the last minute
+	oldestClaimDeliveryID  uint64        // identifies the delivery of the oldest claim
+	oldestClaimFirstSeenAt time.Duration // when that claim was first sampled
+	leaseDuration          time.Duration // estimated length of its lease
+}
+
+// A subscriberSample is the current sample of a subscriber, together with its history.
+type subscriberSample struct {
+	health.Subscriber
+	*subscriberHistory
+	shard *sampledShard
+}
+
+// A sampledShard is a shard with its current sample and its stream's entry in the snapshot.
+type sampledShard struct {
+	*shard.Shard
+	sample *shard.TrafficSample
+	stream *health.Stream
+}
+
+// A subscriberProgress is the position of a subscription or a consumer group in a shard.
+type subscriberProgress struct {
+	deliveredRecords, lostRecords uint64 // records since the subscriber was created
+	firstUnsentOffset, tailOffset record.Offset
+	firstUnsentAppendMicros       int64 // 0 if unknown
+}
+
+// trafficLoop takes a new snapshot for each request if one is due, and then closes the request's
+// channel.
+func (m *Monitor) trafficLoop(requests <-chan chan struct{}) {
+	s := newTrafficSampler(m.config)
+	for done := range requests {
+		items := time.Duration(m.config.Catalog.Counts().Shards + len(s.subscriberHistories))
+		interval := min(items*health.EvaluationInterval/maxSamplesPerInterval, maxSampleInterval)
+		if m.config.Elapsed()-s.sampleTime > interval-health.EvaluationInterval/2 {
+			if snapshot, err := s.sample(); err == nil { // it fails only during shutdown
+				m.latestTraffic.Store(snapshot)
+			}
+		}
+		close(done)
+	}
+}
+
+func newTrafficSampler(config *Config) *trafficSampler {
+	return &trafficSampler{config: config, subscriberHistories: map[subscriberKey]*subscriberHistory{}}
+}
+
+// sample measures all streams and subscribers. It waits for every event loop.
+func (s *trafficSampler) sample() (*trafficSnapshot, error) {
+	var streams []*shard.Stream
+	var shards []*shard.Shard
+	for stream := range s.config.Catalog.EachStream {
+		streams = append(streams, stream)
+		shards = append(shards, stream.Shards...)
+	}
+	t := &trafficSnapshot{
+		streams:       make([]health.Stream, len(streams)),
+		catalogLimits: s.config.Catalog.Limits(),
+	}
+	remaining, err := shard.SampleTrafficOffCore(shards, &t.ackLatencies)
+	if err != nil {
+		return nil, err
+	}
+	now := s.config.Elapsed()
+	intervalSeconds := (now - s.sampleTime).Seconds()
+	s.sampleTime = now
+
+	subscribed := map[*shard.Shard]*sampledShard{}
+	prevStoredBytes := s.streamSizeTrends
+	s.streamSizeTrends = map[uint64]*trend{}
+	for i, stream := range streams {
+		samples := remaining[:len(stream.Shards)]
+		remaining = remaining[len(samples):]
+		t.streams[i] = s.describeStream(stream, samples, intervalSeconds)
+		s.addDiskUsage(t, stream, samples, prevStoredBytes[stream.ID])
+		for j, shard := range stream.Shards {
+			if samples[j].HasSubscribers || samples[j].Groups != nil {
+				subscribed[shard] = &sampledShard{shard, &samples[j], &t.streams[i]}
+			}
+		}
+	}
+	t.subscribers, err = s.sampleSubscribers(subscribed)
+	if err != nil {
+		return nil, err
+	}
+	for i := range t.streams {
+		t.totalTraffic.Add(t.streams[i].Traffic)
+	}
+	slices.SortFunc(t.streams, health.CompareByTraffic)
+	s.setOldestRecordAges(t.largestStreams)
+	return t, nil
+}
+
+// describeStream converts the samples of a stream's shards, which cover intervalSeconds, to rates.
+func (s *trafficSampler) describeStream(
+	stream *shard.Stream, samples []shard.TrafficSample, intervalSeconds float64,
+) health.Stream {
+	result := health.Stream{
+		StreamName:     datadir.StreamName(stream),
+		Durable:        stream.Config.Durable,
+		Shards:         make([]health.Shard, len(samples)),
+		Retention:      health.SecondsOf(samples[0].Retention.MaxAge),
+		RetentionBytes: samples[0].Retention.MaxBytes,
+	}
+	for i, sample := range samples {
+		shard, entry := stream.Shards[i], &result.Shards[i]
+		entry.InRecordsPerSec = float64(sample.Records) / intervalSeconds
+		entry.InBytesPerSec = float64(sample.Bytes) / intervalSeconds
+		entry.AckP99 = health.SecondsOf(sample.AckP99)
+		if shard.ServedLocally() {
+			entry.Broker = s.config.NodeName
+			entry.Core = int(shard.Owner())
+			entry.StoredBytes = sample.Contents.Bytes
+		}
+		if _, clustered := shard.Route(); clustered {
+			entry.Lane = shard.LaneID()
+		}
+		for _, k := range sample.HotKeys {
+			entry.HotKeys = append(entry.HotKeys, health.HotKey{Key: health.Sanitize(k.Key), RecordFraction: k.Share})
+		}
+		result.Add(entry.Traffic)
+	}
+	return result
+}
+
+// addDiskUsage computes a durable stream's size on this broker and how much further its retention
+// lets it grow. It adds the stream to the snapshot's lists of growing and of largest streams if it
+// qualifies. sizes holds the stream's earlier sizes and may be nil.
+func (s *trafficSampler) addDiskUsage(
+	t *trafficSnapshot, stream *shard.Stream, samples []shard.TrafficSample, sizes *trend,
+) {
+	u := health.StreamUsage{
+		StreamName:             datadir.StreamName(stream),
+		ShardCount:             len(samples),
+		RetentionHeadroomBytes: math.Inf(1),
+	}
+	var newestMicros int64
+	for _, sample := range samples {
+		u.Bytes += sample.Contents.Bytes
+		u.LargestShardBytes = max(u.LargestShardBytes, sample.Contents.Bytes)
+		newestMicros = max(newestMicros, sample.Contents.LastTimeMicros)
+	}
+	if !stream.Config.Durable || u.Bytes == 0 {
+		return
+	}
+	if sizes == nil {
+		sizes = new(trend)
+	}
+	s.streamSizeTrends[stream.ID] = sizes
+	u.GrowthBytesPerSec = sizes.add(s.sampleTime, float64(u.Bytes))
+	u.NewestRecordAge = s.ageOf(newestMicros)
+	retention := samples[0].Retention
+	if retention.MaxAge > 0 {
+		u.RetentionHeadroomBytes = u.GrowthBytesPerSec*retention.MaxAge.Seconds() - float64(u.Bytes)
+	}
+	if retention.MaxBytes > 0 {
+		maxBytes := float64(retention.MaxBytes) * float64(len(samples))
+		u.RetentionHeadroomBytes = min(u.RetentionHeadroomBytes, maxBytes-float64(u.Bytes))
+	}
+	if u.GrowthBytesPerSec > 0 && u.RetentionHeadroomBytes > 0 {
+		t.growingStreams = append(t.growingStreams, u)
+	}
+	rank, _ := slices.BinarySearchFunc(t.largestStreams, u, func(a, b health.StreamUsage) int {
+		return cmp.Compare(b.Bytes, a.Bytes)
+	})
+	t.largestStreams = slices.Insert(t.largestStreams, rank, u)[:min(len(t.largestStreams)+1, maxLargestStreams)]
+}
+
+// setOldestRecordAges sets the age of each stream's oldest record.
+func (s *trafficSampler) setOldestRecordAges(usages []health.StreamUsage) {
+	for i, u := range usages {
+		if stream, err := s.config.Catalog.Stream(u.Tenant, u.Namespace, u.Stream); err == nil {
+			usages[i].OldestRecordAge = s.ageOf(stream.OldestAppendMicrosOffCore())
+		}
+	}
+}
+
+// ageOf returns the time since a timestamp in Unix microseconds, or 0 if the timestamp is 0.
+func (s *trafficSampler) ageOf(micros int64) health.Seconds {
+	if micros == 0 {
+		return 0
+	}
+	return max(health.SecondsOf(s.config.Now().Sub(time.UnixMicro(micros))), 0)
+}
+
+// sampleSubscribers measures the subscriptions and consumer groups of shards, and adds their
+// traffic and lag to the shards' streams.
+func (s *trafficSampler) sampleSubscribers(
+	shards map[*shard.Shard]*sampledShard,
+) ([]health.Subscriber, error) {
+	samples := make([]subscriberSample, 0, len(s.subscriberHistories))
+	err := s.config.Server.EachSubscription(context.Background(), func(shard *shard.Shard, sub service.SubscriptionInfo) {
+		sampled := shards[shard]
+		if sampled == nil {
+			return
+		}
+		sample := s.recordProgress(subscriberKey{shard, "", sub.SubscriberID}, sampled, subscriberProgress{
+			deliveredRecords: sub.DequeuedRecords, lostRecords: sub.DroppedRecords,
+			firstUnsentOffset: sub.NextOffset, tailOffset: sub.TailOffset, firstUnsentAppendMicros: sub.NextRecordAppendMicros,
+		})
+		sample.DisplayName = sub.ClientName
+		sample.ClientAddr = sub.RemoteAddr
+		sample.State = sub.State
+		samples = append(samples, sample)
+	})
+	for shard, sampled := range shards {
+		for _, g := range sampled.sample.Groups {
+			sample := s.recordProgress(subscriberKey{shard, g.Name, 0}, sampled, subscriberProgress{
+				deliveredRecords: uint64(g.NextOffset) - g.LostRecords, lostRecords: g.LostRecords,
+				firstUnsentOffset: g.OldestWaitingOffset, tailOffset: g.Tail, firstUnsentAppendMicros: g.OldestWaitingMicros,
+			})
+			s.addGroupDetails(&sample, &g)
+			samples = append(samples, sample)
+		}
+	}
+	for key, history := range s.subscriberHistories {
+		if history.lastSeen != s.sampleTime {
+			delete(s.subscriberHistories, key)
+		}
+	}
+	s.readMissingTimestamps(samples)
+	subscribers := make([]health.Subscriber, len(samples))
+	for i := range samples {
+		s.addLag(&samples[i])
+		subscribers[i] = samples[i].Subscriber
+	}
+	return subscribers, err
+}
+
+// recordProgress adds a subscriber's position to its history, and returns a sample with its rates.
+func (s *trafficSampler) recordProgress(
+	key subscriberKey, shard *sampledShard, p subscriberProgress,
+) subscriberSample {
+	h := s.subscriberHistories[key]
+	if h == nil {
+		h = new(subscriberHistory)
+		s.subscriberHistories[key] = h
+	}
+	h.lastSeen = s.sampleTime
+	if p.firstUnsentOffset != h.firstUnsentOffset || h.firstUnsentAppendMicros == 0 {
+		h.firstUnsentOffset, h.firstUnsentAppendMicros = p.firstUnsentOffset, p.firstUnsentAppendMicros
+	}
+	out := health.Traffic{OutRecordsPerSec: h.deliveredRecords.addCounter(s.sampleTime, float64(p.deliveredRecords))}
+	shard.stream.Add(out)
+	shard.stream.Shards[shard.Index()].Add(out)
+	return subscriberSample{subscriberHistory: h, shard: shard, Subscriber: health.Subscriber{
+		StreamName:             shard.stream.StreamName,
+		Shard:                  shard.Index(),
+		Broker:                 s.config.NodeName,
+		LagRecords:             uint64(max(p.tailOffset, p.firstUnsentOffset) - p.firstUnsentOffset),
+		ReadRecordsPerSec:      max(h.deliveredRecords.slope(0, h.deliveredRecords.sampleCount-1), 0),
+		PublishedRecordsPerSec: max(h.tailOffset.add(s.sampleTime, float64(p.tailOffset)), 0),
+		LosingRecords:          h.lostRecords.add(s.sampleTime, float64(p.lostRecords)) > 0,
+		MaxLag:                 cmp.Or(health.SecondsOf(shard.Stream().Settings().MaxLag), health.DefaultMaxLag),
+	}}
+}
+
+// addGroupDetails adds a consumer group's name, state, dead letters and oldest claim to its sample.
+func (s *trafficSampler) addGroupDetails(sample *subscriberSample, g *shard.GroupSample) {
+	sample.DisplayName = health.Sanitize(g.Name)
+	sample.IsGroup = true
+	sample.State = "idle"
+	if g.InFlight > 0 || sample.ReadRecordsPerSec > 0 {
+		sample.State = "working"
+	}
+	expired := max(len(sample.deadLetterCounts)-int(time.Minute/health.EvaluationInterval), 0)
+	sample.deadLetterCounts = append(sample.deadLetterCounts[expired:], g.DeadLetters)
+	sample.DeadLetters = g.DeadLetters
+	sample.RecentDeadLetters = g.DeadLetters - slices.Min(sample.deadLetterCounts)
+	if g.DeliveryID != sample.oldestClaimDeliveryID || g.LeaseRemaining <= 0 {
+		sample.oldestClaimDeliveryID = g.DeliveryID
+		sample.oldestClaimFirstSeenAt = s.sampleTime
+		sample.leaseDuration = time.Second
+	}
+	// The log does not store a lease's duration. The longest remaining time seen approximates it.
+	sample.leaseDuration = max(sample.leaseDuration, g.LeaseRemaining)
+	if s.sampleTime > sample.oldestClaimFirstSeenAt {
+		sample.OldestClaimAge = health.SecondsOf(s.sampleTime - sample.oldestClaimFirstSeenAt)
+		sample.LeaseDuration = health.SecondsOf(sample.leaseDuration)
+	}
+}
+
+// readMissingTimestamps finds the lagging subscribers for which the append time of the first unsent
+// record is unknown, and reads that time from the log. It stops after timestampReadBudget, and
+// starts with the subscribers that have waited longest for such a read.
+func (s *trafficSampler) readMissingTimestamps(samples []subscriberSample) {
+	var missing []*subscriberSample
+	for i := range samples {
+		if sample := &samples[i]; sample.LagRecords > 0 && sample.firstUnsentAppendMicros == 0 {
+			missing = append(missing, sample)
+		}
+	}
+	slices.SortFunc(missing, func(a, b *subscriberSample) int {
+		return cmp.Compare(a.timestampReadAt, b.timestampReadAt)
+	})
+	start := s.config.Elapsed()
+	for _, sample := range missing {
+		sample.firstUnsentAppendMicros = sample.shard.AppendMicrosOffCore(sample.firstUnsentOffset)
+		sample.timestampReadAt = s.sampleTime
+		if s.config.Elapsed()-start > timestampReadBudget {
+			return
+		}
+	}
+}
+
+// addLag sets a subscriber's lag in seconds, adds it to the stream, and forecasts record loss.
+func (s *trafficSampler) addLag(sample *subscriberSample) {
+	lags := &sample.lagSeconds
+	switch {
+	case sample.LagRecords == 0:
+		lags.add(s.sampleTime, 0)
+	case sample.firstUnsentAppendMicros != 0: // without a timestamp, the previous lag is kept
+		lags.add(s.sampleTime, float64(s.ageOf(sample.firstUnsentAppendMicros)))
+	}
+	sample.Lag = health.Seconds(lags.values[0])
+	// A subscriber with fewer than three samples is assumed to be catching up.
+	sample.CatchingUp = sample.LagRecords > 0 && (lags.sampleCount < 3 || sample.ReadRecordsPerSec > 1.05*sample.PublishedRecordsPerSec)
+
+	stream := sample.shard.stream
+	if sample.Lag > stream.Lag {
+		stream.Lag = sample.Lag
+		stream.SlowestSubscriber = sample.DisplayName
+	}
+	stream.Shards[sample.Shard].Add(health.Traffic{Lag: sample.Lag})
+	if stream.Durable && lags.isFull() {
+		sample.forecastRetentionLoss(lags.slope(0, lags.sampleCount-1))
+	}
+}
+
+// forecastRetentionLoss estimates when retention will delete records that the subscriber has not read.
+// lagGrowth is the increase of its lag over the last 10 s, in seconds per second.
+func (s *subscriberSample) forecastRetentionLoss(lagGrowth float64) {
+	contents, retention := s.shard.sample.Contents, s.shard.sample.Retention
+	overtaken := s.IsGroup && s.LosingRecords || !s.IsGroup && s.firstUnsentOffset < contents.Start && s.Lag >= 10
+	caughtUpSoon := s.CatchingUp && float64(s.LagRecords) < 60*(s.ReadRecordsPerSec-s.PublishedRecordsPerSec)
+	if !overtaken && (s.Lag < 10 || caughtUpSoon) {
+		return
+	}
+	secondsByAge, secondsBySize := math.Inf(1), math.Inf(1)
+	if retention.MaxAge > 0 && (lagGrowth > 0.05 || overtaken) {
+		secondsByAge = (retention.MaxAge.Seconds() - float64(s.Lag)) / min(max(lagGrowth, 0.05), 1)
+	}
+	recordBytes := float64(contents.Bytes) / float64(max(contents.RecordCount, 1))
+	unreadBytes := recordBytes * float64(s.LagRecords)
+	growthBytesPerSec := recordBytes * (s.PublishedRecordsPerSec - s.ReadRecordsPerSec)
+	if retention.MaxBytes > 0 && growthBytesPerSec > 0 {
+		secondsBySize = (float64(retention.MaxBytes) - unreadBytes) / growthBytesPerSec
+	}
+	if secondsBySize < secondsByAge {
+		s.RequiredRetentionBytes = int64(unreadBytes + growthBytesPerSec*(4*time.Hour).Seconds())
+	}
+	if seconds := min(secondsByAge, secondsBySize); !math.IsInf(seconds, 1) {
+		s.TimeToRetentionLoss = health.Seconds(max(seconds, 1))
+		s.LosingRecords = s.LosingRecords || overtaken && seconds < 10
+	}
+}

@@ -1,0 +1,173 @@
+package service
+
+import (
+	"context"
+
+	"felix/broker/internal/shard"
+	"felix/netio/flow"
+	"felix/wal/record"
+)
+
+// AdmitPublish validates a publish and records the client as its publisher. p.Shard must be set. If
+// the client expects an acknowledgement, requestBytes is charged to the tenant's quota; otherwise
+// the caller must use ChargeUnacked. AdmitPublish never blocks. The error is an *Error.
+func (s *Session) AdmitPublish(p *Publish, requestBytes int) error {
+	p.Publisher, p.CallerIdentity = s.Principal, s.encodedIdentity
+	return s.service.admitPublish(s.Account, p, requestBytes)
+}
+
+func (s *Service) admitPublish(account *Account, p *Publish, requestBytes int) error {
+	// Records that were decoded from JSON can be a third larger than their request, and no
+	// subscriber would accept an event frame of that size.
+	if limit := s.limits.Load().MaxBatchBytes; len(p.Records) > limit {
+		return errorf(KindInvalid, "the batch has %d bytes, with %d for the length of each record, and "+
+			"max_frame_bytes is %d; publish smaller batches", len(p.Records), record.LengthPrefixBytes, limit)
+	}
+	if err := account.checkStorageQuota(p.Shard.Stream()); err != nil {
+		return err
+	}
+	keyBytes := p.KeyExpansionBytes()
+	if keyBytes > shard.MaxKeyExpansionBytes {
+		return errorf(KindInvalid, "a key of %d bytes for each of %d records exceeds %d bytes; "+
+			"publish smaller batches", len(p.Key), p.RecordCount, shard.MaxKeyExpansionBytes)
+	}
+	if !p.WantsAck {
+		return nil
+	}
+	return account.ChargePublish(requestBytes+int(keyBytes), p.RecordCount)
+}
+
+// AdmitCacheWrite checks the tenant's storage quota for a write to a cache, and charges the write
+// to the publish quota as one record. It never blocks. The error has KindQuotaExceeded.
+func (s *Session) AdmitCacheWrite(cache *shard.Stream, valueBytes int) error {
+	if err := s.Account.checkStorageQuota(cache); err != nil {
+		return err
+	}
+	return s.Account.ChargePublish(valueBytes, 1)
+}
+
+// ChargeUnacked records a fire-and-forget publish against the tenant's quota. Normally it returns
+// true, and the next call of Throttle waits until the quota covers the publish.
+//
+// If Limits.ShedUnacked is set, it charges the quota immediately and returns false if the quota is
+// exhausted. The caller then drops the publish and calls CountShedForQuota.
+func (s *Session) ChargeUnacked(bytes int, records uint32) (accepted bool) {
+	volume := flow.Volume{Bytes: int64(bytes), Records: int64(records)}
+	if s.service.limits.Load().ShedUnacked {
+		rate := s.Account.publishLimiter.Load()
+		return rate == nil || rate.TryCharge(volume)
+	}
+	s.unchargedPublishes.Bytes += volume.Bytes
+	s.unchargedPublishes.Records += volume.Records
+	return true
+}
+
+// CountShedForQuota counts a fire-and-forget publish that was dropped because ChargeUnacked
+// returned false. target is nil if the stream is unknown.
+func (s *Session) CountShedForQuota(target *shard.Stream, records uint32) {
+	s.Account.counters.quotaShed.Add(1)
+	s.countShed(target, records)
+}
+
+// CountShedForMemory counts a fire-and-forget publish that was dropped because there was no memory
+// to read it into. target is nil if the stream is unknown.
+func (s *Session) CountShedForMemory(target *shard.Stream, records uint32) {
+	s.Account.counters.queueShed.Add(1)
+	s.countShed(target, records)
+}
+
+func (s *Session) countShed(target *shard.Stream, records uint32) {
+	if target != nil {
+		target.CountShedPublish(records)
+	}
+	s.service.shedBeforeDispatch.Add(1)
+}
+
+// ChargeResponse records response bytes that were sent to the client. The next call of Throttle
+// waits until the tenant's delivery quota covers them. ChargeResponse is safe for concurrent use
+// and never blocks.
+func (s *Session) ChargeResponse(bytes int) {
+	if s.Account.deliveryLimiter.Load() != nil {
+		s.unchargedResponseBytes.Add(int64(bytes))
+	}
+}
+
+// NeedsThrottle reports whether Throttle may block. The handler should then stop reading at the end
+// of the current request.
+func (s *Session) NeedsThrottle() bool {
+	return s.unchargedResponseBytes.Load() > 0 || !s.tryChargePendingPublishes()
+}
+
+// tryChargePendingPublishes charges the session's outstanding fire-and-forget publishes to the quota
+// if that is possible without waiting. It reports whether none remain outstanding.
+func (s *Session) tryChargePendingPublishes() bool {
+	if s.unchargedPublishes == (flow.Volume{}) {
+		return true
+	}
+	if rate := s.Account.publishLimiter.Load(); rate != nil && !rate.TryCharge(s.unchargedPublishes) {
+		return false
+	}
+	s.unchargedPublishes = flow.Volume{}
+	return true
+}
+
+// Throttle blocks until the tenant's quotas have covered the session's fire-and-forget publishes and
+// its responses. It returns early when stop is closed or the connection ends. The caller must not
+// hold memory that other clients may be waiting for.
+func (s *Session) Throttle(stop <-chan struct{}) {
+	readBytes := s.unchargedResponseBytes.Swap(0)
+	if readBytes > 0 {
+		s.Account.waitForDeliveryQuota(s.conn.Context(), stop, readBytes)
+	}
+	if s.tryChargePendingPublishes() {
+		return
+	}
+	if rate := s.Account.publishLimiter.Load(); rate != nil {
+		s.Account.counters.quotaWaits.Add(1)
+		rate.Charge(s.conn.Context(), stop, s.unchargedPublishes)
+	}
+	s.unchargedPublishes = flow.Volume{}
+}
+
+// ChargePublish charges a request to the tenant's publish rate. If the quota is exhausted, it
+// charges nothing and returns an error with KindQuotaExceeded and the time to wait.
+func (a *Account) ChargePublish(bytes int, records uint32) error {
+	rate := a.publishLimiter.Load()
+	if rate == nil {
+		return nil
+	}
+	wait := rate.ChargeOrDelay(flow.Volume{Bytes: int64(bytes), Records: int64(records)})
+	if wait <= 0 {
+		return nil
+	}
+	a.counters.quotaRejected.Add(1)
+	limit := rate.PerSecond()
+	return errorf(KindQuotaExceeded, "tenant quota of %d bytes and %d records per second (0 means "+
+		"unlimited) exceeded; nothing was stored, try again later", limit.Bytes, limit.Records).retryAfter(wait)
+}
+
+// checkStorageQuota returns an error if target is durable and the tenant has reached its storage
+// quota.
+func (a *Account) checkStorageQuota(target *shard.Stream) error {
+	if !a.storageQuotaReached.Load() || !target.Config.Durable {
+		return nil
+	}
+	a.counters.otherQuotaHits.Add(1)
+	return errorf(KindQuotaExceeded, "tenant %q has reached its storage quota of %d bytes and nothing was "+
+		"stored; delete or trim streams, or raise the quota", a.tenant, a.quota.Load().StoredBytes,
+	).retryAfter(StorageRetryDelay)
+}
+
+// AwaitDeliveryQuota blocks until the tenant's delivery rate allows sending bytes to a subscriber, or
+// until ctx ends.
+func (a *Account) AwaitDeliveryQuota(ctx context.Context, bytes int) {
+	a.waitForDeliveryQuota(ctx, nil, int64(bytes))
+}
+
+func (a *Account) waitForDeliveryQuota(ctx context.Context, stop <-chan struct{}, bytes int64) {
+	rate, volume := a.deliveryLimiter.Load(), flow.Volume{Bytes: bytes}
+	if rate != nil && !rate.TryCharge(volume) {
+		a.counters.otherQuotaHits.Add(1)
+		rate.Charge(ctx, stop, volume)
+	}
+}

@@ -1,0 +1,297 @@
+package service
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+
+	"felix/broker/health"
+	"felix/broker/internal/auth"
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/shard"
+	"felix/broker/rbac"
+)
+
+// PermissionEpoch returns a counter that changes whenever the client's permissions may have
+// changed. It is safe for concurrent use and never blocks.
+func (s *Session) PermissionEpoch() uint64 { return s.identity.Load().PermissionEpoch() }
+
+// Grants returns the client's current permissions and the PermissionEpoch for which they are valid.
+// The error is ErrSessionExpired or has KindRevoked. Grants is safe for concurrent use, but it may
+// wait for a change of the catalog and must not be called on an event loop.
+func (s *Session) Grants() (*rbac.Grants, uint64, error) {
+	grants, epoch, err := s.identity.Load().Grants()
+	switch {
+	case err == nil:
+		return grants, epoch, nil
+	case errors.Is(err, auth.ErrSessionExpired):
+		s.conn.OnSessionExpired()
+		return nil, 0, ErrSessionExpired
+	}
+	return nil, 0, &Error{Kind: KindRevoked, Message: err.Error()}
+}
+
+// Authorize returns an error unless the client meets the requirement for the object. It records a
+// missing permission in the audit trail.
+func (s *Session) Authorize(required *rbac.Requirement, object rbac.Object) error {
+	grants, _, err := s.Grants()
+	if err != nil {
+		return err
+	}
+	if err := grants.Authorize(*required, object); err != nil {
+		return s.rejectForbidden(err.Error(), required, object)
+	}
+	return nil
+}
+
+// Allows reports whether the client meets the requirement for the object, without auditing.
+func (s *Session) Allows(required rbac.Requirement, object rbac.Object) bool {
+	grants, _, err := s.Grants()
+	return err == nil && grants.Authorize(required, object) == nil
+}
+
+// Reauthorize checks a long-running operation, such as a subscription, against the current
+// permissions. It returns the epoch that it checked, or 0 if the session is no longer valid.
+//
+// An expired session is not an error here: Conn.OnSessionExpired ends the whole connection, and the
+// client resumes on a new one. Reauthorize is safe for concurrent use and may block as Grants does.
+func (s *Session) Reauthorize(required rbac.Requirement, object rbac.Object) (epoch uint64, err error) {
+	grants, epoch, err := s.Grants()
+	switch {
+	case err == ErrSessionExpired:
+		return 0, nil
+	case err != nil:
+		return 0, err
+	}
+	if err := grants.Authorize(required, object); err != nil {
+		return epoch, &Error{Kind: KindForbidden, Message: err.Error()}
+	}
+	return epoch, nil
+}
+
+// checkTenant rejects a request that names a tenant other than the session's, regardless of the
+// client's permissions.
+func (s *Session) checkTenant(tenant []byte) error {
+	if string(tenant) == s.Tenant {
+		return nil
+	}
+	message := fmt.Sprintf("the request names tenant %q, but the client authenticated for tenant %q",
+		TruncateName(tenant), s.Tenant)
+	return s.rejectForbidden(message, nil, "")
+}
+
+// rejectForbidden audits and counts a forbidden request, and returns its error. required is nil if no
+// permission would have allowed the request.
+func (s *Session) rejectForbidden(message string, required *rbac.Requirement, object rbac.Object) error {
+	s.Audit(catalog.AuditEvent{Tenant: s.Tenant, Action: auditForbidden, Reason: message})
+	rejection := health.AuthRejection{Client: s.ClientName, Tenant: s.Tenant, Principal: s.Principal, Reason: message}
+	if required != nil {
+		rejection.Action, rejection.Object = required.FormatActionAndObject(object)
+		rejection.Reason = fmt.Sprintf("%s lacks %s on %s", s.Principal, rejection.Action, rejection.Object)
+	}
+	s.service.RecordRejection(rejection)
+	return &Error{Kind: KindForbidden, Message: message}
+}
+
+// A Subresource narrows a stream or cache to the part that a request accesses. Nil means all of it.
+type Subresource func(whole rbac.Object) rbac.Object
+
+// GroupSubresource selects a consumer group of a stream.
+func GroupSubresource(group string) Subresource {
+	return func(stream rbac.Object) rbac.Object { return stream + rbac.ObjectAt(group) }
+}
+
+// KeySubresource selects one key of a cache, or all keys with a prefix.
+func KeySubresource(key string, isPrefix bool) Subresource {
+	return func(cache rbac.Object) rbac.Object {
+		if isPrefix {
+			return cache.CacheKeyPrefix(key)
+		}
+		return cache.CacheKey(key)
+	}
+}
+
+// PermissionObject returns the permission object of a stream or cache, or of a consumer group of
+// the stream.
+func PermissionObject(s *shard.Stream, group ...string) rbac.Object {
+	c := &s.Config
+	return rbac.ObjectAt(append([]string{c.Tenant, c.Namespace, c.Name}, group...)...)
+}
+
+// A lookupCache caches the stream or cache that a session used last, so that a series of publishes
+// to one stream needs only one lookup and one permission check.
+type lookupCache struct {
+	tenant, namespace, name []byte
+	stream                  *shard.Stream
+	isCache                 bool
+	allowedActions          rbac.Action // actions that the client may perform on the whole object
+	permissionEpoch         uint64      // permission epoch in which allowedActions was computed; 0 if not yet
+}
+
+func (r *lookupCache) matches(tenant, namespace, name []byte) bool {
+	return r.stream != nil && !r.stream.Deleted() &&
+		bytes.Equal(name, r.name) && bytes.Equal(namespace, r.namespace) && bytes.Equal(tenant, r.tenant)
+}
+
+// set replaces the cached object and invalidates the cached permissions. It copies the names.
+func (r *lookupCache) set(stream *shard.Stream, isCache bool, tenant, namespace, name []byte) {
+	r.tenant = append(r.tenant[:0], tenant...)
+	r.namespace = append(r.namespace[:0], namespace...)
+	r.name = append(r.name[:0], name...)
+	r.stream = stream
+	r.isCache = isCache
+	r.permissionEpoch = 0
+}
+
+// LastAuthorizedEpoch returns the value that PermissionEpoch had at the last successful Lookup or
+// Resolve. A long-running operation must call Reauthorize once PermissionEpoch differs from it.
+func (s *Session) LastAuthorizedEpoch() uint64 { return s.lookupCache.permissionEpoch }
+
+// Lookup authorizes a request and returns the stream or cache that it names, or nil if there is
+// none. required.ObjectKind selects between streams and caches. Lookup does not retain the names,
+// and does not allocate if they are the same as in the previous call.
+func (s *Session) Lookup(
+	required *rbac.Requirement, part Subresource, tenant, namespace, name []byte,
+) (*shard.Stream, error) {
+	last := &s.lookupCache
+	cached := last.matches(tenant, namespace, name)
+	if cached && last.allowedActions&required.Actions == required.Actions && last.permissionEpoch == s.PermissionEpoch() {
+		return last.stream, nil
+	}
+	grants, epoch, err := s.Grants()
+	if err != nil {
+		return nil, err
+	}
+	if err := s.checkTenant(tenant); err != nil {
+		return nil, err
+	}
+	whole := rbac.ObjectAt(tenant, namespace, name) // empty if a name is invalid
+	object := whole
+	if part != nil && whole != "" {
+		object = part(whole)
+	}
+	if err := grants.Authorize(*required, object); err != nil {
+		if whole == "" {
+			return nil, errorf(KindInvalid, "invalid name %s/%s", TruncateName(namespace), TruncateName(name))
+		}
+		return nil, s.rejectForbidden(err.Error(), required, object)
+	}
+	isCache := required.ObjectKind == "cache"
+	if !cached || last.isCache != isCache {
+		found := s.service.catalogOf(isCache).Resolve(tenant, namespace, name)
+		if found == nil {
+			return nil, nil
+		}
+		last.set(found, isCache, tenant, namespace, name)
+	}
+	// A stream and a cache can have the same name. Keeping only the actions of this kind makes a
+	// request for the other kind miss the fast path above.
+	last.allowedActions, last.permissionEpoch = grants.AllowedActions(whole), epoch
+	if isCache {
+		last.allowedActions &= rbac.AllCacheActions
+	} else {
+		last.allowedActions &^= rbac.AllCacheActions
+	}
+	return last.stream, nil
+}
+
+// Resolve is like Lookup, but it creates a missing stream or cache if the broker is configured to do
+// so, and otherwise returns an error. Creation blocks, and its errors are those of package catalog.
+func (s *Session) Resolve(
+	required *rbac.Requirement, part Subresource, tenant, namespace, name []byte,
+) (*shard.Stream, error) {
+	found, err := s.Lookup(required, part, tenant, namespace, name)
+	if found != nil || err != nil {
+		return found, err
+	}
+	if required.AnyActionSuffices {
+		// A metadata request creates the object only for a client that may use it, not just view it.
+		use := *required
+		use.Actions &^= rbac.NamespaceView
+		if !s.Allows(use, rbac.ObjectAt(tenant, namespace, name)) {
+			return nil, NotFound(required.ObjectKind, string(tenant), string(namespace), string(name))
+		}
+	}
+	isCache := required.ObjectKind == "cache"
+	names := s.service.catalogOf(isCache)
+	created, err := names.EnsureStream(s.catalogContext(), string(tenant), string(namespace), string(name))
+	if err != nil {
+		return nil, err
+	}
+	s.lookupCache.set(created, isCache, tenant, namespace, name)
+	found, err = s.Lookup(required, part, tenant, namespace, name)
+	if found != nil || err != nil {
+		return found, err
+	}
+	return created, nil // it was deleted in the meantime, which its shards will report
+}
+
+// LookupAnyTenant returns a stream or cache of any tenant, or nil if it does not exist. The client
+// must have the required permission for the whole cluster.
+func (s *Session) LookupAnyTenant(
+	required *rbac.Requirement, isCache bool, tenant, namespace, name string,
+) (*shard.Stream, error) {
+	if err := s.Authorize(required, rbac.ClusterObject); err != nil {
+		return nil, err
+	}
+	return s.service.catalogOf(isCache).Resolve([]byte(tenant), []byte(namespace), []byte(name)), nil
+}
+
+// CreateStream authorizes and creates a stream, with its tenant and namespace if they are missing.
+// It blocks until the catalog has stored the change.
+func (s *Session) CreateStream(required *rbac.Requirement, config shard.StreamConfig) error {
+	if err := s.authorizeStreamChange(required, config.Tenant, config.Namespace, config.Name); err != nil {
+		return err
+	}
+	return s.service.streamCatalog.CreateStreamWithParents(s.catalogContext(), config)
+}
+
+// DeleteStream authorizes and deletes a stream. It blocks until the catalog has stored the change.
+func (s *Session) DeleteStream(required *rbac.Requirement, tenant, namespace, name string) error {
+	if err := s.authorizeStreamChange(required, tenant, namespace, name); err != nil {
+		return err
+	}
+	return s.service.streamCatalog.DeleteStream(s.catalogContext(), tenant, namespace, name)
+}
+
+func (s *Session) authorizeStreamChange(required *rbac.Requirement, tenant, namespace, name string) error {
+	if err := s.Authorize(required, rbac.ObjectAt(tenant, namespace, name)); err != nil {
+		return err
+	}
+	if err := s.checkTenant([]byte(tenant)); err != nil {
+		return err
+	}
+	if !s.service.streamCatalog.AutoCreateEnabled() {
+		return errorf(KindForbidden,
+			"clients may not create or delete streams because auto_create is off; use the admin listener")
+	}
+	return nil
+}
+
+// forwardedCacheActions holds the permission that each forwarded cache operation requires.
+var forwardedCacheActions = [...]rbac.Action{
+	shard.GetValue:    rbac.CacheRead,
+	shard.GetCounter:  rbac.CacheRead,
+	shard.PutValue:    rbac.CacheWrite,
+	shard.DeleteValue: rbac.CacheWrite,
+	shard.AddCounter:  rbac.CacheWrite,
+}
+
+// AuthorizeForwarded reports whether the client with the encoded identity may make a request that
+// another broker has forwarded to this one. r is nil for a publish.
+func (s *Service) AuthorizeForwarded(identity []byte, target *shard.Stream, r *shard.CacheRequest) bool {
+	grants, err := s.config.Sessions.GrantsOfForwardedIdentity(identity)
+	allows := func(action rbac.Action, kind string, object rbac.Object) bool {
+		return grants.Authorize(rbac.Requirement{Actions: action, ObjectKind: kind}, object) == nil
+	}
+	switch {
+	case err != nil || grants.Tenant != target.Config.Tenant:
+		return false
+	case r == nil:
+		return allows(rbac.StreamPublish, "stream", PermissionObject(target))
+	case target.Config.Kind != shard.KindCache: // a read of a stream's keyed state
+		return r.Op == shard.GetValue && allows(rbac.StreamSubscribe, "stream", PermissionObject(target))
+	}
+	return int(r.Op) < len(forwardedCacheActions) &&
+		allows(forwardedCacheActions[r.Op], "cache", PermissionObject(target).CacheKey(string(r.Key)))
+}

@@ -1,0 +1,155 @@
+package service
+
+import (
+	"context"
+
+	"felix/broker/internal/shard"
+	"felix/core"
+	"felix/netio/flow"
+	"felix/wal/record"
+)
+
+// This file is the request path for callers that wait on a goroutine of their own. The caller has
+// already authorized the request. If a method returns the error of its context or core.ErrClosed,
+// the shard may still apply the request, and the caller must not modify or reuse it.
+
+// A completionChan is a Completer that wakes a waiting goroutine. It needs a buffer slot for every
+// outstanding request, so that OnComplete never blocks an event loop.
+type completionChan chan struct{}
+
+func (w completionChan) OnComplete(*core.Loop) { w <- struct{}{} }
+
+// wait blocks until one request has completed or ctx ends.
+func (w completionChan) wait(ctx context.Context) error {
+	select {
+	case <-w:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+// A blockingPublish is a batch of one publish whose result a goroutine waits for.
+type blockingPublish struct {
+	Publish
+	batch Batch
+	done  completionChan
+	err   error // written once, before done is signaled
+}
+
+func (p *blockingPublish) OnTimeout(l *core.Loop, err error) {
+	p.err = err
+	p.done.OnComplete(l)
+}
+
+func (p *blockingPublish) OnComplete(l *core.Loop) {
+	if p.TimedOut() {
+		return
+	}
+	p.err = p.Err
+	if p.err == nil {
+		p.err = AppendError(&p.Append)
+	}
+	p.done.OnComplete(l)
+}
+
+// Publish validates the append request, charges it to its tenant's quota, executes it on the
+// shard's leader, and returns the offset of its first record. It is subject to the same slots and
+// timeouts as the publishes of a Session. The error is an *Error, the error of ctx, or
+// core.ErrClosed.
+func (s *Service) Publish(ctx context.Context, a *shard.Append) (record.Offset, error) {
+	if len(a.Publisher) > record.MaxPublisherBytes {
+		return 0, errorf(KindInvalid, "principal %q is too long to publish; the limit is %d bytes",
+			TruncateName(a.Publisher), record.MaxPublisherBytes)
+	}
+	tenant := a.Shard.Stream().Config.Tenant
+	account := s.acquireAccount(tenant)
+	defer s.accounts.release(account)
+	p := &blockingPublish{Publish: Publish{Append: *a, WantsAck: true}, done: make(completionChan, 1)}
+	if err := s.admitPublish(account, &p.Publish, len(p.Records)); err != nil {
+		return 0, err
+	}
+	d := s.dispatchers[a.Shard.Owner()]
+	err := d.loop.PostOffCore(core.Func(func(l *core.Loop) {
+		p.batch.begin(l, d, account, record.KeyHash([]byte(tenant)))
+		p.batch.Add(l, &p.Publish, p)
+		p.batch.End(l)
+	}))
+	if err != nil {
+		return 0, err
+	}
+	if err := p.done.wait(ctx); err != nil {
+		return 0, err
+	}
+	if p.err != nil {
+		return 0, p.err
+	}
+	return p.BaseOffset, nil
+}
+
+// ChargeRead charges bytes that are about to be sent to the tenant's delivery rate. It does not
+// block: if the quota is exhausted, it returns an error with KindQuotaExceeded.
+func (s *Service) ChargeRead(tenant string, bytes int) error {
+	account := s.acquireAccount(tenant)
+	defer s.accounts.release(account)
+	rate := account.deliveryLimiter.Load()
+	if rate == nil || bytes <= 0 || rate.ChargeOrDelay(flow.Volume{Bytes: int64(bytes)}) <= 0 {
+		return nil
+	}
+	account.counters.otherQuotaHits.Add(1)
+	return errorf(KindQuotaExceeded, "tenant %q has exceeded its delivery quota of %d bytes per second; "+
+		"try again later", tenant, rate.PerSecond().Bytes)
+}
+
+// DoCache executes a cache request on r.Shard and blocks until r has its Outcome or ctx ends.
+func (s *Service) DoCache(ctx context.Context, r *shard.CacheRequest) error {
+	c := &CacheOperation{CacheRequest: *r}
+	if err := s.dispatchers[r.Shard.Owner()].DoCacheOffCore(ctx, c); err != nil {
+		return err
+	}
+	*r = c.CacheRequest
+	return nil
+}
+
+// DoCacheOffCore submits a cache operation through the dispatcher's core, and blocks until the
+// operation has completed or ctx ends.
+func (d *Dispatcher) DoCacheOffCore(ctx context.Context, c *CacheOperation) error {
+	done := make(completionChan, 1)
+	err := d.loop.PostOffCore(core.Func(func(l *core.Loop) { d.SubmitCacheWithoutTimeout(l, c, done) }))
+	if err != nil {
+		return err
+	}
+	return done.wait(ctx)
+}
+
+// DoGroups executes requests[i] on shards[i] and blocks until all have completed or ctx ends.
+// Requests for local shards run concurrently. The other requests are forwarded to their leaders one
+// at a time, and an error from forwarding is returned unchanged.
+func (s *Service) DoGroups(ctx context.Context, shards []*shard.Shard, requests []*shard.GroupRequest) error {
+	done := make(completionChan, len(requests))
+	local := make(map[*shard.GroupRequest]*GroupOperation)
+	for i, r := range requests {
+		if !shards[i].ServedLocally() {
+			if err := shard.DoGroupsOffCore(ctx, shards[i:i+1], requests[i:i+1]); err != nil {
+				return err
+			}
+			continue
+		}
+		g := &GroupOperation{GroupRequest: *r, Shard: shards[i]}
+		d := s.dispatchers[g.Shard.Owner()]
+		err := d.loop.PostOffCore(core.Func(func(l *core.Loop) { d.SubmitGroupDeferred(l, g, done) }))
+		if err != nil {
+			return err
+		}
+		local[r] = g
+	}
+	for range local {
+		if err := done.wait(ctx); err != nil {
+			return err
+		}
+	}
+	for r, g := range local {
+		*r = g.GroupRequest
+	}
+	return nil
+}

@@ -1,0 +1,214 @@
+package service
+
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"felix/broker/internal/shard"
+	"felix/core"
+	"felix/wal/record"
+)
+
+// A callback records one call of a Handler.
+type callback struct {
+	request int
+	core    core.ID
+	timeout error // nil for OnComplete
+}
+
+// A recorder is a Handler that sends its calls to a channel.
+type recorder struct {
+	request int
+	calls   chan callback
+}
+
+func (r recorder) OnComplete(l *core.Loop)           { r.calls <- callback{r.request, l.ID(), nil} }
+func (r recorder) OnTimeout(l *core.Loop, err error) { r.calls <- callback{r.request, l.ID(), err} }
+
+// wantCompletion fails unless the next call is OnComplete for the request, on the origin core.
+func wantCompletion(t *testing.T, calls chan callback, request int) {
+	t.Helper()
+	if got, want := receive(t, calls), (callback{request: request}); got != want {
+		t.Fatalf("got callback %+v, want %+v", got, want)
+	}
+}
+
+// submit submits n publishes for s as one batch. It also returns the number of tasks that the
+// dispatcher then has for other cores.
+func (f *fixture) submit(s *shard.Shard, n int, acked bool) (publishes []Publish, calls chan callback, tasks int) {
+	publishes, calls = make([]Publish, n), make(chan callback, 2*n)
+	f.onOrigin(func(l *core.Loop, d *Dispatcher) {
+		b := new(Batch)
+		b.Begin(l, d, f.session)
+		for i := range publishes {
+			publishes[i].Append, publishes[i].WantsAck = oneRecord(s), acked
+			b.Add(l, &publishes[i], recorder{i, calls})
+		}
+		b.End(l)
+		tasks = d.unsentBatchCount
+	})
+	return publishes, calls, tasks
+}
+
+// stats returns the statistics once the origin core has published its current counters.
+func (f *fixture) stats() Stats {
+	f.onOrigin(func(l *core.Loop, d *Dispatcher) { d.Poll(l) })
+	return f.service.Stats()
+}
+
+func TestPublishesCrossCoresInOneTaskAndCompleteInOrder(t *testing.T) {
+	for owner, wantTasks := range []int{0, 1} {
+		f := newFixture(t, Limits{})
+		publishes, calls, tasks := f.submit(f.shards[owner], 10, true)
+		if tasks != wantTasks {
+			t.Errorf("owner %d: %d tasks for other cores, want %d", owner, tasks, wantTasks)
+		}
+		for i := range publishes {
+			wantCompletion(t, calls, i)
+			if p := &publishes[i]; p.Outcome != shard.Appended || p.BaseOffset != publishes[0].BaseOffset+record.Offset(i) {
+				t.Errorf("owner %d: publish %d has outcome %v and offset %d", owner, i, p.Outcome, p.BaseOffset)
+			}
+		}
+		if stats := f.stats(); stats.Acked != 10 || stats.Records != 10 || stats.SlotsInUse != 0 {
+			t.Errorf("owner %d: stats %+v", owner, stats)
+		}
+	}
+}
+
+func TestWaitingPublishesReceiveReleasedSlots(t *testing.T) {
+	f := newFixture(t, Limits{PublishSlotsPerCore: 1})
+	_, calls, _ := f.submit(f.shards[1], 3, true)
+	for i := range 3 {
+		wantCompletion(t, calls, i)
+	}
+	if stats := f.stats(); stats.Acked != 3 || stats.WaitersAdmitted != 2 {
+		t.Errorf("stats %+v", stats)
+	}
+}
+
+func TestPublishWithoutASlotIsRejectedOrShed(t *testing.T) {
+	for _, acked := range []bool{true, false} {
+		f := newFixture(t, Limits{PublishSlotsPerCore: 1, QueueWait: time.Millisecond, ShedUnacked: true})
+		resume := f.stallRemoteCore()
+		publishes, calls, _ := f.submit(f.shards[1], 3, acked)
+		for i := 1; i < 3; i++ {
+			wantCompletion(t, calls, i)
+			wantKind(t, publishes[i].Err, KindQueueFull)
+		}
+		want := TenantStats{Tenant: "t1", QueueShed: 2}
+		if acked {
+			want = TenantStats{Tenant: "t1", QueueRejected: 2}
+		}
+		if stats := f.stats(); stats.SlotsWaiting != 0 || !slices.Equal(stats.Tenants, []TenantStats{want}) {
+			t.Errorf("acked %v: stats %+v", acked, stats)
+		}
+		resume()
+		wantCompletion(t, calls, 0)
+	}
+}
+
+func TestTimedOutPublishKeepsItsSlotUntilTheShardResponds(t *testing.T) {
+	f := newFixture(t, Limits{AckWait: time.Millisecond})
+	resume := f.stallRemoteCore()
+	publishes, calls, _ := f.submit(f.shards[1], 1, true)
+	wantKind(t, receive(t, calls).timeout, KindTimeout)
+	if stats := f.stats(); stats.SlotsInUse != 1 || stats.Rejected != 1 {
+		t.Errorf("after the timeout: stats %+v", stats)
+	}
+	resume()
+	wantCompletion(t, calls, 0)
+	if p := &publishes[0]; !p.TimedOut() || p.Outcome != shard.Appended {
+		t.Errorf("timed out: %v, outcome %v", p.TimedOut(), p.Outcome)
+	}
+	if stats := f.stats(); stats.SlotsInUse != 0 || stats.Rejected != 1 || stats.Acked != 0 {
+		t.Errorf("after the completion: stats %+v", stats)
+	}
+}
+
+func TestOperationsTimeOutAndThenComplete(t *testing.T) {
+	for name, submit := range map[string]func(*core.Loop, *Dispatcher, *shard.Shard, Handler){
+		"cache": func(l *core.Loop, d *Dispatcher, s *shard.Shard, h Handler) {
+			request := shard.CacheRequest{Shard: s, Op: shard.GetValue, Key: []byte("k")}
+			d.SubmitCache(l, &CacheOperation{CacheRequest: request}, h)
+		},
+		"group": func(l *core.Loop, d *Dispatcher, s *shard.Shard, h Handler) {
+			request := shard.GroupRequest{Op: shard.GroupDescribe, Group: "g"}
+			d.SubmitGroup(l, &GroupOperation{GroupRequest: request, Shard: s}, h)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := newFixture(t, Limits{AckWait: time.Millisecond})
+			resume := f.stallRemoteCore()
+			calls := make(chan callback, 2)
+			f.onOrigin(func(l *core.Loop, d *Dispatcher) { submit(l, d, f.shards[1], recorder{0, calls}) })
+			wantKind(t, receive(t, calls).timeout, KindTimeout)
+			resume()
+			wantCompletion(t, calls, 0)
+		})
+	}
+}
+
+func TestCancelPollCompletesAWaitingPoll(t *testing.T) {
+	f := newFixture(t, Limits{})
+	for _, s := range f.shards {
+		calls := make(chan callback, 2)
+		request := shard.GroupRequest{Op: shard.GroupPoll, Group: "g", MaxRecords: 1, Wait: true}
+		poll := &GroupOperation{GroupRequest: request, Shard: s}
+		f.onOrigin(func(l *core.Loop, d *Dispatcher) {
+			d.SubmitGroup(l, poll, recorder{0, calls})
+			if d.inFlightOperations.first != nil {
+				t.Error("the poll has a timeout")
+			}
+			d.CancelPoll(l, poll)
+		})
+		wantCompletion(t, calls, 0)
+		if poll.Outcome != shard.Succeeded || len(poll.Claims) != 0 {
+			t.Errorf("outcome %v with claims %v", poll.Outcome, poll.Claims)
+		}
+	}
+}
+
+func TestDeferredOperationOnTheSameCoreRunsInALaterTask(t *testing.T) {
+	f := newFixture(t, Limits{})
+	calls := make(chan callback, 1)
+	g := &GroupOperation{GroupRequest: shard.GroupRequest{Op: shard.GroupDescribe, Group: "g"}, Shard: f.shards[0]}
+	f.onOrigin(func(l *core.Loop, d *Dispatcher) {
+		d.SubmitGroupDeferred(l, g, recorder{0, calls})
+		if g.Done != nil {
+			t.Error("the operation reached its shard during the call")
+		}
+	})
+	wantCompletion(t, calls, 0)
+}
+
+func TestBlockingPublishIsValidatedAndChargedToTheQuota(t *testing.T) {
+	f := newFixture(t, Limits{MaxBatchBytes: 100})
+	large := oneRecord(f.shards[1])
+	large.Records = record.Append(nil, make([]byte, 100))
+	_, err := f.service.Publish(t.Context(), &large)
+	wantKind(t, err, KindInvalid)
+
+	first, err := f.service.Publish(t.Context(), new(oneRecord(f.shards[1])))
+	must(t, err)
+	second, err := f.service.Publish(t.Context(), new(oneRecord(f.shards[1])))
+	if err != nil || second != first+1 {
+		t.Errorf("offsets %d and %d, error %v", first, second, err)
+	}
+
+	f.service.SetQuotas(QuotaConfig{Default: Quota{MsgsPerSec: 1}, Burst: time.Millisecond})
+	must(t, f.session.Account.ChargePublish(1, 1000))
+	_, err = f.service.Publish(t.Context(), new(oneRecord(f.shards[1])))
+	wantKind(t, err, KindQuotaExceeded)
+}
+
+func TestDoGroupsReturnsTheResponseOfEachShard(t *testing.T) {
+	f := newFixture(t, Limits{})
+	requests := []*shard.GroupRequest{
+		{Op: shard.GroupDescribe, Group: "g"},
+		{Op: shard.GroupSeek, Group: "g", Start: record.Start{Kind: record.StartOffset, Offset: 1 << 60}},
+	}
+	must(t, f.service.DoGroups(t.Context(), f.shards[:], requests))
+	must(t, GroupError(f.shards[0], requests[0]))
+	wantKind(t, GroupError(f.shards[1], requests[1]), KindInvalid)
+}

@@ -1,0 +1,29 @@
+package service
+
+import (
+	"context"
+
+	"felix/broker/internal/shard"
+)
+
+// RequireLeader returns nil if this broker leads s, and otherwise an error with KindNotLeader or
+// KindNoLeader. During an election it blocks for a limited time, or until ctx ends. Handlers call it
+// for requests that shards do not forward to their leader.
+func RequireLeader(ctx context.Context, s *shard.Shard) error {
+	if s.ServedLocally() {
+		return nil
+	}
+	leader, err := s.AwaitLeaderOffCore(ctx)
+	switch {
+	case err != nil:
+		return ShardError(shard.NoLeader, s)
+	case leader != 0:
+		return ShardError(shard.NotLeader, s)
+	}
+	return nil
+}
+
+// LeaderGeneration returns a number that increases with each new leader of s, so that clients can
+// ignore outdated leader announcements. The stream's ID forms the high bits and the Raft term the
+// low bits, so it also increases when a stream is deleted and recreated.
+func LeaderGeneration(s *shard.Shard, term uint64) uint64 { return s.Stream().ID<<24 + term }

@@ -1,0 +1,126 @@
+package service
+
+import (
+	"felix/broker/internal/shard"
+	"felix/core"
+	"felix/wal/record"
+)
+
+// An operation is the dispatch state of a cache or group request. Unlike a publish, it needs no slot
+// and has a timeout of its own.
+type operation struct {
+	roundTrip roundTrip
+	shard     *shard.Shard // set only if the operation has a timeout, like handler
+	handler   Handler
+	deadline  deadlineLink[*operation]
+	timedOut  bool
+}
+
+// submitWithTimeout dispatches an operation that times out after Limits.AckWait.
+func (d *Dispatcher) submitWithTimeout(l *core.Loop, op *operation, s *shard.Shard, request executor, h Handler) {
+	op.shard = s
+	op.handler = h
+	op.timedOut = false
+	d.inFlightOperations.push(l, &op.deadline, op)
+	d.inFlightOperations.armTimer(l, d.service.limits.Load().AckWait)
+	d.dispatch(l, &op.roundTrip, s.Owner(), sendDirect, request, op)
+}
+
+// OnComplete implements Completer. It cancels the timeout and notifies the handler.
+func (op *operation) OnComplete(l *core.Loop) {
+	op.roundTrip.origin.inFlightOperations.remove(&op.deadline)
+	op.handler.OnComplete(l)
+}
+
+// expireOperations times out the operations that have waited for Limits.AckWait.
+func (d *Dispatcher) expireOperations(l *core.Loop) {
+	timeout := d.service.limits.Load().AckWait
+	for op := d.inFlightOperations.popExpired(l, timeout); op != nil; op = d.inFlightOperations.popExpired(l, timeout) {
+		op.timedOut = true
+		op.handler.OnTimeout(l, TimeoutError(op.shard, timeout))
+	}
+	d.inFlightOperations.armTimer(l, timeout)
+}
+
+// A CacheOperation is a request for a cache, a counter or the keyed state of a stream. The caller
+// fills in the CacheRequest, except for Done. It may be submitted again after it has completed.
+type CacheOperation struct {
+	shard.CacheRequest
+	// CommittedOffset is the shard's next offset at the time of the response. It is set only for reads
+	// of a stream's keyed state.
+	CommittedOffset record.Offset
+
+	op operation
+}
+
+// SubmitCache dispatches a cache operation. h may be called before SubmitCache returns.
+func (d *Dispatcher) SubmitCache(l *core.Loop, c *CacheOperation, h Handler) {
+	d.submitWithTimeout(l, &c.op, c.Shard, c, h)
+}
+
+// SubmitCacheWithoutTimeout is like SubmitCache for a caller that enforces its own timeout.
+func (d *Dispatcher) SubmitCacheWithoutTimeout(l *core.Loop, c *CacheOperation, done Completer) {
+	d.dispatch(l, &c.op.roundTrip, c.Shard.Owner(), sendDirect, c, done)
+}
+
+// TimedOut reports whether OnTimeout has been called. Call it on the core that submitted c.
+func (c *CacheOperation) TimedOut() bool { return c.op.timedOut }
+
+func (c *CacheOperation) execute(l *core.Loop) {
+	c.Done = c
+	c.Shard.SubmitCache(l, &c.CacheRequest)
+}
+
+// OnCacheResponse implements shard.CacheCompleter. Only the shard calls it.
+func (c *CacheOperation) OnCacheResponse(l *core.Loop, _ *shard.CacheRequest) {
+	if c.Shard.Stream().Config.Kind != shard.KindCache {
+		c.CommittedOffset = c.Shard.Stats().Committed
+	}
+	c.op.roundTrip.respond(l)
+}
+
+// A GroupOperation is a request for a consumer group on one shard. The caller fills in Shard and the
+// GroupRequest, except for Done. It may be submitted again after it has completed.
+type GroupOperation struct {
+	shard.GroupRequest
+	Shard *shard.Shard
+
+	op operation
+}
+
+// SubmitGroup dispatches a group operation. h may be called before SubmitGroup returns. A poll never
+// times out, because it may be waiting for records; the caller ends it with CancelPoll.
+func (d *Dispatcher) SubmitGroup(l *core.Loop, g *GroupOperation, h Handler) {
+	if g.Op == shard.GroupPoll {
+		d.dispatch(l, &g.op.roundTrip, g.Shard.Owner(), sendDirect, g, h)
+		return
+	}
+	d.submitWithTimeout(l, &g.op, g.Shard, g, h)
+}
+
+// SubmitGroupDeferred dispatches a group operation that has no timeout. The operation and its
+// completion always run as separate tasks, even on the same core, so done can submit the next
+// operation without recursion. If done is nil, the response is discarded.
+func (d *Dispatcher) SubmitGroupDeferred(l *core.Loop, g *GroupOperation, done Completer) {
+	d.dispatch(l, &g.op.roundTrip, g.Shard.Owner(), sendDeferred, g, done)
+}
+
+// CancelPoll makes a waiting poll or watch complete. If the poll has already completed and the
+// shard has offered it records, those records are offered to other consumers instead.
+func (d *Dispatcher) CancelPoll(l *core.Loop, g *GroupOperation) {
+	s := g.Shard
+	l.Send(s.Owner(), core.Func(func(l *core.Loop) { s.CancelPoll(l, &g.GroupRequest) }))
+}
+
+// TimedOut reports whether OnTimeout has been called. Call it on the core that submitted g.
+func (g *GroupOperation) TimedOut() bool { return g.op.timedOut }
+
+func (g *GroupOperation) execute(l *core.Loop) {
+	g.Done = g
+	g.Shard.SubmitGroup(l, &g.GroupRequest)
+}
+
+// OnGroupResponse implements shard.GroupCompleter. Only the shard calls it.
+func (g *GroupOperation) OnGroupResponse(l *core.Loop, _ *shard.GroupRequest) {
+	g.op.roundTrip.respond(l)
+}

@@ -1,0 +1,266 @@
+package service
+
+import (
+	"fmt"
+	"time"
+
+	"felix/broker/internal/shard"
+	"felix/core"
+	"felix/wal/record"
+)
+
+// A Publish is a request to append records to a shard. The caller starts with a zero value and fills
+// in WantsAck and the Append, except for Done and Deadline.
+type Publish struct {
+	shard.Append
+	// WantsAck is true if the client waits for a response. A fire-and-forget publish never times out.
+	WantsAck bool
+	// Err is set before OnComplete if the publish was rejected or shed while it waited for a slot.
+	// Otherwise the result is in Append.Outcome.
+	Err error
+
+	roundTrip   roundTrip
+	slotWaiter  core.SlotWaiter
+	handler     Handler
+	batch       *Batch
+	nextInBatch *Publish
+
+	// The following fields belong to the origin core.
+	hasSlot   bool
+	timedOut  bool
+	completed bool
+}
+
+// TimedOut reports whether OnTimeout has been called. Call it on the core that submitted p.
+func (p *Publish) TimedOut() bool { return p.timedOut }
+
+// errShed is the error of a fire-and-forget publish that was dropped because no slot was free and
+// Limits.ShedUnacked is set.
+var errShed = &Error{Kind: KindQueueFull, Message: "publish queue full"}
+
+// A Batch is a series of publishes of one session that are submitted in one task, so that they can
+// share their deadlines. The caller calls Begin, Add for each publish, and End. The Batch and all
+// its publishes must stay in place until End has returned and every publish has completed.
+type Batch struct {
+	dispatcher    *Dispatcher
+	account       *Account
+	tenantHash    uint64
+	arrivedAt     time.Duration
+	queueDeadline time.Duration // when Limits.QueueWait ends
+	shedUnacked   bool
+
+	first, last       *Publish // the publishes that request an ack, in order
+	incompleteCount   int      // publishes that have not completed
+	awaitingSlotCount int      // publishes that request an ack and wait for a slot
+
+	inFlightLink, queuedLink deadlineLink[*Batch] // in the lists of the dispatcher
+}
+
+// Begin resets the batch so that it can collect the session's publishes. It must be called on the
+// dispatcher's core.
+func (b *Batch) Begin(l *core.Loop, d *Dispatcher, s *Session) {
+	b.begin(l, d, s.Account, s.tenantHash)
+}
+
+func (b *Batch) begin(l *core.Loop, d *Dispatcher, account *Account, tenantHash uint64) {
+	limits := d.service.limits.Load()
+	*b = Batch{
+		dispatcher:    d,
+		account:       account,
+		tenantHash:    tenantHash,
+		arrivedAt:     l.Now(),
+		queueDeadline: l.Now() + limits.QueueWait,
+		shedUnacked:   limits.ShedUnacked,
+	}
+	d.countersDirty = true // so that Stats shows publishes that only wait
+}
+
+// Add submits a publish that Session.AdmitPublish has accepted. The publish takes a slot or waits for
+// one, and is then dispatched to its shard. h may be called before Add returns.
+func (b *Batch) Add(l *core.Loop, p *Publish, h Handler) {
+	d := b.dispatcher
+	p.batch, p.handler = b, h
+	p.slotWaiter.Tenant = b.tenantHash
+	p.slotWaiter.Bytes = len(p.Records)
+	p.slotWaiter.Handler = (*publishCallbacks)(p)
+	b.incompleteCount++
+	if p.WantsAck {
+		p.Deadline = b.queueDeadline
+		if b.last == nil {
+			b.first = p
+		} else {
+			b.last.nextInBatch = p
+		}
+		b.last = p
+	}
+	switch {
+	case !p.WantsAck && b.shedUnacked:
+		if d.slots.TryAcquire(l, b.tenantHash) {
+			p.dispatch(l)
+		} else {
+			p.shed(l)
+		}
+	case d.slots.Acquire(l, &p.slotWaiter):
+		p.dispatch(l)
+	case p.WantsAck:
+		b.awaitingSlotCount++
+	}
+}
+
+// CountRejected counts a publish that the handler has rejected instead of adding it to the batch.
+func (b *Batch) CountRejected(acked bool) { b.dispatcher.counters.countFailure(acked) }
+
+// End starts the timeouts of the publishes that have not completed yet.
+func (b *Batch) End(l *core.Loop) {
+	if b.incompleteCount == 0 {
+		return
+	}
+	d := b.dispatcher
+	limits := d.service.limits.Load()
+	d.inFlightBatches.push(l, &b.inFlightLink, b)
+	d.inFlightBatches.armTimer(l, limits.AckWait)
+	if b.awaitingSlotCount > 0 {
+		d.queuedBatches.push(l, &b.queuedLink, b)
+		d.queuedBatches.armTimer(l, limits.QueueWait)
+	}
+}
+
+// dispatch sends a publish that has acquired a slot to its shard.
+func (p *Publish) dispatch(l *core.Loop) {
+	p.hasSlot = true
+	callbacks := (*publishCallbacks)(p)
+	p.batch.dispatcher.dispatch(l, &p.roundTrip, p.Shard.Owner(), sendBatched, callbacks, callbacks)
+}
+
+// shed drops a fire-and-forget publish that found no free slot.
+func (p *Publish) shed(l *core.Loop) {
+	p.Err = errShed
+	p.batch.dispatcher.counters.shed++
+	p.batch.account.counters.queueShed.Add(1)
+	p.Shard.Stream().CountShedPublish(p.RecordCount)
+	p.complete(l)
+}
+
+// complete counts the publish, notifies its handler and releases its slot, on the origin core.
+func (p *Publish) complete(l *core.Loop) {
+	if p.completed {
+		panic("BUG: service: publish completed twice")
+	}
+	p.completed = true
+	b := p.batch
+	d, hadSlot := b.dispatcher, p.hasSlot
+	d.countersDirty = true
+	if !p.timedOut {
+		d.counters.countResult(p)
+	}
+	b.incompleteCount--
+	if b.incompleteCount == 0 {
+		d.inFlightBatches.remove(&b.inFlightLink)
+	}
+	p.handler.OnComplete(l) // the handler may reuse p and b from here on
+	if hadSlot {
+		d.slots.Release(l, 1) // last, because it may admit and complete other publishes
+	}
+}
+
+// publishCallbacks is a Publish with the methods that the slots, the round trip and the shard call.
+// They are on a separate type so that a handler that embeds Publish does not inherit them.
+type publishCallbacks Publish
+
+// OnAdmit implements core.AdmitHandler. It is called when a waiting publish receives its slot.
+func (c *publishCallbacks) OnAdmit(l *core.Loop) {
+	if b := c.batch; c.WantsAck {
+		b.awaitingSlotCount--
+		if b.awaitingSlotCount == 0 {
+			b.dispatcher.queuedBatches.remove(&b.queuedLink)
+		}
+	}
+	(*Publish)(c).dispatch(l)
+}
+
+func (c *publishCallbacks) execute(l *core.Loop) {
+	c.Done = c
+	c.Shard.Append(l, &c.Append)
+}
+
+// OnAppended implements shard.AppendCompleter. It is called on the owner core.
+func (c *publishCallbacks) OnAppended(l *core.Loop, _ *shard.Append) {
+	if c.Outcome == shard.Appended {
+		c.Shard.RecordPublishMetrics(&c.Append, l.Now()-c.batch.arrivedAt)
+	}
+	c.roundTrip.respond(l)
+}
+
+// OnComplete implements Completer. It is called when the publish has returned to the origin core.
+func (c *publishCallbacks) OnComplete(l *core.Loop) { (*Publish)(c).complete(l) }
+
+// expirePublishes times out the publishes that request an ack and whose shard has not responded
+// within Limits.AckWait. They keep their slots, because the shard may still append them.
+func (d *Dispatcher) expirePublishes(l *core.Loop) {
+	timeout := d.service.limits.Load().AckWait
+	for b := d.inFlightBatches.popExpired(l, timeout); b != nil; b = d.inFlightBatches.popExpired(l, timeout) {
+		if b.awaitingSlotCount > 0 {
+			d.inFlightBatches.push(l, &b.inFlightLink, b) // for the publishes that have no slot yet
+		}
+		for p := b.first; p != nil; p = p.nextInBatch {
+			if p.hasSlot && !p.completed && !p.timedOut {
+				p.timedOut = true
+				d.counters.countFailure(true)
+				d.countersDirty = true
+				p.handler.OnTimeout(l, TimeoutError(p.Shard, timeout))
+			}
+		}
+	}
+	d.inFlightBatches.armTimer(l, timeout)
+}
+
+// rejectQueuedPublishes rejects the publishes that request an ack and have waited Limits.QueueWait
+// for a slot.
+func (d *Dispatcher) rejectQueuedPublishes(l *core.Loop) {
+	timeout := d.service.limits.Load().QueueWait
+	for b := d.queuedBatches.popExpired(l, timeout); b != nil; b = d.queuedBatches.popExpired(l, timeout) {
+		err := errorf(KindQueueFull, "publish queue full: no slot became free within %s; "+
+			"nothing was stored, try again", timeout)
+		// The handler may reuse the batch once the last publish has completed, so the loop must
+		// not read b or p after that.
+		for p, remaining := b.first, b.awaitingSlotCount; remaining > 0; {
+			if p == nil {
+				panic(fmt.Sprintf("BUG: service: %d waiting publishes of a batch are not in the slot queue", remaining))
+			}
+			next := p.nextInBatch
+			if d.slots.Cancel(&p.slotWaiter) {
+				remaining--
+				b.awaitingSlotCount--
+				b.account.counters.queueRejected.Add(1)
+				p.Err = err
+				p.complete(l)
+			}
+			p = next
+		}
+	}
+	d.queuedBatches.armTimer(l, timeout)
+}
+
+// countResult counts a publish that has completed without timing out.
+func (c *publishCounters) countResult(p *Publish) {
+	if p.Err != nil || p.Outcome != shard.Appended && p.Outcome != shard.Duplicate {
+		c.countFailure(p.WantsAck)
+		return
+	}
+	if p.Outcome == shard.Appended {
+		c.batches++
+		c.records += uint64(p.RecordCount)
+		c.payloadBytes += uint64(len(p.Records) - record.LengthPrefixBytes*int(p.RecordCount))
+	}
+	if p.WantsAck {
+		c.acked++
+	}
+}
+
+func (c *publishCounters) countFailure(acked bool) {
+	if acked {
+		c.rejected++
+	} else {
+		c.dropped++
+	}
+}

@@ -1,0 +1,87 @@
+package service
+
+import (
+	"sync/atomic"
+	"time"
+
+	"felix/broker/internal/auth"
+	"felix/broker/internal/catalog"
+	"felix/core"
+)
+
+// Config configures a Service.
+type Config struct {
+	// Cores provides the cores. The caller adds each core's Dispatcher to its loop before it starts
+	// the group.
+	Cores *core.Group
+	// Catalog resolves names, stores the quotas that are set at run time, and keeps the audit trail.
+	Catalog *catalog.Catalog
+	// Sessions verifies credentials and provides permissions.
+	Sessions *auth.Sessions
+	// Now returns the wall-clock time, for token expiry and audit events.
+	Now func() time.Time
+	// Limits are the initial limits. Service.SetLimits replaces them.
+	Limits Limits
+	// Quotas apply to tenants that have no publish rate in the catalog. Service.SetQuotas replaces
+	// them.
+	Quotas QuotaConfig
+}
+
+// Limits restricts the requests in flight. There are no defaults: the caller sets every field.
+type Limits struct {
+	// PublishSlotsPerCore is the number of publishes that one core may have in flight. Further
+	// publishes wait in a queue that is fair between tenants. SetLimits does not change it.
+	PublishSlotsPerCore int
+	// MaxBatchBytes limits the size of the records of one publish. A larger publish is rejected.
+	MaxBatchBytes int
+	// QueueWait is how long a publish that requests an ack may wait, in total, for a slot and for
+	// its shard to accept it. It is then rejected.
+	QueueWait time.Duration
+	// AckWait is how long a request may wait for the response of its shard before it times out.
+	AckWait time.Duration
+	// ShedUnacked makes the service drop fire-and-forget publishes instead of making them wait for
+	// a free slot or for the tenant's quota.
+	ShedUnacked bool
+}
+
+// A Service admits the requests of all client protocols and dispatches them to their shards. It is
+// safe for concurrent use.
+type Service struct {
+	config             Config
+	limits             atomic.Pointer[Limits]
+	streamCatalog      *catalog.Catalog
+	cacheCatalog       *catalog.Catalog
+	dispatchers        []*Dispatcher // indexed by core
+	accounts           accountTable
+	rejections         rejectionTable
+	shedBeforeDispatch atomic.Uint64 // fire-and-forget publishes dropped before they reached a core
+}
+
+// New returns a Service. It returns an error if config.Quotas is invalid.
+func New(config Config) (*Service, error) {
+	if err := config.Quotas.Validate(); err != nil {
+		return nil, err
+	}
+	s := &Service{config: config, streamCatalog: config.Catalog, cacheCatalog: config.Catalog.Caches()}
+	s.SetLimits(config.Limits)
+	s.accounts.init(config.Quotas, config.Cores.NowOffCore, config.Catalog.ViewAccess)
+	for _, loop := range config.Cores.Loops() {
+		s.dispatchers = append(s.dispatchers, newDispatcher(s, loop))
+	}
+	return s, nil
+}
+
+// SetLimits replaces the limits, also for existing sessions.
+func (s *Service) SetLimits(l Limits) { s.limits.Store(&l) }
+
+// Dispatcher returns the dispatcher of a core. Add it to the core's loop before the pollers that
+// write responses, so that Stats counts a request before the client receives its response.
+func (s *Service) Dispatcher(id core.ID) *Dispatcher { return s.dispatchers[id] }
+
+// catalogOf returns the catalog of caches or the catalog of streams.
+func (s *Service) catalogOf(isCache bool) *catalog.Catalog {
+	if isCache {
+		return s.cacheCatalog
+	}
+	return s.streamCatalog
+}

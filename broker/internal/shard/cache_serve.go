@@ -1,0 +1,305 @@
+package shard
+
+import (
+	"errors"
+	"fmt"
+
+	"felix/broker/internal/cache"
+	"felix/core"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// This file executes cache requests.
+
+// A cacheCall is a CacheRequest in progress. The separate type keeps the callback methods out of
+// the exported API.
+type cacheCall CacheRequest
+
+// SubmitCache executes r, or forwards it to the shard's leader, and reports the result to r.Done.
+// It runs on the shard's loop and does not block. Requests execute in submission order. Each
+// response waits only for the commit of the state that it depends on, so responses may be
+// reordered.
+func (s *Shard) SubmitCache(l *core.Loop, r *CacheRequest) {
+	l.AssertOwner()
+	if ln := s.forwardingLane(); ln != nil {
+		ln.queueOutbound(l, outboundRequest{shard: s, cache: r})
+		return
+	}
+	s.submitCacheLocal(l, r)
+}
+
+// submitCacheLocal resets the response fields of r and executes it on this broker.
+func (s *Shard) submitCacheLocal(l *core.Loop, r *CacheRequest) {
+	r.Outcome = Pending
+	r.Applied, r.Found = false, false
+	r.CurrentVersion, r.Counter, r.ValueBytes = 0, 0, 0
+	r.Result = r.Result[:0]
+	cl := s.ensureChangelog()
+	r.store = s.cacheStore
+	r.wroteChange, r.needsDiskRead = false, false
+	r.readErr = nil
+	cl.submit(l, (*cacheCall)(r))
+}
+
+// SpaceNeeded implements changelogRequest.
+func (r *cacheCall) SpaceNeeded() (bytes int, mayUseReserve bool) {
+	if r.Op == GetValue || r.Op == GetCounter {
+		return 0, false
+	}
+	if r.Idempotent {
+		bytes = changeHeaderBytes + writeResultBytes
+	}
+	return bytes + len(r.Key) + len(r.Value) + cacheChangeOverheadBytes, r.Op == DeleteValue
+}
+
+// Serve implements changelogRequest. It evaluates the condition, appends the resulting change, and
+// waits for its commit.
+func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
+	if o != Pending {
+		r.finish(l, o)
+		return
+	}
+	c := r.store
+	r.servedTerm = c.shard.term()
+	digest := uint64(0)
+	if r.Idempotent {
+		digest = r.digest()
+		if w, expected, o := c.idempotentWriters.checkSequence(r.ProducerID, r.Sequence, digest); o != Appended {
+			r.respondOutOfSequence(l, &w, expected, o)
+			return
+		}
+	}
+	now := c.shard.host.monotonicUnixMicros(l) / 1000
+	e := c.Lookup(r.Op == GetCounter || r.Op == AddCounter, r.Key, now)
+	r.Outcome = Succeeded
+	if e.Found && !e.PossiblyStale {
+		r.Found, r.CurrentVersion, r.ValueBytes = true, e.Version+c.shard.versionBase, e.ValueBytes
+	}
+	wait := e.RequiredCommitOffset
+	change := cache.Change{Key: r.Key}
+	switch {
+	case e.PossiblyStale && (r.Condition != Always || r.Op != PutValue && r.Op != DeleteValue):
+		r.Outcome = PossiblyStale
+	case r.Condition == IfAbsent && e.Found, r.Condition == IfVersion && (!e.Found || r.CurrentVersion != r.Version):
+		// The condition failed. The response reports the current state.
+	case !e.Found && (r.Op == PutValue || r.Op == AddCounter) && c.keyMemoryFull():
+		r.Outcome = KeyMemoryFull
+	case r.returnsValue() && r.Found && r.MaxResultBytes > 0 && e.ValueBytes > r.MaxResultBytes:
+		r.finish(l, TooLarge)
+		return
+	case r.Op == GetValue && e.Found:
+		r.fetchValue(&e)
+	case r.Op == GetCounter, r.Op == GetValue:
+		r.Counter = e.Counter
+	case r.Op == PutValue:
+		change.Op, change.Value = cache.Put, r.Value
+		if r.TTL > 0 {
+			change.ExpiresMillis = now + r.TTL.Milliseconds()
+			c.scheduleExpiry(l, r.TTL)
+		}
+	case r.Op == DeleteValue:
+		r.Applied = true
+		if r.Found && r.returnsValue() {
+			r.fetchValue(&e)
+		}
+		if e.Found || e.PossiblyStale {
+			change.Op = cache.Delete
+		}
+	case r.Op == AddCounter:
+		change.Op, change.Counter = cache.SetCounter, e.Counter+r.Delta
+		if (change.Counter > e.Counter) != (r.Delta > 0) && r.Delta != 0 {
+			change.Op = 0
+			r.Outcome = CounterOverflow
+		}
+	}
+	if change.Op != 0 {
+		at := c.appendChange(l, &change)
+		r.wroteChange, r.Applied = true, true
+		r.Counter = change.Counter
+		wait = at + 1
+		if change.Op != cache.Delete {
+			r.CurrentVersion = at + c.shard.versionBase
+		}
+	}
+	if r.Idempotent && (r.Outcome == Succeeded || r.Outcome == CounterOverflow) {
+		flags := bitIf(r.Applied, writeApplied) | bitIf(r.Found, writeFound) |
+			bitIf(r.Outcome == CounterOverflow, writeOverflowed)
+		w := writeResult{digest: digest, value: uint64(r.CurrentVersion), flags: flags}
+		if r.Op == AddCounter {
+			w.value = uint64(r.Counter)
+		}
+		wait = c.idempotentWriters.appendResult(l, c.changelog, r.ProducerID, r.Sequence, w) + 1
+		r.wroteChange = true
+	}
+	if r.needsDiskRead && !c.IsCommitted(r.valueOffset) {
+		// a copy made by compaction is readable only after its commit
+		wait = max(wait, r.valueOffset+1)
+	}
+	if wait == 0 && !r.needsDiskRead {
+		r.finish(l, r.Outcome)
+		return
+	}
+	c.changelog.waitForCommit(l, wait, r)
+}
+
+// respondOutOfSequence completes an idempotent write whose sequence number is not the next expected
+// number. If o is Duplicate, the response is the saved result w. Otherwise the write is rejected
+// with o.
+func (r *cacheCall) respondOutOfSequence(l *core.Loop, w *writeResult, expected uint64, o Outcome) {
+	if o != Duplicate {
+		r.ExpectedSequence = expected
+		r.finish(l, o)
+		return
+	}
+	r.Outcome = Succeeded
+	r.Applied = w.flags&writeApplied != 0
+	r.Found = w.flags&writeFound != 0
+	if w.flags&writeOverflowed != 0 {
+		r.Outcome = CounterOverflow
+	}
+	if r.Op == AddCounter {
+		r.Counter = int64(w.value)
+	} else {
+		r.CurrentVersion = record.Offset(w.value)
+	}
+	r.wroteChange = true
+	r.store.changelog.waitForCommit(l, w.offset+1, r)
+}
+
+// bitIf returns bit if set is true, and 0 otherwise.
+func bitIf(set bool, bit uint8) uint8 {
+	if set {
+		return bit
+	}
+	return 0
+}
+
+// returnsValue reports whether the response includes the value that was found.
+func (r *cacheCall) returnsValue() bool {
+	return r.Op == GetValue || r.Op == DeleteValue && r.Condition == Always && !r.Idempotent
+}
+
+// fetchValue copies the value of e to Result if it is in memory. Otherwise it protects the value
+// from being trimmed from the log, and OnCommitted later starts the disk read.
+func (r *cacheCall) fetchValue(e *cache.Entry) {
+	if value, ok := r.store.Value(e); ok {
+		r.Result = append(r.Result, value...)
+		return
+	}
+	r.needsDiskRead = true
+	r.valueOffset = e.Offset
+	r.diskReadIndex = len(r.store.diskReads)
+	r.store.diskReads = append(r.store.diskReads, r)
+}
+
+// OnCommitted implements commitWaiter.
+func (r *cacheCall) OnCommitted(l *core.Loop, ok bool) {
+	switch {
+	case !ok && r.wroteChange:
+		r.Outcome = r.store.shard.abandonedOutcome()
+	case !ok && !r.store.shard.ServedLocally():
+		r.Outcome = NotLeader
+	case !ok:
+		r.Outcome = StorageFailed
+	case r.needsDiskRead:
+		r.store.shard.host.readers.submit(r.readValueOffCore)
+		return
+	}
+	r.unpinValue()
+	r.finish(l, r.Outcome)
+}
+
+// readValueOffCore reads the value from the log on a goroutine of the read pool, and posts r back
+// to the loop.
+func (r *cacheCall) readValueOffCore() {
+	change, err := r.store.changelog.ReadOffCore(r.valueOffset)
+	if c := (cache.Change{}); err == nil && c.Parse(r.valueOffset, change) {
+		r.Result = append(r.Result, c.Value...)
+	} else if err == nil {
+		err = fmt.Errorf("read cache value: change at offset %d is not a valid value", r.valueOffset)
+	}
+	r.readErr = err
+	_ = r.store.shard.host.loop.PostOffCore(r) // fails only if the loop has stopped
+}
+
+// Run implements core.Task. It completes the request on the loop after readValueOffCore, and keeps
+// the value in memory.
+func (r *cacheCall) Run(l *core.Loop) {
+	r.unpinValue()
+	if r.readErr != nil {
+		r.Outcome = r.store.readErrorOutcome(r.readErr)
+	} else if !r.store.changelog.closed {
+		r.store.CacheValue(r.Key, r.valueOffset, r.Result)
+		r.store.updateMemoryUsage()
+	}
+	r.finish(l, r.Outcome)
+}
+
+// unpinValue allows the log to be trimmed past the value that fetchValue pinned.
+func (r *cacheCall) unpinValue() {
+	if !r.needsDiskRead {
+		return
+	}
+	reads := r.store.diskReads
+	last := len(reads) - 1
+	reads[r.diskReadIndex], reads[last].diskReadIndex = reads[last], r.diskReadIndex
+	reads[last] = nil
+	r.store.diskReads = reads[:last]
+}
+
+// finish completes the request with o. If leadership was lost, it forwards the request to the new
+// leader instead.
+func (r *cacheCall) finish(l *core.Loop, o Outcome) {
+	s := r.store.shard
+	r.Outcome = o
+	switch {
+	case o == NotLeader || o == LeaderLost:
+		retry := outboundRequest{shard: s, cache: (*CacheRequest)(r), maybeApplied: o == LeaderLost}
+		s.raftLane.Load().queueOutbound(l, retry)
+	case !r.wroteChange && (o == Succeeded || o == CounterOverflow || o == SequenceGap || o == UnknownProducer):
+		// A read needs a leadership check. For a write, the commit already proves leadership.
+		s.checkLeadership(l, r.servedTerm, r)
+	default:
+		r.OnLeadershipChecked(l, true)
+	}
+}
+
+// OnLeadershipChecked implements leadershipWaiter. It updates the metrics and calls Done.
+func (r *cacheCall) OnLeadershipChecked(l *core.Loop, ok bool) {
+	if !ok {
+		r.finish(l, NotLeader)
+		return
+	}
+	o := r.finalOutcome(r.Outcome)
+	r.Outcome = o
+	switch counters := &r.store.shard.host.cacheCounters; {
+	case o == KeyMemoryFull:
+		counters.KeysRejected.Add(1)
+	case o == Succeeded:
+		counters.Requests[r.Op].Add(1)
+		if r.Op == GetValue && !r.Found {
+			counters.Misses.Add(1)
+		} else if r.Op == GetValue {
+			counters.Hits.Add(1)
+		}
+		if r.needsDiskRead {
+			counters.DiskReads.Add(1)
+		}
+	}
+	r.Done.OnCacheResponse(l, (*CacheRequest)(r))
+}
+
+// readErrorOutcome maps the error of a failed value read to an Outcome.
+func (c *cacheStore) readErrorOutcome(err error) Outcome {
+	_, corrupt := errors.AsType[*wal.CorruptionError](err)
+	// a live value is trimmed only after corruption
+	_, trimmed := errors.AsType[*wal.TrimmedError](err)
+	switch {
+	case c.shard.deleted:
+		return StreamDeleted
+	case corrupt || trimmed:
+		return PossiblyStale
+	}
+	return StorageFailed
+}

@@ -1,0 +1,558 @@
+package shard
+
+import (
+	"cmp"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"felix/broker/internal/cache"
+	"felix/core"
+	"felix/fanout"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+const (
+	// initialValuesReadTimeout is how long a starting watch may keep its unread initial values from being
+	// trimmed.
+	initialValuesReadTimeout = time.Minute
+	// maxInitialValueCopyBytes limits the initial values that one watch copies from memory. All
+	// watches of a core together may copy at most an eighth of the event frame budget. Further
+	// values are read from the log; for an in-memory cache, the watch fails with ErrTooManyKeys.
+	maxInitialValueCopyBytes = 16 << 20
+	// maxPendingEvents limits the events buffered in a loop pass, counted once per receiving watch.
+	// At the limit they are delivered early.
+	maxPendingEvents = 1 << 16
+	// watchReadBytes is the approximate size of one log read for a watch's initial events.
+	watchReadBytes = 256 << 10
+	// watchWriteBytes is the approximate size of one write of initial events. It is small so that
+	// the client can process one chunk while the next is encoded.
+	watchWriteBytes = 32 << 10
+	// maxConcurrentWatchReads limits how many watches of a core read the log at a time; further
+	// watches wait. The limit is small because one read can return a value of many megabytes, and
+	// that memory is not accounted for until it is written to the client.
+	maxConcurrentWatchReads = 2
+
+	// A scan for initial values serves up to maxWatchesPerScan prefix watches. Every
+	// scanStepInterval it visits scanKeysPerStep keys, divided by the number of watches.
+	scanKeysPerStep   = 4096
+	scanStepInterval  = time.Millisecond
+	maxWatchesPerScan = 32
+)
+
+// Errors that Shard.Watch reports in addition to the errors of fanout.Topic.Subscribe.
+var (
+	ErrLogFailed     = errors.New("the shard's disk has failed; its contents are unknown until the broker restarts")
+	ErrPossiblyStale = errors.New("watched keys may be stale because the shard's log lost changes; write the keys again")
+	ErrTooManyKeys   = errors.New("too many initial values for a watch on an in-memory cache; " +
+		"use a longer prefix or start fewer watches at a time")
+)
+
+// A Watch subscribes to the changes of one key of a cache shard, or of all keys with a prefix. Live
+// changes arrive through a subscription queue. Initial events, which are the current values or the
+// changes since FromVersion, bypass the queue: the goroutine that drains the queue reads them
+// first.
+//
+//	Shard.Watch                      changes from FirstLiveOffset on are sent to Queue
+//	OnWatching                       the initial events are determined and committed
+//	Watch.WriteInitialEventsOffCore  writes the initial events
+//	Queue                            delivers live changes; ends with Lagged on overflow
+//
+// The caller sets the fields Queue to Done, and must not access the Watch again until OnWatching is
+// called.
+type Watch struct {
+	Queue             *fanout.Subscription
+	Key               string
+	IsPrefix          bool          // Key is a prefix
+	SendCurrentValues bool          // start with the current values
+	Encoder           EventEncoder  // encodes the events for the client's protocol; required
+	HasFromVersion    bool          // start with the changes since FromVersion
+	FromVersion       record.Offset // a version; 0 stands for the first change of the cache
+	Done              interface {
+		// OnWatching reports whether the watch has started. It is called once, on the shard's loop,
+		// unless Unwatch was called first.
+		OnWatching(l *core.Loop, err error)
+	}
+
+	// VersionBase is added to a log offset to form a version. FirstLiveOffset, the offsets of
+	// Queue and the offsets in errors of WriteInitialEventsOffCore are log offsets.
+	VersionBase       record.Offset
+	FirstLiveOffset   record.Offset // offset of the first change that is sent to Queue
+	HistoryTrimmed    bool          // the requested changes were trimmed; current values are sent instead
+	InitialValueCount uint64        // number of current values among the initial events
+
+	set       *watchSet
+	node      *watchNode // the tree node that lists the watch; nil if it is not registered
+	nodeIndex int        // index in the node's list
+	started   bool       // OnWatching was called
+
+	// The initial values.
+	copiedValues         [][]byte        // values copied from memory, as length-prefixed changes
+	copiedBytes          int             // capacity of copiedValues
+	valueOffsets         []record.Offset // log offsets of the values that were not copied
+	requiredCommitOffset record.Offset   // the log must be committed up to here before the watch starts
+	// oldestNeededOffset is the lowest unread offset in valueOffsets, or MaxUint64 if there is
+	// none.
+	oldestNeededOffset     atomic.Uint64
+	trimProtectionDeadline time.Duration // loop time after which trimming ignores oldestNeededOffset
+	err                    error         // why the watch cannot start
+}
+
+// A watchSet holds the watches of a cache shard. It is owned by the shard's loop.
+type watchSet struct {
+	shard     *Shard
+	changelog *changelog
+	tree      watchNode
+	count     int
+
+	encoders []EventEncoder // the distinct encoders of all watches registered so far
+
+	// Events of the changes committed in this loop pass. Event i goes to
+	// recipients[recipientEndByEvent[i-1]:recipientEndByEvent[i]].
+	frameBuilder        *fanout.FrameBuilder
+	bufferedEventBytes  int // size of the events in packer
+	recipients          []*fanout.Subscription
+	recipientEndByEvent []int
+	matchBuf            []*Watch // reused by onCommitted
+	encodeBuf           []byte
+
+	// Prefix watches that need current values share one scan of the store. Watches that arrive
+	// during a scan wait for the next scan.
+	inCurrentScan []*Watch
+	awaitingScan  []*Watch
+	scanCursor    uint64 // position of the current scan
+	scanTimer     core.Timer
+
+	readingInitialValues map[*Watch]struct{} // watches that may still read initial values from the log
+}
+
+// Watch registers w and reports the result to w.Done. If there is no error, w stays registered
+// until Unwatch. It runs on the shard's loop.
+//
+// The errors are fanout.ErrDeleted, fanout.ErrTooManySubscriptions, ErrNotLeader, ErrLogFailed,
+// ErrPossiblyStale, ErrTooManyKeys, and a *fanout.CursorError if FromVersion is in the future.
+func (s *Shard) Watch(l *core.Loop, w *Watch) {
+	l.AssertOwner()
+	if err := s.unavailableErr(); err != nil {
+		w.Done.OnWatching(l, err)
+		return
+	}
+	if s.watches == nil {
+		s.watches = &watchSet{
+			shard:                s,
+			changelog:            s.ensureChangelog(),
+			frameBuilder:         fanout.NewFrameBuilder(s.host.fanoutState.SlabPool(), fanout.Limits{}),
+			readingInitialValues: make(map[*Watch]struct{}),
+		}
+	}
+	ws := s.watches
+	start, end := ws.changelog.startOffset, ws.changelog.committedOffset
+	if s.log == nil {
+		start = end // an in-memory cache keeps no history
+	}
+	w.VersionBase = s.versionBase
+	switch {
+	case ws.count >= s.host.fanoutState.Limits().Subscriptions:
+		w.Done.OnWatching(l, fanout.ErrTooManySubscriptions)
+		return
+	case w.HasFromVersion && w.FromVersion > w.VersionBase+end:
+		w.Done.OnWatching(l, &fanout.CursorError{Reason: record.CursorInFuture, Requested: w.FromVersion,
+			Available: w.VersionBase + end})
+		return
+	}
+	w.set, w.FirstLiveOffset = ws, end
+	w.oldestNeededOffset.Store(math.MaxUint64)
+	s.host.fanoutState.OpenSubscription(w.Queue, end)
+	ws.tree.add(w)
+	ws.count++
+	if !slices.Contains(ws.encoders, w.Encoder) {
+		ws.encoders = append(ws.encoders, w.Encoder)
+	}
+	s.cacheStore.OnCommitted = ws.onCommitted
+	w.FromVersion = cmp.Or(w.FromVersion, w.VersionBase)
+	w.HistoryTrimmed = w.HasFromVersion && w.FromVersion < w.VersionBase+start // also if FromVersion is of an earlier incarnation
+	w.FromVersion -= min(w.FromVersion, w.VersionBase)
+	if !w.SendCurrentValues && !w.HistoryTrimmed {
+		w.finishStart(l, nil)
+		return
+	}
+	w.HasFromVersion = false
+	w.trimProtectionDeadline = l.Now() + initialValuesReadTimeout
+	ws.readingInitialValues[w] = struct{}{}
+	if w.IsPrefix {
+		ws.awaitingScan = append(ws.awaitingScan, w)
+		if len(ws.inCurrentScan)+len(ws.awaitingScan) == 1 {
+			ws.continueScan(l)
+		}
+		return
+	}
+	if e := s.cacheStore.Lookup(false, []byte(w.Key), s.host.monotonicUnixMicros(l)/1000); e.Found || e.PossiblyStale {
+		w.addInitialValue([]byte(w.Key), &e)
+	}
+	ws.changelog.waitForCommit(l, w.requiredCommitOffset, w)
+}
+
+// finishStart calls OnWatching. If err is not nil, it first unregisters the watch.
+func (w *Watch) finishStart(l *core.Loop, err error) {
+	w.started = true
+	if err != nil {
+		w.set.shard.Unwatch(l, w)
+	}
+	w.Done.OnWatching(l, err)
+}
+
+// OnCommitted implements commitWaiter. It starts the watch once its initial values are committed.
+func (w *Watch) OnCommitted(l *core.Loop, ok bool) {
+	if w.node == nil {
+		return // Unwatch was called
+	}
+	if !ok {
+		w.err = cmp.Or(w.set.shard.unavailableErr(), ErrLogFailed)
+	}
+	w.finishStart(l, w.err)
+}
+
+// Unwatch unregisters w and discards its queued events. It is idempotent and runs on the shard's
+// loop.
+func (s *Shard) Unwatch(l *core.Loop, w *Watch) {
+	l.AssertOwner()
+	if w.node != nil {
+		w.removeFromTree()
+		w.releaseInitialValues()
+		delete(w.set.readingInitialValues, w)
+		w.set.count--
+		if w.set.count == 0 && s.watches == w.set {
+			s.cacheStore.OnCommitted = nil
+		}
+	}
+	s.host.fanoutState.Unsubscribe(w.Queue)
+}
+
+// releaseInitialValues frees the copied values. It must not run concurrently with
+// WriteInitialEventsOffCore on another goroutine.
+func (w *Watch) releaseInitialValues() {
+	w.set.shard.host.accountInitialValueBytes(-w.copiedBytes)
+	w.copiedValues, w.copiedBytes, w.valueOffsets = nil, 0, nil
+}
+
+// accountInitialValueBytes counts memory for the initial values that watches have copied against
+// the memory budget. A negative value releases memory.
+func (h *Host) accountInitialValueBytes(bytes int) {
+	h.watchInitialValueBytes.Add(int64(bytes))
+	h.fanoutState.SlabPool().ChargeExternalBytes(int64(bytes))
+}
+
+// continueScan runs one step of the scan for initial values, starting a new scan if none is in
+// progress.
+func (ws *watchSet) continueScan(l *core.Loop) {
+	if len(ws.inCurrentScan) == 0 {
+		n := min(len(ws.awaitingScan), maxWatchesPerScan)
+		ws.inCurrentScan = append(ws.inCurrentScan, ws.awaitingScan[:n]...)
+		ws.awaitingScan = slices.Delete(ws.awaitingScan, 0, n)
+	}
+	s, prefix := ws.shard, ws.inCurrentScan[0].Key
+	for _, w := range ws.inCurrentScan {
+		for !strings.HasPrefix(w.Key, prefix) {
+			prefix = prefix[:len(prefix)-1]
+		}
+	}
+	now, keys := s.host.monotonicUnixMicros(l)/1000, scanKeysPerStep/len(ws.inCurrentScan)
+	ws.scanCursor = s.cacheStore.Scan(ws.scanCursor, []byte(prefix), now, keys, func(key []byte, e cache.Entry) {
+		for _, w := range ws.inCurrentScan {
+			if hasPrefix(key, w.Key) {
+				w.addInitialValue(key, &e)
+			}
+		}
+	})
+	if ws.scanCursor == 1<<32 {
+		finished := ws.inCurrentScan
+		ws.inCurrentScan, ws.scanCursor = nil, 0
+		for _, w := range finished {
+			ws.changelog.waitForCommit(l, w.requiredCommitOffset, w)
+		}
+	}
+	if len(ws.inCurrentScan)+len(ws.awaitingScan) > 0 {
+		l.Arm(&ws.scanTimer, scanStepInterval, ws.continueScan)
+	}
+}
+
+// addInitialValue adds the value of key to the watch's initial events. It copies the value if it is
+// in memory and the budget allows. Otherwise it records the offset for a later log read.
+func (w *Watch) addInitialValue(key []byte, e *cache.Entry) {
+	if w.node == nil || w.err != nil {
+		return
+	}
+	s := w.set.shard
+	value, inMemory := s.cacheStore.Value(e)
+	withinBudget := w.copiedBytes < maxInitialValueCopyBytes &&
+		s.host.watchInitialValueBytes.Load() < s.host.fanoutState.Limits().BudgetBytes/8
+	switch {
+	case e.PossiblyStale:
+		w.err = ErrPossiblyStale
+	case inMemory && withinBudget:
+		w.copyValue(&cache.Change{
+			Op: cache.Put, Key: key, Value: value, ExpiresMillis: e.ExpiresMillis, Version: e.Version, HasVersion: true,
+		})
+	case s.log == nil:
+		w.err = ErrTooManyKeys
+	default:
+		w.valueOffsets = append(w.valueOffsets, e.Offset)
+		w.oldestNeededOffset.Store(min(w.oldestNeededOffset.Load(), uint64(e.Offset)))
+		// a copy made by compaction is readable only after its commit
+		w.requiredCommitOffset = max(w.requiredCommitOffset, e.Offset+1)
+	}
+	w.InitialValueCount++
+	w.requiredCommitOffset = max(w.requiredCommitOffset, e.RequiredCommitOffset)
+}
+
+// copyValue appends c to copiedValues. Each new chunk is sized by the amount copied so far, so
+// small watches stay small.
+func (w *Watch) copyValue(c *cache.Change) {
+	need := record.LengthPrefixBytes + cacheChangeOverheadBytes + len(c.Key) + len(c.Value)
+	last := len(w.copiedValues) - 1
+	if last < 0 || cap(w.copiedValues[last])-len(w.copiedValues[last]) < need {
+		size := max(need, min(1<<10+w.copiedBytes, watchReadBytes))
+		w.copiedValues = append(w.copiedValues, make([]byte, 0, size))
+		w.copiedBytes += size
+		w.set.shard.host.accountInitialValueBytes(size)
+		last++
+	}
+	b := w.copiedValues[last]
+	at := len(b)
+	b = c.Append(append(b, make([]byte, record.LengthPrefixBytes)...))
+	binary.BigEndian.PutUint32(b[at:], uint32(len(b)-at-record.LengthPrefixBytes))
+	w.copiedValues[last] = b
+}
+
+// oldestNeededOffset returns the lowest offset that a starting watch has yet to read, or MaxUint64
+// if there is none. The log must not be trimmed past it. A watch is ignored after
+// initialValuesReadTimeout.
+func (ws *watchSet) oldestNeededOffset(now time.Duration) record.Offset {
+	least := uint64(math.MaxUint64)
+	for w := range ws.readingInitialValues {
+		if at := w.oldestNeededOffset.Load(); now < w.trimProtectionDeadline && (at != math.MaxUint64 || !w.started) {
+			least = min(least, at)
+		} else {
+			delete(ws.readingInitialValues, w)
+		}
+	}
+	return record.Offset(least)
+}
+
+// onCommitted encodes a committed change, once per encoder, for the watches that match its key.
+func (ws *watchSet) onCommitted(c *cache.Change) {
+	if c.Op == cache.SetCounter {
+		return
+	}
+	ws.matchBuf = ws.tree.find(ws.matchBuf[:0], c.Key)
+	for _, encoder := range ws.encoders {
+		before := len(ws.recipients)
+		for _, w := range ws.matchBuf {
+			if w.Encoder == encoder {
+				ws.recipients = append(ws.recipients, w.Queue)
+			}
+		}
+		if len(ws.recipients) == before {
+			continue
+		}
+		ws.encodeBuf = encoder.AppendEvent(ws.encodeBuf[:0], newCacheEvent(c, ws.shard.versionBase))
+		ws.frameBuilder.AddEncoded(c.Offset, ws.encodeBuf, ws.bufferedEventBytes)
+		ws.bufferedEventBytes += len(ws.encodeBuf)
+		ws.recipientEndByEvent = append(ws.recipientEndByEvent, len(ws.recipients))
+		if len(ws.recipientEndByEvent) == 1 {
+			ws.shard.host.scheduleWatchDelivery(ws)
+		}
+	}
+	if len(ws.recipients) > maxPendingEvents {
+		ws.deliver()
+	}
+}
+
+// A CacheEvent is a change of a key, as reported to a watch.
+type CacheEvent struct {
+	Key, Value      []byte        // valid only during the call of AppendEvent
+	HasValue        bool          // false if the key was deleted
+	Version         record.Offset // the version that clients see
+	ExpiresAtMillis uint64        // Unix time; 0 if the value does not expire
+}
+
+// An EventEncoder encodes cache events for a client protocol. Each event is encoded once for all
+// watches whose encoders are equal, so implementations must be comparable and have few distinct
+// values. They must be safe for concurrent use.
+type EventEncoder interface {
+	// AppendEvent appends e to dst as a complete frame.
+	AppendEvent(dst []byte, e CacheEvent) []byte
+}
+
+// newCacheEvent returns the event for c. base is the shard's version base.
+func newCacheEvent(c *cache.Change, base record.Offset) CacheEvent {
+	return CacheEvent{
+		Key: c.Key, Value: c.Value, HasValue: c.Op == cache.Put,
+		Version: base + c.Version, ExpiresAtMillis: uint64(c.ExpiresMillis),
+	}
+}
+
+// scheduleWatchDelivery makes Host.Poll deliver the buffered events of ws.
+func (h *Host) scheduleWatchDelivery(ws *watchSet) {
+	h.pendingWatches = append(h.pendingWatches, ws)
+	if h.lastPollTime == h.loop.Now() {
+		h.loop.WakeOffCore() // Host.Poll has already run in this pass
+	}
+}
+
+// deliver sends the buffered events to the queues of their watches.
+func (ws *watchSet) deliver() {
+	if len(ws.recipientEndByEvent) == 0 {
+		return
+	}
+	local, frames, from := ws.shard.host.fanoutState, ws.frameBuilder.TakeFrames(), 0
+	for i, f := range frames {
+		local.Deliver(f, ws.recipients[from:ws.recipientEndByEvent[i]])
+		from = ws.recipientEndByEvent[i]
+	}
+	local.WakeWriters()
+	fanout.ReleaseAll(frames)
+	clear(ws.recipients)
+	ws.recipients, ws.recipientEndByEvent, ws.bufferedEventBytes = ws.recipients[:0], ws.recipientEndByEvent[:0], 0
+	if cap(ws.encodeBuf) > watchReadBytes {
+		ws.encodeBuf = nil
+	}
+}
+
+// close delivers the buffered events and then ends all watches with the given reason.
+func (ws *watchSet) close(l *core.Loop, reason fanout.EndReason) {
+	ws.deliver()
+	l.Disarm(&ws.scanTimer)
+	ws.inCurrentScan, ws.awaitingScan = nil, nil
+	var all []*Watch
+	ws.tree.each(func(w *Watch) { all = append(all, w) })
+	for _, w := range all {
+		if w.started {
+			ws.shard.host.fanoutState.EndSubscription(w.Queue, reason)
+		} else {
+			w.finishStart(l, ws.shard.unavailableErr())
+		}
+	}
+	ws.shard.host.fanoutState.WakeWriters()
+}
+
+// WriteInitialEventsOffCore passes the encoded initial events to write, in chunks of about
+// watchWriteBytes. It blocks on disk reads, must be called at most once, and must not be called on
+// an event loop.
+//
+// It returns the first error of write, a *wal.CorruptionError, or a read error. If compaction has
+// trimmed changes since FromVersion, it returns a *fanout.CursorError; all changes below the error's
+// Requested offset have been written.
+func (w *Watch) WriteInitialEventsOffCore(write func(events []byte) error) error {
+	var events []byte
+	var failed error
+	for c, err := range w.initialChanges {
+		if err != nil {
+			failed = err
+			break
+		}
+		events = w.Encoder.AppendEvent(events, newCacheEvent(c, w.VersionBase))
+		if len(events) >= watchWriteBytes {
+			if err := write(events); err != nil {
+				return err
+			}
+			events = events[:0]
+		}
+	}
+	if len(events) > 0 {
+		if err := write(events); err != nil {
+			return err
+		}
+	}
+	return failed
+}
+
+// initialChanges yields the initial values or history, which precede the live events.
+func (w *Watch) initialChanges(yield func(*cache.Change, error) bool) {
+	var c cache.Change
+	s := w.set.shard
+	for _, copied := range w.copiedValues {
+		for change := range record.All(copied) {
+			c.Parse(0, change)
+			if !yield(&c, nil) {
+				return
+			}
+		}
+	}
+	slices.Sort(w.valueOffsets)
+	for left := w.valueOffsets; len(left) > 0; {
+		w.oldestNeededOffset.Store(uint64(left[0]))
+		page, err := w.readValues(left)
+		if err == nil && (len(page) == 0 || page[0].Offset != left[0]) {
+			err = fmt.Errorf("read initial watch value: %s has no change at offset %d", w.set.changelog.displayName(), left[0])
+		}
+		if err != nil {
+			yield(nil, err)
+			return
+		}
+		for _, r := range page {
+			if r.Offset != left[0] {
+				continue
+			}
+			c.Parse(r.Offset, r.Payload)
+			if !yield(&c, nil) {
+				return
+			}
+			left = left[1:]
+			if len(left) == 0 {
+				break
+			}
+		}
+	}
+	w.releaseInitialValues()
+	w.oldestNeededOffset.Store(math.MaxUint64)
+	for w.HasFromVersion && w.FromVersion < w.FirstLiveOffset {
+		s.host.watchReadSemaphore <- struct{}{}
+		page, next, err := s.readLocal(w.FromVersion, w.FirstLiveOffset, 0, watchReadBytes)
+		<-s.host.watchReadSemaphore
+		if err != nil {
+			yield(nil, err)
+			return
+		}
+		for _, r := range page {
+			isValue := kindOf(r.Payload[0]) == changeCache && c.Parse(r.Offset, r.Payload[1:]) && c.Op != cache.SetCounter
+			if isValue && !c.FromCompaction && w.matches(c.Key) && !yield(&c, nil) {
+				return
+			}
+		}
+		w.FromVersion = next
+	}
+}
+
+// readValues reads the change at the first of the given sorted offsets. If the following offsets
+// are close together, it reads a whole page of consecutive changes instead.
+func (w *Watch) readValues(at []record.Offset) (page []Record, err error) {
+	const near = 64
+	semaphore := w.set.shard.host.watchReadSemaphore
+	semaphore <- struct{}{}
+	defer func() { <-semaphore }()
+	if len(at) > near && at[near]-at[0] < 4*near {
+		page, _, err = w.set.shard.readLocal(at[0], at[len(at)-1]+1, 0, watchReadBytes)
+		for i := range page {
+			page[i].Payload = page[i].Payload[1:] // strip the slot byte
+		}
+	} else {
+		page = []Record{{Offset: at[0]}}
+		page[0].Payload, err = w.set.changelog.ReadOffCore(at[0])
+	}
+	if errors.As(err, new(*wal.TrimmedError)) || errors.As(err, new(*fanout.CursorError)) {
+		err = fmt.Errorf("initial values were not read within %s and have been compacted; start the watch again",
+			initialValuesReadTimeout)
+	}
+	return page, err
+}
+
+func (w *Watch) matches(key []byte) bool {
+	return hasPrefix(key, w.Key) && (w.IsPrefix || len(key) == len(w.Key))
+}

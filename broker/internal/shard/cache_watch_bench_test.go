@@ -1,0 +1,45 @@
+package shard
+
+import (
+	"fmt"
+	"testing"
+
+	"felix/broker/internal/cache"
+	"felix/core"
+	"felix/fanout"
+)
+
+// BenchmarkWatchEvent measures the loop time to queue one committed change for n matching watches,
+// with 1,000 other watches registered.
+func BenchmarkWatchEvent(b *testing.B) {
+	for _, n := range []int{0, 1, 50, 500} {
+		b.Run(fmt.Sprintf("watches=%d", n), func(b *testing.B) {
+			br := newBroker(b, options{skipOwnerChecks: true})
+			s := br.stream(StreamConfig{Name: "c", Kind: KindCache}).Shards[0]
+			var matching []*watcher
+			br.on(s, func(l *core.Loop) {
+				for i := range 1000 {
+					s.watchFor(l, &Watch{Key: fmt.Sprint("user/", i*7919), IsPrefix: i%2 == 0})
+				}
+				for range n {
+					matching = append(matching, s.watchFor(l, &Watch{Key: "order/", IsPrefix: true}))
+				}
+			})
+			value := make([]byte, 256)
+			b.ReportAllocs()
+			br.on(s, func(*core.Loop) {
+				var frames []*fanout.Frame
+				c := cache.Change{Op: cache.Put, Key: []byte("order/12345"), Value: value}
+				for b.Loop() {
+					c.Offset++
+					s.watches.onCommitted(&c)
+					s.watches.deliver()
+					for _, w := range matching {
+						frames = w.queue.TakeFrames(frames[:0], 1<<20)
+						fanout.ReleaseAll(frames)
+					}
+				}
+			})
+		})
+	}
+}

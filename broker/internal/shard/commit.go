@@ -1,0 +1,139 @@
+package shard
+
+import (
+	"errors"
+	"slices"
+
+	"felix/broker/internal/cache"
+	"felix/core"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// A Commit extends an Append to a durable stream with a condition, with changes to the shard's
+// key-value state, or both. The records and changes are applied atomically. The FLX1 request
+// publish_if is a Commit with only a condition.
+type Commit struct {
+	// If HasExpectedOffset is set, the shard's next offset must equal ExpectedOffset. Otherwise the
+	// Append fails with OffsetMismatch, and its BaseOffset has the actual next offset.
+	ExpectedOffset    record.Offset
+	HasExpectedOffset bool
+	// Changes are applied together with the records, and are visible to every reader that has seen
+	// the records. Their version is the offset of the first record. Shard.SubmitCache reads them.
+	// If Changes is non-nil, even if it is empty, the Append waits for an fsync regardless of the
+	// stream's mode. If it is nil, the Append is a plain conditional publish.
+	Changes []StateChange
+	// KeyPrefix is prepended to the key of every change. It is stored separately so that a waiting
+	// commit holds only one copy of it. A key has at most MaxKeyBytes, including the prefix.
+	KeyPrefix []byte
+}
+
+// A StateChange puts or deletes a key. A later change of the same key wins.
+type StateChange struct {
+	Key, Value []byte
+	Delete     bool
+}
+
+// offsetMismatch reports whether c expects an offset other than next, the shard's next offset. c
+// may be nil.
+func (c *Commit) offsetMismatch(next record.Offset) bool {
+	return c != nil && c.HasExpectedOffset && c.ExpectedOffset != next
+}
+
+var errKeyMemoryFull = errors.New("key memory limit reached")
+
+// checkIdempotentCommit checks the sequence number and the expected offset of an idempotent commit.
+// If proceed is true, the caller must append the commit. Otherwise, if done is true, the response
+// has been sent or scheduled. If both are false, the lane is busy and the caller must retry. A
+// commit with the wrong expected offset still consumes its sequence number.
+func (s *Shard) checkIdempotentCommit(l *core.Loop, a *Append) (proceed, done bool) {
+	cl, digest := s.ensureChangelog(), a.digest()
+	w, expected, o := s.cacheStore.idempotentWriters.checkSequence(a.ProducerID, a.Sequence, digest)
+	switch {
+	case o == Duplicate:
+	case o != Appended:
+		a.ExpectedSequence = expected
+		s.finishWithoutAppend(l, a, o)
+		return false, true
+	case !a.Commit.offsetMismatch(s.appended):
+		return true, false
+	default:
+		o, busy := cl.reserve(l, changeHeaderBytes+writeResultBytes, false)
+		if busy {
+			return false, false
+		}
+		if o != Pending {
+			a.finish(l, o)
+			return false, true
+		}
+		w = writeResult{digest: digest, value: uint64(s.appended)}
+		w.offset = s.cacheStore.idempotentWriters.appendResult(l, cl, a.ProducerID, a.Sequence, w)
+	}
+	a.BaseOffset, a.deferredOutcome = record.Offset(w.value), OffsetMismatch
+	if w.flags&writeApplied != 0 {
+		a.deferredOutcome = Duplicate
+	}
+	a.waitingShard = s
+	cl.waitForCommit(l, w.offset+1, a)
+	return false, true
+}
+
+// OnCommitted implements commitWaiter. It completes an idempotent commit that was a duplicate or
+// failed its condition.
+func (a *Append) OnCommitted(l *core.Loop, ok bool) {
+	if !ok {
+		a.deferredOutcome = a.waitingShard.abandonedOutcome()
+	}
+	a.finish(l, a.deferredOutcome)
+}
+
+// appendCommit writes the request's state changes and then its record batch b to the lane, both in
+// one commit group.
+func (s *Shard) appendCommit(l *core.Loop, a *Append, b *wal.Batch) error {
+	ln, c := s.log.lane, a.Commit
+	if len(c.Changes) == 0 && !a.Idempotent {
+		_, err := ln.Log().Append(b, wal.OnCommit, ln.completionToken(s, tokenAppend))
+		return err
+	}
+	cl := s.ensureChangelog()
+	if cl.failed {
+		return wal.ErrPoisoned
+	}
+	full := s.cacheStore.keyMemoryFull()
+	// Remember the buffer's state, to undo the buffered changes after an error.
+	bytes, count, first := len(cl.buffer), cl.bufferedChanges, cl.appendedOffset
+	key := slices.Clip(c.KeyPrefix)
+	for i := range c.Changes {
+		from := &c.Changes[i]
+		key = append(key[:len(c.KeyPrefix)], from.Key...)
+		change := cache.Change{Op: cache.Put, Key: key, Value: from.Value, Version: b.Base, HasVersion: true}
+		if from.Delete {
+			change.Op, change.Value = cache.Delete, nil
+		} else if full && !s.cacheStore.Lookup(false, key, 0).Found {
+			cl.buffer, cl.bufferedChanges, cl.appendedOffset = cl.buffer[:bytes], count, first
+			return errKeyMemoryFull
+		}
+		s.host.changeBuf = change.Append(s.host.changeBuf[:0])
+		cl.bufferChange(slotOf(changeCache, s.cacheStore.PartitionOf(&change)), s.host.changeBuf)
+	}
+	if a.Idempotent {
+		w := writeResult{digest: a.digest(), flags: writeApplied, value: uint64(b.Base)}
+		s.host.changeBuf = appendWriteResult(s.host.changeBuf[:0], a.ProducerID, a.Sequence, &w)
+		cl.bufferChange(slotOf(changeIdempotentWrite, 0), s.host.changeBuf)
+	}
+	changes, err := cl.buildBatch(l)
+	if err == nil {
+		err = ln.Log().AppendPair(changes, b, wal.OnCommit,
+			ln.completionToken(s, tokenChangelog), ln.completionToken(s, tokenAppend))
+	}
+	if err != nil {
+		cl.buffer, cl.bufferedChanges, cl.appendedOffset = cl.buffer[:bytes], count, first
+		return err
+	}
+	for change := range record.All(cl.buffer[bytes:]) {
+		cl.stateMachines[kindOf(change[0])].Apply(first, change[1:])
+		first++
+	}
+	cl.onBatchWritten(true)
+	return nil
+}

@@ -1,0 +1,212 @@
+package shard
+
+import (
+	"cmp"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/puzpuzpuz/xsync/v3"
+
+	"felix/broker/internal/cache"
+	"felix/core"
+	"felix/fanout"
+)
+
+// HostConfig configures a Host. NewHost copies it.
+type HostConfig struct {
+	// Slabs is the pool of frame memory that all hosts share. It is required.
+	Slabs *fanout.SlabPool
+	// Limits holds the size limits of rings and topics.
+	Limits fanout.Limits
+	// NowMicros returns the Unix time in microseconds, for record timestamps. It is called on the
+	// loop, about once per pass that appends. If it is nil, the loop's clock is used.
+	NowMicros func() int64
+	// MaxBlockedRequests limits the requests that wait at one shard under backpressure. Further requests fail
+	// with Overloaded. Zero means 32,768, the number of publish slots of 64 cores.
+	MaxBlockedRequests int
+	// MaxProducersPerShard limits the idempotent producers that one shard tracks; zero means 4,096.
+	// MaxProducers limits the producers of a lane, or of all in-memory shards of a core; zero means
+	// 65,536. At either limit, the least recently active producer is evicted. A producer takes
+	// about 1.3 KiB after 64 batches.
+	MaxProducersPerShard, MaxProducers int
+	// LogRetention supplies the defaults for zero fields in the retention of durable streams. A
+	// zero field sets no limit.
+	LogRetention Retention
+	// Groups limits the consumer groups of durable streams.
+	Groups GroupLimits
+}
+
+// hostLimits holds the current values of HostConfig.LogRetention and HostConfig.Groups, which can
+// be reloaded.
+type hostLimits struct {
+	retention Retention
+	groups    GroupLimits
+}
+
+// A Host owns the shards and lanes of one core. It runs as a poller of that core's event loop.
+type Host struct {
+	loop        *core.Loop
+	cfg         HostConfig
+	limits      atomic.Pointer[hostLimits]
+	fanoutState *fanout.CoreState
+
+	watchInitialValueBytes atomic.Int64    // memory of initial values that watches have copied and not yet sent
+	pendingWatches         []*watchSet     // watch sets with events to deliver at the end of the pass
+	dirtyShards            []*Shard        // shards with work to do at the end of the pass
+	spareDirtyShards       []*Shard        // the previous dirtyShards, kept for reuse
+	producers              producerList    // idempotent producers of all in-memory shards
+	frameBuf               []*fanout.Frame // reused for ring reads
+	keyedRecordsBuf        []byte          // reused by recordsToStore
+
+	// cachedAppendMicros caches the record timestamp for the loop pass that started at appendMicrosCachedAt.
+	cachedAppendMicros   int64
+	appendMicrosCachedAt time.Duration
+	lastPollTime         time.Duration // start time of the last loop pass in which Poll ran
+	retentionShards      []*Shard      // shards for which needsRetentionCheck was true
+	retentionTimer       core.Timer
+	checkRetentionFn     func(*core.Loop)
+
+	shardsWithDeadlines    []*Shard // shards that hold appends with a deadline
+	deadlineTimer          core.Timer
+	expireBlockedAppendsFn func(*core.Loop)
+
+	dirtyChangelogs          []*changelog     // changelogs with work to do at the end of the pass
+	spareChangelogs          []*changelog     // the previous dirtyChangelogs, kept for reuse
+	newStateMachines         func(*changelog) // replaced in tests
+	groupCounters            GroupCounters
+	groupCount               atomic.Int64 // consumer groups in all shards; see GroupLimits.MaxPerCore
+	lastWriteMicros          int64        // Unix time of the last write found in the lanes at startup
+	monotonicClockBaseMicros int64        // see monotonicUnixMicros
+
+	cacheCounters      CacheCounters
+	valueCache         *cache.ValueCache // in-memory values of all caches; nil until first use
+	budgetedValueBytes int64             // size of values currently charged to the memory budget
+	expiredKeysBuf     []byte            // reused by expireKeys
+
+	lanes                    []*Lane
+	readers                  readPool
+	watchReadSemaphore       chan struct{} // semaphore with capacity maxConcurrentWatchReads
+	forwardedPollSemaphore   chan struct{} // semaphore with capacity maxForwardedPolls
+	readerTimer              core.Timer
+	expireReadersFn          func(*core.Loop)
+	retryTimer               core.Timer
+	checkingRetention        bool   // applyLogRetention is in progress
+	needsTimersAfterRecovery bool   // recovery has left timers to arm in the first loop pass
+	snapshotBuf              []byte // reused to encode snapshots and checkpoint parts
+	changeBuf                []byte // reused to encode the changes of a commit
+
+	// Cluster state; see cluster.go.
+	peers              Peers                 // nil on a standalone broker
+	peersOffCore       atomic.Pointer[Peers] // peers, for use by other goroutines
+	lanesByID          *xsync.MapOf[uint64, *Lane]
+	clockUnreliable    bool // see ReconcileOffCore
+	hasUnflushedFrames bool // frames were sent since the last Peers.Flush
+	responses          []responseFrame
+	frameHeaderBuf     []byte   // reused to encode frames for other nodes
+	framePartsBuf      [][]byte // reused for the payload slices of Raft messages
+	mu                 sync.Mutex
+	tasks              []func(*core.Loop) // queued by enqueueTask; guarded by mu
+	hasTasks           atomic.Bool        // lets the loop check for tasks without locking mu
+}
+
+// NewHost returns the host for the core of l. It panics if cfg.Slabs is nil.
+//
+// The caller must add the host to the loop's pollers before the loops start. It should come after
+// the pollers that send responses, so that an ack is sent before the record fans out to many
+// subscribers.
+func NewHost(l *core.Loop, cfg HostConfig) *Host {
+	if cfg.Slabs == nil {
+		panic("BUG: shard: HostConfig.Slabs is nil")
+	}
+	cfg.MaxBlockedRequests = cmp.Or(cfg.MaxBlockedRequests, 32768)
+	cfg.MaxProducersPerShard = cmp.Or(cfg.MaxProducersPerShard, 4096)
+	cfg.MaxProducers = cmp.Or(cfg.MaxProducers, 65536)
+	h := &Host{
+		loop: l, cfg: cfg, fanoutState: fanout.NewCoreState(l, cfg.Slabs, cfg.Limits),
+		appendMicrosCachedAt: -1, lastPollTime: -1,
+	}
+	h.SetLimitsOffCore(cfg.LogRetention, cfg.Groups)
+	h.watchReadSemaphore = make(chan struct{}, maxConcurrentWatchReads)
+	h.forwardedPollSemaphore = make(chan struct{}, maxForwardedPolls)
+	h.checkRetentionFn = h.checkRetention
+	h.expireReadersFn = h.expireReaders
+	h.expireBlockedAppendsFn = h.expireBlockedAppends
+	h.newStateMachines = newStateMachines
+	h.lanesByID = xsync.NewMapOf[uint64, *Lane]()
+	return h
+}
+
+// SetLimitsOffCore replaces HostConfig.LogRetention and HostConfig.Groups. groups.MaxAttempts must
+// not change. Idle shards that had no retention limit see the new limit only after
+// Stream.ScheduleRetention.
+func (h *Host) SetLimitsOffCore(retention Retention, groups GroupLimits) {
+	h.limits.Store(&hostLimits{retention, groups.WithDefaults()})
+}
+
+// Core returns the core the host belongs to.
+func (h *Host) Core() core.ID { return h.loop.ID() }
+
+// FanoutCounters returns the host's fan-out metrics. Any goroutine may call it and read the result.
+func (h *Host) FanoutCounters() *fanout.Counters { return &h.fanoutState.Counters }
+
+// CacheCounters returns the host's cache metrics. Any goroutine may call it and read the result.
+func (h *Host) CacheCounters() *CacheCounters { return &h.cacheCounters }
+
+// Poll does the host's work at the end of a loop pass. It resumes blocked appends, delivers new
+// records and watch events, flushes changelogs, evicts frames if the memory budget is exceeded, and
+// commits the lanes.
+func (h *Host) Poll(l *core.Loop) (progress int) {
+	h.lastPollTime = l.Now()
+	work := h.dirtyShards
+	h.dirtyShards, h.spareDirtyShards = h.spareDirtyShards[:0], work
+	for i, s := range work {
+		work[i] = nil
+		s.processPending(l)
+	}
+	changelogs := h.dirtyChangelogs
+	h.dirtyChangelogs, h.spareChangelogs = h.spareChangelogs[:0], changelogs
+	for i, cl := range changelogs {
+		changelogs[i] = nil
+		cl.processPending(l)
+	}
+	for i, ws := range h.pendingWatches {
+		h.pendingWatches[i] = nil
+		ws.deliver()
+	}
+	h.pendingWatches = h.pendingWatches[:0]
+	if h.fanoutState.OverBudget() {
+		h.fanoutState.EvictToBudget()
+	}
+	return len(work) + h.commitLanes(l)
+}
+
+// requestPoll ensures that Poll runs again, by waking the loop if Poll has already run in this
+// pass.
+func (h *Host) requestPoll(l *core.Loop) {
+	if h.lastPollTime == l.Now() {
+		l.WakeOffCore()
+	}
+}
+
+// addDirtyShard schedules s for the next Poll.
+func (h *Host) addDirtyShard(l *core.Loop, s *Shard) {
+	if len(h.dirtyShards) == 0 && h.lastPollTime == l.Now() {
+		// Poll has already run in this pass, and the loop could park before the next one.
+		l.WakeOffCore()
+	}
+	h.dirtyShards = append(h.dirtyShards, s)
+	h.trackRetention(l, s)
+}
+
+// appendMicros returns the timestamp for records appended in this loop pass, in Unix microseconds.
+func (h *Host) appendMicros(l *core.Loop) int64 {
+	if at := l.Now(); at != h.appendMicrosCachedAt {
+		h.appendMicrosCachedAt = at
+		h.cachedAppendMicros = at.Microseconds()
+		if h.cfg.NowMicros != nil {
+			h.cachedAppendMicros = h.cfg.NowMicros()
+		}
+	}
+	return h.cachedAppendMicros
+}

@@ -1,0 +1,217 @@
+package shard
+
+import (
+	"context"
+	"errors"
+	"math"
+	"time"
+
+	"felix/broker/internal/queue"
+	"felix/core"
+	"felix/fanout"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// This file creates dead letters. A dead letter is a change in the changelog that includes a copy of
+// the record, so it survives the stream's retention. The record is first read off the loop.
+
+const (
+	// deadLettersFullDelay is the redelivery delay for a record that cannot be dead-lettered
+	// because its group is at the size limit. It applies if the group has no retry delays.
+	deadLettersFullDelay = time.Minute
+	// maxConcurrentDeadLetters limits how many records that have used all attempts a shard
+	// dead-letters at a time.
+	maxConcurrentDeadLetters = 16
+	// maxBlockedDeadLetterBytes limits the memory of dead-letter requests that wait for a busy log. A
+	// request is rejected with Overloaded if its record size times the number of blocked requests
+	// exceeds it.
+	maxBlockedDeadLetterBytes = 8 << 20
+	// deadLetterCompactBytes is how far the changelog may grow past its oldest dead letter. The
+	// dead letter is then copied to the end, so that the log can be trimmed. If all dead letters
+	// together are larger than this, their total size is the threshold instead.
+	deadLetterCompactBytes = 64 << 20
+	// meanChangeBytes is the approximate size of a delivery or settlement in the changelog.
+	meanChangeBytes = 32
+)
+
+// DeadLetterOffCore reads the record of a dead letter. It blocks on the disk or the shard's leader,
+// and must not be called on an event loop.
+func (s *Shard) DeadLetterOffCore(letter DeadLetter) (*DeadRecord, error) {
+	request := RPCRequest{Method: rpcDeadLetter, From: letter.Offset, To: letter.ChangelogCopyOffset}
+	resp, err := s.callLeader(context.Background(), request)
+	return resp.DeadRecord, err
+}
+
+// readChangeOffCore reads the change at an offset of the changelog. It blocks on the disk.
+func (s *Shard) readChangeOffCore(at record.Offset) ([]byte, error) {
+	// Use a temporary changelog, because only the loop may access s.changelog.
+	side := changelog{shard: s, host: s.host, lane: s.log.lane, id: s.log.id | ChangelogIDBit}
+	return side.ReadOffCore(at)
+}
+
+// readDeadRecordOffCore reads the record at offset o for a dead letter. If copied is not 0, it is
+// the changelog offset of a copy of the record, which is tried first.
+func (s *Shard) readDeadRecordOffCore(o, copied record.Offset) (*DeadRecord, error) {
+	if copied != 0 {
+		change, err := s.readChangeOffCore(copied)
+		if err == nil {
+			_, letter, err := queue.ParseDeadRecord(change)
+			return letter, err
+		}
+		if !isRecordLost(err) {
+			return nil, err
+		}
+	}
+	// the stream may still have the original if the copy is corrupt
+	page, _, err := s.readLocal(o, o+1, 1, 1)
+	if err != nil {
+		return nil, err
+	}
+	if len(page) == 0 {
+		return nil, &wal.TrimmedError{Start: o + 1}
+	}
+	return page[0].toDeadRecord(), nil
+}
+
+// toDeadRecord converts r to the form that a dead letter stores. The result shares r's slices.
+func (r *Record) toDeadRecord() *DeadRecord {
+	return &DeadRecord{
+		Offset: r.Offset, AppendedMicros: r.AppendMicros, Key: r.Key, Publisher: r.Publisher,
+		HasAttributes: r.HasAttributes, Payload: r.Payload,
+	}
+}
+
+// isRecordLost reports whether err means that the record is permanently lost to retention or
+// corruption.
+func isRecordLost(err error) bool {
+	return errors.As(err, new(*fanout.CursorError)) || errors.As(err, new(*wal.TrimmedError)) ||
+		errors.As(err, new(*wal.CorruptionError))
+}
+
+// readForDeadLetter reads the record of a GroupDeadLetter request off the loop, and then submits
+// the request. copied is the changelog offset of an existing copy, or 0.
+func (gs *consumerGroups) readForDeadLetter(r *GroupRequest, copied record.Offset) {
+	s := gs.shard
+	s.host.readers.submit(func() {
+		r.deadRecord, r.readErr = s.readDeadRecordOffCore(r.Offset, copied)
+		if r.deadRecord != nil {
+			r.deadRecord.Reason = queue.ReasonRejected
+			if r.Done == gs {
+				r.deadRecord.Reason = queue.ReasonMaxAttempts
+			}
+		}
+		_ = s.host.loop.PostOffCore(core.Func(func(l *core.Loop) { gs.submitDeadLetter(l, r) }))
+	})
+}
+
+// submitDeadLetter submits a GroupDeadLetter request whose record has been read.
+func (gs *consumerGroups) submitDeadLetter(l *core.Loop, r *GroupRequest) {
+	side := gs.shard.ensureChangelog()
+	if r.deadRecord != nil && len(side.blockedRequests)*len(r.deadRecord.Payload) > maxBlockedDeadLetterBytes {
+		r.finish(l, Overloaded)
+		return
+	}
+	side.submit(l, (*groupCall)(r))
+}
+
+// deadLetterChange returns the change that dead-letters the record of r. If the record is lost, the
+// change skips it instead. After a read error or at the size limit, it sets r.Outcome and returns
+// nil, except that a record with no attempts left is scheduled for redelivery at the size limit.
+func (gs *consumerGroups) deadLetterChange(l *core.Loop, g *queue.Group, r *GroupRequest, attempts uint16) []byte {
+	buf, now := gs.changeBuf[:0], gs.nowMicros(l)
+	d := r.deadRecord
+	switch {
+	case d == nil && isRecordLost(r.readErr):
+		gs.counters.Lost.Add(1)
+		return g.AppendMarkLost(buf, r.Offset, r.Offset+1, true)
+	// the record was delivered after r was submitted, so it was not read
+	case d == nil && r.readErr == nil:
+		r.Outcome = Overloaded
+		return nil
+	case d == nil:
+		r.Outcome = StorageFailed
+		return nil
+	}
+	d.Attempts, d.DeadLetteredMicros = attempts, now
+	_, bytes := g.DeadLetterTotals()
+	if bytes+int64(queue.DeadLetterQuotaBytes(len(d.Payload))) > gs.shard.GroupLimits().DeadLetterBytes {
+		r.Outcome = DeadLettersFull
+		if r.Done != gs {
+			return nil
+		}
+		delay := deadLettersFullDelay
+		if n := len(g.Config.RetryDelays); n > 0 && g.Config.RetryDelays[n-1] > 0 {
+			delay = g.Config.RetryDelays[n-1]
+		}
+		due := now + delay.Microseconds()
+		gs.scheduleExpiry(l, due)
+		return g.AppendReleaseWithoutAttempt(buf, r.Offset, due) // repeat the last attempt later
+	}
+	gs.counters.DeadLettered.Add(1)
+	return g.AppendDeadLetter(buf, d)
+}
+
+// deadLetterExhaustedRecords starts dead-lettering the records that have used all their attempts, unless
+// an earlier round is still in progress.
+func (gs *consumerGroups) deadLetterExhaustedRecords(l *core.Loop) {
+	if gs.deadLettersInProgress > 0 {
+		return
+	}
+	var requests []*GroupRequest
+	for name, g := range gs.Groups() {
+		for _, o := range g.AppendExhaustedOffsets(nil, maxConcurrentDeadLetters-len(requests)) {
+			requests = append(requests, &GroupRequest{Op: GroupDeadLetter, Group: name, Offset: o, Done: gs})
+		}
+	}
+	gs.deadLettersInProgress = len(requests)
+	for _, r := range requests {
+		gs.shard.SubmitGroup(l, r)
+	}
+}
+
+// OnGroupResponse implements GroupCompleter for the requests that the shard submits itself.
+func (gs *consumerGroups) OnGroupResponse(l *core.Loop, r *GroupRequest) {
+	pause := leaseCheckInterval
+	if r.Outcome != Succeeded && r.Outcome != DeadLettersFull {
+		pause = groupRetryInterval // the disk may be full
+	}
+	switch r.Op {
+	case GroupDeadLetter:
+		gs.deadLettersInProgress--
+	case groupMoveDeadLetter:
+		gs.compacting = false
+		gs.shard.ensureChangelog().trim()
+	}
+	gs.scheduleExpiry(l, gs.nowMicros(l)+pause.Microseconds())
+}
+
+// compactDeadLetters copies the oldest dead letter to the end of the changelog if it keeps too much
+// of the log from being trimmed. An unreadable dead letter blocks trimming until the broker
+// restarts.
+func (gs *consumerGroups) compactDeadLetters(l *core.Loop) {
+	s, oldest, deadLetters := gs.shard, gs.OldestNeededOffset(), int64(0)
+	if gs.compacting || oldest == math.MaxUint64 {
+		return
+	}
+	for _, g := range gs.Groups() {
+		_, bytes := g.DeadLetterTotals()
+		deadLetters += bytes
+	}
+	if int64(s.ensureChangelog().nextOffset()-oldest)*meanChangeBytes < max(deadLetterCompactBytes, deadLetters) {
+		return
+	}
+	gs.compacting = true
+	s.host.readers.submit(func() {
+		change, err := s.readChangeOffCore(oldest)
+		if err != nil {
+			return
+		}
+		r := &GroupRequest{Op: groupMoveDeadLetter, Position: oldest, Done: gs}
+		r.Group, r.deadRecord, err = queue.ParseDeadRecord(change)
+		if err == nil {
+			r.Offset = r.deadRecord.Offset
+			_ = s.host.loop.PostOffCore(core.Func(func(l *core.Loop) { s.SubmitGroup(l, r) }))
+		}
+	})
+}

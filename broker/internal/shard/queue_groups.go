@@ -1,0 +1,447 @@
+package shard
+
+import (
+	"math"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"felix/broker/internal/queue"
+	"felix/core"
+	"felix/wal/record"
+)
+
+const (
+	// leaseCheckInterval is the minimum time between two checks for expired leases. A check visits
+	// all records that a group has in flight.
+	leaseCheckInterval = 10 * time.Millisecond
+	// groupRetryInterval is the delay before the shard retries background work, such as
+	// dead-lettering, that the changelog rejected.
+	groupRetryInterval = 500 * time.Millisecond
+	// maxTrackedReclaims limits the entries in consumerGroups.lastReclaimConnection. At the limit
+	// the map is cleared. A member that then asks to reclaim its leases may receive its records a
+	// second time.
+	maxTrackedReclaims = 4096
+	// groupChangeBytes is the maximum size of a group change, excluding the group name and any
+	// lists.
+	groupChangeBytes = 80
+)
+
+// consumerGroups serves the consumer groups of a shard. It combines the changelog's group state
+// machine with state that is not persisted, such as waiting polls. It is owned by the shard's loop.
+//
+//	queue_poll.go          polls lease records, or wait until records become available
+//	queue_settle.go        acks, nacks and extensions end or renew leases
+//	queue_lease_expiry.go  one timer per shard expires leases
+//	queue_dead_letters.go  records that have used all attempts become dead letters
+type consumerGroups struct {
+	*queue.State
+	shard *Shard
+
+	waitingPolls          map[string][]*GroupRequest // by group, oldest first
+	lastReclaimConnection map[groupMember]uint64     // the connection on which each member last reclaimed its leases
+	// soloDeliveryMembers maps a group to the member that will receive the next record that must be
+	// delivered alone, once that member has finished its current records. See
+	// GroupRequest.SoloDeliveryPending.
+	soloDeliveryMembers map[string]uint32
+	// offeredRecordCounts counts, per group, the records that members were told to claim and have
+	// not claimed yet. See GroupRequest.OfferedRecords.
+	offeredRecordCounts map[string]int
+	watches             groupWatches
+
+	expiryTimer    core.Timer
+	timerDueMicros int64            // when expiryTimer fires, on the clock of Host.monotonicUnixMicros
+	onTimer        func(*core.Loop) // expireLeases, stored to avoid an allocation
+
+	initialExpiryDone     bool          // expireLeases has run since this broker began serving the shard
+	deadLettersInProgress int           // unfinished requests of deadLetterExhaustedRecords
+	compacting            bool          // compactDeadLetters is copying a dead letter
+	trimmedUpTo           record.Offset // all groups have skipped the trimmed records below this offset
+	changeBuf             []byte        // reused to encode changes
+	counters              *GroupCounters
+}
+
+// GroupCounters holds the consumer group metrics of one core. Only that core's loop writes them,
+// and any goroutine may read them.
+type GroupCounters struct {
+	Delivered            atomic.Uint64 // record deliveries, including redeliveries
+	Redelivered          atomic.Uint64 // deliveries after the first attempt
+	Settled              atomic.Uint64 // records acknowledged by consumers
+	DeadLettered         atomic.Uint64 // records that became dead letters
+	Lost                 atomic.Uint64 // unsettled records lost to retention or corruption
+	PollsAtInFlightLimit atomic.Uint64 // polls that got no records because of the in-flight limit
+}
+
+// EmitMetrics calls emit with the metric name and current value of each counter.
+func (c *GroupCounters) EmitMetrics(emit func(name string, value float64)) {
+	emit("felix_group_records_total", float64(c.Delivered.Load()))
+	emit("felix_group_redeliveries_total", float64(c.Redelivered.Load()))
+	emit("felix_group_settled_total", float64(c.Settled.Load()))
+	emit("felix_group_dead_letters_total", float64(c.DeadLettered.Load()))
+	emit("felix_group_lost_total", float64(c.Lost.Load()))
+	emit("felix_group_polls_capped_total", float64(c.PollsAtInFlightLimit.Load()))
+}
+
+// GroupCounters returns the host's consumer group metrics. Any goroutine may call it and read the
+// result.
+func (h *Host) GroupCounters() *GroupCounters { return &h.groupCounters }
+
+// A groupMember identifies one member of a consumer group.
+type groupMember struct {
+	group  string
+	member uint32
+}
+
+func newConsumerGroups(s *Shard) *consumerGroups {
+	gs := &consumerGroups{
+		State: queue.New(uint16(min(s.GroupLimits().MaxAttempts, math.MaxUint16))), shard: s,
+		waitingPolls:          make(map[string][]*GroupRequest),
+		lastReclaimConnection: make(map[groupMember]uint64),
+		soloDeliveryMembers:   make(map[string]uint32),
+		offeredRecordCounts:   make(map[string]int),
+		counters:              &s.host.groupCounters,
+	}
+	gs.onTimer = gs.expireLeases
+	gs.SetGroupCounter(&s.host.groupCount)
+	return gs
+}
+
+// releaseGroupCount subtracts the groups of s from its core's group count. It must be called before
+// the groups are discarded.
+func (s *Shard) releaseGroupCount() {
+	if s.groups != nil {
+		s.groups.SetGroupCounter(nil)
+	}
+}
+
+// atGroupLimit reports whether the shard or its core has no capacity for another group.
+func (gs *consumerGroups) atGroupLimit() bool {
+	limits := gs.shard.GroupLimits()
+	return len(gs.Groups()) >= limits.MaxPerShard || gs.shard.host.groupCount.Load() >= int64(limits.MaxPerCore)
+}
+
+// rejectNewGroup rejects a request that would create a group beyond the limit.
+func (gs *consumerGroups) rejectNewGroup(l *core.Loop, r *GroupRequest) {
+	limits := gs.shard.GroupLimits()
+	if len(gs.Groups()) < limits.MaxPerShard {
+		r.GroupsPerCoreLimit = limits.MaxPerCore
+	}
+	r.finish(l, TooManyGroups)
+}
+
+// MarkPartitionStale implements stateMachine. It does nothing, because the only effect of lost deliveries and
+// acks is that records are delivered again.
+func (gs *consumerGroups) MarkPartitionStale(int, record.Offset) {}
+
+// GroupLimits returns the current limits for the shard's consumer groups. Any goroutine may call
+// it.
+func (s *Shard) GroupLimits() GroupLimits { return s.host.limits.Load().groups }
+
+// SubmitGroup executes r and reports the result to r.Done. It runs on the shard's loop and does not
+// block. The shard must belong to a durable stream.
+func (s *Shard) SubmitGroup(l *core.Loop, r *GroupRequest) {
+	l.AssertOwner()
+	r.shard, r.Outcome = s, Pending
+	if s.deleted {
+		r.finish(l, StreamDeleted)
+		return
+	}
+	if !s.ServedLocally() {
+		r.finish(l, NotLeader)
+		return
+	}
+	side := s.ensureChangelog()
+	if r.Op == GroupDeadLetter && r.deadRecord == nil {
+		if g := s.groups.Group(r.Group); g != nil {
+			if c, o := s.groups.validateClaim(l, g, r, r.Offset); o == Pending {
+				s.groups.readForDeadLetter(r, c.ChangelogCopyOffset)
+				return
+			}
+		}
+	}
+	side.submit(l, (*groupCall)(r))
+}
+
+// finish completes r with o. If this node is not the leader and r.ForwardToLeader is set, it
+// forwards r to the leader instead.
+func (r *GroupRequest) finish(l *core.Loop, o Outcome) {
+	r.deadRecord = nil
+	if r.ForwardToLeader && (o == NotLeader || o == LeaderLost) {
+		if o == LeaderLost {
+			r.markResent()
+		}
+		r.shard.forwardGroupRequest(r)
+		return
+	}
+	r.Outcome = o
+	r.Done.OnGroupResponse(l, r)
+}
+
+// markResent records that r may already have been applied.
+func (r *GroupRequest) markResent() {
+	r.Resent = true
+	// an earlier attempt may still be using the slice
+	r.Settlements = slices.Clone(r.Settlements)
+	for i := range r.Settlements {
+		r.Settlements[i].Resent = true
+		r.Settlements[i].Rejected = nil
+	}
+}
+
+// hasOnlyStartSettlements reports whether r consists only of GroupStartAttempt settlements. Such a
+// request does not wait for a commit. If a crash loses it, one attempt goes uncounted.
+func (r *GroupRequest) hasOnlyStartSettlements() bool {
+	isOther := func(s GroupSettlement) bool { return s.Op != GroupStartAttempt }
+	return r.Op == GroupSettle && !slices.ContainsFunc(r.Settlements, isOther)
+}
+
+// A groupCall is a GroupRequest in progress. The separate type keeps the callback methods out of
+// the exported API.
+type groupCall GroupRequest
+
+// SpaceNeeded implements changelogRequest.
+func (c *groupCall) SpaceNeeded() (bytes int, mayUseReserve bool) {
+	bytes = groupChangeBytes + len(c.Group)
+	switch c.Op {
+	case GroupDescribe, GroupListDeadLetters, GroupDisconnect, GroupWatch:
+		return 0, false
+	case GroupPoll:
+		return bytes + groupChangeBytes/2*min(c.MaxRecords, MaxPollRecords), true
+	case GroupSettle:
+		for _, s := range c.Settlements { // a delivery has at most MaxPollRecords records
+			bytes += int(min(s.To-s.From, MaxPollRecords)) * (groupChangeBytes + len(c.Group))
+		}
+	case GroupLeave, GroupReleaseAllPrefetched:
+		bytes *= MaxPollRecords
+	case GroupReturnClaims, groupSkipLost:
+		for _, run := range c.Claims {
+			if c.Op == groupSkipLost {
+				run.To = run.From + 1
+			}
+			bytes += int(run.To-run.From) * (groupChangeBytes + len(c.Group))
+		}
+	case GroupDeadLetter, groupMoveDeadLetter:
+		if d := c.deadRecord; d != nil {
+			return bytes + len(d.Payload) + len(d.Key) + len(d.Publisher), c.Op == groupMoveDeadLetter
+		}
+	case GroupConfigure:
+		bytes += 10 * MaxRetryDelays
+	}
+	return bytes, true
+}
+
+// OnCommitted implements commitWaiter.
+func (c *groupCall) OnCommitted(l *core.Loop, ok bool) {
+	o := c.Outcome
+	switch {
+	case c.shard.deleted:
+		o = StreamDeleted
+	case !ok:
+		o = c.shard.abandonedOutcome()
+	case c.Applied && c.shard.groups != nil && c.shard.groups.isActive():
+		c.shard.groups.watches.onCommitted(l, (*GroupRequest)(c))
+	}
+	(*GroupRequest)(c).finish(l, o)
+}
+
+// Serve implements changelogRequest.
+func (c *groupCall) Serve(l *core.Loop, o Outcome) {
+	r := (*GroupRequest)(c)
+	if o != Pending {
+		r.finish(l, o)
+		return
+	}
+	gs := r.shard.groups
+	if !gs.initialExpiryDone {
+		gs.initialExpiryDone = true
+		gs.expireLeases(l) // leases may have expired during a restart or leader change
+	}
+	g := gs.Group(r.Group)
+	if g == nil && r.MustExist {
+		r.Outcome = GroupNotFound
+		// The group's deletion may not be committed yet.
+		side := r.shard.ensureChangelog()
+		side.waitForCommit(l, side.nextOffset(), c)
+		return
+	}
+	if r.Op == GroupWatch {
+		gs.watches.add(l, r)
+		return
+	}
+	if g == nil {
+		g = gs.NewGroup(r.Group, r.shard.log.startOffset)
+		if gs.atGroupLimit() && (r.Op == GroupPoll || r.Op == GroupSeek || r.Op == GroupConfigure) {
+			gs.rejectNewGroup(l, r)
+			return
+		}
+	}
+	if r.Op == GroupPoll {
+		if r.MaxRecords == 0 && r.Wait {
+			gs.waitOrRespond(l, r)
+			gs.servePolls(l, r.Group)
+		} else if !gs.tryClaim(l, g, r, MaxPollRecords) {
+			gs.waitOrRespond(l, r)
+		}
+		return
+	}
+	change := gs.execute(l, g, r)
+	r.deadRecord = nil // release the record early; the change has its own copy
+	side := r.shard.ensureChangelog()
+	if r.Outcome == Pending {
+		r.Outcome = Succeeded
+	}
+	if r.hasOnlyStartSettlements() || r.Op == GroupDisconnect {
+		c.OnCommitted(l, true)
+		return
+	}
+	upTo := side.nextOffset()
+	if change != nil {
+		upTo = gs.appendChange(l, g, change) + 1
+	}
+	side.waitForCommit(l, upTo, c)
+	if change != nil {
+		gs.servePolls(l, r.Group)
+	}
+}
+
+// isActive reports whether this broker serves the shard and gs is still its current state. Only then
+// may timers and waiting polls change the groups.
+func (gs *consumerGroups) isActive() bool {
+	return gs.shard.unavailableErr() == nil && gs.shard.groups == gs
+}
+
+// nowMicros returns the current time on the clock of lease deadlines.
+func (gs *consumerGroups) nowMicros(l *core.Loop) int64 { return gs.shard.host.monotonicUnixMicros(l) }
+
+// appendChange appends a change of g to the changelog, applies it, and returns its offset. It keeps
+// the memory of change for reuse.
+func (gs *consumerGroups) appendChange(l *core.Loop, g *queue.Group, change []byte) record.Offset {
+	gs.changeBuf = nil
+	if cap(change) <= maxScratchBytes {
+		gs.changeBuf = change
+	}
+	return gs.shard.ensureChangelog().append(l, changeGroup, g.Partition, change)
+}
+
+// execute performs an operation other than a poll or watch, and sets the response fields of r. It
+// returns a change that the caller must append, or nil if there is none left to append.
+func (gs *consumerGroups) execute(l *core.Loop, g *queue.Group, r *GroupRequest) []byte {
+	s, buf := gs.shard, gs.changeBuf[:0]
+	known := gs.Group(r.Group) != nil
+	switch r.Op {
+	case GroupAck, GroupNack, GroupExtend:
+		r.Outcome = gs.settle(l, g, r, r.Offset, r.Offset+1)
+		gs.servePolls(l, r.Group)
+	case GroupDeadLetter:
+		c, o := gs.validateClaim(l, g, r, r.Offset)
+		r.Outcome = o
+		if o == Pending {
+			return gs.deadLetterChange(l, g, r, c.Attempts)
+		}
+	case GroupSettle:
+		gs.settleAll(l, g, r)
+		gs.servePolls(l, r.Group)
+	case GroupLeave, GroupReleaseAllPrefetched:
+		gs.endMemberLeases(l, g, r)
+	case GroupDisconnect:
+		gs.cancelSoloReservation(r)
+	case GroupReturnClaims:
+		for _, run := range r.Claims {
+			for o := run.From; o < run.To; o++ {
+				c, ok := g.Claim(o)
+				if ok && c.Leased && c.Attempts == run.Attempts && (r.DeliveryID == 0 || c.DeliveryID == r.DeliveryID) {
+					gs.appendChange(l, g, g.AppendReleaseWithoutAttempt(gs.changeBuf[:0], o, 0))
+				}
+			}
+		}
+		gs.servePolls(l, r.Group)
+	case groupSkipLost:
+		if !known {
+			return nil // a change would recreate the deleted group
+		}
+		for _, run := range r.Claims {
+			gs.skipLost(l, g, run.From, run.To, run.ChangelogCopyOffset != 0)
+		}
+	case GroupListDeadLetters:
+		r.DeadLetters = g.DeadLetters()
+	case GroupDiscardDeadLetter, GroupRedrive:
+		_, ok := g.DeadLetter(r.Offset)
+		r.Applied = ok || r.Resent
+		switch {
+		case ok && r.Op == GroupDiscardDeadLetter:
+			return g.AppendDiscardDeadLetter(buf, r.Offset)
+		case ok:
+			return g.AppendRedrive(buf, r.Offset)
+		case r.Op == GroupRedrive:
+			r.Outcome = DeadLetterNotFound
+		}
+	case GroupSeek:
+		r.Position = g.Position()
+		if r.OnlyIfNewGroup && known {
+			return nil
+		}
+		to := r.Start.Offset
+		switch r.Start.Kind {
+		case record.StartEarliest:
+			to = s.log.startOffset
+		case record.StartLatest:
+			to = s.committed
+		}
+		if to < s.log.startOffset || to > s.committed {
+			r.OldestOffset, r.Tail = s.log.startOffset, s.committed
+			r.Outcome = OffsetOutOfRange
+			return nil
+		}
+		r.Position, r.Applied = to, true
+		r.RevokedBelowSequence = uint64(s.ensureChangelog().nextOffset())
+		return g.AppendSeek(buf, to)
+	case GroupDescribe:
+		r.Info = gs.info(g)
+		r.Info.Exists = known
+	case groupMoveDeadLetter:
+		letter, _ := g.DeadLetter(r.Offset)
+		if c, _ := g.Claim(r.Offset); letter.ChangelogCopyOffset == r.Position || c.ChangelogCopyOffset == r.Position {
+			return g.AppendRelocateDeadLetter(buf, r.deadRecord)
+		}
+	case GroupConfigure:
+		return g.AppendConfig(buf, &r.Config)
+	case GroupDelete:
+		r.Applied = known
+		if known {
+			return g.AppendDelete(buf)
+		}
+	}
+	return nil
+}
+
+// info returns the current state of g.
+func (gs *consumerGroups) info(g *queue.Group) GroupInfo {
+	all, pending := g.InFlight()
+	deadLetters, bytes := g.DeadLetterTotals()
+	return GroupInfo{
+		Exists: true, Position: g.Position(), NextOffset: g.NextOffset, Tail: gs.shard.committed,
+		InFlight:           uint64(all - pending),
+		AwaitingRedelivery: uint64(pending),
+		DeadLetters:        uint64(deadLetters), DeadLetterBytes: uint64(bytes), LostRecords: g.LostRecords, Config: *g.Config,
+	}
+}
+
+// close fails the waiting polls and watches and stops the timer. It is called when the stream is
+// deleted or this broker stops serving the shard.
+func (gs *consumerGroups) close(l *core.Loop) {
+	outcome := StreamDeleted
+	if !gs.shard.deleted {
+		outcome = NotLeader
+	}
+	gs.initialExpiryDone, gs.trimmedUpTo = false, 0
+	clear(gs.soloDeliveryMembers)
+	gs.watches.close(l, outcome)
+	l.Disarm(&gs.expiryTimer)
+	for name := range gs.waitingPolls {
+		for len(gs.waitingPolls[name]) > 0 {
+			r := gs.waitingPolls[name][0]
+			gs.removePoll(name, 0)
+			r.finish(l, outcome)
+		}
+	}
+}

@@ -1,0 +1,220 @@
+package shard
+
+import (
+	"cmp"
+	"math"
+
+	"felix/broker/internal/queue"
+	"felix/core"
+)
+
+// tryClaim leases up to limit records to the poll r and responds to it. If r only asks to be
+// notified (MaxRecords is 0), the response tells the member to claim limit records instead. If no
+// records are available, tryClaim returns false without responding.
+func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest, limit int) bool {
+	s, limits := gs.shard, &gs.shard.host.limits.Load().groups
+	if r.MaxRecords == 0 && g.AvailableCount(s.delivered, gs.maxInFlight(g), r.HoldsOtherRecords) > 0 {
+		r.OfferedRecords = limit
+		gs.offeredRecordCounts[r.Group] += limit
+		r.finish(l, Succeeded)
+		return true
+	}
+	gs.releaseOffer(r)
+	r.SoloDeliveryPending = r.HoldsOtherRecords && g.SoloDeliveryCount() > 0
+	if r.SoloDeliveryPending && gs.soloDeliveryMembers[r.Group] == 0 {
+		r.SoloDeliveryReserved = true
+		gs.soloDeliveryMembers[r.Group] = r.MemberID
+		return false
+	}
+	if !r.HoldsOtherRecords && gs.soloDeliveryMembers[r.Group] == r.MemberID {
+		delete(gs.soloDeliveryMembers, r.Group)
+	}
+	if mean := int(s.ring.MeanRecordBytes()); mean > 0 {
+		limit = min(limit, r.byteLimit()/mean+1)
+	}
+	p := queue.Poll{MaxRecords: min(limit, r.MaxRecords, MaxPollRecords), EndOffset: s.delivered,
+		MaxInFlight: gs.maxInFlight(g), HoldsOtherRecords: r.HoldsOtherRecords}
+	if r.ReclaimLeases && r.MemberID != 0 {
+		r.ReclaimLeases = false
+		m := groupMember{r.Group, r.MemberID}
+		if gs.lastReclaimConnection[m] != r.ConnectionID {
+			if len(gs.lastReclaimConnection) >= maxTrackedReclaims {
+				clear(gs.lastReclaimConnection)
+			}
+			gs.lastReclaimConnection[m] = r.ConnectionID
+			p.ReclaimMemberID = r.MemberID
+		}
+	}
+	r.Claims = g.SelectRecords(r.Claims[:0], p)
+	if len(r.Claims) == 0 {
+		if g.NextOffset < s.delivered && p.MaxRecords > 0 {
+			gs.counters.PollsAtInFlightLimit.Add(1)
+		}
+		return false
+	}
+	for _, run := range r.Claims {
+		gs.retainFrames(r, run)
+		gs.counters.Delivered.Add(uint64(run.To - run.From))
+		if run.Attempts > 1 {
+			gs.counters.Redelivered.Add(uint64(run.To - run.From))
+		}
+	}
+	due := gs.nowMicros(l) + min(cmp.Or(r.Delay, limits.Visibility), limits.MaxVisibility).Microseconds()
+	r.DeliveryID = s.stream.deliveryID(s.ensureChangelog().nextOffset(), s.log.lane.term)
+	r.DeliverySequence = uint64(s.ensureChangelog().nextOffset())
+	r.FirstNewOffset = g.NextOffset
+	lease := queue.Claim{MemberID: r.MemberID, DeadlineMicros: due, DeliveryID: r.DeliveryID}
+	if r.Prefetch {
+		lease.Mode = queue.LeaseUnstarted | queue.LeaseDefaultBackoff
+	}
+	gs.changeBuf = g.AppendLease(gs.changeBuf[:0], r.Claims, lease)
+	at := s.ensureChangelog().appendWithoutSync(l, changeGroup, g.Partition, gs.changeBuf)
+	gs.scheduleExpiry(l, due)
+	if p.MaxInFlight == 1 {
+		// Strict ordering requires a committed delivery. After a crash, the group could otherwise
+		// deliver a record while the consumer is still processing the previous delivery.
+		r.Outcome = Succeeded
+		s.ensureChangelog().waitForCommit(l, at+1, (*groupCall)(r))
+		return true
+	}
+	r.finish(l, Succeeded)
+	return true
+}
+
+// maxInFlight returns the in-flight limit of g: the lower of the group's and the broker's limit.
+func (gs *consumerGroups) maxInFlight(g *queue.Group) int {
+	limit := gs.shard.host.limits.Load().groups.MaxInFlight
+	if own := int(g.Config.MaxInFlight); own > 0 {
+		limit = min(limit, own)
+	}
+	return limit
+}
+
+// retainFrames adds the ring's frames for run to r.frames. It sets r.NeedsDiskRead if any record of the
+// run is not in the ring.
+func (gs *consumerGroups) retainFrames(r *GroupRequest, run queue.RecordRange) {
+	ring, to := &gs.shard.ring, gs.shard.delivered
+	r.NeedsDiskRead = r.NeedsDiskRead || run.ChangelogCopyOffset != 0
+	for at := run.From; at < run.To && run.ChangelogCopyOffset == 0; {
+		if n := len(r.frames); n > 0 && r.frames[n-1].BaseOffset <= at && at < r.frames[n-1].End() {
+			at = r.frames[n-1].End()
+			continue
+		}
+		n := len(r.frames)
+		r.frames = ring.ReadFramesTo(r.frames, at, to, 8, math.MaxInt)
+		if len(r.frames) == n {
+			r.NeedsDiskRead = true
+			return
+		}
+		last := len(r.frames) - 1
+		for ; r.frames[last].BaseOffset >= run.To; last-- {
+			r.frames[last].Release()
+			r.frames[last] = nil
+		}
+		r.frames = r.frames[:last+1]
+		for _, f := range r.frames[n:] {
+			r.MemoryBytes += f.Size()
+		}
+		at = r.frames[last].End()
+	}
+}
+
+// waitOrRespond queues a poll that found no records, or responds immediately if the poll does not
+// wait.
+func (gs *consumerGroups) waitOrRespond(l *core.Loop, r *GroupRequest) {
+	if !r.Wait {
+		r.finish(l, Succeeded)
+		return
+	}
+	gs.waitingPolls[r.Group] = append(gs.waitingPolls[r.Group], r)
+}
+
+// servePolls divides the available records of a group evenly among its waiting polls, oldest first,
+// with at least one record per poll. When a poll is only notified of its share, that share is
+// withheld from later polls until the member claims it or the offer expires.
+func (gs *consumerGroups) servePolls(l *core.Loop, name string) {
+	for len(gs.waitingPolls[name]) > 0 && gs.isActive() {
+		g := gs.Group(name)
+		if g == nil && gs.atGroupLimit() { // The limit was reached while the poll waited.
+			r := gs.waitingPolls[name][0]
+			gs.removePoll(name, 0)
+			gs.rejectNewGroup(l, r)
+			continue
+		}
+		if g == nil {
+			g = gs.NewGroup(name, gs.shard.log.startOffset)
+		}
+		polls := gs.waitingPolls[name]
+		r, available := polls[0], g.AvailableCount(gs.shard.delivered, gs.maxInFlight(g), polls[0].HoldsOtherRecords)
+		if available == 0 {
+			return
+		}
+		left := available - gs.offeredRecordCounts[name]
+		if left <= 0 {
+			gs.scheduleExpiry(l, gs.nowMicros(l)+leaseCheckInterval.Microseconds())
+			return
+		}
+		bytes, mayUseReserve := (*groupCall)(r).SpaceNeeded()
+		if gs.shard.ensureChangelog().reserveForBackgroundWork(l, bytes, mayUseReserve) != Pending {
+			gs.scheduleExpiry(l, gs.nowMicros(l)+leaseCheckInterval.Microseconds())
+			return
+		}
+		gs.removePoll(name, 0)
+		if !gs.tryClaim(l, g, r, (left+len(polls)-1)/len(polls)) {
+			gs.waitOrRespond(l, r)
+			return
+		}
+	}
+}
+
+// serveAllPolls calls servePolls for every group that has waiting polls.
+func (gs *consumerGroups) serveAllPolls(l *core.Loop) {
+	for name := range gs.waitingPolls {
+		gs.servePolls(l, name)
+	}
+}
+
+// CancelPoll completes a waiting poll or watch immediately, without records. If r has already
+// completed with OfferedRecords set, these records become available to other polls. It runs on the
+// shard's loop.
+func (s *Shard) CancelPoll(l *core.Loop, r *GroupRequest) {
+	r.Wait = false // r may still be held by the changelog, and must not wait afterwards
+	if r.cancelForward != nil {
+		r.cancelForward()
+	}
+	if s.groups == nil {
+		return
+	}
+	if r.Op == GroupWatch {
+		s.groups.watches.cancel(l, r)
+		return
+	}
+	for i, p := range s.groups.waitingPolls[r.Group] {
+		if p == r {
+			s.groups.removePoll(r.Group, i)
+			r.finish(l, Succeeded)
+			return
+		}
+	}
+	s.groups.releaseOffer(r)
+	s.groups.servePolls(l, r.Group)
+}
+
+// releaseOffer stops withholding the records that were offered to r.
+func (gs *consumerGroups) releaseOffer(r *GroupRequest) {
+	if r.OfferedRecords > 0 {
+		gs.offeredRecordCounts[r.Group] = max(gs.offeredRecordCounts[r.Group]-r.OfferedRecords, 0)
+	}
+}
+
+// removePoll removes the waiting poll at index i of the named group.
+func (gs *consumerGroups) removePoll(name string, i int) {
+	polls := gs.waitingPolls[name]
+	copy(polls[i:], polls[i+1:])
+	polls[len(polls)-1] = nil
+	if len(polls) == 1 {
+		delete(gs.waitingPolls, name)
+		return
+	}
+	gs.waitingPolls[name] = polls[:len(polls)-1]
+}

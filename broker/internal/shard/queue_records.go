@@ -1,0 +1,206 @@
+package shard
+
+import (
+	"errors"
+	"slices"
+
+	"felix/broker/internal/queue"
+	"felix/core"
+	"felix/fanout"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// This file fetches the records that a poll has claimed. Its GroupRequest methods may be called
+// only after the poll has completed.
+
+// A GroupRecord is a record delivered to a consumer group.
+type GroupRecord struct {
+	Record
+	Attempts uint16 `json:"attempts,omitzero"` // number of deliveries, including this delivery
+	// LostBefore is the number of lost, unsettled records that directly precede this record.
+	LostBefore uint64 `json:"skipped,omitzero"`
+}
+
+// RecordsOffCore appends the poll's records to dst, from shared frames or from the log. It may
+// block on the disk and must be called at most once. The records are valid until Release.
+//
+// Each record counts its payload, its key and recordBytes towards maxBytes, but the first record is
+// always included. Records beyond the limit, or after a failed read, are returned to the group. The
+// read error is reported only if dst is empty. Records lost to retention or corruption are skipped
+// and settled.
+func (r *GroupRequest) RecordsOffCore(dst []GroupRecord, maxBytes, recordBytes int) (records []GroupRecord, err error) {
+	if r.forwardedRecords != nil {
+		return append(dst, r.forwardedRecords...), nil
+	}
+	var page []Record
+	var unsent, lost []GroupClaim
+	left, frames := maxBytes, r.frames
+	for _, run := range r.Claims {
+		at, skipped := run.From, run.LostBefore
+		for at < run.To && left > 0 && err == nil {
+			page, frames = recordsFromFrames(page[:0], frames, at, run)
+			if len(page) == 0 {
+				page, err = r.shard.readClaimOffCore(page, at, run, left)
+			}
+			for i := range page {
+				if n := len(page[i].Payload) + len(page[i].Key) + recordBytes; len(dst) == 0 || n <= left {
+					dst = append(dst, GroupRecord{page[i], run.Attempts, skipped})
+					at = page[i].Offset + 1
+					left -= n
+					skipped = 0
+				} else {
+					left = 0
+					break
+				}
+			}
+			if cursor, ok := errors.AsType[*fanout.CursorError](err); ok && cursor.Available > at {
+				at, err = cursor.Available, nil // skipTrimmed settles trimmed records
+			} else if isRecordLost(err) {
+				to := run.To
+				if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok && run.ChangelogCopyOffset == 0 {
+					to = max(corrupt.To, at+1)
+				}
+				lost = append(lost, GroupClaim{From: at, To: to, ChangelogCopyOffset: run.ChangelogCopyOffset})
+				skipped += uint64(to - at)
+				at, err = to, nil
+			}
+		}
+		if at < run.To {
+			unsent = append(unsent, GroupClaim{From: at, To: run.To, Attempts: run.Attempts})
+		}
+	}
+	if len(lost) > 0 {
+		r.submitFollowUp(&GroupRequest{Op: groupSkipLost, Group: r.Group, Claims: lost})
+	}
+	r.submitReturnOffCore(unsent)
+	if len(dst) > 0 {
+		err = nil
+	}
+	return dst, err
+}
+
+// recordsFromFrames finds the frame that contains the given offset and appends that frame's records
+// to page, from the offset up to the end of the claim. It also returns the remaining frames,
+// starting with that frame.
+func recordsFromFrames(
+	page []Record, frames []*fanout.Frame, at record.Offset, run GroupClaim,
+) ([]Record, []*fanout.Frame) {
+	for i, f := range frames {
+		if run.ChangelogCopyOffset != 0 || at < f.BaseOffset || at >= f.End() {
+			continue
+		}
+		publisher, left := string(f.Publisher()), f.Records()
+		for o := f.BaseOffset; o < min(f.End(), run.To); o++ {
+			var payload []byte
+			payload, left = record.Next(left)
+			if o >= at {
+				page = append(page, Record{
+					Offset: o, Payload: payload, HasAttributes: f.HasAttributes(),
+					AppendMicros: f.AppendMicros, Publisher: publisher,
+				})
+			}
+		}
+		return page, frames[i:]
+	}
+	return page, frames
+}
+
+// readClaimOffCore reads the claim's records from the log, starting at the given offset, and
+// appends them to page. It appends at least one record or returns an error.
+func (s *Shard) readClaimOffCore(page []Record, at record.Offset, run GroupClaim, maxBytes int) ([]Record, error) {
+	if run.ChangelogCopyOffset == 0 {
+		var read []Record
+		var err error
+		if run.Attempts == 1 {
+			read, err = s.readAheadOffCore(at, run.To)
+		} else {
+			read, _, err = s.readLocal(at, run.To, int(run.To-at), maxBytes)
+		}
+		if err == nil && len(read) == 0 {
+			err = &wal.CorruptionError{Shard: s.log.id, From: at, To: run.To}
+		}
+		return append(page, read...), err
+	}
+	d, err := s.readDeadRecordOffCore(at, run.ChangelogCopyOffset)
+	if err != nil {
+		return page, err
+	}
+	return append(page, Record{
+		Offset: at, Payload: d.Payload, HasAttributes: d.HasAttributes, AppendMicros: d.AppendedMicros,
+		Key: d.Key, Publisher: d.Publisher,
+	}), nil
+}
+
+// RecordsInMemory appends the poll's records to records, without a size limit. It requires that
+// NeedsDiskRead is false, and does not block. The records are valid until Release. Any goroutine may
+// call it.
+func (r *GroupRequest) RecordsInMemory(records []GroupRecord) []GroupRecord {
+	n := 0
+	for _, run := range r.Claims {
+		n += int(run.To - run.From)
+	}
+	records = slices.Grow(records, n)
+	page, frames := make([]Record, 0, n), r.frames
+	for _, run := range r.Claims {
+		skipped := run.LostBefore
+		for at := run.From; at < run.To; at = page[len(page)-1].Offset + 1 {
+			page, frames = recordsFromFrames(page[:0], frames, at, run)
+			for i := range page {
+				records = append(records, GroupRecord{page[i], run.Attempts, skipped})
+				skipped = 0
+			}
+		}
+	}
+	return records
+}
+
+// Release frees the memory that holds the poll's records. Any goroutine may call it.
+func (r *GroupRequest) Release() {
+	fanout.ReleaseAll(r.frames)
+	r.frames = nil
+	r.forwardedRecords = nil
+	if r.holdsForwardPermit {
+		r.holdsForwardPermit = false
+		<-r.shard.host.forwardedPollSemaphore
+	}
+}
+
+// ReturnClaimsOffCore returns the poll's records to the group because the response did not reach the
+// consumer. The delivery does not count as an attempt.
+func (r *GroupRequest) ReturnClaimsOffCore() { r.submitReturnOffCore(r.Claims) }
+
+// ReturnClaims releases the poll's records and returns them to the group, like ReturnClaimsOffCore. It runs on
+// any event loop.
+func (r *GroupRequest) ReturnClaims(l *core.Loop) {
+	r.Release()
+	next := &GroupRequest{
+		Op: GroupReturnClaims, Group: r.Group, Claims: r.Claims, DeliveryID: r.DeliveryID,
+		Done: discardResponse{}, ForwardToLeader: r.ForwardToLeader,
+	}
+	l.Send(r.shard.Owner(), core.Func(func(l *core.Loop) { r.shard.SubmitGroup(l, next) }))
+}
+
+func (r *GroupRequest) submitReturnOffCore(claims []GroupClaim) {
+	if len(claims) > 0 {
+		r.submitFollowUp(&GroupRequest{Op: GroupReturnClaims, Group: r.Group, Claims: claims, DeliveryID: r.DeliveryID})
+	}
+}
+
+// RejectOversizedOffCore dead-letters rec because it is larger than its consumer can receive.
+func (r *GroupRequest) RejectOversizedOffCore(rec *GroupRecord) {
+	letter := rec.toDeadRecord()
+	letter.Reason, letter.Payload = queue.ReasonTooLarge, slices.Clone(rec.Payload)
+	r.submitFollowUp(&GroupRequest{Op: GroupDeadLetter, Group: r.Group, Offset: rec.Offset, deadRecord: letter})
+}
+
+// submitFollowUp submits next to the shard of r, from outside the loop, and ignores the response.
+func (r *GroupRequest) submitFollowUp(next *GroupRequest) {
+	next.Done = discardResponse{}
+	_ = r.shard.host.loop.PostOffCore(core.Func(func(l *core.Loop) { r.shard.SubmitGroup(l, next) }))
+}
+
+// discardResponse is a GroupCompleter that ignores the response.
+type discardResponse struct{}
+
+func (discardResponse) OnGroupResponse(*core.Loop, *GroupRequest) {}
