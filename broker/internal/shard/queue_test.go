@@ -572,8 +572,21 @@ func TestGroupRandomHistories(t *testing.T) {
 			}
 			disk = d.wal.FS.(*faultfs.Disk)
 			open()
-			if after := b.info(s); before.Exists && (after.Position != before.Position || after.NextOffset != before.NextOffset) {
+			if !before.Exists {
+				continue
+			}
+			// The shard dead-letters exhausted records in the background, before and after the restart.
+			// The position may therefore advance, but only over finished records and dead letters.
+			after := b.info(s)
+			if after.Position < before.Position || after.NextOffset != before.NextOffset {
 				t.Fatalf("seed %d: the group is %+v, was %+v", seed, after, before)
+			}
+			letters := b.must(s, GroupRequest{Op: GroupListDeadLetters}).DeadLetters
+			for o := before.Position; o < after.Position; o++ {
+				isDead := slices.ContainsFunc(letters, func(d DeadLetter) bool { return d.Offset == o })
+				if !finished[o] && !isDead {
+					t.Fatalf("seed %d: the group skipped offset %d; it is %+v, was %+v", seed, o, after, before)
+				}
 			}
 		}
 		for i := b.info(s); i.Position < n; i = b.info(s) {
