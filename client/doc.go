@@ -5,7 +5,9 @@
 //
 // [Dial] takes one address or a comma-separated list. A [Client] is safe for concurrent use, so
 // create one and share it. It discovers the other nodes of a cluster, sends each request to the
-// leader of its shard, and reconnects automatically.
+// leader of its shard, and reconnects automatically. The CA file verifies the broker's certificate;
+// a development broker writes it to tls/cert.pem in its data directory. The token is an API key from
+// "felix key create" or a token from an identity provider, and a development broker needs none.
 //
 //	c, err := client.Dial(ctx, "localhost:5000", client.WithCAFile("ca.pem"), client.WithToken(token))
 //	if err != nil {
@@ -24,6 +26,9 @@
 // For throughput, use a [Publisher], which keeps many records in flight and batches them:
 //
 //	p, err := c.Publisher("orders")
+//	if err != nil {
+//		return err
+//	}
 //	for _, data := range records {
 //		p.PublishAsync(ctx, data, nil)
 //	}
@@ -32,10 +37,13 @@
 // # Subscribing
 //
 // Every [Subscription] receives every record, in order per shard. By default it starts with the
-// next record that is published. To continue after a restart of the program, store
-// [Subscription.Cursor] and pass it to [FromCursor].
+// next record that is published, and with [FromEarliest] it starts with the oldest record. To
+// continue after a restart of the program, store [Subscription.Cursor] and pass it to [FromCursor].
 //
 //	sub, err := c.Subscribe(ctx, "orders", client.FromEarliest())
+//	if err != nil {
+//		return err
+//	}
 //	defer sub.Close()
 //	for m, err := range sub.All(ctx) {
 //		if err != nil {
