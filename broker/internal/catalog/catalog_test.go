@@ -105,7 +105,7 @@ func TestInvalidConfigsAreRejected(t *testing.T) {
 		"use at least 1s":           {Name: "s", Retention: shard.Retention{MaxAge: time.Millisecond}},
 		"max size is -1 bytes":      {Name: "s", Retention: shard.Retention{MaxSizeBytes: -1}},
 		"has no consumer groups":    {Name: "s", Retention: shard.Retention{SettledGroups: "a"}},
-		"lists 17 consumer groups":           {Name: "s", Retention: shard.Retention{SettledGroups: "a" + strings.Repeat(",a", 16)}},
+		"lists 17 consumer groups":  {Name: "s", Retention: shard.Retention{SettledGroups: "a" + strings.Repeat(",a", 16)}},
 		"group name: it is empty":   {Name: "s", Retention: shard.Retention{SettledGroups: "a,"}},
 		"does not apply to caches":  {Name: "s", Kind: shard.KindCache, Retention: shard.Retention{MaxAge: time.Hour}},
 		"cache keys map to shards":  {Name: "s", Kind: shard.KindCache, Routing: record.RoutingJumpHash},
