@@ -1,6 +1,6 @@
 //go:build race
 
-package netio
+package flx
 
 // raceEnabled disables allocation budgets, because the race detector allocates.
 const raceEnabled = true

@@ -1,5 +1,5 @@
 //go:build race
 
-package replicate
+package shard
 
 const raceEnabled = true
