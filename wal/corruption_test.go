@@ -112,8 +112,11 @@ func TestTornTailIsNotCorruption(t *testing.T) {
 	d := faultfs.New(8 << 20)
 	o := openOwner(t, "l", diskOptions(d))
 	o.mustPublish(1, 2, 100)
+	endFile := d.ReadFile("l/END")
 	o.mustPublish(1, 2, 5000)
 	image := d.Crash(faultfs.KeepUnsynced, nil) // before Close writes a sync marker
+	// The lane updates the END file in the background. A crash that tears a group precedes that update.
+	image.WriteFile("l/END", endFile)
 	o.mustClose()
 	var last wal.DataRange
 	for _, r := range wal.DataRanges(image, "l") {
