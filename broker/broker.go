@@ -32,6 +32,7 @@ import (
 	"felix/broker/internal/datadir"
 	"felix/broker/internal/flx"
 	"felix/broker/internal/monitor"
+	"felix/broker/internal/quota"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/storage"
@@ -98,6 +99,7 @@ type Broker struct {
 	quit            chan struct{}
 
 	memoryBudget        int64
+	tenants             *quota.Table
 	drainDurationMillis atomic.Int64 // duration of Drain; 0 until it has finished
 	closeOnce           sync.Once
 	closeErr            error
@@ -156,6 +158,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+	b.tenants = quota.NewTable(b.memoryBudget)
 	if err := b.createCores(); err != nil {
 		return err
 	}
@@ -237,6 +240,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		AutoCreateOnRead: b.config.AutoCreateOnRead,
 		Cores:            b.cores,
 		Catalog:          b.catalog,
+		Tenants:          b.tenants,
 		Sessions:         b.sessions,
 		Now:              c.Now,
 		Limits:           flx.ServiceLimits(b.currentLimits()),
@@ -402,6 +406,7 @@ func (b *Broker) createCores() (err error) {
 	for _, loop := range b.cores.Loops() {
 		b.shardHosts = append(b.shardHosts, shard.NewHost(loop, shard.HostConfig{
 			Slabs:        b.slabs,
+			Tenants:      b.tenants,
 			Limits:       delivery,
 			NowMicros:    func() int64 { return c.Now().UnixMicro() },
 			LogRetention: c.Log.Retention,

@@ -35,7 +35,7 @@ netio/udp:
 netio/tcp:
 netio/flow:
 netio:                 affinity/platform core netio/flow netio/tcp netio/udp
-fanout:                core wal/record netio/wire
+fanout:                core wal/record netio/wire netio/flow
 replicate:             core wal wal/record
 replicate/placement:   wal replicate
 replicate/peer:        netio/tcp replicate
@@ -44,28 +44,30 @@ client/interop:
 broker/rbac:           wal/record
 broker/health:         broker/rbac
 broker/api:            broker/rbac broker/health
-~auth:                 broker/rbac broker/api
+~quota:                netio/flow
+~auth:                 netio/flow broker/rbac broker/api ~quota
 ~auth/jwks:            broker/rbac
 ~queue:                wal/record
 ~cache:                wal/record
-~shard:                core wal wal/record fanout replicate ~queue ~cache
+~shard:                core wal wal/record fanout netio/flow replicate ~quota ~queue ~cache
 ~catalog:              wal wal/record fanout replicate replicate/placement broker/rbac broker/health ~shard
+                       netio/flow ~quota
 ~cluster:              wal wal/record replicate replicate/placement replicate/peer broker/health broker/api
                        ~shard ~catalog
 ~datadir:              affinity/platform wal wal/record replicate broker/health ~shard ~catalog
-~service:              core wal/record netio/flow fanout broker/rbac broker/health ~auth ~shard ~catalog
+~service:              core wal/record netio/flow fanout broker/rbac broker/health ~quota ~auth ~shard ~catalog
 ~flx:                  core wal wal/record netio netio/flow netio/udp netio/wire fanout broker/rbac
-                       broker/health ~shard ~catalog ~cluster ~service
+                       broker/health ~quota ~shard ~catalog ~cluster ~service
 ~admin:                affinity/machine affinity/platform core wal wal/record netio/wire fanout replicate
                        replicate/placement broker/rbac broker/health broker/api ~auth ~auth/jwks ~shard
-                       ~catalog ~cluster ~service
+                       netio/flow ~quota ~catalog ~cluster ~service
 ~monitor:              affinity/machine affinity/platform core wal wal/record fanout replicate/placement
-                       broker/health ~shard ~catalog ~cluster ~datadir ~service ~flx
+                       netio/flow broker/health ~quota ~shard ~catalog ~cluster ~datadir ~service ~flx
 ~storage:              affinity/platform wal broker/api ~shard ~catalog ~cluster ~datadir
 broker:                affinity affinity/machine affinity/platform core wal wal/record netio netio/udp
                        netio/wire fanout replicate/placement replicate/peer broker/rbac broker/health
                        broker/api ~auth ~auth/jwks ~shard ~catalog ~cluster ~datadir ~service ~flx ~admin
-                       ~monitor ~storage
+                       ~quota ~monitor ~storage
 client/clienttest:     affinity/platform client broker
 client/examples:
 client/examples/orders:        client

@@ -1,6 +1,10 @@
 package netio
 
-import "net/netip"
+import (
+	"net/netip"
+
+	"felix/netio/flow"
+)
 
 // MaxConnsPerClient limits the TCP connections that count as one client. A further connection
 // becomes a new client.
@@ -103,4 +107,18 @@ func (s *connReservation) leaveTCPClient() {
 		client.Quota.ReleaseConnection()
 		limiter.unreserve(client.ip, 1, 0)
 	}
+}
+
+// Meter returns the meter for the memory that the connection holds on behalf of one tenant, whose
+// meter is the argument. The streams of a QUIC connection can belong to different tenants.
+func (c *Conn) Meter(tenant *flow.Meter) *flow.Meter {
+	c.metersMu.Lock()
+	defer c.metersMu.Unlock()
+	if c.meters == nil {
+		c.meters = make(map[*flow.Meter]*flow.Meter)
+	}
+	if c.meters[tenant] == nil {
+		c.meters[tenant] = tenant.NewChild()
+	}
+	return c.meters[tenant]
 }

@@ -2,6 +2,7 @@
 //
 //	Budget              limits the bytes in use
 //	Budgets             lists the budgets that a read buffer is charged to
+//	Meter               counts the memory of a connection, a tenant or the process
 //	ChunkPool           recycles read buffers and charges them while they are in use
 //	Window              limits the publishes in flight on one client stream
 //	Quota               limits a tenant's publish rate across all cores

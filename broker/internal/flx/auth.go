@@ -89,6 +89,7 @@ func (a *authenticator) authenticate(h wire.Header, body []byte) error {
 		st.outbox.reject(wire.CodeOverloaded, err.Error())
 		return errEndStream
 	}
+	st.memory = st.conn.transport.Meter(st.session.Account.Usage.Memory)
 	st.authenticated.Store(true)
 	if st.send == nil {
 		return nil

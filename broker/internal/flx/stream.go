@@ -27,6 +27,7 @@ type clientStream struct {
 	// The auth message sets these fields. Other goroutines may read them once authenticated is true.
 	authenticated       atomic.Bool
 	session             *service.Session // nil until the credentials have been verified
+	memory              *flow.Meter      // the connection's memory for the session's tenant
 	supportedFrameFlags wire.Flags       // frame layouts that the client can read
 	features            wire.Features    // protocol features that the client supports
 

@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/quota"
 	"felix/broker/rbac"
 	"felix/netio/flow"
 	"felix/wal/record"
@@ -28,6 +29,9 @@ const (
 // An Account enforces the quotas of one tenant. All sessions of the tenant share it, and it is safe
 // for concurrent use.
 type Account struct {
+	// Usage counts the resources of the tenant. It never changes.
+	Usage *quota.Tenant
+
 	tenant              string
 	quota               atomic.Pointer[rbac.Quota] // the effective limits; never nil
 	publishLimiter      atomic.Pointer[flow.Quota] // nil if unlimited
@@ -117,6 +121,7 @@ func (a *Account) tryAcquire(local *atomic.Int64, remote, limit int64) bool {
 // An accountTable holds the accounts by tenant name. Its lock is taken when a session opens or
 // closes, but never for a session's publish.
 type accountTable struct {
+	tenants         *quota.Table
 	now             func() time.Duration
 	viewTenant      func(tenant string, view func(*rbac.Tenant)) // reads the tenant from the catalog
 	overflowAccount *Account                                     // shared by tenants without their own account
@@ -128,10 +133,13 @@ type accountTable struct {
 	evictedAccountStats TenantStats // sum of the counters of evicted accounts
 }
 
-func (t *accountTable) init(c QuotaConfig, now func() time.Duration, viewTenant func(string, func(*rbac.Tenant))) {
+func (t *accountTable) init(
+	c QuotaConfig, tenants *quota.Table, now func() time.Duration, viewTenant func(string, func(*rbac.Tenant)),
+) {
+	t.tenants = tenants
 	t.now = now
 	t.viewTenant = viewTenant
-	t.overflowAccount = &Account{tenant: OverflowTenant}
+	t.overflowAccount = &Account{tenant: OverflowTenant, Usage: tenants.Tenant(OverflowTenant)}
 	t.byTenant = make(map[string]*Account)
 	t.evictedAccountStats.Tenant = OverflowTenant
 	t.configure(c)
@@ -209,7 +217,7 @@ func (t *accountTable) acquire(tenant string) *Account {
 		if len(t.byTenant) >= maxAccounts && !t.evictUnused() {
 			return t.overflowAccount
 		}
-		a = &Account{tenant: tenant}
+		a = &Account{tenant: tenant, Usage: t.tenants.Tenant(tenant)}
 		t.applyQuota(a)
 		t.byTenant[tenant] = a
 	}

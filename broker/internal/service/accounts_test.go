@@ -6,13 +6,14 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/quota"
 	"felix/broker/rbac"
 )
 
 // Accounts and labels are limited, and no count is lost when an account is evicted.
 func TestAccountsAreLimited(t *testing.T) {
 	var a accountTable
-	a.init(QuotaConfig{}, nil, func(string, func(*rbac.Tenant)) {})
+	a.init(QuotaConfig{}, quota.NewTable(0), nil, func(string, func(*rbac.Tenant)) {})
 	total := func() (n uint64) {
 		for _, s := range a.stats() {
 			n += s.QueueShed

@@ -6,6 +6,7 @@ import (
 
 	"felix/broker/internal/auth"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/quota"
 	"felix/core"
 )
 
@@ -16,6 +17,9 @@ type Config struct {
 	Cores *core.Group
 	// Catalog resolves names, stores the quotas that are set at run time, and keeps the audit trail.
 	Catalog *catalog.Catalog
+	// Tenants holds the usage of each tenant. It is the table that the shards use. If it is nil, the
+	// Service has a table of its own without a memory budget.
+	Tenants *quota.Table
 	// Sessions verifies credentials and provides permissions.
 	Sessions *auth.Sessions
 	// Now returns the wall-clock time, for token expiry and audit events.
@@ -64,14 +68,20 @@ func New(config Config) (*Service, error) {
 	if err := config.Quotas.Validate(); err != nil {
 		return nil, err
 	}
+	if config.Tenants == nil {
+		config.Tenants = quota.NewTable(0)
+	}
 	s := &Service{config: config, streamCatalog: config.Catalog, cacheCatalog: config.Catalog.Caches()}
 	s.SetLimits(config.Limits)
-	s.accounts.init(config.Quotas, config.Cores.NowOffCore, config.Catalog.ViewAccess)
+	s.accounts.init(config.Quotas, config.Tenants, config.Cores.NowOffCore, config.Catalog.ViewAccess)
 	for _, loop := range config.Cores.Loops() {
 		s.dispatchers = append(s.dispatchers, newDispatcher(s, loop))
 	}
 	return s, nil
 }
+
+// Tenants returns the table that holds the usage of each tenant.
+func (s *Service) Tenants() *quota.Table { return s.config.Tenants }
 
 // SetLimits replaces the limits, also for existing sessions.
 func (s *Service) SetLimits(l Limits) { s.limits.Store(&l) }

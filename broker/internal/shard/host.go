@@ -9,6 +9,7 @@ import (
 	"github.com/puzpuzpuz/xsync/v3"
 
 	"felix/broker/internal/cache"
+	"felix/broker/internal/quota"
 	"felix/core"
 	"felix/fanout"
 )
@@ -17,6 +18,9 @@ import (
 type HostConfig struct {
 	// Slabs is the pool of frame memory that all hosts share. It is required.
 	Slabs *fanout.SlabPool
+	// Tenants is the table that the memory and the state of shards are charged to. All hosts of a
+	// broker share it. If it is nil, the host has a table of its own without limits.
+	Tenants *quota.Table
 	// Limits holds the size limits of rings and topics.
 	Limits fanout.Limits
 	// NowMicros returns the Unix time in microseconds, for record timestamps. It is called on the
@@ -123,6 +127,9 @@ type Host struct {
 func NewHost(l *core.Loop, cfg HostConfig) *Host {
 	if cfg.Slabs == nil {
 		panic("BUG: shard: HostConfig.Slabs is nil")
+	}
+	if cfg.Tenants == nil {
+		cfg.Tenants = quota.NewTable(0)
 	}
 	cfg.MaxBlockedRequests = cmp.Or(cfg.MaxBlockedRequests, 32768)
 	cfg.MaxProducersPerShard = cmp.Or(cfg.MaxProducersPerShard, 4096)

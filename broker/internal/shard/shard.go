@@ -5,6 +5,7 @@ import (
 	"math"
 	"sync/atomic"
 
+	"felix/broker/internal/quota"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal"
@@ -16,6 +17,7 @@ import (
 type Shard struct {
 	stream *Stream
 	host   *Host
+	tenant *quota.Tenant // is charged for the shard's memory and state
 	index  uint32
 
 	watermarks

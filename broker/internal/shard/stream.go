@@ -70,6 +70,7 @@ func (s *Stream) Open(hosts []*Host, lanes []uint64) {
 // openShard creates shard i on host h. ln is the lane that stores it, if the stream is durable.
 func (s *Stream) openShard(i int, h *Host, ln *Lane) *Shard {
 	shard := &Shard{stream: s, host: h, index: uint32(i), producers: producerTable{host: h, sharedLRU: &h.producers}}
+	shard.tenant = h.cfg.Tenants.Tenant(s.Config.Tenant)
 	first := s.FirstOffset()
 	shard.watermarks = watermarks{first, first, first}
 	shard.versionBase = s.versionBase()

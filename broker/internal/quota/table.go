@@ -1,0 +1,84 @@
+package quota
+
+import (
+	"runtime"
+	"sync"
+	"sync/atomic"
+	"weak"
+
+	"felix/netio/flow"
+)
+
+// A Table holds the Tenants of one broker. It refers to them weakly, so a Tenant disappears once
+// no shard, session or buffer refers to it, and deleted tenants need no bookkeeping.
+type Table struct {
+	// Memory counts the memory of all tenants and of unauthenticated connections.
+	Memory *flow.Meter
+
+	budgetBytes     int64 // 0 means unlimited
+	stateLimitBytes int64 // 0 means unlimited
+	shared          atomic.Bool
+
+	mu      sync.Mutex
+	tenants map[string]weak.Pointer[Tenant]
+}
+
+// NewTable returns a table for a broker with a memory budget of budgetBytes, of which state may use
+// three eighths. Zero means unlimited.
+func NewTable(budgetBytes int64) *Table {
+	return &Table{
+		Memory:          new(flow.Meter),
+		budgetBytes:     budgetBytes,
+		stateLimitBytes: budgetBytes / 8 * 3,
+		tenants:         make(map[string]weak.Pointer[Tenant]),
+	}
+}
+
+// BudgetBytes returns the memory budget, or 0 if memory is unlimited.
+func (t *Table) BudgetBytes() int64 { return t.budgetBytes }
+
+// StateLimitBytes returns the memory that the state of all tenants may use, or 0 if it is unlimited.
+func (t *Table) StateLimitBytes() int64 { return t.stateLimitBytes }
+
+// SetShared records whether the broker has more than one tenant.
+func (t *Table) SetShared(shared bool) { t.shared.Store(shared) }
+
+// IsShared reports whether the broker has more than one tenant, so that fair shares and default
+// quotas apply. It takes no lock.
+func (t *Table) IsShared() bool { return t.shared.Load() }
+
+// Tenant returns the Tenant with the given name, which it creates without limits if necessary.
+// Callers keep the result instead of calling Tenant for each request.
+func (t *Table) Tenant(name string) *Tenant {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if tenant := t.tenants[name].Value(); tenant != nil {
+		return tenant
+	}
+	tenant := &Tenant{Name: name, Memory: t.Memory.NewChild(), table: t}
+	t.tenants[name] = weak.Make(tenant)
+	runtime.AddCleanup(tenant, t.forget, name)
+	return tenant
+}
+
+// forget removes the entry of a Tenant that was garbage collected, unless it has been replaced.
+func (t *Table) forget(name string) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.tenants[name].Value() == nil {
+		delete(t.tenants, name)
+	}
+}
+
+// Tenants returns the existing Tenants in no particular order.
+func (t *Table) Tenants() []*Tenant {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	list := make([]*Tenant, 0, len(t.tenants))
+	for _, pointer := range t.tenants {
+		if tenant := pointer.Value(); tenant != nil {
+			list = append(list, tenant)
+		}
+	}
+	return list
+}

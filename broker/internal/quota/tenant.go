@@ -1,0 +1,71 @@
+package quota
+
+import (
+	"sync/atomic"
+
+	"felix/netio/flow"
+)
+
+// A Tenant holds the usage and the limits of one tenant on this broker.
+type Tenant struct {
+	// Name is the tenant's name.
+	Name string
+	// Memory counts the tenant's memory. It is a child of Table.Memory.
+	Memory *flow.Meter
+
+	table     *Table
+	resources [resourceCount]resourceState
+}
+
+type resourceState struct {
+	limit atomic.Int64 // 0 means unlimited
+	used  atomic.Int64
+	hits  atomic.Uint64
+}
+
+// SetLimit sets the limit of r. Zero means unlimited. Lowering a limit takes nothing away.
+func (t *Tenant) SetLimit(r Resource, limit int64) { t.resources[r].limit.Store(limit) }
+
+// Limit returns the limit of r, or 0 if r is unlimited.
+func (t *Tenant) Limit(r Resource) int64 { return t.resources[r].limit.Load() }
+
+// Used returns the amount of r that the tenant uses on this broker.
+func (t *Tenant) Used(r Resource) int64 { return t.resources[r].used.Load() }
+
+// Add changes the usage of r by delta, regardless of the limit.
+func (t *Tenant) Add(r Resource, delta int64) { t.resources[r].used.Add(delta) }
+
+// Allows reports whether the tenant may use n more of r, and records a hit if it may not. It
+// reserves nothing, so callers on different cores can together exceed the limit by the size of one
+// request each.
+func (t *Tenant) Allows(r Resource, n int64) bool {
+	limit := t.Limit(r)
+	if limit > 0 && t.Used(r)+n > limit {
+		t.RecordHit(r)
+		return false
+	}
+	return true
+}
+
+// AllowsState reports whether the tenant may add the given bytes of state, and records a hit of
+// StateMemory if it may not. Like Allows, it reserves nothing. The caller charges Memory after it
+// has allocated the state.
+func (t *Tenant) AllowsState(bytes int64) bool {
+	table := t.table
+	if table.stateLimitBytes == 0 {
+		return true
+	}
+	free := table.stateLimitBytes - table.Memory.StateBytes()
+	exceedsShare := table.IsShared() && t.Memory.StateBytes()+bytes > free
+	if bytes > free || exceedsShare {
+		t.RecordHit(StateMemory)
+		return false
+	}
+	return true
+}
+
+// RecordHit counts a request that was rejected, delayed or ended because of the limit of r.
+func (t *Tenant) RecordHit(r Resource) { t.resources[r].hits.Add(1) }
+
+// Hits returns the number of calls of RecordHit for r.
+func (t *Tenant) Hits(r Resource) uint64 { return t.resources[r].hits.Load() }

@@ -1,0 +1,89 @@
+package flow
+
+import "sync/atomic"
+
+// A MemoryKind is a use of memory that a Meter counts separately.
+type MemoryKind uint8
+
+// The kinds of memory. They form three classes, which differ in how the memory can be reclaimed.
+const (
+	// Closing a connection frees these kinds.
+
+	MemoryConnections MemoryKind = iota // fixed costs of connections, client streams and subscriptions
+	MemoryCredentials                   // verified tokens and the permissions of sessions
+	MemoryWindows                       // granted receive windows, whether filled or not
+	MemoryRequests                      // buffers that requests are read into
+	MemoryResponses                     // responses that clients have not read yet
+	MemoryDeliveries                    // event frames that only subscriptions still hold
+
+	// The broker can evict these kinds.
+
+	MemoryReplayRings // recent records of shards
+	MemoryCacheValues // values of caches
+
+	// These kinds are state, which only its tenant can delete.
+
+	MemoryShards // fixed costs of shards, and the state of idempotent producers
+	MemoryGroups // consumer groups and their unsettled records
+	MemoryKeys   // keys of caches, counters and keyed state
+
+	// MemoryKinds is the number of kinds.
+	MemoryKinds
+)
+
+var memoryKindNames = [MemoryKinds]string{
+	"connections", "credentials", "windows", "requests", "responses", "deliveries",
+	"replay_rings", "cache_values", "shards", "groups", "keys",
+}
+
+// String returns the name of the kind in metrics and logs.
+func (k MemoryKind) String() string { return memoryKindNames[k] }
+
+// A Meter counts the bytes of memory that one holder has made the broker allocate. Meters form a
+// tree: the meter of a connection is a child of its tenant's meter, which is a child of the
+// process's meter. A Meter only counts and enforces no limit.
+//
+// The zero value is a root. A nil *Meter counts nothing. All methods are safe for concurrent use
+// and never block.
+type Meter struct {
+	parent *Meter
+	bytes  [MemoryKinds]atomic.Int64
+}
+
+// NewChild returns a meter whose bytes also count in m and its ancestors.
+func (m *Meter) NewChild() *Meter { return &Meter{parent: m} }
+
+// Add adds deltaBytes, which is negative for freed memory, to m and its ancestors. It costs one
+// atomic operation per level, on memory that all cores share, so callers charge whole buffers and
+// not single records.
+func (m *Meter) Add(kind MemoryKind, deltaBytes int64) {
+	for ; m != nil; m = m.parent {
+		m.bytes[kind].Add(deltaBytes)
+	}
+}
+
+// Bytes returns the bytes of one kind.
+func (m *Meter) Bytes(kind MemoryKind) int64 { return m.sum(kind, kind) }
+
+// TotalBytes returns the bytes of all kinds.
+func (m *Meter) TotalBytes() int64 { return m.sum(0, MemoryKinds-1) }
+
+// ConnectionBytes returns the bytes that closing the holder's connections would free.
+func (m *Meter) ConnectionBytes() int64 { return m.sum(MemoryConnections, MemoryDeliveries) }
+
+// EvictableBytes returns the bytes of replay rings and cache values.
+func (m *Meter) EvictableBytes() int64 { return m.sum(MemoryReplayRings, MemoryCacheValues) }
+
+// StateBytes returns the bytes of shards, consumer groups and keys.
+func (m *Meter) StateBytes() int64 { return m.sum(MemoryShards, MemoryKeys) }
+
+// sum returns the bytes of the kinds from first to last, inclusive.
+func (m *Meter) sum(first, last MemoryKind) (total int64) {
+	if m == nil {
+		return 0
+	}
+	for kind := first; kind <= last; kind++ {
+		total += m.bytes[kind].Load()
+	}
+	return total
+}
