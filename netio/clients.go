@@ -51,9 +51,17 @@ func (c *Conn) Authenticate(id Identity, newSecret func() string) (secret string
 	reservation, limiter := c.reservation, c.reservation.limiter
 	limiter.mu.Lock()
 	defer limiter.mu.Unlock()
-	if reservation.clientCount > 0 {
+	if reservation.isQUIC {
+		if !reservation.isClient && !reservation.released {
+			if err := limiter.addClient(reservation.ip); err != nil {
+				return "", err
+			}
+			reservation.isClient = true
+		}
 		if reservation.quota == nil && !reservation.released {
 			if err := id.Quota.AcquireConnection(); err != nil {
+				limiter.removeClient(reservation.ip)
+				reservation.isClient = false
 				return "", err
 			}
 			reservation.quota = id.Quota
@@ -68,7 +76,7 @@ func (c *Conn) Authenticate(id Identity, newSecret func() string) (secret string
 		if err := id.Quota.AcquireConnection(); err != nil {
 			return "", err
 		}
-		if err := limiter.reserve(reservation.ip, 1, 0); err != nil {
+		if err := limiter.addClient(reservation.ip); err != nil {
 			id.Quota.ReleaseConnection()
 			return "", err
 		}
@@ -105,7 +113,7 @@ func (s *connReservation) leaveTCPClient() {
 	if client.conns == 0 {
 		delete(limiter.tcpClients, client.Secret)
 		client.Quota.ReleaseConnection()
-		limiter.unreserve(client.ip, 1, 0)
+		limiter.removeClient(client.ip)
 	}
 }
 

@@ -59,14 +59,15 @@ type Config struct {
 }
 
 // Limits restricts the connections of a Server. There are no defaults: the caller sets every field.
-// A connection that would exceed a count is rejected.
+// A client that would exceed a count is rejected.
 type Limits struct {
 	// Clients limits the number of clients, and ClientsPerIP the number of clients from one source
-	// address. A client is a QUIC connection or a group of authenticated TCP connections; see
-	// Conn.Authenticate. A negative value disables the limit.
+	// address. A client is an authenticated QUIC connection or a group of authenticated TCP
+	// connections; see Conn.Authenticate. A negative value disables the limit.
 	Clients, ClientsPerIP int
 	// Unauthenticated limits the connections that have not authenticated yet, and
-	// UnauthenticatedPerIP limits them per source address, except for loopback addresses.
+	// UnauthenticatedPerIP limits them per source address, except for loopback addresses. At either
+	// limit, a new connection evicts an older connection; see flow.PendingConns.
 	Unauthenticated, UnauthenticatedPerIP int
 	// HandshakesPerSecond is the rate of QUIC handshakes per listening core above which a new client
 	// must prove its address with a Retry packet. A negative value disables the limit.
@@ -113,6 +114,10 @@ func (c *Config) tlsConfig() *tls.Config {
 	withoutALPN := base.Clone()
 	withoutALPN.NextProtos = nil
 	base.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
+		// acceptQUIC records the same step for QUIC connections.
+		if reservation, ok := hello.Context().Value(reservationKey{}).(*connReservation); ok {
+			reservation.pending.Advance(stageTCPHelloReceived)
+		}
 		switch {
 		case slices.Contains(hello.SupportedProtos, c.ALPN):
 			return withALPN, nil

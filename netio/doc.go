@@ -48,6 +48,10 @@
 // [Limits] lists the limits on connections, and [Memory] describes how the memory budget is divided
 // and what happens when it is exceeded. [PeerLog] limits the log lines that clients can cause.
 //
+// Unauthenticated connections have their own limits and never count as clients. At those limits, and
+// at the limit on file descriptors, a new connection evicts an unauthenticated connection; see
+// [flow.PendingConns].
+//
 // # Decisions
 //
 //   - Each listening core has two QUIC transports, one for the shared port and one for its dedicated

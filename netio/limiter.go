@@ -27,8 +27,9 @@ type connLimiter struct {
 	memory *Memory
 	perIP  *xsync.MapOf[netip.Addr, perIPCounts] // has no entries whose counts are all zero
 
-	clients         atomic.Int64 // counted towards Limits.Clients
-	unauthenticated atomic.Int64 // counted towards Limits.Unauthenticated
+	clients             atomic.Int64      // counted towards Limits.Clients
+	unauthenticated     flow.PendingConns // counted towards Limits.Unauthenticated
+	unauthenticatedQUIC atomic.Int64      // open QUIC connections that are not clients yet
 
 	mu         sync.Mutex
 	tcpClients map[string]*tcpClient // keyed by secret; guarded by mu
@@ -37,21 +38,35 @@ type connLimiter struct {
 	onReject func(ip netip.Addr, err error)
 
 	rejectedByClientLimit, rejectedPerIP, rejectedUnauthenticated, retryPacketsSent atomic.Uint64
+
+	evictedUnauthenticated atomic.Uint64
 }
 
 // perIPCounts holds the counts for one source address.
-type perIPCounts struct{ clients, unauthenticated int }
+type perIPCounts struct{ clients int }
+
+// The stages of an unauthenticated connection; see flow.PendingConns.
+const (
+	stageTCPConnected flow.Stage = iota
+	stageTCPHelloReceived
+	stageTCPHandshakeDone
+	stageQUICStarted
+	stageQUICHelloReceived
+	stageQUICHandshakeDone
+)
 
 // A connReservation records the connection counts and the memory that one connection has reserved.
 // The transport releases it when the connection has ended.
 type connReservation struct {
-	limiter     *connLimiter
-	ip          netip.Addr // result of perIPLimitKey
-	clientCount int        // 1 for QUIC, where each connection is a client, and 0 for TCP
+	limiter *connLimiter
+	ip      netip.Addr // result of flow.SourceKey
+	isQUIC  bool       // the connection becomes a client by itself when it authenticates
+	pending *flow.PendingConn
 
 	tcpClient *tcpClient  // the client of a TCP connection; nil until it authenticates
 	quota     ClientQuota // the quota that counts a QUIC connection; guarded by limiter.mu
 	released  bool        // guarded by limiter.mu
+	isClient  bool        // a QUIC connection is counted as a client; guarded by limiter.mu
 
 	handshakeTime time.Duration // the part of Limits.AuthTimeout that the handshake has used
 	authenticated atomic.Bool
@@ -68,86 +83,93 @@ func newConnLimiter(limits *atomic.Pointer[Limits], memory *Memory) *connLimiter
 }
 
 // admit reserves capacity for a connection whose handshake is about to begin, or returns the reason
-// for rejecting it. clients is 1 if the connection counts as a client immediately (QUIC), and
-// otherwise 0.
-func (c *connLimiter) admit(remote net.Addr, clients int) (*connReservation, error) {
+// for rejecting it. At a limit on unauthenticated connections, it evicts an older connection.
+func (c *connLimiter) admit(remote net.Addr, isQUIC bool, now time.Duration) (*connReservation, error) {
 	if c.memory.overBudget() {
 		c.memory.connsRejected.Add(1)
 		return nil, errMemoryExhausted
 	}
-	reservation := &connReservation{limiter: c, clientCount: clients}
+	reservation := &connReservation{limiter: c, isQUIC: isQUIC}
 	if addr, ok := remote.(interface{ AddrPort() netip.AddrPort }); ok {
-		reservation.ip = perIPLimitKey(addr.AddrPort().Addr().Unmap())
+		reservation.ip = flow.SourceKey(addr.AddrPort().Addr())
 	}
-	if err := c.reserve(reservation.ip, clients, 1); err != nil {
+	if err := c.addUnauthenticated(reservation, now); err != nil {
 		return nil, err
 	}
 	reservation.growWindow(int64(c.limits.Load().InitialConnWindowBytes))
 	return reservation, nil
 }
 
-// perIPLimitKey returns the key for the per-address limits: an IPv4 address, or the /64 network of an
-// IPv6 address, because a single customer usually controls a whole /64.
-func perIPLimitKey(ip netip.Addr) netip.Addr {
-	if ip.Is4() || ip.IsLoopback() {
-		return ip
+// addUnauthenticated counts a new connection as unauthenticated. Such connections do not count
+// towards the limits on clients, because they could then lock out clients that have credentials.
+func (c *connLimiter) addUnauthenticated(s *connReservation, now time.Duration) error {
+	limits := c.limits.Load()
+	sourceLimit := limits.UnauthenticatedPerIP
+	if s.ip.IsLoopback() {
+		sourceLimit = limits.Unauthenticated
 	}
-	return netip.PrefixFrom(ip, 64).Masked().Addr()
+	stage := stageTCPConnected
+	if s.isQUIC {
+		stage = stageQUICStarted
+		// A TCP connection may join an existing client, but a QUIC connection is always a new client.
+		if err := c.checkClientLimits(s.ip); err != nil {
+			return err
+		}
+		// quic-go cannot close a connection whose ClientHello is incomplete. If such a connection is
+		// evicted, it remains until its handshake times out, so their number needs a limit.
+		closing, closingFromIP := c.unauthenticated.Closing(s.ip)
+		if closing >= limits.Unauthenticated || closingFromIP >= sourceLimit {
+			return c.reject(s.ip, errTooManyUnauthenticated, &c.rejectedUnauthenticated)
+		}
+		c.unauthenticatedQUIC.Add(1)
+	}
+	var evicted bool
+	s.pending, evicted = c.unauthenticated.Add(s.ip, stage, now, limits.Unauthenticated, sourceLimit)
+	if evicted {
+		c.evictedUnauthenticated.Add(1)
+	}
+	return nil
 }
 
-// reserve adds clients and unauthenticated, each 0 or 1, to the total counts and the counts of ip.
-// If that would exceed a limit, it changes no count and returns an error.
-func (c *connLimiter) reserve(ip netip.Addr, clients, unauthenticated int) error {
+// checkClientLimits returns an error if another client from ip would exceed a limit.
+func (c *connLimiter) checkClientLimits(ip netip.Addr) error {
 	limits := c.limits.Load()
-	totalClients := c.clients.Add(int64(clients))
-	totalUnauthenticated := c.unauthenticated.Add(int64(unauthenticated))
-	var err error
+	count, _ := c.perIP.Load(ip)
 	switch {
-	case clients > 0 && limits.Clients >= 0 && totalClients > int64(limits.Clients):
-		err = errTooManyClients
-	case unauthenticated > 0 && totalUnauthenticated > int64(limits.Unauthenticated):
-		err = errTooManyUnauthenticated
-	default:
-		c.perIP.Compute(ip, func(count perIPCounts, _ bool) (perIPCounts, bool) {
-			err = nil
-			switch {
-			case clients > 0 && limits.ClientsPerIP >= 0 && count.clients >= limits.ClientsPerIP:
-				err = errTooManyClientsPerIP
-			case unauthenticated > 0 && count.unauthenticated >= limits.UnauthenticatedPerIP && !ip.IsLoopback():
-				err = errTooManyUnauthenticated
-			default:
-				count.clients += clients
-				count.unauthenticated += unauthenticated
-			}
-			return count, count == perIPCounts{}
-		})
+	case limits.Clients >= 0 && c.clients.Load() >= int64(limits.Clients):
+		return c.reject(ip, errTooManyClients, &c.rejectedByClientLimit)
+	case limits.ClientsPerIP >= 0 && count.clients >= limits.ClientsPerIP:
+		return c.reject(ip, errTooManyClientsPerIP, &c.rejectedPerIP)
 	}
-	if err == nil {
-		return nil
-	}
-	c.unauthenticated.Add(int64(-unauthenticated))
-	c.clients.Add(int64(-clients))
-	switch err {
-	case errTooManyClients:
-		c.rejectedByClientLimit.Add(1)
-	case errTooManyClientsPerIP:
-		c.rejectedPerIP.Add(1)
-	default:
-		c.rejectedUnauthenticated.Add(1)
-	}
+	return nil
+}
+
+// reject counts and reports the rejection of a connection, and returns err.
+func (c *connLimiter) reject(ip netip.Addr, err error, counter *atomic.Uint64) error {
+	counter.Add(1)
 	if c.onReject != nil {
 		c.onReject(ip, err)
 	}
 	return err
 }
 
-// unreserve reverses a successful call of reserve.
-func (c *connLimiter) unreserve(ip netip.Addr, clients, unauthenticated int) {
-	c.clients.Add(int64(-clients))
-	c.unauthenticated.Add(int64(-unauthenticated))
+// addClient counts a client from ip, or returns an error if that would exceed a limit. The caller
+// holds c.mu.
+func (c *connLimiter) addClient(ip netip.Addr) error {
+	if err := c.checkClientLimits(ip); err != nil {
+		return err
+	}
+	c.adjustClients(ip, 1)
+	return nil
+}
+
+// removeClient reverses a successful call of addClient. The caller holds c.mu.
+func (c *connLimiter) removeClient(ip netip.Addr) { c.adjustClients(ip, -1) }
+
+func (c *connLimiter) adjustClients(ip netip.Addr, delta int) {
+	c.clients.Add(int64(delta))
 	c.perIP.Compute(ip, func(count perIPCounts, _ bool) (perIPCounts, bool) {
-		count.clients -= clients
-		count.unauthenticated -= unauthenticated
+		count.clients += delta
 		return count, count == perIPCounts{}
 	})
 }
@@ -155,7 +177,10 @@ func (c *connLimiter) unreserve(ip netip.Addr, clients, unauthenticated int) {
 // markAuthenticated stops counting the connection as unauthenticated. It is idempotent.
 func (s *connReservation) markAuthenticated() {
 	if s.authenticated.CompareAndSwap(false, true) {
-		s.limiter.unreserve(s.ip, 0, 1)
+		s.pending.Remove()
+		if s.isQUIC {
+			s.limiter.unauthenticatedQUIC.Add(-1)
+		}
 	}
 }
 
@@ -172,8 +197,10 @@ func (s *connReservation) release() {
 	if s.quota != nil {
 		s.quota.ReleaseConnection()
 	}
+	if s.isClient {
+		s.limiter.removeClient(s.ip)
+	}
 	s.limiter.mu.Unlock()
-	s.limiter.unreserve(s.ip, s.clientCount, 0)
 }
 
 // A coreLimiter adds the handshake limits of one listening core to the shared connLimiter.
@@ -201,7 +228,7 @@ func (c *connLimiter) forCore(now func() time.Duration) *coreLimiter {
 // admitQUIC counts a QUIC handshake and returns the reservation for its connection.
 func (c *coreLimiter) admitQUIC(remote net.Addr) (*connReservation, error) {
 	c.quicHandshakes.record(c.now())
-	return c.admit(remote, 1)
+	return c.admit(remote, true, c.now())
 }
 
 // requireRetry reports whether a new QUIC client must prove its address with a Retry packet before
@@ -211,7 +238,7 @@ func (c *coreLimiter) admitQUIC(remote net.Addr) (*connReservation, error) {
 // use up the rest. It is also required above the handshake rate, so that spoofed packets cannot
 // exhaust the CPU: sending a Retry needs no state and no signature.
 func (c *coreLimiter) requireRetry() bool {
-	halfFull := c.unauthenticated.Load() >= int64(c.limits.Load().Unauthenticated+1)/2
+	halfFull := c.unauthenticated.Len() >= (c.limits.Load().Unauthenticated+1)/2
 	required := halfFull || c.quicHandshakes.exceeded(c.now())
 	if required {
 		c.retryPacketsSent.Add(1)

@@ -1,6 +1,7 @@
 package netio
 
 import (
+	"cmp"
 	"net"
 	"net/netip"
 	"sync/atomic"
@@ -58,7 +59,7 @@ func TestUnauthenticatedPerIP(t *testing.T) {
 	}{
 		{"192.0.2.1:1", false, nil},
 		{"192.0.2.1:2", false, nil},
-		{"192.0.2.1:3", false, errTooManyUnauthenticated},
+		{"192.0.2.1:3", false, nil}, // evicts,
 		{"192.0.2.2:1", false, nil},
 		{"198.51.100.1:1", true, nil},
 		{"198.51.100.1:2", true, nil},
@@ -66,7 +67,7 @@ func TestUnauthenticatedPerIP(t *testing.T) {
 		{"198.51.100.1:4", true, errTooManyClientsPerIP},
 		{"[2001:db8:1:2::1]:1", false, nil},
 		{"[2001:db8:1:2::2]:1", false, nil},
-		{"[2001:db8:1:2:ffff::]:1", false, errTooManyUnauthenticated},
+		{"[2001:db8:1:2:ffff::]:1", false, nil}, // evicts,
 		{"[2001:db8:1:3::1]:1", false, nil},
 	} {
 		reservation, err := core.admitQUIC(net.UDPAddrFromAddrPort(netip.MustParseAddrPort(tt.addr)))
@@ -78,16 +79,17 @@ func TestUnauthenticatedPerIP(t *testing.T) {
 		}
 		slots = append(slots, reservation)
 		if tt.auth {
+			reservation.isClient = limiter.addClient(reservation.ip) == nil
 			reservation.markAuthenticated()
 		}
 	}
-	if c, u := limiter.clients.Load(), limiter.unauthenticated.Load(); c != 9 || u != 6 {
-		t.Errorf("%d connections, %d of them unauthenticated; want 9 and 6", c, u)
+	if c, u := limiter.clients.Load(), limiter.unauthenticated.Len(); c != 3 || u != 6 {
+		t.Errorf("%d clients and %d unauthenticated connections; want 3 and 6", c, u)
 	}
 	for _, reservation := range slots {
 		reservation.release()
 	}
-	if c, u, n := limiter.clients.Load(), limiter.unauthenticated.Load(), limiter.perIP.Size(); c != 0 || u != 0 || n != 0 {
+	if c, u, n := limiter.clients.Load(), limiter.unauthenticated.Len(), limiter.perIP.Size(); c != 0 || u != 0 || n != 0 {
 		t.Errorf("%d connections, %d unauthenticated and %d addresses are left", c, u, n)
 	}
 }
@@ -95,6 +97,7 @@ func TestUnauthenticatedPerIP(t *testing.T) {
 // newTestLimiter returns a limiter with no memory budget and generous total counts.
 func newTestLimiter(l Limits) *connLimiter {
 	l.Clients, l.Unauthenticated = 1000, 1000
+	l.UnauthenticatedPerIP = cmp.Or(l.UnauthenticatedPerIP, 1000)
 	var limits atomic.Pointer[Limits]
 	limits.Store(&l)
 	return newConnLimiter(&limits, newTestMemory(MemoryConfig{}))

@@ -46,10 +46,10 @@ type quicSocket struct {
 	core      core.ID // core that the socket's connections are assigned to
 	conn      *udp.Conn
 	transport *quic.Transport
-	listener  *quic.Listener
+	listener  *quic.EarlyListener
 }
 
-// reservationKey is the context key of a QUIC connection's *connReservation.
+// reservationKey is the context key of a connection's *connReservation.
 type reservationKey struct{}
 
 // listenQUIC starts a QUIC listener on conn. The server owns conn afterwards, even on error.
@@ -75,7 +75,9 @@ func (s *Server) listenQUIC(conn *udp.Conn, owner core.ID, label string) error {
 		VerifySourceAddress: func(net.Addr) bool { return limiter.requireRetry() },
 	}
 	s.sockets = append(s.sockets, sock)
-	listener, err := sock.transport.Listen(s.tls, s.quicConfig())
+	// An early listener returns connections during their handshake, so that they can be evicted.
+	// It does not enable 0-RTT.
+	listener, err := sock.transport.ListenEarly(s.tls, s.quicConfig())
 	if err != nil {
 		return fmt.Errorf("listen for QUIC on %s: %w", conn.AddrPort(), err)
 	}
@@ -129,9 +131,23 @@ func (s *Server) acceptQUIC(sock *quicSocket) {
 		if !ok {
 			panic("BUG: netio: accepted a QUIC connection that has no limiter slot")
 		}
-		s.acceptedPerCore[sock.core].Add(1)
-		s.goroutines.Go(func() { s.serve(quicTransport{q}, reservation, sock.core) })
+		s.goroutines.Go(func() { s.serveQUIC(quicTransport{q}, reservation, sock.core) })
 	}
+}
+
+// serveQUIC waits for the end of the handshake and serves the connection.
+func (s *Server) serveQUIC(q quicTransport, reservation *connReservation, owner core.ID) {
+	reservation.pending.Advance(stageQUICHelloReceived)
+	// Close waits for the connection's goroutine, which must not delay the listener.
+	reservation.pending.SetCloser(func() { go q.Close(CloseOverloaded, errTooManyUnauthenticated.Error()) })
+	select {
+	case <-q.HandshakeComplete():
+	case <-q.Context().Done():
+		return
+	}
+	reservation.pending.Advance(stageQUICHandshakeDone)
+	s.acceptedPerCore[owner].Add(1)
+	s.serve(q, reservation, owner)
 }
 
 func (sock *quicSocket) close() error {

@@ -4,7 +4,7 @@ import "felix/netio/udp"
 
 // Stats is a snapshot of a Server's gauges (int64) and counters (uint64).
 type Stats struct {
-	Clients         int64 // clients that count towards Limits.Clients
+	Clients         int64 // clients, including QUIC connections that have not authenticated yet
 	Unauthenticated int64 // connections that have not authenticated yet
 	TCPConnections  int64 // open TCP connections
 
@@ -12,6 +12,7 @@ type Stats struct {
 	RejectedTotalLimit      uint64   // connections rejected because of Limits.Clients
 	RejectedPerIPLimit      uint64   // connections rejected because of Limits.ClientsPerIP
 	RejectedUnauthenticated uint64   // connections rejected because too many were unauthenticated
+	EvictedUnauthenticated  uint64   // unauthenticated connections closed in favour of newer connections
 	RetriesSent             uint64   // QUIC Retry packets sent to validate an address
 	AuthTimeouts            uint64   // connections closed because of Limits.AuthTimeout
 	SuppressedLogLines      uint64   // lines that the PeerLog omitted
@@ -24,12 +25,13 @@ type Stats struct {
 // Stats returns the current statistics. The fields are not read atomically as a group.
 func (s *Server) Stats() Stats {
 	stats := Stats{
-		Clients:                 s.limiter.clients.Load(),
-		Unauthenticated:         s.limiter.unauthenticated.Load(),
+		Clients:                 s.limiter.clients.Load() + s.limiter.unauthenticatedQUIC.Load(),
+		Unauthenticated:         int64(s.limiter.unauthenticated.Len()),
 		TCPConnections:          s.tcpConns.Load(),
 		RejectedTotalLimit:      s.limiter.rejectedByClientLimit.Load(),
 		RejectedPerIPLimit:      s.limiter.rejectedPerIP.Load(),
 		RejectedUnauthenticated: s.limiter.rejectedUnauthenticated.Load(),
+		EvictedUnauthenticated:  s.limiter.evictedUnauthenticated.Load(),
 		RetriesSent:             s.limiter.retryPacketsSent.Load(),
 		AuthTimeouts:            s.authTimeouts.Load(),
 		SuppressedLogLines:      s.peerLog.suppressedLines.Load(),

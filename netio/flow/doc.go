@@ -8,6 +8,7 @@
 //	Quota               limits a tenant's publish rate across all cores
 //	RequestRateLimiter  limits a connection's other requests
 //	TokenBucket         implements the token bucket for both rates
+//	PendingConns        limits the connections that have not authenticated yet
 //
 // While capacity is available, acquiring it costs one or two atomic operations. Otherwise
 // goroutines block and are admitted in arrival order.

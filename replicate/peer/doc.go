@@ -39,7 +39,8 @@
 //
 //   - Send returns false while more than maxQueuedBytes are queued on the connection.
 //   - At most maxPendingHandshakes inbound connections are unauthenticated at a time. Each has
-//     handshakeTimeout to authenticate, with a frame of at most maxHandshakeBytes.
+//     handshakeTimeout to authenticate, with a frame of at most maxHandshakeBytes. A further
+//     connection evicts an older connection.
 //   - A frame that is larger than maxFrameBytes closes its connection.
 //
 // # Decisions

@@ -18,6 +18,7 @@ import (
 	"syscall"
 	"time"
 
+	"felix/netio/flow"
 	"felix/netio/tcp"
 	"felix/replicate"
 )
@@ -36,12 +37,20 @@ const (
 	// maxHandshakeBytes limits a frame from a peer that is not yet authenticated.
 	maxHandshakeBytes = 8 << 10
 	// maxPendingHandshakes limits the inbound connections that are not yet admitted as members. At the
-	// limit, the mesh stops accepting connections.
+	// limit, a new connection evicts an older connection; see flow.PendingConns.
 	maxPendingHandshakes = 256
 	// handshakeTimeout limits the TLS handshake plus the exchange of handshake frames.
 	handshakeTimeout = 2 * time.Second
 	// rejectionLogInterval is the minimum time between two log lines about rejected connections.
 	rejectionLogInterval = 10 * time.Second
+)
+
+// The stages of an inbound connection that is not yet admitted as a member.
+const (
+	stageConnected flow.Stage = iota
+	stageHelloReceived
+	stageHandshakeDone
+	stageJoinAuthenticated
 )
 
 // A Host is the cluster node that a Mesh serves. It decides which peers are members and consumes
@@ -83,8 +92,8 @@ type Mesh struct {
 	identity atomic.Pointer[localIdentity]
 	// links holds one link per channel for each node, in channel order. It is replaced under mu.
 	links atomic.Pointer[[]*link]
-	// handshakeSlots is a semaphore that enforces maxPendingHandshakes.
-	handshakeSlots chan struct{}
+	// unauthenticated enforces maxPendingHandshakes.
+	unauthenticated flow.PendingConns
 	// lastRejectionLogNanos is the Unix time at which a rejection was last logged.
 	lastRejectionLogNanos atomic.Int64
 
@@ -105,7 +114,7 @@ type localIdentity struct {
 // Listen binds the peer port and starts accepting connections. Until SetHost is called, the mesh
 // serves only join requests.
 func Listen(addr netip.AddrPort, c Config) (*Mesh, error) {
-	m := &Mesh{Config: c, handshakeSlots: make(chan struct{}, maxPendingHandshakes)}
+	m := &Mesh{Config: c}
 	m.links.Store(new([]*link))
 	err := m.SetHost(nil, Authority{})
 	if err == nil {
@@ -165,21 +174,26 @@ func (m *localIdentity) tlsConfig(protocols ...string) *tls.Config {
 
 // acceptLoop serves each inbound connection on its own goroutine until the listener closes.
 func (m *Mesh) acceptLoop() {
+	start := m.Now()
 	for {
-		m.handshakeSlots <- struct{}{}
+		time.Sleep(m.unauthenticated.AcceptDelay(m.Now().Sub(start), maxPendingHandshakes))
 		raw, err := m.listener.AcceptTCP()
 		if errors.Is(err, net.ErrClosed) {
 			return
 		}
 		if err != nil { // probably out of file descriptors or memory
-			<-m.handshakeSlots
 			time.Sleep(100 * time.Millisecond)
 			continue
 		}
+		source := flow.SourceKey(raw.RemoteAddr().(*net.TCPAddr).AddrPort().Addr())
+		pending, _ := m.unauthenticated.Add(source, stageConnected, m.Now().Sub(start),
+			maxPendingHandshakes, maxPendingHandshakes)
+		pending.SetCloser(func() { raw.Close() })
 		m.tasks.Go(func() {
+			defer pending.Remove()
 			defer raw.Close()
 			defer context.AfterFunc(m.ctx, func() { raw.Close() })()
-			m.logRejection(raw.RemoteAddr(), m.serve(raw))
+			m.logRejection(raw.RemoteAddr(), m.serve(raw, pending))
 		})
 	}
 }
@@ -198,23 +212,30 @@ func (m *Mesh) logRejection(from net.Addr, err error) {
 
 // serve authenticates an inbound connection and passes its frames to the Host until it ends. It
 // returns only errors that an operator should see; an ordinary disconnect yields nil.
-func (m *Mesh) serve(raw *net.TCPConn) error {
-	releaseSlot := sync.OnceFunc(func() { <-m.handshakeSlots })
-	defer releaseSlot()
+func (m *Mesh) serve(raw *net.TCPConn, pending *flow.PendingConn) error {
 	timeout := time.AfterFunc(handshakeTimeout, func() { raw.Close() })
 	defer timeout.Stop()
 	self := m.identity.Load()
-	c, err := tcp.Server(m.ctx, raw, self.tlsConfig(alpnPeer, alpnJoin), nil)
-	if isHangup(err) {
-		return nil // a port scan or health check
+	config := self.tlsConfig(alpnPeer, alpnJoin)
+	config.GetConfigForClient = func(*tls.ClientHelloInfo) (*tls.Config, error) {
+		pending.Advance(stageHelloReceived)
+		return nil, nil
+	}
+	c, err := tcp.Server(m.ctx, raw, config, nil)
+	if isHangup(err) || errors.Is(err, net.ErrClosed) {
+		return nil // a port scan or health check, or a connection that was evicted or has timed out
 	}
 	if err != nil {
 		return fmt.Errorf("%w; this port is only for brokers with peer protocol version 4 or later: "+
 			"clients must connect to the `listen` port, and a firewall should block them from this port", err)
 	}
 	defer c.Close()
+	pending.Advance(stageHandshakeDone)
 	if c.State().NegotiatedProtocol == alpnJoin {
-		return m.serveJoin(c, func() { timeout.Reset(joinTimeout) })
+		return m.serveJoin(c, func() {
+			pending.Advance(stageJoinAuthenticated)
+			timeout.Reset(joinTimeout)
+		})
 	}
 
 	var remote handshake
@@ -245,7 +266,7 @@ func (m *Mesh) serve(raw *net.TCPConn) error {
 	if !timeout.Stop() {
 		return nil
 	}
-	releaseSlot()
+	pending.Remove()
 	m.resetBackoff(remote.Node)
 	defer self.OnDisconnect(remote.Node, false)
 	for r := bufio.NewReaderSize(c, 32<<10); ; {

@@ -10,6 +10,7 @@ import (
 	"io"
 	"log/slog"
 	"math/rand/v2"
+	"net"
 	"net/netip"
 	"strings"
 	"sync/atomic"
@@ -188,6 +189,18 @@ func TestUnknownPeerIsRejectedAsTransient(t *testing.T) {
 	ca := newCA("test")
 	_, response := newHost(t, 1, ca, nil).handshakeWith(newHost(t, 2, ca, ErrUnknownPeer))
 	if response.RejectionReason == "" || !response.Retryable || response.NodeRemoved || response.Hello != (Hello{}) {
+		t.Errorf("the response is %+v", response)
+	}
+}
+
+func TestSilentConnectionsDoNotStallThePeerPort(t *testing.T) {
+	ca := newCA("test")
+	a, b := newHost(t, 1, ca, nil), newHost(t, 2, ca, nil)
+	for range 3 * maxPendingHandshakes {
+		defer must(net.Dial("tcp", b.hello.Addr)).Close()
+	}
+	// Without eviction, the handshake would wait for two rounds of timeouts, and fail.
+	if _, response := a.handshakeWith(b); response.Node != 2 {
 		t.Errorf("the response is %+v", response)
 	}
 }

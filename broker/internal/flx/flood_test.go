@@ -187,9 +187,7 @@ func TestFloods(t *testing.T) {
 	}{
 		{name: "rate", limits: Limits{HandshakesPerSecond: rate}, retries: true, most: begun + slack},
 		{name: "places", limits: Limits{HandshakesPerSecond: -1, Unauthenticated: 40}, retries: true, most: 20 + slack},
-		{name: "one address", limits: Limits{HandshakesPerSecond: -1, ConnectionsPerIP: 8}, oneIP: true, most: 8 + slack,
-			rejected: func(s Stats) uint64 { return s.RejectedPerIPLimit }},
-		{name: "all connections", limits: Limits{HandshakesPerSecond: -1, Connections: 30}, most: 29 + slack,
+		{name: "no more clients", limits: Limits{HandshakesPerSecond: -1, Connections: 1}, oneIP: true, most: 0,
 			rejected: func(s Stats) uint64 { return s.RejectedTotalLimit }},
 	} {
 		t.Run(tt.name, func(t *testing.T) {

@@ -1,8 +1,9 @@
 package flx
 
 import (
-	"errors"
+	"slices"
 	"testing"
+	"time"
 
 	"github.com/quic-go/quic-go"
 )
@@ -23,11 +24,35 @@ func TestForgedAddressesDoNotFillTheLimiter(t *testing.T) {
 		}
 		defer conn.CloseWithError(0, "")
 	}
-	_, err := d.dial()
-	var rejected *quic.TransportError
-	if !errors.As(err, &rejected) || rejected.ErrorCode != quic.ConnectionRefused {
-		t.Fatalf("fifth connection: %v, want CONNECTION_REFUSED", err)
+	fifth, err := d.dial()
+	if err != nil {
+		t.Fatal(err)
 	}
+	defer fifth.CloseWithError(0, "")
+	if s := f.server.Stats(); s.Unauthenticated != 4 || s.EvictedUnauthenticated != 1 {
+		t.Errorf("%d unauthenticated and %d evicted connections, want 4 and 1", s.Unauthenticated, s.EvictedUnauthenticated)
+	}
+}
+
+// Silent QUIC connections do not use up the limits on clients, and the oldest is evicted.
+func TestSilentQUICConnectionsDoNotLockOutClients(t *testing.T) {
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) {
+		c.Limits.Unauthenticated, c.Limits.ConnectionsPerIP, c.Limits.AuthTimeout = 4, 2, 10*time.Minute
+	}})
+	d := f.dialer()
+	var silent []*quic.Conn
+	for range 4 {
+		conn, err := d.dial()
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer conn.CloseWithError(0, "")
+		silent = append(silent, conn)
+	}
+	f.connect().assertAlive()
+	waitFor(t, "a silent connection to be closed", func() bool {
+		return slices.ContainsFunc(silent, func(c *quic.Conn) bool { return c.Context().Err() != nil })
+	})
 }
 
 // A client that completes a Retry is admitted at any handshake rate, and no Retry is sent below the

@@ -390,11 +390,7 @@ func TestConnectionLimitsRejectDuringHandshake(t *testing.T) {
 	}})
 	d := f.dialer()
 	for range 2 {
-		conn, err := d.dial()
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer conn.CloseWithError(0, "")
+		f.connect().openAuthenticated()
 	}
 	_, err := d.dial()
 	var rejected *quic.TransportError

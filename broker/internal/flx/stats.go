@@ -49,6 +49,7 @@ type Stats struct {
 	RejectedTotalLimit      uint64   // connections rejected by Limits.Connections
 	RejectedPerIPLimit      uint64   // connections rejected by Limits.ConnectionsPerIP
 	RejectedUnauthenticated uint64   // connections rejected by a limit on unauthenticated connections
+	EvictedUnauthenticated  uint64   // unauthenticated connections closed in favour of newer connections
 	RetriesSent             uint64   // QUIC Retry packets
 	AuthTimeouts            uint64
 
@@ -84,6 +85,7 @@ func (s *Server) Stats() Stats {
 		RejectedTotalLimit:      conns.RejectedTotalLimit,
 		RejectedPerIPLimit:      conns.RejectedPerIPLimit,
 		RejectedUnauthenticated: conns.RejectedUnauthenticated,
+		EvictedUnauthenticated:  conns.EvictedUnauthenticated,
 		RetriesSent:             conns.RetriesSent,
 		AuthTimeouts:            conns.AuthTimeouts,
 		MalformedFrames:         c.malformedFrames.Load(),
@@ -133,6 +135,7 @@ func (s *Server) EmitMetrics(emit func(name string, value float64)) {
 	count(`felix_quic_connections_rejected_total{reason="limit"}`, st.RejectedTotalLimit)
 	count(`felix_quic_connections_rejected_total{reason="per_ip"}`, st.RejectedPerIPLimit)
 	count(`felix_quic_connections_rejected_total{reason="unauthenticated"}`, st.RejectedUnauthenticated)
+	count("felix_unauthenticated_connections_evicted_total", st.EvictedUnauthenticated)
 	count("felix_quic_retries_total", st.RetriesSent)
 	count("felix_quic_auth_timeout_total", st.AuthTimeouts)
 	count("felix_auth_rejected_total", c.authFailures.Load())

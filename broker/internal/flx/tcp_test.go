@@ -256,36 +256,27 @@ func TestConnectionLimitsCountClients(t *testing.T) {
 	}
 }
 
-// TestConnectionFlood opens more silent connections than the limit on unauthenticated connections.
+// Silent connections evict each other, but neither a new client nor a client that has completed its
+// TLS handshake and is slow to authenticate.
 func TestConnectionFlood(t *testing.T) {
 	f := startOverTCP(t, func(c *testConfig) { c.Limits.Unauthenticated, c.Limits.AuthTimeout = 20, 10*time.Minute })
-	var open []net.Conn
-	for n := uint64(1); n <= 10_000; n++ {
-		// some are rejected immediately
-		if c, err := net.Dial("tcp", f.server.Addr().String()); err == nil {
-			c.(*net.TCPConn).SetLinger(0) // so that other tests find ports
-			open = append(open, c)
+	slow := f.connect().open()
+	for range 200 {
+		c, err := net.Dial("tcp", f.server.Addr().String())
+		if err != nil {
+			t.Fatal(err)
 		}
-		if n == 20 {
-			waitFor(t, "the first to be held", func() bool { return f.server.Stats().Unauthenticated == 20 })
-		}
-		if n%250 == 0 {
-			waitFor(t, "the others to be rejected", func() bool { return f.server.Stats().RejectedUnauthenticated == n-20 })
-			for _, c := range open[20:] {
-				c.Close()
-			}
-			open = open[:20]
-		}
+		defer c.Close()
 	}
-	if n := f.server.Stats().Unauthenticated; n != 20 {
-		t.Errorf("%d connections are held", n)
+	waitFor(t, "the oldest connections to be closed", func() bool {
+		s := f.server.Stats()
+		return s.EvictedUnauthenticated == 181 && s.Unauthenticated == 20
+	})
+	slow.send(authMessage())
+	if e, failed := slow.readMessage().(*wire.Error); failed {
+		t.Errorf("the slow client got %v", e)
 	}
-	for _, c := range open {
-		c.Close()
-	}
-	waitFor(t, "room", func() bool { return f.server.Stats().Unauthenticated == 0 })
 	f.connect().assertAlive()
-
 }
 
 // TestTruncatedFrames ends a connection after each byte of a frame, half of the time with a clean

@@ -169,6 +169,8 @@ var MetricSections = []MetricSection{
 			"connections accepted, by the core whose socket received them"},
 		{"felix_quic_connections_rejected_total", counter, "count",
 			"connections rejected by max_client_connections (limit), max_connections_per_ip or the unauthenticated limit"},
+		{"felix_unauthenticated_connections_evicted_total", counter, "count",
+			"unauthenticated QUIC and TCP connections that were closed in favour of newer connections"},
 		{"felix_quic_connections_unauthenticated", gauge, "count",
 			"QUIC and TCP connections that have not authenticated yet"},
 		{"felix_quic_retries_total", counter, "count",
