@@ -449,6 +449,7 @@ func (b *Broker) openCatalog(state *catalog.State) error {
 		OnAccessChange:         b.onAccessChanged,
 		AuditEnabled:           func() bool { return !b.authDisabled.Load() },
 		Hosts:                  b.shardHosts,
+		Tenants:                b.tenants,
 		Entropy:                catalogEntropy(c.Now),
 		State:                  state,
 		Journal:                b.store.Journal(),

@@ -12,6 +12,7 @@ import (
 
 	"github.com/puzpuzpuz/xsync/v3"
 
+	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/fanout"
 	"felix/replicate/placement"
@@ -23,6 +24,9 @@ type Config struct {
 	// Hosts holds the shard host of each core, indexed by core. The lanes of State must already be
 	// attached to the hosts. Hosts is required.
 	Hosts []*shard.Host
+	// Tenants is the table that the hosts use. The catalog tells it whether the broker has more than
+	// one tenant. If it is nil, the catalog has a table of its own without a memory budget.
+	Tenants *quota.Table
 	// State is the result of replaying the journal. Nil means an empty catalog.
 	State *State
 	// Journal stores changes durably. If it is nil, the catalog exists only in memory.
@@ -135,6 +139,10 @@ func New(cfg Config) *Catalog {
 	if c.state == nil {
 		c.state = newState()
 	}
+	if cfg.Tenants == nil {
+		c.cfg.Tenants = quota.NewTable(0)
+	}
+	c.cfg.Tenants.SetShared(c.state.isShared())
 	for _, h := range cfg.Hosts {
 		if ids := h.LaneIDs(); len(ids) > 0 {
 			c.laneIDsByHost = append(c.laneIDsByHost, ids)
@@ -253,6 +261,7 @@ func (c *Catalog) writeAndApply(e *entry) (deleted []*shard.Stream, err error) {
 	if err != nil {
 		panic(fmt.Sprintf("BUG: catalog: apply validated entry %+v: %v", e, err))
 	}
+	c.cfg.Tenants.SetShared(c.state.isShared())
 	for _, s := range deleted {
 		c.unregisterStream(s)
 	}
