@@ -45,12 +45,14 @@ broker/rbac:           wal/record
 broker/health:         broker/rbac
 broker/api:            broker/rbac broker/health
 ~quota:                netio/flow
+~fair:
 ~auth:                 netio/flow broker/rbac broker/api ~quota
 ~auth/jwks:            broker/rbac
 ~queue:                wal/record
 ~cache:                wal/record
 ~shard:                core wal wal/record fanout netio/flow replicate ~quota ~queue ~cache
-~catalog:              wal wal/record fanout replicate replicate/placement broker/rbac broker/health ~shard
+~catalog:              wal wal/record fanout replicate replicate/placement broker/rbac broker/health ~fair
+                       ~shard
                        netio/flow ~quota
 ~cluster:              wal wal/record replicate replicate/placement replicate/peer broker/health broker/api
                        ~shard ~catalog

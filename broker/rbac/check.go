@@ -63,8 +63,9 @@ const (
 
 // CheckChange validates a change and authorizes it for the caller, without modifying the tenant. It
 // returns true if the tenant is already in the requested state, so that the change need not be
-// applied. The error is a *LimitError or wraps one of the package's sentinel errors.
-func (t *Tenant) CheckChange(caller *Grants, c *Change) (alreadyApplied bool, err error) {
+// applied. The error is a *LimitError or wraps one of the package's sentinel errors. nowUnix is the
+// time in Unix seconds, which determines the API keys that have expired.
+func (t *Tenant) CheckChange(caller *Grants, c *Change, nowUnix int64) (alreadyApplied bool, err error) {
 	var (
 		tenantObject = ObjectAt(t.Name)
 		required     = RBACAssignmentManage
@@ -185,8 +186,8 @@ func (t *Tenant) CheckChange(caller *Grants, c *Change) (alreadyApplied bool, er
 		// Removing a key also revokes its tokens and sessions, so it needs no denylist entry.
 		return false, fmt.Errorf("key %w: %q; check the name; a removed key and its tokens are already revoked",
 			ErrNotFound, strings.TrimPrefix(c.DenySubject, keySubjectPrefix))
-	case (c.Remove || c.DenySubject != "") && actionsAllowedBy(affected, tenantObject, false)&adminActions != 0 &&
-		t.hasAdmin() && !t.cloneWithChange(c).hasAdmin():
+	case (c.Remove || c.DenySubject != "") && actionsAllowedBy(affected, tenantObject)&adminActions != 0 &&
+		t.hasAdmin(nowUnix) && !t.WithChange(c, t.Revision+1).hasAdmin(nowUnix):
 		return false, fmt.Errorf("%w: tenant %q would lose its last administrator (%s); add another administrator first",
 			ErrConflict, t.Name, description)
 	case c.Remove:
@@ -238,16 +239,9 @@ func (t *Tenant) checkRoleBinding(g *RoleBinding) error {
 			return err
 		}
 	}
-	inherited, seen := []string{g.Role}, map[string]bool{}
-	for i := 0; i < len(inherited); i++ {
-		if inherited[i] == g.User {
+	for inherited := range t.withInheritedRoles([]string{g.Role}) {
+		if inherited == g.User {
 			return fmt.Errorf("%w role %q: assigning it to %q would create a cycle of roles", ErrInvalid, g.Role, g.User)
-		}
-		for _, role := range t.RolesBySubject[inherited[i]] {
-			if !seen[role] {
-				seen[role] = true
-				inherited = append(inherited, role)
-			}
 		}
 	}
 	return nil
@@ -359,8 +353,11 @@ func isLoopback(host string) bool {
 
 // grantsOf returns the combined grants of the subjects, including inherited grants.
 func (t *Tenant) grantsOf(subjects ...string) (list []grant) {
-	for _, p := range t.effectivePermissions(subjects...) {
-		list = appendGrant(list, p)
+	selected := t.selectRules(subjects...)
+	for _, r := range selected.rules {
+		if selected.includes(r.subject) {
+			list = append(list, r.grant)
+		}
 	}
 	return list
 }
@@ -402,11 +399,11 @@ func (t *Tenant) allSubjects(yield func(string) bool) {
 }
 
 // hasAdmin reports whether a subject that can authenticate holds all of adminActions.
-func (t *Tenant) hasAdmin() bool {
+func (t *Tenant) hasAdmin(nowUnix int64) bool {
 	tenantObject := ObjectAt(t.Name)
-	has := t.newActionResolver(func(g grant) Action { return actionsAllowedBy([]grant{g}, tenantObject, false) })
+	has := t.newActionResolver(func(g grant) Action { return actionsAllowedBy([]grant{g}, tenantObject) })
 	for subject := range t.allSubjects {
-		if t.canAuthenticate(subject) && has(subject)&adminActions == adminActions {
+		if t.canAuthenticate(subject, nowUnix) && has(subject)&adminActions == adminActions {
 			return true
 		}
 	}
@@ -414,8 +411,8 @@ func (t *Tenant) hasAdmin() bool {
 }
 
 // canAuthenticate reports whether a client could authenticate as the subject: it is not on the
-// denylist, and its API key or identity provider exists. Certificates are assumed to exist.
-func (t *Tenant) canAuthenticate(subject string) bool {
+// denylist, and its identity provider or unexpired API key exists. Certificates are assumed to exist.
+func (t *Tenant) canAuthenticate(subject string, nowUnix int64) bool {
 	if _, denied := t.Denylist[subject]; denied {
 		return false
 	}
@@ -427,7 +424,8 @@ func (t *Tenant) canAuthenticate(subject string) bool {
 		issuer, _, _ := strings.Cut(name, "#")
 		return t.Issuers[issuer].URL != ""
 	case kind == "key":
-		return t.APIKeys[name].Name != ""
+		expiry := t.KeyExpiry(subject)
+		return t.APIKeys[name].Name != "" && (expiry == 0 || nowUnix < expiry)
 	}
 	return kind == "cert"
 }

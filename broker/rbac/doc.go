@@ -2,7 +2,7 @@
 // issuers and quota, and [Grants] are the permissions compiled from it for one caller.
 //
 // The package does no I/O and has no clock or lock. Package auth authenticates callers, package
-// catalog stores tenants and synchronizes access to them, and the protocol handlers authorize each
+// catalog stores tenants as immutable snapshots, and the protocol handlers authorize each
 // request against a [Requirement].
 //
 // # Terms
@@ -50,8 +50,8 @@
 //
 // # Changes
 //
-// The catalog calls [Tenant.CheckChange] on the current state and then [Tenant.Apply], within a single
-// command. A caller can grant or revoke only permissions that it holds itself. This covers rules,
+// The catalog calls [Tenant.CheckChange] on the current state and then [Tenant.WithChange], within a
+// single command. A caller can grant or revoke only permissions that it holds itself. This covers rules,
 // role bindings, API keys and denylist entries. A caller that changes an issuer could
 // impersonate any of the issuer's users, and so must hold all their permissions.
 //
@@ -64,7 +64,8 @@
 //     the rules and the token's scope.
 //  2. No sequence of changes lets a caller grant more than it holds (TestNoPrivilegeEscalation).
 //  3. The same changes at the same revisions produce the same Tenant, as does decoding its snapshot.
-//  4. No change removes a tenant's last administrator. That administrator's key can still expire;
+//  4. No change removes a tenant's last administrator, and an expired key does not count as an
+//     administrator. The last administrator's key can still expire;
 //     access is then restored through the Unix socket in the data directory.
 //  5. Revisions are never reused, so neither are signing key generations or CreatedRevision.
 //
@@ -82,8 +83,12 @@
 // against compiled Grants costs about 1 % of a signature verification (BenchmarkAllowed), and a
 // publish repeats it only after its session's epoch has changed (see package auth).
 //
+// Each tenant has one index of its rules, sorted by object (index.go). Grants are a bit set of
+// subjects over that index, so they take at most 2 KiB plus the token's scope, however many rules,
+// roles and groups apply. A check costs two binary searches for each enclosing object that has rules.
+//
 // The standard roles in roles.go are identical in every tenant and cannot be changed. Tenants can
 // define additional roles.
 //
-// Start reading at object.go, then grants.go, tenant.go, check.go and requirements.go.
+// Start reading at object.go, then index.go, grants.go, tenant.go, check.go and requirements.go.
 package rbac

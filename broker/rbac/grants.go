@@ -34,47 +34,52 @@ type Identity struct {
 type Grants struct {
 	Tenant, Principal string
 
-	fromRules     []grant
-	tokenScope    []grant // restricts fromRules if hasTokenScope is set
+	fromRules     ruleSelection
+	tokenScope    ruleSelection // restricts fromRules if hasTokenScope is set
 	hasTokenScope bool
 }
 
-// Grants compiles the effective permissions of an identity in this tenant.
+// rootRules are the rules of an identity with Root set.
+var rootRules = selectAll([]Permission{"cluster.manage:cluster:*"})
+
+// Grants compiles the effective permissions of an identity in this tenant. The result refers to the
+// tenant's index and does not copy any rule.
 func (t *Tenant) Grants(id Identity) *Grants {
-	g := &Grants{Tenant: t.Name, Principal: id.Principal, hasTokenScope: id.Scope != nil}
-	if id.Root {
-		g.fromRules = []grant{{ClusterManage, allActions, rootObject}}
+	g := &Grants{Tenant: t.Name, Principal: id.Principal, fromRules: rootRules, hasTokenScope: id.Scope != nil}
+	if !id.Root {
+		g.fromRules = t.selectRules(append([]string{id.Principal}, id.Groups...)...)
 	}
-	for _, p := range t.effectivePermissions(append([]string{id.Principal}, id.Groups...)...) {
-		g.fromRules = appendGrant(g.fromRules, p)
-	}
-	for _, p := range id.Scope {
-		g.tokenScope = appendGrant(g.tokenScope, p)
+	if g.hasTokenScope {
+		g.tokenScope = selectAll(id.Scope)
 	}
 	return g
 }
 
-// appendGrant parses p and appends it to list. An invalid permission, such as an action from a
-// later version in a token, is skipped and so allows nothing.
-func appendGrant(list []grant, p Permission) []grant {
-	if g, err := p.parse(); err == nil {
-		list = append(list, g)
+// withInheritedRoles iterates over the subjects and then over the roles that they inherit, directly
+// or through other roles. It yields each name once.
+func (t *Tenant) withInheritedRoles(subjects []string) iter.Seq[string] {
+	return func(yield func(string) bool) {
+		seen := make(map[string]bool)
+		queue := slices.Clip(subjects)
+		for i := 0; i < len(queue); i++ {
+			subject := queue[i]
+			if seen[subject] {
+				continue
+			}
+			seen[subject] = true
+			queue = append(queue, t.RolesBySubject[subject]...)
+			if !yield(subject) {
+				return
+			}
+		}
 	}
-	return list
 }
 
 // effectivePermissions iterates over the direct and inherited permissions of the subjects. Each permission
 // is yielded with the subject or role that holds it directly.
 func (t *Tenant) effectivePermissions(subjects ...string) iter.Seq2[string, Permission] {
 	return func(yield func(string, Permission) bool) {
-		seen := make(map[string]bool)
-		for i := 0; i < len(subjects); i++ {
-			subject := subjects[i]
-			if seen[subject] {
-				continue
-			}
-			seen[subject] = true
-			subjects = append(subjects, t.RolesBySubject[subject]...)
+		for subject := range t.withInheritedRoles(subjects) {
 			for _, list := range [][]Permission{t.Rules[subject], StandardRole(subject, t.Name)} {
 				for _, p := range list {
 					if !yield(subject, p) {
@@ -97,25 +102,34 @@ func (g *Grants) AllowedActionsWithin(object Object) Action { return g.allowedAc
 // allowedActions returns the actions on the object that both the rules and the token's scope allow.
 // With includeDescendants, it also includes actions that are allowed only on objects inside it.
 func (g *Grants) allowedActions(object Object, includeDescendants bool) Action {
-	allowed := actionsAllowedBy(g.fromRules, object, includeDescendants)
+	allowed := g.fromRules.allowedActions(object, includeDescendants)
 	if g.hasTokenScope {
-		allowed &= actionsAllowedBy(g.tokenScope, object, includeDescendants)
+		allowed &= g.tokenScope.allowedActions(object, includeDescendants)
 	}
 	return allowed
 }
 
 // IsEmpty reports whether the grants allow no action on any object.
 func (g *Grants) IsEmpty() bool {
-	return !slices.ContainsFunc(g.fromRules, func(have grant) bool {
-		return !g.hasTokenScope || actionsAllowedBy(g.tokenScope, have.object, true)&have.impliedActions != 0
+	if !g.hasTokenScope {
+		return g.fromRules.allowedActions(rootObject, true) == 0
+	}
+	return !slices.ContainsFunc(g.tokenScope.rules, func(limit indexedRule) bool {
+		return g.fromRules.allowedActions(limit.object, true)&limit.impliedActions != 0
 	})
 }
 
-// actionsAllowedBy returns the actions that the grants in list allow on the object. With
-// includeDescendants, it also includes actions that are allowed only on objects inside it.
-func actionsAllowedBy(list []grant, object Object, includeDescendants bool) (all Action) {
+// IsConnectionOnly reports whether the grants belong to a connection-only token: a token with an
+// empty scope, whose principal has permissions. A gateway opens its connections with such a token,
+// and then sends each request with the token of a user.
+func (g *Grants) IsConnectionOnly() bool {
+	return g.hasTokenScope && len(g.tokenScope.rules) == 0 && g.fromRules.allowedActions(rootObject, true) != 0
+}
+
+// actionsAllowedBy returns the actions that the grants in list allow on the object.
+func actionsAllowedBy(list []grant, object Object) (all Action) {
 	for i := range list {
-		if g := &list[i]; g.object.contains(object) || includeDescendants && object.contains(g.object) {
+		if g := &list[i]; g.object.contains(object) {
 			all |= g.impliedActions
 		}
 	}
@@ -154,8 +168,11 @@ func (t *Tenant) EffectiveRules(id Identity) (rules []Rule) {
 func (t *Tenant) VisibleRules(g *Grants) (rules []Rule, groupings []RoleBinding) {
 	all := g.AllowedActions(ObjectAt(t.Name))&RBACView != 0
 	sees := func(p Permission) bool {
+		if all {
+			return true
+		}
 		parsed, err := p.parse()
-		return all || err == nil && g.AllowedActions(parsed.object)&RBACView != 0
+		return err == nil && g.AllowedActions(parsed.object)&RBACView != 0
 	}
 	for _, subject := range sortedKeys(t.Rules, standardRoles) {
 		for _, p := range slices.Sorted(slices.Values(append(StandardRole(subject, t.Name), t.Rules[subject]...))) {

@@ -22,13 +22,13 @@ func checkContains(t *testing.T, p, q Permission) {
 	}
 	want := true
 	for _, r := range possibleRequests(p, q) {
-		one := actionsAllowedBy([]grant{a}, r.object(), false)&actionBit(r.action) != 0
+		one := actionsAllowedBy([]grant{a}, r.object())&actionBit(r.action) != 0
 		if one != allows(p, r) {
 			t.Fatalf("%s allows %v: got %v", p, r, one)
 		}
 		want = want && (allows(p, r) || !allows(q, r))
 	}
-	if got := actionsAllowedBy([]grant{a}, b.object, false)&b.action != 0; got != want {
+	if got := actionsAllowedBy([]grant{a}, b.object)&b.action != 0; got != want {
 		t.Fatalf("%s contains %s: got %v, want %v", p, q, got, want)
 	}
 	both, ok := p.intersect(q)
@@ -89,6 +89,9 @@ func TestParsePermission(t *testing.T) {
 	}
 }
 
+// testNowUnix is the time at which a testTenant checks its changes.
+const testNowUnix = 1000
+
 // A testTenant is a tenant that records its changes.
 type testTenant struct {
 	*Tenant
@@ -106,10 +109,10 @@ func newTestTenant(t *testing.T) *testTenant {
 }
 
 func (w *testTenant) tryChange(by Identity, c Change) error {
-	done, err := w.CheckChange(w.Grants(by), &c)
+	done, err := w.CheckChange(w.Grants(by), &c, testNowUnix)
 	if err == nil && !done {
 		w.revision++
-		w.Apply(&c, w.revision)
+		w.Tenant = w.WithChange(&c, w.revision)
 		w.history = append(w.history, c)
 	}
 	return err
@@ -161,17 +164,17 @@ func TestNoPrivilegeEscalation(t *testing.T) {
 			if rand.IntN(4) == 0 {
 				by.Scope = []Permission{all[rand.IntN(len(all))], all[rand.IntN(len(all))]}
 			}
-			before, giver, administered := *w.cloneWithChange(&Change{}), w.Grants(by), w.hasAdmin()
+			before, giver, administered := w.Tenant, w.Grants(by), w.hasAdmin(testNowUnix)
 			c := w.randomChange(all)
 			if w.tryChange(by, c) != nil {
 				continue
 			}
 			accepted++
-			if administered && !w.hasAdmin() {
+			if administered && !w.hasAdmin(testNowUnix) {
 				t.Fatalf("%+v left tenant without administrator: %+v", by, w.history)
 			}
 			if c.Key != nil && !c.Remove { // the creator of a key can authenticate as that key
-				before.Rules, before.RolesBySubject = nil, nil
+				before = NewTenant("t")
 			}
 			for _, who := range w.subjects {
 				if c.Key != nil && who != "key:"+c.Key.Name {

@@ -7,11 +7,12 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"sync/atomic"
 )
 
 // A Tenant is the access control state of a tenant: the result of applying its changes in order.
-// Its JSON form is its snapshot in the catalog journal. Only Apply modifies it, and its owner must
-// synchronize Apply with readers.
+// Its JSON form is its snapshot in the catalog journal. Only Apply modifies it. An owner that shares
+// it with other goroutines calls WithChange instead, so that they can read it without a lock.
 type Tenant struct {
 	Name            string                  `json:"name"`
 	CreatedRevision uint64                  `json:"created_revision"` // differs if the tenant is recreated
@@ -38,6 +39,8 @@ type Tenant struct {
 	SigningKeyGenerations      []uint64 `json:"signing_generations"`
 	ActiveSigningKeyGeneration uint64   `json:"active_generation"`
 	Quota                      Quota    `json:"quota,omitzero"`
+
+	index atomic.Pointer[ruleIndex] // derived from Rules; nil until it is first needed
 }
 
 // NewTenant returns an empty tenant. Its first change sets CreatedRevision and creates its first
@@ -95,6 +98,9 @@ type Issuer struct {
 	JWKS               json.RawMessage `json:"jwks,omitempty"`
 	Claims             ClaimMappings   `json:"claim_mappings,omitzero"`
 	ConsoleOAuthClient ConsoleClient   `json:"console,omitzero"`
+	// Tenant is the tenant on whose behalf the provider's keys are fetched. It is not stored;
+	// Tenant.Issuer sets it.
+	Tenant string `json:"-"`
 	// set by Apply; tokens from earlier revisions are revoked
 	Revision uint64 `json:"revision,omitempty"`
 }
@@ -224,6 +230,26 @@ func (t *Tenant) Apply(c *Change, revision uint64) {
 		maps.DeleteFunc(t.RevokedRefreshChains, func(_ string, until int64) bool { return until < c.TokenReplay.DetectedUnix })
 		setEntry(&t.RevokedRefreshChains, c.TokenReplay.ChainID, c.TokenReplay.RevokedUntilUnix)
 	}
+	t.updateIndex(c)
+}
+
+// IsRevocation reports whether the change can take access away: it removes or denies something, or
+// replaces the secret of an API key.
+func (c *Change) IsRevocation() bool {
+	switch {
+	case c.DenySubject != "":
+		return !c.Remove
+	case c.Key != nil:
+		return !c.CreateOnly
+	}
+	return c.TokenReplay != nil || c.Remove && c.Quota == nil
+}
+
+// Issuer returns the issuer with the given URL, with its field Tenant set.
+func (t *Tenant) Issuer(url string) (issuer Issuer, ok bool) {
+	issuer, ok = t.Issuers[url]
+	issuer.Tenant = t.Name
+	return issuer, ok
 }
 
 // MinCredentialRevision returns the oldest tenant revision whose credentials are still valid for an
@@ -286,13 +312,45 @@ func cloneWithout[V comparable](list []V, v V) []V {
 	return slices.DeleteFunc(slices.Clone(list), func(other V) bool { return other == v })
 }
 
-// cloneWithChange returns a copy of the tenant with c applied. It supports only removals and denials,
-// because the copy shares the remaining state with t.
-func (t *Tenant) cloneWithChange(c *Change) *Tenant {
-	next := *t
-	next.Rules, next.RolesBySubject, next.APIKeys = maps.Clone(t.Rules), maps.Clone(t.RolesBySubject), maps.Clone(t.APIKeys)
-	next.Issuers, next.Denylist = maps.Clone(t.Issuers), maps.Clone(t.Denylist)
-	next.MinTokenRevisions = maps.Clone(t.MinTokenRevisions)
-	next.Apply(c, t.Revision+1)
-	return &next
+// WithChange is like Apply, but returns the result as a new tenant and leaves t unchanged. The two
+// tenants share the tables that c does not affect, so Apply must not be called on either of them.
+func (t *Tenant) WithChange(c *Change, revision uint64) *Tenant {
+	next := &Tenant{
+		Name: t.Name, CreatedRevision: t.CreatedRevision, Quota: t.Quota,
+		Rules: t.Rules, RolesBySubject: t.RolesBySubject, APIKeys: t.APIKeys, Issuers: t.Issuers,
+		Denylist: t.Denylist, MinTokenRevisions: t.MinTokenRevisions, RevokedRefreshChains: t.RevokedRefreshChains,
+		SigningKeyGenerations:      slices.Clone(t.SigningKeyGenerations),
+		ActiveSigningKeyGeneration: t.ActiveSigningKeyGeneration,
+	}
+	next.index.Store(t.index.Load())
+	switch {
+	case c.Rule != nil:
+		next.Rules = cloneLists(t.Rules, c.Rule.Subject)
+	case c.RoleBinding != nil:
+		next.RolesBySubject = cloneLists(t.RolesBySubject, c.RoleBinding.User)
+	case c.Key != nil:
+		next.APIKeys = maps.Clone(t.APIKeys)
+		if c.Remove {
+			next.Rules = maps.Clone(t.Rules)
+			next.RolesBySubject = maps.Clone(t.RolesBySubject)
+		}
+	case c.Issuer != nil:
+		next.Issuers = maps.Clone(t.Issuers)
+	case c.DenySubject != "":
+		next.Denylist = maps.Clone(t.Denylist)
+		next.MinTokenRevisions = maps.Clone(t.MinTokenRevisions)
+	case c.TokenReplay != nil:
+		next.RevokedRefreshChains = maps.Clone(t.RevokedRefreshChains)
+	}
+	next.Apply(c, revision)
+	return next
+}
+
+// cloneLists returns a shallow copy of m in which an append to the list at key does not affect m.
+func cloneLists[V any](m map[string][]V, key string) map[string][]V {
+	clone := maps.Clone(m)
+	if list, ok := clone[key]; ok {
+		clone[key] = slices.Clip(list)
+	}
+	return clone
 }

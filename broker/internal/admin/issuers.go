@@ -31,7 +31,7 @@ func (s *Server) createIssuer(w http.ResponseWriter, r *http.Request) {
 	change := rbac.Change{Issuer: &body}
 	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) {
 		_, existed = t.Issuers[body.URL]
-		_, err = t.CheckChange(callerOf(r).grants, &change)
+		_, err = t.CheckChange(callerOf(r).grants, &change, s.config.Now().Unix())
 	})
 	if err == nil {
 		_, err = s.config.ProviderKeys.FetchNow(r.Context(), &body)

@@ -53,7 +53,7 @@ func newFixture(t testing.TB) *fixture {
 
 func (b *fixture) change(t testing.TB, c rbac.Change) {
 	t.Helper()
-	if _, err := b.CheckChange(b.Grants(rbac.Identity{Root: true}), &c); err != nil {
+	if _, err := b.CheckChange(b.Grants(rbac.Identity{Root: true}), &c, start.Unix()); err != nil {
 		t.Fatal(err)
 	}
 	b.revision++

@@ -2,42 +2,114 @@ package catalog
 
 import (
 	"context"
-	"maps"
-	"slices"
+	"errors"
 
+	"felix/broker/internal/fair"
 	"felix/broker/rbac"
 )
+
+// maxUnlockedChecks is how often ChangeAccess checks a change without holding the catalog's mutex.
+// If the permissions change after each of these checks, it checks the change once more under the
+// mutex, so that a tenant cannot prevent a revocation by changing its rules all the time.
+const maxUnlockedChecks = 3
+
+// errCheckOutdated reports that permissions have changed since an accessCheck was made.
+var errCheckOutdated = errors.New("permissions changed during the check")
+
+// An accessCheck is the result of checking a change against snapshots of the access state.
+type accessCheck struct {
+	// target and callerTenant are the snapshots of the tenant to change and of the caller's tenant.
+	target, callerTenant *rbac.Tenant
+	alreadyApplied       bool
+	err                  error
+}
 
 // ChangeAccess changes a tenant's permissions, credentials or quota, if caller is authorized to
 // make the change. It returns the revision of the change, or 0 if the tenant was already in the
 // requested state. A rejected change yields an error that wraps an error of package rbac, or a
 // *LimitError.
+//
+// The change is checked without a lock that other tenants need. A change that is rejected or has no
+// effect therefore never waits for their commands. A revocation goes ahead of waiting commands.
 func (c *Catalog) ChangeAccess(
 	ctx context.Context, caller rbac.Identity, tenant string, change rbac.Change,
 ) (revision uint64, err error) {
-	return c.execute(ctx, func() (*entry, error) {
-		t, err := c.state.findTenant(tenant)
-		if err == nil && caller.Revalidate != nil {
-			err = caller.Revalidate(c.state.tenantAccess(caller.Tenant))
+	if err := c.RequireQuorum(ctx); err != nil {
+		return 0, err
+	}
+	c.stateMu.RLock()
+	t, err := c.state.findTenant(tenant)
+	c.stateMu.RUnlock()
+	if err != nil {
+		return 0, err
+	}
+	owner := fair.Owner{Name: caller.Tenant, Urgent: change.IsRevocation()}
+	if caller.Root {
+		owner.Name = ""
+	}
+	release, err := t.accessChangeTurns.Acquire(ctx, owner)
+	if err != nil {
+		return 0, err
+	}
+	defer release()
+	ctx = context.WithValue(ctx, commandOwnerContextKey{}, owner)
+	for attempt := 1; ; attempt++ {
+		check := c.checkAccessChange(c.access(tenant), c.access(caller.Tenant), caller, &change)
+		if check.alreadyApplied || check.err != nil {
+			return 0, check.err
 		}
-		if err != nil {
-			return nil, err
+		c.measureAccessStates(t, &change)
+		revision, err = c.execute(ctx, func() (*entry, error) {
+			if _, err := c.state.findTenant(tenant); err != nil {
+				return nil, err
+			}
+			target, callerTenant := c.state.tenantAccess(tenant), c.state.tenantAccess(caller.Tenant)
+			if target.Revision != check.target.Revision || callerTenant.Revision != check.callerTenant.Revision {
+				if attempt < maxUnlockedChecks {
+					return nil, errCheckOutdated
+				}
+				check = c.checkAccessChange(target, callerTenant, caller, &change)
+			}
+			if check.alreadyApplied || check.err != nil {
+				return nil, check.err
+			}
+			return &entry{Op: opChangeAccess, Tenant: tenant, AccessChange: &change}, nil
+		}, nil)
+		if err != errCheckOutdated {
+			return revision, err
 		}
-		done, err := t.accessOrEmpty().CheckChange(c.state.tenantAccess(caller.Tenant).Grants(caller), &change)
-		if done || err != nil {
-			return nil, err
-		}
-		return &entry{Op: opChangeAccess, Tenant: tenant, AccessChange: &change}, nil
-	}, nil)
+	}
 }
 
-// ViewAccess calls view with a tenant's access state, which is empty if the tenant does not
-// exist. view must not block, and must not modify or retain its argument. ViewAccess may wait
-// while an entry is applied in memory, but never waits for the disk.
-func (c *Catalog) ViewAccess(tenant string, view func(*rbac.Tenant)) {
+// checkAccessChange authorizes and validates a change to target. It needs no lock.
+func (c *Catalog) checkAccessChange(
+	target, callerTenant *rbac.Tenant, caller rbac.Identity, change *rbac.Change,
+) accessCheck {
+	check := accessCheck{target: target, callerTenant: callerTenant}
+	if caller.Revalidate != nil {
+		check.err = caller.Revalidate(callerTenant)
+	}
+	if check.err != nil {
+		return check
+	}
+	var nowUnix int64
+	if now := c.cfg.Entropy.NowMicros; now != nil {
+		nowUnix = now() / 1e6
+	}
+	check.alreadyApplied, check.err = target.CheckChange(callerTenant.Grants(caller), change, nowUnix)
+	return check
+}
+
+// ViewAccess calls view with an immutable snapshot of a tenant's access state, which is empty if the
+// tenant does not exist. No lock is held during the call. ViewAccess may wait while an entry is
+// applied in memory, but never waits for the disk.
+func (c *Catalog) ViewAccess(tenant string, view func(*rbac.Tenant)) { view(c.access(tenant)) }
+
+// access returns the current snapshot of a tenant's access state.
+func (c *Catalog) access(tenant string) *rbac.Tenant {
 	c.stateMu.RLock()
 	defer c.stateMu.RUnlock()
-	view(c.state.tenantAccess(tenant))
+	return c.state.tenantAccess(tenant)
 }
 
 // Issuers returns the token issuers (identity providers) of all tenants, in no particular order.
@@ -45,8 +117,12 @@ func (c *Catalog) Issuers() (all []rbac.Issuer) {
 	c.stateMu.RLock()
 	defer c.stateMu.RUnlock()
 	for _, t := range c.state.tenants.byName {
-		if t.access != nil {
-			all = slices.AppendSeq(all, maps.Values(t.access.Issuers))
+		if t.access == nil {
+			continue
+		}
+		for url := range t.access.Issuers {
+			issuer, _ := t.access.Issuer(url)
+			all = append(all, issuer)
 		}
 	}
 	return all

@@ -440,9 +440,9 @@ func (c *Catalog) ReadAudit(tenant string, startTime time.Time, p Page) (events 
 	if _, err := fmt.Sscan(cmp.Or(p.After, "0"), &from); err != nil || from > math.MaxInt64 {
 		return nil, "", fmt.Errorf("%w cursor %q: use the next_cursor of the previous page", ErrInvalid, p.After)
 	}
-	c.mu.Lock()
+	c.listingMu.RLock()
 	s := c.state.internalStreams[auditStreamConfig.Name]
-	c.mu.Unlock()
+	c.listingMu.RUnlock()
 	if s == nil {
 		return nil, "", nil
 	}

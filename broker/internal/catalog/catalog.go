@@ -12,6 +12,7 @@ import (
 
 	"github.com/puzpuzpuz/xsync/v3"
 
+	"felix/broker/internal/fair"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/fanout"
@@ -95,6 +96,14 @@ type sharedState struct {
 	// hold mu.
 	streamsByNameHash *xsync.MapOf[uint64, []*shard.Stream]
 
+	// commandTurns admits one command at a time to mu. Tenants take turns, and revocations go first.
+	// In a cluster, the command keeps its turn until its proposal has been applied.
+	commandTurns *fair.Semaphore
+	// listingMu is locked, after mu and before stateMu, while an entry is applied and its stream is
+	// opened. Readers of tenants, namespaces and streams lock only listingMu, so they never wait for
+	// the journal and never see a stream without shards.
+	listingMu sync.RWMutex
+
 	// mu guards state and serializes commands. It is held while the journal writes to disk.
 	mu    sync.Mutex
 	state *State
@@ -106,15 +115,14 @@ type sharedState struct {
 	deletedStreamsPruneThreshold int
 
 	// descriptionMu serializes storeStreamDescription, so that an older description of a stream cannot
-	// overwrite a newer one. It is locked before mu.
+	// overwrite a newer one. It is locked before listingMu.
 	descriptionMu sync.Mutex
 
 	// The remaining fields are used only in a cluster; see cluster.go.
 	layout          atomic.Pointer[placement.Layout]
 	appliedRevision atomic.Pointer[appliedRevision]
 	streamsByID     *xsync.MapOf[uint64, *shard.Stream]
-	proposalLock    chan struct{} // capacity 1; held by the command that owns pendingProposal
-	pendingProposal *proposal     // guarded by mu
+	pendingProposal *proposal // guarded by mu
 }
 
 // New returns a Catalog for cfg.State and opens its streams. It must be called before the event
@@ -135,10 +143,11 @@ func New(cfg Config) *Catalog {
 	c := &Catalog{sharedState: &sharedState{cfg: cfg, state: cfg.State, nameHashSeed: maphash.MakeSeed()}}
 	c.streamsByNameHash = xsync.NewMapOf[uint64, []*shard.Stream]()
 	c.streamsByID = xsync.NewMapOf[uint64, *shard.Stream]()
-	c.proposalLock = make(chan struct{}, 1)
+	c.commandTurns = fair.NewSemaphore(fair.Limits{Slots: 1})
 	if c.state == nil {
 		c.state = newState()
 	}
+	c.state.accessIsShared = true
 	if cfg.Tenants == nil {
 		c.cfg.Tenants = quota.NewTable(0)
 	}
@@ -200,9 +209,17 @@ func (c *Catalog) execute(ctx context.Context, plan func() (*entry, error), onAp
 	if err := ctx.Err(); err != nil {
 		return 0, err
 	}
+	if c.Layout() != nil {
+		return c.executeInCluster(ctx, plan, onApplied)
+	}
+	endTurn, err := c.commandTurns.Acquire(ctx, commandOwner(ctx))
+	if err != nil {
+		return 0, err
+	}
 	c.mu.Lock()
-	if c.state.layout != nil {
+	if c.state.layout != nil { // the broker has bootstrapped a cluster in the meantime
 		c.mu.Unlock()
+		endTurn()
 		return c.executeInCluster(ctx, plan, onApplied)
 	}
 	var deleted []*shard.Stream
@@ -214,10 +231,24 @@ func (c *Catalog) execute(ctx context.Context, plan func() (*entry, error), onAp
 		onApplied()
 	}
 	c.mu.Unlock()
+	endTurn()
 	if e == nil || err != nil {
 		return 0, err
 	}
 	return e.Revision, c.afterApply(ctx, e, deleted)
+}
+
+// commandOwnerContextKey is the context key for a fair.Owner that overrides commandOwner's default.
+type commandOwnerContextKey struct{}
+
+// commandOwner returns the owner in whose turn a command runs. By default, that is the tenant of the
+// context's actor. The broker's own commands and those of the admin socket have the empty name.
+func commandOwner(ctx context.Context) fair.Owner {
+	if owner, ok := ctx.Value(commandOwnerContextKey{}).(fair.Owner); ok {
+		return owner
+	}
+	actor, _ := ctx.Value(actorContextKey{}).(Actor)
+	return fair.Owner{Name: actor.PrincipalTenant}
 }
 
 // prepareEntry calls plan, checks the resulting entry against the cluster version and the size
@@ -255,6 +286,7 @@ func (c *Catalog) writeAndApply(e *entry) (deleted []*shard.Stream, err error) {
 		}
 		return nil, err
 	}
+	c.listingMu.Lock()
 	c.stateMu.Lock()
 	created, deleted, err := c.state.apply(e)
 	c.stateMu.Unlock()
@@ -268,6 +300,7 @@ func (c *Catalog) writeAndApply(e *entry) (deleted []*shard.Stream, err error) {
 	if created != nil {
 		c.openStream(created)
 	}
+	c.listingMu.Unlock()
 	c.compactJournal()
 	return deleted, nil
 }
@@ -296,12 +329,12 @@ func (c *Catalog) storeStreamDescription(target *shard.Stream) {
 	}
 	c.descriptionMu.Lock()
 	defer c.descriptionMu.Unlock()
-	c.mu.Lock()
+	c.listingMu.RLock()
 	var text []byte
 	if s := c.state.streams[target.ID]; s != nil {
 		text = s.toCreateEntry().encode()
 	}
-	c.mu.Unlock()
+	c.listingMu.RUnlock()
 	if text != nil {
 		target.StoreDescription(text)
 	}
@@ -354,6 +387,8 @@ func (c *Catalog) IsDeletedStream(id uint64) bool {
 // pruneDeletedStreams removes from state.deletedStreams the streams whose data every lane has
 // purged. In a cluster it removes only the oldest streams; see pruneOldestDeletedStreams.
 func (c *Catalog) pruneDeletedStreams() {
+	c.stateMu.Lock() // for IsDeletedStream
+	defer c.stateMu.Unlock()
 	if c.state.layout != nil {
 		c.pruneOldestDeletedStreams()
 		return
@@ -425,8 +460,8 @@ func (c Counts) EmitMetrics(emit func(name string, value float64)) {
 
 // Counts returns the current number of objects in the catalog.
 func (c *Catalog) Counts() Counts {
-	c.mu.Lock()
-	defer c.mu.Unlock()
+	c.listingMu.RLock()
+	defer c.listingMu.RUnlock()
 	st := c.state
 	streams := len(st.streams) - st.cacheCount - len(st.internalStreams)
 	return Counts{len(st.tenants.names), st.namespaceCount, streams, st.cacheCount, st.autoCreatedCount, st.shardCount}
@@ -434,8 +469,8 @@ func (c *Catalog) Counts() Counts {
 
 // Tenant returns the named tenant, or an error that wraps ErrNotFound or ErrInvalid.
 func (c *Catalog) Tenant(name string) (Tenant, error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
+	c.listingMu.RLock()
+	defer c.listingMu.RUnlock()
 	t, err := c.state.findTenant(name)
 	if err != nil {
 		return Tenant{}, err
@@ -446,8 +481,8 @@ func (c *Catalog) Tenant(name string) (Tenant, error) {
 // Tenants returns one page of tenants, sorted by name. next is the cursor of the following page, or
 // "" on the last page.
 func (c *Catalog) Tenants(p Page) (list []Tenant, next string, err error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
+	c.listingMu.RLock()
+	defer c.listingMu.RUnlock()
 	found, next := c.state.tenants.page(p)
 	for _, t := range found {
 		list = append(list, t.Tenant)
@@ -457,8 +492,8 @@ func (c *Catalog) Tenants(p Page) (list []Tenant, next string, err error) {
 
 // Namespace returns the named namespace, or an error that wraps ErrNotFound or ErrInvalid.
 func (c *Catalog) Namespace(tenant, name string) (Namespace, error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
+	c.listingMu.RLock()
+	defer c.listingMu.RUnlock()
 	n, err := c.state.findNamespace(tenant, name)
 	if err != nil {
 		return Namespace{}, err
@@ -469,8 +504,8 @@ func (c *Catalog) Namespace(tenant, name string) (Namespace, error) {
 // Namespaces returns one page of a tenant's namespaces, sorted by name. next is the cursor of the
 // following page, or "" on the last page.
 func (c *Catalog) Namespaces(tenant string, p Page) (list []Namespace, next string, err error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
+	c.listingMu.RLock()
+	defer c.listingMu.RUnlock()
 	t, err := c.state.findTenant(tenant)
 	if err != nil {
 		return nil, "", err
@@ -483,10 +518,10 @@ func (c *Catalog) Namespaces(tenant string, p Page) (list []Namespace, next stri
 }
 
 // Stream returns the named stream, or an error that wraps ErrNotFound or ErrInvalid. Unlike
-// Resolve, it may block while a command writes to the journal.
+// Resolve, it may block while an entry is applied.
 func (c *Catalog) Stream(tenant, namespace, name string) (*shard.Stream, error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
+	c.listingMu.RLock()
+	defer c.listingMu.RUnlock()
 	s, err := c.state.findStream(c.kind, tenant, namespace, name)
 	if err != nil {
 		return nil, err
@@ -497,8 +532,8 @@ func (c *Catalog) Stream(tenant, namespace, name string) (*shard.Stream, error) 
 // Streams returns one page of a namespace's streams, sorted by name. next is the cursor of the
 // following page, or "" on the last page.
 func (c *Catalog) Streams(tenant, namespace string, p Page) (list []*shard.Stream, next string, err error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
+	c.listingMu.RLock()
+	defer c.listingMu.RUnlock()
 	n, err := c.state.findNamespace(tenant, namespace)
 	if err != nil {
 		return nil, "", err
@@ -513,8 +548,8 @@ func (c *Catalog) Streams(tenant, namespace string, p Page) (list []*shard.Strea
 // Shards returns the shards of all caches and streams except internal streams, ordered by tenant,
 // namespace, kind (caches first), name and shard index.
 func (c *Catalog) Shards() (list []*shard.Shard) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
+	c.listingMu.RLock()
+	defer c.listingMu.RUnlock()
 	for _, tenant := range c.state.tenants.names {
 		namespaces := &c.state.tenants.byName[tenant].namespaces
 		for _, namespace := range namespaces.names {

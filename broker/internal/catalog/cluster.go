@@ -279,9 +279,8 @@ func (c *Catalog) executeInCluster(
 	if err := c.RequireQuorum(ctx); err != nil {
 		return 0, err
 	}
-	select {
-	case c.proposalLock <- struct{}{}:
-	case <-ctx.Done():
+	endTurn, err := c.commandTurns.Acquire(ctx, commandOwner(ctx))
+	if err != nil {
 		return 0, noQuorumError(false)
 	}
 	p := &proposal{onApplied: onApplied}
@@ -291,7 +290,7 @@ func (c *Catalog) executeInCluster(
 	defer func() {
 		c.pendingProposal = nil
 		c.mu.Unlock()
-		<-c.proposalLock
+		endTurn()
 	}()
 	for c.pendingProposal = p; !p.applied; c.mu.Lock() {
 		if catchUpErr != nil {

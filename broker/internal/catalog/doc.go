@@ -8,8 +8,12 @@
 // # Threading
 //
 // A Catalog is safe for concurrent use. Commands hold its mutex while the journal writes to disk,
-// which can take a long time. The data path avoids that mutex: Resolve and EachStream read a
-// lock-free name index, and ViewAccess takes a second lock that is never held during I/O.
+// which can take a long time, so no reader takes that mutex. Resolve and EachStream read a lock-free
+// name index. ViewAccess and the listing methods take locks that are never held during I/O.
+//
+// Commands queue for the mutex by tenant, and tenants take turns. Revocations go first. A tenant's
+// access state is an immutable snapshot: ChangeAccess checks a change against it and measures its
+// size without a lock, and under the mutex only confirms that the snapshot is still current.
 //
 // # Life of a change
 //

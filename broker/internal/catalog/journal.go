@@ -227,9 +227,10 @@ func (r *Replayer) State() (*State, error) {
 // entries of a journal. It may be called from any goroutine.
 func (c *Catalog) Snapshot() []byte {
 	c.mu.Lock()
-	defer c.mu.Unlock()
 	c.pruneDeletedStreams()
-	return c.state.snapshot().encode()
+	snapshot := c.state.snapshot()
+	c.mu.Unlock()
+	return snapshot.encode()
 }
 
 // CompactJournal passes a snapshot to the journal if the journal is a Compactor and compaction is
@@ -281,7 +282,8 @@ func (st *State) SnapshotEntries() iter.Seq[[]byte] {
 	}
 }
 
-// snapshot returns a snapshot entry that recreates st, except for its volatile streams.
+// snapshot returns a snapshot entry that recreates st, except for its volatile streams. Later changes
+// to st do not affect the entry.
 func (st *State) snapshot() *entry {
 	all := []entry{{Op: opSetLanes, LaneSet: st.lanes}}
 	if st.layout != nil {
@@ -319,7 +321,8 @@ func (st *State) snapshot() *entry {
 		all = append(all, entry{Op: opDeleteStream, StreamID: id})
 	}
 	all = append(all, entry{
-		Op: opDeletedNames, DeletedNames: st.tombstones.names(), NextBaseOffsets: st.tombstones.nextBaseOffsets,
+		Op: opDeletedNames, DeletedNames: st.tombstones.names(),
+		NextBaseOffsets: maps.Clone(st.tombstones.nextBaseOffsets),
 	})
 	return &entry{Revision: st.revision, Op: opSnapshot, Entries: all, HasAccessControl: st.hasAccessControl}
 }

@@ -94,6 +94,8 @@ func (st *State) checkSizeLimits(e *entry) error {
 type accessStateSize struct {
 	bytes   int
 	isExact bool
+	// measurementCount keeps concurrent measurements from correcting the same bound twice.
+	measurementCount int
 }
 
 // estimateAccessChangeBytes returns an upper bound on the growth of a tenant's access state caused
@@ -102,10 +104,37 @@ func estimateAccessChangeBytes(c *rbac.Change) int {
 	return len(mustMarshalJSON(c)) + accessChangeOverheadBytes
 }
 
-// recomputeAccessStateSize replaces the upper bound in t.accessStateSize with the exact size.
-func (t *tenant) recomputeAccessStateSize() {
-	if t.access != nil && !t.accessStateSize.isExact {
-		t.accessStateSize = accessStateSize{bytes: len(mustMarshalJSON(t.access)), isExact: true}
+// measureAccessStates replaces upper bounds with exact sizes if the bounds would reject a change to
+// the tenant. It encodes the access states without holding a lock.
+func (c *Catalog) measureAccessStates(target *tenant, change *rbac.Change) {
+	type measurement struct {
+		tenant *tenant
+		access *rbac.Tenant
+		size   accessStateSize
+	}
+	var pending []measurement
+	c.stateMu.RLock()
+	if c.state.checkAccessStateSize(target, change) != nil {
+		nearTotalLimit := c.state.totalAccessStateBytes()+estimateAccessChangeBytes(change) > maxAccessControlBytesAllTenants
+		for _, t := range c.state.tenants.byName {
+			if (t == target || nearTotalLimit) && t.access != nil && !t.accessStateSize.isExact {
+				pending = append(pending, measurement{t, t.access, t.accessStateSize})
+			}
+		}
+	}
+	c.stateMu.RUnlock()
+	for _, m := range pending {
+		exactBytes := len(mustMarshalJSON(m.access))
+		c.mu.Lock()
+		c.stateMu.Lock()
+		size := &m.tenant.accessStateSize
+		if size.measurementCount == m.size.measurementCount {
+			size.bytes += exactBytes - m.size.bytes // keeps the estimates of changes made in the meantime
+			size.isExact = m.tenant.access == m.access
+			size.measurementCount++
+		}
+		c.stateMu.Unlock()
+		c.mu.Unlock()
 	}
 }
 
@@ -117,8 +146,8 @@ func (st *State) totalAccessStateBytes() (n int) {
 	return n
 }
 
-// checkAccessStateSize implements checkSizeLimits for an access change. It may replace cached upper
-// bounds with exact sizes.
+// checkAccessStateSize implements checkSizeLimits for an access change. It uses the upper
+// bounds, which measureAccessStates has made exact where that matters.
 func (st *State) checkAccessStateSize(t *tenant, c *rbac.Change) error {
 	if c.Remove || c.DenySubject == "*" || c.Quota != nil || c.SigningKeyGeneration != nil {
 		return nil // these changes add at most a few numbers to a tenant
@@ -133,16 +162,7 @@ func (st *State) checkAccessStateSize(t *tenant, c *rbac.Change) error {
 	const hint = "remove entries that are no longer needed"
 	added := estimateAccessChangeBytes(c)
 	if t.accessStateSize.bytes+added > tenantLimit {
-		t.recomputeAccessStateSize()
-	}
-	if t.accessStateSize.bytes+added > tenantLimit {
 		return &LimitError{Resource: fmt.Sprintf("%s of tenant %q", resource, t.Name), Limit: tenantLimit, Hint: hint}
-	}
-	if st.totalAccessStateBytes()+added <= totalLimit {
-		return nil
-	}
-	for _, other := range st.tenants.byName {
-		other.recomputeAccessStateSize()
 	}
 	if st.totalAccessStateBytes()+added > totalLimit {
 		return &LimitError{Resource: resource + " of all tenants", Limit: totalLimit, Hint: hint}

@@ -6,6 +6,7 @@ import (
 	"iter"
 	"strings"
 
+	"felix/broker/internal/fair"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/replicate/placement"
@@ -64,6 +65,9 @@ type State struct {
 
 	// hasAccessControl is set by the first access change other than a quota, and is never cleared.
 	hasAccessControl bool
+	// accessIsShared is set once other goroutines may hold the tenants' access states. A change then
+	// replaces an access state. During a replay it modifies the state in place, which is faster.
+	accessIsShared bool
 
 	namespaceCount, shardCount int
 	cacheCount                 int            // number of caches in streams
@@ -81,6 +85,9 @@ type (
 		namespaces      sortedMap[*namespace]
 		access          *rbac.Tenant // nil until the first access change
 		accessStateSize accessStateSize
+		// accessChangeTurns admits one ChangeAccess for this tenant at a time, which limits the CPU
+		// time that the tenant can spend on checks.
+		accessChangeTurns *fair.Semaphore
 
 		streamCount, shardCount int // current counts, including caches
 	}
@@ -259,13 +266,18 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 		if t.access == nil {
 			t.access = rbac.NewTenant(t.Name)
 		}
-		t.access.Apply(e.AccessChange, e.Revision)
-		t.accessStateSize = accessStateSize{bytes: t.accessStateSize.bytes + estimateAccessChangeBytes(e.AccessChange)}
+		if st.accessIsShared {
+			t.access = t.access.WithChange(e.AccessChange, e.Revision)
+		} else {
+			t.access.Apply(e.AccessChange, e.Revision)
+		}
+		t.accessStateSize.bytes += estimateAccessChangeBytes(e.AccessChange)
+		t.accessStateSize.isExact = false
 		st.hasAccessControl = st.hasAccessControl || e.AccessChange.Quota == nil
 	case opAccessState:
 		t := st.ensureTenant(e.Tenant, e.Revision)
 		t.access = e.AccessState
-		t.recomputeAccessStateSize()
+		t.accessStateSize = accessStateSize{bytes: len(mustMarshalJSON(t.access)), isExact: true}
 	case opDeletedNames:
 		for _, name := range e.DeletedNames {
 			st.tombstones.add(name)
@@ -289,6 +301,7 @@ func (st *State) ensureTenant(name string, revision uint64) *tenant {
 	t := st.tenants.byName[name]
 	if t == nil {
 		t = &tenant{Tenant: Tenant{Name: name, Revision: revision}, autoCreated: true}
+		t.accessChangeTurns = fair.NewSemaphore(fair.Limits{Slots: 1})
 		st.tenants.put(name, t)
 		st.tombstones.remove(name)
 	}
