@@ -55,7 +55,7 @@ func (k *Cache) Get(ctx context.Context, key string) (value []byte, version Offs
 // Put sets the value of a key, replacing any existing value. The value may have up to 12 MiB. It
 // expires after ttl, which must be at least 1 ms, or 0 for no expiry.
 func (k *Cache) Put(ctx context.Context, key string, value []byte, ttl time.Duration) error {
-	millis, err := k.ttlMillis(ttl)
+	millis, err := k.ttlMillis("cache put", ttl)
 	if err != nil {
 		return err
 	}
@@ -71,7 +71,7 @@ func (k *Cache) Put(ctx context.Context, key string, value []byte, ttl time.Dura
 func (k *Cache) PutIf(ctx context.Context, key string, value []byte, ttl time.Duration, version Offset) (
 	current Offset, ok bool, err error,
 ) {
-	millis, err := k.ttlMillis(ttl)
+	millis, err := k.ttlMillis("cache put", ttl)
 	if err != nil {
 		return Absent, false, err
 	}
@@ -131,17 +131,31 @@ func (k *Cache) writeIf(ctx context.Context, key string, q request) (current Off
 // Add atomically adds delta to a counter and returns the new value. Counters start at 0. A counter
 // and a value may have the same key and stay independent.
 func (k *Cache) Add(ctx context.Context, key string, delta int64) (sum int64, err error) {
-	m := &wire.CounterAdd{CacheKey: k.wireKey(key), Delta: delta}
-	v, err := sendCacheRequest[*wire.CounterValue](k, ctx, key, request{
-		message: m, requestID: &m.RequestID, requiredFeatures: wire.FeatureCounters,
-	})
+	return k.AddWithTTL(ctx, key, delta, 0)
+}
+
+// AddWithTTL is like Add, and makes the counter expire after ttl unless it already has an expiry.
+// Later additions do not extend the expiry, and an expired counter starts again at 0, so the counter
+// counts the events in a fixed window. ttl must be at least 1 ms, or 0 to set no expiry.
+func (k *Cache) AddWithTTL(ctx context.Context, key string, delta int64, ttl time.Duration) (sum int64, err error) {
+	millis, err := k.ttlMillis("counter add", ttl)
+	if err != nil {
+		return 0, err
+	}
+	m := &wire.CounterAdd{CacheKey: k.wireKey(key), Delta: delta, TTLMillis: millis, HasTTL: ttl > 0}
+	q := request{message: m, requestID: &m.RequestID, requiredFeatures: wire.FeatureCounters}
+	if m.HasTTL {
+		q.requiredFeatures |= wire.FeatureCounterLifecycle
+	}
+	v, err := sendCacheRequest[*wire.CounterValue](k, ctx, key, q)
 	if err != nil {
 		return 0, err
 	}
 	return v.Value, nil
 }
 
-// Counter returns the value of a counter. ok is false if Add was never called for the key.
+// Counter returns the value of a counter. ok is false if the counter was never written, was deleted
+// or has expired.
 func (k *Cache) Counter(ctx context.Context, key string) (sum int64, ok bool, err error) {
 	m := &wire.CounterGet{CacheKey: k.wireKey(key)}
 	v, err := sendCacheRequest[*wire.CounterValue](k, ctx, key, request{
@@ -151,6 +165,79 @@ func (k *Cache) Counter(ctx context.Context, key string) (sum int64, ok bool, er
 		return 0, false, err
 	}
 	return v.Value, v.HasValue, nil
+}
+
+// DeleteCounter removes a counter and returns its last value. ok is false if the counter did not
+// exist, which is not an error. A value with the same key is not affected.
+func (k *Cache) DeleteCounter(ctx context.Context, key string) (sum int64, ok bool, err error) {
+	m := &wire.CounterDelete{CacheKey: k.wireKey(key)}
+	v, err := sendCacheRequest[*wire.CounterValue](k, ctx, key, request{
+		message: m, requestID: &m.RequestID, requiredFeatures: wire.FeatureCounterLifecycle,
+	})
+	if err != nil {
+		return 0, false, err
+	}
+	return v.Value, v.HasValue, nil
+}
+
+// A CounterEntry is a counter in the result of [Cache.Counters].
+type CounterEntry struct {
+	Key     string
+	Value   int64
+	Expires time.Time // the zero time if the counter does not expire
+	// PossiblyStale means that changes to the counter may have been lost to disk corruption. Such a
+	// counter must be deleted before it can be used again.
+	PossiblyStale bool
+}
+
+// Counters iterates over the counters whose keys start with prefix, in no particular order. An empty
+// prefix matches all counters. The result is not a snapshot, but a counter that exists throughout the
+// iteration appears exactly once, so the loop may delete counters. An error ends the iteration.
+func (k *Cache) Counters(ctx context.Context, prefix string) iter.Seq2[CounterEntry, error] {
+	return func(yield func(CounterEntry, error) bool) {
+		if err := k.listCounters(ctx, prefix, yield); err != nil {
+			yield(CounterEntry{}, err)
+		}
+	}
+}
+
+// listCounters yields the counters of all shards, until yield returns false or a request fails.
+func (k *Cache) listCounters(ctx context.Context, prefix string, yield func(CounterEntry, error) bool) error {
+	const op = "counter list"
+	target, err := k.getCacheState()
+	if err != nil {
+		return err
+	}
+	route, err := retryLoop(k.client, ctx, retryIdempotent, op, k.name, func(ctx context.Context) (*route, error) {
+		return target.getRoute(ctx, op)
+	})
+	if err != nil {
+		return err
+	}
+	m := &wire.CounterList{CacheScope: k.wireScope(), Prefix: prefix}
+	for m.Shard < route.shardCount {
+		page, err := sendRequest[*wire.CounterPage](k.client, ctx, &request{
+			message: m, requestID: &m.RequestID, target: target, shard: m.Shard,
+			requiredFeatures: wire.FeatureCounterLifecycle, retryMode: retryIdempotent,
+		})
+		if err != nil {
+			return err
+		}
+		for _, c := range page.Counters {
+			entry := CounterEntry{Key: c.Key, Value: c.Value, PossiblyStale: c.PossiblyStale}
+			if c.ExpiresMillis != 0 {
+				entry.Expires = time.UnixMilli(int64(c.ExpiresMillis))
+			}
+			if !yield(entry, nil) {
+				return nil
+			}
+		}
+		m.Cursor = page.NextCursor
+		if page.NextCursor == 0 {
+			m.Shard++
+		}
+	}
+	return nil
 }
 
 // Keys iterates over the keys that start with prefix, in no particular order. An empty prefix
@@ -175,9 +262,9 @@ func (k *Cache) Keys(ctx context.Context, prefix string) iter.Seq2[string, error
 }
 
 // ttlMillis validates a time to live and converts it to milliseconds.
-func (k *Cache) ttlMillis(ttl time.Duration) (uint64, error) {
+func (k *Cache) ttlMillis(op string, ttl time.Duration) (uint64, error) {
 	if ttl < 0 || ttl > 0 && ttl < time.Millisecond {
-		return 0, invalidf("cache put", k.name, "invalid TTL %v; use at least 1ms, or 0 for no expiry", ttl)
+		return 0, invalidf(op, k.name, "invalid TTL %v; use at least 1ms, or 0 for no expiry", ttl)
 	}
 	return uint64(ttl.Milliseconds()), nil
 }

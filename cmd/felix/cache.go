@@ -7,6 +7,8 @@ import (
 	"io"
 	"net/url"
 	"strconv"
+	"sync"
+	"sync/atomic"
 	"time"
 	"unicode/utf8"
 
@@ -350,7 +352,7 @@ func (a *app) counterCommand() *cobra.Command {
 			if err == nil && !ok {
 				err = &userError{
 					exitNotFound, fmt.Sprintf("counter %q was not found", args[1]),
-					fmt.Sprintf("it has never been incremented in cache %q", args[0]),
+					fmt.Sprintf("it was never incremented in cache %q, or it was deleted or has expired", args[0]),
 					fmt.Sprintf("`felix counter add %s %s`", args[0], shellQuote(args[1])),
 				}
 			}
@@ -359,6 +361,7 @@ func (a *app) counterCommand() *cobra.Command {
 			}
 			return a.printCounter(args, sum)
 		})
+	var ttl time.Duration
 	add := a.cacheClientCommand("add CACHE KEY [NUMBER]", "Add to a counter and print its new value",
 		requireArgCount(2, 3, "a cache, a key and a number"), "raw json yaml",
 		func(cmd *cobra.Command, c *client.Cache, args []string) error {
@@ -370,14 +373,122 @@ func (a *app) counterCommand() *cobra.Command {
 					return usageError(cmd, fmt.Sprintf("%q is not a 64-bit integer", args[2]))
 				}
 			}
-			sum, err := c.Add(cmd.Context(), args[1], delta)
+			sum, err := c.AddWithTTL(cmd.Context(), args[1], delta, ttl)
 			if err != nil {
 				return err
 			}
 			return a.printCounter(args, sum)
 		})
-	add.Example = "  felix counter add visits home\n  felix counter add stock apples -- -12"
-	return parentCommand("counter", "Read and update the counters in a cache", add, get)
+	add.Example = "  felix counter add visits home\n  felix counter add stock apples -- -12\n" +
+		"  felix counter add requests alice --ttl 1m"
+	add.Flags().DurationVar(&ttl, "ttl", 0, "time to live of a counter that has no expiry yet, such as 1m (default: no expiry)")
+	return parentCommand("counter", "Read, update, list and delete the counters in a cache",
+		add, get, a.counterListCommand(), a.counterDeleteCommand())
+}
+
+func (a *app) counterListCommand() *cobra.Command {
+	var prefix string
+	cmd := a.cacheClientCommand("ls CACHE", "List the counters of a cache with their values",
+		requireArgCount(1, 1, "a cache"), "raw json",
+		func(cmd *cobra.Command, c *client.Cache, args []string) error {
+			return a.runWithBufferedOutput(cmd.Context(), func(ctx context.Context, out *autoFlushWriter) error {
+				for counter, err := range c.Counters(ctx, prefix) {
+					if err == nil {
+						err = a.printListedCounter(out, counter)
+					}
+					if err != nil {
+						return err
+					}
+				}
+				return nil
+			})
+		})
+	cmd.Aliases = []string{"list"}
+	cmd.Flags().StringVar(&prefix, "prefix", "", "list only counters whose keys have this prefix")
+	return cmd
+}
+
+func (a *app) printListedCounter(out io.Writer, c client.CounterEntry) error {
+	if a.outputFormat == "json" {
+		return newJSONEncoder(out).Encode(struct {
+			Key           string    `json:"key"`
+			Value         int64     `json:"value"`
+			Expires       time.Time `json:"expires,omitzero"`
+			PossiblyStale bool      `json:"possibly_stale,omitempty"`
+		}{c.Key, c.Value, c.Expires, c.PossiblyStale})
+	}
+	note := ""
+	if c.PossiblyStale {
+		note = " (possibly stale)"
+	}
+	_, err := fmt.Fprintf(out, "%s = %d%s\n", c.Key, c.Value, note)
+	return err
+}
+
+func (a *app) counterDeleteCommand() *cobra.Command {
+	var prefix string
+	cmd := a.cacheClientCommand("del CACHE [KEY]", "Delete a counter, or all counters with a prefix",
+		requireArgCount(1, 2, "a cache and a key"), "table json yaml",
+		func(cmd *cobra.Command, c *client.Cache, args []string) (err error) {
+			hasKey := len(args) == 2
+			if hasKey == cmd.Flags().Changed("prefix") {
+				return usageError(cmd, "give either a key or --prefix")
+			}
+			var result struct {
+				Deleted int `json:"deleted"`
+			}
+			if hasKey {
+				var existed bool
+				_, existed, err = c.DeleteCounter(cmd.Context(), args[1])
+				if existed {
+					result.Deleted = 1
+				}
+			} else {
+				result.Deleted, err = deleteCountersWithPrefix(cmd.Context(), c, prefix)
+			}
+			if err != nil {
+				return err
+			}
+			return a.printDataOrText(result, "deleted %s from cache %s\n", pluralize(result.Deleted, "counter"), args[0])
+		})
+	cmd.Aliases = []string{"delete"}
+	cmd.Example = "  felix counter del visits home\n  felix counter del requests --prefix 2026-11-"
+	cmd.Flags().StringVar(&prefix, "prefix", "", "delete all counters whose keys have this prefix")
+	return cmd
+}
+
+// concurrentCounterDeletes is the number of deletes in flight, which lets them share disk syncs.
+const concurrentCounterDeletes = 128
+
+// deleteCountersWithPrefix deletes the counters whose keys start with prefix, and returns their number.
+func deleteCountersWithPrefix(ctx context.Context, c *client.Cache, prefix string) (int, error) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	var deleted atomic.Int64
+	var workers sync.WaitGroup
+	keys := make(chan string)
+	for range concurrentCounterDeletes {
+		workers.Go(func() {
+			for key := range keys {
+				_, existed, err := c.DeleteCounter(ctx, key)
+				if err != nil {
+					cancel(err)
+				} else if existed {
+					deleted.Add(1)
+				}
+			}
+		})
+	}
+	for counter, err := range c.Counters(ctx, prefix) {
+		if err != nil {
+			cancel(err)
+			break
+		}
+		keys <- counter.Key
+	}
+	close(keys)
+	workers.Wait()
+	return int(deleted.Load()), context.Cause(ctx)
 }
 
 func (a *app) printCounter(args []string, sum int64) error {

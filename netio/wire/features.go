@@ -122,6 +122,9 @@ const (
 
 	// FeatureExactResults enables CommitOK.Shard and GroupSettle.MustExist.
 	FeatureExactResults Features = 0x0004_0000 << 32
+
+	// FeatureCounterLifecycle enables CounterAdd.TTLMillis, CounterDelete and CounterList.
+	FeatureCounterLifecycle Features = 0x0002_0000 << 32
 )
 
 // JoinFeatureWords combines the two 32-bit feature words of a handshake. It ignores hi unless low

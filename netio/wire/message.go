@@ -76,6 +76,9 @@ const (
 	TypeCacheConditionResult = "cache_condition_result"
 	TypeCounterAdd           = "counter_add"
 	TypeCounterGet           = "counter_get"
+	TypeCounterDelete        = "counter_delete"
+	TypeCounterList          = "counter_list"
+	TypeCounterPage          = "counter_page"
 	TypeCounterValue         = "counter_value"
 	TypeCacheShards          = "cache_shards"
 	TypeCacheShardsView      = "cache_shards_view"
@@ -191,6 +194,7 @@ var messageConstructors = indexByType(
 	newMessageOf[CachePut], newMessageOf[CacheOK], newMessageOf[CacheGet], newMessageOf[CacheDelete], newMessageOf[CacheValue],
 	newMessageOf[CachePutIf], newMessageOf[CacheDeleteIf], newMessageOf[CacheConditionResult],
 	newMessageOf[CounterAdd], newMessageOf[CounterGet], newMessageOf[CounterValue],
+	newMessageOf[CounterDelete], newMessageOf[CounterList], newMessageOf[CounterPage],
 	newMessageOf[CacheShards], newMessageOf[CacheShardsView],
 	newMessageOf[CacheWatch], newMessageOf[CacheWatchStarted], newMessageOf[CacheEvent], newMessageOf[CacheWatchLagged],
 

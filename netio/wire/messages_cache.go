@@ -193,6 +193,10 @@ type CounterAdd struct {
 	CacheKey
 	Delta     int64
 	RequestID uint64
+	// TTLMillis is the time to live of a counter that has no expiry yet. Later additions do not extend
+	// it. It needs FeatureCounterLifecycle.
+	TTLMillis uint64
+	HasTTL    bool
 	IdempotencyKey
 }
 
@@ -202,6 +206,7 @@ func (m *CounterAdd) encodeOrDecode(f *fieldCodec) {
 	m.CacheKey.encodeOrDecode(f)
 	f.int64Field("delta", &m.Delta)
 	uintField(f, "request_id", &m.RequestID)
+	optionalUintField(f, "ttl_ms", &m.TTLMillis, &m.HasTTL)
 	m.IdempotencyKey.encodeOrDecode(f)
 }
 
@@ -218,10 +223,76 @@ func (m *CounterGet) encodeOrDecode(f *fieldCodec) {
 	uintField(f, "request_id", &m.RequestID)
 }
 
-// CounterValue is the response to CounterAdd and CounterGet.
+// CounterDelete removes a counter. It needs FeatureCounterLifecycle. The CounterValue response has the
+// last value of the counter.
+type CounterDelete struct {
+	CacheKey
+	RequestID uint64
+	IdempotencyKey
+}
+
+func (m *CounterDelete) MessageType() string { return TypeCounterDelete }
+
+func (m *CounterDelete) encodeOrDecode(f *fieldCodec) {
+	m.CacheKey.encodeOrDecode(f)
+	uintField(f, "request_id", &m.RequestID)
+	m.IdempotencyKey.encodeOrDecode(f)
+}
+
+// CounterList requests one page of the counters in a shard whose keys start with Prefix. It needs
+// FeatureCounterLifecycle. The response is CounterPage.
+type CounterList struct {
+	CacheScope
+	Prefix    string
+	Shard     uint32
+	Cursor    uint64 // 0 for the first page, and otherwise CounterPage.NextCursor
+	RequestID uint64
+}
+
+func (m *CounterList) MessageType() string { return TypeCounterList }
+
+func (m *CounterList) encodeOrDecode(f *fieldCodec) {
+	m.CacheScope.encodeOrDecode(f)
+	f.optionalStringField("prefix", &m.Prefix)
+	uintField(f, "shard", &m.Shard)
+	omitZeroUintField(f, "cursor", &m.Cursor)
+	uintField(f, "request_id", &m.RequestID)
+}
+
+// CounterPage is the response to CounterList. A page may be empty although more pages follow.
+type CounterPage struct {
+	Counters   []ListedCounter
+	NextCursor uint64 // 0 for the shard's last page
+	RequestID  uint64
+}
+
+// A ListedCounter is one entry of a CounterPage.
+type ListedCounter struct {
+	Key           string
+	Value         int64
+	ExpiresMillis uint64 // Unix milliseconds; 0 means never
+	PossiblyStale bool   // changes to the counter may have been lost to disk corruption
+}
+
+func (m *CounterPage) MessageType() string { return TypeCounterPage }
+
+func (m *CounterPage) encodeOrDecode(f *fieldCodec) {
+	objectArrayField(f, "counters", &m.Counters, len(`{"key":"","value":0}`), (*ListedCounter).encodeOrDecode)
+	omitZeroUintField(f, "next_cursor", &m.NextCursor)
+	uintField(f, "request_id", &m.RequestID)
+}
+
+func (c *ListedCounter) encodeOrDecode(f *fieldCodec) {
+	f.stringField("key", &c.Key)
+	f.int64Field("value", &c.Value)
+	omitZeroUintField(f, "expires_at_ms", &c.ExpiresMillis)
+	f.optionalBoolField("possibly_stale", &c.PossiblyStale)
+}
+
+// CounterValue is the response to CounterAdd, CounterGet and CounterDelete.
 type CounterValue struct {
 	Value     int64 // the counter's value; for CounterAdd, after the addition
-	HasValue  bool  // false if the counter has never been written
+	HasValue  bool  // false if the counter does not exist
 	RequestID uint64
 }
 

@@ -501,6 +501,7 @@ func TestEveryMessageHasVector(t *testing.T) {
 	// TestExtensionMessages covers these types.
 	extensions := []string{
 		TypeGoodbye, TypeDeliver, TypeSubscriptionEnded, TypeStreamCreate, TypeStreamDelete, TypeGroupConsume,
+		TypeCounterDelete, TypeCounterList, TypeCounterPage,
 	}
 	var seen []string
 	for _, m := range messageVectors {
@@ -530,6 +531,15 @@ func TestExtensionMessages(t *testing.T) {
 		`{"type":"group_consume","tenant_id":"t1","namespace":"default","stream":"updates","group":"g","max_records":64,"held":2,` +
 			`"visibility_ms":5,"member":7,"request_id":1}`: &GroupConsume{
 			Scope: updates, Group: "g", MaxRecords: 64, HeldRecords: 2, VisibilityMillis: 5, MemberID: 7, RequestID: 1,
+		},
+		`{"type":"counter_delete","tenant_id":"t","namespace":"n","cache":"c","key":"k","request_id":1}`: &CounterDelete{
+			CacheKey: CacheKey{CacheScope{"t", "n", "c"}, "k"}, RequestID: 1,
+		},
+		`{"type":"counter_list","tenant_id":"t","namespace":"n","cache":"c","prefix":"p","shard":2,"cursor":9,"request_id":1}`: &CounterList{
+			CacheScope: CacheScope{"t", "n", "c"}, Prefix: "p", Shard: 2, Cursor: 9, RequestID: 1,
+		},
+		`{"type":"counter_page","counters":[{"key":"k","value":-1,"expires_at_ms":5}],"next_cursor":9,"request_id":1}`: &CounterPage{
+			Counters: []ListedCounter{{Key: "k", Value: -1, ExpiresMillis: 5}}, NextCursor: 9, RequestID: 1,
 		},
 		`{"type":"auth","tenant_id":"t1","token":"","session":"ab"}`: &Auth{TenantID: "t1", SessionSecret: "ab"},
 		`{"type":"auth_ok","server_flags":25,"session":"ab"}`:        &AuthOK{ServerFlags: 25, SessionSecret: "ab"},

@@ -155,9 +155,9 @@ func decodeMetadata(entry []byte, expiresSeconds uint32) entryMetadata {
 	s := entryMetadata{offset: record.Offset(first >> 8), version: record.Offset(second >> 10), flags: uint8(first)}
 	if s.flags&flagCounter != 0 {
 		s.counter = int64(third)
-		return s
+	} else {
+		s.valueBytes, s.valueRef = uint32(third), uint32(third>>32)
 	}
-	s.valueBytes, s.valueRef = uint32(third), uint32(third>>32)
 	if expiresSeconds != 0 {
 		s.expiresMillis = int64(expiresSeconds)*1000 + int64(second&(1<<10-1))
 	}

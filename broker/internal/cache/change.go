@@ -13,10 +13,16 @@ type Op uint8
 
 // The values are stored on disk and must not change.
 const (
-	Put        Op = 1 // sets the key's value
-	Delete     Op = 2 // removes the key's value
-	SetCounter Op = 3 // sets the key's counter
+	Put           Op = 1 // sets the key's value
+	Delete        Op = 2 // removes the key's value
+	SetCounter    Op = 3 // sets the key's counter
+	DeleteCounter Op = 4 // removes the key's counter
 )
+
+// IsForCounter reports whether op changes a key's counter instead of its value.
+func (op Op) IsForCounter() bool { return op == SetCounter || op == DeleteCounter }
+
+func (op Op) isDelete() bool { return op == Delete || op == DeleteCounter }
 
 // A Change is one record of a store's changelog. It holds the key's new value instead of an
 // increment, so that replaying it is idempotent. Numbers are encoded in little-endian order:
@@ -28,7 +34,7 @@ type Change struct {
 	Key    []byte // at most MaxKeyBytes
 	// Value is the value of a Put. After Parse, Key and Value alias the parsed bytes.
 	Value         []byte
-	ExpiresMillis int64 // expiry of a Put in Unix milliseconds; 0 means never
+	ExpiresMillis int64 // expiry of a Put or SetCounter in Unix milliseconds; 0 means never
 	Counter       int64 // the counter's new value, for SetCounter
 	// Version is the version of the value. It equals Offset unless HasVersion is set.
 	Version    record.Offset
@@ -113,5 +119,5 @@ func (c *Change) Parse(offset record.Offset, b []byte) bool {
 	case SetCounter:
 		c.Counter = int64(word())
 	}
-	return c.Op >= Put && c.Op <= SetCounter
+	return c.Op >= Put && c.Op <= DeleteCounter
 }

@@ -26,6 +26,8 @@ func TestStoredFormat(t *testing.T) {
 			Offset: 5, Version: 1, HasVersion: true, Op: Put, Key: []byte("a key of more than 16 bytes"),
 			Value: []byte("v"), FromCompaction: true, PossiblyStale: true,
 		},
+		{Offset: 6, Version: 6, Op: SetCounter, Key: []byte("window"), Counter: 3, ExpiresMillis: 6123},
+		{Offset: 7, Version: 7, Op: DeleteCounter, Key: []byte("plain")},
 	}
 	store := New(seed, NewValueCache(1<<20), false)
 	var got strings.Builder

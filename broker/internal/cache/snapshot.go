@@ -12,19 +12,21 @@ import (
 // hashes. The number is part of the on-disk format.
 const Partitions = 120
 
-const snapshotVersion = 1
+const snapshotVersion = 2
 
 func partitionOfHash(keyHash uint32) int { return int(uint64(keyHash) * Partitions >> 32) }
 
 // PartitionOf returns the snapshot partition of the key that c changes.
-func (s *Store) PartitionOf(c *Change) int { return partitionOfHash(s.hash(c.Op == SetCounter, c.Key)) }
+func (s *Store) PartitionOf(c *Change) int {
+	return partitionOfHash(s.hash(c.Op.IsForCounter(), c.Key))
+}
 
 // AppendPartition appends the committed state of a partition to dst. It appends nothing for an
 // empty partition.
 //
 //	header  u8 format version, u8 1 if the partition is possibly stale
 //	entry   uvarint key length, key, u8 flags, uvarint offset, uvarint version,
-//	        and either a varint sum, or a uvarint expiry and a uvarint size
+//	        uvarint expiry, and either a varint sum or a uvarint size
 func (s *Store) AppendPartition(dst []byte, number int) []byte {
 	first := make(map[uint32]*undoRecord) // the oldest uncommitted change of each key, by ref
 	for i := len(s.undoLog) - 1; i >= s.firstUncommitted; i-- {
@@ -54,11 +56,11 @@ func (s *Store) AppendPartition(dst []byte, number int) []byte {
 			dst = append(dst, e.flags&^flagRewritten)
 			dst = binary.AppendUvarint(dst, uint64(e.offset))
 			dst = binary.AppendUvarint(dst, uint64(e.version))
+			dst = binary.AppendUvarint(dst, uint64(e.expiresMillis))
 			if e.flags&flagCounter != 0 {
 				dst = binary.AppendVarint(dst, e.counter)
 				continue
 			}
-			dst = binary.AppendUvarint(dst, uint64(e.expiresMillis))
 			dst = binary.AppendUvarint(dst, uint64(e.valueBytes))
 		}
 		if next >= firstHashOfPartition(number+1) {
@@ -122,6 +124,9 @@ func (s *Store) parseEntries(b []byte, number int, visit func(keyHash uint32, ke
 		e := entryMetadata{flags: b[n]}
 		b = b[n+1:]
 		e.offset, e.version = record.Offset(uvarint()), record.Offset(uvarint())
+		e.expiresMillis = int64(uvarint())
+		// The expiry second must be nonzero and fit into a slot.
+		bad = bad || e.expiresMillis != 0 && (e.expiresMillis < 1000 || e.expiresMillis/1000 > math.MaxUint32)
 		if e.flags&flagCounter != 0 {
 			sum, n := binary.Varint(b)
 			if n <= 0 {
@@ -129,9 +134,7 @@ func (s *Store) parseEntries(b []byte, number int, visit func(keyHash uint32, ke
 			}
 			e.counter, b = sum, b[n:]
 		} else {
-			e.expiresMillis, e.valueBytes = int64(uvarint()), uint32(uvarint())
-			// The expiry second must be nonzero and fit into a slot.
-			bad = bad || e.expiresMillis != 0 && (e.expiresMillis < 1000 || e.expiresMillis/1000 > math.MaxUint32)
+			e.valueBytes = uint32(uvarint())
 		}
 		keyHash := s.hash(e.flags&flagCounter != 0, key)
 		if bad || e.flags&^(flagCounter|flagDeleted|flagPossiblyStale) != 0 || partitionOfHash(keyHash) != number {

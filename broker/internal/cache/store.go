@@ -43,10 +43,10 @@ type undoRecord struct {
 
 // Counts summarizes the contents of a store.
 type Counts struct {
-	Values         int   `json:"values"`
-	Counters       int   `json:"counters"`
-	ExpiringValues int   `json:"expiring"` // values that have an expiry
-	Bytes          int64 `json:"bytes"`    // approximate size of a fully compacted changelog
+	Values       int   `json:"values"`
+	Counters     int   `json:"counters"`
+	ExpiringKeys int   `json:"expiring"` // values and counters that have an expiry
+	Bytes        int64 `json:"bytes"`    // approximate size of a fully compacted changelog
 }
 
 // New returns an empty store. seed must be random and must stay the same for the life of the
@@ -94,15 +94,15 @@ func (s *Store) Apply(offset record.Offset, b []byte) (deletesData bool) {
 		}
 		return false
 	}
-	counter := c.Op == SetCounter
+	counter := c.Op.IsForCounter()
 	keyHash := s.hash(counter, c.Key)
 	updated := entryMetadata{offset: offset, version: c.Version,
 		flags: flagIf(counter, flagCounter) | flagIf(c.FromCompaction, flagRewritten) |
-			flagIf(c.PossiblyStale, flagPossiblyStale) | flagIf(c.Op == Delete, flagDeleted)}
+			flagIf(c.PossiblyStale, flagPossiblyStale) | flagIf(c.Op.isDelete(), flagDeleted)}
 	u := undoRecord{offset: offset, keyHash: keyHash, old: entryMetadata{flags: flagAbsent}}
 	switch {
-	case counter:
-		updated.counter = c.Counter
+	case c.Op == SetCounter:
+		updated.counter, updated.expiresMillis = c.Counter, c.ExpiresMillis
 	case c.Op == Put:
 		updated.valueBytes, updated.expiresMillis = uint32(len(c.Value)), c.ExpiresMillis
 		if !c.FromCompaction && len(c.Value) > 0 {
@@ -125,7 +125,7 @@ func (s *Store) Apply(offset record.Offset, b []byte) (deletesData bool) {
 	s.setMetadata(t, i, u.old, updated)
 	s.undoLog = append(s.undoLog, u)
 	s.defragment()
-	return c.Op == Delete || found && !c.FromCompaction
+	return c.Op.isDelete() || found && !c.FromCompaction
 }
 
 // HasUncommittedChanges reports whether Rollback could undo a change.
@@ -155,14 +155,15 @@ const logOverheadBytes = 24
 func (s *Store) adjustEntryTotals(e entryMetadata, keyBytes, n int) {
 	switch {
 	case e.flags&(flagAbsent|flagDeleted) != 0:
+		return
 	case e.flags&flagCounter != 0:
 		s.counts.Counters += n
 	default:
 		s.counts.Values += n
 		s.counts.Bytes += int64(n) * (int64(keyBytes) + int64(e.valueBytes) + logOverheadBytes)
-		if e.expiresMillis != 0 {
-			s.counts.ExpiringValues += n
-		}
+	}
+	if e.expiresMillis != 0 {
+		s.counts.ExpiringKeys += n
 	}
 }
 
@@ -214,14 +215,22 @@ func (s *Store) changeOf(u *undoRecord) *Change {
 		Version: u.updated.version, ExpiresMillis: u.updated.expiresMillis, Counter: u.updated.counter,
 	}
 	switch {
+	case u.updated.flags&flagDeleted != 0:
+		c.Op = deleteOpFor(u.updated.flags)
 	case u.updated.flags&flagCounter != 0:
 		c.Op = SetCounter
-	case u.updated.flags&flagDeleted != 0:
-		c.Op = Delete
 	case u.valueRef != 0:
 		c.Value = s.values.get(u.valueRef)
 	}
 	return c
+}
+
+// deleteOpFor returns the Op that deletes an entry with the given flags.
+func deleteOpFor(flags uint8) Op {
+	if flags&flagCounter != 0 {
+		return DeleteCounter
+	}
+	return Delete
 }
 
 // Rollback undoes the uncommitted changes at or after the given changelog offset, newest first.
@@ -244,7 +253,7 @@ func (s *Store) Rollback(from record.Offset) {
 
 // An Entry is the result of looking up a key.
 type Entry struct {
-	Found         bool          // the key has an unexpired value or a counter
+	Found         bool          // the key has an unexpired value or counter
 	PossiblyStale bool          // changes to the key may have been lost, so the entry is unreliable
 	Offset        record.Offset // changelog offset of the value, or of an uncommitted delete
 	Version       record.Offset
@@ -360,13 +369,14 @@ func (s *Store) RewriteIfLive(c *Change) (rewrite Change, live bool) {
 	}, true
 }
 
-// AppendExpiredKeys scans for values that have expired at now (Unix milliseconds) and appends their
-// keys to dst, each with a length prefix. The scan pauses at the end of a hash table once it has
-// found limit keys. Pass 0 as the first cursor and next as each following cursor; next is 1<<32
+// AppendExpiryChanges scans for values and counters that have expired at now (Unix milliseconds), and
+// appends the encoded changes that delete them to dst, each with a length prefix. The scan pauses at
+// the end of a hash table once it has found limit keys; a long key counts once per KiB. Pass 0 as the first cursor and next as each following cursor; next is EndCursor
 // when the scan is complete. earliest is a lower bound, in Unix seconds, on the next expiry in the
 // scanned tables.
-func (s *Store) AppendExpiredKeys(dst []byte, cursor uint64, now int64, limit int) (keys []byte, next uint64, earliest int64) {
-	next, earliest = 1<<32, neverExpires
+func (s *Store) AppendExpiryChanges(dst []byte, cursor uint64, now int64, limit int) (changes []byte, next uint64, earliest int64) {
+	next, earliest = EndCursor, neverExpires
+	var encoded []byte
 	for after, t := range s.tablesFrom(cursor) {
 		next = after
 		if int64(t.earliestExpiry)*1000 > now {
@@ -380,8 +390,11 @@ func (s *Store) AppendExpiredKeys(dst []byte, cursor uint64, now int64, limit in
 			}
 			t.trackExpiry(slot.expiresSeconds)
 			if !s.entryForSlot(slot, now).Found {
-				dst = record.Append(dst, keyOf(s.entryAt(slot.arenaRef)))
-				limit--
+				entry := s.entryAt(slot.arenaRef)
+				change := Change{Op: deleteOpFor(entry[2]), Key: keyOf(entry)}
+				encoded = change.Append(encoded[:0])
+				dst = record.Append(dst, encoded)
+				limit -= 1 + len(change.Key)>>10
 			}
 		}
 		earliest = min(earliest, int64(t.earliestExpiry))
@@ -394,7 +407,7 @@ func (s *Store) AppendExpiredKeys(dst []byte, cursor uint64, now int64, limit in
 
 // Scan calls visit, in hash order, for each unexpired value whose key starts with prefix. It stops
 // after it has examined about maxKeys keys. cursor is 0 for the first call, and next is the cursor
-// for the following call, or 1<<32 at the end. A key that exists throughout the scan is visited
+// for the following call, or EndCursor at the end. A key that exists throughout the scan is visited
 // exactly once, even if the store changes between calls. visit must not modify the store.
 func (s *Store) Scan(cursor uint64, prefix []byte, now int64, maxKeys int, visit func(key []byte, e Entry)) (next uint64) {
 	for next, t := range s.tablesFrom(cursor) {
@@ -416,7 +429,7 @@ func (s *Store) Scan(cursor uint64, prefix []byte, now int64, maxKeys int, visit
 			return next
 		}
 	}
-	return 1 << 32
+	return EndCursor
 }
 
 // defragEntriesPerChange is the number of arena entries that defragmentation examines per change.

@@ -160,7 +160,7 @@ func (h *history) check(log [][]byte) {
 		if !counter {
 			counts.Values++
 			if k.expires != 0 {
-				counts.ExpiringValues++
+				counts.ExpiringKeys++
 			}
 			counts.Bytes += int64(len(name)+len(k.value)) + logOverheadBytes
 		} else {
@@ -296,22 +296,23 @@ func TestExpired(t *testing.T) {
 	now := int64(second+20)*1000 + 50
 	gone := 0
 	for {
-		keys, _, earliest := s.AppendExpiredKeys(nil, 0, now, 100)
+		keys, _, earliest := s.AppendExpiryChanges(nil, 0, now, 100)
 		if len(keys) == 0 {
 			if earliest != second+20 {
 				t.Errorf("the next one expires in second %d, want %d", earliest, second+20)
 			}
 			break
 		}
-		for key := range record.All(keys) {
-			if s.Lookup(false, key, now).Found {
-				t.Fatalf("%s has not expired", key)
+		for encoded := range record.All(keys) {
+			var c Change
+			if !c.Parse(0, encoded) || s.Lookup(false, c.Key, now).Found {
+				t.Fatalf("%s has not expired", c.Key)
 			}
-			note(Change{Op: Delete, Key: key})
+			note(c)
 			gone++
 		}
 	}
-	if gone != 2051 || s.Counts().ExpiringValues != 5000-2051 || s.Counts().Values != 5001-2051 {
+	if gone != 2051 || s.Counts().ExpiringKeys != 5000-2051 || s.Counts().Values != 5001-2051 {
 		t.Errorf("%d expired, %+v are left", gone, s.Counts())
 	}
 }
@@ -330,7 +331,7 @@ func TestVolatile(t *testing.T) {
 			t.Fatal("it is there without its value")
 		}
 	}
-	keys, _, _ := s.AppendExpiredKeys(nil, 0, 1_900_000_000_000, 10000)
+	keys, _, _ := s.AppendExpiryChanges(nil, 0, 1_900_000_000_000, 10000)
 	if n := len(slices.Collect(record.All(keys))); n < 1900 || n > 2500 || n != evicted {
 		t.Errorf("%d of 3000 values were given up, %d of them told, with room for about 1000", n, evicted)
 	}

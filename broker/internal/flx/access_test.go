@@ -38,6 +38,7 @@ func requestsByType(tenant string) map[string]wire.Message {
 		&wire.CacheGet{CacheKey: key}, &wire.CachePut{CacheKey: key}, &wire.CacheDelete{CacheKey: key},
 		&wire.CachePutIf{CacheKey: key}, &wire.CacheDeleteIf{CacheKey: key}, &wire.CounterGet{CacheKey: key},
 		&wire.CounterAdd{CacheKey: key}, &wire.CacheWatch{CacheScope: key.CacheScope, HasPrefix: true},
+		&wire.CounterDelete{CacheKey: key}, &wire.CounterList{CacheScope: key.CacheScope},
 		&wire.GroupPoll{GroupScope: group}, &wire.GroupExtend{GroupScope: group, ExtendMillis: 1},
 		&wire.GroupConsume{Scope: scope, Group: "g", MaxRecords: 1, VisibilityMillis: 1000},
 		&wire.GroupSeek{GroupScope: group, Start: latest},

@@ -38,7 +38,7 @@ const (
 		wire.FeatureMultiplexedRequests | wire.FeatureIdempotentWrites | wire.FeaturePushConsumers |
 		wire.FeatureRecordAttributes | wire.FeatureInlineEvents | wire.FeatureTokenRenewal |
 		wire.FeatureHeartbeat | wire.FeatureBrokerIdentity | wire.FeatureIncarnations |
-		wire.FeatureExactResults
+		wire.FeatureExactResults | wire.FeatureCounterLifecycle
 
 	pipelineFeatures = wire.FeaturePublishPipeline | wire.FeatureStreamPublishWindow
 )

@@ -68,6 +68,7 @@ var (
 	_ idempotentMessage = (*wire.CacheDelete)(nil)
 	_ idempotentMessage = (*wire.CacheDeleteIf)(nil)
 	_ idempotentMessage = (*wire.CounterAdd)(nil)
+	_ idempotentMessage = (*wire.CounterDelete)(nil)
 )
 
 // A cacheHandler serves requests for caches, counters and keyed state.
@@ -110,6 +111,12 @@ func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message) {
 		req.Op, key, req.requestID = shard.GetCounter, &m.CacheKey, m.RequestID
 	case *wire.CounterAdd:
 		req.Op, key, req.requestID, req.Delta = shard.AddCounter, &m.CacheKey, m.RequestID, m.Delta
+		ttl, expires = m.TTLMillis, m.HasTTL
+	case *wire.CounterDelete:
+		req.Op, key, req.requestID = shard.DeleteCounter, &m.CacheKey, m.RequestID
+	case *wire.CounterList:
+		key = &wire.CacheKey{CacheScope: m.CacheScope, Key: m.Prefix}
+		req.Op, req.requestID, req.Cursor = shard.ListCounters, m.RequestID, m.Cursor
 	case *wire.StateGet:
 		req.Op, key, req.requestID = shard.GetValue, &wire.CacheKey{Key: string(stateKey(m.EntityKey, m.Key))}, m.RequestID
 	}
@@ -164,7 +171,8 @@ func (req *cacheRequest) route(key *wire.CacheKey) *rejection {
 		return cmp.Or(requireDurableForCommit(shard), st.router.requireLeader(shard))
 	}
 	tenant, namespace, name := []byte(key.TenantID), []byte(key.Namespace), []byte(key.Cache)
-	s, rejected := st.router.resolve(&st.request.requiredPermissions, service.KeySubresource(key.Key, false),
+	list, isList := req.request.(*wire.CounterList)
+	s, rejected := st.router.resolve(&st.request.requiredPermissions, service.KeySubresource(key.Key, isList),
 		tenant, namespace, name)
 	writes := req.Op == shard.PutValue || req.Op == shard.AddCounter
 	if rejected == nil && writes {
@@ -172,6 +180,13 @@ func (req *cacheRequest) route(key *wire.CacheKey) *rejection {
 	}
 	if rejected != nil {
 		return rejected
+	}
+	if isList {
+		if int(list.Shard) >= len(s.Shards) {
+			return invalidRequest("cache %q has no shard %d; its shard count is %d", key.Cache, list.Shard, len(s.Shards))
+		}
+		req.Shard = s.Shards[list.Shard]
+		return nil
 	}
 	req.Shard = s.ShardFor(req.Key, true)
 	if req.Op == shard.DeleteValue {
@@ -221,7 +236,7 @@ func (req *cacheRequest) OnComplete(*core.Loop) {
 
 // OnTimeout implements service.Handler.
 func (req *cacheRequest) OnTimeout(_ *core.Loop, err error) {
-	req.stream.writer.respondTimeout(req.requestID, req.hasRequestID, req.Op == shard.GetValue || req.Op == shard.GetCounter, err)
+	req.stream.writer.respondTimeout(req.requestID, req.hasRequestID, req.Op.IsRead(), err)
 }
 
 // fetchLargeValue completes a request whose value was too large to copy on the loop. The shard has
@@ -348,8 +363,12 @@ func (req *cacheRequest) buildResponse() wire.Message {
 			Value: req.Result, HasValue: req.Found, Version: req.CurrentVersion, HasVersion: req.Found,
 			AsOf: req.CommittedOffset - 1, HasAsOf: req.CommittedOffset > 0, RequestID: req.requestID,
 		}
-	case *wire.CounterGet, *wire.CounterAdd:
-		return &wire.CounterValue{Value: req.Counter, HasValue: req.Found || req.Applied, RequestID: req.requestID}
+	case *wire.CounterGet, *wire.CounterDelete:
+		return &wire.CounterValue{Value: req.Counter, HasValue: req.Found, RequestID: req.requestID}
+	case *wire.CounterAdd:
+		return &wire.CounterValue{Value: req.Counter, HasValue: true, RequestID: req.requestID}
+	case *wire.CounterList:
+		return req.buildCounterPage()
 	}
 	exists := req.Found // before the request; an applied put or delete changes it
 	if req.Applied {
@@ -358,6 +377,21 @@ func (req *cacheRequest) buildResponse() wire.Message {
 	return &wire.CacheConditionResult{
 		Applied: req.Applied, Version: req.CurrentVersion, HasVersion: exists, RequestID: req.requestID,
 	}
+}
+
+// buildCounterPage returns the response to a completed counter_list request.
+func (req *cacheRequest) buildCounterPage() *wire.CounterPage {
+	page := &wire.CounterPage{RequestID: req.requestID}
+	counters, nextCursor, more := req.Page()
+	if more {
+		page.NextCursor = nextCursor
+	}
+	for c := range counters {
+		page.Counters = append(page.Counters, wire.ListedCounter{
+			Key: string(c.Key), Value: c.Value, ExpiresMillis: uint64(c.ExpiresMillis), PossiblyStale: c.PossiblyStale,
+		})
+	}
+	return page
 }
 
 // outcomeRejection converts the shard's outcome to an error for the client. It returns nil if the

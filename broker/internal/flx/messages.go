@@ -49,7 +49,7 @@ func (h *messageHandler) handle(c *flow.Chunk, body []byte) error {
 		st.router.setShardLayout(m)
 		return nil
 	case *wire.CacheGet, *wire.CachePut, *wire.CacheDelete, *wire.CachePutIf, *wire.CacheDeleteIf, *wire.CounterGet,
-		*wire.CounterAdd, *wire.StateGet:
+		*wire.CounterAdd, *wire.CounterDelete, *wire.CounterList, *wire.StateGet:
 		st.cacheHandler.handle(c, m)
 		return nil
 	case *wire.GroupPoll, *wire.GroupSettle, *wire.GroupExtend, *wire.GroupRequest, *wire.GroupSeek:

@@ -35,15 +35,18 @@ var requestRequirements = map[string]rbac.Requirement{
 		AnyActionSuffices: true,
 	},
 
-	// The object of these requests is a cache entry (Object.CacheKey), or a key prefix for a watch.
+	// The object of these requests is a cache entry (Object.CacheKey), or a key prefix for a watch
+	// or a listing.
 	wire.TypeCacheGet:      {Actions: rbac.CacheRead, ObjectKind: "cache"},
 	wire.TypeCounterGet:    {Actions: rbac.CacheRead, ObjectKind: "cache"},
+	wire.TypeCounterList:   {Actions: rbac.CacheRead, ObjectKind: "cache"},
 	wire.TypeCacheWatch:    {Actions: rbac.CacheRead, ObjectKind: "cache"},
 	wire.TypeCachePut:      {Actions: rbac.CacheWrite, ObjectKind: "cache"},
 	wire.TypeCachePutIf:    {Actions: rbac.CacheWrite, ObjectKind: "cache"},
 	wire.TypeCacheDelete:   {Actions: rbac.CacheWrite, ObjectKind: "cache"}, // the response omits the value without CacheRead
 	wire.TypeCacheDeleteIf: {Actions: rbac.CacheWrite, ObjectKind: "cache"},
 	wire.TypeCounterAdd:    {Actions: rbac.CacheWrite, ObjectKind: "cache"},
+	wire.TypeCounterDelete: {Actions: rbac.CacheWrite, ObjectKind: "cache"},
 
 	wire.TypeGroupPoll:        {Actions: rbac.GroupConsume, ObjectKind: "group"},
 	wire.TypeGroupConsume:     {Actions: rbac.GroupConsume, ObjectKind: "group"},

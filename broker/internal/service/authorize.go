@@ -302,11 +302,13 @@ func (s *Session) authorizeStreamChange(required *rbac.Requirement, tenant, name
 
 // forwardedCacheActions holds the permission that each forwarded cache operation requires.
 var forwardedCacheActions = [...]rbac.Action{
-	shard.GetValue:    rbac.CacheRead,
-	shard.GetCounter:  rbac.CacheRead,
-	shard.PutValue:    rbac.CacheWrite,
-	shard.DeleteValue: rbac.CacheWrite,
-	shard.AddCounter:  rbac.CacheWrite,
+	shard.GetValue:      rbac.CacheRead,
+	shard.GetCounter:    rbac.CacheRead,
+	shard.PutValue:      rbac.CacheWrite,
+	shard.DeleteValue:   rbac.CacheWrite,
+	shard.AddCounter:    rbac.CacheWrite,
+	shard.DeleteCounter: rbac.CacheWrite,
+	shard.ListCounters:  rbac.CacheRead,
 }
 
 // AuthorizeForwarded reports whether the client with the encoded identity may make a request that
@@ -324,6 +326,6 @@ func (s *Service) AuthorizeForwarded(identity []byte, target *shard.Stream, r *s
 	case target.Config.Kind != shard.KindCache: // a read of a stream's keyed state
 		return r.Op == shard.GetValue && allows(rbac.StreamSubscribe, "stream", PermissionObject(target))
 	}
-	return int(r.Op) < len(forwardedCacheActions) &&
-		allows(forwardedCacheActions[r.Op], "cache", PermissionObject(target).CacheKey(string(r.Key)))
+	keys := KeySubresource(string(r.Key), r.Op == shard.ListCounters)(PermissionObject(target))
+	return int(r.Op) < len(forwardedCacheActions) && allows(forwardedCacheActions[r.Op], "cache", keys)
 }

@@ -129,7 +129,7 @@ func CacheError(r *shard.CacheRequest) error {
 		return errorf(KindQueueFull, "the shard's log is busy; nothing was changed, try again")
 	case shard.PossiblyStale:
 		return errorf(KindDataLost, "%s lost updates to disk corruption, so the value of this key may "+
-			"be stale; put or delete the key to use it again", shardName(r.Shard))
+			"be stale; put or delete the key, or delete the counter, to use it again", shardName(r.Shard))
 	case shard.TooLarge:
 		return errorf(KindInvalid, "a value of %d bytes exceeds the largest log entry", len(r.Value))
 	case shard.CounterOverflow:

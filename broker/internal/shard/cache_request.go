@@ -1,8 +1,10 @@
 package shard
 
 import (
+	"iter"
 	"time"
 
+	"felix/broker/internal/cache"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
@@ -13,12 +15,24 @@ import (
 type CacheOp uint8
 
 const (
-	GetValue    CacheOp = 0
-	PutValue    CacheOp = 1
-	DeleteValue CacheOp = 2
-	GetCounter  CacheOp = 3
-	AddCounter  CacheOp = 4
+	GetValue      CacheOp = 0
+	PutValue      CacheOp = 1
+	DeleteValue   CacheOp = 2
+	GetCounter    CacheOp = 3
+	AddCounter    CacheOp = 4
+	DeleteCounter CacheOp = 5
+	// ListCounters returns one page of the counters whose keys start with CacheRequest.Key.
+	ListCounters CacheOp = 6
+
+	cacheOpCount = 7
 )
+
+// IsRead reports whether op changes nothing, so that it is safe to repeat.
+func (op CacheOp) IsRead() bool { return op == GetValue || op == GetCounter || op == ListCounters }
+
+func (op CacheOp) isForCounter() bool { return op >= GetCounter }
+
+func (op CacheOp) isDelete() bool { return op == DeleteValue || op == DeleteCounter }
 
 // CacheCondition is the precondition of a PutValue or DeleteValue. The numbers are sent between
 // brokers and must not change.
@@ -33,7 +47,7 @@ const (
 	IfVersion CacheCondition = 2
 )
 
-// MaxTTL is the longest time to live that a value may be given.
+// MaxTTL is the longest time to live that a value or counter may be given.
 const MaxTTL = 50 * 365 * 24 * time.Hour
 
 // A CacheRequest reads or writes one key of a cache shard. The caller sets the request fields,
@@ -43,12 +57,14 @@ type CacheRequest struct {
 	Op    CacheOp
 	Key   []byte // at most MaxKeyBytes
 	Value []byte // for PutValue; the shard copies it before Done is called
-	// TTL is the time to live for PutValue, from 1 ms to MaxTTL. Zero means that the value does not
-	// expire.
+	// TTL is the time to live for PutValue and AddCounter, from 1 ms to MaxTTL. Zero means that the
+	// value does not expire. AddCounter applies it only to a counter that has no expiry yet.
 	TTL       time.Duration
 	Condition CacheCondition
 	Version   record.Offset // the required version, for IfVersion
 	Delta     int64         // the amount to add, for AddCounter
+	// Cursor is the position of a ListCounters request, or 0 for the first page.
+	Cursor uint64
 	// Idempotent makes the shard apply a write at most once per ProducerID and Sequence. A retry
 	// gets the original response. An idempotent DeleteValue never returns the deleted value. A
 	// producer may have only one idempotent write in flight.
@@ -70,10 +86,10 @@ type CacheRequest struct {
 	Found bool
 	// CurrentVersion is the version of the value that was put, or else of the value that was found.
 	CurrentVersion record.Offset
-	// Result is the value found by GetValue or DeleteValue. The next SubmitCache with this request
-	// reuses its memory.
+	// Result is the value found by GetValue or DeleteValue, or the page of ListCounters (see Page).
+	// The next SubmitCache with this request reuses its memory.
 	Result  []byte
-	Counter int64 // for GetCounter and AddCounter: the counter after the request
+	Counter int64 // the counter after AddCounter, or the counter that was found
 	// ExpectedSequence is the producer's next sequence number. It is set with SequenceGap.
 	ExpectedSequence uint64
 
@@ -84,6 +100,13 @@ type CacheRequest struct {
 	valueOffset   record.Offset // if needsDiskRead: the offset of the value in the log
 	diskReadIndex int           // if needsDiskRead: the index in store.diskReads
 	readErr       error         // if needsDiskRead: the error of the read
+}
+
+// Page returns the counters of a completed ListCounters request, and the Cursor of the next page.
+// more is false for the last page.
+func (r *CacheRequest) Page() (counters iter.Seq[cache.ListedCounter], nextCursor uint64, more bool) {
+	nextCursor = uint64(r.Counter)
+	return cache.ListedCounters(r.Result), nextCursor, nextCursor < cache.EndCursor
 }
 
 // CacheCompleter receives the response to a CacheRequest.

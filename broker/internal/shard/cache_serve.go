@@ -44,13 +44,13 @@ func (s *Shard) submitCacheLocal(l *core.Loop, r *CacheRequest) {
 
 // SpaceNeeded implements changelogRequest.
 func (r *cacheCall) SpaceNeeded() (bytes int, mayUseReserve bool) {
-	if r.Op == GetValue || r.Op == GetCounter {
+	if r.Op.IsRead() {
 		return 0, false
 	}
 	if r.Idempotent {
 		bytes = changeHeaderBytes + writeResultBytes
 	}
-	return bytes + len(r.Key) + len(r.Value) + cacheChangeOverheadBytes, r.Op == DeleteValue
+	return bytes + len(r.Key) + len(r.Value) + cacheChangeOverheadBytes, r.Op.isDelete()
 }
 
 // Serve implements changelogRequest. It evaluates the condition, appends the resulting change, and
@@ -71,15 +71,22 @@ func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 		}
 	}
 	now := c.shard.host.monotonicUnixMicros(l) / 1000
-	e := c.Lookup(r.Op == GetCounter || r.Op == AddCounter, r.Key, now)
+	if r.Op == ListCounters {
+		r.listCounters(l, now)
+		return
+	}
+	e := c.Lookup(r.Op.isForCounter(), r.Key, now)
 	r.Outcome = Succeeded
 	if e.Found && !e.PossiblyStale {
 		r.Found, r.CurrentVersion, r.ValueBytes = true, e.Version+c.shard.versionBase, e.ValueBytes
 	}
+	if !r.Found {
+		e.Counter, e.ExpiresMillis = 0, 0 // an expired counter starts again
+	}
 	wait := e.RequiredCommitOffset
 	change := cache.Change{Key: r.Key}
 	switch {
-	case e.PossiblyStale && (r.Condition != Always || r.Op != PutValue && r.Op != DeleteValue):
+	case e.PossiblyStale && (r.Condition != Always || r.Op != PutValue && !r.Op.isDelete()):
 		r.Outcome = PossiblyStale
 	case r.Condition == IfAbsent && e.Found, r.Condition == IfVersion && (!e.Found || r.CurrentVersion != r.Version):
 		// The condition failed. The response reports the current state.
@@ -106,8 +113,18 @@ func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 		if e.Found || e.PossiblyStale {
 			change.Op = cache.Delete
 		}
+	case r.Op == DeleteCounter:
+		r.Counter = e.Counter
+		if e.Found || e.PossiblyStale {
+			change.Op = cache.DeleteCounter
+		}
 	case r.Op == AddCounter:
 		change.Op, change.Counter = cache.SetCounter, e.Counter+r.Delta
+		change.ExpiresMillis = e.ExpiresMillis
+		if r.TTL > 0 && e.ExpiresMillis == 0 {
+			change.ExpiresMillis = now + r.TTL.Milliseconds()
+			c.scheduleExpiry(l, r.TTL)
+		}
 		if (change.Counter > e.Counter) != (r.Delta > 0) && r.Delta != 0 {
 			change.Op = 0
 			r.Outcome = CounterOverflow
@@ -116,9 +133,9 @@ func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 	if change.Op != 0 {
 		at := c.appendChange(l, &change)
 		r.wroteChange, r.Applied = true, true
-		r.Counter = change.Counter
 		wait = at + 1
-		if change.Op != cache.Delete {
+		if !r.Op.isDelete() {
+			r.Counter = change.Counter
 			r.CurrentVersion = at + c.shard.versionBase
 		}
 	}
@@ -126,7 +143,7 @@ func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 		flags := bitIf(r.Applied, writeApplied) | bitIf(r.Found, writeFound) |
 			bitIf(r.Outcome == CounterOverflow, writeOverflowed)
 		w := writeResult{digest: digest, value: uint64(r.CurrentVersion), flags: flags}
-		if r.Op == AddCounter {
+		if r.Op.isForCounter() {
 			w.value = uint64(r.Counter)
 		}
 		wait = c.idempotentWriters.appendResult(l, c.changelog, r.ProducerID, r.Sequence, w) + 1
@@ -141,6 +158,27 @@ func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 		return
 	}
 	c.changelog.waitForCommit(l, wait, r)
+}
+
+// counterPageBytes is the encoded size at which a page of ListCounters ends.
+const counterPageBytes = 4 << 10
+
+// listCounters serves ListCounters. The next cursor travels in the field Counter; see Page.
+func (r *cacheCall) listCounters(l *core.Loop, nowMillis int64) {
+	page := r.store.ListCounters(r.Result, r.Cursor, r.Key, nowMillis, counterPageBytes)
+	if r.MaxResultBytes > 0 && len(page.Encoded) > r.MaxResultBytes {
+		r.ValueBytes = len(page.Encoded)
+		r.finish(l, TooLarge)
+		return
+	}
+	r.Outcome = Succeeded
+	r.Result = page.Encoded
+	r.Counter = int64(page.NextCursor)
+	if page.RequiredCommitOffset == 0 {
+		r.finish(l, Succeeded)
+		return
+	}
+	r.store.changelog.waitForCommit(l, page.RequiredCommitOffset, r)
 }
 
 // respondOutOfSequence completes an idempotent write whose sequence number is not the next expected
@@ -158,7 +196,7 @@ func (r *cacheCall) respondOutOfSequence(l *core.Loop, w *writeResult, expected 
 	if w.flags&writeOverflowed != 0 {
 		r.Outcome = CounterOverflow
 	}
-	if r.Op == AddCounter {
+	if r.Op.isForCounter() {
 		r.Counter = int64(w.value)
 	} else {
 		r.CurrentVersion = record.Offset(w.value)

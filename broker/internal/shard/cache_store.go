@@ -43,19 +43,21 @@ type cacheStore struct {
 // CacheCounters holds the cache metrics of one core. Only that core's loop writes them, and any
 // goroutine may read them.
 type CacheCounters struct {
-	Requests          [AddCounter + 1]atomic.Uint64 // successful requests, indexed by CacheOp
-	Hits              atomic.Uint64                 // GetValue requests that found a value
-	Misses            atomic.Uint64                 // GetValue requests that found no value
-	DiskReads         atomic.Uint64                 // values read from the log
-	Expired           atomic.Uint64                 // values deleted after their time to live
-	KeysRejected      atomic.Uint64                 // new keys rejected with KeyMemoryFull
-	ValuesCompacted   atomic.Uint64                 // live values and dead letters rewritten by compaction
-	Compactions       atomic.Uint64                 // completed full compactions of changelogs
-	CompactionsFailed atomic.Uint64                 // full compactions that failed, except for leader changes
-	Keys              atomic.Int64                  // current number of values and counters
+	Requests          [cacheOpCount]atomic.Uint64 // successful requests, indexed by CacheOp
+	Hits              atomic.Uint64               // GetValue requests that found a value
+	Misses            atomic.Uint64               // GetValue requests that found no value
+	DiskReads         atomic.Uint64               // values read from the log
+	Expired           atomic.Uint64               // values and counters deleted after their time to live
+	KeysRejected      atomic.Uint64               // new keys rejected with KeyMemoryFull
+	ValuesCompacted   atomic.Uint64               // live values and dead letters rewritten by compaction
+	Compactions       atomic.Uint64               // completed full compactions of changelogs
+	CompactionsFailed atomic.Uint64               // full compactions that failed, except for leader changes
+	Keys              atomic.Int64                // current number of values and counters
 }
 
-var cacheOpNames = [...]string{"get", "put", "delete", "counter_get", "counter_add"}
+var cacheOpNames = [cacheOpCount]string{
+	"get", "put", "delete", "counter_get", "counter_add", "counter_delete", "counter_list",
+}
 
 // EmitMetrics calls emit with the metric name and current value of each counter.
 func (c *CacheCounters) EmitMetrics(emit func(name string, value float64)) {
@@ -101,7 +103,7 @@ func newCacheStore(cl *changelog) *cacheStore {
 // resume starts memory accounting and key expiry after a restart or a leader change.
 func (c *cacheStore) resume(l *core.Loop) {
 	c.updateMemoryUsage()
-	if c.Counts().ExpiringValues > 0 {
+	if c.Counts().ExpiringKeys > 0 {
 		c.scheduleExpiry(l, 0)
 	}
 }
@@ -185,23 +187,29 @@ func (c *cacheStore) expireKeys(l *core.Loop) {
 	now := c.shard.host.monotonicUnixMicros(l) / 1000
 	var soonest int64
 	h := c.shard.host
-	h.expiredKeysBuf, c.expiryCursor, soonest = c.AppendExpiredKeys(h.expiredKeysBuf[:0], c.expiryCursor, now, keyExpiryBatch)
-	maxBytes := len(h.expiredKeysBuf) + 2*keyExpiryBatch*cacheChangeOverheadBytes
-	if len(h.expiredKeysBuf) > 0 && c.changelog.reserveForBackgroundWork(l, maxBytes, true) != Pending {
+	var changes []byte
+	changes, c.expiryCursor, soonest = c.AppendExpiryChanges(h.expiredKeysBuf[:0], c.expiryCursor, now, keyExpiryBatch)
+	if cap(changes) <= maxScratchBytes {
+		h.expiredKeysBuf = changes
+	}
+	maxBytes := len(changes) + 2*keyExpiryBatch*cacheChangeOverheadBytes
+	if len(changes) > 0 && c.changelog.reserveForBackgroundWork(l, maxBytes, true) != Pending {
 		c.expiryCursor = 0
 		c.scheduleExpiry(l, keyExpiryInterval)
 		return
 	}
-	for key := range record.All(h.expiredKeysBuf) {
-		c.appendChange(l, &cache.Change{Op: cache.Delete, Key: key})
+	for encoded := range record.All(changes) {
+		var change cache.Change
+		change.Parse(0, encoded) // cannot fail, because the store has just encoded it
+		c.appendChange(l, &change)
 		h.cacheCounters.Expired.Add(1)
 	}
 	c.nextExpirySeconds = min(c.nextExpirySeconds, soonest)
-	if c.expiryCursor < 1<<32 {
+	if c.expiryCursor < cache.EndCursor {
 		l.Arm(&c.expiryTimer, 0, c.expireFn) // continue the scan in the next loop pass
 		return
 	}
-	if c.Counts().ExpiringValues > 0 {
+	if c.Counts().ExpiringKeys > 0 {
 		c.scheduleExpiry(l, time.Duration(c.nextExpirySeconds*1000-now)*time.Millisecond)
 	}
 	c.expiryCursor, c.nextExpirySeconds = 0, math.MaxInt64

@@ -292,7 +292,7 @@ func TestKeyExpiryIgnoresClockJumps(t *testing.T) {
 	}
 	b.eventually(s, "the expired values are deleted", func(*core.Loop) bool {
 		return s.cacheStore.Counts() == cache.Counts{
-			Values: 2, ExpiringValues: 1, Bytes: s.cacheStore.Counts().Bytes}
+			Values: 2, ExpiringKeys: 1, Bytes: s.cacheStore.Counts().Bytes}
 	})
 	if err := b.close(); err != nil {
 		t.Fatal(err)

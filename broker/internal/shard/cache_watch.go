@@ -343,7 +343,7 @@ func (ws *watchSet) oldestNeededOffset(now time.Duration) record.Offset {
 
 // onCommitted encodes a committed change, once per encoder, for the watches that match its key.
 func (ws *watchSet) onCommitted(c *cache.Change) {
-	if c.Op == cache.SetCounter {
+	if c.Op.IsForCounter() {
 		return
 	}
 	ws.matchBuf = ws.tree.find(ws.matchBuf[:0], c.Key)
@@ -515,7 +515,7 @@ func (w *Watch) initialChanges(yield func(*cache.Change, error) bool) {
 			return
 		}
 		for _, r := range page {
-			isValue := kindOf(r.Payload[0]) == changeCache && c.Parse(r.Offset, r.Payload[1:]) && c.Op != cache.SetCounter
+			isValue := kindOf(r.Payload[0]) == changeCache && c.Parse(r.Offset, r.Payload[1:]) && !c.Op.IsForCounter()
 			if isValue && !c.FromCompaction && w.matches(c.Key) && !yield(&c, nil) {
 				return
 			}

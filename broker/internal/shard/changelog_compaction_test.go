@@ -135,7 +135,7 @@ func TestDeletedDataLeavesChangelogInTime(t *testing.T) {
 			f.put(s, marker, marker, time.Second)
 			f.pass(s, 3*time.Second)
 			f.eventually(s, "the key is deleted", func(*core.Loop) bool {
-				return s.cacheStore.Counts().ExpiringValues == 0 && !s.cacheStore.HasUncommittedChanges()
+				return s.cacheStore.Counts().ExpiringKeys == 0 && !s.cacheStore.HasUncommittedChanges()
 			})
 		}},
 		{"overwritten counter", false, func(f *purgeFixture, s *Shard) {

@@ -28,7 +28,7 @@ import (
 //	append          flags(attributed, idempotent, has key, has deadline, conditional), count,
 //	                producer, sequence, [expected offset], key, publisher, records
 //	cache request   flags(idempotent), op, condition, TTL in ns, version, delta, producer, sequence,
-//	                max result bytes, key, value
+//	                max result bytes, cursor, key, value
 //	response frame  frameResponses, lane, responses
 //	response        request ID, outcome, base offset or version, expected sequence, value size,
 //	                counter, flags(applied, found), result
@@ -94,10 +94,8 @@ func (req *outboundRequest) retryable() bool {
 	if req.append != nil {
 		return req.append.Idempotent && req.append.Commit == nil && req.shard.log != nil
 	}
-	return req.cache.Idempotent && req.shard.log != nil || req.cache.isRead()
+	return req.cache.Idempotent && req.shard.log != nil || req.cache.Op.IsRead()
 }
-
-func (r *CacheRequest) isRead() bool { return r.Op == GetValue || r.Op == GetCounter }
 
 // finish clears req and completes its request with o.
 func (req *outboundRequest) finish(l *core.Loop, o Outcome) {
@@ -188,7 +186,7 @@ func (ln *Lane) dispatchOutbound(l *core.Loop) (progress int) {
 // checkOutbound returns the outcome with which req must fail, or Pending if it can proceed.
 func (ln *Lane) checkOutbound(l *core.Loop, req *outboundRequest) Outcome {
 	p := req.forwardState()
-	p.maybeApplied = p.maybeApplied || req.maybeApplied && (req.cache == nil || !req.cache.isRead())
+	p.maybeApplied = p.maybeApplied || req.maybeApplied && (req.cache == nil || !req.cache.Op.IsRead())
 	switch {
 	case req.shard.deleted:
 		return StreamDeleted
@@ -301,7 +299,7 @@ func (a *Append) parseRequest(f *record.Decoder) {
 func (r *CacheRequest) appendEncoded(dst []byte) []byte {
 	dst = record.AppendUvarints(dst, record.PackFlags(r.Idempotent),
 		uint64(r.Op), uint64(r.Condition), uint64(r.TTL), uint64(r.Version),
-		uint64(r.Delta), r.ProducerID, r.Sequence, uint64(r.MaxResultBytes))
+		uint64(r.Delta), r.ProducerID, r.Sequence, uint64(r.MaxResultBytes), r.Cursor)
 	return record.AppendBytes(record.AppendBytes(dst, r.Key), r.Value)
 }
 
@@ -316,6 +314,7 @@ func (r *CacheRequest) parseRequest(f *record.Decoder) {
 	r.ProducerID = f.Uvarint()
 	r.Sequence = f.Uvarint()
 	r.MaxResultBytes = int(f.Uvarint())
+	r.Cursor = f.Uvarint()
 	r.Key = f.Bytes()
 	r.Value = f.Bytes()
 }

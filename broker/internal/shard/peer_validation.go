@@ -48,7 +48,7 @@ func (a *Append) validate(s *Shard) error {
 // validate checks a forwarded cache request.
 func (r *CacheRequest) validate() error {
 	switch {
-	case r.Op > AddCounter || r.Condition > IfVersion:
+	case r.Op >= cacheOpCount || r.Condition > IfVersion:
 		return fmt.Errorf("unknown cache operation %d or condition %d", r.Op, r.Condition)
 	case len(r.Key) > MaxKeyBytes:
 		return fmt.Errorf("key of %d bytes is too long", len(r.Key))
