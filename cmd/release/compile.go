@@ -1,6 +1,7 @@
 package main
 
 import (
+	_ "embed"
 	"encoding/json"
 	"fmt"
 	"io/fs"
@@ -10,9 +11,16 @@ import (
 	"path/filepath"
 	"reflect"
 	"regexp"
+	"strings"
 
 	"felix/broker"
 )
+
+// toolchain names the Go release that builds the programs. It is not a toolchain line in go.mod,
+// because every build and test would then download that release. .ci/steps reads the same file.
+//
+//go:embed toolchain
+var toolchain string
 
 // multiCallBinaryPath is the path of the container image's executable, which acts as felix or
 // felixd depending on the name that it is invoked with. Both programs contain the whole broker, so
@@ -98,6 +106,7 @@ func (r *release) runGo(arch string, args ...string) (string, error) {
 	cmd := exec.Command("go", args...)
 	cmd.Dir = r.root
 	cmd.Env = append(cmd.Environ(), "GOOS=linux", "GOARCH="+arch, "GOAMD64=v1", "GOARM64=v8.0", "CGO_ENABLED=0",
-		"GOFLAGS=-mod=readonly", "GOWORK=off", "GOEXPERIMENT=", "GOFIPS140=off")
+		"GOFLAGS=-mod=readonly", "GOWORK=off", "GOEXPERIMENT=", "GOFIPS140=off",
+		"GOTOOLCHAIN="+strings.TrimSpace(toolchain))
 	return commandOutput(cmd)
 }

@@ -14,6 +14,9 @@
 //
 // # Reproducible builds
 //
+// The programs are compiled with the Go release that the file toolchain names, which the go command
+// downloads from the module proxy if necessary.
+//
 // The same commit and Go version always produce the same SHA256SUMS. Every timestamp is the commit
 // time, owners and modes are explicit, and the build machine's paths and compiler settings are
 // excluded.
