@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"felix/broker/api"
+	"felix/broker/internal/admin"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/client"
@@ -346,7 +347,7 @@ func TestInvalidJoinsAreRejected(t *testing.T) {
 	m := &f.brokers["a"].membership
 	m.mu.Lock()
 	for _, v := range m.invitations {
-		v.Expires = v.Expires.Add(-time.Hour)
+		v.expires = v.expires.Add(-time.Hour)
 	}
 	m.mu.Unlock()
 	f.wantError(f.join("b", token), "has expired", "felix cluster invite")
@@ -392,18 +393,18 @@ func TestJoinWaitsForOperatorApproval(t *testing.T) {
 	f := newTestCluster(t, "a")
 	m := &f.brokers["a"].membership
 	for _, decision := range []api.InvitationState{api.InvitationDeclined, api.InvitationAccepted} {
-		v, err := m.Invite(false)
+		v, err := m.Invite(false, admin.InvitationCreator{})
 		f.must(err)
 		joined, token, dir := make(chan error), f.writeTempFile(v.Token), f.config("b").DataDir
 		go func() { joined <- f.join("b", token) }()
 		f.await("b asks", func() bool {
-			v, _ = m.GetOrDecideInvitation(v.ID, "")
+			v, _ = m.GetOrDecideInvitation(f.ctx, v.ID, "")
 			return v.State == api.InvitationPending && strings.Contains(f.logText(), v.JoinerKeyFingerprint)
 		})
 		if _, err := os.Stat(dir + "/meta/cluster"); err == nil || len(m.Node().Report().Nodes) > 1 {
 			t.Error("b joined without approval")
 		}
-		f.must(errorOf(m.GetOrDecideInvitation(v.ID, decision)))
+		f.must(errorOf(m.GetOrDecideInvitation(f.ctx, v.ID, decision)))
 		if err := <-joined; (err == nil) != (decision == api.InvitationAccepted) {
 			t.Errorf("%s: %v", decision, err)
 		}

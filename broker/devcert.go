@@ -38,6 +38,8 @@ type certificate struct {
 	trustPEM []byte // the chain in PEM, without the key
 	file     string // absolute path of a file that contains pem
 	summary  string // see Broker.CertificateSummary
+	// caExpires is the expiry of the cluster's CA. It is zero unless that CA has issued keyPair.
+	caExpires time.Time
 	// preClusterCert is the certificate that the cluster's first node used while it was
 	// standalone, or nil.
 	preClusterCert *tls.Certificate

@@ -4,12 +4,10 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"crypto/rand"
 	"encoding/base64"
 	"encoding/json"
 	"errors"
 	"fmt"
-	"maps"
 	"net"
 	"os"
 	"slices"
@@ -30,8 +28,8 @@ import (
 //  1. The new broker generates its node key, and repeats a join request until it is accepted or
 //     rejected.
 //  2. A member verifies the secret, waits for its operator's approval if the invitation requires
-//     that, and adds the key to the catalog. It responds with the cluster identity and a snapshot
-//     of the catalog.
+//     that, checks that the invitation's creator still has access, and adds the key to the
+//     catalog. It responds with the cluster identity and a snapshot of the catalog.
 //  3. The new broker stores the identity, then the catalog, and starts as a member.
 //
 // Every step is idempotent, so the next start resumes an interrupted join. Placement assigns
@@ -40,9 +38,7 @@ import (
 const (
 	// joinTokenPrefix begins a join token. The rest is a peer.JoinToken as JSON, in unpadded
 	// base64url.
-	joinTokenPrefix    = "fxj_"
-	invitationLifetime = time.Hour
-	maxInvitations     = 1024
+	joinTokenPrefix = "fxj_"
 	// maxPeerAddrBytes is more than the longest DNS name with a port.
 	maxPeerAddrBytes  = 512
 	joinRetryInterval = 100 * time.Millisecond
@@ -73,80 +69,10 @@ type joinResponse struct {
 	Catalog         json.RawMessage          `json:"catalog,omitempty"`
 }
 
-// An invitation is the state of a join token that this broker has issued. It is kept only in
-// memory.
-type invitation struct {
-	api.Invitation
-	secret     []byte
-	autoAccept bool
-}
-
-// Invite returns a join token that admits a single broker within an hour, without further approval.
-// If this broker is standalone, it becomes the first node of a new cluster. The token is invalid
-// after this broker restarts.
-func (b *Broker) Invite() (token string, err error) {
-	created, err := b.membership.Invite(true)
-	return created.Token, err
-}
-
-// Invite creates an invitation, and bootstraps a cluster if the broker is standalone. Unless
-// autoAccept is true, an operator has to approve the joining node. It implements admin.Cluster.
-func (m *membership) Invite(autoAccept bool) (created api.Invitation, err error) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	now := m.broker.config.Now()
-	if lifecycleState(m.broker.state.Load()) > stateServing {
-		return created, ErrClosed
-	}
-	maps.DeleteFunc(m.invitations, func(_ string, v *invitation) bool {
-		return now.Sub(v.Expires) > invitationLifetime
-	})
-	if len(m.invitations) >= maxInvitations {
-		return created, &catalog.LimitError{
-			Resource: "invitations", Limit: maxInvitations, Hint: "use an existing invitation, or wait for an hour",
-		}
-	}
-	if m.Node() == nil {
-		if err := m.bootstrap(); err != nil {
-			return created, err
-		}
-	}
-	created = api.Invitation{
-		ID:            rand.Text(),
-		State:         api.InvitationOpen,
-		Expires:       now.Add(invitationLifetime).UTC(),
-		Addr:          m.advertisedPeerAddr,
-		CAFingerprint: peer.Fingerprint(m.identity.CACert),
-	}
-	v := &invitation{created, []byte(rand.Text()), autoAccept}
-	m.invitations[v.ID] = v
-	created.Token = encodeJoinToken(peer.JoinToken{
-		Addr: v.Addr, InvitationID: v.ID, Secret: v.secret, AuthorityFingerprint: v.CAFingerprint,
-	})
-	return created, nil
-}
-
 // encodeJoinToken returns the text of a join token file.
 func encodeJoinToken(token peer.JoinToken) string {
 	text, _ := json.Marshal(token) // strings and bytes always encode
 	return joinTokenPrefix + base64.RawURLEncoding.EncodeToString(text)
-}
-
-// GetOrDecideInvitation applies an operator's decision to an invitation, if the invitation's state allows that,
-// and returns the invitation. It implements admin.Cluster.
-func (m *membership) GetOrDecideInvitation(id string, decision api.InvitationState) (api.Invitation, error) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	v := m.invitations[id]
-	switch {
-	case v == nil:
-		return api.Invitation{}, fmt.Errorf("invitation %w: %q; invitations do not survive a broker restart",
-			catalog.ErrNotFound, id)
-	case decision == api.InvitationAccepted && v.State == api.InvitationPending,
-		decision == api.InvitationDeclined && v.State != api.InvitationJoined:
-		v.State = decision
-	}
-	return v.Invitation, nil
 }
 
 // joinHandler adapts a membership to peer.JoinHandler, which serves join requests.
@@ -154,26 +80,41 @@ type joinHandler membership
 
 // Secret returns the secret that a joining node must prove it knows. ticket is an invitation ID,
 // catalogRefetchTicket, or "" for the secret in cluster_secret_file. It implements peer.JoinHandler.
-func (h *joinHandler) Secret(ticket string) ([]byte, error) {
-	if ticket == catalogRefetchTicket {
+func (h *joinHandler) Secret(ticket string, certified bool) ([]byte, error) {
+	switch ticket {
+	case catalogRefetchTicket:
 		if h.node.Load() == nil {
 			return nil, errors.New("this peer is starting, or does not belong to a cluster")
 		}
+		if !certified {
+			return nil, errors.New("the requester has no certificate from the cluster's current CA")
+		}
 		return h.identity.CatalogRefetchSecret(), nil
+	case "":
+		return h.sharedSecret()
 	}
-	if ticket == "" && h.joinSecret == nil {
-		return nil, errors.New("this peer has no cluster_secret_file; give all brokers the same file, " +
-			"or use `felix cluster invite`")
-	} else if ticket == "" {
-		return h.joinSecret, nil
-	}
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if v := h.invitations[ticket]; v != nil && h.broker.config.Now().Before(v.Expires) {
+	if v := (*membership)(h).findInvitation(ticket); v != nil && h.broker.config.Now().Before(v.expires) {
 		return v.secret, nil
 	}
 	return nil, errors.New("the token has expired (tokens last an hour, or until their broker restarts); " +
 		"get a new token with `felix cluster invite`")
+}
+
+// sharedSecret returns the content of cluster_secret_file. It reads the file for each request, so
+// that replacing or deleting the file revokes the old secret at once.
+func (h *joinHandler) sharedSecret() ([]byte, error) {
+	file := h.broker.config.Cluster.SecretFile
+	if file == "" {
+		return nil, errors.New("this peer has no cluster_secret_file; give all brokers the same file, " +
+			"or use `felix cluster invite`")
+	}
+	secret, err := readSecretFile("cluster_secret_file", file)
+	if err != nil {
+		// The requester is not authenticated, so it must not learn the details.
+		return nil, errors.New("this peer cannot use its cluster_secret_file; check that file's content and " +
+			"permissions, or use `felix cluster invite`")
+	}
+	return secret, nil
 }
 
 // HandleJoin serves an authenticated join or catalog request. key is the fingerprint of the
@@ -189,6 +130,11 @@ func (h *joinHandler) HandleJoin(ctx context.Context, ticket, key, remoteAddr st
 		return response
 	}
 	request.Node.KeyFingerprint = key
+	v := (*membership)(h).findInvitation(ticket)
+	if v != nil {
+		v.mu.Lock()
+		defer v.mu.Unlock()
+	}
 	switch {
 	case n == nil:
 		response.RetryReason = "still starting"
@@ -200,33 +146,47 @@ func (h *joinHandler) HandleJoin(ctx context.Context, ticket, key, remoteAddr st
 	case isLoopback(request.Node.Addr) && !isLoopback(remoteAddr):
 		response.RejectionReason = fmt.Sprintf(
 			"no other machine can reach the new broker at %s; start it with --listen 0.0.0.0:PORT", request.Node.Addr)
+	case v != nil:
+		(*membership)(h).revalidateInvitation(v)
+		response.RetryReason, response.RejectionReason = v.claim(request.Node, remoteAddr)
 	case ticket != "":
-		response.RetryReason, response.RejectionReason = h.claimInvitation(ticket, request.Node, remoteAddr)
+		response.RejectionReason = "the token has expired; get a new token with `felix cluster invite`"
 	}
 	if response.RejectionReason != "" {
+		h.auditRejectedJoin(ticket, remoteAddr, response.RejectionReason)
 		h.OnAuthFailure(remoteAddr, body)
 	}
 	if response.RetryReason != "" || response.RejectionReason != "" {
 		return response
 	}
 
-	err := h.admitNode(ctx, n, &request, remoteAddr, response)
+	err := h.admitNode(ctx, n, v, &request, remoteAddr, response)
 	rejectedPrefix := placement.ErrRejected.Error() + ": "
 	switch {
 	case errors.Is(err, placement.ErrRejected) && (ticket != "" || !errors.Is(err, placement.ErrRetryLater)):
 		response.RejectionReason = strings.TrimPrefix(err.Error(), rejectedPrefix)
+		h.auditRejectedJoin(ticket, remoteAddr, response.RejectionReason)
 	case err != nil:
 		response.RetryReason = strings.TrimPrefix(err.Error(), rejectedPrefix)
 	}
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if v := h.invitations[ticket]; v != nil {
+	if v != nil {
 		v.Error = response.RejectionReason + response.RetryReason
 		if err == nil {
 			v.State = api.InvitationJoined
 		}
 	}
 	return response
+}
+
+// auditRejectedJoin records a join request that was rejected although it had the right secret.
+func (h *joinHandler) auditRejectedJoin(ticket, remoteAddr, reason string) {
+	if h.node.Load() == nil {
+		return
+	}
+	h.broker.catalog.AuditRateLimited(catalog.AuditEvent{
+		Actor:  catalog.Actor{Time: h.broker.config.Now().UTC(), RemoteAddr: remoteAddr},
+		Action: "reject_join", Object: cmp.Or(ticket, "cluster_secret_file"), Reason: reason,
+	})
 }
 
 func isLoopback(addr string) bool { return net.ParseIP(stripPort(addr)).IsLoopback() }
@@ -255,50 +215,39 @@ func (h *joinHandler) OnAuthFailure(remoteAddr string, body []byte) {
 	}
 }
 
-// claimInvitation binds an invitation to the first node key that presents it. It returns why the
-// joiner must wait or is rejected, or two empty strings if it may join.
-func (h *joinHandler) claimInvitation(ticket string, joiner *placement.Node, remoteAddr string) (waitReason, rejection string) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	v := h.invitations[ticket]
-	renamed := v.State == api.InvitationAccepted && v.JoinerKeyFingerprint == joiner.KeyFingerprint && v.JoinerName != joiner.Name
-	if v.State == api.InvitationOpen || renamed {
-		v.State = api.InvitationPending
-		v.JoinerName = joiner.Name
-		v.JoinerKeyFingerprint = joiner.KeyFingerprint
-		v.JoinerAddr = remoteAddr
-		if v.autoAccept {
-			v.State = api.InvitationAccepted
-		}
-	}
-	switch {
-	case v.State == api.InvitationDeclined:
-		rejection = "the invitation was declined; get a new token with `felix cluster invite`"
-	case v.JoinerKeyFingerprint != joiner.KeyFingerprint:
-		rejection = fmt.Sprintf("the token was used already, by %s from %s; get a new token with `felix cluster invite`",
-			v.JoinerName, v.JoinerAddr)
-	case v.State == api.InvitationPending:
-		waitReason = "`felix cluster invite` is waiting for the operator to approve the key " + joiner.KeyFingerprint
-	}
-	return waitReason, rejection
-}
-
 // admitNode adds a node to the catalog, and puts the cluster identity and a catalog snapshot into the
-// response.
+// response. invited is nil if the node has presented the shared secret; otherwise the caller holds
+// invited.mu.
 func (h *joinHandler) admitNode(
-	ctx context.Context, n *cluster.Node, request *joinRequest, remoteAddr string, response *joinResponse,
+	ctx context.Context, n *cluster.Node, invited *invitation, request *joinRequest, remoteAddr string,
+	response *joinResponse,
 ) error {
 	if err := cluster.CheckVersion(h.broker.catalog.Layout(), request.Version); err != nil {
 		return fmt.Errorf("%w: the new broker: %w", placement.ErrRejected, err)
 	}
-	ctx = catalog.WithActor(ctx, catalog.Actor{Time: h.broker.config.Now().UTC(), RemoteAddr: remoteAddr})
+	actor := catalog.Actor{Time: h.broker.config.Now().UTC(), RemoteAddr: remoteAddr}
+	if invited != nil {
+		actor.Principal, actor.PrincipalTenant = invited.Creator, invited.CreatorTenant
+	}
+	ctx = catalog.WithActor(ctx, actor)
 	if _, err := n.ExecuteCommand(ctx, false, func(v *placement.View) (*placement.Step, error) {
+		// A quorum has confirmed the catalog, and the step commits only if no other change precedes
+		// it, so no revocation can be missed here.
+		if !v.IsMember(n.Self) {
+			return nil, fmt.Errorf("%w: the inviting broker was removed from the cluster; join through another broker",
+				placement.ErrRejected)
+		}
+		if invited != nil {
+			if err := invited.checkCreator(); err != nil {
+				return nil, fmt.Errorf("%w: %w; get a new token with `felix cluster invite`", placement.ErrRejected, err)
+			}
+		}
 		return v.AdmitNode(*request.Node)
 	}); err != nil {
 		return err
 	}
 	(*membership)(h).savePeers()
-	response.Identity = new(h.identity)
+	response.Identity = new((*membership)(h).currentIdentity())
 	response.Catalog = h.broker.catalog.Snapshot()
 	nodes := h.broker.catalog.Layout().Nodes
 	i := slices.IndexFunc(nodes, func(node placement.Node) bool {

@@ -557,6 +557,9 @@ var allLimits = []Limit{
 		Description: "lanes in a cluster; a cluster of three or more brokers adds lanes until it has one per " +
 			"core",
 		AtLimit: "no further lanes are added"},
+	{Unit: "rotations", Default: strconv.Itoa(maxCrossCerts),
+		Description: "rotations of the cluster's CA after which a client with an old CA certificate can still connect",
+		AtLimit:     "the client needs the current tls/cert.pem"},
 	{Unit: "invitations", Default: strconv.Itoa(maxInvitations),
 		Description: "invitations that a broker remembers; each is valid for 1 h and is forgotten 1 h after that",
 		AtLimit:     "limit_exceeded"},

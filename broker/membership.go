@@ -128,10 +128,13 @@ type membership struct {
 	mu                 sync.Mutex
 	mesh               *peer.Mesh              // nil until the peer port is needed
 	advertisedPeerAddr string                  // advertised peer address
-	identity           datadir.ClusterIdentity // immutable once node is set
+	identity           datadir.ClusterIdentity // once node is set, only a CA rotation changes it
 	joinSecret         []byte                  // content of SecretFile; immutable once mesh is set
 	hasStandaloneData  bool                    // the broker had its own streams or identities; immutable once mesh is set
 	invitations        map[string]*invitation
+
+	stopTrust context.CancelFunc // stops maintainTrust; nil until node is set
+	trustTask sync.WaitGroup
 
 	peersMu           sync.Mutex // guards the next two fields; see savePeers
 	savedPeerAddrs    map[cluster.NodeID]string
@@ -220,9 +223,25 @@ func (m *membership) nodeRecord() placement.Node {
 	}
 }
 
-// certificateAuthority returns the cluster's certificate authority.
-func (m *membership) certificateAuthority() peer.Authority {
-	return peer.Authority{Cert: m.identity.CACert, Key: m.identity.CAKey}
+// configureMesh makes the peer port serve host, which may be nil, with the authorities in the cluster
+// identity.
+func (m *membership) configureMesh(host peer.Host) error {
+	return m.mesh.SetHost(host, peer.Authority{Cert: m.identity.CACert, Key: m.identity.CAKey}, m.identity.OtherCACert)
+}
+
+// isOwnCA reports whether a fingerprint belongs to a past, current or upcoming CA of this cluster.
+func (m *membership) isOwnCA(fingerprint string) bool {
+	return slices.Contains(m.trustedCAFingerprints(), fingerprint) ||
+		slices.Contains(m.identity.FormerCAFingerprints, fingerprint)
+}
+
+// trustedCAFingerprints returns the fingerprint of the CA, and of the second CA during a rotation.
+func (m *membership) trustedCAFingerprints() []string {
+	fingerprints := []string{peer.Fingerprint(m.identity.CACert)}
+	if m.identity.OtherCACert != nil {
+		fingerprints = append(fingerprints, peer.Fingerprint(m.identity.OtherCACert))
+	}
+	return fingerprints
 }
 
 func (m *membership) loadIdentity() (err error) {
@@ -263,8 +282,7 @@ func (m *membership) resumeAfterRestart(layout *placement.Layout) error {
 		return fmt.Errorf("node_name is %q, but %s belongs to node %s; use that name, or an empty data directory",
 			name, b.dir.Path(), self.Name)
 	}
-	if token, err := readJoinToken(b.config.Cluster.Join); err == nil &&
-		token.AuthorityFingerprint != peer.Fingerprint(m.identity.CACert) {
+	if token, err := readJoinToken(b.config.Cluster.Join); err == nil && !m.isOwnCA(token.AuthorityFingerprint) {
 		return fmt.Errorf("%s belongs to node %s of cluster %s, but the token in %s is for another cluster; "+
 			"join with an empty data directory, or remove the token",
 			b.dir.Path(), self.Name, layout.ClusterID, b.config.Cluster.Join)
@@ -354,7 +372,13 @@ func (m *membership) startNode(n *cluster.Node) error {
 	m.broker.server.SetCluster(n)
 	m.node.Store(n)
 	n.SetClientAddrs(m.broker.server.Addrs(stripPort(m.advertisedPeerAddr)))
-	return m.mesh.SetHost(n, m.certificateAuthority())
+	if err := m.configureMesh(n); err != nil {
+		return err
+	}
+	ctx, cancel := context.WithCancel(context.Background())
+	m.stopTrust = cancel
+	m.trustTask.Go(func() { m.maintainTrust(ctx, n) })
+	return nil
 }
 
 // issueCertificate issues the client-facing certificate from the cluster's CA, unless certificate
@@ -389,11 +413,20 @@ func (b *Broker) newClusterCertificate(identity datadir.ClusterIdentity, peerHos
 	if err != nil {
 		return nil, err
 	}
+	ca, err := x509.ParseCertificate(identity.CACert)
+	if err != nil {
+		return nil, err
+	}
+	pair.Certificate = append(pair.Certificate, identity.CrossCerts...)
 	cert := &certificate{
-		keyPair:  *pair,
-		trustPEM: pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: identity.CACert}),
-		file:     filepath.Join(b.dir.Path(), "tls", "cert.pem"),
-		summary:  "issued by cluster " + identity.ClusterID,
+		keyPair:   *pair,
+		caExpires: ca.NotAfter,
+		trustPEM:  pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: identity.CACert}),
+		file:      filepath.Join(b.dir.Path(), "tls", "cert.pem"),
+		summary:   "issued by cluster " + identity.ClusterID,
+	}
+	if identity.OtherCACert != nil {
+		cert.trustPEM = append(cert.trustPEM, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: identity.OtherCACert})...)
 	}
 	standalone, err := tls.X509KeyPair(identity.PreClusterCertPEM, identity.PreClusterCertPEM)
 	if err == nil && standalone.Leaf.NotAfter.Sub(b.config.Now()) > devCertRenewalMargin {
@@ -564,8 +597,12 @@ func (m *membership) transferLeadership(ctx context.Context) {
 
 func (m *membership) close() error {
 	m.mu.Lock()
-	mesh := m.mesh
+	mesh, stopTrust := m.mesh, m.stopTrust
 	m.mu.Unlock()
+	if stopTrust != nil {
+		stopTrust()
+		m.trustTask.Wait()
+	}
 	if mesh != nil {
 		mesh.Close()
 	}

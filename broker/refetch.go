@@ -161,6 +161,9 @@ func (m *membership) refetchCatalog(ctx context.Context, corruption error) error
 	if err := m.openPeerPort(own); err != nil {
 		return err
 	}
+	if err := m.configureMesh(nil); err != nil { // the peers require a certificate from the CA
+		return m.metaFileError(datadir.ClusterIdentityFile, err)
+	}
 	minRevision := dir.LastCatalogRevision() // 0 if catalog.end is lost too
 	m.broker.log.Warn("cluster: the catalog is corrupt; fetching it from a peer", "cause", corruption)
 
@@ -196,15 +199,20 @@ func (m *membership) fetchCatalogFromAnyPeer(
 ) (state *catalog.State, waitReason string, err error) {
 	request := catalogRequest{NodeID: m.identity.NodeID, Version: cluster.ProtocolVersion, MinRevision: minRevision}
 	token := peer.JoinToken{
-		InvitationID:         catalogRefetchTicket,
-		Secret:               m.identity.CatalogRefetchSecret(),
-		AuthorityFingerprint: peer.Fingerprint(m.identity.CACert),
+		InvitationID: catalogRefetchTicket,
+		Secret:       m.identity.CatalogRefetchSecret(),
 	}
 	var reasons []string
 	for _, addr := range addrs {
 		token.Addr = addr
 		var response catalogResponse
-		_, err := m.mesh.Join(ctx, token, request, &response)
+		var err error
+		for _, token.AuthorityFingerprint = range m.trustedCAFingerprints() {
+			_, err = m.mesh.Join(ctx, token, request, &response)
+			if !errors.Is(err, peer.ErrJoinRejected) {
+				break
+			}
+		}
 		switch {
 		case errors.Is(err, peer.ErrJoinRejected):
 			reasons = append(reasons, addr+": it is starting, or is not a member of this cluster")

@@ -112,6 +112,7 @@ func (b *Broker) monitorState() monitor.BrokerState {
 			File:       cert.file,
 			Name:       append(slices.Clip(leaf.DNSNames), leaf.Subject.CommonName)[0],
 			Expires:    leaf.NotAfter,
+			CAExpires:  cert.caExpires,
 			SelfSigned: b.config.TLSCert == "",
 		},
 	}

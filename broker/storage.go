@@ -20,11 +20,20 @@ func (b *Broker) newStorageManager() *storage.Manager {
 	return storage.New(storage.Config{Name: b.identity.Name, Broker: local, Now: b.config.Now, Logger: b.log})
 }
 
-// handlePeerQuery passes another broker's query to the storage manager or to the monitor.
+// A peerQuery is a query from another broker. The monitor handles a query in which no field is set.
+type peerQuery struct {
+	storage.Query
+	Invitations *invitationQuery `json:"invitations,omitempty"`
+}
+
+// handlePeerQuery passes another broker's query to the storage manager, the membership or the monitor.
 func (b *Broker) handlePeerQuery(ctx context.Context, body json.RawMessage) (any, error) {
-	var query storage.Query
+	var query peerQuery
 	if err := json.Unmarshal(body, &query); err != nil {
 		return nil, err
+	}
+	if query.Invitations != nil {
+		return b.membership.handleInvitationQuery(*query.Invitations), nil
 	}
 	if query.Storage != nil {
 		return b.storage.Handle(ctx, *query.Storage)

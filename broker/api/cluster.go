@@ -133,6 +133,10 @@ const (
 	InvitationAccepted InvitationState = "accepted" // the broker may join
 	InvitationDeclined InvitationState = "declined" // the invitation can no longer be used
 	InvitationJoined   InvitationState = "joined"   // the broker is a member of the cluster
+	InvitationExpired  InvitationState = "expired"  // no broker has joined in time
+	// InvitationRevoked means that an operator has revoked the invitation, that its creator has lost
+	// access, or that the cluster's CA was rotated.
+	InvitationRevoked InvitationState = "revoked"
 )
 
 // An Invitation allows one broker to join a cluster. It is the response of /v1/cluster/invitations.
@@ -146,11 +150,52 @@ type Invitation struct {
 	Addr string `json:"addr"`
 	// CAFingerprint is the fingerprint of the cluster's certificate authority.
 	CAFingerprint string `json:"ca_fingerprint"`
+	// Broker is the name of the broker that has issued the invitation.
+	Broker string `json:"broker"`
+	// Creator is the principal that has requested the invitation. It is empty if the broker did not
+	// require authentication.
+	Creator string `json:"creator,omitempty"`
+	// CreatorTenant is the tenant of that principal.
+	CreatorTenant string `json:"creator_tenant,omitempty"`
 
 	JoinerName           string `json:"name,omitempty"`  // node name of the joining broker
 	JoinerAddr           string `json:"from,omitempty"`  // network address of the joining broker
 	JoinerKeyFingerprint string `json:"key,omitempty"`   // fingerprint of the joining broker's public key
 	Error                string `json:"error,omitempty"` // why the broker cannot join
+}
+
+// An InvitationList is the response of GET /v1/cluster/invitations.
+type InvitationList struct {
+	// Items holds the invitations of all brokers that have responded, ordered by expiry.
+	Items []Invitation `json:"items"`
+	// Unreachable names the brokers that have not responded, and whose invitations are missing.
+	Unreachable []string `json:"unreachable,omitempty"`
+}
+
+// CAPhaseDone is the [CAStatus.Phase] when no rotation is in progress.
+const CAPhaseDone = "done"
+
+// A CAStatus describes the cluster's certificate authority (CA) and its rotation. It is the response
+// of GET /v1/cluster/ca and POST /v1/cluster/rotate-ca.
+type CAStatus struct {
+	// Phase is "trust", "reissue" or "retire" during a rotation, and otherwise "done".
+	Phase string `json:"phase"`
+	// Fingerprint identifies the newest CA, which is the new CA during a rotation.
+	Fingerprint string `json:"fingerprint"`
+	// Expires is the time after which clients reject that CA.
+	Expires time.Time `json:"expires"`
+	// WaitingFor lists the brokers that have not completed the current phase.
+	WaitingFor []AwaitedBroker `json:"waiting_for,omitempty"`
+	// KnownToRemoved names the removed brokers that may have the key of the newest CA.
+	KnownToRemoved []string `json:"known_to_removed,omitempty"`
+}
+
+// An AwaitedBroker is a broker for which a rotation of the CA is waiting.
+type AwaitedBroker struct {
+	Name string `json:"name"` // name of the broker
+	// Obstacle explains why the broker cannot complete the phase, and the remedy. It is empty if no
+	// obstacle is known.
+	Obstacle string `json:"obstacle,omitempty"`
 }
 
 // An InvitationRequest creates an [Invitation] (POST), or accepts or declines one (PATCH).

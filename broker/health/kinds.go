@@ -303,14 +303,15 @@ and the likely cause. Planned stops and moves are not counted.`,
 	Code:                    CertExpiring,
 	Title:                   "A certificate is about to expire",
 	Severity:                SeveritySoon,
-	EscalationConditionText: "2 days are left",
-	RaiseConditionText:      "the certificate expires within 14 days",
+	EscalationConditionText: "2 days are left, or 14 days for the cluster's CA",
+	RaiseConditionText:      "the certificate expires within 14 days, or the cluster's CA within 180 days",
 	ClearConditionText:      "a newer certificate is loaded",
 	PossibleCauses:          []Code{ClockSkew},
 	Remediation:             "replace the file; the broker reloads it automatically",
 	Help: `No client can connect after the certificate expires, but open connections
 continue. The broker rereads tls_cert and tls_key every 30 s and on a reload. A
-self-signed certificate that the broker generated is renewed by a restart.`,
+self-signed certificate that the broker generated is renewed by a restart. The
+cluster's CA is renewed by felix cluster rotate-ca.`,
 	check: perBrokerRule(checkCertExpiring),
 }, {
 	Code:               IssuerDown,

@@ -88,7 +88,35 @@ func checkCPUStarved(c *ruleEvaluation, b *Broker) {
 	c.raise(p)
 }
 
+// checkCAExpiring reports whether it has raised a problem for the cluster's CA. It warns much earlier
+// than for a certificate, because every client needs the new CA certificate.
+func checkCAExpiring(c *ruleEvaluation, b *Broker) bool {
+	left := SecondsOf(b.Certificate.CAExpires.Sub(c.Time))
+	if b.Certificate.CAExpires.IsZero() || left > 180*day {
+		return false
+	}
+	p := Problem{
+		Broker:           b.Name,
+		Description:      fmt.Sprintf("the cluster CA of %s expires in %v", b.Name, left),
+		Impact:           "No client can connect after " + formatTime(c.Time, left) + ".",
+		Advice:           "Rotate the CA, and then give the clients the new " + b.Certificate.File + ":",
+		SuggestedCommand: "felix cluster rotate-ca",
+	}
+	if left <= 14*day {
+		p.Severity = SeverityActNow
+	}
+	if left <= 0 {
+		p.Description = fmt.Sprintf("the cluster CA of %s expired %v ago", b.Name, -left)
+		p.Impact = "No client can connect. Open connections and replication continue."
+	}
+	c.raise(p)
+	return true
+}
+
 func checkCertExpiring(c *ruleEvaluation, b *Broker) {
+	if checkCAExpiring(c, b) {
+		return
+	}
 	cert := &b.Certificate
 	left := SecondsOf(cert.Expires.Sub(c.Time))
 	if cert.Expires.IsZero() || left > 14*day {

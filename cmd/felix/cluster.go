@@ -33,7 +33,8 @@ func (a *app) clusterCommand() *cobra.Command {
 		a.placementCommand("move LANE NODE", "Transfer leadership of a lane and all its shards to a broker"),
 		a.placementCommand("pause", "Pause automatic replica and leader moves; moves in progress still complete"),
 		a.placementCommand("resume", "Resume automatic replica and leader moves after a pause"),
-		a.clusterRecoverCommand(), a.clusterDenyCommand(), a.rotateSecretCommand())
+		a.clusterRecoverCommand(), a.clusterDenyCommand(), a.rotateSecretCommand(),
+		a.clusterInvitationsCommand(), a.clusterCACommand(), a.rotateCACommand())
 }
 
 func (a *app) fetchClusterReport(cmd *cobra.Command) (r api.ClusterReport, err error) {
@@ -330,6 +331,9 @@ func (a *app) clusterInviteCommand() *cobra.Command {
 			if err == nil && isLoopbackPeerAddr(invitation.Addr) {
 				fmt.Fprintf(a.stderr, loopbackInvitationWarning, invitation.Addr, a.fetchClientPort(cmd))
 			}
+			if left := time.Until(invitation.Expires); err == nil && left < 55*time.Minute {
+				fmt.Fprintf(a.stderr, "warning: the token expires with your credential, in %v\n", left.Round(time.Second))
+			}
 			if noWait || err != nil {
 				return a.printUnlessError(err, invitation, "%s", text)
 			}
@@ -400,7 +404,11 @@ func (a *app) awaitBrokerJoin(cmd *cobra.Command, v *api.Invitation) error {
 				exitFailure, v.JoinerName + " was not admitted", "the invitation was declined",
 				"get a new token with `felix cluster invite`",
 			}
-		case time.Now().After(v.Expires):
+		case v.State == api.InvitationRevoked:
+			return &userError{
+				exitFailure, "no broker has joined", replaceControlChars(v.Error), "get a new token with `felix cluster invite`",
+			}
+		case v.State == api.InvitationExpired || time.Now().After(v.Expires):
 			return &userError{
 				exitFailure, "no broker has joined", "the token has expired", "get a new token with `felix cluster invite`",
 			}

@@ -40,6 +40,11 @@ func TestClusterCommands(t *testing.T) {
 	const waitStable = "cluster status --wait 1m"
 	expect(0, waitStable, "3 of 3 brokers up", "healthy")
 	expect(0, "cluster lanes", "catalog", "a, b, c")
+	expect(0, "cluster invitations ls", "joined", "CREATOR")
+	expect(exitNotFound, "cluster invitations revoke NOSUCHID", "not found")
+	expect(0, "cluster rotate-ca", "no longer trust the old CA")
+	expect(0, "cluster ca", "valid until")
+	expect(0, waitStable, "healthy")
 	expect(0, "cluster drain b", "b is draining")
 	expect(0, "cluster nodes", "draining")
 	expect(exitConflict, "cluster drain c", "one of the last 2")

@@ -18,9 +18,11 @@ import (
 
 const (
 	// clockSkewAllowance is how far certificates are backdated, for peers whose clocks are slow.
-	clockSkewAllowance     = 24 * time.Hour
-	leafValidityYears      = 10
-	authorityValidityYears = 50
+	clockSkewAllowance = 24 * time.Hour
+	leafValidityYears  = 10
+	// authorityValidityYears limits how long clients accept a CA. Peers do not check the CA's expiry,
+	// so a cluster can still rotate a CA that has expired.
+	authorityValidityYears = 5
 	// peerOrgUnit is the organizational unit that distinguishes peer certificates from the
 	// client-facing certificates of the same authority.
 	peerOrgUnit = "felix peer"
@@ -42,23 +44,37 @@ func NewKey() ([]byte, error) {
 	return x509.MarshalECPrivateKey(key)
 }
 
-// NewAuthority creates the certificate authority of a new cluster.
+// NewAuthority creates a certificate authority for a cluster.
 func NewAuthority(cluster string, now time.Time) (Authority, error) {
 	key, err := NewKey()
 	if err != nil {
 		return Authority{}, err
 	}
-	cert, err := Authority{}.Issue(key, now, &x509.Certificate{
-		Subject:        pkix.Name{CommonName: "felix cluster " + cluster},
-		NotAfter:       now.AddDate(authorityValidityYears, 0, 0),
-		IsCA:           true,
-		MaxPathLenZero: true,
-		KeyUsage:       x509.KeyUsageCertSign,
-	})
+	// The random suffix lets verifiers distinguish the successive authorities of a cluster by name.
+	name := pkix.Name{CommonName: "felix cluster " + cluster + " CA " + rand.Text()[:8]}
+	cert, err := Authority{}.Issue(key, now, authorityTemplate(name, now.AddDate(authorityValidityYears, 0, 0)))
 	if err != nil {
 		return Authority{}, err
 	}
 	return Authority{cert.Certificate[0], key}, nil
+}
+
+func authorityTemplate(name pkix.Name, notAfter time.Time) *x509.Certificate {
+	return &x509.Certificate{Subject: name, NotAfter: notAfter, IsCA: true, KeyUsage: x509.KeyUsageCertSign}
+}
+
+// CrossSign returns a DER-encoded intermediate certificate for next that a has signed. With it, a
+// client that trusts only a accepts the certificates that next issues.
+func (a Authority) CrossSign(next Authority, now time.Time) ([]byte, error) {
+	root, err := x509.ParseCertificate(next.Cert)
+	if err != nil {
+		return nil, err
+	}
+	cert, err := a.Issue(next.Key, now, authorityTemplate(root.Subject, root.NotAfter))
+	if err != nil {
+		return nil, err
+	}
+	return cert.Certificate[0], nil
 }
 
 // Issue signs a certificate for the private key keyDER. It uses c as the template, and modifies it
@@ -107,26 +123,25 @@ func (a Authority) issuePeerCert(key []byte, now time.Time) (*tls.Certificate, e
 	return cert, err
 }
 
-// verifyPeerCert checks that leaf is a currently valid peer certificate signed by a, and returns the
-// fingerprint of its public key.
-func (a Authority) verifyPeerCert(leaf *x509.Certificate, now time.Time) (key string, err error) {
+// verifyPeerCert checks that leaf is a currently valid peer certificate signed by a.
+func (a Authority) verifyPeerCert(leaf *x509.Certificate, now time.Time) error {
 	signer, err := x509.ParseCertificate(a.Cert)
 	switch {
 	case err != nil:
-		return "", err
+		return err
 	case leaf.CheckSignatureFrom(signer) != nil:
-		return "", fmt.Errorf("certificate was issued by %.64q, not by %q; a node that has another "+
-			"cluster's data must join with an empty data directory",
+		return fmt.Errorf("certificate was issued by %.64q, not by %q; a node that has another "+
+			"cluster's data, or that has missed a rotation of the CA, must join with an empty data directory",
 			leaf.Issuer.CommonName, signer.Subject.CommonName)
 	case !slices.Contains(leaf.Subject.OrganizationalUnit, peerOrgUnit):
-		return "", errors.New("certificate was not issued for a peer; clients must connect to the `listen` port")
+		return errors.New("certificate was not issued for a peer; clients must connect to the `listen` port")
 	case now.Before(leaf.NotBefore) || now.After(leaf.NotAfter):
-		return "", fmt.Errorf("certificate is valid from %s to %s, but the verifying node's date is %s; "+
+		return fmt.Errorf("certificate is valid from %s to %s, but the verifying node's date is %s; "+
 			"correct the wrong clock and restart that broker to renew its certificate",
 			leaf.NotBefore.Format(time.DateOnly), leaf.NotAfter.Format(time.DateOnly),
 			now.UTC().Format(time.DateOnly))
 	}
-	return Fingerprint(leaf.RawSubjectPublicKeyInfo), nil
+	return nil
 }
 
 // Fingerprint returns the SHA-256 fingerprint of a DER-encoded key or certificate, in the format

@@ -27,7 +27,7 @@
 //
 // # Invariants
 //
-//  1. A frame reaches the Host only if its sender presented a peer certificate from the cluster's
+//  1. A frame reaches the Host only if its sender presented a peer certificate from a trusted
 //     authority and the Host admitted the sender's key.
 //  2. The frames of one channel arrive in order. If a frame is lost, the sending Host's OnDisconnect
 //     is called before any later frame is sent.
@@ -48,4 +48,8 @@
 // Every broker holds the authority's private key and issues its own certificates at each start, so
 // no certificate expires for want of an operator to renew it. A certificate alone therefore does not
 // make a member: the catalog must also list the broker's key.
+//
+// During a rotation a broker trusts two authorities. The new authority's key travels through the
+// catalog, encrypted for each member's node key (Mesh.Seal), so that the catalog's ordering and
+// durability apply to it and neither backups nor removed brokers can read it.
 package peer

@@ -27,8 +27,9 @@ const (
 // concurrently.
 type JoinHandler interface {
 	// Secret returns the secret that the holder of a ticket must prove it knows. The text of an error
-	// is sent to the unauthenticated requester.
-	Secret(ticket string) ([]byte, error)
+	// is sent to the unauthenticated requester. certified is true if the requester has presented a
+	// peer certificate from a trusted authority.
+	Secret(ticket string, certified bool) ([]byte, error)
 	// HandleJoin returns the response to a request, after the requester has proved that it knows
 	// the secret. keyFingerprint identifies the requester's public key, and remoteAddr is its
 	// network address. The request is JSON, and the response is encoded as JSON.
@@ -101,10 +102,10 @@ func (m *Mesh) Join(ctx context.Context, token JoinToken, request, response any)
 	if token.AuthorityFingerprint != "" {
 		signer := chain[len(chain)-1]
 		if Fingerprint(signer.Raw) != token.AuthorityFingerprint {
-			return "", fmt.Errorf("%w: the broker does not belong to the cluster that issued the token; "+
-				"get a new token with `felix cluster invite`", ErrJoinRejected)
+			return "", fmt.Errorf("%w: the broker does not belong to the cluster that issued the token, "+
+				"or the cluster's CA was rotated since then; get a new token with `felix cluster invite`", ErrJoinRejected)
 		}
-		if _, err := (Authority{Cert: signer.Raw}).verifyPeerCert(chain[0], m.Now()); err != nil {
+		if err := (Authority{Cert: signer.Raw}).verifyPeerCert(chain[0], m.Now()); err != nil {
 			return "", fmt.Errorf("%w: %w", ErrJoinRejected, err)
 		}
 	}
@@ -132,7 +133,8 @@ func (m *Mesh) serveJoin(c *tcp.Conn, onAuthenticated func()) error {
 	if readJSON(c, maxHandshakeBytes, &request) != nil {
 		return nil
 	}
-	secret, err := m.JoinHandler.Secret(request.InvitationID)
+	_, certErr := m.identity.Load().verify(c.Certificates()[0], m.Now())
+	secret, err := m.JoinHandler.Secret(request.InvitationID, certErr == nil)
 	if err == nil && !hmac.Equal(request.SecretProof, computeSecretProof(c, secret, proofLabelRequester)) {
 		err = errWrongSecret
 	}

@@ -197,8 +197,7 @@ func (m *Mesh) maintainLink(k *link) {
 		case <-m.ctx.Done():
 			return
 		}
-		self := m.identity.Load()
-		for self.Host != nil && m.ctx.Err() == nil {
+		for self := m.identity.Load(); self.Host != nil && m.ctx.Err() == nil; self = m.identity.Load() {
 			c := m.connect(self, k, &process)
 			if c == nil {
 				break
@@ -210,10 +209,12 @@ func (m *Mesh) maintainLink(k *link) {
 				c.Read(make([]byte, 1))
 				c.Close()
 			})
+			untrack := m.trackConn(self, c, k.node)
 			k.setConn(c)
 			self.OnConnect(k.node)
 			k.writeLoop(c)
 			k.setConn(nil)
+			untrack()
 			stop()
 			self.OnDisconnect(k.node, false)
 			if m.Now().Sub(start) < wait {

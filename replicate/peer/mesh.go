@@ -92,6 +92,8 @@ type Mesh struct {
 	identity atomic.Pointer[localIdentity]
 	// links holds one link per channel for each node, in channel order. It is replaced under mu.
 	links atomic.Pointer[[]*link]
+	// memberConns maps each authenticated *tcp.Conn, inbound or outbound, to its memberConn.
+	memberConns sync.Map
 	// unauthenticated enforces maxPendingHandshakes.
 	unauthenticated flow.PendingConns
 	// lastRejectionLogNanos is the Unix time at which a rejection was last logged.
@@ -107,8 +109,8 @@ type Mesh struct {
 // a cluster, Host is nil and cert is self-signed.
 type localIdentity struct {
 	Host
-	authority Authority
-	cert      *tls.Certificate
+	trusted [][]byte // DER-encoded CA certificates; the first is the issuer of cert
+	cert    *tls.Certificate
 }
 
 // Listen binds the peer port and starts accepting connections. Until SetHost is called, the mesh
@@ -129,13 +131,17 @@ func Listen(addr netip.AddrPort, c Config) (*Mesh, error) {
 }
 
 // SetHost enables connections to and from the members of a cluster, on behalf of h. It issues this
-// broker's peer certificate from the cluster's authority a.
-func (m *Mesh) SetHost(h Host, a Authority) error {
+// broker's peer certificate from the cluster's authority a. Peers may present certificates from a or
+// from the DER-encoded CA certificates in alsoTrusted, whose nil elements are ignored. SetHost may be
+// called again to change the authorities for new connections; see CloseRevoked.
+func (m *Mesh) SetHost(h Host, a Authority, alsoTrusted ...[]byte) error {
 	cert, err := a.issuePeerCert(m.Key, m.Now())
-	if err == nil {
-		m.identity.Store(&localIdentity{h, a, cert})
+	if err != nil {
+		return err
 	}
-	return err
+	trusted := slices.DeleteFunc(append([][]byte{a.Cert}, alsoTrusted...), func(der []byte) bool { return der == nil })
+	m.identity.Store(&localIdentity{h, trusted, cert})
+	return nil
 }
 
 // Port returns the bound peer port.
@@ -267,6 +273,7 @@ func (m *Mesh) serve(raw *net.TCPConn, pending *flow.PendingConn) error {
 		return nil
 	}
 	pending.Remove()
+	defer m.trackConn(self, c, remote.Node)()
 	m.resetBackoff(remote.Node)
 	defer self.OnDisconnect(remote.Node, false)
 	for r := bufio.NewReaderSize(c, 32<<10); ; {
@@ -282,11 +289,11 @@ func (m *Mesh) serve(raw *net.TCPConn, pending *flow.PendingConn) error {
 
 // authenticate verifies the peer's certificate and then asks the Host to admit the peer.
 func (m *Mesh) authenticate(self *localIdentity, c *tcp.Conn, h Hello) error {
-	key, err := self.authority.verifyPeerCert(c.Certificates()[0], m.Now())
-	if err != nil {
+	leaf := c.Certificates()[0]
+	if _, err := self.verify(leaf, m.Now()); err != nil {
 		return fmt.Errorf("node at %.64q: %w", h.Addr, err)
 	}
-	return self.Admit(h, key)
+	return self.Admit(h, Fingerprint(leaf.RawSubjectPublicKeyInfo))
 }
 
 // isHangup reports whether err means that the remote process closed the connection or is not

@@ -84,7 +84,7 @@ func (h *testHost) Hello() Hello                             { return h.hello }
 func (h *testHost) Admit(Hello, string) error                { return h.admitErr }
 func (h *testHost) OnConnect(id replicate.NodeID)            { offer(h.connected, id) }
 func (h *testHost) OnRejected(_ replicate.NodeID, err error) { offer(h.rejected, err) }
-func (h *testHost) Secret(string) ([]byte, error)            { return []byte("secret"), nil }
+func (h *testHost) Secret(string, bool) ([]byte, error)      { return []byte("secret"), nil }
 func (h *testHost) OnAuthFailure(string, []byte)             {}
 
 func (h *testHost) Addrs(replicate.NodeID) []string {
@@ -202,6 +202,38 @@ func TestSilentConnectionsDoNotStallThePeerPort(t *testing.T) {
 	// Without eviction, the handshake would wait for two rounds of timeouts, and fail.
 	if _, response := a.handshakeWith(b); response.Node != 2 {
 		t.Errorf("the response is %+v", response)
+	}
+}
+
+func TestRevokedConnectionsAreClosed(t *testing.T) {
+	oldCA, nextCA := newCA("test"), newCA("test")
+	for _, retireCA := range []bool{false, true} {
+		a, b := newHost(t, 1, oldCA, nil), newHost(t, 2, oldCA, nil)
+		if err := b.SetHost(b, nextCA, oldCA.Cert); err != nil {
+			t.Fatal(err)
+		}
+		c, _ := a.handshakeWith(b)
+		must(c.Write([]byte{1, 0, 0, 0, 'x'}))
+		await(t, b.frames)
+		sealed := b.Seal(a.Fingerprint(), []byte("key"))
+		if _, err := b.Unseal(sealed); err == nil || string(must(a.Unseal(sealed))) != "key" {
+			t.Error("a sealed key must be readable only by its recipient")
+		}
+		if retireCA {
+			if err := b.SetHost(b, nextCA); err != nil {
+				t.Fatal(err)
+			}
+			if _, response := a.handshakeWith(b); response.RejectionReason == "" {
+				t.Error("a certificate from the retired CA is accepted")
+			}
+		}
+		b.CloseRevoked(func(replicate.NodeID) bool { return retireCA })
+		closed := make(chan error, 1)
+		go func() {
+			_, err := io.ReadAll(c)
+			closed <- err
+		}()
+		await(t, closed)
 	}
 }
 

@@ -3,6 +3,7 @@
 // It defines the Layout, which the catalog stores, and the rules that change it. The leader of the
 // catalog's lane calls NextStep and commits the resulting Step. The leader of each lane then changes its
 // Raft group to match the layout. Start reading at NextStep; the operator commands are in commands.go.
+// rotation.go has the phases in which a cluster replaces its certificate authority.
 //
 // # Threading
 //

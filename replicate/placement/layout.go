@@ -156,6 +156,8 @@ type Layout struct {
 	// AuditedRevision is the catalog revision up to which changes have been published to the audit
 	// stream.
 	AuditedRevision uint64 `json:"audited_revision,omitempty"`
+	// CARotation is the latest rotation of the certificate authority, or nil if there was none.
+	CARotation *CARotation `json:"ca_rotation,omitempty"`
 }
 
 // A Step is one atomic change to a Layout, and is stored as one catalog entry. Its nodes and lanes
@@ -170,6 +172,7 @@ type Step struct {
 func (l *Layout) Apply(s *Step) *Layout {
 	next := *cmp.Or(l, new(Layout))
 	next.ClusterID = cmp.Or(s.ClusterID, next.ClusterID)
+	next.CARotation = cmp.Or(s.CARotation, next.CARotation)
 	next.Paused = cmp.Or(s.Paused, next.Paused)
 	next.ProtocolVersion = max(s.ProtocolVersion, next.ProtocolVersion)
 	next.AuditedRevision = max(s.AuditedRevision, next.AuditedRevision)

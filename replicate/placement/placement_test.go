@@ -217,6 +217,10 @@ func TestRecoverMakesSurvivorTheOnlyVoter(t *testing.T) {
 func TestFormats(t *testing.T) {
 	step := Step{Reason: "reason", Layout: Layout{
 		ClusterID: "cluster", Paused: new(true), ProtocolVersion: 4, TokenSecrets: []byte("sealed"), AuditedRevision: 9,
+		CARotation: &CARotation{
+			Phase: CATrust, Cert: []byte("cert"), CrossCert: []byte("cross"), SealedKeys: map[NodeID][]byte{1: []byte("key")},
+			Confirmed: []NodeID{1}, Excluded: []NodeID{5},
+		},
 		Lanes: []Lane{{
 			ID: 1, CoreOrdinal: 2, HashSeed: 3, PreferredLeader: 1, LeaderPinned: true,
 			AcceptsShards: true, MembersRevision: 8, AppliedRevision: 7,

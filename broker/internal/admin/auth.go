@@ -26,6 +26,7 @@ type callerInfo struct {
 	// forwardedIdentity is the encoded identity with which another broker authorizes a forwarded
 	// request. It is nil for callers on the Unix socket.
 	forwardedIdentity []byte
+	credential        *auth.Credential // nil for callers on the Unix socket
 }
 
 // callerContextKey is the context key for a request's *callerInfo.
@@ -148,6 +149,7 @@ func presentedCredentials(r *http.Request) auth.Request {
 func (s *Server) setCaller(r *http.Request, caller *callerInfo, session *auth.Session) (err error) {
 	s.conns.markAuthenticated(connOf(r), session.Tenant)
 	caller.Identity = session.Identity
+	caller.credential = &session.Credential
 	caller.expires = session.Expires
 	caller.forwardedIdentity = session.EncodedIdentity()
 	caller.Revalidate = session.CheckNotRevoked

@@ -26,10 +26,17 @@ type Cluster interface {
 	Node() *cluster.Node
 	// Invite creates a join token for one broker. If auto is true, the broker may join without an
 	// operator's approval.
-	Invite(auto bool) (api.Invitation, error)
-	// GetOrDecideInvitation returns the invitation with the given ID. If decision is not empty, it first
-	// accepts or declines the invitation.
-	GetOrDecideInvitation(id string, decision api.InvitationState) (api.Invitation, error)
+	Invite(auto bool, creator InvitationCreator) (api.Invitation, error)
+	// Invitations returns the invitations of all reachable brokers.
+	Invitations(ctx context.Context) api.InvitationList
+	// GetOrDecideInvitation returns the invitation with the given ID, from any broker. If decision is
+	// not empty, it first accepts, declines or revokes the invitation, as far as its state allows.
+	GetOrDecideInvitation(ctx context.Context, id string, decision api.InvitationState) (api.Invitation, error)
+	// CAStatus describes the cluster's certificate authority.
+	CAStatus() (api.CAStatus, error)
+	// RotateCA starts a rotation of the certificate authority, unless a rotation is in progress. The
+	// rotation continues in the background.
+	RotateCA(ctx context.Context) (api.CAStatus, error)
 	// SetDenied adds a principal or group to this broker's local denylist, or removes it. The entry
 	// lasts until the broker stops. SetDenied returns an *rbac.LimitError if the denylist is full,
 	// and an error that wraps rbac.ErrNotFound if the entry to remove does not exist.
@@ -45,9 +52,13 @@ func (s *Server) registerClusterRoutes() {
 	s.registerRoute("GET /v1/cluster/lanes/{lane}", s.getLane)
 	s.registerRoute("POST /v1/cluster/commands", s.postClusterCommand)
 	s.registerRoute("POST /v1/cluster/recover", s.withAudit("recover_cluster", s.recoverCluster))
-	s.registerRoute("POST /v1/cluster/invitations", s.withAudit("invite", s.createInvitation))
+	s.registerRoute(createInvitationRoute, s.withAudit("invite", s.createInvitation))
 	s.registerRoute("GET /v1/cluster/invitations/{invitation}", s.getOrPatchInvitation)
 	s.registerRoute("PATCH /v1/cluster/invitations/{invitation}", s.withAudit("decide_invitation", s.getOrPatchInvitation))
+	s.registerRoute("GET /v1/cluster/invitations", s.listInvitations)
+	s.registerRoute("DELETE /v1/cluster/invitations/{invitation}", s.withAudit("revoke_invitation", s.revokeInvitation))
+	s.registerRoute("GET /v1/cluster/ca", s.getCA)
+	s.registerRoute("POST /v1/cluster/rotate-ca", s.withAudit("rotate_ca", s.rotateCA))
 	s.registerRoute("POST /v1/cluster/local-denylist", s.withAudit("deny_locally", s.changeLocalDenylist))
 	s.registerRoute("GET /v1/backup", s.withAudit("backup", s.streamBackup))
 	s.registerNodeRoutes()
@@ -178,20 +189,14 @@ func (s *Server) recoverCluster(w http.ResponseWriter, r *http.Request) {
 	writeResult(w, done, err)
 }
 
-func (s *Server) createInvitation(w http.ResponseWriter, r *http.Request) {
-	var body api.InvitationRequest
-	if readBody(w, r, &body) {
-		invitation, err := s.config.Cluster.Invite(body.AutoApprove)
-		writeResult(w, invitation, err)
-	}
+func (s *Server) getCA(w http.ResponseWriter, _ *http.Request) {
+	status, err := s.config.Cluster.CAStatus()
+	writeResult(w, status, err)
 }
 
-func (s *Server) getOrPatchInvitation(w http.ResponseWriter, r *http.Request) {
-	var body api.InvitationRequest
-	if r.Method != http.MethodPatch || readBody(w, r, &body) {
-		found, err := s.config.Cluster.GetOrDecideInvitation(r.PathValue("invitation"), body.State)
-		writeResult(w, found, err)
-	}
+func (s *Server) rotateCA(w http.ResponseWriter, r *http.Request) {
+	status, err := s.config.Cluster.RotateCA(r.Context())
+	writeResult(w, status, err)
 }
 
 func (s *Server) changeLocalDenylist(w http.ResponseWriter, r *http.Request) {

@@ -42,7 +42,8 @@
 //	/v1/storage                   GET; POST .../compact starts a forced compaction
 //	/v1/backup                    GET; streams a backup
 //	/v1/cluster[/lanes/L]         GET; the cluster as this broker sees it
-//	/v1/cluster/invitations[/I]   POST; GET and PATCH for one invitation
+//	/v1/cluster/invitations[/I]   GET, POST; GET, PATCH and DELETE for one invitation
+//	/v1/cluster/ca                GET; POST /v1/cluster/rotate-ca starts a rotation
 //	/v1/cluster/commands, /recover, /local-denylist, /rotate-secret     POST
 //	/v1/nodes, /v1/shard-assignments, /v1/shard-moves, /v1/placement/   for the published tools
 //	/v1/tenants[/T]               GET, POST, DELETE

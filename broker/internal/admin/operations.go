@@ -769,7 +769,8 @@ var operationGroups = []operationGroup{{
 		summary: "Invite a broker",
 		description: `Creates a join token for one new broker, valid for an hour. A standalone
 			broker becomes a cluster of one node. Only this response contains the token. The
-			invitation exists only in the memory of this broker.`,
+			invitation exists only in the memory of this broker. It expires no later than the caller's
+			credential, and is revoked if the caller loses access or the caller's API key is rotated.`,
 		idempotence: "It is not idempotent: every request creates another invitation.",
 		request:     api.InvitationRequest{},
 		response:    api.Invitation{},
@@ -777,8 +778,8 @@ var operationGroups = []operationGroup{{
 		route:   "GET /v1/cluster/invitations/{invitation}",
 		summary: "Get an invitation",
 		description: `Returns the invitation's state and, once a broker has presented the token,
-			that broker's name, address and key fingerprint. Only the broker that created the
-			invitation knows it.`,
+			that broker's name, address and key fingerprint. Any broker can respond while it
+			can reach the broker that created the invitation.`,
 		response: api.Invitation{},
 	}, {
 		route:   "PATCH /v1/cluster/invitations/{invitation}",
@@ -789,6 +790,34 @@ var operationGroups = []operationGroup{{
 		idempotence: idempotent,
 		request:     api.InvitationRequest{},
 		response:    api.Invitation{},
+	}, {
+		route:   "GET /v1/cluster/invitations",
+		summary: "List invitations",
+		description: `Returns the invitations of all reachable brokers, without their tokens. An
+			invitation is listed until an hour after its expiry, or until its broker restarts.`,
+		response: api.InvitationList{},
+	}, {
+		route:   "DELETE /v1/cluster/invitations/{invitation}",
+		summary: "Revoke an invitation",
+		description: `Makes the invitation's token unusable. It needs no quorum, but fails with
+			~unavailable~ if the broker that created the invitation cannot be reached, and with
+			~conflict~ if a broker has already joined with it.`,
+		idempotence: idempotent,
+		response:    api.Invitation{},
+	}, {
+		route:   "GET /v1/cluster/ca",
+		summary: "Get the status of the cluster's CA",
+		description: `Returns the fingerprint and expiry of the certificate authority. During a
+			rotation it also returns the phase and the brokers that have not completed it.`,
+		response: api.CAStatus{},
+	}, {
+		route:   "POST /v1/cluster/rotate-ca",
+		summary: "Rotate the cluster's CA",
+		description: `Starts to replace the certificate authority, and returns at once. The brokers
+			complete the rotation by themselves, also after restarts. It waits for every member,
+			so a broker that is down must be started or removed.`,
+		idempotence: "Repeating it during a rotation has no effect. Afterwards it starts another rotation.",
+		response:    api.CAStatus{},
 	}, {
 		route:   "POST /v1/cluster/local-denylist",
 		summary: "Change one broker's local denylist",

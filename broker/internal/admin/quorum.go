@@ -21,6 +21,7 @@ var routesWithoutQuorum = map[string]bool{
 	"POST /v1/cluster/recover":                                         true,
 	"POST /v1/cluster/local-denylist":                                  true,
 	"POST /v1/cluster/invitations":                                     true,
+	"DELETE /v1/cluster/invitations/{invitation}":                      true,
 	"PATCH /v1/cluster/invitations/{invitation}":                       true,
 	"POST /v1/tenants/{tenant}/idp-issuers/{issuer}/test":              true,
 	"POST /v1/placement/abandon/{tenant}/{namespace}/{stream}/{shard}": true,

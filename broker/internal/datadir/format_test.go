@@ -27,6 +27,7 @@ func TestGoldenFiles(t *testing.T) {
 	cluster := ClusterIdentity{
 		ClusterID: "abcdefghijkl", NodeID: 2, CACert: []byte("cert"), CAKey: []byte("key"),
 		Secret: []byte("secret"), PreClusterCertPEM: []byte("pem"),
+		OtherCACert: []byte("other"), CrossCerts: [][]byte{[]byte("cross")}, FormerCAFingerprints: []string{"SHA256:old"},
 	}
 	peers := map[uint16]string{1: "10.0.0.1:5100", 2: "10.0.0.2:5100"}
 	secrets := &secretSet{

@@ -87,12 +87,20 @@ type ClusterIdentity struct {
 	// CACert and CAKey are the certificate and the private key of the cluster's CA, in DER form.
 	CACert []byte `json:"ca_cert"`
 	CAKey  []byte `json:"ca_key"`
+	// OtherCACert is the second CA certificate that the node trusts during a rotation: first the new
+	// certificate, and later the old certificate.
+	OtherCACert []byte `json:"other_ca_cert,omitempty"`
+	// CrossCerts links CACert to its predecessors, newest first. Each element certifies a CA's key and
+	// is signed by the previous CA, so clients that trust only an earlier CA can still connect.
+	CrossCerts [][]byte `json:"cross_certs,omitempty"`
+	// FormerCAFingerprints identifies all predecessors of CACert.
+	FormerCAFingerprints []string `json:"former_ca_fingerprints,omitempty"`
 	// Secret is the cluster's shared secret. The key that encrypts the signing secrets in the
 	// catalog is derived from it.
 	Secret []byte `json:"secret"`
 	// PreClusterCertPEM holds the development certificate and key that the first node used before it
 	// bootstrapped the cluster. Every node presents it for the host names that it covers, so
-	// clients that trust only this certificate keep working.
+	// clients that trust only this certificate keep working. A rotation of the CA discards it.
 	PreClusterCertPEM []byte `json:"standalone_pem,omitempty"`
 }
 

@@ -1,0 +1,262 @@
+package broker
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"felix/broker/api"
+	"felix/broker/internal/admin"
+	"felix/broker/internal/catalog"
+	"felix/replicate/peer"
+	"felix/replicate/placement"
+)
+
+// An invitation is known only to the broker that has issued it, because its token names that broker.
+// The other brokers list and revoke it through an invitationQuery.
+
+const (
+	invitationLifetime = time.Hour
+	maxInvitations     = 1024
+)
+
+// An invitation is the state of a join token that this broker has issued. It is kept only in
+// memory.
+type invitation struct {
+	secret         []byte
+	expires        time.Time
+	autoAccept     bool
+	recheckCreator func() error // see admin.InvitationCreator; may be nil
+
+	// mu guards Invitation. It is held while a node is being admitted, so that a revocation either
+	// prevents the join or reports it.
+	mu sync.Mutex
+	api.Invitation
+}
+
+// Invite returns a join token that admits a single broker within an hour, without further approval.
+// If this broker is standalone, it becomes the first node of a new cluster. The token is invalid
+// after this broker restarts.
+func (b *Broker) Invite() (token string, err error) {
+	created, err := b.membership.Invite(true, admin.InvitationCreator{Principal: "root"})
+	return created.Token, err
+}
+
+// Invite creates an invitation, and bootstraps a cluster if the broker is standalone. Unless
+// autoAccept is true, an operator has to approve the joining node. It implements admin.Cluster.
+func (m *membership) Invite(autoAccept bool, creator admin.InvitationCreator) (created api.Invitation, err error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	now := m.broker.config.Now()
+	if lifecycleState(m.broker.state.Load()) > stateServing {
+		return created, ErrClosed
+	}
+	m.forgetOldInvitations(now)
+	if len(m.invitations) >= maxInvitations {
+		return created, &catalog.LimitError{
+			Resource: "invitations", Limit: maxInvitations, Hint: "use an existing invitation, or wait for an hour",
+		}
+	}
+	if m.Node() == nil {
+		if err := m.bootstrap(); err != nil {
+			return created, err
+		}
+	}
+	expires := now.Add(invitationLifetime)
+	if !creator.Expires.IsZero() && creator.Expires.Before(expires) {
+		expires = creator.Expires
+	}
+	created = api.Invitation{
+		ID:            rand.Text(),
+		State:         api.InvitationOpen,
+		Expires:       expires.UTC(),
+		Addr:          m.advertisedPeerAddr,
+		CAFingerprint: peer.Fingerprint(m.identity.CACert),
+		Broker:        m.broker.identity.Name,
+		Creator:       creator.Principal,
+		CreatorTenant: creator.Tenant,
+	}
+	v := &invitation{
+		Invitation: created, secret: []byte(rand.Text()), expires: expires, autoAccept: autoAccept,
+		recheckCreator: creator.Recheck,
+	}
+	m.invitations[v.ID] = v
+	created.Token = encodeJoinToken(peer.JoinToken{
+		Addr: v.Addr, InvitationID: v.ID, Secret: v.secret, AuthorityFingerprint: v.CAFingerprint,
+	})
+	return created, nil
+}
+
+// forgetOldInvitations deletes the invitations that expired more than invitationLifetime ago. The
+// caller holds m.mu.
+func (m *membership) forgetOldInvitations(now time.Time) {
+	maps.DeleteFunc(m.invitations, func(_ string, v *invitation) bool { return now.Sub(v.expires) > invitationLifetime })
+}
+
+// findInvitation returns this broker's invitation with the given ID, or nil.
+func (m *membership) findInvitation(id string) *invitation {
+	if m.Node() == nil {
+		return nil // without waiting for m.mu, which a starting node holds while it recovers its logs
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.invitations[id]
+}
+
+// isUsable reports whether a broker may still join with the invitation. The caller holds v.mu.
+func (v *invitation) isUsable() bool {
+	return v.State == api.InvitationOpen || v.State == api.InvitationPending || v.State == api.InvitationAccepted
+}
+
+// checkCreator revokes the invitation and returns an error if its creator has lost access. The
+// caller holds v.mu.
+func (v *invitation) checkCreator() error {
+	if v.recheckCreator == nil {
+		return nil
+	}
+	err := v.recheckCreator()
+	if err == nil {
+		return nil
+	}
+	err = fmt.Errorf("the invitation's creator has lost access (%w)", err)
+	if v.isUsable() {
+		v.State, v.Error = api.InvitationRevoked, err.Error()
+	}
+	return err
+}
+
+// revalidateInvitation ends an invitation that has expired, that names a former CA, or whose creator
+// has lost access. The caller holds v.mu.
+func (m *membership) revalidateInvitation(v *invitation) {
+	switch {
+	case !v.isUsable():
+	case !m.broker.config.Now().Before(v.expires):
+		v.State, v.Error = api.InvitationExpired, "the token has expired"
+	case v.CAFingerprint != peer.Fingerprint(m.currentIdentity().CACert):
+		v.State, v.Error = api.InvitationRevoked, "the cluster's CA was rotated after the invitation was created"
+	default:
+		_ = v.checkCreator() // the result is in v.State
+	}
+}
+
+// claim binds an invitation to the first node key that presents it. It returns why the joiner must
+// wait or is rejected, or two empty strings if it may join. The caller holds v.mu.
+func (v *invitation) claim(joiner *placement.Node, remoteAddr string) (waitReason, rejection string) {
+	renamed := v.State == api.InvitationAccepted && v.JoinerKeyFingerprint == joiner.KeyFingerprint && v.JoinerName != joiner.Name
+	if v.State == api.InvitationOpen || renamed {
+		v.State = api.InvitationPending
+		v.JoinerName = joiner.Name
+		v.JoinerKeyFingerprint = joiner.KeyFingerprint
+		v.JoinerAddr = remoteAddr
+		if v.autoAccept {
+			v.State = api.InvitationAccepted
+		}
+	}
+	const remedy = "; get a new token with `felix cluster invite`"
+	switch {
+	case v.State == api.InvitationDeclined:
+		rejection = "the invitation was declined" + remedy
+	case v.State == api.InvitationRevoked, v.State == api.InvitationExpired:
+		rejection = v.Error + remedy
+	case v.JoinerKeyFingerprint != joiner.KeyFingerprint:
+		rejection = fmt.Sprintf("the token was used already, by %s from %s%s", v.JoinerName, v.JoinerAddr, remedy)
+	case v.State == api.InvitationPending:
+		waitReason = "`felix cluster invite` is waiting for the operator to approve the key " + joiner.KeyFingerprint
+	}
+	return waitReason, rejection
+}
+
+// An invitationQuery asks a broker for its invitations. The response is a []api.Invitation.
+type invitationQuery struct {
+	ID       string              `json:"id,omitempty"`       // selects one invitation; empty selects all
+	Decision api.InvitationState `json:"decision,omitempty"` // is applied first, if the state allows it
+}
+
+// handleInvitationQuery executes a query on this broker's invitations.
+func (m *membership) handleInvitationQuery(q invitationQuery) (found []api.Invitation) {
+	m.mu.Lock()
+	m.forgetOldInvitations(m.broker.config.Now())
+	all := maps.Clone(m.invitations)
+	m.mu.Unlock()
+	for id, v := range all {
+		if q.ID != "" && id != q.ID {
+			continue
+		}
+		v.mu.Lock()
+		m.revalidateInvitation(v)
+		switch {
+		case q.Decision == api.InvitationAccepted && v.State == api.InvitationPending,
+			q.Decision == api.InvitationDeclined && v.isUsable():
+			v.State = q.Decision
+		case q.Decision == api.InvitationRevoked && v.isUsable():
+			v.State, v.Error = q.Decision, "the invitation was revoked"
+		}
+		found = append(found, v.Invitation)
+		v.mu.Unlock()
+	}
+	return found
+}
+
+// queryInvitations executes a query on all members, or only on this broker if it has the requested
+// invitation. It blocks until all members have responded or timed out.
+func (m *membership) queryInvitations(ctx context.Context, q invitationQuery) api.InvitationList {
+	list := api.InvitationList{Items: append([]api.Invitation{}, m.handleInvitationQuery(q)...)}
+	n := m.Node()
+	if n == nil || q.ID != "" && len(list.Items) > 0 {
+		return list
+	}
+	var mu sync.Mutex // guards list
+	var queries sync.WaitGroup
+	layout := m.broker.catalog.Layout()
+	for _, node := range layout.CurrentNodes() {
+		if node.ID == n.Self || !layout.IsMember(node.ID) {
+			continue
+		}
+		queries.Go(func() {
+			var found []api.Invitation
+			err := n.Query(ctx, node.ID, peerQuery{Invitations: &q}, &found)
+			mu.Lock()
+			defer mu.Unlock()
+			list.Items = append(list.Items, found...)
+			if err != nil {
+				list.Unreachable = append(list.Unreachable, node.Name)
+			}
+		})
+	}
+	queries.Wait()
+	slices.Sort(list.Unreachable)
+	return list
+}
+
+// Invitations returns the invitations of all reachable brokers. It implements admin.Cluster.
+func (m *membership) Invitations(ctx context.Context) api.InvitationList {
+	list := m.queryInvitations(ctx, invitationQuery{})
+	slices.SortFunc(list.Items, func(a, b api.Invitation) int {
+		return cmp.Or(a.Expires.Compare(b.Expires), cmp.Compare(a.ID, b.ID))
+	})
+	return list
+}
+
+// GetOrDecideInvitation applies an operator's decision to an invitation of any broker, if the
+// invitation's state allows that, and returns the invitation. It implements admin.Cluster.
+func (m *membership) GetOrDecideInvitation(
+	ctx context.Context, id string, decision api.InvitationState,
+) (api.Invitation, error) {
+	list := m.queryInvitations(ctx, invitationQuery{ID: id, Decision: decision})
+	switch {
+	case len(list.Items) > 0:
+		return list.Items[0], nil
+	case len(list.Unreachable) > 0:
+		return api.Invitation{}, fmt.Errorf("invitation %.64q may belong to %s, which cannot be reached; "+
+			"an invitation also ends when its broker stops or its creator loses access",
+			id, strings.Join(list.Unreachable, " or "))
+	}
+	return api.Invitation{}, fmt.Errorf("invitation %w: %.64q; invitations do not survive a broker restart",
+		catalog.ErrNotFound, id)
+}
