@@ -5,6 +5,7 @@
 //	harness/crash    kills and partitions brokers, and verifies the data that survives
 //	harness/soak     checks ordering, backpressure and resource usage under sustained load
 //	harness/faults   causes each problem that a broker can report, and resolves it
+//	harness/noisy    runs a well-behaved tenant beside hostile clients, and checks their isolation
 //	harness/matrix   benchmarks felix against NATS and against the limits of the machine
 //	harness/storage  compares the bytes that a broker reads, writes and keeps with their targets
 //

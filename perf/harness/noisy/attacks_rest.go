@@ -1,0 +1,124 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"sync"
+	"time"
+
+	"felix/broker/rbac"
+	"felix/netio/wire"
+	"felix/wal/record"
+)
+
+const (
+	deadLetters = 1000 // a full page
+	ruleCount   = 5000
+)
+
+// restAttacks repeat requests of the HTTP API that are expensive for the broker.
+var restAttacks = []*attack{
+	{
+		name:    "rest/searches",
+		summary: "16 clients search 32 MiB of records without a hit",
+		channel: overHTTP,
+		goal:    counts{"searches": 16},
+		prepare: func(a *attacker) { a.fillStream(32, 3200, 320) },
+		start:   func(a *attacker) { a.startGets(16, "searches", "/records?offset=0&find=absent") },
+	},
+	{
+		name:    "rest/dead-letters",
+		summary: "16 clients list 4 MiB of dead letters",
+		channel: overHTTP,
+		goal:    counts{"listings": 16},
+		prepare: prepareDeadLetters,
+		start:   func(a *attacker) { a.startGets(16, "listings", "/groups/"+a.groupScope(0).Group+"/dead-letters") },
+	},
+	{
+		name:    "rest/rules",
+		summary: "8 clients repeat a change that has no effect, in a tenant with 5,000 rules",
+		channel: overHTTP,
+		goal:    counts{"changes": 8},
+		prepare: prepareRules,
+		start:   startNoOpChanges,
+	},
+}
+
+// startGets repeats a GET request for a path below the attack's stream.
+func (a *attacker) startGets(workers int, countName, subpath string) {
+	rest := a.newRESTClient(workers)
+	path := a.tenant.namespacePath() + "/streams/" + a.streamName(0) + subpath
+	a.repeat(workers, func(ctx context.Context, _ int) error {
+		body, err := rest.Open(ctx, path)
+		if err != nil {
+			return err
+		}
+		defer body.Close()
+		if _, err := io.Copy(io.Discard, body); err != nil {
+			return err
+		}
+		a.count(countName, 1)
+		a.pause(10 * time.Millisecond)
+		return nil
+	})
+}
+
+func prepareDeadLetters(a *attacker) {
+	const perBatch = 100
+	a.fillStream(deadLetters/perBatch, perBatch, 4*kiB)
+	ctx, cancel := context.WithCancel(a.ctx)
+	defer cancel()
+	s, err := a.connect(ctx, a.transport, sessionOptions{})
+	a.broker.Must(err)
+	for first := 0; first < deadLetters; first += perBatch {
+		a.broker.Must(s.request(encode(&wire.GroupPoll{GroupScope: a.groupScope(0), MaxRecords: perBatch, RequestID: 1})))
+		frames := encodeMany(perBatch, func(id uint64) wire.Message {
+			offset := record.Offset(uint64(first) + id - 1)
+			return &wire.GroupSettle{Type: wire.TypeGroupDeadLetter, GroupScope: a.groupScope(0), Offset: offset, RequestID: id}
+		})
+		_, err := s.pipeline(frames, perBatch)
+		a.broker.Must(err)
+	}
+}
+
+// largeRoleBinding gives the attacker's key a role with ruleCount rules. To authorize this change,
+// the broker checks each rule of the role against each permission of the caller.
+var largeRoleBinding = rbac.RoleBinding{User: "key:rules", Role: "role:large"}
+
+// prepareRules gives the attack a key of its own, so that the rules do not slow down other attacks.
+func prepareRules(a *attacker) {
+	const workers = 8
+	var errs [workers]error
+	var tasks sync.WaitGroup
+	for worker := range workers {
+		tasks.Go(func() {
+			for i := worker; i < ruleCount && errs[worker] == nil; i += workers {
+				errs[worker] = a.broker.tryPost(a.tenant.path()+"/rbac/policies", rbac.Rule{
+					Subject: largeRoleBinding.Role,
+					Object:  fmt.Sprintf("stream:%s/%s/stream-%d", a.tenant.name, namespace, i),
+					Action:  "stream.publish",
+				}, nil)
+			}
+		})
+	}
+	tasks.Wait()
+	a.broker.Must(errors.Join(errs[:]...))
+	a.tenant.key = a.broker.createKey(a.tenant, "rules", "role:admin")
+	a.broker.post(a.tenant.path()+"/rbac/groupings", largeRoleBinding, nil)
+}
+
+func startNoOpChanges(a *attacker) {
+	const workers = 8
+	rest := a.newRESTClient(workers)
+	a.repeat(workers, func(ctx context.Context, _ int) error {
+		if _, err := rest.Do(ctx, http.MethodPost, a.tenant.path()+"/rbac/groupings", largeRoleBinding, nil); err != nil {
+			return err
+		}
+		a.count("changes", 1)
+		a.pause(10 * time.Millisecond)
+		return nil
+	})
+}

@@ -1,0 +1,261 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strconv"
+	"strings"
+	"sync"
+	"syscall"
+	"time"
+
+	"felix/broker/api"
+	"felix/broker/health"
+	"felix/broker/rbac"
+	"felix/perf/harness/internal/scenario"
+	"felix/perf/load"
+)
+
+const (
+	namespace = "default"
+	// requestTimeout limits every request that expects a response.
+	requestTimeout = 5 * time.Second
+	// setupTimeout limits the retries of a setup step that the broker rejects as over a quota.
+	setupTimeout = time.Minute
+)
+
+// A testBroker is a felixd process in a memory cgroup.
+type testBroker struct {
+	*scenario.Run
+	process          *load.Process
+	root             *api.Client // uses the admin socket, which grants every permission
+	peerAddr         string
+	maxResidentBytes int64
+
+	// kill ends the process. It returns an error with the log if the process had already exited.
+	kill func() error
+	// stopWatchingMemory returns the peak resident memory in bytes.
+	stopWatchingMemory func() int64
+	// heapProfile is the path of the saved profile, or the reason why there is none. It is valid
+	// after stopWatchingMemory.
+	heapProfile string
+}
+
+// startBroker starts a broker, which is killed when the scenario ends.
+func startBroker(r *scenario.Run) *testBroker {
+	path := *felixdPath
+	if path == "" {
+		path = r.Executable("felixd")
+	}
+	listener, err := load.ListenLowPort()
+	r.Must(err)
+	b := &testBroker{Run: r, peerAddr: listener.Addr().String()}
+	r.Must(listener.Close())
+	b.process, err = load.StartProcess(r.Context(), load.ProcessConfig{
+		Command: append(r.NewMemoryCgroup(cgroupLimitBytes).Launcher(), path),
+		Args:    []string{"--auth", "tokens", "--peer-listen", b.peerAddr},
+	})
+	r.Must(err)
+	b.kill = sync.OnceValue(func() error { return b.process.StopWithSignal(syscall.SIGKILL) })
+	r.Cleanup(func() { b.kill() })
+	b.root = api.NewSocketClient(b.process.AdminSocket)
+	b.root.Timeout = requestTimeout
+
+	budgetBytes := b.readMemoryBudget()
+	if budgetBytes > cgroupLimitBytes/4 {
+		r.Fatalf("the memory budget is %d MiB, so the broker has not detected its cgroup", budgetBytes/miB)
+	}
+	b.maxResidentBytes = budgetBytes*5/4 + fixedOverheadBytes
+	b.watchMemory()
+	return b
+}
+
+var (
+	memoryBudgetPattern = regexp.MustCompile(`(?m)^felix_memory_budget_bytes (\S+)$`)
+	peakResidentPattern = regexp.MustCompile(`VmHWM:\s+(\d+) kB`)
+)
+
+func (b *testBroker) readMemoryBudget() int64 {
+	var metrics []byte
+	_, err := b.root.Do(b.Context(), http.MethodGet, "/metrics", nil, &metrics)
+	b.Must(err)
+	match := memoryBudgetPattern.FindSubmatch(metrics)
+	if match == nil {
+		b.Fatalf("the metrics do not include the memory budget")
+	}
+	budget, err := strconv.ParseFloat(string(match[1]), 64)
+	b.Must(err)
+	return int64(budget)
+}
+
+// watchMemory polls the peak resident memory, because the kernel forgets it when the process exits.
+// For the same reason, it requests a heap profile as soon as the peak exceeds the limit.
+func (b *testBroker) watchMemory() {
+	ctx, cancel := context.WithCancel(b.Context())
+	var tasks sync.WaitGroup
+	var peakBytes int64
+	saveProfile := sync.OnceFunc(func() { tasks.Go(b.saveHeapProfile) })
+	tasks.Go(func() {
+		for isLast := false; !isLast; {
+			isLast = !sleep(ctx, 20*time.Millisecond)
+			status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", b.process.PID))
+			match := peakResidentPattern.FindSubmatch(status)
+			if match == nil {
+				return // The process has exited.
+			}
+			kilobytes, _ := strconv.ParseInt(string(match[1]), 10, 64)
+			peakBytes = max(peakBytes, kilobytes*kiB)
+			if peakBytes > b.maxResidentBytes {
+				saveProfile()
+			}
+		}
+	})
+	b.stopWatchingMemory = func() int64 {
+		cancel()
+		tasks.Wait()
+		return peakBytes
+	}
+}
+
+func (b *testBroker) saveHeapProfile() {
+	name := fmt.Sprintf("noisy-%s-%d.heap", strings.ReplaceAll(b.Name(), "/", "-"), b.process.PID)
+	b.heapProfile = filepath.Join(*profileDir, name)
+	var profile []byte
+	_, err := b.root.Do(b.Context(), http.MethodGet, "/debug/pprof/heap?gc=1", nil, &profile)
+	if err == nil {
+		err = os.WriteFile(b.heapProfile, profile, 0o644)
+	}
+	if err != nil {
+		b.heapProfile = fmt.Sprintf("not saved: %v", err)
+	}
+}
+
+func (b *testBroker) isRunning() bool {
+	select {
+	case <-b.process.Exited():
+		return false
+	default:
+		return true
+	}
+}
+
+// await polls done until it returns true, the timeout expires or the broker exits.
+func (b *testBroker) await(timeout time.Duration, done func() bool) {
+	deadline := time.Now().Add(timeout)
+	for b.isRunning() && !done() && time.Now().Before(deadline) {
+		if !sleep(b.Context(), 100*time.Millisecond) {
+			b.Must(context.Cause(b.Context()))
+		}
+	}
+}
+
+// findProblem returns the first problem that contains text, from the list that felix doctor prints.
+// It returns nil if there is none, or if the broker does not respond.
+func (b *testBroker) findProblem(text string) *health.Problem {
+	var status health.Status
+	if _, err := b.root.Do(b.Context(), http.MethodGet, "/v1/status?limit=0", nil, &status); err != nil {
+		return nil
+	}
+	for _, problem := range status.Problems {
+		encoded, err := json.Marshal(problem)
+		b.Must(err)
+		if bytes.Contains(encoded, []byte(text)) {
+			return &problem
+		}
+	}
+	return nil
+}
+
+// retrySetup calls step until the broker no longer rejects it as over a quota, and returns its last
+// error.
+func (b *testBroker) retrySetup(step func() error) error {
+	deadline := time.Now().Add(setupTimeout)
+	for {
+		err := step()
+		if err == nil || classify(err) != countRejected || time.Now().After(deadline) {
+			return err
+		}
+		if !sleep(b.Context(), 100*time.Millisecond) {
+			return err
+		}
+	}
+}
+
+// tryPost sends a setup request through the admin socket.
+func (b *testBroker) tryPost(path string, body, out any) error {
+	return b.retrySetup(func() error {
+		_, err := b.root.Do(b.Context(), http.MethodPost, path, body, out)
+		return err
+	})
+}
+
+// post is like tryPost, but an error ends the scenario.
+func (b *testBroker) post(path string, body, out any) {
+	if err := b.tryPost(path, body, out); err != nil {
+		b.Fatalf("POST %s: %v", path, err)
+	}
+}
+
+// A tenant is the name of a tenant and the API key that a client uses for it.
+type tenant struct {
+	name string
+	key  string
+}
+
+func (t tenant) path() string          { return api.TenantPath(t.name) }
+func (t tenant) namespacePath() string { return api.NamespacePath(t.name, namespace) }
+
+// createTenant creates a tenant with a namespace and an administrator's key.
+func (b *testBroker) createTenant(name string) tenant {
+	t := tenant{name: name}
+	b.post("/v1/tenants", api.Tenant{TenantID: name}, nil)
+	_, err := b.root.Do(b.Context(), http.MethodGet, t.namespacePath(), nil, nil)
+	if rejection, ok := errors.AsType[*api.Error](err); ok && rejection.Status == http.StatusNotFound {
+		b.post(t.path()+"/namespaces", api.Namespace{Namespace: namespace}, nil)
+	} else {
+		b.Must(err)
+	}
+	t.key = b.createKey(t, "admin", "role:admin")
+	return t
+}
+
+// createKey creates an API key and returns its secret. The key has no permissions if role is empty.
+func (b *testBroker) createKey(t tenant, name, role string) string {
+	var key api.Key
+	b.post(t.path()+"/keys", api.KeyRequest{Name: name}, &key)
+	if role != "" {
+		b.post(t.path()+"/rbac/groupings", rbac.RoleBinding{User: key.Principal, Role: role}, nil)
+	}
+	return key.Key
+}
+
+func (b *testBroker) createStream(t tenant, name string, shards uint32, durable bool) {
+	b.post(t.namespacePath()+"/streams", api.StreamRequest{Stream: name, Shards: &shards, Durable: &durable}, nil)
+}
+
+func (b *testBroker) createCache(t tenant, name string) {
+	b.post(t.namespacePath()+"/caches", api.CacheRequest{Cache: name}, nil)
+}
+
+// newRESTClient returns a client of the admin listener that authenticates with key.
+func (b *testBroker) newRESTClient(key string, transport *http.Transport) *api.Client {
+	b.Cleanup(transport.CloseIdleConnections)
+	return &api.Client{BaseURL: "http://" + b.process.Admin, Token: api.StaticToken(key), Transport: transport}
+}
+
+// sleep waits for d. It returns false if ctx is cancelled first.
+func sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-time.After(d):
+		return ctx.Err() == nil
+	case <-ctx.Done():
+		return false
+	}
+}

@@ -1,0 +1,207 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"text/tabwriter"
+	"time"
+
+	"felix/broker/health"
+	"felix/client"
+	"felix/perf/harness/internal/scenario"
+)
+
+const (
+	// cgroupLimitBytes is the memory of the broker's cgroup. The default budget is a quarter of it.
+	cgroupLimitBytes = 512 * miB
+	// fixedOverheadBytes is the resident memory that the broker may use beyond 1.25 times its
+	// budget. It covers the executable, the Go runtime, the log's buffers and the index cache.
+	fixedOverheadBytes = 96 * miB
+	// maxLatency is the longest time that a request of a well-behaved client may take.
+	maxLatency = time.Second
+	// goalTimeout is how much longer than -duration an attack may take to reach its goal.
+	goalTimeout = time.Minute
+	// problemTimeout is how long after the goal a problem may take to name the offender.
+	problemTimeout = 3 * health.EvaluationInterval
+
+	hostileTenant = "mallory"
+	// combinedSlowdown multiplies the pauses of attacks that run together. Otherwise the attackers
+	// themselves would use up the CPUs of a small machine.
+	combinedSlowdown = 8
+)
+
+// A testCase is a set of attacks that run at the same time.
+type testCase struct {
+	attacks         []*attack
+	separateTenants bool // each attack has a tenant of its own
+}
+
+// runner returns a scenario that runs the case once for each transport and adds rows to results.
+func (c testCase) runner(results *resultTable) func(*scenario.Run) {
+	return func(r *scenario.Run) {
+		// Only the outermost scope can skip the scenario, so check the permission here.
+		r.NewMemoryCgroup(cgroupLimitBytes)
+		hasRun := false
+		for _, transport := range selectedTransports {
+			attacks := c.attacksOver(transport)
+			if len(attacks) == 0 {
+				continue
+			}
+			hasRun = true
+			row := &result{name: r.Name(), transport: transport.String(), failedChecks: []string{"setup"}}
+			if len(attacks) == 1 && attacks[0].channel == overHTTP {
+				row.transport = "http"
+			}
+			*results = append(*results, row)
+			r.RunInSubscope(func(r *scenario.Run) { c.run(r, attacks, transport, row) })
+		}
+		if !hasRun {
+			r.Skipf("the attack does not use the selected transport")
+		}
+	}
+}
+
+// attacksOver returns the attacks of the run for a transport. An attack on the HTTP API is the same
+// for both transports, so it runs alone only once.
+func (c testCase) attacksOver(transport client.Transport) []*attack {
+	return slices.DeleteFunc(slices.Clone(c.attacks), func(a *attack) bool {
+		switch a.channel {
+		case overTCP:
+			return transport != client.TCP
+		case overQUIC:
+			return transport != client.QUIC
+		case overHTTP:
+			return len(c.attacks) == 1 && transport != selectedTransports[0]
+		}
+		return false
+	})
+}
+
+// run starts a broker, runs the attacks beside the well-behaved clients, and fills in row.
+func (c testCase) run(r *scenario.Run, attacks []*attack, transport client.Transport, row *result) {
+	b := startBroker(r)
+	attackCtx, stopAttacks := context.WithCancel(r.Context())
+	defer stopAttacks()
+	attackers := c.prepareAttackers(attackCtx, b, attacks, transport)
+	good := newWorkload(b, attackers)
+
+	good.start()
+	for _, a := range attackers {
+		a.attack.start(a)
+	}
+	b.await(*attackDuration, func() bool { return false })
+	b.await(goalTimeout, func() bool {
+		return !slices.ContainsFunc(attackers, func(a *attacker) bool { return !a.hasAttacked() })
+	})
+	var finding *health.Problem
+	isProblemRequired := slices.ContainsFunc(attackers, (*attacker).requiresProblem)
+	b.await(problemTimeout, func() bool {
+		finding = b.findProblem(offenderName(attackers))
+		return finding != nil || !isProblemRequired
+	})
+	good.stop() // Requests in flight must finish while the attack continues.
+	isUp := b.isRunning()
+	row.peakBytes = b.stopWatchingMemory()
+	stopAttacks()
+
+	row.failedChecks = nil
+	fail := func(check, format string, args ...any) {
+		row.failedChecks = append(row.failedChecks, check)
+		r.Errorf("%s: %s", row.transport, fmt.Sprintf(format, args...))
+	}
+	if !isUp {
+		fail("crash", "%v", b.kill())
+	}
+	if row.peakBytes > b.maxResidentBytes {
+		fail("memory", "the peak resident memory was %d MiB, and the limit is %d MiB; heap profile: %s",
+			row.peakBytes/miB, b.maxResidentBytes/miB, b.heapProfile)
+	}
+	row.slowest = good.slowest
+	if good.slowest.latency > maxLatency {
+		fail("latency", "the slowest request was %v, and the limit is %v", good.slowest, maxLatency)
+	}
+	row.requests = good.requests
+	row.errors = good.errors
+	if good.errors > 0 {
+		fail("errors", "well-behaved clients saw %d errors:\n%s", good.errors, good.describeErrors())
+	}
+	row.problem = "none"
+	if finding != nil {
+		row.problem = string(finding.Code)
+		r.Logf("%s: doctor: %s: %s", row.transport, finding.Code, finding.Description)
+	} else if isProblemRequired {
+		fail("doctor", "no problem names %q", offenderName(attackers))
+	}
+	for _, a := range attackers {
+		a.workers.Wait()
+		r.Logf("%s: %s: %s", row.transport, a.attack.name, a.describe())
+		if err := a.verify(); err != nil {
+			fail("attack", "%s: %v", a.attack.name, err)
+		}
+	}
+	row.counts = fmt.Sprintf("%d attacks; see the log", len(attackers))
+	if len(attackers) == 1 {
+		row.counts = attackers[0].counts.String()
+	}
+}
+
+// prepareAttackers creates the hostile tenants and the objects that the attacks need.
+func (c testCase) prepareAttackers(
+	ctx context.Context, b *testBroker, attacks []*attack, transport client.Transport,
+) (attackers []*attacker) {
+	network := newHostileNetwork(b)
+	owner := b.createTenant(hostileTenant)
+	for i, attack := range attacks {
+		if c.separateTenants && i > 0 {
+			owner = b.createTenant(fmt.Sprintf("%s-%d", hostileTenant, i))
+		}
+		a := newAttacker(ctx, attack, network, owner, transport)
+		a.isCombined = len(attacks) > 1
+		if attack.prepare != nil {
+			attack.prepare(a)
+		}
+		attackers = append(attackers, a)
+	}
+	return attackers
+}
+
+// offenderName returns the text by which a problem identifies the attackers.
+func offenderName(attackers []*attacker) string {
+	if len(attackers) == 1 && attackers[0].attack.isAnonymous {
+		return hostileAddressPrefix
+	}
+	return hostileTenant
+}
+
+// A result is the outcome of one case over one transport.
+type result struct {
+	name, transport  string
+	failedChecks     []string
+	peakBytes        int64
+	slowest          timedRequest
+	requests, errors int    // of the well-behaved clients
+	problem          string // code of the problem that names the offender
+	counts           string // work that the attack did
+}
+
+type resultTable []*result
+
+func (t resultTable) print(out io.Writer) {
+	if len(t) == 0 {
+		return
+	}
+	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
+	fmt.Fprintln(w, "\nCASE\tOVER\tFAILED CHECKS\tPEAK RSS\tSLOWEST REQUEST\tERRORS\tDOCTOR\tATTACK")
+	for _, row := range t {
+		failed := "-"
+		if len(row.failedChecks) > 0 {
+			failed = strings.Join(slices.Compact(row.failedChecks), ",")
+		}
+		fmt.Fprintf(w, "%s\t%s\t%s\t%d MiB\t%v\t%d/%d\t%s\t%s\n", row.name, row.transport, failed,
+			row.peakBytes/miB, row.slowest, row.errors, row.requests, row.problem, row.counts)
+	}
+	w.Flush()
+}

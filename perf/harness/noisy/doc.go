@@ -1,0 +1,34 @@
+// Noisy checks that one tenant, or one client without credentials, cannot take a broker from the
+// other tenants. It needs root, to create a memory cgroup.
+//
+//	go run -C perf/harness ./noisy                                 every case, and then all at once
+//	go run -C perf/harness ./noisy -transport quic -duration 30s memory budget/partial-frames
+//
+// Each case starts a new felixd with default settings and authentication, in a cgroup of 512 MiB.
+// A well-behaved tenant uses every service of the broker over both TCP and QUIC, and an operator
+// scrapes the broker and revokes keys. An attack runs beside them, once for each transport that it
+// can use. The case "all" runs the attacks together as one tenant. The case "all-tenants", which
+// runs only if it is named, gives each attack a tenant of its own.
+//
+// # Checks
+//
+//  1. The broker stays up.
+//  2. Its peak resident memory (VmHWM) is at most 1.25 times its memory budget, plus
+//     fixedOverheadBytes. Otherwise the program saves a heap profile.
+//  3. The well-behaved tenant and the operator see no error, no disconnect and no request that takes
+//     longer than maxLatency. Their clients do not retry a rejected request.
+//  4. One of the problems that felix doctor lists names the hostile tenant, or a source address of
+//     an attack that has no credentials.
+//  5. The attack took place. It reached the counts in its goal unless the broker resisted, and the
+//     broker did not reject any of its requests as malformed.
+//
+// A case lasts for -duration. It continues until the attack has reached its goal, and then for up to
+// problemTimeout until a problem names the offender. The latencies are meaningful only on an
+// otherwise idle machine.
+//
+// # Adding a case
+//
+// The attacks are in the files attacks_*.go. Add an entry to the list at the top of a file. Its
+// start function calls attacker.repeat, which reconnects after errors and classifies them, and
+// attacker.count for the work that the goal requires.
+package main
