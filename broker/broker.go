@@ -245,6 +245,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		Now:              c.Now,
 		Limits:           flx.ServiceLimits(b.currentLimits()),
 		Quotas:           c.Quotas,
+		FreeDiskBytes:    b.freeDiskBytes,
 	})
 	if err != nil {
 		return err
@@ -295,6 +296,22 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	b.monitor.Start()
 	b.server.Start()
 	return nil
+}
+
+// freeDiskBytes implements service.Config.FreeDiskBytes. In a cluster, a broker also stores replicas of
+// the shards that other brokers serve, so it divides the free space by the number of replicas.
+func (b *Broker) freeDiskBytes() (int64, bool) {
+	disk, err := platform.StatDisk(b.dir.Path())
+	if err != nil || disk.TotalBytes() == 0 {
+		return 0, false // the lanes report a failed disk
+	}
+	replicas := 1
+	if layout := b.catalog.Layout(); layout != nil {
+		for _, lane := range layout.DataLanes() {
+			replicas = max(replicas, len(lane.Replicas))
+		}
+	}
+	return disk.FreeBytes / int64(replicas), true
 }
 
 // adminConfig returns the dependencies of the admin API.

@@ -54,6 +54,8 @@ type (
 	Quota = service.Quota
 	// QuotaConfig holds the default quota and the quotas of individual tenants.
 	QuotaConfig = service.QuotaConfig
+	// A SharedQuota holds the default limits of each tenant on a broker with more than one tenant.
+	SharedQuota = service.SharedQuota
 )
 
 // These aliases let a program configure a broker and its streams with this package alone.
@@ -289,7 +291,7 @@ type Config struct {
 	DrainLinger time.Duration
 	// Limits restricts the connections, requests and memory that clients can use.
 	Limits Limits
-	// Quotas limits each tenant's publish rate [tenant_publish_*]. A quota that was set through the
+	// Quotas holds the tenants' default quotas [tenant_*]. A quota that was set through the
 	// admin API takes precedence.
 	Quotas QuotaConfig
 	// SubQueuePolicy is the overflow policy of in-memory streams that are auto-created or do not

@@ -1,7 +1,9 @@
 package netio
 
 import (
+	"math"
 	"net/netip"
+	"slices"
 
 	"felix/netio/flow"
 )
@@ -12,11 +14,65 @@ const MaxConnsPerClient = 64
 
 // A ClientQuota is an additional limit on clients that the handler imposes, such as a tenant's quota.
 // Its methods are called with a lock held and must not block.
+// Implementations must be comparable, and equal for the clients that share a quota.
 type ClientQuota interface {
-	// AcquireConnection counts one more client, or returns an error if the quota is exhausted.
-	AcquireConnection() error
+	// AcquireConnection counts one more client, or returns an error if the quota is exhausted or its
+	// clients have their fair share of Limits.Clients or of Limits.ClientsPerIP.
+	AcquireConnection(total, fromIP flow.LimitUse) error
 	// ReleaseConnection reverses a successful AcquireConnection.
 	ReleaseConnection()
+	// CheckTCPShare returns an error if the quota's clients have their fair share of
+	// MaxTCPConnections.
+	CheckTCPShare(flow.LimitUse) error
+}
+
+// A quotaUsage counts the clients and the TCP connections of one ClientQuota.
+type quotaUsage struct {
+	clients, tcpConns int64
+	clientsByIP       map[netip.Addr]int64
+}
+
+// freeBelow returns the part of a limit that is free. A negative limit is unlimited.
+func freeBelow(limit int, used int64) int64 {
+	if limit < 0 {
+		return math.MaxInt64
+	}
+	return int64(limit) - used
+}
+
+// acquireQuota charges q for a client from ip, which addClient has already counted. The caller holds
+// c.mu.
+func (c *connLimiter) acquireQuota(q ClientQuota, ip netip.Addr) error {
+	usage := c.usageByQuota[q]
+	if usage == nil {
+		usage = &quotaUsage{clientsByIP: make(map[netip.Addr]int64)}
+	}
+	limits := c.limits.Load()
+	fromIP, _ := c.perIP.Load(ip)
+	err := q.AcquireConnection(
+		flow.LimitUse{Held: usage.clients, Free: freeBelow(limits.Clients, c.clients.Load()-1)},
+		flow.LimitUse{Held: usage.clientsByIP[ip], Free: freeBelow(limits.ClientsPerIP, int64(fromIP.clients-1))})
+	if err != nil {
+		return err
+	}
+	usage.clients++
+	usage.clientsByIP[ip]++
+	c.usageByQuota[q] = usage
+	return nil
+}
+
+// releaseQuota reverses a successful call of acquireQuota. The caller holds c.mu.
+func (c *connLimiter) releaseQuota(q ClientQuota, ip netip.Addr) {
+	q.ReleaseConnection()
+	usage := c.usageByQuota[q]
+	usage.clients--
+	usage.clientsByIP[ip]--
+	if usage.clientsByIP[ip] == 0 {
+		delete(usage.clientsByIP, ip)
+	}
+	if usage.clients == 0 {
+		delete(c.usageByQuota, q)
+	}
 }
 
 // An Identity describes a client whose credentials the handler has verified.
@@ -41,8 +97,8 @@ type tcpClient struct {
 // Limits.AuthTimeout and allows the receive window to grow. It returns an error if the connection
 // is a new client that exceeds Limits or id.Quota.
 //
-// A QUIC connection is a client by itself. It is charged to the quota of the first identity that
-// authenticates on it, and the returned secret is empty.
+// A QUIC connection is a client by itself. It is charged once to each quota that authenticates on
+// it, and the returned secret is empty.
 //
 // A TCP connection joins the client that has the same tenant, principal and secret. If there is
 // none, or it is full, the connection becomes a new client with a secret from newSecret. The
@@ -52,32 +108,25 @@ func (c *Conn) Authenticate(id Identity, newSecret func() string) (secret string
 	limiter.mu.Lock()
 	defer limiter.mu.Unlock()
 	if reservation.isQUIC {
-		if !reservation.isClient && !reservation.released {
-			if err := limiter.addClient(reservation.ip); err != nil {
-				return "", err
-			}
-			reservation.isClient = true
-		}
-		if reservation.quota == nil && !reservation.released {
-			if err := id.Quota.AcquireConnection(); err != nil {
-				limiter.removeClient(reservation.ip)
-				reservation.isClient = false
-				return "", err
-			}
-			reservation.quota = id.Quota
-		}
-		reservation.markAuthenticated()
-		return "", nil
+		return "", reservation.authenticateQUIC(id.Quota)
+	}
+	// Unauthenticated connections count as free, because they are evicted at the limit.
+	share := flow.LimitUse{Free: MaxTCPConnections() - limiter.authenticatedTCP}
+	if usage := limiter.usageByQuota[id.Quota]; usage != nil {
+		share.Held = usage.tcpConns
+	}
+	if err := id.Quota.CheckTCPShare(share); err != nil {
+		return "", err
 	}
 	client := limiter.tcpClients[id.Secret]
 	canJoin := client != nil && client.Tenant == id.Tenant && client.Principal == id.Principal &&
 		client.conns < MaxConnsPerClient
 	if !canJoin {
-		if err := id.Quota.AcquireConnection(); err != nil {
+		if err := limiter.addClient(reservation.ip); err != nil {
 			return "", err
 		}
-		if err := limiter.addClient(reservation.ip); err != nil {
-			id.Quota.ReleaseConnection()
+		if err := limiter.acquireQuota(id.Quota, reservation.ip); err != nil {
+			limiter.removeClient(reservation.ip)
 			return "", err
 		}
 		id.Secret = newSecret()
@@ -85,9 +134,33 @@ func (c *Conn) Authenticate(id Identity, newSecret func() string) (secret string
 		limiter.tcpClients[client.Secret] = client
 	}
 	client.conns++
+	limiter.authenticatedTCP++
+	limiter.usageByQuota[client.Quota].tcpConns++
 	reservation.tcpClient = client
 	reservation.markAuthenticated()
 	return client.Secret, nil
+}
+
+// authenticateQUIC implements Authenticate for a QUIC connection. The caller holds s.limiter.mu.
+func (s *connReservation) authenticateQUIC(q ClientQuota) error {
+	if s.released || slices.Contains(s.quotas, q) {
+		return nil
+	}
+	isNewClient := len(s.quotas) == 0
+	if isNewClient {
+		if err := s.limiter.addClient(s.ip); err != nil {
+			return err
+		}
+	}
+	if err := s.limiter.acquireQuota(q, s.ip); err != nil {
+		if isNewClient {
+			s.limiter.removeClient(s.ip)
+		}
+		return err
+	}
+	s.quotas = append(s.quotas, q)
+	s.markAuthenticated()
+	return nil
 }
 
 // Authenticated reports whether Authenticate has succeeded. It is also true after the connection
@@ -110,9 +183,11 @@ func (s *connReservation) leaveTCPClient() {
 	limiter.mu.Lock()
 	defer limiter.mu.Unlock()
 	client.conns--
+	limiter.authenticatedTCP--
+	limiter.usageByQuota[client.Quota].tcpConns--
 	if client.conns == 0 {
 		delete(limiter.tcpClients, client.Secret)
-		client.Quota.ReleaseConnection()
+		limiter.releaseQuota(client.Quota, client.ip)
 		limiter.removeClient(client.ip)
 	}
 }

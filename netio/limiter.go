@@ -31,8 +31,10 @@ type connLimiter struct {
 	unauthenticated     flow.PendingConns // counted towards Limits.Unauthenticated
 	unauthenticatedQUIC atomic.Int64      // open QUIC connections that are not clients yet
 
-	mu         sync.Mutex
-	tcpClients map[string]*tcpClient // keyed by secret; guarded by mu
+	mu               sync.Mutex
+	tcpClients       map[string]*tcpClient       // keyed by secret; guarded by mu
+	usageByQuota     map[ClientQuota]*quotaUsage // of the quotas that have clients; guarded by mu
+	authenticatedTCP int64                       // TCP connections that belong to a client; guarded by mu
 
 	// onReject, if not nil, is called when a connection exceeds a count. Calls may be concurrent.
 	onReject func(ip netip.Addr, err error)
@@ -63,10 +65,9 @@ type connReservation struct {
 	isQUIC  bool       // the connection becomes a client by itself when it authenticates
 	pending *flow.PendingConn
 
-	tcpClient *tcpClient  // the client of a TCP connection; nil until it authenticates
-	quota     ClientQuota // the quota that counts a QUIC connection; guarded by limiter.mu
-	released  bool        // guarded by limiter.mu
-	isClient  bool        // a QUIC connection is counted as a client; guarded by limiter.mu
+	tcpClient *tcpClient    // the client of a TCP connection; nil until it authenticates
+	quotas    []ClientQuota // the quotas that count a QUIC connection as a client; guarded by limiter.mu
+	released  bool          // guarded by limiter.mu
 
 	handshakeTime time.Duration // the part of Limits.AuthTimeout that the handshake has used
 	authenticated atomic.Bool
@@ -75,10 +76,11 @@ type connReservation struct {
 
 func newConnLimiter(limits *atomic.Pointer[Limits], memory *Memory) *connLimiter {
 	return &connLimiter{
-		limits:     limits,
-		memory:     memory,
-		perIP:      xsync.NewMapOf[netip.Addr, perIPCounts](),
-		tcpClients: make(map[string]*tcpClient),
+		limits:       limits,
+		memory:       memory,
+		perIP:        xsync.NewMapOf[netip.Addr, perIPCounts](),
+		tcpClients:   make(map[string]*tcpClient),
+		usageByQuota: make(map[ClientQuota]*quotaUsage),
 	}
 }
 
@@ -194,10 +196,10 @@ func (s *connReservation) release() {
 	}
 	s.limiter.mu.Lock()
 	s.released = true
-	if s.quota != nil {
-		s.quota.ReleaseConnection()
+	for _, q := range s.quotas {
+		s.limiter.releaseQuota(q, s.ip)
 	}
-	if s.isClient {
+	if len(s.quotas) > 0 {
 		s.limiter.removeClient(s.ip)
 	}
 	s.limiter.mu.Unlock()

@@ -16,15 +16,17 @@ type Namespace struct {
 	DisplayName string `json:"display_name"`
 }
 
-// A Quota describes a tenant's resource limits and its current usage. A limit of zero means
-// unlimited. It is the response of /v1/tenants/{tenant}/quota; a PUT there takes an [rbac.Quota].
+// A Quota describes a tenant's resource limits and its current usage. A limit that is zero or
+// omitted means unlimited. It is the response of /v1/tenants/{tenant}/quota; a PUT there takes an [rbac.Quota].
 type Quota struct {
 	TenantID string `json:"tenant_id"`
 	rbac.Quota
-	// Source is the origin of the limits: "default", "configured" (the broker's settings) or "set"
-	// (a PUT request). Publish rates that a PUT leaves out still come from the broker's settings.
-	Source string `json:"source"`
-	Used   Usage  `json:"used"`
+	// Sources holds the origin of each limit, keyed by the limit's name: "default", "configured" (the
+	// setting tenant_publish_quotas), "set" (a PUT request), or "fair_share" (the free disk space).
+	Sources map[string]string `json:"sources"`
+	// Set is the quota of the last PUT request. To change one limit, change it here and PUT the result.
+	Set  rbac.Quota `json:"set"`
+	Used Usage      `json:"used"`
 }
 
 // Usage is a tenant's current use of the resources that a [Quota] limits.
@@ -34,9 +36,16 @@ type Usage struct {
 	PublishRecordsPerSec int64 `json:"msgs_per_sec,omitempty"`
 	DeliverBytesPerSec   int64 `json:"delivered_bytes_per_sec,omitempty"`
 
-	Connections   int64 `json:"connections"`
-	Subscriptions int64 `json:"subscriptions"`
-	Streams       int64 `json:"streams"` // includes caches
-	Shards        int64 `json:"shards"`
-	StoredBytes   int64 `json:"stored_bytes"`
+	Connections        int64 `json:"connections"`
+	Subscriptions      int64 `json:"subscriptions"`
+	Streams            int64 `json:"streams"` // includes caches
+	Shards             int64 `json:"shards"`
+	StoredBytes        int64 `json:"stored_bytes"`
+	Namespaces         int64 `json:"namespaces"`
+	AutoCreatedStreams int64 `json:"auto_created_streams"`
+
+	// The following fields cover only the broker that responds.
+	Groups          int64 `json:"groups"`
+	Keys            int64 `json:"keys"`
+	RecordsInFlight int64 `json:"records_in_flight"`
 }

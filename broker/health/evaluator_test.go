@@ -114,7 +114,7 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 			b.Memory = Memory{WaitingPublishers: 1, PublishInFlightLimitBytes: 64 << 20, BudgetBytes: 8 << 30}
 		}},
 		QuotaExceeded: {1, 0, "tenant quota t", func(s *Status, b *Broker, _ float64) {
-			b.ThrottledTenants, s.Brokers[0].ThrottledTenants = []ThrottledTenant{{"t", 1}}, []ThrottledTenant{{"t", 2}}
+			b.ThrottledTenants, s.Brokers[0].ThrottledTenants = []ThrottledTenant{{"t", "keys", 9, 1}}, []ThrottledTenant{{"t", "keys", 9, 2}}
 		}},
 		ClientRejected: {10, 9, "why -- -p a 'o:*'", func(_ *Status, b *Broker, x float64) {
 			b.AuthRejections = []AuthRejection{{"who", "default", "-p", "a", "o:*", "why", int(x), 1}, {Count: 50, SinceLastRejection: 20}}

@@ -416,15 +416,17 @@ not with a slow disk.`,
 	check: perBrokerRule(checkMemoryFull),
 }, {
 	Code:               QuotaExceeded,
-	Title:              "A tenant is throttled by its quota",
+	Title:              "A tenant has reached a quota",
 	Severity:           SeveritySoon,
-	RaiseConditionText: "its requests are delayed or rejected for 4 s",
-	ClearConditionText: "its requests are no longer throttled",
-	RaiseAfter:         debouncePeriod,
-	ClearAfter:         debouncePeriod,
+	RaiseConditionText: "a quota or a fair share delays or rejects a request of the tenant",
+	ClearConditionText: "that quota has affected no request for 30 s",
+	ClearAfter:         30 * time.Second,
 	Remediation:        "`felix tenant quota TENANT`",
-	Help: `Other tenants are not affected. The command shows the tenant's usage and limits.
-Its flags change the limits immediately on all brokers.`,
+	Help: `Other tenants are not affected. There is one problem for each tenant and quota.
+The command shows the tenant's usage and limits. Its flags change the limits
+immediately on all brokers. While there is more than one tenant, default quotas
+apply, and a tenant may use only as much of a broker-wide limit as is still
+free. The value "unlimited" removes both restrictions, except for memory.`,
 	check: perBrokerRule(checkQuotaExceeded),
 }, {
 	Code:               ClientRejected,

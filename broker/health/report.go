@@ -259,6 +259,9 @@ type ResourceLimit struct {
 // value is the name of that limit in a systemd unit.
 const OpenFilesSetting = "LimitNOFILE"
 
+// MemoryBudgetSetting is the ResourceLimit.Setting for a limit that is a fraction of the memory budget.
+const MemoryBudgetSetting = "memory_budget"
+
 // A AuthRejection summarizes a client's authentication and authorization failures in the last minute,
 // with the details of the latest failure.
 type AuthRejection struct {
@@ -274,9 +277,12 @@ type AuthRejection struct {
 	SinceLastRejection Seconds `json:"since_last_seconds"` // time since the latest failure
 }
 
-// A ThrottledTenant is a tenant whose requests were delayed or rejected by its quota.
+// A ThrottledTenant is a tenant whose requests were delayed or rejected by one of its quotas.
 type ThrottledTenant struct {
-	Tenant                  string  `json:"tenant_id"`
+	Tenant string `json:"tenant_id"`
+	Quota  string `json:"quota"` // name of the quota, such as "streams"
+	// Limit is the value of the quota. It is 0 for a fair share and for the publish and delivery rates.
+	Limit                   int64   `json:"limit,omitempty"`
 	ThrottledRequestsPerSec float64 `json:"throttled_per_sec"`
 }
 

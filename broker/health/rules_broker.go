@@ -209,6 +209,10 @@ func checkNearLimit(c *ruleEvaluation, b *Broker) {
 		case "":
 			p.Advice = "This limit is fixed. Delete the " + l.Resource + " that are not needed."
 			p.SuggestedCommand = "felix stream ls"
+		case MemoryBudgetSetting:
+			p.Advice = "Delete the streams, groups and keys that are not needed, or raise " + MemoryBudgetSetting + " on " +
+				b.Name + " and restart the broker."
+			p.SuggestedCommand = "felix stream ls"
 		case OpenFilesSetting:
 			p.Advice = "Raise " + OpenFilesSetting + " in its systemd unit. To raise it until the next start, run as root on " +
 				b.Name + ":"
@@ -239,21 +243,6 @@ func checkMemoryFull(c *ruleEvaluation, b *Broker) {
 		p.adviseSettingChange(b, "publish_inflight_bytes", fmt.Sprintf("%dMiB", suggestedMiB))
 	}
 	c.raise(p)
-}
-
-func checkQuotaExceeded(c *ruleEvaluation, b *Broker) {
-	for _, q := range b.ThrottledTenants {
-		c.raise(Problem{
-			Subject:     q.Tenant,
-			StreamName:  StreamName{Tenant: q.Tenant},
-			Description: "tenant " + q.Tenant + " is throttled by its quota",
-			Impact: fmt.Sprintf("%s of its requests per second are delayed or rejected. Other tenants are not affected.",
-				formatNumber(q.ThrottledRequestsPerSec)),
-			Advice: "The command shows its usage and limits. To raise a limit, add --publish-records, --publish-bytes, " +
-				"--deliver-bytes, --stored-bytes, --connections or --subscriptions with a value.",
-			SuggestedCommand: StreamName{Tenant: "default"}.FormatCLICommand("tenant quota", "", q.Tenant),
-		})
-	}
 }
 
 func checkClientRejected(c *ruleEvaluation, b *Broker) {

@@ -159,9 +159,11 @@ func (t *Tenant) CheckChange(caller *Grants, c *Change, nowUnix int64) (alreadyA
 		}
 	case c.Quota != nil:
 		q := c.Quota
-		if min(q.PublishBytesPerSec, q.PublishRecordsPerSec, q.DeliverBytesPerSec, q.Connections,
-			q.Subscriptions, q.Streams, q.Shards, q.StoredBytes) < 0 {
-			return false, fmt.Errorf("%w quota %+v: values must not be negative; 0 means unlimited", ErrInvalid, *q)
+		for name, limit := range q.Fields() {
+			if *limit < Unlimited {
+				return false, fmt.Errorf("%w quota: %s is %d; give a limit, 0 for the default, or -1 for unlimited",
+					ErrInvalid, name, *limit)
+			}
 		}
 		required, requiredOn = TenantManage, ClusterObject
 		exists = c.Remove || *q == t.Quota

@@ -119,8 +119,12 @@ type ClaimMappings struct {
 	Groups  string `json:"groups_claim,omitempty"`  // if empty, groups are ignored
 }
 
-// A Quota limits a tenant's resource use across all brokers. A zero field means unlimited, except
-// that the publish rates then fall back to the broker's configuration.
+// Unlimited is the value of a Quota field that removes the limit, including the broker's default and
+// the tenant's fair share of the corresponding broker-wide limit.
+const Unlimited = -1
+
+// A Quota limits a tenant's resource use across all brokers. Each field is a limit, Unlimited, or
+// zero for the default from the broker's configuration.
 type Quota struct {
 	PublishBytesPerSec   int64 `json:"bytes_per_sec"`
 	PublishRecordsPerSec int64 `json:"msgs_per_sec"`
@@ -130,6 +134,34 @@ type Quota struct {
 	Streams              int64 `json:"streams"` // caches included
 	Shards               int64 `json:"shards"`
 	StoredBytes          int64 `json:"stored_bytes"`
+	Namespaces           int64 `json:"namespaces,omitempty"`
+	AutoCreatedStreams   int64 `json:"auto_created_streams,omitempty"` // caches included
+
+	// The following limits apply to each broker separately.
+	Groups               int64 `json:"groups,omitempty"`            // a consumer group counts once per shard
+	Keys                 int64 `json:"keys,omitempty"`              // keys of caches, counters and keyed state
+	RecordsInFlight      int64 `json:"records_in_flight,omitempty"` // claimed and not yet settled
+	CatalogChangesPerSec int64 `json:"catalog_changes_per_sec,omitempty"`
+}
+
+// Fields returns a pointer to each field of q, keyed by the field's name in JSON.
+func (q *Quota) Fields() map[string]*int64 {
+	return map[string]*int64{
+		"bytes_per_sec":           &q.PublishBytesPerSec,
+		"msgs_per_sec":            &q.PublishRecordsPerSec,
+		"delivered_bytes_per_sec": &q.DeliverBytesPerSec,
+		"connections":             &q.Connections,
+		"subscriptions":           &q.Subscriptions,
+		"streams":                 &q.Streams,
+		"shards":                  &q.Shards,
+		"stored_bytes":            &q.StoredBytes,
+		"namespaces":              &q.Namespaces,
+		"auto_created_streams":    &q.AutoCreatedStreams,
+		"groups":                  &q.Groups,
+		"keys":                    &q.Keys,
+		"records_in_flight":       &q.RecordsInFlight,
+		"catalog_changes_per_sec": &q.CatalogChangesPerSec,
+	}
 }
 
 // A RefreshTokenReplay revokes a refresh token chain after one of its tokens was used twice. The revocation can

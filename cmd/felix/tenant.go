@@ -11,12 +11,14 @@ import (
 	"github.com/spf13/cobra"
 
 	"felix/broker/api"
+	"felix/broker/rbac"
 )
 
 func (a *app) tenantCommand() *cobra.Command {
 	quota := simpleCommand("quota [NAME]",
-		"Show a tenant's quota, or change it with flags; 0 removes a limit", 0, a.updateAndShowQuota)
-	quota.Example = "  felix tenant quota acme --publish-bytes 50MiB --streams 100 --stored-bytes 1TiB"
+		"Show a tenant's quota, or change it with flags, which take a number, default or unlimited", 0, a.updateAndShowQuota)
+	quota.Example = "  felix tenant quota acme --publish-bytes 50MiB --streams 100 --stored-bytes 1TiB\n" +
+		"  felix tenant quota acme --keys unlimited --streams default"
 	for _, q := range quotaRows(new(api.Quota)) {
 		quota.Flags().String(q.flagName, "", "limit on "+q.label)
 	}
@@ -44,21 +46,42 @@ func (a *app) listTenants(cmd *cobra.Command, _ []string) error {
 // A quotaRow describes one limit of a tenant's quota and its current usage.
 type quotaRow struct {
 	flagName, label string
-	limit           *int64
+	field           string // key in rbac.Quota.Fields
 	used            int64
 }
 
 func quotaRows(q *api.Quota) []quotaRow {
 	return []quotaRow{
-		{"publish-bytes", "bytes published per second", &q.PublishBytesPerSec, q.Used.PublishBytesPerSec},
-		{"publish-records", "records published per second", &q.PublishRecordsPerSec, q.Used.PublishRecordsPerSec},
-		{"deliver-bytes", "bytes delivered per second", &q.DeliverBytesPerSec, q.Used.DeliverBytesPerSec},
-		{"connections", "connections", &q.Connections, q.Used.Connections},
-		{"subscriptions", "subscriptions", &q.Subscriptions, q.Used.Subscriptions},
-		{"streams", "streams and caches", &q.Streams, q.Used.Streams},
-		{"shards", "shards", &q.Shards, q.Used.Shards},
-		{"stored-bytes", "bytes stored", &q.StoredBytes, q.Used.StoredBytes},
+		{"publish-bytes", "bytes published per second", "bytes_per_sec", q.Used.PublishBytesPerSec},
+		{"publish-records", "records published per second", "msgs_per_sec", q.Used.PublishRecordsPerSec},
+		{"deliver-bytes", "bytes delivered per second", "delivered_bytes_per_sec", q.Used.DeliverBytesPerSec},
+		{"connections", "connections", "connections", q.Used.Connections},
+		{"subscriptions", "subscriptions", "subscriptions", q.Used.Subscriptions},
+		{"namespaces", "namespaces", "namespaces", q.Used.Namespaces},
+		{"streams", "streams and caches", "streams", q.Used.Streams},
+		{"auto-created-streams", "auto-created streams", "auto_created_streams", q.Used.AutoCreatedStreams},
+		{"shards", "shards", "shards", q.Used.Shards},
+		{"stored-bytes", "bytes stored", "stored_bytes", q.Used.StoredBytes},
+		{"groups", "groups per broker", "groups", q.Used.Groups},
+		{"keys", "keys per broker", "keys", q.Used.Keys},
+		{"records-in-flight", "records in flight per broker", "records_in_flight", q.Used.RecordsInFlight},
+		{"catalog-changes", "catalog changes per second", "catalog_changes_per_sec", notMeasured},
 	}
+}
+
+// notMeasured is the quotaRow.used of a resource whose usage the broker does not report.
+const notMeasured = -1
+
+// parseQuotaLimit parses the value of a quota flag as a field of rbac.Quota.
+func parseQuotaLimit(text string) (limit int64, ok bool) {
+	switch text {
+	case "default":
+		return 0, true
+	case "unlimited":
+		return rbac.Unlimited, true
+	}
+	n, err := humanize.ParseBytes(text)
+	return int64(n), err == nil && n <= math.MaxInt64
 }
 
 func (r quotaRow) formatAmount(n int64) string {
@@ -79,17 +102,19 @@ func (a *app) updateAndShowQuota(cmd *cobra.Command, args []string) error {
 	changed := false
 	for _, r := range quotaRows(&q) {
 		if f := cmd.Flags().Lookup(r.flagName); f != nil && f.Changed {
-			n, err := humanize.ParseBytes(f.Value.String())
-			if err != nil || n > math.MaxInt64 {
-				return usageError(cmd,
-					fmt.Sprintf("invalid --%s %q; use a number such as 100, 50k or 10MiB", r.flagName, f.Value))
+			limit, ok := parseQuotaLimit(f.Value.String())
+			if !ok {
+				return usageError(cmd, fmt.Sprintf(
+					"invalid --%s %q; use a number such as 100, 50k or 10MiB, default or unlimited", r.flagName, f.Value))
 			}
-			*r.limit = int64(n)
+			*q.Set.Fields()[r.field] = limit
 			changed = true
 		}
 	}
 	if changed {
-		if err := a.callAdmin(cmd, http.MethodPut, a.tenantPath("/quota"), q.Quota, &q); err != nil {
+		request := q.Set
+		q = api.Quota{} // the response omits some fields that are zero
+		if err := a.callAdmin(cmd, http.MethodPut, a.tenantPath("/quota"), request, &q); err != nil {
 			return err
 		}
 	}
@@ -98,15 +123,21 @@ func (a *app) updateAndShowQuota(cmd *cobra.Command, args []string) error {
 	}
 	var rows [][]string
 	for _, r := range quotaRows(&q) {
-		used, limit := r.formatAmount(r.used), "none"
-		if *r.limit > 0 {
-			limit = r.formatAmount(*r.limit)
-		} else if strings.HasSuffix(r.label, "per second") {
-			used = "-" // rates are measured only if they have a limit
+		used, limitText, source := r.formatAmount(r.used), "none", q.Sources[r.field]
+		limit := *q.Fields()[r.field]
+		switch {
+		case limit > 0:
+			limitText = r.formatAmount(limit)
+		case source == "fair_share":
+			limitText, source = "free disk space", "default"
 		}
-		rows = append(rows, []string{r.label, used, limit})
+		// Rates are measured only if they have a limit.
+		if r.used == notMeasured || limit == 0 && strings.HasSuffix(r.label, "per second") {
+			used = "-"
+		}
+		rows = append(rows, []string{r.label, used, limitText, source})
 	}
-	return printTable(a.stdout, []string{"TENANT " + a.tenant, "USED", "LIMIT"}, rows)
+	return printTable(a.stdout, []string{"TENANT " + a.tenant, "USED", "LIMIT", "SOURCE"}, rows)
 }
 
 func (a *app) rotateSecretCommand() *cobra.Command {

@@ -145,6 +145,11 @@ func (q *Quota) Charge(ctx context.Context, stop <-chan struct{}, v Volume) {
 	if q.TryCharge(v) || q.queue.wait(ctx, stop, q, v) {
 		return
 	}
+	q.ForceCharge(v)
+}
+
+// ForceCharge charges v even if the quota is exhausted. It never blocks.
+func (q *Quota) ForceCharge(v Volume) {
 	now := q.now()
 	q.bytes.take(now, q.burst, v.Bytes, true)
 	q.records.take(now, q.burst, v.Records, true)
@@ -173,3 +178,7 @@ func (q *Quota) Retire() {
 	q.retired.Store(true)
 	q.queue.admit(q)
 }
+
+// A LimitUse describes the use of a limit that several tenants share: the part that one tenant
+// holds, and the part that is still free.
+type LimitUse struct{ Held, Free int64 }

@@ -26,7 +26,6 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
-	"felix/broker/rbac"
 )
 
 // Limits of the admin listener.
@@ -82,7 +81,7 @@ type Config struct {
 	// all tokens signed with the previous secret are revoked immediately.
 	RotateSigningSecret func(ctx context.Context, leaked bool) error
 	// Quota returns a tenant's limits, the source of those limits, and the tenant's current usage.
-	Quota func(tenant string) (q rbac.Quota, from string, used service.Usage)
+	Quota func(tenant string) service.QuotaReport
 	// StandaloneNode describes this broker. It is used only while the broker is standalone.
 	StandaloneNode func() api.Node
 	Cluster        Cluster

@@ -101,9 +101,10 @@ func startFixture(t *testing.T, durable bool) *fixture {
 		Sessions:     sessions,
 		ProviderKeys: providers,
 		TokenTTL:     time.Hour,
-		Quota: func(tenant string) (q rbac.Quota, from string, used service.Usage) {
-			f.catalog.ViewAccess(tenant, func(t *rbac.Tenant) { q = t.Quota })
-			return q, service.QuotaFromCatalog, service.Usage{Streams: 3}
+		Quota: func(tenant string) service.QuotaReport {
+			report := service.QuotaReport{Sources: map[string]string{"streams": "set"}, Used: rbac.Quota{Streams: 3}}
+			f.catalog.ViewAccess(tenant, func(t *rbac.Tenant) { report.Stored, report.Effective = t.Quota, t.Quota })
+			return report
 		},
 		StandaloneNode: func() (n api.Node) {
 			n.NodeID, n.Spec.ClientAddr, n.Status.Lifecycle = "b1", "127.0.0.1:5000", "active"

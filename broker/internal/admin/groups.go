@@ -404,6 +404,11 @@ var deadLetterReasons = [...]string{"", "attempts", "consumer", "too_large"}
 
 // listDeadLetters lists the dead letters of a group, sorted by shard and offset.
 func (c *groupHandler) listDeadLetters() {
+	tenant := c.stream.Config.Tenant
+	if err := c.service.AdmitRead(tenant); err != nil {
+		writeFailure(c.w, err)
+		return
+	}
 	responses, ok := c.fetchDeadLetters()
 	if !ok {
 		return
@@ -442,6 +447,9 @@ func (c *groupHandler) listDeadLetters() {
 				key, headers, payload := splitRecord(&stored)
 				item.RecordContent = api.NewRecordContent(key, headers.All(), payload)
 				remainingBytes -= len(d.Payload) + len(d.Key)
+				if !c.service.ChargeRead(tenant, len(d.Payload)+len(d.Key)) {
+					remainingBytes = 0 // end the page, because the delivery quota is exhausted
+				}
 			}
 			page.Items = append(page.Items, item)
 		}

@@ -126,8 +126,8 @@ var operationGroups = []operationGroup{{
 	}, {
 		route:   "PUT " + tenantPath + "/quota",
 		summary: "Set a tenant's quota",
-		description: `Replaces the whole quota on all brokers. A field that is 0 or omitted means
-			unlimited, except that the two publish rates then come from the brokers' settings.`,
+		description: `Replaces the whole quota on all brokers. A field that is 0 or omitted selects
+			the default from the brokers' settings, and -1 means unlimited.`,
 		idempotence: idempotent,
 		request:     rbac.Quota{},
 		response:    api.Quota{},

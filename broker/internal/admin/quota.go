@@ -9,11 +9,15 @@ import (
 
 func (s *Server) getQuota(w http.ResponseWriter, r *http.Request) {
 	t, err := s.config.Catalog.Tenant(r.PathValue("tenant"))
-	response := api.Quota{TenantID: t.Name}
-	if err == nil {
-		quota, source, used := s.config.Quota(t.Name)
-		response.Quota, response.Source = quota, source
-		response.Used = api.Usage{
+	if err != nil {
+		writeFailure(w, err)
+		return
+	}
+	report := s.config.Quota(t.Name)
+	used := &report.Used
+	writeJSON(w, http.StatusOK, api.Quota{
+		TenantID: t.Name, Quota: report.Effective, Sources: report.Sources, Set: report.Stored,
+		Used: api.Usage{
 			PublishBytesPerSec:   used.PublishBytesPerSec,
 			PublishRecordsPerSec: used.PublishRecordsPerSec,
 			DeliverBytesPerSec:   used.DeliverBytesPerSec,
@@ -22,9 +26,13 @@ func (s *Server) getQuota(w http.ResponseWriter, r *http.Request) {
 			Streams:              used.Streams,
 			Shards:               used.Shards,
 			StoredBytes:          used.StoredBytes,
-		}
-	}
-	writeResult(w, response, err)
+			Namespaces:           used.Namespaces,
+			AutoCreatedStreams:   used.AutoCreatedStreams,
+			Groups:               used.Groups,
+			Keys:                 used.Keys,
+			RecordsInFlight:      used.RecordsInFlight,
+		},
+	})
 }
 
 // putQuota replaces a tenant's quota (PUT) or resets it to the broker's configuration (DELETE).

@@ -98,11 +98,20 @@ func (s *Server) listRecords(r *http.Request, lastID string) (any, string, error
 	if err != nil {
 		return nil, "", fmt.Errorf("%w: %w", catalog.ErrInvalid, err)
 	}
-	if err := s.scanLimiter.run(r, c.run); err != nil {
+	tenant := stream.Config.Tenant
+	c.chargeRead = func(bytes int) bool { return s.config.Service.ChargeRead(tenant, bytes) }
+	err = s.scanLimiter.run(r, func(ctx context.Context) error {
+		// The quota is checked after the wait for a slot, because other scans may have used it up.
+		if err := s.config.Service.AdmitRead(tenant); err != nil {
+			return err
+		}
+		return c.run(ctx)
+	})
+	if err != nil {
 		return nil, "", err
 	}
 	id := c.formatOffsets(func(p *shardScan) record.Offset { return p.endOffset })
-	return c.page, id, s.config.Service.ChargeRead(stream.Config.Tenant, c.pageBytes)
+	return c.page, id, nil
 }
 
 // splitRecord returns the key, headers and payload of a record. A record without its own key gets
@@ -154,6 +163,9 @@ func (s *Server) getPayload(w http.ResponseWriter, r *http.Request) {
 		if err != nil {
 			return fmt.Errorf("%w: %w", catalog.ErrInvalid, err)
 		}
+		if err := s.config.Service.AdmitRead(stream.Config.Tenant); err != nil {
+			return err
+		}
 		page, _, err := stream.Shards[shard].ReadOffCore(offset, offset+1, 1, 1)
 		if errors.As(err, new(*fanout.CursorError)) || err == nil && len(page) == 0 {
 			err = fmt.Errorf("record %w: shard %d has no offset %d; it was deleted or has not been written yet",
@@ -163,9 +175,7 @@ func (s *Server) getPayload(w http.ResponseWriter, r *http.Request) {
 			return err
 		}
 		_, _, payload := page[0].Split()
-		if err := s.config.Service.ChargeRead(r.PathValue("tenant"), len(payload)); err != nil {
-			return err
-		}
+		s.config.Service.ChargeRead(stream.Config.Tenant, len(page[0].Payload)+len(page[0].Key))
 		w.Header().Set("Content-Type", "application/octet-stream")
 		w.Header().Set("Content-Disposition", "attachment")
 		w.Header().Set("Content-Length", strconv.Itoa(len(payload)))

@@ -144,6 +144,9 @@ func writeFailure(w http.ResponseWriter, err error) {
 		writeError(w, http.StatusConflict, api.CodeConflict, err.Error())
 	case errors.As(err, &limit):
 		writeError(w, http.StatusConflict, api.CodeLimitExceeded, err.Error())
+	case errors.Is(err, catalog.ErrChangeRate):
+		w.Header().Set("Retry-After", "1")
+		writeError(w, http.StatusTooManyRequests, api.CodeQuotaReached, err.Error())
 	case errors.Is(err, placement.ErrRejected):
 		writeError(w, http.StatusConflict, api.CodeConflict, strings.TrimPrefix(err.Error(), placement.ErrRejected.Error()+": "))
 	case errors.Is(err, catalog.ErrNoQuorum), errors.Is(err, shard.ErrNoLeader):

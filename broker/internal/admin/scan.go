@@ -39,6 +39,10 @@ type recordScan struct {
 	keyFilter  string // exact key to match; empty matches every key
 	searchText []byte // substring to find in the key, the headers or the payload
 	maxRecords int
+	// chargeRead charges the bytes of a read to the tenant's delivery quota, and reports whether the
+	// quota allows another read.
+	chargeRead     func(bytes int) bool
+	quotaExhausted bool
 
 	readRecords, readBytes, pageBytes int
 	page                              api.RecordPage
@@ -143,7 +147,7 @@ func (c *recordScan) run(ctx context.Context) error {
 	maxPayloadBytes := pagePayloadBudgetBytes / c.maxRecords
 	c.page.Items = []api.Record{}
 	for len(c.page.Items) < c.maxRecords && c.pageBytes < maxPageBytes {
-		mayRead := c.readRecords < maxScanRecords && c.readBytes < maxScanBytes && ctx.Err() == nil
+		mayRead := c.readRecords < maxScanRecords && c.readBytes < maxScanBytes && !c.quotaExhausted && ctx.Err() == nil
 		p := c.nextShard(mayRead)
 		if p == nil {
 			break
@@ -253,6 +257,7 @@ func (c *recordScan) readShard(p *shardScan) error {
 	}
 	c.readRecords += len(page)
 	c.readBytes += size
+	c.quotaExhausted = !c.chargeRead(size)
 	switch {
 	case c.forward:
 		p.unreadStart = next

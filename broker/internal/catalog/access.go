@@ -5,6 +5,7 @@ import (
 	"errors"
 
 	"felix/broker/internal/fair"
+	"felix/broker/internal/quota"
 	"felix/broker/rbac"
 )
 
@@ -32,6 +33,23 @@ type accessCheck struct {
 // The change is checked without a lock that other tenants need. A change that is rejected or has no
 // effect therefore never waits for their commands. A revocation goes ahead of waiting commands.
 func (c *Catalog) ChangeAccess(
+	ctx context.Context, caller rbac.Identity, tenant string, change rbac.Change,
+) (revision uint64, err error) {
+	// Only an operator can change a quota, and must be able to do so for a tenant that is at its rate.
+	if change.Quota == nil && !caller.Root {
+		if err := c.admitChange(ctx, tenant, change.IsRevocation()); err != nil {
+			return 0, err
+		}
+	}
+	revision, err = c.changeAccess(ctx, caller, tenant, change)
+	if errors.As(err, new(*LimitError)) {
+		c.cfg.Tenants.Tenant(tenant).RecordHit(quota.AccessControl)
+	}
+	return revision, err
+}
+
+// changeAccess implements ChangeAccess for a change that the tenant's rate has admitted.
+func (c *Catalog) changeAccess(
 	ctx context.Context, caller rbac.Identity, tenant string, change rbac.Change,
 ) (revision uint64, err error) {
 	if err := c.RequireQuorum(ctx); err != nil {

@@ -13,8 +13,10 @@ import (
 	"sync"
 	"time"
 
+	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/fanout"
+	"felix/netio/flow"
 	"felix/replicate/placement"
 	"felix/wal/record"
 )
@@ -35,7 +37,7 @@ const (
 	auditMaxBytes = 16 << 30
 	// maxPendingAuditEvents limits the number of events that have not been flushed. At the limit, a
 	// journaled event evicts the oldest pending event. Other events are already dropped at half the
-	// limit. Both cases count as dropped events.
+	// limit, or when their tenant exceeds its fair share of that half. All cases count as dropped events.
 	maxPendingAuditEvents = 32_768
 	// maxPendingAuditBytes limits the text of pending events, with the same rules as
 	// maxPendingAuditEvents.
@@ -46,7 +48,8 @@ const (
 	// minute. AuditRateLimited only counts further events.
 	maxAuditEventsPerKeyPerMinute = 10
 	// maxAuditRateLimitKeys limits how many keys AuditRateLimited counts separately. Beyond it, events
-	// with new keys are counted together, by action.
+	// with new keys are counted together, by action. A tenant that has as many keys as are still free
+	// gets one more key per action.
 	maxAuditRateLimitKeys = 1024
 	// maxAuditTextRunes is the length at which client-controlled text in an event is truncated.
 	maxAuditTextRunes = 512
@@ -158,21 +161,32 @@ func auditSettings(cfg *shard.StreamConfig, s shard.Settings) map[string]any {
 // An auditBuffer holds the audit events that have not been flushed to the audit stream yet. It is
 // safe for concurrent use.
 type auditBuffer struct {
-	mu      sync.Mutex
-	pending []*AuditEvent // oldest first
-	// pendingBytes is an upper bound on the text in pending. addLocked recomputes the exact value
-	// when the bound reaches a limit.
-	pendingBytes          int
-	lastSeq               uint64 // seq of the most recently added event
-	droppedEvents         uint64 // events dropped because the buffer was full
-	lastJournaledRevision uint64 // revision of the latest journaled event; other events get this revision
+	mu           sync.Mutex
+	pending      []*AuditEvent // oldest first
+	pendingBytes int           // total text in pending
+	// pendingByTenant holds the number and the text bytes of each tenant's pending events.
+	pendingByTenant       map[string]flow.Volume
+	tenants               *quota.Table // tells whether fair shares apply; nil during replay
+	lastSeq               uint64       // seq of the most recently added event
+	droppedEvents         uint64       // events dropped because the buffer was full
+	lastJournaledRevision uint64       // revision of the latest journaled event; other events get this revision
 	rateWindows           map[rateLimitKey]*rateWindow
+	rateWindowsByTenant   map[string]int // number of keys in rateWindows
 
 	// flushLock is a mutex whose acquisition can be canceled (capacity 1). It guards the fields below.
 	flushLock        chan struct{}
 	appendDone       <-chan shard.Outcome   // receives the result of the append in flight; nil if none
 	isInCurrentBatch func(*AuditEvent) bool // reports whether an event is part of that append
 	flushedRevision  uint64                 // revision of the newest journaled event flushed by this node
+}
+
+func newAuditBuffer() *auditBuffer {
+	return &auditBuffer{
+		pendingByTenant:     make(map[string]flow.Volume),
+		rateWindows:         make(map[rateLimitKey]*rateWindow),
+		rateWindowsByTenant: make(map[string]int),
+		flushLock:           make(chan struct{}, 1),
+	}
 }
 
 // A rateLimitKey identifies the events that AuditRateLimited counts together.
@@ -194,22 +208,22 @@ func (t *auditBuffer) addLocked(v AuditEvent) {
 		limitBytes /= 2
 	}
 	size := v.textBytes()
-	if t.pendingBytes+size > limitBytes && len(t.pending) < limit {
-		t.pendingBytes = 0
-		for _, event := range t.pending {
-			t.pendingBytes += event.textBytes()
-		}
+	own := t.pendingByTenant[v.Tenant]
+	exceedsShare := int(own.Records) >= limit-len(t.pending) || int(own.Bytes)+size > limitBytes-t.pendingBytes
+	if exceedsShare && !v.journaled && t.tenants != nil && t.tenants.IsShared() {
+		t.droppedEvents++
+		return
 	}
 	for len(t.pending) >= limit || len(t.pending) > 0 && t.pendingBytes+size > limitBytes {
 		t.droppedEvents++
 		if !v.journaled {
 			return
 		}
-		t.pendingBytes -= t.pending[0].textBytes()
+		t.countLocked(t.pending[0], -1)
 		t.pending[0] = nil
 		t.pending = t.pending[1:]
 	}
-	t.pendingBytes += size
+	t.countLocked(&v, 1)
 	if v.journaled {
 		t.lastJournaledRevision = v.Revision
 	}
@@ -218,12 +232,37 @@ func (t *auditBuffer) addLocked(v AuditEvent) {
 	t.pending = append(t.pending, &v)
 }
 
+// countLocked adds v to the totals of the pending events if sign is 1, and removes it if sign is -1.
+// The caller holds t.mu.
+func (t *auditBuffer) countLocked(v *AuditEvent, sign int) {
+	t.pendingBytes += sign * v.textBytes()
+	own := t.pendingByTenant[v.Tenant]
+	own.Records += int64(sign)
+	own.Bytes += int64(sign * v.textBytes())
+	if own.Records == 0 {
+		delete(t.pendingByTenant, v.Tenant)
+	} else {
+		t.pendingByTenant[v.Tenant] = own
+	}
+}
+
+// discardLocked removes the pending events for which matches returns true. The caller holds t.mu.
+func (t *auditBuffer) discardLocked(matches func(*AuditEvent) bool) {
+	t.pending = slices.DeleteFunc(t.pending, func(v *AuditEvent) bool {
+		if !matches(v) {
+			return false
+		}
+		t.countLocked(v, -1)
+		return true
+	})
+}
+
 // discardThroughRevision removes the journaled events up to and including revision, because a node
 // of the cluster has flushed them.
 func (t *auditBuffer) discardThroughRevision(revision uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.pending = slices.DeleteFunc(t.pending, func(v *AuditEvent) bool { return v.journaled && v.Revision <= revision })
+	t.discardLocked(func(v *AuditEvent) bool { return v.journaled && v.Revision <= revision })
 }
 
 // add appends v to the pending events. journaled is true if the journal also stores v.
@@ -259,8 +298,10 @@ func (t *auditBuffer) discardFlushed(auditStream *stream, revision uint64) {
 	var last AuditEvent
 	page, _, err := auditStream.Shards[0].ReadOffCore(auditStream.Shards[0].Committed()-1, 0, 1, 0)
 	if err == nil && len(page) == 1 && json.Unmarshal(page[0].Payload, &last) == nil {
-		flushed := func(v *AuditEvent) bool { return v.Revision <= last.Revision }
-		t.pending = slices.Clone(slices.DeleteFunc(t.pending, flushed))
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		t.discardLocked(func(v *AuditEvent) bool { return v.Revision <= last.Revision })
+		t.pending = slices.Clone(t.pending)
 	}
 }
 
@@ -295,13 +336,18 @@ func (c *Catalog) AuditRateLimited(v AuditEvent) {
 	if v.Reason != "" {
 		key.object = ""
 	}
-	if t.rateWindows[key] == nil && len(t.rateWindows) >= maxAuditRateLimitKeys {
+	freeKeys := maxAuditRateLimitKeys - len(t.rateWindows)
+	if t.rateWindows[key] == nil && c.cfg.Tenants.IsShared() && t.rateWindowsByTenant[v.Tenant] >= freeKeys {
+		key = rateLimitKey{tenant: v.Tenant, action: v.Action}
+	}
+	if t.rateWindows[key] == nil && freeKeys <= 0 {
 		key = rateLimitKey{action: v.Action}
 	}
 	r := t.rateWindows[key]
 	if r == nil {
 		r = &rateWindow{start: v.Time}
 		t.rateWindows[key] = r
+		t.rateWindowsByTenant[key.tenant]++
 	}
 	r.eventCount++
 	r.lastEvent = v
@@ -322,6 +368,10 @@ func (c *Catalog) SummarizeSuppressedEvents(now time.Time) {
 			continue
 		}
 		delete(t.rateWindows, key)
+		t.rateWindowsByTenant[key.tenant]--
+		if t.rateWindowsByTenant[key.tenant] == 0 {
+			delete(t.rateWindowsByTenant, key.tenant)
+		}
 		if v := r.lastEvent; r.eventCount > maxAuditEventsPerKeyPerMinute {
 			v.Tenant, v.Principal = key.tenant, key.principal
 			v.SuppressedCount = r.eventCount - maxAuditEventsPerKeyPerMinute
@@ -385,7 +435,7 @@ func (c *Catalog) FlushAudit(ctx context.Context) error {
 				t.flushedRevision = v.Revision
 			}
 		}
-		t.pending = slices.DeleteFunc(t.pending, t.isInCurrentBatch)
+		t.discardLocked(t.isInCurrentBatch)
 		t.mu.Unlock()
 	}
 }

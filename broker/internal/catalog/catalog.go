@@ -25,8 +25,9 @@ type Config struct {
 	// Hosts holds the shard host of each core, indexed by core. The lanes of State must already be
 	// attached to the hosts. Hosts is required.
 	Hosts []*shard.Host
-	// Tenants is the table that the hosts use. The catalog tells it whether the broker has more than
-	// one tenant. If it is nil, the catalog has a table of its own without a memory budget.
+	// Tenants is the table that the hosts use. The catalog sets the tenants' limits in it, and
+	// whether the broker has more than one tenant. If it is nil, the catalog has a table of its own
+	// without a memory budget.
 	Tenants *quota.Table
 	// State is the result of replaying the journal. Nil means an empty catalog.
 	State *State
@@ -110,6 +111,7 @@ type sharedState struct {
 	// stateMu is locked, after mu, while an entry is applied to state. Readers that must not wait for
 	// the disk, such as ViewAccess, lock only stateMu.
 	stateMu sync.RWMutex
+	quotas  map[string]*tenantQuota // by tenant name; guarded by stateMu
 	// deletedStreamsPruneThreshold is the size of state.deletedStreams above which
 	// pruneDeletedStreams runs next.
 	deletedStreamsPruneThreshold int
@@ -151,7 +153,7 @@ func New(cfg Config) *Catalog {
 	if cfg.Tenants == nil {
 		c.cfg.Tenants = quota.NewTable(0)
 	}
-	c.cfg.Tenants.SetShared(c.state.isShared())
+	c.initQuotas()
 	for _, h := range cfg.Hosts {
 		if ids := h.LaneIDs(); len(ids) > 0 {
 			c.laneIDsByHost = append(c.laneIDsByHost, ids)
@@ -263,7 +265,7 @@ func (c *Catalog) prepareEntry(ctx context.Context, plan func() (*entry, error))
 		return nil, fmt.Errorf("%w: not all brokers support %s yet; finish upgrading the cluster first",
 			placement.ErrRejected, feature)
 	}
-	if err := c.state.checkSizeLimits(e); err != nil {
+	if err := c.checkSizeLimits(e); err != nil {
 		return nil, err
 	}
 	e.Revision = c.state.revision + 1
@@ -288,12 +290,13 @@ func (c *Catalog) writeAndApply(e *entry) (deleted []*shard.Stream, err error) {
 	}
 	c.listingMu.Lock()
 	c.stateMu.Lock()
+	wasShared := c.state.isShared()
 	created, deleted, err := c.state.apply(e)
+	c.applyToQuotas(e, deleted, wasShared)
 	c.stateMu.Unlock()
 	if err != nil {
 		panic(fmt.Sprintf("BUG: catalog: apply validated entry %+v: %v", e, err))
 	}
-	c.cfg.Tenants.SetShared(c.state.isShared())
 	for _, s := range deleted {
 		c.unregisterStream(s)
 	}

@@ -310,14 +310,17 @@ func TestTombstonesAreBounded(t *testing.T) {
 	g.add("one more")
 	check(t, "has the oldest", g.has("kept"), false)
 	check(t, "has the newest", g.has("one more"), true)
-	for range 5 * maxTombstones { // Repeatedly delete and create the same name.
-		g.add("again")
-		g.remove("again")
+	check(t, "names", len(g.names()), maxTombstones)
+}
+
+func TestOneTenantCannotPushOutOtherTombstones(t *testing.T) {
+	var g tombstones
+	g.add("good/n/s")
+	for i := range maxTombstones {
+		g.add(tombstoneKey(shard.KindCache, fmt.Sprint("greedy/n/", i)))
 	}
-	check(t, "has", g.has("again"), false)
-	if len(g.oldestFirst) > 2*maxTombstones || len(g.seqByName) > maxTombstones {
-		t.Fatalf("%d and %d entries", len(g.oldestFirst), len(g.seqByName))
-	}
+	check(t, "has the other tenant's name", g.has("good/n/s"), true)
+	check(t, "names", len(g.names()), maxTombstones/2)
 }
 
 func TestCatalogLimits(t *testing.T) {

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"felix/broker/health"
+	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/fanout"
 	"felix/wal"
@@ -50,6 +51,9 @@ func (c *Catalog) CreateNamespace(
 	if err := checkDisplayName(displayName); err != nil {
 		return n, false, err
 	}
+	if err := c.admitChange(ctx, tenant, false); err != nil {
+		return n, false, err
+	}
 	revision, err := c.execute(ctx, func() (*entry, error) {
 		t, err := c.state.findTenant(tenant)
 		if err != nil {
@@ -63,7 +67,7 @@ func (c *Catalog) CreateNamespace(
 		if err := checkName("namespace", name); err != nil {
 			return nil, err
 		}
-		return e, c.checkNamespaceLimit()
+		return e, c.checkNamespaceLimit(tenant)
 	}, func() { n = c.state.tenants.byName[tenant].namespaces.byName[name].Namespace })
 	return n, revision > 0 && n.Revision == revision, err
 }
@@ -97,6 +101,9 @@ func checkSameDisplayName(noun, name, have, want string) error {
 func (c *Catalog) CreateStream(
 	ctx context.Context, cfg shard.StreamConfig,
 ) (s *shard.Stream, created bool, err error) {
+	if err := c.admitChange(ctx, cfg.Tenant, false); err != nil {
+		return nil, false, err
+	}
 	revision, err := c.execute(ctx, func() (*entry, error) {
 		if err := c.normalizeStreamConfig(&cfg); err != nil {
 			return nil, err
@@ -176,6 +183,11 @@ func (c *Catalog) AutoCreateEnabled() bool { return c.cfg.AutoCreate }
 // Config.AutoCreateDurable specify. It never recreates a deleted tenant, namespace or stream.
 // Rejections wrap ErrNotFound or ErrInvalid, or are a *LimitError.
 func (c *Catalog) EnsureStream(ctx context.Context, tenant, namespace, name string) (s *shard.Stream, err error) {
+	if c.cfg.AutoCreate {
+		if err := c.admitChange(ctx, tenant, false); err != nil {
+			return nil, err
+		}
+	}
 	revision, err := c.execute(ctx, func() (*entry, error) {
 		return c.planAutoCreate(tenant, namespace, name)
 	}, func() {
@@ -218,8 +230,11 @@ func (c *Catalog) planAutoCreate(tenant, namespace, name string) (*entry, error)
 			return nil, fmt.Errorf("%s %w: %q was deleted; create it again to use it", c.kind.Noun(), ErrNotFound, p)
 		}
 	}
-	err = checkBelowLimit("streams created on first use", c.state.autoCreatedCount, c.cfg.MaxAutoCreatedStreams,
-		"create this stream explicitly, or delete an auto-created stream")
+	err = c.checkCount(tenant, 1, countLimit{
+		resource: quota.AutoCreatedStreams, used: c.state.autoCreatedCount, max: c.cfg.MaxAutoCreatedStreams,
+		totalNoun: "streams created on first use", tenantNoun: "auto-created streams",
+		hint: "create this stream explicitly, or delete an auto-created stream",
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -229,7 +244,7 @@ func (c *Catalog) planAutoCreate(tenant, namespace, name string) (*entry, error)
 		}
 	}
 	if _, err := c.state.findNamespace(tenant, namespace); err != nil {
-		if err := c.checkNamespaceLimit(); err != nil {
+		if err := c.checkNamespaceLimit(tenant); err != nil {
 			return nil, err
 		}
 	}
@@ -240,61 +255,57 @@ func (c *Catalog) planAutoCreate(tenant, namespace, name string) (*entry, error)
 }
 
 func (c *Catalog) checkTenantLimit() error {
-	return checkBelowLimit("tenants", len(c.state.tenants.names), c.cfg.MaxTenants, "delete a tenant")
-}
-
-func (c *Catalog) checkNamespaceLimit() error {
-	return checkBelowLimit("namespaces", c.state.namespaceCount, c.cfg.MaxNamespaces, "delete a namespace")
-}
-
-// checkStreamLimits returns a *LimitError if a new stream with cfg would exceed its tenant's quota
-// or a limit of the catalog.
-func (c *Catalog) checkStreamLimits(cfg *shard.StreamConfig) error {
-	shards := int(cfg.Shards)
-	if t := c.state.tenants.byName[cfg.Tenant]; t != nil && t.access != nil {
-		q := &t.access.Quota
-		const hint = "delete a stream or cache, or ask the operator for a larger quota"
-		if err := checkQuota("streams and caches of the tenant", t.streamCount+1, q.Streams, hint); err != nil {
-			return err
-		}
-		if err := checkQuota("shards of the tenant", t.shardCount+shards, q.Shards, hint); err != nil {
-			return err
-		}
+	if len(c.state.tenants.names) < c.cfg.MaxTenants {
+		return nil
 	}
-	err := checkBelowLimit("streams", len(c.state.streams), c.cfg.MaxStreams, "delete a stream or cache")
+	return &LimitError{Resource: "tenants", Limit: c.cfg.MaxTenants, Hint: "delete a tenant"}
+}
+
+func (c *Catalog) checkNamespaceLimit(tenant string) error {
+	return c.checkCount(tenant, 1, countLimit{
+		resource: quota.Namespaces, used: c.state.namespaceCount, max: c.cfg.MaxNamespaces,
+		totalNoun: "namespaces", tenantNoun: "namespaces", hint: "delete a namespace",
+	})
+}
+
+// checkStreamLimits returns a *LimitError if a new stream with cfg would exceed its tenant's quota,
+// a limit of the catalog or the memory for state.
+func (c *Catalog) checkStreamLimits(cfg *shard.StreamConfig) error {
+	err := c.checkCount(cfg.Tenant, 1, countLimit{
+		resource: quota.Streams, used: len(c.state.streams), max: c.cfg.MaxStreams,
+		totalNoun: "streams", tenantNoun: "streams and caches", hint: "delete a stream or cache",
+	})
 	if err != nil {
 		return err
 	}
-	return checkBelowLimit("shards of all streams", c.state.shardCount+shards-1, c.cfg.MaxTotalShards,
-		"delete a stream or cache, or request fewer shards")
+	err = c.checkCount(cfg.Tenant, int(cfg.Shards), countLimit{
+		resource: quota.Shards, used: c.state.shardCount, max: c.cfg.MaxTotalShards,
+		totalNoun: "shards of all streams", tenantNoun: "shards", hint: "delete a stream or cache, or request fewer shards",
+	})
+	if err != nil {
+		return err
+	}
+	return c.checkShardMemory(cfg)
 }
 
-// Limits returns the current usage and the maximum of the catalog's stream and shard limits, for
-// health reports.
+// Limits returns the current usage and the maximum of the broker-wide limits on the catalog and on
+// the memory for state, for health reports.
 func (c *Catalog) Limits() []health.ResourceLimit {
 	n := c.Counts()
+	c.stateMu.RLock()
+	textBytes, accessBytes := c.state.totalTextBytes, c.state.measuredAccessStateBytes()
+	c.stateMu.RUnlock()
 	return []health.ResourceLimit{
+		{Resource: "tenants", Used: int64(n.Tenants), Max: int64(c.cfg.MaxTenants)},
+		{Resource: "namespaces", Used: int64(n.Namespaces), Max: int64(c.cfg.MaxNamespaces)},
 		{Resource: "streams and caches", Used: int64(n.Streams + n.Caches), Max: int64(c.cfg.MaxStreams)},
 		{Resource: "auto-created streams", Used: int64(n.AutoCreatedStreams), Max: int64(c.cfg.MaxAutoCreatedStreams)},
 		{Resource: "shards", Used: int64(n.Shards), Max: int64(c.cfg.MaxTotalShards)},
+		{Resource: "bytes of display names and other text", Used: int64(textBytes), Max: maxTotalTextBytes},
+		{Resource: "bytes of rules, keys and issuers", Used: int64(accessBytes), Max: maxAccessControlBytesAllTenants},
+		{Resource: "bytes of shards, groups and keys", Setting: health.MemoryBudgetSetting,
+			Used: c.cfg.Tenants.Memory.StateBytes(), Max: c.cfg.Tenants.StateLimitBytes()},
 	}
-}
-
-// checkQuota returns a *LimitError if newTotal exceeds quota. A quota of 0 is unlimited.
-func checkQuota(resource string, newTotal int, quota int64, hint string) error {
-	if quota == 0 || int64(newTotal) <= quota {
-		return nil
-	}
-	return &LimitError{Resource: resource, Limit: int(quota), Hint: hint}
-}
-
-// checkBelowLimit returns a *LimitError if count has reached limit, so that nothing more can be
-// added.
-func checkBelowLimit(resource string, count, limit int, hint string) error {
-	if count < limit {
-		return nil
-	}
-	return &LimitError{Resource: resource, Limit: limit, Hint: hint}
 }
 
 // A Patch lists changes to the settings of a stream or cache. A nil field leaves its setting
@@ -315,6 +326,9 @@ type Patch struct {
 // or ErrNotFound. If ctx ends while PatchStream waits for the shards, it returns the context's
 // error, and the change still takes effect.
 func (c *Catalog) PatchStream(ctx context.Context, tenant, namespace, name string, p Patch) (*shard.Stream, error) {
+	if err := c.admitChange(ctx, tenant, false); err != nil {
+		return nil, err
+	}
 	var s *stream
 	revision, err := c.execute(ctx, func() (e *entry, err error) {
 		s, err = c.state.findStream(c.kind, tenant, namespace, name)

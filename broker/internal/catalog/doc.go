@@ -70,6 +70,9 @@
 // of one tenant and of all tenants. A journal that implements Compactor receives a snapshot
 // whenever it reports that compaction is due.
 //
+// While there is more than one tenant, each tenant gets only a fair share of these limits (see package
+// quota). quota.go enforces the shares, the tenants' quotas, and their rates of changes.
+//
 // # Decisions
 //
 // On a standalone broker, an auto-created in-memory stream is not written to the journal, and

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"unicode/utf8"
 
+	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 )
@@ -64,29 +65,37 @@ func streamTextBytes(cfg *shard.StreamConfig, settings shard.Settings) int {
 	return encodedTextBytes(cfg.Region, settings.DisplayName, settings.Retention.SettledGroups)
 }
 
-// checkSizeLimits returns a *LimitError if e would take the catalog over a limit in bytes. An entry
-// that adds nothing always passes.
-func (st *State) checkSizeLimits(e *entry) error {
-	added := 0
+// checkSizeLimits returns a *LimitError if e would take the catalog over a limit in bytes, or its
+// tenant over a fair share of that limit. An entry that adds nothing always passes.
+func (c *Catalog) checkSizeLimits(e *entry) error {
+	st, tenant, added := c.state, e.Tenant, 0
 	switch e.Op {
 	case opChangeAccess:
 		return st.checkAccessStateSize(st.tenants.byName[e.Tenant], e.AccessChange)
 	case opCreateTenant, opCreateNamespace:
 		added = encodedTextBytes(e.DisplayName)
 	case opCreateStream:
+		tenant = e.Config.Tenant
 		added = streamTextBytes(e.Config, e.Config.Settings())
 	case opPatchStream:
 		s := st.streams[e.StreamID]
+		tenant = s.Config.Tenant
 		added = streamTextBytes(&s.Config, *e.Settings) - streamTextBytes(&s.Config, s.Settings())
 	}
-	if added <= 0 || st.totalTextBytes+added <= maxTotalTextBytes {
+	if added <= 0 {
 		return nil
 	}
-	return &LimitError{
-		Resource: "bytes of display names, regions and settled groups",
-		Limit:    maxTotalTextBytes,
-		Hint:     "omit this text, or delete objects that have such text",
+	const resource = "bytes of display names, regions and settled groups"
+	const hint = "omit this text, or delete objects that have such text"
+	free := maxTotalTextBytes - st.totalTextBytes
+	if added > free {
+		return &LimitError{Resource: resource, Limit: maxTotalTextBytes, Hint: hint}
 	}
+	if t := st.tenants.byName[tenant]; t != nil && st.isShared() && t.textBytes+added > free {
+		c.cfg.Tenants.Tenant(tenant).RecordHit(quota.CatalogText)
+		return &LimitError{Resource: resource + " in the tenant's fair share", Limit: max(t.textBytes, free), Hint: hint}
+	}
+	return nil
 }
 
 // An accessStateSize is an upper bound on the size of a tenant's access state as JSON. Measuring takes
@@ -94,6 +103,8 @@ func (st *State) checkSizeLimits(e *entry) error {
 type accessStateSize struct {
 	bytes   int
 	isExact bool
+	// measuredBytes is the result of the latest measurement, or 0 if there was none.
+	measuredBytes int
 	// measurementCount keeps concurrent measurements from correcting the same bound twice.
 	measurementCount int
 }
@@ -115,7 +126,8 @@ func (c *Catalog) measureAccessStates(target *tenant, change *rbac.Change) {
 	var pending []measurement
 	c.stateMu.RLock()
 	if c.state.checkAccessStateSize(target, change) != nil {
-		nearTotalLimit := c.state.totalAccessStateBytes()+estimateAccessChangeBytes(change) > maxAccessControlBytesAllTenants
+		free := maxAccessControlBytesAllTenants - c.state.totalAccessStateBytes()
+		nearTotalLimit := target.accessStateSize.bytes+estimateAccessChangeBytes(change) > free
 		for _, t := range c.state.tenants.byName {
 			if (t == target || nearTotalLimit) && t.access != nil && !t.accessStateSize.isExact {
 				pending = append(pending, measurement{t, t.access, t.accessStateSize})
@@ -131,6 +143,7 @@ func (c *Catalog) measureAccessStates(target *tenant, change *rbac.Change) {
 		if size.measurementCount == m.size.measurementCount {
 			size.bytes += exactBytes - m.size.bytes // keeps the estimates of changes made in the meantime
 			size.isExact = m.tenant.access == m.access
+			size.measuredBytes = exactBytes
 			size.measurementCount++
 		}
 		c.stateMu.Unlock()
@@ -142,6 +155,15 @@ func (c *Catalog) measureAccessStates(target *tenant, change *rbac.Change) {
 func (st *State) totalAccessStateBytes() (n int) {
 	for _, t := range st.tenants.byName {
 		n += t.accessStateSize.bytes
+	}
+	return n
+}
+
+// measuredAccessStateBytes returns the size of all tenants' access state as it was last measured. The
+// upper bounds are unfit for reports, because they also grow when entries are removed.
+func (st *State) measuredAccessStateBytes() (n int) {
+	for _, t := range st.tenants.byName {
+		n += t.accessStateSize.measuredBytes
 	}
 	return n
 }
@@ -164,8 +186,12 @@ func (st *State) checkAccessStateSize(t *tenant, c *rbac.Change) error {
 	if t.accessStateSize.bytes+added > tenantLimit {
 		return &LimitError{Resource: fmt.Sprintf("%s of tenant %q", resource, t.Name), Limit: tenantLimit, Hint: hint}
 	}
-	if st.totalAccessStateBytes()+added > totalLimit {
+	free := totalLimit - st.totalAccessStateBytes()
+	if added > free {
 		return &LimitError{Resource: resource + " of all tenants", Limit: totalLimit, Hint: hint}
+	}
+	if held := t.accessStateSize.bytes; st.isShared() && held+added > free {
+		return &LimitError{Resource: resource + " in the tenant's fair share", Limit: max(held, free), Hint: hint}
 	}
 	return nil
 }

@@ -1,5 +1,33 @@
 package catalog
 
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"felix/broker/internal/quota"
+	"felix/broker/internal/shard"
+	"felix/broker/rbac"
+	"felix/netio/flow"
+)
+
+// This file copies the stored quotas to the quota.Table, and enforces the quotas on catalog objects
+// and on the rate of changes. Quotas are checked only when a command is planned. Applying an entry
+// never fails because of a quota, so brokers with different settings still reach the same State.
+
+const (
+	// changeBurst is how much of its unused rate of catalog changes a tenant can accumulate.
+	changeBurst = 30 * time.Second
+	// maxChangeDelay is the longest time that a change waits for its tenant's rate. A script that
+	// makes one change after another is therefore slowed down, and never rejected.
+	maxChangeDelay = time.Second
+)
+
+// ErrChangeRate is wrapped by the error for a command that exceeds its tenant's rate of catalog
+// changes. Nothing was changed, and the caller may retry.
+var ErrChangeRate = errors.New("too many catalog changes")
+
 // DefaultTenant is the tenant that every broker creates at its first start.
 const DefaultTenant = "default"
 
@@ -11,4 +39,184 @@ func (st *State) isShared() bool {
 		count--
 	}
 	return count > 1
+}
+
+// QuotaFields returns a pointer to each field of q that a quota.Tenant holds as a limit.
+func QuotaFields(q *rbac.Quota) map[quota.Resource]*int64 {
+	return map[quota.Resource]*int64{
+		quota.Connections:        &q.Connections,
+		quota.Subscriptions:      &q.Subscriptions,
+		quota.Groups:             &q.Groups,
+		quota.RecordsInFlight:    &q.RecordsInFlight,
+		quota.Keys:               &q.Keys,
+		quota.Namespaces:         &q.Namespaces,
+		quota.Streams:            &q.Streams,
+		quota.Shards:             &q.Shards,
+		quota.AutoCreatedStreams: &q.AutoCreatedStreams,
+		quota.CatalogChanges:     &q.CatalogChangesPerSec,
+		quota.StoredBytes:        &q.StoredBytes,
+	}
+}
+
+// A tenantQuota is the quota state of a tenant on this broker. It is not part of the State.
+type tenantQuota struct {
+	// usage is referenced here so that its limits and hits outlive the tenant's sessions and shards.
+	usage *quota.Tenant
+	// Revocations have their own bucket, so that other changes cannot delay them.
+	changes, revocations flow.TokenBucket
+}
+
+// QuotaTable returns the table to which the catalog copies the tenants' quotas.
+func (c *Catalog) QuotaTable() *quota.Table { return c.cfg.Tenants }
+
+// initQuotas copies the quotas and the usage of all tenants to the table.
+func (c *Catalog) initQuotas() {
+	c.quotas = make(map[string]*tenantQuota)
+	for _, name := range c.state.tenants.names {
+		c.updateQuota(name, true)
+	}
+	// The broker's own streams are subject to no quota.
+	internal := c.cfg.Tenants.Tenant(internalTenant)
+	for r := range quota.ResourceCount {
+		internal.SetLimit(r, quota.Unlimited)
+	}
+	c.quotas[internalTenant] = &tenantQuota{usage: internal}
+	c.cfg.Tenants.SetShared(c.state.isShared())
+	c.state.audit.tenants = c.cfg.Tenants
+}
+
+// applyToQuotas updates the table after e has been applied. wasShared is the result of isShared
+// before e. The caller holds c.stateMu.
+func (c *Catalog) applyToQuotas(e *entry, deleted []*shard.Stream, wasShared bool) {
+	name := e.Tenant
+	switch {
+	case e.Config != nil:
+		name = e.Config.Tenant
+	case len(deleted) > 0:
+		name = deleted[0].Config.Tenant
+	}
+	if name != "" && name != internalTenant {
+		c.updateQuota(name, e.Op == opDeleteTenant || e.AccessChange != nil && e.AccessChange.Quota != nil)
+	}
+	if shared := c.state.isShared(); shared != wasShared {
+		c.cfg.Tenants.SetShared(shared)
+	}
+}
+
+// updateQuota copies the usage of the named tenant to the table, and also its limits if withLimits
+// is set. If the tenant does not exist, both are reset.
+func (c *Catalog) updateQuota(name string, withLimits bool) {
+	if c.quotas[name] == nil {
+		c.quotas[name] = &tenantQuota{usage: c.cfg.Tenants.Tenant(name)}
+	}
+	usage, t := c.quotas[name].usage, c.state.tenants.byName[name]
+	if t == nil {
+		t = new(tenant)
+		delete(c.quotas, name)
+	}
+	usage.SetUsed(quota.Namespaces, int64(len(t.namespaces.names)))
+	usage.SetUsed(quota.Streams, int64(t.streamCount))
+	usage.SetUsed(quota.Shards, int64(t.shardCount))
+	usage.SetUsed(quota.AutoCreatedStreams, int64(t.autoCreatedCount))
+	if !withLimits {
+		return
+	}
+	stored := t.accessOrEmpty().Quota
+	for r, limit := range QuotaFields(&stored) {
+		usage.SetLimit(r, *limit)
+	}
+	if stored.Connections == rbac.Unlimited {
+		usage.SetLimit(quota.TCPConnections, quota.Unlimited)
+	} else {
+		usage.SetLimit(quota.TCPConnections, 0)
+	}
+}
+
+// A countLimit is a broker-wide limit on the number of catalog objects, with the corresponding quota.
+type countLimit struct {
+	resource  quota.Resource
+	used, max int // of all tenants
+	// totalNoun and tenantNoun name the objects in the errors for the limit and for the quota.
+	totalNoun, tenantNoun string
+	hint                  string
+}
+
+// checkCount returns a *LimitError if the named tenant may not add n objects, because of the limit,
+// its quota or its fair share. The tenant need not exist yet.
+func (c *Catalog) checkCount(tenant string, n int, l countLimit) error {
+	usage := c.cfg.Tenants.Tenant(tenant)
+	held, free := usage.Used(l.resource), int64(l.max-l.used)
+	switch {
+	case !usage.Allows(l.resource, int64(n)):
+		return &LimitError{
+			Resource: l.tenantNoun + " of the tenant", Limit: int(usage.Limit(l.resource)),
+			Hint: l.hint + ", or ask the operator for a larger quota",
+		}
+	case int64(n) > free:
+		return &LimitError{Resource: l.totalNoun, Limit: l.max, Hint: l.hint}
+	case usage.ExceedsShare(l.resource, held+int64(n), free):
+		usage.RecordHit(l.resource)
+		return &LimitError{
+			Resource: l.tenantNoun + " in the tenant's fair share", Limit: int(max(held, free)),
+			Hint: l.hint + ", or ask the operator for an unlimited quota",
+		}
+	}
+	return nil
+}
+
+// checkShardMemory returns a *LimitError if the shards of a new stream do not fit into the memory
+// that its tenant may use for state.
+func (c *Catalog) checkShardMemory(cfg *shard.StreamConfig) error {
+	usage := c.cfg.Tenants.Tenant(cfg.Tenant)
+	if usage.AllowsState(int64(cfg.Shards) * shardFixedBytes) {
+		return nil
+	}
+	return &LimitError{
+		Resource: "bytes of memory for the tenant's shards, groups and keys", Limit: int(usage.Memory.StateBytes()),
+		Hint: "request fewer shards, delete a stream or cache, or ask the operator to raise memory_budget",
+	}
+}
+
+const shardFixedBytes = 4 << 10
+
+// admitChange charges a command to the named tenant's rate of catalog changes, whether or not the
+// command will change anything. It blocks for up to maxChangeDelay. If the command would have to wait
+// longer, the error wraps ErrChangeRate, but a revocation is never rejected. Commands of the broker
+// itself and of other tenants' principals, such as the operator, are free.
+func (c *Catalog) admitChange(ctx context.Context, tenant string, isRevocation bool) error {
+	actor, _ := ctx.Value(actorContextKey{}).(Actor)
+	c.stateMu.RLock()
+	q := c.quotas[tenant]
+	c.stateMu.RUnlock()
+	if q == nil || actor.PrincipalTenant != tenant {
+		return nil
+	}
+	perSecond := q.usage.Limit(quota.CatalogChanges)
+	if perSecond == 0 {
+		return nil
+	}
+	bucket := &q.changes
+	if isRevocation {
+		bucket = &q.revocations
+	}
+	now, cost := time.Duration(actor.Time.UnixNano()), time.Second/time.Duration(perSecond)
+	const maxDeficit = changeBurst + maxChangeDelay
+	rejected := bucket.Take(now, cost, maxDeficit-cost, maxDeficit) > 0
+	delay := min(bucket.Deficit(now)-changeBurst, maxChangeDelay)
+	if delay <= 0 && !rejected {
+		return nil
+	}
+	q.usage.RecordHit(quota.CatalogChanges)
+	if rejected && !isRevocation {
+		return fmt.Errorf("%w: tenant %q has exceeded its quota of %d per second, and nothing was changed; "+
+			"try again later", ErrChangeRate, tenant, perSecond)
+	}
+	timer := time.NewTimer(delay)
+	defer timer.Stop()
+	select {
+	case <-timer.C:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
 }

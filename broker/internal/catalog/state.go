@@ -14,10 +14,6 @@ import (
 	"felix/wal/record"
 )
 
-// maxTombstones limits the number of deleted names that are remembered. Beyond it, the oldest name
-// is forgotten and can be auto-created again.
-const maxTombstones = 65536
-
 // A Tenant is the top level of the naming hierarchy. It owns namespaces, permissions and a quota.
 type Tenant struct {
 	Name, DisplayName string
@@ -90,6 +86,8 @@ type (
 		accessChangeTurns *fair.Semaphore
 
 		streamCount, shardCount int // current counts, including caches
+		autoCreatedCount        int // auto-created streams and caches
+		textBytes               int // the part of State.totalTextBytes that the tenant's objects hold
 	}
 	namespace struct {
 		Namespace
@@ -136,7 +134,7 @@ func (s *stream) currentConfig() shard.StreamConfig {
 func newState() *State {
 	return &State{streams: make(map[uint64]*stream), deletedStreams: make(map[uint64]*shard.Stream),
 		internalStreams: make(map[string]*stream), shardCountByLane: make(map[uint64]int),
-		audit: &auditBuffer{rateWindows: make(map[rateLimitKey]*rateWindow), flushLock: make(chan struct{}, 1)}}
+		audit: newAuditBuffer()}
 }
 
 // Lanes returns the lanes that a standalone broker must open at startup, in the order of their
@@ -219,11 +217,11 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 	case opCreateTenant:
 		t := st.ensureTenant(e.Tenant, e.Revision)
 		t.autoCreated = false
-		st.setDisplayName(&t.DisplayName, cmp.Or(e.DisplayName, t.DisplayName))
+		st.setDisplayName(t, &t.DisplayName, cmp.Or(e.DisplayName, t.DisplayName))
 	case opCreateNamespace:
 		n := st.ensureNamespace(e.Tenant, e.Namespace, e.Revision)
 		n.autoCreated = false
-		st.setDisplayName(&n.DisplayName, cmp.Or(e.DisplayName, n.DisplayName))
+		st.setDisplayName(st.tenants.byName[e.Tenant], &n.DisplayName, cmp.Or(e.DisplayName, n.DisplayName))
 	case opCreateStream:
 		if isInternal(e.Config) {
 			return st.createInternalStream(e), nil, nil
@@ -231,9 +229,9 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 		return st.createStream(e)
 	case opPatchStream:
 		if s := st.streams[e.StreamID]; s != nil {
-			st.totalTextBytes -= streamTextBytes(&s.Config, s.Settings())
+			added := streamTextBytes(&s.Config, *e.Settings) - streamTextBytes(&s.Config, s.Settings())
 			s.SetSettings(*e.Settings)
-			st.totalTextBytes += streamTextBytes(&s.Config, s.Settings())
+			st.addTextBytes(st.tenants.byName[s.Config.Tenant], added)
 		}
 	case opDeleteStream:
 		if s := st.streams[e.StreamID]; s != nil {
@@ -277,7 +275,8 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 	case opAccessState:
 		t := st.ensureTenant(e.Tenant, e.Revision)
 		t.access = e.AccessState
-		t.accessStateSize = accessStateSize{bytes: len(mustMarshalJSON(t.access)), isExact: true}
+		size := len(mustMarshalJSON(t.access))
+		t.accessStateSize = accessStateSize{bytes: size, isExact: true, measuredBytes: size}
 	case opDeletedNames:
 		for _, name := range e.DeletedNames {
 			st.tombstones.add(name)
@@ -289,10 +288,16 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 	return nil, deleted, err
 }
 
-// setDisplayName sets *field to name and updates st.totalTextBytes.
-func (st *State) setDisplayName(field *string, name string) {
-	st.totalTextBytes += encodedTextBytes(name) - encodedTextBytes(*field)
+// setDisplayName sets *field, which belongs to an object of t, to name and counts its text.
+func (st *State) setDisplayName(t *tenant, field *string, name string) {
+	st.addTextBytes(t, encodedTextBytes(name)-encodedTextBytes(*field))
 	*field = name
+}
+
+// addTextBytes counts text of t towards maxTotalTextBytes.
+func (st *State) addTextBytes(t *tenant, deltaBytes int) {
+	t.textBytes += deltaBytes
+	st.totalTextBytes += deltaBytes
 }
 
 // ensureTenant returns the named tenant, and adds it as auto-created if it is missing. Auto-created
@@ -343,6 +348,7 @@ func (st *State) createStream(e *entry) (created *stream, deleted []*shard.Strea
 			if existing.autoCreated && !e.AutoCreated {
 				existing.autoCreated = false
 				st.autoCreatedCount--
+				st.tenants.byName[cfg.Tenant].autoCreatedCount--
 			}
 			return nil, nil, nil
 		}
@@ -366,8 +372,8 @@ func (st *State) createStream(e *entry) (created *stream, deleted []*shard.Strea
 // delta is -1.
 func (st *State) updateCounts(s *stream, delta int) {
 	st.shardCount += delta * int(s.Config.Shards)
-	st.totalTextBytes += delta * streamTextBytes(&s.Config, s.Settings())
 	t := st.tenants.byName[s.Config.Tenant]
+	st.addTextBytes(t, delta*streamTextBytes(&s.Config, s.Settings()))
 	t.streamCount += delta
 	t.shardCount += delta * int(s.Config.Shards)
 	if s.Config.Kind == shard.KindCache {
@@ -375,6 +381,7 @@ func (st *State) updateCounts(s *stream, delta int) {
 	}
 	if s.autoCreated {
 		st.autoCreatedCount += delta
+		t.autoCreatedCount += delta
 	}
 	for _, lane := range s.shardLaneIDs {
 		st.shardCountByLane[lane] += delta
@@ -408,7 +415,7 @@ func (st *State) deleteNamespace(t *tenant, n *namespace, deleted []*shard.Strea
 	}
 	t.namespaces.remove(n.Name)
 	st.namespaceCount--
-	st.totalTextBytes -= encodedTextBytes(n.DisplayName)
+	st.addTextBytes(t, -encodedTextBytes(n.DisplayName))
 	st.tombstones.add(joinPath(t.Name, n.Name))
 	return deleted
 }
@@ -459,75 +466,4 @@ func streamPath(cfg *shard.StreamConfig) string { return joinPath(cfg.Tenant, cf
 // quotedName returns the kind and path of a stream or cache for messages, such as `stream "t/n/s"`.
 func quotedName(cfg *shard.StreamConfig) string {
 	return fmt.Sprintf("%s %q", cfg.Kind.Noun(), streamPath(cfg))
-}
-
-// tombstoneKey returns the tombstone key of a stream or cache. Cache keys have a prefix, because a
-// cache and a stream may have the same path.
-func tombstoneKey(kind shard.Kind, path string) string {
-	if kind == shard.KindCache {
-		return "cache " + path
-	}
-	return path
-}
-
-// tombstones is a set of deleted names. It keeps clients that retry every few seconds from
-// auto-creating a deleted object again. Beyond maxTombstones names, the oldest name is forgotten.
-type tombstones struct {
-	seqByName   map[string]uint64 // sequence number of each name's latest add
-	oldestFirst []tombstone       // oldest first; an element is stale if its seq differs from seqByName
-	lastSeq     uint64
-	// nextBaseOffsets maps the key of a deleted stream or cache to the Origin.BaseOffset of its
-	// successor.
-	nextBaseOffsets map[string]record.Offset
-}
-
-type tombstone struct {
-	name string
-	seq  uint64
-}
-
-func (t *tombstones) has(name string) bool { return t.seqByName[name] != 0 }
-
-func (t *tombstones) add(name string) {
-	if t.seqByName == nil {
-		t.seqByName = make(map[string]uint64)
-	}
-	t.lastSeq++
-	t.seqByName[name] = t.lastSeq
-	t.oldestFirst = append(t.oldestFirst, tombstone{name, t.lastSeq})
-	for len(t.seqByName) > maxTombstones || len(t.oldestFirst) > 2*maxTombstones {
-		if oldest := t.oldestFirst[0]; t.seqByName[oldest.name] == oldest.seq {
-			t.remove(oldest.name)
-		}
-		t.oldestFirst = t.oldestFirst[1:]
-	}
-}
-
-func (t *tombstones) remove(name string) {
-	delete(t.seqByName, name)
-	delete(t.nextBaseOffsets, name)
-}
-
-func (t *tombstones) nextBaseOffset(name string) record.Offset { return t.nextBaseOffsets[name] }
-
-// setNextBaseOffset records the base offset for the next stream or cache that is created under a
-// deleted name. The name must already be in the set.
-func (t *tombstones) setNextBaseOffset(name string, base record.Offset) {
-	if base == 0 {
-		return
-	}
-	if t.nextBaseOffsets == nil {
-		t.nextBaseOffsets = make(map[string]record.Offset)
-	}
-	t.nextBaseOffsets[name] = base
-}
-
-// names returns the deleted names, oldest first.
-func (t *tombstones) names() (names []string) {
-	for _, entry := range t.oldestFirst {
-		if t.seqByName[entry.name] == entry.seq {
-			names = append(names, entry.name)
-		}
-	}
-	return names
 }

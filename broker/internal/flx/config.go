@@ -132,9 +132,10 @@ const defaultPublishWindow = 256
 
 // WithDefaults returns l with its zero fields filled in.
 func (l Limits) WithDefaults() Limits {
-	l.Connections = cmp.Or(l.Connections, 8192)
-	l.ConnectionsPerIP = cmp.Or(l.ConnectionsPerIP, 512)
-	l.UnauthenticatedPerIP = cmp.Or(l.UnauthenticatedPerIP, 64)
+	l.Connections = cmp.Or(l.Connections, 32768)
+	// A published Rust client opens 20 connections, and hundreds of them may share a proxy's address.
+	l.ConnectionsPerIP = cmp.Or(l.ConnectionsPerIP, 16384)
+	l.UnauthenticatedPerIP = cmp.Or(l.UnauthenticatedPerIP, 256)
 	l.Unauthenticated = cmp.Or(l.Unauthenticated, 512)
 	l.HandshakesPerSecond = cmp.Or(l.HandshakesPerSecond, 256)
 	l.PreauthFrameBytes = cmp.Or(l.PreauthFrameBytes, 64<<10)

@@ -121,6 +121,8 @@ func catalogRejection(err error) *rejection {
 	switch {
 	case errors.As(err, &limit):
 		return &rejection{code: wire.CodeLimitExceeded, message: err.Error()}
+	case errors.Is(err, catalog.ErrChangeRate):
+		return &rejection{code: wire.CodeOverloaded, reason: wire.ReasonTenantQuota, message: err.Error()}
 	case errors.Is(err, catalog.ErrNotFound):
 		return &rejection{code: wire.CodeNotFound, message: err.Error()}
 	case errors.Is(err, catalog.ErrInvalid), errors.As(err, new(*catalog.ConflictError)):

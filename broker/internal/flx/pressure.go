@@ -6,23 +6,20 @@ import (
 	"felix/netio/udp"
 )
 
-// This file reports which limits and quotas are slowing down or rejecting clients.
+// This file reports which limits are slowing down or rejecting clients.
 
 // Pressure is a snapshot of the server's resource use relative to its limits, for health checks.
 type Pressure struct {
 	Memory     health.Memory
 	Limits     []health.ResourceLimit
 	Rejections []health.AuthRejection
-	// by tenant, how often a quota was hit since the previous snapshot
-	QuotaHits map[string]uint64
 
 	UDP health.UDP // sizes of the receive buffers
 	// totals since start; SentBytes counts payloads sent to subscribers
 	Datagrams, DroppedDatagrams, SentBytes uint64
 }
 
-// Pressure returns the current resource use. It does not wait for the event loops. Only one
-// goroutine may call it, because each call resets QuotaHits.
+// Pressure returns the current resource use. It does not wait for the event loops.
 func (s *Server) Pressure() Pressure {
 	limits, conns, memory := s.limits.Load(), s.listener.Stats(), s.memory.Stats()
 	p := Pressure{
@@ -38,7 +35,7 @@ func (s *Server) Pressure() Pressure {
 			{Resource: "TCP connections", Setting: health.OpenFilesSetting, Used: conns.TCPConnections,
 				Max: netio.MaxTCPConnections()},
 		},
-		Rejections: s.service.Rejections(), QuotaHits: s.service.TakeQuotaHits(),
+		Rejections: s.service.Rejections(),
 	}
 	if p.Memory.WaitingPublishers > 0 {
 		p.Memory.TopClient, p.Memory.TopClientBytes = s.topIngressClient()

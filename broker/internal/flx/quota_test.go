@@ -77,12 +77,12 @@ func TestQuotaRejectsAckedPublishes(t *testing.T) {
 	if s := f.server.Stats(); len(s.Tenants) != 1 || s.Tenants[0].QuotaRejected != 4 || s.PublishRejected != 6 {
 		t.Errorf("stats %+v", s)
 	}
-	if q, from, _ := f.service.Quota("t1"); q != (rbac.Quota{PublishRecordsPerSec: service.MaxQuotaRate}) || from != service.QuotaFromCatalog {
-		t.Errorf("quota %+v from %s", q, from)
+	if q := f.service.Quota("t1"); q.Effective != (rbac.Quota{PublishRecordsPerSec: service.MaxQuotaRate}) || q.Sources["msgs_per_sec"] != service.QuotaFromCatalog {
+		t.Errorf("quota %+v", q)
 	}
 	f.setQuota(rbac.Quota{})
-	if q, from, _ := f.service.Quota("t1"); q.PublishRecordsPerSec != 1 || from != service.QuotaFromConfig {
-		t.Errorf("quota %+v from %s", q, from)
+	if q := f.service.Quota("t1"); q.Effective.PublishRecordsPerSec != 1 || q.Sources["msgs_per_sec"] != service.QuotaFromConfig {
+		t.Errorf("quota %+v", q)
 	}
 }
 
@@ -210,13 +210,13 @@ func TestConnectionAndSubscriptionQuotas(t *testing.T) {
 	}
 	k.send(subscribe)
 	k.wantError(wire.CodeLimitExceeded)
-	if _, _, used := f.service.Quota("t1"); used != (service.Usage{Connections: 1, Subscriptions: 1, Streams: 1, Shards: 1}) {
+	if used := f.service.Quota("t1").Used; used != (rbac.Quota{Namespaces: 1, Connections: 1, Subscriptions: 1, Streams: 1, Shards: 1}) {
 		t.Errorf("%+v", used)
 	}
 	first.close()
 	waitFor(t, "the places to be free", func() bool {
-		_, _, used := f.service.Quota("t1")
-		return used == service.Usage{Streams: 1, Shards: 1}
+		used := f.service.Quota("t1").Used
+		return used == rbac.Quota{Namespaces: 1, Streams: 1, Shards: 1}
 	})
 	third := f.connect().openAuthenticated()
 	third.send(subscribe)
@@ -247,7 +247,7 @@ func TestDeliveryQuota(t *testing.T) {
 		t.Errorf("4 records came within %v, want %v", took, least)
 	}
 	f.service.MeasureUsage()
-	if _, _, used := f.service.Quota("t1"); used.DeliverBytesPerSec/size != 4 {
+	if used := f.service.Quota("t1").Used; used.DeliverBytesPerSec/size != 4 {
 		t.Errorf("used: %+v", used)
 	}
 }
@@ -270,7 +270,7 @@ func TestPollResponsesAreChargedToDeliveryQuota(t *testing.T) {
 				// The reader charges earlier responses when it has handled another request.
 				k.send(&wire.PublishWidth{Scope: scopeOf("updates")})
 				f.service.MeasureUsage()
-				_, _, used := f.service.Quota("t1")
+				used := f.service.Quota("t1").Used
 				charged += used.DeliverBytesPerSec
 				return charged >= int64(size)
 			})

@@ -39,6 +39,8 @@ type hostSampler struct {
 
 	nonLogDiskBytes trend // disk usage outside the log, sampled every 2 minutes
 
+	quotas quotaSampler
+
 	schedLatency            [1]metrics.Sample // histogram of the time that goroutines wait for a CPU
 	prevSchedLatencyBuckets []uint64          // its bucket counts at the previous sample
 }
@@ -85,11 +87,7 @@ func (h *hostSampler) sample(t *trafficSnapshot) health.Broker {
 		load := h.updateCounterRate("core "+strconv.Itoa(i), loop.StatsOffCore().BusyTime.Seconds())
 		b.CoreLoads = append(b.CoreLoads, min(load, 1))
 	}
-	for tenant, times := range pressure.QuotaHits {
-		b.ThrottledTenants = append(b.ThrottledTenants, health.ThrottledTenant{
-			Tenant: tenant, ThrottledRequestsPerSec: float64(times) / (h.sampleTime - previous).Seconds(),
-		})
-	}
+	b.ThrottledTenants = h.quotas.sample(config.Service.Tenants(), h.sampleTime-previous)
 	b.Disk = h.sampleDisk(t, lanes, b.Metrics)
 	b.UDP = h.sampleUDP(&pressure, b.Metrics)
 	b.Metrics["busiest_core"] = slices.Max(b.CoreLoads)

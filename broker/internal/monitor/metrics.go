@@ -96,6 +96,7 @@ func (m *Monitor) Collect() SampleSet {
 	config.Server.EmitMetrics(emit)
 	config.Slabs.EmitMetrics(emit)
 	config.Catalog.Counts().EmitMetrics(emit)
+	emitQuotaMetrics(config.Service.Tenants(), emit)
 	for _, host := range config.Hosts {
 		host.FanoutCounters().EmitMetrics(emit)
 		host.GroupCounters().EmitMetrics(emit)

@@ -92,6 +92,8 @@ var MetricSections = []MetricSection{
 			"publishes of the tenant that got no slot or memory; rejected if they requested an ack, and otherwise dropped"},
 		{"felix_tenant_publish_throttled_total", counter, "count",
 			"publishes that exceeded the tenant's quota; rejected if they requested an ack, and otherwise delayed or dropped"},
+		{"felix_tenant_quota_hits_total", counter, "count",
+			"requests that a quota or a fair share of the tenant delayed, rejected or ended, by tenant and quota"},
 	}},
 	{"Subscriptions", []MetricFamily{
 		{"felix_event_bytes_held", gauge, "bytes",

@@ -22,6 +22,11 @@
 // rule needs no list of active tenants and no lock. It applies only while the broker has more than
 // one tenant.
 //
+// # Limits
+//
+// A tenant's limit is its own limit, which the catalog sets from the stored quota, or else the
+// table's default. Defaults, like fair shares, apply only while the broker has more than one tenant.
+//
 // # Threading
 //
 // All types are safe for concurrent use. Only the methods of Table take a lock. The methods of

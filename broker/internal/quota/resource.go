@@ -12,11 +12,25 @@ const (
 	Keys                            // keys of caches, counters and keyed state
 	StateMemory                     // the tenant's share of the memory for state
 	Memory                          // the tenant's share of the memory for connections
+	TCPConnections                  // the tenant's share of the broker's TCP connections
 
-	resourceCount
+	Namespaces         // namespaces
+	Streams            // streams and caches
+	Shards             // shards of streams and caches
+	AutoCreatedStreams // streams and caches that were created on first use
+	CatalogChanges     // requests to change the catalog, per second
+	CatalogText        // the tenant's share of the bytes for display names and other text
+	AccessControl      // the number and size of rules, keys, issuers and denylist entries
+
+	PublishRate  // bytes and records published per second; package service holds the limits
+	DeliveryRate // bytes delivered per second; package service holds the limit
+	StoredBytes  // bytes on disk
+
+	// ResourceCount is the number of resources.
+	ResourceCount
 )
 
-var resourceNames = [resourceCount]string{
+var resourceNames = [ResourceCount]string{
 	Connections:     "connections",
 	Subscriptions:   "subscriptions",
 	Groups:          "groups",
@@ -24,6 +38,19 @@ var resourceNames = [resourceCount]string{
 	Keys:            "keys",
 	StateMemory:     "state_memory",
 	Memory:          "memory",
+	TCPConnections:  "tcp_connections",
+
+	Namespaces:         "namespaces",
+	Streams:            "streams",
+	Shards:             "shards",
+	AutoCreatedStreams: "auto_created_streams",
+	CatalogChanges:     "catalog_changes_per_sec",
+	CatalogText:        "catalog_text",
+	AccessControl:      "access_control",
+
+	PublishRate:  "publish_rate",
+	DeliveryRate: "delivery_rate",
+	StoredBytes:  "stored_bytes",
 }
 
 // String returns the name of the resource in errors, problems and metrics.

@@ -18,6 +18,7 @@ type Table struct {
 	budgetBytes     int64 // 0 means unlimited
 	stateLimitBytes int64 // 0 means unlimited
 	shared          atomic.Bool
+	defaultLimits   [ResourceCount]atomic.Int64 // see SetDefaultLimit
 
 	mu      sync.Mutex
 	tenants map[string]weak.Pointer[Tenant]
@@ -46,6 +47,10 @@ func (t *Table) SetShared(shared bool) { t.shared.Store(shared) }
 // IsShared reports whether the broker has more than one tenant, so that fair shares and default
 // quotas apply. It takes no lock.
 func (t *Table) IsShared() bool { return t.shared.Load() }
+
+// SetDefaultLimit sets the limit of r for tenants that have no limit of their own. It applies only
+// while the broker has more than one tenant. Zero and Unlimited mean that there is no default.
+func (t *Table) SetDefaultLimit(r Resource, limit int64) { t.defaultLimits[r].Store(max(limit, 0)) }
 
 // Tenant returns the Tenant with the given name, which it creates without limits if necessary.
 // Callers keep the result instead of calling Tenant for each request.

@@ -14,20 +14,45 @@ type Tenant struct {
 	Memory *flow.Meter
 
 	table     *Table
-	resources [resourceCount]resourceState
+	resources [ResourceCount]resourceState
 }
 
 type resourceState struct {
-	limit atomic.Int64 // 0 means unlimited
+	limit atomic.Int64 // see SetLimit
 	used  atomic.Int64
 	hits  atomic.Uint64
 }
 
-// SetLimit sets the limit of r. Zero means unlimited. Lowering a limit takes nothing away.
+// Unlimited is the limit that exempts a tenant from the default limit and from its fair share.
+const Unlimited = -1
+
+// SetLimit sets the tenant's own limit of r, which may be Unlimited. Zero selects the table's
+// default. Lowering a limit takes nothing away.
 func (t *Tenant) SetLimit(r Resource, limit int64) { t.resources[r].limit.Store(limit) }
 
-// Limit returns the limit of r, or 0 if r is unlimited.
-func (t *Tenant) Limit(r Resource) int64 { return t.resources[r].limit.Load() }
+// Limit returns the effective limit of r, or 0 if r is unlimited.
+func (t *Tenant) Limit(r Resource) int64 {
+	limit := t.resources[r].limit.Load()
+	if limit == 0 && t.table.IsShared() {
+		return t.table.defaultLimits[r].Load()
+	}
+	return max(limit, 0)
+}
+
+// HasShare reports whether the tenant is restricted to a fair share of r.
+func (t *Tenant) HasShare(r Resource) bool {
+	return t.table.IsShared() && t.resources[r].limit.Load() != Unlimited
+}
+
+// ExceedsShare reports whether the tenant would exceed its fair share of a broker-wide limit on r
+// if it held the amount total. free is the part of that limit that no tenant uses yet. The caller
+// records the hit.
+func (t *Tenant) ExceedsShare(r Resource, total, free int64) bool {
+	return t.HasShare(r) && total > free
+}
+
+// SetUsed sets the usage of r. It is for resources that a single owner counts by itself.
+func (t *Tenant) SetUsed(r Resource, used int64) { t.resources[r].used.Store(used) }
 
 // Used returns the amount of r that the tenant uses on this broker.
 func (t *Tenant) Used(r Resource) int64 { return t.resources[r].used.Load() }

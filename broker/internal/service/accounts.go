@@ -33,27 +33,24 @@ type Account struct {
 	Usage *quota.Tenant
 
 	tenant              string
-	quota               atomic.Pointer[rbac.Quota] // the effective limits; never nil
 	publishLimiter      atomic.Pointer[flow.Quota] // nil if unlimited
 	deliveryLimiter     atomic.Pointer[flow.Quota] // nil if unlimited
 	storageQuotaReached atomic.Bool                // the tenant had reached its storage quota at the last check
+	diskShareReached    atomic.Bool                // the tenant had reached its fair share of the disk at the last check
 	initialStorageCheck sync.Once                  // runs the first check of the storage quota
 	counters            tenantCounters
 
-	connections, subscriptions atomic.Int64          // open on this broker
-	peerUsage                  atomic.Pointer[Usage] // usage on the other brokers; see remoteUsage
+	peerUsage atomic.Pointer[Usage] // usage on the other brokers; see remoteUsage
 
 	// The following fields are guarded by accountTable.mu.
-	refs              int    // sessions and blocking requests that use the account
-	hasMetricsLabel   bool   // Stats reports the tenant by name
-	reportedQuotaHits uint64 // quota hits that TakeQuotaHits has already returned
+	refs            int  // sessions and blocking requests that use the account
+	hasMetricsLabel bool // Stats reports the tenant by name
 }
 
 // tenantCounters are the live counters behind TenantStats.
 type tenantCounters struct {
 	queueRejected, queueShed             atomic.Uint64
 	quotaRejected, quotaWaits, quotaShed atomic.Uint64
-	otherQuotaHits                       atomic.Uint64 // hits of any quota except the publish rate
 }
 
 // TenantStats counts the publishes of a tenant that were delayed, rejected or dropped. The counters
@@ -78,41 +75,59 @@ func (t *TenantStats) add(c *tenantCounters) {
 
 func (t TenantStats) isZero() bool { return t == TenantStats{Tenant: t.Tenant} }
 
-// AcquireConnection counts a new client connection, or returns an error with KindOverloaded if the
-// tenant has reached its quota of connections.
-func (a *Account) AcquireConnection() error {
-	limit := a.quota.Load().Connections
-	if !a.tryAcquire(&a.connections, a.remoteUsage().Connections, limit) {
+// AcquireConnection implements netio.ClientQuota. The error has KindOverloaded.
+func (a *Account) AcquireConnection(total, fromIP flow.LimitUse) error {
+	if err := a.checkShare(quota.Connections, total, "the broker's connections (max_client_connections)"); err != nil {
+		return err
+	}
+	if err := a.checkShare(quota.Connections, fromIP, "the connections from its address (max_connections_per_ip)"); err != nil {
+		return err
+	}
+	if !a.tryAcquire(quota.Connections, a.remoteUsage().Connections) {
 		return errorf(KindOverloaded, "tenant %q has reached its quota of %d connections; "+
-			"close some, or raise the quota", a.tenant, limit)
+			"close some, or raise the quota", a.tenant, a.Usage.Limit(quota.Connections))
 	}
 	return nil
 }
 
 // ReleaseConnection reverses a successful AcquireConnection.
-func (a *Account) ReleaseConnection() { a.connections.Add(-1) }
+func (a *Account) ReleaseConnection() { a.Usage.Add(quota.Connections, -1) }
+
+// CheckTCPShare implements netio.ClientQuota. The error has KindOverloaded.
+func (a *Account) CheckTCPShare(share flow.LimitUse) error {
+	return a.checkShare(quota.TCPConnections, share, "the broker's TCP connections")
+}
+
+// checkShare returns an error if one more connection would exceed the tenant's fair share of the
+// limit that the description names. It leaves an exhausted limit to package netio.
+func (a *Account) checkShare(r quota.Resource, share flow.LimitUse, description string) error {
+	if !a.Usage.ExceedsShare(r, share.Held+1, max(share.Free, 1)) {
+		return nil
+	}
+	a.Usage.RecordHit(r)
+	return errorf(KindOverloaded, "tenant %q has %d of %s, which is its fair share; close some, or raise the limit",
+		a.tenant, share.Held, description)
+}
 
 // AcquireSubscription counts a new subscription or watch, or returns an error with KindLimitExceeded
 // if the tenant has reached its quota of subscriptions.
 func (a *Account) AcquireSubscription() error {
-	limit := a.quota.Load().Subscriptions
-	if !a.tryAcquire(&a.subscriptions, a.remoteUsage().Subscriptions, limit) {
+	if !a.tryAcquire(quota.Subscriptions, a.remoteUsage().Subscriptions) {
 		return errorf(KindLimitExceeded, "tenant %q has reached its quota of %d subscriptions; "+
-			"close some, or raise the quota", a.tenant, limit)
+			"close some, or raise the quota", a.tenant, a.Usage.Limit(quota.Subscriptions))
 	}
 	return nil
 }
 
 // ReleaseSubscription reverses a successful AcquireSubscription.
-func (a *Account) ReleaseSubscription() { a.subscriptions.Add(-1) }
+func (a *Account) ReleaseSubscription() { a.Usage.Add(quota.Subscriptions, -1) }
 
-// tryAcquire increments the local count and returns true, unless the sum of the local and remote
-// counts would then exceed limit. A limit of 0 means unlimited.
-func (a *Account) tryAcquire(local *atomic.Int64, remote, limit int64) bool {
-	total := local.Add(1) + remote
-	if limit > 0 && total > limit {
-		local.Add(-1)
-		a.counters.otherQuotaHits.Add(1)
+// tryAcquire increments the usage of r and returns true, unless the sum of the usage on this broker
+// and the remote usage would then exceed the limit.
+func (a *Account) tryAcquire(r quota.Resource, remote int64) bool {
+	a.Usage.Add(r, 1)
+	if !a.Usage.Allows(r, remote) {
+		a.Usage.Add(r, -1)
 		return false
 	}
 	return true
@@ -152,39 +167,52 @@ func (t *accountTable) configure(c QuotaConfig) {
 	c.Burst = cmp.Or(c.Burst, time.Second)
 	c.Tenants = maps.Clone(c.Tenants)
 	t.config = c
+	c.Shared.applyTo(t.tenants)
 	t.applyQuota(t.overflowAccount)
 	for _, a := range t.byTenant {
 		t.applyQuota(a)
 	}
 }
 
-// effectiveQuota merges a tenant's quota in the catalog with its configured quota, and returns the
-// result and its source. The caller holds t.mu.
-func (t *accountTable) effectiveQuota(tenant string) (quota rbac.Quota, source string) {
+// effectiveRates merges the rates of a tenant's stored quota with its configured quota. In the result,
+// 0 means unlimited. The caller holds t.mu.
+func (t *accountTable) effectiveRates(tenant string, stored rbac.Quota) (publish, deliver flow.Volume) {
 	configured, listed := t.config.Tenants[tenant]
-	source = QuotaFromConfig
 	if !listed {
-		configured, source = t.config.Default, QuotaFromDefault
+		configured = t.config.Default
 	}
-	t.viewTenant(tenant, func(stored *rbac.Tenant) { quota = stored.Quota })
-	if quota != (rbac.Quota{}) {
-		source = QuotaFromCatalog
-	}
-	quota.PublishBytesPerSec = min(cmp.Or(quota.PublishBytesPerSec, configured.BytesPerSec), MaxQuotaRate)
-	quota.PublishRecordsPerSec = min(cmp.Or(quota.PublishRecordsPerSec, configured.MsgsPerSec), MaxQuotaRate)
-	quota.DeliverBytesPerSec = min(quota.DeliverBytesPerSec, MaxQuotaRate)
-	return quota, source
+	rate := func(stored, configured int64) int64 { return min(max(cmp.Or(stored, configured), 0), MaxQuotaRate) }
+	publish.Bytes = rate(stored.PublishBytesPerSec, configured.BytesPerSec)
+	publish.Records = rate(stored.PublishRecordsPerSec, configured.MsgsPerSec)
+	deliver.Bytes = rate(stored.DeliverBytesPerSec, 0)
+	return publish, deliver
+}
+
+// storedQuota returns a tenant's quota in the catalog.
+func (t *accountTable) storedQuota(tenant string) (stored rbac.Quota) {
+	t.viewTenant(tenant, func(access *rbac.Tenant) { stored = access.Quota })
+	return stored
 }
 
 // applyQuota updates an account with its tenant's effective quota. The caller holds t.mu.
 func (t *accountTable) applyQuota(a *Account) {
-	quota, _ := t.effectiveQuota(a.tenant)
-	a.quota.Store(&quota)
-	t.setRateLimit(&a.publishLimiter, flow.Volume{Bytes: quota.PublishBytesPerSec, Records: quota.PublishRecordsPerSec})
-	t.setRateLimit(&a.deliveryLimiter, flow.Volume{Bytes: quota.DeliverBytesPerSec})
-	if quota.StoredBytes == 0 {
+	publish, deliver := t.effectiveRates(a.tenant, t.storedQuota(a.tenant))
+	t.setRateLimit(&a.publishLimiter, publish)
+	t.setRateLimit(&a.deliveryLimiter, deliver)
+	if !a.hasStorageQuota() {
 		a.storageQuotaReached.Store(false)
 	}
+	if !a.hasDiskShare() {
+		a.diskShareReached.Store(false)
+	}
+}
+
+func (a *Account) hasStorageQuota() bool { return a.Usage.Limit(quota.StoredBytes) > 0 }
+
+// hasDiskShare reports whether the tenant is restricted to a fair share of the disk. A storage quota
+// replaces the share, so that an operator can give most of the disk to one tenant.
+func (a *Account) hasDiskShare() bool {
+	return !a.hasStorageQuota() && a.Usage.HasShare(quota.StoredBytes)
 }
 
 // setRateLimit installs a full token bucket for a new rate and wakes the waiters of the old one. It
@@ -237,7 +265,7 @@ func (t *accountTable) release(a *Account) {
 // holds t.mu.
 func (t *accountTable) evictUnused() bool {
 	for tenant, a := range t.byTenant {
-		if a.refs == 0 && !a.hasMetricsLabel && a.connections.Load()+a.subscriptions.Load() == 0 {
+		if a.refs == 0 && !a.hasMetricsLabel && a.Usage.Used(quota.Connections)+a.Usage.Used(quota.Subscriptions) == 0 {
 			t.evictedAccountStats.add(&a.counters)
 			delete(t.byTenant, tenant)
 			return true

@@ -3,6 +3,7 @@ package service
 import (
 	"context"
 
+	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/netio/flow"
 	"felix/wal/record"
@@ -66,6 +67,7 @@ func (s *Session) ChargeUnacked(bytes int, records uint32) (accepted bool) {
 // returned false. target is nil if the stream is unknown.
 func (s *Session) CountShedForQuota(target *shard.Stream, records uint32) {
 	s.Account.counters.quotaShed.Add(1)
+	s.Account.Usage.RecordHit(quota.PublishRate)
 	s.countShed(target, records)
 }
 
@@ -124,6 +126,7 @@ func (s *Session) Throttle(stop <-chan struct{}) {
 	}
 	if rate := s.Account.publishLimiter.Load(); rate != nil {
 		s.Account.counters.quotaWaits.Add(1)
+		s.Account.Usage.RecordHit(quota.PublishRate)
 		rate.Charge(s.conn.Context(), stop, s.unchargedPublishes)
 	}
 	s.unchargedPublishes = flow.Volume{}
@@ -141,20 +144,27 @@ func (a *Account) ChargePublish(bytes int, records uint32) error {
 		return nil
 	}
 	a.counters.quotaRejected.Add(1)
+	a.Usage.RecordHit(quota.PublishRate)
 	limit := rate.PerSecond()
 	return errorf(KindQuotaExceeded, "tenant quota of %d bytes and %d records per second (0 means "+
 		"unlimited) exceeded; nothing was stored, try again later", limit.Bytes, limit.Records).retryAfter(wait)
 }
 
 // checkStorageQuota returns an error if target is durable and the tenant has reached its storage
-// quota.
+// quota or its fair share of the disk.
 func (a *Account) checkStorageQuota(target *shard.Stream) error {
-	if !a.storageQuotaReached.Load() || !target.Config.Durable {
+	atQuota, atShare := a.storageQuotaReached.Load(), a.diskShareReached.Load()
+	if !atQuota && !atShare || !target.Config.Durable {
 		return nil
 	}
-	a.counters.otherQuotaHits.Add(1)
+	a.Usage.RecordHit(quota.StoredBytes)
+	if atShare {
+		return errorf(KindQuotaExceeded, "tenant %q uses as much disk space as is still free, which is its fair "+
+			"share, and nothing was stored; delete or trim streams, or set a storage quota", a.tenant,
+		).retryAfter(StorageRetryDelay)
+	}
 	return errorf(KindQuotaExceeded, "tenant %q has reached its storage quota of %d bytes and nothing was "+
-		"stored; delete or trim streams, or raise the quota", a.tenant, a.quota.Load().StoredBytes,
+		"stored; delete or trim streams, or raise the quota", a.tenant, a.Usage.Limit(quota.StoredBytes),
 	).retryAfter(StorageRetryDelay)
 }
 
@@ -167,7 +177,7 @@ func (a *Account) AwaitDeliveryQuota(ctx context.Context, bytes int) {
 func (a *Account) waitForDeliveryQuota(ctx context.Context, stop <-chan struct{}, bytes int64) {
 	rate, volume := a.deliveryLimiter.Load(), flow.Volume{Bytes: bytes}
 	if rate != nil && !rate.TryCharge(volume) {
-		a.counters.otherQuotaHits.Add(1)
+		a.Usage.RecordHit(quota.DeliveryRate)
 		rate.Charge(ctx, stop, volume)
 	}
 }

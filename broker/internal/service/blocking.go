@@ -3,6 +3,7 @@ package service
 import (
 	"context"
 
+	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/netio/flow"
@@ -87,16 +88,30 @@ func (s *Service) Publish(ctx context.Context, a *shard.Append) (record.Offset, 
 	return p.BaseOffset, nil
 }
 
-// ChargeRead charges bytes that are about to be sent to the tenant's delivery rate. It does not
-// block: if the quota is exhausted, it returns an error with KindQuotaExceeded.
-func (s *Service) ChargeRead(tenant string, bytes int) error {
+// ChargeRead charges bytes that a request has read to the tenant's delivery rate, whether or not
+// they are sent to the client. It does not block. It returns false if the quota is now exhausted,
+// and the request should then read no more.
+func (s *Service) ChargeRead(tenant string, bytes int) (mayContinue bool) {
 	account := s.acquireAccount(tenant)
 	defer s.accounts.release(account)
 	rate := account.deliveryLimiter.Load()
-	if rate == nil || bytes <= 0 || rate.ChargeOrDelay(flow.Volume{Bytes: int64(bytes)}) <= 0 {
+	if rate == nil {
+		return true
+	}
+	rate.ForceCharge(flow.Volume{Bytes: int64(bytes)})
+	return rate.ChargeOrDelay(flow.Volume{}) <= 0
+}
+
+// AdmitRead returns an error with KindQuotaExceeded if the tenant's delivery quota is exhausted. It
+// does not block. The caller passes the bytes that it then reads to ChargeRead.
+func (s *Service) AdmitRead(tenant string) error {
+	account := s.acquireAccount(tenant)
+	defer s.accounts.release(account)
+	rate := account.deliveryLimiter.Load()
+	if rate == nil || rate.ChargeOrDelay(flow.Volume{}) <= 0 {
 		return nil
 	}
-	account.counters.otherQuotaHits.Add(1)
+	account.Usage.RecordHit(quota.DeliveryRate)
 	return errorf(KindQuotaExceeded, "tenant %q has exceeded its delivery quota of %d bytes per second; "+
 		"try again later", tenant, rate.PerSecond().Bytes)
 }

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/netio/flow"
@@ -16,16 +17,48 @@ import (
 const (
 	// MaxQuotaRate is the highest rate that a quota can have.
 	MaxQuotaRate = 1 << 40
+	// minDiskShareBytes is the disk space that a tenant may always use. On a nearly full disk, small
+	// tenants get the error for a full disk instead of being named as offenders.
+	minDiskShareBytes = 16 << 20
 	// maxConfiguredQuotas limits the size of QuotaConfig.Tenants.
 	maxConfiguredQuotas = 10_000
 )
 
-// The sources of a tenant's quota, as Service.Quota reports them.
+// The sources of a tenant's limits, as Service.Quota reports them.
 const (
-	QuotaFromDefault = "default"    // QuotaConfig.Default
+	QuotaFromDefault = "default"    // QuotaConfig.Default or QuotaConfig.Shared
 	QuotaFromConfig  = "configured" // QuotaConfig.Tenants
-	QuotaFromCatalog = "set"        // the catalog; publish rates that are 0 there come from QuotaConfig
+	QuotaFromCatalog = "set"        // the catalog
+	// QuotaFromShare means that only the tenant's fair share of the disk limits its stored bytes.
+	QuotaFromShare = "fair_share"
 )
+
+// SharedQuota holds the limits that apply to each tenant while the broker has more than one tenant,
+// unless the catalog has a limit for the tenant. The fields correspond to those of rbac.Quota.
+// Package broker replaces zero fields with its defaults, and -1 means no limit.
+type SharedQuota struct {
+	Connections, Subscriptions                      int64
+	Namespaces, Streams, Shards, AutoCreatedStreams int64
+	Groups, Keys, RecordsInFlight                   int64
+	CatalogChangesPerSec                            int64
+	// StoredBytes has no default. Without it, a tenant may use as much disk space as is still free.
+	StoredBytes int64
+}
+
+// applyTo makes q the default limits of a table.
+func (q SharedQuota) applyTo(table *quota.Table) {
+	table.SetDefaultLimit(quota.Connections, q.Connections)
+	table.SetDefaultLimit(quota.Subscriptions, q.Subscriptions)
+	table.SetDefaultLimit(quota.Namespaces, q.Namespaces)
+	table.SetDefaultLimit(quota.Streams, q.Streams)
+	table.SetDefaultLimit(quota.Shards, q.Shards)
+	table.SetDefaultLimit(quota.AutoCreatedStreams, q.AutoCreatedStreams)
+	table.SetDefaultLimit(quota.Groups, q.Groups)
+	table.SetDefaultLimit(quota.Keys, q.Keys)
+	table.SetDefaultLimit(quota.RecordsInFlight, q.RecordsInFlight)
+	table.SetDefaultLimit(quota.CatalogChanges, q.CatalogChangesPerSec)
+	table.SetDefaultLimit(quota.StoredBytes, q.StoredBytes)
+}
 
 // A Quota limits a tenant's publish rate, counting publishes whether or not they request an ack. It
 // applies unless the catalog has a rate for the tenant. A zero field means no limit.
@@ -42,7 +75,7 @@ func (q Quota) validate() error {
 	return nil
 }
 
-// QuotaConfig holds the publish quotas from the broker's configuration.
+// QuotaConfig holds the quotas from the broker's configuration.
 type QuotaConfig struct {
 	// Default applies to tenants that are not in Tenants. The zero value means no limit.
 	Default Quota
@@ -51,6 +84,8 @@ type QuotaConfig struct {
 	// Burst is how much unused rate an idle tenant can accumulate, expressed as a duration at that
 	// rate. It ranges from 1 ms to 1 h. Zero means 1 s.
 	Burst time.Duration
+	// Shared holds the default limits on everything except the publish and delivery rates.
+	Shared SharedQuota
 }
 
 // Validate returns an error that names every invalid value of c.
@@ -79,22 +114,20 @@ func (c QuotaConfig) Validate() error {
 	return errors.Join(problems...)
 }
 
-// Usage is a tenant's current use of the resources that quotas limit. Brokers exchange it as JSON.
+// Usage is a tenant's current use of the resources whose quotas apply to all brokers together.
+// Brokers exchange it as JSON.
 type Usage struct {
 	// The rates are per second and cover the last second. A rate is measured only if it has a limit.
 	PublishBytesPerSec   int64 `json:"bytes_per_sec,omitempty"`
 	PublishRecordsPerSec int64 `json:"msgs_per_sec,omitempty"`
 	DeliverBytesPerSec   int64 `json:"delivered_bytes_per_sec,omitempty"`
 
-	Connections   int64 `json:"connections"`
-	Subscriptions int64 `json:"subscriptions"`
-	Streams       int64 `json:"streams"` // includes caches
-	Shards        int64 `json:"shards"`
-	StoredBytes   int64 `json:"stored_bytes"`
+	Connections   int64 `json:"connections,omitempty"`
+	Subscriptions int64 `json:"subscriptions,omitempty"`
+	StoredBytes   int64 `json:"stored_bytes,omitempty"`
 }
 
-// plus returns u with the usage on another broker added. It does not add streams and shards,
-// because every broker counts all of them.
+// plus returns u with the usage on another broker added.
 func (u Usage) plus(other Usage) Usage {
 	u.PublishBytesPerSec += other.PublishBytesPerSec
 	u.PublishRecordsPerSec += other.PublishRecordsPerSec
@@ -107,7 +140,7 @@ func (u Usage) plus(other Usage) Usage {
 
 // localUsage returns the tenant's rates, connections and subscriptions on this broker.
 func (a *Account) localUsage() Usage {
-	used := Usage{Connections: a.connections.Load(), Subscriptions: a.subscriptions.Load()}
+	used := Usage{Connections: a.Usage.Used(quota.Connections), Subscriptions: a.Usage.Used(quota.Subscriptions)}
 	if rate := a.publishLimiter.Load(); rate != nil {
 		used.PublishBytesPerSec, used.PublishRecordsPerSec = rate.UsedLastSecond().Bytes, rate.UsedLastSecond().Records
 	}
@@ -139,44 +172,66 @@ func (s *Service) ReloadQuota(tenant string) {
 	}
 }
 
-// Quota returns a tenant's effective quota, the source of that quota, and the tenant's usage.
-func (s *Service) Quota(tenant string) (quota rbac.Quota, source string, used Usage) {
-	t := &s.accounts
-	t.mu.Lock()
-	quota, source = t.effectiveQuota(tenant)
-	if a := t.byTenant[tenant]; a != nil {
-		used = a.localUsage().plus(a.remoteUsage())
-	}
-	t.mu.Unlock()
-	s.addStorageUsage(map[string]*Usage{tenant: &used})
-	return quota, source, used
+// A QuotaReport describes the limits and the usage of a tenant.
+type QuotaReport struct {
+	Stored    rbac.Quota // the quota in the catalog
+	Effective rbac.Quota // the limits that apply; 0 means unlimited
+	// Sources holds the source of each effective limit, keyed as in rbac.Quota.Fields.
+	Sources map[string]string
+	// Used holds the usage of each limit. The rate of catalog changes is not measured.
+	Used rbac.Quota
 }
 
-// TakeQuotaHits returns, by tenant, how often a quota has delayed or rejected a request since the
-// previous call.
-func (s *Service) TakeQuotaHits() map[string]uint64 {
+// Quota returns a tenant's limits and usage.
+func (s *Service) Quota(tenant string) QuotaReport {
+	a := s.acquireAccount(tenant)
 	t := &s.accounts
+	defer t.release(a)
+	report := QuotaReport{Stored: t.storedQuota(tenant), Sources: map[string]string{}}
 	t.mu.Lock()
-	defer t.mu.Unlock()
-	hits := map[string]uint64{}
-	for tenant, a := range t.byTenant {
-		c := &a.counters
-		total := c.quotaRejected.Load() + c.quotaWaits.Load() + c.quotaShed.Load() + c.otherQuotaHits.Load()
-		if total > a.reportedQuotaHits {
-			hits[tenant] = total - a.reportedQuotaHits
-			a.reportedQuotaHits = total
+	publish, deliver := t.effectiveRates(tenant, report.Stored)
+	_, isConfigured := t.config.Tenants[tenant]
+	t.mu.Unlock()
+
+	report.Effective = rbac.Quota{
+		PublishBytesPerSec: publish.Bytes, PublishRecordsPerSec: publish.Records, DeliverBytesPerSec: deliver.Bytes,
+	}
+	for r, limit := range catalog.QuotaFields(&report.Effective) {
+		*limit = a.Usage.Limit(r)
+	}
+	for name, limit := range report.Stored.Fields() {
+		isPublishRate := limit == &report.Stored.PublishBytesPerSec || limit == &report.Stored.PublishRecordsPerSec
+		switch {
+		case *limit != 0:
+			report.Sources[name] = QuotaFromCatalog
+		case isPublishRate && isConfigured:
+			report.Sources[name] = QuotaFromConfig
+		case limit == &report.Stored.StoredBytes && a.hasDiskShare():
+			report.Sources[name] = QuotaFromShare
+		default:
+			report.Sources[name] = QuotaFromDefault
 		}
 	}
-	return hits
+
+	for r, used := range catalog.QuotaFields(&report.Used) {
+		*used = a.Usage.Used(r)
+	}
+	total := a.localUsage().plus(a.remoteUsage())
+	s.addStorageUsage(map[string]*Usage{tenant: &total})
+	report.Used.PublishBytesPerSec = total.PublishBytesPerSec
+	report.Used.PublishRecordsPerSec = total.PublishRecordsPerSec
+	report.Used.DeliverBytesPerSec = total.DeliverBytesPerSec
+	report.Used.Connections = total.Connections
+	report.Used.Subscriptions = total.Subscriptions
+	report.Used.StoredBytes = total.StoredBytes
+	return report
 }
 
-// addStorageUsage adds the streams, shards and stored bytes of each tenant in usage to its entry.
+// addStorageUsage adds the bytes that each tenant in usage stores on this broker to its entry.
 func (s *Service) addStorageUsage(usage map[string]*Usage) {
 	for _, c := range []*catalog.Catalog{s.streamCatalog, s.cacheCatalog} {
 		c.EachStream(func(stream *shard.Stream) bool {
 			if used := usage[stream.Config.Tenant]; used != nil {
-				used.Streams++
-				used.Shards += int64(len(stream.Shards))
 				for _, sh := range stream.Shards {
 					used.StoredBytes += sh.StoredBytesOffCore()
 				}
@@ -198,7 +253,7 @@ func (s *Service) MeasureUsage() {
 				rate.SampleUsage()
 			}
 		}
-		if a.quota.Load().StoredBytes > 0 {
+		if a.hasStorageQuota() || a.hasDiskShare() || a.storageQuotaReached.Load() || a.diskShareReached.Load() {
 			limited = append(limited, a)
 		}
 	}
@@ -210,28 +265,35 @@ func (s *Service) MeasureUsage() {
 // storage quota of a new account immediately, so that the first publish cannot bypass it.
 func (s *Service) acquireAccount(tenant string) *Account {
 	a := s.accounts.acquire(tenant)
-	if a.quota.Load().StoredBytes > 0 {
+	if a.hasStorageQuota() {
 		a.initialStorageCheck.Do(func() { s.updateStorageQuotaState(a) })
 	}
 	return a
 }
 
-// updateStorageQuotaState compares the stored bytes of each account with its quota.
+// updateStorageQuotaState compares the stored bytes of each account with its quota, or with
+// the free disk space.
 func (s *Service) updateStorageQuotaState(accounts ...*Account) {
 	if len(accounts) == 0 {
 		return
 	}
 	usage := make(map[string]*Usage)
 	for _, a := range accounts {
-		usage[a.tenant] = new(a.remoteUsage())
+		usage[a.tenant] = new(Usage)
 	}
 	s.addStorageUsage(usage)
+	var freeBytes int64
+	var freeIsKnown bool
+	if s.config.FreeDiskBytes != nil {
+		freeBytes, freeIsKnown = s.config.FreeDiskBytes()
+	}
 	// The lock keeps an account from being marked as full just after its quota was removed.
 	s.accounts.mu.Lock()
 	defer s.accounts.mu.Unlock()
 	for _, a := range accounts {
-		limit := a.quota.Load().StoredBytes
-		a.storageQuotaReached.Store(limit > 0 && usage[a.tenant].StoredBytes >= limit)
+		limit, local := a.Usage.Limit(quota.StoredBytes), usage[a.tenant].StoredBytes
+		a.storageQuotaReached.Store(limit > 0 && local+a.remoteUsage().StoredBytes >= limit)
+		a.diskShareReached.Store(freeIsKnown && a.hasDiskShare() && local > max(freeBytes, minDiskShareBytes))
 	}
 }
 
@@ -242,8 +304,9 @@ func (s *Service) ExchangeUsageWithPeers(exchange func(report []byte) [][]byte) 
 	local := map[string]*Usage{}
 	t.mu.Lock()
 	for tenant, a := range t.byTenant {
-		if *a.quota.Load() != (rbac.Quota{}) {
-			local[tenant] = new(a.localUsage())
+		// Idle tenants are left out, because the report is sent with every heartbeat.
+		if used := a.localUsage(); used != (Usage{}) || a.hasStorageQuota() {
+			local[tenant] = &used
 		}
 	}
 	t.mu.Unlock()

@@ -18,7 +18,7 @@ type Config struct {
 	// Catalog resolves names, stores the quotas that are set at run time, and keeps the audit trail.
 	Catalog *catalog.Catalog
 	// Tenants holds the usage of each tenant. It is the table that the shards use. If it is nil, the
-	// Service has a table of its own without a memory budget.
+	// Service uses the table of Catalog.
 	Tenants *quota.Table
 	// Sessions verifies credentials and provides permissions.
 	Sessions *auth.Sessions
@@ -26,9 +26,11 @@ type Config struct {
 	Now func() time.Time
 	// Limits are the initial limits. Service.SetLimits replaces them.
 	Limits Limits
-	// Quotas apply to tenants that have no publish rate in the catalog. Service.SetQuotas replaces
-	// them.
+	// Quotas apply to tenants that have no such limit in the catalog. Service.SetQuotas replaces them.
 	Quotas QuotaConfig
+	// FreeDiskBytes returns how many more bytes of records the shards that this broker serves can
+	// store, or false if that is unknown. If it is nil, tenants have no fair share of the disk.
+	FreeDiskBytes func() (int64, bool)
 	// AutoCreateOnRead makes Session.ResolveExisting create a missing stream, as Session.Resolve does.
 	AutoCreateOnRead bool
 }
@@ -69,7 +71,7 @@ func New(config Config) (*Service, error) {
 		return nil, err
 	}
 	if config.Tenants == nil {
-		config.Tenants = quota.NewTable(0)
+		config.Tenants = config.Catalog.QuotaTable()
 	}
 	s := &Service{config: config, streamCatalog: config.Catalog, cacheCatalog: config.Catalog.Caches()}
 	s.SetLimits(config.Limits)

@@ -192,6 +192,18 @@ func TestSettingsTakeEffect(t *testing.T) {
 		"tenant_publish_quotas": {"a=1 MiB/9, b=0/0", func(c broker.Config) bool {
 			return len(c.Quotas.Tenants) == 2 && c.Quotas.Tenants["a"] == broker.Quota{BytesPerSec: 1 << 20, MsgsPerSec: 9}
 		}},
+		"tenant_max_connections":          {"9", func(c broker.Config) bool { return c.Quotas.Shared.Connections == 9 }},
+		"tenant_max_subscriptions":        {"9", func(c broker.Config) bool { return c.Quotas.Shared.Subscriptions == 9 }},
+		"tenant_max_namespaces":           {"9", func(c broker.Config) bool { return c.Quotas.Shared.Namespaces == 9 }},
+		"tenant_max_streams":              {"9", func(c broker.Config) bool { return c.Quotas.Shared.Streams == 9 }},
+		"tenant_max_shards":               {"9", func(c broker.Config) bool { return c.Quotas.Shared.Shards == 9 }},
+		"tenant_max_auto_created_streams": {"9", func(c broker.Config) bool { return c.Quotas.Shared.AutoCreatedStreams == 9 }},
+		"tenant_max_groups":               {"9", func(c broker.Config) bool { return c.Quotas.Shared.Groups == 9 }},
+		"tenant_max_keys":                 {"9", func(c broker.Config) bool { return c.Quotas.Shared.Keys == 9 }},
+		"tenant_max_records_in_flight":    {"9", func(c broker.Config) bool { return c.Quotas.Shared.RecordsInFlight == 9 }},
+		"tenant_catalog_changes_per_sec":  {"9", func(c broker.Config) bool { return c.Quotas.Shared.CatalogChangesPerSec == 9 }},
+		"tenant_max_stored_bytes":         {"9", func(c broker.Config) bool { return c.Quotas.Shared.StoredBytes == 9 }},
+
 		"tenant_publish_burst_ms": {"9", func(c broker.Config) bool { return c.Quotas.Burst == 9*time.Millisecond }},
 		"pub_queue_depth":         {"9", func(c broker.Config) bool { return c.Limits.Slots == 9 }},
 		"max_stream_window":       {"1 MiB", func(c broker.Config) bool { return c.Limits.MaxStreamWindow == 1<<20 }},

@@ -1,0 +1,114 @@
+package catalog
+
+import (
+	"container/list"
+	"strings"
+
+	"felix/broker/internal/shard"
+	"felix/wal/record"
+)
+
+const (
+	// maxTombstones limits the number of deleted names that are remembered. Beyond it, the oldest
+	// name is forgotten and can be auto-created again.
+	maxTombstones = 65536
+	// minTombstoneShare is the number of deleted names that a tenant may always add before its own
+	// oldest name is forgotten.
+	minTombstoneShare = 1024
+
+	// cacheKeyPrefix begins the tombstone key of a cache, because a cache and a stream may have the
+	// same path. Names cannot contain a space.
+	cacheKeyPrefix = "cache "
+)
+
+// tombstoneKey returns the tombstone key of a stream or cache.
+func tombstoneKey(kind shard.Kind, path string) string {
+	if kind == shard.KindCache {
+		return cacheKeyPrefix + path
+	}
+	return path
+}
+
+// tenantOfTombstone returns the tenant that a tombstone key belongs to.
+func tenantOfTombstone(key string) string {
+	tenant, _, _ := strings.Cut(strings.TrimPrefix(key, cacheKeyPrefix), "/")
+	return tenant
+}
+
+// tombstones is a set of deleted names. It keeps clients that retry every few seconds from
+// auto-creating a deleted object again. A tenant that has more names than there is free space
+// replaces its own oldest names, so that it cannot push out the names of other tenants.
+type tombstones struct {
+	byName      map[string]tombstone
+	oldestFirst list.List             // of string
+	byTenant    map[string]*list.List // each tenant's part of oldestFirst; no list is empty
+	// nextBaseOffsets maps the key of a deleted stream or cache to the Origin.BaseOffset of its
+	// successor.
+	nextBaseOffsets map[string]record.Offset
+}
+
+// A tombstone holds the positions of a name in tombstones.oldestFirst and in its tenant's list.
+type tombstone struct{ inAll, inTenant *list.Element }
+
+func (t *tombstones) has(name string) bool { return t.byName[name].inAll != nil }
+
+func (t *tombstones) add(name string) {
+	if t.byName == nil {
+		t.byName = make(map[string]tombstone)
+		t.byTenant = make(map[string]*list.List)
+	}
+	tenant := tenantOfTombstone(name)
+	if t.byTenant[tenant] == nil {
+		t.byTenant[strings.Clone(tenant)] = list.New()
+	}
+	own := t.byTenant[tenant]
+	if existing, ok := t.byName[name]; ok {
+		t.oldestFirst.MoveToBack(existing.inAll)
+		own.MoveToBack(existing.inTenant)
+		return
+	}
+	t.byName[name] = tombstone{t.oldestFirst.PushBack(name), own.PushBack(name)}
+	for own.Len() > max(maxTombstones-len(t.byName), minTombstoneShare) {
+		t.remove(own.Front().Value.(string))
+	}
+	if len(t.byName) > maxTombstones {
+		t.remove(t.oldestFirst.Front().Value.(string))
+	}
+}
+
+func (t *tombstones) remove(name string) {
+	existing, ok := t.byName[name]
+	if !ok {
+		return
+	}
+	tenant := tenantOfTombstone(name)
+	t.oldestFirst.Remove(existing.inAll)
+	t.byTenant[tenant].Remove(existing.inTenant)
+	if t.byTenant[tenant].Len() == 0 {
+		delete(t.byTenant, tenant)
+	}
+	delete(t.byName, name)
+	delete(t.nextBaseOffsets, name)
+}
+
+func (t *tombstones) nextBaseOffset(name string) record.Offset { return t.nextBaseOffsets[name] }
+
+// setNextBaseOffset records the base offset for the next stream or cache that is created under a
+// deleted name. The name must already be in the set.
+func (t *tombstones) setNextBaseOffset(name string, base record.Offset) {
+	if base == 0 {
+		return
+	}
+	if t.nextBaseOffsets == nil {
+		t.nextBaseOffsets = make(map[string]record.Offset)
+	}
+	t.nextBaseOffsets[name] = base
+}
+
+// names returns the deleted names, oldest first.
+func (t *tombstones) names() (names []string) {
+	for e := t.oldestFirst.Front(); e != nil; e = e.Next() {
+		names = append(names, e.Value.(string))
+	}
+	return names
+}
