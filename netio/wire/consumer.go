@@ -3,6 +3,7 @@ package wire
 import (
 	"encoding/binary"
 	"fmt"
+	"slices"
 
 	"felix/wal/record"
 )
@@ -135,6 +136,7 @@ func AppendSettles(dst []byte, finishedRecords uint64, settles []Settle) []byte 
 func ParseSettles(dst []Settle, body []byte) (settles []Settle, finishedRecords uint64, err error) {
 	r := binaryReader{unread: body}
 	finishedRecords = r.readUint64("done")
+	dst = slices.Grow(dst, len(r.unread)/settleBytes)
 	for len(r.unread) > 0 {
 		s := Settle{
 			Op:          SettleOp(r.readUint8("op")),

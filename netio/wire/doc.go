@@ -126,6 +126,7 @@
 //	ack message, reason, node ID  65,535 bytes; longer text is truncated at a character boundary
 //	key, name                     65,535 bytes; the caller must check this before encoding
 //	publisher of an event frame   255 bytes
+//	JSON string                   MaxStringBytes, except for base64 and the field "message"; more are an error
 //	fields of a JSON object       64; more are an error
 //	JSON nesting                  32 levels; more are an error
 //

@@ -5,6 +5,7 @@ import (
 	"encoding/base64"
 	"encoding/binary"
 	"fmt"
+	"math"
 	"strconv"
 	"unicode/utf8"
 
@@ -82,8 +83,22 @@ func (f *fieldCodec) readString(name string, required bool) (text []byte, ok boo
 	return unescape(value[1 : len(value)-1]), true
 }
 
-// stringField encodes or decodes a required string field.
+// MaxStringBytes is the maximum length of a decoded string field, other than the text of an error or
+// a goodbye. It equals the limit of the binary frames, and is above the limits for names, keys and
+// tokens. A longer string is an error, so that a receiver never copies or quotes megabytes of text.
+const MaxStringBytes = 1<<16 - 1
+
+// stringField encodes or decodes a required string field of up to MaxStringBytes.
 func (f *fieldCodec) stringField(name string, v *string) {
+	f.limitedStringField(name, v, MaxStringBytes)
+}
+
+// messageField encodes or decodes the required field "message". Its text has no limit, because it may
+// quote other fields.
+func (f *fieldCodec) messageField(v *string) { f.limitedStringField("message", v, math.MaxInt) }
+
+// limitedStringField encodes or decodes a required string field. maxBytes applies only to decoding.
+func (f *fieldCodec) limitedStringField(name string, v *string, maxBytes int) {
 	if f.input == nil {
 		if f.requireUTF8 && !utf8.ValidString(*v) {
 			f.fail(name, fmt.Sprintf("is %q, which is not valid UTF-8", truncateForError(*v)))
@@ -93,6 +108,10 @@ func (f *fieldCodec) stringField(name string, v *string) {
 		return
 	}
 	text, _ := f.readString(name, true)
+	if len(text) > maxBytes {
+		f.fail(name, fmt.Sprintf("has %d bytes; the limit is %d", len(text), maxBytes))
+		return
+	}
 	*v = string(text)
 }
 

@@ -2,6 +2,8 @@ package wire
 
 import (
 	"fmt"
+	"maps"
+	"slices"
 	"unicode/utf8"
 
 	"felix/wal/record"
@@ -209,6 +211,16 @@ var messageConstructors = indexByType(
 	newMessageOf[GroupSeek], newMessageOf[GroupPosition], newMessageOf[GroupConsume],
 )
 
+// EmptyMessages returns a new empty message of every known type, sorted by type. It lets tests cover
+// all messages without keeping a list of their own.
+func EmptyMessages() []Message {
+	var messages []Message
+	for _, messageType := range slices.Sorted(maps.Keys(messageConstructors)) {
+		messages = append(messages, messageConstructors[messageType]())
+	}
+	return messages
+}
+
 // indexByType returns a map from message type to the constructor of that type.
 func indexByType(constructors ...func() Message) map[string]func() Message {
 	m := make(map[string]func() Message, len(constructors))
@@ -236,6 +248,13 @@ func ParseMessage(body []byte) (Message, error) {
 // ParseMessageWithID is like ParseMessage, but also returns the message's request ID, or 0 if it
 // has none. It is useful on streams that multiplex requests.
 func ParseMessageWithID(body []byte) (m Message, requestID uint64, err error) {
+	return ParseExpectedMessage(body, func(string) bool { return true })
+}
+
+// ParseExpectedMessage is like ParseMessageWithID, but decodes the fields of a known message only if
+// isExpected accepts its type. Otherwise it returns an empty message of that type. A broker uses it so
+// that a client cannot make it build the long lists of a response message.
+func ParseExpectedMessage(body []byte, isExpected func(messageType string) bool) (m Message, requestID uint64, err error) {
 	if !utf8.Valid(body) {
 		return nil, 0, &MessageError{Problem: "body is not valid UTF-8"}
 	}
@@ -248,11 +267,15 @@ func ParseMessageWithID(body []byte) (m Message, requestID uint64, err error) {
 	if f.errorText != "" {
 		return nil, 0, &MessageError{Problem: f.errorText}
 	}
-	m = &Unknown{Type: messageType}
-	if newMessage := messageConstructors[messageType]; newMessage != nil {
+	if newMessage := messageConstructors[messageType]; newMessage == nil {
+		m = &Unknown{Type: messageType}
+		m.encodeOrDecode(&f)
+	} else {
 		m = newMessage()
+		if isExpected(messageType) {
+			m.encodeOrDecode(&f)
+		}
 	}
-	m.encodeOrDecode(&f)
 	problem := f.errorText
 	f.errorText = ""
 	var hasID bool

@@ -25,7 +25,7 @@ func (m *Goodbye) MessageType() string { return TypeGoodbye }
 
 func (m *Goodbye) encodeOrDecode(f *fieldCodec) {
 	uintField(f, "close_code", &m.CloseCode)
-	f.stringField("message", &m.Message)
+	f.messageField(&m.Message)
 }
 
 // Deliver asks the broker to start sending events for all current and future subscriptions on the

@@ -145,7 +145,7 @@ func (m *PublishError) MessageType() string { return TypePublishError }
 
 func (m *PublishError) encodeOrDecode(f *fieldCodec) {
 	uintField(f, "request_id", &m.RequestID)
-	f.stringField("message", &m.Message)
+	f.messageField(&m.Message)
 	m.encodeOrDecodeErrorFields(f)
 }
 
@@ -201,5 +201,5 @@ func (m *PublishRefused) MessageType() string { return TypePublishRefused }
 func (m *PublishRefused) encodeOrDecode(f *fieldCodec) {
 	uintField(f, "request_id", &m.RequestID)
 	f.refusalReasonField("reason", &m.Reason)
-	f.stringField("message", &m.Message)
+	f.messageField(&m.Message)
 }

@@ -127,7 +127,7 @@ type Error struct {
 func (m *Error) MessageType() string { return TypeError }
 
 func (m *Error) encodeOrDecode(f *fieldCodec) {
-	f.stringField("message", &m.Message)
+	f.messageField(&m.Message)
 	m.encodeOrDecodeErrorFields(f)
 	optionalUintField(f, "request_id", &m.RequestID, &m.HasRequestID)
 }
