@@ -35,6 +35,32 @@ func checkJSONUnicode(text []byte) error {
 	return nil
 }
 
+// maxBodyValues limits the array elements and object fields of a request body. encoding/json
+// allocates about 30 times the size of a list of empty strings. The largest valid requests have a few
+// hundred values.
+const maxBodyValues = 2048
+
+// checkJSONValueCount rejects JSON that has more than about maxBodyValues values, without decoding it.
+// It counts the commas outside strings.
+func checkJSONValueCount(text []byte) error {
+	commas, inString := 0, false
+	for i := 0; i < len(text); i++ {
+		switch {
+		case text[i] == '\\':
+			i++ // skip the escaped character, which may be a quote
+		case text[i] == '"':
+			inString = !inString
+		case text[i] == ',' && !inString:
+			commas++
+		}
+	}
+	if commas >= maxBodyValues {
+		return fmt.Errorf("it has %d fields and list elements, and the limit is %d; send shorter lists",
+			commas+1, maxBodyValues)
+	}
+	return nil
+}
+
 // parseUnicodeEscape returns the value of the \uXXXX escape that text starts with, or 0 if there is none.
 func parseUnicodeEscape(text []byte) rune {
 	if len(text) < 6 || text[0] != '\\' || text[1] != 'u' {
