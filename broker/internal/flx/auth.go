@@ -58,7 +58,7 @@ func (a *authenticator) authenticate(h wire.Header, body []byte) error {
 		return a.failStream(wire.CodeUnauthenticated,
 			fmt.Sprintf("the first frame of a stream must be auth, got a frame with flags %#04x", uint16(h.Flags)))
 	}
-	m, err := wire.ParseMessage(body)
+	m, _, err := wire.ParseExpectedMessage(body, func(messageType string) bool { return messageType == wire.TypeAuth })
 	if err != nil {
 		st.reader.reportMalformed(err)
 		st.outbox.reject(wire.CodeInvalidRequest, err.Error())

@@ -1,9 +1,11 @@
 package flx
 
 import (
+	"slices"
 	"strings"
 	"testing"
 
+	"felix/broker/internal/shard"
 	"felix/fanout"
 	"felix/netio/wire"
 	"felix/wal/record"
@@ -55,12 +57,26 @@ func TestBatchKeyReachesSubscribers(t *testing.T) {
 	expect("history", subscribe("durable"))
 }
 
-func TestBatchKeyTimesRecordsIsLimited(t *testing.T) {
+func TestRecordCountAndKeyCopiesAreLimited(t *testing.T) {
 	f := startServer(t, fixtureOptions{})
 	f.createStream("s", 1, fanout.Block)
 	k := f.connect().openAuthenticated()
-	k.publish(batch(1, "s", strings.Repeat("k", record.MaxKeyBytes), make([]string, 1000)...))
-	if ack := k.readAck(); !ack.Failed || !strings.Contains(ack.Message, "smaller batches") {
-		t.Errorf("got %+v, want a rejection", ack)
+	for _, test := range []struct {
+		keyBytes, records, payloadBytes int
+		wantRejected                    bool
+	}{
+		{record.MaxKeyBytes, 1000, 0, true},
+		{1024, 1000, 0, false},
+		{1024, 2000, 0, true},
+		{1024, 2000, 300, false},
+		{0, shard.MaxBatchRecords, 0, false},
+		{0, shard.MaxBatchRecords + 1, 0, true},
+	} {
+		payloads := slices.Repeat([]string{strings.Repeat("p", test.payloadBytes)}, test.records)
+		k.publish(batch(1, "s", strings.Repeat("k", test.keyBytes), payloads...))
+		ack := k.readAck()
+		if ack.Failed != test.wantRejected || ack.Failed && !strings.Contains(ack.Message, "smaller batches") {
+			t.Errorf("%+v: got %+v", test, ack)
+		}
 	}
 }

@@ -16,6 +16,9 @@ import (
 // maxCommitChanges limits the changes of one commit, which a core applies without interruption.
 const maxCommitChanges = 10_000
 
+// minChangeBytes is the size that a change has in a request, apart from its key and value.
+const minChangeBytes = len(`{"op":"delete","key":""}`)
+
 // handlePublishIf handles a batch that is appended only if the shard's next offset equals the
 // expected offset.
 func (h *publishHandler) handlePublishIf(c *flow.Chunk, m *wire.PublishIf) error {
@@ -78,6 +81,12 @@ func (h *publishHandler) commitBytes(m *wire.Commit, prefixBytes int) (int, *rej
 				i, keyBytes, shard.MaxKeyBytes)
 		}
 		bytes += keyBytes + len(m.Changes[i].Value)
+	}
+	repeatedBytes := prefixBytes * len(m.Changes)
+	contentBytes := bytes - repeatedBytes + minChangeBytes*len(m.Changes)
+	if limit := shard.KeyExpansionLimit(contentBytes); repeatedBytes > limit {
+		return 0, invalidRequest("the entity_key of the commit, counted once per change, takes %d bytes, and the "+
+			"limit is %d; use fewer changes or a shorter entity_key", repeatedBytes, limit)
 	}
 	if maxBytes := h.stream.conn.server.limits.Load().FrameBytes; bytes > maxBytes {
 		return 0, invalidRequest("the changes of the commit have %d bytes, with entity_key counted once per "+

@@ -647,7 +647,9 @@ func (p *shardSettle) OnComplete(l *core.Loop) {
 			continue
 		}
 		// A stale claim means that the other records are settled, so any other failure replaces it.
-		if first := s.frameRejections[frame]; first == nil || first.code == wire.CodeStaleClaim {
+		// Further stale claims are skipped, because a frame may have thousands of them.
+		first, isStale := s.frameRejections[frame], r.Outcome == shard.StaleClaim || r.Outcome == shard.NotDelivered
+		if first == nil || first.code == wire.CodeStaleClaim && !isStale {
 			s.frameRejections[frame] = groupRejection(p.Shard, r)
 		}
 	}

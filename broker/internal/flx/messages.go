@@ -21,7 +21,7 @@ type messageHandler struct {
 // handle serves a JSON message on an authenticated stream. c is the chunk it was read into.
 func (h *messageHandler) handle(c *flow.Chunk, body []byte) error {
 	st := h.stream
-	m, id, err := wire.ParseMessageWithID(body)
+	m, id, err := wire.ParseExpectedMessage(body, isSentByClients)
 	st.request.id = id
 	if err != nil {
 		return h.rejectMalformed(err)
@@ -98,6 +98,13 @@ func (h *messageHandler) handle(c *flow.Chunk, body []byte) error {
 		return h.replyUnsupported(m.Unsupported())
 	}
 	return st.outbox.reject(wire.CodeInvalidRequest, fmt.Sprintf("%s is not supported on this stream", m.MessageType()))
+}
+
+// isSentByClients reports whether a client may send messages of the given type. The fields of other
+// messages are not decoded.
+func isSentByClients(messageType string) bool {
+	_, isRequest := requestRequirements[messageType]
+	return isRequest || messageType == wire.TypeAuth
 }
 
 // handleNonRequest handles a message whose type has no entry in requestRequirements.

@@ -115,12 +115,25 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 			Key: key, HasKey: key != nil, Headers: headers,
 		}
 	}
-	frame := wire.AppendMessage(nil, response)
+	frame := wire.AppendMessage(make([]byte, 0, estimateFrameBytes(response)), response)
 	if spare := reservedBytes - int64(len(frame)); spare > 0 {
 		reservedBytes -= spare
 		server.responseBudget.Release(spare) // only the frame stays in memory during the write
 	}
 	return st.outbox.writeLargeResponse(frame)
+}
+
+// estimateFrameBytes returns about the encoded size of a page. A buffer that grew step by step would
+// allocate five times that size.
+func estimateFrameBytes(page *wire.StreamRecords) int {
+	const typicalOverheadBytes = 96 // field names, an offset and a timestamp
+	size := recordOverheadBytes     // for the enclosing message
+	for i := range page.Records {
+		r := &page.Records[i]
+		size += base64.StdEncoding.EncodedLen(len(r.Payload)+len(r.Key)+len(r.Headers)) +
+			len(r.Publisher) + typicalOverheadBytes
+	}
+	return size
 }
 
 // countRecordsThatFit returns how many records of page fit into one JSON frame. ok is false if even the first

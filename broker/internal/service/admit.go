@@ -14,7 +14,14 @@ import (
 // the caller must use ChargeUnacked. AdmitPublish never blocks. The error is an *Error.
 func (s *Session) AdmitPublish(p *Publish, requestBytes int) error {
 	p.Publisher, p.CallerIdentity = s.Principal, s.encodedIdentity
-	return s.service.admitPublish(s.Account, p, requestBytes)
+	if err := s.service.admitPublish(s.Account, p, requestBytes); err != nil {
+		return err
+	}
+	if !p.WantsAck {
+		// ChargeUnacked has covered only the request, not the copies of its key.
+		s.unchargedPublishes.Bytes += p.KeyExpansionBytes()
+	}
+	return nil
 }
 
 func (s *Service) admitPublish(account *Account, p *Publish, requestBytes int) error {
@@ -24,13 +31,17 @@ func (s *Service) admitPublish(account *Account, p *Publish, requestBytes int) e
 		return errorf(KindInvalid, "the batch has %d bytes, with %d for the length of each record, and "+
 			"max_frame_bytes is %d; publish smaller batches", len(p.Records), record.LengthPrefixBytes, limit)
 	}
+	if p.RecordCount > shard.MaxBatchRecords {
+		return errorf(KindInvalid, "the batch has %d records, and the limit is %d; publish smaller batches",
+			p.RecordCount, shard.MaxBatchRecords)
+	}
 	if err := account.checkStorageQuota(p.Shard.Stream()); err != nil {
 		return err
 	}
 	keyBytes := p.KeyExpansionBytes()
-	if keyBytes > shard.MaxKeyExpansionBytes {
+	if limit := shard.KeyExpansionLimit(len(p.Records)); keyBytes > int64(limit) {
 		return errorf(KindInvalid, "a key of %d bytes for each of %d records exceeds %d bytes; "+
-			"publish smaller batches", len(p.Key), p.RecordCount, shard.MaxKeyExpansionBytes)
+			"publish smaller batches", len(p.Key), p.RecordCount, limit)
 	}
 	if !p.WantsAck {
 		return nil

@@ -10,6 +10,7 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
+	"felix/wal/record"
 )
 
 // PermissionEpoch returns a counter that changes whenever the client's permissions may have
@@ -78,6 +79,16 @@ func (s *Session) checkTenant(tenant []byte) error {
 	message := fmt.Sprintf("the request names tenant %q, but the client authenticated for tenant %q",
 		TruncateName(tenant), s.Tenant)
 	return s.rejectForbidden(message, nil, "")
+}
+
+// checkNameLengths rejects overlong names before they reach the catalog, which would quote them in
+// errors while it holds its lock.
+func checkNameLengths[S ~string | ~[]byte](namespace, name S) error {
+	if longest := max(len(namespace), len(name)); longest > record.MaxNameBytes {
+		return errorf(KindInvalid, "invalid name %s/%s: a name has %d bytes; use at most %d",
+			TruncateName(namespace), TruncateName(name), longest, record.MaxNameBytes)
+	}
+	return nil
 }
 
 // rejectForbidden audits and counts a forbidden request, and returns its error. required is nil if no
@@ -163,6 +174,9 @@ func (s *Session) Lookup(
 		return nil, err
 	}
 	if err := s.checkTenant(tenant); err != nil {
+		return nil, err
+	}
+	if err := checkNameLengths(namespace, name); err != nil {
 		return nil, err
 	}
 	whole := rbac.ObjectAt(tenant, namespace, name) // empty if a name is invalid
@@ -291,6 +305,9 @@ func (s *Session) authorizeStreamChange(required *rbac.Requirement, tenant, name
 		return err
 	}
 	if err := s.checkTenant([]byte(tenant)); err != nil {
+		return err
+	}
+	if err := checkNameLengths(namespace, name); err != nil {
 		return err
 	}
 	if !s.service.streamCatalog.AutoCreateEnabled() {

@@ -12,9 +12,21 @@ import (
 // the log can store with a batch.
 const MaxKeyBytes = record.MaxKeyBytes
 
-// MaxKeyExpansionBytes limits how much a batch grows when its key is copied into each record. Without
-// a limit, a long key and many empty records would turn a small frame into gigabytes.
+// MaxBatchRecords limits the records of a batch that a client publishes. An event loop walks a batch
+// from its start to find a record, for example for each claim of a consumer group. That takes about
+// 0.2 ms at this limit, but would take over 10 ms for the four million empty records that fit a frame.
+const MaxBatchRecords = 1 << 16
+
+// MaxKeyExpansionBytes is the largest result of KeyExpansionLimit.
 const MaxKeyExpansionBytes = 4 << 20
+
+// KeyExpansionLimit returns how much a batch or a commit may grow when its key is copied into each
+// record or change. contentBytes is its size before that. Without a limit, a long key and many empty
+// records would turn a small request into gigabytes. The limit is 1 MiB, which is enough for a thousand
+// copies of a 1 KiB key, or four times contentBytes if that is more.
+func KeyExpansionLimit(contentBytes int) int {
+	return min(max(1<<20, 4*contentBytes), MaxKeyExpansionBytes)
+}
 
 // KeyExpansionBytes returns how much the batch grows when the shard copies its key into each record.
 func (a *Append) KeyExpansionBytes() int64 {

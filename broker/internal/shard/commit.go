@@ -40,6 +40,17 @@ func (c *Commit) offsetMismatch(next record.Offset) bool {
 	return c != nil && c.HasExpectedOffset && c.ExpectedOffset != next
 }
 
+// estimateEncodedBytes returns about the size of c's changes in the changelog, so that its buffer grows
+// only once.
+func (c *Commit) estimateEncodedBytes() int {
+	const overheadBytes = 32 // lengths, flags and the version
+	bytes := 0
+	for i := range c.Changes {
+		bytes += overheadBytes + len(c.KeyPrefix) + len(c.Changes[i].Key) + len(c.Changes[i].Value)
+	}
+	return bytes
+}
+
 var errKeyMemoryFull = errors.New("key memory limit reached")
 
 // checkIdempotentCommit checks the sequence number and the expected offset of an idempotent commit.
@@ -102,6 +113,7 @@ func (s *Shard) appendCommit(l *core.Loop, a *Append, b *wal.Batch) error {
 	full := s.cacheStore.keyMemoryFull()
 	// Remember the buffer's state, to undo the buffered changes after an error.
 	bytes, count, first := len(cl.buffer), cl.bufferedChanges, cl.appendedOffset
+	cl.buffer = slices.Grow(cl.buffer, c.estimateEncodedBytes())
 	key := slices.Clip(c.KeyPrefix)
 	for i := range c.Changes {
 		from := &c.Changes[i]

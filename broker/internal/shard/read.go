@@ -285,13 +285,19 @@ func (s *Shard) readPage(
 	if err != nil {
 		return nil, from, s.readError(from, err)
 	}
+	recordCount := 0
+	for i := range batches {
+		recordCount += int(batches[i].Count)
+	}
+	page = slices.Grow(page, recordCount)
 	keyBytes := 0 // each record repeats the key of its batch when the page is encoded
 	for i := range batches {
 		b := &batches[i]
 		rest := slices.Clone(b.Records)
 		key, _ := b.Extension(wal.ExtKey)
 		key = slices.Clone(key)
-		publisher, _ := b.Extension(wal.ExtPublisher)
+		publisherBytes, _ := b.Extension(wal.ExtPublisher)
+		publisher := string(publisherBytes)
 		_, attributed := b.Extension(wal.ExtAttributes)
 		for o := b.Base; o < b.End(); o++ {
 			keyBytes += len(key)
@@ -302,7 +308,7 @@ func (s *Shard) readPage(
 			payload, rest = record.Next(rest)
 			page = append(page, Record{
 				Offset: o, Payload: payload, HasAttributes: attributed, AppendMicros: b.Time,
-				Key: key, Publisher: string(publisher),
+				Key: key, Publisher: publisher,
 			})
 		}
 	}
