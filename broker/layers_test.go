@@ -65,6 +65,7 @@ broker/api:            broker/rbac broker/health
                        netio/flow ~quota ~catalog ~cluster ~service
 ~monitor:              affinity/machine affinity/platform core wal wal/record fanout replicate/placement
                        netio/flow broker/health ~quota ~shard ~catalog ~cluster ~datadir ~service ~flx
+~requestfuzz:
 ~storage:              affinity/platform wal broker/api ~shard ~catalog ~cluster ~datadir
 broker:                affinity affinity/machine affinity/platform core wal wal/record netio netio/udp
                        netio/wire fanout replicate/placement replicate/peer broker/rbac broker/health

@@ -1,0 +1,50 @@
+package requestfuzz
+
+import "regexp"
+
+// The terms of allocationLimit that apply to every request.
+const (
+	// bytesPerRequestByte covers the copies of a published record: the read buffer, the decoded JSON,
+	// the batch with its key, the commit group and the replay ring.
+	bytesPerRequestByte = 8
+	// bytesPerResponseByte covers the data as it is read, as structs, and in a growing output buffer.
+	bytesPerResponseByte = 12
+	// constantBytes covers buffers that a pool allocates on demand, and the error of the measurement.
+	constantBytes = 1 << 20
+)
+
+// allowances lists the requests whose work does not follow from their size alone. Each of them has a
+// fixed limit in the broker. The terms are added to the general limit.
+var allowances = []struct {
+	targets        *regexp.Regexp
+	perRequestByte int
+	constantBytes  int
+}{
+	// A key is copied into each record or change, up to shard.KeyExpansionLimit: 1 MiB, or four times
+	// the request. The result is in memory up to four times.
+	{regexp.MustCompile(`^(publish(_batch|_idempotent|_if| frame)|commit)$`), 0, 4 << 20},
+	// A read of the log loads whole batches, because a checksum covers a batch. The largest batch of the
+	// fixture has 1 MiB.
+	{regexp.MustCompile(`^(subscribe|stream_read|group_poll|consumer frame)$|/payload$|/groups`), 0, 3 << 20},
+	// A search reads up to 100,000 records, however few of them it returns. The fixture has 30,000.
+	{regexp.MustCompile(`^GET .*/records$`), 0, 12 << 20},
+	// A range of 29 bytes in a settle frame becomes a request to a shard, of about 1 KiB. The broker limits
+	// the number of pending ranges.
+	{regexp.MustCompile(`^consumer frame$`), 32, 0},
+	// A new stream or cache has up to 1,024 shards, which count towards the tenant's quota.
+	{regexp.MustCompile(`^stream_create$|^POST .*/(streams|caches)$`), 0, 4 << 20},
+	// The first invitation starts the cluster.
+	{regexp.MustCompile(`^` + inviteRoute + `$`), 0, 3 << 20},
+}
+
+// allocationLimit returns the number of bytes that the process may allocate during an exchange with the
+// named target.
+func allocationLimit(target string, m measurement) int {
+	limit := bytesPerRequestByte*m.requestBytes + bytesPerResponseByte*m.responseBytes + constantBytes
+	for _, a := range allowances {
+		if a.targets.MatchString(target) {
+			limit += a.perRequestByte*m.requestBytes + a.constantBytes
+		}
+	}
+	return limit
+}

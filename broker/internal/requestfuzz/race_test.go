@@ -1,0 +1,5 @@
+//go:build race
+
+package requestfuzz
+
+const isRaceBuild = true
