@@ -59,7 +59,7 @@ func TestCacheRequests(t *testing.T) {
 		{`"cache_put",%s,"key":"t","value":"YQ==","request_id":14,"ttl_ms":1000000000000000`, `error 4: ttl_ms is 1000000000000000; it must be 1 to`},
 		{`"cache_put",%s,"key":"t","value":"YQ==","request_id":14,"ttl_ms":-1`, `error 4: `},
 		{`"cache_get",%s,"key":"t","request_id":15`, `{"type":"cache_value",%s,"key":"t","value":null,"request_id":15}`},
-		{`"cache_get",%s,"key":"` + strings.Repeat("k", 64<<10) + `","request_id":16`, `error 4: the key has 65536 bytes; the limit is 32768`},
+		{`"cache_get",%s,"key":"` + strings.Repeat("k", 40_000) + `","request_id":16`, `error 4: the key has 40000 bytes; the limit is 32768`},
 		{`"cache_get",%s,"request_id":17`, `error 4: `},
 		{`"cache_get","tenant_id":"t2","namespace":"default","cache":"c","key":"k","request_id":18`, `error 2: the request names tenant "t2"`},
 		{`"cache_get","tenant_id":"t1","namespace":"default","cache":"d","key":"k","request_id":19`, `error 3: cache not found`},

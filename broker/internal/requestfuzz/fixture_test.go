@@ -79,7 +79,8 @@ func startFixture() (f *fixture, err error) {
 	}
 	f.broker, err = broker.Start(context.Background(), broker.Config{
 		Cores: 2, Admin: "127.0.0.1:0", AdminSocket: filepath.Join(f.dir, "admin.sock"), MemoryBudget: 512 << 20,
-		Limits: broker.Limits{HandshakesPerSecond: 100_000},
+		// With the default window, the first 64 KiB of a connection may wait for a retransmission.
+		Limits: broker.Limits{HandshakesPerSecond: 100_000, InitialConnectionWindow: 1 << 20},
 		Groups: broker.GroupLimits{MaxWait: time.Millisecond},
 		Log:    broker.LogConfig{FsyncMode: broker.NoSync},
 	})
