@@ -266,7 +266,6 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		TokenKey:       b.identity.RetryTokenKey,
 		Now:            c.Now,
 		Limits:         b.currentLimits(),
-		Memory:         netio.MemoryConfig{BudgetBytes: b.memoryBudget, FrameBytes: b.slabs.BudgetUsedBytes},
 		DrainLinger:    c.DrainLinger,
 		Rand:           rand.Reader,
 		Logger:         c.Logger,
@@ -417,9 +416,10 @@ func (b *Broker) createCores() (err error) {
 		return fmt.Errorf("core_shards is %d, core_cpus is %v: %w", c.CoreShards, c.CoreCPUs, err)
 	}
 	delivery := c.Delivery
-	// the other half is for publishes, receive windows and responses
 	delivery.BudgetBytes = b.memoryBudget / 2
-	b.slabs = fanout.NewSlabPool(fanout.SlabPoolConfig{})
+	b.slabs = fanout.NewSlabPool(fanout.SlabPoolConfig{
+		PoolBytes: min(b.memoryBudget/8, maxSlabPoolBytes), Limit: b.tenants.MemoryLimit,
+	})
 	for _, loop := range b.cores.Loops() {
 		b.shardHosts = append(b.shardHosts, shard.NewHost(loop, shard.HostConfig{
 			Slabs:        b.slabs,
@@ -543,6 +543,7 @@ func (b *Broker) readiness() api.Readiness {
 		r.Reasons = append(r.Reasons, "closed")
 	}
 	r.Reasons = slices.Concat(r.Reasons, b.monitor.UnreadyReasons(), b.store.LaneErrors(), b.membership.unreadyReasons())
+	r.Reasons = append(r.Reasons, b.server.UnreadyReasons()...)
 	if b.config.Now().After(b.credentials.cert.Load().keyPair.Leaf.NotAfter) {
 		r.Reasons = append(r.Reasons, "the TLS certificate has expired")
 	}

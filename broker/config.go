@@ -229,10 +229,10 @@ type Config struct {
 	// created if necessary, and only one broker can use it at a time. The default is a temporary
 	// directory that Close removes.
 	DataDir string
-	// MemoryBudget limits the total bytes of publishes in flight, replay rings, queues and receive
-	// windows [memory_budget]. The minimum is 128 MiB, and the default is a quarter of the memory
-	// of the machine or cgroup. A broker never changes GOMEMLIMIT, but felixd sets it to the
-	// budget.
+	// MemoryBudget limits the total bytes that clients can make the broker hold: connections,
+	// requests, responses, queues, replay rings, caches and the state of shards [memory_budget]. The
+	// minimum is 128 MiB, and the default is a quarter of the memory of the machine or cgroup. A
+	// broker never changes GOMEMLIMIT, but felixd sets it to Broker.GoMemoryLimit.
 	MemoryBudget int64
 
 	// Auth selects how clients are authenticated [auth]. The default is AuthTokens if other

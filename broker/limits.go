@@ -63,11 +63,18 @@ var allLimits = []Limit{
 		Description: "how much the kernel may delay the wake-up of a sleeping thread; 0 = unchanged"},
 	{section: "Memory, retention and shutdown",
 		Field: "MemoryBudget", Key: "memory_budget", Unit: unitBytes, Min: minMemoryBudget, Max: 1 << 46, Default: "25 % of memory",
-		Description: "memory for publishes, replay rings, caches, subscriber queues and receive windows; " +
-			"felixd also sets GOMEMLIMIT to it, unless that variable is set",
-		AtLimit: "at half of the budget, replay rings evict their oldest records; at 7/8, receive windows " +
-			"stop growing; at the limit, new connections are rejected, and the connections with the " +
-			"most unread data or the largest window are closed as overloaded"},
+		Description: "memory for connections, requests, responses, subscriber queues, replay rings, caches and " +
+			"the state of shards; resident memory stays within 1.25 times the budget plus 72 MiB plus 12 MiB per lane",
+		AtLimit: "the tenant with the largest replay rings loses its oldest records; a tenant beyond its share " +
+			"loses its long subscriber queues, and its new client streams and subscriptions fail with overloaded; " +
+			"then its largest connections are closed as overloaded"},
+	{Unit: unitBytes, Default: "an eighth of memory_budget",
+		Description: "growth of all receive windows; one connection may have an eighth of it, and one of " +
+			"several tenants half",
+		AtLimit: "windows stop growing"},
+	{Unit: unitBytes, Default: "a quarter of memory_budget",
+		Description: "memory of unauthenticated connections and their client streams",
+		AtLimit:     "the connections with the most client streams are closed as overloaded"},
 	{Field: "DevShards", Key: "dev_shards", Min: 1, Max: 1024,
 		Description: "shard count of auto-created streams"},
 	{Field: "Log.SyncInterval", Key: "fsync_interval_ms", Unit: "ms", Min: 1, Max: 60_000,
@@ -327,7 +334,7 @@ var allLimits = []Limit{
 		AtLimit:     "the oldest records are evicted"},
 	{Field: "Delivery.MinRecords", Unit: "records", Min: 1, Max: 1 << 24,
 		Description: "records that a replay ring keeps under memory pressure",
-		AtLimit:     "they are evicted only if the rings alone exceed half of memory_budget"},
+		AtLimit:     "they are evicted only if their tenant has the largest rings and no other records to evict"},
 	{section: "Consumer groups",
 		Field: "Groups.MaxWait", Key: "group_max_wait_ms", Reloadable: true,
 		Unit: "ms", Min: 1, Max: 3_600_000,

@@ -9,8 +9,19 @@ import (
 // defaultMemoryPercent is the default memory budget, as a percentage of the available memory.
 const defaultMemoryPercent = 25
 
-// minMemoryBudget is the smallest memory budget, in bytes. Half of it is for event frames, a
-// quarter for publishes, an eighth for receive windows, and an eighth is a reserve.
+// maxSlabPoolBytes limits the unused slabs that are kept for reuse. They take at most an eighth of
+// the budget, and are part of its overhead; see Broker.GoMemoryLimit.
+const maxSlabPoolBytes = 32 << 20
+
+// fixedOverheadBytes is the part of Go's memory limit that does not depend on the budget. It covers
+// the runtime, the catalog, the admin API and the buffers of the UDP sockets.
+const fixedOverheadBytes = 48 << 20
+
+// laneBufferBytes is the size of a lane's buffers for commit groups.
+const laneBufferBytes = 4 << 20
+
+// minMemoryBudget is the smallest memory budget, in bytes. flow.MemoryLimit describes how a budget is
+// divided.
 const minMemoryBudget = 128 << 20
 
 // defaultIngressBytes returns the default of publish_inflight_bytes. It is a quarter of the memory
@@ -32,4 +43,13 @@ func resolveMemoryBudget(configured, ingressBytes int64) (int64, error) {
 			"lower it, or raise memory_budget", formatSize(ingressBytes), formatSize(budget))
 	}
 	return budget, nil
+}
+
+// GoMemoryLimit returns a suitable value of GOMEMLIMIT in bytes for a process that runs only this
+// broker. It is 1.25 times the budget, which leaves the garbage collector headroom when the budget
+// is full, plus the memory that the budget does not count. Lanes that a cluster adds later are not
+// included.
+func (b *Broker) GoMemoryLimit() int64 {
+	lanes := int64(max(b.dir.CountLanes(), 1))
+	return b.memoryBudget/4*5 + fixedOverheadBytes + lanes*(b.config.Log.IndexCacheBytes+laneBufferBytes)
 }

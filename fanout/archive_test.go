@@ -62,7 +62,7 @@ func (g *archiveLog) completeRead(rng *rand.Rand) {
 		r.done(g.l, nil, &CursorError{Reason: record.CursorTooOld, Requested: r.from, Available: g.start})
 		return
 	}
-	p := NewFrameBuilder(g.slabs, g.local.limits)
+	p := NewFrameBuilder(g.slabs, nil, g.local.limits)
 	for at, size := r.from, 0; at < r.to && size < r.maxBytes; {
 		n := record.Offset(1 + rng.IntN(20))
 		n = min(n, r.to-at)
@@ -263,7 +263,7 @@ func TestArchiveGapIsCountedAsDropped(t *testing.T) {
 		g.deliver(g.Tail())
 	}
 	s := g.subscribe(&Subscription{Policy: CatchUp}, earliest)
-	p := NewFrameBuilder(g.slabs, Limits{})
+	p := NewFrameBuilder(g.slabs, nil, Limits{})
 	p.Add(7, batch(7, 3), 3, 0, "", false, 0)
 	g.pendingReads[0].done(g.l, p.TakeFrames(), nil)
 	check(t, "frames", g.take(s, 99), "7-10")
@@ -336,7 +336,7 @@ func TestRingFrameEnd(t *testing.T) {
 
 func TestPacker(t *testing.T) {
 	slabs := NewSlabPool(SlabPoolConfig{})
-	p := NewFrameBuilder(slabs, Limits{FrameRecords: 4, FrameBytes: 300})
+	p := NewFrameBuilder(slabs, nil, Limits{FrameRecords: 4, FrameBytes: 300})
 	for _, b := range [][2]int{{0, 2}, {2, 2}, {4, 1}, {5, 9}, {14, 1}, {20, 1}, {21, 1}} {
 		p.Add(record.Offset(b[0]), batch(record.Offset(b[0]), b[1]), uint32(b[1]), int64(b[0]), "", false, 0)
 	}

@@ -15,14 +15,27 @@ func (c *CoreState) OpenSubscription(s *Subscription, next record.Offset) {
 
 // Deliver queues f for each of the open subscriptions in subs. The caller keeps its own reference
 // to f. If a subscription's queue is full, the subscription ends as Lagged after its queued frames,
-// and its next offset is that of f. Call WakeWriters afterwards.
+// and its next offset is that of f. While the tenant of f holds too many frames, a
+// subscription with a long queue ends in the same way, but without its queued frames. Call
+// WakeWriters afterwards.
 func (c *CoreState) Deliver(f *Frame, subs []*Subscription) {
 	f.Retain(int32(len(subs)))
 	unused, size := int32(0), f.Size()
+	isLagging := c.slabs.limit.IsLagging(f.slab.tenant)
 	for _, s := range subs {
 		switch {
 		case s.hasEnded():
 			unused++
+		case isLagging && s.hasLongQueue():
+			unused++
+			next, frames, _ := s.removeQueuedFrames()
+			if frames == 0 {
+				next = f.BaseOffset
+			}
+			s.nextOffset.Store(uint64(next))
+			c.Counters.QueuesShed.Add(1)
+			c.Counters.LaggedSubscriptions.Add(1)
+			c.EndSubscription(s, Lagged)
 		case s.hasSpaceFor(size):
 			s.push(f)
 		default:

@@ -11,7 +11,7 @@ import (
 // its queued frames.
 func TestDeliver(t *testing.T) {
 	g := newTestLog(t, Limits{})
-	p := NewFrameBuilder(g.slabs, Limits{})
+	p := NewFrameBuilder(g.slabs, nil, Limits{})
 	all := make([]*Subscription, 3)
 	for i := range all {
 		all[i] = &Subscription{QueueFrames: 100}

@@ -74,6 +74,14 @@
 // bytes, and all rings together are limited by Limits.BudgetBytes. Frames from an Archive are not
 // shared, so they are limited to 256 KiB per read and 1 MiB per queue.
 //
+// # Memory
+//
+// Each slab is charged once to its tenant: as MemoryReplayRings while it is in a ring, and as
+// MemoryDeliveries while only queues and writers hold it. The rings of the tenant that holds the most
+// shrink first (evict.go). A tenant with too many deliveries loses its long queues (shed.go) and
+// reads less from the Archive, and reads nothing while it exceeds the flow.MemoryLimit. The frames of
+// a blocked writer are freed only when its connection is closed.
+//
 // # Decisions
 //
 // A ring's slabs grow through 1, 4, 16, 64 and 256 KiB. An idle stream therefore uses 1 KiB, and a

@@ -2,11 +2,11 @@ package fanout
 
 import (
 	"cmp"
-	"math"
 	"sync/atomic"
 	"time"
 
 	"felix/core"
+	"felix/netio/flow"
 )
 
 // Limits holds the limits of a core's rings and topics. A zero field selects the default.
@@ -23,10 +23,10 @@ type Limits struct {
 	// MinRecords is the number of records that a shard keeps while memory is over budget. The
 	// default is 1,024.
 	MinRecords int
-	// BudgetBytes limits the memory that slabs and caches use on all cores together. Above the
-	// limit, the oldest slabs are evicted until each shard has only MinRecords records left. If
-	// the rings alone exceed the limit, eviction continues below that minimum. The default is 512
-	// MiB.
+	// BudgetBytes limits the memory of the rings on all cores together. SlabPoolConfig.Limit lowers
+	// it while other kinds of memory need the space. Above the limit, the tenant with the largest
+	// rings loses its oldest slabs, at first only from shards that keep MinRecords records. The
+	// default is 512 MiB.
 	BudgetBytes int64
 	// Subscriptions is the largest number of subscriptions on one shard. Beyond it, Subscribe fails
 	// with ErrTooManySubscriptions. The default is 65,536.
@@ -61,6 +61,7 @@ type Counters struct {
 	BackpressureStalls   atomic.Uint64 // times that a subscription started to block appends
 	BackpressureTimeouts atomic.Uint64 // times that such blocking lasted for MaxBlock
 	LaggedSubscriptions  atomic.Uint64 // subscriptions ended by EndOnDrop
+	QueuesShed           atomic.Uint64 // queues emptied because their tenant held too many frames
 }
 
 // EmitMetrics calls emit with the exported name and the value of each metric.
@@ -72,6 +73,7 @@ func (c *Counters) EmitMetrics(emit func(name string, value float64)) {
 	emit("felix_sub_records_dropped_total", float64(c.EventsDropped.Load()))
 	emit("felix_sub_stalls_total", float64(c.BackpressureStalls.Load()))
 	emit("felix_sub_stalls_expired_total", float64(c.BackpressureTimeouts.Load()))
+	emit("felix_sub_queues_shed_total", float64(c.QueuesShed.Load()))
 	emit("felix_sub_lagged_total", float64(c.LaggedSubscriptions.Load()))
 }
 
@@ -84,28 +86,19 @@ type CoreState struct {
 	slabs  *SlabPool
 	limits Limits
 
-	// Each slab in this core's rings is in one of these two lists, oldest first. A slab moves from
-	// evictionCandidates to deferredEvictions if its ring could not shrink when the slab was due
-	// for eviction. It is then evicted when a younger slab of the same ring becomes due.
-	evictionCandidates, deferredEvictions slabList
-
-	// oldestSlabMicros is the creation time of the first candidate in Unix microseconds, or noEvictableSlab. Other
-	// cores read it.
-	oldestSlabMicros atomic.Int64
+	slabsByTenant  map[*flow.Meter]*tenantSlabs // the slabs of this core's rings; no entry is empty
+	nextPeerWakeup time.Duration                // loop time before which EvictToBudget wakes no other core
 
 	frameBuf []*Frame // buffer for the frames that a Topic reads from its log
 	wakeups  wakeList
 }
 
-// noEvictableSlab is the value of CoreState.oldestSlabMicros when a core has no slab to evict.
-const noEvictableSlab = math.MaxInt64
-
 // NewCoreState returns the CoreState for a loop. All cores share the same slab pool. The caller must have
 // validated limits.
 func NewCoreState(loop *core.Loop, slabs *SlabPool, limits Limits) *CoreState {
 	c := &CoreState{loop: loop, slabs: slabs, limits: limits.WithDefaults()}
-	c.oldestSlabMicros.Store(noEvictableSlab)
-	slabs.register(c)
+	c.slabsByTenant = make(map[*flow.Meter]*tenantSlabs)
+	slabs.cores.Add(1)
 	return c
 }
 
@@ -114,105 +107,3 @@ func (c *CoreState) SlabPool() *SlabPool { return c.slabs }
 
 // Limits returns the limits with defaults applied.
 func (c *CoreState) Limits() Limits { return c.limits }
-
-// OverBudget reports whether memory use exceeds Limits.BudgetBytes.
-func (c *CoreState) OverBudget() bool { return c.slabs.BudgetUsedBytes() > c.limits.BudgetBytes }
-
-// EvictToBudget evicts this core's oldest slabs while memory use exceeds the budget. If another core has an
-// older slab and the excess is at most a sixteenth of the budget, it wakes that core to evict
-// instead.
-func (c *CoreState) EvictToBudget() {
-	budget := c.limits.BudgetBytes
-	for {
-		over := c.slabs.BudgetUsedBytes() - budget
-		if over <= 0 {
-			return
-		}
-		if peer := c.slabs.coreWithOldestSlab(); peer != nil && peer != c && over <= budget/16 {
-			peer.loop.WakeOffCore()
-			return
-		}
-		if !c.evictSlabKeepingMinRecords() {
-			break
-		}
-	}
-	// Go below MinRecords only if the rings alone exceed the budget, because only then does
-	// eviction help.
-	for c.slabs.ringBytes.Load() > budget {
-		if !c.evictAnySlab() {
-			return
-		}
-	}
-}
-
-// evictSlabKeepingMinRecords evicts the oldest slab whose ring still has at least MinRecords
-// records afterwards. It reports whether it found such a slab.
-func (c *CoreState) evictSlabKeepingMinRecords() bool {
-	for s := c.evictionCandidates.first; s != nil; s = c.evictionCandidates.first {
-		// A ring always evicts its oldest slab, which may be in the skipped list.
-		if s.ring.canEvictKeepingMinRecords() {
-			s.ring.evictOldestSlab()
-			return true
-		}
-		c.deferEviction(s)
-	}
-	return false
-}
-
-// evictAnySlab evicts the oldest slab that no subscription prevents from being evicted, regardless
-// of MinRecords. It reports whether it found such a slab.
-func (c *CoreState) evictAnySlab() bool {
-	for _, list := range []*slabList{&c.deferredEvictions, &c.evictionCandidates} {
-		for s := list.first; s != nil; s = s.next {
-			if s.ring.canEvictOldestSlab() {
-				s.ring.evictOldestSlab()
-				return true
-			}
-		}
-	}
-	return false
-}
-
-func (c *CoreState) deferEviction(s *slab) {
-	c.evictionCandidates.remove(s)
-	c.deferredEvictions.pushBack(s)
-	c.updateOldestSlabTime()
-}
-
-// updateOldestSlabTime recomputes oldestSlabMicros after evictionCandidates has changed.
-func (c *CoreState) updateOldestSlabTime() {
-	createdMicros := int64(noEvictableSlab)
-	if s := c.evictionCandidates.first; s != nil {
-		createdMicros = s.createdMicros
-	}
-	if createdMicros != c.oldestSlabMicros.Load() {
-		c.oldestSlabMicros.Store(createdMicros)
-	}
-}
-
-// A slabList is an intrusive doubly linked list of slabs.
-type slabList struct{ first, last *slab }
-
-func (a *slabList) pushBack(s *slab) {
-	s.evictionList, s.prev, s.next = a, a.last, nil
-	if a.last == nil {
-		a.first = s
-	} else {
-		a.last.next = s
-	}
-	a.last = s
-}
-
-func (a *slabList) remove(s *slab) {
-	if s.prev == nil {
-		a.first = s.next
-	} else {
-		s.prev.next = s.next
-	}
-	if s.next == nil {
-		a.last = s.prev
-	} else {
-		s.next.prev = s.prev
-	}
-	s.evictionList, s.prev, s.next = nil, nil, nil
-}

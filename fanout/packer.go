@@ -3,6 +3,7 @@ package fanout
 import (
 	"fmt"
 
+	"felix/netio/flow"
 	"felix/netio/wire"
 	"felix/wal/record"
 )
@@ -11,6 +12,7 @@ import (
 // in new slabs. It may be used on any goroutine, but not concurrently.
 type FrameBuilder struct {
 	slabs        *SlabPool
+	tenant       *flow.Meter
 	limits       Limits
 	frames       []*Frame
 	currentSlab  *slab
@@ -19,9 +21,9 @@ type FrameBuilder struct {
 }
 
 // NewFrameBuilder returns a FrameBuilder that merges batches into frames of up to limits.FrameRecords and
-// limits.FrameBytes.
-func NewFrameBuilder(slabs *SlabPool, limits Limits) *FrameBuilder {
-	return &FrameBuilder{slabs: slabs, limits: limits.WithDefaults()}
+// limits.FrameBytes. Their slabs are charged to tenant, which may be nil.
+func NewFrameBuilder(slabs *SlabPool, tenant *flow.Meter, limits Limits) *FrameBuilder {
+	return &FrameBuilder{slabs: slabs, tenant: tenant, limits: limits.WithDefaults()}
 }
 
 // Add copies a non-empty batch of count records that starts at the offset base. It extends the last
@@ -81,7 +83,8 @@ func (p *FrameBuilder) ensureSpace(size, hintBytes int) {
 	if s := p.currentSlab; s == nil || s.frameCount == len(s.frames) || s.freeBytes() < size {
 		p.finishSlab()
 		need := max(size, min(hintBytes+hintBytes/8, sizeClassBufferBytes(maxGrowthSizeClass)))
-		p.currentSlab = p.slabs.get(0, need)
+		p.currentSlab = p.slabs.get(0, need, p.tenant)
+		p.slabs.limit.Check(p.tenant)
 	}
 }
 

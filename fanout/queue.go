@@ -1,10 +1,17 @@
 package fanout
 
-import "sync/atomic"
+import (
+	"sync/atomic"
+
+	"felix/netio/flow"
+)
 
 // initialQueueSlots is the initial size of a queue. A subscriber that keeps up needs only these 128
 // bytes.
 const initialQueueSlots = 16
+
+// bytesPerQueueSlot covers a slot, and a slot of the slice into which the writer takes frames.
+const bytesPerQueueSlot = 16
 
 // A frameQueue passes the frames of one subscription from the loop to the writer. Only the loop pushes.
 // The writer pops frames, and so does the loop when it drops the oldest frame or ends the
@@ -20,10 +27,12 @@ const initialQueueSlots = 16
 // decreases, so success proves that no other consumer took index h and that the slot was not
 // reused. The consumer must not dereference the frame before the swap succeeds.
 type frameQueue struct {
-	tail   atomic.Uint64               // next index to fill; written by the loop
-	buffer atomic.Pointer[queueBuffer] // replaced on growth; the old array is not modified
-	_      [56]byte
-	head   atomic.Uint64 // next index to take
+	tail         atomic.Uint64               // next index to fill; written by the loop
+	buffer       atomic.Pointer[queueBuffer] // replaced on growth; the old array is not modified
+	meter        *flow.Meter                 // is charged for the growth of the array; owned by the loop
+	chargedBytes int64                       // owned by the loop
+	_            [40]byte
+	head         atomic.Uint64 // next index to take
 }
 
 // queueBuffer is the circular array of a queue.
@@ -63,6 +72,9 @@ func (q *frameQueue) grow(old *queueBuffer, head, tail uint64) *queueBuffer {
 		s.frames[i&s.mask].Store(old.frames[i&old.mask].Load())
 	}
 	q.buffer.Store(s)
+	growthBytes := int64(len(old.frames)) * bytesPerQueueSlot
+	q.chargedBytes += growthBytes
+	q.meter.Add(flow.MemoryConnections, growthBytes)
 	return s
 }
 
@@ -81,4 +93,18 @@ func (q *frameQueue) pop() *Frame {
 			return f
 		}
 	}
+}
+
+// popAll removes all frames in one step and passes them to take, oldest first. It runs on the loop.
+func (q *frameQueue) popAll(take func(*Frame)) {
+	tail, s := q.tail.Load(), q.buffer.Load()
+	for i := q.head.Swap(tail); i != tail; i++ {
+		take(s.frames[i&s.mask].Load())
+	}
+}
+
+// releaseCharge removes the charge for the array. It runs on the loop, after the last push.
+func (q *frameQueue) releaseCharge() {
+	q.meter.Add(flow.MemoryConnections, -q.chargedBytes)
+	q.chargedBytes = 0
 }

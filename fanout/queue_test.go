@@ -74,7 +74,7 @@ func TestQueueConsumersNeverShareAFrame(t *testing.T) {
 	})
 	dropped, lastDropped := 0, -1
 	for i := range total {
-		s := p.get(0, 0) // a slab each: a frame used after its release shows as a race
+		s := p.get(0, 0, nil) // a slab each: a frame used after its release shows as a race
 		f := s.beginFrame(0, 0, "", false)
 		f.BaseOffset = record.Offset(i)
 		for q.depth() >= capacity {

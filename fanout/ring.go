@@ -6,6 +6,7 @@ import (
 	"slices"
 	"sort"
 
+	"felix/netio/flow"
 	"felix/netio/wire"
 	"felix/wal/record"
 )
@@ -21,7 +22,9 @@ import (
 // openFrame is the last frame of the last slab, and it is nil exactly when sealedEnd == tail.
 type Ring struct {
 	coreState       *CoreState
-	topic           *Topic // the topic whose blocking subscriptions prevent eviction; may be nil
+	topic           *Topic      // the topic whose blocking subscriptions prevent eviction; may be nil
+	tenant          *flow.Meter // see SetOwner
+	subscribers     *Topic      // see SetOwner
 	slabs           []*slab
 	firstFrameIndex int    // index in slabs[0] of the oldest retained frame
 	openFrame       *Frame // receives the next batch; sealed at the end of the pass
@@ -37,12 +40,21 @@ type Ring struct {
 }
 
 // Init prepares an empty ring whose first record will have the offset next. topic is the shard's
-// topic and may be nil.
+// topic and may be nil. The ring keeps the arguments of SetOwner.
 func (r *Ring) Init(local *CoreState, topic *Topic, next record.Offset) {
 	*r = Ring{
-		coreState: local, topic: topic,
+		coreState: local, topic: topic, tenant: r.tenant, subscribers: r.subscribers,
 		start: next, offeredEnd: next, sealedEnd: next, tail: next,
 		maxEncodedBytes: math.MaxInt64, maxAgeMicros: math.MaxInt64,
+	}
+}
+
+// SetOwner sets the tenant that is charged for the ring's frames, and the topic to which they are
+// offered. It must be called before the first append.
+func (r *Ring) SetOwner(tenant *flow.Meter, subscribers *Topic) {
+	r.tenant, r.subscribers = tenant, subscribers
+	if subscribers != nil {
+		subscribers.tenant = tenant
 	}
 }
 
@@ -148,7 +160,8 @@ func (r *Ring) Append(records []byte, count uint32, nowMicros int64, publisher s
 // startSlab starts a new slab.
 func (r *Ring) startSlab(needBytes int, nowMicros int64) *slab {
 	c := r.coreState
-	s := c.slabs.get(r.nextSizeClass, needBytes)
+	s := c.slabs.get(r.nextSizeClass, needBytes, r.tenant)
+	s.moveCharge(flow.MemoryDeliveries, flow.MemoryReplayRings)
 	if s.sizeClass < unpooledSizeClass {
 		r.nextSizeClass = min(int(s.sizeClass)+1, maxGrowthSizeClass)
 	}
@@ -156,8 +169,7 @@ func (r *Ring) startSlab(needBytes int, nowMicros int64) *slab {
 	r.slabs = append(r.slabs, s)
 	r.memoryBytes += s.memoryBytes()
 	c.slabs.ringBytes.Add(s.memoryBytes())
-	c.evictionCandidates.pushBack(s)
-	c.updateOldestSlabTime()
+	c.addRingSlab(s)
 	return s
 }
 
@@ -331,10 +343,17 @@ func (r *Ring) evictOldestSlab() {
 	}
 	r.memoryBytes -= s.memoryBytes()
 	c.slabs.ringBytes.Add(-s.memoryBytes())
-	s.evictionList.remove(s)
+	c.removeRingSlab(s)
 	s.ring = nil
-	c.updateOldestSlabTime()
+	s.moveCharge(flow.MemoryReplayRings, flow.MemoryDeliveries)
+	isHeld := s.refs.Load() > 1
 	s.release(1)
+	if isHeld && c.slabs.limit.IsLagging(r.tenant) {
+		if r.subscribers != nil {
+			r.subscribers.shedQueues(c.loop, r.start)
+		}
+		c.slabs.limit.Check(r.tenant)
+	}
 }
 
 // Free evicts all frames. The ring remains usable and continues at the same offset.

@@ -303,9 +303,7 @@ func TestBudgetEvictsOldestAndKeepsMinRecords(t *testing.T) {
 		r.Free()
 	}
 	check(t, "held at the end", slabs.InUseBytes(), 0)
-	check(t, "first of aged", local.evictionCandidates.first, nil)
-	check(t, "first of spared", local.deferredEvictions.first, nil)
-	check(t, "oldest", local.oldestSlabMicros.Load(), noEvictableSlab)
+	check(t, "tenants with slabs", len(local.slabsByTenant)+len(slabs.ringsByTenant), 0)
 }
 
 // A ring that eviction skipped is evicted from once it has grown.
@@ -322,7 +320,7 @@ func TestBudgetRevisitsSkippedRings(t *testing.T) {
 		local.EvictToBudget()
 	}
 	check(t, "start of the small ring", small.Start(), 0)
-	if local.deferredEvictions.first == nil {
+	if local.slabsByTenant[nil].deferred.first == nil {
 		t.Fatal("nothing was spared")
 	}
 	for range 900 {

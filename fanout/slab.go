@@ -3,11 +3,11 @@ package fanout
 import (
 	"encoding/binary"
 	"fmt"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"unsafe"
 
+	"felix/netio/flow"
 	"felix/netio/wire"
 	"felix/wal/record"
 )
@@ -132,6 +132,9 @@ type slab struct {
 
 	sizeClass uint8
 	pool      *SlabPool
+	// tenant is charged for the slab: as MemoryReplayRings while it is in a ring, and otherwise as
+	// MemoryDeliveries.
+	tenant *flow.Meter
 
 	// refs counts one reference for the ring and one for each frame that is held elsewhere. The
 	// slab is recycled when refs reaches 0.
@@ -150,6 +153,12 @@ func (s *slab) freeBytes() int { return len(s.buf) - int(s.usedBytes) - int(s.pu
 
 // memoryBytes returns the bytes that the slab counts against the memory budget.
 func (s *slab) memoryBytes() int64 { return int64(len(s.buf)) + int64(len(s.frames))*frameStructBytes }
+
+// moveCharge changes the kind of memory as which the slab is charged.
+func (s *slab) moveCharge(from, to flow.MemoryKind) {
+	s.tenant.Add(from, -s.memoryBytes())
+	s.tenant.Add(to, s.memoryBytes())
+}
 
 func (s *slab) retain(n int32) {
 	if refs := s.refs.Add(int64(n)); refs <= int64(n) {
@@ -174,6 +183,8 @@ type SlabPoolConfig struct {
 	// among the size classes, and further slabs are left to the garbage collector. Zero means 32
 	// MiB, and a negative value disables pooling.
 	PoolBytes int64
+	// Limit is the memory limit of the process. Nil means that only Limits.BudgetBytes applies.
+	Limit *flow.MemoryLimit
 }
 
 // A SlabPool allocates and recycles slabs and accounts for their memory. All cores share one pool.
@@ -185,8 +196,13 @@ type SlabPool struct {
 	// unused slabs by class; a slab is discarded if its channel is full
 	free [numSizeClasses]chan *slab
 
-	mu         sync.Mutex
-	coreStates atomic.Pointer[[]*CoreState] // replaced under mu
+	limit *flow.MemoryLimit
+	cores atomic.Int32
+
+	mu sync.Mutex
+	// ringsByTenant lists, for each tenant, the cores on which its rings have slabs. It is guarded
+	// by mu.
+	ringsByTenant map[*flow.Meter][]*tenantSlabs
 }
 
 // NewSlabPool returns an empty pool.
@@ -194,32 +210,12 @@ func NewSlabPool(cfg SlabPoolConfig) *SlabPool {
 	if cfg.PoolBytes == 0 {
 		cfg.PoolBytes = 32 << 20
 	}
-	p := &SlabPool{}
-	p.coreStates.Store(new([]*CoreState))
+	p := &SlabPool{limit: cfg.Limit, ringsByTenant: make(map[*flow.Meter][]*tenantSlabs)}
 	for c := range p.free {
 		n := max(0, cfg.PoolBytes/numSizeClasses/sizeClassTotalBytes(c))
 		p.free[c] = make(chan *slab, min(n, 1024))
 	}
 	return p
-}
-
-// register adds a core's CoreState to the pool. Cores register at startup and never leave.
-func (p *SlabPool) register(c *CoreState) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	list := append(slices.Clone(*p.coreStates.Load()), c)
-	p.coreStates.Store(&list)
-}
-
-// coreWithOldestSlab returns the CoreState that has the oldest eviction candidate, or nil if there is no candidate.
-func (p *SlabPool) coreWithOldestSlab() (found *CoreState) {
-	oldestMicros := int64(noEvictableSlab)
-	for _, c := range *p.coreStates.Load() {
-		if at := c.oldestSlabMicros.Load(); at < oldestMicros {
-			oldestMicros, found = at, c
-		}
-	}
-	return found
 }
 
 // ChargeExternalBytes counts memory other than slabs, such as cache values, against the budget, which makes the
@@ -230,11 +226,8 @@ func (p *SlabPool) ChargeExternalBytes(bytes int64) { p.externalBytes.Add(bytes)
 // the budget.
 func (p *SlabPool) ExternalBytes() int64 { return p.externalBytes.Load() }
 
-// BudgetUsedBytes returns the bytes that count against Limits.BudgetBytes.
-func (p *SlabPool) BudgetUsedBytes() int64 { return p.inUseBytes.Load() + p.externalBytes.Load() }
-
 // Cores returns the number of cores that share the pool.
-func (p *SlabPool) Cores() int { return len(*p.coreStates.Load()) }
+func (p *SlabPool) Cores() int { return int(p.cores.Load()) }
 
 // InUseBytes returns the bytes of all slabs that rings, queues or writers reference. Each slab counts
 // once, and unused slabs in the pool do not count.
@@ -245,12 +238,8 @@ func (p *SlabPool) RingBytes() int64 { return p.ringBytes.Load() }
 
 // EmitMetrics calls emit with the exported name and the value of each memory metric.
 func (p *SlabPool) EmitMetrics(emit func(name string, value float64)) {
-	held, rings := float64(p.InUseBytes()), float64(p.RingBytes())
-	emit("felix_event_bytes_held", held)
-	emit("felix_replay_ring_bytes", rings)
-	emit(`felix_memory_bytes{part="rings"}`, rings)
-	emit(`felix_memory_bytes{part="caches"}`, float64(p.ExternalBytes()))
-	emit(`felix_memory_bytes{part="queued_frames"}`, max(held-rings, 0))
+	emit("felix_event_bytes_held", float64(p.InUseBytes()))
+	emit("felix_replay_ring_bytes", float64(p.RingBytes()))
 }
 
 func sizeClassBufferBytes(class int) int { return minSlabBytes << (2 * class) }
@@ -264,8 +253,8 @@ func sizeClassTotalBytes(class int) int64 {
 }
 
 // get returns an empty slab with one reference. The slab has the given class, or a larger class if
-// needBytes requires it.
-func (p *SlabPool) get(class, needBytes int) *slab {
+// needBytes requires it. It is charged to tenant as MemoryDeliveries.
+func (p *SlabPool) get(class, needBytes int, tenant *flow.Meter) *slab {
 	for class < numSizeClasses && sizeClassBufferBytes(class) < needBytes {
 		class++
 	}
@@ -286,13 +275,17 @@ func (p *SlabPool) get(class, needBytes int) *slab {
 	}
 	s.frameCount, s.usedBytes, s.publisherNameBytes = 0, 0, 0
 	s.refs.Store(1)
+	s.tenant = tenant
 	p.inUseBytes.Add(s.memoryBytes())
+	tenant.Add(flow.MemoryDeliveries, s.memoryBytes())
 	return s
 }
 
 // put recycles a slab that has no references.
 func (p *SlabPool) put(s *slab) {
 	p.inUseBytes.Add(-s.memoryBytes())
+	s.tenant.Add(flow.MemoryDeliveries, -s.memoryBytes())
+	s.tenant = nil
 	if s.sizeClass != unpooledSizeClass {
 		select {
 		case p.free[s.sizeClass] <- s:
@@ -318,7 +311,8 @@ func (p *SlabPool) copyFrameSuffix(f *Frame, from record.Offset) *Frame {
 		_, records = record.Next(records)
 	}
 	publisher := string(f.Publisher())
-	s := p.get(0, frameSize(len(records), publisher))
+	s := p.get(0, frameSize(len(records), publisher), f.slab.tenant)
+	p.limit.Check(s.tenant)
 	c := s.beginFrame(from, f.AppendMicros, publisher, f.HasAttributes())
 	s.extendFrame(c, records, f.RecordCount-uint32(skip))
 	c.seal()

@@ -22,7 +22,7 @@ func TestSlabClassesGrowFourfold(t *testing.T) {
 
 func TestSlabsAreReusedAndCountedOnce(t *testing.T) {
 	p := NewSlabPool(SlabPoolConfig{})
-	a := p.get(0, 100)
+	a := p.get(0, 100, nil)
 	check(t, "held", p.InUseBytes(), sizeClassTotalBytes(0))
 	f := a.beginFrame(5, 1, "", false)
 	a.extendFrame(f, batch(5, 2), 2)
@@ -36,10 +36,10 @@ func TestSlabsAreReusedAndCountedOnce(t *testing.T) {
 	f.Release()
 	check(t, "held", p.InUseBytes(), 0)
 	check(t, "pooled", p.Pooled(), sizeClassTotalBytes(0))
-	if b := p.get(0, 100); b != a || b.frameCount != 0 || b.usedBytes != 0 {
+	if b := p.get(0, 100, nil); b != a || b.frameCount != 0 || b.usedBytes != 0 {
 		t.Fatal("the pooled slab was not reused empty")
 	}
-	big := p.get(0, 1200<<10)
+	big := p.get(0, 1200<<10, nil)
 	check(t, "size of a slab for one batch", len(big.buf), 1200<<10)
 	check(t, "held", p.InUseBytes(), sizeClassTotalBytes(0)+1200<<10+frameStructBytes)
 	big.release(1)
@@ -53,19 +53,19 @@ func TestSlabsPoolIsBounded(t *testing.T) {
 	p := NewSlabPool(SlabPoolConfig{PoolBytes: numSizeClasses * 3 * sizeClassTotalBytes(3)})
 	var all []*slab
 	for range 8 {
-		all = append(all, p.get(3, 0))
+		all = append(all, p.get(3, 0, nil))
 	}
 	for _, s := range all {
 		s.release(1)
 	}
 	check(t, "pooled", p.Pooled(), 3*sizeClassTotalBytes(3))
 	none := NewSlabPool(SlabPoolConfig{PoolBytes: -1})
-	none.get(0, 0).release(1)
+	none.get(0, 0, nil).release(1)
 	check(t, "pooled", none.Pooled(), 0)
 }
 
 func TestFrameReleasedTooOftenPanics(t *testing.T) {
-	s := NewSlabPool(SlabPoolConfig{PoolBytes: -1}).get(0, 0)
+	s := NewSlabPool(SlabPoolConfig{PoolBytes: -1}).get(0, 0, nil)
 	f := s.beginFrame(0, 0, "", false)
 	f.Release()
 	for _, misuse := range []func(){f.Release, func() { f.Retain(1) }} {

@@ -5,6 +5,7 @@ import (
 	"sync/atomic"
 
 	"felix/core"
+	"felix/netio/flow"
 	"felix/wal/record"
 )
 
@@ -96,11 +97,16 @@ type Subscription struct {
 	// OneBatchPerFrame prevents batches that are read from an archive from being merged into one frame,
 	// so that Frame.AppendMicros and Frame.Publisher are correct for every record.
 	OneBatchPerFrame bool
+	// Memory is charged for memory that only this subscription uses, such as the slots of a long
+	// queue. It may be nil.
+	Memory *flow.Meter
 
 	// Owned by the loop.
 	topic        *Topic        // nil when not registered
 	indexInTopic int           // index in topic.subs
 	startOffset  record.Offset // start offset, set by Subscribe
+	shedEnd      record.Offset // no queued record is below this offset; see shedQueue
+	retryTimer   core.Timer    // retries an archive read that waits for memory
 	// pushedBytes and pushedRecords count all frames that were added to the queue. unsentBytes and
 	// unsentRecords count the frames that the loop removed again before the writer took them.
 	pushedBytes, pushedRecords uint64
@@ -137,11 +143,12 @@ type Subscription struct {
 	// The writer writes the following fields, and any goroutine may read them. They share a cache
 	// line with queue.head, which the writer also updates, so that the loop has only one cache
 	// miss.
-	takenRecords   atomic.Uint64 // records
-	takenBytes     atomic.Uint64
-	takenEndOffset atomic.Uint64 // offset after the last record taken
-	writerParked   atomic.Bool   // the writer is waiting on wakeSignal
-	_              [28]byte
+	takenRecords     atomic.Uint64 // records
+	takenBytes       atomic.Uint64
+	takenEndOffset   atomic.Uint64 // offset after the last record taken
+	writingSlabBytes atomic.Int64  // size of the slabs of the frames that were taken last
+	writerParked     atomic.Bool   // the writer is waiting on wakeSignal
+	_                [20]byte
 }
 
 // open applies the defaults, creates the queue and sets the start offset.
@@ -163,6 +170,7 @@ func (s *Subscription) open(from record.Offset) {
 	s.startOffset = from
 	s.wakeSignal = make(chan struct{}, 1)
 	s.queue.init()
+	s.queue.meter = s.Memory
 	s.nextOffset.Store(uint64(from))
 	s.takenEndOffset.Store(uint64(from))
 }
@@ -196,14 +204,20 @@ func (s *Subscription) Stats() Stats {
 // the loop.
 func (s *Subscription) QueuedBytes() int { return s.queuedBytes() }
 
+// maxTakenSlabBytes limits the slabs that a blocked writer holds, because small frames can each be
+// in a different slab.
+const maxTakenSlabBytes = 1 << 20
+
 // TakeFrames moves queued frames to dst, oldest first, until the queue is empty or the frames total at
-// least maxBytes. The caller must release each frame. It never blocks, and only the writer may
+// least maxBytes or hold maxTakenSlabBytes. The caller must release each frame. It never blocks, and only the writer may
 // call it.
 func (s *Subscription) TakeFrames(dst []*Frame, maxBytes int) []*Frame {
 	var size int
 	var records uint64
 	var end record.Offset
-	for size < maxBytes {
+	var lastSlab *slab
+	var slabBytes int64
+	for size < maxBytes && slabBytes < maxTakenSlabBytes {
 		f := s.queue.pop()
 		if f == nil {
 			break
@@ -211,12 +225,17 @@ func (s *Subscription) TakeFrames(dst []*Frame, maxBytes int) []*Frame {
 		size += f.Size()
 		records += uint64(f.RecordCount)
 		end = f.End()
+		if f.slab != lastSlab {
+			lastSlab = f.slab
+			slabBytes += lastSlab.memoryBytes()
+		}
 		dst = append(dst, f)
 	}
 	if size > 0 {
 		s.takenRecords.Add(records)
 		s.takenBytes.Add(uint64(size))
 		s.takenEndOffset.Store(uint64(end))
+		s.writingSlabBytes.Store(slabBytes)
 	}
 	return dst
 }
@@ -247,8 +266,11 @@ func (s *Subscription) Err() error {
 	return s.failure
 }
 
-// Ready reports whether a frame is queued or the subscription has ended.
-func (s *Subscription) Ready() bool { return s.queue.depth() > 0 || s.endReason.Load() != 0 }
+// Ready reports whether a frame is queued, the subscription has ended, or the loop has emptied the
+// queue and waits for a refill request.
+func (s *Subscription) Ready() bool {
+	return s.queue.depth() > 0 || s.endReason.Load() != 0 || s.wantsRefill.Load()
+}
 
 func (s *Subscription) loadNextOffset() record.Offset { return record.Offset(s.nextOffset.Load()) }
 
@@ -320,4 +342,5 @@ func (s *Subscription) discardQueuedFrames() {
 		s.discardedAtUnsubscribe.Add(uint64(f.RecordCount))
 		f.Release()
 	}
+	s.queue.releaseCharge()
 }

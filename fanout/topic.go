@@ -4,8 +4,10 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"time"
 
 	"felix/core"
+	"felix/netio/flow"
 	"felix/wal/record"
 )
 
@@ -33,7 +35,8 @@ type Archive interface {
 	// exactly once, unless the loop closes first. done receives one reference to each frame and
 	// must not retain the slice. If records are missing, the first frame may start after the
 	// requested offset. If that offset is no longer retained, err is a *CursorError; any other
-	// error ends the subscription. If wholeBatches is set, each frame holds a single batch.
+	// error ends the subscription. If wholeBatches is set, each frame holds a single batch. If done
+	// receives neither frames nor an error, the topic repeats the read when there is memory for it.
 	ReadArchive(
 		l *core.Loop, from record.Offset, wholeBatches bool, maxFrames, maxBytes int,
 		done func(l *core.Loop, frames []*Frame, err error),
@@ -74,6 +77,7 @@ func (e *CursorError) Error() string {
 // A Topic manages the subscriptions of one shard. All methods must be called on the shard's loop.
 type Topic struct {
 	coreState            *CoreState
+	tenant               *flow.Meter // see Ring.SetOwner
 	log                  Log
 	archive              Archive // log as an Archive, or nil
 	backpressureListener BackpressureListener
@@ -212,12 +216,28 @@ const refillBatchFrames = 128
 const (
 	archiveReadBytes  = 256 << 10
 	archiveQueueBytes = 1 << 20
+	// laggingReadBytes replaces both limits while the tenant holds too many frames. A read of this
+	// size fits into a slab of 64 KiB.
+	laggingReadBytes = 48 << 10
 )
+
+// archiveRetryDelay is the pause of a subscription that may not read because its tenant exceeds the
+// memory limit.
+const archiveRetryDelay = 5 * time.Millisecond
 
 // readArchive starts an archive read, or pauses the refill if the queue is full. It returns false
 // if the writer freed space concurrently and the caller should retry.
 func (t *Topic) readArchive(l *core.Loop, s *Subscription) bool {
+	memory := t.coreState.slabs.limit
+	if memory.IsExceeded(t.tenant) {
+		memory.Signal()
+		l.Arm(&s.retryTimer, archiveRetryDelay, func(l *core.Loop) { t.Refill(l, s) })
+		return true
+	}
 	limit := min(s.QueueBytes, archiveQueueBytes)
+	if memory.IsLagging(t.tenant) {
+		limit = min(limit, laggingReadBytes)
+	}
 	frames, bytes := s.QueueFrames-s.queue.depth(), limit-s.queuedBytes()
 	if s.queue.depth() > 0 && (frames <= 0 || bytes <= 0) {
 		return !s.pauseRefillWithLimit(1, limit)
@@ -560,6 +580,7 @@ func (t *Topic) Unsubscribe(l *core.Loop, s *Subscription) {
 			t.notLiveCount--
 		}
 		s.topic = nil
+		l.Disarm(&s.retryTimer)
 		t.stopBlocking(l, s)
 	}
 	s.endReason.CompareAndSwap(uint32(NotEnded), uint32(Unsubscribed))
@@ -583,6 +604,7 @@ func (t *Topic) EndAll(l *core.Loop, reason EndReason) {
 		t.subs[i] = nil
 		s.topic, s.blocksAppends = nil, false
 		l.Disarm(&s.blockTimer)
+		l.Disarm(&s.retryTimer)
 		s.endReason.Store(uint32(reason))
 		s.state.Store(uint32(Ended))
 		t.coreState.wakeups.add(s)

@@ -20,7 +20,7 @@ import "context"
 // channel never overflows.
 const wakeTreeRoots = 8
 
-// Wait blocks until a frame is queued or the subscription has ended. If ctx is done first, it
+// Wait blocks until Ready returns true. If ctx is done first, it
 // returns ctx.Err(). Only the writer may call it.
 func (s *Subscription) Wait(ctx context.Context) error {
 	for !s.Ready() {

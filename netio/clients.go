@@ -191,17 +191,3 @@ func (s *connReservation) leaveTCPClient() {
 		limiter.removeClient(client.ip)
 	}
 }
-
-// Meter returns the meter for the memory that the connection holds on behalf of one tenant, whose
-// meter is the argument. The streams of a QUIC connection can belong to different tenants.
-func (c *Conn) Meter(tenant *flow.Meter) *flow.Meter {
-	c.metersMu.Lock()
-	defer c.metersMu.Unlock()
-	if c.meters == nil {
-		c.meters = make(map[*flow.Meter]*flow.Meter)
-	}
-	if c.meters[tenant] == nil {
-		c.meters[tenant] = tenant.NewChild()
-	}
-	return c.meters[tenant]
-}

@@ -52,7 +52,7 @@ type Config struct {
 
 	// Limits are the initial limits. Server.SetLimits replaces them.
 	Limits Limits
-	// Memory is the budget that receive windows are charged to.
+	// Memory counts the connections and their receive windows.
 	Memory *Memory
 	// Logger receives warnings. Nil discards them.
 	Logger *slog.Logger

@@ -45,8 +45,11 @@
 //
 // # Limits
 //
-// [Limits] lists the limits on connections, and [Memory] describes how the memory budget is divided
-// and what happens when it is exceeded. [PeerLog] limits the log lines that clients can cause.
+// [Limits] lists the limits on connections, and [PeerLog] limits the log lines that clients can
+// cause. [Memory] charges connections to their tenants. When a tenant exceeds its [flow.MemoryLimit],
+// the evictor closes that tenant's connections, largest first. Unauthenticated connections together
+// count as one tenant, which may hold a quarter of the budget. A handshake is never rejected for
+// lack of memory, because its tenant is not known yet.
 //
 // Unauthenticated connections have their own limits and never count as clients. At those limits, and
 // at the limit on file descriptors, a new connection evicts an unauthenticated connection; see

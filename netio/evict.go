@@ -4,111 +4,150 @@ import (
 	"cmp"
 	"slices"
 	"time"
+
+	"felix/netio/flow"
 )
 
-const (
-	// largeWriteBytes is the minimum size of a write that BeginWrite counts for its connection.
-	largeWriteBytes = 32 << 10
-	// minPendingBytesToEvict is the minimum number of bytes in blocked writes at which a connection
-	// can be closed as a slow reader.
-	minPendingBytesToEvict = 1 << 20
-	// evictionPause is how long the evictor waits for memory to be released before it checks again.
-	evictionPause = 100 * time.Millisecond
-)
+// evictionInterval is the shortest time between two passes of the evictor, which visit every
+// connection and subscription. Large allocations wait in flow.MemoryLimit.Await meanwhile.
+const evictionInterval = 5 * time.Millisecond
 
-// BeginWrite attributes a blocking write of n bytes to the connection until EndWrite(n). A single
-// write is small, but a client that does not read can block thousands of them. When the memory
-// budget is exceeded, the connections with the most bytes in such writes are closed first.
-func (c *Conn) BeginWrite(n int) {
-	if n < largeWriteBytes {
-		return
-	}
-	unread := c.pendingWriteBytes.Add(int64(n))
-	if unread >= minPendingBytesToEvict {
-		c.server.memory.CheckBudget()
-	}
+// ordinaryNewConnBytes is the memory up to which an unauthenticated connection is never closed for
+// its memory. Limits.Unauthenticated limits the number of such connections.
+const ordinaryNewConnBytes = 2 * unauthenticatedConnBytes
+
+// A holder is a tenant whose connections the evictor may close.
+type holder struct {
+	tenant *flow.Meter
+	bytes  int64       // connection memory, without the connections that are closing
+	conns  []connShare // open connections, smallest first
 }
 
-// EndWrite reverses BeginWrite(n).
-func (c *Conn) EndWrite(n int) {
-	if n >= largeWriteBytes {
-		c.pendingWriteBytes.Add(-int64(n))
-	}
+// A connShare is the memory that one connection holds for one tenant.
+type connShare struct {
+	conn  *Conn
+	bytes int64
 }
 
-// runEvictor closes connections whenever Memory.CheckBudget finds the budget exceeded, until the
-// server closes. It evicts connections with unread data first, and then those with large windows.
+// runEvictor closes connections whenever the memory limit signals pressure, until the server
+// closes.
 func (s *Server) runEvictor() {
 	for {
 		select {
 		case <-s.ctx.Done():
 			return
-		case <-s.memory.wakeEvictor:
+		case <-s.memory.config.Limit.Pressure():
 		}
-		for s.memory.overBudget() {
-			if s.evictSlowReaders() || !s.evictLargestWindow() {
-				select {
-				case <-time.After(evictionPause):
-				case <-s.ctx.Done():
-				}
+		if s.evict() {
+			// Shared frames stay in use if other connections hold them too, so check again.
+			s.memory.config.Limit.Signal()
+		}
+		select {
+		case <-s.ctx.Done():
+			return
+		case <-time.After(evictionInterval):
+		}
+	}
+}
+
+// evict closes the largest connections of the tenant that holds the most, until the memory that is
+// about to be freed covers the excess. It reports whether the limit is still exceeded until then.
+func (s *Server) evict() (isWaiting bool) {
+	m, limit := s.memory, s.memory.config.Limit
+	holders, releasedBytes := s.measureHolders()
+	for len(holders) > 0 {
+		h := holders[m.unauthenticated]
+		if h == nil || h.bytes <= m.unauthenticatedLimitBytes() {
+			h = largestHolder(holders)
+			if !limit.IsExceededAfter(h.bytes, releasedBytes) {
 				break
 			}
 		}
-	}
-}
-
-// evictSlowReaders closes the connections with the most bytes in blocked writes, until those bytes
-// cover the excess over the budget. It reports whether they do. The memory is released later, when
-// the writes have failed.
-func (s *Server) evictSlowReaders() bool {
-	type candidate struct {
-		conn        *Conn
-		unreadBytes int64
-	}
-	var candidates []candidate
-	stats := s.memory.Stats()
-	excess := stats.Held() - stats.Budget
-	for _, c := range s.connections() {
-		unread := c.pendingWriteBytes.Load()
-		switch {
-		case c.Context().Err() != nil:
-			excess -= unread // about to be released
-		case unread >= minPendingBytesToEvict:
-			candidates = append(candidates, candidate{c, unread})
+		if h.tenant == m.unauthenticated && (len(h.conns) == 0 || h.conns[len(h.conns)-1].bytes <= ordinaryNewConnBytes) {
+			delete(holders, h.tenant)
+			continue
 		}
-	}
-	slices.SortFunc(candidates, func(a, b candidate) int { return cmp.Compare(b.unreadBytes, a.unreadBytes) })
-	for _, victim := range candidates {
-		if excess <= 0 {
+		if len(h.conns) == 0 {
+			// The rest of its memory is not held by connections. Smaller tenants must not pay for it.
 			break
 		}
-		s.memory.connsClosed.Add(1)
-		s.log.Warn("memory budget exceeded; closing the connection with the most unread data",
-			"remote", victim.conn.RemoteAddr().String(), "unread", victim.unreadBytes, "budget", stats.Budget)
-		victim.conn.Close(CloseOverloaded, "overloaded")
-		excess -= victim.unreadBytes
+		victim := h.conns[len(h.conns)-1]
+		h.conns = h.conns[:len(h.conns)-1]
+		s.closeForMemory(h, victim)
+		h.bytes -= victim.bytes
+		releasedBytes += victim.bytes
 	}
-	return excess <= 0
+	m.exhausted.Store(limit.FreeBytes()+releasedBytes < 0)
+	for tenant := range holders {
+		isWaiting = isWaiting || releasedBytes > 0 && limit.IsExceeded(tenant)
+	}
+	return isWaiting
 }
 
-// evictLargestWindow closes the connection with the largest receive window, and reports whether it
-// found one. It spares connections whose window never grew, because closing them frees very little.
-func (s *Server) evictLargestWindow() bool {
-	var victim *Conn
-	largest := int64(s.limits.Load().InitialConnWindowBytes)
-	for _, c := range s.connections() {
-		if window := c.reservation.windowBytes.Load(); window > largest {
-			victim, largest = c, window
+// largestHolder returns the holder with the most bytes. holders is not empty.
+func largestHolder(holders map[*flow.Meter]*holder) (largest *holder) {
+	for _, h := range holders {
+		if largest == nil || h.bytes > largest.bytes {
+			largest = h
 		}
 	}
-	if victim == nil {
-		return false
+	return largest
+}
+
+// measureHolders returns the tenants that have connections, keyed by their meters, and the memory
+// of the connections that have ended but not yet freed it.
+func (s *Server) measureHolders() (holders map[*flow.Meter]*holder, releasedBytes int64) {
+	type connAndTenant struct {
+		conn   *Conn
+		tenant *flow.Meter
 	}
-	stats := s.memory.Stats()
-	s.memory.connsClosed.Add(1)
-	s.log.Warn("memory budget exceeded; closing the connection with the largest receive window",
-		"remote", victim.RemoteAddr().String(), "window", largest, "held", stats.Held(), "budget", stats.Budget)
-	victim.Close(CloseOverloaded, "overloaded")
-	victim.reservation.releaseWindow()
-	return true
+	weights, totalWeights := map[connAndTenant]int64{}, map[*flow.Meter]int64{}
+	if weigh := s.memory.config.WeighDeliveries; weigh != nil {
+		weigh(func(c *Conn, tenant *flow.Meter, bytes int64) {
+			weights[connAndTenant{c, tenant}] += bytes
+			totalWeights[tenant] += bytes
+		})
+	}
+	holders = map[*flow.Meter]*holder{}
+	sharedBytes := map[*flow.Meter]int64{} // deliveries that are charged to no connection
+	for _, c := range s.connections() {
+		c.reservation.memory.eachMeter(func(tenant, meter *flow.Meter) {
+			if holders[tenant] == nil {
+				holders[tenant] = &holder{tenant: tenant, bytes: tenant.ConnectionBytes()}
+				sharedBytes[tenant] = tenant.Bytes(flow.MemoryDeliveries)
+			}
+			holders[tenant].conns = append(holders[tenant].conns, connShare{c, meter.ConnectionBytes()})
+			sharedBytes[tenant] -= meter.Bytes(flow.MemoryDeliveries)
+		})
+	}
+	for tenant, h := range holders {
+		bytesPerWeight := float64(max(sharedBytes[tenant], 0)) / float64(max(totalWeights[tenant], 1))
+		open := h.conns[:0]
+		for _, share := range h.conns {
+			share.bytes += int64(bytesPerWeight * float64(weights[connAndTenant{share.conn, tenant}]))
+			if share.conn.Context().Err() == nil {
+				open = append(open, share)
+				continue
+			}
+			h.bytes -= share.bytes
+			releasedBytes += share.bytes
+		}
+		slices.SortFunc(open, func(a, b connShare) int { return cmp.Compare(a.bytes, b.bytes) })
+		h.conns = open
+	}
+	return holders, releasedBytes
+}
+
+// closeForMemory closes a connection of h, and counts and logs the eviction.
+func (s *Server) closeForMemory(h *holder, victim connShare) {
+	m := s.memory
+	owner := "unauthenticated clients"
+	if h.tenant != m.unauthenticated && m.config.OnEvict != nil {
+		owner = "tenant " + m.config.OnEvict(h.tenant)
+	}
+	m.connsClosed.Add(1)
+	s.peerLog.Warn(LogEvicted, victim.conn.RemoteAddr(),
+		"it holds %d of the %d bytes of %s, and memory_budget is %d bytes",
+		victim.bytes, h.bytes, owner, m.config.Limit.BudgetBytes())
+	victim.conn.Close(CloseOverloaded, "overloaded")
 }

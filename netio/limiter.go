@@ -14,7 +14,6 @@ import (
 )
 
 var (
-	errMemoryExhausted        = errors.New("memory budget exhausted")
 	errTooManyClients         = errors.New("too many connections")
 	errTooManyClientsPerIP    = errors.New("too many connections from this address")
 	errTooManyUnauthenticated = errors.New("too many unauthenticated connections")
@@ -71,7 +70,7 @@ type connReservation struct {
 
 	handshakeTime time.Duration // the part of Limits.AuthTimeout that the handshake has used
 	authenticated atomic.Bool
-	windowBytes   atomic.Int64 // granted receive window, or windowReleasedSentinel
+	memory        connMemory
 }
 
 func newConnLimiter(limits *atomic.Pointer[Limits], memory *Memory) *connLimiter {
@@ -87,10 +86,6 @@ func newConnLimiter(limits *atomic.Pointer[Limits], memory *Memory) *connLimiter
 // admit reserves capacity for a connection whose handshake is about to begin, or returns the reason
 // for rejecting it. At a limit on unauthenticated connections, it evicts an older connection.
 func (c *connLimiter) admit(remote net.Addr, isQUIC bool, now time.Duration) (*connReservation, error) {
-	if c.memory.overBudget() {
-		c.memory.connsRejected.Add(1)
-		return nil, errMemoryExhausted
-	}
 	reservation := &connReservation{limiter: c, isQUIC: isQUIC}
 	if addr, ok := remote.(interface{ AddrPort() netip.AddrPort }); ok {
 		reservation.ip = flow.SourceKey(addr.AddrPort().Addr())
@@ -98,7 +93,7 @@ func (c *connLimiter) admit(remote net.Addr, isQUIC bool, now time.Duration) (*c
 	if err := c.addUnauthenticated(reservation, now); err != nil {
 		return nil, err
 	}
-	reservation.growWindow(int64(c.limits.Load().InitialConnWindowBytes))
+	reservation.memory.init(c.memory)
 	return reservation, nil
 }
 
@@ -189,7 +184,7 @@ func (s *connReservation) markAuthenticated() {
 // release returns all reserved counts and memory. It is called once, after the connection has
 // ended.
 func (s *connReservation) release() {
-	s.releaseWindow()
+	s.memory.release()
 	s.markAuthenticated()
 	if s.tcpClient != nil {
 		s.leaveTCPClient()

@@ -100,5 +100,5 @@ func newTestLimiter(l Limits) *connLimiter {
 	l.UnauthenticatedPerIP = cmp.Or(l.UnauthenticatedPerIP, 1000)
 	var limits atomic.Pointer[Limits]
 	limits.Store(&l)
-	return newConnLimiter(&limits, newTestMemory(MemoryConfig{}))
+	return newConnLimiter(&limits, NewMemory(MemoryConfig{}))
 }

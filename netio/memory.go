@@ -1,178 +1,212 @@
 package netio
 
 import (
-	"math"
+	"sync"
 	"sync/atomic"
 
 	"felix/netio/flow"
 )
 
-// Memory tracks the memory that clients can make the broker hold, and compares it with a budget.
-// It reads only atomic counters and is safe for concurrent use.
-//
-// Half of the budget is for event frames; replay rings stay within it by evicting their oldest
-// records. A fixed amount is for publishes that are being processed. Receive windows and pending
-// responses share the rest, except for a reserve of one eighth:
-//
-//	| event frames: 1/2 | publishes | windows, responses | reserve: 1/8 |
-//	                                                     ^ no window grows beyond this point
+// Memory charges connections and their receive windows to a tree of meters, and holds the state of
+// the evictor. flow.MemoryLimit has the rules for sharing the budget. Memory is safe for concurrent
+// use.
 //
 // A window counts with its full size, because quic-go v0.65.0 cannot shrink a window and the client
-// may fill it at any time.
-//
-// The total can still exceed the budget when subscribers that do not read hold frames that their
-// rings have evicted. The Server then rejects new connections, and closes the connections with the
-// most unread data or the largest windows.
+// may fill it at any time. The windows of TCP connections are socket buffers, which are not part of
+// the resident memory but count in a cgroup.
 type Memory struct {
-	config                  MemoryConfig
-	usage                   MemoryUsage
-	windowAndResponseBudget atomic.Int64 // part of the budget for windows and pending responses
+	config          MemoryConfig
+	unauthenticated *flow.Meter // takes the place of a tenant for connections that have none yet
 
-	encodedEventBytes atomic.Int64 // see AddEncodedEvents
-	windowBytes       atomic.Int64 // sum of the granted receive windows
+	// exhausted is true if the evictor's last pass left the budget exceeded.
+	exhausted atomic.Bool
 
-	windowGrowthDenied, connsClosed, connsRejected atomic.Uint64
-
-	wakeEvictor chan struct{} // wakes the evictor; capacity 1
+	windowGrowthDenied, connsClosed atomic.Uint64
 }
 
-// MemoryConfig configures the memory budget.
+// MemoryConfig configures a Memory. The zero value counts nothing and has no limit.
 type MemoryConfig struct {
-	// BudgetBytes limits the sum of publishes, pending responses, event frames and receive windows.
-	// Zero means no limit.
-	BudgetBytes int64
-	// FrameBytes returns the size of the event frames in subscriber queues and replay rings. It must
-	// be safe for concurrent use. Nil means that there are none.
-	FrameBytes func() int64
+	// Process is the root of the meters.
+	Process *flow.Meter
+	// Limit is the limit of Process. Nil means no limit.
+	Limit *flow.MemoryLimit
+	// WeighDeliveries calls add with an estimate of the event frames that each subscription holds.
+	// Subscriptions share frames, so frames are charged to their tenant only, and the evictor divides
+	// them among the connections in proportion to these estimates. It may be nil.
+	WeighDeliveries func(add func(c *Conn, tenant *flow.Meter, bytes int64))
+	// OnEvict is called before a connection is closed because of its tenant's memory, and returns
+	// the tenant's name for the log. It may be nil.
+	OnEvict func(tenant *flow.Meter) string
 }
 
-// MemoryUsage names the handler's budgets whose reserved bytes count towards the memory budget.
-type MemoryUsage struct {
-	Publishes *flow.Budget // buffers that publishes are read into
-	Pages     *flow.Budget // pages of records that clients have not read yet
-	Calls     *flow.Budget // request-reply payloads that clients have not read yet
-}
-
-// MemoryStats is a snapshot of a Memory. The int64 fields are in bytes.
+// MemoryStats is a snapshot of a Memory.
 type MemoryStats struct {
-	Budget    int64 // 0 means no limit
-	Publishes int64 // buffers that publishes are read into
-	Pages     int64 // pending responses: pages of records and request-reply payloads
-	Frames    int64 // event frames in subscriber queues, replay rings and writes
-	Windows   int64 // granted receive windows, whether filled or not
+	Budget int64                   // in bytes; 0 means no limit
+	Bytes  [flow.MemoryKinds]int64 // indexed by flow.MemoryKind
 
-	GrowthDenied        uint64 // times that a receive window was not allowed to grow
-	ConnectionsClosed   uint64 // connections closed to free memory
-	ConnectionsRejected uint64 // connections rejected while the budget was exceeded
+	GrowthDenied      uint64 // times that a receive window was not allowed to grow
+	ConnectionsClosed uint64 // connections closed to free memory
 }
 
 // Held returns the number of bytes that count towards the budget.
-func (m MemoryStats) Held() int64 { return m.Publishes + m.Pages + m.Frames + m.Windows }
+func (m MemoryStats) Held() (total int64) {
+	for _, bytes := range m.Bytes {
+		total += bytes
+	}
+	return total
+}
 
 const (
-	// connWindowDivisor limits the receive window of one connection to 1/8 of the budget for all
-	// windows and responses.
-	connWindowDivisor = 8
-	// windowReleasedSentinel is the value of connReservation.windowBytes after the window has been
-	// released.
-	windowReleasedSentinel = math.MinInt64
+	// connWindowDivisor limits the growth of one connection's receive window to 1/64 of the budget,
+	// which is 1/8 of the memory for all windows.
+	connWindowDivisor = 64
+
+	// unauthenticatedConnBytes is charged for a new connection, and connBytes plus the initial
+	// receive window once it has authenticated. They cover the state of TLS and QUIC, the buffers
+	// for TLS records, and the stacks of the connection's goroutines.
+	unauthenticatedConnBytes = 32 << 10
+	connBytes                = 48 << 10
 )
 
-// NewMemory returns a Memory that sets publishBytes of the budget aside for publishes.
-func NewMemory(config MemoryConfig, usage MemoryUsage, publishBytes int64) *Memory {
-	m := &Memory{config: config, usage: usage, wakeEvictor: make(chan struct{}, 1)}
-	m.SetPublishBytes(publishBytes)
-	return m
+// NewMemory returns a Memory without connections.
+func NewMemory(config MemoryConfig) *Memory {
+	return &Memory{config: config, unauthenticated: config.Process.NewChild()}
 }
-
-// SetPublishBytes changes the part of the budget that is set aside for publishes.
-func (m *Memory) SetPublishBytes(publishBytes int64) {
-	budget := m.config.BudgetBytes
-	m.windowAndResponseBudget.Store(max(budget-budget/2-budget/8-publishBytes, 0))
-}
-
-// AddEncodedEvents adjusts the size of the events that the handler has encoded for writes in
-// progress. The handler adds the size before a write and subtracts it afterwards.
-func (m *Memory) AddEncodedEvents(deltaBytes int64) { m.encodedEventBytes.Add(deltaBytes) }
 
 // CheckBudget makes the Server close connections in the background if the budget is exceeded. It
 // never blocks.
 func (m *Memory) CheckBudget() {
-	if !m.overBudget() {
-		return
+	if m.config.Limit.FreeBytes() < 0 {
+		m.config.Limit.Signal()
 	}
-	select {
-	case m.wakeEvictor <- struct{}{}:
-	default:
-	}
+}
+
+// IsExhausted reports whether the budget is exceeded and closing connections cannot change that.
+// Tenants that already have a few connections then cannot open further streams. It never blocks.
+func (m *Memory) IsExhausted() bool {
+	m.CheckBudget()
+	return m.exhausted.Load() && m.config.Limit.FreeBytes() < 0
 }
 
 // Stats returns the current usage and counters.
 func (m *Memory) Stats() MemoryStats {
-	return MemoryStats{
-		Budget:              m.config.BudgetBytes,
-		Publishes:           m.usage.Publishes.Held(),
-		Pages:               m.responseBytes(),
-		Frames:              m.frameBytes(),
-		Windows:             m.windowBytes.Load(),
-		GrowthDenied:        m.windowGrowthDenied.Load(),
-		ConnectionsClosed:   m.connsClosed.Load(),
-		ConnectionsRejected: m.connsRejected.Load(),
+	stats := MemoryStats{
+		Budget:            m.config.Limit.BudgetBytes(),
+		GrowthDenied:      m.windowGrowthDenied.Load(),
+		ConnectionsClosed: m.connsClosed.Load(),
 	}
+	for kind := range flow.MemoryKinds {
+		stats.Bytes[kind] = m.config.Process.Bytes(kind)
+	}
+	return stats
 }
 
-func (m *Memory) responseBytes() int64 { return m.usage.Pages.Held() + m.usage.Calls.Held() }
+// unauthenticatedLimitBytes returns the memory of unauthenticated connections above which the
+// evictor closes the largest of them.
+func (m *Memory) unauthenticatedLimitBytes() int64 { return m.config.Limit.BudgetBytes() / 4 }
 
-func (m *Memory) frameBytes() int64 {
-	if m.config.FrameBytes == nil {
-		return m.encodedEventBytes.Load()
-	}
-	return m.config.FrameBytes() + m.encodedEventBytes.Load()
+// A connMemory holds the meters of one connection, and the charges for the connection itself. These
+// charges go to the first tenant that authenticates on it. It is safe for concurrent use, and never
+// calls a transport while it holds its lock.
+type connMemory struct {
+	memory *Memory
+
+	mu          sync.Mutex
+	meters      map[*flow.Meter]*flow.Meter // keyed by the meter of the tenant
+	owner       *flow.Meter                 // the key of the meter that has fixedBytes and windowBytes
+	fixedBytes  int64
+	windowBytes int64 // growth of the receive window beyond its initial size
+	released    bool
 }
 
-func (m *Memory) overBudget() bool {
-	budget := m.config.BudgetBytes
-	return budget > 0 && m.usage.Publishes.Held()+m.responseBytes()+m.windowBytes.Load()+m.frameBytes() > budget
+// init charges a new connection.
+func (c *connMemory) init(memory *Memory) {
+	c.memory, c.owner = memory, memory.unauthenticated
+	c.meters = map[*flow.Meter]*flow.Meter{c.owner: c.owner.NewChild()}
+	c.addFixed(unauthenticatedConnBytes)
+}
+
+// addFixed changes the fixed costs of the connection.
+func (c *connMemory) addFixed(deltaBytes int64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.released {
+		return
+	}
+	c.fixedBytes += deltaBytes
+	c.meters[c.owner].Add(flow.MemoryConnections, deltaBytes)
+	m := c.memory
+	if deltaBytes <= 0 || m.config.Limit == nil {
+		return
+	}
+	if m.unauthenticated.ConnectionBytes() > m.unauthenticatedLimitBytes() {
+		m.config.Limit.Signal()
+	}
+	m.config.Limit.Check(c.owner)
+}
+
+// meterFor returns the connection's meter for a tenant. The first tenant takes over the charges for
+// the connection, which then include its initial window.
+func (c *connMemory) meterFor(tenant *flow.Meter, initialWindowBytes int64) *flow.Meter {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.meters[tenant] == nil {
+		c.meters[tenant] = tenant.NewChild()
+	}
+	if c.owner == c.memory.unauthenticated && !c.released {
+		c.meters[c.owner].Add(flow.MemoryConnections, -c.fixedBytes)
+		delete(c.meters, c.owner)
+		c.owner = tenant
+		c.fixedBytes += connBytes - unauthenticatedConnBytes + initialWindowBytes
+		c.meters[tenant].Add(flow.MemoryConnections, c.fixedBytes)
+	}
+	return c.meters[tenant]
 }
 
 // tryGrowWindow adds deltaBytes to the receive window of an authenticated connection if the budget
-// allows it, and reports whether it did. It takes no locks, so a transport may call it with its own
-// locks held.
-func (m *Memory) tryGrowWindow(reservation *connReservation, deltaBytes uint64) bool {
-	if !reservation.authenticated.Load() {
+// allows it, and reports whether it did. A transport may call it with its own locks held.
+func (c *connMemory) tryGrowWindow(deltaBytes int64) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.released || c.owner == c.memory.unauthenticated {
 		return false
 	}
-	delta := int64(deltaBytes)
-	if budget := m.config.BudgetBytes; budget > 0 {
-		room := m.windowAndResponseBudget.Load()
-		available := room - m.responseBytes() - max(m.frameBytes()-budget/2, 0)
-		if m.windowBytes.Load()+delta > available || reservation.windowBytes.Load()+delta > room/connWindowDivisor {
-			m.windowGrowthDenied.Add(1)
-			return false
-		}
+	limit := c.memory.config.Limit
+	tooLarge := limit != nil && c.windowBytes+deltaBytes > limit.BudgetBytes()/connWindowDivisor
+	if tooLarge || !limit.AllowsWindow(c.owner, deltaBytes) {
+		c.memory.windowGrowthDenied.Add(1)
+		return false
 	}
-	return reservation.growWindow(delta)
+	c.windowBytes += deltaBytes
+	c.meters[c.owner].Add(flow.MemoryWindows, deltaBytes)
+	return true
 }
 
-// growWindow charges n more bytes of receive window to the connection. It returns false if the
-// window has been released.
-func (s *connReservation) growWindow(n int64) bool {
-	for {
-		old := s.windowBytes.Load()
-		if old == windowReleasedSentinel {
-			return false
-		}
-		if s.windowBytes.CompareAndSwap(old, old+n) {
-			s.limiter.memory.windowBytes.Add(n)
-			return true
-		}
+// release removes the charges for the connection itself. It is called once.
+func (c *connMemory) release() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.released = true
+	c.meters[c.owner].Add(flow.MemoryConnections, -c.fixedBytes)
+	c.meters[c.owner].Add(flow.MemoryWindows, -c.windowBytes)
+}
+
+// eachMeter calls visit for each tenant of the connection. visit must not block.
+func (c *connMemory) eachMeter(visit func(tenant, meter *flow.Meter)) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for tenant, meter := range c.meters {
+		visit(tenant, meter)
 	}
 }
 
-// releaseWindow returns the connection's receive window to the budget. It is idempotent.
-func (s *connReservation) releaseWindow() {
-	n := s.windowBytes.Swap(windowReleasedSentinel)
-	if n != windowReleasedSentinel {
-		s.limiter.memory.windowBytes.Add(-n)
-	}
+// Meter returns the meter for the memory that the connection holds on behalf of one tenant, whose
+// meter is the argument. The streams of a QUIC connection can belong to different tenants. The first
+// tenant is also charged for the connection itself, and only then can its receive window grow.
+func (c *Conn) Meter(tenant *flow.Meter) *flow.Meter {
+	return c.reservation.memory.meterFor(tenant, int64(c.server.limits.Load().InitialConnWindowBytes))
 }
+
+// AddFixedBytes charges memory that belongs to no particular tenant, such as a stream that has not
+// authenticated, to the connection itself. deltaBytes is negative for freed memory.
+func (c *Conn) AddFixedBytes(deltaBytes int64) { c.reservation.memory.addFixed(deltaBytes) }

@@ -23,6 +23,7 @@ const (
 	LogOversizedFrame                  // a frame exceeded the size limit
 	LogSlowFrame                       // the rest of a frame did not arrive in time
 	LogRequestRate                     // a connection exceeded its request rate
+	LogEvicted                         // a connection was closed to free memory
 	numLogCauses
 )
 
@@ -36,6 +37,7 @@ var logMessages = [numLogCauses]string{
 	LogOversizedFrame:  "netio: client sent a frame that is too large",
 	LogSlowFrame:       "netio: closed a stream whose frame did not arrive in time",
 	LogRequestRate:     "netio: client exceeded the request rate limit",
+	LogEvicted:         "netio: closed a connection to free memory",
 }
 
 const (

@@ -39,6 +39,10 @@ const (
 	// peer's window allows, so a peer with a large window that acknowledges no packets could
 	// otherwise make responses accumulate without limit.
 	maxQueuedBytes = 64 << 10
+	// The streams of a connection divide maxQueuedBytesPerConn evenly, but each stream may queue
+	// minQueuedBytes, which is part of the handler's fixed cost for it.
+	maxQueuedBytesPerConn = 128 << 10
+	minQueuedBytes        = 4 << 10
 )
 
 // A quicSocket is a UDP socket with its QUIC transport and listener.
@@ -108,7 +112,7 @@ func (s *Server) quicConfig() *quic.Config {
 		// quic-go calls this function while it holds the lock of its flow controller.
 		AllowConnectionWindowIncrease: func(q *quic.Conn, delta uint64) bool {
 			reservation, ok := q.Context().Value(reservationKey{}).(*connReservation)
-			return ok && s.memory.tryGrowWindow(reservation, delta)
+			return ok && reservation.memory.tryGrowWindow(int64(delta))
 		},
 	}
 	config.InitialPacketSize, config.DisablePathMTUDiscovery =
@@ -178,12 +182,15 @@ func (q quicTransport) AcceptStreams(serve func(ReceiveStream, SendStream) bool)
 			}
 		}
 	})
+	var openStreams atomic.Int64
 	for {
 		accepted, err := q.AcceptStream(q.Context())
 		if err != nil {
 			break
 		}
-		stream := &quicStream{Stream: accepted}
+		stream := &quicStream{Stream: accepted, openStreams: &openStreams}
+		openStreams.Add(1)
+		context.AfterFunc(accepted.Context(), func() { openStreams.Add(-1) })
 		if !serve(stream, stream) {
 			break
 		}
@@ -202,7 +209,8 @@ func (q quicTransport) OpenPushStream(ctx context.Context) (PushStream, error) {
 // quicStream implements ReceiveStream and SendStream for a bidirectional QUIC stream.
 type quicStream struct {
 	*quic.Stream
-	queuedBytes atomic.Int64 // accepted by TryWriteAll since the last Write
+	queuedBytes atomic.Int64  // accepted by TryWriteAll since the last Write
+	openStreams *atomic.Int64 // bidirectional streams of the connection
 }
 
 func (s *quicStream) Peek(b []byte) (int, error) { return peekQUIC(s.Stream, b) }
@@ -216,7 +224,8 @@ func (s *quicStream) Write(b []byte) (int, error) {
 }
 
 func (s *quicStream) TryWriteAll(b []byte) error {
-	if s.queuedBytes.Load() >= maxQueuedBytes {
+	share := maxQueuedBytesPerConn / max(s.openStreams.Load(), 1)
+	if s.queuedBytes.Load()+int64(len(b)) > min(max(share, minQueuedBytes), maxQueuedBytes) {
 		return ErrWouldBlock
 	}
 	err := s.Stream.TryWriteAll(b)

@@ -16,16 +16,10 @@ import (
 	"go.uber.org/goleak"
 
 	"felix/core"
-	"felix/netio/flow"
 	"felix/netio/udp"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
-
-func newTestMemory(config MemoryConfig) *Memory {
-	usage := MemoryUsage{Publishes: flow.NewBudget(1), Pages: flow.NewBudget(1), Calls: flow.NewBudget(1)}
-	return NewMemory(config, usage, 0)
-}
 
 // greeter is a Handler that writes "hello " on every stream and then closes the connection.
 type greeter struct{}
@@ -65,7 +59,7 @@ func startServer(t *testing.T) *Server {
 		TLS:     &tls.Config{Certificates: []tls.Certificate{{Certificate: [][]byte{der}, PrivateKey: private}}},
 		ALPN:    "test/1",
 		Limits:  Limits{Clients: -1, ClientsPerIP: -1, Unauthenticated: 8, InitialConnWindowBytes: 32 << 10},
-		Memory:  newTestMemory(MemoryConfig{}),
+		Memory:  NewMemory(MemoryConfig{}),
 	})
 	if err != nil {
 		t.Fatal(err)

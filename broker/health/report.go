@@ -213,6 +213,9 @@ type Memory struct {
 	// client with the most publish bytes in flight
 	TopClient      string `json:"top_client,omitempty"`
 	TopClientBytes int64  `json:"top_client_bytes,omitempty"`
+	// tenant with the most memory of all kinds
+	TopTenant      string `json:"top_tenant,omitempty"`
+	TopTenantBytes int64  `json:"top_tenant_bytes,omitempty"`
 }
 
 // CPU describes the CPU time that the hypervisor or the cgroup withholds from a broker. The

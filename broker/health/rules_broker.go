@@ -238,6 +238,10 @@ func checkMemoryFull(c *ruleEvaluation, b *Broker) {
 		Advice:           "Raise memory_budget and publish_inflight_bytes on " + b.Name + ", check them, and restart the broker.",
 		SuggestedCommand: "felixd config check",
 	}
+	if m.TopTenant != "" {
+		p.Description += fmt.Sprintf("; tenant %s uses the most memory, %s of %s",
+			m.TopTenant, formatBytes(m.TopTenantBytes), formatBytes(m.BudgetBytes))
+	}
 	suggestedMiB := min(4*m.PublishInFlightLimitBytes, m.BudgetBytes/4) >> 20
 	if suggestedMiB > m.PublishInFlightLimitBytes>>20 {
 		p.adviseSettingChange(b, "publish_inflight_bytes", fmt.Sprintf("%dMiB", suggestedMiB))

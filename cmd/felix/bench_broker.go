@@ -68,7 +68,7 @@ func (a *app) runBenchBroker(ctx context.Context, config broker.Config, readyFil
 		return err
 	}
 	if !slices.ContainsFunc(a.environ, func(entry string) bool { return strings.HasPrefix(entry, "GOMEMLIMIT=") }) {
-		debug.SetMemoryLimit(broker.MemoryBudget())
+		debug.SetMemoryLimit(broker.GoMemoryLimit())
 	}
 	if err := broker.ReadyInfo().WriteFile(readyFile); err != nil {
 		_ = broker.Close()

@@ -161,7 +161,7 @@ func serve(p processEnv, loaded *settings.LoadResult, readyFile string) error {
 	defer stopRecorder()
 	setsMemoryLimit := func(entry string) bool { return strings.HasPrefix(entry, "GOMEMLIMIT=") }
 	if !slices.ContainsFunc(p.environ, setsMemoryLimit) {
-		debug.SetMemoryLimit(server.MemoryBudget())
+		debug.SetMemoryLimit(server.GoMemoryLimit())
 	}
 
 	go reloadOnHangup(ctx, p, server)

@@ -25,4 +25,7 @@
 //     Quota.ChargeOrDelay is the exception.
 //  3. A waiter stops being counted before it is woken, so its next non-blocking attempt can
 //     succeed.
+//
+// A [MemoryLimit] compares a tree of meters with the memory budget, and decides which tenant must give
+// way.
 package flow

@@ -41,7 +41,7 @@ func newPublishPath(t testing.TB, principal string) *publishPath {
 	s.limits.Store(new(Limits{}.WithDefaults()))
 	streams := catalog.New(catalog.Config{Hosts: []*shard.Host{host}, AutoCreate: true, AutoCreateShards: 48})
 	s.ingressBudget, s.largeFrameBudget, s.hugeFrameBudget = flow.NewBudget(1<<30), flow.NewBudget(1<<30), flow.NewBudget(1<<30)
-	s.memory = netio.NewMemory(netio.MemoryConfig{}, netio.MemoryUsage{}, 0)
+	s.memory = netio.NewMemory(netio.MemoryConfig{})
 	s.service, err = service.New(service.Config{
 		Cores: group, Catalog: streams, Sessions: anonymousSessions(), Now: time.Now, Limits: ServiceLimits(Limits{}),
 	})

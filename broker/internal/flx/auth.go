@@ -8,6 +8,7 @@ import (
 
 	"felix/broker/internal/service"
 	"felix/netio"
+	"felix/netio/flow"
 	"felix/netio/wire"
 )
 
@@ -82,6 +83,10 @@ func (a *authenticator) authenticate(h wire.Header, body []byte) error {
 		st.outbox.rejectWith(rejected)
 		return errEndStream
 	}
+	if rejected := st.checkMemoryShare(clientStreamBytes); rejected != nil {
+		st.outbox.rejectWith(rejected)
+		return errEndStream
+	}
 	secret, err := st.conn.transport.Authenticate(netio.Identity{
 		Tenant: st.session.Tenant, Principal: st.session.Principal, Secret: auth.SessionSecret, Quota: st.session.Account,
 	}, server.newClientSecret)
@@ -90,6 +95,7 @@ func (a *authenticator) authenticate(h wire.Header, body []byte) error {
 		return errEndStream
 	}
 	st.memory = st.conn.transport.Meter(st.session.Account.Usage.Memory)
+	st.memory.Add(flow.MemoryConnections, clientStreamBytes)
 	st.authenticated.Store(true)
 	if st.send == nil {
 		return nil

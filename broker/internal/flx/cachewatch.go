@@ -1,6 +1,7 @@
 package flx
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -41,6 +42,7 @@ func (h *subscribeHandler) handleWatch(m *wire.CacheWatch) error {
 		authorizedEpoch: st.session.LastAuthorizedEpoch(),
 	}
 	sub.ID, sub.QueueFrames = id, watchQueueFrames
+	sub.Memory = st.memory
 	sub.watch = &shard.Watch{Queue: &sub.Subscription, Key: m.Key, FromVersion: m.FromOffset, HasFromVersion: m.HasFromOffset,
 		SendCurrentValues: m.Retained,
 		Encoder:           cacheEventEncoder{useBinaryFrames: st.features.Has(wire.FeatureBinaryCacheEvents)}}
@@ -52,7 +54,7 @@ func (h *subscribeHandler) handleWatch(m *wire.CacheWatch) error {
 		err = sub.open()
 	}
 	if err != nil {
-		st.conn.releaseSubscription(id)
+		h.releaseID(id)
 		server.counters.subscribesRejected.Add(1)
 		return h.replyFailure(err, sh.Stream())
 	}
@@ -136,23 +138,18 @@ func (sub *subscription) startWatch() error {
 // writeInitialEvents writes the retained values or the history that precede a watch's live changes.
 // finished reports that reading them failed and that the event stream has been closed.
 func (sub *subscription) writeInitialEvents(ctx context.Context) (finished bool, err error) {
-	failed := sub.watch.WriteInitialEventsOffCore(func(events []byte) error {
+	failed := sub.watch.WriteInitialEventsOffCore(ctx, func(events []byte) error {
 		err = ctx.Err()
 		if err != nil {
 			return err
 		}
-		reservedBytes := 2 * len(events) // the events and the page that they were encoded from
-		sub.conn.server.memory.AddEncodedEvents(int64(reservedBytes))
-		sub.conn.transport.BeginWrite(reservedBytes)
 		sub.beginWrite()
 		_, err = sub.eventStream.Write(events)
 		sub.endWrite()
-		sub.conn.transport.EndWrite(reservedBytes)
-		sub.conn.server.memory.AddEncodedEvents(-int64(reservedBytes))
 		return err
 	})
-	if failed == nil || err != nil {
-		return false, err
+	if failed == nil || err != nil || ctx.Err() != nil {
+		return false, cmp.Or(err, ctx.Err())
 	}
 	if cursor := (*fanout.CursorError)(nil); errors.As(failed, &cursor) {
 		// The history is gone. A watch that resumes at this offset starts with the current values.

@@ -46,7 +46,6 @@ type Config struct {
 	Now func() time.Time // wall clock, used to compute the lag of subscriptions
 
 	Limits Limits
-	Memory netio.MemoryConfig
 
 	Rand        io.Reader // source of producer IDs and client secrets; nil means crypto/rand
 	DrainLinger time.Duration
@@ -175,7 +174,6 @@ func (s *Server) SetLimits(l Limits) {
 	l = l.WithDefaults()
 	s.limits.Store(&l)
 	s.listener.SetLimits(l.listenerLimits())
-	s.memory.SetPublishBytes(l.IngressBytes)
 	s.ingressBudget.SetLimit(l.IngressBytes)
 	s.largeFrameBudget.SetLimit(l.IngressBytes / 4)
 	s.hugeFrameBudget.SetLimit(l.IngressBytes / 4)

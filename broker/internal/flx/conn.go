@@ -30,15 +30,16 @@ type conn struct {
 	authMu             sync.Mutex              // held while credentials are verified
 	authFailures       int                     // number of rejected tokens; guarded by authMu
 
-	ingressBudget          *flow.Budget  // bytes in this connection's chunks
-	pendingResponseBudget  *flow.Budget  // enforces Limits.PendingRequests
-	settleRangeBudget      *flow.Budget  // settle ranges that wait for their shards
-	preauthStreamSemaphore chan struct{} // semaphore for Limits.PreauthStreams
+	ingressBudget         *flow.Budget // bytes in this connection's chunks
+	pendingResponseBudget *flow.Budget // enforces Limits.PendingRequests
+	settleRangeBudget     *flow.Budget // settle ranges that wait for their shards
 
 	shardWaitBudget *flow.Budget // consumers and polls that wait for records
 
 	mu                   sync.Mutex
 	streams              map[*clientStream]struct{}  // every stream with a reader; guarded by mu
+	preauthStreamCount   int                         // streams whose auth message is being read; guarded by mu
+	waitingStreams       []waitingStream             // streams that wait for a reader, oldest first; guarded by mu
 	draining             bool                        // no new requests are accepted; guarded by mu
 	drainDone            chan struct{}               // closed when draining and no authenticated stream is left
 	drainDoneClosed      bool                        // guarded by mu
@@ -61,29 +62,25 @@ func (connHandler) CloseMessage(code netio.CloseCode, reason string) []byte {
 func (h connHandler) ServeConn(transport *netio.Conn) {
 	s, id := h.server, transport.Core()
 	c := &conn{
-		server:                 s,
-		id:                     s.counters.lastConnID.Add(1),
-		transport:              transport,
-		core:                   id,
-		loop:                   s.coreGroup.Loop(id),
-		coreState:              s.cores[id],
-		ingressBudget:          flow.NewBudget(s.limits.Load().ConnectionBytes),
-		pendingResponseBudget:  flow.NewBudget(int64(s.limits.Load().PendingRequests)),
-		settleRangeBudget:      flow.NewBudget(maxPendingSettleRangesPerConn),
-		preauthStreamSemaphore: make(chan struct{}, s.limits.Load().PreauthStreams),
-		streams:                make(map[*clientStream]struct{}),
-		subscriptionAccounts:   make(map[uint64]*service.Account),
-		drainDone:              make(chan struct{}),
+		server:                s,
+		id:                    s.counters.lastConnID.Add(1),
+		transport:             transport,
+		core:                  id,
+		loop:                  s.coreGroup.Loop(id),
+		coreState:             s.cores[id],
+		ingressBudget:         flow.NewBudget(s.limits.Load().ConnectionBytes),
+		pendingResponseBudget: flow.NewBudget(int64(s.limits.Load().PendingRequests)),
+		settleRangeBudget:     flow.NewBudget(maxPendingSettleRangesPerConn),
+		streams:               make(map[*clientStream]struct{}),
+		subscriptionAccounts:  make(map[uint64]*service.Account),
+		drainDone:             make(chan struct{}),
 
 		shardWaitBudget: flow.NewBudget(maxShardWaitsPerConn),
 	}
 	s.addConn(c)
 	defer s.removeConn(c)
 	transport.AcceptStreams(func(recv netio.ReceiveStream, send netio.SendStream) bool {
-		if !c.acquirePreauthSlot() {
-			return false
-		}
-		c.startStream(newClientStream(c, recv, send))
+		c.acceptStream(recv, send)
 		return true
 	})
 	c.goroutines.Wait()
@@ -102,16 +99,46 @@ func tryReserveConnAndBroker(conn, broker *flow.Budget, n int64) bool {
 	return true
 }
 
-// acquirePreauthSlot blocks until the connection may have another unauthenticated stream. The
-// stream's reader releases the slot. Blocking the accept loop keeps an unauthenticated client from
-// starting a goroutine per stream. It returns false if the connection has ended.
-func (c *conn) acquirePreauthSlot() bool {
-	select {
-	case c.preauthStreamSemaphore <- struct{}{}:
-		return true
-	case <-c.transport.Context().Done():
-		return false
+// A waitingStream is a stream that the client has opened and that has no reader yet.
+type waitingStream struct {
+	recv netio.ReceiveStream
+	send netio.SendStream
+}
+
+// acceptStream starts the reader of a new stream. If the connection already has
+// Limits.PreauthStreams unauthenticated streams, the stream waits without a goroutine. The transport
+// limits the number of such streams, and has already allocated them, so they are charged.
+func (c *conn) acceptStream(recv netio.ReceiveStream, send netio.SendStream) {
+	c.transport.AddFixedBytes(waitingStreamBytes)
+	c.mu.Lock()
+	if c.preauthStreamCount >= c.server.limits.Load().PreauthStreams {
+		c.waitingStreams = append(c.waitingStreams, waitingStream{recv, send})
+		c.mu.Unlock()
+		return
 	}
+	c.preauthStreamCount++
+	c.mu.Unlock()
+	c.transport.AddFixedBytes(clientStreamBytes - waitingStreamBytes)
+	c.startStream(newClientStream(c, recv, send))
+}
+
+// releasePreauthSlot is called by a stream's reader after the auth message. It passes the stream's
+// slot to the oldest waiting stream, unless the connection has ended.
+func (c *conn) releasePreauthSlot() {
+	c.mu.Lock()
+	if len(c.waitingStreams) == 0 || c.transport.Context().Err() != nil {
+		c.preauthStreamCount--
+		c.waitingStreams = nil
+		c.mu.Unlock()
+		c.transport.AddFixedBytes(-clientStreamBytes)
+		return
+	}
+	next := c.waitingStreams[0]
+	c.waitingStreams[0] = waitingStream{}
+	c.waitingStreams = c.waitingStreams[1:]
+	c.mu.Unlock()
+	c.transport.AddFixedBytes(-waitingStreamBytes)
+	c.startStream(newClientStream(c, next.recv, next.send))
 }
 
 // startStream starts the reader goroutine of a new stream. If the connection is draining, the

@@ -108,8 +108,8 @@
 // counts the suppressed lines and reports their number.
 //
 // Products of limits are limited too: see settle_limits.go for settle frames, commit.go for commits,
-// and budgets.go for consumers, polls and auth frames. reencode.go and netio.Conn.BeginWrite limit
-// the memory of subscribers and watchers that do not read.
+// and budgets.go for consumers, polls and auth frames. memory.go charges the fixed costs of client
+// streams and subscriptions, and reencode.go the frames that are encoded for a client's layout.
 //
 // A publish reserves, in this order, bytes from its connection's budget, bytes from the broker's
 // budget, its tenant's quota and a slot. Package service enforces the last two. A stream that has

@@ -25,6 +25,7 @@ import (
 
 	"felix/broker/internal/auth"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/quota"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -69,6 +70,8 @@ type testConfig struct {
 }
 
 type fixtureOptions struct {
+	memoryBudgetBytes int64 // 0 means unlimited
+
 	cores  int
 	pinned bool
 	auto   bool
@@ -95,9 +98,10 @@ func startServer(t *testing.T, o fixtureOptions) *fixture {
 	}
 	f := &fixture{t: t, group: group, tcp: strings.HasPrefix(t.Name(), "TestOverTCP/")}
 	var hosts []*shard.Host
-	slabs := fanout.NewSlabPool(fanout.SlabPoolConfig{})
+	tenants := quota.NewTable(o.memoryBudgetBytes)
+	slabs := fanout.NewSlabPool(fanout.SlabPoolConfig{Limit: tenants.MemoryLimit})
 	for _, l := range group.Loops() {
-		hosts = append(hosts, shard.NewHost(l, shard.HostConfig{Slabs: slabs, Limits: o.ring, Groups: o.groups, NowMicros: func() int64 { return time.Now().UnixMicro() }}))
+		hosts = append(hosts, shard.NewHost(l, shard.HostConfig{Slabs: slabs, Tenants: tenants, Limits: o.ring, Groups: o.groups, NowMicros: func() int64 { return time.Now().UnixMicro() }}))
 		if o.log {
 			f.addLane(hosts[l.ID()], l, o.disk)
 		}
@@ -119,7 +123,7 @@ func startServer(t *testing.T, o fixtureOptions) *fixture {
 	}
 	f.service, err = service.New(service.Config{
 		Cores: group, Catalog: f.catalog, Sessions: config.Sessions, Now: config.Now,
-		Limits: ServiceLimits(config.Limits), Quotas: config.Quotas,
+		Limits: ServiceLimits(config.Limits), Quotas: config.Quotas, Tenants: tenants,
 	})
 	if err != nil {
 		t.Fatal(err)

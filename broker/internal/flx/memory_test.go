@@ -2,7 +2,6 @@ package flx
 
 import (
 	"bytes"
-	"errors"
 	"io"
 	"strings"
 	"sync"
@@ -11,18 +10,25 @@ import (
 
 	"github.com/quic-go/quic-go"
 
+	"felix/broker/internal/quota"
 	"felix/fanout"
-	"felix/netio"
+	"felix/netio/flow"
 	"felix/netio/wire"
+	"felix/wal/record"
 )
 
-// startWithSmallBudget starts a broker with a memory budget of 16 MiB: 8 for frames, 4 for
-// publishes and 2 for windows.
-func startWithSmallBudget(t *testing.T, frames func() int64) *fixture {
-	f := startServer(t, fixtureOptions{change: func(c *testConfig) {
-		c.Limits.FrameBytes, c.Limits.ConnectionBytes, c.Limits.IngressBytes = 1<<20, 1<<20, 4<<20
-		c.Memory = netio.MemoryConfig{BudgetBytes: 16 << 20, FrameBytes: frames}
-	}})
+// smallBudgetBytes has 2 MiB for receive windows.
+const smallBudgetBytes = 16 << 20
+
+// startWithSmallBudget starts a broker with a memory budget of smallBudgetBytes, of which publishes
+// may use 4 MiB.
+func startWithSmallBudget(t *testing.T) *fixture {
+	f := startServer(t, fixtureOptions{
+		memoryBudgetBytes: smallBudgetBytes, ring: fanout.Limits{RingBytes: 1 << 20},
+		change: func(c *testConfig) {
+			c.Limits.FrameBytes, c.Limits.ConnectionBytes, c.Limits.IngressBytes = 1<<20, 1<<20, 4<<20
+		},
+	})
 	f.createStream("updates", 4, fanout.DropNew)
 	return f
 }
@@ -30,17 +36,17 @@ func startWithSmallBudget(t *testing.T, frames func() int64) *fixture {
 // Receive windows and publishes stay within their shares of the budget, whatever clients send and
 // however many streams they open. The broker first reads at full speed, and then not at all.
 func TestMemoryIsBounded(t *testing.T) {
-	f := startWithSmallBudget(t, nil)
+	f := startWithSmallBudget(t)
 	const peers, streams, each = 6, 6, 20
 	var wait sync.WaitGroup
 	all := bytes.Repeat(wire.AppendPublish(nil, unackedBatch("updates", "", strings.Repeat("x", 30<<10))), each)
 	var most atomic.Int64
 	look := func() {
 		m := f.server.Stats().Memory
-		if m.Windows > 2<<20+peers*32<<10 || m.Publishes > 4<<20+64<<10 {
+		if m.Bytes[flow.MemoryWindows] > 2<<20 || m.Bytes[flow.MemoryRequests] > 4<<20+64<<10 {
 			t.Errorf("memory %+v", m)
 		}
-		most.Store(max(most.Load(), m.Windows))
+		most.Store(max(most.Load(), m.Bytes[flow.MemoryWindows]))
 	}
 	var ends []io.Writer
 	for range peers {
@@ -66,7 +72,7 @@ func TestMemoryIsBounded(t *testing.T) {
 			return false
 		}
 	})
-	if m := f.server.Stats().Memory; m.GrowthDenied == 0 || most.Load() <= peers*32<<10 {
+	if m := f.server.Stats().Memory; m.GrowthDenied == 0 || most.Load() == 0 {
 		t.Errorf("windows grew to %d, %d times they did not: the test shows nothing", most.Load(), m.GrowthDenied)
 	}
 	var free []func()
@@ -83,75 +89,121 @@ func TestMemoryIsBounded(t *testing.T) {
 	}
 	wait.Wait()
 	waitFor(t, "the rest", func() bool { look(); return f.server.Stats().PublishRecords == 2*peers*streams*each })
-	if s := f.server.Stats(); s.Memory.ConnectionsClosed != 0 || s.Memory.ConnectionsRejected != 0 {
+	if s := f.server.Stats(); s.Memory.ConnectionsClosed != 0 {
 		t.Errorf("memory %+v", s.Memory)
 	}
 }
 
-// Above the budget, the broker rejects new connections and closes as many of those with the largest
-// windows as necessary.
-func TestMemoryHardLimit(t *testing.T) {
-	var frames atomic.Int64
-	f := startWithSmallBudget(t, frames.Load)
-	var peers []*peer
-	for i := range 3 {
-		p := f.connect()
-		k := p.openAuthenticated()
-		// the first frames grow the window
-		for n := 0; f.server.Stats().Memory.Windows < int64(i+1)*(160<<10); n++ {
-			if n == 1000 {
-				t.Fatalf("memory %+v", f.server.Stats().Memory)
-			}
-			k.publish(batch(1, "updates", "", strings.Repeat("x", 200<<10)))
-			k.readAck()
-		}
-		peers = append(peers, p)
-	}
-	small := f.connect()
-	waitFor(t, "windows alone to be held", func() bool { m := f.server.Stats().Memory; return m.Held() == m.Windows })
-	held := f.server.Stats().Memory.Held()
-	frames.Store(16<<20 - held + 1) // exceeds the budget by less than one connection
-	look := small.openAuthenticated()
-	look.publish(batch(1, "updates", "", "x")) // triggers a pass of the loop
-	waitFor(t, "a connection to be closed", func() bool { return f.server.Stats().Memory.ConnectionsClosed == 1 })
-	waitFor(t, "its memory", func() bool { m := f.server.memory.Stats(); return m.Held() <= m.Budget })
-	closed := 0
-	for _, p := range peers {
-		var e *quic.ApplicationError
-		select {
-		case <-p.conn.Context().Done():
-			if _, err := p.conn.OpenStream(); !errors.As(err, &e) || netio.CloseCode(e.ErrorCode) != netio.CloseOverloaded || e.ErrorMessage != "overloaded" {
-				t.Errorf("closed with %v", err)
-			}
-			closed++
-		default:
-		}
-	}
-	frames.Store(32 << 20) // more than closing all connections can free
-	k := small.openAuthenticated()
-	k.publish(batch(1, "updates", "", "x"))
-	if a := k.readAck(); a.Failed {
-		t.Fatalf("ack %+v", a)
-	}
-	for _, p := range peers {
-		<-p.conn.Context().Done()
-	}
-	if _, err := f.dialer().dial(); err == nil {
-		t.Error("a connection was let in")
-	}
-	m := f.server.Stats().Memory
-	if m.ConnectionsClosed != 3 || m.ConnectionsRejected == 0 {
-		t.Errorf("memory %+v", m)
-	}
-	frames.Store(0)
-	f.connect().assertAlive()
-	small.assertAlive() // its window is too small to be worth closing
-	small.conn.CloseWithError(0, "")
+// openAsTenant opens a stream that authenticates for the given tenant, and returns the response.
+func (p *peer) openAsTenant(tenant string) (*testStream, wire.Message) {
+	k, hello := p.open(), authMessage()
+	hello.TenantID = tenant
+	k.send(hello)
+	return k, k.readMessage()
 }
 
-// A connection's receive window is released exactly once, when the connection ends.
+// A tenant that has used up its share gets no further streams or subscriptions, while other tenants
+// do. Beyond that, only its largest connection is closed.
+func TestTenantOverItsShareOfMemory(t *testing.T) {
+	f := startWithSmallBudget(t)
+	tenants := f.service.Tenants()
+	if _, _, err := f.catalog.CreateTenant(t.Context(), "t2", ""); err != nil {
+		t.Fatal(err)
+	}
+	tenants.SetShared(true)
+	large := f.connect()
+	large.openAuthenticated()
+	meter := f.server.connections()[0].transport.Meter(tenants.Tenant("t1").Memory)
+	small, other := f.connect(), f.connect()
+	k := small.openAuthenticated()
+
+	meter.Add(flow.MemoryResponses, smallBudgetBytes/2)
+	k.send(subscribeTo("updates", 0, record.Start{}))
+	_, authResponse := small.openAsTenant("t1")
+	for _, m := range []wire.Message{k.readMessage(), authResponse} {
+		if e, ok := m.(*wire.Error); !ok || e.Code != wire.CodeOverloaded {
+			t.Errorf("got %#v, want overloaded", m)
+		}
+	}
+	meter.Add(flow.MemoryResponses, smallBudgetBytes)
+	if _, m := other.openAsTenant("t2"); m.MessageType() != wire.TypeAuthOK {
+		t.Errorf("the other tenant got %#v", m)
+	}
+	f.server.memory.CheckBudget()
+	large.awaitEnd()
+	meter.Add(flow.MemoryResponses, -smallBudgetBytes/2*3)
+	small.assertAlive()
+	other.assertAlive()
+	if closed := f.server.Stats().Memory.ConnectionsClosed; closed != 1 {
+		t.Errorf("%d connections were closed, want 1", closed)
+	}
+	if a, b := tenants.Tenant("t1").Hits(quota.Memory), tenants.Tenant("t2").Hits(quota.Memory); a != 3 || b != 0 {
+		t.Errorf("the tenants have %d and %d hits, want 3 and 0", a, b)
+	}
+}
+
+// If state fills the budget, the server is unready and closes no connection.
+func TestServerIsUnreadyWhileStateFillsTheBudget(t *testing.T) {
+	f := startWithSmallBudget(t)
+	p := f.connect()
+	p.openAuthenticated()
+	f.service.Tenants().Memory.Add(flow.MemoryKeys, smallBudgetBytes)
+	waitFor(t, "the server to be unready", func() bool { return len(f.server.UnreadyReasons()) > 0 })
+	p.assertAlive()
+	f.service.Tenants().Memory.Add(flow.MemoryKeys, -smallBudgetBytes)
+	if reasons := f.server.UnreadyReasons(); len(reasons) > 0 {
+		t.Errorf("unready: %v", reasons)
+	}
+}
+
+// Writers that are each blocked on a different large frame cost the subscriber its connection, but
+// not the publisher. The frames are re-encoded with timestamps.
+func TestBlockedSubscriptionsAreClosedAtTheMemoryBudget(t *testing.T) {
+	f := startWithSmallBudget(t)
+	publisher := f.connect().openAuthenticated()
+	k, hello := f.connect().open(), authMessage()
+	hello.ClientFlags |= wire.FlagEventTimestamps
+	hello.ClientFeatures |= wire.FeatureInlineEvents // nothing is written until the client starts delivery
+	k.send(hello)
+	k.readMessage()
+	payload := strings.Repeat("x", 900<<10)
+	const shardKey = "k"
+	shard := f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("updates")).ShardFor([]byte(shardKey), true)
+	for i := 0; f.server.Stats().Memory.ConnectionsClosed == 0; i++ {
+		if i == smallBudgetBytes>>20 {
+			t.Fatalf("no connection was closed: %+v", f.server.Stats().Memory)
+		}
+		k.s.Write(wire.AppendMessage(nil, subscribeTo("updates", shard.Index(), record.Start{})))
+		readFrame(k.s) // fails once the connection is closed
+		publisher.publish(batch(1, "updates", shardKey, payload))
+		if a := publisher.readAck(); a.Failed {
+			t.Fatalf("ack %+v", a)
+		}
+	}
+	waitFor(t, "the frames to be released", func() bool { return f.server.Stats().Memory.Bytes[flow.MemoryDeliveries] == 0 })
+	publisher.publish(batch(1, "updates", "", "x"))
+	publisher.readAck()
+}
+
+// Opening one QUIC stream implicitly opens all streams below it, also before authentication.
+func TestUnauthenticatedConnectionsWithManyStreamsAreClosed(t *testing.T) {
+	f := startWithSmallBudget(t)
+	quiet := f.connect()
+	for range 3 {
+		p := f.connect()
+		var last *quic.Stream
+		for range 1000 {
+			last, _ = p.conn.OpenStream()
+		}
+		last.Write([]byte{0})
+	}
+	waitFor(t, "a connection to be closed", func() bool { return f.server.Stats().Memory.ConnectionsClosed > 0 })
+	quiet.openAuthenticated()
+}
+
+// A connection's receive window and fixed costs are released exactly once, when the connection ends.
 func TestReceiveWindowsAreReleased(t *testing.T) {
-	f := startWithSmallBudget(t, nil)
+	f := startWithSmallBudget(t)
 	for range 3 {
 		p := f.connect()
 		k := p.openAuthenticated()
@@ -159,5 +211,5 @@ func TestReceiveWindowsAreReleased(t *testing.T) {
 		k.readAck()
 		p.close()
 	}
-	waitFor(t, "no window to be left", func() bool { m := f.server.Stats().Memory; return m.Windows == 0 && m.Publishes == 0 })
+	waitFor(t, "no connection memory to be left", func() bool { return f.service.Tenants().Memory.ConnectionBytes() == 0 })
 }

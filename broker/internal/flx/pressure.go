@@ -37,6 +37,9 @@ func (s *Server) Pressure() Pressure {
 		},
 		Rejections: s.service.Rejections(),
 	}
+	if tenants := s.memoryByTenant(); len(tenants) > 0 {
+		p.Memory.TopTenant, p.Memory.TopTenantBytes = tenants[0].name, tenants[0].bytes
+	}
 	if p.Memory.WaitingPublishers > 0 {
 		p.Memory.TopClient, p.Memory.TopClientBytes = s.topIngressClient()
 		// A connection's budget is charged even while it waits for the broker's budget.

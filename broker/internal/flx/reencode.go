@@ -1,21 +1,33 @@
 package flx
 
 import (
+	"context"
+	"encoding/binary"
 	"sync"
 
 	"felix/fanout"
+	"felix/netio/flow"
 	"felix/netio/wire"
+	"felix/wal/record"
 )
 
-// This file limits the memory of event frames that are re-encoded for clients whose frame layout
-// differs from the stored layout. A subscriber that does not read holds its re-encoded frame
-// indefinitely, so a private copy of a 16 MiB frame for each of 4,096 subscriptions would exhaust
-// memory.
+// This file re-encodes event frames for clients whose frame layout differs from the stored layout.
+// A subscriber that does not read holds its re-encoded frame indefinitely, so every encoding is
+// sized first, charged before it is allocated, and shared between subscriptions if it is large.
 
-// maxPrivateEncodingBytes is the largest amount of stored frames that a subscription re-encodes
-// into its own buffer for one write. A larger frame is re-encoded once and shared between
-// subscriptions.
-const maxPrivateEncodingBytes = 32 << 10
+const (
+	// maxIdleEncodingBytes is the largest encoding that uses the subscription's own buffer, which is
+	// part of subscriptionBytes.
+	maxIdleEncodingBytes = 2 << 10
+	// maxPrivateEncodingBytes is the largest encoding that uses a pooled buffer. A larger frame is
+	// re-encoded once for all subscriptions.
+	maxPrivateEncodingBytes = 32 << 10
+
+	// eventTimestampBytes is the size of the timestamp before a record.
+	eventTimestampBytes = 8
+)
+
+var privateEncodingPool = sync.Pool{New: func() any { return new([maxPrivateEncodingBytes]byte) }}
 
 // sharedEncodings holds the encodings of large frames while subscriptions write them. It is safe for
 // concurrent use.
@@ -33,27 +45,42 @@ type encodingKey struct {
 }
 
 type sharedEncoding struct {
-	key      encodingKey
-	refCount int // guarded by sharedEncodings.mu
-	once     sync.Once
-	bytes    []byte
+	key       encodingKey
+	tenant    *flow.Meter // is charged sizeBytes
+	sizeBytes int
+	refCount  int // guarded by sharedEncodings.mu
+	once      sync.Once
+	bytes     []byte
 }
 
-// acquire returns the shared encoding for key, and creates an empty one if none exists. The first
-// caller fills in its bytes. Every caller must call release.
-func (s *sharedEncodings) acquire(key encodingKey) *sharedEncoding {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	e := s.byKey[key]
-	if e == nil {
-		if s.byKey == nil {
-			s.byKey = make(map[encodingKey]*sharedEncoding)
+// acquire returns the shared encoding for key. If none exists, it waits until the tenant is within
+// the limit, and then charges sizeBytes for an empty encoding, which the first caller fills in.
+// Every caller must call release, unless ctx ends first and acquire returns its error.
+func (s *sharedEncodings) acquire(
+	ctx context.Context, key encodingKey, sizeBytes int, tenant *flow.Meter, limit *flow.MemoryLimit,
+) (*sharedEncoding, error) {
+	for {
+		s.mu.Lock()
+		e := s.byKey[key]
+		if e == nil && !limit.IsExceeded(tenant) {
+			if s.byKey == nil {
+				s.byKey = make(map[encodingKey]*sharedEncoding)
+			}
+			e = &sharedEncoding{key: key, tenant: tenant, sizeBytes: sizeBytes}
+			s.byKey[key] = e
+			tenant.Add(flow.MemoryDeliveries, int64(sizeBytes))
+			limit.Check(tenant)
 		}
-		e = &sharedEncoding{key: key}
-		s.byKey[key] = e
+		if e != nil {
+			e.refCount++
+			s.mu.Unlock()
+			return e, nil
+		}
+		s.mu.Unlock()
+		if err := limit.Await(ctx, tenant); err != nil {
+			return nil, err
+		}
 	}
-	e.refCount++
-	return e
 }
 
 // release drops one reference to e. It must be called before the stored frame is released.
@@ -63,21 +90,101 @@ func (s *sharedEncodings) release(e *sharedEncoding) {
 	e.refCount--
 	if e.refCount == 0 {
 		delete(s.byKey, e.key)
+		e.tenant.Add(flow.MemoryDeliveries, -int64(e.sizeBytes))
 	}
 }
 
-// reencode encodes a prefix of frames in the client's layout, and returns the bytes and the number
-// of frames encoded. If the returned sharedEncoding is not nil, it owns the bytes, and the caller
-// must release it after the write.
-func (sub *subscription) reencode(frames []*fanout.Frame) (b []byte, n int, shared *sharedEncoding) {
-	for size := 0; n < len(frames) && size+frames[n].Size() <= maxPrivateEncodingBytes; n++ {
-		size += frames[n].Size()
+// writeReencoded writes a prefix of frames in the client's layout, and returns the number of frames
+// in that prefix. It blocks while the tenant exceeds the memory limit.
+func (sub *subscription) writeReencoded(ctx context.Context, frames []*fanout.Frame) (n int, err error) {
+	size := 0
+	for n < len(frames) && size+sub.maxEncodedBytes(frames[n]) <= maxPrivateEncodingBytes {
+		size += sub.maxEncodedBytes(frames[n])
+		n++
 	}
-	if n > 0 {
+	if n > 0 && size <= maxIdleEncodingBytes {
 		sub.reencodeBuffer = sub.encode(sub.reencodeBuffer[:0], frames[:n])
-		return sub.reencodeBuffer, n, nil
+		return n, sub.write(sub.reencodeBuffer)
 	}
-	shared = sub.conn.server.sharedEncodings.acquire(encodingKey{frames[0], sub.frameLayout, sub.supportsAttributes})
-	shared.once.Do(func() { shared.bytes = sub.encode(nil, frames[:1]) })
-	return shared.bytes, 1, shared
+	server, tenant := sub.conn.server, sub.clientStream.session.Account.Usage.Memory
+	limit := server.service.Tenants().MemoryLimit
+	if n > 0 {
+		if err := limit.Await(ctx, tenant); err != nil {
+			return 0, err
+		}
+		sub.Memory.Add(flow.MemoryDeliveries, maxPrivateEncodingBytes)
+		defer sub.Memory.Add(flow.MemoryDeliveries, -maxPrivateEncodingBytes)
+		buffer := privateEncodingPool.Get().(*[maxPrivateEncodingBytes]byte)
+		defer privateEncodingPool.Put(buffer)
+		return n, sub.write(sub.encode(buffer[:0], frames[:n]))
+	}
+	key := encodingKey{frames[0], sub.frameLayout, sub.supportsAttributes}
+	shared, err := server.sharedEncodings.acquire(ctx, key, sub.maxEncodedBytes(frames[0]), tenant, limit)
+	if err != nil {
+		return 0, err
+	}
+	defer server.sharedEncodings.release(shared)
+	shared.once.Do(func() { shared.bytes = sub.encode(make([]byte, 0, shared.sizeBytes), frames[:1]) })
+	return 1, sub.write(shared.bytes)
+}
+
+// maxEncodedBytes returns an upper bound on the size of f in the client's layout.
+func (sub *subscription) maxEncodedBytes(f *fanout.Frame) int {
+	size, headBytes := len(f.Records()), wire.EventsHeadBytes+1+len(f.Publisher())
+	if sub.frameLayout.Has(wire.FlagEventTimestamps) {
+		size += eventTimestampBytes * int(f.RecordCount)
+	}
+	return size + headBytes*(1+size/eventWriteBytes)
+}
+
+// encode appends frames to b in the client's layout, which differs from the stored layout. It
+// allocates only if b has less capacity than maxEncodedBytes requires.
+func (sub *subscription) encode(b []byte, frames []*fanout.Frame) []byte {
+	for _, f := range frames {
+		e := wire.Events{Flags: sub.frameLayout, BaseOffset: f.BaseOffset, Publisher: f.Publisher()}
+		if len(e.Publisher) == 0 {
+			e.Flags &^= wire.FlagEventPublisher
+		}
+		if f.HasAttributes() && sub.supportsAttributes {
+			e.Flags |= wire.FlagEventAttributes
+		}
+		stripsAttributes := f.HasAttributes() && !sub.supportsAttributes
+		if stripsAttributes || e.Flags.Has(wire.FlagEventTimestamps) {
+			b = appendConvertedEvents(b, e, f, stripsAttributes)
+			continue
+		}
+		e.Count, e.Records = f.RecordCount, f.Records()
+		b = wire.AppendEvents(b, &e)
+	}
+	return b
+}
+
+// appendConvertedEvents appends the records of f to b one by one, in frames with the head of e,
+// which has no records. With timestamps it splits f into several frames, because the timestamps of
+// many small records could exceed the client's frame limit.
+func appendConvertedEvents(b []byte, e wire.Events, f *fanout.Frame, stripsAttributes bool) []byte {
+	const countBytes = 4 // the last field of the head
+	hasTimestamps := e.Flags.Has(wire.FlagEventTimestamps)
+	for left := f.Records(); len(left) > 0; {
+		start := len(b)
+		b = wire.AppendEvents(b, &e)
+		recordsStart, count := len(b), uint32(0)
+		for len(left) > 0 && (!hasTimestamps || len(b)-recordsStart < eventWriteBytes) {
+			var payload []byte
+			payload, left = record.Next(left)
+			if stripsAttributes {
+				_, _, payload = record.SplitAttributes(payload)
+			}
+			if hasTimestamps {
+				b = wire.AppendTimedRecord(b, uint64(max(f.AppendMicros, 0)), payload)
+			} else {
+				b = record.Append(b, payload)
+			}
+			count++
+		}
+		binary.BigEndian.PutUint32(b[recordsStart-countBytes:], count)
+		wire.PutHeader(b[start:], wire.Header{Flags: e.Flags, Length: uint32(len(b) - start - wire.HeaderBytes)})
+		e.BaseOffset += record.Offset(count)
+	}
+	return b
 }

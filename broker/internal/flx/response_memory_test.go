@@ -4,12 +4,13 @@ import (
 	"testing"
 
 	"felix/broker/internal/shard"
+	"felix/netio/flow"
 	"felix/netio/wire"
 )
 
-func TestConnectionWithUnreadWatchesIsClosedAtTheMemoryBudget(t *testing.T) {
+func TestUnreadWatchesAreStoppedAtTheMemoryBudget(t *testing.T) {
 	const valueBytes, watches = 1 << 20, 48
-	f := startServer(t, fixtureOptions{log: true, change: func(c *testConfig) { c.Memory.BudgetBytes = 32 << 20 }})
+	f := startServer(t, fixtureOptions{log: true, memoryBudgetBytes: 32 << 20})
 	f.createCache()
 	writer := f.connect().openAuthenticated()
 	writer.send(&wire.CachePut{CacheKey: cacheKey("k"), Value: make([]byte, valueBytes)})
@@ -24,9 +25,12 @@ func TestConnectionWithUnreadWatchesIsClosedAtTheMemoryBudget(t *testing.T) {
 		requests = wire.AppendMessage(requests, watch)
 	}
 	k.writeRaw(requests)
-	waitFor(t, "a connection to be closed", func() bool { return f.server.memory.Stats().ConnectionsClosed > 0 })
-	p.awaitEnd()
-	waitFor(t, "the memory to be released", func() bool { return f.server.memory.Stats().Frames == 0 })
+	// The connection is closed only if watches start faster than their values are encoded.
+	waitFor(t, "watches to be rejected or closed", func() bool {
+		return f.server.counters.memoryRejections.Load()+f.server.memory.Stats().ConnectionsClosed > 0
+	})
+	p.close()
+	waitFor(t, "the memory to be released", func() bool { return f.server.memory.Stats().Bytes[flow.MemoryDeliveries] == 0 })
 
 	writer.send(&wire.CachePut{CacheKey: cacheKey("k")})
 	if m, ok := writer.readMessage().(*wire.OK); !ok {

@@ -108,11 +108,10 @@ func Listen(config Config) (*Server, error) {
 	s.pageTurns = newPageTurns()
 	s.callPayloadBudget = flow.NewBudget(callBudgetBytes)
 	s.settleRangeBudget = flow.NewBudget(maxPendingSettleRanges)
-	s.shardWaitBudget = flow.NewBudget(max(minShardWaits, config.Memory.BudgetBytes/budgetBytesPerShardWait))
+	s.shardWaitBudget = flow.NewBudget(max(minShardWaits, s.service.Tenants().BudgetBytes()/budgetBytesPerShardWait))
 	s.authFrameBudget = flow.NewBudget(largeAuthBudgetBytes)
 	s.fetchSemaphore = make(chan struct{}, maxConcurrentFetches)
-	usage := netio.MemoryUsage{Publishes: s.ingressBudget, Pages: s.responseBudget, Calls: s.callPayloadBudget}
-	s.memory = netio.NewMemory(config.Memory, usage, limits.IngressBytes)
+	s.memory = s.newMemory()
 	s.subscriptionListSemaphore = make(chan struct{}, 1)
 	s.counters.deliveredPerCore = make([]eventCounters, cores)
 	listener, err := netio.Listen(netio.Config{

@@ -12,6 +12,8 @@ import (
 
 // serverCounters holds the counters that are updated outside the event loops.
 type serverCounters struct {
+	memoryRejections atomic.Uint64 // see clientStream.checkMemoryShare
+
 	deliveredPerCore []eventCounters // indexed by the connection's core
 
 	openStreams, openSubscriptions                                  atomic.Int64
@@ -211,14 +213,7 @@ func (s *Server) EmitMetrics(emit func(name string, value float64)) {
 		count("felix_event_bytes_sent_total", e.bytes.Load())
 	}
 
-	m := st.Memory
-	gauge("felix_memory_held_bytes", m.Held())
-	gauge(`felix_memory_bytes{part="publishes"}`, m.Publishes)
-	gauge(`felix_memory_bytes{part="pages"}`, m.Pages)
-	gauge(`felix_memory_bytes{part="windows"}`, m.Windows)
-	count("felix_memory_window_growth_rejected_total", m.GrowthDenied)
-	count("felix_memory_connections_closed_total", m.ConnectionsClosed)
-	count("felix_memory_connections_rejected_total", m.ConnectionsRejected)
+	s.emitMemoryMetrics(emit)
 
 	gro, gso, readBuffer, writeBuffer := true, true, 0, 0
 	for i, u := range s.listener.UDPStats() {

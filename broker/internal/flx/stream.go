@@ -118,7 +118,8 @@ func (st *clientStream) wakeReader() { st.recv.SetReadDeadline(time.Unix(1, 0)) 
 func (st *clientStream) serve() {
 	defer st.conn.server.counters.openStreams.Add(-1)
 	err := st.authenticator.readAuthFrame()
-	<-st.conn.preauthStreamSemaphore // releases the slot from conn.acquirePreauthSlot
+	defer st.memory.Add(flow.MemoryConnections, -clientStreamBytes) // nil unless it has authenticated
+	st.conn.releasePreauthSlot()
 	if err == nil {
 		err = st.reader.readFrames()
 	}

@@ -12,6 +12,7 @@ import (
 	"felix/core"
 	"felix/fanout"
 	"felix/netio"
+	"felix/netio/flow"
 	"felix/netio/wire"
 	"felix/wal/record"
 )
@@ -101,6 +102,7 @@ func (h *subscribeHandler) handleSubscribe(m *wire.Subscribe) error {
 		conn: st.conn, shard: s.Shards[m.Shard], clientStream: st, authorizedEpoch: st.session.LastAuthorizedEpoch(),
 	}
 	sub.ID = id
+	sub.Memory = st.memory
 	sub.QueueFrames = server.limits.Load().SubscriberQueue
 	if m.HasQueueCapacity {
 		sub.QueueFrames = int(min(max(m.QueueCapacity, 1), uint64(server.limits.Load().SubscriberQueueMax)))
@@ -118,7 +120,7 @@ func (h *subscribeHandler) handleSubscribe(m *wire.Subscribe) error {
 		err = sub.open()
 	}
 	if err != nil {
-		st.conn.releaseSubscription(id)
+		h.releaseID(id)
 		server.counters.subscribesRejected.Add(1)
 		return h.replyFailure(err, s)
 	}
@@ -147,6 +149,9 @@ func (h *subscribeHandler) handleSubscribe(m *wire.Subscribe) error {
 // its ID.
 func (h *subscribeHandler) reserveID(requestedID uint64, hasID bool) (uint64, *rejection) {
 	st := h.stream
+	if rejected := st.checkMemoryShare(subscriptionBytes); rejected != nil {
+		return 0, rejected
+	}
 	if err := st.session.Account.AcquireSubscription(); err != nil {
 		return 0, rejectionFor(err)
 	}
@@ -161,7 +166,14 @@ func (h *subscribeHandler) reserveID(requestedID uint64, hasID bool) (uint64, *r
 	case err != nil:
 		return 0, &rejection{code: wire.CodeInvalidRequest, message: fmt.Sprintf("%v: %d", err, requestedID)}
 	}
+	st.memory.Add(flow.MemoryConnections, subscriptionBytes)
 	return id, nil
+}
+
+// releaseID reverses reserveID. Any goroutine may call it.
+func (h *subscribeHandler) releaseID(id uint64) {
+	h.stream.memory.Add(flow.MemoryConnections, -subscriptionBytes)
+	h.stream.conn.releaseSubscription(id)
 }
 
 // register adds the subscription to its shard, and returns its start offset and the shard's tail.
@@ -278,7 +290,7 @@ func (sub *subscription) writeLoop() {
 		if sub.NeedsRefill() && sub.conn.postToCore(sub.shard.Owner(), &sub.refill) != nil {
 			break
 		}
-		err = sub.writeFrames()
+		err = sub.writeFrames(ctx)
 		if err != nil {
 			break
 		}
@@ -300,34 +312,23 @@ func (sub *subscription) writeLoop() {
 	if !finished {
 		sub.eventStream.CancelWrite()
 	}
-	sub.conn.releaseSubscription(sub.ID)
+	sub.clientStream.subscribeHandler.releaseID(sub.ID)
 	sub.clientStream.session.Release()
 }
 
 // writeFrames writes and releases the dequeued frames. It combines frames that are adjacent in
 // memory into one write.
-func (sub *subscription) writeFrames() error {
+func (sub *subscription) writeFrames(ctx context.Context) error {
 	frames := sub.dequeuedFrames
 	for len(frames) > 0 {
-		var (
-			b      []byte
-			n      int
-			shared *sharedEncoding
-		)
+		var n int
+		var err error
 		if stored := sub.countPassthroughFrames(frames); stored > 0 {
+			var b []byte
 			b, n = fanout.Coalesce(frames[:stored])
+			err = sub.write(b)
 		} else {
-			b, n, shared = sub.reencode(frames)
-		}
-		sub.beginWrite()
-		sub.conn.transport.BeginWrite(len(b))
-		// A wait for the delivery quota counts as a write that the client blocks.
-		sub.clientStream.session.Account.AwaitDeliveryQuota(sub.eventStream.Context(), len(b))
-		_, err := sub.eventStream.Write(b)
-		sub.endWrite()
-		sub.conn.transport.EndWrite(len(b))
-		if shared != nil {
-			sub.conn.server.sharedEncodings.release(shared)
+			n, err = sub.writeReencoded(ctx, frames)
 		}
 		if err != nil {
 			sub.dequeuedFrames = frames
@@ -343,6 +344,16 @@ func (sub *subscription) writeFrames() error {
 	return nil
 }
 
+// write writes encoded frames to the event stream.
+func (sub *subscription) write(b []byte) error {
+	sub.beginWrite()
+	defer sub.endWrite()
+	// A wait for the delivery quota counts as a write that the client blocks.
+	sub.clientStream.session.Account.AwaitDeliveryQuota(sub.eventStream.Context(), len(b))
+	_, err := sub.eventStream.Write(b)
+	return err
+}
+
 // countPassthroughFrames returns how many leading frames can be sent as they are stored, without
 // encoding them again.
 func (sub *subscription) countPassthroughFrames(frames []*fanout.Frame) int {
@@ -356,55 +367,6 @@ func (sub *subscription) countPassthroughFrames(frames []*fanout.Frame) int {
 		return i
 	}
 	return len(frames)
-}
-
-// encode appends frames to b in the client's layout, which differs from the stored layout.
-func (sub *subscription) encode(b []byte, frames []*fanout.Frame) []byte {
-	var payloads []byte
-	for _, f := range frames {
-		e := wire.Events{Flags: sub.frameLayout, BaseOffset: f.BaseOffset, Count: f.RecordCount, Records: f.Records(),
-			Publisher: f.Publisher()}
-		if len(e.Publisher) == 0 {
-			e.Flags &^= wire.FlagEventPublisher
-		}
-		switch {
-		case !f.HasAttributes():
-		case sub.supportsAttributes:
-			e.Flags |= wire.FlagEventAttributes
-		default:
-			payloads = slices.Grow(payloads[:0], len(e.Records))
-			for r := range record.All(e.Records) {
-				_, _, payload := record.SplitAttributes(r)
-				payloads = record.Append(payloads, payload)
-			}
-			e.Records = payloads
-		}
-		if e.Flags.Has(wire.FlagEventTimestamps) {
-			b = appendTimestampedEvents(b, e, uint64(max(f.AppendMicros, 0)))
-		} else {
-			b = wire.AppendEvents(b, &e)
-		}
-	}
-	return b
-}
-
-// appendTimestampedEvents appends e to b with a timestamp before each record. It splits e into
-// several frames, because the timestamps of many small records could exceed the client's frame
-// limit.
-func appendTimestampedEvents(b []byte, e wire.Events, micros uint64) []byte {
-	var timed []byte
-	for left := e.Records; len(left) > 0; e.BaseOffset += record.Offset(e.Count) {
-		timed, e.Count = timed[:0], 0
-		for len(left) > 0 && len(timed) < eventWriteBytes {
-			var payload []byte
-			payload, left = record.Next(left)
-			timed = wire.AppendTimedRecord(timed, micros, payload)
-			e.Count++
-		}
-		e.Records = timed
-		b = wire.AppendEvents(b, &e)
-	}
-	return b
 }
 
 // finish closes the event stream, with a final message for reason if the client supports one.

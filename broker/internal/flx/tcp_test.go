@@ -43,6 +43,7 @@ func TestOverTCP(t *testing.T) {
 		"QueueWaitAtTheShard":                     TestQueueWaitAtTheShard,
 		"QuotaThrottlesReaders":                   TestQuotaThrottlesReaders,
 		"MemoryIsBounded":                         TestMemoryIsBounded,
+		"BlockedSubscriptionsAreClosed":           TestBlockedSubscriptionsAreClosedAtTheMemoryBudget,
 		"ReceiveWindowsAreReleased":               TestReceiveWindowsAreReleased,
 		"DrainRespondsToAcceptedPublishes":        TestDrainRespondsToAcceptedPublishes,
 		"DrainRejectsNewStreams":                  TestDrainRejectsNewStreams,

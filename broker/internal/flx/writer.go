@@ -191,9 +191,7 @@ func (w *responseWriter) writeBlocking(b []byte) error {
 		st.send.CancelWrite()
 	})
 	defer timeout.Stop()
-	st.conn.transport.BeginWrite(len(b))
 	_, err := st.send.Write(b)
-	st.conn.transport.EndWrite(len(b))
 	st.chargeResponse(len(b))
 	return err
 }

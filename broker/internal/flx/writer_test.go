@@ -54,10 +54,10 @@ func TestResponsesDoNotAccumulate(t *testing.T) {
 	k.publish(batch(1, "updates", "", "x"))
 	k.readAck()
 	st := f.onlyStream()
-	if f.queueResponseBytes(st, 64<<10) {
+	if f.queueResponseBytes(st, 60<<10) {
 		t.Error("the first responses wait although the peer has room for them")
 	}
-	if !f.queueResponseBytes(st, 1) {
+	if !f.queueResponseBytes(st, 4<<10) {
 		t.Error("more responses are queued while earlier responses are unsent")
 	}
 	waitFor(t, "all of them to be sent", func() bool { return !f.queueResponseBytes(st, 0) })

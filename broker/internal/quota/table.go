@@ -9,11 +9,16 @@ import (
 	"felix/netio/flow"
 )
 
+// maxWatchReads is the capacity of Tenant.WatchReads.
+const maxWatchReads = 2
+
 // A Table holds the Tenants of one broker. It refers to them weakly, so a Tenant disappears once
 // no shard, session or buffer refers to it, and deleted tenants need no bookkeeping.
 type Table struct {
 	// Memory counts the memory of all tenants and of unauthenticated connections.
 	Memory *flow.Meter
+	// MemoryLimit compares Memory with the budget. It is nil if memory is unlimited.
+	MemoryLimit *flow.MemoryLimit
 
 	budgetBytes     int64 // 0 means unlimited
 	stateLimitBytes int64 // 0 means unlimited
@@ -27,12 +32,14 @@ type Table struct {
 // NewTable returns a table for a broker with a memory budget of budgetBytes, of which state may use
 // three eighths. Zero means unlimited.
 func NewTable(budgetBytes int64) *Table {
-	return &Table{
+	t := &Table{
 		Memory:          new(flow.Meter),
 		budgetBytes:     budgetBytes,
 		stateLimitBytes: budgetBytes / 8 * 3,
 		tenants:         make(map[string]weak.Pointer[Tenant]),
 	}
+	t.MemoryLimit = flow.NewMemoryLimit(t.Memory, budgetBytes, t.IsShared)
+	return t
 }
 
 // BudgetBytes returns the memory budget, or 0 if memory is unlimited.
@@ -61,6 +68,7 @@ func (t *Table) Tenant(name string) *Tenant {
 		return tenant
 	}
 	tenant := &Tenant{Name: name, Memory: t.Memory.NewChild(), table: t}
+	tenant.WatchReads = make(chan struct{}, maxWatchReads)
 	t.tenants[name] = weak.Make(tenant)
 	runtime.AddCleanup(tenant, t.forget, name)
 	return tenant

@@ -12,6 +12,9 @@ type Tenant struct {
 	Name string
 	// Memory counts the tenant's memory. It is a child of Table.Memory.
 	Memory *flow.Meter
+	// WatchReads is a semaphore for the log reads of the tenant's starting cache watches. The size
+	// of a page is known only after its read, so it limits the memory that is not charged yet.
+	WatchReads chan struct{}
 
 	table     *Table
 	resources [ResourceCount]resourceState

@@ -2,6 +2,7 @@ package shard
 
 import (
 	"cmp"
+	"context"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -10,10 +11,12 @@ import (
 	"strings"
 	"sync/atomic"
 	"time"
+	"unsafe"
 
 	"felix/broker/internal/cache"
 	"felix/core"
 	"felix/fanout"
+	"felix/netio/flow"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -22,15 +25,17 @@ const (
 	// initialValuesReadTimeout is how long a starting watch may keep its unread initial values from being
 	// trimmed.
 	initialValuesReadTimeout = time.Minute
-	// maxInitialValueCopyBytes limits the initial values that one watch copies from memory. All
-	// watches of a core together may copy at most an eighth of the event frame budget. Further
-	// values are read from the log; for an in-memory cache, the watch fails with ErrTooManyKeys.
+	// maxInitialValueCopyBytes limits the initial values that one watch copies from memory. The
+	// copies also count towards the tenant's share of memory. Further values are read from the log;
+	// for an in-memory cache, the watch fails with ErrTooManyKeys.
 	maxInitialValueCopyBytes = 16 << 20
 	// maxPendingEvents limits the events buffered in a loop pass, counted once per receiving watch.
 	// At the limit they are delivered early.
 	maxPendingEvents = 1 << 16
 	// watchReadBytes is the approximate size of one log read for a watch's initial events.
 	watchReadBytes = 256 << 10
+	// laggingWatchReadBytes replaces watchReadBytes while the tenant holds too many events.
+	laggingWatchReadBytes = 16 << 10
 	// watchWriteBytes is the approximate size of one write of initial events. It is small so that
 	// the client can process one chunk while the next is encoded.
 	watchWriteBytes = 32 << 10
@@ -46,7 +51,7 @@ const (
 var (
 	ErrLogFailed     = errors.New("the shard's disk has failed; its contents are unknown until the broker restarts")
 	ErrPossiblyStale = errors.New("watched keys may be stale because the shard's log lost changes; write the keys again")
-	ErrTooManyKeys   = errors.New("too many initial values for a watch on an in-memory cache; " +
+	ErrTooManyKeys   = errors.New("too many initial values for a watch on an in-memory cache, or for the tenant's share of memory; " +
 		"use a longer prefix or start fewer watches at a time")
 )
 
@@ -91,6 +96,8 @@ type Watch struct {
 	// The initial values.
 	copiedValues         [][]byte        // values copied from memory, as length-prefixed changes
 	copiedBytes          int             // capacity of copiedValues
+	chargedBytes         int64           // memory of copiedValues and valueOffsets
+	pageBytes            int64           // memory of the page from the log that is being written
 	valueOffsets         []record.Offset // log offsets of the values that were not copied
 	requiredCommitOffset record.Offset   // the log must be committed up to here before the watch starts
 	// oldestNeededOffset is the lowest unread offset in valueOffsets, or MaxUint64 if there is
@@ -143,7 +150,7 @@ func (s *Shard) Watch(l *core.Loop, w *Watch) {
 		s.watches = &watchSet{
 			shard:                s,
 			changelog:            s.ensureChangelog(),
-			frameBuilder:         fanout.NewFrameBuilder(s.host.fanoutState.SlabPool(), fanout.Limits{}),
+			frameBuilder:         fanout.NewFrameBuilder(s.host.fanoutState.SlabPool(), s.tenant.Memory, fanout.Limits{}),
 			readingInitialValues: make(map[*Watch]struct{}),
 		}
 	}
@@ -233,15 +240,49 @@ func (s *Shard) Unwatch(l *core.Loop, w *Watch) {
 // releaseInitialValues frees the copied values. It must not run concurrently with
 // WriteInitialEventsOffCore on another goroutine.
 func (w *Watch) releaseInitialValues() {
-	w.set.shard.host.accountInitialValueBytes(-w.copiedBytes)
+	w.charge(-w.chargedBytes)
 	w.copiedValues, w.copiedBytes, w.valueOffsets = nil, 0, nil
 }
 
-// accountInitialValueBytes counts memory for the initial values that watches have copied against
-// the memory budget. A negative value releases memory.
-func (h *Host) accountInitialValueBytes(bytes int) {
-	h.watchInitialValueBytes.Add(int64(bytes))
-	h.fanoutState.SlabPool().ChargeExternalBytes(int64(bytes))
+// charge adds deltaBytes to the memory of the initial values.
+func (w *Watch) charge(deltaBytes int64) {
+	w.chargedBytes += deltaBytes
+	w.Queue.Memory.Add(flow.MemoryDeliveries, deltaBytes)
+}
+
+// allowsCopy reports whether the watch may copy an initial value of the given size. Copies stop before
+// the tenant's share is used up, which leaves memory for the offsets of the remaining values.
+func (w *Watch) allowsCopy(bytes int) bool {
+	if n := len(w.copiedValues); n > 0 {
+		last := w.copiedValues[n-1]
+		if record.LengthPrefixBytes+cacheChangeOverheadBytes+bytes <= cap(last)-len(last) {
+			return true
+		}
+	}
+	limit, tenant := w.memoryLimit()
+	return limit.Allows(tenant, int64(bytes)) && !limit.IsLagging(tenant)
+}
+
+// memoryLimit returns the memory limit of the process and the meter of the watch's tenant.
+func (w *Watch) memoryLimit() (*flow.MemoryLimit, *flow.Meter) {
+	s := w.set.shard
+	return s.host.cfg.Tenants.MemoryLimit, s.tenant.Memory
+}
+
+// growValueOffsets makes space for another element of valueOffsets. It returns false if the tenant
+// has no memory for it.
+func (w *Watch) growValueOffsets() bool {
+	const offsetBytes = 8
+	before := cap(w.valueOffsets)
+	if len(w.valueOffsets) < before {
+		return true
+	}
+	if limit, tenant := w.memoryLimit(); !limit.Allows(tenant, int64(offsetBytes*before)) {
+		return false
+	}
+	w.valueOffsets = slices.Grow(w.valueOffsets, 1)
+	w.charge(int64(offsetBytes * (cap(w.valueOffsets) - before)))
+	return true
 }
 
 // continueScan runs one step of the scan for initial values, starting a new scan if none is in
@@ -286,16 +327,14 @@ func (w *Watch) addInitialValue(key []byte, e *cache.Entry) {
 	}
 	s := w.set.shard
 	value, inMemory := s.cacheStore.Value(e)
-	withinBudget := w.copiedBytes < maxInitialValueCopyBytes &&
-		s.host.watchInitialValueBytes.Load() < s.host.fanoutState.Limits().BudgetBytes/8
 	switch {
 	case e.PossiblyStale:
 		w.err = ErrPossiblyStale
-	case inMemory && withinBudget:
+	case inMemory && w.copiedBytes < maxInitialValueCopyBytes && w.allowsCopy(len(key)+len(value)):
 		w.copyValue(&cache.Change{
 			Op: cache.Put, Key: key, Value: value, ExpiresMillis: e.ExpiresMillis, Version: e.Version, HasVersion: true,
 		})
-	case s.log == nil:
+	case s.log == nil, !w.growValueOffsets():
 		w.err = ErrTooManyKeys
 	default:
 		w.valueOffsets = append(w.valueOffsets, e.Offset)
@@ -316,7 +355,7 @@ func (w *Watch) copyValue(c *cache.Change) {
 		size := max(need, min(1<<10+w.copiedBytes, watchReadBytes))
 		w.copiedValues = append(w.copiedValues, make([]byte, 0, size))
 		w.copiedBytes += size
-		w.set.shard.host.accountInitialValueBytes(size)
+		w.charge(int64(size))
 		last++
 	}
 	b := w.copiedValues[last]
@@ -440,15 +479,23 @@ func (ws *watchSet) close(l *core.Loop, reason fanout.EndReason) {
 
 // WriteInitialEventsOffCore passes the encoded initial events to write, in chunks of about
 // watchWriteBytes. It blocks on disk reads, must be called at most once, and must not be called on
-// an event loop.
+// an event loop. Its buffers are charged to Queue.Memory, and it waits while the tenant exceeds the
+// memory limit.
 //
-// It returns the first error of write, a *wal.CorruptionError, or a read error. If compaction has
+// It returns the error of ctx, the first error of write, a *wal.CorruptionError, or a read error. If compaction has
 // trimmed changes since FromVersion, it returns a *fanout.CursorError; all changes below the error's
 // Requested offset have been written.
-func (w *Watch) WriteInitialEventsOffCore(write func(events []byte) error) error {
+func (w *Watch) WriteInitialEventsOffCore(ctx context.Context, write func(events []byte) error) error {
 	var events []byte
 	var failed error
-	for c, err := range w.initialChanges {
+	defer func() {
+		w.Queue.Memory.Add(flow.MemoryDeliveries, -int64(cap(events))-w.pageBytes)
+	}()
+	changes := func(yield func(*cache.Change, error) bool) { w.initialChanges(ctx, yield) }
+	for c, err := range changes {
+		if err == nil {
+			events, err = w.growEvents(ctx, events, c)
+		}
 		if err != nil {
 			failed = err
 			break
@@ -469,8 +516,57 @@ func (w *Watch) WriteInitialEventsOffCore(write func(events []byte) error) error
 	return failed
 }
 
+// growEvents returns events with enough capacity to append the encoding of c. It charges a larger
+// buffer before it allocates it.
+func (w *Watch) growEvents(ctx context.Context, events []byte, c *cache.Change) ([]byte, error) {
+	// JSON is the largest encoding: it escapes keys and has values in base64.
+	const overheadBytes, maxBytesPerKeyByte = 256, 6
+	need := len(events) + overheadBytes + maxBytesPerKeyByte*len(c.Key) + len(c.Value)/3*4
+	if need <= cap(events) {
+		return events, nil
+	}
+	limit, tenant := w.memoryLimit()
+	if err := limit.Await(ctx, tenant); err != nil {
+		return events, err
+	}
+	size := need + min(need, watchWriteBytes)
+	w.Queue.Memory.Add(flow.MemoryDeliveries, int64(size-cap(events)))
+	limit.Check(tenant)
+	return append(make([]byte, 0, size), events...), nil
+}
+
+// readPage calls read with the size limit of a page, once the tenant has memory and a turn for it.
+// It charges the result in place of the previous page.
+func (w *Watch) readPage(ctx context.Context, read func(maxBytes int) ([]Record, error)) ([]Record, error) {
+	w.Queue.Memory.Add(flow.MemoryDeliveries, -w.pageBytes)
+	w.pageBytes = 0
+	turns := w.set.shard.tenant.WatchReads
+	select {
+	case turns <- struct{}{}:
+		defer func() { <-turns }()
+	case <-ctx.Done():
+		return nil, context.Cause(ctx)
+	}
+	limit, tenant := w.memoryLimit()
+	if err := limit.Await(ctx, tenant); err != nil {
+		return nil, err
+	}
+	maxBytes := watchReadBytes
+	if limit.IsLagging(tenant) {
+		maxBytes = laggingWatchReadBytes
+	}
+	page, err := read(maxBytes)
+	w.pageBytes = int64(cap(page)) * int64(unsafe.Sizeof(Record{}))
+	for i := range page {
+		w.pageBytes += int64(len(page[i].Payload))
+	}
+	w.Queue.Memory.Add(flow.MemoryDeliveries, w.pageBytes)
+	limit.Check(tenant)
+	return page, err
+}
+
 // initialChanges yields the initial values or history, which precede the live events.
-func (w *Watch) initialChanges(yield func(*cache.Change, error) bool) {
+func (w *Watch) initialChanges(ctx context.Context, yield func(*cache.Change, error) bool) {
 	var c cache.Change
 	s := w.set.shard
 	for _, copied := range w.copiedValues {
@@ -484,7 +580,7 @@ func (w *Watch) initialChanges(yield func(*cache.Change, error) bool) {
 	slices.Sort(w.valueOffsets)
 	for left := w.valueOffsets; len(left) > 0; {
 		w.oldestNeededOffset.Store(uint64(left[0]))
-		page, err := w.readValues(left)
+		page, err := w.readPage(ctx, func(maxBytes int) ([]Record, error) { return w.readValues(left, maxBytes) })
 		if err == nil && (len(page) == 0 || page[0].Offset != left[0]) {
 			err = fmt.Errorf("read initial watch value: %s has no change at offset %d", w.set.changelog.displayName(), left[0])
 		}
@@ -509,7 +605,11 @@ func (w *Watch) initialChanges(yield func(*cache.Change, error) bool) {
 	w.releaseInitialValues()
 	w.oldestNeededOffset.Store(math.MaxUint64)
 	for w.HasFromVersion && w.FromVersion < w.FirstLiveOffset {
-		page, next, err := s.readLocal(w.FromVersion, w.FirstLiveOffset, 0, watchReadBytes)
+		var next record.Offset
+		page, err := w.readPage(ctx, func(maxBytes int) (page []Record, err error) {
+			page, next, err = s.readLocal(w.FromVersion, w.FirstLiveOffset, 0, maxBytes)
+			return page, err
+		})
 		if err != nil {
 			yield(nil, err)
 			return
@@ -526,11 +626,11 @@ func (w *Watch) initialChanges(yield func(*cache.Change, error) bool) {
 
 // readValues reads the change at the first of the given sorted offsets. If the following offsets
 // are close together, it reads a whole page of consecutive changes instead.
-func (w *Watch) readValues(at []record.Offset) (page []Record, err error) {
+func (w *Watch) readValues(at []record.Offset, maxBytes int) (page []Record, err error) {
 	const near = 64
 	s := w.set.shard
 	if len(at) > near && at[near]-at[0] < 4*near {
-		page, _, err = s.readLocal(at[0], at[len(at)-1]+1, 0, watchReadBytes)
+		page, _, err = s.readLocal(at[0], at[len(at)-1]+1, 0, maxBytes)
 		for i := range page {
 			page[i].Payload = page[i].Payload[1:] // strip the slot byte
 		}

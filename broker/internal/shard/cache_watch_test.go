@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"slices"
@@ -77,7 +78,7 @@ func events(t testing.TB, frames []byte) (list []string) {
 // initial returns the watch's initial events.
 func (w *watcher) initial(t testing.TB) (list []string, err error) {
 	t.Helper()
-	err = w.WriteInitialEventsOffCore(func(b []byte) error {
+	err = w.WriteInitialEventsOffCore(context.Background(), func(b []byte) error {
 		list = append(list, events(t, b)...)
 		return nil
 	})

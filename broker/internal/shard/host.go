@@ -59,13 +59,12 @@ type Host struct {
 	limits      atomic.Pointer[hostLimits]
 	fanoutState *fanout.CoreState
 
-	watchInitialValueBytes atomic.Int64    // memory of initial values that watches have copied and not yet sent
-	pendingWatches         []*watchSet     // watch sets with events to deliver at the end of the pass
-	dirtyShards            []*Shard        // shards with work to do at the end of the pass
-	spareDirtyShards       []*Shard        // the previous dirtyShards, kept for reuse
-	producers              producerList    // idempotent producers of all in-memory shards
-	frameBuf               []*fanout.Frame // reused for ring reads
-	keyedRecordsBuf        []byte          // reused by recordsToStore
+	pendingWatches   []*watchSet     // watch sets with events to deliver at the end of the pass
+	dirtyShards      []*Shard        // shards with work to do at the end of the pass
+	spareDirtyShards []*Shard        // the previous dirtyShards, kept for reuse
+	producers        producerList    // idempotent producers of all in-memory shards
+	frameBuf         []*fanout.Frame // reused for ring reads
+	keyedRecordsBuf  []byte          // reused by recordsToStore
 
 	// cachedAppendMicros caches the record timestamp for the loop pass that started at appendMicrosCachedAt.
 	cachedAppendMicros   int64

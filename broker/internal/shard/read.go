@@ -50,7 +50,12 @@ func (s *Shard) ReadArchive(
 	r := &archiveRead{from: from, wholeBatches: wholeBatches, done: []func(*core.Loop, []*fanout.Frame, error){done}}
 	s.log.archiveReads = append(s.log.archiveReads, r)
 	h.readers.submit(bulkRead, s, func() {
-		frames, err := s.readFrames(from, to, wholeBatches, maxFrames, maxBytes)
+		var frames []*fanout.Frame
+		var err error
+		// Thousands of reads may have been queued before the tenant reached the limit.
+		if !h.cfg.Tenants.MemoryLimit.IsExceeded(s.tenant.Memory) {
+			frames, err = s.readFrames(from, to, wholeBatches, maxFrames, maxBytes)
+		}
 		if h.loop.PostOffCore(core.Func(func(l *core.Loop) { s.onRead(l, r, frames, err) })) != nil {
 			fanout.ReleaseAll(frames)
 		}
@@ -107,7 +112,7 @@ func (s *Shard) readFrames(
 	if wholeBatches {
 		limits.FrameRecords = 1 // gives each batch its own frame
 	}
-	p := fanout.NewFrameBuilder(h.fanoutState.SlabPool(), limits)
+	p := fanout.NewFrameBuilder(h.fanoutState.SlabPool(), s.tenant.Memory, limits)
 	for i := range batches {
 		b := &batches[i]
 		_, attributed := b.Extension(wal.ExtAttributes)

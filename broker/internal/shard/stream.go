@@ -87,6 +87,7 @@ func (s *Stream) openShard(i int, h *Host, ln *Lane) *Shard {
 		shard.ring.SetRetention(retention.MaxSizeBytes, retention.MaxAge.Microseconds())
 	}
 	shard.topic.Init(h.fanoutState, shard, shard)
+	shard.ring.SetOwner(shard.tenant.Memory, &shard.topic)
 	s.Shards[i] = shard
 	return shard
 }

@@ -1,0 +1,95 @@
+package fanout
+
+import (
+	"math/rand/v2"
+	"testing"
+
+	"felix/netio/flow"
+	"felix/wal/record"
+)
+
+// limitMemory gives the log a tenant and a memory budget, and returns the tenant's meter.
+func (g *testLog) limitMemory(budgetBytes int64) *flow.Meter {
+	process := new(flow.Meter)
+	g.slabs.limit = flow.NewMemoryLimit(process, budgetBytes, func() bool { return false })
+	tenant := process.NewChild()
+	g.SetOwner(tenant, &g.topic)
+	return tenant
+}
+
+// A subscription that does not read gives up its queue, and its policy decides about the records.
+func TestUnreadQueueIsShed(t *testing.T) {
+	const budget, published = 4 << 20, 300
+	for name, s := range map[string]*Subscription{
+		"catch_up":    {Policy: CatchUp},
+		"drop_new":    {Policy: DropNew},
+		"end on drop": {Policy: DropOld, EndOnDrop: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			g := newArchiveLog(t, Limits{RingBytes: 512 << 10})
+			tenant := g.limitMemory(budget)
+			s.Memory = tenant.NewChild()
+			g.subscribe(s, latest)
+			for range published {
+				g.Append(batchOf(1, 32<<10), 1, 0, "", false)
+				g.deliver(g.Tail())
+				g.checkTotals()
+				if held := tenant.Bytes(flow.MemoryDeliveries); held > budget/2 {
+					t.Fatalf("the queue holds %d bytes", held)
+				}
+			}
+			check(t, "charged", tenant.TotalBytes()-s.Memory.TotalBytes(), g.slabs.InUseBytes())
+			check(t, "writer has work", s.Ready(), true)
+			reason, _ := s.Finished()
+			switch {
+			case s.EndOnDrop:
+				check(t, "reason", reason, Lagged)
+				check(t, "resume offset", s.Stats().Next, 0)
+			case s.Policy == DropNew:
+				check(t, "dropped and queued", int(s.Stats().DroppedRecords)+s.Stats().QueuedFrames, published)
+			default:
+				rng, next := rand.New(rand.NewPCG(1, 1)), record.Offset(0)
+				for next < published {
+					if !s.Ready() {
+						g.completeRead(rng)
+					}
+					for _, f := range s.TakeFrames(nil, 1<<20) {
+						check(t, "next offset", f.BaseOffset, next)
+						next = f.End()
+						f.Release()
+					}
+					if s.NeedsRefill() {
+						g.topic.Refill(g.l, s)
+					}
+				}
+			}
+			g.topic.Unsubscribe(g.l, s)
+			g.close()
+			check(t, "charged at the end", tenant.TotalBytes(), 0)
+		})
+	}
+}
+
+// A busy tenant cannot evict the older records of a smaller tenant, and rings yield to other memory.
+func TestLargestTenantLosesItsRecordsFirst(t *testing.T) {
+	const budget = 16 << 20
+	process := new(flow.Meter)
+	slabs := NewSlabPool(SlabPoolConfig{Limit: flow.NewMemoryLimit(process, budget, func() bool { return true })})
+	local := NewCoreState(testLoop(t), slabs, Limits{BudgetBytes: budget / 2, MinRecords: 10})
+	all := rings(local, 41)
+	quiet, busy, busyTenant := all[0], all[1:], process.NewChild()
+	quiet.SetOwner(process.NewChild(), nil)
+	for range 500 {
+		quiet.put(1000, 1)
+	}
+	for _, r := range busy {
+		r.SetOwner(busyTenant, nil)
+		r.put(1<<20, 2)
+		local.EvictToBudget()
+		check(t, "within half of the budget", slabs.RingBytes() <= budget/2, true)
+	}
+	process.Add(flow.MemoryRequests, budget/4*3)
+	local.EvictToBudget()
+	check(t, "within the budget", process.TotalBytes() <= budget, true)
+	check(t, "start of the quiet ring", quiet.Start(), 0)
+}

@@ -1,0 +1,170 @@
+package flow
+
+import (
+	"context"
+	"math"
+	"time"
+)
+
+// A MemoryLimit compares a tree of Meters with the memory budget of the process, and decides which
+// tenant must give way. One eighth of the budget is reserved for replay rings. The part of the other
+// seven eighths that is not in use, disregarding the rings, is called free:
+//
+//	condition                                            consequence
+//	a tenant's deliveries exceed half of free            IsLagging: its subscriptions shed frames
+//	its connection memory exceeds free (shared brokers)  Allows: no new streams or subscriptions
+//	less than 1/8 of the budget is free (one tenant)     the same
+//	it exceeds three times free (shared brokers)         IsExceeded: its connections are closed
+//	free is negative                                     the same, for the largest tenant
+//
+// The methods take the meter of a tenant. A nil *MemoryLimit has no limit. All methods are safe for
+// concurrent use, and only Await blocks.
+type MemoryLimit struct {
+	process     *Meter
+	budgetBytes int64
+	isShared    func() bool
+	pressure    chan struct{} // capacity 1
+}
+
+// Fractions of the budget, as divisors.
+const (
+	// A tenant with at most 1/32 of the budget is always admitted, so that a short peak of another
+	// tenant causes no errors.
+	guaranteedDivisor = 32
+	// A tenant with at most 1/128 of the budget is never held back or closed.
+	smallHolderDivisor = 128
+)
+
+// awaitInterval is how often Await checks whether memory has been freed.
+const awaitInterval = 2 * time.Millisecond
+
+// NewMemoryLimit returns the limit of the meter tree with the root process, or nil if budgetBytes
+// is 0. isShared reports whether there is more than one tenant, and must not block.
+func NewMemoryLimit(process *Meter, budgetBytes int64, isShared func() bool) *MemoryLimit {
+	if budgetBytes == 0 {
+		return nil
+	}
+	return &MemoryLimit{
+		process: process, budgetBytes: budgetBytes, isShared: isShared, pressure: make(chan struct{}, 1),
+	}
+}
+
+// BudgetBytes returns the budget, or 0 if there is no limit.
+func (l *MemoryLimit) BudgetBytes() int64 {
+	if l == nil {
+		return 0
+	}
+	return l.budgetBytes
+}
+
+// FreeBytes returns the free memory as defined for MemoryLimit. It can be negative.
+func (l *MemoryLimit) FreeBytes() int64 {
+	if l == nil {
+		return math.MaxInt64 / 4
+	}
+	inUse := l.process.ConnectionBytes() + l.process.sum(MemoryCacheValues, MemoryKeys)
+	return l.budgetBytes - l.budgetBytes/8 - inUse
+}
+
+// RingBytes returns the memory that all replay rings may use at present. They yield to all other
+// kinds down to their reserve, and keep 1/16 of the budget unused while they can.
+func (l *MemoryLimit) RingBytes() int64 {
+	reserve := l.BudgetBytes() / 8
+	return reserve + max(l.FreeBytes()-reserve/2, 0)
+}
+
+// Allows reports whether the tenant may add the given bytes of connection memory. It reserves
+// nothing.
+func (l *MemoryLimit) Allows(tenant *Meter, bytes int64) bool {
+	if l == nil {
+		return true
+	}
+	held := tenant.ConnectionBytes() + bytes
+	switch {
+	case held <= l.budgetBytes/guaranteedDivisor:
+		return true
+	case l.isShared():
+		return held <= l.FreeBytes()-bytes
+	}
+	return l.budgetBytes/8 <= l.FreeBytes()-bytes
+}
+
+// AllowsWindow reports whether the tenant may grow a receive window by the given bytes. Windows
+// cannot shrink, so all of them together are limited to 1/8 of the budget. On a shared broker, a
+// tenant may have no more of that amount than is still unused.
+func (l *MemoryLimit) AllowsWindow(tenant *Meter, bytes int64) bool {
+	if l == nil {
+		return true
+	}
+	unused := l.budgetBytes/8 - l.process.Bytes(MemoryWindows)
+	if bytes > unused || l.isShared() && tenant.Bytes(MemoryWindows)+bytes > unused {
+		return false
+	}
+	return l.Allows(tenant, bytes)
+}
+
+// IsLagging reports whether the tenant's subscriptions hold so many frames that they should give up
+// their queues.
+func (l *MemoryLimit) IsLagging(tenant *Meter) bool {
+	if l == nil {
+		return false
+	}
+	held := tenant.Bytes(MemoryDeliveries)
+	return held > l.budgetBytes/guaranteedDivisor && held > l.FreeBytes()/2
+}
+
+// IsExceeded reports whether the tenant holds so much that connections must be closed.
+func (l *MemoryLimit) IsExceeded(tenant *Meter) bool {
+	return l.IsExceededAfter(tenant.ConnectionBytes(), 0)
+}
+
+// IsExceededAfter is like IsExceeded for a tenant that will hold heldBytes of connection memory
+// after releasedBytes, of any tenant, have been freed.
+func (l *MemoryLimit) IsExceededAfter(heldBytes, releasedBytes int64) bool {
+	if l == nil || heldBytes <= l.budgetBytes/smallHolderDivisor {
+		return false
+	}
+	// If connections hold this little, state has filled the budget, and closing them would not help.
+	if l.process.ConnectionBytes()-releasedBytes <= l.budgetBytes/4 {
+		return false
+	}
+	free := l.FreeBytes() + releasedBytes
+	return free < 0 || l.isShared() && heldBytes > max(3*free, l.budgetBytes/8)
+}
+
+// Check signals Pressure if IsExceeded is true for the tenant. Call it after charging a buffer.
+func (l *MemoryLimit) Check(tenant *Meter) {
+	if l.IsExceeded(tenant) {
+		l.Signal()
+	}
+}
+
+// Signal signals Pressure.
+func (l *MemoryLimit) Signal() {
+	select {
+	case l.pressure <- struct{}{}:
+	default:
+	}
+}
+
+// Pressure returns the channel on which the goroutine that closes connections waits. It is nil if
+// there is no limit.
+func (l *MemoryLimit) Pressure() <-chan struct{} {
+	if l == nil {
+		return nil
+	}
+	return l.pressure
+}
+
+// Await blocks while IsExceeded is true for the tenant, which lasts until closed connections have
+// freed their memory. Call it before a large allocation. It fails only if ctx ends.
+func (l *MemoryLimit) Await(ctx context.Context, tenant *Meter) error {
+	for ctx.Err() == nil && l.IsExceeded(tenant) {
+		l.Signal()
+		select {
+		case <-time.After(awaitInterval):
+		case <-ctx.Done():
+		}
+	}
+	return context.Cause(ctx)
+}
