@@ -85,12 +85,12 @@ func TestRecordCountAndKeyCopiesAreLimited(t *testing.T) {
 func TestKeyCopiesOfUnackedPublishAreCharged(t *testing.T) {
 	f := startWithQuota(t, service.Quota{BytesPerSec: 10_000}, nil)
 	p := f.connect()
-	// The request uses the quota of 0.4 s, and the copies of its key use that of 100 s.
+	// The request uses the quota of 0.4 s, and the copies of its key overdraw it by the maximum of 5 s.
 	p.openAuthenticated().publish(unackedBatch("updates", strings.Repeat("k", 2000), make([]string, 500)...))
 	waitFor(t, "the publish to be stored", func() bool { return f.server.Stats().PublishRecords == 500 })
 	k := p.openAuthenticated()
 	waitFor(t, "a long retry delay", func() bool {
 		k.publish(batch(1, "updates", "", "x"))
-		return k.readAck().RetryAfterMillis > 10_000
+		return k.readAck().RetryAfterMillis > 2000
 	})
 }

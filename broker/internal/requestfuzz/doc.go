@@ -16,7 +16,8 @@
 //
 // # Inputs
 //
-// An input is the name of a target and a list of choices, one byte for each field of the request.
+// An input is the name of a target, a list of choices with one byte for each field of the request, and
+// whether long values may fill a whole frame.
 // Choice 0 selects a valid value, and the other choices select extremes: the largest valid and
 // invalid numbers, long text with and without escapes, and long lists of empty elements. The first
 // choice selects the caller: an administrator, a key that lacks the permission, or a client without
@@ -36,7 +37,7 @@
 // # Running
 //
 // By default, the seed corpus varies all fields of one kind together, and each key together with each
-// list. With FELIX_TEST_LONG=1, it also tries every choice for every field, and its frames have up to
-// 16 MiB instead of 512 KiB. The flag -targets selects targets, -v prints the measurements, and
+// list. With FELIX_TEST_LONG=1, it also tries every choice for every field, and frames of
+// 16 MiB in addition to 512 KiB. The flag -targets selects targets, -v prints the measurements, and
 // -fuzz FuzzRequests explores combinations of fields.
 package requestfuzz

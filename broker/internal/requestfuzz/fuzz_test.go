@@ -23,13 +23,13 @@ const (
 )
 
 var (
-	isLongRun   = os.Getenv("FELIX_TEST_LONG") != ""
+	isLongRun   = os.Getenv("FELIX_TEST_LONG") != "" && !isRaceBuild
 	onlyTargets = flag.String("targets", "", "regular expression that selects the targets of the seed corpus")
 )
 
 // maxValueBytes returns the total size of the long values in an FLX1 request.
-func maxValueBytes() int {
-	if isLongRun {
+func maxValueBytes(fillsFrame bool) int {
+	if fillsFrame {
 		return wire.MaxFrameBytes - 4096
 	}
 	return 512 << 10
@@ -113,11 +113,14 @@ func (t target) seeds() [][]byte {
 			}
 		}
 	}
-	if isLongRun {
-		for i, f := range fields {
-			for choice := range f.alternatives {
-				add(func(choices []byte) { choices[i] = byte(choice) })
-			}
+	return seeds
+}
+
+// singleFieldSeeds returns a list of choices for every extreme of every field.
+func (t target) singleFieldSeeds() (seeds [][]byte) {
+	for i, f := range t.build(0, 0, nil).fields {
+		for choice := 1; choice < f.alternatives; choice++ {
+			seeds = append(seeds, append(make([]byte, i), byte(choice)))
 		}
 	}
 	return seeds
@@ -183,11 +186,11 @@ var alwaysInvalid = []string{
 }
 
 // check sends the request that the choices select, and checks the invariants.
-func (r *runner) check(t *testing.T, target target, choices []byte) {
+func (r *runner) check(t *testing.T, target target, choices []byte, fillsFrame bool) {
 	var req *request
 	var m measurement
 	for range attempts {
-		req = target.build(maxValueBytes(), r.requestCount, choices)
+		req = target.build(maxValueBytes(fillsFrame), r.requestCount, choices)
 		var err error
 		m, err = r.send(req)
 		if err != nil {
@@ -243,14 +246,25 @@ func FuzzRequests(f *testing.F) {
 			seeds = [][]byte{{byte(unprivileged)}}
 		}
 		for _, choices := range seeds {
-			f.Add(t.name, choices)
+			f.Add(t.name, choices, false)
+		}
+		if !isLongRun || isFuzzing {
+			continue
+		}
+		for _, choices := range t.singleFieldSeeds() {
+			f.Add(t.name, choices, false)
+		}
+		if t.buildFLX != nil {
+			for _, choices := range seeds {
+				f.Add(t.name, choices, true)
+			}
 		}
 	}
-	f.Fuzz(func(t *testing.T, name string, choices []byte) {
+	f.Fuzz(func(t *testing.T, name string, choices []byte, fillsFrame bool) {
 		index := slices.IndexFunc(targets, func(t target) bool { return t.name == name })
 		if index < 0 { // the engine has mutated the name
 			index = int(crc32.ChecksumIEEE([]byte(name))) % len(targets)
 		}
-		r.check(t, targets[index], choices)
+		r.check(t, targets[index], choices, fillsFrame)
 	})
 }
