@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"path/filepath"
 	"runtime"
-	"sync/atomic"
 	"time"
 
 	"felix/broker/internal/admin"
@@ -14,6 +13,7 @@ import (
 	"felix/broker/internal/auth/jwks"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/datadir"
+	"felix/broker/internal/fair"
 	"felix/broker/rbac"
 	"felix/replicate/placement"
 )
@@ -27,6 +27,8 @@ const (
 	auditWriteTimeout = 5 * time.Second
 	// authWarningInterval is how often the warnings of authWarnings are logged again.
 	authWarningInterval = 10 * time.Minute
+	// sessionBudgetDivisor gives the memory for verified credentials as a fraction of the budget.
+	sessionBudgetDivisor = 8
 )
 
 // initAuthentication decides whether clients must authenticate, and creates the session registry.
@@ -49,7 +51,7 @@ func (b *Broker) initAuthentication(state *catalog.State) error {
 	}
 	b.oidcKeys = jwks.New(jwks.Config{
 		Now:           c.Now,
-		OnKeysChanged: func() { b.sessions.Invalidate("") },
+		OnKeysChanged: func(tenant string) { b.sessions.Invalidate(tenant) },
 		AllowLoopback: !c.reachableRemotely,
 		AllowPrivate:  c.OIDCAllowPrivate,
 	})
@@ -62,34 +64,35 @@ func (b *Broker) initAuthentication(state *catalog.State) error {
 		ProviderKeys:           b.oidcKeys.Keys,
 		Algorithms:             c.oidcAlgorithms,
 		ExpiryGrace:            max(c.SessionMaxAge, 0),
+		MaxSessionBytes:        b.memoryBudget / sessionBudgetDivisor,
+		Tenants:                b.tenants,
 		AcquireVerifySlot:      newTokenVerifyLimiter(runtime.GOMAXPROCS(0)),
 	}, func(tenant string, view func(*rbac.Tenant)) { b.catalog.ViewAccess(tenant, view) })
 	return nil
 }
 
 // newTokenVerifyLimiter returns an auth.Config.AcquireVerifySlot function that allows slotCount
-// concurrent token verifications. That function returns nil if 1024 callers are already waiting.
+// concurrent token verifications. Queues take turns. That function returns nil if 1024 callers are
+// already waiting and the caller's queue has its share of them.
 //
 // After a failed verification, the slot stays occupied for 49 times as long as the verification
 // took, so forged tokens can use at most 2 % of the CPUs. A share of 1 % would disturb publish
 // latency even less, but waiting connections would then exceed their authentication timeout.
-func newTokenVerifyLimiter(slotCount int) func() func(error) {
+func newTokenVerifyLimiter(slotCount int) func(queue string) func(error) {
 	const maxWaiting, maxPenalty = 1024, 500 * time.Millisecond
-	slots := make(chan struct{}, slotCount)
-	var waiting atomic.Int32
-	return func() func(error) {
-		defer waiting.Add(-1)
-		if waiting.Add(1) > maxWaiting {
+	slots := fair.NewSemaphore(fair.Limits{Slots: slotCount, SlotsPerOwner: (slotCount + 1) / 2, Waiters: maxWaiting})
+	return func(queue string) func(error) {
+		release, err := slots.Acquire(context.Background(), fair.Owner{Name: queue})
+		if err != nil {
 			return nil
 		}
-		slots <- struct{}{}
 		start := time.Now()
 		return func(err error) {
 			if err == nil {
-				<-slots
+				release()
 				return
 			}
-			time.AfterFunc(min(49*time.Since(start), maxPenalty), func() { <-slots })
+			time.AfterFunc(min(49*time.Since(start), maxPenalty), release)
 		}
 	}
 }

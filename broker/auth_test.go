@@ -293,7 +293,7 @@ func TestForgedTokensAreThrottled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		turn, start := newTokenVerifyLimiter(1), time.Now()
 		for _, err := range []error{errors.New("forged"), errors.New("forged"), nil, nil} {
-			done := turn()
+			done := turn("")
 			<-time.After(10 * time.Millisecond)
 			done(err)
 		}

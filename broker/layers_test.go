@@ -47,7 +47,7 @@ broker/api:            broker/rbac broker/health
 ~quota:                netio/flow
 ~fair:
 ~auth:                 netio/flow broker/rbac broker/api ~quota
-~auth/jwks:            broker/rbac
+~auth/jwks:            broker/rbac ~fair
 ~queue:                wal/record
 ~cache:                wal/record
 ~shard:                core wal wal/record fanout netio/flow replicate ~quota ~queue ~cache
@@ -62,7 +62,7 @@ broker/api:            broker/rbac broker/health
                        broker/health ~quota ~shard ~catalog ~cluster ~service
 ~admin:                affinity/machine affinity/platform core wal wal/record netio/wire fanout replicate
                        replicate/placement broker/rbac broker/health broker/api ~auth ~auth/jwks ~shard
-                       netio/flow ~quota ~catalog ~cluster ~service
+                       netio/flow ~quota ~fair ~catalog ~cluster ~service
 ~monitor:              affinity/machine affinity/platform core wal wal/record fanout replicate/placement
                        netio/flow broker/health ~quota ~shard ~catalog ~cluster ~datadir ~service ~flx
 ~requestfuzz:
@@ -70,7 +70,7 @@ broker/api:            broker/rbac broker/health
 broker:                affinity affinity/machine affinity/platform core wal wal/record netio netio/udp
                        netio/wire fanout replicate/placement replicate/peer broker/rbac broker/health
                        broker/api ~auth ~auth/jwks ~shard ~catalog ~cluster ~datadir ~service ~flx ~admin
-                       ~quota ~monitor ~storage
+                       ~quota ~fair ~monitor ~storage
 client/clienttest:     affinity/platform client broker
 client/examples:
 client/examples/orders:        client

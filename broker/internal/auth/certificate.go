@@ -14,7 +14,7 @@ import (
 // principal and the others act as groups. The certificate's subject is ignored.
 func (c *Config) verifyCertificate(chain []*x509.Certificate, now time.Time) (*Credential, error) {
 	leaf := chain[0]
-	cred := &Credential{Expires: leaf.NotAfter}
+	cred := &Credential{Expires: leaf.NotAfter, isCertificate: true}
 	for _, uri := range leaf.URIs {
 		cred.Groups = append(cred.Groups, "cert:"+uri.String())
 	}

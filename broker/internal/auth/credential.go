@@ -17,6 +17,7 @@ import (
 	"github.com/go-jose/go-jose/v4/jwt"
 
 	"felix/broker/api"
+	"felix/broker/internal/quota"
 	"felix/broker/rbac"
 )
 
@@ -26,8 +27,8 @@ var (
 	ErrUnauthenticated = errors.New("unauthenticated")
 	ErrRevoked         = errors.New("revoked")
 	ErrBusy            = errors.New("try again")
-	// ErrSessionExpired ends a session whose token expired more than Config.ExpiryGrace ago. The
-	// client can reconnect with a new token.
+	// ErrSessionExpired ends a session whose API key or certificate has expired, or whose token
+	// expired more than Config.ExpiryGrace ago. The client can reconnect with a new credential.
 	ErrSessionExpired = errors.New("session expired")
 )
 
@@ -38,7 +39,10 @@ const (
 )
 
 const (
-	maxTokenBytes            = api.MaxTokenBytes
+	maxTokenBytes = api.MaxTokenBytes
+	// maxGroupsBytes limits the subject names of a provider token's groups. Each name repeats the
+	// issuer's URL, so together they can be far longer than the token.
+	maxGroupsBytes           = 512 << 10
 	maxClockSkew             = time.Minute // tolerated between a provider and this broker
 	maxProviderTokenLifetime = 24 * time.Hour
 )
@@ -69,19 +73,26 @@ type Config struct {
 	// Algorithms lists the accepted signature algorithms of provider tokens. Nil means RS256 and
 	// ES256.
 	Algorithms []jose.SignatureAlgorithm
-	// ExpiryGrace is how long open client streams continue after their token has expired.
+	// ExpiryGrace is how long open client streams continue after their token has expired. It does not
+	// extend the life of an API key, of the tokens obtained with that key, or of a certificate.
 	ExpiryGrace time.Duration
+	// MaxSessionBytes limits the memory of the sessions that are in use. Idle sessions may take a
+	// further quarter of it. Zero means 16 MiB.
+	MaxSessionBytes int64
+	// Tenants is charged for the sessions that are in use. Nil means a private table.
+	Tenants *quota.Table
 	// AcquireVerifySlot limits the CPU time spent on uncached credentials, so that forged tokens
 	// cannot exhaust it. It blocks until a verification may start, and returns a function to call
 	// with the result. It returns nil if too many callers are waiting. A nil AcquireVerifySlot
-	// imposes no limit.
-	AcquireVerifySlot func() (done func(error))
+	// imposes no limit. Callers with different queue names should take turns.
+	AcquireVerifySlot func(queue string) (done func(error))
 }
 
 // A Request holds the unverified credentials that a client presents for a tenant.
 type Request struct {
 	Tenant, Token string
 	Audience      string // AudienceBroker or AudienceControlPlane
+	RemoteAddr    string // the client's IP:PORT, which selects its queue for verification
 	// Certificates is the client's chain, leaf first. The TLS handshake must have proved possession
 	// of the leaf's key. It is used only if Token is empty.
 	Certificates []*x509.Certificate
@@ -105,6 +116,7 @@ type Credential struct {
 	// too many.
 	GroupsOmittedByProvider bool
 
+	isCertificate  bool
 	tenantRevision uint64                    // tenant revision when the token was issued or first verified
 	stillValid     func(t *rbac.Tenant) bool // extra revocation check; may be nil
 	// currentExpiry, if not nil, overrides Expires for a credential whose expiry can change.
@@ -203,6 +215,18 @@ func (c *Credential) ExpiresAt(t *rbac.Tenant) time.Time {
 	return c.Expires
 }
 
+// keyExpiresAt returns when the API key or certificate behind the credential expires, or the zero
+// time if there is none or it never expires.
+func (c *Credential) keyExpiresAt(t *rbac.Tenant) time.Time {
+	if c.Kind == KindAPIKey || c.isCertificate {
+		return c.ExpiresAt(t)
+	}
+	if expiry := t.KeyExpiry(c.AuthenticatedBy); expiry != 0 {
+		return time.Unix(expiry, 0)
+	}
+	return time.Time{}
+}
+
 func (c *Config) isAdminKey(hash [sha256.Size]byte) bool {
 	return c.AdminKeyHash != nil && subtle.ConstantTimeCompare(c.AdminKeyHash(), hash[:]) == 1
 }
@@ -246,7 +270,7 @@ func (c *Config) verifyJWT(t *rbac.Tenant, p Request, now time.Time) (*Credentia
 	case tokenClaims.Issuer == felixIssuer:
 		return c.verifyFelixToken(t, p, parts, &tokenClaims)
 	}
-	i, ok := t.Issuers[tokenClaims.Issuer]
+	i, ok := t.Issuer(tokenClaims.Issuer)
 	if !ok {
 		return nil, unauthenticatedf("the token's issuer %.200q is not configured in tenant %q; "+
 			"an administrator can add this exact URL (felix issuer add)", tokenClaims.Issuer, t.Name)

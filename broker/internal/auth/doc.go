@@ -41,17 +41,24 @@
 //     revocation.
 //  3. A token must be valid when a client stream opens. After it expires, open streams continue
 //     with the current permissions for Config.ExpiryGrace and then fail with ErrSessionExpired.
-//     They fail at once with ErrRevoked if the API key, issuer, signing key or tenant is removed,
+//     An API key, the tokens obtained with it, and a certificate get no such grace period.
+//     Streams fail at once with ErrRevoked if the API key, issuer, signing key or tenant is removed,
 //     or if the principal is denied.
 //  4. Verification never waits for the network. A token whose provider key is not cached is
 //     rejected for now.
 //  5. Symmetric algorithms are never accepted, nor is an algorithm that does not match its key.
+//  6. A credential without permissions opens no client stream and is not cached. The exception is a
+//     connection-only token (rbac.Grants.IsConnectionOnly).
 //
 // # Limits
 //
 // A token has at most 16 KiB. A felix token lives for at most 15 minutes and a provider token for at
-// most 24 hours. At most 16 provider keys are tried for a token without a key ID. At most 65,536
-// idle sessions are cached.
+// most 24 hours. At most 16 provider keys are tried for a token without a key ID. The group names of
+// a provider token have at most 512 KiB.
+//
+// Sessions are limited in bytes (cache.go). Sessions in use are charged to their tenant, and a tenant
+// that has its share of Config.MaxSessionBytes cannot open further token sessions. Idle sessions have
+// a quarter of that size, and the tenant with the most idle bytes loses its oldest session first.
 //
 // # Decisions
 //
@@ -65,5 +72,5 @@
 // An API key includes its tenant and name, so that people can identify a key that they find and the
 // broker needs no index.
 //
-// Start reading at credential.go, then sessions.go.
+// Start reading at credential.go, then sessions.go and cache.go.
 package auth

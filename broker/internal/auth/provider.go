@@ -73,7 +73,10 @@ func (c *Config) verifyProviderToken(t *rbac.Tenant, i *rbac.Issuer, text string
 			cred, err := credentialFromClaims(i, &standard, all, now)
 			if err == nil {
 				url := i.URL
-				cred.stillValid = func(t *rbac.Tenant) bool { return c.providerPublishesKey(t.Issuers[url], k.Key) }
+				cred.stillValid = func(t *rbac.Tenant) bool {
+					issuer, _ := t.Issuer(url)
+					return c.providerPublishesKey(issuer, k.Key)
+				}
 			}
 			return cred, err
 		}
@@ -140,8 +143,10 @@ func credentialFromClaims(i *rbac.Issuer, standard *jwt.Claims, all map[string]a
 		case string:
 			cred.Groups = []string{"group:" + i.URL + "#" + groups}
 		case []any:
-			for _, g := range groups {
-				cred.Groups = append(cred.Groups, fmt.Sprintf("group:%s#%v", i.URL, g))
+			var err error
+			cred.Groups, err = groupSubjects(i.URL, groups)
+			if err != nil {
+				return nil, err
 			}
 		case nil:
 			names, _ := all["_claim_names"].(map[string]any)
@@ -149,6 +154,21 @@ func credentialFromClaims(i *rbac.Issuer, standard *jwt.Claims, all map[string]a
 		}
 	}
 	return cred, nil
+}
+
+// groupSubjects returns the subject names for the values of a token's groups claim.
+func groupSubjects(issuerURL string, groups []any) (subjects []string, err error) {
+	totalBytes := 0
+	for _, group := range groups {
+		subject := fmt.Sprintf("group:%s#%v", issuerURL, group)
+		totalBytes += len(subject)
+		if totalBytes > maxGroupsBytes {
+			return nil, unauthenticatedf("the token has %d groups, whose names exceed %d bytes with the issuer's URL; "+
+				"configure the provider to send fewer groups", len(groups), maxGroupsBytes)
+		}
+		subjects = append(subjects, subject)
+	}
+	return subjects, nil
 }
 
 // lookupClaim returns the claim with the given name. If there is none, it treats the name as a

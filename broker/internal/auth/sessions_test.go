@@ -45,6 +45,13 @@ func (g *lockedFixture) apply(t testing.TB, c rbac.Change) {
 	g.Invalidate("t")
 }
 
+// allowViewing gives the subjects a permission, without which they would get no session.
+func (g *lockedFixture) allowViewing(t testing.TB, subjects ...string) {
+	for _, subject := range subjects {
+		g.apply(t, rbac.Change{RoleBinding: &rbac.RoleBinding{User: subject, Role: "role:viewer"}})
+	}
+}
+
 func (g *lockedFixture) open(token string, now time.Time) (*Session, error) {
 	return g.Open(Request{Tenant: "t", Token: token, Audience: AudienceBroker}, now)
 }
@@ -52,6 +59,7 @@ func (g *lockedFixture) open(token string, now time.Time) (*Session, error) {
 func TestSessions(t *testing.T) {
 	g := newLockedFixture(t)
 	rule := rbac.Change{Rule: &rbac.Rule{Subject: "p", Object: "stream:t/n/s", Action: "stream.publish"}}
+	g.allowViewing(t, "p")
 	token := g.mint(t, rbac.Identity{Principal: "p"})
 	s, err := g.open(token, start)
 	if err != nil {
@@ -95,8 +103,8 @@ func TestSessions(t *testing.T) {
 	g.Close(s)
 	g.Close(s)
 	g.SweepExpired(dead)
-	if len(g.byCredentialHash) != 0 || g.inUseCount != 0 {
-		t.Errorf("%d sessions are left, %d used", len(g.byCredentialHash), g.inUseCount)
+	if len(g.byCredentialHash) != 0 || g.inUseBytes != 0 || g.idleBytes != 0 || len(g.byTenant) != 0 {
+		t.Errorf("%d sessions are left, %d bytes in use", len(g.byCredentialHash), g.inUseBytes)
 	}
 }
 
@@ -109,6 +117,7 @@ func TestRevocation(t *testing.T) {
 		g := newLockedFixture(t)
 		g.any = name == "any"
 		token := g.newKey(t, "k", 1, rbac.APIKey{})
+		g.allowViewing(t, "key:k")
 		s, err := g.open(token, start)
 		if err != nil {
 			t.Fatal(err)
@@ -141,6 +150,7 @@ func TestTokensAreRevokedWithTheirKeyOrIssuer(t *testing.T) {
 	g.keys = []jose.JSONWebKey{{Key: private.Public(), KeyID: "d"}}
 	theirs := issue(t, jose.EdDSA, private, "d", nil)
 	key := g.newKey(t, "k", 1, rbac.APIKey{})
+	g.allowViewing(t, "key:k", g.principalOf(t, theirs))
 	sessions := make(map[string]*Session)
 	open := func(name, token string) {
 		t.Helper()
@@ -186,6 +196,7 @@ func TestTokensAreRevokedWithTheirKeyOrIssuer(t *testing.T) {
 func TestCachedSessionOfRotatedKeyExpires(t *testing.T) {
 	g := newLockedFixture(t)
 	old := g.newKey(t, "k", 1, rbac.APIKey{})
+	g.allowViewing(t, "key:k")
 	s, err := g.open(old, start)
 	if err != nil {
 		t.Fatal(err)
@@ -230,24 +241,95 @@ func TestConcurrentRevocationIsNotMissed(t *testing.T) {
 	}
 }
 
-func TestIdleSessionsAreLimited(t *testing.T) {
-	g := newLockedFixture(t)
-	g.any = true
-	for i := range maxIdleSessions + 10 {
-		s, err := g.open(fmt.Sprint(i), start)
+func (g *lockedFixture) principalOf(t *testing.T, token string) string {
+	cred, err := g.Verify(g.Tenant, Request{Tenant: "t", Token: token}, start)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return cred.Principal
+}
+
+// openSessions returns a cache that accepts any token for any tenant, and has room for 64 sessions
+// in use.
+func openSessions() *Sessions {
+	config := Config{IsAuthDisabled: func() bool { return true }, MaxSessionBytes: 64 * sessionOverheadBytes}
+	a := NewSessions(config, func(tenant string, read func(*rbac.Tenant)) { read(rbac.NewTenant(tenant)) })
+	a.config.Tenants.SetShared(true)
+	return a
+}
+
+func TestIdleSessionsOfTheLargestTenantAreEvicted(t *testing.T) {
+	a := openSessions()
+	use := func(tenant string, token int) *Session {
+		s, err := a.Open(Request{Tenant: tenant, Token: fmt.Sprint(token)}, start)
 		if err != nil {
 			t.Fatal(err)
 		}
-		g.Close(s)
+		a.Close(s)
+		return s
 	}
-	if len(g.byCredentialHash) > maxIdleSessions {
-		t.Errorf("%d idle sessions are cached", len(g.byCredentialHash))
+	quiet := use("quiet", 0)
+	for i := range 100 {
+		use("greedy", i)
+	}
+	if len(a.byCredentialHash) > 64/idleBytesDivisor || use("quiet", 0) != quiet {
+		t.Errorf("%d sessions are cached, %d of the greedy tenant", len(a.byCredentialHash), len(a.byTenant["greedy"].sessions))
+	}
+}
+
+func TestOneTenantCannotTakeAllSessionMemory(t *testing.T) {
+	a := openSessions()
+	fill := func(tenant string) (count int) {
+		for ; count < 100; count++ {
+			if _, err := a.Open(Request{Tenant: tenant, Token: fmt.Sprint(count)}, start); errors.Is(err, ErrBusy) {
+				break
+			}
+		}
+		return count
+	}
+	if first, second := fill("a"), fill("b"); first > 32 || second < 8 {
+		t.Errorf("the tenants opened %d and %d sessions", first, second)
+	}
+	if charged := a.config.Tenants.Memory.TotalBytes(); charged != a.inUseBytes {
+		t.Errorf("%d bytes are charged and %d are in use", charged, a.inUseBytes)
+	}
+}
+
+func TestCredentialWithoutPermissionsGetsNoSession(t *testing.T) {
+	g := newLockedFixture(t)
+	connectionOnly := g.mint(t, rbac.Identity{Principal: "gateway", Scope: []rbac.Permission{}})
+	for _, token := range []string{g.newKey(t, "k", 1, rbac.APIKey{}), g.mint(t, rbac.Identity{Principal: "p"}), connectionOnly} {
+		if _, err := g.open(token, start); !errors.Is(err, rbac.ErrForbidden) || len(g.byCredentialHash) != 0 {
+			t.Errorf("%.12s: %v; %d sessions are cached", token, err, len(g.byCredentialHash))
+		}
+	}
+	g.allowViewing(t, "gateway")
+	if _, err := g.open(connectionOnly, start); err != nil {
+		t.Errorf("a connection-only token: %v", err)
+	}
+}
+
+func TestSessionsEndWhenTheirKeyExpires(t *testing.T) {
+	g := newLockedFixture(t)
+	expiry := start.Add(time.Minute)
+	key := g.newKey(t, "k", 1, rbac.APIKey{ExpiresUnix: expiry.Unix()})
+	g.allowViewing(t, "key:k")
+	for _, token := range []string{key, g.mint(t, rbac.Identity{Principal: "key:k", AuthenticatedBy: "key:k"})} {
+		s, err := g.open(token, start)
+		if err != nil {
+			t.Fatal(err)
+		}
+		g.SweepExpired(expiry)
+		if _, _, err := s.Grants(); !errors.Is(err, ErrSessionExpired) {
+			t.Errorf("%.12s: %v", token, err)
+		}
 	}
 }
 
 func TestWhiteSpaceAroundTokenIsIgnored(t *testing.T) {
 	g := newLockedFixture(t)
 	key := g.newKey(t, "shop", 1, rbac.APIKey{})
+	g.allowViewing(t, "key:shop", "p")
 	token := g.mint(t, rbac.Identity{Principal: "p"})
 	for _, text := range []string{key + "\n", " " + key + "\r\n", token + "\n"} {
 		s, err := g.open(text, start)

@@ -198,6 +198,30 @@ func (a *authenticator) renewSession(auth *wire.Auth) error {
 	return nil
 }
 
+// checkFrameSize ends the stream if an incomplete frame is larger than a token renewal needs, and
+// the session has no permission with which to use that frame. This keeps a connection-only token
+// from holding the memory of a large frame.
+func (a *authenticator) checkFrameSize(h wire.Header) error {
+	st := a.stream
+	limit := st.conn.server.limits.Load().PreauthFrameBytes
+	if int64(h.Length) <= int64(limit) {
+		return nil
+	}
+	grants, _, err := st.session.Grants()
+	switch {
+	case err == service.ErrSessionExpired: // the connection is already closing
+		return nil
+	case err != nil:
+		st.outbox.rejectWith(rejectionFor(err))
+	case grants.IsEmpty():
+		st.outbox.rejectWith(rejectf(wire.CodeForbidden, "%s has no permissions and so may not send a frame of %d "+
+			"bytes; the limit is %d", st.session.Principal, h.Length, limit))
+	default:
+		return nil
+	}
+	return errEndStream
+}
+
 // failStream sends an authentication error to the client and returns errEndStream.
 func (a *authenticator) failStream(code wire.Code, cause string) error {
 	a.stream.outbox.rejectWith(a.reject(code, "%s", cause))

@@ -306,6 +306,9 @@ func (fr *frameReader) parseFrames(c *flow.Chunk, b []byte) (rest []byte, need i
 			return nil, 0, fr.rejectInvalidHeader(h, b, err)
 		}
 		if !ok {
+			if err := st.authenticator.checkFrameSize(h); err != nil {
+				return nil, 0, err
+			}
 			return b, wire.HeaderBytes + int(h.Length), nil
 		}
 		b = rest

@@ -1,6 +1,7 @@
 package flx
 
 import (
+	"sync"
 	"time"
 
 	"felix/broker/internal/service"
@@ -18,34 +19,66 @@ const reauthorizeInterval = 500 * time.Millisecond
 
 // reauthorizeLoop periodically ends the operations whose client has lost the permission for them.
 // It returns when the server closes.
+//
+// Each tenant's checks run on their own goroutine, so that a tenant with many sessions and frequent
+// rule changes cannot delay the revocations of other tenants.
 func (s *Server) reauthorizeLoop() {
 	ticker := time.NewTicker(reauthorizeInterval)
 	defer ticker.Stop()
+	var running sync.WaitGroup
+	defer running.Wait()
+	busyTenants := make(map[string]bool) // tenants whose checks are still running
+	finished := make(chan string)
 	for {
 		select {
 		case <-ticker.C:
+		case tenant := <-finished:
+			delete(busyTenants, tenant)
+			continue
 		case <-s.ctx.Done():
 			return
 		}
-		for _, c := range s.connections() {
-			for _, st := range c.streamsToReauthorize() {
-				st.reauthorizer.checkStream()
-			}
+		for tenant, checks := range s.dueChecks(busyTenants) {
+			busyTenants[tenant] = true
+			running.Go(func() {
+				for _, check := range checks {
+					check()
+				}
+				select {
+				case finished <- tenant:
+				case <-s.ctx.Done():
+				}
+			})
 		}
-		s.subscribers.list(func(sub *subscription) bool {
-			sub.reauthorize()
-			return false
-		})
 	}
 }
 
+// dueChecks returns the permission checks that are due, by tenant. It omits the busy tenants.
+func (s *Server) dueChecks(busyTenants map[string]bool) map[string][]func() {
+	checks := make(map[string][]func())
+	for _, c := range s.connections() {
+		for _, st := range c.streamsToReauthorize(busyTenants) {
+			checks[st.session.Tenant] = append(checks[st.session.Tenant], st.reauthorizer.checkStream)
+		}
+	}
+	s.subscribers.list(func(sub *subscription) bool {
+		session := sub.clientStream.session
+		// A subscription that has not started is checked in a later round.
+		if sub.cancel.Load() != nil && !busyTenants[session.Tenant] && sub.authorizedEpoch != session.PermissionEpoch() {
+			checks[session.Tenant] = append(checks[session.Tenant], sub.reauthorize)
+		}
+		return false
+	})
+	return checks
+}
+
 // streamsToReauthorize returns the streams whose permissions may have changed since their last
-// check.
-func (c *conn) streamsToReauthorize() (list []*clientStream) {
+// check, except for those of the busy tenants.
+func (c *conn) streamsToReauthorize(busyTenants map[string]bool) (list []*clientStream) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for st := range c.streams {
-		if !st.authenticated.Load() {
+		if !st.authenticated.Load() || busyTenants[st.session.Tenant] {
 			continue
 		}
 		epoch, r, g := st.session.PermissionEpoch(), st.callHandler.responder.Load(), st.groupHandler.consumer.Load()
@@ -58,7 +91,7 @@ func (c *conn) streamsToReauthorize() (list []*clientStream) {
 }
 
 // A reauthorizer checks a stream's long-running operations again after the client's permissions
-// have changed. It runs on the goroutine of Server.reauthorizeLoop.
+// have changed. Server.reauthorizeLoop runs it, on one goroutine at a time.
 type reauthorizer struct {
 	stream *clientStream
 
@@ -101,12 +134,10 @@ func (z *reauthorizer) checkStream() {
 	}
 }
 
-// reauthorize ends the subscription if its client has lost the permission to read it.
+// reauthorize ends the subscription if its client has lost the permission to read it. The
+// subscription must have started.
 func (sub *subscription) reauthorize() {
 	stop, st := sub.cancel.Load(), sub.clientStream
-	if stop == nil || sub.authorizedEpoch == st.session.PermissionEpoch() {
-		return // a subscription that has not started is checked in a later round
-	}
 	request, object := wire.TypeSubscribe, service.PermissionObject(sub.shard.Stream())
 	if w := sub.watch; w != nil {
 		request, object = wire.TypeCacheWatch, service.KeySubresource(w.Key, w.IsPrefix)(object)

@@ -9,8 +9,8 @@ import (
 )
 
 const (
-	// maxRejectedClients limits the clients whose rejections are tracked separately. Further clients
-	// share one entry.
+	// maxRejectedClients limits the clients whose rejections are tracked separately. A tenant may add
+	// a client only while it has fewer entries than are still free. Its further clients share one entry.
 	maxRejectedClients = 256
 	// maxRejectionReasonRunes limits the stored reason of a rejection, which may quote a client's
 	// text.
@@ -23,8 +23,9 @@ const (
 
 // A rejectionTable counts each client's authentication and authorization failures in the last minute.
 type rejectionTable struct {
-	mu       sync.Mutex
-	byClient map[clientKey]*rejectionHistory
+	mu            sync.Mutex
+	byClient      map[clientKey]*rejectionHistory
+	countByTenant map[string]int // number of entries in byClient
 }
 
 type clientKey struct{ tenant, name string }
@@ -54,14 +55,17 @@ func (s *Service) RecordRejection(r health.AuthRejection) {
 	defer t.mu.Unlock()
 	r.Reason = health.Sanitize(fmt.Sprintf("%.*s", maxRejectionReasonRunes, r.Reason))
 	key := clientKey{r.Tenant, r.Client}
-	if t.byClient[key] == nil && len(t.byClient) >= maxRejectedClients {
-		key, r = clientKey{}, health.AuthRejection{Client: "other clients", Reason: r.Reason}
+	if t.byClient[key] == nil && t.countByTenant[r.Tenant] >= maxRejectedClients-len(t.byClient) {
+		key = clientKey{tenant: r.Tenant}
+		r = health.AuthRejection{Tenant: r.Tenant, Client: "other clients", Reason: r.Reason}
 	}
 	h := t.byClient[key]
 	if h == nil {
 		if t.byClient == nil {
 			t.byClient = make(map[clientKey]*rejectionHistory)
+			t.countByTenant = make(map[string]int)
 		}
+		t.countByTenant[key.tenant]++
 		h = new(rejectionHistory)
 		t.byClient[key] = h
 	}
@@ -89,6 +93,10 @@ func (s *Service) Rejections() []health.AuthRejection {
 		switch {
 		case r.Count == 0:
 			delete(t.byClient, key)
+			t.countByTenant[key.tenant]--
+			if t.countByTenant[key.tenant] == 0 {
+				delete(t.countByTenant, key.tenant)
+			}
 		case r.Count > 1:
 			list = append(list, r)
 		}

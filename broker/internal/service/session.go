@@ -113,6 +113,7 @@ func (s *Session) verifyCredentials(credentials Credentials) (*auth.Session, err
 		return nil, errorf(KindInvalid, "tenant_id has %d bytes; the limit is %d", n, record.MaxNameBytes)
 	}
 	request := auth.Request{Tenant: credentials.Tenant, Token: credentials.Token, Audience: auth.AudienceBroker}
+	request.RemoteAddr = s.conn.RemoteAddr().String()
 	if credentials.Token == "" {
 		request.Certificates = s.conn.Certificates()
 	}

@@ -11,21 +11,26 @@ import (
 
 	"github.com/go-jose/go-jose/v4"
 
+	"felix/broker/internal/fair"
 	"felix/broker/rbac"
 )
 
 const (
-	refreshInterval      = 10 * time.Minute // between periodic fetches
-	minFetchInterval     = 30 * time.Second // between retries, and between fetches that tokens trigger
-	maxConcurrentFetches = 8
+	refreshInterval               = 10 * time.Minute // between periodic fetches
+	minFetchInterval              = 30 * time.Second // between retries, and between fetches that tokens trigger
+	maxConcurrentFetches          = 8
+	maxConcurrentFetchesPerTenant = 2
+	// maxEntriesPerTenant leaves room for issuers that were tested but not added. Beyond it, the
+	// tenant's oldest such entry is evicted.
+	maxEntriesPerTenant = 2 * rbac.MaxIssuers
 )
 
 // Config configures a Cache.
 type Config struct {
 	Now func() time.Time
 	// OnKeysChanged is called, with no lock held, when a fetch replaces a provider's keys with
-	// different keys.
-	OnKeysChanged func()
+	// different keys. The argument is the Tenant of the issuer.
+	OnKeysChanged func(tenant string)
 	// AllowLoopback permits providers on loopback addresses. AllowPrivate permits private and
 	// loopback addresses.
 	AllowLoopback, AllowPrivate bool
@@ -37,25 +42,26 @@ type Cache struct {
 	httpClient *http.Client
 	ctx        context.Context // canceled by Close
 	cancel     context.CancelFunc
-	fetchSlots chan struct{} // semaphore for running fetches
+	fetchSlots *fair.Semaphore // for running fetches, by tenant
 	fetchers   sync.WaitGroup
 
 	mu      sync.Mutex
 	entries map[keyLocation]*cacheEntry
 }
 
-// A keyLocation identifies where an issuer's public keys come from. Tenants that configure the same
-// location share a cache entry.
-type keyLocation struct{ issuer, discoveryURL, jwksURL, inlineJWKS string }
+// A keyLocation identifies where an issuer's public keys come from. Tenants do not share cache
+// entries, so that one tenant cannot delay or trigger the fetches of another tenant.
+type keyLocation struct{ tenant, issuer, discoveryURL, jwksURL, inlineJWKS string }
 
 func keyLocationOf(i *rbac.Issuer) keyLocation {
-	return keyLocation{i.URL, i.DiscoveryURL, i.JWKSURL, string(i.JWKS)}
+	return keyLocation{i.Tenant, i.URL, i.DiscoveryURL, i.JWKSURL, string(i.JWKS)}
 }
 
 // A cacheEntry holds the keys from one keyLocation and the state of their fetches. Cache.mu guards
 // it.
 type cacheEntry struct {
 	keys                    []jose.JSONWebKey // replaced as a whole, never modified
+	isConfigured            bool              // Refresh has seen the issuer in the catalog
 	lastFetchErr            error
 	lastFetchStart          time.Time
 	lastTokenTriggeredFetch time.Time
@@ -64,7 +70,8 @@ type cacheEntry struct {
 
 // New returns an empty cache. The caller must call Close.
 func New(config Config) *Cache {
-	c := &Cache{config: config, fetchSlots: make(chan struct{}, maxConcurrentFetches), entries: make(map[keyLocation]*cacheEntry)}
+	c := &Cache{config: config, entries: make(map[keyLocation]*cacheEntry)}
+	c.fetchSlots = fair.NewSemaphore(fair.Limits{Slots: maxConcurrentFetches, SlotsPerOwner: maxConcurrentFetchesPerTenant})
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	c.httpClient = c.newHTTPClient()
 	return c
@@ -122,10 +129,31 @@ func (c *Cache) AwaitFetch(ctx context.Context, i *rbac.Issuer) error {
 // the issuer is misconfigured, but not if the provider is merely unreachable.
 func (c *Cache) FetchNow(ctx context.Context, i *rbac.Issuer) ([]jose.JSONWebKey, error) {
 	c.mu.Lock()
+	c.evictUnconfigured(keyLocationOf(i))
 	c.startFetch(keyLocationOf(i), c.getOrCreateEntry(keyLocationOf(i)))
 	c.mu.Unlock()
 	err := c.AwaitFetch(ctx, i)
 	return c.Keys(i, ""), err
+}
+
+// evictUnconfigured makes room for an entry at the given location, if its tenant has
+// maxEntriesPerTenant. The caller must hold mu.
+func (c *Cache) evictUnconfigured(added keyLocation) {
+	count := 0
+	var oldest *cacheEntry
+	var oldestLocation keyLocation
+	for s, p := range c.entries {
+		if s.tenant != added.tenant || s == added {
+			continue
+		}
+		count++
+		if !p.isConfigured && (oldest == nil || p.lastFetchStart.Before(oldest.lastFetchStart)) {
+			oldest, oldestLocation = p, s
+		}
+	}
+	if count >= maxEntriesPerTenant && oldest != nil {
+		delete(c.entries, oldestLocation)
+	}
 }
 
 // Refresh starts the periodic fetches that are due for the given issuers, and evicts all other
@@ -144,6 +172,7 @@ func (c *Cache) Refresh(issuers []rbac.Issuer) {
 		}
 	}
 	for s, p := range c.entries {
+		p.isConfigured = wanted[s]
 		// a recently tested issuer may be added soon
 		if !wanted[s] && now.Sub(p.lastFetchStart) >= minFetchInterval {
 			delete(c.entries, s)
@@ -190,9 +219,12 @@ func (c *Cache) startFetch(s keyLocation, p *cacheEntry) bool {
 	p.lastFetchStart = c.config.Now()
 	c.fetchers.Go(func() {
 		defer close(done)
-		c.fetchSlots <- struct{}{}
-		keys, err := c.fetch(s)
-		<-c.fetchSlots
+		var keys []jose.JSONWebKey
+		release, err := c.fetchSlots.Acquire(c.ctx, fair.Owner{Name: s.tenant})
+		if err == nil {
+			keys, err = c.fetch(s)
+			release()
+		}
 		c.mu.Lock()
 		changed := err == nil && p.keys != nil && !reflect.DeepEqual(keys, p.keys)
 		p.fetchDone = nil
@@ -202,7 +234,7 @@ func (c *Cache) startFetch(s keyLocation, p *cacheEntry) bool {
 		}
 		c.mu.Unlock()
 		if changed {
-			c.config.OnKeysChanged()
+			c.config.OnKeysChanged(s.tenant)
 		}
 	})
 	return true

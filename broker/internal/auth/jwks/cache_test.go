@@ -41,7 +41,7 @@ func TestCacheTracksKeyRotationAndOutages(t *testing.T) {
 		fmt.Fprint(w, setOf(private.Public(), published.Load().(string)))
 	}))
 	defer server.Close()
-	c := New(Config{AllowLoopback: true, Now: func() time.Time { return time.Unix(0, now.Load()) }, OnKeysChanged: func() { changes.Add(1) }})
+	c := New(Config{AllowLoopback: true, Now: func() time.Time { return time.Unix(0, now.Load()) }, OnKeysChanged: func(string) { changes.Add(1) }})
 	defer c.Close()
 	all := []rbac.Issuer{{URL: server.URL, JWKSURL: server.URL}}
 	for _, step := range []struct {

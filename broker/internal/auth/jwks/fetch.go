@@ -3,6 +3,7 @@ package jwks
 import (
 	"cmp"
 	"context"
+	"crypto/rsa"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -24,6 +25,10 @@ const (
 	fetchTimeout     = 5 * time.Second
 	maxResponseBytes = 1 << 20
 	maxKeys          = 64
+	// maxRSAKeyBits limits the CPU time of a verification. Together with maxKeyLabelBytes, which
+	// applies to a key's ID, algorithm and use together, it also limits the memory of a key.
+	maxRSAKeyBits    = 8192
+	maxKeyLabelBytes = 1 << 10
 )
 
 var (
@@ -162,6 +167,11 @@ func (s keyLocation) parseKeys(text []byte) ([]jose.JSONWebKey, error) {
 		var k jose.JSONWebKey
 		switch {
 		case k.UnmarshalJSON(raw) == nil && k.IsPublic():
+			public, isRSA := k.Key.(*rsa.PublicKey)
+			if isRSA && public.N.BitLen() > maxRSAKeyBits || len(k.KeyID)+len(k.Algorithm)+len(k.Use) > maxKeyLabelBytes {
+				return nil, s.invalidIssuerError("key %d is too large; use at most %d bits and an ID of less than %d bytes",
+					i+1, maxRSAKeyBits, maxKeyLabelBytes)
+			}
 			keys = append(keys, jose.JSONWebKey{Key: k.Key, KeyID: k.KeyID, Algorithm: k.Algorithm, Use: k.Use})
 		case s.inlineJWKS != "": // a secret would be stored in the catalog and the audit log
 			return nil, s.invalidIssuerError("key %d of jwks is a secret or is malformed; provide public keys only", i+1)
