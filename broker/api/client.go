@@ -30,6 +30,9 @@ type Client struct {
 	// felix token for [AudienceControlPlane]. If Token is nil or returns an empty string, the request
 	// has no Authorization header. An error from Token is returned to the caller unchanged.
 	Token func(context.Context) (string, error)
+	// AllowInsecureHTTP allows sending the token over plain HTTP to a host other than this machine.
+	// Without it, such a request fails with [ErrInsecureHTTP].
+	AllowInsecureHTTP bool
 	// Transport sends the requests. If it is nil, [http.DefaultTransport] is used.
 	Transport http.RoundTripper
 	// Timeout limits each request, including the time to read the response. Zero means no limit.
@@ -71,7 +74,8 @@ func NamespacePath(tenant, namespace string) string {
 // the raw response body. Otherwise a non-nil out receives the decoded JSON.
 //
 // If the broker rejects the request, the error is an [*Error]. Other errors are [ErrInvalidUTF8],
-// [ErrTLSRequired], [*UnexpectedResponseError] and the errors of Token and Transport.
+// [ErrTLSRequired], [ErrInsecureHTTP], [*UnexpectedResponseError] and the errors of Token and
+// Transport.
 func (c *Client) Do(ctx context.Context, method, path string, body, out any) (status int, err error) {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
@@ -194,11 +198,21 @@ func (c *Client) send(ctx context.Context, method, path string, body any) (*http
 		if err != nil {
 			return nil, err
 		}
+		if token != "" && !c.AllowInsecureHTTP && IsInsecureURL(request.URL) {
+			return nil, ErrInsecureHTTP
+		}
 		if token != "" {
 			request.Header.Set("Authorization", "Bearer "+token)
 		}
 	}
 	return cmp.Or(c.Transport, http.DefaultTransport).RoundTrip(request)
+}
+
+// IsInsecureURL reports whether a request to u would leave this machine unencrypted: u uses plain
+// HTTP, and its host is neither localhost nor a loopback address.
+func IsInsecureURL(u *url.URL) bool {
+	host := u.Hostname()
+	return u.Scheme == "http" && host != "localhost" && !net.ParseIP(host).IsLoopback()
 }
 
 // hasReplacedInvalidUTF8 reports whether json.Marshal replaced invalid UTF-8 in its output. It writes the

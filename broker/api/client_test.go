@@ -1,8 +1,10 @@
 package api_test
 
 import (
+	"context"
 	"errors"
 	"io"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"net/url"
@@ -99,6 +101,27 @@ func TestKeyRoundTrip(t *testing.T) {
 	for _, wrong := range []string{"", key[:len(key)-1], strings.Replace(key, "acme", "acmf", 1)} {
 		if _, _, _, err := api.ParseKey(wrong); err != api.ErrMalformedKey || api.TenantOf(wrong) != "" {
 			t.Errorf("%q: got %v, want ErrMalformedKey and no tenant", wrong, err)
+		}
+	}
+}
+
+func TestTokenIsNotSentUnencryptedToAnotherMachine(t *testing.T) {
+	errDialed := errors.New("dialed")
+	transport := &http.Transport{DialContext: func(context.Context, string, string) (net.Conn, error) { return nil, errDialed }}
+	for _, tt := range []struct {
+		url   string
+		allow bool
+		want  error
+	}{
+		{"http://192.0.2.1:8080", false, api.ErrInsecureHTTP},
+		{"HTTP://localhost.example.org:8080", false, api.ErrInsecureHTTP},
+		{"http://192.0.2.1:8080", true, errDialed},
+		{"https://192.0.2.1:8080", false, errDialed},
+		{"http://[::1]:8080", false, errDialed},
+	} {
+		c := api.Client{BaseURL: tt.url, Token: api.StaticToken("secret"), Transport: transport, AllowInsecureHTTP: tt.allow}
+		if _, err := c.Cluster(t.Context()); !errors.Is(err, tt.want) {
+			t.Errorf("%+v: got %v", tt, err)
 		}
 	}
 }

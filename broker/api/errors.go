@@ -81,6 +81,10 @@ var ErrInvalidUTF8 = errors.New("api: encode request: string is not valid UTF-8"
 // ErrTLSRequired is returned if the client used plain HTTP and the admin listener expects HTTPS.
 var ErrTLSRequired = errors.New("api: the admin listener requires TLS; use an https URL")
 
+// ErrInsecureHTTP is returned instead of sending a token over plain HTTP to another machine.
+var ErrInsecureHTTP = errors.New("api: refusing to send a token over plain HTTP to another machine; " +
+	"use an https URL, or set Client.AllowInsecureHTTP")
+
 // An UnexpectedResponseError reports a response that is not in the format of the REST API. It
 // usually means that the address belongs to a proxy or to a program other than felix.
 type UnexpectedResponseError struct {

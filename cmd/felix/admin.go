@@ -41,6 +41,8 @@ func (a *app) newAdminClient(cmd *cobra.Command, mode accessMode) *adminClient {
 		Token:     func(ctx context.Context) (string, error) { return a.tokenFor(ctx, api.AudienceControlPlane) },
 		Transport: &c.transport,
 		Timeout:   adminRequestTimeout,
+
+		AllowInsecureHTTP: a.allowInsecureHTTP,
 	}
 	c.resolveErr = a.resolveAdminEndpoint(cmd, mode, c)
 	return c
@@ -72,6 +74,9 @@ func (a *app) resolveAdminEndpoint(cmd *cobra.Command, mode accessMode, c *admin
 			"start a broker with `felixd`, or add `--admin HOST:PORT`; felixd prints HOST:PORT at startup",
 		}
 	case strings.Contains(address, "://"):
+		if err := a.checkAdminURL(address); err != nil {
+			return err
+		}
 		c.client.BaseURL = address
 	case strings.HasPrefix(address, "/") || strings.HasSuffix(address, ".sock"):
 		c.client.BaseURL = "http://localhost"
@@ -100,6 +105,19 @@ func (a *app) resolveAdminEndpoint(cmd *cobra.Command, mode accessMode, c *admin
 		c.transport.TLSClientConfig.RootCAs, err = readCA(ca)
 	}
 	return err
+}
+
+// checkAdminURL rejects an admin address that would carry keys to or from another machine
+// unencrypted, unless the user has allowed that.
+func (a *app) checkAdminURL(address string) error {
+	u, err := url.Parse(address)
+	if err != nil || a.allowInsecureHTTP || !api.IsInsecureURL(u) {
+		return nil
+	}
+	return &userError{
+		exitUsage, "refusing to use plain HTTP for another machine", address + " would send your key unencrypted",
+		"use `--admin https://" + u.Host + "`, or add --insecure-http if the network is trusted",
+	}
 }
 
 // rejectionError converts an error response to a userError with the given summary. The hint is left

@@ -334,6 +334,7 @@ func (a *app) openBenchBroker(cmd *cobra.Command, o *benchOptions) (*benchBroker
 			return nil, admin.resolveErr
 		}
 		c.AdminAddr, c.AdminTransport, c.AdminToken = admin.client.BaseURL, admin.client.Transport, admin.client.Token
+		c.AllowInsecureHTTP = a.allowInsecureHTTP
 	} else if o.Stream == "" {
 		return nil, &userError{
 			exitUsage, "creating the benchmark stream needs the broker's admin address",

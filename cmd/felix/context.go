@@ -28,6 +28,8 @@ type savedContext struct {
 	Namespace  string      `json:"namespace,omitempty"`
 	KeyFile    string      `json:"key_file,omitempty"`
 	Login      *savedLogin `json:"login,omitempty"`
+
+	AllowInsecureHTTP bool `json:"insecure_http,omitempty"` // applies only to AdminAddr
 }
 
 // savedContexts is the content of felix/contexts.json in the user's configuration directory. The
@@ -150,6 +152,7 @@ func (a *app) applySavedContext() error {
 	}
 	a.serverAddrList = cmp.Or(a.serverAddrList, c.ServerAddr)
 	a.adminAddr = cmp.Or(a.adminAddr, c.AdminAddr)
+	a.allowInsecureHTTP = a.allowInsecureHTTP || c.AllowInsecureHTTP && a.adminAddr == c.AdminAddr
 	a.caFile = cmp.Or(a.caFile, c.CAFile)
 	a.tenant = cmp.Or(a.tenant, c.Tenant)
 	a.namespace = cmp.Or(a.namespace, c.Namespace)
@@ -180,9 +183,12 @@ func (a *app) addContext(cmd *cobra.Command, args []string) (err error) {
 	case cmd.Flags().Changed("token"):
 		return usageError(cmd, "a context cannot store --token; save the token in a file and use --key-file")
 	}
+	if err := a.checkAdminURL(a.adminAddr); err != nil {
+		return err
+	}
 	c := &savedContext{
 		ServerAddr: a.serverAddrList, AdminAddr: a.adminAddr, CAFile: a.caFile,
-		Tenant: a.tenant, Namespace: a.namespace, KeyFile: a.keyFile,
+		Tenant: a.tenant, Namespace: a.namespace, KeyFile: a.keyFile, AllowInsecureHTTP: a.allowInsecureHTTP,
 	}
 	for _, file := range []*string{&c.CAFile, &c.KeyFile, &c.AdminAddr} {
 		if *file == "" || file == &c.AdminAddr && !strings.HasSuffix(c.AdminAddr, ".sock") {

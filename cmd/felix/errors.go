@@ -316,6 +316,9 @@ func (a *app) addGlobalFlagsToHint(cmd *cobra.Command, text string) string {
 			flags += " --" + g.name + " " + shellQuote(*g.value)
 		}
 	}
+	if a.allowInsecureHTTP && cmd.Flags().Changed("admin") {
+		flags += " --insecure-http"
+	}
 	if a.serverAddrList != "" && a.adminAddr == "" && adminCommandPattern.MatchString(text) {
 		if ready, _, _ := a.findLocalBroker(readAccess); ready.Admin == "" {
 			text = adminCommandPattern.ReplaceAllString(text, "`felix --admin HOST:PORT $1") +

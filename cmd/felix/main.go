@@ -53,6 +53,8 @@ type app struct {
 	processEnv
 	contextName, serverAddrList, adminAddr, caFile, transportName, tenant, namespace, token, keyFile, outputFormat string
 
+	allowInsecureHTTP bool // --insecure-http
+
 	rootCmd                *cobra.Command
 	chosenBrokerNoticeOnce sync.Once                  // reports once which of several local brokers was chosen
 	login                  atomic.Pointer[savedLogin] // the context's login, if that is the credential in use
@@ -136,7 +138,14 @@ func (a *app) rootCommand() *cobra.Command {
 	for _, g := range globals {
 		root.PersistentFlags().StringVarP(g.value, g.name, g.shorthand, "", g.help+" ("+g.envVars[0]+")")
 	}
+	root.PersistentFlags().BoolVar(&a.allowInsecureHTTP, "insecure-http", false,
+		"allow an --admin URL that sends the key unencrypted (FELIX_INSECURE_HTTP)")
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
+		if text := a.lookupEnv([]string{"FELIX_INSECURE_HTTP"}); text != "" && !cmd.Flags().Changed("insecure-http") {
+			if err := cmd.Flags().Set("insecure-http", text); err != nil {
+				return usageError(cmd, fmt.Sprintf("FELIX_INSECURE_HTTP is %q; use true or false", text))
+			}
+		}
 		for _, g := range globals {
 			if !cmd.Flags().Changed(g.name) {
 				*g.value = a.lookupEnv(g.envVars)

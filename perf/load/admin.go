@@ -43,6 +43,7 @@ func (f Felix) AdminRequest(ctx context.Context, method, path string, body any) 
 // request.
 func (f Felix) adminClient() *api.Client {
 	c := &api.Client{BaseURL: f.AdminAddr, Token: f.AdminToken, Transport: f.AdminTransport, DisableKeepAlives: true}
+	c.AllowInsecureHTTP = f.AllowInsecureHTTP
 	if !strings.Contains(c.BaseURL, "://") {
 		c.BaseURL = "http://" + c.BaseURL
 	}

@@ -26,6 +26,8 @@ type Felix struct {
 	// Config.Stream must name an existing stream, and the results are not checked against the
 	// broker's metrics.
 	AdminAddr string
+	// AllowInsecureHTTP allows sending the token to an AdminAddr on another machine without TLS.
+	AllowInsecureHTTP bool
 	// AdminTransport sends the requests to AdminAddr. Nil means http.DefaultTransport.
 	AdminTransport http.RoundTripper
 	// AdminToken returns the bearer token for a request to AdminAddr. If it is nil, the Token field

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"math"
 	"net"
 	"net/http"
 	"net/http/pprof"
@@ -24,6 +25,7 @@ import (
 	"felix/broker/internal/auth"
 	"felix/broker/internal/auth/jwks"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/fair"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 )
@@ -117,23 +119,26 @@ type Server struct {
 	statusPages     statusPageCache
 	consoleSessions sessionTable
 
-	scanLimiter, downloadLimiter *readLimiter
-	identityProviderSlots        chan struct{} // semaphore with maxIdentityProviderCalls slots
+	scanLimiter           *readLimiter
+	getSlots              *fair.Semaphore // see maxConcurrentGetsPerTenant
+	identityProviderSlots *fair.Semaphore // see maxIdentityProviderCalls
+	unreadResponses       unreadResponses
 }
 
 // Listen binds the configured TCP address and Unix socket. If that fails, the error includes a
 // remedy for the operator. The server does not respond to requests until Start is called.
 func Listen(config Config) (*Server, error) {
 	s := &Server{
-		startupProgress:       config.StartupProgress,
-		log:                   config.Logger,
-		routes:                map[string]methodHandlers{},
-		conns:                 connTable{byConn: map[net.Conn]*connInfo{}},
-		eventStreams:          eventStreamLimiter{byHost: map[string]int{}},
-		consoleSessions:       sessionTable{byID: map[sessionID]*consoleSession{}},
-		scanLimiter:           newReadLimiter(),
-		downloadLimiter:       newReadLimiter(),
-		identityProviderSlots: make(chan struct{}, maxIdentityProviderCalls),
+		startupProgress: config.StartupProgress,
+		log:             config.Logger,
+		routes:          map[string]methodHandlers{},
+		conns:           connTable{byConn: map[net.Conn]*connInfo{}},
+		consoleSessions: sessionTable{byID: map[sessionID]*consoleSession{}},
+		scanLimiter:     newReadLimiter(),
+		getSlots:        fair.NewSemaphore(fair.Limits{Slots: math.MaxInt, SlotsPerOwner: maxConcurrentGetsPerTenant}),
+		identityProviderSlots: fair.NewSemaphore(fair.Limits{
+			Slots: maxIdentityProviderCalls, SlotsPerOwner: maxIdentityProviderCallsPerTenant,
+		}),
 	}
 	if config.ListenAddr.IsValid() {
 		listener, err := net.Listen("tcp", config.ListenAddr.String())
@@ -324,7 +329,10 @@ func (s *Server) withCrossSiteProtection(next http.Handler) http.Handler {
 				"host name %q is not allowed on a loopback listener; use the address http://%s", r.Host, s.Addr()))
 			return
 		}
-		if err := origin.Check(r); err != nil {
+		// CrossOriginProtection lets every GET request pass, so the request is checked as a POST.
+		asPost := *r
+		asPost.Method = http.MethodPost
+		if origin.Check(&asPost) != nil && !isNavigationToConsole(r) {
 			writeError(w, http.StatusForbidden, api.CodeForbidden,
 				"cross-origin request rejected; use a command-line tool or this broker's console")
 			return
@@ -335,6 +343,16 @@ func (s *Server) withCrossSiteProtection(next http.Handler) http.Handler {
 		}
 		next.ServeHTTP(w, r)
 	})
+}
+
+// isNavigationToConsole reports whether a browser window is loading the console's page, which is
+// static. Links on other sites and the redirect from an identity provider lead there.
+func isNavigationToConsole(r *http.Request) bool {
+	path := r.URL.Path
+	isPage := path == "/" && acceptsMediaType(r, "text/html") || path == "/console" || path == "/console/" ||
+		strings.HasPrefix(path, oauthRedirectPathPrefix)
+	return isPage && r.Method == http.MethodGet &&
+		r.Header.Get("Sec-Fetch-Mode") == "navigate" && r.Header.Get("Sec-Fetch-Dest") == "document"
 }
 
 // limitBody limits the body size of every request, including unauthenticated requests. It also

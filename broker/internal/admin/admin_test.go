@@ -227,6 +227,7 @@ func TestProfiles(t *testing.T) {
 func TestCrossSiteAndRebindingRequestsAreRejected(t *testing.T) {
 	f := newFixture(t)
 	own := f.server.Addr().String()
+	navigation := []string{"Sec-Fetch-Site", "cross-site", "Sec-Fetch-Mode", "navigate", "Sec-Fetch-Dest", "document"}
 	tests := []struct {
 		name, method, path string
 		headers            []string
@@ -235,6 +236,12 @@ func TestCrossSiteAndRebindingRequestsAreRejected(t *testing.T) {
 		{"a tool", "POST", "/v1/tenants", nil, 201},
 		{"a page of this listener", "POST", "/v1/tenants", []string{"Origin", "http://" + own, "Sec-Fetch-Site", "same-origin"}, 200},
 		{"a page of another site", "POST", "/v1/tenants", []string{"Origin", "https://evil.example", "Sec-Fetch-Site", "cross-site"}, 403},
+		{"an image on another site", "GET", "/debug/pprof/heap", []string{"Sec-Fetch-Site", "cross-site"}, 403},
+		{"a script in an old browser", "GET", "/v1/tenants", []string{"Origin", "https://evil.example"}, 403},
+		{"a link to the API", "GET", "/v1/backup", navigation, 403},
+		{"a link to the console", "GET", "/console/", navigation, 200},
+		{"the return from an identity provider", "GET", "/console/return/t?code=c", navigation, 200},
+		{"the address bar", "GET", "/v1/tenants", []string{"Sec-Fetch-Site", "none"}, 200},
 		{"an old browser", "DELETE", "/v1/tenants/t", []string{"Origin", "https://evil.example"}, 403},
 		{"a name that points here", "GET", "/v1/tenants", []string{"Host", "evil.example"}, 403},
 		{"a name that points here, with port", "GET", "/metrics", []string{"Host", "evil.example:8080"}, 403},

@@ -12,6 +12,7 @@ import (
 	"unicode/utf8"
 
 	"felix/broker/api"
+	"felix/broker/health"
 	"felix/broker/internal/auth"
 	"felix/broker/internal/catalog"
 	"felix/broker/rbac"
@@ -27,6 +28,21 @@ type callerInfo struct {
 	// request. It is nil for callers on the Unix socket.
 	forwardedIdentity []byte
 	credential        *auth.Credential // nil for callers on the Unix socket
+	// session is the caller's credential, for auth.Sessions.Recheck. It may already be closed, and it
+	// is nil for callers on the Unix socket.
+	session *auth.Session
+}
+
+// owner returns the name under which the caller shares the listener with other callers: its tenant,
+// operatorOwner or anonymousOwner.
+func (c *callerInfo) owner() string {
+	switch {
+	case health.CanViewCluster(c.grants):
+		return operatorOwner
+	case c.grants == nil || c.grants.IsEmpty():
+		return anonymousOwner
+	}
+	return c.Tenant
 }
 
 // callerContextKey is the context key for a request's *callerInfo.
@@ -49,12 +65,16 @@ func (s *Server) registerRoute(pattern string, handle http.HandlerFunc) {
 	}
 	handle = s.withCurrentCatalog(pattern, need, handle)
 	method, path, _ := strings.Cut(pattern, " ")
+	if method == http.MethodGet && !need.Public {
+		handle = s.withResponseGuard(need, handle)
+	}
 	if s.routes[path] == nil {
 		s.routes[path] = methodHandlers{}
 		s.mux.Handle(path, s.routes[path])
 	}
 	s.routes[path][method] = func(plain http.ResponseWriter, r *http.Request) {
-		w, caller := &auditWriter{ResponseWriter: plain}, new(callerInfo)
+		guard := &guardedWriter{ResponseWriter: plain, conn: connOf(r).conn, unread: &s.unreadResponses}
+		w, caller := &auditWriter{ResponseWriter: guard}, new(callerInfo)
 		r = r.WithContext(context.WithValue(r.Context(), callerContextKey{}, caller))
 		defer s.auditRejection(w, r, pattern)
 		w.Header().Set("Cache-Control", "no-store")
@@ -130,9 +150,10 @@ func (s *Server) authenticate(r *http.Request, caller *callerInfo) error {
 func presentedCredentials(r *http.Request) auth.Request {
 	token := bearerToken(r)
 	credentials := auth.Request{
-		Tenant:   cmp.Or(api.TenantOf(token), r.PathValue("tenant"), r.URL.Query().Get("tenant"), "default"),
-		Token:    token,
-		Audience: auth.AudienceControlPlane,
+		Tenant:     cmp.Or(api.TenantOf(token), r.PathValue("tenant"), r.URL.Query().Get("tenant"), "default"),
+		Token:      token,
+		Audience:   auth.AudienceControlPlane,
+		RemoteAddr: r.RemoteAddr,
 	}
 	if len(credentials.Tenant) > wire.MaxNameBytes {
 		// no tenant has such a long name, and a session would keep it in memory
@@ -144,16 +165,17 @@ func presentedCredentials(r *http.Request) auth.Request {
 	return credentials
 }
 
-// setCaller copies the identity and permissions of session to caller, and protects the request's
-// connection from eviction.
+// setCaller copies the identity and permissions of session to caller, and attributes the request's
+// connection to the caller.
 func (s *Server) setCaller(r *http.Request, caller *callerInfo, session *auth.Session) (err error) {
-	s.conns.markAuthenticated(connOf(r), session.Tenant)
+	caller.session = session
 	caller.Identity = session.Identity
 	caller.credential = &session.Credential
 	caller.expires = session.Expires
 	caller.forwardedIdentity = session.EncodedIdentity()
 	caller.Revalidate = session.CheckNotRevoked
 	caller.grants, _, err = session.Grants()
+	s.conns.setOwner(connOf(r), caller.owner())
 	return err
 }
 

@@ -28,6 +28,9 @@ func socketClient(t *testing.T, f *fixture) *http.Client {
 	return &http.Client{Timeout: testTimeout, Transport: transport}
 }
 
+// viewTenant is a minimal permission for fixture.key.
+var viewTenant = rbac.Rule{Object: "tenant:default", Action: "ns.view"}
+
 // key creates an API key with the given permissions in the default tenant.
 func (f *fixture) key(name string, grant ...rbac.Rule) string {
 	f.t.Helper()
@@ -69,7 +72,8 @@ func TestEveryRouteChecksAuthorization(t *testing.T) {
 			if (status == http.StatusUnauthorized) == need.Public {
 				t.Errorf("%s %s without a token: %d %s", method, at, status, text)
 			}
-			if status, text = f.do(method, at, "{}", "Authorization", unprivileged); (status == http.StatusForbidden) != (need.Actions != 0) {
+			needsPermission := need.Actions != 0 || method+" "+route == "POST /console/session"
+			if status, text = f.do(method, at, "{}", "Authorization", unprivileged); (status == http.StatusForbidden) != needsPermission {
 				t.Errorf("%s %s without permissions: %d %s", method, at, status, text)
 			}
 		}
@@ -167,7 +171,7 @@ func TestUnauthenticatedClientsCannotExhaustConnections(t *testing.T) {
 // A liveness probe that cannot connect would cause the broker to be restarted.
 func TestAuthenticatedClientCannotExhaustConnections(t *testing.T) {
 	f := newFixture(t)
-	key := f.key("mallory")
+	key := f.key("mallory", viewTenant)
 	f.allowAll.Store(false)
 	for range maxConnections {
 		c, err := net.Dial("tcp", f.server.Addr().String())
@@ -192,9 +196,10 @@ func TestConsoleSessionsExpireAndAreEvicted(t *testing.T) {
 	f := newFixture(t)
 	var hours atomic.Int64
 	f.server.config.Now = func() time.Time { return time.Now().Add(time.Duration(hours.Load()) * time.Hour) }
-	lasting, greedy := f.key("lasting"), f.key("greedy")
+	lasting, greedy := f.key("lasting", viewTenant), f.key("greedy", viewTenant)
 	var brief api.Key
 	f.as("", "POST", "/v1/tenants/default/keys", `{"name":"brief","expires_in_seconds":3600}`, 201, &brief)
+	f.as("", "POST", "/v1/tenants/default/rbac/groupings", `{"user":"key:brief","role":"role:viewer"}`, 201, new(any))
 	f.allowAll.Store(false)
 	signIn := func(key string) (isValid func() bool) {
 		jar, _ := cookiejar.New(nil)

@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -9,6 +10,7 @@ import (
 	"net"
 	"net/http"
 	"os"
+	"slices"
 	"sync"
 	"syscall"
 
@@ -16,32 +18,36 @@ import (
 )
 
 // A connTable tracks the open connections and limits them to maxConnections. When the table is
-// full, a new connection evicts the oldest connection that is not protected from eviction or, if
-// there is none, the oldest idle connection. Authenticating protects a connection, but only up to a
-// limit, so no client can lock others out by holding connections open.
+// full, a new connection evicts a connection of the party that has the most; see chooseVictim. No
+// client can therefore lock others out by holding connections open.
 type connTable struct {
 	mu            sync.Mutex
 	byConn        map[net.Conn]*connInfo
 	acceptedCount uint64 // total number of connections accepted
 }
 
-// A connInfo is the state of one connection. The field viaUnixSocket is immutable, and the others are
-// guarded by connTable.mu.
+// A connInfo is the state of one connection. connTable.mu guards state and owner. The other fields
+// are immutable.
 type connInfo struct {
+	conn net.Conn
+	host string // the client's IP address; empty for the Unix socket
 	// acceptOrder numbers the connections in the order in which they were accepted.
-	acceptOrder       uint64
-	state             http.ConnState
-	evictionProtected bool   // the connection is evicted only while it is idle
-	tenant            string // tenant whose credential protected the connection
-	viaUnixSocket     bool   // root or the broker's user connected through the Unix socket
+	acceptOrder   uint64
+	viaUnixSocket bool // root or the broker's user connected through the Unix socket
+
+	state http.ConnState
+	owner string // see callerInfo.owner; anonymousOwner until the connection authenticates
 }
 
-// Limits on the connections that authentication protects from eviction. Further authenticated
-// connections are served, but are evicted like unauthenticated connections.
+// The owners of connections and responses that are not tenants. Neither is a valid tenant name.
 const (
-	maxEvictionProtectedConns          = maxConnections * 3 / 4
-	maxEvictionProtectedConnsPerTenant = maxEvictionProtectedConns / 2
+	anonymousOwner = ""  // no credential, or a credential without permissions
+	operatorOwner  = "*" // root, and callers who may view the cluster, such as a metrics scraper
 )
+
+// reservedAnonymousConns is the number of unauthenticated connections that do not make way for other
+// connections. Every connection begins unauthenticated, and health probes stay so.
+const reservedAnonymousConns = maxConnections / 4
 
 // connInfoContextKey is the context key for a connection's *connInfo.
 type connInfoContextKey struct{}
@@ -53,36 +59,60 @@ func (p *connTable) add(ctx context.Context, c net.Conn) context.Context {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.acceptedCount++
-	added := &connInfo{acceptOrder: p.acceptedCount}
+	added := &connInfo{conn: c, acceptOrder: p.acceptedCount}
+	added.host, _, _ = net.SplitHostPort(c.RemoteAddr().String())
 	if socket, ok := c.(*net.UnixConn); ok {
 		added.viaUnixSocket = isOwnerOrRoot(socket)
 		if !added.viaUnixSocket {
 			c.Close()
 		}
-		added.evictionProtected = true
+		added.owner = operatorOwner
 	}
 	if len(p.byConn) >= maxConnections {
-		victim := c // if all others are protected and active, which requires socket clients
-		var victimInfo *connInfo
-		for other, info := range p.byConn {
-			evictable := !info.evictionProtected || info.state == http.StateIdle
-			if evictable && (victimInfo == nil || info.evictsBefore(victimInfo)) {
-				victim, victimInfo = other, info
-			}
-		}
-		abortConn(victim)
-		delete(p.byConn, victim)
+		victim := cmp.Or(p.chooseVictim(), added)
+		abortConn(victim.conn)
+		delete(p.byConn, victim.conn)
 	}
 	p.byConn[c] = added
 	return context.WithValue(ctx, connInfoContextKey{}, added)
 }
 
-// evictsBefore reports whether c is a better candidate for eviction than the other connection.
-func (c *connInfo) evictsBefore(other *connInfo) bool {
-	if c.evictionProtected != other.evictionProtected {
-		return !c.evictionProtected
+// chooseVictim returns the connection to evict, or nil if all connections are active on the Unix
+// socket. If more than reservedAnonymousConns are unauthenticated, the victim is the oldest of the
+// host that has the most of these. Otherwise it belongs to the owner with the most connections, and
+// is that owner's oldest idle connection or, if none is idle, its oldest connection.
+func (p *connTable) chooseVictim() *connInfo {
+	var anonymous, authenticated []*connInfo
+	byHost, byOwner := make(map[string]int), make(map[string]int)
+	for _, c := range p.byConn {
+		switch {
+		case c.owner == anonymousOwner:
+			anonymous = append(anonymous, c)
+			byHost[c.host]++
+		case !c.viaUnixSocket || c.state == http.StateIdle:
+			authenticated = append(authenticated, c)
+			byOwner[c.owner]++
+		}
 	}
-	return c.acceptOrder < other.acceptOrder
+	switch {
+	case len(anonymous) <= reservedAnonymousConns && len(authenticated) > 0:
+		return slices.MinFunc(authenticated, func(a, b *connInfo) int {
+			return cmp.Or(byOwner[b.owner]-byOwner[a.owner], a.activity()-b.activity(), cmp.Compare(a.acceptOrder, b.acceptOrder))
+		})
+	case len(anonymous) > 0:
+		return slices.MinFunc(anonymous, func(a, b *connInfo) int {
+			return cmp.Or(byHost[b.host]-byHost[a.host], cmp.Compare(a.acceptOrder, b.acceptOrder))
+		})
+	}
+	return nil
+}
+
+// activity returns 0 for an idle connection and 1 for any other connection.
+func (c *connInfo) activity() int {
+	if c.state == http.StateIdle {
+		return 0
+	}
+	return 1
 }
 
 // setState records a connection's state and forgets a closed connection. It is the http.Server's
@@ -98,23 +128,11 @@ func (p *connTable) setState(c net.Conn, state http.ConnState) {
 	}
 }
 
-// markAuthenticated protects an authenticated connection from eviction, unless the limits on
-// protected connections have been reached.
-func (p *connTable) markAuthenticated(info *connInfo, tenant string) {
+// setOwner attributes a connection to the owner of its latest credential.
+func (p *connTable) setOwner(info *connInfo, owner string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	all, ofTenant := 0, 0
-	for _, other := range p.byConn {
-		if other.evictionProtected {
-			all++
-			if other.tenant == tenant {
-				ofTenant++
-			}
-		}
-	}
-	if !info.evictionProtected && all < maxEvictionProtectedConns && ofTenant < maxEvictionProtectedConnsPerTenant {
-		info.evictionProtected, info.tenant = true, tenant
-	}
+	info.owner = owner
 }
 
 // closeUnused closes the connections that have not started a request. In Go 1.26, Shutdown would

@@ -8,8 +8,8 @@ import (
 	"encoding/json"
 	"fmt"
 	"io/fs"
-	"net"
 	"net/http"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -101,30 +101,41 @@ const (
 
 // An eventStreamLimiter counts the open event streams and enforces their limits.
 type eventStreamLimiter struct {
-	mu        sync.Mutex
-	openCount int
-	byHost    map[string]int
+	mu   sync.Mutex
+	open []eventStreamClient
 }
 
-func (f *eventStreamLimiter) tryAcquire(host string) bool {
+// An eventStreamClient identifies the receiver of an event stream; see callerInfo.owner.
+type eventStreamClient struct{ owner, host string }
+
+// tryAcquire admits an event stream if it is within the limits. A tenant may open a stream only while
+// it has fewer streams than are still free, so that some remain for others. The limit per host does
+// not apply to a tenant's first stream, because tenants may share a proxy.
+func (f *eventStreamLimiter) tryAcquire(client eventStreamClient) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.openCount == maxEventStreams || f.byHost[host] == maxEventStreamsPerHost {
+	ofOwner, ofHost := 0, 0
+	for _, other := range f.open {
+		if other.owner == client.owner && client.owner != operatorOwner {
+			ofOwner++
+		}
+		if other.host == client.host {
+			ofHost++
+		}
+	}
+	hostIsFull := ofHost >= maxEventStreamsPerHost && slices.Contains(f.open, client)
+	if client.owner == anonymousOwner || ofOwner >= maxEventStreams-len(f.open) || hostIsFull {
 		return false
 	}
-	f.openCount++
-	f.byHost[host]++
+	f.open = append(f.open, client)
 	return true
 }
 
-func (f *eventStreamLimiter) release(host string) {
+func (f *eventStreamLimiter) release(client eventStreamClient) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.openCount--
-	f.byHost[host]--
-	if f.byHost[host] == 0 {
-		delete(f.byHost, host)
-	}
+	i := slices.Index(f.open, client)
+	f.open = slices.Delete(f.open, i, i+1)
 }
 
 // An nextEventFunc returns the body and ID of the next event for a request. The argument lastID is
@@ -141,10 +152,10 @@ func (s *Server) serveEvents(interval time.Duration, next nextEventFunc) http.Ha
 			writeResult(w, body, err)
 			return
 		}
-		host, _, _ := net.SplitHostPort(r.RemoteAddr) // empty for the Unix socket
-		keepOpen := s.eventStreams.tryAcquire(host)
+		client := eventStreamClient{callerOf(r).owner(), connOf(r).host}
+		keepOpen := s.eventStreams.tryAcquire(client)
 		if keepOpen {
-			defer s.eventStreams.release(host)
+			defer s.eventStreams.release(client)
 		}
 		w.Header().Set("Content-Type", "text/event-stream")
 		w.Header().Set("X-Accel-Buffering", "no") // stops nginx from buffering events

@@ -86,23 +86,30 @@
 //     checks the requirement before the handler runs. With "auth: any", every caller passes.
 //  2. Root and the user who runs the broker always have every permission on the Unix socket. This is
 //     how the first administrator is created, and how access is restored after the last is lost.
-//  3. A request that a browser marks as cross-site cannot change anything. Without this check, a page
-//     of any web site could send requests to a broker on the user's machine.
+//  3. A request that a browser marks as cross-site is rejected, whatever its method, unless it is a
+//     navigation to the console's static page. Without this check, a page of any web site could send
+//     requests to a broker on the user's machine.
 //  4. On a loopback listener, the Host header must be an IP address or localhost. This defeats DNS
 //     rebinding, in which an attacker points a domain name at 127.0.0.1.
 //  5. The error code busy means that nothing was changed, so the request is safe to retry.
+//  6. The caller of a running GET response is authorized again twice per second. If that fails, the
+//     response ends and nothing more is written (responses.go).
 //
 // # Limits
 //
-//   - 64 connections. A further connection evicts the oldest unauthenticated connection. Authentication
-//     protects at most 48 connections, and at most 24 per tenant. Idle connections close after 60 s.
+//   - 64 connections. A further connection evicts an unauthenticated connection if there are more than
+//     16, and otherwise a connection of the tenant that has the most. Operators count as one separate
+//     tenant. Idle connections close after 60 s.
+//   - Four GET responses per tenant are built at a time. Unread responses may take 40 MiB; beyond that,
+//     the tenant with the most unread bytes loses a connection.
 //   - 16 KiB of headers and 64 KiB of body on every route, read within 10 s. Parameters come from the
 //     URL only, and multipart bodies are rejected unread.
 //   - 1,000 items per page by default, and at most 10,000.
 //   - 60 s for a profile or an execution trace.
-//   - 16 open event streams, and 3 per client host. Further clients fall back to polling.
-//   - A record search stops after 100,000 records, 32 MiB or 2 s. Four searches run concurrently, at
-//     most two of them for the same tenant.
+//   - 16 open event streams, 3 per client host, and per tenant fewer than are still free.
+//     Further clients fall back to polling.
+//   - A record search stops after 100,000 records, 32 MiB or 2 s. Eight searches or downloads run
+//     concurrently, at most two of them for the same tenant.
 //   - 1,024 console sessions.
 //
 // # Decisions

@@ -1,11 +1,14 @@
 package admin
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"maps"
 	"net/http"
 	"slices"
+
+	"github.com/go-jose/go-jose/v4"
 
 	"felix/broker/api"
 	"felix/broker/rbac"
@@ -34,12 +37,24 @@ func (s *Server) createIssuer(w http.ResponseWriter, r *http.Request) {
 		_, err = t.CheckChange(callerOf(r).grants, &change, s.config.Now().Unix())
 	})
 	if err == nil {
-		_, err = s.config.ProviderKeys.FetchNow(r.Context(), &body)
-		if !errors.Is(err, rbac.ErrInvalid) {
+		_, err = s.fetchProviderKeys(r, body)
+		if !errors.Is(err, rbac.ErrInvalid) && !errors.Is(err, errBusy) {
 			_, err = s.applyRBACChange(r, change)
 		}
 	}
 	writeCreated(w, !existed, body, err)
+}
+
+// fetchProviderKeys fetches the keys of an issuer of the tenant in the request's path. It keeps its
+// slot until the fetch ends, even if the client disconnects, so that fetches cannot pile up.
+func (s *Server) fetchProviderKeys(r *http.Request, issuer rbac.Issuer) ([]jose.JSONWebKey, error) {
+	release, err := s.acquireProviderSlot(r)
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+	issuer.Tenant = r.PathValue("tenant")
+	return s.config.ProviderKeys.FetchNow(context.WithoutCancel(r.Context()), &issuer)
 }
 
 func (s *Server) deleteIssuer(w http.ResponseWriter, r *http.Request) {
@@ -62,7 +77,7 @@ func (s *Server) testIssuer(w http.ResponseWriter, r *http.Request) {
 		writeFailure(w, fmt.Errorf("issuer %w: %q", rbac.ErrNotFound, r.PathValue("issuer")))
 		return
 	}
-	keys, err := s.config.ProviderKeys.FetchNow(r.Context(), &issuer)
+	keys, err := s.fetchProviderKeys(r, issuer)
 	if err != nil {
 		writeFailure(w, fmt.Errorf("%w; %w", err, errBusy))
 		return

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"hash/crc32"
 	"maps"
 	"net/http"
 	"slices"
@@ -15,6 +14,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/fair"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/fanout"
@@ -33,10 +33,10 @@ const (
 	// pagePayloadBudgetBytes is the payload budget of a page. Each payload is truncated to this budget
 	// divided by the page's record limit.
 	pagePayloadBudgetBytes = 128 << 10
-	// maxConcurrentReads and maxConcurrentReadsPerTenant limit the concurrent requests that hold records in memory, in
-	// total and per tenant. Scans and downloads are limited separately, because a download lasts as
-	// long as its client takes to read it. Further requests wait for up to recordRequestTimeout.
-	maxConcurrentReads          = 4
+	// maxConcurrentReads and maxConcurrentReadsPerTenant limit the scans and downloads that are reading
+	// records, in total and per tenant. A slot is not held while the client reads the response.
+	// Further requests wait for up to recordRequestTimeout.
+	maxConcurrentReads          = 8
 	maxConcurrentReadsPerTenant = 2
 	// recordRequestTimeout limits a scan, including its wait for a slot, and a publish.
 	recordRequestTimeout = 8 * time.Second
@@ -54,35 +54,23 @@ func (s *Server) findStream(r *http.Request) (*shard.Stream, error) {
 	return s.config.Catalog.Stream(r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream"))
 }
 
-// A readLimiter limits concurrent record reads with one global semaphore and a set of per-tenant
-// semaphores. Tenants whose names hash to the same index share a semaphore.
-type readLimiter struct {
-	globalSlots chan struct{}
-	tenantSlots [64]chan struct{}
-}
+// A readLimiter limits concurrent record reads, in total and per tenant. Tenants take turns.
+type readLimiter struct{ slots *fair.Semaphore }
 
 func newReadLimiter() *readLimiter {
-	rs := &readLimiter{globalSlots: make(chan struct{}, maxConcurrentReads)}
-	for i := range rs.tenantSlots {
-		rs.tenantSlots[i] = make(chan struct{}, maxConcurrentReadsPerTenant)
-	}
-	return rs
+	return &readLimiter{fair.NewSemaphore(fair.Limits{Slots: maxConcurrentReads, SlotsPerOwner: maxConcurrentReadsPerTenant})}
 }
 
-// run waits for a tenant slot and a global slot, and then calls read. It returns an error that
-// wraps errBusy if no slot becomes free within recordRequestTimeout.
+// run waits for a slot and then calls read. It returns an error that wraps errBusy if no slot becomes
+// free within recordRequestTimeout.
 func (rs *readLimiter) run(r *http.Request, read func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(r.Context(), recordRequestTimeout)
 	defer cancel()
-	tenant := crc32.ChecksumIEEE([]byte(r.PathValue("tenant"))) % uint32(len(rs.tenantSlots))
-	for _, slots := range []chan struct{}{rs.tenantSlots[tenant], rs.globalSlots} {
-		select {
-		case slots <- struct{}{}:
-			defer func() { <-slots }()
-		case <-ctx.Done():
-			return fmt.Errorf("%d other requests are reading records: %w", cap(slots), errBusy)
-		}
+	release, err := rs.slots.Acquire(ctx, fair.Owner{Name: r.PathValue("tenant")})
+	if err != nil {
+		return fmt.Errorf("other requests are reading records: %w", errBusy)
 	}
+	defer release()
 	return read(ctx)
 }
 
@@ -149,7 +137,8 @@ func recordJSON(shard uint32, r *shard.Record, maxPayloadBytes int) api.Record {
 // getPayload sends the complete payload of a record as an attachment, so that a browser never
 // renders or executes it.
 func (s *Server) getPayload(w http.ResponseWriter, r *http.Request) {
-	err := s.downloadLimiter.run(r, func(context.Context) error {
+	var payload []byte
+	err := s.scanLimiter.run(r, func(context.Context) error {
 		stream, err := s.findStream(r)
 		if err != nil {
 			return err
@@ -174,17 +163,18 @@ func (s *Server) getPayload(w http.ResponseWriter, r *http.Request) {
 		if err != nil {
 			return err
 		}
-		_, _, payload := page[0].Split()
+		_, _, payload = page[0].Split()
 		s.config.Service.ChargeRead(stream.Config.Tenant, len(page[0].Payload)+len(page[0].Key))
-		w.Header().Set("Content-Type", "application/octet-stream")
-		w.Header().Set("Content-Disposition", "attachment")
-		w.Header().Set("Content-Length", strconv.Itoa(len(payload)))
-		w.Write(payload)
 		return nil
 	})
 	if err != nil {
 		writeFailure(w, err)
+		return
 	}
+	w.Header().Set("Content-Type", "application/octet-stream")
+	w.Header().Set("Content-Disposition", "attachment")
+	w.Header().Set("Content-Length", strconv.Itoa(len(payload)))
+	w.Write(payload)
 }
 
 func (s *Server) publishRecord(w http.ResponseWriter, r *http.Request) {

@@ -381,7 +381,7 @@ func TestEveryRouteSurvivesMalformedInput(t *testing.T) {
 		method, pattern, _ := strings.Cut(strings.TrimSuffix(route, "{$}"), " ")
 		path := names.ReplaceAllString(pattern, "default")
 		s.want(405, "BREW "+path, "")
-		s.want(405, "OPTIONS "+path, "", "Origin", "https://evil.example", "Access-Control-Request-Method", method)
+		s.want(403, "OPTIONS "+path, "", "Origin", "https://evil.example", "Access-Control-Request-Method", method)
 		if method != "GET" {
 			s.want(403, method+" "+path, "{}", "Origin", "http://127.0.0.1:1")
 			s.want(403, method+" "+path, "{}", "Sec-Fetch-Site", "same-site")

@@ -34,9 +34,10 @@ const (
 	maxConsoleSessions = 1024
 	// sessionIdleTimeout is how long a session lasts without a request.
 	sessionIdleTimeout = 12 * time.Hour
-	// maxIdentityProviderCalls limits the concurrent calls to identity providers on behalf of users who are
-	// not signed in. Further requests wait for up to headerTimeout and then fail as busy.
-	maxIdentityProviderCalls = 4
+	// maxIdentityProviderCalls and maxIdentityProviderCallsPerTenant limit the requests that wait for an
+	// identity provider. Further requests wait for up to headerTimeout and then fail as busy.
+	maxIdentityProviderCalls          = 16
+	maxIdentityProviderCallsPerTenant = 2
 )
 
 var errSignedOut = fmt.Errorf("%w: the session has ended, or the broker has restarted; sign in again",
@@ -213,8 +214,7 @@ func (s *Server) signIn(w http.ResponseWriter, r *http.Request, credentials auth
 	}
 	caller := callerOf(r)
 	err = s.setCaller(r, caller, session)
-	// A public identity provider authenticates anyone, so its users need a permission to get a session.
-	if err == nil && session.Kind == auth.KindProviderToken && caller.grants.IsEmpty() {
+	if err == nil && caller.grants.IsEmpty() {
 		err = noPermissionsError(&session.Credential, false)
 	}
 	if err != nil {
@@ -273,18 +273,25 @@ func (s *Server) codeFlowHandler(
 				rbac.ErrNotFound, body.Issuer))
 			return
 		}
-		select {
-		case s.identityProviderSlots <- struct{}{}:
-			defer func() { <-s.identityProviderSlots }()
-			response, err := step(w, r, &flow)
-			writeResult(w, response, err)
-		case <-r.Context().Done(): // the connection was closed, possibly by eviction
-		// Waiting for a slot, instead of failing at once, keeps a flood of requests from starving
-		// others.
-		case <-time.After(headerTimeout):
-			writeFailure(w, fmt.Errorf("%d other sign-ins are in progress: %w", maxIdentityProviderCalls, errBusy))
+		release, err := s.acquireProviderSlot(r)
+		if err != nil {
+			writeFailure(w, err)
+			return
 		}
+		defer release()
+		response, err := step(w, r, &flow)
+		writeResult(w, response, err)
 	}
+}
+
+// acquireProviderSlot waits until the tenant in the request's path may call an identity provider. It
+// returns the function that releases the slot, or an error that wraps errBusy.
+func (s *Server) acquireProviderSlot(r *http.Request) (release func(), err error) {
+	release, err = acquireSlot(r.Context(), s.identityProviderSlots, r.PathValue("tenant"), headerTimeout)
+	if err != nil {
+		return nil, fmt.Errorf("other sign-ins or calls to identity providers are in progress: %w", errBusy)
+	}
+	return release, nil
 }
 
 // beginCodeFlow returns the provider's authorization URL, and the state and PKCE verifier that the

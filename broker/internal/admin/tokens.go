@@ -28,6 +28,9 @@ import (
 // refreshTokenCache is the internal cache that stores the refresh token chains.
 var refreshTokenCache = shard.StreamConfig{Name: "refresh-tokens", Kind: shard.KindCache}
 
+// maxGroupsInError limits the groups that an error message lists.
+const maxGroupsInError = 32
+
 // errBusy is wrapped by temporary errors after which nothing has changed. It maps to api.CodeBusy.
 var errBusy = errors.New("the request had no effect and can be retried")
 
@@ -66,6 +69,11 @@ func (s *Server) exchangeToken(r *http.Request, body *api.ExchangeRequest) (*api
 	if err != nil {
 		return nil, err
 	}
+	// A scope can also be empty because the requested lists have nothing in common, which is a mistake.
+	wantsConnectionOnly := body.Permissions != nil && len(body.Permissions) == 0
+	if id.Scope != nil && len(id.Scope) == 0 && !wantsConnectionOnly {
+		return nil, noPermissionsError(credentials, true)
+	}
 	// Each try picks a random storage key for the chain. The first half of the tries accept only a
 	// free key. The second half may also replace another chain of the same principal.
 	const tries = 16
@@ -78,7 +86,7 @@ func (s *Server) exchangeToken(r *http.Request, body *api.ExchangeRequest) (*api
 			err = credentials.CheckNotRevoked(t)
 			switch {
 			case err != nil:
-			case t.Grants(id).IsEmpty():
+			case !mayHaveToken(t, id, body.Audience):
 				err = noPermissionsError(credentials, id.Scope != nil)
 			case credentials.Kind == auth.KindAPIKey:
 				tokens, err = s.issueToken(t, id, body.Audience, now, credentials.ExpiresAt(t))
@@ -107,11 +115,21 @@ func (s *Server) exchangeToken(r *http.Request, body *api.ExchangeRequest) (*api
 	}
 }
 
+// mayHaveToken reports whether a token for the identity would allow anything, or would be a
+// connection-only token for the brokers.
+func mayHaveToken(t *rbac.Tenant, id rbac.Identity, audience string) bool {
+	grants := t.Grants(id)
+	return !grants.IsEmpty() || grants.IsConnectionOnly() && audience != auth.AudienceControlPlane
+}
+
 // noPermissionsError returns the error for a caller who has no permissions. The message names the
 // caller's principal and groups, so that an administrator can write a rule for them. If restricted
 // is true, the message refers only to the permissions that the caller requested.
 func noPermissionsError(caller *auth.Credential, restricted bool) error {
-	groups := fmt.Sprintf("groups %q", caller.Groups)
+	groups := fmt.Sprintf("groups %q", caller.Groups[:min(len(caller.Groups), maxGroupsInError)])
+	if omitted := len(caller.Groups) - maxGroupsInError; omitted > 0 {
+		groups += fmt.Sprintf(" and %d more", omitted)
+	}
 	if caller.GroupsOmittedByProvider {
 		groups = "the provider omitted the groups because there are too many: use app roles, with groups_claim roles"
 	}
@@ -127,6 +145,7 @@ func noPermissionsError(caller *auth.Credential, restricted bool) error {
 // identity provider's keys to be fetched if the token's key is not cached.
 func (s *Server) verifyToken(r *http.Request, token string) (*auth.Credential, error) {
 	credentials := auth.Request{Tenant: r.PathValue("tenant"), Token: token, Audience: auth.AudienceControlPlane}
+	credentials.RemoteAddr = r.RemoteAddr
 	session, err := s.config.Sessions.Open(credentials, s.config.Now())
 	if unknown, ok := errors.AsType[*auth.UnknownSigningKeyError](err); ok {
 		// only administrators may see the cause
@@ -139,8 +158,10 @@ func (s *Server) verifyToken(r *http.Request, token string) (*auth.Credential, e
 	if err != nil {
 		return nil, err
 	}
-	s.conns.markAuthenticated(connOf(r), session.Tenant)
 	defer s.config.Sessions.Close(session)
+	if grants, _, err := session.Grants(); err == nil && !grants.IsEmpty() {
+		s.conns.setOwner(connOf(r), session.Tenant)
+	}
 	return &session.Credential, nil
 }
 
@@ -183,7 +204,7 @@ func (s *Server) refreshToken(r *http.Request, body *api.RefreshRequest) (*api.T
 			next, err = chain.Rotate(t, token, []byte(rand.Text()), now)
 			switch {
 			case err != nil:
-			case chain.Audience != "" && audience != chain.Audience || t.Grants(chain.Identity).IsEmpty():
+			case chain.Audience != "" && audience != chain.Audience || !mayHaveToken(t, chain.Identity, audience):
 				err = auth.ErrInvalidRefreshToken
 			default:
 				tokens, err = s.issueToken(t, chain.Identity, audience, now, chain.Expires)

@@ -1,0 +1,190 @@
+package admin
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"slices"
+	"sync"
+	"time"
+
+	"felix/broker/internal/fair"
+	"felix/broker/rbac"
+)
+
+// This file limits the memory of responses, and ends the responses whose caller has lost its
+// permission.
+
+const (
+	// maxConcurrentGetsPerTenant limits the GET requests for which one tenant's responses are being
+	// built. A slot is released when the response starts. Further requests wait for up to
+	// recordRequestTimeout. Operators are exempt.
+	maxConcurrentGetsPerTenant = 4
+	// maxUnreadResponseBytes limits the responses that clients have not finished reading. It has room
+	// for two records of the largest size. At the limit, the owner with the most unread bytes loses
+	// the connection of its oldest such response.
+	maxUnreadResponseBytes = 40 << 20
+	// minTrackedWriteBytes is the size from which a write counts towards maxUnreadResponseBytes.
+	// Smaller writes are limited by maxConnections.
+	minTrackedWriteBytes = 64 << 10
+	// reauthorizeInterval is the time between the permission checks of a running response.
+	reauthorizeInterval = 500 * time.Millisecond
+)
+
+var errResponseRevoked = errors.New("the caller has lost the permission for this response")
+
+// unreadResponses tracks the large writes that are waiting for their clients. It is safe for
+// concurrent use.
+type unreadResponses struct {
+	mu     sync.Mutex
+	writes []*unreadWrite // oldest first
+}
+
+type unreadWrite struct {
+	conn  net.Conn
+	owner string
+	bytes int
+}
+
+// add registers a write, and closes connections until the writes fit maxUnreadResponseBytes. A single
+// write may exceed that limit.
+func (u *unreadResponses) add(added *unreadWrite) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	u.writes = append(u.writes, added)
+	for len(u.writes) > 1 {
+		totalBytes, bytesByOwner := 0, make(map[string]int)
+		for _, w := range u.writes {
+			totalBytes += w.bytes
+			bytesByOwner[w.owner] += w.bytes
+		}
+		if totalBytes <= maxUnreadResponseBytes {
+			return
+		}
+		victim := slices.MaxFunc(u.writes, func(a, b *unreadWrite) int { return bytesByOwner[a.owner] - bytesByOwner[b.owner] })
+		abortConn(victim.conn)
+		u.removeLocked(victim)
+	}
+}
+
+func (u *unreadResponses) remove(w *unreadWrite) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	u.removeLocked(w)
+}
+
+func (u *unreadResponses) removeLocked(w *unreadWrite) {
+	u.writes = slices.DeleteFunc(u.writes, func(other *unreadWrite) bool { return other == w })
+}
+
+// A guardedWriter is a ResponseWriter that counts unread responses, and closes the connection
+// instead of writing once the caller has lost its permission.
+type guardedWriter struct {
+	http.ResponseWriter
+	conn   net.Conn
+	unread *unreadResponses
+	owner  string // see callerInfo.owner; set before the handler runs
+
+	mu          sync.Mutex
+	releaseSlot func() // releases the request's slot in Server.getSlots; nil if it holds none
+	isWriting   bool
+	isRevoked   bool
+}
+
+// Unwrap gives http.ResponseController access to the underlying writer.
+func (g *guardedWriter) Unwrap() http.ResponseWriter { return g.ResponseWriter }
+
+func (g *guardedWriter) Write(b []byte) (int, error) {
+	g.endBuilding()
+	if revoked := g.setWriting(true); revoked {
+		abortConn(g.conn)
+		return 0, errResponseRevoked
+	}
+	defer g.setWriting(false)
+	if len(b) >= minTrackedWriteBytes {
+		write := &unreadWrite{g.conn, g.owner, len(b)}
+		g.unread.add(write)
+		defer g.unread.remove(write)
+	}
+	return g.ResponseWriter.Write(b)
+}
+
+func (g *guardedWriter) setWriting(writing bool) (revoked bool) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.isWriting = writing
+	return g.isRevoked
+}
+
+// endBuilding releases the request's slot, if it still holds a slot.
+func (g *guardedWriter) endBuilding() {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.releaseSlot != nil {
+		g.releaseSlot()
+		g.releaseSlot = nil
+	}
+}
+
+// revoke makes the current write and all further writes fail.
+func (g *guardedWriter) revoke() {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.isRevoked = true
+	if g.isWriting {
+		abortConn(g.conn)
+	}
+}
+
+// withResponseGuard wraps the handler of an authorized GET request. The request waits for a slot of
+// its tenant. While its response runs, which for a backup, a profile or a download can be long, the
+// caller is authorized again every reauthorizeInterval.
+func (s *Server) withResponseGuard(need rbac.Requirement, handle http.HandlerFunc) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		guard, caller := w.(*auditWriter).ResponseWriter.(*guardedWriter), callerOf(r)
+		guard.owner = caller.owner()
+		if guard.owner != operatorOwner {
+			release, err := acquireSlot(r.Context(), s.getSlots, guard.owner, recordRequestTimeout)
+			if err != nil {
+				writeFailure(w, fmt.Errorf("%d other requests of the tenant are running: %w", maxConcurrentGetsPerTenant, errBusy))
+				return
+			}
+			guard.releaseSlot = release
+			defer guard.endBuilding()
+			// The permission may have been revoked during the wait.
+			if err := s.authorize(r, need); err != nil {
+				writeFailure(w, err)
+				return
+			}
+		}
+		session := caller.session
+		if session == nil { // the Unix socket
+			handle(w, r)
+			return
+		}
+		ctx, cancel := context.WithCancel(r.Context())
+		defer cancel()
+		object := need.ResolveObject(r.PathValue)
+		watcher := time.AfterFunc(reauthorizeInterval, func() {
+			for ticks := time.Tick(reauthorizeInterval); ctx.Err() == nil; <-ticks {
+				grants, err := s.config.Sessions.Recheck(session, s.config.Now())
+				if ctx.Err() == nil && (err != nil || grants.Authorize(need, object) != nil) {
+					guard.revoke()
+					cancel()
+				}
+			}
+		})
+		defer watcher.Stop()
+		handle(w, r.WithContext(ctx))
+	}
+}
+
+// acquireSlot waits for up to timeout for a slot of the owner, and returns the function that
+// releases the slot.
+func acquireSlot(ctx context.Context, slots *fair.Semaphore, owner string, timeout time.Duration) (func(), error) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	return slots.Acquire(ctx, fair.Owner{Name: owner})
+}

@@ -1,0 +1,80 @@
+package admin
+
+import (
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"testing"
+
+	"felix/broker/rbac"
+)
+
+func TestRunningResponseEndsWhenItsKeyIsRemoved(t *testing.T) {
+	f := newFixture(t)
+	key := f.key("ops", rbac.Rule{Object: "cluster:*", Action: "node.manage"})
+	f.allowAll.Store(false)
+	request, _ := http.NewRequest("GET", "http://"+f.server.Addr().String()+"/debug/pprof/trace?seconds=60", nil)
+	request.Header.Set("Authorization", "Bearer "+key)
+	response, err := f.client.Do(request)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer response.Body.Close()
+	remove := rbac.Change{Key: &rbac.APIKey{Name: "ops"}, Remove: true}
+	if _, err := f.catalog.ChangeAccess(t.Context(), rootIdentity, "default", remove); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := io.Copy(io.Discard, response.Body); response.StatusCode != 200 || err != io.ErrUnexpectedEOF {
+		t.Errorf("the trace has status %d and ended with %v", response.StatusCode, err)
+	}
+}
+
+// A closeRecorder is a connection that only records whether it was closed.
+type closeRecorder struct {
+	net.Conn
+	closed bool
+}
+
+func (c *closeRecorder) Close() error {
+	c.closed = true
+	return nil
+}
+
+func TestLargestHolderOfUnreadResponsesIsDisconnected(t *testing.T) {
+	var unread unreadResponses
+	var conns [4]closeRecorder
+	for i, owner := range []string{"quiet", "greedy", "greedy", "other"} {
+		unread.add(&unreadWrite{&conns[i], owner, maxUnreadResponseBytes / 3})
+	}
+	for i, c := range conns {
+		if c.closed != (i == 1) {
+			t.Errorf("connection %d: closed is %v", i, c.closed)
+		}
+	}
+}
+
+func TestTenantWithTheMostConnectionsIsEvicted(t *testing.T) {
+	table := connTable{byConn: map[net.Conn]*connInfo{}}
+	for i := range maxConnections {
+		c := &connInfo{conn: new(closeRecorder), acceptOrder: uint64(i), state: http.StateActive, owner: fmt.Sprint("greedy", i%2)}
+		if i < 3 { // the oldest connections, which are also idle
+			c.owner = []string{anonymousOwner, operatorOwner, "quiet"}[i]
+			c.state = http.StateIdle
+		}
+		table.byConn[c.conn] = c
+	}
+	if victim := table.chooseVictim(); victim.acceptOrder != 3 {
+		t.Errorf("the victim is %+v", victim)
+	}
+}
+
+func TestOneTenantCannotTakeAllEventStreams(t *testing.T) {
+	var limiter eventStreamLimiter
+	for host := range maxEventStreams {
+		limiter.tryAcquire(eventStreamClient{"greedy", fmt.Sprint(host / maxEventStreamsPerHost)})
+	}
+	if !limiter.tryAcquire(eventStreamClient{"quiet", "0"}) || !limiter.tryAcquire(eventStreamClient{operatorOwner, "0"}) {
+		t.Errorf("others were rejected while these streams are open: %v", limiter.open)
+	}
+}
