@@ -61,7 +61,8 @@ type RotateSecretRequest struct {
 
 // An ExchangeRequest exchanges the caller's API key or identity provider token for a felix token
 // (POST /v1/tenants/{tenant}/token/exchange). All fields are optional. Actions, Resources and
-// Permissions restrict the new token to a subset of the caller's permissions.
+// Permissions restrict the new token to a subset of the caller's permissions. An empty, non-nil
+// Permissions requests a connection-only token, with which a gateway can connect but do nothing else.
 type ExchangeRequest struct {
 	Actions     []string          `json:"requested,omitzero"` // such as "stream.publish"
 	Resources   []string          `json:"resources,omitzero"` // objects, such as "stream:acme/default/orders"

@@ -92,3 +92,21 @@ func TestContextWithoutAdminAddress(t *testing.T) {
 		t.Errorf("the error does not suggest keeping the context: %s", got)
 	}
 }
+
+func TestPlainHTTPToAnotherMachineIsRefused(t *testing.T) {
+	environ := []string{"XDG_CONFIG_HOME=" + t.TempDir()}
+	for _, tt := range []struct {
+		command string
+		want    int
+	}{
+		{"stream ls --token secret --admin http://192.0.2.1:8080", exitUsage},
+		{"context add lab --admin http://192.0.2.1:8080", exitUsage},
+		{"context add lab --admin http://192.0.2.1:8080 --insecure-http", exitOK},
+		{"stream ls --context lab --admin http://192.0.2.2:8080", exitUsage},
+	} {
+		code, _, stderr := runCommand(t.Context(), environ, "", strings.Fields(tt.command)...)
+		if code != tt.want || code != exitOK && !strings.Contains(stderr, "--insecure-http") {
+			t.Errorf("felix %s: exit code %d: %s", tt.command, code, stderr)
+		}
+	}
+}

@@ -178,6 +178,8 @@ func TestTokenExchangeOnlyNarrowsPermissions(t *testing.T) {
 			s.publish(tokens.FelixToken, "payments", client.ErrForbidden)
 		}
 	}
+	connectionOnly := s.exchange(ann, object{"permissions": []string{}})
+	s.publish(s.refresh(200, connectionOnly.RefreshToken).FelixToken, "orders", client.ErrForbidden)
 	forAPI := s.exchange(ann, object{"audience": "felix-controlplane"})
 	s.publish(forAPI.FelixToken, "orders", client.ErrUnauthenticated)
 	s.expectStatus(403, "", "POST", defaultTenantPath+"/token/refresh", object{"refresh_token": forAPI.RefreshToken, "audience": "felix-broker"})

@@ -2,6 +2,7 @@ package flx
 
 import (
 	"context"
+	"net"
 	"strings"
 	"testing"
 	"time"
@@ -16,6 +17,11 @@ import (
 	"felix/netio/wire"
 	"felix/wal/record"
 )
+
+// An addressOnlyTransport is a transport of which only RemoteAddr may be called.
+type addressOnlyTransport struct{ netio.Transport }
+
+func (addressOnlyTransport) RemoteAddr() net.Addr { return new(net.TCPAddr) }
 
 // A publishPath is a client stream and the components after it, on cores whose loops never run. The
 // test makes the calls that a pass of the loop would make.
@@ -53,7 +59,7 @@ func newPublishPath(t testing.TB, principal string) *publishPath {
 	d := &publishPath{t: t, stream: newClientStream(c, nil, unusedSendStream{}), hosts: []*shard.Host{host}, ins: s.cores, group: group}
 	d.stream.supportedFrameFlags = wire.DefaultClientFlags
 	credentials := service.Credentials{Tenant: "default", Token: "x", ClientName: "test"}
-	d.stream.session, err = s.service.Authenticate(sessionConn{}, credentials)
+	d.stream.session, err = s.service.Authenticate(sessionConn{Transport: addressOnlyTransport{}}, credentials)
 	if err != nil {
 		t.Fatal(err)
 	}

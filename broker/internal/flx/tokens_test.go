@@ -87,7 +87,7 @@ func (r *testTenant) change(c *rbac.Change) {
 }
 
 func TestTokensAreVerified(t *testing.T) {
-	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Sessions = tokenSessions() }})
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Sessions = tokenSessions("ann") }})
 	p := f.connect()
 	good := issueToken(t, "ann", time.Now(), time.Hour)
 	for _, tt := range []struct {
@@ -115,6 +115,27 @@ func TestTokensAreVerified(t *testing.T) {
 	k.wantError(wire.CodeDraining)
 	p.awaitEnd()
 	f.connect().openAuthenticated()
+}
+
+func TestConnectionOnlyTokenCannotSendLargeFrames(t *testing.T) {
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Sessions = tokenSessions("gateway") }})
+	now := time.Now()
+	f.token = issueToken(t, "nobody", now, time.Hour)
+	k := f.connect().open()
+	k.send(authMessage())
+	k.wantError(wire.CodeForbidden)
+
+	id := rbac.Identity{Principal: "gateway", Scope: []rbac.Permission{}}
+	token, err := signingConfig.MintToken(tenantOf("t1"), id, []string{auth.AudienceBroker}, now, now.Add(time.Hour))
+	if err != nil {
+		t.Fatal(err)
+	}
+	f.token = token
+	k = f.connect().openAuthenticated()
+	large := wire.AppendMessage(nil, &wire.Auth{Token: strings.Repeat("x", 1<<20)})
+	k.writeRaw(large[:wire.HeaderBytes])
+	k.wantError(wire.CodeForbidden)
+	k.mustEnd()
 }
 
 // A stream continues with a new token after its first token has expired.
