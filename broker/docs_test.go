@@ -91,16 +91,48 @@ broker can change. A fixed limit cannot be changed.
 
 ## Tenant quotas
 
-An operator can also limit each tenant with ~felix tenant quota~. By default, no quota is set.
+A broker with one tenant has no quotas unless an operator sets them. Once it has more than one
+tenant, the [default quotas](#default-quotas-with-more-than-one-tenant) and fair shares apply to every
+tenant. The tenant ~default~ counts only while it has a stream, a cache, a key, a rule or a quota.
 
-| Quota | At the limit |
-|---|---|
-| ~--publish-bytes~ and ~--publish-records~, per second | the same as for ~tenant_publish_bytes_per_sec~ under [Publishing](#publishing); cache writes count too |
-| ~--deliver-bytes~, per second | delivery to subscribers slows down; reads over HTTP fail with quota_reached |
-| ~--stored-bytes~ | writes fail with overloaded (reason tenant_quota), and nothing is stored |
-| ~--connections~ | further connections of the tenant are rejected |
-| ~--subscriptions~, including cache watches | limit_exceeded |
-| ~--streams~ and ~--shards~, including caches | limit_exceeded |
+~felix tenant quota TENANT~ shows a tenant's usage, its limits and the source of each limit. An operator
+changes a limit with one of these flags, which take a number, ~default~ or ~unlimited~. A tenant's own
+administrator cannot change its quota. Lowering a limit takes nothing away.
+
+| Quota | Counted | At the limit |
+|---|---|---|
+| ~--publish-bytes~ and ~--publish-records~, per second | on all brokers | the same as for ~tenant_publish_bytes_per_sec~ under [Publishing](#publishing); cache writes count too |
+| ~--deliver-bytes~, per second | on all brokers | delivery to subscribers slows down; reads of records and dead letters over HTTP end their page early and then fail with quota_reached; a search counts every byte that it scans |
+| ~--stored-bytes~ | on all brokers | writes fail with overloaded (reason tenant_quota), and nothing is stored |
+| ~--connections~ | on all brokers | further clients of the tenant are rejected; a QUIC connection counts for every tenant that authenticates on it |
+| ~--subscriptions~, including cache watches | on all brokers | limit_exceeded |
+| ~--namespaces~, ~--streams~, ~--auto-created-streams~ and ~--shards~, including caches | in the catalog | limit_exceeded |
+| ~--groups~ | per broker | no further consumer group is created |
+| ~--keys~ of caches, counters and keyed state | per broker | writes of new keys are rejected |
+| ~--records-in-flight~ | per broker | consumers get no new records until some are settled |
+| ~--catalog-changes~, per second | per broker | after a burst of 30 s, a request waits for up to 1 s, and then fails with quota_reached |
+
+Every request of a tenant that creates or changes a namespace, stream, cache, key, rule or issuer counts as
+a catalog change, even if it changes nothing. A script that sends one request after another is slowed down
+but not rejected. Deletions of objects and an operator's requests are free. Revocations have a separate
+burst and are never rejected.
+
+A tenant may also take more of a broker-wide limit only while it holds less than the amount that is still
+free. This is its *fair share*: one greedy tenant gets at most half, and further greedy tenants at most half
+of the rest. Fair shares apply to these limits:
+
+- clients, clients per address, and TCP connections;
+- namespaces, streams, auto-created streams, shards, remembered names of deleted objects, and the bytes of
+  text and of access control in the catalog;
+- audit events that wait to be written;
+- the memory for shards, groups and keys, which is three eighths of ~memory_budget~;
+- disk space, unless the tenant has a quota of stored bytes. In a cluster, the free space is divided by the
+  number of replicas.
+
+~unlimited~ also lifts the fair share of connections, of a count of objects, or of the disk. The publish and
+delivery rates have no default limit. A request that reaches a quota or a fair share raises the problem
+[quota-exceeded](problems.md#quota-exceeded), which names the tenant and the quota, and is counted in
+~felix_tenant_quota_hits_total~.
 `, "~", "`")
 
 // limitsDocument returns docs/limits.md, which lists the limits that users can reach.

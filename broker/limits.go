@@ -480,7 +480,7 @@ var allLimits = []Limit{
 		AtLimit:     "limit_exceeded; streams can still be created explicitly"},
 	{Field: "Quotas.Shared.Groups", Key: "tenant_max_groups", Reloadable: true,
 		Unit: "groups", Min: 1, Max: 1 << 30, CanDisable: true,
-		Description: "default quota: consumer groups of a tenant on one broker, counted once per shard",
+		Description: "default quota: consumer groups of a tenant on one broker",
 		AtLimit:     "no further group is created"},
 	{Field: "Quotas.Shared.Keys", Key: "tenant_max_keys", Reloadable: true,
 		Unit: "keys", Min: 1, Max: 1 << 30, CanDisable: true,

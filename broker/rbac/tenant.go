@@ -138,7 +138,7 @@ type Quota struct {
 	AutoCreatedStreams   int64 `json:"auto_created_streams,omitempty"` // caches included
 
 	// The following limits apply to each broker separately.
-	Groups               int64 `json:"groups,omitempty"`            // a consumer group counts once per shard
+	Groups               int64 `json:"groups,omitempty"`            // consumer groups
 	Keys                 int64 `json:"keys,omitempty"`              // keys of caches, counters and keyed state
 	RecordsInFlight      int64 `json:"records_in_flight,omitempty"` // claimed and not yet settled
 	CatalogChangesPerSec int64 `json:"catalog_changes_per_sec,omitempty"`

@@ -298,6 +298,40 @@ func TestRecordRoutesEnforcePermissionsAndQuotas(t *testing.T) {
 	}
 }
 
+func TestSearchWithoutHitsIsCharged(t *testing.T) {
+	t.Parallel()
+	s, search := newTestBroker(t), "GET "+streams+"orders/records?find=absent"
+	s.create("orders", 1, false)
+	s.fill("orders", 10, strings.Repeat("x", 100))
+	s.want(200, "PUT "+tenant+"/quota", `{"delivered_bytes_per_sec":1}`)
+	if page := decode[api.RecordPage](t, s.want(200, search, "")); page.ScannedRecords != 1 || page.NextCursor == "" {
+		t.Errorf("the search did not stop at the quota: %+v", page)
+	}
+	s.want(429, search, "")
+}
+
+func TestSecondTenantActivatesDefaultQuotas(t *testing.T) {
+	t.Parallel()
+	s := newTestBroker(t, func(c *broker.Config) { c.Quotas.Shared.Keys = 7 })
+	s.create("orders", 1, false)
+	get := func() api.Quota { return decode[api.Quota](t, s.want(200, "GET "+tenant+"/quota", "")) }
+	if q := get(); q.Quota != (rbac.Quota{}) {
+		t.Errorf("with one tenant: %+v", q)
+	}
+	s.want(201, "POST /v1/tenants", `{"tenant_id":"other"}`)
+	s.want(200, "PUT "+tenant+"/quota", `{"streams":-1}`)
+	q := get()
+	for name, limit := range q.Fields() {
+		isUnlimited := strings.HasSuffix(name, "bytes_per_sec") || name == "msgs_per_sec" || name == "stored_bytes" || name == "streams"
+		if isUnlimited != (*limit == 0) {
+			t.Errorf("%s is %d", name, *limit)
+		}
+	}
+	if q.Keys != 7 || q.Sources["streams"] != "set" || q.Sources["stored_bytes"] != "fair_share" || q.Used.Streams != 1 {
+		t.Errorf("with two tenants: %+v", q)
+	}
+}
+
 func TestRecordsShowInTheStatus(t *testing.T) {
 	t.Parallel()
 	s, path := newTestBroker(t, secured(t)), " "+streams+"orders/records"

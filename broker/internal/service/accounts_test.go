@@ -8,6 +8,7 @@ import (
 
 	"felix/broker/internal/quota"
 	"felix/broker/rbac"
+	"felix/netio/flow"
 )
 
 // Accounts and labels are limited, and no count is lost when an account is evicted.
@@ -56,4 +57,16 @@ func TestQuotaConfigValidateNamesEveryProblem(t *testing.T) {
 			t.Errorf("%v does not mention %s", err, part)
 		}
 	}
+}
+
+func TestTenantsShareTheTCPConnections(t *testing.T) {
+	var a accountTable
+	table := quota.NewTable(0)
+	a.init(QuotaConfig{}, table, nil, func(string, func(*rbac.Tenant)) {})
+	account, half := a.acquire("t"), flow.LimitUse{Held: 50, Free: 50}
+	if err := account.CheckTCPShare(half); err != nil {
+		t.Errorf("with one tenant: %v", err)
+	}
+	table.SetShared(true)
+	wantKind(t, account.CheckTCPShare(half), KindOverloaded)
 }

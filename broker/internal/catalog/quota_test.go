@@ -1,0 +1,166 @@
+package catalog
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"felix/broker/internal/quota"
+	"felix/broker/internal/shard"
+	"felix/broker/rbac"
+)
+
+// startShared starts a catalog with the tenants a and b, which each have the namespace n.
+func startShared(t *testing.T, cfg Config) *fixture {
+	f := (&fixture{t: t}).start(cfg)
+	for _, tenant := range []string{"a", "b"} {
+		_, _, err := f.CreateTenant(t.Context(), tenant, "")
+		check(t, "create tenant", err, nil)
+		_, _, err = f.CreateNamespace(t.Context(), tenant, "n", "")
+		check(t, "create namespace", err, nil)
+	}
+	return f
+}
+
+func (f *fixture) setQuota(tenant string, q rbac.Quota) {
+	_, err := f.ChangeAccess(f.t.Context(), rbac.Identity{Root: true}, tenant, rbac.Change{Quota: &q})
+	check(f.t, "set quota", err, nil)
+}
+
+// countUntilLimit calls create with new names until it returns a *LimitError.
+func countUntilLimit(t *testing.T, prefix string, create func(name string) error) int {
+	t.Helper()
+	for n := range 1000 {
+		err := create(fmt.Sprint(prefix, n))
+		if errors.As(err, new(*LimitError)) {
+			return n
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	t.Fatal("no limit was reached")
+	return 0
+}
+
+func TestUnusedDefaultTenantDoesNotMakeABrokerShared(t *testing.T) {
+	f := (&fixture{t: t}).start(Config{AutoCreate: true})
+	table, ctx := f.QuotaTable(), t.Context()
+	f.CreateTenant(ctx, DefaultTenant, "")
+	f.CreateTenant(ctx, "a", "")
+	check(t, "shared with an unused default tenant", table.IsShared(), false)
+	f.EnsureStream(ctx, DefaultTenant, "n", "s")
+	check(t, "shared with a used default tenant", table.IsShared(), true)
+	f.DeleteTenant(ctx, "a")
+	check(t, "shared after the deletion", table.IsShared(), false)
+}
+
+func TestCountsHaveDefaultsAndFairShares(t *testing.T) {
+	createStream := func(f *fixture, tenant, name string) error {
+		_, _, err := f.CreateStream(f.t.Context(), shard.StreamConfig{Tenant: tenant, Namespace: "n", Name: name})
+		return err
+	}
+	for r, c := range map[quota.Resource]struct {
+		cfg    Config
+		create func(f *fixture, tenant, name string) error
+	}{
+		quota.Streams: {Config{MaxStreams: 32}, createStream},
+		quota.Shards:  {Config{MaxTotalShards: 32}, createStream},
+		quota.Namespaces: {Config{MaxNamespaces: 32}, func(f *fixture, tenant, name string) error {
+			_, _, err := f.CreateNamespace(f.t.Context(), tenant, name, "")
+			return err
+		}},
+		quota.AutoCreatedStreams: {Config{AutoCreate: true, MaxAutoCreatedStreams: 32}, func(f *fixture, tenant, name string) error {
+			_, err := f.EnsureStream(f.t.Context(), tenant, "n", name)
+			return err
+		}},
+	} {
+		t.Run(r.String(), func(t *testing.T) {
+			f := startShared(t, c.cfg)
+			table := f.QuotaTable()
+			fill := func(tenant, prefix string) int64 {
+				countUntilLimit(t, prefix, func(name string) error { return c.create(f, tenant, name) })
+				return table.Tenant(tenant).Used(r)
+			}
+			table.SetDefaultLimit(r, 4)
+			check(t, "with the default quota", fill("a", "x"), 4)
+			var q rbac.Quota
+			*QuotaFields(&q)[r] = 100
+			f.setQuota("a", q)
+			check(t, "with a fair share", fill("a", "y"), 16)
+			check(t, "hits", table.Tenant("a").Hits(r), 2)
+			check(t, "the other tenant", fill("b", "x"), 4)
+			*QuotaFields(&q)[r] = rbac.Unlimited
+			f.setQuota("a", q)
+			check(t, "unlimited", fill("a", "z"), 28)
+
+			check(t, "delete", f.DeleteTenant(t.Context(), "a"), nil)
+			f.CreateTenant(t.Context(), "a", "")
+			check(t, "usage of a recreated tenant", table.Tenant("a").Used(r), 0)
+			check(t, "limit of a recreated tenant", table.Tenant("a").Limit(r), 4)
+		})
+	}
+}
+
+func TestShardsMustFitIntoStateMemory(t *testing.T) {
+	f := startShared(t, Config{Tenants: quota.NewTable(64 << 10)})
+	_, _, err := f.CreateStream(t.Context(), shard.StreamConfig{Tenant: "a", Namespace: "n", Name: "s", Shards: 1024})
+	check(t, "is a LimitError", errors.As(err, new(*LimitError)), true)
+	check(t, "hits", f.QuotaTable().Tenant("a").Hits(quota.StateMemory), 1)
+}
+
+func TestBytesHaveFairShares(t *testing.T) {
+	f := startShared(t, Config{})
+	a := f.state.tenants.byName["a"]
+	f.state.addTextBytes(a, maxTotalTextBytes/2)
+	_, _, err := f.CreateNamespace(t.Context(), "a", "m", "text")
+	check(t, "text beyond the share is rejected", errors.As(err, new(*LimitError)), true)
+	_, _, err = f.CreateNamespace(t.Context(), "b", "m", "text")
+	check(t, "text of the other tenant", err, nil)
+
+	a.accessStateSize.bytes = 4 << 20
+	f.state.tenants.byName["b"].accessStateSize.bytes = maxAccessControlBytesAllTenants - 8<<20
+	err = f.state.checkAccessStateSize(a, &rbac.Change{Rule: new(rbac.Rule)})
+	check(t, "a rule beyond the share is rejected", err != nil && strings.Contains(err.Error(), "fair share"), true)
+	check(t, "revocation", f.state.checkAccessStateSize(a, &rbac.Change{DenySubject: "key:leaked"}), nil)
+}
+
+func TestChangeRateSparesRevocationsAndDeletions(t *testing.T) {
+	f := startShared(t, Config{})
+	f.setQuota("a", rbac.Quota{CatalogChangesPerSec: 1})
+	start := time.Unix(1000, 0)
+	as := func(tenant string, elapsed time.Duration) context.Context {
+		return WithActor(t.Context(), Actor{Time: start.Add(elapsed), PrincipalTenant: tenant})
+	}
+	repeatCreate := func(ctx context.Context) error { // changes nothing
+		_, _, err := f.CreateNamespace(ctx, "a", "n", "")
+		return err
+	}
+	for range changeBurst / time.Second {
+		check(t, "within the burst", repeatCreate(as("a", 0)), nil)
+	}
+	canceled, cancel := context.WithCancel(as("a", 0))
+	cancel()
+	check(t, "the next change waits", f.admitChange(canceled, "a", false), context.Canceled)
+	check(t, "a further change is rejected", errors.Is(repeatCreate(as("a", 0)), ErrChangeRate), true)
+	check(t, "hits", f.QuotaTable().Tenant("a").Hits(quota.CatalogChanges), 2)
+	check(t, "the operator", repeatCreate(as(DefaultTenant, 0)), nil)
+	check(t, "a revocation", f.admitChange(as("a", 0), "a", true), nil)
+	check(t, "a deletion", f.DeleteNamespace(as("a", 0), "a", "n"), nil)
+	check(t, "later", repeatCreate(as("a", 2*time.Second)), nil)
+}
+
+func TestOneTenantCannotFillTheAuditBuffer(t *testing.T) {
+	f := startShared(t, Config{AuditEnabled: func() bool { return true }})
+	for i := range maxPendingAuditEvents {
+		f.AuditRateLimited(AuditEvent{Actor: Actor{Principal: fmt.Sprint(i)}, Tenant: "a", Action: "forbidden"})
+		f.Audit(AuditEvent{Tenant: "a", Action: "seek_group"})
+	}
+	before, _ := f.AuditBacklog()
+	f.AuditRateLimited(AuditEvent{Actor: Actor{Principal: "p"}, Tenant: "b", Action: "forbidden"})
+	after, _ := f.AuditBacklog()
+	check(t, "events of the other tenant", after-before, 1)
+}
