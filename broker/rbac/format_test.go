@@ -70,7 +70,7 @@ func TestJournalFormat(t *testing.T) {
 		{DenySubject: "cert:b", Remove: true},
 		{SigningKeyGeneration: new(uint64(0))},
 		{SigningKeyGeneration: new(uint64(9))},
-		{Quota: &Quota{1, 2, 3, 4, 5, 6, 7, 8}},
+		{Quota: &Quota{1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14}},
 		{TokenReplay: &RefreshTokenReplay{ChainID: "chain", DetectedUnix: 10, RevokedUntilUnix: 20}},
 	}
 	goldenJSON(t, "changes.json", changes)

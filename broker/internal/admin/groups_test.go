@@ -4,7 +4,9 @@ import (
 	"encoding/json"
 	"strings"
 	"testing"
+	"time"
 
+	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/wal/record"
@@ -112,11 +114,13 @@ func TestGroups(t *testing.T) {
 		`{"items":[{"attempts":1,"offset":1,"payload":"b","reason":"consumer"},{"attempts":1,"offset":2,"payload_base64":"/w==","reason":"consumer"}]}`)
 	check("after a cursor", stableJSON("GET", groups+"/g/dead-letters?cursor=0/1", "", 200),
 		`{"items":[{"attempts":1,"offset":2,"payload_base64":"/w==","reason":"consumer"}]}`)
-	f.service.SetQuotas(service.QuotaConfig{Burst: time.Millisecond})
+	f.server.config.Service.SetQuotas(service.QuotaConfig{Burst: time.Millisecond})
 	f.do("PUT", "/v1/tenants/t1/quota", `{"delivered_bytes_per_sec":1}`)
-	f.service.ReloadQuota("t1")
+	f.server.config.Service.ReloadQuota("t1")
 	f.do("GET", groups+"/g/dead-letters", "")
 	f.wantError("GET", groups+"/g/dead-letters", "", 429, "quota_reached", "delivery quota")
+	f.do("DELETE", "/v1/tenants/t1/quota", "")
+	f.server.config.Service.ReloadQuota("t1")
 	f.want("POST", groups+"/g/dead-letters/redrive", `{"shard":0,"offset":1}`, 200, `{"changed":1}`)
 	f.wantError("POST", groups+"/g/dead-letters/redrive", `{"offset":1}`, 400, "invalid_request", "not a dead letter")
 	f.wantError("POST", groups+"/g/dead-letters/discard", `{"offset":1}`, 400, "invalid_request", "no dead letter")

@@ -341,6 +341,7 @@ func TestCatalogLimits(t *testing.T) {
 	}
 	_, _, err := c.CreateTenant(ctx, "t9", "")
 	limit("tenants", err)
+	c.QuotaTable().SetShared(false) // fair shares would apply before the limits
 	for i := range 3 {
 		if _, _, err := c.CreateNamespace(ctx, fmt.Sprint("t", i%2), fmt.Sprint("n", i), ""); err != nil {
 			t.Fatal(err)

@@ -105,12 +105,12 @@ func TestTotalAccessStateIsLimited(t *testing.T) {
 			t.Fatalf("tenant %s: got %v, want a LimitError", tenant, err)
 		}
 	}
-	check(t, "the last limit is the total", strings.Contains(err.Error(), "all tenants"), true)
+	check(t, "the last limit is a share of the total", strings.Contains(err.Error(), "fair share"), true)
 	check(t, "deny in a full catalog", change("a", rbac.Change{DenySubject: "x" + text}), nil)
 	for i := range 3 {
-		check(t, "remove", change("a", rbac.Change{Rule: rule("a", i), Remove: true}), nil)
+		check(t, "remove", change("e", rbac.Change{Rule: rule("e", i), Remove: true}), nil)
 	}
-	check(t, "add after a removal", change("a", rbac.Change{Rule: rule("a", 0)}), nil)
+	check(t, "add after a removal", change("e", rbac.Change{Rule: rule("e", 0)}), nil)
 }
 
 // No command deletes the record of a removed denylist entry, so these records must not use up the

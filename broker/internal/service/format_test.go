@@ -24,7 +24,7 @@ func TestPeerMessagesMatchTheGoldenFile(t *testing.T) {
 	const path = "testdata/peer_messages.json"
 	cursor := SubscriptionCursor{"t1", "ns", "orders", 2, 7}
 	want := peerMessages{
-		Usage: Usage{1, 2, 3, 4, 5, 6, 7, 8},
+		Usage: Usage{1, 2, 3, 4, 5, 8},
 		Query: SubscriptionQuery{SubscriptionFilter{"t1", "ns", "orders", 2, true, "ann", true}, cursor, true, 100},
 		Info: SubscriptionInfo{
 			cursor, 1, 2, "worker", "192.0.2.1:4000", "ann", fanout.CatchUp, "live",
