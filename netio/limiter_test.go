@@ -7,6 +7,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"felix/netio/flow"
 )
 
 func TestHandshakeRate(t *testing.T) {
@@ -79,8 +81,9 @@ func TestUnauthenticatedPerIP(t *testing.T) {
 		}
 		slots = append(slots, reservation)
 		if tt.auth {
-			reservation.isClient = limiter.addClient(reservation.ip) == nil
-			reservation.markAuthenticated()
+			if err := reservation.authenticateQUIC(unlimitedQuota{}); err != nil {
+				t.Errorf("authenticate %s: %v", tt.addr, err)
+			}
 		}
 	}
 	if c, u := limiter.clients.Load(), limiter.unauthenticated.Len(); c != 3 || u != 6 {
@@ -93,6 +96,13 @@ func TestUnauthenticatedPerIP(t *testing.T) {
 		t.Errorf("%d connections, %d unauthenticated and %d addresses are left", c, u, n)
 	}
 }
+
+// An unlimitedQuota is a ClientQuota that admits every client.
+type unlimitedQuota struct{}
+
+func (unlimitedQuota) AcquireConnection(_, _ flow.LimitUse) error { return nil }
+func (unlimitedQuota) ReleaseConnection()                         {}
+func (unlimitedQuota) CheckTCPShare(flow.LimitUse) error          { return nil }
 
 // newTestLimiter returns a limiter with no memory budget and generous total counts.
 func newTestLimiter(l Limits) *connLimiter {
