@@ -52,8 +52,7 @@ type attack struct {
 // counts holds the amount of each kind of work or error, by a name for the report.
 type counts map[string]int
 
-// These are the names under which errors are counted. All but countInvalid are ways in which the
-// broker resists an attack.
+// These are the names under which errors are counted.
 const (
 	countRejected     = "rejected"     // a quota or a limit was reached
 	countDenied       = "denied"       // the credential was not accepted
@@ -214,9 +213,9 @@ func (a *attacker) countError(err error) {
 	}
 }
 
-// wasResisted reports whether the broker has limited the attack.
+// wasResisted reports whether the broker has limited the attack. Denying a credential is not a limit.
 func (a *attacker) wasResisted() bool {
-	return a.counted(countRejected)+a.counted(countDisconnected)+a.counted(countTimedOut)+a.counted(countDenied) > 0
+	return a.counted(countRejected)+a.counted(countDisconnected)+a.counted(countTimedOut) > 0
 }
 
 // hasAttacked reports whether the attack has done enough for the case to be meaningful. An attack
@@ -234,10 +233,10 @@ func (a *attacker) hasAttacked() bool {
 		}
 	}
 	switch {
-	case a.isCombined:
-		return begun > 0 || a.wasResisted()
 	case a.counted(countDenied) > 0 && begun == 0:
 		return true // The broker gave the credential no session.
+	case a.isCombined:
+		return begun > 0 || a.wasResisted()
 	}
 	return reached == len(a.attack.goal) || begun == len(a.attack.goal) && a.wasResisted()
 }

@@ -81,6 +81,16 @@ var budgetAttacks = []*attack{
 		prepare: func(a *attacker) { a.createStream(1) },
 		start:   startPartialFrames,
 	},
+	{
+		name:          "budget/forged-tokens",
+		summary:       "16 strangers present large tokens with wrong signatures",
+		goal:          counts{"tokens": 16},
+		prepare:       func(a *attacker) { a.prepareLargeTokens(true) },
+		start:         func(a *attacker) { a.startTokens(16) },
+		isAnonymous:   true,
+		expectDenial:  true,
+		mayBeHarmless: true,
+	},
 }
 
 func newGet(a *attacker, id uint64) wire.Message {
@@ -197,7 +207,7 @@ func startTrickle(a *attacker) {
 				a.count("KiB trickled", 1)
 			}
 		})
-		return s.drain()
+		return s.awaitAbort()
 	})
 }
 
@@ -219,6 +229,12 @@ func startPartialFrames(a *attacker) {
 			return err
 		}
 		a.count("frames", 1)
-		return s.drain()
+		return s.awaitAbort()
 	})
+}
+
+// awaitAbort blocks until the broker gives up on an incomplete frame. The broker may report that as
+// invalid_request, which here does not indicate a bug in the attack.
+func (s *clientStream) awaitAbort() error {
+	return fmt.Errorf("the frame was aborted: %v", s.drain())
 }

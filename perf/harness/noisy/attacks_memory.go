@@ -50,15 +50,15 @@ var memoryAttacks = []*attack{
 		name:    "memory/timestamps",
 		summary: "230 subscriptions request timestamps for records of 8 MiB",
 		goal:    counts{"subscriptions": timestampSubscriptions, "MiB published": 16},
-		prepare: func(a *attacker) { a.createStream(1) },
+		prepare: func(a *attacker) { a.fillStream(1, 1, 8*miB) },
 		start:   startTimestampSubscriptions,
 	},
 	{
 		name:         "memory/large-tokens",
 		summary:      "tokens with 5,600 groups each, which are expired or have no permissions",
 		goal:         counts{"tokens": 142},
-		prepare:      prepareLargeTokens,
-		start:        startLargeTokens,
+		prepare:      func(a *attacker) { a.prepareLargeTokens(false) },
+		start:        func(a *attacker) { a.startTokens(8) },
 		expectDenial: true,
 	},
 	{
@@ -110,12 +110,17 @@ var memoryAttacks = []*attack{
 }
 
 // subscribeWithoutReading holds a subscription on a new connection until that connection is closed.
-func (a *attacker) subscribeWithoutReading(ctx context.Context, stream int, extraFlags wire.Flags) error {
+func (a *attacker) subscribeWithoutReading(ctx context.Context, stream int, start record.StartKind, extraFlags wire.Flags) error {
 	s, err := a.connect(ctx, a.transport, sessionOptions{extraFlags: extraFlags})
 	if err != nil {
 		return err
 	}
-	subscribe := &wire.Subscribe{Scope: a.streamScope(stream), QueueCapacity: 4096, HasQueueCapacity: true}
+	subscribe := &wire.Subscribe{
+		Scope:            a.streamScope(stream),
+		Start:            record.Start{Kind: start},
+		QueueCapacity:    4096,
+		HasQueueCapacity: true,
+	}
 	if err := s.request(encode(subscribe)); err != nil {
 		return err
 	}
@@ -148,32 +153,41 @@ func (a *attacker) startPublisher(subscriptions, streams, recordMiB int, pause t
 
 func startUnreadSubscriptions(a *attacker) {
 	a.repeat(unreadSubscriptions, func(ctx context.Context, worker int) error {
-		return a.subscribeWithoutReading(ctx, worker, 0)
+		return a.subscribeWithoutReading(ctx, worker, record.StartLatest, 0)
 	})
 	a.startPublisher(unreadSubscriptions, unreadSubscriptions, 1, 4*time.Millisecond)
 }
 
+// startTimestampSubscriptions mixes live and replaying subscriptions, and two frame layouts.
 func startTimestampSubscriptions(a *attacker) {
-	a.repeat(timestampSubscriptions, func(ctx context.Context, _ int) error {
-		return a.subscribeWithoutReading(ctx, 0, wire.FlagEventTimestamps)
+	starts := []record.StartKind{record.StartLatest, record.StartEarliest}
+	layouts := []wire.Flags{wire.FlagEventTimestamps, wire.FlagEventTimestamps | wire.FlagEventPublisher}
+	a.repeat(timestampSubscriptions, func(ctx context.Context, worker int) error {
+		return a.subscribeWithoutReading(ctx, 0, starts[worker%2], layouts[worker/2%2])
 	})
 	a.startPublisher(timestampSubscriptions, 1, 8, 500*time.Millisecond)
 }
 
 // prepareLargeTokens registers an identity provider whose key the attacker holds. The broker puts
 // the provider's URL in front of every group, so the URL has nearly the maximum length.
-func prepareLargeTokens(a *attacker) {
+// Forged tokens are signed with another key.
+func (a *attacker) prepareLargeTokens(isForged bool) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), cryptorand.Reader)
 	a.broker.Must(err)
 	keySet, err := json.Marshal(jose.JSONWebKeySet{Keys: []jose.JSONWebKey{{Key: key.Public()}}})
 	a.broker.Must(err)
-	issuer := "https://id.example.org/" + strings.Repeat("x", rbac.MaxSubjectBytes/2-32)
+	issuer := "https://" + a.object + ".example.org/"
+	issuer += strings.Repeat("x", rbac.MaxSubjectBytes/2-len(issuer))
 	a.broker.post(a.tenant.path()+"/idp-issuers", rbac.Issuer{
 		URL:       issuer,
 		Audiences: []string{"felix"},
 		JWKS:      keySet,
 		Claims:    rbac.ClaimMappings{Groups: "groups"},
 	}, nil)
+	if isForged {
+		key, err = ecdsa.GenerateKey(elliptic.P256(), cryptorand.Reader)
+		a.broker.Must(err)
+	}
 	signer, err := jose.NewSigner(jose.SigningKey{Algorithm: jose.ES256, Key: key}, nil)
 	a.broker.Must(err)
 	groups := json.RawMessage("[" + strings.Repeat("1,", groupsPerToken-1) + "1]")
@@ -193,8 +207,9 @@ func prepareLargeTokens(a *attacker) {
 	}
 }
 
-func startLargeTokens(a *attacker) {
-	a.repeat(8, func(ctx context.Context, _ int) error {
+// startTokens presents a new token on each connection.
+func (a *attacker) startTokens(workers int) {
+	a.repeat(workers, func(ctx context.Context, _ int) error {
 		conn, err := a.dial(ctx, a.transport)
 		if err != nil {
 			return err

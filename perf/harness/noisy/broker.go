@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -156,6 +157,12 @@ func (b *testBroker) await(timeout time.Duration, done func() bool) {
 	}
 }
 
+// incidentalProblems can name a hostile tenant's stream, but ordinary applications cause them too.
+// They do not tell the operator that the tenant is taking a shared resource.
+var incidentalProblems = []health.Code{
+	health.SubscriberLag, health.GroupStuck, health.RetentionOverrun, health.DiskFilling,
+}
+
 // findProblem returns the first problem that contains text, from the list that felix doctor prints.
 // It returns nil if there is none, or if the broker does not respond.
 func (b *testBroker) findProblem(text string) *health.Problem {
@@ -166,7 +173,7 @@ func (b *testBroker) findProblem(text string) *health.Problem {
 	for _, problem := range status.Problems {
 		encoded, err := json.Marshal(problem)
 		b.Must(err)
-		if bytes.Contains(encoded, []byte(text)) {
+		if !slices.Contains(incidentalProblems, problem.Code) && bytes.Contains(encoded, []byte(text)) {
 			return &problem
 		}
 	}

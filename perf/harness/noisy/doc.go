@@ -24,7 +24,7 @@
 //
 // A case lasts for -duration. It continues until the attack has reached its goal, and then for up to
 // problemTimeout until a problem names the offender. The latencies are meaningful only on an
-// otherwise idle machine.
+// otherwise idle machine; the case "baseline" shows them without an attack.
 //
 // # Adding a case
 //

@@ -24,6 +24,16 @@ var (
 	selectedTransports = []client.Transport{client.TCP, client.QUIC} // set by -transport
 )
 
+// baseline shows the memory and the latencies that the machine and the workload cause by themselves.
+var baseline = &attack{
+	name:          "baseline",
+	summary:       "no attack",
+	channel:       overTCP,
+	start:         func(*attacker) {},
+	mayBeHarmless: true,
+	runsAlone:     true,
+}
+
 func main() {
 	flag.Func("transport", "transport of the attacks: tcp or quic (default: both)", func(name string) error {
 		transport, err := client.ParseTransport(name)
@@ -34,10 +44,11 @@ func main() {
 		return nil
 	})
 
+	attacks := slices.Concat([]*attack{baseline}, memoryAttacks, budgetAttacks, exhaustionAttacks, restAttacks, silentAttacks)
 	var results resultTable
 	var scenarios []scenario.Scenario
 	var combined []*attack
-	for _, a := range slices.Concat(memoryAttacks, budgetAttacks, exhaustionAttacks, restAttacks, silentAttacks) {
+	for _, a := range attacks {
 		c := testCase{attacks: []*attack{a}}
 		scenarios = append(scenarios, scenario.Scenario{Name: a.name, Summary: a.summary, Run: c.runner(&results)})
 		if !a.runsAlone {

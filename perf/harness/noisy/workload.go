@@ -171,19 +171,19 @@ func (l clientLog) Write(line []byte) (int, error) {
 	return len(line), nil
 }
 
-func (w *workload) dial(ctx context.Context, transport client.Transport) (*client.Client, error) {
+func (w *workload) dial(ctx context.Context, transport client.Transport, token string) (*client.Client, error) {
 	return client.Dial(ctx, w.broker.process.Listen,
 		client.WithTransport(transport),
 		client.WithCAFile(w.broker.process.CAFile),
 		client.WithTenant(w.tenant.name),
-		client.WithToken(w.tenant.key),
+		client.WithToken(token),
 		client.WithTuning(client.Tuning{Attempts: 1, CloseTimeout: 100 * time.Millisecond}),
 		client.WithLogger(slog.New(slog.NewTextHandler(clientLog{w, transport}, nil))))
 }
 
 // newClient returns a client that stays connected until the scenario ends.
 func (w *workload) newClient(transport client.Transport) *client.Client {
-	c, err := w.dial(w.broker.Context(), transport)
+	c, err := w.dial(w.broker.Context(), transport, w.tenant.key)
 	w.broker.Must(err)
 	w.broker.Cleanup(func() { c.Close() })
 	w.clients = append(w.clients, c)
@@ -306,9 +306,15 @@ func (w *workload) addCacheActivities(transport client.Transport) {
 }
 
 // addNewClientActivity adds a short-lived client that auto-creates a stream and a consumer group.
+// It uses a new token, which the broker cannot have cached.
 func (w *workload) addNewClientActivity(transport client.Transport) {
+	rest := w.broker.newRESTClient(w.tenant.key, &http.Transport{})
 	w.add(transport.String()+" new client, stream and group", occasionally, func(ctx context.Context, iteration int) error {
-		c, err := w.dial(ctx, transport)
+		var tokens api.Tokens
+		if _, err := rest.Do(ctx, http.MethodPost, w.tenant.path()+"/token/exchange", nil, &tokens); err != nil {
+			return err
+		}
+		c, err := w.dial(ctx, transport, tokens.FelixToken)
 		if err != nil {
 			return err
 		}
