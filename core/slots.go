@@ -172,6 +172,9 @@ func (s *Slots) Cancel(w *SlotWaiter) bool {
 	return true
 }
 
+// Free returns the number of slots that are not held.
+func (s *Slots) Free() int { return s.size - s.inUse }
+
 // Stats returns a snapshot of the counters.
 func (s *Slots) Stats() SlotStats {
 	return SlotStats{

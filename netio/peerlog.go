@@ -22,6 +22,7 @@ const (
 	LogUnknownFlags                    // a frame had unsupported flags
 	LogOversizedFrame                  // a frame exceeded the size limit
 	LogSlowFrame                       // the rest of a frame did not arrive in time
+	LogUnreadResponses                 // unread responses held memory that other clients waited for
 	LogRequestRate                     // a connection exceeded its request rate
 	LogEvicted                         // a connection was closed to free memory
 	numLogCauses
@@ -36,6 +37,7 @@ var logMessages = [numLogCauses]string{
 	LogUnknownFlags:    "netio: client sent a frame with unsupported flags",
 	LogOversizedFrame:  "netio: client sent a frame that is too large",
 	LogSlowFrame:       "netio: closed a stream whose frame did not arrive in time",
+	LogUnreadResponses: "netio: reset a stream whose client does not read its responses",
 	LogRequestRate:     "netio: client exceeded the request rate limit",
 	LogEvicted:         "netio: closed a connection to free memory",
 }

@@ -211,19 +211,38 @@ type quicStream struct {
 	*quic.Stream
 	queuedBytes atomic.Int64  // accepted by TryWriteAll since the last Write
 	openStreams *atomic.Int64 // bidirectional streams of the connection
+
+	writeMu      sync.Mutex // keeps other writes from interrupting the parts of a Write
+	writtenBytes atomic.Int64
 }
 
 func (s *quicStream) Peek(b []byte) (int, error) { return peekQUIC(s.Stream, b) }
 func (s *quicStream) CancelRead()                { s.Stream.CancelRead(streamCancelErrorCode) }
 func (s *quicStream) CancelWrite()               { s.Stream.CancelWrite(streamCancelErrorCode) }
 
-func (s *quicStream) Write(b []byte) (int, error) {
-	n, err := s.Stream.Write(b)
+// quicWritePartBytes is the step in which a large Write reports its progress.
+const quicWritePartBytes = 64 << 10
+
+func (s *quicStream) Write(b []byte) (n int, err error) {
+	s.writeMu.Lock()
+	defer s.writeMu.Unlock()
+	for n < len(b) && err == nil {
+		var written int
+		written, err = s.Stream.Write(b[n:min(len(b), n+quicWritePartBytes)])
+		n += written
+		s.writtenBytes.Add(int64(written))
+	}
 	s.queuedBytes.Store(0)
 	return n, err
 }
 
+func (s *quicStream) WrittenBytes() int64 { return s.writtenBytes.Load() }
+
 func (s *quicStream) TryWriteAll(b []byte) error {
+	if !s.writeMu.TryLock() {
+		return ErrWouldBlock
+	}
+	defer s.writeMu.Unlock()
 	share := maxQueuedBytesPerConn / max(s.openStreams.Load(), 1)
 	if s.queuedBytes.Load()+int64(len(b)) > min(max(share, minQueuedBytes), maxQueuedBytes) {
 		return ErrWouldBlock

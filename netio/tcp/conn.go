@@ -53,6 +53,8 @@ type Conn struct {
 
 	writeMu     sync.Mutex
 	writeClosed bool // set by CloseWrite; guarded by writeMu
+
+	writtenBytes atomic.Int64 // see WrittenBytes
 }
 
 // Server performs the TLS handshake on an accepted connection. It blocks until the handshake ends
@@ -249,9 +251,14 @@ func (c *Conn) Write(b []byte) (n int, err error) {
 		if err != nil {
 			return n, c.closeOnWriteError(err)
 		}
+		c.writtenBytes.Add(int64(m))
 	}
 	return n, nil
 }
+
+// WrittenBytes returns the total that the kernel has accepted from Write, including a Write that is
+// still in progress. It does not block.
+func (c *Conn) WrittenBytes() int64 { return c.writtenBytes.Load() }
 
 // TryWriteAll accepts all of b without blocking, or accepts nothing and returns ErrWouldBlock. It
 // returns that error if b exceeds 64 KiB or an earlier write is still in progress.

@@ -13,7 +13,6 @@ import (
 	"felix/core"
 	"felix/fanout"
 	"felix/netio"
-	"felix/netio/flow"
 	"felix/netio/wire"
 	"felix/wal/record"
 )
@@ -46,7 +45,6 @@ func newPublishPath(t testing.TB, principal string) *publishPath {
 	s := &Server{coreGroup: group}
 	s.limits.Store(new(Limits{}.WithDefaults()))
 	streams := catalog.New(catalog.Config{Hosts: []*shard.Host{host}, AutoCreate: true, AutoCreateShards: 48})
-	s.ingressBudget, s.largeFrameBudget, s.hugeFrameBudget = flow.NewBudget(1<<30), flow.NewBudget(1<<30), flow.NewBudget(1<<30)
 	s.memory = netio.NewMemory(netio.MemoryConfig{})
 	s.service, err = service.New(service.Config{
 		Cores: group, Catalog: streams, Sessions: anonymousSessions(), Now: time.Now, Limits: ServiceLimits(Limits{}),
@@ -54,9 +52,11 @@ func newPublishPath(t testing.TB, principal string) *publishPath {
 	if err != nil {
 		t.Fatal(err)
 	}
+	s.budgets = newBudgets(s.limits.Load(), s.service.Tenants())
 	s.cores = []*coreState{newCoreState(s, 0)}
-	c := &conn{server: s, loop: group.Loop(0), coreState: s.cores[0], ingressBudget: flow.NewBudget(1 << 30)}
+	c := &conn{server: s, loop: group.Loop(0), coreState: s.cores[0]}
 	d := &publishPath{t: t, stream: newClientStream(c, nil, unusedSendStream{}), hosts: []*shard.Host{host}, ins: s.cores, group: group}
+	d.stream.shares = s.budgets.newShares(nil, nil)
 	d.stream.supportedFrameFlags = wire.DefaultClientFlags
 	credentials := service.Credentials{Tenant: "default", Token: "x", ClientName: "test"}
 	d.stream.session, err = s.service.Authenticate(sessionConn{Transport: addressOnlyTransport{}}, credentials)
@@ -73,7 +73,7 @@ func newPublishPath(t testing.TB, principal string) *publishPath {
 
 // pass simulates one read of the stream and the loop pass that processes it.
 func (d *publishPath) pass(frames []byte) {
-	c, err := d.stream.conn.server.chunkPool.Borrow(context.Background(), d.stream.conn.chunkBudgets(), len(frames))
+	c, err := d.stream.conn.server.chunkPool.Borrow(context.Background(), d.stream.shares.requests, len(frames))
 	if err != nil {
 		d.t.Fatal(err)
 	}

@@ -96,6 +96,7 @@ func (a *authenticator) authenticate(h wire.Header, body []byte) error {
 	}
 	st.memory = st.conn.transport.Meter(st.session.Account.Usage.Memory)
 	st.memory.Add(flow.MemoryConnections, clientStreamBytes)
+	st.shares = st.conn.sharesFor(st.session.Account.Usage, st.memory)
 	st.authenticated.Store(true)
 	if st.send == nil {
 		return nil
@@ -278,13 +279,7 @@ func (a *authenticator) readAuthFrame() error {
 		st.reader.reportOversized(h)
 		return errEndStream
 	}
-	release, err := a.reserveAuthFrame(int64(h.Length))
-	if err != nil {
-		return err
-	}
-	// The buffer grows as bytes arrive, so a false length in the header allocates nothing.
-	body, err := io.ReadAll(io.LimitReader(st.recv, int64(h.Length)))
-	release()
+	body, err := st.conn.server.authFrames.read(st, int(h.Length))
 	if err != nil {
 		return err
 	}

@@ -1,15 +1,17 @@
 package flx
 
 import (
-	"context"
+	"cmp"
 	"time"
 
+	"felix/broker/internal/quota"
+	"felix/netio"
+	"felix/netio/flow"
 	"felix/netio/wire"
 )
 
-// This file bounds memory that grows with the product of two separately limited quantities:
-// consumers times shards, pending polls times record size, and unauthenticated streams times frame
-// size.
+// This file holds the budgets that all clients share, and ends the transfers of clients that keep
+// others waiting for them. Package flow describes how a budget is divided.
 
 const (
 	// A shard wait is a pending request for records. A consumer has one per shard, and a long poll
@@ -20,21 +22,93 @@ const (
 	maxShardWaitsPerConn    = 1 << 14
 	budgetBytesPerShardWait = 8 << 10
 
-	// maxConcurrentFetches limits how many responses with claimed records are read and encoded at
-	// once. Further responses wait. Record sizes are unknown before the read, so each response may
-	// exceed its memory reservation by one frame.
-	maxConcurrentFetches = 4
+	// The size of records is unknown until they are read, so a read can exceed its reservation by a
+	// page or by one record. The broker runs one read per budgetBytesPerRead bytes of its memory
+	// budget, from minConcurrentReads to maxConcurrentReads. Further reads wait. Consumer groups and
+	// stream_read each have this limit, so that leased records never wait for replays.
+	minConcurrentReads, maxConcurrentReads = 4, 16
+	budgetBytesPerRead                     = 128 << 20
 
-	// Auth frames larger than smallAuthBytes reserve memory from a shared budget of
-	// largeAuthBudgetBytes while they are read. They wait if that budget is exhausted.
-	smallAuthBytes       = 4 << 10
-	largeAuthBudgetBytes = 16 << 20
+	// unlimitedBudgetBytes determines the size of the budgets on a server without a memory budget.
+	unlimitedBudgetBytes = 512 << 20
 )
 
-// reserveShardWaits reserves n shard waits from the budgets of the connection and the broker. The
-// caller returns them with releaseShardWaits.
-func (c *conn) reserveShardWaits(n int) *rejection {
-	if tryReserveConnAndBroker(c.shardWaitBudget, c.server.shardWaitBudget, int64(n)) {
+// budgets holds the budgets of a Server.
+type budgets struct {
+	requests     *flow.SharedBudget // bytes of chunks
+	responses    *flow.SharedBudget // bytes of responses that are being built or are not yet written
+	calls        *flow.SharedBudget // bytes of call payloads that are not yet written
+	settleRanges *flow.SharedBudget // settle ranges that wait for their shards
+	shardWaits   *flow.SharedBudget // consumers and polls that wait for records
+	groupReads   *flow.SharedBudget // running disk reads of claimed records
+	pageReads    *flow.SharedBudget // running disk reads of stream_read
+
+	contended chan struct{} // wakes endStalledTransfersLoop; capacity 1
+}
+
+// connShares holds the shares of one connection in each field of budgets. A connection that carries
+// the streams of several tenants has separate shares for each tenant.
+type connShares struct {
+	requests, responses, calls, settleRanges, shardWaits, groupReads, pageReads *flow.Share
+}
+
+// newBudgets returns the budgets of a server. Responses get three sixteenths of the memory budget,
+// and calls get one sixteenth.
+func newBudgets(limits *Limits, tenants *quota.Table) *budgets {
+	memoryBytes := cmp.Or(tenants.BudgetBytes(), unlimitedBudgetBytes)
+	b := &budgets{contended: make(chan struct{}, 1)}
+	onWait := func() {
+		select {
+		case b.contended <- struct{}{}:
+		default:
+		}
+	}
+	bytes := func(kind flow.MemoryKind, limit, connLimit int64) *flow.SharedBudget {
+		return flow.NewSharedBudget(flow.SharedBudgetConfig{
+			Limit: limit, ShareLimit: connLimit, HasTenants: tenants.IsShared, Overdraft: true, Kind: kind, OnWait: onWait,
+		})
+	}
+	count := func(limit, connLimit int64) *flow.SharedBudget {
+		return flow.NewSharedBudget(flow.SharedBudgetConfig{Limit: limit, ShareLimit: connLimit, HasTenants: tenants.IsShared})
+	}
+	reads := min(max(memoryBytes/budgetBytesPerRead, minConcurrentReads), maxConcurrentReads)
+	b.requests = bytes(flow.MemoryRequests, limits.IngressBytes, limits.ConnectionBytes)
+	b.responses = bytes(flow.MemoryResponses, memoryBytes/16*3, 0)
+	b.calls = bytes(flow.MemoryResponses, memoryBytes/16, 0)
+	b.settleRanges = count(maxPendingSettleRanges, maxPendingSettleRangesPerConn)
+	b.shardWaits = count(max(minShardWaits, memoryBytes/budgetBytesPerShardWait), maxShardWaitsPerConn)
+	b.groupReads = count(reads, 0)
+	b.pageReads = count(reads, 0)
+	return b
+}
+
+// newShares returns the shares of a connection. Its memory is charged to meter.
+func (b *budgets) newShares(tenant, meter *flow.Meter) *connShares {
+	return &connShares{
+		requests:     b.requests.NewShare(tenant, meter),
+		responses:    b.responses.NewShare(tenant, meter),
+		calls:        b.calls.NewShare(tenant, meter),
+		settleRanges: b.settleRanges.NewShare(tenant, nil),
+		shardWaits:   b.shardWaits.NewShare(tenant, nil),
+		groupReads:   b.groupReads.NewShare(tenant, nil),
+		pageReads:    b.pageReads.NewShare(tenant, nil),
+	}
+}
+
+// sharesFor returns the connection's shares for a tenant. meter is the connection's meter for that
+// tenant.
+func (c *conn) sharesFor(tenant *quota.Tenant, meter *flow.Meter) *connShares {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.shares[tenant] == nil {
+		c.shares[tenant] = c.server.budgets.newShares(tenant.Memory, meter)
+	}
+	return c.shares[tenant]
+}
+
+// reserveShardWaits reserves n shard waits. The caller releases them from s.shardWaits.
+func (s *connShares) reserveShardWaits(n int) *rejection {
+	if s.shardWaits.TryReserve(int64(n)) {
 		return nil
 	}
 	return rejectf(wire.CodeOverloaded, "too many consumers and polls are waiting for records (each counts "+
@@ -42,44 +116,70 @@ func (c *conn) reserveShardWaits(n int) *rejection {
 		maxShardWaitsPerConn)
 }
 
-func (c *conn) releaseShardWaits(n int) {
-	c.shardWaitBudget.Release(int64(n))
-	c.server.shardWaitBudget.Release(int64(n))
+// endStalledTransfersLoop calls endStalledTransfers periodically while requests wait for memory. It
+// returns when the server closes.
+func (s *Server) endStalledTransfersLoop() {
+	b := s.budgets
+	for {
+		if b.requests.WaiterCount() == 0 && b.responses.WaiterCount() == 0 {
+			select {
+			case <-b.contended:
+			case <-s.ctx.Done():
+				return
+			}
+		}
+		select {
+		case <-time.After(flow.TickInterval):
+			s.endStalledTransfers()
+		case <-s.ctx.Done():
+			return
+		}
+	}
 }
 
-// beginRecordFetch blocks until fewer than maxConcurrentFetches responses are being built, and then reserves the
-// estimated size of the response. It returns the reserved bytes. The result is 0 if ctx has ended,
-// because that response is dropped immediately. The caller must call endRecordFetch.
-func (s *Server) beginRecordFetch(ctx context.Context, estimateBytes int64) int64 {
-	s.fetchSemaphore <- struct{}{}
-	if s.responseBudget.Reserve(ctx, estimateBytes) != nil {
-		return 0
+// endStalledTransfers ends the client streams that hold memory for which other clients wait, and
+// that send their frames or read their responses too slowly.
+func (s *Server) endStalledTransfers() {
+	requests, responses := s.budgets.requests.Tick(), s.budgets.responses.Tick()
+	if requests == nil && responses == nil {
+		return
 	}
-	return estimateBytes
+	var streams []*clientStream
+	for _, c := range s.connections() {
+		c.mu.Lock()
+		for st := range c.streams {
+			if st.authenticated.Load() {
+				streams = append(streams, st)
+			}
+		}
+		c.mu.Unlock()
+	}
+	for _, st := range streams {
+		frame := &st.reader.frameTimer
+		switch {
+		case requests != nil && requests.MustEnd(st.shares.requests, &frame.transfer, frame.bytesRead.Load()):
+			st.reader.expireFrame()
+		case st.send != nil && st.hasStalledResponses(requests, responses):
+			st.conn.warn(netio.LogUnreadResponses, "tenant %q held memory for which other clients waited",
+				st.session.Account.Usage.Name)
+			st.reset()
+		default:
+			continue
+		}
+		st.session.Account.Usage.RecordHit(quota.Memory)
+	}
 }
 
-// endRecordFetch releases the semaphore of beginRecordFetch and replaces the estimated reservation with the
-// actual size of the response.
-func (s *Server) endRecordFetch(reservedBytes, actualBytes int64) {
-	s.responseBudget.ForceReserve(actualBytes)
-	s.responseBudget.Release(reservedBytes)
-	<-s.fetchSemaphore
-}
-
-// reserveAuthFrame waits for memory for the first frame of a stream. The frame then has
-// Limits.FrameTimeout to arrive, because other clients may be waiting for its memory.
-func (a *authenticator) reserveAuthFrame(bytes int64) (release func(), err error) {
-	st := a.stream
-	server := st.conn.server
-	if bytes <= smallAuthBytes {
-		return func() {}, nil
+// hasStalledResponses reports whether the stream must end because its unread responses hold
+// contended memory. They hold a chunk too if the reader waits for them. A nil argument means that
+// the budget is not contended.
+func (st *clientStream) hasStalledResponses(requests, responses *flow.Contention) bool {
+	written := st.send.WrittenBytes()
+	if responses != nil && responses.MustEnd(st.shares.responses, &st.writer.transfer, written) {
+		return true
 	}
-	if err := server.authFrameBudget.Reserve(st.conn.transport.Context(), bytes); err != nil {
-		return nil, err
-	}
-	timeout := time.AfterFunc(server.limits.Load().FrameTimeout, st.recv.CancelRead)
-	return func() {
-		timeout.Stop()
-		server.authFrameBudget.Release(bytes)
-	}, nil
+	chunk := &st.reader.chunkInUse
+	waitsForResponses := st.writer.transfer.SizeBytes() > 0 ||
+		chunk.SizeBytes() > flow.MaxPooledBytes && st.shares.responses.HasWaiters()
+	return requests != nil && waitsForResponses && requests.MustEnd(st.shares.requests, chunk, written)
 }

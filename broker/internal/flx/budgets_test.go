@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"felix/broker/internal/shard"
+	"felix/netio/flow"
 	"felix/netio/wire"
 	"felix/wal/record"
 )
@@ -14,7 +15,7 @@ import (
 func TestConsumersTimesShardsAreLimited(t *testing.T) {
 	f := startServer(t, fixtureOptions{log: true})
 	f.createDurable("updates", 4)
-	f.server.shardWaitBudget.SetLimit(5)
+	f.server.budgets.shardWaits.SetLimits(5, 0)
 	p := f.connect()
 	first, second := p.openWithFeatures(wire.FeaturePushConsumers), p.openWithFeatures(wire.FeaturePushConsumers)
 	first.send(consumeRequest(nil))
@@ -30,31 +31,31 @@ func TestConsumersTimesShardsAreLimited(t *testing.T) {
 	second.mustReject(wire.CodeOverloaded, "once per shard")
 
 	p.close()
-	waitFor(t, "the waits to be released", func() bool { return f.server.shardWaitBudget.Held() == 0 })
+	waitFor(t, "the waits to be released", func() bool { return f.server.budgets.shardWaits.Held() == 0 })
 }
 
 func TestUnreadPollResponsesWaitForMemory(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{})
 	const recordBytes, polls = 1 << 20, 24
 	p.publish(strings.Repeat("x", recordBytes))
-	f.server.responseBudget.SetLimit(2 * recordBytes)
+	f.server.budgets.responses.SetLimits(2*recordBytes, 0)
 	k := p.openAuthenticated()
 	for i := range polls {
 		scope := groupScope()
 		scope.Group = fmt.Sprint("g", i)
 		k.send(&wire.GroupPoll{GroupScope: scope, MaxRecords: 1})
 	}
-	tooMuch := func() bool { return f.server.responseBudget.Held() > 12*recordBytes }
-	waitFor(t, "a response to wait", func() bool { return f.server.responseBudget.WaiterCount() > 0 || tooMuch() })
+	tooMuch := func() bool { return f.server.budgets.responses.Held() > 12*recordBytes }
+	waitFor(t, "a response to wait", func() bool { return f.server.budgets.responses.WaiterCount() > 0 || tooMuch() })
 	if tooMuch() {
-		t.Fatalf("unread responses hold %d bytes", f.server.responseBudget.Held())
+		t.Fatalf("unread responses hold %d bytes", f.server.budgets.responses.Held())
 	}
 	for range polls {
 		if m, ok := k.readMessage().(*wire.GroupRecords); !ok || len(m.Records) != 1 {
 			t.Fatalf("got %T, want one record", m)
 		}
 	}
-	waitFor(t, "the memory to be released", func() bool { return f.server.responseBudget.Held() == 0 })
+	waitFor(t, "the memory to be released", func() bool { return f.server.budgets.responses.Held() == 0 })
 }
 
 func TestStalledSubscribersShareOneEncoding(t *testing.T) {
@@ -102,19 +103,40 @@ func TestStalledSubscribersShareOneEncoding(t *testing.T) {
 	})
 }
 
-func TestLargeAuthFramesShareABudget(t *testing.T) {
+func TestStrangersCannotBlockLargeAuthFrames(t *testing.T) {
 	f := startServer(t, fixtureOptions{})
-	const frameBytes = 2 * smallAuthBytes
-	f.server.authFrameBudget.SetLimit(frameBytes)
-	p := f.connect()
-	p.openAuthenticated()
-	for range 2 {
-		p.open().writeRaw(wire.AppendHeader(nil, wire.Header{Length: frameBytes}))
+	frames := &f.server.authFrames
+	frames.mu.Lock()
+	frames.limitBytes = 2 * smallAuthBytes
+	frames.mu.Unlock()
+	held := func() int64 { return f.server.service.Tenants().Memory.Bytes(flow.MemoryRequests) }
+	for i := range int64(2) {
+		partial := append(wire.AppendHeader(nil, wire.Header{Length: 2 * smallAuthBytes}), make([]byte, smallAuthBytes+1)...)
+		f.connect().open().writeRaw(partial)
+		waitFor(t, "the frame to be charged", func() bool { return held() == (i+1)*smallAuthBytes })
 	}
-	waitFor(t, "the second frame to wait", func() bool { return f.server.authFrameBudget.WaiterCount() == 1 })
-	p.openAuthenticated() // a small frame does not wait
-	p.close()
-	waitFor(t, "the memory to be released", func() bool { return f.server.authFrameBudget.Held() == 0 })
+	k := f.connect().open()
+	k.writeRaw(padMessage(authMessage(), 3*smallAuthBytes))
+	if m, ok := k.readMessage().(*wire.AuthOK); !ok {
+		t.Fatalf("got %#v", m)
+	}
+	waitFor(t, "the older frames to be dropped", func() bool { return held() == 0 })
+}
+
+// padMessage encodes m in a frame whose body has at least the given size.
+func padMessage(m wire.Message, sizeBytes int) []byte {
+	frame := append(wire.AppendMessage(nil, m), strings.Repeat(" ", sizeBytes)...)
+	wire.PutHeader(frame, wire.Header{Length: uint32(len(frame) - wire.HeaderBytes)})
+	return frame
+}
+
+// exhaust makes another client hold all of a budget, including its overdraft.
+func exhaust(budget *flow.SharedBudget) (release func()) {
+	const amount = 1 << 40
+	share := budget.NewShare(new(flow.Meter), nil)
+	share.TryReserve(amount) // takes the overdraft, if the budget has one
+	share.ForceReserve(amount)
+	return func() { share.Release(share.Held()) }
 }
 
 // The outcome of a forwarded request comes from another broker, so it can have any value.

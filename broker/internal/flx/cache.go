@@ -226,12 +226,9 @@ func (req *cacheRequest) OnComplete(*core.Loop) {
 		st.conn.goroutines.Go(req.fetchLargeValue) // safe: the reader does not exit before this response
 		return
 	}
-	before := len(st.writer.encodedResponses)
 	st.writer.encodedResponses = wire.AppendMessage(st.writer.encodedResponses, req.buildResponse())
-	reservedBytes := int64(len(st.writer.encodedResponses) - before)
-	st.conn.server.responseBudget.ForceReserve(reservedBytes)
 	req.release()
-	st.writer.onResponseQueued(reservedBytes)
+	st.writer.onResponseQueued(0)
 }
 
 // OnTimeout implements service.Handler.
@@ -239,47 +236,57 @@ func (req *cacheRequest) OnTimeout(_ *core.Loop, err error) {
 	req.stream.writer.respondTimeout(req.requestID, req.hasRequestID, req.Op.IsRead(), err)
 }
 
+// waitingFetchBytes is the memory of a request in fetchLargeValue without its key and value. Most of
+// it is the stack of its goroutine.
+const waitingFetchBytes = 8 << 10
+
 // fetchLargeValue completes a request whose value was too large to copy on the loop. The shard has
 // not applied the request, so it is resubmitted once memory for the value is reserved. It runs on a
 // goroutine of its own.
 func (req *cacheRequest) fetchLargeValue() {
 	st := req.stream
-	server, connCtx := st.conn.server, st.conn.transport.Context()
-	reservedBytes := int64(0)
-	limit := server.limits.Load().AckWait
-	ctx, cancel := context.WithTimeout(connCtx, limit)
-	defer cancel()
+	memory := st.shares.responses
+	// The request does not refer to its chunk, and a client could pad a frame to pin a large chunk.
+	if req.chunk != nil && len(req.chunk.Buf) > flow.MaxReadChunkBytes {
+		req.chunk.Release()
+		req.chunk = nil
+	}
+	ownBytes := int64(waitingFetchBytes + 2*len(req.Key))
+	st.memory.Add(flow.MemoryResponses, ownBytes)
+	defer st.memory.Add(flow.MemoryResponses, -ownBytes)
+	reservedBytes, frameBytes := int64(0), 0
 	for size := 0; req.Outcome == shard.TooLarge && req.ValueBytes > size; {
-		server.responseBudget.Release(reservedBytes)
+		memory.Release(reservedBytes)
 		size = req.ValueBytes
-		reservedBytes = 3 * int64(size) // the value and its base64 encoding
-		err := server.responseBudget.Reserve(connCtx, reservedBytes)
+		frameBytes = base64.StdEncoding.EncodedLen(size) + len(req.Key) + 3*wire.MaxNameBytes + responseOverheadBytes
+		reservedBytes = int64(size + frameBytes)
+		err := memory.Reserve(st.send.Context(), reservedBytes)
 		if err != nil {
-			reservedBytes = 0
+			reservedBytes, frameBytes = 0, 0
 		} else {
 			req.MaxResultBytes = size
+			limit := st.conn.server.limits.Load().AckWait
+			ctx, cancel := context.WithTimeout(st.conn.transport.Context(), limit)
 			err = req.resubmit(ctx)
-			if err != nil && err == ctx.Err() {
-				server.responseBudget.Release(reservedBytes)
-				req.abandonFetch(connCtx.Err() == nil, limit)
+			abandoned := err != nil && err == ctx.Err()
+			cancel()
+			if abandoned {
+				memory.Release(reservedBytes)
+				req.abandonFetch(st.conn.transport.Context().Err() == nil, limit)
 				return
 			}
 		}
 		if err != nil {
-			req.rejection = errDraining // the connection or the loop is gone
+			req.rejection = errDraining // the stream or the loop is gone
 			break
 		}
 	}
-	frame := wire.AppendMessage(nil, req.buildResponse())
-	server.responseBudget.Release(reservedBytes - int64(len(frame)))
+	frame := wire.AppendMessage(make([]byte, 0, frameBytes), req.buildResponse())
 	req.release()
+	reservedBytes = st.resizeReservation(reservedBytes, cap(frame))
 	_ = st.conn.loop.PostOffCore(core.Func(func(*core.Loop) {
-		if out := &st.writer; len(out.encodedResponses) == 0 {
-			out.encodedResponses = frame
-		} else {
-			out.encodedResponses = append(out.encodedResponses, frame...)
-		}
-		st.writer.onResponseQueued(int64(len(frame)))
+		st.writer.appendEncoded(frame)
+		st.writer.onResponseQueued(reservedBytes)
 	}))
 }
 

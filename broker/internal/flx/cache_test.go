@@ -234,12 +234,12 @@ func TestAbandonedCacheFetchReleasesItsChunk(t *testing.T) {
 				}
 
 				// Hold the fetch at its memory reservation, and stall the loops before it resubmits.
-				pages := f.server.responseBudget
-				pages.ForceReserve(responseBudgetBytes)
+				pages := f.server.budgets.responses
+				release := exhaust(pages)
 				k.send(&wire.CacheGet{CacheKey: cacheKey(key), RequestID: 1, HasRequestID: true})
 				waitFor(t, "the fetch to wait for memory", func() bool { return pages.WaiterCount() == 1 })
 				resume := f.stallLoops()
-				pages.Release(responseBudgetBytes)
+				release()
 				if cause == "disconnect" {
 					waitFor(t, "the fetch to get its memory", func() bool { return pages.WaiterCount() == 0 })
 					p.close()

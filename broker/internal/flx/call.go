@@ -44,10 +44,8 @@ const (
 	// maxResponders limits the responders of one stream, because dispatching a call may scan all of
 	// them. A further responder is rejected.
 	maxResponders = 1024
-	// callBudgetBytes limits the payloads of requests and replies that wait to be written to
-	// clients, and maxCallBytesPerStream limits them for one client stream. A call fails at either
-	// limit.
-	callBudgetBytes       = 32 << 20
+	// maxCallBytesPerStream limits the payloads of requests and replies that wait to be written to
+	// one client stream. A call fails at this limit, and at the connection's share of budgets.calls.
 	maxCallBytesPerStream = 4 << 20
 )
 
@@ -486,7 +484,7 @@ func deliverCallFrame(l *core.Loop, f *callFrame) {
 	if f.chunk != nil {
 		n := int64(len(f.Payload))
 		switch {
-		case int64(len(w.encodedResponses))+n <= maxCallBytesPerStream && f.server.callPayloadBudget.TryReserve(n):
+		case int64(len(w.encodedResponses))+n <= maxCallBytesPerStream && st.shares.calls.TryReserve(n):
 			w.reservation.callBytes += n
 		case isRequest: // return the failure to the pool in place of a reply
 			f.setFailure(&rejection{code: wire.CodeOverloaded, message: "the responder is not reading its requests"})

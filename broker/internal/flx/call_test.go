@@ -233,7 +233,7 @@ func TestCallsToStalledResponderAreLimited(t *testing.T) {
 		caller.sendCall(wire.Call{Kind: wire.CallRequest, ID: i, Payload: data})
 	}
 	caller.readCall(wire.CallFailure)
-	if held := f.server.callPayloadBudget.Held(); held > 2*maxCallBytesPerStream {
+	if held := f.server.budgets.calls.Held(); held > 2*maxCallBytesPerStream {
 		t.Errorf("%d bytes wait for one server", held)
 	}
 }

@@ -93,8 +93,8 @@ type Limits struct {
 	// clients reach their own timeouts first.
 	ResponseTimeout time.Duration
 	// FrameTimeout is how long the rest of a partly received frame may take to arrive, plus one
-	// second per 64 KiB of the frame. While other client streams wait for the frame's memory, its
-	// client stream is also ended if it sends less than 64 KiB per second for 5 s.
+	// second per 64 KiB of the frame. A slow frame is ended earlier while other client streams
+	// wait for its memory.
 	FrameTimeout time.Duration
 	// QueueWait limits the total time that a publish that requests an ack waits for a slot and for
 	// capacity at its shard.
@@ -115,8 +115,8 @@ type Limits struct {
 	// the transport's flow control slows the publisher down.
 	ShedUnacked bool
 	// ConnectionBytes and IngressBytes limit the memory for received publishes, per connection and
-	// in total. Frames above 64 KiB may use a quarter of IngressBytes, and frames above 1 MiB
-	// another quarter.
+	// in total. Tenants and connections get fair shares of IngressBytes, and a frame that is too large
+	// for a share may exceed it; see package flow.
 	ConnectionBytes, IngressBytes int64
 	// Slots limits the publish frames in flight per core.
 	Slots int
@@ -174,12 +174,7 @@ func (s *Server) SetLimits(l Limits) {
 	l = l.WithDefaults()
 	s.limits.Store(&l)
 	s.listener.SetLimits(l.listenerLimits())
-	s.ingressBudget.SetLimit(l.IngressBytes)
-	s.largeFrameBudget.SetLimit(l.IngressBytes / 4)
-	s.hugeFrameBudget.SetLimit(l.IngressBytes / 4)
-	for _, c := range s.connections() {
-		c.ingressBudget.SetLimit(l.ConnectionBytes)
-	}
+	s.budgets.requests.SetLimits(l.IngressBytes, l.ConnectionBytes)
 }
 
 // listenerLimits returns the limits that package netio enforces.

@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/quota"
 	"felix/broker/internal/service"
 	"felix/core"
 	"felix/netio"
@@ -30,22 +31,19 @@ type conn struct {
 	authMu             sync.Mutex              // held while credentials are verified
 	authFailures       int                     // number of rejected tokens; guarded by authMu
 
-	ingressBudget         *flow.Budget // bytes in this connection's chunks
 	pendingResponseBudget *flow.Budget // enforces Limits.PendingRequests
-	settleRangeBudget     *flow.Budget // settle ranges that wait for their shards
-
-	shardWaitBudget *flow.Budget // consumers and polls that wait for records
 
 	mu                   sync.Mutex
-	streams              map[*clientStream]struct{}  // every stream with a reader; guarded by mu
-	preauthStreamCount   int                         // streams whose auth message is being read; guarded by mu
-	waitingStreams       []waitingStream             // streams that wait for a reader, oldest first; guarded by mu
-	draining             bool                        // no new requests are accepted; guarded by mu
-	drainDone            chan struct{}               // closed when draining and no authenticated stream is left
-	drainDoneClosed      bool                        // guarded by mu
-	subscriptionCount    int                         // number of open subscriptions; guarded by mu
-	subscriptionAccounts map[uint64]*service.Account // the tenant's account by subscription ID; guarded by mu
-	lastSubscriptionID   uint64                      // guarded by mu
+	streams              map[*clientStream]struct{}    // every stream with a reader; guarded by mu
+	preauthStreamCount   int                           // streams whose auth message is being read; guarded by mu
+	waitingStreams       []waitingStream               // streams that wait for a reader, oldest first; guarded by mu
+	draining             bool                          // no new requests are accepted; guarded by mu
+	drainDone            chan struct{}                 // closed when draining and no authenticated stream is left
+	drainDoneClosed      bool                          // guarded by mu
+	subscriptionCount    int                           // number of open subscriptions; guarded by mu
+	subscriptionAccounts map[uint64]*service.Account   // the tenant's account by subscription ID; guarded by mu
+	lastSubscriptionID   uint64                        // guarded by mu
+	shares               map[*quota.Tenant]*connShares // guarded by mu
 
 	goroutines sync.WaitGroup // stream readers, event writers and background writes
 }
@@ -68,14 +66,11 @@ func (h connHandler) ServeConn(transport *netio.Conn) {
 		core:                  id,
 		loop:                  s.coreGroup.Loop(id),
 		coreState:             s.cores[id],
-		ingressBudget:         flow.NewBudget(s.limits.Load().ConnectionBytes),
 		pendingResponseBudget: flow.NewBudget(int64(s.limits.Load().PendingRequests)),
-		settleRangeBudget:     flow.NewBudget(maxPendingSettleRangesPerConn),
 		streams:               make(map[*clientStream]struct{}),
 		subscriptionAccounts:  make(map[uint64]*service.Account),
 		drainDone:             make(chan struct{}),
-
-		shardWaitBudget: flow.NewBudget(maxShardWaitsPerConn),
+		shares:                make(map[*quota.Tenant]*connShares),
 	}
 	s.addConn(c)
 	defer s.removeConn(c)
@@ -84,19 +79,6 @@ func (h connHandler) ServeConn(transport *netio.Conn) {
 		return true
 	})
 	c.goroutines.Wait()
-}
-
-// tryReserveConnAndBroker reserves n from both the connection's and the broker's budget, or from neither. It
-// does not block, and reports whether it succeeded.
-func tryReserveConnAndBroker(conn, broker *flow.Budget, n int64) bool {
-	if !conn.TryReserve(n) {
-		return false
-	}
-	if !broker.TryReserve(n) {
-		conn.Release(n)
-		return false
-	}
-	return true
 }
 
 // A waitingStream is a stream that the client has opened and that has no reader yet.

@@ -145,7 +145,7 @@ func (c *consumer) route(m *wire.GroupConsume) *rejection {
 	if rejected := checkVisibilityDelay(s.Shards[0], c.group, c.visibilityTimeout, 1); rejected != nil {
 		return rejected
 	}
-	if rejected := st.conn.reserveShardWaits(len(s.Shards)); rejected != nil {
+	if rejected := st.shares.reserveShardWaits(len(s.Shards)); rejected != nil {
 		return rejected // after a successful reservation, clientStream.serve releases the waits
 	}
 	c.shards = s.Shards
@@ -269,7 +269,7 @@ func (claim *groupClaim) OnComplete(l *core.Loop) {
 				size += len(claim.records[i].Payload)
 			}
 		}
-		if claim.NeedsDiskRead || size > 2*targetClaimBytes {
+		if claim.NeedsDiskRead || size > 2*targetClaimBytes || !claim.reserveOnLoop(size) {
 			// safe: the reader does not exit before the consumer has left
 			c.stream.conn.goroutines.Go(claim.fetchRecords)
 			return
@@ -280,6 +280,20 @@ func (claim *groupClaim) OnComplete(l *core.Loop) {
 	claim.finishClaim(l, len(claim.records))
 	clear(claim.records)
 	claim.records = claim.records[:0]
+}
+
+// reserveOnLoop reserves the memory for a claim of the given size without waiting, and reports
+// whether it did. A small claim needs no reservation.
+func (claim *groupClaim) reserveOnLoop(sizeBytes int) bool {
+	st := claim.shardWait.consumer.stream
+	if sizeBytes <= maxOnLoopPollBytes {
+		return true
+	}
+	if !st.shares.responses.TryReserve(int64(sizeBytes)) {
+		return false
+	}
+	st.writer.reservation.responseBytes += int64(sizeBytes)
+	return true
 }
 
 // finishClaim is called after n claimed records have been encoded for the client. It updates the
@@ -346,24 +360,31 @@ func (claim *groupClaim) appendFrames(dst []byte, records []shard.GroupRecord) [
 // frames to the connection's loop. It runs on a goroutine of its own.
 func (claim *groupClaim) fetchRecords() {
 	st := claim.shardWait.consumer.stream
-	reservedBytes := st.conn.server.beginRecordFetch(st.send.Context(), 2*targetClaimBytes)
-	records, err := claim.RecordsOffCore(claim.records[:0], targetClaimBytes, record.LengthPrefixBytes)
+	memoryFor := func(records []shard.GroupRecord) (bytes int64) {
+		for i := range records {
+			bytes += int64(len(records[i].Payload) + recordOverheadBytes)
+		}
+		return 2 * bytes // the records and their frames
+	}
+	clear(claim.records)
+	claim.records = claim.records[:0]
+	records, reservedBytes, err := st.fetchClaimedRecords(&claim.GroupRequest,
+		targetClaimBytes, record.LengthPrefixBytes, memoryFor)
 	if len(records) == 1 && len(records[0].Payload) > maxConsumerRecordBytes {
 		claim.RejectOversizedOffCore(&records[0])
 		records = nil
 	}
 	frames := claim.appendFrames(nil, records)
-	clear(records)
-	claim.records = records[:0]
+	recordCount := len(records)
 	claim.Release()
-	st.conn.server.endRecordFetch(reservedBytes, int64(len(frames)))
+	reservedBytes = st.resizeReservation(reservedBytes, len(frames))
 	_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
 		if err != nil {
 			claim.shardWait.consumer.fail(logReadRejection(err))
 		}
-		st.writer.encodedResponses = append(st.writer.encodedResponses, frames...)
-		st.writer.reservation.responseBytes += int64(len(frames))
-		claim.finishClaim(l, len(records))
+		st.writer.appendEncoded(frames)
+		st.writer.reservation.responseBytes += reservedBytes
+		claim.finishClaim(l, recordCount)
 	}))
 }
 

@@ -179,7 +179,7 @@ func (f *fixture) close() {
 	waitFor(f.t, "all resources to be released after Close", func() bool {
 		s := f.server.Stats()
 		return s.Connections == 0 && s.Unauthenticated == 0 && s.Streams == 0 && s.Subscriptions == 0 && f.server.SubscriptionStates()["live"] == 0 && s.IngressBytes == 0 && s.SlotsInUse == 0 && s.SlotsWaiting == 0 &&
-			f.server.callPayloadBudget.Held() == 0 && f.callsInFlight() == 0
+			f.server.budgets.calls.Held() == 0 && f.callsInFlight() == 0
 	})
 }
 

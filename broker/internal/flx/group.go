@@ -33,8 +33,8 @@ import (
 const maxOnLoopPollBytes = 8 << 10
 
 // A response that lists more than maxUnchargedDeadLetters dead letters reserves
-// deadLetterEntryBytes per entry from the server's response memory budget. The request is rejected
-// as overloaded if that budget is exhausted.
+// deadLetterEntryBytes per entry from the connection's share of the response budget. The request is rejected
+// as overloaded if that share is exhausted.
 const maxUnchargedDeadLetters, deadLetterEntryBytes = 256, len("18446744073709551615,")
 
 // A groupRequest is an in-flight request for a consumer group. It belongs to the goroutine or event
@@ -48,7 +48,7 @@ type groupRequest struct {
 	pollTimer       core.Timer    // cancels a poll after maxWait
 	rejection       *rejection
 
-	holdsShardWait bool // see conn.reserveShardWaits
+	holdsShardWait bool // see connShares.reserveShardWaits
 
 	incarnation         record.Incarnation // the stream's incarnation when the request was routed
 	deadLetterMustExist bool               // a discard fails if there is no such dead letter
@@ -146,7 +146,7 @@ func (req *groupRequest) route(g *wire.GroupScope) *rejection {
 		rejected = st.router.requireLeader(sh)
 	}
 	if rejected == nil && req.maxWait > 0 {
-		rejected = st.conn.reserveShardWaits(1)
+		rejected = st.shares.reserveShardWaits(1)
 		req.holdsShardWait = rejected == nil
 	}
 	if rejected == nil {
@@ -220,7 +220,7 @@ func (req *groupRequest) OnComplete(l *core.Loop) {
 	l.Disarm(&req.pollTimer)
 	delete(st.groupHandler.waitingPolls, req)
 	if req.holdsShardWait {
-		st.conn.releaseShardWaits(1)
+		st.shares.shardWaits.Release(1)
 	}
 	if req.TimedOut() {
 		return
@@ -229,7 +229,7 @@ func (req *groupRequest) OnComplete(l *core.Loop) {
 	reservedBytes := int64(0)
 	if len(req.DeadLetters) > maxUnchargedDeadLetters {
 		reservedBytes = int64(len(req.DeadLetters) * deadLetterEntryBytes)
-		if !st.conn.server.responseBudget.TryReserve(reservedBytes) {
+		if !st.shares.responses.TryReserve(reservedBytes) {
 			reservedBytes = 0
 			req.rejection = rejectf(wire.CodeOverloaded,
 				"group %s: not enough memory to list %d dead letters; try again", req.Group, len(req.DeadLetters))
@@ -332,19 +332,15 @@ func (req *groupRequest) canEncodeOnLoop() bool {
 // It runs on a goroutine of its own.
 func (req *groupRequest) fetchRecords() {
 	st, server := req.stream, req.stream.conn.server
-	reservedBytes, maxFrameBytes := int64(0), server.limits.Load().FrameBytes
-	if req.NeedsDiskRead {
-		reservedBytes = server.beginRecordFetch(st.send.Context(), pageBuildBytes/2)
+	maxFrameBytes := server.limits.Load().FrameBytes
+	memoryFor := func(records []shard.GroupRecord) (bytes int64) {
+		for i := range records {
+			bytes += int64(recordJSONBytes(&records[i].Record) + len(records[i].Payload))
+		}
+		return bytes
 	}
-	records, err := req.RecordsOffCore(nil, min(shard.MaxReadBytes, maxFrameBytes/4*3), recordOverheadBytes)
-	size := int64(0) // size of the records as JSON
-	for i := range records {
-		size += int64(base64.StdEncoding.EncodedLen(len(records[i].Payload)) + recordOverheadBytes)
-	}
-	if req.NeedsDiskRead {
-		server.endRecordFetch(reservedBytes, 2*size) // the records and their encoding
-		reservedBytes = 2 * size
-	}
+	records, reservedBytes, err := st.fetchClaimedRecords(&req.GroupRequest,
+		min(shard.MaxReadBytes, maxFrameBytes/4*3), recordOverheadBytes, memoryFor)
 	if st.features.Has(wire.FeatureExtendedResponses) {
 		maxFrameBytes = wire.MaxStreamRecordsBytes
 	}
@@ -358,13 +354,15 @@ func (req *groupRequest) fetchRecords() {
 	response := req.buildPollResponse(records)
 	if err == nil && st.writer.tryAcquireSendStream() {
 		timeout := time.AfterFunc(pageWriteTimeout, st.send.CancelWrite)
+		st.writer.transfer.Begin(reservedBytes / 2) // about the size of the response
 		err = wire.WriteGroupRecords(chargingWriter{st}, response)
+		st.writer.transfer.End()
 		timeout.Stop()
 		if err != nil {
 			req.ReturnClaimsOffCore()
 		}
 		req.Release()
-		server.responseBudget.Release(reservedBytes)
+		st.shares.responses.Release(reservedBytes)
 		st.writer.releaseSendStream(err)
 		return
 	}
@@ -373,22 +371,14 @@ func (req *groupRequest) fetchRecords() {
 		req.rejection = logReadRejection(err)
 		message = req.buildResponse()
 	}
-	if !req.NeedsDiskRead { // until now the records used only the shard's memory
-		reservedBytes = server.beginRecordFetch(st.send.Context(), size)
-	}
 	frame := wire.AppendMessage(nil, message)
 	req.Release()
-	if req.NeedsDiskRead {
-		server.responseBudget.ForceReserve(int64(len(frame)))
-		server.responseBudget.Release(reservedBytes)
-	} else {
-		server.endRecordFetch(reservedBytes, int64(len(frame)))
-	}
+	reservedBytes = st.resizeReservation(reservedBytes, len(frame))
 	_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
 		if st.writer.closed || st.writer.sendFailed {
 			req.ReturnClaims(l)
 		}
-		st.writer.encodedResponses = append(st.writer.encodedResponses, frame...)
-		st.writer.onResponseQueued(int64(len(frame)))
+		st.writer.appendEncoded(frame)
+		st.writer.onResponseQueued(reservedBytes)
 	}))
 }

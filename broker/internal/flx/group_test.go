@@ -156,7 +156,7 @@ func TestGroupRequests(t *testing.T) {
 		}
 	}
 	check("seek if new", seek(record.Start{Kind: record.StartLatest}, true), "6 true")
-	waitFor(t, "no pages to be held", func() bool { return f.server.responseBudget.Held() == 0 })
+	waitFor(t, "no pages to be held", func() bool { return f.server.budgets.responses.Held() == 0 })
 }
 
 // Invalid group requests are rejected and have no effect.
@@ -250,7 +250,7 @@ func TestGroupPollWaits(t *testing.T) {
 	first, second := waiting(), waiting()
 	polls(2)
 	// A stream's reader may release its buffer after the shard has registered the poll.
-	waitFor(t, "waiting polls to release their read buffers", func() bool { return f.server.ingressBudget.Held() == 0 })
+	waitFor(t, "waiting polls to release their read buffers", func() bool { return f.server.budgets.requests.Held() == 0 })
 	polls(2)
 	p.publish("a")
 	p.publish("b")
@@ -379,7 +379,7 @@ func TestPollResponsesFitAFrame(t *testing.T) {
 	if r := a.Records[0]; r.Publisher != "me" || time.Since(time.UnixMicro(int64(r.TimestampMicros))) > time.Hour {
 		t.Errorf("a client that reads publishers and times gets %+v", r)
 	}
-	waitFor(t, "no pages to be held", func() bool { return f.server.responseBudget.Held() == 0 })
+	waitFor(t, "no pages to be held", func() bool { return f.server.budgets.responses.Held() == 0 })
 }
 
 // A waiting request does not block other requests on its stream, and an error carries the ID of its

@@ -293,12 +293,12 @@ func (h *metadataHandler) listSubscriptions(m *wire.SubscriptionsList) error {
 		q.Limit = int(m.Limit)
 	}
 	q.Limit = max(min(q.Limit, server.limits.Load().FrameBytes/inspectEntryBytes-1), 1)
-	ctx := st.conn.transport.Context()
+	ctx := st.send.Context()
 	reservedBytes := int64(q.Limit * 2 * inspectEntryBytes) // the entries and their JSON encoding
-	if err := server.responseBudget.Reserve(ctx, reservedBytes); err != nil {
+	if err := st.shares.responses.Reserve(ctx, reservedBytes); err != nil {
 		return err
 	}
-	defer server.responseBudget.Release(reservedBytes)
+	defer st.shares.responses.Release(reservedBytes)
 	page, more, err := server.Subscriptions(ctx, q)
 	if errors.Is(err, core.ErrClosed) {
 		return st.outbox.reject(wire.CodeDraining, "broker is shutting down; connect to another broker")

@@ -82,7 +82,7 @@ func TestMemoryIsBounded(t *testing.T) {
 	for _, s := range ends {
 		wait.Go(func() { s.Write(all) })
 	}
-	waitFor(t, "publishes to fill their part", func() bool { look(); return f.server.ingressBudget.WaiterCount() > 0 })
+	waitFor(t, "publishes to fill their part", func() bool { look(); return f.server.budgets.requests.WaiterCount() > 0 })
 	look()
 	for _, f := range free {
 		f()

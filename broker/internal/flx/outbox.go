@@ -43,13 +43,15 @@ func (o *outbox) requireDedicatedStream(request string) *rejection {
 	return nil
 }
 
-// writeLargeResponse writes a large response whose memory the caller has reserved from Server.responseBudget. It
+// writeLargeResponse writes a large response whose memory the caller has reserved from connShares.responses. It
 // blocks, and resets the stream after pageWriteTimeout. The caller must have checked
 // requireDedicatedStream.
 func (o *outbox) writeLargeResponse(frame []byte) error {
 	st := o.stream
 	timeout := time.AfterFunc(pageWriteTimeout, func() { st.send.CancelWrite() })
 	defer timeout.Stop()
+	st.writer.transfer.Begin(int64(len(frame)))
+	defer st.writer.transfer.End()
 	_, err := st.send.Write(frame)
 	st.chargeResponse(len(frame))
 	return err
@@ -81,6 +83,8 @@ func (o *outbox) reply(m wire.Message) error {
 		o.currentPublishRun().add().encodedResponse = frame
 		return nil
 	}
+	o.stream.memory.Add(flow.MemoryResponses, int64(len(frame)))
+	defer o.stream.memory.Add(flow.MemoryResponses, -int64(len(frame)))
 	return o.stream.writer.writeBlocking(frame)
 }
 

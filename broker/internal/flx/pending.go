@@ -14,8 +14,8 @@ type pendingRequests struct {
 // A writeReservation records the budgets that encoded frames occupy until they are written.
 type writeReservation struct {
 	responseCount int32 // number of pending requests that the frames complete
-	callBytes     int64 // reserved from Server.callPayloadBudget
-	responseBytes int64 // reserved from Server.responseBudget
+	callBytes     int64 // reserved from connShares.calls
+	responseBytes int64 // reserved from connShares.responses
 }
 
 // release returns a reservation after its frames have been written or dropped.
@@ -29,10 +29,10 @@ func (p *pendingRequests) release(d writeReservation) {
 		}
 	}
 	if d.callBytes > 0 {
-		st.conn.server.callPayloadBudget.Release(d.callBytes)
+		st.shares.calls.Release(d.callBytes)
 	}
 	if d.responseBytes > 0 {
-		st.conn.server.responseBudget.Release(d.responseBytes)
+		st.shares.responses.Release(d.responseBytes)
 	}
 }
 
@@ -51,23 +51,39 @@ func (p *pendingRequests) addRequest() {
 	p.count.Add(1)
 }
 
-// atLimit reports whether the stream has pending requests and its connection has reached
-// Limits.PendingRequests. The requests of a single read can exceed the limit.
-func (p *pendingRequests) atLimit() bool {
+// atLimit reports whether the reader must pause until responses have been written. The requests of
+// a single read can exceed the limits.
+func (p *pendingRequests) atLimit() bool { return p.atCountLimit() || p.atMemoryLimit() }
+
+// atCountLimit reports whether the stream has pending requests and its connection has reached
+// Limits.PendingRequests.
+func (p *pendingRequests) atCountLimit() bool {
 	c := p.stream.conn
 	return p.count.Load() > 0 && c.pendingResponseBudget.Held() >= int64(c.server.limits.Load().PendingRequests)
 }
 
-// awaitCapacity blocks while the stream is at its limit. The caller must not hold a chunk, because
+// atMemoryLimit reports whether the stream has pending requests and unread responses, and its
+// connection has used up its share of the response budget.
+func (p *pendingRequests) atMemoryLimit() bool {
+	st := p.stream
+	return p.count.Load() > 0 && st.writer.transfer.SizeBytes() > 0 && st.shares.responses.Exhausted()
+}
+
+// awaitCapacity blocks while the stream is at a limit. The caller must not hold a chunk, because
 // the replies that free capacity need chunks too.
 func (p *pendingRequests) awaitCapacity() error {
 	st := p.stream
-	if !p.atLimit() {
-		return nil
+	if p.atMemoryLimit() {
+		if err := st.shares.responses.Reserve(st.send.Context(), 1); err != nil {
+			return err
+		}
+		st.shares.responses.Release(1)
 	}
-	if err := st.conn.pendingResponseBudget.Reserve(st.conn.transport.Context(), 1); err != nil {
-		return err
+	if p.atCountLimit() {
+		if err := st.conn.pendingResponseBudget.Reserve(st.conn.transport.Context(), 1); err != nil {
+			return err
+		}
+		st.conn.pendingResponseBudget.Release(1)
 	}
-	st.conn.pendingResponseBudget.Release(1)
 	return nil
 }

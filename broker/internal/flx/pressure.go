@@ -25,7 +25,7 @@ func (s *Server) Pressure() Pressure {
 	p := Pressure{
 		Memory: health.Memory{
 			UsedBytes: memory.Held(), BudgetBytes: memory.Budget, PublishInFlightLimitBytes: limits.IngressBytes,
-			WaitingPublishers: s.ingressBudget.WaiterCount() + s.largeFrameBudget.WaiterCount() + s.hugeFrameBudget.WaiterCount(),
+			WaitingPublishers: s.budgets.requests.WaiterCount(),
 		},
 		Limits: []health.ResourceLimit{
 			{Resource: "clients", Setting: "max_client_connections", Used: conns.Clients,
@@ -42,8 +42,6 @@ func (s *Server) Pressure() Pressure {
 	}
 	if p.Memory.WaitingPublishers > 0 {
 		p.Memory.TopClient, p.Memory.TopClientBytes = s.topIngressClient()
-		// A connection's budget is charged even while it waits for the broker's budget.
-		p.Memory.TopClientBytes = min(p.Memory.TopClientBytes, s.ingressBudget.Held())
 	}
 	for _, u := range s.listener.UDPStats() {
 		p.Datagrams += u.PacketsReceived
@@ -65,7 +63,7 @@ func (s *Server) topIngressClient() (name string, bytes int64) {
 		for st := range c.streams {
 			if st.authenticated.Load() {
 				client := st.session.ClientName
-				held[client] += c.ingressBudget.Held()
+				held[client] += st.shares.requests.Held()
 				if held[client] > bytes {
 					name, bytes = client, held[client]
 				}

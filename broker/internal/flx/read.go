@@ -12,20 +12,15 @@ import (
 	"felix/fanout"
 	"felix/netio/wire"
 	"felix/wal"
+	"felix/wal/record"
 )
 
 // This file serves stream_read and offset_for_time. They wait for the disk on the stream's reader
 // goroutine, never on an event loop.
 
 const (
-	// responseBudgetBytes limits the total memory of pages and other large responses, from the read
-	// until the response is written. At the limit, requests wait in order.
-	responseBudgetBytes = 64 << 20
-	// pageBuildBytes is the memory reserved while a stream_read response is built, regardless of
-	// the requested size. The data is in memory nearly four times: as read from the log, as
-	// records, and as base64 in JSON. A response may also consist of a single record that exceeds
-	// the requested size.
-	pageBuildBytes = 4 * shard.MaxReadBytes
+	// maxPageJSONBytes limits the encoding of a stream_read response, unless it has a single record.
+	maxPageJSONBytes = 2 * shard.MaxReadBytes
 	// recordOverheadBytes is an upper limit on the JSON size of a record without its payload,
 	// attributes and publisher.
 	recordOverheadBytes = 128
@@ -66,26 +61,27 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 	if m.MaxBytes > 0 {
 		maxBytes = int(min(uint64(maxBytes), m.MaxBytes))
 	}
-	ctx := st.conn.transport.Context()
-	endTurn, err := server.pageTurns.acquire(ctx, sh.Stream().Config.Tenant)
+	var (
+		page    []shard.Record
+		next    record.Offset
+		readErr error
+	)
+	read := func() int64 {
+		page, next, readErr = sh.ReadOffCore(m.From, m.End, maxRecords, maxBytes)
+		if !st.features.Has(wire.FeatureRecordKey) {
+			for i := range page {
+				page[i].Key = nil
+			}
+		}
+		return pageMemoryBytes(page)
+	}
+	reservedBytes, err := st.readWithinShare(st.shares.pageReads, read, func() { page = nil })
 	if err != nil {
 		return err
 	}
-	reservedBytes := int64(pageBuildBytes)
-	if err := server.responseBudget.Reserve(ctx, reservedBytes); err != nil {
-		endTurn()
-		return err
-	}
-	defer func() { server.responseBudget.Release(reservedBytes) }()
-	page, next, err := sh.ReadOffCore(m.From, m.End, maxRecords, maxBytes)
-	endTurn()
-	if err != nil || sh.Stream().Deleted() {
-		return h.replyFailure(sh, err)
-	}
-	if !st.features.Has(wire.FeatureRecordKey) {
-		for i := range page {
-			page[i].Key = nil
-		}
+	defer func() { st.shares.responses.Release(reservedBytes) }()
+	if readErr != nil || sh.Stream().Deleted() {
+		return h.replyFailure(sh, readErr)
 	}
 	n, ok := countRecordsThatFit(page, server.limits.Load().FrameBytes)
 	if !ok && st.features.Has(wire.FeatureExtendedResponses) {
@@ -116,10 +112,8 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 		}
 	}
 	frame := wire.AppendMessage(make([]byte, 0, estimateFrameBytes(response)), response)
-	if spare := reservedBytes - int64(len(frame)); spare > 0 {
-		reservedBytes -= spare
-		server.responseBudget.Release(spare) // only the frame stays in memory during the write
-	}
+	page = nil // only the frame stays in memory during the write
+	reservedBytes = st.resizeReservation(reservedBytes, len(frame))
 	return st.outbox.writeLargeResponse(frame)
 }
 
@@ -136,15 +130,32 @@ func estimateFrameBytes(page *wire.StreamRecords) int {
 	return size
 }
 
+// recordJSONBytes returns an upper limit on the size of r in a stream_records response. Each record
+// repeats the key of its batch, which was read once.
+func recordJSONBytes(r *shard.Record) int {
+	return base64.StdEncoding.EncodedLen(len(r.Payload)+len(r.Key)) +
+		maxJSONBytesPerByte*len(r.Publisher) + recordOverheadBytes
+}
+
+// pageMemoryBytes returns the memory of a page and of its encoding.
+func pageMemoryBytes(page []shard.Record) int64 {
+	recordBytes, jsonBytes := 0, 0
+	for i := range page {
+		recordBytes += len(page[i].Payload) + recordOverheadBytes
+		if jsonBytes < maxPageJSONBytes {
+			jsonBytes += recordJSONBytes(&page[i])
+		}
+	}
+	return int64(recordBytes + jsonBytes)
+}
+
 // countRecordsThatFit returns how many records of page fit into one JSON frame. ok is false if even the first
 // record is too large.
 func countRecordsThatFit(page []shard.Record, frameBytes int) (n int, ok bool) {
 	size := recordOverheadBytes // for the enclosing message
-	for i, r := range page {
-		size += base64.StdEncoding.EncodedLen(len(r.Payload)+len(r.Key)) +
-			maxJSONBytesPerByte*len(r.Publisher) + recordOverheadBytes
-		// Each record repeats the key of its batch, which was read once.
-		if size > frameBytes || i > 0 && size > pageBuildBytes/2 {
+	for i := range page {
+		size += recordJSONBytes(&page[i])
+		if size > frameBytes || i > 0 && size > maxPageJSONBytes {
 			return i, i > 0
 		}
 	}

@@ -22,9 +22,11 @@ const maxPartialFrameBytes = 4 << 10
 type frameReader struct {
 	stream *clientStream
 
-	partialFrame      []byte // start of an incomplete frame, kept while the reader holds no chunk
-	frameTimer        frameTimer
-	expectsHeartbeats bool // the client sends heartbeat frames
+	partialFrame             []byte // start of an incomplete frame, kept while the reader holds no chunk
+	chargedPartialFrameBytes int64  // the capacity of partialFrame that the stream's meter counts
+	frameTimer               frameTimer
+	chunkInUse               flow.Transfer // the chunk whose frames are being handled; safe for concurrent use
+	expectsHeartbeats        bool          // the client sends heartbeat frames
 }
 
 // readFrames reads and handles frames until the stream ends, and returns the reason.
@@ -45,6 +47,8 @@ func (fr *frameReader) readFrames() error {
 		if c != nil {
 			c.Release()
 		}
+		fr.partialFrame = nil
+		fr.chargePartialFrame()
 	}()
 	for {
 		if st.draining.Load() && !st.pendingRequests.keepsStreamOpen() {
@@ -52,10 +56,15 @@ func (fr *frameReader) readFrames() error {
 		}
 		if c == nil {
 			// The reader holds no chunk here, so it may block without tying up memory.
+			fr.chargePartialFrame()
 			st.session.Throttle(st.drainStarted)
 			err := st.pendingRequests.awaitCapacity()
 			if err == nil {
 				err = fr.awaitData()
+			}
+			timer.stop()
+			if err != nil && timer.expired.Load() {
+				return fr.rejectSlowFrame(fr.partialFrame)
 			}
 			if err != nil {
 				return fr.translateReadError(err, len(fr.partialFrame))
@@ -75,7 +84,9 @@ func (fr *frameReader) readFrames() error {
 		n, readErr := st.recv.Read(c.Buf[filled:readLimit])
 		filled += n
 		timer.recordRead(n, filled)
+		fr.chunkInUse.Begin(int64(len(c.Buf)))
 		rest, need, err := fr.parseFrames(c, c.Buf[:filled])
+		fr.chunkInUse.End()
 		st.outbox.flush()
 		if err != nil {
 			return err
@@ -92,9 +103,17 @@ func (fr *frameReader) readFrames() error {
 		size = nextChunkSize(size, filled, need)
 		throttled := st.session.NeedsThrottle() || st.pendingRequests.atLimit()
 		fits := len(rest) > 0 && need <= len(c.Buf) && c.HasSingleReference()
+		readAllArrived := filled < readLimit
 		switch {
-		case len(rest) <= maxPartialFrameBytes && (throttled || !fits && need <= flow.MaxReadChunkBytes):
+		case len(rest) <= maxPartialFrameBytes && (throttled || readAllArrived || !fits && need <= flow.MaxReadChunkBytes):
 			timer.stop()
+			if len(rest) > 0 {
+				// The start of a large frame reserves no memory for the rest.
+				size = min(size, flow.MaxReadChunkBytes)
+			}
+			if len(rest) > 0 && readAllArrived && !throttled {
+				fr.startFrameTimer(need)
+			}
 			fr.partialFrame = append(fr.partialFrame[:0], rest...)
 			c.Release()
 			c = nil
@@ -114,18 +133,20 @@ func (fr *frameReader) readFrames() error {
 			}
 			// Release the chunk before waiting for another, because the frame may need the whole
 			// budget.
+			timer.stop()
 			fr.partialFrame = append(fr.partialFrame[:0], rest...)
+			fr.chargePartialFrame()
 			c.Release()
 			c, err = fr.borrowChunk(size)
 			if err != nil {
 				return err
 			}
 			if c == nil {
-				timer.stop()
 				continue
 			}
 			filled = copy(c.Buf, fr.partialFrame)
 			fr.partialFrame = nil
+			fr.chargePartialFrame()
 		}
 		readLimit = len(c.Buf)
 		if throttled || need > flow.MaxReadChunkBytes {
@@ -135,6 +156,17 @@ func (fr *frameReader) readFrames() error {
 			readLimit = need
 		}
 		fr.startFrameTimer(need)
+		if timer.transfer.SizeBytes() == 0 {
+			timer.transfer.Begin(int64(len(c.Buf)))
+		}
+	}
+}
+
+// chargePartialFrame updates the stream's meter after partialFrame has grown or shrunk.
+func (fr *frameReader) chargePartialFrame() {
+	if delta := int64(cap(fr.partialFrame)) - fr.chargedPartialFrameBytes; delta != 0 {
+		fr.stream.memory.Add(flow.MemoryRequests, delta)
+		fr.chargedPartialFrameBytes += delta
 	}
 }
 
@@ -151,7 +183,7 @@ func (fr *frameReader) awaitData() error {
 func nextChunkSize(size, filled, neededBytes int) int {
 	switch {
 	case filled >= size && size < flow.MaxReadChunkBytes:
-		size = min(2*size, flow.MaxReadChunkBytes) // larger chunks have separate budgets
+		size = min(2*size, flow.MaxReadChunkBytes)
 	case filled < size/4 && size > flow.MinChunkBytes:
 		size /= 2
 	}
@@ -170,38 +202,30 @@ func (fr *frameReader) borrowChunk(size int) (*flow.Chunk, error) {
 			return nil, err
 		}
 	}
-	return c.server.chunkPool.Borrow(c.transport.Context(), c.chunkBudgets(), size)
+	return c.server.chunkPool.Borrow(c.transport.Context(), fr.stream.shares.requests, size)
 }
 
-// tryBorrowChunk returns a chunk without blocking, or nil if the budgets are exhausted.
+// tryBorrowChunk returns a chunk without blocking, or nil if the connection's share is exhausted.
 func (fr *frameReader) tryBorrowChunk(size int) *flow.Chunk {
-	return fr.stream.conn.server.chunkPool.TryBorrow(fr.stream.conn.chunkBudgets(), size)
-}
-
-// chunkBudgets returns the budgets to which the connection's chunks are charged.
-func (c *conn) chunkBudgets() flow.Budgets {
-	return flow.Budgets{
-		Conn:           c.ingressBudget,
-		UnpooledChunks: c.server.hugeFrameBudget,
-		LargeChunks:    c.server.largeFrameBudget,
-		AllChunks:      c.server.ingressBudget,
-	}
+	return fr.stream.conn.server.chunkPool.TryBorrow(fr.stream.shares.requests, size)
 }
 
 // A frameTimer ends a stream whose incomplete frame occupies a chunk for too long. The stream's
 // reader owns it, but checkFrameProgress runs concurrently on the timer's goroutine.
 type frameTimer struct {
-	timer            *time.Timer  // nil until it is needed
-	frameBytes       atomic.Int64 // size of the frame being timed; 0 when stopped
-	deadline         atomic.Int64 // for the frame, on the clock of the event loops
-	bytesRead        atomic.Int64 // total bytes read from the stream
-	bytesAtLastCheck atomic.Int64 // bytesRead at the start of the frame or the last check
-	expired          atomic.Bool  // the frame has timed out
+	timer            *time.Timer   // nil until it is needed
+	frameBytes       atomic.Int64  // size of the frame being timed; 0 when stopped
+	deadline         atomic.Int64  // for the frame, on the clock of the event loops
+	bytesRead        atomic.Int64  // total bytes read from the stream
+	bytesAtLastCheck atomic.Int64  // bytesRead at the start of the frame or the last check
+	transfer         flow.Transfer // active while the incomplete frame occupies a chunk
+	expired          atomic.Bool   // the frame has timed out
 }
 
 const (
 	// minFrameBytesPerSecond is the slowest accepted arrival rate of a frame. A slower frame times
-	// out after Limits.FrameTimeout, or at the next check if other streams wait for its memory.
+	// out after Limits.FrameTimeout, or at the next check if other streams of its connection wait for
+	// its memory. Server.endStalledTransfers protects other connections.
 	minFrameBytesPerSecond = 64 << 10
 	// frameCheckInterval is the time between progress checks of an incomplete frame. It is longer
 	// than the pauses that packet loss causes.
@@ -237,7 +261,11 @@ func (p *frameTimer) recordRead(n, bufferedBytes int) {
 	}
 }
 
-func (p *frameTimer) stop() { p.frameBytes.Store(0) } // a later check does nothing
+// stop makes later checks do nothing.
+func (p *frameTimer) stop() {
+	p.frameBytes.Store(0)
+	p.transfer.End()
+}
 
 // checkFrameProgress cancels the stream's read if the incomplete frame is arriving too slowly.
 // Otherwise it schedules the next check.
@@ -251,13 +279,19 @@ func (fr *frameReader) checkFrameProgress() {
 	pause := min(frameCheckInterval, server.limits.Load().FrameTimeout)
 	read := p.bytesRead.Load()
 	slow := read-p.bytesAtLastCheck.Swap(read) < int64(minFrameBytesPerSecond*pause/time.Second)
-	budgets := st.conn.chunkBudgets()
-	if int64(server.coreGroup.NowOffCore()) < p.deadline.Load() && !(slow && budgets.HasWaiters(need)) {
+	blocksOthers := p.transfer.SizeBytes() > 0 && st.shares.requests.HasWaiters()
+	if int64(server.coreGroup.NowOffCore()) < p.deadline.Load() && !(slow && blocksOthers) {
 		p.timer.Reset(pause)
 		return
 	}
-	p.expired.Store(true)
-	st.recv.CancelRead()
+	fr.expireFrame()
+}
+
+// expireFrame makes the reader reject its incomplete frame and end the stream. It may be called from
+// any goroutine.
+func (fr *frameReader) expireFrame() {
+	fr.frameTimer.expired.Store(true)
+	fr.stream.recv.CancelRead()
 }
 
 // rejectSlowFrame sends an error for a frame that has timed out, and returns errEndStream.

@@ -56,13 +56,13 @@ func TestLongDeadLetterListNeedsMemory(t *testing.T) {
 
 	k := p.openAuthenticated()
 	list := &wire.GroupRequest{Type: wire.TypeGroupDeadLetters, GroupScope: groupScope()}
-	f.server.responseBudget.ForceReserve(responseBudgetBytes)
+	release := exhaust(f.server.budgets.responses)
 	k.send(list)
 	k.mustReject(wire.CodeOverloaded, "dead letters")
-	f.server.responseBudget.Release(responseBudgetBytes)
+	release()
 	k.send(list)
 	if m, ok := k.readMessage().(*wire.GroupDeadLetterList); !ok || len(m.Offsets) != letters {
 		t.Fatalf("got %T, want %d offsets", m, letters)
 	}
-	waitFor(t, "the memory to be released", func() bool { return f.server.responseBudget.Held() == 0 })
+	waitFor(t, "the memory to be released", func() bool { return f.server.budgets.responses.Held() == 0 })
 }

@@ -34,21 +34,13 @@ type Server struct {
 	rand      io.Reader
 	log       *slog.Logger
 
-	cores             []*coreState // by core
-	listener          *netio.Server
-	memory            *netio.Memory
-	ingressBudget     *flow.Budget // bytes in the chunks of all connections
-	largeFrameBudget  *flow.Budget // the part of ingressBudget used by frames above 64 KiB
-	hugeFrameBudget   *flow.Budget // the part of ingressBudget used by frames above 1 MiB
-	responseBudget    *flow.Budget // bytes of read, cache and poll responses that are not yet written
-	callPayloadBudget *flow.Budget // bytes of call payloads that are not yet written
-	settleRangeBudget *flow.Budget // settle ranges that wait for their shards
-	chunkPool         flow.ChunkPool
+	cores     []*coreState // by core
+	listener  *netio.Server
+	memory    *netio.Memory
+	budgets   *budgets
+	chunkPool flow.ChunkPool
 
-	shardWaitBudget *flow.Budget // consumers and polls that wait for records
-	authFrameBudget *flow.Budget // bytes of large auth frames that are being read
-	pageTurns       *pageTurns
-	fetchSemaphore  chan struct{} // semaphore of beginRecordFetch
+	authFrames      authFrames
 	sharedEncodings sharedEncodings
 
 	publishRunPool   publishRunPool
@@ -102,15 +94,9 @@ func Listen(config Config) (*Server, error) {
 	}
 	cores := len(s.coreGroup.Loops())
 
-	s.ingressBudget = flow.NewBudget(limits.IngressBytes)
-	s.largeFrameBudget, s.hugeFrameBudget = flow.NewBudget(limits.IngressBytes/4), flow.NewBudget(limits.IngressBytes/4)
-	s.responseBudget = flow.NewBudget(responseBudgetBytes)
-	s.pageTurns = newPageTurns()
-	s.callPayloadBudget = flow.NewBudget(callBudgetBytes)
-	s.settleRangeBudget = flow.NewBudget(maxPendingSettleRanges)
-	s.shardWaitBudget = flow.NewBudget(max(minShardWaits, s.service.Tenants().BudgetBytes()/budgetBytesPerShardWait))
-	s.authFrameBudget = flow.NewBudget(largeAuthBudgetBytes)
-	s.fetchSemaphore = make(chan struct{}, maxConcurrentFetches)
+	s.budgets = newBudgets(&limits, s.service.Tenants())
+	s.authFrames.memory = s.service.Tenants().Memory
+	s.authFrames.limitBytes = largeAuthBudgetBytes
 	s.memory = s.newMemory()
 	s.subscriptionListSemaphore = make(chan struct{}, 1)
 	s.counters.deliveredPerCore = make([]eventCounters, cores)
@@ -182,6 +168,7 @@ func (s *Server) advertisesCorePorts() bool { return len(s.coreEndpoints) > 0 }
 // Start accepts connections. Group.Start must have been called.
 func (s *Server) Start() {
 	s.goroutines.Go(s.reauthorizeLoop)
+	s.goroutines.Go(s.endStalledTransfersLoop)
 	s.listener.Start()
 }
 
@@ -192,7 +179,6 @@ func (s *Server) addConn(c *conn) {
 	if s.draining.Load() {
 		c.drain()
 	}
-	c.ingressBudget.SetLimit(s.limits.Load().ConnectionBytes) // SetLimits may have run since c was made
 	s.conns[c] = struct{}{}
 }
 

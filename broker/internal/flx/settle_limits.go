@@ -33,7 +33,7 @@ func (c *consumer) tooManySettlesRejection() *rejection {
 }
 
 // admit rejects a settle frame that covers too many records or ranges. Otherwise it reserves the
-// frame's offset ranges from the budgets of the connection and the broker until release is called.
+// frame's offset ranges from the connection's share until release is called.
 func (s *settleBatch) admit(settles []wire.Settle) *rejection {
 	c := s.consumer
 	records := 0
@@ -49,8 +49,7 @@ func (s *settleBatch) admit(settles []wire.Settle) *rejection {
 		return c.tooManySettlesRejection()
 	}
 	if extra := int64(len(settles) - 1); extra > 0 {
-		conn := c.stream.conn
-		if !tryReserveConnAndBroker(conn.settleRangeBudget, conn.server.settleRangeBudget, extra) {
+		if !c.stream.shares.settleRanges.TryReserve(extra) {
 			return rejectf(wire.CodeOverloaded,
 				"group %s: too many settles are pending; nothing was applied, try again", c.group)
 		}
@@ -63,8 +62,6 @@ func (s *settleBatch) admit(settles []wire.Settle) *rejection {
 // release returns the ranges that admit reserved. It is called once every shard has responded.
 func (s *settleBatch) release() {
 	if s.reservedRanges > 0 {
-		conn := s.consumer.stream.conn
-		conn.settleRangeBudget.Release(s.reservedRanges)
-		conn.server.settleRangeBudget.Release(s.reservedRanges)
+		s.consumer.stream.shares.settleRanges.Release(s.reservedRanges)
 	}
 }

@@ -50,10 +50,7 @@ func TestShedWithoutBytes(t *testing.T) {
 	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.ShedUnacked = true }})
 	stream := f.createStream("updates", 1, fanout.DropNew)
 	k := f.connect().openAuthenticated()
-	all := f.server.limits.Load().IngressBytes
-	if err := f.server.ingressBudget.Reserve(t.Context(), all); err != nil {
-		t.Fatal(err)
-	}
+	release := exhaust(f.server.budgets.requests)
 	for i, size := range []int{0, 10, 500, 5000, 500_000} {
 		k.publish(unackedBatch("updates", strings.Repeat("k", size%1000), strings.Repeat("x", size)))
 		waitFor(t, "it to be dropped", func() bool { return f.server.Stats().PublishShed == uint64(i+1) })
@@ -61,7 +58,7 @@ func TestShedWithoutBytes(t *testing.T) {
 	k.publish(unackedBatch("nowhere", "", "x"))
 	k.publish(batch(1, "updates", "", "acked"))
 	waitFor(t, "it to be dropped", func() bool { return f.server.Stats().PublishShed == 6 })
-	f.server.ingressBudget.Release(all)
+	release()
 	if a := k.readAck(); a.Failed || a.RequestID != 1 || a.Offset != 0 {
 		t.Fatalf("ack %+v", a)
 	}

@@ -28,6 +28,7 @@ type clientStream struct {
 	authenticated       atomic.Bool
 	session             *service.Session // nil until the credentials have been verified
 	memory              *flow.Meter      // the connection's memory for the session's tenant
+	shares              *connShares      // the connection's shares for the session's tenant
 	supportedFrameFlags wire.Flags       // frame layouts that the client can read
 	features            wire.Features    // protocol features that the client supports
 
@@ -110,6 +111,13 @@ func (st *clientStream) drain() {
 	}
 }
 
+// reset ends both directions of a bidirectional stream immediately, without an error message. It may
+// be called from any goroutine.
+func (st *clientStream) reset() {
+	st.recv.CancelRead()
+	st.send.CancelWrite()
+}
+
 // wakeReader interrupts a blocked read, so that the reader notices that the stream is draining.
 func (st *clientStream) wakeReader() { st.recv.SetReadDeadline(time.Unix(1, 0)) }
 
@@ -148,7 +156,7 @@ func (st *clientStream) serve() {
 	}
 	st.finish()
 	if c := st.groupHandler.consumer.Load(); c != nil {
-		st.conn.releaseShardWaits(len(c.shards))
+		st.shares.shardWaits.Release(int64(len(c.shards)))
 	}
 	if confirms {
 		st.awaitCloseConfirmation()

@@ -58,6 +58,7 @@ func TestOverTCP(t *testing.T) {
 		"RejectedResponderGetsBackpressure":       TestRejectedResponderGetsBackpressure,
 		"CallExpiryScanIsRateLimited":             TestCallExpiryScanIsRateLimited,
 		"StalledFramesYieldMemoryToWaiters":       TestStalledFramesYieldMemoryToWaiters,
+		"UnreadResponsesYieldMemoryToWaiters":     TestUnreadResponsesYieldMemoryToWaiters,
 		"CommitRequests":                          TestCommitRequests,
 		"InvalidConsumerRequestsAreRejected":      TestInvalidConsumerRequestsAreRejected,
 		"ConsumerReadsTheLog":                     TestConsumerReadsTheLog,

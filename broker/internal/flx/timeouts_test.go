@@ -9,7 +9,6 @@ import (
 
 	"felix/core"
 	"felix/fanout"
-	"felix/netio/flow"
 	"felix/netio/wire"
 	"felix/wal"
 	"felix/wal/record"
@@ -374,19 +373,15 @@ func TestRaisedLimitEndsTheWait(t *testing.T) {
 	f := startServer(t, fixtureOptions{})
 	f.createStream("updates", 1, fanout.DropNew)
 	k, limits := f.connect().openAuthenticated(), *f.server.limits.Load()
-	budgets := f.server.connections()[0].chunkBudgets()
-	for i, budget := range []*flow.Budget{budgets.Conn, budgets.AllChunks, budgets.LargeChunks, budgets.UnpooledChunks} {
-		taken := limits.IngressBytes
-		budget.ForceReserve(taken)
-		var sender sync.WaitGroup
-		sender.Go(func() { k.publish(batch(1, "updates", "", strings.Repeat("x", []int{1, 1, 1 << 17, 1 << 21}[i]))) })
-		waitFor(t, "the publish to wait", func() bool { return budget.WaiterCount() == 1 })
-		limits.IngressBytes, limits.ConnectionBytes = 8*taken, 8*taken
-		f.server.SetLimits(limits)
-		if a := k.readAck(); a.Failed {
-			t.Fatalf("budget %d: %+v", i, a)
-		}
-		sender.Wait()
-		budget.Release(taken)
+	shares := f.server.connections()[0].sharesFor(f.server.service.Tenants().Tenant("t1"), nil)
+	taken := limits.IngressBytes
+	shares.requests.ForceReserve(taken)
+	defer shares.requests.Release(taken)
+	k.publish(batch(1, "updates", "", "x"))
+	waitFor(t, "the publish to wait", shares.requests.HasWaiters)
+	limits.IngressBytes, limits.ConnectionBytes = 8*taken, 8*taken
+	f.server.SetLimits(limits)
+	if a := k.readAck(); a.Failed {
+		t.Fatalf("%+v", a)
 	}
 }

@@ -5,6 +5,7 @@ import (
 
 	"felix/core"
 	"felix/netio"
+	"felix/netio/flow"
 	"felix/netio/wire"
 )
 
@@ -22,6 +23,8 @@ type responseWriter struct {
 	flushQueued       bool             // the stream is in coreState.streamsToFlush
 	writeBlocked      bool             // a goroutine is writing to the stream, so the loop must not write
 	sendFailed        bool             // the sending side has failed, so responses are dropped
+
+	transfer flow.Transfer // the blocking write in progress; safe for concurrent use
 
 	rejectedBatches []rejectedBatch // oldest first; at most maxRejectedBatches
 
@@ -58,6 +61,7 @@ func (w *responseWriter) canClose() bool {
 // the responses that accumulate meanwhile.
 func (w *responseWriter) flush() {
 	if w.writeBlocked {
+		w.reserveUnwritten()
 		return
 	}
 	if len(w.encodedResponses) > 0 {
@@ -82,6 +86,25 @@ func (w *responseWriter) flush() {
 	}
 }
 
+// reserveUnwritten charges the encoded responses that have no reservation yet. Small responses are
+// charged only here, when they have to wait for the client, so that they usually cost nothing.
+func (w *responseWriter) reserveUnwritten() {
+	unreservedBytes := int64(len(w.encodedResponses)) - w.reservation.responseBytes - w.reservation.callBytes
+	if unreservedBytes > 0 {
+		w.stream.shares.responses.ForceReserve(unreservedBytes)
+		w.reservation.responseBytes += unreservedBytes
+	}
+}
+
+// appendEncoded queues frames that a goroutine has encoded. It takes ownership of frames.
+func (w *responseWriter) appendEncoded(frames []byte) {
+	if len(w.encodedResponses) == 0 {
+		w.encodedResponses = frames
+	} else {
+		w.encodedResponses = append(w.encodedResponses, frames...)
+	}
+}
+
 // releaseWrittenResponses empties the response buffer and releases the window credits and budgets that it
 // held.
 func (w *responseWriter) releaseWrittenResponses() {
@@ -101,6 +124,7 @@ func (w *responseWriter) releaseWrittenResponses() {
 // running or waits for done, so the connection outlives that goroutine.
 func (w *responseWriter) flushInBackground() {
 	st := w.stream
+	w.reserveUnwritten()
 	buf, count, reserved := w.encodedResponses, w.heldWindowCredits, w.reservation
 	w.encodedResponses, w.heldWindowCredits, w.reservation = nil, 0, writeReservation{}
 	w.writeBlocked = true
@@ -170,7 +194,7 @@ func (w *responseWriter) releaseSendStream(err error) {
 }
 
 // onResponseQueued accounts for a response that was appended to w.encodedResponses, and schedules
-// its write. reservedBytes is the amount that the response has reserved from Server.responseBudget.
+// its write. reservedBytes is the amount that the response has reserved from connShares.responses.
 func (w *responseWriter) onResponseQueued(reservedBytes int64) {
 	w.reservation.responseCount++
 	w.reservation.responseBytes += reservedBytes
@@ -186,11 +210,10 @@ func (w *responseWriter) onResponseQueued(reservedBytes int64) {
 // ingress budget.
 func (w *responseWriter) writeBlocking(b []byte) error {
 	st := w.stream
-	timeout := time.AfterFunc(st.conn.server.limits.Load().ResponseTimeout, func() {
-		st.recv.CancelRead()
-		st.send.CancelWrite()
-	})
+	timeout := time.AfterFunc(st.conn.server.limits.Load().ResponseTimeout, st.reset)
 	defer timeout.Stop()
+	w.transfer.Begin(int64(len(b)))
+	defer w.transfer.End()
 	_, err := st.send.Write(b)
 	st.chargeResponse(len(b))
 	return err

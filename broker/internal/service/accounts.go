@@ -40,7 +40,9 @@ type Account struct {
 	initialStorageCheck sync.Once                  // runs the first check of the storage quota
 	counters            tenantCounters
 
-	peerUsage atomic.Pointer[Usage] // usage on the other brokers; see remoteUsage
+	peerUsage        atomic.Pointer[Usage] // usage on the other brokers; see remoteUsage
+	createSlotShares sync.Once
+	slotShares       []slotShare // by core; see slotShare
 
 	// The following fields are guarded by accountTable.mu.
 	refs            int  // sessions and blocking requests that use the account

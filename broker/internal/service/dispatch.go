@@ -37,6 +37,8 @@ type Dispatcher struct {
 	core    core.ID
 	slots   *core.Slots
 
+	heldBackCount int // publishes that wait for their tenant's share of the slots
+
 	// outgoingRequests and outgoingResponses collect the publishes that must move to another core,
 	// indexed by that core. Poll sends them at the end of the loop iteration.
 	outgoingRequests, outgoingResponses []*crossCoreBatch
@@ -85,7 +87,9 @@ func (d *Dispatcher) Poll(l *core.Loop) (work int) {
 	}
 	if d.countersDirty {
 		d.countersDirty = false
-		d.sharedCounters.update(&d.counters, d.slots.Stats())
+		slots := d.slots.Stats()
+		slots.Waiting += d.heldBackCount
+		d.sharedCounters.update(&d.counters, slots)
 	}
 	return work
 }

@@ -26,9 +26,11 @@ type Publish struct {
 	nextInBatch *Publish
 
 	// The following fields belong to the origin core.
-	hasSlot   bool
-	timedOut  bool
-	completed bool
+	prevHeldBack, nextHeldBack *Publish
+	heldBack                   bool // the publish is in the queue of its slotShare
+	hasSlot                    bool
+	timedOut                   bool
+	completed                  bool
 }
 
 // TimedOut reports whether OnTimeout has been called. Call it on the core that submitted p.
@@ -44,6 +46,7 @@ var errShed = &Error{Kind: KindQueueFull, Message: "publish queue full"}
 type Batch struct {
 	dispatcher    *Dispatcher
 	account       *Account
+	slotShare     *slotShare
 	tenantHash    uint64
 	arrivedAt     time.Duration
 	queueDeadline time.Duration // when Limits.QueueWait ends
@@ -67,6 +70,7 @@ func (b *Batch) begin(l *core.Loop, d *Dispatcher, account *Account, tenantHash 
 	*b = Batch{
 		dispatcher:    d,
 		account:       account,
+		slotShare:     account.slotShare(d),
 		tenantHash:    tenantHash,
 		arrivedAt:     l.Now(),
 		queueDeadline: l.Now() + limits.QueueWait,
@@ -93,16 +97,27 @@ func (b *Batch) Add(l *core.Loop, p *Publish, h Handler) {
 		}
 		b.last = p
 	}
-	switch {
-	case !p.WantsAck && b.shedUnacked:
-		if d.slots.TryAcquire(l, b.tenantHash) {
+	share := b.slotShare
+	withinShare := share.first == nil && d.withinSlotShare(share)
+	if !p.WantsAck && b.shedUnacked {
+		if withinShare && d.slots.TryAcquire(l, b.tenantHash) {
+			share.admitted++
 			p.dispatch(l)
 		} else {
 			p.shed(l)
 		}
-	case d.slots.Acquire(l, &p.slotWaiter):
-		p.dispatch(l)
-	case p.WantsAck:
+		return
+	}
+	if withinShare {
+		share.admitted++
+		if d.slots.Acquire(l, &p.slotWaiter) {
+			p.dispatch(l)
+			return
+		}
+	} else {
+		d.holdBack(share, p)
+	}
+	if p.WantsAck {
 		b.awaitingSlotCount++
 	}
 }
@@ -148,7 +163,7 @@ func (p *Publish) complete(l *core.Loop) {
 	}
 	p.completed = true
 	b := p.batch
-	d, hadSlot := b.dispatcher, p.hasSlot
+	d, share, hadSlot := b.dispatcher, b.slotShare, p.hasSlot
 	d.countersDirty = true
 	if !p.timedOut {
 		d.counters.countResult(p)
@@ -159,7 +174,10 @@ func (p *Publish) complete(l *core.Loop) {
 	}
 	p.handler.OnComplete(l) // the handler may reuse p and b from here on
 	if hadSlot {
-		d.slots.Release(l, 1) // last, because it may admit and complete other publishes
+		// last, because these calls may admit and complete other publishes
+		share.admitted--
+		d.slots.Release(l, 1)
+		d.admitHeldBack(l, share)
 	}
 }
 
@@ -223,12 +241,13 @@ func (d *Dispatcher) rejectQueuedPublishes(l *core.Loop) {
 			"nothing was stored, try again", timeout)
 		// The handler may reuse the batch once the last publish has completed, so the loop must
 		// not read b or p after that.
+		share := b.slotShare
 		for p, remaining := b.first, b.awaitingSlotCount; remaining > 0; {
 			if p == nil {
 				panic(fmt.Sprintf("BUG: service: %d waiting publishes of a batch are not in the slot queue", remaining))
 			}
 			next := p.nextInBatch
-			if d.slots.Cancel(&p.slotWaiter) {
+			if d.cancelSlotWait(share, p) {
 				remaining--
 				b.awaitingSlotCount--
 				b.account.counters.queueRejected.Add(1)
@@ -237,6 +256,7 @@ func (d *Dispatcher) rejectQueuedPublishes(l *core.Loop) {
 			}
 			p = next
 		}
+		d.admitHeldBack(l, share)
 	}
 	d.queuedBatches.armTimer(l, timeout)
 }

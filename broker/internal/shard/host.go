@@ -12,6 +12,7 @@ import (
 	"felix/broker/internal/quota"
 	"felix/core"
 	"felix/fanout"
+	"felix/netio/flow"
 )
 
 // HostConfig configures a Host. NewHost copies it.
@@ -96,7 +97,7 @@ type Host struct {
 	readers                  readPool
 	idleReaders              readerCache
 	corruptions              corruptionList
-	forwardedPollSemaphore   chan struct{} // semaphore with capacity maxForwardedPolls
+	forwardedPolls           *flow.SharedBudget // enforces maxForwardedPolls
 	retryTimer               core.Timer
 	checkingRetention        bool   // applyLogRetention is in progress
 	needsTimersAfterRecovery bool   // recovery has left timers to arm in the first loop pass
@@ -141,7 +142,7 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 	h.SetLimitsOffCore(cfg.LogRetention, cfg.Groups)
 	h.readers.loop = l
 	h.idleReaders.loop = l
-	h.forwardedPollSemaphore = make(chan struct{}, maxForwardedPolls)
+	h.forwardedPolls = flow.NewSharedBudget(flow.SharedBudgetConfig{Limit: maxForwardedPolls, HasTenants: cfg.Tenants.IsShared})
 	h.checkRetentionFn = h.checkRetention
 	h.expireBlockedAppendsFn = h.expireBlockedAppends
 	h.compactor.init(h)

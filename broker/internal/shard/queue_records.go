@@ -23,7 +23,7 @@ type GroupRecord struct {
 }
 
 // RecordsOffCore appends the poll's records to dst, from shared frames or from the log. It may
-// block on the disk and must be called at most once. The records are valid until Release.
+// block on the disk and may be called again only after KeepClaims. The records are valid until Release.
 //
 // Each record counts its payload, its key and recordBytes towards maxBytes, but the first record is
 // always included. Records beyond the limit, or after a failed read, are returned to the group. The
@@ -78,6 +78,26 @@ func (r *GroupRequest) RecordsOffCore(dst []GroupRecord, maxBytes, recordBytes i
 		err = nil
 	}
 	return dst, err
+}
+
+// KeepClaims reduces the poll's claims to records, which RecordsOffCore has returned. The caller may
+// then drop the records and read them again later.
+func (r *GroupRequest) KeepClaims(records []GroupRecord) {
+	var kept []GroupClaim
+	for _, run := range r.Claims {
+		firstOfRun := len(kept)
+		for ; len(records) > 0 && run.From <= records[0].Offset && records[0].Offset < run.To; records = records[1:] {
+			rec := &records[0]
+			if last := len(kept) - 1; last >= firstOfRun && kept[last].To == rec.Offset {
+				kept[last].To++
+				continue
+			}
+			part := run
+			part.From, part.To, part.LostBefore = rec.Offset, rec.Offset+1, rec.LostBefore
+			kept = append(kept, part)
+		}
+	}
+	r.Claims = kept
 }
 
 // recordsFromFrames finds the frame that contains the given offset and appends that frame's records
@@ -166,9 +186,9 @@ func (r *GroupRequest) Release() {
 	fanout.ReleaseAll(r.frames)
 	r.frames = nil
 	r.forwardedRecords = nil
-	if r.holdsForwardPermit {
-		r.holdsForwardPermit = false
-		<-r.shard.host.forwardedPollSemaphore
+	if r.forwardPermit != nil {
+		r.forwardPermit.Release(1)
+		r.forwardPermit = nil
 	}
 }
 

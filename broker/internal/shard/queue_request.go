@@ -8,6 +8,7 @@ import (
 	"felix/broker/internal/queue"
 	"felix/core"
 	"felix/fanout"
+	"felix/netio/flow"
 	"felix/wal/record"
 )
 
@@ -176,13 +177,13 @@ type GroupRequest struct {
 
 	shard            *Shard
 	forwardedRecords []GroupRecord // the records of a forwarded poll, as read by the leader
-	// the request holds a permit of Host.forwardedPollSemaphore until Release
-	holdsForwardPermit bool
-	cancelForward      func()            // cancels a forwarded poll that is waiting at the leader
-	frames             []*fanout.Frame   // hold the records of Claims until Release
-	deadRecord         *queue.DeadRecord // the record to dead-letter, once it has been read
-	readErr            error             // the error of reading deadRecord
-	readCopyOffset     record.Offset     // the changelog offset from which deadRecord was read, or 0
+	// holds one unit of Host.forwardedPolls until Release; may be nil
+	forwardPermit  *flow.Share
+	cancelForward  func()            // cancels a forwarded poll that is waiting at the leader
+	frames         []*fanout.Frame   // hold the records of Claims until Release
+	deadRecord     *queue.DeadRecord // the record to dead-letter, once it has been read
+	readErr        error             // the error of reading deadRecord
+	readCopyOffset record.Offset     // the changelog offset from which deadRecord was read, or 0
 }
 
 // byteLimit returns the effective size limit for a poll's records.

@@ -9,6 +9,7 @@ import (
 
 	"felix/core"
 	"felix/fanout"
+	"felix/netio/flow"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -242,39 +243,42 @@ const forwardedPollTimeout = 5 * time.Second
 
 const (
 	// maxForwardedPolls limits the forwarded polls of a core that fetch or hold records. Each has at most
-	// MaxPollRecords records and MaxReadBytes bytes, or one larger record.
+	// MaxPollRecords records and MaxReadBytes bytes, or one larger record. Each tenant gets a fair share.
 	maxForwardedPolls = 16
 	// forwardPermitTimeout is how long a poll waits while maxForwardedPolls other polls are being
 	// forwarded. It then completes without records.
 	forwardPermitTimeout = time.Second
 )
 
-// forwardGroupRequestOffCore sends r to the shard's leader and waits for the response. If hasSlot
-// is true, the returned records hold a permit of Host.forwardedPollSemaphore, which the caller must
-// release.
-func (s *Shard) forwardGroupRequestOffCore(ctx context.Context, r *GroupRequest) (resp *RPCResponse, hasSlot bool, err error) {
+// forwardGroupRequestOffCore sends r to the shard's leader and waits for the response. If permit
+// is not nil, the returned records hold one unit of it, which the caller must release.
+func (s *Shard) forwardGroupRequestOffCore(
+	ctx context.Context, r *GroupRequest,
+) (resp *RPCResponse, permit *flow.Share, err error) {
 	q := RPCRequest{Method: rpcRetryableGroup, Group: r}
 	if r.Op != GroupPoll || r.MaxRecords == 0 {
 		resp, err = s.callLeader(ctx, q)
-		return resp, false, err
+		return resp, nil, err
 	}
-	// A shard without a leader must not occupy the slots that other shards need.
+	// A shard without a leader must not occupy the permits that other shards need.
 	_, err = s.AwaitLeaderOffCore(ctx)
 	if err != nil {
-		return nil, false, err
+		return nil, nil, err
 	}
-	select {
-	case s.host.forwardedPollSemaphore <- struct{}{}:
-	case <-time.After(forwardPermitTimeout):
+	permit = s.host.forwardedPolls.NewShare(s.tenant.Memory, nil)
+	waitCtx, cancel := context.WithTimeout(ctx, forwardPermitTimeout)
+	defer cancel()
+	if permit.Reserve(waitCtx, 1) != nil {
 		r.Outcome = Succeeded
-		return &RPCResponse{Group: r}, false, nil
+		return &RPCResponse{Group: r}, nil, nil
 	}
 	resp, err = s.callLeader(ctx, q)
-	hasSlot = err == nil && len(resp.ClaimedRecords) > 0 && len(resp.Group.Claims) > 0 && resp.Group.Outcome == Succeeded
-	if !hasSlot {
-		<-s.host.forwardedPollSemaphore
+	hasRecords := err == nil && len(resp.ClaimedRecords) > 0 && len(resp.Group.Claims) > 0 && resp.Group.Outcome == Succeeded
+	if !hasRecords {
+		permit.Release(1)
+		return resp, nil, err
 	}
-	return resp, hasSlot, err
+	return resp, permit, nil
 }
 
 // forwardGroupRequest sends r to the shard's leader on a new goroutine, and completes r on the loop with the
@@ -290,7 +294,7 @@ func (s *Shard) forwardGroupRequest(r *GroupRequest) {
 	}
 	s.host.readers.spawn(func() {
 		defer cancel()
-		resp, hasSlot, err := s.forwardGroupRequestOffCore(ctx, &request)
+		resp, permit, err := s.forwardGroupRequestOffCore(ctx, &request)
 		ended := ctx.Err() != nil
 		_ = s.host.loop.PostOffCore(core.Func(func(l *core.Loop) {
 			r.Outcome = NoLeader
@@ -306,7 +310,7 @@ func (s *Shard) forwardGroupRequest(r *GroupRequest) {
 			r.shard = s
 			r.ForwardToLeader = true
 			r.cancelForward = nil
-			r.holdsForwardPermit = hasSlot
+			r.forwardPermit = permit
 			r.Done.OnGroupResponse(l, r)
 		}))
 	})

@@ -1,0 +1,82 @@
+package flx
+
+import (
+	"felix/broker/internal/shard"
+	"felix/netio/flow"
+)
+
+// This file reserves memory for responses that consist of records.
+
+// initialReadBytes is the memory that is reserved for records whose size is not known yet.
+const initialReadBytes = 512 << 10
+
+// readWithinShare calls read while it holds one of the given turns, and returns the bytes that it
+// has reserved from the stream's share of the response budget. The caller must release them.
+//
+// read returns the memory that its result and the encoding of that result need. If that memory is
+// not available, readWithinShare calls discard, which must drop the result, and repeats the read
+// after waiting for the memory. A request therefore holds neither records nor a turn while it waits
+// for its client to read earlier responses. If the stream ends first, readWithinShare returns an
+// error, and there is no result.
+func (st *clientStream) readWithinShare(turns *flow.Share, read func() int64, discard func()) (int64, error) {
+	ctx, memory := st.send.Context(), st.shares.responses
+	for reservedBytes := int64(initialReadBytes); ; {
+		if err := memory.Reserve(ctx, reservedBytes); err != nil {
+			return 0, err
+		}
+		if err := turns.Reserve(ctx, 1); err != nil {
+			memory.Release(reservedBytes)
+			return 0, err
+		}
+		neededBytes := read()
+		fits := neededBytes <= reservedBytes || memory.TryReserve(neededBytes-reservedBytes)
+		if !fits {
+			discard()
+		}
+		turns.Release(1)
+		if fits {
+			memory.Release(max(reservedBytes-neededBytes, 0))
+			return neededBytes, nil
+		}
+		memory.Release(reservedBytes)
+		reservedBytes = neededBytes
+	}
+}
+
+// fetchClaimedRecords returns the records that a poll has claimed, like
+// shard.GroupRequest.RecordsOffCore. It blocks until it has reserved the bytes that memoryFor
+// returns for them, and the caller must release those bytes. If the stream ends first, it returns
+// the records to their group, and its result is empty.
+func (st *clientStream) fetchClaimedRecords(
+	poll *shard.GroupRequest, maxBytes, recordBytes int, memoryFor func([]shard.GroupRecord) int64,
+) (records []shard.GroupRecord, reservedBytes int64, readErr error) {
+	read := func() int64 {
+		records, readErr = poll.RecordsOffCore(nil, maxBytes, recordBytes)
+		poll.KeepClaims(records)
+		return memoryFor(records)
+	}
+	var err error
+	if poll.NeedsDiskRead {
+		reservedBytes, err = st.readWithinShare(st.shares.groupReads, read, func() { records = nil })
+	} else { // the records refer to the shard's memory
+		reservedBytes = read()
+		err = st.shares.responses.Reserve(st.send.Context(), reservedBytes)
+	}
+	if err != nil {
+		poll.ReturnClaimsOffCore()
+		poll.KeepClaims(nil)
+		return nil, 0, nil
+	}
+	return records, reservedBytes, readErr
+}
+
+// resizeReservation replaces a reservation in the response budget with the actual size of the
+// response, and returns that size.
+func (st *clientStream) resizeReservation(reservedBytes int64, actualBytes int) int64 {
+	if extra := int64(actualBytes) - reservedBytes; extra > 0 {
+		st.shares.responses.ForceReserve(extra)
+	} else {
+		st.shares.responses.Release(-extra)
+	}
+	return int64(actualBytes)
+}

@@ -1,0 +1,194 @@
+package flx
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"felix/broker/internal/quota"
+	"felix/broker/internal/shard"
+	"felix/core"
+	"felix/fanout"
+	"felix/netio/flow"
+	"felix/netio/wire"
+)
+
+// startShared starts a server with several tenants. Its budgets for requests and for responses each
+// have 4 MiB.
+func startShared(t *testing.T) *fixture {
+	f := startServer(t, fixtureOptions{log: true, cores: 1, change: func(c *testConfig) {
+		c.Limits.IngressBytes = 4 << 20
+		c.Limits.FrameTimeout, c.Limits.ResponseTimeout = 2*testTimeout, 2*testTimeout
+	}})
+	f.server.budgets.responses.SetLimits(4<<20, 0)
+	f.service.Tenants().SetShared(true)
+	f.createStream("updates", 1, fanout.DropNew)
+	return f
+}
+
+// openAs opens a connection and authenticates a stream for a tenant.
+func (f *fixture) openAs(tenant string) *testStream {
+	f.t.Helper()
+	k, hello := f.connect().open(), authMessage()
+	hello.TenantID = tenant
+	k.send(hello)
+	if m, ok := k.readMessage().(*wire.AuthOK); !ok {
+		f.t.Fatalf("got %#v", m)
+	}
+	return k
+}
+
+// putInNewCache creates the tenant and a cache, and stores a value. It returns a request for the
+// value.
+func (f *fixture) putInNewCache(tenant string, valueBytes int) *wire.CacheGet {
+	f.t.Helper()
+	ctx := f.t.Context()
+	if _, _, err := f.catalog.CreateTenant(ctx, tenant, ""); err != nil {
+		f.t.Fatal(err)
+	}
+	if _, _, err := f.catalog.CreateNamespace(ctx, tenant, "default", ""); err != nil {
+		f.t.Fatal(err)
+	}
+	config := shard.StreamConfig{Tenant: tenant, Namespace: "default", Name: "c", Kind: shard.KindCache, Shards: 1}
+	if _, _, err := f.catalog.Caches().CreateStream(ctx, config); err != nil {
+		f.t.Fatal(err)
+	}
+	key := cacheKey("k")
+	key.TenantID = tenant
+	k := f.openAs(tenant)
+	k.send(&wire.CachePut{CacheKey: key, Value: make([]byte, valueBytes)})
+	if m, ok := k.readMessage().(*wire.OK); !ok {
+		f.t.Fatalf("got %#v", m)
+	}
+	return &wire.CacheGet{CacheKey: key, RequestID: 1, HasRequestID: true}
+}
+
+func (k *testStream) mustGet(get *wire.CacheGet) {
+	k.t.Helper()
+	k.send(get)
+	if m, ok := k.readMessage().(*wire.CacheValue); !ok || !m.HasValue {
+		k.t.Fatalf("got %T, want a value", m)
+	}
+}
+
+// Stalled frames end long before their timeout if another tenant waits for their memory.
+func TestStalledFramesYieldMemoryToWaiters(t *testing.T) {
+	t.Parallel()
+	f := startShared(t)
+	const frameBytes = 2 << 20
+	start := append(wire.AppendHeader(nil, wire.Header{Flags: wire.FlagPublishBatch, Length: frameBytes}), make([]byte, 5<<10)...)
+	for i := range 4 {
+		f.openAs(fmt.Sprint("stalled", i%2)).writeRaw(start)
+	}
+	requests := f.server.budgets.requests
+	waitFor(t, "the budget to be used up", func() bool { return requests.Held() >= 2*frameBytes && requests.WaiterCount() > 0 })
+	k := f.openAs("t1")
+	for i, size := range []int{1, frameBytes} {
+		k.publish(batch(uint64(i), "updates", "", strings.Repeat("x", size)))
+		if a := k.readAck(); a.Failed {
+			t.Fatalf("%d bytes: %+v", size, a)
+		}
+	}
+	tenants := f.service.Tenants()
+	waitFor(t, "a stalled tenant to be reported", func() bool {
+		return tenants.Tenant("stalled0").Hits(quota.Memory)+tenants.Tenant("stalled1").Hits(quota.Memory) > 0
+	})
+}
+
+func TestStartOfAFrameReservesNoChunk(t *testing.T) {
+	f := startShared(t)
+	f.openAs("t1").writeRaw(append(wire.AppendHeader(nil, wire.Header{Length: 1 << 20}), make([]byte, 100)...))
+	memory := f.service.Tenants().Tenant("t1").Memory
+	waitFor(t, "only the received bytes to be charged", func() bool {
+		charged := memory.Bytes(flow.MemoryRequests)
+		return charged >= 100 && charged < flow.MinChunkBytes
+	})
+}
+
+func TestUnreadResponsesDoNotBlockOtherClients(t *testing.T) {
+	t.Parallel()
+	f := startShared(t)
+	unread, large := f.putInNewCache("t2", 100<<10), f.putInNewCache("t1", 2<<20)
+	responses := f.server.budgets.responses
+	sendUnread := func() {
+		k := f.openAs("t2")
+		var gets []byte
+		for range 40 {
+			gets = wire.AppendMessage(gets, unread)
+		}
+		waiting := responses.WaiterCount()
+		k.writeRaw(gets)
+		waitFor(t, "the gets to wait", func() bool { return responses.WaiterCount() > waiting })
+	}
+	sendUnread()
+	f.openAs("t2").mustGet(unread)
+	sendUnread()
+	if f.service.Tenants().Tenant("t2").Memory.Bytes(flow.MemoryResponses) == 0 {
+		t.Error("unread responses are not charged to their tenant")
+	}
+	f.openAs("t1").mustGet(large)
+}
+
+func TestUnreadResponsesYieldMemoryToWaiters(t *testing.T) {
+	t.Parallel()
+	f := startShared(t)
+	unread, wanted := f.putInNewCache("t2", 2<<20), f.putInNewCache("t1", 2<<20)
+	f.openAs("t2").send(unread)
+	waitFor(t, "the response to be reserved", func() bool { return f.server.budgets.responses.Held() > 2<<20 })
+	f.openAs("t1").mustGet(wanted)
+}
+
+func TestPageIsReadAgainWhenItsMemoryIsAvailable(t *testing.T) {
+	f, p := startGroups(t, fixtureOptions{})
+	p.publish(strings.Repeat("x", 1<<20))
+	responses := f.server.budgets.responses
+	responses.SetLimits(2<<20, 0)
+	other := responses.NewShare(new(flow.Meter), nil)
+	other.TryReserve(4 << 20) // the overdraft
+	k := p.openAuthenticated()
+	k.send(&wire.StreamRead{Scope: groupScope().Scope})
+	waitFor(t, "the read to wait", func() bool { return responses.WaiterCount() == 1 })
+	if held, turns := responses.Held(), f.server.budgets.pageReads.Held(); held != other.Held() || turns != 0 {
+		t.Errorf("the waiting read holds %d bytes and %d turns", held-other.Held(), turns)
+	}
+	other.Release(other.Held())
+	if m, ok := k.readMessage().(*wire.StreamRecords); !ok || len(m.Records) != 1 {
+		t.Fatalf("got %T, want one record", m)
+	}
+}
+
+// The publishes of a tenant keep their slots while their shard's core is busy.
+func TestTenantGetsAShareOfThePublishSlots(t *testing.T) {
+	const slots, publishes = 8, 20
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) {
+		c.Limits.Slots, c.Limits.QueueWait = slots, testTimeout/2
+	}})
+	f.service.Tenants().SetShared(true)
+	stream := f.createStream("updates", 2, fanout.DropNew)
+	k := f.openAs("t1")
+	otherCore := 1 - f.server.connections()[0].core
+	key := "k"
+	for stream.ShardFor([]byte(key), true).Owner() != otherCore {
+		key += "k"
+	}
+	resume := make(chan struct{})
+	if err := f.group.Loop(otherCore).PostOffCore(core.Func(func(*core.Loop) { <-resume })); err != nil {
+		t.Fatal(err)
+	}
+	for i := range uint64(publishes) {
+		k.publish(batch(i, "updates", key, "x"))
+	}
+	waitFor(t, "the publishes to arrive", func() bool {
+		s := f.service.Stats()
+		return s.SlotsInUse+s.SlotsWaiting == publishes
+	})
+	if inUse := f.service.Stats().SlotsInUse; inUse != slots/2 {
+		t.Errorf("the tenant holds %d of %d slots", inUse, slots)
+	}
+	close(resume)
+	for i := range uint64(publishes) {
+		if a := k.readAck(); a.Failed || uint64(a.Offset) != i {
+			t.Fatalf("publish %d: %+v", i, a)
+		}
+	}
+}
