@@ -1,6 +1,10 @@
 package requestfuzz
 
-import "regexp"
+import (
+	"regexp"
+
+	"felix/broker/internal/shard"
+)
 
 // The terms of allocationLimit that apply to every request.
 const (
@@ -16,26 +20,28 @@ const (
 // allowances lists the requests whose work does not follow from their size alone. Each of them has a
 // fixed limit in the broker. The terms are added to the general limit.
 var allowances = []struct {
-	targets        *regexp.Regexp
-	perRequestByte int
-	constantBytes  int
+	targets *regexp.Regexp
+	bytes   func(requestBytes int) int
 }{
 	// A key is copied into each record or change, up to shard.KeyExpansionLimit: 1 MiB, or four times
 	// the request. The result is in memory up to four times.
-	{regexp.MustCompile(`^(publish(_batch|_idempotent|_if| frame)|commit)$`), 0, 4 << 20},
+	{regexp.MustCompile(`^(publish(_batch|_idempotent|_if| frame)|commit)$`),
+		func(requestBytes int) int { return 4 * shard.KeyExpansionLimit(requestBytes) }},
 	// A read of the log loads whole batches, because a checksum covers a batch. The largest batch of the
 	// fixture has 1 MiB.
-	{regexp.MustCompile(`^(subscribe|stream_read|group_poll|consumer frame)$|/payload$|/groups`), 0, 3 << 20},
+	{regexp.MustCompile(`^(subscribe|stream_read|group_poll|consumer frame)$|/payload$|/groups`), fixedMiB(3)},
 	// A search reads up to 100,000 records, however few of them it returns. The fixture has 30,000.
-	{regexp.MustCompile(`^GET .*/records$`), 0, 12 << 20},
+	{regexp.MustCompile(`^GET .*/records$`), fixedMiB(12)},
 	// A range of 29 bytes in a settle frame becomes a request to a shard, of about 1 KiB. The broker limits
 	// the number of pending ranges.
-	{regexp.MustCompile(`^consumer frame$`), 32, 0},
+	{regexp.MustCompile(`^consumer frame$`), func(requestBytes int) int { return 32 * requestBytes }},
 	// A new stream or cache has up to 1,024 shards, which count towards the tenant's quota.
-	{regexp.MustCompile(`^stream_create$|^POST .*/(streams|caches)$`), 0, 4 << 20},
+	{regexp.MustCompile(`^stream_create$|^POST .*/(streams|caches)$`), fixedMiB(4)},
 	// The first invitation starts the cluster.
-	{regexp.MustCompile(`^` + inviteRoute + `$`), 0, 3 << 20},
+	{regexp.MustCompile(`^` + inviteRoute + `$`), fixedMiB(3)},
 }
+
+func fixedMiB(n int) func(int) int { return func(int) int { return n << 20 } }
 
 // allocationLimit returns the number of bytes that the process may allocate during an exchange with the
 // named target.
@@ -43,7 +49,7 @@ func allocationLimit(target string, m measurement) int {
 	limit := bytesPerRequestByte*m.requestBytes + bytesPerResponseByte*m.responseBytes + constantBytes
 	for _, a := range allowances {
 		if a.targets.MatchString(target) {
-			limit += a.perRequestByte*m.requestBytes + a.constantBytes
+			limit += a.bytes(m.requestBytes)
 		}
 	}
 	return limit
