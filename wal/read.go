@@ -49,6 +49,9 @@ func (l *Lane) NewReaderOffCore(shard uint64, start record.Offset) *Reader {
 // Offset returns the offset at which the next Read starts.
 func (r *Reader) Offset() record.Offset { return r.nextOffset }
 
+// BufferBytes returns the size of the buffer that the Reader keeps until Close.
+func (r *Reader) BufferBytes() int64 { return int64(cap(r.buf.data)) }
+
 // Seek makes the next Read start at offset.
 func (r *Reader) Seek(offset record.Offset) {
 	if offset != r.nextOffset {

@@ -143,6 +143,15 @@ func (c *Conn) SetBuffers(read, write int) error {
 	return errors.Join(c.socket.SetReadBuffer(read), c.socket.SetWriteBuffer(write), c.socket.raiseReceiveWindowClamp(read))
 }
 
+// OnBlockedSend sets a function that is called with the size of the send buffer when that buffer has
+// to wait for the peer, and with the negated size when it has been sent. There is no second call if
+// the connection ends first. The function must not block or call c. Only Linux reports these events.
+func (c *Conn) OnBlockedSend(f func(deltaBytes int64)) {
+	c.socket.mu.Lock()
+	defer c.socket.mu.Unlock()
+	c.socket.onBlocked = f
+}
+
 // Peek blocks until len(b) bytes are available and copies them to b without consuming them.
 func (c *Conn) Peek(b []byte) (int, error) {
 	for len(c.peeked) < len(b) {

@@ -31,6 +31,9 @@ type socket struct {
 	sentBytes int     // bytes of sendBuf that are sent; guarded by mu
 	err       error   // the error of the last system call; guarded by mu
 	sender    sender
+
+	onBlocked func(deltaBytes int64) // see Conn.OnBlockedSend; guarded by mu
+	isBlocked bool                   // onBlocked has been called for sendBuf; guarded by mu
 }
 
 // sendBufferBytes is the size of the send buffer. It fits the records of one write and the control
@@ -124,4 +127,19 @@ func (s *socket) releaseBuffer() {
 	*s.sendBuf = (*s.sendBuf)[:0]
 	sendBufferPool.Put(s.sendBuf)
 	s.sendBuf = nil
+	s.setBlocked(false)
+}
+
+// setBlocked records whether the send buffer waits for the peer, and reports a change to onBlocked.
+// The caller must hold mu.
+func (s *socket) setBlocked(isBlocked bool) {
+	if s.onBlocked == nil || isBlocked == s.isBlocked {
+		return
+	}
+	s.isBlocked = isBlocked
+	if isBlocked {
+		s.onBlocked(sendBufferBytes)
+	} else {
+		s.onBlocked(-sendBufferBytes)
+	}
 }

@@ -45,6 +45,7 @@ func (s *socket) trySend(fd uintptr) bool {
 		n, err = syscall.Write(int(fd), (*s.sendBuf)[s.sentBytes:])
 	}
 	if err == syscall.EAGAIN {
+		s.setBlocked(true)
 		return false
 	}
 	if err != nil {
@@ -53,6 +54,7 @@ func (s *socket) trySend(fd uintptr) bool {
 	}
 	s.sentBytes += n
 	if s.sentBytes < len(*s.sendBuf) {
+		s.setBlocked(true)
 		return false
 	}
 	s.releaseBuffer()

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"sync/atomic"
 	"testing"
 
 	"golang.org/x/sys/unix"
@@ -86,5 +87,23 @@ func TestBufferedWriteIsWatched(t *testing.T) {
 	server.closeIfPeerDead()
 	if !server.peerCheckArmed.Load() {
 		t.Error("what leaves now is not watched")
+	}
+}
+
+func TestBlockedSendBufferIsReported(t *testing.T) {
+	server, client := pair(t)
+	var held, calls atomic.Int64
+	server.OnBlockedSend(func(deltaBytes int64) {
+		held.Add(deltaBytes)
+		calls.Add(1)
+	})
+	for server.TryWriteAll(make([]byte, maxWriteBytes)) == nil {
+	}
+	callsWhileBlocked := calls.Load()
+	go io.Copy(io.Discard, client)
+	_, err := server.Write([]byte("x"))
+	check(t, err)
+	if callsWhileBlocked == 0 || held.Load() != 0 {
+		t.Errorf("%d calls while blocked, and %d bytes held afterwards", callsWhileBlocked, held.Load())
 	}
 }

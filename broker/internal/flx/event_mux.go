@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 
 	"felix/netio"
+	"felix/netio/flow"
 	"felix/netio/wire"
 )
 
@@ -18,6 +19,7 @@ const maxCoalescedBytes = 16 << 10
 // wire.FeatureInlineEvents. Other clients get a separate stream for each subscription.
 type eventMux struct {
 	send              netio.SendStream
+	memory            *flow.Meter     // is charged the capacity of scratch
 	ctx               context.Context // canceled when the stream ends
 	cancel            context.CancelFunc
 	deliveryStarted   chan struct{} // closed when the client has sent a deliver message
@@ -34,7 +36,7 @@ func (h *subscribeHandler) inlineEventMux() *eventMux {
 	st := h.stream
 	_, ok := st.conn.transport.Transport.(netio.StreamOpener)
 	if h.mux == nil && (!ok || st.features.Has(wire.FeatureInlineEvents)) {
-		h.mux = &eventMux{send: st.send, deliveryStarted: make(chan struct{})}
+		h.mux = &eventMux{send: st.send, memory: st.memory, deliveryStarted: make(chan struct{})}
 		h.mux.ctx, h.mux.cancel = context.WithCancel(st.send.Context())
 	}
 	return h.mux
@@ -66,6 +68,14 @@ func (f *eventMux) startDelivery() {
 	}
 }
 
+// setScratch replaces the scratch buffer and charges its capacity. The caller holds writeMu.
+func (f *eventMux) setScratch(b []byte) {
+	if cap(b) != cap(f.scratch) {
+		f.memory.Add(flow.MemoryConnections, int64(cap(b)-cap(f.scratch)))
+	}
+	f.scratch = b
+}
+
 // An inlineEventStream is the netio.PushStream of a subscription whose events go through an
 // eventMux.
 type inlineEventStream struct {
@@ -90,7 +100,7 @@ func (e *inlineEventStream) Write(b []byte) (int, error) {
 	if f.lastWriter != e {
 		f.lastWriter = e
 		if len(b) <= maxCoalescedBytes {
-			f.scratch = append(append(f.scratch[:0], e.helloFrame...), b...)
+			f.setScratch(append(append(f.scratch[:0], e.helloFrame...), b...))
 			_, err := f.send.Write(f.scratch)
 			return len(b), err
 		}
@@ -103,7 +113,12 @@ func (e *inlineEventStream) Write(b []byte) (int, error) {
 
 // Close sends subscription_ended. The client stream stays open.
 func (e *inlineEventStream) Close() error {
-	e.mux.subscriptionCount.Add(-1)
+	remaining := e.mux.subscriptionCount.Add(-1)
+	if remaining == 0 {
+		e.mux.writeMu.Lock()
+		e.mux.setScratch(nil)
+		e.mux.writeMu.Unlock()
+	}
 	if e.mux.ctx.Err() != nil {
 		return nil
 	}

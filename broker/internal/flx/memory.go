@@ -21,6 +21,8 @@ const (
 	// clientStreamBytes also covers the clientStream, its session, its idle buffers and the stack of
 	// its reader.
 	clientStreamBytes = 16 << 10
+	// maxUnchargedBufferBytes is the part of an idle response buffer that clientStreamBytes covers.
+	maxUnchargedBufferBytes = 2 << 10
 	// subscriptionBytes covers a subscription or watch with an empty queue, its event stream, its
 	// idle encoding buffer and the stack of its writer.
 	subscriptionBytes = 12 << 10

@@ -17,6 +17,7 @@ type responseWriter struct {
 
 	oldestPublish, newestPublish *publish // queue of publishes that await a response; linked by next
 	encodedResponses             []byte   // responses that are ready to be written
+	idleBufferBytes              int64    // see chargeIdleBuffer
 	// publishes whose ackedPublishWindow credit is released once the buffer is written
 	heldWindowCredits int32
 	reservation       writeReservation // other budgets that are released once the buffer is written
@@ -79,6 +80,7 @@ func (w *responseWriter) flush() {
 	}
 	if w.canClose() {
 		w.closed = true
+		w.chargeIdleBuffer()
 		if w.stream.send != nil && !w.sendFailed {
 			w.closeStream()
 		}
@@ -118,6 +120,20 @@ func (w *responseWriter) releaseWrittenResponses() {
 		w.encodedResponses = nil
 	}
 	w.encodedResponses = w.encodedResponses[:0]
+	w.chargeIdleBuffer()
+}
+
+// chargeIdleBuffer charges the capacity of the empty response buffer, unless it is small enough to be
+// part of clientStreamBytes. A closed writer keeps no buffer.
+func (w *responseWriter) chargeIdleBuffer() {
+	if w.closed {
+		w.encodedResponses = nil
+	}
+	bytes := int64(max(cap(w.encodedResponses)-maxUnchargedBufferBytes, 0))
+	if bytes != w.idleBufferBytes {
+		w.stream.memory.Add(flow.MemoryConnections, bytes-w.idleBufferBytes)
+		w.idleBufferBytes = bytes
+	}
 }
 
 // flushInBackground writes the encoded responses on a new goroutine. The stream's reader is still

@@ -173,6 +173,7 @@ func (s *Shard) Watch(l *core.Loop, w *Watch) {
 	w.oldestNeededOffset.Store(math.MaxUint64)
 	s.host.fanoutState.OpenSubscription(w.Queue, end)
 	ws.tree.add(w)
+	w.Queue.Memory.Add(flow.MemoryConnections, int64(len(w.Key)))
 	ws.count++
 	if !slices.Contains(ws.encoders, w.Encoder) {
 		ws.encoders = append(ws.encoders, w.Encoder)
@@ -227,6 +228,7 @@ func (s *Shard) Unwatch(l *core.Loop, w *Watch) {
 	l.AssertOwner()
 	if w.node != nil {
 		w.removeFromTree()
+		w.Queue.Memory.Add(flow.MemoryConnections, -int64(len(w.Key)))
 		w.releaseInitialValues()
 		delete(w.set.readingInitialValues, w)
 		w.set.count--

@@ -143,6 +143,7 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 	h.readers.loop = l
 	h.idleReaders.loop = l
 	h.forwardedPolls = flow.NewSharedBudget(flow.SharedBudgetConfig{Limit: maxForwardedPolls, HasTenants: cfg.Tenants.IsShared})
+	h.idleReaders.memory, h.idleReaders.limit = cfg.Tenants.Memory, cfg.Tenants.MemoryLimit
 	h.checkRetentionFn = h.checkRetention
 	h.expireBlockedAppendsFn = h.expireBlockedAppends
 	h.compactor.init(h)

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"felix/core"
+	"felix/netio/flow"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -14,6 +15,8 @@ const (
 	// maxIdleReaders limits the log readers that a host keeps between the steps of scans. At the
 	// limit, the oldest is closed, and its scan reads the batch at its offset again.
 	maxIdleReaders = 16
+	// smallReaderBytes covers the buffer of a reader whose batches are smaller than a step.
+	smallReaderBytes = 1 << 20
 	// readerIdleTimeout is the interval at which unused readers are closed.
 	readerIdleTimeout = time.Second
 )
@@ -21,9 +24,15 @@ const (
 // A readerCache keeps log readers between the steps of scans. A reader holds the rest of a batch
 // that it has returned in part, so a batch that is larger than one step is read only once. The
 // cache is safe for concurrent use.
+//
+// The buffers of idle readers count as deliveries of the process. Readers are not kept at the expense
+// of the last half of the memory budget, except that a small reader or a core's only reader may use
+// all but the last quarter.
 type readerCache struct {
-	loop  *core.Loop
-	timer core.Timer // owned by the loop
+	loop   *core.Loop
+	timer  core.Timer  // owned by the loop
+	memory *flow.Meter // is charged for the buffers of the idle readers
+	limit  *flow.MemoryLimit
 
 	mu       sync.Mutex
 	idle     []idleReader // oldest first; at most maxIdleReaders
@@ -44,8 +53,7 @@ func (c *readerCache) take(lane *wal.Lane, shard uint64, from record.Offset) *wa
 	defer c.mu.Unlock()
 	for i, have := range c.idle {
 		if have.lane == lane && have.shard == shard && have.reader.Offset() == from {
-			c.idle = slices.Delete(c.idle, i, i+1)
-			return have.reader
+			return c.remove(i)
 		}
 	}
 	return lane.NewReaderOffCore(shard, from)
@@ -62,14 +70,28 @@ func (c *readerCache) putOffCore(lane *wal.Lane, shard uint64, reader *wal.Reade
 func (c *readerCache) add(lane *wal.Lane, shard uint64, reader *wal.Reader) (needsSweep bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if len(c.idle) == maxIdleReaders {
-		c.idle[0].reader.Close()
-		c.idle = slices.Delete(c.idle, 0, 1)
+	bytes, budget := reader.BufferBytes(), c.limit.BudgetBytes()
+	isLarge := bytes > smallReaderBytes
+	for len(c.idle) == maxIdleReaders || len(c.idle) > 0 && isLarge && c.limit.FreeBytes()-bytes < budget/2 {
+		c.remove(0).Close()
 	}
+	if c.limit.FreeBytes()-bytes < budget/4 {
+		reader.Close()
+		return false
+	}
+	c.memory.Add(flow.MemoryDeliveries, bytes)
 	c.idle = append(c.idle, idleReader{lane: lane, shard: shard, reader: reader})
 	needsSweep = !c.sweeping
 	c.sweeping = true
 	return needsSweep
+}
+
+// remove removes the reader at index i and returns it. The caller holds mu.
+func (c *readerCache) remove(i int) *wal.Reader {
+	reader := c.idle[i].reader
+	c.idle = slices.Delete(c.idle, i, i+1)
+	c.memory.Add(flow.MemoryDeliveries, -reader.BufferBytes())
+	return reader
 }
 
 func (c *readerCache) scheduleSweep(l *core.Loop) { l.Arm(&c.timer, readerIdleTimeout, c.sweep) }
@@ -79,7 +101,7 @@ func (c *readerCache) sweep(l *core.Loop) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for len(c.idle) > 0 && c.idle[0].swept {
-		popFirst(&c.idle).reader.Close()
+		c.remove(0).Close()
 	}
 	for i := range c.idle {
 		c.idle[i].swept = true
