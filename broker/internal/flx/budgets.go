@@ -15,9 +15,10 @@ import (
 
 const (
 	// A shard wait is a pending request for records. A consumer has one per shard, and a long poll
-	// has one. Each uses less than 1 KiB. The broker admits one per budgetBytesPerShardWait bytes
+	// has one. Each is charged shardWaitBytes. The broker admits one per budgetBytesPerShardWait bytes
 	// of its memory budget, but at least minShardWaits, and a connection may have
 	// maxShardWaitsPerConn. At either limit the request is rejected as overloaded.
+	shardWaitBytes          = 1 << 10
 	minShardWaits           = 1 << 16
 	maxShardWaitsPerConn    = 1 << 14
 	budgetBytesPerShardWait = 8 << 10
@@ -106,14 +107,24 @@ func (c *conn) sharesFor(tenant *quota.Tenant, meter *flow.Meter) *connShares {
 	return c.shares[tenant]
 }
 
-// reserveShardWaits reserves n shard waits. The caller releases them from s.shardWaits.
-func (s *connShares) reserveShardWaits(n int) *rejection {
-	if s.shardWaits.TryReserve(int64(n)) {
+// reserveShardWaits reserves n shard waits and charges their memory. The caller releases them with
+// releaseShardWaits.
+func (st *clientStream) reserveShardWaits(n int) *rejection {
+	if rejected := st.checkMemoryShare(int64(n) * shardWaitBytes); rejected != nil {
+		return rejected
+	}
+	if st.shares.shardWaits.TryReserve(int64(n)) {
+		st.memory.Add(flow.MemoryConnections, int64(n)*shardWaitBytes)
 		return nil
 	}
 	return rejectf(wire.CodeOverloaded, "too many consumers and polls are waiting for records (each counts "+
 		"once per shard, limit %d per connection); close some, use another connection or raise memory_budget",
 		maxShardWaitsPerConn)
+}
+
+func (st *clientStream) releaseShardWaits(n int) {
+	st.shares.shardWaits.Release(int64(n))
+	st.memory.Add(flow.MemoryConnections, -int64(n)*shardWaitBytes)
 }
 
 // endStalledTransfersLoop calls endStalledTransfers periodically while requests wait for memory. It

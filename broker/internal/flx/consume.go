@@ -145,7 +145,7 @@ func (c *consumer) route(m *wire.GroupConsume) *rejection {
 	if rejected := checkVisibilityDelay(s.Shards[0], c.group, c.visibilityTimeout, 1); rejected != nil {
 		return rejected
 	}
-	if rejected := st.shares.reserveShardWaits(len(s.Shards)); rejected != nil {
+	if rejected := st.reserveShardWaits(len(s.Shards)); rejected != nil {
 		return rejected // after a successful reservation, clientStream.serve releases the waits
 	}
 	c.shards = s.Shards

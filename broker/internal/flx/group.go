@@ -146,7 +146,7 @@ func (req *groupRequest) route(g *wire.GroupScope) *rejection {
 		rejected = st.router.requireLeader(sh)
 	}
 	if rejected == nil && req.maxWait > 0 {
-		rejected = st.shares.reserveShardWaits(1)
+		rejected = st.reserveShardWaits(1)
 		req.holdsShardWait = rejected == nil
 	}
 	if rejected == nil {
@@ -220,7 +220,7 @@ func (req *groupRequest) OnComplete(l *core.Loop) {
 	l.Disarm(&req.pollTimer)
 	delete(st.groupHandler.waitingPolls, req)
 	if req.holdsShardWait {
-		st.shares.shardWaits.Release(1)
+		st.releaseShardWaits(1)
 	}
 	if req.TimedOut() {
 		return

@@ -42,8 +42,8 @@ func (s *Server) newMemory() *netio.Memory {
 	})
 }
 
-// checkMemoryShare rejects a new client stream or subscription of the given size if the stream's
-// tenant has used up its share of the memory budget.
+// checkMemoryShare rejects a new client stream, subscription, consumer or long poll of the given size
+// if the stream's tenant has used up its share of the memory budget.
 func (st *clientStream) checkMemoryShare(bytes int64) *rejection {
 	server, tenant := st.conn.server, st.session.Account.Usage
 	if server.service.Tenants().MemoryLimit.Allows(tenant.Memory, bytes) {

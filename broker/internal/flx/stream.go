@@ -156,7 +156,7 @@ func (st *clientStream) serve() {
 	}
 	st.finish()
 	if c := st.groupHandler.consumer.Load(); c != nil {
-		st.shares.shardWaits.Release(int64(len(c.shards)))
+		st.releaseShardWaits(len(c.shards))
 	}
 	if confirms {
 		st.awaitCloseConfirmation()

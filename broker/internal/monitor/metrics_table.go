@@ -229,7 +229,7 @@ var MetricSections = []MetricSection{
 			"connections closed because their tenant held too much memory"},
 		{"felix_memory_held_bytes", gauge, "bytes", "part of memory_budget that is in use for clients"},
 		{"felix_memory_requests_rejected_total", counter, "count",
-			"client streams and subscriptions rejected because their tenant had used up its share of memory"},
+			"client streams, subscriptions, consumers and long polls rejected because their tenant had used up its share of memory"},
 		{"felix_tenant_memory_bytes", gauge, "bytes", "memory of each of the 100 largest tenants, and of all other tenants together"},
 		{"felix_memory_window_growth_rejected_total", counter, "count",
 			"times that a receive window was not allowed to grow"},
