@@ -106,7 +106,7 @@ func TestClientWaitsForItsQuota(t *testing.T) {
 	if want := fmt.Sprintf("felix_tenant_publish_throttled_total{tenant=\"default\",action=\"rejected\"} %d\n", s.Tenants[0].QuotaRejected); !strings.Contains(text, want) {
 		t.Errorf("the metrics lack %s", want)
 	}
-	if status, body := get(t, b, "/v1/tenants/default/quota"); status != 200 || !strings.Contains(body, `"msgs_per_sec":25,`) || !strings.Contains(body, `"source":"default"`) {
+	if status, body := get(t, b, "/v1/tenants/default/quota"); status != 200 || !strings.Contains(body, `"msgs_per_sec":25,`) || !strings.Contains(body, `"msgs_per_sec":"default"`) {
 		t.Errorf("%d %s", status, body)
 	}
 }
