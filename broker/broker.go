@@ -420,10 +420,12 @@ func (b *Broker) createCores() (err error) {
 	b.slabs = fanout.NewSlabPool(fanout.SlabPoolConfig{
 		PoolBytes: min(b.memoryBudget/8, maxSlabPoolBytes), Limit: b.tenants.MemoryLimit,
 	})
+	reads := shard.NewReadBudget(b.memoryBudget / 16)
 	for _, loop := range b.cores.Loops() {
 		b.shardHosts = append(b.shardHosts, shard.NewHost(loop, shard.HostConfig{
 			Slabs:        b.slabs,
 			Tenants:      b.tenants,
+			Reads:        reads,
 			Limits:       delivery,
 			NowMicros:    func() int64 { return c.Now().UnixMicro() },
 			LogRetention: c.Log.Retention,

@@ -49,7 +49,7 @@ broker/api:            broker/rbac broker/health
 ~auth:                 netio/flow broker/rbac broker/api ~quota
 ~auth/jwks:            broker/rbac ~fair
 ~queue:                wal/record
-~cache:                wal/record
+~cache:                wal/record netio/flow
 ~shard:                core wal wal/record fanout netio/flow replicate ~quota ~queue ~cache
 ~catalog:              wal wal/record fanout replicate replicate/placement broker/rbac broker/health ~fair
                        ~shard

@@ -190,9 +190,8 @@ type SlabPoolConfig struct {
 // A SlabPool allocates and recycles slabs and accounts for their memory. All cores share one pool.
 // It is safe for concurrent use.
 type SlabPool struct {
-	inUseBytes    atomic.Int64
-	ringBytes     atomic.Int64 // the part of inUseBytes that is in rings
-	externalBytes atomic.Int64 // see ChargeExternalBytes
+	inUseBytes atomic.Int64
+	ringBytes  atomic.Int64 // the part of inUseBytes that is in rings
 	// unused slabs by class; a slab is discarded if its channel is full
 	free [numSizeClasses]chan *slab
 
@@ -217,14 +216,6 @@ func NewSlabPool(cfg SlabPoolConfig) *SlabPool {
 	}
 	return p
 }
-
-// ChargeExternalBytes counts memory other than slabs, such as cache values, against the budget, which makes the
-// rings shrink. A negative value releases memory.
-func (p *SlabPool) ChargeExternalBytes(bytes int64) { p.externalBytes.Add(bytes) }
-
-// ExternalBytes returns the memory other than slabs that ChargeExternalBytes has counted against
-// the budget.
-func (p *SlabPool) ExternalBytes() int64 { return p.externalBytes.Load() }
 
 // Cores returns the number of cores that share the pool.
 func (p *SlabPool) Cores() int { return int(p.cores.Load()) }

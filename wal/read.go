@@ -15,6 +15,9 @@ type ReadLimits struct {
 	// To is the exclusive upper offset, such as a high watermark. Zero means the shard's visible
 	// end.
 	To record.Offset
+	// BeforeLoad, if not nil, is called before each disk read with the size to which that read fills
+	// the Reader's buffer. Batches are read whole, so the size can far exceed Bytes. It may block.
+	BeforeLoad func(bytes int)
 }
 
 // A Reader reads the records of a shard sequentially. It reads only the batches that it returns. It
@@ -177,7 +180,8 @@ func (r *Reader) fillBuffer(end record.Offset, lim ReadLimits) error {
 		if at >= end || wantBytes <= 0 || wantRecords <= 0 || r.maxBatches > 0 && counted > 0 {
 			return nil
 		}
-		if err := r.loadFromExtent(at, end, wantBytes, wantRecords); err != nil || counted == len(r.buf.batches) {
+		err := r.loadFromExtent(at, end, wantBytes, wantRecords, lim.BeforeLoad)
+		if err != nil || counted == len(r.buf.batches) {
 			return err
 		}
 	}
@@ -238,7 +242,7 @@ func (l *Lane) acquireExtent(shard uint64, at record.Offset) (extent, error) {
 
 // loadFromExtent appends verified batches to the buffer, starting with the batch that contains offset
 // at. It stops at the end of the extent, at offset end, or after the wanted bytes or records.
-func (r *Reader) loadFromExtent(at, end record.Offset, wantBytes, wantRecords int) error {
+func (r *Reader) loadFromExtent(at, end record.Offset, wantBytes, wantRecords int, beforeLoad func(int)) error {
 	e, err := r.l.acquireExtent(r.shard, at)
 	if e.seg == nil {
 		return err
@@ -248,6 +252,13 @@ func (r *Reader) loadFromExtent(at, end record.Offset, wantBytes, wantRecords in
 	wanted, err := r.findBatches(e, end, wantBytes, wantRecords)
 	if err != nil {
 		return err
+	}
+	if beforeLoad != nil {
+		bytes := len(r.buf.data)
+		for _, ref := range r.refs[:wanted] {
+			bytes += int(ref.size)
+		}
+		beforeLoad(bytes)
 	}
 	loaded := len(r.buf.batches)
 	err = e.seg.file.withFile(func(f File) error {
@@ -360,11 +371,12 @@ const maxPooledBufferBytes = 2 << 20
 var pointReaders = sync.Pool{New: func() any { return new(Reader) }}
 
 // ReadRecordOffCore returns a copy of the payload of the record at the given offset. It reads only
-// the record's batch and at most three pages of the index. It blocks on disk I/O.
+// the record's batch and at most three pages of the index. It blocks on disk I/O. beforeLoad may be
+// nil; see ReadLimits.BeforeLoad.
 //
 // It returns a *TrimmedError for an offset below the shard's start, a *CorruptionError,
 // ErrUnknownShard, or an I/O error.
-func (l *Lane) ReadRecordOffCore(shard uint64, at record.Offset) ([]byte, error) {
+func (l *Lane) ReadRecordOffCore(shard uint64, at record.Offset, beforeLoad func(bytes int)) ([]byte, error) {
 	r := pointReaders.Get().(*Reader)
 	r.buf.reset()
 	*r = Reader{l: l, shard: shard, nextOffset: at, buf: r.buf, refs: r.refs, batches: r.batches}
@@ -374,7 +386,7 @@ func (l *Lane) ReadRecordOffCore(shard uint64, at record.Offset) ([]byte, error)
 			pointReaders.Put(r)
 		}
 	}()
-	batches, err := r.Read(ReadLimits{Records: 1, To: at + 1})
+	batches, err := r.Read(ReadLimits{Records: 1, To: at + 1, BeforeLoad: beforeLoad})
 	if err != nil {
 		return nil, err
 	}

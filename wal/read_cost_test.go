@@ -36,7 +36,7 @@ func TestPointReadCost(t *testing.T) {
 			for _, offset := range []record.Offset{0, 500, 999} {
 				s.restart()
 				read := s.measureReads(func() {
-					got, err := s.lane.ReadRecordOffCore(3, offset)
+					got, err := s.lane.ReadRecordOffCore(3, offset, nil)
 					if err != nil || !bytes.Equal(got, markedPayload(3, offset, 100)) {
 						t.Fatalf("offset %d is %q with error %v", offset, got, err)
 					}

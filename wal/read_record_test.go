@@ -48,21 +48,21 @@ func TestReadRecord(t *testing.T) {
 		start, end, _ := r.lane.RangeOffCore(shard)
 		for at := start; at < end; at++ {
 			want := testRecord(shard, at, size(shard, at))[record.LengthPrefixBytes:]
-			found, err := r.lane.ReadRecordOffCore(shard, at)
+			found, err := r.lane.ReadRecordOffCore(shard, at, nil)
 			if err != nil || !bytes.Equal(found, want) {
 				t.Fatalf("shard %d offset %d: %d bytes %.20q, %v, want %d %.20q", shard, at, len(found),
 					found, err, len(want), want)
 			}
 		}
-		if _, err := r.lane.ReadRecordOffCore(shard, end); err == nil {
+		if _, err := r.lane.ReadRecordOffCore(shard, end, nil); err == nil {
 			t.Errorf("shard %d has a record at its end", shard)
 		}
 	}
 	start, _, _ := r.lane.RangeOffCore(3)
-	if _, err := r.lane.ReadRecordOffCore(3, start-1); !errors.As(err, new(*TrimmedError)) {
+	if _, err := r.lane.ReadRecordOffCore(3, start-1, nil); !errors.As(err, new(*TrimmedError)) {
 		t.Errorf("below the start: %v", err)
 	}
-	if _, err := r.lane.ReadRecordOffCore(9, 0); !errors.Is(err, ErrUnknownShard) {
+	if _, err := r.lane.ReadRecordOffCore(9, 0, nil); !errors.Is(err, ErrUnknownShard) {
 		t.Errorf("unknown shard: %v", err)
 	}
 	if r.lane.StatsOffCore().SegmentRolls == 0 {
@@ -83,7 +83,7 @@ func TestReadCorruptRecord(t *testing.T) {
 		t.Fatal(err)
 	}
 	for o := range record.Offset(3) {
-		got, err := r.lane.ReadRecordOffCore(1, o)
+		got, err := r.lane.ReadRecordOffCore(1, o, nil)
 		if corrupt := errors.As(err, new(*CorruptionError)); corrupt != (o == 1) || !corrupt && len(got) != 100 {
 			t.Errorf("offset %d: %d bytes, %v", o, len(got), err)
 		}
@@ -219,7 +219,7 @@ func BenchmarkReadRecord(b *testing.B) {
 		b.Run(fmt.Sprint("point/", group), func(b *testing.B) {
 			b.ReportAllocs()
 			for range b.N {
-				if _, err := r.lane.ReadRecordOffCore(1, record.Offset(rand.Uint64N(end))); err != nil {
+				if _, err := r.lane.ReadRecordOffCore(1, record.Offset(rand.Uint64N(end)), nil); err != nil {
 					b.Fatal(err)
 				}
 			}

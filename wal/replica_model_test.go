@@ -255,7 +255,7 @@ func (m *replicaModel) corruptAndRepair() {
 			}
 		}
 		for at := s.start; at < s.end(); at++ {
-			m.lane.ReadRecordOffCore(id, at) // detects the corruption
+			m.lane.ReadRecordOffCore(id, at, nil) // detects the corruption
 		}
 		break
 	}
@@ -303,7 +303,7 @@ func (m *replicaModel) verify() error {
 			return fmt.Errorf("shard %d has [%d, %d), want [%d, %d)", id, start, end, s.start, s.end())
 		}
 		for at := s.start; at < s.end(); at++ {
-			got, err := m.lane.ReadRecordOffCore(id, at)
+			got, err := m.lane.ReadRecordOffCore(id, at, nil)
 			if want := s.records[at]; !bytes.Equal(got, want.payload) && (want.isStored || err == nil) {
 				return fmt.Errorf("shard %d has %.14q at %d, want %.14q: %v", id, got, at, want.payload, err)
 			}

@@ -93,6 +93,9 @@ func (a *arena) add(key []byte) uint32 {
 
 // newBlock starts a new block, reusing the number of a released block if possible.
 func (a *arena) newBlock() {
+	if len(a.blocks) > 0 && a.blocks[a.currentBlock].liveBytes == 0 {
+		a.releaseBlock(a.currentBlock) // remove keeps the current block, even if it is empty
+	}
 	if n := len(a.freeBlocks); n > 0 {
 		a.currentBlock = a.freeBlocks[n-1]
 		a.freeBlocks = a.freeBlocks[:n-1]

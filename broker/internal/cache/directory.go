@@ -229,7 +229,9 @@ func (d *hashIndex) remove(t *table, i int) {
 // cache misses overlap, which is faster than missing on each entry during a scan.
 func (d *hashIndex) prefetch(t *table) {
 	for _, slot := range t.slots {
-		// an empty slot reads the start of the arena, which is harmless
+		if slot.arenaRef == 0 {
+			continue // the first block of the arena may have been released
+		}
 		entry := d.entryAt(slot.arenaRef)
 		d.prefetchSink += entry[2] + entry[entryHeaderBytes]
 	}

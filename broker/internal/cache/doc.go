@@ -39,7 +39,7 @@
 //   - Offsets are below 2^54.
 //   - Expiry times end in the year 2106.
 //   - The caller must keep the memory of a store's keys below [MaxKeyMemoryBytes]. Values use the
-//     budget of the ValueCache.
+//     budget of the [ValuePool], which evicts from the tenant that holds the most.
 //
 // A 16-byte key uses 60 bytes in total (BenchmarkKeys).
 //

@@ -50,7 +50,7 @@ type Counts struct {
 }
 
 // New returns an empty store. seed must be random and must stay the same for the life of the
-// changelog. values is the value cache that all stores of the core share. A memory-only store has
+// changelog. values is the value cache that all stores of the tenant on this core share. A memory-only store has
 // no changelog on disk, so it loses the values that are evicted from that cache.
 func New(seed uint64, values *ValueCache, memoryOnly bool) *Store {
 	s := &Store{hashIndex: hashIndex{hashSeeds: expandSeed(seed)}, values: values, memoryOnly: memoryOnly}
@@ -74,6 +74,20 @@ func (s *Store) Counts() Counts { return s.counts }
 // evicted.
 func (s *Store) KeyMemoryBytes() int64 {
 	return s.memoryBytes() + int64(cap(s.undoLog))*undoRecordBytes
+}
+
+// NewKeyBytes returns the approximate memory that a new key of the given length adds.
+func NewKeyBytes(keyBytes int) int64 { return int64(entryBytes(keyBytes)) + 2*slotBytes }
+
+// Shrink frees the undo records that earlier bursts have left unused, and the index if it is empty.
+func (s *Store) Shrink() {
+	if pending := s.undoLog[s.firstUncommitted:]; cap(s.undoLog) > 4*len(pending) {
+		s.undoLog = append([]undoRecord(nil), pending...)
+		s.firstUncommitted = 0
+	}
+	if s.liveBytes == 0 {
+		s.hashIndex = hashIndex{hashSeeds: s.hashSeeds}
+	}
 }
 
 // undoRecordBytes is the approximate size of an undo.

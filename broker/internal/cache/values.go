@@ -1,7 +1,23 @@
 package cache
 
-// A ValueCache keeps the recently written or read values of a core's stores in memory, within a
-// budget. It appends values to blocks that contain no pointers and evicts the oldest block first. A
+import "felix/netio/flow"
+
+// A ValuePool divides one core's budget for values among the ValueCaches of the tenants. A tenant
+// may use all of the budget that the others leave. When the budget is exceeded, the tenant that
+// holds the most loses its oldest block, so no tenant can push another below an equal share.
+type ValuePool struct {
+	budgetBytes    int64
+	allocatedBytes int64
+	caches         map[*flow.Meter]*ValueCache // the caches that have stores
+	spareBuf       []byte                      // the buffer of the last released block, for reuse
+
+	// The block that was allocated last is not evicted, so that a value above the budget can be stored.
+	newestCache *ValueCache
+	newestBlock uint32
+}
+
+// A ValueCache keeps the recently written or read values of one tenant's stores on one core in
+// memory. It appends values to blocks that contain no pointers and evicts the oldest block first. A
 // value that has been read since it was added moves to the newest block instead, while that block
 // is less than half full.
 //
@@ -9,13 +25,13 @@ package cache
 //
 //	u32 store number, u32 hash of the key, u32 length, u32 1 if it has been read, value
 type ValueCache struct {
-	budgetBytes      int64
+	pool             *ValuePool
+	meter            *flow.Meter
 	allocatedBytes   int64
 	blocks           []valueBlock
 	freeBlocks       []uint32 // numbers of released blocks
 	evictionOrder    []uint32 // numbers of the blocks in use, oldest first
-	currentBlock     uint32   // the block that is being filled
-	spareBuf         []byte   // the buffer of the last released block, for reuse
+	currentBlock     uint32   // the block that is being filled, or noBlock
 	stores           []*Store // indexed by store number; nil for closed stores
 	freeStoreNumbers []uint32 // numbers of closed stores
 }
@@ -29,21 +45,47 @@ const (
 	valueHeaderBytes = 16
 	// largeValueBytes is the size above which a value gets its own block.
 	largeValueBytes = blockBytes / 4
+	// minValueBlockBytes is the size of a tenant's first block. Blocks grow with the tenant's values, so
+	// that many small tenants fit into the budget.
+	minValueBlockBytes = 4 << 10
 	// MaxValueCacheBytes is the largest budget. It follows from the 16-bit block numbers.
 	MaxValueCacheBytes = blockBytes << 16
+
+	noBlock = ^uint32(0)
 )
 
-// NewValueCache returns a cache that grows up to budgetBytes. Only uncommitted values, which cannot
-// be evicted, make it exceed the budget.
-func NewValueCache(budgetBytes int64) *ValueCache {
-	return &ValueCache{budgetBytes: min(budgetBytes, MaxValueCacheBytes-1<<30)}
+// NewValuePool returns a pool that grows up to budgetBytes. Only uncommitted values, which cannot
+// be evicted, and the newest block make it exceed the budget.
+func NewValuePool(budgetBytes int64) *ValuePool {
+	return &ValuePool{
+		budgetBytes: min(budgetBytes, MaxValueCacheBytes-1<<30),
+		caches:      make(map[*flow.Meter]*ValueCache),
+	}
 }
 
 // Bytes returns the memory in use.
-func (v *ValueCache) Bytes() int64 { return v.allocatedBytes }
+func (p *ValuePool) Bytes() int64 { return p.allocatedBytes }
+
+// CacheFor returns the cache of the tenant that has the given meter, to which the cache charges its
+// blocks. The caller must pass the result to New. The cache frees its blocks when its last store is
+// closed.
+func (p *ValuePool) CacheFor(tenant *flow.Meter) *ValueCache {
+	if v := p.caches[tenant]; v != nil {
+		return v
+	}
+	return &ValueCache{pool: p, meter: tenant, currentBlock: noBlock}
+}
+
+// charge counts the allocation of a block, or its release if deltaBytes is negative.
+func (v *ValueCache) charge(deltaBytes int64) {
+	v.allocatedBytes += deltaBytes
+	v.pool.allocatedBytes += deltaBytes
+	v.meter.Add(flow.MemoryCacheValues, deltaBytes)
+}
 
 // register assigns a number to a store.
 func (v *ValueCache) register(s *Store) {
+	v.pool.caches[v.meter] = v
 	if n := len(v.freeStoreNumbers); n > 0 {
 		s.indexInValueCache = v.freeStoreNumbers[n-1]
 		v.freeStoreNumbers = v.freeStoreNumbers[:n-1]
@@ -57,6 +99,11 @@ func (v *ValueCache) register(s *Store) {
 func (v *ValueCache) unregister(s *Store) {
 	v.stores[s.indexInValueCache] = nil
 	v.freeStoreNumbers = append(v.freeStoreNumbers, s.indexInValueCache)
+	if len(v.freeStoreNumbers) == len(v.stores) {
+		v.charge(-v.allocatedBytes)
+		delete(v.pool.caches, v.meter)
+		*v = ValueCache{pool: v.pool, meter: v.meter, currentBlock: noBlock}
+	}
 }
 
 func (v *ValueCache) headerAt(valueRef uint32) []byte {
@@ -77,11 +124,12 @@ func (v *ValueCache) add(store, keyHash uint32, value []byte) (valueRef uint32) 
 	number := v.currentBlock
 	if n > largeValueBytes {
 		number = v.newBlock(firstEntryOffset + n)
-		v.evictToBudget(number)
+		v.pool.EvictToBudget()
 	} else if !v.fitsInCurrentBlock(n, 1) {
-		number = v.newBlock(blockBytes)
+		size := int(min(v.allocatedBytes/2, blockBytes)) &^ (minValueBlockBytes - 1)
+		number = v.newBlock(max(size, minValueBlockBytes, firstEntryOffset+2*n))
 		v.currentBlock = number
-		v.evictToBudget(number)
+		v.pool.EvictToBudget()
 	}
 	b := &v.blocks[number]
 	from := len(b.buf)
@@ -104,54 +152,79 @@ func (v *ValueCache) newBlock(size int) (number uint32) {
 		number = uint32(len(v.blocks))
 		v.blocks = append(v.blocks, valueBlock{})
 	}
-	buf := v.spareBuf
+	buf := v.pool.spareBuf
 	if size != blockBytes || buf == nil {
 		buf = make([]byte, size)
 	} else {
-		v.spareBuf = nil
+		v.pool.spareBuf = nil
 	}
 	v.blocks[number] = valueBlock{buf: buf[:firstEntryOffset]}
-	v.allocatedBytes += int64(size)
+	v.charge(int64(size))
+	v.pool.newestCache, v.pool.newestBlock = v, number
 	v.evictionOrder = append(v.evictionOrder, number)
 	return number
 }
 
-// evictToBudget evicts the oldest blocks while the cache is over budget. It stops at the newest block and at
-// a block with uncommitted values.
-func (v *ValueCache) evictToBudget(newest uint32) {
-	for v.allocatedBytes > v.budgetBytes {
-		number := v.evictionOrder[0]
-		b := v.blocks[number]
-		if number == newest || b.pinCount > 0 {
+// EvictToBudget evicts blocks of the largest cache while the pool is over budget. It stops if that
+// cache has no evictable block, because its uncommitted values must not displace the values of other
+// tenants. The owner therefore calls it again after commits.
+func (p *ValuePool) EvictToBudget() {
+	for p.allocatedBytes > p.budgetBytes {
+		var largest *ValueCache
+		for _, v := range p.caches {
+			if largest == nil || v.allocatedBytes > largest.allocatedBytes {
+				largest = v
+			}
+		}
+		if !largest.evictOldestBlock() {
 			return
 		}
-		v.evictionOrder = v.evictionOrder[1:]
-		if number == v.currentBlock { // still being filled, although it is older than a large value
-			v.evictionOrder = append(v.evictionOrder, number)
-			continue
-		}
-		for offset := firstEntryOffset; offset < len(b.buf); {
-			head := b.buf[offset:]
-			size := int(littleEndian.Uint32(head[8:]))
-			if s := v.stores[littleEndian.Uint32(head)]; s != nil {
-				s.evict(littleEndian.Uint32(head[4:]), number<<16|uint32(offset>>2),
-					head[valueHeaderBytes:valueHeaderBytes+size], head[12] != 0)
-			}
-			offset += (valueHeaderBytes + size + 3) &^ 3
-		}
-		v.allocatedBytes -= int64(cap(b.buf))
-		if cap(b.buf) == blockBytes {
-			v.spareBuf = b.buf[:blockBytes]
-		}
-		v.blocks[number] = valueBlock{}
-		v.freeBlocks = append(v.freeBlocks, number)
 	}
+}
+
+// evictOldestBlock frees the oldest block. It returns false if that block has uncommitted values or
+// is the newest block of the pool.
+func (v *ValueCache) evictOldestBlock() bool {
+	order := v.evictionOrder
+	if order[0] == v.currentBlock && len(order) > 1 && !v.isNewest(order[0]) {
+		order[0], order[1] = order[1], order[0] // still being filled, although it is older than a large value
+	}
+	number := order[0]
+	b := v.blocks[number]
+	if v.isNewest(number) || b.pinCount > 0 {
+		return false
+	}
+	v.evictionOrder = order[1:]
+	if number == v.currentBlock {
+		v.currentBlock = noBlock
+	}
+	for offset := firstEntryOffset; offset < len(b.buf); {
+		head := b.buf[offset:]
+		size := int(littleEndian.Uint32(head[8:]))
+		if s := v.stores[littleEndian.Uint32(head)]; s != nil {
+			s.evict(littleEndian.Uint32(head[4:]), number<<16|uint32(offset>>2),
+				head[valueHeaderBytes:valueHeaderBytes+size], head[12] != 0)
+		}
+		offset += (valueHeaderBytes + size + 3) &^ 3
+	}
+	v.charge(-int64(cap(b.buf)))
+	if cap(b.buf) == blockBytes {
+		v.pool.spareBuf = b.buf[:blockBytes]
+	}
+	v.blocks[number] = valueBlock{}
+	v.freeBlocks = append(v.freeBlocks, number)
+	return true
+}
+
+// isNewest reports whether the block with the given number is the newest block of the pool.
+func (v *ValueCache) isNewest(number uint32) bool {
+	return v == v.pool.newestCache && number == v.pool.newestBlock
 }
 
 // fitsInCurrentBlock reports whether the block that is being filled would be at most 1/divisor full
 // after n more bytes were added.
 func (v *ValueCache) fitsInCurrentBlock(n, divisor int) bool {
-	if len(v.blocks) == 0 || n > largeValueBytes {
+	if v.currentBlock == noBlock || n > largeValueBytes {
 		return false
 	}
 	b := v.blocks[v.currentBlock].buf

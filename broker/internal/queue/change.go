@@ -492,6 +492,9 @@ func (s *State) Apply(changeOffset record.Offset, change []byte) (deletesData bo
 	if r.truncated {
 		panic(fmt.Sprintf("BUG: group: change %d cannot be read: %.100x", changeOffset, change))
 	}
+	if o != opDelete {
+		s.updateTotals(g)
+	}
 	return o == opDelete || s.releasedCopies != releasedBefore
 }
 

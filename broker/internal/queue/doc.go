@@ -46,7 +46,7 @@
 // # Limits
 //
 //   - The caller limits the records in flight with Poll.MaxInFlight. Each record uses 40 bytes, and
-//     tombstones of settled records use at most as much again.
+//     [State.Shrink] frees the tombstones of settled records. [State.MemoryBytes] includes both.
 //   - A record has at most 65,535 attempts, and a group's name has at most 255 bytes.
 //   - The caller limits dead letters by size. Each dead letter is charged at least 4 KiB.
 //

@@ -1,7 +1,6 @@
 package queue
 
 import (
-	"sync/atomic"
 	"time"
 
 	"felix/wal/record"
@@ -54,6 +53,7 @@ type Group struct {
 	lastChangeOffset record.Offset // changelog offset of the last change
 	inFlight         entryList     // delivered but unsettled records, all below NextOffset
 	deadLetters      entryList     // dead letters
+	totals           groupTotals   // the group's part of State.totals
 }
 
 // InFlight returns the number of delivered but unsettled records, and how many of these are waiting
@@ -333,11 +333,15 @@ type State struct {
 	// MaxAttempts is the number of deliveries after which a record becomes a dead letter. It must
 	// be set before the first change is applied.
 	MaxAttempts uint16
+	// OnGroupCountChanged, if not nil, is called with delta 1 after a group was added and with delta -1
+	// after a group was removed, also by Rollback and RestorePartition.
+	OnGroupCountChanged func(name string, delta int)
 
 	groups             map[string]*Group
-	sharedGroupCount   *atomic.Int64 // see SetGroupCounter; may be nil
-	lastUsedGroup      *Group        // caches the last lookup; may be nil
-	undoLog            []undoRecord  // undoLog[firstUncommitted:] covers the uncommitted changes, in order
+	peakGroups         int // the largest size of groups since the map was allocated
+	totals             groupTotals
+	lastUsedGroup      *Group       // caches the last lookup; may be nil
+	undoLog            []undoRecord // undoLog[firstUncommitted:] covers the uncommitted changes, in order
 	firstUncommitted   int
 	oldestNeededOffset record.Offset // caches the result of OldestNeededOffset; 0 if it must be recomputed
 	releasedCopies     uint64        // counts the entries that have lost their reference to a dead letter's copy
@@ -370,33 +374,28 @@ func New(maxAttempts uint16) *State {
 	return &State{MaxAttempts: maxAttempts, groups: make(map[string]*Group)}
 }
 
-// SetGroupCounter makes s include its number of groups in total and keep it up to date. The groups
-// are subtracted from the previous counter, if any. Several states may share a counter. With nil,
-// the groups are no longer counted.
-func (s *State) SetGroupCounter(total *atomic.Int64) {
-	s.adjustGroupCount(-len(s.groups))
-	s.sharedGroupCount = total
-	s.adjustGroupCount(len(s.groups))
-}
-
-func (s *State) adjustGroupCount(delta int) {
-	if s.sharedGroupCount != nil {
-		s.sharedGroupCount.Add(int64(delta))
-	}
-}
-
 // add adds or replaces a group.
 func (s *State) add(g *Group) {
-	before := len(s.groups)
+	s.remove(g.Name)
 	s.groups[g.Name] = g
-	s.adjustGroupCount(len(s.groups) - before)
+	s.peakGroups = max(s.peakGroups, len(s.groups))
+	s.updateTotals(g)
+	if s.OnGroupCountChanged != nil {
+		s.OnGroupCountChanged(g.Name, 1)
+	}
 }
 
 // remove deletes a group if it exists.
 func (s *State) remove(name string) {
-	before := len(s.groups)
+	g := s.groups[name]
+	if g == nil {
+		return
+	}
 	delete(s.groups, name)
-	s.adjustGroupCount(len(s.groups) - before)
+	s.setTotals(g, groupTotals{})
+	if s.OnGroupCountChanged != nil {
+		s.OnGroupCountChanged(name, -1)
+	}
 }
 
 // NewGroup returns an empty group that is not part of the state yet. The caller uses it to encode
@@ -488,6 +487,7 @@ func (s *State) Rollback(from record.Offset) {
 			s.add(u.group)
 		default:
 			u.revert(u.group)
+			s.updateTotals(u.group)
 		}
 		s.undoLog[n] = undoRecord{}
 		s.undoLog = s.undoLog[:n]

@@ -92,6 +92,9 @@ func (t *Tenant) AllowsState(bytes int64) bool {
 	return true
 }
 
+// StateLimitBytes returns the memory that the state of all tenants may use, or 0 if it is unlimited.
+func (t *Tenant) StateLimitBytes() int64 { return t.table.stateLimitBytes }
+
 // RecordHit counts a request that was rejected, delayed or ended because of the limit of r.
 func (t *Tenant) RecordHit(r Resource) { t.resources[r].hits.Add(1) }
 

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"time"
 
+	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/wal/record"
 )
@@ -174,6 +175,11 @@ func GroupError(s *shard.Shard, r *shard.GroupRequest) error {
 		}
 		return fail(KindLimitExceeded, "the shard has reached its limit of %d groups; delete unused groups",
 			s.GroupLimits().MaxPerShard)
+	case shard.GroupQuotaReached:
+		return fail(KindLimitExceeded, "tenant %s has reached its quota of %d groups; delete unused groups, "+
+			"or ask the operator to raise the quota", s.Tenant().Name, s.Tenant().Limit(quota.Groups))
+	case shard.GroupMemoryFull:
+		return fail(KindLimitExceeded, "no new group can be added: %s", stateMemoryAdvice(s.Tenant()))
 	case shard.DeadLettersFull:
 		return fail(KindLimitExceeded, "the dead letters have reached their limit of %d bytes; "+
 			"discard or redrive some", s.GroupLimits().DeadLetterBytes)
@@ -181,6 +187,13 @@ func GroupError(s *shard.Shard, r *shard.GroupRequest) error {
 		return fail(KindOverloaded, "the shard's log is busy; nothing was changed, try again")
 	}
 	return ShardError(r.Outcome, s)
+}
+
+// stateMemoryAdvice describes the limit of memory for state, for an error message. It gives the limit
+// and not the usage, because another broker may have rejected the request.
+func stateMemoryAdvice(tenant *quota.Tenant) string {
+	return fmt.Sprintf("tenant %s has used up its share of the %d MiB for keys, groups and shards (state_memory); "+
+		"delete keys, groups or streams, or ask the operator to raise memory_budget", tenant.Name, tenant.StateLimitBytes()>>20)
 }
 
 // ShardError returns the *Error for a failure that any kind of request to s can have, such as a full
@@ -194,8 +207,11 @@ func ShardError(outcome shard.Outcome, s *shard.Shard) error {
 		return errorf(KindOverloaded, "the broker's disk is full and nothing was appended; free disk "+
 			"space or delete records, and writes resume automatically").retryAfter(StorageRetryDelay)
 	case shard.KeyMemoryFull:
-		return errorf(KindOverloaded, "key memory limit reached, so no new key can be added; delete keys, "+
-			"let them expire, or raise the broker's memory_budget").retryAfter(StorageRetryDelay)
+		return errorf(KindOverloaded, "key memory limit reached, so no new key can be added: %s",
+			stateMemoryAdvice(s.Tenant())).retryAfter(StorageRetryDelay)
+	case shard.KeyQuotaReached:
+		return errorf(KindLimitExceeded, "tenant %s has reached its quota of %d keys, so no new key can be added; "+
+			"delete keys, let them expire, or ask the operator to raise the quota", s.Tenant().Name, s.Tenant().Limit(quota.Keys))
 	case shard.StorageFailed:
 		return errorf(KindStorageFailed, "the shard's log stopped after a disk error and nothing was "+
 			"appended; check the broker's log, then restart the broker to recover from disk")

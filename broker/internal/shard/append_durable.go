@@ -203,8 +203,9 @@ func outcomeOfLogError(err error) Outcome {
 		return DiskFull
 	case errors.Is(err, wal.ErrTooLarge):
 		return TooLarge
-	case errors.Is(err, errKeyMemoryFull):
-		return KeyMemoryFull
+	}
+	if rejected, ok := errors.AsType[keysRejectedError](err); ok {
+		return rejected.outcome
 	}
 	return StorageFailed
 }

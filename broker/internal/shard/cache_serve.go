@@ -85,13 +85,19 @@ func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 	}
 	wait := e.RequiredCommitOffset
 	change := cache.Change{Key: r.Key}
+	conditionFailed := r.Condition == IfAbsent && e.Found ||
+		r.Condition == IfVersion && (!e.Found || r.CurrentVersion != r.Version)
+	admission := Pending
+	if !e.Found && !conditionFailed && (r.Op == PutValue || r.Op == AddCounter) {
+		admission = c.admitKeys(1, cache.NewKeyBytes(len(r.Key)))
+	}
 	switch {
 	case e.PossiblyStale && (r.Condition != Always || r.Op != PutValue && !r.Op.isDelete()):
 		r.Outcome = PossiblyStale
-	case r.Condition == IfAbsent && e.Found, r.Condition == IfVersion && (!e.Found || r.CurrentVersion != r.Version):
+	case conditionFailed:
 		// The condition failed. The response reports the current state.
-	case !e.Found && (r.Op == PutValue || r.Op == AddCounter) && c.keyMemoryFull():
-		r.Outcome = KeyMemoryFull
+	case admission != Pending:
+		r.Outcome = admission
 	case r.returnsValue() && r.Found && r.MaxResultBytes > 0 && e.ValueBytes > r.MaxResultBytes:
 		r.finish(l, TooLarge)
 		return
@@ -269,7 +275,6 @@ func (r *cacheCall) Run(l *core.Loop) {
 		r.Outcome = r.store.readErrorOutcome(r.readErr)
 	} else if !r.store.changelog.closed {
 		r.store.CacheValue(r.Key, r.valueOffset, r.Result)
-		r.store.updateMemoryUsage()
 	}
 	r.finish(l, r.Outcome)
 }
@@ -312,7 +317,7 @@ func (r *cacheCall) OnLeadershipChecked(l *core.Loop, ok bool) {
 	o := r.finalOutcome(r.Outcome)
 	r.Outcome = o
 	switch counters := &r.store.shard.host.cacheCounters; {
-	case o == KeyMemoryFull:
+	case o == KeyMemoryFull, o == KeyQuotaReached:
 		counters.KeysRejected.Add(1)
 	case o == Succeeded:
 		counters.Requests[r.Op].Add(1)

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"felix/broker/internal/cache"
+	"felix/broker/internal/quota"
 	"felix/core"
 	"felix/wal/record"
 )
@@ -26,8 +27,7 @@ type cacheStore struct {
 	shard             *Shard
 	changelog         *changelog
 	idempotentWriters *idempotentWriteTable
-	budgetedKeyBytes  int64 // key memory currently charged to the memory budget
-	keyCountInMetrics int   // keys currently included in CacheCounters.Keys
+	keyCountInMetrics int // keys currently included in CacheCounters.Keys
 
 	expiryTimer       core.Timer
 	expiryDue         time.Duration // loop time at which expiryTimer fires
@@ -37,7 +37,6 @@ type cacheStore struct {
 
 	emptyAtOffset record.Offset // the last commit offset at which the store was seen without values
 	diskReads     []*cacheCall  // requests that pin a value in the log until they have read it
-	encodeBuf     []byte        // reused by encode
 }
 
 // CacheCounters holds the cache metrics of one core. Only that core's loop writes them, and any
@@ -48,7 +47,7 @@ type CacheCounters struct {
 	Misses            atomic.Uint64               // GetValue requests that found no value
 	DiskReads         atomic.Uint64               // values read from the log
 	Expired           atomic.Uint64               // values and counters deleted after their time to live
-	KeysRejected      atomic.Uint64               // new keys rejected with KeyMemoryFull
+	KeysRejected      atomic.Uint64               // new keys rejected with KeyMemoryFull or KeyQuotaReached
 	ValuesCompacted   atomic.Uint64               // live values and dead letters rewritten by compaction
 	Compactions       atomic.Uint64               // completed full compactions of changelogs
 	CompactionsFailed atomic.Uint64               // full compactions that failed, except for leader changes
@@ -82,14 +81,14 @@ const cacheChangeOverheadBytes = changeHeaderBytes + 27
 // newCacheStore returns an empty key-value state machine for cl.
 func newCacheStore(cl *changelog) *cacheStore {
 	h := cl.host
-	if h.valueCache == nil {
-		// Values may use a quarter of the budget that caches and event frames share, divided evenly
-		// among the cores.
-		h.valueCache = cache.NewValueCache(h.fanoutState.Limits().BudgetBytes / 4 / int64(h.fanoutState.SlabPool().Cores()))
+	if h.valuePool == nil {
+		// Values may use an eighth of the memory budget, which is a quarter of the budget of the rings.
+		// It is divided evenly among the cores.
+		h.valuePool = cache.NewValuePool(h.fanoutState.Limits().BudgetBytes / 4 / int64(h.fanoutState.SlabPool().Cores()))
 	}
-	writers := &idempotentWriteTable{producerTable: producerTable{host: h, sharedLRU: cl.shard.producers.sharedLRU}}
+	writers := &idempotentWriteTable{producerTable: producerTable{host: h, tenant: cl.shard.tenant}}
 	c := &cacheStore{
-		Store:             cache.New(cl.hashSeed, h.valueCache, cl.lane == nil),
+		Store:             cache.New(cl.hashSeed, h.valuePool.CacheFor(cl.shard.tenant.Memory), cl.lane == nil),
 		shard:             cl.shard,
 		changelog:         cl,
 		idempotentWriters: writers,
@@ -121,12 +120,13 @@ func (c *cacheStore) appendChange(l *core.Loop, change *cache.Change) record.Off
 	return c.changelog.append(l, changeCache, c.PartitionOf(change), c.encode(change))
 }
 
-// encode returns the encoding of change. The result is valid until the next call.
+// encode returns the encoding of change. The result is valid until the next call on this core.
 func (c *cacheStore) encode(change *cache.Change) []byte {
-	b := change.Append(c.encodeBuf[:0])
-	c.encodeBuf = b
+	h := c.shard.host
+	b := change.Append(h.cacheChangeBuf[:0])
+	h.cacheChangeBuf = b
 	if cap(b) > maxScratchBytes {
-		c.encodeBuf = nil
+		h.cacheChangeBuf = nil
 	}
 	return b
 }
@@ -138,31 +138,37 @@ func (c *cacheStore) Apply(at record.Offset, change []byte) (deletesData bool) {
 	return deletesData
 }
 
-// updateMemoryUsage charges the current memory of keys and values to the shared budget, and updates
-// the key count metric. Event frames are evicted when the budget is exceeded.
+// updateMemoryUsage updates the key count metric, and charges the tenant if the memory of the keys has
+// changed.
 func (c *cacheStore) updateMemoryUsage() {
 	h := c.shard.host
 	if counts := c.Counts(); counts.Values+counts.Counters != c.keyCountInMetrics {
 		h.cacheCounters.Keys.Add(int64(counts.Values + counts.Counters - c.keyCountInMetrics))
 		c.keyCountInMetrics = counts.Values + counts.Counters
 	}
-	delta := c.KeyMemoryBytes() - c.budgetedKeyBytes
-	c.budgetedKeyBytes += delta
-	if values := h.valueCache.Bytes(); values != h.budgetedValueBytes {
-		delta += values - h.budgetedValueBytes
-		h.budgetedValueBytes = values
-	}
-	if delta != 0 {
-		h.fanoutState.SlabPool().ChargeExternalBytes(delta)
+	if c.KeyMemoryBytes() != c.shard.charged.keyBytes {
+		c.shard.updateUsage() // the other shards must see a new block before they admit more keys
 	}
 }
 
-// keyMemoryFull reports whether new keys must be rejected. A quarter of the budget that caches and
-// event frames share is reserved for frames.
-func (c *cacheStore) keyMemoryFull() bool {
-	h := c.shard.host
-	return h.fanoutState.SlabPool().ExternalBytes() > h.fanoutState.Limits().BudgetBytes/4*3 ||
-		c.KeyMemoryBytes() > cache.MaxKeyMemoryBytes
+// admitKeys returns Pending if the tenant may add count keys that use the given bytes of memory, and
+// otherwise the reason for the rejection. It writes no shared memory unless it rejects the keys.
+func (c *cacheStore) admitKeys(count, bytes int64) Outcome {
+	s := c.shard
+	uncharged := c.keyCount() - s.charged.keys
+	switch {
+	case !s.tenant.Allows(quota.Keys, uncharged+count):
+		return KeyQuotaReached
+	case !s.tenant.AllowsState(bytes), c.KeyMemoryBytes()+bytes > cache.MaxKeyMemoryBytes:
+		return KeyMemoryFull
+	}
+	return Pending
+}
+
+// keyCount returns the number of values and counters.
+func (c *cacheStore) keyCount() int64 {
+	counts := c.Counts()
+	return int64(counts.Values + counts.Counters)
 }
 
 // scheduleExpiry ensures that an expiry scan starts after the given delay or earlier. The delay is

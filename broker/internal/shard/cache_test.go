@@ -13,6 +13,7 @@ import (
 	"github.com/anishathalye/porcupine"
 
 	"felix/broker/internal/cache"
+	"felix/broker/internal/quota"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal"
@@ -98,7 +99,7 @@ func TestCacheRequests(t *testing.T) {
 			}
 			b.delete("c")
 			check(t, "outcome after the deletion", b.get(s, "k").Outcome, StreamDeleted)
-			check(t, "memory of caches after the deletion", b.slabs.ExternalBytes() < 1<<20, true)
+			check(t, "memory of caches after the deletion", s.tenant.Memory.TotalBytes(), 0)
 		})
 	}
 }
@@ -308,7 +309,7 @@ func TestKeyExpiryIgnoresClockJumps(t *testing.T) {
 
 // At the key memory limit, new keys are rejected and no existing key is evicted.
 func TestNewKeysAreRejectedAtMemoryLimit(t *testing.T) {
-	b := openBroker(t, options{host: HostConfig{Limits: fanout.Limits{BudgetBytes: 4 << 20}}}, durable{dir: t.TempDir()})
+	b := openBroker(t, options{host: HostConfig{Tenants: quota.NewTable(6 << 20)}}, durable{dir: t.TempDir()})
 	s := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true, FsyncMode: wal.Periodic}).Shards[0]
 	n := 0
 	for ; ; n++ {
@@ -317,7 +318,7 @@ func TestNewKeysAreRejectedAtMemoryLimit(t *testing.T) {
 			break
 		}
 		if check(t, "outcome", r.Outcome, Succeeded); n > 10000 {
-			t.Fatal("keys of 10 MB are taken, with a budget of 4 MiB")
+			t.Fatal("keys of 10 MB are taken, with a budget of 6 MiB")
 		}
 	}
 	check(t, "at least 1500 keys of 1000 bytes", n > 1500, true)

@@ -135,6 +135,7 @@ type changelog struct {
 	firstWaiter     int
 	blockedRequests []changelogRequest // blocked by a busy lane; at most HostConfig.MaxBlockedRequests
 	scheduled       bool               // listed in host.dirtyChangelogs
+	awaitsShrink    bool               // listed in host.usedChangelogs
 	hasCompletions  bool               // listed in lane.completedChangelogs
 	writeFailed     bool               // a completion reported an error
 	failed          bool               // read-only after a failure; the state is that of the last commit
@@ -198,6 +199,10 @@ func (s *Shard) ensureChangelog() *changelog {
 		cl.lane.changelogs[cl] = struct{}{}
 	}
 	s.host.newStateMachines(cl)
+	if s.deleted && s.cacheStore != nil {
+		s.cacheStore.Close() // an open store would keep the tenant's values in memory
+	}
+	s.updateUsage()
 	return cl
 }
 
@@ -207,7 +212,6 @@ func newStateMachines(cl *changelog) {
 	cl.stateMachines[changeCache] = cl.shard.cacheStore
 	cl.stateMachines[changeIdempotentWrite] = cl.shard.cacheStore.idempotentWriters
 	if cl.id&ChangelogIDBit != 0 {
-		cl.shard.releaseGroupCount()
 		cl.shard.groups = newConsumerGroups(cl.shard)
 		cl.stateMachines[changeGroup] = cl.shard.groups
 	}
@@ -312,10 +316,18 @@ func (cl *changelog) applyNewChange(l *core.Loop, kind changeKind, at record.Off
 func (cl *changelog) bufferChange(slot uint8, change []byte) {
 	cl.appendedOffset++
 	if cl.lane != nil {
+		cl.ensureBuffer()
 		cl.buffer = binary.BigEndian.AppendUint32(cl.buffer, uint32(1+len(change)))
 		cl.buffer = append(append(cl.buffer, slot), change...)
 		cl.bufferedChanges++
 		cl.checkpoint.markPartitionChanged(slot, cl.appendedOffset)
+	}
+}
+
+// ensureBuffer takes a write buffer from the host's pool, unless the changelog has a buffer.
+func (cl *changelog) ensureBuffer() {
+	if cl.buffer == nil {
+		cl.buffer = cl.host.changelogBuffers.take()
 	}
 }
 
@@ -378,6 +390,7 @@ func (cl *changelog) schedule(l *core.Loop) {
 // processPending flushes the buffered changes, serves the blocked requests, and writes a checkpoint partition if one
 // is due. Host.Poll calls it.
 func (cl *changelog) processPending(l *core.Loop) {
+	defer cl.onUsed(l)
 	if cl.lane == nil {
 		cl.scheduled = false
 		cl.commit(l, cl.appendedOffset)
@@ -482,12 +495,10 @@ func (cl *changelog) onBatchWritten(commits bool) {
 		cl.committingUpTo = cl.appendedOffset
 	}
 	cl.batchesInFlight++
-	cl.buffer = cl.buffer[:0]
+	cl.host.changelogBuffers.put(cl.buffer)
+	cl.buffer, cl.lane.changelogBatch.Records = nil, nil
 	cl.bufferedChanges, cl.reservedBytes = 0, 0
 	cl.needsSync = false
-	if cap(cl.buffer) > 2*changelogBatchBytes {
-		cl.buffer = nil
-	}
 }
 
 // onDurable records the completion of a batch. processCompletions acts on it later; see
@@ -517,6 +528,7 @@ func (cl *changelog) processCompletions(l *core.Loop) {
 	if cl.writeFailed {
 		cl.fail(l)
 	}
+	cl.onUsed(l)
 }
 
 // fail makes the changelog read-only after a log failure, and rolls its state back to the last
@@ -581,7 +593,9 @@ func (cl *changelog) abortPending(l *core.Loop, o Outcome) {
 // the disk and must not be called on an event loop. The error is a *wal.TrimmedError, a
 // *wal.CorruptionError or a read error.
 func (cl *changelog) ReadOffCore(at record.Offset) (change []byte, err error) {
-	b, err := cl.lane.Log().ReadRecordOffCore(cl.id, at)
+	memory := cl.shard.newReadReservation()
+	defer memory.release()
+	b, err := cl.lane.Log().ReadRecordOffCore(cl.id, at, memory.reserve)
 	if err != nil {
 		return nil, cl.readError(err)
 	}

@@ -233,6 +233,7 @@ func (cl *changelog) restore(state wal.ShardState, r restorer) {
 	var unreadable error
 	r.applyChange(func() {
 		cl.commitStateMachines(state.End)
+		cl.shrink()
 		unreadable = cl.formatErr
 	})
 	if unreadable != nil {

@@ -80,7 +80,7 @@ func (f *purgeFixture) changelogHolds(s *Shard, marker string) (found bool) {
 	}
 	state, _ := log.ShardSnapshotOffCore(id)
 	for at := state.Start; at < state.End; at++ {
-		change, err := log.ReadRecordOffCore(id, at)
+		change, err := log.ReadRecordOffCore(id, at, nil)
 		check(f.t, "error of reading a change", err, nil)
 		found = found || bytes.Contains(change, []byte(marker))
 	}

@@ -1,7 +1,6 @@
 package shard
 
 import (
-	"errors"
 	"slices"
 
 	"felix/broker/internal/cache"
@@ -51,7 +50,31 @@ func (c *Commit) estimateEncodedBytes() int {
 	return bytes
 }
 
-var errKeyMemoryFull = errors.New("key memory limit reached")
+// A keysRejectedError reports why the new keys of a commit were rejected.
+type keysRejectedError struct{ outcome Outcome }
+
+func (e keysRejectedError) Error() string { return "add keys: " + e.outcome.String() }
+
+// admitCommit returns a keysRejectedError if the tenant may not add the new keys of c. A commit that
+// only overwrites and deletes keys is always admitted.
+func (s *Shard) admitCommit(c *Commit) error {
+	var count, bytes int64
+	key := slices.Clip(c.KeyPrefix)
+	for i := range c.Changes {
+		key = append(key[:len(c.KeyPrefix)], c.Changes[i].Key...)
+		if !c.Changes[i].Delete && !s.cacheStore.Lookup(false, key, 0).Found {
+			count++
+			bytes += cache.NewKeyBytes(len(key))
+		}
+	}
+	if count == 0 {
+		return nil
+	}
+	if o := s.cacheStore.admitKeys(count, bytes); o != Pending {
+		return keysRejectedError{o}
+	}
+	return nil
+}
 
 // checkIdempotentCommit checks the sequence number and the expected offset of an idempotent commit.
 // If proceed is true, the caller must append the commit. Otherwise, if done is true, the response
@@ -110,9 +133,12 @@ func (s *Shard) appendCommit(l *core.Loop, a *Append, b *wal.Batch) error {
 	if cl.failed {
 		return wal.ErrPoisoned
 	}
-	full := s.cacheStore.keyMemoryFull()
+	if err := s.admitCommit(c); err != nil {
+		return err
+	}
 	// Remember the buffer's state, to undo the buffered changes after an error.
 	bytes, count, first := len(cl.buffer), cl.bufferedChanges, cl.appendedOffset
+	cl.ensureBuffer()
 	cl.buffer = slices.Grow(cl.buffer, c.estimateEncodedBytes())
 	key := slices.Clip(c.KeyPrefix)
 	for i := range c.Changes {
@@ -121,9 +147,6 @@ func (s *Shard) appendCommit(l *core.Loop, a *Append, b *wal.Batch) error {
 		change := cache.Change{Op: cache.Put, Key: key, Value: from.Value, Version: b.Base, HasVersion: true}
 		if from.Delete {
 			change.Op, change.Value = cache.Delete, nil
-		} else if full && !s.cacheStore.Lookup(false, key, 0).Found {
-			cl.buffer, cl.bufferedChanges, cl.appendedOffset = cl.buffer[:bytes], count, first
-			return errKeyMemoryFull
 		}
 		s.host.changeBuf = change.Append(s.host.changeBuf[:0])
 		cl.bufferChange(slotOf(changeCache, s.cacheStore.PartitionOf(&change)), s.host.changeBuf)
@@ -133,6 +156,9 @@ func (s *Shard) appendCommit(l *core.Loop, a *Append, b *wal.Batch) error {
 		s.host.changeBuf = appendWriteResult(s.host.changeBuf[:0], a.ProducerID, a.Sequence, &w)
 		cl.bufferChange(slotOf(changeIdempotentWrite, 0), s.host.changeBuf)
 	}
+	if cap(s.host.changeBuf) > maxScratchBytes {
+		s.host.changeBuf = nil
+	}
 	changes, err := cl.buildBatch(l)
 	if err == nil {
 		err = ln.Log().AppendPair(changes, b, wal.OnCommit,
@@ -140,6 +166,9 @@ func (s *Shard) appendCommit(l *core.Loop, a *Append, b *wal.Batch) error {
 	}
 	if err != nil {
 		cl.buffer, cl.bufferedChanges, cl.appendedOffset = cl.buffer[:bytes], count, first
+		if count == 0 {
+			cl.buffer, ln.changelogBatch.Records = nil, nil // the rejected changes may be large
+		}
 		return err
 	}
 	for change := range record.All(cl.buffer[bytes:]) {

@@ -52,6 +52,7 @@ func (s *Shard) applyReplicated(l *core.Loop, b *wal.Batch) {
 		cl.checkpoint.allocatePartitions()
 		cl.resetOffsets(cl.startOffset, b.End())
 		cl.replayBatch(b)
+		cl.onUsed(l)
 	default:
 		s.resetWatermarks(b.End())
 		s.producers.apply(b)
@@ -99,6 +100,7 @@ func (s *Shard) unload(l *core.Loop) {
 	s.changelog, s.groups, s.cacheStore = nil, nil, nil
 	s.loaded = false
 	s.producers.reset()
+	s.updateUsage()
 }
 
 // addShard registers a shard of a newly opened stream with the lane.

@@ -61,7 +61,7 @@ func TestEnumNumbersAreStable(t *testing.T) {
 		SequenceReused, StreamDeleted, Overloaded, DiskFull, TooLarge, StorageFailed, OutcomeUnknown,
 		OffsetMismatch, Succeeded, KeyMemoryFull, PossiblyStale, CounterOverflow, OffsetOutOfRange,
 		NotDelivered, StaleClaim, DeadLetterNotFound, TooManyGroups, DeadLettersFull, NotLeader, NoLeader,
-		LeaderLost, Forbidden, GroupNotFound)
+		LeaderLost, Forbidden, GroupNotFound, KeyQuotaReached, GroupQuotaReached, GroupMemoryFull)
 	checkNumbered(t, GroupPoll, GroupAck, GroupNack, GroupExtend, GroupDeadLetter, GroupReturnClaims, GroupSettle,
 		GroupLeave, GroupListDeadLetters, GroupDiscardDeadLetter, GroupRedrive, GroupSeek, GroupDescribe, GroupConfigure,
 		GroupDelete, groupSkipLost, groupUnusedOp, GroupStartAttempt, GroupReleasePrefetched, GroupReleaseAllPrefetched,

@@ -22,6 +22,8 @@ type HostConfig struct {
 	// Tenants is the table that the memory and the state of shards are charged to. All hosts of a
 	// broker share it. If it is nil, the host has a table of its own without limits.
 	Tenants *quota.Table
+	// Reads limits the memory of disk reads. All hosts of a broker share it. Nil means no limit.
+	Reads *ReadBudget
 	// Limits holds the size limits of rings and topics.
 	Limits fanout.Limits
 	// NowMicros returns the Unix time in microseconds, for record timestamps. It is called on the
@@ -31,9 +33,9 @@ type HostConfig struct {
 	// with Overloaded. Zero means 32,768, the number of publish slots of 64 cores.
 	MaxBlockedRequests int
 	// MaxProducersPerShard limits the idempotent producers that one shard tracks; zero means 4,096.
-	// MaxProducers limits the producers of a lane, or of all in-memory shards of a core; zero means
-	// 65,536. At either limit, the least recently active producer is evicted. A producer takes
-	// about 1.3 KiB after 64 batches.
+	// MaxProducers limits the producers of one tenant on a core; zero means 65,536. At either limit,
+	// and at the tenant's share of producerBudgetBytes, the tenant's least recently active producer is
+	// evicted. A producer takes about 1.2 KiB after 64 batches.
 	MaxProducersPerShard, MaxProducers int
 	// LogRetention supplies the defaults for zero fields in the retention of durable streams. A
 	// zero field sets no limit.
@@ -63,7 +65,6 @@ type Host struct {
 	pendingWatches   []*watchSet     // watch sets with events to deliver at the end of the pass
 	dirtyShards      []*Shard        // shards with work to do at the end of the pass
 	spareDirtyShards []*Shard        // the previous dirtyShards, kept for reuse
-	producers        producerList    // idempotent producers of all in-memory shards
 	frameBuf         []*fanout.Frame // reused for ring reads
 	keyedRecordsBuf  []byte          // reused by recordsToStore
 
@@ -79,6 +80,14 @@ type Host struct {
 	deadlineTimer          core.Timer
 	expireBlockedAppendsFn func(*core.Loop)
 
+	producers     map[*quota.Tenant]*tenantProducers // tenants that have idempotent producers on this core
+	producerBytes int64                              // the sum of tenantProducers.bytes
+
+	usedChangelogs   []*changelog // changelogs to shrink when shrinkTimer fires
+	shrinkTimer      core.Timer
+	shrinkFn         func(*core.Loop)
+	changelogBuffers bufferPool
+
 	dirtyChangelogs          []*changelog     // changelogs with work to do at the end of the pass
 	spareChangelogs          []*changelog     // the previous dirtyChangelogs, kept for reuse
 	newStateMachines         func(*changelog) // replaced in tests
@@ -88,10 +97,9 @@ type Host struct {
 	lastWriteMicros          int64        // Unix time of the last write found in the lanes at startup
 	monotonicClockBaseMicros int64        // see monotonicUnixMicros
 
-	cacheCounters      CacheCounters
-	valueCache         *cache.ValueCache // in-memory values of all caches; nil until first use
-	budgetedValueBytes int64             // size of values currently charged to the memory budget
-	expiredKeysBuf     []byte            // reused by expireKeys
+	cacheCounters  CacheCounters
+	valuePool      *cache.ValuePool // in-memory values of all caches; nil until first use
+	expiredKeysBuf []byte           // reused by expireKeys
 
 	lanes                    []*Lane
 	readers                  readPool
@@ -104,6 +112,8 @@ type Host struct {
 	recoveryInterrupted      bool   // the shards are partly restored, so their state must not be saved
 	snapshotBuf              []byte // reused to encode snapshots and checkpoint parts
 	changeBuf                []byte // reused to encode the changes of a commit
+	cacheChangeBuf           []byte // reused by cacheStore.encode
+	groupChangeBuf           []byte // reused to encode the changes of consumer groups
 
 	// Cluster state; see cluster.go.
 	peers              Peers                 // nil on a standalone broker
@@ -146,6 +156,7 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 	h.idleReaders.memory, h.idleReaders.limit = cfg.Tenants.Memory, cfg.Tenants.MemoryLimit
 	h.checkRetentionFn = h.checkRetention
 	h.expireBlockedAppendsFn = h.expireBlockedAppends
+	h.shrinkFn = h.shrinkChangelogs
 	h.compactor.init(h)
 	h.newStateMachines = newStateMachines
 	h.lanesByID = xsync.NewMapOf[uint64, *Lane]()

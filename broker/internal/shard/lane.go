@@ -23,9 +23,6 @@ type Lane struct {
 	currentLog atomic.Pointer[wal.Lane] // see Log
 	host       *Host
 	clusterState
-	// producers lists the idempotent producers of all shards in the lane. The list is per lane so
-	// that evictions depend only on this lane's log.
-	producers producerList
 
 	recoveredShards map[uint64]wal.ShardState // the shards found by wal.Open; cleared by Recover
 

@@ -266,6 +266,7 @@ func (cl *changelog) discardUncommitted(l *core.Loop) {
 	cl.batchesInFlight = 0
 	cl.needsSync = false
 	cl.abortPending(l, NotLeader)
+	cl.onUsed(l)
 }
 
 // rollbackBatch removes an uncommitted batch, and all later batches of its producer, from the

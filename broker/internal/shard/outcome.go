@@ -47,7 +47,8 @@ const (
 	// Succeeded means that a CacheRequest or GroupRequest was executed and its response fields are
 	// set.
 	Succeeded Outcome = 14
-	// KeyMemoryFull means that a new key was rejected because the memory limit for keys is reached.
+	// KeyMemoryFull means that a new key was rejected because its tenant may use no more memory
+	// for state.
 	KeyMemoryFull Outcome = 15
 	// PossiblyStale means that the log has lost changes that may have affected the key, and the key
 	// has not been written since.
@@ -81,6 +82,13 @@ const (
 	// GroupNotFound means that the request requires an existing group and the shard has no such
 	// group.
 	GroupNotFound Outcome = 28
+	// KeyQuotaReached means that a new key would exceed the tenant's quota of keys.
+	KeyQuotaReached Outcome = 29
+	// GroupQuotaReached means that a new group would exceed the tenant's quota of groups.
+	GroupQuotaReached Outcome = 30
+	// GroupMemoryFull means that a new group was rejected because its tenant may use no more memory
+	// for state.
+	GroupMemoryFull Outcome = 31
 )
 
 var outcomeNames = []string{
@@ -89,6 +97,7 @@ var outcomeNames = []string{
 	"offset_mismatch", "succeeded", "key_memory_full", "possibly_stale", "counter_overflow",
 	"offset_out_of_range", "not_delivered", "stale_claim", "dead_letter_not_found", "too_many_groups",
 	"dead_letters_full", "not_leader", "no_leader", "leader_lost", "forbidden", "group_not_found",
+	"key_quota_reached", "group_quota_reached", "group_memory_full",
 }
 
 // String returns the outcome's name for log lines.

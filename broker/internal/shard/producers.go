@@ -2,7 +2,9 @@ package shard
 
 import (
 	"hash/crc32"
+	"maps"
 
+	"felix/broker/internal/quota"
 	"felix/wal/record"
 )
 
@@ -40,7 +42,7 @@ type producer struct {
 	lastWrite writeResult
 
 	table    *producerTable
-	lruLinks [2]struct{ older, newer *producer } // indexed by shardLRULink and sharedLRULink
+	lruLinks [2]struct{ older, newer *producer } // indexed by shardLRULink and tenantLRULink
 }
 
 // A dedupEntry holds the data needed to respond to a duplicate of a batch.
@@ -49,10 +51,10 @@ type dedupEntry struct {
 	baseOffset record.Offset
 }
 
-// Indexes into producer.lruLinks, for producerTable.shardLRU and producerTable.sharedLRU.
+// Indexes into producer.lruLinks, for producerTable.shardLRU and tenantProducers.lru.
 const (
 	shardLRULink = iota
-	sharedLRULink
+	tenantLRULink
 )
 
 // A producerList is an intrusive list of producers, from the least to the most recently active.
@@ -90,11 +92,12 @@ func (list *producerList) remove(p *producer, link int) {
 // A producerTable tracks the sequence numbers of a shard's idempotent producers, to detect
 // duplicate batches.
 type producerTable struct {
-	host *Host
-	// sharedLRU lists the producers of the whole lane, or of the host for in-memory shards.
-	sharedLRU *producerList
-	byID      map[uint64]*producer // nil until the first producer is added
-	shardLRU  producerList
+	host       *Host
+	tenant     *quota.Tenant
+	owner      *tenantProducers     // nil while the table is empty
+	byID       map[uint64]*producer // nil while the table is empty
+	peakLength int                  // the largest size of byID since the map was allocated
+	shardLRU   producerList
 }
 
 // checkSequence returns Appended if the batch has its producer's next sequence number. Otherwise it
@@ -133,6 +136,7 @@ func (ps *producerTable) recordBatch(id, sequence uint64, b dedupEntry) {
 		return
 	}
 	p := ps.touch(id)
+	bytesBefore := p.memoryBytes()
 	if sequence > p.nextSequence {
 		p.firstSequence = sequence
 		p.batches = append(p.batches, make([]dedupEntry, dedupWindowBatches-len(p.batches))...)
@@ -143,30 +147,37 @@ func (ps *producerTable) recordBatch(id, sequence uint64, b dedupEntry) {
 		p.batches[sequence%dedupWindowBatches] = b
 	}
 	p.nextSequence = sequence + 1
+	if grown := p.memoryBytes() - bytesBefore; grown > 0 {
+		ps.owner.charge(grown)
+		ps.owner.evictToLimits()
+	}
 }
 
 // touch returns the producer with the given ID and marks it as the most recently active. It creates
-// the producer if necessary, evicting the least recently active producer at a limit.
+// the producer if necessary. At a limit, it evicts the least recently active producers of the same
+// tenant.
 func (ps *producerTable) touch(id uint64) *producer {
-	h, p := ps.host, ps.byID[id]
-	if p == nil {
-		if ps.shardLRU.length >= h.cfg.MaxProducersPerShard {
-			ps.shardLRU.oldest.remove()
-		}
-		if ps.sharedLRU.length >= h.cfg.MaxProducers {
-			ps.sharedLRU.oldest.remove()
-		}
-		if ps.byID == nil {
-			ps.byID = make(map[uint64]*producer)
-		}
-		p = &producer{id: id, table: ps}
-		ps.byID[p.id] = p
-	} else {
+	if p := ps.byID[id]; p != nil {
 		ps.shardLRU.remove(p, shardLRULink)
-		ps.sharedLRU.remove(p, sharedLRULink)
+		ps.owner.lru.remove(p, tenantLRULink)
+		ps.shardLRU.push(p, shardLRULink)
+		ps.owner.lru.push(p, tenantLRULink)
+		return p
 	}
+	if ps.shardLRU.length >= ps.host.cfg.MaxProducersPerShard {
+		ps.shardLRU.oldest.remove()
+	}
+	if ps.byID == nil {
+		ps.byID = make(map[uint64]*producer)
+		ps.owner = ps.host.producersOf(ps.tenant)
+	}
+	p := &producer{id: id, table: ps}
+	ps.byID[id] = p
+	ps.peakLength = max(ps.peakLength, len(ps.byID))
 	ps.shardLRU.push(p, shardLRULink)
-	ps.sharedLRU.push(p, sharedLRULink)
+	ps.owner.lru.push(p, tenantLRULink)
+	ps.owner.charge(p.memoryBytes())
+	ps.owner.evictToLimits()
 	return p
 }
 
@@ -177,9 +188,17 @@ func (p *producer) oldestSequence() uint64 {
 
 // remove deletes p from its table and from both lists.
 func (p *producer) remove() {
-	delete(p.table.byID, p.id)
-	p.table.shardLRU.remove(p, shardLRULink)
-	p.table.sharedLRU.remove(p, sharedLRULink)
+	ps := p.table
+	delete(ps.byID, p.id)
+	ps.shardLRU.remove(p, shardLRULink)
+	ps.owner.remove(p)
+	switch {
+	case len(ps.byID) == 0:
+		ps.byID, ps.owner, ps.peakLength = nil, nil, 0
+	case len(ps.byID) < ps.peakLength/2: // a Go map never shrinks
+		ps.byID = maps.Collect(maps.All(ps.byID))
+		ps.peakLength = len(ps.byID)
+	}
 }
 
 // reset removes all producers from the table.
@@ -187,5 +206,4 @@ func (ps *producerTable) reset() {
 	for p := ps.shardLRU.oldest; p != nil; p = ps.shardLRU.oldest {
 		p.remove()
 	}
-	ps.byID = nil
 }

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"testing"
 
+	"felix/broker/internal/quota"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
@@ -76,7 +77,7 @@ func TestReplayOfProducersWithGaps(t *testing.T) {
 		for seq, want := range map[uint64]Outcome{9: SequenceExpired, 11: SequenceExpired, 89: SequenceExpired, 90: SequenceReused, 91: Appended, 92: SequenceGap} {
 			check(t, fmt.Sprint("outcome of ", seq), s.producers.checkSequence(&Append{ProducerID: 1, Sequence: seq}, nil), want)
 		}
-		again := &producerTable{host: s.host, sharedLRU: new(producerList)}
+		again := newProducerTable()
 		if err := again.restore(s.producers.appendSnapshot(nil)); err != nil {
 			t.Error(err)
 		}
@@ -86,9 +87,15 @@ func TestReplayOfProducersWithGaps(t *testing.T) {
 	})
 }
 
+// newProducerTable returns an empty table with a host of its own.
+func newProducerTable() *producerTable {
+	cfg := HostConfig{MaxProducersPerShard: 1 << 20, MaxProducers: 1 << 20, Tenants: quota.NewTable(0)}
+	return &producerTable{host: &Host{cfg: cfg}, tenant: cfg.Tenants.Tenant("t")}
+}
+
 func FuzzParseTable(f *testing.F) {
 	f.Add((&producerTable{}).appendSnapshot(nil))
-	ps := &producerTable{sharedLRU: new(producerList), host: &Host{cfg: HostConfig{MaxProducersPerShard: 10, MaxProducers: 10}}}
+	ps := newProducerTable()
 	for i := range uint64(3) {
 		for seq := range 30 * i {
 			ps.recordBatch(i, seq, dedupEntry{digest: seq, baseOffset: record.Offset(seq)})
@@ -96,13 +103,13 @@ func FuzzParseTable(f *testing.F) {
 	}
 	f.Add(ps.appendSnapshot(nil))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		ps := &producerTable{sharedLRU: new(producerList), host: &Host{cfg: HostConfig{MaxProducersPerShard: 1 << 20, MaxProducers: 1 << 20}}}
+		ps := newProducerTable()
 		if ps.restore(b) != nil {
 			return
 		}
 		// A restored snapshot encodes to the same bytes again.
 		once := ps.appendSnapshot(nil)
-		again := &producerTable{sharedLRU: new(producerList), host: &Host{cfg: ps.host.cfg}}
+		again := newProducerTable()
 		if err := again.restore(once); err != nil {
 			t.Fatal(err)
 		}

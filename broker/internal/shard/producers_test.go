@@ -79,7 +79,7 @@ func TestLeastRecentProducerIsEvicted(t *testing.T) {
 		b.appendIdempotent(other, id, 0, "x")
 	}
 	b.on(s, func(*core.Loop) {
-		check(t, "of the core", b.hosts[0].producers.length, 15)
+		check(t, "of the core", b.hosts[0].producers[s.tenant].lru.length, 15)
 		check(t, "of the first shard", s.Stats().Producers, 5)
 		check(t, "of the second", other.Stats().Producers, 10)
 		check(t, "entries", len(s.producers.byID), 5)

@@ -120,7 +120,7 @@ func (gs *consumerGroups) submitDeadLetter(l *core.Loop, r *GroupRequest) {
 // change skips it instead. After a read error or at the size limit, it sets r.Outcome and returns
 // nil, except that a record with no attempts left is scheduled for redelivery at the size limit.
 func (gs *consumerGroups) deadLetterChange(l *core.Loop, g *queue.Group, r *GroupRequest, attempts uint16) []byte {
-	buf, now := gs.changeBuf[:0], gs.nowMicros(l)
+	buf, now := gs.shard.host.groupChangeBuf[:0], gs.nowMicros(l)
 	d := r.deadRecord
 	switch {
 	// compaction moved the copy while it was being read

@@ -22,6 +22,8 @@ const (
 	// the map is cleared. A member that then asks to reclaim its leases may receive its records a
 	// second time.
 	maxTrackedReclaims = 4096
+	// minTrackedReclaims replaces maxTrackedReclaims while the tenant may add no state.
+	minTrackedReclaims = 64
 	// groupChangeBytes is the maximum size of a group change, excluding the group name and any
 	// lists.
 	groupChangeBytes = 80
@@ -56,7 +58,7 @@ type consumerGroups struct {
 	initialExpiryDone     bool          // expireLeases has run since this broker began serving the shard
 	deadLettersInProgress int           // unfinished requests of deadLetterExhaustedRecords
 	trimmedUpTo           record.Offset // all groups have skipped the trimmed records below this offset
-	changeBuf             []byte        // reused to encode changes
+	peakMapEntries        int           // the largest result of mapEntries since the maps were allocated
 	counters              *GroupCounters
 }
 
@@ -87,8 +89,8 @@ func (h *Host) GroupCounters() *GroupCounters { return &h.groupCounters }
 
 // A groupMember identifies one member of a consumer group.
 type groupMember struct {
-	group  string
-	member uint32
+	groupHash uint64 // record.KeyHash of the name, which may be 255 bytes long
+	member    uint32
 }
 
 func newConsumerGroups(s *Shard) *consumerGroups {
@@ -101,31 +103,8 @@ func newConsumerGroups(s *Shard) *consumerGroups {
 		counters:              &s.host.groupCounters,
 	}
 	gs.onTimer = gs.expireLeases
-	gs.SetGroupCounter(&s.host.groupCount)
+	gs.OnGroupCountChanged = s.countGroup
 	return gs
-}
-
-// releaseGroupCount subtracts the groups of s from its core's group count. It must be called before
-// the groups are discarded.
-func (s *Shard) releaseGroupCount() {
-	if s.groups != nil {
-		s.groups.SetGroupCounter(nil)
-	}
-}
-
-// atGroupLimit reports whether the shard or its core has no capacity for another group.
-func (gs *consumerGroups) atGroupLimit() bool {
-	limits := gs.shard.GroupLimits()
-	return len(gs.Groups()) >= limits.MaxPerShard || gs.shard.host.groupCount.Load() >= int64(limits.MaxPerCore)
-}
-
-// rejectNewGroup rejects a request that would create a group beyond the limit.
-func (gs *consumerGroups) rejectNewGroup(l *core.Loop, r *GroupRequest) {
-	limits := gs.shard.GroupLimits()
-	if len(gs.Groups()) < limits.MaxPerShard {
-		r.GroupsPerCoreLimit = limits.MaxPerCore
-	}
-	r.finish(l, TooManyGroups)
 }
 
 // MarkPartitionStale implements stateMachine. It does nothing, because the only effect of lost deliveries and
@@ -269,9 +248,11 @@ func (c *groupCall) Serve(l *core.Loop, o Outcome) {
 	}
 	if g == nil {
 		g = gs.NewGroup(r.Group, r.shard.log.startOffset)
-		if gs.atGroupLimit() && (r.Op == GroupPoll || r.Op == GroupSeek || r.Op == GroupConfigure) {
-			gs.rejectNewGroup(l, r)
-			return
+		if r.Op == GroupPoll || r.Op == GroupSeek || r.Op == GroupConfigure {
+			if o := gs.admitGroup(r); o != Pending {
+				r.finish(l, o)
+				return
+			}
 		}
 	}
 	if r.Op == GroupPoll {
@@ -315,17 +296,22 @@ func (gs *consumerGroups) nowMicros(l *core.Loop) int64 { return gs.shard.host.m
 // appendChange appends a change of g to the changelog, applies it, and returns its offset. It keeps
 // the memory of change for reuse.
 func (gs *consumerGroups) appendChange(l *core.Loop, g *queue.Group, change []byte) record.Offset {
-	gs.changeBuf = nil
+	gs.shard.host.groupChangeBuf = nil
 	if cap(change) <= maxScratchBytes {
-		gs.changeBuf = change
+		gs.shard.host.groupChangeBuf = change
 	}
-	return gs.shard.ensureChangelog().append(l, changeGroup, g.Partition, change)
+	groups := len(gs.Groups())
+	at := gs.shard.ensureChangelog().append(l, changeGroup, g.Partition, change)
+	if len(gs.Groups()) != groups {
+		gs.shard.updateUsage() // the next new group may be on another shard
+	}
+	return at
 }
 
 // execute performs an operation other than a poll or watch, and sets the response fields of r. It
 // returns a change that the caller must append, or nil if there is none left to append.
 func (gs *consumerGroups) execute(l *core.Loop, g *queue.Group, r *GroupRequest) []byte {
-	s, buf := gs.shard, gs.changeBuf[:0]
+	s, buf := gs.shard, gs.shard.host.groupChangeBuf[:0]
 	known := gs.Group(r.Group) != nil
 	switch r.Op {
 	case GroupAck, GroupNack, GroupExtend:
@@ -349,7 +335,7 @@ func (gs *consumerGroups) execute(l *core.Loop, g *queue.Group, r *GroupRequest)
 			for o := run.From; o < run.To; o++ {
 				c, ok := g.Claim(o)
 				if ok && c.Leased && c.Attempts == run.Attempts && (r.DeliveryID == 0 || c.DeliveryID == r.DeliveryID) {
-					gs.appendChange(l, g, g.AppendReleaseWithoutAttempt(gs.changeBuf[:0], o, 0))
+					gs.appendChange(l, g, g.AppendReleaseWithoutAttempt(gs.shard.host.groupChangeBuf[:0], o, 0))
 				}
 			}
 		}

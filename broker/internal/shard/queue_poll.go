@@ -6,6 +6,7 @@ import (
 
 	"felix/broker/internal/queue"
 	"felix/core"
+	"felix/wal/record"
 )
 
 // tryClaim leases up to limit records to the poll r and responds to it. If r only asks to be
@@ -13,7 +14,8 @@ import (
 // records are available, tryClaim returns false without responding.
 func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest, limit int) bool {
 	s, limits := gs.shard, &gs.shard.host.limits.Load().groups
-	if r.MaxRecords == 0 && g.AvailableCount(s.delivered, gs.maxInFlight(g), r.HoldsOtherRecords) > 0 {
+	maxInFlight := gs.admittedInFlight(l, g)
+	if r.MaxRecords == 0 && g.AvailableCount(s.delivered, maxInFlight, r.HoldsOtherRecords) > 0 {
 		r.OfferedRecords = limit
 		gs.offeredRecordCounts[r.Group] += limit
 		r.finish(l, Succeeded)
@@ -33,12 +35,12 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest
 		limit = min(limit, r.byteLimit()/mean+1)
 	}
 	p := queue.Poll{MaxRecords: min(limit, r.MaxRecords, MaxPollRecords), EndOffset: s.delivered,
-		MaxInFlight: gs.maxInFlight(g), HoldsOtherRecords: r.HoldsOtherRecords}
+		MaxInFlight: maxInFlight, HoldsOtherRecords: r.HoldsOtherRecords}
 	if r.ReclaimLeases && r.MemberID != 0 {
 		r.ReclaimLeases = false
-		m := groupMember{r.Group, r.MemberID}
+		m := groupMember{record.KeyHash([]byte(r.Group)), r.MemberID}
 		if gs.lastReclaimConnection[m] != r.ConnectionID {
-			if len(gs.lastReclaimConnection) >= maxTrackedReclaims {
+			if gs.tracksTooManyReclaims() {
 				clear(gs.lastReclaimConnection)
 			}
 			gs.lastReclaimConnection[m] = r.ConnectionID
@@ -67,10 +69,11 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest
 	if r.Prefetch {
 		lease.Mode = queue.LeaseUnstarted | queue.LeaseDefaultBackoff
 	}
-	gs.changeBuf = g.AppendLease(gs.changeBuf[:0], r.Claims, lease)
-	at := s.ensureChangelog().appendWithoutSync(l, changeGroup, g.Partition, gs.changeBuf)
+	gs.shard.host.groupChangeBuf = g.AppendLease(gs.shard.host.groupChangeBuf[:0], r.Claims, lease)
+	at := s.ensureChangelog().appendWithoutSync(l, changeGroup, g.Partition, gs.shard.host.groupChangeBuf)
 	gs.scheduleExpiry(l, due)
-	if p.MaxInFlight == 1 {
+	s.updateUsage() // the next poll may be for another shard
+	if gs.maxInFlight(g) == 1 {
 		// Strict ordering requires a committed delivery. After a crash, the group could otherwise
 		// deliver a record while the consumer is still processing the previous delivery.
 		r.Outcome = Succeeded
@@ -135,17 +138,17 @@ func (gs *consumerGroups) waitOrRespond(l *core.Loop, r *GroupRequest) {
 func (gs *consumerGroups) servePolls(l *core.Loop, name string) {
 	for len(gs.waitingPolls[name]) > 0 && gs.isActive() {
 		g := gs.Group(name)
-		if g == nil && gs.atGroupLimit() { // The limit was reached while the poll waited.
-			r := gs.waitingPolls[name][0]
-			gs.removePoll(name, 0)
-			gs.rejectNewGroup(l, r)
-			continue
-		}
+		polls := gs.waitingPolls[name]
+		r := polls[0]
 		if g == nil {
+			if o := gs.admitGroup(r); o != Pending { // A limit was reached while the poll waited.
+				gs.removePoll(name, 0)
+				r.finish(l, o)
+				continue
+			}
 			g = gs.NewGroup(name, gs.shard.log.startOffset)
 		}
-		polls := gs.waitingPolls[name]
-		r, available := polls[0], g.AvailableCount(gs.shard.delivered, gs.maxInFlight(g), polls[0].HoldsOtherRecords)
+		available := g.AvailableCount(gs.shard.delivered, gs.admittedInFlight(l, g), r.HoldsOtherRecords)
 		if available == 0 {
 			return
 		}
@@ -185,6 +188,7 @@ func (s *Shard) CancelPoll(l *core.Loop, r *GroupRequest) {
 	if s.groups == nil {
 		return
 	}
+	s.changelog.scheduleShrink(l)
 	if r.Op == GroupWatch {
 		s.groups.watches.cancel(l, r)
 		return

@@ -32,7 +32,7 @@ func (gs *consumerGroups) skipTrimmed(l *core.Loop) {
 // have a copy in the changelog are included only if copied is true.
 func (gs *consumerGroups) skipLost(l *core.Loop, g *queue.Group, from, to record.Offset, copied bool) {
 	gs.counters.Lost.Add(g.CountLost(from, to, copied))
-	gs.appendChange(l, g, g.AppendMarkLost(gs.changeBuf[:0], from, to, copied))
+	gs.appendChange(l, g, g.AppendMarkLost(gs.shard.host.groupChangeBuf[:0], from, to, copied))
 }
 
 // settledOffset returns the offset below which all groups in Retention.SettledGroups have settled

@@ -88,7 +88,7 @@ func (gs *consumerGroups) settle(
 
 // settleRun applies the operation of r to consecutive records that all have the claim c.
 func (gs *consumerGroups) settleRun(l *core.Loop, g *queue.Group, r *GroupRequest, run queue.RecordRange, c queue.Claim) {
-	buf := gs.changeBuf[:0]
+	buf := gs.shard.host.groupChangeBuf[:0]
 	r.GrantedDelay = min(r.Delay, gs.shard.GroupLimits().MaxVisibility)
 	if r.DeliveryID != 0 {
 		c.Mode |= queue.LeaseDefaultBackoff // an expired lease has no mode
@@ -104,8 +104,8 @@ func (gs *consumerGroups) settleRun(l *core.Loop, g *queue.Group, r *GroupReques
 	case GroupStartAttempt:
 		if c.Mode&queue.LeaseUnstarted != 0 {
 			c.Mode &^= queue.LeaseUnstarted
-			gs.changeBuf = g.AppendLease(buf, []queue.RecordRange{run}, c)
-			gs.shard.ensureChangelog().appendWithoutSync(l, changeGroup, g.Partition, gs.changeBuf)
+			gs.shard.host.groupChangeBuf = g.AppendLease(buf, []queue.RecordRange{run}, c)
+			gs.shard.ensureChangelog().appendWithoutSync(l, changeGroup, g.Partition, gs.shard.host.groupChangeBuf)
 		}
 	case GroupExtend:
 		due := gs.nowMicros(l) + r.GrantedDelay.Microseconds()
@@ -131,7 +131,7 @@ func (gs *consumerGroups) failAttempt(l *core.Loop, g *queue.Group, run queue.Re
 		due = gs.nowMicros(l) + delay.Microseconds()
 		gs.scheduleExpiry(l, due)
 	}
-	gs.appendChange(l, g, g.AppendRelease(gs.changeBuf[:0], run, due))
+	gs.appendChange(l, g, g.AppendRelease(gs.shard.host.groupChangeBuf[:0], run, due))
 	return delay
 }
 
@@ -140,7 +140,7 @@ func (gs *consumerGroups) failAttempt(l *core.Loop, g *queue.Group, run queue.Re
 func (gs *consumerGroups) releasePrefetched(l *core.Loop, g *queue.Group, run queue.RecordRange) {
 	run.Attempts = max(run.Attempts, 1) - 1
 	run.DeliveryID = 0
-	gs.appendChange(l, g, g.AppendRelease(gs.changeBuf[:0], run, 0))
+	gs.appendChange(l, g, g.AppendRelease(gs.shard.host.groupChangeBuf[:0], run, 0))
 }
 
 // settleAll applies the settlements of r in order. Adjacent acks share one change if none of them is rejected.

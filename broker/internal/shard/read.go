@@ -93,7 +93,11 @@ func (s *Shard) readFrames(
 	h, log := s.host, s.log
 	lane, limits := log.lane.Log(), h.fanoutState.Limits()
 	reader := h.idleReaders.take(lane, log.id, from)
-	batches, err := reader.Read(wal.ReadLimits{Bytes: maxBytes, Records: maxFrames * limits.FrameRecords, To: to})
+	memory := s.newReadReservation()
+	defer memory.release()
+	batches, err := reader.Read(wal.ReadLimits{
+		Bytes: maxBytes, Records: maxFrames * limits.FrameRecords, To: to, BeforeLoad: memory.reserve,
+	})
 	if err == nil && len(batches) == 0 {
 		err = lane.Err()
 		if err == nil {
@@ -286,7 +290,9 @@ func (s *Shard) readPage(
 			reader.Close()
 		}
 	}()
-	batches, err := reader.Read(wal.ReadLimits{Bytes: maxBytes, Records: maxRecords, To: end})
+	memory := s.newReadReservation()
+	defer memory.release()
+	batches, err := reader.Read(wal.ReadLimits{Bytes: maxBytes, Records: maxRecords, To: end, BeforeLoad: memory.reserve})
 	if err != nil {
 		return nil, from, s.readError(from, err)
 	}

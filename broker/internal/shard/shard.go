@@ -15,10 +15,11 @@ import (
 // A Shard is one ordered log of a stream, or one slice of the key space of a cache. It is owned by its host's
 // loop, but any goroutine may call Stream, Index, ID and Owner.
 type Shard struct {
-	stream *Stream
-	host   *Host
-	tenant *quota.Tenant // is charged for the shard's memory and state
-	index  uint32
+	stream  *Stream
+	host    *Host
+	tenant  *quota.Tenant // is charged for the shard's memory and state
+	charged usage         // the part of the tenant's usage that updateUsage has charged
+	index   uint32
 
 	watermarks
 	ring           fanout.Ring  // the records in memory, up to the appended offset; empty for a cache
@@ -82,6 +83,9 @@ func (s *Shard) ID() uint64 { return walShardID(s.stream.ID, s.index) }
 
 // Owner returns the core that owns the shard.
 func (s *Shard) Owner() core.ID { return s.host.loop.ID() }
+
+// Tenant returns the usage and limits of the shard's tenant. Any goroutine may call it.
+func (s *Shard) Tenant() *quota.Tenant { return s.tenant }
 
 // Topic returns the shard's subscriptions. The result may be used only on the shard's loop.
 func (s *Shard) Topic() *fanout.Topic { return &s.topic }
@@ -325,6 +329,7 @@ func (s *Shard) close(l *core.Loop) {
 	s.ring.Free()
 	s.producers.reset()
 	s.releaseGroupCount()
+	s.updateUsage()
 }
 
 // disconnectClients ends the shard's subscriptions, watches and polls, and notifies its Attachment.

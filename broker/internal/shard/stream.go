@@ -28,6 +28,8 @@ type Stream struct {
 
 	shedFrames, shedRecords atomic.Uint64
 	incarnation, baseOffset atomic.Uint64 // see Origin
+
+	groupNames groupNames
 }
 
 // CountShedPublish counts an unacknowledged publish of the given number of records that was dropped before
@@ -69,14 +71,13 @@ func (s *Stream) Open(hosts []*Host, lanes []uint64) {
 
 // openShard creates shard i on host h. ln is the lane that stores it, if the stream is durable.
 func (s *Stream) openShard(i int, h *Host, ln *Lane) *Shard {
-	shard := &Shard{stream: s, host: h, index: uint32(i), producers: producerTable{host: h, sharedLRU: &h.producers}}
-	shard.tenant = h.cfg.Tenants.Tenant(s.Config.Tenant)
+	tenant := h.cfg.Tenants.Tenant(s.Config.Tenant)
+	shard := &Shard{stream: s, host: h, tenant: tenant, index: uint32(i), producers: producerTable{host: h, tenant: tenant}}
 	first := s.FirstOffset()
 	shard.watermarks = watermarks{first, first, first}
 	shard.versionBase = s.versionBase()
 	if s.Config.Durable {
 		shard.log = &shardLog{lane: ln, id: shard.ID()}
-		shard.producers.sharedLRU = &ln.producers
 		shard.log.producerSnapshotter = snapshotter{batchStateMachine: &shard.producers, shard: shard, slot: slotProducers}
 		shard.setBounds(first, first)
 		// no topic: lagging subscriptions read from the log
@@ -88,6 +89,7 @@ func (s *Stream) openShard(i int, h *Host, ln *Lane) *Shard {
 	}
 	shard.topic.Init(h.fanoutState, shard, shard)
 	shard.ring.SetOwner(shard.tenant.Memory, &shard.topic)
+	shard.updateUsage()
 	s.Shards[i] = shard
 	return shard
 }

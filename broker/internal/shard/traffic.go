@@ -9,6 +9,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/quota"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal"
@@ -74,6 +75,7 @@ const (
 func (s *Shard) RecordPublishMetrics(a *Append, took time.Duration) {
 	if s.traffic == nil {
 		s.traffic = new(trafficMeter) // allocated lazily to keep idle shards small
+		s.updateUsage()
 	}
 	m := s.traffic
 	m.records += uint64(a.RecordCount)
@@ -220,6 +222,10 @@ func SampleTrafficOffCore(shards []*Shard, acks *LatencyHistogram) ([]TrafficSam
 	return all, nil
 }
 
+// maxAddedGroupSamples limits the samples, of about 200 bytes each, that addGroupsOfOtherShards adds for one
+// tenant. Beyond the limit, the lag of a group omits the shards that the group has never polled.
+const maxAddedGroupSamples = 16384
+
 // addGroupsOfOtherShards adds to each sample the groups that exist only in other shards of its stream, so
 // that a group's lag includes the shards that it has never polled.
 func addGroupsOfOtherShards(shards []*Shard, readings []TrafficSample) {
@@ -232,11 +238,14 @@ func addGroupsOfOtherShards(shards []*Shard, readings []TrafficSample) {
 			names[s.stream][g.Name] = true
 		}
 	}
+	added := make(map[*quota.Tenant]int)
 	for i, s := range shards {
 		r := &readings[i]
-		if r.newGroupInfo == nil || len(r.Groups) == len(names[s.stream]) {
+		count := len(names[s.stream]) - len(r.Groups)
+		if r.newGroupInfo == nil || count == 0 || added[s.tenant]+count > maxAddedGroupSamples {
 			continue
 		}
+		added[s.tenant] += count
 		missing := maps.Clone(names[s.stream])
 		for _, g := range r.Groups {
 			delete(missing, g.Name)
@@ -262,6 +271,7 @@ func (s *Shard) sampleTraffic(l *core.Loop, r *TrafficSample, acks *LatencyHisto
 		if r.Records >= keySamplingMinRecords {
 			m.hotKeySampler = &keySampler{meanSampleInterval: r.Records/targetKeySamples + 1}
 		}
+		s.updateUsage()
 	}
 	r.HasSubscribers = len(s.topic.Subscriptions()) > 0
 	if s.log == nil {

@@ -1,0 +1,77 @@
+package queue
+
+import (
+	"maps"
+	"slices"
+	"unsafe"
+)
+
+const (
+	// EntryBytes is the memory of one record in flight or one dead letter.
+	EntryBytes = int64(unsafe.Sizeof(entry{}))
+	// groupOverheadBytes covers a group's Config and the rounding of its allocations.
+	groupOverheadBytes = 96
+	// mapSlotBytes is the memory of one element of State.groups, in a map that has just grown.
+	mapSlotBytes = 56
+)
+
+// NewGroupBytes returns the memory of an empty group with the given name.
+func NewGroupBytes(name string) int64 {
+	return int64(unsafe.Sizeof(Group{})) + groupOverheadBytes + int64(len(name))
+}
+
+// MemoryBytes returns the allocated memory of the groups and of the undo records. It takes constant
+// time.
+func (s *State) MemoryBytes() int64 {
+	undoBytes := int64(cap(s.undoLog)) * int64(unsafe.Sizeof(undoRecord{}))
+	return s.totals.bytes + undoBytes + int64(s.peakGroups)*mapSlotBytes
+}
+
+// RecordsInFlight returns the number of delivered but unsettled records of all groups. It takes
+// constant time.
+func (s *State) RecordsInFlight() int64 { return s.totals.recordsInFlight }
+
+// groupTotals is the size of one group, or the sum over several groups.
+type groupTotals struct{ bytes, recordsInFlight int64 }
+
+// updateTotals includes the current size of g, which must be part of s, in s.totals.
+func (s *State) updateTotals(g *Group) {
+	entries := int64(cap(g.inFlight.entries) + cap(g.deadLetters.entries))
+	s.setTotals(g, groupTotals{
+		bytes:           NewGroupBytes(g.Name) + entries*EntryBytes + 8*int64(cap(g.Config.RetryDelays)),
+		recordsInFlight: int64(g.inFlight.len()),
+	})
+}
+
+// setTotals replaces the contribution of g to s.totals.
+func (s *State) setTotals(g *Group, totals groupTotals) {
+	s.totals.bytes += totals.bytes - g.totals.bytes
+	s.totals.recordsInFlight += totals.recordsInFlight - g.totals.recordsInFlight
+	g.totals = totals
+}
+
+// Shrink frees the capacity that earlier bursts have left unused. It visits every group, and must
+// not be called during an iteration over Groups.
+func (s *State) Shrink() {
+	if pending := s.uncommittedUndos(); cap(s.undoLog) > 4*len(pending) {
+		s.undoLog = append([]undoRecord(nil), pending...)
+		s.firstUncommitted = 0
+	}
+	if s.peakGroups > 2*len(s.groups) { // a Go map never shrinks
+		s.groups = maps.Collect(maps.All(s.groups))
+		s.peakGroups = len(s.groups)
+	}
+	for _, g := range s.groups {
+		g.inFlight.shrink()
+		g.deadLetters.shrink()
+		s.updateTotals(g)
+	}
+}
+
+// shrink reallocates the list if less than a third of its capacity holds live entries.
+func (l *entryList) shrink() {
+	if cap(l.entries) > 3*l.len() {
+		l.compact()
+		l.entries = slices.Concat(l.entries)
+	}
+}

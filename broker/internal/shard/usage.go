@@ -1,0 +1,185 @@
+package shard
+
+import (
+	"time"
+	"unsafe"
+
+	"felix/broker/internal/quota"
+	"felix/core"
+	"felix/netio/flow"
+)
+
+// This file charges the state of a shard to its tenant. A shard does not count single allocations.
+// It measures its state in constant time and charges the difference from its previous measurement,
+// so the charges cannot drift, whether a request, a rollback, recovery or replication made the change.
+
+// A usage is the part of a tenant's resources that one shard holds. Idempotent producers and cache
+// values are evicted across shards, so tenantProducers and cache.ValueCache charge them. Groups count
+// per stream; see groupNames.
+type usage struct {
+	shardBytes, groupBytes, keyBytes int64
+	recordsInFlight, keys            int64
+}
+
+// The fixed costs of a shard. TestChargedMemoryMatchesHeap compares them with the heap.
+const (
+	// streamBytes covers a Stream, its settings and its entries in the catalog.
+	streamBytes = 1024
+	// logIndexBytes covers the entry of a shard or changelog in the index of its lane.
+	logIndexBytes = 384
+	// changelogBytes covers a changelog and its empty state machines.
+	changelogBytes = 2048
+)
+
+// FixedBytes returns the memory that a new stream with this configuration is charged before its
+// first use.
+func (c *StreamConfig) FixedBytes() int64 {
+	return streamBytes + int64(max(c.Shards, 1))*c.idleShardBytes()
+}
+
+// idleShardBytes returns the memory of one unused shard.
+func (c *StreamConfig) idleShardBytes() int64 {
+	bytes := int64(unsafe.Sizeof(Shard{}))
+	if c.Durable {
+		bytes += int64(unsafe.Sizeof(shardLog{})) + logIndexBytes
+	}
+	return bytes
+}
+
+// measureUsage returns the current usage of the shard.
+func (s *Shard) measureUsage() (u usage) {
+	if s.deleted {
+		return u
+	}
+	u.shardBytes = s.stream.Config.idleShardBytes()
+	if s.index == 0 {
+		u.shardBytes += streamBytes
+	}
+	if s.traffic != nil {
+		u.shardBytes += int64(unsafe.Sizeof(trafficMeter{}))
+		if s.traffic.hotKeySampler != nil {
+			u.shardBytes += int64(unsafe.Sizeof(keySampler{}))
+		}
+	}
+	if cl := s.changelog; cl != nil {
+		u.shardBytes += changelogBytes + int64(cap(cl.checkpoint.partitions))*int64(unsafe.Sizeof(checkpointPartition{}))
+	}
+	if c := s.cacheStore; c != nil {
+		u.keyBytes, u.keys = c.KeyMemoryBytes(), c.keyCount()
+	}
+	if gs := s.groups; gs != nil {
+		u.groupBytes, u.recordsInFlight = gs.measureBytes(), gs.RecordsInFlight()
+	}
+	return u
+}
+
+// updateUsage charges the tenant for the changes since the previous call. It writes only the shared
+// counters that have changed.
+func (s *Shard) updateUsage() {
+	old, now := s.charged, s.measureUsage()
+	s.charged = now
+	s.chargeMemory(flow.MemoryShards, now.shardBytes-old.shardBytes)
+	s.chargeMemory(flow.MemoryGroups, now.groupBytes-old.groupBytes)
+	s.chargeMemory(flow.MemoryKeys, now.keyBytes-old.keyBytes)
+	if now.recordsInFlight != old.recordsInFlight {
+		s.tenant.Add(quota.RecordsInFlight, now.recordsInFlight-old.recordsInFlight)
+	}
+	if now.keys != old.keys {
+		s.tenant.Add(quota.Keys, now.keys-old.keys)
+	}
+}
+
+func (s *Shard) chargeMemory(kind flow.MemoryKind, deltaBytes int64) {
+	if deltaBytes != 0 {
+		s.tenant.Memory.Add(kind, deltaBytes)
+	}
+}
+
+// shrinkInterval is how long a changelog keeps the capacity that a burst of changes has allocated. A
+// busy changelog allocates that capacity again once per interval.
+const shrinkInterval = 100 * time.Millisecond
+
+// onUsed charges the changes of a loop pass or of a commit, and schedules shrink.
+func (cl *changelog) onUsed(l *core.Loop) {
+	cl.shard.updateUsage()
+	cl.scheduleShrink(l)
+}
+
+// scheduleShrink ensures that shrink runs within shrinkInterval.
+func (cl *changelog) scheduleShrink(l *core.Loop) {
+	if cl.awaitsShrink || cl.closed {
+		return
+	}
+	h := cl.host
+	cl.awaitsShrink = true
+	h.usedChangelogs = append(h.usedChangelogs, cl)
+	if !h.shrinkTimer.Armed() {
+		l.Arm(&h.shrinkTimer, shrinkInterval, h.shrinkFn)
+	}
+}
+
+// shrinkChangelogs shrinks the changelogs that were used since its previous call.
+func (h *Host) shrinkChangelogs(*core.Loop) {
+	if h.valuePool != nil {
+		h.valuePool.EvictToBudget() // uncommitted values may have prevented the eviction
+	}
+	for i, cl := range h.usedChangelogs {
+		h.usedChangelogs[i] = nil
+		cl.awaitsShrink = false
+		cl.shrink()
+	}
+	h.usedChangelogs = h.usedChangelogs[:0]
+}
+
+// shrink frees the unused capacity of the changelog and its state machines.
+func (cl *changelog) shrink() {
+	if cl.closed {
+		return
+	}
+	if cl.firstWaiter == len(cl.waiters) {
+		cl.waiters, cl.firstWaiter = nil, 0
+	}
+	if len(cl.blockedRequests) == 0 {
+		cl.blockedRequests = nil
+	}
+	s := cl.shard
+	if s.cacheStore != nil {
+		s.cacheStore.Shrink()
+		s.cacheStore.updateMemoryUsage()
+	}
+	if s.groups != nil {
+		s.groups.shrink()
+	}
+	s.updateUsage()
+}
+
+// maxPooledChangelogBytes limits the unused write buffers that a host keeps.
+const maxPooledChangelogBytes = 1 << 20
+
+// A bufferPool keeps the write buffers of a host's changelogs between batches, so that an idle
+// changelog holds none. It is owned by the host's loop.
+type bufferPool struct {
+	buffers [][]byte
+	bytes   int // total capacity of buffers
+}
+
+// take returns an empty buffer, which is nil if the pool has none.
+func (p *bufferPool) take() []byte {
+	last := len(p.buffers) - 1
+	if last < 0 {
+		return nil
+	}
+	buf := p.buffers[last]
+	p.buffers[last] = nil
+	p.buffers = p.buffers[:last]
+	p.bytes -= cap(buf)
+	return buf
+}
+
+// put keeps buf for reuse, unless it is larger than an ordinary batch or the pool is full.
+func (p *bufferPool) put(buf []byte) {
+	if cap(buf) > 0 && cap(buf) <= 2*changelogBatchBytes && p.bytes+cap(buf) <= maxPooledChangelogBytes {
+		p.buffers = append(p.buffers, buf[:0])
+		p.bytes += cap(buf)
+	}
+}

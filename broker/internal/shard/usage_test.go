@@ -1,0 +1,294 @@
+package shard
+
+import (
+	"fmt"
+	"runtime"
+	"testing"
+	"time"
+
+	"felix/broker/internal/quota"
+	"felix/core"
+	"felix/netio/flow"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+func withTenants(table *quota.Table, cores int) options {
+	return options{cores: cores, skipOwnerChecks: true, host: HostConfig{Tenants: table}}
+}
+
+// tenantStream returns a durable stream or cache whose writes wait for no fsync.
+func (b *broker) tenantStream(tenant, name string, kind Kind, shards uint32) *Stream {
+	return b.stream(StreamConfig{Tenant: tenant, Name: name, Kind: kind, Shards: shards, Durable: true, FsyncMode: wal.Periodic})
+}
+
+// shrink waits until the changelog of s has freed its unused capacity.
+func (b *broker) shrink(s *Shard) {
+	b.t.Helper()
+	b.on(s, func(*core.Loop) {})
+	b.advance(shrinkInterval)
+	b.eventually(s, "the changelog shrinks", func(*core.Loop) bool { return !s.changelog.awaitsShrink })
+}
+
+// claim polls up to limit records and returns their number.
+func (b *broker) claim(s *Shard, group string, limit int) (count int) {
+	b.t.Helper()
+	r := b.must(s, GroupRequest{Group: group, MaxRecords: limit})
+	r.Release()
+	for _, run := range r.Claims {
+		count += int(run.To - run.From)
+	}
+	return count
+}
+
+// fillBatch publishes count records in one batch and waits until groups can claim them.
+func (b *broker) fillBatch(s *Shard, count int) {
+	b.t.Helper()
+	a := b.publish(s, &Append{Records: records(0, count), RecordCount: uint32(count)})
+	b.eventually(s, "the records are delivered", func(*core.Loop) bool { return s.delivered == a.endOffset() })
+}
+
+// counts returns the tenant's groups, records in flight and keys.
+func counts(tenant *quota.Tenant) [3]int64 {
+	return [3]int64{tenant.Used(quota.Groups), tenant.Used(quota.RecordsInFlight), tenant.Used(quota.Keys)}
+}
+
+func TestUsageIsRestoredAndReturnsToZero(t *testing.T) {
+	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}}
+	table := quota.NewTable(128 << 20)
+	tenant := table.Tenant("t")
+	b := openBroker(t, withTenants(table, 2), d)
+	for _, s := range b.tenantStream("t", "queue", KindQueue, 2).Shards {
+		b.fillBatch(s, 10)
+		b.claim(s, "kept", 4)
+		b.claim(s, "deleted", 10)
+		b.must(s, GroupRequest{Op: GroupAck, Group: "kept"})
+		b.must(s, GroupRequest{Op: GroupDelete, Group: "deleted"})
+		a := payloads("x")
+		a.Idempotent, a.ProducerID = true, 1
+		b.publish(s, a)
+		a = payloads("x")
+		a.Idempotent, a.ProducerID, a.Commit = true, 2, &Commit{Changes: []StateChange{{Key: []byte("k"), Value: []byte("v")}}}
+		b.publish(s, a)
+		b.on(s, func(*core.Loop) { s.RecordPublishMetrics(a, 0) })
+	}
+	s := b.tenantStream("t", "cache", KindCache, 2).Shards[0]
+	b.put(s, "kept", "v", 0)
+	b.put(s, "expires", "v", time.Second)
+	b.doCache(s, &CacheRequest{Op: AddCounter, Key: []byte("counter"), Delta: 1})
+	b.advance(2 * time.Second)
+	b.eventually(s, "the key expires", func(*core.Loop) bool { return tenant.Used(quota.Keys) == 4 })
+	check(t, "groups, records in flight and keys", counts(tenant), [3]int64{1, 6, 4})
+	check(t, "error of close", b.close(), nil)
+
+	table = quota.NewTable(8) // recovery ignores the limits
+	tenant = table.Tenant("t")
+	tenant.SetLimit(quota.Keys, 1)
+	b = openBroker(t, withTenants(table, 2), d)
+	check(t, "counts after a restart", counts(tenant), [3]int64{1, 6, 4})
+	cache := b.tenantStream("t", "cache", KindCache, 2)
+	b.get(cache.Shards[0], "kept")
+	for _, kind := range []flow.MemoryKind{flow.MemoryShards, flow.MemoryGroups, flow.MemoryKeys, flow.MemoryCacheValues} {
+		check(t, kind.String()+" are charged", tenant.Memory.Bytes(kind) > 0, true)
+	}
+	s = b.tenantStream("t", "queue", KindQueue, 2).Shards[0]
+	b.on(s, s.unload)
+	check(t, "counts after unloading a shard", counts(tenant), [3]int64{1, 3, 3})
+	b.delete("queue")
+	b.get(cache.Shards[1], "first use")
+	b.delete("cache")
+	check(t, "counts after the deletion", counts(tenant), [3]int64{})
+	check(t, "memory after the deletion", table.Memory.TotalBytes(), 0)
+}
+
+func liveHeapBytes() int64 {
+	runtime.GC()
+	runtime.GC() // empties the sync.Pools
+	var stats runtime.MemStats
+	runtime.ReadMemStats(&stats)
+	return int64(stats.HeapAlloc)
+}
+
+func TestChargedMemoryMatchesHeap(t *testing.T) {
+	table := quota.NewTable(0)
+	b := openBroker(t, withTenants(table, 1), durable{dir: t.TempDir()})
+	s := b.tenantStream("t", "queue", KindQueue, 1).Shards[0]
+	b.fillBatch(s, 2000)
+	measure := func(what string, grow func()) {
+		heap, charged := liveHeapBytes(), table.Memory.StateBytes()
+		grow()
+		heap, charged = liveHeapBytes()-heap, table.Memory.StateBytes()-charged
+		t.Logf("%s: %d bytes of heap, %d charged", what, heap, charged)
+		if ratio := float64(charged) / float64(heap); ratio < 0.8 || ratio > 1.5 {
+			t.Errorf("%s: the heap grew by %d bytes, but %d were charged", what, heap, charged)
+		}
+	}
+	forGroups := func(count int, r GroupRequest) {
+		var pending []groupDone
+		for i := range count {
+			r := r
+			r.Group = fmt.Sprint("group", i)
+			pending = append(pending, b.submitGroup(s, &r))
+		}
+		for _, done := range pending {
+			b.waitGroup(done).Release()
+		}
+		b.must(s, GroupRequest{Op: GroupDescribe})
+		b.shrink(s)
+	}
+	forGroups(1000, GroupRequest{Op: GroupConfigure}) // grows the buffers of the lane
+	forGroups(1000, GroupRequest{Op: GroupDelete})
+	check(t, "memory of deleted groups", table.Memory.Bytes(flow.MemoryGroups), 0)
+	measure("empty groups", func() { forGroups(1000, GroupRequest{Op: GroupConfigure}) })
+	measure("unsettled records", func() { forGroups(100, GroupRequest{MaxRecords: 1000}) })
+	measure("dropped records", func() {
+		forGroups(100, GroupRequest{Op: GroupSeek, Start: record.Start{Kind: record.StartLatest}})
+	})
+	var shards []*Shard
+	measure("idle shards", func() { shards = b.tenantStream("t", "cache", KindCache, MaxShards).Shards })
+	measure("shards with one key", func() {
+		done := make(cacheResponses, len(shards))
+		b.on(s, func(l *core.Loop) {
+			for _, shard := range shards {
+				shard.SubmitCache(l, &CacheRequest{Op: PutValue, Key: []byte("k"), Done: done})
+			}
+		})
+		for range shards {
+			<-done
+		}
+		b.shrink(shards[0])
+	})
+	measure("producers", func() {
+		b.on(s, func(*core.Loop) {
+			for id := range uint64(4000) {
+				for sequence := range id % 20 {
+					s.producers.recordBatch(id, sequence, dedupEntry{})
+				}
+			}
+		})
+	})
+}
+
+func TestGroupCountsOncePerStream(t *testing.T) {
+	table := quota.NewTable(0)
+	b := openBroker(t, withTenants(table, 2), durable{dir: t.TempDir()})
+	shards := b.tenantStream("t", "s", KindQueue, 2).Shards
+	table.Tenant("t").SetLimit(quota.Groups, 1)
+	b.createGroup(shards[0], "a", Succeeded)
+	b.createGroup(shards[1], "b", GroupQuotaReached)
+	b.createGroup(shards[1], "a", Succeeded)
+	b.createGroup(b.tenantStream("t", "second", KindQueue, 1).Shards[0], "a", GroupQuotaReached)
+	b.createGroup(b.tenantStream("other", "other", KindQueue, 1).Shards[0], "a", Succeeded)
+	b.must(shards[0], GroupRequest{Op: GroupDelete, Group: "a"})
+	b.createGroup(shards[0], "b", GroupQuotaReached)
+	b.must(shards[1], GroupRequest{Op: GroupDelete, Group: "a"})
+	b.createGroup(shards[0], "b", Succeeded)
+}
+
+func TestPollWaitsForRecordsInFlightOfAnotherCore(t *testing.T) {
+	table := quota.NewTable(0)
+	b := openBroker(t, withTenants(table, 2), durable{dir: t.TempDir()})
+	shards := b.tenantStream("t", "s", KindQueue, 2).Shards
+	tenant := table.Tenant("t")
+	tenant.SetLimit(quota.RecordsInFlight, 3)
+	b.fillBatch(shards[0], 10)
+	b.fillBatch(shards[1], 10)
+	check(t, "records within the quota", b.claim(shards[0], "g", 10), 3)
+	waiting := b.submitGroup(shards[1], &GroupRequest{MaxRecords: 10, Wait: true})
+	check(t, "records at the quota", b.claim(shards[1], "g", 10), 0)
+	check(t, "the quota was hit", tenant.Hits(quota.RecordsInFlight) > 0, true)
+	b.must(shards[0], GroupRequest{Op: GroupNack, Offset: 1})
+	check(t, "redelivery at the quota", b.poll(shards[0], 10), "1/2")
+	b.must(shards[0], GroupRequest{Op: GroupAck})
+	b.advance(quotaRetryInterval)
+	check(t, "records of the waiting poll", b.polled(b.waitGroup(waiting)), "0/1")
+}
+
+func TestGroupsOfOneTenantCannotUseAllStateMemory(t *testing.T) {
+	table := quota.NewTable(2 << 20)
+	table.SetShared(true)
+	b := openBroker(t, withTenants(table, 1), durable{dir: t.TempDir()})
+	greedy, modest := b.tenantStream("greedy", "a", KindQueue, 1).Shards[0], b.tenantStream("modest", "b", KindQueue, 1).Shards[0]
+	b.fillBatch(greedy, 1000)
+	b.fillBatch(modest, 1000)
+	groups := 0
+	for ; b.doGroup(greedy, GroupRequest{Op: GroupConfigure, Group: fmt.Sprint(groups)}).Outcome == Succeeded; groups++ {
+		if claimed := b.claim(greedy, fmt.Sprint(groups), 1000); claimed < guaranteedEntries {
+			t.Fatalf("group %d got %d records", groups, claimed)
+		}
+	}
+	b.createGroup(greedy, "new", GroupMemoryFull)
+	check(t, "records at the limit", b.claim(greedy, fmt.Sprint(groups-1), 1000), 0)
+	check(t, "the tenant holds about half", greedy.tenant.Memory.StateBytes() < table.StateLimitBytes()/10*6, true)
+	check(t, "records of another tenant", b.claim(modest, "g", 1000), 1000)
+	b.must(greedy, GroupRequest{Op: GroupDelete, Group: "0"})
+	b.createGroup(greedy, "new", Succeeded)
+}
+
+func TestKeyQuotaRejectsOnlyNewKeys(t *testing.T) {
+	table := quota.NewTable(0)
+	b := openBroker(t, withTenants(table, 1), durable{dir: t.TempDir()})
+	cache, stream := b.tenantStream("t", "c", KindCache, 1).Shards[0], b.tenantStream("t", "s", KindStream, 1).Shards[0]
+	table.Tenant("t").SetLimit(quota.Keys, 2)
+	commit := func(changes ...StateChange) Outcome {
+		a := payloads("x")
+		a.Commit = &Commit{Changes: changes}
+		return b.publish(stream, a).Outcome
+	}
+	first, second := StateChange{Key: []byte("first")}, StateChange{Key: []byte("second")}
+	b.put(cache, "k", "v", 0)
+	check(t, "commit beyond the quota", commit(first, second), KeyQuotaReached)
+	check(t, "commit within the quota", commit(first), Appended)
+	check(t, "new value", b.doCache(cache, &CacheRequest{Op: PutValue, Key: []byte("new")}).Outcome, KeyQuotaReached)
+	check(t, "new counter", b.doCache(cache, &CacheRequest{Op: AddCounter, Key: []byte("k")}).Outcome, KeyQuotaReached)
+	b.put(cache, "k", "overwritten", 0)
+	check(t, "commit that overwrites", commit(first), Appended)
+	b.put(b.tenantStream("other", "other", KindCache, 1).Shards[0], "k", "v", 0)
+	b.doCache(cache, &CacheRequest{Op: DeleteValue, Key: []byte("k")})
+	check(t, "commit after a delete", commit(second), Appended)
+}
+
+func TestTenantEvictsOnlyItsOwnProducers(t *testing.T) {
+	table := quota.NewTable(16 << 20)
+	table.SetShared(true)
+	b := newBroker(t, withTenants(table, 1))
+	modest := b.stream(StreamConfig{Tenant: "modest", Name: "a"}).Shards[0]
+	b.appendIdempotent(modest, 1, 0, "x")
+	for _, s := range b.stream(StreamConfig{Tenant: "greedy", Name: "b", Shards: 20}).Shards {
+		b.on(s, func(*core.Loop) {
+			for id := range uint64(4000) {
+				s.producers.recordBatch(id, 0, dedupEntry{})
+			}
+		})
+	}
+	check(t, "retry of the other tenant", b.appendIdempotent(modest, 1, 0, "x").Outcome, Duplicate)
+	check(t, "the producers are limited", table.Memory.StateBytes() < table.StateLimitBytes()/5, true)
+}
+
+func TestLargeReadsTakeTurnsByTenant(t *testing.T) {
+	table, budget := quota.NewTable(0), NewReadBudget(1<<20)
+	start := func(tenant string, bytes int) *readReservation {
+		r := &readReservation{budget: budget, tenant: table.Tenant(tenant)}
+		budget.enqueue(r, bytes)
+		return r
+	}
+	runs := func(r *readReservation) bool {
+		select {
+		case <-r.granted:
+			return true
+		default:
+			return false
+		}
+	}
+	first, second := start("a", 16<<20), start("a", 16<<20)
+	check(t, "a read above the budget runs", runs(first), true)
+	check(t, "a second read of the tenant runs", runs(second), false)
+	check(t, "a read of another tenant runs", runs(start("b", 16<<20)), true)
+	check(t, "a read that fits runs", runs(start("a", 1<<20)), true)
+	third := start("c", 1<<20)
+	check(t, "a read of a third tenant runs at once", runs(third), false)
+	first.release()
+	check(t, "the third tenant has the next turn", runs(third) && !runs(second), true)
+	third.release()
+	check(t, "the waiting read runs", runs(second), true)
+}
