@@ -253,6 +253,11 @@ var allLimits = []Limit{
 	{Unit: "producers", Default: "4096",
 		Description: "idempotent producers remembered per shard",
 		AtLimit:     "the least recently active producer is evicted and gets unknown_producer"},
+	{Unit: unitBytes, Default: "an eighth of memory_budget",
+		Description: "memory for idempotent producers and writers, divided equally among the cores; each takes 0.2 to " +
+			"1.2 KiB per shard; a tenant keeps at most 65,536 per core, and may always use 128 KiB per core",
+		AtLimit: "a tenant that exceeds its fair share evicts its own least recently active producer, which gets " +
+			"unknown_producer"},
 
 	{section: "Requests and request-reply",
 		Field: "Limits.RequestsPerSecond", Key: "max_requests_per_conn_per_sec", Reloadable: true,
@@ -323,6 +328,10 @@ var allLimits = []Limit{
 	{Unit: "reads", Default: "4 reads",
 		Description: "disk reads of consumer groups' backlogs at once per core; one tenant may use 3",
 		AtLimit:     "further reads wait; tenants take turns, and so do the shards of a tenant"},
+	{Unit: unitBytes, Default: "a sixteenth of memory_budget",
+		Description: "buffers of the running disk reads that load more than 256 KiB; two tenants may exceed the " +
+			"limit by one read each",
+		AtLimit: "further such reads wait, and tenants take turns"},
 	{Unit: "reads", Default: "6 reads",
 		Description: "disk reads for replays, pages and cache compaction at once per core; one tenant may use 4",
 		AtLimit:     "further reads wait; tenants take turns, and so do the shards of a tenant"},
@@ -439,12 +448,14 @@ var allLimits = []Limit{
 		AtLimit:     "invalid_request"},
 	{Unit: unitBytes, Default: "an eighth of memory_budget",
 		Description: "memory for cache values, divided equally among the cores",
-		AtLimit: "the least recently used values are evicted; a durable cache reads them from the log, and an " +
-			"in-memory cache loses them"},
-	{Unit: unitBytes, Default: "three eighths of memory_budget, shared with the values",
-		Description: "memory for cache and counter keys, which are never evicted; each takes about 45 bytes plus " +
-			"its length",
-		AtLimit: "new keys are rejected with overloaded"},
+		AtLimit: "the tenant that holds the most loses its least recently used values; a durable cache reads " +
+			"them from the log, and an in-memory cache loses them"},
+	{Unit: unitBytes, Default: "three eighths of memory_budget",
+		Description: "memory for shards, consumer groups and keys, of which one of several tenants may use at most " +
+			"half; a key takes about 45 bytes plus its length, a record in flight 40 bytes, a group 0.5 KiB per " +
+			"shard, and a shard 1 to 8 KiB",
+		AtLimit: "new keys are rejected with overloaded, and new groups and streams with limit_exceeded; a group " +
+			"gets no new records while it has 16 in flight"},
 	{Unit: "s", Default: "60",
 		Description: "time that a cache watch has to receive its initial values while it delays compaction",
 		AtLimit:     "the watch ends with an error"},
@@ -480,8 +491,9 @@ var allLimits = []Limit{
 		AtLimit:     "limit_exceeded; streams can still be created explicitly"},
 	{Field: "Quotas.Shared.Groups", Key: "tenant_max_groups", Reloadable: true,
 		Unit: "groups", Min: 1, Max: 1 << 30, CanDisable: true,
-		Description: "default quota: consumer groups of a tenant on one broker",
-		AtLimit:     "no further group is created"},
+		Description: "default quota: consumer groups of a tenant on one broker; a group counts once, however many " +
+			"shards it uses",
+		AtLimit: "no further group is created"},
 	{Field: "Quotas.Shared.Keys", Key: "tenant_max_keys", Reloadable: true,
 		Unit: "keys", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: keys of the caches, counters and keyed state of a tenant on one broker",

@@ -73,8 +73,11 @@ func (s *Store) Counts() Counts { return s.counts }
 // KeyMemoryBytes returns the bytes that the keys and their metadata use. Unlike values, keys are never
 // evicted.
 func (s *Store) KeyMemoryBytes() int64 {
-	return s.memoryBytes() + int64(cap(s.undoLog))*undoRecordBytes
+	return s.memoryBytes() + s.UndoBytes()
 }
+
+// UndoBytes returns the part of KeyMemoryBytes that Shrink frees once all changes are committed.
+func (s *Store) UndoBytes() int64 { return int64(cap(s.undoLog)) * undoRecordBytes }
 
 // NewKeyBytes returns the approximate memory that a new key of the given length adds.
 func NewKeyBytes(keyBytes int) int64 { return int64(entryBytes(keyBytes)) + 2*slotBytes }

@@ -23,9 +23,11 @@ func NewGroupBytes(name string) int64 {
 // MemoryBytes returns the allocated memory of the groups and of the undo records. It takes constant
 // time.
 func (s *State) MemoryBytes() int64 {
-	undoBytes := int64(cap(s.undoLog)) * int64(unsafe.Sizeof(undoRecord{}))
-	return s.totals.bytes + undoBytes + int64(s.peakGroups)*mapSlotBytes
+	return s.totals.bytes + s.UndoBytes() + int64(s.peakGroups)*mapSlotBytes
 }
+
+// UndoBytes returns the part of MemoryBytes that Shrink frees once all changes are committed.
+func (s *State) UndoBytes() int64 { return int64(cap(s.undoLog)) * int64(unsafe.Sizeof(undoRecord{})) }
 
 // RecordsInFlight returns the number of delivered but unsettled records of all groups. It takes
 // constant time.

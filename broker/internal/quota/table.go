@@ -23,7 +23,9 @@ type Table struct {
 	budgetBytes     int64 // 0 means unlimited
 	stateLimitBytes int64 // 0 means unlimited
 	shared          atomic.Bool
-	defaultLimits   [ResourceCount]atomic.Int64 // see SetDefaultLimit
+
+	transientStateBytes atomic.Int64                // see Tenant.AddTransientState
+	defaultLimits       [ResourceCount]atomic.Int64 // see SetDefaultLimit
 
 	mu      sync.Mutex
 	tenants map[string]weak.Pointer[Tenant]

@@ -83,7 +83,7 @@ func (t *Tenant) AllowsState(bytes int64) bool {
 	if table.stateLimitBytes == 0 {
 		return true
 	}
-	free := table.stateLimitBytes - table.Memory.StateBytes()
+	free := table.stateLimitBytes - table.Memory.StateBytes() + table.transientStateBytes.Load()
 	exceedsShare := table.IsShared() && t.Memory.StateBytes()+bytes > free
 	if bytes > free || exceedsShare {
 		t.RecordHit(StateMemory)
@@ -91,6 +91,11 @@ func (t *Tenant) AllowsState(bytes int64) bool {
 	}
 	return true
 }
+
+// AddTransientState marks deltaBytes of the tenant's state as transient, or removes the mark if
+// deltaBytes is negative. Transient state, such as undo records, is freed without any request. It
+// counts towards the tenant's own share, but a burst of it does not get other tenants rejected.
+func (t *Tenant) AddTransientState(deltaBytes int64) { t.table.transientStateBytes.Add(deltaBytes) }
 
 // StateLimitBytes returns the memory that the state of all tenants may use, or 0 if it is unlimited.
 func (t *Tenant) StateLimitBytes() int64 { return t.table.stateLimitBytes }

@@ -69,6 +69,10 @@ func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 			r.respondOutOfSequence(l, &w, expected, o)
 			return
 		}
+		if !c.changelog.admitsWriteResult() {
+			r.finish(l, KeyMemoryFull)
+			return
+		}
 	}
 	now := c.shard.host.monotonicUnixMicros(l) / 1000
 	if r.Op == ListCounters {

@@ -654,7 +654,9 @@ func (w *Watch) readFirstValue(at []record.Offset) ([]Record, error) {
 	defer release()
 	lane := cl.lane.Log()
 	reader := h.idleReaders.take(lane, cl.id, at[0])
-	batches, err := reader.Read(wal.ReadLimits{Records: 1, To: at[0] + 1})
+	memory := w.set.shard.newReadReservation()
+	defer memory.release()
+	batches, err := reader.Read(wal.ReadLimits{Records: 1, To: at[0] + 1, BeforeLoad: memory.reserve})
 	if len(batches) == 0 {
 		reader.Close()
 		return nil, cl.readError(err)

@@ -202,7 +202,6 @@ func (s *Shard) ensureChangelog() *changelog {
 	if s.deleted && s.cacheStore != nil {
 		s.cacheStore.Close() // an open store would keep the tenant's values in memory
 	}
-	s.updateUsage()
 	return cl
 }
 

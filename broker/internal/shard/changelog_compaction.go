@@ -217,7 +217,11 @@ func (cl *changelog) startCopyStep(from, to record.Offset, mayUseReserve bool) {
 	skipCorruption := cl.lane.role == standalone || cl.lane.unrecoverable.Load()
 	h.readers.submit(bulkRead, cl.shard, func() {
 		reader := lane.NewReaderOffCore(cl.id, from)
-		batches, err := reader.Read(wal.ReadLimits{Bytes: compactReadBytes, Records: compactReadChanges, To: to})
+		memory := cl.shard.newReadReservation()
+		defer memory.release()
+		batches, err := reader.Read(wal.ReadLimits{
+			Bytes: compactReadBytes, Records: compactReadChanges, To: to, BeforeLoad: memory.reserve,
+		})
 		if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok {
 			err = cl.readError(err)
 			if skipCorruption {

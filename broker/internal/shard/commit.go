@@ -89,6 +89,9 @@ func (s *Shard) checkIdempotentCommit(l *core.Loop, a *Append) (proceed, done bo
 		a.ExpectedSequence = expected
 		s.finishWithoutAppend(l, a, o)
 		return false, true
+	case !cl.admitsWriteResult():
+		a.finish(l, KeyMemoryFull)
+		return false, true
 	case !a.Commit.offsetMismatch(s.appended):
 		return true, false
 	default:

@@ -15,6 +15,7 @@
 //	the log of groups and caches  changelog*.go
 //	consumer groups               queue_*.go; a lease expires in queue_lease_expiry.go
 //	caches, counters and watches  cache_*.go
+//	memory and quotas of tenants  usage.go, queue_quota.go, producers_memory.go, read_budget.go
 //	leader changes                leader.go (a leader steps down in Lane.stepDown), follower.go
 //	requests to other nodes       forward.go, remote.go, cluster.go
 //
@@ -115,6 +116,23 @@
 // flight. After a crash, the latest deliveries are therefore repeated. A settlement is acknowledged
 // only after its commit.
 //
+// # Memory and quotas
+//
+// Each shard charges its fixed costs, groups and keys to its tenant (package quota), also on a
+// follower. It measures its state and charges the difference: after a loop pass that changed the
+// state, after a commit, and at once after a poll, a new group or a new block of keys. Capacity that
+// a burst leaves unused is freed within 100 ms.
+//
+//	new key            rejected at the tenant's quota of keys or share of state memory
+//	new group          rejected likewise; a group counts once per stream
+//	first delivery     waits at the quota of records in flight, or at the share of state memory
+//	cache value        evicts values of the tenant that holds the most on this core
+//	new producer       evicts the tenant's own least recently active producer on this core
+//
+// Overwrites, deletes, settlements and redeliveries are never limited. The leader checks the limits
+// before it appends a change, so recovery and replication never fail because of them. The eviction
+// of producers depends on the local memory budget, so replicas may remember different idle producers.
+//
 // # Clusters
 //
 // Every node has a Lane and Shards for every lane of the cluster, whether or not it has a replica.
@@ -150,7 +168,7 @@
 // # Limits
 //
 // HostConfig documents the limits and the behaviour at each: records and bytes per ring, blocked
-// appends, and producers per shard and per core. An idle stream with one shard takes less than 1 KiB,
+// appends, and producers per shard and per tenant. An idle stream with one shard takes less than 1 KiB,
 // because the ring, topic and producer table allocate nothing before their first use.
 //
 // # Decisions

@@ -75,7 +75,6 @@ const (
 func (s *Shard) RecordPublishMetrics(a *Append, took time.Duration) {
 	if s.traffic == nil {
 		s.traffic = new(trafficMeter) // allocated lazily to keep idle shards small
-		s.updateUsage()
 	}
 	m := s.traffic
 	m.records += uint64(a.RecordCount)

@@ -18,6 +18,7 @@ import (
 // per stream; see groupNames.
 type usage struct {
 	shardBytes, groupBytes, keyBytes int64
+	undoBytes                        int64 // the part of groupBytes and keyBytes that shrink frees after a commit
 	recordsInFlight, keys            int64
 }
 
@@ -29,19 +30,22 @@ const (
 	logIndexBytes = 384
 	// changelogBytes covers a changelog and its empty state machines.
 	changelogBytes = 2048
+	// checkpointBytes is allocated by the first change of a durable changelog.
+	checkpointBytes = int64(checkpointPartitions) * int64(unsafe.Sizeof(checkpointPartition{}))
 )
 
-// FixedBytes returns the memory that a new stream with this configuration is charged before its
-// first use.
-func (c *StreamConfig) FixedBytes() int64 {
-	return streamBytes + int64(max(c.Shards, 1))*c.idleShardBytes()
-}
-
-// idleShardBytes returns the memory of one unused shard.
-func (c *StreamConfig) idleShardBytes() int64 {
+// fixedShardBytes returns the memory that each shard is charged from its creation. It includes the
+// structures that a publish or a read allocates later, because no quota rejects these requests.
+func (c *StreamConfig) fixedShardBytes() int64 {
 	bytes := int64(unsafe.Sizeof(Shard{}))
+	if c.Kind != KindCache {
+		bytes += int64(unsafe.Sizeof(trafficMeter{}))
+	}
 	if c.Durable {
 		bytes += int64(unsafe.Sizeof(shardLog{})) + logIndexBytes
+	}
+	if c.Durable || c.Kind == KindCache {
+		bytes += changelogBytes
 	}
 	return bytes
 }
@@ -51,24 +55,23 @@ func (s *Shard) measureUsage() (u usage) {
 	if s.deleted {
 		return u
 	}
-	u.shardBytes = s.stream.Config.idleShardBytes()
+	u.shardBytes = s.stream.Config.fixedShardBytes()
 	if s.index == 0 {
 		u.shardBytes += streamBytes
 	}
-	if s.traffic != nil {
-		u.shardBytes += int64(unsafe.Sizeof(trafficMeter{}))
-		if s.traffic.hotKeySampler != nil {
-			u.shardBytes += int64(unsafe.Sizeof(keySampler{}))
-		}
+	if s.traffic != nil && s.traffic.hotKeySampler != nil {
+		u.shardBytes += int64(unsafe.Sizeof(keySampler{}))
 	}
-	if cl := s.changelog; cl != nil {
-		u.shardBytes += changelogBytes + int64(cap(cl.checkpoint.partitions))*int64(unsafe.Sizeof(checkpointPartition{}))
+	if s.changelog != nil && s.changelog.checkpoint.partitions != nil {
+		u.shardBytes += checkpointBytes
 	}
 	if c := s.cacheStore; c != nil {
 		u.keyBytes, u.keys = c.KeyMemoryBytes(), c.keyCount()
+		u.undoBytes += c.UndoBytes()
 	}
 	if gs := s.groups; gs != nil {
 		u.groupBytes, u.recordsInFlight = gs.measureBytes(), gs.RecordsInFlight()
+		u.undoBytes += gs.UndoBytes()
 	}
 	return u
 }
@@ -78,9 +81,17 @@ func (s *Shard) measureUsage() (u usage) {
 func (s *Shard) updateUsage() {
 	old, now := s.charged, s.measureUsage()
 	s.charged = now
+	// In this order, other cores never mistake undo records for lasting state.
+	undoDelta := now.undoBytes - old.undoBytes
+	if undoDelta > 0 {
+		s.tenant.AddTransientState(undoDelta)
+	}
 	s.chargeMemory(flow.MemoryShards, now.shardBytes-old.shardBytes)
 	s.chargeMemory(flow.MemoryGroups, now.groupBytes-old.groupBytes)
 	s.chargeMemory(flow.MemoryKeys, now.keyBytes-old.keyBytes)
+	if undoDelta < 0 {
+		s.tenant.AddTransientState(undoDelta)
+	}
 	if now.recordsInFlight != old.recordsInFlight {
 		s.tenant.Add(quota.RecordsInFlight, now.recordsInFlight-old.recordsInFlight)
 	}
@@ -93,6 +104,12 @@ func (s *Shard) chargeMemory(kind flow.MemoryKind, deltaBytes int64) {
 	if deltaBytes != 0 {
 		s.tenant.Memory.Add(kind, deltaBytes)
 	}
+}
+
+// admitsWriteResult reports whether the changelog may save the result of an idempotent write. Such a
+// write needs memory even if it changes no key, but only if it is the changelog's first change.
+func (cl *changelog) admitsWriteResult() bool {
+	return cl.lane == nil || cl.checkpoint.partitions != nil || cl.shard.tenant.AllowsState(checkpointBytes)
 }
 
 // shrinkInterval is how long a changelog keeps the capacity that a burst of changes has allocated. A

@@ -144,9 +144,8 @@ func TestChargedMemoryMatchesHeap(t *testing.T) {
 	measure("dropped records", func() {
 		forGroups(100, GroupRequest{Op: GroupSeek, Start: record.Start{Kind: record.StartLatest}})
 	})
-	var shards []*Shard
-	measure("idle shards", func() { shards = b.tenantStream("t", "cache", KindCache, MaxShards).Shards })
 	measure("shards with one key", func() {
+		shards := b.tenantStream("t", "cache", KindCache, MaxShards).Shards
 		done := make(cacheResponses, len(shards))
 		b.on(s, func(l *core.Loop) {
 			for _, shard := range shards {
@@ -221,8 +220,24 @@ func TestGroupsOfOneTenantCannotUseAllStateMemory(t *testing.T) {
 	check(t, "records at the limit", b.claim(greedy, fmt.Sprint(groups-1), 1000), 0)
 	check(t, "the tenant holds about half", greedy.tenant.Memory.StateBytes() < table.StateLimitBytes()/10*6, true)
 	check(t, "records of another tenant", b.claim(modest, "g", 1000), 1000)
-	b.must(greedy, GroupRequest{Op: GroupDelete, Group: "0"})
+	b.must(greedy, GroupRequest{Op: GroupSeek, Group: "0", Start: record.Start{Kind: record.StartLatest}})
+	b.must(greedy, GroupRequest{Op: GroupDelete, Group: "1"})
+	b.shrink(greedy)
 	b.createGroup(greedy, "new", Succeeded)
+}
+
+func TestUndoRecordsDoNotRejectOtherTenants(t *testing.T) {
+	table := quota.NewTable(1 << 20)
+	b := openBroker(t, withTenants(table, 1), durable{dir: t.TempDir()})
+	s := b.tenantStream("greedy", "s", KindQueue, 1).Shards[0]
+	b.fillBatch(s, 6000)
+	for range 6 {
+		b.claim(s, "g", 1000)
+	}
+	b.must(s, GroupRequest{Op: GroupSeek, Start: record.Start{Kind: record.StartLatest}})
+	b.on(s, func(*core.Loop) {})
+	check(t, "the undo records exceed the limit", table.Memory.StateBytes() > table.StateLimitBytes(), true)
+	b.put(b.tenantStream("modest", "c", KindCache, 1).Shards[0], "k", "v", 0)
 }
 
 func TestKeyQuotaRejectsOnlyNewKeys(t *testing.T) {
