@@ -46,7 +46,10 @@ type attack struct {
 	// mayBeHarmless means that the broker may absorb the attack without reaching a limit. A problem
 	// must then name the offender only if the broker resisted.
 	mayBeHarmless bool
-	runsAlone     bool // the attack is not part of the combined cases
+	// startsLate delays the attack in the combined cases. It uses up the tenant's share of
+	// connections, so the other attacks would otherwise be unable to connect.
+	startsLate bool
+	runsAlone  bool // the attack is not part of the combined cases
 }
 
 // counts holds the amount of each kind of work or error, by a name for the report.

@@ -75,11 +75,12 @@ var budgetAttacks = []*attack{
 		expectDenial: true,
 	},
 	{
-		name:    "budget/partial-frames",
-		summary: "1,100 connections send only the beginning of a frame",
-		goal:    counts{"frames": partialFrames},
-		prepare: func(a *attacker) { a.createStream(1) },
-		start:   startPartialFrames,
+		name:       "budget/partial-frames",
+		summary:    "1,100 connections send only the beginning of a frame",
+		goal:       counts{"frames": partialFrames},
+		prepare:    func(a *attacker) { a.createStream(1) },
+		start:      startPartialFrames,
+		startsLate: true,
 	},
 	{
 		name:          "budget/forged-tokens",

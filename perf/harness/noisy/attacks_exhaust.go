@@ -67,10 +67,11 @@ var exhaustionAttacks = []*attack{
 		},
 	},
 	{
-		name:    "exhaust/connections",
-		summary: "idle connections take the TCP slots or the client slots",
-		goal:    counts{"connections": maxConnections()},
-		start:   startConnectionExhaustion,
+		name:       "exhaust/connections",
+		summary:    "idle connections take the TCP slots or the client slots",
+		goal:       counts{"connections": maxConnections()},
+		start:      startConnectionExhaustion,
+		startsLate: true,
 	},
 }
 

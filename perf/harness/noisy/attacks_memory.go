@@ -47,11 +47,12 @@ var memoryAttacks = []*attack{
 		start: startUnreadSubscriptions,
 	},
 	{
-		name:    "memory/timestamps",
-		summary: "230 subscriptions request timestamps for records of 8 MiB",
-		goal:    counts{"subscriptions": timestampSubscriptions, "MiB published": 16},
-		prepare: func(a *attacker) { a.fillStream(1, 1, 8*miB) },
-		start:   startTimestampSubscriptions,
+		name:       "memory/timestamps",
+		summary:    "230 subscriptions request timestamps for records of 8 MiB",
+		goal:       counts{"subscriptions": timestampSubscriptions, "MiB published": 16},
+		prepare:    func(a *attacker) { a.fillStream(1, 1, 8*miB) },
+		start:      startTimestampSubscriptions,
+		startsLate: true,
 	},
 	{
 		name:         "memory/large-tokens",
@@ -81,6 +82,7 @@ var memoryAttacks = []*attack{
 		goal:          counts{"subscriptions": 16 * 4096},
 		prepare:       func(a *attacker) { a.createStream(16) },
 		start:         startIdleSubscriptions,
+		startsLate:    true,
 		mayBeHarmless: true,
 	},
 	{
@@ -89,6 +91,7 @@ var memoryAttacks = []*attack{
 		channel:       overQUIC,
 		goal:          counts{"client streams": 16 * 1000},
 		start:         startClientStreams,
+		startsLate:    true,
 		mayBeHarmless: true,
 	},
 	{
@@ -97,6 +100,7 @@ var memoryAttacks = []*attack{
 		goal:          counts{"polls": 32 * 1024},
 		prepare:       func(a *attacker) { a.createStream(1) },
 		start:         startWaitingPolls,
+		startsLate:    true,
 		mayBeHarmless: true,
 	},
 	{

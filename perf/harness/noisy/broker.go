@@ -157,6 +157,9 @@ func (b *testBroker) await(timeout time.Duration, done func() bool) {
 	}
 }
 
+// wait waits for d, or until the broker exits.
+func (b *testBroker) wait(d time.Duration) { b.await(d, func() bool { return false }) }
+
 // incidentalProblems can name a hostile tenant's stream, but ordinary applications cause them too.
 // They do not tell the operator that the tenant is taking a shared resource.
 var incidentalProblems = []health.Code{

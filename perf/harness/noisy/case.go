@@ -89,10 +89,8 @@ func (c testCase) run(r *scenario.Run, attacks []*attack, transport client.Trans
 	good := newWorkload(b, attackers)
 
 	good.start()
-	for _, a := range attackers {
-		a.attack.start(a)
-	}
-	b.await(*attackDuration, func() bool { return false })
+	startAttackers(b, attackers)
+	b.wait(*attackDuration)
 	b.await(goalTimeout, func() bool {
 		return !slices.ContainsFunc(attackers, func(a *attacker) bool { return !a.hasAttacked() })
 	})
@@ -145,6 +143,25 @@ func (c testCase) run(r *scenario.Run, attacks []*attack, transport client.Trans
 	row.counts = fmt.Sprintf("%d attacks; see the log", len(attackers))
 	if len(attackers) == 1 {
 		row.counts = attackers[0].counts.String()
+	}
+}
+
+// startAttackers starts the attacks. In a combined case, it waits for -duration before it starts
+// the attacks that start late.
+func startAttackers(b *testBroker, attackers []*attacker) {
+	var late []*attacker
+	for _, a := range attackers {
+		if a.isCombined && a.attack.startsLate {
+			late = append(late, a)
+		} else {
+			a.attack.start(a)
+		}
+	}
+	if len(late) > 0 {
+		b.wait(*attackDuration)
+	}
+	for _, a := range late {
+		a.attack.start(a)
 	}
 }
 

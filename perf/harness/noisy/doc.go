@@ -22,9 +22,11 @@
 //  5. The attack took place. It reached the counts in its goal unless the broker resisted, and the
 //     broker did not reject any of its requests as malformed.
 //
-// A case lasts for -duration. It continues until the attack has reached its goal, and then for up to
-// problemTimeout until a problem names the offender. The latencies are meaningful only on an
-// otherwise idle machine; the case "baseline" shows them without an attack.
+// A case lasts for -duration, and a combined case for twice as long. It continues until the attack
+// has reached its goal, and then for up to problemTimeout until a problem names the offender. An
+// attack that the broker can absorb without reaching a limit (mayBeHarmless) needs a problem only if
+// the broker resisted it. The latencies are meaningful only on an otherwise idle machine; the case
+// "baseline" shows them without an attack.
 //
 // # Adding a case
 //
