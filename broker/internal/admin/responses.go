@@ -168,11 +168,16 @@ func (s *Server) withResponseGuard(need rbac.Requirement, handle http.HandlerFun
 		defer cancel()
 		object := need.ResolveObject(r.PathValue)
 		watcher := time.AfterFunc(reauthorizeInterval, func() {
-			for ticks := time.Tick(reauthorizeInterval); ctx.Err() == nil; <-ticks {
+			ticks := time.Tick(reauthorizeInterval)
+			for ctx.Err() == nil {
 				grants, err := s.config.Sessions.Recheck(session, s.config.Now())
 				if ctx.Err() == nil && (err != nil || grants.Authorize(need, object) != nil) {
 					guard.revoke()
 					cancel()
+				}
+				select {
+				case <-ticks:
+				case <-ctx.Done():
 				}
 			}
 		})
