@@ -43,8 +43,9 @@ const (
 const (
 	backupManifestFile = "manifest.json"
 	backupCatalogFile  = "catalog"
-	// backupFormatVersion is the version of the backup format. Restore rejects all other versions.
-	backupFormatVersion = 2
+	// backupFormatVersion is the version of the backup format. Restore accepts the versions from
+	// oldestBackupFormatVersion to backupFormatVersion. Version 3 added expiring counters and quotas.
+	backupFormatVersion, oldestBackupFormatVersion = 3, 2
 	// maxBackupAttempts limits how often the backup of a lane is restarted; then the backup fails.
 	maxBackupAttempts = 10
 )
@@ -382,9 +383,9 @@ func checkBackup(dir string) (m *BackupManifest, lastFrames map[string][]byte, e
 		return nil, nil, fmt.Errorf("read %s in %s: %w; use a directory that `felix backup` has completed",
 			backupManifestFile, dir, err)
 	}
-	if m.Format != backupFormatVersion {
-		return nil, nil, fmt.Errorf("backup %s has format %d, but this felix reads only format %d; "+
-			"restore it with the felix version that created it", dir, m.Format, backupFormatVersion)
+	if m.Format < oldestBackupFormatVersion || m.Format > backupFormatVersion {
+		return nil, nil, fmt.Errorf("backup %s has format %d, but this felix reads only formats %d to %d; "+
+			"restore it with the felix version that created it", dir, m.Format, oldestBackupFormatVersion, backupFormatVersion)
 	}
 	for _, f := range m.Files {
 		sum := sha256.New()

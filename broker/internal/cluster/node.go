@@ -33,10 +33,11 @@ const CatalogLane = replicate.CatalogLane
 //	2  max_lag for streams, console clients for issuers, Node.Query
 //	3  tail requests of uncertain replicas, origins of streams and caches
 //	4  explicit snake_case JSON keys; not compatible with earlier versions
-const ProtocolVersion = 4
+//	5  expiring counters, more quotas, invitation queries, CA rotation; not compatible with version 4
+const ProtocolVersion = 5
 
 // minProtocolVersion is the oldest version whose peers and data this binary can work with.
-const minProtocolVersion = 4
+const minProtocolVersion = 5
 
 // A Network sends frames to other nodes; peer.Mesh implements it and documents the methods.
 // Incoming frames reach the Node through the methods of peer.Host.

@@ -176,7 +176,7 @@ func (req *cacheRequest) route(key *wire.CacheKey) *rejection {
 		tenant, namespace, name)
 	writes := req.Op == shard.PutValue || req.Op == shard.AddCounter
 	if rejected == nil && writes {
-		rejected = rejectionFor(st.session.AdmitCacheWrite(s, len(req.Value)))
+		rejected = rejectionFor(st.session.AdmitCacheWrite(s, len(req.Key)+len(req.Value)))
 	}
 	if rejected != nil {
 		return rejected

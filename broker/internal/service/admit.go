@@ -51,11 +51,11 @@ func (s *Service) admitPublish(account *Account, p *Publish, requestBytes int) e
 
 // AdmitCacheWrite checks the tenant's storage quota for a write to a cache, and charges the write
 // to the publish quota as one record. It never blocks. The error has KindQuotaExceeded.
-func (s *Session) AdmitCacheWrite(cache *shard.Stream, valueBytes int) error {
+func (s *Session) AdmitCacheWrite(cache *shard.Stream, keyAndValueBytes int) error {
 	if err := s.Account.checkStorageQuota(cache); err != nil {
 		return err
 	}
-	return s.Account.ChargePublish(valueBytes, 1)
+	return s.Account.ChargePublish(keyAndValueBytes, 1)
 }
 
 // ChargeUnacked records a fire-and-forget publish against the tenant's quota. Normally it returns
