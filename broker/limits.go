@@ -211,8 +211,8 @@ var allLimits = []Limit{
 		Default: "64 MiB, at most a quarter of memory_budget",
 		Description: "maximum size of the publishes in flight on the broker; it may be at most half of " +
 			"memory_budget",
-		AtLimit: "the same as for the limit per connection; a quarter of the limit is reserved for frames " +
-			"above 64 KiB, and another quarter for frames above 1 MiB"},
+		AtLimit: "the same as for the limit per connection; each tenant and connection gets a fair share, " +
+			"and one frame that is too large for a share may exceed the limit"},
 	{Field: "Quotas.Default.BytesPerSec", Key: "tenant_publish_bytes_per_sec", Reloadable: true,
 		Unit: unitBytes, Max: service.MaxQuotaRate,
 		Description: "bytes per second that each tenant may publish; 0 = unlimited",
@@ -229,8 +229,8 @@ var allLimits = []Limit{
 		AtLimit: "a larger batch is still accepted if the excess is at most 5 s of the quota's rate"},
 	{Field: "Limits.Slots", Key: "pub_queue_depth", Unit: "frames", Min: 1, Max: 1 << 20,
 		Description: "number of slots per core; each publish frame in flight occupies one slot",
-		AtLimit: "further frames wait in a queue that is fair among tenants; if pub_ingress_wait is false, " +
-			"publishes without an ack are dropped and counted"},
+		AtLimit: "further frames wait in a queue that is fair among tenants, and one of several tenants may " +
+			"hold half of the slots; if pub_ingress_wait is false, publishes without an ack are dropped and counted"},
 	{Field: "Limits.QueueWait", Key: "publish_queue_wait_ms", Unit: "ms", Min: 1, Max: 600_000,
 		Description: "how long a publish with an ack waits for a slot and for capacity at its shard",
 		AtLimit:     "overloaded (reason publish_queue_full); nothing is stored"},
@@ -278,7 +278,7 @@ var allLimits = []Limit{
 	{Unit: "clients", Default: "1024",
 		Description: "clients that serve calls on a stream",
 		AtLimit:     "limit_exceeded"},
-	{Unit: unitBytes, Default: "4 MiB per client stream, 32 MiB in total",
+	{Unit: unitBytes, Default: "4 MiB per client stream, 1/16 of memory_budget in total",
 		Description: "requests and replies that wait to be written to clients",
 		AtLimit:     "the call fails"},
 	{section: "Subscriptions and reads",
@@ -316,12 +316,18 @@ var allLimits = []Limit{
 	{Unit: unitBytes, Default: "4 MiB",
 		Description: "size of the response to one read request, unless it holds a single larger record",
 		AtLimit:     "the remaining records are on the next page"},
-	{Unit: unitBytes, Default: "64 MiB",
-		Description: "total size of the read pages in flight",
-		AtLimit:     "further reads wait"},
-	{Unit: "reads", Default: "3 reads",
-		Description: "read requests that wait for the disk at once; one tenant may use 2",
-		AtLimit:     "further reads wait"},
+	{Unit: unitBytes, Default: "3/16 of memory_budget",
+		Description: "total size of the responses in flight, such as pages, cache values and claimed records; " +
+			"each tenant and connection gets a fair share, and one larger response may exceed the limit",
+		AtLimit: "further reads wait"},
+	{Unit: "ms", Default: "250 ms to 2 s",
+		Description: "time for which a client may stall in a frame or a response while other clients wait for " +
+			"its memory; the shorter times apply to a tenant that is over its share",
+		AtLimit: "the client stream is ended"},
+	{Unit: "reads", Default: "4 to 16 reads",
+		Description: "read requests that wait for the disk at once, one per 128 MiB of memory_budget; each " +
+			"tenant and connection gets a fair share",
+		AtLimit: "further reads wait"},
 	{Unit: "reads", Default: "16 reads",
 		Description: "disk reads of cache values, retried jobs and other single records at once per core; one tenant may use 12",
 		AtLimit:     "further reads wait; tenants take turns, and so do the shards of a tenant"},
@@ -382,8 +388,9 @@ var allLimits = []Limit{
 		Description: "entries per page of a stream's group list; a group counts once for each shard",
 		AtLimit:     "the remaining groups are on the next page"},
 	{Unit: "polls", Default: "16",
-		Description: "polls per core that are forwarded to another broker and are transferring records",
-		AtLimit:     "further polls wait; after 1 s the consumer polls again"},
+		Description: "polls per core that are forwarded to another broker and are transferring records; " +
+			"each tenant gets a fair share",
+		AtLimit: "further polls wait; after 1 s the consumer polls again"},
 	{Unit: "records", Default: "1000",
 		Description: "records per poll",
 		AtLimit:     "the next poll returns the remaining records"},
@@ -401,9 +408,10 @@ var allLimits = []Limit{
 		Description: "waiting polls and consumers per connection, where a consumer counts once for each shard; " +
 			"the whole broker allows 65,536, or one per 8 KiB of memory_budget if that is more",
 		AtLimit: "overloaded"},
-	{Unit: "responses", Default: "4",
-		Description: "responses to consumers whose records are being read and encoded at once",
-		AtLimit:     "further responses wait"},
+	{Unit: "responses", Default: "4 to 16",
+		Description: "responses to consumers whose records are being read from the disk at once, one per " +
+			"128 MiB of memory_budget; each tenant and connection gets a fair share",
+		AtLimit: "further responses wait"},
 	{Unit: "delays", Default: strconv.Itoa(shard.MaxRetryDelays),
 		Description: "entries in a group's list of retry delays",
 		AtLimit:     "invalid_request"},
@@ -620,9 +628,9 @@ var allLimits = []Limit{
 	{Unit: "bits", Default: "8192",
 		Description: "size of an identity provider's RSA key; a key's ID may have about 1 KiB",
 		AtLimit:     "the key set is rejected"},
-	{Unit: unitBytes, Default: "16 MiB",
+	{Unit: unitBytes, Default: "8 MiB",
 		Description: "total size of the auth frames above 4 KiB that are being received",
-		AtLimit:     "further frames wait without being read"},
+		AtLimit:     "the client streams with the oldest frames are reset"},
 	{Unit: "tokens", Default: "3",
 		Description: "rejected tokens on a connection that has not authenticated yet",
 		AtLimit:     "the connection is closed"},

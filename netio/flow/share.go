@@ -32,6 +32,9 @@ type SharedBudgetConfig struct {
 	// Overdraft allows reservations that exceed a fair share, so that a request of any size
 	// eventually succeeds. They exceed Limit by at most an eighth of it plus one reservation.
 	Overdraft bool
+	// Memory is the limit of the process. A busy tenant gets no overdraft that would nearly exhaust
+	// it, because the tenant would then lose connections. It may be nil.
+	Memory *MemoryLimit
 	// Kind is the kind of memory with which the meters of the shares are charged.
 	Kind MemoryKind
 	// OnWait is called without locks before a goroutine blocks in Share.Reserve. It may be nil.
@@ -182,8 +185,7 @@ func (s *Share) reserveIfFits(n int64) bool {
 }
 
 // reserveOversizedLocked reserves n, which exceeds the fair share, if s and its tenant hold little.
-// overtakenBy is the amount that the tenant has released while the request waited. A request that
-// the tenant's other requests keep overtaking gets the overdraft too, so that it cannot starve.
+// overtakenBy is the amount that the tenant has released while the request waited.
 func (s *Share) reserveOversizedLocked(n, overtakenBy int64) bool {
 	b := s.budget
 	limit := b.limit.Load()
@@ -191,7 +193,7 @@ func (s *Share) reserveOversizedLocked(n, overtakenBy int64) bool {
 		return false
 	}
 	switch {
-	case b.overdraftAvailable(s.tenant) && (!b.hasTenants() || b.holdsLittle(s.tenant) || overtakenBy >= limit):
+	case b.overdraftAvailable(s.tenant) && b.mayOverdraw(s.tenant, n, overtakenBy):
 		s.ForceReserve(n)
 		b.overdraft.Add(n)
 		s.tenant.overdraft.Store(n)
@@ -206,6 +208,17 @@ func (s *Share) reserveOversizedLocked(n, overtakenBy int64) bool {
 
 func (b *SharedBudget) overdraftAvailable(t *tenantShare) bool {
 	return t.overdraftOwner.Load() == nil && b.overdraft.Load() <= b.limit.Load()/oversizeDivisor
+}
+
+// mayOverdraw reports whether t is entitled to an overdraft of n. A busy tenant on a shared broker
+// gets an overdraft only for a request that its other requests keep overtaking.
+func (b *SharedBudget) mayOverdraw(t *tenantShare, n, overtakenBy int64) bool {
+	if b.holdsLittle(t) {
+		return true
+	}
+	memory := b.config.Memory
+	hasMemory := n <= memory.FreeBytes()-memory.BudgetBytes()/oversizeDivisor
+	return hasMemory && (!b.hasTenants() || overtakenBy >= b.limit.Load())
 }
 
 func (b *SharedBudget) holdsLittle(t *tenantShare) bool {

@@ -66,7 +66,8 @@ func newBudgets(limits *Limits, tenants *quota.Table) *budgets {
 	}
 	bytes := func(kind flow.MemoryKind, limit, connLimit int64) *flow.SharedBudget {
 		return flow.NewSharedBudget(flow.SharedBudgetConfig{
-			Limit: limit, ShareLimit: connLimit, HasTenants: tenants.IsShared, Overdraft: true, Kind: kind, OnWait: onWait,
+			Limit: limit, ShareLimit: connLimit, HasTenants: tenants.IsShared,
+			Overdraft: true, Memory: tenants.MemoryLimit, Kind: kind, OnWait: onWait,
 		})
 	}
 	count := func(limit, connLimit int64) *flow.SharedBudget {
@@ -105,6 +106,15 @@ func (c *conn) sharesFor(tenant *quota.Tenant, meter *flow.Meter) *connShares {
 		c.shares[tenant] = c.server.budgets.newShares(tenant.Memory, meter)
 	}
 	return c.shares[tenant]
+}
+
+// chargeMemory charges memory that no budget limits to the stream's meter, and wakes the evictor if
+// the tenant now holds too much. deltaBytes is negative for freed memory.
+func (st *clientStream) chargeMemory(kind flow.MemoryKind, deltaBytes int64) {
+	st.memory.Add(kind, deltaBytes)
+	if deltaBytes > 0 {
+		st.conn.server.service.Tenants().MemoryLimit.Check(st.session.Account.Usage.Memory)
+	}
 }
 
 // reserveShardWaits reserves n shard waits and charges their memory. The caller releases them with

@@ -252,8 +252,8 @@ func (req *cacheRequest) fetchLargeValue() {
 		req.chunk = nil
 	}
 	ownBytes := int64(waitingFetchBytes + 2*len(req.Key))
-	st.memory.Add(flow.MemoryResponses, ownBytes)
-	defer st.memory.Add(flow.MemoryResponses, -ownBytes)
+	st.chargeMemory(flow.MemoryResponses, ownBytes)
+	defer st.chargeMemory(flow.MemoryResponses, -ownBytes)
 	reservedBytes, frameBytes := int64(0), 0
 	for size := 0; req.Outcome == shard.TooLarge && req.ValueBytes > size; {
 		memory.Release(reservedBytes)

@@ -101,18 +101,24 @@
 //   - A client stream remembers 1,024 shard layouts.
 //   - A connection that has presented three invalid tokens and no valid token is closed one second
 //     later, and no further tokens are verified for it.
-//   - A stream_read page has at most 4 MiB and 10,000 records, and is truncated to fit a frame. All
-//     pages together use at most 64 MiB, after which reads wait. A client has 10 s to read a page.
+//   - A stream_read page has at most 4 MiB and 10,000 records, and is truncated to fit a frame. A
+//     client has 10 s to read a page.
 //
 // Log lines that clients cause are limited to Limits.LogLinesPerMinute for each cause. netio.PeerLog
 // counts the suppressed lines and reports their number.
 //
+// Each tenant and each connection gets a fair share of the budgets in budgets.go. A large response
+// reserves its memory before it is encoded (response_memory.go), and a small response is charged when
+// its write blocks. A stream that stalls in a frame or a response is ended while other clients wait
+// for its memory; package flow has the rules.
+//
 // Products of limits are limited too: see settle_limits.go for settle frames, commit.go for commits,
-// and budgets.go for consumers, polls and auth frames. memory.go charges the fixed costs of client
+// budgets.go for consumers and polls, and auth_frames.go for auth frames.
+// memory.go charges the fixed costs of client
 // streams and subscriptions, and reencode.go the frames that are encoded for a client's layout.
 //
-// A publish reserves, in this order, bytes from its connection's budget, bytes from the broker's
-// budget, its tenant's quota and a slot. Package service enforces the last two. A stream that has
+// A publish reserves, in this order, bytes from its connection's share of the budget for
+// requests, its tenant's quota and a slot. Package service enforces the last two. A stream that has
 // exceeded its quota with fire-and-forget publishes pauses at the next frame boundary, so it can be
 // ahead of the quota by one read: a chunk or one large frame. Fire-and-forget publishes wait at each
 // of these limits, or are dropped if Limits.ShedUnacked is set. netio.Memory describes the overall

@@ -165,7 +165,7 @@ func (fr *frameReader) readFrames() error {
 // chargePartialFrame updates the stream's meter after partialFrame has grown or shrunk.
 func (fr *frameReader) chargePartialFrame() {
 	if delta := int64(cap(fr.partialFrame)) - fr.chargedPartialFrameBytes; delta != 0 {
-		fr.stream.memory.Add(flow.MemoryRequests, delta)
+		fr.stream.chargeMemory(flow.MemoryRequests, delta)
 		fr.chargedPartialFrameBytes += delta
 	}
 }

@@ -64,6 +64,9 @@
 // The service keeps accounts for 4,096 tenants and reports 100 of them by name. It tracks the
 // rejections of 256 clients. Beyond each of these limits, the rest are counted together.
 //
+// On a broker with several tenants, a tenant may hold no more of a core's slots than are free
+// (slot_shares.go).
+//
 // # Decisions
 //
 //   - All publishes that one loop iteration has for another core cross in one ring entry, and return
