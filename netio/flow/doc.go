@@ -37,7 +37,8 @@
 //	any connection that holds little       the same, or the waiter's tenant   2 s with under 1/256 of it
 //
 // The holder's tenant then has a penalty for 10 s, during which other tenants are served first.
-// Times count only while the budget has waiters.
+// Times count only while the budget has waiters. For the last rule, a sender that had to wait gets as
+// much time again to resume, because TCP doubles its retransmission timeout during the wait.
 //
 // # Threading
 //

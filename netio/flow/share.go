@@ -37,6 +37,9 @@ type SharedBudgetConfig struct {
 	Memory *MemoryLimit
 	// Kind is the kind of memory with which the meters of the shares are charged.
 	Kind MemoryKind
+	// PausesSenders is true if a connection is not read while it waits. Its sender backs off
+	// meanwhile, and can take as long again to resume; see Contention.MustEnd.
+	PausesSenders bool
 	// OnWait is called without locks before a goroutine blocks in Share.Reserve. It may be nil.
 	OnWait func()
 }
@@ -81,6 +84,7 @@ type Share struct {
 	meter      *Meter
 	held       atomic.Int64
 	hasWaiters atomic.Bool
+	resumeTick atomic.Int64   // when the sender must have resumed after the last wait
 	waiters    []*shareWaiter // oldest first; guarded by SharedBudget.mu
 }
 
@@ -411,6 +415,9 @@ func (b *SharedBudget) admitConnectionLocked(t *tenantShare, newestFirst bool) b
 		if !s.reserveIfFits(w.amount) && !s.reserveOversizedLocked(w.amount, t.released-w.releasedAtStart) {
 			smallest = min(smallest, w.amount)
 			continue
+		}
+		if b.config.PausesSenders {
+			s.resumeTick.Store(b.tick + min(b.tick-w.startTick, maxResumeTicks))
 		}
 		s.removeWaiterLocked(0)
 		if len(s.waiters) > 0 && !newestFirst {

@@ -132,6 +132,33 @@ func TestSlowTransfersEnd(t *testing.T) {
 	}
 }
 
+func TestSenderThatWaitedGetsTimeToResume(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const waitedTicks = 100
+		b := newTestBudget(false)
+		b.config.PausesSenders = true
+		first, second := b.NewShare(nil, nil), b.NewShare(nil, nil)
+		first.TryReserve(testLimit)
+		reserveInBackground(t.Context(), second, testLimit)
+		for range waitedTicks {
+			b.Tick()
+		}
+		first.Release(testLimit)
+		reserveInBackground(t.Context(), first, testLimit)
+		var transfer Transfer
+		transfer.Begin(testLimit)
+		ticks := 0
+		for ; ticks < 2*waitedTicks; ticks++ {
+			if c := b.Tick(); c != nil && c.MustEnd(second, &transfer, 0) {
+				break
+			}
+		}
+		if ticks < waitedTicks || ticks == 2*waitedTicks {
+			t.Errorf("the transfer had %d ticks after a wait of %d", ticks, waitedTicks)
+		}
+	})
+}
+
 func TestReservationsOfAnySizeSucceedWithinTheLimit(t *testing.T) {
 	for _, hasTenants := range []bool{false, true} {
 		b, tenants := newTestBudget(hasTenants), make([]Meter, 3)

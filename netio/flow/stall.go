@@ -13,6 +13,9 @@ const TickInterval = 50 * time.Millisecond
 // penaltyTicks is how long other tenants are served first after a tenant's transfer was ended.
 const penaltyTicks = int64(10 * time.Second / TickInterval)
 
+// maxResumeTicks limits the time that a sender gets to resume after its connection has waited.
+const maxResumeTicks = int64(30 * time.Second / TickInterval)
+
 // A stallRule ends a transfer that has moved less than 1/sizeDivisor of its size in windowTicks, if
 // a request has waited for waitTicks.
 type stallRule struct {
@@ -130,7 +133,8 @@ func (c *Contention) MustEnd(s *Share, t *Transfer, movedBytes int64) bool {
 	mustEnd := false
 	for i, rule := range stallRules {
 		mark := &t.lastProgress[i]
-		if isNew || movedBytes-mark.movedBytes > size/rule.sizeDivisor {
+		isResuming := !rule.protectsTenants && c.tick < s.resumeTick.Load()
+		if isNew || isResuming || movedBytes-mark.movedBytes > size/rule.sizeDivisor {
 			*mark = progressMark{c.tick, movedBytes}
 		}
 		if c.tick-mark.tick >= rule.windowTicks && c.waitCausedBy(s.tenant, rule) >= rule.waitTicks {

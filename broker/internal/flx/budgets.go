@@ -67,7 +67,8 @@ func newBudgets(limits *Limits, tenants *quota.Table) *budgets {
 	bytes := func(kind flow.MemoryKind, limit, connLimit int64) *flow.SharedBudget {
 		return flow.NewSharedBudget(flow.SharedBudgetConfig{
 			Limit: limit, ShareLimit: connLimit, HasTenants: tenants.IsShared,
-			Overdraft: true, Memory: tenants.MemoryLimit, Kind: kind, OnWait: onWait,
+			Overdraft: true, Memory: tenants.MemoryLimit, Kind: kind, PausesSenders: kind == flow.MemoryRequests,
+			OnWait: onWait,
 		})
 	}
 	count := func(limit, connLimit int64) *flow.SharedBudget {

@@ -114,6 +114,7 @@
 //
 // Products of limits are limited too: see settle_limits.go for settle frames, commit.go for commits,
 // budgets.go for consumers and polls, and auth_frames.go for auth frames.
+//
 // memory.go charges the fixed costs of client
 // streams and subscriptions, and reencode.go the frames that are encoded for a client's layout.
 //
