@@ -18,6 +18,12 @@ const (
 	shortQueueFrames = 256
 )
 
+// A ShedListener is a Log that is notified when a subscription has to give up its queue.
+type ShedListener interface {
+	// OnQueueShed is called on the loop. It must not call the topic.
+	OnQueueShed()
+}
+
 // shedQueues empties the long queues that have records below ringStart, which the ring has evicted.
 // A subscription with the policy CatchUp reads these records from the log later. For the other
 // policies the queue overflows early, except for Block, which must not lose records.
@@ -42,6 +48,9 @@ func (t *Topic) shedQueue(l *core.Loop, s *Subscription) {
 	}
 	counters := &t.coreState.Counters
 	counters.QueuesShed.Add(1)
+	if listener, ok := t.log.(ShedListener); ok {
+		listener.OnQueueShed()
+	}
 	if s.Policy == CatchUp || s.EndOnDrop {
 		if s.isLive() {
 			t.notLiveCount++

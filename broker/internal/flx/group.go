@@ -48,7 +48,7 @@ type groupRequest struct {
 	pollTimer       core.Timer    // cancels a poll after maxWait
 	rejection       *rejection
 
-	holdsShardWait bool // see connShares.reserveShardWaits
+	holdsShardWait bool // see clientStream.reserveShardWaits
 
 	incarnation         record.Incarnation // the stream's incarnation when the request was routed
 	deadLetterMustExist bool               // a discard fails if there is no such dead letter

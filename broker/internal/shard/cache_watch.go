@@ -449,9 +449,13 @@ func (ws *watchSet) deliver() {
 		return
 	}
 	local, frames, from := ws.shard.host.fanoutState, ws.frameBuilder.TakeFrames(), 0
+	shedBefore := local.Counters.QueuesShed.Load()
 	for i, f := range frames {
 		local.Deliver(f, ws.recipients[from:ws.recipientEndByEvent[i]])
 		from = ws.recipientEndByEvent[i]
+	}
+	if local.Counters.QueuesShed.Load() != shedBefore {
+		ws.shard.OnQueueShed()
 	}
 	local.WakeWriters()
 	fanout.ReleaseAll(frames)

@@ -232,6 +232,9 @@ func (s *Shard) OnBackpressureEnded(l *core.Loop) {
 	s.markDirty(l)
 }
 
+// OnQueueShed implements fanout.ShedListener. The hit raises a problem that names the tenant.
+func (s *Shard) OnQueueShed() { s.tenant.RecordHit(quota.Memory) }
+
 // markDirty makes Host.Poll call processPending at the end of the loop pass.
 func (s *Shard) markDirty(l *core.Loop) {
 	if !s.dirty {
