@@ -181,6 +181,11 @@ func (m *membership) openPeerPort(previousAddr string) error {
 		addr = netip.AddrPortFrom(c.listenAddr.Addr(), port)
 	}
 	config := peer.Config{Key: key, JoinHandler: (*joinHandler)(m), Now: c.Now, Log: m.broker.log}
+	config.OnEvict = func(remote netip.Addr) {
+		if lifecycleState(m.broker.state.Load()) == stateServing { // the port opens before the service exists
+			m.broker.service.RecordEviction("peer", remote)
+		}
+	}
 	if addr.Port() == 0 {
 		// Prefer the previous port, because the other brokers try it first.
 		previous, _ := netip.ParseAddrPort(previousAddr)

@@ -54,6 +54,9 @@ type Config struct {
 	Limits Limits
 	// Memory counts the connections and their receive windows.
 	Memory *Memory
+	// OnEvict, if not nil, is called with the address of each unauthenticated connection that was
+	// closed to admit another connection. Calls may be concurrent.
+	OnEvict func(addr netip.Addr)
 	// Logger receives warnings. Nil discards them.
 	Logger *slog.Logger
 }

@@ -276,6 +276,7 @@ type AuthRejection struct {
 	Action             string  `json:"action,omitempty"`
 	Object             string  `json:"object,omitempty"`
 	Reason             string  `json:"reason"`
+	Evicted            bool    `json:"evicted,omitempty"` // the broker closed a connection that sent no credential
 	Count              int     `json:"count"`
 	SinceLastRejection Seconds `json:"since_last_seconds"` // time since the latest failure
 }

@@ -267,7 +267,10 @@ func checkClientRejected(c *ruleEvaluation, b *Broker) {
 		if !strings.Contains(r.Client, r.Principal) {
 			p.Description += ", as " + r.Principal
 		}
-		if r.Tenant == "" {
+		if r.Evicted {
+			p.Advice = "Stop the program at this address, or block the address in the firewall."
+			p.SuggestedCommand = "ss --tcp --udp --numeric"
+		} else if r.Tenant == "" {
 			p.Advice = "Give the client a valid key, or stop it. The audit log lists its attempts."
 			p.SuggestedCommand = "felix audit --all"
 		} else if r.Action != "" {

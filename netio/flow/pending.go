@@ -29,6 +29,10 @@ type Stage uint8
 //
 // The zero value is ready for use. It is safe for concurrent use.
 type PendingConns struct {
+	// OnEvict, if not nil, is called with the address of each evicted connection, without a lock
+	// held. It must be set before the first call of Add.
+	OnEvict func(addr netip.Addr)
+
 	mu      sync.Mutex
 	sources map[netip.Addr]*pendingSource // has no entries without connections
 	count   int                           // connections that were not evicted
@@ -190,10 +194,15 @@ func (p *PendingConns) evict(c *PendingConn) (closeConn func()) {
 	source.closing++
 	p.count--
 	p.closing++
-	if c.close == nil {
-		return func() {} // SetCloser closes the connection
+	closer := c.close
+	return func() {
+		if closer != nil { // otherwise SetCloser closes the connection
+			closer()
+		}
+		if p.OnEvict != nil {
+			p.OnEvict(c.addr)
+		}
 	}
-	return c.close
 }
 
 // SetCloser sets the function that closes the connection when it is evicted, and calls it if that

@@ -76,12 +76,15 @@ type Host interface {
 	OnRejected(node replicate.NodeID, cause error)
 }
 
-// Config configures a Mesh. All fields are required.
+// Config configures a Mesh. All fields except OnEvict are required.
 type Config struct {
 	Key         []byte // this broker's private key, from NewKey
 	JoinHandler JoinHandler
 	Now         func() time.Time // the wall clock
 	Log         *slog.Logger
+	// OnEvict is called with the address of each unauthenticated connection that was closed to admit
+	// another connection.
+	OnEvict func(addr netip.Addr)
 }
 
 // A Mesh is a broker's peer port together with its connections to the other nodes. It is safe for
@@ -117,6 +120,7 @@ type localIdentity struct {
 // serves only join requests.
 func Listen(addr netip.AddrPort, c Config) (*Mesh, error) {
 	m := &Mesh{Config: c}
+	m.unauthenticated.OnEvict = c.OnEvict
 	m.links.Store(new([]*link))
 	err := m.SetHost(nil, Authority{})
 	if err == nil {

@@ -174,6 +174,7 @@ func Listen(config Config) (*Server, error) {
 		ConnContext:       s.conns.add,
 		ConnState:         s.conns.setState,
 	}
+	s.conns.onEvict = s.recordEviction
 	s.http.RegisterOnShutdown(s.conns.closeUnused)
 	closing, endEvents := context.WithCancel(context.Background())
 	s.shutdownCtx = closing

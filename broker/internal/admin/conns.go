@@ -9,6 +9,7 @@ import (
 	"io/fs"
 	"net"
 	"net/http"
+	"net/netip"
 	"os"
 	"slices"
 	"sync"
@@ -21,6 +22,8 @@ import (
 // full, a new connection evicts a connection of the party that has the most; see chooseVictim. No
 // client can therefore lock others out by holding connections open.
 type connTable struct {
+	onEvict func(host string) // called with the host of each unauthenticated connection that is evicted
+
 	mu            sync.Mutex
 	byConn        map[net.Conn]*connInfo
 	acceptedCount uint64 // total number of connections accepted
@@ -71,6 +74,9 @@ func (p *connTable) add(ctx context.Context, c net.Conn) context.Context {
 	if len(p.byConn) >= maxConnections {
 		victim := cmp.Or(p.chooseVictim(), added)
 		abortConn(victim.conn)
+		if victim.owner == anonymousOwner {
+			p.onEvict(victim.host)
+		}
 		delete(p.byConn, victim.conn)
 	}
 	p.byConn[c] = added
@@ -105,6 +111,14 @@ func (p *connTable) chooseVictim() *connInfo {
 		})
 	}
 	return nil
+}
+
+// recordEviction reports an evicted connection from host to the health rules.
+func (s *Server) recordEviction(host string) {
+	addr, err := netip.ParseAddr(host)
+	if err == nil && s.active.Load() {
+		s.config.Service.RecordEviction("admin", addr)
+	}
 }
 
 // activity returns 0 for an idle connection and 1 for any other connection.

@@ -103,6 +103,7 @@ func Listen(config Config) (*Server, error) {
 	listener, err := netio.Listen(netio.Config{
 		Group:          config.Group,
 		Handler:        connHandler{s},
+		OnEvict:        func(addr netip.Addr) { config.Service.RecordEviction("client", addr) },
 		Listen:         config.Listen,
 		Listeners:      config.Listeners,
 		ListenerPorts:  config.ListenerPorts,

@@ -2,6 +2,7 @@ package service
 
 import (
 	"fmt"
+	"net/netip"
 	"sync"
 	"time"
 
@@ -73,6 +74,16 @@ func (s *Service) RecordRejection(r health.AuthRejection) {
 	h.latestTime = s.config.Cores.NowOffCore()
 	h.advanceWindow(h.latestTime)
 	h.bucketCounts[h.currentBucket%rejectionBucketCount]++
+}
+
+// RecordEviction counts a connection from addr that had not authenticated and was closed to admit
+// another connection. port is "client", "admin" or "peer".
+func (s *Service) RecordEviction(port string, addr netip.Addr) {
+	s.RecordRejection(health.AuthRejection{
+		Client:  fmt.Sprintf("%s on the %s port", addr, port),
+		Reason:  "its connections do not authenticate, so they are closed to admit other connections",
+		Evicted: true,
+	})
 }
 
 // Rejections returns the latest rejection of each client that was rejected more than once in the
