@@ -438,7 +438,9 @@ free. The value "unlimited" removes both restrictions, except for memory.`,
 	Remediation:        "`felix access why SUBJECT ACTION NAME`",
 	Help: `The client's key has expired or was revoked, or the client lacks a permission.
 "felix access why" prints the command that would grant the permission. Grant it
-only if the client should have it, because an intruder causes the same symptom.`,
+only if the client should have it, because an intruder causes the same symptom.
+The problem also names an address that opens many connections without
+authenticating.`,
 	check: perBrokerRule(checkClientRejected),
 }, {
 	Code:               GroupStuck,

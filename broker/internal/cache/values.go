@@ -50,6 +50,10 @@ const (
 	minValueBlockBytes = 4 << 10
 	// MaxValueCacheBytes is the largest budget. It follows from the 16-bit block numbers.
 	MaxValueCacheBytes = blockBytes << 16
+	// maxValueBlocks is the number of blocks at which a cache evicts regardless of the budget. Blocks
+	// of single values could otherwise use up the block numbers first. The margin is for blocks with
+	// uncommitted values.
+	maxValueBlocks = 1<<16 - 1<<12
 
 	noBlock = ^uint32(0)
 )
@@ -121,6 +125,9 @@ func (v *ValueCache) get(valueRef uint32) []byte {
 // entry. It may evict other values.
 func (v *ValueCache) add(store, keyHash uint32, value []byte) (valueRef uint32) {
 	n := (valueHeaderBytes + len(value) + 3) &^ 3
+	if len(v.evictionOrder) >= maxValueBlocks {
+		v.evictOldestBlock()
+	}
 	number := v.currentBlock
 	if n > largeValueBytes {
 		number = v.newBlock(firstEntryOffset + n)
