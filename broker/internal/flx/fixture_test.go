@@ -106,7 +106,7 @@ func startServer(t *testing.T, o fixtureOptions) *fixture {
 			f.addLane(hosts[l.ID()], l, o.disk)
 		}
 	}
-	f.catalog = catalog.New(catalog.Config{Hosts: hosts, AutoCreate: o.auto})
+	f.catalog = catalog.New(catalog.Config{Hosts: hosts, AutoCreate: o.auto, Tenants: tenants})
 	cert, roots := testCertificate(t)
 	f.roots = roots
 	config := testConfig{Sessions: anonymousSessions()}

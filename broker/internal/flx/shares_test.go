@@ -21,8 +21,8 @@ func startShared(t *testing.T) *fixture {
 		c.Limits.FrameTimeout, c.Limits.ResponseTimeout = 2*testTimeout, 2*testTimeout
 	}})
 	f.server.budgets.responses.SetLimits(4<<20, 0)
-	f.service.Tenants().SetShared(true)
 	f.createStream("updates", 1, fanout.DropNew)
+	f.service.Tenants().SetShared(true)
 	return f
 }
 
@@ -163,8 +163,8 @@ func TestTenantGetsAShareOfThePublishSlots(t *testing.T) {
 	f := startServer(t, fixtureOptions{change: func(c *testConfig) {
 		c.Limits.Slots, c.Limits.QueueWait = slots, testTimeout/2
 	}})
-	f.service.Tenants().SetShared(true)
 	stream := f.createStream("updates", 2, fanout.DropNew)
+	f.service.Tenants().SetShared(true)
 	k := f.openAs("t1")
 	otherCore := 1 - f.server.connections()[0].core
 	key := "k"
