@@ -177,6 +177,7 @@ func (c *Catalog) checkShardMemory(cfg *shard.StreamConfig) error {
 	}
 }
 
+// shardFixedBytes is a generous estimate of the memory of one unused shard.
 const shardFixedBytes = 4 << 10
 
 // admitChange charges a command to the named tenant's rate of catalog changes, whether or not the
