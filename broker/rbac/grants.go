@@ -21,6 +21,9 @@ type Identity struct {
 	AuthenticatedBy string `json:"via"`
 	// RefreshChainID identifies the refresh token chain that issued the caller's token, if any.
 	RefreshChainID string `json:"chain_id"`
+	// KeySecretID identifies the secret of the API key with which the caller authenticated or
+	// obtained its token. It is empty for other credentials and for forwarded requests.
+	KeySecretID string `json:"-"`
 	// Revalidate, if not nil, returns an error once the credential has been revoked. The catalog
 	// calls it immediately before it applies a change on the caller's behalf.
 	Revalidate func(*Tenant) error `json:"-"`

@@ -77,6 +77,7 @@ func (s *Server) exchangeToken(r *http.Request, body *api.ExchangeRequest) (*api
 	// Each try picks a random storage key for the chain. The first half of the tries accept only a
 	// free key. The second half may also replace another chain of the same principal.
 	const tries = 16
+	slots := s.config.Sessions.Config().RefreshChainSlots()
 	for try := range tries {
 		var tokens *api.Tokens
 		var chain *auth.RefreshChain
@@ -93,7 +94,7 @@ func (s *Server) exchangeToken(r *http.Request, body *api.ExchangeRequest) (*api
 			default:
 				var random [64]byte
 				rand.Read(random[:])
-				chain, first = auth.NewRefreshChain(t, id, body.Audience, random, now)
+				chain, first = auth.NewRefreshChain(t, id, body.Audience, slots, random, now)
 				tokens, err = s.issueToken(t, chain.Identity, body.Audience, now, chain.Expires)
 			}
 		})
@@ -111,7 +112,7 @@ func (s *Server) exchangeToken(r *http.Request, body *api.ExchangeRequest) (*api
 		}
 	}
 	return nil, &rbac.LimitError{
-		Resource: "logins of a tenant", Limit: auth.MaxRefreshChains, Hint: "use the identity provider's token directly",
+		Resource: "logins of a tenant", Limit: slots, Hint: "use the identity provider's token directly",
 	}
 }
 

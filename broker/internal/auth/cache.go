@@ -124,8 +124,7 @@ func (a *Sessions) release(s *Session, keep bool) {
 		return
 	}
 	s.idleElement = s.owner.idle.PushBack(s)
-	s.owner.idleBytes += s.sizeBytes
-	a.idleBytes += s.sizeBytes
+	a.addIdleBytesLocked(s.owner, s.sizeBytes)
 	for a.idleBytes > a.config.MaxSessionBytes/idleBytesDivisor {
 		var largest *tenantSessions
 		for _, t := range a.byTenant {
@@ -143,14 +142,21 @@ func (a *Sessions) addInUseBytesLocked(t *tenantSessions, deltaBytes int64) {
 	t.account.Memory.Add(flow.MemoryCredentials, deltaBytes)
 }
 
+// addIdleBytesLocked charges idle sessions to the process and not to their tenant, because closing the
+// tenant's connections would not free them.
+func (a *Sessions) addIdleBytesLocked(t *tenantSessions, deltaBytes int64) {
+	t.idleBytes += deltaBytes
+	a.idleBytes += deltaBytes
+	a.config.Tenants.Memory.Add(flow.MemoryCredentials, deltaBytes)
+}
+
 func (a *Sessions) removeFromIdleLocked(s *Session) {
 	if s.idleElement == nil {
 		return
 	}
 	s.owner.idle.Remove(s.idleElement)
 	s.idleElement = nil
-	s.owner.idleBytes -= s.sizeBytes
-	a.idleBytes -= s.sizeBytes
+	a.addIdleBytesLocked(s.owner, -s.sizeBytes)
 }
 
 // evictLocked removes a session that has no references.

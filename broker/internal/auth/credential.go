@@ -79,7 +79,7 @@ type Config struct {
 	// MaxSessionBytes limits the memory of the sessions that are in use. Idle sessions may take a
 	// further quarter of it. Zero means 16 MiB.
 	MaxSessionBytes int64
-	// Tenants is charged for the sessions that are in use. Nil means a private table.
+	// Tenants is charged for the sessions. Nil means a private table.
 	Tenants *quota.Table
 	// AcquireVerifySlot limits the CPU time spent on uncached credentials, so that forged tokens
 	// cannot exhaust it. It blocks until a verification may start, and returns a function to call
@@ -119,8 +119,6 @@ type Credential struct {
 	isCertificate  bool
 	tenantRevision uint64                    // tenant revision when the token was issued or first verified
 	stillValid     func(t *rbac.Tenant) bool // extra revocation check; may be nil
-	// currentExpiry, if not nil, overrides Expires for a credential whose expiry can change.
-	currentExpiry func(t *rbac.Tenant) time.Time
 }
 
 // Verify authenticates a request against the tenant t. It does no I/O and does not cache the
@@ -188,8 +186,11 @@ func unauthenticatedf(format string, args ...any) error {
 // CheckNotRevoked returns an error that wraps ErrRevoked if the credential has been revoked since it was
 // verified. It does not check expiry.
 func (c *Credential) CheckNotRevoked(t *rbac.Tenant) error {
-	if since, ok := t.MinCredentialRevision(c.AuthenticatedBy); !ok || since > c.tenantRevision ||
-		c.stillValid != nil && !c.stillValid(t) {
+	since, ok := t.MinCredentialRevision(c.AuthenticatedBy)
+	if ok && c.KeySecretID != "" {
+		_, ok = c.keySecretExpiry(t)
+	}
+	if !ok || since > c.tenantRevision || c.stillValid != nil && !c.stillValid(t) {
 		if c.Principal == "" {
 			return fmt.Errorf("%w: the broker no longer accepts clients without an API key or token", ErrRevoked)
 		}
@@ -209,19 +210,23 @@ func (c *Credential) CheckNotRevoked(t *rbac.Tenant) error {
 // ExpiresAt returns the credential's current expiry time, or the zero time if it never expires. The
 // expiry of an API key changes when the key is rotated.
 func (c *Credential) ExpiresAt(t *rbac.Tenant) time.Time {
-	if c.currentExpiry != nil {
-		return c.currentExpiry(t)
+	if c.Kind == KindAPIKey {
+		return c.keyExpiresAt(t)
 	}
 	return c.Expires
 }
 
-// keyExpiresAt returns when the API key or certificate behind the credential expires, or the zero
-// time if there is none or it never expires.
+// keyExpiresAt returns when the API key secret or certificate behind the credential expires, or the
+// zero time if there is none or it never expires.
 func (c *Credential) keyExpiresAt(t *rbac.Tenant) time.Time {
-	if c.Kind == KindAPIKey || c.isCertificate {
-		return c.ExpiresAt(t)
+	if c.isCertificate {
+		return c.Expires
 	}
-	if expiry := t.KeyExpiry(c.AuthenticatedBy); expiry != 0 {
+	expiry := t.KeyExpiry(c.AuthenticatedBy)
+	if c.KeySecretID != "" {
+		expiry, _ = c.keySecretExpiry(t) // CheckNotRevoked rejects a secret that no longer exists
+	}
+	if expiry != 0 {
 		return time.Unix(expiry, 0)
 	}
 	return time.Time{}
@@ -240,6 +245,7 @@ type claims struct {
 	Permissions     []rbac.Permission `json:"perms,omitzero"`
 	Groups          []string          `json:"groups,omitempty"`
 	AuthenticatedBy string            `json:"via,omitempty"`
+	KeySecretID     string            `json:"ksid,omitempty"`
 	RefreshChainID  string            `json:"sid,omitempty"`
 	TenantRevision  uint64            `json:"rev"` // tenant revision when the token was issued
 }

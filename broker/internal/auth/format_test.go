@@ -80,7 +80,7 @@ func TestAPIKeyFormat(t *testing.T) {
 
 func TestRefreshTokenAndChainFormat(t *testing.T) {
 	f := newFixture(t)
-	chain, first := NewRefreshChain(f.Tenant, sampleIdentity(), AudienceBroker, [64]byte{1}, start)
+	chain, first := NewRefreshChain(f.Tenant, sampleIdentity(), AudienceBroker, maxChainSlots, [64]byte{1}, start)
 	token, err := ParseRefreshToken(string(golden(t, "refresh_token.txt", []byte(first.Text()))))
 	if err != nil {
 		t.Fatal(err)

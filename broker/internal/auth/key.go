@@ -3,7 +3,7 @@ package auth
 import (
 	"crypto/subtle"
 	"fmt"
-	"time"
+	"strings"
 
 	"felix/broker/api"
 	"felix/broker/rbac"
@@ -23,21 +23,29 @@ func verifyAPIKey(t *rbac.Tenant, text string) (*Credential, error) {
 		return nil, unauthenticatedf("API key %s/%s is unknown; it may have been removed or rotated", tenant, name)
 	}
 	cred := &Credential{Kind: KindAPIKey, Identity: rbac.Identity{Principal: "key:" + name, AuthenticatedBy: "key:" + name}}
-	cred.stillValid = func(t *rbac.Tenant) bool {
-		k := t.APIKeys[name]
-		return string(k.Hash) == string(hash) || string(k.PreviousHash) == string(hash)
-	}
-	cred.currentExpiry = func(t *rbac.Tenant) time.Time {
-		k := t.APIKeys[name]
-		expires := k.ExpiresUnix
-		if string(k.PreviousHash) == string(hash) {
-			expires = k.PreviousExpiresUnix
-		}
-		if expires == 0 {
-			return time.Time{}
-		}
-		return time.Unix(expires, 0)
-	}
-	cred.Expires = cred.currentExpiry(t)
+	cred.KeySecretID = keySecretID(hash)
+	cred.Expires = cred.keyExpiresAt(t)
 	return cred, nil
+}
+
+// keySecretIDBytes is the length of a secret's ID before encoding.
+const keySecretIDBytes = 12
+
+// keySecretID returns the ID of the secret with the given hash. Tokens contain the ID, so it does not
+// reveal the stored hash.
+func keySecretID(hash []byte) string {
+	return base64URL.EncodeToString(sha256Sum(hash)[:keySecretIDBytes])
+}
+
+// keySecretExpiry returns when the secret c.KeySecretID expires, in Unix seconds, or 0 if it never
+// expires. exists is false if that is neither the current nor the previous secret of the API key.
+func (c *Credential) keySecretExpiry(t *rbac.Tenant) (expiresUnix int64, exists bool) {
+	k := t.APIKeys[strings.TrimPrefix(c.AuthenticatedBy, "key:")]
+	switch c.KeySecretID {
+	case keySecretID(k.Hash):
+		return k.ExpiresUnix, true
+	case keySecretID(k.PreviousHash):
+		return k.PreviousExpiresUnix, true
+	}
+	return 0, false
 }

@@ -15,8 +15,8 @@ import (
 
 // A refresh token is "fxr_" followed by the base64url encoding of three fields:
 //
-//   - The storage key locates the chain. It selects one of the tenant's MaxRefreshChains storage
-//     slots, of which each principal can use maxChainsPerPrincipal.
+//   - The storage key locates the chain. It selects one of the tenant's storage slots, of which
+//     each principal can use a part. See Config.RefreshChainSlots.
 //   - The chain secret is the same in all tokens of a chain. Only their holders know it, so a third
 //     party cannot trigger replay detection and thereby revoke the chain.
 //   - The one-time secret is valid for a single refresh. The next is derived from it and from a
@@ -29,8 +29,14 @@ const (
 )
 
 const (
-	// MaxRefreshChains is the number of storage slots for the refresh token chains of a tenant.
-	MaxRefreshChains      = 1 << 18
+	// minChainSlots and maxChainSlots limit the storage slots for the refresh token chains of a tenant.
+	minChainSlots = 1 << 10
+	maxChainSlots = 1 << 18
+	// budgetBytesPerChainSlot is the memory budget for which a tenant gets one slot. A chain's key
+	// takes roughly 100 bytes, so the keys of one tenant take about 0.6% of the budget.
+	budgetBytesPerChainSlot = 16 << 10
+	// A principal can use 1/principalSlotsDivisor of its tenant's slots, up to maxChainsPerPrincipal.
+	principalSlotsDivisor = 8
 	maxChainsPerPrincipal = 4096
 
 	chainLifetime = 30 * 24 * time.Hour
@@ -89,14 +95,25 @@ type RefreshChain struct {
 	PreviousTokenValidUntil time.Time `json:"retry_until"` // zero once the previous token has been retried
 }
 
+// RefreshChainSlots returns the number of chains that a tenant may store. The chains of all tenants
+// share one cache, so the number depends on the memory budget while there are several tenants. A
+// change of the number does not affect stored chains, because their tokens contain the storage key.
+func (c *Config) RefreshChainSlots() int {
+	budgetBytes := c.Tenants.BudgetBytes()
+	if budgetBytes == 0 || !c.Tenants.IsShared() {
+		return maxChainSlots
+	}
+	return int(min(max(budgetBytes/budgetBytesPerChainSlot, minChainSlots), maxChainSlots))
+}
+
 // NewRefreshChain starts a chain for a user whom an identity provider has authenticated, and
 // returns it with its first token. The random bytes must come from a cryptographically secure
-// generator.
+// generator. slots is the result of Config.RefreshChainSlots.
 func NewRefreshChain(
-	t *rbac.Tenant, id rbac.Identity, audience string, random [64]byte, now time.Time,
+	t *rbac.Tenant, id rbac.Identity, audience string, slots int, random [64]byte, now time.Time,
 ) (*RefreshChain, RefreshToken) {
-	principalSlot := binary.BigEndian.Uint16(random[62:]) % maxChainsPerPrincipal
-	slot := binary.BigEndian.Uint32(sha256Sum(fmt.Append(nil, id.Principal, "/", principalSlot))) % MaxRefreshChains
+	principalSlot := int(binary.BigEndian.Uint16(random[62:])) % min(slots/principalSlotsDivisor, maxChainsPerPrincipal)
+	slot := binary.BigEndian.Uint32(sha256Sum(fmt.Append(nil, id.Principal, "/", principalSlot))) % uint32(slots)
 	token := RefreshToken{
 		StorageKey:  sha256Sum(fmt.Append(nil, t.Name, "/", slot))[:storageKeyBytes],
 		chainSecret: random[:chainSecretBytes], oneTimeSecret: random[chainSecretBytes:][:oneTimeSecretBytes],

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/quota"
 	"felix/broker/rbac"
 )
 
@@ -36,8 +37,8 @@ func TestRefreshTokenRotation(t *testing.T) {
 		tenant := rbac.NewTenant("t")
 		tenant.Apply(&rbac.Change{Issuer: provider}, 1)
 		id := rbac.Identity{Tenant: "t", Principal: "ann", Groups: tt.groups, AuthenticatedBy: provider.URL}
-		chain, first := NewRefreshChain(tenant, id, "", [64]byte{1}, start)
-		_, otherChainToken := NewRefreshChain(tenant, id, "", [64]byte{2}, start)
+		chain, first := NewRefreshChain(tenant, id, "", maxChainSlots, [64]byte{1}, start)
+		_, otherChainToken := NewRefreshChain(tenant, id, "", maxChainSlots, [64]byte{2}, start)
 		if _, err := chain.Rotate(tenant, otherChainToken, nil, start); err != ErrInvalidRefreshToken {
 			t.Errorf("%s: a token of another chain in the same slot: %v", name, err)
 		}
@@ -57,5 +58,18 @@ func TestRefreshTokenRotation(t *testing.T) {
 			}
 			texts[u.token+1] = next.Text()
 		}
+	}
+}
+
+func TestRefreshChainsOfATenantAreLimitedByTheBudget(t *testing.T) {
+	config := Config{Tenants: quota.NewTable(minChainSlots * budgetBytesPerChainSlot)}
+	config.Tenants.SetShared(true)
+	tenant, keys := rbac.NewTenant("t"), make(map[string]bool)
+	for range 2 * minChainSlots {
+		_, token := NewRefreshChain(tenant, rbac.Identity{Principal: rand.Text()}, "", config.RefreshChainSlots(), [64]byte{}, start)
+		keys[string(token.StorageKey)] = true
+	}
+	if len(keys) > minChainSlots {
+		t.Errorf("the tenant uses %d storage keys", len(keys))
 	}
 }

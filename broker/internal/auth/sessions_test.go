@@ -342,3 +342,45 @@ func TestWhiteSpaceAroundTokenIsIgnored(t *testing.T) {
 		t.Errorf("a token of only white space: %v", err)
 	}
 }
+
+func TestTokenEndsWithTheSecretThatObtainedIt(t *testing.T) {
+	g := newLockedFixture(t)
+	exchange := func(key string) *Session {
+		t.Helper()
+		cred, err := g.Verify(g.Tenant, Request{Tenant: "t", Token: key}, start)
+		if err != nil {
+			t.Fatal(err)
+		}
+		s, err := g.open(g.mint(t, cred.Identity), start)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return s
+	}
+	oldKey := g.newKey(t, "k", 1, rbac.APIKey{})
+	g.allowViewing(t, "key:k")
+	overlapEnd := start.Add(time.Minute)
+	newKey := g.newKey(t, "k", 2, rbac.APIKey{PreviousExpiresUnix: overlapEnd.Unix()})
+	fromOld, fromNew := exchange(oldKey), exchange(newKey)
+	g.SweepExpired(overlapEnd)
+	if _, _, err := fromOld.Grants(); !errors.Is(err, ErrSessionExpired) {
+		t.Errorf("the token from the old secret: %v", err)
+	}
+	if _, _, err := fromNew.Grants(); err != nil {
+		t.Errorf("the token from the new secret: %v", err)
+	}
+}
+
+func TestIdleSessionsCountTowardsTheBudget(t *testing.T) {
+	a := openSessions()
+	for i := range 100 {
+		s, err := a.Open(Request{Tenant: "t", Token: fmt.Sprint(i)}, start)
+		if err != nil {
+			t.Fatal(err)
+		}
+		a.Close(s)
+	}
+	if charged := a.config.Tenants.Memory.TotalBytes(); charged != a.idleBytes || charged == 0 {
+		t.Errorf("%d bytes are charged for %d idle bytes", charged, a.idleBytes)
+	}
+}

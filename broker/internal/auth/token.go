@@ -109,7 +109,7 @@ func (c *Config) MintToken(t *rbac.Tenant, id rbac.Identity, audience []string, 
 		Claims: jwt.Claims{Issuer: felixIssuer, Subject: id.Principal, Audience: audience, IssuedAt: jwt.NewNumericDate(now),
 			Expiry: jwt.NewNumericDate(expires)},
 		Tenant: t.Name, Permissions: id.Scope, Groups: id.Groups, AuthenticatedBy: id.AuthenticatedBy,
-		RefreshChainID: id.RefreshChainID, TenantRevision: t.Revision,
+		KeySecretID: id.KeySecretID, RefreshChainID: id.RefreshChainID, TenantRevision: t.Revision,
 	})
 	if err != nil {
 		return "", err
@@ -157,6 +157,7 @@ func (c *Config) verifyFelixToken(t *rbac.Tenant, p Request, parts []string, tok
 			Groups:          tokenClaims.Groups,
 			Scope:           tokenClaims.Permissions,
 			AuthenticatedBy: tokenClaims.AuthenticatedBy,
+			KeySecretID:     tokenClaims.KeySecretID,
 			RefreshChainID:  tokenClaims.RefreshChainID,
 		},
 		Expires:        tokenClaims.Expiry.Time(),
