@@ -47,10 +47,12 @@ const (
 	// maxAuditEventsPerKeyPerMinute is how many events with the same rateLimitKey are recorded in a
 	// minute. AuditRateLimited only counts further events.
 	maxAuditEventsPerKeyPerMinute = 10
-	// maxAuditRateLimitKeys limits how many keys AuditRateLimited counts separately. Beyond it, events
-	// with new keys are counted together, by action. A tenant that has as many keys as are still free
-	// gets one more key per action.
+	// maxAuditRateLimitKeys limits how many keys AuditRateLimited counts separately. Beyond it, or
+	// once an owner has as many keys as are still free, the owner's events with new keys are counted
+	// together, by action. See rateLimitOwner.
 	maxAuditRateLimitKeys = 1024
+	// reservedAuditRateLimitKeys is how many keys each owner may have regardless of the other owners.
+	reservedAuditRateLimitKeys = 8
 	// maxAuditTextRunes is the length at which client-controlled text in an event is truncated.
 	maxAuditTextRunes = 512
 )
@@ -171,7 +173,7 @@ type auditBuffer struct {
 	droppedEvents         uint64       // events dropped because the buffer was full
 	lastJournaledRevision uint64       // revision of the latest journaled event; other events get this revision
 	rateWindows           map[rateLimitKey]*rateWindow
-	rateWindowsByTenant   map[string]int // number of keys in rateWindows
+	rateWindowsByOwner    map[string]int // number of keys in rateWindows
 
 	// flushLock is a mutex whose acquisition can be canceled (capacity 1). It guards the fields below.
 	flushLock        chan struct{}
@@ -182,15 +184,15 @@ type auditBuffer struct {
 
 func newAuditBuffer() *auditBuffer {
 	return &auditBuffer{
-		pendingByTenant:     make(map[string]flow.Volume),
-		rateWindows:         make(map[rateLimitKey]*rateWindow),
-		rateWindowsByTenant: make(map[string]int),
-		flushLock:           make(chan struct{}, 1),
+		pendingByTenant:    make(map[string]flow.Volume),
+		rateWindows:        make(map[rateLimitKey]*rateWindow),
+		rateWindowsByOwner: make(map[string]int),
+		flushLock:          make(chan struct{}, 1),
 	}
 }
 
 // A rateLimitKey identifies the events that AuditRateLimited counts together.
-type rateLimitKey struct{ tenant, principal, principalTenant, action, object string }
+type rateLimitKey struct{ owner, tenant, principal, principalTenant, action, object string }
 
 // A rateWindow counts the events with one rateLimitKey during one minute.
 type rateWindow struct {
@@ -326,34 +328,47 @@ func (c *Catalog) AuditRateLimited(v AuditEvent) {
 		// Nonexistent tenants share a key, so that they cannot use up the rate windows.
 		v.Tenant = ""
 	}
+	owner := c.state.rateLimitOwner(&v)
 	c.stateMu.RUnlock()
 	v.Object = fmt.Sprintf("%.*s", maxAuditTextRunes, v.Object)
 	v.Reason = fmt.Sprintf("%.*s", maxAuditTextRunes, v.Reason)
 	t := c.state.audit
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	key := rateLimitKey{v.Tenant, v.Principal, v.PrincipalTenant, v.Action, v.Object}
+	key := rateLimitKey{owner, v.Tenant, v.Principal, v.PrincipalTenant, v.Action, v.Object}
 	if v.Reason != "" {
 		key.object = ""
 	}
 	freeKeys := maxAuditRateLimitKeys - len(t.rateWindows)
-	if t.rateWindows[key] == nil && c.cfg.Tenants.IsShared() && t.rateWindowsByTenant[v.Tenant] >= freeKeys {
-		key = rateLimitKey{tenant: v.Tenant, action: v.Action}
-	}
-	if t.rateWindows[key] == nil && freeKeys <= 0 {
-		key = rateLimitKey{action: v.Action}
+	heldKeys := t.rateWindowsByOwner[owner]
+	overShare := freeKeys <= 0 || c.cfg.Tenants.IsShared() && heldKeys >= freeKeys
+	if t.rateWindows[key] == nil && heldKeys >= reservedAuditRateLimitKeys && overShare {
+		key = rateLimitKey{owner: owner, tenant: owner, action: v.Action}
 	}
 	r := t.rateWindows[key]
 	if r == nil {
 		r = &rateWindow{start: v.Time}
 		t.rateWindows[key] = r
-		t.rateWindowsByTenant[key.tenant]++
+		t.rateWindowsByOwner[key.owner]++
 	}
 	r.eventCount++
 	r.lastEvent = v
 	if r.eventCount <= maxAuditEventsPerKeyPerMinute {
 		t.addLocked(v)
 	}
+}
+
+// rateLimitOwner returns the tenant whose share of the rate limit keys an event uses. That is the
+// tenant of the principal, so that a caller cannot use up the keys of a tenant that it attacks. Events
+// without a principal have the owner "". The caller holds Catalog.stateMu.
+func (st *State) rateLimitOwner(v *AuditEvent) string {
+	switch {
+	case v.Principal == "":
+		return ""
+	case st.tenants.byName[v.PrincipalTenant] != nil:
+		return v.PrincipalTenant
+	}
+	return v.Tenant
 }
 
 // SummarizeSuppressedEvents closes the one-minute windows of AuditRateLimited that have ended by
@@ -368,9 +383,9 @@ func (c *Catalog) SummarizeSuppressedEvents(now time.Time) {
 			continue
 		}
 		delete(t.rateWindows, key)
-		t.rateWindowsByTenant[key.tenant]--
-		if t.rateWindowsByTenant[key.tenant] == 0 {
-			delete(t.rateWindowsByTenant, key.tenant)
+		t.rateWindowsByOwner[key.owner]--
+		if t.rateWindowsByOwner[key.owner] == 0 {
+			delete(t.rateWindowsByOwner, key.owner)
 		}
 		if v := r.lastEvent; r.eventCount > maxAuditEventsPerKeyPerMinute {
 			v.Tenant, v.Principal = key.tenant, key.principal

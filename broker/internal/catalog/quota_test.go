@@ -164,3 +164,15 @@ func TestOneTenantCannotFillTheAuditBuffer(t *testing.T) {
 	after, _ := f.AuditBacklog()
 	check(t, "events of the other tenant", after-before, 1)
 }
+
+func TestOthersCannotSuppressATenantsAuditEvents(t *testing.T) {
+	f := startShared(t, Config{AuditEnabled: func() bool { return true }})
+	for i := range 2 * maxAuditRateLimitKeys {
+		f.AuditRateLimited(AuditEvent{Actor: Actor{Principal: fmt.Sprint(i), PrincipalTenant: "a"}, Tenant: "b", Action: "forbidden"})
+		f.AuditRateLimited(AuditEvent{Tenant: "b", Action: "forbidden", Object: fmt.Sprint(i)})
+	}
+	before, _ := f.AuditBacklog()
+	f.AuditRateLimited(AuditEvent{Actor: Actor{Principal: "p", PrincipalTenant: "b"}, Tenant: "b", Action: "forbidden"})
+	after, _ := f.AuditBacklog()
+	check(t, "events of the attacked tenant", after-before, 1)
+}
