@@ -190,6 +190,9 @@ func Listen(config Config) (*Server, error) {
 func (s *Server) Activate(config Config) {
 	s.config = config
 	s.consoleSessions.authSessions = config.Sessions
+	if config.Sessions != nil { // nil in a server that only tests its address
+		s.unreadResponses.tenants = config.Sessions.Config().Tenants
+	}
 	s.registerRoutes()
 	s.active.Store(true)
 }

@@ -100,7 +100,8 @@
 //   - 64 connections. A further connection evicts an unauthenticated connection if there are more than
 //     16, and otherwise a connection of the tenant that has the most. Operators count as one separate
 //     tenant. Idle connections close after 60 s.
-//   - Four GET responses per tenant are built at a time. Unread responses may take 40 MiB; beyond that,
+//   - Four GET responses per tenant are built at a time. Unread responses are charged to their tenant
+//     and may take 40 MiB or a quarter of the memory budget, whichever is less. Beyond that,
 //     the tenant with the most unread bytes loses a connection.
 //   - 16 KiB of headers and 64 KiB of body on every route, read within 10 s. Parameters come from the
 //     URL only, and multipart bodies are rejected unread.

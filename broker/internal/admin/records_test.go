@@ -310,6 +310,18 @@ func TestSearchWithoutHitsIsCharged(t *testing.T) {
 	s.want(429, search, "")
 }
 
+func TestSearchIsChargedForWholeBatches(t *testing.T) {
+	t.Parallel()
+	s := newTestBroker(t)
+	s.create("orders", 1, true)
+	s.fill("orders", 2000, strings.Repeat("x", 400))
+	s.want(200, "PUT "+tenant+"/quota", `{"delivered_bytes_per_sec":10000}`)
+	page := decode[api.RecordPage](t, s.want(200, "GET "+streams+"orders/records?find=absent", ""))
+	if page.ScannedRecords != 1 {
+		t.Errorf("the search read a batch again after it had used up the quota: %+v", page)
+	}
+}
+
 func TestSecondTenantActivatesDefaultQuotas(t *testing.T) {
 	t.Parallel()
 	s := newTestBroker(t, func(c *broker.Config) { c.Quotas.Shared.Keys = 7 })

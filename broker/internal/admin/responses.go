@@ -11,7 +11,9 @@ import (
 	"time"
 
 	"felix/broker/internal/fair"
+	"felix/broker/internal/quota"
 	"felix/broker/rbac"
+	"felix/netio/flow"
 )
 
 // This file limits the memory of responses, and ends the responses whose caller has lost its
@@ -26,6 +28,8 @@ const (
 	// for two records of the largest size. At the limit, the owner with the most unread bytes loses
 	// the connection of its oldest such response.
 	maxUnreadResponseBytes = 40 << 20
+	// unreadBudgetDivisor lowers maxUnreadResponseBytes to a fraction of a small memory budget.
+	unreadBudgetDivisor = 4
 	// minTrackedWriteBytes is the size from which a write counts towards maxUnreadResponseBytes.
 	// Smaller writes are limited by maxConnections.
 	minTrackedWriteBytes = 64 << 10
@@ -38,6 +42,8 @@ var errResponseRevoked = errors.New("the caller has lost the permission for this
 // unreadResponses tracks the large writes that are waiting for their clients. It is safe for
 // concurrent use.
 type unreadResponses struct {
+	tenants *quota.Table // set by Server.Activate
+
 	mu     sync.Mutex
 	writes []*unreadWrite // oldest first
 }
@@ -46,21 +52,38 @@ type unreadWrite struct {
 	conn  net.Conn
 	owner string
 	bytes int
+
+	tenant *quota.Tenant // keeps the tenant in its table; nil if the owner is not a tenant
+	meter  *flow.Meter   // is charged from add until remove
 }
 
-// add registers a write, and closes connections until the writes fit maxUnreadResponseBytes. A single
+// limitBytes returns the limit on the total size of the writes.
+func (u *unreadResponses) limitBytes() int {
+	if budgetBytes := u.tenants.BudgetBytes(); budgetBytes > 0 {
+		return int(min(budgetBytes/unreadBudgetDivisor, maxUnreadResponseBytes))
+	}
+	return maxUnreadResponseBytes
+}
+
+// add registers a write, and closes connections until the writes fit limitBytes. A single
 // write may exceed that limit.
 func (u *unreadResponses) add(added *unreadWrite) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.writes = append(u.writes, added)
+	added.meter = u.tenants.Memory
+	if added.owner != operatorOwner && added.owner != anonymousOwner {
+		added.tenant = u.tenants.Tenant(added.owner)
+		added.meter = added.tenant.Memory
+	}
+	added.meter.Add(flow.MemoryResponses, int64(added.bytes))
 	for len(u.writes) > 1 {
 		totalBytes, bytesByOwner := 0, make(map[string]int)
 		for _, w := range u.writes {
 			totalBytes += w.bytes
 			bytesByOwner[w.owner] += w.bytes
 		}
-		if totalBytes <= maxUnreadResponseBytes {
+		if totalBytes <= u.limitBytes() {
 			return
 		}
 		victim := slices.MaxFunc(u.writes, func(a, b *unreadWrite) int { return bytesByOwner[a.owner] - bytesByOwner[b.owner] })
@@ -69,7 +92,9 @@ func (u *unreadResponses) add(added *unreadWrite) {
 	}
 }
 
+// remove must be called once for each added write, when the write has returned.
 func (u *unreadResponses) remove(w *unreadWrite) {
+	w.meter.Add(flow.MemoryResponses, -int64(w.bytes))
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.removeLocked(w)
@@ -104,7 +129,7 @@ func (g *guardedWriter) Write(b []byte) (int, error) {
 	}
 	defer g.setWriting(false)
 	if len(b) >= minTrackedWriteBytes {
-		write := &unreadWrite{g.conn, g.owner, len(b)}
+		write := &unreadWrite{conn: g.conn, owner: g.owner, bytes: len(b)}
 		g.unread.add(write)
 		defer g.unread.remove(write)
 	}

@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"testing"
 
+	"felix/broker/internal/quota"
 	"felix/broker/rbac"
 )
 
@@ -42,10 +43,15 @@ func (c *closeRecorder) Close() error {
 }
 
 func TestLargestHolderOfUnreadResponsesIsDisconnected(t *testing.T) {
-	var unread unreadResponses
+	const budgetBytes = 12 << 20
+	unread := unreadResponses{tenants: quota.NewTable(budgetBytes)}
 	var conns [4]closeRecorder
 	for i, owner := range []string{"quiet", "greedy", "greedy", "other"} {
-		unread.add(&unreadWrite{&conns[i], owner, maxUnreadResponseBytes / 3})
+		unread.add(&unreadWrite{conn: &conns[i], owner: owner, bytes: budgetBytes / unreadBudgetDivisor / 3})
+	}
+	quiet := unread.writes[0]
+	if charged := quiet.tenant.Memory.TotalBytes(); charged != int64(quiet.bytes) {
+		t.Errorf("%d bytes are charged for a write of %d bytes", charged, quiet.bytes)
 	}
 	for i, c := range conns {
 		if c.closed != (i == 1) {

@@ -24,6 +24,9 @@ const (
 	maxScanRecords = 100_000
 	maxScanBytes   = 32 << 20
 	maxScanTime    = 2 * time.Second
+	// freeLoadBytes is the part of each disk read that a scan is not charged for, because the log reads
+	// more than the requested records even if its batches are small.
+	freeLoadBytes = 64 << 10
 	// maxPageBytes ends a page early if its keys and headers, which are never truncated, are large.
 	maxPageBytes = 512 << 10
 )
@@ -256,8 +259,10 @@ func (c *recordScan) readShard(p *shardScan) error {
 		size += len(page[i].Payload) + len(page[i].Key)
 	}
 	c.readRecords += len(page)
-	c.readBytes += size
-	c.quotaExhausted = !c.chargeRead(size)
+	// The log reads whole batches, so a few records of a large batch cost as much as the batch.
+	costBytes := max(size, page[0].LoadedBytes-freeLoadBytes)
+	c.readBytes += costBytes
+	c.quotaExhausted = !c.chargeRead(costBytes)
 	switch {
 	case c.forward:
 		p.unreadStart = next
@@ -269,7 +274,9 @@ func (c *recordScan) readShard(p *shardScan) error {
 		slices.Reverse(page)
 	}
 	if size < shard.MaxReadBytes/8 {
-		p.recordsPerRead = min(4*p.recordsPerRead, shard.MaxReadRecords/len(c.shards))
+		// Ask for as many records as the last read has paid for, so that a batch is not read many times.
+		growth := max(4, min(costBytes, shard.MaxReadBytes/2)/max(size, 1))
+		p.recordsPerRead = min(growth*p.recordsPerRead, shard.MaxReadRecords/len(c.shards))
 	}
 	p.lastSortKey = c.sortKey(&page[len(page)-1])
 	p.pendingMatches = slices.DeleteFunc(page, func(r shard.Record) bool {

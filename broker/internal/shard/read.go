@@ -209,6 +209,9 @@ type Record struct {
 	Key []byte `json:"key,omitzero"`
 	// Publisher is the name of the batch's publisher, or empty if it was not recorded.
 	Publisher string `json:"publisher,omitzero"`
+	// LoadedBytes is set in the first record of a page from the disk. It is the size of the data that
+	// was read for the page, which includes the whole batches that contain the page's records.
+	LoadedBytes int `json:"loaded_bytes,omitzero"`
 }
 
 // Split returns the record's own key and headers, and its payload as it was published.
@@ -292,7 +295,12 @@ func (s *Shard) readPage(
 	}()
 	memory := s.newReadReservation()
 	defer memory.release()
-	batches, err := reader.Read(wal.ReadLimits{Bytes: maxBytes, Records: maxRecords, To: end, BeforeLoad: memory.reserve})
+	loadedBytes := 0
+	beforeLoad := func(bytes int) {
+		loadedBytes = max(loadedBytes, bytes)
+		memory.reserve(bytes)
+	}
+	batches, err := reader.Read(wal.ReadLimits{Bytes: maxBytes, Records: maxRecords, To: end, BeforeLoad: beforeLoad})
 	if err != nil {
 		return nil, from, s.readError(from, err)
 	}
@@ -319,8 +327,9 @@ func (s *Shard) readPage(
 			payload, rest = record.Next(rest)
 			page = append(page, Record{
 				Offset: o, Payload: payload, HasAttributes: attributed, AppendMicros: b.Time,
-				Key: key, Publisher: publisher,
+				Key: key, Publisher: publisher, LoadedBytes: loadedBytes,
 			})
+			loadedBytes = 0
 		}
 	}
 	return page, reader.Offset(), nil
