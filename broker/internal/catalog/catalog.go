@@ -115,6 +115,10 @@ type sharedState struct {
 	// deletedStreamsPruneThreshold is the size of state.deletedStreams above which
 	// pruneDeletedStreams runs next.
 	deletedStreamsPruneThreshold int
+	// isCompacting is set while the journal is compacted. appendedSinceSnapshot then holds the entries
+	// that the compaction's snapshot lacks. mu guards both.
+	isCompacting          bool
+	appendedSinceSnapshot [][]byte
 
 	// descriptionMu serializes storeStreamDescription, so that an older description of a stream cannot
 	// overwrite a newer one. It is locked before listingMu.
@@ -232,12 +236,17 @@ func (c *Catalog) execute(ctx context.Context, plan func() (*entry, error), onAp
 	if err == nil && onApplied != nil {
 		onApplied()
 	}
+	compactionDue := c.isCompactionDue()
 	c.mu.Unlock()
 	endTurn()
 	if e == nil || err != nil {
 		return 0, err
 	}
-	return e.Revision, c.afterApply(ctx, e, deleted)
+	err = c.afterApply(ctx, e, deleted)
+	if compactionDue {
+		c.CompactJournal()
+	}
+	return e.Revision, err
 }
 
 // commandOwnerContextKey is the context key for a fair.Owner that overrides commandOwner's default.
@@ -304,7 +313,10 @@ func (c *Catalog) writeAndApply(e *entry) (deleted []*shard.Stream, err error) {
 		c.openStream(created)
 	}
 	c.listingMu.Unlock()
-	c.compactJournal()
+	if c.state.layout != nil {
+		// A cluster applies its entries one at a time, so releasing c.mu would let no other entry pass.
+		c.compactJournal(func(work func()) { work() })
+	}
 	return deleted, nil
 }
 

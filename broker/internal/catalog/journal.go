@@ -26,14 +26,19 @@ type Journal interface {
 }
 
 // A Compactor is a Journal that can replace its entries with a snapshot. The catalog calls its
-// methods after each entry has taken effect, never concurrently and never on an event loop.
+// methods after an entry has taken effect, and never on an event loop. Calls are not concurrent, except
+// that Append may be called during Compact's calls of allowAppends.
 type Compactor interface {
 	// CompactionDue reports whether the journal has grown enough to be worth a snapshot.
 	CompactionDue() bool
 	// Compact may replace the journal with snapshot, which it may iterate several times before it
 	// returns. It returns no error, because the command that triggered it has already succeeded;
 	// the journal must log a failure itself.
-	Compact(snapshot iter.Seq[[]byte])
+	//
+	// allowAppends runs slow work, such as an iteration of snapshot, while further entries may be
+	// appended. It returns all entries that have been appended since the snapshot was taken, which
+	// must follow the snapshot in the new journal.
+	Compact(snapshot iter.Seq[[]byte], allowAppends func(work func()) (appended [][]byte))
 }
 
 // maxDeletedNamesPerEntry is the maximum number of deleted names in one entry of
@@ -145,8 +150,12 @@ func (c *Catalog) appendToJournal(e *entry) error {
 	if c.cfg.Journal == nil || e.skipJournal {
 		return nil
 	}
-	if err := c.cfg.Journal.Append(e.Revision, e.encode()); err != nil {
+	encoded := e.encode()
+	if err := c.cfg.Journal.Append(e.Revision, encoded); err != nil {
 		return fmt.Errorf("%w: %s: %w", ErrJournalWrite, e.Op, err)
+	}
+	if c.isCompacting {
+		c.appendedSinceSnapshot = append(c.appendedSinceSnapshot, encoded)
 	}
 	return nil
 }
@@ -234,26 +243,43 @@ func (c *Catalog) Snapshot() []byte {
 }
 
 // CompactJournal passes a snapshot to the journal if the journal is a Compactor and compaction is
-// due. It blocks on the disk. Commands compact automatically, so the broker calls this only once,
-// at startup.
+// due. It blocks on the disk, but other commands run while the snapshot is encoded and written.
+// Commands compact automatically, so the broker calls this only once, at startup.
 func (c *Catalog) CompactJournal() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.compactJournal()
+	c.compactJournal(func(work func()) {
+		c.mu.Unlock()
+		defer c.mu.Lock()
+		work()
+	})
 }
 
-// compactJournal implements CompactJournal. The caller holds c.mu, so no entry is appended
-// concurrently.
-func (c *Catalog) compactJournal() {
-	if j, ok := c.cfg.Journal.(Compactor); ok && j.CompactionDue() {
-		c.pruneDeletedStreams()
-		j.Compact(c.state.SnapshotEntries())
+// isCompactionDue reports whether a compaction should start. The caller holds c.mu.
+func (c *Catalog) isCompactionDue() bool {
+	j, ok := c.cfg.Journal.(Compactor)
+	return ok && !c.isCompacting && j.CompactionDue()
+}
+
+// compactJournal compacts the journal if that is due. The caller holds c.mu, which runSlow may
+// release while it runs its argument.
+func (c *Catalog) compactJournal(runSlow func(work func())) {
+	if !c.isCompactionDue() {
+		return
 	}
+	c.pruneDeletedStreams()
+	c.isCompacting = true
+	c.cfg.Journal.(Compactor).Compact(c.state.SnapshotEntries(), func(work func()) [][]byte {
+		runSlow(work)
+		return c.appendedSinceSnapshot
+	})
+	c.isCompacting = false
+	c.appendedSinceSnapshot = nil
 }
 
 // SnapshotEntries returns a snapshot of the state as a sequence of small entries, one for each
-// object, so that the whole encoded snapshot never has to be in memory. The state must not change
-// during an iteration.
+// object, so that the whole encoded snapshot never has to be in memory. Later changes to the state
+// do not affect the sequence.
 func (st *State) SnapshotEntries() iter.Seq[[]byte] {
 	all := st.snapshot()
 	return func(yield func([]byte) bool) {

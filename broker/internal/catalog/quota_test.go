@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -175,4 +177,39 @@ func TestOthersCannotSuppressATenantsAuditEvents(t *testing.T) {
 	f.AuditRateLimited(AuditEvent{Actor: Actor{Principal: "p", PrincipalTenant: "b"}, Tenant: "b", Action: "forbidden"})
 	after, _ := f.AuditBacklog()
 	check(t, "events of the attacked tenant", after-before, 1)
+}
+
+// A compactingJournal is a Compactor in memory that calls duringCompaction while appends are allowed.
+type compactingJournal struct {
+	entries          [][]byte
+	duringCompaction func() // compaction is due while it is not nil
+}
+
+func (j *compactingJournal) Append(_ uint64, entry []byte) error {
+	j.entries = append(j.entries, entry)
+	return nil
+}
+
+func (j *compactingJournal) CompactionDue() bool { return j.duringCompaction != nil }
+
+func (j *compactingJournal) Compact(snapshot iter.Seq[[]byte], allowAppends func(func()) [][]byte) {
+	appended := allowAppends(j.duringCompaction)
+	j.entries = append(slices.Collect(snapshot), appended...)
+	j.duringCompaction = nil
+}
+
+func TestCommandsRunDuringJournalCompaction(t *testing.T) {
+	journal := new(compactingJournal)
+	f := startShared(t, Config{})
+	f.setQuota("a", rbac.Quota{Keys: 1})
+	f.cfg.Journal = journal
+	journal.duringCompaction = func() {
+		f.setQuota("a", rbac.Quota{Keys: 2})
+		_, _, err := f.CreateTenant(t.Context(), "late", "")
+		check(t, "create tenant", err, nil)
+	}
+	f.setQuota("b", rbac.Quota{Keys: 3})
+	replayed, err := Replay(journal.entries)
+	check(t, "replay", err, nil)
+	check(t, "state", string(replayed.snapshot().encode()), string(f.state.snapshot().encode()))
 }

@@ -424,14 +424,29 @@ func (j *Journal) CompactionDue() bool { return j.err == nil && j.sizeBytes >= j
 
 // Compact implements catalog.Compactor. It replaces the journal if the snapshot is much shorter.
 // After a failure, for example on a full disk, it tries again when the journal has grown further.
-func (j *Journal) Compact(snapshot iter.Seq[[]byte]) {
+func (j *Journal) Compact(snapshot iter.Seq[[]byte], allowAppends func(work func()) (appended [][]byte)) {
 	var snapshotBytes int64
-	for entry := range snapshot {
-		snapshotBytes += int64(len(entry))
+	allowAppends(func() {
+		for entry := range snapshot {
+			snapshotBytes += int64(len(entry))
+		}
+	})
+	// No entry is appended between the end of allowAppends and the replacement of the file.
+	entries := func(yield func([]byte) bool) {
+		wantsMore := true
+		appended := allowAppends(func() {
+			snapshot(func(entry []byte) bool {
+				wantsMore = yield(entry)
+				return wantsMore
+			})
+		})
+		if wantsMore {
+			slices.Values(appended)(yield)
+		}
 	}
 	if j.sizeBytes >= 2*snapshotBytes+journalReserveBytes {
 		removeTemporaryFiles(j.path)
-		if err := j.replaceEntries(snapshot); err != nil {
+		if err := j.replaceEntries(entries); err != nil {
 			j.log.Warn("catalog: journal compaction failed", "error", err)
 		}
 	}

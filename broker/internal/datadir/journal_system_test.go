@@ -46,7 +46,10 @@ func TestJournalOnAFullDisk(t *testing.T) {
 	if !isOutOfSpace(err) || len(want) < 100 || !strings.Contains(err.Error(), path) || !strings.Contains(err.Error(), "free space") {
 		t.Fatalf("after %d records: %v", len(want), err)
 	}
-	j.Compact(slices.Values([][]byte{[]byte("{}")}))
+	j.Compact(slices.Values([][]byte{[]byte("{}")}), func(work func()) [][]byte {
+		work()
+		return nil
+	})
 	j.Close()
 	j, records, err := openJournalEntries(path)
 	if err != nil || len(records) != len(want) || string(records[len(want)-1]) != want[len(want)-1] {

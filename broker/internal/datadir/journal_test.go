@@ -128,13 +128,22 @@ func TestJournalCompacts(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	j.Compact(slices.Values([][]byte{[]byte(`{"all":1}`)}))
+	var appended [][]byte
+	j.Compact(slices.Values([][]byte{[]byte(`{"all":1}`)}), func(work func()) [][]byte {
+		work()
+		entry := fmt.Appendf(nil, `{"late":%d}`, len(appended))
+		if err := j.Append(1, entry); err != nil {
+			t.Fatal(err)
+		}
+		appended = append(appended, entry)
+		return appended
+	})
 	if err := j.Append(1, []byte(`{"op":"y"}`)); err != nil {
 		t.Fatal(err)
 	}
 	j.Close()
 	_, records, err := openJournalEntries(path)
-	if err != nil || len(records) != 2 || string(records[0]) != `{"all":1}` || string(records[1]) != `{"op":"y"}` {
+	if err != nil || string(bytes.Join(records, nil)) != `{"all":1}{"late":0}{"late":1}{"op":"y"}` {
 		t.Fatalf("after compaction: %s, %v", records, err)
 	}
 }
