@@ -188,7 +188,7 @@ var allLimits = []Limit{
 		AtLimit:     "the client waits (QUIC flow control)"},
 	{Field: "Limits.InitialConnectionWindow", Unit: unitBytes, Min: 1 << 10, Max: 1 << 30,
 		Description: "initial receive window of a connection; for TCP, the socket buffer size, which becomes 1 MiB " +
-			"once the connection is used",
+			"once the connection is used; the receive buffer has at least 64 KiB",
 		AtLimit: "the window grows if the client is authenticated and the memory budget allows it, up to an " +
 			"eighth of the memory for windows"},
 	{Field: "Limits.MaxStreamWindow", Key: "max_stream_window", Unit: unitBytes, Min: 1 << 10, Max: 1 << 30,
