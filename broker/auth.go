@@ -13,7 +13,6 @@ import (
 	"felix/broker/internal/auth/jwks"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/datadir"
-	"felix/broker/internal/fair"
 	"felix/broker/rbac"
 	"felix/replicate/placement"
 )
@@ -66,35 +65,9 @@ func (b *Broker) initAuthentication(state *catalog.State) error {
 		ExpiryGrace:            max(c.SessionMaxAge, 0),
 		MaxSessionBytes:        b.memoryBudget / sessionBudgetDivisor,
 		Tenants:                b.tenants,
-		AcquireVerifySlot:      newTokenVerifyLimiter(runtime.GOMAXPROCS(0)),
+		AcquireVerifySlot:      auth.NewVerifyLimiter(runtime.GOMAXPROCS(0), b.uptime).Acquire,
 	}, func(tenant string, view func(*rbac.Tenant)) { b.catalog.ViewAccess(tenant, view) })
 	return nil
-}
-
-// newTokenVerifyLimiter returns an auth.Config.AcquireVerifySlot function that allows slotCount
-// concurrent token verifications. Queues take turns. That function returns nil if 1024 callers are
-// already waiting and the caller's queue has its share of them.
-//
-// After a failed verification, the slot stays occupied for 49 times as long as the verification
-// took, so forged tokens can use at most 2 % of the CPUs. A share of 1 % would disturb publish
-// latency even less, but waiting connections would then exceed their authentication timeout.
-func newTokenVerifyLimiter(slotCount int) func(queue string) func(error) {
-	const maxWaiting, maxPenalty = 1024, 500 * time.Millisecond
-	slots := fair.NewSemaphore(fair.Limits{Slots: slotCount, SlotsPerOwner: (slotCount + 1) / 2, Waiters: maxWaiting})
-	return func(queue string) func(error) {
-		release, err := slots.Acquire(context.Background(), fair.Owner{Name: queue})
-		if err != nil {
-			return nil
-		}
-		start := time.Now()
-		return func(err error) {
-			if err == nil {
-				release()
-				return
-			}
-			time.AfterFunc(min(49*time.Since(start), maxPenalty), release)
-		}
-	}
 }
 
 // onAccessChanged is called by the catalog after the permissions of a tenant have changed, or with

@@ -11,7 +11,6 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"felix/broker/api"
@@ -286,19 +285,4 @@ func TestCredentialFilesAreRefreshed(t *testing.T) {
 		t.Errorf("a certificate that ends soon: %q", w)
 	}
 	awaitProblem(t, b, health.CertExpiring, true)
-}
-
-// Invalid tokens get a fiftieth of the verification time, and valid tokens get the rest.
-func TestForgedTokensAreThrottled(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		turn, start := newTokenVerifyLimiter(1), time.Now()
-		for _, err := range []error{errors.New("forged"), errors.New("forged"), nil, nil} {
-			done := turn("")
-			<-time.After(10 * time.Millisecond)
-			done(err)
-		}
-		if took := time.Since(start); took != 1020*time.Millisecond {
-			t.Errorf("two bad tokens and two good ones took %v", took)
-		}
-	})
 }

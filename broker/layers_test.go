@@ -46,7 +46,7 @@ broker/health:         broker/rbac
 broker/api:            broker/rbac broker/health
 ~quota:                netio/flow
 ~fair:
-~auth:                 netio/flow broker/rbac broker/api ~quota
+~auth:                 netio/flow broker/rbac broker/api ~quota ~fair
 ~auth/jwks:            broker/rbac ~fair
 ~queue:                wal/record
 ~cache:                wal/record netio/flow

@@ -146,7 +146,7 @@ func credentialFromClaims(i *rbac.Issuer, standard *jwt.Claims, all map[string]a
 			var err error
 			cred.Groups, err = groupSubjects(i.URL, groups)
 			if err != nil {
-				return nil, err
+				return nil, principalError{err, cred.Principal}
 			}
 		case nil:
 			names, _ := all["_claim_names"].(map[string]any)
