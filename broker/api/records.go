@@ -9,7 +9,8 @@ import (
 )
 
 // RecordContent is the key, headers and payload of a record. A key, header value or payload that is
-// not valid UTF-8 appears in the corresponding Base64 field instead of the text field.
+// not valid UTF-8 appears in the corresponding Base64 field instead of the text field. So does a key or
+// payload above 1 KiB that has so many control characters that its Base64 form is shorter.
 type RecordContent struct {
 	Key           *string           `json:"key,omitempty"`
 	KeyBase64     []byte            `json:"key_base64,omitempty"`
@@ -40,9 +41,21 @@ func NewRecordContent(key []byte, headers iter.Seq2[string, string], payload []b
 	return c
 }
 
-// textOrBytes returns a copy of b: as a string if b is valid UTF-8, and as bytes otherwise.
+// isMostlyText reports whether b is short, or has few of the control characters that JSON writes
+// as six bytes each.
+func isMostlyText(b []byte) bool {
+	escaped := 0
+	for _, c := range b {
+		if c < ' ' && c != '\n' && c != '\r' && c != '\t' {
+			escaped++
+		}
+	}
+	return len(b) <= 1<<10 || 5*escaped <= len(b)/3
+}
+
+// textOrBytes returns a copy of b: as a string if b is text, and as bytes otherwise.
 func textOrBytes(b []byte) (*string, []byte) {
-	if utf8.Valid(b) {
+	if utf8.Valid(b) && isMostlyText(b) {
 		return new(string(b)), nil
 	}
 	return nil, slices.Clone(b)

@@ -394,7 +394,7 @@ func (c *groupHandler) remove() {
 
 // maxDeadLetterPageBytes limits the total size of the payloads and keys in a page of dead letters.
 // The last item of a page may exceed the limit.
-const maxDeadLetterPageBytes = 4 << 20
+const maxDeadLetterPageBytes = 1 << 20
 
 // deadLetterBatchSize is the number of dead letters that are redriven or discarded concurrently.
 const deadLetterBatchSize = 512

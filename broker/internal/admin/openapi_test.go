@@ -274,7 +274,7 @@ var commonFields = map[string]string{
 	"display_name":   "A free-form name for people.",
 	"durable":        "True if the data is stored on disk.",
 	"dry_run":        "True if nothing was changed, because the request was a dry run.",
-	"payload":        "The payload, if it is valid UTF-8.",
+	"payload":        "The payload, if it is UTF-8 text.",
 	"payload_base64": "A binary payload, instead of `payload`.",
 	"key_base64":     "A binary record key, instead of `key`.",
 	"headers":        "The headers whose values are valid UTF-8.",
