@@ -26,6 +26,7 @@ var quotaTexts = map[string]quotaText{
 	"memory": {"share of the memory for connections",
 		"Fix or stop its clients that do not read or that send incomplete requests, or raise memory_budget and " +
 			"restart the broker."},
+	"http_reads": {"limit of concurrent HTTP reads", "Make it send fewer searches and listings at once, or subscribe instead."},
 	"namespaces": {"quota or fair share of namespaces", "Delete its unused namespaces, or add --namespaces with a value."},
 	"streams":    {"quota or fair share of streams", "Delete its unused streams and caches, or add --streams with a value."},
 	"shards":     {"quota or fair share of shards", "Delete its unused streams and caches, or add --shards with a value."},

@@ -171,6 +171,9 @@ func (s *Server) withResponseGuard(need rbac.Requirement, handle http.HandlerFun
 		guard, caller := w.(*auditWriter).ResponseWriter.(*guardedWriter), callerOf(r)
 		guard.owner = caller.owner()
 		if guard.owner != operatorOwner {
+			if s.getSlots.WaiterCount(fair.Owner{Name: guard.owner}) >= 2*maxConcurrentGetsPerTenant {
+				s.config.Service.Tenants().Tenant(guard.owner).RecordHit(quota.HTTPReads)
+			}
 			release, err := acquireSlot(r.Context(), s.getSlots, guard.owner, recordRequestTimeout)
 			if err != nil {
 				writeFailure(w, fmt.Errorf("%d other requests of the tenant are running: %w", maxConcurrentGetsPerTenant, errBusy))

@@ -168,7 +168,7 @@ func (c *Catalog) checkCount(tenant string, n int, l countLimit) error {
 // that its tenant may use for state.
 func (c *Catalog) checkShardMemory(cfg *shard.StreamConfig) error {
 	usage := c.cfg.Tenants.Tenant(cfg.Tenant)
-	if usage.AllowsState(int64(cfg.Shards) * shardFixedBytes) {
+	if usage.AllowsState(cfg.FixedBytes()) {
 		return nil
 	}
 	return &LimitError{
@@ -178,8 +178,6 @@ func (c *Catalog) checkShardMemory(cfg *shard.StreamConfig) error {
 }
 
 // shardFixedBytes is a generous estimate of the memory of one unused shard.
-const shardFixedBytes = 4 << 10
-
 // admitChange charges a command to the named tenant's rate of catalog changes, whether or not the
 // command will change anything. It blocks for up to maxChangeDelay. If the command would have to wait
 // longer, the error wraps ErrChangeRate, but a revocation is never rejected. Commands of the broker

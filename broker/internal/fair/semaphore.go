@@ -163,3 +163,13 @@ func (s *Semaphore) goesBefore(a, b *ownerState) bool {
 	}
 	return a.heldSlots < b.heldSlots
 }
+
+// WaiterCount returns the number of the owner's callers that are blocked in Acquire.
+func (s *Semaphore) WaiterCount(owner Owner) int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if o := s.owners[owner]; o != nil {
+		return len(o.waiters)
+	}
+	return 0
+}

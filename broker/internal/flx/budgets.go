@@ -128,6 +128,7 @@ func (st *clientStream) reserveShardWaits(n int) *rejection {
 		st.memory.Add(flow.MemoryConnections, int64(n)*shardWaitBytes)
 		return nil
 	}
+	st.session.Account.Usage.RecordHit(quota.Memory)
 	return rejectf(wire.CodeOverloaded, "too many consumers and polls are waiting for records (each counts "+
 		"once per shard, limit %d per connection); close some, use another connection or raise memory_budget",
 		maxShardWaitsPerConn)
@@ -166,17 +167,7 @@ func (s *Server) endStalledTransfers() {
 	if requests == nil && responses == nil {
 		return
 	}
-	var streams []*clientStream
-	for _, c := range s.connections() {
-		c.mu.Lock()
-		for st := range c.streams {
-			if st.authenticated.Load() {
-				streams = append(streams, st)
-			}
-		}
-		c.mu.Unlock()
-	}
-	for _, st := range streams {
+	for _, st := range s.authenticatedStreams() {
 		frame := &st.reader.frameTimer
 		switch {
 		case requests != nil && requests.MustEnd(st.shares.requests, &frame.transfer, frame.bytesRead.Load()):
@@ -189,6 +180,39 @@ func (s *Server) endStalledTransfers() {
 			continue
 		}
 		st.session.Account.Usage.RecordHit(quota.Memory)
+	}
+}
+
+// authenticatedStreams returns the authenticated client streams of all connections.
+func (s *Server) authenticatedStreams() []*clientStream {
+	var streams []*clientStream
+	for _, c := range s.connections() {
+		c.mu.Lock()
+		for st := range c.streams {
+			if st.authenticated.Load() {
+				streams = append(streams, st)
+			}
+		}
+		c.mu.Unlock()
+	}
+	return streams
+}
+
+// recordUnreadResponses records a hit of the memory quota for each client stream that has used up
+// its share of the memory for responses, and has read nothing since the previous call. Such a stream
+// delays only itself and is not ended, but operators should learn about it.
+func (s *Server) recordUnreadResponses() {
+	if s.budgets.responses.WaiterCount() == 0 {
+		return
+	}
+	for _, st := range s.authenticatedStreams() {
+		if st.send == nil || !st.shares.responses.HasWaiters() || st.writer.transfer.SizeBytes() == 0 {
+			continue
+		}
+		written := st.send.WrittenBytes()
+		if st.writtenAtLastSample.Swap(written) == written {
+			st.session.Account.Usage.RecordHit(quota.Memory)
+		}
 	}
 }
 

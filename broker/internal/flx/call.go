@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/netio/flow"
@@ -487,6 +488,7 @@ func deliverCallFrame(l *core.Loop, f *callFrame) {
 		case int64(len(w.encodedResponses))+n <= maxCallBytesPerStream && st.shares.calls.TryReserve(n):
 			w.reservation.callBytes += n
 		case isRequest: // return the failure to the pool in place of a reply
+			st.session.Account.Usage.RecordHit(quota.Memory)
 			f.setFailure(&rejection{code: wire.CodeOverloaded, message: "the responder is not reading its requests"})
 			f.destination = nil
 			f.Run(l)

@@ -21,6 +21,7 @@ type Pressure struct {
 
 // Pressure returns the current resource use. It does not wait for the event loops.
 func (s *Server) Pressure() Pressure {
+	s.recordUnreadResponses()
 	limits, conns, memory := s.limits.Load(), s.listener.Stats(), s.memory.Stats()
 	p := Pressure{
 		Memory: health.Memory{

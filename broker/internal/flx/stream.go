@@ -36,6 +36,8 @@ type clientStream struct {
 	drainStarted chan struct{}             // closed when draining is set
 	abortReason  atomic.Pointer[rejection] // the error that ends the stream immediately; nil for a normal drain
 
+	writtenAtLastSample atomic.Int64 // see Server.recordUnreadResponses
+
 	request currentRequest
 
 	// Input.

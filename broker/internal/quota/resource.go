@@ -25,6 +25,7 @@ const (
 	PublishRate  // bytes and records published per second; package service holds the limits
 	DeliveryRate // bytes delivered per second; package service holds the limit
 	StoredBytes  // bytes on disk
+	HTTPReads    // concurrent GET requests
 
 	// ResourceCount is the number of resources.
 	ResourceCount
@@ -51,6 +52,7 @@ var resourceNames = [ResourceCount]string{
 	PublishRate:  "publish_rate",
 	DeliveryRate: "delivery_rate",
 	StoredBytes:  "stored_bytes",
+	HTTPReads:    "http_reads",
 }
 
 // String returns the name of the resource in errors, problems and metrics.

@@ -145,7 +145,8 @@ func (s *Session) recordAuthFailure(tenant string, cause error) error {
 	// An unauthenticated client must not choose the name that operators see, or blame a tenant.
 	rejection := health.AuthRejection{Client: s.ClientName, Principal: event.Principal, Reason: event.Reason}
 	if s.identity.Load() == nil {
-		rejection.Client = clientName(s.conn, "", event.Principal)
+		// The name omits the principal, because an identity provider can invent any number of them.
+		rejection.Client = clientName(s.conn, "", "")
 	}
 	if event.Principal != "" {
 		rejection.Tenant = tenant

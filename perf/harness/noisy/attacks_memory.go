@@ -249,6 +249,7 @@ func startUnackedGroups(a *attacker) {
 
 func startUnreadWatches(a *attacker) {
 	a.repeat(unreadWatches, func(ctx context.Context, worker int) error {
+		a.pause(200 * time.Millisecond) // the writer must connect before the tenant has used its share
 		s, err := a.connect(ctx, a.transport, sessionOptions{})
 		if err != nil {
 			return err

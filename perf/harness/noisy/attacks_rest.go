@@ -44,6 +44,9 @@ var restAttacks = []*attack{
 		goal:    counts{"changes": 8},
 		prepare: prepareRules,
 		start:   startNoOpChanges,
+		// The changes stay within the burst of the tenant's quota of catalog changes, unless the case
+		// runs for about 30 s.
+		mayBeHarmless: true,
 	},
 }
 
