@@ -89,6 +89,13 @@ func (l *MemoryLimit) Allows(tenant *Meter, bytes int64) bool {
 	return l.budgetBytes/8 <= l.FreeBytes()-bytes
 }
 
+// AllowsFixedCost is like Allows for the fixed cost of a connection, a client stream or a
+// subscription. It also admits a tenant that has few of them, however large its buffers are at the
+// moment, because the buffers of a tenant within its share are soon released.
+func (l *MemoryLimit) AllowsFixedCost(tenant *Meter, bytes int64) bool {
+	return l.Allows(tenant, bytes) || tenant.Bytes(MemoryConnections)+bytes <= l.budgetBytes/guaranteedDivisor
+}
+
 // AllowsWindow reports whether the tenant may grow a receive window by the given bytes. Windows
 // cannot shrink, so all of them together are limited to 1/8 of the budget. On a shared broker, a
 // tenant may have no more of that amount than is still unused.

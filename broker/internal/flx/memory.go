@@ -46,7 +46,7 @@ func (s *Server) newMemory() *netio.Memory {
 // if the stream's tenant has used up its share of the memory budget.
 func (st *clientStream) checkMemoryShare(bytes int64) *rejection {
 	server, tenant := st.conn.server, st.session.Account.Usage
-	if server.service.Tenants().MemoryLimit.Allows(tenant.Memory, bytes) {
+	if server.service.Tenants().MemoryLimit.AllowsFixedCost(tenant.Memory, bytes) {
 		return nil
 	}
 	tenant.RecordHit(quota.Memory)

@@ -34,6 +34,9 @@ const (
 	checkpointBytes = int64(checkpointPartitions) * int64(unsafe.Sizeof(checkpointPartition{}))
 )
 
+// FixedBytes returns the memory that a new stream with this configuration is charged.
+func (c *StreamConfig) FixedBytes() int64 { return streamBytes + int64(c.Shards)*c.fixedShardBytes() }
+
 // fixedShardBytes returns the memory that each shard is charged from its creation. It includes the
 // structures that a publish or a read allocates later, because no quota rejects these requests.
 func (c *StreamConfig) fixedShardBytes() int64 {
