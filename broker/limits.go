@@ -661,7 +661,7 @@ var allLimits = []Limit{
 
 	{section: "HTTP API",
 		Unit: "connections", Default: "64",
-		Description: "connections to the admin listener",
+		Description: "connections to the admin listener; a further 512 may wait for their first request",
 		AtLimit: "an unauthenticated connection is closed if there are more than 16, or else a connection of " +
 			"the tenant that has the most"},
 	{Unit: "requests", Default: "4",

@@ -164,7 +164,7 @@ func Listen(config Config) (*Server, error) {
 		s.log = slog.New(slog.DiscardHandler)
 	}
 	s.http = http.Server{
-		Handler:           s.withCrossSiteProtection(limitBody(http.HandlerFunc(s.dispatch))),
+		Handler:           s.withAdmission(s.withCrossSiteProtection(limitBody(http.HandlerFunc(s.dispatch)))),
 		ReadHeaderTimeout: headerTimeout,
 		ReadTimeout:       bodyTimeout,
 		WriteTimeout:      responseTimeout,
@@ -174,7 +174,7 @@ func Listen(config Config) (*Server, error) {
 		ConnContext:       s.conns.add,
 		ConnState:         s.conns.setState,
 	}
-	s.conns.onEvict = s.recordEviction
+	s.conns.silent.OnEvict = s.recordEviction
 	s.http.RegisterOnShutdown(s.conns.closeUnused)
 	closing, endEvents := context.WithCancel(context.Background())
 	s.shutdownCtx = closing
@@ -195,6 +195,14 @@ func (s *Server) Activate(config Config) {
 	}
 	s.registerRoutes()
 	s.active.Store(true)
+}
+
+// withAdmission counts the connection of each request towards maxConnections.
+func (s *Server) withAdmission(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		s.conns.admit(connOf(r))
+		next.ServeHTTP(w, r)
+	})
 }
 
 func (s *Server) dispatch(w http.ResponseWriter, r *http.Request) {

@@ -137,19 +137,20 @@ func TestUnauthenticatedClientsCannotExhaustConnections(t *testing.T) {
 	if status, text := f.do("GET", "/metrics", "", "Authorization", ann); status != 200 {
 		t.Fatalf("%d %s", status, text)
 	}
-	closed := make(chan error, 4*maxConnections)
-	for i := range 2 * maxConnections {
+	const requesting, silent = maxConnections + 10, maxSilentConns + 10
+	closed := make(chan error, requesting+silent)
+	for i := range requesting + silent {
 		c, err := net.Dial("tcp", f.server.Addr().String())
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer c.Close()
-		if i%2 == 0 {
+		if i < requesting {
 			io.WriteString(c, "GET /live HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
 		}
 		go func() { _, err := io.Copy(io.Discard, c); closed <- err }()
 	}
-	for range maxConnections {
+	for range 20 {
 		select {
 		case <-closed:
 		case <-time.After(testTimeout):

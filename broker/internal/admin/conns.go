@@ -16,20 +16,29 @@ import (
 	"syscall"
 
 	"felix/affinity/platform"
+	"felix/netio/flow"
 )
 
-// A connTable tracks the open connections and limits them to maxConnections. When the table is
-// full, a new connection evicts a connection of the party that has the most; see chooseVictim. No
-// client can therefore lock others out by holding connections open.
+// maxSilentConns limits the connections that have not sent the headers of a request yet. They are
+// cheap, and a high limit gives a legitimate client time to send its request during a flood.
+const maxSilentConns = 512
+
+// A connTable tracks the open connections. It limits them to maxSilentConns before their first
+// request, and to maxConnections afterwards. At either limit, a further connection evicts a connection
+// of the party that has the most; see flow.PendingConns and chooseVictim. No client can therefore lock
+// others out by holding connections open.
 type connTable struct {
-	onEvict func(host string) // called with the host of each unauthenticated connection that is evicted
+	// silent holds the connections before their first request. Its OnEvict, which must be set, is also
+	// called for the other unauthenticated connections that are evicted.
+	silent flow.PendingConns
 
 	mu            sync.Mutex
 	byConn        map[net.Conn]*connInfo
+	admittedCount int    // connections in byConn that have sent a request
 	acceptedCount uint64 // total number of connections accepted
 }
 
-// A connInfo is the state of one connection. connTable.mu guards state and owner. The other fields
+// A connInfo is the state of one connection. connTable.mu guards silent, state and owner. The other fields
 // are immutable.
 type connInfo struct {
 	conn net.Conn
@@ -38,8 +47,9 @@ type connInfo struct {
 	acceptOrder   uint64
 	viaUnixSocket bool // root or the broker's user connected through the Unix socket
 
-	state http.ConnState
-	owner string // see callerInfo.owner; anonymousOwner until the connection authenticates
+	silent *flow.PendingConn // nil once the connection has sent a request
+	state  http.ConnState
+	owner  string // see callerInfo.owner; anonymousOwner until the connection authenticates
 }
 
 // The owners of connections and responses that are not tenants. Neither is a valid tenant name.
@@ -55,7 +65,7 @@ const reservedAnonymousConns = maxConnections / 4
 // connInfoContextKey is the context key for a connection's *connInfo.
 type connInfoContextKey struct{}
 
-// add registers a new connection, and evicts a connection if the table is full. It closes a Unix
+// add registers a new connection, and evicts a silent connection at maxSilentConns. It closes a Unix
 // socket connection from any user other than root and the broker's own. It is the http.Server's
 // ConnContext hook.
 func (p *connTable) add(ctx context.Context, c net.Conn) context.Context {
@@ -71,16 +81,53 @@ func (p *connTable) add(ctx context.Context, c net.Conn) context.Context {
 		}
 		added.owner = operatorOwner
 	}
-	if len(p.byConn) >= maxConnections {
-		victim := cmp.Or(p.chooseVictim(), added)
-		abortConn(victim.conn)
-		if victim.owner == anonymousOwner {
-			p.onEvict(victim.host)
-		}
-		delete(p.byConn, victim.conn)
-	}
+	added.silent, _ = p.silent.Add(added.source(), 0, 0, maxSilentConns, maxSilentConns)
+	added.silent.SetCloser(func() { abortConn(c) })
 	p.byConn[c] = added
 	return context.WithValue(ctx, connInfoContextKey{}, added)
+}
+
+// source returns the key of the client's address for limits, or the zero Addr for the Unix socket.
+func (c *connInfo) source() netip.Addr {
+	addr, err := netip.ParseAddr(c.host)
+	if err != nil {
+		return netip.Addr{}
+	}
+	return flow.SourceKey(addr)
+}
+
+// admit is called for each request. It makes the first request of a connection count towards
+// maxConnections, and evicts a connection if necessary.
+func (p *connTable) admit(c *connInfo) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if c.silent == nil || p.byConn[c.conn] == nil {
+		return
+	}
+	var victim *connInfo
+	if p.admittedCount >= maxConnections {
+		victim = cmp.Or(p.chooseVictim(), c)
+	}
+	c.silent.Remove()
+	c.silent = nil
+	p.admittedCount++
+	if victim == nil {
+		return
+	}
+	abortConn(victim.conn)
+	p.removeLocked(victim)
+	if victim.owner == anonymousOwner {
+		p.silent.OnEvict(victim.source())
+	}
+}
+
+func (p *connTable) removeLocked(c *connInfo) {
+	delete(p.byConn, c.conn)
+	if c.silent != nil {
+		c.silent.Remove()
+	} else {
+		p.admittedCount--
+	}
 }
 
 // chooseVictim returns the connection to evict, or nil if all connections are active on the Unix
@@ -92,6 +139,7 @@ func (p *connTable) chooseVictim() *connInfo {
 	byHost, byOwner := make(map[string]int), make(map[string]int)
 	for _, c := range p.byConn {
 		switch {
+		case c.silent != nil:
 		case c.owner == anonymousOwner:
 			anonymous = append(anonymous, c)
 			byHost[c.host]++
@@ -113,10 +161,9 @@ func (p *connTable) chooseVictim() *connInfo {
 	return nil
 }
 
-// recordEviction reports an evicted connection from host to the health rules.
-func (s *Server) recordEviction(host string) {
-	addr, err := netip.ParseAddr(host)
-	if err == nil && s.active.Load() {
+// recordEviction reports an evicted connection to the health rules.
+func (s *Server) recordEviction(addr netip.Addr) {
+	if addr.IsValid() && s.active.Load() {
 		s.config.Service.RecordEviction("admin", addr)
 	}
 }
@@ -134,11 +181,13 @@ func (c *connInfo) activity() int {
 func (p *connTable) setState(c net.Conn, state http.ConnState) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if info := p.byConn[c]; info != nil {
-		info.state = state
+	info := p.byConn[c]
+	if info == nil {
+		return
 	}
+	info.state = state
 	if state == http.StateClosed {
-		delete(p.byConn, c)
+		p.removeLocked(info)
 	}
 }
 

@@ -61,7 +61,7 @@ func TestLargestHolderOfUnreadResponsesIsDisconnected(t *testing.T) {
 }
 
 func TestTenantWithTheMostConnectionsIsEvicted(t *testing.T) {
-	table := connTable{onEvict: func(string) {}, byConn: map[net.Conn]*connInfo{}}
+	table := connTable{byConn: map[net.Conn]*connInfo{}}
 	for i := range maxConnections {
 		c := &connInfo{conn: new(closeRecorder), acceptOrder: uint64(i), state: http.StateActive, owner: fmt.Sprint("greedy", i%2)}
 		if i < 3 { // the oldest connections, which are also idle
