@@ -64,7 +64,8 @@
 //  4. A push into the queue of a parked writer causes exactly one wake-up (wake.go). Each pause for
 //     lack of queue space causes NeedsRefill to return true exactly once.
 //  5. In a Ring, start <= offeredEnd <= sealedEnd <= tail. The ring does not evict records that a
-//     subscription with the policy Block has not read until Limits.MaxBlock has passed.
+//     subscription with the policy Block has not read until Limits.MaxBlock has passed, unless the
+//     process is out of memory and the tenant's rings on that core have no other records to evict.
 //  6. SlabPool.InUseBytes counts each slab in use once, regardless of how many references it has.
 //
 // # Limits

@@ -107,9 +107,11 @@ func (c *CoreState) EvictToBudget() {
 			peer.coreState.loop.WakeOffCore()
 			return
 		}
+		if own.evictKeepingMinRecords() || own.evictAny(false) {
+			continue
+		}
 		// Subscriptions with the policy Block lose records only if the process is out of memory.
-		ignoresBlock := over > c.slabs.limit.FreeBytes()
-		if !own.evictKeepingMinRecords() && !own.evictAny(ignoresBlock) {
+		if over <= c.slabs.limit.FreeBytes() || !own.evictAny(true) {
 			c.wakePeers(cores)
 			return
 		}

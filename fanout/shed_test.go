@@ -93,3 +93,23 @@ func TestLargestTenantLosesItsRecordsFirst(t *testing.T) {
 	check(t, "within the budget", process.TotalBytes() <= budget, true)
 	check(t, "start of the quiet ring", quiet.Start(), 0)
 }
+
+// The records that a subscription with the policy Block needs are evicted last, even if they are the
+// oldest.
+func TestBlockedRecordsAreEvictedLast(t *testing.T) {
+	const budget = 16 << 20
+	g := newTestLog(t, Limits{MinRecords: 1000})
+	tenant := g.limitMemory(budget)
+	if _, _, err := g.topic.Subscribe(g.l, &Subscription{Policy: Block}, earliest); err != nil {
+		t.Fatal(err)
+	}
+	g.publish(10, 1)
+	for _, r := range rings(g.local, 4) {
+		r.SetOwner(tenant, nil)
+		r.put(1<<20, 1)
+	}
+	tenant.Add(flow.MemoryRequests, budget)
+	g.local.EvictToBudget()
+	check(t, "over budget", g.local.OverBudget(), false)
+	check(t, "start of the blocked ring", g.Start(), 0)
+}
