@@ -226,6 +226,19 @@ const quicWritePartBytes = 64 << 10
 func (s *quicStream) Write(b []byte) (n int, err error) {
 	s.writeMu.Lock()
 	defer s.writeMu.Unlock()
+	return lockedQUICStream{s}.Write(b)
+}
+
+func (s *quicStream) WriteParts(write func(io.Writer) error) error {
+	s.writeMu.Lock()
+	defer s.writeMu.Unlock()
+	return write(lockedQUICStream{s})
+}
+
+// A lockedQUICStream writes to a stream whose writeMu is held.
+type lockedQUICStream struct{ *quicStream }
+
+func (s lockedQUICStream) Write(b []byte) (n int, err error) {
 	for n < len(b) && err == nil {
 		var written int
 		written, err = s.Stream.Write(b[n:min(len(b), n+quicWritePartBytes)])

@@ -162,8 +162,11 @@ func (s *Share) Held() int64 { return s.held.Load() }
 func (s *Share) HasWaiters() bool { return s.hasWaiters.Load() }
 
 // Exhausted reports whether s, or its tenant, holds its whole fair share.
-func (s *Share) Exhausted() bool {
-	return !s.budget.fits(s.tenant, s.budget.held.Load(), s.held.Load(), 1)
+func (s *Share) Exhausted() bool { return !s.Fits(1) }
+
+// Fits reports whether n more is within the fair share of s and of its tenant. It reserves nothing.
+func (s *Share) Fits(n int64) bool {
+	return s.budget.fits(s.tenant, s.budget.held.Load(), s.held.Load(), n)
 }
 
 func (s *Share) exceedsShareLimit(n int64) bool {

@@ -247,6 +247,21 @@ func (c *Conn) Discard(maxBytes int64) {
 func (c *Conn) Write(b []byte) (n int, err error) {
 	c.writeMu.Lock()
 	defer c.writeMu.Unlock()
+	return lockedConn{c}.Write(b)
+}
+
+// WriteParts calls write, and returns its error. The bytes that write passes to its argument are
+// contiguous on the connection: other writes wait until it returns, and heartbeats are skipped.
+func (c *Conn) WriteParts(write func(io.Writer) error) error {
+	c.writeMu.Lock()
+	defer c.writeMu.Unlock()
+	return write(lockedConn{c})
+}
+
+// A lockedConn writes to a connection whose writeMu is held.
+type lockedConn struct{ *Conn }
+
+func (c lockedConn) Write(b []byte) (n int, err error) {
 	if c.writeClosed {
 		return 0, errWriteClosed
 	}

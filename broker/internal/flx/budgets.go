@@ -37,6 +37,7 @@ const (
 // budgets holds the budgets of a Server.
 type budgets struct {
 	requests     *flow.SharedBudget // bytes of chunks
+	spareChunks  *flow.SharedBudget // bytes of the chunks of unblockStalledFrames
 	responses    *flow.SharedBudget // bytes of responses that are being built or are not yet written
 	calls        *flow.SharedBudget // bytes of call payloads that are not yet written
 	settleRanges *flow.SharedBudget // settle ranges that wait for their shards
@@ -50,7 +51,7 @@ type budgets struct {
 // connShares holds the shares of one connection in each field of budgets. A connection that carries
 // the streams of several tenants has separate shares for each tenant.
 type connShares struct {
-	requests, responses, calls, settleRanges, shardWaits, groupReads, pageReads *flow.Share
+	requests, spareChunks, responses, calls, settleRanges, shardWaits, groupReads, pageReads *flow.Share
 }
 
 // newBudgets returns the budgets of a server. Responses get three sixteenths of the memory budget,
@@ -76,6 +77,9 @@ func newBudgets(limits *Limits, tenants *quota.Table) *budgets {
 	}
 	reads := min(max(memoryBytes/budgetBytesPerRead, minConcurrentReads), maxConcurrentReads)
 	b.requests = bytes(flow.MemoryRequests, limits.IngressBytes, limits.ConnectionBytes)
+	b.spareChunks = flow.NewSharedBudget(flow.SharedBudgetConfig{
+		Limit: memoryBytes / 2, HasTenants: tenants.IsShared, Kind: flow.MemoryRequests,
+	})
 	b.responses = bytes(flow.MemoryResponses, memoryBytes/16*3, 0)
 	b.calls = bytes(flow.MemoryResponses, memoryBytes/16, 0)
 	b.settleRanges = count(maxPendingSettleRanges, maxPendingSettleRangesPerConn)
@@ -89,6 +93,7 @@ func newBudgets(limits *Limits, tenants *quota.Table) *budgets {
 func (b *budgets) newShares(tenant, meter *flow.Meter) *connShares {
 	return &connShares{
 		requests:     b.requests.NewShare(tenant, meter),
+		spareChunks:  b.spareChunks.NewShare(tenant, meter),
 		responses:    b.responses.NewShare(tenant, meter),
 		calls:        b.calls.NewShare(tenant, meter),
 		settleRanges: b.settleRanges.NewShare(tenant, nil),
@@ -164,10 +169,12 @@ func (s *Server) endStalledTransfersLoop() {
 // that send their frames or read their responses too slowly.
 func (s *Server) endStalledTransfers() {
 	requests, responses := s.budgets.requests.Tick(), s.budgets.responses.Tick()
-	if requests == nil && responses == nil {
+	if s.budgets.requests.WaiterCount() == 0 && responses == nil {
 		return
 	}
-	for _, st := range s.authenticatedStreams() {
+	streams := s.authenticatedStreams()
+	unblockStalledFrames(streams)
+	for _, st := range streams {
 		frame := &st.reader.frameTimer
 		switch {
 		case requests != nil && requests.MustEnd(st.shares.requests, &frame.transfer, frame.bytesRead.Load()):

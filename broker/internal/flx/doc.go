@@ -110,7 +110,8 @@
 // Each tenant and each connection gets a fair share of the budgets in budgets.go. A large response
 // reserves its memory before it is encoded (response_memory.go), and a small response is charged when
 // its write blocks. A stream that stalls in a frame or a response is ended while other clients wait
-// for its memory; package flow has the rules.
+// for its memory; package flow has the rules. spare_chunks.go keeps the waiting streams of a QUIC
+// connection from stalling its other streams.
 //
 // Products of limits are limited too: see settle_limits.go for settle frames, commit.go for commits,
 // budgets.go for consumers and polls, and auth_frames.go for auth frames.

@@ -2,6 +2,7 @@ package flx
 
 import (
 	"encoding/base64"
+	"io"
 	"math"
 	"slices"
 	"sync/atomic"
@@ -355,7 +356,10 @@ func (req *groupRequest) fetchRecords() {
 	if err == nil && st.writer.tryAcquireSendStream() {
 		timeout := time.AfterFunc(pageWriteTimeout, st.send.CancelWrite)
 		st.writer.transfer.Begin(reservedBytes / 2) // about the size of the response
-		err = wire.WriteGroupRecords(chargingWriter{st}, response)
+		// Inline events and heartbeats do not go through the loop, and must not interrupt the frame.
+		err = st.send.WriteParts(func(w io.Writer) error {
+			return wire.WriteGroupRecords(chargingWriter{st, w}, response)
+		})
 		st.writer.transfer.End()
 		timeout.Stop()
 		if err != nil {

@@ -3,6 +3,7 @@ package flx
 import (
 	"bytes"
 	"fmt"
+	"io"
 	"strings"
 	"testing"
 	"time"
@@ -445,4 +446,36 @@ func TestCoreGroupLimitNamesItsSetting(t *testing.T) {
 	p.records(p.request(request))
 	request.Group = "another"
 	p.wantError(request, wire.CodeLimitExceeded, wire.RetryFatal, "group_max_per_core")
+}
+
+// A large response to a poll is written in parts, and an inline event must not get between them.
+func TestEventsDoNotInterruptPollResponses(t *testing.T) {
+	f, p := startGroups(t, fixtureOptions{})
+	f.createStream("events", 1, fanout.DropNew)
+	payload := strings.Repeat("x", 3<<20) // more than the transport buffers
+	p.publish(payload)
+	k := f.connect().openWithFeatures(wire.FeatureInlineEvents)
+	k.send(subscribeTo("events", 0, record.Start{}))
+	k.readMessage()
+	k.send(&wire.Deliver{})
+	k.send(&wire.GroupPoll{GroupScope: groupScope(), RequestID: 9, MaxRecords: 1})
+	var head [wire.HeaderBytes]byte
+	if _, err := io.ReadFull(k.s, head[:]); err != nil {
+		t.Fatal(err)
+	}
+	publisher := p.openAuthenticated()
+	publisher.publish(batch(1, "events", "", "event"))
+	publisher.readAck()
+	header, _ := wire.ParseHeader(head[:])
+	body := make([]byte, header.Length)
+	if _, err := io.ReadFull(k.s, body); err != nil {
+		t.Fatal(err)
+	}
+	m, err := wire.ParseMessage(body)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if p.records(m) != "0/1="+payload {
+		t.Error("the response has a different record")
+	}
 }

@@ -27,6 +27,8 @@ type frameReader struct {
 	frameTimer               frameTimer
 	chunkInUse               flow.Transfer // the chunk whose frames are being handled; safe for concurrent use
 	expectsHeartbeats        bool          // the client sends heartbeat frames
+
+	chunkWait atomic.Pointer[chunkWait] // nil unless the reader is in awaitChunk
 }
 
 // readFrames reads and handles frames until the stream ends, and returns the reason.
@@ -193,16 +195,15 @@ func nextChunkSize(size, filled, neededBytes int) int {
 // borrowChunk blocks until a chunk is available. With Limits.ShedUnacked it may drop the next frame
 // instead, and then returns a nil chunk.
 func (fr *frameReader) borrowChunk(size int) (*flow.Chunk, error) {
-	c := fr.stream.conn
-	if c.server.limits.Load().ShedUnacked {
-		if got := fr.tryBorrowChunk(size); got != nil {
-			return got, nil
-		}
+	if c := fr.tryBorrowChunk(size); c != nil {
+		return c, nil
+	}
+	if fr.stream.conn.server.limits.Load().ShedUnacked {
 		if shed, err := fr.shedNextFrame(); shed || err != nil {
 			return nil, err
 		}
 	}
-	return c.server.chunkPool.Borrow(c.transport.Context(), fr.stream.shares.requests, size)
+	return fr.awaitChunk(size)
 }
 
 // tryBorrowChunk returns a chunk without blocking, or nil if the connection's share is exhausted.
@@ -218,6 +219,7 @@ type frameTimer struct {
 	deadline         atomic.Int64  // for the frame, on the clock of the event loops
 	bytesRead        atomic.Int64  // total bytes read from the stream
 	bytesAtLastCheck atomic.Int64  // bytesRead at the start of the frame or the last check
+	bytesAtLastTick  int64         // owned by unblockStalledFrames
 	transfer         flow.Transfer // active while the incomplete frame occupies a chunk
 	expired          atomic.Bool   // the frame has timed out
 }

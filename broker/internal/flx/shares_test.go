@@ -3,7 +3,9 @@ package flx
 import (
 	"fmt"
 	"strings"
+	"sync"
 	"testing"
+	"time"
 
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
@@ -189,6 +191,39 @@ func TestTenantGetsAShareOfThePublishSlots(t *testing.T) {
 	for i := range uint64(publishes) {
 		if a := k.readAck(); a.Failed || uint64(a.Offset) != i {
 			t.Fatalf("publish %d: %+v", i, a)
+		}
+	}
+}
+
+// The data of streams that wait for a chunk fills the connection's window, which the stream that has
+// a chunk needs for the rest of its frame.
+func TestWaitingStreamsDoNotStallTheirConnection(t *testing.T) {
+	t.Parallel()
+	f := startServer(t, fixtureOptions{memoryBudgetBytes: 128 << 20, change: func(c *testConfig) {
+		c.Limits.IngressBytes = 2 << 20
+		c.Limits.InitialConnectionWindow, c.Limits.MaxConnectionWindow = 128<<10, 128<<10
+		c.Limits.InitialStreamWindow, c.Limits.MaxStreamWindow = 64<<10, 64<<10
+	}})
+	f.createStream("updates", 1, fanout.DropNew)
+	frame := wire.AppendPublish(nil, batch(1, "updates", "", strings.Repeat("x", 1500<<10)))
+	p := f.connect()
+	streams := make([]*testStream, 4)
+	for i := range streams {
+		streams[i] = p.openAuthenticated()
+	}
+	var writers sync.WaitGroup
+	for _, k := range streams {
+		k.s.SetWriteDeadline(time.Now().Add(testTimeout))
+		writers.Go(func() {
+			if _, err := k.s.Write(frame); err != nil {
+				t.Errorf("write: %v", err)
+			}
+		})
+	}
+	writers.Wait()
+	for i, k := range streams {
+		if a := k.readAck(); a.Failed {
+			t.Errorf("stream %d: %+v", i, a)
 		}
 	}
 }

@@ -83,7 +83,7 @@ func (s *Server) Stats() Stats {
 		Unauthenticated:         conns.Unauthenticated,
 		Streams:                 c.openStreams.Load(),
 		Subscriptions:           c.openSubscriptions.Load(),
-		IngressBytes:            s.budgets.requests.Held(),
+		IngressBytes:            s.budgets.requests.Held() + s.budgets.spareChunks.Held(),
 		RejectedTotalLimit:      conns.RejectedTotalLimit,
 		RejectedPerIPLimit:      conns.RejectedPerIPLimit,
 		RejectedUnauthenticated: conns.RejectedUnauthenticated,

@@ -63,6 +63,7 @@ func TestOverTCP(t *testing.T) {
 		"InvalidConsumerRequestsAreRejected":      TestInvalidConsumerRequestsAreRejected,
 		"ConsumerReadsTheLog":                     TestConsumerReadsTheLog,
 		"GroupRequests":                           TestGroupRequests,
+		"EventsDoNotInterruptPollResponses":       TestEventsDoNotInterruptPollResponses,
 		"GroupBadInput":                           TestGroupBadInput,
 		"LateAck":                                 TestLateAck,
 		"StreamDeletedEndsSubscription":           TestStreamDeletedEndsSubscription,

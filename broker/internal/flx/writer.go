@@ -1,6 +1,7 @@
 package flx
 
 import (
+	"io"
 	"time"
 
 	"felix/core"
@@ -188,11 +189,14 @@ func (w *responseWriter) tryAcquireSendStream() bool {
 
 // A chargingWriter writes to a stream's sending side and charges the written bytes to the tenant's
 // delivery quota. It may be used only between tryAcquireSendStream and releaseSendStream.
-type chargingWriter struct{ stream *clientStream }
+type chargingWriter struct {
+	stream *clientStream
+	writer io.Writer // the argument of the function that SendStream.WriteParts calls
+}
 
 // Write implements io.Writer. It blocks until the transport has accepted b.
 func (w chargingWriter) Write(b []byte) (int, error) {
-	n, err := w.stream.send.Write(b)
+	n, err := w.writer.Write(b)
 	w.stream.chargeResponse(n)
 	return n, err
 }
