@@ -71,7 +71,8 @@ var allLimits = []Limit{
 	{Unit: unitBytes, Default: "an eighth of memory_budget",
 		Description: "growth of all receive windows; one connection may have an eighth of it, and one of " +
 			"several tenants half",
-		AtLimit: "windows stop growing"},
+		AtLimit: "windows stop growing, except that a second eighth serves tenants whose windows are below " +
+			"1/32 of memory_budget"},
 	{Unit: unitBytes, Default: "a quarter of memory_budget",
 		Description: "memory of unauthenticated connections and their client streams",
 		AtLimit:     "the connections with the most client streams are closed as overloaded"},

@@ -306,3 +306,32 @@ func ExampleFromCursor() {
 	// true
 	// true
 }
+
+// A counter with a time to live counts the requests of one window. Counters can also be listed and
+// deleted.
+func ExampleCache_AddWithTTL() {
+	ctx, c, stop := connect()
+	defer stop()
+	requests := c.Cache("requests")
+	for range 3 {
+		n, err := requests.AddWithTTL(ctx, "ann", 1, time.Minute)
+		if err != nil {
+			log.Fatal(err)
+		}
+		fmt.Println("allowed:", n <= 2)
+	}
+	for counter, err := range requests.Counters(ctx, "") {
+		if err == nil {
+			_, _, err = requests.DeleteCounter(ctx, counter.Key)
+		}
+		if err != nil {
+			log.Fatal(err)
+		}
+		fmt.Println("deleted", counter.Key, "at", counter.Value)
+	}
+	// Output:
+	// allowed: true
+	// allowed: true
+	// allowed: false
+	// deleted ann at 3
+}

@@ -117,7 +117,7 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 			b.ThrottledTenants, s.Brokers[0].ThrottledTenants = []ThrottledTenant{{"t", "keys", 9, 1}}, []ThrottledTenant{{"t", "keys", 9, 2}}
 		}},
 		ClientRejected: {10, 9, "why -- -p a 'o:*'", func(_ *Status, b *Broker, x float64) {
-			b.AuthRejections = []AuthRejection{{"who", "default", "-p", "a", "o:*", "why", int(x), 1}, {Count: 50, SinceLastRejection: 20}}
+			b.AuthRejections = []AuthRejection{{"who", "default", "-p", "a", "o:*", "why", false, int(x), 1}, {Count: 50, SinceLastRejection: 20}}
 		}},
 		GroupStuck: {3, 2, "ls orders billing",
 			func(s *Status, _ *Broker, x float64) { s.Subscribers[0].RecentDeadLetters = uint64(x) }},

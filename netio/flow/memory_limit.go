@@ -98,13 +98,18 @@ func (l *MemoryLimit) AllowsFixedCost(tenant *Meter, bytes int64) bool {
 
 // AllowsWindow reports whether the tenant may grow a receive window by the given bytes. Windows
 // cannot shrink, so all of them together are limited to 1/8 of the budget. On a shared broker, a
-// tenant may have no more of that amount than is still unused.
+// tenant may have no more of that amount than is still unused. The initial windows of many
+// connections can use it all, so a tenant with small windows may also draw on a second eighth.
 func (l *MemoryLimit) AllowsWindow(tenant *Meter, bytes int64) bool {
 	if l == nil {
 		return true
 	}
 	unused := l.budgetBytes/8 - l.process.Bytes(MemoryWindows)
-	if bytes > unused || l.isShared() && tenant.Bytes(MemoryWindows)+bytes > unused {
+	held := tenant.Bytes(MemoryWindows) + bytes
+	if held <= l.budgetBytes/guaranteedDivisor {
+		return bytes <= min(unused+l.budgetBytes/8, l.FreeBytes())
+	}
+	if bytes > unused || l.isShared() && held > unused {
 		return false
 	}
 	return l.Allows(tenant, bytes)

@@ -117,7 +117,7 @@ func TestTenantOverItsShareOfMemory(t *testing.T) {
 	small, other := f.connect(), f.connect()
 	k := small.openAuthenticated()
 
-	meter.Add(flow.MemoryResponses, smallBudgetBytes/2)
+	meter.Add(flow.MemoryConnections, smallBudgetBytes/2)
 	k.send(subscribeTo("updates", 0, record.Start{}))
 	_, authResponse := small.openAsTenant("t1")
 	for _, m := range []wire.Message{k.readMessage(), authResponse} {
@@ -131,7 +131,8 @@ func TestTenantOverItsShareOfMemory(t *testing.T) {
 	}
 	f.server.memory.CheckBudget()
 	large.awaitEnd()
-	meter.Add(flow.MemoryResponses, -smallBudgetBytes/2*3)
+	meter.Add(flow.MemoryConnections, -smallBudgetBytes/2)
+	meter.Add(flow.MemoryResponses, -smallBudgetBytes)
 	small.assertAlive()
 	other.assertAlive()
 	if closed := f.server.Stats().Memory.ConnectionsClosed; closed != 1 {
