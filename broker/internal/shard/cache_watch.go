@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"math"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"time"
 	"unsafe"
@@ -32,6 +31,9 @@ const (
 	// maxPendingEvents limits the events buffered in a loop pass, counted once per receiving watch.
 	// At the limit they are delivered early.
 	maxPendingEvents = 1 << 16
+	// maxIdleRecipients is the capacity of the lists of buffered events that a shard keeps between
+	// loop passes. That memory is not charged, and a tenant can have thousands of shards.
+	maxIdleRecipients = 64
 	// watchReadBytes is the approximate size of one log read for a watch's initial events.
 	watchReadBytes = 256 << 10
 	// laggingWatchReadBytes replaces watchReadBytes while the tenant holds too many events.
@@ -122,8 +124,6 @@ type watchSet struct {
 	bufferedEventBytes  int // size of the events in packer
 	recipients          []*fanout.Subscription
 	recipientEndByEvent []int
-	matchBuf            []*Watch // reused by onCommitted
-	encodeBuf           []byte
 
 	// Prefix watches that need current values share one scan of the store. Watches that arrive
 	// during a scan wait for the next scan.
@@ -297,9 +297,7 @@ func (ws *watchSet) continueScan(l *core.Loop) {
 	}
 	s, prefix := ws.shard, ws.inCurrentScan[0].Key
 	for _, w := range ws.inCurrentScan {
-		for !strings.HasPrefix(w.Key, prefix) {
-			prefix = prefix[:len(prefix)-1]
-		}
+		prefix = prefix[:commonPrefixLength(prefix, w.Key)]
 	}
 	now, keys := s.host.monotonicUnixMicros(l)/1000, scanKeysPerStep/len(ws.inCurrentScan)
 	ws.scanCursor = s.cacheStore.Scan(ws.scanCursor, []byte(prefix), now, keys, func(key []byte, e cache.Entry) {
@@ -387,10 +385,12 @@ func (ws *watchSet) onCommitted(c *cache.Change) {
 	if c.Op.IsForCounter() {
 		return
 	}
-	ws.matchBuf = ws.tree.find(ws.matchBuf[:0], c.Key)
+	h := ws.shard.host
+	h.watchMatchBuf = ws.tree.find(h.watchMatchBuf[:0], c.Key)
+	defer clear(h.watchMatchBuf)
 	for _, encoder := range ws.encoders {
 		before := len(ws.recipients)
-		for _, w := range ws.matchBuf {
+		for _, w := range h.watchMatchBuf {
 			if w.Encoder == encoder {
 				ws.recipients = append(ws.recipients, w.Queue)
 			}
@@ -398,12 +398,15 @@ func (ws *watchSet) onCommitted(c *cache.Change) {
 		if len(ws.recipients) == before {
 			continue
 		}
-		ws.encodeBuf = encoder.AppendEvent(ws.encodeBuf[:0], newCacheEvent(c, ws.shard.versionBase))
-		ws.frameBuilder.AddEncoded(c.Offset, ws.encodeBuf, ws.bufferedEventBytes)
-		ws.bufferedEventBytes += len(ws.encodeBuf)
+		event := encoder.AppendEvent(h.watchEventBuf[:0], newCacheEvent(c, ws.shard.versionBase))
+		if cap(event) <= maxScratchBytes {
+			h.watchEventBuf = event
+		}
+		ws.frameBuilder.AddEncoded(c.Offset, event, ws.bufferedEventBytes)
+		ws.bufferedEventBytes += len(event)
 		ws.recipientEndByEvent = append(ws.recipientEndByEvent, len(ws.recipients))
 		if len(ws.recipientEndByEvent) == 1 {
-			ws.shard.host.scheduleWatchDelivery(ws)
+			h.scheduleWatchDelivery(ws)
 		}
 	}
 	if len(ws.recipients) > maxPendingEvents {
@@ -461,8 +464,8 @@ func (ws *watchSet) deliver() {
 	fanout.ReleaseAll(frames)
 	clear(ws.recipients)
 	ws.recipients, ws.recipientEndByEvent, ws.bufferedEventBytes = ws.recipients[:0], ws.recipientEndByEvent[:0], 0
-	if cap(ws.encodeBuf) > watchReadBytes {
-		ws.encodeBuf = nil
+	if cap(ws.recipients) > maxIdleRecipients {
+		ws.recipients, ws.recipientEndByEvent = nil, nil
 	}
 }
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -144,6 +145,30 @@ func TestWatchInitialValuesAreASnapshot(t *testing.T) {
 			b.put(s, "k1", "late", 0)
 			check(t, "changes after the end", w.queued(t), "")
 		})
+	}
+}
+
+func TestEndedWatchesLeaveNoBuffersInTheirShards(t *testing.T) {
+	const shards, valueBytes = 128, 150 << 10
+	smallValueCache := options{host: HostConfig{Limits: fanout.Limits{BudgetBytes: 8 << 20}}}
+	b := openBroker(t, smallValueCache, durable{dir: t.TempDir()})
+	cache := b.stream(StreamConfig{Name: "c", Kind: KindCache, Shards: shards})
+	liveBytes := func() int64 {
+		var stats runtime.MemStats
+		runtime.GC()
+		runtime.GC() // empties the pools
+		runtime.ReadMemStats(&stats)
+		return int64(stats.HeapAlloc)
+	}
+	value, before := strings.Repeat("v", valueBytes), liveBytes()
+	for _, s := range cache.Shards {
+		w := b.watch(s, &Watch{Key: "k"})
+		b.put(s, "k", value, 0)
+		b.on(s, func(l *core.Loop) { s.Unwatch(l, w.Watch) })
+		b.doCache(s, &CacheRequest{Op: DeleteValue, Key: []byte("k")})
+	}
+	if growth := liveBytes() - before; growth > shards*valueBytes/2 {
+		t.Errorf("the heap has grown by %d bytes", growth)
 	}
 }
 

@@ -1,6 +1,9 @@
 package shard
 
-import "slices"
+import (
+	"slices"
+	"strings"
+)
 
 // A watchNode is a node in the radix tree of a shard's watches. Its path is the concatenation of
 // the labels from the root. One walk down the tree finds the watches on a key and on all its
@@ -33,6 +36,19 @@ func hasPrefix(key []byte, prefix string) bool {
 	return len(key) >= len(prefix) && string(key[:len(prefix)]) == prefix
 }
 
+// commonPrefixLength returns the number of leading bytes that are equal in a and b.
+func commonPrefixLength(a, b string) int {
+	const step = 256 // comparing strings is much faster than comparing their bytes
+	n, end := 0, min(len(a), len(b))
+	for n+step <= end && a[n:n+step] == b[n:n+step] {
+		n += step
+	}
+	for n < end && a[n] == b[n] {
+		n++
+	}
+	return n
+}
+
 // child returns the index of the child whose label starts with the given byte. If there is no such
 // child, ok is false and i is the insertion point.
 func (n *watchNode) child(first byte) (i int, ok bool) {
@@ -58,12 +74,11 @@ func (n *watchNode) add(w *Watch) {
 			n = n.children[i]
 			break
 		}
-		next, same := n.children[i], 0
-		for same < min(len(text), len(next.label)) && text[same] == next.label[same] {
-			same++
-		}
+		next := n.children[i]
+		same := commonPrefixLength(text, next.label)
 		if same < len(next.label) {
-			fork := &watchNode{label: next.label[:same], parent: n, children: []*watchNode{next}}
+			// The fork can outlive the watch whose long key contains its label.
+			fork := &watchNode{label: strings.Clone(next.label[:same]), parent: n, children: []*watchNode{next}}
 			next.label, next.parent = next.label[same:], fork
 			n.children[i] = fork
 			next = fork

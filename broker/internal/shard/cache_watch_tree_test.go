@@ -69,3 +69,11 @@ func TestWatchTree(t *testing.T) {
 	}
 	check(t, "nodes at the end", len(root.children), 0)
 }
+
+func TestCommonPrefixLength(t *testing.T) {
+	for _, want := range []int{0, 1, 255, 256, 257, MaxKeyBytes - 1} {
+		prefix := strings.Repeat("p", want)
+		check(t, "different endings", commonPrefixLength(prefix+"a"+prefix, prefix+"b"+prefix), want)
+		check(t, "a prefix", commonPrefixLength(prefix, prefix+"b"), want)
+	}
+}

@@ -80,6 +80,8 @@ type Host struct {
 	deadlineTimer          core.Timer
 	expireBlockedAppendsFn func(*core.Loop)
 
+	deadLetterQueues map[*quota.Tenant]*deadLetterQueue // tenants that are dead-lettering records on this core
+
 	producers     map[*quota.Tenant]*tenantProducers // tenants that have idempotent producers on this core
 	producerBytes int64                              // the sum of tenantProducers.bytes
 
@@ -107,13 +109,15 @@ type Host struct {
 	corruptions              corruptionList
 	forwardedPolls           *flow.SharedBudget // enforces maxForwardedPolls
 	retryTimer               core.Timer
-	checkingRetention        bool   // applyLogRetention is in progress
-	needsTimersAfterRecovery bool   // recovery has left timers to arm in the first loop pass
-	recoveryInterrupted      bool   // the shards are partly restored, so their state must not be saved
-	snapshotBuf              []byte // reused to encode snapshots and checkpoint parts
-	changeBuf                []byte // reused to encode the changes of a commit
-	cacheChangeBuf           []byte // reused by cacheStore.encode
-	groupChangeBuf           []byte // reused to encode the changes of consumer groups
+	checkingRetention        bool     // applyLogRetention is in progress
+	needsTimersAfterRecovery bool     // recovery has left timers to arm in the first loop pass
+	recoveryInterrupted      bool     // the shards are partly restored, so their state must not be saved
+	snapshotBuf              []byte   // reused to encode snapshots and checkpoint parts
+	changeBuf                []byte   // reused to encode the changes of a commit
+	cacheChangeBuf           []byte   // reused by cacheStore.encode
+	watchEventBuf            []byte   // reused to encode the events of cache watches
+	watchMatchBuf            []*Watch // reused to find the watches of a key
+	groupChangeBuf           []byte   // reused to encode the changes of consumer groups
 
 	// Cluster state; see cluster.go.
 	peers              Peers                 // nil on a standalone broker

@@ -100,6 +100,27 @@ func TestPageCountsTheBatchKeyForEachRecord(t *testing.T) {
 	}
 }
 
+func TestDeadLetteringHoldsFewRecordsAtATime(t *testing.T) {
+	const records = 6
+	b := openBroker(t, options{}, durable{dir: t.TempDir()})
+	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	for range records {
+		b.publish(s, payloads(strings.Repeat("x", maxUncommittedDeadLetterBytes/2)))
+		b.must(s, GroupRequest{MaxRecords: 1}).Release()
+	}
+	done := make(groupDone, records)
+	b.on(s, func(l *core.Loop) {
+		for offset := range record.Offset(records) {
+			s.SubmitGroup(l, &GroupRequest{Op: GroupDeadLetter, Group: "g", Offset: offset, Done: done})
+		}
+		check(t, "waiting requests", len(s.host.deadLetterQueues[s.tenant].waiting), records-maxDeadLetterReads)
+	})
+	for range records {
+		check(t, "outcome", b.waitGroup(done).Outcome, Succeeded)
+	}
+	b.on(s, func(*core.Loop) { check(t, "queues", len(s.host.deadLetterQueues), 0) })
+}
+
 func TestDeadLetterRequestsDoNotKeepTheirRecords(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]

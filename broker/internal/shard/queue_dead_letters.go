@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"felix/broker/internal/queue"
+	"felix/broker/internal/quota"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal"
@@ -22,6 +23,10 @@ const (
 	// maxConcurrentDeadLetters limits how many records that have used all attempts a shard
 	// dead-letters at a time.
 	maxConcurrentDeadLetters = 16
+	// maxDeadLetterReads limits the records that one tenant reads at a time on one core, in order to
+	// dead-letter them. No read starts while maxUncommittedDeadLetterBytes wait for their commit.
+	maxDeadLetterReads            = 2
+	maxUncommittedDeadLetterBytes = 4 << 20
 	// maxBlockedDeadLetterBytes limits the memory of dead-letter requests that wait for a busy log. A
 	// request is rejected with Overloaded if its record size times the number of blocked requests
 	// exceeds it.
@@ -89,21 +94,75 @@ func isRecordLost(err error) bool {
 		errors.As(err, new(*wal.CorruptionError))
 }
 
+// A deadLetterQueue limits the memory of the records that one tenant is dead-lettering on one core.
+// The requests are small, so the limits on requests do not cover it. It is owned by the host's loop.
+type deadLetterQueue struct {
+	waiting          []func() // each starts the read of a request; oldest first
+	runningReads     int
+	uncommittedBytes int // records that have been read, until their requests finish
+}
+
 // readForDeadLetter reads the record of a GroupDeadLetter request off the loop, and then submits
 // the request. copied is the changelog offset of an existing copy, or 0.
 func (gs *consumerGroups) readForDeadLetter(r *GroupRequest, copied record.Offset) {
-	s := gs.shard
+	h, tenant := gs.shard.host, gs.shard.tenant
 	r.readCopyOffset = copied
+	if h.deadLetterQueues == nil {
+		h.deadLetterQueues = make(map[*quota.Tenant]*deadLetterQueue)
+	}
+	if h.deadLetterQueues[tenant] == nil {
+		h.deadLetterQueues[tenant] = new(deadLetterQueue)
+	}
+	q := h.deadLetterQueues[tenant]
+	q.waiting = append(q.waiting, func() { gs.startDeadLetterRead(q, r) })
+	h.startDeadLetterReads(tenant)
+}
+
+// startDeadLetterReads starts the tenant's waiting reads as far as the limits allow. It removes the
+// tenant's queue if that is idle.
+func (h *Host) startDeadLetterReads(tenant *quota.Tenant) {
+	q := h.deadLetterQueues[tenant]
+	for len(q.waiting) > 0 && q.runningReads < maxDeadLetterReads && q.uncommittedBytes < maxUncommittedDeadLetterBytes {
+		start := q.waiting[0]
+		q.waiting[0] = nil
+		q.waiting = q.waiting[1:]
+		q.runningReads++
+		start()
+	}
+	if q.runningReads == 0 && q.uncommittedBytes == 0 {
+		delete(h.deadLetterQueues, tenant)
+	}
+}
+
+func (gs *consumerGroups) startDeadLetterRead(q *deadLetterQueue, r *GroupRequest) {
+	s := gs.shard
 	s.host.readers.submit(smallRead, s, func() {
-		r.deadRecord, r.readErr = s.readDeadRecord(r.Offset, copied)
+		r.deadRecord, r.readErr = s.readDeadRecord(r.Offset, r.readCopyOffset)
 		if r.deadRecord != nil {
+			r.deadLetterBytes = len(r.deadRecord.Payload) + len(r.deadRecord.Key)
 			r.deadRecord.Reason = queue.ReasonRejected
 			if r.Done == gs {
 				r.deadRecord.Reason = queue.ReasonMaxAttempts
 			}
 		}
-		_ = s.host.loop.PostOffCore(core.Func(func(l *core.Loop) { gs.submitDeadLetter(l, r) }))
+		_ = s.host.loop.PostOffCore(core.Func(func(l *core.Loop) {
+			q.runningReads--
+			q.uncommittedBytes += r.deadLetterBytes
+			s.host.startDeadLetterReads(s.tenant)
+			gs.submitDeadLetter(l, r)
+		}))
 	})
+}
+
+// releaseDeadLetterBytes removes the record of a finished request from its deadLetterQueue.
+func (r *GroupRequest) releaseDeadLetterBytes() {
+	if r.deadLetterBytes == 0 {
+		return
+	}
+	h, tenant := r.shard.host, r.shard.tenant
+	h.deadLetterQueues[tenant].uncommittedBytes -= r.deadLetterBytes
+	r.deadLetterBytes = 0
+	h.startDeadLetterReads(tenant)
 }
 
 // submitDeadLetter submits a GroupDeadLetter request whose record has been read.

@@ -144,6 +144,7 @@ func (s *Shard) SubmitGroup(l *core.Loop, r *GroupRequest) {
 // forwards r to the leader instead.
 func (r *GroupRequest) finish(l *core.Loop, o Outcome) {
 	r.deadRecord = nil
+	r.releaseDeadLetterBytes()
 	if r.ForwardToLeader && (o == NotLeader || o == LeaderLost) {
 		if o == LeaderLost {
 			r.markResent()

@@ -178,12 +178,13 @@ type GroupRequest struct {
 	shard            *Shard
 	forwardedRecords []GroupRecord // the records of a forwarded poll, as read by the leader
 	// holds one unit of Host.forwardedPolls until Release; may be nil
-	forwardPermit  *flow.Share
-	cancelForward  func()            // cancels a forwarded poll that is waiting at the leader
-	frames         []*fanout.Frame   // hold the records of Claims until Release
-	deadRecord     *queue.DeadRecord // the record to dead-letter, once it has been read
-	readErr        error             // the error of reading deadRecord
-	readCopyOffset record.Offset     // the changelog offset from which deadRecord was read, or 0
+	forwardPermit   *flow.Share
+	cancelForward   func()            // cancels a forwarded poll that is waiting at the leader
+	frames          []*fanout.Frame   // hold the records of Claims until Release
+	deadRecord      *queue.DeadRecord // the record to dead-letter, once it has been read
+	deadLetterBytes int               // the part of deadLetterQueue.uncommittedBytes that belongs to this request
+	readErr         error             // the error of reading deadRecord
+	readCopyOffset  record.Offset     // the changelog offset from which deadRecord was read, or 0
 }
 
 // byteLimit returns the effective size limit for a poll's records.
