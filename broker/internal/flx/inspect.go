@@ -71,12 +71,14 @@ func (s *Server) Subscriptions(
 	// Build one list at a time, because a long list is expensive in memory and CPU time.
 	select {
 	case s.subscriptionListSemaphore <- struct{}{}:
-		defer func() { <-s.subscriptionListSemaphore }()
 	case <-ctx.Done():
 		return nil, false, context.Cause(ctx)
 	}
 	subs := s.subscribers.list(func(sub *subscription) bool { return sub.matches(&q) })
 	subs, more = firstSubscriptions(subs, limit)
+	subs = slices.Clone(subs) // frees the long list
+	// The rest can wait for the disk, which must not delay the lists of other tenants.
+	<-s.subscriptionListSemaphore
 	page = make([]service.SubscriptionInfo, len(subs))
 	err = s.inspectSubscriptions(ctx, subs, func(i int, now time.Duration, v shard.SubscriptionView) {
 		page[i] = subs[i].info(now, v)

@@ -48,7 +48,7 @@ type Server struct {
 	cacheRequestPool sync.Pool
 
 	subscribers               subscriptionRegistry // all open subscriptions
-	subscriptionListSemaphore chan struct{}        // allows one call of Subscriptions at a time
+	subscriptionListSemaphore chan struct{}        // allows one call of Subscriptions to select its page at a time
 
 	coreEndpoints []wire.Broker // advertised address of each listening core; may be empty
 
