@@ -41,6 +41,10 @@ func NewRecordContent(key []byte, headers iter.Seq2[string, string], payload []b
 	return c
 }
 
+// IsText reports whether a key or payload appears in a text field of [RecordContent] instead of a
+// Base64 field.
+func IsText(b []byte) bool { return utf8.Valid(b) && isMostlyText(b) }
+
 // isMostlyText reports whether b is short, or has few of the control characters that JSON writes
 // as six bytes each.
 func isMostlyText(b []byte) bool {
@@ -55,7 +59,7 @@ func isMostlyText(b []byte) bool {
 
 // textOrBytes returns a copy of b: as a string if b is text, and as bytes otherwise.
 func textOrBytes(b []byte) (*string, []byte) {
-	if utf8.Valid(b) && isMostlyText(b) {
+	if IsText(b) {
 		return new(string(b)), nil
 	}
 	return nil, slices.Clone(b)

@@ -121,6 +121,7 @@ type Server struct {
 
 	scanLimiter           *readLimiter
 	getSlots              *fair.Semaphore // see maxConcurrentGetsPerTenant
+	payloadSlots          *fair.Semaphore // see maxPayloadResponsesPerTenant
 	identityProviderSlots *fair.Semaphore // see maxIdentityProviderCalls
 	unreadResponses       unreadResponses
 }
@@ -136,6 +137,7 @@ func Listen(config Config) (*Server, error) {
 		consoleSessions: sessionTable{byID: map[sessionID]*consoleSession{}},
 		scanLimiter:     newReadLimiter(),
 		getSlots:        fair.NewSemaphore(fair.Limits{Slots: math.MaxInt, SlotsPerOwner: maxConcurrentGetsPerTenant}),
+		payloadSlots:    fair.NewSemaphore(fair.Limits{Slots: math.MaxInt, SlotsPerOwner: maxPayloadResponsesPerTenant}),
 		identityProviderSlots: fair.NewSemaphore(fair.Limits{
 			Slots: maxIdentityProviderCalls, SlotsPerOwner: maxIdentityProviderCallsPerTenant,
 		}),
@@ -312,7 +314,7 @@ func (s *Server) registerRoutes() {
 	s.registerRoute("GET"+group, s.withGroupHandler((*groupHandler).describe))
 	s.registerRoute("DELETE"+group, s.withAudit("delete_group", s.withGroupHandler((*groupHandler).remove)))
 	s.registerRoute("POST"+group+"/seek", s.withAudit("seek_group", s.withGroupHandler((*groupHandler).seekGroup)))
-	s.registerRoute("GET"+group+"/dead-letters", s.withGroupHandler((*groupHandler).listDeadLetters))
+	s.registerRoute("GET"+group+"/dead-letters", s.withPayloadSlot(s.withGroupHandler((*groupHandler).listDeadLetters)))
 	s.registerRoute("POST"+group+"/dead-letters/redrive",
 		s.withAudit("redrive", s.withGroupHandler(redriveOrDiscardHandler(shard.GroupRedrive))))
 	s.registerRoute("POST"+group+"/dead-letters/discard",

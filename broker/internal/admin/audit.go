@@ -53,9 +53,16 @@ func (o *auditWriter) Unwrap() http.ResponseWriter { return o.ResponseWriter }
 
 // withAudit wraps a handler so that its requests are recorded in the audit log. It is for changes
 // that bypass the catalog, which audits its own changes. The request body is logged, so it must not
-// contain a secret.
+// contain a secret. A tenant's request counts towards its rate of catalog changes, unless it is a
+// deletion.
 func (s *Server) withAudit(action string, handle http.HandlerFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
+		if tenant := r.PathValue("tenant"); tenant != "" && r.Method != http.MethodDelete {
+			if err := s.config.Catalog.AdmitAuditedRequest(r.Context(), tenant, int(r.ContentLength)); err != nil {
+				writeFailure(w, err)
+				return
+			}
+		}
 		handle(w, r)
 		o := w.(*auditWriter)
 		// A request that failed with a server error may have been applied in part.

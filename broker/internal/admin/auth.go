@@ -86,6 +86,7 @@ func (s *Server) registerRoute(pattern string, handle http.HandlerFunc) {
 				// readBody rejects a truncated or oversized body
 				body, _ := io.ReadAll(io.LimitReader(r.Body, maxBodyBytes+1))
 				r.Body = io.NopCloser(bytes.NewReader(body))
+				r.ContentLength = int64(len(body)) // a chunked request has none
 				err = s.authorize(r, need)
 			}
 			if err != nil {

@@ -42,7 +42,10 @@ type connTable struct {
 // are immutable.
 type connInfo struct {
 	conn net.Conn
-	host string // the client's IP address; empty for the Unix socket
+	// cancel ends the connection's request. Closing conn is not enough, because net/http stops
+	// watching a connection once the client has sent the start of its next request.
+	cancel context.CancelFunc
+	host   string // the client's IP address; empty for the Unix socket
 	// acceptOrder numbers the connections in the order in which they were accepted.
 	acceptOrder   uint64
 	viaUnixSocket bool // root or the broker's user connected through the Unix socket
@@ -72,7 +75,8 @@ func (p *connTable) add(ctx context.Context, c net.Conn) context.Context {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.acceptedCount++
-	added := &connInfo{conn: c, acceptOrder: p.acceptedCount}
+	ctx, cancel := context.WithCancel(ctx)
+	added := &connInfo{conn: c, cancel: cancel, acceptOrder: p.acceptedCount}
 	added.host, _, _ = net.SplitHostPort(c.RemoteAddr().String())
 	if socket, ok := c.(*net.UnixConn); ok {
 		added.viaUnixSocket = isOwnerOrRoot(socket)
@@ -115,6 +119,7 @@ func (p *connTable) admit(c *connInfo) {
 		return
 	}
 	abortConn(victim.conn)
+	victim.cancel()
 	p.removeLocked(victim)
 	if victim.owner == anonymousOwner {
 		p.silent.OnEvict(victim.source())

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"net/http"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
@@ -26,6 +25,7 @@ var zeroUnitTrimmer = strings.NewReplacer("h0m0s", "h", "m0s", "m")
 // failure has already written the error response.
 type groupHandler struct {
 	service        *service.Service
+	readLimiter    *readLimiter
 	w              http.ResponseWriter
 	r              *http.Request // its context expires after shardRequestTimeout
 	stream         *shard.Stream
@@ -48,7 +48,10 @@ func (s *Server) withGroupHandler(serve func(c *groupHandler)) http.HandlerFunc 
 		}
 		ctx, cancel := context.WithTimeout(r.Context(), shardRequestTimeout)
 		defer cancel()
-		serve(&groupHandler{service: s.config.Service, w: w, r: r.WithContext(ctx), stream: stream, group: r.PathValue("group")})
+		serve(&groupHandler{
+			service: s.config.Service, readLimiter: s.scanLimiter, w: w, r: r.WithContext(ctx),
+			stream: stream, group: r.PathValue("group"),
+		})
 	}
 }
 
@@ -180,6 +183,10 @@ func (c *groupHandler) readPage(selection shard.GroupSelection) (groups []api.Gr
 		return nil, "", err
 	}
 	for _, v := range views {
+		// addGroupShard reads a record for each view, which can take long in total.
+		if err := c.r.Context().Err(); err != nil {
+			return nil, "", err
+		}
 		if n := len(groups); n == 0 || groups[n-1].Group != v.Name {
 			groups = append(groups, api.Group{Group: v.Name})
 		}
@@ -392,70 +399,8 @@ func (c *groupHandler) remove() {
 	}
 }
 
-// maxDeadLetterPageBytes limits the total size of the payloads and keys in a page of dead letters.
-// The last item of a page may exceed the limit.
-const maxDeadLetterPageBytes = 1 << 20
-
 // deadLetterBatchSize is the number of dead letters that are redriven or discarded concurrently.
 const deadLetterBatchSize = 512
-
-// deadLetterReasons maps a dead letter's stored reason code to api.DeadLetter.Reason.
-var deadLetterReasons = [...]string{"", "attempts", "consumer", "too_large"}
-
-// listDeadLetters lists the dead letters of a group, sorted by shard and offset.
-func (c *groupHandler) listDeadLetters() {
-	tenant := c.stream.Config.Tenant
-	if err := c.service.AdmitRead(tenant); err != nil {
-		writeFailure(c.w, err)
-		return
-	}
-	responses, ok := c.fetchDeadLetters()
-	if !ok {
-		return
-	}
-	page := api.List[api.DeadLetter]{Items: []api.DeadLetter{}}
-	cursor := c.r.FormValue("cursor")
-	afterShard, afterOffset, _ := strings.Cut(cursor, "/")
-	first, err1 := strconv.Atoi(afterShard)
-	after, err2 := strconv.ParseUint(afterOffset, 10, 64)
-	if cursor != "" && (err1 != nil || err2 != nil) {
-		c.rejectInvalid("cursor is %q; use the next_cursor of the previous page", cursor)
-		return
-	}
-	remainingBytes := maxDeadLetterPageBytes
-	for i, r := range responses {
-		for _, letter := range r.DeadLetters {
-			if cursor != "" && (i < first || i == first && uint64(letter.Offset) <= after) {
-				continue
-			}
-			if remainingBytes <= 0 || len(page.Items) == catalog.DefaultPageSize {
-				last := page.Items[len(page.Items)-1]
-				page.NextCursor = fmt.Sprintf("%d/%d", last.Shard, last.Offset)
-				writeJSON(c.w, http.StatusOK, page)
-				return
-			}
-			item := api.DeadLetter{Shard: uint32(i), Offset: uint64(letter.Offset)}
-			if d, err := c.stream.Shards[i].DeadLetterOffCore(letter); err == nil {
-				item.Attempts = d.Attempts
-				item.Reason = record.EnumName(deadLetterReasons[:], d.Reason)
-				item.Publisher = d.Publisher
-				item.Appended = time.UnixMicro(d.AppendedMicros).UTC()
-				if d.DeadLetteredMicros != 0 {
-					item.Time = time.UnixMicro(d.DeadLetteredMicros).UTC()
-				}
-				stored := shard.Record{Payload: d.Payload, HasAttributes: d.HasAttributes, Key: d.Key}
-				key, headers, payload := splitRecord(&stored)
-				item.RecordContent = api.NewRecordContent(key, headers.All(), payload)
-				remainingBytes -= len(d.Payload) + len(d.Key)
-				if !c.service.ChargeRead(tenant, len(d.Payload)+len(d.Key)) {
-					remainingBytes = 0 // end the page, because the delivery quota is exhausted
-				}
-			}
-			page.Items = append(page.Items, item)
-		}
-	}
-	writeJSON(c.w, http.StatusOK, page)
-}
 
 // fetchDeadLetters returns the group's dead letters, in one response per shard.
 func (c *groupHandler) fetchDeadLetters() (responses []*shard.GroupRequest, ok bool) {

@@ -47,7 +47,7 @@ const (
 func (s *Server) registerRecordRoutes() {
 	s.registerRoute("GET"+recordsPath, s.serveEvents(liveTailInterval, s.listRecords))
 	s.registerRoute("POST"+recordsPath, s.publishRecord)
-	s.registerRoute("GET"+recordsPath+"/{shard}/{offset}/payload", s.getPayload)
+	s.registerRoute("GET"+recordsPath+"/{shard}/{offset}/payload", s.withPayloadSlot(s.getPayload))
 }
 
 func (s *Server) findStream(r *http.Request) (*shard.Stream, error) {

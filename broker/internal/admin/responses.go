@@ -30,6 +30,9 @@ const (
 	maxUnreadResponseBytes = 40 << 20
 	// unreadBudgetDivisor lowers maxUnreadResponseBytes to a fraction of a small memory budget.
 	unreadBudgetDivisor = 4
+	// maxPayloadResponsesPerTenant limits the responses with complete payloads that one tenant is
+	// building or reading. Its requests then wait for each other instead of evicting each other.
+	maxPayloadResponsesPerTenant = 2
 	// minTrackedWriteBytes is the size from which a write counts towards maxUnreadResponseBytes.
 	// Smaller writes are limited by maxConnections.
 	minTrackedWriteBytes = 64 << 10
@@ -129,11 +132,23 @@ func (g *guardedWriter) Write(b []byte) (int, error) {
 	}
 	defer g.setWriting(false)
 	if len(b) >= minTrackedWriteBytes {
-		write := &unreadWrite{conn: g.conn, owner: g.owner, bytes: len(b)}
-		g.unread.add(write)
-		defer g.unread.remove(write)
+		release := g.holdUnread(len(b))
+		defer release()
 	}
 	return g.ResponseWriter.Write(b)
+}
+
+// holdUnread counts bytes towards maxUnreadResponseBytes until release is called. A handler calls it
+// for data that it holds while it sends a response in small writes.
+func (g *guardedWriter) holdUnread(bytes int) (release func()) {
+	write := &unreadWrite{conn: g.conn, owner: g.owner, bytes: bytes}
+	g.unread.add(write)
+	return func() { g.unread.remove(write) }
+}
+
+// guardOf returns the guardedWriter of a response that a handler of registerRoute has received.
+func guardOf(w http.ResponseWriter) *guardedWriter {
+	return w.(*auditWriter).ResponseWriter.(*guardedWriter)
 }
 
 func (g *guardedWriter) setWriting(writing bool) (revoked bool) {
@@ -168,7 +183,7 @@ func (g *guardedWriter) revoke() {
 // caller is authorized again every reauthorizeInterval.
 func (s *Server) withResponseGuard(need rbac.Requirement, handle http.HandlerFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		guard, caller := w.(*auditWriter).ResponseWriter.(*guardedWriter), callerOf(r)
+		guard, caller := guardOf(w), callerOf(r)
 		guard.owner = caller.owner()
 		if guard.owner != operatorOwner {
 			if s.getSlots.WaiterCount(fair.Owner{Name: guard.owner}) >= 2*maxConcurrentGetsPerTenant {
@@ -211,6 +226,21 @@ func (s *Server) withResponseGuard(need rbac.Requirement, handle http.HandlerFun
 		})
 		defer watcher.Stop()
 		handle(w, r.WithContext(ctx))
+	}
+}
+
+// withPayloadSlot wraps the handler of a response that can contain a record of the largest size. The
+// request waits for a slot of its tenant, and holds that slot until the client has read the response.
+func (s *Server) withPayloadSlot(handle http.HandlerFunc) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		release, err := acquireSlot(r.Context(), s.payloadSlots, r.PathValue("tenant"), recordRequestTimeout)
+		if err != nil {
+			s.config.Service.Tenants().Tenant(r.PathValue("tenant")).RecordHit(quota.HTTPReads)
+			writeFailure(w, fmt.Errorf("other clients of the tenant are reading payloads: %w", errBusy))
+			return
+		}
+		defer release()
+		handle(w, r)
 	}
 }
 

@@ -1,14 +1,24 @@
 package admin
 
 import (
+	"context"
+	"encoding/json"
 	"fmt"
 	"io"
 	"net"
 	"net/http"
+	"net/http/httptest"
+	"net/netip"
+	"reflect"
+	"strings"
 	"testing"
+	"time"
 
+	"felix/broker/api"
 	"felix/broker/internal/quota"
+	"felix/broker/internal/shard"
 	"felix/broker/rbac"
+	"felix/wal/record"
 )
 
 func TestRunningResponseEndsWhenItsKeyIsRemoved(t *testing.T) {
@@ -72,6 +82,53 @@ func TestTenantWithTheMostConnectionsIsEvicted(t *testing.T) {
 	}
 	if victim := table.chooseVictim(); victim.acceptOrder != 3 {
 		t.Errorf("the victim is %+v", victim)
+	}
+}
+
+func TestEvictionCancelsTheRequest(t *testing.T) {
+	table := connTable{byConn: map[net.Conn]*connInfo{}}
+	table.silent.OnEvict = func(netip.Addr) {}
+	var contexts []context.Context
+	for range maxConnections + 1 {
+		conn, _ := net.Pipe()
+		contexts = append(contexts, table.add(t.Context(), conn))
+		table.admit(table.byConn[conn])
+	}
+	for i, ctx := range contexts {
+		if canceled := ctx.Err() != nil; canceled != (i == 0) {
+			t.Errorf("connection %d: canceled is %v", i, canceled)
+		}
+	}
+}
+
+// A writeRecorder is a response that records the size of its largest write.
+type writeRecorder struct {
+	*httptest.ResponseRecorder
+	largestWriteBytes int
+}
+
+func (w *writeRecorder) Write(b []byte) (int, error) {
+	w.largestWriteBytes = max(w.largestWriteBytes, len(b))
+	return w.ResponseRecorder.Write(b)
+}
+
+func TestDeadLettersAreEncodedInParts(t *testing.T) {
+	letters := []storedDeadLetter{{}} // a record that cannot be read
+	want := api.List[api.DeadLetter]{Items: []api.DeadLetter{{}}, NextCursor: "0/4"}
+	for _, payload := range []string{"", "\xff", strings.Repeat("\n€\"", 50_000), strings.Repeat("\x00", 200_000)} {
+		letters = append(letters, storedDeadLetter{record: &shard.DeadRecord{Payload: []byte(payload), Key: []byte("k")}})
+		content := api.NewRecordContent([]byte("k"), record.Headers(nil).All(), []byte(payload))
+		content.Headers = nil
+		want.Items = append(want.Items, api.DeadLetter{Appended: time.UnixMicro(0).UTC(), RecordContent: content})
+	}
+	w := &writeRecorder{ResponseRecorder: httptest.NewRecorder()}
+	writeDeadLetters(w, letters, want.NextCursor)
+	var got api.List[api.DeadLetter]
+	if err := json.Unmarshal(w.Body.Bytes(), &got); err != nil || !reflect.DeepEqual(got, want) {
+		t.Errorf("the page differs (%v): %.400s", err, w.Body)
+	}
+	if w.largestWriteBytes >= minTrackedWriteBytes {
+		t.Errorf("a write has %d bytes", w.largestWriteBytes)
 	}
 }
 

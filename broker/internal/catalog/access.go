@@ -37,7 +37,7 @@ func (c *Catalog) ChangeAccess(
 ) (revision uint64, err error) {
 	// Only an operator can change a quota, and must be able to do so for a tenant that is at its rate.
 	if change.Quota == nil && !caller.Root {
-		if err := c.admitChange(ctx, tenant, change.IsRevocation()); err != nil {
+		if err := c.admitChange(ctx, tenant, estimateAccessChangeBytes(&change), change.IsRevocation()); err != nil {
 			return 0, err
 		}
 	}

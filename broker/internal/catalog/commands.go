@@ -51,7 +51,7 @@ func (c *Catalog) CreateNamespace(
 	if err := checkDisplayName(displayName); err != nil {
 		return n, false, err
 	}
-	if err := c.admitChange(ctx, tenant, false); err != nil {
+	if err := c.admitChange(ctx, tenant, 0, false); err != nil {
 		return n, false, err
 	}
 	revision, err := c.execute(ctx, func() (*entry, error) {
@@ -101,7 +101,7 @@ func checkSameDisplayName(noun, name, have, want string) error {
 func (c *Catalog) CreateStream(
 	ctx context.Context, cfg shard.StreamConfig,
 ) (s *shard.Stream, created bool, err error) {
-	if err := c.admitChange(ctx, cfg.Tenant, false); err != nil {
+	if err := c.admitChange(ctx, cfg.Tenant, 0, false); err != nil {
 		return nil, false, err
 	}
 	revision, err := c.execute(ctx, func() (*entry, error) {
@@ -184,7 +184,7 @@ func (c *Catalog) AutoCreateEnabled() bool { return c.cfg.AutoCreate }
 // Rejections wrap ErrNotFound or ErrInvalid, or are a *LimitError.
 func (c *Catalog) EnsureStream(ctx context.Context, tenant, namespace, name string) (s *shard.Stream, err error) {
 	if c.cfg.AutoCreate {
-		if err := c.admitChange(ctx, tenant, false); err != nil {
+		if err := c.admitChange(ctx, tenant, 0, false); err != nil {
 			return nil, err
 		}
 	}
@@ -326,7 +326,7 @@ type Patch struct {
 // or ErrNotFound. If ctx ends while PatchStream waits for the shards, it returns the context's
 // error, and the change still takes effect.
 func (c *Catalog) PatchStream(ctx context.Context, tenant, namespace, name string, p Patch) (*shard.Stream, error) {
-	if err := c.admitChange(ctx, tenant, false); err != nil {
+	if err := c.admitChange(ctx, tenant, 0, false); err != nil {
 		return nil, err
 	}
 	var s *stream

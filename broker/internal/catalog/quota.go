@@ -22,6 +22,9 @@ const (
 	// maxChangeDelay is the longest time that a change waits for its tenant's rate. A script that
 	// makes one change after another is therefore slowed down, and never rejected.
 	maxChangeDelay = time.Second
+	// bytesPerChange is the size for which a large request counts as one more change, because it takes
+	// that much more space in the journal and the audit trail.
+	bytesPerChange = 1 << 10
 )
 
 // ErrChangeRate is wrapped by the error for a command that exceeds its tenant's rate of catalog
@@ -177,12 +180,19 @@ func (c *Catalog) checkShardMemory(cfg *shard.StreamConfig) error {
 	}
 }
 
-// shardFixedBytes is a generous estimate of the memory of one unused shard.
+// AdmitAuditedRequest charges a request that bypasses the catalog, but is recorded in the audit trail,
+// to the named tenant's rate of catalog changes. All tenants share that trail, so no tenant may write
+// to it at will. It blocks and fails like a command.
+func (c *Catalog) AdmitAuditedRequest(ctx context.Context, tenant string, bodyBytes int) error {
+	return c.admitChange(ctx, tenant, bodyBytes, false)
+}
+
 // admitChange charges a command to the named tenant's rate of catalog changes, whether or not the
-// command will change anything. It blocks for up to maxChangeDelay. If the command would have to wait
+// command will change anything. It counts once more for each bytesPerChange in sizeBytes.
+// It blocks for up to maxChangeDelay. If the command would have to wait
 // longer, the error wraps ErrChangeRate, but a revocation is never rejected. Commands of the broker
 // itself and of other tenants' principals, such as the operator, are free.
-func (c *Catalog) admitChange(ctx context.Context, tenant string, isRevocation bool) error {
+func (c *Catalog) admitChange(ctx context.Context, tenant string, sizeBytes int, isRevocation bool) error {
 	actor, _ := ctx.Value(actorContextKey{}).(Actor)
 	c.stateMu.RLock()
 	q := c.quotas[tenant]
@@ -199,6 +209,7 @@ func (c *Catalog) admitChange(ctx context.Context, tenant string, isRevocation b
 		bucket = &q.revocations
 	}
 	now, cost := time.Duration(actor.Time.UnixNano()), time.Second/time.Duration(perSecond)
+	cost = min(cost*time.Duration(1+sizeBytes/bytesPerChange), maxChangeDelay)
 	const maxDeficit = changeBurst + maxChangeDelay
 	rejected := bucket.Take(now, cost, maxDeficit-cost, maxDeficit) > 0
 	delay := min(bucket.Deficit(now)-changeBurst, maxChangeDelay)

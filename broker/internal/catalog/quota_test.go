@@ -146,13 +146,25 @@ func TestChangeRateSparesRevocationsAndDeletions(t *testing.T) {
 	}
 	canceled, cancel := context.WithCancel(as("a", 0))
 	cancel()
-	check(t, "the next change waits", f.admitChange(canceled, "a", false), context.Canceled)
+	check(t, "the next change waits", f.admitChange(canceled, "a", 0, false), context.Canceled)
 	check(t, "a further change is rejected", errors.Is(repeatCreate(as("a", 0)), ErrChangeRate), true)
 	check(t, "hits", f.QuotaTable().Tenant("a").Hits(quota.CatalogChanges), 2)
 	check(t, "the operator", repeatCreate(as(DefaultTenant, 0)), nil)
-	check(t, "a revocation", f.admitChange(as("a", 0), "a", true), nil)
+	check(t, "a revocation", f.admitChange(as("a", 0), "a", 0, true), nil)
 	check(t, "a deletion", f.DeleteNamespace(as("a", 0), "a", "n"), nil)
 	check(t, "later", repeatCreate(as("a", 2*time.Second)), nil)
+}
+
+func TestLargeAuditedRequestsCountAsSeveralChanges(t *testing.T) {
+	f := startShared(t, Config{})
+	f.setQuota("a", rbac.Quota{CatalogChangesPerSec: 100})
+	ctx, cancel := context.WithCancel(WithActor(t.Context(), Actor{Time: time.Unix(1000, 0), PrincipalTenant: "a"}))
+	cancel() // a request that has to wait fails
+	admitted := 0
+	for f.AdmitAuditedRequest(ctx, "a", 49*bytesPerChange) == nil {
+		admitted++
+	}
+	check(t, "requests in the burst", admitted, 60)
 }
 
 func TestOneTenantCannotFillTheAuditBuffer(t *testing.T) {

@@ -136,3 +136,15 @@ func TestAddressFilter(t *testing.T) {
 		}
 	}
 }
+
+func TestTinyKeysAreNotAllocated(t *testing.T) {
+	text := []byte(`{"keys":[0` + strings.Repeat(",0", 10_000) + `]}`)
+	allocations := testing.AllocsPerRun(1, func() {
+		if _, err := (keyLocation{}).parseKeys(text); err == nil {
+			t.Error("the key set was accepted")
+		}
+	})
+	if allocations > 4*maxKeys {
+		t.Errorf("%v allocations", allocations)
+	}
+}

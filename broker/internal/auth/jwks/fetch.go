@@ -157,13 +157,17 @@ func (c *Cache) httpGet(ctx context.Context, s keyLocation, url string) ([]byte,
 // recommends, unknown key types. In an inline set these are errors. An empty set is valid, because
 // a provider may withdraw all its keys.
 func (s keyLocation) parseKeys(text []byte) ([]jose.JSONWebKey, error) {
-	var set struct{ Keys []json.RawMessage }
-	if json.Unmarshal(text, &set) != nil || set.Keys == nil || len(set.Keys) > maxKeys {
+	// An array skips further elements. A slice of tiny elements would need 30 times the size of the text.
+	var set struct{ Keys *[maxKeys + 1]json.RawMessage }
+	if json.Unmarshal(text, &set) != nil || set.Keys == nil || set.Keys[maxKeys] != nil {
 		return nil, s.invalidIssuerError(`the key set must be {"keys": [...]} with at most %d keys; check jwks or jwks_url`,
 			maxKeys)
 	}
 	keys := []jose.JSONWebKey{}
 	for i, raw := range set.Keys {
+		if raw == nil {
+			break
+		}
 		var k jose.JSONWebKey
 		switch {
 		case k.UnmarshalJSON(raw) == nil && k.IsPublic():

@@ -1,0 +1,194 @@
+package admin
+
+import (
+	"bufio"
+	"bytes"
+	"context"
+	"encoding/base64"
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"strconv"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"felix/broker/api"
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/shard"
+	"felix/wal/record"
+)
+
+// This file lists dead letters. Their payloads are never truncated, and JSON can make a payload
+// much larger, so a page is encoded while it is sent.
+
+const (
+	// maxDeadLetterPageBytes limits the total size of the payloads and keys in a page of dead letters.
+	// The last item of a page may exceed the limit.
+	maxDeadLetterPageBytes = 1 << 20
+	// payloadPartBytes is how much of a payload is encoded at a time.
+	payloadPartBytes = 8 << 10
+)
+
+// deadLetterReasons maps a dead letter's stored reason code to api.DeadLetter.Reason.
+var deadLetterReasons = [...]string{"", "attempts", "consumer", "too_large"}
+
+// A storedDeadLetter is an item of a page before it is encoded.
+type storedDeadLetter struct {
+	shard.DeadLetter
+	shard  uint32
+	record *shard.DeadRecord // nil if the record cannot be read
+}
+
+// listDeadLetters lists the dead letters of a group, sorted by shard and offset.
+func (c *groupHandler) listDeadLetters() {
+	if err := c.service.AdmitRead(c.stream.Config.Tenant); err != nil {
+		writeFailure(c.w, err)
+		return
+	}
+	responses, ok := c.fetchDeadLetters()
+	if !ok {
+		return
+	}
+	letters, more, err := selectDeadLetters(responses, c.r.FormValue("cursor"))
+	if err != nil {
+		c.rejectInvalid("%v", err)
+		return
+	}
+	var count, pageBytes int
+	err = c.readLimiter.run(c.r, func(ctx context.Context) error {
+		count, pageBytes = c.readDeadLetters(ctx, letters)
+		return nil
+	})
+	if err != nil {
+		writeFailure(c.w, err)
+		return
+	}
+	nextCursor := ""
+	if more || count < len(letters) {
+		nextCursor = fmt.Sprintf("%d/%d", letters[count-1].shard, letters[count-1].Offset)
+	}
+	release := guardOf(c.w).holdUnread(pageBytes)
+	defer release()
+	writeDeadLetters(c.w, letters[:count], nextCursor)
+}
+
+// selectDeadLetters returns up to catalog.DefaultPageSize dead letters that follow the cursor, without
+// their records, and whether more follow.
+func selectDeadLetters(responses []*shard.GroupRequest, cursor string) (page []storedDeadLetter, more bool, err error) {
+	afterShard, afterOffset, _ := strings.Cut(cursor, "/")
+	first, err1 := strconv.Atoi(afterShard)
+	after, err2 := strconv.ParseUint(afterOffset, 10, 64)
+	if cursor != "" && (err1 != nil || err2 != nil) {
+		return nil, false, fmt.Errorf("cursor is %q; use the next_cursor of the previous page", cursor)
+	}
+	for i, r := range responses {
+		for _, letter := range r.DeadLetters {
+			if cursor != "" && (i < first || i == first && uint64(letter.Offset) <= after) {
+				continue
+			}
+			if len(page) == catalog.DefaultPageSize {
+				return page, true, nil
+			}
+			page = append(page, storedDeadLetter{DeadLetter: letter, shard: uint32(i)})
+		}
+	}
+	return page, false, nil
+}
+
+// readDeadLetters reads the records of the first count letters, and returns their size. It stops after
+// the record at which the page is full, the delivery quota is exhausted or ctx has ended.
+func (c *groupHandler) readDeadLetters(ctx context.Context, letters []storedDeadLetter) (count, pageBytes int) {
+	for i := range letters {
+		letter, size := &letters[i], 0
+		if d, err := c.stream.Shards[letter.shard].DeadLetterOffCore(letter.DeadLetter); err == nil {
+			letter.record = d
+			size = len(d.Payload) + len(d.Key)
+		}
+		pageBytes += size
+		hasQuota := c.service.ChargeRead(c.stream.Config.Tenant, size)
+		if !hasQuota || pageBytes >= maxDeadLetterPageBytes || ctx.Err() != nil {
+			return i + 1, pageBytes
+		}
+	}
+	return len(letters), pageBytes
+}
+
+// writeDeadLetters sends an api.List of api.DeadLetter. Like writeJSON, it ignores write errors.
+func writeDeadLetters(w http.ResponseWriter, letters []storedDeadLetter, nextCursor string) {
+	w.Header().Set("Content-Type", "application/json")
+	out := partEncoder{Writer: bufio.NewWriterSize(w, 4*payloadPartBytes)}
+	defer out.Flush()
+	out.WriteString(`{"items":[`)
+	for i := range letters {
+		if i > 0 {
+			out.WriteByte(',')
+		}
+		out.writeDeadLetter(&letters[i])
+	}
+	out.WriteByte(']')
+	if nextCursor != "" {
+		out.WriteString(`,"next_cursor":`)
+		out.Write(out.encode(nextCursor))
+	}
+	out.WriteString("}\n")
+}
+
+// A partEncoder writes a JSON document in parts.
+type partEncoder struct {
+	*bufio.Writer
+	part bytes.Buffer
+}
+
+// encode returns the JSON of an API value. The result is valid until the next call.
+func (e *partEncoder) encode(value any) []byte {
+	e.part.Reset()
+	encoder := json.NewEncoder(&e.part)
+	encoder.SetEscapeHTML(false)
+	encoder.Encode(value) // cannot fail for an API type
+	return bytes.TrimSuffix(e.part.Bytes(), []byte("\n"))
+}
+
+func (e *partEncoder) writeDeadLetter(letter *storedDeadLetter) {
+	item, d := api.DeadLetter{Shard: letter.shard, Offset: uint64(letter.Offset)}, letter.record
+	if d == nil {
+		e.Write(e.encode(item))
+		return
+	}
+	item.Attempts = d.Attempts
+	item.Reason = record.EnumName(deadLetterReasons[:], d.Reason)
+	item.Publisher = d.Publisher
+	item.Appended = time.UnixMicro(d.AppendedMicros).UTC()
+	if d.DeadLetteredMicros != 0 {
+		item.Time = time.UnixMicro(d.DeadLetteredMicros).UTC()
+	}
+	key, headers, payload := splitRecord(&shard.Record{Payload: d.Payload, HasAttributes: d.HasAttributes, Key: d.Key})
+	item.RecordContent = api.NewRecordContent(key, headers.All(), nil)
+	item.Payload = nil
+	e.Write(bytes.TrimSuffix(e.encode(item), []byte("}")))
+	if api.IsText(payload) {
+		e.WriteString(`,"payload":"`)
+		e.writeText(payload)
+	} else {
+		e.WriteString(`,"payload_base64":"`)
+		encoder := base64.NewEncoder(base64.StdEncoding, e)
+		encoder.Write(payload)
+		encoder.Close()
+	}
+	e.WriteString(`"}`)
+}
+
+// writeText writes valid UTF-8 as the contents of a JSON string.
+func (e *partEncoder) writeText(text []byte) {
+	for len(text) > 0 {
+		end := min(len(text), payloadPartBytes)
+		for end < len(text) && !utf8.RuneStart(text[end]) {
+			end++
+		}
+		quoted := e.encode(string(text[:end]))
+		if _, err := e.Write(quoted[1 : len(quoted)-1]); err != nil {
+			return
+		}
+		text = text[end:]
+	}
+}
