@@ -31,6 +31,8 @@ const (
 	pollsPerUnackedGroup   = 10 // of 1,000 records each, which reaches group_max_in_flight
 	unreadWatches          = 48
 	producerShards         = 64
+	manyShards             = 2048
+	deadLetterShards       = 48
 )
 
 // memoryAttacks make the broker allocate memory on their behalf.
@@ -110,6 +112,42 @@ var memoryAttacks = []*attack{
 		prepare:       func(a *attacker) { a.createStream(producerShards) },
 		start:         startProducerIDs,
 		mayBeHarmless: true,
+	},
+	{
+		name:    "memory/wide-streams",
+		summary: "records of 100 KiB go to each of 2,048 shards",
+		goal:    counts{"records": 2 * manyShards},
+		prepare: func(a *attacker) {
+			for i := range manyShards / 1024 {
+				a.broker.createStream(a.tenant, a.streamName(i), 1024, i%2 == 0)
+			}
+		},
+		start:         startWideStreams,
+		mayBeHarmless: true,
+		runsAlone:     true, // its shards use a third of the tenant's memory for state
+	},
+	{
+		name:    "memory/past-watches",
+		summary: "each of 2,048 shards sends one large value to a watch, which then ends",
+		goal:    counts{"watches": 2 * manyShards},
+		prepare: func(a *attacker) {
+			for i := range manyShards / 1024 {
+				cache := api.CacheRequest{Cache: a.streamName(i), Shards: new(uint32(1024)), Durable: new(false)}
+				a.broker.post(a.tenant.namespacePath()+"/caches", cache, nil)
+			}
+		},
+		start:         startPastWatches,
+		mayBeHarmless: true,
+		runsAlone:     true, // its shards use a third of the tenant's memory for state
+	},
+	{
+		name:          "memory/dead-lettering",
+		summary:       "records of 8 MiB in 48 shards are dead-lettered at once",
+		goal:          counts{"dead letters": 2 * deadLetterShards},
+		prepare:       prepareDeadLettering,
+		start:         startDeadLettering,
+		mayBeHarmless: true,
+		runsAlone:     true, // it writes about 1 GiB
 	},
 }
 
@@ -364,6 +402,78 @@ func startProducerIDs(a *attacker) {
 		succeeded, err := s.pipeline(frames, perBatch)
 		a.count("producers", succeeded)
 		a.pause(4 * time.Millisecond)
+		return err
+	})
+}
+
+func startPastWatches(a *attacker) {
+	const watchesPerConnection = 16
+	var serial atomic.Int64
+	value := make([]byte, 180*kiB)
+	a.repeat(2, func(ctx context.Context, _ int) error {
+		s, err := a.connect(ctx, a.transport, sessionOptions{})
+		if err != nil {
+			return err
+		}
+		for range watchesPerConnection {
+			n := int(serial.Add(1))
+			key := a.cacheKey(fmt.Sprint(n))
+			key.Cache = a.streamName(n % (manyShards / 1024))
+			if err := s.request(encode(&wire.CacheWatch{CacheScope: key.CacheScope, Key: key.Key, HasKey: true})); err != nil {
+				return err
+			}
+			if err := s.request(encode(&wire.CachePut{CacheKey: key, Value: value, RequestID: 1, HasRequestID: true})); err != nil {
+				return err
+			}
+			a.count("watches", 1)
+		}
+		return nil
+	})
+}
+
+func prepareDeadLettering(a *attacker) {
+	a.createStream(deadLetterShards)
+	records := record.Append(nil, make([]byte, 8*miB))
+	for shard := range uint32(deadLetterShards) {
+		a.mustSend(encode(&wire.PublishIdempotent{
+			Scope: a.streamScope(0), Count: 1, Records: records, Shard: shard, HasShard: true, RequestID: 1, ProducerID: 1,
+		}))
+	}
+}
+
+// startDeadLettering claims the record of every shard in a new group, and then dead-letters them all.
+func startDeadLettering(a *attacker) {
+	group := 0
+	a.repeatRequests(1, a.transport, func(s *clientStream) error {
+		group++
+		scope := a.groupScope(group)
+		var frames []byte
+		for scope.Shard = 0; scope.Shard < deadLetterShards; scope.Shard++ {
+			poll := &wire.GroupPoll{GroupScope: scope, MaxRecords: 1, VisibilityMillis: 600_000, RequestID: 1}
+			if err := s.request(encode(poll)); err != nil {
+				return err
+			}
+			settle := &wire.GroupSettle{Type: wire.TypeGroupDeadLetter, GroupScope: scope, RequestID: uint64(scope.Shard) + 1}
+			frames = append(frames, encode(settle)...)
+		}
+		succeeded, err := s.pipeline(frames, deadLetterShards)
+		a.count("dead letters", succeeded)
+		return err
+	})
+}
+
+func startWideStreams(a *attacker) {
+	var serial atomic.Int64
+	records := record.Append(nil, make([]byte, 100*kiB))
+	a.repeatRequests(4, a.transport, func(s *clientStream) error {
+		n := int(serial.Add(1)) % manyShards
+		err := s.request(encode(&wire.PublishIdempotent{
+			Scope: a.streamScope(n / 1024), Count: 1, Records: records, Shard: uint32(n % 1024), HasShard: true,
+			RequestID: 1, ProducerID: rand.Uint64(),
+		}))
+		if err == nil {
+			a.count("records", 1)
+		}
 		return err
 	})
 }

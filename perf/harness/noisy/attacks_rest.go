@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"felix/broker/api"
 	"felix/broker/rbac"
 	"felix/netio/wire"
 	"felix/wal/record"
@@ -34,8 +35,47 @@ var restAttacks = []*attack{
 		summary: "16 clients list 4 MiB of dead letters",
 		channel: overHTTP,
 		goal:    counts{"listings": 16},
-		prepare: prepareDeadLetters,
+		prepare: func(a *attacker) { a.prepareDeadLetters(deadLetters, 100, 4*kiB) },
 		start:   func(a *attacker) { a.startGets(16, "listings", "/groups/"+a.groupScope(0).Group+"/dead-letters") },
+	},
+	{
+		name:          "rest/large-dead-letters",
+		summary:       "16 clients list a dead letter with 11 MiB of control characters",
+		channel:       overHTTP,
+		goal:          counts{"listings": 16},
+		prepare:       func(a *attacker) { a.prepareDeadLetters(1, 1, 11*miB) },
+		start:         func(a *attacker) { a.startGets(16, "listings", "/groups/"+a.groupScope(0).Group+"/dead-letters") },
+		mayBeHarmless: true,
+		runsAlone:     true, // its preparation needs the tenant's whole share of the memory for requests
+	},
+	{
+		name:          "rest/large-searches",
+		summary:       "16 clients list the records of 48 shards with 8 MiB each",
+		channel:       overHTTP,
+		goal:          counts{"searches": 64},
+		prepare:       prepareDeadLettering,
+		start:         func(a *attacker) { a.startGets(16, "searches", "/records") },
+		mayBeHarmless: true,
+		runsAlone:     true, // it writes 384 MiB
+	},
+	{
+		name:          "rest/abandoned",
+		summary:       "clients send searches with large bodies and disconnect without waiting",
+		channel:       overHTTP,
+		goal:          counts{"requests": 5000},
+		prepare:       func(a *attacker) { a.fillStream(32, 3200, 320) },
+		start:         startAbandonedRequests,
+		mayBeHarmless: true,
+		runsAlone:     true, // it evicts the connections of the other attacks
+	},
+	{
+		name:          "rest/churn",
+		summary:       "durable streams with 1,024 shards are created, given a group and deleted again and again",
+		channel:       overHTTP,
+		goal:          counts{"streams": 100},
+		start:         startChurn,
+		mayBeHarmless: true,
+		runsAlone:     true, // its shards use the tenant's memory for state
 	},
 	{
 		name:    "rest/rules",
@@ -69,15 +109,14 @@ func (a *attacker) startGets(workers int, countName, subpath string) {
 	})
 }
 
-func prepareDeadLetters(a *attacker) {
-	const perBatch = 100
-	a.fillStream(deadLetters/perBatch, perBatch, 4*kiB)
+func (a *attacker) prepareDeadLetters(count, perBatch, recordBytes int) {
+	a.fillStream(count/perBatch, perBatch, recordBytes)
 	ctx, cancel := context.WithCancel(a.ctx)
 	defer cancel()
 	s, err := a.connect(ctx, a.transport, sessionOptions{})
 	a.broker.Must(err)
-	for first := 0; first < deadLetters; first += perBatch {
-		a.broker.Must(s.request(encode(&wire.GroupPoll{GroupScope: a.groupScope(0), MaxRecords: perBatch, RequestID: 1})))
+	for first := 0; first < count; first += perBatch {
+		a.broker.Must(s.request(encode(&wire.GroupPoll{GroupScope: a.groupScope(0), MaxRecords: uint64(perBatch), RequestID: 1})))
 		frames := encodeMany(perBatch, func(id uint64) wire.Message {
 			offset := record.Offset(uint64(first) + id - 1)
 			return &wire.GroupSettle{Type: wire.TypeGroupDeadLetter, GroupScope: a.groupScope(0), Offset: offset, RequestID: id}
@@ -85,6 +124,49 @@ func prepareDeadLetters(a *attacker) {
 		_, err := s.pipeline(frames, perBatch)
 		a.broker.Must(err)
 	}
+}
+
+// startAbandonedRequests sends one byte after each request. net/http then stops reading, and does not
+// notice that the client has disconnected.
+func startAbandonedRequests(a *attacker) {
+	const bodyBytes = 60 * kiB
+	request := fmt.Appendf(nil, "GET %s/streams/%s/records?offset=0&find=absent HTTP/1.1\r\n"+
+		"Host: localhost\r\nAuthorization: Bearer %s\r\nContent-Length: %d\r\n\r\n",
+		a.tenant.namespacePath(), a.streamName(0), a.tenant.key, bodyBytes)
+	request = append(request, make([]byte, bodyBytes)...)
+	a.repeat(8, func(ctx context.Context, _ int) error {
+		socket, err := a.network.dialTCP(ctx, a.broker.process.Admin)
+		if err != nil {
+			return err
+		}
+		if _, err := socket.Write(request); err != nil {
+			return err
+		}
+		a.pause(5 * time.Millisecond)
+		if _, err := socket.Write([]byte("G")); err != nil {
+			return err
+		}
+		a.count("requests", 1)
+		return nil
+	})
+}
+
+func startChurn(a *attacker) {
+	const workers = 2
+	rest, streams := a.newRESTClient(workers), a.tenant.namespacePath()+"/streams"
+	a.repeat(workers, func(ctx context.Context, worker int) error {
+		stream := api.StreamRequest{Stream: a.streamName(worker), Shards: new(uint32(1024)), Durable: new(true)}
+		if _, err := rest.Do(ctx, http.MethodPost, streams, stream, nil); err != nil {
+			return err
+		}
+		path := streams + "/" + stream.Stream
+		_, groupErr := rest.Do(ctx, http.MethodPost, path+"/groups", api.GroupRequest{Group: "g", Start: "earliest"}, nil)
+		if _, err := rest.Do(ctx, http.MethodDelete, path, nil, nil); err != nil {
+			return err
+		}
+		a.count("streams", 1)
+		return groupErr
+	})
 }
 
 // largeRoleBinding gives the attacker's key a role with ruleCount rules. To authorize this change,

@@ -27,6 +27,16 @@ var silentAttacks = []*attack{
 		isAnonymous: true,
 	},
 	{
+		name:          "silent/streams",
+		summary:       "400 connections open 1,024 client streams each and never authenticate",
+		channel:       overQUIC,
+		goal:          counts{"connections": 400},
+		start:         startSilentStreams,
+		isAnonymous:   true,
+		mayBeHarmless: true,
+		runsAlone:     true, // silent/clients would evict its connections
+	},
+	{
 		name:    "silent/admin",
 		summary: "100 connections to the admin port send nothing",
 		channel: overHTTP,
@@ -103,6 +113,29 @@ func startSilentClients(a *attacker) {
 		if conn.tls != nil {
 			return awaitClose(conn.tls)
 		}
+		<-conn.quic.Context().Done()
+		return context.Cause(conn.quic.Context())
+	})
+}
+
+// startSilentStreams writes to the last client stream only. That one packet opens all earlier streams.
+func startSilentStreams(a *attacker) {
+	a.repeat(400, func(ctx context.Context, _ int) error {
+		conn, err := a.dial(ctx, client.QUIC)
+		if err != nil {
+			return err
+		}
+		var last io.Writer
+		for range 1024 {
+			last, err = conn.quic.OpenStream()
+			if err != nil {
+				return err
+			}
+		}
+		if _, err := last.Write([]byte("F")); err != nil {
+			return err
+		}
+		a.count("connections", 1)
 		<-conn.quic.Context().Done()
 		return context.Cause(conn.quic.Context())
 	})
