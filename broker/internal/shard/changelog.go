@@ -564,6 +564,8 @@ func (cl *changelog) resume(l *core.Loop) {
 // or the shard is unloaded.
 func (cl *changelog) close(l *core.Loop) {
 	cl.closed = true
+	// The changelog's memory is no longer charged, so it must not stay reachable until the next scan.
+	cl.host.compactor.untrack(cl)
 	if cl.lane != nil {
 		delete(cl.lane.changelogs, cl)
 		cl.lane.Log().Unreserve(cl.reservedBytes)

@@ -61,7 +61,8 @@ type compaction struct {
 	running *fullCompaction // nil if no full compaction is running
 
 	// The remaining fields belong to the compactor.
-	tracked, queued bool
+	trackedPosition int                  // 1-based index in compactor.tracked, or 0 if it is not listed
+	queued          bool                 // listed in compactor.queue
 	scannedOffset   record.Offset        // appendedOffset at the last scan
 	requests        []*compactionRequest // callers that wait for the next full compaction
 }

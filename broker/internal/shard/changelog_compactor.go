@@ -143,14 +143,30 @@ func (cl *changelog) hasMuchGarbage() bool {
 
 // track includes cl in the periodic scans.
 func (c *compactor) track(l *core.Loop, cl *changelog) {
-	if cl.compaction.tracked || cl.lane == nil || c.closed {
+	if cl.compaction.trackedPosition > 0 || cl.lane == nil || cl.closed || c.closed {
 		return
 	}
-	cl.compaction.tracked = true
 	c.tracked = append(c.tracked, cl)
+	cl.compaction.trackedPosition = len(c.tracked)
 	if !c.timer.Armed() {
 		l.Arm(&c.timer, c.scanInterval(), c.scanFn)
 	}
+}
+
+// untrack removes cl from the periodic scans, if it is included. A running scan may then miss another
+// changelog, which the next scan examines.
+func (c *compactor) untrack(cl *changelog) {
+	position := cl.compaction.trackedPosition
+	if position == 0 {
+		return
+	}
+	last := len(c.tracked) - 1
+	moved := c.tracked[last]
+	c.tracked[position-1] = moved
+	moved.compaction.trackedPosition = position
+	c.tracked[last] = nil
+	c.tracked = c.tracked[:last]
+	cl.compaction.trackedPosition = 0
 }
 
 func (c *compactor) scanInterval() time.Duration {
@@ -165,11 +181,7 @@ func (c *compactor) scan(l *core.Loop) {
 			c.nextIndex++
 			continue
 		}
-		cl.compaction.tracked = false
-		last := len(c.tracked) - 1
-		c.tracked[c.nextIndex] = c.tracked[last]
-		c.tracked[last] = nil
-		c.tracked = c.tracked[:last]
+		c.untrack(cl)
 	}
 	if c.nextIndex < len(c.tracked) {
 		l.Arm(&c.timer, 0, c.scanFn)

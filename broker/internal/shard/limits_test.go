@@ -144,3 +144,15 @@ func TestDeadLetterRequestsDoNotKeepTheirRecords(t *testing.T) {
 		t.Errorf("the outcome is %v, want overloaded", r.Outcome)
 	}
 }
+
+func TestCompactorForgetsDeletedStreamsAtOnce(t *testing.T) {
+	b := openBroker(t, options{}, durable{dir: t.TempDir()})
+	stream := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true})
+	s := stream.Shards[0]
+	b.put(s, "k", "v", 0)
+	b.on(s, func(l *core.Loop) {
+		check(t, "tracked before", len(s.host.compactor.tracked), 1)
+		s.close(l)
+		check(t, "tracked afterwards", len(s.host.compactor.tracked), 0)
+	})
+}
