@@ -166,7 +166,7 @@ var allLimits = []Limit{
 		Unit: "streams", Min: 1, Max: 1 << 16,
 		Description: "maximum number of unauthenticated client streams that the broker reads at once on a " +
 			"connection",
-		AtLimit: "further streams wait without being read"},
+		AtLimit: "further streams wait without being read; if more than 256 wait before any has authenticated, the connection is closed"},
 	{Field: "Limits.PreauthFrameBytes", Key: "preauth_max_frame_bytes", Reloadable: true,
 		Unit: unitBytes, Min: 1 << 10, Max: 16 << 20,
 		Description: "maximum size of a frame's payload before the client stream has authenticated",

@@ -2,6 +2,7 @@ package netio
 
 import (
 	"cmp"
+	"net/netip"
 	"slices"
 	"time"
 
@@ -145,9 +146,29 @@ func (s *Server) closeForMemory(h *holder, victim connShare) {
 	if h.tenant != m.unauthenticated && m.config.OnEvict != nil {
 		owner = "tenant " + m.config.OnEvict(h.tenant)
 	}
+	if h.tenant == m.unauthenticated {
+		victim.conn.reportEviction()
+	}
 	m.connsClosed.Add(1)
 	s.peerLog.Warn(LogEvicted, victim.conn.RemoteAddr(),
 		"it holds %d of the %d bytes of %s, and memory_budget is %d bytes",
 		victim.bytes, h.bytes, owner, m.config.Limit.BudgetBytes())
 	victim.conn.Close(CloseOverloaded, "overloaded")
+}
+
+// EvictUnauthenticated closes a connection that has not authenticated and holds too much memory, and
+// reports its address to Config.OnEvict. It may block until the connection is closed.
+func (c *Conn) EvictUnauthenticated(reason string) {
+	c.server.memory.connsClosed.Add(1)
+	c.server.peerLog.Warn(LogEvicted, c.RemoteAddr(), "%s", reason)
+	c.reportEviction()
+	c.Close(CloseOverloaded, reason)
+}
+
+// reportEviction passes the address of an unauthenticated connection to Config.OnEvict.
+func (c *Conn) reportEviction() {
+	remote, err := netip.ParseAddrPort(c.RemoteAddr().String())
+	if onEvict := c.server.config.OnEvict; err == nil && onEvict != nil {
+		onEvict(flow.SourceKey(remote.Addr()))
+	}
 }

@@ -81,6 +81,11 @@ func (h connHandler) ServeConn(transport *netio.Conn) {
 	c.goroutines.Wait()
 }
 
+// maxStreamsWaitingUnauthenticated limits the streams that wait for a reader on a connection that has
+// not authenticated. One QUIC packet can open all streams and so allocate more than 1 MiB, which is too
+// fast for the evictor. The limit leaves room for a client that opens many streams at once.
+const maxStreamsWaitingUnauthenticated = 256
+
 // A waitingStream is a stream that the client has opened and that has no reader yet.
 type waitingStream struct {
 	recv netio.ReceiveStream
@@ -95,7 +100,11 @@ func (c *conn) acceptStream(recv netio.ReceiveStream, send netio.SendStream) {
 	c.mu.Lock()
 	if c.preauthStreamCount >= c.server.limits.Load().PreauthStreams {
 		c.waitingStreams = append(c.waitingStreams, waitingStream{recv, send})
+		waitingCount := len(c.waitingStreams)
 		c.mu.Unlock()
+		if waitingCount > maxStreamsWaitingUnauthenticated && !c.transport.Authenticated() {
+			c.transport.EvictUnauthenticated("too many streams before authentication")
+		}
 		return
 	}
 	c.preauthStreamCount++

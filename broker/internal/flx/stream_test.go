@@ -53,6 +53,17 @@ func TestUnauthenticatedStreamsWait(t *testing.T) {
 	}
 }
 
+func TestUnauthenticatedConnectionWithManyStreamsIsClosed(t *testing.T) {
+	f := startServer(t, fixtureOptions{})
+	p := f.connect()
+	var last *testStream
+	for range 2 * maxStreamsWaitingUnauthenticated {
+		last = p.open()
+	}
+	last.writeRaw([]byte("F")) // opens the earlier streams too
+	waitFor(t, "the connection to be closed", func() bool { return f.server.memory.Stats().ConnectionsClosed > 0 })
+}
+
 // Errors do not repeat overlong names. Otherwise a client that does not read could make the broker
 // buffer everything that it sent.
 func TestLongNamesAreNotRepeated(t *testing.T) {
