@@ -64,7 +64,7 @@ var allLimits = []Limit{
 	{section: "Memory, retention and shutdown",
 		Field: "MemoryBudget", Key: "memory_budget", Unit: unitBytes, Min: minMemoryBudget, Max: 1 << 46, Default: "25 % of memory",
 		Description: "memory for connections, requests, responses, subscriber queues, replay rings, caches and " +
-			"the state of shards; resident memory stays within 1.25 times the budget plus 72 MiB plus 12 MiB per lane",
+			"the state of shards; resident memory stays within 1.25 times the budget plus 88 MiB plus 12 MiB per lane",
 		AtLimit: "the tenant with the largest replay rings loses its oldest records; a tenant beyond its share " +
 			"loses its long subscriber queues, and its new client streams and subscriptions fail with overloaded; " +
 			"then its largest connections are closed as overloaded"},

@@ -90,10 +90,13 @@ func (l *MemoryLimit) Allows(tenant *Meter, bytes int64) bool {
 }
 
 // AllowsFixedCost is like Allows for the fixed cost of a connection, a client stream or a
-// subscription. It also admits a tenant that has few of them, however large its buffers are at the
-// moment, because the buffers of a tenant within its share are soon released.
+// subscription. On a shared broker it also admits a tenant that has few of them, however large its
+// buffers are at the moment, because another tenant may have caused the shortage.
 func (l *MemoryLimit) AllowsFixedCost(tenant *Meter, bytes int64) bool {
-	return l.Allows(tenant, bytes) || tenant.Bytes(MemoryConnections)+bytes <= l.budgetBytes/guaranteedDivisor
+	if l.Allows(tenant, bytes) {
+		return true
+	}
+	return l.isShared() && tenant.Bytes(MemoryConnections)+bytes <= l.budgetBytes/guaranteedDivisor
 }
 
 // AllowsWindow reports whether the tenant may grow a receive window by the given bytes. Windows

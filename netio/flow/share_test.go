@@ -61,7 +61,7 @@ func TestGreedyHoldersGetTheirShare(t *testing.T) {
 	}
 }
 
-func TestWaiterOverItsShareBlocksNobodyElse(t *testing.T) {
+func TestWaiterOverItsShareBlocksNoOtherWaiter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b, tenant := newTestBudget(true), new(Meter)
 		greedy := b.NewShare(tenant, tenant)

@@ -10,14 +10,14 @@ import (
 )
 
 // This file limits the memory of auth frames that have not fully arrived. Their senders have no
-// tenant and thus no share. No frame waits for memory, because strangers could keep it waiting.
+// tenant and thus no share. No frame waits for memory, because unauthenticated clients could keep it waiting.
 
 const (
 	// smallAuthBytes is the part of each auth frame that needs no reservation.
 	smallAuthBytes = 4 << 10
 	// largeAuthBudgetBytes limits the buffers of larger frames. At the limit, the streams with the
 	// oldest frames are reset. A legitimate frame arrives within a few round trips, so it is reset
-	// only if strangers fill the whole budget in that time.
+	// only if unauthenticated clients fill the whole budget in that time.
 	largeAuthBudgetBytes = 8 << 20
 )
 

@@ -103,7 +103,7 @@ func TestStalledSubscribersShareOneEncoding(t *testing.T) {
 	})
 }
 
-func TestStrangersCannotBlockLargeAuthFrames(t *testing.T) {
+func TestUnauthenticatedClientsCannotBlockLargeAuthFrames(t *testing.T) {
 	f := startServer(t, fixtureOptions{})
 	frames := &f.server.authFrames
 	frames.mu.Lock()

@@ -84,7 +84,7 @@ var budgetAttacks = []*attack{
 	},
 	{
 		name:          "budget/forged-tokens",
-		summary:       "16 strangers present large tokens with wrong signatures",
+		summary:       "16 unauthenticated clients present large tokens with wrong signatures",
 		goal:          counts{"tokens": 16},
 		prepare:       func(a *attacker) { a.prepareLargeTokens(true) },
 		start:         func(a *attacker) { a.startTokens(16) },

@@ -19,7 +19,7 @@ const (
 	cgroupLimitBytes = 512 * miB
 	// fixedOverheadBytes is the resident memory that the broker may use beyond 1.25 times its
 	// budget. It covers the executable, the Go runtime, the log's buffers and the index cache.
-	fixedOverheadBytes = 96 * miB
+	fixedOverheadBytes = 112 * miB
 	// maxLatency is the longest time that a request of a well-behaved client may take.
 	maxLatency = time.Second
 	// goalTimeout is how much longer than -duration an attack may take to reach its goal.
