@@ -101,7 +101,7 @@ func checkSameDisplayName(noun, name, have, want string) error {
 func (c *Catalog) CreateStream(
 	ctx context.Context, cfg shard.StreamConfig,
 ) (s *shard.Stream, created bool, err error) {
-	if err := c.admitChange(ctx, cfg.Tenant, 0, false); err != nil {
+	if err := c.admitChange(ctx, cfg.Tenant, int(cfg.Shards)*bytesPerChange/shardsPerChange, false); err != nil {
 		return nil, false, err
 	}
 	revision, err := c.execute(ctx, func() (*entry, error) {

@@ -187,6 +187,10 @@ func (c *Catalog) AdmitAuditedRequest(ctx context.Context, tenant string, bodyBy
 	return c.admitChange(ctx, tenant, bodyBytes, false)
 }
 
+// shardsPerChange is the number of shards for which the creation of a stream counts as one more
+// change. Deleted shards stay in memory until their lane has recorded the deletion.
+const shardsPerChange = 8
+
 // admitChange charges a command to the named tenant's rate of catalog changes, whether or not the
 // command will change anything. It counts once more for each bytesPerChange in sizeBytes.
 // It blocks for up to maxChangeDelay. If the command would have to wait

@@ -21,7 +21,8 @@ const (
 	// scrapeEventLoopTimeout limits how long a scrape waits for the event loops.
 	scrapeEventLoopTimeout = time.Second
 	// scrapeLogReadTimeout limits how long a scrape waits for the series that need a read of the log.
-	scrapeLogReadTimeout = 2 * scrapeEventLoopTimeout
+	// These reads queue behind the other reads of their tenant, which must not delay the scrape.
+	scrapeLogReadTimeout = 750 * time.Millisecond
 	// maxLogReadingScrapes limits how many scrapes may read the log at once, so that a hung disk
 	// cannot accumulate blocked goroutines. Further scrapes omit the series that need the log.
 	maxLogReadingScrapes = 4

@@ -16,6 +16,9 @@ const (
 	// maxRejectionReasonRunes limits the stored reason of a rejection, which may quote a client's
 	// text.
 	maxRejectionReasonRunes = 256
+	// Clients with fewer than frequentRejections in a minute raise no problem of their own. Those of
+	// one tenant are reported together once they have scatteredRejections in total.
+	frequentRejections, scatteredRejections = 10, 50
 	// Rejections are counted over a sliding window of one minute, which is divided into
 	// rejectionBucketCount buckets of equal length.
 	rejectionBucketCount    = 12
@@ -94,12 +97,16 @@ func (s *Service) Rejections() []health.AuthRejection {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	var list []health.AuthRejection
+	scattered := make(map[string]health.AuthRejection) // by tenant
 	for key, h := range t.byClient {
 		h.advanceWindow(now)
 		r := h.latest
 		r.SinceLastRejection = health.SecondsOf(now - h.latestTime)
 		for _, n := range h.bucketCounts {
 			r.Count += n
+		}
+		if key.tenant != "" && 0 < r.Count && r.Count < frequentRejections {
+			scattered[key.tenant] = addToSummary(scattered[key.tenant], r)
 		}
 		switch {
 		case r.Count == 0:
@@ -112,5 +119,21 @@ func (s *Service) Rejections() []health.AuthRejection {
 			list = append(list, r)
 		}
 	}
+	for _, summary := range scattered {
+		if summary.Count >= scatteredRejections {
+			list = append(list, summary)
+		}
+	}
 	return list
+}
+
+// addToSummary adds the rejections of one client to the summary for its tenant.
+func addToSummary(summary, r health.AuthRejection) health.AuthRejection {
+	if summary.Count == 0 || r.SinceLastRejection < summary.SinceLastRejection {
+		summary.Reason, summary.SinceLastRejection = r.Reason, r.SinceLastRejection
+	}
+	summary.Tenant = r.Tenant
+	summary.Client = "a set of clients of tenant " + r.Tenant
+	summary.Count += r.Count
+	return summary
 }

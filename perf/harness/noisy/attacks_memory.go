@@ -205,6 +205,7 @@ func startTimestampSubscriptions(a *attacker) {
 	starts := []record.StartKind{record.StartLatest, record.StartEarliest}
 	layouts := []wire.Flags{wire.FlagEventTimestamps, wire.FlagEventTimestamps | wire.FlagEventPublisher}
 	a.repeat(timestampSubscriptions, func(ctx context.Context, worker int) error {
+		a.pause(200 * time.Millisecond) // the publisher must connect before the tenant has used its share
 		return a.subscribeWithoutReading(ctx, 0, starts[worker%2], layouts[worker/2%2])
 	})
 	a.startPublisher(timestampSubscriptions, 1, 8, 500*time.Millisecond)

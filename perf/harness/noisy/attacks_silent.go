@@ -13,7 +13,7 @@ import (
 // handshakes on the peer port.
 const (
 	silentClients          = 600
-	silentAdminConnections = 100
+	silentAdminConnections = 600
 	silentPeers            = 1000
 )
 
@@ -38,7 +38,7 @@ var silentAttacks = []*attack{
 	},
 	{
 		name:    "silent/admin",
-		summary: "100 connections to the admin port send nothing",
+		summary: "600 connections to the admin port send nothing",
 		channel: overHTTP,
 		goal:    counts{"connections": silentAdminConnections},
 		start: func(a *attacker) {
