@@ -110,7 +110,7 @@ administrator cannot change its quota. Lowering a limit takes nothing away.
 | ~--groups~ | per broker | no further consumer group is created |
 | ~--keys~ of caches, counters and keyed state | per broker | writes of new keys are rejected |
 | ~--records-in-flight~ | per broker | consumers get no new records until some are settled |
-| ~--catalog-changes~, per second | per broker | after a burst of 30 s, a request waits for up to 1 s, and then fails with quota_reached |
+| ~--catalog-changes~, per second | per broker | after a burst of 30 s, a request waits for up to 1 s, and then fails with quota_reached; a request counts once more per KiB, and a new stream once more per 8 shards |
 
 Every request of a tenant that creates or changes a namespace, stream, cache, key, rule or issuer counts as
 a catalog change, even if it changes nothing. A script that sends one request after another is slowed down

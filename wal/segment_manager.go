@@ -17,6 +17,7 @@ type segmentManager struct {
 	mu                sync.Mutex
 	segments          []*segment // segments of the log by epoch; the last is active
 	nextSegment       *segment   // preallocated successor of the active segment, or nil
+	rollingSegment    *segment   // the former nextSegment, until it has become the active segment
 	rollInProgress    bool       // no segment may be created now; see isLastSegmentLost
 	recycleQueue      []*segment // released and unreferenced, waiting to be recycled
 	compactedSegments []*segment // by number
@@ -61,6 +62,7 @@ func (k *segmentManager) wakeUp() {
 func (k *segmentManager) addActiveSegment(s *segment) {
 	k.mu.Lock()
 	k.segments = append(k.segments, s)
+	k.rollingSegment = nil
 	k.rollInProgress = false
 	k.mu.Unlock()
 }
@@ -122,8 +124,10 @@ func (k *segmentManager) requestPurge(shouldPurge func(s *segment, sealed bool) 
 	for _, s := range slices.Concat(k.compactedSegments, k.retiredSegments) {
 		consider(s, true)
 	}
-	if k.nextSegment != nil {
-		consider(k.nextSegment, false)
+	for _, s := range []*segment{k.rollingSegment, k.nextSegment} {
+		if s != nil {
+			consider(s, false)
+		}
 	}
 	return requested
 }
@@ -158,6 +162,7 @@ func (l *Lane) takeNextSegment() *segment {
 	defer k.mu.Unlock()
 	s := k.nextSegment
 	k.nextSegment = nil
+	k.rollingSegment = s
 	k.rollInProgress = true
 	l.nextSegmentFreeBytes.Store(0)
 	return s
