@@ -3,7 +3,8 @@
 //
 // Code runs on a loop as a [Task] (work that is sent to the loop), a [Poller] (work that the loop
 // checks for on every pass) or a [Timer] callback. [Slots] limits the number of publishes in flight
-// and queues the remaining publishes fairly. The package has no knowledge of sockets or disks.
+// and queues the remaining publishes fairly. A [Watcher] receives the events of a
+// descriptor (io.go).
 //
 // # Threading
 //
@@ -16,7 +17,7 @@
 //	PostOffCore --- inbox (MPSC) -----> pass ---- ring 0 -> 1 ----> pass
 //	                                    pass <--- ring 1 -> 0 ----- pass
 //
-// A pass is one iteration of a loop. It processes, in order: the inbox, the inbound rings, tasks
+// A pass is one iteration of a loop. It processes, in order: descriptor events, the inbox, the inbound rings, tasks
 // that the loop sent to itself, expired timers, pollers, and self-sent tasks again. It then pushes
 // the tasks for other cores into their rings and wakes each destination at most once.
 //
@@ -60,7 +61,8 @@
 //   - A pass runs at most 256 tasks per source and 256 timers. The next pass starts immediately if
 //     more are ready.
 //   - An idle loop spins for Config.SpinDuration, at most 1 ms, and then parks.
-//   - A goroutine other than the loop's own runs at most 4 passes.
+//   - A goroutine that posts a task runs at most 4 passes.
+//   - An unpinned loop with descriptors lets other goroutines run after 250 us.
 //   - The number of slot waiters has no limit here, because each waiter holds reserved bytes.
 //   - Tenants are served by deficit round robin with a quantum of 64 KiB. While two tenants both
 //     wait, their admitted bytes differ by at most one quantum plus the largest frame, or plus twice
@@ -85,6 +87,8 @@
 //     Go runtime wakes a goroutine, it also wakes a second thread to look for more work. On a small
 //     machine that thread competes with the client for a CPU, which adds 20 us to a single publish.
 //     The difference disappears with GOMAXPROCS=1 (measured on 2026-12-17).
+//   - There is one loop implementation. A pinned loop sleeps in epoll on its own thread. An unpinned
+//     loop waits for its epoll instance in the Go runtime's network poller, so it occupies no thread.
 //   - Timers use a binary heap. A core has only a few hundred timers, which does not justify the
 //     periodic ticks of a timer wheel.
 //   - A panic in a task is not recovered, because the task may have left its state half updated.

@@ -46,6 +46,9 @@ type Config struct {
 	// SpinDuration is how long an idle loop busy-waits for work before it parks, from 0 (the default) to 1
 	// ms. Spinning occupies a CPU, so it helps only if there are more CPUs than cores.
 	SpinDuration time.Duration
+	// WatchesDescriptors enables Loop.Watch on Linux. The group then holds two or three descriptors
+	// per loop until Close.
+	WatchesDescriptors bool
 	// Now returns the time on a monotonic clock. It is required and must be safe for concurrent
 	// use.
 	Now func() time.Duration
@@ -84,13 +87,18 @@ type Group struct {
 	cfg   Config
 	log   *slog.Logger
 	loops []*Loop
+	// runsInline is set if other goroutines may run an idle loop. That is so unless the loops are pinned
+	// and leave CPUs to the rest of the process. Without such CPUs, a hand-off to the pinned thread
+	// would cost a context switch and isolate nothing.
+	runsInline bool
 
-	mu                 sync.Mutex
-	started            bool
-	closing            bool
-	closed             chan struct{} // closed after every loop has exited
-	idleProbeResponses chan bool     // receives each loop's response to an idle probe; true means idle
-	loopGoroutines     sync.WaitGroup
+	mu                   sync.Mutex
+	started              bool
+	closing              bool
+	closed               chan struct{} // closed after every loop has exited
+	idleProbeResponses   chan bool     // receives each loop's response to an idle probe; true means idle
+	loopGoroutines       sync.WaitGroup
+	descriptorGoroutines sync.WaitGroup // see Loop.runOnDescriptorEvents
 }
 
 // NowOffCore reads the group's clock. Code that runs on a loop should use the cached [Loop.Now].
@@ -114,6 +122,7 @@ func NewGroup(cfg Config) (*Group, error) {
 	if g.log == nil {
 		g.log = slog.New(slog.DiscardHandler)
 	}
+	g.runsInline = true
 	if cfg.Pinned {
 		if err := g.chooseCPUs(); err != nil {
 			return nil, err
@@ -121,6 +130,9 @@ func NewGroup(cfg Config) (*Group, error) {
 	}
 	for i := range cfg.Cores {
 		g.loops = append(g.loops, newLoop(g, ID(i)))
+	}
+	if err := g.openEpolls(); err != nil {
+		return nil, err
 	}
 	for _, from := range g.loops {
 		for _, to := range g.loops {
@@ -132,6 +144,30 @@ func NewGroup(cfg Config) (*Group, error) {
 		}
 	}
 	return g, nil
+}
+
+// openEpolls gives each loop an epoll instance, if the configuration asks for it.
+func (g *Group) openEpolls() error {
+	if !g.cfg.WatchesDescriptors {
+		return nil
+	}
+	for _, l := range g.loops {
+		e, err := newEpoll(g.cfg.Pinned)
+		if err != nil {
+			g.closeEpolls()
+			return fmt.Errorf("core: create the poller of core %d: %w", l.id, err)
+		}
+		l.epoll = e
+	}
+	return nil
+}
+
+func (g *Group) closeEpolls() {
+	for _, l := range g.loops {
+		if l.epoll != nil {
+			l.epoll.close()
+		}
+	}
 }
 
 // chooseCPUs validates cfg.CPUs for a pinned group, or fills in the allowed CPUs if the list is
@@ -155,6 +191,8 @@ func (g *Group) chooseCPUs() error {
 				cpu, allowed)
 		}
 	}
+	used := g.cfg.CPUs[:min(g.cfg.Cores, len(g.cfg.CPUs))]
+	g.runsInline = !slices.ContainsFunc(allowed, func(cpu int) bool { return !slices.Contains(used, cpu) })
 	if len(g.cfg.CPUs) < g.cfg.Cores {
 		g.log.Warn("core: more pinned cores than CPUs; some cores share a CPU",
 			"cores", g.cfg.Cores, "cpus", g.cfg.CPUs)
@@ -180,6 +218,9 @@ func (g *Group) Start() {
 	for _, l := range g.loops {
 		g.loopGoroutines.Add(1)
 		go l.run()
+		if l.epoll != nil && !g.cfg.Pinned {
+			g.descriptorGoroutines.Go(l.runOnDescriptorEvents)
+		}
 	}
 }
 
@@ -214,6 +255,8 @@ func (g *Group) Close() {
 		l.WakeOffCore()
 	}
 	g.loopGoroutines.Wait()
+	g.closeEpolls()
+	g.descriptorGoroutines.Wait()
 	for _, l := range g.loops {
 		l.wakeTimer.Stop()
 	}

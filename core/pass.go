@@ -20,7 +20,8 @@ func (l *Loop) runPass() {
 	l.timerSeqAtPassStart = l.timers.lastArmSequence
 	probed := l.idleProbeRequested.Load()
 
-	tasks := l.drainInbox()
+	tasks := l.pollDescriptors()
+	tasks += l.drainInbox()
 	for i := range l.inboundRings {
 		tasks += l.drainRing(&l.inboundRings[i])
 	}
