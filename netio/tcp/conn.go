@@ -140,7 +140,9 @@ func (c *Conn) State() tls.ConnectionState { return c.tls.ConnectionState() }
 // SetBuffers sets the sizes of the kernel's receive and send buffers in bytes, which disables
 // autotuning. The kernel may grant less.
 func (c *Conn) SetBuffers(read, write int) error {
-	return errors.Join(c.socket.SetReadBuffer(read), c.socket.SetWriteBuffer(write), c.socket.raiseReceiveWindowClamp(read))
+	c.socket.kernelMu.Lock()
+	defer c.socket.kernelMu.Unlock()
+	return c.socket.setBuffers(read, write)
 }
 
 // OnBlockedSend sets a function that is called with the size of the send buffer when that buffer has
@@ -181,6 +183,12 @@ func (c *Conn) Read(b []byte) (n int, err error) {
 			return n, c.handleReadError(err)
 		}
 	}
+	return c.readAvailable(b, n)
+}
+
+// readAvailable fills b, which already has filled bytes, as far as that is possible without blocking.
+func (c *Conn) readAvailable(b []byte, filled int) (n int, err error) {
+	n = filled
 	c.socket.nonBlocking = true
 	for err == nil && n < len(b) {
 		var more int
@@ -236,7 +244,7 @@ func (c *Conn) CancelRead() {
 // CancelRead and before Close: closing a socket with unread data sends a reset, which can make the
 // peer lose responses that it has not read yet. Only Close interrupts it.
 func (c *Conn) Discard(maxBytes int64) {
-	rest := io.LimitReader(c.socket.TCPConn, maxBytes)
+	rest := io.LimitReader(ciphertextReader{c.socket}, maxBytes)
 	for err := os.ErrDeadlineExceeded; errors.Is(err, os.ErrDeadlineExceeded); {
 		c.socket.SetReadDeadline(time.Time{})
 		_, err = io.Copy(io.Discard, rest)

@@ -14,6 +14,9 @@
 // block, so an event loop may call them. If the kernel cannot accept the data, a goroutine sends it
 // later.
 //
+// On Linux, [Conn.Detach] moves a connection from the Go runtime's poller to a poller of the caller.
+// An event loop can then read it with TryRead.
+//
 // # Read errors
 //
 //   - io.EOF means that the peer called CloseWrite. The peer can still read.

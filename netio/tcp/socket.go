@@ -13,8 +13,11 @@ import (
 // A socket is the net.Conn that crypto/tls uses. It buffers writes and supports non-blocking reads.
 type socket struct {
 	*net.TCPConn
-	raw           syscall.RawConn
 	handshakeDone bool // set once, before the socket is shared
+
+	currentKernel atomic.Pointer[kernelSocket] // see kernel
+	kernelMu      sync.Mutex                   // orders Conn.Detach with Close and SetReadDeadline
+	readDeadline  time.Time                    // guarded by kernelMu
 
 	// The semaphore for server handshakes; see Server.
 	handshakeSlots     chan struct{}
@@ -35,6 +38,51 @@ type socket struct {
 	onBlocked func(deltaBytes int64) // see Conn.OnBlockedSend; guarded by mu
 	isBlocked bool                   // onBlocked has been called for sendBuf; guarded by mu
 }
+
+// A kernelSocket makes the system calls of a socket, and waits for it. It is a runtimeSocket until
+// Conn.Detach replaces it.
+type kernelSocket interface {
+	io.Closer
+	Control(f func(fd uintptr)) error
+	SetReadDeadline(time.Time) error
+	// read blocks until data arrives, and tryRead returns errNoData instead.
+	read(b []byte) (int, error)
+	tryRead(b []byte) (int, error)
+	// write calls try until it returns true, and waits for buffer space in between.
+	write(try func(fd uintptr) (done bool)) error
+}
+
+// A runtimeSocket waits in the Go runtime's network poller.
+type runtimeSocket struct {
+	*net.TCPConn
+	raw syscall.RawConn
+}
+
+func (r runtimeSocket) Control(f func(uintptr)) error      { return r.raw.Control(f) }
+func (r runtimeSocket) read(b []byte) (int, error)         { return r.Read(b) }
+func (r runtimeSocket) tryRead([]byte) (int, error)        { return 0, errNoData }
+func (r runtimeSocket) write(try func(uintptr) bool) error { return r.raw.Write(try) }
+
+func (s *socket) kernel() kernelSocket     { return *s.currentKernel.Load() }
+func (s *socket) setKernel(k kernelSocket) { s.currentKernel.Store(&k) }
+
+func (s *socket) Close() error {
+	s.kernelMu.Lock()
+	defer s.kernelMu.Unlock()
+	return s.kernel().Close()
+}
+
+func (s *socket) SetReadDeadline(t time.Time) error {
+	s.kernelMu.Lock()
+	defer s.kernelMu.Unlock()
+	s.readDeadline = t
+	return s.kernel().SetReadDeadline(t)
+}
+
+// A ciphertextReader reads a socket below TLS.
+type ciphertextReader struct{ *socket }
+
+func (r ciphertextReader) Read(b []byte) (int, error) { return r.kernel().read(b) }
 
 // sendBufferBytes is the size of the send buffer. It fits the records of one write and the control
 // messages of crypto/tls.
@@ -62,7 +110,8 @@ func newSocket(t *net.TCPConn) (*socket, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &socket{TCPConn: t, raw: raw}
+	s := &socket{TCPConn: t}
+	s.setKernel(runtimeSocket{t, raw})
 	s.sender.init(s)
 	return s, t.SetKeepAliveConfig(net.KeepAliveConfig{
 		Enable: true, Idle: keepAliveInterval, Interval: keepAliveInterval, Count: int(deadPeerTimeout/keepAliveInterval) - 1,
@@ -73,22 +122,23 @@ func newSocket(t *net.TCPConn) (*socket, error) {
 // sending close_notify.
 func (s *socket) SetWriteDeadline(time.Time) error { return nil }
 
-func (s *socket) Read(b []byte) (int, error) {
+func (s *socket) Read(b []byte) (n int, err error) {
 	switch {
 	case s.nonBlocking:
-		return 0, errNoData
+		n, err = s.kernel().tryRead(b)
 	case !s.handshakeDone:
 		s.releaseHandshakeSlot()
-		n, err := s.TCPConn.Read(b)
+		n, err = s.TCPConn.Read(b)
 		if s.handshakeSlots != nil {
 			s.handshakeSlots <- struct{}{}
 			s.holdsHandshakeSlot = true
 		}
 		return n, err
+	default:
+		s.reading.Store(true)
+		n, err = s.kernel().read(b)
+		s.reading.Store(false)
 	}
-	s.reading.Store(true)
-	n, err := s.TCPConn.Read(b)
-	s.reading.Store(false)
 	if n > 0 {
 		s.readCount.Add(1)
 	}

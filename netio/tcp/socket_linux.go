@@ -24,7 +24,7 @@ func (s *socket) send(wait bool) (all bool, err error) {
 	if wait {
 		call = s.sender.untilSent
 	}
-	if err := s.raw.Write(call); err != nil {
+	if err := s.kernel().write(call); err != nil {
 		return false, err
 	}
 	s.mu.Lock()
@@ -68,19 +68,22 @@ func (s *socket) checkUnackedData() (pending, isLost bool) {
 	unsent := s.sendBuf != nil // read before TCP_INFO, because data moves from here to the kernel
 	s.mu.Unlock()
 	var info *unix.TCPInfo
-	s.raw.Control(func(fd uintptr) { info, _ = unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO) })
+	s.kernel().Control(func(fd uintptr) { info, _ = unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO) })
 	if info == nil {
 		return false, false // closed
 	}
 	return unsent || info.Unacked > 0 || info.Notsent_bytes > 0, peerIsLost(info)
 }
 
-// raiseReceiveWindowClamp raises the receive window clamp to the given number of bytes. Otherwise
+// setBuffers sets the sizes of the kernel's buffers. It also raises the receive window clamp. Otherwise
 // the kernel may keep the window of the initial buffer: it stayed at 64 KiB, which delayed 256 KiB
 // frames.
-func (s *socket) raiseReceiveWindowClamp(bytes int) (err error) {
-	failed := s.raw.Control(func(fd uintptr) {
-		err = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_WINDOW_CLAMP, bytes)
+func (s *socket) setBuffers(read, write int) (err error) {
+	failed := s.kernel().Control(func(fd uintptr) {
+		err = errors.Join(
+			unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_RCVBUF, read),
+			unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_SNDBUF, write),
+			unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_WINDOW_CLAMP, read))
 	})
 	return errors.Join(failed, os.NewSyscallError("setsockopt", err))
 }

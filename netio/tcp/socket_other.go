@@ -2,6 +2,8 @@
 
 package tcp
 
+import "errors"
+
 type sender struct{}
 
 func (sender) init(*socket) {}
@@ -20,4 +22,6 @@ func (s *socket) send(bool) (all bool, err error) {
 
 func (s *socket) checkUnackedData() (pending, lost bool) { return false, false }
 
-func (s *socket) raiseReceiveWindowClamp(int) error { return nil }
+func (s *socket) setBuffers(read, write int) error {
+	return errors.Join(s.SetReadBuffer(read), s.SetWriteBuffer(write))
+}
