@@ -405,12 +405,13 @@ func (b *Broker) createCores() (err error) {
 		cores = min(runtime.GOMAXPROCS(0), maxUnpinnedCores)
 	}
 	b.cores, err = core.NewGroup(core.Config{
-		Cores:        cores,
-		Pinned:       pinned,
-		CPUs:         c.CoreCPUs,
-		SpinDuration: c.CoreSpin,
-		Now:          b.uptime,
-		Logger:       c.Logger,
+		Cores:              cores,
+		Pinned:             pinned,
+		CPUs:               c.CoreCPUs,
+		SpinDuration:       c.CoreSpin,
+		WatchesDescriptors: true,
+		Now:                b.uptime,
+		Logger:             c.Logger,
 	})
 	if err != nil {
 		return fmt.Errorf("core_shards is %d, core_cpus is %v: %w", c.CoreShards, c.CoreCPUs, err)

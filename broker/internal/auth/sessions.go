@@ -93,6 +93,16 @@ func (s *Session) Grants() (*rbac.Grants, uint64, error) {
 	return entry.grants, entry.permissionEpoch, entry.err
 }
 
+// CachedGrants is like Grants, but never blocks. It returns nil if the permissions would have to be
+// compiled or the session has ended.
+func (s *Session) CachedGrants() (*rbac.Grants, uint64) {
+	epoch := s.permissionEpoch.Load()
+	if entry := s.grantsCache.Load(); entry.permissionEpoch == epoch && entry.err == nil {
+		return entry.grants, epoch
+	}
+	return nil, 0
+}
+
 // currentGrants returns the cached permissions, and first compiles them if the epoch has changed.
 func (s *Session) currentGrants() *cachedGrants {
 	// Load the epoch before reading the rules, so that a concurrent change invalidates the result.

@@ -72,6 +72,9 @@ func (cs *coreState) Poll(l *core.Loop) (did int) {
 			cs.streamsToFlush[i] = nil
 			st.writer.flushQueued = false
 			st.writer.flush()
+			if st.writer.isReadByLoop {
+				l.ExpectInput()
+			}
 		}
 		cs.streamsToFlush = cs.streamsToFlush[:0]
 	}

@@ -92,7 +92,7 @@ func startServer(t *testing.T, o fixtureOptions) *fixture {
 	if o.now == nil {
 		o.now = func() time.Duration { return time.Since(began) }
 	}
-	group, err := core.NewGroup(core.Config{Cores: o.cores, Pinned: o.pinned, CheckLoopOwnership: true, Now: o.now})
+	group, err := core.NewGroup(core.Config{Cores: o.cores, Pinned: o.pinned, WatchesDescriptors: true, CheckLoopOwnership: true, Now: o.now})
 	if err != nil {
 		t.Fatal(err)
 	}

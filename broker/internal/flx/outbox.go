@@ -14,6 +14,8 @@ import (
 // credit to the two windows.
 type outbox struct {
 	stream *clientStream
+	// loop is not nil while the loop itself runs the reader. Tasks then run at once instead of being posted.
+	loop *core.Loop
 
 	unpostedRun                         *publishRun   // publishes that are not posted yet; nil if there are none
 	firstCacheRequest, lastCacheRequest *cacheRequest // cache requests that are not posted yet
@@ -135,7 +137,7 @@ func (o *outbox) flush() {
 		if o.ackedPublishWindow.InFlight()+o.unackedPublishWindow.InFlight()+int(st.pendingRequests.count.Load()) <= 1 {
 			post = st.conn.loop.RunOffCore
 		}
-		o.panicIfPostFailed(post(t))
+		o.submit(t, post)
 	}
 }
 
@@ -144,13 +146,18 @@ func (o *outbox) flush() {
 func (o *outbox) enqueue(t core.Task) {
 	o.respondsViaLoop = true
 	if o.unpostedTask != nil {
-		o.panicIfPostFailed(o.stream.conn.loop.PostOffCore(o.unpostedTask))
+		o.submit(o.unpostedTask, o.stream.conn.loop.PostOffCore)
 	}
 	o.unpostedTask = t
 }
 
-func (o *outbox) panicIfPostFailed(err error) {
-	if err != nil {
+// submit runs t if the reader is on the loop, and otherwise passes it to post.
+func (o *outbox) submit(t core.Task, post func(core.Task) error) {
+	if o.loop != nil {
+		t.Run(o.loop)
+		return
+	}
+	if err := post(t); err != nil {
 		panic(fmt.Sprintf("BUG: flx: loop of core %d was closed before its connections: %v", o.stream.conn.core, err))
 	}
 }

@@ -31,15 +31,45 @@ func (h *publishHandler) handleFrame(c *flow.Chunk, flags wire.Flags, body []byt
 	if err != nil {
 		return err
 	}
+	h.admit(p, &publishRequirement, p.copyFrame(&f), len(body))
+	return nil
+}
+
+// tryHandleFrame is like handleFrame, but never blocks. It returns false, and has no effect, if the frame
+// is invalid, its stream or permissions are not at hand, or the publish window is full.
+func (h *publishHandler) tryHandleFrame(c *flow.Chunk, flags wire.Flags, body []byte) bool {
+	st := h.stream
+	var f wire.Publish
+	if f.Parse(flags, body) != nil || f.HasShard() && !st.features.Has(wire.FeatureBinaryPublishShard) {
+		return false
+	}
+	target := st.session.TryLookupStream(&publishRequirement, f.Tenant, f.Namespace, f.Stream)
+	if target == nil || h.windowFor(f.Acked()).Full() {
+		return false
+	}
+	if !f.Acked() && !st.session.ChargeUnacked(len(body), f.Count) {
+		st.session.CountShedForQuota(target, f.Count)
+		return true
+	}
+	p := h.addPublish(c, f.Acked())
+	to := p.copyFrame(&f)
+	p.Key = to.key
+	p.Shard, p.rejection = st.router.selectShard(target, &to)
+	if p.rejection == nil {
+		p.rejection = rejectionFor(st.session.AdmitPublish(&p.Publish, len(body)))
+	}
+	return true
+}
+
+// copyFrame fills in p from a binary frame, and returns the fields that select its shard.
+func (p *publish) copyFrame(f *wire.Publish) routeTarget {
 	p.requestID = f.RequestID
 	p.Records, p.RecordCount, p.HasAttributes = f.Records, f.Count, f.HasAttributes
 	p.Idempotent, p.ProducerID, p.Sequence = f.Idempotent(), f.ProducerID, f.Sequence
-	to := routeTarget{
+	return routeTarget{
 		tenant: f.Tenant, namespace: f.Namespace, stream: f.Stream, key: f.Key, hasKey: f.HasKey(),
 		shard: f.Shard, hasShard: f.HasShard(), layout: shardLayout{f.Shards, f.Routing},
 	}
-	h.admit(p, &publishRequirement, to, len(body))
-	return nil
 }
 
 // admit authorizes the publish, selects its shard and charges the given number of bytes to the
@@ -61,23 +91,31 @@ func (h *publishHandler) countShedPublish(tenant, namespace, name []byte, record
 // newPublish adds an entry to the current publishRun and returns it. It blocks while the stream's
 // publish window is full.
 func (h *publishHandler) newPublish(c *flow.Chunk, acked bool) (*publish, error) {
-	st := h.stream
-	w := &st.outbox.unackedPublishWindow
-	if acked {
-		w = &st.outbox.ackedPublishWindow
-	}
-	if err := st.outbox.awaitWindowCredit(w); err != nil {
+	if err := h.stream.outbox.awaitWindowCredit(h.windowFor(acked)); err != nil {
 		return nil, err
 	}
-	r := st.outbox.currentPublishRun()
+	return h.addPublish(c, acked), nil
+}
+
+// windowFor returns the window that limits the publishes with or without an ack.
+func (h *publishHandler) windowFor(acked bool) *flow.Window {
+	if acked {
+		return &h.stream.outbox.ackedPublishWindow
+	}
+	return &h.stream.outbox.unackedPublishWindow
+}
+
+// addPublish is like newPublish for a caller that knows that the window is not full.
+func (h *publishHandler) addPublish(c *flow.Chunk, acked bool) *publish {
+	r := h.stream.outbox.currentPublishRun()
 	if r.chunk == nil {
 		r.chunk = c
 		c.Retain()
 	}
-	w.Acquire()
+	h.windowFor(acked).Acquire()
 	p := r.add()
 	p.WantsAck = acked
-	return p, nil
+	return p
 }
 
 // rejectFrame rejects a publish frame, using the request ID at the start of its body. If a publish

@@ -18,9 +18,20 @@ import (
 const maxPartialFrameBytes = 4 << 10
 
 // A frameReader reads a stream into memory chunks, splits the bytes into frames, and passes each
-// frame to its handler. It runs on the stream's reader goroutine.
+// frame to its handler. It runs on the stream's reader goroutine, or on the connection's loop while that
+// goroutine waits in lendToLoop.
 type frameReader struct {
 	stream *clientStream
+
+	chunk      *flow.Chunk        // nil between reads, unless it holds an incomplete frame
+	chunkBytes int                // size of the next chunk
+	filled     int                // bytes in chunk
+	readLimit  int                // the next read fills chunk up to this index
+	hasInput   bool               // handleInput has not finished with the last read
+	unparsed   []byte             // if hasInput, the part of chunk whose frames have not been handled
+	readErr    error              // if hasInput, the error of the last read
+	loopStream netio.LoopReadable // the stream's recv; set by lendToLoop
+	suitsLoop  bool               // the last frame was of a kind that the loop can handle
 
 	partialFrame             []byte // start of an incomplete frame, kept while the reader holds no chunk
 	chargedPartialFrameBytes int64  // the capacity of partialFrame that the stream's meter counts
@@ -34,134 +45,190 @@ type frameReader struct {
 // readFrames reads and handles frames until the stream ends, and returns the reason.
 func (fr *frameReader) readFrames() error {
 	st := fr.stream
-	var (
-		c         *flow.Chunk
-		filled    int // c.Buf[:filled] has not been parsed
-		readLimit int // the next read fills c.Buf up to this index
-		size      = flow.MinChunkBytes
-		timer     = &fr.frameTimer
-	)
-	defer func() {
-		timer.stop()
-		if timer.timer != nil {
-			timer.timer.Stop()
-		}
-		if c != nil {
-			c.Release()
-		}
-		fr.partialFrame = nil
-		fr.chargePartialFrame()
-	}()
+	fr.chunkBytes = flow.MinChunkBytes
+	defer fr.close()
 	for {
-		if st.draining.Load() && !st.pendingRequests.keepsStreamOpen() {
-			return errEndStream
-		}
-		if c == nil {
-			// The reader holds no chunk here, so it may block without tying up memory.
-			fr.chargePartialFrame()
-			st.session.Throttle(st.drainStarted)
-			err := st.pendingRequests.awaitCapacity()
-			if err == nil {
-				err = fr.awaitData()
+		fr.lendToLoop()
+		if !fr.hasInput {
+			if st.draining.Load() && !st.pendingRequests.keepsStreamOpen() {
+				return errEndStream
 			}
-			timer.stop()
-			if err != nil && timer.expired.Load() {
-				return fr.rejectSlowFrame(fr.partialFrame)
-			}
-			if err != nil {
-				return fr.translateReadError(err, len(fr.partialFrame))
-			}
-			c, err = fr.borrowChunk(size)
-			if err != nil {
+			if err := fr.read(); err != nil {
 				return err
 			}
-			if c == nil {
-				continue
-			}
-			// the size of the next frame is not known yet
-			readLimit = min(len(c.Buf), flow.MaxReadChunkBytes)
-			filled = copy(c.Buf, fr.partialFrame)
-			fr.partialFrame = fr.partialFrame[:0]
 		}
-		n, readErr := st.recv.Read(c.Buf[filled:readLimit])
-		filled += n
-		timer.recordRead(n, filled)
-		fr.chunkInUse.Begin(int64(len(c.Buf)))
-		rest, need, err := fr.parseFrames(c, c.Buf[:filled])
-		fr.chunkInUse.End()
-		st.outbox.flush()
-		if err != nil {
-			return err
-		}
-		if readErr != nil {
-			if timer.expired.Load() {
-				fr.partialFrame = append(fr.partialFrame[:0], rest[:min(len(rest), maxPartialFrameBytes)]...)
-				c.Release() // first, because writing the error may block too
-				c = nil
-				return fr.rejectSlowFrame(fr.partialFrame)
-			}
-			return fr.translateReadError(readErr, len(rest))
-		}
-		size = nextChunkSize(size, filled, need)
-		throttled := st.session.NeedsThrottle() || st.pendingRequests.atLimit()
-		fits := len(rest) > 0 && need <= len(c.Buf) && c.HasSingleReference()
-		readAllArrived := filled < readLimit
-		switch {
-		case len(rest) <= maxPartialFrameBytes && (throttled || readAllArrived || !fits && need <= flow.MaxReadChunkBytes):
-			timer.stop()
-			if len(rest) > 0 {
-				// The start of a large frame reserves no memory for the rest.
-				size = min(size, flow.MaxReadChunkBytes)
-			}
-			if len(rest) > 0 && readAllArrived && !throttled {
-				fr.startFrameTimer(need)
-			}
-			fr.partialFrame = append(fr.partialFrame[:0], rest...)
-			c.Release()
-			c = nil
-			continue
-		case fits:
-			filled = len(rest)
-			if &rest[0] != &c.Buf[0] { // a large frame is already in place
-				copy(c.Buf, rest)
-			}
-		default:
-			next := fr.tryBorrowChunk(size)
-			if next != nil {
-				filled = copy(next.Buf, rest)
-				c.Release()
-				c = next
-				break
-			}
-			// Release the chunk before waiting for another, because the frame may need the whole
-			// budget.
-			timer.stop()
-			fr.partialFrame = append(fr.partialFrame[:0], rest...)
-			fr.chargePartialFrame()
-			c.Release()
-			c, err = fr.borrowChunk(size)
-			if err != nil {
+		if fr.hasInput {
+			if err := fr.handleInput(); err != nil {
 				return err
 			}
-			if c == nil {
-				continue
-			}
-			filled = copy(c.Buf, fr.partialFrame)
-			fr.partialFrame = nil
-			fr.chargePartialFrame()
-		}
-		readLimit = len(c.Buf)
-		if throttled || need > flow.MaxReadChunkBytes {
-			// Stop reading at the end of this frame. A stream can be throttled only at a frame
-			// boundary, and data after a large frame would have to be copied out of that frame's
-			// chunk.
-			readLimit = need
-		}
-		fr.startFrameTimer(need)
-		if timer.transfer.SizeBytes() == 0 {
-			timer.transfer.Begin(int64(len(c.Buf)))
 		}
 	}
+}
+
+// close releases the reader's memory and stops its timer.
+func (fr *frameReader) close() {
+	fr.frameTimer.stop()
+	if fr.frameTimer.timer != nil {
+		fr.frameTimer.timer.Stop()
+	}
+	if fr.chunk != nil {
+		fr.releaseChunk()
+	}
+	fr.partialFrame = nil
+	fr.chargePartialFrame()
+}
+
+// read blocks until it has read into the chunk, which it first borrows if necessary. It leaves hasInput
+// unset if it has dropped a frame instead; see borrowChunk.
+func (fr *frameReader) read() error {
+	st := fr.stream
+	if fr.chunk == nil {
+		// The reader holds no chunk here, so it may block without tying up memory.
+		st.session.Throttle(st.drainStarted)
+		err := st.pendingRequests.awaitCapacity()
+		if err == nil {
+			err = fr.awaitData()
+		}
+		fr.frameTimer.stop()
+		if err != nil && fr.frameTimer.expired.Load() {
+			return fr.rejectSlowFrame(fr.partialFrame)
+		}
+		if err != nil {
+			return fr.translateReadError(err, len(fr.partialFrame))
+		}
+		c, err := fr.borrowChunk(fr.chunkBytes)
+		if err != nil || c == nil {
+			fr.chargePartialFrame()
+			return err
+		}
+		fr.beginChunk(c)
+	}
+	fr.recordInput(st.recv.Read(fr.chunk.Buf[fr.filled:fr.readLimit]))
+	return nil
+}
+
+// beginChunk makes c the reader's chunk, and moves the partial frame into it.
+func (fr *frameReader) beginChunk(c *flow.Chunk) {
+	fr.chunk = c
+	fr.readLimit = min(len(c.Buf), flow.MaxReadChunkBytes) // the size of the next frame is not known yet
+	fr.filled = copy(c.Buf, fr.partialFrame)
+	fr.partialFrame = fr.partialFrame[:0]
+}
+
+func (fr *frameReader) releaseChunk() {
+	fr.chunk.Release()
+	fr.chunk = nil
+	fr.unparsed = nil
+}
+
+// recordInput records the result of a read into the chunk.
+func (fr *frameReader) recordInput(n int, err error) {
+	fr.filled += n
+	fr.frameTimer.recordRead(n, fr.filled)
+	fr.unparsed = fr.chunk.Buf[:fr.filled]
+	fr.readErr = err
+	fr.hasInput = true
+}
+
+// handleInput handles the frames of the last read, and prepares the next read. On the loop, it returns
+// errNeedsGoroutine instead of blocking, and the goroutine then calls it again.
+func (fr *frameReader) handleInput() error {
+	fr.chunkInUse.Begin(int64(len(fr.chunk.Buf)))
+	parse := (*frameReader).parseFrames
+	if fr.stream.outbox.loop != nil {
+		parse = (*frameReader).parseFramesOnLoop
+	}
+	rest, need, err := parse(fr, fr.chunk, fr.unparsed)
+	fr.chunkInUse.End()
+	fr.stream.outbox.flush()
+	fr.unparsed = rest
+	switch {
+	case err != nil:
+		return err
+	case fr.readErr != nil && fr.frameTimer.expired.Load():
+		fr.partialFrame = append(fr.partialFrame[:0], rest[:min(len(rest), maxPartialFrameBytes)]...)
+		fr.releaseChunk() // first, because writing the error may block too
+		return fr.rejectSlowFrame(fr.partialFrame)
+	case fr.readErr != nil:
+		return fr.translateReadError(fr.readErr, len(rest))
+	}
+	if err := fr.keepIncompleteFrame(rest, need); err != nil {
+		return err
+	}
+	fr.hasInput = false
+	return nil
+}
+
+// keepIncompleteFrame moves rest, the start of a frame of need bytes, to the partial frame or to the
+// start of a chunk that is large enough. rest may be empty.
+func (fr *frameReader) keepIncompleteFrame(rest []byte, need int) error {
+	st, c, timer := fr.stream, fr.chunk, &fr.frameTimer
+	fr.chunkBytes = nextChunkSize(fr.chunkBytes, fr.filled, need)
+	throttled := fr.isThrottled()
+	fits := len(rest) > 0 && need <= len(c.Buf) && c.HasSingleReference()
+	readAllArrived := fr.filled < fr.readLimit
+	switch {
+	case len(rest) <= maxPartialFrameBytes && (throttled || readAllArrived || !fits && need <= flow.MaxReadChunkBytes):
+		timer.stop()
+		if len(rest) > 0 {
+			// The start of a large frame reserves no memory for the rest.
+			fr.chunkBytes = min(fr.chunkBytes, flow.MaxReadChunkBytes)
+		}
+		if len(rest) > 0 && readAllArrived && !throttled {
+			fr.startFrameTimer(need)
+		}
+		fr.savePartialFrame(rest)
+		return nil
+	case fits:
+		fr.filled = len(rest)
+		if &rest[0] != &c.Buf[0] { // a large frame is already in place
+			copy(c.Buf, rest)
+		}
+	default:
+		if next := fr.tryBorrowChunk(fr.chunkBytes); next != nil {
+			fr.filled = copy(next.Buf, rest)
+			fr.releaseChunk()
+			fr.chunk = next
+			break
+		}
+		if st.outbox.loop != nil {
+			return errNeedsGoroutine
+		}
+		// Release the chunk before waiting for another, because the frame may need the whole budget.
+		timer.stop()
+		fr.savePartialFrame(rest)
+		next, err := fr.borrowChunk(fr.chunkBytes)
+		if err != nil || next == nil {
+			fr.chargePartialFrame()
+			return err
+		}
+		fr.beginChunk(next)
+		fr.partialFrame = nil
+		fr.chargePartialFrame()
+	}
+	fr.readLimit = len(fr.chunk.Buf)
+	if throttled || need > flow.MaxReadChunkBytes {
+		// Stop reading at the end of this frame. A stream can be throttled only at a frame boundary,
+		// and data after a large frame would have to be copied out of that frame's chunk.
+		fr.readLimit = need
+	}
+	fr.startFrameTimer(need)
+	if timer.transfer.SizeBytes() == 0 {
+		timer.transfer.Begin(int64(len(fr.chunk.Buf)))
+	}
+	return nil
+}
+
+// savePartialFrame copies rest out of the chunk, and releases the chunk.
+func (fr *frameReader) savePartialFrame(rest []byte) {
+	fr.partialFrame = append(fr.partialFrame[:0], rest...)
+	fr.releaseChunk()
+	fr.chargePartialFrame()
+}
+
+// isThrottled reports whether the reader must pause at the next frame boundary.
+func (fr *frameReader) isThrottled() bool {
+	return fr.stream.session.NeedsThrottle() || fr.stream.pendingRequests.atLimit()
 }
 
 // chargePartialFrame updates the stream's meter after partialFrame has grown or shrunk.
@@ -357,6 +424,7 @@ func (fr *frameReader) parseFrames(c *flow.Chunk, b []byte) (rest []byte, need i
 			kind == wire.FramePublish && h.Flags.Has(wire.FlagPublishShard) && !st.features.Has(wire.FeatureBinaryPublishShard) {
 			kind = wire.FrameInvalid
 		}
+		fr.suitsLoop = kind == wire.FramePublish
 		switch kind {
 		case wire.FramePublish:
 			err = st.publishHandler.handleFrame(c, h.Flags, body)

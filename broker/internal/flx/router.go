@@ -104,10 +104,15 @@ func (sr *shardRouter) route(
 	need *rbac.Requirement, subresource service.Subresource, to routeTarget,
 ) (*shard.Shard, *rejection) {
 	s, rejected := sr.resolve(need, subresource, to.tenant, to.namespace, to.stream)
-	if rejected == nil {
-		rejected = checkIncarnation(s, to.incarnation)
-	}
 	if rejected != nil {
+		return nil, rejected
+	}
+	return sr.selectShard(s, &to)
+}
+
+// selectShard is the part of route that follows the lookup of the stream s. It never blocks.
+func (sr *shardRouter) selectShard(s *shard.Stream, to *routeTarget) (*shard.Shard, *rejection) {
+	if rejected := checkIncarnation(s, to.incarnation); rejected != nil {
 		return nil, rejected
 	}
 	shards := uint32(len(s.Shards))

@@ -30,7 +30,8 @@ type responseWriter struct {
 
 	rejectedBatches []rejectedBatch // oldest first; at most maxRejectedBatches
 
-	readerDone bool // the reader has stopped
+	isReadByLoop bool // the loop polls the stream's socket
+	readerDone   bool // the reader has stopped
 	// closed when readerDone is set and all responses are written or dropped
 	done   chan struct{}
 	closed bool // done has been closed

@@ -209,6 +209,35 @@ func (s *Session) Lookup(
 	return last.stream, nil
 }
 
+// TryLookupStream is like Lookup for a whole stream, but it never blocks and audits nothing, so an event
+// loop may call it. It returns nil if Lookup would have to do more than return an existing stream.
+func (s *Session) TryLookupStream(required *rbac.Requirement, tenant, namespace, name []byte) *shard.Stream {
+	last := &s.lookupCache
+	if !last.matches(tenant, namespace, name) || last.isCache || last.permissionEpoch != s.PermissionEpoch() {
+		grants, epoch := s.identity.Load().CachedGrants()
+		if grants == nil || string(tenant) != s.Tenant || checkNameLengths(namespace, name) != nil {
+			return nil
+		}
+		found := s.service.streamCatalog.Resolve(tenant, namespace, name)
+		if found == nil {
+			return nil
+		}
+		last.set(found, false, tenant, namespace, name)
+		last.allowedActions = grants.AllowedActions(rbac.ObjectAt(tenant, namespace, name)) &^ rbac.AllCacheActions
+		last.permissionEpoch = epoch
+	}
+	if last.allowedActions&required.Actions != required.Actions {
+		return nil
+	}
+	return last.stream
+}
+
+// HasCachedPermissions reports, without blocking, whether the client is known to have any permission.
+func (s *Session) HasCachedPermissions() bool {
+	grants, _ := s.identity.Load().CachedGrants()
+	return grants != nil && !grants.IsEmpty()
+}
+
 // Resolve is like Lookup, but it creates a missing stream or cache if the broker is configured to do
 // so, and otherwise returns an error. Creation blocks, and its errors are those of package catalog.
 func (s *Session) Resolve(
