@@ -60,7 +60,7 @@ func (fr *frameReader) ReadOnce(l *core.Loop) netio.ReadResult {
 	err := fr.handleInput()
 	st.outbox.loop = nil
 	switch {
-	case err != nil:
+	case err != nil, fr.mustReturnToGoroutine(): // a quota must be charged without waiting for more data
 		return netio.ReturnToGoroutine
 	case isDrained:
 		return netio.AwaitData
