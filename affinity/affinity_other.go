@@ -18,6 +18,8 @@ var initialMask = struct {
 
 func setThreadMask([]int) error { return errNoAffinity }
 
+func setProcessMask([]int) error { return errNoAffinity }
+
 // RestartWithTimerSlack returns an error unless d is 0, because only Linux has timer slack.
 func RestartWithTimerSlack(d time.Duration) error {
 	if d == 0 {

@@ -3,6 +3,7 @@
 //
 //	AllowedCPUs            lists the usable CPUs           sched_getaffinity at process start
 //	Pin                    pins the calling OS thread      sched_setaffinity
+//	ReserveCPUs            moves all threads off the cores sched_setaffinity, GOMAXPROCS
 //	RestartWithTimerSlack  sets the slack of all threads   prctl, execve
 //
 // Package core decides how many cores run and which CPUs they use.

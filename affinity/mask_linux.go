@@ -2,6 +2,9 @@ package affinity
 
 import (
 	"errors"
+	"fmt"
+	"os"
+	"strconv"
 
 	"golang.org/x/sys/unix"
 )
@@ -45,10 +48,44 @@ func currentMask() cpuMaskResult {
 }
 
 // setThreadMask sets the affinity mask of the calling thread. cpus must be sorted and not empty.
-func setThreadMask(cpus []int) error {
+func setThreadMask(cpus []int) error { return setMask(0, cpus) }
+
+// maxThreadScans limits how often setProcessMask lists the threads. Two scans normally suffice.
+const maxThreadScans = 100
+
+// setProcessMask sets the affinity mask of every thread. cpus must be sorted and not empty. A thread
+// that has not moved yet can start another thread, so the scan repeats until it finds no new thread.
+func setProcessMask(cpus []int) error {
+	moved := map[int]bool{}
+	for range maxThreadScans {
+		entries, err := os.ReadDir("/proc/self/task")
+		if err != nil {
+			return err
+		}
+		movedBefore := len(moved)
+		for _, entry := range entries {
+			thread, err := strconv.Atoi(entry.Name())
+			if err != nil {
+				return err
+			}
+			// ESRCH means that the thread has exited.
+			if err := setMask(thread, cpus); err != nil && !errors.Is(err, unix.ESRCH) {
+				return fmt.Errorf("thread %d: %w", thread, err)
+			}
+			moved[thread] = true
+		}
+		if len(moved) == movedBefore {
+			return nil
+		}
+	}
+	return fmt.Errorf("new threads still appear after %d scans", maxThreadScans)
+}
+
+// setMask sets the affinity mask of the given thread, or of the calling thread if thread is 0.
+func setMask(thread int, cpus []int) error {
 	set := unix.NewCPUSet(cpus[len(cpus)-1] + 1)
 	for _, cpu := range cpus {
 		set.Set(cpu)
 	}
-	return unix.SchedSetaffinityDynamic(0, set)
+	return unix.SchedSetaffinityDynamic(thread, set)
 }

@@ -21,6 +21,7 @@ import (
 
 	"github.com/VictoriaMetrics/metrics"
 
+	"felix/affinity"
 	"felix/affinity/machine"
 	"felix/affinity/platform"
 	"felix/broker/api"
@@ -44,10 +45,6 @@ import (
 
 // DefaultName is the name of the tenant and of the namespace that every broker starts with.
 const DefaultName = "default"
-
-// maxUnpinnedCores limits the default number of cores. More event loops do not increase throughput,
-// because the connections' own goroutines do most of the work.
-const maxUnpinnedCores = 8
 
 // ErrClosed is returned by methods of a Broker that is closed.
 var ErrClosed = errors.New("the broker is closed")
@@ -360,6 +357,20 @@ func (b *Broker) describeNode() (n api.Node) {
 // most recent stall.
 const StallDir = "stall"
 
+// cpuLayout describes the broker's use of the CPUs. It is empty on systems without CPU affinity.
+func (b *Broker) cpuLayout() machine.CPULayout {
+	allowed, err := affinity.AllowedCPUs()
+	if err != nil {
+		return machine.CPULayout{}
+	}
+	c := b.config
+	return machine.CPULayout{
+		AllowedCPUs: allowed,
+		CoreCPUs:    affinity.NewLayout(allowed, c.CoreShards, c.CoreCPUs).CoreCPUs,
+		Listeners:   cmp.Or(c.Listeners, c.CoreShards),
+	}
+}
+
 // newDoctorConfig returns the data sources of `felix doctor` for the admin API.
 func (b *Broker) newDoctorConfig() admin.Diagnostics {
 	inspector := machine.NewInspector("", b.dir.Path(), time.Now)
@@ -368,7 +379,7 @@ func (b *Broker) newDoctorConfig() admin.Diagnostics {
 		for _, lane := range b.store.Stats() {
 			backend = cmp.Or(backend, lane.Backend)
 		}
-		return inspector.Inspect(backend)
+		return inspector.Inspect(backend, b.cpuLayout())
 	}
 	return admin.Diagnostics{
 		CheckMachine: inspect,
@@ -402,7 +413,7 @@ func (b *Broker) createCores() (err error) {
 	case pinned:
 		cores = c.CoreShards
 	case cores == 0:
-		cores = min(runtime.GOMAXPROCS(0), maxUnpinnedCores)
+		cores = min(runtime.GOMAXPROCS(0), core.MaxCores)
 	}
 	b.cores, err = core.NewGroup(core.Config{
 		Cores:              cores,

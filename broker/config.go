@@ -191,7 +191,7 @@ type Config struct {
 	Advertise string
 
 	// Cores is the number of event loops that run as ordinary goroutines, from 1 to 64. It is meant
-	// for tests, and the default is min(CPUs, 8). It cannot be combined with CoreShards.
+	// for tests, and the default is min(CPUs, 64). It cannot be combined with CoreShards.
 	Cores int
 	// CoreShards is the number of event loops that are each pinned to a CPU, from 0 to 64
 	// [core_shards]. With 0, the event loops are ordinary goroutines.
@@ -210,6 +210,9 @@ type Config struct {
 	// FlightRecorder enables continuous execution tracing, so that the seconds before a stall can
 	// be saved [flight_recorder]. felixd implements it, and Start ignores it.
 	FlightRecorder bool
+	// ContentionProfiles enables the mutex and block profiles [contention_profiles]. They apply to
+	// the whole process, so felixd enables them, and Start ignores the field.
+	ContentionProfiles bool
 	// RecentLog, if not nil, returns the last lines of the process's log for `felix doctor
 	// --bundle`.
 	RecentLog func() []byte

@@ -52,11 +52,11 @@ var allLimits = []Limit{
 	{Field: "Listeners", Key: "listeners", Min: 1, Max: core.MaxCores, Default: "one per core",
 		Description: "number of cores that also accept clients on a port of their own; with 1, only the listen " +
 			"port is used"},
-	{Field: "Cores", Min: 1, Max: core.MaxCores, Default: "min(CPUs, 8)",
+	{Field: "Cores", Min: 1, Max: core.MaxCores, Default: "min(CPUs, 64)",
 		Description: "number of event loops that run as ordinary goroutines"},
 	{Field: "CoreShards", Key: "core_shards", Max: core.MaxCores,
 		Description: "number of cores (event loops), each pinned to a CPU; 0 runs one unpinned core per CPU, " +
-			"up to 8; unrelated to the shards of a stream"},
+			"up to 64; unrelated to the shards of a stream"},
 	{Field: "CoreSpin", Key: "core_spin_us", Unit: "us", Max: 1000,
 		Description: "how long an idle core polls for work before it sleeps"},
 	{Field: "TimerSlack", Key: "timer_slack_us", Unit: "us", Max: 10_000,
@@ -644,7 +644,7 @@ var allLimits = []Limit{
 		Description: "brokers in a cluster; at most 65,535 can join over its lifetime",
 		AtLimit:     "the join is rejected"},
 	{Unit: "cores", Default: strconv.Itoa(core.MaxCores),
-		Description: "cores (event loops) per broker; without core_shards, a broker runs at most 8",
+		Description: "cores (event loops) per broker",
 		AtLimit:     "the broker rejects the setting"},
 	{Unit: "replicas", Default: strconv.Itoa(placement.ReplicationFactor),
 		Description: "replicas of a lane, and so of each durable shard",

@@ -41,7 +41,7 @@ func startWithStreams(t testing.TB, streams int) *Broker {
 		}
 	}
 	ctx := t.Context()
-	b, err := Start(ctx, Config{Cores: maxUnpinnedCores, Log: LogConfig{SegmentBytes: 1 << 20}})
+	b, err := Start(ctx, Config{Cores: 8, Log: LogConfig{SegmentBytes: 1 << 20}})
 	must(err)
 	t.Cleanup(func() { b.Close() })
 	for i := range streams {

@@ -82,13 +82,19 @@ func NewInspector(root, dataDir string, now func() time.Time) *Inspector {
 
 // Inspect runs all checks. It blocks for up to 2 s while it times disk syncs. backend names the
 // broker's I/O backend and is empty if no broker is running.
-func (e *Inspector) Inspect(backend string) *Report {
+func (e *Inspector) Inspect(backend string, layout CPULayout) *Report {
+	if len(layout.AllowedCPUs) == 0 {
+		layout.AllowedCPUs = e.mainThreadCPUs()
+	}
 	checks := append(e.checkDisk(),
 		e.checkSocketBuffer("receive buffer", "rmem_max"),
 		e.checkSocketBuffer("send buffer", "wmem_max"),
 		e.checkOpenFileLimit(),
 		e.checkCPUGovernor(),
-		e.checkNUMA(),
+		e.checkNUMA(layout.AllowedCPUs),
+	)
+	checks = append(checks, e.checkCPULayout(layout)...)
+	checks = append(checks,
 		checkAES(),
 		e.checkCgroup(),
 		e.checkKernel(),
@@ -300,10 +306,8 @@ func (e *Inspector) checkCPUGovernor() Check {
 }
 
 // checkNUMA counts the NUMA nodes on whose CPUs the process may run.
-func (e *Inspector) checkNUMA() Check {
-	_, list, _ := strings.Cut(e.readSystemFile("/proc/self/status"), "Cpus_allowed_list:")
-	list, _, _ = strings.Cut(list, "\n")
-	allowed, nodes, used := parseCPUList(list), e.glob("/sys/devices/system/node/node*/cpulist"), 0
+func (e *Inspector) checkNUMA(allowed []int) Check {
+	nodes, used := e.glob("/sys/devices/system/node/node*/cpulist"), 0
 	for _, file := range nodes {
 		isAllowed := func(cpu int) bool { return slices.Contains(allowed, cpu) }
 		if slices.ContainsFunc(parseCPUList(e.readSystemFile(file)), isAllowed) {

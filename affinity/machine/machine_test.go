@@ -74,7 +74,7 @@ func TestChecks(t *testing.T) {
 			}
 			var now time.Time
 			clock := func() time.Time { now = now.Add(100 * time.Millisecond); return now }
-			checks := NewInspector(root, data, clock).Inspect("sync").Checks
+			checks := NewInspector(root, data, clock).Inspect("sync", CPULayout{}).Checks
 			c := checks[slices.IndexFunc(checks, func(c Check) bool { return c.Name == tt.name })]
 			if string(c.Status)+" "+strings.ReplaceAll(c.Observed, data, "DATA") != tt.want || (c.Status == Warn) != (c.Remedy != "") {
 				t.Errorf("%+v, want %s", c, tt.want)

@@ -3,13 +3,13 @@ package main
 import (
 	"context"
 	"fmt"
-	"runtime"
 	"runtime/debug"
 	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
 
+	"felix/affinity"
 	"felix/broker"
 	"felix/cmd/internal/settings"
 )
@@ -17,13 +17,6 @@ import (
 // benchBrokerCommandName is the name of the hidden command that runs the temporary broker of `felix
 // bench`.
 const benchBrokerCommandName = "bench-broker"
-
-// Sampling rates that --profile-rates enables: one in mutexProfileFraction contended locks, and one
-// blocking event per blockProfileRateNanos of waiting.
-const (
-	mutexProfileFraction  = 100
-	blockProfileRateNanos = 10_000
-)
 
 // benchBrokerCommand returns a hidden command that runs a broker like felixd does, but without the
 // banner, the log output and the discovery file for local tools.
@@ -44,9 +37,13 @@ func (a *app) benchBrokerCommand() *cobra.Command {
 			if err := a.restartWithTimerSlack(loaded.Config.TimerSlack); err != nil {
 				fmt.Fprintf(a.stderr, "felix: cannot set the broker's timer slack, continuing with the current value: %v\n", err)
 			}
-			if rates {
-				runtime.SetMutexProfileFraction(mutexProfileFraction)
-				runtime.SetBlockProfileRate(blockProfileRateNanos)
+			if loaded.Config.CoreShards > 0 {
+				if _, err := affinity.ReserveCPUs(loaded.Config.CoreShards, loaded.Config.CoreCPUs); err != nil {
+					fmt.Fprintf(a.stderr, "felix: cannot reserve CPUs for the pinned cores; other threads may run on them: %v\n", err)
+				}
+			}
+			if rates || loaded.Config.ContentionProfiles {
+				settings.EnableContentionProfiles()
 			}
 			return a.runBenchBroker(cmd.Context(), loaded.Config, readyFile)
 		},

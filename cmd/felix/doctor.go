@@ -201,7 +201,7 @@ func (d *doctor) recordSkippedCheck(check string, err error) {
 // inspectLocalMachine runs the host checks on this machine. dataDir is the broker's data directory,
 // or "" if it is unknown.
 func (d *doctor) inspectLocalMachine(dataDir string) *machine.Report {
-	return machine.NewInspector(d.systemPathPrefix, dataDir, time.Now).Inspect("")
+	return machine.NewInspector(d.systemPathPrefix, dataDir, time.Now).Inspect("", machine.CPULayout{})
 }
 
 // exitError returns the error that determines the exit code, or nil. It repeats the most urgent

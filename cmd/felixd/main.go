@@ -10,6 +10,7 @@ import (
 	"os"
 	"os/signal"
 	"path/filepath"
+	"runtime"
 	"runtime/debug"
 	"slices"
 	"strings"
@@ -115,6 +116,12 @@ func serve(p processEnv, loaded *settings.LoadResult, readyFile string) error {
 	if err := p.restartWithTimerSlack(config.TimerSlack); err != nil {
 		log.Warn("cannot apply timer_slack_us; continuing with the current timer slack", "error", err)
 	}
+	if config.CoreShards > 0 {
+		reserveCPUs(config, log)
+	}
+	if config.ContentionProfiles {
+		settings.EnableContentionProfiles()
+	}
 	if readyFile != "" {
 		// A ready file from an earlier run would describe a broker that no longer exists.
 		if err := os.Remove(readyFile); err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -202,6 +209,20 @@ func serve(p processEnv, loaded *settings.LoadResult, readyFile string) error {
 		exitImmediately(second)
 		return nil
 	}
+}
+
+// reserveCPUs moves the process's threads off the CPUs of the pinned cores, and logs the layout.
+func reserveCPUs(config broker.Config, log *slog.Logger) {
+	layout, err := affinity.ReserveCPUs(config.CoreShards, config.CoreCPUs)
+	if err != nil {
+		log.Warn("cannot reserve CPUs for the pinned cores; other threads may run on them", "error", err)
+		return
+	}
+	message := "CPU layout: all other threads run on the remaining CPUs"
+	if len(layout.OtherCPUs) == 0 {
+		message = "CPU layout: no CPU remains, so all other threads share the CPUs of the cores"
+	}
+	log.Info(message, "core_cpus", layout.CoreCPUs, "other_cpus", layout.OtherCPUs, "gomaxprocs", runtime.GOMAXPROCS(0))
 }
 
 // watchInterruptedStartup calls onStop when ctx ends, and then onSecondSignal if another signal

@@ -236,6 +236,7 @@ func (s *Store) openLanes(root string, lanes []catalog.Lane, state *catalog.Stat
 	for i, lane := range lanes {
 		loop := host(i).Loop()
 		wg.Go(func() {
+			loop.ID().LabelGoroutine() // the lane's goroutines inherit the label
 			l := &opened[i]
 			l.startupStats = LaneStats{ID: lane.ID, TimesLost: len(lane.LostLogIDs)}
 			l.unsyncedBytes = new(atomic.Int64)

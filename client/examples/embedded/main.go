@@ -48,7 +48,7 @@ func runBroker(ctx context.Context, dataDir, name string) error {
 	// HTTP listener, and logs nothing. Any local process can connect without credentials.
 	b, err := broker.Start(ctx, broker.Config{
 		DataDir:      dataDir,
-		Cores:        1,         // event loops; the default is one per CPU, at most 8
+		Cores:        1,         // event loops; the default is one per CPU, at most 64
 		MemoryBudget: 128 << 20, // the default is a quarter of the machine's memory
 	})
 	if err != nil {

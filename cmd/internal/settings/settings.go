@@ -121,7 +121,7 @@ func buildSettings() []Setting {
 			func(c *broker.Config) *string { return &c.Advertise }),
 		number("core_shards"),
 		{Key: "core_cpus", Default: "all allowed CPUs", AllowedValues: "0 to 4095 each",
-			Help:        "CPUs to which the cores are pinned, in order",
+			Help:        "CPUs to which the cores are pinned, in order, such as 0-3,8",
 			parseAndSet: numberListSetter(0, 4095, func(c *broker.Config) *[]int { return &c.CoreCPUs })},
 		number("core_spin_us"),
 		slack,
@@ -129,6 +129,9 @@ func buildSettings() []Setting {
 			"record a Go execution trace continuously, at some CPU cost, so that a stall report "+
 				"covers the 10 s before the stall instead of the 2 s after it",
 			func(c *broker.Config, on bool) { c.FlightRecorder = on }),
+		boolSetting("contention_profiles", false,
+			"record the mutex and block profiles of pprof, at some CPU cost",
+			func(c *broker.Config, on bool) { c.ContentionProfiles = on }),
 		stringSetting("admin", "127.0.0.1:8080", "IP:port, or off",
 			"address of the HTTP API, web console, health checks, metrics and pprof; it uses TLS "+
 				"unless it is a loopback address",
@@ -294,21 +297,30 @@ func stringSetting(key, defaultValue, allowed, help string, field func(*broker.C
 	return s
 }
 
-// numberListSetter returns a function that parses a comma-separated list of numbers and stores it
-// in a Config field. Each number must be between low and high inclusive, and only 0 may appear more
-// than once.
+// numberListSetter returns a function that parses a comma-separated list of numbers and ranges, such
+// as "0-3,8", and stores it in a Config field. Each number must be between low and high inclusive,
+// and only 0 may appear more than once.
 func numberListSetter[T int | uint16](low, high int, field func(*broker.Config) *[]T) func(*broker.Config, string) error {
 	return func(c *broker.Config, value string) error {
 		var numbers []T
+		listed := map[int]bool{}
 		for word := range strings.SplitSeq(value, ",") {
-			n, err := strconv.Atoi(strings.TrimSpace(word))
-			if err != nil || n < low || n > high {
-				return fmt.Errorf("give comma-separated numbers from %d to %d", low, high)
+			firstText, lastText, isRange := strings.Cut(word, "-")
+			if !isRange {
+				lastText = firstText
 			}
-			if n != 0 && slices.Contains(numbers, T(n)) {
-				return fmt.Errorf("%d is listed twice; give each number once", n)
+			first, firstErr := strconv.Atoi(strings.TrimSpace(firstText))
+			last, lastErr := strconv.Atoi(strings.TrimSpace(lastText))
+			if firstErr != nil || lastErr != nil || first < low || last > high || first > last {
+				return fmt.Errorf("give comma-separated numbers or ascending ranges from %d to %d", low, high)
 			}
-			numbers = append(numbers, T(n))
+			for n := first; n <= last; n++ {
+				if n != 0 && listed[n] {
+					return fmt.Errorf("%d is listed twice; give each number once", n)
+				}
+				listed[n] = true
+				numbers = append(numbers, T(n))
+			}
 		}
 		*field(c) = numbers
 		return nil
