@@ -78,6 +78,7 @@ type Broker struct {
 	cores        *core.Group
 	coresStarted bool // cores.Start has been called
 	slabs        *fanout.SlabPool
+	pacers       []*fanout.Pacer
 	shardHosts   []*shard.Host
 	store        *datadir.Store
 	catalog      *catalog.Catalog
@@ -434,11 +435,17 @@ func (b *Broker) createCores() (err error) {
 	})
 	reads := shard.NewReadBudget(b.memoryBudget / 16)
 	for _, loop := range b.cores.Loops() {
+		pacer, err := fanout.NewPacer(b.cores.NowOffCore)
+		if err != nil {
+			return err
+		}
+		b.pacers = append(b.pacers, pacer)
 		b.shardHosts = append(b.shardHosts, shard.NewHost(loop, shard.HostConfig{
 			Slabs:        b.slabs,
 			Tenants:      b.tenants,
 			Reads:        reads,
 			Limits:       delivery,
+			Pacer:        pacer,
 			NowMicros:    func() int64 { return c.Now().UnixMicro() },
 			LogRetention: c.Log.Retention,
 			PurgeAfter:   c.Log.purgeStage(),
@@ -634,6 +641,9 @@ func (b *Broker) Close() error {
 				b.closeErr = errors.Join(b.closeErr, b.store.Close())
 			}
 			b.cores.Close()
+		}
+		for _, pacer := range b.pacers {
+			b.closeErr = errors.Join(b.closeErr, pacer.Close())
 		}
 		if b.dir != nil {
 			b.closeErr = errors.Join(b.closeErr, b.dir.Close())

@@ -13,6 +13,10 @@
 // frames to the client and is the only caller of TakeFrames, NeedsRefill, Wait, Finished and Err. Any goroutine
 // may call Stats. The loop never blocks on a writer or on an Archive.
 //
+// The loop wakes the writers itself if a frame goes to at most 4 subscriptions. Otherwise the core's
+// [Pacer] wakes them in slices and lets the runtime poll the network before each slice. A subscription
+// that has ended, is not live or has a growing queue (see isUrgent) does not wait for its turn.
+//
 // # Frames
 //
 // Ring.Append copies a batch into a slab, after 24 bytes that are reserved for the frame header.
@@ -61,7 +65,7 @@
 //     Every drop is counted and is visible to the client as a gap in the offsets.
 //  3. For a live subscription, next is the end of the last offered frame, or a later offset that the
 //     subscription reached by reading the Log.
-//  4. A push into the queue of a parked writer causes exactly one wake-up (wake.go). Each pause for
+//  4. A push into the queue of a parked writer causes a wake-up, at once or in its turn. Each pause for
 //     lack of queue space causes NeedsRefill to return true exactly once.
 //  5. In a Ring, start <= offeredEnd <= sealedEnd <= tail. The ring does not evict records that a
 //     subscription with the policy Block has not read until Limits.MaxBlock has passed, unless the
@@ -106,13 +110,15 @@
 // time that the subscriber needed. The smaller queue raised delivery from 35,000 to 60,000 records/s
 // and cut the median latency from 1.4 s to 430 ms (same load, one subscriber, 2026-12-17).
 //
-// The loop wakes at most 8 writers, and these writers wake the others. With 500 subscribers, an
-// append takes 132 us instead of 300 us (BenchmarkDeliver).
+// Writers are woken in slices, because the Go runtime polls the network only when it has nothing to
+// run. When 500 writers were woken together, the next publish stayed unread for 4 ms. A delayed
+// writer also sends more frames per write. Publishers are then no longer slowed by the writers, so
+// the loop wakes a writer itself when its queue holds 128 frames or 128 KiB, or is a quarter full.
 //
 // References are counted per slab instead of per frame. Offering a frame to any number of
 // subscriptions takes one atomic operation, and so does releasing a run of frames. The disadvantage
 // is that a single held frame keeps its entire slab alive.
 //
-// Start reading at slab.go, ring.go and topic.go. Then read subscription.go, queue.go and wake.go,
-// which pass frames to the writer.
+// Start reading at slab.go, ring.go and topic.go. Then read subscription.go, queue.go, wake.go and
+// pacer.go, which pass frames to the writer.
 package fanout

@@ -102,6 +102,10 @@ func NewCoreState(loop *core.Loop, slabs *SlabPool, limits Limits) *CoreState {
 	return c
 }
 
+// SetPacer makes p wake the writers of large audiences. Without a Pacer, the loop wakes all writers
+// at once. It must be called before the loop starts.
+func (c *CoreState) SetPacer(p *Pacer) { c.wakeups.pacer = p }
+
 // SlabPool returns the pool that allocates this core's slabs.
 func (c *CoreState) SlabPool() *SlabPool { return c.slabs }
 

@@ -135,8 +135,8 @@ type Subscription struct {
 	wantsRefill        atomic.Bool
 	refillAtQueueHead  atomic.Uint64
 	refillAtTakenBytes atomic.Uint64
-	wakeSignal         chan struct{}    // wakes the writer; capacity 1; see wakeTreeRoots
-	wakeTreeChildren   [2]*Subscription // the writers that this writer wakes in turn
+	wakeSignal         chan struct{} // wakes the writer; capacity 1; see wake.go
+	awaitsTurn         atomic.Bool   // set by the loop when it passes s to the Pacer, which clears it
 
 	queue frameQueue
 

@@ -2,23 +2,23 @@ package fanout
 
 import "context"
 
-// wakeTreeRoots is the number of writer goroutines that the loop wakes directly. Each woken writer
-// wakes two more writers, forming a tree. With 500 subscribers the loop pays for 8 wake-ups, and
-// the last writer is seven steps away.
-//
-// The protocol is as follows:
+// A writer is woken as follows:
 //
 //  1. The writer sets writerParked and checks its queue again. If the queue is empty, it waits on
 //     wakeSignal.
-//  2. The loop pushes a frame and then clears writerParked. If the flag was set, the loop has
-//     claimed the wake-up, and the loop or another writer will send the signal.
-//  3. A writer that stops waiting for another reason clears writerParked. If the flag was already
+//  2. The loop pushes a frame and then reads writerParked. If the flag is set, the loop either
+//     wakes the writer or passes the subscription to the Pacer, which wakes the writer later.
+//  3. The goroutine that clears writerParked has claimed the wake-up and sends the signal. The Pacer
+//     claims a wake-up only when its turn comes, so the loop can still wake the writer earlier.
+//  4. A writer that stops waiting for another reason clears writerParked. If the flag was already
 //     clear, its wake-up has been claimed and it must still receive the signal.
-//  4. A writer that receives the signal wakes its two children.
 //
 // Each wait is claimed at most once, and its signal is received before the next wait, so the
 // channel never overflows.
-const wakeTreeRoots = 8
+
+// maxUnpacedSubscriptions is the largest audience whose writers the loop wakes itself. Such an
+// audience fits into one slice, so the Pacer would only add latency.
+const maxUnpacedSubscriptions = minSliceWriters
 
 // Wait blocks until Ready returns true. If ctx is done first, it
 // returns ctx.Err(). Only the writer may call it.
@@ -33,7 +33,6 @@ func (s *Subscription) Wait(ctx context.Context) error {
 		}
 		select {
 		case <-s.wakeSignal:
-			s.wakeChildren()
 		case <-ctx.Done():
 			s.unpark()
 			return ctx.Err()
@@ -42,63 +41,69 @@ func (s *Subscription) Wait(ctx context.Context) error {
 	return nil
 }
 
-// unpark ends a wait of the writer that was not ended by wakeSignal. If the loop has concurrently
-// decided to wake the writer, unpark waits for that signal and consumes it.
+// unpark ends a wait of the writer that was not ended by wakeSignal. If the wake-up has been
+// claimed concurrently, unpark waits for that signal and consumes it.
 func (s *Subscription) unpark() {
 	if !s.writerParked.Swap(false) {
 		<-s.wakeSignal
-		s.wakeChildren()
 	}
 }
 
-// wakeChildren wakes the writers below s in the wake-up tree.
-func (s *Subscription) wakeChildren() {
-	for i, next := range s.wakeTreeChildren {
-		if next != nil {
-			s.wakeTreeChildren[i] = nil
-			next.signalWriter()
-		}
+// wakeIfParked wakes the writer of s if it is parked, and reports whether it did. It never blocks,
+// and any goroutine may call it.
+func (s *Subscription) wakeIfParked() bool {
+	if !s.writerParked.Swap(false) {
+		return false
 	}
-}
-
-// signalWriter wakes the parked writer of s. claimWakeup must have returned true for it.
-func (s *Subscription) signalWriter() {
 	select {
 	case s.wakeSignal <- struct{}{}:
 	default:
 		panic("BUG: fanout: a writer was woken twice")
 	}
+	return true
 }
 
-// claimWakeup clears writerParked and reports whether it was set. If so, the caller is responsible
-// for waking the writer.
-func (s *Subscription) claimWakeup() bool { return s.writerParked.Load() && s.writerParked.Swap(false) }
+// isUrgent reports whether the writer of s must not wait for its turn. That is the case if s has
+// ended, reads from the log or blocks appends, or if a further delay could cost it records: a
+// quarter of its queue is in use, or the queue is halfway to the length at which it may be shed.
+func (s *Subscription) isUrgent() bool {
+	return !s.isLive() ||
+		s.queue.depth() >= min(s.QueueFrames/4, shortQueueFrames/2) ||
+		s.queuedBytes() >= min(s.QueueBytes/4, shortQueueBytes/2)
+}
 
 // A wakeList collects the writers to wake after frames have been pushed. It belongs to the loop and
 // is empty between uses.
-type wakeList struct{ toWake []*Subscription }
+type wakeList struct {
+	pacer    *Pacer // nil if the loop wakes all writers itself
+	parked   []*Subscription
+	audience int // number of calls to add, including those for running writers
+}
 
 // add adds s to the list if its writer is parked.
 func (b *wakeList) add(s *Subscription) {
-	if s.claimWakeup() {
-		b.toWake = append(b.toWake, s)
+	b.audience++
+	if s.writerParked.Load() {
+		b.parked = append(b.parked, s)
 	}
 }
 
-// wake wakes all collected writers and empties the list.
+// wake wakes the collected writers, or passes them to the pacer, and empties the list.
 func (b *wakeList) wake() {
-	list := b.toWake
-	if len(list) == 0 {
-		return
+	wakeAll := b.pacer == nil || b.audience <= maxUnpacedSubscriptions
+	paced := b.parked[:0]
+	for _, s := range b.parked {
+		switch {
+		case wakeAll || s.isUrgent():
+			s.wakeIfParked()
+		case !s.awaitsTurn.Load():
+			s.awaitsTurn.Store(true)
+			paced = append(paced, s)
+		}
 	}
-	// Build the entire tree before the first writer starts to run.
-	for i := wakeTreeRoots; i < len(list); i++ {
-		k := i - wakeTreeRoots
-		list[k/2].wakeTreeChildren[k%2] = list[i]
+	if len(paced) > 0 {
+		b.pacer.enqueue(paced)
 	}
-	for _, s := range list[:min(len(list), wakeTreeRoots)] {
-		s.signalWriter()
-	}
-	clear(list)
-	b.toWake = list[:0]
+	clear(b.parked)
+	b.parked, b.audience = b.parked[:0], 0
 }

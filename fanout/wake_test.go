@@ -9,60 +9,17 @@ import (
 	"testing"
 )
 
-func TestWakeListLinksEveryWriterOnce(t *testing.T) {
-	for n := range 60 {
-		var b wakeList
-		subs := make([]Subscription, n)
-		for i := range subs {
-			subs[i].wakeSignal = make(chan struct{}, 1)
-			subs[i].writerParked.Store(i%7 != 6) // some do not wait
-			b.add(&subs[i])
-			b.add(&subs[i]) // claimed already
-		}
-		b.wake()
-		given := 0
-		for more := true; more; {
-			more = false
-			for i := range subs {
-				if len(subs[i].wakeSignal) == 1 {
-					<-subs[i].wakeSignal
-					subs[i].wakeChildren()
-					given++
-					more = true
-				}
-			}
-		}
-		check(t, "woken", given, n-n/7)
-		for i := range subs {
-			check(t, "links left", subs[i].wakeTreeChildren, [2]*Subscription{})
-			check(t, "parked", subs[i].writerParked.Load(), false)
-		}
-		check(t, "claimed", len(b.toWake), 0)
-	}
-}
-
-// A claimed writer that stops waiting for another reason still consumes its token and wakes its
-// children.
-func TestUnparkWakesChildren(t *testing.T) {
-	subs := make([]Subscription, wakeTreeRoots+1)
-	var b wakeList
-	for i := range subs {
-		subs[i].wakeSignal = make(chan struct{}, 1)
-		subs[i].writerParked.Store(true)
-		b.add(&subs[i])
-	}
-	left := make(chan struct{})
-	go func() {
-		subs[0].unpark() // waits for the token
-		close(left)
-	}()
-	b.wake()
-	<-left
-	check(t, "tokens left", len(subs[0].wakeSignal), 0)
-	check(t, "tokens of the last", len(subs[wakeTreeRoots].wakeSignal), 1)
-	subs[0].writerParked.Store(true)
-	subs[0].unpark() // not claimed: does not wait
-	check(t, "parked", subs[0].writerParked.Load(), false)
+// A writer whose wake-up was claimed consumes the signal when it stops waiting for another reason.
+func TestUnparkConsumesClaimedSignal(t *testing.T) {
+	s := &Subscription{wakeSignal: make(chan struct{}, 1)}
+	s.writerParked.Store(true)
+	check(t, "woken", s.wakeIfParked(), true)
+	check(t, "woken again", s.wakeIfParked(), false)
+	s.unpark()
+	check(t, "signals left", len(s.wakeSignal), 0)
+	s.writerParked.Store(true)
+	s.unpark() // not claimed: does not wait
+	check(t, "parked", s.writerParked.Load(), false)
 }
 
 // Many writers wait, are cancelled and wait again while the loop pushes. No wake-up is lost, so
@@ -70,6 +27,7 @@ func TestUnparkWakesChildren(t *testing.T) {
 func TestWakeUpsOfManyWriters(t *testing.T) {
 	const writers, frames = 60, 2000
 	g := newTestLog(t, Limits{})
+	g.local.SetPacer(newTestPacer(t))
 	var wg sync.WaitGroup
 	var cancels atomic.Int64
 	for i := range writers {

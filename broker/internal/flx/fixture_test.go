@@ -101,7 +101,12 @@ func startServer(t *testing.T, o fixtureOptions) *fixture {
 	tenants := quota.NewTable(o.memoryBudgetBytes)
 	slabs := fanout.NewSlabPool(fanout.SlabPoolConfig{Limit: tenants.MemoryLimit})
 	for _, l := range group.Loops() {
-		hosts = append(hosts, shard.NewHost(l, shard.HostConfig{Slabs: slabs, Tenants: tenants, Limits: o.ring, Groups: o.groups, NowMicros: func() int64 { return time.Now().UnixMicro() }}))
+		pacer, err := fanout.NewPacer(group.NowOffCore)
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { _ = pacer.Close() })
+		hosts = append(hosts, shard.NewHost(l, shard.HostConfig{Slabs: slabs, Pacer: pacer, Tenants: tenants, Limits: o.ring, Groups: o.groups, NowMicros: func() int64 { return time.Now().UnixMicro() }}))
 		if o.log {
 			f.addLane(hosts[l.ID()], l, o.disk)
 		}

@@ -26,6 +26,9 @@ type HostConfig struct {
 	Reads *ReadBudget
 	// Limits holds the size limits of rings and topics.
 	Limits fanout.Limits
+	// Pacer wakes the writers of this core's subscriptions in slices. The caller closes it. If it is
+	// nil, all writers are woken at once.
+	Pacer *fanout.Pacer
 	// NowMicros returns the Unix time in microseconds, for record timestamps. It is called on the
 	// loop, about once per pass that appends. If it is nil, the loop's clock is used.
 	NowMicros func() int64
@@ -154,6 +157,7 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 		appendMicrosCachedAt: -1, lastPollTime: -1,
 	}
 	h.SetLimitsOffCore(cfg.LogRetention, cfg.Groups)
+	h.fanoutState.SetPacer(cfg.Pacer)
 	h.readers.loop = l
 	h.idleReaders.loop = l
 	h.forwardedPolls = flow.NewSharedBudget(flow.SharedBudgetConfig{Limit: maxForwardedPolls, HasTenants: cfg.Tenants.IsShared})
