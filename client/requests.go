@@ -14,7 +14,8 @@ import (
 )
 
 // This file implements multiplexed requests, whose responses may arrive in any order. Cache, group
-// and commit requests are encoded as messages, and request-reply calls as call frames.
+// and commit requests are encoded as messages, and request-reply calls as call frames. The frequent
+// cache messages use cache frames instead of JSON if the broker supports them.
 
 // A request is a message for the owner of a shard, with its routing and retry state.
 type request struct {
@@ -86,6 +87,11 @@ func (q *request) roundTrip(ctx context.Context, s *requestStream) (wire.Message
 	name := q.target.scope.Stream
 	response, err := s.startRequest(ctx, func(b []byte, id uint64) ([]byte, error) {
 		*q.requestID = id
+		if s.conn.features.Has(wire.FeatureBinaryCacheRequests) {
+			if out, ok := wire.AppendCacheFrame(b, q.message); ok {
+				return out, nil
+			}
+		}
 		return wire.AppendRequest(b, q.message)
 	})
 	if err != nil {
@@ -369,6 +375,10 @@ func (s *requestStream) readReply() (a reply, id uint64, err error) {
 		// Clone the body, because the handler or caller owns the payload.
 		err = a.call.Parse(bytes.Clone(body))
 		return a, a.call.ID, err
+	}
+	if h.Flags == wire.FlagCache {
+		a.message, id, err = wire.ParseCacheResponse(body)
+		return a, id, err
 	}
 	a.message, id, err = wire.ParseMessageWithID(body)
 	if err != nil || id > 0 {

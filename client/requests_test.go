@@ -18,7 +18,9 @@ func serveRequests(b *fakeBroker) (count func(kind string) int, lose func(kind s
 	counts := make(map[string]int)
 	losing := ""
 	b.set(func() {
-		b.features |= clientFeatures | wire.FeatureCacheShards | wire.FeatureCacheDelete | wire.FeatureCounters |
+		// The fake broker reads only JSON requests.
+		b.features |= clientFeatures&^wire.FeatureBinaryCacheRequests |
+			wire.FeatureCacheShards | wire.FeatureCacheDelete | wire.FeatureCounters |
 			wire.FeatureConsumerGroup | wire.FeatureGroupClaimControl |
 			wire.FeatureGroupDeadLetters | wire.FeatureAtomicCommit
 		b.onRequest = func(m wire.Message) wire.Message {

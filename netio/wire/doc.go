@@ -77,11 +77,11 @@
 // of the second word. The extensions are:
 //
 //   - Flag 0x8000, which the published protocol reserves. Its meaning depends on the other flags:
-//     see FlagPublishShard, FlagEventAttributes, FlagCall and FlagConsumer.
+//     see FlagPublishShard, FlagEventAttributes, FlagCall, FlagConsumer and FlagCache.
 //   - All other features of the second word, which are allocated from the top bit downwards, and
 //     the fields that they enable. The broker never advertises them to a client that did not offer
 //     them.
-//   - Call frames, consumer frames, heartbeat frames and binary cache events.
+//   - Call frames, consumer frames, cache frames, heartbeat frames and binary cache events.
 //   - The messages StreamCreate, StreamDelete, GroupConsume, Deliver, SubscriptionEnded and Goodbye.
 //   - The TCP transport, and the SessionSecret and ClientName fields of the handshake.
 //   - ReasonNoServer, ReasonWrongBroker, ReasonGroupDeleted and ReasonIncarnationMismatch.

@@ -125,6 +125,10 @@ const (
 
 	// FeatureCounterLifecycle enables CounterAdd.TTLMillis, CounterDelete and CounterList.
 	FeatureCounterLifecycle Features = 0x0002_0000 << 32
+
+	// FeatureBinaryCacheRequests lets a client send cache and counter requests as binary frames (see
+	// AppendCacheFrame). The broker responds to such a request with a binary frame, or with a JSON error.
+	FeatureBinaryCacheRequests Features = 0x0000_0080 << 32
 )
 
 // JoinFeatureWords combines the two 32-bit feature words of a handshake. It ignores hi unless low

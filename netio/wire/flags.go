@@ -48,6 +48,11 @@ const (
 	// GroupConsume). It is a felix extension and requires FeaturePushConsumers. It combines the
 	// bits of FlagPublishShard and FlagPublishAck, which never occur together otherwise.
 	FlagConsumer Flags = 0x8010
+
+	// FlagCache, with no other flag set, marks a binary cache request or response (see
+	// AppendCacheFrame). It is a felix extension and requires FeatureBinaryCacheRequests. It combines
+	// the bits of FlagPublishShard and FlagAckOwner, which never occur together otherwise.
+	FlagCache Flags = 0x8080
 )
 
 const (
@@ -80,9 +85,10 @@ const (
 	FrameEvents   FrameKind = 4 // decode with Events.Parse
 	FrameCall     FrameKind = 5 // decode with Call.Parse
 	FrameConsumer FrameKind = 6 // decode with ParseSettles or ConsumerHeader.Parse
+	FrameCache    FrameKind = 7 // decode with ParseCacheRequest or ParseCacheResponse
 )
 
-var frameNames = []string{"invalid", "message", "publish", "ack", "events", "call", "consumer"}
+var frameNames = []string{"invalid", "message", "publish", "ack", "events", "call", "consumer", "cache"}
 
 // String returns the name of the kind, for logs and errors.
 func (k FrameKind) String() string { return record.EnumName(frameNames, k) }
@@ -105,6 +111,8 @@ func (f Flags) Kind() FrameKind {
 		return FrameCall
 	case f == FlagConsumer:
 		return FrameConsumer
+	case f == FlagCache:
+		return FrameCache
 	case f.Has(FlagPublishBatch):
 		if f&^PublishFlags == 0 && (!f.Has(FlagPublishIdempotent) || f.Has(FlagPublishAcked)) {
 			return FramePublish

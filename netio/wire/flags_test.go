@@ -26,7 +26,7 @@ func TestFlagsKind(t *testing.T) {
 		{0x0804, FrameInvalid}, // skipped without offsets
 		{0x0020, FrameInvalid}, {0x4000, FrameInvalid},
 		{0x8000, FrameCall}, {0x8001, FramePublish}, {0x8149, FramePublish}, {0x8010, FrameConsumer}, {0x8011, FrameInvalid},
-		{0x8004, FrameEvents}, {0xE824, FrameEvents}, {0x8020, FrameInvalid},
+		{0x8004, FrameEvents}, {0xE824, FrameEvents}, {0x8020, FrameInvalid}, {0x8080, FrameCache},
 	}
 	for _, tt := range tests {
 		got := tt.flags.Kind()

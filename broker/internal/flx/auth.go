@@ -39,7 +39,7 @@ const (
 		wire.FeatureMultiplexedRequests | wire.FeatureIdempotentWrites | wire.FeaturePushConsumers |
 		wire.FeatureRecordAttributes | wire.FeatureInlineEvents | wire.FeatureTokenRenewal |
 		wire.FeatureHeartbeat | wire.FeatureBrokerIdentity | wire.FeatureIncarnations |
-		wire.FeatureExactResults | wire.FeatureCounterLifecycle
+		wire.FeatureExactResults | wire.FeatureCounterLifecycle | wire.FeatureBinaryCacheRequests
 
 	pipelineFeatures = wire.FeaturePublishPipeline | wire.FeatureStreamPublishWindow
 )

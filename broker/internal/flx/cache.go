@@ -42,7 +42,8 @@ type cacheRequest struct {
 	request               wire.Message // the response repeats its names and key
 	requestID             uint64
 	hasRequestID          bool
-	chunk                 *flow.Chunk // retained to account for a value or a long key; otherwise nil
+	isBinary              bool        // the request is a cache frame, so Value aliases chunk
+	chunk                 *flow.Chunk // retained for a value or a long key; otherwise nil
 	rejection             *rejection
 	omitValueFromResponse bool // the client may delete the value but not read it
 
@@ -76,14 +77,32 @@ type cacheHandler struct {
 	stream *clientStream
 }
 
-// handle validates and routes a cache request that was read into c, and queues it in the outbox.
-func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message) {
+// handleFrame serves a binary cache request. body is part of c, and so is the value of a put.
+func (h *cacheHandler) handleFrame(c *flow.Chunk, body []byte) error {
+	st := h.stream
+	if st.send == nil {
+		return errEndStream
+	}
+	m, id, err := wire.ParseCacheRequest(body)
+	st.request.id = id
+	if err != nil {
+		return st.messageHandler.rejectMalformed(err)
+	}
+	st.request.requiredPermissions = requestRequirements[m.MessageType()]
+	h.handle(c, m, wire.FrameCache)
+	return nil
+}
+
+// handle validates and routes a cache request that was read into c as a frame of the given kind, and
+// queues it in the outbox.
+func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message, kind wire.FrameKind) {
 	st := h.stream
 	req, _ := st.conn.server.cacheRequestPool.Get().(*cacheRequest)
 	if req == nil {
 		req = new(cacheRequest)
 	}
 	req.stream, req.request, req.hasRequestID = st, m, true
+	req.isBinary = kind == wire.FrameCache
 	req.MaxResultBytes = maxOnLoopValueBytes
 	req.CallerIdentity = st.session.EncodedIdentity()
 	var key *wire.CacheKey
@@ -226,7 +245,7 @@ func (req *cacheRequest) OnComplete(*core.Loop) {
 		st.conn.goroutines.Go(req.fetchLargeValue) // safe: the reader does not exit before this response
 		return
 	}
-	st.writer.encodedResponses = wire.AppendMessage(st.writer.encodedResponses, req.buildResponse())
+	st.writer.encodedResponses = req.appendResponse(st.writer.encodedResponses)
 	req.release()
 	st.writer.onResponseQueued(0)
 }
@@ -246,8 +265,8 @@ const waitingFetchBytes = 8 << 10
 func (req *cacheRequest) fetchLargeValue() {
 	st := req.stream
 	memory := st.shares.responses
-	// The request does not refer to its chunk, and a client could pad a frame to pin a large chunk.
-	if req.chunk != nil && len(req.chunk.Buf) > flow.MaxReadChunkBytes {
+	// A JSON request does not refer to its chunk, and a client could pad it to pin a large chunk.
+	if !req.isBinary && req.chunk != nil && len(req.chunk.Buf) > flow.MaxReadChunkBytes {
 		req.chunk.Release()
 		req.chunk = nil
 	}
@@ -259,6 +278,9 @@ func (req *cacheRequest) fetchLargeValue() {
 		memory.Release(reservedBytes)
 		size = req.ValueBytes
 		frameBytes = base64.StdEncoding.EncodedLen(size) + len(req.Key) + 3*wire.MaxNameBytes + responseOverheadBytes
+		if req.isBinary {
+			frameBytes = size + responseOverheadBytes
+		}
 		reservedBytes = int64(size + frameBytes)
 		err := memory.Reserve(st.send.Context(), reservedBytes)
 		if err != nil {
@@ -281,7 +303,7 @@ func (req *cacheRequest) fetchLargeValue() {
 			break
 		}
 	}
-	frame := wire.AppendMessage(make([]byte, 0, frameBytes), req.buildResponse())
+	frame := req.appendResponse(make([]byte, 0, frameBytes))
 	req.release()
 	reservedBytes = st.resizeReservation(reservedBytes, cap(frame))
 	_ = st.conn.loop.PostOffCore(core.Func(func(*core.Loop) {
@@ -333,6 +355,18 @@ func (req *cacheRequest) abandonFetch(connected bool, waited time.Duration) {
 			req.release()
 		}
 	}))
+}
+
+// appendResponse appends the response frame to dst. The response to a cache frame is a cache frame,
+// unless it is an error.
+func (req *cacheRequest) appendResponse(dst []byte) []byte {
+	response := req.buildResponse()
+	if req.isBinary {
+		if out, ok := wire.AppendCacheFrame(dst, response); ok {
+			return out
+		}
+	}
+	return wire.AppendMessage(dst, response)
 }
 
 // buildResponse returns the response message for the completed or rejected request.

@@ -278,3 +278,57 @@ func (f *fixture) stallLoops() (resume func()) {
 	}
 	return resume
 }
+
+// TestBinaryCacheRequests checks that a response has the encoding of its request, except for errors.
+func TestBinaryCacheRequests(t *testing.T) {
+	f := startServer(t, fixtureOptions{log: true})
+	f.createCache()
+	p := f.connect()
+	k := p.openWithFeatures(wire.FeatureBinaryCacheRequests | wire.FeatureMultiplexedRequests)
+	encode := func(m wire.Message) []byte {
+		frame, _ := wire.AppendCacheFrame(nil, m)
+		return frame
+	}
+	roundTrip := func(m wire.Message) wire.Message {
+		t.Helper()
+		k.writeRaw(encode(m))
+		h, body, err := readFrame(k.s)
+		if err != nil || h.Flags != wire.FlagCache {
+			t.Fatalf("response %.100q with flags %s, %v", body, h.Flags, err)
+		}
+		response, _, err := wire.ParseCacheResponse(body)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return response
+	}
+	get := &wire.CacheGet{CacheKey: cacheKey("k"), RequestID: 2, HasRequestID: true}
+	for _, size := range []int{0, 100, 300_000} {
+		value := strings.Repeat("v", size)
+		roundTrip(&wire.CachePut{CacheKey: get.CacheKey, Value: []byte(value), RequestID: 1, HasRequestID: true})
+		// This put reuses the chunk, so the stored value must be a copy.
+		roundTrip(&wire.CachePut{CacheKey: cacheKey("x"), Value: make([]byte, size), RequestID: 1, HasRequestID: true})
+		if v := roundTrip(get).(*wire.CacheValue); !v.HasValue || string(v.Value) != value || v.RequestID != 2 {
+			t.Errorf("value of %d bytes: got %.200s", size, messageJSON(v))
+		}
+	}
+	k.send(get)
+	if m, ok := k.readMessage().(*wire.CacheValue); !ok {
+		t.Errorf("response to a JSON request: %v", m)
+	}
+
+	foreign, malformed := *get, encode(get)
+	foreign.TenantID = "t2"
+	malformed[len(malformed)-1] = 0x80
+	for code, frame := range map[wire.Code][]byte{wire.CodeForbidden: encode(&foreign), wire.CodeInvalidRequest: malformed} {
+		k.writeRaw(frame)
+		if e, ok := k.readMessage().(*wire.Error); !ok || e.Code != code || e.RequestID != 2 {
+			t.Errorf("got %+v, want code %v for request 2", e, code)
+		}
+	}
+	k = p.openAuthenticated()
+	k.writeRaw(encode(get))
+	if e, ok := k.readMessage().(*wire.Error); !ok || e.Code != wire.CodeInvalidRequest {
+		t.Errorf("cache frame without the feature: %+v", e)
+	}
+}

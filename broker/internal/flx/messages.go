@@ -50,7 +50,7 @@ func (h *messageHandler) handle(c *flow.Chunk, body []byte) error {
 		return nil
 	case *wire.CacheGet, *wire.CachePut, *wire.CacheDelete, *wire.CachePutIf, *wire.CacheDeleteIf, *wire.CounterGet,
 		*wire.CounterAdd, *wire.CounterDelete, *wire.CounterList, *wire.StateGet:
-		st.cacheHandler.handle(c, m)
+		st.cacheHandler.handle(c, m, wire.FrameMessage)
 		return nil
 	case *wire.GroupPoll, *wire.GroupSettle, *wire.GroupExtend, *wire.GroupRequest, *wire.GroupSeek:
 		st.groupHandler.handle(m)

@@ -420,6 +420,7 @@ func (fr *frameReader) parseFrames(c *flow.Chunk, b []byte) (rest []byte, need i
 		}
 		kind := h.Flags.Kind()
 		if kind == wire.FrameCall && !st.features.Has(wire.FeatureRequestReply) ||
+			kind == wire.FrameCache && !st.features.Has(wire.FeatureBinaryCacheRequests) ||
 			kind == wire.FrameConsumer && !st.features.Has(wire.FeaturePushConsumers) ||
 			kind == wire.FramePublish && h.Flags.Has(wire.FlagPublishShard) && !st.features.Has(wire.FeatureBinaryPublishShard) {
 			kind = wire.FrameInvalid
@@ -432,6 +433,8 @@ func (fr *frameReader) parseFrames(c *flow.Chunk, b []byte) (rest []byte, need i
 			err = st.messageHandler.handle(c, body)
 		case wire.FrameCall:
 			err = st.callHandler.handleFrame(c, body)
+		case wire.FrameCache:
+			err = st.cacheHandler.handleFrame(c, body)
 		case wire.FrameConsumer:
 			err = st.groupHandler.handleSettle(body)
 		default:

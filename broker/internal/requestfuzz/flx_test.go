@@ -143,6 +143,7 @@ var frameBuilders = map[wire.FrameKind]func(*generator) flxRequest{
 	wire.FramePublish:  buildPublish,
 	wire.FrameCall:     buildCalls,
 	wire.FrameConsumer: buildSettles,
+	wire.FrameCache:    buildCacheRequest,
 	wire.FrameAck:      func(g *generator) flxRequest { return buildBrokerFrame(g, wire.FlagPublishAck) },
 	wire.FrameEvents:   func(g *generator) flxRequest { return buildBrokerFrame(g, wire.FlagEventBatchShared) },
 }
@@ -207,6 +208,22 @@ func buildSettles(g *generator) flxRequest {
 		settle.From += record.Offset(settle.RecordCount)
 	}
 	return flxRequest{wire.AppendSettles(frames, g.number("Finished"), settles), finishWhenIdle}
+}
+
+// buildCacheRequest builds a binary cache request of any kind. A request that has no binary form is
+// sent as JSON, as the Go client does.
+func buildCacheRequest(g *generator) flxRequest {
+	messages := []wire.Message{
+		&wire.CachePut{}, &wire.CacheGet{}, &wire.CachePutIf{}, &wire.CacheDeleteIf{}, &wire.CounterGet{}, &wire.CounterAdd{},
+	}
+	m := messages[g.pick("CacheKind", switchField, len(messages))]
+	g.overrides = map[string]any{"ProducerID": g.serialNumber, "HasRequestID": true}
+	g.fill(reflect.ValueOf(m).Elem(), "")
+	frame, ok := wire.AppendCacheFrame(nil, m)
+	if !ok {
+		frame = wire.AppendMessage(nil, m)
+	}
+	return flxRequest{frames: frame}
 }
 
 // buildBrokerFrame builds a frame of a kind that only brokers send.
