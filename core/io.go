@@ -143,6 +143,7 @@ func (l *Loop) pollDescriptors() (calls int) {
 // in the Go runtime's network poller, so an idle loop occupies no thread. It returns when the epoll
 // instance is closed.
 func (l *Loop) runOnDescriptorEvents() {
+	l.id.LabelGoroutine()
 	l.epoll.waitInRuntime(func() {
 		l.wakeRequested.Store(true)
 		if l.tryAcquireOwnership() && !l.runPasses(math.MaxInt, false) {
