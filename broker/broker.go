@@ -417,11 +417,13 @@ func (b *Broker) createCores() (err error) {
 		cores = min(runtime.GOMAXPROCS(0), core.MaxCores)
 	}
 	b.cores, err = core.NewGroup(core.Config{
-		Cores:              cores,
-		Pinned:             pinned,
-		CPUs:               c.CoreCPUs,
-		SpinDuration:       c.CoreSpin,
-		WatchesDescriptors: true,
+		Cores:        cores,
+		Pinned:       pinned,
+		CPUs:         c.CoreCPUs,
+		SpinDuration: c.CoreSpin,
+		// An unpinned loop that reads its own sockets answered single publishes 10 % more slowly on a
+		// dedicated CPU (2 vCPUs, 2026-12-26), so only pinned loops do that.
+		WatchesDescriptors: pinned,
 		Now:                b.uptime,
 		Logger:             c.Logger,
 	})

@@ -48,7 +48,8 @@
 // the transport's locks when its response is written. Subscriptions that share a client stream
 // serialize their writes with eventMux.writeMu.
 //
-// The loop also reads the TCP streams that publish, in place of their goroutines (reader_loop.go).
+// A loop that can watch descriptors also reads the TCP streams that publish, in place of their
+// goroutines (reader_loop.go).
 //
 // The loop writes responses itself with TryWriteAll, which never blocks. If the stream cannot accept
 // them, a goroutine performs a blocking write in the loop's place.
