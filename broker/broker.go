@@ -421,8 +421,8 @@ func (b *Broker) createCores() (err error) {
 		Pinned:       pinned,
 		CPUs:         c.CoreCPUs,
 		SpinDuration: c.CoreSpin,
-		// An unpinned loop that reads its own sockets answered single publishes 10 % more slowly on a
-		// dedicated CPU (2 vCPUs, 2026-12-26), so only pinned loops do that.
+		// Only pinned loops read their own sockets. With unpinned loops, doing so raised the latency of
+		// single publishes by 10 % on a dedicated CPU (2 vCPUs, 2026-12-26).
 		WatchesDescriptors: pinned,
 		Now:                b.uptime,
 		Logger:             c.Logger,

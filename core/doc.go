@@ -60,7 +60,8 @@
 //     than 65,536 self-sent tasks wait.
 //   - A pass runs at most 256 tasks per source and 256 timers. The next pass starts immediately if
 //     more are ready.
-//   - An idle loop spins for Config.SpinDuration, at most 1 ms, and then parks.
+//   - An idle loop spins for Config.SpinDuration, at most 1 ms, and then parks. After
+//     [Loop.ExpectInput], a pinned loop spins for at least 50 us.
 //   - A goroutine that posts a task runs at most 4 passes.
 //   - An unpinned loop with descriptors lets other goroutines run after 250 us.
 //   - The number of slot waiters has no limit here, because each waiter holds reserved bytes.

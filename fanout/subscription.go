@@ -208,9 +208,9 @@ func (s *Subscription) QueuedBytes() int { return s.queuedBytes() }
 // in a different slab.
 const maxTakenSlabBytes = 1 << 20
 
-// TakeFrames moves queued frames to dst, oldest first, until the queue is empty or the frames total at
-// least maxBytes or hold maxTakenSlabBytes. The caller must release each frame. It never blocks, and only the writer may
-// call it.
+// TakeFrames moves queued frames to dst, oldest first, until the queue is empty or the frames total
+// at least maxBytes or hold maxTakenSlabBytes. The caller must release each frame. It never blocks,
+// and only the writer may call it.
 func (s *Subscription) TakeFrames(dst []*Frame, maxBytes int) []*Frame {
 	var size int
 	var records uint64

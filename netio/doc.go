@@ -14,9 +14,9 @@
 // # Threading
 //
 // Each connection is assigned to the core whose socket accepted it, and has one goroutine that runs
-// [Handler.ServeConn]. A handler can lend a TCP stream to that core's event loop; see [LoopReadable].
-// Nothing else in this package runs on a loop, and all exported
-// methods are safe for concurrent use unless their comments state otherwise. An event loop may call
+// [Handler.ServeConn]. A handler can lend a TCP stream to that core's event loop; see
+// [LoopReadable]. Nothing else in this package runs on a loop, and all exported methods are safe for
+// concurrent use unless their comments state otherwise. An event loop may call
 // [SendStream.TryWriteAll] and [Memory.CheckBudget], which never block.
 //
 // # Transports

@@ -386,11 +386,11 @@ func (s *Store) RewriteIfLive(c *Change) (rewrite Change, live bool) {
 	}, true
 }
 
-// AppendExpiryChanges scans for values and counters that have expired at now (Unix milliseconds), and
-// appends the encoded changes that delete them to dst, each with a length prefix. The scan pauses at
-// the end of a hash table once it has found limit keys; a long key counts once per KiB. Pass 0 as the first cursor and next as each following cursor; next is EndCursor
-// when the scan is complete. earliest is a lower bound, in Unix seconds, on the next expiry in the
-// scanned tables.
+// AppendExpiryChanges scans for values and counters that have expired at now (Unix milliseconds),
+// and appends the encoded changes that delete them to dst, each with a length prefix. The scan
+// pauses at the end of a hash table once it has found limit keys; a long key counts once per KiB.
+// Pass 0 as the first cursor and next as each following cursor; next is EndCursor when the scan is
+// complete. earliest is a lower bound, in Unix seconds, on the next expiry in the scanned tables.
 func (s *Store) AppendExpiryChanges(dst []byte, cursor uint64, now int64, limit int) (changes []byte, next uint64, earliest int64) {
 	next, earliest = EndCursor, neverExpires
 	var encoded []byte
