@@ -74,15 +74,16 @@ func TestNames(t *testing.T) {
 	defer http.DefaultTransport.(*http.Transport).CloseIdleConnections()
 	b := mustStart(t, Config{Admin: "127.0.0.1:0"})
 	c := mustDial(t, b, client.WithTuning(client.Tuning{NotFoundRetryTimeout: 1}))
-	long := strings.Repeat("a", wire.MaxNameBytes)
+	long := strings.Repeat("a", wire.MaxStreamNameBytes)
 	names := map[string]bool{ // true if the name is valid
 		"orders": true, "Orders": true, "ORDERS": true, "0": true, "a.b": true, "a..b": true, "a-_.": true, long: true,
 		"": false, ".": false, "..": false, "../../etc": false, "/": false, "a/b": false, `a\b`: false, "\x00": false, "a\x00b": false, " ": false, "a b": false,
-		"ä": false, "注文": false, "😀": false, "a\u0301": false, "\u202eabc": false, "\xff\xfe": false, "-a": false, "_a": false, ".a": false,
+		"ä": false, "注文": false, "😀": false, "a\u0301": false, "\u202eabc": false, "\xff\xfe": false,
+		"-a": true, "_a": true, ".a": true, "...": true, "_felix": true,
 		"a\n": false, "%2e%2e": false, long + "a": false,
 	}
 	for size := 1; size <= 300; size += 13 {
-		names[strings.Repeat("n", size)] = size <= wire.MaxNameBytes
+		names[strings.Repeat("n", size)] = size <= wire.MaxStreamNameBytes
 	}
 	ctx := testContext(t)
 	for name, good := range names {

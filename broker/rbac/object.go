@@ -121,8 +121,12 @@ func (o Object) String() string {
 // cluster.manage can access.
 func ObjectAt[S ~string | ~[]byte](names ...S) Object {
 	var b strings.Builder
-	for _, name := range names {
-		if record.CheckName("", string(name)) != nil {
+	for i, name := range names {
+		kind := ""
+		if i == 2 {
+			kind = "stream" // the rule for streams also admits every name of a cache
+		}
+		if record.CheckName(kind, string(name)) != nil {
 			return rootObject
 		}
 		b.WriteString(string(name))

@@ -115,7 +115,7 @@ func (c *Call) Parse(body []byte) error {
 }
 
 // AppendCall appends c to dst as a complete frame. The caller must keep the names within
-// MaxNameBytes, and validate the headers. AppendCall panics if a name, the reason or the headers are
+// their limits, and validate the headers. AppendCall panics if a name, the reason or the headers are
 // too long to encode.
 func AppendCall(dst []byte, c *Call) []byte {
 	start := len(dst)

@@ -76,7 +76,7 @@ func (s *ListedStream) encodeOrDecode(f *fieldCodec) {
 // Digest returns the 64-bit FNV-1a hash of the name, the shard count and the incarnation, with the
 // numbers in big-endian order. The digest of a list is the sum of its entries' digests, modulo 2^64.
 func (s *ListedStream) Digest() uint64 {
-	var buffer [MaxNameBytes + 12]byte
+	var buffer [MaxStreamNameBytes + 12]byte
 	b := append(buffer[:0], s.Name...)
 	b = binary.BigEndian.AppendUint32(b, s.Shards)
 	b = binary.BigEndian.AppendUint64(b, uint64(s.Incarnation))

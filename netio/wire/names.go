@@ -2,5 +2,8 @@ package wire
 
 import "felix/wal/record"
 
-// MaxNameBytes is the maximum length of a name in a message. See record.CheckName.
-const MaxNameBytes = record.MaxNameBytes
+// MaxNameBytes and MaxStreamNameBytes are the maximum lengths of the names in a message. See record.CheckName.
+const (
+	MaxNameBytes       = record.MaxNameBytes
+	MaxStreamNameBytes = record.MaxStreamNameBytes
+)

@@ -172,7 +172,7 @@ func (p *Publish) FrameBytes() int {
 // AppendPublish appends p to dst as a complete frame. It allocates only if dst has less than
 // p.FrameBytes() of spare capacity.
 //
-// The caller must keep the names within MaxNameBytes, the key within MaxKeyBytes and the frame
+// The caller must keep the names within their limits, the key within MaxKeyBytes and the frame
 // within the peer's size limit, and Count must match Records. AppendPublish panics if the flags are
 // invalid or a name or key is too long to encode.
 func AppendPublish(dst []byte, p *Publish) []byte {

@@ -8,11 +8,12 @@ import (
 // CheckPattern returns an error if pattern is not a valid pattern of stream names. A pattern is a name
 // in which each * stands for any sequence of characters, including dots and the empty sequence.
 func CheckPattern(pattern string) error {
-	if CheckName("", strings.ReplaceAll(pattern, "*", "x")) == nil {
+	if CheckName("stream", strings.ReplaceAll(pattern, "*", "x")) == nil {
 		return nil
 	}
 	return fmt.Errorf("invalid pattern %.*q: use a stream name of 1 to %d letters, digits, dashes, underscores "+
-		"or dots in which * stands for any characters, such as orders.*", MaxNameBytes, pattern, MaxNameBytes)
+		"or dots in which * stands for any characters, such as orders.*",
+		MaxStreamNameBytes, pattern, MaxStreamNameBytes)
 }
 
 // PatternPrefix returns the text with which every name that matches pattern begins.

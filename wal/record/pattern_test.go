@@ -8,8 +8,8 @@ import (
 
 func TestCheckPattern(t *testing.T) {
 	for pattern, valid := range map[string]bool{
-		"*": true, "orders.*": true, "*.eu": true, "orders": true, "a**b": true,
-		"": false, "orders.>": false, ".*": false, "a?": false, "a/*": false, strings.Repeat("*", 129): false,
+		"*": true, "orders.*": true, "*.eu": true, "orders": true, "a**b": true, "_*": true, ".*": true,
+		"": false, "orders.>": false, "..": false, "a?": false, "a/*": false, strings.Repeat("*", 250): false,
 	} {
 		if err := CheckPattern(pattern); (err == nil) != valid {
 			t.Errorf("CheckPattern(%q) = %v, want valid = %v", pattern, err, valid)

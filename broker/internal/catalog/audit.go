@@ -156,6 +156,16 @@ func auditSettings(cfg *shard.StreamConfig, s shard.Settings) map[string]any {
 		"max_age_seconds": int64(s.Retention.MaxAge.Seconds()), "max_size_bytes": s.Retention.MaxSizeBytes,
 		"settled": s.Retention.SettledGroups, "consistency": s.Consistency, "delivery": s.Delivery,
 		"max_lag_seconds": int64(s.MaxLag.Seconds()), "dedup_window_seconds": int64(s.DedupWindow.Seconds()),
+		"max_message_bytes": int64(s.MaxMessageBytes),
+	}
+	if s.Retention.MaxAge == shard.UnlimitedAge {
+		all["max_age_seconds"] = "unlimited"
+	}
+	if s.Retention.MaxSizeBytes == shard.UnlimitedSize {
+		all["max_size_bytes"] = "unlimited"
+	}
+	if s.TopicConfig != "" {
+		all["topic_config"] = s.TopicConfig.Map()
 	}
 	if cfg.Durable {
 		all["fsync_mode"] = s.FsyncMode.String()

@@ -116,8 +116,8 @@ func TestInvalidConfigsAreRejected(t *testing.T) {
 			t.Errorf("%q: got %v", want, err)
 		}
 	}
-	_, _, err := b.CreateStream(ctx, shard.StreamConfig{Tenant: "t", Namespace: "n", Name: "-", Durable: true, Shards: 5000})
-	for _, want := range []string{"begin with a letter", "log", "5000"} {
+	_, _, err := b.CreateStream(ctx, shard.StreamConfig{Tenant: "t", Namespace: "n", Name: "..", Durable: true, Shards: 5000})
+	for _, want := range []string{"use another name", "log", "5000"} {
 		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("error does not list every problem: %v", err)
 		}
@@ -131,9 +131,9 @@ func TestInvalidConfigsAreRejected(t *testing.T) {
 
 func TestInvalidNamesAreRejected(t *testing.T) {
 	for name, ok := range map[string]bool{
-		"a": true, "9": true, "a-_.": true, "A.b": true, strings.Repeat("a", 128): true,
-		"": false, ".": false, "..": false, "-a": false, "_a": false, "a/b": false, "a b": false, "a\x00": false, "\x00": false,
-		"ä": false, "aä": false, "a\xff": false, strings.Repeat("a", 129): false, strings.Repeat("a", 300): false,
+		"a": true, "9": true, "a-_.": true, "A.b": true, "-a": true, "_a": true, "...": true, strings.Repeat("a", 249): true,
+		"": false, ".": false, "..": false, "a/b": false, "a b": false, "a\x00": false, "\x00": false,
+		"ä": false, "aä": false, "a\xff": false, strings.Repeat("a", 250): false, strings.Repeat("a", 300): false,
 	} {
 		err := checkName("stream", name)
 		if (err == nil) != ok || err != nil && (!errors.Is(err, ErrInvalid) || !strings.Contains(err.Error(), "stream name")) {

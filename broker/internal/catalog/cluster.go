@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"math"
 	"slices"
 	"time"
 
@@ -155,8 +154,7 @@ func (c *Catalog) openStreamInCluster(s *stream) {
 func (c *Catalog) startClusterMode() {
 	c.openStreamInCluster(&stream{shardLaneIDs: []uint64{replicate.CatalogLane}, Stream: shard.NewStream(0, shard.StreamConfig{
 		Tenant: internalTenant, Namespace: internalTenant, Name: "catalog", Shards: 1, Durable: true,
-		// unlimited; zero would select the default
-		Retention: shard.Retention{MaxAge: math.MaxInt64, MaxSizeBytes: math.MaxInt64},
+		Retention: shard.Retention{MaxAge: shard.UnlimitedAge, MaxSizeBytes: shard.UnlimitedSize},
 	})})
 	for id, s := range c.state.deletedStreams {
 		c.streamsByID.Store(id, s)

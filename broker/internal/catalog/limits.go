@@ -20,7 +20,7 @@ const (
 // a far larger catalog. A command that would exceed one of these limits is rejected with a
 // *LimitError.
 const (
-	// maxTotalTextBytes limits all display names, regions and lists of settled groups together.
+	// maxTotalTextBytes limits all display names, regions, topic settings and lists of settled groups together.
 	maxTotalTextBytes = 8 << 20
 	// maxAccessControlBytesPerTenant limits the rules, groupings, keys, issuers and denylist of one
 	// tenant, and maxAccessControlBytesAllTenants limits their total over all tenants. Revocations
@@ -62,7 +62,8 @@ func encodedTextBytes(fields ...string) (n int) {
 }
 
 func streamTextBytes(cfg *shard.StreamConfig, settings shard.Settings) int {
-	return encodedTextBytes(cfg.Region, settings.DisplayName, settings.Retention.SettledGroups)
+	return encodedTextBytes(cfg.Region, settings.DisplayName, settings.Retention.SettledGroups,
+		string(settings.TopicConfig))
 }
 
 // checkSizeLimits returns a *LimitError if e would take the catalog over a limit in bytes, or its
@@ -85,7 +86,7 @@ func (c *Catalog) checkSizeLimits(e *entry) error {
 	if added <= 0 {
 		return nil
 	}
-	const resource = "bytes of display names, regions and settled groups"
+	const resource = "bytes of display names, regions, topic settings and settled groups"
 	const hint = "omit this text, or delete objects that have such text"
 	free := maxTotalTextBytes - st.totalTextBytes
 	if added > free {

@@ -135,6 +135,8 @@ func (s *stream) currentConfig() shard.StreamConfig {
 	cfg.DisplayName = settings.DisplayName
 	cfg.MaxLag = settings.MaxLag
 	cfg.DedupWindow = settings.DedupWindow
+	cfg.MaxMessageBytes = settings.MaxMessageBytes
+	cfg.TopicConfig = settings.TopicConfig
 	if settings.Consistency != "" {
 		cfg.Consistency, _ = shard.ParseConsistency(settings.Consistency)
 	}

@@ -109,7 +109,10 @@ func checkSettings(cfg *shard.StreamConfig, settings shard.Settings) error {
 	onSlow := settings.OnSlow
 	r := settings.Retention
 	durable := cfg.Durable
-	errs := []error{checkDisplayName(settings.DisplayName)}
+	errs := []error{
+		checkDisplayName(settings.DisplayName),
+		checkTextField("topic configuration", string(settings.TopicConfig), shard.MaxTopicConfigBytes),
+	}
 	reject := func(format string, args ...any) { errs = append(errs, invalidConfigError(cfg, format, args...)) }
 	switch {
 	case onSlow == fanout.CatchUp && !durable:

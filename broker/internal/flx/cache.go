@@ -278,7 +278,8 @@ func (req *cacheRequest) fetchLargeValue() {
 	for size := 0; req.Outcome == shard.TooLarge && req.ValueBytes > size; {
 		memory.Release(reservedBytes)
 		size = req.ValueBytes
-		frameBytes = base64.StdEncoding.EncodedLen(size) + len(req.Key) + 3*wire.MaxNameBytes + responseOverheadBytes
+		frameBytes = base64.StdEncoding.EncodedLen(size) + len(req.Key) + 2*wire.MaxNameBytes +
+			wire.MaxStreamNameBytes + responseOverheadBytes
 		if req.isBinary {
 			frameBytes = size + responseOverheadBytes
 		}

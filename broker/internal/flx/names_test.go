@@ -14,7 +14,7 @@ func TestBadNames(t *testing.T) {
 	p := f.connect()
 	k := p.openAuthenticated()
 	id := uint64(0)
-	for _, name := range []string{"", ".", "..", "a/b", "\x00", "a\x00b", "ä", "注文", "-a", "a b", strings.Repeat("a", wire.MaxNameBytes+1), strings.Repeat("a", 300), "\xff"} {
+	for _, name := range []string{"", ".", "..", "a/b", "\x00", "a\x00b", "ä", "注文", "a b", strings.Repeat("a", wire.MaxStreamNameBytes+1), strings.Repeat("a", 300), "\xff"} {
 		for place := range 2 {
 			b := batch(0, "orders", "", "x")
 			scope := wire.Scope{TenantID: "t1", Namespace: "default", Stream: "orders"}
@@ -26,7 +26,7 @@ func TestBadNames(t *testing.T) {
 			id++
 			b.RequestID = id
 			k.publish(b)
-			if a := k.readAck(); !a.Failed || a.RequestID != id || a.Code != wire.CodeInvalidRequest || !strings.Contains(a.Message, "name") && !strings.Contains(a.Message, "UTF-8") || len(a.Message) > 400 {
+			if a := k.readAck(); !a.Failed || a.RequestID != id || a.Code != wire.CodeInvalidRequest || !strings.Contains(a.Message, "name") && !strings.Contains(a.Message, "UTF-8") || len(a.Message) > 500 {
 				t.Errorf("publish to %q in place %d: %+v", name, place, a)
 			}
 			p.wantError(&wire.Subscribe{Scope: scope}, wire.CodeInvalidRequest, wire.RetryFatal, "name")

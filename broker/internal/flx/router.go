@@ -176,7 +176,8 @@ func (sr *shardRouter) selectShard(s *shard.Stream, to *routeTarget) (*shard.Sha
 // setShardLayout handles a publish_width message, which declares the layout by which the client
 // routes keyed batches. The message has no response.
 func (sr *shardRouter) setShardLayout(m *wire.PublishWidth) {
-	if m.TenantID != sr.stream.session.Tenant || len(m.Namespace) > wire.MaxNameBytes || len(m.Stream) > wire.MaxNameBytes {
+	if m.TenantID != sr.stream.session.Tenant || len(m.Namespace) > wire.MaxNameBytes ||
+		len(m.Stream) > wire.MaxStreamNameBytes {
 		return // no valid publish can use this name
 	}
 	if sr.layouts == nil || len(sr.layouts) >= maxShardLayouts {

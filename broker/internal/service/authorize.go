@@ -84,9 +84,13 @@ func (s *Session) checkTenant(tenant []byte) error {
 // checkNameLengths rejects overlong names before they reach the catalog, which would quote them in
 // errors while it holds its lock.
 func checkNameLengths[S ~string | ~[]byte](namespace, name S) error {
-	if longest := max(len(namespace), len(name)); longest > record.MaxNameBytes {
+	length, limit := len(name), record.MaxStreamNameBytes
+	if len(namespace) > record.MaxNameBytes {
+		length, limit = len(namespace), record.MaxNameBytes
+	}
+	if length > limit {
 		return errorf(KindInvalid, "invalid name %s/%s: a name has %d bytes; use at most %d",
-			TruncateName(namespace), TruncateName(name), longest, record.MaxNameBytes)
+			TruncateName(namespace), TruncateName(name), length, limit)
 	}
 	return nil
 }

@@ -90,10 +90,10 @@ func NotFound(noun, tenant, namespace, name string) error {
 // TruncateName cuts text from a client to the length of the longest valid name, so that an error
 // message that quotes it stays small.
 func TruncateName[S ~string | ~[]byte](text S) string {
-	if len(text) <= record.MaxNameBytes {
+	if len(text) <= record.MaxStreamNameBytes {
 		return string(text)
 	}
-	return strings.ToValidUTF8(string(text[:record.MaxNameBytes]), "") + "..."
+	return strings.ToValidUTF8(string(text[:record.MaxStreamNameBytes]), "") + "..."
 }
 
 func shardName(s *shard.Shard) string { return s.Stream().ShardName(s.Index()) }

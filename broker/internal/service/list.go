@@ -37,9 +37,9 @@ func (s *Session) ScanStreams(
 		return nil, s.rejectForbidden(s.Principal+" lacks "+required.Actions.String()+" on every stream of "+
 			object.String()+"; an administrator can grant it (felix access grant)", required, object)
 	}
-	if len(pattern) > record.MaxNameBytes || len(after) > record.MaxNameBytes {
+	if len(pattern) > record.MaxStreamNameBytes || len(after) > record.MaxStreamNameBytes {
 		return nil, errorf(KindInvalid, "the pattern has %d bytes and the start name %d; use at most %d",
-			len(pattern), len(after), record.MaxNameBytes)
+			len(pattern), len(after), record.MaxStreamNameBytes)
 	}
 	if err := record.CheckPattern(pattern); err != nil {
 		return nil, errorf(KindInvalid, "%v", err)

@@ -2,6 +2,7 @@ package shard
 
 import (
 	"cmp"
+	"math"
 	"time"
 
 	"felix/fanout"
@@ -81,8 +82,16 @@ func ParseDelivery(name string) (Delivery, bool) {
 	return record.ParseEnum[Delivery](deliveryNames, name)
 }
 
-// Retention limits the records that a stream keeps. A zero field sets no limit. The size limits of
-// in-memory rings apply in addition.
+// UnlimitedAge and UnlimitedSize are the values of Retention.MaxAge and Retention.MaxSizeBytes that set no
+// limit, whatever the broker's default is.
+const (
+	UnlimitedAge  time.Duration = math.MaxInt64
+	UnlimitedSize int64         = math.MaxInt64
+)
+
+// Retention limits the records that a stream keeps. A zero field selects the broker's default for a
+// durable stream, and sets no limit for an in-memory stream. The size limits of in-memory rings apply in
+// addition.
 type Retention struct {
 	// MaxAge is the maximum age of a record, at least one second. It is checked about once a second.
 	MaxAge time.Duration `json:"max_age_ns"`
@@ -93,6 +102,21 @@ type Retention struct {
 	// all listed groups have settled are deleted. This rule deletes nothing while a listed group does
 	// not exist. The other limits still apply.
 	SettledGroups string `json:"settled_groups,omitempty"`
+}
+
+// Effective returns the limits that apply if the broker has the given defaults. A zero field of the
+// result sets no limit.
+func (r Retention) Effective(defaults Retention) wal.Retention {
+	limits := wal.Retention{
+		MaxAge: cmp.Or(r.MaxAge, defaults.MaxAge), MaxBytes: cmp.Or(r.MaxSizeBytes, defaults.MaxSizeBytes),
+	}
+	if limits.MaxAge == UnlimitedAge {
+		limits.MaxAge = 0
+	}
+	if limits.MaxBytes == UnlimitedSize {
+		limits.MaxBytes = 0
+	}
+	return limits
 }
 
 // StreamConfig is the configuration with which a stream or cache is created. Only the fields that
@@ -127,6 +151,9 @@ type StreamConfig struct {
 	Delivery          Delivery      `json:"delivery"`
 	Region            string        `json:"region"`                 // informational
 	DisplayName       string        `json:"display_name,omitempty"` // only for caches
+
+	MaxMessageBytes int         `json:"max_message_bytes,omitempty"` // see Settings
+	TopicConfig     TopicConfig `json:"topic_config,omitempty"`
 }
 
 // Settings holds the fields of a StreamConfig that can be changed after creation. The catalog
@@ -143,13 +170,20 @@ type Settings struct {
 	// Consistency and Delivery hold the names of the values. Empty means the value in StreamConfig.
 	Consistency string `json:"consistency,omitempty"`
 	Delivery    string `json:"delivery,omitempty"`
+
+	// MaxMessageBytes limits the size of a record batch as a Kafka producer sends it, that is, after
+	// compression. Zero leaves only the broker's frame limit. It does not apply to native publishes, whose
+	// clients choose their batch sizes by the frame limit alone.
+	MaxMessageBytes int `json:"max_message_bytes,omitempty"`
+	// TopicConfig holds the Kafka topic settings that have no field of their own.
+	TopicConfig TopicConfig `json:"topic_config,omitempty"`
 }
 
 // Settings returns the initial settings of a stream created with c.
 func (c *StreamConfig) Settings() Settings {
 	return Settings{
 		OnSlow: c.OnSlow, FsyncMode: c.FsyncMode, Retention: c.Retention, MaxLag: c.MaxLag, DisplayName: c.DisplayName,
-		DedupWindow: c.DedupWindow,
+		DedupWindow: c.DedupWindow, MaxMessageBytes: c.MaxMessageBytes, TopicConfig: c.TopicConfig,
 	}
 }
 

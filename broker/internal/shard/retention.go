@@ -1,7 +1,6 @@
 package shard
 
 import (
-	"cmp"
 	"time"
 
 	"felix/core"
@@ -24,7 +23,7 @@ func (s *Shard) needsRetentionCheck() bool {
 		return !s.deleted && s.ServedLocally() && s.log.startOffset < s.appended &&
 			(s.logRetention() != (wal.Retention{}) || s.settledGroups() != "")
 	}
-	return s.stream.settings.Load().Retention.MaxAge > 0 && s.ring.MemoryBytes() > 0
+	return s.stream.settings.Load().Retention.Effective(Retention{}).MaxAge > 0 && s.ring.MemoryBytes() > 0
 }
 
 // settledGroups returns the stream's current Retention.SettledGroups.
@@ -34,12 +33,12 @@ func (s *Shard) settledGroups() string { return s.stream.settings.Load().Retenti
 // limit. Any goroutine may call it.
 func (s *Shard) MaxAge() time.Duration { return s.logRetention().MaxAge }
 
+// DefaultRetention returns the broker's current default limits for durable shards. Any goroutine may call it.
+func (s *Shard) DefaultRetention() Retention { return s.host.limits.Load().retention }
+
 // logRetention returns the retention limits of a durable shard, with the host's defaults applied.
 func (s *Shard) logRetention() wal.Retention {
-	r, defaults := s.stream.settings.Load().Retention, &s.host.limits.Load().retention
-	return wal.Retention{
-		MaxAge: cmp.Or(r.MaxAge, defaults.MaxAge), MaxBytes: cmp.Or(r.MaxSizeBytes, defaults.MaxSizeBytes),
-	}
+	return s.stream.settings.Load().Retention.Effective(s.DefaultRetention())
 }
 
 // trackRetention adds s to the periodic retention check if it needs one. It stays there while

@@ -280,9 +280,8 @@ func (s *Shard) sampleTraffic(l *core.Loop, r *TrafficSample, acks *LatencyHisto
 	}
 	r.HasSubscribers = len(s.topic.Subscriptions()) > 0
 	if s.log == nil {
-		retention := s.stream.settings.Load().Retention
 		r.Contents = s.ringContents()
-		r.Retention = wal.Retention{MaxAge: retention.MaxAge, MaxBytes: retention.MaxSizeBytes}
+		r.Retention = s.stream.settings.Load().Retention.Effective(Retention{})
 		return
 	}
 	r.Retention = s.logRetention()

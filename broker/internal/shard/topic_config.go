@@ -1,0 +1,44 @@
+package shard
+
+import (
+	"maps"
+	"slices"
+	"strings"
+)
+
+// MaxTopicConfigBytes is the maximum length of a TopicConfig. All of Kafka's topic settings fit at once.
+const MaxTopicConfigBytes = 2048
+
+// A TopicConfig holds Kafka topic settings as lines of the form name=value, sorted by name. It is a string
+// so that Settings stays comparable and immutable. The shards do not interpret it.
+type TopicConfig string
+
+// NewTopicConfig encodes settings. Names must not contain "=", and neither names nor values a newline.
+func NewTopicConfig(settings map[string]string) TopicConfig {
+	var b strings.Builder
+	for _, name := range slices.Sorted(maps.Keys(settings)) {
+		b.WriteString(name + "=" + settings[name] + "\n")
+	}
+	return TopicConfig(b.String())
+}
+
+// Map returns the settings by name, in a new map.
+func (c TopicConfig) Map() map[string]string {
+	settings := make(map[string]string)
+	for line := range strings.Lines(string(c)) {
+		name, value, _ := strings.Cut(strings.TrimSuffix(line, "\n"), "=")
+		settings[name] = value
+	}
+	return settings
+}
+
+// RequestsCompaction reports whether cleanup.policy is compact, without delete. felix does not compact
+// streams, so such a topic keeps every record.
+func (c TopicConfig) RequestsCompaction() bool {
+	for line := range strings.Lines(string(c)) {
+		if line == "cleanup.policy=compact\n" {
+			return true
+		}
+	}
+	return false
+}
