@@ -15,6 +15,9 @@ type ReadLimits struct {
 	// To is the exclusive upper offset, such as a high watermark. Zero means the shard's visible
 	// end.
 	To record.Offset
+	// WholeBatches makes Read stop before a batch that would exceed Bytes, without loading that batch. The first
+	// batch is still returned in part if it is too large.
+	WholeBatches bool
 	// BeforeLoad, if not nil, is called before each disk read with the size to which that read fills
 	// the Reader's buffer. Batches are read whole, so the size can far exceed Bytes. It may block.
 	BeforeLoad func(bytes int)
@@ -180,7 +183,7 @@ func (r *Reader) fillBuffer(end record.Offset, lim ReadLimits) error {
 		if at >= end || wantBytes <= 0 || wantRecords <= 0 || r.maxBatches > 0 && counted > 0 {
 			return nil
 		}
-		err := r.loadFromExtent(at, end, wantBytes, wantRecords, lim.BeforeLoad)
+		err := r.loadFromExtent(at, end, wantBytes, wantRecords, lim)
 		if err != nil || counted == len(r.buf.batches) {
 			return err
 		}
@@ -242,23 +245,23 @@ func (l *Lane) acquireExtent(shard uint64, at record.Offset) (extent, error) {
 
 // loadFromExtent appends verified batches to the buffer, starting with the batch that contains offset
 // at. It stops at the end of the extent, at offset end, or after the wanted bytes or records.
-func (r *Reader) loadFromExtent(at, end record.Offset, wantBytes, wantRecords int, beforeLoad func(int)) error {
+func (r *Reader) loadFromExtent(at, end record.Offset, wantBytes, wantRecords int, lim ReadLimits) error {
 	e, err := r.l.acquireExtent(r.shard, at)
 	if e.seg == nil {
 		return err
 	}
 	defer e.seg.release()
 
-	wanted, err := r.findBatches(e, end, wantBytes, wantRecords)
-	if err != nil {
+	wanted, err := r.findBatches(e, end, wantBytes, wantRecords, lim.WholeBatches)
+	if err != nil || wanted == 0 {
 		return err
 	}
-	if beforeLoad != nil {
+	if lim.BeforeLoad != nil {
 		bytes := len(r.buf.data)
 		for _, ref := range r.refs[:wanted] {
 			bytes += int(ref.size)
 		}
-		beforeLoad(bytes)
+		lim.BeforeLoad(bytes)
 	}
 	loaded := len(r.buf.batches)
 	err = e.seg.file.withFile(func(f File) error {
@@ -278,7 +281,9 @@ func (r *Reader) loadFromExtent(at, end record.Offset, wantBytes, wantRecords in
 
 // findBatches sets r.refs to consecutive batches from the start of e. The first wanted of them cover
 // the wanted bytes or records, and the others are to be prefetched.
-func (r *Reader) findBatches(e extent, end record.Offset, wantBytes, wantRecords int) (wanted int, err error) {
+func (r *Reader) findBatches(
+	e extent, end record.Offset, wantBytes, wantRecords int, wholeBatches bool,
+) (wanted int, err error) {
 	r.refs = r.refs[:0]
 	next, gapEnd := e.from, e.to()
 	bytes, records := 0, 0
@@ -291,7 +296,9 @@ func (r *Reader) findBatches(e extent, end record.Offset, wantBytes, wantRecords
 			gapEnd = ref.from
 			return false
 		}
-		if bytes < wantBytes && records < wantRecords {
+		isFirst := len(r.refs) == 0 && len(r.buf.batches) == 0
+		fits := !wholeBatches || isFirst || bytes+ref.sizeFrom(ref.from) <= wantBytes
+		if fits && bytes < wantBytes && records < wantRecords {
 			wanted++
 		}
 		r.refs = append(r.refs, ref)
@@ -365,10 +372,10 @@ func (b *Batch) limitTo(bytes, records int, keepOne bool) (shortened bool, err e
 	return shortened, nil
 }
 
-// maxPooledBufferBytes is the size of the largest buffer that ReadRecordOffCore keeps for reuse.
+// maxPooledBufferBytes is the size of the largest buffer that Reader.Recycle keeps for reuse.
 const maxPooledBufferBytes = 2 << 20
 
-var pointReaders = sync.Pool{New: func() any { return new(Reader) }}
+var pooledReaders = sync.Pool{New: func() any { return new(Reader) }}
 
 // ReadRecordOffCore returns a copy of the payload of the record at the given offset. It reads only
 // the record's batch and at most three pages of the index. It blocks on disk I/O. beforeLoad may be
@@ -377,15 +384,9 @@ var pointReaders = sync.Pool{New: func() any { return new(Reader) }}
 // It returns a *TrimmedError for an offset below the shard's start, a *CorruptionError,
 // ErrUnknownShard, or an I/O error.
 func (l *Lane) ReadRecordOffCore(shard uint64, at record.Offset, beforeLoad func(bytes int)) ([]byte, error) {
-	r := pointReaders.Get().(*Reader)
-	r.buf.reset()
-	*r = Reader{l: l, shard: shard, nextOffset: at, buf: r.buf, refs: r.refs, batches: r.batches}
-	defer func() {
-		r.l = nil
-		if cap(r.buf.data) <= maxPooledBufferBytes {
-			pointReaders.Put(r)
-		}
-	}()
+	r := l.BorrowReaderOffCore(shard, at)
+	defer r.Recycle()
+	r.isSequential = false
 	batches, err := r.Read(ReadLimits{Records: 1, To: at + 1, BeforeLoad: beforeLoad})
 	if err != nil {
 		return nil, err

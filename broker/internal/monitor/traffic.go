@@ -189,6 +189,7 @@ func (s *trafficSampler) describeStream(
 		shard, entry := stream.Shards()[i], &result.Shards[i]
 		entry.InRecordsPerSec = float64(sample.Records) / intervalSeconds
 		entry.InBytesPerSec = float64(sample.Bytes) / intervalSeconds
+		entry.OutRecordsPerSec = float64(sample.FetchedRecords) / intervalSeconds
 		entry.AckP99 = health.SecondsOf(sample.AckP99)
 		if shard.ServedLocally() {
 			entry.Broker = s.config.NodeName

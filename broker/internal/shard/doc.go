@@ -13,6 +13,7 @@
 //	idempotence                   producers*.go, snapshot.go, idempotent_writes.go
 //	message IDs                   dedup*.go
 //	reads and retention           read*.go, retention.go, trim.go
+//	long polls of many shards     fetch.go, fetch_read.go
 //	the log of groups and caches  changelog*.go
 //	consumer groups               queue_*.go; a lease expires in queue_lease_expiry.go
 //	named subscriptions           named_subscription.go
@@ -61,6 +62,18 @@
 //
 // Startup has this order: open the lanes, Host.AddLane, Stream.Open, Recover, and start the loops.
 // Recover takes offsets from the lanes, and restores state machines from snapshots and later batches.
+//
+// # Fetches
+//
+// A Fetch reads many shards for a client that pulls records, such as a Kafka consumer. It posts one task to
+// each core that owns some of them. The task borrows frames from the rings, which keep recent records up to
+// their limits whether or not a shard has subscriptions. If the records do not suffice, the task adds the fetch
+// to each shard's waiters. Shard.flush counts new frames for the waiters, and a deletion, a step-down or a
+// move wakes them. A shard without waiters pays one comparison per flush.
+//
+// The fetching goroutine reads older records from the log, in its turn in the readPool. These reads end with
+// a whole batch and use pooled buffers, so catching up on many shards loads each batch once. Only a batch that
+// exceeds the client's limit leaves a reader in the readerCache.
 //
 // # Changelogs
 //

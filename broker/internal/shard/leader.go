@@ -208,6 +208,7 @@ func (ln *Lane) stepDown(l *core.Loop) {
 	ln.route.Store(&Route{Term: ln.term})
 	for _, s := range ln.shards {
 		s.notServing.Store(true)
+		s.wakeFetches()
 	}
 	ln.host.peers.NotifyChanged()
 }

@@ -14,7 +14,7 @@ import (
 const (
 	// maxIdleReaders limits the log readers that a host keeps between the steps of scans. At the
 	// limit, the oldest is closed, and its scan reads the batch at its offset again.
-	maxIdleReaders = 16
+	maxIdleReaders = 64
 	// smallReaderBytes covers the buffer of a reader whose batches are smaller than a step.
 	smallReaderBytes = 1 << 20
 	// readerIdleTimeout is the interval at which unused readers are closed.
@@ -49,6 +49,14 @@ type idleReader struct {
 
 // take returns a reader for the shard, positioned at from. It reuses a cached reader if possible.
 func (c *readerCache) take(lane *wal.Lane, shard uint64, from record.Offset) *wal.Reader {
+	if reader := c.takeCached(lane, shard, from); reader != nil {
+		return reader
+	}
+	return lane.NewReaderOffCore(shard, from)
+}
+
+// takeCached is like take, but returns nil if no such reader is cached.
+func (c *readerCache) takeCached(lane *wal.Lane, shard uint64, from record.Offset) *wal.Reader {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for i, have := range c.idle {
@@ -56,7 +64,7 @@ func (c *readerCache) take(lane *wal.Lane, shard uint64, from record.Offset) *wa
 			return c.remove(i)
 		}
 	}
-	return lane.NewReaderOffCore(shard, from)
+	return nil
 }
 
 // putOffCore caches reader for a later read at its current offset.

@@ -35,6 +35,9 @@ type Shard struct {
 	// versionBase is added to the offset of a cache change to form its version; see Origin.
 	versionBase record.Offset
 
+	fetchWaiters   *FetchPart    // the first of the waiting fetches, which form a linked list
+	fetchedRecords atomic.Uint64 // records that fetches have read since the last traffic sample
+
 	traffic *trafficMeter // nil before the first publish
 	watches *watchSet     // only for a cache; nil before the first watch
 
@@ -288,6 +291,9 @@ func (s *Shard) flush(l *core.Loop) {
 	}
 	s.ring.Seal()
 	to := s.ring.RoundDownToFrame(s.visibleEnd())
+	if s.fetchWaiters != nil {
+		s.notifyFetches(s.delivered, to)
+	}
 	if len(s.topic.Subscriptions()) == 0 {
 		s.delivered = max(s.delivered, to)
 	}
@@ -349,9 +355,10 @@ func (s *Shard) close(l *core.Loop) {
 	s.updateUsage()
 }
 
-// disconnectClients ends the shard's subscriptions, watches and polls, and notifies its Attachment.
+// disconnectClients ends the shard's subscriptions, watches, polls and fetches, and notifies its Attachment.
 func (s *Shard) disconnectClients(l *core.Loop, reason fanout.EndReason) {
 	s.topic.EndAll(l, reason)
+	s.wakeFetches()
 	if s.watches != nil {
 		s.watches.close(l, reason)
 		s.watches, s.cacheStore.OnCommitted = nil, nil

@@ -170,6 +170,7 @@ func (k *keySampler) hotKeys() (keys []HotKey) {
 // A TrafficSample holds a shard's traffic since the previous sample, and its current contents.
 type TrafficSample struct {
 	Records, Bytes uint64
+	FetchedRecords uint64 // records read by a Fetch
 	AckP99         time.Duration
 	HotKeys        []HotKey
 
@@ -278,6 +279,7 @@ func (s *Shard) sampleTraffic(l *core.Loop, r *TrafficSample, acks *LatencyHisto
 		}
 		s.updateUsage()
 	}
+	r.FetchedRecords = s.fetchedRecords.Swap(0)
 	r.HasSubscribers = len(s.topic.Subscriptions()) > 0
 	if s.log == nil {
 		r.Contents = s.ringContents()

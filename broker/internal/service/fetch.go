@@ -1,0 +1,59 @@
+package service
+
+import (
+	"errors"
+	"time"
+
+	"felix/broker/internal/quota"
+	"felix/broker/internal/shard"
+	"felix/fanout"
+	"felix/netio/flow"
+	"felix/wal"
+)
+
+// This file supports protocols whose clients pull records with a shard.Fetch, and are told to pause instead of
+// being made to wait.
+
+// FetchError converts the error of a shard.FetchPart of s to an *Error. It returns nil and a
+// *fanout.CursorError unchanged.
+func FetchError(s *shard.Shard, err error) error {
+	_, isCursorError := errors.AsType[*fanout.CursorError](err)
+	_, isCorruption := errors.AsType[*wal.CorruptionError](err)
+	switch {
+	case err == nil || isCursorError:
+		return err
+	case errors.Is(err, fanout.ErrDeleted) || s.Stream().Deleted():
+		return ShardError(shard.StreamDeleted, s)
+	case errors.Is(err, shard.ErrNotLeader) || !s.ServedLocally():
+		return ShardError(shard.NotLeader, s)
+	case isCorruption:
+		return errorf(KindDataLost, "%v", err)
+	}
+	return errorf(KindStorageFailed, "read %s: %v", shardName(s), err)
+}
+
+// ChargeDelivery charges bytes that the client has read to the tenant's delivery quota, even if the quota is
+// exhausted. It returns the time until the quota allows the next read, or 0. With 0 bytes it only returns that
+// time. It is safe for concurrent use and never blocks.
+func (s *Session) ChargeDelivery(bytes int) (delay time.Duration) {
+	rate := s.Account.deliveryLimiter.Load()
+	if rate == nil {
+		return 0
+	}
+	if bytes > 0 {
+		rate.ForceCharge(flow.Volume{Bytes: int64(bytes)})
+	}
+	delay = max(rate.ChargeOrDelay(s.Core, flow.Volume{}), 0)
+	if delay > 0 {
+		s.Account.Usage.RecordHit(quota.DeliveryRate)
+	}
+	return delay
+}
+
+// DeliveryBytesPerSec returns the tenant's delivery quota, or 0 if it has none. It is safe for concurrent use.
+func (s *Session) DeliveryBytesPerSec() int64 {
+	if rate := s.Account.deliveryLimiter.Load(); rate != nil {
+		return rate.PerSecond().Bytes
+	}
+	return 0
+}

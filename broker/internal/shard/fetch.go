@@ -1,0 +1,344 @@
+package shard
+
+import (
+	"context"
+	"math"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"felix/core"
+	"felix/fanout"
+	"felix/wal/record"
+)
+
+// A Fetch reads from many shards at once, and can wait until they have enough records. Unlike a subscription,
+// it leaves no state in the shards after it is closed. It belongs to one goroutine, which must not be an event
+// loop. That goroutine calls CollectOffCore, reads the parts, and finally calls CloseOffCore.
+type Fetch struct {
+	parts []*FetchPart
+	cores []*fetchCore
+
+	// lendBytes and mayWait are the arguments of the current round of tasks.
+	lendBytes int
+	mayWait   bool
+	running   sync.WaitGroup // the tasks of the current round
+
+	missingBytes atomic.Int64  // the fetch stops waiting when this count is no longer positive
+	woken        chan struct{} // capacity 1
+}
+
+// A FetchPart is the request and the result of a Fetch for one shard.
+type FetchPart struct {
+	Shard    *Shard // a shard of a stream
+	From     record.Offset
+	MaxBytes int // approximate limit of the records in their stored encoding
+
+	// Err is fanout.ErrDeleted, ErrNotLeader or a *fanout.CursorError. A CursorError is reported only after a
+	// quorum has confirmed the leader, because readers react to it by giving up their position.
+	Err error
+	// Start is the oldest retained offset and End the high watermark. They are also set with a CursorError.
+	Start, End record.Offset
+
+	frames       []*fanout.Frame // lent by the ring; the first frame contains From
+	logEnd       record.Offset   // if not 0, the records in [From, logEnd) must be read from the log
+	confirmation leadershipChan  // set with a CursorError until the leader is confirmed
+
+	// The shard's loop owns the remaining fields.
+	waitingFetch           *Fetch // nil unless the part is in Shard.fetchWaiters
+	prevWaiter, nextWaiter *FetchPart
+}
+
+// A fetchCore is the task that handles the parts of a Fetch that one core owns.
+type fetchCore struct {
+	fetch      *Fetch
+	host       *Host
+	parts      []*FetchPart
+	hasWaiters bool
+}
+
+// NewFetch returns a fetch of the parts. If the limit of CollectOffCore does not suffice for all parts, the
+// earlier parts have priority.
+func NewFetch(parts []*FetchPart) *Fetch {
+	f := &Fetch{parts: parts, woken: make(chan struct{}, 1)}
+	for _, p := range parts {
+		i := slices.IndexFunc(f.cores, func(c *fetchCore) bool { return c.host == p.Shard.host })
+		if i < 0 {
+			i = len(f.cores)
+			f.cores = append(f.cores, &fetchCore{fetch: f, host: p.Shard.host})
+		}
+		f.cores[i].parts = append(f.cores[i].parts, p)
+	}
+	return f
+}
+
+// CollectOffCore sets the results of the parts. It blocks until the parts have about minBytes of records, a
+// part has an error, or maxWait has passed. It holds no records while it waits. Each core then lends about
+// maxBytes of frames, which the fetch holds until ReleaseFrames or the next call. The error is that of ctx, or
+// core.ErrClosed.
+func (f *Fetch) CollectOffCore(ctx context.Context, minBytes, maxBytes int, maxWait time.Duration) error {
+	f.lendBytes = maxBytes
+	f.mayWait = minBytes > 0 && maxWait > 0
+	var timeout <-chan time.Time
+	for {
+		if err := f.runRound(minBytes); err != nil {
+			return err
+		}
+		if !f.mayWait || f.missingBytes.Load() <= 0 && f.hasResult() {
+			return f.confirmLeaders(ctx)
+		}
+		f.ReleaseFrames()
+		if timeout == nil {
+			timeout = time.After(maxWait)
+		}
+		select {
+		case <-f.woken:
+		case <-timeout:
+			f.mayWait = false
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+}
+
+// hasResult reports whether a part has records or an error. A commit can reduce missingBytes just after its
+// shard was found empty.
+func (f *Fetch) hasResult() bool {
+	return slices.ContainsFunc(f.parts, func(p *FetchPart) bool { return p.Err != nil || p.HasRecords() })
+}
+
+// runRound runs one task on each core that owns a part, and waits for the tasks.
+func (f *Fetch) runRound(minBytes int) (err error) {
+	f.ReleaseFrames()
+	select {
+	case <-f.woken:
+	default:
+	}
+	f.missingBytes.Store(int64(minBytes))
+	f.running.Add(len(f.cores))
+	for i, c := range f.cores {
+		post := c.host.loop.PostOffCore
+		if i == len(f.cores)-1 {
+			post = c.host.loop.RunOffCore // this goroutine has nothing else to do
+		}
+		if postErr := post(c); postErr != nil {
+			err = postErr
+			f.running.Done()
+		}
+	}
+	f.running.Wait()
+	for _, p := range f.parts {
+		if p.logEnd != 0 {
+			f.countBytes(p.estimateLogBytes())
+		}
+	}
+	return err
+}
+
+// Run implements core.Task. It collects the results of the core's parts, and leaves the parts waiting at their
+// shards if the fetch still lacks records.
+func (c *fetchCore) Run(l *core.Loop) {
+	f := c.fetch
+	c.host.runTasks(l)
+	foundBytes := 0
+	for _, p := range c.parts {
+		foundBytes += p.collect(l, f.lendBytes-foundBytes)
+		if p.Err != nil {
+			f.wake()
+		}
+	}
+	f.countBytes(foundBytes)
+	c.hasWaiters = f.mayWait && f.missingBytes.Load() > 0
+	for _, p := range c.parts {
+		if c.hasWaiters {
+			p.startWaiting(f)
+		} else {
+			p.stopWaiting()
+		}
+	}
+	f.running.Done()
+}
+
+// collect sets the part's results and borrows up to about lendBytes of frames. It returns the approximate size
+// of the requested records in these frames.
+func (p *FetchPart) collect(l *core.Loop, lendBytes int) (foundBytes int) {
+	s := p.Shard
+	p.logEnd, p.confirmation = 0, nil
+	p.Err = s.unavailableErr()
+	if p.Err != nil {
+		return 0
+	}
+	start, readableEnd := s.Bounds()
+	p.Start, p.End = start, s.visibleEnd()
+	switch {
+	case p.From < start:
+		p.rejectOffset(l, record.CursorTooOld, start)
+	case p.From > s.appended:
+		p.rejectOffset(l, record.CursorInFuture, p.End)
+	case p.From >= readableEnd || lendBytes <= 0:
+	default:
+		return p.borrowFrames(min(max(p.MaxBytes, 1), lendBytes), readableEnd)
+	}
+	return 0
+}
+
+// borrowFrames borrows frames, and returns the size of their records from p.From on, or maxBytes if
+// the shard has more records. If the records have left the ring, it sets p.logEnd instead.
+func (p *FetchPart) borrowFrames(maxBytes int, readableEnd record.Offset) (foundBytes int) {
+	p.frames = p.Shard.ReadFrames(p.frames, p.From, math.MaxInt, maxBytes)
+	if len(p.frames) == 0 {
+		p.logEnd = readableEnd
+		return 0
+	}
+	if p.frames[len(p.frames)-1].End() < readableEnd {
+		return maxBytes
+	}
+	first := p.frames[0]
+	foundBytes = first.Size() * int(first.End()-p.From) / int(first.RecordCount)
+	for _, frame := range p.frames[1:] {
+		foundBytes += frame.Size()
+	}
+	return min(foundBytes, maxBytes)
+}
+
+// rejectOffset sets a CursorError and asks a quorum to confirm the leader. Unlike Shard.checkLeadership, it
+// also asks for an in-memory shard, whose next leader has other offsets.
+func (p *FetchPart) rejectOffset(l *core.Loop, reason record.CursorErrorReason, available record.Offset) {
+	p.Err = &fanout.CursorError{Reason: reason, Requested: p.From, Available: available}
+	if ln := p.Shard.lane(); ln != nil && ln.role > bootstrapping {
+		p.confirmation = make(leadershipChan, 1)
+		ln.pendingReads = append(ln.pendingReads, pendingRead{term: ln.term, waiter: p.confirmation})
+		ln.host.requestPoll(l)
+	}
+}
+
+// confirmLeaders waits for the confirmations that rejectOffset has requested.
+func (f *Fetch) confirmLeaders(ctx context.Context) error {
+	for _, p := range f.parts {
+		if p.confirmation == nil {
+			continue
+		}
+		select {
+		case isLeader := <-p.confirmation:
+			if !isLeader {
+				p.Err = ErrNotLeader
+			}
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+	return nil
+}
+
+// countBytes counts records that have become available, and wakes the fetch once it has enough.
+func (f *Fetch) countBytes(bytes int) {
+	if bytes > 0 && f.missingBytes.Add(-int64(bytes)) <= 0 {
+		f.wake()
+	}
+}
+
+// wake ends the wait of the fetch. It never blocks.
+func (f *Fetch) wake() {
+	f.missingBytes.Store(0)
+	select {
+	case f.woken <- struct{}{}:
+	default:
+	}
+}
+
+// ReleaseFrames returns the borrowed frames. The parts cannot be read until the next CollectOffCore.
+func (f *Fetch) ReleaseFrames() {
+	for _, p := range f.parts {
+		fanout.ReleaseAll(p.frames)
+		p.frames = p.frames[:0]
+	}
+}
+
+// CloseOffCore returns the borrowed frames and removes the parts from their shards, without waiting for the
+// loops. The parts must not be used for another fetch.
+func (f *Fetch) CloseOffCore() {
+	f.ReleaseFrames()
+	for _, c := range f.cores {
+		if c.hasWaiters {
+			_ = c.host.loop.PostOffCore(core.Func(c.stopWaiting)) // fails only if the loop has stopped
+		}
+	}
+}
+
+func (c *fetchCore) stopWaiting(*core.Loop) {
+	for _, p := range c.parts {
+		p.stopWaiting()
+	}
+}
+
+// startWaiting adds p to the waiters of its shard, unless it is already there.
+func (p *FetchPart) startWaiting(f *Fetch) {
+	if p.waitingFetch != nil {
+		return
+	}
+	p.waitingFetch, p.nextWaiter = f, p.Shard.fetchWaiters
+	if p.nextWaiter != nil {
+		p.nextWaiter.prevWaiter = p
+	}
+	p.Shard.fetchWaiters = p
+}
+
+// stopWaiting removes p from the waiters of its shard, if it is there.
+func (p *FetchPart) stopWaiting() {
+	if p.waitingFetch == nil {
+		return
+	}
+	if p.prevWaiter == nil {
+		p.Shard.fetchWaiters = p.nextWaiter
+	} else {
+		p.prevWaiter.nextWaiter = p.nextWaiter
+	}
+	if p.nextWaiter != nil {
+		p.nextWaiter.prevWaiter = p.prevWaiter
+	}
+	p.waitingFetch, p.prevWaiter, p.nextWaiter = nil, nil, nil
+}
+
+// notifyFetches reports the frames in [from, to), which have become readable, to the waiting fetches.
+func (s *Shard) notifyFetches(from, to record.Offset) {
+	frames := s.ring.ReadFramesTo(s.host.frameBuf[:0], from, to, math.MaxInt, math.MaxInt)
+	s.host.frameBuf = frames
+	bytes := 0
+	for _, frame := range frames {
+		bytes += frame.Size()
+	}
+	fanout.ReleaseAll(frames)
+	for p := s.fetchWaiters; p != nil; p = p.nextWaiter {
+		p.waitingFetch.countBytes(bytes)
+	}
+}
+
+// wakeFetches ends the wait of all fetches, because the shard has stopped serving.
+func (s *Shard) wakeFetches() {
+	for p := s.fetchWaiters; p != nil; p = s.fetchWaiters {
+		p.waitingFetch.wake()
+		p.stopWaiting()
+	}
+}
+
+// ConfirmedBoundsOffCore returns a part with Start and End for each shard, after a quorum has confirmed that this
+// broker leads the shard. Otherwise the part's Err is ErrNotLeader or fanout.ErrDeleted. The error is that of
+// ctx, or core.ErrClosed.
+func ConfirmedBoundsOffCore(ctx context.Context, shards []*Shard) ([]*FetchPart, error) {
+	parts := make([]*FetchPart, len(shards))
+	for i, s := range shards {
+		parts[i] = &FetchPart{Shard: s, From: math.MaxUint64} // an offset out of range needs the confirmation
+	}
+	f := NewFetch(parts)
+	defer f.CloseOffCore()
+	if err := f.CollectOffCore(ctx, 0, 0, 0); err != nil {
+		return nil, err
+	}
+	for _, p := range parts {
+		if _, isConfirmed := p.Err.(*fanout.CursorError); isConfirmed {
+			p.Err = nil
+		}
+	}
+	return parts, nil
+}
