@@ -212,7 +212,7 @@ func TestOversizedAttributesAreRejected(t *testing.T) {
 		"too many headers; the limit is 64":                       many,
 		"headers have 20008 bytes; the limit is 16384":            {client.Header("a", strings.Repeat("v", 10000)), client.Header("b", strings.Repeat("v", 10000))},
 		`header "trace" has a 5-byte name and a 16385-byte value`: {client.Header("trace", strings.Repeat("v", 16385))},
-		`header 1 has invalid name ""`:                            {client.Header("", "v")},
+		`header name is empty`:                                    {client.Header("", "v")},
 	} {
 		_, err := c.Publish(within(t), "orders", nil, opts...)
 		if !errors.Is(err, client.ErrInvalid) || !strings.Contains(err.Error(), want) {

@@ -78,7 +78,7 @@ func TestPublishAttributes(t *testing.T) {
 		"too many headers; the limit is 64": record.AppendWithAttributes(nil, "", false, record.Headers(headers), nil),
 		"headers have 16385 bytes; the limit is 16384": record.AppendWithAttributes(nil, "", false,
 			make([]byte, record.MaxHeadersBytes+1), nil),
-		`header 1 has invalid name ""`: record.AppendWithAttributes(nil, "", false, make([]byte, 3), nil),
+		`header 1 has invalid name`: record.AppendWithAttributes(nil, "", false, []byte{1, 0xff, 0, 0}, nil),
 	} {
 		p.Records = append(record.AppendWithAttributes(nil, "fine", true, nil, nil), r...)
 		err := got.Parse(p.Flags, AppendPublish(nil, p)[HeaderBytes:])

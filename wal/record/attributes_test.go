@@ -26,11 +26,38 @@ func TestHeaders(t *testing.T) {
 		`header "` + strings.Repeat("n", 64) + `" has a 256-byte name`: {strings.Repeat("n", 256), ""},
 		`a 16385-byte value; the limits are 255 and 16384`:             {"n", strings.Repeat("v", MaxHeadersBytes+1)},
 		`headers have 16388 bytes`:                                     {"n", strings.Repeat("v", MaxHeadersBytes)},
-		`header 1 has invalid name ""`:                                 {"", "v"},
+		`header name is empty`:                                         {"", "v"},
 		`header 1 has invalid name "\xff"`:                             {"\xff", "v"},
 	} {
 		if _, err := AddHeader(nil, header[0], header[1]); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%v, want %s", err, want)
+		}
+	}
+}
+
+func TestTimestampAndNulls(t *testing.T) {
+	h, _ := AddNullHeader(nil, "null")
+	h, _ = AddHeader(h, "empty", "")
+	meta := Meta{TimestampMillis: 0x0102, HasTimestamp: true, IsNull: true}
+	records := AppendWithMeta(nil, meta, "k", true, AppendID(h, "id"), nil)
+	b, _ := Next(records)
+	const prefix = "\x0f\x00\x00\x00\x00\x00\x00\x01\x02\x00\x01k\x00\x1c\x04null\xff\xff\x05empty\x00\x00"
+	if err := CheckAttributes(records, 0); err != nil || !strings.HasPrefix(string(b), prefix) {
+		t.Fatalf("encoded as %q: %v", b, err)
+	}
+	key, headers, payload := SplitAttributes(b)
+	id, _ := IDOf(b)
+	if MetaOf(b) != meta || string(key) != "k" || string(id) != "id" || payload == nil {
+		t.Errorf("got %+v, key %q, ID %q, payload %#v", MetaOf(b), key, id, payload)
+	}
+	for name, value := range headers.AllBytes() {
+		if (value == nil) != (name == "null") {
+			t.Errorf("header %s is %#v", name, value)
+		}
+	}
+	for _, invalid := range []string{"\x08payload", "\x041234567", "\x10"} {
+		if CheckAttributes(Append(nil, []byte(invalid)), 0) == nil {
+			t.Errorf("%q was accepted", invalid)
 		}
 	}
 }
@@ -41,6 +68,9 @@ func FuzzAttributes(f *testing.F) {
 	h, _ := AddHeader(nil, "trace", "7")
 	f.Add(AppendWithAttributes(nil, "k", true, h, []byte("payload"))[LengthPrefixBytes:])
 	f.Add([]byte{0})
+	h, _ = AddNullHeader(h, "null")
+	meta := Meta{TimestampMillis: -1, HasTimestamp: true, IsNull: true}
+	f.Add(AppendWithMeta(nil, meta, "k", true, h, nil)[LengthPrefixBytes:])
 	f.Fuzz(func(t *testing.T, b []byte) {
 		key, headers, payload := SplitAttributes(b)
 		for name := range headers.All() {
@@ -52,7 +82,8 @@ func FuzzAttributes(f *testing.F) {
 		if CheckAttributes(Append(nil, b), 0) != nil {
 			return
 		}
-		if again := AppendWithAttributes(nil, string(key), key != nil, headers, payload); !bytes.Equal(again, Append(nil, b)) {
+		again := AppendWithMeta(nil, MetaOf(b), string(key), key != nil, headers, payload)
+		if !bytes.Equal(again, Append(nil, b)) {
 			t.Fatalf("%x, again %x", b, again)
 		}
 	})

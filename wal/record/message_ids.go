@@ -39,7 +39,7 @@ func AppendID(h Headers, id string) Headers {
 // IDOf returns the message ID of a record with an attribute prefix, and whether it has an ID. The ID points
 // into b. A record with a malformed prefix has no ID.
 func IDOf(b []byte) (id []byte, ok bool) {
-	if len(b) == 0 || b[0]&flagHasHeaders == 0 {
+	if len(b) == 0 || b[0]&FlagHasHeaders == 0 {
 		return nil, false
 	}
 	_, headers, _ := SplitAttributes(b)

@@ -22,7 +22,7 @@ const MaxDelay = 366 * 24 * time.Hour
 const maxDeliveryTimeDigits = 15
 
 // Lookup returns the value of the last header with the given name, and whether there is such a header.
-// The value points into h.
+// The value points into h, and is nil if it is null.
 func (h Headers) Lookup(name string) (value []byte, ok bool) {
 	for len(h) > 0 {
 		var n, v []byte
@@ -62,7 +62,7 @@ func LatestDeliveryMicros(records []byte) (latest int64, err error) {
 	for len(records) > 0 {
 		var b []byte
 		b, records = Next(records)
-		if len(b) == 0 || b[0]&flagHasHeaders == 0 {
+		if len(b) == 0 || b[0]&FlagHasHeaders == 0 {
 			continue
 		}
 		_, headers, _ := SplitAttributes(b)
