@@ -31,6 +31,7 @@ wal/record:
 wal:                   affinity/platform wal/record
 wal/faultfs:           wal
 netio/wire:            wal/record
+netio/kafkabatch:      wal/record
 netio/udp:
 netio/tcp:
 netio/flow:

@@ -1,0 +1,27 @@
+// Package kafkabatch converts between Kafka's record batches (magic 2) and felix's records with attributes
+// (package record).
+//
+// A batch is a header of 61 bytes, followed by its records, which may be compressed as a whole:
+//
+//	batch   i64 base offset, i32 length, i32 leader epoch, i8 magic, u32 CRC-32C of the rest, i16 attributes,
+//	        i32 last offset delta, i64 base timestamp, i64 maximum timestamp, i64 producer ID,
+//	        i16 producer epoch, i32 base sequence, i32 record count, record*
+//	record  length, i8 attributes, timestamp delta, offset delta, key, value, header count, (name, value)*
+//
+// The numbers in a record are zigzag varints. A key, a value or a name is a length and its bytes, and a
+// negative length means null.
+//
+// The functions may be called from any goroutine. They start no goroutines and do not block.
+//
+// Invariants:
+//
+//  1. No part of a record is dropped. A record that exceeds a limit of package record fails its batch.
+//  2. The output of Decode passes record.Check and record.CheckAttributes.
+//  3. A size that the input declares never causes an allocation beyond the caller's limit. Every codec
+//     decompresses into one buffer, which also serves as its window, so the zstd window size and the LZ4
+//     block size cost no memory. The other state of a codec has a fixed size, below 1 MiB.
+//  4. Decoding an uncompressed batch and encoding do not allocate if the destination is large enough.
+//
+// Encoder does not compress. Compression would cost 0.25 to 1.5 us per record of 256 bytes and consumer,
+// where the conversion costs about 40 ns.
+package kafkabatch
