@@ -95,6 +95,9 @@ const (
 	// ExtEmptyBatches holds a u8: the number of sequence numbers directly before this batch for which
 	// its producer has stored no records.
 	ExtEmptyBatches uint8 = 6
+	// ExtIgnoreIDs indicates that the message IDs of the records are not used for deduplication. It has
+	// no value, and is needed only while the shard remembers other IDs.
+	ExtIgnoreIDs uint8 = 7
 )
 
 // AppendExtension appends an encoded extension to dst. It panics if value is longer than 65,535

@@ -81,6 +81,16 @@ type Append struct {
 	// Idempotent makes the shard append the batch at most once per ProducerID and Sequence.
 	Idempotent           bool
 	ProducerID, Sequence uint64
+	// RecordSequence, if not zero, replaces Sequence for a producer that has epochs and numbers its
+	// records. It requires Idempotent and FromKafka.
+	RecordSequence RecordSequence
+	// MayResume lets a producer that the shard does not know start at any RecordSequence. The caller
+	// must have established that the producer will not send an earlier batch again.
+	MayResume bool
+	// FromKafka marks a batch of a Kafka client, which finds the leader by itself and derives all
+	// offsets from BaseOffset. The batch fails with NotLeader instead of being forwarded, and its message
+	// IDs have no effect. It excludes HasIDs and Commit.
+	FromKafka bool
 	// Key is the routing key of the batch, or nil. It has at most MaxKeyBytes. Unless HasAttributes
 	// is set, the shard stores the key with each record, and KeyExpansionBytes must not exceed
 	// MaxKeyExpansionBytes.

@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"cmp"
 	"errors"
 	"sync/atomic"
 
@@ -136,10 +137,14 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 		Time: s.host.appendMicros(l), Records: records,
 	}
 	if fromProducer {
-		b.Producer, b.Sequence = a.ProducerID, a.Sequence
+		b.Producer, b.Sequence = a.ProducerID, cmp.Or(uint64(a.RecordSequence), a.Sequence)
 	}
 	b.Extensions = ln.encodeExtensions(a, attributed)
-	if fromProducer && s.ids != nil {
+	switch {
+	case s.ids == nil:
+	case a.FromKafka:
+		b.Extensions = wal.AppendExtension(b.Extensions, wal.ExtIgnoreIDs, "")
+	case fromProducer:
 		b.Extensions = s.producers.appendEmptyBatches(b.Extensions, a.ProducerID)
 	}
 	var err error

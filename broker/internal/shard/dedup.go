@@ -244,6 +244,9 @@ func (s *Shard) discardIDs(a *Append) {
 // were dropped, and sets a.Duplicates as the first attempt did. The digest of the stored records verifies the
 // reconstruction. If an original has left the table, the result is SequenceExpired.
 func (s *Shard) checkSequence(a *Append, records []byte) Outcome {
+	if a.RecordSequence != 0 {
+		return s.checkRecordSequence(a)
+	}
 	o := s.producers.checkSequence(a, records)
 	if o != SequenceReused || !a.HasIDs {
 		return o

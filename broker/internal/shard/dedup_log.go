@@ -111,6 +111,9 @@ func (s *Shard) applyIDs(b *wal.Batch) {
 	if _, attributed := b.Extension(wal.ExtAttributes); !attributed {
 		return
 	}
+	if _, ignored := b.Extension(wal.ExtIgnoreIDs); ignored {
+		return
+	}
 	messages, _ := s.host.splitMessages(b.Records)
 	t.index.prefetch(messages)
 	added := idSpan{first: b.Base, end: b.End(), addedAt: s.host.loop.Now(), appendMicros: b.Time}

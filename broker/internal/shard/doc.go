@@ -138,6 +138,21 @@
 // it delivers them (queue_admission.go, queue_scan.go). The scan advances only while consumers poll. A snapshot
 // slot marks the shards with delayed records, so other shards pay nothing.
 //
+// # Producers with epochs
+//
+// A Kafka producer numbers records instead of batches, and restarts at 0 with each new epoch. Its batches
+// carry a RecordSequence, and share the table, the snapshots and the eviction with other producers.
+//
+//	the next record number, or 0 in a later epoch  appended
+//	one of the last 16 batches                     Duplicate, with its offset
+//	older records that are known to be stored      SequenceExpired
+//	an earlier epoch                               StaleEpoch
+//	any other number                               SequenceGap
+//
+// The shard cannot tell an evicted producer from a new producer whose first batch was rejected or is still
+// in flight. An unknown producer therefore starts at 0, unless the caller sets Append.MayResume. These
+// batches have no digest, because some clients assign new timestamps when they encode a retry.
+//
 // # Message IDs
 //
 // The leader drops the messages of a batch whose IDs are in the shard's idTable, and appends the others as

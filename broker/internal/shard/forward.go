@@ -208,12 +208,17 @@ func (ln *Lane) checkOutbound(l *core.Loop, req *outboundRequest) Outcome {
 		return NotLeader
 	case p.leaderTerm != 0 && req.shard.rejectsForwarded(p.senderLastMove):
 		return Moved
-	case req.append != nil && req.append.Commit != nil && req.append.Commit.Changes != nil && ln.role == following:
+	case req.append != nil && !req.append.mayForward() && ln.role == following:
 		return NotLeader
 	case l.Now()-req.queuedAt > leaderWaitTimeout:
 		return NoLeader
 	}
 	return Pending
+}
+
+// mayForward reports whether a follower may send a to the leader.
+func (a *Append) mayForward() bool {
+	return !a.FromKafka && (a.Commit == nil || a.Commit.Changes == nil)
 }
 
 // serveLocally clears req and submits its request to the local shard.

@@ -301,6 +301,8 @@ func (cl *changelog) discardUncommitted(l *core.Loop) {
 func (ps *producerTable) rollbackBatch(a *Append) {
 	p := ps.byID[a.ProducerID]
 	switch {
+	case a.RecordSequence != 0:
+		ps.rollbackEpochBatches(a.ProducerID, a.BaseOffset)
 	case p == nil || a.Sequence >= p.nextSequence:
 	case a.Sequence == 0:
 		p.remove()

@@ -18,7 +18,8 @@ const (
 	SequenceGap Outcome = 3
 	// UnknownProducer means that the shard has no state for the producer and Sequence is not 0.
 	UnknownProducer Outcome = 4
-	// SequenceExpired means that the sequence number is too old to check for a duplicate.
+	// SequenceExpired means that the sequence number is too old to check for a duplicate. For a
+	// RecordSequence it means that the records are stored, at offsets that the shard has forgotten.
 	SequenceExpired Outcome = 5
 	// SequenceReused means that the sequence number was already used for different contents, at
 	// BaseOffset. Nothing was appended.
@@ -97,6 +98,8 @@ const (
 	// IDMemoryFull means that a batch has new message IDs and its tenant may use no more memory for state.
 	// Nothing was appended.
 	IDMemoryFull Outcome = 34
+	// StaleEpoch means that the shard has a batch from a later epoch of the producer. Nothing was appended.
+	StaleEpoch Outcome = 35
 )
 
 var outcomeNames = []string{
@@ -106,7 +109,7 @@ var outcomeNames = []string{
 	"offset_out_of_range", "not_delivered", "stale_claim", "dead_letter_not_found", "too_many_groups",
 	"dead_letters_full", "not_leader", "no_leader", "leader_lost", "forbidden", "group_not_found",
 	"key_quota_reached", "group_quota_reached", "group_memory_full", "moved", "group_busy",
-	"id_memory_full",
+	"id_memory_full", "stale_epoch",
 }
 
 // String returns the outcome's name for log lines.

@@ -40,6 +40,8 @@ type producer struct {
 	// lastWrite is the result of the last write. It is used instead of batches in an
 	// idempotentWriteTable.
 	lastWrite writeResult
+	// epochs is used instead of the fields above for batches with a RecordSequence. It may be nil.
+	epochs *epochHistory
 
 	table    *producerTable
 	lruLinks [2]struct{ older, newer *producer } // indexed by shardLRULink and tenantLRULink
@@ -126,6 +128,10 @@ func (ps *producerTable) checkSequence(a *Append, stored []byte) Outcome {
 
 // rememberAppend records a batch that checkSequence has accepted.
 func (ps *producerTable) rememberAppend(a *Append, stored []byte) {
+	if a.RecordSequence != 0 {
+		ps.recordEpochBatch(a.ProducerID, epochBatch{sequence: a.RecordSequence, baseOffset: a.BaseOffset})
+		return
+	}
 	ps.recordBatch(a.ProducerID, a.Sequence, dedupEntry{digest: digest(stored), baseOffset: a.BaseOffset})
 }
 

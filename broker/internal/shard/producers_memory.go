@@ -21,7 +21,11 @@ const (
 
 // memoryBytes returns the allocated memory of p.
 func (p *producer) memoryBytes() int64 {
-	return int64(unsafe.Sizeof(*p)) + producerOverheadBytes + int64(cap(p.batches))*int64(unsafe.Sizeof(dedupEntry{}))
+	size := int64(unsafe.Sizeof(*p)) + producerOverheadBytes + int64(cap(p.batches))*int64(unsafe.Sizeof(dedupEntry{}))
+	if p.epochs != nil {
+		size += int64(unsafe.Sizeof(*p.epochs))
+	}
+	return size
 }
 
 // tenantProducers holds the idempotent producers and writers of one tenant on one core. It is owned by

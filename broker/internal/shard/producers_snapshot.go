@@ -16,6 +16,10 @@ func (ps *producerTable) apply(b *wal.Batch) {
 	if b.Producer == 0 && b.Sequence == 0 {
 		return
 	}
+	if b.Sequence&recordSequenceFlag != 0 {
+		ps.applyEpochBatch(b)
+		return
+	}
 	ps.applyEmptyBatches(b)
 	if p := ps.byID[b.Producer]; p != nil && p.nextSequence == b.Sequence+1 {
 		if last := &p.batches[b.Sequence%dedupWindowBatches]; last.baseOffset < b.Base {
@@ -31,7 +35,10 @@ func (ps *producerTable) apply(b *wal.Batch) {
 //
 //	u64 id, u64 next sequence, u32 n, n x (u64 digest, u64 base offset)
 //
-// The n pairs describe the batches just before the next sequence, oldest first.
+// The n pairs describe the batches just before the next sequence, oldest first. The entry of a
+// producer with epochs has bit 63 set in its second field:
+//
+//	u64 id, u64 older records with bit 63, u32 n, n x (u64 RecordSequence, u64 base offset)
 const (
 	producerSnapshotVersion = 1
 	producerEntryBytes      = 8 + 8 + 4
@@ -47,6 +54,12 @@ func (ps *producerTable) appendSnapshot(dst []byte) []byte {
 	le := binary.LittleEndian
 	dst = append(dst, producerSnapshotVersion)
 	for p := ps.shardLRU.oldest; p != nil; p = p.lruLinks[shardLRULink].newer {
+		if p.epochs != nil {
+			dst = p.epochs.appendSnapshotEntry(dst, p.id)
+			if p.nextSequence == 0 {
+				continue // otherwise a producer without epochs has the same ID
+			}
+		}
 		from := p.oldestSequence()
 		dst = le.AppendUint64(dst, p.id)
 		dst = le.AppendUint64(dst, p.nextSequence)
@@ -84,6 +97,13 @@ func (ps *producerTable) parseSnapshot(b []byte) bool {
 		b = b[producerEntryBytes:]
 		if n == 0 || n > dedupWindowBatches || n > next || uint64(len(b)) < n*batchEntryBytes {
 			return false
+		}
+		if next&recordSequenceFlag != 0 {
+			if !ps.restoreEpochHistory(id, next&^recordSequenceFlag, b[:n*batchEntryBytes]) {
+				return false
+			}
+			b = b[n*batchEntryBytes:]
+			continue
 		}
 		for seq := next - n; seq < next; seq++ {
 			ps.recordBatch(id, seq, dedupEntry{digest: le.Uint64(b), baseOffset: record.Offset(le.Uint64(b[8:]))})

@@ -1,0 +1,215 @@
+package shard
+
+import (
+	"encoding/binary"
+	"slices"
+
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// This file implements the rule for producers that have epochs and number their records, as Kafka's
+// producers do. See "Producers with epochs" in the package documentation.
+
+// A RecordSequence identifies a batch of a producer that numbers its records. It is stored as the
+// sequence number of the batch in the log, so the layout is part of the on-disk format:
+//
+//	bit 63  set      bits 62-47  record count - 1      bits 46-31  epoch      bits 30-0  first record
+//
+// The sequence numbers of other producers count their batches from 0, and so never reach bit 63.
+type RecordSequence uint64
+
+const (
+	recordSequenceFlag = 1 << 63
+	recordCountShift   = 47
+	epochShift         = 31
+	// recordNumberMask wraps record numbers at 2^31.
+	recordNumberMask = 1<<epochShift - 1
+	// maxRecordDistance is half of the range of record numbers. A number that is further behind
+	// another number counts as ahead of it.
+	maxRecordDistance = 1 << 30
+
+	// epochWindowBatches is the number of recent batches per producer whose offsets a shard remembers.
+	// Kafka's clients have at most 5 batches in flight on one connection.
+	epochWindowBatches = 16
+)
+
+// NewRecordSequence returns the sequence of a batch of 1 to MaxBatchRecords records. epoch and
+// firstRecord must not be negative.
+func NewRecordSequence(epoch int16, firstRecord int32, recordCount uint32) RecordSequence {
+	return recordSequenceFlag | RecordSequence(recordCount-1)<<recordCountShift |
+		RecordSequence(epoch)<<epochShift | RecordSequence(firstRecord)
+}
+
+func (q RecordSequence) epoch() uint16       { return uint16(q >> epochShift) }
+func (q RecordSequence) firstRecord() uint32 { return uint32(q & recordNumberMask) }
+func (q RecordSequence) recordCount() uint32 { return uint32(uint16(q>>recordCountShift)) + 1 }
+
+// distanceTo returns the number of records from the start of q to the start of later.
+func (q RecordSequence) distanceTo(later RecordSequence) uint32 {
+	return (later.firstRecord() - q.firstRecord()) & recordNumberMask
+}
+
+// follows reports whether q is the batch directly after previous.
+func (q RecordSequence) follows(previous RecordSequence) bool {
+	return q.epoch() == previous.epoch() && previous.distanceTo(q) == previous.recordCount()
+}
+
+// SameEpoch reports whether both batches belong to the same epoch of their producer.
+func (q RecordSequence) SameEpoch(other RecordSequence) bool { return q.epoch() == other.epoch() }
+
+// After reports whether q starts after the start of other, which must have the same epoch.
+func (q RecordSequence) After(other RecordSequence) bool {
+	return q.distanceTo(other) > maxRecordDistance
+}
+
+// An epochHistory holds the latest batches of a producer with epochs. It is never empty.
+type epochHistory struct {
+	batches [epochWindowBatches]epochBatch // oldest first
+	length  uint32
+	// olderRecords is the number of stored records that directly precede the oldest batch in its
+	// epoch. It is at most maxRecordDistance.
+	olderRecords uint32
+}
+
+type epochBatch struct {
+	sequence   RecordSequence
+	baseOffset record.Offset
+}
+
+func (h *epochHistory) newest() epochBatch { return h.batches[h.length-1] }
+
+// add appends b, and drops the oldest batch if the history is full.
+func (h *epochHistory) add(b epochBatch) {
+	if h.length == epochWindowBatches {
+		if dropped := h.batches[0].sequence; h.batches[1].sequence.follows(dropped) {
+			h.olderRecords = min(h.olderRecords+dropped.recordCount(), maxRecordDistance)
+		} else {
+			h.olderRecords = 0
+		}
+		copy(h.batches[:], h.batches[1:])
+		h.length--
+	}
+	h.batches[h.length] = b
+	h.length++
+}
+
+// storedEarlier reports whether all records of q were stored before the oldest remembered batch.
+func (h *epochHistory) storedEarlier(q RecordSequence) bool {
+	oldest := h.batches[0].sequence
+	distance := q.distanceTo(oldest)
+	return q.SameEpoch(oldest) && distance >= q.recordCount() && distance <= h.olderRecords
+}
+
+// historyOf returns the history of a producer with epochs, or nil if the producer is unknown.
+func (ps *producerTable) historyOf(id uint64) *epochHistory {
+	if p := ps.byID[id]; p != nil {
+		return p.epochs
+	}
+	return nil
+}
+
+// checkRecordSequence returns Appended if the shard may append a batch that has a RecordSequence.
+// Otherwise it returns Duplicate and sets a.BaseOffset, or returns a rejection.
+func (s *Shard) checkRecordSequence(a *Append) Outcome {
+	q, h := a.RecordSequence, s.producers.historyOf(a.ProducerID)
+	if h == nil {
+		switch {
+		case q.firstRecord() == 0:
+			return Appended
+		case s.appended == 0:
+			return SequenceGap // a shard without records cannot have forgotten a producer
+		case a.MayResume:
+			return Appended
+		}
+		return UnknownProducer
+	}
+	newest := h.newest().sequence
+	switch {
+	case q.follows(newest), q.epoch() > newest.epoch() && q.firstRecord() == 0:
+		return Appended
+	case q.epoch() < newest.epoch():
+		return StaleEpoch
+	}
+	for _, b := range slices.Backward(h.batches[:h.length]) {
+		if b.sequence == q {
+			a.BaseOffset = b.baseOffset
+			return Duplicate
+		}
+	}
+	switch {
+	case !h.storedEarlier(q):
+		return SequenceGap
+	case h.batches[0].baseOffset > s.committed:
+		return Overloaded // the original may not be committed yet
+	}
+	return SequenceExpired
+}
+
+// recordEpochBatch adds a batch to the history of its producer, and returns that history.
+func (ps *producerTable) recordEpochBatch(id uint64, b epochBatch) *epochHistory {
+	p := ps.touch(id)
+	if p.epochs != nil {
+		p.epochs.add(b)
+		return p.epochs
+	}
+	bytesBefore := p.memoryBytes()
+	p.epochs = new(epochHistory)
+	p.epochs.add(b)
+	ps.owner.charge(p.memoryBytes() - bytesBefore)
+	ps.owner.evictToLimits()
+	return p.epochs
+}
+
+// applyEpochBatch records a batch from the log. It does not check the sequence, because the leader may
+// have evicted a producer that this replica remembers. It ignores a batch that the history already
+// covers, and the later pieces of a batch that is read in pieces.
+func (ps *producerTable) applyEpochBatch(b *wal.Batch) {
+	q := RecordSequence(b.Sequence)
+	if h := ps.historyOf(b.Producer); h != nil && (h.newest().sequence == q || h.newest().baseOffset >= b.Base) {
+		return
+	}
+	ps.recordEpochBatch(b.Producer, epochBatch{sequence: q, baseOffset: b.Base})
+}
+
+// rollbackEpochBatches removes the batches of a producer from the given offset on.
+func (ps *producerTable) rollbackEpochBatches(id uint64, from record.Offset) {
+	h := ps.historyOf(id)
+	if h == nil {
+		return
+	}
+	for h.length > 0 && h.newest().baseOffset >= from {
+		h.length--
+	}
+	if h.length == 0 {
+		ps.byID[id].remove()
+	}
+}
+
+// appendSnapshotEntry appends the entry of the producer with the given ID to a producer snapshot.
+func (h *epochHistory) appendSnapshotEntry(dst []byte, id uint64) []byte {
+	le := binary.LittleEndian
+	dst = le.AppendUint64(dst, id)
+	dst = le.AppendUint64(dst, recordSequenceFlag|uint64(h.olderRecords))
+	dst = le.AppendUint32(dst, h.length)
+	for _, b := range h.batches[:h.length] {
+		dst = le.AppendUint64(dst, uint64(b.sequence))
+		dst = le.AppendUint64(dst, uint64(b.baseOffset))
+	}
+	return dst
+}
+
+// restoreEpochHistory adds the encoded batches of a snapshot entry, of which there is at least one, to
+// the table. It reports whether the entry is valid.
+func (ps *producerTable) restoreEpochHistory(id, olderRecords uint64, batches []byte) bool {
+	if olderRecords > maxRecordDistance || len(batches) > epochWindowBatches*batchEntryBytes {
+		return false
+	}
+	le := binary.LittleEndian
+	var h *epochHistory
+	for b := range slices.Chunk(batches, batchEntryBytes) {
+		h = ps.recordEpochBatch(id, epochBatch{RecordSequence(le.Uint64(b)), record.Offset(le.Uint64(b[8:]))})
+	}
+	h.olderRecords = uint32(olderRecords)
+	return true
+}

@@ -1,0 +1,90 @@
+package shard
+
+import (
+	"math"
+	"slices"
+	"testing"
+
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// epochAppend returns a batch of count records from a producer with epochs.
+func epochAppend(id uint64, epoch int16, first int32, count int) *Append {
+	a := payloads(slices.Repeat([]string{"x"}, count)...)
+	a.FromKafka, a.Idempotent, a.ProducerID = true, true, id
+	a.RecordSequence = NewRecordSequence(epoch, first, uint32(count))
+	return a
+}
+
+func TestProducerWithEpochs(t *testing.T) {
+	b := newBroker(t, options{})
+	s := b.stream(StreamConfig{Name: "s"}).Shards()[0]
+	for _, step := range []struct {
+		name      string
+		id        uint64
+		epoch     int16
+		first     int32
+		count     int
+		mayResume bool
+		want      Outcome
+		offset    record.Offset
+	}{
+		{"empty shard, not 0", 1, 0, 3, 2, true, SequenceGap, 0},
+		{"first", 1, 0, 0, 3, false, Appended, 0},
+		{"next", 1, 0, 3, 2, false, Appended, 3},
+		{"retry", 1, 0, 0, 3, false, Duplicate, 0},
+		{"retry with another count", 1, 0, 3, 1, false, SequenceGap, 0},
+		{"gap", 1, 0, 6, 1, true, SequenceGap, 0},
+		{"later epoch, not 0", 1, 1, 5, 1, true, SequenceGap, 0},
+		{"later epoch", 1, 1, 0, 3, false, Appended, 5},
+		{"retry in the later epoch", 1, 1, 0, 3, false, Duplicate, 5},
+		{"earlier epoch", 1, 0, 5, 1, false, StaleEpoch, 0},
+		{"unknown", 2, 0, math.MaxInt32, 2, false, UnknownProducer, 0},
+		{"resumed", 2, 0, math.MaxInt32, 2, true, Appended, 8},
+		{"wrapped", 2, 0, 1, 1, false, Appended, 10},
+		{"before the resumption", 2, 0, math.MaxInt32 - 1, 1, true, SequenceGap, 0},
+	} {
+		a := epochAppend(step.id, step.epoch, step.first, step.count)
+		a.MayResume = step.mayResume
+		check(t, step.name, b.append(s, a).Outcome, step.want)
+		check(t, step.name+": offset", a.BaseOffset, step.offset)
+	}
+
+	for first := range int32(epochWindowBatches) {
+		b.append(s, epochAppend(1, 1, 3+first, 1))
+	}
+	check(t, "stored before the window", b.append(s, epochAppend(1, 1, 0, 3)).Outcome, SequenceExpired)
+	check(t, "never stored", b.append(s, epochAppend(1, 1, math.MaxInt32, 1)).Outcome, SequenceGap)
+
+	flagged := uint64(NewRecordSequence(1, 3+epochWindowBatches, 1))
+	check(t, "native batch with the flag", b.appendIdempotent(s, 1, flagged, "x").Outcome, SequenceGap)
+	check(t, "native producer with the same ID", b.appendIdempotent(s, 1, 0, "x").Outcome, Appended)
+	check(t, "after the native batch", b.append(s, epochAppend(1, 1, 3+epochWindowBatches, 1)).Outcome, Appended)
+}
+
+func TestEpochHistorySurvivesReplaySnapshotAndRollback(t *testing.T) {
+	table := newProducerTable()
+	const batches = epochWindowBatches + 2
+	for i := range batches {
+		q := NewRecordSequence(0, int32(2*i), 2)
+		for piece := range 2 {
+			table.apply(&wal.Batch{Producer: 7, Sequence: uint64(q), Base: record.Offset(2*i + piece), Count: 1})
+		}
+	}
+	table.apply(&wal.Batch{Producer: 7, Base: 2 * batches, Count: 1})
+	table.apply(&wal.Batch{Producer: 7, Sequence: uint64(NewRecordSequence(1, 0, MaxBatchRecords)), Base: 100, Count: 1})
+
+	restored := newProducerTable()
+	check(t, "restore", restored.restore(table.appendSnapshot(nil)), nil)
+	h := restored.historyOf(7)
+	check(t, "history", *h, *table.historyOf(7))
+	check(t, "native sequence", restored.byID[7].nextSequence, 1)
+	check(t, "older records", h.olderRecords, 6)
+	check(t, "largest count", h.newest().sequence.recordCount(), MaxBatchRecords)
+
+	restored.rollbackEpochBatches(7, 100)
+	check(t, "newest after a rollback", h.newest(), epochBatch{NewRecordSequence(0, 2*batches-2, 2), 2*batches - 2})
+	restored.rollbackEpochBatches(7, 0)
+	check(t, "producers after a whole rollback", len(restored.byID), 0)
+}
