@@ -25,6 +25,14 @@ func (s *Session) AdmitPublish(p *Publish, requestBytes int) error {
 }
 
 func (s *Service) admitPublish(core flow.Core, account *Account, p *Publish, requestBytes int) error {
+	if err := s.checkPublish(account, p); err != nil || !p.WantsAck {
+		return err
+	}
+	return account.ChargePublish(core, requestBytes+int(p.KeyExpansionBytes()), p.RecordCount)
+}
+
+// checkPublish validates a publish and checks the tenant's storage quota.
+func (s *Service) checkPublish(account *Account, p *Publish) error {
 	// Records that were decoded from JSON can be a third larger than their request, and no
 	// subscriber would accept an event frame of that size.
 	if limit := s.limits.Load().MaxBatchBytes; len(p.Records) > limit {
@@ -49,15 +57,12 @@ func (s *Service) admitPublish(core flow.Core, account *Account, p *Publish, req
 		return errorf(KindInvalid, "a key of %d bytes for each of %d records exceeds %d bytes; "+
 			"publish smaller batches", len(p.Key), p.RecordCount, limit)
 	}
-	if !p.WantsAck {
-		return nil
-	}
-	return account.ChargePublish(core, requestBytes+int(keyBytes), p.RecordCount)
+	return nil
 }
 
 // checkMessageIDs validates the message IDs of a batch and sets a.HasIDs.
 func checkMessageIDs(a *shard.Append) (err error) {
-	if !a.HasAttributes {
+	if !a.HasAttributes || a.FromKafka {
 		return nil
 	}
 	a.HasIDs, err = record.CheckIDs(a.Records)
