@@ -65,7 +65,7 @@ func (s *Server) bind(listeners int) error {
 	for i := range cores {
 		cores[i] = core.ID(i)
 	}
-	s.tcpPorts = append(s.tcpPorts, tcpPort{tcpListener, cores})
+	s.tcpPorts = append(s.tcpPorts, tcpPort{tcpListener, cores, s.config.Handler, s.tls})
 	s.addr = shared[0].AddrPort()
 	for i, udpConn := range shared {
 		if err := s.listenQUIC(udpConn, core.ID(i), sharedSocketLabel); err != nil {
@@ -83,13 +83,69 @@ func (s *Server) bind(listeners int) error {
 		if err != nil {
 			return err
 		}
-		s.tcpPorts = append(s.tcpPorts, tcpPort{tcpListener, cores[i : i+1]})
+		s.tcpPorts = append(s.tcpPorts, tcpPort{tcpListener, cores[i : i+1], s.config.Handler, s.tls})
 		s.dedicatedPorts = append(s.dedicatedPorts, udpConn.AddrPort().Port())
 		if err := s.listenQUIC(udpConn, core.ID(i), dedicatedSocketLabel); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// AddTCPPort binds a TCP port for another protocol and returns its address. Port 0 selects a free port.
+// The port's connections go to handler, and share the limits and the memory budget with all other
+// connections of the server. They use TLS 1.3 without ALPN if useTLS is true. AddTCPPort must be called
+// before Start.
+func (s *Server) AddTCPPort(addr netip.AddrPort, handler Handler, useTLS bool) (netip.AddrPort, error) {
+	listener, err := listenTCP(addr)
+	if err != nil {
+		return netip.AddrPort{}, err
+	}
+	port := tcpPort{TCPListener: listener, cores: s.tcpPorts[0].cores, handler: handler}
+	if useTLS {
+		port.tls = s.config.tlsConfigWithoutALPN()
+	}
+	s.tcpPorts = append(s.tcpPorts, port)
+	return netip.AddrPortFrom(addr.Addr(), uint16(listener.Addr().(*net.TCPAddr).Port)), nil
+}
+
+// CheckTCPPort binds and releases a port for AddTCPPort. See CheckPorts.
+func CheckTCPPort(addr netip.AddrPort) error {
+	listener, err := listenTCP(addr)
+	if err != nil {
+		return err
+	}
+	return listener.Close()
+}
+
+// listenTCP binds a TCP port. For port 0, it selects a free port below the ephemeral ports.
+func listenTCP(addr netip.AddrPort) (listener *net.TCPListener, err error) {
+	for range maxPortAttempts {
+		listener, err = net.ListenTCP(tcpNetwork(addr), net.TCPAddrFromAddrPort(candidateAddr(addr)))
+		if addr.Port() != 0 || !errors.Is(err, syscall.EADDRINUSE) {
+			break
+		}
+	}
+	if err != nil {
+		return nil, udp.ListenError(addr, err)
+	}
+	return listener, nil
+}
+
+// candidateAddr returns addr, with a random port in place of port 0.
+func candidateAddr(addr netip.AddrPort) netip.AddrPort {
+	if addr.Port() != 0 {
+		return addr
+	}
+	return netip.AddrPortFrom(addr.Addr(), firstRandomPort+rand.N[uint16](lastRandomPort-firstRandomPort+1))
+}
+
+// tcpNetwork returns the name of the network for package net. It keeps 0.0.0.0 from accepting IPv6.
+func tcpNetwork(addr netip.AddrPort) string {
+	if addr.Addr().Is4() {
+		return "tcp4"
+	}
+	return "tcp"
 }
 
 // listenDedicated binds the UDP and TCP sockets for the dedicated port of listening core i. shared
@@ -143,18 +199,10 @@ func listenOnPortPair(addr netip.AddrPort, options udp.Options) (*udp.Conn, *net
 // listenTCPAndUDP binds a TCP port and calls listenUDP to bind the UDP port with the same number.
 // For port 0 it searches for a number that is free for both.
 func listenTCPAndUDP(addr netip.AddrPort, listenUDP func(netip.AddrPort) error) (*net.TCPListener, error) {
-	network := "tcp"
-	if addr.Addr().Is4() {
-		network = "tcp4"
-	}
 	for attempt := 1; ; attempt++ {
-		candidate := addr
-		if addr.Port() == 0 {
-			port := firstRandomPort + rand.N[uint16](lastRandomPort-firstRandomPort+1)
-			candidate = netip.AddrPortFrom(addr.Addr(), port)
-		}
+		candidate := candidateAddr(addr)
 		failedProtocol := "TCP"
-		listener, err := net.ListenTCP(network, net.TCPAddrFromAddrPort(candidate))
+		listener, err := net.ListenTCP(tcpNetwork(addr), net.TCPAddrFromAddrPort(candidate))
 		if err != nil {
 			err = udp.ListenError(addr, err)
 		} else {

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"felix/core"
+	"felix/netio/flow"
 )
 
 // A Handler speaks an application protocol on the connections that a Server accepts.
@@ -115,18 +116,12 @@ func (c *Config) listenerCount() (int, error) {
 // offer it, and fails the handshake of clients that offer only other protocols. Clients that offer
 // no protocol, as the published clients do by default, are accepted unless RequireALPN is set.
 func (c *Config) tlsConfig() *tls.Config {
-	base := c.TLS.Clone()
-	base.MinVersion = tls.VersionTLS13
-	base.DynamicRecordSizingDisabled = true // small TLS records only help browsers to render early
+	base := c.baseTLSConfig()
 	withALPN := base.Clone()
 	withALPN.NextProtos = []string{c.ALPN}
 	withoutALPN := base.Clone()
-	withoutALPN.NextProtos = nil
 	base.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
-		// acceptQUIC records the same step for QUIC connections.
-		if reservation, ok := hello.Context().Value(reservationKey{}).(*connReservation); ok {
-			reservation.pending.Advance(stageTCPHelloReceived)
-		}
+		recordTCPHello(hello)
 		switch {
 		case slices.Contains(hello.SupportedProtos, c.ALPN):
 			return withALPN, nil
@@ -138,4 +133,38 @@ func (c *Config) tlsConfig() *tls.Config {
 		return withoutALPN, nil
 	}
 	return base
+}
+
+// tlsConfigWithoutALPN returns the TLS configuration of the ports of Server.AddTCPPort.
+func (c *Config) tlsConfigWithoutALPN() *tls.Config {
+	config := c.baseTLSConfig()
+	config.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
+		recordTCPHello(hello)
+		return nil, nil
+	}
+	return config
+}
+
+func (c *Config) baseTLSConfig() *tls.Config {
+	config := c.TLS.Clone()
+	config.MinVersion = tls.VersionTLS13
+	config.NextProtos = nil
+	config.DynamicRecordSizingDisabled = true // small TLS records only help browsers to render early
+	return config
+}
+
+// recordTCPHello records the progress of a TCP connection. acceptQUIC records the same step for QUIC.
+func recordTCPHello(hello *tls.ClientHelloInfo) {
+	if reservation, ok := hello.Context().Value(reservationKey{}).(*connReservation); ok {
+		reservation.pending.Advance(stageTCPHelloReceived)
+	}
+}
+
+// Budgets are the limits that the handlers of all ports share, so that a client cannot double its part
+// of the broker by speaking two protocols.
+type Budgets struct {
+	Requests   *flow.SharedBudget // bytes of requests that are being read or executed
+	Responses  *flow.SharedBudget // bytes of responses that are being built or are not yet written
+	ShardWaits *flow.SharedBudget // requests that wait for records, counted once per shard
+	DiskReads  *flow.SharedBudget // running disk reads for responses
 }

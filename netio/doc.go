@@ -9,7 +9,8 @@
 //
 // A [Server] listens on one shared port. With more than one listening core, each of these cores
 // also has a dedicated port, so that a client can connect directly to the core that owns its shard.
-// Every UDP port has a TCP port with the same number.
+// Every UDP port has a TCP port with the same number. [Server.AddTCPPort] adds a port for another
+// protocol, whose connections count against the same limits.
 //
 // # Threading
 //

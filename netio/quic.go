@@ -159,7 +159,7 @@ func (s *Server) serveQUIC(q quicTransport, reservation *connReservation, owner 
 	}
 	reservation.pending.Advance(stageQUICHandshakeDone)
 	s.acceptedPerCore[owner].Add(1)
-	s.serve(q, reservation, owner)
+	s.serve(s.config.Handler, q, reservation, owner)
 }
 
 func (sock *quicSocket) close() error {

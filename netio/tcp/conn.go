@@ -38,9 +38,10 @@ var (
 	errWriteClosed      = errors.New("tcp: the connection is closed for writing")
 )
 
-// A Conn is a TLS connection over TCP. The caller must close it.
+// A Conn is a TCP connection, which uses TLS unless Plaintext has returned it. The caller must close it.
 type Conn struct {
-	tls    *tls.Conn
+	stream io.ReadWriter // tls, or socket without TLS
+	tls    *tls.Conn     // nil without TLS
 	socket *socket
 	ctx    context.Context
 	cancel context.CancelCauseFunc
@@ -96,12 +97,28 @@ func handshake(ctx context.Context, s *socket, t *tls.Conn) (*Conn, error) {
 	if err != nil {
 		return nil, err
 	}
+	c := newConn(s, t)
+	c.tls = t
+	return c, nil
+}
+
+// Plaintext returns a Conn without TLS for an accepted connection. If it fails, the caller must close t.
+// Such a Conn reports every close by its peer as ErrLost, and its CloseWrite does not notify the peer.
+func Plaintext(t *net.TCPConn) (*Conn, error) {
+	s, err := newSocket(t)
+	if err != nil {
+		return nil, err
+	}
+	return newConn(s, s), nil
+}
+
+func newConn(s *socket, stream io.ReadWriter) *Conn {
 	s.handshakeDone = true
-	c := &Conn{tls: t, socket: s}
+	c := &Conn{stream: stream, socket: s}
 	c.ctx, c.cancel = context.WithCancelCause(context.Background())
 	c.peerCheckTimer = time.AfterFunc(deadPeerTimeout, c.closeIfPeerDead)
 	c.peerCheckTimer.Stop()
-	return c, nil
+	return c
 }
 
 // schedulePeerCheck arms the check for a dead peer. It is called after each write.
@@ -132,10 +149,19 @@ func (c *Conn) Context() context.Context { return c.ctx }
 func (c *Conn) RemoteAddr() net.Addr { return c.socket.RemoteAddr() }
 
 // Certificates returns the peer's certificate chain, leaf first.
-func (c *Conn) Certificates() []*x509.Certificate { return c.tls.ConnectionState().PeerCertificates }
+func (c *Conn) Certificates() []*x509.Certificate { return c.State().PeerCertificates }
 
-// State returns the state of the TLS handshake.
-func (c *Conn) State() tls.ConnectionState { return c.tls.ConnectionState() }
+// State returns the state of the TLS handshake, or the zero value without TLS.
+func (c *Conn) State() tls.ConnectionState {
+	if c.tls == nil {
+		return tls.ConnectionState{}
+	}
+	return c.tls.ConnectionState()
+}
+
+// PeerHasClosed reports whether the peer has closed or reset the connection, even if data is still
+// unread. It makes one system call and does not block. It always returns false outside of Linux.
+func (c *Conn) PeerHasClosed() bool { return c.socket.peerHasClosed() }
 
 // SetBuffers sets the sizes of the kernel's receive and send buffers in bytes, which disables
 // autotuning. The kernel may grant less.
@@ -159,7 +185,7 @@ func (c *Conn) Peek(b []byte) (int, error) {
 	for len(c.peeked) < len(b) {
 		have := len(c.peeked)
 		c.peeked = slices.Grow(c.peeked, len(b)-have)
-		n, err := c.tls.Read(c.peeked[have:len(b)])
+		n, err := c.stream.Read(c.peeked[have:len(b)])
 		c.peeked = c.peeked[:have+n]
 		if err != nil && have+n < len(b) {
 			return copy(b, c.peeked), c.handleReadError(err)
@@ -178,7 +204,7 @@ func (c *Conn) Read(b []byte) (n int, err error) {
 		n = copy(b, c.peeked)
 		c.peeked = c.peeked[:copy(c.peeked, c.peeked[n:])]
 	} else {
-		n, err = c.tls.Read(b)
+		n, err = c.stream.Read(b)
 		if err != nil {
 			return n, c.handleReadError(err)
 		}
@@ -194,7 +220,7 @@ func (c *Conn) readAvailable(b []byte, filled int) (n int, err error) {
 	c.socket.hitOverheadLimit = false
 	for err == nil && n < len(b) {
 		var more int
-		more, err = c.tls.Read(b[n:])
+		more, err = c.stream.Read(b[n:])
 		n += more
 		c.socket.overheadBytes -= more
 	}
@@ -277,7 +303,7 @@ func (c lockedConn) Write(b []byte) (n int, err error) {
 		return 0, errWriteClosed
 	}
 	for n < len(b) {
-		m, err := c.tls.Write(b[n:min(len(b), n+maxWriteBytes)])
+		m, err := c.stream.Write(b[n:min(len(b), n+maxWriteBytes)])
 		n += m
 		if err == nil {
 			c.schedulePeerCheck()
@@ -305,7 +331,7 @@ func (c *Conn) TryWriteAll(b []byte) error {
 		c.writeMu.Unlock()
 		return errWriteClosed
 	}
-	if _, err := c.tls.Write(b); err != nil {
+	if _, err := c.stream.Write(b); err != nil {
 		c.writeMu.Unlock()
 		return c.closeOnWriteError(err)
 	}
@@ -341,7 +367,9 @@ func (c *Conn) closeOnWriteError(err error) error {
 func (c *Conn) CloseWrite() {
 	finish := func() {
 		c.writeClosed = true
-		c.tls.CloseWrite()
+		if c.tls != nil {
+			c.tls.CloseWrite()
+		}
 		c.sendAndUnlock()
 	}
 	if c.writeMu.TryLock() {

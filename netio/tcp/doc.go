@@ -1,5 +1,5 @@
 // Package tcp provides a bidirectional stream over TLS 1.3 and TCP, for both the broker and the
-// client.
+// client. [Plaintext] omits TLS, for clients on the same machine.
 //
 // It adds non-blocking writes, write coalescing and dead-peer detection to crypto/tls. Callers are
 // responsible for listeners, certificates, framing and all other timeouts.

@@ -51,7 +51,7 @@ func (c *Conn) SendHeartbeats(interval time.Duration, frame []byte) {
 		}
 		// A failure does not close the connection: a slow reader may not have read the peer's last
 		// frames yet. The next Read or Write reports it.
-		if _, err := c.tls.Write(frame); err != nil {
+		if _, err := c.stream.Write(frame); err != nil {
 			return false
 		}
 		_, err := c.socket.send(true)

@@ -75,6 +75,13 @@ func (s *socket) checkUnackedData() (pending, isLost bool) {
 	return unsent || info.Unacked > 0 || info.Notsent_bytes > 0, peerIsLost(info)
 }
 
+// peerHasClosed reports whether the connection has left the state ESTABLISHED.
+func (s *socket) peerHasClosed() bool {
+	var info *unix.TCPInfo
+	s.kernel().Control(func(fd uintptr) { info, _ = unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO) })
+	return info == nil || info.State != unix.BPF_TCP_ESTABLISHED
+}
+
 // setBuffers sets the sizes of the kernel's buffers. It also raises the receive window clamp. Otherwise
 // the kernel may keep the window of the initial buffer: it stayed at 64 KiB, which delayed 256 KiB
 // frames.

@@ -25,3 +25,5 @@ func (s *socket) checkUnackedData() (pending, lost bool) { return false, false }
 func (s *socket) setBuffers(read, write int) error {
 	return errors.Join(s.SetReadBuffer(read), s.SetWriteBuffer(write))
 }
+
+func (s *socket) peerHasClosed() bool { return false }
