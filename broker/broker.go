@@ -31,6 +31,7 @@ import (
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/datadir"
 	"felix/broker/internal/flx"
+	"felix/broker/internal/kafka"
 	"felix/broker/internal/monitor"
 	"felix/broker/internal/mover"
 	"felix/broker/internal/quota"
@@ -84,6 +85,7 @@ type Broker struct {
 	catalog      *catalog.Catalog
 	service      *service.Service
 	server       *flx.Server
+	kafka        *kafka.Server // nil if the Kafka listener is disabled
 	admin        *admin.Server
 	balancer     *balancer.Balancer
 	monitor      *monitor.Monitor
@@ -275,6 +277,9 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+	if err := b.listenForKafka(); err != nil {
+		return err
+	}
 	b.mover = mover.New(mover.Config{
 		Catalog:     b.catalog,
 		Hosts:       b.shardHosts,
@@ -305,6 +310,9 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	b.runUntilQuit(b.mover.Run)
 	b.monitor.Start()
 	b.server.Start()
+	if b.kafka != nil {
+		b.runUntilQuit(b.kafka.Run)
+	}
 	b.runUntilQuit(b.balancer.Run)
 	return nil
 }
@@ -420,6 +428,9 @@ func (b *Broker) checkPortsAvailable() error {
 	err := netio.CheckPorts(netio.Config{
 		Group: b.cores, Listen: c.listenAddr, Listeners: c.Listeners, ListenerPorts: c.ListenerPorts,
 	})
+	if err == nil && c.kafka.listenAddr.IsValid() {
+		err = kafkaPortError(netio.CheckTCPPort(c.kafka.listenAddr))
+	}
 	if err != nil || !c.adminAddr.IsValid() {
 		return err
 	}
@@ -575,7 +586,7 @@ func (b *Broker) loadDevCertificate() error {
 	if err != nil {
 		b.log.Warn("cannot determine the host name; the development certificate will not include it", "error", err)
 	}
-	names := certNamesFor(hostName, stripPort(c.Advertise))
+	names := certNamesFor(hostName, stripPort(c.Advertise), stripPort(c.Kafka.Advertise))
 	cert, err := loadOrCreateDevCertificate(filepath.Join(b.dir.Path(), "tls"), names, b.startTime)
 	b.credentials.cert.Store(cert)
 	if err != nil || c.TLSCertExport == "" {
@@ -626,7 +637,7 @@ func (b *Broker) Drain(ctx context.Context) error {
 	defer cancel()
 	start := b.uptime()
 	b.membership.transferLeadership(ctx)
-	err := b.server.Drain(ctx)
+	err := b.drainClients(ctx)
 	b.drainDurationMillis.Store(max(1, (b.uptime() - start).Milliseconds()))
 	if errors.Is(err, context.DeadlineExceeded) {
 		return fmt.Errorf("draining did not finish within %v (shutdown_drain_timeout_ms); "+
@@ -779,6 +790,9 @@ func (b *Broker) ReadyInfo() ReadyInfo {
 	}
 	if addr := b.AdminAddr(); addr.IsValid() {
 		r.Admin = addr.String()
+	}
+	if addr := b.KafkaAddr(); addr.IsValid() {
+		r.Kafka = addr.String()
 	}
 	r.AdminSocket, _ = b.adminSocketPath()
 	return r

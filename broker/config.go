@@ -192,6 +192,8 @@ type Config struct {
 	// Advertise is the host or host:port that the broker announces to clients [advertise]. The
 	// default is the listen address; a wildcard address is not announced.
 	Advertise string
+	// Kafka configures the listener for Kafka clients, which is disabled by default.
+	Kafka KafkaConfig
 
 	// Cores is the number of event loops that run as ordinary goroutines, from 1 to 64. It is meant
 	// for tests, and the default is min(CPUs, 64). It cannot be combined with CoreShards.
@@ -345,6 +347,7 @@ type checkedConfig struct {
 	Config
 	listenAddr        netip.AddrPort
 	adminAddr         netip.AddrPort // the zero value if the admin listener is disabled
+	kafka             checkedKafkaConfig
 	autoCreate        bool
 	oidcAlgorithms    []jose.SignatureAlgorithm
 	reachableRemotely bool // other machines can connect
@@ -404,6 +407,12 @@ func (c Config) check() (checkedConfig, error) {
 	if !checked.reachableRemotely {
 		checked.reachableRemotely = checked.adminAddr.IsValid() && !checked.adminAddr.Addr().IsLoopback()
 		publicAddr = c.Admin
+	}
+	checked.kafka, err = c.Kafka.check()
+	problems = append(problems, err)
+	if kafka := checked.kafka.listenAddr; !checked.reachableRemotely && kafka.IsValid() {
+		checked.reachableRemotely = !kafka.Addr().IsLoopback()
+		publicAddr = c.Kafka.Listen
 	}
 	switch {
 	case c.Auth != "" && c.Auth != AuthAny && c.Auth != AuthTokens:

@@ -21,6 +21,8 @@ import (
 type ReadyInfo struct {
 	Listen string   `json:"listen"` // host:port of the shared port
 	Ports  []uint16 `json:"ports"`  // dedicated ports of the listening cores; may be empty
+	// Kafka is the host:port of the Kafka listener, or "" if it is disabled.
+	Kafka string `json:"kafka,omitempty"`
 	// Admin is the host:port of the admin listener, or "" if it is disabled. The listener uses TLS
 	// unless it is on a loopback address.
 	Admin string `json:"admin"`

@@ -64,19 +64,21 @@ broker/api:            broker/rbac broker/health
 ~service:              core wal wal/record netio/flow fanout broker/rbac broker/health ~quota ~auth ~shard ~catalog
 ~flx:                  core wal wal/record netio netio/flow netio/udp netio/wire fanout broker/rbac
                        broker/health ~quota ~shard ~catalog ~cluster ~service
+~kafka:                core wal wal/record netio netio/flow netio/kafkabatch fanout broker/rbac broker/health
+                       ~quota ~shard ~catalog ~cluster ~service
 ~admin:                affinity/machine affinity/platform core wal wal/record netio/wire fanout replicate
                        replicate/placement broker/rbac broker/health broker/api ~auth ~auth/jwks ~shard
                        netio/flow ~quota ~fair ~catalog ~cluster ~service
 ~monitor:              affinity/machine affinity/platform core wal wal/record fanout replicate/placement
                        netio/flow broker/health ~quota ~shard ~catalog ~cluster ~datadir ~service ~flx ~mover
-                       ~balancer
+                       ~balancer ~kafka
 ~requestfuzz:
 ~storage:              affinity/platform wal broker/api ~shard ~catalog ~cluster ~datadir
 broker:                affinity affinity/machine affinity/platform core wal wal/record netio netio/udp
                        netio/wire fanout replicate/placement replicate/peer broker/rbac broker/health
                        broker/api ~auth ~auth/jwks ~shard ~catalog ~cluster ~datadir ~service ~flx ~admin
                        ~quota ~fair ~monitor ~storage ~mover
-                       ~balancer
+                       ~balancer ~kafka
 broker/brokertest:     broker
 client/clienttest:     affinity/platform client broker broker/brokertest
 client/examples:

@@ -377,6 +377,10 @@ func (m *membership) startNode(n *cluster.Node) error {
 	}
 	m.broker.server.SetCluster(n)
 	m.node.Store(n)
+	if kafka := m.broker.kafka; kafka != nil {
+		kafka.SetCluster(n)
+		n.SetKafkaAddr(m.broker.advertisedKafkaAddr(stripPort(m.advertisedPeerAddr)))
+	}
 	n.SetClientAddrs(m.broker.server.Addrs(stripPort(m.advertisedPeerAddr)))
 	if err := m.configureMesh(n); err != nil {
 		return err
@@ -447,7 +451,8 @@ func (b *Broker) newClusterCertificate(identity datadir.ClusterIdentity, peerHos
 func (b *Broker) issueServerCertificate(ca peer.Authority, peerHost string) (*tls.Certificate, error) {
 	c := &b.config
 	hostName, _ := os.Hostname()
-	names := certNamesFor(hostName, stripPort(c.Advertise), peerHost, c.listenAddr.Addr().String())
+	names := certNamesFor(hostName, stripPort(c.Advertise), peerHost, c.listenAddr.Addr().String(),
+		stripPort(c.Kafka.Advertise), c.kafka.listenAddr.Addr().String())
 	leaf := &x509.Certificate{
 		Subject: pkix.Name{CommonName: "felix"}, DNSNames: names.dns,
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},

@@ -224,6 +224,9 @@ func (b *Broker) applyReload(plan *reloadPlan) {
 	before := b.reloads.currentConfig.Swap(c)
 	b.service.SetLimits(flx.ServiceLimits(b.currentLimits()))
 	b.server.SetLimits(b.currentLimits())
+	if b.kafka != nil {
+		b.kafka.SetLimits(b.kafkaLimits())
+	}
 	b.service.SetQuotas(c.Quotas)
 	for _, host := range b.shardHosts {
 		host.SetLimitsOffCore(c.Log.Retention, c.Groups)

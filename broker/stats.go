@@ -85,6 +85,7 @@ func (b *Broker) newMonitor() *monitor.Monitor {
 		Service:           b.service,
 		Mover:             b.mover,
 		Server:            b.server,
+		Kafka:             b.kafka,
 		Balancer:          b.balancer,
 		Logger:            b.log,
 		Node:              b.membership.Node,

@@ -33,6 +33,9 @@ func printBanner(w io.Writer, server *broker.Broker, discoverable bool) {
 	if cores != 1 {
 		kind += "s"
 	}
+	if ready.Kafka != "" {
+		admin += "\n  kafka        " + ready.Kafka
+	}
 	target := ""
 	if !discoverable {
 		target = fmt.Sprintf(" --server %s --ca %s", ready.Listen, ready.CAFile)

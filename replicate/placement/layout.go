@@ -277,6 +277,8 @@ type NodeStatus struct {
 	Cores           int    `json:"cores,omitempty"` // number of event loops
 	// ClientAddrs holds the client addresses: first the shared port, then the port of each core.
 	ClientAddrs []string `json:"client_addrs,omitempty"`
+	// KafkaAddr is the host:port of the Kafka listener, or empty if the node has no such listener.
+	KafkaAddr string `json:"kafka_addr,omitempty"`
 	// CannotLeadReason explains why the node should not lead any lane. It is empty if the node may lead.
 	CannotLeadReason string `json:"no_lead_reason,omitempty"`
 	// NoNewReplicaReason explains why the node accepts no new replica. It is empty if the node does.

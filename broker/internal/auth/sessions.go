@@ -97,6 +97,16 @@ func (s *Session) Grants() (*rbac.Grants, uint64, error) {
 	return entry.grants, entry.permissionEpoch, entry.err
 }
 
+// EndsAt returns the time at which the session's token or key expires, or the zero time if neither does.
+// It may block as Grants does.
+func (s *Session) EndsAt() time.Time {
+	entry := s.currentGrants()
+	if entry.expires.IsZero() || !entry.keyExpires.IsZero() && entry.keyExpires.Before(entry.expires) {
+		return entry.keyExpires
+	}
+	return entry.expires
+}
+
 // CachedGrants is like Grants, but never blocks. It returns nil if the permissions would have to be
 // compiled or the session has ended.
 func (s *Session) CachedGrants() (*rbac.Grants, uint64) {

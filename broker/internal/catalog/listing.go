@@ -71,3 +71,15 @@ func (c *Catalog) announceStreamChanges(e *entry, created *stream, deleted []*sh
 		announce(patched.Stream)
 	}
 }
+
+// LiveStreamByID returns the open stream or cache with the given ID, or nil. Unlike StreamByID, it also works
+// on a standalone broker and never returns a deleted stream, but it may wait for a change of the catalog.
+func (c *Catalog) LiveStreamByID(id uint64) *shard.Stream {
+	c.stateMu.RLock()
+	defer c.stateMu.RUnlock()
+	s := c.state.streams[id]
+	if s == nil || s.Deleted() || len(s.Shards()) == 0 {
+		return nil
+	}
+	return s.Stream
+}

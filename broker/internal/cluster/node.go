@@ -121,6 +121,7 @@ type Node struct {
 	lastRepairAt         atomic.Int64                  // when corruption was last repaired
 	recoveryEntry        atomic.Pointer[recoveryEntry] // the latest, for peers that lack it
 	clientAddrs          atomic.Pointer[[]string]      // see SetClientAddrs
+	kafkaAddr            atomic.Pointer[string]        // see SetKafkaAddr
 	gossip               atomic.Pointer[[]byte]        // see ExchangeGossip
 
 	mu                sync.Mutex

@@ -165,6 +165,7 @@ func (n *Node) buildOwnStatus(v *placement.View, clock clockCheckResult) *placem
 	s := &placement.NodeStatus{
 		CatalogRevision: v.NextRevision - 1, ProtocolVersion: n.ProtocolVersion, Addr: n.Addr,
 		Zone: n.Zone, Cores: len(n.Hosts), ClockTrusted: clock.trusted,
+		KafkaAddr:   *cmp.Or(n.kafkaAddr.Load(), new("")),
 		ClientAddrs: *cmp.Or(n.clientAddrs.Load(), new([]string)), Replicas: map[uint64]placement.ReplicaStatus{},
 	}
 	n.mu.Lock()

@@ -144,6 +144,19 @@ func (st *clientStream) releaseShardWaits(n int) {
 	st.memory.Add(flow.MemoryConnections, -int64(n)*shardWaitBytes)
 }
 
+// Budgets returns the budgets that the handlers of other protocols must share with this server.
+func (s *Server) Budgets() netio.Budgets {
+	b := s.budgets
+	return netio.Budgets{Requests: b.requests, Responses: b.responses, ShardWaits: b.shardWaits, DiskReads: b.pageReads}
+}
+
+// OnContention sets a function that ends the stalled transfers of another protocol. It is called once per
+// flow.TickInterval while clients wait for memory. An argument is nil if its budget is not contended.
+// OnContention must be called before Start.
+func (s *Server) OnContention(endStalledTransfers func(requests, responses *flow.Contention)) {
+	s.endOtherStalledTransfers = endStalledTransfers
+}
+
 // endStalledTransfersLoop calls endStalledTransfers periodically while requests wait for memory. It
 // returns when the server closes.
 func (s *Server) endStalledTransfersLoop() {
@@ -171,6 +184,9 @@ func (s *Server) endStalledTransfers() {
 	requests, responses := s.budgets.requests.Tick(), s.budgets.responses.Tick()
 	if s.budgets.requests.WaiterCount() == 0 && responses == nil {
 		return
+	}
+	if s.endOtherStalledTransfers != nil {
+		s.endOtherStalledTransfers(requests, responses)
 	}
 	streams := s.authenticatedStreams()
 	unblockStalledFrames(streams)

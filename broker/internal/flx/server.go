@@ -40,6 +40,8 @@ type Server struct {
 	budgets   *budgets
 	chunkPool flow.ChunkPool
 
+	endOtherStalledTransfers func(requests, responses *flow.Contention) // see OnContention; may be nil
+
 	authFrames      authFrames
 	sharedEncodings sharedEncodings
 
@@ -226,6 +228,10 @@ func (s *Server) Close() error {
 	s.goroutines.Wait()
 	return err
 }
+
+// Listener returns the server's listener, to which the handlers of other protocols add their ports. Start
+// and Close also start and close those ports.
+func (s *Server) Listener() *netio.Server { return s.listener }
 
 // Addr is the address of the shared port.
 func (s *Server) Addr() netip.AddrPort { return s.listener.Addr() }

@@ -95,6 +95,9 @@ func (m *Monitor) Collect() SampleSet {
 		n.EmitMetrics(emit)
 	}
 	config.Server.EmitMetrics(emit)
+	if config.Kafka != nil {
+		config.Kafka.EmitMetrics(emit)
+	}
 	config.Slabs.EmitMetrics(emit)
 	if config.Mover != nil {
 		config.Mover.EmitMetrics(emit)

@@ -206,6 +206,13 @@ var MetricSections = []MetricSection{
 			"request-reply calls to services; lost = forwarded, but no reply arrived in time"},
 		{"felix_tcp_connections", gauge, "count", "open TCP connections"},
 	}},
+	{"Kafka listener", []MetricFamily{
+		{"felix_kafka_auth_failures_total", counter, "count", "failed authentications of Kafka clients"},
+		{"felix_kafka_connections", gauge, "count", "open connections of Kafka clients"},
+		{"felix_kafka_protocol_errors_total", counter, "count",
+			"connections closed because a request was malformed, too large or of an unsupported version"},
+		{"felix_kafka_requests_total", counter, "count", "requests of Kafka clients, by API"},
+	}},
 	{"UDP", []MetricFamily{
 		{"felix_udp_bytes_received_total", counter, "bytes", "payload bytes of the datagrams received"},
 		{"felix_udp_bytes_sent_total", counter, "bytes", "payload bytes of the datagrams sent"},

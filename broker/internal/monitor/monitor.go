@@ -18,6 +18,7 @@ import (
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/datadir"
 	"felix/broker/internal/flx"
+	"felix/broker/internal/kafka"
 	"felix/broker/internal/mover"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
@@ -52,6 +53,7 @@ type Config struct {
 	Service *service.Service
 	Mover   *mover.Mover // optional
 	Server  *flx.Server
+	Kafka   *kafka.Server // nil without a Kafka listener
 	Logger  *slog.Logger
 
 	Balancer *balancer.Balancer

@@ -67,6 +67,20 @@ func (sc *StreamScan) Next() (selected []*shard.Stream, more bool, err error) {
 	return selected, len(chunk) == StreamScanChunk, nil
 }
 
+// StreamByID returns the stream with the given ID if it is in the session's tenant and the given namespace,
+// and otherwise nil. It checks no permission: the caller must authorize the request before it reveals
+// anything about the stream.
+func (s *Session) StreamByID(namespace string, id uint64) *shard.Stream {
+	stream := s.service.streamCatalog.LiveStreamByID(id)
+	if stream == nil || stream.Config.Kind == shard.KindCache {
+		return nil
+	}
+	if stream.Config.Tenant != s.Tenant || stream.Config.Namespace != namespace {
+		return nil
+	}
+	return stream
+}
+
 // AwaitCatalog blocks until this broker knows every change of the catalog that was acknowledged before the call.
 // The error wraps catalog.ErrNoQuorum.
 func (s *Session) AwaitCatalog() error {

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"net"
 	"sync/atomic"
+	"time"
 	"unicode/utf8"
 
 	"felix/broker/health"
@@ -108,6 +109,13 @@ func (s *Session) Renew(credentials Credentials) error {
 	s.encodedIdentity.Store(new(identity.EncodedIdentity()))
 	sessions.Close(s.identity.Swap(identity))
 	return nil
+}
+
+// Lifetime returns the time until the session's credentials expire, or false if they never do. It may
+// block as Grants does.
+func (s *Session) Lifetime() (time.Duration, bool) {
+	end := s.identity.Load().EndsAt()
+	return end.Sub(s.service.config.Now()), !end.IsZero()
 }
 
 // verifyCredentials returns the identity that the credentials prove. The caller must close it.

@@ -1,0 +1,60 @@
+package cluster
+
+import "felix/replicate/placement"
+
+// A KafkaEndpoint is the Kafka listener of a node.
+type KafkaEndpoint struct {
+	Node NodeID
+	Addr string // host:port
+	Zone string // may be empty
+	// Responsive is true if the node's heartbeats arrive in time.
+	Responsive bool
+}
+
+// SetKafkaAddr publishes the address at which this node serves Kafka clients. It must be called before
+// SetClientAddrs.
+func (n *Node) SetKafkaAddr(addr string) { n.kafkaAddr.Store(&addr) }
+
+// NodeID returns the ID of this node.
+func (n *Node) NodeID() NodeID { return n.Self }
+
+// KafkaEndpoints returns the Kafka listeners of the responsive nodes, including this node. A node that
+// hears from no peer also returns the last known addresses of the others, so that its clients can leave it.
+func (n *Node) KafkaEndpoints() (all []KafkaEndpoint) {
+	nodes := n.Catalog.Layout().CurrentNodes()
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	isIsolated := n.isIsolatedLocked()
+	for _, node := range nodes {
+		endpoint := KafkaEndpoint{Node: node.ID, Zone: node.Zone}
+		switch p := n.peers[node.ID]; {
+		case node.ID == n.Self:
+			if addr := n.kafkaAddr.Load(); addr != nil {
+				endpoint.Addr = *addr
+			}
+			endpoint.Responsive = true
+		case p != nil && p.status != nil:
+			endpoint.Addr = p.status.KafkaAddr
+			endpoint.Responsive = n.Elapsed()-p.lastHeartbeatAt <= advertiseTimeout &&
+				p.status.CannotLeadReason != reasonIsolated
+		}
+		if endpoint.Addr != "" && (endpoint.Responsive || isIsolated) {
+			all = append(all, endpoint)
+		}
+	}
+	return all
+}
+
+// VotersOf returns the nodes that have a voting replica of a lane.
+func (n *Node) VotersOf(laneID uint64) (nodes []NodeID) {
+	lane := n.Catalog.Layout().Lane(laneID)
+	if lane == nil {
+		return nil
+	}
+	for _, replica := range lane.Replicas {
+		if replica.Role == placement.RoleVoter {
+			nodes = append(nodes, replica.Node())
+		}
+	}
+	return nodes
+}

@@ -1,0 +1,130 @@
+package kafka
+
+import (
+	"cmp"
+	"context"
+	"math"
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+)
+
+// A handler executes a request whose header has been read. It runs on the connection's reader, and may block
+// until ctx ends. An error closes the connection, so errors for the client belong in the response.
+//
+// The function ordinary builds the handlers of most APIs. Produce and Fetch implement handler themselves:
+//
+//   - A handler that writes with conn.writeResponse or conn.respond, or that calls request.decode, must
+//     first call conn.responses.awaitIdle.
+//   - A handler that responds after it has returned uses conn.responses.reserve and complete.
+//   - A Produce request can have 100 MiB, so it must be read field by field and batch by batch, with
+//     request.readFull and request.readChunk, and never with request.decode.
+type handler func(c *conn, ctx context.Context, r *request) error
+
+// An api is a type of request that the broker offers.
+type api struct {
+	key                    kmsg.Key
+	minVersion, maxVersion int16
+	handle                 handler
+
+	beforeAuth           bool  // the request needs no session
+	firstFlexibleVersion int16 // derived from kmsg
+}
+
+// apisByKey holds the APIs that ApiVersions offers. All other requests close the connection.
+var apisByKey = map[kmsg.Key]*api{}
+
+// The table is filled in at run time, because the handler of ApiVersions refers to it.
+func init() {
+	// Connections
+	offer(kmsg.ApiVersions, 0, 4, ordinary((*conn).apiVersions)).beforeAuth = true
+	offer(kmsg.SASLHandshake, 0, 1, ordinary((*conn).saslHandshake)).beforeAuth = true
+	offer(kmsg.SASLAuthenticate, 0, 2, ordinary((*conn).saslAuthenticate)).beforeAuth = true
+	offer(kmsg.Metadata, 0, 12, ordinary((*conn).metadata))
+	offer(kmsg.DescribeCluster, 0, 2, ordinary((*conn).describeCluster))
+
+	// Producers
+
+	// Consumers
+
+	// Topics
+
+	// Classic groups and offsets
+
+	// Groups of the consumer protocol
+}
+
+// offer adds an API to apisByKey and returns its entry.
+func offer(key kmsg.Key, minVersion, maxVersion int16, handle handler) *api {
+	entry := &api{key: key, minVersion: minVersion, maxVersion: maxVersion, handle: handle}
+	entry.firstFlexibleVersion = math.MaxInt16
+	message := key.Request()
+	for version := maxVersion; version >= minVersion; version-- {
+		message.SetVersion(version)
+		if message.IsFlexible() {
+			entry.firstFlexibleVersion = version
+		}
+	}
+	apisByKey[key] = entry
+	return entry
+}
+
+// ordinary returns a handler that waits for the earlier responses and for the connection's request rate,
+// decodes the request, calls execute, and writes its response in the request's version.
+func ordinary[Request kmsg.Request, Response kmsg.Response](
+	execute func(*conn, context.Context, Request) (Response, error),
+) handler {
+	return func(c *conn, ctx context.Context, r *request) error {
+		if err := c.responses.awaitIdle(ctx); err != nil {
+			return err
+		}
+		if err := c.awaitRequestRate(ctx); err != nil {
+			return err
+		}
+		message := r.api.key.Request().(Request)
+		chargedBytes, err := r.decode(ctx, message)
+		if err != nil {
+			return err
+		}
+		response, err := execute(c, ctx, message)
+		c.releaseDecoded(chargedBytes)
+		if err != nil {
+			return err
+		}
+		return c.respond(r, response)
+	}
+}
+
+func (c *conn) apiVersions(context.Context, *kmsg.ApiVersionsRequest) (*kmsg.ApiVersionsResponse, error) {
+	response := kmsg.NewPtrApiVersionsResponse()
+	for _, entry := range apisByKey {
+		response.ApiKeys = append(response.ApiKeys, entry.versions())
+	}
+	slices.SortFunc(response.ApiKeys, func(a, b kmsg.ApiVersionsResponseApiKey) int {
+		return cmp.Compare(a.ApiKey, b.ApiKey)
+	})
+	return response, nil
+}
+
+func (a *api) versions() kmsg.ApiVersionsResponseApiKey {
+	return kmsg.ApiVersionsResponseApiKey{ApiKey: int16(a.key), MinVersion: a.minVersion, MaxVersion: a.maxVersion}
+}
+
+// rejectAPIVersionsRequest responds to an ApiVersions request of an unknown version. The response has the
+// layout of version 0 and names the versions that the client can try instead (KIP-511).
+func (c *conn) rejectAPIVersionsRequest(r *request) error {
+	if err := r.discard(r.remaining); err != nil {
+		return err
+	}
+	if err := c.responses.awaitIdle(c.ctx); err != nil {
+		return err
+	}
+	if err := c.awaitRequestRate(c.ctx); err != nil {
+		return err
+	}
+	response := kmsg.NewPtrApiVersionsResponse()
+	response.ErrorCode = codeUnsupportedVersion
+	response.ApiKeys = append(response.ApiKeys, apisByKey[kmsg.ApiVersions].versions())
+	r.version = 0
+	return c.respond(r, response)
+}

@@ -1,0 +1,109 @@
+package kafka
+
+import (
+	"net"
+	"slices"
+	"strconv"
+
+	"felix/broker/internal/cluster"
+	"felix/broker/internal/shard"
+)
+
+// A Cluster provides the brokers of a cluster. Its methods must not block.
+type Cluster interface {
+	// NodeID returns the ID of this broker.
+	NodeID() shard.NodeID
+	// KafkaEndpoints returns the brokers that clients should know.
+	KafkaEndpoints() []cluster.KafkaEndpoint
+	// VotersOf returns the brokers that have a voting replica of a lane.
+	VotersOf(laneID uint64) []shard.NodeID
+}
+
+// SetCluster switches the server from standalone to cluster mode.
+func (s *Server) SetCluster(c Cluster) { s.cluster.Store(&c) }
+
+const (
+	// standaloneBrokerID is the ID of a broker that is in no cluster. It keeps that ID if it founds one.
+	standaloneBrokerID = 1
+	// noBrokerID takes the place of a leader that is unknown.
+	noBrokerID = -1
+)
+
+// SetAdvertisedAddr sets the host:port that a standalone broker announces to its clients.
+func (s *Server) SetAdvertisedAddr(addr string) {
+	self := newBroker(cluster.KafkaEndpoint{Node: standaloneBrokerID, Addr: addr, Responsive: true})
+	s.standalone.Store(&brokerList{selfID: self.id, brokers: []broker{self}})
+}
+
+// A broker is a node as Kafka clients see it.
+type broker struct {
+	id         int32
+	host       string
+	port       int32
+	rack       *string // the node's zone, or nil
+	responsive bool
+}
+
+func newBroker(endpoint cluster.KafkaEndpoint) broker {
+	// Every node has built its address with net.JoinHostPort.
+	host, portText, _ := net.SplitHostPort(endpoint.Addr)
+	port, _ := strconv.ParseUint(portText, 10, 16)
+	b := broker{id: int32(endpoint.Node), host: host, port: int32(port), responsive: endpoint.Responsive}
+	if endpoint.Zone != "" {
+		b.rack = &endpoint.Zone
+	}
+	return b
+}
+
+// A brokerList is an immutable snapshot of the brokers.
+type brokerList struct {
+	selfID  int32
+	brokers []broker
+	cluster Cluster // nil on a standalone broker
+}
+
+// brokers returns the current brokers. It does not block.
+func (s *Server) brokers() *brokerList {
+	c := s.cluster.Load()
+	if c == nil {
+		return s.standalone.Load()
+	}
+	list := &brokerList{selfID: int32((*c).NodeID()), cluster: *c}
+	for _, endpoint := range (*c).KafkaEndpoints() {
+		list.brokers = append(list.brokers, newBroker(endpoint))
+	}
+	return list
+}
+
+// findResponsive returns the broker with the given ID, or false if it is unknown or unresponsive.
+func (l *brokerList) findResponsive(id int32) (broker, bool) {
+	i := slices.IndexFunc(l.brokers, func(b broker) bool { return b.id == id && b.responsive })
+	if i < 0 {
+		return broker{}, false
+	}
+	return l.brokers[i], true
+}
+
+// leaderOf returns the broker that leads a shard, or false if the shard has no responsive leader.
+func (l *brokerList) leaderOf(sh *shard.Shard) (broker, bool) {
+	route, isReplicated := sh.Current().Route()
+	if !isReplicated {
+		return l.findResponsive(l.selfID)
+	}
+	return l.findResponsive(int32(route.Node))
+}
+
+// leaderOf is like brokerList.leaderOf for the current brokers.
+func (s *Server) leaderOf(sh *shard.Shard) (broker, bool) { return s.brokers().leaderOf(sh) }
+
+// replicasOf returns the IDs of the brokers that store a shard.
+func (l *brokerList) replicasOf(sh *shard.Shard) (ids []int32) {
+	sh = sh.Current()
+	if _, isReplicated := sh.Route(); !isReplicated || l.cluster == nil {
+		return []int32{l.selfID}
+	}
+	for _, node := range l.cluster.VotersOf(sh.LaneID()) {
+		ids = append(ids, int32(node))
+	}
+	return ids
+}

@@ -1,0 +1,143 @@
+package kafka
+
+import (
+	"context"
+	"errors"
+	"strings"
+
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/service"
+)
+
+// The error codes of the Kafka protocol (https://kafka.apache.org/protocol#protocol_error_codes).
+const (
+	codeUnknownServerError                 int16 = -1
+	codeNone                               int16 = 0
+	codeOffsetOutOfRange                   int16 = 1
+	codeCorruptMessage                     int16 = 2
+	codeUnknownTopicOrPartition            int16 = 3
+	codeLeaderNotAvailable                 int16 = 5
+	codeNotLeaderOrFollower                int16 = 6
+	codeRequestTimedOut                    int16 = 7
+	codeMessageTooLarge                    int16 = 10
+	codeOffsetMetadataTooLarge             int16 = 12
+	codeCoordinatorLoadInProgress          int16 = 14
+	codeCoordinatorNotAvailable            int16 = 15
+	codeNotCoordinator                     int16 = 16
+	codeInvalidTopic                       int16 = 17
+	codeRecordListTooLarge                 int16 = 18
+	codeNotEnoughReplicas                  int16 = 19
+	codeInvalidRequiredAcks                int16 = 21
+	codeIllegalGeneration                  int16 = 22
+	codeInconsistentGroupProtocol          int16 = 23
+	codeInvalidGroupID                     int16 = 24
+	codeUnknownMemberID                    int16 = 25
+	codeInvalidSessionTimeout              int16 = 26
+	codeRebalanceInProgress                int16 = 27
+	codeInvalidCommitOffsetSize            int16 = 28
+	codeTopicAuthorizationFailed           int16 = 29
+	codeGroupAuthorizationFailed           int16 = 30
+	codeClusterAuthorizationFailed         int16 = 31
+	codeUnsupportedSASLMechanism           int16 = 33
+	codeIllegalSASLState                   int16 = 34
+	codeUnsupportedVersion                 int16 = 35
+	codeTopicAlreadyExists                 int16 = 36
+	codeInvalidPartitions                  int16 = 37
+	codeInvalidReplicationFactor           int16 = 38
+	codeInvalidReplicaAssignment           int16 = 39
+	codeInvalidConfig                      int16 = 40
+	codeInvalidRequest                     int16 = 42
+	codeUnsupportedForMessageFormat        int16 = 43
+	codePolicyViolation                    int16 = 44
+	codeOutOfOrderSequenceNumber           int16 = 45
+	codeInvalidProducerEpoch               int16 = 47
+	codeTransactionalIDAuthorizationFailed int16 = 53
+	codeKafkaStorageError                  int16 = 56
+	codeSASLAuthenticationFailed           int16 = 58
+	codeNonEmptyGroup                      int16 = 68
+	codeGroupIDNotFound                    int16 = 69
+	codeFetchSessionIDNotFound             int16 = 70
+	codeUnsupportedCompressionType         int16 = 76
+	codeMemberIDRequired                   int16 = 79
+	codeGroupMaxSizeReached                int16 = 81
+	codeFencedInstanceID                   int16 = 82
+	codeGroupSubscribedToTopic             int16 = 86
+	codeInvalidRecord                      int16 = 87
+	codeThrottlingQuotaExceeded            int16 = 89
+	codeUnknownTopicID                     int16 = 100
+	codeFencedMemberEpoch                  int16 = 110
+	codeUnreleasedInstanceID               int16 = 111
+	codeUnsupportedAssignor                int16 = 112
+	codeStaleMemberEpoch                   int16 = 113
+	codeMismatchedEndpointType             int16 = 114
+	codeInvalidRegularExpression           int16 = 128
+)
+
+// codesByKind maps each kind of service error to the code for a topic or partition. The codes tell a request
+// that had no effect from a request whose outcome is unknown, which always gets REQUEST_TIMED_OUT.
+var codesByKind = [service.NumErrorKinds]int16{
+	service.KindInvalid:         codeInvalidRequest,
+	service.KindUnauthenticated: codeTopicAuthorizationFailed,
+	service.KindForbidden:       codeTopicAuthorizationFailed,
+	service.KindRevoked:         codeTopicAuthorizationFailed,
+	service.KindSessionExpired:  codeNotLeaderOrFollower, // the connection closes, and the client must retry
+	service.KindNotFound:        codeUnknownTopicOrPartition,
+	service.KindGroupDeleted:    codeGroupIDNotFound,
+	service.KindLimitExceeded:   codePolicyViolation,
+	service.KindOverloaded:      codeNotEnoughReplicas,
+	service.KindQueueFull:       codeNotEnoughReplicas,
+	service.KindQuotaExceeded:   codeKafkaStorageError,
+	service.KindStorageFailed:   codeKafkaStorageError,
+	service.KindOutcomeUnknown:  codeRequestTimedOut,
+	service.KindDataLost:        codeKafkaStorageError,
+	service.KindNotLeader:       codeNotLeaderOrFollower,
+	service.KindNoLeader:        codeNotLeaderOrFollower,
+	service.KindLeaderLost:      codeRequestTimedOut,
+	service.KindTimeout:         codeRequestTimedOut,
+	service.KindNotDelivered:    codeUnknownServerError,
+	service.KindStaleDelivery:   codeUnknownServerError,
+	service.KindInternal:        codeUnknownServerError,
+}
+
+// errInvalidTopic is wrapped by the errors that report an illegal topic name.
+var errInvalidTopic = errors.New("invalid topic")
+
+// errorCode returns the code for an error of package service or catalog that concerns a topic or partition.
+// It returns codeNone for nil.
+func errorCode(err error) int16 {
+	if err == nil {
+		return codeNone
+	}
+	if rejected, ok := errors.AsType[*service.Error](err); ok {
+		return codesByKind[rejected.Kind]
+	}
+	switch {
+	case errors.Is(err, errInvalidTopic):
+		return codeInvalidTopic
+	case errors.Is(err, catalog.ErrNotFound):
+		return codeUnknownTopicOrPartition
+	case errors.As(err, new(*catalog.LimitError)):
+		return codePolicyViolation
+	case errors.Is(err, catalog.ErrChangeRate):
+		return codeThrottlingQuotaExceeded
+	case errors.Is(err, catalog.ErrInvalid), errors.As(err, new(*catalog.ConflictError)):
+		return codeInvalidRequest
+	case errors.Is(err, catalog.ErrJournalWrite):
+		return codeKafkaStorageError
+	case errors.Is(err, catalog.ErrNoQuorum), errors.Is(err, context.Canceled), errors.Is(err, context.DeadlineExceeded):
+		return codeRequestTimedOut
+	}
+	return codeUnknownServerError
+}
+
+// maxErrorMessageBytes limits the text of an error in a response. The rest is cut off.
+const maxErrorMessageBytes = 1 << 10
+
+// errorMessage returns the text of err for a response, or nil for nil.
+func errorMessage(err error) *string {
+	if err == nil {
+		return nil
+	}
+	text := err.Error()
+	return new(strings.ToValidUTF8(text[:min(len(text), maxErrorMessageBytes)], ""))
+}

@@ -1,0 +1,52 @@
+// Package kafka implements the server side of the Kafka protocol, so that unmodified Kafka clients can
+// use felix's streams. A topic is a stream, a partition is a shard, and the offsets are the same.
+// docs/kafka.md describes the behaviour that users see.
+//
+// The package decodes requests, passes them to package service, and encodes the responses. Package netio
+// accepts the connections, franz-go's kmsg is the codec for messages, and package netio/kafkabatch
+// converts record batches. The log keeps its own format, so native clients read the same records.
+//
+// # Structure
+//
+//	server.go     the port, draining, and the periodic checks of all connections
+//	conn.go       the loop that reads and dispatches the requests of a connection
+//	request.go    request headers, and reading a request within the memory budget
+//	response.go   the order of responses, and writing them
+//	apis.go       the table of APIs and versions
+//	sasl.go       authentication
+//	brokers.go    the brokers and leaders that clients are told about
+//	metadata.go   Metadata, DescribeCluster and the lookup of topics
+//	codes.go      the Kafka error code for each error of the broker
+//
+// The other files each implement the APIs after which they are named.
+//
+// # Threading
+//
+// Each connection has one goroutine. It executes one request at a time, as a Kafka broker does, and
+// blocks while that request waits. Produce is the exception: the goroutine reads further Produce requests
+// while earlier ones wait for the disk, and the event loop of the connection's core writes their responses.
+// Event loops never parse a request or convert a record.
+//
+// # Invariants
+//
+//  1. Responses are written in request order.
+//  2. A connection has one session and one namespace. Before it has authenticated, it can only negotiate
+//     versions and SASL, and the broker buffers at most Limits.PreauthRequestBytes for it.
+//  3. A topic is authorized before it is looked up, so an error does not reveal whether it exists.
+//  4. Memory is reserved before a request is read or decoded, from budgets that all protocols share.
+//  5. The connection of a revoked or expired session is closed within a second.
+//
+// # Errors
+//
+// The protocol has no response that fits every request. A request that is malformed, too large, or of an
+// unknown API or version therefore closes the connection, as it does in Kafka, and the broker logs the
+// reason. All other errors are codes in the response.
+//
+// # Decisions
+//
+//   - Requests are not forwarded. Kafka clients find a shard's leader with Metadata.
+//   - Metadata reports no leader epochs. Consumers see only committed records, so a failover leaves no
+//     truncation for them to detect.
+//   - A Kafka client sees each node as one broker, although the node has several cores. Tools assume that
+//     broker IDs are machines.
+package kafka

@@ -1,0 +1,283 @@
+package kafka
+
+import (
+	"context"
+	"encoding/binary"
+	"fmt"
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
+	"felix/broker/rbac"
+	"felix/wal/record"
+)
+
+// describeRequirement is the permission to learn that a topic exists, and to see its partitions.
+var describeRequirement = rbac.Requirement{
+	Actions: rbac.AllStreamActions | rbac.NamespaceView, ObjectKind: "stream", AnyActionSuffices: true,
+}
+
+// topicID returns the ID of a topic. A stream that replaces a deleted stream has another ID.
+func topicID(stream *shard.Stream) (id [16]byte) {
+	binary.BigEndian.PutUint64(id[:], uint64(stream.Incarnation()))
+	binary.BigEndian.PutUint64(id[8:], stream.ID)
+	return id
+}
+
+// checkTopicName returns an error that wraps errInvalidTopic unless name is a valid name for a stream.
+func checkTopicName(name string) error {
+	if err := record.CheckName("stream", name); err != nil {
+		return fmt.Errorf("%w: %w", errInvalidTopic, err)
+	}
+	return nil
+}
+
+// lookupTopic authorizes a request and returns the stream with the given name. It never creates a stream and
+// never waits for the catalog, so it can miss a stream that another broker has just created. errorCode
+// converts the error.
+func (c *conn) lookupTopic(required *rbac.Requirement, name string) (*shard.Stream, error) {
+	if err := checkTopicName(name); err != nil {
+		return nil, err
+	}
+	c.topicScratch = append(c.topicScratch[:0], name...)
+	stream, err := c.session.Lookup(required, nil, c.tenantBytes, c.namespaceBytes, c.topicScratch)
+	if stream == nil && err == nil {
+		err = service.NotFound("stream", c.session.Tenant, c.namespace, name)
+	}
+	return stream, err
+}
+
+// findTopicByID returns the stream with the given topic ID, or nil if there is no such stream or the client
+// may not see it.
+func (c *conn) findTopicByID(id [16]byte) *shard.Stream {
+	stream := c.session.StreamByID(c.namespace, binary.BigEndian.Uint64(id[8:]))
+	if stream == nil || topicID(stream) != id || !c.mayDescribe(stream) {
+		return nil
+	}
+	return stream
+}
+
+func (c *conn) mayDescribe(stream *shard.Stream) bool {
+	return c.session.Allows(describeRequirement, service.PermissionObject(stream))
+}
+
+// listTopics returns the streams of the connection's namespace that the client may see, sorted by name.
+func (c *conn) listTopics() (topics []*shard.Stream, err error) {
+	scan, err := c.session.ScanStreams(&rbac.Requirement{}, c.session.Tenant, c.namespace, "*", "")
+	for more := true; more && err == nil; {
+		var streams []*shard.Stream
+		streams, more, err = scan.Next()
+		for _, stream := range streams {
+			if c.mayDescribe(stream) {
+				topics = append(topics, stream)
+			}
+		}
+	}
+	return topics, err
+}
+
+// metadataBytesPerPartition is the memory of one partition in a Metadata response and in its encoding.
+const metadataBytesPerPartition = 256
+
+func (c *conn) metadata(ctx context.Context, req *kmsg.MetadataRequest) (*kmsg.MetadataResponse, error) {
+	topics, err := c.selectTopics(req)
+	if err != nil {
+		return nil, err
+	}
+	var reservedBytes int64
+	for _, topic := range topics {
+		if topic.stream != nil {
+			reservedBytes += int64(topic.stream.ShardCount()) * metadataBytesPerPartition
+		}
+	}
+	if err := c.shares.responses.Reserve(ctx, reservedBytes); err != nil {
+		return nil, err
+	}
+	defer c.shares.responses.Release(reservedBytes)
+
+	brokers := c.server.brokers()
+	response := kmsg.NewPtrMetadataResponse()
+	response.ClusterID = &c.server.config.ClusterID
+	response.ControllerID = brokers.selfID // every broker can change topics
+	for _, b := range brokers.brokers {
+		response.Brokers = append(response.Brokers,
+			kmsg.MetadataResponseBroker{NodeID: b.id, Host: b.host, Port: b.port, Rack: b.rack})
+	}
+	for _, topic := range topics {
+		described := kmsg.NewMetadataResponseTopic()
+		described.Topic, described.TopicID, described.ErrorCode = topic.name, topic.id, topic.code
+		if topic.stream != nil {
+			described.Partitions = describePartitions(topic.stream, brokers)
+			if req.IncludeTopicAuthorizedOperations {
+				described.AuthorizedOperations = c.authorizedOperations(topic.stream)
+			}
+		}
+		response.Topics = append(response.Topics, described)
+	}
+	return response, nil
+}
+
+// A selectedTopic is a topic of a Metadata response. It has either a stream or an error code.
+type selectedTopic struct {
+	name   *string
+	id     [16]byte
+	stream *shard.Stream
+	code   int16
+}
+
+func selectStream(stream *shard.Stream) selectedTopic {
+	return selectedTopic{name: &stream.Config.Name, id: topicID(stream), stream: stream}
+}
+
+// selectTopics returns the topics that a Metadata request asks for, without duplicates.
+func (c *conn) selectTopics(req *kmsg.MetadataRequest) (topics []selectedTopic, err error) {
+	if req.Topics == nil || req.Version == 0 && len(req.Topics) == 0 {
+		streams, err := c.listTopics()
+		for _, stream := range streams {
+			topics = append(topics, selectStream(stream))
+		}
+		return topics, err
+	}
+	resolver := topicResolver{conn: c, mayCreate: req.Version < 4 || req.AllowAutoTopicCreation}
+	seenNames, seenIDs := make(map[string]bool), make(map[[16]byte]bool)
+	for _, requested := range req.Topics {
+		switch hasID := requested.TopicID != [16]byte{}; {
+		case hasID && !seenIDs[requested.TopicID]:
+			seenIDs[requested.TopicID] = true
+			topics = append(topics, resolver.byID(requested.TopicID))
+		case !hasID && requested.Topic != nil && !seenNames[*requested.Topic]:
+			seenNames[*requested.Topic] = true
+			topics = append(topics, resolver.byName(*requested.Topic))
+		}
+	}
+	return topics, nil
+}
+
+// maxAutoCreations limits the topics that one Metadata request tries to create.
+const maxAutoCreations = 16
+
+// A topicResolver finds the topics of one Metadata request. Before it calls a topic unknown, it confirms with a
+// quorum that this broker's catalog is current, because clients fail their requests for an unknown topic.
+type topicResolver struct {
+	conn      *conn
+	mayCreate bool
+	creations int
+
+	hasAwaitedCatalog bool
+	catalogErr        error
+}
+
+// awaitCatalog reports whether the catalog is current. Only its first call blocks.
+func (r *topicResolver) awaitCatalog() bool {
+	if !r.hasAwaitedCatalog {
+		r.hasAwaitedCatalog = true
+		r.catalogErr = r.conn.session.AwaitCatalog()
+	}
+	return r.catalogErr == nil
+}
+
+func (r *topicResolver) byID(id [16]byte) selectedTopic {
+	stream := r.conn.findTopicByID(id)
+	if stream == nil {
+		if !r.awaitCatalog() {
+			return selectedTopic{id: id, code: codeLeaderNotAvailable}
+		}
+		stream = r.conn.findTopicByID(id)
+	}
+	if stream == nil {
+		return selectedTopic{id: id, code: codeUnknownTopicID}
+	}
+	return selectStream(stream)
+}
+
+func (r *topicResolver) byName(name string) selectedTopic {
+	c := r.conn
+	stream, err := c.lookupTopic(&describeRequirement, name)
+	if errorCode(err) == codeUnknownTopicOrPartition {
+		if !r.awaitCatalog() {
+			return selectedTopic{name: &name, code: codeLeaderNotAvailable}
+		}
+		if r.mayCreate && r.creations < maxAutoCreations {
+			r.creations++
+			stream, err = c.session.Resolve(&describeRequirement, nil, c.tenantBytes, c.namespaceBytes, []byte(name))
+		} else {
+			stream, err = c.lookupTopic(&describeRequirement, name)
+		}
+	}
+	switch code := errorCode(err); code {
+	case codeNone:
+		return selectStream(stream)
+	case codeRequestTimedOut, codeThrottlingQuotaExceeded, codeKafkaStorageError, codeNotLeaderOrFollower:
+		return selectedTopic{name: &name, code: codeLeaderNotAvailable} // the code that clients retry here
+	default:
+		return selectedTopic{name: &name, code: code}
+	}
+}
+
+// describePartitions returns the partitions of a topic. A replica counts as in sync while its broker is
+// responsive.
+func describePartitions(stream *shard.Stream, brokers *brokerList) []kmsg.MetadataResponseTopicPartition {
+	shards := stream.Shards()
+	partitions := make([]kmsg.MetadataResponseTopicPartition, len(shards))
+	for i, sh := range shards {
+		p := &partitions[i]
+		p.Default()
+		p.Partition, p.Replicas = int32(i), brokers.replicasOf(sh)
+		p.ErrorCode, p.Leader = codeLeaderNotAvailable, noBrokerID
+		if leader, ok := brokers.leaderOf(sh); ok {
+			p.ErrorCode, p.Leader = codeNone, leader.id
+			if !slices.Contains(p.Replicas, leader.id) {
+				p.Replicas = append(p.Replicas, leader.id) // the leader's replica is being removed
+			}
+		}
+		for _, id := range p.Replicas {
+			if _, ok := brokers.findResponsive(id); ok {
+				p.ISR = append(p.ISR, id)
+			} else {
+				p.OfflineReplicas = append(p.OfflineReplicas, id)
+			}
+		}
+	}
+	return partitions
+}
+
+// authorizedOperations returns the client's permissions on a topic as a bit set of Kafka's ACL operations.
+func (c *conn) authorizedOperations(stream *shard.Stream) int32 {
+	operations := int32(1<<kmsg.ACLOperationDescribe | 1<<kmsg.ACLOperationDescribeConfigs)
+	addIfAllowed := func(action rbac.Action, bits int32) {
+		if c.session.Allows(rbac.Requirement{Actions: action}, service.PermissionObject(stream)) {
+			operations |= bits
+		}
+	}
+	addIfAllowed(rbac.StreamSubscribe, 1<<kmsg.ACLOperationRead)
+	addIfAllowed(rbac.StreamPublish, 1<<kmsg.ACLOperationWrite)
+	addIfAllowed(rbac.StreamManage,
+		1<<kmsg.ACLOperationCreate|1<<kmsg.ACLOperationDelete|1<<kmsg.ACLOperationAlter|1<<kmsg.ACLOperationAlterConfigs)
+	return operations
+}
+
+// endpointTypeBrokers asks DescribeCluster for the brokers instead of the controllers (KIP-919).
+const endpointTypeBrokers = 1
+
+func (c *conn) describeCluster(
+	_ context.Context, req *kmsg.DescribeClusterRequest,
+) (*kmsg.DescribeClusterResponse, error) {
+	response := kmsg.NewPtrDescribeClusterResponse()
+	if req.EndpointType != endpointTypeBrokers {
+		response.ErrorCode = codeMismatchedEndpointType
+		response.ErrorMessage = new("felix has no controller endpoints; use --bootstrap-server")
+		return response, nil
+	}
+	brokers := c.server.brokers()
+	response.ClusterID, response.ControllerID = c.server.config.ClusterID, brokers.selfID
+	for _, b := range brokers.brokers {
+		response.Brokers = append(response.Brokers,
+			kmsg.DescribeClusterResponseBroker{NodeID: b.id, Host: b.host, Port: b.port, Rack: b.rack})
+	}
+	if req.IncludeClusterAuthorizedOperations {
+		response.ClusterAuthorizedOperations = 1<<kmsg.ACLOperationDescribe | 1<<kmsg.ACLOperationDescribeConfigs
+	}
+	return response, nil
+}

@@ -1,0 +1,291 @@
+package kafka
+
+import (
+	"context"
+	"encoding/binary"
+	"fmt"
+	"io"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/netio"
+	"felix/netio/flow"
+)
+
+const (
+	// maxRequestBytes limits a request of any API. It is the default of Kafka's socket.request.max.bytes,
+	// which clients assume. Only Produce can be that large, because it is read one batch at a time.
+	maxRequestBytes = 100 << 20
+	// maxDecodedRequestBytes limits a request that kmsg decodes as a whole.
+	maxDecodedRequestBytes = 1 << 20
+	// decodeExpansion limits the memory that kmsg allocates for one byte of a request. An array may claim
+	// an element for each remaining byte, and kmsg allocates the elements before it reads them.
+	decodeExpansion = 128
+	// decodedExpansion limits the memory of a valid request after decoding, per byte of the request.
+	decodedExpansion = 24
+
+	// fixedHeaderBytes is the size of the API key, the version and the correlation ID.
+	fixedHeaderBytes = 8
+	// maxClientIDBytes limits the part of a client ID that the broker keeps.
+	maxClientIDBytes = 255
+)
+
+// A request is a request whose header has been read. Its handler reads the body from the connection with
+// the methods below, so a large body needs no buffer of its own size. The connection discards the part of
+// the body that the handler has not read. A request is valid until its handler returns.
+type request struct {
+	conn *conn
+	responseHeader
+	api       *api // nil for ApiVersions of an unsupported version
+	version   int16
+	flexible  bool // the version uses compact lengths and tagged fields
+	remaining int  // bytes that have not been read
+
+	scratch [maxClientIDBytes]byte
+}
+
+// readHeader waits for the next request and reads its header.
+func (r *request) readHeader(c *conn) (err error) {
+	r.conn = c
+	r.remaining, err = c.readSize()
+	if err != nil {
+		return err
+	}
+	fixed := r.scratch[:fixedHeaderBytes]
+	if err := r.readFull(fixed); err != nil {
+		return err
+	}
+	key := kmsg.Key(binary.BigEndian.Uint16(fixed))
+	r.version = int16(binary.BigEndian.Uint16(fixed[2:]))
+	r.responseHeader = responseHeader{correlationID: int32(binary.BigEndian.Uint32(fixed[4:]))}
+	r.api = apisByKey[key]
+	switch {
+	case r.api != nil && r.api.minVersion <= r.version && r.version <= r.api.maxVersion:
+	case key == kmsg.ApiVersions:
+		r.api = nil
+		return nil
+	default:
+		return malformedf("version %d of the API %s (key %d) is not supported", r.version, key.Name(), key)
+	}
+	r.flexible = r.version >= r.api.firstFlexibleVersion
+	r.hasTags = r.flexible && key != kmsg.ApiVersions
+	if err := r.readClientID(); err != nil {
+		return err
+	}
+	return r.skipTags()
+}
+
+// readSize waits for the next request and returns its size in bytes.
+func (c *conn) readSize() (int, error) {
+	if _, err := c.reader.Peek(1); err != nil {
+		return 0, err
+	}
+	prefix := c.request.scratch[:4]
+	if err := c.readFull(prefix, 0); err != nil {
+		return 0, err
+	}
+	size := int64(binary.BigEndian.Uint32(prefix))
+	switch {
+	case size <= maxRequestBytes:
+		return int(size), nil
+	case prefix[0] == tlsHandshakeRecord && !c.server.config.UseTLS:
+		return 0, malformedf("the client uses TLS, but kafka_tls is false; set its security.protocol to PLAINTEXT")
+	}
+	message := fmt.Sprintf("a request has %d bytes; the limit is %d", size, maxRequestBytes)
+	return 0, &protocolError{netio.LogOversizedFrame, message}
+}
+
+// tlsHandshakeRecord is the first byte that a TLS client sends (RFC 8446, section 5.1).
+const tlsHandshakeRecord = 22
+
+// readClientID reads the client ID into conn.clientID. It allocates only if the ID has changed.
+func (r *request) readClientID() error {
+	if err := r.readFull(r.scratch[:2]); err != nil {
+		return err
+	}
+	length := max(int(int16(binary.BigEndian.Uint16(r.scratch[:]))), 0) // -1 means null
+	id := r.scratch[:min(length, maxClientIDBytes)]
+	if err := r.readFull(id); err != nil {
+		return err
+	}
+	if string(id) != r.conn.clientID {
+		r.conn.clientID = string(id)
+	}
+	return r.discard(length - len(id))
+}
+
+// consume subtracts n bytes from the rest of the request, or returns an error if it has fewer.
+func (r *request) consume(n int) error {
+	if n < 0 || n > r.remaining {
+		return malformedf("a request declares a field of %d bytes, but only %d bytes remain", n, r.remaining)
+	}
+	r.remaining -= n
+	return nil
+}
+
+// readFull fills b with the next bytes of the request. It is meant for small fields: the caller must hold
+// no chunk that only more input would let it release, because a stall here does not count as holding memory.
+func (r *request) readFull(b []byte) error {
+	if err := r.consume(len(b)); err != nil {
+		return err
+	}
+	return r.conn.readFull(b, 0)
+}
+
+// ReadByte implements io.ByteReader.
+func (r *request) ReadByte() (byte, error) {
+	err := r.readFull(r.scratch[:1])
+	return r.scratch[0], err
+}
+
+// readUvarint reads an unsigned variable-length integer of at most 31 bits.
+func (r *request) readUvarint() (int, error) {
+	var value int64
+	for shift := 0; shift < 35; shift += 7 {
+		b, err := r.ReadByte()
+		if err != nil {
+			return 0, err
+		}
+		value |= int64(b&0x7f) << shift
+		if b < 0x80 && value < 1<<31 {
+			return int(value), nil
+		}
+	}
+	return 0, malformedf("a request has a variable-length integer that exceeds 31 bits")
+}
+
+// maxTags limits the tagged fields that skipTags accepts in one place. No API defines more than a few.
+const maxTags = 64
+
+// skipTags discards the tagged fields that come next, if the request's version has them.
+func (r *request) skipTags() error {
+	if !r.flexible {
+		return nil
+	}
+	count, err := r.readUvarint()
+	if err != nil {
+		return err
+	}
+	if count > maxTags {
+		return malformedf("a request has %d tagged fields in one place; the limit is %d", count, maxTags)
+	}
+	for range count {
+		if _, err := r.readUvarint(); err != nil {
+			return err
+		}
+		size, err := r.readUvarint()
+		if err != nil {
+			return err
+		}
+		if err := r.discard(size); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// discard skips the next n bytes of the request.
+func (r *request) discard(n int) error {
+	if err := r.consume(n); err != nil || n == 0 {
+		return err
+	}
+	c := r.conn
+	c.reading.begin(c.server.now(), c.server.limits.Load().RequestTimeout, n)
+	defer c.reading.end()
+	c.reading.End() // the read has a deadline, but it holds no memory
+	_, err := io.CopyN(io.Discard, c.reader, int64(n))
+	return err
+}
+
+// readChunk reads the next n bytes of the request into the start of a chunk, which the caller must release.
+// It blocks until the connection's share of the request budget has room. The connection must have
+// authenticated.
+func (r *request) readChunk(ctx context.Context, n int) (*flow.Chunk, error) {
+	if err := r.consume(n); err != nil {
+		return nil, err
+	}
+	c := r.conn
+	chunk, err := c.server.chunkPool.Borrow(ctx, c.shares.requests, n)
+	if err != nil {
+		return nil, err
+	}
+	if err := c.readFull(chunk.Buf[:n], len(chunk.Buf)); err != nil {
+		chunk.Release()
+		return nil, err
+	}
+	return chunk, nil
+}
+
+// oversizedError returns the error for a request whose body exceeds limit bytes.
+func (r *request) oversizedError(limit int) error {
+	message := fmt.Sprintf("a %s request has %d bytes; the limit is %d", r.api.key.Name(), r.remaining, limit)
+	return &protocolError{netio.LogOversizedFrame, message}
+}
+
+// decode reads the whole body and decodes it into message, which does not refer to a pooled buffer
+// afterwards. It charges the memory of message to the connection, and returns that amount. The caller
+// must pass it to conn.releaseDecoded. The connection must have no responses pending.
+func (r *request) decode(ctx context.Context, message kmsg.Request) (chargedBytes int64, err error) {
+	c, size := r.conn, r.remaining
+	if size > maxDecodedRequestBytes {
+		return 0, r.oversizedError(maxDecodedRequestBytes)
+	}
+	message.SetVersion(r.version)
+	if r.api.beforeAuth {
+		return 0, r.decodeBeforeAuth(message)
+	}
+	chunk, err := r.readChunk(ctx, size)
+	if err != nil {
+		return 0, err
+	}
+	// The body is copied out of the chunk, so that no request waits for one budget while it holds another.
+	c.memory.Add(flow.MemoryConnections, int64(size))
+	defer c.memory.Add(flow.MemoryConnections, -int64(size))
+	body := append([]byte(nil), chunk.Buf[:size]...)
+	chunk.Release()
+	peakBytes := int64(size) * decodeExpansion
+	if err := c.shares.responses.Reserve(ctx, peakBytes); err != nil {
+		return 0, err
+	}
+	defer c.shares.responses.Release(peakBytes)
+	if err := r.decodeBody(message, body); err != nil {
+		return 0, err
+	}
+	chargedBytes = int64(size) * decodedExpansion
+	c.memory.Add(flow.MemoryConnections, chargedBytes)
+	c.server.service.Tenants().MemoryLimit.Check(c.session.Account.Usage.Memory)
+	return chargedBytes, nil
+}
+
+// releaseDecoded removes the charge that request.decode has returned.
+func (c *conn) releaseDecoded(chargedBytes int64) {
+	if chargedBytes > 0 {
+		c.memory.Add(flow.MemoryConnections, -chargedBytes)
+	}
+}
+
+// decodeBeforeAuth decodes a request that needs no session. Such requests have no arrays.
+func (r *request) decodeBeforeAuth(message kmsg.Request) error {
+	body, err := r.readWithoutBudget()
+	if err != nil {
+		return err
+	}
+	return r.decodeBody(message, body)
+}
+
+// readWithoutBudget reads the rest of a request that is within Limits.PreauthRequestBytes. While it
+// waits, its buffer is charged to the connection itself.
+func (r *request) readWithoutBudget() ([]byte, error) {
+	size := int64(r.remaining)
+	r.conn.transport.AddFixedBytes(size)
+	defer r.conn.transport.AddFixedBytes(-size)
+	body := make([]byte, size)
+	return body, r.readFull(body)
+}
+
+func (r *request) decodeBody(message kmsg.Request, body []byte) error {
+	if err := message.ReadFrom(body); err != nil {
+		return malformedf("cannot decode version %d of a %s request: %v", r.version, r.api.key.Name(), err)
+	}
+	return nil
+}

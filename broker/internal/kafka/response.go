@@ -1,0 +1,180 @@
+package kafka
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"sync"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/netio"
+)
+
+// maxPendingResponses limits the requests of a connection whose responses have not been written. Clients
+// send 5 by default. At the limit, the broker stops reading.
+const maxPendingResponses = 64
+
+// A responseHeader holds the fields of a request that its response repeats. It stays valid after the request.
+type responseHeader struct {
+	correlationID int32
+	hasTags       bool
+}
+
+// beginFrame appends the size and the header of a response to an empty buffer. After appending the body,
+// the caller passes the result to endFrame.
+func (h responseHeader) beginFrame(empty []byte) []byte {
+	frame := append(empty, 0, 0, 0, 0)
+	frame = binary.BigEndian.AppendUint32(frame, uint32(h.correlationID))
+	if h.hasTags {
+		frame = append(frame, 0)
+	}
+	return frame
+}
+
+// endFrame fills in the size of a response, and returns frame.
+func endFrame(frame []byte) []byte {
+	binary.BigEndian.PutUint32(frame, uint32(len(frame)-4))
+	return frame
+}
+
+// encodeFrame returns the complete encoding of a response whose version is set.
+func (h responseHeader) encodeFrame(response kmsg.Response) ([]byte, error) {
+	frame := response.AppendTo(h.beginFrame(make([]byte, 0, 128)))
+	if frame == nil {
+		return nil, fmt.Errorf("a field of a %s response is too long", kmsg.NameForKey(response.Key()))
+	}
+	return endFrame(frame), nil
+}
+
+// respond encodes and writes the response to r. The connection must have no responses pending.
+func (c *conn) respond(r *request, response kmsg.Response) error {
+	response.SetVersion(r.version)
+	frame, err := r.encodeFrame(response)
+	if err != nil {
+		return err
+	}
+	return c.writeUnreserved(frame)
+}
+
+// writeResponse writes a complete frame, and blocks until the kernel has accepted it. The caller has reserved
+// its memory from conn.shares.responses. The connection must have no responses pending.
+func (c *conn) writeResponse(frame []byte) error {
+	c.writing.begin(c.server.now(), c.server.limits.Load().ResponseTimeout, len(frame))
+	defer c.writing.end()
+	_, err := c.send.Write(frame)
+	return err
+}
+
+// writeUnreserved is like writeResponse, and charges the frame to the response budget while it blocks.
+func (c *conn) writeUnreserved(frame []byte) error {
+	if c.authenticated.Load() {
+		c.shares.responses.ForceReserve(int64(cap(frame)))
+		defer c.shares.responses.Release(int64(cap(frame)))
+	}
+	return c.writeResponse(frame)
+}
+
+// A responseQueue writes the responses to pipelined requests in request order, whichever completes first.
+type responseQueue struct {
+	conn *conn
+	// shrunk is signaled when the queue has become shorter. Only the reader receives from it.
+	shrunk chan struct{}
+
+	mu        sync.Mutex
+	slots     [maxPendingResponses]pendingResponse // a ring; guarded by mu
+	first     responseTicket                       // the oldest pending response; guarded by mu
+	next      responseTicket                       // guarded by mu
+	isWriting bool                                 // a goroutine is writing completed responses; guarded by mu
+}
+
+// A responseTicket is a position in a responseQueue.
+type responseTicket uint64
+
+type pendingResponse struct {
+	isComplete bool
+	frame      []byte
+}
+
+func (q *responseQueue) init(c *conn) {
+	q.conn = c
+	q.shrunk = make(chan struct{}, 1)
+}
+
+// reserve returns the position of the next response. It blocks while the queue is full, or until ctx ends.
+// Only the reader may call it, and it must pass every ticket to complete.
+func (q *responseQueue) reserve(ctx context.Context) (responseTicket, error) {
+	if err := q.await(ctx, maxPendingResponses-1); err != nil {
+		return 0, err
+	}
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.next++
+	return q.next - 1, nil
+}
+
+// awaitIdle blocks until all responses have been written, or until ctx ends. Only the reader may call it.
+func (q *responseQueue) awaitIdle(ctx context.Context) error { return q.await(ctx, 0) }
+
+func (q *responseQueue) await(ctx context.Context, maxLength responseTicket) error {
+	for {
+		q.mu.Lock()
+		length := q.next - q.first
+		q.mu.Unlock()
+		if length <= maxLength {
+			return nil
+		}
+		select {
+		case <-q.shrunk:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+}
+
+// complete provides the frame for a ticket, and writes the responses that are now due. The queue owns frame
+// afterwards, and charges it to the response budget. A nil frame means that the request has no response.
+// complete is safe for concurrent use and never blocks, so an event loop may call it.
+func (q *responseQueue) complete(ticket responseTicket, frame []byte) {
+	q.conn.shares.responses.ForceReserve(int64(cap(frame)))
+	q.mu.Lock()
+	q.slots[ticket%maxPendingResponses] = pendingResponse{isComplete: true, frame: frame}
+	wasWriting := q.isWriting
+	q.isWriting = true
+	q.mu.Unlock()
+	if wasWriting {
+		return
+	}
+	if !q.writeCompleted(q.conn.send.TryWriteAll) {
+		go q.writeCompleted(q.conn.writeResponse)
+	}
+}
+
+// writeCompleted writes the oldest responses until it reaches an incomplete one. The caller has set isWriting.
+// It returns false, and leaves isWriting set, if write would have to block.
+func (q *responseQueue) writeCompleted(write func([]byte) error) bool {
+	for {
+		q.mu.Lock()
+		oldest := &q.slots[q.first%maxPendingResponses]
+		frame, isComplete := oldest.frame, oldest.isComplete
+		q.isWriting = isComplete
+		q.mu.Unlock()
+		if !isComplete {
+			return true
+		}
+		// After any other error, the connection is closed and the remaining responses are dropped.
+		if frame != nil && errors.Is(write(frame), netio.ErrWouldBlock) {
+			return false
+		}
+		q.conn.shares.responses.Release(int64(cap(frame)))
+		q.mu.Lock()
+		*oldest = pendingResponse{}
+		q.first++
+		q.mu.Unlock()
+		select {
+		case q.shrunk <- struct{}{}:
+		default:
+		}
+	}
+}

@@ -1,0 +1,252 @@
+package kafka
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/broker/internal/service"
+	"felix/netio"
+	"felix/wal/record"
+)
+
+// The broker stores only a SHA-256 hash of each API key, which is not enough to offer SCRAM.
+const (
+	mechanismPlain       = "PLAIN"
+	mechanismOAuthBearer = "OAUTHBEARER"
+)
+
+var mechanisms = []string{mechanismOAuthBearer, mechanismPlain}
+
+// saslState is the state of a connection between SaslHandshake and the client's credentials.
+type saslState struct {
+	mechanism string // empty unless a handshake is in progress
+	// expectsRawToken is set after version 0 of SaslHandshake. The credentials then arrive without a header.
+	expectsRawToken bool
+}
+
+// A login is the namespace and the token that a client has presented.
+type login struct {
+	tenant, namespace string
+	token             string // empty selects the client's certificate
+}
+
+// errAuthenticationFailed closes a connection after the response that reports the cause.
+var errAuthenticationFailed = errors.New("authentication failed")
+
+func (c *conn) saslHandshake(_ context.Context, req *kmsg.SASLHandshakeRequest) (*kmsg.SASLHandshakeResponse, error) {
+	response := kmsg.NewPtrSASLHandshakeResponse()
+	response.SupportedMechanisms = mechanisms
+	switch {
+	case c.sasl.mechanism != "":
+		response.ErrorCode = codeIllegalSASLState
+		c.closeReason = malformedf("the client sent a second SaslHandshake instead of its credentials")
+	case !slices.Contains(mechanisms, req.Mechanism):
+		response.ErrorCode = codeUnsupportedSASLMechanism
+		c.closeReason = c.rejectLogin(fmt.Errorf("the SASL mechanism %.32q is not supported; use %s",
+			req.Mechanism, strings.Join(mechanisms, " or ")))
+	default:
+		c.sasl = saslState{mechanism: req.Mechanism, expectsRawToken: req.Version == 0}
+	}
+	return response, nil
+}
+
+// saslAuthenticate opens the connection's session, or renews it (KIP-368).
+func (c *conn) saslAuthenticate(
+	_ context.Context, req *kmsg.SASLAuthenticateRequest,
+) (*kmsg.SASLAuthenticateResponse, error) {
+	response := kmsg.NewPtrSASLAuthenticateResponse()
+	if c.sasl.mechanism == "" {
+		response.ErrorCode = codeIllegalSASLState
+		response.ErrorMessage = new("SaslAuthenticate must follow SaslHandshake")
+		c.closeReason = malformedf("%s", *response.ErrorMessage)
+		return response, nil
+	}
+	err := c.authenticateWithSASL(req.SASLAuthBytes)
+	if errors.Is(err, errTemporary) {
+		// Clients give up after a failed authentication, but they retry after a closed connection.
+		return nil, c.rejectLogin(err)
+	}
+	if err != nil {
+		response.ErrorCode = codeSASLAuthenticationFailed
+		response.ErrorMessage = errorMessage(err)
+		c.closeReason = c.rejectLogin(err)
+		return response, nil
+	}
+	if lifetime, expires := c.session.Lifetime(); expires {
+		response.SessionLifetimeMillis = max(lifetime.Milliseconds(), 1)
+	}
+	return response, nil
+}
+
+// authenticateWithRawToken reads the credentials that follow version 0 of SaslHandshake. That version can
+// report a failure only by closing the connection.
+func (c *conn) authenticateWithRawToken() (err error) {
+	r := &c.request
+	r.remaining, err = c.readSize()
+	if err != nil {
+		return err
+	}
+	if limit := c.server.limits.Load().PreauthRequestBytes; r.remaining > limit {
+		return malformedf("the SASL credentials have %d bytes; the limit is %d", r.remaining, limit)
+	}
+	message, err := r.readWithoutBudget()
+	if err != nil {
+		return err
+	}
+	if err := c.authenticateWithSASL(message); err != nil {
+		return c.rejectLogin(err)
+	}
+	return c.writeUnreserved(make([]byte, 4)) // an empty token
+}
+
+// authenticateWithSASL ends the SASL exchange with the client's message.
+func (c *conn) authenticateWithSASL(message []byte) error {
+	parse := c.server.parsePlain
+	if c.sasl.mechanism == mechanismOAuthBearer {
+		parse = c.server.parseOAuthBearer
+	}
+	c.sasl = saslState{}
+	presented, err := parse(string(message))
+	if err != nil {
+		return err
+	}
+	return c.authenticate(presented)
+}
+
+// parsePlain parses a message of RFC 4616. The user name is "tenant/namespace", and the password is the token.
+func (s *Server) parsePlain(message string) (login, error) {
+	fields := strings.SplitN(message, "\x00", 4)
+	if len(fields) != 3 {
+		return login{}, errors.New("the PLAIN message does not have three fields")
+	}
+	actAs, user, password := fields[0], fields[1], fields[2]
+	if actAs != "" && actAs != user {
+		return login{}, errors.New("the authorization ID must be empty or equal to the user name")
+	}
+	tenant, namespace, ok := strings.Cut(user, "/")
+	if !ok {
+		// The error omits the name, because it could be a token in the wrong field.
+		return login{}, fmt.Errorf("the user name must have the form tenant/namespace, such as %s/%s, "+
+			"and the password must be an API key or a token", s.config.DefaultTenant, s.config.DefaultNamespace)
+	}
+	return login{tenant: tenant, namespace: namespace, token: password}, nil
+}
+
+// parseOAuthBearer parses the initial client response of RFC 7628. The extensions "tenant" and "namespace"
+// (KIP-342) replace the broker's defaults.
+func (s *Server) parseOAuthBearer(message string) (login, error) {
+	presented := s.defaultLogin()
+	for pair := range strings.SplitSeq(message, "\x01") {
+		switch key, value, _ := strings.Cut(pair, "="); key {
+		case "auth":
+			if scheme, token, _ := strings.Cut(value, " "); strings.EqualFold(scheme, "Bearer") {
+				presented.token = token
+			}
+		case "tenant":
+			presented.tenant = value
+		case "namespace":
+			presented.namespace = value
+		}
+	}
+	if presented.token == "" {
+		return login{}, errors.New("the OAUTHBEARER message has no bearer token")
+	}
+	return presented, nil
+}
+
+func (s *Server) defaultLogin() login {
+	return login{tenant: s.config.DefaultTenant, namespace: s.config.DefaultNamespace}
+}
+
+// authenticateWithoutSASL opens a session for a client that has skipped SASL. That succeeds with a client
+// certificate, and on a broker whose authentication is disabled.
+func (c *conn) authenticateWithoutSASL() error {
+	if err := c.authenticate(c.server.defaultLogin()); err != nil {
+		return c.rejectLogin(fmt.Errorf("the client does not use SASL: %w", err))
+	}
+	return nil
+}
+
+// errTemporary is wrapped by the errors of logins that may succeed later.
+var errTemporary = errors.New("the client will retry")
+
+// authenticate opens the connection's session or, if it has one, replaces its credentials.
+func (c *conn) authenticate(presented login) error {
+	err := cmp.Or(record.CheckName("tenant", presented.tenant), record.CheckName("namespace", presented.namespace))
+	if err != nil {
+		return err
+	}
+	// The clones keep the session from retaining the whole message.
+	credentials := service.Credentials{
+		Tenant: strings.Clone(presented.tenant), Token: presented.token, ClientName: c.clientID,
+	}
+	switch {
+	case c.session == nil:
+		err = c.openSession(credentials, strings.Clone(presented.namespace))
+	case presented.namespace != c.namespace:
+		err = fmt.Errorf("the connection belongs to the namespace %s; open a new connection for %s",
+			c.namespace, presented.namespace)
+	default:
+		err = c.session.Renew(credentials)
+	}
+	if rejected, ok := errors.AsType[*service.Error](err); ok && rejected.Kind == service.KindOverloaded {
+		return fmt.Errorf("%w; %w", err, errTemporary)
+	}
+	return err
+}
+
+// openSession verifies the credentials, and charges the connection to their tenant.
+func (c *conn) openSession(credentials service.Credentials, namespace string) error {
+	session, err := c.server.service.Authenticate(sessionConn{c.transport, c}, credentials)
+	if err != nil {
+		return err
+	}
+	tenant := session.Account.Usage.Memory
+	if !c.server.service.Tenants().MemoryLimit.AllowsFixedCost(tenant, connBytes) {
+		err = fmt.Errorf("the connections of tenant %s hold its whole share of this broker's memory", session.Tenant)
+	} else {
+		// Each connection counts as one client, because the protocol has no way to group connections.
+		identity := netio.Identity{Tenant: session.Tenant, Principal: session.Principal, Quota: session.Account}
+		_, err = c.transport.Authenticate(identity, rand.Text)
+	}
+	if err != nil {
+		session.Release()
+		return fmt.Errorf("%w; %w", err, errTemporary)
+	}
+	session.Core = c.transport.FlowCore()
+	c.session, c.namespace = session, namespace
+	c.tenantBytes, c.namespaceBytes = []byte(session.Tenant), []byte(namespace)
+	c.memory = c.transport.Meter(tenant)
+	budgets := c.server.config.Budgets
+	c.shares = connShares{
+		requests:   budgets.Requests.NewShareOnCore(session.Core, tenant, c.memory),
+		responses:  budgets.Responses.NewShareOnCore(session.Core, tenant, c.memory),
+		shardWaits: budgets.ShardWaits.NewShareOnCore(session.Core, tenant, nil),
+		diskReads:  budgets.DiskReads.NewShareOnCore(session.Core, tenant, nil),
+	}
+	c.authenticated.Store(true)
+	return nil
+}
+
+// rejectLogin counts and logs a failed authentication, and returns the error that closes the connection.
+func (c *conn) rejectLogin(cause error) error {
+	c.server.authFailures.Add(1)
+	c.warn(netio.LogAuthFailed, "%v", cause)
+	return errAuthenticationFailed
+}
+
+// sessionConn implements service.Conn for a connection.
+type sessionConn struct {
+	netio.Transport
+	conn *conn
+}
+
+// OnSessionExpired ends the connection, so that the client reconnects with new credentials.
+func (c sessionConn) OnSessionExpired() { c.conn.drain() }

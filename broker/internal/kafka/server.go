@@ -1,0 +1,211 @@
+package kafka
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/broker/internal/quota"
+	"felix/broker/internal/service"
+	"felix/core"
+	"felix/netio"
+	"felix/netio/flow"
+)
+
+// Config configures a Server. Only the limits can change after Listen.
+type Config struct {
+	// Group holds the event loops and provides the monotonic clock.
+	Group *core.Group
+	// Service admits the requests and dispatches them to their shards.
+	Service *service.Service
+	// Listener accepts and limits the connections. It must not have been started. Starting and closing it
+	// starts and closes the Server's port.
+	Listener *netio.Server
+	// Budgets limit the memory of requests and responses.
+	Budgets netio.Budgets
+
+	Listen netip.AddrPort // port 0 selects a free port
+	UseTLS bool
+	// ClusterID identifies the cluster to clients.
+	ClusterID string
+	// DefaultTenant and DefaultNamespace apply to clients whose credentials name no namespace.
+	DefaultTenant, DefaultNamespace string
+
+	Limits Limits
+}
+
+// Limits restricts the requests of clients. There are no defaults: the caller sets every field.
+type Limits struct {
+	// BatchBytes limits one record batch, both as it is sent and after decompression.
+	BatchBytes int
+	// PreauthRequestBytes limits a request on a connection that has not authenticated.
+	PreauthRequestBytes int
+	// RequestsPerSecond limits the rate of a connection's requests other than Produce and Fetch. Further
+	// requests wait. A negative value disables the limit.
+	RequestsPerSecond int
+	// RequestTimeout is how long the broker waits for a part of a request that has begun to arrive, and
+	// ResponseTimeout how long it waits for a client to accept a response. Both grow by one second per
+	// 64 KiB. The broker then closes the connection.
+	RequestTimeout, ResponseTimeout time.Duration
+}
+
+// A Server serves Kafka clients. Its methods are safe for concurrent use.
+type Server struct {
+	config    Config
+	service   *service.Service
+	limits    atomic.Pointer[Limits]
+	addr      netip.AddrPort
+	chunkPool flow.ChunkPool
+
+	standalone atomic.Pointer[brokerList] // this broker, while it is in no cluster
+	cluster    atomic.Pointer[Cluster]    // nil on a standalone broker
+
+	mu       sync.Mutex
+	conns    map[*conn]struct{} // guarded by mu
+	draining bool               // guarded by mu
+
+	requestCounts  [kmsg.MaxKey + 1]atomic.Uint64 // indexed by API key
+	protocolErrors atomic.Uint64                  // connections closed because of an invalid request
+	authFailures   atomic.Uint64
+}
+
+// Listen binds the port. The caller must then call SetAdvertisedAddr, start Config.Listener and call Run.
+func Listen(config Config) (*Server, error) {
+	s := &Server{config: config, service: config.Service, conns: make(map[*conn]struct{})}
+	s.SetLimits(config.Limits)
+	addr, err := config.Listener.AddTCPPort(config.Listen, connHandler{s}, config.UseTLS)
+	if err != nil {
+		return nil, err
+	}
+	s.addr = addr
+	return s, nil
+}
+
+// Addr returns the address of the port.
+func (s *Server) Addr() netip.AddrPort { return s.addr }
+
+// SetLimits replaces the limits, also for open connections.
+func (s *Server) SetLimits(l Limits) { s.limits.Store(&l) }
+
+// now returns the monotonic time of the event loops.
+func (s *Server) now() time.Duration { return s.config.Group.NowOffCore() }
+
+// addConn registers a connection. It returns false if the server is draining.
+func (s *Server) addConn(c *conn) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.draining {
+		return false
+	}
+	s.conns[c] = struct{}{}
+	return true
+}
+
+func (s *Server) removeConn(c *conn) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.conns, c)
+}
+
+func (s *Server) connections() []*conn {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.Collect(maps.Keys(s.conns))
+}
+
+// Drain stops reading requests, ends all waits, and closes each connection once it has written the
+// responses to its accepted requests. New connections are closed at once. Drain returns when no connection
+// is left or ctx ends.
+func (s *Server) Drain(ctx context.Context) {
+	s.mu.Lock()
+	s.draining = true
+	s.mu.Unlock()
+	conns := s.connections()
+	for _, c := range conns {
+		c.drain()
+	}
+	for _, c := range conns {
+		select {
+		case <-c.done:
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// checkInterval is the time between two checks of all connections.
+const checkInterval = 500 * time.Millisecond
+
+// Run periodically closes the connections that have missed a deadline, have lost their client or have lost
+// their session. It returns when ctx ends.
+func (s *Server) Run(ctx context.Context) {
+	ticker := time.NewTicker(checkInterval)
+	defer ticker.Stop()
+	var sessionChecks sync.WaitGroup
+	defer sessionChecks.Wait()
+	for {
+		select {
+		case <-ticker.C:
+		case <-ctx.Done():
+			return
+		}
+		now := s.now()
+		changedByTenant := make(map[string][]*conn)
+		for _, c := range s.connections() {
+			c.checkProgress(now)
+			if c.needsSessionCheck() {
+				changedByTenant[c.session.Tenant] = append(changedByTenant[c.session.Tenant], c)
+			}
+		}
+		// Each tenant has its own goroutine, so that its rules cannot delay the revocations of others.
+		for _, conns := range changedByTenant {
+			sessionChecks.Go(func() {
+				for _, c := range conns {
+					c.checkSession()
+				}
+			})
+		}
+	}
+}
+
+// EndStalledTransfers closes the connections that hold memory for which other clients wait, and that send
+// their requests or read their responses too slowly. An argument is nil if its budget is not contended.
+// Calls must not overlap.
+func (s *Server) EndStalledTransfers(requests, responses *flow.Contention) {
+	for _, c := range s.connections() {
+		if !c.authenticated.Load() {
+			continue
+		}
+		switch {
+		case requests != nil && requests.MustEnd(c.shares.requests, &c.reading.Transfer, c.input.bytesRead.Load()):
+			c.abort(netio.LogSlowFrame, "tenant %q held memory for which other clients waited", c.session.Tenant)
+		case responses != nil && responses.MustEnd(c.shares.responses, &c.writing.Transfer, c.send.WrittenBytes()):
+			c.abort(netio.LogUnreadResponses, "tenant %q held memory for which other clients waited", c.session.Tenant)
+		default:
+			continue
+		}
+		c.session.Account.Usage.RecordHit(quota.Memory)
+	}
+}
+
+// EmitMetrics calls emit with the Prometheus name and the value of each metric.
+func (s *Server) EmitMetrics(emit func(name string, value float64)) {
+	s.mu.Lock()
+	open := len(s.conns)
+	s.mu.Unlock()
+	emit("felix_kafka_connections", float64(open))
+	emit("felix_kafka_protocol_errors_total", float64(s.protocolErrors.Load()))
+	emit("felix_kafka_auth_failures_total", float64(s.authFailures.Load()))
+	for key := range s.requestCounts {
+		if count := s.requestCounts[key].Load(); count > 0 {
+			emit(fmt.Sprintf("felix_kafka_requests_total{api=%q}", kmsg.NameForKey(int16(key))), float64(count))
+		}
+	}
+}

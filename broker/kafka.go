@@ -1,0 +1,150 @@
+package broker
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"os"
+	"strconv"
+	"strings"
+	"sync"
+
+	"felix/broker/internal/kafka"
+	"felix/wal/record"
+)
+
+// KafkaConfig configures the listener for Kafka clients. The names in brackets are felixd's settings.
+type KafkaConfig struct {
+	// Listen is the IP:port of the listener [kafka_listen]. Port 0 selects a free port, and an empty
+	// string disables the listener. In a cluster, every broker must have the listener.
+	Listen string
+	// Advertise is the host or host:port that the broker announces to Kafka clients [kafka_advertise].
+	// The default is Listen. If that is a wildcard address, the host is that of Config.Advertise, or else
+	// the host that other brokers use, or else the host name.
+	Advertise string
+	// Plaintext disables TLS [kafka_tls=false]. Listen must then be a loopback address.
+	Plaintext bool
+	// Namespace is the "tenant/namespace" of clients that do not name one [kafka_namespace]. The default
+	// is "default/default".
+	Namespace string
+}
+
+// A checkedKafkaConfig holds the parsed fields of a KafkaConfig.
+type checkedKafkaConfig struct {
+	listenAddr        netip.AddrPort // the zero value if the listener is disabled
+	tenant, namespace string
+}
+
+func (c KafkaConfig) check() (checked checkedKafkaConfig, err error) {
+	var problems []error
+	addProblem := func(format string, args ...any) { problems = append(problems, fmt.Errorf(format, args...)) }
+	if c.Listen != "" {
+		checked.listenAddr, err = parseAddr(c.Listen)
+		switch {
+		case err != nil:
+			addProblem("kafka_listen is %q, %w; give IP:port, for example 127.0.0.1:9092", c.Listen, err)
+		case c.Plaintext && !checked.listenAddr.Addr().IsLoopback():
+			addProblem("kafka_tls is false, and other machines can reach kafka_listen (%s): credentials and records "+
+				"would cross the network unencrypted; use TLS or listen on 127.0.0.1", c.Listen)
+		}
+	}
+	if c.Advertise != "" && !isValidAdvertiseAddr(c.Advertise) {
+		addProblem("kafka_advertise is %q; give the host or host:port that Kafka clients should connect to",
+			c.Advertise)
+	}
+	checked.tenant, checked.namespace, _ = strings.Cut(cmp.Or(c.Namespace, DefaultName+"/"+DefaultName), "/")
+	err = cmp.Or(record.CheckName("tenant", checked.tenant), record.CheckName("namespace", checked.namespace))
+	if err != nil {
+		addProblem("kafka_namespace is %q (%w); give tenant/namespace, for example default/default", c.Namespace, err)
+	}
+	return checked, errors.Join(problems...)
+}
+
+// kafkaPortError adds the flag that sets the Kafka port to an error of binding it. It returns nil for nil.
+func kafkaPortError(err error) error {
+	if err == nil {
+		return nil
+	}
+	return fmt.Errorf("%w (--kafka-listen)", err)
+}
+
+// listenForKafka adds the Kafka port to the client listener, if the configuration has such a port.
+func (b *Broker) listenForKafka() error {
+	c := &b.config
+	if !c.kafka.listenAddr.IsValid() {
+		return nil
+	}
+	server, err := kafka.Listen(kafka.Config{
+		Group:            b.cores,
+		Service:          b.service,
+		Listener:         b.server.Listener(),
+		Budgets:          b.server.Budgets(),
+		Listen:           c.kafka.listenAddr,
+		UseTLS:           !c.Kafka.Plaintext,
+		ClusterID:        cmp.Or(b.membership.identity.ClusterID, b.identity.ClusterID),
+		DefaultTenant:    c.kafka.tenant,
+		DefaultNamespace: c.kafka.namespace,
+		Limits:           b.kafkaLimits(),
+	})
+	if err != nil {
+		return kafkaPortError(err)
+	}
+	b.kafka = server
+	b.server.OnContention(server.EndStalledTransfers)
+	hostName, err := os.Hostname()
+	if err != nil {
+		hostName = "localhost" // loadDevCertificate reports the error
+	}
+	server.SetAdvertisedAddr(b.advertisedKafkaAddr(hostName))
+	return nil
+}
+
+// kafkaLimits returns the client limits that the Kafka listener enforces itself.
+func (b *Broker) kafkaLimits() kafka.Limits {
+	limits := b.currentLimits().WithDefaults()
+	return kafka.Limits{
+		BatchBytes:          limits.FrameBytes,
+		PreauthRequestBytes: limits.PreauthFrameBytes,
+		RequestsPerSecond:   limits.RequestsPerSecond,
+		RequestTimeout:      limits.FrameTimeout,
+		ResponseTimeout:     limits.ResponseTimeout,
+	}
+}
+
+// advertisedKafkaAddr returns the host:port that Kafka clients should use. It uses fallbackHost if the
+// configuration names no host.
+func (b *Broker) advertisedKafkaAddr(fallbackHost string) string {
+	c := &b.config
+	if _, _, err := net.SplitHostPort(c.Kafka.Advertise); err == nil {
+		return c.Kafka.Advertise
+	}
+	bound := b.kafka.Addr()
+	host := cmp.Or(stripPort(c.Advertise), fallbackHost)
+	if !bound.Addr().IsUnspecified() {
+		host = bound.Addr().String()
+	}
+	return net.JoinHostPort(cmp.Or(stripPort(c.Kafka.Advertise), host), strconv.Itoa(int(bound.Port())))
+}
+
+// drainClients drains the connections of all client protocols at the same time. It returns the error of
+// ctx if that ends first.
+func (b *Broker) drainClients(ctx context.Context) error {
+	var draining sync.WaitGroup
+	if b.kafka != nil {
+		draining.Go(func() { b.kafka.Drain(ctx) })
+	}
+	err := b.server.Drain(ctx)
+	draining.Wait()
+	return cmp.Or(err, ctx.Err())
+}
+
+// KafkaAddr returns the address of the Kafka listener, or the zero AddrPort if it is disabled.
+func (b *Broker) KafkaAddr() netip.AddrPort {
+	if b.kafka == nil {
+		return netip.AddrPort{}
+	}
+	return b.kafka.Addr()
+}
