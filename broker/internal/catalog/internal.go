@@ -13,17 +13,34 @@ const internalTenant = "_felix"
 
 func isInternal(cfg *shard.StreamConfig) bool { return cfg.Tenant == internalTenant }
 
-// InternalShard returns the only shard of an internal durable stream or cache, and creates it on
-// the first call. Callers set only the name, kind and retention in cfg. It fails if the broker has
-// no lanes.
+// InternalShard is like EnsureInternalStream for a stream or cache with one shard, which it returns.
 func (c *Catalog) InternalShard(ctx context.Context, cfg shard.StreamConfig) (*shard.Shard, error) {
-	c.stateMu.RLock()
-	s := c.state.internalStreams[cfg.Name]
-	c.stateMu.RUnlock()
-	// In a cluster, skip the read barrier if the stream is already open.
-	if s != nil && c.StreamByID(s.ID) != nil {
-		return s.Shards()[0], nil
+	s, err := c.EnsureInternalStream(ctx, cfg)
+	if err != nil {
+		return nil, err
 	}
+	return s.Shards()[0], nil
+}
+
+// InternalStream returns the named internal stream or cache, or nil if this broker does not know it.
+func (c *Catalog) InternalStream(name string) *shard.Stream {
+	c.stateMu.RLock()
+	s := c.state.internalStreams[name]
+	c.stateMu.RUnlock()
+	if s == nil || s.Shards() == nil {
+		return nil
+	}
+	return s.Stream
+}
+
+// EnsureInternalStream returns an internal durable stream or cache, and creates it on the first call.
+// Callers set only the name, kind, shard count and retention in cfg. It fails if the broker has no lanes.
+func (c *Catalog) EnsureInternalStream(ctx context.Context, cfg shard.StreamConfig) (*shard.Stream, error) {
+	// In a cluster, skip the read barrier if the stream is already open.
+	if open := c.InternalStream(cfg.Name); open != nil && c.StreamByID(open.ID) != nil {
+		return open, nil
+	}
+	var s *stream
 	revision, err := c.execute(withoutActor(ctx), func() (*entry, error) {
 		if c.state.internalStreams[cfg.Name] != nil {
 			return nil, nil
@@ -44,7 +61,7 @@ func (c *Catalog) InternalShard(ctx context.Context, cfg shard.StreamConfig) (*s
 	if revision > 0 {
 		c.storeStreamDescription(s.Stream)
 	}
-	return s.Shards()[0], nil
+	return s.Stream, nil
 }
 
 // createInternalStream applies a create_stream entry for an internal stream.

@@ -156,6 +156,7 @@ func (s *Shard) startServing(l *core.Loop) {
 		return
 	}
 	ln.host.requestPoll(l) // for the parked requests
+	s.servingPeriod.Add(1)
 	s.notServing.Store(false)
 	s.versionBase = s.stream.versionBase()
 	if s.log == nil {

@@ -50,6 +50,8 @@ type Shard struct {
 	raftLane   atomic.Pointer[Lane]
 	notServing atomic.Bool // this broker is not the leader, or is not ready yet
 	loaded     bool        // the shard's state reflects all entries that the lane has applied
+	// servingPeriod changes whenever the shard starts to serve or gets a new ExclusiveCache.
+	servingPeriod atomic.Uint32
 	// creationTerm is, for an in-memory shard, the term of raftLane in which its offsets start at
 	// FirstOffset.
 	creationTerm wal.Term

@@ -1,0 +1,44 @@
+// Package coordinator keeps the consumer groups of Kafka clients: their members and their committed offsets. It
+// knows nothing of Kafka's messages. These groups assign partitions to members, and share no state with the
+// work queues of package queue.
+//
+// # Storage
+//
+// The groups of all tenants are stored in one internal durable cache with 8 shards, which is created on first
+// use. The cache provides replication, compaction, moves, backups and recovery. A hash of the tenant, namespace
+// and group name selects the shard, and the broker that serves the shard is the group's coordinator. That broker
+// loads the shard into a table in memory. store.go has the format.
+//
+// A group has offsets and a membership, which is the state machine of one rebalance protocol. An empty group may
+// change its protocol. Each offset is an entry of its own, so a commit writes only the offsets that it names.
+//
+// # Threading
+//
+// No code of this package runs on an event loop, and all exported methods are safe for concurrent use. Each table
+// has a lock. A request takes these steps:
+//
+//	lock, authorize, validate, change the memory, submit the write, unlock, wait for the commit, respond
+//
+// One goroutine per shard loads and drops the table, and removes obsolete state. Each group has a timer.
+//
+// # Invariants
+//
+//  1. A table equals the stored state plus its submitted writes. It writes through a shard.ExclusiveCache, which
+//     fails all further writes after a failure or an interruption of the leadership. The table is then dropped
+//     and loaded again.
+//  2. A commit is validated and submitted under the lock, so no commit of an older generation follows a commit of
+//     a newer generation in the log.
+//  3. Offsets are returned only after all earlier writes are committed and a quorum has confirmed the leader.
+//  4. A response that depends on the membership waits until that membership is committed. Session deadlines are
+//     not stored and start again with each load, so a failover causes no rebalance.
+//  5. An offset belongs to one stream ID, so a recreated stream has no offsets.
+//  6. A client may use a group only if it may use every topic that the group subscribes to or has offsets for.
+//
+// # Limits
+//
+// A group counts against its tenant's quota of groups, and its memory against the tenant's share of the memory
+// for state, both on its coordinator. Only growth is rejected, and loading never fails because of a quota. The
+// keys of the cache are also charged to the broker's internal tenant, on every replica.
+//
+// On a full disk, commits fail. Rebalances and deletions use the log's reserve, so consumers can still read.
+package coordinator

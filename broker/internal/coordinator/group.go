@@ -1,0 +1,231 @@
+package coordinator
+
+import (
+	"iter"
+	"time"
+
+	"felix/broker/internal/coordinator/classic"
+	"felix/broker/internal/quota"
+	"felix/broker/internal/shard"
+	"felix/netio/flow"
+)
+
+// A Protocol is a rebalance protocol. The numbers are stored and must not change.
+type Protocol uint8
+
+// Classic is the protocol in which a member computes the assignments.
+const Classic Protocol = 0
+
+// protocols describes each Protocol.
+var protocols = [...]struct {
+	name string
+	// restore returns the membership that the entries of takeChanges describe.
+	restore func(g *group, entries map[string][]byte) (membership, error)
+}{
+	Classic: {"classic", restoreClassicMembership},
+}
+
+// String returns Kafka's name for groups of the protocol.
+func (p Protocol) String() string { return protocols[p].name }
+
+// never is the deadline of a membership that waits for nothing.
+const never = classic.Never
+
+// A membership is the state machine of one rebalance protocol for one group. Its methods are called with the
+// table locked, and times are those of Config.Elapsed. Every commit calls MemberCount, MemoryBytes, NextDeadline
+// and takeChanges, so they must take constant time if nothing has changed.
+type membership interface {
+	protocol() Protocol
+	// stateName returns Kafka's name of the state, such as "Stable".
+	stateName() string
+	// ProtocolType returns the kind of the members, such as "consumer". It is empty if there never were any.
+	ProtocolType() string
+	MemberCount() int
+	MemoryBytes() int64
+	// Topics returns the topics to which members subscribe. isComplete is false if they may use any topic.
+	Topics() (topics iter.Seq[string], isComplete bool)
+	// NextDeadline returns the time at which Expire must be called, or never.
+	NextDeadline() time.Duration
+	Expire(now time.Duration)
+	// validateCommit and validateFetch return nil if the sender may commit or read offsets.
+	validateCommit(now time.Duration, sender Sender, commits []Commit) error
+	validateFetch(sender Sender) error
+	// takeChanges calls store for each entry that has changed since the previous call, with a nil value to delete
+	// it. The membership chooses the names of its entries. The changes are stored atomically.
+	takeChanges(store func(name string, value []byte))
+	// abandon fails the requests that wait. The membership is not used afterwards.
+	abandon(now time.Duration)
+}
+
+// A Sender identifies the member that commits or fetches offsets. A client that is not a member has no IDs and a
+// negative generation.
+type Sender struct {
+	MemberID, InstanceID string
+	Generation           int32 // or the member's epoch
+}
+
+// A group holds the offsets and the membership of one group. The lock of its table guards it.
+type group struct {
+	table  *table
+	key    Key
+	tenant *quota.Tenant
+	// namespaceRevision identifies the namespace that the latest sweep saw, or is 0 if there was none.
+	namespaceRevision uint64
+
+	members         membership
+	storedEntries   map[string]struct{}   // names of the membership's stored entries
+	obsoleteEntries map[string]struct{}   // stored entries of a replaced membership
+	storedHeader    *header               // nil unless the membership has stored entries
+	membershipWrite *shard.ExclusiveWrite // the latest write of the membership, or nil
+	// emptySinceMillis is the Unix time at which the last member left. It is 0 if the group has members or never
+	// had any.
+	emptySinceMillis int64
+	hadMembers       bool // at the previous flush
+
+	topics      map[string]*topicOffsets // by name
+	offsetBytes int64
+	// oldestCommitMillis is a lower bound of the commit times, which spares most sweeps a look at the offsets.
+	oldestCommitMillis int64
+
+	chargedBytes  int64
+	timer         *time.Timer
+	timerDeadline time.Duration // never unless timer is armed
+}
+
+// groupOverheadBytes is the approximate memory of an empty group.
+const groupOverheadBytes = 1024
+
+func (k Key) fixedBytes() int64 { return groupOverheadBytes + 3*k.prefixBytes() }
+
+// newGroup adds an empty group, regardless of quotas.
+func (t *table) newGroup(key Key) *group {
+	g := &group{table: t, key: key, tenant: t.config.Tenants.Tenant(key.Tenant), timerDeadline: never}
+	g.members = g.newClassicMembership()
+	g.topics = make(map[string]*topicOffsets)
+	g.storedEntries = make(map[string]struct{})
+	g.tenant.Add(quota.Groups, 1)
+	t.groups[key] = g
+	return g
+}
+
+func (g *group) now() time.Duration { return g.table.config.Elapsed() }
+
+func (g *group) memoryBytes() int64 {
+	return g.key.fixedBytes() + g.offsetBytes + g.members.MemoryBytes()
+}
+
+// charge sets the bytes that the tenant is charged for g.
+func (g *group) charge(bytes int64) {
+	if bytes != g.chargedBytes {
+		g.tenant.Memory.Add(flow.MemoryGroups, bytes-g.chargedBytes)
+		g.chargedBytes = bytes
+	}
+}
+
+// allowsGrowth reports whether the tenant has memory for the given bytes and the current operation's growth.
+func (g *group) allowsGrowth(bytes int64) bool {
+	return g.tenant.AllowsState(bytes + g.memoryBytes() - g.chargedBytes)
+}
+
+// isIdle reports whether the group has no members and expects none.
+func (g *group) isIdle() bool {
+	return g.members.MemberCount() == 0 && g.members.NextDeadline() == never
+}
+
+// isUnused reports whether the group has no state at all.
+func (g *group) isUnused() bool { return len(g.topics) == 0 && len(g.storedEntries) == 0 && g.isIdle() }
+
+// authorize returns a *ForbiddenError unless the client may use every topic of the group.
+func (g *group) authorize(mayUse func(topic string) bool) error {
+	if mayUse("") {
+		return nil
+	}
+	subscribed, isComplete := g.members.Topics()
+	if !isComplete {
+		return &ForbiddenError{}
+	}
+	for topic := range subscribed {
+		if !mayUse(topic) {
+			return &ForbiddenError{topic}
+		}
+	}
+	for name, topic := range g.topics {
+		if !mayUse(name) && g.streamOf(topic.id) != nil {
+			return &ForbiddenError{name}
+		}
+	}
+	return nil
+}
+
+// setMembership replaces the membership. The next flush deletes the stored entries of the previous membership.
+func (g *group) setMembership(m membership) {
+	g.members.abandon(g.now())
+	g.members = m
+	if len(g.storedEntries) > 0 {
+		g.obsoleteEntries, g.storedEntries = g.storedEntries, make(map[string]struct{})
+	}
+}
+
+// recordMembership records the changes of the membership and of the header in the table.
+func (g *group) recordMembership() {
+	t := g.table
+	for name := range g.obsoleteEntries {
+		t.remove(g.key.membershipKey(name))
+	}
+	g.obsoleteEntries = nil
+	g.members.takeChanges(func(name string, value []byte) {
+		if value == nil {
+			delete(g.storedEntries, name)
+			t.remove(g.key.membershipKey(name))
+		} else {
+			g.storedEntries[name] = struct{}{}
+			t.put(g.key.membershipKey(name), value)
+		}
+	})
+	hasMembers := g.members.MemberCount() > 0
+	if hasMembers {
+		g.emptySinceMillis = 0
+	} else if g.hadMembers {
+		g.emptySinceMillis = t.config.Now().UnixMilli()
+	}
+	g.hadMembers = hasMembers
+	if len(t.changes) == 0 {
+		return
+	}
+	h := header{g.members.protocol(), g.emptySinceMillis}
+	if len(g.storedEntries) == 0 {
+		g.storedHeader = nil
+		t.remove(g.key.headerKey())
+	} else if g.storedHeader == nil || *g.storedHeader != h {
+		g.storedHeader = &h
+		t.put(g.key.headerKey(), h.encode())
+	}
+}
+
+// armTimer ensures that onTimer runs at the membership's next deadline or earlier.
+func (g *group) armTimer() {
+	deadline := g.members.NextDeadline()
+	if deadline >= g.timerDeadline {
+		return
+	}
+	g.timerDeadline = deadline
+	if g.timer == nil {
+		g.timer = time.AfterFunc(deadline-g.now(), g.onTimer)
+	} else {
+		g.timer.Reset(deadline - g.now())
+	}
+}
+
+// onTimer locks the table and expires the members that have timed out.
+func (g *group) onTimer() {
+	t := g.table
+	if !t.lockIfValid() {
+		return
+	}
+	defer t.mu.Unlock()
+	if t.groups[g.key] == g {
+		g.timerDeadline = never
+		g.members.Expire(g.now())
+		t.flush(g)
+	}
+}

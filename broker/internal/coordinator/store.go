@@ -1,0 +1,178 @@
+package coordinator
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"felix/broker/internal/shard"
+	"felix/wal/record"
+)
+
+// This file has the format of the cache's entries, and loads them. Numbers are unsigned varints, and strings have
+// a varint length. Every key begins with the tenant, the namespace and the group's name, followed by:
+//
+//	key                                         value
+//	0                                           protocol, emptySinceMillis
+//	1, name of the entry                        defined by the membership
+//	2, topic, stream ID, incarnation, partition offset, leader epoch, commit time in Unix ms, metadata
+const (
+	entryHeader     = 0
+	entryMembership = 1
+	entryOffset     = 2
+)
+
+func (k Key) appendPrefix(dst []byte) []byte {
+	return record.AppendBytes(record.AppendBytes(record.AppendBytes(dst, k.Tenant), k.Namespace), k.Name)
+}
+
+// prefixBytes returns the approximate length of the common part of the group's keys.
+func (k Key) prefixBytes() int64 { return int64(len(k.Tenant) + len(k.Namespace) + len(k.Name) + 4) }
+
+func (k Key) headerKey() []byte { return append(k.appendPrefix(nil), entryHeader) }
+
+func (k Key) membershipKey(name string) []byte {
+	return record.AppendBytes(append(k.appendPrefix(nil), entryMembership), name)
+}
+
+func (k Key) offsetKey(topic topicID, partition int32) []byte {
+	b := k.appendPrefix(make([]byte, 0, int(k.prefixBytes())+len(topic.name)+16))
+	b = record.AppendBytes(append(b, entryOffset), topic.name)
+	return record.AppendUvarints(b, topic.streamID, topic.incarnation, uint64(partition))
+}
+
+// A header is stored with the entries of a membership.
+type header struct {
+	protocol         Protocol
+	emptySinceMillis int64
+}
+
+func (h header) encode() []byte {
+	return record.AppendUvarints(nil, uint64(h.protocol), uint64(h.emptySinceMillis))
+}
+
+func (o *storedOffset) encode() []byte {
+	b := make([]byte, 0, 24+len(o.Metadata))
+	b = record.AppendUvarints(b, uint64(o.Offset), uint64(uint32(o.LeaderEpoch)), uint64(o.commitMillis))
+	return record.AppendBytes(b, o.Metadata)
+}
+
+// A loader builds a table from the entries of a shard.
+type loader struct {
+	table       *table
+	memberships map[*group]map[string][]byte
+	hasCaughtUp bool // the catalog has every stream that an entry names
+}
+
+// load reads a shard that this broker serves. It blocks on the disk.
+func (c *Coordinator) load(ctx context.Context, s *shard.Shard) (*table, error) {
+	store, err := s.OpenExclusiveOffCore()
+	if err != nil {
+		return nil, err
+	}
+	t := &table{config: &c.config, store: store, closed: make(chan struct{}), groups: map[Key]*group{}}
+	l := loader{table: t, memberships: make(map[*group]map[string][]byte)}
+	var entryErr error
+	isDamaged, err := store.Scan(ctx, func(key, value []byte) {
+		if entryErr == nil {
+			entryErr = l.addEntry(ctx, key, value)
+		}
+	})
+	err = errors.Join(err, entryErr)
+	if err == nil {
+		err = l.finish()
+	}
+	if err != nil {
+		t.close()
+		return nil, err
+	}
+	if isDamaged {
+		c.config.Log.Error("corruption has destroyed changes of Kafka consumer groups; "+
+			"their offsets may be outdated or missing", "shard", s.Index())
+	}
+	return t, nil
+}
+
+func (l *loader) addEntry(ctx context.Context, key, value []byte) error {
+	t := l.table
+	k, v := record.NewDecoder(key), record.NewDecoder(value)
+	groupKey := Key{string(k.Bytes()), string(k.Bytes()), string(k.Bytes())}
+	g := t.groups[groupKey]
+	if g == nil {
+		g = t.newGroup(groupKey)
+	}
+	isValid := false
+	switch k.Uvarint() {
+	case entryHeader:
+		protocol := v.Uvarint()
+		g.storedHeader = &header{Protocol(protocol), int64(v.Uvarint())}
+		isValid = v.Done() && protocol < uint64(len(protocols))
+	case entryMembership:
+		if l.memberships[g] == nil {
+			l.memberships[g] = make(map[string][]byte)
+		}
+		l.memberships[g][string(k.Bytes())] = value
+		isValid = true
+	case entryOffset:
+		topic := topicID{string(k.Bytes()), k.Uvarint(), k.Uvarint()}
+		partition := int32(k.Uvarint())
+		var o storedOffset
+		o.Offset = int64(v.Uvarint())
+		o.LeaderEpoch = int32(v.Uvarint())
+		o.commitMillis = int64(v.Uvarint())
+		o.Metadata = string(v.Bytes())
+		if v.Done() && k.Done() {
+			return l.addOffset(ctx, g, topic, partition, o)
+		}
+	}
+	if !isValid || !k.Done() {
+		return fmt.Errorf("entry %q has an unknown format; upgrade this broker", key)
+	}
+	return nil
+}
+
+// addOffset adds an offset to g, or deletes it if its stream no longer exists.
+func (l *loader) addOffset(ctx context.Context, g *group, topic topicID, partition int32, o storedOffset) error {
+	// A stream's ID is the revision that created it. The previous coordinator may have had a newer catalog.
+	names := l.table.config.Catalog
+	if !l.hasCaughtUp && names.Layout() != nil && names.Revision() < topic.streamID {
+		if err := names.CatchUp(ctx); err != nil {
+			return fmt.Errorf("update the catalog: %w", err)
+		}
+		l.hasCaughtUp = true
+	}
+	if g.streamOf(topic) == nil {
+		l.table.remove(g.key.offsetKey(topic, partition))
+	} else {
+		g.setOffset(topic, partition, o)
+	}
+	return nil
+}
+
+// finish restores the memberships, deletes the obsolete entries and starts the timers.
+func (l *loader) finish() error {
+	t := l.table
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for g, entries := range l.memberships {
+		if g.storedHeader == nil { // only after corruption; the members will join again
+			for name := range entries {
+				t.remove(g.key.membershipKey(name))
+			}
+			continue
+		}
+		members, err := protocols[g.storedHeader.protocol].restore(g, entries)
+		if err != nil {
+			return fmt.Errorf("group %q of %s/%s: %w", g.key.Name, g.key.Tenant, g.key.Namespace, err)
+		}
+		g.members = members
+		g.emptySinceMillis = g.storedHeader.emptySinceMillis
+		for name := range entries {
+			g.storedEntries[name] = struct{}{}
+		}
+	}
+	for _, g := range t.groups {
+		t.flush(g)
+	}
+	return nil
+}

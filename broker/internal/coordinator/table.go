@@ -1,0 +1,223 @@
+package coordinator
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"felix/broker/internal/cache"
+	"felix/broker/internal/quota"
+	"felix/broker/internal/shard"
+)
+
+const (
+	// maxWriteBytes is the size at which the changes of offsets continue in another write.
+	maxWriteBytes = 1 << 20
+	// idleGroupLifetime is how long a group without members and offsets stays visible. Kafka removes such groups
+	// at its offsets.retention.check.interval.ms.
+	idleGroupLifetime = 10 * time.Minute
+)
+
+// A table holds the groups of one shard for one period of leadership. Unless a method says otherwise, its caller
+// holds mu, which also guards the groups.
+type table struct {
+	config *Config
+	store  *shard.ExclusiveCache
+	closed chan struct{} // closed when the table is dropped
+	// acceptsCommits is set once a probe has shown that the log accepts commits. Without the probe, every commit
+	// on a full disk would invalidate the table and cause a load.
+	acceptsCommits atomic.Bool
+
+	mu        sync.Mutex
+	groups    map[Key]*group // nil after close
+	changes   []cache.Change // changes of the current operation that flush has yet to submit
+	nextSweep time.Duration
+}
+
+// lockIfValid locks the table, unless it is closed or its writer is no longer valid.
+func (t *table) lockIfValid() bool {
+	t.mu.Lock()
+	if t.groups != nil && t.store.IsValid() {
+		return true
+	}
+	t.mu.Unlock()
+	return false
+}
+
+// close releases the groups and wakes the requests that wait for a rebalance. It locks the table.
+func (t *table) close() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, g := range t.groups {
+		t.forget(g)
+	}
+	t.groups = nil
+	close(t.closed)
+}
+
+// An access says what an operation needs.
+type access uint8
+
+const (
+	// existing fails with ErrNotFound if the group does not exist.
+	existing access = iota
+	// creating creates a missing group, which disappears again if the operation leaves it unused.
+	creating
+	// confirmed is like existing, but any result waits for all earlier writes and for a quorum.
+	confirmed
+)
+
+// withGroup authorizes the caller, runs operation with the table locked, and stores the changes. It returns the
+// operation's error after the changes and the group's membership are committed.
+func (c *Coordinator) withGroup(ctx context.Context, caller Caller, a access, operation func(*group) error) error {
+	t, err := c.lockTableOf(ctx, caller.Key)
+	if err != nil {
+		return err
+	}
+	w, err := t.apply(caller, a, operation)
+	if a == confirmed && w == nil {
+		w = t.submit(nil, false)
+	}
+	t.mu.Unlock()
+	if writeErr := awaitWrite(ctx, w); writeErr != nil {
+		return writeErr
+	}
+	return err
+}
+
+// apply is the locked part of withGroup. It returns the write for which the response must wait, or nil.
+func (t *table) apply(caller Caller, a access, operation func(*group) error) (*shard.ExclusiveWrite, error) {
+	g := t.groups[caller.Key]
+	if g == nil {
+		if a != creating {
+			return nil, ErrNotFound
+		}
+		tenant := t.config.Tenants.Tenant(caller.Tenant)
+		if !tenant.Allows(quota.Groups, 1) || !tenant.AllowsState(caller.fixedBytes()) {
+			return nil, ErrQuotaReached
+		}
+		g = t.newGroup(caller.Key)
+		g.namespaceRevision = t.namespaceRevision(caller.Key)
+	}
+	if err := g.authorize(caller.MayUse); err != nil {
+		return nil, err
+	}
+	err := operation(g)
+	w := t.flush(g)
+	if w == nil && a != confirmed {
+		w = g.membershipWrite
+	}
+	return w, err
+}
+
+// awaitResult waits for a result that another request or a timer sends with the lock held, and then for the
+// commit of the group's membership. The caller does not hold the lock.
+func awaitResult[R any](ctx context.Context, g *group, results <-chan R) (result R, err error) {
+	t := g.table
+	select {
+	case result = <-results:
+	case <-t.closed:
+		return result, ErrNotCoordinator
+	case <-ctx.Done():
+		return result, ErrNotCoordinator
+	}
+	t.mu.Lock() // the sender has then submitted its changes
+	w := g.membershipWrite
+	t.mu.Unlock()
+	return result, awaitWrite(ctx, w)
+}
+
+// put and remove record a change for flush.
+func (t *table) put(key, value []byte) {
+	t.changes = append(t.changes, cache.Change{Op: cache.Put, Key: key, Value: value})
+}
+
+func (t *table) remove(key []byte) {
+	t.changes = append(t.changes, cache.Change{Op: cache.Delete, Key: key})
+}
+
+func (t *table) submit(changes []cache.Change, mayUseReserve bool) *shard.ExclusiveWrite {
+	w := &shard.ExclusiveWrite{Changes: changes, MayUseReserve: mayUseReserve}
+	t.store.Submit(w)
+	return w
+}
+
+// submitChanges submits the recorded changes in writes of limited size, and returns the last write or nil.
+func (t *table) submitChanges() (last *shard.ExclusiveWrite) {
+	first, bytes, onlyDeletes := 0, 0, true
+	for i, change := range t.changes {
+		bytes += len(change.Key) + len(change.Value)
+		onlyDeletes = onlyDeletes && change.Op == cache.Delete
+		if bytes >= maxWriteBytes || i == len(t.changes)-1 {
+			last = t.submit(t.changes[first:i+1], onlyDeletes)
+			first, bytes, onlyDeletes = i+1, 0, true
+		}
+	}
+	t.changes = nil
+	return last
+}
+
+// flush must follow every operation on g. It submits the changes of the offsets and then, atomically, those of
+// the membership. It also updates the tenant's memory and the group's timer. It returns the last write or nil.
+func (t *table) flush(g *group) *shard.ExclusiveWrite {
+	last := t.submitChanges()
+	g.recordMembership()
+	if len(t.changes) > 0 {
+		last = t.submit(t.changes, true)
+		t.changes = nil
+		g.membershipWrite = last
+	}
+	if g.isUnused() {
+		t.forget(g)
+		return last
+	}
+	g.charge(g.memoryBytes())
+	g.armTimer()
+	return last
+}
+
+// forget removes g from memory.
+func (t *table) forget(g *group) {
+	delete(t.groups, g.key)
+	g.tenant.Add(quota.Groups, -1)
+	g.charge(0)
+	if g.timer != nil {
+		g.timer.Stop()
+	}
+}
+
+// namespaceRevision returns the revision that created the group's namespace, or 0 if it does not exist.
+func (t *table) namespaceRevision(key Key) uint64 {
+	namespace, err := t.config.Catalog.Namespace(key.Tenant, key.Namespace)
+	if err != nil {
+		return 0
+	}
+	return namespace.Revision
+}
+
+// sweepIfDue removes expired offsets, idle groups, and the state of deleted streams and namespaces. It locks the
+// table.
+func (t *table) sweepIfDue() {
+	if !t.lockIfValid() {
+		return
+	}
+	defer t.mu.Unlock()
+	elapsed := t.config.Elapsed()
+	if elapsed < t.nextSweep {
+		return
+	}
+	t.nextSweep = elapsed + min(sweepInterval, t.config.OffsetRetention)
+	nowMillis := t.config.Now().UnixMilli()
+	for _, g := range t.groups {
+		g.removeObsoleteOffsets(nowMillis)
+		revision := t.namespaceRevision(g.key)
+		namespaceWasDeleted := g.namespaceRevision != 0 && revision != g.namespaceRevision
+		g.namespaceRevision = revision
+		isIdle := len(g.topics) == 0 && g.isIdle() && nowMillis-g.emptySinceMillis >= idleGroupLifetime.Milliseconds()
+		if namespaceWasDeleted || isIdle {
+			g.setMembership(g.newClassicMembership())
+		}
+		t.flush(g)
+	}
+}

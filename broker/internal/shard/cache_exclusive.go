@@ -1,0 +1,247 @@
+package shard
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"sync/atomic"
+
+	"felix/broker/internal/cache"
+	"felix/core"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// This file lets a component of the broker keep its state in memory and store it in a cache shard.
+
+// An ExclusiveCache is the only writer of a durable cache shard, for as long as this broker serves the shard
+// without interruption. Its writes are applied in the order of the calls and are never forwarded. After a
+// write has failed, all later writes fail too. A successful write therefore proves that the stored state is
+// the result of Scan and of all writes so far.
+//
+// Keys are not subject to quotas, so the owner must limit them. The methods are safe for concurrent use and
+// must not be called on an event loop.
+type ExclusiveCache struct {
+	shard         *Shard
+	servingPeriod uint32
+	hasEnded      atomic.Bool
+	writtenUpTo   record.Offset // the end of the changes that the owner has seen; owned by the loop
+}
+
+// OpenExclusiveOffCore returns a new writer of the cache shard, which invalidates all earlier writers. It
+// returns ErrNotLeader if this broker does not serve the shard.
+func (s *Shard) OpenExclusiveOffCore() (*ExclusiveCache, error) {
+	x := &ExclusiveCache{shard: s}
+	if err := s.host.runOnLoop(func(*core.Loop) { x.servingPeriod = s.servingPeriod.Add(1) }); err != nil {
+		return nil, err
+	}
+	if !x.IsValid() {
+		return nil, ErrNotLeader
+	}
+	return x, nil
+}
+
+// IsValid reports whether no write has failed and the shard has been served here since the writer was opened.
+// It does not block. Only a completed write proves that no other broker has become the leader.
+func (x *ExclusiveCache) IsValid() bool {
+	s := x.shard
+	return s.ServedLocally() && s.servingPeriod.Load() == x.servingPeriod && s.Current() == s && !x.hasEnded.Load()
+}
+
+// An ExclusiveWrite is an atomic group of puts and deletes. Without changes, it waits for the earlier writes
+// and confirms the leadership with a quorum.
+type ExclusiveWrite struct {
+	Changes []cache.Change
+	// MayUseReserve lets the write proceed on a full disk, as deletes and settlements do.
+	MayUseReserve bool
+	// IsProbe makes a write without changes fail if the log would reject a small change. That failure
+	// does not invalidate the writer.
+	IsProbe bool
+
+	owner   *ExclusiveCache
+	term    wal.Term
+	outcome Outcome
+	done    chan struct{}
+}
+
+// Submit starts w, which the caller must not modify afterwards. It blocks only while the loop's inbox is full.
+func (x *ExclusiveCache) Submit(w *ExclusiveWrite) {
+	w.owner = x
+	w.done = make(chan struct{})
+	if x.shard.host.loop.PostOffCore((*exclusiveCall)(w)) != nil {
+		(*exclusiveCall)(w).finish(NotLeader)
+	}
+}
+
+// Wait returns Succeeded once the write is committed, or the reason for its failure. It returns OutcomeUnknown
+// if ctx ends first. Several goroutines may wait.
+func (w *ExclusiveWrite) Wait(ctx context.Context) Outcome {
+	select {
+	case <-w.done:
+		return w.outcome
+	case <-ctx.Done():
+		return OutcomeUnknown
+	}
+}
+
+// An exclusiveCall is an ExclusiveWrite in progress. The separate type keeps the callback methods out of the
+// exported API.
+type exclusiveCall ExclusiveWrite
+
+// Run implements core.Task.
+func (w *exclusiveCall) Run(l *core.Loop) {
+	if !w.owner.IsValid() {
+		w.finish(NotLeader)
+		return
+	}
+	w.owner.shard.ensureChangelog().submit(l, w)
+}
+
+// SpaceNeeded implements changelogRequest.
+func (w *exclusiveCall) SpaceNeeded() (bytes int, mayUseReserve bool) {
+	if w.IsProbe {
+		bytes = cacheChangeOverheadBytes
+	}
+	for i := range w.Changes {
+		bytes += len(w.Changes[i].Key) + len(w.Changes[i].Value) + cacheChangeOverheadBytes
+	}
+	return bytes, w.MayUseReserve
+}
+
+// Serve implements changelogRequest.
+func (w *exclusiveCall) Serve(l *core.Loop, o Outcome) {
+	x := w.owner
+	if o == Pending && !x.IsValid() {
+		o = NotLeader
+	}
+	if o != Pending {
+		w.finish(o)
+		return
+	}
+	store := x.shard.cacheStore
+	w.term = x.shard.term()
+	for i := range w.Changes {
+		x.writtenUpTo = store.appendChange(l, &w.Changes[i]) + 1
+	}
+	store.changelog.waitForCommit(l, x.writtenUpTo, w)
+}
+
+// OnCommitted implements commitWaiter.
+func (w *exclusiveCall) OnCommitted(l *core.Loop, ok bool) {
+	switch s := w.owner.shard; {
+	case !ok:
+		w.owner.hasEnded.Store(true)
+		w.finish(s.abandonedOutcome())
+	case len(w.Changes) > 0:
+		w.finish(Succeeded)
+	default:
+		s.checkLeadership(l, w.term, w)
+	}
+}
+
+// OnLeadershipChecked implements leadershipWaiter.
+func (w *exclusiveCall) OnLeadershipChecked(_ *core.Loop, ok bool) {
+	if ok {
+		w.finish(Succeeded)
+	} else {
+		w.finish(NotLeader)
+	}
+}
+
+func (w *exclusiveCall) finish(o Outcome) {
+	if o != Succeeded && !w.IsProbe {
+		w.owner.hasEnded.Store(true)
+	}
+	w.Changes = nil
+	w.outcome = o
+	close(w.done)
+}
+
+// scanPageKeys is the approximate number of keys that Scan examines in one pass of the loop.
+const scanPageKeys = 256
+
+// A scannedEntry is an entry of a page of Scan.
+type scannedEntry struct {
+	key, value []byte
+	isOnDisk   bool // the value must still be read from offset
+	offset     record.Offset
+}
+
+// Scan calls visit for every key with its committed value, in no particular order, and passes the ownership of
+// both slices. It must not run concurrently with writes. It blocks on the disk. After an error the caller may
+// open a new writer and scan again.
+//
+// If corruption has destroyed changes that no replica can restore, Scan returns the remaining values, which may
+// be outdated, and sets isDamaged.
+func (x *ExclusiveCache) Scan(ctx context.Context, visit func(key, value []byte)) (isDamaged bool, err error) {
+	for cursor := uint64(0); cursor < cache.EndCursor; {
+		var page []scannedEntry
+		var log *changelog
+		err := x.shard.host.runOnLoop(func(*core.Loop) {
+			if !x.IsValid() {
+				return
+			}
+			log = x.shard.ensureChangelog()
+			x.writtenUpTo = log.appendedOffset
+			store := x.shard.cacheStore
+			cursor = store.Scan(cursor, nil, 0, scanPageKeys, func(key []byte, e cache.Entry) {
+				value, inMemory := store.Value(&e)
+				page = append(page, scannedEntry{bytes.Clone(key), bytes.Clone(value), !inMemory, e.Offset})
+				isDamaged = isDamaged || e.PossiblyStale
+			})
+		})
+		if err != nil {
+			return false, err
+		}
+		barrier := new(ExclusiveWrite)
+		x.Submit(barrier)
+		if o := barrier.Wait(ctx); o != Succeeded {
+			return false, fmt.Errorf("scan %s: %v", x.shard.stream.ShardName(x.shard.index), o)
+		}
+		for _, e := range page {
+			if e.isOnDisk {
+				e.value, err = readCacheValue(log, e.offset)
+			}
+			switch {
+			case !e.isOnDisk || err == nil:
+				visit(e.key, e.value)
+			case x.isLost(&e, err):
+				isDamaged = true
+			default:
+				return false, err
+			}
+		}
+	}
+	return isDamaged, nil
+}
+
+// readCacheValue returns the value of the put at the given offset. It blocks on the disk.
+func readCacheValue(log *changelog, offset record.Offset) ([]byte, error) {
+	encoded, err := log.ReadOffCore(offset)
+	if err != nil {
+		return nil, err
+	}
+	var change cache.Change
+	if !change.Parse(offset, encoded) {
+		return nil, fmt.Errorf("read cache value: change at offset %d is not a valid value", offset)
+	}
+	return bytes.Clone(change.Value), nil
+}
+
+// isLost reports whether the error of reading e is permanent. It is not if another replica can repair the
+// corruption, or if compaction has moved the value meanwhile.
+func (x *ExclusiveCache) isLost(e *scannedEntry, readErr error) (isLost bool) {
+	s := x.shard
+	if _, corrupt := errors.AsType[*wal.CorruptionError](readErr); corrupt {
+		_, inCluster := s.Route()
+		return !inCluster || s.lane().unrecoverable.Load()
+	}
+	if _, trimmed := errors.AsType[*wal.TrimmedError](readErr); !trimmed {
+		return false
+	}
+	err := s.host.runOnLoop(func(*core.Loop) {
+		isLost = x.IsValid() && s.cacheStore.Lookup(false, e.key, 0).Offset == e.offset
+	})
+	return err == nil && isLost
+}
