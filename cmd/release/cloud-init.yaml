@@ -18,6 +18,8 @@ write_files:
     content: |
       listen: 0.0.0.0:5000
       admin: 0.0.0.0:8080
+      # Uncomment the next line to serve Kafka clients.
+      #kafka_listen: 0.0.0.0:9092
       data: /var/lib/felix/data
       tls_cert_export: /run/felix/cert.pem
       advertise: {{ v1.local_hostname }}

@@ -5,6 +5,7 @@
 #   docker compose exec felix felix pub orders hello
 #
 # The console is at https://localhost:8080, alerts at http://localhost:9090, the dashboard at http://localhost:3000.
+# Kafka clients on this machine connect to localhost:9092 with SASL_SSL; see docs/kafka.md.
 name: felix
 
 services:
@@ -16,9 +17,11 @@ services:
       FELIX_ADMIN_KEY_FILE: /run/secrets/admin-key
       FELIX_AUTH_TOKEN_FILE: /run/secrets/admin-key
       FELIX_TLS_CERT_EXPORT: /run/felix/cert.pem
+      FELIX_KAFKA_LISTEN: 0.0.0.0:9092
+      FELIX_KAFKA_ADVERTISE: localhost:9092 # use felix:9092 for Kafka clients in other containers
     secrets:
       - {source: admin-key, uid: "65532", gid: "65532", mode: 0400}
-    ports: ["127.0.0.1:5000:5000/tcp", "127.0.0.1:5000:5000/udp", "127.0.0.1:8080:8080"]
+    ports: ["127.0.0.1:5000:5000/tcp", "127.0.0.1:5000:5000/udp", "127.0.0.1:8080:8080", "127.0.0.1:9092:9092"]
     volumes: ["data:/var/lib/felix", "certificate:/run/felix"]
     healthcheck: {test: [CMD, felix, whoami], interval: 5s, start_period: 10m}
     cap_drop: [ALL]

@@ -39,6 +39,9 @@ data: /var/lib/felix/data
 
 # Local users read the certificate from this file. Remove this line if you set tls_cert.
 tls_cert_export: /run/felix/cert.pem
+
+# Uncomment this line to serve Kafka clients. With 0.0.0.0:9092 other machines can connect.
+#kafka_listen: 127.0.0.1:9092
 `
 
 const imageConfigYAML = `listen: 0.0.0.0:5000
@@ -142,7 +145,7 @@ func (r *release) buildImage(arch string, program, notices []byte) ([]byte, erro
 			// felixd writes its local context file below HOME, so HOME must be the writable volume.
 			Env:          []string{"PATH=/usr/bin", "HOME=/var/lib/felix", "FELIX_BROKER_CONFIG=/" + configFilePath},
 			Volumes:      map[string]struct{}{"/var/lib/felix": {}},
-			ExposedPorts: map[string]struct{}{"5000/tcp": {}, "5000/udp": {}, "8080/tcp": {}},
+			ExposedPorts: map[string]struct{}{"5000/tcp": {}, "5000/udp": {}, "8080/tcp": {}, "9092/tcp": {}},
 			Labels:       map[string]string{"org.opencontainers.image.version": r.version},
 		},
 	})

@@ -19,6 +19,10 @@ resources:
 # Keys of felix.yaml, as "felixd config example" prints them. A change restarts the brokers, one at a time.
 settings: {}
 
+# The listener for Kafka clients, on port 9092 with TLS. Each broker advertises the DNS name of its pod.
+kafka:
+  enabled: false
+
 # A Secret with cluster-secret and admin-key. Empty: the chart creates and keeps one.
 # Argo CD and "helm template" cannot read the generated Secret back, so they need your own.
 existingSecret: ""

@@ -4,6 +4,7 @@ package typed
 
 import (
 	"context"
+	"crypto/tls"
 	"fmt"
 	"math/rand/v2"
 	"os"
@@ -73,7 +74,8 @@ func render(t *testing.T, values string) map[string]runtime.Object {
 func TestChartWithEveryValue(t *testing.T) {
 	objects := render(t, `{image: {repository: r, tag: t, pullSecrets: [{name: p}]}, replicas: 5, existingSecret: mine,
 		tlsSecret: tls, storage: {className: fast}, spread: ScheduleAnyway, nodeSelector: {disk: nvme},
-		tolerations: [{key: k, operator: Exists}], podAnnotations: {a: b}, settings: {retention_bytes: 10000000000}}`)
+		tolerations: [{key: k, operator: Exists}], podAnnotations: {a: b}, settings: {retention_bytes: 10000000000},
+		kafka: {enabled: true}}`)
 	set, service := objects["StatefulSet"].(*apps.StatefulSet).Spec, objects["Service"].(*core.Service)
 	budget := objects["PodDisruptionBudget"].(*policy.PodDisruptionBudget).Spec
 	pod, settings := set.Template.Spec, objects["ConfigMap"].(*core.ConfigMap).Data["felix.yaml"]
@@ -88,6 +90,7 @@ func TestChartWithEveryValue(t *testing.T) {
 		"the given secret is used":   objects["Secret"] == nil && pod.Volumes[1].Secret.SecretName == "mine",
 		"three brokers bootstrap it": strings.Count(settings, ":5100") == 3,
 		"integers stay integers":     strings.Contains(settings, "retention_bytes: 10000000000\n"),
+		"the Kafka port is declared": service.Spec.Ports[4].Port == 9092 && pod.Containers[0].Ports[4].ContainerPort == 9092,
 	} {
 		if !holds {
 			t.Errorf("it is not true that %s", claim)
@@ -95,11 +98,19 @@ func TestChartWithEveryValue(t *testing.T) {
 	}
 }
 
+func TestChartHasNoKafkaPortByDefault(t *testing.T) {
+	if out, err := helm(t, "{image: {repository: r}}"); err != nil || strings.Contains(out, ":9092") ||
+		strings.Contains(out, "name: kafka") {
+		t.Errorf("the chart failed (%v) or has a Kafka port:\n%s", err, out)
+	}
+}
+
 func TestChartRejectsInvalidValues(t *testing.T) {
 	for values, want := range map[string]string{
 		"{}":                                    "image.repository is empty",
 		"{image: {repository: r}, replicas: 2}": "replicas is 2",
-		"{image: {repository: r}, settings: {data: /tmp}}": "settings.data is set by the chart",
+		"{image: {repository: r}, settings: {data: /tmp}}":      "settings.data is set by the chart",
+		"{image: {repository: r}, settings: {kafka_listen: x}}": "set kafka.enabled",
 	} {
 		if out, err := helm(t, values); err == nil || !strings.Contains(out, want) {
 			t.Errorf("%s: %q is missing in %s", values, want, out)
@@ -166,9 +177,17 @@ func (b *box) await(want, program string, args ...string) {
 	}
 }
 
+// checkTLSPort fails the test unless a TLS server listens on addr.
+func checkTLSPort(t *testing.T, addr string) {
+	t.Helper()
+	conn, err := tls.Dial("tcp", addr, &tls.Config{InsecureSkipVerify: true})
+	check(t, err)
+	conn.Close()
+}
+
 // TestChartFormsCluster starts the chart's pods as local processes, as the kubelet would.
 func TestChartFormsCluster(t *testing.T) {
-	objects := render(t, "{image: {repository: r}, settings: {segment_bytes: 1048576}}")
+	objects := render(t, "{image: {repository: r}, kafka: {enabled: true}, settings: {segment_bytes: 1048576}}")
 	bin, pod := build(t), objects["StatefulSet"].(*apps.StatefulSet).Spec.Template.Spec
 	felixd, subnet := pod.Containers[0], fmt.Sprintf("127.%d.%d.1", 10+rand.N(200), rand.N(256))
 	mounts := map[string]string{}
@@ -197,6 +216,9 @@ func TestChartFormsCluster(t *testing.T) {
 	b.await("", bin+"felix", "cluster", "status", "--brokers", "3", "--wait", "1m")
 	b.await("z1", bin+"felix", "cluster", "nodes")
 	b.await("", bin+"felix", "pub", "orders", "hello")
+	for _, n := range []string{"0", "1", "2"} {
+		checkTLSPort(t, subnet+n+":9092")
+	}
 	b.await("", bin+"felixd", "reload")
 	preStop := felixd.Lifecycle.PreStop.Exec.Command
 	b.await("", bin+preStop[0], preStop[1:]...)
@@ -213,7 +235,8 @@ func TestCompose(t *testing.T) {
 	// The admin listener uses TLS only on non-loopback addresses.
 	bin, port := build(t), 10000+rand.N(10000)
 	admin, web := fmt.Sprint(":", port), fmt.Sprint("127.0.0.1:", port+1)
-	b := newBox(t, "felix:8080", "localhost"+admin)
+	kafka := fmt.Sprint(":", port+2)
+	b := newBox(t, "felix:8080", "localhost"+admin, ":9092", kafka)
 	for _, service := range project.Services {
 		for _, use := range service.Configs {
 			content := []byte(project.Configs[use.Source].Content)
@@ -237,6 +260,7 @@ func TestCompose(t *testing.T) {
 	b.start(bin+"felixd", "--data /var/lib/felix/data --listen 127.0.0.1:0 --admin 0.0.0.0"+admin)
 	b.await("", bin+felix.HealthCheck.Test[1], felix.HealthCheck.Test[2:]...)
 	b.await("", bin+"felix", "pub", "orders", "hello")
+	checkTLSPort(t, "localhost"+kafka)
 
 	need(t, "prometheus")
 	b.start("prometheus", "--config.file /etc/prometheus/prometheus.yml --storage.tsdb.path /var/prometheus "+

@@ -18,6 +18,12 @@
 {{- if .Values.tlsSecret }}
   {{- $settings = merge $settings (dict "tls_cert" "/run/secrets/tls/tls.crt" "tls_key" "/run/secrets/tls/tls.key") }}
 {{- end }}
+{{- if .Values.kafka.enabled }}
+  {{- $settings = set $settings "kafka_listen" "0.0.0.0:9092" }}
+{{- end }}
+{{- if or (hasKey .Values.settings "kafka_listen") (hasKey .Values.settings "kafka_advertise") }}
+  {{- fail "the chart sets kafka_listen and kafka_advertise; leave them out and set kafka.enabled" }}
+{{- end }}
 {{- range $key, $value := .Values.settings }}
   {{- if hasKey $settings $key }}{{ fail (printf "settings.%s is set by the chart; leave it out" $key) }}{{ end }}
   {{- $settings = set $settings $key $value }}
@@ -54,6 +60,9 @@ spec:
     - {name: quic, port: 5000, protocol: UDP}
     - {name: peer, port: 5100}
     - {name: admin, port: 8080, appProtocol: https}
+    {{- if .Values.kafka.enabled }}
+    - {name: kafka, port: 9092}
+    {{- end }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -110,6 +119,9 @@ spec:
             - name: FELIX_NODE_ZONE # Kubernetes copies this label from the machine since 1.35; before, it is empty
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             - {name: FELIX_CLIENT_ADVERTISE_ADDR, value: "$(FELIX_NODE_ID).{{ $domain }}"}
+            {{- if .Values.kafka.enabled }}
+            - {name: FELIX_KAFKA_ADVERTISE, value: "$(FELIX_NODE_ID).{{ $domain }}:9092"}
+            {{- end }}
             # For the felix command in the pod.
             - {name: FELIX_ADMIN, value: /var/lib/felix/data/admin.sock}
             - {name: FELIX_AUTH_TOKEN_FILE, value: /run/secrets/felix/admin-key}
@@ -122,6 +134,9 @@ spec:
             - {name: quic, containerPort: 5000, protocol: UDP}
             - {name: peer, containerPort: 5100}
             - {name: admin, containerPort: 8080}
+            {{- if .Values.kafka.enabled }}
+            - {name: kafka, containerPort: 9092}
+            {{- end }}
           startupProbe: # /live succeeds while a broker recovers or waits for the others, however long that takes
             httpGet: {path: /live, port: admin, scheme: HTTPS}
             periodSeconds: 2
