@@ -1,0 +1,133 @@
+package shard
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"felix/core"
+	"felix/fanout"
+	"felix/wal/record"
+)
+
+// readPart returns the encoded records of a collected part, at most maxRecords of them.
+func readPart(t *testing.T, p *FetchPart, maxRecords int) (encoded []byte, count int) {
+	t.Helper()
+	err := p.ReadOffCore(p.MaxBytes, func(b FetchedBatch) (taken int, wantsMore bool) {
+		for payload := range record.All(b.Records) {
+			if count == maxRecords {
+				return taken, false
+			}
+			encoded = record.Append(encoded, payload)
+			taken++
+			count++
+		}
+		return taken, true
+	})
+	check(t, "read error", err, nil)
+	return encoded, count
+}
+
+// startFetch collects the parts on another goroutine, and returns once they wait at their shards.
+func (b *broker) startFetch(ctx context.Context, minBytes int, parts ...*FetchPart) (*Fetch, <-chan error) {
+	f, done := NewFetch(parts), make(chan error, 1)
+	go func() { done <- f.CollectOffCore(ctx, minBytes, 1<<20, time.Minute) }()
+	for _, p := range parts {
+		b.eventually(p.Shard, "the fetch waits", func(*core.Loop) bool { return p.waitingFetch != nil })
+	}
+	return f, done
+}
+
+func TestFetchWaitsForMinBytesAndReadsTheTailFromMemory(t *testing.T) {
+	for _, isDurable := range []bool{false, true} {
+		b := openBroker(t, options{cores: 2}, durable{dir: t.TempDir()})
+		shards := b.stream(StreamConfig{Name: "s", Shards: 2, Durable: isDurable}).Shards()
+		b.publish(shards[0], &Append{Records: records(0, 5), RecordCount: 5})
+		parts := []*FetchPart{{Shard: shards[0], From: 3, MaxBytes: 1 << 20}, {Shard: shards[1], MaxBytes: 1 << 20}}
+		f, done := b.startFetch(t.Context(), 1000, parts...)
+		b.publish(shards[1], &Append{Records: records(0, 1), RecordCount: 1})
+		b.publish(shards[1], &Append{Records: records(1, 50), RecordCount: 50})
+		check(t, "collect", <-done, nil)
+		for i, want := range [][]byte{records(3, 2), records(0, 51)} {
+			check(t, "needs the disk", parts[i].NeedsDiskRead(), false)
+			got, _ := readPart(t, parts[i], 100)
+			check(t, "records are equal", bytes.Equal(got, want), true)
+		}
+		f.CloseOffCore()
+		samples, _ := SampleTrafficOffCore(shards, new(LatencyHistogram))
+		for i, want := range []uint64{2, 51} {
+			check(t, "fetched records", samples[i].FetchedRecords, want)
+			b.on(shards[i], func(*core.Loop) { check(t, "waiters", shards[i].fetchWaiters, nil) })
+		}
+		check(t, "close", b.close(), nil)
+		checkNoSlabs(t, b)
+	}
+}
+
+func TestFetchEndsWithItsContextOrItsStream(t *testing.T) {
+	b := newBroker(t, options{})
+	s := b.stream(StreamConfig{Name: "s"}).Shards()[0]
+	ctx, cancel := context.WithCancel(t.Context())
+	first, last := &FetchPart{Shard: s}, &FetchPart{Shard: s}
+	_, firstDone := b.startFetch(t.Context(), 1, first)
+	canceled, canceledDone := b.startFetch(ctx, 1, &FetchPart{Shard: s})
+	_, lastDone := b.startFetch(t.Context(), 1, last)
+	cancel()
+	check(t, "canceled fetch", <-canceledDone, context.Canceled)
+	canceled.CloseOffCore()
+	b.on(s, func(*core.Loop) { check(t, "second waiter", s.fetchWaiters.nextWaiter, first) })
+	b.delete("s")
+	check(t, "collect", errors.Join(<-firstDone, <-lastDone), nil)
+	check(t, "first error", first.Err, fanout.ErrDeleted)
+	check(t, "last error", last.Err, fanout.ErrDeleted)
+}
+
+func TestFetchCatchingUpOnManyShardsLoadsEachBatchOnce(t *testing.T) {
+	const batches, batchRecords, recordBytes = 4, 8, 1000
+	for _, c := range []struct{ shards, maxBytes, maxRecords int }{
+		{2 * maxIdleReaders, batchRecords * recordBytes * 3 / 2, 100}, // the limit ends within the second batch
+		{48, 3 * recordBytes, 100},                                    // each batch exceeds the limit
+		{48, 1 << 20, 5},                                              // the caller stops within a batch
+	} {
+		disk := newSlowDisk()
+		b := disk.open(t, nil)
+		shards := b.stream(StreamConfig{Name: "s", Shards: uint32(c.shards), Durable: true}).Shards()
+		payload := func(o int) string { return fmt.Sprintf("%4d", o) + strings.Repeat("x", recordBytes-4) }
+		b.publishPipelined(batches*c.shards, func(i int) *Append {
+			a := &Append{Shard: shards[i%c.shards], RecordCount: batchRecords}
+			for r := range batchRecords {
+				a.Records = record.Append(a.Records, []byte(payload(i/c.shards*batchRecords+r)))
+			}
+			return a
+		})
+		for _, s := range shards {
+			b.on(s, func(l *core.Loop) {
+				s.flush(l)
+				s.ring.Free()
+			})
+		}
+		loaded := disk.bytesReadBy(func() {
+			for from, count := 0, 0; from < batches*batchRecords; from += count {
+				for _, s := range shards {
+					p := &FetchPart{Shard: s, From: record.Offset(from), MaxBytes: c.maxBytes}
+					f := NewFetch([]*FetchPart{p})
+					check(t, "collect", f.CollectOffCore(t.Context(), 1, 1<<20, time.Minute), nil)
+					var encoded []byte
+					encoded, count = readPart(t, p, c.maxRecords)
+					f.CloseOffCore()
+					if first, _ := record.Next(encoded); string(first) != payload(from) {
+						t.Fatalf("%+v: offset %d has the record %.4s", c, from, first)
+					}
+				}
+			}
+		})
+		if stored := int64(c.shards * batches * batchRecords * recordBytes); loaded < stored || loaded > stored*11/10 {
+			t.Errorf("%+v: loaded %d bytes for %d bytes of records", c, loaded, stored)
+		}
+		b.close()
+	}
+}
