@@ -46,6 +46,8 @@ func init() {
 	// Producers
 
 	// Consumers
+	offer(kmsg.Fetch, 4, 12, (*conn).fetch)
+	offer(kmsg.ListOffsets, 1, 10, ordinary((*conn).listOffsets))
 
 	// Topics
 

@@ -1,0 +1,376 @@
+package kafka
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/broker/internal/quota"
+	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
+	"felix/broker/rbac"
+	"felix/fanout"
+	"felix/netio"
+	"felix/netio/flow"
+	"felix/wal/record"
+)
+
+const (
+	// maxFetchWait limits the max_wait_ms of a Fetch request.
+	maxFetchWait = 30 * time.Second
+	// maxReadPartitions limits the topics and partitions that one Fetch or ListOffsets request names, together.
+	// A larger request closes the connection.
+	maxReadPartitions = 1 << 14
+	// maxFetchBytes limits a Fetch response, apart from its first record. The limit is halved, down to
+	// minFetchBytes, while it exceeds the connection's share of the response budget or the tenant's delivery
+	// quota for one second.
+	maxFetchBytes, minFetchBytes = 8 << 20, 64 << 10
+	// fetchRetryPause is the pause of a request that cannot wait for records, so that its client does not spin.
+	fetchRetryPause = 100 * time.Millisecond
+	// fetchPartitionBytes is the memory that is charged for each partition during a Fetch request.
+	fetchPartitionBytes = 256
+)
+
+// consumeRequirement is the permission for Fetch and ListOffsets.
+var consumeRequirement = rbac.Requirement{Actions: rbac.StreamSubscribe, ObjectKind: "stream"}
+
+// A fetchCall is the state of one Fetch request.
+type fetchCall struct {
+	conn    *conn
+	request *request
+	message *kmsg.FetchRequest
+
+	topics []*fetchTopic // in the order of the request, without duplicates
+	// shuffledTopics replaces topics if the broker's own limit cuts the response short. Clients rotate their
+	// partitions only for their own limit, if at all, so the last partitions would otherwise starve. It is nil
+	// if the client's limits are within the broker's limit.
+	shuffledTopics []*fetchTopic
+	partitionCount int
+	hasErrors      bool   // a partition was rejected before its shard was asked
+	epoch          uint64 // the permission epoch in which the topics were authorized
+
+	shards       *shard.Fetch
+	framingBytes int // upper bound of the response without its record batches
+	limitBytes   int // limit of all record batches together
+}
+
+// A fetchTopic is a topic of a Fetch request.
+type fetchTopic struct {
+	name       string
+	partitions []*fetchPartition
+}
+
+// A fetchPartition is a partition of a Fetch request. Its Shard is nil if the lookup has failed.
+type fetchPartition struct {
+	shard.FetchPart
+	index int32
+	code  int16 // takes precedence over the shard's result
+}
+
+// fetch handles a Fetch request. It declines fetch sessions, and ignores leader epochs and replica IDs.
+func (c *conn) fetch(ctx context.Context, r *request) error {
+	if err := c.responses.awaitIdle(ctx); err != nil {
+		return err
+	}
+	message := kmsg.NewPtrFetchRequest()
+	chargedBytes, err := r.decode(ctx, message)
+	if err != nil {
+		return err
+	}
+	defer c.releaseDecoded(chargedBytes)
+	if isIncremental := message.SessionEpoch != 0 && message.SessionEpoch != -1; isIncremental {
+		return c.respond(r, &kmsg.FetchResponse{ErrorCode: codeFetchSessionIDNotFound})
+	}
+
+	maxWait := min(time.Duration(message.MaxWaitMillis)*time.Millisecond, maxFetchWait)
+	if c.session.ChargeDelivery(0) > 0 {
+		delay, err := c.awaitDeliveryQuota(ctx, max(maxWait, fetchRetryPause))
+		if err != nil {
+			return err
+		}
+		if delay > 0 {
+			return c.respond(r, &kmsg.FetchResponse{ThrottleMillis: deliveryThrottleMillis(delay)})
+		}
+		maxWait = 0
+	}
+
+	f := &fetchCall{conn: c, request: r, message: message, epoch: c.session.PermissionEpoch()}
+	if err := f.resolveTopics(); err != nil {
+		return err
+	}
+	stateBytes := int64(f.partitionCount) * fetchPartitionBytes
+	c.memory.Add(flow.MemoryConnections, stateBytes)
+	defer c.memory.Add(flow.MemoryConnections, -stateBytes)
+	f.prepare()
+	defer f.shards.CloseOffCore()
+	if err := f.awaitRecords(ctx, maxWait); err != nil {
+		return err
+	}
+	return f.respond(ctx)
+}
+
+// checkReadPartitions returns an error if a request names too many topics and partitions.
+func checkReadPartitions(key kmsg.Key, count int) error {
+	if count <= maxReadPartitions {
+		return nil
+	}
+	message := fmt.Sprintf("a %s request names %d topics and partitions; the limit is %d, so use more clients",
+		key.Name(), count, maxReadPartitions)
+	return &protocolError{netio.LogOversizedFrame, message}
+}
+
+// resolveTopics authorizes and finds the partitions. As in Kafka, a repeated partition keeps its first position
+// and its last offset and limit.
+func (f *fetchCall) resolveTopics() error {
+	count := 0
+	for i := range f.message.Topics {
+		count += len(f.message.Topics[i].Partitions)
+	}
+	if err := checkReadPartitions(kmsg.Fetch, count+len(f.message.Topics)); err != nil {
+		return err
+	}
+	type partitionKey struct {
+		topic *fetchTopic
+		index int32
+	}
+	topics := make(map[string]*fetchTopic)
+	partitions := make(map[partitionKey]*fetchPartition, count)
+	storage := make([]fetchPartition, count)
+	resolver := topicResolver{conn: f.conn}
+	for _, requested := range f.message.Topics {
+		if len(requested.Partitions) == 0 {
+			continue
+		}
+		topic := topics[requested.Topic]
+		if topic == nil {
+			topic = &fetchTopic{name: requested.Topic}
+			topics[topic.name] = topic
+			f.topics = append(f.topics, topic)
+			f.framingBytes += fetchTopicFramingBytes + len(topic.name)
+		}
+		stream, code := resolver.streamToRead(topic.name)
+		for i := range requested.Partitions {
+			wanted := &requested.Partitions[i]
+			key := partitionKey{topic, wanted.Partition}
+			p := partitions[key]
+			if p == nil {
+				p = &storage[len(partitions)]
+				p.index, p.code = wanted.Partition, code
+				if stream != nil {
+					p.Shard, p.code = resolver.shardToRead(stream, p.index)
+				}
+				partitions[key] = p
+				topic.partitions = append(topic.partitions, p)
+				f.hasErrors = f.hasErrors || p.Shard == nil
+			}
+			p.From = record.Offset(wanted.FetchOffset) // a negative offset is beyond every shard's end
+			p.MaxBytes = max(int(wanted.PartitionMaxBytes), 0)
+		}
+	}
+	f.partitionCount = len(partitions)
+	f.framingBytes += fetchHeaderBytes + f.partitionCount*fetchPartitionFramingBytes
+	return nil
+}
+
+// streamToRead authorizes a Fetch or ListOffsets request for a topic, and returns its stream or an error code.
+func (r *topicResolver) streamToRead(name string) (*shard.Stream, int16) {
+	stream, err := r.conn.lookupTopic(&consumeRequirement, name)
+	if errorCode(err) == codeUnknownTopicOrPartition {
+		if !r.awaitCatalog() {
+			return nil, codeNotLeaderOrFollower
+		}
+		stream, err = r.conn.lookupTopic(&consumeRequirement, name)
+	}
+	if errors.Is(err, errInvalidTopic) {
+		return nil, codeUnknownTopicOrPartition // Kafka does not validate the name here
+	}
+	return stream, errorCode(err)
+}
+
+// shardToRead returns the shard of a partition, or an error code.
+func (r *topicResolver) shardToRead(stream *shard.Stream, partition int32) (*shard.Shard, int16) {
+	if partition >= int32(stream.ShardCount()) && !r.awaitCatalog() {
+		return nil, codeNotLeaderOrFollower
+	}
+	shards := stream.Shards()
+	if partition < 0 || int(partition) >= len(shards) {
+		return nil, codeUnknownTopicOrPartition
+	}
+	return shards[partition].Current(), codeNone
+}
+
+// prepare chooses the limit of the response and the priority of the partitions, and creates f.shards.
+func (f *fetchCall) prepare() {
+	c := f.conn
+	brokerLimit, quotaBytes := int64(maxFetchBytes), c.session.DeliveryBytesPerSec()
+	isTooLarge := func(bytes int64) bool { return !c.shares.responses.Fits(bytes) || quotaBytes > 0 && bytes > quotaBytes }
+	for brokerLimit > minFetchBytes && isTooLarge(brokerLimit) {
+		brokerLimit /= 2
+	}
+	brokerLimit = max(brokerLimit-int64(f.framingBytes), brokerLimit/2)
+	var clientLimit int64
+	for _, topic := range f.topics {
+		for _, p := range topic.partitions {
+			clientLimit += int64(p.MaxBytes)
+		}
+	}
+	clientLimit = min(clientLimit, int64(f.message.MaxBytes))
+	f.limitBytes = int(max(min(clientLimit, brokerLimit), 1))
+
+	byPriority := f.topics
+	if clientLimit > brokerLimit {
+		for _, topic := range shuffled(f.topics) {
+			f.shuffledTopics = append(f.shuffledTopics, &fetchTopic{topic.name, shuffled(topic.partitions)})
+		}
+		byPriority = f.shuffledTopics
+	}
+	parts := make([]*shard.FetchPart, 0, f.partitionCount)
+	for _, topic := range byPriority {
+		for _, p := range topic.partitions {
+			if p.Shard != nil {
+				parts = append(parts, &p.FetchPart)
+			}
+		}
+	}
+	f.shards = shard.NewFetch(parts)
+}
+
+// shuffled returns a copy of list in random order. A fixed rotation could cancel out the rotation of the client.
+func shuffled[T any](list []T) []T {
+	list = slices.Clone(list)
+	rand.Shuffle(len(list), func(i, j int) { list[i], list[j] = list[j], list[i] })
+	return list
+}
+
+// awaitRecords collects the partitions, and waits for up to maxWait while they have less than the request's
+// minimum. As in Kafka, it does not wait if a partition has an error.
+func (f *fetchCall) awaitRecords(ctx context.Context, maxWait time.Duration) error {
+	minBytes := min(int(f.message.MinBytes), f.limitBytes)
+	if f.hasErrors || f.partitionCount == 0 || minBytes <= 0 || maxWait <= 0 {
+		return f.collect(ctx)
+	}
+	waits := f.conn.shares.shardWaits
+	if waits.TryReserve(int64(f.partitionCount)) {
+		defer waits.Release(int64(f.partitionCount))
+		return f.shards.CollectOffCore(ctx, minBytes, f.limitBytes, maxWait)
+	}
+	// Kafka has no error for an overloaded consumer, so the request polls instead.
+	f.conn.session.Account.Usage.RecordHit(quota.Memory)
+	if err := f.collect(ctx); err != nil || f.wantedBytes() > 0 {
+		return err
+	}
+	if err := pauseFor(ctx, min(maxWait, fetchRetryPause)); err != nil {
+		return err
+	}
+	return f.collect(ctx)
+}
+
+// collect collects the partitions without waiting for records.
+func (f *fetchCall) collect(ctx context.Context) error {
+	return f.shards.CollectOffCore(ctx, 0, f.limitBytes, 0)
+}
+
+// reauthorize rejects the partitions for which the client has lost its permission since the request began.
+func (f *fetchCall) reauthorize() {
+	epoch := f.conn.session.PermissionEpoch()
+	if epoch == f.epoch {
+		return
+	}
+	f.epoch = epoch
+	for _, topic := range f.topics {
+		_, err := f.conn.lookupTopic(&consumeRequirement, topic.name)
+		for _, p := range topic.partitions {
+			if p.code == codeNone {
+				p.code = errorCode(err)
+			}
+		}
+	}
+}
+
+// respond reserves memory for the collected records, and encodes and writes the response.
+func (f *fetchCall) respond(ctx context.Context) error {
+	buffer := fetchBuffer{share: f.conn.shares.responses}
+	defer buffer.release()
+	for firstRecordBytes := 0; ; {
+		size := f.framingBytes + max(min(f.wantedBytes(), f.limitBytes), firstRecordBytes)
+		if !buffer.tryAcquire(size) {
+			f.shards.ReleaseFrames() // they would stay in memory for as long as the wait lasts
+			if err := buffer.acquire(ctx, size); err != nil {
+				return err
+			}
+			if err := f.collect(ctx); err != nil {
+				return err
+			}
+		}
+		f.reauthorize()
+		topics := f.topics
+		if f.shuffledTopics != nil && f.wantedBytes() > f.limitBytes {
+			topics = f.shuffledTopics
+		}
+		encoder := newFetchEncoder(f, buffer.bytes())
+		if err := encoder.encode(ctx, topics); err != nil {
+			return err
+		}
+		if firstRecordBytes = encoder.oversizedBytes; firstRecordBytes > 0 {
+			continue
+		}
+		f.shards.ReleaseFrames()
+		delay := f.conn.session.ChargeDelivery(encoder.batchBytes)
+		return f.conn.writeResponse(encoder.finish(deliveryThrottleMillis(delay)))
+	}
+}
+
+// wantedBytes returns the size that the batches can have without the limit of the whole response.
+func (f *fetchCall) wantedBytes() (bytes int) {
+	for _, topic := range f.topics {
+		for _, p := range topic.partitions {
+			bytes += p.wantedBytes()
+		}
+	}
+	return bytes
+}
+
+// readErrorCode returns the code for an error from reading s.
+func readErrorCode(s *shard.Shard, err error) int16 {
+	if _, ok := errors.AsType[*fanout.CursorError](err); ok {
+		return codeOffsetOutOfRange
+	}
+	return errorCode(service.FetchError(s, err))
+}
+
+// awaitDeliveryQuota waits for up to limit while the tenant's delivery quota is exhausted. It returns the
+// remaining delay, which is 0 if the client may read.
+func (c *conn) awaitDeliveryQuota(ctx context.Context, limit time.Duration) (time.Duration, error) {
+	for {
+		delay := c.session.ChargeDelivery(0)
+		if delay == 0 || limit <= 0 {
+			return delay, nil
+		}
+		pause := max(min(delay, limit), time.Millisecond)
+		if err := pauseFor(ctx, pause); err != nil {
+			return 0, err
+		}
+		limit -= pause
+	}
+}
+
+// deliveryThrottleMillis converts a delay of the delivery quota to throttle_time_ms, rounding up.
+func deliveryThrottleMillis(delay time.Duration) int32 {
+	return int32(min((delay + time.Millisecond - 1).Milliseconds(), math.MaxInt32))
+}
+
+// pauseFor blocks for the given duration, or returns the error of ctx.
+func pauseFor(ctx context.Context, duration time.Duration) error {
+	select {
+	case <-time.After(duration):
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}

@@ -1,0 +1,320 @@
+package kafka
+
+import (
+	"context"
+	"encoding/binary"
+	"math/bits"
+	"sync"
+
+	"felix/broker/internal/shard"
+	"felix/netio/flow"
+	"felix/netio/kafkabatch"
+	"felix/wal/record"
+)
+
+// This file writes Fetch responses of versions 4 to 12 by hand. Each record is copied once, from a frame or a
+// read buffer into the response. Package kmsg would copy every batch again.
+
+// Upper bounds of the parts of a Fetch response in any version, without topic names and record batches.
+const (
+	fetchHeaderBytes           = 96 // includes the header of a batch that turns out to be empty
+	fetchTopicFramingBytes     = 16
+	fetchPartitionFramingBytes = 48
+)
+
+// The versions of Fetch that added a feature.
+const (
+	fetchVersionLogStart     = 5
+	fetchVersionStorageError = 6
+	fetchVersionSessions     = 7
+	fetchVersionReadReplica  = 11
+)
+
+// readCommitted is the isolation level of a consumer that skips aborted transactions.
+const readCommitted = 1
+
+// fetchBufferPools holds unused buffers of up to maxFetchBytes, indexed by the binary logarithm of their size.
+var fetchBufferPools [bits.UintSize]sync.Pool
+
+// A fetchBuffer is the memory of a Fetch response, which is reserved from the response budget.
+type fetchBuffer struct {
+	share  *flow.Share
+	buffer *[]byte // nil while nothing is reserved
+}
+
+// roundFetchBufferSize returns the size of the buffer for a response of up to size bytes.
+func roundFetchBufferSize(size int) int {
+	if size > maxFetchBytes {
+		return size
+	}
+	return 1 << bits.Len(uint(size-1))
+}
+
+func fetchBufferPool(roundedSize int) *sync.Pool {
+	return &fetchBufferPools[bits.TrailingZeros(uint(roundedSize))]
+}
+
+// tryAcquire makes b hold at least size bytes, if that needs no wait. Otherwise b holds nothing afterwards.
+func (b *fetchBuffer) tryAcquire(size int) bool {
+	if b.buffer != nil && len(*b.buffer) >= size {
+		return true
+	}
+	b.release()
+	size = roundFetchBufferSize(size)
+	if !b.share.TryReserve(int64(size)) {
+		return false
+	}
+	b.allocate(size)
+	return true
+}
+
+// acquire is like tryAcquire for an empty b, but blocks until the budget has room or ctx ends.
+func (b *fetchBuffer) acquire(ctx context.Context, size int) error {
+	size = roundFetchBufferSize(size)
+	if err := b.share.Reserve(ctx, int64(size)); err != nil {
+		return err
+	}
+	b.allocate(size)
+	return nil
+}
+
+func (b *fetchBuffer) allocate(roundedSize int) {
+	if roundedSize <= maxFetchBytes {
+		b.buffer, _ = fetchBufferPool(roundedSize).Get().(*[]byte)
+	}
+	if b.buffer == nil {
+		b.buffer = new(make([]byte, roundedSize))
+	}
+}
+
+// bytes returns the buffer as an empty slice.
+func (b *fetchBuffer) bytes() []byte { return (*b.buffer)[:0] }
+
+// release returns the buffer and its reservation, if b has any.
+func (b *fetchBuffer) release() {
+	if b.buffer == nil {
+		return
+	}
+	size := len(*b.buffer)
+	if size <= maxFetchBytes {
+		fetchBufferPool(size).Put(b.buffer)
+	}
+	b.buffer = nil
+	b.share.Release(int64(size))
+}
+
+// wantedBytes returns the size that the partition's batch can have within the partition's own limit.
+func (p *fetchPartition) wantedBytes() int {
+	if p.code != codeNone || !p.HasRecords() {
+		return 0
+	}
+	bytes, records := p.SizeBound()
+	if bytes >= p.MaxBytes || records >= p.MaxBytes {
+		return max(p.MaxBytes, 1)
+	}
+	return min(kafkabatch.EncodedBytesBound(bytes, records), p.MaxBytes)
+}
+
+// A fetchEncoder encodes one Fetch response. It never outgrows its buffer.
+type fetchEncoder struct {
+	call       *fetchCall
+	frame      []byte
+	throttleAt int // position of throttle_time_ms in frame
+
+	capacityBytes int // the part of the buffer that the record batches may use
+	batchBytes    int // the size of the finished record batches
+	// oversizedBytes is set if the first record does not fit into the buffer. It is the capacity that the record
+	// needs. The response is then incomplete.
+	oversizedBytes int
+
+	batch           kafkabatch.Encoder
+	batchLimitBytes int  // limit of the current batch
+	hasRecords      bool // the response has at least one record
+}
+
+func newFetchEncoder(f *fetchCall, buffer []byte) *fetchEncoder {
+	return &fetchEncoder{call: f, frame: buffer, capacityBytes: cap(buffer) - f.framingBytes}
+}
+
+// encode reads the records of the topics and encodes the response. It blocks on the disk. The only error is that
+// of ctx.
+func (e *fetchEncoder) encode(ctx context.Context, topics []*fetchTopic) error {
+	r := e.call.request
+	e.frame = r.beginFrame(e.frame)
+	e.throttleAt = len(e.frame)
+	e.appendInt32(0)
+	if r.version >= fetchVersionSessions {
+		e.appendInt16(codeNone)
+		e.appendInt32(0) // the session ID that declines a session
+	}
+	e.appendLength(len(topics))
+	for _, topic := range topics {
+		if r.flexible {
+			e.appendLength(len(topic.name))
+		} else {
+			e.appendInt16(int16(len(topic.name)))
+		}
+		e.frame = append(e.frame, topic.name...)
+		e.appendLength(len(topic.partitions))
+		for _, p := range topic.partitions {
+			if err := e.appendPartition(ctx, p); err != nil || e.oversizedBytes > 0 {
+				return err
+			}
+		}
+		e.appendEmptyTags()
+	}
+	e.appendEmptyTags()
+	return nil
+}
+
+// finish returns the complete frame.
+func (e *fetchEncoder) finish(throttleMillis int32) []byte {
+	binary.BigEndian.PutUint32(e.frame[e.throttleAt:], uint32(throttleMillis))
+	return endFrame(e.frame)
+}
+
+// appendPartition appends a partition with its records or its error.
+func (e *fetchEncoder) appendPartition(ctx context.Context, p *fetchPartition) error {
+	code := p.code
+	if code == codeNone && p.Err != nil {
+		code = readErrorCode(p.Shard, p.Err)
+	}
+	start := len(e.frame)
+	e.appendPartitionHeader(p, code)
+	if code != codeNone || !e.hasRoomFor(p) {
+		e.appendLength(0)
+		e.appendEmptyTags()
+		return nil
+	}
+	if reads := e.call.conn.shares.diskReads; p.NeedsDiskRead() {
+		if err := reads.Reserve(ctx, 1); err != nil {
+			return err
+		}
+		defer reads.Release(1)
+	}
+	if err := e.appendBatch(p); err != nil {
+		e.frame = e.frame[:start]
+		e.appendPartitionHeader(p, readErrorCode(p.Shard, err))
+		e.appendLength(0)
+	}
+	e.appendEmptyTags()
+	return nil
+}
+
+// remainingBytes returns the size that further record batches may have. It can be negative.
+func (e *fetchEncoder) remainingBytes() int {
+	return min(e.call.limitBytes, e.capacityBytes) - e.batchBytes
+}
+
+// hasRoomFor reports whether p has records, and whether the response has room for them. A read from the disk
+// loads whole batches, so it is left to a later request if much of its result would not fit.
+func (e *fetchEncoder) hasRoomFor(p *fetchPartition) bool {
+	if !p.HasRecords() || !e.hasRecords {
+		return p.HasRecords()
+	}
+	if p.NeedsDiskRead() {
+		return p.MaxBytes > 0 && e.remainingBytes() >= min(p.wantedBytes(), e.call.limitBytes/2)
+	}
+	return e.remainingBytes() > 0
+}
+
+// appendPartitionHeader appends the fields of a partition that precede its records.
+func (e *fetchEncoder) appendPartitionHeader(p *fetchPartition, code int16) {
+	version := e.call.request.version
+	if code == codeKafkaStorageError && version < fetchVersionStorageError {
+		code = codeNotLeaderOrFollower
+	}
+	start, end := int64(p.Start), int64(p.End)
+	if code != codeNone {
+		start, end = -1, -1
+	}
+	e.appendInt32(p.index)
+	e.appendInt16(code)
+	e.appendInt64(end)
+	e.appendInt64(end) // the last stable offset, because there are no transactions
+	if version >= fetchVersionLogStart {
+		e.appendInt64(start)
+	}
+	// The list of aborted transactions is null for read_uncommitted, and if Kafka could not read the partition.
+	if p.code != codeNone || code == codeNone && e.call.message.IsolationLevel == readCommitted {
+		e.appendLength(0)
+	} else {
+		e.appendLength(-1)
+	}
+	if version >= fetchVersionReadReplica {
+		e.appendInt32(-1)
+	}
+}
+
+// appendBatch appends the records of p as one batch, with its length. The offsets of a batch are consecutive and
+// its size is limited, so their differences fit into 32 bits.
+func (e *fetchEncoder) appendBatch(p *fetchPartition) error {
+	e.batchLimitBytes = min(p.MaxBytes, e.remainingBytes())
+	lengthAt := len(e.frame)
+	e.appendLength(min(p.wantedBytes(), max(e.batchLimitBytes, 0))) // a guess, usually of the right width
+	batchAt := len(e.frame)
+	e.batch.Begin(e.frame, int64(p.From))
+	err := p.ReadOffCore(e.batchLimitBytes, e.addRecords)
+	e.frame = e.batch.Finish()
+	batch := e.frame[batchAt:]
+	e.batchBytes += len(batch)
+
+	var scratch [binary.MaxVarintLen32]byte
+	length := appendFetchLength(scratch[:0], len(batch), e.call.request.flexible)
+	if lengthAt+len(length) != batchAt {
+		e.frame = append(e.frame[:lengthAt+len(length)], batch...)
+	}
+	copy(e.frame[lengthAt:], length)
+	return err
+}
+
+// addRecords adds records to the current batch until it reaches its limit. The first record of a response may
+// exceed all limits, so that the client makes progress.
+func (e *fetchEncoder) addRecords(b shard.FetchedBatch) (added int, wantsMore bool) {
+	emptyBatchBytes := kafkabatch.EncodedBytesBound(0, 0)
+	for rest := b.Records; len(rest) > 0; added++ {
+		var stored []byte
+		stored, rest = record.Next(rest)
+		size := e.batch.Len() + kafkabatch.EncodedBytesBound(len(stored), 1) - emptyBatchBytes
+		if size > e.batchLimitBytes {
+			if e.hasRecords {
+				return added, false
+			}
+			if size > e.capacityBytes {
+				e.oversizedBytes = size
+				return added, false
+			}
+		}
+		e.batch.Add(stored, b.HasAttributes, b.AppendMicros)
+		e.hasRecords = true
+	}
+	return added, true
+}
+
+func (e *fetchEncoder) appendInt16(v int16) {
+	e.frame = binary.BigEndian.AppendUint16(e.frame, uint16(v))
+}
+func (e *fetchEncoder) appendInt32(v int32) {
+	e.frame = binary.BigEndian.AppendUint32(e.frame, uint32(v))
+}
+func (e *fetchEncoder) appendInt64(v int64) {
+	e.frame = binary.BigEndian.AppendUint64(e.frame, uint64(v))
+}
+
+// appendLength appends the length of an array or a byte string. -1 means null.
+func (e *fetchEncoder) appendLength(n int) {
+	e.frame = appendFetchLength(e.frame, n, e.call.request.flexible)
+}
+
+func appendFetchLength(dst []byte, n int, isFlexible bool) []byte {
+	if isFlexible {
+		return binary.AppendUvarint(dst, uint64(n+1))
+	}
+	return binary.BigEndian.AppendUint32(dst, uint32(n))
+}
+
+func (e *fetchEncoder) appendEmptyTags() {
+	if e.call.request.flexible {
+		e.frame = append(e.frame, 0)
+	}
+}
