@@ -26,6 +26,10 @@ type Stream struct {
 	MaxLagSeconds     uint32     `json:"max_lag_seconds,omitempty"` // zero means 60
 	// DedupWindowSeconds is how long the stream remembers message IDs. Zero means 120.
 	DedupWindowSeconds uint32 `json:"dedup_window_seconds,omitempty"`
+	// MaxMessageBytes is the Kafka topic setting max.message.bytes. It does not limit native publishes.
+	MaxMessageBytes int `json:"max_message_bytes,omitempty"`
+	// TopicConfig has the other settings that Kafka clients have stored with the topic, as NAME=VALUE.
+	TopicConfig []string `json:"topic_config,omitempty"`
 
 	// Contents summarizes the records in all shards. It is set in responses to GET and trim requests,
 	// unless the broker could not collect the numbers in time.
@@ -60,6 +64,10 @@ type StreamContents struct {
 type Retention struct {
 	MaxAgeSeconds uint64 `json:"max_age_seconds,omitempty"`
 	MaxSizeBytes  uint64 `json:"max_size_bytes,omitempty"`
+	// UnlimitedAge means that no age limit applies, not even the broker's default.
+	UnlimitedAge bool `json:"unlimited_age,omitempty"`
+	// UnlimitedSize means that no size limit applies, not even the broker's default.
+	UnlimitedSize bool `json:"unlimited_size,omitempty"`
 	// SettledByGroups lists consumer groups. A record is deleted once all these groups have processed it.
 	SettledByGroups []string `json:"settled,omitempty"`
 }
@@ -106,6 +114,10 @@ type RetentionRequest struct {
 	MaxAgeSeconds   *uint64  `json:"max_age_seconds,omitempty"`
 	MaxSizeBytes    *uint64  `json:"max_size_bytes,omitempty"`
 	SettledByGroups []string `json:"settled,omitempty"`
+	// UnlimitedAge turns off the broker's default age limit. It excludes MaxAgeSeconds.
+	UnlimitedAge bool `json:"unlimited_age,omitempty"`
+	// UnlimitedSize turns off the broker's default size limit. It excludes MaxSizeBytes.
+	UnlimitedSize bool `json:"unlimited_size,omitempty"`
 }
 
 // A TrimRequest deletes the oldest records of a stream (POST .../streams/{stream}/trim). Exactly one

@@ -131,6 +131,9 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 		}},
 		RetentionOverrun: {3500, 3700, "--retention 3h",
 			func(s *Status, _ *Broker, x float64) { s.Subscribers[0].TimeToRetentionLoss = Seconds(x) }},
+		TopicUncompacted: {1025, 800, "topic orders asks for compaction", func(s *Status, _ *Broker, x float64) {
+			s.Streams[0].Uncompacted, s.Streams[0].StoredBytes = true, int64(x)<<20
+		}},
 		UpgradeIncomplete: {3600, 3500, "install 2 on a",
 			func(_ *Status, b *Broker, x float64) { b.Version, b.Uptime = "2", Seconds(x) }},
 

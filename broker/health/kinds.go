@@ -39,6 +39,7 @@ const (
 	BacklogFull       Code = "backlog-full"
 	SubscriberLag     Code = "subscriber-lag"
 	RetentionOverrun  Code = "retention-overrun"
+	TopicUncompacted  Code = "topic-uncompacted"
 	AuditBacklog      Code = "audit-backlog"
 	AuthDisabled      Code = "auth-disabled"
 	UpgradeIncomplete Code = "upgrade-incomplete"
@@ -552,6 +553,25 @@ is notified of the gap.
 A consumer group counts the records that it has lost, including delayed records,
 in the column LOST of "felix group ls".`,
 	check: perSubscriberRule(checkRetentionOverrun),
+}, {
+	Code:               TopicUncompacted,
+	Title:              "A Kafka topic that asks for compaction keeps every record",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "a topic with cleanup.policy=compact and no retention limit holds more than 1 GiB",
+	ClearConditionText: "it holds less than 768 MiB, or has a retention limit",
+	ClearAfter:         debouncePeriod,
+	Remediation:        "plan disk space for the topic, or give it a retention limit if old records may be lost",
+	Help: `felix does not compact topics. A topic with cleanup.policy=compact keeps every
+record instead, so that readers still arrive at the correct state. Its size, and
+the time that Kafka Streams or Kafka Connect needs to restore from it, grow
+without limit.
+
+A trim or a retention limit deletes the oldest records even if they hold the
+latest value of a key. Use them only if the application rewrites all its keys
+more often, or can lose them. To accept the growth and end this problem, replace
+the policy with cleanup.policy=delete, retention.ms=-1 and retention.bytes=-1,
+which also keeps every record. Kafka Connect does not allow that for its topics.`,
+	check: checkTopicUncompacted,
 }, {
 	Code:               AuditBacklog,
 	Title:              "Audit events cannot be written",

@@ -67,6 +67,8 @@ type Stream struct {
 	Durable        bool    `json:"durable"`
 	Retention      Seconds `json:"retention_seconds,omitempty"` // 0 means unlimited
 	RetentionBytes int64   `json:"retention_bytes,omitempty"`   // per shard; 0 means unlimited
+	// Uncompacted is set for a Kafka topic that asks for compaction and keeps every record instead.
+	Uncompacted bool `json:"uncompacted,omitempty"`
 	// SlowestSubscriber is the name of the subscriber with the largest lag.
 	SlowestSubscriber string  `json:"slowest_subscriber,omitempty"`
 	Shards            []Shard `json:"shards"`

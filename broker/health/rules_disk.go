@@ -103,6 +103,7 @@ func checkDiskFull(c *ruleEvaluation, b *Broker) {
 		p.SuggestedCommand = "felix storage compact"
 	case streamsAreLarge:
 		c.adviseTrim(&p, d.LargestStreams[0])
+		p.Advice += c.uncompactedWarning(d.LargestStreams[0].StreamName)
 	case d.otherBytes() > d.logBytes():
 		p.adviseFindOtherFiles(b, "use most of the space")
 	case d.ReservedBytes > d.LiveBytes:
@@ -249,6 +250,7 @@ func checkDiskFilling(c *ruleEvaluation, b *Broker) {
 	}
 	if len(d.FastestGrowingStreams) > 0 {
 		c.adviseRetention(&p, d, d.FastestGrowingStreams[0])
+		p.Advice += c.uncompactedWarning(d.FastestGrowingStreams[0].StreamName)
 	}
 	c.raise(p)
 }

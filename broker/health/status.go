@@ -39,8 +39,8 @@ type Status struct {
 const MaxBusiestStreams = 100
 
 // Summary returns the part of r that other brokers need to evaluate the rules: the subscribers that
-// are close to a threshold, their streams, and the busiest streams. r.Streams must be sorted with
-// CompareByTraffic.
+// are close to a threshold, their streams, the large uncompacted topics, and the busiest streams.
+// r.Streams must be sorted with CompareByTraffic.
 func (r *Report) Summary() *Report {
 	summary := &Report{Broker: r.Broker, GroupMembers: r.GroupMembers[:min(len(r.GroupMembers), maxSummarizedGroups)]}
 	needed := map[StreamName]bool{}
@@ -51,7 +51,8 @@ func (r *Report) Summary() *Report {
 		}
 	}
 	for i, s := range r.Streams {
-		if i < MaxBusiestStreams && s.InRecordsPerSec > 0 || needed[s.StreamName] {
+		isLargeTopic := s.Uncompacted && s.StoredBytes > minSummarizedUncompactedBytes
+		if i < MaxBusiestStreams && s.InRecordsPerSec > 0 || needed[s.StreamName] || isLargeTopic {
 			summary.Streams = append(summary.Streams, s)
 		}
 	}

@@ -66,14 +66,15 @@ func (p *streamSettingFlags) addFlags(cmd *cobra.Command) {
 	flags.StringVar(&p.slowSubscriberPolicy, "on-slow", "",
 		"policy when a subscriber's queue is full: catch_up, drop_new, drop_old or block "+
 			"(default for a new stream: catch_up, or drop_new with --memory)")
-	flags.StringVar(&p.retentionAge, "retention", "", "maximum age of records, such as 12h or 7d; 0 uses the broker's setting")
+	flags.StringVar(&p.retentionAge, "retention", "",
+		"maximum age of records, such as 12h, 7d or forever; 0 uses the broker's setting")
 	flags.StringVar(&p.retainUntilSettledBy, "retention-settled", "",
 		"delete records once all of these consumer groups have settled them, such as mail,audit; 0 turns this off")
 	flags.StringVar(&p.maxLag, "max-lag", "", "subscriber lag above which a problem is reported; 0 uses the default of 1m")
 	flags.StringVar(&p.dedupWindow, "dedup-window", "",
 		"how long a message ID is remembered to drop duplicates, at most 24h; 0 uses the default of 2m")
 	flags.StringVar(&p.retentionBytes, "retention-bytes", "",
-		"maximum size of each shard, such as 10GiB; 0 uses the broker's setting")
+		"maximum size of each shard, such as 10GiB or unlimited; 0 uses the broker's setting")
 }
 
 // addToRequest validates the flags that were set and adds them to a request body. The API replaces
@@ -105,13 +106,14 @@ func (p *streamSettingFlags) addToRequest(
 		return usageError(cmd,
 			fmt.Sprintf("invalid --dedup-window %q; use a duration in whole seconds, such as 30s or 1h", p.dedupWindow))
 	}
+	unlimitedAge, unlimitedSize := p.retentionAge == "forever", p.retentionBytes == "unlimited"
 	size, err := humanize.ParseBytes(p.retentionBytes)
-	if err != nil && p.retentionBytes != "" {
+	if err != nil && p.retentionBytes != "" && !unlimitedSize {
 		return usageError(cmd, fmt.Sprintf("invalid --retention-bytes %q; use a size such as 1073741824 or 1GiB",
 			p.retentionBytes))
 	}
 	age, ok := parseAge(p.retentionAge)
-	if !ok && p.retentionAge != "" {
+	if !ok && p.retentionAge != "" && !unlimitedAge {
 		return usageError(cmd, fmt.Sprintf("invalid --retention %q; use a duration in whole seconds, such as 90m, 12h or 7d",
 			p.retentionAge))
 	}
@@ -125,10 +127,12 @@ func (p *streamSettingFlags) addToRequest(
 		retention = *before
 	}
 	if p.retentionBytes != "" {
-		retention.MaxSizeBytes = size
+		retention.MaxSizeBytes, retention.UnlimitedSize = size, unlimitedSize
+	} else if unlimitedAge && retention.MaxSizeBytes == 0 {
+		retention.UnlimitedSize = true // otherwise the broker's size limit would still delete records
 	}
 	if p.retentionAge != "" {
-		retention.MaxAgeSeconds = uint64(age / time.Second)
+		retention.MaxAgeSeconds, retention.UnlimitedAge = uint64(age/time.Second), unlimitedAge
 	}
 	if p.retainUntilSettledBy != "" {
 		retention.SettledByGroups = nil
@@ -290,7 +294,7 @@ func (a *app) streamInfoCommand() *cobra.Command {
 		if a.isStructuredOutput() {
 			return a.printStructured(s)
 		}
-		err = printTable(a.stdout, nil, [][]string{
+		err = printTable(a.stdout, nil, append([][]string{
 			{"stream", s.Stream},
 			{"broker", c.brokerAddr},
 			{"namespace", a.namespace},
@@ -304,7 +308,7 @@ func (a *app) streamInfoCommand() *cobra.Command {
 			{"retention", formatRetention(s)},
 			{"max lag", effectiveMaxLag(s).String()},
 			{"dedup", cmp.Or(health.Seconds(s.DedupWindowSeconds), defaultDedupWindow).String()},
-		})
+		}, topicSettingRows(s)...))
 		if err != nil || s.Contents == nil {
 			return err
 		}
@@ -318,6 +322,17 @@ func (a *app) streamInfoCommand() *cobra.Command {
 		fmt.Fprintln(a.stdout)
 		return printTable(a.stdout, []string{"SHARD", "RECORDS", "SIZE", "FIRST", "LAST", "OLDEST", "NEWEST"}, rows)
 	})
+}
+
+// topicSettingRows returns a table row for each setting that a Kafka client has stored with the stream.
+func topicSettingRows(s api.Stream) (rows [][]string) {
+	if s.MaxMessageBytes > 0 {
+		rows = append(rows, []string{"kafka", "max.message.bytes=" + strconv.Itoa(s.MaxMessageBytes)})
+	}
+	for _, setting := range s.TopicConfig {
+		rows = append(rows, []string{"kafka", setting})
+	}
+	return rows
 }
 
 // streamContentsCells returns six table cells for a stream or a shard: the record count, the size,
@@ -631,11 +646,20 @@ func formatRetention(s api.Stream) string {
 		return "broker default"
 	}
 	var parts []string
+	switch r := s.Retention; {
+	case r.UnlimitedAge && r.UnlimitedSize && len(r.SettledByGroups) == 0:
+		return "forever"
+	case r.UnlimitedAge:
+		parts = append(parts, "any age")
+	}
 	if n := s.Retention.MaxAgeSeconds; n > 0 {
 		parts = append(parts, (time.Duration(n) * time.Second).String())
 	}
 	if n := s.Retention.MaxSizeBytes; n > 0 {
 		parts = append(parts, humanize.IBytes(n))
+	}
+	if s.Retention.UnlimitedSize {
+		parts = append(parts, "any size")
 	}
 	if groups := s.Retention.SettledByGroups; len(groups) > 0 {
 		parts = append(parts, "until settled by "+strings.Join(groups, " and "))

@@ -341,6 +341,15 @@ func parseRetention(r *api.RetentionRequest, reject func(string, ...any)) (reten
 			retention.MaxSizeBytes = int64(n)
 		}
 	}
+	if r.UnlimitedAge && r.MaxAgeSeconds != nil || r.UnlimitedSize && r.MaxSizeBytes != nil {
+		reject("retention sets a limit and also declares it unlimited; give only one of the two")
+	}
+	if r.UnlimitedAge {
+		retention.MaxAge = shard.UnlimitedAge
+	}
+	if r.UnlimitedSize {
+		retention.MaxSizeBytes = shard.UnlimitedSize
+	}
 	retention.SettledGroups = strings.Join(r.SettledByGroups, ",")
 	return retention
 }
@@ -363,14 +372,19 @@ func (s *Server) streamJSON(stream *shard.Stream) api.Stream {
 		response.Routing = c.Routing.String()
 	}
 	response.DedupWindowSeconds = uint32(settings.DedupWindow / time.Second)
+	response.MaxMessageBytes = settings.MaxMessageBytes
+	response.TopicConfig = strings.Fields(string(settings.TopicConfig))
 	response.ShedFrames, response.ShedRecords = stream.ShedTotals()
 	if c.Durable {
 		response.FsyncMode = settings.FsyncMode.String()
 	}
 	if r := settings.Retention; r != (shard.Retention{}) {
+		limits := r.Effective(shard.Retention{})
 		response.Retention = &api.Retention{
-			MaxAgeSeconds: uint64(r.MaxAge / time.Second),
-			MaxSizeBytes:  uint64(r.MaxSizeBytes),
+			MaxAgeSeconds: uint64(limits.MaxAge / time.Second),
+			MaxSizeBytes:  uint64(limits.MaxBytes),
+			UnlimitedAge:  r.MaxAge == shard.UnlimitedAge,
+			UnlimitedSize: r.MaxSizeBytes == shard.UnlimitedSize,
 		}
 		if r.SettledGroups != "" {
 			response.Retention.SettledByGroups = strings.Split(r.SettledGroups, ",")

@@ -323,6 +323,11 @@ type Patch struct {
 	// Consistency and Delivery are stored and reported, but do not affect the broker's behavior.
 	Consistency *shard.Consistency
 	Delivery    *shard.Delivery
+	// Update, if not nil, changes the current settings after the other fields, atomically. It runs under the
+	// catalog's mutex, possibly several times. Its error rejects the patch.
+	Update func(*shard.Settings) error
+	// ValidateOnly checks the patch without applying it.
+	ValidateOnly bool
 }
 
 // PatchStream changes a stream's settings and blocks until its shards have applied the new
@@ -369,6 +374,11 @@ func (c *Catalog) PatchStream(ctx context.Context, tenant, namespace, name strin
 		if p.Delivery != nil {
 			settings.Delivery = p.Delivery.String()
 		}
+		if p.Update != nil {
+			if err := p.Update(&settings); err != nil {
+				return nil, err
+			}
+		}
 		changesShards := p.Shards != nil && *p.Shards != s.ShardCount()
 		if settings == s.Settings() && !changesShards {
 			return nil, nil
@@ -378,6 +388,9 @@ func (c *Catalog) PatchStream(ctx context.Context, tenant, namespace, name strin
 			if err := c.planGrowth(e, s, *p.Shards); err != nil {
 				return nil, err
 			}
+		}
+		if p.ValidateOnly {
+			e = nil
 		}
 		return e, checkSettings(&s.Config, settings)
 	}, nil)

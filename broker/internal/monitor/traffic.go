@@ -185,6 +185,8 @@ func (s *trafficSampler) describeStream(
 		Retention:      health.SecondsOf(samples[0].Retention.MaxAge),
 		RetentionBytes: samples[0].Retention.MaxBytes,
 	}
+	keepsEveryRecord := result.Retention == 0 && result.RetentionBytes == 0
+	result.Uncompacted = keepsEveryRecord && stream.Settings().TopicConfig.RequestsCompaction()
 	for i, sample := range samples {
 		shard, entry := stream.Shards()[i], &result.Shards[i]
 		entry.InRecordsPerSec = float64(sample.Records) / intervalSeconds

@@ -34,11 +34,11 @@ func (s *Shard) settledGroups() string { return s.stream.settings.Load().Retenti
 func (s *Shard) MaxAge() time.Duration { return s.logRetention().MaxAge }
 
 // DefaultRetention returns the broker's current default limits for durable shards. Any goroutine may call it.
-func (s *Shard) DefaultRetention() Retention { return s.host.limits.Load().retention }
+func (h *Host) DefaultRetention() Retention { return h.limits.Load().retention }
 
 // logRetention returns the retention limits of a durable shard, with the host's defaults applied.
 func (s *Shard) logRetention() wal.Retention {
-	return s.stream.settings.Load().Retention.Effective(s.DefaultRetention())
+	return s.stream.settings.Load().Retention.Effective(s.host.DefaultRetention())
 }
 
 // trackRetention adds s to the periodic retention check if it needs one. It stays there while
