@@ -92,10 +92,11 @@
 //
 // # Record attributes
 //
-// A record may have attributes: a key and headers (see record.SplitAttributes). They precede the payload
-// inside the record, so code that stores, splits, compresses, checksums or resends records preserves
-// them without knowing about them. Either every record of a batch has an attribute prefix, if only
-// the byte that marks it as empty, or no record has. A single bit distinguishes the two cases:
+// A record may have attributes: a key, headers, a producer timestamp and a null value (see
+// record.SplitAttributes and record.Meta). They precede the payload inside the record, so code that
+// stores, splits, compresses, checksums or resends records preserves them without knowing about them.
+// Either every record of a batch has an attribute prefix, if only the byte that marks it as empty, or no
+// record has. A single bit distinguishes the two cases:
 //
 //	publish frame   the top bit of the routing byte, which published clients do not send
 //	log             a batch extension without a value

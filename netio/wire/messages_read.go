@@ -50,6 +50,8 @@ type StreamRecord struct {
 	Key             []byte // routing key; sent only if the client offered FeatureRecordKey
 	HasKey          bool
 	Headers         []byte // encoded record.Headers; sent only if the client offered FeatureRecordAttributes
+	// Meta holds the producer timestamp and the null flag. It is sent under the same condition as Headers.
+	Meta record.Meta
 }
 
 func (m *StreamRecords) MessageType() string { return TypeStreamRecords }
@@ -69,6 +71,10 @@ func (r *StreamRecord) encodeOrDecode(f *fieldCodec) {
 	uintField(f, "timestamp_micros", &r.TimestampMicros)
 	f.optionalBase64Field("key", &r.Key, &r.HasKey)
 	f.headersField(&r.Headers)
+	if f.isPresent("producer_timestamp_ms", &r.Meta.HasTimestamp) {
+		f.int64Field("producer_timestamp_ms", &r.Meta.TimestampMillis)
+	}
+	f.optionalBoolField("null_payload", &r.Meta.IsNull)
 }
 
 // OffsetForTime requests the offset of the first record that was appended to a shard of a durable

@@ -24,6 +24,9 @@ func TestAttributesAreHiddenFromOlderClients(t *testing.T) {
 		t.Fatalf("response to auth: %+v", m)
 	}
 	headers, err := record.AddHeader(nil, "trace", "7")
+	if err == nil {
+		headers, err = record.AddNullHeader(headers, "null")
+	}
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -71,7 +74,8 @@ func TestAttributesAreHiddenFromOlderClients(t *testing.T) {
 				records := b.Records
 				b.Records = nil
 				for payload := range record.All(records) {
-					b.Records = record.AppendWithAttributes(b.Records, "k", i%3 == 1, headers, payload)
+					meta := record.Meta{TimestampMillis: 1234, HasTimestamp: i%2 == 0, IsNull: len(payload) == 0}
+					b.Records = record.AppendWithMeta(b.Records, meta, "k", i%3 == 1, headers, payload)
 				}
 			}
 			own.publish(b)

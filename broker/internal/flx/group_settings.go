@@ -183,6 +183,7 @@ func (h *groupHandler) readDeadPage(sh *shard.Shard, m *wire.GroupDeadRead, page
 				Payload: dead.Payload, HasAttributes: dead.HasAttributes, Key: dead.Key, Publisher: dead.Publisher,
 			}
 			item.Key, item.Headers, item.Payload = r.Split()
+			item.Meta = r.Meta()
 			if item.Key == nil {
 				item.Key = r.Key
 			}

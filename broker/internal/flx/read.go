@@ -24,6 +24,8 @@ const (
 	// recordOverheadBytes is an upper limit on the JSON size of a record without its payload,
 	// attributes and publisher.
 	recordOverheadBytes = 128
+	// metaOverheadBytes is an upper limit on the JSON size of a producer timestamp and a null flag.
+	metaOverheadBytes = len(`,"producer_timestamp_ms":-9223372036854775808,"null_payload":true`)
 	// maxJSONBytesPerByte is the longest JSON escape sequence for one byte of text.
 	maxJSONBytesPerByte = 6
 	// pageWriteTimeout is how long a client has to read a page before its stream is reset.
@@ -100,15 +102,16 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 	response.Records = make([]wire.StreamRecord, n)
 	for i, r := range page[:n] {
 		key, headers, payload := r.Split()
+		meta := r.Meta()
 		if !st.features.Has(wire.FeatureRecordAttributes) {
-			key, headers = nil, nil
+			key, headers, meta = nil, nil, record.Meta{}
 		}
 		if key == nil {
 			key = r.Key
 		}
 		response.Records[i] = wire.StreamRecord{
 			Offset: r.Offset, Payload: payload, Publisher: r.Publisher, TimestampMicros: uint64(max(r.AppendMicros, 0)),
-			Key: key, HasKey: key != nil, Headers: headers,
+			Key: key, HasKey: key != nil, Headers: headers, Meta: meta,
 		}
 	}
 	frame := wire.AppendMessage(make([]byte, 0, estimateFrameBytes(response)), response)
@@ -125,7 +128,7 @@ func estimateFrameBytes(page *wire.StreamRecords) int {
 	for i := range page.Records {
 		r := &page.Records[i]
 		size += base64.StdEncoding.EncodedLen(len(r.Payload)+len(r.Key)+len(r.Headers)) +
-			len(r.Publisher) + typicalOverheadBytes
+			len(r.Publisher) + typicalOverheadBytes + metaJSONBytes(r.Meta)
 	}
 	return size
 }
@@ -134,7 +137,15 @@ func estimateFrameBytes(page *wire.StreamRecords) int {
 // repeats the key of its batch, which was read once.
 func recordJSONBytes(r *shard.Record) int {
 	return base64.StdEncoding.EncodedLen(len(r.Payload)+len(r.Key)) +
-		maxJSONBytesPerByte*len(r.Publisher) + recordOverheadBytes
+		maxJSONBytesPerByte*len(r.Publisher) + recordOverheadBytes + metaJSONBytes(r.Meta())
+}
+
+// metaJSONBytes returns an upper limit on the size of meta in a stream_records response.
+func metaJSONBytes(meta record.Meta) int {
+	if meta == (record.Meta{}) {
+		return 0
+	}
+	return metaOverheadBytes
 }
 
 // pageMemoryBytes returns the memory of a page and of its encoding.

@@ -222,6 +222,14 @@ func (r *Record) Split() (key []byte, headers record.Headers, payload []byte) {
 	return nil, nil, r.Payload
 }
 
+// Meta returns the record's producer timestamp and null flag.
+func (r *Record) Meta() record.Meta {
+	if r.HasAttributes {
+		return record.MetaOf(r.Payload)
+	}
+	return record.Meta{}
+}
+
 // ReadOffCore reads a page of committed records in [from, end), where an end of 0 means no limit.
 // next is the offset at which the following page starts. The page has at most maxRecords and maxBytes,
 // which default to and are capped at MaxReadRecords and MaxReadBytes. It has at least one record if
