@@ -76,6 +76,9 @@ func (c *Client) PublishIf(ctx context.Context, stream string, next Offset, batc
 	if err := o.apply(stream, opts); err != nil {
 		return 0, false, err
 	}
+	if err := o.checkNullValues(stream, batch); err != nil {
+		return 0, false, err
+	}
 	m := &wire.PublishIf{
 		Scope: c.wireScopeWithIncarnation(stream, o.incarnation), Count: uint32(len(batch)), Key: []byte(o.key),
 		HasKey: o.hasKey, Shard: o.shard, HasShard: o.hasShard, ExpectedOffset: next,
@@ -84,7 +87,7 @@ func (c *Client) PublishIf(ctx context.Context, stream string, next Offset, batc
 	for _, data := range batch {
 		m.HasAttributes = o.hasAttributes()
 		if m.HasAttributes {
-			m.Records = record.AppendWithAttributes(m.Records, o.key, o.hasKey, o.headers, data)
+			m.Records = record.AppendWithMeta(m.Records, o.meta, o.key, o.hasKey, o.headers, data)
 		} else {
 			m.Records = record.Append(m.Records, data)
 		}

@@ -114,7 +114,7 @@ func (h *groupDelivery) nextClaim(stream string) Claim {
 	}}
 	m.Data, e.Records = record.Next(e.Records[8:])
 	if e.Flags.Has(wire.FlagEventAttributes) {
-		m.Key, m.Headers, m.Data = record.SplitAttributes(m.Data)
+		m.splitAttributes()
 	}
 	e.BaseOffset++
 	e.Count--
@@ -640,14 +640,15 @@ func (g *Group) readFrames(cs *consumerStream, op string) error {
 			}
 		default:
 			var e wire.Events
-			err = e.Parse(head.Flags, body)
-			if err == nil {
-				if publisher != string(e.Publisher) {
-					publisher = string(e.Publisher)
-				}
-				cs.transport.chunk.Retain()
-				g.addDelivery(cmp.Or(cs.parent, cs), &h, &e, publisher)
+			if err := e.Parse(head.Flags, body); err != nil {
+				cs.transport.abort()
+				return undecodableEventsError(op, g.stream, err)
 			}
+			if publisher != string(e.Publisher) {
+				publisher = string(e.Publisher)
+			}
+			cs.transport.chunk.Retain()
+			g.addDelivery(cmp.Or(cs.parent, cs), &h, &e, publisher)
 		}
 		if err != nil {
 			cs.transport.abort()

@@ -33,6 +33,8 @@ import (
 // loopback. Unlike a real broker, it can drop responses, reject selected requests, end streams and
 // forget records. It keeps all state in memory under one lock.
 type fakeBroker struct {
+	eventFlags wire.Flags // added to every event frame; guarded by mu
+
 	t         testing.TB
 	transport Transport // transport of the clients that dial returns
 	cert      tls.Certificate
@@ -778,6 +780,7 @@ func (b *fakeBroker) deliver(f *fakeFeed, id uint64, s *fakeStream, sh *fakeShar
 				Flags: wire.FlagEventBatchShared | wire.FlagEventOffsets | b.flags&wire.FlagEventPublisher, BaseOffset: next,
 				Publisher: []byte(fakePublisherName),
 			}
+			e.Flags |= b.eventFlags
 			for i := int(next - sh.base); i < len(sh.records) && e.Count < 64; i++ {
 				if b.flags.Has(wire.FlagEventTimestamps) {
 					e.Flags |= wire.FlagEventTimestamps

@@ -156,12 +156,14 @@ func (g *Group) startLeaseLoop(op string) error {
 // A DeadRecord is a dead letter with its record. Pass its DeadLetter to [Group.Redrive] or [Group.Discard].
 type DeadRecord struct {
 	DeadLetter
-	// Key, Headers, Data, Time and Publisher are as in [Record].
+	// Key, Headers, Data, Time, Publisher, Timestamp and IsNull are as in [Record].
 	Key       []byte
 	Headers   Headers
 	Data      []byte
 	Time      time.Time
 	Publisher string
+	Timestamp time.Time
+	IsNull    bool
 
 	Attempts int // number of deliveries
 	// Reason is "attempts" if all attempts failed, "consumer" if a consumer dead-lettered the record, or
@@ -215,6 +217,7 @@ func newDeadRecord(shard uint32, incarnation Incarnation, r *wire.GroupDeadRecor
 	dead := DeadRecord{
 		DeadLetter: letter, Key: r.Key, Headers: r.Headers, Data: r.Payload, Publisher: r.Publisher,
 		Time: time.UnixMicro(int64(r.TimestampMicros)), Attempts: int(r.Attempts), Reason: r.Reason,
+		Timestamp: timestampOf(r.Meta), IsNull: r.Meta.IsNull,
 	}
 	if r.DeadLetteredMicros != 0 {
 		dead.DeadLetteredAt = time.UnixMicro(int64(r.DeadLetteredMicros))

@@ -49,7 +49,7 @@ func (m *publishInput) appendRecordsWithID(dst []byte) []byte {
 	var buf [128]byte // avoids an allocation for usual headers
 	headers := record.AppendID(append(buf[:0], m.headers...), m.id)
 	for _, data := range m.records {
-		dst = record.AppendWithAttributes(dst, m.key, m.hasKey, headers, data)
+		dst = record.AppendWithMeta(dst, m.meta, m.key, m.hasKey, headers, data)
 	}
 	return dst
 }

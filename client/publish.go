@@ -54,6 +54,7 @@ type PublishOption struct {
 
 	incarnation Incarnation
 	delay       time.Duration
+	millis      int64 // producer timestamp in Unix milliseconds
 }
 
 type publishOptionKind uint8
@@ -67,6 +68,10 @@ const (
 	optionGuarantee
 	optionIncarnation
 	optionDelay
+	optionTimestamp
+	optionNoTimestamp
+	optionNullValue
+	optionNullHeader
 )
 
 // Key sets the key of the records, at most 32 KiB. Consumers receive it as Msg.Key. Records with
@@ -146,6 +151,7 @@ type publishOptions struct {
 	key             string
 	id              string // empty if there is no message ID; not included in headers
 	headers         Headers
+	meta            record.Meta
 	namespace       string
 	conditional     bool // set by PublishIf before apply
 	incarnation     Incarnation
@@ -155,9 +161,10 @@ type publishOptions struct {
 	isPublisherDefault        bool // the options belong to a Publisher, so the delay has not started
 }
 
-// hasAttributes reports whether the records have a key or headers, which are encoded before the
-// payload.
-func (o *publishOptions) hasAttributes() bool { return o.hasKey || len(o.headers) > 0 || o.id != "" }
+// hasAttributes reports whether the records have attributes, which are encoded before the payload.
+func (o *publishOptions) hasAttributes() bool {
+	return o.hasKey || len(o.headers) > 0 || o.id != "" || o.meta.HasTimestamp || o.meta.IsNull
+}
 
 // apply validates opts and applies them to o. stream is used only in errors.
 func (o *publishOptions) apply(stream string, opts []PublishOption) error {
@@ -183,6 +190,18 @@ func (o *publishOptions) apply(stream string, opts []PublishOption) error {
 			if p.text == record.DeliverAtHeader {
 				o.hasDelay, o.hasDeliveryTime = false, true
 			}
+		case optionNullHeader:
+			if err := o.addNullHeader(stream, p.text); err != nil {
+				return err
+			}
+		case optionTimestamp:
+			if err := o.setTimestamp(stream, p.millis); err != nil {
+				return err
+			}
+		case optionNoTimestamp:
+			o.meta.HasTimestamp = false
+		case optionNullValue:
+			o.meta.IsNull = true
 		case optionDelay:
 			o.delay, o.hasDelay = p.delay, true
 		case optionOrdered:
@@ -231,7 +250,7 @@ type publishInput struct {
 // encodedBytes returns the size of the message's records in a frame.
 func (m *publishInput) encodedBytes() (n int) {
 	if m.hasAttributes() {
-		n = len(m.records) * (record.AttributesBytes(m.key, m.hasKey, m.headers) + m.idBytes())
+		n = len(m.records) * (record.AttributesBytes(m.key, m.hasKey, m.headers) + m.idBytes() + m.meta.EncodedBytes())
 	}
 	for _, data := range m.records {
 		n += record.LengthPrefixBytes + len(data)
@@ -337,6 +356,9 @@ func (t *streamOrCache) enqueuePublish(ctx context.Context, m *publishInput, p *
 			"%d records take %d bytes in a frame, at most %d fit; publish smaller batches", len(m.records), bytes, maxBytes)
 	case ctx.Err() != nil:
 		return nil, contextError("publish", stream, ctx)
+	}
+	if err := m.checkNullValues(stream, m.records); err != nil {
+		return nil, err
 	}
 	r, err := c.routeWithRetry(ctx, t, "publish")
 	if err == nil && m.hasShard {

@@ -132,7 +132,7 @@ func (f *publishFrame) addPublish(m *publishInput, p *pendingPublish, reservedBy
 		f.buf = m.appendRecordsWithID(f.buf)
 	case f.hasAttributes:
 		for _, data := range m.records {
-			f.buf = record.AppendWithAttributes(f.buf, m.key, m.hasKey, m.headers, data)
+			f.buf = record.AppendWithMeta(f.buf, m.meta, m.key, m.hasKey, m.headers, data)
 		}
 	default:
 		for _, data := range m.records {

@@ -391,6 +391,9 @@ type Record struct {
 	Key       []byte
 	Headers   Headers
 	Publisher string
+	// Timestamp and IsNull are as in [Msg].
+	Timestamp time.Time
+	IsNull    bool
 }
 
 // A Page holds records of one shard in offset order. Offsets may skip records that are no longer
@@ -437,6 +440,7 @@ func (c *Client) ReadPage(ctx context.Context, stream string, shard uint32, from
 			p.Records[i] = Record{
 				Offset: r.Offset, Data: r.Payload, Time: time.UnixMicro(int64(r.TimestampMicros)),
 				Key: r.Key, Headers: r.Headers, Publisher: r.Publisher,
+				Timestamp: timestampOf(r.Meta), IsNull: r.Meta.IsNull,
 			}
 		}
 		return p, nil

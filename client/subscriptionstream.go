@@ -42,7 +42,7 @@ type eventFrame struct {
 func (ss *shardSubscription) appendEvents(d *eventBatch, flags wire.Flags, body []byte) error {
 	var e wire.Events
 	if err := e.Parse(flags, body); err != nil {
-		return err
+		return undecodableEventsError("subscribe", ss.sub.stream, err)
 	}
 	if string(e.Publisher) != ss.publisher { // avoids allocating a string per frame
 		ss.publisher = string(e.Publisher)
