@@ -8,7 +8,7 @@ import (
 	"unicode/utf8"
 )
 
-// RecordContent is the key, headers and payload of a record. A key, header value or payload that is
+// RecordContent is the attributes and the payload of a record. A key, header value or payload that is
 // not valid UTF-8 appears in the corresponding Base64 field instead of the text field. So does a key or
 // payload above 1 KiB that has so many control characters that its Base64 form is shorter.
 type RecordContent struct {
@@ -18,22 +18,33 @@ type RecordContent struct {
 	HeadersBase64 map[string][]byte `json:"headers_base64,omitempty"`
 	Payload       *string           `json:"payload,omitempty"`
 	PayloadBase64 []byte            `json:"payload_base64,omitempty"`
+	// NullPayload is true if the value is null (a tombstone) instead of empty. The payload is then empty.
+	NullPayload bool `json:"null_payload,omitempty"`
+	// NullHeaders is the list of the names of the headers with null values.
+	NullHeaders []string `json:"null_headers,omitempty"`
+	// TimestampMillis is the producer's timestamp in Unix milliseconds, if the record has a timestamp.
+	TimestampMillis *int64 `json:"timestamp_ms,omitempty"`
 }
 
 // NewRecordContent copies a record's key, headers and payload into the text or Base64 fields. A nil
-// key means that the record has no key. If several headers have the same name, the last is kept.
-func NewRecordContent(key []byte, headers iter.Seq2[string, string], payload []byte) RecordContent {
-	c := RecordContent{Headers: maps.Collect(headers)}
-	for name, value := range c.Headers {
-		if utf8.ValidString(value) {
-			continue
+// key means that the record has no key, and a nil header value is null. If several headers have the same
+// name, the last is kept.
+func NewRecordContent(key []byte, headers iter.Seq2[string, []byte], payload []byte) RecordContent {
+	c := RecordContent{Headers: make(map[string]string)}
+	for name, value := range maps.Collect(headers) {
+		switch {
+		case value == nil:
+			c.NullHeaders = append(c.NullHeaders, name)
+		case utf8.Valid(value):
+			c.Headers[name] = string(value)
+		default:
+			if c.HeadersBase64 == nil {
+				c.HeadersBase64 = make(map[string][]byte)
+			}
+			c.HeadersBase64[name] = slices.Clone(value)
 		}
-		if c.HeadersBase64 == nil {
-			c.HeadersBase64 = make(map[string][]byte)
-		}
-		c.HeadersBase64[name] = []byte(value)
-		delete(c.Headers, name)
 	}
+	slices.Sort(c.NullHeaders)
 	if key != nil {
 		c.Key, c.KeyBase64 = textOrBytes(key)
 	}
@@ -97,7 +108,8 @@ type RecordPage struct {
 }
 
 // A PublishRequest publishes one record (POST .../streams/{stream}/records). It must have exactly one
-// of Payload and PayloadBase64, and at most one of Key and KeyBase64.
+// of Payload and PayloadBase64, and at most one of Key and KeyBase64. With NullPayload, the payload must be
+// empty or absent.
 type PublishRequest struct {
 	// Shard is the destination. Nil selects the shard by the key, or else by the ID, or else shard 0.
 	Shard *uint32 `json:"shard,omitempty"`

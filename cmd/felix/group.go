@@ -18,13 +18,12 @@ import (
 
 // A deadLetter is a dead-lettered record as listed by the admin API.
 type deadLetter struct {
-	Shard         uint32  `json:"shard"`
-	Offset        uint64  `json:"offset"`
-	Attempts      uint32  `json:"attempts"`
-	Reason        string  `json:"reason"`
-	Time          string  `json:"time"`
-	Payload       *string `json:"payload,omitempty"`
-	PayloadBase64 []byte  `json:"payload_base64,omitempty"`
+	Shard    uint32 `json:"shard"`
+	Offset   uint64 `json:"offset"`
+	Attempts uint32 `json:"attempts"`
+	Reason   string `json:"reason"`
+	Time     string `json:"time"`
+	api.RecordContent
 }
 
 func (a *app) groupCommand() *cobra.Command {
@@ -335,6 +334,9 @@ func (a *app) deadLettersCommand() *cobra.Command {
 // payloadPreview returns the payload, truncated to fit a table cell.
 func (d *deadLetter) payloadPreview() string {
 	const maxRunes = 60
+	if d.NullPayload {
+		return "(null)"
+	}
 	if d.Payload == nil {
 		return fmt.Sprintf("(%s, not text)", formatBytes(int64(len(d.PayloadBase64))))
 	}

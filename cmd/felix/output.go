@@ -222,5 +222,10 @@ type receivedRecord struct {
 }
 
 func newReceivedRecord(m *client.Msg) receivedRecord {
-	return receivedRecord{m.Stream, m.Shard, m.Offset, api.NewRecordContent(m.Key, m.Headers.All(), m.Data)}
+	content := api.NewRecordContent(m.Key, m.Headers.AllBytes(), m.Data)
+	content.NullPayload = m.IsNull
+	if !m.Timestamp.IsZero() {
+		content.TimestampMillis = new(m.Timestamp.UnixMilli())
+	}
+	return receivedRecord{m.Stream, m.Shard, m.Offset, content}
 }

@@ -158,8 +158,9 @@ func (e *partEncoder) writeDeadLetter(letter *storedDeadLetter) {
 	if d.DeadLetteredMicros != 0 {
 		item.Time = time.UnixMicro(d.DeadLetteredMicros).UTC()
 	}
-	key, headers, payload := splitRecord(&shard.Record{Payload: d.Payload, HasAttributes: d.HasAttributes, Key: d.Key})
-	item.RecordContent = api.NewRecordContent(key, headers.All(), nil)
+	stored := &shard.Record{Payload: d.Payload, HasAttributes: d.HasAttributes, Key: d.Key}
+	key, headers, payload := splitRecord(stored)
+	item.RecordContent = newRecordContent(stored.Meta(), key, headers, nil)
 	item.Payload = nil
 	e.Write(bytes.TrimSuffix(e.encode(item), []byte("}")))
 	if api.IsText(payload) {

@@ -130,8 +130,19 @@ func recordJSON(shard uint32, r *shard.Record, maxPayloadBytes int) api.Record {
 		}
 		payload = payload[:end]
 	}
-	item.RecordContent = api.NewRecordContent(key, headers.All(), payload)
+	item.RecordContent = newRecordContent(r.Meta(), key, headers, payload)
 	return item
+}
+
+// newRecordContent copies the parts of a record into their API form. It omits the timestamp -1, which Kafka
+// producers send for no timestamp.
+func newRecordContent(meta record.Meta, key []byte, headers record.Headers, payload []byte) api.RecordContent {
+	content := api.NewRecordContent(key, headers.AllBytes(), payload)
+	content.NullPayload = meta.IsNull
+	if meta.HasTimestamp && meta.TimestampMillis != -1 {
+		content.TimestampMillis = new(meta.TimestampMillis)
+	}
+	return content
 }
 
 // getPayload sends the complete payload of a record as an attachment, so that a browser never
@@ -211,6 +222,9 @@ func (s *Server) publishRecord(w http.ResponseWriter, r *http.Request) {
 // newAppend validates a publish request and encodes it as a batch of one record.
 func newAppend(b *api.PublishRequest, stream *shard.Stream) (a *shard.Append, err error) {
 	key, payload := b.KeyBase64, b.PayloadBase64
+	if b.NullPayload && b.Payload == nil && payload == nil {
+		payload = []byte{}
+	}
 	if (b.Payload == nil) == (payload == nil) || b.Key != nil && key != nil {
 		return nil, errors.New("specify exactly one of payload and payload_base64, and at most one of key and key_base64")
 	}
@@ -223,6 +237,17 @@ func newAppend(b *api.PublishRequest, stream *shard.Stream) (a *shard.Append, er
 	if len(key) > shard.MaxKeyBytes {
 		return nil, fmt.Errorf("the key has %d bytes; give at most %d", len(key), shard.MaxKeyBytes)
 	}
+	meta := record.Meta{IsNull: b.NullPayload}
+	if meta.IsNull && len(payload) > 0 {
+		return nil, fmt.Errorf("the payload has %d bytes; omit it or null_payload", len(payload))
+	}
+	if b.TimestampMillis != nil {
+		meta.TimestampMillis = *b.TimestampMillis
+		meta.HasTimestamp = true
+	}
+	if meta.TimestampMillis < 0 {
+		return nil, fmt.Errorf("timestamp_ms is %d; give a time since 1970", meta.TimestampMillis)
+	}
 	var headers record.Headers
 	for _, name := range slices.Sorted(maps.Keys(b.Headers)) {
 		headers, err = record.AddHeader(headers, name, b.Headers[name])
@@ -232,6 +257,12 @@ func newAppend(b *api.PublishRequest, stream *shard.Stream) (a *shard.Append, er
 	}
 	for _, name := range slices.Sorted(maps.Keys(b.HeadersBase64)) {
 		headers, err = record.AddHeader(headers, name, string(b.HeadersBase64[name]))
+		if err != nil {
+			return nil, err
+		}
+	}
+	for _, name := range b.NullHeaders {
+		headers, err = record.AddNullHeader(headers, name)
 		if err != nil {
 			return nil, err
 		}
@@ -250,9 +281,10 @@ func newAppend(b *api.PublishRequest, stream *shard.Stream) (a *shard.Append, er
 	if shardID >= stream.ShardCount() {
 		return nil, fmt.Errorf("shard is %d; give a number from 0 to %d", shardID, stream.ShardCount()-1)
 	}
-	a = &shard.Append{Shard: stream.Shards()[shardID], RecordCount: 1, Key: key, HasAttributes: key != nil || headers != nil}
+	a = &shard.Append{Shard: stream.Shards()[shardID], RecordCount: 1, Key: key}
+	a.HasAttributes = key != nil || headers != nil || meta != record.Meta{}
 	if a.HasAttributes {
-		a.Records = record.AppendWithAttributes(nil, string(key), key != nil, headers, payload)
+		a.Records = record.AppendWithMeta(nil, meta, string(key), key != nil, headers, payload)
 	} else {
 		a.Records = record.Append(nil, payload)
 	}

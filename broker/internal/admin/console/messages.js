@@ -43,7 +43,11 @@ const timeOf = r => new Date(r.time).toISOString().slice(0, -1).split('T')
 
 // payloadPreview returns the beginning of a payload. If as is not given, it detects the format.
 export const payloadPreview = (r, as) =>
-  as === 'hex' || (!as && r.payload_base64) ? hex(bytesOf(r).subarray(0, 48)) : textOf(r).slice(0, 160)
+  r.null_payload
+    ? '(null)'
+    : as === 'hex' || (!as && r.payload_base64)
+      ? hex(bytesOf(r).subarray(0, 48))
+      : textOf(r).slice(0, 160)
 
 // headerPairs returns a record's headers for a definitionList.
 export const headerPairs = r => [
@@ -52,6 +56,7 @@ export const headerPairs = r => [
     h('code', header),
     h('bdi', hex(decode(value))),
   ]),
+  ...(r.null_headers ?? []).map(header => [h('code', header), '(null)']),
 ]
 
 function hexDump(bytes) {
@@ -266,7 +271,7 @@ export const record = {
           [
             'Size',
             [
-              formatCount(r.bytes, 'byte'),
+              r.null_payload ? 'null value' : formatCount(r.bytes, 'byte'),
               r.truncated && `; the first ${formatBytes(bytesOf(r).length)} are shown`,
             ],
           ],
