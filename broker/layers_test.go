@@ -62,7 +62,9 @@ broker/api:            broker/rbac broker/health
 ~balancer:             wal/record replicate/placement replicate/balance broker/health ~shard ~catalog ~cluster
 ~datadir:              affinity/platform core wal wal/record replicate broker/health ~shard ~catalog
 ~coordinator/classic:  wal/record
+~coordinator/consumer: wal/record
 ~coordinator:          wal/record netio/flow ~quota ~cache ~shard ~catalog ~coordinator/classic
+                       ~coordinator/consumer
 ~service:              core wal wal/record netio/flow fanout broker/rbac broker/health ~quota ~auth ~shard ~catalog
 ~flx:                  core wal wal/record netio netio/flow netio/udp netio/wire fanout broker/rbac
                        broker/health ~quota ~shard ~catalog ~cluster ~service

@@ -13,8 +13,11 @@ import (
 // A Protocol is a rebalance protocol. The numbers are stored and must not change.
 type Protocol uint8
 
-// Classic is the protocol in which a member computes the assignments.
-const Classic Protocol = 0
+// The rebalance protocols.
+const (
+	Classic  Protocol = 0 // a member computes the assignments
+	Consumer Protocol = 1 // the coordinator computes the assignments (KIP-848)
+)
 
 // protocols describes each Protocol.
 var protocols = [...]struct {
@@ -22,7 +25,8 @@ var protocols = [...]struct {
 	// restore returns the membership that the entries of takeChanges describe.
 	restore func(g *group, entries map[string][]byte) (membership, error)
 }{
-	Classic: {"classic", restoreClassicMembership},
+	Classic:  {"classic", restoreClassicMembership},
+	Consumer: {"consumer", restoreConsumerMembership},
 }
 
 // String returns Kafka's name for groups of the protocol.

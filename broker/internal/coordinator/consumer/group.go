@@ -2,6 +2,7 @@ package consumer
 
 import (
 	"cmp"
+	"iter"
 	"math"
 	"slices"
 	"time"
@@ -92,8 +93,8 @@ func New(config Config) *Group {
 	}
 }
 
-// Len returns the number of members, including static members that are away.
-func (g *Group) Len() int { return len(g.members) }
+// MemberCount returns the number of members, including static members that are away.
+func (g *Group) MemberCount() int { return len(g.members) }
 
 // Regex returns the regular expression to which a member subscribes, or "" if there is none.
 func (g *Group) Regex(memberID string) string {
@@ -242,7 +243,7 @@ func (p profile) updatedBy(h *Heartbeat) profile {
 	if h.RebalanceTimeout >= 0 {
 		p.rebalanceTimeout = h.RebalanceTimeout
 	}
-	if h.Names != nil || h.MemberEpoch == JoinEpoch {
+	if (h.Names != nil || h.MemberEpoch == JoinEpoch) && !slices.Equal(h.Names, p.names) {
 		p.names = sortedSet(h.Names)
 	}
 	if h.Regex == nil && h.MemberEpoch == JoinEpoch {
@@ -250,7 +251,7 @@ func (p profile) updatedBy(h *Heartbeat) profile {
 	}
 	if p.regex == "" {
 		p.matches = nil
-	} else if h.Matches != nil {
+	} else if h.Matches != nil && !slices.Equal(h.Matches, p.matches) {
 		p.matches = sortedSet(h.Matches)
 	}
 	if !p.hasSameSubscription(&previous) {
@@ -357,6 +358,7 @@ func (g *Group) evict(m *member) {
 		g.held = map[Partition]bool{}
 		g.partitionCount = 0
 		g.topicsHash = 0
+		g.nextDeadline = Never
 	}
 }
 
@@ -405,7 +407,7 @@ func (g *Group) Expire(now time.Duration) {
 // CheckCommit returns an *Error unless a member may commit offsets for all the partitions. An
 // earlier epoch is valid for a partition that the member has held since that epoch (KIP-1251). A
 // negative epoch, which tools and consumers without a subscription send, needs an empty group.
-func (g *Group) CheckCommit(memberID string, epoch int32, partitions []Partition) error {
+func (g *Group) CheckCommit(memberID string, epoch int32, partitions iter.Seq[Partition]) error {
 	if epoch < 0 && len(g.members) == 0 {
 		return nil
 	}
@@ -418,7 +420,7 @@ func (g *Group) CheckCommit(memberID string, epoch int32, partitions []Partition
 	case epoch > m.epoch:
 		return staleEpoch(m, epoch)
 	}
-	for _, p := range partitions {
+	for p := range partitions {
 		held, found := findGrant(m.assigned, p)
 		if !found {
 			held, found = findGrant(m.revoking, p)

@@ -174,7 +174,7 @@ func TestPartitionsAreRevokedBeforeTheyAreAssigned(t *testing.T) {
 
 func TestEpochsFenceMembers(t *testing.T) {
 	f := newRevokingFixture(t)
-	expectCode(t, f.group.CheckCommit("x", 2, f.partitions("a3")), 0)
+	expectCode(t, f.group.CheckCommit("x", 2, slices.Values(f.partitions("a3"))), 0)
 	f.expect(beat("x", 2, f.partitions("a0 a1")), "3")
 
 	f.expect(beat("x", 2, f.partitions("a0 a1")), "3")
@@ -185,11 +185,11 @@ func TestEpochsFenceMembers(t *testing.T) {
 	f.expectError(beat("z", 3, nil), UnknownMemberID)
 	f.expect(join("x", "a"), "3: a0 a1")
 
-	expectCode(t, f.group.CheckCommit("x", 2, f.partitions("a0")), 0)
-	expectCode(t, f.group.CheckCommit("x", 2, f.partitions("a0 a3")), StaleMemberEpoch)
-	expectCode(t, f.group.CheckCommit("x", 1, f.partitions("a0")), StaleMemberEpoch)
-	expectCode(t, f.group.CheckCommit("x", 4, f.partitions("a0")), StaleMemberEpoch)
-	expectCode(t, f.group.CheckCommit("", -1, f.partitions("a0")), UnknownMemberID)
+	expectCode(t, f.group.CheckCommit("x", 2, slices.Values(f.partitions("a0"))), 0)
+	expectCode(t, f.group.CheckCommit("x", 2, slices.Values(f.partitions("a0 a3"))), StaleMemberEpoch)
+	expectCode(t, f.group.CheckCommit("x", 1, slices.Values(f.partitions("a0"))), StaleMemberEpoch)
+	expectCode(t, f.group.CheckCommit("x", 4, slices.Values(f.partitions("a0"))), StaleMemberEpoch)
+	expectCode(t, f.group.CheckCommit("", -1, slices.Values(f.partitions("a0"))), UnknownMemberID)
 	expectCode(t, f.group.CheckFetch("x", 3), 0)
 	expectCode(t, f.group.CheckFetch("x", 2), StaleMemberEpoch)
 	expectCode(t, f.group.CheckFetch("z", 3), UnknownMemberID)
@@ -197,7 +197,7 @@ func TestEpochsFenceMembers(t *testing.T) {
 
 	f.expect(beat("x", LeaveEpoch, nil), "-1")
 	f.expect(beat("y", LeaveEpoch, nil), "-1")
-	expectCode(t, f.group.CheckCommit("", -1, f.partitions("a0")), 0)
+	expectCode(t, f.group.CheckCommit("", -1, slices.Values(f.partitions("a0"))), 0)
 }
 
 func TestTimeoutsRemoveMembers(t *testing.T) {

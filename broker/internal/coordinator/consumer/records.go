@@ -51,14 +51,6 @@ func (g *Group) TakeChanges(write func(key string, value []byte)) {
 	take(kindAssignment, g.changedAssignments, (*member).encodeAssignment)
 }
 
-// DeleteRecords is like TakeChanges, and also deletes the last record of a group that has no members.
-// The group must not be used afterwards.
-func (g *Group) DeleteRecords(write func(key string, value []byte)) {
-	g.headerChanged = false
-	g.TakeChanges(write)
-	write(kindHeader, nil)
-}
-
 func stored(epoch int32) uint64 { return uint64(uint32(epoch)) }
 
 func (p *profile) texts() [6]*string {

@@ -20,7 +20,7 @@ const (
 	MaxIDBytes      = 255     // member ID, instance ID, rack ID and topic name
 	MaxRegexBytes   = 4 << 10 // text of a regular expression
 	maxRegexProgram = 8 << 10 // instructions of a compiled regular expression
-	maxRegexSteps   = 1 << 26 // instructions times bytes of all names; under a second in the worst case
+	maxRegexSteps   = 1 << 25 // instructions times bytes of all names; under a second in the worst case
 	MaxTopics       = 10_000  // topics to which one member subscribes
 	maxOwned        = 1 << 18 // partitions that a member reports
 )
@@ -31,7 +31,6 @@ type Code int16
 // The error codes of the consumer protocol.
 const (
 	UnknownMemberID          Code = 25
-	UnsupportedVersion       Code = 35
 	InvalidRequest           Code = 42
 	GroupMaxSizeReached      Code = 81
 	FencedInstanceID         Code = 82

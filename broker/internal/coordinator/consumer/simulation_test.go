@@ -152,8 +152,8 @@ func (s *simulation) step() {
 	}
 }
 
-// checkSafety fails if two clients consume a partition, or if a client can commit for a partition
-// that it received in an earlier epoch and that another client now consumes.
+// checkSafety fails if two clients consume a partition, or if a client with an outdated epoch can
+// commit for a partition that another client consumes. It returns the consumer of each partition.
 func (s *simulation) checkSafety() map[Partition]*simulatedClient {
 	owners := map[Partition]*simulatedClient{}
 	for _, c := range s.clients {
@@ -167,7 +167,8 @@ func (s *simulation) checkSafety() map[Partition]*simulatedClient {
 	for p, owner := range owners {
 		for _, c := range s.clients {
 			m := s.group.members[c.id]
-			if c != owner && m != nil && m.epoch != c.epoch && s.group.CheckCommit(c.id, c.epoch, []Partition{p}) == nil {
+			hasOldEpoch := c != owner && m != nil && m.epoch != c.epoch
+			if hasOldEpoch && s.group.CheckCommit(c.id, c.epoch, slices.Values([]Partition{p})) == nil {
 				s.t.Fatalf("%s may commit %v, which %s consumes, with an old epoch", c.id, p, owner.id)
 			}
 		}
@@ -185,8 +186,9 @@ func (s *simulation) checkConvergence() {
 		}
 		s.advance(testInterval)
 	}
-	if state := s.group.State(); s.group.Len() != len(s.clients) || state != "Stable" && len(s.clients) > 0 {
-		s.t.Fatalf("the group is %s with %d members, want Stable with %d", state, s.group.Len(), len(s.clients))
+	state, members := s.group.State(), s.group.MemberCount()
+	if members != len(s.clients) || state != "Stable" && members > 0 {
+		s.t.Fatalf("the group is %s with %d members, want Stable with %d", state, members, len(s.clients))
 	}
 	owners := s.checkSafety()
 	subscribed := 0
