@@ -29,6 +29,7 @@ import (
 	"felix/broker/internal/balancer"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/coordinator"
 	"felix/broker/internal/datadir"
 	"felix/broker/internal/flx"
 	"felix/broker/internal/kafka"
@@ -86,6 +87,7 @@ type Broker struct {
 	service      *service.Service
 	server       *flx.Server
 	kafka        *kafka.Server // nil if the Kafka listener is disabled
+	kafkaGroups  *coordinator.Coordinator
 	admin        *admin.Server
 	balancer     *balancer.Balancer
 	monitor      *monitor.Monitor
@@ -277,6 +279,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+	b.kafkaGroups = b.newKafkaCoordinator()
 	if err := b.listenForKafka(); err != nil {
 		return err
 	}
@@ -308,6 +311,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	b.backgroundTasks.Go(b.auditLoop)
 	b.backgroundTasks.Go(b.laneRemovalLoop)
 	b.runUntilQuit(b.mover.Run)
+	b.runUntilQuit(b.kafkaGroups.Run)
 	b.monitor.Start()
 	b.server.Start()
 	if b.kafka != nil {

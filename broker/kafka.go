@@ -12,6 +12,7 @@ import (
 	"strings"
 	"sync"
 
+	"felix/broker/internal/coordinator"
 	"felix/broker/internal/kafka"
 	"felix/wal/record"
 )
@@ -30,6 +31,24 @@ type KafkaConfig struct {
 	// Namespace is the "tenant/namespace" of clients that do not name one [kafka_namespace]. The default
 	// is "default/default".
 	Namespace string
+	// Groups configures Kafka's consumer groups [kafka_group_*].
+	Groups KafkaGroupSettings
+}
+
+// KafkaGroupSettings holds the timeouts of Kafka's consumer groups. A zero field selects the default.
+type KafkaGroupSettings = coordinator.Settings
+
+// newKafkaCoordinator returns the coordinator of Kafka's consumer groups. It also runs without the listener, so
+// that stored groups stay visible and expire.
+func (b *Broker) newKafkaCoordinator() *coordinator.Coordinator {
+	return coordinator.New(coordinator.Config{
+		Settings: b.config.Kafka.Groups,
+		Catalog:  b.catalog,
+		Tenants:  b.tenants,
+		Now:      b.config.Now,
+		Elapsed:  b.uptime,
+		Log:      b.log,
+	})
 }
 
 // A checkedKafkaConfig holds the parsed fields of a KafkaConfig.
@@ -80,6 +99,7 @@ func (b *Broker) listenForKafka() error {
 	server, err := kafka.Listen(kafka.Config{
 		Group:            b.cores,
 		Service:          b.service,
+		Groups:           b.kafkaGroups,
 		Listener:         b.server.Listener(),
 		Budgets:          b.server.Budgets(),
 		Listen:           c.kafka.listenAddr,

@@ -69,7 +69,7 @@ broker/api:            broker/rbac broker/health
 ~flx:                  core wal wal/record netio netio/flow netio/udp netio/wire fanout broker/rbac
                        broker/health ~quota ~shard ~catalog ~cluster ~service
 ~kafka:                core wal wal/record netio netio/flow netio/kafkabatch fanout broker/rbac broker/health
-                       ~quota ~shard ~catalog ~cluster ~service
+                       ~quota ~shard ~catalog ~cluster ~service ~coordinator ~coordinator/classic
 ~admin:                affinity/machine affinity/platform core wal wal/record netio/wire fanout replicate
                        replicate/placement broker/rbac broker/health broker/api ~auth ~auth/jwks ~shard
                        netio/flow ~quota ~fair ~catalog ~cluster ~service
@@ -82,7 +82,7 @@ broker:                affinity affinity/machine affinity/platform core wal wal/
                        netio/wire fanout replicate/placement replicate/peer broker/rbac broker/health
                        broker/api ~auth ~auth/jwks ~shard ~catalog ~cluster ~datadir ~service ~flx ~admin
                        ~quota ~fair ~monitor ~storage ~mover
-                       ~balancer ~kafka
+                       ~balancer ~kafka ~coordinator
 broker/brokertest:     broker
 client/clienttest:     affinity/platform client broker broker/brokertest
 client/examples:

@@ -11,6 +11,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/health"
 	"felix/broker/internal/auth"
+	"felix/broker/internal/coordinator"
 	"felix/broker/internal/datadir"
 	"felix/broker/internal/flx"
 	"felix/broker/internal/service"
@@ -436,6 +437,26 @@ var allLimits = []Limit{
 		Description: "maximum number of consumer groups per core; a group counts once for each shard that it " +
 			"uses",
 		AtLimit: "limit_exceeded for a group that is new to a shard; recovery and replication are not limited"},
+	{Field: "Kafka.Groups.InitialRebalanceDelay", Key: "kafka_group_initial_delay_ms", Unit: "ms", Min: 1, Max: 300_000,
+		CanDisable:  true,
+		Description: "how long the first rebalance of an empty Kafka group waits for further members"},
+	{Field: "Kafka.Groups.MinSessionTimeout", Key: "kafka_group_min_session_ms", Unit: "ms", Min: 1, Max: 1_800_000,
+		Description: "shortest session timeout that a member of a classic Kafka group may request; the longest is " +
+			"30 minutes",
+		AtLimit: "INVALID_SESSION_TIMEOUT"},
+	{Field: "Kafka.Groups.OffsetRetention", Key: "kafka_group_retention_seconds", Unit: "s", Min: 1,
+		Max:         100 * 365 * 24 * 3600,
+		Description: "how long a Kafka group keeps an offset after its commit and after the group's last member",
+		AtLimit:     "the offset is deleted"},
+	{Unit: unitBytes, Default: formatSize(coordinator.MaxMembershipBytes),
+		Description: "members of one Kafka group, with their subscriptions and assignments",
+		AtLimit:     "GROUP_MAX_SIZE_REACHED"},
+	{Unit: unitBytes, Default: strconv.Itoa(coordinator.MaxNameBytes),
+		Description: "name of a Kafka group",
+		AtLimit:     "INVALID_GROUP_ID"},
+	{Unit: unitBytes, Default: formatSize(coordinator.MaxMetadataBytes),
+		Description: "metadata of an offset that a Kafka group commits",
+		AtLimit:     "OFFSET_METADATA_TOO_LARGE"},
 	{Unit: "entries", Default: "32768",
 		Description: "entries per page of a stream's group list; a group counts once for each shard",
 		AtLimit:     "the remaining groups are on the next page"},
@@ -833,6 +854,7 @@ var defaultConfig = Config{
 	Limits:   Limits{}.WithDefaults(),
 	Delivery: DeliveryLimits{}.WithDefaults(),
 	Groups:   GroupLimits{}.WithDefaults(),
+	Kafka:    KafkaConfig{Groups: coordinator.DefaultSettings()},
 	Quotas: QuotaConfig{Burst: time.Second, Shared: SharedQuota{
 		Connections:          8192,
 		Subscriptions:        16384,

@@ -123,7 +123,7 @@ func (c *Coordinator) join(
 	if err != nil {
 		return result, err
 	}
-	return awaitResult(ctx, joined, results)
+	return awaitResult(ctx, caller, joined, results)
 }
 
 // authorizeSubscription returns a *ForbiddenError unless the caller may use the topics that it subscribes to.
@@ -155,7 +155,7 @@ func (c *Coordinator) Sync(ctx context.Context, caller Caller, r *classic.SyncRe
 	})
 	var result classic.SyncResult
 	if err == nil {
-		result, err = awaitResult(ctx, synced, results)
+		result, err = awaitResult(ctx, caller, synced, results)
 	}
 	if err != nil {
 		return classic.SyncResult{Err: err}

@@ -113,7 +113,7 @@ func (t *table) apply(caller Caller, a access, operation func(*group) error) (*s
 
 // awaitResult waits for a result that another request or a timer sends with the lock held, and then for the
 // commit of the group's membership. The caller does not hold the lock.
-func awaitResult[R any](ctx context.Context, g *group, results <-chan R) (result R, err error) {
+func awaitResult[R any](ctx context.Context, caller Caller, g *group, results <-chan R) (result R, err error) {
 	t := g.table
 	select {
 	case result = <-results:
@@ -124,7 +124,11 @@ func awaitResult[R any](ctx context.Context, g *group, results <-chan R) (result
 	}
 	t.mu.Lock() // the sender has then submitted its changes
 	w := g.membershipWrite
+	err = g.authorize(caller.MayUse) // other members may have added topics
 	t.mu.Unlock()
+	if err != nil {
+		return result, err
+	}
 	return result, awaitWrite(ctx, w)
 }
 

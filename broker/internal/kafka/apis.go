@@ -52,6 +52,17 @@ func init() {
 	// Topics
 
 	// Classic groups and offsets
+	offer(kmsg.FindCoordinator, 0, 6, ordinary((*conn).findCoordinator))
+	offer(kmsg.JoinGroup, 0, 9, ordinary((*conn).joinGroup))
+	offer(kmsg.SyncGroup, 0, 5, ordinary((*conn).syncGroup))
+	offer(kmsg.Heartbeat, 0, 4, ordinary((*conn).heartbeat))
+	offer(kmsg.LeaveGroup, 0, 5, ordinary((*conn).leaveGroup))
+	offer(kmsg.OffsetCommit, 2, 9, ordinary((*conn).offsetCommit))
+	offer(kmsg.OffsetFetch, 1, 9, ordinary((*conn).offsetFetch))
+	offer(kmsg.OffsetDelete, 0, 0, ordinary((*conn).offsetDelete))
+	offer(kmsg.ListGroups, 0, 5, ordinary((*conn).listGroups))
+	offer(kmsg.DescribeGroups, 0, 6, ordinary((*conn).describeGroups))
+	offer(kmsg.DeleteGroups, 0, 2, ordinary((*conn).deleteGroups))
 
 	// Groups of the consumer protocol
 }

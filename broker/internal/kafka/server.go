@@ -12,6 +12,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"felix/broker/internal/coordinator"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/service"
 	"felix/core"
@@ -25,6 +26,8 @@ type Config struct {
 	Group *core.Group
 	// Service admits the requests and dispatches them to their shards.
 	Service *service.Service
+	// Groups coordinates the consumer groups.
+	Groups *coordinator.Coordinator
 	// Listener accepts and limits the connections. It must not have been started. Starting and closing it
 	// starts and closes the Server's port.
 	Listener *netio.Server

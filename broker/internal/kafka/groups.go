@@ -1,0 +1,217 @@
+package kafka
+
+import (
+	"context"
+	"errors"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/broker/internal/coordinator"
+	"felix/broker/internal/coordinator/classic"
+	"felix/broker/rbac"
+	"felix/wal/record"
+)
+
+// This file has the permissions and error codes of all group requests, and FindCoordinator.
+
+// observeGroupActions holds the actions of which any suffices to see a group and its offsets.
+const observeGroupActions = rbac.GroupConsume | rbac.GroupManage
+
+// groupErrorCodes maps the errors of the coordinator to Kafka's codes.
+var groupErrorCodes = []struct {
+	err  error
+	code int16
+}{
+	{coordinator.ErrNotCoordinator, codeNotCoordinator},
+	{coordinator.ErrLoading, codeCoordinatorLoadInProgress},
+	{coordinator.ErrUnavailable, codeCoordinatorNotAvailable},
+	{coordinator.ErrInvalidName, codeInvalidGroupID},
+	{coordinator.ErrNotFound, codeGroupIDNotFound},
+	{coordinator.ErrNotEmpty, codeNonEmptyGroup},
+	{coordinator.ErrQuotaReached, codeGroupMaxSizeReached},
+	{coordinator.ErrSubscribed, codeGroupSubscribedToTopic},
+	{coordinator.ErrLargeMetadata, codeOffsetMetadataTooLarge},
+	{coordinator.ErrSessionTimeout, codeInvalidSessionTimeout},
+	{classic.ErrUnknownMember, codeUnknownMemberID},
+	{classic.ErrIllegalGeneration, codeIllegalGeneration},
+	{classic.ErrRebalanceInProgress, codeRebalanceInProgress},
+	{classic.ErrFencedInstance, codeFencedInstanceID},
+	{classic.ErrInconsistentProtocol, codeInconsistentGroupProtocol},
+	{classic.ErrMemberIDRequired, codeMemberIDRequired},
+	{classic.ErrGroupFull, codeGroupMaxSizeReached},
+}
+
+// A groupCaller is a client's request for one group, with the client's permissions at the start of the request.
+type groupCaller struct {
+	coordinator.Caller
+	conn    *conn
+	actions rbac.Action // any of them suffices
+}
+
+// groupCaller prepares a request that needs any of actions for each topic of the named group. It returns a
+// *coordinator.ForbiddenError if the client has none of them anywhere in the namespace. In any case, the result's
+// method code converts the request's errors.
+func (c *conn) groupCaller(name string, actions rbac.Action) (groupCaller, error) {
+	g := groupCaller{conn: c, actions: actions}
+	g.Key = coordinator.Key{Tenant: c.session.Tenant, Namespace: c.namespace, Name: name}
+	grants, _, err := c.session.Grants()
+	if err != nil {
+		return g, coordinator.ErrNotCoordinator // the connection is about to close, and the client will retry
+	}
+	if grants.AllowedActionsWithin(c.groupObject(name, ""))&actions == 0 {
+		return g, &coordinator.ForbiddenError{}
+	}
+	g.MayUse = func(topic string) bool { return grants.AllowedActions(c.groupObject(name, topic))&actions != 0 }
+	return g, nil
+}
+
+// groupObject returns the permission object for a group's use of a topic, or of all topics if topic is empty. No
+// rule can name a group whose name felix would reject, so such a group needs the permission for the whole topic.
+func (c *conn) groupObject(group, topic string) rbac.Object {
+	switch {
+	case topic == "" || checkTopicName(topic) != nil:
+		return rbac.ObjectAt(c.session.Tenant, c.namespace)
+	case record.CheckName("group", group) != nil:
+		return rbac.ObjectAt(c.session.Tenant, c.namespace, topic)
+	}
+	return rbac.ObjectAt(c.session.Tenant, c.namespace, topic, group)
+}
+
+// audit records that the client lacks the permission for a topic, or for the namespace if topic is empty.
+func (g *groupCaller) audit(topic string) {
+	required := rbac.Requirement{Actions: g.actions & -g.actions, ObjectKind: "namespace"}
+	if checkTopicName(topic) == nil {
+		required.ObjectKind = "stream"
+		if record.CheckName("group", g.Name) == nil {
+			required.ObjectKind = "group"
+		}
+	}
+	_ = g.conn.session.Authorize(&required, g.conn.groupObject(g.Name, topic)) // the request has already failed
+}
+
+// code returns the code for an error of the coordinator, or codeNone for nil. It audits a missing permission.
+func (g *groupCaller) code(err error) int16 {
+	if forbidden, ok := errors.AsType[*coordinator.ForbiddenError](err); ok {
+		g.audit(forbidden.Topic)
+		return codeGroupAuthorizationFailed
+	}
+	return groupErrorCode(err)
+}
+
+// groupErrorCode is like groupCaller.code for an error that does not concern permissions.
+func groupErrorCode(err error) int16 {
+	if err == nil {
+		return codeNone
+	}
+	for _, known := range groupErrorCodes {
+		if errors.Is(err, known.err) {
+			return known.code
+		}
+	}
+	return codeUnknownServerError
+}
+
+// authorizedOperations returns the permissions of a client that may see the group, as a bit set of Kafka's ACL
+// operations. It includes an operation if the client has its permission anywhere in the namespace.
+func (g *groupCaller) authorizedOperations() int32 {
+	operations := int32(1<<kmsg.ACLOperationDescribe | 1<<kmsg.ACLOperationDescribeConfigs)
+	if _, err := g.conn.groupCaller(g.Name, rbac.GroupConsume); err == nil {
+		operations |= 1 << kmsg.ACLOperationRead
+	}
+	if _, err := g.conn.groupCaller(g.Name, rbac.GroupManage); err == nil {
+		operations |= 1 << kmsg.ACLOperationDelete
+	}
+	return operations
+}
+
+// awaitResponseBudget blocks until the response budget has room for a response of the given size, so that the
+// encoding of a large response waits while other responses are unread.
+func (c *conn) awaitResponseBudget(ctx context.Context, sizeBytes int) error {
+	if err := c.shares.responses.Reserve(ctx, int64(sizeBytes)); err != nil {
+		return err
+	}
+	c.shares.responses.Release(int64(sizeBytes))
+	return nil
+}
+
+// The key types of FindCoordinator.
+const (
+	keyTypeGroup       = 0
+	keyTypeTransaction = 1
+)
+
+func (c *conn) findCoordinator(
+	ctx context.Context, req *kmsg.FindCoordinatorRequest,
+) (*kmsg.FindCoordinatorResponse, error) {
+	response := kmsg.NewPtrFindCoordinatorResponse()
+	brokers := c.server.brokers()
+	if req.Version < 4 {
+		found := c.coordinatorOf(ctx, brokers, req.CoordinatorType, req.CoordinatorKey)
+		response.ErrorCode, response.ErrorMessage = found.ErrorCode, found.ErrorMessage
+		response.NodeID, response.Host, response.Port = found.NodeID, found.Host, found.Port
+	}
+	for _, key := range distinct(req.CoordinatorKeys) {
+		response.Coordinators = append(response.Coordinators, c.coordinatorOf(ctx, brokers, req.CoordinatorType, key))
+	}
+	return response, nil
+}
+
+func (c *conn) coordinatorOf(
+	ctx context.Context, brokers *brokerList, keyType int8, key string,
+) kmsg.FindCoordinatorResponseCoordinator {
+	failure := func(code int16, err error) kmsg.FindCoordinatorResponseCoordinator {
+		return kmsg.FindCoordinatorResponseCoordinator{
+			Key: key, NodeID: noBrokerID, Port: -1, ErrorCode: code, ErrorMessage: errorMessage(err),
+		}
+	}
+	switch keyType {
+	case keyTypeGroup:
+	case keyTypeTransaction:
+		return failure(codeTransactionalIDAuthorizationFailed,
+			errors.New("felix does not support transactions; remove transactional.id from the client's settings"))
+	default:
+		return failure(codeInvalidRequest, errors.New("felix has no coordinators of this type, such as for share groups"))
+	}
+	caller, err := c.groupCaller(key, observeGroupActions)
+	if err != nil {
+		return failure(caller.code(err), err)
+	}
+	groupShard, err := c.server.config.Groups.Locate(ctx, caller.Key)
+	if err != nil {
+		return failure(caller.code(err), err)
+	}
+	leader, ok := brokers.leaderOf(groupShard)
+	if !ok {
+		return failure(codeCoordinatorNotAvailable, coordinator.ErrUnavailable)
+	}
+	return kmsg.FindCoordinatorResponseCoordinator{Key: key, NodeID: leader.id, Host: leader.host, Port: leader.port}
+}
+
+// distinct returns the first occurrence of each element. A request that repeats an element must not multiply the
+// size of its response.
+func distinct[T comparable](all []T) (first []T) {
+	seen := make(map[T]bool)
+	for _, element := range all {
+		if !seen[element] {
+			seen[element] = true
+			first = append(first, element)
+		}
+	}
+	return first
+}
+
+// emptyIfNull returns the string to which s points, or "" for nil.
+func emptyIfNull(s *string) string {
+	if s == nil {
+		return ""
+	}
+	return *s
+}
+
+// nullIfEmpty reverses emptyIfNull.
+func nullIfEmpty(s string) *string {
+	if s == "" {
+		return nil
+	}
+	return &s
+}

@@ -1,0 +1,110 @@
+package kafka
+
+import (
+	"context"
+	"slices"
+	"strings"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/broker/internal/coordinator"
+	"felix/broker/internal/coordinator/classic"
+	"felix/broker/rbac"
+)
+
+// listGroups returns the groups that this broker coordinates. Clients ask every broker.
+func (c *conn) listGroups(ctx context.Context, req *kmsg.ListGroupsRequest) (*kmsg.ListGroupsResponse, error) {
+	grants, _, err := c.session.Grants()
+	if err != nil {
+		return nil, err
+	}
+	response := kmsg.NewPtrListGroupsResponse()
+	if grants.AllowedActionsWithin(c.groupObject("", ""))&observeGroupActions == 0 {
+		return response, nil
+	}
+	mayUse := func(group, topic string) bool {
+		return grants.AllowedActions(c.groupObject(group, topic))&observeGroupActions != 0
+	}
+	groups, err := c.server.config.Groups.List(ctx, c.session.Tenant, c.namespace, mayUse)
+	response.ErrorCode = groupErrorCode(err)
+	matchesState, matchesType := newNameFilter(req.StatesFilter), newNameFilter(req.TypesFilter)
+	responseBytes := 0
+	for _, g := range groups {
+		if matchesState(g.State) && matchesType(g.Protocol.String()) {
+			responseBytes += len(g.Name) + len(g.ProtocolType)
+			response.Groups = append(response.Groups, kmsg.ListGroupsResponseGroup{
+				Group: g.Name, ProtocolType: g.ProtocolType, GroupState: g.State, GroupType: g.Protocol.String(),
+			})
+		}
+	}
+	return response, c.awaitResponseBudget(ctx, responseBytes)
+}
+
+// newNameFilter returns a function that reports whether a name is in names, ignoring case. An empty list matches
+// all names. The function is meant for a few different names, whose results it remembers.
+func newNameFilter(names []string) func(name string) bool {
+	results := make(map[string]bool)
+	return func(name string) bool {
+		if _, isKnown := results[name]; !isKnown {
+			isEqual := func(s string) bool { return strings.EqualFold(strings.TrimSpace(s), name) }
+			results[name] = len(names) == 0 || slices.ContainsFunc(names, isEqual)
+		}
+		return results[name]
+	}
+}
+
+func (c *conn) describeGroups(
+	ctx context.Context, req *kmsg.DescribeGroupsRequest,
+) (*kmsg.DescribeGroupsResponse, error) {
+	response := kmsg.NewPtrDescribeGroupsResponse()
+	responseBytes := 0
+	for _, name := range distinct(req.Groups) {
+		var d classic.Description
+		caller, err := c.groupCaller(name, observeGroupActions)
+		if err == nil {
+			d, err = c.server.config.Groups.DescribeClassic(ctx, caller.Caller)
+		}
+		group := kmsg.NewDescribeGroupsResponseGroup()
+		group.Group = name
+		switch {
+		case err == nil:
+			group.State, group.ProtocolType, group.Protocol = d.State.String(), d.ProtocolType, d.Protocol
+			group.Members = describeClassicMembers(d.Members)
+			responseBytes += membersBytes(d.Members)
+		case err == coordinator.ErrNotFound && req.Version < 6:
+			group.State = "Dead"
+		case err == coordinator.ErrNotFound:
+			group.State = "Dead"
+			group.ErrorCode, group.ErrorMessage = codeGroupIDNotFound, new("there is no classic group with this name")
+		default:
+			group.ErrorCode = caller.code(err)
+		}
+		if req.IncludeAuthorizedOperations && group.ErrorCode == codeNone {
+			group.AuthorizedOperations = caller.authorizedOperations()
+		}
+		response.Groups = append(response.Groups, group)
+	}
+	return response, c.awaitResponseBudget(ctx, responseBytes)
+}
+
+func describeClassicMembers(members []classic.MemberDescription) (described []kmsg.DescribeGroupsResponseGroupMember) {
+	for _, m := range members {
+		described = append(described, kmsg.DescribeGroupsResponseGroupMember{
+			MemberID: m.MemberID, InstanceID: nullIfEmpty(m.InstanceID), ClientID: m.ClientID, ClientHost: m.ClientHost,
+			ProtocolMetadata: m.Metadata, MemberAssignment: m.Assignment,
+		})
+	}
+	return described
+}
+
+func (c *conn) deleteGroups(ctx context.Context, req *kmsg.DeleteGroupsRequest) (*kmsg.DeleteGroupsResponse, error) {
+	response := kmsg.NewPtrDeleteGroupsResponse()
+	for _, name := range distinct(req.Groups) {
+		caller, err := c.groupCaller(name, rbac.GroupManage)
+		if err == nil {
+			err = c.server.config.Groups.Delete(ctx, caller.Caller)
+		}
+		response.Groups = append(response.Groups, kmsg.DeleteGroupsResponseGroup{Group: name, ErrorCode: caller.code(err)})
+	}
+	return response, nil
+}

@@ -1,0 +1,295 @@
+package kafka
+
+import (
+	"context"
+	"errors"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/broker/internal/coordinator"
+	"felix/broker/internal/shard"
+	"felix/broker/rbac"
+)
+
+// A partitionResolver authorizes and finds the partitions that one request for a group names.
+type partitionResolver struct {
+	caller            *groupCaller
+	hasAwaitedCatalog bool
+
+	topic     string        // the latest topic
+	stream    *shard.Stream // of topic, or nil
+	isAllowed bool
+}
+
+// selectTopic sets the topic to which the following calls of resolve refer.
+func (r *partitionResolver) selectTopic(name string) {
+	r.topic, r.stream = name, nil
+	r.isAllowed = r.caller.MayUse(name)
+	if r.isAllowed {
+		r.stream, _ = r.caller.conn.lookupTopic(&rbac.Requirement{}, name) // any error means that it is unknown
+	} else {
+		r.caller.audit(name)
+	}
+}
+
+// resolve returns a partition of the selected topic, or an error code. It lets the catalog catch up once before
+// it calls a partition unknown.
+func (r *partitionResolver) resolve(index int32) (coordinator.Partition, int16) {
+	switch {
+	case !r.isAllowed:
+		return coordinator.Partition{}, codeTopicAuthorizationFailed
+	case r.stream != nil && uint32(index) < r.stream.ShardCount():
+		return coordinator.Partition{Stream: r.stream, Index: index}, codeNone
+	case r.hasAwaitedCatalog:
+		return coordinator.Partition{}, codeUnknownTopicOrPartition
+	}
+	r.hasAwaitedCatalog = true
+	if r.caller.conn.session.AwaitCatalog() == nil {
+		r.selectTopic(r.topic)
+	}
+	return r.resolve(index)
+}
+
+func (c *conn) offsetCommit(ctx context.Context, req *kmsg.OffsetCommitRequest) (*kmsg.OffsetCommitResponse, error) {
+	caller, err := c.groupCaller(req.Group, rbac.GroupConsume)
+	groupCode := caller.code(err)
+	resolver := partitionResolver{caller: &caller}
+	response := kmsg.NewPtrOffsetCommitResponse()
+	var commits []coordinator.Commit
+	var codes []*int16 // in the response, for each element of commits
+	for _, topic := range req.Topics {
+		if err == nil {
+			resolver.selectTopic(topic.Topic)
+		}
+		results := make([]kmsg.OffsetCommitResponseTopicPartition, len(topic.Partitions))
+		for i, p := range topic.Partitions {
+			results[i].Partition, results[i].ErrorCode = p.Partition, groupCode
+			if err != nil {
+				continue
+			}
+			var commit coordinator.Commit
+			commit.Partition, results[i].ErrorCode = resolver.resolve(p.Partition)
+			if results[i].ErrorCode == codeNone {
+				commit.Offset, commit.LeaderEpoch, commit.Metadata = p.Offset, p.LeaderEpoch, emptyIfNull(p.Metadata)
+				commits = append(commits, commit)
+				codes = append(codes, &results[i].ErrorCode)
+			}
+		}
+		response.Topics = append(response.Topics, kmsg.OffsetCommitResponseTopic{Topic: topic.Topic, Partitions: results})
+	}
+	if len(commits) == 0 {
+		return response, nil
+	}
+	sender := coordinator.Sender{
+		MemberID: req.MemberID, InstanceID: emptyIfNull(req.InstanceID), Generation: req.Generation,
+	}
+	err = c.server.config.Groups.Commit(ctx, caller.Caller, sender, commits)
+	groupCode = caller.commitCode(err, req.Version)
+	for i, code := range codes {
+		*code = groupCode
+		if err == nil {
+			*code = caller.commitCode(commits[i].Err, req.Version)
+		}
+	}
+	return response, nil
+}
+
+// commitCode is like code for the given version of OffsetCommit.
+func (g *groupCaller) commitCode(err error, version int16) int16 {
+	switch {
+	case errors.Is(err, coordinator.ErrNotFound) && version < 9:
+		return codeIllegalGeneration
+	case errors.Is(err, coordinator.ErrQuotaReached):
+		return codeInvalidCommitOffsetSize
+	}
+	return g.code(err)
+}
+
+func (c *conn) offsetFetch(ctx context.Context, req *kmsg.OffsetFetchRequest) (*kmsg.OffsetFetchResponse, error) {
+	if req.Version < 8 {
+		req.Groups = []kmsg.OffsetFetchRequestGroup{upgradeOffsetFetch(req)}
+	}
+	// With an outdated catalog, the response could have the offsets of a deleted topic for its successor.
+	isCurrent := c.session.AwaitCatalog() == nil
+	response := kmsg.NewPtrOffsetFetchResponse()
+	responseBytes := 0
+	seen := make(map[string]bool)
+	for i := range req.Groups {
+		requested := &req.Groups[i]
+		if seen[requested.Group] {
+			continue
+		}
+		seen[requested.Group] = true
+		group := kmsg.OffsetFetchResponseGroup{Group: requested.Group}
+		var offsets []coordinator.PartitionOffset
+		caller, err := c.groupCaller(requested.Group, observeGroupActions)
+		if err == nil && !isCurrent {
+			err = coordinator.ErrLoading
+		}
+		if err == nil {
+			sender := coordinator.Sender{MemberID: emptyIfNull(requested.MemberID), Generation: requested.MemberEpoch}
+			offsets, err = c.server.config.Groups.Fetch(ctx, caller.Caller, sender, requestedTopics(requested))
+		}
+		group.ErrorCode = caller.code(err)
+		if err == nil && requested.Topics == nil {
+			group.Topics = allOffsets(offsets)
+		} else if err == nil {
+			group.Topics = selectOffsets(&caller, requested.Topics, offsets)
+		}
+		for _, o := range offsets {
+			responseBytes += fetchedOffsetBytes + len(o.Metadata)
+		}
+		response.Groups = append(response.Groups, group)
+	}
+	if req.Version < 8 {
+		downgradeOffsetFetch(req, response)
+	}
+	return response, c.awaitResponseBudget(ctx, responseBytes)
+}
+
+// fetchedOffsetBytes is the size of an offset without its metadata in an OffsetFetch response.
+const fetchedOffsetBytes = 20
+
+// requestedTopics returns the names of the requested topics, or nil if the request is for all topics.
+func requestedTopics(requested *kmsg.OffsetFetchRequestGroup) map[string]bool {
+	if requested.Topics == nil {
+		return nil
+	}
+	names := make(map[string]bool)
+	for _, topic := range requested.Topics {
+		names[topic.Topic] = true
+	}
+	return names
+}
+
+func fetchedOffset(partition int32, p coordinator.Position) kmsg.OffsetFetchResponseGroupTopicPartition {
+	return kmsg.OffsetFetchResponseGroupTopicPartition{
+		Partition: partition, Offset: p.Offset, LeaderEpoch: p.LeaderEpoch, Metadata: &p.Metadata,
+	}
+}
+
+// noPosition is returned for a partition without a committed offset.
+var noPosition = coordinator.Position{Offset: -1, LeaderEpoch: -1}
+
+// allOffsets converts offsets that are sorted by topic.
+func allOffsets(offsets []coordinator.PartitionOffset) (topics []kmsg.OffsetFetchResponseGroupTopic) {
+	for i, o := range offsets {
+		if i == 0 || o.Stream != offsets[i-1].Stream {
+			topics = append(topics, kmsg.OffsetFetchResponseGroupTopic{Topic: o.Stream.Config.Name})
+		}
+		last := &topics[len(topics)-1]
+		last.Partitions = append(last.Partitions, fetchedOffset(o.Index, o.Position))
+	}
+	return topics
+}
+
+// selectOffsets returns a result for each requested partition, and omits repetitions.
+func selectOffsets(
+	caller *groupCaller, requested []kmsg.OffsetFetchRequestGroupTopic, offsets []coordinator.PartitionOffset,
+) (topics []kmsg.OffsetFetchResponseGroupTopic) {
+	type partition struct {
+		topic string
+		index int32
+	}
+	positions := make(map[partition]coordinator.Position, len(offsets))
+	for _, o := range offsets {
+		positions[partition{o.Stream.Config.Name, o.Index}] = o.Position
+	}
+	seen := make(map[partition]bool)
+	for _, topic := range requested {
+		code := codeNone
+		if !caller.MayUse(topic.Topic) {
+			caller.audit(topic.Topic)
+			code = codeTopicAuthorizationFailed
+		}
+		result := kmsg.OffsetFetchResponseGroupTopic{Topic: topic.Topic}
+		for _, index := range topic.Partitions {
+			key := partition{topic.Topic, index}
+			if seen[key] {
+				continue
+			}
+			seen[key] = true
+			position, isCommitted := positions[key]
+			if !isCommitted || code != codeNone {
+				position = noPosition
+			}
+			fetched := fetchedOffset(index, position)
+			fetched.ErrorCode = code
+			result.Partitions = append(result.Partitions, fetched)
+		}
+		topics = append(topics, result)
+	}
+	return topics
+}
+
+// upgradeOffsetFetch converts a request below version 8, which names one group.
+func upgradeOffsetFetch(req *kmsg.OffsetFetchRequest) kmsg.OffsetFetchRequestGroup {
+	group := kmsg.NewOffsetFetchRequestGroup()
+	group.Group = req.Group
+	if req.Topics != nil || req.Version < 2 {
+		group.Topics = make([]kmsg.OffsetFetchRequestGroupTopic, len(req.Topics))
+	}
+	for i, topic := range req.Topics {
+		group.Topics[i].Topic, group.Topics[i].Partitions = topic.Topic, topic.Partitions
+	}
+	return group
+}
+
+// downgradeOffsetFetch copies the only group of a response to the fields of the versions below 8.
+func downgradeOffsetFetch(req *kmsg.OffsetFetchRequest, response *kmsg.OffsetFetchResponse) {
+	group := &response.Groups[0]
+	response.ErrorCode = group.ErrorCode
+	if group.ErrorCode != codeNone && req.Version < 2 { // version 1 has codes only for partitions
+		for _, topic := range req.Topics {
+			failed := kmsg.OffsetFetchResponseGroupTopic{Topic: topic.Topic}
+			for _, index := range topic.Partitions {
+				fetched := fetchedOffset(index, noPosition)
+				fetched.ErrorCode = group.ErrorCode
+				failed.Partitions = append(failed.Partitions, fetched)
+			}
+			group.Topics = append(group.Topics, failed)
+		}
+	}
+	for _, topic := range group.Topics {
+		converted := kmsg.OffsetFetchResponseTopic{Topic: topic.Topic}
+		for _, p := range topic.Partitions {
+			converted.Partitions = append(converted.Partitions, kmsg.OffsetFetchResponseTopicPartition(p))
+		}
+		response.Topics = append(response.Topics, converted)
+	}
+}
+
+func (c *conn) offsetDelete(ctx context.Context, req *kmsg.OffsetDeleteRequest) (*kmsg.OffsetDeleteResponse, error) {
+	caller, err := c.groupCaller(req.Group, rbac.GroupManage)
+	if err == nil && req.Group == "" {
+		err = coordinator.ErrInvalidName
+	}
+	if err != nil {
+		return &kmsg.OffsetDeleteResponse{ErrorCode: caller.code(err)}, nil
+	}
+	resolver := partitionResolver{caller: &caller}
+	response := kmsg.NewPtrOffsetDeleteResponse()
+	var partitions []coordinator.Partition
+	var codes []*int16 // in the response, for each element of partitions
+	for _, topic := range req.Topics {
+		resolver.selectTopic(topic.Topic)
+		results := make([]kmsg.OffsetDeleteResponseTopicPartition, len(topic.Partitions))
+		for i, p := range topic.Partitions {
+			partition, code := resolver.resolve(p.Partition)
+			results[i].Partition, results[i].ErrorCode = p.Partition, code
+			if code == codeNone {
+				partitions = append(partitions, partition)
+				codes = append(codes, &results[i].ErrorCode)
+			}
+		}
+		response.Topics = append(response.Topics, kmsg.OffsetDeleteResponseTopic{Topic: topic.Topic, Partitions: results})
+	}
+	errs, err := c.server.config.Groups.DeleteOffsets(ctx, caller.Caller, partitions)
+	if err != nil {
+		return &kmsg.OffsetDeleteResponse{ErrorCode: caller.code(err)}, nil
+	}
+	for i, code := range codes {
+		*code = groupErrorCode(errs[i])
+	}
+	return response, nil
+}
