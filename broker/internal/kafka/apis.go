@@ -44,6 +44,8 @@ func init() {
 	offer(kmsg.DescribeCluster, 0, 2, ordinary((*conn).describeCluster))
 
 	// Producers
+	offer(kmsg.Produce, 0, 12, (*conn).produce) // librdkafka compresses only if version 0 is offered
+	offer(kmsg.InitProducerID, 0, 5, ordinary((*conn).initProducerID))
 
 	// Consumers
 	offer(kmsg.Fetch, 4, 12, (*conn).fetch)

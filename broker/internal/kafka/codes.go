@@ -50,6 +50,7 @@ const (
 	codeUnsupportedForMessageFormat        int16 = 43
 	codePolicyViolation                    int16 = 44
 	codeOutOfOrderSequenceNumber           int16 = 45
+	codeDuplicateSequenceNumber            int16 = 46
 	codeInvalidProducerEpoch               int16 = 47
 	codeTransactionalIDAuthorizationFailed int16 = 53
 	codeKafkaStorageError                  int16 = 56

@@ -49,6 +49,7 @@ type conn struct {
 	closeReason    error // if not nil, the connection closes after the current response
 	requestRate    flow.RequestRateLimiter
 	request        request // the request that is being executed
+	producer       producerState
 	responses      responseQueue
 	tenantBytes    []byte // session.Tenant, for lookups
 	namespaceBytes []byte // namespace, for lookups
@@ -122,6 +123,7 @@ func (h connHandler) ServeConn(transport *netio.Conn) {
 		c.input.ReceiveStream = recv
 		c.reader = bufio.NewReaderSize(&c.input, readBufferBytes)
 		c.responses.init(c)
+		c.producer.init()
 		c.ctx, c.cancel = context.WithCancel(transport.Context())
 		defer c.cancel()
 		if h.server.addConn(c) {
@@ -143,6 +145,7 @@ func (c *conn) serve() {
 		c.warn(invalid.cause, "%v", invalid)
 	}
 	c.responses.awaitIdle(c.transport.Context())
+	c.producer.awaitRunCount(context.Background(), 0) // the runs use the session
 	c.server.removeConn(c)
 	if c.session != nil {
 		c.session.Release()

@@ -40,6 +40,8 @@ type request struct {
 	version   int16
 	flexible  bool // the version uses compact lengths and tagged fields
 	remaining int  // bytes that have not been read
+	// body is not nil after bufferBody. Its last bytes are then the bytes that have not been read.
+	body []byte
 
 	scratch [maxClientIDBytes]byte
 }
@@ -126,6 +128,11 @@ func (r *request) consume(n int) error {
 // readFull fills b with the next bytes of the request. It is meant for small fields: the caller must hold
 // no chunk that only more input would let it release, because a stall here does not count as holding memory.
 func (r *request) readFull(b []byte) error {
+	if r.body != nil {
+		field, err := r.takeBuffered(len(b))
+		copy(b, field)
+		return err
+	}
 	if err := r.consume(len(b)); err != nil {
 		return err
 	}
@@ -186,7 +193,7 @@ func (r *request) skipTags() error {
 
 // discard skips the next n bytes of the request.
 func (r *request) discard(n int) error {
-	if err := r.consume(n); err != nil || n == 0 {
+	if err := r.consume(n); err != nil || n == 0 || r.body != nil {
 		return err
 	}
 	c := r.conn

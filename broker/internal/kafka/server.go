@@ -66,6 +66,8 @@ type Server struct {
 	limits    atomic.Pointer[Limits]
 	addr      netip.AddrPort
 	chunkPool flow.ChunkPool
+	// conversionOverdraft is a semaphore of capacity 1; see produce_memory.go.
+	conversionOverdraft chan struct{}
 
 	standalone atomic.Pointer[brokerList] // this broker, while it is in no cluster
 	cluster    atomic.Pointer[Cluster]    // nil on a standalone broker
@@ -82,6 +84,7 @@ type Server struct {
 // Listen binds the port. The caller must then call SetAdvertisedAddr, start Config.Listener and call Run.
 func Listen(config Config) (*Server, error) {
 	s := &Server{config: config, service: config.Service, conns: make(map[*conn]struct{})}
+	s.conversionOverdraft = make(chan struct{}, 1)
 	s.SetLimits(config.Limits)
 	addr, err := config.Listener.AddTCPPort(config.Listen, connHandler{s}, config.UseTLS)
 	if err != nil {

@@ -113,6 +113,8 @@ type Append struct {
 	// Duplicate, SequenceReused and OffsetMismatch.
 	BaseOffset       record.Offset
 	ExpectedSequence uint64 // the producer's next sequence number; set with SequenceGap
+	// StartOffset is the shard's oldest offset when the batch arrived. It is set only for FromKafka.
+	StartOffset record.Offset
 	// Duplicates lists the records that were dropped because of their message IDs. It is set with the
 	// outcomes Appended and Duplicate. BaseOffset then refers to the first of the other records.
 	Duplicates record.Duplicates

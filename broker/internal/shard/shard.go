@@ -143,6 +143,9 @@ func (s *Shard) Append(l *core.Loop, a *Append) {
 
 // appendLocal appends a on this broker, or holds it while there is backpressure.
 func (s *Shard) appendLocal(l *core.Loop, a *Append) {
+	if a.FromKafka {
+		a.StartOffset, _ = s.Bounds()
+	}
 	switch {
 	case s.deleted:
 		a.finish(l, StreamDeleted)

@@ -1,0 +1,358 @@
+package kafka
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"math"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
+	"felix/broker/rbac"
+	"felix/netio/flow"
+	"felix/netio/kafkabatch"
+)
+
+// This file reads Produce requests and validates their batches, on the connection's reader. The other steps are
+// in produce_memory.go (conversion), produce_run.go (the event loop) and produce_sequences.go (idempotence).
+
+const (
+	// maxBufferedProduceBytes is the size up to which a request is read at once. A larger request is read and
+	// submitted batch by batch.
+	maxBufferedProduceBytes = flow.MaxPooledBytes
+	// maxProduceEntries limits the topics and partitions of one request together, and with them the size of
+	// its response. A request with more entries closes the connection.
+	maxProduceEntries = 1 << 14
+)
+
+// The versions of Produce that introduce a field or a feature.
+const (
+	produceVersionThrottle      = 1
+	produceVersionAppendTime    = 2
+	produceVersionRecordBatches = 3 // also the transactional ID
+	produceVersionStartOffset   = 5
+	produceVersionZstd          = 7
+	produceVersionErrorMessage  = 8
+)
+
+var produceRequirement = rbac.Requirement{Actions: rbac.StreamPublish, ObjectKind: "stream"}
+
+// A produceError is the reason why a batch was not appended, together with its Kafka error code.
+type produceError struct {
+	code int16
+	err  error
+}
+
+func produceErrorf(code int16, format string, args ...any) *produceError {
+	return &produceError{code, fmt.Errorf(format, args...)}
+}
+
+var errProduceTransaction = produceErrorf(codeTransactionalIDAuthorizationFailed,
+	"felix does not support transactions; remove transactional.id and use an idempotent producer")
+
+// A produceReader holds the state of the Produce request that a connection is reading.
+type produceReader struct {
+	conn    *conn
+	request *request
+	run     *produceRun // collects the batches that have not been submitted
+	format  produceFormat
+
+	rejection  *produceError // applies to all batches
+	entryCount int           // topics and partitions so far
+	// volume counts the converted records, and the bytes that failed conversions may have produced.
+	volume flow.Volume
+}
+
+// produce implements handler. It returns once all batches have been submitted to the connection's loop, which
+// writes the response.
+func (c *conn) produce(ctx context.Context, r *request) error {
+	ticket, err := c.responses.reserve(ctx)
+	if err != nil {
+		return err
+	}
+	p := produceReader{conn: c, request: r}
+	p.format = produceFormat{ticket: ticket, version: r.version, flexible: r.flexible}
+	p.run = newProduceRun(c)
+	p.run.template = r.beginFrame(p.run.template)
+	err = p.readRequest(ctx)
+	throttle := c.session.ChargeAccepted(p.volume)
+	if r.version >= produceVersionThrottle {
+		p.run.template = binary.BigEndian.AppendUint32(p.run.template, uint32(throttle.Milliseconds()))
+	}
+	p.run.template = p.format.appendTags(p.run.template)
+	p.format.wantsResponse = p.format.wantsResponse && err == nil
+	p.run.endsRequest = true
+	p.run.submit(p.format)
+	return err
+}
+
+// submitRun passes the collected batches to the loop and starts another run.
+func (p *produceReader) submitRun() {
+	p.run.submit(p.format)
+	p.run = newProduceRun(p.conn)
+}
+
+func (p *produceReader) readRequest(ctx context.Context) error {
+	r := p.request
+	if r.remaining <= maxBufferedProduceBytes {
+		chunk, err := r.bufferBody(ctx)
+		if err != nil {
+			return err
+		}
+		defer r.releaseBody(chunk)
+	}
+	if r.version >= produceVersionRecordBatches {
+		length, err := r.readLength(2)
+		if err != nil {
+			return err
+		}
+		if length >= 0 {
+			p.rejection = errProduceTransaction
+		}
+		if err := r.discard(max(length, 0)); err != nil {
+			return err
+		}
+	}
+	// The timeout after acks is ignored, because the broker's own deadlines apply.
+	if err := r.readFull(r.scratch[:2+4]); err != nil {
+		return err
+	}
+	p.format.acks = int16(binary.BigEndian.Uint16(r.scratch[:]))
+	p.format.wantsResponse = p.format.acks != 0
+	topicCount, err := p.readEntryCount()
+	if err != nil {
+		return err
+	}
+	for range topicCount {
+		if err := p.readTopic(ctx); err != nil {
+			return err
+		}
+	}
+	return r.skipTags()
+}
+
+// readEntryCount reads the length of an array of topics or partitions, and repeats it in the response.
+func (p *produceReader) readEntryCount() (int, error) {
+	count, err := p.request.readLength(4)
+	if err != nil {
+		return 0, err
+	}
+	if count < 0 || count > maxProduceEntries-p.entryCount {
+		return 0, malformedf("a Produce request has a null array, or more than %d topics and partitions", maxProduceEntries)
+	}
+	p.entryCount += count
+	p.run.template = p.format.appendLength(p.run.template, count, 4)
+	return count, nil
+}
+
+// A produceTopic is the result of looking up a topic of a Produce request.
+type produceTopic struct {
+	name          string
+	stream        *shard.Stream
+	rejection     *produceError // set if stream is nil
+	maxBatchBytes int
+}
+
+func (p *produceReader) readTopic(ctx context.Context) error {
+	r := p.request
+	length, err := r.readLength(2)
+	if err != nil {
+		return err
+	}
+	if length < 0 || length > len(r.scratch) {
+		return malformedf("a Produce request has a topic name of %d bytes", length)
+	}
+	if err := r.readFull(r.scratch[:length]); err != nil {
+		return err
+	}
+	topic := p.lookupTopic(string(r.scratch[:length]))
+	p.run.template = append(p.format.appendLength(p.run.template, length, 2), topic.name...)
+	partitionCount, err := p.readEntryCount()
+	if err != nil {
+		return err
+	}
+	for range partitionCount {
+		if err := p.readPartition(ctx, &topic); err != nil {
+			return err
+		}
+	}
+	p.run.template = p.format.appendTags(p.run.template)
+	if p.run.isFull() {
+		p.submitRun()
+	}
+	return r.skipTags()
+}
+
+func (p *produceReader) lookupTopic(name string) produceTopic {
+	if p.rejection != nil {
+		return produceTopic{name: name, rejection: p.rejection}
+	}
+	stream, err := p.conn.lookupTopic(&produceRequirement, name)
+	switch {
+	case errors.Is(err, errInvalidTopic):
+		return produceTopic{name: name, rejection: &produceError{codeUnknownTopicOrPartition, err}}
+	case err != nil:
+		return produceTopic{name: name, rejection: &produceError{errorCode(err), err}}
+	}
+	limit := p.conn.server.limits.Load().BatchBytes
+	limit = min(cmp.Or(stream.Settings().MaxMessageBytes, limit), limit)
+	return produceTopic{name: name, stream: stream, maxBatchBytes: limit}
+}
+
+func (p *produceReader) readPartition(ctx context.Context, topic *produceTopic) error {
+	r := p.request
+	if err := r.readFull(r.scratch[:4]); err != nil {
+		return err
+	}
+	b := produceBatch{partition: topicPartition{topic.name, int32(binary.BigEndian.Uint32(r.scratch[:]))}}
+	size, err := r.readLength(4)
+	if err != nil {
+		return err
+	}
+	size = max(size, 0) // null is as invalid as an empty batch
+	b.rejection = p.checkTarget(&b, topic, size)
+	switch {
+	case b.rejection != nil:
+		err = r.discard(size)
+	case r.body != nil:
+		var batch []byte
+		batch, err = r.takeBuffered(size)
+		if err == nil {
+			err = p.prepare(ctx, &b, batch)
+		}
+	default:
+		var chunk *flow.Chunk
+		chunk, err = r.readChunk(ctx, size)
+		if err == nil {
+			err = p.prepare(ctx, &b, chunk.Buf[:size])
+			chunk.Release()
+		}
+	}
+	if err != nil {
+		return err
+	}
+	b.templateOffset = len(p.run.template)
+	p.run.batches = append(p.run.batches, b)
+	// A run must not hold memory while the reader waits for the client.
+	if r.body == nil || p.run.isFull() {
+		p.submitRun()
+		if err := p.conn.producer.awaitRunCount(ctx, maxProduceRuns); err != nil {
+			return err
+		}
+	}
+	return r.skipTags()
+}
+
+// checkTarget sets the shard of a batch of size bytes, or returns the reason to reject it unread.
+func (p *produceReader) checkTarget(b *produceBatch, topic *produceTopic, size int) *produceError {
+	if topic.rejection != nil {
+		return topic.rejection
+	}
+	shards, index := topic.stream.Shards(), b.partition.index
+	switch {
+	case index < 0 || int(index) >= len(shards):
+		return produceErrorf(codeUnknownTopicOrPartition, "topic %s has no partition %d", topic.name, index)
+	case p.format.version < produceVersionRecordBatches:
+		return produceErrorf(codeUnsupportedForMessageFormat, "use a client for Kafka 0.11 or later")
+	case p.format.acks < -1 || p.format.acks > 1:
+		return produceErrorf(codeInvalidRequiredAcks, "acks is %d; use 0, 1 or -1 (all)", p.format.acks)
+	case size > topic.maxBatchBytes:
+		return produceErrorf(codeMessageTooLarge, "the batch has %d bytes, and the limit of topic %s is %d; send "+
+			"smaller batches, or raise max.message.bytes and max_frame_bytes", size, topic.name, topic.maxBatchBytes)
+	}
+	b.Shard = shards[index]
+	return nil
+}
+
+// prepare validates, converts and admits a batch, or sets b.rejection. b does not refer to batch afterwards. It
+// returns an error if ctx ends while it waits for memory.
+func (p *produceReader) prepare(ctx context.Context, b *produceBatch, batch []byte) error {
+	header, err := kafkabatch.ParseHeader(batch)
+	if err != nil {
+		b.rejection = conversionError(err)
+		return nil
+	}
+	b.rejection = p.checkHeader(header)
+	if b.rejection != nil {
+		return nil
+	}
+	b.FromKafka, b.HasAttributes = true, true
+	b.WantsAck = true // so that the deadlines also limit how long a batch with acks=0 holds memory
+	b.RecordCount = uint32(header.RecordCount)
+	if header.ProducerID >= 0 {
+		b.Idempotent, b.ProducerID = true, uint64(header.ProducerID)
+		b.RecordSequence = shard.NewRecordSequence(header.ProducerEpoch, header.BaseSequence, b.RecordCount)
+	}
+	if err := p.convert(ctx, b, batch); err != nil || b.rejection != nil {
+		return err
+	}
+	if err := p.conn.session.AdmitUncharged(&b.Publish); err != nil {
+		b.rejection = &produceError{errorCode(err), err}
+		if rejected, ok := errors.AsType[*service.Error](err); ok && rejected.Kind == service.KindInvalid {
+			b.rejection.code = codeInvalidRecord
+		}
+		return nil
+	}
+	p.volume.Records += int64(b.RecordCount)
+	return nil
+}
+
+func (p *produceReader) checkHeader(header kafkabatch.Header) *produceError {
+	switch {
+	case header.IsTransactional:
+		return errProduceTransaction
+	case header.IsControl:
+		return produceErrorf(codeInvalidRecord, "a producer must not send a control batch")
+	case header.ProducerID >= 0 && header.ProducerEpoch < 0:
+		return produceErrorf(codeInvalidRecord, "producer %d sent the negative epoch %d",
+			header.ProducerID, header.ProducerEpoch)
+	case header.Codec == kafkabatch.CodecZstd && p.format.version < produceVersionZstd:
+		return produceErrorf(codeUnsupportedCompressionType, "zstd requires version %d of Produce", produceVersionZstd)
+	case header.RecordCount > shard.MaxBatchRecords:
+		return produceErrorf(codeMessageTooLarge, "the batch has %d records, and the limit is %d; send smaller batches",
+			header.RecordCount, shard.MaxBatchRecords)
+	}
+	return nil
+}
+
+// conversionError returns the rejection for an error of package kafkabatch.
+func conversionError(err error) *produceError {
+	code := codeInvalidRecord
+	switch {
+	case errors.Is(err, kafkabatch.ErrCorrupt):
+		code = codeCorruptMessage
+	case errors.Is(err, kafkabatch.ErrOldFormat):
+		code = codeUnsupportedForMessageFormat
+	case errors.Is(err, kafkabatch.ErrUnsupportedCodec):
+		code = codeUnsupportedCompressionType
+	case errors.Is(err, kafkabatch.ErrTooLarge):
+		code = codeMessageTooLarge
+	}
+	return &produceError{code, err}
+}
+
+// initProducerID returns a random producer ID, which needs no state and no coordination between brokers. As in
+// Kafka, a producer without transactions that asks for the next epoch gets a new ID instead.
+func (c *conn) initProducerID(
+	_ context.Context, req *kmsg.InitProducerIDRequest,
+) (*kmsg.InitProducerIDResponse, error) {
+	response := kmsg.NewPtrInitProducerIDResponse()
+	response.ProducerID, response.ProducerEpoch = -1, -1
+	switch {
+	case req.TransactionalID != nil && *req.TransactionalID != "":
+		response.ErrorCode = errProduceTransaction.code
+	case req.TransactionalID != nil, (req.ProducerID == -1) != (req.ProducerEpoch == -1):
+		response.ErrorCode = codeInvalidRequest
+	default:
+		var random [8]byte
+		rand.Read(random[:])
+		response.ProducerID = int64(binary.BigEndian.Uint64(random[:]) & math.MaxInt64)
+		response.ProducerEpoch = 0
+	}
+	return response, nil
+}

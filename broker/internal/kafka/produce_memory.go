@@ -1,0 +1,132 @@
+package kafka
+
+import (
+	"context"
+	"errors"
+
+	"felix/netio/flow"
+	"felix/netio/kafkabatch"
+)
+
+// This file converts batches into chunks that are charged to the connection's request budget.
+//
+// The reader needs such a chunk while it holds the chunk with the client's batch. If it waited for the budget
+// then, the readers could fill the budget and wait for each other for ever. It therefore waits only for events
+// that need no memory: first for its own earlier runs to finish, and then for Server.conversionOverdraft, which
+// lets one chunk of the whole broker exceed the budget.
+
+const (
+	// maxUnpackedProduceBytes limits the records that the batches of one request expand to, including the
+	// batches that turn out to be invalid. Further batches get a retriable error. An uncompressed request of
+	// maxRequestBytes stays below the limit.
+	maxUnpackedProduceBytes = 256 << 20
+	// recordGrowthBytes is the usual upper limit of the growth of an uncompressed record in the conversion.
+	recordGrowthBytes = 8
+	// initialExpansion is the assumed compression ratio of a connection's first compressed batch.
+	initialExpansion = 4
+	// expansionMargin allows a batch to be better compressed than the previous batch.
+	expansionMargin = 1.25
+	// retryGrowthFactor enlarges the space for a batch that did not fit. All failed attempts together then cost
+	// at most 4/3 of the last failed attempt.
+	retryGrowthFactor = 4
+)
+
+// convert sets b.Records to the converted records of batch, which are in the chunk of the current run, or it sets
+// b.rejection. It returns an error if ctx ends while it waits for memory.
+func (p *produceReader) convert(ctx context.Context, b *produceBatch, batch []byte) error {
+	if p.volume.Bytes >= maxUnpackedProduceBytes {
+		b.rejection = produceErrorf(codeNotEnoughReplicas, "the earlier batches of the request expand to more than "+
+			"%d bytes; nothing was stored, send the batch again", maxUnpackedProduceBytes)
+		return nil
+	}
+	c := p.conn
+	limit := c.server.limits.Load().BatchBytes
+	bound, isUncompressed := kafkabatch.DecodedBytesBound(batch)
+	if isUncompressed {
+		limit = min(limit, bound)
+	}
+	size := min(c.producer.estimateConvertedBytes(len(batch), int(b.RecordCount), isUncompressed), limit)
+	for {
+		if err := p.ensureSpace(ctx, size, len(batch)); err != nil {
+			return err
+		}
+		size = min(len(p.run.free), limit)
+		records, err := c.decodeBatch(p.run.free[:0:size], batch, isUncompressed)
+		switch {
+		case err == nil:
+			b.Records, p.run.free = records, p.run.free[len(records):]
+			p.volume.Bytes += int64(len(records))
+			c.producer.lastConvertedBytes = len(records)
+			if !isUncompressed {
+				c.producer.lastExpansion = float64(len(records)) / float64(len(batch))
+			}
+			return nil
+		case size == limit || !errors.Is(err, kafkabatch.ErrTooLarge):
+			p.volume.Bytes += int64(size)
+			b.rejection = conversionError(err)
+			return nil
+		}
+		size = min(size*retryGrowthFactor, limit)
+	}
+}
+
+// decodeBatch converts a batch into the capacity of the empty slice dst.
+func (c *conn) decodeBatch(dst, batch []byte, isUncompressed bool) ([]byte, error) {
+	if !isUncompressed {
+		// The decompressor uses a buffer of the same size, but only during the call.
+		c.shares.requests.ForceReserve(int64(cap(dst)))
+		defer c.shares.requests.Release(int64(cap(dst)))
+	}
+	return kafkabatch.Decode(dst, batch, cap(dst))
+}
+
+// estimateConvertedBytes returns the space in which a batch probably fits after its conversion.
+func (s *producerState) estimateConvertedBytes(batchBytes, recordCount int, isUncompressed bool) int {
+	estimate := batchBytes + recordCount*recordGrowthBytes
+	if !isUncompressed {
+		estimate = max(estimate, int(float64(batchBytes)*s.lastExpansion*expansionMargin))
+	}
+	// Clients limit their batches to just under 1 MiB by default, and larger chunks are not pooled.
+	if max(batchBytes, s.lastConvertedBytes) <= flow.MaxPooledBytes {
+		return min(estimate, flow.MaxPooledBytes)
+	}
+	return estimate
+}
+
+// ensureSpace gives the current run size free bytes, for a batch of batchBytes. It starts another run if the
+// chunk of the current run is too full. It blocks until there is memory, or until ctx ends.
+func (p *produceReader) ensureSpace(ctx context.Context, size, batchBytes int) error {
+	if len(p.run.free) >= size {
+		return nil
+	}
+	if p.run.chunk != nil {
+		p.submitRun()
+	}
+	if r := p.request; r.body != nil {
+		// The rest of the request probably expands as much as this batch, and can share the chunk.
+		size = max(size, min(size*(batchBytes+r.remaining)/batchBytes, flow.MaxPooledBytes))
+	}
+	c, run := p.conn, p.run
+	for {
+		earlierRuns := int(c.producer.runCount.Load())
+		run.chunk = c.server.chunkPool.TryBorrow(c.shares.requests, size)
+		if run.chunk != nil || earlierRuns == 0 {
+			break
+		}
+		if err := c.producer.awaitRunCount(ctx, earlierRuns-1); err != nil {
+			return err
+		}
+	}
+	if run.chunk == nil {
+		select {
+		case c.server.conversionOverdraft <- struct{}{}:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+		run.hasOverdraft = true
+		run.chunk = c.server.chunkPool.TryBorrow(nil, size)
+		run.forceReserve(len(run.chunk.Buf))
+	}
+	run.free = run.chunk.Buf
+	return nil
+}

@@ -1,0 +1,333 @@
+package kafka
+
+import (
+	"context"
+	"encoding/binary"
+	"math"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"unsafe"
+
+	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
+	"felix/core"
+	"felix/netio/flow"
+)
+
+// This file submits converted batches to their shards and encodes the responses, on the connection's loop.
+
+const (
+	// A run ends at maxRunBatches batches, so that one connection cannot monopolize the loop, and at
+	// maxRunTemplateBytes of topic names.
+	maxRunBatches       = 256
+	maxRunTemplateBytes = 16 << 10
+	// maxProduceRuns is the number of unfinished runs at which a connection stops reading a large request.
+	maxProduceRuns = 1024
+	// maxBytesWithMessages is the size of a response from which its errors have no text.
+	maxBytesWithMessages = 64 << 10
+	// partitionResponseBytes is the largest size of the response for a partition, without its text.
+	partitionResponseBytes = 36
+)
+
+// A producerState holds the state of a connection's Produce requests.
+type producerState struct {
+	// runCount is the number of runs that have been submitted and still hold memory. runFinished is signaled
+	// when it has decreased, and only the reader receives from it.
+	runCount    atomic.Int32
+	runFinished chan struct{}
+
+	// The reader owns these fields.
+	lastConvertedBytes int     // the size of the latest converted batch
+	lastExpansion      float64 // the growth factor of the latest compressed batch
+
+	// The loop owns the remaining fields.
+	oldestRun, newestRun *produceRun // the runs whose part of a response has not been encoded; linked by next
+	frame                []byte      // the response that is being encoded
+	chargedFrameBytes    int64       // the part of frame that is charged to conn.memory
+	failures             failedBatches
+}
+
+func (s *producerState) init() {
+	s.runFinished = make(chan struct{}, 1)
+	s.lastExpansion = initialExpansion
+}
+
+// awaitRunCount blocks until at most limit runs are unfinished, or until ctx ends. Only the reader may call it.
+func (s *producerState) awaitRunCount(ctx context.Context, limit int) error {
+	for int(s.runCount.Load()) > limit {
+		select {
+		case <-s.runFinished:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+	return nil
+}
+
+// A produceFormat holds the fields of a Produce request that determine its response.
+type produceFormat struct {
+	ticket        responseTicket
+	version, acks int16
+	flexible      bool
+	wantsResponse bool // false for acks=0, and for a request that could not be read
+}
+
+// A produceBatch is the batch for one partition of a Produce request.
+type produceBatch struct {
+	service.Publish
+
+	run            *produceRun
+	partition      topicPartition
+	templateOffset int           // the position in produceRun.template at which its response belongs
+	rejection      *produceError // set if the batch was not submitted or has timed out
+}
+
+// A produceRun is a series of batches of one request that are posted to the connection's loop together. The
+// reader fills it in, and the loop owns it after submit.
+type produceRun struct {
+	conn    *conn
+	format  produceFormat
+	batches []produceBatch
+	// template is the run's part of the response frame, without the responses for the partitions.
+	template    []byte
+	endsRequest bool
+
+	chunk         *flow.Chunk // holds the converted records; may be nil
+	free          []byte      // the unused end of chunk
+	reservedBytes int64       // reserved from the request budget in addition to the chunk's own reservation
+	hasOverdraft  bool        // the run holds Server.conversionOverdraft
+
+	publishes  service.Batch
+	unanswered int // batches that have no result yet
+	refs       int // batches that the service has not completed, plus one until the run is encoded
+	next       *produceRun
+}
+
+var produceRuns = sync.Pool{New: func() any { return new(produceRun) }}
+
+func newProduceRun(c *conn) *produceRun {
+	r := produceRuns.Get().(*produceRun)
+	r.conn = c
+	return r
+}
+
+func (r *produceRun) isFull() bool {
+	return len(r.batches) >= maxRunBatches || len(r.template) >= maxRunTemplateBytes
+}
+
+// forceReserve charges allocated memory to the request budget until the run is released.
+func (r *produceRun) forceReserve(sizeBytes int) {
+	r.conn.shares.requests.ForceReserve(int64(sizeBytes))
+	r.reservedBytes += int64(sizeBytes)
+}
+
+// submit posts the run to the connection's loop. The caller must not access it afterwards.
+func (r *produceRun) submit(format produceFormat) {
+	c := r.conn
+	r.format = format
+	r.forceReserve(len(r.batches)*int(unsafe.Sizeof(produceBatch{})) + len(r.template))
+	post := c.loop.PostOffCore
+	if inFlight := c.producer.runCount.Add(1); inFlight == 1 && r.endsRequest {
+		post = c.loop.RunOffCore // saves a wake-up for a client that waits for each response
+	}
+	if err := post(r); err != nil { // the broker has stopped
+		c.close()
+		r.release()
+	}
+}
+
+// Run implements core.Task. It submits the batches to their shards in order.
+func (r *produceRun) Run(l *core.Loop) {
+	c := r.conn
+	s := &c.producer
+	if s.oldestRun == nil {
+		s.oldestRun = r
+	} else {
+		s.newestRun.next = r
+	}
+	s.newestRun = r
+	s.failures.submittedRuns++
+	r.refs = 1
+	r.unanswered = 1 // keeps the run from being encoded during this call
+	r.publishes.Begin(l, c.server.service.Dispatcher(l.ID()), c.session)
+	for i := range r.batches {
+		b := &r.batches[i]
+		s.failures.onSubmit(b)
+		if b.rejection != nil {
+			r.publishes.CountRejected(r.format.acks != 0)
+			continue
+		}
+		b.run = r
+		r.refs++
+		r.unanswered++
+		r.publishes.Add(l, &b.Publish, b)
+	}
+	r.publishes.End(l)
+	r.onAnswered()
+}
+
+// OnComplete implements service.Handler.
+func (b *produceBatch) OnComplete(*core.Loop) {
+	run := b.run
+	if !b.TimedOut() {
+		run.onAnswered()
+	}
+	run.unref()
+}
+
+// OnTimeout implements service.Handler. The shard keeps the batch, so the run outlives its response.
+func (b *produceBatch) OnTimeout(_ *core.Loop, err error) {
+	b.rejection = &produceError{errorCode(err), err}
+	b.run.onAnswered()
+}
+
+// onAnswered counts one result, and encodes the runs of the connection that are now due.
+func (r *produceRun) onAnswered() {
+	r.unanswered--
+	s := &r.conn.producer
+	for due := s.oldestRun; due != nil && due.unanswered == 0; due = s.oldestRun {
+		s.oldestRun = due.next
+		due.encode()
+		s.failures.answeredRuns++
+		due.unref()
+	}
+}
+
+func (r *produceRun) unref() {
+	r.refs--
+	if r.refs == 0 {
+		r.release()
+	}
+}
+
+// release frees the run's memory and recycles it.
+func (r *produceRun) release() {
+	c := r.conn
+	if r.chunk != nil {
+		r.chunk.Release()
+	}
+	c.shares.requests.Release(r.reservedBytes)
+	if r.hasOverdraft {
+		<-c.server.conversionOverdraft
+	}
+	clear(r.batches)
+	*r = produceRun{batches: r.batches[:0], template: r.template[:0]}
+	produceRuns.Put(r)
+	c.producer.runCount.Add(-1)
+	select {
+	case c.producer.runFinished <- struct{}{}:
+	default:
+	}
+}
+
+// encode adds the run's part to the response, and queues the response for writing if it is complete.
+func (r *produceRun) encode() {
+	c := r.conn
+	s := &c.producer
+	frame := slices.Grow(s.frame, len(r.template)+len(r.batches)*partitionResponseBytes)
+	copied := 0
+	for i := range r.batches {
+		b := &r.batches[i]
+		failure := s.failures.onResult(b, b.result())
+		if failure != nil && failure != errStoredEarlier && r.format.acks == 0 {
+			c.close() // the only way to make this client refresh its metadata
+		}
+		frame = append(frame, r.template[copied:b.templateOffset]...)
+		copied = b.templateOffset
+		frame = r.format.appendPartition(frame, b, failure)
+	}
+	s.frame = append(frame, r.template[copied:]...)
+	if r.endsRequest {
+		frame, s.frame = endFrame(s.frame), nil
+		if !r.format.wantsResponse {
+			frame = nil
+		}
+		c.responses.complete(r.format.ticket, frame)
+	}
+	if delta := int64(cap(s.frame)) - s.chargedFrameBytes; delta != 0 {
+		s.chargedFrameBytes += delta
+		c.memory.Add(flow.MemoryConnections, delta)
+	}
+}
+
+// result returns the error of a batch that has its result, or nil if its records are at b.BaseOffset.
+func (b *produceBatch) result() *produceError {
+	if b.rejection != nil {
+		return b.rejection // after a timeout, the shard still owns the other fields
+	}
+	if b.Err != nil {
+		return &produceError{errorCode(b.Err), b.Err}
+	}
+	switch b.Outcome {
+	case shard.Appended, shard.Duplicate:
+		return nil
+	case shard.SequenceExpired:
+		return errStoredEarlier
+	case shard.SequenceGap:
+		return errSequenceGap
+	case shard.UnknownProducer:
+		return errUnknownProducer
+	case shard.StaleEpoch:
+		return errStaleEpoch
+	case shard.DiskFull:
+		return &produceError{codeKafkaStorageError, service.AppendError(&b.Append)}
+	case shard.TooLarge:
+		return &produceError{codeMessageTooLarge, service.AppendError(&b.Append)}
+	}
+	err := service.AppendError(&b.Append)
+	return &produceError{errorCode(err), err}
+}
+
+// appendPartition appends the response for b, whose error is failure.
+func (f produceFormat) appendPartition(dst []byte, b *produceBatch, failure *produceError) []byte {
+	const none = math.MaxUint64 // -1
+	code, baseOffset, startOffset := codeNone, uint64(none), uint64(none)
+	var message *string
+	if failure == nil {
+		baseOffset, startOffset = uint64(b.BaseOffset), uint64(b.StartOffset)
+	} else {
+		code = failure.code
+		if len(dst) < maxBytesWithMessages {
+			message = errorMessage(failure.err)
+		}
+	}
+	be := binary.BigEndian
+	dst = be.AppendUint32(dst, uint32(b.partition.index))
+	dst = be.AppendUint16(dst, uint16(code))
+	dst = be.AppendUint64(dst, baseOffset)
+	if f.version >= produceVersionAppendTime {
+		dst = be.AppendUint64(dst, none) // records keep the producer's timestamps
+	}
+	if f.version >= produceVersionStartOffset {
+		dst = be.AppendUint64(dst, startOffset)
+	}
+	if f.version >= produceVersionErrorMessage {
+		dst = f.appendLength(dst, 0, 4) // errors of single records
+		if message == nil {
+			dst = f.appendLength(dst, -1, 2)
+		} else {
+			dst = append(f.appendLength(dst, len(*message), 2), *message...)
+		}
+	}
+	return f.appendTags(dst)
+}
+
+// appendLength is the inverse of request.readLength.
+func (f produceFormat) appendLength(dst []byte, length, fixedBytes int) []byte {
+	switch {
+	case f.flexible:
+		return binary.AppendUvarint(dst, uint64(length+1))
+	case fixedBytes == 2:
+		return binary.BigEndian.AppendUint16(dst, uint16(length))
+	}
+	return binary.BigEndian.AppendUint32(dst, uint32(length))
+}
+
+// appendTags appends an empty list of tagged fields, if the version has them.
+func (f produceFormat) appendTags(dst []byte) []byte {
+	if f.flexible {
+		return append(dst, 0)
+	}
+	return dst
+}
