@@ -52,6 +52,13 @@ func init() {
 	offer(kmsg.ListOffsets, 1, 10, ordinary((*conn).listOffsets))
 
 	// Topics
+	offer(kmsg.CreateTopics, 2, 7, ordinary((*conn).createTopics))
+	offer(kmsg.DeleteTopics, 1, 6, ordinary((*conn).deleteTopics))
+	offer(kmsg.CreatePartitions, 0, 3, ordinary((*conn).createPartitions))
+	offer(kmsg.DeleteRecords, 0, 2, ordinary((*conn).deleteRecords))
+	offer(kmsg.DescribeConfigs, 1, 4, ordinary((*conn).describeConfigs))
+	offer(kmsg.AlterConfigs, 0, 2, ordinary((*conn).alterConfigs))
+	offer(kmsg.IncrementalAlterConfigs, 0, 1, ordinary((*conn).incrementalAlterConfigs))
 
 	// Classic groups and offsets
 	offer(kmsg.FindCoordinator, 0, 6, ordinary((*conn).findCoordinator))

@@ -1,0 +1,268 @@
+package kafka
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strconv"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/shard"
+)
+
+// configBytesPerResource is the memory of the settings of one topic or broker in a response, with their
+// synonyms and their encoding.
+const configBytesPerResource = 12 << 10
+
+// A describedConfig is a setting as DescribeConfigs reports it.
+type describedConfig = kmsg.DescribeConfigsResponseResourceConfig
+
+// topicDefaults returns the defaults that depend on the broker's settings.
+func (c *conn) topicDefaults(durable bool) topicValues {
+	defaults := c.session.StreamDefaults()
+	if !durable {
+		defaults.Retention, defaults.Replicas = shard.Retention{}, 1
+	}
+	millis, size := formatRetention(defaults.Retention)
+	return topicValues{
+		settingRetentionMillis:   millis,
+		settingRetentionBytes:    size,
+		settingMaxMessageBytes:   strconv.Itoa(c.server.limits.Load().BatchBytes),
+		settingMinInSyncReplicas: strconv.Itoa(defaults.Replicas/2 + 1),
+	}
+}
+
+// describeTopicSettings returns all settings of a topic. Each has its own value and its default as synonyms.
+func (c *conn) describeTopicSettings(settings shard.Settings, durable bool) []describedConfig {
+	values, defaults := topicValuesOf(settings), c.topicDefaults(durable)
+	configs := make([]describedConfig, len(topicSettings))
+	for i := range topicSettings {
+		setting := &topicSettings[i]
+		var synonyms []kmsg.DescribeConfigsResponseResourceConfigConfigSynonym
+		addSynonym := func(value string, source kmsg.ConfigSource) {
+			synonyms = append(synonyms, kmsg.DescribeConfigsResponseResourceConfigConfigSynonym{
+				Name: setting.name, Value: &value, Source: source,
+			})
+		}
+		if value, isSet := values[setting.name]; isSet {
+			addSynonym(value, kmsg.ConfigSourceDynamicTopicConfig)
+		}
+		addSynonym(cmp.Or(defaults[setting.name], setting.defaultValue), kmsg.ConfigSourceDefaultConfig)
+		configs[i] = describedConfig{
+			Name: setting.name, Value: synonyms[0].Value, Source: synonyms[0].Source, ConfigType: setting.kind,
+			IsDefault: len(synonyms) == 1, ConfigSynonyms: synonyms,
+		}
+	}
+	return configs
+}
+
+// describeBrokerSettings returns the settings of this broker that have a counterpart in Kafka. They reveal no
+// more than the defaults of a topic, so every client may read them.
+func (c *conn) describeBrokerSettings() (configs []describedConfig) {
+	add := func(name string, kind kmsg.ConfigType, value any) {
+		text := fmt.Sprint(value)
+		configs = append(configs, describedConfig{
+			Name: name, Value: &text, ReadOnly: true, Source: kmsg.ConfigSourceStaticBrokerConfig, ConfigType: kind,
+			ConfigSynonyms: []kmsg.DescribeConfigsResponseResourceConfigConfigSynonym{
+				{Name: name, Value: &text, Source: kmsg.ConfigSourceStaticBrokerConfig},
+			},
+		})
+	}
+	streams, topics, id := c.session.StreamDefaults(), c.topicDefaults(true), c.server.brokers().selfID
+	add("auto.create.topics.enable", kmsg.ConfigTypeBoolean, streams.AutoCreate)
+	add("broker.id", kmsg.ConfigTypeInt, id)
+	add("default.replication.factor", kmsg.ConfigTypeInt, streams.Replicas)
+	add("delete.topic.enable", kmsg.ConfigTypeBoolean, true)
+	add("log.cleaner.enable", kmsg.ConfigTypeBoolean, false)
+	add("log.cleanup.policy", kmsg.ConfigTypeList, "delete")
+	add("log.message.timestamp.type", kmsg.ConfigTypeString, "CreateTime")
+	add("log.retention.bytes", kmsg.ConfigTypeLong, topics[settingRetentionBytes])
+	add("log.retention.ms", kmsg.ConfigTypeLong, topics[settingRetentionMillis])
+	add("message.max.bytes", kmsg.ConfigTypeInt, topics[settingMaxMessageBytes])
+	add("min.insync.replicas", kmsg.ConfigTypeInt, topics[settingMinInSyncReplicas])
+	add("node.id", kmsg.ConfigTypeInt, id)
+	add("num.partitions", kmsg.ConfigTypeInt, streams.Shards)
+	return configs
+}
+
+func (c *conn) describeConfigs(
+	ctx context.Context, req *kmsg.DescribeConfigsRequest,
+) (*kmsg.DescribeConfigsResponse, error) {
+	admin := c.newAdminRequest(ctx)
+	response := kmsg.NewPtrDescribeConfigsResponse()
+	var found []foundResource
+	resourceOf := func(r kmsg.DescribeConfigsRequestResource) configResource {
+		return configResource{r.ResourceType, r.ResourceName}
+	}
+	for resource := range distinctItems(req.Resources, resourceOf) {
+		stream, err := admin.findResource(resourceOf(resource))
+		if err == nil && resource.ResourceName != "" { // felix has no dynamic defaults for all brokers
+			found = append(found, foundResource{len(response.Resources), stream, resource.ConfigNames})
+		}
+		response.Resources = append(response.Resources, kmsg.DescribeConfigsResponseResource{
+			ErrorCode: adminErrorCode(err), ErrorMessage: errorMessage(err),
+			ResourceType: resource.ResourceType, ResourceName: resource.ResourceName,
+		})
+	}
+	reservedBytes := int64(len(found)) * configBytesPerResource
+	if err := c.shares.responses.Reserve(ctx, reservedBytes); err != nil {
+		return nil, err
+	}
+	defer c.shares.responses.Release(reservedBytes)
+	for _, resource := range found {
+		response.Resources[resource.index].Configs = c.describeResource(resource, req.IncludeSynonyms)
+	}
+	return response, nil
+}
+
+// A foundResource is a topic or broker whose settings belong in a DescribeConfigs response.
+type foundResource struct {
+	index  int           // in the response
+	stream *shard.Stream // nil for this broker
+	names  []string      // the requested settings; empty for all
+}
+
+// findResource returns the stream of a topic, or nil for a broker.
+func (a *adminRequest) findResource(resource configResource) (*shard.Stream, error) {
+	if err := a.beginItem(); err != nil {
+		return nil, err
+	}
+	switch resource.kind {
+	case kmsg.ConfigResourceTypeTopic:
+		return a.findTopic(&describeRequirement, resource.name)
+	case kmsg.ConfigResourceTypeBroker:
+		if id := a.conn.server.brokers().selfID; resource.name != "" && resource.name != strconv.Itoa(int(id)) {
+			return nil, adminErrorf(codeInvalidRequest, "this is broker %d, not %.20q; ask that broker", id, resource.name)
+		}
+		return nil, nil
+	}
+	return nil, adminErrorf(codeInvalidRequest, "felix has settings only for topics and brokers, not for %v", resource.kind)
+}
+
+func (c *conn) describeResource(resource foundResource, includeSynonyms bool) (configs []describedConfig) {
+	if stream := resource.stream; stream != nil {
+		configs = c.describeTopicSettings(stream.Settings(), stream.Config.Durable)
+	} else {
+		configs = c.describeBrokerSettings()
+	}
+	configs = slices.DeleteFunc(configs, func(config describedConfig) bool {
+		return len(resource.names) > 0 && !slices.Contains(resource.names, config.Name)
+	})
+	if !includeSynonyms {
+		for i := range configs {
+			configs[i].ConfigSynonyms = nil
+		}
+	}
+	return configs
+}
+
+// A configResource names an object that has settings.
+type configResource struct {
+	kind kmsg.ConfigResourceType
+	name string
+}
+
+func (c *conn) alterConfigs(ctx context.Context, req *kmsg.AlterConfigsRequest) (*kmsg.AlterConfigsResponse, error) {
+	resourceOf := func(r kmsg.AlterConfigsRequestResource) configResource {
+		return configResource{r.ResourceType, r.ResourceName}
+	}
+	admin := c.newAdminRequest(ctx)
+	response := kmsg.NewPtrAlterConfigsResponse()
+	for resource, err := range distinctItems(req.Resources, resourceOf) {
+		var changes []settingChange
+		for _, config := range resource.Configs {
+			changes = append(changes, settingChange{config.Name, kmsg.IncrementalAlterConfigOpSet, config.Value})
+		}
+		if err == nil {
+			err = admin.alterResource(resourceOf(resource), changes, true, req.ValidateOnly)
+		}
+		response.Resources = append(response.Resources, kmsg.AlterConfigsResponseResource{
+			ErrorCode: adminErrorCode(err), ErrorMessage: errorMessage(err),
+			ResourceType: resource.ResourceType, ResourceName: resource.ResourceName,
+		})
+	}
+	return response, nil
+}
+
+func (c *conn) incrementalAlterConfigs(
+	ctx context.Context, req *kmsg.IncrementalAlterConfigsRequest,
+) (*kmsg.IncrementalAlterConfigsResponse, error) {
+	resourceOf := func(r kmsg.IncrementalAlterConfigsRequestResource) configResource {
+		return configResource{r.ResourceType, r.ResourceName}
+	}
+	admin := c.newAdminRequest(ctx)
+	response := kmsg.NewPtrIncrementalAlterConfigsResponse()
+	for resource, err := range distinctItems(req.Resources, resourceOf) {
+		var changes []settingChange
+		for _, config := range resource.Configs {
+			changes = append(changes, settingChange{config.Name, config.Op, config.Value})
+		}
+		if err == nil {
+			err = admin.alterResource(resourceOf(resource), changes, false, req.ValidateOnly)
+		}
+		response.Resources = append(response.Resources, kmsg.IncrementalAlterConfigsResponseResource{
+			ErrorCode: adminErrorCode(err), ErrorMessage: errorMessage(err),
+			ResourceType: resource.ResourceType, ResourceName: resource.ResourceName,
+		})
+	}
+	return response, nil
+}
+
+// alterResource applies all changes to a topic, or none. With replaceAll, the settings that no change names
+// return to their defaults.
+func (a *adminRequest) alterResource(
+	resource configResource, changes []settingChange, replaceAll, validateOnly bool,
+) error {
+	if err := a.beginItem(); err != nil {
+		return err
+	}
+	if resource.kind != kmsg.ConfigResourceTypeTopic {
+		return adminErrorf(codeInvalidRequest, "Kafka clients can change only the settings of topics, not of a %v; "+
+			"change a broker in its configuration file", resource.kind)
+	}
+	c := a.conn
+	if _, err := a.findTopic(&manageRequirement, resource.name); err != nil {
+		return err
+	}
+	if err := c.checkSettingChanges(changes); err != nil {
+		return err
+	}
+	update := func(settings *shard.Settings) error {
+		values := topicValuesOf(*settings)
+		if replaceAll {
+			clear(values)
+		}
+		return values.applyAll(changes, settings)
+	}
+	patch := catalog.Patch{Update: update, ValidateOnly: validateOnly}
+	return c.session.PatchTopic(&manageRequirement, c.namespace, resource.name, patch)
+}
+
+// checkSettingChanges does the checks that do not depend on a topic's current settings. It thereby also limits
+// the work that is left for the time under the catalog's mutex.
+func (c *conn) checkSettingChanges(changes []settingChange) error {
+	values, seen := topicValues{}, make(map[string]bool)
+	for _, change := range changes {
+		switch {
+		case seen[change.name]:
+			return adminErrorf(codeInvalidRequest, "the request names the setting %s twice", change.name)
+		case change.op < kmsg.IncrementalAlterConfigOpSet || change.op > kmsg.IncrementalAlterConfigOpSubtract:
+			return adminErrorf(codeInvalidRequest, "the operation %d on a setting is unknown", change.op)
+		}
+		seen[change.name] = true
+		if err := values.apply(change); err != nil {
+			return err
+		}
+	}
+	// The usual value of 2 is always accepted, like the usual replication factor of 3, so that a production
+	// configuration also works on a single broker.
+	limit := int64(max(c.session.StreamDefaults().Replicas/2+1, 2))
+	if replicas, _ := values.integer(settingMinInSyncReplicas); replicas > limit {
+		return fmt.Errorf("%w %s=%d: felix acknowledges a write when a quorum of the replicas has it; use at most %d",
+			errInvalidConfig, settingMinInSyncReplicas, replicas, limit)
+	}
+	return nil
+}

@@ -1,0 +1,334 @@
+package kafka
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"math"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/broker/internal/shard"
+	"felix/wal"
+)
+
+// This file translates between Kafka's topic settings and shard.Settings. Retention and the message size have
+// fields of their own, which native clients may change too. All other settings are stored in TopicConfig.
+
+// The topic settings that felix acts on.
+const (
+	settingCleanupPolicy     = "cleanup.policy"
+	settingFlushMessages     = "flush.messages"
+	settingFlushMillis       = "flush.ms"
+	settingMaxMessageBytes   = "max.message.bytes"
+	settingMinInSyncReplicas = "min.insync.replicas"
+	settingRetentionBytes    = "retention.bytes"
+	settingRetentionMillis   = "retention.ms"
+)
+
+// errInvalidConfig is wrapped by the errors that report an unknown setting or a rejected value.
+var errInvalidConfig = errors.New("invalid topic setting")
+
+// A topicSetting describes one of Kafka's topic settings.
+type topicSetting struct {
+	name string
+	kind kmsg.ConfigType
+	// defaultValue is reported while a topic has no value. See conn.topicDefaults for the exceptions.
+	defaultValue string
+	min, max     int64          // the range of a number
+	pattern      *regexp.Regexp // matches the valid values of a string, or the elements of a list
+	// onlyDefault, if not empty, is the reason why felix rejects every value but the default.
+	onlyDefault string
+}
+
+const maxLongText = "9223372036854775807"
+
+func longSetting(name, defaultValue string, min int64) topicSetting {
+	return topicSetting{name: name, kind: kmsg.ConfigTypeLong, defaultValue: defaultValue, min: min, max: math.MaxInt64}
+}
+
+func intSetting(name, defaultValue string, min, max int64) topicSetting {
+	return topicSetting{name: name, kind: kmsg.ConfigTypeInt, defaultValue: defaultValue, min: min, max: max}
+}
+
+func boolSetting(name string) topicSetting {
+	return textSetting(name, kmsg.ConfigTypeBoolean, "false", "true|false")
+}
+
+func textSetting(name string, kind kmsg.ConfigType, defaultValue, pattern string) topicSetting {
+	compiled := regexp.MustCompile("^(" + pattern + ")$")
+	return topicSetting{name: name, kind: kind, defaultValue: defaultValue, pattern: compiled}
+}
+
+func (s topicSetting) fixedBecause(reason string) topicSetting {
+	s.onlyDefault = reason
+	return s
+}
+
+// topicSettings lists the public topic settings of Apache Kafka 4.4, with its types and ranges, sorted by name.
+var topicSettings = []topicSetting{
+	textSetting(settingCleanupPolicy, kmsg.ConfigTypeList, "delete", "compact|delete"),
+	intSetting("compression.gzip.level", "-1", -1, 9),
+	intSetting("compression.lz4.level", "9", 1, 17),
+	textSetting("compression.type", kmsg.ConfigTypeString, "producer", "uncompressed|zstd|lz4|snappy|gzip|producer"),
+	intSetting("compression.zstd.level", "3", -131072, 22),
+	longSetting("delete.retention.ms", "86400000", 0),
+	boolSetting("errors.deadletterqueue.group.enable"),
+	longSetting("file.delete.delay.ms", "60000", 0),
+	longSetting(settingFlushMessages, maxLongText, 1),
+	longSetting(settingFlushMillis, maxLongText, 0),
+	textSetting("follower.replication.throttled.replicas", kmsg.ConfigTypeList, "", `\*|\d+:\d+`),
+	intSetting("index.interval.bytes", "4096", 0, math.MaxInt32),
+	textSetting("leader.replication.throttled.replicas", kmsg.ConfigTypeList, "", `\*|\d+:\d+`),
+	longSetting("local.retention.bytes", "-2", -2),
+	longSetting("local.retention.ms", "-2", -2),
+	longSetting("max.compaction.lag.ms", maxLongText, 1).
+		fixedBecause("felix does not compact topics, so it cannot promise that old values are removed"),
+	intSetting("max.decompressed.message.bytes", "2147483639", 1, 2147483639),
+	intSetting(settingMaxMessageBytes, "", 0, math.MaxInt32),
+	longSetting("message.timestamp.after.max.ms", maxLongText, 0),
+	longSetting("message.timestamp.before.max.ms", maxLongText, 0).
+		fixedBecause("felix does not reject records because of their timestamps"),
+	textSetting("message.timestamp.type", kmsg.ConfigTypeString, "CreateTime", "CreateTime|LogAppendTime").
+		fixedBecause("felix always keeps the producer's timestamp"),
+	{name: "min.cleanable.dirty.ratio", kind: kmsg.ConfigTypeDouble, defaultValue: "0.5", max: 1},
+	longSetting("min.compaction.lag.ms", "0", 0),
+	intSetting(settingMinInSyncReplicas, "", 1, math.MaxInt32),
+	boolSetting("preallocate"),
+	longSetting("remote.copy.lag.bytes", "-1", -1),
+	longSetting("remote.copy.lag.ms", "0", -1),
+	boolSetting("remote.log.copy.disable"),
+	boolSetting("remote.log.delete.on.disable"),
+	boolSetting("remote.storage.enable").fixedBecause("felix has no tiered storage"),
+	longSetting(settingRetentionBytes, "", math.MinInt64),
+	longSetting(settingRetentionMillis, "", -1),
+	intSetting("segment.bytes", "1073741824", 1<<20, math.MaxInt32),
+	intSetting("segment.index.bytes", "10485760", 4, math.MaxInt32),
+	longSetting("segment.jitter.ms", "0", 0),
+	longSetting("segment.ms", "604800000", 1),
+	boolSetting("unclean.leader.election.enable"),
+}
+
+// findTopicSetting returns the named setting, or an error that wraps errInvalidConfig.
+func findTopicSetting(name string) (*topicSetting, error) {
+	i := slices.IndexFunc(topicSettings, func(s topicSetting) bool { return s.name == name })
+	if i < 0 {
+		return nil, fmt.Errorf("%w: Unknown topic config name: %.100s", errInvalidConfig, name)
+	}
+	return &topicSettings[i], nil
+}
+
+// normalize validates a value and returns its canonical form. The error wraps errInvalidConfig.
+func (s *topicSetting) normalize(value string) (string, error) {
+	reject := func(format string, args ...any) (string, error) {
+		return "", fmt.Errorf("%w %s=%.100q: %s", errInvalidConfig, s.name, value, fmt.Sprintf(format, args...))
+	}
+	if len(value) > shard.MaxTopicConfigBytes {
+		return reject("use at most %d bytes", shard.MaxTopicConfigBytes)
+	}
+	text := strings.TrimSpace(value)
+	switch s.kind {
+	case kmsg.ConfigTypeInt, kmsg.ConfigTypeLong:
+		n, err := strconv.ParseInt(text, 10, 64)
+		if err != nil || n < s.min || n > s.max {
+			return reject("use an integer from %d to %d", s.min, s.max)
+		}
+		text = strconv.FormatInt(n, 10)
+	case kmsg.ConfigTypeDouble:
+		n, err := strconv.ParseFloat(text, 64)
+		if err != nil || math.IsNaN(n) || n < float64(s.min) || n > float64(s.max) {
+			return reject("use a number from %d to %d", s.min, s.max)
+		}
+	case kmsg.ConfigTypeList:
+		elements := splitList(text)
+		if slices.ContainsFunc(elements, func(e string) bool { return !s.pattern.MatchString(e) }) {
+			return reject("use a list whose elements match %s", s.pattern)
+		}
+		text = strings.Join(elements, ",")
+	default:
+		if s.kind == kmsg.ConfigTypeBoolean {
+			text = strings.ToLower(text)
+		}
+		if !s.pattern.MatchString(text) {
+			return reject("use a value that matches %s", s.pattern)
+		}
+	}
+	if s.onlyDefault != "" && text != s.defaultValue {
+		return reject("%s; use %s, or omit the setting", s.onlyDefault, s.defaultValue)
+	}
+	return text, nil
+}
+
+// splitList returns the distinct elements of a comma-separated list, in their order.
+func splitList(text string) (elements []string) {
+	if strings.TrimSpace(text) == "" {
+		return nil
+	}
+	for element := range strings.SplitSeq(text, ",") {
+		element = strings.TrimSpace(element)
+		if !slices.Contains(elements, element) {
+			elements = append(elements, element)
+		}
+	}
+	return elements
+}
+
+// topicValues holds the normalized values of the settings that a topic has set, by name.
+type topicValues map[string]string
+
+// A settingChange is one operation of a request that creates a topic or changes its settings.
+type settingChange struct {
+	name  string
+	op    kmsg.IncrementalAlterConfigOp
+	value *string
+}
+
+// apply validates and applies a change. After an error, v is unchanged.
+func (v topicValues) apply(change settingChange) error {
+	setting, err := findTopicSetting(change.name)
+	if err != nil {
+		return err
+	}
+	if change.op == kmsg.IncrementalAlterConfigOpDelete {
+		delete(v, setting.name)
+		return nil
+	}
+	if change.value == nil {
+		return fmt.Errorf("%w %s: the value is null; give a value, or omit the setting", errInvalidConfig, setting.name)
+	}
+	value, err := setting.normalize(*change.value)
+	if err != nil {
+		return err
+	}
+	if change.op != kmsg.IncrementalAlterConfigOpSet {
+		if setting.kind != kmsg.ConfigTypeList {
+			return fmt.Errorf("%w %s: it is not a list; set its whole value", errInvalidConfig, setting.name)
+		}
+		current, isSet := v[setting.name]
+		if !isSet {
+			current = setting.defaultValue
+		}
+		operands := splitList(value)
+		elements := slices.DeleteFunc(splitList(current), func(e string) bool {
+			return change.op == kmsg.IncrementalAlterConfigOpSubtract && slices.Contains(operands, e)
+		})
+		for _, operand := range operands {
+			if change.op == kmsg.IncrementalAlterConfigOpAppend && !slices.Contains(elements, operand) {
+				elements = append(elements, operand)
+			}
+		}
+		value = strings.Join(elements, ",")
+	}
+	v[setting.name] = value
+	return nil
+}
+
+// applyAll applies the changes to v, and stores the result in settings.
+func (v topicValues) applyAll(changes []settingChange, settings *shard.Settings) error {
+	for _, change := range changes {
+		if err := v.apply(change); err != nil {
+			return err
+		}
+	}
+	return v.storeIn(settings)
+}
+
+// keepsEveryRecord reports whether the cleanup policy lacks delete, so that no retention limit applies.
+func (v topicValues) keepsEveryRecord() bool {
+	policy, isSet := v[settingCleanupPolicy]
+	return isSet && !strings.Contains(policy, "delete")
+}
+
+// integer returns the value of a numeric setting, or false if it is not set.
+func (v topicValues) integer(name string) (int64, bool) {
+	n, err := strconv.ParseInt(v[name], 10, 64)
+	return n, err == nil
+}
+
+// requestsFsync reports whether the topic asks for an fsync before every acknowledgement.
+func (v topicValues) requestsFsync() bool {
+	return v[settingFlushMessages] == "1" || v[settingFlushMillis] == "0"
+}
+
+// maxRetentionAge is the longest age limit, as in the REST API. A longer retention.ms sets no limit.
+const maxRetentionAge = 100 * 365 * 24 * time.Hour
+
+// storeIn writes the values to the settings of a stream. While the topic keeps every record, retention.ms and
+// retention.bytes have no effect, and stay in TopicConfig until its cleanup policy changes.
+func (v topicValues) storeIn(settings *shard.Settings) error {
+	stored := maps.Clone(v)
+	retention := &settings.Retention
+	retention.MaxAge, retention.MaxSizeBytes = shard.UnlimitedAge, shard.UnlimitedSize
+	if !v.keepsEveryRecord() {
+		switch millis, isSet := v.integer(settingRetentionMillis); {
+		case !isSet:
+			retention.MaxAge = 0
+		case millis >= 0 && millis <= maxRetentionAge.Milliseconds():
+			retention.MaxAge = max(time.Duration(millis)*time.Millisecond, time.Second)
+		}
+		switch size, isSet := v.integer(settingRetentionBytes); {
+		case !isSet:
+			retention.MaxSizeBytes = 0
+		case size >= 0:
+			retention.MaxSizeBytes = max(size, 1)
+		}
+		delete(stored, settingRetentionMillis)
+		delete(stored, settingRetentionBytes)
+	}
+	settings.MaxMessageBytes = 0
+	if size, isSet := v.integer(settingMaxMessageBytes); isSet {
+		settings.MaxMessageBytes = int(max(size, 1))
+		delete(stored, settingMaxMessageBytes)
+	}
+	if v.requestsFsync() {
+		settings.FsyncMode = wal.OnCommit
+	}
+	settings.TopicConfig = shard.NewTopicConfig(stored)
+	if size := len(settings.TopicConfig); size > shard.MaxTopicConfigBytes {
+		return fmt.Errorf("%w: the settings have %d bytes together; use at most %d",
+			errInvalidConfig, size, shard.MaxTopicConfigBytes)
+	}
+	return nil
+}
+
+// topicValuesOf is the inverse of topicValues.storeIn. If a native client has changed the retention or the
+// fsync mode since, the result describes the change and not the values that were stored.
+func topicValuesOf(settings shard.Settings) topicValues {
+	v, retention := topicValues(settings.TopicConfig.Map()), settings.Retention
+	if settings.MaxMessageBytes > 0 {
+		v[settingMaxMessageBytes] = strconv.Itoa(settings.MaxMessageBytes)
+	}
+	if v.requestsFsync() && settings.FsyncMode != wal.OnCommit {
+		delete(v, settingFlushMessages)
+		delete(v, settingFlushMillis)
+	}
+	if v.keepsEveryRecord() {
+		if retention.MaxAge == shard.UnlimitedAge && retention.MaxSizeBytes == shard.UnlimitedSize {
+			return v
+		}
+		v[settingCleanupPolicy] = strings.TrimPrefix(v[settingCleanupPolicy]+",delete", ",")
+		delete(v, settingRetentionMillis)
+		delete(v, settingRetentionBytes)
+	}
+	millis, size := formatRetention(retention)
+	if retention.MaxAge != 0 {
+		v[settingRetentionMillis] = millis
+	}
+	if retention.MaxSizeBytes != 0 {
+		v[settingRetentionBytes] = size
+	}
+	return v
+}
+
+// formatRetention returns the values of retention.ms and retention.bytes, which are -1 for no limit.
+func formatRetention(retention shard.Retention) (millis, size string) {
+	limits := retention.Effective(shard.Retention{})
+	return strconv.FormatInt(cmp.Or(limits.MaxAge.Milliseconds(), -1), 10),
+		strconv.FormatInt(cmp.Or(limits.MaxBytes, -1), 10)
+}

@@ -1,0 +1,385 @@
+package kafka
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"iter"
+	"slices"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
+	"felix/broker/rbac"
+	"felix/wal/record"
+)
+
+// manageRequirement is the permission to create, change, trim and delete a topic.
+var manageRequirement = rbac.Requirement{Actions: rbac.StreamManage, ObjectKind: "stream"}
+
+const (
+	// maxAdminItems limits the topics, partitions or resources that one administrative request processes. It is
+	// the limit of Kafka's controller for the records of one operation.
+	maxAdminItems = 10_000
+	// adminRequestTimeout is the time after which an administrative request starts no further item. It is below
+	// the 30 s that clients wait for a response by default.
+	adminRequestTimeout = 20 * time.Second
+	// trimTimeout limits the deletion of the records of one partition.
+	trimTimeout = 8 * time.Second
+)
+
+// An adminError is a rejection that has a Kafka error code of its own.
+type adminError struct {
+	code    int16
+	message string
+}
+
+func (e *adminError) Error() string { return e.message }
+
+func adminErrorf(code int16, format string, args ...any) error {
+	return &adminError{code, fmt.Sprintf(format, args...)}
+}
+
+// adminErrorCode extends errorCode by the errors of administrative requests.
+func adminErrorCode(err error) int16 {
+	if rejected, ok := errors.AsType[*adminError](err); ok {
+		return rejected.code
+	}
+	switch {
+	case errors.Is(err, errInvalidConfig):
+		return codeInvalidConfig
+	case errors.Is(err, catalog.ErrExists):
+		return codeTopicAlreadyExists
+	case errors.Is(err, service.ErrTrimBeyondEnd):
+		return codeOffsetOutOfRange
+	}
+	return errorCode(err)
+}
+
+// An adminRequest limits the work of one administrative request, whose items are processed one after another.
+type adminRequest struct {
+	topicResolver
+	ctx       context.Context
+	deadline  time.Duration // in the time of the event loops
+	itemCount int
+}
+
+func (c *conn) newAdminRequest(ctx context.Context) *adminRequest {
+	return &adminRequest{topicResolver: topicResolver{conn: c}, ctx: ctx, deadline: c.server.now() + adminRequestTimeout}
+}
+
+// The errors of the items that a request does not start. They are short, because there can be many such items.
+var (
+	errTooManyItems = adminErrorf(codePolicyViolation, "over %d items in a request", maxAdminItems)
+	errOutOfTime    = adminErrorf(codeRequestTimedOut, "not started in time; retry")
+	errDuplicate    = adminErrorf(codeInvalidRequest, "named twice in the request")
+)
+
+// beginItem returns an error if the request must not start another item.
+func (a *adminRequest) beginItem() error {
+	a.itemCount++
+	switch {
+	case a.itemCount > maxAdminItems:
+		return errTooManyItems
+	case a.ctx.Err() != nil || a.conn.server.now() > a.deadline:
+		return errOutOfTime
+	}
+	return nil
+}
+
+// findTopic is like conn.lookupTopic, but sees every change that any broker acknowledged before the request.
+func (a *adminRequest) findTopic(required *rbac.Requirement, name string) (*shard.Stream, error) {
+	_, err := a.conn.lookupTopic(required, name)
+	if err != nil && errorCode(err) != codeUnknownTopicOrPartition {
+		return nil, err
+	}
+	if !a.awaitCatalog() {
+		return nil, a.catalogErr
+	}
+	return a.conn.lookupTopic(required, name)
+}
+
+// awaitLeaders blocks until Metadata shows a leader for each partition of a stream, for at most the rest of the
+// request's time. A missing leader is no error, because the change has been made and clients wait for leaders.
+func (a *adminRequest) awaitLeaders(stream *shard.Stream) {
+	ctx, cancel := context.WithTimeout(a.ctx, a.deadline-a.conn.server.now())
+	defer cancel()
+	for _, sh := range stream.Shards() {
+		if _, err := sh.AwaitLeaderOffCore(ctx); err != nil {
+			return
+		}
+	}
+}
+
+// distinctItems yields the first item with each key. If a key occurs again, its item comes with errDuplicate.
+func distinctItems[Item any, Key comparable](items []Item, keyOf func(Item) Key) iter.Seq2[Item, error] {
+	return func(yield func(Item, error) bool) {
+		counts := make(map[Key]int)
+		for _, item := range items {
+			counts[keyOf(item)]++
+		}
+		for _, item := range items {
+			count := counts[keyOf(item)]
+			delete(counts, keyOf(item))
+			if count == 1 && !yield(item, nil) || count > 1 && !yield(item, errDuplicate) {
+				return
+			}
+		}
+	}
+}
+
+// errReplicaAssignment rejects a request that chooses the brokers of partitions.
+var errReplicaAssignment = adminErrorf(codeInvalidReplicaAssignment,
+	"felix places replicas itself; give a number of partitions instead of an assignment")
+
+func (c *conn) createTopics(ctx context.Context, req *kmsg.CreateTopicsRequest) (*kmsg.CreateTopicsResponse, error) {
+	admin := c.newAdminRequest(ctx)
+	response := kmsg.NewPtrCreateTopicsResponse()
+	created := make(map[int]shard.Settings) // by index in the response
+	for topic, err := range distinctItems(req.Topics, func(t kmsg.CreateTopicsRequestTopic) string { return t.Topic }) {
+		result := kmsg.NewCreateTopicsResponseTopic()
+		var config shard.StreamConfig
+		if err == nil {
+			config, result.TopicID, err = admin.createTopic(&topic, req.ValidateOnly)
+		}
+		if err == nil {
+			created[len(response.Topics)] = config.Settings()
+			result.NumPartitions = int32(config.Shards)
+			result.ReplicationFactor = int16(c.session.StreamDefaults().Replicas)
+		}
+		result.Topic, result.ErrorCode, result.ErrorMessage = topic.Topic, adminErrorCode(err), errorMessage(err)
+		response.Topics = append(response.Topics, result)
+	}
+	reservedBytes := int64(len(created)) * configBytesPerResource
+	if err := c.shares.responses.Reserve(ctx, reservedBytes); err != nil {
+		return nil, err
+	}
+	defer c.shares.responses.Release(reservedBytes)
+	for i, settings := range created {
+		for _, described := range c.describeTopicSettings(settings, true) {
+			response.Topics[i].Configs = append(response.Topics[i].Configs, kmsg.CreateTopicsResponseTopicConfig{
+				Name: described.Name, Value: described.Value, Source: int8(described.Source),
+			})
+		}
+	}
+	return response, nil
+}
+
+// createTopic creates a topic, and returns its configuration and its ID. With validateOnly, the ID is zero.
+func (a *adminRequest) createTopic(
+	topic *kmsg.CreateTopicsRequestTopic, validateOnly bool,
+) (config shard.StreamConfig, id [16]byte, err error) {
+	if err := a.beginItem(); err != nil {
+		return config, id, err
+	}
+	// As in Kafka, an existing topic takes precedence over invalid parameters.
+	_, err = a.findTopic(&manageRequirement, topic.Topic)
+	if err == nil {
+		return config, id, topicExistsError(topic.Topic)
+	}
+	if errorCode(err) != codeUnknownTopicOrPartition {
+		return config, id, err
+	}
+	config, err = a.conn.newTopicConfig(topic)
+	if err != nil {
+		return config, id, err
+	}
+	stream, err := a.conn.session.CreateTopic(&manageRequirement, config, validateOnly)
+	if errors.Is(err, catalog.ErrExists) {
+		err = topicExistsError(topic.Topic)
+	}
+	if err != nil || validateOnly {
+		return config, id, err
+	}
+	a.awaitLeaders(stream)
+	return config, topicID(stream), nil
+}
+
+// topicExistsError uses Kafka's wording, which scripts match.
+func topicExistsError(name string) error {
+	return adminErrorf(codeTopicAlreadyExists, "Topic '%s' already exists.", name)
+}
+
+// newTopicConfig validates the parameters of a new topic and returns the configuration of its stream.
+func (c *conn) newTopicConfig(topic *kmsg.CreateTopicsRequestTopic) (config shard.StreamConfig, err error) {
+	const useDefault = -1
+	partitions := topic.NumPartitions
+	if partitions == useDefault {
+		partitions = int32(c.session.StreamDefaults().Shards)
+	}
+	switch {
+	case len(topic.ReplicaAssignment) > 0:
+		return config, errReplicaAssignment
+	case topic.ReplicationFactor < 1 && topic.ReplicationFactor != useDefault:
+		return config, adminErrorf(codeInvalidReplicationFactor,
+			"the replication factor is %d; use a positive number, or -1 for the default", topic.ReplicationFactor)
+	case partitions < 1 || partitions > shard.MaxShards:
+		return config, adminErrorf(codeInvalidPartitions,
+			"the number of partitions is %d; use 1 to %d, or -1 for the default", partitions, shard.MaxShards)
+	}
+	var changes []settingChange
+	for _, setting := range topic.Configs {
+		changes = append(changes, settingChange{setting.Name, kmsg.IncrementalAlterConfigOpSet, setting.Value})
+	}
+	if err := c.checkSettingChanges(changes); err != nil {
+		return config, err
+	}
+	var settings shard.Settings
+	values := topicValues{}
+	if err := values.applyAll(changes, &settings); err != nil {
+		return config, err
+	}
+	return shard.StreamConfig{
+		Namespace: c.namespace, Name: topic.Topic, Shards: uint32(partitions), Durable: true,
+		Retention: settings.Retention, MaxMessageBytes: settings.MaxMessageBytes, TopicConfig: settings.TopicConfig,
+		FsyncMode: settings.FsyncMode, HasFsyncMode: values.requestsFsync(),
+	}, nil
+}
+
+func (c *conn) deleteTopics(ctx context.Context, req *kmsg.DeleteTopicsRequest) (*kmsg.DeleteTopicsResponse, error) {
+	type topicKey struct {
+		name string
+		id   [16]byte
+	}
+	keyOf := func(topic kmsg.DeleteTopicsRequestTopic) topicKey {
+		if topic.Topic == nil {
+			return topicKey{id: topic.TopicID}
+		}
+		return topicKey{*topic.Topic, topic.TopicID}
+	}
+	topics := slices.Grow(req.Topics, len(req.TopicNames))
+	for i := range req.TopicNames {
+		topics = append(topics, kmsg.DeleteTopicsRequestTopic{Topic: &req.TopicNames[i]})
+	}
+	admin := c.newAdminRequest(ctx)
+	response := kmsg.NewPtrDeleteTopicsResponse()
+	for topic, err := range distinctItems(topics, keyOf) {
+		result := kmsg.DeleteTopicsResponseTopic{Topic: topic.Topic, TopicID: topic.TopicID}
+		if err == nil {
+			err = admin.deleteTopic(&result)
+		}
+		result.ErrorCode, result.ErrorMessage = adminErrorCode(err), errorMessage(err)
+		response.Topics = append(response.Topics, result)
+	}
+	return response, nil
+}
+
+// deleteTopic deletes the topic whose name or ID is in result, and fills in the other of the two.
+func (a *adminRequest) deleteTopic(result *kmsg.DeleteTopicsResponseTopic) (err error) {
+	if err := a.beginItem(); err != nil {
+		return err
+	}
+	var stream *shard.Stream
+	switch hasID := result.TopicID != [16]byte{}; {
+	case hasID == (result.Topic != nil):
+		return adminErrorf(codeInvalidRequest, "give either the name or the ID of the topic")
+	case hasID:
+		stream = a.byID(result.TopicID).stream
+		if stream == nil {
+			return cmp.Or(a.catalogErr, adminErrorf(codeUnknownTopicID, "no topic has this ID"))
+		}
+		result.Topic = &stream.Config.Name
+	default:
+		stream, err = a.findTopic(&manageRequirement, *result.Topic)
+		if errors.Is(err, errInvalidTopic) {
+			return adminErrorf(codeUnknownTopicOrPartition, "%v", err)
+		}
+		if err != nil {
+			return err
+		}
+		result.TopicID = topicID(stream)
+	}
+	return a.conn.session.DeleteTopic(&manageRequirement, stream)
+}
+
+func (c *conn) createPartitions(
+	ctx context.Context, req *kmsg.CreatePartitionsRequest,
+) (*kmsg.CreatePartitionsResponse, error) {
+	admin := c.newAdminRequest(ctx)
+	response := kmsg.NewPtrCreatePartitionsResponse()
+	nameOf := func(topic kmsg.CreatePartitionsRequestTopic) string { return topic.Topic }
+	for topic, err := range distinctItems(req.Topics, nameOf) {
+		if err == nil {
+			err = admin.growTopic(&topic, req.ValidateOnly)
+		}
+		response.Topics = append(response.Topics, kmsg.CreatePartitionsResponseTopic{
+			Topic: topic.Topic, ErrorCode: adminErrorCode(err), ErrorMessage: errorMessage(err),
+		})
+	}
+	return response, nil
+}
+
+func (a *adminRequest) growTopic(topic *kmsg.CreatePartitionsRequestTopic, validateOnly bool) error {
+	if err := a.beginItem(); err != nil {
+		return err
+	}
+	stream, err := a.findTopic(&manageRequirement, topic.Topic)
+	if err != nil {
+		return err
+	}
+	switch current := int32(stream.ShardCount()); {
+	case topic.Count <= current || topic.Count > shard.MaxShards:
+		return adminErrorf(codeInvalidPartitions, "topic %s has %d partitions and cannot have %d; "+
+			"the number can only grow, up to %d", topic.Topic, current, topic.Count, shard.MaxShards)
+	case len(topic.Assignment) > 0:
+		return errReplicaAssignment
+	}
+	patch := catalog.Patch{Shards: new(uint32(topic.Count)), ValidateOnly: validateOnly}
+	if err := a.conn.session.PatchTopic(&manageRequirement, a.conn.namespace, topic.Topic, patch); err != nil {
+		return err
+	}
+	a.awaitLeaders(stream)
+	return nil
+}
+
+func (c *conn) deleteRecords(ctx context.Context, req *kmsg.DeleteRecordsRequest) (*kmsg.DeleteRecordsResponse, error) {
+	admin := c.newAdminRequest(ctx)
+	response := kmsg.NewPtrDeleteRecordsResponse()
+	for _, topic := range req.Topics {
+		result := kmsg.DeleteRecordsResponseTopic{Topic: topic.Topic}
+		for _, partition := range topic.Partitions {
+			start, err := admin.trimPartition(topic.Topic, partition.Partition, partition.Offset)
+			answer := kmsg.DeleteRecordsResponseTopicPartition{
+				Partition: partition.Partition, LowWatermark: int64(start), ErrorCode: adminErrorCode(err),
+			}
+			if err != nil {
+				answer.LowWatermark = -1
+			}
+			result.Partitions = append(result.Partitions, answer)
+		}
+		response.Topics = append(response.Topics, result)
+	}
+	return response, nil
+}
+
+// trimPartition deletes the records below offset, and returns the partition's first offset.
+func (a *adminRequest) trimPartition(topic string, partition int32, offset int64) (record.Offset, error) {
+	const highWatermark = -1
+	if err := a.beginItem(); err != nil {
+		return 0, err
+	}
+	stream, err := a.findTopic(&manageRequirement, topic)
+	if err != nil {
+		return 0, err
+	}
+	shards := stream.Shards()
+	switch {
+	case partition < 0 || int(partition) >= len(shards):
+		return 0, adminErrorf(codeUnknownTopicOrPartition, "topic %s has no partition %d", topic, partition)
+	case stream.Settings().TopicConfig.RequestsCompaction():
+		return 0, adminErrorf(codePolicyViolation, "topic %s has cleanup.policy=compact", topic)
+	case offset < highWatermark:
+		return 0, adminErrorf(codeOffsetOutOfRange, "the offset %d is negative", offset)
+	}
+	var below *record.Offset
+	if offset != highWatermark {
+		below = new(record.Offset(offset))
+	}
+	ctx, cancel := context.WithTimeout(a.ctx, trimTimeout)
+	defer cancel()
+	return a.conn.session.TrimShard(ctx, &manageRequirement, shards[partition], below)
+}
