@@ -70,6 +70,7 @@ broker/api:            broker/rbac broker/health
                        broker/health ~quota ~shard ~catalog ~cluster ~service
 ~kafka:                core wal wal/record netio netio/flow netio/kafkabatch fanout broker/rbac broker/health
                        ~quota ~shard ~catalog ~cluster ~service ~coordinator ~coordinator/classic
+                       ~coordinator/consumer
 ~admin:                affinity/machine affinity/platform core wal wal/record netio/wire fanout replicate
                        replicate/placement broker/rbac broker/health broker/api ~auth ~auth/jwks ~shard
                        netio/flow ~quota ~fair ~catalog ~cluster ~service

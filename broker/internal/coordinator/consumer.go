@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/binary"
 	"errors"
+	"fmt"
 	"iter"
 	"maps"
 	"slices"
@@ -28,9 +29,10 @@ const (
 // Errors of requests of the consumer protocol, in addition to *consumer.Error.
 var (
 	ErrClassicGroup = errors.New("the group uses the classic protocol; " +
-		"stop all its members before you start members with group.protocol=consumer")
-	// ErrForbiddenSubscription reports that the caller may not use a topic that its own request names.
-	ErrForbiddenSubscription = errors.New("the client lacks a permission for a topic of its subscription")
+		"it can change to the consumer protocol only after all its members have stopped")
+	// ErrForbiddenSubscription is wrapped together with a *ForbiddenError if the request itself names the topic.
+	ErrForbiddenSubscription = errors.New("subscribe to topics")
+	ErrCommitWithoutEpoch    = errors.New("a member of the consumer protocol must send its epoch with a commit")
 )
 
 // TopicUUID returns the ID by which Kafka clients know a stream: its incarnation and its stream ID, both in
@@ -88,13 +90,17 @@ func (m *consumerMembership) Topics() (topics iter.Seq[string], isComplete bool)
 }
 
 func (m *consumerMembership) validateCommit(_ time.Duration, sender Sender, commits []Commit) error {
-	return m.CheckCommit(sender.MemberID, sender.Generation, func(yield func(consumer.Partition) bool) {
+	err := m.CheckCommit(sender.MemberID, sender.Generation, func(yield func(consumer.Partition) bool) {
 		for i := range commits {
 			if !yield(consumer.Partition{Topic: TopicUUID(commits[i].Stream), Index: commits[i].Index}) {
 				return
 			}
 		}
 	})
+	if err == nil && sender.PredatesEpochs && m.MemberCount() > 0 {
+		return ErrCommitWithoutEpoch
+	}
+	return err
 }
 
 func (m *consumerMembership) validateFetch(sender Sender) error {
@@ -121,8 +127,10 @@ func (c *Coordinator) ConsumerHeartbeat(
 	if caller.Name == "" {
 		return response, ErrInvalidName
 	}
-	if !caller.MayUse("") && slices.ContainsFunc(h.Names, func(topic string) bool { return !caller.MayUse(topic) }) {
-		return response, ErrForbiddenSubscription
+	for _, topic := range h.Names {
+		if !caller.MayUse(topic) {
+			return response, fmt.Errorf("%w: %w", ErrForbiddenSubscription, &ForbiddenError{topic})
+		}
 	}
 	regex, err := c.regexOf(ctx, caller, h)
 	if err == nil && regex != "" {

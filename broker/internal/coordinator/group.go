@@ -66,6 +66,7 @@ type membership interface {
 type Sender struct {
 	MemberID, InstanceID string
 	Generation           int32 // or the member's epoch
+	PredatesEpochs       bool  // the request's version is older than the consumer protocol
 }
 
 // A group holds the offsets and the membership of one group. The lock of its table guards it.

@@ -74,6 +74,9 @@ func init() {
 	offer(kmsg.DeleteGroups, 0, 2, ordinary((*conn).deleteGroups))
 
 	// Groups of the consumer protocol
+	offer(kmsg.ConsumerGroupHeartbeat, 0, 1, ordinary((*conn).consumerGroupHeartbeat))
+	offer(kmsg.ConsumerGroupDescribe, 0, 1, ordinary((*conn).consumerGroupDescribe))
+	offer(kmsg.ShareGroupHeartbeat, 1, 1, ordinary((*conn).shareGroupHeartbeat))
 }
 
 // offer adds an API to apisByKey and returns its entry.
@@ -125,6 +128,7 @@ func (c *conn) apiVersions(context.Context, *kmsg.ApiVersionsRequest) (*kmsg.Api
 	slices.SortFunc(response.ApiKeys, func(a, b kmsg.ApiVersionsResponseApiKey) int {
 		return cmp.Compare(a.ApiKey, b.ApiKey)
 	})
+	announceGroupVersion(response)
 	return response, nil
 }
 

@@ -54,6 +54,7 @@ type conn struct {
 	tenantBytes    []byte // session.Tenant, for lookups
 	namespaceBytes []byte // namespace, for lookups
 	topicScratch   []byte // the name of the topic that was looked up last
+	lastRegexMatch regexMatch
 
 	reading, writing timedTransfer
 	// handlerStart is the time at which the current request was dispatched, or 0 between requests.

@@ -8,6 +8,7 @@ import (
 
 	"felix/broker/internal/coordinator"
 	"felix/broker/internal/coordinator/classic"
+	"felix/broker/internal/coordinator/consumer"
 	"felix/broker/rbac"
 	"felix/wal/record"
 )
@@ -32,6 +33,8 @@ var groupErrorCodes = []struct {
 	{coordinator.ErrSubscribed, codeGroupSubscribedToTopic},
 	{coordinator.ErrLargeMetadata, codeOffsetMetadataTooLarge},
 	{coordinator.ErrSessionTimeout, codeInvalidSessionTimeout},
+	{coordinator.ErrClassicGroup, codeGroupIDNotFound},
+	{coordinator.ErrCommitWithoutEpoch, codeUnsupportedVersion},
 	{classic.ErrUnknownMember, codeUnknownMemberID},
 	{classic.ErrIllegalGeneration, codeIllegalGeneration},
 	{classic.ErrRebalanceInProgress, codeRebalanceInProgress},
@@ -102,6 +105,9 @@ func (g *groupCaller) code(err error) int16 {
 func groupErrorCode(err error) int16 {
 	if err == nil {
 		return codeNone
+	}
+	if rejection, ok := errors.AsType[*consumer.Error](err); ok {
+		return int16(rejection.Code)
 	}
 	for _, known := range groupErrorCodes {
 		if errors.Is(err, known.err) {

@@ -82,6 +82,7 @@ func (c *conn) offsetCommit(ctx context.Context, req *kmsg.OffsetCommitRequest) 
 	}
 	sender := coordinator.Sender{
 		MemberID: req.MemberID, InstanceID: emptyIfNull(req.InstanceID), Generation: req.Generation,
+		PredatesEpochs: req.Version < 9,
 	}
 	err = c.server.config.Groups.Commit(ctx, caller.Caller, sender, commits)
 	groupCode = caller.commitCode(err, req.Version)

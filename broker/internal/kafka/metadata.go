@@ -8,6 +8,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"felix/broker/internal/coordinator"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
@@ -20,11 +21,7 @@ var describeRequirement = rbac.Requirement{
 }
 
 // topicID returns the ID of a topic. A stream that replaces a deleted stream has another ID.
-func topicID(stream *shard.Stream) (id [16]byte) {
-	binary.BigEndian.PutUint64(id[:], uint64(stream.Incarnation()))
-	binary.BigEndian.PutUint64(id[8:], stream.ID)
-	return id
-}
+func topicID(stream *shard.Stream) [16]byte { return coordinator.TopicUUID(stream) }
 
 // checkTopicName returns an error that wraps errInvalidTopic unless name is a valid name for a stream.
 func checkTopicName(name string) error {

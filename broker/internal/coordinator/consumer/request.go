@@ -93,7 +93,8 @@ func (h *Heartbeat) Validate() error {
 	}
 	for _, name := range h.Names {
 		if len(name) > MaxIDBytes {
-			return reject(InvalidRequest, "topic name %.32q... has %d bytes; use at most %d", name, len(name), MaxIDBytes)
+			return reject(InvalidRequest, "topic name %.32q... has %d bytes; use at most %d",
+				name, len(name), MaxIDBytes)
 		}
 	}
 	joins := h.MemberEpoch == JoinEpoch
@@ -133,7 +134,7 @@ func MatchTopics(expression string, names []string) ([]string, error) {
 	}
 	parsed, err := syntax.Parse(expression, syntax.Perl)
 	if err != nil {
-		return nil, reject(InvalidRegularExpression, "regular expression %.256q is not valid RE2: %.256v", expression, err)
+		return nil, invalidRegex(expression, err)
 	}
 	nameBytes := 0
 	for _, name := range names {
@@ -146,7 +147,7 @@ func MatchTopics(expression string, names []string) ([]string, error) {
 	// The parsed form is printed again, because the original may end inside \Q, which would quote the anchor.
 	compiled, err := regexp.Compile(`\A(?:` + parsed.String() + `)\z`)
 	if err != nil {
-		return nil, reject(InvalidRegularExpression, "regular expression %.256q is not valid RE2: %.256v", expression, err)
+		return nil, invalidRegex(expression, err)
 	}
 	matches := []string{}
 	for _, name := range names {
@@ -155,6 +156,10 @@ func MatchTopics(expression string, names []string) ([]string, error) {
 		}
 	}
 	return matches, nil
+}
+
+func invalidRegex(expression string, cause error) error {
+	return reject(InvalidRegularExpression, "regular expression %.256q is not valid RE2: %.256v", expression, cause)
 }
 
 // programSize estimates the number of instructions of an expression without compiling it. The time

@@ -1,0 +1,217 @@
+package kafka
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/broker/internal/coordinator"
+	"felix/broker/internal/coordinator/consumer"
+	"felix/broker/internal/service"
+	"felix/broker/rbac"
+)
+
+// This file has the requests of the consumer rebalance protocol (KIP-848), and the rejection of share groups.
+
+// announceGroupVersion adds the feature that enables the consumer protocol in Kafka to an ApiVersions response.
+func announceGroupVersion(response *kmsg.ApiVersionsResponse) {
+	const name, level = "group.version", 1
+	response.SupportedFeatures = append(response.SupportedFeatures,
+		kmsg.ApiVersionsResponseSupportedFeature{Name: name, MinVersion: level, MaxVersion: level})
+	response.FinalizedFeatures = append(response.FinalizedFeatures,
+		kmsg.ApiVersionsResponseFinalizedFeature{Name: name, MinVersionLevel: level, MaxVersionLevel: level})
+	response.FinalizedFeaturesEpoch = 0 // the features never change, and -1 would mean that they are unknown
+}
+
+// Approximate sizes in responses, without the strings.
+const (
+	assignedPartitionBytes = 24 // includes a topic ID, for a topic with one partition
+	describedMemberBytes   = 32
+)
+
+func (c *conn) consumerGroupHeartbeat(
+	ctx context.Context, req *kmsg.ConsumerGroupHeartbeatRequest,
+) (*kmsg.ConsumerGroupHeartbeatResponse, error) {
+	response := kmsg.NewPtrConsumerGroupHeartbeatResponse()
+	caller, err := c.groupCaller(req.Group, rbac.GroupConsume)
+	var result consumer.Response
+	if err == nil {
+		result, err = c.sendHeartbeat(ctx, &caller, req)
+	}
+	if err != nil {
+		response.ErrorCode, response.ErrorMessage = caller.code(err), errorMessage(err)
+		if errors.Is(err, coordinator.ErrForbiddenSubscription) {
+			response.ErrorCode = codeTopicAuthorizationFailed
+		}
+		return response, nil
+	}
+	response.MemberID, response.MemberEpoch = &req.MemberID, result.MemberEpoch
+	response.HeartbeatIntervalMillis = int32(result.Interval.Milliseconds())
+	if result.Assignment == nil {
+		return response, nil
+	}
+	response.Assignment = new(kmsg.ConsumerGroupHeartbeatResponseAssignment)
+	for _, topic := range groupByTopic(result.Assignment) {
+		response.Assignment.Topics = append(response.Assignment.Topics,
+			kmsg.ConsumerGroupHeartbeatResponseAssignmentTopic{TopicID: topic.TopicID, Partitions: topic.Partitions})
+	}
+	return response, c.awaitResponseBudget(ctx, len(result.Assignment)*assignedPartitionBytes)
+}
+
+// sendHeartbeat passes a request to the coordinator. It sets the request's member ID if the broker must choose it.
+func (c *conn) sendHeartbeat(
+	ctx context.Context, caller *groupCaller, req *kmsg.ConsumerGroupHeartbeatRequest,
+) (consumer.Response, error) {
+	if req.Group == "" {
+		return consumer.Response{}, &consumer.Error{Code: consumer.InvalidRequest, Message: "the group ID is empty"}
+	}
+	if req.Version == 0 && req.MemberID == "" && req.MemberEpoch == consumer.JoinEpoch {
+		req.MemberID = rand.Text()
+	}
+	h := &consumer.Heartbeat{
+		MemberID: req.MemberID, MemberEpoch: req.MemberEpoch, ClientID: c.clientID, ClientHost: c.clientHost(),
+		InstanceID: req.InstanceID, RackID: req.RackID, Assignor: req.ServerAssignor,
+		RebalanceTimeout: time.Duration(req.RebalanceTimeoutMillis) * time.Millisecond,
+		Names:            req.SubscribedTopicNames, Regex: req.SubscribedTopicRegex,
+	}
+	if req.Topics != nil {
+		h.Owned = []consumer.Partition{}
+	}
+	for _, topic := range req.Topics {
+		for _, index := range topic.Partitions {
+			h.Owned = append(h.Owned, consumer.Partition{Topic: topic.TopicID, Index: index})
+		}
+	}
+	if err := h.Validate(); err != nil {
+		return consumer.Response{}, err
+	}
+	return c.server.config.Groups.ConsumerHeartbeat(ctx, caller.Caller, h, c.matchTopics)
+}
+
+// groupByTopic converts a sorted list of partitions. It leaves the names of the topics empty.
+func groupByTopic(partitions []consumer.Partition) (topics []kmsg.AssignmentTopicPartition) {
+	for i, p := range partitions {
+		if i == 0 || p.Topic != partitions[i-1].Topic {
+			topics = append(topics, kmsg.AssignmentTopicPartition{TopicID: p.Topic})
+		}
+		last := &topics[len(topics)-1]
+		last.Partitions = append(last.Partitions, p.Index)
+	}
+	return topics
+}
+
+// A regexMatch is a connection's latest result of matchTopics. It is valid until the streams or the permissions
+// change.
+type regexMatch struct {
+	regex           string
+	permissionEpoch uint64
+	streamsChanged  <-chan struct{}
+	topics          []string
+}
+
+// matchTopics returns the sorted topics that match a regular expression and that the client may read. That
+// permission includes the use of groups. The caller must not modify the result.
+func (c *conn) matchTopics(regex string) ([]string, error) {
+	// The epoch and the channel are obtained before the scan, so a change during the scan causes another scan.
+	match := regexMatch{regex, c.session.PermissionEpoch(), c.session.StreamsChanged(), nil}
+	last := &c.lastRegexMatch
+	if last.regex == regex && last.permissionEpoch == match.permissionEpoch {
+		select {
+		case <-last.streamsChanged:
+		default:
+			return last.topics, nil
+		}
+	}
+	streams, err := c.listTopics()
+	if err != nil {
+		return nil, coordinator.ErrNotCoordinator // the session has ended, and the client will retry
+	}
+	var readable []string
+	for _, stream := range streams {
+		if c.session.Allows(rbac.Requirement{Actions: rbac.StreamSubscribe}, service.PermissionObject(stream)) {
+			readable = append(readable, stream.Config.Name)
+		}
+	}
+	match.topics, err = consumer.MatchTopics(regex, readable)
+	if err == nil && len(match.topics) <= consumer.MaxTopics {
+		*last = match
+	}
+	return match.topics, err
+}
+
+// memberTypeConsumer marks a member of the consumer protocol in a ConsumerGroupDescribe response.
+const memberTypeConsumer = 1
+
+func (c *conn) consumerGroupDescribe(
+	ctx context.Context, req *kmsg.ConsumerGroupDescribeRequest,
+) (*kmsg.ConsumerGroupDescribeResponse, error) {
+	response := kmsg.NewPtrConsumerGroupDescribeResponse()
+	responseBytes := 0
+	for _, name := range distinct(req.Groups) {
+		var d consumer.Description
+		caller, err := c.groupCaller(name, observeGroupActions)
+		if err == nil {
+			d, err = c.server.config.Groups.DescribeConsumer(ctx, caller.Caller)
+		}
+		group := kmsg.NewConsumerGroupDescribeResponseGroup()
+		group.Group, group.ErrorCode, group.ErrorMessage = name, caller.code(err), errorMessage(err)
+		group.State, group.Epoch, group.AssignmentEpoch = d.State, d.Epoch, d.AssignmentEpoch
+		group.AssignorName = d.Assignor
+		for _, m := range d.Members {
+			group.Members = append(group.Members, kmsg.ConsumerGroupDescribeResponseGroupMember{
+				MemberID: m.ID, InstanceID: nullIfEmpty(m.InstanceID), RackID: nullIfEmpty(m.RackID),
+				MemberEpoch: m.Epoch, MemberType: memberTypeConsumer, ClientID: m.ClientID, ClientHost: m.ClientHost,
+				SubscribedTopics: m.Names, SubscribedTopicRegex: &m.Regex,
+				Assignment:       describeAssignment(m.Assigned, d.Topics),
+				TargetAssignment: describeAssignment(m.Target, d.Topics),
+			})
+			responseBytes += describedBytes(&group.Members[len(group.Members)-1])
+		}
+		if req.IncludeAuthorizedOperations && err == nil {
+			group.AuthorizedOperations = caller.authorizedOperations()
+		}
+		response.Groups = append(response.Groups, group)
+	}
+	return response, c.awaitResponseBudget(ctx, responseBytes)
+}
+
+// describeAssignment converts a sorted list of partitions, and omits the topics that have no entry in names.
+func describeAssignment(partitions []consumer.Partition, names map[consumer.TopicID]string) (a kmsg.Assignment) {
+	for _, topic := range groupByTopic(partitions) {
+		topic.Topic = names[topic.TopicID]
+		if topic.Topic != "" {
+			a.TopicPartitions = append(a.TopicPartitions, topic)
+		}
+	}
+	return a
+}
+
+// describedBytes returns the approximate size of a member in a response.
+func describedBytes(m *kmsg.ConsumerGroupDescribeResponseGroupMember) int {
+	bytes := describedMemberBytes + len(m.MemberID) + len(m.ClientID) + len(*m.SubscribedTopicRegex)
+	for _, name := range m.SubscribedTopics {
+		bytes += len(name)
+	}
+	for _, a := range [...]kmsg.Assignment{m.Assignment, m.TargetAssignment} {
+		for _, topic := range a.TopicPartitions {
+			bytes += len(topic.Topic) + len(topic.Partitions)*assignedPartitionBytes
+		}
+	}
+	return bytes
+}
+
+var errNoShareGroups = errors.New("felix does not support Kafka's share groups; " +
+	"use a consumer group, or a work queue with a native client")
+
+// shareGroupHeartbeat rejects the first request of a share consumer, as Kafka does if share groups are disabled.
+// If the API were not offered, franz-go would only report that the broker is too old.
+func (c *conn) shareGroupHeartbeat(
+	context.Context, *kmsg.ShareGroupHeartbeatRequest,
+) (*kmsg.ShareGroupHeartbeatResponse, error) {
+	response := kmsg.NewPtrShareGroupHeartbeatResponse()
+	response.ErrorCode, response.ErrorMessage = codeUnsupportedVersion, errorMessage(errNoShareGroups)
+	return response, nil
+}
