@@ -103,7 +103,7 @@ func handshake(ctx context.Context, s *socket, t *tls.Conn) (*Conn, error) {
 }
 
 // Plaintext returns a Conn without TLS for an accepted connection. If it fails, the caller must close t.
-// Such a Conn reports every close by its peer as ErrLost, and its CloseWrite does not notify the peer.
+// Such a Conn reports every close by its peer as ErrLost. It must not be detached.
 func Plaintext(t *net.TCPConn) (*Conn, error) {
 	s, err := newSocket(t)
 	if err != nil {
@@ -363,12 +363,14 @@ func (c *Conn) closeOnWriteError(err error) error {
 	return err
 }
 
-// CloseWrite sends a TLS close_notify after all earlier writes. It does not block.
+// CloseWrite sends a TLS close_notify, or a FIN without TLS, after all earlier writes. It does not block.
 func (c *Conn) CloseWrite() {
 	finish := func() {
 		c.writeClosed = true
 		if c.tls != nil {
 			c.tls.CloseWrite()
+		} else {
+			c.socket.CloseWrite() // the kernel has all earlier data, because writeMu is held
 		}
 		c.sendAndUnlock()
 	}
