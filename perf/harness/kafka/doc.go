@@ -1,0 +1,18 @@
+// Kafka compares felix's Kafka listener with Apache Kafka, using the same franz-go client, and prints a
+// Markdown table. It needs Linux, Java 17, and a directory with the jars of the Kafka broker:
+//
+//	go run -C perf/harness ./kafka -kafka-lib /opt/kafka/libs
+//	go run -C perf/harness ./kafka -kafka-lib /opt/kafka/libs -rounds 3 produce/fsync-256B latency
+//	go run -C perf/harness ./kafka -old-felixd /tmp/old native idle
+//
+// Each scenario starts its own brokers, with TLS and the same certificate, and creates topics with 48
+// partitions. A comparison alternates between its two sides and reports medians. The first rounds are
+// discarded, so that the JVM has compiled its hot code.
+//
+// Producers are idempotent, wait for all replicas and do not compress. A topic "with fsync" has
+// flush.messages=1 on Kafka and the fsync mode on_commit on felix. A topic "without fsync" has Kafka's
+// default and the fsync mode none. Consumers read a topic that was written just before, without a group.
+// Broker CPU is the user and system time of the broker's process during the run.
+//
+// The exit code is 1 if a measurement could not be made or a consumer missed a record.
+package main
