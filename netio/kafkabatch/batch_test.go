@@ -172,8 +172,8 @@ func TestNativeRecordsShowTheirAppendTime(t *testing.T) {
 	e.Begin(nil, 42)
 	e.Add(nil, false, testMillis*1000+999)
 	e.Add(record.AppendWithAttributes(nil, "k", true, nil, []byte("v"))[4:], true, (testMillis+7)*1000)
-	want := buildBatch(CodecNone, 2,
-		encodeRecords(kmsg.Record{Value: []byte{}}, kmsg.Record{Key: []byte("k"), Value: []byte("v"), TimestampDelta64: 7}),
+	second := kmsg.Record{Key: []byte("k"), Value: []byte("v"), TimestampDelta64: 7}
+	want := buildBatch(CodecNone, 2, encodeRecords(kmsg.Record{Value: []byte{}}, second),
 		func(b *kmsg.RecordBatch) { b.FirstOffset, b.MaxTimestamp = 42, testMillis+7 })
 	if size, got := e.Len(), e.Finish(); !bytes.Equal(got, want) || size != len(want) {
 		t.Errorf("Len is %d, and the batch is\n%x, want\n%x", size, got, want)
@@ -282,6 +282,24 @@ func TestCodecs(t *testing.T) {
 		truncated := buildBatch(c.codec, len(records), compressed[:len(compressed)-3])
 		if _, err := Decode(nil, truncated, len(want)); !errors.Is(err, ErrCorrupt) {
 			t.Errorf("%s: truncated: %v", c.name, err)
+		}
+	}
+}
+
+// A codec must not report a full buffer as corruption, wherever the limit falls.
+func TestEveryShortBufferIsTooLarge(t *testing.T) {
+	var plain []byte
+	random := rand.New(rand.NewPCG(1, 2))
+	for len(plain) < 150_000 {
+		plain = fmt.Appendf(plain, `{"id":%d,"name":"customer-%d"}`, random.Uint32(), random.IntN(100))
+	}
+	for _, c := range compressors {
+		compressed := c.compress(plain)
+		var d decompressor
+		for limit := len(plain) - 1; limit > 0; limit -= 1 + (len(plain)-limit)/2 {
+			if _, err := d.decompress(c.codec, compressed, limit); !errors.Is(err, ErrTooLarge) {
+				t.Fatalf("%s with a limit of %d bytes: %v", c.name, limit, err)
+			}
 		}
 	}
 }

@@ -81,7 +81,8 @@ func Decode(dst, batch []byte, maxBytes int) ([]byte, error) {
 		records = records[end:]
 	}
 	if len(records) > 0 {
-		return dst, fmt.Errorf("%w: %d bytes follow the last of %d records", ErrInvalidRecord, len(records), h.RecordCount)
+		return dst, fmt.Errorf("%w: %d bytes follow the last of %d records",
+			ErrInvalidRecord, len(records), h.RecordCount)
 	}
 	return out, nil
 }
