@@ -1,0 +1,92 @@
+package shard
+
+import (
+	"fmt"
+	"math"
+	"testing"
+
+	"felix/broker/internal/cache"
+	"felix/core"
+	"felix/wal"
+	"felix/wal/faultfs"
+)
+
+func openExclusive(t *testing.T, s *Shard) *ExclusiveCache {
+	t.Helper()
+	x, err := s.OpenExclusiveOffCore()
+	check(t, "open", err, nil)
+	return x
+}
+
+func (x *ExclusiveCache) write(t *testing.T, w *ExclusiveWrite) Outcome {
+	x.Submit(w)
+	return w.Wait(t.Context())
+}
+
+func exclusivePut(key string, valueBytes int) *ExclusiveWrite {
+	return &ExclusiveWrite{Changes: []cache.Change{{Op: cache.Put, Key: []byte(key), Value: make([]byte, valueBytes)}}}
+}
+
+func TestExclusiveCacheScansValuesOnDisk(t *testing.T) {
+	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}}
+	config := StreamConfig{Name: "c", Kind: KindCache, Durable: true}
+	b := openBroker(t, options{}, d)
+	s := b.stream(config).Shards()[0]
+	const keys = 2000
+	all := new(ExclusiveWrite)
+	for i := range keys {
+		key := fmt.Append(nil, i)
+		all.Changes = append(all.Changes, cache.Change{Op: cache.Put, Key: key, Value: key})
+	}
+	check(t, "write", openExclusive(t, s).write(t, all), Succeeded)
+	b.on(s, func(*core.Loop) { s.changelog.writeFullCheckpoint() }) // a checkpoint has no values
+	b.close()
+
+	s = openBroker(t, options{}, d).stream(config).Shards()[0]
+	found := make(map[string]bool)
+	isDamaged, err := openExclusive(t, s).Scan(t.Context(), func(key, value []byte) {
+		check(t, "value", string(value), string(key))
+		found[string(key)] = true
+	})
+	check(t, "scan", err, nil)
+	check(t, "damaged", isDamaged, false)
+	check(t, "keys", len(found), keys)
+}
+
+func TestExclusiveCacheEndsWithItsServingPeriod(t *testing.T) {
+	b := openBroker(t, options{}, durable{dir: t.TempDir()})
+	s := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true}).Shards()[0]
+	x := openExclusive(t, s)
+	check(t, "write", x.write(t, exclusivePut("k", 1)), Succeeded)
+	b.on(s, func(l *core.Loop) {
+		s.notServing.Store(true)
+		s.startServing(l)
+	})
+	check(t, "serves again", s.ServedLocally(), true)
+	check(t, "write of the earlier period", x.write(t, exclusivePut("k", 1)), NotLeader)
+	check(t, "write of a new writer", openExclusive(t, s).write(t, exclusivePut("k", 1)), Succeeded)
+}
+
+func TestExclusiveCacheOnFullDisk(t *testing.T) {
+	log := wal.Options{FS: faultfs.New(8 << 20), SegmentBytes: 512 << 10, ReserveBytes: 1 << 20, SpareSegments: -1}
+	b := openBroker(t, options{}, durable{dir: "d", wal: log})
+	s := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true}).Shards()[0]
+	b.on(s, func(*core.Loop) { s.ensureChangelog().checkpoint.nextWriteAtLaneBytes = math.MaxUint64 })
+	x := openExclusive(t, s)
+	outcome := Succeeded
+	for i := 0; outcome == Succeeded; i++ {
+		outcome = x.write(t, exclusivePut(fmt.Sprint(i), 20_000))
+	}
+	check(t, "last write", outcome, DiskFull)
+	small := func() *ExclusiveWrite {
+		w := exclusivePut("small", 1)
+		w.MayUseReserve = true
+		return w
+	}
+	check(t, "write after a failure", x.write(t, small()), NotLeader)
+
+	x = openExclusive(t, s)
+	check(t, "probe", x.write(t, &ExclusiveWrite{IsProbe: true}), DiskFull)
+	check(t, "read barrier", x.write(t, new(ExclusiveWrite)), Succeeded)
+	check(t, "write into the reserve", x.write(t, small()), Succeeded)
+}
