@@ -82,6 +82,7 @@ type group struct {
 	obsoleteEntries map[string]struct{}   // stored entries of a replaced membership
 	storedHeader    *header               // nil unless the membership has stored entries
 	membershipWrite *shard.ExclusiveWrite // the latest write of the membership, or nil
+	largeWrite      *shard.ExclusiveWrite // the latest such write of at least largeWriteBytes, or nil
 	// emptySinceMillis is the Unix time at which the last member left. It is 0 if the group has members or never
 	// had any.
 	emptySinceMillis int64
@@ -207,17 +208,21 @@ func (g *group) recordMembership() {
 	}
 }
 
-// armTimer ensures that onTimer runs at the membership's next deadline or earlier.
+// minTimerDelay limits the rate of calls of membership.Expire, each of which examines all members.
+const minTimerDelay = 20 * time.Millisecond
+
+// armTimer ensures that onTimer runs no later than minTimerDelay after the membership's next deadline.
 func (g *group) armTimer() {
 	deadline := g.members.NextDeadline()
 	if deadline >= g.timerDeadline {
 		return
 	}
 	g.timerDeadline = deadline
+	delay := max(deadline-g.now(), minTimerDelay)
 	if g.timer == nil {
-		g.timer = time.AfterFunc(deadline-g.now(), g.onTimer)
+		g.timer = time.AfterFunc(delay, g.onTimer)
 	} else {
-		g.timer.Reset(deadline - g.now())
+		g.timer.Reset(delay)
 	}
 }
 

@@ -14,6 +14,8 @@ import (
 const (
 	// maxWriteBytes is the size at which the changes of offsets continue in another write.
 	maxWriteBytes = 1 << 20
+	// largeWriteBytes is the size from which a write of a membership delays the group's next request.
+	largeWriteBytes = 16 << 10
 	// idleGroupLifetime is how long a group without members and offsets stays visible. Kafka removes such groups
 	// at its offsets.retention.check.interval.ms.
 	idleGroupLifetime = 10 * time.Minute
@@ -71,7 +73,7 @@ const (
 // withGroup authorizes the caller, runs operation with the table locked, and stores the changes. It returns the
 // operation's error after the changes and the group's membership are committed.
 func (c *Coordinator) withGroup(ctx context.Context, caller Caller, a access, operation func(*group) error) error {
-	t, err := c.lockTableOf(ctx, caller.Key)
+	t, err := c.lockAfterLargeWrite(ctx, caller.Key)
 	if err != nil {
 		return err
 	}
@@ -84,6 +86,26 @@ func (c *Coordinator) withGroup(ctx context.Context, caller Caller, a access, op
 		return writeErr
 	}
 	return err
+}
+
+// lockAfterLargeWrite is like lockTableOf, but first waits until the group has no large write in flight. Small
+// requests from many connections could otherwise each queue a copy of the whole membership.
+func (c *Coordinator) lockAfterLargeWrite(ctx context.Context, key Key) (*table, error) {
+	for {
+		t, err := c.lockTableOf(ctx, key)
+		if err != nil {
+			return nil, err
+		}
+		g := t.groups[key]
+		if g == nil || g.largeWrite == nil || g.largeWrite.IsDone() {
+			return t, nil
+		}
+		w := g.largeWrite
+		t.mu.Unlock()
+		if err := awaitWrite(ctx, w); err != nil {
+			return nil, err
+		}
+	}
 }
 
 // apply is the locked part of withGroup. It returns the write for which the response must wait, or nil.
@@ -168,7 +190,14 @@ func (t *table) flush(g *group) *shard.ExclusiveWrite {
 	last := t.submitChanges()
 	g.recordMembership()
 	if len(t.changes) > 0 {
+		bytes := 0
+		for _, change := range t.changes {
+			bytes += len(change.Key) + len(change.Value)
+		}
 		last = t.submit(t.changes, true)
+		if bytes >= largeWriteBytes {
+			g.largeWrite = last
+		}
 		t.changes = nil
 		g.membershipWrite = last
 	}

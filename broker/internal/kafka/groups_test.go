@@ -273,12 +273,12 @@ func TestCoordinatorFailoverKeepsOffsetsAndMembers(t *testing.T) {
 	wantGroupError(t, "heartbeat", m.heartbeat(), nil)
 	wantGroupError(t, "commit", m.commit("orders", 2, ""), nil)
 
-	leaders := make(map[uint64]bool)
+	lanes := make(map[uint64]bool)
 	for _, s := range second.Catalog().InternalStream("kafka-groups").Shards() {
-		leaders[s.LaneID()] = true
+		lanes[s.LaneID()] = true
 	}
-	if len(leaders) < 2 {
-		t.Errorf("the groups use only the lanes %v", leaders)
+	if len(lanes) < 2 {
+		t.Errorf("the groups use only the lanes %v", lanes)
 	}
 }
 
@@ -343,6 +343,14 @@ func TestObsoleteOffsetsAreRemoved(t *testing.T) {
 
 	waitFor(t, "the expiry", func() bool { return simple.describe().State == "Dead" })
 	active.wantOffsets("orders/0=1")
+
+	must(t, b.Catalog().DeleteNamespace(testContext(t), "default", "default"))
+	waitFor(t, "the removal of all entries", func() bool {
+		var metrics strings.Builder
+		b.WriteMetrics(&metrics)
+		return strings.Contains(metrics.String(), "\nfelix_cache_keys 0\n")
+	})
+	wantGroupError(t, "heartbeat in a deleted namespace", active.heartbeat(), kerr.UnknownMemberID)
 }
 
 func TestGroupsRequirePermissionForAllTheirTopics(t *testing.T) {
@@ -360,6 +368,8 @@ func TestGroupsRequirePermissionForAllTheirTopics(t *testing.T) {
 	wantGroupError(t, "a name beyond the rule", newRawMember(narrow, "billing/x").join("consumer", "orders"), denied)
 	wantGroupError(t, "another topic", newRawMember(narrow, "billing").join("consumer", "secret"), denied)
 	wantGroupError(t, "another protocol type", newRawMember(narrow, "billing").join("connect"), denied)
+	manyTopics := slices.Repeat([]string{strings.Repeat("t", 200)}, 200)
+	wantGroupError(t, "large membership", newRawMember(wide, "large").join("consumer", manyTopics...), nil)
 	wantGroupError(t, "worker", newRawMember(wide, "workers").join("connect"), nil)
 
 	m := newRawMember(narrow, "billing")

@@ -85,6 +85,16 @@ func (w *ExclusiveWrite) Wait(ctx context.Context) Outcome {
 	}
 }
 
+// IsDone reports whether Wait would return at once.
+func (w *ExclusiveWrite) IsDone() bool {
+	select {
+	case <-w.done:
+		return true
+	default:
+		return false
+	}
+}
+
 // An exclusiveCall is an ExclusiveWrite in progress. The separate type keeps the callback methods out of the
 // exported API.
 type exclusiveCall ExclusiveWrite

@@ -18,6 +18,7 @@
 //	consumer groups               queue_*.go; a lease expires in queue_lease_expiry.go
 //	named subscriptions           named_subscription.go
 //	caches, counters and watches  cache_*.go
+//	caches of internal components cache_exclusive.go
 //	key order across growths      queue_handover.go, queue_handover_source.go
 //	memory and quotas of tenants  usage.go, queue_quota.go, producers_memory.go, read_budget.go
 //	leader changes                leader.go (a leader steps down in Lane.stepDown), follower.go
