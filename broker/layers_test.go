@@ -76,7 +76,7 @@ broker/api:            broker/rbac broker/health
                        netio/flow ~quota ~fair ~catalog ~cluster ~service
 ~monitor:              affinity/machine affinity/platform core wal wal/record fanout replicate/placement
                        netio/flow broker/health ~quota ~shard ~catalog ~cluster ~datadir ~service ~flx ~mover
-                       ~balancer ~kafka
+                       ~balancer ~kafka ~coordinator
 ~requestfuzz:
 ~storage:              affinity/platform wal broker/api ~shard ~catalog ~cluster ~datadir
 broker:                affinity affinity/machine affinity/platform core wal wal/record netio netio/udp

@@ -177,12 +177,16 @@ that limit, a broker exports separate series only for:
 - its %d busiest streams. All other streams are combined under the stream name ~_overflow~, which has
   the sum of their rates and sizes and the maximum of their latencies and lags.
 - %d shards of those streams, and %d pairs of a consumer group and a shard. A stream or group is left
-  out of these series unless all its shards fit.
+  out of these series unless all its shards fit. Two shards of a Kafka group count as one pair.
 - its %d oldest caches.
 
 The broker still checks every stream for problems, and ~felix top~ lists every stream. Rates per stream
 are gauges over the last few seconds instead of counters, because a counter for ~_overflow~ would jump
 whenever a stream enters or leaves that set.
+
+A [Kafka consumer group](kafka.md#monitoring) has the label ~group="kafka:ID"~ and only three series for
+each shard: ~felix_group_lag~ and ~felix_group_depth~ both count the records after its committed offset,
+and ~felix_group_oldest_timestamp_seconds~ is the append time of the first of these records.
 
 In the tables, the possible values of a label follow it in parentheses. An *event frame* is a message
 that carries records to a subscriber. A *commit group* is the set of batches that a lane writes to

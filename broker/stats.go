@@ -87,6 +87,7 @@ func (b *Broker) newMonitor() *monitor.Monitor {
 		Server:            b.server,
 		Kafka:             b.kafka,
 		Balancer:          b.balancer,
+		Coordinator:       b.kafkaGroups,
 		Logger:            b.log,
 		Node:              b.membership.Node,
 		State:             b.monitorState,

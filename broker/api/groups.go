@@ -6,6 +6,9 @@ import "time"
 // response of .../streams/{stream}/groups.
 type Group struct {
 	Group string `json:"group"`
+	// KafkaState is the state of a Kafka consumer group, such as "Stable" or "Empty". It is omitted for a native
+	// group. A Kafka group is named "kafka:" followed by its percent-encoded ID.
+	KafkaState string `json:"kafka_state,omitempty"`
 	// Members is the number of consumers on all brokers that have a consumer stream open, or that are
 	// connected and have polled in the last minute.
 	Members int `json:"members,omitempty"`

@@ -533,6 +533,9 @@ A consumer group has one problem for all its shards. Delayed records and records
 that wait for a retry are not lag. A group is active if it has a member, or if
 records kept arriving for more than a minute after its oldest waiting record.
 
+The lag of a Kafka consumer group starts at its committed offsets. A Kafka group
+without members is never active, and its default threshold is 15 min.
+
 If a stream is read in periodic batches, raise its threshold:
 "felix stream set STREAM --max-lag 25h".`,
 	check: perSubscriberRule(checkSubscriberLag),

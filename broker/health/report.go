@@ -90,7 +90,7 @@ type HotKey struct {
 	RecordFraction float64 `json:"share"`
 }
 
-// The values of Subscriber.State for a consumer group.
+// The values of Subscriber.State for a native consumer group. A Kafka group has Kafka's states.
 const (
 	GroupIdle    = "idle"
 	GroupWorking = "working" // the group has records in flight, or has received records in the last 10 s
@@ -130,7 +130,7 @@ type Subscriber struct {
 
 	// Members is the number of a group's connected consumers on all brokers.
 	Members    int    `json:"members,omitempty"`
-	Ordering   string `json:"ordering,omitempty"`    // "key" for a key-ordered group
+	Ordering   string `json:"ordering,omitempty"`    // "key", or "partition" for a Kafka group
 	InFlight   uint64 `json:"in_flight,omitempty"`   // records that are leased to a group's members
 	Delayed    uint64 `json:"delayed,omitempty"`     // records that wait for their delivery time or a retry; not lag
 	KeyBlocked uint64 `json:"key_blocked,omitempty"` // records that wait for an earlier record of their key

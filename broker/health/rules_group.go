@@ -24,6 +24,8 @@ func (s *Subscriber) lagThreshold() (Seconds, Severity) {
 		return s.MaxLag, SeverityActNow
 	case s.LagRecords < smallBacklogRecords:
 		return smallBacklogMaxLag, SeveritySoon
+	case s.Members == 0 && s.IsKafkaGroup(): // it is abandoned, or its consumers assign partitions themselves
+		return smallBacklogMaxLag, SeveritySoon
 	case s.Members == 0 && s.LagSpan <= s.MaxLag: // neither the publishers nor the workers are running
 		return s.MaxLag, SeveritySoon
 	}

@@ -162,6 +162,16 @@ func checkSubscriberLag(c *ruleEvaluation, s *Subscriber) {
 	case isNamed:
 		p.Advice = "Start or speed up the subscriber " + name + ", or remove the subscription if it is no longer needed."
 		p.SuggestedCommand = s.FormatCLICommand("subscription describe", "", s.Stream, name)
+	case s.IsKafkaGroup():
+		p.Advice = "Add Kafka consumers, up to the number of partitions, or restart any that are hung or do not commit."
+		if s.Members == 0 {
+			p.Impact = fmt.Sprintf("It has %s and no member.", formatCount(s.LagRecords, "uncommitted record"))
+			p.Advice = "Start a Kafka consumer, or delete the group with `" +
+				FormatKafkaCommand(s.DisplayName, " --delete") + "` if it is no longer needed."
+		}
+		p.Shard = new(s.Shard)
+		p.Evidence = append(p.Evidence, fmt.Sprintf("the oldest uncommitted record is in shard %d on %s", s.Shard, s.Broker))
+		p.SuggestedCommand = s.FormatCLICommand("group describe", "", s.Stream, s.DisplayName)
 	case s.IsGroup:
 		p.Advice = "Start more workers for " + s.DisplayName + ", or restart any that are hung."
 		if s.Members == 0 {

@@ -96,7 +96,7 @@ func Merge(reports ...*Report) *Status {
 	s.Subscribers = CombineGroups(s.Subscribers)
 	memberCounts := CountMembers(members)
 	for i := range s.Subscribers {
-		if sub := &s.Subscribers[i]; sub.IsGroup {
+		if sub := &s.Subscribers[i]; sub.IsGroup && !sub.IsKafkaGroup() { // a coordinator counts its own members
 			sub.Members = memberCounts[GroupName{sub.StreamName, sub.DisplayName}]
 		}
 	}
@@ -185,7 +185,7 @@ func canManage(g *rbac.Grants, n StreamName) bool {
 }
 
 func canConsume(g *rbac.Grants, n StreamName, group string) bool {
-	return g.AllowedActions(rbac.ObjectAt(n.Tenant, n.Namespace, n.Stream, group))&rbac.GroupConsume != 0
+	return g.AllowedActions(rbac.GroupObject(n.Tenant, n.Namespace, n.Stream, group))&rbac.GroupConsume != 0
 }
 
 // redact removes the hot keys and the name of the slowest subscriber from s, unless the caller's

@@ -202,6 +202,9 @@ func (n Requirement) ResolveObject(pathValue func(string) string) Object {
 	if n.ObjectKind == "node" {
 		return NodeObject(names[0])
 	}
+	if n.ObjectKind == "group" {
+		return GroupObject(names[0], names[1], names[2], names[3])
+	}
 	return ObjectAt(names...)
 }
 
@@ -234,7 +237,9 @@ func (n Requirement) FormatActionAndObject(target Object) (action, object string
 	if names := strings.SplitN(object, "/", 4); n.ObjectKind == "cache" && len(names) == 4 {
 		object = strings.Join(names[:3], "/")
 	}
-	if n.ObjectKind != "cluster" {
+	if n.ObjectKind == "group" && strings.Count(object, "/") == 2 { // a Kafka group; see GroupObject
+		object = "stream:" + object
+	} else if n.ObjectKind != "cluster" {
 		object = n.ObjectKind + ":" + object
 	}
 	// the client controls the length

@@ -7,12 +7,14 @@ import (
 	"os"
 	"os/exec"
 	"runtime"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/spf13/cobra"
 
+	"felix/broker/rbac"
 	"felix/client"
 )
 
@@ -102,6 +104,10 @@ headers URL-encoded in FELIX_HEADERS.`,
 }
 
 func (o *consumer) run(cmd *cobra.Command) error {
+	if strings.HasPrefix(o.group, rbac.KafkaGroupPrefix) {
+		return usageError(cmd, fmt.Sprintf("%q is a Kafka consumer group; "+
+			"consume in it with a Kafka client, for example `kafka-console-consumer.sh --group`", o.group))
+	}
 	c, err := o.dial(cmd.Context())
 	if err != nil {
 		return err

@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"felix/broker/api"
+	"felix/broker/rbac"
 )
 
 // A deadLetter is a dead-lettered record as listed by the admin API.
@@ -153,12 +154,17 @@ func formatGroupSettings(g api.Group) string {
 	return cmp.Or(strings.Join(parts, "; "), "broker defaults")
 }
 
+// formatOldestAge formats the age of a group's oldest unprocessed record.
+func formatOldestAge(g api.GroupCounts) string {
+	if g.OldestUnprocessedTime.IsZero() {
+		return "-"
+	}
+	return formatDuration(time.Since(g.OldestUnprocessedTime))
+}
+
 // groupStatsCells returns the table cells for the columns in groupStatsHeaders.
 func groupStatsCells(g api.GroupCounts) []string {
-	age := "-"
-	if at := g.OldestUnprocessedTime; !at.IsZero() {
-		age = formatDuration(time.Since(at))
-	}
+	age := formatOldestAge(g)
 	number := func(n uint64) string { return humanize.Comma(int64(n)) }
 	return []string{
 		number(g.Lag), number(g.InFlight), number(g.Delayed), number(g.KeyBlocked), number(g.AwaitingRedelivery), age,
@@ -187,7 +193,10 @@ func (a *app) groupListCommand() *cobra.Command {
   TO REDELIVER  records that are awaiting redelivery
   OLDEST        age of the oldest unacknowledged record, which may be a delayed record
   DEAD LETTERS  records that were dead-lettered
-  LOST          records lost to retention or corruption before they were acknowledged`,
+  LOST          records lost to retention or corruption before they were acknowledged
+
+A Kafka consumer group is listed as kafka:ID, with the ordering "partition". Its LAG counts the
+records after its committed offsets. Use kafka-consumer-groups.sh to move or delete it.`,
 		Args:              requireArgCount(1, 1, "the name of a stream"),
 		Annotations:       map[string]string{outputFormatsAnnotation: listOutputFormats},
 		ValidArgsFunction: a.completeStreamName,
@@ -204,6 +213,9 @@ func (a *app) groupListCommand() *cobra.Command {
 			}
 			headers := append([]string{"GROUP", "ORDERING", "MEMBERS"}, groupStatsHeaders...)
 			return printList(a, all, headers, 0, noHeaders, func(g api.Group) []string {
+				if g.KafkaState != "" {
+					return kafkaGroupRow(g)
+				}
 				cells := []string{g.Group, cmp.Or(g.Ordering, "none"), strconv.Itoa(g.Members)}
 				return append(cells, groupStatsCells(g.GroupCounts)...)
 			})
@@ -221,6 +233,9 @@ func (a *app) groupDescribeCommand() *cobra.Command {
 		}
 		if a.isStructuredOutput() {
 			return a.printStructured(g)
+		}
+		if g.KafkaState != "" {
+			return a.printKafkaGroup(g, stream, c.brokerAddr)
 		}
 		summary := [][]string{
 			{"group", g.Group}, {"stream", stream}, {"broker", c.brokerAddr}, {"settings", formatGroupSettings(g)},
@@ -287,7 +302,7 @@ func (a *app) groupSeekCommand() *cobra.Command {
 func (a *app) groupRemoveCommand() *cobra.Command {
 	var yes bool
 	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
-		if !yes {
+		if !yes && !strings.HasPrefix(name, rbac.KafkaGroupPrefix) { // the broker rejects a Kafka group
 			target := fmt.Sprintf("group %s of stream %s at %s with its dead letters", name, stream, c.brokerAddr)
 			if err := a.confirmRemoval(cmd, name, target); err != nil {
 				return err

@@ -315,10 +315,10 @@ func (s *Server) registerRoutes() {
 		s.withAudit("delete_subscription", s.withNamedHandler((*namedHandler).deleteSubscription)))
 	s.registerRoute("POST"+named+"/{name}/reset",
 		s.withAudit("reset_subscription", s.withNamedHandler((*namedHandler).resetSubscription)))
-	s.registerRoute("GET"+stream+"/groups", s.withGroupHandler((*groupHandler).list))
+	s.registerRoute("GET"+stream+"/groups", s.withAnyGroupHandler((*groupHandler).list))
 	s.registerRoute("POST"+stream+"/groups", s.withAudit("create_group", s.withGroupHandler((*groupHandler).create)))
 	const group = stream + "/groups/{group}"
-	s.registerRoute("GET"+group, s.withGroupHandler((*groupHandler).describe))
+	s.registerRoute("GET"+group, s.withAnyGroupHandler((*groupHandler).describe))
 	s.registerRoute("DELETE"+group, s.withAudit("delete_group", s.withGroupHandler((*groupHandler).remove)))
 	s.registerRoute("POST"+group+"/seek", s.withAudit("seek_group", s.withGroupHandler((*groupHandler).seekGroup)))
 	s.registerRoute("GET"+group+"/dead-letters", s.withPayloadSlot(s.withGroupHandler((*groupHandler).listDeadLetters)))

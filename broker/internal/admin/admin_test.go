@@ -396,6 +396,10 @@ func (stubHealth) Status(context.Context) *health.Status { return health.Merge()
 func (w stubHealth) History() *health.History            { return w.history }
 func (stubHealth) RecordUDPProbe(string, bool)           {}
 
+func (stubHealth) KafkaGroups(context.Context, *shard.Stream, shard.GroupSelection) ([]health.KafkaGroup, error) {
+	return nil, nil
+}
+
 func (stubHealth) GroupMembers(context.Context, health.StreamName) map[health.GroupName]int {
 	return nil
 }

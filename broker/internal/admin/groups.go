@@ -36,23 +36,45 @@ type groupHandler struct {
 }
 
 // withGroupHandler returns a handler that looks up the stream in the path and calls serve. It rejects
-// in-memory streams, which cannot have consumer groups.
+// Kafka groups, and in-memory streams, which cannot have native consumer groups.
 func (s *Server) withGroupHandler(serve func(c *groupHandler)) http.HandlerFunc {
+	return s.withAnyGroupHandler(func(c *groupHandler) {
+		if c.requireNativeGroup() {
+			serve(c)
+		}
+	})
+}
+
+// requireNativeGroup reports whether the stream can have native groups, and c.group is empty or a valid name of
+// such a group. If not, it responds with an error.
+func (c *groupHandler) requireNativeGroup() bool {
+	if isKafkaGroup(c.group) {
+		rejectKafkaGroup(c.w, c.r, c.group)
+		return false
+	}
+	if !c.stream.Config.Durable {
+		writeFailure(c.w, c.newInMemoryError())
+		return false
+	}
+	if err := record.CheckName("group", c.group); err != nil && c.group != "" {
+		c.rejectInvalid("%v", err)
+		return false
+	}
+	return true
+}
+
+func (c *groupHandler) newInMemoryError() error {
+	return fmt.Errorf("%w stream %q: it is in memory, and consumer groups require a durable stream",
+		catalog.ErrInvalid, c.stream.Config.Name)
+}
+
+// withAnyGroupHandler is like withGroupHandler, but accepts every stream and group name.
+func (s *Server) withAnyGroupHandler(serve func(c *groupHandler)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		stream, err := s.findStream(r)
-		if err == nil && !stream.Config.Durable {
-			err = fmt.Errorf("%w stream %q: it is in memory, and consumer groups require a durable stream",
-				catalog.ErrInvalid, stream.Config.Name)
-		}
 		if err != nil {
 			writeFailure(w, err)
 			return
-		}
-		if group := r.PathValue("group"); group != "" {
-			if err := record.CheckName("group", group); err != nil {
-				writeInvalid(w, "%v", err)
-				return
-			}
 		}
 		ctx, cancel := context.WithTimeout(r.Context(), shardRequestTimeout)
 		defer cancel()
@@ -238,10 +260,14 @@ func addGroupShard(g *api.Group, shard *shard.Shard, i *shard.GroupInfo) {
 	}
 }
 
-// countMembers sets the number of members in each of the groups.
-func (c *groupHandler) countMembers(groups []api.Group) {
+func (c *groupHandler) streamName() health.StreamName {
 	config := &c.stream.Config
-	stream := health.StreamName{Tenant: config.Tenant, Namespace: config.Namespace, Stream: config.Name}
+	return health.StreamName{Tenant: config.Tenant, Namespace: config.Namespace, Stream: config.Name}
+}
+
+// countMembers sets the number of members in each of the native groups.
+func (c *groupHandler) countMembers(groups []api.Group) {
+	stream := c.streamName()
 	counts := c.health.GroupMembers(c.r.Context(), stream)
 	for i := range groups {
 		groups[i].Members = counts[health.GroupName{StreamName: stream, Group: health.Sanitize(groups[i].Group)}]
@@ -251,9 +277,19 @@ func (c *groupHandler) countMembers(groups []api.Group) {
 func (c *groupHandler) list() {
 	writeList(c.w, c.r, func(p catalog.Page) ([]api.Group, string, error) {
 		selection := shard.GroupSelection{After: p.After, Limit: cmp.Or(p.Limit, catalog.DefaultPageSize)}
+		if !c.stream.Config.Durable {
+			groups, next, err := c.addKafkaGroups(nil, "", selection)
+			if err == nil && len(groups) == 0 && p.After == "" {
+				err = c.newInMemoryError()
+			}
+			return groups, next, err
+		}
 		groups, next, err := c.readPage(selection)
+		if err != nil {
+			return nil, "", err
+		}
 		c.countMembers(groups)
-		return groups, next, err
+		return c.addKafkaGroups(groups, next, selection)
 	}, func(g api.Group) api.Group {
 		g.Shards = nil
 		return g
@@ -273,7 +309,13 @@ func (c *groupHandler) writeGroup(status int) {
 	}
 }
 
-func (c *groupHandler) describe() { c.writeGroup(http.StatusOK) }
+func (c *groupHandler) describe() {
+	if isKafkaGroup(c.group) {
+		c.describeKafkaGroup()
+	} else if c.requireNativeGroup() {
+		c.writeGroup(http.StatusOK)
+	}
+}
 
 func (c *groupHandler) writeNotFound() {
 	writeFailure(c.w, fmt.Errorf("group %w: %q of stream %q", catalog.ErrNotFound, c.group, c.stream.Config.Name))
@@ -294,6 +336,10 @@ func (c *groupHandler) requireGroup() bool {
 func (c *groupHandler) create() {
 	body := api.GroupRequest{Start: "earliest"}
 	if !readBody(c.w, c.r, &body) {
+		return
+	}
+	if isKafkaGroup(body.Group) {
+		rejectKafkaGroup(c.w, c.r, body.Group)
 		return
 	}
 	if err := record.CheckName("group", body.Group); err != nil {

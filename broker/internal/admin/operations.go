@@ -320,7 +320,8 @@ var operationGroups = []operationGroup{{
 	title: "Consumer groups",
 	introduction: `Consumer groups exist only on durable streams. For an in-memory stream, these
 		operations fail with ~invalid_request~. A change is applied to each shard separately, so
-		it can fail with ~incomplete~.`,
+		it can fail with ~incomplete~. Kafka consumer groups are listed as ~kafka:ID~, also for an
+		in-memory stream. They can be listed and read, and the other operations reject them.`,
 	operations: []operation{{
 		route:   "GET " + streamPath + "/groups",
 		summary: "List consumer groups",

@@ -42,6 +42,10 @@ func sortSummaries(list []Summary) {
 	})
 }
 
+// HasStorage reports whether this broker knows the storage of groups, which the first request of a Kafka group
+// creates. Without it, no broker has a group.
+func (c *Coordinator) HasStorage() bool { return c.knownStore() != nil }
+
 // Groups returns the loaded groups that this broker coordinates and that match, sorted by key. A nil matches
 // selects all groups. It is for monitoring: it waits neither for a load nor for a quorum, and includes commits
 // that are in flight.

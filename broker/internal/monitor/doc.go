@@ -13,6 +13,9 @@
 //	historyLoop    writes meta/history                                        monitor.go
 //	watchdog.run   compares progress counters to detect stalls                watchdog.go
 //
+// For each sample, trafficLoop also fetches the offsets of Kafka groups from their coordinators
+// (kafka_groups.go).
+//
 // The goroutines publish immutable results through atomic pointers.
 //
 // # Invariants

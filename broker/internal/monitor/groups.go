@@ -60,8 +60,8 @@ func (m *Monitor) GroupMembers(ctx context.Context, stream health.StreamName) ma
 // mayHaveDelayedRecords reports whether the append times of a subscriber's unsent records may precede the
 // times at which it can receive them.
 func (s *subscriberSample) mayHaveDelayedRecords() bool {
-	_, isNamed := s.SubscriptionName() // a named subscription receives a delayed record at once
-	return s.IsGroup && !isNamed && s.shard.sample.HasDelays
+	_, isNamed := s.SubscriptionName() // a named subscription or Kafka group receives a delayed record at once
+	return s.IsGroup && !isNamed && !s.IsKafkaGroup() && s.shard.sample.HasDelays
 }
 
 // examineNextPage reads the delivery times of further records that a group has not reached. A group does so

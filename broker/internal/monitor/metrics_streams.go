@@ -59,6 +59,7 @@ func emitTrafficMetrics(streams []health.Stream, emit emitFunc) {
 // the series that the event loops do not provide before ctx ends.
 func (m *Monitor) emitStoredDataMetrics(ctx context.Context, emit emitFunc) {
 	shardsLeft, groupShardsLeft := MaxLabeledShards, MaxLabeledGroupShards
+	kafkaLags := m.latestTraffic.Load().kafkaLags
 	for _, s := range m.labeledStreams() {
 		if ctx.Err() != nil {
 			return
@@ -66,6 +67,7 @@ func (m *Monitor) emitStoredDataMetrics(ctx context.Context, emit emitFunc) {
 		labels := streamLabels(s.Config.Tenant, s.Config.Namespace, s.Config.Name)
 		shardsLeft -= emitShardMetrics(ctx, s, labels, shardsLeft, emit)
 		groupShardsLeft -= emitGroupMetrics(ctx, s, labels, groupShardsLeft, emit)
+		groupShardsLeft -= emitKafkaGroupMetrics(kafkaLags[s.ID], labels, groupShardsLeft, emit)
 	}
 	for _, s := range oldestStreams(m.config.Catalog.Caches(), MaxLabeledCaches) {
 		c, err := s.CacheContents(ctx)

@@ -16,6 +16,7 @@ import (
 	"felix/broker/internal/balancer"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/coordinator"
 	"felix/broker/internal/datadir"
 	"felix/broker/internal/flx"
 	"felix/broker/internal/kafka"
@@ -56,7 +57,8 @@ type Config struct {
 	Kafka   *kafka.Server // nil without a Kafka listener
 	Logger  *slog.Logger
 
-	Balancer *balancer.Balancer
+	Balancer    *balancer.Balancer
+	Coordinator *coordinator.Coordinator
 
 	// Node returns the broker's cluster node, or nil while the broker is standalone.
 	Node func() *cluster.Node

@@ -26,12 +26,13 @@ import (
 const peerReportTTL = 3 * health.EvaluationInterval
 
 // A peerQuery requests a peerReport from another broker. It requests a subscriptionPage if Subscriptions is
-// set, and a list of health.GroupMembers if MembersOf is set.
+// set, a list of health.GroupMembers if MembersOf is set, and a kafkaGroupList if KafkaGroups is set.
 type peerQuery struct {
 	// FullReport requests all streams and subscribers instead of a summary.
 	FullReport    bool                       `json:"full,omitempty"`
 	Subscriptions *service.SubscriptionQuery `json:"subscriptions,omitempty"`
 	MembersOf     *health.StreamName         `json:"members_of,omitempty"`
+	KafkaGroups   *kafkaGroupQuery           `json:"kafka_groups,omitempty"`
 }
 
 // A peerReport is a broker's response to a query for its measurements.
@@ -65,6 +66,9 @@ func (m *Monitor) HandleQuery(ctx context.Context, body json.RawMessage) (any, e
 	}
 	if query.MembersOf != nil {
 		return m.localMembersOf(*query.MembersOf), nil
+	}
+	if query.KafkaGroups != nil {
+		return selectLocalKafkaGroups(m.config, query.KafkaGroups), nil
 	}
 	response := peerReport{Report: m.LocalReport(), SystemTime: m.config.SystemNow()}
 	if response.Report == nil {

@@ -33,6 +33,7 @@ type trafficSnapshot struct {
 	streams        []health.Stream
 	subscribers    []health.Subscriber
 	groupMembers   []health.GroupMembers
+	kafkaLags      kafkaLags
 	totalTraffic   health.Traffic
 	ackLatencies   shard.LatencyHistogram
 	growingStreams []health.StreamUsage // durable streams that will take more disk space
@@ -94,6 +95,8 @@ type sampledShard struct {
 	*shard.Shard
 	sample *shard.TrafficSample
 	stream *health.Stream
+
+	kafkaGroups []*health.KafkaGroup
 }
 
 // A subscriberProgress is the position of a subscription or a consumer group in a shard.
@@ -124,8 +127,10 @@ func newTrafficSampler(config *Config) *trafficSampler {
 	return &trafficSampler{config: config, subscriberHistories: map[subscriberKey]*subscriberHistory{}}
 }
 
-// sample measures all streams and subscribers. It waits for every event loop.
+// sample measures all streams and subscribers. It waits for every event loop, and at most peerQueryTimeout for
+// the coordinators of Kafka groups.
 func (s *trafficSampler) sample() (*trafficSnapshot, error) {
+	kafkaGroups := s.fetchKafkaGroups()
 	var streams []*shard.Stream
 	var shards []*shard.Shard
 	var shardsByStream [][]*shard.Shard // A stream may gain shards while it is sampled.
@@ -138,6 +143,7 @@ func (s *trafficSampler) sample() (*trafficSnapshot, error) {
 	t := &trafficSnapshot{
 		streams:       make([]health.Stream, len(streams)),
 		groupMembers:  localGroupMembers(s.config),
+		kafkaLags:     kafkaLags{},
 		catalogLimits: s.config.Catalog.Limits(),
 	}
 	remaining, err := shard.SampleTrafficOffCore(shards, &t.ackLatencies)
@@ -157,12 +163,16 @@ func (s *trafficSampler) sample() (*trafficSnapshot, error) {
 		t.streams[i] = s.describeStream(stream, samples, intervalSeconds)
 		s.addDiskUsage(t, stream, samples, prevStoredBytes[stream.ID])
 		for j, shard := range shardsByStream[i] {
-			if samples[j].HasSubscribers || samples[j].Groups != nil {
-				subscribed[shard] = &sampledShard{shard, &samples[j], &t.streams[i]}
+			sampled := sampledShard{Shard: shard, sample: &samples[j], stream: &t.streams[i]}
+			if shard.ServedLocally() {
+				sampled.kafkaGroups = kafkaGroups[kafkaPartition{stream.ID, shard.Index()}]
+			}
+			if samples[j].HasSubscribers || samples[j].Groups != nil || sampled.kafkaGroups != nil {
+				subscribed[shard] = new(sampled)
 			}
 		}
 	}
-	t.subscribers, err = s.sampleSubscribers(subscribed)
+	t.subscribers, err = s.sampleSubscribers(subscribed, t.kafkaLags)
 	if err != nil {
 		return nil, err
 	}
@@ -270,9 +280,9 @@ func (s *trafficSampler) ageOf(micros int64) health.Seconds {
 }
 
 // sampleSubscribers measures the subscriptions and consumer groups of shards, and adds their
-// traffic and lag to the shards' streams.
+// traffic and lag to the shards' streams. It adds the lag of Kafka groups to lags.
 func (s *trafficSampler) sampleSubscribers(
-	shards map[*shard.Shard]*sampledShard,
+	shards map[*shard.Shard]*sampledShard, lags kafkaLags,
 ) ([]health.Subscriber, error) {
 	samples := make([]subscriberSample, 0, len(s.subscriberHistories))
 	err := s.config.Server.EachSubscription(context.Background(), func(shard *shard.Shard, sub service.SubscriptionInfo) {
@@ -300,6 +310,9 @@ func (s *trafficSampler) sampleSubscribers(
 			s.addGroupDetails(&sample, &g)
 			samples = append(samples, sample)
 		}
+		for _, g := range sampled.kafkaGroups {
+			samples = append(samples, s.sampleKafkaGroup(sampled, g))
+		}
 	}
 	for key, history := range s.subscriberHistories {
 		if history.lastSeen != s.sampleTime {
@@ -311,6 +324,9 @@ func (s *trafficSampler) sampleSubscribers(
 	for i := range samples {
 		s.addLag(&samples[i])
 		subscribers[i] = samples[i].Subscriber
+		if samples[i].IsKafkaGroup() {
+			lags.add(&samples[i])
+		}
 	}
 	return health.CombineGroups(subscribers), err
 }

@@ -228,6 +228,8 @@ func (m *model) subscriberRows() (rows []row) {
 		from := cmp.Or(s.ClientAddr, "group")
 		if _, isNamed := s.SubscriptionName(); isNamed {
 			from = "stored position"
+		} else if s.IsKafkaGroup() {
+			from = "Kafka group"
 		}
 		rows = append(rows, row{
 			name: s.DisplayName, cells: []string{
@@ -260,7 +262,7 @@ var groupTable = table{
 		{"DELAYED", 11, wideTerminalWidth, problemCodes{health.BacklogFull}},
 		{"BLOCKED", 10, wideTerminalWidth, problemCodes{health.KeyBlocked, health.BacklogFull}},
 		{"DEAD", 7, standardTerminalWidth, problemCodes{health.GroupStuck, health.KeyBlocked}},
-		{"ORDERING", -10, wideTerminalWidth, nil},
+		{"ORDERING", -11, wideTerminalWidth, nil},
 		{"IN/S", 10, widestTerminalWidth, nil}, {"OUT/S", 10, widestTerminalWidth, nil},
 	},
 }
@@ -270,11 +272,15 @@ func (m *model) groupRows() (rows []row) {
 		if _, isNamed := s.SubscriptionName(); !s.IsGroup || isNamed {
 			continue // the rows of another page are shown until the response for this page arrives
 		}
+		formatQueueCount := formatNumber[uint64]
+		if s.IsKafkaGroup() { // it has neither leases nor dead letters
+			formatQueueCount = func(uint64) string { return "-" }
+		}
 		rows = append(rows, row{
 			name: s.DisplayName, cells: []string{
 				s.StreamName.String(), formatNumber(s.Members), formatDuration(s.Lag), formatNumber(s.LagRecords),
-				formatNumber(s.InFlight), formatNumber(s.Delayed), formatNumber(s.KeyBlocked),
-				formatNumber(s.DeadLetters), cmp.Or(s.Ordering, "none"),
+				formatQueueCount(s.InFlight), formatQueueCount(s.Delayed), formatQueueCount(s.KeyBlocked),
+				formatQueueCount(s.DeadLetters), cmp.Or(s.Ordering, "none"),
 				formatNumber(s.PublishedRecordsPerSec), formatNumber(s.ReadRecordsPerSec),
 			},
 			matchesProblem: func(p *health.Problem) bool { return concernsSubscriber(p, &s) },

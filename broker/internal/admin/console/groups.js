@@ -2,7 +2,7 @@
 
 import {fetchJSON, queryString} from './api.js'
 import {formatPayload, headerPairs, keyOf, payloadPreview, streamPath} from './messages.js'
-import {groupTable} from './metrics.js'
+import {groupTable, isKafkaGroup} from './metrics.js'
 import {listParams, searchBox} from './pages.js'
 import {problemGroups} from './problems.js'
 import {
@@ -194,10 +194,48 @@ function groupSummary(g) {
   ])
 }
 
+// oldestAge returns a function that formats the age of a group's oldest unprocessed record in a shard.
+const oldestAge = status => s =>
+  s.oldest_time ? formatDuration(Math.max(0, Date.parse(status.time) - Date.parse(s.oldest_time)) / 1000) : '–'
+
+function kafkaGroupDetails({status, state}) {
+  const shards = state.shards ?? []
+  return [
+    definitionList([
+      ['State', state.kafka_state],
+      ['Members', formatNumber(state.members ?? 0)],
+      ['Lag', formatCount(state.lag, 'record')],
+      ['Lost', state.lost > 0 && formatCount(state.lost, 'record')],
+    ]),
+    h('p.soft', 'Use ', h('code', 'kafka-consumer-groups.sh'), ' to move or delete this group.'),
+    heading('h2', 'Partitions', formatNumber(shards.length)),
+    shards.length
+      ? table(
+          'shards',
+          [
+            ['Partition', 'left', s => s.shard],
+            ['Committed offset', '', s => s.position],
+            ['End offset', 'medium', s => s.tail],
+            ['Lag', '', s => formatNumber(s.lag)],
+            ['Oldest uncommitted', 'medium', oldestAge(status)],
+          ],
+          shards,
+          s => s.shard,
+        )
+      : emptyMessage('The group has not committed an offset for this stream.'),
+  ]
+}
+
+const nativeGroupDetails = page => [
+  groupSummary(page.state),
+  heading('h2', 'Dead letters', formatNumber(page.state.dead_letters)),
+  page.letters && deadLetters(page),
+  heading('h2', 'Shards', formatNumber(page.state.shards.length)),
+  groupShardTable(page),
+]
+
 function groupShardTable({status, state}) {
   const count = field => s => formatNumber(s[field] ?? 0)
-  const age = s =>
-    s.oldest_time ? formatDuration(Math.max(0, Date.parse(status.time) - Date.parse(s.oldest_time)) / 1000) : '–'
   return table(
     'shards',
     [
@@ -206,7 +244,7 @@ function groupShardTable({status, state}) {
       ['In flight', '', count('in_flight')],
       ['Delayed', 'medium', count('delayed')],
       ['Blocked', 'medium', count('key_blocked')],
-      ['Oldest unsettled', 'medium', age],
+      ['Oldest unsettled', 'medium', oldestAge(status)],
       ['Dead letters', '', count('dead_letters')],
     ],
     state.shards,
@@ -218,23 +256,18 @@ export const group = {
   select: page => parseName(page.params.stream),
   load(page) {
     page.poll('state', () => fetchJSON(groupPath(page)), refreshMillis)
-    loadDeadLetters(page)
+    if (!isKafkaGroup(page.params.group)) loadDeadLetters(page)
   },
   view(page) {
     const {stream, group} = page.params
+    const kind = isKafkaGroup(group) ? 'Kafka consumer group' : 'consumer group'
     return [
-      heading('h1', h('bdi', group), ['consumer group of ', link('stream', {stream}, stream)]),
+      heading('h1', h('bdi', group), [`${kind} of `, link('stream', {stream}, stream)]),
       problemGroups(
         page,
         page.status.problems.filter(p => streamName(p) === stream && p.subscriber === group),
       ),
-      page.state && [
-        groupSummary(page.state),
-        heading('h2', 'Dead letters', formatNumber(page.state.dead_letters)),
-        page.letters && deadLetters(page),
-        heading('h2', 'Shards', formatNumber(page.state.shards.length)),
-        groupShardTable(page),
-      ],
+      page.state && (isKafkaGroup(group) ? kafkaGroupDetails(page) : nativeGroupDetails(page)),
     ]
   },
 }

@@ -245,6 +245,10 @@ const groupLink = s => link('group', {stream: streamName(s), group: s.name}, nam
 const subscriberSeverity = (status, s, codes) =>
   severityOf(status, codes, {...scope(s), subscriber: s.name, ...(!s.group && {shard: s.shard})})
 
+// isKafkaGroup reports whether a group's name belongs to a Kafka consumer group, which has neither leases nor
+// dead letters.
+export const isKafkaGroup = name => name.startsWith('kafka:')
+
 // groupTable lists the subscribers of a status, all of which must be consumer groups.
 export function groupTable(status, page) {
   if (!status.subscriber_count) {
@@ -257,6 +261,7 @@ export function groupTable(status, page) {
   }
   const count = (field, ...codes) => s =>
     withUnit(formatNumber(s[field] ?? 0), s[field] && subscriberSeverity(status, s, codes))
+  const queueCount = (...args) => s => (isKafkaGroup(s.name) ? emptyCell() : count(...args)(s))
   return table(
     'groups',
     [
@@ -271,10 +276,10 @@ export function groupTable(status, page) {
         s => durationCell(s.lag_seconds, subscriberSeverity(status, s, lagCodes)),
         'lag',
       ],
-      ['In flight', 'medium', count('in_flight')],
-      ['Delayed', 'medium', count('delayed', 'backlog-full')],
-      ['Blocked', 'medium', count('key_blocked', 'key-blocked', 'backlog-full')],
-      ['Dead letters', 'wrap', count('dead_letters', 'group-stuck', 'key-blocked')],
+      ['In flight', 'medium', queueCount('in_flight')],
+      ['Delayed', 'medium', queueCount('delayed', 'backlog-full')],
+      ['Blocked', 'medium', queueCount('key_blocked', 'key-blocked', 'backlog-full')],
+      ['Dead letters', 'wrap', queueCount('dead_letters', 'group-stuck', 'key-blocked')],
     ],
     status.subscribers,
     s => [streamName(s), s.name],
@@ -300,7 +305,7 @@ export function subscriberTable(status, page) {
         'text name',
         s =>
           s.group && !isNamed(s)
-            ? [groupLink(s), h('small', 'consumer group')]
+            ? [groupLink(s), h('small', isKafkaGroup(s.name) ? 'Kafka consumer group' : 'consumer group')]
             : [nameElement(s.name), h('small', isNamed(s) ? 'named subscription' : s.peer)],
         'name',
       ],
@@ -337,7 +342,7 @@ export function subscriberTable(status, page) {
         'Dead letters',
         'wide',
         s =>
-          s.group && !isNamed(s)
+          s.group && !isNamed(s) && !isKafkaGroup(s.name)
             ? withUnit(formatNumber(s.dead_letters ?? 0), severityFor(s, ['group-stuck', 'key-blocked']))
             : emptyCell(),
       ],

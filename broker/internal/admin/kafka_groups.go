@@ -1,0 +1,153 @@
+package admin
+
+import (
+	"cmp"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"time"
+
+	"felix/broker/api"
+	"felix/broker/health"
+	"felix/broker/internal/shard"
+	"felix/broker/rbac"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// This file adds Kafka consumer groups to the routes that read a stream's groups. The other routes reject them.
+
+// maxKafkaGroupShards limits the groups times shards in one page, as shard.Stream.Groups does for native groups.
+const maxKafkaGroupShards = 1 << 15
+
+func isKafkaGroup(name string) bool { return strings.HasPrefix(name, rbac.KafkaGroupPrefix) }
+
+// rejectKafkaGroup responds with an error that says how the request's operation is done for a Kafka group.
+func rejectKafkaGroup(w http.ResponseWriter, r *http.Request, name string) {
+	var remedy string
+	switch {
+	case r.Method == http.MethodDelete:
+		remedy = "delete it with `" + health.FormatKafkaCommand(name, " --delete") + "`"
+	case strings.HasSuffix(r.Pattern, "/seek"):
+		flags := " --topic " + r.PathValue("stream") + " --reset-offsets --to-earliest --execute"
+		remedy = "move it with a command such as `" + health.FormatKafkaCommand(name, flags) + "`"
+	case strings.Contains(r.Pattern, "/dead-letters"):
+		remedy = "it has no dead letters; inspect it with `" + health.FormatKafkaCommand(name, " --describe") + "`"
+	default:
+		remedy = "a Kafka client creates and configures it, for example `kafka-console-consumer.sh --group`"
+	}
+	writeInvalid(w, "%.300q is a Kafka consumer group; %s", name, remedy)
+}
+
+// readKafkaPage is like readPage for Kafka groups. It does not set OldestUnprocessedTime.
+func (c *groupHandler) readKafkaPage(selection shard.GroupSelection) (groups []api.Group, next string, err error) {
+	limit := max(min(selection.Limit, maxKafkaGroupShards/int(c.stream.ShardCount())), 1)
+	selection.Limit = limit + 1 // An extra group shows whether another page follows.
+	found, err := c.health.KafkaGroups(c.r.Context(), c.stream, selection)
+	if err != nil {
+		return nil, "", fmt.Errorf("list Kafka groups: %v: %w", err, errBusy)
+	}
+	if len(found) == 0 {
+		return nil, "", nil
+	}
+	if len(found) > limit {
+		found = found[:limit]
+		next = found[limit-1].Name
+	}
+	contents, err := c.stream.Contents(c.r.Context())
+	if err != nil {
+		return nil, "", err
+	}
+	for i := range found {
+		groups = append(groups, c.convertKafkaGroup(&found[i], contents))
+	}
+	return groups, next, nil
+}
+
+// convertKafkaGroup computes a group's lag in each shard for which the group has committed an offset.
+func (c *groupHandler) convertKafkaGroup(group *health.KafkaGroup, contents []wal.ShardContents) api.Group {
+	g := api.Group{Group: group.Name, Members: group.Members, KafkaState: group.State}
+	for i, stored := range contents {
+		committed, ok := group.Offsets[uint32(i)]
+		if !ok {
+			continue
+		}
+		start, end := uint64(stored.Start), uint64(stored.End)
+		s := api.GroupShard{Shard: uint32(i), Position: committed, Tail: end}
+		s.Lag = end - min(max(committed, start), end)
+		if c.stream.Config.Durable { // the offsets of an in-memory stream have gaps
+			s.LostRecords = start - min(max(committed, uint64(c.stream.FirstOffset())), start)
+		}
+		g.Shards = append(g.Shards, s)
+		g.Lag += s.Lag
+		g.LostRecords += s.LostRecords
+	}
+	return g
+}
+
+// addKafkaGroups merges the selected Kafka groups into a page of native groups, whose cursor is next.
+func (c *groupHandler) addKafkaGroups(page []api.Group, next string, selection shard.GroupSelection) (
+	[]api.Group, string, error,
+) {
+	kafkaPage, kafkaNext, err := c.readKafkaPage(selection)
+	if err != nil || len(kafkaPage) == 0 {
+		return page, next, err
+	}
+	c.estimateOldestTimes(kafkaPage)
+	page = append(page, kafkaPage...)
+	slices.SortFunc(page, func(a, b api.Group) int { return cmp.Compare(a.Group, b.Group) })
+	// The page must end at the earlier cursor, or the next page would skip groups of that kind.
+	count := slices.IndexFunc(page, func(g api.Group) bool { return g.Group == next || g.Group == kafkaNext }) + 1
+	if count == 0 && len(page) <= selection.Limit {
+		return page, "", nil
+	}
+	count = min(cmp.Or(count, len(page)), selection.Limit)
+	return page[:count], page[count-1].Group, nil
+}
+
+// estimateOldestTimes takes the OldestUnprocessedTime of Kafka groups from the latest status. Reading the
+// records would need a request for each group and shard.
+func (c *groupHandler) estimateOldestTimes(groups []api.Group) {
+	status, stream := c.health.Status(c.r.Context()), c.streamName()
+	lags := map[string]time.Duration{}
+	for i := range status.Subscribers {
+		if s := &status.Subscribers[i]; s.IsKafkaGroup() && s.StreamName == stream {
+			lags[s.DisplayName] = s.Lag.Duration()
+		}
+	}
+	for i := range groups {
+		if g := &groups[i]; g.Lag > 0 && lags[g.Group] > 0 {
+			g.OldestUnprocessedTime = status.Time.Add(-lags[g.Group])
+		}
+	}
+}
+
+// describeKafkaGroup responds with the committed offset and the lag of a Kafka group in each shard.
+func (c *groupHandler) describeKafkaGroup() {
+	groups, _, err := c.readKafkaPage(shard.GroupSelection{Name: c.group, Limit: 1})
+	if err != nil {
+		c.fail(err)
+		return
+	}
+	if len(groups) == 0 {
+		c.writeNotFound()
+		return
+	}
+	g := &groups[0]
+	for i := range g.Shards {
+		s := &g.Shards[i]
+		if s.Lag == 0 || c.r.Context().Err() != nil {
+			continue
+		}
+		page, _, err := c.stream.Shards()[s.Shard].ReadOffCore(record.Offset(s.Tail-s.Lag), record.Offset(s.Tail), 1, 1)
+		if err != nil || len(page) == 0 {
+			continue // the record has just been trimmed, or is corrupt
+		}
+		s.OldestUnprocessedTime = time.UnixMicro(page[0].AppendMicros).UTC()
+		if g.OldestUnprocessedTime.IsZero() || s.OldestUnprocessedTime.Before(g.OldestUnprocessedTime) {
+			g.OldestUnprocessedTime = s.OldestUnprocessedTime
+		}
+	}
+	writeJSON(c.w, http.StatusOK, g)
+}
