@@ -224,7 +224,8 @@ func (a *adminRequest) alterResource(
 			"change a broker in its configuration file", resource.kind)
 	}
 	c := a.conn
-	if _, err := a.findTopic(&manageRequirement, resource.name); err != nil {
+	stream, err := a.findTopic(&manageRequirement, resource.name)
+	if err != nil {
 		return err
 	}
 	if err := c.checkSettingChanges(changes); err != nil {
@@ -235,7 +236,14 @@ func (a *adminRequest) alterResource(
 		if replaceAll {
 			clear(values)
 		}
-		return values.applyAll(changes, settings)
+		if err := values.applyAll(changes, settings); err != nil {
+			return err
+		}
+		if values.keepsEveryRecord() && !stream.Config.Durable {
+			return fmt.Errorf("%w %s: topic %s is in memory and cannot keep every record; create it again",
+				errInvalidConfig, settingCleanupPolicy, resource.name)
+		}
+		return nil
 	}
 	patch := catalog.Patch{Update: update, ValidateOnly: validateOnly}
 	return c.session.PatchTopic(&manageRequirement, c.namespace, resource.name, patch)

@@ -269,6 +269,8 @@ func TestTopicSettings(t *testing.T) {
 	if want := map[string]string{"retention.ms": "3600000", "log.retention.bytes": "1073741824"}; !maps.Equal(got, want) {
 		t.Errorf("defaults = %v, want %v", got, want)
 	}
+	must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "in-memory"}))
+	a.want("compact in memory", a.alter("in-memory", set, "cleanup.policy=compact"), kerr.InvalidConfig)
 	a.want("another broker", a.describe(kmsg.ConfigResourceTypeBroker, "2").ErrorCode, kerr.InvalidRequest)
 }
 

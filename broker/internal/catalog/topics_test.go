@@ -1,0 +1,43 @@
+package catalog
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"felix/broker/internal/shard"
+)
+
+// Backups and the replicas of a cluster are built from the same entries and snapshots.
+func TestTopicSettingsSurviveRestartCompactionAndRebuild(t *testing.T) {
+	f, cfg := startAuditedFixture(t)
+	name := strings.Repeat("_", 249)
+	s := f.createStream(shard.StreamConfig{Tenant: "t", Namespace: "n", Name: name, Durable: true})
+	ctx := WithActor(t.Context(), Actor{Principal: "ann"})
+	_, err := f.PatchStream(ctx, "t", "n", name, Patch{Update: func(settings *shard.Settings) error {
+		settings.Retention = shard.Retention{MaxAge: shard.UnlimitedAge, MaxSizeBytes: shard.UnlimitedSize}
+		settings.MaxMessageBytes = 7
+		settings.TopicConfig = shard.NewTopicConfig(map[string]string{"cleanup.policy": "compact"})
+		return nil
+	}})
+	check(t, "patch", err, nil)
+	want := s.Settings()
+	check(t, "compaction", want.TopicConfig.RequestsCompaction(), true)
+
+	check(t, "flush", f.FlushAudit(t.Context()), nil)
+	events, _, err := f.ReadAudit("t", time.Time{}, Page{})
+	if err != nil || len(events) != 1 || !strings.Contains(string(events[0].After), `"cleanup.policy":"compact"`) {
+		t.Fatalf("audit trail: %+v, %v", events, err)
+	}
+	for _, compacted := range []bool{false, true} {
+		if compacted {
+			f.journal.entries = [][]byte{f.Snapshot()}
+		}
+		f.stop()
+		f.start(cfg)
+		check(t, "settings", f.state.streams[s.ID].Settings(), want)
+	}
+	_, rebuilt, err := Rebuild(f.state.Lanes(), [][]byte{f.state.streams[s.ID].toCreateEntry().encode()}, 0)
+	check(t, "rebuild", err, nil)
+	check(t, "rebuilt settings", rebuilt[0].Settings(), want)
+}
