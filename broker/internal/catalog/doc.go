@@ -69,7 +69,8 @@
 // # Limits
 //
 // Config limits the number of tenants, namespaces, streams, shards and auto-created streams. A name
-// has 1 to 128 bytes, a page has at most 10,000 items, and 65,536 deleted names are remembered.
+// has 1 to 128 bytes, or 249 for a stream. A page has at most 10,000 items, and 65,536 deleted names
+// are remembered.
 // limits.go sets byte limits on each text field, on all such text together, and on the access state
 // of one tenant and of all tenants. A journal that implements Compactor receives a snapshot
 // whenever it reports that compaction is due. On a standalone broker, other commands run while the

@@ -16,6 +16,8 @@
 //	sasl.go       authentication
 //	brokers.go    the brokers and leaders that clients are told about
 //	metadata.go   Metadata, DescribeCluster and the lookup of topics
+//	topics.go     creating, growing, trimming and deleting topics
+//	configs.go    describing and changing settings; topic_settings.go maps them to those of a stream
 //	codes.go      the Kafka error code for each error of the broker
 //
 // The other files each implement the APIs after which they are named.

@@ -81,7 +81,9 @@ func (a topicAdmin) alter(name string, op kmsg.IncrementalAlterConfigOp, setting
 	return a.do(request).(*kmsg.IncrementalAlterConfigsResponse).Resources[0].ErrorCode
 }
 
-func (a topicAdmin) describe(kind kmsg.ConfigResourceType, name string, keys ...string) kmsg.DescribeConfigsResponseResource {
+func (a topicAdmin) describe(
+	kind kmsg.ConfigResourceType, name string, keys ...string,
+) kmsg.DescribeConfigsResponseResource {
 	request := &kmsg.DescribeConfigsRequest{Version: 4, Resources: []kmsg.DescribeConfigsRequestResource{
 		{ResourceType: kind, ResourceName: name, ConfigNames: keys},
 	}}
@@ -142,9 +144,10 @@ func TestTopicLifecycle(t *testing.T) {
 	a.want("validate again", dryRun.create(name, 0).ErrorCode, kerr.TopicAlreadyExists)
 	a.want("illegal name", a.create("..", 1).ErrorCode, kerr.InvalidTopicException)
 	a.want("no partitions", a.create("t", 0).ErrorCode, kerr.InvalidPartitions)
+	assignment := make([]kmsg.CreateTopicsRequestTopicReplicaAssignment, 1)
 	results := a.createAll(
 		kmsg.CreateTopicsRequestTopic{Topic: "t", NumPartitions: 1},
-		kmsg.CreateTopicsRequestTopic{Topic: "u", ReplicaAssignment: make([]kmsg.CreateTopicsRequestTopicReplicaAssignment, 1)},
+		kmsg.CreateTopicsRequestTopic{Topic: "u", ReplicaAssignment: assignment},
 		kmsg.CreateTopicsRequestTopic{Topic: "v"}, kmsg.CreateTopicsRequestTopic{Topic: "v"})
 	a.want("no replicas", results[0].ErrorCode, kerr.InvalidReplicationFactor)
 	a.want("assignment", results[1].ErrorCode, kerr.InvalidReplicaAssignment)
