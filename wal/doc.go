@@ -107,6 +107,7 @@
 //	             131 release segment  132 checkpoint  133 footer
 //	             replicas only: 135 members  136 become replica  137 install snapshot
 //	extensions   1 publisher  2 trace  3 expiry (i64 ms)  4 key  5 attributes
+//	             6 empty batches  7 ignore IDs
 //
 //	checkpoint   u32 shards, u32 segments, u32 slots, u32 bytes of replica state
 //	             shards x (id, start, end, last time); segments x epoch

@@ -63,7 +63,8 @@ func (s batchSpec) encode(values ...string) []byte {
 func produceRequestFor(topic string, batches ...[]byte) *kmsg.ProduceRequest {
 	request := &kmsg.ProduceRequest{Version: 12, Acks: -1, Topics: []kmsg.ProduceRequestTopic{{Topic: topic}}}
 	for _, batch := range batches {
-		request.Topics[0].Partitions = append(request.Topics[0].Partitions, kmsg.ProduceRequestTopicPartition{Records: batch})
+		topic := &request.Topics[0]
+		topic.Partitions = append(topic.Partitions, kmsg.ProduceRequestTopicPartition{Records: batch})
 	}
 	return request
 }
@@ -196,6 +197,24 @@ func TestProduceRejectsInvalidBatches(t *testing.T) {
 	waitFor(t, "the release of the request memory", func() bool { return b.Stats().IngressBytes == 0 })
 }
 
+func TestTruncatedProduceClosesTheConnection(t *testing.T) {
+	t.Parallel()
+	b := startBroker(t)
+	must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "t"}))
+	for _, valueBytes := range []int{1, 600 << 10} { // a buffered request, and a request that is read in parts
+		batch := batchSpec{}.encode(strings.Repeat("x", valueBytes))
+		whole := kmsg.NewRequestFormatter().AppendRequest(nil, produceRequestFor("t", batch, batch), 1)
+		for _, missingBytes := range []int{1, 3, 20, len(batch) + 8} {
+			frame := whole[:len(whole)-missingBytes]
+			binary.BigEndian.PutUint32(frame, uint32(len(frame)-4))
+			c := b.dialRaw()
+			c.Write(frame) // the broker may close the connection before the end
+			c.awaitClose()
+		}
+	}
+	waitFor(t, "the release of the request memory", func() bool { return b.Stats().IngressBytes == 0 })
+}
+
 func TestProduceWithoutAcks(t *testing.T) {
 	t.Parallel()
 	b := startBroker(t)
@@ -245,7 +264,9 @@ func TestInitProducerID(t *testing.T) {
 	t.Parallel()
 	c := startBroker(t).dialRaw()
 	initialize := func(transactionalID *string, id int64, epoch int16) *kmsg.InitProducerIDResponse {
-		request := &kmsg.InitProducerIDRequest{Version: 4, TransactionalID: transactionalID, ProducerID: id, ProducerEpoch: epoch}
+		request := &kmsg.InitProducerIDRequest{
+			Version: 4, TransactionalID: transactionalID, ProducerID: id, ProducerEpoch: epoch,
+		}
 		return c.do(request).(*kmsg.InitProducerIDResponse)
 	}
 	first := initialize(nil, -1, -1)
@@ -309,6 +330,28 @@ func TestUnknownProducerWaitsForItsOldestBatch(t *testing.T) {
 	c.expectBatches(retry, batch(4, 8))
 	c.expectBatches("4 5", batch(4, 7), batch(4, 8))
 	b.expectStored("1/0", "2/0", "2/1", "2/2", "4/7", "4/8")
+}
+
+// evictProducers makes partition 0 of the topic "t" forget its producers. It appends 4,096 records.
+func (b *testBroker) evictProducers() {
+	var batches [][]byte
+	for i := range int64(4096) {
+		batches = append(batches, batchSpec{producer: 1 + i}.encode("other"))
+	}
+	b.dialRaw().do(produceRequestFor("t", batches...))
+}
+
+func TestEvictedProducerResumes(t *testing.T) {
+	t.Parallel()
+	b := startBroker(t)
+	b.createTopic("t", 1)
+	producer := b.newClient(kgo.StopProducerOnDataLossDetected())
+	must(t, producer.ProduceSync(testContext(t), &kgo.Record{Topic: "t"}).FirstErr())
+	b.evictProducers()
+	r, err := producer.ProduceSync(testContext(t), &kgo.Record{Topic: "t"}).First()
+	if err != nil || r.Offset != 4097 || r.ProducerEpoch != 0 {
+		t.Fatalf("got offset %d in epoch %d and the error %v, want 4097 in epoch 0", r.Offset, r.ProducerEpoch, err)
+	}
 }
 
 func TestProduceIsThrottledAtItsRateQuota(t *testing.T) {
@@ -437,7 +480,9 @@ func TestIdempotentProduceSurvivesFailover(t *testing.T) {
 	brokers[0].createTopic("t", 1)
 	awaitLeader := func() (leader *testBroker) {
 		waitFor(t, "a leader", func() bool {
-			i := slices.IndexFunc(brokers, func(b *testBroker) bool { return b.producedStream("t").Shards()[0].ServedLocally() })
+			i := slices.IndexFunc(brokers, func(b *testBroker) bool {
+				return b.producedStream("t").Shards()[0].ServedLocally()
+			})
 			if i >= 0 {
 				leader = brokers[i]
 				brokers = slices.Delete(brokers, i, i+1)

@@ -165,11 +165,14 @@ func TestProducerSnapshotFormat(t *testing.T) {
 	saved.recordBatch(7, 0, dedupEntry{digest: digest([]byte("first")), baseOffset: 100})
 	saved.recordBatch(7, 1, dedupEntry{digest: digest([]byte("second")), baseOffset: 103})
 	saved.recordBatch(9, 500, dedupEntry{digest: digest([]byte("third")), baseOffset: 104})
+	withEpoch := epochBatch{sequence: NewRecordSequence(2, 40, 3), baseOffset: 105}
+	saved.recordEpochBatch(11, withEpoch).olderRecords = 40
 
 	golden := checkGoldenBytes(t, "producer_snapshot.hex", saved.appendSnapshot(nil))
 	if err := restored.restore(golden); err != nil {
 		t.Fatal(err)
 	}
+	check(t, "batch with an epoch", restored.historyOf(11).newest(), withEpoch)
 	retry := &Append{ProducerID: 7, Sequence: 1}
 	check(t, "outcome of a retry", restored.checkSequence(retry, []byte("second")), Duplicate)
 	check(t, "base of a retry", retry.BaseOffset, 103)
