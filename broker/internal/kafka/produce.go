@@ -143,7 +143,8 @@ func (p *produceReader) readEntryCount() (int, error) {
 		return 0, err
 	}
 	if count < 0 || count > maxProduceEntries-p.entryCount {
-		return 0, malformedf("a Produce request has a null array, or more than %d topics and partitions", maxProduceEntries)
+		return 0, malformedf("a Produce request has a null array, or more than %d topics and partitions",
+			maxProduceEntries)
 	}
 	p.entryCount += count
 	p.run.template = p.format.appendLength(p.run.template, count, 4)

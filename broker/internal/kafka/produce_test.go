@@ -39,7 +39,8 @@ const zstdAttribute, transactionalAttribute, controlAttribute = 4, 0x10, 0x20
 func (s batchSpec) encode(values ...string) []byte {
 	batch := kmsg.RecordBatch{
 		Magic: 2, Attributes: s.attributes, LastOffsetDelta: int32(len(values) - 1), NumRecords: int32(len(values)),
-		FirstTimestamp: time.Now().UnixMilli(), ProducerID: s.producer, ProducerEpoch: s.epoch, FirstSequence: s.sequence,
+		FirstTimestamp: time.Now().UnixMilli(),
+		ProducerID:     s.producer, ProducerEpoch: s.epoch, FirstSequence: s.sequence,
 	}
 	if s.producer == 0 {
 		batch.ProducerID, batch.ProducerEpoch, batch.FirstSequence = -1, -1, -1
@@ -177,7 +178,8 @@ func TestProduceRejectsInvalidBatches(t *testing.T) {
 	c.expectBatches("MESSAGE_TOO_LARGE", bomb)
 	c.expectBatches("MESSAGE_TOO_LARGE", batchSpec{}.encode(strings.Repeat("x", 1<<20)))
 	c.expectBatches("MESSAGE_TOO_LARGE", batchSpec{}.encode(make([]string, shard.MaxBatchRecords+1)...))
-	c.expectProduced("0 MESSAGE_TOO_LARGE", produceRequestFor("small", valid, batchSpec{}.encode(strings.Repeat("x", 50))))
+	c.expectProduced("0 MESSAGE_TOO_LARGE",
+		produceRequestFor("small", valid, batchSpec{}.encode(strings.Repeat("x", 50))))
 	c.expectBatches("TRANSACTIONAL_ID_AUTHORIZATION_FAILED",
 		batchSpec{producer: 1, attributes: transactionalAttribute}.encode("x"))
 
@@ -271,7 +273,8 @@ func TestInitProducerID(t *testing.T) {
 	}
 	first := initialize(nil, -1, -1)
 	second := initialize(nil, first.ProducerID, first.ProducerEpoch)
-	if first.ProducerID < 0 || second.ProducerID < 0 || first.ProducerID == second.ProducerID || second.ProducerEpoch != 0 {
+	if first.ProducerID < 0 || second.ProducerID < 0 || first.ProducerID == second.ProducerID ||
+		second.ProducerEpoch != 0 {
 		t.Errorf("got %+v and then %+v, want two IDs with epoch 0", first, second)
 	}
 	if code := initialize(new("id"), -1, -1).ErrorCode; code != kerr.TransactionalIDAuthorizationFailed.Code {
@@ -404,7 +407,8 @@ func TestClientProducesWithEveryCodec(t *testing.T) {
 	b.createTopic("t", 1)
 	var stored []string
 	for i, codec := range []kgo.CompressionCodec{
-		kgo.NoCompression(), kgo.GzipCompression(), kgo.SnappyCompression(), kgo.Lz4Compression(), kgo.ZstdCompression(),
+		kgo.NoCompression(), kgo.GzipCompression(), kgo.SnappyCompression(),
+		kgo.Lz4Compression(), kgo.ZstdCompression(),
 	} {
 		var records []*kgo.Record
 		for j := range 100 {

@@ -73,7 +73,8 @@ func TestEpochHistorySurvivesReplaySnapshotAndRollback(t *testing.T) {
 		}
 	}
 	table.apply(&wal.Batch{Producer: 7, Base: 2 * batches, Count: 1})
-	table.apply(&wal.Batch{Producer: 7, Sequence: uint64(NewRecordSequence(1, 0, MaxBatchRecords)), Base: 100, Count: 1})
+	largest := NewRecordSequence(1, 0, MaxBatchRecords)
+	table.apply(&wal.Batch{Producer: 7, Sequence: uint64(largest), Base: 100, Count: 1})
 
 	restored := newProducerTable()
 	check(t, "restore", restored.restore(table.appendSnapshot(nil)), nil)
