@@ -9,6 +9,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/twmb/franz-go/pkg/kmsg"
+
 	"felix/broker/internal/service"
 	"felix/core"
 	"felix/netio"
@@ -57,7 +59,8 @@ type conn struct {
 	lastRegexMatch regexMatch
 
 	reading, writing timedTransfer
-	// handlerStart is the time at which the current request was dispatched, or 0 between requests.
+	// handlerStart is the time at which the current request was dispatched. It is 0 between requests
+	// and during Produce.
 	handlerStart atomic.Int64
 	// checkedEpoch is the permission epoch for which Server.Run has verified the session.
 	checkedEpoch    atomic.Uint64
@@ -183,7 +186,9 @@ func (c *conn) serveRequest() error {
 		return err
 	}
 	c.server.requestCounts[r.api.key].Add(1)
-	c.handlerStart.Store(int64(c.server.now()))
+	if r.api.key != kmsg.Produce { // with acks=0, a client may leave before the broker has read its batches
+		c.handlerStart.Store(int64(c.server.now()))
+	}
 	err := r.api.handle(c, c.ctx, r)
 	c.handlerStart.Store(0)
 	if err != nil {
