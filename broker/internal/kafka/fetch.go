@@ -209,7 +209,9 @@ func (r *topicResolver) shardToRead(stream *shard.Stream, partition int32) (*sha
 func (f *fetchCall) prepare() {
 	c := f.conn
 	brokerLimit, quotaBytes := int64(maxFetchBytes), c.session.DeliveryBytesPerSec()
-	isTooLarge := func(bytes int64) bool { return !c.shares.responses.Fits(bytes) || quotaBytes > 0 && bytes > quotaBytes }
+	isTooLarge := func(bytes int64) bool {
+		return !c.shares.responses.Fits(bytes) || quotaBytes > 0 && bytes > quotaBytes
+	}
 	for brokerLimit > minFetchBytes && isTooLarge(brokerLimit) {
 		brokerLimit /= 2
 	}

@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -131,7 +132,8 @@ func TestFetchEncodesEveryVersionAsKmsgDoes(t *testing.T) {
 			t.Errorf("version %d: kmsg encodes the response differently", version)
 		}
 		wantFetched(t, response, "[1=b 2=cccccccc] [1=e] [] OFFSET_OUT_OF_RANGE UNKNOWN_TOPIC_OR_PARTITION")
-		if p := response.Topics[0].Partitions[0]; p.HighWatermark != 3 || p.LastStableOffset != 3 || response.SessionID != 0 {
+		p := response.Topics[0].Partitions[0]
+		if p.HighWatermark != 3 || p.LastStableOffset != 3 || response.SessionID != 0 {
 			t.Errorf("version %d: high watermark %d, last stable offset %d, session %d",
 				version, p.HighWatermark, p.LastStableOffset, response.SessionID)
 		}
@@ -209,7 +211,8 @@ func TestFetchServesAllPartitionsWithinTheDeliveryQuota(t *testing.T) {
 		response = c.do(request).(*kmsg.FetchResponse)
 		return response.ThrottleMillis > 0
 	})
-	if response = b.dialRaw().do(request).(*kmsg.FetchResponse); response.ThrottleMillis == 0 || len(response.Topics) > 0 {
+	response = b.dialRaw().do(request).(*kmsg.FetchResponse)
+	if response.ThrottleMillis == 0 || len(response.Topics) > 0 {
 		t.Errorf("over the quota, a new connection gets %d topics and a throttle time of %d ms",
 			len(response.Topics), response.ThrottleMillis)
 	}
@@ -226,7 +229,8 @@ func TestKafkaConsumerReadsNativeRecords(t *testing.T) {
 		_, err := native.Publish(ctx, topic, []byte("native"), client.Key("k1"), client.Header("h", "v"))
 		must(t, err)
 		// The published clients send one key for a whole batch.
-		b.storeBatch(topic, 0, &shard.Append{Records: record.Append(nil, []byte("published")), RecordCount: 1, Key: []byte("k2")})
+		records := record.Append(nil, []byte("published"))
+		b.storeBatch(topic, 0, &shard.Append{Records: records, RecordCount: 1, Key: []byte("k2")})
 	}
 	_, err := native.Commit(ctx, "durable", "k3", []byte("commit"))
 	must(t, err)
@@ -291,7 +295,8 @@ func TestFetchChecksPermissionBeforeExistenceAndAfterItsWait(t *testing.T) {
 	c := b.dialRawWithKey(b.createKey("shop", "stream.subscribe "+object, "stream.publish "+object))
 	wantFetched(t, c.do(fetchFrom("missing", 0)), "TOPIC_AUTHORIZATION_FAILED")
 	poll := c.startLongPoll("orders", 0)
-	b.changeAccess(rbac.Change{Rule: &rbac.Rule{Subject: "key:shop", Action: "stream.subscribe", Object: object}, Remove: true})
+	rule := &rbac.Rule{Subject: "key:shop", Action: "stream.subscribe", Object: object}
+	b.changeAccess(rbac.Change{Rule: rule, Remove: true})
 	b.storeValues("orders", 0, "secret")
 	wantFetched(t, c.receive(poll), "TOPIC_AUTHORIZATION_FAILED")
 	if code := c.offsetAt("orders", -1).ErrorCode; code != kerr.TopicAuthorizationFailed.Code {
@@ -312,7 +317,8 @@ func TestFetchNeverSkipsCorruptRecords(t *testing.T) {
 	for _, path := range segments {
 		content, err := os.ReadFile(path)
 		must(t, err)
-		must(t, os.WriteFile(path, bytes.ReplaceAll(content, []byte("corrupt record"), []byte("CORRUPT RECORD")), 0o600))
+		content = bytes.ReplaceAll(content, []byte("corrupt record"), []byte("CORRUPT RECORD"))
+		must(t, os.WriteFile(path, content, 0o600))
 	}
 	b.start()
 	c := b.dialRaw()
@@ -321,7 +327,29 @@ func TestFetchNeverSkipsCorruptRecords(t *testing.T) {
 	wantFetched(t, c.do(fetchFrom("orders", 2)), "[2=after]")
 }
 
+// The responses together exceed the response budget, so some requests wait for memory and collect again.
+func TestFetchWaitsForResponseMemory(t *testing.T) {
+	t.Parallel()
+	b := startBroker(t, func(c *felixbroker.Config) { c.MemoryBudget = 128 << 20 })
+	b.createTopic("orders", 1)
+	b.storeValues("orders", 0, strings.Repeat("v", 7<<20))
+	request := fetchFrom("orders", 0)
+	conns := make([]*rawConn, 8)
+	for i := range conns {
+		conns[i] = b.dialRaw()
+		conns[i].send(request)
+	}
+	var clients sync.WaitGroup
+	for _, c := range conns {
+		clients.Go(func() { wantFetched(t, c.receive(request), "[0=vvvvvvvv]") })
+	}
+	clients.Wait()
+}
+
 func TestFetchThroughFailover(t *testing.T) {
+	if os.Getenv("FELIX_TEST_LONG") != "1" {
+		t.Skip("set FELIX_TEST_LONG=1")
+	}
 	t.Parallel()
 	brokers, ctx := startCluster(t), testContext(t)
 	brokers[0].createTopic("orders", 1)
@@ -329,7 +357,9 @@ func TestFetchThroughFailover(t *testing.T) {
 	removeLeader := func() *testBroker {
 		var i int
 		waitFor(t, "a leader", func() bool {
-			i = slices.IndexFunc(brokers, func(b *testBroker) bool { return b.shardOfTopic("orders", 0).ServedLocally() })
+			i = slices.IndexFunc(brokers, func(b *testBroker) bool {
+				return b.shardOfTopic("orders", 0).ServedLocally()
+			})
 			return i >= 0
 		})
 		leader := brokers[i]

@@ -122,7 +122,8 @@ func (c *conn) resolveOffsetQueries(
 	for _, topic := range req.Topics {
 		stream, topicCode := resolver.streamToRead(topic.Topic)
 		results := make([]kmsg.ListOffsetsResponseTopicPartition, len(topic.Partitions))
-		response.Topics = append(response.Topics, kmsg.ListOffsetsResponseTopic{Topic: topic.Topic, Partitions: results})
+		response.Topics = append(response.Topics,
+			kmsg.ListOffsetsResponseTopic{Topic: topic.Topic, Partitions: results})
 		for i, wanted := range topic.Partitions {
 			result := &results[i]
 			result.Partition, result.Timestamp, result.Offset, result.LeaderEpoch = wanted.Partition, -1, -1, -1
@@ -227,11 +228,12 @@ func (s *timeSearch) scan(
 		if !isComplete && scannedBytes >= s.limitBytes {
 			return false, nil
 		}
-		pageBytes, wantsMore := 0, true
+		pageBytes, loadedBytes, wantsMore := 0, 0, true
 		err := s.withPage(ctx, from, func(page []shard.Record, next record.Offset) {
 			from = next
 			for i := range page {
 				pageBytes += record.LengthPrefixBytes + len(page[i].Payload)
+				loadedBytes += page[i].LoadedBytes
 				wantsMore = wantsMore && visit(page[i].Offset, recordMillis(&page[i]))
 			}
 		})
@@ -239,7 +241,7 @@ func (s *timeSearch) scan(
 			from = cursor.Available // retention has deleted the records during the scan
 			continue
 		}
-		s.conn.session.ChargeDelivery(pageBytes)
+		s.conn.session.ChargeDelivery(max(pageBytes, loadedBytes))
 		if err == nil && pageBytes == 0 {
 			err = shard.ErrNotLeader // this replica has rolled back since the end was confirmed
 		}

@@ -14,9 +14,9 @@ import (
 
 // offsetRequestAt returns a ListOffsets request for partition 0.
 func offsetRequestAt(topic string, timestamp int64) *kmsg.ListOffsetsRequest {
-	return &kmsg.ListOffsetsRequest{Version: 9, ReplicaID: -1, Topics: []kmsg.ListOffsetsRequestTopic{{
-		Topic: topic, Partitions: []kmsg.ListOffsetsRequestTopicPartition{{CurrentLeaderEpoch: -1, Timestamp: timestamp}},
-	}}}
+	partitions := []kmsg.ListOffsetsRequestTopicPartition{{CurrentLeaderEpoch: -1, Timestamp: timestamp}}
+	topics := []kmsg.ListOffsetsRequestTopic{{Topic: topic, Partitions: partitions}}
+	return &kmsg.ListOffsetsRequest{Version: 9, ReplicaID: -1, Topics: topics}
 }
 
 func (c *rawConn) offsetAt(topic string, timestamp int64) kmsg.ListOffsetsResponseTopicPartition {
@@ -27,7 +27,7 @@ func (c *rawConn) offsetAt(topic string, timestamp int64) kmsg.ListOffsetsRespon
 func (c *rawConn) wantOffsetAt(topic string, timestamp, wantOffset, wantTimestamp int64) {
 	c.t.Helper()
 	if p := c.offsetAt(topic, timestamp); p.ErrorCode != 0 || p.Offset != wantOffset || p.Timestamp != wantTimestamp {
-		c.t.Errorf("%s at %d: got %+v, want offset %d with timestamp %d", topic, timestamp, p, wantOffset, wantTimestamp)
+		c.t.Errorf("%s at %d: got %+v, want offset %d at %d", topic, timestamp, p, wantOffset, wantTimestamp)
 	}
 }
 
@@ -74,7 +74,8 @@ func TestListOffsetsIsExactInSmallPartitions(t *testing.T) {
 		repeated: kerr.InvalidRequest, tooOld: kerr.UnsupportedVersion,
 		offsetRequestAt("missing", -1): kerr.UnknownTopicOrPartition,
 	} {
-		if p := c.do(request).(*kmsg.ListOffsetsResponse).Topics[0].Partitions[0]; p.ErrorCode != want.Code || p.Offset != -1 {
+		p := c.do(request).(*kmsg.ListOffsetsResponse).Topics[0].Partitions[0]
+		if p.ErrorCode != want.Code || p.Offset != -1 {
 			t.Errorf("got %+v, want %s", p, want.Message)
 		}
 	}

@@ -10,6 +10,9 @@ import (
 	"felix/wal/record"
 )
 
+// fetchStepBytes limits one read of the log for a fetch, so that its buffer is small enough to be pooled.
+const fetchStepBytes = 1 << 20
+
 // A FetchedBatch is a run of consecutive records that have the same append time.
 type FetchedBatch struct {
 	Records       []byte // each a 32-bit length and a payload; see record.Next
@@ -83,22 +86,25 @@ func (p *FetchPart) readLog(maxBytes int, take func(FetchedBatch) (int, bool)) e
 	}
 	memory := s.newReadReservation()
 	defer memory.release()
-	batches, err := reader.Read(wal.ReadLimits{
-		Bytes: max(maxBytes, 1), Records: math.MaxInt32, To: p.logEnd, WholeBatches: true, BeforeLoad: memory.reserve,
-	})
-	if len(batches) == 0 {
-		reader.Recycle()
-		return p.logError(err)
-	}
+	limits := wal.ReadLimits{Records: math.MaxInt32, To: p.logEnd, WholeBatches: true, BeforeLoad: memory.reserve}
 	next := p.From
-	for i := range batches {
-		b := &batches[i]
-		_, hasAttributes := b.Extension(wal.ExtAttributes)
-		records, wantsMore := take(FetchedBatch{b.Records, hasAttributes, b.Time})
-		next += record.Offset(records)
-		if !wantsMore {
-			break
+	for wantsMore := true; wantsMore; {
+		limits.Bytes = min(max(maxBytes, 1), fetchStepBytes)
+		batches, err := reader.Read(limits)
+		if len(batches) == 0 && next == p.From {
+			reader.Recycle()
+			return p.logError(err)
 		}
+		wantsMore = len(batches) > 0 // the next fetch reports an error that follows some records
+		for i := 0; i < len(batches) && wantsMore; i++ {
+			b := &batches[i]
+			_, hasAttributes := b.Extension(wal.ExtAttributes)
+			var records int
+			records, wantsMore = take(FetchedBatch{b.Records, hasAttributes, b.Time})
+			next += record.Offset(records)
+			maxBytes -= len(b.Records)
+		}
+		wantsMore = wantsMore && maxBytes >= fetchStepBytes && next < p.logEnd
 	}
 	s.fetchedRecords.Add(uint64(next - p.From))
 	reader.Seek(next)

@@ -131,3 +131,17 @@ func TestFetchCatchingUpOnManyShardsLoadsEachBatchOnce(t *testing.T) {
 		b.close()
 	}
 }
+
+func TestFetchReadsSeveralStepsOfTheLog(t *testing.T) {
+	b := newSlowDisk().open(t, nil)
+	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	for range 8 {
+		b.publish(s, payloads(strings.Repeat("x", fetchStepBytes/3)))
+	}
+	p := &FetchPart{Shard: s, MaxBytes: 2 * fetchStepBytes}
+	f := NewFetch([]*FetchPart{p})
+	defer f.CloseOffCore()
+	check(t, "collect", f.CollectOffCore(t.Context(), 0, p.MaxBytes, 0), nil)
+	_, count := readPart(t, p, 100)
+	check(t, "records", count, 4)
+}
