@@ -83,7 +83,7 @@ broker:                affinity affinity/machine affinity/platform core wal wal/
                        netio/wire fanout replicate/placement replicate/peer broker/rbac broker/health
                        broker/api ~auth ~auth/jwks ~shard ~catalog ~cluster ~datadir ~service ~flx ~admin
                        ~quota ~fair ~monitor ~storage ~mover
-                       ~balancer ~kafka ~coordinator
+                       ~balancer ~kafka ~coordinator ~coordinator/consumer
 broker/brokertest:     broker
 client/clienttest:     affinity/platform client broker broker/brokertest
 client/examples:

@@ -12,6 +12,7 @@ import (
 	"felix/broker/health"
 	"felix/broker/internal/auth"
 	"felix/broker/internal/coordinator"
+	"felix/broker/internal/coordinator/consumer"
 	"felix/broker/internal/datadir"
 	"felix/broker/internal/flx"
 	"felix/broker/internal/service"
@@ -468,6 +469,10 @@ var allLimits = []Limit{
 		Description: "shortest session timeout that a member of a classic Kafka group may request; the longest is " +
 			"30 minutes",
 		AtLimit: "INVALID_SESSION_TIMEOUT"},
+	{Field: "Kafka.Groups.ConsumerSessionTimeout", Key: "kafka_group_session_ms", Unit: "ms", Min: 100,
+		Max:         1_800_000,
+		Description: "session timeout of the members of Kafka groups that use the consumer protocol (KIP-848)",
+		AtLimit:     "the member is removed, and its partitions are reassigned"},
 	{Field: "Kafka.Groups.OffsetRetention", Key: "kafka_group_retention_seconds", Unit: "s", Min: 1,
 		Max:         100 * 365 * 24 * 3600,
 		Description: "how long a Kafka group keeps an offset after its commit and after the group's last member",
@@ -475,6 +480,19 @@ var allLimits = []Limit{
 	{Unit: unitBytes, Default: formatSize(coordinator.MaxMembershipBytes),
 		Description: "members of one Kafka group, with their subscriptions and assignments",
 		AtLimit:     "GROUP_MAX_SIZE_REACHED"},
+	{Unit: "members", Default: strconv.Itoa(coordinator.MaxConsumerMembers),
+		Description: "members of one Kafka group that uses the consumer protocol",
+		AtLimit:     "GROUP_MAX_SIZE_REACHED"},
+	{Unit: "topics", Default: strconv.Itoa(consumer.MaxTopics),
+		Description: "subscription of one member in the consumer protocol",
+		AtLimit:     "INVALID_REQUEST, or GROUP_MAX_SIZE_REACHED for the matches of a regular expression"},
+	{Unit: unitBytes, Default: formatSize(consumer.MaxRegexBytes),
+		Description: "regular expression of a subscription in the consumer protocol; its complexity, multiplied " +
+			"by the length of all readable topic names, is also limited",
+		AtLimit: "INVALID_REGULAR_EXPRESSION"},
+	{Unit: unitBytes, Default: strconv.Itoa(consumer.MaxIDBytes),
+		Description: "member ID, instance ID or rack ID in the consumer protocol",
+		AtLimit:     "INVALID_REQUEST"},
 	{Unit: unitBytes, Default: strconv.Itoa(coordinator.MaxNameBytes),
 		Description: "name of a Kafka group",
 		AtLimit:     "INVALID_GROUP_ID"},

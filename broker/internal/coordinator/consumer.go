@@ -18,10 +18,9 @@ import (
 
 // The settings of groups that use the consumer protocol.
 const (
-	// ConsumerSessionTimeout is the default of Kafka's group.consumer.session.timeout.ms.
-	ConsumerSessionTimeout = 45 * time.Second
-	// ConsumerHeartbeatInterval is the default of Kafka's group.consumer.heartbeat.interval.ms.
-	ConsumerHeartbeatInterval = 5 * time.Second
+	// maxHeartbeatInterval is the default of Kafka's group.consumer.heartbeat.interval.ms. The interval is at
+	// most a third of the session timeout.
+	maxHeartbeatInterval = 5 * time.Second
 	// MaxConsumerMembers limits the members of a group, and thereby the time for which a join holds the lock.
 	MaxConsumerMembers = 4096
 )
@@ -51,9 +50,10 @@ type consumerMembership struct {
 
 func (g *group) consumerConfig() consumer.Config {
 	tenant, namespace := []byte(g.key.Tenant), []byte(g.key.Namespace)
+	sessionTimeout := g.table.config.ConsumerSessionTimeout
 	return consumer.Config{
-		SessionTimeout:    ConsumerSessionTimeout,
-		HeartbeatInterval: ConsumerHeartbeatInterval,
+		SessionTimeout:    sessionTimeout,
+		HeartbeatInterval: min(maxHeartbeatInterval, sessionTimeout/3),
 		MaxMembers:        MaxConsumerMembers,
 		MaxBytes:          MaxMembershipBytes,
 		AllowsGrowth:      g.allowsGrowth,

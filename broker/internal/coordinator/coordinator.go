@@ -69,6 +69,8 @@ type Settings struct {
 	InitialRebalanceDelay time.Duration
 	// MinSessionTimeout is the shortest session timeout that a member may request.
 	MinSessionTimeout time.Duration
+	// ConsumerSessionTimeout is the session timeout of all members that use the consumer protocol.
+	ConsumerSessionTimeout time.Duration
 	// OffsetRetention is how long offsets are kept after their commit and after the group's last member.
 	OffsetRetention time.Duration
 }
@@ -76,9 +78,10 @@ type Settings struct {
 // DefaultSettings returns Kafka's defaults, except for the initial delay, which is 3 s in Kafka.
 func DefaultSettings() Settings {
 	return Settings{
-		InitialRebalanceDelay: 100 * time.Millisecond,
-		MinSessionTimeout:     6 * time.Second,
-		OffsetRetention:       7 * 24 * time.Hour,
+		InitialRebalanceDelay:  100 * time.Millisecond,
+		MinSessionTimeout:      6 * time.Second,
+		ConsumerSessionTimeout: 45 * time.Second,
+		OffsetRetention:        7 * 24 * time.Hour,
 	}
 }
 

@@ -43,8 +43,12 @@ func (c *conn) consumerGroupHeartbeat(
 	}
 	if err != nil {
 		response.ErrorCode, response.ErrorMessage = caller.code(err), errorMessage(err)
-		if errors.Is(err, coordinator.ErrForbiddenSubscription) {
+		switch {
+		case errors.Is(err, coordinator.ErrForbiddenSubscription):
 			response.ErrorCode = codeTopicAuthorizationFailed
+		case errors.Is(err, coordinator.ErrClassicGroup) && req.MemberEpoch == consumer.JoinEpoch:
+			// librdkafka shows only the code, and GROUP_ID_NOT_FOUND would mislead its user.
+			response.ErrorCode = codeInconsistentGroupProtocol
 		}
 		return response, nil
 	}

@@ -7,11 +7,13 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	felixbroker "felix/broker"
 	"felix/broker/rbac"
 )
 
@@ -221,7 +223,7 @@ func TestConsumerProtocolSharesOffsetsWithClassicProtocol(t *testing.T) {
 
 	classic := joinClassic()
 	expectKafkaError(t, classic.ErrorCode, nil)
-	rejected := c.expectHeartbeat(consumerJoin("g", "y", "orders"), kerr.GroupIDNotFound)
+	rejected := c.expectHeartbeat(consumerJoin("g", "y", "orders"), kerr.InconsistentGroupProtocol)
 	if !strings.Contains(*rejected.ErrorMessage, "classic protocol") {
 		t.Errorf("the error is %q", *rejected.ErrorMessage)
 	}
@@ -233,6 +235,15 @@ func TestConsumerProtocolSharesOffsetsWithClassicProtocol(t *testing.T) {
 	c.expectHeartbeat(consumerBeat("g", "y", -1), nil)
 	expectKafkaError(t, deleteGroup(), nil)
 	c.expectHeartbeat(consumerBeat("g", "y", epoch), kerr.GroupIDNotFound)
+}
+
+func TestConsumerProtocolReassignsPartitionsOfSilentMember(t *testing.T) {
+	t.Parallel()
+	b := startBroker(t, func(c *felixbroker.Config) { c.Kafka.Groups.ConsumerSessionTimeout = 300 * time.Millisecond })
+	b.createTopic("orders", 2)
+	b.dialRaw().expectHeartbeat(consumerJoin("g", "silent", "orders"), nil)
+	newServerSideMember(b, "g", kgo.ConsumeTopics("orders")).awaitPartitions(t, 2)
+	b.dialRaw().expectHeartbeat(consumerBeat("g", "silent", 2), kerr.UnknownMemberID)
 }
 
 func TestConsumerProtocolChecksPermissions(t *testing.T) {

@@ -170,6 +170,7 @@ func TestSettingsTakeEffect(t *testing.T) {
 		"kafka_tls":                     {"false", func(c broker.Config) bool { return c.Kafka.Plaintext }},
 		"kafka_group_initial_delay_ms":  {"0", func(c broker.Config) bool { return c.Kafka.Groups.InitialRebalanceDelay == -1 }},
 		"kafka_group_min_session_ms":    {"9", func(c broker.Config) bool { return c.Kafka.Groups.MinSessionTimeout == 9*time.Millisecond }},
+		"kafka_group_session_ms":        {"900", func(c broker.Config) bool { return c.Kafka.Groups.ConsumerSessionTimeout == 900*time.Millisecond }},
 		"kafka_group_retention_seconds": {"9", func(c broker.Config) bool { return c.Kafka.Groups.OffsetRetention == 9*time.Second }},
 		"kafka_namespace":               {"acme/shop", func(c broker.Config) bool { return c.Kafka.Namespace == "acme/shop" }},
 		"tls_require_alpn":              {"true", func(c broker.Config) bool { return c.RequireALPN }},
