@@ -66,12 +66,7 @@ const (
 	codeInvalidRecord                      int16 = 87
 	codeThrottlingQuotaExceeded            int16 = 89
 	codeUnknownTopicID                     int16 = 100
-	codeFencedMemberEpoch                  int16 = 110
-	codeUnreleasedInstanceID               int16 = 111
-	codeUnsupportedAssignor                int16 = 112
-	codeStaleMemberEpoch                   int16 = 113
 	codeMismatchedEndpointType             int16 = 114
-	codeInvalidRegularExpression           int16 = 128
 )
 
 // codesByKind maps each kind of service error to the code for a topic or partition. The codes tell a request
