@@ -19,7 +19,8 @@ func TestKafkaGroupNamesAreSafeAndDistinct(t *testing.T) {
 		}
 		seen[name] = true
 	}
-	if got := FormatKafkaCommand(KafkaGroupName("a b\x1b"), " --delete"); !strings.HasSuffix(got, "'a b\ufffd' --delete") {
+	got := FormatKafkaCommand(KafkaGroupName("a b\x1b"), " --delete")
+	if !strings.HasSuffix(got, "'a b\ufffd' --delete") {
 		t.Errorf("the command is %q", got)
 	}
 }

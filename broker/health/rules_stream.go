@@ -170,7 +170,8 @@ func checkSubscriberLag(c *ruleEvaluation, s *Subscriber) {
 				FormatKafkaCommand(s.DisplayName, " --delete") + "` if it is no longer needed."
 		}
 		p.Shard = new(s.Shard)
-		p.Evidence = append(p.Evidence, fmt.Sprintf("the oldest uncommitted record is in shard %d on %s", s.Shard, s.Broker))
+		p.Evidence = append(p.Evidence,
+			fmt.Sprintf("the oldest uncommitted record is in shard %d on %s", s.Shard, s.Broker))
 		p.SuggestedCommand = s.FormatCLICommand("group describe", "", s.Stream, s.DisplayName)
 	case s.IsGroup:
 		p.Advice = "Start more workers for " + s.DisplayName + ", or restart any that are hung."

@@ -45,9 +45,10 @@ func TestEveryBrokerReportsTheLagOfGroups(t *testing.T) {
 	// The group has no offset for the last partition, and its offset for the third is beyond the end.
 	commit := kmsg.NewPtrOffsetCommitRequest()
 	commit.Group = id
-	commit.Topics = []kmsg.OffsetCommitRequestTopic{{Topic: "orders", Partitions: []kmsg.OffsetCommitRequestTopicPartition{
+	offsets := []kmsg.OffsetCommitRequestTopicPartition{
 		{Partition: 0, Offset: 1}, {Partition: 1, Offset: 3}, {Partition: 2, Offset: 9},
-	}}}
+	}
+	commit.Topics = []kmsg.OffsetCommitRequestTopic{{Topic: "orders", Partitions: offsets}}
 	committer := brokers[0].newClient()
 	waitFor(t, "the commit", func() bool {
 		response, err := commit.RequestWith(ctx, committer)
