@@ -31,7 +31,8 @@ type Summary struct {
 func (g *group) summary() Summary {
 	m := g.members
 	return Summary{
-		Key: g.key, Protocol: m.protocol(), ProtocolType: m.ProtocolType(), State: m.stateName(), Members: m.MemberCount(),
+		Key: g.key, Protocol: m.protocol(), ProtocolType: m.ProtocolType(),
+		State: m.stateName(), Members: m.MemberCount(),
 	}
 }
 

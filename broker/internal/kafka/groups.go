@@ -176,7 +176,7 @@ func (c *conn) coordinatorOf(
 		return failure(codeTransactionalIDAuthorizationFailed,
 			errors.New("felix does not support transactions; remove transactional.id from the client's settings"))
 	default:
-		return failure(codeInvalidRequest, errors.New("felix has no coordinators of this type, such as for share groups"))
+		return failure(codeInvalidRequest, errors.New("felix does not support share groups or this key type"))
 	}
 	caller, err := c.groupCaller(key, observeGroupActions)
 	if err != nil {

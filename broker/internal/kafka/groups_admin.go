@@ -104,7 +104,8 @@ func (c *conn) deleteGroups(ctx context.Context, req *kmsg.DeleteGroupsRequest) 
 		if err == nil {
 			err = c.server.config.Groups.Delete(ctx, caller.Caller)
 		}
-		response.Groups = append(response.Groups, kmsg.DeleteGroupsResponseGroup{Group: name, ErrorCode: caller.code(err)})
+		response.Groups = append(response.Groups,
+			kmsg.DeleteGroupsResponseGroup{Group: name, ErrorCode: caller.code(err)})
 	}
 	return response, nil
 }

@@ -75,7 +75,8 @@ func (c *conn) offsetCommit(ctx context.Context, req *kmsg.OffsetCommitRequest) 
 				codes = append(codes, &results[i].ErrorCode)
 			}
 		}
-		response.Topics = append(response.Topics, kmsg.OffsetCommitResponseTopic{Topic: topic.Topic, Partitions: results})
+		response.Topics = append(response.Topics,
+			kmsg.OffsetCommitResponseTopic{Topic: topic.Topic, Partitions: results})
 	}
 	if len(commits) == 0 {
 		return response, nil
@@ -283,7 +284,8 @@ func (c *conn) offsetDelete(ctx context.Context, req *kmsg.OffsetDeleteRequest) 
 				codes = append(codes, &results[i].ErrorCode)
 			}
 		}
-		response.Topics = append(response.Topics, kmsg.OffsetDeleteResponseTopic{Topic: topic.Topic, Partitions: results})
+		response.Topics = append(response.Topics,
+			kmsg.OffsetDeleteResponseTopic{Topic: topic.Topic, Partitions: results})
 	}
 	errs, err := c.server.config.Groups.DeleteOffsets(ctx, caller.Caller, partitions)
 	if err != nil {

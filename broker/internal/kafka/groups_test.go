@@ -106,7 +106,8 @@ func (m *rawMember) wantOffsets(want string) {
 }
 
 func (m *rawMember) describe() kmsg.DescribeGroupsResponseGroup {
-	return m.do(&kmsg.DescribeGroupsRequest{Version: 5, Groups: []string{m.group}}).(*kmsg.DescribeGroupsResponse).Groups[0]
+	request := &kmsg.DescribeGroupsRequest{Version: 5, Groups: []string{m.group}}
+	return m.do(request).(*kmsg.DescribeGroupsResponse).Groups[0]
 }
 
 func (m *rawMember) deleteGroup() int16 {
@@ -230,7 +231,8 @@ func TestGroupsSurviveRestartsMovesAndBackups(t *testing.T) {
 
 	store := b.Catalog().InternalStream("kafka-groups")
 	for _, s := range store.Shards() {
-		_, err := b.Catalog().StartMove(ctx, catalog.MoveRequest{Stream: store, Shard: s.Index(), ToLane: 1 - s.LaneID()})
+		move := catalog.MoveRequest{Stream: store, Shard: s.Index(), ToLane: 1 - s.LaneID()}
+		_, err := b.Catalog().StartMove(ctx, move)
 		must(t, err)
 	}
 	waitFor(t, "the moves", func() bool { return len(b.Catalog().MovedShards()) == len(store.Shards()) })
@@ -267,7 +269,30 @@ func TestCoordinatorFailoverKeepsOffsetsAndMembers(t *testing.T) {
 	others := slices.DeleteFunc(slices.Clone(brokers), func(b *testBroker) bool { return b == first })
 	newRawMember(others[0].dialRaw(), m.group).wantOffsets("NOT_COORDINATOR")
 
+	// The client's group has another name, but the same coordinator.
+	peer := newRawMember(m.rawConn, "peer")
+	for peer.reconnect(brokers...) != first {
+		peer.group += "+"
+	}
+	ctx := testContext(t)
+	consumer := others[0].newClient(kgo.ConsumerGroup(peer.group), kgo.ConsumeTopics("orders"),
+		kgo.DefaultProduceTopic("orders"), kgo.DisableAutoCommit())
+	consumeAndCommit := func() {
+		t.Helper()
+		must(t, consumer.ProduceSync(ctx, kgo.StringRecord("r")).FirstErr())
+		must(t, consumer.PollFetches(ctx).Err())
+		must(t, consumer.CommitUncommittedOffsets(ctx))
+	}
+	consumeAndCommit()
+	_, generation := consumer.GroupMetadata()
+
 	must(t, first.Close())
+	consumeAndCommit()
+	if _, after := consumer.GroupMetadata(); after != generation {
+		t.Errorf("the failover has changed the generation from %d to %d", generation, after)
+	}
+	peer.reconnect(others...)
+	peer.wantOffsets("orders/0=2")
 	second := m.reconnect(others...)
 	m.wantOffsets("orders/0=1")
 	wantGroupError(t, "heartbeat", m.heartbeat(), nil)
@@ -329,7 +354,9 @@ func TestGroupAdministration(t *testing.T) {
 
 func TestObsoleteOffsetsAreRemoved(t *testing.T) {
 	t.Parallel()
-	b := startBroker(t, withoutInitialDelay, func(c *felixbroker.Config) { c.Kafka.Groups.OffsetRetention = time.Second })
+	b := startBroker(t, withoutInitialDelay, func(c *felixbroker.Config) {
+		c.Kafka.Groups.OffsetRetention = 300 * time.Millisecond
+	})
 	b.createTopic("orders", 1)
 	b.createTopic("recreated", 1)
 	active, simple := newRawMember(b.dialRaw(), "active"), newRawMember(b.dialRaw(), "simple")

@@ -2,9 +2,11 @@ package shard
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync/atomic"
 
 	"felix/broker/internal/cache"
@@ -171,11 +173,10 @@ func (w *exclusiveCall) finish(o Outcome) {
 // scanPageKeys is the approximate number of keys that Scan examines in one pass of the loop.
 const scanPageKeys = 256
 
-// A scannedEntry is an entry of a page of Scan.
+// A scannedEntry is an entry that Scan has found.
 type scannedEntry struct {
 	key, value []byte
-	isOnDisk   bool // the value must still be read from offset
-	offset     record.Offset
+	offset     record.Offset // of the value in the changelog
 }
 
 // Scan calls visit for every key with its committed value, in no particular order, and passes the ownership of
@@ -185,9 +186,9 @@ type scannedEntry struct {
 // If corruption has destroyed changes that no replica can restore, Scan returns the remaining values, which may
 // be outdated, and sets isDamaged.
 func (x *ExclusiveCache) Scan(ctx context.Context, visit func(key, value []byte)) (isDamaged bool, err error) {
-	for cursor := uint64(0); cursor < cache.EndCursor; {
-		var page []scannedEntry
-		var log *changelog
+	var inMemory, onDisk []scannedEntry
+	var log *changelog
+	for cursor := uint64(0); cursor < cache.EndCursor && x.IsValid(); {
 		err := x.shard.host.runOnLoop(func(*core.Loop) {
 			if !x.IsValid() {
 				return
@@ -196,47 +197,73 @@ func (x *ExclusiveCache) Scan(ctx context.Context, visit func(key, value []byte)
 			x.writtenUpTo = log.appendedOffset
 			store := x.shard.cacheStore
 			cursor = store.Scan(cursor, nil, 0, scanPageKeys, func(key []byte, e cache.Entry) {
-				value, inMemory := store.Value(&e)
-				page = append(page, scannedEntry{bytes.Clone(key), bytes.Clone(value), !inMemory, e.Offset})
 				isDamaged = isDamaged || e.PossiblyStale
+				if value, ok := store.Value(&e); ok {
+					inMemory = append(inMemory, scannedEntry{key: bytes.Clone(key), value: bytes.Clone(value)})
+				} else {
+					onDisk = append(onDisk, scannedEntry{key: bytes.Clone(key), offset: e.Offset})
+				}
 			})
 		})
 		if err != nil {
 			return false, err
 		}
-		barrier := new(ExclusiveWrite)
-		x.Submit(barrier)
-		if o := barrier.Wait(ctx); o != Succeeded {
-			return false, fmt.Errorf("scan %s: %v", x.shard.stream.ShardName(x.shard.index), o)
-		}
-		for _, e := range page {
-			if e.isOnDisk {
-				e.value, err = readCacheValue(log, e.offset)
-			}
-			switch {
-			case !e.isOnDisk || err == nil:
-				visit(e.key, e.value)
-			case x.isLost(&e, err):
-				isDamaged = true
-			default:
-				return false, err
-			}
+	}
+	barrier := new(ExclusiveWrite)
+	x.Submit(barrier)
+	if o := barrier.Wait(ctx); o != Succeeded {
+		return false, fmt.Errorf("scan %s: %v", x.shard.stream.ShardName(x.shard.index), o)
+	}
+	for _, e := range inMemory {
+		visit(e.key, e.value)
+	}
+	// In the order of the log, each batch is read once, however many values it holds.
+	slices.SortFunc(onDisk, func(a, b scannedEntry) int { return cmp.Compare(a.offset, b.offset) })
+	reader := log.lane.Log().NewReaderOffCore(log.id, 0)
+	defer reader.Close()
+	for _, e := range onDisk {
+		value, err := log.readCacheValue(reader, e.offset)
+		switch {
+		case ctx.Err() != nil:
+			return false, ctx.Err()
+		case err == nil:
+			visit(e.key, value)
+		case x.isLost(&e, err):
+			isDamaged = true
+		default:
+			return false, err
 		}
 	}
 	return isDamaged, nil
 }
 
-// readCacheValue returns the value of the put at the given offset. It blocks on the disk.
-func readCacheValue(log *changelog, offset record.Offset) ([]byte, error) {
-	encoded, err := log.ReadOffCore(offset)
-	if err != nil {
-		return nil, err
+// readCacheValue advances reader to the put at the given offset, and returns a copy of its value. It blocks on
+// the disk.
+func (cl *changelog) readCacheValue(reader *wal.Reader, offset record.Offset) ([]byte, error) {
+	memory := cl.shard.newReadReservation()
+	defer memory.release()
+	for {
+		if !reader.HasBufferedRecords() {
+			reader.Seek(offset)
+		}
+		at := reader.Offset()
+		batches, err := reader.Read(wal.ReadLimits{Records: 1, BeforeLoad: memory.reserve})
+		if err != nil {
+			return nil, cl.readError(err)
+		}
+		if len(batches) == 0 {
+			return nil, fmt.Errorf("read cache value: the log has no change at offset %d", at)
+		}
+		if at < offset {
+			continue
+		}
+		stored, _ := record.Next(batches[0].Records)
+		var change cache.Change
+		if len(stored) == 0 || !change.Parse(offset, stored[1:]) {
+			return nil, fmt.Errorf("read cache value: change at offset %d is not a valid value", offset)
+		}
+		return bytes.Clone(change.Value), nil
 	}
-	var change cache.Change
-	if !change.Parse(offset, encoded) {
-		return nil, fmt.Errorf("read cache value: change at offset %d is not a valid value", offset)
-	}
-	return bytes.Clone(change.Value), nil
 }
 
 // isLost reports whether the error of reading e is permanent. It is not if another replica can repair the

@@ -3,6 +3,7 @@ package shard
 import (
 	"fmt"
 	"math"
+	"slices"
 	"testing"
 
 	"felix/broker/internal/cache"
@@ -38,11 +39,22 @@ func TestExclusiveCacheScansValuesOnDisk(t *testing.T) {
 		key := fmt.Append(nil, i)
 		all.Changes = append(all.Changes, cache.Change{Op: cache.Put, Key: key, Value: key})
 	}
-	check(t, "write", openExclusive(t, s).write(t, all), Succeeded)
+	x := openExclusive(t, s)
+	overwritten := slices.Clone(all.Changes[500:1000])
+	check(t, "write", x.write(t, all), Succeeded)
+	check(t, "write to another key", x.write(t, exclusivePut("", 0)), Succeeded)
+	check(t, "overwrite", x.write(t, &ExclusiveWrite{Changes: overwritten}), Succeeded)
 	b.on(s, func(*core.Loop) { s.changelog.writeFullCheckpoint() }) // a checkpoint has no values
 	b.close()
 
-	s = openBroker(t, options{}, d).stream(config).Shards()[0]
+	b = openBroker(t, options{}, d)
+	s = b.stream(config).Shards()[0]
+	b.on(s, func(*core.Loop) {
+		entry := s.cacheStore.Lookup(false, []byte("7"), 0)
+		if _, inMemory := s.cacheStore.Value(&entry); inMemory {
+			t.Error("the values are in memory")
+		}
+	})
 	found := make(map[string]bool)
 	isDamaged, err := openExclusive(t, s).Scan(t.Context(), func(key, value []byte) {
 		check(t, "value", string(value), string(key))
@@ -50,7 +62,7 @@ func TestExclusiveCacheScansValuesOnDisk(t *testing.T) {
 	})
 	check(t, "scan", err, nil)
 	check(t, "damaged", isDamaged, false)
-	check(t, "keys", len(found), keys)
+	check(t, "keys", len(found), keys+1)
 }
 
 func TestExclusiveCacheEndsWithItsServingPeriod(t *testing.T) {

@@ -62,7 +62,8 @@ func (f *fixture) join(r *JoinRequest) *JoinResult {
 
 func (f *fixture) sync(joined *JoinResult, assignments map[string][]byte) *SyncResult {
 	result := new(SyncResult)
-	r := &SyncRequest{Identity: Identity{MemberID: joined.MemberID}, Generation: joined.Generation, Assignments: assignments}
+	r := &SyncRequest{Identity: Identity{MemberID: joined.MemberID}, Generation: joined.Generation}
+	r.Assignments = assignments
 	f.Sync(f.now, r, func(got SyncResult) { *result = got })
 	return result
 }

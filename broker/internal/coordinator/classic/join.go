@@ -95,7 +95,8 @@ func equalProtocols(a, b Protocol) bool {
 
 // supports reports whether the request has a protocol that all members support.
 func (g *Group) supports(r *JoinRequest) bool {
-	if r.ProtocolType == "" || len(r.Protocols) > maxProtocols || len(g.members) > 0 && r.ProtocolType != g.protocolType {
+	typeDiffers := len(g.members) > 0 && r.ProtocolType != g.protocolType
+	if r.ProtocolType == "" || typeDiffers || len(r.Protocols) > maxProtocols {
 		return false
 	}
 	return slices.ContainsFunc(r.Protocols, g.isCommon)

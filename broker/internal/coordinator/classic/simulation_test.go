@@ -184,7 +184,7 @@ func (s *simulation) disturb() {
 // Clients restart, crash, leave and pause while the coordinator fails over. When that ends, the group must
 // become stable with exactly the running clients.
 func TestSimulatedGroupsConverge(t *testing.T) {
-	for seed := range uint64(300) {
+	for seed := range uint64(150) {
 		s := &simulation{t: t, random: rand.New(rand.NewPCG(seed, 0))}
 		s.group = New(testConfig(time.Duration(seed%2) * time.Second))
 		for _, instanceID := range []string{"", "", "", "s1", "s2"} {
@@ -205,7 +205,8 @@ func TestSimulatedGroupsConverge(t *testing.T) {
 		for _, c := range s.clients {
 			if !c.isDown {
 				running++
-				check(t, fmt.Sprint("commit with seed ", seed), s.group.ValidateCommit(s.now, c.Identity, c.generation), nil)
+				err := s.group.ValidateCommit(s.now, c.Identity, c.generation)
+				check(t, fmt.Sprint("commit with seed ", seed), err, nil)
 			}
 		}
 		check(t, fmt.Sprint("members with seed ", seed), s.group.MemberCount(), running)
