@@ -40,5 +40,5 @@
 // for state, both on its coordinator. Only growth is rejected, and loading never fails because of a quota. The
 // keys of the cache are also charged to the broker's internal tenant, on every replica.
 //
-// On a full disk, commits fail. Rebalances and deletions use the log's reserve, so consumers can still read.
+// On a full disk, commits fail. Rebalances and deletions may use the rest of the active segment.
 package coordinator

@@ -90,15 +90,9 @@ func TestExclusiveCacheOnFullDisk(t *testing.T) {
 		outcome = x.write(t, exclusivePut(fmt.Sprint(i), 20_000))
 	}
 	check(t, "last write", outcome, DiskFull)
-	small := func() *ExclusiveWrite {
-		w := exclusivePut("small", 1)
-		w.MayUseReserve = true
-		return w
-	}
-	check(t, "write after a failure", x.write(t, small()), NotLeader)
+	check(t, "write after a failure", x.write(t, new(ExclusiveWrite)), NotLeader)
 
 	x = openExclusive(t, s)
 	check(t, "probe", x.write(t, &ExclusiveWrite{IsProbe: true}), DiskFull)
 	check(t, "read barrier", x.write(t, new(ExclusiveWrite)), Succeeded)
-	check(t, "write into the reserve", x.write(t, small()), Succeeded)
 }
