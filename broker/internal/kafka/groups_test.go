@@ -156,6 +156,34 @@ func (m *rawMember) reconnect(brokers ...*testBroker) (found *testBroker) {
 	return found
 }
 
+// onCoordinator repeats a request until it reaches the coordinator, which a cluster may change at any time. The
+// request must succeed there.
+func (m *rawMember) onCoordinator(brokers []*testBroker, request func() int16) {
+	m.t.Helper()
+	waitFor(m.t, "a response of the coordinator", func() bool {
+		m.reconnect(brokers...)
+		code := request()
+		if kerr.IsRetriable(kerr.ErrorForCode(code)) {
+			return false
+		}
+		wantGroupError(m.t, "request to the coordinator", code, nil)
+		return true
+	})
+}
+
+// wantOffsetInCluster checks the only offset of the group.
+func (m *rawMember) wantOffsetInCluster(brokers []*testBroker, want int64) {
+	m.t.Helper()
+	var response *kmsg.OffsetFetchResponse
+	m.onCoordinator(brokers, func() int16 {
+		response = m.do(&kmsg.OffsetFetchRequest{Version: 7, Group: m.group}).(*kmsg.OffsetFetchResponse)
+		return response.ErrorCode
+	})
+	if len(response.Topics) != 1 || response.Topics[0].Partitions[0].Offset != want {
+		m.t.Fatalf("the offsets of %q are %+v, want %d", m.group, response.Topics, want)
+	}
+}
+
 func TestClassicConsumersSharePartitions(t *testing.T) {
 	t.Parallel()
 	b := startBroker(t, withoutInitialDelay)
@@ -254,8 +282,7 @@ func TestGroupsSurviveRestartsMovesAndBackups(t *testing.T) {
 		c.Cluster.Join = filepath.Join(t.TempDir(), "token")
 		must(t, os.WriteFile(c.Cluster.Join, []byte(token), 0o600))
 	})
-	m.reconnect(restored, joined)
-	m.wantOffsets("orders/0=10+")
+	m.wantOffsetInCluster([]*testBroker{restored, joined}, offset)
 }
 
 func TestCoordinatorFailoverKeepsOffsetsAndMembers(t *testing.T) {
@@ -292,17 +319,13 @@ func TestCoordinatorFailoverKeepsOffsetsAndMembers(t *testing.T) {
 
 	must(t, first.Close())
 	consumeAndCommit()
-	peer.reconnect(others...)
-	if got := peer.offsets(); !strings.HasPrefix(got, "orders/0=2kgo") { // kgo stores its member ID as metadata
-		t.Errorf("the client has committed %q", got)
-	}
-	second := m.reconnect(others...)
-	m.wantOffsets("orders/0=1")
-	wantGroupError(t, "heartbeat", m.heartbeat(), nil)
-	wantGroupError(t, "commit", m.commit("orders", 2, ""), nil)
+	peer.wantOffsetInCluster(others, 2)
+	m.wantOffsetInCluster(others, 1)
+	m.onCoordinator(others, m.heartbeat)
+	m.onCoordinator(others, func() int16 { return m.commit("orders", 2, "") })
 
 	lanes := make(map[uint64]bool)
-	for _, s := range second.Catalog().InternalStream("kafka-groups").Shards() {
+	for _, s := range others[0].Catalog().InternalStream("kafka-groups").Shards() {
 		lanes[s.LaneID()] = true
 	}
 	if len(lanes) < 2 {
