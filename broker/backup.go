@@ -46,7 +46,8 @@ const (
 	// backupFormatVersion is the version of the backup format. Restore accepts the versions from
 	// oldestBackupFormatVersion to backupFormatVersion. Version 3 added expiring counters and quotas.
 	// Version 4 added moved and added shards. Version 5 added key order, delays and message IDs.
-	backupFormatVersion, oldestBackupFormatVersion = 5, 2
+	// Version 6 added the records, producers, topic settings and groups of Kafka clients.
+	backupFormatVersion, oldestBackupFormatVersion = 6, 2
 	// maxBackupAttempts limits how often the backup of a lane is restarted; then the backup fails.
 	maxBackupAttempts = 10
 )

@@ -42,7 +42,9 @@ func startWithStreams(t testing.TB, streams int) *Broker {
 		}
 	}
 	ctx := t.Context()
-	b, err := startInTestMode(ctx, Config{Cores: 8, Log: LogConfig{SegmentBytes: 1 << 20}})
+	b, err := startInTestMode(ctx, Config{
+		Cores: 8, Log: LogConfig{SegmentBytes: 1 << 20}, Kafka: KafkaConfig{Listen: "127.0.0.1:0"},
+	})
 	must(err)
 	t.Cleanup(func() { b.Close() })
 	for i := range streams {

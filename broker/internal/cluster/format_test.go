@@ -73,7 +73,7 @@ func TestCheckVersion(t *testing.T) {
 	for _, test := range []struct {
 		cluster, binary int
 		ok              bool
-	}{{7, 7, true}, {7, 8, true}, {7, 9, false}, {8, 7, false}, {7, 6, false}, {6, 7, false}} {
+	}{{8, 8, true}, {8, 9, true}, {8, 10, false}, {9, 8, false}, {8, 7, false}, {7, 8, false}} {
 		if err := CheckVersion(&placement.Layout{ProtocolVersion: test.cluster}, test.binary); (err == nil) != test.ok {
 			t.Errorf("%+v: %v", test, err)
 		}

@@ -37,10 +37,11 @@ const CatalogLane = replicate.CatalogLane
 //	6  shard moves, shard growth, the replication factor, retiring lanes, forwarded group requests,
 //	   peer connections per core; not compatible with version 5
 //	7  key order, delayed records, message IDs, named subscriptions; not compatible with version 6
-const ProtocolVersion = 7
+//	8  the records, producers, topic settings and groups of Kafka clients; not compatible with version 7
+const ProtocolVersion = 8
 
 // minProtocolVersion is the oldest version whose peers and data this binary can work with.
-const minProtocolVersion = 7
+const minProtocolVersion = 8
 
 // A Network sends frames to other nodes; peer.Mesh implements it and documents the methods.
 // Incoming frames reach the Node through the methods of peer.Host.

@@ -23,7 +23,8 @@ import (
 //	6  expiring counters, more quotas, and the rotation of the cluster's CA
 //	7  shard moves, shard growth, the replication factor, and retiring lanes
 //	8  key order, delayed records, message IDs, named subscriptions, and the history of shard counts
-const FormatVersion = 8
+//	9  producer timestamps, null values, and the producers, topic settings and groups of Kafka clients
+const FormatVersion = 9
 
 // oldestRestorableFormat is the oldest directory format whose brokers write backups that this version
 // can restore.

@@ -209,9 +209,7 @@ func (s *Server) EmitMetrics(emit func(name string, value float64)) {
 	emit("felix_kafka_connections", float64(open))
 	emit("felix_kafka_protocol_errors_total", float64(s.protocolErrors.Load()))
 	emit("felix_kafka_auth_failures_total", float64(s.authFailures.Load()))
-	for key := range s.requestCounts {
-		if count := s.requestCounts[key].Load(); count > 0 {
-			emit(fmt.Sprintf("felix_kafka_requests_total{api=%q}", kmsg.NameForKey(int16(key))), float64(count))
-		}
+	for _, key := range slices.Sorted(maps.Keys(apisByKey)) {
+		emit(fmt.Sprintf("felix_kafka_requests_total{api=%q}", key.Name()), float64(s.requestCounts[key].Load()))
 	}
 }
