@@ -21,6 +21,7 @@ var snippetImports = []string{
 	"bytes", "context", "encoding/json", "errors", "fmt", "log", "log/slog", "os", "strconv",
 	"strings", "sync", "testing", "time",
 	"felix/broker", "felix/broker/api", "felix/client", "felix/client/clienttest",
+	"github.com/twmb/franz-go/pkg/kgo",
 }
 
 // snippetGlobals declares the names that a snippet may use without declaring them.

@@ -1,0 +1,173 @@
+package kafka
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"felix/client/interop/kafka/drivers"
+)
+
+// A broker is a felixd process. The exported fields come from its ready file.
+type broker struct {
+	Kafka       string `json:"kafka"`
+	AdminSocket string `json:"admin_socket"`
+	CAFile      string `json:"ca_file"`
+}
+
+// startBroker starts felixd on free loopback ports. At the end of the test, the broker must drain
+// and exit with status 0.
+func startBroker(t *testing.T, args ...string) *broker {
+	t.Helper()
+	// t.TempDir would make the path of the admin socket too long.
+	dir, err := os.MkdirTemp("", "felix-kafka-")
+	check(t, err)
+	t.Cleanup(func() { os.RemoveAll(dir) })
+	const anyPort = "127.0.0.1:0"
+	readyFile := filepath.Join(dir, "ready.json")
+	cmd := exec.Command(felixd(t), "--listen", anyPort, "--admin", anyPort, "--kafka-listen", anyPort,
+		"--data", filepath.Join(dir, "data"), "--ready-file", readyFile, "--segment-bytes", "4 MiB")
+	cmd.Args = append(cmd.Args, args...)
+	// Keep felixd's context file out of the user's configuration directory.
+	cmd.Env = environ("HOME="+dir, "XDG_CONFIG_HOME="+dir)
+	p := start(t, "felixd", cmd)
+	t.Cleanup(func() {
+		if err := p.terminate(t); err != nil {
+			t.Errorf("felixd: %v", err)
+		}
+	})
+	b := new(broker)
+	eventually(t, func() error {
+		if p.hasExited() {
+			t.Fatal("felixd exited before it was ready")
+		}
+		content, err := os.ReadFile(readyFile)
+		if err != nil {
+			return err
+		}
+		return json.Unmarshal(content, b)
+	})
+	return b
+}
+
+// admin sends a request to the admin socket, which needs no credential.
+func (b *broker) admin(method, path string, body, response any) error {
+	dial := func(ctx context.Context, _, _ string) (net.Conn, error) {
+		return new(net.Dialer).DialContext(ctx, "unix", b.AdminSocket)
+	}
+	client := &http.Client{Transport: &http.Transport{DialContext: dial, DisableKeepAlives: true}, Timeout: waitTimeout}
+	return requestJSON(client, method, "http://localhost"+path, body, response)
+}
+
+// requestJSON sends body unless it is nil, and decodes the response unless response is nil.
+func requestJSON(client *http.Client, method, url string, body, response any) error {
+	var encoded bytes.Buffer
+	if body != nil {
+		if err := json.NewEncoder(&encoded).Encode(body); err != nil {
+			return err
+		}
+	}
+	request, err := http.NewRequest(method, url, &encoded)
+	if err != nil {
+		return err
+	}
+	request.Header.Set("Content-Type", "application/json")
+	reply, err := client.Do(request)
+	if err != nil {
+		return err
+	}
+	defer reply.Body.Close()
+	content, err := io.ReadAll(reply.Body)
+	switch {
+	case err != nil:
+		return err
+	case reply.StatusCode >= http.StatusMultipleChoices:
+		return fmt.Errorf("%s %s: %s: %s", method, url, reply.Status, content)
+	case response == nil:
+		return nil
+	}
+	return json.Unmarshal(content, response)
+}
+
+// clusterSize is the number of brokers in a test cluster, and its replication factor.
+const clusterSize = 3
+
+// startCluster starts clusterSize brokers and waits until the cluster is stable.
+func startCluster(t *testing.T, args ...string) []*broker {
+	t.Helper()
+	brokers := []*broker{startBroker(t, args...)}
+	for len(brokers) < clusterSize {
+		var invitation struct{ Token string }
+		check(t, brokers[0].admin(http.MethodPost, "/v1/cluster/invitations", map[string]any{"auto": true}, &invitation))
+		tokenFile := writeFile(t, t.TempDir(), "token", invitation.Token)
+		brokers = append(brokers, startBroker(t, append([]string{"--join", tokenFile}, args...)...))
+	}
+	eventually(t, func() error {
+		var report struct{ Stable bool }
+		if err := brokers[clusterSize-1].admin(http.MethodGet, "/v1/cluster", nil, &report); err != nil || report.Stable {
+			return err
+		}
+		return errors.New("the cluster is not stable")
+	})
+	return brokers
+}
+
+// endpointOf returns an endpoint without TLS and credentials.
+func endpointOf(brokers ...*broker) drivers.Endpoint {
+	var addresses []string
+	for _, b := range brokers {
+		addresses = append(addresses, b.Kafka)
+	}
+	return drivers.Endpoint{Brokers: strings.Join(addresses, ",")}
+}
+
+// startDevelopmentBroker starts a broker without TLS and authentication.
+func startDevelopmentBroker(t *testing.T) drivers.Endpoint {
+	return endpointOf(startBroker(t, "--kafka-tls=false"))
+}
+
+// startDevelopmentCluster starts a cluster without TLS and authentication.
+func startDevelopmentCluster(t *testing.T) drivers.Endpoint {
+	return endpointOf(startCluster(t, "--kafka-tls=false")...)
+}
+
+// startSecuredCluster starts a cluster that requires TLS and authentication. The endpoint has an
+// API key with the role developer, in a tenant and a namespace that are not the default.
+func startSecuredCluster(t *testing.T) drivers.Endpoint {
+	brokers := startCluster(t, "--auth", "tokens")
+	post := func(path string, body map[string]string, response any) {
+		check(t, brokers[0].admin(http.MethodPost, "/v1/tenants"+path, body, response))
+	}
+	var created struct{ Key string }
+	post("", map[string]string{"tenant_id": "shop"}, nil)
+	post("/shop/namespaces", map[string]string{"namespace": "sales"}, nil)
+	post("/shop/rbac/groupings", map[string]string{"user": "key:app", "role": "role:developer"}, nil)
+	post("/shop/keys", map[string]string{"name": "app"}, &created)
+
+	var certificates string
+	for _, b := range brokers {
+		certificates += readFile(t, b.CAFile)
+	}
+	endpoint := endpointOf(brokers...)
+	endpoint.CAFile = writeFile(t, t.TempDir(), "ca.pem", certificates)
+	endpoint.Mechanism = "PLAIN"
+	endpoint.User = "shop/sales"
+	endpoint.Password = created.Key
+	return endpoint
+}
+
+// forEachDeployment runs test against a development broker and against a secured cluster.
+func forEachDeployment(t *testing.T, test func(*testing.T, drivers.Endpoint)) {
+	t.Run("development broker", func(t *testing.T) { test(t, startDevelopmentBroker(t)) })
+	t.Run("secured cluster", func(t *testing.T) { test(t, startSecuredCluster(t)) })
+}

@@ -1,0 +1,31 @@
+// Package kafka tests other people's Kafka clients, tools and test suites against felixd processes.
+//
+// The listener's own tests use franz-go, whose message types the listener also uses, so both could
+// share a misreading of the protocol. The programs here were written against Apache Kafka.
+//
+//	suites_test.go      the integration tests of franz-go and kafka-python, and ClientCompatibilityTest
+//	clients_test.go     the same scenarios for the Java client, confluent-kafka, franz-go, sarama,
+//	                    KafkaJS and kafka-python, each through a driver (package drivers)
+//	kcat_test.go        kcat
+//	tools_test.go       Apache Kafka's command-line tools
+//	frameworks_test.go  Kafka Connect and Kafka Streams
+//	quickstart_test.go  the programs of docs/kafka.md, as they are printed
+//
+// # Rules
+//
+//  1. Clients are unmodified. Their versions are pinned in go.mod and in the directories below
+//     drivers. They are installed on first use into felix-kafka-interop in the user's cache directory.
+//  2. Every test of a suite must pass unless the suite's file in the directory excluded lists it. A
+//     test that skips itself must be listed too. The reason must be a limit that docs/kafka.md
+//     documents or a requirement of the test that only Apache Kafka can meet, never a bug in felix.
+//  3. The module does not import felix. It sees only the program felixd.
+//
+// # Running the tests
+//
+//	go test -C client/interop/kafka -timeout 60m .    all tests; .ci/nightly runs this
+//	go test -C client/interop/kafka -short .          a selection without a JVM; .ci/run runs this
+//
+// The selection needs python3 with its venv module. The other tests also need a JDK 17 or later,
+// Maven, Node.js with npm, and kcat. A test is skipped if a program is missing, or fails if the
+// variable CI is "true". The flag -programs names a directory with a felixd that is already built.
+package kafka

@@ -1,0 +1,111 @@
+"""The driver of kafka-python."""
+
+import logging
+from contextlib import closing
+
+from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer, TopicPartition
+from kafka.admin import ConfigResource
+
+from protocol import RETENTION, headers_of, make_record, serve, to_bytes
+
+
+def connect(client_class, command, **settings):
+    if "mechanism" in command:
+        settings |= {
+            "security_protocol": "SASL_SSL",
+            "ssl_cafile": command["caFile"],
+            "sasl_mechanism": command["mechanism"],
+            "sasl_plain_username": command["user"],
+            "sasl_plain_password": command["password"],
+        }
+    return closing(client_class(bootstrap_servers=command["brokers"].split(","), **settings))
+
+
+def create(command):
+    options = {"num_partitions": command["partitions"], "configs": {RETENTION: command["retentionMs"]}}
+    with connect(KafkaAdminClient, command) as admin:
+        admin.create_topics({command["topic"]: options})
+
+
+def alter(command):
+    resource = ConfigResource("topic", command["topic"], {RETENTION: command["retentionMs"]})
+    with connect(KafkaAdminClient, command) as admin:
+        admin.alter_configs([resource])
+        admin.create_partitions({command["topic"]: command["partitions"]})
+
+
+def describe(command):
+    name = command["topic"]
+    with connect(KafkaAdminClient, command) as admin:
+        (topic,) = admin.describe_topics([name])
+        entries = admin.describe_configs([ConfigResource("topic", name)])["topic"][name]
+    return {"partitions": len(topic["partitions"]), "retentionMs": entries[RETENTION]["value"]}
+
+
+def list_topics(command):
+    with connect(KafkaAdminClient, command) as admin:
+        return {"topics": admin.list_topics()}
+
+
+def delete(command):
+    with connect(KafkaAdminClient, command) as admin:
+        admin.delete_topics([command["topic"]])
+
+
+def committed(command):
+    with connect(KafkaAdminClient, command) as admin:
+        offsets = admin.list_group_offsets(command["group"])[command["group"]]
+    return {"offsets": [offsets[TopicPartition(command["topic"], p)].offset for p in range(command["partitions"])]}
+
+
+def produce(command):
+    codec = None if command["codec"] == "none" else command["codec"]
+    with connect(KafkaProducer, command, compression_type=codec) as producer:
+        futures = [
+            producer.send(
+                command["topic"],
+                partition=record["partition"],
+                timestamp_ms=record["timestampMs"],
+                key=to_bytes(record["key"]),
+                value=to_bytes(record["value"]),
+                headers=headers_of(record),
+            )
+            for record in command["records"]
+        ]
+        return {"offsets": [future.get().offset for future in futures]}
+
+
+def consume(command):
+    records = []
+    settings = {"group_id": command["group"], "auto_offset_reset": "earliest", "enable_auto_commit": False}
+    with connect(KafkaConsumer, command, **settings) as consumer:
+        consumer.subscribe([command["topic"]])
+        while len(records) < command["count"]:
+            m = next(consumer)
+            records.append(make_record(m.partition, m.offset, m.timestamp, m.key, m.value, m.headers))
+        consumer.commit()
+    return {"records": records}
+
+
+def transact(command):
+    with connect(KafkaProducer, command, transactional_id="transaction") as producer:
+        producer.init_transactions()
+        producer.begin_transaction()
+        producer.send(command["topic"], b"")
+        producer.commit_transaction()
+
+
+logging.basicConfig(level=logging.WARNING)
+serve(
+    {
+        "create": create,
+        "alter": alter,
+        "describe": describe,
+        "list": list_topics,
+        "delete": delete,
+        "committed": committed,
+        "produce": produce,
+        "consume": consume,
+        "transact": transact,
+    }
+)

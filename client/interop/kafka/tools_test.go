@@ -1,0 +1,185 @@
+package kafka
+
+import (
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"felix/client/interop/kafka/drivers"
+)
+
+// toolsPackage is the Java package of Apache Kafka's command-line tools.
+const toolsPackage = "org.apache.kafka.tools."
+
+// The main classes of the scripts in Apache Kafka's directory bin.
+const (
+	topicsTool         = "TopicCommand"
+	configsTool        = "ConfigCommand"
+	consumerGroupsTool = "consumer.group.ConsumerGroupCommand"
+	getOffsetsTool     = "GetOffsetShell"
+	deleteRecordsTool  = "DeleteRecordsCommand"
+	producerTool       = "ConsoleProducer"
+	consumerTool       = "consumer.ConsoleConsumer"
+	apiVersionsTool    = "BrokerApiVersionsCommand"
+)
+
+// missingLine returns an error unless every pattern matches a whole line of text. Runs of blanks
+// in the text count as one space.
+func missingLine(text string, patterns ...string) error {
+	var lines []string
+	for line := range strings.Lines(text) {
+		lines = append(lines, strings.Join(strings.Fields(line), " "))
+	}
+	for _, pattern := range patterns {
+		if !slices.ContainsFunc(lines, regexp.MustCompile("^(?:"+pattern+")$").MatchString) {
+			return fmt.Errorf("no line matches %q:\n%s", pattern, text)
+		}
+	}
+	return nil
+}
+
+func expectLines(t *testing.T, text string, patterns ...string) {
+	t.Helper()
+	check(t, missingLine(text, patterns...))
+}
+
+// javaProperties returns the Java client's settings for TLS and SASL. Each key starts with prefix.
+func javaProperties(e drivers.Endpoint, prefix string) string {
+	if e.Mechanism == "" {
+		return ""
+	}
+	const login = "org.apache.kafka.common.security.plain.PlainLoginModule required username=%q password=%q;"
+	var properties string
+	for _, line := range []string{
+		"security.protocol=SASL_SSL",
+		"ssl.truststore.type=PEM",
+		"ssl.truststore.location=" + e.CAFile,
+		"sasl.mechanism=PLAIN",
+		"sasl.jaas.config=" + fmt.Sprintf(login, e.User, e.Password),
+	} {
+		properties += prefix + line + "\n"
+	}
+	return properties
+}
+
+// A toolRunner runs Apache Kafka's command-line tools in a Java driver.
+type toolRunner struct {
+	t          *testing.T
+	driver     *driver
+	configFile string
+}
+
+// pipe runs a tool with the space-separated args and the standard input, and returns its output.
+func (r toolRunner) pipe(input, tool, args string) string {
+	r.t.Helper()
+	connect := []string{"--bootstrap-server", r.driver.endpoint.Brokers, "--command-config", r.configFile}
+	command := drivers.Command{
+		Op:        drivers.Tool,
+		MainClass: toolsPackage + tool,
+		Args:      append(connect, strings.Fields(args)...),
+		Input:     input,
+	}
+	printed := r.driver.do(r.t, command).Output
+	// Some tools print an exception and exit with status 0.
+	if strings.Contains(printed, "Exception") {
+		r.t.Fatalf("%s %s:\n%s", tool, args, printed)
+	}
+	return printed
+}
+
+// run runs a tool whose output must have a line for every pattern.
+func (r toolRunner) run(tool, args string, patterns ...string) {
+	r.t.Helper()
+	expectLines(r.t, r.pipe("", tool, args), patterns...)
+}
+
+// await repeats a tool until its output has a line for every pattern.
+func (r toolRunner) await(tool, args string, patterns ...string) {
+	r.t.Helper()
+	eventually(r.t, func() error { return missingLine(r.pipe("", tool, args), patterns...) })
+}
+
+func TestCommandLineTools(t *testing.T) {
+	skipIfShort(t)
+	t.Parallel()
+	forEachDeployment(t, func(t *testing.T, endpoint drivers.Endpoint) {
+		d := newDriver(t, javaDriver, endpoint)
+		configFile := writeFile(t, t.TempDir(), "client.properties", javaProperties(endpoint, ""))
+		t.Run("topics", func(t *testing.T) { testTopicTools(toolRunner{t, d, configFile}) })
+		t.Run("records", func(t *testing.T) { testRecordTools(toolRunner{t, d, configFile}) })
+		for _, protocol := range bothProtocols {
+			t.Run(protocol+" group", func(t *testing.T) { testGroupTools(toolRunner{t, d, configFile}, protocol) })
+		}
+	})
+}
+
+func testTopicTools(r toolRunner) {
+	r.run(apiVersionsTool, "", `Produce\(0\): 0 to \d+ \[usable: \d+\],`)
+	r.run(topicsTool, "--create --topic orders --partitions 2 --config retention.ms=3600000", `Created topic orders\.`)
+	r.run(topicsTool, "--create --topic orders --if-not-exists")
+	r.await(topicsTool, "--list", "orders")
+	r.run(topicsTool, "--alter --topic orders --partitions 3")
+	r.await(topicsTool, "--describe --topic orders",
+		`Topic: orders TopicId: \S+ PartitionCount: 3 ReplicationFactor: \d Configs: .*retention.ms=3600000.*`,
+		`Topic: orders Partition: 2 Leader: \d+ Replicas: [\d,]+ Isr: [\d,]+.*`)
+
+	const entity = "--entity-type topics --entity-name orders "
+	r.run(configsTool, entity+"--alter --add-config max.message.bytes=65536 --delete-config retention.ms",
+		`Completed updating config for topic orders\.`)
+	r.await(configsTool, entity+"--describe", `max.message.bytes=65536 sensitive=false .*`)
+	r.await(configsTool, entity+"--describe --all", `cleanup.policy=delete .*`, `retention.ms=(-1|604800000) .*`)
+	r.run(configsTool, "--entity-type topics --describe", `Dynamic configs for topic orders are:`)
+	r.run(configsTool, "--entity-type brokers --describe --all", `All configs for broker \d+ are:`)
+
+	r.run(topicsTool, "--delete --topic orders")
+	r.await(topicsTool, "--list", "")
+}
+
+func testRecordTools(r toolRunner) {
+	r.driver.createTopic(r.t, "log", 1)
+	r.pipe("color:red\ta\tone\ncolor:blue\tb\ttwo\ncolor:green\tc\tnil\n", producerTool,
+		"--topic log --reader-property parse.key=true --reader-property parse.headers=true "+
+			"--reader-property null.marker=nil")
+	const consume = "--topic log --from-beginning --formatter-property print.key=true " +
+		"--formatter-property print.headers=true --formatter-property print.offset=true --max-messages "
+	r.run(consumerTool, consume+"3", "Offset:0 color:red a one", "Offset:1 color:blue b two", "Offset:2 color:green c null")
+	r.run(getOffsetsTool, "--topic log", "log:0:3")
+	r.run(getOffsetsTool, "--topic log --time 1000", "log:0:0")
+
+	const request = `{"version": 1, "partitions": [{"topic": "log", "partition": 0, "offset": 2}]}`
+	r.run(deleteRecordsTool, "--offset-json-file "+writeFile(r.t, r.t.TempDir(), "offsets.json", request),
+		"partition: log-0 low_watermark: 2")
+	r.run(getOffsetsTool, "--topic log --time earliest", "log:0:2")
+	r.run(consumerTool, consume+"1", "Offset:2 color:green c null")
+}
+
+func testGroupTools(r toolRunner, protocol string) {
+	// The topic and the group have the same name.
+	name := "jobs-" + protocol
+	group := "--group " + name + " "
+	both := group + "--topic " + name + " "
+	consume := both + "--command-property group.protocol=" + protocol + " --from-beginning --max-messages "
+	r.driver.createTopic(r.t, name, 1)
+	r.pipe("one\ntwo\nthree\nfour\n", producerTool, "--topic "+name)
+	r.run(consumerTool, consume+"3", "one", "two", "three")
+
+	r.run(consumerGroupsTool, "--list", name)
+	r.run(consumerGroupsTool, "--list --state --type", "(?i)"+name+" "+protocol+" Empty")
+	r.run(consumerGroupsTool, group+"--describe", name+" "+name+" 0 3 4 1 - - -")
+	r.run(consumerGroupsTool, group+"--describe --state", name+" .* Empty 0")
+
+	reset := both + "--reset-offsets --execute "
+	r.run(consumerGroupsTool, reset+"--to-latest", name+" "+name+" 0 4")
+	r.run(consumerGroupsTool, reset+"--to-datetime 2020-01-01T00:00:00.000", name+" "+name+" 0 0")
+	r.run(consumerGroupsTool, reset+"--shift-by 1", name+" "+name+" 0 1")
+	r.run(consumerTool, consume+"1", "two")
+
+	r.run(consumerGroupsTool, both+"--delete-offsets", name+" 0 Successful")
+	r.run(consumerTool, consume+"1", "one")
+	r.run(consumerGroupsTool, group+"--delete", "Deletion of requested consumer groups .* was successful.")
+	if listed := r.pipe("", consumerGroupsTool, "--list"); missingLine(listed, name) == nil {
+		r.t.Fatalf("the deleted group is still listed:\n%s", listed)
+	}
+}
