@@ -2,6 +2,7 @@ package kafka
 
 import (
 	"encoding/json"
+	"fmt"
 	"io"
 	"os"
 	"os/exec"
@@ -60,7 +61,7 @@ func (d *driver) try(t *testing.T, timeout time.Duration, c drivers.Command) dri
 	var result drivers.Result
 	if err := d.results.Decode(&result); err != nil {
 		d.process.kill()
-		t.Fatalf("%s %s %q: no result within %v: %v", c.Op, c.MainClass, c.Args, timeout, err)
+		t.Fatalf("%s: no result within %v: %v", summary(c), timeout, err)
 	}
 	return result
 }
@@ -70,9 +71,17 @@ func (d *driver) do(t *testing.T, c drivers.Command) drivers.Result {
 	t.Helper()
 	result := d.try(t, waitTimeout, c)
 	if result.Error != "" {
-		t.Fatalf("%s %s %q: %s", c.Op, c.MainClass, c.Args, result.Error)
+		t.Fatalf("%s: %s", summary(c), result.Error)
 	}
 	return result
+}
+
+// summary identifies a command in a failure message.
+func summary(c drivers.Command) string {
+	if c.Op == drivers.Tool {
+		return fmt.Sprint(c.MainClass, c.Args)
+	}
+	return fmt.Sprint(c.Op, " ", c.Topic)
 }
 
 // createTopic creates a topic that keeps its records for a day.

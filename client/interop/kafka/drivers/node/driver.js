@@ -6,12 +6,22 @@ const { CompressionTypes, ConfigResourceTypes, Kafka, Partitioners, logLevel } =
 const RETENTION = 'retention.ms'
 const codecs = { none: CompressionTypes.None, gzip: CompressionTypes.GZIP }
 
+// The errors that the current command has logged. KafkaJS reports some errors only in its log.
+const loggedErrors = new Set()
+
+// writeLog replaces the default logger, because standard output carries the results.
+function writeLog({ log }) {
+  console.error(JSON.stringify(log))
+  if (log.error) {
+    loggedErrors.add(log.error)
+  }
+}
+
 function kafka(command) {
   const config = {
     brokers: command.brokers.split(','),
     logLevel: logLevel.WARN,
-    // The default logger writes to standard output, which carries the results.
-    logCreator: () => entry => console.error(JSON.stringify(entry.log)),
+    logCreator: () => writeLog,
   }
   if (command.mechanism) {
     config.ssl = { ca: [fs.readFileSync(command.caFile)] }
@@ -119,11 +129,12 @@ async function serve() {
   for await (const line of readline.createInterface({ input: process.stdin })) {
     const command = JSON.parse(line)
     let result
+    loggedErrors.clear()
     try {
       result = await operations[command.op](command)
     } catch (error) {
       console.error(error)
-      result = { error: String(error) }
+      result = { error: `${error} (logged: ${[...loggedErrors].join('; ')})` }
     }
     console.log(JSON.stringify(result ?? {}))
   }
