@@ -41,6 +41,7 @@ func init() {
 	offer(kmsg.SASLHandshake, 0, 1, ordinary((*conn).saslHandshake)).beforeAuth = true
 	offer(kmsg.SASLAuthenticate, 0, 2, ordinary((*conn).saslAuthenticate)).beforeAuth = true
 	offer(kmsg.Metadata, 0, 12, ordinary((*conn).metadata))
+	offer(kmsg.DescribeTopicPartitions, 0, 0, ordinary((*conn).describeTopicPartitions))
 	offer(kmsg.DescribeCluster, 0, 2, ordinary((*conn).describeCluster))
 
 	// Producers

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"net"
 	"slices"
 	"strconv"
 
@@ -60,7 +61,7 @@ func (c *conn) describeTopicSettings(settings shard.Settings, durable bool) []de
 }
 
 // describeBrokerSettings returns the settings of this broker that have a counterpart in Kafka. They reveal no
-// more than the defaults of a topic, so every client may read them.
+// more than Metadata and the defaults of a topic, so every client may read them.
 func (c *conn) describeBrokerSettings() (configs []describedConfig) {
 	add := func(name string, kind kmsg.ConfigType, value any) {
 		text := fmt.Sprint(value)
@@ -71,7 +72,11 @@ func (c *conn) describeBrokerSettings() (configs []describedConfig) {
 			},
 		})
 	}
-	streams, topics, id := c.session.StreamDefaults(), c.topicDefaults(true), c.server.brokers().selfID
+	brokers := c.server.brokers()
+	streams, topics, id := c.session.StreamDefaults(), c.topicDefaults(true), brokers.selfID
+	if self, ok := brokers.findResponsive(id); ok {
+		add("advertised.listeners", kmsg.ConfigTypeList, "KAFKA://"+net.JoinHostPort(self.host, fmt.Sprint(self.port)))
+	}
 	add("auto.create.topics.enable", kmsg.ConfigTypeBoolean, streams.AutoCreate)
 	add("broker.id", kmsg.ConfigTypeInt, id)
 	add("default.replication.factor", kmsg.ConfigTypeInt, streams.Replicas)

@@ -170,6 +170,10 @@ func malformedf(format string, args ...any) error {
 	return &protocolError{netio.LogMalformedFrame, fmt.Sprintf(format, args...)}
 }
 
+// closeDelay is the time between the response to a failed authentication and the end of the connection.
+// kafka-python discards a response that arrives together with the end, and then cannot log the cause.
+const closeDelay = 100 * time.Millisecond
+
 // serveRequest reads and executes one request. It returns an error if the connection must close.
 func (c *conn) serveRequest() error {
 	if c.sasl.expectsRawToken {
@@ -195,6 +199,10 @@ func (c *conn) serveRequest() error {
 		return err
 	}
 	if c.closeReason != nil {
+		select {
+		case <-time.After(closeDelay):
+		case <-c.ctx.Done():
+		}
 		return c.closeReason
 	}
 	if err := r.discard(r.remaining); err != nil {

@@ -274,6 +274,10 @@ func TestTopicSettings(t *testing.T) {
 	}
 	must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "in-memory"}))
 	a.want("compact in memory", a.alter("in-memory", set, "cleanup.policy=compact"), kerr.InvalidConfig)
+	listeners := a.describe(kmsg.ConfigResourceTypeBroker, "1", "advertised.listeners").Configs
+	if len(listeners) != 1 || *listeners[0].Value != "KAFKA://"+b.addr() {
+		t.Errorf("advertised.listeners = %+v", listeners)
+	}
 	a.want("another broker", a.describe(kmsg.ConfigResourceTypeBroker, "2").ErrorCode, kerr.InvalidRequest)
 }
 
