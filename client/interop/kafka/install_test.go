@@ -142,10 +142,12 @@ func felixd(t *testing.T) string {
 	return buildFelixd(t)
 }
 
-// kgoTests returns the path of the test binary of franz-go's package kgo.
+const kgoPackage = "github.com/twmb/franz-go/pkg/kgo"
+
+// kgoTests returns the path of the test binary of kgoPackage.
 var kgoTests = installOnce(func() (string, error) {
 	path := filepath.Join(buildDir, "kgo.test")
-	return path, runStep(".", "go", "test", "-c", "-vet=off", "-o", path, "github.com/twmb/franz-go/pkg/kgo")
+	return path, runStep(".", "go", "test", "-c", "-vet=off", "-o", path, kgoPackage)
 })
 
 // pythonDir returns a directory with the virtual environment "venv" and with kafka-python's source

@@ -83,21 +83,23 @@ func runSuite(t *testing.T, cmd *exec.Cmd, selected []string, resultLine *regexp
 
 var (
 	goResultLine     = regexp.MustCompile(`(?m)^ *--- (?P<outcome>[A-Z]+): (?P<name>\S+) \(`)
-	pytestResultLine = regexp.MustCompile(`(?m)^(?P<name>test_\S+::\S+) (?P<outcome>[A-Z]+)`)
+	pytestResultLine = regexp.MustCompile(`(?m)^(?P<outcome>PASSED|FAILED|ERROR) (?P<name>test_\S+::\S+)`)
 )
 
 // shortKgoTests cover producing, fetching and both group protocols in a few seconds.
 var shortKgoTests = []string{
-	"TestClient_Produce", "TestClient_ProduceLargeMessages", "TestAddRemovePartitions", "TestGroupSimple",
+	"TestClient_ProduceLargeMessages", "TestAddRemovePartitions", "TestGroupSimple",
 }
 
 func TestKgoSuite(t *testing.T) {
 	t.Parallel()
 	all := strings.Fields(output(t, waitTimeout, exec.Command(kgoTests(t), "-test.list", "^Test")))
 	selected := selectTests(t, all, "kgo.txt", shortKgoTests)
+	sourceDir := strings.TrimSpace(output(t, waitTimeout, exec.Command("go", "list", "-f", "{{.Dir}}", kgoPackage)))
 	run := func(t *testing.T, endpoint drivers.Endpoint, replicas int) {
 		cmd := exec.Command(kgoTests(t), "-test.v", "-test.timeout", (suiteTimeout - time.Minute).String(),
 			"-test.parallel", "8", "-test.run", "^("+strings.Join(selected, "|")+")$")
+		cmd.Dir = sourceDir
 		cmd.Env = environ("KGO_SEEDS="+endpoint.Brokers, fmt.Sprint("KGO_TEST_RF=", replicas), "KGO_TEST_RECORDS=50000")
 		runSuite(t, cmd, selected, goResultLine)
 	}
@@ -134,20 +136,21 @@ func TestKafkaPythonSuite(t *testing.T) {
 	writeFile(t, root, "test/__init__.py", "")
 	writeFile(t, root, "test/service.py", readFile(t, "drivers/python/service.py"))
 
-	endpoint := startDevelopmentBroker(t)
+	// The suite configures its own brokers to accept short sessions too.
+	endpoint := endpointOf(startBroker(t, "--kafka-tls=false", "--kafka-group-min-session-ms", "1000"))
 	pytest := func(args ...string) *exec.Cmd {
 		cmd := exec.Command(python(t), "-m", "pytest", "-p", "no:cacheprovider", "--timeout=120", "--tb=short")
 		cmd.Args = append(cmd.Args, args...)
 		cmd.Dir = filepath.Join(root, "test/integration")
-		// KAFKA_VERSION is the newest version that the suite knows, which enables all of its tests.
+		// KAFKA_VERSION is the version that kafka-python infers from felix's APIs.
 		// KAFKA_ROOT stands for an installation of Apache Kafka and only has to exist.
-		cmd.Env = environ("KAFKA_URI=kafka://"+endpoint.Brokers, "KAFKA_VERSION=4.3.0", "KAFKA_ROOT="+root)
+		cmd.Env = environ("KAFKA_URI=kafka://"+endpoint.Brokers, "KAFKA_VERSION=4.0", "KAFKA_ROOT="+root)
 		return cmd
 	}
 	collected := output(t, waitTimeout, pytest("--collect-only", "--quiet"))
 	all := regexp.MustCompile(`(?m)^test_\S+::\S+$`).FindAllString(collected, -1)
 	selected := selectTests(t, all, "kafka-python.txt", shortKafkaPythonTests)
-	runSuite(t, pytest(append([]string{"--verbose"}, selected...)...), selected, pytestResultLine)
+	runSuite(t, pytest(append([]string{"-rpfE"}, selected...)...), selected, pytestResultLine)
 }
 
 // ClientCompatibilityTest is told which features the broker has. It tests these features, and

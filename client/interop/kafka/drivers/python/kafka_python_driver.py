@@ -1,15 +1,19 @@
 """The driver of kafka-python."""
 
+import io
 import logging
+import re
 from contextlib import closing
 
 from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer, TopicPartition
 from kafka.admin import ConfigResource
+from kafka.errors import KafkaTimeoutError
 
 from protocol import RETENTION, headers_of, make_record, serve, to_bytes
 
 
 def connect(client_class, command, **settings):
+    settings |= {"bootstrap_servers": command["brokers"].split(","), "bootstrap_timeout_ms": 10000}
     if "mechanism" in command:
         settings |= {
             "security_protocol": "SASL_SSL",
@@ -18,7 +22,17 @@ def connect(client_class, command, **settings):
             "sasl_plain_username": command["user"],
             "sasl_plain_password": command["password"],
         }
-    return closing(client_class(bootstrap_servers=command["brokers"].split(","), **settings))
+    # kafka-python only logs why an authentication failed, and tries again until the timeout.
+    log = io.StringIO()
+    handler = logging.StreamHandler(log)
+    logging.root.addHandler(handler)
+    try:
+        return closing(client_class(**settings))
+    except KafkaTimeoutError as error:
+        reasons = set(re.findall(r"connection to \S+ failed: (.*) \(backoff", log.getvalue()))
+        raise KafkaTimeoutError(f"{error} (logged: {reasons})") from error
+    finally:
+        logging.root.removeHandler(handler)
 
 
 def create(command):
