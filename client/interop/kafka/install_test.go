@@ -189,7 +189,7 @@ var classPath = installOnce(func() (string, error) {
 	jars := filepath.Join(dir, "lib", "*")
 	classes := filepath.Join(buildDir, "classes")
 	err = runStep("drivers/java", "javac", "-J-XX:TieredStopAtLevel=1", "-proc:none", "-cp", jars, "-d", classes,
-		"Driver.java", "Tool.java", "WordCount.java")
+		"AppInfoParser.java", "Driver.java", "Tool.java", "WordCount.java")
 	return jars + string(filepath.ListSeparator) + classes, err
 }, "java", "javac", "mvn")
 

@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/IBM/sarama"
@@ -20,8 +21,23 @@ import (
 
 const retention = "retention.ms"
 
+// An authErrorLog is a log that remembers the last failed authentication. sarama reports an
+// unsupported mechanism only in its log.
+type authErrorLog struct {
+	last atomic.Pointer[string]
+}
+
+func (l *authErrorLog) Write(line []byte) (int, error) {
+	if _, cause, found := strings.Cut(string(line), "auth error: "); found {
+		l.last.Store(&cause)
+	}
+	return os.Stderr.Write(line)
+}
+
+var authErrors authErrorLog
+
 func main() {
-	sarama.Logger = log.New(os.Stderr, "", log.Lmicroseconds)
+	sarama.Logger = log.New(&authErrors, "", log.Lmicroseconds)
 	drivers.Serve(execute)
 }
 
@@ -31,6 +47,9 @@ func execute(c drivers.Command) (drivers.Result, error) {
 		return drivers.Result{}, err
 	}
 	client, err := sarama.NewClient(strings.Split(c.Brokers, ","), config)
+	if cause := authErrors.last.Swap(nil); err != nil && cause != nil {
+		err = fmt.Errorf("%w (logged: %s)", err, *cause)
+	}
 	if err != nil {
 		return drivers.Result{}, err
 	}
