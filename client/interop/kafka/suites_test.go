@@ -154,10 +154,10 @@ func TestKafkaPythonSuite(t *testing.T) {
 }
 
 // ClientCompatibilityTest is told which features the broker has. It tests these features, and
-// requires the other features to fail with UnsupportedVersionException.
+// requires the other features to fail with UnsupportedVersionException. It must finish within 10 s,
+// so it does not run in parallel with other tests.
 func TestJavaClientCompatibility(t *testing.T) {
 	skipIfShort(t)
-	t.Parallel()
 	excluded := readExclusions(t, "client-compatibility.txt")
 	run := func(t *testing.T, endpoint drivers.Endpoint, nodes int) {
 		d := newDriver(t, javaDriver, endpoint)
