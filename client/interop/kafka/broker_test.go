@@ -108,16 +108,18 @@ func startCluster(t *testing.T, args ...string) []*broker {
 	brokers := []*broker{startBroker(t, args...)}
 	for len(brokers) < clusterSize {
 		var invitation struct{ Token string }
-		check(t, brokers[0].admin(http.MethodPost, "/v1/cluster/invitations", map[string]any{"auto": true}, &invitation))
+		request := map[string]any{"auto": true}
+		check(t, brokers[0].admin(http.MethodPost, "/v1/cluster/invitations", request, &invitation))
 		tokenFile := writeFile(t, t.TempDir(), "token", invitation.Token)
 		brokers = append(brokers, startBroker(t, append([]string{"--join", tokenFile}, args...)...))
 	}
 	eventually(t, func() error {
 		var report struct{ Stable bool }
-		if err := brokers[clusterSize-1].admin(http.MethodGet, "/v1/cluster", nil, &report); err != nil || report.Stable {
-			return err
+		err := brokers[clusterSize-1].admin(http.MethodGet, "/v1/cluster", nil, &report)
+		if err == nil && !report.Stable {
+			return errors.New("the cluster is not stable")
 		}
-		return errors.New("the cluster is not stable")
+		return err
 	})
 	return brokers
 }

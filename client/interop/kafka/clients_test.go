@@ -89,7 +89,16 @@ func (c client) test(t *testing.T, endpoint drivers.Endpoint) {
 	if endpoint.Mechanism == "" {
 		return
 	}
-	create := drivers.Command{Op: drivers.Create, Topic: "refused", Partitions: 1, RetentionMs: "1000"}
+	create := drivers.Command{Op: drivers.Create, Topic: "login", Partitions: 1, RetentionMs: "1000"}
+	t.Run("OAUTHBEARER", func(t *testing.T) {
+		create.Endpoint = endpoint
+		create.Mechanism = "OAUTHBEARER"
+		tenant, namespace, _ := strings.Cut(endpoint.User, "/")
+		create.Extensions = map[string]string{"tenant": tenant, "namespace": namespace}
+		d.do(t, create)
+		// The topic must be in the namespace that PLAIN selects.
+		d.do(t, drivers.Command{Op: drivers.Delete, Topic: create.Topic})
+	})
 	t.Run("SCRAM is refused", func(t *testing.T) {
 		create.Endpoint = endpoint
 		create.Mechanism = "SCRAM-SHA-256"
@@ -183,13 +192,16 @@ func (c client) testRecords(t *testing.T, d *driver, protocol string) {
 				ends[partition] += int64(len(sample))
 				records = append(records, sample...)
 			}
-			offsets := d.do(t, drivers.Command{Op: drivers.Produce, Topic: topic, Codec: codec, Records: records}).Offsets
+			produce := drivers.Command{Op: drivers.Produce, Topic: topic, Codec: codec, Records: records}
+			offsets := d.do(t, produce).Offsets
 			if !slices.EqualFunc(offsets, records, func(o int64, r drivers.Record) bool { return o == r.Offset }) {
 				t.Fatalf("codec %s: got offsets %v, want the offsets before %v", codec, offsets, ends)
 			}
 			produced = append(produced, records...)
 		}
-		consume := drivers.Command{Op: drivers.Consume, Topic: topic, Group: group, Protocol: protocol, Count: len(produced)}
+		consume := drivers.Command{
+			Op: drivers.Consume, Topic: topic, Group: group, Protocol: protocol, Count: len(produced),
+		}
 		expectRecords(t, d.do(t, consume).Records, produced)
 		committed := d.do(t, drivers.Command{Op: drivers.Committed, Topic: topic, Group: group, Partitions: partitions})
 		if !slices.Equal(committed.Offsets, ends) {

@@ -112,8 +112,9 @@ func TestStreamsRestoresItsState(t *testing.T) {
 	for _, text := range []string{"to be or not to be", "to see or to do"} {
 		var records []drivers.Record
 		for i, word := range strings.Fields(text) {
-			record := drivers.Record{Partition: int32(i % partitions), TimestampMs: time.Now().UnixMilli(), Value: &word}
-			records = append(records, record)
+			records = append(records, drivers.Record{
+				Partition: int32(i % partitions), TimestampMs: time.Now().UnixMilli(), Value: &word,
+			})
 			counts[word]++
 		}
 		producer.do(t, drivers.Command{Op: drivers.Produce, Topic: topic, Codec: "none", Records: records})

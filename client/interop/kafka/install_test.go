@@ -188,8 +188,12 @@ var classPath = installOnce(func() (string, error) {
 	}
 	jars := filepath.Join(dir, "lib", "*")
 	classes := filepath.Join(buildDir, "classes")
-	err = runStep("drivers/java", "javac", "-J-XX:TieredStopAtLevel=1", "-proc:none", "-cp", jars, "-d", classes,
-		"AppInfoParser.java", "Driver.java", "Tool.java", "WordCount.java")
+	sources, err := filepath.Glob("drivers/java/*.java")
+	if err != nil {
+		return "", err
+	}
+	options := []string{"-J-XX:TieredStopAtLevel=1", "-proc:none", "-cp", jars, "-d", classes}
+	err = runStep(".", "javac", append(options, sources...)...)
 	return jars + string(filepath.ListSeparator) + classes, err
 }, "java", "javac", "mvn")
 

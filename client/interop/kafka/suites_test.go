@@ -167,12 +167,13 @@ func TestJavaClientCompatibility(t *testing.T) {
 			"--num-cluster-nodes", fmt.Sprint(nodes), "--expect-record-too-large-exception", "false",
 		}
 		for _, feature := range []string{
-			"offsets-for-times", "cluster-id", "create-topics", "describe-acls", "describe-configs", "idempotent-producer",
+			"offsets-for-times", "cluster-id", "create-topics",
+			"describe-acls", "describe-configs", "idempotent-producer",
 		} {
 			args = append(args, "--"+feature+"-supported", fmt.Sprint(!slices.Contains(excluded, feature)))
 		}
-		result := d.do(t, drivers.Command{Op: drivers.Tool, MainClass: toolsPackage + "ClientCompatibilityTest", Args: args})
-		expectLines(t, result.Output, `SUCCESS\.`)
+		command := drivers.Command{Op: drivers.Tool, MainClass: toolsPackage + "ClientCompatibilityTest", Args: args}
+		expectLines(t, d.do(t, command).Output, `SUCCESS\.`)
 	}
 	t.Run("broker", func(t *testing.T) { run(t, startDevelopmentBroker(t), 1) })
 	t.Run("cluster", func(t *testing.T) { run(t, startDevelopmentCluster(t), clusterSize) })

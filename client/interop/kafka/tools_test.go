@@ -144,7 +144,8 @@ func testRecordTools(r toolRunner) {
 			"--reader-property null.marker=nil")
 	const consume = "--topic log --from-beginning --formatter-property print.key=true " +
 		"--formatter-property print.headers=true --formatter-property print.offset=true --max-messages "
-	r.run(consumerTool, consume+"3", "Offset:0 color:red a one", "Offset:1 color:blue b two", "Offset:2 color:green c null")
+	r.run(consumerTool, consume+"3",
+		"Offset:0 color:red a one", "Offset:1 color:blue b two", "Offset:2 color:green c null")
 	r.run(getOffsetsTool, "--topic log", "log:0:3")
 	r.run(getOffsetsTool, "--topic log --time 1000", "log:0:0")
 

@@ -63,9 +63,11 @@ const (
 type Endpoint struct {
 	Brokers   string `json:"brokers"` // comma-separated host:port pairs
 	CAFile    string `json:"caFile,omitempty"`
-	Mechanism string `json:"mechanism,omitempty"` // PLAIN or SCRAM-SHA-256
+	Mechanism string `json:"mechanism,omitempty"` // PLAIN, OAUTHBEARER or SCRAM-SHA-256
 	User      string `json:"user,omitempty"`
-	Password  string `json:"password,omitempty"`
+	Password  string `json:"password,omitempty"` // for OAUTHBEARER, the token
+	// Extensions are the SASL extensions of OAUTHBEARER.
+	Extensions map[string]string `json:"extensions,omitempty"`
 }
 
 // TLSConfig returns a configuration that trusts only the certificates in CAFile.

@@ -11,6 +11,8 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/sasl"
+	"github.com/twmb/franz-go/pkg/sasl/oauth"
 	"github.com/twmb/franz-go/pkg/sasl/plain"
 	"github.com/twmb/franz-go/pkg/sasl/scram"
 
@@ -62,7 +64,8 @@ func options(c drivers.Command) ([]kgo.Opt, error) {
 	}
 	switch c.Op {
 	case drivers.Produce:
-		opts = append(opts, kgo.RecordPartitioner(kgo.ManualPartitioner()), kgo.ProducerBatchCompression(codecs[c.Codec]))
+		opts = append(opts, kgo.RecordPartitioner(kgo.ManualPartitioner()))
+		opts = append(opts, kgo.ProducerBatchCompression(codecs[c.Codec]))
 	case drivers.Consume:
 		opts = append(opts, kgo.ConsumerGroup(c.Group), kgo.ConsumeTopics(c.Topic), kgo.DisableAutoCommit())
 		if c.Protocol == "consumer" {
@@ -80,11 +83,17 @@ func options(c drivers.Command) ([]kgo.Opt, error) {
 	if err != nil {
 		return nil, err
 	}
-	mechanism := plain.Auth{User: c.User, Pass: c.Password}.AsMechanism()
-	if c.Mechanism != "PLAIN" {
-		mechanism = scram.Auth{User: c.User, Pass: c.Password}.AsSha256Mechanism()
+	return append(opts, kgo.DialTLSConfig(config), kgo.SASL(mechanism(c.Endpoint))), nil
+}
+
+func mechanism(e drivers.Endpoint) sasl.Mechanism {
+	switch e.Mechanism {
+	case "PLAIN":
+		return plain.Auth{User: e.User, Pass: e.Password}.AsMechanism()
+	case "OAUTHBEARER":
+		return oauth.Auth{Token: e.Password, Extensions: e.Extensions}.AsMechanism()
 	}
-	return append(opts, kgo.DialTLSConfig(config), kgo.SASL(mechanism)), nil
+	return scram.Auth{User: e.User, Pass: e.Password}.AsSha256Mechanism()
 }
 
 func produce(ctx context.Context, client *kgo.Client, c drivers.Command) (result drivers.Result, err error) {

@@ -39,6 +39,7 @@ public class Driver {
 
     record Command(
             String op, String brokers, String caFile, String mechanism, String user, String password,
+            Map<String, String> extensions,
             String topic, int partitions, String retentionMs, String codec, List<Entry> records,
             String group, String protocol, int count, String mainClass, List<String> args, String input,
             String stateDir) {
@@ -48,18 +49,33 @@ public class Driver {
             var config = new Properties();
             config.put("bootstrap.servers", brokers);
             if (mechanism != null) {
-                var module = mechanism.equals("PLAIN") ? "plain.PlainLoginModule" : "scram.ScramLoginModule";
-                var login = "org.apache.kafka.common.security.%s required username=\"%s\" password=\"%s\";";
                 config.put("security.protocol", "SASL_SSL");
                 config.put("ssl.truststore.type", "PEM");
                 config.put("ssl.truststore.location", caFile);
                 config.put("sasl.mechanism", mechanism);
-                config.put("sasl.jaas.config", login.formatted(module, user, password));
+                config.put("sasl.jaas.config", "org.apache.kafka.common.security." + login() + ";");
+            }
+            if ("OAUTHBEARER".equals(mechanism)) {
+                config.put("sasl.login.callback.handler.class", StaticTokenHandler.class.getName());
             }
             for (int i = 0; i < pairs.length; i += 2) {
                 config.put(pairs[i], pairs[i + 1]);
             }
             return config;
+        }
+
+        /** Returns the JAAS login module of the mechanism with its options. */
+        String login() {
+            var credentials = " required username=\"%s\" password=\"%s\"".formatted(user, password);
+            return switch (mechanism) {
+                case "PLAIN" -> "plain.PlainLoginModule" + credentials;
+                case "OAUTHBEARER" -> {
+                    var module = new StringBuilder("oauthbearer.OAuthBearerLoginModule required");
+                    extensions.forEach((key, value) -> module.append(" %s=\"%s\"".formatted(key, value)));
+                    yield module + " token=\"%s\"".formatted(password);
+                }
+                default -> "scram.ScramLoginModule" + credentials;
+            };
         }
     }
 

@@ -25,7 +25,12 @@ function kafka(command) {
   }
   if (command.mechanism) {
     config.ssl = { ca: [fs.readFileSync(command.caFile)] }
-    config.sasl = { mechanism: command.mechanism, username: command.user, password: command.password }
+    config.sasl = {
+      mechanism: command.mechanism,
+      username: command.user,
+      password: command.password,
+      oauthBearerProvider: async () => ({ value: command.password, extensions: command.extensions }),
+    }
   }
   return new Kafka(config)
 }

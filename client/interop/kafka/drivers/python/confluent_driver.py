@@ -1,5 +1,6 @@
 """The driver of confluent-kafka, which wraps librdkafka."""
 
+import time
 from contextlib import closing
 
 from confluent_kafka import (
@@ -40,6 +41,8 @@ def config(command, extra=None):
             "sasl.username": command["user"],
             "sasl.password": command["password"],
         }
+    if command.get("mechanism") == "OAUTHBEARER":
+        settings["oauth_cb"] = lambda _: (command["password"], time.time() + 3600, "driver", command["extensions"])
     return settings | (extra or {})
 
 

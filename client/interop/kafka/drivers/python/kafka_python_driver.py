@@ -8,8 +8,22 @@ from contextlib import closing
 from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer, TopicPartition
 from kafka.admin import ConfigResource
 from kafka.errors import KafkaTimeoutError
+from kafka.net.sasl.oauth import AbstractTokenProvider
 
 from protocol import RETENTION, headers_of, make_record, serve, to_bytes
+
+
+class StaticToken(AbstractTokenProvider):
+    """Provides the token and the extensions of a command for OAUTHBEARER."""
+
+    def __init__(self, command):
+        self.command = command
+
+    def token(self):
+        return self.command["password"]
+
+    def extensions(self):
+        return self.command["extensions"]
 
 
 def connect(client_class, command, **settings):
@@ -21,6 +35,7 @@ def connect(client_class, command, **settings):
             "sasl_mechanism": command["mechanism"],
             "sasl_plain_username": command["user"],
             "sasl_plain_password": command["password"],
+            "sasl_oauth_token_provider": StaticToken(command),
         }
     # kafka-python only logs why an authentication failed, and tries again until the timeout.
     log = io.StringIO()

@@ -92,6 +92,7 @@ func newConfig(c drivers.Command) (config *sarama.Config, err error) {
 	config.Net.SASL.Mechanism = sarama.SASLMechanism(c.Mechanism)
 	config.Net.SASL.User = c.User
 	config.Net.SASL.Password = c.Password
+	config.Net.SASL.TokenProvider = &staticToken{sarama.AccessToken{Token: c.Password, Extensions: c.Extensions}}
 	// sarama has no SCRAM implementation of its own, and would call this function only after the
 	// broker had accepted the mechanism.
 	config.Net.SASL.SCRAMClientGeneratorFunc = func() sarama.SCRAMClient { panic("the broker accepted SCRAM") }
@@ -99,6 +100,11 @@ func newConfig(c drivers.Command) (config *sarama.Config, err error) {
 	config.Net.TLS.Config, err = c.TLSConfig()
 	return config, err
 }
+
+// A staticToken provides the same token for every OAUTHBEARER authentication.
+type staticToken struct{ token sarama.AccessToken }
+
+func (s *staticToken) Token() (*sarama.AccessToken, error) { return &s.token, nil }
 
 // encoder returns nil for null, because sarama encodes only a nil Encoder as null.
 func encoder(text *string) sarama.Encoder {
