@@ -35,14 +35,15 @@ type cluster struct {
 	scenarioRun   *scenario.Run
 	ctx           context.Context
 	verifier      *load.DeliveryVerifier
+	kafka         *kafkaLoad
 	publishStalls []time.Duration
 }
 
 func (k *cluster) must(err error) { k.scenarioRun.Must(err) }
 
 // runOnCluster starts a cluster and its workloads, calls inject, and then verifies the streams, the
-// cache and the work queues. If prepare is not nil, it is called before the brokers start and may
-// change their configuration.
+// cache, the work queues and the Kafka topic. If prepare is not nil, it is called before the brokers
+// start and may change their configuration.
 func runOnCluster(sc *scenario.Run, prepare, inject func(*cluster)) {
 	felixd := sc.Executable("felixd")
 	timeout := 3*time.Minute + *outageDuration + time.Duration(*faultRounds)*10*time.Second +
@@ -66,12 +67,20 @@ func runOnCluster(sc *scenario.Run, prepare, inject func(*cluster)) {
 	if prepare != nil {
 		prepare(k)
 	}
+	kafkaAddrs, err := chooseKafkaAddrs(len(k.Brokers), k.PeerAddrs)
+	k.must(err)
+	for i, addr := range kafkaAddrs {
+		k.NodeConfigs[i].Env = slices.Concat(k.NodeConfigs[i].Env, kafkaEnv(addr))
+	}
 	k.must(k.Start(ctx))
 	k.verifier, err = load.StartDeliveryVerifier(ctx, k.dial(0), "orders", 6)
 	k.must(err)
 	check := k.startCacheLoad()
 	queue := k.startQueueLoad()
 	ordered := k.startOrderedLoad()
+	k.must(createKafkaTopic(ctx, kafkaAddrs[0]))
+	k.kafka = startKafkaLoad(ctx, kafkaAddrs)
+	defer k.kafka.close()
 	k.awaitProgress()
 
 	inject(k)
@@ -81,6 +90,9 @@ func runOnCluster(sc *scenario.Run, prepare, inject func(*cluster)) {
 	calls := check()
 	jobs := queue.check()
 	ordered.check()
+	kafkaSummary, err := k.kafka.check(ctx)
+	k.must(err)
+	sc.Logf("%s", kafkaSummary)
 	acked, err := k.verifier.Finish(ctx)
 	k.must(err)
 	sc.Logf("%d records acknowledged and read back, %d calls to a cache linearizable, %d queued records finished",
@@ -110,11 +122,12 @@ func (k *cluster) dialer(i int) func() (*client.Client, error) {
 	}
 }
 
-// awaitProgress blocks until every shard has acknowledged 20 more records, and returns the longest
-// wait for an acknowledgement.
+// awaitProgress blocks until every shard has acknowledged 20 more records and the Kafka groups have
+// committed new records. It returns the native client's longest wait for an acknowledgement.
 func (k *cluster) awaitProgress() time.Duration {
 	gap, err := k.verifier.MeasureMaxAckWait(k.ctx, 20)
 	k.must(err)
+	k.must(k.kafka.awaitProgress(k.ctx))
 	return gap
 }
 

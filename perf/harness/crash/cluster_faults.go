@@ -34,6 +34,7 @@ func (n *peerProxy) injectMixedFaults(k *cluster, duration time.Duration) {
 		{"restart", func(i int) { k.must(k.StopNode(i, syscall.SIGTERM)) }},
 		{"random kills", func(int) { killRandomBrokers(k) }},
 		{"connection resets", func(int) { resetConnections(k) }},
+		{"move of a Kafka partition", func(int) { k.moveShard(kafkaTopic, mathrand.Uint32N(kafkaPartitions)) }},
 		{"quorum loss", func(i int) { loseQuorum(k, i) }},
 		{"catalog commands in a partition", func(i int) { n.checkCatalogDuringPartition(k, i) }},
 		{"stream recreated during a freeze", func(i int) { recreateStreamWhileBrokerFrozen(k, i) }},
@@ -63,7 +64,7 @@ func loseQuorum(k *cluster, survivor int) {
 func resetConnections(k *cluster) {
 	isBrokerPort := map[string]bool{}
 	for i, b := range k.Brokers {
-		for _, address := range []string{b.Listen, k.PeerAddrs[i]} {
+		for _, address := range []string{b.Listen, b.Kafka, k.PeerAddrs[i]} {
 			isBrokerPort[address[strings.LastIndexByte(address, ':')+1:]] = true
 		}
 	}

@@ -39,7 +39,8 @@
 //
 // # The cluster scenarios
 //
-// These inject faults into three brokers (cluster.go, cluster_faults.go) while four workloads run:
+// These inject faults into three brokers (cluster.go, cluster_faults.go) while these workloads and the
+// Kafka clients run:
 //
 //   - A load.DeliveryVerifier publishes and subscribes, and none of its operations may fail.
 //   - Clients put and get cache keys, and their history must be linearizable.
@@ -50,6 +51,23 @@
 //     producer keeps restarting and repeats its last records, and no message ID may be stored twice.
 //
 // The scenarios in moves.go move the shards of these workloads, and interrupt the moves.
+//
+// # The Kafka clients
+//
+// franz-go clients use one topic in the kill scenario and in all cluster scenarios (kafka_clients.go). The
+// producers are idempotent, use all codecs and keep several batches in flight. Some of them live for only a few
+// batches, so that first batches meet leader changes. One group uses the classic protocol and another the
+// consumer protocol (KIP-848). Their members commit after every poll, and one member of each group keeps joining
+// and leaving. Every broker is also asked continuously for the offsets of both groups. kafka_oracle.go checks:
+//
+//  1. Every record is acknowledged, and is stored once, unchanged and at its acknowledged offset.
+//  2. The records of a producer are in order in each partition.
+//  3. A group receives every record. It skips none, and a new owner of a partition does not start below an
+//     acknowledged commit.
+//  4. OffsetFetch never returns less than an earlier acknowledged commit or an earlier OffsetFetch.
+//  5. Consumers get only the errors that an outage or a rebalance explains, and never OFFSET_OUT_OF_RANGE.
+//  6. After each fault, both groups commit new records in every partition. In a cluster they must do so while
+//     one broker is still down, frozen or isolated.
 //
 // # Decisions
 //

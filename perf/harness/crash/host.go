@@ -17,6 +17,7 @@ type brokerHost struct {
 	felixdPath string
 	dir        string
 	args       []string // passed to every felixd
+	kafkaAddr  string   // if empty, there is no Kafka listener
 	readyInfo  broker.ReadyInfo
 }
 
@@ -33,8 +34,12 @@ func (h *brokerHost) config(args ...string) load.ProcessConfig {
 			args = append(args, "--listener-ports", strings.Join(ports, ","))
 		}
 	}
+	env := brokertest.DaemonEnv()
+	if h.kafkaAddr != "" {
+		env = append(env, kafkaEnv(h.kafkaAddr)...)
+	}
 	return load.ProcessConfig{Command: []string{h.felixdPath}, Args: append(args, h.args...),
-		DataDir: filepath.Join(h.dir, "data"), Env: brokertest.DaemonEnv()}
+		DataDir: filepath.Join(h.dir, "data"), Env: env}
 }
 
 // maxStartAttempts limits the retries when another process takes a port between two brokers.

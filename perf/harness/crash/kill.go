@@ -33,6 +33,8 @@ type killReport struct {
 	Read                int64 // records read back, counted again in each cycle
 	Moves               int   // shard moves that were started under load
 	TornTails           int   // lanes left with a torn tail by a kill
+
+	KafkaSummary string
 }
 
 const (
@@ -57,6 +59,7 @@ type killScenario struct {
 	longLivedClient *client.Client            // reconnects after every kill
 	publishers      []*publisher              // of longLivedClient, one per fsync mode
 	subscribers     []*reconnectingSubscriber // of longLivedClient, one per fsync mode
+	kafka           *kafkaLoad                // its clients reconnect after every kill
 }
 
 // runKillCycles repeatedly kills and restarts a broker on one data directory, and returns at the
@@ -64,10 +67,16 @@ type killScenario struct {
 // directory after about 20 cycles.
 func runKillCycles(ctx context.Context, c killConfig) (_ killReport, err error) {
 	r := &killScenario{config: c, rand: rand.New(rand.NewPCG(c.Seed, 0)), oracle: newOracle()}
-	r.host = &brokerHost{felixdPath: c.FelixdPath, dir: c.Dir, args: c.Args}
+	kafkaAddrs, err := chooseKafkaAddrs(1, nil)
+	if err != nil {
+		return r.report, err
+	}
+	r.host = &brokerHost{felixdPath: c.FelixdPath, dir: c.Dir, args: c.Args, kafkaAddr: kafkaAddrs[0]}
 	if err := r.withCycleTimeout(ctx, r.createStreams); err != nil {
 		return r.report, fmt.Errorf("create the streams: %w", err)
 	}
+	r.kafka = startKafkaLoad(ctx, kafkaAddrs)
+	defer r.kafka.close()
 	defer func() { err = errors.Join(err, r.closeLongLivedClient()) }()
 	for i := range c.KillCycles {
 		if err := r.withCycleTimeout(ctx, r.runCycle); err != nil {
@@ -86,8 +95,8 @@ func (r *killScenario) withCycleTimeout(ctx context.Context, f func(context.Cont
 	return f(ctx)
 }
 
-// createStreams creates one stream per fsync mode and kills the broker immediately. The streams
-// must survive in the catalog.
+// createStreams creates one stream per fsync mode and the Kafka topic, and kills the broker
+// immediately. The streams must survive in the catalog.
 func (r *killScenario) createStreams(ctx context.Context) error {
 	b, err := r.host.start(ctx)
 	if err != nil {
@@ -97,7 +106,7 @@ func (r *killScenario) createStreams(ctx context.Context) error {
 		err = errors.Join(err, b.FelixTarget().CreateStream(ctx, string(mode),
 			load.Config{Shards: shardsPerStream, Durability: mode}))
 	}
-	return errors.Join(err, kill(b))
+	return errors.Join(err, createKafkaTopic(ctx, r.host.kafkaAddr), kill(b))
 }
 
 func (r *killScenario) dial(ctx context.Context, opts ...client.Option) (*client.Client, error) {
@@ -220,7 +229,7 @@ func (r *killScenario) verifyStreams(ctx context.Context) error {
 		default:
 		}
 	}
-	return nil
+	return r.kafka.awaitProgress(ctx)
 }
 
 // loadAndKill publishes until the broker has acknowledged the given number of batches, keeps
@@ -322,6 +331,10 @@ func (r *killScenario) verifyAndShutDown(ctx context.Context) error {
 	// The subscriptions need no separate check: the oracle has verified that their records are
 	// contiguous and were read back.
 	if err := errors.Join(r.verifyStreams(ctx), r.closeLongLivedClient()); err != nil {
+		return errors.Join(err, killWithStackDump(b))
+	}
+	r.report.KafkaSummary, err = r.kafka.check(ctx)
+	if err != nil {
 		return errors.Join(err, killWithStackDump(b))
 	}
 	if err := b.Stop(); err != nil {

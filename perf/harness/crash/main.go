@@ -20,6 +20,7 @@ var (
 	mixedFaultsDuration = flag.Duration("mixed", mixedFaultTimePerCluster, "cluster/mixed: how long to inject random faults")
 	oldRevision         = flag.String("old", "HEAD^",
 		"cluster/upgrade: git `revision` to upgrade from; its formats must be compatible")
+	logKafkaClients = flag.Bool("kafka-log", false, "print the logs of the Kafka clients")
 
 	transport = client.Auto // set by -transport
 )

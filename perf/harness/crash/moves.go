@@ -38,6 +38,9 @@ func newMoveRequest(kind, name string, shard uint32, lane uint64) api.MoveReques
 func moveRandomShards(ctx context.Context, b *load.Process) (started int) {
 	for ctx.Err() == nil {
 		stream := string(fsyncModes[mathrand.N(len(fsyncModes))])
+		if mathrand.N(4) == 0 {
+			stream = kafkaTopic
+		}
 		request := newMoveRequest("stream", stream, mathrand.Uint32N(shardsPerStream), mathrand.Uint64N(2))
 		var result api.MoveResult
 		// The request fails if the shard is already moving, or if the broker has been killed.
@@ -97,6 +100,13 @@ func (k *cluster) awaitMove(broker int, planned api.ShardMove) api.ShardMove {
 	}
 }
 
+// moveShard moves a shard of a stream to another broker and waits for the end of the move.
+func (k *cluster) moveShard(stream string, shard uint32) {
+	request, planned := k.planMove("stream", stream, shard)
+	k.must(k.startMove(0, request))
+	k.awaitMove(0, planned)
+}
+
 func nodeIndex(name string) int { return int(name[0] - load.NodeName(0)[0]) }
 
 // awaitStep returns as soon as the destination has logged a step of the planned move.
@@ -109,12 +119,12 @@ func (k *cluster) awaitStep(planned api.ShardMove, step string) {
 	}
 }
 
-// killAtEachStep moves shards of the stream, the queues and the cache under load, and kills the source's
-// or the destination's leader right after each step has begun.
+// killAtEachStep moves shards of the stream, the queues, the cache and the Kafka topic under load, and kills the
+// source's or the destination's leader right after each step has begun.
 func killAtEachStep(k *cluster) {
 	subjects := [][2]string{
 		{"stream", "orders"}, {"stream", queueStream}, {"cache", "prices"},
-		{"stream", orderedStream}, {"stream", orderedStream},
+		{"stream", orderedStream}, {"stream", orderedStream}, {"stream", kafkaTopic}, {"stream", kafkaTopic},
 	}
 	outcomes := map[string]int{}
 	for round := range *faultRounds {
@@ -139,10 +149,11 @@ func killAtEachStep(k *cluster) {
 	k.scenarioRun.Logf("outcomes of the moves: %v", outcomes)
 }
 
-// measureMovePause moves shards of the verified stream without any fault, and records the longest wait for an
-// ack during each move.
+// measureMovePause moves shards of the verified stream and of the Kafka topic without any fault, and records the
+// longest wait for an ack during each move of the stream.
 func measureMovePause(k *cluster) {
 	for round := range 4 * *faultRounds {
+		k.moveShard(kafkaTopic, uint32(round%kafkaPartitions))
 		request, planned := k.planMove("stream", "orders", uint32(round%6))
 		k.awaitProgress()
 		k.must(k.startMove(0, request))
@@ -213,13 +224,12 @@ func deleteMovingStream(k *cluster) {
 }
 
 // partitionDuringMove isolates the destination's leader and then the source's leader. The other two brokers
-// must finish each move. The isolated broker must reject a new move. A shard of the ordered stream moves before
-// each partition.
+// must finish each move. The isolated broker must reject a new move. A shard of the ordered stream and a shard of
+// the Kafka topic move before each partition.
 func (n *peerProxy) partitionDuringMove(k *cluster) {
 	for round := range 2 {
-		request, ordered := k.planMove("stream", orderedStream, 0)
-		k.must(k.startMove(0, request))
-		k.awaitMove(0, ordered)
+		k.moveShard(orderedStream, 0)
+		k.moveShard(kafkaTopic, 0)
 		planned := k.startSlowMove()
 		other, _ := k.planMove("stream", "orders", 0)
 		isolated := nodeIndex([]string{planned.ToNode, planned.FromNode}[round])
