@@ -171,7 +171,7 @@ func (w *kafkaLoad) produce(shouldContinue func() bool) {
 func (w *kafkaLoad) consume(group string, lifetime time.Duration) {
 	var floors [kafkaPartitions]atomic.Int64
 	options := []kgo.Opt{
-		kgo.ConsumerGroup(group), kgo.ConsumeTopics(kafkaTopic), kgo.ConsumeResetOffset(kgo.NoResetOffset()),
+		kgo.ConsumerGroup(group), kgo.ConsumeTopics(kafkaTopic), kgo.ConsumeResetOffset(kgo.NoResetOffset().AtStart()),
 		kgo.DisableAutoCommit(), kgo.BlockRebalanceOnPoll(), kgo.FetchMaxWait(200 * time.Millisecond),
 		kgo.SessionTimeout(6 * time.Second), kgo.HeartbeatInterval(200 * time.Millisecond),
 		kgo.RebalanceTimeout(10 * time.Second),
@@ -186,7 +186,7 @@ func (w *kafkaLoad) consume(group string, lifetime time.Duration) {
 		options = append(options, kgo.ServerSideBalancer())
 	}
 	c := w.newClient(fmt.Sprint(group, "-member-", w.memberCount.Add(1)), options...)
-	defer c.CloseAllowingRebalance()
+	defer w.leave(c, group)
 	var end time.Time
 	for (end.IsZero() || time.Now().Before(end)) && w.pause(rand.N(40*time.Millisecond)) {
 		ctx, cancel := context.WithTimeout(w.ctx, time.Second)
@@ -203,6 +203,22 @@ func (w *kafkaLoad) consume(group string, lifetime time.Duration) {
 		}
 		w.commit(c, group)
 		c.AllowRebalance()
+	}
+}
+
+// leave closes a member. franz-go gives up leaving while the coordinator is down, and the member's partitions then
+// pause until its session ends. The consumer protocol has a long session, so leave repeats its request.
+func (w *kafkaLoad) leave(c *kgo.Client, group string) {
+	request := kmsg.NewPtrConsumerGroupHeartbeatRequest()
+	request.Group = group
+	request.MemberID, _ = c.GroupMetadata()
+	request.MemberEpoch = -1
+	c.CloseAllowingRebalance()
+	for group == consumerGroup && w.pause(pollInterval) {
+		response, err := request.RequestWith(w.ctx, w.admin)
+		if err == nil && !kerr.IsRetriable(kerr.ErrorForCode(response.ErrorCode)) {
+			return
+		}
 	}
 }
 

@@ -123,8 +123,8 @@ func (k *cluster) awaitStep(planned api.ShardMove, step string) {
 // source's or the destination's leader right after each step has begun.
 func killAtEachStep(k *cluster) {
 	subjects := [][2]string{
-		{"stream", "orders"}, {"stream", queueStream}, {"cache", "prices"},
-		{"stream", orderedStream}, {"stream", orderedStream}, {"stream", kafkaTopic}, {"stream", kafkaTopic},
+		{"stream", "orders"}, {"stream", queueStream}, {"stream", kafkaTopic}, {"stream", orderedStream},
+		{"cache", "prices"}, {"stream", kafkaTopic}, {"stream", orderedStream},
 	}
 	outcomes := map[string]int{}
 	for round := range *faultRounds {
