@@ -20,7 +20,6 @@ func TestGroupsSurviveMovesBetweenBrokersAndNodeRemoval(t *testing.T) {
 		t.Skip("set FELIX_TEST_LONG to run this test")
 	}
 	t.Parallel()
-	ctx := testContext(t)
 	configure := func(c *felixbroker.Config) {
 		withoutInitialDelay(c)
 		c.Admin = "127.0.0.1:0"
@@ -61,7 +60,8 @@ func TestGroupsSurviveMovesBetweenBrokersAndNodeRemoval(t *testing.T) {
 				i++
 			}
 			next := lanes[(i+1)%len(lanes)].ID
-			_, err := brokers[0].Catalog().StartMove(ctx, catalog.MoveRequest{Stream: store, Shard: s.Index(), ToLane: next})
+			move := catalog.MoveRequest{Stream: store, Shard: s.Index(), ToLane: next}
+			_, err := brokers[0].Catalog().StartMove(testContext(t), move)
 			must(t, err)
 			waitFor(t, "the move", func() bool {
 				return !slices.ContainsFunc(brokers, func(b *testBroker) bool {
