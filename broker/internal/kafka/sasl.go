@@ -178,10 +178,13 @@ func (c *conn) authenticateWithoutSASL() error {
 var errTemporary = errors.New("the client will retry")
 
 // authenticate opens the connection's session or, if it has one, replaces its credentials.
+// Its errors are logged, so they omit the presented namespace and an invalid tenant. An API key contains a slash,
+// and its secret would end up there if a client sent it as the user name.
 func (c *conn) authenticate(presented login) error {
 	err := cmp.Or(record.CheckName("tenant", presented.tenant), record.CheckName("namespace", presented.namespace))
 	if err != nil {
-		return err
+		return fmt.Errorf("the tenant or the namespace is not a valid name; use 1 to %d letters, digits, dashes, "+
+			"underscores or dots for each, and begin with a letter or digit", record.MaxNameBytes)
 	}
 	// The clones keep the session from retaining the whole message.
 	credentials := service.Credentials{
@@ -191,8 +194,7 @@ func (c *conn) authenticate(presented login) error {
 	case c.session == nil:
 		err = c.openSession(credentials, strings.Clone(presented.namespace))
 	case presented.namespace != c.namespace:
-		err = fmt.Errorf("the connection belongs to the namespace %s; open a new connection for %s",
-			c.namespace, presented.namespace)
+		err = errors.New("the connection belongs to another namespace; open a new connection")
 	default:
 		err = c.session.Renew(credentials)
 	}

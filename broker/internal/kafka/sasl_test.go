@@ -113,6 +113,21 @@ func TestSASLErrors(t *testing.T) {
 	c.awaitClose()
 }
 
+func TestKeyInTheUserNameIsNotLogged(t *testing.T) {
+	t.Parallel()
+	b := startBroker(t)
+	key := b.createKey("shop", publishToOrders)
+	secret := key[len(key)-20:]
+	for _, user := range []string{key, "default/" + key} {
+		for _, c := range []*rawConn{b.dialRaw(), b.dialRawWithKey(key)} {
+			response := c.authenticate("PLAIN", "\x00"+user+"\x00"+key)
+			if response.ErrorCode == 0 || strings.Contains(*response.ErrorMessage+b.log.String(), secret) {
+				t.Errorf("the login has succeeded, or its error reveals the key: %+v", response)
+			}
+		}
+	}
+}
+
 func TestSASLWithoutRequestHeaders(t *testing.T) {
 	t.Parallel()
 	b := startBroker(t)
