@@ -198,7 +198,7 @@ func (r *topicResolver) byName(name string) selectedTopic {
 		}
 		if r.mayCreate && r.creations < maxAutoCreations {
 			r.creations++
-			stream, err = c.session.Resolve(&describeRequirement, nil, c.tenantBytes, c.namespaceBytes, []byte(name))
+			stream, err = c.autoCreateTopic(name)
 		} else {
 			stream, err = c.lookupTopic(&describeRequirement, name)
 		}
@@ -211,6 +211,17 @@ func (r *topicResolver) byName(name string) selectedTopic {
 	default:
 		return selectedTopic{name: &name, code: code}
 	}
+}
+
+// autoCreateTopic is like lookupTopic, but creates a missing topic if the broker's settings allow that. As in the
+// native protocol, a client that may only read creates a topic only with auto_create_on_read.
+func (c *conn) autoCreateTopic(name string) (*shard.Stream, error) {
+	writes := rbac.Requirement{Actions: rbac.StreamPublish | rbac.StreamManage, AnyActionSuffices: true}
+	if c.session.Allows(writes, rbac.ObjectAt(c.session.Tenant, c.namespace, name)) {
+		return c.session.Resolve(&describeRequirement, nil, c.tenantBytes, c.namespaceBytes, []byte(name))
+	}
+	stream, _, err := c.session.ResolveExisting(&describeRequirement, nil, c.tenantBytes, c.namespaceBytes, []byte(name))
+	return stream, err
 }
 
 // describePartitions returns the partitions of a topic. A replica counts as in sync while its broker is

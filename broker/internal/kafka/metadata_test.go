@@ -86,6 +86,16 @@ func TestMetadataHidesTopicsWithoutPermission(t *testing.T) {
 	}
 }
 
+func TestMetadataOfAReaderCreatesNoTopic(t *testing.T) {
+	t.Parallel()
+	b := startBroker(t)
+	b.createTopic("orders", 1)
+	reader := b.dialRawWithKey(b.createKey("reader", "stream.subscribe namespace:default/default"))
+	writer := b.dialRawWithKey(b.createKey("writer", "stream.publish namespace:default/default"))
+	wantGroupError(t, "reader", reader.metadata(true, "new").Topics[0].ErrorCode, kerr.UnknownTopicOrPartition)
+	wantGroupError(t, "writer", writer.metadata(true, "new").Topics[0].ErrorCode, nil)
+}
+
 func TestMetadataFollowsFailover(t *testing.T) {
 	t.Parallel()
 	brokers := startCluster(t)
