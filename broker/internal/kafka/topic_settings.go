@@ -265,7 +265,9 @@ func (v topicValues) storeIn(settings *shard.Settings) error {
 	stored := maps.Clone(v)
 	retention := &settings.Retention
 	retention.MaxAge, retention.MaxSizeBytes = shard.UnlimitedAge, shard.UnlimitedSize
-	if !v.keepsEveryRecord() {
+	if v.keepsEveryRecord() {
+		retention.SettledGroups = ""
+	} else {
 		switch millis, isSet := v.integer(settingRetentionMillis); {
 		case !isSet:
 			retention.MaxAge = 0
@@ -309,7 +311,7 @@ func topicValuesOf(settings shard.Settings) topicValues {
 		delete(v, settingFlushMillis)
 	}
 	if v.keepsEveryRecord() {
-		if retention.MaxAge == shard.UnlimitedAge && retention.MaxSizeBytes == shard.UnlimitedSize {
+		if retention == (shard.Retention{MaxAge: shard.UnlimitedAge, MaxSizeBytes: shard.UnlimitedSize}) {
 			return v
 		}
 		v[settingCleanupPolicy] = strings.TrimPrefix(v[settingCleanupPolicy]+",delete", ",")

@@ -370,7 +370,7 @@ func (a *adminRequest) trimPartition(topic string, partition int32, offset int64
 	switch {
 	case partition < 0 || int(partition) >= len(shards):
 		return 0, adminErrorf(codeUnknownTopicOrPartition, "topic %s has no partition %d", topic, partition)
-	case stream.Settings().TopicConfig.RequestsCompaction():
+	case topicValuesOf(stream.Settings())[settingCleanupPolicy] == "compact":
 		return 0, adminErrorf(codePolicyViolation, "topic %s has cleanup.policy=compact", topic)
 	case offset < highWatermark:
 		return 0, adminErrorf(codeOffsetOutOfRange, "the offset %d is negative", offset)

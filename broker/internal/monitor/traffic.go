@@ -195,7 +195,8 @@ func (s *trafficSampler) describeStream(
 		Retention:      health.SecondsOf(samples[0].Retention.MaxAge),
 		RetentionBytes: samples[0].Retention.MaxBytes,
 	}
-	keepsEveryRecord := result.Retention == 0 && result.RetentionBytes == 0
+	keepsEveryRecord := result.Retention == 0 && result.RetentionBytes == 0 &&
+		stream.Settings().Retention.SettledGroups == ""
 	result.Uncompacted = keepsEveryRecord && stream.Settings().TopicConfig.RequestsCompaction()
 	for i, sample := range samples {
 		shard, entry := stream.Shards()[i], &result.Shards[i]
