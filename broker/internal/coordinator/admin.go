@@ -56,8 +56,11 @@ func (c *Coordinator) Groups(matches func(Key) bool) (list []Summary) {
 		if t == nil || !t.lockIfValid() {
 			continue
 		}
-		for key, g := range t.groups {
-			if matches == nil || matches(key) {
+		for key := range t.groups {
+			if matches != nil && !matches(key) {
+				continue
+			}
+			if g := t.findGroup(key); g != nil {
 				s := g.summary()
 				topics, _ := g.members.Topics()
 				s.Topics, s.Offsets = slices.Collect(topics), g.offsets(nil)
@@ -75,9 +78,9 @@ func (c *Coordinator) Groups(matches func(Key) bool) (list []Summary) {
 }
 
 // List returns the groups of a namespace that this broker coordinates and that the client may use, sorted by
-// name. mayUse is like Caller.MayUse for the named group. The only error is ErrLoading.
+// name. callerFor returns the client's permissions for the named group. The only error is ErrLoading.
 func (c *Coordinator) List(
-	ctx context.Context, tenant, namespace string, mayUse func(group, topic string) bool,
+	ctx context.Context, tenant, namespace string, callerFor func(group string) Caller,
 ) (list []Summary, err error) {
 	store := c.knownStore()
 	if store == nil {
@@ -91,9 +94,11 @@ func (c *Coordinator) List(
 		if err != nil {
 			return nil, err
 		}
-		for key, g := range t.groups {
-			mayUseTopic := func(topic string) bool { return mayUse(key.Name, topic) }
-			if key.Tenant == tenant && key.Namespace == namespace && g.authorize(mayUseTopic) == nil {
+		for key := range t.groups {
+			if key.Tenant != tenant || key.Namespace != namespace {
+				continue
+			}
+			if g := t.findGroup(key); g != nil && g.authorize(callerFor(key.Name)) == nil {
 				list = append(list, g.summary())
 			}
 		}

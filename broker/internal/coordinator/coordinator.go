@@ -207,6 +207,9 @@ type Caller struct {
 	// MayUse reports whether the client may act on the group for a topic, or for all topics of the namespace if
 	// topic is empty. It is called with a lock held and must not block.
 	MayUse func(topic string) bool
+	// MayUseAnyTopic reports whether MayUse is true for at least one topic, which need not exist. It is called
+	// like MayUse, but only for a group without topics, and may take longer.
+	MayUseAnyTopic func() bool
 }
 
 // Locate returns the shard whose leader coordinates the group. The first call in a cluster's life creates the

@@ -31,8 +31,11 @@
 //  3. Offsets are returned only after all earlier writes are committed and a quorum has confirmed the leader.
 //  4. A response that depends on the membership waits until that membership is committed. Session deadlines are
 //     not stored and start again with each load, so a failover causes no rebalance.
-//  5. An offset belongs to one stream ID, so a recreated stream has no offsets.
-//  6. A client may use a group only if it may use every topic that the group subscribes to or has offsets for.
+//  5. An offset belongs to one stream ID, so a recreated stream has no offsets. Likewise, the members belong to
+//     one revision of their namespace.
+//  6. A client may use a group only if it may use every topic that the group subscribes to or has offsets for,
+//     and at least one topic.
+//  7. After a restore, no returned offset lies beyond a record that was appended after its commit; see rollback.go.
 //
 // # Limits
 //

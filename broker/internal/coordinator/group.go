@@ -74,7 +74,7 @@ type group struct {
 	table  *table
 	key    Key
 	tenant *quota.Tenant
-	// namespaceRevision identifies the namespace that the latest sweep saw, or is 0 if there was none.
+	// namespaceRevision identifies the namespace to which the members belong. It is 0 while there is none.
 	namespaceRevision uint64
 
 	members         membership
@@ -141,24 +141,32 @@ func (g *group) isIdle() bool {
 // isUnused reports whether the group has no state at all.
 func (g *group) isUnused() bool { return len(g.topics) == 0 && len(g.storedEntries) == 0 && g.isIdle() }
 
-// authorize returns a *ForbiddenError unless the client may use every topic of the group.
-func (g *group) authorize(mayUse func(topic string) bool) error {
-	if mayUse("") {
+// authorize returns a *ForbiddenError unless the caller may use every topic of the group. For a group without
+// topics, the caller needs the permission for any topic. It could otherwise occupy a group of any name.
+func (g *group) authorize(caller Caller) error {
+	if caller.MayUse("") {
 		return nil
 	}
 	subscribed, isComplete := g.members.Topics()
 	if !isComplete {
 		return &ForbiddenError{}
 	}
+	hasAllowedTopic := false
 	for topic := range subscribed {
-		if !mayUse(topic) {
+		if !caller.MayUse(topic) {
 			return &ForbiddenError{topic}
 		}
+		hasAllowedTopic = true
 	}
 	for name, topic := range g.topics {
-		if !mayUse(name) && g.streamOf(topic.id) != nil {
+		if caller.MayUse(name) {
+			hasAllowedTopic = true
+		} else if g.streamOf(topic.id) != nil {
 			return &ForbiddenError{name}
 		}
+	}
+	if !hasAllowedTopic && !caller.MayUseAnyTopic() {
+		return &ForbiddenError{}
 	}
 	return nil
 }
@@ -195,10 +203,10 @@ func (g *group) recordMembership() {
 		g.emptySinceMillis = t.config.Now().UnixMilli()
 	}
 	g.hadMembers = hasMembers
-	if len(t.changes) == 0 {
+	if len(t.changes) == 0 && (g.storedHeader == nil || g.storedHeader.namespaceRevision == g.namespaceRevision) {
 		return
 	}
-	h := header{g.members.protocol(), g.emptySinceMillis}
+	h := header{g.members.protocol(), g.emptySinceMillis, g.namespaceRevision}
 	if len(g.storedEntries) == 0 {
 		g.storedHeader = nil
 		t.remove(g.key.headerKey())

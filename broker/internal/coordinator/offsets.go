@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"felix/broker/internal/shard"
+	"felix/wal/record"
 )
 
 // A Position is a committed offset with the values that the client stored beside it.
@@ -37,7 +38,8 @@ type Commit struct {
 
 type storedOffset struct {
 	Position
-	commitMillis int64 // Unix time
+	commitMillis int64              // Unix time
+	incarnation  record.Incarnation // of the stream at the time of the commit
 }
 
 // A topicID identifies the records to which offsets refer.
@@ -45,7 +47,7 @@ type topicID struct {
 	name     string
 	streamID uint64
 	// incarnation is 0 for a durable stream. An in-memory stream reuses its offsets after a restart of a standalone
-	// broker. A durable stream gets a new incarnation from a backup, but that backup also has the matching groups.
+	// broker. A durable stream gets a new incarnation from a backup, but keeps its offsets; see rollback.go.
 	incarnation uint64
 }
 
@@ -209,23 +211,31 @@ func (g *group) commit(p *PartitionOffset, nowMillis int64) error {
 	if growth := g.growthOf(id, p.Index, p.Metadata); growth > 0 && !g.allowsGrowth(growth) {
 		return ErrQuotaReached
 	}
-	o := storedOffset{p.Position, nowMillis}
+	o := storedOffset{p.Position, nowMillis, p.Stream.Incarnation()}
 	g.setOffset(id, p.Index, o)
 	g.table.put(g.key.offsetKey(id, p.Index), o.encode())
 	return nil
 }
 
 // Fetch returns the committed offsets for the named topics, or for all topics if topics is nil, sorted by topic
-// and partition. A missing group has no offsets. Fetch waits for earlier commits and for a quorum.
+// and partition. A missing group has no offsets. Fetch waits for earlier commits and for a quorum. It lowers the
+// offsets of records that a restore has removed, for which it waits for the leaders of their partitions.
 func (c *Coordinator) Fetch(
 	ctx context.Context, caller Caller, sender Sender, topics map[string]bool,
 ) (offsets []PartitionOffset, err error) {
+	var earlier []earlierCommit
 	err = c.withGroup(ctx, caller, confirmed, func(g *group) error {
 		offsets = g.offsets(topics)
+		earlier = g.findEarlierCommits(offsets)
 		return g.members.validateFetch(sender)
 	})
 	if err != nil && err != ErrNotFound {
 		return nil, err
+	}
+	for _, commit := range earlier {
+		if err := commit.limitToSurvivingRecords(ctx); err != nil {
+			return nil, err
+		}
 	}
 	sortOffsets(offsets)
 	return offsets, nil

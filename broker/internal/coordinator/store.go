@@ -13,9 +13,10 @@ import (
 // a varint length. Every key begins with the tenant, the namespace and the group's name, followed by:
 //
 //	key                                         value
-//	0                                           protocol, emptySinceMillis
+//	0                                           protocol, emptySinceMillis, namespaceRevision
 //	1, name of the entry                        defined by the membership
-//	2, topic, stream ID, incarnation, partition offset, leader epoch, commit time in Unix ms, metadata
+//	2, topic, stream ID, incarnation, partition offset, leader epoch, commit time in Unix ms,
+//	                                            incarnation at the commit, metadata
 const (
 	entryHeader     = 0
 	entryMembership = 1
@@ -43,17 +44,19 @@ func (k Key) offsetKey(topic topicID, partition int32) []byte {
 
 // A header is stored with the entries of a membership.
 type header struct {
-	protocol         Protocol
-	emptySinceMillis int64
+	protocol          Protocol
+	emptySinceMillis  int64
+	namespaceRevision uint64
 }
 
 func (h header) encode() []byte {
-	return record.AppendUvarints(nil, uint64(h.protocol), uint64(h.emptySinceMillis))
+	return record.AppendUvarints(nil, uint64(h.protocol), uint64(h.emptySinceMillis), h.namespaceRevision)
 }
 
 func (o *storedOffset) encode() []byte {
-	b := make([]byte, 0, 24+len(o.Metadata))
-	b = record.AppendUvarints(b, uint64(o.Offset), uint64(uint32(o.LeaderEpoch)), uint64(o.commitMillis))
+	b := make([]byte, 0, 32+len(o.Metadata))
+	b = record.AppendUvarints(b, uint64(o.Offset), uint64(uint32(o.LeaderEpoch)), uint64(o.commitMillis),
+		uint64(o.incarnation))
 	return record.AppendBytes(b, o.Metadata)
 }
 
@@ -61,7 +64,7 @@ func (o *storedOffset) encode() []byte {
 type loader struct {
 	table       *table
 	memberships map[*group]map[string][]byte
-	hasCaughtUp bool // the catalog has every stream that an entry names
+	hasCaughtUp bool // the catalog has every stream and namespace that an entry names
 }
 
 // load reads a shard that this broker serves. It blocks on the disk.
@@ -105,8 +108,11 @@ func (l *loader) addEntry(ctx context.Context, key, value []byte) error {
 	switch k.Uvarint() {
 	case entryHeader:
 		protocol := v.Uvarint()
-		g.storedHeader = &header{Protocol(protocol), int64(v.Uvarint())}
-		isValid = v.Done() && protocol < uint64(len(protocols))
+		g.storedHeader = &header{Protocol(protocol), int64(v.Uvarint()), v.Uvarint()}
+		g.namespaceRevision = g.storedHeader.namespaceRevision
+		if v.Done() && k.Done() && protocol < uint64(len(protocols)) {
+			return l.awaitRevision(ctx, g.namespaceRevision)
+		}
 	case entryMembership:
 		if l.memberships[g] == nil {
 			l.memberships[g] = make(map[string][]byte)
@@ -120,6 +126,7 @@ func (l *loader) addEntry(ctx context.Context, key, value []byte) error {
 		o.Offset = int64(v.Uvarint())
 		o.LeaderEpoch = int32(v.Uvarint())
 		o.commitMillis = int64(v.Uvarint())
+		o.incarnation = record.Incarnation(v.Uvarint())
 		o.Metadata = string(v.Bytes())
 		if v.Done() && k.Done() {
 			return l.addOffset(ctx, g, topic, partition, o)
@@ -131,15 +138,24 @@ func (l *loader) addEntry(ctx context.Context, key, value []byte) error {
 	return nil
 }
 
-// addOffset adds an offset to g, or deletes it if its stream no longer exists.
-func (l *loader) addOffset(ctx context.Context, g *group, topic topicID, partition int32, o storedOffset) error {
-	// A stream's ID is the revision that created it. The previous coordinator may have had a newer catalog.
+// awaitRevision updates the catalog if it lacks a revision that an entry names. The previous coordinator may have
+// had a newer catalog.
+func (l *loader) awaitRevision(ctx context.Context, revision uint64) error {
 	names := l.table.config.Catalog
-	if !l.hasCaughtUp && names.Layout() != nil && names.Revision() < topic.streamID {
+	if !l.hasCaughtUp && names.Layout() != nil && names.Revision() < revision {
 		if err := names.CatchUp(ctx); err != nil {
 			return fmt.Errorf("update the catalog: %w", err)
 		}
 		l.hasCaughtUp = true
+	}
+	return nil
+}
+
+// addOffset adds an offset to g, or deletes it if its stream no longer exists.
+func (l *loader) addOffset(ctx context.Context, g *group, topic topicID, partition int32, o storedOffset) error {
+	// A stream's ID is the revision that created it.
+	if err := l.awaitRevision(ctx, topic.streamID); err != nil {
+		return err
 	}
 	if g.streamOf(topic) == nil {
 		l.table.remove(g.key.offsetKey(topic, partition))

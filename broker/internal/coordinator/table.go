@@ -110,7 +110,7 @@ func (c *Coordinator) lockAfterLargeWrite(ctx context.Context, key Key) (*table,
 
 // apply is the locked part of withGroup. It returns the write for which the response must wait, or nil.
 func (t *table) apply(caller Caller, a access, operation func(*group) error) (*shard.ExclusiveWrite, error) {
-	g := t.groups[caller.Key]
+	g := t.findGroup(caller.Key)
 	if g == nil {
 		if a != creating {
 			return nil, ErrNotFound
@@ -122,7 +122,8 @@ func (t *table) apply(caller Caller, a access, operation func(*group) error) (*s
 		g = t.newGroup(caller.Key)
 		g.namespaceRevision = t.namespaceRevision(caller.Key)
 	}
-	if err := g.authorize(caller.MayUse); err != nil {
+	if err := g.authorize(caller); err != nil {
+		t.flush(g) // removes a new group
 		return nil, err
 	}
 	err := operation(g)
@@ -146,7 +147,7 @@ func awaitResult[R any](ctx context.Context, caller Caller, g *group, results <-
 	}
 	t.mu.Lock() // the sender has then submitted its changes
 	w := g.membershipWrite
-	err = g.authorize(caller.MayUse) // other members may have added topics
+	err = g.authorize(caller) // other members may have added topics
 	t.mu.Unlock()
 	if err != nil {
 		return result, err
@@ -229,6 +230,26 @@ func (t *table) namespaceRevision(key Key) uint64 {
 	return namespace.Revision
 }
 
+// findGroup returns the group with the given key, or nil. If the group's namespace was deleted, findGroup first
+// removes the group's state, so that the owner of a new namespace or tenant of that name never sees it.
+func (t *table) findGroup(key Key) *group {
+	g := t.groups[key]
+	if g == nil {
+		return nil
+	}
+	revision := t.namespaceRevision(key)
+	if revision == g.namespaceRevision {
+		return g
+	}
+	if g.namespaceRevision != 0 {
+		g.removeObsoleteOffsets(t.config.Now().UnixMilli())
+		g.setMembership(g.newClassicMembership())
+	}
+	g.namespaceRevision = revision
+	t.flush(g)
+	return t.groups[key]
+}
+
 // sweepIfDue removes expired offsets, idle groups, and the state of deleted streams and namespaces. It locks the
 // table.
 func (t *table) sweepIfDue() {
@@ -242,13 +263,14 @@ func (t *table) sweepIfDue() {
 	}
 	t.nextSweep = elapsed + min(sweepInterval, t.config.OffsetRetention)
 	nowMillis := t.config.Now().UnixMilli()
-	for _, g := range t.groups {
+	for key := range t.groups {
+		g := t.findGroup(key)
+		if g == nil {
+			continue
+		}
 		g.removeObsoleteOffsets(nowMillis)
-		revision := t.namespaceRevision(g.key)
-		namespaceWasDeleted := g.namespaceRevision != 0 && revision != g.namespaceRevision
-		g.namespaceRevision = revision
 		isIdle := len(g.topics) == 0 && g.isIdle() && nowMillis-g.emptySinceMillis >= idleGroupLifetime.Milliseconds()
-		if namespaceWasDeleted || isIdle {
+		if isIdle {
 			g.setMembership(g.newClassicMembership())
 		}
 		t.flush(g)

@@ -6,6 +6,8 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"felix/broker/health"
+	"felix/broker/internal/catalog"
 	"felix/broker/internal/coordinator"
 	"felix/broker/internal/coordinator/classic"
 	"felix/broker/internal/coordinator/consumer"
@@ -64,8 +66,19 @@ func (c *conn) groupCaller(name string, actions rbac.Action) (groupCaller, error
 	if grants.AllowedActionsWithin(c.groupObject(name, ""))&actions == 0 {
 		return g, &coordinator.ForbiddenError{}
 	}
-	g.MayUse = func(topic string) bool { return grants.AllowedActions(c.groupObject(name, topic))&actions != 0 }
+	g.Caller = c.callerWith(grants, name, actions)
 	return g, nil
+}
+
+// callerWith returns the client as a caller that needs any of actions for each topic of the named group.
+func (c *conn) callerWith(grants *rbac.Grants, name string, actions rbac.Action) coordinator.Caller {
+	return coordinator.Caller{
+		Key: coordinator.Key{Tenant: c.session.Tenant, Namespace: c.namespace, Name: name},
+		MayUse: func(topic string) bool {
+			return grants.AllowedActions(c.groupObject(name, topic))&actions != 0
+		},
+		MayUseAnyTopic: func() bool { return grants.AllowsGroupOnAnyStream(actions, c.groupObject(name, ""), name) },
+	}
 }
 
 // groupObject returns the permission object for a group's use of a topic, or of all topics if topic is empty. No
@@ -90,6 +103,19 @@ func (g *groupCaller) audit(topic string) {
 		}
 	}
 	_ = g.conn.session.Authorize(&required, g.conn.groupObject(g.Name, topic)) // the request has already failed
+}
+
+// auditDeletion records a deletion that ended with err, unless the coordinator has certainly not applied it.
+func (g *groupCaller) auditDeletion(action string, err error) {
+	object := g.Tenant + "/" + g.Namespace + "/" + health.KafkaGroupName(g.Name)
+	event := catalog.AuditEvent{Tenant: g.Tenant, Action: action, Object: object}
+	switch {
+	case errors.Is(err, coordinator.ErrUnavailable), errors.Is(err, coordinator.ErrNotCoordinator):
+		event.Reason = "the outcome is unknown: " + err.Error()
+	case err != nil:
+		return
+	}
+	g.conn.session.Audit(event)
 }
 
 // code returns the code for an error of the coordinator, or codeNone for nil. It audits a missing permission.

@@ -22,10 +22,8 @@ func (c *conn) listGroups(ctx context.Context, req *kmsg.ListGroupsRequest) (*km
 	if grants.AllowedActionsWithin(c.groupObject("", ""))&observeGroupActions == 0 {
 		return response, nil
 	}
-	mayUse := func(group, topic string) bool {
-		return grants.AllowedActions(c.groupObject(group, topic))&observeGroupActions != 0
-	}
-	groups, err := c.server.config.Groups.List(ctx, c.session.Tenant, c.namespace, mayUse)
+	callerFor := func(group string) coordinator.Caller { return c.callerWith(grants, group, observeGroupActions) }
+	groups, err := c.server.config.Groups.List(ctx, c.session.Tenant, c.namespace, callerFor)
 	response.ErrorCode = groupErrorCode(err)
 	matchesState, matchesType := newNameFilter(req.StatesFilter), newNameFilter(req.TypesFilter)
 	responseBytes := 0
@@ -103,6 +101,7 @@ func (c *conn) deleteGroups(ctx context.Context, req *kmsg.DeleteGroupsRequest) 
 		caller, err := c.groupCaller(name, rbac.GroupManage)
 		if err == nil {
 			err = c.server.config.Groups.Delete(ctx, caller.Caller)
+			caller.auditDeletion("delete_group", err)
 		}
 		response.Groups = append(response.Groups,
 			kmsg.DeleteGroupsResponseGroup{Group: name, ErrorCode: caller.code(err)})

@@ -3,6 +3,7 @@ package kafka
 import (
 	"context"
 	"errors"
+	"slices"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -288,6 +289,9 @@ func (c *conn) offsetDelete(ctx context.Context, req *kmsg.OffsetDeleteRequest) 
 			kmsg.OffsetDeleteResponseTopic{Topic: topic.Topic, Partitions: results})
 	}
 	errs, err := c.server.config.Groups.DeleteOffsets(ctx, caller.Caller, partitions)
+	if err != nil || slices.Contains(errs, nil) {
+		caller.auditDeletion("delete_group_offsets", err)
+	}
 	if err != nil {
 		return &kmsg.OffsetDeleteResponse{ErrorCode: caller.code(err)}, nil
 	}

@@ -236,6 +236,7 @@ func TestGroupsSurviveRestartsMovesAndBackups(t *testing.T) {
 	ctx := testContext(t)
 	b := startBroker(t, withoutInitialDelay, func(c *felixbroker.Config) { c.DisableBalancer = true })
 	b.createTopic("orders", 1)
+	b.storeValues("orders", 0, slices.Repeat([]string{"r"}, 10)...) // a restore limits offsets to the records
 	must(t, b.CreateStream(ctx, felixbroker.StreamConfig{Name: "volatile"}))
 	m := newRawMember(b.dialRaw(), "any \xff/ name")
 	wantGroupError(t, "join", m.join("consumer", "orders"), nil)

@@ -1,0 +1,76 @@
+package coordinator
+
+import (
+	"flag"
+	"fmt"
+	"os"
+	"strings"
+	"testing"
+	"time"
+
+	"felix/broker/internal/coordinator/classic"
+)
+
+var update = flag.Bool("update", false, "rewrite the golden files in testdata")
+
+// classicSnapshot returns the snapshot of a stable group with a static leader and a dynamic follower.
+func classicSnapshot(t *testing.T) []byte {
+	ids := 0
+	config := classic.Config{
+		InitialDelay: time.Second, MaxBytes: MaxMembershipBytes,
+		AllowsGrowth: func(int64) bool { return true },
+		NewID: func() string {
+			ids++
+			return fmt.Sprint(ids)
+		},
+	}
+	g := classic.New(config)
+	var joined [2]classic.JoinResult
+	for i, instanceID := range []string{"instance", ""} {
+		g.Join(0, &classic.JoinRequest{
+			Identity: classic.Identity{InstanceID: instanceID}, ClientID: "client", ClientHost: "/192.0.2.1",
+			SessionTimeout: 45 * time.Second, RebalanceTimeout: 5 * time.Minute, ProtocolType: "connect",
+			Protocols: []classic.Protocol{{Name: "first", Metadata: []byte{1}}, {Name: "second", Metadata: []byte{2}}},
+		}, func(result classic.JoinResult) { joined[i] = result })
+	}
+	for now := time.Second; g.State() == classic.PreparingRebalance; now += time.Second {
+		g.Expire(now)
+	}
+	g.Sync(0, &classic.SyncRequest{
+		Identity:    classic.Identity{MemberID: joined[0].MemberID, InstanceID: "instance"},
+		Generation:  joined[0].Generation,
+		Assignments: map[string][]byte{joined[0].MemberID: {3}, joined[1].MemberID: {4}},
+	}, func(classic.SyncResult) {})
+	snapshot := g.TakeSnapshot()
+	restored, err := classic.Restore(config, 0, snapshot)
+	if err != nil || restored.State() != classic.Stable || restored.MemberCount() != 2 {
+		t.Fatalf("the snapshot %x is not that of a stable pair (error %v)", snapshot, err)
+	}
+	return snapshot
+}
+
+// TestStoredFormat compares the cache's entries with a golden file. A difference means that stored data needs a
+// new format version. Package consumer has the golden file for the entries of its protocol.
+func TestStoredFormat(t *testing.T) {
+	const path = "testdata/format.txt"
+	key := Key{"tenant", "namespace", "any \xff/ name"}
+	offset := storedOffset{Position{1 << 40, -1, "metadata"}, 1_700_000_000_000, 0x1234}
+	var got strings.Builder
+	fmt.Fprintf(&got, "cache: %s, shard %d of %d\n", storeConfig.Name, key.shardIndex(), storeConfig.Shards)
+	fmt.Fprintf(&got, "classic header: %x %x\n", key.headerKey(), header{Classic, 0, 7}.encode())
+	fmt.Fprintf(&got, "consumer header: %x %x\n", key.headerKey(), header{Consumer, 1_700_000_000_000, 7}.encode())
+	fmt.Fprintf(&got, "classic members: %x %x\n", key.membershipKey(""), classicSnapshot(t))
+	fmt.Fprintf(&got, "offset: %x %x\n", key.offsetKey(topicID{"orders", 300, 5}, 1023), offset.encode())
+	if *update {
+		if err := os.WriteFile(path, []byte(got.String()), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	}
+	want, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got.String() != string(want) {
+		t.Errorf("the stored format changed:\n%s\nwant\n%s", &got, want)
+	}
+}

@@ -1,0 +1,184 @@
+package kafka_test
+
+import (
+	"bytes"
+	"fmt"
+	"path/filepath"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	felixbroker "felix/broker"
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/shard"
+)
+
+func TestGroupWithoutTopicsRequiresPermissionForItsName(t *testing.T) {
+	t.Parallel()
+	b := startBroker(t, withoutInitialDelay)
+	b.createTopic("orders", 1)
+	narrow := b.dialRawWithKey(b.createKey("narrow",
+		"group.consume group:default/default/orders/billing", "group.manage group:default/default/orders/billing"))
+	reader := b.dialRawWithKey(b.createKey("reader", "stream.subscribe stream:default/default/orders"))
+	denied := kerr.GroupAuthorizationFailed
+
+	intruder := newRawMember(narrow, "payroll")
+	wantGroupError(t, "classic join without topics", intruder.join("consumer"), denied)
+	request := consumerJoin("payroll", "m")
+	request.SubscribedTopicRegex = new("nothing")
+	response := narrow.do(request).(*kmsg.ConsumerGroupHeartbeatResponse)
+	wantGroupError(t, "join without matches", response.ErrorCode, denied)
+	owner := newRawMember(reader, "payroll")
+	owner.wantListed("")
+
+	wantGroupError(t, "join with the permission for a topic", owner.join("consumer"), nil)
+	wantGroupError(t, "join with the permission for the group", newRawMember(narrow, "billing").join("consumer"), nil)
+	wantGroupError(t, "describe", intruder.describe().ErrorCode, denied)
+	intruder.wantListed("billing:Stable")
+	wantGroupError(t, "leave", owner.leave(), nil)
+	wantGroupError(t, "delete", intruder.deleteGroup(), denied)
+}
+
+func TestRecreatedTenantHasNoGroups(t *testing.T) {
+	t.Parallel()
+	ctx := testContext(t)
+	b := startBroker(t, withoutInitialDelay, func(c *felixbroker.Config) { c.Kafka.Namespace = "shop/default" })
+	createTenant := func() {
+		must(t, b.CreateStream(ctx, felixbroker.StreamConfig{Tenant: "shop", Name: "orders", Durable: true}))
+	}
+	createTenant()
+	for _, restarts := range []bool{false, true} {
+		for _, group := range []string{"described", "listed"} {
+			m := newRawMember(b.dialRaw(), group)
+			wantGroupError(t, "join", m.join("connect"), nil)
+			wantGroupError(t, "commit", m.commit("orders", 1, ""), nil)
+		}
+		must(t, b.Catalog().DeleteTenant(ctx, "shop"))
+		createTenant()
+		if restarts {
+			b.restart()
+		}
+		successor := newRawMember(b.dialRaw(), "described")
+		successor.reconnect(b)
+		if d := successor.describe(); d.State != "Dead" {
+			t.Fatalf("the new tenant sees %+v", d)
+		}
+		successor.wantListed("")
+	}
+}
+
+func TestDeletionsOfGroupsAndOffsetsAreAudited(t *testing.T) {
+	t.Parallel()
+	b := startBroker(t)
+	b.createTopic("orders", 1)
+	key := b.createKey("admin", "group.consume namespace:default/default", "group.manage namespace:default/default")
+	m := newRawMember(b.dialRawWithKey(key), "my group")
+	wantGroupError(t, "delete a missing group", m.deleteGroup(), kerr.GroupIDNotFound)
+	wantGroupError(t, "commit", m.commit("orders", 1, ""), nil)
+	wantGroupError(t, "delete the offset", m.deleteOffset("orders"), nil)
+	wantGroupError(t, "commit", m.commit("orders", 1, ""), nil)
+	wantGroupError(t, "delete", m.deleteGroup(), nil)
+
+	must(t, b.Catalog().FlushAudit(testContext(t)))
+	var got []string
+	for cursor := "0"; cursor != ""; {
+		events, next, err := b.Catalog().ReadAudit("", time.Time{}, catalog.Page{After: cursor})
+		must(t, err)
+		for _, event := range events {
+			if event.Principal == "key:admin" && event.Tenant == "default" {
+				got = append(got, event.Action+" "+event.Object)
+			}
+		}
+		cursor = next
+	}
+	const object = " default/default/kafka:my%20group"
+	if want := []string{"delete_group_offsets" + object, "delete_group" + object}; !slices.Equal(got, want) {
+		t.Errorf("the audit trail has %q, want %q", got, want)
+	}
+}
+
+// An interruptedBackup collects a backup, and calls interrupt before the first write. The backup has then
+// captured lane 0, but no other lane.
+type interruptedBackup struct {
+	bytes.Buffer
+	interrupt func()
+}
+
+func (w *interruptedBackup) Write(data []byte) (int, error) {
+	if w.Len() == 0 {
+		w.interrupt()
+	}
+	return w.Buffer.Write(data)
+}
+
+func TestRestoredOffsetsDoNotSkipNewRecords(t *testing.T) {
+	t.Parallel()
+	b := startBroker(t, func(c *felixbroker.Config) { c.DisableBalancer = true })
+	b.createTopic("orders", 1)
+	if lane := b.shardOfTopic("orders", 0).LaneID(); lane != 0 {
+		t.Fatalf("the topic is in lane %d, which is not backed up first", lane)
+	}
+	// The groups are spread over both lanes.
+	forEachGroup := func(c *rawConn, visit func(*rawMember)) {
+		for i := range 8 {
+			visit(newRawMember(c, fmt.Sprint("group", i)))
+		}
+	}
+	consumeUpTo := func(offset int64) {
+		forEachGroup(b.dialRaw(), func(m *rawMember) {
+			wantGroupError(t, "commit", m.commit("orders", offset, ""), nil)
+		})
+	}
+	b.storeValues("orders", 0, "a", "b")
+	consumeUpTo(2)
+	wantGroupError(t, "commit", newRawMember(b.dialRaw(), "slow").commit("orders", 1, ""), nil)
+	backup := &interruptedBackup{interrupt: func() {
+		b.storeValues("orders", 0, "lost", "lost")
+		consumeUpTo(4)
+	}}
+	must(t, b.Backup(testContext(t), backup))
+	backupDir, dataDir := t.TempDir(), filepath.Join(t.TempDir(), "data")
+	_, err := felixbroker.SaveBackup(backupDir, backup)
+	must(t, err)
+	_, err = felixbroker.Restore(backupDir, dataDir)
+	must(t, err)
+
+	restored := startBroker(t, func(c *felixbroker.Config) { c.DataDir = dataDir })
+	c := restored.dialRaw()
+	for range 2 {
+		forEachGroup(c, func(m *rawMember) {
+			m.reconnect(restored)
+			m.wantOffsets("orders/0=2")
+		})
+		newRawMember(c, "slow").wantOffsets("orders/0=1")
+		restored.storeValues("orders", 0, "new", "new", "new")
+	}
+	forEachGroup(c, func(m *rawMember) {
+		wantGroupError(t, "commit", m.commit("orders", 4, ""), nil)
+		m.wantOffsets("orders/0=4")
+	})
+}
+
+func TestCompactPolicyAndRetentionBySettledGroups(t *testing.T) {
+	t.Parallel()
+	b := startBroker(t)
+	a := topicAdmin{rawConn: b.dialRaw()}
+	a.want("create", a.create("state", 1, "cleanup.policy=compact").ErrorCode, nil)
+	stream, err := b.Catalog().PatchStream(testContext(t), "default", "default", "state", catalog.Patch{
+		Update: func(settings *shard.Settings) error {
+			settings.Retention.SettledGroups = "workers"
+			return nil
+		},
+	})
+	must(t, err)
+	a.wantSettings("state", "cleanup.policy=compact,delete", "retention.bytes=-1", "retention.ms=-1")
+	a.want("trim", a.trim("state", 0, 0).ErrorCode, nil)
+
+	a.want("alter", a.alter("state", kmsg.IncrementalAlterConfigOpSet, "cleanup.policy=compact"), nil)
+	if groups := stream.Settings().Retention.SettledGroups; groups != "" {
+		t.Errorf("a topic that must keep every record deletes the records that %q has settled", groups)
+	}
+}
