@@ -17,6 +17,9 @@ type Volume struct {
 // time that the bucket needs to refill the overdrawn tokens.
 const maxOverdraft = 5 * time.Second
 
+// maxDebt replaces maxOverdraft in Quota.ChargeInFull.
+const maxDebt = time.Hour
+
 // A rateLimiter is a token bucket that refills at perSecond. A batch of any size passes while tokens
 // remain, and it may leave a debt of up to maxOverdraft.
 type rateLimiter struct {
@@ -80,6 +83,20 @@ func (r *rateLimiter) take(core Core, now, burst time.Duration, n int64, force b
 		r.refillCredit(core, now, burst, n)
 	}
 	return delay
+}
+
+// takeInFull is like a forced take, but its debt is limited only by maxDebt. The part beyond
+// maxOverdraft is priced at the whole rate, because the share of an idle broker is small.
+func (r *rateLimiter) takeInFull(core Core, now, burst time.Duration, n int64) {
+	if r.perSecond == 0 || n == 0 || r.timeUntilAvailable(now, burst) <= 0 && r.credits.take(core, n) {
+		return
+	}
+	seconds := min(float64(n)/float64(r.perSecond), (burst + maxDebt).Seconds())
+	cost := max(r.cost(n, burst), time.Duration(seconds*float64(time.Second)))
+	r.bucket.Take(now, cost, NoLimit, burst+maxDebt)
+	r.usedSinceSample.Add(n)
+	r.sharedWrites.Add(1)
+	r.refillCredit(core, now, burst, n)
 }
 
 // takeFromBucket removes n tokens and returns 0, unless the deficit exceeds limit.
@@ -215,6 +232,16 @@ func (q *Quota) ForceCharge(v Volume) {
 	now := q.now()
 	q.bytes.take(Core{}, now, q.burst, v.Bytes, true)
 	q.records.take(Core{}, now, q.burst, v.Records, true)
+}
+
+// ChargeInFull is like ForceCharge, but may leave a debt of up to an hour instead of 5 s. It is for
+// requests that the broker cannot reject, which would otherwise exceed the rate if they were large or
+// concurrent. It returns the time until the quota is available again, or 0.
+func (q *Quota) ChargeInFull(core Core, v Volume) (delay time.Duration) {
+	now := q.now()
+	q.bytes.takeInFull(core, now, q.burst, v.Bytes)
+	q.records.takeInFull(core, now, q.burst, v.Records)
+	return max(q.bytes.timeUntilAvailable(now, q.burst), q.records.timeUntilAvailable(now, q.burst), 0)
 }
 
 // tryAcquire charges w's volume, or arms the timer for the moment when the quota is available

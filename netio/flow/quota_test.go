@@ -164,3 +164,21 @@ func TestSharesAddUp(t *testing.T) {
 		}
 	}
 }
+
+func TestChargeInFullKeepsTheWholeDebt(t *testing.T) {
+	q := NewQuota(Volume{Bytes: 1000, Records: 10}, time.Second, new(clock).now)
+	for _, step := range []struct {
+		volume Volume
+		want   time.Duration
+	}{
+		{Volume{Bytes: 500}, 0},
+		{Volume{Bytes: 100_500}, 100 * time.Second},
+		{Volume{Bytes: 2000}, 102 * time.Second},
+		{Volume{Records: 2010}, 200 * time.Second},
+		{Volume{Bytes: 1 << 60}, maxDebt},
+	} {
+		if got := q.ChargeInFull(Core{}, step.volume).Round(time.Millisecond); got != step.want {
+			t.Errorf("after %+v the delay is %v, want %v", step.volume, got, step.want)
+		}
+	}
+}

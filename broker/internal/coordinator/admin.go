@@ -87,7 +87,7 @@ func (c *Coordinator) List(
 		return nil, nil
 	}
 	for _, s := range store.Shards() {
-		t, err := c.lockTable(ctx, s)
+		t, err := c.lockTable(ctx, tenant, s)
 		if err == ErrNotCoordinator {
 			continue
 		}

@@ -108,6 +108,9 @@ type slot struct {
 	table atomic.Pointer[table] // nil unless loaded
 	// refreshRequests has no buffer. Its receiver brings table up to date between two receives.
 	refreshRequests chan struct{}
+	// lockQueue lets one request of each tenant wait for the table's lock. A request then waits for at most two
+	// operations of each other tenant, however many connections that tenant has.
+	lockQueue *quota.Gate
 }
 
 // New returns a Coordinator. It serves no group until Run is called.
@@ -115,6 +118,7 @@ func New(config Config) *Coordinator {
 	c := &Coordinator{config: config, storeFound: make(chan struct{})}
 	for i := range c.slots {
 		c.slots[i].refreshRequests = make(chan struct{})
+		c.slots[i].lockQueue = quota.NewGate(1)
 	}
 	return c
 }
@@ -232,17 +236,24 @@ func (c *Coordinator) lockTableOf(ctx context.Context, key Key) (*table, error) 
 	if err != nil {
 		return nil, err
 	}
-	return c.lockTable(ctx, s)
+	return c.lockTable(ctx, key.Tenant, s)
 }
 
 // lockTable returns the valid table of a shard with its lock held. It waits up to loadWait for a load. The error
 // is ErrNotCoordinator or ErrLoading.
-func (c *Coordinator) lockTable(ctx context.Context, s *shard.Shard) (*table, error) {
+func (c *Coordinator) lockTable(ctx context.Context, tenant string, s *shard.Shard) (*table, error) {
 	slot := &c.slots[s.Index()]
 	var timeout <-chan time.Time
 	for requests := 0; ; requests++ {
-		if t := slot.table.Load(); t != nil && t.lockIfValid() {
-			return t, nil
+		if t := slot.table.Load(); t != nil {
+			if slot.lockQueue.Enter(ctx, tenant) != nil {
+				return nil, ErrNotCoordinator
+			}
+			isLocked := t.lockIfValid()
+			slot.lockQueue.Leave(tenant)
+			if isLocked {
+				return t, nil
+			}
 		}
 		switch {
 		case !s.Current().ServedLocally():

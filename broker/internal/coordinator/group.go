@@ -2,6 +2,7 @@ package coordinator
 
 import (
 	"iter"
+	"maps"
 	"time"
 
 	"felix/broker/internal/coordinator/classic"
@@ -51,6 +52,8 @@ type membership interface {
 	// NextDeadline returns the time at which Expire must be called, or never.
 	NextDeadline() time.Duration
 	Expire(now time.Duration)
+	// Shrink releases the memory that maps and slices keep for removed elements.
+	Shrink()
 	// validateCommit and validateFetch return nil if the sender may commit or read offsets.
 	validateCommit(now time.Duration, sender Sender, commits []Commit) error
 	validateFetch(sender Sender) error
@@ -82,7 +85,7 @@ type group struct {
 	obsoleteEntries map[string]struct{}   // stored entries of a replaced membership
 	storedHeader    *header               // nil unless the membership has stored entries
 	membershipWrite *shard.ExclusiveWrite // the latest write of the membership, or nil
-	largeWrite      *shard.ExclusiveWrite // the latest such write of at least largeWriteBytes, or nil
+	largeWrite      *shard.ExclusiveWrite // the latest large write of the membership or of offsets, or nil
 	// emptySinceMillis is the Unix time at which the last member left. It is 0 if the group has members or never
 	// had any.
 	emptySinceMillis int64
@@ -94,6 +97,7 @@ type group struct {
 	oldestCommitMillis int64
 
 	chargedBytes  int64
+	peakBytes     int64 // the largest chargedBytes since the maps were rebuilt
 	timer         *time.Timer
 	timerDeadline time.Duration // never unless timer is armed
 }
@@ -125,6 +129,22 @@ func (g *group) charge(bytes int64) {
 	if bytes != g.chargedBytes {
 		g.tenant.Memory.Add(flow.MemoryGroups, bytes-g.chargedBytes)
 		g.chargedBytes = bytes
+	}
+}
+
+// shrinkIfSparse rebuilds the group's maps once it has lost half of its size. Go's maps never shrink, so a client
+// could otherwise inflate one group after another without being charged for that memory.
+func (g *group) shrinkIfSparse() {
+	g.peakBytes = max(g.peakBytes, g.chargedBytes)
+	if g.chargedBytes > g.peakBytes/2 {
+		return
+	}
+	g.peakBytes = g.chargedBytes
+	g.members.Shrink()
+	g.storedEntries = maps.Collect(maps.All(g.storedEntries))
+	g.topics = maps.Collect(maps.All(g.topics))
+	for _, topic := range g.topics {
+		topic.partitions = maps.Collect(maps.All(topic.partitions))
 	}
 }
 

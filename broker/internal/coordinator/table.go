@@ -14,8 +14,9 @@ import (
 const (
 	// maxWriteBytes is the size at which the changes of offsets continue in another write.
 	maxWriteBytes = 1 << 20
-	// largeWriteBytes is the size from which a write of a membership delays the group's next request.
-	largeWriteBytes = 16 << 10
+	// largeWriteBytes is the size from which a write of a membership delays the group's next request, and
+	// largeCommitBytes is that size for offsets.
+	largeWriteBytes, largeCommitBytes = 16 << 10, 128 << 10
 	// idleGroupLifetime is how long a group without members and offsets stays visible. Kafka removes such groups
 	// at its offsets.retention.check.interval.ms.
 	idleGroupLifetime = 10 * time.Minute
@@ -185,18 +186,27 @@ func (t *table) submitChanges() (last *shard.ExclusiveWrite) {
 	return last
 }
 
+// changedBytes returns the size of the recorded changes.
+func (t *table) changedBytes() (bytes int) {
+	for _, change := range t.changes {
+		bytes += len(change.Key) + len(change.Value)
+	}
+	return bytes
+}
+
 // flush must follow every operation on g. It submits the changes of the offsets and then, atomically, those of
 // the membership. It also updates the tenant's memory and the group's timer. It returns the last write or nil.
 func (t *table) flush(g *group) *shard.ExclusiveWrite {
+	isLargeCommit := t.changedBytes() >= largeCommitBytes
 	last := t.submitChanges()
+	if isLargeCommit {
+		g.largeWrite = last
+	}
 	g.recordMembership()
 	if len(t.changes) > 0 {
-		bytes := 0
-		for _, change := range t.changes {
-			bytes += len(change.Key) + len(change.Value)
-		}
+		isLarge := t.changedBytes() >= largeWriteBytes
 		last = t.submit(t.changes, true)
-		if bytes >= largeWriteBytes {
+		if isLarge {
 			g.largeWrite = last
 		}
 		t.changes = nil
@@ -207,6 +217,7 @@ func (t *table) flush(g *group) *shard.ExclusiveWrite {
 		return last
 	}
 	g.charge(g.memoryBytes())
+	g.shrinkIfSparse()
 	g.armTimer()
 	return last
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"math"
 	"slices"
+	"sync"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 )
@@ -27,8 +28,10 @@ type api struct {
 	minVersion, maxVersion int16
 	handle                 handler
 
-	beforeAuth           bool  // the request needs no session
-	firstFlexibleVersion int16 // derived from kmsg
+	beforeAuth           bool            // the request needs no session
+	isExpensive          bool            // the response can be much larger than the request; see maxExpensiveRequests
+	firstFlexibleVersion int16           // derived from kmsg
+	layouts              []func() layout // by version; derived from kmsg on first use
 }
 
 // apisByKey holds the APIs that ApiVersions offers. All other requests close the connection.
@@ -68,15 +71,15 @@ func init() {
 	offer(kmsg.Heartbeat, 0, 4, ordinary((*conn).heartbeat))
 	offer(kmsg.LeaveGroup, 0, 5, ordinary((*conn).leaveGroup))
 	offer(kmsg.OffsetCommit, 2, 9, ordinary((*conn).offsetCommit))
-	offer(kmsg.OffsetFetch, 1, 9, ordinary((*conn).offsetFetch))
+	offer(kmsg.OffsetFetch, 1, 9, ordinary((*conn).offsetFetch)).isExpensive = true
 	offer(kmsg.OffsetDelete, 0, 0, ordinary((*conn).offsetDelete))
-	offer(kmsg.ListGroups, 0, 5, ordinary((*conn).listGroups))
-	offer(kmsg.DescribeGroups, 0, 6, ordinary((*conn).describeGroups))
+	offer(kmsg.ListGroups, 0, 5, ordinary((*conn).listGroups)).isExpensive = true
+	offer(kmsg.DescribeGroups, 0, 6, ordinary((*conn).describeGroups)).isExpensive = true
 	offer(kmsg.DeleteGroups, 0, 2, ordinary((*conn).deleteGroups))
 
 	// Groups of the consumer protocol
 	offer(kmsg.ConsumerGroupHeartbeat, 0, 1, ordinary((*conn).consumerGroupHeartbeat))
-	offer(kmsg.ConsumerGroupDescribe, 0, 1, ordinary((*conn).consumerGroupDescribe))
+	offer(kmsg.ConsumerGroupDescribe, 0, 1, ordinary((*conn).consumerGroupDescribe)).isExpensive = true
 	offer(kmsg.ShareGroupHeartbeat, 1, 1, ordinary((*conn).shareGroupHeartbeat))
 }
 
@@ -84,8 +87,10 @@ func init() {
 func offer(key kmsg.Key, minVersion, maxVersion int16, handle handler) *api {
 	entry := &api{key: key, minVersion: minVersion, maxVersion: maxVersion, handle: handle}
 	entry.firstFlexibleVersion = math.MaxInt16
+	entry.layouts = make([]func() layout, maxVersion+1)
 	message := key.Request()
 	for version := maxVersion; version >= minVersion; version-- {
+		entry.layouts[version] = sync.OnceValue(func() layout { return layoutOf(key, version) })
 		message.SetVersion(version)
 		if message.IsFlexible() {
 			entry.firstFlexibleVersion = version
@@ -108,12 +113,10 @@ func ordinary[Request kmsg.Request, Response kmsg.Response](
 			return err
 		}
 		message := r.api.key.Request().(Request)
-		chargedBytes, err := r.decode(ctx, message)
-		if err != nil {
+		if err := r.decode(ctx, message); err != nil {
 			return err
 		}
 		response, err := execute(c, ctx, message)
-		c.releaseDecoded(chargedBytes)
 		if err != nil {
 			return err
 		}

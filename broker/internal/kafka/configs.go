@@ -113,10 +113,9 @@ func (c *conn) describeConfigs(
 		})
 	}
 	reservedBytes := int64(len(found)) * configBytesPerResource
-	if err := c.shares.responses.Reserve(ctx, reservedBytes); err != nil {
+	if err := c.reserveResponse(ctx, reservedBytes); err != nil {
 		return nil, err
 	}
-	defer c.shares.responses.Release(reservedBytes)
 	for _, resource := range found {
 		response.Resources[resource.index].Configs = c.describeResource(resource, req.IncludeSynonyms)
 	}

@@ -51,6 +51,7 @@ type conn struct {
 	closeReason    error // if not nil, the connection closes after the current response
 	requestRate    flow.RequestRateLimiter
 	request        request // the request that is being executed
+	resources      requestResources
 	producer       producerState
 	responses      responseQueue
 	tenantBytes    []byte // session.Tenant, for lookups
@@ -60,7 +61,7 @@ type conn struct {
 
 	reading, writing timedTransfer
 	// handlerStart is the time at which the current request was dispatched. It is 0 between requests
-	// and during Produce.
+	// and during Produce, except for awaitProduceTurn.
 	handlerStart atomic.Int64
 	// checkedEpoch is the permission epoch for which Server.Run has verified the session.
 	checkedEpoch    atomic.Uint64
@@ -152,6 +153,7 @@ func (c *conn) serve() {
 	c.producer.awaitRunCount(context.Background(), 0) // the runs use the session
 	c.server.removeConn(c)
 	if c.session != nil {
+		c.rememberRegexMatch(regexMatch{})
 		c.session.Release()
 	}
 	close(c.done)
@@ -194,6 +196,7 @@ func (c *conn) serveRequest() error {
 		c.handlerStart.Store(int64(c.server.now()))
 	}
 	err := r.api.handle(c, c.ctx, r)
+	c.releaseResources()
 	c.handlerStart.Store(0)
 	if err != nil {
 		return err
@@ -207,9 +210,6 @@ func (c *conn) serveRequest() error {
 	}
 	if err := r.discard(r.remaining); err != nil {
 		return err
-	}
-	if c.session != nil && c.session.NeedsThrottle() {
-		c.session.Throttle(c.ctx.Done())
 	}
 	return c.ctx.Err()
 }

@@ -11,6 +11,8 @@
 //	server.go     the port, draining, and the periodic checks of all connections
 //	conn.go       the loop that reads and dispatches the requests of a connection
 //	request.go    request headers, and reading a request within the memory budget
+//	layout.go     counting the entries of a request before it is decoded
+//	resources.go  the memory of a request, and the limits on a tenant's expensive requests
 //	response.go   the order of responses, and writing them
 //	apis.go       the table of APIs and versions
 //	sasl.go       authentication

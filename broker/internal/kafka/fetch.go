@@ -17,7 +17,6 @@ import (
 	"felix/broker/rbac"
 	"felix/fanout"
 	"felix/netio"
-	"felix/netio/flow"
 	"felix/wal/record"
 )
 
@@ -33,8 +32,6 @@ const (
 	maxFetchBytes, minFetchBytes = 8 << 20, 64 << 10
 	// fetchRetryPause is the pause of a request that cannot wait for records, so that its client does not spin.
 	fetchRetryPause = 100 * time.Millisecond
-	// fetchPartitionBytes is the memory that is charged for each partition during a Fetch request.
-	fetchPartitionBytes = 256
 )
 
 // consumeRequirement is the permission for Fetch and ListOffsets.
@@ -79,11 +76,9 @@ func (c *conn) fetch(ctx context.Context, r *request) error {
 		return err
 	}
 	message := kmsg.NewPtrFetchRequest()
-	chargedBytes, err := r.decode(ctx, message)
-	if err != nil {
+	if err := r.decode(ctx, message); err != nil {
 		return err
 	}
-	defer c.releaseDecoded(chargedBytes)
 	if isIncremental := message.SessionEpoch != 0 && message.SessionEpoch != -1; isIncremental {
 		return c.respond(r, &kmsg.FetchResponse{ErrorCode: codeFetchSessionIDNotFound})
 	}
@@ -104,9 +99,6 @@ func (c *conn) fetch(ctx context.Context, r *request) error {
 	if err := f.resolveTopics(); err != nil {
 		return err
 	}
-	stateBytes := int64(f.partitionCount) * fetchPartitionBytes
-	c.memory.Add(flow.MemoryConnections, stateBytes)
-	defer c.memory.Add(flow.MemoryConnections, -stateBytes)
 	f.prepare()
 	defer f.shards.CloseOffCore()
 	if err := f.awaitRecords(ctx, maxWait); err != nil {

@@ -156,16 +156,6 @@ func (g *groupCaller) authorizedOperations() int32 {
 	return operations
 }
 
-// awaitResponseBudget blocks until the response budget has room for a response of the given size, so that the
-// encoding of a large response waits while other responses are unread.
-func (c *conn) awaitResponseBudget(ctx context.Context, sizeBytes int) error {
-	if err := c.shares.responses.Reserve(ctx, int64(sizeBytes)); err != nil {
-		return err
-	}
-	c.shares.responses.Release(int64(sizeBytes))
-	return nil
-}
-
 // The key types of FindCoordinator.
 const (
 	keyTypeGroup       = 0

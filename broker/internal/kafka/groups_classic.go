@@ -2,7 +2,6 @@ package kafka
 
 import (
 	"context"
-	"math"
 	"net"
 	"time"
 
@@ -38,13 +37,8 @@ func (c *conn) joinGroup(ctx context.Context, req *kmsg.JoinGroupRequest) (*kmsg
 	if join.RebalanceTimeout < 0 { // version 0 has none
 		join.RebalanceTimeout = join.SessionTimeout
 	}
-	longestString := max(len(join.InstanceID), len(join.ProtocolType))
 	for _, p := range req.Protocols {
 		join.Protocols = append(join.Protocols, classic.Protocol{Name: p.Name, Metadata: p.Metadata})
-		longestString = max(longestString, len(p.Name))
-	}
-	if longestString > math.MaxInt16 { // older versions of the responses could not encode it
-		return nil, malformedf("a JoinGroup request has a string of %d bytes", longestString)
 	}
 	caller, err := c.groupCaller(req.Group, rbac.GroupConsume)
 	result := classic.JoinResult{Err: err, MemberID: req.MemberID}
@@ -101,7 +95,7 @@ func (c *conn) syncGroup(ctx context.Context, req *kmsg.SyncGroupRequest) (*kmsg
 	if result.Err == nil {
 		response.ProtocolType, response.Protocol = &result.ProtocolType, &result.Protocol
 	}
-	return response, nil
+	return response, c.awaitResponseBudget(ctx, len(result.Assignment))
 }
 
 func (c *conn) heartbeat(ctx context.Context, req *kmsg.HeartbeatRequest) (*kmsg.HeartbeatResponse, error) {

@@ -5,6 +5,7 @@ import (
 	"crypto/rand"
 	"errors"
 	"time"
+	"unsafe"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -12,6 +13,7 @@ import (
 	"felix/broker/internal/coordinator/consumer"
 	"felix/broker/internal/service"
 	"felix/broker/rbac"
+	"felix/netio/flow"
 )
 
 // This file has the requests of the consumer rebalance protocol (KIP-848), and the rejection of share groups.
@@ -92,7 +94,8 @@ func (c *conn) sendHeartbeat(
 	if err := h.Validate(); err != nil {
 		return consumer.Response{}, err
 	}
-	return c.server.config.Groups.ConsumerHeartbeat(ctx, caller.Caller, h, c.matchTopics)
+	matchTopics := func(regex string) ([]string, error) { return c.matchTopics(ctx, regex) }
+	return c.server.config.Groups.ConsumerHeartbeat(ctx, caller.Caller, h, matchTopics)
 }
 
 // groupByTopic converts a sorted list of partitions. It leaves the names of the topics empty.
@@ -116,9 +119,19 @@ type regexMatch struct {
 	topics          []string
 }
 
+func (m *regexMatch) memoryBytes() int64 {
+	return int64(len(m.regex) + cap(m.topics)*int(unsafe.Sizeof("")))
+}
+
+// rememberRegexMatch replaces c.lastRegexMatch, which is charged to the connection.
+func (c *conn) rememberRegexMatch(match regexMatch) {
+	c.memory.Add(flow.MemoryConnections, match.memoryBytes()-c.lastRegexMatch.memoryBytes())
+	c.lastRegexMatch = match
+}
+
 // matchTopics returns the sorted topics that match a regular expression and that the client may read. That
 // permission includes the use of groups. The caller must not modify the result.
-func (c *conn) matchTopics(regex string) ([]string, error) {
+func (c *conn) matchTopics(ctx context.Context, regex string) ([]string, error) {
 	// The epoch and the channel are obtained before the scan, so a change during the scan causes another scan.
 	match := regexMatch{regex, c.session.PermissionEpoch(), c.session.StreamsChanged(), nil}
 	last := &c.lastRegexMatch
@@ -129,6 +142,10 @@ func (c *conn) matchTopics(regex string) ([]string, error) {
 			return last.topics, nil
 		}
 	}
+	if c.server.regexMatches.Enter(ctx, c.session.Tenant) != nil {
+		return nil, coordinator.ErrNotCoordinator // the connection is about to close
+	}
+	defer c.server.regexMatches.Leave(c.session.Tenant)
 	streams, err := c.listTopics()
 	if err != nil {
 		return nil, coordinator.ErrNotCoordinator // the session has ended, and the client will retry
@@ -141,7 +158,7 @@ func (c *conn) matchTopics(regex string) ([]string, error) {
 	}
 	match.topics, err = consumer.MatchTopics(regex, readable)
 	if err == nil && len(match.topics) <= consumer.MaxTopics {
-		*last = match
+		c.rememberRegexMatch(match)
 	}
 	return match.topics, err
 }

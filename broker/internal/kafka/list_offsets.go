@@ -241,7 +241,8 @@ func (s *timeSearch) scan(
 			from = cursor.Available // retention has deleted the records during the scan
 			continue
 		}
-		s.conn.session.ChargeDelivery(max(pageBytes, loadedBytes))
+		// Unlike a delivery, a scan leaves only a short debt, so that one search cannot stop all consumers for long.
+		s.conn.server.service.ChargeRead(s.conn.session.Tenant, max(pageBytes, loadedBytes))
 		if err == nil && pageBytes == 0 {
 			err = shard.ErrNotLeader // this replica has rolled back since the end was confirmed
 		}

@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"slices"
+	"unsafe"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -83,16 +84,16 @@ func (c *conn) metadata(ctx context.Context, req *kmsg.MetadataRequest) (*kmsg.M
 	if err != nil {
 		return nil, err
 	}
+	c.chargeMemory(cap(topics) * int(unsafe.Sizeof(selectedTopic{})))
 	var reservedBytes int64
 	for _, topic := range topics {
 		if topic.stream != nil {
 			reservedBytes += int64(topic.stream.ShardCount()) * metadataBytesPerPartition
 		}
 	}
-	if err := c.shares.responses.Reserve(ctx, reservedBytes); err != nil {
+	if err := c.reserveResponse(ctx, reservedBytes); err != nil {
 		return nil, err
 	}
-	defer c.shares.responses.Release(reservedBytes)
 
 	brokers := c.server.brokers()
 	response := kmsg.NewPtrMetadataResponse()

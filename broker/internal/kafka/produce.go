@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -28,6 +29,10 @@ const (
 	// maxProduceEntries limits the topics and partitions of one request together, and with them the size of
 	// its response. A request with more entries closes the connection.
 	maxProduceEntries = 1 << 14
+	// maxUnreadProduceBytes is the size of a connection's unread responses at which it stops reading requests.
+	maxUnreadProduceBytes = 64 << 10
+	// departedProducerGrace is how long a request of a client that has disconnected waits for the rate quota.
+	departedProducerGrace = 30 * time.Second
 )
 
 // The versions of Produce that introduce a field or a feature.
@@ -65,12 +70,17 @@ type produceReader struct {
 	rejection  *produceError // applies to all batches
 	entryCount int           // topics and partitions so far
 	// volume counts the converted records, and the bytes that failed conversions may have produced.
-	volume flow.Volume
+	volume        flow.Volume
+	chargedVolume flow.Volume   // the part of volume that the rate quota has been charged for
+	throttle      time.Duration // the debt of the rate quota after the latest charge
 }
 
 // produce implements handler. It returns once all batches have been submitted to the connection's loop, which
 // writes the response.
 func (c *conn) produce(ctx context.Context, r *request) error {
+	if err := c.awaitProduceTurn(ctx); err != nil {
+		return err
+	}
 	ticket, err := c.responses.reserve(ctx)
 	if err != nil {
 		return err
@@ -80,15 +90,39 @@ func (c *conn) produce(ctx context.Context, r *request) error {
 	p.run = newProduceRun(c)
 	p.run.template = r.beginFrame(p.run.template)
 	err = p.readRequest(ctx)
-	throttle := c.session.ChargeAccepted(p.volume)
+	p.chargeQuota()
 	if r.version >= produceVersionThrottle {
-		p.run.template = binary.BigEndian.AppendUint32(p.run.template, uint32(throttle.Milliseconds()))
+		p.run.template = binary.BigEndian.AppendUint32(p.run.template, uint32(p.throttle.Milliseconds()))
 	}
 	p.run.template = p.format.appendTags(p.run.template)
 	p.format.wantsResponse = p.format.wantsResponse && err == nil
 	p.run.endsRequest = true
 	p.run.submit(p.format)
 	return err
+}
+
+// awaitProduceTurn blocks until the connection may read a Produce request, or until ctx ends. The wait for the quota
+// precedes the request, so that a client cannot avoid it by opening another connection.
+func (c *conn) awaitProduceTurn(ctx context.Context) error {
+	if c.shares.responses.Held() >= maxUnreadProduceBytes {
+		if err := c.responses.awaitIdle(ctx); err != nil {
+			return err
+		}
+	}
+	if c.session.ChargeAccepted(flow.Volume{}) > 0 {
+		c.handlerStart.Store(int64(c.server.now() + departedProducerGrace))
+		c.session.AwaitPublishQuota(ctx)
+		c.handlerStart.Store(0)
+	}
+	return c.awaitMemory(ctx)
+}
+
+// chargeQuota charges the tenant's rate quota for the batches since the previous call, and sets p.throttle.
+func (p *produceReader) chargeQuota() {
+	p.throttle = p.conn.session.ChargeAccepted(flow.Volume{
+		Bytes: p.volume.Bytes - p.chargedVolume.Bytes, Records: p.volume.Records - p.chargedVolume.Records,
+	})
+	p.chargedVolume = p.volume
 }
 
 // submitRun passes the collected batches to the loop and starts another run.
@@ -241,8 +275,13 @@ func (p *produceReader) readPartition(ctx context.Context, topic *produceTopic) 
 	p.run.batches = append(p.run.batches, b)
 	// A run must not hold memory while the reader waits for the client.
 	if r.body == nil || p.run.isFull() {
+		// Batches without records take no chunk, so the budget would not keep them from flooding the loop.
+		runLimit := maxProduceRuns
+		if (p.run.isFull() || b.rejection != nil) && p.conn.shares.requests.Exhausted() {
+			runLimit = 0
+		}
 		p.submitRun()
-		if err := p.conn.producer.awaitRunCount(ctx, maxProduceRuns); err != nil {
+		if err := p.conn.producer.awaitRunCount(ctx, runLimit); err != nil {
 			return err
 		}
 	}

@@ -20,6 +20,10 @@ const (
 	// batches that turn out to be invalid. Further batches get a retriable error. An uncompressed request of
 	// maxRequestBytes stays below the limit.
 	maxUnpackedProduceBytes = 256 << 20
+	// quotaCheckBytes is the size of the converted records after which a request checks the rate quota again. If the
+	// quota is exhausted, the remaining batches get a retriable error. The default frame limit allows a native
+	// publisher the same excess.
+	quotaCheckBytes = 16 << 20
 	// recordGrowthBytes is the usual upper limit of the growth of an uncompressed record in the conversion.
 	recordGrowthBytes = 8
 	// initialExpansion is the assumed compression ratio of a connection's first compressed batch.
@@ -31,12 +35,22 @@ const (
 	retryGrowthFactor = 4
 )
 
+var errQuotaExhausted = produceErrorf(codeNotEnoughReplicas,
+	"the earlier batches of the request have exhausted the tenant's rate quota; nothing was stored, send the batch again")
+
 // convert sets b.Records to the converted records of batch, which are in the chunk of the current run, or it sets
 // b.rejection. It returns an error if ctx ends while it waits for memory.
 func (p *produceReader) convert(ctx context.Context, b *produceBatch, batch []byte) error {
 	if p.volume.Bytes >= maxUnpackedProduceBytes {
 		b.rejection = produceErrorf(codeNotEnoughReplicas, "the earlier batches of the request expand to more than "+
 			"%d bytes; nothing was stored, send the batch again", maxUnpackedProduceBytes)
+		return nil
+	}
+	if p.volume.Bytes-p.chargedVolume.Bytes >= quotaCheckBytes {
+		p.chargeQuota()
+	}
+	if p.throttle > 0 {
+		b.rejection = errQuotaExhausted
 		return nil
 	}
 	c := p.conn

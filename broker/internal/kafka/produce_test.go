@@ -364,13 +364,25 @@ func TestProduceIsThrottledAtItsRateQuota(t *testing.T) {
 	})
 	b.createTopic("t", 1)
 	c := b.dialRaw()
-	request := produceRequestFor("t", batchSpec{}.encode("a", "b", "c", "d", "e"))
-	c.expectProduced("0", request)
-	response := c.do(request)
-	if got := describeProduced(response); got != "5" || response.(*kmsg.ProduceResponse).ThrottleMillis == 0 {
-		t.Fatalf("got %+v, want offset 5 and a throttle time", response)
+	request := produceRequestFor("t", batchSpec{}.encode(make([]string, 600)...))
+	response := c.do(request).(*kmsg.ProduceResponse)
+	if got := describeProduced(response); got != "0" || response.ThrottleMillis < 500_000 {
+		t.Fatalf("got %+v, want offset 0 and a throttle time of 10 minutes", response)
 	}
-	waitFor(t, "a paused connection", func() bool { return b.Stats().Tenants[0].QuotaWaits > 0 })
+	b.dialRaw().send(request) // a new connection must wait too
+	waitFor(t, "a paused connection", func() bool {
+		tenants := b.Stats().Tenants
+		return len(tenants) > 0 && tenants[0].QuotaWaits > 0
+	})
+}
+
+func TestLargeProduceStopsAtItsRateQuota(t *testing.T) {
+	t.Parallel()
+	b := startBroker(t, func(c *felixbroker.Config) { c.Quotas.Default.BytesPerSec = 1 << 20 })
+	must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "t"}))
+	bomb := batchSpec{attributes: zstdAttribute}.encode(strings.Repeat("x", 8<<20))
+	b.dialRaw().expectProduced("0 1 NOT_ENOUGH_REPLICAS NOT_ENOUGH_REPLICAS",
+		produceRequestFor("t", bomb, bomb, bomb, bomb))
 }
 
 // Each batch fills the share of its connection before it is converted, and the batches together exceed the

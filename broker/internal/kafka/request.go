@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"io"
+	"math"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -18,11 +19,11 @@ const (
 	maxRequestBytes = 100 << 20
 	// maxDecodedRequestBytes limits a request that kmsg decodes as a whole.
 	maxDecodedRequestBytes = 1 << 20
-	// decodeExpansion limits the memory that kmsg allocates for one byte of a request. An array may claim
-	// an element for each remaining byte, and kmsg allocates the elements before it reads them.
-	decodeExpansion = 128
-	// decodedExpansion limits the memory of a valid request after decoding, per byte of the request.
-	decodedExpansion = 24
+	// maxRequestEntries limits the array elements and tagged fields of such a request together, and
+	// maxPreauthEntries those of a request that needs no session.
+	maxRequestEntries, maxPreauthEntries = 1 << 15, 64
+	// maxStringBytes limits a string as Kafka does, also in the versions that could encode a longer string.
+	maxStringBytes = math.MaxInt16
 
 	// fixedHeaderBytes is the size of the API key, the version and the correlation ID.
 	fixedHeaderBytes = 8
@@ -42,6 +43,8 @@ type request struct {
 	remaining int  // bytes that have not been read
 	// body is not nil after bufferBody. Its last bytes are then the bytes that have not been read.
 	body []byte
+	// entryCount is the running total of countEntries.
+	entryCount int
 
 	scratch [maxClientIDBytes]byte
 }
@@ -164,6 +167,10 @@ func (r *request) readUvarint() (int, error) {
 // maxTags limits the tagged fields that skipTags accepts in one place. No API defines more than a few.
 const maxTags = 64
 
+// minNestedEntryBytes is the size of the content of a tagged field that counts as one entry. The content may be a
+// structure with further tagged fields.
+const minNestedEntryBytes = 4
+
 // skipTags discards the tagged fields that come next, if the request's version has them.
 func (r *request) skipTags() error {
 	if !r.flexible {
@@ -187,6 +194,7 @@ func (r *request) skipTags() error {
 		if err := r.discard(size); err != nil {
 			return err
 		}
+		r.entryCount += 1 + size/minNestedEntryBytes
 	}
 	return nil
 }
@@ -230,51 +238,59 @@ func (r *request) oversizedError(limit int) error {
 }
 
 // decode reads the whole body and decodes it into message, which does not refer to a pooled buffer
-// afterwards. It charges the memory of message to the connection, and returns that amount. The caller
-// must pass it to conn.releaseDecoded. The connection must have no responses pending.
-func (r *request) decode(ctx context.Context, message kmsg.Request) (chargedBytes int64, err error) {
+// afterwards. It blocks until the tenant has the resources for the request, which the connection then holds
+// until conn.releaseResources. The connection must have no responses pending.
+func (r *request) decode(ctx context.Context, message kmsg.Request) error {
 	c, size := r.conn, r.remaining
 	if size > maxDecodedRequestBytes {
-		return 0, r.oversizedError(maxDecodedRequestBytes)
+		return r.oversizedError(maxDecodedRequestBytes)
 	}
 	message.SetVersion(r.version)
 	if r.api.beforeAuth {
-		return 0, r.decodeBeforeAuth(message)
+		return r.decodeBeforeAuth(message)
+	}
+	if err := c.awaitMemory(ctx); err != nil {
+		return err
 	}
 	chunk, err := r.readChunk(ctx, size)
 	if err != nil {
-		return 0, err
+		return err
 	}
 	// The body is copied out of the chunk, so that no request waits for one budget while it holds another.
-	c.memory.Add(flow.MemoryConnections, int64(size))
-	defer c.memory.Add(flow.MemoryConnections, -int64(size))
-	body := append([]byte(nil), chunk.Buf[:size]...)
+	c.chargeMemory(size)
+	body := append([]byte{}, chunk.Buf[:size]...)
 	chunk.Release()
-	peakBytes := int64(size) * decodeExpansion
-	if err := c.shares.responses.Reserve(ctx, peakBytes); err != nil {
-		return 0, err
+	entryCount, err := r.countEntries(body, maxRequestEntries)
+	if err != nil {
+		return err
 	}
-	defer c.shares.responses.Release(peakBytes)
-	if err := r.decodeBody(message, body); err != nil {
-		return 0, err
+	// A Fetch request would keep its place during its whole wait for records.
+	if r.api.isExpensive || entryCount > maxCheapEntries && r.api.key != kmsg.Fetch {
+		if err := c.beginExpensiveRequest(ctx); err != nil {
+			return err
+		}
 	}
-	chargedBytes = int64(size) * decodedExpansion
-	c.memory.Add(flow.MemoryConnections, chargedBytes)
-	c.server.service.Tenants().MemoryLimit.Check(c.session.Account.Usage.Memory)
-	return chargedBytes, nil
+	// The reservation delays the requests of a tenant whose responses are unread. It cannot be kept, because the
+	// handler may wait for a long time.
+	decodedBytes := size + entryCount*entryBytes // the strings are copied
+	if err := c.shares.responses.Reserve(ctx, int64(decodedBytes)); err != nil {
+		return err
+	}
+	c.shares.responses.Release(int64(decodedBytes))
+	c.chargeMemory(decodedBytes)
+	if err := c.awaitMemory(ctx); err != nil {
+		return err
+	}
+	return r.decodeBody(message, body)
 }
 
-// releaseDecoded removes the charge that request.decode has returned.
-func (c *conn) releaseDecoded(chargedBytes int64) {
-	if chargedBytes > 0 {
-		c.memory.Add(flow.MemoryConnections, -chargedBytes)
-	}
-}
-
-// decodeBeforeAuth decodes a request that needs no session. Such requests have no arrays.
+// decodeBeforeAuth decodes a request that needs no session.
 func (r *request) decodeBeforeAuth(message kmsg.Request) error {
 	body, err := r.readWithoutBudget()
 	if err != nil {
+		return err
+	}
+	if _, err := r.countEntries(body, maxPreauthEntries); err != nil {
 		return err
 	}
 	return r.decodeBody(message, body)
@@ -292,9 +308,13 @@ func (r *request) readWithoutBudget() ([]byte, error) {
 
 func (r *request) decodeBody(message kmsg.Request, body []byte) error {
 	if err := message.ReadFrom(body); err != nil {
-		return malformedf("cannot decode version %d of a %s request: %v", r.version, r.api.key.Name(), err)
+		return r.decodeError(err)
 	}
 	return nil
+}
+
+func (r *request) decodeError(cause error) error {
+	return malformedf("cannot decode version %d of a %s request: %v", r.version, r.api.key.Name(), cause)
 }
 
 // bufferBody reads the rest of the request into a chunk, so that readFull, discard and takeBuffered no longer

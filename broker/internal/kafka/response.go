@@ -39,9 +39,10 @@ func endFrame(frame []byte) []byte {
 	return frame
 }
 
-// encodeFrame returns the complete encoding of a response whose version is set.
-func (h responseHeader) encodeFrame(response kmsg.Response) ([]byte, error) {
-	frame := response.AppendTo(h.beginFrame(make([]byte, 0, 128)))
+// encodeFrame returns the complete encoding of a response whose version is set. expectedBytes, which may be 0,
+// saves the copies of a growing buffer.
+func (h responseHeader) encodeFrame(response kmsg.Response, expectedBytes int) ([]byte, error) {
+	frame := response.AppendTo(h.beginFrame(make([]byte, 0, 128+expectedBytes)))
 	if frame == nil {
 		return nil, fmt.Errorf("a field of a %s response is too long", kmsg.NameForKey(response.Key()))
 	}
@@ -51,7 +52,7 @@ func (h responseHeader) encodeFrame(response kmsg.Response) ([]byte, error) {
 // respond encodes and writes the response to r. The connection must have no responses pending.
 func (c *conn) respond(r *request, response kmsg.Response) error {
 	response.SetVersion(r.version)
-	frame, err := r.encodeFrame(response)
+	frame, err := r.encodeFrame(response, c.resources.frameBytes)
 	if err != nil {
 		return err
 	}
@@ -67,11 +68,13 @@ func (c *conn) writeResponse(frame []byte) error {
 	return err
 }
 
-// writeUnreserved is like writeResponse, and charges the frame to the response budget while it blocks.
+// writeUnreserved is like writeResponse, and charges the frame to the response budget while it blocks. That
+// charge replaces the resources of the request.
 func (c *conn) writeUnreserved(frame []byte) error {
 	if c.authenticated.Load() {
 		c.shares.responses.ForceReserve(int64(cap(frame)))
 		defer c.shares.responses.Release(int64(cap(frame)))
+		c.releaseResources()
 	}
 	return c.writeResponse(frame)
 }

@@ -68,6 +68,8 @@ type Server struct {
 	chunkPool flow.ChunkPool
 	// conversionOverdraft is a semaphore of capacity 1; see produce_memory.go.
 	conversionOverdraft chan struct{}
+	// These gates limit the work of each tenant; see resources.go.
+	expensiveRequests, regexMatches *quota.Gate
 
 	standalone atomic.Pointer[brokerList] // this broker, while it is in no cluster
 	cluster    atomic.Pointer[Cluster]    // nil on a standalone broker
@@ -85,6 +87,8 @@ type Server struct {
 func Listen(config Config) (*Server, error) {
 	s := &Server{config: config, service: config.Service, conns: make(map[*conn]struct{})}
 	s.conversionOverdraft = make(chan struct{}, 1)
+	s.expensiveRequests = quota.NewGate(maxExpensiveRequests)
+	s.regexMatches = quota.NewGate(maxRegexMatches)
 	s.SetLimits(config.Limits)
 	addr, err := config.Listener.AddTCPPort(config.Listen, connHandler{s}, config.UseTLS)
 	if err != nil {

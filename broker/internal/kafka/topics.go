@@ -155,10 +155,9 @@ func (c *conn) createTopics(ctx context.Context, req *kmsg.CreateTopicsRequest) 
 		response.Topics = append(response.Topics, result)
 	}
 	reservedBytes := int64(len(created)) * configBytesPerResource
-	if err := c.shares.responses.Reserve(ctx, reservedBytes); err != nil {
+	if err := c.reserveResponse(ctx, reservedBytes); err != nil {
 		return nil, err
 	}
-	defer c.shares.responses.Release(reservedBytes)
 	for i, settings := range created {
 		for _, described := range c.describeTopicSettings(settings, true) {
 			response.Topics[i].Configs = append(response.Topics[i].Configs, kmsg.CreateTopicsResponseTopicConfig{

@@ -40,10 +40,7 @@ func (s *Session) ChargeDelivery(bytes int) (delay time.Duration) {
 	if rate == nil {
 		return 0
 	}
-	if bytes > 0 {
-		rate.ForceCharge(flow.Volume{Bytes: int64(bytes)})
-	}
-	delay = max(rate.ChargeOrDelay(s.Core, flow.Volume{}), 0)
+	delay = rate.ChargeInFull(s.Core, flow.Volume{Bytes: int64(bytes)})
 	if delay > 0 {
 		s.Account.Usage.RecordHit(quota.DeliveryRate)
 	}

@@ -1,8 +1,10 @@
 package service
 
 import (
+	"context"
 	"time"
 
+	"felix/broker/internal/quota"
 	"felix/netio/flow"
 )
 
@@ -14,16 +16,22 @@ func (s *Session) AdmitUncharged(p *Publish) error {
 	return s.service.checkPublish(s.Account, p)
 }
 
-// ChargeAccepted charges publishes that the handler accepts regardless of the tenant's rate quota. If the
-// quota is exhausted, it returns the least time for which the next call of Throttle will block, and
-// otherwise 0. It never blocks.
+// ChargeAccepted charges publishes that the handler accepts regardless of the tenant's rate quota. It returns the
+// time until the quota allows further publishes, or 0. It never blocks.
 func (s *Session) ChargeAccepted(volume flow.Volume) time.Duration {
 	rate := s.Account.publishLimiter.Load()
-	if rate == nil || rate.TryCharge(s.Core, volume) {
+	if rate == nil {
 		return 0
 	}
-	delay := rate.ChargeOrDelay(s.Core, flow.Volume{})
-	s.unchargedPublishes.Bytes += volume.Bytes
-	s.unchargedPublishes.Records += volume.Records
-	return max(delay, time.Millisecond)
+	return rate.ChargeInFull(s.Core, volume)
+}
+
+// AwaitPublishQuota blocks while the tenant's rate quota is exhausted, or until ctx ends. The caller must not hold
+// memory that other clients may be waiting for.
+func (s *Session) AwaitPublishQuota(ctx context.Context) {
+	if rate := s.Account.publishLimiter.Load(); rate != nil {
+		s.Account.counters.quotaWaits.Add(1)
+		s.Account.Usage.RecordHit(quota.PublishRate)
+		rate.Charge(ctx, nil, flow.Volume{})
+	}
 }

@@ -154,6 +154,16 @@ func (g *Group) MemberCount() int { return len(g.members) }
 // MemoryBytes returns the approximate memory of the members, in constant time.
 func (g *Group) MemoryBytes() int64 { return g.memoryBytes + int64(len(g.protocolType)) }
 
+// Shrink releases the memory that the group keeps for removed members and subscriptions.
+func (g *Group) Shrink() {
+	g.members = append([]*member(nil), g.members...)
+	g.byID = maps.Collect(maps.All(g.byID))
+	g.byInstanceID = maps.Collect(maps.All(g.byInstanceID))
+	g.pendingIDs = maps.Collect(maps.All(g.pendingIDs))
+	g.supporters = maps.Collect(maps.All(g.supporters))
+	g.subscribers = maps.Collect(maps.All(g.subscribers))
+}
+
 // Topics returns the topics to which members subscribe. isComplete is false if a member is not a consumer or
 // has a malformed subscription.
 func (g *Group) Topics() (topics iter.Seq[string], isComplete bool) {

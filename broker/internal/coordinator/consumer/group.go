@@ -3,6 +3,7 @@ package consumer
 import (
 	"cmp"
 	"iter"
+	"maps"
 	"math"
 	"slices"
 	"time"
@@ -111,6 +112,17 @@ func (g *Group) MemoryBytes() int64 {
 	partitions := max(g.partitionCount, int64(len(g.held)))
 	return groupOverheadBytes + g.memberBytes + int64(len(g.subscribers))*topicOverheadBytes +
 		partitions*partitionOverheadBytes
+}
+
+// Shrink releases the memory that the group keeps for removed members, subscriptions and partitions.
+func (g *Group) Shrink() {
+	g.members = maps.Collect(maps.All(g.members))
+	g.instances = maps.Collect(maps.All(g.instances))
+	g.subscribers = maps.Collect(maps.All(g.subscribers))
+	g.held = maps.Collect(maps.All(g.held))
+	g.topics = maps.Collect(maps.All(g.topics))
+	g.changedProfiles = maps.Collect(maps.All(g.changedProfiles))
+	g.changedAssignments = maps.Collect(maps.All(g.changedAssignments))
 }
 
 // NextDeadline returns the time at which the owner must call Expire, or Never. It takes constant time.

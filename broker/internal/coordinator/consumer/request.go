@@ -144,14 +144,16 @@ func MatchTopics(expression string, names []string) ([]string, error) {
 		return nil, reject(InvalidRegularExpression, "regular expression %.256q is too complex for %d topics; "+
 			"simplify it or subscribe by name", expression, len(names))
 	}
-	// The parsed form is printed again, because the original may end inside \Q, which would quote the anchor.
-	compiled, err := regexp.Compile(`\A(?:` + parsed.String() + `)\z`)
+	// The expression gets no anchors, because it may end inside \Q, which would quote them. Printing the parsed
+	// form instead takes milliseconds for each negated character class.
+	compiled, err := regexp.Compile(expression)
 	if err != nil {
 		return nil, invalidRegex(expression, err)
 	}
+	compiled.Longest()
 	matches := []string{}
 	for _, name := range names {
-		if compiled.MatchString(name) {
+		if span := compiled.FindStringIndex(name); span != nil && span[1]-span[0] == len(name) {
 			matches = append(matches, name)
 		}
 	}
