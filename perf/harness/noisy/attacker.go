@@ -89,6 +89,8 @@ func classify(err error) string {
 		return countInvalid
 	}
 	switch {
+	case errors.Is(err, errKafkaLimit):
+		return countRejected
 	case errors.Is(err, errUnexpectedResponse):
 		return countInvalid
 	case errors.Is(err, os.ErrDeadlineExceeded), errors.Is(err, context.DeadlineExceeded):

@@ -62,7 +62,7 @@ func startBroker(r *scenario.Run) *testBroker {
 	r.Must(listener.Close())
 	b.process, err = load.StartProcess(r.Context(), load.ProcessConfig{
 		Command: append(r.NewMemoryCgroup(cgroupLimitBytes).Launcher(), path),
-		Args:    []string{"--auth", "tokens", "--peer-listen", b.peerAddr},
+		Args:    []string{"--auth", "tokens", "--peer-listen", b.peerAddr, "--kafka-listen", "127.0.0.1:0"},
 		Env:     brokertest.DaemonEnv(),
 	})
 	r.Must(err)

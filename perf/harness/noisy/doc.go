@@ -3,12 +3,13 @@
 //
 //	go run -C perf/harness ./noisy                                 every case, and then all at once
 //	go run -C perf/harness ./noisy -transport quic -duration 30s memory budget/partial-frames
+//	go run -C perf/harness ./noisy kafka                           the attacks on the Kafka listener
 //
 // Each case starts a new felixd with default settings and authentication, in a cgroup of 512 MiB.
-// A well-behaved tenant uses every service of the broker over both TCP and QUIC, and an operator
-// scrapes the broker and revokes keys. An attack runs beside them, once for each transport that it
-// can use. The case "all" runs the attacks together as one tenant. The case "all-tenants", which
-// runs only if it is named, gives each attack a tenant of its own.
+// A well-behaved tenant uses every service of the broker over TCP, QUIC and the Kafka protocol, and
+// an operator scrapes the broker and revokes keys. An attack runs beside them, once for each
+// transport that it can use. The case "all" runs the attacks on FLX1 and REST together as one tenant.
+// The case "all-tenants", which runs only if it is named, gives each of them a tenant of its own.
 //
 // # Checks
 //

@@ -44,7 +44,8 @@ func main() {
 		return nil
 	})
 
-	attacks := slices.Concat([]*attack{baseline}, memoryAttacks, budgetAttacks, exhaustionAttacks, restAttacks, silentAttacks)
+	attacks := slices.Concat([]*attack{baseline}, memoryAttacks, budgetAttacks, exhaustionAttacks, restAttacks,
+		silentAttacks, kafkaAttacks)
 	var results resultTable
 	var scenarios []scenario.Scenario
 	var combined []*attack

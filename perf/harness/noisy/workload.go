@@ -73,6 +73,7 @@ func newWorkload(b *testBroker, attackers []*attacker) *workload {
 		w.addCacheActivities(transport)
 		w.addNewClientActivity(transport)
 	}
+	w.addKafkaActivities()
 	w.addRESTActivities()
 	w.addOperatorActivities(attackers[0].tenant)
 	for _, a := range attackers {
