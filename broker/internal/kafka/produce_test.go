@@ -313,7 +313,7 @@ func TestUnknownProducerWaitsForItsOldestBatch(t *testing.T) {
 		return batchSpec{producer: producer, sequence: sequence}.encode(fmt.Sprintf("%d/%d", producer, sequence))
 	}
 	const retry, outOfOrder = "NOT_ENOUGH_REPLICAS", "OUT_OF_ORDER_SEQUENCE_NUMBER"
-	c.expectBatches(outOfOrder+" 0", batch(1, 1), batch(1, 0))
+	c.expectBatches(retry+" 0", batch(1, 1), batch(1, 0))
 
 	// The first batch is still in flight to another broker.
 	c.expectBatches(retry+" "+retry, batch(2, 1), batch(2, 2))
@@ -333,6 +333,19 @@ func TestUnknownProducerWaitsForItsOldestBatch(t *testing.T) {
 	c.expectBatches(retry, batch(4, 8))
 	c.expectBatches("4 5", batch(4, 7), batch(4, 8))
 	b.expectStored("1/0", "2/0", "2/1", "2/2", "4/7", "4/8")
+}
+
+// librdkafka would stop with a fatal error after OUT_OF_ORDER_SEQUENCE_NUMBER.
+func TestProducerResumesInARecreatedTopic(t *testing.T) {
+	t.Parallel()
+	a := topicAdmin{rawConn: startBroker(t).dialRaw()}
+	a.want("create", a.create("t", 1).ErrorCode, nil)
+	a.expectBatches("0", batchSpec{producer: 7}.encode("a"))
+	a.want("delete", a.delete("t"), nil)
+	a.want("recreate", a.create("t", 1).ErrorCode, nil)
+	next := batchSpec{producer: 7, sequence: 1}.encode("b")
+	a.expectBatches("NOT_ENOUGH_REPLICAS", next)
+	a.expectBatches("0", next)
 }
 
 // evictProducers makes partition 0 of the topic "t" forget its producers. It appends 4,096 records.

@@ -114,12 +114,8 @@ func (ps *producerTable) historyOf(id uint64) *epochHistory {
 func (s *Shard) checkRecordSequence(a *Append) Outcome {
 	q, h := a.RecordSequence, s.producers.historyOf(a.ProducerID)
 	if h == nil {
-		switch {
-		case q.firstRecord() == 0:
-			return Appended
-		case s.appended == 0:
-			return SequenceGap // a shard without records cannot have forgotten a producer
-		case a.MayResume:
+		// The rule also applies to an empty shard, whose stream may have replaced a stream that knew the producer.
+		if q.firstRecord() == 0 || a.MayResume {
 			return Appended
 		}
 		return UnknownProducer

@@ -30,7 +30,7 @@ func TestProducerWithEpochs(t *testing.T) {
 		want      Outcome
 		offset    record.Offset
 	}{
-		{"empty shard, not 0", 1, 0, 3, 2, true, SequenceGap, 0},
+		{"empty shard, not 0", 1, 0, 3, 2, false, UnknownProducer, 0},
 		{"first", 1, 0, 0, 3, false, Appended, 0},
 		{"next", 1, 0, 3, 2, false, Appended, 3},
 		{"retry", 1, 0, 0, 3, false, Duplicate, 0},
