@@ -225,7 +225,6 @@ func TestInvalidBatches(t *testing.T) {
 		{changed(func(b *kmsg.RecordBatch) { b.Magic = 1 }), ErrOldFormat, "version 1"},
 		{changed(func(b *kmsg.RecordBatch) { b.Magic = 3 }), ErrCorrupt, "version 3"},
 		{changed(func(b *kmsg.RecordBatch) { b.Attributes = 5 }), ErrUnsupportedCodec, "5"},
-		{changed(func(b *kmsg.RecordBatch) { b.Attributes = 8 }), ErrInvalidRecord, "LogAppendTime"},
 		{changed(func(b *kmsg.RecordBatch) { b.FirstOffset = 1 }), ErrInvalidRecord, "base offset"},
 		{changed(func(b *kmsg.RecordBatch) { b.LastOffsetDelta = 1 }), ErrInvalidRecord, "last offset delta"},
 		{changed(func(b *kmsg.RecordBatch) { b.ProducerID = 1 }), ErrInvalidRecord, "negative sequence"},
@@ -233,7 +232,6 @@ func TestInvalidBatches(t *testing.T) {
 		{buildBatch(CodecNone, math.MaxInt32, one), ErrInvalidRecord, "cannot fit"},
 		{buildBatch(CodecNone, 2, one), ErrInvalidRecord, "record 1 of 2 is missing"},
 		{buildBatch(CodecNone, 1, slices.Concat(one, one)), ErrInvalidRecord, "follow the last"},
-		{buildBatch(CodecNone, 2, slices.Concat(one, one)), ErrInvalidRecord, "offset delta is 0"},
 		{raw("\x00\x00\x00\x7e\x01\x00"), ErrInvalidRecord, "lengths"},             // long key
 		{raw("\x00\x00\x00\x01\x7e\x00"), ErrInvalidRecord, "lengths"},             // long value
 		{raw("\x00\x00\x00\x01\x01\x01"), ErrInvalidRecord, "lengths"},             // negative header count
@@ -401,5 +399,18 @@ func BenchmarkConvert(b *testing.B) {
 			Decode(out, batch, cap(out))
 		})
 		run("encode", func() { encodeAll(out, decoded) })
+	}
+}
+
+func TestDecodeIgnoresOffsetDeltasAndTheTimestampType(t *testing.T) {
+	r := kmsg.Record{Value: []byte("v"), TimestampDelta64: 7}
+	want, err := Decode(nil, batchOf(r, r), 1<<10)
+	if err != nil {
+		t.Fatal(err)
+	}
+	logAppendTime := func(b *kmsg.RecordBatch) { b.Attributes = 0x08 }
+	batch := buildBatch(CodecNone, 2, slices.Concat(encodeRecords(r), encodeRecords(r)), logAppendTime)
+	if got, err := Decode(nil, batch, 1<<10); err != nil || !slices.Equal(got, want) {
+		t.Fatalf("got %x and the error %v, want %x", got, err, want)
 	}
 }

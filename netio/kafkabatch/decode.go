@@ -71,7 +71,7 @@ func Decode(dst, batch []byte, maxBytes int) ([]byte, error) {
 			return dst, fmt.Errorf("%w: record %d of %d is missing or truncated", ErrInvalidRecord, i, h.RecordCount)
 		}
 		end := at + int(length)
-		out, err = appendRecord(out, records[at:end], i, baseMillis, maxBytes-(len(out)-len(dst)))
+		out, err = appendRecord(out, records[at:end], baseMillis, maxBytes-(len(out)-len(dst)))
 		if err == errOutputLimit {
 			return dst, tooLarge(maxBytes)
 		}
@@ -91,11 +91,11 @@ func tooLarge(maxBytes int) error {
 	return fmt.Errorf("%w: its uncompressed records exceed %d bytes; send smaller batches", ErrTooLarge, maxBytes)
 }
 
-// appendRecord converts the Kafka record b, without its length, which is at the given index of its batch. It
-// returns errOutputLimit instead of appending more than maxBytes.
-func appendRecord(dst, b []byte, index, baseMillis int64, maxBytes int) ([]byte, error) {
+// appendRecord converts the Kafka record b, without its length. It returns errOutputLimit instead of appending
+// more than maxBytes.
+func appendRecord(dst, b []byte, baseMillis int64, maxBytes int) ([]byte, error) {
 	deltaMillis, at := readVarint(b, 1) // the first byte holds attributes, which Kafka does not use
-	offsetDelta, at := readVarint(b, at)
+	_, at = readVarint(b, at)           // the offset delta; records get consecutive offsets, whatever the producer sends
 	keyBytes, at := readVarint(b, at)
 	flags := byte(record.FlagHasTimestamp)
 	size := fixedRecordBytes
@@ -124,8 +124,6 @@ func appendRecord(dst, b []byte, index, baseMillis int64, maxBytes int) ([]byte,
 	switch {
 	case at > len(b) || headerCount < 0 || headerCount == 0 && at < len(b):
 		return nil, errFieldLengths
-	case offsetDelta != index:
-		return nil, fmt.Errorf("its offset delta is %d; offsets must be consecutive", offsetDelta)
 	case len(key) > record.MaxKeyBytes:
 		return nil, fmt.Errorf("its key has %d bytes; the limit is %d", len(key), record.MaxKeyBytes)
 	case headerCount > record.MaxHeaders:

@@ -46,10 +46,9 @@ const (
 	headerBytes       = 61
 )
 
-// The bits of a batch's attributes.
+// The bits of a batch's attributes. As in Kafka, the timestamp type that a producer sends (0x08) is ignored.
 const (
 	codecMask         = 0x07
-	logAppendTimeFlag = 0x08
 	transactionalFlag = 0x10
 	controlFlag       = 0x20
 )
@@ -136,8 +135,6 @@ func parseFields(batch []byte) (Header, error) {
 	case h.ProducerID >= 0 && h.BaseSequence < 0:
 		err = fmt.Errorf("%w: producer %d sent the negative sequence number %d",
 			ErrInvalidRecord, h.ProducerID, h.BaseSequence)
-	case attributes&logAppendTimeFlag != 0:
-		err = fmt.Errorf("%w: the timestamp type is LogAppendTime; a producer must send CreateTime", ErrInvalidRecord)
 	}
 	if err != nil {
 		return Header{}, err
