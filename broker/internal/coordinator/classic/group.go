@@ -396,7 +396,8 @@ type MemberDescription struct {
 	Metadata, Assignment []byte
 }
 
-// A Description describes a group. Protocol, and the metadata and assignments, are set only if it is stable.
+// A Description describes a group. Protocol and the members' metadata are set only if it is stable. During a
+// rebalance, the members have their previous assignments.
 type Description struct {
 	State                  State
 	ProtocolType, Protocol string
@@ -411,8 +412,9 @@ func (g *Group) Describe() Description {
 	}
 	for _, m := range g.members {
 		md := MemberDescription{Identity: Identity{m.id, m.instanceID}, ClientID: m.clientID, ClientHost: m.clientHost}
+		md.Assignment = m.assignment
 		if g.state == Stable {
-			md.Metadata, md.Assignment = m.metadataFor(g.protocol), m.assignment
+			md.Metadata = m.metadataFor(g.protocol)
 		}
 		d.Members = append(d.Members, md)
 	}

@@ -224,3 +224,15 @@ func FuzzRestore(f *testing.F) {
 		}
 	})
 }
+
+func TestDescriptionKeepsAssignmentsDuringARebalance(t *testing.T) {
+	f := newFixture(t)
+	f.formPair("", "")
+	f.join(joinRequest(Identity{}, "range"))
+	check(t, "state", f.State(), PreparingRebalance)
+	assignedBytes := 0
+	for _, m := range f.Describe().Members {
+		assignedBytes += len(m.Assignment)
+	}
+	check(t, "bytes of the assignments", assignedBytes, 2)
+}

@@ -364,6 +364,7 @@ func (g *Group) evict(m *member) {
 	g.remove(m)
 	g.advanceEpoch()
 	if len(g.members) == 0 {
+		g.assignmentEpoch = g.epoch // nothing is left to assign
 		// New maps release the memory of the old maps.
 		g.topics = map[string]Topic{}
 		g.subscribers = map[string]int{}
@@ -497,7 +498,7 @@ type MemberDescription struct {
 	Epoch                  int32
 	Names                  []string
 	Regex                  string
-	Assigned, Target       []Partition
+	Assigned, Target       []Partition // Assigned includes the partitions that the member has yet to release
 }
 
 // Describe returns a snapshot of the group, with the members sorted by ID.
@@ -510,9 +511,11 @@ func (g *Group) Describe() Description {
 		d.Topics[topic.ID] = name
 	}
 	for _, m := range g.members {
+		held := partitionsOf(slices.Concat(m.assigned, m.revoking))
+		slices.SortFunc(held, Partition.compare)
 		d.Members = append(d.Members, MemberDescription{
 			ID: m.id, InstanceID: m.instanceID, RackID: m.rackID, ClientID: m.clientID, ClientHost: m.clientHost,
-			Epoch: m.epoch, Names: m.names, Regex: m.regex, Assigned: partitionsOf(m.assigned), Target: m.target,
+			Epoch: m.epoch, Names: m.names, Regex: m.regex, Assigned: held, Target: m.target,
 		})
 	}
 	slices.SortFunc(d.Members, func(a, b MemberDescription) int { return cmp.Compare(a.ID, b.ID) })

@@ -347,3 +347,19 @@ func TestUniformAssignorMovesFewestPartitions(t *testing.T) {
 		}
 	}
 }
+
+func TestDescriptionShowsUnreleasedPartitionsAndSettlesWhenEmpty(t *testing.T) {
+	f := newFixture(t)
+	f.createTopic("a", 2)
+	f.expect(join("x", "a"), "2: a0 a1")
+	f.expect(join("y", "a"), "3:")
+	f.expect(beat("x", 2, nil), "2: a0")
+	if got := f.group.Describe().Members[0].Assigned; len(got) != 2 {
+		t.Fatalf("before the release, the member is described with the partitions %v, want both", got)
+	}
+	f.expect(beat("x", LeaveEpoch, nil), "-1")
+	f.expect(beat("y", LeaveEpoch, nil), "-1")
+	if d := f.group.Describe(); d.AssignmentEpoch != d.Epoch {
+		t.Fatalf("the empty group has the epoch %d and the assignment epoch %d", d.Epoch, d.AssignmentEpoch)
+	}
+}
