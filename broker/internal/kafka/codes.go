@@ -67,6 +67,7 @@ const (
 	codeThrottlingQuotaExceeded            int16 = 89
 	codeUnknownTopicID                     int16 = 100
 	codeMismatchedEndpointType             int16 = 114
+	codeUnsupportedEndpointType            int16 = 115
 )
 
 // codesByKind maps each kind of service error to the code for a topic or partition. The codes tell a request

@@ -232,6 +232,11 @@ func (a *adminRequest) alterResource(
 	if err != nil {
 		return err
 	}
+	for _, change := range changes {
+		if change.value == nil && change.op != kmsg.IncrementalAlterConfigOpDelete {
+			return adminErrorf(codeInvalidRequest, "the value of %.100s is null; give a value", change.name)
+		}
+	}
 	if err := c.checkSettingChanges(changes); err != nil {
 		return err
 	}
@@ -260,7 +265,7 @@ func (c *conn) checkSettingChanges(changes []settingChange) error {
 	for _, change := range changes {
 		switch {
 		case seen[change.name]:
-			return adminErrorf(codeInvalidRequest, "the request names the setting %s twice", change.name)
+			return adminErrorf(codeInvalidRequest, "the request names the setting %.100s twice", change.name)
 		case change.op < kmsg.IncrementalAlterConfigOpSet || change.op > kmsg.IncrementalAlterConfigOpSubtract:
 			return adminErrorf(codeInvalidRequest, "the operation %d on a setting is unknown", change.op)
 		}

@@ -99,6 +99,9 @@ func (c *conn) metadata(ctx context.Context, req *kmsg.MetadataRequest) (*kmsg.M
 	response := kmsg.NewPtrMetadataResponse()
 	response.ClusterID = &c.server.config.ClusterID
 	response.ControllerID = brokers.selfID // every broker can change topics
+	if req.IncludeClusterAuthorizedOperations {
+		response.AuthorizedOperations = clusterOperations
+	}
 	for _, b := range brokers.brokers {
 		response.Brokers = append(response.Brokers,
 			kmsg.MetadataResponseBroker{NodeID: b.id, Host: b.host, Port: b.port, Rack: b.rack})
@@ -267,16 +270,25 @@ func (c *conn) authorizedOperations(stream *shard.Stream) int32 {
 	return operations
 }
 
-// endpointTypeBrokers asks DescribeCluster for the brokers instead of the controllers (KIP-919).
-const endpointTypeBrokers = 1
+// clusterOperations is the bit set of Kafka's ACL operations that every client may perform on the cluster.
+const clusterOperations = 1<<kmsg.ACLOperationDescribe | 1<<kmsg.ACLOperationDescribeConfigs
+
+// The types of endpoint for which DescribeCluster can ask (KIP-919).
+const (
+	endpointTypeBrokers     = 1
+	endpointTypeControllers = 2
+)
 
 func (c *conn) describeCluster(
 	_ context.Context, req *kmsg.DescribeClusterRequest,
 ) (*kmsg.DescribeClusterResponse, error) {
 	response := kmsg.NewPtrDescribeClusterResponse()
 	if req.EndpointType != endpointTypeBrokers {
-		response.ErrorCode = codeMismatchedEndpointType
-		response.ErrorMessage = new("felix has no controller endpoints; use --bootstrap-server")
+		response.ErrorCode = codeUnsupportedEndpointType
+		if req.EndpointType == endpointTypeControllers {
+			response.ErrorCode = codeMismatchedEndpointType
+		}
+		response.ErrorMessage = new("felix has only broker endpoints; use --bootstrap-server")
 		return response, nil
 	}
 	brokers := c.server.brokers()
@@ -286,7 +298,7 @@ func (c *conn) describeCluster(
 			kmsg.DescribeClusterResponseBroker{NodeID: b.id, Host: b.host, Port: b.port, Rack: b.rack})
 	}
 	if req.IncludeClusterAuthorizedOperations {
-		response.ClusterAuthorizedOperations = 1<<kmsg.ACLOperationDescribe | 1<<kmsg.ACLOperationDescribeConfigs
+		response.ClusterAuthorizedOperations = clusterOperations
 	}
 	return response, nil
 }

@@ -191,13 +191,13 @@ type settingChange struct {
 
 // apply validates and applies a change. After an error, v is unchanged.
 func (v topicValues) apply(change settingChange) error {
+	if change.op == kmsg.IncrementalAlterConfigOpDelete { // as in Kafka, the name may be unknown
+		delete(v, change.name)
+		return nil
+	}
 	setting, err := findTopicSetting(change.name)
 	if err != nil {
 		return err
-	}
-	if change.op == kmsg.IncrementalAlterConfigOpDelete {
-		delete(v, setting.name)
-		return nil
 	}
 	if change.value == nil {
 		return fmt.Errorf("%w %s: the value is null; give a value, or omit the setting", errInvalidConfig, setting.name)

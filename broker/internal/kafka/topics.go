@@ -103,6 +103,16 @@ func (a *adminRequest) findTopic(required *rbac.Requirement, name string) (*shar
 	return a.conn.lookupTopic(required, name)
 }
 
+// findTopicToChange finds a topic that is to be grown, trimmed or deleted. Kafka reports an invalid name in these
+// requests as an unknown topic.
+func (a *adminRequest) findTopicToChange(name string) (*shard.Stream, error) {
+	stream, err := a.findTopic(&manageRequirement, name)
+	if errors.Is(err, errInvalidTopic) {
+		return nil, adminErrorf(codeUnknownTopicOrPartition, "%v", err)
+	}
+	return stream, err
+}
+
 // awaitLeaders blocks until Metadata shows a leader for each partition of a stream, for at most the rest of the
 // request's time. A missing leader is no error, because the change has been made and clients wait for leaders.
 func (a *adminRequest) awaitLeaders(stream *shard.Stream) {
@@ -283,10 +293,7 @@ func (a *adminRequest) deleteTopic(result *kmsg.DeleteTopicsResponseTopic) (err 
 		}
 		result.Topic = &stream.Config.Name
 	default:
-		stream, err = a.findTopic(&manageRequirement, *result.Topic)
-		if errors.Is(err, errInvalidTopic) {
-			return adminErrorf(codeUnknownTopicOrPartition, "%v", err)
-		}
+		stream, err = a.findTopicToChange(*result.Topic)
 		if err != nil {
 			return err
 		}
@@ -316,7 +323,7 @@ func (a *adminRequest) growTopic(topic *kmsg.CreatePartitionsRequestTopic, valid
 	if err := a.beginItem(); err != nil {
 		return err
 	}
-	stream, err := a.findTopic(&manageRequirement, topic.Topic)
+	stream, err := a.findTopicToChange(topic.Topic)
 	if err != nil {
 		return err
 	}
@@ -361,7 +368,7 @@ func (a *adminRequest) trimPartition(topic string, partition int32, offset int64
 	if err := a.beginItem(); err != nil {
 		return 0, err
 	}
-	stream, err := a.findTopic(&manageRequirement, topic)
+	stream, err := a.findTopicToChange(topic)
 	if err != nil {
 		return 0, err
 	}

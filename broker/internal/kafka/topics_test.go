@@ -337,3 +337,24 @@ func TestTopicAdministrationInCluster(t *testing.T) {
 	a.wantSettings("orders")
 	wantNativeOffset(brokers[1], "orders", 0)
 }
+
+// The expected values are those of Apache Kafka 4.4.
+func TestUnusualAdministrativeRequests(t *testing.T) {
+	t.Parallel()
+	a := topicAdmin{rawConn: startBroker(t).dialRaw()}
+	a.want("create", a.create("t", 1).ErrorCode, nil)
+	a.want("grow an illegal name", a.grow("a b", 2), kerr.UnknownTopicOrPartition)
+	a.want("trim an illegal name", a.trim("a b", 0, 0).ErrorCode, kerr.UnknownTopicOrPartition)
+	a.want("remove an unknown setting", a.alter("t", kmsg.IncrementalAlterConfigOpDelete, "color"), nil)
+	altered := a.do(&kmsg.AlterConfigsRequest{Resources: []kmsg.AlterConfigsRequestResource{{
+		ResourceType: kmsg.ConfigResourceTypeTopic, ResourceName: "t",
+		Configs: []kmsg.AlterConfigsRequestResourceConfig{{Name: "segment.ms"}},
+	}}}).(*kmsg.AlterConfigsResponse)
+	a.want("null value", altered.Resources[0].ErrorCode, kerr.InvalidRequest)
+	described := a.do(&kmsg.DescribeClusterRequest{Version: 1, EndpointType: 9}).(*kmsg.DescribeClusterResponse)
+	a.want("unknown endpoint type", described.ErrorCode, kerr.UnsupportedEndpointType)
+	metadata := a.do(&kmsg.MetadataRequest{Version: 8, IncludeClusterAuthorizedOperations: true})
+	if got := metadata.(*kmsg.MetadataResponse).AuthorizedOperations; got&(1<<kmsg.ACLOperationDescribe) == 0 {
+		t.Fatalf("the operations on the cluster are %#x and lack Describe", got)
+	}
+}
