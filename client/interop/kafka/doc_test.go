@@ -10,6 +10,7 @@
 //	tools_test.go       Apache Kafka's command-line tools
 //	frameworks_test.go  Kafka Connect and Kafka Streams
 //	quickstart_test.go  the programs of docs/kafka.md, as they are printed
+//	differential*       the same raw requests to felixd and to Apache Kafka's broker
 //
 // # Rules
 //
