@@ -49,11 +49,11 @@ func (c *conn) describeTopicPartitions(
 		if topic.stream != nil {
 			described.AuthorizedOperations = c.authorizedOperations(topic.stream)
 			partitions = describePartitions(topic.stream, brokers)
-			if first < 0 || first >= len(partitions) {
+			if first < 0 {
 				described.ErrorCode = codeInvalidRequest
 				partitions = nil
 			} else {
-				partitions = partitions[first:]
+				partitions = partitions[min(first, len(partitions)):]
 			}
 		}
 		count := min(len(partitions), remaining)

@@ -55,10 +55,10 @@ func TestDescribeTopicPartitions(t *testing.T) {
 			t.Errorf("limit %d, topics %q: got the pages %q, want %q", test.limit, test.names, got, test.want)
 		}
 	}
-	for _, partition := range []int32{-1, 3} {
+	for partition, want := range map[int32]int16{-1: kerr.InvalidRequest.Code, 3: 0} {
 		cursor := &kmsg.DescribeTopicPartitionsRequestCursor{Topic: "a", Partition: partition}
 		response := c.do(&kmsg.DescribeTopicPartitionsRequest{Cursor: cursor}).(*kmsg.DescribeTopicPartitionsResponse)
-		if code := response.Topics[0].ErrorCode; code != kerr.InvalidRequest.Code {
+		if code := response.Topics[0].ErrorCode; code != want {
 			t.Errorf("a cursor at partition %d gets the code %d", partition, code)
 		}
 	}
