@@ -22,6 +22,6 @@
 //     block size cost no memory. The other state of a codec has a fixed size, below 1 MiB.
 //  4. Decoding an uncompressed batch and encoding do not allocate if the destination is large enough.
 //
-// Encoder does not compress. Compression would cost 0.25 to 1.5 us per record of 256 bytes and consumer,
-// where the conversion costs about 40 ns.
+// Encoder does not compress. For each consumer, compressing a record of 256 bytes would cost 0.25 to 1.5 us, whereas
+// converting it costs about 40 ns.
 package kafkabatch

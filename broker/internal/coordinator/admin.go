@@ -43,13 +43,13 @@ func sortSummaries(list []Summary) {
 	})
 }
 
-// HasStorage reports whether this broker knows the storage of groups, which the first request of a Kafka group
-// creates. Without it, no broker has a group.
+// HasStorage reports whether this broker's catalog has the internal cache that stores the groups. The first request
+// for a Kafka group creates that cache, so there are no groups without it.
 func (c *Coordinator) HasStorage() bool { return c.knownStore() != nil }
 
-// Groups returns the loaded groups that this broker coordinates and that match, sorted by key. A nil matches
-// selects all groups. It is for monitoring: it waits neither for a load nor for a quorum, and includes commits
-// that are in flight.
+// Groups returns the loaded groups that this broker coordinates and for which matches returns true, sorted by key. If
+// matches is nil, it returns all groups. It is for monitoring: it waits neither for a load nor for a quorum, and
+// includes commits that are in flight.
 func (c *Coordinator) Groups(matches func(Key) bool) (list []Summary) {
 	for i := range c.slots {
 		t := c.slots[i].table.Load()

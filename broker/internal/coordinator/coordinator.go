@@ -57,7 +57,7 @@ const (
 	sweepInterval = 5 * time.Second
 	// loadWait is how long a request waits for a load before it fails with ErrLoading.
 	loadWait = 2 * time.Second
-	// writeWait is how long a request waits for the log, as Kafka's offsets.commit.timeout.ms.
+	// writeWait is how long a request waits for the log. It corresponds to Kafka's offsets.commit.timeout.ms.
 	writeWait = 5 * time.Second
 )
 
@@ -71,7 +71,8 @@ type Settings struct {
 	MinSessionTimeout time.Duration
 	// ConsumerSessionTimeout is the session timeout of all members that use the consumer protocol.
 	ConsumerSessionTimeout time.Duration
-	// OffsetRetention is how long offsets are kept after their commit and after the group's last member.
+	// OffsetRetention is how long an offset is kept after both its commit and the departure of the group's last
+	// member.
 	OffsetRetention time.Duration
 }
 
@@ -106,7 +107,8 @@ type Coordinator struct {
 // A slot holds the table of one shard.
 type slot struct {
 	table atomic.Pointer[table] // nil unless loaded
-	// refreshRequests has no buffer. Its receiver brings table up to date between two receives.
+	// refreshRequests is unbuffered. Its receiver updates table after each receive, so a sender knows that an update
+	// has finished once its second send completes.
 	refreshRequests chan struct{}
 	// lockQueue lets one request of each tenant wait for the table's lock. A request then waits for at most two
 	// operations of each other tenant, however many connections that tenant has.
@@ -216,8 +218,8 @@ type Caller struct {
 	MayUseAnyTopic func() bool
 }
 
-// Locate returns the shard whose leader coordinates the group. The first call in a cluster's life creates the
-// cache, and blocks for that. The error wraps ErrUnavailable.
+// Locate returns the shard whose leader coordinates the group. If the cache does not exist yet, Locate creates it and
+// blocks until that is done. The error wraps ErrUnavailable.
 func (c *Coordinator) Locate(ctx context.Context, key Key) (*shard.Shard, error) {
 	if c.knownStore() == nil {
 		if _, err := c.config.Catalog.EnsureInternalStream(ctx, storeConfig); err != nil {

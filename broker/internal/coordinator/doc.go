@@ -10,7 +10,7 @@
 // loads the shard into a table in memory. store.go has the format.
 //
 // A group has offsets and a membership, which is the state machine of one rebalance protocol. An empty group may
-// change its protocol. Each offset is an entry of its own, so a commit writes only the offsets that it names.
+// change its protocol. Each offset is a separate cache entry, so a commit writes only the offsets that it names.
 //
 // # Threading
 //
@@ -35,7 +35,7 @@
 //     one revision of their namespace.
 //  6. A client may use a group only if it may use every topic that the group subscribes to or has offsets for,
 //     and at least one topic.
-//  7. After a restore, no returned offset lies beyond a record that was appended after its commit; see rollback.go.
+//  7. After a restore, a group skips no record that was appended after the group's commit; see rollback.go.
 //
 // # Limits
 //

@@ -74,7 +74,7 @@ type topicOffsets struct {
 	partitions map[int32]storedOffset
 }
 
-// Approximate memory without the strings. That of an offset includes its key in the cache.
+// Approximate memory without the strings. The size for an offset includes its key in the cache.
 const (
 	topicOverheadBytes  = 512
 	offsetOverheadBytes = 160
@@ -178,7 +178,8 @@ func (c *Coordinator) Commit(ctx context.Context, caller Caller, sender Sender, 
 	})
 }
 
-// probeLog returns an error if the group's shard has not accepted a commit since its load and would reject it.
+// probeLog returns an error if the log of the group's shard would reject a commit. After one successful probe, it
+// returns nil until the table is loaded again.
 func (c *Coordinator) probeLog(ctx context.Context, key Key) error {
 	t, err := c.lockTableOf(ctx, key)
 	if err != nil {

@@ -5,7 +5,7 @@ import (
 	"fmt"
 )
 
-// This file keeps consumers from skipping records after a stream has been rolled back.
+// This file prevents consumers from skipping records after a stream has been rolled back.
 //
 // A backup copies one lane after another, so its groups can be newer than its records. The same holds after a
 // lane was recovered from one replica. In both cases the stream gets a new incarnation, and assigns the offsets of

@@ -76,7 +76,7 @@ func (c *Coordinator) load(ctx context.Context, s *shard.Shard) (*table, error) 
 	t := &table{config: &c.config, store: store, closed: make(chan struct{}), groups: map[Key]*group{}}
 	l := loader{table: t, memberships: make(map[*group]map[string][]byte)}
 	var entryErr error
-	isDamaged, err := store.Scan(ctx, func(key, value []byte) {
+	possiblyStale, err := store.Scan(ctx, func(key, value []byte) {
 		if entryErr == nil {
 			entryErr = l.addEntry(ctx, key, value)
 		}
@@ -89,7 +89,7 @@ func (c *Coordinator) load(ctx context.Context, s *shard.Shard) (*table, error) 
 		t.close()
 		return nil, err
 	}
-	if isDamaged {
+	if possiblyStale {
 		c.config.Log.Error("corruption has destroyed changes of Kafka consumer groups; "+
 			"their offsets may be outdated or missing", "shard", s.Index())
 	}

@@ -12,7 +12,7 @@ import (
 )
 
 const (
-	// maxWriteBytes is the size at which the changes of offsets continue in another write.
+	// maxWriteBytes is the size at which changes of offsets are split into several writes.
 	maxWriteBytes = 1 << 20
 	// largeWriteBytes is the size from which a write of a membership delays the group's next request, and
 	// largeCommitBytes is that size for offsets.
@@ -59,7 +59,7 @@ func (t *table) close() {
 	close(t.closed)
 }
 
-// An access says what an operation needs.
+// An access specifies how an operation uses its group.
 type access uint8
 
 const (

@@ -13,7 +13,7 @@ import (
 type Cluster interface {
 	// NodeID returns the ID of this broker.
 	NodeID() shard.NodeID
-	// KafkaEndpoints returns the brokers that clients should know.
+	// KafkaEndpoints returns the brokers to advertise to clients.
 	KafkaEndpoints() []cluster.KafkaEndpoint
 	// VotersOf returns the brokers that have a voting replica of a lane.
 	VotersOf(laneID uint64) []shard.NodeID
@@ -23,9 +23,10 @@ type Cluster interface {
 func (s *Server) SetCluster(c Cluster) { s.cluster.Store(&c) }
 
 const (
-	// standaloneBrokerID is the ID of a broker that is in no cluster. It keeps that ID if it founds one.
+	// standaloneBrokerID is the ID of a broker that does not belong to a cluster. The broker keeps that ID if it
+	// bootstraps a cluster.
 	standaloneBrokerID = 1
-	// noBrokerID takes the place of a leader that is unknown.
+	// noBrokerID is reported as the leader of a partition whose leader is unknown.
 	noBrokerID = -1
 )
 

@@ -70,7 +70,7 @@ const (
 	codeUnsupportedEndpointType            int16 = 115
 )
 
-// codesByKind maps each kind of service error to the code for a topic or partition. The codes tell a request
+// codesByKind maps each kind of service error to the code for a topic or partition. The codes distinguish a request
 // that had no effect from a request whose outcome is unknown, which always gets REQUEST_TIMED_OUT.
 var codesByKind = [service.NumErrorKinds]int16{
 	service.KindInvalid:         codeInvalidRequest,

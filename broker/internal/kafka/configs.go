@@ -258,8 +258,8 @@ func (a *adminRequest) alterResource(
 	return c.session.PatchTopic(&manageRequirement, c.namespace, resource.name, patch)
 }
 
-// checkSettingChanges does the checks that do not depend on a topic's current settings. It thereby also limits
-// the work that is left for the time under the catalog's mutex.
+// checkSettingChanges does the checks that do not depend on a topic's current settings. These checks also limit the
+// work that is done later, while the catalog's mutex is held.
 func (c *conn) checkSettingChanges(changes []settingChange) error {
 	values, seen := topicValues{}, make(map[string]bool)
 	for _, change := range changes {

@@ -39,7 +39,7 @@ type conn struct {
 	cancel context.CancelFunc
 	done   chan struct{} // closed when the connection's last response has been written or dropped
 
-	// These fields are set once, before authenticated. Any goroutine may read them afterwards.
+	// These fields are set once, before the field authenticated is set. Any goroutine may read them afterwards.
 	session       *service.Session
 	namespace     string
 	memory        *flow.Meter // the connection's meter in the tenant's meter
@@ -172,8 +172,8 @@ func malformedf(format string, args ...any) error {
 	return &protocolError{netio.LogMalformedFrame, fmt.Sprintf(format, args...)}
 }
 
-// closeDelay is the time between the response to a failed authentication and the end of the connection.
-// kafka-python discards a response that arrives together with the end, and then cannot log the cause.
+// closeDelay is the time between the response to a failed authentication and the closing of the connection.
+// kafka-python discards a response if the connection closes at the same moment, and then cannot log the cause.
 const closeDelay = 100 * time.Millisecond
 
 // serveRequest reads and executes one request. It returns an error if the connection must close.

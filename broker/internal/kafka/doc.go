@@ -16,19 +16,22 @@
 //	response.go   the order of responses, and writing them
 //	apis.go       the table of APIs and versions
 //	sasl.go       authentication
-//	brokers.go    the brokers and leaders that clients are told about
+//	brokers.go    the brokers and leaders that are advertised to clients
 //	metadata.go   Metadata, DescribeCluster and the lookup of topics
 //	topics.go     creating, growing, trimming and deleting topics
 //	configs.go    describing and changing settings; topic_settings.go maps them to those of a stream
 //	codes.go      the Kafka error code for each error of the broker
+//	produce*.go   Produce and InitProducerId
+//	fetch*.go     Fetch
+//	groups*.go    the APIs of consumer groups, whose state is in package coordinator
 //
-// The other files each implement the APIs after which they are named.
+// list_offsets.go and describe_partitions.go implement ListOffsets and DescribeTopicPartitions.
 //
 // # Threading
 //
-// Each connection has one goroutine. It executes one request at a time, as a Kafka broker does, and
-// blocks while that request waits. Produce is the exception: the goroutine reads further Produce requests
-// while earlier ones wait for the disk, and the event loop of the connection's core writes their responses.
+// Each connection has one goroutine, called its reader. It executes one request at a time, as a Kafka broker does,
+// and blocks while that request waits. Produce is the exception: the reader reads further Produce requests while
+// earlier requests wait for the disk, and the event loop of the connection's core writes their responses.
 // Event loops never parse a request or convert a record.
 //
 // # Invariants

@@ -30,7 +30,8 @@ const (
 	// minFetchBytes, while it exceeds the connection's share of the response budget or the tenant's delivery
 	// quota for one second.
 	maxFetchBytes, minFetchBytes = 8 << 20, 64 << 10
-	// fetchRetryPause is the pause of a request that cannot wait for records, so that its client does not spin.
+	// fetchRetryPause delays a request that cannot wait for records, so that its client does not retry in a busy
+	// loop.
 	fetchRetryPause = 100 * time.Millisecond
 )
 
@@ -49,7 +50,7 @@ type fetchCall struct {
 	// if the client's limits are within the broker's limit.
 	shuffledTopics []*fetchTopic
 	partitionCount int
-	hasErrors      bool   // a partition was rejected before its shard was asked
+	hasErrors      bool   // a partition was rejected before its shard was read
 	epoch          uint64 // the permission epoch in which the topics were authorized
 
 	shards       *shard.Fetch
@@ -265,7 +266,7 @@ func (f *fetchCall) awaitRecords(ctx context.Context, maxWait time.Duration) err
 	return f.collect(ctx)
 }
 
-// collect collects the partitions without waiting for records.
+// collect gets the current records and offsets of the partitions, without waiting for further records.
 func (f *fetchCall) collect(ctx context.Context) error {
 	return f.shards.CollectOffCore(ctx, 0, f.limitBytes, 0)
 }

@@ -68,7 +68,7 @@ func (b *fetchBuffer) tryAcquire(size int) bool {
 	return true
 }
 
-// acquire is like tryAcquire for an empty b, but blocks until the budget has room or ctx ends.
+// acquire is like tryAcquire for an empty b, but blocks until the memory is available or ctx ends.
 func (b *fetchBuffer) acquire(ctx context.Context, size int) error {
 	size = roundFetchBufferSize(size)
 	if err := b.share.Reserve(ctx, int64(size)); err != nil {
@@ -181,7 +181,7 @@ func (e *fetchEncoder) appendPartition(ctx context.Context, p *fetchPartition) e
 	}
 	start := len(e.frame)
 	e.appendPartitionHeader(p, code)
-	if code != codeNone || !e.hasRoomFor(p) {
+	if code != codeNone || !e.shouldRead(p) {
 		e.appendLength(0)
 		e.appendEmptyTags()
 		return nil
@@ -206,9 +206,9 @@ func (e *fetchEncoder) remainingBytes() int {
 	return min(e.call.limitBytes, e.capacityBytes) - e.batchBytes
 }
 
-// hasRoomFor reports whether p has records, and whether the response has room for them. A read from the disk
-// loads whole batches, so it is left to a later request if much of its result would not fit.
-func (e *fetchEncoder) hasRoomFor(p *fetchPartition) bool {
+// shouldRead reports whether p has records and the response has space for them. A read from the disk loads whole
+// batches, so it is left to a later request if much of its result would not fit.
+func (e *fetchEncoder) shouldRead(p *fetchPartition) bool {
 	if !p.HasRecords() || !e.hasRecords {
 		return p.HasRecords()
 	}
@@ -251,7 +251,7 @@ func (e *fetchEncoder) appendPartitionHeader(p *fetchPartition, code int16) {
 func (e *fetchEncoder) appendBatch(p *fetchPartition) error {
 	e.batchLimitBytes = min(p.MaxBytes, e.remainingBytes())
 	lengthAt := len(e.frame)
-	e.appendLength(min(p.wantedBytes(), max(e.batchLimitBytes, 0))) // a guess, usually of the right width
+	e.appendLength(min(p.wantedBytes(), max(e.batchLimitBytes, 0))) // an estimate, corrected below
 	batchAt := len(e.frame)
 	e.batch.Begin(e.frame, int64(p.From))
 	err := p.ReadOffCore(e.batchLimitBytes, e.addRecords)

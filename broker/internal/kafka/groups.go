@@ -17,7 +17,7 @@ import (
 
 // This file has the permissions and error codes of all group requests, and FindCoordinator.
 
-// observeGroupActions holds the actions of which any suffices to see a group and its offsets.
+// observeGroupActions holds the actions that allow a client to see a group and its offsets. Any one of them suffices.
 const observeGroupActions = rbac.GroupConsume | rbac.GroupManage
 
 // groupErrorCodes maps the errors of the coordinator to Kafka's codes.
@@ -54,8 +54,8 @@ type groupCaller struct {
 }
 
 // groupCaller prepares a request that needs any of actions for each topic of the named group. It returns a
-// *coordinator.ForbiddenError if the client has none of them anywhere in the namespace. In any case, the result's
-// method code converts the request's errors.
+// *coordinator.ForbiddenError if the client has none of them anywhere in the namespace. Even after an error, the
+// caller can use the code method of the result to convert errors.
 func (c *conn) groupCaller(name string, actions rbac.Action) (groupCaller, error) {
 	g := groupCaller{conn: c, actions: actions}
 	g.Key = coordinator.Key{Tenant: c.session.Tenant, Namespace: c.namespace, Name: name}

@@ -39,7 +39,7 @@ func (c *conn) listGroups(ctx context.Context, req *kmsg.ListGroupsRequest) (*km
 }
 
 // newNameFilter returns a function that reports whether a name is in names, ignoring case. An empty list matches
-// all names. The function is meant for a few different names, whose results it remembers.
+// all names. The function caches its results, so it should be called with only a few distinct names.
 func newNameFilter(names []string) func(name string) bool {
 	results := make(map[string]bool)
 	return func(name string) bool {

@@ -33,8 +33,8 @@ func (r *partitionResolver) selectTopic(name string) {
 	}
 }
 
-// resolve returns a partition of the selected topic, or an error code. It lets the catalog catch up once before
-// it calls a partition unknown.
+// resolve returns a partition of the selected topic, or an error code. Before it reports a partition as unknown, it
+// waits once for the catalog to catch up.
 func (r *partitionResolver) resolve(index int32) (coordinator.Partition, int16) {
 	switch {
 	case !r.isAllowed:
@@ -112,7 +112,7 @@ func (c *conn) offsetFetch(ctx context.Context, req *kmsg.OffsetFetchRequest) (*
 	if req.Version < 8 {
 		req.Groups = []kmsg.OffsetFetchRequestGroup{upgradeOffsetFetch(req)}
 	}
-	// With an outdated catalog, the response could have the offsets of a deleted topic for its successor.
+	// With an outdated catalog, the response could report a deleted topic's offsets for a new topic of that name.
 	isCurrent := c.session.AwaitCatalog() == nil
 	response := kmsg.NewPtrOffsetFetchResponse()
 	responseBytes := 0

@@ -249,10 +249,10 @@ func frameOf(request kmsg.Request) []byte {
 // The test is not parallel, because it measures the allocations of the process.
 func TestHostileRequestsCostNoMoreThanTheyAreCharged(t *testing.T) {
 	const (
-		garbageFactor    = 6         // growing slices and wrapped errors allocate more than they keep
-		fixedBytes       = 512 << 10 // a new connection or topic, and the broker's background work
-		maxAttempts      = 3         // pools and tables that grow allocate only once
-		fixedAnswerBytes = 4 << 10
+		garbageFactor      = 6         // growing slices and wrapped errors allocate more than they keep
+		fixedBytes         = 512 << 10 // a new connection or topic, and the broker's background work
+		maxAttempts        = 3         // pools and tables that grow allocate only once
+		fixedResponseBytes = 4 << 10
 	)
 	count, isLong := 200, os.Getenv("FELIX_TEST_LONG") != ""
 	if isLong {
@@ -279,7 +279,7 @@ func TestHostileRequestsCostNoMoreThanTheyAreCharged(t *testing.T) {
 				switch {
 				case os.IsTimeout(err):
 					t.Fatalf("%s: no response", name)
-				case len(response) > charged+fixedAnswerBytes:
+				case len(response) > charged+fixedResponseBytes:
 					t.Errorf("%s: the response has %d bytes, and the charge is %d", name, len(response), charged)
 				case allocated <= garbageFactor*charged+fixedBytes:
 				case attempt < maxAttempts:

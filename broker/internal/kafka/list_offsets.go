@@ -187,7 +187,8 @@ func (s *timeSearch) run(ctx context.Context) {
 }
 
 // findFirst finds the first record whose timestamp is at least s.timestamp. In a large partition, it starts with
-// the first record that was appended at that time, which skips only records that are dated after their append.
+// the first record that was appended at that time, which skips only records whose timestamp is later than their
+// append time.
 // If it reaches the limit, the result is the last scanned record, so that a consumer misses no later match.
 func (s *timeSearch) findFirst(ctx context.Context, isComplete bool) error {
 	from := s.start
@@ -241,7 +242,8 @@ func (s *timeSearch) scan(
 			from = cursor.Available // retention has deleted the records during the scan
 			continue
 		}
-		// Unlike a delivery, a scan leaves only a short debt, so that one search cannot stop all consumers for long.
+		// ChargeRead limits how far a scan can exceed the quota, so that one search cannot stop all of the tenant's
+		// consumers for long.
 		s.conn.server.service.ChargeRead(s.conn.session.Tenant, max(pageBytes, loadedBytes))
 		if err == nil && pageBytes == 0 {
 			err = shard.ErrNotLeader // this replica has rolled back since the end was confirmed

@@ -159,7 +159,7 @@ func (c *conn) selectTopics(req *kmsg.MetadataRequest) (topics []selectedTopic, 
 // maxAutoCreations limits the topics that one Metadata request tries to create.
 const maxAutoCreations = 16
 
-// A topicResolver finds the topics of one Metadata request. Before it calls a topic unknown, it confirms with a
+// A topicResolver finds the topics of one Metadata request. Before it reports a topic as unknown, it confirms with a
 // quorum that this broker's catalog is current, because clients fail their requests for an unknown topic.
 type topicResolver struct {
 	conn      *conn

@@ -72,7 +72,7 @@ type produceReader struct {
 	// volume counts the converted records, and the bytes that failed conversions may have produced.
 	volume        flow.Volume
 	chargedVolume flow.Volume   // the part of volume that the rate quota has been charged for
-	throttle      time.Duration // the debt of the rate quota after the latest charge
+	throttle      time.Duration // how long the rate quota stays exhausted after the latest charge
 }
 
 // produce implements handler. It returns once all batches have been submitted to the connection's loop, which
@@ -275,7 +275,8 @@ func (p *produceReader) readPartition(ctx context.Context, topic *produceTopic) 
 	p.run.batches = append(p.run.batches, b)
 	// A run must not hold memory while the reader waits for the client.
 	if r.body == nil || p.run.isFull() {
-		// Batches without records take no chunk, so the budget would not keep them from flooding the loop.
+		// Batches without records need no chunk, so the memory budget alone would not stop them from flooding the
+		// loop.
 		runLimit := maxProduceRuns
 		if (p.run.isFull() || b.rejection != nil) && p.conn.shares.requests.Exhausted() {
 			runLimit = 0
@@ -288,7 +289,7 @@ func (p *produceReader) readPartition(ctx context.Context, topic *produceTopic) 
 	return r.skipTags()
 }
 
-// checkTarget sets the shard of a batch of size bytes, or returns the reason to reject it unread.
+// checkTarget sets the shard of a batch of size bytes, or returns the reason to reject the batch without reading it.
 func (p *produceReader) checkTarget(b *produceBatch, topic *produceTopic, size int) *produceError {
 	if topic.rejection != nil {
 		return topic.rejection

@@ -11,9 +11,9 @@ import (
 // This file converts batches into chunks that are charged to the connection's request budget.
 //
 // The reader needs such a chunk while it holds the chunk with the client's batch. If it waited for the budget
-// then, the readers could fill the budget and wait for each other for ever. It therefore waits only for events
-// that need no memory: first for its own earlier runs to finish, and then for Server.conversionOverdraft, which
-// lets one chunk of the whole broker exceed the budget.
+// then, the readers could fill the budget and deadlock. It therefore waits only for events that need no memory: first
+// for its own earlier runs to finish, and then for Server.conversionOverdraft, which allows one chunk at a time to
+// exceed the budget, across all connections.
 
 const (
 	// maxUnpackedProduceBytes limits the records that the batches of one request expand to, including the
@@ -24,7 +24,7 @@ const (
 	// quota is exhausted, the remaining batches get a retriable error. The default frame limit allows a native
 	// publisher the same excess.
 	quotaCheckBytes = 16 << 20
-	// recordGrowthBytes is the usual upper limit of the growth of an uncompressed record in the conversion.
+	// recordGrowthBytes is the most that a typical uncompressed record grows when it is converted.
 	recordGrowthBytes = 8
 	// initialExpansion is the assumed compression ratio of a connection's first compressed batch.
 	initialExpansion = 4

@@ -24,7 +24,7 @@ const (
 	maxRunTemplateBytes = 16 << 10
 	// maxProduceRuns is the number of unfinished runs at which a connection stops reading a large request.
 	maxProduceRuns = 1024
-	// maxBytesWithMessages is the size of a response from which its errors have no text.
+	// maxBytesWithMessages is the size of a response beyond which further errors have a code but no message.
 	maxBytesWithMessages = 64 << 10
 	// partitionResponseBytes is the largest size of the response for a partition, without its text.
 	partitionResponseBytes = 36
@@ -98,10 +98,10 @@ type produceRun struct {
 	reservedBytes int64       // reserved from the request budget in addition to the chunk's own reservation
 	hasOverdraft  bool        // the run holds Server.conversionOverdraft
 
-	publishes  service.Batch
-	unanswered int // batches that have no result yet
-	refs       int // batches that the service has not completed, plus one until the run is encoded
-	next       *produceRun
+	publishes      service.Batch
+	pendingBatches int // batches that have no result yet
+	refs           int // batches that the service has not completed, plus one until the run is encoded
+	next           *produceRun
 }
 
 var produceRuns = sync.Pool{New: func() any { return new(produceRun) }}
@@ -149,7 +149,7 @@ func (r *produceRun) Run(l *core.Loop) {
 	s.newestRun = r
 	s.failures.submittedRuns++
 	r.refs = 1
-	r.unanswered = 1 // keeps the run from being encoded during this call
+	r.pendingBatches = 1 // keeps the run from being encoded during this call
 	r.publishes.Begin(l, c.server.service.Dispatcher(l.ID()), c.session)
 	for i := range r.batches {
 		b := &r.batches[i]
@@ -160,18 +160,18 @@ func (r *produceRun) Run(l *core.Loop) {
 		}
 		b.run = r
 		r.refs++
-		r.unanswered++
+		r.pendingBatches++
 		r.publishes.Add(l, &b.Publish, b)
 	}
 	r.publishes.End(l)
-	r.onAnswered()
+	r.onBatchDone()
 }
 
 // OnComplete implements service.Handler.
 func (b *produceBatch) OnComplete(*core.Loop) {
 	run := b.run
 	if !b.TimedOut() {
-		run.onAnswered()
+		run.onBatchDone()
 	}
 	run.unref()
 }
@@ -179,17 +179,17 @@ func (b *produceBatch) OnComplete(*core.Loop) {
 // OnTimeout implements service.Handler. The shard keeps the batch, so the run outlives its response.
 func (b *produceBatch) OnTimeout(_ *core.Loop, err error) {
 	b.rejection = &produceError{errorCode(err), err}
-	b.run.onAnswered()
+	b.run.onBatchDone()
 }
 
-// onAnswered counts one result, and encodes the runs of the connection that are now due.
-func (r *produceRun) onAnswered() {
-	r.unanswered--
+// onBatchDone counts one result, and encodes the oldest runs of the connection that now have all their results.
+func (r *produceRun) onBatchDone() {
+	r.pendingBatches--
 	s := &r.conn.producer
-	for due := s.oldestRun; due != nil && due.unanswered == 0; due = s.oldestRun {
+	for due := s.oldestRun; due != nil && due.pendingBatches == 0; due = s.oldestRun {
 		s.oldestRun = due.next
 		due.encode()
-		s.failures.answeredRuns++
+		s.failures.finishedRuns++
 		due.unref()
 	}
 }

@@ -6,13 +6,13 @@ import "felix/broker/internal/shard"
 //
 // Such a producer has either been evicted, or it is new and its earlier batches were rejected or are still in
 // flight, possibly to another broker. Accepting the batch in the second case would reorder records, and
-// librdkafka would report the earlier batches as delivered. Rejecting it for good in the first case would stop
+// librdkafka would report the earlier batches as delivered. Rejecting it permanently in the first case would stop
 // librdkafka with a fatal error.
 //
 // The batch therefore first gets a retriable error. Clients retry the batches of a partition in order, and only
-// after the earlier batches have their results. A batch that goes back to or behind the connection's latest
-// failed batch, while no other batch for the partition is in flight, is thus the oldest batch that its producer
-// still has. Only that batch may resume.
+// after the earlier batches have their results. A batch is thus the oldest batch that its producer still has if its
+// sequence number is not after that of the connection's latest failed batch, and no other batch for the partition is
+// in flight. Only such a batch may start at a sequence number other than 0.
 
 // maxFailedBatches limits the partitions for which a connection remembers a failed batch. At the limit it
 // forgets an arbitrary partition, whose producer may then need another retry.
@@ -41,8 +41,8 @@ type topicPartition struct {
 // the connection's loop.
 type failedBatches struct {
 	byPartition map[topicPartition]failedBatch
-	// submittedRuns and answeredRuns count the connection's runs, which are answered in order.
-	submittedRuns, answeredRuns uint64
+	// submittedRuns and finishedRuns count the connection's runs, which finish in order.
+	submittedRuns, finishedRuns uint64
 }
 
 type failedBatch struct {
@@ -65,7 +65,7 @@ func (t *failedBatches) onSubmit(b *produceBatch) {
 		return
 	}
 	b.MayResume = failed.sameProducer(b) && !b.RecordSequence.After(failed.sequence) &&
-		failed.lastRun <= t.answeredRuns
+		failed.lastRun <= t.finishedRuns
 	failed.lastRun = t.submittedRuns
 	t.byPartition[b.partition] = failed
 }
@@ -92,7 +92,7 @@ func (t *failedBatches) onResult(b *produceBatch, result *produceError) *produce
 		}
 	}
 	if !ok {
-		t.makeRoom()
+		t.evictIfFull()
 		failed.lastRun = t.submittedRuns
 	}
 	failed.producerID, failed.sequence = b.ProducerID, b.RecordSequence
@@ -101,8 +101,8 @@ func (t *failedBatches) onResult(b *produceBatch, result *produceError) *produce
 	return result
 }
 
-// makeRoom prepares the table for another partition.
-func (t *failedBatches) makeRoom() {
+// evictIfFull allocates the map if necessary, and removes an arbitrary partition if the map is full.
+func (t *failedBatches) evictIfFull() {
 	if t.byPartition == nil {
 		t.byPartition = make(map[topicPartition]failedBatch)
 	}

@@ -31,9 +31,9 @@ const (
 	maxClientIDBytes = 255
 )
 
-// A request is a request whose header has been read. Its handler reads the body from the connection with
-// the methods below, so a large body needs no buffer of its own size. The connection discards the part of
-// the body that the handler has not read. A request is valid until its handler returns.
+// A request is a Kafka request whose header has been read. Its handler reads the body from the connection with the
+// methods below, so a large body needs no buffer of its own size. The connection discards the part of the body that
+// the handler has not read. A request is valid until its handler returns.
 type request struct {
 	conn *conn
 	responseHeader
@@ -128,8 +128,8 @@ func (r *request) consume(n int) error {
 	return nil
 }
 
-// readFull fills b with the next bytes of the request. It is meant for small fields: the caller must hold
-// no chunk that only more input would let it release, because a stall here does not count as holding memory.
+// readFull fills b with the next bytes of the request. It is meant for small fields. The caller must not hold a chunk
+// that it can release only after further input, because a client that stalls here is not detected as holding memory.
 func (r *request) readFull(b []byte) error {
 	if r.body != nil {
 		field, err := r.takeBuffered(len(b))
@@ -213,7 +213,7 @@ func (r *request) discard(n int) error {
 }
 
 // readChunk reads the next n bytes of the request into the start of a chunk, which the caller must release.
-// It blocks until the connection's share of the request budget has room. The connection must have
+// It blocks until the connection's share of the request budget allows the chunk. The connection must have
 // authenticated.
 func (r *request) readChunk(ctx context.Context, n int) (*flow.Chunk, error) {
 	if err := r.consume(n); err != nil {
@@ -264,7 +264,7 @@ func (r *request) decode(ctx context.Context, message kmsg.Request) error {
 	if err != nil {
 		return err
 	}
-	// A Fetch request would keep its place during its whole wait for records.
+	// A large Fetch is exempt, because it would block other expensive requests while it waits for records.
 	if r.api.isExpensive || entryCount > maxCheapEntries && r.api.key != kmsg.Fetch {
 		if err := c.beginExpensiveRequest(ctx); err != nil {
 			return err

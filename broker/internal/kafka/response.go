@@ -136,8 +136,9 @@ func (q *responseQueue) await(ctx context.Context, maxLength responseTicket) err
 	}
 }
 
-// complete provides the frame for a ticket, and writes the responses that are now due. The queue owns frame
-// afterwards, and charges it to the response budget. A nil frame means that the request has no response.
+// complete provides the frame for a ticket, and writes all responses that no longer wait for an earlier response. The
+// queue owns frame afterwards, and charges it to the response budget. A nil frame means that the request has no
+// response.
 // complete is safe for concurrent use and never blocks, so an event loop may call it.
 func (q *responseQueue) complete(ticket responseTicket, frame []byte) {
 	q.conn.shares.responses.ForceReserve(int64(cap(frame)))

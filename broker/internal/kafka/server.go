@@ -71,7 +71,7 @@ type Server struct {
 	// These gates limit the work of each tenant; see resources.go.
 	expensiveRequests, regexMatches *quota.Gate
 
-	standalone atomic.Pointer[brokerList] // this broker, while it is in no cluster
+	standalone atomic.Pointer[brokerList] // this broker, until it joins a cluster
 	cluster    atomic.Pointer[Cluster]    // nil on a standalone broker
 
 	mu       sync.Mutex

@@ -44,7 +44,7 @@ func adminErrorf(code int16, format string, args ...any) error {
 	return &adminError{code, fmt.Sprintf(format, args...)}
 }
 
-// adminErrorCode extends errorCode by the errors of administrative requests.
+// adminErrorCode is like errorCode, but also converts the errors of administrative requests.
 func adminErrorCode(err error) int16 {
 	if rejected, ok := errors.AsType[*adminError](err); ok {
 		return rejected.code
@@ -114,7 +114,7 @@ func (a *adminRequest) findTopicToChange(name string) (*shard.Stream, error) {
 }
 
 // awaitLeaders blocks until Metadata shows a leader for each partition of a stream, for at most the rest of the
-// request's time. A missing leader is no error, because the change has been made and clients wait for leaders.
+// request's time. A missing leader is not an error, because the change has been made and clients wait for leaders.
 func (a *adminRequest) awaitLeaders(stream *shard.Stream) {
 	ctx, cancel := context.WithTimeout(a.ctx, a.deadline-a.conn.server.now())
 	defer cancel()
@@ -349,13 +349,13 @@ func (c *conn) deleteRecords(ctx context.Context, req *kmsg.DeleteRecordsRequest
 		result := kmsg.DeleteRecordsResponseTopic{Topic: topic.Topic}
 		for _, partition := range topic.Partitions {
 			start, err := admin.trimPartition(topic.Topic, partition.Partition, partition.Offset)
-			answer := kmsg.DeleteRecordsResponseTopicPartition{
+			trimmed := kmsg.DeleteRecordsResponseTopicPartition{
 				Partition: partition.Partition, LowWatermark: int64(start), ErrorCode: adminErrorCode(err),
 			}
 			if err != nil {
-				answer.LowWatermark = -1
+				trimmed.LowWatermark = -1
 			}
-			result.Partitions = append(result.Partitions, answer)
+			result.Partitions = append(result.Partitions, trimmed)
 		}
 		response.Topics = append(response.Topics, result)
 	}

@@ -11,8 +11,8 @@ import (
 	"felix/wal"
 )
 
-// This file supports protocols whose clients pull records with a shard.Fetch, and are told to pause instead of
-// being made to wait.
+// This file supports protocols whose clients pull records with a shard.Fetch. If the delivery quota is exhausted, the
+// response asks such a client to pause.
 
 // FetchError converts the error of a shard.FetchPart of s to an *Error. It returns nil and a
 // *fanout.CursorError unchanged.

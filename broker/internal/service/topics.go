@@ -11,8 +11,8 @@ import (
 	"felix/wal/record"
 )
 
-// This file contains the administration of streams as Kafka topics. Unlike CreateStream and its relatives,
-// these methods also work while auto_create is off, because a Kafka client cannot use the admin listener
+// This file contains the administration of streams as Kafka topics. Unlike CreateStream and the other FLX1
+// operations, these methods also work while auto_create is off, because a Kafka client cannot use the admin listener
 // instead. They block until the change is stored, and pass on the errors of package catalog.
 
 // The permissions for creating a missing tenant or namespace, as in the REST API.

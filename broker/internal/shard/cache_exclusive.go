@@ -184,8 +184,8 @@ type scannedEntry struct {
 // open a new writer and scan again.
 //
 // If corruption has destroyed changes that no replica can restore, Scan returns the remaining values, which may
-// be outdated, and sets isDamaged.
-func (x *ExclusiveCache) Scan(ctx context.Context, visit func(key, value []byte)) (isDamaged bool, err error) {
+// be outdated, and sets possiblyStale.
+func (x *ExclusiveCache) Scan(ctx context.Context, visit func(key, value []byte)) (possiblyStale bool, err error) {
 	var inMemory, onDisk []scannedEntry
 	var log *changelog
 	for cursor := uint64(0); cursor < cache.EndCursor && x.IsValid(); {
@@ -197,7 +197,7 @@ func (x *ExclusiveCache) Scan(ctx context.Context, visit func(key, value []byte)
 			x.writtenUpTo = log.appendedOffset
 			store := x.shard.cacheStore
 			cursor = store.Scan(cursor, nil, 0, scanPageKeys, func(key []byte, e cache.Entry) {
-				isDamaged = isDamaged || e.PossiblyStale
+				possiblyStale = possiblyStale || e.PossiblyStale
 				if value, ok := store.Value(&e); ok {
 					inMemory = append(inMemory, scannedEntry{key: bytes.Clone(key), value: bytes.Clone(value)})
 				} else {
@@ -229,12 +229,12 @@ func (x *ExclusiveCache) Scan(ctx context.Context, visit func(key, value []byte)
 		case err == nil:
 			visit(e.key, value)
 		case x.isLost(&e, err):
-			isDamaged = true
+			possiblyStale = true
 		default:
 			return false, err
 		}
 	}
-	return isDamaged, nil
+	return possiblyStale, nil
 }
 
 // readCacheValue advances reader to the put at the given offset, and returns a copy of its value. It blocks on

@@ -56,12 +56,12 @@ func TestExclusiveCacheScansValuesOnDisk(t *testing.T) {
 		}
 	})
 	found := make(map[string]bool)
-	isDamaged, err := openExclusive(t, s).Scan(t.Context(), func(key, value []byte) {
+	possiblyStale, err := openExclusive(t, s).Scan(t.Context(), func(key, value []byte) {
 		check(t, "value", string(value), string(key))
 		found[string(key)] = true
 	})
 	check(t, "scan", err, nil)
-	check(t, "damaged", isDamaged, false)
+	check(t, "possibly stale", possiblyStale, false)
 	check(t, "keys", len(found), keys+1)
 }
 

@@ -68,13 +68,13 @@
 //
 // A Fetch reads many shards for a client that pulls records, such as a Kafka consumer. It posts one task to
 // each core that owns some of them. The task borrows frames from the rings, which keep recent records up to
-// their limits whether or not a shard has subscriptions. If the records do not suffice, the task adds the fetch
-// to each shard's waiters. Shard.flush counts new frames for the waiters, and a deletion, a step-down or a
-// move wakes them. A shard without waiters pays one comparison per flush.
+// their limits whether or not a shard has subscriptions. If there are too few records, the task adds the fetch to
+// each shard's waiters. Shard.flush counts new frames for the waiters, and a deletion, a step-down or a move wakes
+// them. For a shard without waiters, this costs one comparison per flush.
 //
-// The fetching goroutine reads older records from the log, in its turn in the readPool. These reads end with
-// a whole batch and use pooled buffers, so catching up on many shards loads each batch once. Only a batch that
-// exceeds the client's limit leaves a reader in the readerCache.
+// The fetching goroutine reads older records from the log after the readPool has admitted it. These reads end with a
+// whole batch and use pooled buffers, so catching up on many shards loads each batch once. Only a batch that exceeds
+// the client's limit leaves a reader in the readerCache.
 //
 // # Changelogs
 //
@@ -150,9 +150,9 @@
 //	an earlier epoch                               StaleEpoch
 //	any other number                               SequenceGap
 //
-// The shard cannot tell an evicted producer from a new producer whose first batch was rejected or is still
-// in flight. An unknown producer therefore starts at 0, unless the caller sets Append.MayResume. These
-// batches have no digest, because some clients assign new timestamps when they encode a retry.
+// The shard cannot distinguish an evicted producer from a new producer whose first batch was rejected or is still in
+// flight. An unknown producer must therefore start at 0, unless the caller sets Append.MayResume. These batches have
+// no digest, because some clients assign new timestamps when they encode a retry.
 //
 // # Message IDs
 //

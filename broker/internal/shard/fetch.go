@@ -120,7 +120,7 @@ func (f *Fetch) runRound(minBytes int) (err error) {
 	for i, c := range f.cores {
 		post := c.host.loop.PostOffCore
 		if i == len(f.cores)-1 {
-			post = c.host.loop.RunOffCore // this goroutine has nothing else to do
+			post = c.host.loop.RunOffCore // this goroutine would only wait for the task
 		}
 		if postErr := post(c); postErr != nil {
 			err = postErr
@@ -203,7 +203,7 @@ func (p *FetchPart) borrowFrames(maxBytes int, readableEnd record.Offset) (found
 }
 
 // rejectOffset sets a CursorError and asks a quorum to confirm the leader. Unlike Shard.checkLeadership, it
-// also asks for an in-memory shard, whose next leader has other offsets.
+// also does so for an in-memory shard, because the next leader of such a shard has different offsets.
 func (p *FetchPart) rejectOffset(l *core.Loop, reason record.CursorErrorReason, available record.Offset) {
 	p.Err = &fanout.CursorError{Reason: reason, Requested: p.From, Available: available}
 	if ln := p.Shard.lane(); ln != nil && ln.role > bootstrapping {

@@ -13,7 +13,7 @@ const MaxTopicConfigBytes = 2048
 // so that Settings stays comparable and immutable. The shards do not interpret it.
 type TopicConfig string
 
-// NewTopicConfig encodes settings. Names must not contain "=", and neither names nor values white space.
+// NewTopicConfig encodes settings. Names must not contain "=". Names and values must not contain white space.
 func NewTopicConfig(settings map[string]string) TopicConfig {
 	var b strings.Builder
 	for _, name := range slices.Sorted(maps.Keys(settings)) {

@@ -186,7 +186,8 @@ func (g *Group) replaceStaticMember(now time.Duration, r *JoinRequest, respond f
 	if r.CanSkipAssignment {
 		result.SkipAssignment = m == g.leader
 	} else {
-		// An older client must not learn that it leads, because it would compute assignments in vain.
+		// An older client must not learn that it is the leader, because it would compute assignments that the group
+		// ignores.
 		result.LeaderID, result.Members = formerLeaderID, nil
 	}
 	respond(result)

@@ -10,7 +10,7 @@ type member struct {
 	id string
 	profile
 
-	epoch         int32 // LeaveStaticEpoch while a static member is away
+	epoch         int32 // LeaveStaticEpoch while a static member has left temporarily
 	previousEpoch int32
 	target        []Partition // sorted
 	assigned      []grant     // sorted; the partitions that the member may consume
