@@ -148,9 +148,15 @@ func (g *group) shrinkIfSparse() {
 	}
 }
 
-// allowsGrowth reports whether the tenant has memory for the given bytes and the current operation's growth.
+// allowsGrowth reports whether the tenant has memory for the given bytes and the current operation's growth. If so,
+// it charges them until the next flush, because the operations on other shards would otherwise get the same memory.
 func (g *group) allowsGrowth(bytes int64) bool {
-	return g.tenant.AllowsState(bytes + g.memoryBytes() - g.chargedBytes)
+	total := g.memoryBytes() + bytes
+	if !g.tenant.AllowsState(total - g.chargedBytes) {
+		return false
+	}
+	g.charge(total)
+	return true
 }
 
 // isIdle reports whether the group has no members and expects none.

@@ -11,6 +11,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"felix/broker/internal/quota"
 	"felix/broker/internal/service"
 	"felix/netio"
 	"felix/wal/record"
@@ -212,6 +213,7 @@ func (c *conn) openSession(credentials service.Credentials, namespace string) er
 	}
 	tenant := session.Account.Usage.Memory
 	if !c.server.service.Tenants().MemoryLimit.AllowsFixedCost(tenant, connBytes) {
+		session.Account.Usage.RecordHit(quota.Memory)
 		err = fmt.Errorf("the connections of tenant %s hold its whole share of this broker's memory", session.Tenant)
 	} else {
 		// Each connection counts as one client, because the protocol has no way to group connections.

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -139,16 +140,15 @@ var kafkaAttacks = overKafka([]*attack{
 	{
 		name:    "kafka/large-joins",
 		summary: "32 connections join groups with 60,000 topics and large assignments, and then shrink them",
-		goal:    counts{"groups": 32},
+		goal:    counts{"joins": 32},
 		start: func(a *attacker) {
 			large := (&kmsg.ConsumerMemberMetadata{Topics: numberedNames("", 60_000)}).AppendTo(nil)
 			next := newSequence("group-")
 			a.repeatKafka(32, "groups", func(c kafkaConn, _ int) error {
 				group := next()
-				if err := c.joinAndSync(group, large); err != nil {
-					return err
-				}
-				return c.joinAndSync(group, nil)
+				largeErr := c.joinAndSync(group, large)
+				a.count("joins", 1)
+				return cmp.Or(c.joinAndSync(group, nil), largeErr)
 			})
 		},
 	},
