@@ -42,6 +42,7 @@
 //  3. A topic is authorized before it is looked up, so an error does not reveal whether it exists.
 //  4. Memory is reserved before a request is read or decoded, from budgets that all protocols share.
 //  5. The connection of a revoked or expired session is closed within a second.
+//  6. Expensive work is limited per tenant, so that further connections give a tenant no larger share of it.
 //
 // # Errors
 //

@@ -13,7 +13,8 @@ import (
 // The reader needs such a chunk while it holds the chunk with the client's batch. If it waited for the budget
 // then, the readers could fill the budget and deadlock. It therefore waits only for events that need no memory: first
 // for its own earlier runs to finish, and then for Server.conversionOverdraft, which allows one chunk at a time to
-// exceed the budget, across all connections.
+// exceed the budget, across all connections. That chunk and the decompressor's buffer are charged only to the
+// tenant's memory. In the budget, they would displace the requests of all other tenants.
 
 const (
 	// maxUnpackedProduceBytes limits the records that the batches of one request expand to, including the
@@ -88,8 +89,8 @@ func (p *produceReader) convert(ctx context.Context, b *produceBatch, batch []by
 func (c *conn) decodeBatch(dst, batch []byte, isUncompressed bool) ([]byte, error) {
 	if !isUncompressed {
 		// The decompressor uses a buffer of the same size, but only during the call.
-		c.shares.requests.ForceReserve(int64(cap(dst)))
-		defer c.shares.requests.Release(int64(cap(dst)))
+		c.memory.Add(flow.MemoryRequests, int64(cap(dst)))
+		defer c.memory.Add(flow.MemoryRequests, -int64(cap(dst)))
 	}
 	return kafkabatch.Decode(dst, batch, cap(dst))
 }
@@ -132,15 +133,27 @@ func (p *produceReader) ensureSpace(ctx context.Context, size, batchBytes int) e
 		}
 	}
 	if run.chunk == nil {
-		select {
-		case c.server.conversionOverdraft <- struct{}{}:
-		case <-ctx.Done():
-			return ctx.Err()
+		if err := c.acquireOverdraft(ctx); err != nil {
+			return err
 		}
 		run.hasOverdraft = true
 		run.chunk = c.server.chunkPool.TryBorrow(nil, size)
-		run.forceReserve(len(run.chunk.Buf))
+		c.memory.Add(flow.MemoryRequests, int64(len(run.chunk.Buf)))
 	}
 	run.free = run.chunk.Buf
 	return nil
+}
+
+// acquireOverdraft blocks until it has Server.conversionOverdraft, or until ctx ends. Tenants take turns.
+func (c *conn) acquireOverdraft(ctx context.Context) error {
+	if err := c.server.overdraftQueue.Enter(ctx, c.session.Tenant); err != nil {
+		return err
+	}
+	defer c.server.overdraftQueue.Leave(c.session.Tenant)
+	select {
+	case c.server.conversionOverdraft <- struct{}{}:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
 }

@@ -116,17 +116,12 @@ func (r *produceRun) isFull() bool {
 	return len(r.batches) >= maxRunBatches || len(r.template) >= maxRunTemplateBytes
 }
 
-// forceReserve charges allocated memory to the request budget until the run is released.
-func (r *produceRun) forceReserve(sizeBytes int) {
-	r.conn.shares.requests.ForceReserve(int64(sizeBytes))
-	r.reservedBytes += int64(sizeBytes)
-}
-
 // submit posts the run to the connection's loop. The caller must not access it afterwards.
 func (r *produceRun) submit(format produceFormat) {
 	c := r.conn
 	r.format = format
-	r.forceReserve(len(r.batches)*int(unsafe.Sizeof(produceBatch{})) + len(r.template))
+	r.reservedBytes = int64(len(r.batches)*int(unsafe.Sizeof(produceBatch{})) + len(r.template))
+	c.shares.requests.ForceReserve(r.reservedBytes)
 	post := c.loop.PostOffCore
 	if inFlight := c.producer.runCount.Add(1); inFlight == 1 && r.endsRequest {
 		post = c.loop.RunOffCore // saves a wake-up for a client that waits for each response
@@ -204,6 +199,9 @@ func (r *produceRun) unref() {
 // release frees the run's memory and recycles it.
 func (r *produceRun) release() {
 	c := r.conn
+	if r.hasOverdraft {
+		c.memory.Add(flow.MemoryRequests, -int64(len(r.chunk.Buf)))
+	}
 	if r.chunk != nil {
 		r.chunk.Release()
 	}

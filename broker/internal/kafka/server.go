@@ -68,6 +68,7 @@ type Server struct {
 	chunkPool flow.ChunkPool
 	// conversionOverdraft is a semaphore of capacity 1; see produce_memory.go.
 	conversionOverdraft chan struct{}
+	overdraftQueue      *quota.Gate // lets one connection of each tenant wait for conversionOverdraft
 	// These gates limit the work of each tenant; see resources.go.
 	expensiveRequests, regexMatches *quota.Gate
 
@@ -87,6 +88,7 @@ type Server struct {
 func Listen(config Config) (*Server, error) {
 	s := &Server{config: config, service: config.Service, conns: make(map[*conn]struct{})}
 	s.conversionOverdraft = make(chan struct{}, 1)
+	s.overdraftQueue = quota.NewGate(1)
 	s.expensiveRequests = quota.NewGate(maxExpensiveRequests)
 	s.regexMatches = quota.NewGate(maxRegexMatches)
 	s.SetLimits(config.Limits)

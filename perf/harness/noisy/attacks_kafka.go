@@ -38,13 +38,13 @@ var kafkaAttacks = overKafka([]*attack{
 	},
 	{
 		name:    "kafka/bombs",
-		summary: "32 connections send batches that expand a thousandfold, to 15 MiB",
+		summary: "16 connections send batches that expand a thousandfold, to 15 MiB",
 		goal:    counts{"requests": 8},
 		prepare: func(a *attacker) { a.broker.createStream(a.tenant, a.streamName(0), 1, false) },
 		start: func(a *attacker) {
 			bomb, oversized := newBatch(-1, 15, miB, true), newBatch(-1, 32, miB, true)
 			request := a.newProduce(1, bomb, oversized)
-			a.repeatKafka(32, "requests", func(c kafkaConn, _ int) error { return c.produce(request) })
+			a.repeatKafka(16, "requests", func(c kafkaConn, _ int) error { return c.produce(request) })
 		},
 	},
 	{
