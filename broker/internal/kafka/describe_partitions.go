@@ -25,12 +25,12 @@ func (c *conn) describeTopicPartitions(
 	if err != nil {
 		return nil, err
 	}
+	c.chargeTopics(topics)
 	remaining := min(max(int(req.ResponsePartitionLimit), 1), maxPartitionsPerPage)
 	reservedBytes := int64(remaining) * metadataBytesPerPartition
-	if err := c.shares.responses.Reserve(ctx, reservedBytes); err != nil {
+	if err := c.reserveResponse(ctx, reservedBytes); err != nil {
 		return nil, err
 	}
-	defer c.shares.responses.Release(reservedBytes)
 
 	brokers := c.server.brokers()
 	response := kmsg.NewPtrDescribeTopicPartitionsResponse()

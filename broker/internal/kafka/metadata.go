@@ -84,7 +84,7 @@ func (c *conn) metadata(ctx context.Context, req *kmsg.MetadataRequest) (*kmsg.M
 	if err != nil {
 		return nil, err
 	}
-	c.chargeMemory(cap(topics) * int(unsafe.Sizeof(selectedTopic{})))
+	c.chargeTopics(topics)
 	var reservedBytes int64
 	for _, topic := range topics {
 		if topic.stream != nil {
@@ -126,6 +126,11 @@ type selectedTopic struct {
 	id     [16]byte
 	stream *shard.Stream
 	code   int16
+}
+
+// chargeTopics charges a list that the request holds while it waits for the response budget.
+func (c *conn) chargeTopics(topics []selectedTopic) {
+	c.chargeMemory(cap(topics) * int(unsafe.Sizeof(selectedTopic{})))
 }
 
 func selectStream(stream *shard.Stream) selectedTopic {
