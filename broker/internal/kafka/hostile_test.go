@@ -248,6 +248,9 @@ func frameOf(request kmsg.Request) []byte {
 
 // The test is not parallel, because it measures the allocations of the process.
 func TestHostileRequestsCostNoMoreThanTheyAreCharged(t *testing.T) {
+	if isRaceBuild {
+		t.Skip("the race detector changes allocations, and makes pools drop their buffers")
+	}
 	const (
 		garbageFactor      = 6         // growing slices and wrapped errors allocate more than they keep
 		fixedBytes         = 512 << 10 // a new connection or topic, and the broker's background work
