@@ -107,6 +107,7 @@ func (b *Broker) listenForKafka() error {
 		ClusterID:        cmp.Or(b.membership.identity.ClusterID, b.identity.ClusterID),
 		DefaultTenant:    c.kafka.tenant,
 		DefaultNamespace: c.kafka.namespace,
+		IsAuthDisabled:   b.authDisabled.Load,
 		Limits:           b.kafkaLimits(),
 	})
 	if err != nil {
@@ -128,6 +129,7 @@ func (b *Broker) kafkaLimits() kafka.Limits {
 	return kafka.Limits{
 		BatchBytes:          limits.FrameBytes,
 		PreauthRequestBytes: limits.PreauthFrameBytes,
+		SASLWait:            limits.AuthTimeout / 2,
 		RequestsPerSecond:   limits.RequestsPerSecond,
 		RequestTimeout:      limits.FrameTimeout,
 		ResponseTimeout:     limits.ResponseTimeout,

@@ -94,9 +94,6 @@ func (l *brokerList) leaderOf(sh *shard.Shard) (broker, bool) {
 	return l.findResponsive(int32(route.Node))
 }
 
-// leaderOf is like brokerList.leaderOf for the current brokers.
-func (s *Server) leaderOf(sh *shard.Shard) (broker, bool) { return s.brokers().leaderOf(sh) }
-
 // replicasOf returns the IDs of the brokers that store a shard.
 func (l *brokerList) replicasOf(sh *shard.Shard) (ids []int32) {
 	sh = sh.Current()

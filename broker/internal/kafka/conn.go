@@ -181,6 +181,11 @@ func (c *conn) serveRequest() error {
 	if c.sasl.expectsRawToken {
 		return c.authenticateWithRawToken()
 	}
+	if c.session == nil && c.sasl.mechanism == "" {
+		if err := c.authenticateIfIdle(); err != nil {
+			return err
+		}
+	}
 	r := &c.request
 	if err := r.readHeader(c); err != nil {
 		return err

@@ -165,12 +165,12 @@ func TestProduceRejectsInvalidBatches(t *testing.T) {
 	must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "small", MaxMessageBytes: 100}))
 	c := b.dialRaw()
 	valid := batchSpec{}.encode("valid")
-	damaged := slices.Clone(valid)
-	damaged[len(damaged)-2]++
+	corrupt := slices.Clone(valid)
+	corrupt[len(corrupt)-2]++
 	badTime := []kmsg.Header{{Key: record.DeliverAtHeader, Value: []byte("soon")}}
 	bomb := batchSpec{attributes: zstdAttribute}.encode(strings.Repeat("x", 2<<20))
 
-	c.expectBatches("CORRUPT_MESSAGE", damaged)
+	c.expectBatches("CORRUPT_MESSAGE", corrupt)
 	c.expectBatches("INVALID_RECORD INVALID_RECORD", nil, slices.Concat(valid, valid))
 	c.expectBatches("INVALID_RECORD", batchSpec{attributes: controlAttribute}.encode("x"))
 	c.expectBatches("INVALID_RECORD", batchSpec{producer: 1, epoch: -1}.encode("x"))

@@ -6,8 +6,10 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"os"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -173,6 +175,31 @@ func (c *conn) authenticateWithoutSASL() error {
 		return c.rejectLogin(fmt.Errorf("the client does not use SASL: %w", err))
 	}
 	return nil
+}
+
+// authenticateIfIdle waits for the next request of a client that has not authenticated. If none arrives within
+// Limits.SASLWait and the client needs no SASL, it opens the session. Clients keep connections on which they have
+// only negotiated versions, and the timeout for authentication would otherwise close these connections.
+func (c *conn) authenticateIfIdle() error {
+	wait := c.server.limits.Load().SASLWait
+	needsSASL := len(c.transport.Certificates()) == 0 && !c.server.config.IsAuthDisabled()
+	if wait <= 0 || needsSASL || c.input.bytesRead.Load() == 0 {
+		return nil
+	}
+	interrupted := make(chan struct{})
+	timer := time.AfterFunc(wait, func() {
+		c.input.SetReadDeadline(time.Unix(1, 0)) // any time in the past
+		close(interrupted)
+	})
+	_, err := c.reader.Peek(1)
+	if !timer.Stop() {
+		<-interrupted
+		c.input.SetReadDeadline(time.Time{})
+	}
+	if errors.Is(err, os.ErrDeadlineExceeded) {
+		return c.authenticateWithoutSASL()
+	}
+	return err
 }
 
 // errTemporary is wrapped by the errors of logins that may succeed later.

@@ -182,3 +182,12 @@ func TestRevocationClosesIdleConnections(t *testing.T) {
 	b.changeAccess(rbac.Change{Key: &rbac.APIKey{Name: "shop"}, Remove: true})
 	c.awaitClose()
 }
+
+func TestIdleClientWithoutSASLOutlivesTheAuthTimeout(t *testing.T) {
+	t.Parallel()
+	b := startBroker(t, func(c *felixbroker.Config) { c.Limits.AuthTimeout = 2 * time.Second })
+	idle := b.dialRaw()
+	idle.do(&kmsg.ApiVersionsRequest{})
+	b.dialRaw().awaitClose() // a later connection that sends nothing reaches the timeout
+	idle.metadata(false)
+}

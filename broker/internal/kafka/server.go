@@ -40,6 +40,8 @@ type Config struct {
 	ClusterID string
 	// DefaultTenant and DefaultNamespace apply to clients whose credentials name no namespace.
 	DefaultTenant, DefaultNamespace string
+	// IsAuthDisabled reports whether the broker currently accepts clients without credentials.
+	IsAuthDisabled func() bool
 
 	Limits Limits
 }
@@ -50,6 +52,10 @@ type Limits struct {
 	BatchBytes int
 	// PreauthRequestBytes limits a request on a connection that has not authenticated.
 	PreauthRequestBytes int
+	// SASLWait is how long an idle client has to start SASL before the broker authenticates it without SASL, if
+	// that is possible. It must be shorter than the listener's timeout for authentication. Zero or less means
+	// no limit.
+	SASLWait time.Duration
 	// RequestsPerSecond limits the rate of a connection's requests other than Produce and Fetch. Further
 	// requests wait. A negative value disables the limit.
 	RequestsPerSecond int
