@@ -208,14 +208,14 @@ func (b *broker) deleteTopic(name string) {
 	b.awaitIdle()
 }
 
-// awaitIdle flushes the page cache, and waits for up to 10 s until the broker uses less than 5 % of a CPU.
+// awaitIdle flushes the page cache, and waits for up to 2 s until the broker uses less than 10 % of a CPU.
 func (b *broker) awaitIdle() {
-	const interval = 200 * time.Millisecond
-	for range 50 {
+	const interval = 100 * time.Millisecond
+	for range 20 {
 		before := b.cpuTime()
 		unix.Sync()
 		<-time.After(interval)
-		if b.cpuTime()-before < interval/20 {
+		if b.cpuTime()-before < interval/10 {
 			return
 		}
 	}

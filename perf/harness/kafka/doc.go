@@ -2,12 +2,12 @@
 // Markdown table. It needs Linux, Java 17, and a directory with the jars of the Kafka broker:
 //
 //	go run -C perf/harness ./kafka -kafka-lib /opt/kafka/libs
-//	go run -C perf/harness ./kafka -kafka-lib /opt/kafka/libs -rounds 3 produce/fsync-256B latency
+//	go run -C perf/harness ./kafka -kafka-lib /opt/kafka/libs -rounds 3 -only Consume kafka
 //	go run -C perf/harness ./kafka -old-felixd /tmp/old native idle
 //
 // Each scenario starts its own brokers, with TLS and the same certificate, and creates topics with 48
-// partitions. A comparison alternates between its two sides and reports medians. The first rounds are
-// discarded, so that the JVM has compiled its hot code.
+// partitions. A comparison alternates between its two sides and reports medians. The JVM is warmed up
+// first, and the first round of each workload is discarded.
 //
 // Producers are idempotent, wait for all replicas and do not compress. A topic "with fsync" has
 // flush.messages=1 on Kafka and the fsync mode on_commit on felix. A topic "without fsync" has Kafka's

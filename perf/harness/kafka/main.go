@@ -4,7 +4,9 @@ import (
 	"flag"
 	"fmt"
 	"os"
+	"runtime/debug"
 	"slices"
+	"strings"
 	"time"
 
 	"felix/perf/harness/internal/scenario"
@@ -18,7 +20,8 @@ var (
 	totalBytes = flag.Int("bytes", 512<<20, "bytes of values in each run")
 	samples    = flag.Int("samples", 5000, "latency: number of records in each run")
 	rounds     = flag.Int("rounds", 5, "number of measured rounds")
-	warmups    = flag.Int("warmups", 3, "number of discarded rounds before them")
+	warmups    = flag.Int("warmups", 3, "number of times that Kafka writes and reads -bytes before the first workload")
+	only       = flag.String("only", "", "run only the workloads whose description contains this `text`")
 )
 
 // A run is one execution of a scenario. Scenarios run one at a time.
@@ -29,16 +32,19 @@ type run struct {
 
 // compare alternates between two measurements, and adds a row with their medians to the table.
 func (r run) compare(subject string, candidate, baseline func() result) {
+	if !strings.Contains(subject, *only) {
+		return
+	}
 	sides := [2]func() result{candidate, baseline}
 	var results [2][]result
-	for round := range *warmups + *rounds {
+	for round := range 1 + *rounds {
 		for turn := range sides {
 			side := (round + turn) % len(sides)
 			results[side] = append(results[side], sides[side]())
 		}
 	}
-	r.Logf("all rounds: %.2f", results)
-	got, base := medians(results[0][*warmups:]), medians(results[1][*warmups:])
+	r.Logf("%s: all rounds: %.2f", subject, results)
+	got, base := medians(results[0][1:]), medians(results[1][1:])
 	*r.rows = append(*r.rows,
 		fmt.Sprintf("| %s | %s | %s | %.2f× |", subject, got, base, got.recordsPerSec/base.recordsPerSec))
 }
@@ -71,51 +77,33 @@ func (r result) String() string {
 
 // A recordSize is the size of the values in a scenario.
 type recordSize struct {
-	name, text string
-	bytes      int
+	text  string
+	bytes int
 }
 
-var recordSizes = []recordSize{{"256B", "256 B", 256}, {"4KiB", "4 KiB", 4096}}
+var recordSizes = []recordSize{{"256 B", 256}, {"4 KiB", 4096}}
 
 func main() {
+	// Less garbage collection in the client leaves more of the shared CPUs to the brokers.
+	debug.SetGCPercent(800)
 	var rows []string
-	var scenarios []scenario.Scenario
-	define := func(name, subject string, measure func(r run, subject string)) {
-		scenarios = append(scenarios, scenario.Scenario{Name: name, Summary: subject, Run: func(sc *scenario.Run) {
+	define := func(name, summary string, measure func(run)) scenario.Scenario {
+		return scenario.Scenario{Name: name, Summary: summary, Run: func(sc *scenario.Run) {
 			if min(*partitions, *clients, *samples, *rounds, *warmups+1) < 1 || *totalBytes < *clients<<12 {
 				sc.Fatalf("every count must be at least 1, and -bytes must be at least 4096 for each client")
 			}
-			measure(run{sc, &rows}, subject)
-		}})
+			measure(run{sc, &rows})
+		}}
 	}
-	againstKafka := func(name, subject string, measure func(*broker) result) {
-		define(name, subject, func(r run, subject string) {
-			kafka, felix := r.startKafka(), r.startFelix()
-			r.compare(subject, func() result { return measure(felix) }, func() result { return measure(kafka) })
-		})
-	}
-	for _, size := range recordSizes {
-		againstKafka("produce/fsync-"+size.name, "Produce with fsync, "+size.text,
-			func(b *broker) result { return b.measureProducing(size.bytes, true) })
-		againstKafka("produce/no-fsync-"+size.name, "Produce without fsync, "+size.text,
-			func(b *broker) result { return b.measureProducing(size.bytes, false) })
-		againstKafka("consume/"+size.name, "Consume, "+size.text,
-			func(b *broker) result { return b.measureConsuming(size.bytes) })
-		define("native/"+size.name, "Kafka protocol against native publishing, with fsync, "+size.text,
-			func(r run, subject string) {
-				b := r.startFelix()
-				r.compare(subject, func() result { return b.measureProducing(size.bytes, true) },
-					func() result { return r.measureNative(b.felix, size.bytes) })
-			})
-	}
-	againstKafka("latency", "One record at a time with fsync, 256 B", (*broker).measureLatency)
-	define("idle", "Native publishing with an idle listener against -old-felixd, 256 B", compareIdleListener)
-
 	code := scenario.Program{
 		Name:            "kafka",
 		Description:     "Kafka compares felix's Kafka listener with Apache Kafka and with native publishing.",
-		ScenarioTimeout: 10 * time.Minute,
-		Scenarios:       scenarios,
+		ScenarioTimeout: time.Hour,
+		Scenarios: []scenario.Scenario{
+			define("kafka", "producing and consuming against Apache Kafka", compareWithKafka),
+			define("native", "the Kafka protocol against felix's own protocol", compareWithNative),
+			define("idle", "native publishing with an idle listener against -old-felixd", compareIdleListener),
+		},
 	}.Main()
 	if len(rows) > 0 {
 		fmt.Print("\n| Workload | felix | Baseline | Ratio of the rates |\n|---|---|---|---|\n")
@@ -126,12 +114,40 @@ func main() {
 	os.Exit(code)
 }
 
-func compareIdleListener(r run, subject string) {
+// compareWithKafka runs all workloads on the same two processes, so that the JVM stays warm.
+func compareWithKafka(r run) {
+	kafka, felix := r.startKafka(), r.startFelix()
+	for range *warmups {
+		kafka.measureConsuming(recordSizes[0].bytes)
+	}
+	compare := func(subject string, measure func(*broker) result) {
+		r.compare(subject, func() result { return measure(felix) }, func() result { return measure(kafka) })
+	}
+	for _, size := range recordSizes {
+		compare("Produce with fsync, "+size.text, func(b *broker) result { return b.measureProducing(size.bytes, true) })
+		compare("Produce without fsync, "+size.text,
+			func(b *broker) result { return b.measureProducing(size.bytes, false) })
+		compare("Consume, "+size.text, func(b *broker) result { return b.measureConsuming(size.bytes) })
+	}
+	compare("One record at a time with fsync, 256 B", (*broker).measureLatency)
+}
+
+func compareWithNative(r run) {
+	b := r.startFelix()
+	for _, size := range recordSizes {
+		r.compare("Kafka protocol against native publishing, with fsync, "+size.text,
+			func() result { return b.measureProducing(size.bytes, true) },
+			func() result { return r.measureNative(b.felix, size.bytes) })
+	}
+}
+
+func compareIdleListener(r run) {
 	if *oldFelixd == "" {
 		r.Skipf("name the broker to compare with in -old-felixd")
 	}
 	current := r.startFelixProcess(r.Executable("felixd"), "--kafka-listen", "127.0.0.1:0")
 	old := r.startFelixProcess(*oldFelixd)
-	r.compare(subject, func() result { return r.measureNative(current, 256) },
+	r.compare("Native publishing with an idle listener against the old broker, 256 B",
+		func() result { return r.measureNative(current, 256) },
 		func() result { return r.measureNative(old, 256) })
 }
