@@ -66,6 +66,7 @@ type Stats struct {
 	Segments         int    // segments that are part of the log
 	ReservedBytes    int64  // disk space reserved for data that is not yet written
 	OpenSegments     int    // sealed segments whose file is open for reading
+	HasNextSegment   bool   // the segment that will follow the active segment has been created
 	IsDiskFull       bool   // the next segment, or an oversized segment, does not fit on the disk
 	Failure          error
 
@@ -123,6 +124,7 @@ func (l *Lane) addDiskUse(out *Stats) {
 	}
 	out.ReclaimableBytes += k.removingSpareCount() * l.opts.SegmentBytes
 	if k.nextSegment != nil {
+		out.HasNextSegment = true
 		out.PreallocatedBytes += k.nextSegment.size
 	}
 	k.mu.Unlock()

@@ -470,6 +470,11 @@ func TestChangelogOnFullDisk(t *testing.T) {
 	}
 	o := Appended
 	for n := 0; o == Appended; n++ {
+		// Until the lane has tried to create its next segment, puts could use up the rest of the active segment.
+		b.eventually(s, "the lane knows whether the disk is full", func(*core.Loop) bool {
+			stats := s.log.lane.Log().StatsOffCore()
+			return stats.HasNextSegment || stats.IsDiskFull
+		})
 		if o = submit(false); n > 1000 {
 			t.Fatal("the disk is never full")
 		}
