@@ -25,7 +25,10 @@ type Fetch struct {
 	mayWait   bool
 	running   sync.WaitGroup // the tasks of the current round
 
-	missingBytes atomic.Int64  // the fetch stops waiting when this count is no longer positive
+	foundBytes atomic.Int64 // the records that the current round has collected
+	// missingBytes is also reduced by the commits after a round. The next round starts when it is no longer
+	// positive.
+	missingBytes atomic.Int64
 	woken        chan struct{} // capacity 1
 }
 
@@ -85,7 +88,7 @@ func (f *Fetch) CollectOffCore(ctx context.Context, minBytes, maxBytes int, maxW
 		if err := f.runRound(minBytes); err != nil {
 			return err
 		}
-		if !f.mayWait || f.missingBytes.Load() <= 0 && f.hasResult() {
+		if !f.mayWait || f.foundBytes.Load() >= int64(minBytes) || f.hasError() {
 			return f.confirmLeaders(ctx)
 		}
 		f.ReleaseFrames()
@@ -102,10 +105,8 @@ func (f *Fetch) CollectOffCore(ctx context.Context, minBytes, maxBytes int, maxW
 	}
 }
 
-// hasResult reports whether a part has records or an error. A commit can reduce missingBytes just after its
-// shard was found empty.
-func (f *Fetch) hasResult() bool {
-	return slices.ContainsFunc(f.parts, func(p *FetchPart) bool { return p.Err != nil || p.HasRecords() })
+func (f *Fetch) hasError() bool {
+	return slices.ContainsFunc(f.parts, func(p *FetchPart) bool { return p.Err != nil })
 }
 
 // runRound runs one task on each core that owns a part, and waits for the tasks.
@@ -115,6 +116,7 @@ func (f *Fetch) runRound(minBytes int) (err error) {
 	case <-f.woken:
 	default:
 	}
+	f.foundBytes.Store(0)
 	f.missingBytes.Store(int64(minBytes))
 	f.running.Add(len(f.cores))
 	for i, c := range f.cores {
@@ -130,7 +132,7 @@ func (f *Fetch) runRound(minBytes int) (err error) {
 	f.running.Wait()
 	for _, p := range f.parts {
 		if p.logEnd != 0 {
-			f.countBytes(p.estimateLogBytes())
+			f.countFoundBytes(p.estimateLogBytes())
 		}
 	}
 	return err
@@ -148,7 +150,7 @@ func (c *fetchCore) Run(l *core.Loop) {
 			f.wake()
 		}
 	}
-	f.countBytes(foundBytes)
+	f.countFoundBytes(foundBytes)
 	c.hasWaiters = f.mayWait && f.missingBytes.Load() > 0
 	for _, p := range c.parts {
 		if c.hasWaiters {
@@ -229,6 +231,12 @@ func (f *Fetch) confirmLeaders(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// countFoundBytes counts records that the current round has collected.
+func (f *Fetch) countFoundBytes(bytes int) {
+	f.foundBytes.Add(int64(bytes))
+	f.countBytes(bytes)
 }
 
 // countBytes counts records that have become available, and wakes the fetch once it has enough.
