@@ -4,7 +4,6 @@ import (
 	"flag"
 	"fmt"
 	"os"
-	"runtime/debug"
 	"slices"
 	"strings"
 	"time"
@@ -84,8 +83,6 @@ type recordSize struct {
 var recordSizes = []recordSize{{"256 B", 256}, {"4 KiB", 4096}}
 
 func main() {
-	// Less garbage collection in the client leaves more of the shared CPUs to the brokers.
-	debug.SetGCPercent(800)
 	var rows []string
 	define := func(name, summary string, measure func(run)) scenario.Scenario {
 		return scenario.Scenario{Name: name, Summary: summary, Run: func(sc *scenario.Run) {
