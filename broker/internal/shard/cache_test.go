@@ -190,7 +190,9 @@ func TestCacheSurvivesCompactionAndRestart(t *testing.T) {
 // (nats-server 8505).
 func TestDeletedKeyStaysDeletedAfterCrash(t *testing.T) {
 	t.Parallel()
-	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}}
+	// Compaction still writes at the time of the crash, so a copy of real files would be inconsistent.
+	disk := faultfs.New(1 << 30)
+	d := durable{dir: "d", streams: &fakeCatalog{}, wal: wal.Options{FS: disk}}
 	b := openBroker(t, options{}, d)
 	cfg := StreamConfig{Name: "c", Kind: KindCache, Durable: true}
 	s := b.stream(cfg).Shards()[0]
@@ -208,15 +210,18 @@ func TestDeletedKeyStaysDeletedAfterCrash(t *testing.T) {
 	}
 	b.eventually(s, "what was deleted has left the log", func(*core.Loop) bool { return s.changelog.startOffset > 300 })
 	for restart := range 3 {
-		d.dir = copyDir(t, d.dir) // simulates a crash
+		disk = disk.CrashProcess()
 		b.close()
+		d.wal.FS = disk
 		b = openBroker(t, options{}, d)
 		s = b.stream(cfg).Shards()[0]
 		for i := range 100 {
 			if got := b.get(s, fmt.Sprint("gone", i)); got.Found {
 				t.Fatalf("restart %d: gone%d is back: %s", restart, i, formatResponse(got))
 			}
-			check(t, "a key that stays", string(b.get(s, fmt.Sprint("stays", i)).Result), "value")
+			if got := b.get(s, fmt.Sprint("stays", i)); string(got.Result) != "value" {
+				t.Fatalf("restart %d: stays%d is missing: %s", restart, i, formatResponse(got))
+			}
 		}
 	}
 }
