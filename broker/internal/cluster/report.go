@@ -39,7 +39,11 @@ func (n *Node) Report() *api.ClusterReport {
 	}
 	n.mu.Unlock()
 	for _, node := range v.CurrentNodes() {
-		r.Nodes = append(r.Nodes, reportNode(v, node))
+		report := reportNode(v, node)
+		if addrs := n.clientAddrs.Load(); node.ID == n.Self && addrs != nil && len(*addrs) > 0 {
+			report.ClientAddr = (*addrs)[0] // the node's status lacks it until the next reconciliation
+		}
+		r.Nodes = append(r.Nodes, report)
 		downFor := v.UnreachableFor[node.ID]
 		if downFor > 0 && node.State != placement.Joining {
 			remedy := "start it, or if it is permanently lost, run `felix cluster remove " + node.Name + "`"
