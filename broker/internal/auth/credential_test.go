@@ -479,6 +479,7 @@ func FuzzVerify(f *testing.F) {
 
 func BenchmarkVerify(b *testing.B) {
 	x := newFixture(b)
+	x.change(b, rbac.Change{RoleBinding: &rbac.RoleBinding{User: "p", Role: "role:viewer"}})
 	token := x.mint(b, rbac.Identity{Principal: "p", Groups: []string{"g"}})
 	private := ed25519.NewKeyFromSeed(make([]byte, 32))
 	public, signature := private.Public().(ed25519.PublicKey), ed25519.Sign(private, []byte(token))
