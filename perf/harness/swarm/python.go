@@ -62,8 +62,14 @@ var temporaryPythonErrors = map[string]bool{
 }
 
 // drainedStreamPattern matches the errors for a stream that a draining broker has closed. The client has no class for
-// them; see docs/other-languages.md.
-var drainedStreamPattern = regexp.MustCompile(`sending stopped by peer|the broker closed the group stream`)
+// them; see docs/other-languages.md. The texts are those of felix-client 0.6 for the requests that the swarm sends.
+var drainedStreamPattern = regexp.MustCompile(strings.Join([]string{
+	`sending stopped by peer`,
+	`the broker closed the group stream`,
+	`the width stream closed`,
+	`(publish|subscribe) failed: None$`,
+	`(auth|topology|shard owners|stream shards) response missing`,
+}, "|"))
 
 // startPython starts a connected client for a stream, or returns nil if the trial has failed.
 func (a *app) startPython(s *stream) *pythonClient {
