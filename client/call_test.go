@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -282,4 +283,57 @@ func testRequestsSurviveRestarts(t *testing.T, transport client.Option) {
 		t.Errorf("%d requests were handled, %d replies received", handled.Load(), acked.Load())
 	}
 	check(t, b.Close())
+}
+
+// The broker closes a stream after a frame above its limit. Requests share a stream, and so do the replies of a server.
+func TestOversizedFrameFailsNoOtherRequest(t *testing.T) {
+	t.Parallel()
+	forEachTransportInBubble(t, testOversizedFrameFailsNoOtherRequest)
+}
+
+func testOversizedFrameFailsNoOtherRequest(t *testing.T, transport client.Option) {
+	const frameBytes = 128 << 10
+	b := clienttest.Run(t, cores(1), func(c *broker.Config) { c.Limits.FrameBytes = frameBytes })
+	b.Stream("prices", 1)
+	c, ctx := b.Client(transport), within(t)
+	large := make([]byte, frameBytes)
+	started, finish := make(chan struct{}), make(chan struct{})
+	serve(t, b.Client(transport), func(_ context.Context, data []byte) ([]byte, error) {
+		switch string(data) {
+		case "wait":
+			close(started)
+			<-finish
+		case "large reply":
+			return large, nil
+		case "large error":
+			return nil, errors.New(string(large))
+		}
+		return nil, nil
+	}, client.Concurrency(2))
+	awaitServers(t, c, 1)
+	pending := make(chan error)
+	go func() {
+		_, err := c.Request(ctx, "prices", []byte("wait"))
+		pending <- err
+	}()
+	<-started
+
+	_, requestErr := c.Request(ctx, "prices", large)
+	_, _, publishErr := c.PublishIf(ctx, "prices", 0, [][]byte{large})
+	_, commitErr := c.Commit(ctx, "prices", "entity", large)
+	for _, err := range []error{requestErr, publishErr, commitErr} {
+		if !errors.Is(err, client.ErrInvalid) || !strings.Contains(err.Error(), "max_frame_bytes") {
+			t.Errorf("an oversized request: %v", err)
+		}
+	}
+	for _, request := range []string{"large reply", "large error"} {
+		_, err := c.Request(ctx, "prices", []byte(request))
+		if !errors.As(err, new(*client.HandlerError)) || !strings.Contains(err.Error(), "max_frame_bytes") {
+			t.Errorf("%s: %v", request, err)
+		}
+	}
+	close(finish)
+	if err := <-pending; err != nil {
+		t.Errorf("the other request: %v", err)
+	}
 }

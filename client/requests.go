@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"fmt"
 	"io"
 	"runtime"
 	"strings"
@@ -229,17 +230,13 @@ func (s *requestStream) startRequest(ctx context.Context, encode requestEncoder)
 		return nil, unavailableError("request", "", errNoResponse)
 	}
 	s.lastRequestID++
-	before := len(s.buf)
 	out, err := encode(s.buf, s.lastRequestID)
+	if err == nil {
+		err = s.acceptFrameLocked(out)
+	}
 	if err != nil {
 		s.mu.Unlock()
 		return nil, invalidf("request", "", "%v", err)
-	}
-	s.buf = out
-	if size := len(s.buf) - before - wire.HeaderBytes; size > wire.MaxFrameBytes {
-		s.buf = s.buf[:before]
-		s.mu.Unlock()
-		return nil, invalidf("request", "", "encoded request has %d bytes; the maximum is %d", size, wire.MaxFrameBytes)
 	}
 	s.pendingReplies[s.lastRequestID] = response
 	inline := s.tryAcquireRead(ctx)
@@ -250,10 +247,24 @@ func (s *requestStream) startRequest(ctx context.Context, encode requestEncoder)
 	return response, nil
 }
 
-// sendOneWay sends a call frame that has no response.
+// acceptFrameLocked replaces s.buf with extended, which has one more frame, unless that frame exceeds the broker's
+// limit. The broker would close the stream, which fails all other requests on it.
+func (s *requestStream) acceptFrameLocked(extended []byte) error {
+	if size := len(extended) - len(s.buf) - wire.HeaderBytes; size > s.conn.maxFrameBytes {
+		return fmt.Errorf("the encoded message has %d bytes; the maximum is %d (the broker's max_frame_bytes)",
+			size, s.conn.maxFrameBytes)
+	}
+	s.buf = extended
+	return nil
+}
+
+// sendOneWay sends a call frame that has no response. It replaces an oversized reply with a failure.
 func (s *requestStream) sendOneWay(f *wire.Call) {
 	s.mu.Lock()
-	s.buf = wire.AppendCall(s.buf, f)
+	if err := s.acceptFrameLocked(wire.AppendCall(s.buf, f)); err != nil {
+		failure := wire.Call{Kind: wire.CallFailure, ID: f.ID, Payload: fmt.Append(nil, "invalid reply: ", err)}
+		s.buf = wire.AppendCall(s.buf, &failure)
+	}
 	s.unlockAndFlush()
 }
 

@@ -56,6 +56,7 @@ type AuthOK struct {
 	ListenerPorts     []uint16 // additional ports on the same host; omitted if empty
 	PublishWindow     uint32   // maximum publishes in flight per stream or connection
 	HasPublishWindow  bool     // set only if the client offered FeaturePublishPipeline
+	MaxFrameBytes     uint32   // largest payload of a frame; 0 unless the client offered FeatureMultiplexedRequests
 	SessionSecret     string   // secret for Auth.SessionSecret of the client's other connections; TCP only
 
 	Identity BrokerIdentity // set only if the client offered FeatureBrokerIdentity
@@ -91,6 +92,7 @@ func (m *AuthOK) encodeOrDecode(f *fieldCodec) {
 	f.featuresField("server_features", "server_features_hi", &m.ServerFeatures, &m.HasServerFeatures)
 	optionalUintArrayField(f, "listener_ports", &m.ListenerPorts)
 	optionalUintField(f, "publish_window", &m.PublishWindow, &m.HasPublishWindow)
+	omitZeroUintField(f, "max_frame_bytes", &m.MaxFrameBytes)
 	f.optionalStringField("session", &m.SessionSecret)
 	f.optionalStringField("cluster_id", &m.Identity.ClusterID)
 	f.optionalStringField("node_id", &m.Identity.NodeID)

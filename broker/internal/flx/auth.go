@@ -256,6 +256,9 @@ func (a *authenticator) newAuthOK(auth *wire.Auth) *wire.AuthOK {
 	if auth.ClientFeatures.Has(wire.FeatureBrokerIdentity) {
 		m.Identity = server.identity()
 	}
+	if auth.ClientFeatures.Has(wire.FeatureMultiplexedRequests) {
+		m.MaxFrameBytes = uint32(server.limits.Load().FrameBytes)
+	}
 	served := serverFeatures
 	if server.limits.Load().PublishWindow > 0 && auth.ClientFeatures.Has(wire.FeaturePublishPipeline) {
 		m.PublishWindow, m.HasPublishWindow = uint32(server.limits.Load().PublishWindow), true
