@@ -39,7 +39,8 @@ const CatalogLane = replicate.CatalogLane
 //	7  key order, delayed records, message IDs, named subscriptions; not compatible with version 6
 //	8  the records, producers, topic settings and groups of Kafka clients; not compatible with version 7
 //	9  reads that return only append times; a peer of version 8 returns the records too
-const ProtocolVersion = 9
+//	10 the reason of a forwarded dead letter; an older peer stores the reason "consumer"
+const ProtocolVersion = 10
 
 // minProtocolVersion is the oldest version whose peers and data this binary can work with.
 const minProtocolVersion = 8

@@ -306,6 +306,18 @@ func (g *Group) LeasedBy(dst []RecordRange, member uint32, unstarted bool, max i
 	return dst
 }
 
+// NextLeaseOfOtherDelivery returns the offset of the first leased record in [from, to) that does not belong to the
+// given delivery, or to if there is none.
+func (g *Group) NextLeaseOfOtherDelivery(from, to record.Offset, deliveryID uint64) record.Offset {
+	i, _ := g.inFlight.find(from)
+	for ; i < len(g.inFlight.entries) && g.inFlight.entries[i].offset < to; i++ {
+		if e := &g.inFlight.entries[i]; e.state == stateLeased && e.deliveryID != deliveryID {
+			return e.offset
+		}
+	}
+	return to
+}
+
 // SelectRecords appends to dst the records that a poll should receive, without changing their
 // state. It selects the existing leases of p.ReclaimMemberID first, then records that are
 // ready, and then new records, each in offset order. The last attempt of a record that has

@@ -113,13 +113,20 @@ func (r *orderedRun) step() {
 // loseRecords removes the records below end, as retention does.
 func (r *orderedRun) loseRecords(end record.Offset) {
 	g := r.group()
+	keepsLeases := r.rng.IntN(2) == 0
+	wantLost := g.LostRecords
 	for o := r.base; o < end; o++ {
-		if g.inFlight.get(o).changelogCopyOffset == 0 && g.deadLetters.get(o).state == stateRemoved {
+		e := g.inFlight.get(o)
+		isKept := e.changelogCopyOffset != 0 || keepsLeases && e.state == stateLeased
+		if !isKept && !r.finished[o] && g.deadLetters.get(o).state == stateRemoved {
 			r.finished[o] = true
+			wantLost++
 		}
 	}
-	r.apply(g.AppendMarkLost(nil, 0, end, false))
-	g.DropDeferred(0, end, r.write)
+	g.WriteTrim(g.PlanTrim(end, keepsLeases), r.write)
+	if g.LostRecords != wantLost {
+		r.t.Fatalf("%d records are lost, want %d", g.LostRecords, wantLost)
+	}
 }
 
 // commitOrFail commits, saves checkpoint partitions, rolls back or restarts.

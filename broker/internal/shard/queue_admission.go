@@ -67,6 +67,9 @@ func (gs *consumerGroups) deliverableEnd(g *queue.Group) record.Offset {
 // admitRecords makes the records of g available whose time and turn have come. It returns g, or the group
 // that it has created in place of g. If it cannot finish, it ensures that the waiting polls are served later.
 func (gs *consumerGroups) admitRecords(l *core.Loop, g *queue.Group) *queue.Group {
+	if gs.trimmedUpTo != gs.shard.log.startOffset {
+		gs.skipTrimmedOf(l, g) // The lease of a trimmed record may have ended.
+	}
 	mustScan := gs.scansLog(g) && g.NextOffset < gs.shard.delivered
 	if gs.isFullOfRetries(g) {
 		gs.deferRetries(l, g)

@@ -3,6 +3,7 @@ package shard
 import (
 	"context"
 	"fmt"
+	"runtime"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -304,4 +305,69 @@ func TestScanWaitsForTheCommitOfManyDeferrals(t *testing.T) {
 	if err != nil || len(records) != 1 || records[0].Offset != blocked+1 {
 		t.Fatalf("the poll returned %v, %v; want the record of the other key", records, err)
 	}
+}
+
+// A consumer still works on a record after a trim has deleted it, so the record's successor must wait for the lease.
+func TestTrimKeepsTheOrderOfLeasedRecords(t *testing.T) {
+	endings := map[string]struct {
+		endLease func(*admissionTest)
+		lost     uint64
+	}{
+		"ack":         {func(a *admissionTest) { a.settle(GroupAck, 0) }, 1},
+		"nack":        {func(a *admissionTest) { a.settle(GroupNack, 0) }, 2},
+		"dead letter": {func(a *admissionTest) { a.settle(GroupDeadLetter, 0) }, 2},
+		"expiry":      {func(a *admissionTest) { a.pass(31 * time.Second) }, 2},
+	}
+	for order, config := range map[string]GroupConfig{"key": byKey, "shard": {MaxInFlight: 1}} {
+		for name, ending := range endings {
+			t.Run(order+"/"+name, func(t *testing.T) {
+				a := newAdmissionTest(t, GroupLimits{}, config)
+				a.add(0, "a", "a", "a")
+				a.expect("the first record", "0")
+				a.trim(a.s, 2)
+				a.expect("during the lease", "")
+				check(t, "lost during the lease", a.info(a.s).LostRecords, 1)
+				if config.Ordering == queue.OrderingKey { // Only these leases restart with the broker.
+					a.restart(t, false)
+					a.expect("after a restart", "")
+				}
+				ending.endLease(a)
+				a.expect("after the lease", "2")
+				check(t, "lost", a.info(a.s).LostRecords, ending.lost)
+			})
+		}
+	}
+}
+
+func TestTrimFreesTheKeysBetweenLeasedRecords(t *testing.T) {
+	a := newAdmissionTest(t, GroupLimits{}, byKey)
+	a.add(0, "a", "b", "a", "c", "d", "b", "a", "b", "c", "d")
+	a.expect("the first record of each key", "0 1 3 4")
+	a.settle(GroupNack, 0, 3)
+	a.trim(a.s, 6)
+	a.expect("the keys without a lease", "6 8")
+	check(t, "lost", a.info(a.s).LostRecords, 4)
+}
+
+func TestRecordThatIsTrimmedBeforeItsReadFreesItsKey(t *testing.T) {
+	a := newAdmissionTest(t, GroupLimits{}, byKey)
+	a.add(0, "a", "a")
+	a.restart(t, false) // The records are now only on disk.
+	poll := a.must(a.s, GroupRequest{MaxRecords: 1})
+	defer poll.Release()
+	a.trim(a.s, 1)
+	runtime.GC() // This empties the read-ahead cache.
+	records, err := poll.RecordsOffCore(nil, MaxReadBytes, 0)
+	check(t, "records and error", fmt.Sprint(len(records), err), "0 <nil>")
+	a.expect("the next record", "1")
+}
+
+func TestCorruptionKeepsTheLeasesOfOtherDeliveries(t *testing.T) {
+	a := newAdmissionTest(t, GroupLimits{}, byKey)
+	a.add(0, "a", "b", "a", "b")
+	poll := a.must(a.s, GroupRequest{MaxRecords: 1})
+	poll.Release()
+	a.expect("another delivery", "1")
+	a.must(a.s, GroupRequest{Op: groupSkipLost, DeliveryID: poll.DeliveryID, Claims: []GroupClaim{{From: 0, To: 2}}})
+	a.expect("only the key of the failed read", "2")
 }

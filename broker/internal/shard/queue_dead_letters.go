@@ -143,10 +143,6 @@ func (gs *consumerGroups) startDeadLetterRead(q *deadLetterQueue, r *GroupReques
 		r.deadRecord, r.readErr = s.readDeadRecord(r.Offset, r.readCopyOffset)
 		if r.deadRecord != nil {
 			r.deadLetterBytes = len(r.deadRecord.Payload) + len(r.deadRecord.Key)
-			r.deadRecord.Reason = queue.ReasonRejected
-			if r.Done == gs {
-				r.deadRecord.Reason = queue.ReasonMaxAttempts
-			}
 		}
 		_ = s.host.loop.PostOffCore(core.Func(func(l *core.Loop) {
 			q.runningReads--
@@ -155,6 +151,17 @@ func (gs *consumerGroups) startDeadLetterRead(q *deadLetterQueue, r *GroupReques
 			gs.submitDeadLetter(l, r)
 		}))
 	})
+}
+
+// deadLetterReason returns why the record of a GroupDeadLetter request becomes a dead letter.
+func (gs *consumerGroups) deadLetterReason(r *GroupRequest) queue.Reason {
+	switch {
+	case r.isOversized:
+		return queue.ReasonTooLarge
+	case r.Done == gs:
+		return queue.ReasonMaxAttempts
+	}
+	return queue.ReasonRejected
 }
 
 // releaseDeadLetterBytes removes the record of a finished request from its deadLetterQueue.
@@ -209,6 +216,7 @@ func (gs *consumerGroups) deadLetterChange(l *core.Loop, g *queue.Group, r *Grou
 		return nil
 	}
 	d.Attempts, d.DeadLetteredMicros = attempts, now
+	d.Reason = gs.deadLetterReason(r)
 	_, bytes := g.DeadLetterTotals()
 	if bytes+int64(queue.DeadLetterQuotaBytes(len(d.Payload))) > gs.shard.GroupLimits().DeadLetterBytes {
 		r.Outcome = DeadLettersFull

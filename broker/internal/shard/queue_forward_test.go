@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/queue"
 	"felix/core"
 	"felix/wal/record"
 )
@@ -269,4 +270,19 @@ func FuzzGroupFrames(f *testing.F) {
 	f.Add(request.appendRequest(nil, 1, 2, true))
 	f.Add(response.appendResponse(nil, 1, records))
 	f.Fuzz(func(_ *testing.T, body []byte) { _, _ = parseGroupFrame(body) })
+}
+
+func TestForwardedDeadLetterKeepsItsReason(t *testing.T) {
+	leader, follower := connectGroupNodes(t)
+	leader.fill(leader.shard, 0, 1)
+	poll := follower.doRelayed(GroupRequest{MaxRecords: 1})
+	poll.RejectOversizedOffCore(&poll.RecordsInMemory(nil)[0])
+	poll.Release()
+	leader.eventually(leader.shard, "the record is a dead letter", func(*core.Loop) bool {
+		return len(leader.shard.groups.Group("g").DeadLetters()) == 1
+	})
+	letters := leader.must(leader.shard, GroupRequest{Op: GroupListDeadLetters}).DeadLetters
+	dead, err := leader.shard.DeadLetterOffCore(t.Context(), letters[0])
+	check(t, "error", err, nil)
+	check(t, "reason", dead.Reason, queue.ReasonTooLarge)
 }

@@ -16,7 +16,7 @@ import (
 //	request frame   frameGroupRequests, lane, requests and cancellations
 //	cancellation    request ID, flags(cancel)
 //	request         request ID, flags(cancel, has caller, wait, holds other records, prefetch, must exist,
-//	                resent), [caller], group, shard ID, op, member, delivery ID, offset, delay in ns,
+//	                resent, oversized), [caller], group, shard ID, op, member, delivery ID, offset, delay in ns,
 //	                max records, max bytes, offered records, revoked below, settlement list, claim list
 //	settlement      op, flags(resent), member, delivery ID, from, count, delay in ns
 //	claim           from, count, attempts
@@ -82,7 +82,8 @@ func (f *groupFrameDecoder) failed() bool { return f.outOfRange || f.Failed() }
 
 // appendRequest appends the forwarded encoding of r to dst.
 func (r *GroupRequest) appendRequest(dst []byte, id, shardID uint64, withCaller bool) []byte {
-	flags := record.PackFlags(false, withCaller, r.Wait, r.HoldsOtherRecords, r.Prefetch, r.MustExist, r.Resent)
+	flags := record.PackFlags(false, withCaller, r.Wait, r.HoldsOtherRecords, r.Prefetch, r.MustExist, r.Resent,
+		r.isOversized)
 	dst = record.AppendUvarints(dst, id, flags)
 	if withCaller {
 		dst = record.AppendBytes(dst, r.CallerIdentity)
@@ -148,7 +149,8 @@ func (ln *Lane) parseGroupRequests(d Directory, from NodeID, fields *record.Deco
 		in := &inboundGroupRequest{key: inboundGroupKey{from, f.Uvarint()}, lane: ln}
 		requests = append(requests, in)
 		var newCaller bool
-		f.UnpackFlags(&in.isCancel, &newCaller, &in.Wait, &in.HoldsOtherRecords, &in.Prefetch, &in.MustExist, &in.Resent)
+		f.UnpackFlags(&in.isCancel, &newCaller, &in.Wait, &in.HoldsOtherRecords, &in.Prefetch, &in.MustExist, &in.Resent,
+			&in.isOversized)
 		if in.isCancel {
 			continue
 		}

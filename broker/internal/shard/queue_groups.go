@@ -385,8 +385,12 @@ func (gs *consumerGroups) execute(l *core.Loop, g *queue.Group, r *GroupRequest)
 			if run.ChangelogCopyOffset != 0 && copyWasMoved(g, run.From, run.ChangelogCopyOffset) {
 				continue // the record is redelivered when its lease expires
 			}
+			if gs.isOrdered(g) {
+				run.To = g.NextLeaseOfOtherDelivery(run.From, run.To, r.DeliveryID) // See skipTrimmedOf.
+			}
 			gs.skipLost(l, g, run.From, run.To, run.ChangelogCopyOffset != 0)
 		}
+		gs.servePolls(l, r.Group)
 	case GroupListDeadLetters:
 		r.DeadLetters = g.DeadLetters()
 	case GroupDiscardDeadLetter, GroupRedrive:

@@ -17,7 +17,6 @@ func (gs *consumerGroups) expireLeases(l *core.Loop) {
 	if !gs.isActive() {
 		return
 	}
-	gs.skipTrimmed(l)
 	now, next := gs.nowMicros(l), int64(0)
 	isFirstRun := !gs.initialExpiryDone
 	gs.initialExpiryDone = true
@@ -33,6 +32,7 @@ func (gs *consumerGroups) expireLeases(l *core.Loop) {
 			gs.admitRecords(l, g) // Records that are due count as lag even if no consumer polls.
 		}
 	}
+	gs.skipTrimmed(l)
 	gs.deadLetterExhaustedRecords(l)
 	clear(gs.offeredRecordCounts) // a consumer that has not claimed its offer by now may have left
 	gs.serveAllPolls(l)

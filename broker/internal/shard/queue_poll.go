@@ -77,7 +77,7 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest
 	at := s.ensureChangelog().appendWithoutSync(l, changeGroup, g.Partition, gs.shard.host.groupChangeBuf)
 	gs.scheduleExpiry(l, due)
 	s.updateUsage() // the next poll may be for another shard
-	if gs.maxInFlight(g) == 1 || g.Config.Ordering == queue.OrderingKey {
+	if gs.isOrdered(g) {
 		// Ordering requires a committed delivery. After a crash, the group could otherwise
 		// deliver a record while the consumer is still processing the previous delivery.
 		r.Outcome = Succeeded
@@ -94,6 +94,11 @@ func restartableLeaseMillis(g *queue.Group, d time.Duration) uint32 {
 		return 0
 	}
 	return uint32(min(d.Milliseconds()+1, math.MaxUint32))
+}
+
+// isOrdered reports whether g delivers the records of each key, or of the whole shard, one at a time.
+func (gs *consumerGroups) isOrdered(g *queue.Group) bool {
+	return g.Config.Ordering == queue.OrderingKey || gs.maxInFlight(g) == 1
 }
 
 // maxInFlight returns the in-flight limit of g: the lower of the group's and the broker's limit.

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"slices"
 
-	"felix/broker/internal/queue"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal"
@@ -55,7 +54,9 @@ func (r *GroupRequest) RecordsOffCore(dst []GroupRecord, maxBytes, recordBytes i
 				}
 			}
 			if cursor, ok := errors.AsType[*fanout.CursorError](err); ok && cursor.Available > at {
-				at, err = cursor.Available, nil // skipTrimmed settles trimmed records
+				// An ordered group would otherwise keep the leases until they expire.
+				lost = append(lost, GroupClaim{From: at, To: min(cursor.Available, run.To)})
+				at, err = cursor.Available, nil
 			} else if isRecordLost(err) {
 				to := run.To
 				if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok && run.ChangelogCopyOffset == 0 {
@@ -216,12 +217,12 @@ func (r *GroupRequest) returnOffCore(claims []GroupClaim) {
 // RejectOversizedOffCore dead-letters rec because it is larger than its consumer can receive.
 func (r *GroupRequest) RejectOversizedOffCore(rec *GroupRecord) {
 	letter := rec.toDeadRecord()
-	letter.Reason = queue.ReasonTooLarge
 	letter.Payload = slices.Clone(letter.Payload)
 	letter.Key = slices.Clone(letter.Key)
 	next := r.newFollowUp(GroupDeadLetter, nil)
 	next.Offset = rec.Offset
 	next.deadRecord = letter
+	next.isOversized = true
 	next.postOffCore()
 }
 

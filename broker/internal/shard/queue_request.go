@@ -191,6 +191,7 @@ type GroupRequest struct {
 	relay           *groupRelay       // not nil while the request is being relayed
 	frames          []*fanout.Frame   // hold the records of Claims until Release
 	deadRecord      *queue.DeadRecord // the record to dead-letter, once it has been read
+	isOversized     bool              // the record is dead-lettered because its consumer cannot receive it
 	deadLetterBytes int               // the part of deadLetterQueue.uncommittedBytes that belongs to this request
 	readErr         error             // the error of reading deadRecord
 	readCopyOffset  record.Offset     // the changelog offset from which deadRecord was read, or 0

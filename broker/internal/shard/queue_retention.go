@@ -15,18 +15,34 @@ func (gs *consumerGroups) skipTrimmed(l *core.Loop) {
 	if start == gs.trimmedUpTo {
 		return
 	}
+	isComplete := true
 	for _, g := range gs.Groups() {
-		if g.NextOffset >= start && g.CountLost(0, start, false) == 0 {
-			continue
+		if !gs.skipTrimmedOf(l, g) {
+			isComplete = false
 		}
-		bytes := groupChangeBytes + len(g.Name) + gs.dropBytes(g.Name)
-		if gs.shard.ensureChangelog().reserveForBackgroundWork(l, bytes, true) != Pending {
-			gs.scheduleExpiry(l, gs.nowMicros(l)+groupRetryInterval.Microseconds())
-			return
-		}
-		gs.skipLost(l, g, 0, start, false)
 	}
-	gs.trimmedUpTo = start
+	if isComplete {
+		gs.trimmedUpTo = start
+	}
+}
+
+// skipTrimmedOf marks the trimmed records of g as lost, and reports whether none is left. An ordered group keeps a
+// leased record until its lease ends, because its successor would otherwise be delivered while a consumer is still
+// processing it.
+func (gs *consumerGroups) skipTrimmedOf(l *core.Loop, g *queue.Group) (isComplete bool) {
+	trim := g.PlanTrim(gs.shard.log.startOffset, gs.isOrdered(g))
+	if trim.Changes() == 0 {
+		return !trim.HasKeptLeases
+	}
+	bytes := trim.Changes()*(groupChangeBytes+len(g.Name)) + gs.dropBytes(g.Name)
+	if gs.shard.ensureChangelog().reserveForBackgroundWork(l, bytes, true) != Pending {
+		gs.scheduleExpiry(l, gs.nowMicros(l)+groupRetryInterval.Microseconds())
+		return false
+	}
+	gs.counters.Lost.Add(trim.LostRecords)
+	g.WriteTrim(trim, gs.changeWriter(l))
+	gs.scheduleExpiry(l, gs.nowMicros(l)) // The lost records may have held back others.
+	return !trim.HasKeptLeases
 }
 
 // skipLost settles the unsettled records of g in [from, to) and counts them as lost. Records that
