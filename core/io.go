@@ -115,8 +115,10 @@ func (w *Watch) Close() {
 
 // ExpectInput reports that the loop has just responded on a watched descriptor, so that the next
 // request is likely to follow soon. A pinned loop then polls for 50 us before it sleeps, which saves
-// the wake-up of its CPU. It has no effect on an unpinned loop.
-func (l *Loop) ExpectInput() { l.watches.expectsInput = l.group.cfg.Pinned }
+// the wake-up of its CPU. It has no effect on a loop that is unpinned or cannot watch descriptors.
+func (l *Loop) ExpectInput() {
+	l.watches.expectsInput = l.group.cfg.Pinned && l.group.cfg.WatchesDescriptors
+}
 
 // pollDescriptors calls the watchers that have events or have asked for another call, and returns
 // the number of calls.
