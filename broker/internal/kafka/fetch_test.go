@@ -374,7 +374,6 @@ func testFetchThroughFailover(t *testing.T) {
 	if os.Getenv("FELIX_TEST_LONG") != "1" {
 		t.Skip("set FELIX_TEST_LONG=1")
 	}
-	t.Parallel()
 	brokers, ctx := startCluster(t), testContext(t)
 	brokers[0].createTopic("orders", 1)
 	// removeLeader returns the broker that serves the topic, and removes it from brokers.

@@ -24,7 +24,6 @@ func testGroupsSurviveMovesBetweenBrokersAndNodeRemoval(t *testing.T) {
 	if os.Getenv("FELIX_TEST_LONG") == "" {
 		t.Skip("set FELIX_TEST_LONG to run this test")
 	}
-	t.Parallel()
 	configure := func(c *felixbroker.Config) {
 		withoutInitialDelay(c)
 		c.Admin = "127.0.0.1:0"
