@@ -37,6 +37,9 @@ var allowances = []struct {
 	{regexp.MustCompile(`^consumer frame$`), func(requestBytes int) int { return 32 * requestBytes }},
 	// A new or grown stream or cache has up to 1,024 shards, which count towards the tenant's quota.
 	{regexp.MustCompile(`^stream_(create|grow)$|^POST .*/(streams|caches)$|^PATCH .*/streams/`), fixedMiB(4)},
+	// A growth also creates the fixture's group and a changelog in each new shard, which takes about 10 KiB.
+	// The tenant's memory quota covers that state.
+	{regexp.MustCompile(`^PATCH .*/streams/\{stream\}$`), fixedMiB(10)},
 	// The first invitation starts the cluster.
 	{regexp.MustCompile(`^` + inviteRoute + `$`), fixedMiB(3)},
 }
