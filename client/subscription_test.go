@@ -505,3 +505,19 @@ func TestGapErrorDescribesTheLoss(t *testing.T) {
 		}
 	}
 }
+
+// The broker's position can lie beyond records that retention has deleted. Resuming there would hide the gap.
+func TestEndedShardResumesAfterItsLastRecord(t *testing.T) {
+	for _, m := range []wire.Message{
+		&wire.ShardMoved{ResumeFrom: 9, HasResumeFrom: true}, &wire.SubscriptionLagged{ResumeFrom: 9},
+	} {
+		s := &Subscription{client: newClient(defaultConfig(sockets.OS))}
+		f := feedFrom(s, bytes.NewReader(wire.AppendMessage(nil, m)))
+		f.shards[0] = &shardSubscription{sub: s, nextOffset: 5}
+		check(t, f.fillBuffer())
+		check(t, f.parseBuffered(new(eventBatch)))
+		if got := f.shards[0].nextOffset; got != 5 {
+			t.Errorf("after %s, the shard resumes at offset %d, want 5", m.MessageType(), got)
+		}
+	}
+}

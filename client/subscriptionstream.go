@@ -320,9 +320,7 @@ func (f *subscriptionStream) handleMessage(body []byte) error {
 	case *wire.SubscriptionLagged:
 		f.setEndCause(m.SubscriptionID, errLagged)
 	case *wire.ShardMoved:
-		if x := f.shards[m.SubscriptionID]; x != nil && m.HasResumeFrom {
-			x.nextOffset = max(x.nextOffset, m.ResumeFrom)
-		}
+		// ResumeFrom is ignored, because it can lie beyond deleted records that must be reported as a gap.
 		f.setEndCause(m.SubscriptionID, errShardMoved)
 	case *wire.StreamDeleted:
 		deleted := &Error{Op: "subscribe", Stream: f.sub.stream, Retry: RetryFatal, Err: ErrStreamDeleted}
