@@ -448,9 +448,18 @@ func (st *State) deleteNamespace(t *tenant, n *namespace, deleted []*shard.Strea
 func (st *State) findTenant(name string) (*tenant, error) {
 	t := st.tenants.byName[name]
 	if t == nil {
-		return nil, cmp.Or(checkName("tenant", name), fmt.Errorf("tenant %w: %q", ErrNotFound, name))
+		return nil, invalidNameOr(checkName("tenant", name), "tenant %w: %q", ErrNotFound, name)
 	}
 	return t, nil
+}
+
+// invalidNameOr returns nameErr unless it is nil. Only then does it format an error, because an invalid name can be
+// as long as its request.
+func invalidNameOr(nameErr error, format string, args ...any) error {
+	if nameErr != nil {
+		return nameErr
+	}
+	return fmt.Errorf(format, args...)
 }
 
 func (st *State) findNamespace(tenantName, name string) (*namespace, error) {
@@ -460,8 +469,7 @@ func (st *State) findNamespace(tenantName, name string) (*namespace, error) {
 	}
 	n := t.namespaces.byName[name]
 	if n == nil {
-		return nil, cmp.Or(checkName("namespace", name),
-			fmt.Errorf("namespace %w: %q", ErrNotFound, joinPath(tenantName, name)))
+		return nil, invalidNameOr(checkName("namespace", name), "namespace %w: %q", ErrNotFound, joinPath(tenantName, name))
 	}
 	return n, nil
 }
@@ -472,12 +480,12 @@ func (st *State) findStream(kind shard.Kind, tenantName, namespaceName, name str
 	full := joinPath(tenantName, namespaceName, name)
 	n, err := st.findNamespace(tenantName, namespaceName)
 	if err != nil {
-		return nil, cmp.Or(checkNames(kind, tenantName, namespaceName, name),
-			fmt.Errorf("%s %w: %q: %s", kind.Noun(), ErrNotFound, full, err))
+		return nil, invalidNameOr(checkNames(kind, tenantName, namespaceName, name),
+			"%s %w: %q: %s", kind.Noun(), ErrNotFound, full, err)
 	}
 	s := n.tableFor(kind).byName[name]
 	if s == nil {
-		return nil, cmp.Or(checkName(kind.Noun(), name), fmt.Errorf("%s %w: %q", kind.Noun(), ErrNotFound, full))
+		return nil, invalidNameOr(checkName(kind.Noun(), name), "%s %w: %q", kind.Noun(), ErrNotFound, full)
 	}
 	return s, nil
 }
