@@ -340,10 +340,11 @@ var operationGroups = []operationGroup{{
 		response:    api.Group{},
 		statuses:    []int{201, 200},
 	}, {
-		route:       "GET " + groupPath,
-		summary:     "Get a consumer group",
-		description: "Returns the group's settings, and its position and lag in each shard.",
-		response:    api.Group{},
+		route:   "GET " + groupPath,
+		summary: "Get a consumer group",
+		description: `Returns the group's settings, and its position and lag in each shard. The figures include
+			changes that are not committed yet, so a crash or failover can move the position back.`,
+		response: api.Group{},
 	}, {
 		route:   "DELETE " + groupPath,
 		summary: "Delete a consumer group",

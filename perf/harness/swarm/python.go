@@ -206,8 +206,8 @@ func workWithPython(a *app) {
 			q.pollWithPython(p, uint32(shard))
 		}
 	})
-	q.awaitSettled()
 	if g, err := c.Group(q.stream.name, q.group); a.must("create a consumer", err) {
+		q.awaitSettled(g)
 		q.handleDeadLetters(g)
 	}
 }

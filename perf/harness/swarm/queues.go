@@ -213,7 +213,7 @@ func (q *workQueue) run(consume func(context.Context, *client.Group)) {
 	for seeks := 0; seeks < 2 && q.has("seeks") && sleep(q.activity, q.upTo(*activityTime)); seeks++ {
 		q.check(q.ctx, "seek", admin.Seek(q.ctx, client.FromEarliest()))
 	}
-	q.awaitSettled()
+	q.awaitSettled(admin)
 	q.handleDeadLetters(admin)
 }
 
@@ -252,7 +252,7 @@ func (q *workQueue) runConsumer(ctx context.Context, consume func(context.Contex
 }
 
 // awaitSettled waits until the group has settled every record before the end markers, and has no redriven jobs left.
-func (q *workQueue) awaitSettled() {
+func (q *workQueue) awaitSettled(g *client.Group) {
 	for !q.stream.isMarked.Load() && sleep(q.ctx, retryPause) {
 	}
 	q.await(func() error {
@@ -269,8 +269,23 @@ func (q *workQueue) awaitSettled() {
 				return fmt.Errorf("stream %s has its end marker at offset %d of %+v", q.stream.name, marker, shard)
 			}
 		}
-		return nil
+		return q.checkCommittedPositions(g)
 	})
+}
+
+// checkCommittedPositions returns an error unless the group has durably passed the end markers. The REST API also
+// shows progress that a failover can undo.
+func (q *workQueue) checkCommittedPositions(g *client.Group) error {
+	shards, err := g.Describe(q.ctx)
+	if !q.check(q.ctx, "describe the group", err) {
+		return err
+	}
+	for _, shard := range shards {
+		if marker := q.stream.firstMarkers[shard.Shard]; uint64(shard.Committed) <= marker {
+			return fmt.Errorf("stream %s has its end marker at offset %d of %+v", q.stream.name, marker, shard)
+		}
+	}
+	return nil
 }
 
 // handleDeadLetters checks the dead letters, discards some, and waits until the others have been delivered again.
