@@ -515,3 +515,27 @@ func TestWithDetailsReportsAppendTime(t *testing.T) {
 		}
 	}
 }
+
+// Publishes share frames and streams, so a frame above the broker's limit would fail or lose valid publishes.
+func TestPublishesRespectTheFrameLimitOfTheBroker(t *testing.T) {
+	forEachTransportInBubble(t, func(t *testing.T, transport client.Option) {
+		const frameBytes, count = 4 << 10, 100
+		b := clienttest.Run(t, cores(1), func(c *broker.Config) {
+			c.Limits.FrameBytes, c.Delivery.FrameBytes = frameBytes, frameBytes
+		})
+		b.Stream("orders", 1)
+		c, ctx := b.Client(transport), within(t)
+		if _, err := c.Publish(ctx, "orders", make([]byte, frameBytes), client.NoAck()); !errors.Is(err, client.ErrInvalid) {
+			t.Errorf("an oversized publish without an ack: %v", err)
+		}
+		var publishers sync.WaitGroup
+		for range count {
+			publishers.Go(func() {
+				if _, err := c.Publish(ctx, "orders", make([]byte, frameBytes/3)); err != nil {
+					t.Error(err)
+				}
+			})
+		}
+		publishers.Wait()
+	})
+}

@@ -116,7 +116,7 @@ func (f *fakeIO) SetReadDeadline(t time.Time) error {
 func offline() (*Client, []*fakeIO) {
 	c := newClient(defaultConfig(sockets.OS))
 	t := c.getStreamState("default", "orders")
-	t.route.Store(&route{shardCount: 4})
+	t.route.Store(&route{shardCount: 4, maxRecordBytes: wire.MaxFrameBytes})
 	var ios []*fakeIO
 	for _, s := range c.entryBroker.publishHolders {
 		io := newFakeIO()

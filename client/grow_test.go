@@ -23,7 +23,7 @@ func testKeyedPublishWaitsForFramesOfAnEarlierShardCount(t *testing.T) {
 	ctx := within(t)
 	p := newPublisher(t, b.dial())
 	first := start(ctx, p, []byte("first"), Key("k"))
-	grown := &route{shardCount: p.target.route.Load().shardCount + 1}
+	grown := &route{shardCount: p.target.route.Load().shardCount + 1, maxRecordBytes: maxFrameBytes}
 	p.target.route.Store(grown)
 
 	short, cancel := context.WithTimeout(ctx, 10*time.Millisecond)

@@ -346,14 +346,11 @@ func (c *Client) publishAndWait(ctx context.Context, t *streamOrCache, m *publis
 func (t *streamOrCache) enqueuePublish(ctx context.Context, m *publishInput, p *pendingPublish) (*shardQueue, error) {
 	c, stream := t.client, t.scope.Stream
 	bytes := m.encodedBytes()
-	switch maxBytes := wire.MaxFrameBytes - maxPublishHeaderBytes - len(t.concatenatedNames); {
+	switch {
 	case c.closeCalled.Load() && !m.isFlushMarker:
 		return nil, closedError("publish", stream)
 	case len(m.records) == 0 && !m.isFlushMarker:
 		return nil, invalidf("publish", stream, "the batch is empty")
-	case bytes > maxBytes:
-		return nil, invalidf("publish", stream,
-			"%d records take %d bytes in a frame, at most %d fit; publish smaller batches", len(m.records), bytes, maxBytes)
 	case ctx.Err() != nil:
 		return nil, contextError("publish", stream, ctx)
 	}
@@ -366,6 +363,11 @@ func (t *streamOrCache) enqueuePublish(ctx context.Context, m *publishInput, p *
 	}
 	if err != nil {
 		return nil, err
+	}
+	if bytes > r.maxRecordBytes {
+		t.route.Store(nil) // The next publish notices if the limit has been raised.
+		return nil, invalidf("publish", stream, "the records take %d bytes in a frame, but the broker's max_frame_bytes "+
+			"allows %d; publish smaller records or batches", bytes, r.maxRecordBytes)
 	}
 	if m.hasShard && m.shard >= r.shardCount {
 		return nil, invalidf("publish", stream, "shard %d of a stream with %d shards", m.shard, r.shardCount)

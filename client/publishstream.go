@@ -126,9 +126,10 @@ func (f *publishFrame) release() {
 // canAppend reports whether m, whose encoded size is bytes, is compatible with the frame and fits
 // into it.
 func (f *publishFrame) canAppend(m *publishInput, r *route, bytes int) bool {
+	maxBytes := min(maxFrameBytes, r.maxRecordBytes-len(m.records)) // Each record may need a byte for its attributes.
 	return f.guarantee == m.guarantee && (f.hasAttributes || !m.hasAttributes()) &&
 		f.shardCount == r.shardCount && f.routing == r.routing && (m.idHash == 0 || m.idHash != f.lastIDHash) &&
-		int(f.recordCount)+len(m.records) <= maxFrameRecords && len(f.buf)-f.recordsPos+bytes <= maxFrameBytes
+		int(f.recordCount)+len(m.records) <= maxFrameRecords && len(f.buf)-f.recordsPos+bytes <= maxBytes
 }
 
 // addPublish copies the records of m into the frame, which takes over their budget reservation.

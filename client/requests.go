@@ -258,7 +258,8 @@ func (s *requestStream) acceptFrameLocked(extended []byte) error {
 	return nil
 }
 
-// sendOneWay sends a call frame that has no response. It replaces an oversized reply with a failure.
+// sendOneWay sends a call frame that has no response. If the reply or the error of a handler is too large, it
+// sends a failure that says so.
 func (s *requestStream) sendOneWay(f *wire.Call) {
 	s.mu.Lock()
 	if err := s.acceptFrameLocked(wire.AppendCall(s.buf, f)); err != nil {

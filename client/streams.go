@@ -79,6 +79,8 @@ type route struct {
 	// over its publish streams. A nil or missing element means that the entry broker serves the
 	// shard.
 	holderByShard []*publishStreamHolder
+	// maxRecordBytes limits the encoded records of one publish frame. It follows from the frame limit of the entry broker.
+	maxRecordBytes int
 }
 
 // getStreamState returns the client's state for a stream, creating it if necessary.
@@ -225,7 +227,7 @@ func (t *streamOrCache) fetchRoute() (*route, error) {
 		kind, shardsRequest = wire.ShardKindCache, &wire.CacheShards{CacheScope: c.Cache(name).wireScope()}
 	}
 	m, err := conn.query(ctx, op, name, shardsRequest)
-	r := new(route)
+	r := &route{maxRecordBytes: conn.maxFrameBytes - maxPublishHeaderBytes - len(t.concatenatedNames)}
 	switch m := m.(type) {
 	case nil:
 		return nil, err
