@@ -157,7 +157,10 @@ func (d *deferredSet) countIn(from, to record.Offset) (count int) {
 			continue
 		}
 		for r := range b.all() {
-			if from <= r.offset && r.offset < to {
+			if r.offset >= to {
+				break
+			}
+			if r.offset >= from {
 				count++
 			}
 		}

@@ -11,7 +11,7 @@ type Trim struct {
 	HasKeptLeases bool
 
 	start  record.Offset
-	ranges []RecordRange // cover the lost records in flight, and no lease that is kept
+	ranges []RecordRange // one per change; they cover the lost records in flight, and may be empty
 }
 
 // Changes returns how many changes [Group.WriteTrim] writes in addition to those of [Group.DropDeferred]. It is 0 if
@@ -20,7 +20,7 @@ func (t Trim) Changes() int { return len(t.ranges) }
 
 // PlanTrim returns what the group loses if its shard starts at the given offset. If keepsLeases is true, leased records
 // stay in flight, so that they continue to hold back their successors. PlanTrim visits each record in flight below
-// start, and one block of deferred records.
+// start, and at most one block of deferred records.
 func (g *Group) PlanTrim(start record.Offset, keepsLeases bool) Trim {
 	t := Trim{start: start}
 	t.LostRecords = recordsBetween(g.NextOffset, start) + uint64(g.deferred().countIn(0, start))

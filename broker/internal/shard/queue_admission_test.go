@@ -371,3 +371,16 @@ func TestCorruptionKeepsTheLeasesOfOtherDeliveries(t *testing.T) {
 	a.must(a.s, GroupRequest{Op: groupSkipLost, DeliveryID: poll.DeliveryID, Claims: []GroupClaim{{From: 0, To: 2}}})
 	a.expect("only the key of the failed read", "2")
 }
+
+func TestTrimmedLeaseHasAnAgeButNoDeadLetter(t *testing.T) {
+	a := newAdmissionTest(t, GroupLimits{}, byKey)
+	a.add(0, "a", "a")
+	poll := a.must(a.s, GroupRequest{MaxRecords: 1})
+	poll.Release()
+	a.trim(a.s, 1)
+	info := a.info(a.s)
+	check(t, "oldest time", a.s.FirstAppendTimeOffCore(t.Context(), info.Position, info.Tail).IsZero(), false)
+	r := a.doGroup(a.s, GroupRequest{Op: GroupDeadLetter, Offset: 0, DeliveryID: poll.DeliveryID})
+	check(t, "outcome", r.Outcome, StaleClaim)
+	a.expect("the next record", "1")
+}

@@ -206,6 +206,9 @@ func (gs *consumerGroups) deadLetterChange(l *core.Loop, g *queue.Group, r *Grou
 		return nil
 	case d == nil && isRecordLost(r.readErr):
 		gs.counters.Lost.Add(1)
+		if r.DeliveryID != 0 {
+			r.Outcome = StaleClaim // The consumer must not assume that a dead letter exists.
+		}
 		return g.AppendMarkLost(buf, r.Offset, r.Offset+1, true)
 	// the record was delivered after r was submitted, so it was not read
 	case d == nil && r.readErr == nil:

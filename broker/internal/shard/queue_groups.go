@@ -386,7 +386,8 @@ func (gs *consumerGroups) execute(l *core.Loop, g *queue.Group, r *GroupRequest)
 				continue // the record is redelivered when its lease expires
 			}
 			if gs.isOrdered(g) {
-				run.To = g.NextLeaseOfOtherDelivery(run.From, run.To, r.DeliveryID) // See skipTrimmedOf.
+				// A corrupt range can include records that other consumers are still processing.
+				run.To = g.NextLeaseOfOtherDelivery(run.From, run.To, r.DeliveryID)
 			}
 			gs.skipLost(l, g, run.From, run.To, run.ChangelogCopyOffset != 0)
 		}

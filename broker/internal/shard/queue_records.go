@@ -54,7 +54,7 @@ func (r *GroupRequest) RecordsOffCore(dst []GroupRecord, maxBytes, recordBytes i
 				}
 			}
 			if cursor, ok := errors.AsType[*fanout.CursorError](err); ok && cursor.Available > at {
-				// An ordered group would otherwise keep the leases until they expire.
+				// The trimmed records are reported as lost, because an ordered group keeps their leases.
 				lost = append(lost, GroupClaim{From: at, To: min(cursor.Available, run.To)})
 				at, err = cursor.Available, nil
 			} else if isRecordLost(err) {

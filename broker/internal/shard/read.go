@@ -269,7 +269,7 @@ func (s *Shard) ReadOffCore(
 	return resp.Page, resp.Offset, err
 }
 
-// FirstAppendTimeOffCore returns the append time of the first record in [from, end), in UTC. It returns the
+// FirstAppendTimeOffCore returns the append time of the first retained record in [from, end), in UTC. It returns the
 // zero time if the range is empty or cannot be read. It blocks like ReadOffCore, but a remote leader
 // does not send the record, which may be large.
 func (s *Shard) FirstAppendTimeOffCore(ctx context.Context, from, end record.Offset) time.Time {
@@ -277,6 +277,9 @@ func (s *Shard) FirstAppendTimeOffCore(ctx context.Context, from, end record.Off
 		return time.Time{}
 	}
 	resp, err := s.callLeader(ctx, RPCRequest{Method: rpcRead, From: from, To: end, MaxRecords: 1, MaxBytes: 1, TimesOnly: true})
+	if trimmed, ok := errors.AsType[*fanout.CursorError](err); ok && trimmed.Available > from {
+		return s.FirstAppendTimeOffCore(ctx, trimmed.Available, end)
+	}
 	if err != nil || len(resp.Page) == 0 {
 		return time.Time{}
 	}
