@@ -342,7 +342,7 @@ var operationGroups = []operationGroup{{
 	}, {
 		route:   "GET " + groupPath,
 		summary: "Get a consumer group",
-		description: `Returns the group's settings, and its position and lag in each shard. The figures include
+		description: `Returns the group's settings, and its position and lag in each shard. These values include
 			changes that are not committed yet, so a crash or failover can move the position back.`,
 		response: api.Group{},
 	}, {
