@@ -274,7 +274,7 @@ func (c *Client) Publish(ctx context.Context, stream string, data []byte, opts .
 
 // PublishBatch is like Publish, but publishes several records atomically: they get consecutive
 // offsets in one shard and a single acknowledgement. It fails with ErrInvalid if the batch is empty
-// or does not fit into a frame of 16 MiB.
+// or exceeds the broker's max_frame_bytes, which is 16 MiB by default.
 func (c *Client) PublishBatch(ctx context.Context, stream string, batch [][]byte, opts ...PublishOption) (Ack, error) {
 	var o publishOptions
 	t, err := c.resolvePublishTarget(stream, &o, opts)

@@ -250,9 +250,9 @@ func (s *requestStream) startRequest(ctx context.Context, encode requestEncoder)
 // acceptFrameLocked replaces s.buf with extended, which has one more frame, unless that frame exceeds the broker's
 // limit. The broker would close the stream, which fails all other requests on it.
 func (s *requestStream) acceptFrameLocked(extended []byte) error {
-	if size := len(extended) - len(s.buf) - wire.HeaderBytes; size > s.conn.maxFrameBytes {
+	if size := len(extended) - len(s.buf) - wire.HeaderBytes; size > s.conn.brokerFrameBytes {
 		return fmt.Errorf("the encoded message has %d bytes; the maximum is %d (the broker's max_frame_bytes)",
-			size, s.conn.maxFrameBytes)
+			size, s.conn.brokerFrameBytes)
 	}
 	s.buf = extended
 	return nil

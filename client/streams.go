@@ -227,7 +227,7 @@ func (t *streamOrCache) fetchRoute() (*route, error) {
 		kind, shardsRequest = wire.ShardKindCache, &wire.CacheShards{CacheScope: c.Cache(name).wireScope()}
 	}
 	m, err := conn.query(ctx, op, name, shardsRequest)
-	r := &route{maxRecordBytes: conn.maxFrameBytes - maxPublishHeaderBytes - len(t.concatenatedNames)}
+	r := &route{maxRecordBytes: conn.brokerFrameBytes - maxPublishHeaderBytes - len(t.concatenatedNames)}
 	switch m := m.(type) {
 	case nil:
 		return nil, err

@@ -453,7 +453,7 @@ func (st *State) findTenant(name string) (*tenant, error) {
 	return t, nil
 }
 
-// invalidNameOr returns nameErr unless it is nil. Only then does it format an error, because an invalid name can be
+// invalidNameOr returns nameErr, or a formatted error if nameErr is nil. It never quotes an invalid name, which can be
 // as long as its request.
 func invalidNameOr(nameErr error, format string, args ...any) error {
 	if nameErr != nil {
