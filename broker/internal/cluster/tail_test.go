@@ -80,6 +80,11 @@ func zeroLast(n int) tailFault {
 	}
 }
 
+// writeBack makes the current content of a file durable, as the kernel's writeback does.
+func writeBack(m *machine, name string) {
+	m.disk.WriteFile(name, m.disk.ReadFile(name))
+}
+
 // killTogether kills machines at one instant, so that none of them reacts to the end of another.
 func (w *world) killTogether(machines ...*machine) {
 	disks := make([]*faultfs.Disk, len(machines))
@@ -113,6 +118,7 @@ func (w *world) corruptTail(_ *history, victim *machine) {
 	}
 	crashed := []*machine{victim, witness}[:min(2, 1+w.rng.IntN(4))]
 	faults := []tailFault{flipLastByte, flipLastHeader}
+	bitFlips := len(faults)
 	if w.rng.IntN(2) == 0 {
 		// After a power cut, the zeroing of the last second is not detectable.
 		faults = append(faults, zeroLast(1+w.rng.IntN(8)), zeroLast(1+w.rng.IntN(8)))
@@ -125,6 +131,12 @@ func (w *world) corruptTail(_ *history, victim *machine) {
 	fault := w.rng.IntN(len(faults))
 	w.logf("the tail of lane %d on %s gets fault %d", lane, victim.name, fault)
 	faults[fault](victim, lane)
+	if zeroed := fault >= bitFlips; zeroed {
+		// Only the END file shows that the zeroed groups existed. If the power cut below reverted it
+		// before recovery has run, the disk would equal one that never received them. That is the
+		// limit "Three faults together" in docs/guarantees.md.
+		writeBack(victim, cluster.LaneDir("lanes", lane)+"/END")
+	}
 	w.restart(victim)()
 	if w.rng.IntN(2) == 0 {
 		w.waitUpTo(time.Second)
