@@ -19,10 +19,15 @@ const ordinaryNewConnBytes = 2 * unauthenticatedConnBytes
 
 // A holder is a tenant whose connections the evictor may close.
 type holder struct {
-	tenant *flow.Meter
-	bytes  int64       // connection memory, without the connections that are closing
-	conns  []connShare // open connections, smallest first
+	tenant       *flow.Meter
+	closingBytes int64       // memory of the connections that are closing
+	conns        []connShare // open connections, smallest first
 }
+
+// bytes returns the tenant's current connection memory, without the connections that are closing.
+// The evictor compares it with the current free memory. With an older value, the tenant's growth
+// during a pass would close the connections of other tenants.
+func (h *holder) bytes() int64 { return h.tenant.ConnectionBytes() - h.closingBytes }
 
 // A connShare is the memory that one connection holds for one tenant.
 type connShare struct {
@@ -58,9 +63,9 @@ func (s *Server) evict() (isWaiting bool) {
 	holders, releasedBytes := s.measureHolders()
 	for len(holders) > 0 {
 		h := holders[m.unauthenticated]
-		if h == nil || h.bytes <= m.unauthenticatedLimitBytes() {
+		if h == nil || h.bytes() <= m.unauthenticatedLimitBytes() {
 			h = largestHolder(holders)
-			if !limit.IsExceededAfter(h.bytes, releasedBytes) {
+			if !limit.IsExceededAfter(h.bytes(), releasedBytes) {
 				break
 			}
 		}
@@ -75,7 +80,7 @@ func (s *Server) evict() (isWaiting bool) {
 		victim := h.conns[len(h.conns)-1]
 		h.conns = h.conns[:len(h.conns)-1]
 		s.closeForMemory(h, victim)
-		h.bytes -= victim.bytes
+		h.closingBytes += victim.bytes
 		releasedBytes += victim.bytes
 	}
 	m.exhausted.Store(limit.FreeBytes()+releasedBytes < 0)
@@ -87,9 +92,10 @@ func (s *Server) evict() (isWaiting bool) {
 
 // largestHolder returns the holder with the most bytes. holders is not empty.
 func largestHolder(holders map[*flow.Meter]*holder) (largest *holder) {
+	var largestBytes int64
 	for _, h := range holders {
-		if largest == nil || h.bytes > largest.bytes {
-			largest = h
+		if bytes := h.bytes(); largest == nil || bytes > largestBytes {
+			largest, largestBytes = h, bytes
 		}
 	}
 	return largest
@@ -114,7 +120,7 @@ func (s *Server) measureHolders() (holders map[*flow.Meter]*holder, releasedByte
 	for _, c := range s.connections() {
 		c.reservation.memory.eachMeter(func(tenant, meter *flow.Meter) {
 			if holders[tenant] == nil {
-				holders[tenant] = &holder{tenant: tenant, bytes: tenant.ConnectionBytes()}
+				holders[tenant] = &holder{tenant: tenant}
 				sharedBytes[tenant] = tenant.Bytes(flow.MemoryDeliveries)
 			}
 			holders[tenant].conns = append(holders[tenant].conns, connShare{c, meter.ConnectionBytes()})
@@ -130,7 +136,7 @@ func (s *Server) measureHolders() (holders map[*flow.Meter]*holder, releasedByte
 				open = append(open, share)
 				continue
 			}
-			h.bytes -= share.bytes
+			h.closingBytes += share.bytes
 			releasedBytes += share.bytes
 		}
 		slices.SortFunc(open, func(a, b connShare) int { return cmp.Compare(a.bytes, b.bytes) })
@@ -152,7 +158,7 @@ func (s *Server) closeForMemory(h *holder, victim connShare) {
 	m.connsClosed.Add(1)
 	s.peerLog.Warn(LogEvicted, victim.conn.RemoteAddr(),
 		"it holds %d of the %d bytes of %s, and memory_budget is %d bytes",
-		victim.bytes, h.bytes, owner, m.config.Limit.BudgetBytes())
+		victim.bytes, h.bytes(), owner, m.config.Limit.BudgetBytes())
 	victim.conn.Close(CloseOverloaded, "overloaded")
 }
 
