@@ -29,6 +29,9 @@ type terminal struct {
 	screen  *vt.SafeEmulator
 	raw     syncBuffer    // all output of the process
 	changed chan struct{} // closed at the end of its output
+
+	drawing sync.Mutex // held while the screen changes or is captured
+	words   []word     // the words of the screen that press returned last
 }
 
 func must(t testing.TB, err error) {
@@ -67,6 +70,8 @@ func openTerminal(t testing.TB, width, height int, environ []string, args ...str
 }
 
 func (term *terminal) Write(p []byte) (int, error) {
+	term.drawing.Lock()
+	defer term.drawing.Unlock()
 	n, err := io.MultiWriter(&term.raw, term.screen).Write(p)
 	select {
 	case term.changed <- struct{}{}:
@@ -80,7 +85,11 @@ func (term *terminal) resize(width, height int) {
 	must(term.t, resizePTY(term.master, width, height))
 }
 
-func (term *terminal) text() string {
+// capture returns the text of the screen, and stores the words of the same screen in term.words.
+func (term *terminal) capture() string {
+	term.drawing.Lock()
+	defer term.drawing.Unlock()
+	term.words = term.readWords()
 	return regexp.MustCompile(`(?m)[ \r]+$`).ReplaceAllString(ansi.Strip(term.screen.Render()), "")
 }
 
@@ -90,7 +99,7 @@ func (term *terminal) press(keys string, texts ...string) string {
 	term.t.Helper()
 	term.master.WriteString(keys)
 	for running, timeout := true, time.After(testTimeout); ; {
-		screen := term.text()
+		screen := term.capture()
 		missing := slices.IndexFunc(texts, func(text string) bool { return !strings.Contains(screen, text) })
 		if missing < 0 {
 			return screen
@@ -120,7 +129,7 @@ type word struct {
 	text, style string
 }
 
-func (term *terminal) words() (words []word) {
+func (term *terminal) readWords() (words []word) {
 	for y := range term.screen.Height() {
 		before := ""
 		for x := range term.screen.Width() {
@@ -153,9 +162,9 @@ func cellStyle(cell *uv.Cell) string {
 	return "plain"
 }
 
-// wordsIn returns all words that have the given style.
+// wordsIn returns the words with the given style on the screen that press returned last.
 func (term *terminal) wordsIn(look string) (text string) {
-	for _, w := range term.words() {
+	for _, w := range term.words {
 		if w.style == look {
 			text += " " + w.text
 		}
@@ -163,8 +172,8 @@ func (term *terminal) wordsIn(look string) (text string) {
 	return strings.TrimSpace(text)
 }
 
-// svg renders the screen. Words are positioned individually and bars are shapes, so the image does
-// not depend on a font.
+// svg renders the screen that press returned last. Words are positioned individually and bars are
+// shapes, so the image does not depend on a font.
 func (term *terminal) svg() string {
 	const cellWidth, cellHeight, margin = 9, 20, 24
 	var out strings.Builder
@@ -174,7 +183,7 @@ func (term *terminal) svg() string {
 .plain{fill:#dcdcd7}.bold{fill:#fff;font-weight:700}.quiet{fill:#85878e}.red{fill:#ff7b66}.amber{fill:#e9a63c}</style>
 <rect width="100%%" height="100%%" rx="8" fill="#141517"/>
 `, term.screen.Width()*cellWidth+2*margin, term.screen.Height()*cellHeight+2*margin)
-	for _, w := range term.words() {
+	for _, w := range term.words {
 		x, y, runes := margin+w.x*cellWidth, margin+w.y*cellHeight+15, []rune(w.text)
 		if runes[0] < '▁' || runes[0] > '█' {
 			fmt.Fprintf(&out, "<text class=%q x=\"%d\" y=\"%d\">%s</text>\n", w.style, x, y, html.EscapeString(w.text))
