@@ -97,12 +97,13 @@ func (b *broker) info(s *Shard) GroupInfo {
 	return b.must(s, GroupRequest{Op: GroupDescribe}).Info
 }
 
-// trim moves the start of the log.
+// trim moves the start of the log. Like TrimOffCore, it returns once disk reads see the new start.
 func (b *broker) trim(s *Shard, start record.Offset) {
 	b.t.Helper()
 	b.eventually(s, "the start of the log moves", func(l *core.Loop) bool {
 		_ = s.advanceStartOffset(l, start, wal.Periodic)
-		return s.log.startOffset == start
+		visibleStart, _, _ := s.log.lane.Log().RangeOffCore(s.log.id)
+		return s.log.startOffset == start && visibleStart == start
 	})
 }
 
