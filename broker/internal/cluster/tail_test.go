@@ -85,6 +85,16 @@ func writeBack(m *machine, name string) {
 	m.disk.WriteFile(name, m.disk.ReadFile(name))
 }
 
+// isRecovering reports whether the process is still opening its logs.
+func (p *process) isRecovering() bool {
+	select {
+	case <-p.started:
+		return false
+	default:
+		return true
+	}
+}
+
 // killTogether kills machines at one instant, so that none of them reacts to the end of another.
 func (w *world) killTogether(machines ...*machine) {
 	disks := make([]*faultfs.Disk, len(machines))
@@ -131,15 +141,15 @@ func (w *world) corruptTail(_ *history, victim *machine) {
 	fault := w.rng.IntN(len(faults))
 	w.logf("the tail of lane %d on %s gets fault %d", lane, victim.name, fault)
 	faults[fault](victim, lane)
-	if zeroed := fault >= bitFlips; zeroed {
-		// Only the END file shows that the zeroed groups existed. If the power cut below reverted it
-		// before recovery has run, the disk would equal one that never received them. That is the
-		// limit "Three faults together" in docs/guarantees.md.
-		writeBack(victim, cluster.LaneDir("lanes", lane)+"/END")
-	}
 	w.restart(victim)()
 	if w.rng.IntN(2) == 0 {
 		w.waitUpTo(time.Second)
+		if zeroed := fault >= bitFlips; zeroed && victim.process.isRecovering() {
+			// Until recovery has run, only the END file shows that the zeroed groups existed. If the
+			// power cut reverted it, the disk would equal one that never received them. That is the
+			// limit "Three faults together" in docs/guarantees.md.
+			writeBack(victim, cluster.LaneDir("lanes", lane)+"/END")
+		}
 		w.powerCut(victim)()
 	}
 	w.restart(lagging)()
