@@ -516,14 +516,25 @@ func (l *fakeListener) serveStream(peer *fakePeer, st transportStream) {
 			close(feed.deliver)
 			continue
 		}
-		response := l.respond(feed, m)
-		if response == nil {
-			return
-		}
-		if _, err := st.Write(wire.AppendMessage(nil, response)); err != nil {
+		if !l.writeResponse(feed, m) {
 			return
 		}
 	}
+}
+
+// writeResponse responds to a JSON request, and reports whether the stream stays open. As in a real broker, the
+// response to a subscribe precedes the events of its subscription.
+func (l *fakeListener) writeResponse(f *fakeFeed, m wire.Message) bool {
+	if _, isSubscribe := m.(*wire.Subscribe); isSubscribe {
+		f.mu.Lock()
+		defer f.mu.Unlock()
+	}
+	response := l.respond(f, m)
+	if response == nil {
+		return false
+	}
+	_, err := f.st.Write(wire.AppendMessage(nil, response))
+	return err == nil
 }
 
 // A fakePublisher serves one publish stream.
