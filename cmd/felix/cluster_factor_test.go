@@ -14,6 +14,7 @@ func TestReplicationFactorCommand(t *testing.T) {
 	node := func(name, token string) *fixture {
 		c := broker.Config{DataDir: filepath.Join(dir, name), Cluster: broker.ClusterConfig{Name: name, Join: token}}
 		c.Log.SegmentBytes = 1 << 20
+		c.Cores = 1 // The cluster has one lane per core, and all five brokers share the CPUs of this machine.
 		return newFixture(t, c)
 	}
 	a := node("a", "")
