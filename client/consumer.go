@@ -43,6 +43,8 @@ type consumerStream struct {
 	initialSettleFrames  uint64            // frames that were sent when the stream was opened
 	settleScratch        []wire.Settle     // for encoding
 	revokedBelowSequence map[uint32]uint64 // by shard: a seek revoked deliveries with lower sequences
+
+	losses map[uint32]wire.ConsumerLoss // by shard: the latest loss that the broker has sent
 }
 
 // forEachTransport calls f for cs, or in direct mode for each of its links.
@@ -102,6 +104,7 @@ type groupDelivery struct {
 	// broker has counted the new attempt before it passes a record to the application. Otherwise a
 	// record that crashes its consumer might never reach the attempt limit.
 	redelivered bool
+	redriven    bool // the records are copies of dead letters, which outlive a trim
 }
 
 // nextClaim removes the next record from the delivery and returns it. Its lease may already have
@@ -620,6 +623,8 @@ func (g *Group) readFrames(cs *consumerStream, op string) error {
 			err = h.Parse(body)
 			if err == nil && h.IsNotice {
 				g.handleNotice(&h)
+			} else if err == nil && h.HasLoss {
+				g.handleLoss(cmp.Or(cs.parent, cs), h.Shard, h.Loss)
 			} else if err == nil && h.Status != 0 {
 				err = g.handleShardStatus(cs, &h)
 			} else if err == nil && h.DeliveryID == 0 {
@@ -670,7 +675,7 @@ func (g *Group) addDelivery(cs *consumerStream, h *wire.ConsumerHeader, e *wire.
 		shard: h.Shard, id: h.DeliveryID, attempts: int(h.Attempts), baseOffset: e.BaseOffset,
 		unreadEvents: *e, publisher: publisher, openLeases: n,
 		group: g, leases: make([]lease, n), recordBytes: int64(len(e.Records)), arrivedAt: now, redelivered: h.Redelivered,
-		sequence: h.Sequence,
+		sequence: h.Sequence, redriven: h.Redriven,
 	}
 	for i := range out.leases {
 		out.leases[i] = lease{
@@ -691,6 +696,7 @@ func (g *Group) addDelivery(cs *consumerStream, h *wire.ConsumerHeader, e *wire.
 	if h.Sequence < cs.revokedBelowSequence[h.Shard] {
 		g.revokeDeliveries(h.Shard, cs.revokedBelowSequence[h.Shard])
 	}
+	g.dropDeletedRecords(out, cs.losses[h.Shard].StartOffset)
 	if g.prefetchStopped {
 		g.releasePrefetched()
 	}

@@ -35,9 +35,10 @@ type Group struct {
 	name              string
 	prefetchRecords   int
 	prefetchBytes     int64
-	visibilityTimeout time.Duration // startLeaseLoop may change it, under mu, before the first delivery
-	hasOwnPrefetch    bool          // the consumer has the option Prefetch
-	hasOwnVisibility  bool          // the consumer has the option Visibility
+	visibilityTimeout time.Duration    // startLeaseLoop may change it, under mu, before the first delivery
+	hasOwnPrefetch    bool             // the consumer has the option Prefetch
+	hasOwnVisibility  bool             // the consumer has the option Visibility
+	onLoss            func(*LossError) // nil selects the log
 
 	ctx              context.Context // canceled by Close or by a fatal error; the cause is an *Error
 	cancel           context.CancelCauseFunc
@@ -66,6 +67,8 @@ type Group struct {
 	attemptReportsInFlight int    // frames from reportStartedAttempts that have no response yet
 	groupExists            bool   // the broker has confirmed that the group exists, so a reconnection does not create it
 	previousMemberID       uint32 // member ID of an earlier stream until wire.SettleLeave is sent; 0 if none
+
+	unreportedLosses map[uint32]uint64 // by shard: lost records that onLoss has not received; nil if none
 }
 
 // A Claim is a record that is leased to this consumer. Settle it with [Group.Ack], [Group.Nack] or
@@ -175,6 +178,7 @@ func (c *Client) Group(stream, name string, opts ...GroupOption) (*Group, error)
 //
 // An error ends the iteration. It is the context's error, ErrClosed after Close, ErrGroupDeleted if
 // the group was deleted, or the failure that stopped the consumer.
+// Records that the stream deletes before they are finished do not end the iteration; see [OnLoss].
 func (g *Group) Messages(ctx context.Context) iter.Seq2[Claim, error] {
 	return func(yield func(Claim, error) bool) {
 		g.startOnce.Do(func() { g.spawn(g.consumeLoop) })
@@ -198,6 +202,10 @@ func (g *Group) nextClaim(ctx context.Context) (Claim, error) {
 			return Claim{}, g.stopCause()
 		}
 		g.mu.Lock()
+		if g.unreportedLosses != nil {
+			g.unlockAndReportLosses()
+			continue
+		}
 		g.prefetchPaused = g.prefetchStopped
 		m, more := g.dequeueClaim()
 		g.updatePrefetchWindow()

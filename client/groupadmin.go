@@ -26,6 +26,7 @@ type GroupInfo struct {
 	Lag                uint64 // records that were never delivered, including KeyBlocked and excluding Delayed
 	Delayed            uint64 // records that wait for their delivery time or for a retry
 	KeyBlocked         uint64 // records that wait for an earlier record of their key
+	LostRecords        uint64 // total of the unfinished records that retention, a trim or corruption has removed
 }
 
 // Describe returns the group's progress in each shard, indexed by shard number.
@@ -37,6 +38,7 @@ func (g *Group) Describe(ctx context.Context) ([]GroupInfo, error) {
 			Shard: uint32(i), Exists: v.HasCommitted, Committed: v.Committed, Tail: v.Tail, InFlight: v.InFlight,
 			AwaitingRedelivery: v.AwaitingRedelivery, DeadLetters: v.DeadLetters,
 			Lag: v.Details.Lag, Delayed: v.Details.Delayed, KeyBlocked: v.Details.KeyBlocked,
+			LostRecords: v.Details.LostRecords,
 		}
 	}
 	return all, err

@@ -57,7 +57,8 @@ func GracePeriod(d time.Duration) RunOption {
 }
 
 // OnError sets the function that receives the errors that do not stop Run: errors and panics of the
-// handler, and results that the broker did not accept. Several goroutines may call report at once. By
+// handler, results that the broker did not accept, and a [LossError] unless the consumer has [OnLoss].
+// Several goroutines may call report at once. By
 // default, these errors are logged with [slog.Default].
 func OnError(report func(error)) RunOption {
 	return func(p *workerPool) error {
@@ -154,6 +155,9 @@ func (g *Group) Run(ctx context.Context, handler func(context.Context, Claim) er
 	g.startOnce.Do(func() {
 		if !g.hasOwnPrefetch {
 			g.prefetchRecords = min(max(prefetchPerWorker*p.concurrency, defaultPrefetch), maxPrefetch)
+		}
+		if g.onLoss == nil {
+			g.onLoss = func(loss *LossError) { p.report(loss) }
 		}
 		g.spawn(g.consumeLoop)
 		started = true

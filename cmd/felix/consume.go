@@ -113,7 +113,7 @@ func (o *consumer) run(cmd *cobra.Command) error {
 		return err
 	}
 	defer c.Close()
-	o.Group, err = c.Group(o.stream, o.group, client.Prefetch(o.concurrency))
+	o.Group, err = c.Group(o.stream, o.group, client.Prefetch(o.concurrency), client.OnLoss(o.printLoss))
 	if err != nil {
 		return err
 	}
@@ -168,6 +168,14 @@ func (o *consumer) consume(ctx context.Context) error {
 		return *err
 	}
 	return nil
+}
+
+// printLoss reports lost records on standard error.
+func (o *consumer) printLoss(loss *client.LossError) {
+	o.outputMu.Lock()
+	defer o.outputMu.Unlock()
+	fmt.Fprintf(o.stderr, "felix: group %s lost %s of shard %d to retention, a trim or corruption\n",
+		loss.Group, pluralize(int(loss.Records), "unfinished record"), loss.Shard)
 }
 
 // recordOutputError describes a record whose output could not be written. The record is not

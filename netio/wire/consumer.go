@@ -193,13 +193,14 @@ const (
 	ShardSkipsSoloRecords ShardStatus = 8
 )
 
-// A ConsumerHeader is the body of a frame that the broker sends to a consumer. It has four forms:
+// A ConsumerHeader is the body of a frame that the broker sends to a consumer. It has five forms:
 //
 //   - If DeliveryID is nonzero, it describes the delivery of the records in the next event frame.
 //   - If SettledFrames is nonzero, it confirms that many settle frames, starting with the oldest
 //     frame that has no response yet.
 //   - If IsNotice is set, it reports the state of the group.
 //   - If Status is nonzero, it reports the state of Shard to a direct consumer.
+//   - If HasLoss is set, it reports that the group has lost records of Shard.
 type ConsumerHeader struct {
 	DeliveryID    uint64 // ID of the delivery, unique within its shard
 	Sequence      uint64 // orders the delivery relative to seeks in its shard; see RevokedBelowSequence
@@ -210,6 +211,8 @@ type ConsumerHeader struct {
 	// attempt. The consumer waits for the response to SettleStart before it passes such a record to
 	// the application.
 	Redelivered bool
+	// Redriven is set if the records are copies of dead letters, to which ConsumerLoss.StartOffset does not apply.
+	Redriven bool
 	// IsNotice is set if the frame carries neither a delivery nor a response. A notice confirms
 	// that the group exists, and reports that a seek has revoked the deliveries of Shard whose
 	// Sequence is below RevokedBelowSequence. Such a delivery may still arrive after the notice.
@@ -218,17 +221,39 @@ type ConsumerHeader struct {
 
 	Status         ShardStatus
 	OfferedRecords uint32 // with ShardReady: the consumer's share of the available records; may be 0
+
+	HasLoss bool
+	Loss    ConsumerLoss
 }
+
+// A ConsumerLoss describes the records that a group has lost in one shard. It replaces the shard's previous
+// ConsumerLoss. Its values can decrease after a failover.
+type ConsumerLoss struct {
+	// StartOffset is the shard's oldest offset. A delivery of deleted records may still arrive afterwards.
+	StartOffset     record.Offset
+	Records         uint64 // total of the records that were removed before the group settled them
+	ReportedRecords uint64 // the part of Records that was reported earlier, to any consumer
+}
+
+// consumerLossBytes is the body size of a loss, which distinguishes it from a notice.
+const consumerLossBytes = 40
+
+// The flags of a delivery.
+const (
+	deliveryRedelivered = 1
+	deliveryRedriven    = 2
+)
 
 // shardStatusBytes is the body size of a status, which distinguishes it from a notice.
 const shardStatusBytes = 21
 
 // AppendConsumerHeader appends h to dst as a complete frame. The body depends on the form of h:
 //
-//	delivery  u64 delivery, u64 sequence, u32 shard, u16 attempts, u8 redelivered
+//	delivery  u64 delivery, u64 sequence, u32 shard, u16 attempts, u8 flags
 //	response  u64 0, u32 settled frames
 //	notice    u64 0, u32 0, u32 shard, u64 revoked_below
 //	status    u64 0, u32 0, u32 shard, u32 offered, u8 status
+//	loss      u64 0, u32 0, u32 shard, u64 start offset, u64 lost, u64 reported
 func AppendConsumerHeader(dst []byte, h ConsumerHeader) []byte {
 	if h.Status != 0 {
 		dst = AppendHeader(dst, Header{Flags: FlagConsumer, Length: shardStatusBytes})
@@ -237,6 +262,15 @@ func AppendConsumerHeader(dst []byte, h ConsumerHeader) []byte {
 		dst = binary.BigEndian.AppendUint32(dst, h.Shard)
 		dst = binary.BigEndian.AppendUint32(dst, h.OfferedRecords)
 		return append(dst, byte(h.Status))
+	}
+	if h.HasLoss {
+		dst = AppendHeader(dst, Header{Flags: FlagConsumer, Length: consumerLossBytes})
+		dst = binary.BigEndian.AppendUint64(dst, 0)
+		dst = binary.BigEndian.AppendUint32(dst, 0)
+		dst = binary.BigEndian.AppendUint32(dst, h.Shard)
+		dst = binary.BigEndian.AppendUint64(dst, uint64(h.Loss.StartOffset))
+		dst = binary.BigEndian.AppendUint64(dst, h.Loss.Records)
+		return binary.BigEndian.AppendUint64(dst, h.Loss.ReportedRecords)
 	}
 	if h.IsNotice {
 		dst = AppendHeader(dst, Header{Flags: FlagConsumer, Length: 24})
@@ -255,10 +289,14 @@ func AppendConsumerHeader(dst []byte, h ConsumerHeader) []byte {
 	dst = binary.BigEndian.AppendUint64(dst, h.Sequence)
 	dst = binary.BigEndian.AppendUint32(dst, h.Shard)
 	dst = binary.BigEndian.AppendUint16(dst, h.Attempts)
+	var flags byte
 	if h.Redelivered {
-		return append(dst, 1)
+		flags |= deliveryRedelivered
 	}
-	return append(dst, 0)
+	if h.Redriven {
+		flags |= deliveryRedriven
+	}
+	return append(dst, flags)
 }
 
 // Parse decodes the body of a consumer frame from the broker into h. Errors wrap ErrMalformed.
@@ -274,6 +312,12 @@ func (h *ConsumerHeader) Parse(body []byte) error {
 			if h.Status == 0 {
 				return fmt.Errorf("%w: the status of shard %d has no flags", ErrMalformed, h.Shard)
 			}
+		} else if h.SettledFrames == 0 && len(body) == consumerLossBytes {
+			h.HasLoss = true
+			h.Shard = r.readUint32("shard")
+			h.Loss.StartOffset = record.Offset(r.readUint64("start"))
+			h.Loss.Records = r.readUint64("lost")
+			h.Loss.ReportedRecords = r.readUint64("reported")
 		} else if h.SettledFrames == 0 {
 			h.IsNotice = true
 			h.Shard = r.readUint32("shard")
@@ -283,11 +327,12 @@ func (h *ConsumerHeader) Parse(body []byte) error {
 		h.Sequence = r.readUint64("sequence")
 		h.Shard = r.readUint32("shard")
 		h.Attempts = r.readUint16("attempts")
-		redelivered := r.readUint8("redelivered")
-		if redelivered > 1 {
-			return fmt.Errorf("%w: redelivered flag is %d, want 0 or 1", ErrMalformed, redelivered)
+		flags := r.readUint8("flags")
+		if flags&^(deliveryRedelivered|deliveryRedriven) != 0 {
+			return fmt.Errorf("%w: unknown delivery flags %#x", ErrMalformed, flags)
 		}
-		h.Redelivered = redelivered == 1
+		h.Redelivered = flags&deliveryRedelivered != 0
+		h.Redriven = flags&deliveryRedriven != 0
 	}
 	return r.err()
 }

@@ -99,6 +99,9 @@ const (
 	// GroupConsume.Shards).
 	FeatureDirectConsumers Features = 0x0000_0400 << 32
 
+	// FeatureGroupLoss enables ConsumerHeader.Loss, ConsumerHeader.Redriven and GroupDetails.LostRecords.
+	FeatureGroupLoss Features = 0x0000_0040 << 32
+
 	// FeatureRecordAttributes lets records have a key and headers. Clients send them in PublishIf
 	// or in a binary publish that specifies its shard (Publish.HasAttributes), and receive them in
 	// event frames (FlagEventAttributes) and StreamRecords. Clients without the feature receive

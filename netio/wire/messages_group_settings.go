@@ -58,9 +58,10 @@ func (s *GroupStart) encodeOrDecode(f *fieldCodec) {
 
 // GroupDetails is the part of a GroupInfo that needs FeatureGroupSettings.
 type GroupDetails struct {
-	Lag        uint64 // number of records that were never delivered, including KeyBlocked
-	Delayed    uint64 // number of records that wait for their delivery time or for a retry
-	KeyBlocked uint64 // number of records that wait for an earlier record of their key
+	Lag         uint64 // number of records that were never delivered, including KeyBlocked
+	Delayed     uint64 // number of records that wait for their delivery time or for a retry
+	KeyBlocked  uint64 // number of records that wait for an earlier record of their key
+	LostRecords uint64 // number of records that were removed before they were settled; needs FeatureGroupLoss
 	// EffectiveLeaseMillis is the group's lease time, or the broker's if the group has none.
 	EffectiveLeaseMillis uint64
 	Settings             GroupSettings
@@ -70,6 +71,7 @@ func (d *GroupDetails) encodeOrDecode(f *fieldCodec) {
 	uintField(f, "lag", &d.Lag)
 	uintField(f, "delayed", &d.Delayed)
 	uintField(f, "key_blocked", &d.KeyBlocked)
+	omitZeroUintField(f, "lost", &d.LostRecords)
 	uintField(f, "effective_lease_ms", &d.EffectiveLeaseMillis)
 	f.objectField("settings", d.Settings.encodeOrDecode)
 }

@@ -43,7 +43,7 @@ const (
 		wire.FeatureDeduplication |
 		wire.FeatureHeartbeat | wire.FeatureBrokerIdentity | wire.FeatureIncarnations | wire.FeatureGroupSettings |
 		wire.FeatureExactResults | wire.FeatureCounterLifecycle | wire.FeatureBinaryCacheRequests |
-		wire.FeatureDirectConsumers
+		wire.FeatureDirectConsumers | wire.FeatureGroupLoss
 
 	pipelineFeatures = wire.FeaturePublishPipeline | wire.FeatureStreamPublishWindow
 )

@@ -380,7 +380,8 @@ func (claim *groupClaim) appendFrames(dst []byte, records []shard.GroupRecord) [
 		for ; n < len(records) && len(claim.scratch) < eventWriteBytes; n++ {
 			r := &records[n]
 			if r.Attempts != first.Attempts || r.Publisher != first.Publisher || r.HasAttributes != first.HasAttributes ||
-				r.Offset != first.Offset+record.Offset(n) || n > 0 && r.Offset == claim.FirstNewOffset {
+				r.Offset != first.Offset+record.Offset(n) || n > 0 && r.Offset == claim.FirstNewOffset ||
+				r.IsRedriven != first.IsRedriven {
 				break
 			}
 			claim.scratch = wire.AppendTimedRecord(claim.scratch, uint64(max(r.AppendMicros, 0)), r.Payload)
@@ -395,6 +396,7 @@ func (claim *groupClaim) appendFrames(dst []byte, records []shard.GroupRecord) [
 		dst = wire.AppendConsumerHeader(dst, wire.ConsumerHeader{
 			DeliveryID: claim.DeliveryID, Shard: claim.Shard.Index(), Attempts: first.Attempts,
 			Redelivered: first.Offset < claim.FirstNewOffset, Sequence: claim.DeliverySequence,
+			Redriven: first.IsRedriven && claim.shardWait.consumer.stream.features.Has(wire.FeatureGroupLoss),
 		})
 		claim.encodedBytes += uint64(len(claim.scratch))
 		dst = wire.AppendEvents(dst, &e)

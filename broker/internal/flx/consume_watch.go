@@ -8,7 +8,7 @@ import (
 	"felix/wal/record"
 )
 
-// This file attaches a consumer to its group, and reports seeks and deletions to it. A consumer
+// This file attaches a consumer to its group, and reports seeks, lost records and deletions to it. A consumer
 // creates its group once, in every shard. All its later requests need the group to exist.
 
 // A consumerShardRequest is a consumer's request to create or watch its group on one shard. Its response is
@@ -48,7 +48,7 @@ func (c *consumer) createGroup(l *core.Loop) {
 	created := func(l *core.Loop) {
 		c.pendingGroupCreates--
 		if c.pendingGroupCreates == 0 {
-			c.sendGroupNotice(0, 0)
+			c.sendNotice(wire.ConsumerHeader{IsNotice: true})
 			c.attachToGroup(l)
 		}
 	}
@@ -68,42 +68,43 @@ func (c *consumer) createGroup(l *core.Loop) {
 // attachToGroup starts to wait for records and for changes to the group.
 func (c *consumer) attachToGroup(l *core.Loop) {
 	c.groupWatches = make([]*consumerShardRequest, len(c.shards))
-	for i, shard := range c.shards {
+	for i, sh := range c.shards {
 		if c.consumes(i) {
-			c.watchGroup(l, shard, 0)
+			c.watchGroup(l, sh, 0, shard.GroupLoss{})
 			c.shardWaits[i].submit(l, false)
 		}
 	}
 }
 
-// watchGroup asks the shard to report when the group is deleted or a seek revokes deliveries.
-// knownRevokedBelow is the last RevokedBelowSequence that the consumer has seen. The client is
-// notified of either event, and after a seek the watch is renewed.
-func (c *consumer) watchGroup(l *core.Loop, sh *shard.Shard, knownRevokedBelow uint64) {
+// watchGroup asks the shard to report when the group is deleted, a seek revokes deliveries or the group loses records.
+// The last two arguments are the values that the consumer has seen. The client is notified of each event, and the
+// watch is renewed unless the group was deleted.
+func (c *consumer) watchGroup(l *core.Loop, sh *shard.Shard, knownRevokedBelow uint64, knownLoss shard.GroupLoss) {
 	r := &consumerShardRequest{consumer: c}
 	r.Shard = sh
 	r.GroupRequest = shard.GroupRequest{
 		Op: shard.GroupWatch, Wait: true, MustExist: true, RevokedBelowSequence: knownRevokedBelow,
+		WatchesLoss: c.stream.features.Has(wire.FeatureGroupLoss), Loss: knownLoss,
 	}
 	r.onSuccess = func(l *core.Loop) {
 		if r.RevokedBelowSequence > knownRevokedBelow {
-			c.sendGroupNotice(sh.Index(), r.RevokedBelowSequence)
+			c.sendNotice(wire.ConsumerHeader{IsNotice: true, Shard: sh.Index(), RevokedBelowSequence: r.RevokedBelowSequence})
 		}
-		c.watchGroup(l, sh, r.RevokedBelowSequence)
+		if r.Loss != knownLoss {
+			c.sendNotice(wire.ConsumerHeader{HasLoss: true, Shard: sh.Index(), Loss: wire.ConsumerLoss(r.Loss)})
+		}
+		c.watchGroup(l, sh, r.RevokedBelowSequence, r.Loss)
 	}
 	c.groupWatches[sh.Index()] = r
 	r.send(l)
 }
 
-// sendGroupNotice notifies the client that the shard has revoked all deliveries whose sequence number is
-// less than revokedBelow. If both arguments are zero, the notice reports that the group has been
-// created.
-func (c *consumer) sendGroupNotice(shard uint32, revokedBelow uint64) {
+// sendNotice queues a frame that reports a change of the group.
+func (c *consumer) sendNotice(notice wire.ConsumerHeader) {
 	out := &c.stream.writer
 	if out.closed || out.sendFailed {
 		return
 	}
-	notice := wire.ConsumerHeader{IsNotice: true, Shard: shard, RevokedBelowSequence: revokedBelow}
 	out.encodedResponses = wire.AppendConsumerHeader(out.encodedResponses, notice)
 	c.stream.conn.coreState.queueResponses(c.stream)
 	c.stream.conn.loop.WakeOffCore() // the responses of this pass may have been written already

@@ -119,6 +119,9 @@ func (req *groupRequest) buildGroupInfo() *wire.GroupInfo {
 		Lag: i.Lag(), Delayed: i.Delayed, KeyBlocked: i.KeyBlocked,
 		EffectiveLeaseMillis: uint64(lease.Milliseconds()), Settings: settings,
 	}
+	if req.stream.features.Has(wire.FeatureGroupLoss) {
+		response.Details.LostRecords = i.LostRecords
+	}
 	return response
 }
 

@@ -33,6 +33,7 @@ import (
 //	undefer      offset delta*
 //	drop         partition, from, to
 //	wait for key offset
+//	report loss  reported lost records
 //
 //	options      ordering, block on dead letter, max attempts, lease time in microseconds, subscriber
 //	record       attempts, reason, dead-letter time, append time, key length + 1 (0 for no key), key,
@@ -60,6 +61,7 @@ const (
 	opUndefer            op = 17 // removes deferred records from one block
 	opDropDeferred       op = 18 // removes a range of deferred records from the blocks of one partition
 	opRedriveInOrder     op = 19 // makes a dead letter wait until its key is free
+	opReportLoss         op = 20 // sets Group.ReportedLostRecords
 )
 
 // appendUvarints appends each number to dst as an unsigned varint.
@@ -183,6 +185,11 @@ func (g *Group) AppendMarkLost(dst []byte, from, to record.Offset, includeCopied
 	lost := g.LostRecords + g.CountLost(from, to, includeCopied)
 	skipped := g.LostBeforeNext + recordsBetween(g.NextOffset, next)
 	return g.appendChange(dst, opMarkLost, uint64(from), uint64(to), copies, uint64(next), lost, skipped)
+}
+
+// AppendReportLoss appends a change that sets ReportedLostRecords.
+func (g *Group) AppendReportLoss(dst []byte, lostRecords uint64) []byte {
+	return g.appendChange(dst, opReportLoss, lostRecords)
 }
 
 // recordsBetween returns the number of records in [from, to). It returns 0 if the range spans an
@@ -437,7 +444,7 @@ func CheckChange(change []byte) error {
 		for len(r.rest) > 0 {
 			r.skipUvarints(1)
 		}
-	case opDiscardDeadLetter, opSeek, opRedriveInOrder:
+	case opDiscardDeadLetter, opSeek, opRedriveInOrder, opReportLoss:
 		r.skipUvarints(1)
 	case opDeadLetter, opRelocateDeadLetter:
 		r.deadRecord()
@@ -595,6 +602,9 @@ func (s *State) Apply(changeOffset record.Offset, change []byte) (deletesData bo
 		}
 		s.removeInFlightRange(changeOffset, g, 0, ^record.Offset(0), true)
 		s.setCounters(changeOffset, g, r.offset(), g.LostRecords, 0)
+	case opReportLoss:
+		s.setCounters(changeOffset, g, g.NextOffset, g.LostRecords, g.LostBeforeNext) // records the undo
+		g.ReportedLostRecords = r.uvarint()
 	case opMarkLost:
 		s.removeInFlightRange(changeOffset, g, r.offset(), r.offset(), r.uvarint() != 0)
 		s.setCounters(changeOffset, g, r.offset(), r.uvarint(), r.uvarint())

@@ -19,8 +19,9 @@ func PartitionOf(name string) int { return int(record.KeyHash([]byte(name)) % Pa
 // The kinds of sections in a checkpoint partition, other than a group without options. A section starts with a
 // zero, which cannot be the length of a name.
 const (
-	sectionOptions = 1
-	sectionBlock   = 2
+	sectionOptions      = 1
+	sectionBlock        = 2
+	sectionReportedLoss = 3
 )
 
 // The flags of an entry in a checkpoint. The bits 1 to 8 hold the LeaseMode of a leased entry.
@@ -39,7 +40,7 @@ const (
 //
 //	partition  (group | 0, sectionOptions, options, group | 0, sectionBlock, block)*
 //	group      name length, name, next, lost, skipped, max in flight, delay count, delays,
-//	           in-flight entries, dead-letter entries
+//	           in-flight entries, dead-letter entries, [0, sectionReportedLoss, reported lost records]
 //	entries    count, then for each entry: offset delta, due, copy offset, member, attempts, delivery,
 //	           flags, [key hash (8 bytes)], [lease duration in milliseconds]
 //	block      name length, name, record list
@@ -63,6 +64,9 @@ func (s *State) AppendPartition(dst []byte, partition int) []byte {
 		}
 		dst = g.inFlight.appendEncoded(dst)
 		dst = g.deadLetters.appendEncoded(dst)
+		if g.ReportedLostRecords != 0 {
+			dst = appendUvarints(dst, 0, sectionReportedLoss, g.ReportedLostRecords)
+		}
 	}
 	for _, g := range s.groups {
 		add(g)
@@ -138,6 +142,13 @@ func (s *State) RestorePartition(partition int, snapshot []byte) error {
 			if !r.readBlock(sets, partition) {
 				return errMalformed
 			}
+			continue
+		case sectionReportedLoss:
+			reported := r.uvarint()
+			if len(groups) == 0 || r.truncated {
+				return errMalformed
+			}
+			groups[len(groups)-1].ReportedLostRecords = reported
 			continue
 		case sectionOptions:
 			config = r.options()

@@ -90,6 +90,8 @@
 //     guarantee. It holds back no other record.
 //   - The delivery of an admitted record does not report lost records that precede it
 //     (RecordRange.LostBefore). Those records still count in Group.LostRecords.
+//   - Group.ReportedLostRecords is stored, so that a consumer learns of a loss that happened while the group had no
+//     consumer, and later consumers are not notified of it again.
 //   - Each change contains its group's name. A numeric ID would save ten bytes, but would need a
 //     mapping that lives as long as the changelog.
 //

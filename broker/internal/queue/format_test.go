@@ -46,6 +46,7 @@ func TestStoredFormat(t *testing.T) {
 	apply("dead letter", g.AppendDeadLetter(nil, dead))
 	apply("relocate", g.AppendRelocateDeadLetter(nil, dead))
 	apply("lose", g.AppendMarkLost(nil, 5, 9, true))
+	apply("report loss", g.AppendReportLoss(nil, 3))
 
 	state.Commit(math.MaxUint64)
 	checkpoint := state.AppendPartition(nil, g.Partition)
@@ -56,6 +57,11 @@ func TestStoredFormat(t *testing.T) {
 	}
 	if got, want := show(view(restored, 0), 0), show(view(state, 0), 0); got != want {
 		t.Errorf("the restored groups are\n%swant\n%s", got, want)
+	}
+	state.Apply(offset, g.AppendReportLoss(nil, 4))
+	state.Rollback(offset)
+	if kept := restored.Group("billing").ReportedLostRecords; kept != 3 || g.ReportedLostRecords != 3 {
+		t.Errorf("the reported loss is %d after a restore and %d after a rollback, want 3", kept, g.ReportedLostRecords)
 	}
 
 	apply("redrive", g.AppendRedrive(nil, 2))

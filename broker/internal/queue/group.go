@@ -35,6 +35,7 @@ type Group struct {
 	// LostRecords counts records that were removed, for example by retention, before the group
 	// settled them. LostBeforeNext counts the lost records that directly precede NextOffset.
 	LostRecords, LostBeforeNext uint64
+	ReportedLostRecords         uint64  // the part of LostRecords that has been reported to a consumer
 	Config                      *Config // never nil; replaced instead of modified
 
 	state            *State
@@ -269,6 +270,7 @@ type RecordRange struct {
 // A Poll describes which records a consumer may receive.
 type Poll struct {
 	MaxRecords        int           // largest number of records to return
+	StartOffset       record.Offset // the shard's oldest offset; leases of trimmed records are not reclaimed
 	EndOffset         record.Offset // offset after the shard's last readable record
 	MaxInFlight       int           // limit on Group.Delivered
 	ReclaimMemberID   uint32        // a member whose existing leases are delivered first, or 0
@@ -348,6 +350,9 @@ func (g *Group) SelectRecords(dst []RecordRange, p Poll) []RecordRange {
 	}
 	if p.ReclaimMemberID != 0 {
 		for _, e := range g.inFlight.entries {
+			if e.offset < p.StartOffset && e.changelogCopyOffset == 0 {
+				continue
+			}
 			if e.state == stateLeased && e.member == p.ReclaimMemberID && e.attempts < g.MaxAttempts() && !add(e) {
 				return dst
 			}
@@ -495,14 +500,18 @@ func (g *Group) setConfig(c *Config) {
 	}
 }
 
-// packCounters stores NextOffset, LostRecords and LostBeforeNext in an entry, so that an undoRecord
+// packCounters stores NextOffset and the counts of lost records in an entry, so that an undoRecord
 // needs no additional fields for them.
 func (g *Group) packCounters() entry {
-	return entry{offset: g.NextOffset, deadlineMicros: int64(g.LostRecords), changelogCopyOffset: record.Offset(g.LostBeforeNext)}
+	return entry{
+		offset: g.NextOffset, deadlineMicros: int64(g.LostRecords), changelogCopyOffset: record.Offset(g.LostBeforeNext),
+		deliveryID: g.ReportedLostRecords,
+	}
 }
 
 func (g *Group) restoreCounters(e entry) {
 	g.NextOffset, g.LostRecords, g.LostBeforeNext = e.offset, uint64(e.deadlineMicros), uint64(e.changelogCopyOffset)
+	g.ReportedLostRecords = e.deliveryID
 }
 
 // revert restores in g the value that the change replaced. g is u.group or a clone of it.

@@ -178,12 +178,13 @@ func groupFrameSamples() (request, response GroupRequest, records []GroupRecord)
 	request = GroupRequest{
 		Op: GroupSettle, Group: "g", MemberID: 11, DeliveryID: 12, Offset: 13, Delay: time.Second, MaxRecords: 14,
 		MaxBytes: 15, OfferedRecords: 16, RevokedBelowSequence: 17, Wait: true, Prefetch: true, Resent: true,
+		Loss: GroupLoss{71, 72, 73}, WatchesLoss: true,
 		Settlements: []GroupSettlement{{Op: GroupNack, MemberID: 21, DeliveryID: 22, From: 23, To: 25, Delay: 26, Resent: true}},
 		Claims:      []GroupClaim{{From: 31, To: 33, Attempts: 2}},
 	}
 	records = []GroupRecord{
-		{Record{Offset: 51, Payload: []byte("a"), AppendMicros: 53, Publisher: "ann"}, 2, 54},
-		{Record{Offset: 52, Payload: []byte("b"), AppendMicros: 55, Publisher: "ann", HasAttributes: true}, 2, 0},
+		{Record{Offset: 51, Payload: []byte("a"), AppendMicros: 53, Publisher: "ann"}, 2, 54, false},
+		{Record{Offset: 52, Payload: []byte("b"), AppendMicros: 55, Publisher: "ann", HasAttributes: true}, 2, 0, true},
 	}
 	response = request
 	response.Settlements = slices.Clone(request.Settlements)
@@ -193,6 +194,7 @@ func groupFrameSamples() (request, response GroupRequest, records []GroupRecord)
 	response.SoloDeliveryPending = true
 	response.DeliveryID, response.DeliverySequence, response.FirstNewOffset = 46, 47, 48
 	response.OfferedRecords, response.RevokedBelowSequence = 49, 50
+	response.Loss = GroupLoss{74, 75, 76}
 	response.forwardedRecords, response.MemoryBytes = records, 2
 	response.Claims = []GroupClaim{{From: 51, To: 53, Attempts: 2, LostBefore: 54}}
 	return request, response, records
@@ -207,7 +209,8 @@ func TestGroupFrameFormats(t *testing.T) {
 	f := &groupFrameDecoder{Decoder: new(record.NewDecoder(checkGoldenBytes(t, "group_request_frame.hex", frame)))}
 	check(t, "head", fmt.Sprint(f.Uvarint(), f.Uvarint(), f.Uvarint()), "16 7 8")
 	var got GroupRequest
-	f.UnpackFlags(new(bool), new(bool), &got.Wait, &got.HoldsOtherRecords, &got.Prefetch, &got.MustExist, &got.Resent)
+	f.UnpackFlags(new(bool), new(bool), &got.Wait, &got.HoldsOtherRecords, &got.Prefetch, &got.MustExist, &got.Resent,
+		&got.isOversized, &got.WatchesLoss)
 	check(t, "caller", string(f.Bytes()), "caller")
 	got.Group = string(f.Bytes())
 	check(t, "shard", f.Uvarint(), shardID)

@@ -16,16 +16,17 @@ import (
 //	request frame   frameGroupRequests, lane, requests and cancellations
 //	cancellation    request ID, flags(cancel)
 //	request         request ID, flags(cancel, has caller, wait, holds other records, prefetch, must exist,
-//	                resent, oversized), [caller], group, shard ID, op, member, delivery ID, offset, delay in ns,
-//	                max records, max bytes, offered records, revoked below, settlement list, claim list
+//	                resent, oversized, watches loss), [caller], group, shard ID, op, member, delivery ID, offset, delay in ns,
+//	                max records, max bytes, offered records, revoked below, loss, settlement list, claim list
 //	settlement      op, flags(resent), member, delivery ID, from, count, delay in ns
+//	loss            start offset, lost records, reported records
 //	claim           from, count, attempts
 //	response frame  frameGroupResponses, lane, responses
 //	response        request ID, result, flags(solo pending, solo reserved), delivery ID, delivery sequence,
-//	                first new offset, offered records, revoked below, rejection list, record list
+//	                first new offset, offered records, revoked below, loss, rejection list, record list
 //	result          outcome, offset, position, oldest offset, tail, limit of groups per core
 //	rejection       index of the settlement, result
-//	record          offset, attempts, lost before, append time in us, flags(attributed, has publisher),
+//	record          offset, attempts, lost before, append time in us, flags(attributed, has publisher, redriven),
 //	                [publisher], payload
 //
 // A request without a caller has the caller of the previous request in the frame, and a record without
@@ -80,10 +81,18 @@ func (f *groupFrameDecoder) offsetRange() (from, to record.Offset) {
 
 func (f *groupFrameDecoder) failed() bool { return f.outOfRange || f.Failed() }
 
+func (loss *GroupLoss) appendEncoded(dst []byte) []byte {
+	return record.AppendUvarints(dst, uint64(loss.StartOffset), loss.Records, loss.ReportedRecords)
+}
+
+func (f *groupFrameDecoder) loss() GroupLoss {
+	return GroupLoss{StartOffset: f.Offset(), Records: f.Uvarint(), ReportedRecords: f.Uvarint()}
+}
+
 // appendRequest appends the forwarded encoding of r to dst.
 func (r *GroupRequest) appendRequest(dst []byte, id, shardID uint64, withCaller bool) []byte {
 	flags := record.PackFlags(false, withCaller, r.Wait, r.HoldsOtherRecords, r.Prefetch, r.MustExist, r.Resent,
-		r.isOversized)
+		r.isOversized, r.WatchesLoss)
 	dst = record.AppendUvarints(dst, id, flags)
 	if withCaller {
 		dst = record.AppendBytes(dst, r.CallerIdentity)
@@ -91,7 +100,9 @@ func (r *GroupRequest) appendRequest(dst []byte, id, shardID uint64, withCaller 
 	dst = record.AppendBytes(dst, r.Group)
 	dst = record.AppendUvarints(dst, shardID, uint64(r.Op), uint64(r.MemberID), r.DeliveryID, uint64(r.Offset),
 		uint64(r.Delay), uint64(min(r.MaxRecords, MaxPollRecords)), uint64(r.byteLimit()), uint64(r.OfferedRecords),
-		r.RevokedBelowSequence, uint64(len(r.Settlements)))
+		r.RevokedBelowSequence)
+	dst = r.Loss.appendEncoded(dst)
+	dst = record.AppendUvarints(dst, uint64(len(r.Settlements)))
 	for i := range r.Settlements {
 		s := &r.Settlements[i]
 		dst = record.AppendUvarints(dst, uint64(s.Op), record.PackFlags(s.Resent), uint64(s.MemberID), s.DeliveryID,
@@ -115,6 +126,7 @@ func (r *GroupRequest) parseRequest(f *groupFrameDecoder) {
 	r.MaxBytes = int(f.upTo(MaxReadBytes))
 	r.OfferedRecords = int(f.upTo(math.MaxInt32))
 	r.RevokedBelowSequence = f.Uvarint()
+	r.Loss = f.loss()
 	r.Settlements = make([]GroupSettlement, f.listLen(maxGroupFrameListEntries))
 	for i := range r.Settlements {
 		s := &r.Settlements[i]
@@ -150,7 +162,7 @@ func (ln *Lane) parseGroupRequests(d Directory, from NodeID, fields *record.Deco
 		requests = append(requests, in)
 		var newCaller bool
 		f.UnpackFlags(&in.isCancel, &newCaller, &in.Wait, &in.HoldsOtherRecords, &in.Prefetch, &in.MustExist, &in.Resent,
-			&in.isOversized)
+			&in.isOversized, &in.WatchesLoss)
 		if in.isCancel {
 			continue
 		}
@@ -223,6 +235,7 @@ type groupResponse struct {
 	result                                             groupResult
 	soloPending, soloReserved                          bool
 	deliveryID, deliverySequence, revokedBelowSequence uint64
+	loss                                               GroupLoss
 	firstNewOffset                                     record.Offset
 	offeredRecords                                     int
 	rejections                                         []settlementRejection
@@ -247,7 +260,9 @@ func (r *GroupRequest) appendResponse(dst []byte, id uint64, records []GroupReco
 	}
 	dst = r.appendResult(record.AppendUvarints(dst, id))
 	dst = record.AppendUvarints(dst, record.PackFlags(r.SoloDeliveryPending, r.SoloDeliveryReserved), r.DeliveryID,
-		r.DeliverySequence, uint64(r.FirstNewOffset), uint64(r.OfferedRecords), r.RevokedBelowSequence, uint64(rejections))
+		r.DeliverySequence, uint64(r.FirstNewOffset), uint64(r.OfferedRecords), r.RevokedBelowSequence)
+	dst = r.Loss.appendEncoded(dst)
+	dst = record.AppendUvarints(dst, uint64(rejections))
 	for i := range r.Settlements {
 		if rejected := r.Settlements[i].Rejected; rejected != nil {
 			dst = rejected.appendResult(record.AppendUvarints(dst, uint64(i)))
@@ -260,7 +275,7 @@ func (r *GroupRequest) appendResponse(dst []byte, id uint64, records []GroupReco
 		newPublisher := rec.Publisher != publisher
 		publisher = rec.Publisher
 		dst = record.AppendUvarints(dst, uint64(rec.Offset), uint64(rec.Attempts), rec.LostBefore,
-			uint64(rec.AppendMicros), record.PackFlags(rec.HasAttributes, newPublisher))
+			uint64(rec.AppendMicros), record.PackFlags(rec.HasAttributes, newPublisher, rec.IsRedriven))
 		if newPublisher {
 			dst = record.AppendBytes(dst, publisher)
 		}
@@ -279,6 +294,7 @@ func (resp *groupResponse) parse(f *groupFrameDecoder) {
 	resp.firstNewOffset = f.Offset()
 	resp.offeredRecords = int(f.upTo(math.MaxInt32))
 	resp.revokedBelowSequence = f.Uvarint()
+	resp.loss = f.loss()
 	resp.rejections = make([]settlementRejection, f.listLen(maxGroupFrameListEntries))
 	for i := range resp.rejections {
 		resp.rejections[i] = settlementRejection{int(f.upTo(maxGroupFrameListEntries)), f.result()}
@@ -292,7 +308,7 @@ func (resp *groupResponse) parse(f *groupFrameDecoder) {
 		rec.LostBefore = f.Uvarint()
 		rec.AppendMicros = int64(f.Uvarint())
 		var newPublisher bool
-		f.UnpackFlags(&rec.HasAttributes, &newPublisher)
+		f.UnpackFlags(&rec.HasAttributes, &newPublisher, &rec.IsRedriven)
 		if newPublisher {
 			publisher = string(f.Bytes())
 		}
@@ -332,6 +348,7 @@ func (resp *groupResponse) copyTo(r *GroupRequest) bool {
 	r.FirstNewOffset = resp.firstNewOffset
 	r.OfferedRecords = resp.offeredRecords
 	r.RevokedBelowSequence = resp.revokedBelowSequence
+	r.Loss = resp.loss
 	for _, rejection := range resp.rejections {
 		s := &r.Settlements[rejection.index]
 		s.Rejected = s.request(r.Group)

@@ -269,7 +269,7 @@ func (c *groupCall) Serve(l *core.Loop, o Outcome) {
 		return
 	}
 	if r.Op == GroupWatch {
-		gs.watches.add(l, r)
+		gs.watch(l, g, r)
 		return
 	}
 	if g != nil && gs.awaitDeadLetters(l, g, r) {
@@ -310,6 +310,9 @@ func (c *groupCall) Serve(l *core.Loop, o Outcome) {
 	upTo := side.nextOffset()
 	if change != nil {
 		upTo = gs.appendChange(l, g, change) + 1
+	}
+	if r.Op == GroupDeadLetter {
+		gs.notifyLoss(l, g) // The record may have been unreadable.
 	}
 	group := r.Group // r may complete during the next call
 	side.waitForCommit(l, upTo, c)

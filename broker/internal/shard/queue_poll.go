@@ -36,7 +36,7 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest
 		limit = min(limit, r.byteLimit()/mean+1)
 	}
 	p := queue.Poll{MaxRecords: min(limit, r.MaxRecords, MaxPollRecords), EndOffset: gs.deliverableEnd(g),
-		MaxInFlight: maxInFlight, HoldsOtherRecords: r.HoldsOtherRecords}
+		StartOffset: s.log.startOffset, MaxInFlight: maxInFlight, HoldsOtherRecords: r.HoldsOtherRecords}
 	if r.ReclaimLeases && r.MemberID != 0 {
 		r.ReclaimLeases = false
 		m := groupMember{record.KeyHash([]byte(r.Group)), r.MemberID}

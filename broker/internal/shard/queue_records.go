@@ -19,6 +19,8 @@ type GroupRecord struct {
 	Attempts uint16 `json:"attempts,omitzero"` // number of deliveries, including this delivery
 	// LostBefore is the number of lost, unsettled records that directly precede this record.
 	LostBefore uint64 `json:"skipped,omitzero"`
+	// IsRedriven marks the copy of a dead letter, which a trim does not delete.
+	IsRedriven bool `json:"-"`
 }
 
 // RecordsOffCore appends the poll's records to dst, from shared frames or from the log. It may
@@ -44,7 +46,7 @@ func (r *GroupRequest) RecordsOffCore(dst []GroupRecord, maxBytes, recordBytes i
 			}
 			for i := range page {
 				if n := len(page[i].Payload) + len(page[i].Key) + recordBytes; len(dst) == 0 || n <= left {
-					dst = append(dst, GroupRecord{page[i], run.Attempts, skipped})
+					dst = append(dst, GroupRecord{page[i], run.Attempts, skipped, run.ChangelogCopyOffset != 0})
 					at = page[i].Offset + 1
 					left -= n
 					skipped = 0
@@ -177,7 +179,7 @@ func (r *GroupRequest) RecordsInMemory(records []GroupRecord) []GroupRecord {
 		for at := run.From; at < run.To; at = page[len(page)-1].Offset + 1 {
 			page, frames = recordsFromFrames(page[:0], frames, at, run)
 			for i := range page {
-				records = append(records, GroupRecord{page[i], run.Attempts, skipped})
+				records = append(records, GroupRecord{page[i], run.Attempts, skipped, run.ChangelogCopyOffset != 0})
 				skipped = 0
 			}
 		}

@@ -48,7 +48,7 @@ const (
 	// attempts.
 	GroupReleaseAllPrefetched GroupOp = 19
 	GroupDisconnect           GroupOp = 20 // the member has lost its connection but keeps its leases
-	GroupWatch                GroupOp = 21 // wait until a seek raises RevokedBelowSequence or the group is deleted
+	GroupWatch                GroupOp = 21 // wait for a seek, a loss of records or the deletion of the group
 	groupDeclineOffer         GroupOp = 22 // make OfferedRecords available to other polls
 	// SubscriptionOpen makes MemberID the subscriber of a named subscription, whose position is created
 	// at Start if it is missing.
@@ -129,6 +129,10 @@ type GroupRequest struct {
 	// DeliverySequence. A Watch passes the last value that its caller has seen and returns the
 	// current value. With Wait, it waits for a higher value.
 	RevokedBelowSequence uint64 `json:"revoked_below,omitzero"`
+	// Loss is the last value that the caller of a Watch has reported to its consumer. The Watch replaces it if the group
+	// has lost records since then. Both apply only with WatchesLoss.
+	Loss        GroupLoss `json:"-"`
+	WatchesLoss bool      `json:"-"`
 
 	Start          record.Start `json:"start,omitzero"`  // for Seek: the new position
 	OnlyIfNewGroup bool         `json:"if_new,omitzero"` // for Seek: leave an existing group unchanged

@@ -30,6 +30,7 @@ func (gs *consumerGroups) skipTrimmed(l *core.Loop) {
 // leased record until its lease ends, because its successor would otherwise be delivered while a consumer is still
 // processing it.
 func (gs *consumerGroups) skipTrimmedOf(l *core.Loop, g *queue.Group) (isComplete bool) {
+	defer gs.notifyLoss(l, g)
 	trim := g.PlanTrim(gs.shard.log.startOffset, gs.isOrdered(g))
 	if trim.Changes() == 0 {
 		return !trim.HasKeptLeases
@@ -51,6 +52,7 @@ func (gs *consumerGroups) skipLost(l *core.Loop, g *queue.Group, from, to record
 	gs.counters.Lost.Add(g.CountLost(from, to, copied))
 	gs.appendChange(l, g, g.AppendMarkLost(gs.shard.host.groupChangeBuf[:0], from, to, copied))
 	g.DropDeferred(from, to, gs.changeWriter(l))
+	gs.notifyLoss(l, g)
 	if gs.scansLog(g) {
 		gs.scheduleExpiry(l, gs.nowMicros(l)) // the lost records may have blocked their keys
 	}

@@ -3,10 +3,12 @@ package shard
 import (
 	"slices"
 
+	"felix/broker/internal/queue"
 	"felix/core"
+	"felix/wal/record"
 )
 
-// groupWatches notifies the consumers of a shard of seeks and deletions. A consumer with a full
+// groupWatches notifies the consumers of a shard of seeks, lost records and deletions. A consumer with a full
 // prefetch buffer has no poll waiting, so it needs a request of its own. The shard's loop owns it.
 //
 // The state is not replicated. If a leader fails between a seek and its notification, the consumer
@@ -14,6 +16,60 @@ import (
 type groupWatches struct {
 	waiting              map[string][]*GroupRequest // by group; at most one request per consumer
 	revokedBelowSequence map[string]uint64          // by group: RevokedBelowSequence of the last committed seek
+}
+
+// A GroupLoss describes the records that a group has lost in one shard.
+type GroupLoss struct {
+	StartOffset     record.Offset // the records below this offset are deleted, except for copies of dead letters
+	Records         uint64        // queue.Group.LostRecords
+	ReportedRecords uint64        // queue.Group.ReportedLostRecords
+}
+
+// watch serves a GroupWatch. g is nil if the group does not exist.
+func (gs *consumerGroups) watch(l *core.Loop, g *queue.Group, r *GroupRequest) {
+	if g != nil && r.WatchesLoss {
+		gs.markLossReported(l, g, min(r.Loss.Records, g.LostRecords))
+		if gs.updateLoss(g, r) {
+			r.Wait = false
+		}
+	}
+	gs.watches.add(l, r)
+}
+
+// markLossReported records that a consumer was notified of the given total of lost records. If the changelog has no
+// space, the next consumer is notified again.
+func (gs *consumerGroups) markLossReported(l *core.Loop, g *queue.Group, lostRecords uint64) {
+	if lostRecords <= g.ReportedLostRecords {
+		return
+	}
+	if gs.shard.ensureChangelog().reserveForBackgroundWork(l, groupChangeBytes+len(g.Name), true) == Pending {
+		gs.appendChange(l, g, g.AppendReportLoss(gs.shard.host.groupChangeBuf[:0], lostRecords))
+	}
+}
+
+// updateLoss sets r.Loss and returns true if the consumer of the watch r needs a notice. A trim of settled records needs
+// none. Notices do not wait for a commit, so a start offset that a failover has rolled back needs a notice too.
+func (gs *consumerGroups) updateLoss(g *queue.Group, r *GroupRequest) bool {
+	start, known := gs.shard.log.startOffset, r.Loss
+	hasTrimmedLeases := start > known.StartOffset && g.Position() < start
+	if g.LostRecords == known.Records && start >= known.StartOffset && !hasTrimmedLeases {
+		return false
+	}
+	r.Loss = GroupLoss{StartOffset: start, Records: g.LostRecords, ReportedRecords: g.ReportedLostRecords}
+	return true
+}
+
+// notifyLoss completes the watches of g whose consumers need a notice of lost records.
+func (gs *consumerGroups) notifyLoss(l *core.Loop, g *queue.Group) {
+	isChanged := false
+	for _, r := range gs.watches.waiting[g.Name] {
+		if r.WatchesLoss && gs.updateLoss(g, r) {
+			isChanged = true
+		}
+	}
+	if isChanged {
+		gs.watches.finishAll(l, g.Name, Succeeded)
+	}
 }
 
 // add responds to a GroupWatch for an existing group, or queues it if there is nothing to report.

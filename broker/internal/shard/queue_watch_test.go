@@ -20,3 +20,15 @@ func TestDiscardDoesNotHideAnEarlierSeek(t *testing.T) {
 	watch := b.must(s, GroupRequest{Op: GroupWatch})
 	check(t, "revoked deliveries", watch.RevokedBelowSequence, seek.RevokedBelowSequence)
 }
+
+func TestReclaimSkipsTrimmedRecords(t *testing.T) {
+	a := newAdmissionTest(t, GroupLimits{}, byKey)
+	a.add(0, "a", "b")
+	a.must(a.s, GroupRequest{MaxRecords: 2, MemberID: 7}).Release()
+	a.trim(a.s, 1)
+	poll := a.must(a.s, GroupRequest{MaxRecords: 2, MemberID: 7, ReclaimLeases: true, ConnectionID: 2})
+	defer poll.Release()
+	if len(poll.Claims) != 1 || poll.Claims[0].From != 1 {
+		t.Errorf("reclaimed %+v, want only offset 1", poll.Claims)
+	}
+}

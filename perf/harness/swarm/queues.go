@@ -237,7 +237,7 @@ func (q *workQueue) runConsumer(ctx context.Context, consume func(context.Contex
 	if q.chance(0.15) {
 		defer context.AfterFunc(ctx, func() { q.release(c) })()
 	}
-	var options []client.GroupOption
+	options := []client.GroupOption{client.OnLoss(q.checkLoss)}
 	if q.chance(0.5) {
 		options = append(options, client.Prefetch(pick(q.random, 1, 8, 1000, 10_000)))
 	}
@@ -248,6 +248,13 @@ func (q *workQueue) runConsumer(ctx context.Context, consume func(context.Contex
 	if q.must("create a consumer", err) {
 		consume(ctx, g)
 		g.Close()
+	}
+}
+
+// checkLoss fails the trial if the group loses records although no feature deletes any.
+func (q *workQueue) checkLoss(loss *client.LossError) {
+	if !q.deletesRecords() {
+		q.failf("%v", loss)
 	}
 }
 

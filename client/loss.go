@@ -1,0 +1,105 @@
+package client
+
+import (
+	"errors"
+	"fmt"
+	"log/slog"
+
+	"felix/netio/wire"
+)
+
+// This file handles the records that a stream deletes before a consumer group has finished them.
+
+// A LossError reports that retention, a trim, a purge or corruption has removed records that a consumer group had not
+// finished. It is the equivalent of a subscription's [GapError], but has a count instead of a range, because a group
+// finishes records in any order. The consumer continues with the remaining records. See [OnLoss].
+type LossError struct {
+	Stream  string
+	Group   string
+	Shard   uint32
+	Records uint64 // number of records lost since the previous report
+}
+
+// Error describes the loss.
+func (e *LossError) Error() string {
+	return fmt.Sprintf("client: group consume %q: shard %d: group %q lost %d unfinished records to retention, "+
+		"a trim or corruption", e.Stream, e.Shard, e.Group, e.Records)
+}
+
+// OnLoss sets the function that is called when the group has lost records. By default, [Group.Run] passes the loss to
+// the function of [OnError], and [Group.Messages] logs it with [slog.Default].
+//
+// A loss is reported to each connected consumer, or else to the next consumer that connects. A consumer that stops or
+// loses its connection at that moment can miss the report; [GroupInfo.LostRecords] always has the total. report runs on
+// a goroutine that is waiting for its next record, so several calls may run at once.
+func OnLoss(report func(*LossError)) GroupOption {
+	return func(g *Group) error {
+		if report == nil {
+			return errors.New("the function of OnLoss is nil")
+		}
+		g.onLoss = report
+		return nil
+	}
+}
+
+// handleLoss drops the deleted records of a shard, and queues a report if the group has lost further records.
+func (g *Group) handleLoss(cs *consumerStream, shard uint32, loss wire.ConsumerLoss) {
+	g.mu.Lock()
+	if cs.losses == nil {
+		cs.losses = make(map[uint32]wire.ConsumerLoss)
+	}
+	known := loss.ReportedRecords
+	if previous, ok := cs.losses[shard]; ok {
+		known = previous.Records
+	}
+	cs.losses[shard] = loss
+	if loss.Records > known {
+		if g.unreportedLosses == nil {
+			g.unreportedLosses = make(map[uint32]uint64)
+		}
+		g.unreportedLosses[shard] += loss.Records - known
+	}
+	for h := range g.heldDeliveries {
+		if h.shard == shard {
+			g.dropDeletedRecords(h, loss.StartOffset)
+		}
+	}
+	g.unlockAndFlush(false)
+	g.wakeReader()
+}
+
+// dropDeletedRecords ends the leases of h below the shard's start offset. It releases only prefetched records, because
+// an ordered group must hold back the successor of a record whose handler may still be running. The caller must hold
+// g.mu.
+func (g *Group) dropDeletedRecords(h *groupDelivery, start Offset) {
+	if h.redriven || h.baseOffset >= start {
+		return
+	}
+	var prefetched []*lease
+	for i := range h.leases {
+		switch l := &h.leases[i]; {
+		case !l.open || l.offset >= start:
+		case l.passedToApplication:
+			g.markLeaseLost(l, "retention, a trim or a purge has deleted the record")
+		default:
+			prefetched = append(prefetched, l)
+		}
+	}
+	g.releaseLeases(prefetched...)
+	g.enqueueSettle(&settleRequest{}) // lets the broker send more records
+}
+
+// unlockAndReportLosses releases g.mu and passes the queued losses to the application.
+func (g *Group) unlockAndReportLosses() {
+	losses := g.unreportedLosses
+	g.unreportedLosses = nil
+	g.mu.Unlock()
+	for shard, records := range losses {
+		loss := &LossError{Stream: g.stream, Group: g.name, Shard: shard, Records: records}
+		if g.onLoss == nil {
+			slog.Warn("client: a consumer group lost records", "err", loss)
+			continue
+		}
+		g.onLoss(loss)
+	}
+}
