@@ -159,6 +159,7 @@ func (s *Server) closeForMemory(h *holder, victim connShare) {
 	s.peerLog.Warn(LogEvicted, victim.conn.RemoteAddr(),
 		"it holds %d of the %d bytes of %s, and memory_budget is %d bytes",
 		victim.bytes, h.bytes(), owner, m.config.Limit.BudgetBytes())
+	victim.conn.wasEvicted.Store(true)
 	victim.conn.Close(CloseOverloaded, "overloaded")
 }
 

@@ -23,6 +23,7 @@ const (
 	LogOversizedFrame                  // a frame exceeded the size limit
 	LogSlowFrame                       // the rest of a frame did not arrive in time
 	LogUnreadResponses                 // unread responses held memory for too long
+	LogUnresponsive                    // a subscriber or consumer stopped responding
 	LogRequestRate                     // a connection exceeded its request rate
 	LogEvicted                         // a connection was closed to free memory
 	numLogCauses
@@ -38,6 +39,7 @@ var logMessages = [numLogCauses]string{
 	LogOversizedFrame:  "netio: client sent a frame that is too large",
 	LogSlowFrame:       "netio: closed a stream whose frame did not arrive in time",
 	LogUnreadResponses: "netio: reset a stream whose client does not read its responses",
+	LogUnresponsive:    "netio: disconnected a client that stopped responding",
 	LogRequestRate:     "netio: client exceeded the request rate limit",
 	LogEvicted:         "netio: closed a connection to free memory",
 }

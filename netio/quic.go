@@ -171,6 +171,12 @@ func (sock *quicSocket) close() error {
 	return errors.Join(sock.transport.Close(), sock.conn.Close())
 }
 
+// isQUICIdleTimeout reports whether cause ended a QUIC connection because its peer had stopped responding.
+func isQUICIdleTimeout(cause error) bool {
+	_, ok := errors.AsType[*quic.IdleTimeoutError](cause)
+	return ok
+}
+
 // quicTransport implements Transport and StreamOpener for a QUIC connection.
 type quicTransport struct {
 	*quic.Conn

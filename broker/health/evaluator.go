@@ -39,6 +39,8 @@ type Problem struct {
 	Shard      *uint32  `json:"shard,omitempty"`
 	Subscriber string   `json:"subscriber,omitempty"`
 	HotKeys    []HotKey `json:"keys,omitempty"`
+
+	isDisconnection bool // the broker has disconnected the subscriber, which the history must record
 }
 
 // String returns the code and description on one line.

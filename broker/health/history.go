@@ -217,7 +217,7 @@ func (h *History) Record(s *Status) error {
 
 // updateProblems opens and closes the stored problems to match s.Problems, and returns the slots
 // that changed. A stored problem's description is updated only when the problem reopens or becomes
-// more urgent. The caller must hold mu.
+// more urgent, and when its subscriber is disconnected. The caller must hold mu.
 func (h *History) updateProblems(s *Status) (changed []int) {
 	open := map[problemID]int{}
 	for _, p := range applySlotQuotas(s.Problems) {
@@ -234,7 +234,7 @@ func (h *History) updateProblems(s *Status) (changed []int) {
 		reopened := !previous.Until.IsZero()
 		escalated := p.Severity < previous.Severity
 		countChanged := p.Subject == omittedProblemsSubject && p.Description != previous.Description
-		if !known || reopened || escalated || countChanged {
+		if !known || reopened || escalated || countChanged || p.isDisconnection != previous.isDisconnection {
 			p.HotKeys = nil
 			h.problemsBySlot[slot] = p
 			changed = append(changed, slot)

@@ -529,6 +529,10 @@ does not include records in the client's own buffers. A subscriber that reads
 nothing is hung or suspended. A subscriber that reads more slowly than records
 arrive needs more workers.
 
+The broker disconnects a client that stops responding or holds too much memory,
+and logs the reason. The problem then reports the disconnection. It stays open
+until a client of the same name subscribes again, for at most 5 min.
+
 A consumer group has one problem for all its shards. Delayed records and records
 that wait for a retry are not lag. A group is active if it has a member, or if
 records kept arriving for more than a minute after its oldest waiting record.

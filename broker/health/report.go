@@ -11,6 +11,10 @@ const EvaluationInterval = 2 * time.Second
 // DefaultMaxLag is the subscriber lag that raises SubscriberLag if the stream sets no threshold.
 const DefaultMaxLag = minute
 
+// SubscriptionDisconnected is the Subscriber.State of a lagging subscription that the broker has recently disconnected.
+// Its lag is the last value that was measured.
+const SubscriptionDisconnected = "disconnected"
+
 // A Report holds the measurements of a single broker.
 type Report struct {
 	Broker      Broker       `json:"broker"`

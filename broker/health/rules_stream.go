@@ -148,9 +148,24 @@ func (s *Subscriber) describeImpact(c *ruleEvaluation) string {
 	return rates + "No records are lost at this rate."
 }
 
+// newDisconnectionProblem returns the lag problem of a subscription that the broker has disconnected.
+func (s *Subscriber) newDisconnectionProblem(severity Severity) Problem {
+	p := s.newProblem("was disconnected while it was %v behind on", s.Lag)
+	p.Severity = severity
+	p.Impact = "It has not caught up, and receives no records until it subscribes again."
+	p.Advice = "Resume or restart the program at " + s.ClientAddr + ". The log of " + s.Broker + " has the reason for the disconnection."
+	p.SuggestedCommand = s.FormatCLICommand("subscription ls", "", s.Stream)
+	p.isDisconnection = true
+	return p
+}
+
 func checkSubscriberLag(c *ruleEvaluation, s *Subscriber) {
 	maxLag, severity := s.lagThreshold()
 	if s.CatchingUp || s.Lag <= maxLag/2 || !c.meetsThreshold(s.problemSubject(), s.Lag > maxLag, true) {
+		return
+	}
+	if s.State == SubscriptionDisconnected {
+		c.raise(s.newDisconnectionProblem(severity))
 		return
 	}
 	p := s.newProblem("is %v behind on", s.Lag)

@@ -4,11 +4,17 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"syscall"
 	"time"
 )
 
 // ErrHeartbeatTimeout is wrapped by the error of a connection whose peer stopped sending heartbeats.
 var ErrHeartbeatTimeout = errors.New("tcp: heartbeat timeout")
+
+// IsPeerTimeout reports whether cause ended a connection because its peer had stopped responding.
+func IsPeerTimeout(cause error) bool {
+	return errors.Is(cause, ErrHeartbeatTimeout) || errors.Is(cause, errPeerUnresponsive) || errors.Is(cause, syscall.ETIMEDOUT)
+}
 
 // ExpectHeartbeats closes the connection with ErrHeartbeatTimeout if a Read or Peek waits for
 // maxMissed consecutive intervals without receiving a byte. Time during which the caller does not

@@ -10,6 +10,7 @@ import (
 
 	"felix/broker/internal/quota"
 	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/netio"
 	"felix/netio/flow"
@@ -47,6 +48,8 @@ type conn struct {
 
 	pollerExpiries map[groupMember]time.Time // when each poller stops being a member; guarded by mu
 
+	lastEndedReader atomic.Pointer[endedReader] // nil if the connection has had no subscription, watch or consumer
+
 	goroutines sync.WaitGroup // stream readers, event writers and background writes
 }
 
@@ -81,6 +84,35 @@ func (h connHandler) ServeConn(transport *netio.Conn) {
 		return true
 	})
 	c.goroutines.Wait()
+	c.logReaderTimeout()
+}
+
+// An endedReader describes a subscription, cache watch or consumer that has ended.
+type endedReader struct {
+	clientName string
+	source     string // the stream, cache or group that it was reading
+}
+
+// recordEndedReader keeps a description of a reader of s for logReaderTimeout. group is empty except for a consumer.
+// QUIC ends streams before it reveals why their connection has ended, so the reader cannot log a timeout itself.
+func (st *clientStream) recordEndedReader(s *shard.Stream, group string) {
+	source := s.Config.Kind.Noun() + " " + s.Config.Tenant + "/" + s.Config.Namespace + "/" + s.Config.Name
+	if group != "" {
+		source = "group " + group + " of " + source
+	}
+	st.conn.lastEndedReader.Store(&endedReader{clientName: st.session.ClientName, source: source})
+}
+
+// logReaderTimeout logs that the connection of a reader has timed out. Other timeouts are not logged, because they
+// follow every QUIC client that exits without closing its connection.
+func (c *conn) logReaderTimeout() {
+	if _, isQUIC := c.transport.Transport.(netio.StreamOpener); isQUIC {
+		<-c.transport.Context().Done() // The connection has ended, and its context follows at once.
+	}
+	if r := c.lastEndedReader.Load(); r != nil && c.transport.TimedOut() {
+		c.warn(netio.LogUnresponsive, "%s was reading %s; check whether its process is suspended or its network is down",
+			r.clientName, r.source)
+	}
 }
 
 // maxStreamsWaitingUnauthenticated limits the streams that wait for a reader on a connection that has

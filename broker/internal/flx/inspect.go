@@ -98,9 +98,17 @@ func (s *Server) Subscriptions(
 	return page, more, nil
 }
 
+// A SubscriberConn is the connection of a subscription. It remains usable after the subscription has ended.
+type SubscriberConn interface {
+	// WasDropped reports whether the broker has ended the connection after a timeout or to free memory.
+	WasDropped() bool
+}
+
 // EachSubscription calls visit for every subscription, in no particular order, on the caller's
 // goroutine. It queries the shards' loops in batches, and returns an error if ctx ends first.
-func (s *Server) EachSubscription(ctx context.Context, visit func(*shard.Shard, service.SubscriptionInfo)) error {
+func (s *Server) EachSubscription(
+	ctx context.Context, visit func(*shard.Shard, service.SubscriptionInfo, SubscriberConn),
+) error {
 	all := s.subscribers.list(func(*subscription) bool { return true })
 	infos := make([]service.SubscriptionInfo, min(len(all), 8*subscriptionsPerInspectTask))
 	for subs := range slices.Chunk(all, 8*subscriptionsPerInspectTask) {
@@ -110,7 +118,7 @@ func (s *Server) EachSubscription(ctx context.Context, visit func(*shard.Shard, 
 			return err
 		}
 		for i, sub := range subs {
-			visit(sub.shard, infos[i])
+			visit(sub.shard, infos[i], sub.conn.transport)
 		}
 	}
 	return nil

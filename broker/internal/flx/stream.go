@@ -154,6 +154,7 @@ func (st *clientStream) serve() {
 	}
 	if c := st.groupHandler.consumer.Load(); c != nil {
 		c.onReaderDone()
+		st.recordEndedReader(c.shards[0].Stream(), c.group)
 	}
 	st.finish()
 	if c := st.groupHandler.consumer.Load(); c != nil {

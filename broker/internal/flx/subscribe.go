@@ -323,6 +323,7 @@ func (sub *subscription) writeLoop() {
 	if !finished {
 		sub.eventStream.CancelWrite()
 	}
+	sub.clientStream.recordEndedReader(sub.shard.Stream(), "")
 	sub.clientStream.subscribeHandler.releaseID(sub.ID)
 	sub.clientStream.session.Release()
 }

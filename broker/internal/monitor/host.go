@@ -110,7 +110,7 @@ func (h *hostSampler) brokerMetrics(t *trafficSnapshot, p *flx.Pressure) health.
 		"ack_p50":      t.ackLatencies.Quantile(0.5).Seconds(),
 		"ack_p99":      t.ackLatencies.Quantile(0.99).Seconds(),
 		"stored":       float64(t.totalTraffic.StoredBytes),
-		"subscribers":  float64(len(t.subscribers)),
+		"subscribers":  0,
 		"clients":      float64(stats.Connections),
 		"waiting":      float64(stats.SlotsWaiting),
 		"memory":       float64(p.Memory.UsedBytes),
@@ -123,6 +123,10 @@ func (h *hostSampler) brokerMetrics(t *trafficSnapshot, p *flx.Pressure) health.
 		"resident":     readProcFields("/proc/self/statm").numberAt(1) * float64(os.Getpagesize()),
 	}
 	for i := range t.subscribers {
+		if t.subscribers[i].State == health.SubscriptionDisconnected {
+			continue
+		}
+		m["subscribers"]++
 		m["lag_records"] += float64(t.subscribers[i].LagRecords)
 		m["dead_letters"] += float64(t.subscribers[i].DeadLetters)
 	}

@@ -9,6 +9,7 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/internal/datadir"
+	"felix/broker/internal/flx"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/wal/record"
@@ -47,6 +48,7 @@ type trafficSampler struct {
 	sampleTime          time.Duration     // time of the current sample
 	streamSizeTrends    map[uint64]*trend // of non-empty durable streams, by stream ID
 	subscriberHistories map[subscriberKey]*subscriberHistory
+	disconnections      disconnectionTracker
 }
 
 // A subscriberKey identifies a consumer group or a subscription on a shard.
@@ -58,6 +60,7 @@ type subscriberKey struct {
 
 // A subscriberHistory holds the recent samples of a subscription or a consumer group on a shard.
 type subscriberHistory struct {
+	firstSeen        time.Duration
 	lastSeen         time.Duration
 	deliveredRecords trend // records
 	tailOffset       trend // the shard's next offset
@@ -88,6 +91,7 @@ type subscriberSample struct {
 	health.Subscriber
 	*subscriberHistory
 	shard *sampledShard
+	conn  flx.SubscriberConn // nil for a group
 }
 
 // A sampledShard is a shard with its current sample and its stream's entry in the snapshot.
@@ -286,7 +290,7 @@ func (s *trafficSampler) sampleSubscribers(
 	shards map[*shard.Shard]*sampledShard, lags kafkaLags,
 ) ([]health.Subscriber, error) {
 	samples := make([]subscriberSample, 0, len(s.subscriberHistories))
-	err := s.config.Server.EachSubscription(context.Background(), func(shard *shard.Shard, sub service.SubscriptionInfo) {
+	addSubscription := func(shard *shard.Shard, sub service.SubscriptionInfo, conn flx.SubscriberConn) {
 		sampled := shards[shard]
 		if sampled == nil {
 			return
@@ -299,8 +303,10 @@ func (s *trafficSampler) sampleSubscribers(
 		sample.DisplayName = sub.ClientName
 		sample.ClientAddr = sub.RemoteAddr
 		sample.State = sub.State
+		sample.conn = conn
 		samples = append(samples, sample)
-	})
+	}
+	err := s.config.Server.EachSubscription(context.Background(), addSubscription)
 	for shard, sampled := range shards {
 		for _, g := range sampled.sample.Groups {
 			sample := s.recordProgress(subscriberKey{shard, g.Name, 0}, sampled, subscriberProgress{
@@ -329,6 +335,7 @@ func (s *trafficSampler) sampleSubscribers(
 			lags.add(&samples[i])
 		}
 	}
+	subscribers = append(subscribers, s.disconnections.update(s.sampleTime, samples)...)
 	return health.CombineGroups(subscribers), err
 }
 
@@ -338,7 +345,7 @@ func (s *trafficSampler) recordProgress(
 ) subscriberSample {
 	h := s.subscriberHistories[key]
 	if h == nil {
-		h = new(subscriberHistory)
+		h = &subscriberHistory{firstSeen: s.sampleTime}
 		s.subscriberHistories[key] = h
 	}
 	h.lastSeen = s.sampleTime
