@@ -613,15 +613,20 @@ var allLimits = []Limit{
 	{Unit: "records", Default: "1000",
 		Description: "dead letters in one response to a Go client; a response also ends after about 1 MiB",
 		AtLimit:     "the client requests the next page"},
-	{Unit: unitBytes, Default: "16 MiB less 1 KiB",
-		Description: "size of a record that can be pushed to a consumer",
-		AtLimit:     "the record is dead-lettered with the reason too_large"},
 
 	{section: "Records",
 		Unit: unitBytes, Default: "max_frame_bytes",
 		Description: "total size of the records in a batch, and so the size of one record; for a commit, the " +
 			"entity key counts once for each change",
 		AtLimit: "invalid_request"},
+	{Unit: unitBytes, Default: "12 MiB less 64 KiB",
+		Description: "size of a record in a durable stream, with its key and headers, so that it fits a 16 MiB frame " +
+			"in Base64; a response with a single record may exceed a lower max_frame_bytes",
+		AtLimit: "invalid_request, or MESSAGE_TOO_LARGE for Kafka"},
+	{Unit: unitBytes, Default: "16 MiB less 21 bytes",
+		Description: "size of a batch with the key of each record and the name of its publisher, so that it fits an " +
+			"event frame",
+		AtLimit: "invalid_request, or MESSAGE_TOO_LARGE for Kafka"},
 	{Unit: unitBytes, Default: "about 3/4 of max_frame_bytes",
 		Description: "size of a cache value; each byte of its key lowers the limit by 4.5 bytes",
 		AtLimit:     "invalid_request"},

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"testing"
 
+	"felix/broker/internal/service"
 	"felix/client"
 	"felix/netio/wire"
 )
@@ -128,7 +129,7 @@ func TestNames(t *testing.T) {
 	}
 }
 
-// Records up to the frame limit are returned unchanged. A record that is one byte larger is
+// Records up to the size limit are returned unchanged. A record that is one byte larger is
 // rejected before anything is stored.
 func TestSizes(t *testing.T) {
 	t.Parallel()
@@ -145,13 +146,18 @@ func TestSizes(t *testing.T) {
 		// payload length.
 		const head = wire.HeaderBytes + 8 + 1 + 8 + 8 + 4 + 4 + 1 + 3*2 + 4 + 4
 		limit := wire.MaxFrameBytes - head - 2*len(DefaultName) - len(name)
+		reportedLimit := limit + 4
+		if durable {
+			limit = service.MaxDurableRecordBytes
+			reportedLimit = limit
+		}
 		for _, size := range []int{0, 1, limit - 1, limit} {
 			data := bytes.Repeat([]byte{'x'}, size)
 			if err := publishAndRead(ctx, c, name, data); err != nil {
 				t.Errorf("%s: %d bytes: %v", name, size, err)
 			}
 		}
-		// a page can also return the last record, although its JSON is larger than a frame
+		// a page can also return the last record
 		if durable {
 			page, err := c.ReadPage(ctx, name, 0, 3, client.ReadOptions{})
 			if err != nil || len(page.Records) != 1 || len(page.Records[0].Data) != limit || page.Next != 4 {
@@ -159,7 +165,7 @@ func TestSizes(t *testing.T) {
 			}
 		}
 		var e *client.Error
-		if _, err := c.Publish(ctx, name, make([]byte, limit+1)); !errors.As(err, &e) || !errors.Is(err, client.ErrInvalid) || !strings.Contains(e.Error(), fmt.Sprint(limit+4)) {
+		if _, err := c.Publish(ctx, name, make([]byte, limit+1)); !errors.As(err, &e) || !errors.Is(err, client.ErrInvalid) || !strings.Contains(e.Error(), fmt.Sprint(reportedLimit)) {
 			t.Errorf("%s: %d bytes: %v", name, limit+1, err)
 		}
 		if err := publishAndRead(ctx, c, name, []byte("still here")); err != nil {

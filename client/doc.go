@@ -137,7 +137,8 @@
 //
 // # Limits
 //
-//   - A record or batch must fit into a frame of 16 MiB. A cache value may have 12 MiB, and a request
+//   - A record or batch must fit into a frame of 16 MiB. A record of a durable stream may have 12 MiB less 64 KiB.
+//     A cache value may have 12 MiB, and a request
 //     or reply 1 MiB.
 //   - The client buffers up to 16 MiB of unacknowledged records per stream. Further publishes block.
 //   - Up to 1,024 cache writes, commits and conditional publishes are in flight per stream or cache.

@@ -275,6 +275,7 @@ func (c *Client) Publish(ctx context.Context, stream string, data []byte, opts .
 // PublishBatch is like Publish, but publishes several records atomically: they get consecutive
 // offsets in one shard and a single acknowledgement. It fails with ErrInvalid if the batch is empty
 // or exceeds the broker's max_frame_bytes, which is 16 MiB by default.
+// A record of a durable stream may have 12 MiB less 64 KiB, including its key and headers.
 func (c *Client) PublishBatch(ctx context.Context, stream string, batch [][]byte, opts ...PublishOption) (Ack, error) {
 	var o publishOptions
 	t, err := c.resolvePublishTarget(stream, &o, opts)

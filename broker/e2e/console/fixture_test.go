@@ -131,5 +131,5 @@ func (s *testBroker) fill(name string, n int, payload string) {
 	}
 }
 
-// largest is nearly 16 MiB of terminal codes and invalid UTF-8.
-func largest() []byte { return bytes.Repeat([]byte("\x1b[2J\xff\x00<b"), 2<<20-32) }
+// largest is nearly 12 MiB of terminal codes and invalid UTF-8.
+func largest() []byte { return bytes.Repeat([]byte("\x1b[2J\xff\x00<b"), (12<<20-65<<10)/8) }

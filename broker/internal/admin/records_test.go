@@ -19,6 +19,7 @@ import (
 	"felix/broker"
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/client"
@@ -237,8 +238,10 @@ func TestSearchStopsAtScanLimits(t *testing.T) {
 	}
 }
 
-// largestPayload returns nearly 16 MiB of terminal escape codes and invalid UTF-8.
-func largestPayload() []byte { return bytes.Repeat([]byte("\x1b[2J\xff\x00<b"), 2<<20-32) }
+// largestPayload returns nearly 12 MiB of terminal escape codes and invalid UTF-8.
+func largestPayload() []byte {
+	return bytes.Repeat([]byte("\x1b[2J\xff\x00<b"), service.MaxDurableRecordBytes/8-32)
+}
 
 func TestLargeRecords(t *testing.T) {
 	t.Parallel()

@@ -32,8 +32,6 @@ const (
 	// targetClaimBytes is the amount of record data that a consumer asks for in one claim. A claim
 	// of more than twice this size is encoded by a goroutine instead of the event loop.
 	targetClaimBytes = 256 << 10
-	// maxConsumerRecordBytes is the largest record that fits an event frame of a consumer.
-	maxConsumerRecordBytes = wire.MaxFrameBytes - 1024
 )
 
 // A consumer is a client stream that receives the records of a consumer group. It belongs to the
@@ -422,10 +420,6 @@ func (claim *groupClaim) fetchRecords() {
 	claim.records = claim.records[:0]
 	records, reservedBytes, err := st.fetchClaimedRecords(&claim.GroupRequest,
 		targetClaimBytes, record.LengthPrefixBytes, memoryFor)
-	if len(records) == 1 && len(records[0].Payload) > maxConsumerRecordBytes {
-		claim.RejectOversizedOffCore(&records[0])
-		records = nil
-	}
 	frames := claim.appendFrames(nil, records)
 	recordCount := len(records)
 	claim.Release()

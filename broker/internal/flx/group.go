@@ -346,6 +346,9 @@ func (req *groupRequest) fetchRecords() {
 	}
 	records, reservedBytes, err := st.fetchClaimedRecords(&req.GroupRequest,
 		min(shard.MaxReadBytes, maxFrameBytes/4*3), recordOverheadBytes, memoryFor)
+	// A single record may exceed max_frame_bytes. It can exceed the client's limit only if a broker without
+	// service.MaxDurableRecordBytes has stored it.
+	maxFrameBytes = wire.MaxFrameBytes
 	if st.features.Has(wire.FeatureExtendedResponses) {
 		maxFrameBytes = wire.MaxStreamRecordsBytes
 	}

@@ -356,7 +356,7 @@ func TestTrimmedClaims(t *testing.T) {
 }
 
 // TestPollResponsesFitAFrame polls records from memory and from the log that exceed one response
-// together, and a record that is too large for any response.
+// together, and a record whose JSON alone exceeds max_frame_bytes.
 func TestPollResponsesFitAFrame(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{ring: fanout.Limits{RingBytes: 64 << 10, RingRecords: 100, MinRecords: 1},
 		change: func(c *testConfig) {
@@ -378,9 +378,9 @@ func TestPollResponsesFitAFrame(t *testing.T) {
 		want[record.Offset(i)] = payload
 	}
 	responses := 0
-	for len(want) > 1 {
+	for len(want) > 0 {
 		a, ok := p.request(&wire.GroupPoll{GroupScope: groupScope(), MaxRecords: 1000, RequestID: 9}).(*wire.GroupRecords)
-		if !ok || len(a.Records) == 0 && len(want) > 1 && responses > 100 {
+		if !ok || len(a.Records) == 0 && responses > 100 {
 			t.Fatalf("%d records are left: %#v", len(want), a)
 		}
 		responses++
@@ -391,10 +391,9 @@ func TestPollResponsesFitAFrame(t *testing.T) {
 			delete(want, r.Offset)
 		}
 	}
-	if _, ok := want[30]; !ok || responses < 2 {
+	if responses < 2 {
 		t.Errorf("after %d responses %d records are left", responses, len(want))
 	}
-	waitFor(t, "the one that is too large to be a dead letter", func() bool { return p.info().DeadLetters == 1 })
 	knows := p.open()
 	offer := authMessage()
 	offer.ClientFeatures |= wire.FeatureGroupPublisher | wire.FeatureRecordTimestamps

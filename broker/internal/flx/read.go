@@ -87,6 +87,9 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 		return h.replyFailure(sh, readErr)
 	}
 	n, ok := countRecordsThatFit(page, server.limits.Load().FrameBytes)
+	if !ok { // A single record may exceed max_frame_bytes.
+		n, ok = countRecordsThatFit(page[:1], wire.MaxFrameBytes)
+	}
 	if !ok && st.features.Has(wire.FeatureExtendedResponses) {
 		n, ok = 1, true
 	}
@@ -94,7 +97,7 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 		return st.outbox.reject(wire.CodeInvalidRequest,
 			fmt.Sprintf("the record at offset %d has %d bytes, which in JSON exceed a frame of %d; "+
 				"subscribe at that offset to read it",
-				page[0].Offset, len(page[0].Payload), server.limits.Load().FrameBytes))
+				page[0].Offset, len(page[0].Payload), wire.MaxFrameBytes))
 	}
 	if n < len(page) {
 		next = page[n].Offset

@@ -159,9 +159,11 @@ func TestStreamReadFitsTheFrame(t *testing.T) {
 		from = a.NextOffset
 	}
 	if from != 4 {
-		t.Errorf("read to %d; record 4 fits no frame", from)
+		t.Errorf("read to %d; record 4 needs a frame of its own", from)
 	}
-	p.wantError(&wire.StreamRead{Scope: scopeOf("updates"), From: 4}, wire.CodeInvalidRequest, wire.RetryFatal, "offset 4", "61440 bytes", "subscribe")
+	if a, ok := p.request(&wire.StreamRead{Scope: scopeOf("updates"), From: 4}).(*wire.StreamRecords); !ok || len(a.Records) != 1 {
+		t.Error("a published client cannot read record 4")
+	}
 	a := authMessage()
 	a.ClientFeatures |= wire.FeatureExtendedResponses
 	whole := p.open()

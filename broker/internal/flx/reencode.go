@@ -174,8 +174,11 @@ func appendConvertedEvents(b []byte, e wire.Events, f *fanout.Frame, stripsAttri
 		b = wire.AppendEvents(b, &e)
 		recordsStart, count := len(b), uint32(0)
 		for len(left) > 0 && (!hasTimestamps || len(b)-recordsStart < eventWriteBytes) {
-			var payload []byte
-			payload, left = record.Next(left)
+			payload, rest := record.Next(left)
+			if hasTimestamps && count > 0 && len(payload) > wire.MaxFrameBytes/2 {
+				break // The timestamps of the earlier records may not fit beside this record.
+			}
+			left = rest
 			if stripsAttributes {
 				_, _, payload = record.SplitAttributes(payload)
 			}

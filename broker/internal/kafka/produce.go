@@ -336,6 +336,9 @@ func (p *produceReader) prepare(ctx context.Context, b *produceBatch, batch []by
 		b.rejection = &produceError{errorCode(err), err}
 		if rejected, ok := errors.AsType[*service.Error](err); ok && rejected.Kind == service.KindInvalid {
 			b.rejection.code = codeInvalidRecord
+			if rejected.IsTooLarge {
+				b.rejection.code = codeMessageTooLarge
+			}
 		}
 		return nil
 	}

@@ -201,6 +201,13 @@ func TestProduceRejectsInvalidBatches(t *testing.T) {
 	waitFor(t, "the release of the request memory", func() bool { return b.Stats().IngressBytes == 0 })
 }
 
+func TestProduceRejectsARecordThatPollsCannotReturn(t *testing.T) {
+	t.Parallel()
+	b := startBroker(t)
+	must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "t", Durable: true}))
+	b.dialRaw().expectBatches("MESSAGE_TOO_LARGE", batchSpec{}.encode(strings.Repeat("x", 12<<20)))
+}
+
 func TestTruncatedProduceClosesTheConnection(t *testing.T) {
 	t.Parallel()
 	b := startBroker(t)

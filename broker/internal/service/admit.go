@@ -57,7 +57,7 @@ func (s *Service) checkPublish(account *Account, p *Publish) error {
 		return errorf(KindInvalid, "a key of %d bytes for each of %d records exceeds %d bytes; "+
 			"publish smaller batches", len(p.Key), p.RecordCount, limit)
 	}
-	return nil
+	return checkReadable(&p.Append)
 }
 
 // checkMessageIDs validates the message IDs of a batch and sets a.HasIDs.

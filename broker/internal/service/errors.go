@@ -52,6 +52,8 @@ type Error struct {
 	RetryAfter time.Duration
 	// Shard is the shard that another broker leads. It is set only for KindNotLeader.
 	Shard *shard.Shard
+	// IsTooLarge is set with KindInvalid if a record or batch is too large for its readers.
+	IsTooLarge bool
 }
 
 // Error returns e.Message.

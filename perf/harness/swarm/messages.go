@@ -181,7 +181,9 @@ func (a *app) addHeaders(m *message) (bytes int) {
 }
 
 // isNearLimit reports whether the broker may reject m for its size.
-func (t *trial) isNearLimit(m *message) bool { return m.bytes > t.frameBytes-maxFramingBytes }
+func (t *trial) isNearLimit(m *message) bool {
+	return m.bytes > min(t.frameBytes, maxDurableRecordBytes)-maxFramingBytes
+}
 
 // publish calls send for random messages. It publishes the backlog at once, and spreads the rest of the stream's
 // budget over the activity phase, in bursts. send must report each message to the history, through a call of

@@ -301,7 +301,7 @@ func (q *workQueue) handleDeadLetters(g *client.Group) {
 	for _, letter := range q.readDeadLetters(g) {
 		at := position{letter.Shard, uint64(letter.Offset)}
 		before := q.deliveries(at)
-		if letter.Reason == "too_large" || q.chance(0.7) {
+		if q.chance(0.7) {
 			q.check(q.ctx, "discard a dead letter", g.Discard(q.ctx, letter.DeadLetter))
 		} else if q.check(q.ctx, "redrive a dead letter", g.Redrive(q.ctx, letter.DeadLetter)) {
 			q.await(func() error {
@@ -332,8 +332,6 @@ func (q *workQueue) readDeadLetters(g *client.Group) (letters []client.DeadRecor
 		q.observe(q.stream, at, contentOf(letter.Data, letter.IsNull, letter.Key, letter.Headers.AllBytes()))
 		size := len(letter.Data) + len(letter.Key) + len(letter.Headers)
 		switch {
-		case letter.Reason == "too_large" && q.mayBeTooLarge(size):
-			q.excuse(at)
 		case letter.Reason == "attempts" && q.has("interruptions", "restarts", "cluster"):
 			q.excuse(at) // A consumer that goes away can use an attempt without processing the job.
 		case q.deliveries(at) == 0, letter.Reason == "too_large":
@@ -342,12 +340,4 @@ func (q *workQueue) readDeadLetters(g *client.Group) (letters []client.DeadRecor
 		}
 	}
 	return letters
-}
-
-// mayBeTooLarge reports whether docs/limits.md allows a record of the given size to be undeliverable.
-func (q *workQueue) mayBeTooLarge(size int) bool {
-	if q.group == "python-worker" { // It receives payloads in Base64.
-		return size/3*4 > q.frameBytes-2*maxFramingBytes
-	}
-	return size > defaultFrameBytes-2*maxFramingBytes
 }

@@ -16,6 +16,8 @@ import (
 
 const (
 	defaultFrameBytes = 16 << 20
+	// maxDurableRecordBytes is the limit in docs/limits.md.
+	maxDurableRecordBytes = 12<<20 - 64<<10
 	// minThresholdBytes excludes the sizes of headers and fields, which the tiny records cover.
 	minThresholdBytes = 64
 	// maxOverheadBytes exceeds the framing that any layer adds to a record without attributes. A threshold that
@@ -105,7 +107,10 @@ func (t *trial) newSizeMix(stream string) sizeMix {
 	}
 	if t.has("maximum-size") {
 		mix.hasLargeRecords = true
-		mix.classes = append(mix.classes, func(r random) int { return sizeNear(r, t.frameBytes-pick(r, 0, 1024)) })
+		mix.classes = append(mix.classes, func(r random) int {
+			limit := min(t.frameBytes, pick(r, defaultFrameBytes, maxDurableRecordBytes))
+			return sizeNear(r, limit-pick(r, 0, 1024))
+		})
 	}
 	return mix
 }
