@@ -91,7 +91,7 @@ type GroupRequest struct {
 
 // A DeadLetter is a record that a consumer group no longer tries to deliver. It is an item of
 // GET .../groups/{group}/dead-letters. If the record cannot be read, for example because of
-// corruption, only Shard and Offset are set.
+// corruption, only Shard, Offset and ReadError are set.
 type DeadLetter struct {
 	Shard    uint32 `json:"shard"`
 	Offset   uint64 `json:"offset"`
@@ -102,6 +102,9 @@ type DeadLetter struct {
 	Time      time.Time `json:"time,omitzero"`       // when the record was dead-lettered
 	Appended  time.Time `json:"appended,omitzero"`   // when the record was published
 	Publisher string    `json:"publisher,omitempty"` // principal that published the record
+	// ReadError is the reason why the record could not be read. Its content is then missing, but a later request may
+	// succeed.
+	ReadError string `json:"read_error,omitempty"`
 	RecordContent
 }
 

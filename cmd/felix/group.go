@@ -19,11 +19,12 @@ import (
 
 // A deadLetter is a dead-lettered record as listed by the admin API.
 type deadLetter struct {
-	Shard    uint32 `json:"shard"`
-	Offset   uint64 `json:"offset"`
-	Attempts uint32 `json:"attempts"`
-	Reason   string `json:"reason"`
-	Time     string `json:"time"`
+	Shard     uint32 `json:"shard"`
+	Offset    uint64 `json:"offset"`
+	Attempts  uint32 `json:"attempts"`
+	Reason    string `json:"reason"`
+	Time      string `json:"time"`
+	ReadError string `json:"read_error,omitempty"`
 	api.RecordContent
 }
 
@@ -349,6 +350,9 @@ func (a *app) deadLettersCommand() *cobra.Command {
 // payloadPreview returns the payload, truncated to fit a table cell.
 func (d *deadLetter) payloadPreview() string {
 	const maxRunes = 60
+	if d.ReadError != "" {
+		return "(unreadable: " + replaceControlChars(d.ReadError) + ")"
+	}
 	if d.NullPayload {
 		return "(null)"
 	}

@@ -32,8 +32,9 @@ const (
 // A storedDeadLetter is an item of a page before it is encoded.
 type storedDeadLetter struct {
 	shard.DeadLetter
-	shard  uint32
-	record *shard.DeadRecord // nil if the record cannot be read
+	shard     uint32
+	record    *shard.DeadRecord // nil if the record cannot be read
+	readError string            // the reason why record is nil
 }
 
 // listDeadLetters lists the dead letters of a group, sorted by shard and offset.
@@ -105,7 +106,9 @@ func (c *groupHandler) readDeadLetters(ctx context.Context, letters []storedDead
 		if err != nil && ctx.Err() != nil {
 			return i, pageBytes
 		}
-		if err == nil {
+		if err != nil {
+			letter.readError = err.Error()
+		} else {
 			letter.record = d
 			size = len(d.Payload) + len(d.Key)
 		}
@@ -156,6 +159,7 @@ func (e *partEncoder) encode(value any) []byte {
 func (e *partEncoder) writeDeadLetter(letter *storedDeadLetter) {
 	item, d := api.DeadLetter{Shard: letter.shard, Offset: uint64(letter.Offset)}, letter.record
 	if d == nil {
+		item.ReadError = letter.readError
 		e.Write(e.encode(item))
 		return
 	}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net"
 	"net/http"
+	"net/http/httptest"
 	"os"
 	"strings"
 	"testing"
@@ -86,6 +87,24 @@ func TestDeadLettersOfOversizedRecordsAreListedAndRedriven(t *testing.T) {
 		t.Errorf("%d %.200s, want the reason too_large", status, text)
 	}
 	f.want("POST", path+"/redrive", `{"all":true}`, 200, fmt.Sprintf(`{"changed":%d}`, letters))
+}
+
+func TestUnreadableDeadLetterIsListedWithItsError(t *testing.T) {
+	f := startFixture(t, true)
+	f.createNamespace()
+	f.do("POST", streams, `{"stream":"s","durable":true}`)
+	sh := f.publish("s", "trimmed")
+	if err := sh.TrimOffCore(t.Context(), 1, shard.AnyTime); err != nil {
+		t.Fatal(err)
+	}
+	handler := &groupHandler{service: f.server.config.Service, stream: sh.Stream()}
+	letters := make([]storedDeadLetter, 1)
+	handler.readDeadLetters(t.Context(), letters)
+	response := httptest.NewRecorder()
+	writeDeadLetters(response, letters, "")
+	if !strings.Contains(response.Body.String(), `"read_error":"`) {
+		t.Errorf("the list has no error: %s", response.Body)
+	}
 }
 
 func TestLocalDenylistLimitsSubjectLength(t *testing.T) {
