@@ -174,6 +174,8 @@ func TestLossIsReportedOnceToALaterConsumer(t *testing.T) {
 			for range 2 {
 				f.stop("a")
 				f.must(f.start("a"))
+				f.client = f.dial("a")
+				f.admin = f.consumer()
 				g := f.consumer()
 				f.publish(1)
 				f.must(g.Ack(f.ctx, f.take(g, 1)...))

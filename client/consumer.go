@@ -455,6 +455,9 @@ func (g *Group) consumeLoop() {
 				g.getStreamState().route.Store(nil) // A leader may have failed.
 			}
 		}
+		if errors.Is(err, ErrNotFound) {
+			g.dropLeasesOfDeletedStream() // The retries would otherwise keep the records alive.
+		}
 		err = g.client.waitForRetry(g.ctx, &retries, mode, op, g.stream, err)
 		if err != nil {
 			g.cancel(err)

@@ -89,6 +89,19 @@ func (g *Group) dropDeletedRecords(h *groupDelivery, start Offset) {
 	g.enqueueSettle(&settleRequest{}) // lets the broker send more records
 }
 
+// dropLeasesOfDeletedStream ends all leases. The consumer must be disconnected.
+func (g *Group) dropLeasesOfDeletedStream() {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	for h := range g.heldDeliveries {
+		for i := range h.leases {
+			if l := &h.leases[i]; l.open {
+				g.markLeaseLost(l, "the stream was deleted")
+			}
+		}
+	}
+}
+
 // unlockAndReportLosses releases g.mu and passes the queued losses to the application.
 func (g *Group) unlockAndReportLosses() {
 	losses := g.unreportedLosses
