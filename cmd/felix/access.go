@@ -27,7 +27,7 @@ func (a *app) accessCommand() *cobra.Command {
 		listCommand("List the tenant's permissions", a.listPermissions), a.accessWhyCommand(),
 		a.denylistCommand("deny", "Deny a principal or group all access; * instead revokes all tokens that felix issued",
 			http.MethodPost, "/refresh-tokens/revoke"),
-		a.denylistCommand("undeny", "Remove a principal from the denylist", http.MethodDelete, "/denylist"))
+		a.denylistCommand("undeny", "Remove a principal or group from the denylist", http.MethodDelete, "/denylist"))
 	cmd.Long = "Manage the permissions of a tenant.\n\n" +
 		"SUBJECT is the name of an API key, a principal as shown by felix whoami, group:ISSUER#NAME,\n" +
 		"cert:SAN or role:NAME.\n\n" +

@@ -190,8 +190,7 @@ func buildSettings() []Setting {
 			func(c *broker.Config) *string { return &c.Cluster.Advertise }),
 		enumSetting("auth", "tokens, or any on loopback until an identity exists",
 			"tokens authenticates clients by API key, token or certificate and enforces their "+
-				"permissions; any gives every client all permissions"+
-				"any = grant every client all permissions",
+				"permissions; any gives every client all permissions",
 			func(c *broker.Config) *broker.AuthMode { return &c.Auth },
 			newEnumOption("tokens", broker.AuthTokens), newEnumOption("any", broker.AuthAny)),
 		number("session_max_age_seconds"),
@@ -224,8 +223,7 @@ func buildSettings() []Setting {
 		enumSetting("fsync_mode", "on_commit",
 			"default durability of streams on a standalone broker: on_commit syncs before the ack, "+
 				"periodic syncs after fsync_interval_ms, and none leaves it to the operating system; a "+
-				"cluster always waits until a quorum has synced"+
-				"none = ack after the write",
+				"cluster always waits until a quorum has synced",
 			func(c *broker.Config) *broker.FsyncMode { return &c.Log.FsyncMode },
 			newEnumOption("on_commit", broker.OnCommit), newEnumOption("periodic", broker.Periodic),
 			newEnumOption("none", broker.NoSync)),
@@ -269,8 +267,7 @@ func buildSettings() []Setting {
 			newEnumOption("block", broker.Block)),
 		boolSetting("pub_ingress_wait", true,
 			"if true, a publish without an ack waits when slots, memory or quota are exhausted; if "+
-				"false, it is dropped and counted"+
-				"if false, drop them immediately and count the drops by tenant and stream",
+				"false, it is dropped and counted",
 			func(c *broker.Config, on bool) { c.Limits.ShedUnacked = !on }),
 		{Key: "tenant_publish_quotas", Default: "none", AllowedValues: "tenant=bytes/records, ...",
 			Help: "publish quotas for individual tenants, in bytes and records per second; they override " +

@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -556,5 +557,16 @@ func TestReloadKeepsFlagsAndRejectsABlankFile(t *testing.T) {
 	}
 	if _, err := reload("\n"); err == nil || !strings.Contains(err.Error(), "previously set dev_shards") {
 		t.Errorf("a blank file: %v", err)
+	}
+}
+
+// A description that continues in a further string literal needs a space at the boundary.
+func TestDescriptionsHaveNoJoinedWords(t *testing.T) {
+	source, err := os.ReadFile("settings.go")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, joined := range regexp.MustCompile(`\w+[.,;:]?" ?\+\s*"\w+`).FindAll(source, -1) {
+		t.Errorf("a space is missing in %s", joined)
 	}
 }
