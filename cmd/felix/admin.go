@@ -22,6 +22,12 @@ import (
 // adminRequestTimeout limits each request to the admin listener.
 const adminRequestTimeout = 10 * time.Second
 
+// These texts identify the errors that isTemporaryOutage recognizes.
+const (
+	summaryAdminUnreachable = "the admin listener cannot be reached"
+	causeNoLocalAdmin       = "neither --admin nor FELIX_ADMIN is set, and no local broker with an admin listener was found"
+)
+
 // An adminClient sends requests to a broker's admin listener. It wraps an api.Client and converts
 // connection failures to user errors.
 type adminClient struct {
@@ -70,7 +76,7 @@ func (a *app) resolveAdminEndpoint(cmd *cobra.Command, mode accessMode, c *admin
 	case address == "":
 		return &userError{
 			exitUsage, "this command needs a broker's admin address",
-			"neither --admin nor FELIX_ADMIN is set, and no local broker with an admin listener was found",
+			causeNoLocalAdmin,
 			"start a broker with `felixd`, or add `--admin HOST:PORT`; felixd prints HOST:PORT at startup",
 		}
 	case strings.Contains(address, "://"):
@@ -206,7 +212,7 @@ func (c *adminClient) unreachableError(ctx context.Context, err error) error {
 		why = fmt.Sprintf("no response within %v", adminRequestTimeout)
 	}
 	return &userError{
-		exitUnavailable, "the admin listener cannot be reached", c.endpoint + ": " + why,
+		exitUnavailable, summaryAdminUnreachable, c.endpoint + ": " + why,
 		"start a broker with `felixd`, or retry with a different --admin",
 	}
 }

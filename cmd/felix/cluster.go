@@ -54,13 +54,24 @@ func sleepClusterPollInterval(ctx context.Context) error {
 func (a *app) clusterStatusCommand() *cobra.Command {
 	var wait time.Duration
 	var brokers int
+	var failFast bool
 	cmd := simpleCommand("status", "Show the health of all brokers and replicas", 0, func(cmd *cobra.Command, _ []string) error {
-		r, err := a.fetchClusterReport(cmd)
+		end := time.Now().Add(wait)
+		retryUntil := end
+		if failFast {
+			retryUntil = time.Time{}
+		}
+		var r api.ClusterReport
+		fetch := func() (err error) {
+			r, err = a.fetchClusterReport(cmd)
+			return err
+		}
+		err := a.retryDuringOutage(cmd.Context(), retryUntil, fetch)
 		isHealthy := func() bool { return r.Stable && len(r.Nodes) >= brokers }
-		for end := time.Now().Add(wait); err == nil && !isHealthy() && time.Now().Before(end); {
+		for err == nil && !isHealthy() && time.Now().Before(end) {
 			err = sleepClusterPollInterval(cmd.Context())
 			if err == nil {
-				r, err = a.fetchClusterReport(cmd)
+				err = a.retryDuringOutage(cmd.Context(), retryUntil, fetch)
 			}
 		}
 		err = a.printUnlessError(err, r, "%s", formatClusterStatus(&r))
@@ -75,6 +86,7 @@ func (a *app) clusterStatusCommand() *cobra.Command {
 	cmd.Flags().IntVar(&brokers, "brokers", 0, "fail unless the cluster has at least this many brokers")
 	cmd.Flags().DurationVar(&wait, "wait", 0,
 		"wait until the cluster is healthy and nothing is moving; fail if that takes longer than this")
+	cmd.Flags().BoolVar(&failFast, "fail-fast", false, "with --wait: fail at once if the broker is starting or cannot be reached")
 	return cmd
 }
 

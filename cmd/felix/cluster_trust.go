@@ -93,7 +93,9 @@ func (a *app) rotateCACommand() *cobra.Command {
 				err = sleepClusterPollInterval(cmd.Context())
 				if err == nil {
 					status = api.CAStatus{}
-					err = a.callAdmin(cmd, http.MethodGet, caStatusPath, nil, &status)
+					err = a.retryDuringOutage(cmd.Context(), end, func() error {
+						return a.callAdmin(cmd, http.MethodGet, caStatusPath, nil, &status)
+					})
 				}
 			}
 			if status.Phase == api.CAPhaseDone {

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -151,6 +152,7 @@ func formatMoveProgress(m *api.ShardMove) string {
 // for each further 5 percent. It returns an error if the move was rolled back.
 func (a *app) awaitMove(cmd *cobra.Command, move api.ShardMove) (api.ShardMove, error) {
 	const progressSteps = 20
+	const maxOutage = time.Minute // a longer outage of the broker ends the wait with an error
 	c := a.newAdminClient(cmd, readAccess)
 	shownStep := int64(-1)
 	for move.State != api.MoveDone {
@@ -165,7 +167,11 @@ func (a *app) awaitMove(cmd *cobra.Command, move api.ShardMove) (api.ShardMove, 
 		if err := sleepClusterPollInterval(cmd.Context()); err != nil {
 			return move, err
 		}
-		moves, err := fetchAllPages[api.ShardMove](cmd.Context(), c, shardMovesPath, url.Values{"stream": {move.Stream}})
+		var moves []api.ShardMove
+		err := a.retryDuringOutage(cmd.Context(), time.Now().Add(maxOutage), func() (err error) {
+			moves, err = fetchAllPages[api.ShardMove](cmd.Context(), c, shardMovesPath, url.Values{"stream": {move.Stream}})
+			return err
+		})
 		if err != nil {
 			return move, err
 		}

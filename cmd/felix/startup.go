@@ -2,6 +2,10 @@ package main
 
 import (
 	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -36,4 +40,31 @@ func (a *app) explainIfStarting(ctx context.Context, fallback error) error {
 		return startingError("the broker is " + progress.String())
 	}
 	return fallback
+}
+
+// isTemporaryOutage reports whether err is a failure of an admin request that a starting or restarting broker
+// can cause.
+func isTemporaryOutage(err error) bool {
+	if r, ok := errors.AsType[*api.Error](err); ok {
+		return r.Status == http.StatusServiceUnavailable
+	}
+	p, ok := errors.AsType[*userError](err)
+	return ok && (p.summary == summaryAdminUnreachable || p.cause == causeNoLocalAdmin)
+}
+
+// retryDuringOutage calls request, and repeats it until the deadline while it fails with a temporary outage. It
+// prints the first such failure to standard error, and returns the last result.
+func (a *app) retryDuringOutage(ctx context.Context, deadline time.Time, request func() error) error {
+	for isFirst := true; ; isFirst = false {
+		err := request()
+		if !isTemporaryOutage(err) || !time.Now().Before(deadline) {
+			return err
+		}
+		if isFirst {
+			fmt.Fprintf(a.stderr, "felix: waiting for the broker: %s\n", replaceControlChars(err.Error()))
+		}
+		if err := sleepClusterPollInterval(ctx); err != nil {
+			return err
+		}
+	}
 }

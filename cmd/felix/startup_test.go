@@ -29,7 +29,9 @@ func TestCommandsReportARecoveringBroker(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, line := range []string{"doctor", "stream ls", "pub orders hello", "cluster status --wait 5m"} {
+	for _, line := range []string{
+		"doctor", "stream ls", "pub orders hello", "cluster status --wait 5m --fail-fast", "cluster status --wait 1ms",
+	} {
 		code, stdout, stderr := runCommand(t.Context(), nil, "", strings.Fields(line)...)
 		if code != exitUnavailable || !strings.Contains(stderr, progress) {
 			t.Errorf("%s: exit code %d\n%s", line, code, stderr)

@@ -153,7 +153,7 @@ spec:
             # The previously restarted broker is ready before its replicas have caught up. Keep serving
             # until they have; the SIGTERM that follows transfers leadership. On a broker that is still
             # starting, the command fails at once, and the SIGTERM stops the recovery.
-            preStop: {exec: {command: [felix, cluster, status, --wait, 5m]}}
+            preStop: {exec: {command: [felix, cluster, status, --wait, 5m, --fail-fast]}}
           resources: {{ toJson .Values.resources }}
           securityContext:
             allowPrivilegeEscalation: false
