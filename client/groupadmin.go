@@ -174,7 +174,7 @@ func (g *Group) Create(ctx context.Context, from ...SubscribeOption) error {
 // [FromOffsets] or [FromCursor]. It moves every shard unless [Shard] or the given offsets select
 // only some shards. All consumers lose their leases in those shards, and dead letters are kept. The
 // broker notifies the consumers as it responds, so another consumer may yield a prefetched record
-// while its notice is in flight.
+// while its notice is in flight. The error is ErrNotFound if the group does not exist.
 //
 // Shards move independently. If only some of them moved, the error matches ErrOutcomeUnknown and
 // ErrPartial; Describe shows the positions. The same holds for Create, Delete, Redrive and Discard.
@@ -184,6 +184,11 @@ func (g *Group) seek(ctx context.Context, ifNew bool, options []SubscribeOption)
 	seeks, err := g.resolveSeeks(ctx, "group seek", options)
 	if err != nil {
 		return err
+	}
+	if !ifNew {
+		if err := g.checkExists(ctx, "group seek", seeks[0].GroupScope); err != nil {
+			return err
+		}
 	}
 	return applyToEach("shards", seeks, func(m *wire.GroupSeek) error {
 		m.OnlyIfNewGroup = ifNew
@@ -197,6 +202,22 @@ func (g *Group) seek(ctx context.Context, ifNew bool, options []SubscribeOption)
 		}
 		return err
 	})
+}
+
+// checkExists returns ErrNotFound if no shard has the group. A single shard cannot decide that, because a group may
+// exist in only some shards. The other shards need to be available only if the shard in first does not have the group.
+func (g *Group) checkExists(ctx context.Context, op string, first wire.GroupScope) error {
+	m := &wire.GroupRequest{Type: wire.TypeGroupDescribe, GroupScope: first}
+	info, err := sendRequest[*wire.GroupInfo](g.client, ctx,
+		g.newRequest(m, &m.RequestID, m.Shard, wire.FeatureGroupAdmin, retryIdempotent))
+	if err != nil || info.HasCommitted {
+		return err
+	}
+	shards, err := g.Describe(ctx)
+	if err != nil || slices.ContainsFunc(shards, func(i GroupInfo) bool { return i.Exists }) {
+		return err
+	}
+	return g.notFoundError(op)
 }
 
 // resolveSeeks returns a request for each shard that options give a position. There is at least one.

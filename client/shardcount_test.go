@@ -27,6 +27,10 @@ func TestGroupChangesReachEveryShardOfARecreatedStream(t *testing.T) {
 	}
 	seeker, describer := staleGroup(), staleGroup()
 	s.recreateWithShards(3)
+	creator, err := s.dial().Group("orders", "workers")
+	check(t, err)
+	defer creator.Close()
+	check(t, creator.Create(ctx, client.Shard(1), client.FromEarliest()))
 	check(t, seeker.Seek(ctx, client.FromLatest()))
 	shards, err := describer.Describe(ctx)
 	check(t, err)

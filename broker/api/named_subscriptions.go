@@ -32,4 +32,6 @@ type ResetRequest struct {
 	Time time.Time `json:"time,omitzero"`
 	// Shard restricts the reset to one shard. Nil means all shards.
 	Shard *uint32 `json:"shard,omitempty"`
+	// Create allows the request to create a subscription that does not exist.
+	Create bool `json:"create,omitempty"`
 }

@@ -151,6 +151,12 @@ func (a *app) cacheClientCommand(use, short string, args cobra.PositionalArgs, f
 				return err
 			}
 			defer c.Close()
+			if cmd.Annotations[createsCacheAnnotation] == "" {
+				if err := a.checkCacheExists(cmd, args[0]); err != nil {
+					return err
+				}
+				return run(cmd, c.Cache(args[0]), args)
+			}
 			reportCreated, err := a.checkAutoCreate(cmd, "cache", args[0])
 			if err != nil {
 				return err
@@ -162,6 +168,27 @@ func (a *app) cacheClientCommand(use, short string, args cobra.PositionalArgs, f
 			return err
 		},
 	}
+}
+
+// createsCacheAnnotation marks a cacheClientCommand that may create its cache.
+const createsCacheAnnotation = "creates-cache"
+
+// allowCacheCreation lets a cacheClientCommand create a missing cache, and adds that to its help.
+func allowCacheCreation(cmd *cobra.Command) {
+	cmd.Annotations[createsCacheAnnotation] = "true"
+	cmd.Long += "\nA missing cache is created, unless the broker's auto_create setting is off."
+}
+
+// checkCacheExists returns an error if the admin listener reports that the cache does not exist. Any request on
+// the client port would create it. Like checkAutoCreate, it passes if the admin listener is unavailable.
+func (a *app) checkCacheExists(cmd *cobra.Command, name string) error {
+	ctx, cancel := context.WithTimeout(cmd.Context(), time.Second)
+	defer cancel()
+	err := a.getResource(ctx, a.newAdminClient(cmd, readAccess), "cache", name, nil)
+	if p, ok := errors.AsType[*userError](err); ok && p.exitCode == exitNotFound {
+		return err
+	}
+	return nil
 }
 
 func (a *app) cacheGetCommand() *cobra.Command {
@@ -230,6 +257,7 @@ func (a *app) cachePutCommand() *cobra.Command {
 			return a.printDataOrText(result, "put %s under %s in cache %s\n", formatBytes(int64(len(value))), key, args[0])
 		})
 	cmd.Long = "Set a key to VALUE, or to all of standard input if VALUE is omitted. An existing value is replaced."
+	allowCacheCreation(cmd)
 	cmd.Example = "  felix cache put sessions alice '{\"cart\":3}' --ttl 30m\n" +
 		"  felix cache put locks import $HOSTNAME --if-absent --ttl 1m"
 	flags := cmd.Flags()
@@ -379,6 +407,8 @@ func (a *app) counterCommand() *cobra.Command {
 			}
 			return a.printCounter(args, sum)
 		})
+	add.Long = "Add NUMBER, or 1 if it is omitted, to a counter, and print the new value."
+	allowCacheCreation(add)
 	add.Example = "  felix counter add visits home\n  felix counter add stock apples -- -12\n" +
 		"  felix counter add requests alice --ttl 1m"
 	add.Flags().DurationVar(&ttl, "ttl", 0, "time to live of a counter that has no expiry yet, such as 1m (default: no expiry)")

@@ -43,7 +43,7 @@ func (a *app) groupPollCommand() *cobra.Command {
 		Short: "Print and acknowledge the next records of a consumer group",
 		Long: "Receive the group's next records, print them and acknowledge them. With --keep they are not\n" +
 			"acknowledged: each uses a delivery attempt and is redelivered after the group's retry delay.\n" +
-			"To consume continuously, use `felix consume`.",
+			"A missing group is created. To consume continuously, use `felix consume`.",
 		Example:           "  felix group poll orders mail --count 10\n  felix group poll orders mail --keep -o json",
 		Args:              requireArgCount(2, 2, "a stream and a group"),
 		Annotations:       map[string]string{outputFormatsAnnotation: "raw json"},

@@ -69,6 +69,7 @@ func (a *app) pubCommand() *cobra.Command {
 		Long: `Publish each MESSAGE as a record. If there is no MESSAGE, or it is -, publish each line of standard
 input. Only the newline is removed from a line; a carriage return is kept. --file publishes a whole
 file as one record. An incomplete --batch is sent after 100 ms, and on Ctrl-C or SIGTERM.
+A missing stream is created, unless the broker's auto_create setting is off.
 
 --acks selects the acknowledgement mode:
   batch  wait for one ack per batch and print a summary (default)

@@ -106,7 +106,8 @@ func (a *app) serveCommand() *cobra.Command {
 		Short: "Handle requests to a stream with a command",
 		Long: "Run COMMAND for each request, with the request on its standard input. Its standard output is the\n" +
 			"reply. If it fails, the caller receives its standard error. When several programs serve a stream,\n" +
-			"requests are distributed round-robin. Ctrl-C exits after the requests in progress are done.\n\n" +
+			"requests are distributed round-robin. Ctrl-C exits after the requests in progress are done.\n" +
+			"A missing stream is created, unless the broker's auto_create setting is off.\n\n" +
 			"COMMAND finds each header of the request in the variable FELIX_HEADER_<NAME>, and all headers,\n" +
 			"URL-encoded, in FELIX_HEADERS.",
 		Example:           "  felix serve lengths -- wc -c",

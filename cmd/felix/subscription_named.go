@@ -88,8 +88,9 @@ func (a *app) subscriptionDescribeCommand() *cobra.Command {
 func (a *app) subscriptionResetCommand() *cobra.Command {
 	var to string
 	var shard uint32
+	var create bool
 	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
-		body := map[string]any{}
+		body := map[string]any{"create": create}
 		if err := addPositionToRequest(cmd, "to", to, body); err != nil {
 			return err
 		}
@@ -104,10 +105,11 @@ func (a *app) subscriptionResetCommand() *cobra.Command {
 			name, stream, to, humanize.Comma(int64(s.Lag)))
 	}
 	cmd := a.namedSubcommand("reset", "Move a named subscription to another position", writeAccess, run)
-	cmd.Long = "Move a named subscription to another position, or create it there. A running subscriber ends\n" +
+	cmd.Long = "Move a named subscription to another position. A running subscriber ends\n" +
 		"with an error, and continues at the new position when it is started again."
 	cmd.Example = "  felix subscription reset orders report --to earliest\n" +
 		"  felix subscription reset orders report --to -2h"
+	cmd.Flags().BoolVar(&create, "create", false, "create the subscription if it does not exist")
 	cmd.Flags().StringVar(&to, "to", "", "new position: "+streamPositionHelp)
 	cmd.Flags().Uint32Var(&shard, "shard", 0, "apply to this shard only (default: all shards)")
 	return cmd

@@ -84,6 +84,7 @@ func TestPartlyAppliedSeekReportsProgress(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+	f.do("POST", streams+"/s/groups", `{"group":"g","shard":1}`)
 	f.wantError("POST", streams+"/s/groups/g/seek", `{"start":"latest"}`,
 		503, api.CodeIncomplete, "1 of 2", "shard 0")
 }

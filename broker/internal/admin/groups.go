@@ -362,7 +362,7 @@ func (c *groupHandler) create() {
 
 func (c *groupHandler) seekGroup() {
 	var body api.GroupRequest
-	if !readBody(c.w, c.r, &body) {
+	if !readBody(c.w, c.r, &body) || !c.requireGroup() {
 		return
 	}
 	if _, ok := c.seek(&body, false); ok {
@@ -484,7 +484,7 @@ func redriveOrDiscardHandler(op shard.GroupOp) func(c *groupHandler) {
 				}
 			}
 		}
-		if len(offsets) == 0 && !c.requireGroup() {
+		if (len(offsets) == 0 || body.Offset != nil) && !c.requireGroup() {
 			return
 		}
 		for first := 0; first < len(offsets); first += deadLetterBatchSize {

@@ -89,7 +89,8 @@ func (c *namedHandler) listSubscriptions() {
 	})
 }
 
-func (c *namedHandler) describeSubscription() {
+// requireSubscription returns the requested subscription. If it does not exist, it responds with an error.
+func (c *namedHandler) requireSubscription() (s api.NamedSubscription, ok bool) {
 	found, _, err := c.readSubscriptions(shard.GroupSelection{Name: c.name, Limit: 1})
 	switch {
 	case err != nil:
@@ -97,7 +98,14 @@ func (c *namedHandler) describeSubscription() {
 	case len(found) == 0:
 		c.writeSubscriptionNotFound()
 	default:
-		writeJSON(c.w, http.StatusOK, found[0])
+		return found[0], true
+	}
+	return s, false
+}
+
+func (c *namedHandler) describeSubscription() {
+	if s, ok := c.requireSubscription(); ok {
+		writeJSON(c.w, http.StatusOK, s)
 	}
 }
 
@@ -109,6 +117,11 @@ func (c *namedHandler) resetSubscription() {
 	var body api.ResetRequest
 	if !readBody(c.w, c.r, &body) {
 		return
+	}
+	if !body.Create {
+		if _, ok := c.requireSubscription(); !ok {
+			return
+		}
 	}
 	position := api.GroupRequest{Start: body.Start, Offset: body.Offset, Time: body.Time, Shard: body.Shard}
 	if _, ok := c.seek(&position, false); ok {

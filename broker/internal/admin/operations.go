@@ -310,7 +310,7 @@ var operationGroups = []operationGroup{{
 		route:   "POST " + streamPath + "/named-subscriptions/{name}/reset",
 		summary: "Reset a named subscription",
 		description: `Moves the subscription to the position in ~start~, ~offset~ or ~time~, and ends
-			its subscriber. It creates a subscription that does not exist.`,
+			its subscriber. It fails with ~not_found~ for a missing subscription, unless ~create~ is true.`,
 		idempotence: `Repeating the request moves the subscription again, which can repeat or skip
 			further records.`,
 		request:  api.ResetRequest{},
@@ -355,7 +355,8 @@ var operationGroups = []operationGroup{{
 		route:   "POST " + groupPath + "/seek",
 		summary: "Move a consumer group",
 		description: `Moves the group to the position in ~start~, ~offset~ or ~time~. Its
-			consumers lose their leases, and its dead letters are kept.`,
+			consumers lose their leases, and its dead letters are kept. It fails with ~not_found~
+			if the group does not exist.`,
 		idempotence: `Repeating the request moves the group again, which can redeliver or skip
 			further records.`,
 		request:  api.GroupRequest{},

@@ -60,7 +60,7 @@ var requestRequirements = map[string]rbac.Requirement{
 	wire.TypeGroupExtend:      {Actions: rbac.GroupConsume, ObjectKind: "group"},
 	wire.TypeGroupDeadLetter:  {Actions: rbac.GroupConsume, ObjectKind: "group"},
 	wire.TypeGroupDeadLetters: {Actions: rbac.GroupConsume, ObjectKind: "group"},
-	wire.TypeGroupDescribe:    {Actions: rbac.GroupConsume, ObjectKind: "group"},
+	wire.TypeGroupDescribe:    {Actions: rbac.GroupConsume | rbac.GroupManage, ObjectKind: "group", AnyActionSuffices: true},
 	wire.TypeGroupDeadRead:    {Actions: rbac.GroupConsume, ObjectKind: "group"},
 	wire.TypeGroupConfigure:   {Actions: rbac.GroupManage, ObjectKind: "stream"},
 	wire.TypeGroupDiscard:     {Actions: rbac.GroupManage, ObjectKind: "group"},

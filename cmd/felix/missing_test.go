@@ -1,0 +1,66 @@
+package main
+
+import (
+	"strings"
+	"testing"
+
+	"felix/broker"
+)
+
+// The broker auto-creates streams and caches here. Most of the commands also exercise a REST operation.
+func TestCommandsDoNotCreateMissingObjects(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, broker.Config{})
+	u := user{t: t, environ: f.environ}
+	u.run(exitOK, "stream create jobs --shards 2")
+	u.run(exitOK, "pub jobs one")
+	for _, line := range []string{
+		"group seek jobs typo1 --to latest",
+		"group seek jobs typo2 --to 0 --shard 1",
+		"group describe jobs typo",
+		"group rm jobs typo --yes",
+		"group dead-letters ls jobs typo",
+		"group dead-letters redrive jobs typo --all",
+		"group dead-letters redrive jobs typo --offset 0 --shard 0",
+		"group dead-letters discard jobs typo --offset 0 --shard 0",
+		"subscription reset jobs typo1 --to latest",
+		"subscription describe jobs typo",
+		"subscription rm jobs typo --yes",
+		"group create typo g",
+		"group seek typo g --to latest",
+		"group ls typo",
+		"subscription ls typo",
+		"subscription reset typo s --to latest",
+		"stream info typo",
+		"stream set typo --shards 2",
+		"stream trim typo --before 1h",
+		"stream purge typo --yes",
+		"stream rm typo --yes",
+		"sub typo --until-end",
+		"shard move typo 0 --core 0",
+		"cache info typo",
+		"cache rm typo --yes",
+		"cache get typo1 k",
+		"cache del typo2 k",
+		"cache keys typo3",
+		"counter get typo4 k",
+		"counter del typo5 k",
+		"counter ls typo6",
+		"tenant describe typo",
+		"tenant quota typo --streams 5",
+		"key rotate typo",
+		"key rm typo",
+		"issuer rm https://typo.example.org",
+	} {
+		u.run(exitNotFound, "%s", line)
+	}
+	for _, line := range []string{
+		"group ls jobs", "subscription ls jobs --named", "stream ls", "cache ls", "tenant ls", "key ls", "issuer ls",
+	} {
+		if list := u.run(exitOK, "%s", line); strings.Contains(list, "typo") {
+			t.Errorf("felix %s:\n%s", line, list)
+		}
+	}
+	u.run(exitOK, "subscription reset jobs report --to latest --create")
+	u.run(exitOK, "subscription reset jobs report --to earliest")
+}
