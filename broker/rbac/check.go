@@ -133,17 +133,8 @@ func (t *Tenant) CheckChange(caller *Grants, c *Change, nowUnix int64) (alreadyA
 		}
 		_, exists = t.Denylist[c.DenySubject]
 		exists = exists && c.DenySubject != "*"
-		affected = t.grantsOf(c.DenySubject)
+		affected = t.grantsRevokedByDenying(c.DenySubject)
 		description = fmt.Sprintf("denylist entry %q", c.DenySubject)
-		// Only the identity provider knows which groups its users belong to, so denying such a
-		// user requires tenant.manage. Undenying may restore the permissions of any group.
-		if c.DenySubject == "*" || len(c.DenySubject) == 2*sha256.Size {
-			affected = append(affected, grant{action: TenantManage, object: tenantObject})
-			if c.Remove {
-				isGroup := func(s string) bool { return strings.HasPrefix(s, "group:") }
-				affected = append(affected, t.grantsWhere(isGroup)...)
-			}
-		}
 	case c.SigningKeyGeneration != nil:
 		generation := *c.SigningKeyGeneration
 		required = TenantManage
@@ -184,6 +175,10 @@ func (t *Tenant) CheckChange(caller *Grants, c *Change, nowUnix int64) (alreadyA
 		return false, fmt.Errorf("%s %w", description, ErrNotFound)
 	case !c.Remove && exists:
 		return true, nil
+	case !c.Remove && caller.Tenant == t.Name && c.DenySubject != "" && slices.Contains(caller.groups, c.DenySubject):
+		// The group may include every administrator, which hasAdmin cannot detect.
+		return false, fmt.Errorf("%w: denying %q would lock out the caller, who is a member; authenticate with an API key",
+			ErrConflict, c.DenySubject)
 	case !c.Remove && t.IsUnknownKey(c.DenySubject):
 		// Removing a key also revokes its tokens and sessions, so it needs no denylist entry.
 		return false, fmt.Errorf("key %w: %q; check the name; a removed key and its tokens are already revoked",
@@ -367,6 +362,24 @@ func (t *Tenant) grantsOf(subjects ...string) (list []grant) {
 // grantsWhere returns the combined grants of all subjects for which match returns true.
 func (t *Tenant) grantsWhere(match func(subject string) bool) []grant {
 	return t.grantsOf(slices.DeleteFunc(slices.Collect(t.allSubjects), func(s string) bool { return !match(s) })...)
+}
+
+// grantsRevokedByDenying returns the grants that a caller needs to add or remove a denylist entry. Only an identity
+// provider knows the members of its groups. A denied user may therefore lose the grants of any group, and the
+// members of a denied group may lose any grant that a user of their issuer can hold.
+func (t *Tenant) grantsRevokedByDenying(subject string) []grant {
+	var revoked []grant
+	switch group, isGroup := strings.CutPrefix(subject, "group:"); {
+	case isGroup:
+		issuer, _, _ := strings.Cut(group, "#")
+		revoked = t.grantsOfIssuerUsers(issuer)
+	case len(subject) == 2*sha256.Size && !strings.Contains(subject, ":"):
+		revoked = t.grantsWhere(func(s string) bool { return strings.HasPrefix(s, "group:") })
+	case subject != "*":
+		return t.grantsOf(subject)
+	}
+	revoked = append(revoked, t.grantsOf(subject)...)
+	return append(revoked, grant{action: TenantManage, object: ObjectAt(t.Name)})
 }
 
 // grantsOfIssuerUsers returns every grant that a user of the issuer could hold. Principals of identity

@@ -37,6 +37,7 @@ type Identity struct {
 type Grants struct {
 	Tenant, Principal string
 
+	groups        []string // shares its memory with Identity.Groups
 	fromRules     ruleSelection
 	tokenScope    ruleSelection // restricts fromRules if hasTokenScope is set
 	hasTokenScope bool
@@ -50,6 +51,7 @@ var rootRules = selectAll([]Permission{"cluster.manage:cluster:*"})
 func (t *Tenant) Grants(id Identity) *Grants {
 	g := &Grants{Tenant: t.Name, Principal: id.Principal, fromRules: rootRules, hasTokenScope: id.Scope != nil}
 	if !id.Root {
+		g.groups = id.Groups
 		g.fromRules = t.selectRules(append([]string{id.Principal}, id.Groups...)...)
 	}
 	if g.hasTokenScope {
