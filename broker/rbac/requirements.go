@@ -161,7 +161,7 @@ var RouteRequirements = map[string]Requirement{
 	"POST" + tenantPath + "/refresh-tokens/revoke":       {Actions: RBACAssignmentManage, ObjectKind: "tenant"},
 	"POST" + tenantPath + "/token/exchange":              {Public: true}, // carries a provider token
 	"POST" + tenantPath + "/token/refresh":               {Public: true},
-	"GET" + tenantPath + "/.well-known/jwks.json":        {Public: true},
+	"GET" + tenantPath + "/.well-known/jwks.json":        {Actions: allActions, ObjectKind: "tenant", AnyActionSuffices: true},
 	"GET" + tenantPath + "/idp-issuers":                  {Actions: TenantManage, ObjectKind: "tenant"},
 	"POST" + tenantPath + "/idp-issuers":                 {Actions: TenantManage, ObjectKind: "tenant"},
 	"DELETE" + tenantPath + "/idp-issuers/{issuer}":      {Actions: TenantManage, ObjectKind: "tenant"},

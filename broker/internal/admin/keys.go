@@ -145,8 +145,8 @@ func (s *Server) activateOrDeleteSigningKey(w http.ResponseWriter, r *http.Reque
 	}
 }
 
-// getJWKS returns the public keys that verify a tenant's tokens. An unknown tenant gets an empty
-// set, so that this public route does not reveal which tenants exist.
+// getJWKS returns the public keys that verify a tenant's tokens. The route is not public, because
+// the keys would reveal that the tenant exists and has identities.
 func (s *Server) getJWKS(w http.ResponseWriter, r *http.Request) {
 	set := jose.JSONWebKeySet{Keys: []jose.JSONWebKey{}}
 	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) {

@@ -620,9 +620,8 @@ var operationGroups = []operationGroup{{
 	}, {
 		route:   "GET " + tenantPath + "/.well-known/jwks.json",
 		summary: "Get a tenant's public keys",
-		description: `Returns the JSON Web Key Set that verifies the tenant's felix tokens. An
-			unknown tenant has an empty set, so that the response does not reveal which tenants
-			exist.`,
+		description: `Returns the JSON Web Key Set that verifies the tenant's felix tokens. It needs
+			a credential, because the keys would reveal that the tenant exists.`,
 		response: jsonObject{},
 	}, {
 		route:   "GET " + tenantPath + "/signing-keys",

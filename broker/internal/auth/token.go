@@ -34,6 +34,12 @@ type signingKey struct {
 // id returns the key ID (kid) that appears in token headers.
 func (k signingKey) id() string { return fmt.Sprintf("%d.%d", k.secretVersion, k.generation) }
 
+// verificationError returns the error for a token that k does not verify. It is the same whether or not k exists, so
+// that a forged token does not reveal a tenant.
+func (k signingKey) verificationError() error {
+	return unauthenticatedf("the token's signature is invalid, or its signing key %s is retired; obtain a new token", k.id())
+}
+
 // encodeJWTHeader returns the encoded JWT header for this key. No other header is accepted.
 func (k signingKey) encodeJWTHeader() string {
 	return base64URL.EncodeToString(fmt.Appendf(nil, `{"alg":"EdDSA","typ":"JWT","kid":%q}`, k.id()))
@@ -140,12 +146,12 @@ func (c *Config) verifyFelixToken(t *rbac.Tenant, p Request, parts []string, tok
 	}
 	private := c.derivePrivateKey(t, k)
 	if private == nil {
-		return nil, unauthenticatedf("the token's signing key %s is retired; obtain a new token", k.id())
+		return nil, k.verificationError()
 	}
 	signature, err := base64URL.DecodeString(parts[2])
 	signed, _ := strings.CutSuffix(p.Token, "."+parts[2])
 	if err != nil || !ed25519.Verify(private.Public().(ed25519.PublicKey), []byte(signed), signature) {
-		return nil, unauthenticatedf("the token's signature is invalid")
+		return nil, k.verificationError()
 	}
 	if tokenClaims.Expiry == nil || !tokenClaims.Audience.Contains(p.Audience) {
 		return nil, unauthenticatedf("the token's audience is %v, not %s; exchange or refresh it for that audience",
