@@ -129,7 +129,8 @@ func (k *Cache) writeIf(ctx context.Context, key string, q request) (current Off
 }
 
 // Add atomically adds delta to a counter and returns the new value. Counters start at 0. A counter
-// and a value may have the same key and stay independent.
+// and a value may have the same key and stay independent. Changing or deleting a counter reveals its
+// value, and therefore needs the permission cache.read as well as cache.write.
 func (k *Cache) Add(ctx context.Context, key string, delta int64) (sum int64, err error) {
 	return k.AddWithTTL(ctx, key, delta, 0)
 }

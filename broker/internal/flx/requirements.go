@@ -50,8 +50,10 @@ var requestRequirements = map[string]rbac.Requirement{
 	wire.TypeCachePutIf:    {Actions: rbac.CacheWrite, ObjectKind: "cache"},
 	wire.TypeCacheDelete:   {Actions: rbac.CacheWrite, ObjectKind: "cache"}, // the response omits the value without CacheRead
 	wire.TypeCacheDeleteIf: {Actions: rbac.CacheWrite, ObjectKind: "cache"},
-	wire.TypeCounterAdd:    {Actions: rbac.CacheWrite, ObjectKind: "cache"},
-	wire.TypeCounterDelete: {Actions: rbac.CacheWrite, ObjectKind: "cache"},
+	// These responses contain the counter. Omitting it would not suffice, because a client can find the value
+	// by testing which additions overflow.
+	wire.TypeCounterAdd:    {Actions: rbac.CacheRead | rbac.CacheWrite, ObjectKind: "cache"},
+	wire.TypeCounterDelete: {Actions: rbac.CacheRead | rbac.CacheWrite, ObjectKind: "cache"},
 
 	wire.TypeGroupPoll:        {Actions: rbac.GroupConsume, ObjectKind: "group"},
 	wire.TypeGroupConsume:     {Actions: rbac.GroupConsume, ObjectKind: "group"},

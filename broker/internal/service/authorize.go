@@ -356,8 +356,8 @@ var forwardedCacheActions = [...]rbac.Action{
 	shard.GetCounter:    rbac.CacheRead,
 	shard.PutValue:      rbac.CacheWrite,
 	shard.DeleteValue:   rbac.CacheWrite,
-	shard.AddCounter:    rbac.CacheWrite,
-	shard.DeleteCounter: rbac.CacheWrite,
+	shard.AddCounter:    rbac.CacheRead | rbac.CacheWrite,
+	shard.DeleteCounter: rbac.CacheRead | rbac.CacheWrite,
 	shard.ListCounters:  rbac.CacheRead,
 }
 
