@@ -39,6 +39,9 @@ var ErrFenced = errors.New("client: subscriber fenced")
 //
 // A name has one subscriber per shard at a time. A newer subscriber, a reset or a deletion ends the
 // subscription with [ErrFenced] at its next commit, and that commit has no effect.
+//
+// A name belongs to the principal that first subscribes with it. For other principals, Subscribe fails with
+// ErrForbidden, unless they have the permission group.manage on the stream.
 func Named(name string) SubscribeOption {
 	return func(o *subscribeOptions) error {
 		o.name = name

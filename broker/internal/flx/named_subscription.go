@@ -69,6 +69,7 @@ func (req *groupRequest) routeNamed(m *wire.NamedRequest) *rejection {
 	case wire.TypeNamedDelete:
 		req.GroupRequest = service.DeletePosition(m.Name)
 	}
+	st.session.IdentifySubscriber(&req.GroupRequest, sh.Stream())
 	req.incarnation = sh.Stream().Incarnation()
 	req.Shard, rejected = st.router.requireLeader(sh)
 	return rejected

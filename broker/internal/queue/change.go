@@ -35,7 +35,8 @@ import (
 //	wait for key offset
 //	report loss  reported lost records
 //
-//	options      ordering, block on dead letter, max attempts, lease time in microseconds, subscriber
+//	options      ordering, flags(block on dead letter, has owner), max attempts, lease time in microseconds,
+//	             subscriber, [owner]
 //	record       attempts, reason, dead-letter time, append time, key length + 1 (0 for no key), key,
 //	             publisher length, publisher, attributed (1 byte), payload up to the end
 type op uint8
@@ -217,8 +218,13 @@ func (g *Group) AppendConfig(dst []byte, c *Config) []byte {
 }
 
 func appendOptions(dst []byte, c *Config) []byte {
-	return appendUvarints(dst, uint64(c.Ordering), record.PackFlags(c.BlockOnDeadLetter), uint64(c.MaxAttempts),
+	hasOwner := c.OwnerID != 0
+	dst = appendUvarints(dst, uint64(c.Ordering), record.PackFlags(c.BlockOnDeadLetter, hasOwner), uint64(c.MaxAttempts),
 		uint64(c.Lease.Microseconds()), uint64(c.SubscriberID))
+	if hasOwner {
+		dst = appendUvarints(dst, c.OwnerID)
+	}
+	return dst
 }
 
 func appendConfig(dst []byte, c *Config) []byte {
@@ -386,10 +392,17 @@ func (r *reader) deadRecord() *DeadRecord {
 
 // options decodes the output of appendOptions.
 func (r *reader) options() *Config {
-	return &Config{
-		Ordering: Ordering(r.uvarint()), BlockOnDeadLetter: r.uvarint() != 0, MaxAttempts: uint16(r.uvarint()),
+	const blockFlag, ownerFlag = 1, 2
+	ordering := Ordering(r.uvarint())
+	flags := r.uvarint()
+	c := &Config{
+		Ordering: ordering, BlockOnDeadLetter: flags&blockFlag != 0, MaxAttempts: uint16(r.uvarint()),
 		Lease: time.Duration(r.uvarint()) * time.Microsecond, SubscriberID: uint32(r.uvarint()),
 	}
+	if flags&ownerFlag != 0 {
+		c.OwnerID = r.uvarint()
+	}
+	return c
 }
 
 // config decodes the fields of opConfig or opFullConfig.

@@ -56,6 +56,8 @@ type Config struct {
 	// SubscriberID identifies the subscriber that may move the group, if the group stores the position of a
 	// named subscription. It is 0 for other groups.
 	SubscriberID uint32 `json:"subscriber,omitzero"`
+	// OwnerID identifies the principal that owns a named subscription. It is 0 if there is no owner.
+	OwnerID uint64 `json:"owner,omitzero"`
 }
 
 // IsDefault reports whether c overrides none of the broker's settings.
@@ -66,7 +68,7 @@ func (c *Config) IsDefault() bool {
 // hasOptions reports whether c has any setting other than MaxInFlight and RetryDelays.
 func (c *Config) hasOptions() bool {
 	return c.Ordering != OrderingNone || c.BlockOnDeadLetter || c.MaxAttempts != 0 ||
-		c.Lease != 0 || c.SubscriberID != 0
+		c.Lease != 0 || c.SubscriberID != 0 || c.OwnerID != 0
 }
 
 // Check returns an error if c is invalid on every broker. The caller checks the broker's own limits.

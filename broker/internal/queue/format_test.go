@@ -71,7 +71,7 @@ func TestStoredFormat(t *testing.T) {
 
 	write := func(partition int, change []byte) { apply(fmt.Sprint("admission, partition ", partition), change) }
 	apply("full config", state.NewGroup("billing", 0).AppendConfig(nil, &Config{
-		Ordering: OrderingKey, BlockOnDeadLetter: true, MaxAttempts: 9, Lease: time.Second, SubscriberID: 6,
+		Ordering: OrderingKey, BlockOnDeadLetter: true, MaxAttempts: 9, Lease: time.Second, SubscriberID: 6, OwnerID: 7,
 	}))
 	scanned := []ScannedRecord{{KeyHash: 1}, {KeyHash: 2}, {KeyHash: 3}, {KeyHash: 1}, {DueMicros: 7}, {DueMicros: 9}}
 	g.Admit(new(Plan), Admission{Scanned: scanned, MaxAdmitted: 9, MaxDeferred: 9, MaxKeyBlocked: 9}, write)

@@ -2,10 +2,13 @@ package service
 
 import (
 	"context"
+	"crypto/sha256"
+	"encoding/binary"
 	"fmt"
 	"strings"
 
 	"felix/broker/internal/shard"
+	"felix/broker/rbac"
 	"felix/wal/record"
 )
 
@@ -49,6 +52,16 @@ func CommitPosition(name string, subscriber uint32, next record.Offset, create b
 		Op: shard.SubscriptionCommit, Group: record.SubscriptionPrefix + name, MemberID: subscriber,
 		Start: record.Start{Kind: record.StartOffset, Offset: next}, MustExist: !create,
 	}
+}
+
+// IdentifySubscriber adds the session's principal to a request for a named subscription of the stream. Only the
+// subscription's owner, and principals with group.manage on the stream, may open or commit it.
+func (s *Session) IdentifySubscriber(r *shard.GroupRequest, stream *shard.Stream) {
+	if s.Principal != "" {
+		hash := sha256.Sum256([]byte(s.Principal))
+		r.PrincipalID = max(binary.BigEndian.Uint64(hash[:]), 1)
+	}
+	r.IgnoreOwner = s.Allows(rbac.Requirement{Actions: rbac.GroupManage}, PermissionObject(stream))
 }
 
 // ResetPosition returns a request that creates the position or moves it in either direction, and that
@@ -114,6 +127,9 @@ func subscriptionError(s *shard.Shard, r *shard.GroupRequest) error {
 	case shard.StaleClaim:
 		return fail(KindStaleDelivery, "the subscription was reset, or a newer subscriber has taken it over; "+
 			"subscribe again to continue at the stored position")
+	case shard.Forbidden:
+		return fail(KindForbidden, "the subscription belongs to another principal; choose another name, "+
+			"or ask an administrator to delete the subscription or to grant group.manage on the stream")
 	case shard.GroupNotFound:
 		return fail(KindGroupDeleted, "the subscription was deleted; subscribe again to create it")
 	case shard.OffsetOutOfRange:

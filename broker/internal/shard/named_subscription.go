@@ -1,6 +1,8 @@
 package shard
 
 import (
+	"cmp"
+
 	"felix/broker/internal/queue"
 	"felix/core"
 	"felix/wal/record"
@@ -13,6 +15,9 @@ import (
 // Only the subscriber that has opened a position last may commit it. Its ID is part of the group's
 // configuration. Adding shards copies that configuration, which gives a running subscriber the new shards
 // as well.
+//
+// The configuration also names the owner, which is the first authenticated principal that opened the position.
+// The owner stays until the position is deleted, so that a reset gives other readers no chance to take the name.
 
 const (
 	// noSubscriber owns a position after a reset. It is not 0, because a group with the default
@@ -56,13 +61,14 @@ func (gs *consumerGroups) serveSubscription(l *core.Loop, r *GroupRequest) {
 
 // createPosition executes r for a subscription that has no position in the shard.
 func (gs *consumerGroups) createPosition(l *core.Loop, r *GroupRequest) Outcome {
-	start, subscriber := r.Start, r.MemberID
+	start, subscriber, owner := r.Start, r.MemberID, r.PrincipalID
 	switch r.Op {
 	case SubscriptionOpen, SubscriptionCommit:
 	case GroupSeek:
-		subscriber = noSubscriber
+		subscriber, owner = noSubscriber, 0
 	case GroupConfigure: // the shard was added to the stream
 		start, subscriber = record.Start{Kind: record.StartEarliest}, r.Config.SubscriberID
+		owner = r.Config.OwnerID
 	default:
 		return GroupNotFound
 	}
@@ -75,7 +81,7 @@ func (gs *consumerGroups) createPosition(l *core.Loop, r *GroupRequest) Outcome 
 	}
 	g := gs.NewGroup(r.Group, offset)
 	gs.storePosition(l, g, r, offset)
-	gs.storeSubscriber(l, g, subscriber)
+	gs.storeSubscriber(l, g, subscriber, owner)
 	return Succeeded
 }
 
@@ -83,12 +89,20 @@ func (gs *consumerGroups) createPosition(l *core.Loop, r *GroupRequest) Outcome 
 func (gs *consumerGroups) changePosition(l *core.Loop, g *queue.Group, r *GroupRequest) Outcome {
 	// Retention advances NextOffset. The subscriber must learn that it has missed these records.
 	r.Position = g.NextOffset - record.Offset(g.LostBeforeNext)
+	owner := cmp.Or(g.Config.OwnerID, r.PrincipalID)
+	mayUse := owner == r.PrincipalID || r.IgnoreOwner
 	switch r.Op {
 	case SubscriptionOpen:
-		gs.storeSubscriber(l, g, r.MemberID)
+		if !mayUse {
+			return Forbidden
+		}
+		gs.storeSubscriber(l, g, r.MemberID, owner)
 	case SubscriptionCommit:
 		if r.MemberID != g.Config.SubscriberID {
 			return StaleClaim
+		}
+		if !mayUse {
+			return Forbidden
 		}
 		if r.Start.Offset <= r.Position || r.Start.Offset < g.NextOffset {
 			break // a repeated or overtaken commit
@@ -107,7 +121,7 @@ func (gs *consumerGroups) changePosition(l *core.Loop, g *queue.Group, r *GroupR
 			return outcome
 		}
 		// The subscriber is fenced first, in case a crash keeps only one of the changes.
-		gs.storeSubscriber(l, g, noSubscriber)
+		gs.storeSubscriber(l, g, noSubscriber, g.Config.OwnerID)
 		gs.storePosition(l, g, r, offset)
 	case GroupConfigure: // a subscriber has reached the added shard first
 	case GroupDelete:
@@ -141,7 +155,8 @@ func (gs *consumerGroups) storePosition(l *core.Loop, g *queue.Group, r *GroupRe
 	gs.appendChange(l, g, g.AppendSeek(gs.shard.host.groupChangeBuf[:0], offset))
 }
 
-// storeSubscriber makes subscriber the only subscriber that may commit g.
-func (gs *consumerGroups) storeSubscriber(l *core.Loop, g *queue.Group, subscriber uint32) {
-	gs.appendChange(l, g, g.AppendConfig(gs.shard.host.groupChangeBuf[:0], &GroupConfig{SubscriberID: subscriber}))
+// storeSubscriber makes subscriber the only subscriber that may commit g, and sets the owner of g.
+func (gs *consumerGroups) storeSubscriber(l *core.Loop, g *queue.Group, subscriber uint32, owner uint64) {
+	config := &GroupConfig{SubscriberID: subscriber, OwnerID: owner}
+	gs.appendChange(l, g, g.AppendConfig(gs.shard.host.groupChangeBuf[:0], config))
 }

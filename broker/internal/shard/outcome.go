@@ -78,7 +78,8 @@ const (
 	// LeaderLost means that the leader failed or lost its quorum while the request was in flight.
 	// The request may have been applied.
 	LeaderLost Outcome = 26
-	// Forbidden means that the leader denied a forwarded request that this node had authorized.
+	// Forbidden means that the leader denied a forwarded request that this node had authorized, or that a
+	// named subscription belongs to another principal.
 	Forbidden Outcome = 27
 	// GroupNotFound means that the request requires an existing group and the shard has no such
 	// group.

@@ -139,6 +139,11 @@ type GroupRequest struct {
 
 	Config GroupConfig `json:"config,omitzero"` // for Configure
 
+	// PrincipalID identifies the client of a SubscriptionOpen or SubscriptionCommit, or is 0 without authentication.
+	// The request fails with Forbidden if the subscription has another owner, unless IgnoreOwner is set.
+	PrincipalID uint64 `json:"principal,omitzero"`
+	IgnoreOwner bool   `json:"ignore_owner,omitzero"`
+
 	Settlements []GroupSettlement `json:"settlements,omitzero"` // for Settle; applied in order
 
 	// Response fields follow.
