@@ -370,7 +370,7 @@ func decodeCallResult(s *requestStream, a reply, op string, t *streamOrCache) (E
 			RetryAfter: time.Duration(f.RetryAfterMillis) * time.Millisecond, Message: string(f.Payload),
 		}
 		if e.Code == wire.CodeNotLeader { // the servers must also move to the new leader
-			t.route.Store(nil)
+			t.invalidateRoute()
 			t.client.retryNoServerUntil.Store(int64(t.client.elapsed() + noServerRetryPeriod))
 		}
 		s.conn.observeError(e)

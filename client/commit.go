@@ -115,7 +115,7 @@ func (c *Client) writeToShard(ctx context.Context, s wire.Scope, q *request) (re
 	case *wire.CommitOK:
 		if m.HasShard && m.Shard != q.shard {
 			// The stream was recreated with another number of shards since the route was fetched.
-			q.target.route.Store(nil)
+			q.target.invalidateRoute()
 			response.Shard = m.Shard
 		}
 		response.Offset = m.Offset

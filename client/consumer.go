@@ -452,7 +452,7 @@ func (g *Group) consumeLoop() {
 				continue
 			}
 			if cs.leaders != nil {
-				g.getStreamState().route.Store(nil) // A leader may have failed.
+				g.getStreamState().invalidateRoute() // A leader may have failed.
 			}
 		}
 		if errors.Is(err, ErrNotFound) {
@@ -553,7 +553,7 @@ func (g *Group) connectStream(op string, cs *consumerStream, r *route, m *wire.G
 	}
 	conn, err := b.getConn(g.ctx)
 	if err != nil {
-		t.route.Store(nil)
+		t.invalidateRoute()
 		return err
 	}
 	cs.transport, err = g.requestConsume(op, conn, m)

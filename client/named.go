@@ -126,7 +126,7 @@ func (t *namedTarget) resolveStart(
 		m, err := conn.query(ctx, op, scope.Stream, newOffsetForTimeRequest(scope, shard, o.startTime))
 		first, err := expectResponse[*wire.OffsetValue](op, scope.Stream, m, err)
 		if err != nil {
-			t.target.route.Store(nil) // the shard may have moved
+			t.target.invalidateRoute() // the shard may have moved
 			return record.Start{}, err
 		}
 		if !first.HasOffset {

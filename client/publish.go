@@ -366,7 +366,7 @@ func (t *streamOrCache) enqueuePublish(ctx context.Context, m *publishInput, p *
 		return nil, err
 	}
 	if bytes > r.maxRecordBytes {
-		t.route.Store(nil) // The next publish notices if the limit has been raised.
+		t.invalidateRoute() // The next publish notices if the limit has been raised.
 		return nil, invalidf("publish", stream, "the records take %d bytes in a frame, but the broker's max_frame_bytes "+
 			"allows %d; publish smaller records or batches", bytes, r.maxRecordBytes)
 	}

@@ -84,7 +84,7 @@ func (q *request) sendOnce(ctx context.Context) (wire.Message, error) {
 	}
 	m, err := q.roundTrip(ctx, s)
 	if err != nil {
-		t.route.Store(nil) // the shard may have moved
+		t.invalidateRoute() // the shard may have moved
 	}
 	return m, err
 }

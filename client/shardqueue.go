@@ -385,7 +385,7 @@ func (q *shardQueue) retryOrFailAll(e *Error) {
 func (q *shardQueue) retryOrFail(f *publishFrame, e *Error) {
 	c := q.target.client
 	if e.Retry != RetryAfter {
-		q.target.route.Store(nil)
+		q.target.invalidateRoute()
 	}
 	if f.storedFramesAtLastFailure != q.storedFrames {
 		// The shard is making progress, so earlier rejections do not count towards the limit.

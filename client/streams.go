@@ -43,6 +43,8 @@ type streamOrCache struct {
 	tenant, namespace, stream []byte // the scope as bytes, for the codec
 	concatenatedNames         string // the three names concatenated; only the length is used
 
+	routeInvalidations atomic.Uint64 // counts the calls of invalidateRoute
+
 	// route is nil until it has been fetched, and after a failure that may have made it stale.
 	route             atomic.Pointer[route]
 	queues            atomic.Pointer[[]*shardQueue] // indexed by shard; replaced under mu
@@ -136,10 +138,16 @@ func (t *streamOrCache) markUsed() {
 	}
 }
 
+// invalidateRoute discards the cached route, and keeps a fetch that is in flight from caching its result.
+func (t *streamOrCache) invalidateRoute() {
+	t.routeInvalidations.Add(1)
+	t.route.Store(nil)
+}
+
 // invalidateRoutes discards all cached routes.
 func (c *Client) invalidateRoutes() {
 	for _, t := range *c.streamsAndCaches.Load() {
-		t.route.Store(nil)
+		t.invalidateRoute()
 	}
 }
 
@@ -217,6 +225,7 @@ func (t *streamOrCache) fetchRoute() (*route, error) {
 	if err != nil {
 		return nil, err
 	}
+	invalidations := t.routeInvalidations.Load()
 	forWrite := t.createIfMissing.Load()
 	t.fetchedForWrite.Store(forWrite)
 	knownShards := t.knownShardCount.Load()
@@ -256,6 +265,10 @@ func (t *streamOrCache) fetchRoute() (*route, error) {
 	}
 	if !t.tryCacheRoute(r, knownShards) {
 		return t.fetchRoute() // Each repeat requires a higher known shard count.
+	}
+	// Checking after the store also covers an invalidation that runs concurrently with it.
+	if t.routeInvalidations.Load() != invalidations {
+		t.route.Store(nil)
 	}
 	return r, nil
 }
@@ -489,7 +502,7 @@ func (c *Client) queryShardOwner(ctx context.Context, op, stream string, shard u
 		}
 		m, err := conn.query(ctx, op, stream, request)
 		if err != nil {
-			t.route.Store(nil) // the shard may have moved
+			t.invalidateRoute() // the shard may have moved
 		}
 		return m, err
 	})

@@ -258,11 +258,11 @@ func (w *watchedShard) watchOnce(ctx context.Context) error {
 	m, err = conn.checkResponse(ctx, watchOp, name, m, err)
 	switch m := m.(type) {
 	case nil:
-		t.route.Store(nil) // the shard may have moved
+		t.invalidateRoute() // the shard may have moved
 		return err
 	case *wire.CacheWatchStarted:
 		if o.Key == "" && m.Shards != 0 && m.Shards != w.shardCount {
-			t.route.Store(nil)
+			t.invalidateRoute()
 			return recreatedError(watchOp, name, "the cache was recreated with %d shards instead of %d; watch again",
 				m.Shards, w.shardCount)
 		}
