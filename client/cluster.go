@@ -13,6 +13,9 @@ import (
 
 // This file detects an unresponsive broker of a cluster and fails over several seconds before the
 // connections to that broker would time out.
+//
+// A partial partition can separate two brokers that both still reach a quorum and the client. The client therefore
+// does not rely on a single broker's report that a node or a leader is unreachable.
 
 // A node counts as stalled if it has pending requests but sends no response during
 // stallCheckThreshold consecutive checks, stallCheckInterval apart. The client then asks another
@@ -111,26 +114,94 @@ func (b *remoteBroker) responseProgress(c *conn) (responses uint64, waiting bool
 	return responses, waiting
 }
 
-// failOverIfUnreachable closes the connections to a node if another node cannot reach it either.
-func (c *Client) failOverIfUnreachable(node string) {
-	var others []string
+// secondOpinionTimeout limits the wait for a second broker's view of the cluster, which may delay a failover. After
+// that time, the first broker's view applies.
+const secondOpinionTimeout = 500 * time.Millisecond
+
+// completeOwners fills in the owners that the entry broker cannot reach, by sending request to a random other node.
+// After a failure, owners is unchanged, and the next route fetch tries again.
+func (c *Client) completeOwners(ctx context.Context, entry *conn, request *wire.ShardOwners, owners []ShardOwner) {
+	isMissing := func(o ShardOwner) bool { return o.Unavailable == wire.ReasonOwnerUnavailable }
+	if !slices.ContainsFunc(owners, isMissing) {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, secondOpinionTimeout)
+	defer cancel()
+	// The cached topology may still list a node that has just failed.
+	m, _ := entry.query(ctx, "topology", "", &wire.Topology{})
+	topology, ok := m.(*wire.TopologyView)
+	if !ok {
+		return
+	}
+	others := slices.DeleteFunc(slices.Clone(topology.Brokers), func(b wire.Broker) bool {
+		return nodeNameOf(b) == entry.node || !isHostPort(b.Addr)
+	})
+	if len(others) == 0 {
+		return
+	}
+	reported := c.queryOwners(ctx, others[rand.IntN(len(others))], request)
+	if len(reported) != len(owners) {
+		return
+	}
+	for i, o := range reported {
+		// The entry broker hears from the nodes in its topology, so it knows best whether they lead.
+		isInTopology := slices.ContainsFunc(topology.Brokers, func(b wire.Broker) bool { return b.NodeID == o.NodeID })
+		if isMissing(owners[i]) && !isInTopology && o.Generation >= owners[i].Generation {
+			owners[i] = o
+		}
+	}
+}
+
+// queryOwners returns the shard owners that the given broker reports, or nil if the request fails.
+func (c *Client) queryOwners(ctx context.Context, broker wire.Broker, request *wire.ShardOwners) []ShardOwner {
+	b := c.brokerAt(broker.Addr)
+	if b == nil {
+		return nil
+	}
+	b.advertisedNode.Store(new(nodeNameOf(broker)))
+	conn, err := b.getConn(ctx)
+	if err != nil {
+		return nil
+	}
+	m, _ := conn.query(ctx, "route", request.Name, request)
+	if view, ok := m.(*wire.ShardOwnersView); ok {
+		return view.Owners
+	}
+	return nil
+}
+
+// queryWitness connects to a random node for which isCandidate returns true. It returns the nodes that this witness
+// can reach, starting with the witness itself, or nil if no candidate responds within the timeout.
+func (c *Client) queryWitness(timeout time.Duration, isCandidate func(node string) bool) []string {
+	var addrs []string
 	c.mu.Lock()
 	for _, b := range c.clusterTopology {
-		if nodeNameOf(b) != node {
-			others = append(others, b.Addr)
+		if isCandidate(nodeNameOf(b)) {
+			addrs = append(addrs, b.Addr)
 		}
 	}
 	c.mu.Unlock()
-	rand.Shuffle(len(others), func(i, j int) { others[i], others[j] = others[j], others[i] })
-	ctx, cancel := context.WithTimeout(c.callCtx, shardOwnerDialWait)
+	rand.Shuffle(len(addrs), func(i, j int) { addrs[i], addrs[j] = addrs[j], addrs[i] })
+	ctx, cancel := context.WithTimeout(c.callCtx, timeout)
 	defer cancel()
-	witness, _ := raceDials(ctx, c, others, c.connect)
+	witness, _ := raceDials(ctx, c, addrs, c.connect)
 	if witness == nil {
-		return
+		return nil
 	}
 	defer witness.close(errConnNotNeeded)
+	return witness.reachableNodes
+}
+
+// failOverIfUnreachable closes the connections to a node if another node cannot reach it either, unless a second
+// node can.
+func (c *Client) failOverIfUnreachable(node string) {
+	reachable := c.queryWitness(shardOwnerDialWait, func(other string) bool { return other != node })
 	// A witness that reaches no other node is itself partitioned, so its view is ignored.
-	if len(witness.reachableNodes) < 2 || slices.Contains(witness.reachableNodes, node) {
+	if len(reachable) < 2 || slices.Contains(reachable, node) {
+		return
+	}
+	isPeerOfWitness := func(other string) bool { return slices.Contains(reachable[1:], other) }
+	if slices.Contains(c.queryWitness(secondOpinionTimeout, isPeerOfWitness), node) {
 		return
 	}
 	for _, b := range c.brokers() {

@@ -257,10 +257,10 @@ func (t *streamOrCache) fetchRoute() (*route, error) {
 	}
 	short, cancel := context.WithTimeout(ctx, shardOwnersTimeout)
 	defer cancel()
-	m, _ = conn.query(short, op, name, &wire.ShardOwners{
-		TenantID: t.scope.TenantID, Namespace: t.scope.Namespace, Name: name, Kind: kind,
-	})
+	ownersRequest := &wire.ShardOwners{TenantID: t.scope.TenantID, Namespace: t.scope.Namespace, Name: name, Kind: kind}
+	m, _ = conn.query(short, op, name, ownersRequest)
 	if view, ok := m.(*wire.ShardOwnersView); ok && len(view.Owners) == int(r.shardCount) {
+		c.completeOwners(ctx, conn, ownersRequest, view.Owners)
 		r.owners, r.holderByShard = view.Owners, c.assignPublishHolders(conn, view.Owners)
 	}
 	if !t.tryCacheRoute(r, knownShards) {
