@@ -173,6 +173,10 @@ func (a *authenticator) verifyCredentials(auth *wire.Auth) *rejection {
 		return rejectf(wire.CodeForbidden, "%v", err)
 	}
 	code := rejectionFor(err).code
+	if code == wire.CodeOverloaded { // the credentials may be valid
+		c.warn(netio.LogRejected, "%v", err)
+		return rejectf(code, "%v", err)
+	}
 	if code == wire.CodeUnauthenticated || code == wire.CodeForbidden {
 		c.authFailures++
 		if c.authFailures >= maxAuthFailures && !c.transport.Authenticated() {

@@ -117,6 +117,20 @@ func TestTokensAreVerified(t *testing.T) {
 	f.connect().openAuthenticated()
 }
 
+func TestLackOfSessionMemoryIsNotAFailedAuthentication(t *testing.T) {
+	config := auth.Config{IsAuthDisabled: func() bool { return true }, MaxSessionBytes: 1}
+	sessions := auth.NewSessions(config, func(tenant string, look func(*rbac.Tenant)) { look(tenantOf(tenant)) })
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Sessions = sessions }})
+	f.connect().openAuthenticated()
+	k, message := f.connect().open(), authMessage()
+	message.Token = "another token"
+	k.send(message)
+	k.wantError(wire.CodeOverloaded)
+	if failures := f.server.counters.authFailures.Load(); failures != 0 {
+		t.Errorf("the broker counts %d failed authentications", failures)
+	}
+}
+
 func TestConnectionOnlyTokenCannotSendLargeFrames(t *testing.T) {
 	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Sessions = tokenSessions("gateway") }})
 	now := time.Now()

@@ -112,3 +112,39 @@ func TestPlaintextIsLimitedToLoopback(t *testing.T) {
 		t.Errorf("a public Kafka port without authentication: error = %v", err)
 	}
 }
+
+func TestConnectionAtALimitIsNotReportedAsFailedAuthentication(t *testing.T) {
+	t.Parallel()
+	const credentials = "\x00default/default\x00token"
+	for name, logIn := range map[string]func(*rawConn){
+		"without SASL": func(c *rawConn) { c.send(metadataRequest(false)) },
+		"idle":         func(c *rawConn) { c.do(&kmsg.ApiVersionsRequest{}) },
+		"SASL": func(c *rawConn) {
+			c.do(&kmsg.SASLHandshakeRequest{Version: 1, Mechanism: "PLAIN"})
+			c.send(&kmsg.SASLAuthenticateRequest{SASLAuthBytes: []byte(credentials)})
+		},
+		"SASL without headers": func(c *rawConn) {
+			c.do(&kmsg.SASLHandshakeRequest{Mechanism: "PLAIN"})
+			_, err := c.Write(append(binary.BigEndian.AppendUint32(nil, uint32(len(credentials))), credentials...))
+			must(c.t, err)
+		},
+	} {
+		memnet.Run(t, name, func(t *testing.T) {
+			b := startBroker(t, func(c *felixbroker.Config) { c.Limits.Connections = 1 })
+			b.dialRaw().metadata(false)
+			second := b.dialRaw()
+			logIn(second)
+			second.awaitClose()
+			log := b.log.String()
+			blamesLogin := strings.Contains(log, "authentication failed") || strings.Contains(log, "use SASL")
+			if blamesLogin || !strings.Contains(log, "connection rejected") {
+				t.Error("the log does not report the limit as the only cause")
+			}
+			var metrics strings.Builder
+			b.WriteMetrics(&metrics)
+			if !strings.Contains(metrics.String(), "felix_kafka_auth_failures_total 0\n") {
+				t.Error("the connection counts as a failed authentication")
+			}
+		})
+	}
+}

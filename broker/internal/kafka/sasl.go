@@ -171,7 +171,11 @@ func (s *Server) defaultLogin() login {
 // authenticateWithoutSASL opens a session for a client that has skipped SASL. That succeeds with a client
 // certificate, and on a broker whose authentication is disabled.
 func (c *conn) authenticateWithoutSASL() error {
-	if err := c.authenticate(c.server.defaultLogin()); err != nil {
+	err := c.authenticate(c.server.defaultLogin())
+	if errors.Is(err, errTemporary) {
+		return c.rejectLogin(err)
+	}
+	if err != nil {
 		return c.rejectLogin(fmt.Errorf("the client does not use SASL: %w", err))
 	}
 	return nil
@@ -241,7 +245,8 @@ func (c *conn) openSession(credentials service.Credentials, namespace string) er
 	tenant := session.Account.Usage.Memory
 	if !c.server.service.Tenants().MemoryLimit.AllowsFixedCost(tenant, connBytes) {
 		session.Account.Usage.RecordHit(quota.Memory)
-		err = fmt.Errorf("the connections of tenant %s hold its whole share of this broker's memory", session.Tenant)
+		err = fmt.Errorf("the connections of tenant %s hold its whole share of this broker's memory; "+
+			"close some of them or raise memory_budget", session.Tenant)
 	} else {
 		// Each connection counts as one client, because the protocol has no way to group connections.
 		identity := netio.Identity{Tenant: session.Tenant, Principal: session.Principal, Quota: session.Account}
@@ -266,8 +271,13 @@ func (c *conn) openSession(credentials service.Credentials, namespace string) er
 	return nil
 }
 
-// rejectLogin counts and logs a failed authentication, and returns the error that closes the connection.
+// rejectLogin logs a rejected login, and returns the error that closes the connection. The login counts as a failed
+// authentication unless a limit of the broker has caused the rejection.
 func (c *conn) rejectLogin(cause error) error {
+	if errors.Is(cause, errTemporary) {
+		c.warn(netio.LogRejected, "%v", cause)
+		return cause
+	}
 	c.server.authFailures.Add(1)
 	c.warn(netio.LogAuthFailed, "%v", cause)
 	return errAuthenticationFailed
