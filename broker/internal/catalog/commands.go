@@ -184,14 +184,21 @@ func (c *Catalog) AutoCreateEnabled() bool { return c.cfg.AutoCreate }
 // it creates the stream, along with a missing tenant or namespace, as Config.AutoCreateShards and
 // Config.AutoCreateDurable specify. It never recreates a deleted tenant, namespace or stream.
 // Rejections wrap ErrNotFound or ErrInvalid, or are a *LimitError.
-func (c *Catalog) EnsureStream(ctx context.Context, tenant, namespace, name string) (s *shard.Stream, err error) {
+func (c *Catalog) EnsureStream(ctx context.Context, tenant, namespace, name string) (*shard.Stream, error) {
+	return c.ensureStream(ctx, tenant, namespace, name, false)
+}
+
+// ensureStream implements EnsureStream and, with mayRecreate, EnsureTopic.
+func (c *Catalog) ensureStream(
+	ctx context.Context, tenant, namespace, name string, mayRecreate bool,
+) (s *shard.Stream, err error) {
 	if c.cfg.AutoCreate {
 		if err := c.admitChange(ctx, tenant, 0, false); err != nil {
 			return nil, err
 		}
 	}
 	revision, err := c.execute(ctx, func() (*entry, error) {
-		return c.planAutoCreate(tenant, namespace, name)
+		return c.planAutoCreate(tenant, namespace, name, mayRecreate)
 	}, func() {
 		s = c.state.tenants.byName[tenant].namespaces.byName[namespace].tableFor(c.kind).byName[name].Stream
 	})
@@ -206,7 +213,7 @@ func (c *Catalog) EnsureStream(ctx context.Context, tenant, namespace, name stri
 // error. Unlike Resolve, it sees a stream that another broker has just created.
 func (c *Catalog) PreviewStream(ctx context.Context, tenant, namespace, name string) (*shard.Stream, uint32, error) {
 	_, err := c.execute(ctx, func() (*entry, error) {
-		_, err := c.planAutoCreate(tenant, namespace, name)
+		_, err := c.planAutoCreate(tenant, namespace, name, false)
 		return nil, err
 	}, func() {})
 	if err != nil {
@@ -216,7 +223,8 @@ func (c *Catalog) PreviewStream(ctx context.Context, tenant, namespace, name str
 }
 
 // planAutoCreate returns the entry that auto-creates the named stream, or nil if the stream exists.
-func (c *Catalog) planAutoCreate(tenant, namespace, name string) (*entry, error) {
+// mayRecreate allows the name of a deleted stream.
+func (c *Catalog) planAutoCreate(tenant, namespace, name string, mayRecreate bool) (*entry, error) {
 	_, err := c.state.findStream(c.kind, tenant, namespace, name)
 	if err == nil || !c.cfg.AutoCreate {
 		return nil, err
@@ -226,8 +234,11 @@ func (c *Catalog) planAutoCreate(tenant, namespace, name string) (*entry, error)
 	if err := c.normalizeStreamConfig(&cfg); err != nil {
 		return nil, err
 	}
-	streamKey := tombstoneKey(c.kind, joinPath(tenant, namespace, name))
-	for _, p := range []string{tenant, joinPath(tenant, namespace), streamKey} {
+	keys := []string{tenant, joinPath(tenant, namespace)}
+	if !mayRecreate {
+		keys = append(keys, tombstoneKey(c.kind, joinPath(tenant, namespace, name)))
+	}
+	for _, p := range keys {
 		if c.state.tombstones.has(p) {
 			return nil, fmt.Errorf("%s %w: %q was deleted; create it again to use it", c.kind.Noun(), ErrNotFound, p)
 		}

@@ -85,7 +85,7 @@
 // neither are its auto-created tenant and namespace, so they disappear on restart. Creating such an
 // object explicitly makes it permanent. Deleted names are remembered as tombstones, so that clients
 // that retry every few seconds do not auto-create a deleted stream again. Only an explicit create
-// brings it back.
+// or a Kafka client (EnsureTopic) brings it back.
 //
 // The shards of a durable stream are distributed over the cores that have lanes, starting at a core
 // derived from the stream's ID. On each core, a shard goes to the lane with the fewest shards

@@ -51,6 +51,12 @@ func (c *Catalog) CreateTopic(
 	return s, err
 }
 
+// EnsureTopic is like EnsureStream, but also recreates a deleted stream, unless its tenant or namespace was deleted.
+// The offsets of the new stream do not overlap with those of its predecessor, whose clients may still be running.
+func (c *Catalog) EnsureTopic(ctx context.Context, tenant, namespace, name string) (*shard.Stream, error) {
+	return c.ensureStream(ctx, tenant, namespace, name, true)
+}
+
 // DeleteTopic is like DeleteStream, but never deletes a later stream with the same name as target.
 func (c *Catalog) DeleteTopic(ctx context.Context, target *shard.Stream) error {
 	_, err := c.execute(ctx, func() (*entry, error) {

@@ -223,11 +223,12 @@ func (r *topicResolver) byName(name string) selectedTopic {
 }
 
 // autoCreateTopic is like lookupTopic, but creates a missing topic if the broker's settings allow that. As in the
-// native protocol, a client that may only read creates a topic only with auto_create_on_read.
+// native protocol, a client that may only read creates a topic only with auto_create_on_read, and never recreates a
+// deleted topic.
 func (c *conn) autoCreateTopic(name string) (*shard.Stream, error) {
 	writes := rbac.Requirement{Actions: rbac.StreamPublish | rbac.StreamManage, AnyActionSuffices: true}
 	if c.session.Allows(writes, rbac.ObjectAt(c.session.Tenant, c.namespace, name)) {
-		return c.session.Resolve(&describeRequirement, nil, c.tenantBytes, c.namespaceBytes, []byte(name))
+		return c.session.EnsureTopic(&writes, c.namespace, name)
 	}
 	stream, _, err := c.session.ResolveExisting(&describeRequirement, nil, c.tenantBytes, c.namespaceBytes, []byte(name))
 	return stream, err

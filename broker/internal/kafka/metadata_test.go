@@ -97,6 +97,22 @@ func TestMetadataOfAReaderCreatesNoTopic(t *testing.T) {
 	wantGroupError(t, "writer", writer.metadata(true, "new").Topics[0].ErrorCode, nil)
 }
 
+func TestOnlyAWriterAutoCreatesADeletedTopic(t *testing.T) {
+	t.Parallel()
+	b, ctx := startBroker(t), testContext(t)
+	b.createTopic("orders", 1)
+	reader := b.dialRawWithKey(b.createKey("reader", "stream.subscribe namespace:default/default"))
+	writer := b.dialRawWithKey(b.createKey("writer", "stream.publish namespace:default/default"))
+	unknown := kerr.UnknownTopicOrPartition
+	for range 2 {
+		must(t, b.Catalog().DeleteStream(ctx, "default", "default", "orders"))
+		wantGroupError(t, "reader", reader.metadata(true, "orders").Topics[0].ErrorCode, unknown)
+		wantGroupError(t, "without auto-creation", writer.metadata(false, "orders").Topics[0].ErrorCode, unknown)
+		wantGroupError(t, "writer", writer.metadata(true, "orders").Topics[0].ErrorCode, nil)
+	}
+	reader.wantOffsetAt("orders", -2, 2<<32, -1)
+}
+
 func TestMetadataFollowsFailover(t *testing.T) {
 	t.Parallel()
 	memnet.Test(t, testMetadataFollowsFailover)

@@ -26,6 +26,15 @@ func (s *Session) StreamDefaults() catalog.StreamDefaults {
 	return s.service.streamCatalog.StreamDefaults()
 }
 
+// EnsureTopic authorizes catalog.Catalog.EnsureTopic in the session's tenant, and calls it. Unlike the other methods
+// in this file, it creates nothing while auto_create is off.
+func (s *Session) EnsureTopic(required *rbac.Requirement, namespace, name string) (*shard.Stream, error) {
+	if err := s.Authorize(required, rbac.ObjectAt(s.Tenant, namespace, name)); err != nil {
+		return nil, err
+	}
+	return s.service.streamCatalog.EnsureTopic(s.catalogContext(), s.Tenant, namespace, name)
+}
+
 // CreateTopic authorizes catalog.Catalog.CreateTopic in the session's tenant, and calls it. It creates a
 // missing tenant or namespace if auto_create is on, or if the client may create them.
 func (s *Session) CreateTopic(
