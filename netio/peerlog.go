@@ -26,6 +26,7 @@ const (
 	LogUnresponsive                    // a subscriber or consumer stopped responding
 	LogRequestRate                     // a connection exceeded its request rate
 	LogEvicted                         // a connection was closed to free memory
+	LogLostHistory                     // a client has read a history of a stream that the broker has lost
 	numLogCauses
 )
 
@@ -42,6 +43,7 @@ var logMessages = [numLogCauses]string{
 	LogUnresponsive:    "netio: disconnected a client that stopped responding",
 	LogRequestRate:     "netio: client exceeded the request rate limit",
 	LogEvicted:         "netio: closed a connection to free memory",
+	LogLostHistory:     "netio: client expects a history of a stream that the broker does not have",
 }
 
 const (

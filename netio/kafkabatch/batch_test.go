@@ -59,7 +59,7 @@ func batchOf(records ...kmsg.Record) []byte {
 
 func encodeAll(dst, records []byte) []byte {
 	var e Encoder
-	e.Begin(dst, 0)
+	e.Begin(dst, 0, -1)
 	for len(records) > 0 {
 		var rec []byte
 		rec, records = record.Next(records)
@@ -169,7 +169,7 @@ func TestRoundTripMatchesKmsg(t *testing.T) {
 
 func TestNativeRecordsShowTheirAppendTime(t *testing.T) {
 	var e Encoder
-	e.Begin(nil, 42)
+	e.Begin(nil, 42, -1)
 	e.Add(nil, false, testMillis*1000+999)
 	e.Add(record.AppendWithAttributes(nil, "k", true, nil, []byte("v"))[4:], true, (testMillis+7)*1000)
 	second := kmsg.Record{Key: []byte("k"), Value: []byte("v"), TimestampDelta64: 7}

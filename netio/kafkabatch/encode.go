@@ -22,7 +22,7 @@ func EncodedBytesBound(recordBytes, records int) int {
 }
 
 // An Encoder builds an uncompressed batch of records with consecutive offsets. The batch has the timestamp
-// type CreateTime, no producer ID and no leader epoch. Call Begin, Add for each record, and Finish. The
+// type CreateTime and no producer ID. Call Begin, Add for each record, and Finish. The
 // Encoder can then be used again.
 type Encoder struct {
 	buffer     []byte
@@ -32,10 +32,11 @@ type Encoder struct {
 	maxMillis  int64
 }
 
-// Begin starts a batch at the end of dst. baseOffset is the offset of its first record.
-func (e *Encoder) Begin(dst []byte, baseOffset int64) {
+// Begin starts a batch at the end of dst. baseOffset is the offset of its first record. A leaderEpoch of -1 means none.
+func (e *Encoder) Begin(dst []byte, baseOffset int64, leaderEpoch int32) {
 	var header [headerBytes]byte
 	binary.BigEndian.PutUint64(header[baseOffsetAt:], uint64(baseOffset))
+	binary.BigEndian.PutUint32(header[leaderEpochAt:], uint32(leaderEpoch))
 	*e = Encoder{buffer: append(dst, header[:]...), start: len(dst)}
 }
 
@@ -119,7 +120,6 @@ func (e *Encoder) Finish() []byte {
 	be.PutUint64(batch[maxTimestampAt:], uint64(e.maxMillis))
 	be.PutUint32(batch[recordCountAt:], uint32(e.count))
 	// These fields are -1, which means that they are absent.
-	be.PutUint32(batch[leaderEpochAt:], math.MaxUint32)
 	be.PutUint64(batch[producerIDAt:], math.MaxUint64)
 	be.PutUint16(batch[producerEpochAt:], math.MaxUint16)
 	be.PutUint32(batch[baseSequenceAt:], math.MaxUint32)

@@ -97,7 +97,7 @@
 //
 // Each stream and cache has an origin (origin.go): a random incarnation, and a base that keeps its
 // offsets or versions distinct from those of earlier objects with the same name. The tombstone of a
-// deleted name holds the next base.
+// deleted name holds the next base, and the next epoch, by which Kafka clients order the histories of a name.
 //
 // A patch can add shards to a stream (grow.go). The catalog remembers the initial count, so that a
 // repeated create and publishes that were routed by an earlier count stay valid. It also

@@ -112,10 +112,11 @@ type entry struct {
 	// RemovedLanes is set in a set_lanes entry that removes a lane or is part of a snapshot.
 	RemovedLanes placement.RemovedLanes `json:"removed_lanes,omitzero"`
 
-	// DeletedNames lists deleted names, oldest first, and NextBaseOffsets holds the base offset for
-	// the next object with each name. Only deleted_names entries use them.
+	// DeletedNames lists deleted names, oldest first. NextBaseOffsets and NextEpochs hold the base offset and
+	// the lowest epoch for the next object with each name. Only deleted_names entries use them.
 	DeletedNames    []string                 `json:"deleted_names,omitempty"`
 	NextBaseOffsets map[string]record.Offset `json:"next_bases,omitempty"`
+	NextEpochs      map[string]uint64        `json:"next_epochs,omitempty"`
 
 	// Audit is the audit event for this change, or nil if the change is not audited.
 	Audit *AuditEvent `json:"audit,omitempty"`
@@ -305,12 +306,16 @@ func (st *State) SnapshotEntries() iter.Seq[[]byte] {
 			}
 			for names := range slices.Chunk(e.DeletedNames, maxDeletedNamesPerEntry) {
 				bases := make(map[string]record.Offset)
+				epochs := make(map[string]uint64)
 				for _, name := range names {
+					if epoch, ok := e.NextEpochs[name]; ok {
+						epochs[name] = epoch
+					}
 					if base, ok := e.NextBaseOffsets[name]; ok {
 						bases[name] = base
 					}
 				}
-				if !part(entry{Op: opDeletedNames, DeletedNames: names, NextBaseOffsets: bases}) {
+				if !part(entry{Op: opDeletedNames, DeletedNames: names, NextBaseOffsets: bases, NextEpochs: epochs}) {
 					return
 				}
 			}
@@ -364,7 +369,7 @@ func (st *State) snapshot() *entry {
 	}
 	all = append(all, entry{
 		Op: opDeletedNames, DeletedNames: st.tombstones.names(),
-		NextBaseOffsets: maps.Clone(st.tombstones.nextBaseOffsets),
+		NextBaseOffsets: maps.Clone(st.tombstones.nextBaseOffsets), NextEpochs: maps.Clone(st.tombstones.nextEpochs),
 	})
 	return &entry{Revision: st.revision, Op: opSnapshot, Entries: all, HasAccessControl: st.hasAccessControl}
 }

@@ -28,6 +28,10 @@ const (
 	// incarnationMask limits an incarnation, the random ID of a stream, to 53 bits, so that JSON
 	// readers that use float64 can represent it exactly.
 	incarnationMask = 1<<53 - 1
+	// epochZeroUnixSeconds is the start of 2026, from which Entropy.epoch counts.
+	epochZeroUnixSeconds = 1_767_225_600
+	// maxClockEpoch leaves half of the range of Kafka's leader epochs for counting, whatever the clock shows.
+	maxClockEpoch = 1 << 30
 )
 
 // Entropy supplies random numbers and the time, from which the catalog derives values that
@@ -57,17 +61,30 @@ func (e Entropy) cacheBaseVersion(minBase record.Offset) record.Offset {
 	return max(minBase, record.Offset(max(e.NowMicros(), 0)))
 }
 
-// newOrigin chooses the incarnation and the base offset of a stream or cache that is being created.
+// epoch returns a shard.Origin.Epoch of at least minEpoch, which orders it after the histories that the catalog
+// knows. It also advances by one per second, so that it normally exceeds the epochs that the catalog has forgotten,
+// such as those after a backup or in an erased data directory.
+func (e Entropy) epoch(minEpoch uint64) uint64 {
+	if e.NowMicros == nil {
+		return minEpoch
+	}
+	seconds := e.NowMicros()/1e6 - epochZeroUnixSeconds
+	return max(minEpoch, uint64(min(max(seconds, 0), maxClockEpoch)))
+}
+
+// newOrigin chooses the incarnation, the epoch and the base offset of a stream or cache that is being created.
 // The caller holds c.mu.
 func (c *Catalog) newOrigin(cfg *shard.StreamConfig) shard.Origin {
 	if layout := c.state.layout; layout != nil && layout.ProtocolVersion < minVersionWithOrigins {
 		return shard.Origin{} // A rolling upgrade is in progress, and older nodes would reject it.
 	}
 	o := shard.Origin{Incarnation: c.cfg.Entropy.newIncarnation()}
-	next := c.state.tombstones.nextBaseOffset(tombstoneKey(cfg.Kind, streamPath(cfg)))
+	key := tombstoneKey(cfg.Kind, streamPath(cfg))
+	next := c.state.tombstones.nextBaseOffset(key)
 	switch {
 	case cfg.Kind != shard.KindCache:
 		o.BaseOffset = next
+		o.Epoch = c.cfg.Entropy.epoch(c.state.tombstones.nextEpochs[key])
 	// An in-memory cache derives its versions from the clock and needs no base.
 	case cfg.Durable:
 		o.BaseOffset = c.cfg.Entropy.cacheBaseVersion(next)
@@ -96,9 +113,9 @@ func (st *State) renewInMemoryOrigins(e Entropy) {
 		if s.Config.Durable || s.Config.Kind == shard.KindCache {
 			continue
 		}
-		epoch := record.Offset(1 + e.Random()%(shard.InMemoryTermsBeforeWrap-1))
-		base := epoch*shard.InMemoryOffsetsPerTerm + s.Origin().BaseOffset%shard.InMemoryOffsetsPerTerm
-		s.SetOrigin(shard.Origin{Incarnation: e.newIncarnation(), BaseOffset: base})
+		term := record.Offset(1 + e.Random()%(shard.InMemoryTermsBeforeWrap-1))
+		base := term*shard.InMemoryOffsetsPerTerm + s.Origin().BaseOffset%shard.InMemoryOffsetsPerTerm
+		s.SetOrigin(shard.Origin{Incarnation: e.newIncarnation(), BaseOffset: base, Epoch: s.Origin().Epoch})
 	}
 }
 
@@ -107,6 +124,7 @@ func (st *State) renewInMemoryOrigins(e Entropy) {
 func (st *State) renewRestoredOrigins(e Entropy) {
 	for _, s := range st.streams {
 		o := shard.Origin{Incarnation: e.newIncarnation(), BaseOffset: s.Origin().BaseOffset}
+		o.Epoch = e.epoch(s.Origin().Epoch + 1)
 		if s.Config.Kind == shard.KindCache && s.Config.Durable {
 			o.BaseOffset = e.cacheBaseVersion(o.BaseOffset + recreateOffsetGap)
 		}
@@ -132,6 +150,7 @@ func (st *State) renewRolledBackOrigins(step *placement.Step) {
 				continue
 			}
 			o := s.Origin()
+			o.Epoch++
 			o.Incarnation = (s.Incarnation() + record.Incarnation(lane.BootstrapRevision)) & incarnationMask
 			if s.Config.Kind == shard.KindCache {
 				o.BaseOffset += rollbackVersionGap

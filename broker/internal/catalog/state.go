@@ -304,6 +304,7 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 		for _, name := range e.DeletedNames {
 			st.tombstones.add(name)
 			st.tombstones.setNextBaseOffset(name, e.NextBaseOffsets[name])
+			st.tombstones.setNextEpoch(name, e.NextEpochs[name])
 		}
 	default:
 		err = fmt.Errorf("unknown op %q", e.Op)
@@ -421,6 +422,7 @@ func (st *State) deleteStream(s *stream, deleted []*shard.Stream) []*shard.Strea
 	name := tombstoneKey(cfg.Kind, streamPath(cfg))
 	st.tombstones.add(name)
 	st.tombstones.setNextBaseOffset(name, s.successorBaseOffset())
+	st.tombstones.setNextEpoch(name, s.Origin().Epoch+1)
 	delete(st.streams, s.ID)
 	st.updateCounts(s, -1)
 	if s.Config.Durable {

@@ -45,6 +45,8 @@ type tombstones struct {
 	// nextBaseOffsets maps the key of a deleted stream or cache to the Origin.BaseOffset of its
 	// successor.
 	nextBaseOffsets map[string]record.Offset
+	// nextEpochs maps the key of a deleted stream to the lowest Origin.Epoch of its successor.
+	nextEpochs map[string]uint64
 }
 
 // A tombstone holds the positions of a name in tombstones.oldestFirst and in its tenant's list.
@@ -89,6 +91,7 @@ func (t *tombstones) remove(name string) {
 	}
 	delete(t.byName, name)
 	delete(t.nextBaseOffsets, name)
+	delete(t.nextEpochs, name)
 }
 
 func (t *tombstones) nextBaseOffset(name string) record.Offset { return t.nextBaseOffsets[name] }
@@ -103,6 +106,17 @@ func (t *tombstones) setNextBaseOffset(name string, base record.Offset) {
 		t.nextBaseOffsets = make(map[string]record.Offset)
 	}
 	t.nextBaseOffsets[name] = base
+}
+
+// setNextEpoch is like setNextBaseOffset for the lowest epoch.
+func (t *tombstones) setNextEpoch(name string, epoch uint64) {
+	if epoch == 0 {
+		return
+	}
+	if t.nextEpochs == nil {
+		t.nextEpochs = make(map[string]uint64)
+	}
+	t.nextEpochs[name] = epoch
 }
 
 // names returns the deleted names, oldest first.

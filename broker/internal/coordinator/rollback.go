@@ -41,6 +41,9 @@ func (c earlierCommit) limitToSurvivingRecords(ctx context.Context) error {
 		return ErrLoading // the catalog is about to add the shard
 	}
 	s := shards[c.Index].Current()
+	if epoch := LeaderEpoch(c.Stream); IsOtherHistory(c.LeaderEpoch, epoch) {
+		c.LeaderEpoch = epoch // the lowered offset is valid in the current history
+	}
 	// The end is read first, so that the search covers every record below it.
 	end, err := s.EndOffCore(ctx)
 	if err != nil {

@@ -52,8 +52,9 @@ func init() {
 	offer(kmsg.InitProducerID, 0, 5, ordinary((*conn).initProducerID))
 
 	// Consumers
-	offer(kmsg.Fetch, 4, 12, (*conn).fetch)
+	offer(kmsg.Fetch, 4, 13, (*conn).fetch)
 	offer(kmsg.ListOffsets, 1, 10, ordinary((*conn).listOffsets))
+	offer(kmsg.OffsetForLeaderEpoch, 2, 4, ordinary((*conn).offsetForLeaderEpoch))
 
 	// Topics
 	offer(kmsg.CreateTopics, 2, 7, ordinary((*conn).createTopics))

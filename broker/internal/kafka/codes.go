@@ -58,6 +58,8 @@ const (
 	codeNonEmptyGroup                      int16 = 68
 	codeGroupIDNotFound                    int16 = 69
 	codeFetchSessionIDNotFound             int16 = 70
+	codeFencedLeaderEpoch                  int16 = 74
+	codeUnknownLeaderEpoch                 int16 = 75
 	codeUnsupportedCompressionType         int16 = 76
 	codeMemberIDRequired                   int16 = 79
 	codeGroupMaxSizeReached                int16 = 81

@@ -23,6 +23,7 @@
 //	codes.go      the Kafka error code for each error of the broker
 //	produce*.go   Produce and InitProducerId
 //	fetch*.go     Fetch
+//	epochs.go     checking leader epochs, and OffsetForLeaderEpoch
 //	groups*.go    the APIs of consumer groups, whose state is in package coordinator
 //
 // list_offsets.go and describe_partitions.go implement ListOffsets and DescribeTopicPartitions.
@@ -44,6 +45,14 @@
 //  5. The connection of a revoked or expired session is closed within a second.
 //  6. Expensive work is limited per tenant, so that further connections give a tenant no larger share of it.
 //
+// # Reused offsets
+//
+// A topic that is recreated, restored or recovered from one replica starts a new history, which may reuse offsets.
+// It gets a new topic ID and a higher leader epoch, and all its records carry that epoch. Both are needed, because
+// franz-go relies on the ID, whereas librdkafka adopts a new ID and keeps its position. Requests with the ID or the
+// epoch of another history are rejected. OffsetForLeaderEpoch reports that such an epoch ended at the start of the
+// partition. After a rollback, that repeats the surviving records, because the broker does not store their end.
+//
 // # Errors
 //
 // The protocol has no response that fits every request. A request that is malformed, too large, or of an
@@ -53,7 +62,7 @@
 // # Decisions
 //
 //   - Requests are not forwarded. Kafka clients find a shard's leader with Metadata.
-//   - Metadata reports no leader epochs. Consumers see only committed records, so a failover leaves no
+//   - A failover does not change the leader epoch. Consumers see only committed records, so it leaves no
 //     truncation for them to detect.
 //   - A Kafka client sees each node as one broker, although the node has several cores. Tools assume that
 //     broker IDs are machines.

@@ -2,6 +2,7 @@ package kafka
 
 import (
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"math"
@@ -23,7 +24,7 @@ import (
 const (
 	// maxFetchWait limits the max_wait_ms of a Fetch request.
 	maxFetchWait = 30 * time.Second
-	// maxReadPartitions limits the topics and partitions that one Fetch or ListOffsets request names, together.
+	// maxReadPartitions limits the topics and partitions that one request for records or offsets names, together.
 	// A larger request closes the connection.
 	maxReadPartitions = 1 << 14
 	// maxFetchBytes limits a Fetch response, apart from its first record. The limit is halved, down to
@@ -35,7 +36,7 @@ const (
 	fetchRetryPause = 100 * time.Millisecond
 )
 
-// consumeRequirement is the permission for Fetch and ListOffsets.
+// consumeRequirement is the permission for Fetch, ListOffsets and OffsetForLeaderEpoch.
 var consumeRequirement = rbac.Requirement{Actions: rbac.StreamSubscribe, ObjectKind: "stream"}
 
 // A fetchCall is the state of one Fetch request.
@@ -60,18 +61,27 @@ type fetchCall struct {
 
 // A fetchTopic is a topic of a Fetch request.
 type fetchTopic struct {
-	name       string
+	key        topicKey
+	stream     *shard.Stream // nil if the lookup has failed
+	code       int16         // the result of the lookup
 	partitions []*fetchPartition
+}
+
+// A topicKey identifies a topic in a Fetch request. The version determines which of its fields is set.
+type topicKey struct {
+	name string
+	id   [16]byte
 }
 
 // A fetchPartition is a partition of a Fetch request. Its Shard is nil if the lookup has failed.
 type fetchPartition struct {
 	shard.FetchPart
-	index int32
-	code  int16 // takes precedence over the shard's result
+	index       int32
+	leaderEpoch int32
+	code        int16 // takes precedence over the shard's result
 }
 
-// fetch handles a Fetch request. It declines fetch sessions, and ignores leader epochs and replica IDs.
+// fetch handles a Fetch request. It declines fetch sessions, and ignores replica IDs.
 func (c *conn) fetch(ctx context.Context, r *request) error {
 	if err := c.responses.awaitIdle(ctx); err != nil {
 		return err
@@ -132,7 +142,7 @@ func (f *fetchCall) resolveTopics() error {
 		topic *fetchTopic
 		index int32
 	}
-	topics := make(map[string]*fetchTopic)
+	topics := make(map[topicKey]*fetchTopic)
 	partitions := make(map[partitionKey]*fetchPartition, count)
 	storage := make([]fetchPartition, count)
 	resolver := topicResolver{conn: f.conn}
@@ -140,23 +150,28 @@ func (f *fetchCall) resolveTopics() error {
 		if len(requested.Partitions) == 0 {
 			continue
 		}
-		topic := topics[requested.Topic]
+		requestedKey := topicKey{requested.Topic, requested.TopicID}
+		topic := topics[requestedKey]
 		if topic == nil {
-			topic = &fetchTopic{name: requested.Topic}
-			topics[topic.name] = topic
+			topic = &fetchTopic{key: requestedKey}
+			if f.request.version >= fetchVersionTopicIDs {
+				topic.stream, topic.code = resolver.streamToReadByID(requested.TopicID)
+			} else {
+				topic.stream, topic.code = resolver.streamToRead(requested.Topic)
+			}
+			topics[requestedKey] = topic
 			f.topics = append(f.topics, topic)
-			f.framingBytes += fetchTopicFramingBytes + len(topic.name)
+			f.framingBytes += fetchTopicFramingBytes + max(len(requested.Topic), len(requested.TopicID))
 		}
-		stream, code := resolver.streamToRead(topic.name)
 		for i := range requested.Partitions {
 			wanted := &requested.Partitions[i]
 			key := partitionKey{topic, wanted.Partition}
 			p := partitions[key]
 			if p == nil {
 				p = &storage[len(partitions)]
-				p.index, p.code = wanted.Partition, code
-				if stream != nil {
-					p.Shard, p.code = resolver.shardToRead(stream, p.index)
+				p.index, p.code = wanted.Partition, topic.code
+				if topic.stream != nil {
+					p.Shard, p.leaderEpoch, p.code = resolver.shardToRead(topic.stream, p.index, wanted.CurrentLeaderEpoch)
 				}
 				partitions[key] = p
 				topic.partitions = append(topic.partitions, p)
@@ -171,7 +186,7 @@ func (f *fetchCall) resolveTopics() error {
 	return nil
 }
 
-// streamToRead authorizes a Fetch or ListOffsets request for a topic, and returns its stream or an error code.
+// streamToRead authorizes a request to read a topic, and returns its stream or an error code.
 func (r *topicResolver) streamToRead(name string) (*shard.Stream, int16) {
 	stream, err := r.conn.lookupTopic(&consumeRequirement, name)
 	if errorCode(err) == codeUnknownTopicOrPartition {
@@ -186,16 +201,52 @@ func (r *topicResolver) streamToRead(name string) (*shard.Stream, int16) {
 	return stream, errorCode(err)
 }
 
-// shardToRead returns the shard of a partition, or an error code.
-func (r *topicResolver) shardToRead(stream *shard.Stream, partition int32) (*shard.Shard, int16) {
-	if partition >= int32(stream.ShardCount()) && !r.awaitCatalog() {
+// streamToReadByID is like streamToRead for a topic ID. The ID of a topic that the client may not see is unknown.
+func (r *topicResolver) streamToReadByID(id [16]byte) (*shard.Stream, int16) {
+	stream, code := r.conn.lookupTopicToRead(id)
+	if code != codeUnknownTopicID {
+		return stream, code
+	}
+	if !r.awaitCatalog() {
 		return nil, codeNotLeaderOrFollower
+	}
+	return r.conn.lookupTopicToRead(id)
+}
+
+// lookupTopicToRead is like streamToReadByID, but does not wait for the catalog.
+func (c *conn) lookupTopicToRead(id [16]byte) (*shard.Stream, int16) {
+	stream := c.session.StreamByID(c.namespace, binary.BigEndian.Uint64(id[8:]))
+	if stream == nil || topicID(stream) != id {
+		return nil, codeUnknownTopicID
+	}
+	_, err := c.lookupTopic(&consumeRequirement, stream.Config.Name)
+	switch code := errorCode(err); {
+	case code == codeNone:
+		return stream, codeNone
+	case code == codeTopicAuthorizationFailed && !c.mayDescribe(stream):
+		return nil, codeUnknownTopicID
+	default:
+		return nil, code
+	}
+}
+
+// shardToRead returns the shard and the leader epoch of a partition, or an error code. clientEpoch is the leader epoch
+// that the client takes to be current.
+func (r *topicResolver) shardToRead(
+	stream *shard.Stream, partition, clientEpoch int32,
+) (found *shard.Shard, epoch int32, code int16) {
+	if partition >= int32(stream.ShardCount()) && !r.awaitCatalog() {
+		return nil, noLeaderEpoch, codeNotLeaderOrFollower
 	}
 	shards := stream.Shards()
 	if partition < 0 || int(partition) >= len(shards) {
-		return nil, codeUnknownTopicOrPartition
+		return nil, noLeaderEpoch, codeUnknownTopicOrPartition
 	}
-	return shards[partition].Current(), codeNone
+	epoch, code = r.checkLeaderEpoch(stream, clientEpoch)
+	if code != codeNone {
+		return nil, noLeaderEpoch, code
+	}
+	return shards[partition].Current(), epoch, codeNone
 }
 
 // prepare chooses the limit of the response and the priority of the partitions, and creates f.shards.
@@ -221,7 +272,9 @@ func (f *fetchCall) prepare() {
 	byPriority := f.topics
 	if clientLimit > brokerLimit {
 		for _, topic := range shuffled(f.topics) {
-			f.shuffledTopics = append(f.shuffledTopics, &fetchTopic{topic.name, shuffled(topic.partitions)})
+			reordered := *topic
+			reordered.partitions = shuffled(topic.partitions)
+			f.shuffledTopics = append(f.shuffledTopics, &reordered)
 		}
 		byPriority = f.shuffledTopics
 	}
@@ -279,7 +332,10 @@ func (f *fetchCall) reauthorize() {
 	}
 	f.epoch = epoch
 	for _, topic := range f.topics {
-		_, err := f.conn.lookupTopic(&consumeRequirement, topic.name)
+		if topic.stream == nil {
+			continue
+		}
+		_, err := f.conn.lookupTopic(&consumeRequirement, topic.stream.Config.Name)
 		for _, p := range topic.partitions {
 			if p.code == codeNone {
 				p.code = errorCode(err)

@@ -13,10 +13,10 @@ import (
 	"felix/wal/record"
 )
 
-// This file writes Fetch responses of versions 4 to 12 by hand. Each record is copied once, from a frame or a
+// This file writes Fetch responses of versions 4 to 13 by hand. Each record is copied once, from a frame or a
 // read buffer into the response. Package kmsg would copy every batch again.
 
-// Upper bounds of the parts of a Fetch response in any version, without topic names and record batches.
+// Upper bounds of the parts of a Fetch response in any version, without topic names, topic IDs and record batches.
 const (
 	fetchHeaderBytes           = 96 // includes the header of a batch that turns out to be empty
 	fetchTopicFramingBytes     = 16
@@ -29,6 +29,7 @@ const (
 	fetchVersionStorageError = 6
 	fetchVersionSessions     = 7
 	fetchVersionReadReplica  = 11
+	fetchVersionTopicIDs     = 13
 )
 
 // readCommitted is the isolation level of a consumer that skips aborted transactions.
@@ -154,12 +155,7 @@ func (e *fetchEncoder) encode(ctx context.Context, topics []*fetchTopic) error {
 	}
 	e.appendLength(len(topics))
 	for _, topic := range topics {
-		if r.flexible {
-			e.appendLength(len(topic.name))
-		} else {
-			e.appendInt16(int16(len(topic.name)))
-		}
-		e.frame = append(e.frame, topic.name...)
+		e.appendTopicKey(topic.key)
 		e.appendLength(len(topic.partitions))
 		for _, p := range topic.partitions {
 			if err := e.appendPartition(ctx, p); err != nil || e.oversizedBytes > 0 {
@@ -170,6 +166,21 @@ func (e *fetchEncoder) encode(ctx context.Context, topics []*fetchTopic) error {
 	}
 	e.appendEmptyTags()
 	return nil
+}
+
+// appendTopicKey appends the ID or the name of a topic, depending on the version.
+func (e *fetchEncoder) appendTopicKey(key topicKey) {
+	r := e.call.request
+	if r.version >= fetchVersionTopicIDs {
+		e.frame = append(e.frame, key.id[:]...)
+		return
+	}
+	if r.flexible {
+		e.appendLength(len(key.name))
+	} else {
+		e.appendInt16(int16(len(key.name)))
+	}
+	e.frame = append(e.frame, key.name...)
 }
 
 // finish returns the complete frame.
@@ -258,7 +269,7 @@ func (e *fetchEncoder) appendBatch(p *fetchPartition) error {
 	lengthAt := len(e.frame)
 	e.appendLength(min(p.wantedBytes(), max(e.batchLimitBytes, 0))) // an estimate, corrected below
 	batchAt := len(e.frame)
-	e.batch.Begin(e.frame, int64(p.From))
+	e.batch.Begin(e.frame, int64(p.From), p.leaderEpoch)
 	err := p.ReadOffCore(e.batchLimitBytes, e.addRecords)
 	e.frame = e.batch.Finish()
 	batch := e.frame[batchAt:]

@@ -120,8 +120,9 @@ func TestFetchEncodesEveryVersionAsKmsgDoes(t *testing.T) {
 	b.storeValues("orders", 0, "a", "b", strings.Repeat("c", 20_000))
 	b.storeValues("orders", 1, strings.Repeat("d", 20_000), "e") // the batch is much smaller than its frame
 	c := b.dialRaw()
-	for version := int16(4); version <= 12; version++ {
+	for version := int16(4); version <= 13; version++ {
 		request := fetchFrom("orders", 1, 1, 0, 1, 0)
+		request.Topics[0].TopicID = c.metadata(false, "orders").Topics[0].TopicID
 		request.Version, request.IsolationLevel = version, int8(version%2)
 		c.send(request)
 		frame, err := c.readFrame()

@@ -44,11 +44,35 @@ func (r *partitionResolver) resolve(index int32) (coordinator.Partition, int16) 
 	case r.hasAwaitedCatalog:
 		return coordinator.Partition{}, codeUnknownTopicOrPartition
 	}
+	r.awaitCatalog()
+	return r.resolve(index)
+}
+
+// awaitCatalog blocks until the catalog is current, and looks the selected topic up again.
+func (r *partitionResolver) awaitCatalog() {
 	r.hasAwaitedCatalog = true
 	if r.caller.conn.session.AwaitCatalog() == nil {
 		r.selectTopic(r.topic)
 	}
-	return r.resolve(index)
+}
+
+// resolveCommit is like resolve, but rejects an offset from another history of the topic, with which the group would
+// skip records. The code is the same as for a deleted topic. The first offset is valid in every history.
+func (r *partitionResolver) resolveCommit(p *kmsg.OffsetCommitRequestTopicPartition) (coordinator.Partition, int16) {
+	partition, code := r.resolve(p.Partition)
+	if code != codeNone {
+		return partition, code
+	}
+	epoch := coordinator.LeaderEpoch(partition.Stream)
+	if p.LeaderEpoch > epoch && !r.hasAwaitedCatalog {
+		r.awaitCatalog()
+		return r.resolveCommit(p)
+	}
+	skipsNothing := p.LeaderEpoch < epoch && p.Offset == int64(partition.Stream.FirstOffset())
+	if coordinator.IsOtherHistory(p.LeaderEpoch, epoch) && !skipsNothing {
+		return coordinator.Partition{}, codeUnknownTopicOrPartition
+	}
+	return partition, codeNone
 }
 
 func (c *conn) offsetCommit(ctx context.Context, req *kmsg.OffsetCommitRequest) (*kmsg.OffsetCommitResponse, error) {
@@ -69,7 +93,7 @@ func (c *conn) offsetCommit(ctx context.Context, req *kmsg.OffsetCommitRequest) 
 				continue
 			}
 			var commit coordinator.Commit
-			commit.Partition, results[i].ErrorCode = resolver.resolve(p.Partition)
+			commit.Partition, results[i].ErrorCode = resolver.resolveCommit(&p)
 			if results[i].ErrorCode == codeNone {
 				commit.Offset, commit.LeaderEpoch, commit.Metadata = p.Offset, p.LeaderEpoch, emptyIfNull(p.Metadata)
 				commits = append(commits, commit)

@@ -41,9 +41,10 @@ const (
 
 // An offsetQuery is a partition of a ListOffsets request that this broker must look up.
 type offsetQuery struct {
-	timestamp int64
-	shard     *shard.Shard
-	result    *kmsg.ListOffsetsResponseTopicPartition
+	timestamp   int64
+	shard       *shard.Shard
+	leaderEpoch int32
+	result      *kmsg.ListOffsetsResponseTopicPartition
 }
 
 func (q *offsetQuery) needsScan() bool { return q.timestamp >= 0 || q.timestamp == maxTimestamp }
@@ -90,6 +91,9 @@ func (c *conn) listOffsets(ctx context.Context, req *kmsg.ListOffsetsRequest) (*
 			search.limitBytes = min(maxTimeScanBytes, maxRequestScanBytes/scans)
 			search.run(ctx)
 		}
+		if q.result.Offset >= 0 {
+			q.result.LeaderEpoch = q.leaderEpoch
+		}
 	}
 	if scans > 0 {
 		response.ThrottleMillis = deliveryThrottleMillis(c.session.ChargeDelivery(0))
@@ -129,6 +133,7 @@ func (c *conn) resolveOffsetQueries(
 			result.Partition, result.Timestamp, result.Offset, result.LeaderEpoch = wanted.Partition, -1, -1, -1
 			firstVersion, isSpecial := listOffsetsVersionOf[wanted.Timestamp]
 			var found *shard.Shard
+			var epoch int32
 			switch {
 			case topicCode == codeTopicAuthorizationFailed:
 				result.ErrorCode = topicCode
@@ -139,10 +144,10 @@ func (c *conn) resolveOffsetQueries(
 			case stream == nil:
 				result.ErrorCode = topicCode
 			default:
-				found, result.ErrorCode = resolver.shardToRead(stream, wanted.Partition)
+				found, epoch, result.ErrorCode = resolver.shardToRead(stream, wanted.Partition, wanted.CurrentLeaderEpoch)
 			}
 			if found != nil {
-				queries = append(queries, offsetQuery{wanted.Timestamp, found, result})
+				queries = append(queries, offsetQuery{wanted.Timestamp, found, epoch, result})
 			}
 		}
 	}

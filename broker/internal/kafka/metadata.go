@@ -246,6 +246,8 @@ func describePartitions(stream *shard.Stream, brokers *brokerList) []kmsg.Metada
 		p.ErrorCode, p.Leader = codeLeaderNotAvailable, noBrokerID
 		if leader, ok := brokers.leaderOf(sh); ok {
 			p.ErrorCode, p.Leader = codeNone, leader.id
+			// librdkafka does not validate its position if it learns a new epoch while there is no leader.
+			p.LeaderEpoch = coordinator.LeaderEpoch(stream)
 			if !slices.Contains(p.Replicas, leader.id) {
 				p.Replicas = append(p.Replicas, leader.id) // the leader's replica is being removed
 			}

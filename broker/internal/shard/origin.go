@@ -18,11 +18,14 @@ type Origin struct {
 	// each shard. For a durable cache it is added to the offset of a change to form the version
 	// that clients see.
 	BaseOffset record.Offset `json:"base,omitempty"`
+	// Epoch orders the histories of a stream's name, for Kafka clients. It increases when the stream is recreated
+	// or rolled back. Caches do not use it.
+	Epoch uint64 `json:"epoch,omitempty"`
 }
 
 // Origin returns the origin that SetOrigin stored. Any goroutine may call it.
 func (s *Stream) Origin() Origin {
-	return Origin{record.Incarnation(s.incarnation.Load()), record.Offset(s.baseOffset.Load())}
+	return Origin{record.Incarnation(s.incarnation.Load()), record.Offset(s.baseOffset.Load()), s.epoch.Load()}
 }
 
 // SetOrigin stores the origin. The BaseOffset of a stream must not change once its shards are open.
@@ -30,6 +33,7 @@ func (s *Stream) Origin() Origin {
 func (s *Stream) SetOrigin(o Origin) {
 	s.incarnation.Store(uint64(o.Incarnation))
 	s.baseOffset.Store(uint64(o.BaseOffset))
+	s.epoch.Store(o.Epoch)
 }
 
 // Incarnation returns the current incarnation, which is never 0 for a stream that clients can

@@ -28,6 +28,7 @@ type Stream struct {
 
 	shedFrames, shedRecords atomic.Uint64
 	incarnation, baseOffset atomic.Uint64 // see Origin
+	epoch                   atomic.Uint64 // see Origin
 
 	groupNames       groupNames
 	placementsAtOpen map[uint32]Placement // see SetPlacements

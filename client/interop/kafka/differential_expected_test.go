@@ -20,9 +20,9 @@ var expectedDifferences = []expectedDifference{
 		"8096", "1280", "Kafka clients can only describe a felix cluster"},
 	{"classic/operations", "*.AuthorizedOperations", "3400", "1352", "groups have no settings to change"},
 	{"sasl/*", "*.SupportedMechanisms", "[PLAIN]", "[OAUTHBEARER PLAIN]", "felix always offers both mechanisms"},
-	{"*/*", "Metadata*.LeaderEpoch|DescribeTopicPartitions*.LeaderEpoch|ListOffsets*.LeaderEpoch", "0", "-1",
-		"felix reports no leader epochs, because consumers never see records that a failover could remove"},
-	{"fetch|list-offsets/leader epoch 5", "*", "UNKNOWN_LEADER_EPOCH|-1", "*", "felix ignores a client's leader epoch"},
+	{"*/*", "Metadata*.LeaderEpoch|DescribeTopicPartitions*.LeaderEpoch|ListOffsets*.LeaderEpoch|OffsetFor*.LeaderEpoch",
+		"0", "at least 2^20", "felix's epochs differ from the 0 that some clients send for an unknown epoch"},
+	{"fetch|list-offsets/leader epoch 5", "*", "UNKNOWN_LEADER_EPOCH|-1", "*", "felix ignores an epoch below 2^20"},
 
 	// Requests that name something twice.
 	{"cluster|configs|offsets/repeated *|describe twice", "*]'", "map*", "absent",

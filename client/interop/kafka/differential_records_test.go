@@ -2,6 +2,7 @@ package kafka
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/binary"
 	"fmt"
 	"hash/crc32"
@@ -91,6 +92,10 @@ func (s *session) fetch(topic string, partition int32, offset int64) *kmsg.Fetch
 	p.Partition, p.FetchOffset, p.PartitionMaxBytes = partition, offset, 4<<20
 	r := versioned(s, kmsg.NewPtrFetchRequest())
 	r.Topics = []kmsg.FetchRequestTopic{{Topic: s.name(topic), Partitions: []kmsg.FetchRequestTopicPartition{p}}}
+	if r.Version >= 13 {
+		r.Topics[0].Topic = ""
+		r.Topics[0].TopicID = cmp.Or(s.topicIDs[topic], [16]byte{0: 1}) // no topic has the second ID
+	}
 	return r
 }
 
@@ -406,6 +411,27 @@ func listOffsetsScenario(s *session) {
 	s.step("leader epoch 5", with(s.listOffsets("t", 0, latestOffset), func(r *request) {
 		r.Topics[0].Partitions[0].CurrentLeaderEpoch = 5
 	}))
+}
+
+func epochsScenario(s *session) {
+	s.prepareTopic("t", 2)
+	s.send(atLeast(3, s.produce("t", 0, s.batch("a", "b", "c").encode())))
+	current := s.send(atLeast(9, s.metadata(false, "t"))).(*kmsg.MetadataResponse).Topics[0].Partitions[0].LeaderEpoch
+	query := func(step, topic string, partition, currentEpoch, epoch int32) {
+		r := versioned(s, kmsg.NewPtrOffsetForLeaderEpochRequest())
+		r.ReplicaID = -1
+		r.Topics = []kmsg.OffsetForLeaderEpochRequestTopic{{Topic: s.name(topic)}}
+		r.Topics[0].Partitions = []kmsg.OffsetForLeaderEpochRequestTopicPartition{
+			{Partition: partition, CurrentLeaderEpoch: currentEpoch, LeaderEpoch: epoch},
+		}
+		s.step(step, r)
+	}
+	query("current epoch", "t", 0, current, current)
+	query("empty partition", "t", 1, current, current)
+	query("no epoch", "t", 0, -1, -1)
+	query("newer epoch", "t", 0, current+1, current)
+	query("unknown partition", "t", 2, current, current)
+	query("unknown topic", "unknown", 0, current, current)
 }
 
 func deleteRecordsScenario(s *session) {

@@ -28,9 +28,10 @@ type session struct {
 	prefix      string                                      // of the names of all topics and groups
 	startMillis int64                                       // the same time for both brokers
 
-	conn       net.Conn          // nil after the broker has closed it
-	aliases    map[string]string // names for the IDs that the broker has chosen
-	topics     []string          // deleted at the end
+	conn       net.Conn            // nil after the broker has closed it
+	aliases    map[string]string   // names for the IDs that the broker has chosen
+	topicIDs   map[string][16]byte // the results of prepareTopic
+	topics     []string            // deleted at the end
 	transcript []exchange
 }
 
@@ -43,6 +44,7 @@ type exchange struct {
 
 func (s *session) run(script func(*session)) {
 	s.aliases = map[string]string{}
+	s.topicIDs = map[string][16]byte{}
 	defer s.disconnect()
 	script(s)
 	s.send(s.deleteTopics(s.topics...))
@@ -294,6 +296,10 @@ func (s *session) normalizeField(name string, v reflect.Value) any {
 	case "NodeID", "ControllerID", "Leader", "LeaderID", "Port", "ProducerID":
 		if v.CanInt() && (v.Int() > 0 || v.Int() == 0 && name == "ProducerID") {
 			return "valid"
+		}
+	case "LeaderEpoch":
+		if v.Int() >= 1<<20 {
+			return "at least 2^20"
 		}
 	case "Host", "ClusterID":
 		if !v.IsZero() {

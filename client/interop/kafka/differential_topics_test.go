@@ -39,6 +39,7 @@ func (s *session) prepareTopic(topic string, partitions int32, settings ...strin
 	response := s.send(atLeast(7, s.createTopic(topic, partitions, settings...)))
 	id := response.(*kmsg.CreateTopicsResponse).Topics[0].TopicID
 	s.aliases[string(id[:])] = "ID of " + topic
+	s.topicIDs[topic] = id
 	s.awaitChanges()
 	return id
 }

@@ -6,6 +6,7 @@
 //	suites_test.go      the integration tests of franz-go and kafka-python, and ClientCompatibilityTest
 //	clients_test.go     the same scenarios for the Java client, confluent-kafka, franz-go, sarama,
 //	                    KafkaJS and kafka-python, each through a driver (package drivers)
+//	recreation_test.go  a librdkafka group whose topic is deleted and created again
 //	kcat_test.go        kcat
 //	tools_test.go       Apache Kafka's command-line tools
 //	frameworks_test.go  Kafka Connect and Kafka Streams

@@ -1,0 +1,104 @@
+package kafka
+
+import (
+	"context"
+	"math"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/broker/internal/coordinator"
+	"felix/broker/internal/shard"
+	"felix/netio"
+)
+
+// noLeaderEpoch stands for an unknown leader epoch.
+const noLeaderEpoch = -1
+
+// checkLeaderEpoch returns the leader epoch of a stream, and an error code if the client assumes another epoch.
+func (r *topicResolver) checkLeaderEpoch(stream *shard.Stream, clientEpoch int32) (epoch int32, code int16) {
+	epoch = coordinator.LeaderEpoch(stream)
+	switch {
+	case !coordinator.IsOtherHistory(clientEpoch, epoch):
+		return epoch, codeNone
+	case clientEpoch < epoch:
+		return epoch, codeFencedLeaderEpoch
+	}
+	// Clients retry this error without reporting it, which succeeds only if this broker's catalog was outdated.
+	if r.awaitCatalog() && !stream.Deleted() && clientEpoch > coordinator.LeaderEpoch(stream) {
+		r.conn.warn(netio.LogLostHistory, "restart the client, because it has leader epoch %d instead of %d for topic %q",
+			clientEpoch, epoch, stream.Config.Name)
+	}
+	return epoch, codeUnknownLeaderEpoch
+}
+
+// An epochQuery is a partition of an OffsetForLeaderEpoch request that this broker must look up.
+type epochQuery struct {
+	requestedEpoch, currentEpoch int32
+	result                       *kmsg.OffsetForLeaderEpochResponseTopicPartition
+}
+
+// offsetForLeaderEpoch returns the offsets up to which the positions of a leader epoch are valid (KIP-320). A
+// consumer beyond such an offset goes back to it, so a quorum must first confirm the leader.
+func (c *conn) offsetForLeaderEpoch(
+	ctx context.Context, req *kmsg.OffsetForLeaderEpochRequest,
+) (*kmsg.OffsetForLeaderEpochResponse, error) {
+	count := len(req.Topics)
+	for i := range req.Topics {
+		count += len(req.Topics[i].Partitions)
+	}
+	if err := checkReadPartitions(kmsg.OffsetForLeaderEpoch, count); err != nil {
+		return nil, err
+	}
+	response := kmsg.NewPtrOffsetForLeaderEpochResponse()
+	resolver := topicResolver{conn: c}
+	var queries []epochQuery
+	var shards []*shard.Shard // for each element of queries
+	for _, topic := range req.Topics {
+		stream, topicCode := resolver.streamToRead(topic.Topic)
+		results := make([]kmsg.OffsetForLeaderEpochResponseTopicPartition, len(topic.Partitions))
+		response.Topics = append(response.Topics,
+			kmsg.OffsetForLeaderEpochResponseTopic{Topic: topic.Topic, Partitions: results})
+		for i, wanted := range topic.Partitions {
+			results[i] = kmsg.OffsetForLeaderEpochResponseTopicPartition{
+				Partition: wanted.Partition, ErrorCode: topicCode, LeaderEpoch: noLeaderEpoch, EndOffset: -1,
+			}
+			if stream == nil {
+				continue
+			}
+			found, epoch, code := resolver.shardToRead(stream, wanted.Partition, wanted.CurrentLeaderEpoch)
+			results[i].ErrorCode = code
+			if found != nil {
+				queries = append(queries, epochQuery{wanted.LeaderEpoch, epoch, &results[i]})
+				shards = append(shards, found)
+			}
+		}
+	}
+	bounds, err := shard.ConfirmedBoundsOffCore(ctx, shards)
+	if err != nil {
+		return nil, err
+	}
+	for i, q := range queries {
+		q.setResult(bounds[i])
+	}
+	return response, nil
+}
+
+// setResult sets q.result from the confirmed bounds of the partition.
+func (q epochQuery) setResult(bounds *shard.FetchPart) {
+	switch {
+	case bounds.Err != nil:
+		q.result.ErrorCode = readErrorCode(bounds.Shard, bounds.Err)
+		return
+	case q.requestedEpoch < 0:
+		return
+	case coordinator.IsOtherHistory(q.requestedEpoch, q.currentEpoch):
+		q.result.EndOffset = int64(bounds.Start)
+	case bounds.Shard.Stream().Config.Durable:
+		q.result.EndOffset = int64(bounds.End)
+	default:
+		// The offsets of an in-memory shard can jump to a lower range. A consumer that went back to the end of that
+		// range would skip its records. Fetch reports the jump instead.
+		q.result.EndOffset = math.MaxInt64
+	}
+	q.result.LeaderEpoch = q.currentEpoch
+}
