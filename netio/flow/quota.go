@@ -13,18 +13,28 @@ type Volume struct {
 	Records int64
 }
 
+// Exceeds reports whether v has more bytes or more records than limit.
+func (v Volume) Exceeds(limit Volume) bool { return v.Bytes > limit.Bytes || v.Records > limit.Records }
+
 // maxOverdraft limits how far a large batch can overdraw a token bucket. It is expressed as the
 // time that the bucket needs to refill the overdrawn tokens.
 const maxOverdraft = 5 * time.Second
 
-// maxDebt replaces maxOverdraft in Quota.ChargeInFull.
-const maxDebt = time.Hour
+// These constants limit the debts of Quota.ChargeInFull.
+const (
+	// maxSharedDebt limits the debt for which all clients wait. Quota.Allowance admits nothing during its last
+	// maxOverdraft.
+	maxSharedDebt = 30 * time.Second
+	// maxLargeBatchDebt limits the debt for which only large batches wait.
+	maxLargeBatchDebt = time.Hour
+)
 
 // A rateLimiter is a token bucket that refills at perSecond. A batch of any size passes while tokens
 // remain, and it may leave a debt of up to maxOverdraft.
 type rateLimiter struct {
 	perSecond         int64 // 0 means unlimited
 	bucket            TokenBucket
+	largeBatches      TokenBucket   // holds the whole cost of the large batches of Quota.ChargeInFull
 	credits           coreCredits   // tokens that cores have taken in advance
 	sharedWrites      atomic.Uint64 // see Quota.SharedWrites
 	usedSinceSample   atomic.Int64  // tokens taken since the last Quota.SampleUsage
@@ -85,15 +95,36 @@ func (r *rateLimiter) take(core Core, now, burst time.Duration, n int64, force b
 	return delay
 }
 
-// takeInFull is like a forced take, but its debt is limited only by maxDebt. The part beyond
-// maxOverdraft is priced at the whole rate, because the share of an idle broker is small.
+// maxOrdinaryTokens returns the size above which a batch is large, which means that cost does not cover it.
+func (r *rateLimiter) maxOrdinaryTokens(burst time.Duration) int64 {
+	if r.perSecond == 0 {
+		return math.MaxInt64
+	}
+	return int64(float64(r.perSecond) * (burst + maxOverdraft).Seconds())
+}
+
+// allowance returns the tokens that the next batch may have; see Quota.Allowance.
+func (r *rateLimiter) allowance(now, burst time.Duration) int64 {
+	switch {
+	case r.timeUntilAvailable(now, burst) > maxSharedDebt-maxOverdraft:
+		return 0
+	case r.largeBatches.Deficit(now) > burst:
+		return r.maxOrdinaryTokens(burst)
+	}
+	return math.MaxInt64
+}
+
+// takeInFull is like a forced take, but with the debts that Quota.ChargeInFull describes. A large batch is
+// priced at the whole rate, because the share of an idle broker is small.
 func (r *rateLimiter) takeInFull(core Core, now, burst time.Duration, n int64) {
 	if r.perSecond == 0 || n == 0 || r.timeUntilAvailable(now, burst) <= 0 && r.credits.take(core, n) {
 		return
 	}
-	seconds := min(float64(n)/float64(r.perSecond), (burst + maxDebt).Seconds())
-	cost := max(r.cost(n, burst), time.Duration(seconds*float64(time.Second)))
-	r.bucket.Take(now, cost, NoLimit, burst+maxDebt)
+	if n > r.maxOrdinaryTokens(burst) {
+		seconds := min(float64(n)/float64(r.perSecond), (burst + maxLargeBatchDebt).Seconds())
+		r.largeBatches.Take(now, time.Duration(seconds*float64(time.Second)), NoLimit, burst+maxLargeBatchDebt)
+	}
+	r.bucket.Take(now, r.cost(n, burst), NoLimit, burst+maxSharedDebt)
 	r.usedSinceSample.Add(n)
 	r.sharedWrites.Add(1)
 	r.refillCredit(core, now, burst, n)
@@ -234,9 +265,31 @@ func (q *Quota) ForceCharge(v Volume) {
 	q.records.take(Core{}, now, q.burst, v.Records, true)
 }
 
-// ChargeInFull is like ForceCharge, but may leave a debt of up to an hour instead of 5 s. It is for
-// requests that the broker cannot reject, which would otherwise exceed the rate if they were large or
-// concurrent. It returns the time until the quota is available again, or 0.
+// IsLarge reports whether a batch exceeds the burst plus 5 s of the rate.
+func (q *Quota) IsLarge(v Volume) bool {
+	return v.Exceeds(Volume{q.bytes.maxOrdinaryTokens(q.burst), q.records.maxOrdinaryTokens(q.burst)})
+}
+
+// Allowance returns the largest batch that the caller may pass to ChargeInFull now. It excludes large batches
+// during LargeBatchDelay, and all batches while the quota stays exhausted for more than 25 s.
+func (q *Quota) Allowance() Volume {
+	now := q.now()
+	return Volume{q.bytes.allowance(now, q.burst), q.records.allowance(now, q.burst)}
+}
+
+// LargeBatchDelay returns the time until the rate has covered all large batches of ChargeInFull, or 0. It is
+// at most an hour.
+func (q *Quota) LargeBatchDelay() time.Duration {
+	now := q.now()
+	return max(q.bytes.largeBatches.Deficit(now), q.records.largeBatches.Deficit(now), q.burst) - q.burst
+}
+
+// ChargeInFull charges a batch that fits into Allowance, even if the quota is exhausted. It returns the time
+// until the quota is available again, or 0.
+//
+// A batch delays other clients no longer than with ForceCharge, but the delays of concurrent batches add up to
+// at most 30 s. The whole cost of a large batch is added to LargeBatchDelay. Large batches therefore keep to
+// the rate without stopping the ordinary batches, and both together can reach twice the rate.
 func (q *Quota) ChargeInFull(core Core, v Volume) (delay time.Duration) {
 	now := q.now()
 	q.bytes.takeInFull(core, now, q.burst, v.Bytes)

@@ -2,6 +2,7 @@ package flow
 
 import (
 	"context"
+	"math"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -168,17 +169,23 @@ func TestSharesAddUp(t *testing.T) {
 func TestChargeInFullKeepsTheWholeDebt(t *testing.T) {
 	q := NewQuota(Volume{Bytes: 1000, Records: 10}, time.Second, new(clock).now)
 	for _, step := range []struct {
-		volume Volume
-		want   time.Duration
+		volume            Volume
+		delay, largeDelay time.Duration
+		allowedBytes      int64
 	}{
-		{Volume{Bytes: 500}, 0},
-		{Volume{Bytes: 100_500}, 100 * time.Second},
-		{Volume{Bytes: 2000}, 102 * time.Second},
-		{Volume{Records: 2010}, 200 * time.Second},
-		{Volume{Bytes: 1 << 60}, maxDebt},
+		{Volume{Bytes: 500}, 0, 0, math.MaxInt64},
+		{Volume{Bytes: 101_000}, 5500 * time.Millisecond, 100 * time.Second, 6000},
+		{Volume{Bytes: 5500}, 11 * time.Second, 100 * time.Second, 6000},
+		{Volume{Records: 2010}, 11 * time.Second, 200 * time.Second, 6000},
+		{Volume{Bytes: 1 << 60}, 17 * time.Second, maxLargeBatchDebt, 6000},
+		{Volume{Bytes: 6000}, 23 * time.Second, maxLargeBatchDebt, 6000},
+		{Volume{Bytes: 6000}, 29 * time.Second, maxLargeBatchDebt, 0},
+		{Volume{Bytes: 6000}, maxSharedDebt, maxLargeBatchDebt, 0},
 	} {
-		if got := q.ChargeInFull(Core{}, step.volume).Round(time.Millisecond); got != step.want {
-			t.Errorf("after %+v the delay is %v, want %v", step.volume, got, step.want)
+		delay := q.ChargeInFull(Core{}, step.volume).Round(time.Millisecond)
+		if delay != step.delay || q.LargeBatchDelay() != step.largeDelay || q.Allowance().Bytes != step.allowedBytes {
+			t.Errorf("got the delays %v and %v and the allowance %+v, want %+v",
+				delay, q.LargeBatchDelay(), q.Allowance(), step)
 		}
 	}
 }

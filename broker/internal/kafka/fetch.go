@@ -260,6 +260,7 @@ func (f *fetchCall) prepare() {
 		brokerLimit /= 2
 	}
 	brokerLimit = max(brokerLimit-int64(f.framingBytes), brokerLimit/2)
+	brokerLimit = min(brokerLimit, c.session.DeliveryAllowanceBytes()/2) // leaves space for the batch headers
 	var clientLimit int64
 	for _, topic := range f.topics {
 		for _, p := range topic.partitions {
@@ -368,6 +369,11 @@ func (f *fetchCall) respond(ctx context.Context) error {
 		if err := encoder.encode(ctx, topics); err != nil {
 			return err
 		}
+		if int64(max(encoder.batchBytes, encoder.oversizedBytes)) > f.conn.session.DeliveryAllowanceBytes() {
+			f.shards.ReleaseFrames()
+			buffer.release()
+			return f.respondOverQuota(ctx)
+		}
 		if firstRecordBytes = encoder.oversizedBytes; firstRecordBytes > 0 {
 			continue
 		}
@@ -375,6 +381,17 @@ func (f *fetchCall) respond(ctx context.Context) error {
 		delay := f.conn.session.ChargeDelivery(encoder.batchBytes)
 		return f.conn.writeResponse(encoder.finish(deliveryThrottleMillis(delay)))
 	}
+}
+
+// respondOverQuota sends a response without records. It pauses first, because the records have been read without
+// a charge, and the client may repeat its request at once.
+func (f *fetchCall) respondOverQuota(ctx context.Context) error {
+	const pause = time.Second
+	f.conn.session.Account.Usage.RecordHit(quota.DeliveryRate)
+	if err := pauseFor(ctx, pause); err != nil {
+		return err
+	}
+	return f.conn.respond(f.request, &kmsg.FetchResponse{ThrottleMillis: deliveryThrottleMillis(pause)})
 }
 
 // wantedBytes returns the size that the batches can have without the limit of the whole response.

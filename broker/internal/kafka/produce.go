@@ -69,10 +69,9 @@ type produceReader struct {
 
 	rejection  *produceError // applies to all batches
 	entryCount int           // topics and partitions so far
-	// volume counts the converted records, and the bytes that failed conversions may have produced.
-	volume        flow.Volume
-	chargedVolume flow.Volume   // the part of volume that the rate quota has been charged for
-	throttle      time.Duration // how long the rate quota stays exhausted after the latest charge
+	// unpackedBytes counts the converted records, and the bytes that failed conversions may have produced.
+	unpackedBytes int64
+	isOverQuota   bool // the rate quota has rejected a batch, and so rejects the remaining batches
 }
 
 // produce implements handler. It returns once all batches have been submitted to the connection's loop, which
@@ -90,9 +89,9 @@ func (c *conn) produce(ctx context.Context, r *request) error {
 	p.run = newProduceRun(c)
 	p.run.template = r.beginFrame(p.run.template)
 	err = p.readRequest(ctx)
-	p.chargeQuota()
+	throttle := c.session.ChargeAccepted(flow.Volume{})
 	if r.version >= produceVersionThrottle {
-		p.run.template = binary.BigEndian.AppendUint32(p.run.template, uint32(p.throttle.Milliseconds()))
+		p.run.template = binary.BigEndian.AppendUint32(p.run.template, uint32(throttle.Milliseconds()))
 	}
 	p.run.template = p.format.appendTags(p.run.template)
 	p.format.wantsResponse = p.format.wantsResponse && err == nil
@@ -115,14 +114,6 @@ func (c *conn) awaitProduceTurn(ctx context.Context) error {
 		c.handlerStart.Store(0)
 	}
 	return c.awaitMemory(ctx)
-}
-
-// chargeQuota charges the tenant's rate quota for the batches since the previous call, and sets p.throttle.
-func (p *produceReader) chargeQuota() {
-	p.throttle = p.conn.session.ChargeAccepted(flow.Volume{
-		Bytes: p.volume.Bytes - p.chargedVolume.Bytes, Records: p.volume.Records - p.chargedVolume.Records,
-	})
-	p.chargedVolume = p.volume
 }
 
 // submitRun passes the collected batches to the loop and starts another run.
@@ -342,7 +333,7 @@ func (p *produceReader) prepare(ctx context.Context, b *produceBatch, batch []by
 		}
 		return nil
 	}
-	p.volume.Records += int64(b.RecordCount)
+	p.conn.session.ChargeAccepted(flow.Volume{Records: int64(b.RecordCount)})
 	return nil
 }
 

@@ -21,10 +21,6 @@ const (
 	// batches that turn out to be invalid. Further batches get a retriable error. An uncompressed request of
 	// maxRequestBytes stays below the limit.
 	maxUnpackedProduceBytes = 256 << 20
-	// quotaCheckBytes is the size of the converted records after which a request checks the rate quota again. If the
-	// quota is exhausted, the remaining batches get a retriable error. The default frame limit allows a native
-	// publisher the same excess.
-	quotaCheckBytes = 16 << 20
 	// recordGrowthBytes is the most that a typical uncompressed record grows when it is converted.
 	recordGrowthBytes = 8
 	// initialExpansion is the assumed compression ratio of a connection's first compressed batch.
@@ -37,21 +33,17 @@ const (
 )
 
 var errQuotaExhausted = produceErrorf(codeNotEnoughReplicas,
-	"the earlier batches of the request have exhausted the tenant's rate quota; nothing was stored, send the batch again")
+	"earlier batches have exhausted the tenant's rate quota; nothing was stored, send the batch again")
 
 // convert sets b.Records to the converted records of batch, which are in the chunk of the current run, or it sets
 // b.rejection. It returns an error if ctx ends while it waits for memory.
 func (p *produceReader) convert(ctx context.Context, b *produceBatch, batch []byte) error {
-	if p.volume.Bytes >= maxUnpackedProduceBytes {
+	if p.unpackedBytes >= maxUnpackedProduceBytes {
 		b.rejection = produceErrorf(codeNotEnoughReplicas, "the earlier batches of the request expand to more than "+
 			"%d bytes; nothing was stored, send the batch again", maxUnpackedProduceBytes)
 		return nil
 	}
-	if p.volume.Bytes-p.chargedVolume.Bytes >= quotaCheckBytes {
-		p.chargeQuota()
-	}
-	if p.throttle > 0 {
-		b.rejection = errQuotaExhausted
+	if !p.checkAllowance(b, 1) {
 		return nil
 	}
 	c := p.conn
@@ -67,22 +59,49 @@ func (p *produceReader) convert(ctx context.Context, b *produceBatch, batch []by
 		}
 		size = min(len(p.run.free), limit)
 		records, err := c.decodeBatch(p.run.free[:0:size], batch, isUncompressed)
+		needsMoreSpace := size < limit && errors.Is(err, kafkabatch.ErrTooLarge)
+		bytes := size
+		if err == nil {
+			bytes = len(records)
+		}
 		switch {
+		case !p.checkAllowance(b, bytes):
+			return nil
 		case err == nil:
 			b.Records, p.run.free = records, p.run.free[len(records):]
-			p.volume.Bytes += int64(len(records))
+			p.chargeUnpacked(bytes)
 			c.producer.lastConvertedBytes = len(records)
 			if !isUncompressed {
 				c.producer.lastExpansion = float64(len(records)) / float64(len(batch))
 			}
 			return nil
-		case size == limit || !errors.Is(err, kafkabatch.ErrTooLarge):
-			p.volume.Bytes += int64(size)
+		case !needsMoreSpace:
+			p.chargeUnpacked(bytes)
 			b.rejection = conversionError(err)
 			return nil
 		}
 		size = min(size*retryGrowthFactor, limit)
 	}
+}
+
+// checkAllowance reports whether the tenant's rate quota allows b, whose converted records have at least the
+// given bytes. Otherwise it sets b.rejection.
+func (p *produceReader) checkAllowance(b *produceBatch, bytes int) bool {
+	volume := flow.Volume{Bytes: int64(bytes), Records: int64(b.RecordCount)}
+	if !p.isOverQuota && volume.Exceeds(p.conn.session.PublishAllowance()) {
+		p.conn.session.RejectForAllowance(volume)
+		p.isOverQuota = true
+	}
+	if p.isOverQuota {
+		b.rejection = errQuotaExhausted
+	}
+	return !p.isOverQuota
+}
+
+// chargeUnpacked charges the output of a conversion to the request and to the tenant's rate quota.
+func (p *produceReader) chargeUnpacked(bytes int) {
+	p.unpackedBytes += int64(bytes)
+	p.conn.session.ChargeAccepted(flow.Volume{Bytes: int64(bytes)})
 }
 
 // decodeBatch converts a batch into the capacity of the empty slice dst.

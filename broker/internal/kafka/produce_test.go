@@ -412,7 +412,7 @@ func TestLargeProduceStopsAtItsRateQuota(t *testing.T) {
 	b := startBroker(t, func(c *felixbroker.Config) { c.Quotas.Default.BytesPerSec = 1 << 20 })
 	must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "t"}))
 	bomb := batchSpec{attributes: zstdAttribute}.encode(strings.Repeat("x", 8<<20))
-	b.dialRaw().expectProduced("0 1 NOT_ENOUGH_REPLICAS NOT_ENOUGH_REPLICAS",
+	b.dialRaw().expectProduced("0 NOT_ENOUGH_REPLICAS NOT_ENOUGH_REPLICAS NOT_ENOUGH_REPLICAS",
 		produceRequestFor("t", bomb, bomb, bomb, bomb))
 }
 

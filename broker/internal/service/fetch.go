@@ -2,6 +2,7 @@ package service
 
 import (
 	"errors"
+	"math"
 	"time"
 
 	"felix/broker/internal/quota"
@@ -53,4 +54,13 @@ func (s *Session) DeliveryBytesPerSec() int64 {
 		return rate.PerSecond().Bytes
 	}
 	return 0
+}
+
+// DeliveryAllowanceBytes returns the size of the largest response that the handler may send now; see
+// flow.Quota.Allowance. It is safe for concurrent use.
+func (s *Session) DeliveryAllowanceBytes() int64 {
+	if rate := s.Account.deliveryLimiter.Load(); rate != nil {
+		return rate.Allowance().Bytes
+	}
+	return math.MaxInt64
 }

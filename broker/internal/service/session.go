@@ -67,6 +67,7 @@ type Session struct {
 	refs            atomic.Int32                 // see Retain
 	lookupCache     lookupCache
 
+	awaitsLargeBatches     bool         // the session publishes nothing during flow.Quota.LargeBatchDelay
 	unchargedPublishes     flow.Volume  // fire-and-forget publishes not yet charged to the quota
 	unchargedResponseBytes atomic.Int64 // response bytes not yet charged to the quota
 }

@@ -2,6 +2,7 @@ package service
 
 import (
 	"context"
+	"math"
 	"time"
 
 	"felix/broker/internal/quota"
@@ -16,22 +17,58 @@ func (s *Session) AdmitUncharged(p *Publish) error {
 	return s.service.checkPublish(s.Account, p)
 }
 
-// ChargeAccepted charges publishes that the handler accepts regardless of the tenant's rate quota. It returns the
-// time until the quota allows further publishes, or 0. It never blocks.
+// PublishAllowance returns the largest batch that the handler may accept now; see flow.Quota.Allowance.
+func (s *Session) PublishAllowance() flow.Volume {
+	if rate := s.Account.publishLimiter.Load(); rate != nil {
+		return rate.Allowance()
+	}
+	return flow.Volume{Bytes: math.MaxInt64, Records: math.MaxInt64}
+}
+
+// RejectForAllowance records that the handler has rejected a batch of at least the given volume, because it
+// exceeds PublishAllowance. AwaitPublishQuota then waits until a retry can succeed.
+func (s *Session) RejectForAllowance(volume flow.Volume) {
+	s.Account.counters.quotaRejected.Add(1)
+	s.Account.Usage.RecordHit(quota.PublishRate)
+	if rate := s.Account.publishLimiter.Load(); rate != nil && rate.IsLarge(volume) {
+		s.awaitsLargeBatches = true
+	}
+}
+
+// ChargeAccepted charges a batch that the handler has accepted, even if the tenant's rate quota is exhausted. It
+// returns the time until this session may publish again, or 0. It never blocks.
 func (s *Session) ChargeAccepted(volume flow.Volume) time.Duration {
 	rate := s.Account.publishLimiter.Load()
 	if rate == nil {
 		return 0
 	}
-	return rate.ChargeInFull(s.Core, volume)
+	delay := rate.ChargeInFull(s.Core, volume)
+	s.awaitsLargeBatches = s.awaitsLargeBatches || rate.IsLarge(volume)
+	return max(delay, s.largeBatchDelay())
 }
 
-// AwaitPublishQuota blocks while the tenant's rate quota is exhausted, or until ctx ends. The caller must not hold
-// memory that other clients may be waiting for.
+// largeBatchDelay returns how much longer the session must wait because it has sent a large batch.
+func (s *Session) largeBatchDelay() (delay time.Duration) {
+	if rate := s.Account.publishLimiter.Load(); rate != nil && s.awaitsLargeBatches {
+		delay = rate.LargeBatchDelay()
+	}
+	s.awaitsLargeBatches = delay > 0
+	return delay
+}
+
+// AwaitPublishQuota blocks until the tenant's rate quota lets the session publish, or until ctx ends. The caller
+// must not hold memory that other clients may be waiting for.
 func (s *Session) AwaitPublishQuota(ctx context.Context) {
+	s.Account.counters.quotaWaits.Add(1)
+	s.Account.Usage.RecordHit(quota.PublishRate)
+	for delay := s.largeBatchDelay(); delay > 0; delay = s.largeBatchDelay() {
+		select {
+		case <-time.After(min(delay, time.Second)): // The operator may change the quota meanwhile.
+		case <-ctx.Done():
+			return
+		}
+	}
 	if rate := s.Account.publishLimiter.Load(); rate != nil {
-		s.Account.counters.quotaWaits.Add(1)
-		s.Account.Usage.RecordHit(quota.PublishRate)
 		rate.Charge(ctx, nil, flow.Volume{})
 	}
 }
