@@ -112,6 +112,18 @@ administrator cannot change its quota. Lowering a limit takes nothing away.
 | ~--records-in-flight~ | per broker | consumers get no new records until some are settled |
 | ~--catalog-changes~, per second | per broker | after a burst of 30 s, a request waits for up to 1 s, and then fails with quota_reached; a request counts once more per KiB, and a new stream once more per 8 shards |
 
+These operations write to the disk. Consumers have separate allowances, so that they keep working while
+publishers exhaust a quota. An allowance of space is at least 512 KiB.
+
+| Operation | Limit on space | Limit on the rate |
+|---|---|---|
+| Publish, Kafka Produce, put of a value, change of a counter | ~--stored-bytes~ | ~--publish-bytes~ and ~--publish-records~ |
+| Join, assignment and offset commit of a Kafka group | The groups count as stored bytes. They stop growing when they alone reach ~--stored-bytes~ on a broker. | Per broker and second, the lower of ~--publish-bytes~ and ~--stored-bytes~, but at least 64 KiB. After a burst of 10 s, joins and commits wait for up to 2 s and then get a retriable error. |
+| Dead letter | The dead letters on a broker, including those of replicas, may use ~--stored-bytes~ in addition to the records. Each counts as at least 4 KiB. | A record must be delivered first. |
+| Poll, settlement, seek and settings of a native group; commit of a named subscription | ~--groups~, ~--records-in-flight~ and the memory for state. Compaction removes the history. | No quota applies. These changes contain no payloads. |
+| Deletion of a key, group or offset; trim | These operations free space. | No quota applies. |
+| Change of the catalog, with its audit event | The quotas on objects | ~--catalog-changes~ |
+
 Every request of a tenant that creates or changes a namespace, stream, cache, key, rule or issuer counts as
 a catalog change, even if it changes nothing. A script that sends one request after another is slowed down
 but not rejected. Deletions of objects and an operator's requests are free. Revocations have a separate

@@ -39,8 +39,13 @@ var quotaTexts = map[string]quotaText{
 	"publish_rate": {"quota for publishing",
 		"Slow down its publishers, or add --publish-records or --publish-bytes with a value."},
 	"delivery_rate": {"quota for delivery", "Reduce its subscribers and searches, or add --deliver-bytes with a value."},
+	"group_write_rate": {"limit on the disk writes of Kafka groups",
+		"Make its consumers commit and rebalance less often, or raise --publish-bytes and --stored-bytes."},
+	"dead_letter_bytes": {"storage quota with dead letters",
+		"Discard or redrive its dead letters, or add --stored-bytes with a value."},
 	"stored_bytes": {"quota or fair share of stored bytes",
-		"Delete or trim its streams, shorten their retention, or add --stored-bytes with a value."},
+		"Delete or trim its streams, shorten their retention, delete its unused Kafka groups, or add " +
+			"--stored-bytes with a value."},
 }
 
 func checkQuotaExceeded(c *ruleEvaluation, b *Broker) {

@@ -9,7 +9,7 @@ import (
 
 // This file connects package classic to the coordinator.
 
-// A classicMembership stores its whole state in one entry with an empty name.
+// A classicMembership stores the entries of its group unchanged.
 type classicMembership struct{ *classic.Group }
 
 func (g *group) classicConfig() classic.Config {
@@ -26,7 +26,7 @@ func (g *group) newClassicMembership() classicMembership {
 }
 
 func restoreClassicMembership(g *group, entries map[string][]byte) (membership, error) {
-	restored, err := classic.Restore(g.classicConfig(), g.now(), entries[""])
+	restored, err := classic.Restore(g.classicConfig(), g.now(), entries)
 	return classicMembership{restored}, err
 }
 
@@ -42,9 +42,7 @@ func (m classicMembership) validateCommit(now time.Duration, sender Sender, _ []
 func (m classicMembership) validateFetch(Sender) error { return nil }
 
 func (m classicMembership) takeChanges(store func(name string, value []byte)) {
-	if snapshot := m.TakeSnapshot(); snapshot != nil {
-		store("", snapshot)
-	}
+	m.TakeChanges(store)
 }
 
 func (m classicMembership) abandon(now time.Duration) {
@@ -107,7 +105,7 @@ func (c *Coordinator) join(
 	}
 	var joined *group
 	results := make(chan classic.JoinResult, 1)
-	err = c.withGroup(ctx, caller, a, func(g *group) error {
+	err = c.withGroup(ctx, caller, a|paced, func(g *group) error {
 		m, isClassic := g.members.(classicMembership)
 		if !isClassic {
 			if g.members.MemberCount() > 0 {

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"felix/broker/internal/coordinator/consumer"
+	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 )
 
@@ -141,15 +142,20 @@ func (c *Coordinator) ConsumerHeartbeat(
 	}
 	a := existing
 	if h.MemberEpoch == consumer.JoinEpoch {
-		a = creating
+		a = creating | paced
 	}
 	err = c.withGroup(ctx, caller, a, func(g *group) (err error) {
 		m, isConsumer := g.members.(*consumerMembership)
 		if !isConsumer {
-			if a != creating || g.members.MemberCount() > 0 {
+			if a == existing || g.members.MemberCount() > 0 {
 				return ErrClassicGroup
 			}
 			m = &consumerMembership{Group: consumer.New(g.consumerConfig())}
+		}
+		// Other heartbeats must not wait for the write rate, because they keep the session alive.
+		if a == existing && g.tenant.GroupWriteDelay(g.now()) > 0 && m.ChangesProfile(h) {
+			g.tenant.RecordHit(quota.GroupWriteRate)
+			return ErrWriteRate
 		}
 		response, err = m.Heartbeat(g.now(), h)
 		if err == nil && !isConsumer {

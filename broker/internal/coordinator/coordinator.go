@@ -25,7 +25,8 @@ var (
 	ErrInvalidName    = fmt.Errorf("a group's name must have 1 to %d bytes", MaxNameBytes)
 	ErrNotFound       = errors.New("the group does not exist")
 	ErrNotEmpty       = errors.New("the group has members")
-	ErrQuotaReached   = errors.New("the tenant has reached its quota of groups or its share of memory")
+	ErrQuotaReached   = errors.New("the tenant has reached its quota of groups or storage, or its share of memory")
+	ErrWriteRate      = errors.New("the groups of the tenant exceed their rate of disk writes; retry")
 	ErrSubscribed     = errors.New("the group subscribes to the topic")
 	ErrLargeMetadata  = fmt.Errorf("the metadata of an offset may have at most %d bytes", MaxMetadataBytes)
 	ErrSessionTimeout = errors.New("the session timeout is outside the broker's range")
@@ -57,6 +58,8 @@ const (
 	sweepInterval = 5 * time.Second
 	// loadWait is how long a request waits for a load before it fails with ErrLoading.
 	loadWait = 2 * time.Second
+	// writeRateWait is how long a request waits for its tenant's rate of group writes.
+	writeRateWait = 2 * time.Second
 	// writeWait is how long a request waits for the log. It corresponds to Kafka's offsets.commit.timeout.ms.
 	writeWait = 5 * time.Second
 )

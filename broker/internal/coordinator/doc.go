@@ -44,5 +44,9 @@
 // for state, both on its coordinator. Only growth is rejected, and loading never fails because of a quota. The
 // keys of the cache are also charged to the broker's internal tenant, on every replica.
 //
+// The same size counts as the tenant's stored bytes. Every write is charged to the tenant's rate of group writes;
+// see package quota. Joins, changes of subscriptions and commits must keep to that rate. Other requests need not,
+// because they only complete or undo the work of such a request.
+//
 // On a full disk, commits fail. Rebalances and deletions may use the rest of the active segment.
 package coordinator

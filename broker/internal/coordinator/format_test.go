@@ -3,7 +3,9 @@ package coordinator
 import (
 	"flag"
 	"fmt"
+	"maps"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -14,7 +16,7 @@ import (
 var update = flag.Bool("update", false, "rewrite the golden files in testdata")
 
 // classicSnapshot returns the snapshot of a stable group with a static leader and a dynamic follower.
-func classicSnapshot(t *testing.T) []byte {
+func classicSnapshot(t *testing.T) map[string][]byte {
 	ids := 0
 	config := classic.Config{
 		InitialDelay: time.Second, MaxBytes: MaxMembershipBytes,
@@ -41,7 +43,8 @@ func classicSnapshot(t *testing.T) []byte {
 		Generation:  joined[0].Generation,
 		Assignments: map[string][]byte{joined[0].MemberID: {3}, joined[1].MemberID: {4}},
 	}, func(classic.SyncResult) {})
-	snapshot := g.TakeSnapshot()
+	snapshot := make(map[string][]byte)
+	g.TakeChanges(func(name string, value []byte) { snapshot[name] = value })
 	restored, err := classic.Restore(config, 0, snapshot)
 	if err != nil || restored.State() != classic.Stable || restored.MemberCount() != 2 {
 		t.Fatalf("the snapshot %x is not that of a stable pair (error %v)", snapshot, err)
@@ -59,7 +62,10 @@ func TestStoredFormat(t *testing.T) {
 	fmt.Fprintf(&got, "cache: %s, shard %d of %d\n", storeConfig.Name, key.shardIndex(), storeConfig.Shards)
 	fmt.Fprintf(&got, "classic header: %x %x\n", key.headerKey(), header{Classic, 0, 7}.encode())
 	fmt.Fprintf(&got, "consumer header: %x %x\n", key.headerKey(), header{Consumer, 1_700_000_000_000, 7}.encode())
-	fmt.Fprintf(&got, "classic members: %x %x\n", key.membershipKey(""), classicSnapshot(t))
+	entries := classicSnapshot(t)
+	for _, name := range slices.Sorted(maps.Keys(entries)) {
+		fmt.Fprintf(&got, "classic entry %s: %x %x\n", name, key.membershipKey(name), entries[name])
+	}
 	fmt.Fprintf(&got, "offset: %x %x\n", key.offsetKey(topicID{"orders", 300, 5}, 1023), offset.encode())
 	if *update {
 		if err := os.WriteFile(path, []byte(got.String()), 0o644); err != nil {

@@ -124,10 +124,12 @@ func (g *group) memoryBytes() int64 {
 	return g.key.fixedBytes() + g.offsetBytes + g.members.MemoryBytes()
 }
 
-// charge sets the bytes that the tenant is charged for g.
+// charge sets the bytes that the tenant is charged for g. The memory also serves as the estimate of the
+// stored size.
 func (g *group) charge(bytes int64) {
 	if bytes != g.chargedBytes {
 		g.tenant.Memory.Add(flow.MemoryGroups, bytes-g.chargedBytes)
+		g.tenant.Add(quota.StoredBytes, bytes-g.chargedBytes)
 		g.chargedBytes = bytes
 	}
 }
@@ -148,11 +150,16 @@ func (g *group) shrinkIfSparse() {
 	}
 }
 
+// hasCapacity reports whether the tenant's groups may grow by the given bytes, in memory and on disk.
+func hasCapacity(tenant *quota.Tenant, bytes int64) bool {
+	return tenant.AllowsState(bytes) && tenant.AllowsGroupStorage(quota.StoredBytes, bytes)
+}
+
 // allowsGrowth reports whether the tenant has memory for the given bytes and the current operation's growth. If so,
 // it charges them until the next flush, because the operations on other shards would otherwise get the same memory.
 func (g *group) allowsGrowth(bytes int64) bool {
 	total := g.memoryBytes() + bytes
-	if !g.tenant.AllowsState(total - g.chargedBytes) {
+	if !hasCapacity(g.tenant, total-g.chargedBytes) {
 		return false
 	}
 	g.charge(total)

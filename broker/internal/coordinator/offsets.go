@@ -161,7 +161,7 @@ func (c *Coordinator) Commit(ctx context.Context, caller Caller, sender Sender, 
 	if sender.Generation < 0 {
 		a = creating
 	}
-	return c.withGroup(ctx, caller, a, func(g *group) error {
+	return c.withGroup(ctx, caller, a|paced, func(g *group) error {
 		if err := g.members.validateCommit(g.now(), sender, commits); err != nil {
 			return err
 		}

@@ -82,13 +82,11 @@ func (c *Coordinator) load(ctx context.Context, s *shard.Shard) (*table, error) 
 		}
 	})
 	err = errors.Join(err, entryErr)
-	if err == nil {
-		err = l.finish()
-	}
 	if err != nil {
 		t.close()
 		return nil, err
 	}
+	l.finish()
 	if possiblyStale {
 		c.config.Log.Error("corruption has destroyed changes of Kafka consumer groups; "+
 			"their offsets may be outdated or missing", "shard", s.Index())
@@ -166,7 +164,7 @@ func (l *loader) addOffset(ctx context.Context, g *group, topic topicID, partiti
 }
 
 // finish restores the memberships, deletes the obsolete entries and starts the timers.
-func (l *loader) finish() error {
+func (l *loader) finish() {
 	t := l.table
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -177,18 +175,23 @@ func (l *loader) finish() error {
 			}
 			continue
 		}
-		members, err := protocols[g.storedHeader.protocol].restore(g, entries)
-		if err != nil {
-			return fmt.Errorf("group %q of %s/%s: %w", g.key.Name, g.key.Tenant, g.key.Namespace, err)
-		}
-		g.members = members
-		g.emptySinceMillis = g.storedHeader.emptySinceMillis
 		for name := range entries {
 			g.storedEntries[name] = struct{}{}
 		}
+		members, err := protocols[g.storedHeader.protocol].restore(g, entries)
+		if err != nil {
+			// Corruption can leave a mix of old and new entries, which must not keep other groups from loading.
+			t.config.Log.Error("cannot restore the members of a Kafka consumer group; they will join again",
+				"tenant", g.key.Tenant, "namespace", g.key.Namespace, "group", g.key.DisplayName(), "error", err)
+			g.setMembership(g.newClassicMembership())
+			g.hadMembers = true // The retention of its offsets starts now.
+			continue
+		}
+		g.members = members
+		g.emptySinceMillis = g.storedHeader.emptySinceMillis
 	}
+	t.submitChanges() // No tenant is charged for these deletions.
 	for _, g := range t.groups {
 		t.flush(g)
 	}
-	return nil
 }

@@ -64,17 +64,19 @@ type access uint8
 
 const (
 	// existing fails with ErrNotFound if the group does not exist.
-	existing access = iota
+	existing access = 0
 	// creating creates a missing group, which disappears again if the operation leaves it unused.
-	creating
+	creating access = 1
 	// confirmed is like existing, but any result waits for all earlier writes and for a quorum.
-	confirmed
+	confirmed access = 2
+	// paced can be added to existing and creating. The operation then waits for the tenant's rate of group writes.
+	paced access = 4
 )
 
 // withGroup authorizes the caller, runs operation with the table locked, and stores the changes. It returns the
 // operation's error after the changes and the group's membership are committed.
 func (c *Coordinator) withGroup(ctx context.Context, caller Caller, a access, operation func(*group) error) error {
-	t, err := c.lockAfterLargeWrite(ctx, caller.Key)
+	t, err := c.lockWithinWriteRate(ctx, caller.Key, a)
 	if err != nil {
 		return err
 	}
@@ -89,8 +91,45 @@ func (c *Coordinator) withGroup(ctx context.Context, caller Caller, a access, op
 	return err
 }
 
+// lockWithinWriteRate is like lockAfterLargeWrite, but a paced operation also waits while its tenant exceeds the
+// rate of group writes. The rate is checked under the lock, so concurrent requests cannot all pass before the
+// first of them is charged. After writeRateWait, the error is ErrWriteRate.
+func (c *Coordinator) lockWithinWriteRate(ctx context.Context, key Key, a access) (*table, error) {
+	for remaining := writeRateWait; ; {
+		t, err := c.lockAfterLargeWrite(ctx, key)
+		if err != nil || a&paced == 0 {
+			return t, err
+		}
+		tenant := t.tenantOf(key)
+		delay := tenant.GroupWriteDelay(c.config.Elapsed())
+		if delay == 0 {
+			return t, nil
+		}
+		t.mu.Unlock()
+		tenant.RecordHit(quota.GroupWriteRate)
+		if remaining == 0 {
+			return nil, ErrWriteRate
+		}
+		delay = min(max(delay, minTimerDelay), remaining)
+		remaining -= delay
+		select {
+		case <-time.After(delay):
+		case <-ctx.Done():
+			return nil, ErrNotCoordinator
+		}
+	}
+}
+
+// tenantOf returns the tenant of a group. For an existing group, it avoids the lock that all tenants share.
+func (t *table) tenantOf(key Key) *quota.Tenant {
+	if g := t.groups[key]; g != nil {
+		return g.tenant
+	}
+	return t.config.Tenants.Tenant(key.Tenant)
+}
+
 // lockAfterLargeWrite is like lockTableOf, but first waits until the group has no large write in flight. Small
-// requests from many connections could otherwise each queue a copy of the whole membership.
+// requests from many connections could otherwise each queue such a write.
 func (c *Coordinator) lockAfterLargeWrite(ctx context.Context, key Key) (*table, error) {
 	for {
 		t, err := c.lockTableOf(ctx, key)
@@ -113,11 +152,11 @@ func (c *Coordinator) lockAfterLargeWrite(ctx context.Context, key Key) (*table,
 func (t *table) apply(caller Caller, a access, operation func(*group) error) (*shard.ExclusiveWrite, error) {
 	g := t.findGroup(caller.Key)
 	if g == nil {
-		if a != creating {
+		if a&creating == 0 {
 			return nil, ErrNotFound
 		}
 		tenant := t.config.Tenants.Tenant(caller.Tenant)
-		if !tenant.Allows(quota.Groups, 1) || !tenant.AllowsState(caller.fixedBytes()) {
+		if !tenant.Allows(quota.Groups, 1) || !hasCapacity(tenant, caller.fixedBytes()) {
 			return nil, ErrQuotaReached
 		}
 		g = t.newGroup(caller.Key)
@@ -195,22 +234,27 @@ func (t *table) changedBytes() (bytes int) {
 }
 
 // flush must follow every operation on g. It submits the changes of the offsets and then, atomically, those of
-// the membership. It also updates the tenant's memory and the group's timer. It returns the last write or nil.
+// the membership. It also updates the tenant's usage and the group's timer. It returns the last write or nil.
 func (t *table) flush(g *group) *shard.ExclusiveWrite {
-	isLargeCommit := t.changedBytes() >= largeCommitBytes
+	writtenBytes := t.changedBytes()
+	isLargeCommit := writtenBytes >= largeCommitBytes
 	last := t.submitChanges()
 	if isLargeCommit {
 		g.largeWrite = last
 	}
 	g.recordMembership()
 	if len(t.changes) > 0 {
-		isLarge := t.changedBytes() >= largeWriteBytes
+		membershipBytes := t.changedBytes()
+		writtenBytes += membershipBytes
 		last = t.submit(t.changes, true)
-		if isLarge {
+		if membershipBytes >= largeWriteBytes {
 			g.largeWrite = last
 		}
 		t.changes = nil
 		g.membershipWrite = last
+	}
+	if writtenBytes > 0 {
+		g.tenant.ChargeGroupWrite(g.now(), writtenBytes)
 	}
 	if g.isUnused() {
 		t.forget(g)

@@ -27,6 +27,7 @@ var groupErrorCodes = []struct {
 }{
 	{coordinator.ErrNotCoordinator, codeNotCoordinator},
 	{coordinator.ErrLoading, codeCoordinatorLoadInProgress},
+	{coordinator.ErrWriteRate, codeCoordinatorLoadInProgress}, // Clients retry without a new lookup.
 	{coordinator.ErrUnavailable, codeCoordinatorNotAvailable},
 	{coordinator.ErrInvalidName, codeInvalidGroupID},
 	{coordinator.ErrNotFound, codeGroupIDNotFound},

@@ -38,7 +38,11 @@ func readQuotaHits(table *quota.Table) (all []quotaHits) {
 	for _, tenant := range table.Tenants() {
 		for r := range quota.ResourceCount {
 			if count := tenant.Hits(r); count > 0 {
-				all = append(all, quotaHits{quotaID{tenant.Name, r}, count, tenant.Limit(r)})
+				hits := quotaHits{quotaID{tenant.Name, r}, count, tenant.Limit(r)}
+				if r == quota.PublishRate {
+					hits.limit = 0 // The hits may belong to the limit on records instead of the limit on bytes.
+				}
+				all = append(all, hits)
 			}
 		}
 	}

@@ -35,8 +35,12 @@ func (s *State) UndoBytes() int64 { return int64(cap(s.undoLog)) * int64(unsafe.
 // a retry delay. It takes constant time.
 func (s *State) RecordsInFlight() int64 { return s.totals.recordsInFlight }
 
+// DeadLetterBytes returns the sum of DeadLetterQuotaBytes over the dead letters of all groups. It takes constant
+// time.
+func (s *State) DeadLetterBytes() int64 { return s.totals.deadLetterBytes }
+
 // groupTotals is the size of one group, or the sum over several groups.
-type groupTotals struct{ bytes, recordsInFlight int64 }
+type groupTotals struct{ bytes, recordsInFlight, deadLetterBytes int64 }
 
 // updateTotals includes the current size of g, which must be part of s, in s.totals.
 func (s *State) updateTotals(g *Group) {
@@ -45,6 +49,7 @@ func (s *State) updateTotals(g *Group) {
 	s.setTotals(g, groupTotals{
 		bytes:           NewGroupBytes(g.Name) + entries*EntryBytes + delayBytes + g.index.memoryBytes(),
 		recordsInFlight: int64(g.Delivered() - g.inFlight.countsByState[stateRetryDelay]),
+		deadLetterBytes: g.deadLetters.deadLetterBytes,
 	})
 }
 
@@ -59,6 +64,7 @@ func (s *State) updateDeferredBytes(d *deferredSet) {
 func (s *State) setTotals(g *Group, totals groupTotals) {
 	s.totals.bytes += totals.bytes - g.totals.bytes
 	s.totals.recordsInFlight += totals.recordsInFlight - g.totals.recordsInFlight
+	s.totals.deadLetterBytes += totals.deadLetterBytes - g.totals.deadLetterBytes
 	g.totals = totals
 }
 

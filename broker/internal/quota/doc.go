@@ -27,6 +27,13 @@
 // A tenant's limit is its own limit, which the catalog sets from the stored quota, or else the
 // table's default. Defaults, like fair shares, apply only while the broker has more than one tenant.
 //
+// # Writes of consumers
+//
+// Consumers write to the disk too, but they must keep working while publishers exhaust a quota, because
+// consuming may be what frees the space. They therefore have separate allowances on each broker, which derive
+// from the same quotas. Kafka groups and dead letters may each hold as much as the storage quota. In one second,
+// Kafka groups may write as much as the publish rate or the storage quota, whichever is lower.
+//
 // # Threading
 //
 // All types are safe for concurrent use. Only the methods of Table take a lock. The methods of

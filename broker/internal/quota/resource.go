@@ -22,10 +22,13 @@ const (
 	CatalogText        // the tenant's share of the bytes for display names and other text
 	AccessControl      // the number and size of rules, keys, issuers and denylist entries
 
-	PublishRate  // bytes and records published per second; package service holds the limits
+	PublishRate  // bytes and records published per second; package service enforces it and sets the limit in bytes
 	DeliveryRate // bytes delivered per second; package service holds the limit
-	StoredBytes  // bytes on disk
+	StoredBytes  // bytes on disk; the usage covers only Kafka groups, and package service adds the shards
 	HTTPReads    // concurrent GET requests
+
+	GroupWriteRate  // bytes that Kafka groups write per second; see Tenant.GroupWriteDelay
+	DeadLetterBytes // dead letters of all local replicas; see Tenant.AllowsGroupStorage
 
 	// ResourceCount is the number of resources.
 	ResourceCount
@@ -53,6 +56,9 @@ var resourceNames = [ResourceCount]string{
 	DeliveryRate: "delivery_rate",
 	StoredBytes:  "stored_bytes",
 	HTTPReads:    "http_reads",
+
+	GroupWriteRate:  "group_write_rate",
+	DeadLetterBytes: "dead_letter_bytes",
 }
 
 // String returns the name of the resource in errors, problems and metrics.

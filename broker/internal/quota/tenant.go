@@ -16,8 +16,9 @@ type Tenant struct {
 	// of a page is known only after its read, so it limits the memory that is not charged yet.
 	WatchReads chan struct{}
 
-	table     *Table
-	resources [ResourceCount]resourceState
+	table       *Table
+	resources   [ResourceCount]resourceState
+	groupWrites flow.TokenBucket // see GroupWriteDelay
 }
 
 type resourceState struct {

@@ -210,6 +210,7 @@ func (t *accountTable) storedQuota(tenant string) (stored rbac.Quota) {
 func (t *accountTable) applyQuota(a *Account) {
 	publish, deliver := t.effectiveRates(a.tenant, t.storedQuota(a.tenant))
 	t.setRateLimit(&a.publishLimiter, publish)
+	a.Usage.SetLimit(quota.PublishRate, publish.Bytes)
 	t.setRateLimit(&a.deliveryLimiter, deliver)
 	if !a.hasStorageQuota() {
 		a.storageQuotaReached.Store(false)

@@ -195,6 +195,10 @@ func GroupError(s *shard.Shard, r *shard.GroupRequest) error {
 	case shard.GroupMemoryFull:
 		return fail(KindLimitExceeded, "no new group can be added: %s", stateMemoryAdvice(s.Tenant()))
 	case shard.DeadLettersFull:
+		if limit := s.Tenant().Limit(quota.StoredBytes); limit > 0 {
+			return fail(KindLimitExceeded, "the dead letters have reached the tenant's storage quota of %d bytes or "+
+				"the group's limit of %d bytes; discard or redrive some", limit, s.GroupLimits().DeadLetterBytes)
+		}
 		return fail(KindLimitExceeded, "the dead letters have reached their limit of %d bytes; "+
 			"discard or redrive some", s.GroupLimits().DeadLetterBytes)
 	case shard.Overloaded:

@@ -229,6 +229,9 @@ func (s *Service) Quota(tenant string) QuotaReport {
 
 // addStorageUsage adds the bytes that each tenant in usage stores on this broker to its entry.
 func (s *Service) addStorageUsage(usage map[string]*Usage) {
+	for tenant, used := range usage {
+		used.StoredBytes += s.config.Tenants.Tenant(tenant).Used(quota.StoredBytes) // its Kafka groups
+	}
 	for _, c := range []*catalog.Catalog{s.streamCatalog, s.cacheCatalog} {
 		c.EachStream(func(stream *shard.Stream) bool {
 			if used := usage[stream.Config.Tenant]; used != nil {

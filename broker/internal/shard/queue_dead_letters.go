@@ -220,8 +220,7 @@ func (gs *consumerGroups) deadLetterChange(l *core.Loop, g *queue.Group, r *Grou
 	}
 	d.Attempts, d.DeadLetteredMicros = attempts, now
 	d.Reason = gs.deadLetterReason(r)
-	_, bytes := g.DeadLetterTotals()
-	if bytes+int64(queue.DeadLetterQuotaBytes(len(d.Payload))) > gs.shard.GroupLimits().DeadLetterBytes {
+	if !gs.admitsDeadLetter(g, len(d.Payload)) {
 		r.Outcome = DeadLettersFull
 		if r.Done != gs {
 			return nil

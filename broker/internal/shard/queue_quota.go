@@ -130,6 +130,17 @@ func (gs *consumerGroups) admittedInFlight(l *core.Loop, g *queue.Group) int {
 	return limit
 }
 
+// admitsDeadLetter reports whether another dead letter fits into the limit of g and the tenant's storage quota.
+// Each group stores its own copy, so the limit of a group alone would let a consumer multiply the stored records.
+func (gs *consumerGroups) admitsDeadLetter(g *queue.Group, payloadBytes int) bool {
+	s := gs.shard
+	_, held := g.DeadLetterTotals()
+	added := int64(queue.DeadLetterQuotaBytes(payloadBytes))
+	uncharged := gs.DeadLetterBytes() - s.charged.deadLetterBytes
+	return held+added <= s.GroupLimits().DeadLetterBytes &&
+		s.tenant.AllowsGroupStorage(quota.DeadLetterBytes, uncharged+added)
+}
+
 // tracksTooManyReclaims reports whether lastReclaimConnection must be cleared before it grows.
 func (gs *consumerGroups) tracksTooManyReclaims() bool {
 	tracked := len(gs.lastReclaimConnection)

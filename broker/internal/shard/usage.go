@@ -21,6 +21,7 @@ type usage struct {
 	shardBytes, groupBytes, keyBytes int64
 	undoBytes                        int64 // the part of groupBytes and keyBytes that shrink frees after a commit
 	recordsInFlight, keys            int64
+	deadLetterBytes                  int64
 }
 
 // The fixed costs of a shard. TestChargedMemoryMatchesHeap compares them with the heap.
@@ -76,6 +77,7 @@ func (s *Shard) measureUsage() (u usage) {
 	if gs := s.groups; gs != nil {
 		u.groupBytes, u.recordsInFlight = gs.measureBytes(), gs.RecordsInFlight()
 		u.undoBytes += gs.UndoBytes()
+		u.deadLetterBytes = gs.DeadLetterBytes()
 	}
 	return u
 }
@@ -98,6 +100,9 @@ func (s *Shard) updateUsage() {
 	}
 	if now.recordsInFlight != old.recordsInFlight {
 		s.tenant.AddOnCore(s.host.flowCore, quota.RecordsInFlight, now.recordsInFlight-old.recordsInFlight)
+	}
+	if now.deadLetterBytes != old.deadLetterBytes {
+		s.tenant.Add(quota.DeadLetterBytes, now.deadLetterBytes-old.deadLetterBytes)
 	}
 	if now.keys != old.keys {
 		s.tenant.AddOnCore(s.host.flowCore, quota.Keys, now.keys-old.keys)

@@ -19,7 +19,7 @@
 //  1. Every callback is called at most once, and exactly once if the owner keeps calling Expire.
 //  2. At least one protocol is supported by all members.
 //  3. Each change of the generation, of the assignments, or of a member ID in a stable group is reported by
-//     [Group.TakeSnapshot]. The owner must store the snapshot before it sends any response. A restored group
+//     [Group.TakeChanges]. The owner must store the changes before it sends any response. A restored group
 //     therefore never reuses a generation, and never fences the current holder of an instance ID.
 //  4. A member that waits for a response does not time out. The rebalance timeout limits its wait.
 //

@@ -17,7 +17,7 @@ var (
 	ErrFencedInstance       = errors.New("another member has taken over the instance ID")
 	ErrInconsistentProtocol = errors.New("the group's members use another protocol")
 	ErrMemberIDRequired     = errors.New("the member must join again with the assigned ID")
-	ErrGroupFull            = errors.New("the group has reached its size limit, or its tenant's memory is full")
+	ErrGroupFull            = errors.New("the group has reached its size limit, or its tenant's quota of memory or storage")
 )
 
 // A State is a phase of the protocol. The numbers are stored and must not change.
@@ -72,6 +72,10 @@ type member struct {
 	protocols            []Protocol // in order of preference
 	assignment           []byte
 
+	number                            uint64 // names the member's stored entries
+	isStored                          bool   // TakeChanges has reported these entries
+	profileChanged, assignmentChanged bool   // since TakeChanges last reported the entry
+
 	expiresAt time.Duration
 	mustSync  bool // the member has not asked for its assignment in this generation
 	onJoined  func(JoinResult)
@@ -125,7 +129,10 @@ type Group struct {
 	isInitialRebalance bool
 	initialDeadline    time.Duration
 	nextDeadline       time.Duration // lower bound of all deadlines
-	needsSnapshot      bool
+
+	needsSnapshot  bool     // the group has reached a state that TakeChanges must report
+	lastNumber     uint64   // of the newest member
+	removedNumbers []uint64 // of the removed members whose entries are still stored
 }
 
 // New returns an empty group.
@@ -224,6 +231,7 @@ func addCount(counts map[string]int, key string, delta int) {
 
 func (g *Group) add(m *member) {
 	g.members = append(g.members, m)
+	g.lastNumber = m.number
 	g.index(m, 1)
 	if g.leader == nil {
 		g.leader = m
@@ -239,6 +247,9 @@ func (g *Group) removeIf(isGone func(*member) bool) bool {
 		}
 		g.failWaiting(m, ErrUnknownMember)
 		g.index(m, -1)
+		if m.isStored {
+			g.removedNumbers = append(g.removedNumbers, m.number)
+		}
 		if g.leader == m {
 			g.leader = nil
 		}

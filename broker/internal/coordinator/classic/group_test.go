@@ -170,7 +170,7 @@ func TestRestartedStaticMemberKeepsItsAssignment(t *testing.T) {
 	for _, canSkip := range []bool{false, true} {
 		f := newFixture(t)
 		former, follower := f.formPair("s", "")
-		f.TakeSnapshot()
+		stored := storeChanges(f.Group, nil)
 		r := joinRequest(Identity{InstanceID: "s"}, "range")
 		r.CanSkipAssignment = canSkip
 		restarted := f.join(r)
@@ -178,7 +178,7 @@ func TestRestartedStaticMemberKeepsItsAssignment(t *testing.T) {
 		check(t, "skips", restarted.SkipAssignment, canSkip)
 
 		var err error
-		f.Group, err = Restore(f.config, f.now, f.TakeSnapshot())
+		f.Group, err = Restore(f.config, f.now, storeChanges(f.Group, stored))
 		check(t, "restore", err, nil)
 		check(t, "assignment", string(f.sync(restarted, nil).Assignment), "a")
 		check(t, "other member", f.heartbeat(follower), nil)
@@ -213,12 +213,28 @@ func TestFullMemoryRejectsOnlyGrowth(t *testing.T) {
 	}
 }
 
+// storeChanges applies the changes of g to entries, which may be nil, and returns the result.
+func storeChanges(g *Group, entries map[string][]byte) map[string][]byte {
+	g.TakeChanges(func(name string, value []byte) {
+		if entries == nil {
+			entries = make(map[string][]byte)
+		}
+		entries[name] = value
+		if value == nil {
+			delete(entries, name)
+		}
+	})
+	return entries
+}
+
 func FuzzRestore(f *testing.F) {
 	g := New(testConfig(0))
 	g.Join(0, joinRequest(Identity{InstanceID: "s"}, "range", "sticky"), func(JoinResult) {})
-	f.Add(g.TakeSnapshot())
-	f.Fuzz(func(t *testing.T, snapshot []byte) {
-		if g, err := Restore(testConfig(0), 0, snapshot); err == nil {
+	stored := storeChanges(g, nil)
+	f.Add(stored["h"], stored["p1"], stored["a1"])
+	f.Fuzz(func(t *testing.T, header, profile, assignment []byte) {
+		entries := map[string][]byte{"h": header, "p1": profile, "a1": assignment}
+		if g, err := Restore(testConfig(0), 0, entries); err == nil {
 			g.Join(0, joinRequest(Identity{InstanceID: "s"}, "range"), func(JoinResult) {})
 			g.Expire(time.Hour)
 		}

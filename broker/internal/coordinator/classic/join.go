@@ -138,7 +138,7 @@ func (g *Group) withRequest(m member, oldBytes int64, id string, r *JoinRequest)
 }
 
 func (g *Group) addMember(now time.Duration, id string, r *JoinRequest, respond func(JoinResult)) error {
-	m, err := g.withRequest(member{instanceID: r.InstanceID}, 0, id, r)
+	m, err := g.withRequest(member{instanceID: r.InstanceID, number: g.lastNumber + 1}, 0, id, r)
 	if err != nil {
 		return err
 	}
@@ -162,6 +162,7 @@ func (g *Group) update(m *member, id string, r *JoinRequest) error {
 		g.failWaiting(m, ErrFencedInstance)
 		updated.onJoined, updated.onSynced = nil, nil
 	}
+	updated.profileChanged = m.profileChanged || !bytes.Equal(m.encodeProfile(), updated.encodeProfile())
 	g.index(m, -1)
 	*m = updated
 	g.index(m, 1)

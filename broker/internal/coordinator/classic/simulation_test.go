@@ -22,7 +22,7 @@ type simulation struct {
 	random  *rand.Rand
 	group   *Group
 	now     time.Duration
-	stored  []byte
+	stored  map[string][]byte
 	clients []*simulatedClient
 
 	waiting        int // callbacks that the group has not called
@@ -119,8 +119,16 @@ func (s *simulation) failOver() {
 // afterCall stores the group and checks its totals.
 func (s *simulation) afterCall() {
 	g := s.group
-	if snapshot := g.TakeSnapshot(); snapshot != nil {
-		s.stored = snapshot
+	hasChanges := g.needsSnapshot
+	s.stored = storeChanges(g, s.stored)
+	if hasChanges {
+		restored, err := Restore(g.config, s.now, s.stored)
+		check(s.t, "restore", err, nil)
+		check(s.t, "stored header", string(restored.encodeHeader()), string(g.encodeHeader()))
+		for i, m := range restored.members {
+			check(s.t, "stored profile", string(m.encodeProfile()), string(g.members[i].encodeProfile()))
+			check(s.t, "stored assignment", string(m.assignment), string(g.members[i].assignment))
+		}
 	}
 	waiting, joined, bytes := 0, 0, int64(0)
 	for _, m := range g.members {

@@ -72,6 +72,7 @@ func (g *Group) assign(now time.Duration, assignments map[string][]byte) {
 	g.state = Stable
 	g.needsSnapshot = true
 	for _, m := range g.members {
+		m.assignmentChanged = m.assignmentChanged || !bytes.Equal(m.assignment, assignments[m.id])
 		m.assignment = bytes.Clone(assignments[m.id])
 		if m.onSynced != nil {
 			g.sendAssignment(now, m)

@@ -238,6 +238,16 @@ func (m *member) isAssignedAll(partitions []Partition) bool {
 	})
 }
 
+// ChangesProfile reports whether h would rewrite the stored subscription and settings of a member that stays.
+func (g *Group) ChangesProfile(h *Heartbeat) bool {
+	m := g.members[h.MemberID]
+	if m == nil || h.MemberEpoch < JoinEpoch {
+		return false
+	}
+	updated := m.updatedBy(h)
+	return !updated.equal(&m.profile)
+}
+
 // updatedBy returns the profile with the fields that a heartbeat has set.
 func (p profile) updatedBy(h *Heartbeat) profile {
 	set := func(field, value *string) {
