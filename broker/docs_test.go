@@ -137,7 +137,8 @@ of the rest. Fair shares apply to these limits:
 - namespaces, streams, auto-created streams, shards, remembered names of deleted objects, and the bytes of
   text and of access control in the catalog;
 - audit events that wait to be written;
-- the memory for shards, groups and keys, which is three eighths of ~memory_budget~;
+- the memory for shards, groups and keys, which is three eighths of ~memory_budget~. If it is full, small
+  tenants share a reserve of one sixteenth of its size, so that a new tenant can start;
 - disk space, unless the tenant has a quota of stored bytes. In a cluster, the free space is divided by the
   number of replicas.
 

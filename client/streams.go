@@ -247,6 +247,9 @@ func (t *streamOrCache) fetchRoute() (*route, error) {
 		r.shardCount, r.routing = m.Shards, m.Routing
 		r.idShardCount = min(m.IDShards, m.Shards)
 	case *wire.CacheShardsView:
+		if m.Rejection.HasCode {
+			return nil, brokerError(op, name, &m.Rejection)
+		}
 		r.shardCount = m.Shards
 	}
 	if r.shardCount == 0 {

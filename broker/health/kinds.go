@@ -448,11 +448,15 @@ not with a slow disk.`,
 	ClearConditionText: "that quota has affected no request for 30 s",
 	ClearAfter:         30 * time.Second,
 	Remediation:        "`felix tenant quota TENANT`",
-	Help: `Other tenants are not affected. There is one problem for each tenant and quota.
+	Help: `There is one problem for each tenant and quota.
 The command shows the tenant's usage and limits. Its flags change the limits
 immediately on all brokers. While there is more than one tenant, default quotas
 apply, and a tenant may use only as much of a broker-wide limit as is still
-free. The value "unlimited" removes both restrictions, except for memory.`,
+free. The value "unlimited" removes both restrictions, except for memory.
+
+A fair share can be small because another tenant holds most of the resource, for
+example if that tenant was alone before. The problem near-limit then reports the
+broker-wide limit.`,
 	check: perBrokerRule(checkQuotaExceeded),
 }, {
 	Code:               ClientRejected,

@@ -22,7 +22,8 @@ var quotaTexts = map[string]quotaText{
 		"Make its consumers settle their records, or add --records-in-flight with a value."},
 	"keys": {"quota of keys", "Delete its unused keys and counters, give them a TTL, or add --keys with a value."},
 	"state_memory": {"share of the memory for shards, groups and keys",
-		"Delete its unused streams, groups and keys, or raise memory_budget and restart the broker."},
+		"Delete unused streams, groups and keys of this tenant or of a larger tenant, or raise memory_budget and " +
+			"restart the broker."},
 	"memory": {"share of the memory for connections",
 		"Fix or stop its clients that do not read or that send incomplete requests, or raise memory_budget and " +
 			"restart the broker."},
@@ -48,6 +49,16 @@ var quotaTexts = map[string]quotaText{
 			"--stored-bytes with a value."},
 }
 
+// effectOnOthers returns a sentence that states whether the limit concerns other tenants.
+func (q *ThrottledTenant) effectOnOthers() string {
+	switch q.Quota {
+	case "connections", "tcp_connections", "state_memory", "memory", "namespaces", "streams", "shards",
+		"auto_created_streams", "catalog_text", "access_control", "stored_bytes":
+		return "All tenants share this resource, so the use of one tenant lowers the shares of the others."
+	}
+	return "Other tenants are not affected."
+}
+
 func checkQuotaExceeded(c *ruleEvaluation, b *Broker) {
 	for _, q := range b.ThrottledTenants {
 		text, ok := quotaTexts[q.Quota]
@@ -58,8 +69,8 @@ func checkQuotaExceeded(c *ruleEvaluation, b *Broker) {
 			Subject:     q.Tenant + " " + q.Quota,
 			StreamName:  StreamName{Tenant: q.Tenant},
 			Description: fmt.Sprintf("tenant %s has reached its %s (%s)", q.Tenant, text.limit, q.Quota),
-			Impact: fmt.Sprintf("%s of its requests per second were delayed or rejected. Other tenants are not affected.",
-				formatNumber(q.ThrottledRequestsPerSec)),
+			Impact: fmt.Sprintf("%s of its requests per second were delayed or rejected. %s",
+				formatNumber(q.ThrottledRequestsPerSec), q.effectOnOthers()),
 			Advice:           "The command shows its usage and limits. " + text.remedy,
 			SuggestedCommand: StreamName{Tenant: "default"}.FormatCLICommand("tenant quota", "", q.Tenant),
 		}

@@ -322,6 +322,9 @@ func (m *CacheShards) encodeOrDecode(f *fieldCodec) {
 type CacheShardsView struct {
 	Shards    uint32 // 0 if the broker does not know the cache
 	RequestID uint64
+	// Rejection explains why a missing cache could not be created. It is valid if its HasCode field is set, and
+	// needs FeatureExtendedResponses.
+	Rejection Error
 }
 
 func (m *CacheShardsView) MessageType() string { return TypeCacheShardsView }
@@ -329,4 +332,6 @@ func (m *CacheShardsView) MessageType() string { return TypeCacheShardsView }
 func (m *CacheShardsView) encodeOrDecode(f *fieldCodec) {
 	uintField(f, "shards", &m.Shards)
 	uintField(f, "request_id", &m.RequestID)
+	f.optionalStringField("message", &m.Rejection.Message)
+	m.Rejection.encodeOrDecodeErrorFields(f)
 }

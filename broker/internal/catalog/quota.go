@@ -174,6 +174,12 @@ func (c *Catalog) checkShardMemory(cfg *shard.StreamConfig) error {
 	if usage.AllowsState(cfg.FixedBytes()) {
 		return nil
 	}
+	if cfg.FixedBytes() > c.cfg.Tenants.FreeStateBytes() {
+		return &LimitError{
+			Resource: "bytes of memory for the shards, groups and keys of all tenants", Limit: int(usage.StateLimitBytes()),
+			Hint: "request fewer shards, or ask the operator to free memory or to raise memory_budget",
+		}
+	}
 	return &LimitError{
 		Resource: "bytes of memory for the tenant's shards, groups and keys", Limit: int(usage.Memory.StateBytes()),
 		Hint: "request fewer shards, delete a stream or cache, or ask the operator to raise memory_budget",

@@ -83,6 +83,8 @@ func (h *metadataHandler) handleCacheShards(m *wire.CacheShards) error {
 		view.Shards = uint32(len(s.Shards()))
 	case rejected.isAccessDenied():
 		return st.outbox.reject(rejected.code, rejected.message)
+	case rejected.code != wire.CodeNotFound && st.features.Has(wire.FeatureExtendedResponses):
+		view.Rejection = *st.toWireError(rejected)
 	}
 	return st.outbox.reply(view)
 }

@@ -3,10 +3,13 @@ package monitor_test
 import (
 	"strings"
 	"testing"
+	"time"
 
 	"felix/broker"
+	"felix/broker/health"
 	"felix/broker/internal/quota"
 	"felix/client"
+	"felix/netio/flow"
 )
 
 func mustSucceed(t *testing.T, err error) {
@@ -14,6 +17,57 @@ func mustSucceed(t *testing.T, err error) {
 	if err != nil {
 		t.Fatal(err)
 	}
+}
+
+func TestLateTenantAfterAnotherHasFilledTheMemory(t *testing.T) {
+	t.Parallel()
+	ctx := t.Context()
+	b, _ := startBroker(t, broker.Config{Cores: 1, MemoryBudget: 128 << 20})
+	mustSucceed(t, b.CreateStream(ctx, broker.StreamConfig{Name: "first"}))
+	first := b.Catalog().QuotaTable().Tenant(broker.DefaultName)
+	first.Memory.Add(flow.MemoryKeys, first.StateLimitBytes())
+	_, _, err := b.Catalog().CreateTenant(ctx, "late", "")
+	mustSucceed(t, err)
+	c, err := client.Dial(ctx, b.Addr().String(), client.WithCAFile(b.CAFile()), client.WithTenant("late"))
+	mustSucceed(t, err)
+	defer c.Close()
+	operations := map[string]func(name string) error{
+		"put": func(name string) error { return c.Cache(name).Put(ctx, "k", nil, 0) },
+		"add": func(name string) error {
+			_, err := c.Cache(name).Add(ctx, "k", 1)
+			return err
+		},
+		"publish": func(name string) error {
+			_, err := c.Publish(ctx, name, nil)
+			return err
+		},
+	}
+	for name, operation := range operations {
+		if err := operation(name); err != nil {
+			t.Errorf("%s within the reserve: %v", name, err)
+		}
+	}
+	if first.AllowsState(1) {
+		t.Error("the first tenant may use the reserve")
+	}
+
+	first.Memory.Add(flow.MemoryKeys, first.StateLimitBytes()/8)
+	for name, operation := range operations {
+		if err := operation(name + "2"); err == nil || !strings.Contains(err.Error(), "keys of all tenants") {
+			t.Errorf("%s without a reserve: got %v, want an error about the memory of all tenants", name, err)
+		}
+	}
+	for start := time.Now(); time.Since(start) < time.Minute; <-time.After(20 * time.Millisecond) {
+		for _, p := range b.Problems() {
+			if p.Code == health.QuotaExceeded {
+				if strings.Contains(p.Impact, "not affected") {
+					t.Errorf("%s: %s", p.Description, p.Impact)
+				}
+				return
+			}
+		}
+	}
+	t.Error("no problem was raised")
 }
 
 func TestDeadLettersAreLimitedByTheStorageQuota(t *testing.T) {

@@ -22,6 +22,10 @@
 // rule needs no list of active tenants and no lock. It applies only while the broker has more than
 // one tenant.
 //
+// A tenant that was alone may therefore hold all the memory for state, which cannot be taken back. So that a
+// later tenant can start, state may exceed its limit by a reserve of one sixteenth. The same threshold divides the
+// reserve, which excludes every tenant that already holds more.
+//
 // # Limits
 //
 // A tenant's limit is its own limit, which the catalog sets from the stored quota, or else the

@@ -13,6 +13,9 @@ import (
 // maxWatchReads is the capacity of Tenant.WatchReads.
 const maxWatchReads = 2
 
+// stateReserveDivisor gives the reserve for small tenants as a fraction of the memory for state.
+const stateReserveDivisor = 16
+
 // These constants limit the credit of all cores together; see flow.Counter.
 const (
 	// memoryCreditDivisor gives the credit for each kind of memory as a fraction of the budget.
@@ -61,6 +64,11 @@ func (t *Table) BudgetBytes() int64 { return t.budgetBytes }
 
 // StateLimitBytes returns the memory that the state of all tenants may use, or 0 if it is unlimited.
 func (t *Table) StateLimitBytes() int64 { return t.stateLimitBytes }
+
+// FreeStateBytes returns the unused part of StateLimitBytes. It is negative while the reserve is in use.
+func (t *Table) FreeStateBytes() int64 {
+	return t.stateLimitBytes - t.Memory.StateBytes() + t.transientStateBytes.Load()
+}
 
 // SetShared records whether the broker has more than one tenant.
 func (t *Table) SetShared(shared bool) { t.shared.Store(shared) }

@@ -106,7 +106,11 @@ func (t *Tenant) AllowsState(bytes int64) bool {
 	if t.Memory.MaxStateBytes()+bytes <= table.stateLimitBytes-table.Memory.MaxStateBytes() {
 		return true // far from the limit, so the credit of the cores does not matter
 	}
-	free := table.stateLimitBytes - table.Memory.StateBytes() + table.transientStateBytes.Load()
+	free := table.FreeStateBytes()
+	freeReserve := table.stateLimitBytes/stateReserveDivisor + min(free, 0)
+	if t.Memory.StateBytes()+bytes <= freeReserve {
+		return true
+	}
 	exceedsShare := table.IsShared() && t.Memory.StateBytes()+bytes > free
 	if bytes > free || exceedsShare {
 		t.RecordHit(StateMemory)
