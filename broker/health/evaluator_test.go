@@ -131,6 +131,9 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 		}},
 		RetentionOverrun: {3500, 3700, "--retention 3h",
 			func(s *Status, _ *Broker, x float64) { s.Subscribers[0].TimeToRetentionLoss = Seconds(x) }},
+		RetentionPinned: {1025, 800, "group mail has not settled offset 7", func(s *Status, _ *Broker, x float64) {
+			s.Streams[0].RetentionPin = RetentionPin{Bytes: int64(x) << 10, Group: "mail", Offset: 7}
+		}},
 		TopicUncompacted: {1025, 800, "topic orders asks for compaction", func(s *Status, _ *Broker, x float64) {
 			s.Streams[0].Uncompacted, s.Streams[0].StoredBytes = true, int64(x)<<20
 		}},

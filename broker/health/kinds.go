@@ -39,6 +39,7 @@ const (
 	BacklogFull       Code = "backlog-full"
 	SubscriberLag     Code = "subscriber-lag"
 	RetentionOverrun  Code = "retention-overrun"
+	RetentionPinned   Code = "retention-pinned"
 	TopicUncompacted  Code = "topic-uncompacted"
 	AuditBacklog      Code = "audit-backlog"
 	AuthDisabled      Code = "auth-disabled"
@@ -564,6 +565,26 @@ is notified of the gap.
 A consumer group counts the records that it has lost, including delayed records,
 in the column LOST of "felix group ls".`,
 	check: perSubscriberRule(checkRetentionOverrun),
+}, {
+	Code:     RetentionPinned,
+	Title:    "Finished records cannot be deleted",
+	Severity: SeveritySoon,
+	RaiseConditionText: "over 1 MiB of finished records is kept by a missing group, or by a record that is " +
+		"delayed or unsettled for over 15 min",
+	ClearConditionText: "less than 768 KiB is kept",
+	RaiseAfter:         debouncePeriod,
+	ClearAfter:         debouncePeriod,
+	Remediation:        "settle the record, use a separate stream for long delays, or correct --retention-settled",
+	Help: `A shard deletes only its oldest records. With --retention-settled, one unsettled
+record therefore keeps all later records on disk, even if the group has no lag.
+The record may wait for its delivery time, a retry or its key, or a consumer may
+keep extending its lease. A shard counts if the group has finished at least half
+of its records.
+
+Nothing is deleted while a named group does not exist. The name may be misspelled,
+or belong to a deleted group or to a Kafka group. A limit on age or size still
+applies, but it also deletes the unsettled record.`,
+	check: checkRetentionPinned,
 }, {
 	Code:               TopicUncompacted,
 	Title:              "A Kafka topic that asks for compaction keeps every record",

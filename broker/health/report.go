@@ -73,6 +73,8 @@ type Stream struct {
 	RetentionBytes int64   `json:"retention_bytes,omitempty"`   // per shard; 0 means unlimited
 	// Uncompacted is set for a Kafka topic that asks for compaction and keeps every record instead.
 	Uncompacted bool `json:"uncompacted,omitempty"`
+	// RetentionPin is set if a group keeps the retention by settled groups from deleting finished records.
+	RetentionPin RetentionPin `json:"retention_pin,omitzero"`
 	// SlowestSubscriber is the name of the subscriber with the largest lag.
 	SlowestSubscriber string  `json:"slowest_subscriber,omitempty"`
 	Shards            []Shard `json:"shards"`

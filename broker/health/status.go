@@ -39,8 +39,8 @@ type Status struct {
 const MaxBusiestStreams = 100
 
 // Summary returns the part of r that other brokers need to evaluate the rules: the subscribers that
-// are close to a threshold, their streams, the large uncompacted topics, and the busiest streams.
-// r.Streams must be sorted with CompareByTraffic.
+// are close to a threshold, their streams, the large uncompacted topics, the streams with pinned
+// retention, and the busiest streams. r.Streams must be sorted with CompareByTraffic.
 func (r *Report) Summary() *Report {
 	summary := &Report{Broker: r.Broker, GroupMembers: r.GroupMembers[:min(len(r.GroupMembers), maxSummarizedGroups)]}
 	needed := map[StreamName]bool{}
@@ -51,8 +51,9 @@ func (r *Report) Summary() *Report {
 		}
 	}
 	for i, s := range r.Streams {
+		isPinned := s.RetentionPin.Bytes > minSummarizedPinnedBytes
 		isLargeTopic := s.Uncompacted && s.StoredBytes > minSummarizedUncompactedBytes
-		if i < MaxBusiestStreams && s.InRecordsPerSec > 0 || needed[s.StreamName] || isLargeTopic {
+		if i < MaxBusiestStreams && s.InRecordsPerSec > 0 || needed[s.StreamName] || isLargeTopic || isPinned {
 			summary.Streams = append(summary.Streams, s)
 		}
 	}
@@ -112,6 +113,7 @@ func (s *Stream) merge(other *Stream) {
 		s.SlowestSubscriber = other.SlowestSubscriber
 	}
 	s.Add(other.Traffic)
+	s.RetentionPin.Add(other.RetentionPin)
 	s.Shards = slices.Clone(s.Shards)
 	for i, theirs := range other.Shards {
 		ours := &s.Shards[i]

@@ -76,3 +76,22 @@ func (m *Monitor) NewSubscriberSampler(t *testing.T) func(time.Time) []health.Su
 		return health.Merge(&health.Report{Subscribers: snapshot.subscribers, GroupMembers: snapshot.groupMembers}).Subscribers
 	}
 }
+
+// StreamProblemsAfter returns the problems that another broker finds in the summary of this broker's streams, if
+// they do not change for the given time and one more minute.
+func (m *Monitor) StreamProblemsAfter(t *testing.T, wait time.Duration) []health.Problem {
+	config := *m.config
+	s := newTrafficSampler(&config)
+	var evaluator health.Evaluator
+	var status *health.Status
+	for _, elapsed := range []time.Duration{time.Second, wait + 2*time.Second, wait + time.Minute} {
+		config.Elapsed = func() time.Duration { return elapsed }
+		snapshot, err := s.sample()
+		if err != nil {
+			t.Fatal(err)
+		}
+		status = health.Merge((&health.Report{Streams: snapshot.streams}).Summary())
+		evaluator.Evaluate(status, elapsed)
+	}
+	return status.Problems
+}

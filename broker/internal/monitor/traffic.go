@@ -80,6 +80,8 @@ type subscriberHistory struct {
 	oldestClaimFirstSeenAt time.Duration // when that claim was first sampled
 	leaseDuration          time.Duration // estimated length of its lease
 	keyBlockedRecords      trend
+	position               record.Offset // the oldest unsettled record
+	positionSince          time.Duration // when that record was first sampled
 	// examinedTo is the end of the records from firstUnsentOffset on whose delivery times have been read.
 	examinedTo record.Offset
 	readyWait  readyWait
@@ -212,6 +214,7 @@ func (s *trafficSampler) describeStream(
 			entry.Broker = s.config.NodeName
 			entry.Core = int(shard.Owner())
 			entry.StoredBytes = sample.Contents.Bytes
+			result.RetentionPin.Add(s.findRetentionPin(shard, &samples[i]))
 		}
 		if _, clustered := shard.Route(); clustered {
 			entry.Lane = shard.LaneID()
@@ -384,6 +387,7 @@ func (s *trafficSampler) addGroupDetails(sample *subscriberSample, g *shard.Grou
 	if sample.readyWait.add(s.config.Now().UnixMicro(), g) {
 		sample.LagRecords = max(sample.LagRecords, 1) // GroupInfo counts a due record as delayed until a poll
 	}
+	sample.recordPosition(s.sampleTime, g)
 	sample.InFlight = g.InFlight
 	sample.Delayed = g.Delayed
 	sample.KeyBlocked = g.KeyBlocked

@@ -183,6 +183,9 @@ type TrafficSample struct {
 	newGroupInfo *GroupInfo // see Shard.newGroupInfo; nil if this broker does not serve the shard
 }
 
+// HasGroupState reports whether Groups is valid, which requires that this broker served the durable shard.
+func (t *TrafficSample) HasGroupState() bool { return t.newGroupInfo != nil }
+
 // A GroupSample is the state of a consumer group in a TrafficSample.
 type GroupSample struct {
 	Name string
