@@ -22,8 +22,7 @@ const handoverKeys = 48
 // group processes the rounds of each key one after the other.
 type handoverScenario struct {
 	*testCluster
-	rounds int            // rounds that were published for all keys
-	extra  map[string]int // by key: further rounds that consume must wait for
+	rounds int // rounds that were published for all keys
 
 	mu    sync.Mutex
 	next  map[string]int // by key: the round that must be processed next
@@ -105,7 +104,7 @@ func (s *handoverScenario) consume(node string) {
 			key := strconv.Itoa(i)
 			end, isStuck := s.stuck[key]
 			if !isStuck {
-				end = s.rounds + s.extra[key]
+				end = s.rounds
 			}
 			if s.next[key] < end {
 				return s.t.Failed()
@@ -206,43 +205,5 @@ func TestShardsThatExchangeKeysProceedWithFullBacklogs(t *testing.T) {
 	s.must(c.GrowStream(s.ctx, "orders", 3))
 	s.publish(c)
 	s.configure()
-	s.consume("a")
-}
-
-func TestMovedKeyWaitsForLateRecordsInItsFormerShard(t *testing.T) {
-	t.Parallel()
-	const window = time.Minute
-	s := newHandoverScenario(t, func(c *Config) { c.Groups.HandoverWindow = window }, "a")
-	s.configure()
-	c := s.dial("a")
-	s.must(c.GrowStream(s.ctx, "orders", 4))
-	moved, witness, unmoved := keyWithHomes(1, 0, 3), keyWithHomes(1, 1, 3), keyWithHomes(1, 0, 1)
-	publish := func(key string, round int, index uint32) {
-		data := []byte(strconv.Itoa(round))
-		s.must(errorOf(c.Publish(s.ctx, "orders", data, client.Key(key), client.ToShard(index))))
-	}
-
-	// During the window, only the keys that keep their shard proceed.
-	publish(moved, 1, 3)
-	publish(unmoved, 0, 1)
-	s.extra = map[string]int{unmoved: 1}
-	s.consume("a")
-	publish(moved, 0, 1)
-	stream := s.findStream(s.brokers["a"], "orders")
-	backdated := stream.Growths()[0]
-	backdated.TimeMicros -= window.Microseconds()
-	stream.SetGrowths([]shard.Growth{backdated}) // ends the window
-	s.extra[moved] = 2
-	s.consume("a")
-
-	// Afterwards, an earlier report does not cover a new record.
-	publish(moved, 2, 1)
-	publish(moved, 3, 3)
-	publish(witness, 0, 3)
-	s.stuck[moved] = 2
-	s.extra[witness] = 1
-	s.consume("a")
-	clear(s.stuck)
-	s.extra[moved] = 4
 	s.consume("a")
 }

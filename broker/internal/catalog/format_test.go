@@ -71,7 +71,7 @@ func goldenEntries() []entry {
 		{Op: opCreateStream, Config: durable, ShardLanes: []uint64{1, 1}, Origin: shard.Origin{Incarnation: 6, BaseOffset: 7}},
 		{Op: opPatchStream, StreamID: 4, Audit: event, Settings: &shard.Settings{
 			OnSlow: fanout.Block, FsyncMode: wal.None, MaxLag: time.Second, Consistency: "Leader", Delivery: "AtLeastOnce",
-		}, ShardCount: 3, ShardLanes: []uint64{1}, Growths: []shard.Growth{{FromShards: 2, ToShards: 3, TimeMicros: 9}}},
+		}, ShardCount: 3, ShardLanes: []uint64{1}, Growths: []shard.Growth{{FromShards: 2, ToShards: 3}}},
 		{Op: opCreateStream, Config: cache, ShardLanes: []uint64{1}},
 		{Op: opDeleteStream, StreamID: 6},
 		{Op: opDeleteNamespace, Tenant: "t", Namespace: "m"},

@@ -97,20 +97,14 @@ func (c *Catalog) planGrowth(e *entry, s *stream, count uint32) error {
 	}
 	e.Tenant = added.Tenant // for applyToQuotas
 	e.ShardCount, e.ShardLanes, e.CreationTerms = count, placed.ShardLanes, placed.CreationTerms
-	e.Growths = c.extendGrowths(s, count)
+	e.Growths = extendGrowths(s, count)
 	return nil
 }
 
-// extendGrowths returns the history of s after a growth to count shards. Its times never decrease.
-func (c *Catalog) extendGrowths(s *stream, count uint32) []shard.Growth {
+// extendGrowths returns the history of s after a growth to count shards.
+func extendGrowths(s *stream, count uint32) []shard.Growth {
 	growth := shard.Growth{FromShards: s.ShardCount(), ToShards: count}
-	if now := c.cfg.Entropy.NowMicros; now != nil {
-		growth.TimeMicros = now()
-	}
 	earlier := s.Growths()
-	if len(earlier) > 0 {
-		growth.TimeMicros = max(growth.TimeMicros, earlier[len(earlier)-1].TimeMicros)
-	}
 	kept := earlier[max(len(earlier)+1-shard.MaxGrowths, 0):]
 	return append(slices.Clone(kept), growth)
 }

@@ -58,6 +58,9 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 	if err := s.writeFirstOffset(); err != nil {
 		return s.rejectAppend(l, a, err)
 	}
+	if err := s.markGrowth(l); err != nil {
+		return s.rejectAppend(l, a, err)
+	}
 	records, attributed := s.host.recordsToStore(a)
 	// Sequence numbers of plain batches are tracked in the producer table. Sequence numbers of
 	// commits are tracked in the changelog.

@@ -19,7 +19,7 @@
 //	named subscriptions           named_subscription.go
 //	caches, counters and watches  cache_*.go
 //	caches of internal components cache_exclusive.go
-//	key order across growths      queue_handover.go, queue_handover_source.go
+//	key order across growths      grow_marks.go, queue_handover.go, queue_handover_source.go
 //	memory and quotas of tenants  usage.go, queue_quota.go, producers_memory.go, read_budget.go
 //	leader changes                leader.go (a leader steps down in Lane.stepDown), follower.go
 //	moves between lanes           move*.go, placement.go, lane_write.go
@@ -165,6 +165,18 @@
 // must be read. The leader writes it before the first ID, advances it as IDs expire, and clears it after the
 // last ID. Followers expire IDs when they apply that slot, so their tables do not depend on their clocks. A
 // shard without recent IDs has no table and is not read at startup.
+//
+// # Added shards
+//
+// A growth has no timestamp. Each shard locates it in its own log: the leader writes a growthMark with its
+// end offset to slot 255 before it appends another record. A request that was routed by the new shard count
+// waits until the leader knows that count, so its records follow the mark. Key-ordered groups compare
+// offsets with the marks (queue_handover.go).
+//
+// Publishers may use the old count for a while, so a mark passes through phases. The leader measures each
+// phase on its monotonic clock and writes its end to the slot. A new leader starts the current phase again.
+// A leader change can therefore lengthen a phase, but can never shorten it. The wait after a seek works
+// in the same way.
 //
 // # Memory and quotas
 //

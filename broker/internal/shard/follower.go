@@ -54,6 +54,10 @@ func (s *Shard) applyReplicated(l *core.Loop, b *wal.Batch) {
 		s.log.hasDelays = true
 	case !isChangelog && b.Kind == wal.KindSnapshotSlot && b.Slot == slotMessageIDs:
 		s.applyIDFloor(b.Records)
+	case !isChangelog && b.Kind == wal.KindSnapshotSlot && b.Slot == slotGrowthMarks:
+		if err := s.applyGrowthMarks(b.Records, b.Base); err != nil {
+			s.host.peers.Warn(s.growthMarksWarning(err))
+		}
 	case b.Kind != wal.KindRecords:
 	case isChangelog:
 		cl := s.ensureChangelog()
@@ -113,6 +117,7 @@ func (s *Shard) unload(l *core.Loop) {
 	s.loaded = false
 	s.producers.reset()
 	s.ids = nil
+	s.growth = nil
 	s.updateUsage()
 }
 
@@ -190,6 +195,7 @@ func (s *Shard) restoreFrom(r restorer) {
 			r.applyChange(func() { s.setBounds(t.Start, t.End) })
 			s.log.producerSnapshotter.load(state, r)
 			s.loadIDs(state, r)
+			s.loadGrowthMarks(state, r)
 			continue
 		}
 		var cl *changelog

@@ -24,7 +24,8 @@ import (
 // The frames consist of the numbers, flags and length-prefixed byte strings of record.Decoder:
 //
 //	forward frame   frameForward, lane, term, requests
-//	request         request ID, shard ID, last move, flags(is append, has caller), [caller], append or cache request
+//	request         request ID, shard ID, last move, flags(is append, has caller, has shard count), [caller],
+//	                [shard count], append or cache request
 //	append          flags(attributed, idempotent, has key, has deadline, conditional, has IDs), count,
 //	                producer, sequence, [expected offset], key, publisher, records
 //	cache request   flags(idempotent), op, condition, TTL in ns, version, delta, producer, sequence,
@@ -35,6 +36,8 @@ import (
 //
 // The last move is the generation of the latest move of the shard whose outcome the sender knows.
 // A request without a caller has the caller of the previous request in the frame.
+// An append that may have keys has the sender's shard count if the stream has grown. The leader waits
+// until it knows that count, so that it stores the records after its growthMark.
 
 const (
 	// leaderWaitTimeout is how long a request waits for its lane to have a leader.
@@ -255,11 +258,16 @@ func (f *forwardFrame) add(ln *Lane, req *outboundRequest) bool {
 	caller := req.forwardState().CallerIdentity
 	newCaller := !slices.Equal(caller, f.caller)
 	s := req.shard
+	mayHaveKeys := req.append != nil && (req.append.Key != nil || req.append.HasAttributes)
+	hasShardCount := mayHaveKeys && len(s.stream.Growths()) > 0
 	f.bytes = record.AppendUvarints(f.bytes, req.id, walShardID(s.stream.ID, s.index), uint64(s.announcedMove),
-		record.PackFlags(req.append != nil, newCaller))
+		record.PackFlags(req.append != nil, newCaller, hasShardCount))
 	f.caller = caller
 	if newCaller {
 		f.bytes = record.AppendBytes(f.bytes, caller)
+	}
+	if hasShardCount {
+		f.bytes = record.AppendUvarints(f.bytes, uint64(s.stream.ShardCount()))
 	}
 	if req.append != nil {
 		f.bytes = req.append.appendEncoded(f.bytes)
@@ -361,10 +369,14 @@ func (ln *Lane) parseForwardFrame(d Directory, from NodeID, f *record.Decoder) (
 		in := &inboundRequest{from: from, lane: ln, id: f.Uvarint()}
 		id := f.Uvarint()
 		in.senderLastMove = uint32(f.Uvarint())
-		var publishes, newCaller bool
-		f.UnpackFlags(&publishes, &newCaller)
+		var publishes, newCaller, hasShardCount bool
+		f.UnpackFlags(&publishes, &newCaller, &hasShardCount)
 		if newCaller {
 			caller, allowed = f.Bytes(), nil
+		}
+		var senderShards uint32
+		if hasShardCount {
+			senderShards = uint32(f.Uvarint())
 		}
 		if publishes {
 			in.Publisher = last.Publisher // usually unchanged, which saves an allocation
@@ -375,7 +387,7 @@ func (ln *Lane) parseForwardFrame(d Directory, from NodeID, f *record.Decoder) (
 			in.cache = &CacheRequest{Done: in, ForwardState: ForwardState{leaderTerm: term, senderLastMove: in.senderLastMove}}
 			in.cache.parseRequest(f)
 		}
-		in.Shard, in.Outcome = ln.resolveForwarded(d, id, in.senderLastMove)
+		in.Shard, in.Outcome = ln.resolveForwarded(d, id, in.senderLastMove, senderShards)
 		switch {
 		case in.Shard == nil, publishes && in.Shard.stream == allowed:
 		case len(caller) > 0 && !d.Authorize(caller, in.Shard.stream, in.cache):
@@ -398,12 +410,18 @@ func (ln *Lane) parseForwardFrame(d Directory, from NodeID, f *record.Decoder) (
 }
 
 // resolveForwarded returns the shard that a forwarded request names, or nil and the outcome with which to
-// reject the request. If the sender knows of a later move, it waits for the catalog. Responding with Moved
-// instead would let the following requests overtake this request once the catalog has caught up.
-func (ln *Lane) resolveForwarded(d Directory, id uint64, senderLastMove uint32) (*Shard, Outcome) {
+// reject the request. If the sender knows of a later move or growth, it waits for the catalog. Responding with
+// Moved instead would let the following requests overtake this request once the catalog has caught up.
+func (ln *Lane) resolveForwarded(d Directory, id uint64, senderLastMove, senderShards uint32) (*Shard, Outcome) {
 	s, outcome := d.Shard(id/MaxShards, uint32(id%MaxShards))
 	if s == nil {
 		return nil, outcome
+	}
+	if stream := s.stream; stream.ShardCount() < senderShards {
+		if !d.AwaitCatalog(func() bool { return stream.ShardCount() >= senderShards || stream.Deleted() }) {
+			return nil, NoLeader
+		}
+		s = s.Current()
 	}
 	if s.lastMove.Load() < senderLastMove {
 		behind := s

@@ -20,7 +20,8 @@ const MaxGrowths = 32
 type Growth struct {
 	FromShards uint32 `json:"from_shards"`
 	ToShards   uint32 `json:"to_shards"`
-	TimeMicros int64  `json:"time_micros"` // Unix time on the broker that proposed the change
+	// UnusedTimeMicros lets the catalogs in backups of formats 5 and 6 be decoded.
+	UnusedTimeMicros int64 `json:"time_micros,omitzero"`
 }
 
 // Growths returns the latest MaxGrowths growths of the stream, oldest first. Any goroutine may call it.
@@ -53,6 +54,7 @@ func (s *Stream) Grow(hosts []*Host, lanes []uint64, count uint32) {
 		shards[i].loaded = true
 	}
 	s.shards.Store(&shards)
+	s.announceGrowth()
 }
 
 // GrowInCluster is like Grow for a cluster. It adds one shard in each of the given lanes. For an
@@ -70,4 +72,12 @@ func (s *Stream) GrowInCluster(addedLanes []*Lane, creationTerms []wal.Term) {
 		shards = append(shards, shard)
 	}
 	s.shards.Store(&shards)
+	s.announceGrowth()
+}
+
+// announceGrowth makes the shards that this broker serves mark the latest growth. It does not block.
+func (s *Stream) announceGrowth() {
+	for _, shard := range s.Shards() {
+		shard.host.enqueueTask(shard.advanceGrowth)
+	}
 }

@@ -268,6 +268,7 @@ func (s *Shard) stopServing(l *core.Loop, outcome Outcome) {
 			ln.queueOutbound(l, outboundRequest{shard: s, append: a, maybeApplied: outcome != NotLeader})
 		}
 		s.rollBackIDs()
+		s.growth.rollBack(s.committed)
 		log.blockedByBusyLane = false
 		s.resetWatermarks(s.committed)
 		s.ring.Init(s.host.fanoutState, nil, s.committed)

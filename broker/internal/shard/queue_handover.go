@@ -20,7 +20,7 @@ import (
 // still have unsettled records there. Records wait only for earlier epochs, so they cannot deadlock.
 //
 // Publishers learn of a growth late and may still write to a former home, so the meaning of a report
-// depends on the time since the growth:
+// depends on the phase that the former home has recorded for the growth in its log (see growthMark):
 //
 //	window       Lasts for GroupLimits.HandoverWindow. A report releases no record of the new epoch.
 //	late period  Lasts until latePeriodWindows windows have passed. A publisher may still resend a batch, so
@@ -228,6 +228,7 @@ func (gs *consumerGroups) restartHandover(l *core.Loop, g *queue.Group) {
 	gs.dropHandover(g.Name)
 	if h := gs.handoverOf(g); h != nil {
 		h.notBeforeMicros = gs.nowMicros(l) + gs.shard.GroupLimits().HandoverWindow.Microseconds()
+		gs.shard.markSeek(l)
 	}
 }
 
@@ -268,7 +269,7 @@ func (gs *consumerGroups) requestReports(l *core.Loop, group string, h *handover
 		return
 	}
 	now := gs.nowMicros(l)
-	if due := max(h.dueMicros, h.notBeforeMicros); now < due {
+	if due := max(h.dueMicros, h.notBeforeMicros, now+gs.shard.inheritedSeekWait(l).Microseconds()); now < due {
 		gs.scheduleExpiry(l, due)
 		return
 	}

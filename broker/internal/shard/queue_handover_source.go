@@ -50,45 +50,38 @@ type handoverResponse struct {
 type growthOffsets struct {
 	end         record.Offset   // the commit offset, as confirmed by a quorum
 	windowEnded bool            // the window of the latest growth has ended
-	starts      []record.Offset // see keyHistory.epochOf
-	grown       []record.Offset // the first record after the growth
+	starts      []record.Offset // the first record after the growth; see keyHistory.epochOf
 	final       []record.Offset // the first record after the late period; only for periods that have ended
 }
 
-// locateGrowthsOffCore looks up the growthOffsets in the log's index. It blocks on the loop and the disk.
+// locateGrowthsOffCore derives the growthOffsets from the shard's marks. It blocks on the loop and a quorum.
 func (s *Shard) locateGrowthsOffCore(ctx context.Context, growths []Growth) (at growthOffsets, err error) {
-	var now int64
-	if err := s.host.runOnLoop(func(l *core.Loop) { now = s.host.appendMicros(l) }); err != nil {
+	var marks []growthMark
+	if err := s.host.runOnLoop(func(l *core.Loop) {
+		s.advanceGrowth(l)
+		for _, growth := range growths {
+			if mark, ok := s.markOf(growth); ok && s.ServedLocally() {
+				marks = append(marks, mark)
+			}
+		}
+	}); err != nil {
 		return at, err
 	}
-	if at.end, err = s.linearizableEndOffset(ctx); err != nil {
+	if len(marks) < len(growths) {
+		return at, ErrNotLeader
+	}
+	at.end, err = s.linearizableEndOffset(ctx)
+	if err != nil {
 		return at, err
 	}
-	offsetFor := func(micros int64) record.Offset {
-		offset, found, lookupErr := s.OffsetForTimeOffCore(ctx, micros)
-		err = cmp.Or(err, lookupErr)
-		if !found {
-			return at.end
-		}
-		return min(offset, at.end)
-	}
-	window := s.GroupLimits().HandoverWindow.Microseconds()
-	at.windowEnded = now >= growths[len(growths)-1].TimeMicros+window
-	for i, growth := range growths {
-		start := growth.TimeMicros
-		if i > 0 {
-			// A key that returns to this shard was written to another shard between the two growths, so any
-			// time between them separates its epochs. The midpoint tolerates the most clock skew.
-			previous := growths[i-1].TimeMicros
-			start = min(start, max(previous+window, (previous+start)/2))
-		}
-		at.starts = append(at.starts, offsetFor(start))
-		at.grown = append(at.grown, offsetFor(growth.TimeMicros))
-		if final := growth.TimeMicros + latePeriodWindows*window; now >= final {
-			at.final = append(at.final, offsetFor(final))
+	at.windowEnded = marks[len(marks)-1].phase != phaseWindow
+	for i, mark := range marks {
+		at.starts = append(at.starts, mark.grown)
+		if mark.phase == phaseFinal && mark.final <= at.end && len(at.final) == i {
+			at.final = append(at.final, mark.final)
 		}
 	}
-	return at, err
+	return at, nil
 }
 
 // handleHandoverRPC responds to q once the state that the response describes is committed.
@@ -133,7 +126,7 @@ func (gs *consumerGroups) reportHandover(
 	// To avoid that deadlock, a stalled shard only has to scan the records from before the growth.
 	isStalled := history.exchangesKeys() && gs.awaitsHandover(g) && gs.info(g).BacklogFull
 	hasScanned := func(growth int, end record.Offset) bool {
-		return scanned >= end || isStalled && scanned >= at.grown[growth]
+		return scanned >= end || isStalled && scanned >= at.starts[growth]
 	}
 
 	latest := len(history.growths)

@@ -109,6 +109,7 @@ func (h *Host) recover(stream func(id uint64) *Stream, proceed func() bool) (orp
 					h.needsTimersAfterRecovery = true
 				} else {
 					shard.loadIDs(state, from(ln)) // first, because recover schedules their expiry
+					shard.loadGrowthMarks(state, from(ln))
 					shard.recover(state)
 					shard.log.producerSnapshotter.load(state, from(ln))
 				}

@@ -13,9 +13,9 @@ const retentionInterval = time.Second
 
 // needsRetentionCheck reports whether s needs periodic retention checks. A non-empty durable shard
 // needs them if it has any retention limit, and a non-empty in-memory shard if it has an age limit.
-// The same checks expire message IDs.
+// The same checks expire message IDs and advance the marks of growths.
 func (s *Shard) needsRetentionCheck() bool {
-	if s.ids != nil {
+	if s.ids != nil || s.needsGrowthCheck() {
 		return s.ServedLocally()
 	}
 	// false for a cache, whose start and appended stay 0; compaction trims it
@@ -63,6 +63,7 @@ func (h *Host) checkRetention(l *core.Loop) {
 			s.ring.Trim(now)
 		}
 		s.expireIDs(l)
+		s.advanceGrowth(l)
 		if !s.needsRetentionCheck() {
 			s.retentionTracked = false
 			continue

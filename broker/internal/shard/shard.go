@@ -26,6 +26,7 @@ type Shard struct {
 	topic          fanout.Topic // the subscriptions. Empty for a cache
 	producers      producerTable
 	ids            *idTable        // nil while the shard remembers no message ID
+	growth         *growthState    // nil unless the stream has grown
 	blockedAppends appendQueue     // appends blocked by backpressure
 	log            *shardLog       // nil for an in-memory shard
 	changelog      *changelog      // nil until ensureChangelog creates it

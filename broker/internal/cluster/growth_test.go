@@ -1,0 +1,239 @@
+package cluster_test
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/queue"
+	"felix/broker/internal/shard"
+	"felix/replicate"
+	"felix/wal/record"
+)
+
+// handoverWindow is the default of shard.GroupLimits.HandoverWindow.
+const handoverWindow = 7 * time.Second
+
+// A growthScenario has a stream that starts with two shards, and a key-ordered group.
+type growthScenario struct{ *world }
+
+func runGrowthScenario(t *testing.T, scenario func(growthScenario)) {
+	runScenario(t, 3, func(w *world, _ *history) {
+		w.create(jobStream, 2)
+		s := growthScenario{w}
+		for index := range 2 {
+			s.do(index, shard.GroupRequest{Op: shard.GroupConfigure, Config: shard.GroupConfig{Ordering: queue.OrderingKey}})
+		}
+		scenario(s)
+	})
+}
+
+// growthFaults lists the events after which shard 0 must restore its state from the log.
+var growthFaults = map[string]func(growthScenario){
+	"no fault": func(growthScenario) {},
+	"failover": func(s growthScenario) {
+		leader, _, _ := s.roles(jobStream)
+		restart := s.kill(leader)
+		s.do(0, shard.GroupRequest{Op: shard.GroupDescribe})
+		restart()
+	},
+	"restart": func(s growthScenario) {
+		for _, m := range s.machines {
+			s.kill(m)
+		}
+		for _, m := range s.machines {
+			s.boot(m)
+		}
+		s.do(0, shard.GroupRequest{Op: shard.GroupDescribe})
+	},
+	"move": func(s growthScenario) {
+		lane, leader := s.otherLane(jobStream)
+		s.startMove(leader, jobStream, lane)
+		s.eventually("the shard has moved", func() bool { return leader.process.shard(jobStream, 0).LaneID() == lane })
+	},
+}
+
+// keyWithHomes returns a key that has the given shards at the shard counts 2, 3 and 4.
+func keyWithHomes(homes ...uint64) string {
+	for i := 0; ; i++ {
+		hash := record.KeyHash(fmt.Append(nil, i))
+		if slices.Equal(homes, []uint64{hash % 2, hash % 3, hash % 4}) {
+			return fmt.Sprint(i)
+		}
+	}
+}
+
+func (s growthScenario) grow(via *machine, count uint32) {
+	p := via.process
+	_, err := p.catalog.PatchStream(p.ctx, "t", "n", jobStream, catalog.Patch{Shards: &count})
+	s.must(err)
+	sleep(500 * time.Millisecond)
+}
+
+// do repeats a request to the group until it succeeds.
+func (s growthScenario) do(index int, request shard.GroupRequest) (r *shard.GroupRequest) {
+	request.Group = "ordered"
+	s.eventually("the group responds", func() bool {
+		p, attempt := s.running()[0], request
+		r = &attempt
+		ctx, cancel := context.WithTimeout(p.ctx, 5*time.Second+1)
+		defer cancel()
+		err := shard.DoGroupsOffCore(ctx, []*shard.Shard{p.shard(jobStream, index)}, []*shard.GroupRequest{r})
+		return err == nil && r.Outcome == shard.Succeeded
+	})
+	r.Release()
+	return r
+}
+
+func keyedRecord(key string) *shard.Append {
+	return &shard.Append{Records: record.AppendWithAttributes(nil, key, true, nil, nil), RecordCount: 1, HasAttributes: true}
+}
+
+func (s growthScenario) store(index int, key string) {
+	s.t.Helper()
+	p := s.running()[0]
+	if o := p.publish(p.shard(jobStream, index), keyedRecord(key))[0]; o != shard.Appended {
+		s.t.Fatalf("a publish to shard %d ends with %v", index, o)
+	}
+}
+
+// poll polls a shard until it delivers a record or the time has passed.
+func (s growthScenario) poll(index int, limit time.Duration) (claims []shard.GroupClaim) {
+	for start := time.Now(); len(claims) == 0 && time.Since(start) < limit; sleep(100 * time.Millisecond) {
+		claims = s.do(index, shard.GroupRequest{Op: shard.GroupPoll, MaxRecords: 1}).Claims
+	}
+	return claims
+}
+
+func (s growthScenario) expectHeld(index int, duration time.Duration) {
+	s.t.Helper()
+	if claims := s.poll(index, duration); len(claims) > 0 {
+		s.t.Fatalf("shard %d delivers record %d too early", index, claims[0].From)
+	}
+}
+
+// finish expects a delivery in less than a window, and acknowledges it.
+func (s growthScenario) finish(index int) {
+	s.t.Helper()
+	claims := s.poll(index, handoverWindow-time.Second)
+	if len(claims) == 0 {
+		s.t.Fatalf("shard %d delivers no record", index)
+	}
+	s.do(index, shard.GroupRequest{Op: shard.GroupAck, Offset: claims[0].From})
+}
+
+// A key moves from shard 0 to shard 1 and back.
+func TestKeyOrderAcrossGrowthsIgnoresClocks(t *testing.T) {
+	for _, tt := range []struct {
+		name, fault      string
+		proposer, others time.Duration // the errors of the clocks
+	}{
+		{"proposer behind", "no fault", -2 * time.Minute, 0},
+		{"proposer ahead", "no fault", time.Hour, 0},
+		{"leader behind", "failover", 0, -time.Hour},
+		{"leader ahead", "move", 0, 2 * time.Minute},
+		{"all ahead", "restart", time.Hour, time.Hour},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			runGrowthScenario(t, func(s growthScenario) {
+				_, followers, _ := s.roles(jobStream)
+				for _, m := range s.machines {
+					m.skew.Store(int64(tt.others))
+				}
+				followers[0].skew.Store(int64(tt.proposer))
+				key := keyWithHomes(0, 1, 0)
+				s.store(0, key)
+				s.grow(followers[0], 3)
+				s.store(1, key)
+				s.grow(followers[0], 4)
+				s.store(0, key)
+				s.expectHeld(1, handoverWindow+2*time.Second)
+				for _, m := range s.machines {
+					m.skew.Store(0)
+				}
+				growthFaults[tt.fault](s)
+				s.finish(0)
+				s.expectHeld(0, 2*time.Second)
+				s.finish(1)
+				s.finish(0)
+			})
+		})
+	}
+}
+
+func TestMovedKeyWaitsForLateRecordsInItsFormerShard(t *testing.T) {
+	runGrowthScenario(t, func(s growthScenario) {
+		moved, witness, unmoved := keyWithHomes(1, 0, 3), keyWithHomes(1, 1, 3), keyWithHomes(1, 0, 1)
+		s.grow(s.machines[0], 4)
+		for _, m := range s.machines {
+			m.skew.Store(int64(time.Hour))
+		}
+
+		// During the window, only the keys that keep their shard proceed.
+		s.store(3, moved)
+		s.store(1, unmoved)
+		s.finish(1)
+		s.expectHeld(3, handoverWindow/2)
+		s.store(1, moved)
+		s.expectHeld(3, handoverWindow)
+		s.finish(1)
+		s.finish(3)
+
+		// Afterwards, an earlier report does not cover a new record.
+		s.store(1, moved)
+		s.store(3, moved)
+		s.store(3, witness)
+		unsettled := s.poll(1, time.Second)
+		s.finish(3)
+		s.expectHeld(3, 3*time.Second)
+		s.do(1, shard.GroupRequest{Op: shard.GroupAck, Offset: unsettled[0].From})
+		s.finish(3)
+	})
+}
+
+func TestWaitAfterSeekSurvivesLeaderChanges(t *testing.T) {
+	for name, fault := range growthFaults {
+		t.Run(name, func(t *testing.T) {
+			runGrowthScenario(t, func(s growthScenario) {
+				key := keyWithHomes(1, 0, 1)
+				s.store(1, key)
+				s.grow(s.machines[0], 3)
+				s.store(0, key)
+				sleep(handoverWindow)
+				s.finish(1)
+				s.finish(0)
+
+				seek := shard.GroupRequest{Op: shard.GroupSeek, Start: record.Start{Kind: record.StartEarliest}}
+				s.do(0, seek)
+				fault(s)
+				s.expectHeld(0, handoverWindow/2)
+				s.do(1, seek)
+				s.expectHeld(0, handoverWindow)
+				s.finish(1)
+				s.finish(0)
+			})
+		})
+	}
+}
+
+func TestLeaderLearnsOfGrowthBeforeItStoresForwardedKey(t *testing.T) {
+	runGrowthScenario(t, func(s growthScenario) {
+		proposer, leader, _ := s.laneRoles(replicate.CatalogLane)
+		s.moveTo(jobStream, leader)
+		s.awaitStable()
+		resume := s.stallCatalog(leader)
+		s.grow(proposer, 3)
+		key := keyWithHomes(1, 0, 1)
+		p := proposer.process
+		outcome := p.publish(p.shard(jobStream, 0), keyedRecord(key))[0]
+		if outcome == shard.Appended && leader.process.shard(jobStream, 0).ServedLocally() {
+			s.t.Error("a leader that does not know of the growth has stored a moved key")
+		}
+		resume()
+		s.awaitStable()
+		s.store(0, key)
+	})
+}
