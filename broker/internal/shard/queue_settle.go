@@ -43,6 +43,10 @@ func (gs *consumerGroups) validateClaim(
 		return c, Succeeded
 	case r.Done == gs && r.Op == GroupDeadLetter && ok && (c.Leased || c.Attempts < g.MaxAttempts()):
 		return c, Succeeded // extended, released or moved by a seek while the shard was reading the record
+	case r.DeliveryID == 0 && c.Leased && c.Mode != 0 && gs.isOrdered(g):
+		// The holder of this lease sends delivery IDs, so r refers to an earlier delivery. Applying r would
+		// release the next record while the holder is still working.
+		return c, StaleClaim
 	case ok:
 		return c, Pending
 	case o >= g.NextOffset:
