@@ -68,3 +68,34 @@ func TestMessageIDs(t *testing.T) {
 		}
 	}
 }
+
+func TestKeyedDuplicateHasTheOriginalPositionAfterGrowth(t *testing.T) {
+	b := clienttest.Run(t, cores(2))
+	c, ctx := b.Client(), within(t)
+	for stream, inMemory := range map[string]bool{"durable": false, "memory": true} {
+		check(t, c.CreateStream(ctx, stream, client.StreamOptions{Shards: 2, InMemory: inMemory}))
+		var originals []client.Ack
+		for _, shards := range []uint32{2, 3, 8} {
+			check(t, c.GrowStream(ctx, stream, shards))
+			p, err := c.Publisher(stream)
+			check(t, err)
+			acks := make([]client.Ack, len(originals)+3000)
+			for i := range acks {
+				done := func(ack client.Ack, _ error) { acks[i] = ack }
+				p.PublishAsync(ctx, make([]byte, i%300), done, client.Key(fmt.Sprint(i%50)), client.ID(fmt.Sprint(i)))
+			}
+			check(t, p.Close(ctx))
+			for i, ack := range acks {
+				want := ack
+				if i < len(originals) {
+					want = originals[i]
+				}
+				want.Duplicate = i < len(originals)
+				if ack != want || !ack.HasOffset {
+					t.Fatalf("%s with %d shards: ID %d got %+v, want %+v", stream, shards, i, ack, want)
+				}
+			}
+			originals = acks
+		}
+	}
+}

@@ -197,10 +197,11 @@ func (f *publishFrame) encode(requestID uint64) []byte {
 // and the queue's reference.
 func (f *publishFrame) complete() {
 	target := f.queue.target
-	ack := Ack{HasOffset: f.hasOffset, Shard: f.queue.shard}
+	ack := Ack{HasOffset: f.hasOffset}
 	var index uint32
 	for _, u := range f.publishes {
 		ack.Offset, ack.Duplicate = f.duplicates.Locate(f.baseOffset, index)
+		ack.Shard = f.duplicates.ShardAt(f.queue.shard, index)
 		target.client.completePublish(u.pending, ack, f.err)
 		index += u.recordCount
 	}

@@ -112,6 +112,9 @@ const (
 	// publish records with record.IDHeader.
 	FeatureDeduplication Features = 0x0000_0800 << 32
 
+	// FeatureDuplicateShards lets Ack.Duplicates refer to originals in other shards.
+	FeatureDuplicateShards Features = 0x0000_0010 << 32
+
 	// FeatureInlineEvents makes the broker send a subscription's events on the QUIC stream that
 	// carried the Subscribe request, as it always does over TCP, instead of opening a new stream
 	// (see Deliver).

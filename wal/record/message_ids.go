@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/binary"
 	"fmt"
+	"slices"
 )
 
 // Adjacent records of a batch with the same value of IDHeader form one message, which a shard stores or
@@ -72,27 +73,33 @@ func CheckIDs(records []byte) (hasIDs bool, err error) {
 	return count > 0, nil
 }
 
-// A Duplicate is a range of records in a batch that were not stored, because the shard already had their
+// A Duplicate is a range of records in a batch that were not stored, because the stream already had their
 // message IDs.
 type Duplicate struct {
 	Index, Count uint32 // position of the first record in the batch, and number of records
 	// Offset locates the originals. The original of a message that starts at position Index+i starts at
 	// Offset+i.
 	Offset Offset
+	// InOtherShard reports that the originals are in the shard Shard instead of the batch's shard, because
+	// their key has moved when shards were added.
+	InOtherShard bool
+	Shard        uint32
 }
 
 // Duplicates lists the duplicates of a batch in ascending order, without overlaps. The other records
 // of the batch have consecutive offsets.
 type Duplicates []Duplicate
 
-// duplicateBytes is the encoded size of a Duplicate: u32 index, u32 count and u64 offset, big-endian.
+// duplicateBytes is the encoded size of a Duplicate: u16 other shard plus 1 or else 0, u16 index, u32 count
+// and u64 offset, big-endian. A batch has at most 65,536 records.
 const duplicateBytes = 16
 
 // Add returns ds with d added at the end. It extends the last range if d continues it.
 func (ds Duplicates) Add(d Duplicate) Duplicates {
 	if len(ds) > 0 {
 		last := &ds[len(ds)-1]
-		if d.Index == last.Index+last.Count && d.Offset == last.Offset+Offset(last.Count) {
+		hasSameShard := d.InOtherShard == last.InOtherShard && d.Shard == last.Shard
+		if hasSameShard && d.Index == last.Index+last.Count && d.Offset == last.Offset+Offset(last.Count) {
 			last.Count += d.Count
 			return ds
 		}
@@ -124,10 +131,30 @@ func (ds Duplicates) Locate(base Offset, index uint32) (offset Offset, isDuplica
 	return offset, false
 }
 
+// ShardAt returns the shard to which the result of Locate refers. batchShard is the shard of the batch.
+func (ds Duplicates) ShardAt(batchShard, index uint32) uint32 {
+	for _, d := range ds {
+		if d.InOtherShard && index >= d.Index && index-d.Index < d.Count {
+			return d.Shard
+		}
+	}
+	return batchShard
+}
+
+// HasOtherShard reports whether any original is in another shard than the batch.
+func (ds Duplicates) HasOtherShard() bool {
+	return slices.ContainsFunc(ds, func(d Duplicate) bool { return d.InOtherShard })
+}
+
 // AppendEncoded appends the encoding of ds to dst.
 func (ds Duplicates) AppendEncoded(dst []byte) []byte {
 	for _, d := range ds {
-		dst = binary.BigEndian.AppendUint32(dst, d.Index)
+		var shard uint16
+		if d.InOtherShard {
+			shard = uint16(d.Shard + 1)
+		}
+		dst = binary.BigEndian.AppendUint16(dst, shard)
+		dst = binary.BigEndian.AppendUint16(dst, uint16(d.Index))
 		dst = binary.BigEndian.AppendUint32(dst, d.Count)
 		dst = binary.BigEndian.AppendUint64(dst, uint64(d.Offset))
 	}
@@ -143,7 +170,10 @@ func ParseDuplicates(b []byte, maxRecords uint32) (Duplicates, error) {
 	var ds Duplicates
 	for end := uint64(0); len(b) > 0; b = b[duplicateBytes:] {
 		be := binary.BigEndian
-		d := Duplicate{Index: be.Uint32(b), Count: be.Uint32(b[4:]), Offset: Offset(be.Uint64(b[8:]))}
+		d := Duplicate{Index: uint32(be.Uint16(b[2:])), Count: be.Uint32(b[4:]), Offset: Offset(be.Uint64(b[8:]))}
+		if shard := be.Uint16(b); shard != 0 {
+			d.InOtherShard, d.Shard = true, uint32(shard-1)
+		}
 		previousEnd := end
 		end = uint64(d.Index) + uint64(d.Count)
 		if d.Count == 0 || uint64(d.Index) < previousEnd || end > uint64(maxRecords) {

@@ -215,6 +215,7 @@ func (s *Server) publishRecord(w http.ResponseWriter, r *http.Request) {
 	status := http.StatusCreated
 	if len(a.Duplicates) > 0 {
 		status, response.Duplicate = http.StatusOK, true
+		response.Shard = a.Duplicates.ShardAt(response.Shard, 0)
 	}
 	writeJSON(w, status, response)
 }

@@ -28,7 +28,8 @@ func (p *publish) appendResponse(dst []byte) []byte {
 			return wire.AppendMessage(dst,
 				&wire.PublishOK{RequestID: p.requestID, Offset: p.BaseOffset, HasOffset: hasOffset})
 		}
-		if len(p.Duplicates) > 0 && !st.features.Has(wire.FeatureDeduplication) {
+		if len(p.Duplicates) > 0 && !st.features.Has(wire.FeatureDeduplication) ||
+			p.Duplicates.HasOtherShard() && !st.features.Has(wire.FeatureDuplicateShards) {
 			hasOffset = false // without the list of duplicates, the client would derive wrong offsets
 		}
 		if p.Forwarded && st.supportedFrameFlags.Has(wire.FlagAckOwner) {

@@ -198,6 +198,9 @@ func (s *Shard) insertIDs(l *core.Loop, a *Append) (records []byte, added idSpan
 	added = idSpan{first: s.appended, end: s.appended, addedAt: l.Now()}
 	for _, m := range messages {
 		if m.hasID {
+			if s.addRemoteDuplicate(a, m, from) {
+				continue
+			}
 			if original, found := index.insert(m.hash, from, added.end); found {
 				a.Duplicates = a.Duplicates.Add(record.Duplicate{Index: m.index, Count: m.count, Offset: original})
 				continue
@@ -251,15 +254,12 @@ func (s *Shard) checkSequence(a *Append, records []byte) Outcome {
 	if o != SequenceReused || !a.HasIDs {
 		return o
 	}
-	if s.ids == nil {
-		return SequenceExpired
-	}
 	messages, _ := s.host.splitMessages(a.Records)
 	next := a.BaseOffset
 	for _, m := range messages {
-		if original, found := s.ids.index.lookup(m.hash, 0); m.hasID && found && original < next {
+		if original, found := s.lookUpID(m.hash, 0); m.hasID && found && original < next {
 			a.Duplicates = a.Duplicates.Add(record.Duplicate{Index: m.index, Count: m.count, Offset: original})
-		} else {
+		} else if !s.addRemoteDuplicate(a, m, 0) {
 			next += record.Offset(m.count)
 		}
 	}

@@ -178,6 +178,12 @@
 // A leader change can therefore lengthen a phase, but can never shorten it. The wait after a seek works
 // in the same way.
 //
+// The original of a keyed message with an ID may be in another shard that the key maps to or has mapped to.
+// The batch therefore waits among the blocked appends while the leader looks up its IDs in those shards
+// (dedup_lookup.go). A shard has one lookup in flight, which covers several batches. If two shards look up
+// the same ID in each other, the lower index stores it. The lookups in a former home end when its mark is
+// final and its IDs below the mark have expired. That result is not stored, so a new leader requests it again.
+//
 // # Memory and quotas
 //
 // Each shard charges its fixed costs, groups and keys to its tenant (package quota), also on a

@@ -76,7 +76,7 @@ func TestEnumNumbersAreStable(t *testing.T) {
 	checkNumbered[uint8](t, frameConsensus, frameForward, frameResponses, NumLaneFrameKinds)
 
 	methods := []string{rpcEndOffset, rpcRead, rpcOffsetForTime, rpcTrim, rpcDeadLetter, rpcGroup, rpcInspect,
-		rpcMoveDescribe, rpcMoveFence, rpcMoveFetch, rpcMoveProgress, rpcHandover, rpcConfigureGroup}
+		rpcMoveDescribe, rpcMoveFence, rpcMoveFetch, rpcMoveProgress, rpcHandover, rpcConfigureGroup, rpcFindIDs}
 	checkGolden(t, "rpc_methods.txt", strings.Join(methods, "\n")+"\n")
 }
 

@@ -48,6 +48,10 @@ type growthState struct {
 	isTimed          bool          // the loop times were set after this broker began to serve the shard
 	seekEnd          time.Duration // the loop time at which hasRecentSeek ends
 	inheritedSeekEnd time.Duration // like seekEnd, for a seek that an earlier leader has executed
+
+	lookup *idLookup // nil unless appends need message IDs of other shards
+	// drainedAt has, by shard index, the shard count for which that shard has reported idResponse.Drained.
+	drainedAt map[uint32]uint32
 }
 
 func (s *Shard) ensureGrowthState() *growthState {
@@ -185,6 +189,7 @@ func (g *growthState) rollBack(committed record.Offset) {
 			m.phase, m.final = phaseLate, 0
 		}
 	}
+	g.lookup = nil
 	g.isTimed = false
 	g.isUnsaved = true // the last write may not be committed
 }

@@ -88,6 +88,8 @@ func (q *RPCRequest) validate(s *Shard) error {
 	switch {
 	case q.Method == rpcHandover:
 		return q.Handover.validate(s)
+	case q.Method == rpcFindIDs && (q.IDs == nil || len(q.IDs.IDs) > maxLookupIDs):
+		return fmt.Errorf("method %s requires a request for at most %d IDs", q.Method, maxLookupIDs)
 	case q.Method == rpcDeadLetter:
 		return s.checkHasGroups()
 	case q.Method != rpcGroup && q.Method != rpcConfigureGroup:

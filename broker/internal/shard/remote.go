@@ -26,6 +26,7 @@ const (
 	rpcConfigureGroup = "configure_group" // see Shard.ConfigureGroupOffCore
 	rpcInspect        = "inspect"         // returns Contents, Cache and the selected Groups
 	rpcHandover       = "handover"        // responds to Handover; see queue_handover.go
+	rpcFindIDs        = "find_ids"        // responds to IDs; see dedup_lookup.go
 )
 
 // An RPCRequest is a call to a shard on another node. Method determines which of the other fields
@@ -46,6 +47,7 @@ type RPCRequest struct {
 	Move       *MoveRequest   `json:"move,omitempty"`  // set for the methods in move_source.go
 
 	Handover *handoverRequest `json:"handover,omitempty"`
+	IDs      *idRequest       `json:"ids,omitempty"`
 }
 
 // Retryable reports whether the request is safe to send again after its response was lost.
@@ -68,6 +70,7 @@ type RPCResponse struct {
 	NewGroupInfo *GroupInfo `json:"default_group,omitzero"` // see Shard.newGroupInfo
 
 	Handover *handoverResponse `json:"handover,omitzero"`
+	IDs      *idResponse       `json:"ids,omitzero"`
 
 	Progress MoveProgress `json:"progress,omitzero"`
 	// Payload travels beside the JSON.
@@ -181,6 +184,8 @@ func (s *Shard) HandleRPCOffCore(ctx context.Context, q *RPCRequest) (resp *RPCR
 		resp.NotLeader = err == nil && resp.Group.Outcome == NotLeader
 	case rpcHandover:
 		resp.Handover, err = s.handleHandoverRPC(ctx, q.Handover)
+	case rpcFindIDs:
+		resp.IDs, err = s.handleIDsRPC(ctx, q.IDs)
 	case rpcInspect:
 		err = s.host.runOnLoop(func(*core.Loop) { resp = s.inspect(q.Groups) })
 		if s.log != nil && !resp.NotLeader {

@@ -160,9 +160,13 @@ func (s *Shard) appendLocal(l *core.Loop, a *Append) {
 	}
 }
 
-// tryAppend appends a, or puts it at the head of the queue of blocked appends if the log is busy. If it calls
-// Done, that is its last action, because the callback may append again.
+// tryAppend appends a, or puts it at the head of the queue of blocked appends if the log is busy or a
+// needs message IDs of other shards. If it calls Done, that is its last action, because the callback may
+// append again.
 func (s *Shard) tryAppend(l *core.Loop, a *Append) {
+	if a.HasIDs && !s.resolveRemoteIDs(l, a) {
+		return
+	}
 	if s.log == nil {
 		s.appendInMemory(l, a)
 	} else if !s.appendDurable(l, a) {
@@ -284,8 +288,11 @@ func (s *Shard) processPending(l *core.Loop) {
 // retryBlockedAppends retries the blocked appends in order until backpressure applies again.
 func (s *Shard) retryBlockedAppends(l *core.Loop) {
 	for s.blockedAppends.length > 0 && s.ServedLocally() && !s.topic.BlocksAppends() &&
-		(s.log == nil || !s.log.blockedByBusyLane) {
+		(s.log == nil || !s.log.blockedByBusyLane) && !s.awaitsIDLookup() {
 		s.tryAppend(l, s.blockedAppends.pop())
+	}
+	if s.growth != nil && s.blockedAppends.length == 0 && !s.awaitsIDLookup() {
+		s.growth.lookup = nil
 	}
 }
 

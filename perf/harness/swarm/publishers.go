@@ -58,7 +58,7 @@ func publishBlocking(a *app) {
 	defer a.release(c)
 	a.publish(s, goAbilities, func(m *message) {
 		ack, err := c.PublishBatch(a.ctx, s.name, m.payloads, m.options()...)
-		if !a.report(s, m, ack, err) || !a.remembersID(s, m) || a.chance(0.5) {
+		if !a.report(s, m, ack, err) || m.id == "" || !s.isDurable || a.chance(0.5) {
 			return
 		}
 		again, err := c.PublishBatch(a.ctx, s.name, m.payloads, m.options()...)
@@ -74,11 +74,6 @@ func publishBlocking(a *app) {
 			a.failf("the message with the ID %s got the ack %+v, and its repeat got %+v", m.id, ack, again)
 		}
 	})
-}
-
-// remembersID reports whether a repeat of m must be recognized. A key can select another shard after a growth.
-func (t *trial) remembersID(s *stream, m *message) bool {
-	return m.id != "" && s.isDurable && (m.key == nil || !t.has("growth"))
 }
 
 func publishAsync(a *app) { publishAsyncTo(a, a.anyStream()) }
