@@ -28,6 +28,7 @@ import (
 	"felix/broker/internal/auth/jwks"
 	"felix/broker/internal/balancer"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/clocks"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/coordinator"
 	"felix/broker/internal/datadir"
@@ -71,7 +72,8 @@ type Broker struct {
 	network   sockets.Network
 	startTime time.Time
 	systemNow func() time.Time // the system's wall clock; config.Now is the brokerClock
-	state     atomic.Int32     // holds a lifecycleState
+	clocks    *clocks.Table
+	state     atomic.Int32 // holds a lifecycleState
 	startup   *startupTracker
 
 	dir          *datadir.Dir
@@ -137,6 +139,7 @@ func Start(ctx context.Context, config Config) (*Broker, error) {
 		b.systemNow = time.Now
 	}
 	b.config.Now = newBrokerClock(b.systemNow, b.uptime, b.log).now
+	b.clocks = clocks.NewTable(newProcessID(), b.uptime)
 	b.reloads.currentConfig.Store(new(b.config.Config))
 	b.reloads.unappliedChanges.Store(new(unappliedConfig))
 	b.startup = newStartupTracker(ctx, b.uptime, config.OnStartupProgress)
@@ -513,6 +516,7 @@ func (b *Broker) createCores() (err error) {
 			Limits:       delivery,
 			Pacer:        pacer,
 			NowMicros:    func() int64 { return c.Now().UnixMicro() },
+			Clocks:       b.clocks,
 			LogRetention: c.Log.Retention,
 			PurgeAfter:   c.Log.purgeStage(),
 			Groups:       c.Groups,

@@ -1,6 +1,8 @@
 package broker
 
 import (
+	"crypto/rand"
+	"encoding/binary"
 	"fmt"
 	"log/slog"
 	"sync/atomic"
@@ -15,6 +17,13 @@ const (
 	clockCompareInterval      = time.Second // how often the two clocks are compared
 	clockSkewWarningThreshold = time.Minute // smallest difference that is logged
 )
+
+// newProcessID returns a random number that distinguishes this run of the broker from all others.
+func newProcessID() uint64 {
+	var id [8]byte
+	rand.Read(id[:])
+	return binary.LittleEndian.Uint64(id[:])
+}
 
 // A brokerClock provides record timestamps and the time from which their age is measured. It starts
 // at the system time and advances with the monotonic clock. If the system clock jumps, or the

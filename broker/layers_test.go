@@ -55,14 +55,15 @@ broker/api:            broker/rbac broker/health
 ~auth/jwks:            broker/rbac ~fair
 ~queue:                wal/record
 ~cache:                core/poison wal/record netio/flow
-~shard:                core core/poison wal wal/record fanout netio/flow replicate ~quota ~queue ~cache
+~clocks:               wal/record
+~shard:                core core/poison wal wal/record fanout netio/flow replicate ~quota ~queue ~cache ~clocks
 ~catalog:              core wal wal/record fanout replicate replicate/placement broker/rbac broker/health ~fair
                        ~shard
                        netio/flow ~quota
 ~mover:                ~shard ~catalog
 ~mover/movetest:       ~catalog
 ~cluster:              wal wal/record replicate replicate/placement replicate/peer broker/health broker/api
-                       ~shard ~catalog
+                       ~clocks ~shard ~catalog
 ~balancer:             wal/record replicate/placement replicate/balance broker/health ~shard ~catalog ~cluster
 ~datadir:              affinity/platform core wal wal/record replicate broker/health ~shard ~catalog
 ~coordinator/classic:  wal/record
@@ -88,7 +89,7 @@ broker:                affinity affinity/machine affinity/platform core wal wal/
                        netio/wire fanout replicate/placement replicate/peer broker/rbac broker/health
                        broker/api ~auth ~auth/jwks ~shard ~catalog ~cluster ~datadir ~service ~flx ~admin
                        netio/sockets ~quota ~fair ~monitor ~storage ~mover
-                       ~balancer ~kafka ~coordinator ~coordinator/consumer
+                       ~balancer ~kafka ~coordinator ~coordinator/consumer ~clocks
 broker/brokertest:     netio/sockets broker
 client/clienttest:     affinity/platform netio/memnet client broker broker/brokertest
 client/examples:

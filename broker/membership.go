@@ -7,7 +7,6 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
-	"encoding/binary"
 	"encoding/pem"
 	"errors"
 	"fmt"
@@ -340,11 +339,10 @@ func (m *membership) bootstrap() (err error) {
 // newNode creates this broker's cluster node without starting it.
 func (m *membership) newNode() *cluster.Node {
 	b, c := m.broker, &m.broker.config
-	var process [8]byte
-	rand.Read(process[:])
 	return cluster.New(cluster.Config{
 		Self:                    m.identity.NodeID,
-		ProcessID:               binary.LittleEndian.Uint64(process[:]),
+		ProcessID:               newProcessID(),
+		Clocks:                  b.clocks,
 		ProtocolVersion:         cluster.ProtocolVersion,
 		Addr:                    m.advertisedPeerAddr,
 		SeedAddrs:               c.Cluster.peerAddrs(),

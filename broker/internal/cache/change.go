@@ -46,6 +46,15 @@ type Change struct {
 	PossiblyStale bool
 }
 
+// UnixExpiry converts a stored expiry to the Unix time that clients see. The clock of the store's owner is
+// clockOffsetMillis ahead of that time. An expiry of 0, which means never, is unchanged.
+func UnixExpiry(expiresMillis, clockOffsetMillis int64) int64 {
+	if expiresMillis == 0 {
+		return 0
+	}
+	return expiresMillis - clockOffsetMillis
+}
+
 // MaxKeyBytes is the largest length of a key.
 const MaxKeyBytes = 1<<16 - 1
 

@@ -36,11 +36,14 @@ type CounterPage struct {
 
 // ListCounters appends to dst a page of the unexpired counters whose keys start with prefix, in hash
 // order. cursor is 0 for the first page, and now is the time in Unix milliseconds. A counter that
-// exists throughout a listing appears exactly once, even if the store changes between pages.
+// exists throughout a listing appears exactly once, even if the store changes between pages. The listed
+// expiry times are converted with UnixExpiry.
 //
 // A page may be empty although more pages follow. It has at most maxBytes, unless its first counter
 // is larger. Counters with the same hash count as one, because a cursor cannot point between them.
-func (s *Store) ListCounters(dst []byte, cursor uint64, prefix []byte, now int64, maxBytes int) CounterPage {
+func (s *Store) ListCounters(
+	dst []byte, cursor uint64, prefix []byte, now, clockOffsetMillis int64, maxBytes int,
+) CounterPage {
 	page := CounterPage{Encoded: dst, NextCursor: EndCursor}
 	remainingKeys := counterPageScanKeys
 	for next, t := range s.tablesFrom(cursor) {
@@ -53,6 +56,7 @@ func (s *Store) ListCounters(dst []byte, cursor uint64, prefix []byte, now int64
 			e := s.entryForSlot(match, now)
 			page.RequiredCommitOffset = max(page.RequiredCommitOffset, e.RequiredCommitOffset)
 			if e.Found {
+				e.ExpiresMillis = UnixExpiry(e.ExpiresMillis, clockOffsetMillis)
 				page.Encoded = appendListedCounter(page.Encoded, keyOf(s.entryAt(match.arenaRef)), &e)
 			}
 			if len(page.Encoded)-len(dst) > maxBytes && hashStart > len(dst) {

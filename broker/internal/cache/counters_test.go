@@ -33,7 +33,7 @@ func TestListingReturnsEachCounterOnceWhileTablesSplit(t *testing.T) {
 
 	seen := map[string]int{}
 	for cursor := uint64(0); cursor < EndCursor; {
-		page := s.ListCounters(nil, cursor, []byte("a"), 2000, pageBytes)
+		page := s.ListCounters(nil, cursor, []byte("a"), 2000, 0, pageBytes)
 		entries := 0
 		for c := range ListedCounters(page.Encoded) {
 			if key := string(c.Key); key != longKey && key != fmt.Sprint("a", -c.Value) {
@@ -63,7 +63,7 @@ func TestListingWaitsForAnUncommittedDelete(t *testing.T) {
 	key := []byte("k")
 	s.write(Change{Op: SetCounter, Key: key, Counter: 5, ExpiresMillis: 9123})
 	s.Apply(1, (&Change{Op: DeleteCounter, Key: key}).Append(nil))
-	if page := s.ListCounters(nil, 0, nil, 0, 100); len(page.Encoded) > 0 || page.RequiredCommitOffset != 2 {
+	if page := s.ListCounters(nil, 0, nil, 0, 0, 100); len(page.Encoded) > 0 || page.RequiredCommitOffset != 2 {
 		t.Errorf("got %+v, want an empty page that waits for offset 2", page)
 	}
 	s.Rollback(1)

@@ -26,7 +26,7 @@
 // A frame starts with its kind. Numbers are unsigned varints, and "bytes" is a length followed by data.
 // Kinds 0 to 2 belong to package shard. The files in testdata pin these frames of protocol version 9:
 //
-//	3 heartbeat     wall clock in Unix microseconds; bytes: NodeStatus as JSON, empty if unchanged;
+//	3 heartbeat     a clocks.Reading; bytes: NodeStatus as JSON, empty if unchanged;
 //	                bytes: gossip; rest: changed peer addresses as JSON, or nothing
 //	4 RPC request   ID; rest: rpcRequest as JSON
 //	5 RPC response  ID; bytes: error text; if that is empty, bytes: result as JSON; rest: payload
@@ -38,7 +38,7 @@
 //     conflict with a leader's is marked on disk and never deleted; see tail.go.
 //  2. A replica that has lost acknowledged entries is marked on disk and never rejoins its Raft group.
 //  3. If several processes present the same node's key, at most one is admitted at a time.
-//  4. A node whose clock differs from the majority's by more than maxClockOffset leads no lane. A node
+//  4. A node whose clock differs from the majority's by more than clocks.MaxOffset leads no lane. A node
 //     that cannot tell whether its clock is right suspends expiry.
 //
 // # Limits

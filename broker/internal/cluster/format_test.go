@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/clocks"
 	"felix/replicate/placement"
 	"felix/wal"
 	"felix/wal/record"
@@ -17,12 +18,14 @@ import (
 func TestHeartbeatFormat(t *testing.T) {
 	now := time.UnixMicro(1_700_000_000_000_000)
 	status := &placement.NodeStatus{CatalogRevision: 9, ProtocolVersion: 4, Addr: "b:5100", CannotLeadReason: ReasonStopping}
-	frame := encodeHeartbeat(now, mustEncodeJSON(status), []byte("gossip"), map[NodeID]string{3: "c:5100"})
+	reading := clocks.Reading{ProcessID: 7, UptimeMicros: 8, WallMicros: now.UnixMicro()}
+	frame := encodeHeartbeat(reading, mustEncodeJSON(status), []byte("gossip"), map[NodeID]string{3: "c:5100"})
 	checkGolden(t, "no_lead_reasons.json", mustEncodeJSON([]string{ReasonStopping, reasonIsolated, reasonSlowDisk}))
 
 	n := New(Config{
 		Now:     func() time.Time { return now.Add(-time.Second) },
 		Elapsed: func() time.Duration { return 1 },
+		Clocks:  clocks.NewTable(1, func() time.Duration { return 1 }),
 	})
 	f := record.NewDecoder(checkGolden(t, "heartbeat.bin", frame))
 	f.Uvarint() // the frame kind

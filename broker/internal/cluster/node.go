@@ -13,6 +13,7 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/clocks"
 	"felix/broker/internal/shard"
 	"felix/replicate"
 	"felix/replicate/peer"
@@ -90,6 +91,7 @@ type Config struct {
 
 	Now     func() time.Time     // the wall clock
 	Elapsed func() time.Duration // the monotonic clock
+	Clocks  *clocks.Table        // receives the peers' clock readings; shared with Hosts
 	Log     *slog.Logger
 }
 

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"felix/broker/health"
+	"felix/broker/internal/clocks"
 	"felix/broker/internal/shard"
 	"felix/replicate"
 	"felix/replicate/placement"
@@ -33,8 +34,6 @@ const (
 	// have dropped it.
 	statusResendInterval = 5 * time.Second
 
-	// maxClockOffset is the largest difference at which two wall clocks count as agreeing.
-	maxClockOffset = 10 * time.Second
 	// slowDiskCooldown is how long a node avoids leadership after its disk was too slow to lead.
 	slowDiskCooldown = 10 * time.Minute
 )
@@ -78,6 +77,7 @@ func (n *Node) buildView(layout *placement.Layout, revision uint64) *placement.V
 // the local replicas, and sends a heartbeat if one is due.
 func (n *Node) reconcile() {
 	v := n.View()
+	n.Clocks.UpdateSlowest(n.Now())
 	clock := n.checkClock(v)
 	local := n.buildOwnStatus(v, clock)
 	n.mu.Lock()
@@ -138,7 +138,7 @@ func (n *Node) checkClock(v *placement.View) (clock clockCheckResult) {
 	n.mu.Lock()
 	for _, node := range nodes {
 		switch p := n.peerLocked(node.ID); {
-		case node.ID == n.Self || p.hasClockOffset && p.clockOffset.Abs() <= maxClockOffset:
+		case node.ID == n.Self || p.hasClockOffset && p.clockOffset.Abs() <= clocks.MaxOffset:
 			agree++
 		case n.isReachable(p):
 			disagree++
@@ -320,7 +320,7 @@ func (n *Node) sendHeartbeat(v *placement.View, local *placement.NodeStatus) {
 			t.statusSentAt = now
 		}
 	}
-	frame := encodeHeartbeat(n.Now(), text, *cmp.Or(n.gossip.Load(), new([]byte)), addrs)
+	frame := encodeHeartbeat(n.Clocks.Read(n.Now()), text, *cmp.Or(n.gossip.Load(), new([]byte)), addrs)
 	for _, id := range to {
 		if id != n.Self && !isRemoved(v.Node(id)) {
 			n.Network.Send(id, replicate.ChannelConsensus, frame)
@@ -331,8 +331,8 @@ func (n *Node) sendHeartbeat(v *placement.View, local *placement.NodeStatus) {
 
 // encodeHeartbeat returns a heartbeat frame. status is a JSON-encoded placement.NodeStatus, or empty if
 // it is unchanged. addrs holds the peer addresses that differ from those in the catalog.
-func encodeHeartbeat(now time.Time, status, gossip []byte, addrs map[NodeID]string) []byte {
-	frame := record.AppendUvarints(nil, frameHeartbeat, uint64(now.UnixMicro()))
+func encodeHeartbeat(now clocks.Reading, status, gossip []byte, addrs map[NodeID]string) []byte {
+	frame := now.Append(record.AppendUvarints(nil, frameHeartbeat))
 	frame = record.AppendBytes(frame, status)
 	frame = record.AppendBytes(frame, gossip)
 	if len(addrs) > 0 {
@@ -386,7 +386,7 @@ func (n *Node) wakeAll() {
 
 // onHeartbeat records a peer's heartbeat. f is positioned after the frame kind.
 func (n *Node) onHeartbeat(from NodeID, f *record.Decoder) error {
-	sent, text, gossip := time.UnixMicro(int64(f.Uvarint())), f.Bytes(), f.Bytes()
+	sent, text, gossip := clocks.Decode(f), f.Bytes(), f.Bytes()
 	var status *placement.NodeStatus
 	var addrs map[NodeID]string
 	if err := cmp.Or(decodeOptionalJSON(text, &status), decodeOptionalJSON(f.Rest(), &addrs)); err != nil {
@@ -408,7 +408,8 @@ func (n *Node) onHeartbeat(from NodeID, f *record.Decoder) error {
 	if len(p.status.ClientAddrs) > 0 {
 		p.clientAddr = p.status.ClientAddrs[0]
 	}
-	p.clockOffset = sent.Sub(n.Now())
+	n.Clocks.Observe(sent)
+	p.clockOffset = time.UnixMicro(sent.WallMicros).Sub(n.Now())
 	p.hasClockOffset = true
 	for id, addr := range addrs {
 		if other := n.peerLocked(id); !n.isReachable(other) {

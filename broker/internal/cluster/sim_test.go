@@ -77,6 +77,7 @@ func TestSimulation(t *testing.T) {
 // injects random faults, and verifies the history.
 func randomFaults(w *world, b *history) {
 	b.startClients()
+	b.locker()
 	jobs := b.startJobs()
 	b.startShardChanges()
 	w.waitUpTo(time.Second)
@@ -278,7 +279,7 @@ func (w *world) stallLane(m *machine) func() {
 func (w *world) stepClock(m *machine) func() {
 	m.skew.Store(-w.rng.Int64N(int64(time.Second) << w.rng.IntN(13)))
 	w.logf("the clock of %s steps by %v", m.name, time.Duration(m.skew.Load()))
-	return func() { m.skew.Store(0) }
+	return func() { m.skew.Store(w.randomSkew(m)) }
 }
 
 func (w *world) move(m *machine) func() {
@@ -383,7 +384,7 @@ func (w *world) setClockYearAhead(_ *history, m *machine) {
 	defer w.kill(w.pickMachine())()
 	w.waitUpTo(5 * time.Second)
 	w.kill(m)
-	m.skew.Store(0)
+	m.skew.Store(w.randomSkew(m))
 	w.boot(m)
 }
 

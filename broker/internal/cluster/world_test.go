@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"hash/crc32"
 	"log/slog"
+	"math"
 	"math/rand/v2"
 	"slices"
 	"strings"
@@ -18,7 +19,9 @@ import (
 
 	"felix/broker/internal/balancer"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/clocks"
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/coordinator"
 	"felix/broker/internal/mover"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -81,7 +84,7 @@ type machine struct {
 	readBytes         atomic.Int64 // bytes read from the disk
 
 	skew         atomic.Int64 // offset of the wall clock, in nanoseconds
-	drift        int64        // drift of the wall clock, in parts per thousand
+	drift        atomic.Int64 // drift of the wall clock, in parts per thousand
 	syncDelay    atomic.Int64 // added to each sync, in nanoseconds
 	syncFails    atomic.Bool  // syncs fail with EIO
 	journalFails atomic.Bool  // the catalog cannot apply entries
@@ -95,12 +98,15 @@ type process struct {
 	end      context.CancelFunc
 	group    *core.Group
 	hosts    []*shard.Host
+	clocks   *clocks.Table
 	catalog  *catalog.Catalog
 	node     *cluster.Node
 	balancer *balancer.Balancer
 	started  chan struct{}
 	readers  sync.WaitGroup
 	movers   sync.WaitGroup
+
+	coordinator *coordinator.Coordinator // see kafkaGroups
 
 	links map[cluster.NodeID]*link // guarded by world.mu
 }
@@ -149,8 +155,10 @@ func (w *world) newMachine(name string) *machine {
 	m := &machine{
 		name: name, zone: fmt.Sprint("zone", name[0]%3), addr: w.newAddr(), cores: 1 + w.rng.IntN(5)/4,
 		version: cluster.ProtocolVersion,
-		disk:    faultfs.New(diskBytes), drift: w.rng.Int64N(5) - 2,
+		disk:    faultfs.New(diskBytes),
 	}
+	m.drift.Store(w.rng.Int64N(5) - 2)
+	m.skew.Store(w.randomSkew(m))
 	w.locked(func() { w.machines = append(w.machines, m) })
 	return m
 }
@@ -196,10 +204,12 @@ func (w *world) boot(m *machine) *process {
 		}
 		return nil
 	})
+	p.clocks = clocks.NewTable(uint64(w.jitter("process of "+m.name, math.MaxInt64)), p.group.NowOffCore)
 	slabs := fanout.NewSlabPool(fanout.SlabPoolConfig{})
 	for _, loop := range p.group.Loops() {
 		h := shard.NewHost(loop, shard.HostConfig{
 			Slabs: slabs, PurgeAfter: 4 * time.Second, NowMicros: func() int64 { return p.now().UnixMicro() },
+			Clocks: p.clocks,
 		})
 		loop.AddPoller(h.LanePoller())
 		loop.AddPoller(h)
@@ -247,7 +257,7 @@ func (p *process) startMover() {
 }
 
 func (p *process) now() time.Time {
-	return time.Now().Add(time.Duration(p.m.skew.Load() + int64(time.Since(p.w.startedAt))/1000*p.m.drift))
+	return time.Now().Add(time.Duration(p.m.skew.Load() + int64(time.Since(p.w.startedAt))/1000*p.m.drift.Load()))
 }
 
 func (p *process) options(disk *faultfs.Disk) func(uint64, *shard.Host) wal.Options {
@@ -277,7 +287,7 @@ func (p *process) startNode(first func()) {
 	}
 	node := cluster.New(cluster.Config{
 		Self: m.id, ProcessID: w.rng.Uint64(), ProtocolVersion: m.version, Addr: m.addr,
-		SeedAddrs: seeds, Zone: m.zone, Hosts: p.hosts,
+		SeedAddrs: seeds, Zone: m.zone, Hosts: p.hosts, Clocks: p.clocks,
 		Catalog: p.catalog, Network: p, Dir: "lanes", LogOptions: p.options(m.disk), LowOnDisk: func() bool { return false },
 		RepairBytesPerSec: func() int64 { return cmp.Or(m.repairBytesPerSec.Load(), 64<<20) },
 		Rejoin:            m.rejoin, Now: p.now, Elapsed: func() time.Duration { return time.Since(start) + 1000 },

@@ -134,7 +134,7 @@ func (g *group) removeObsoleteOffsets(nowMillis int64) {
 			g.removeTopic(topic)
 		}
 	}
-	cutoff := nowMillis - g.table.config.OffsetRetention.Milliseconds()
+	cutoff := g.table.cutoffMillis(nowMillis, g.table.config.OffsetRetention)
 	if !g.isIdle() || g.emptySinceMillis > cutoff || g.oldestCommitMillis > cutoff {
 		return
 	}

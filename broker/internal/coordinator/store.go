@@ -74,6 +74,7 @@ func (c *Coordinator) load(ctx context.Context, s *shard.Shard) (*table, error) 
 		return nil, err
 	}
 	t := &table{config: &c.config, store: store, closed: make(chan struct{}), groups: map[Key]*group{}}
+	t.loadedAt = c.config.Elapsed()
 	l := loader{table: t, memberships: make(map[*group]map[string][]byte)}
 	var entryErr error
 	possiblyStale, err := store.Scan(ctx, func(key, value []byte) {

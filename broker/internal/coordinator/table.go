@@ -25,9 +25,10 @@ const (
 // A table holds the groups of one shard for one period of leadership. Unless a method says otherwise, its caller
 // holds mu, which also guards the groups.
 type table struct {
-	config *Config
-	store  *shard.ExclusiveCache
-	closed chan struct{} // closed when the table is dropped
+	config   *Config
+	store    *shard.ExclusiveCache
+	closed   chan struct{} // closed when the table is dropped
+	loadedAt time.Duration // on the clock Config.Elapsed
 	// acceptsCommits is set once a probe has shown that the log accepts commits. Without the probe, every commit
 	// on a full disk would invalidate the table and cause a load.
 	acceptsCommits atomic.Bool
@@ -305,6 +306,12 @@ func (t *table) findGroup(key Key) *group {
 	return t.groups[key]
 }
 
+// cutoffMillis returns the latest stored Unix time that is certainly maxAge old, whichever leader has written it.
+func (t *table) cutoffMillis(nowMillis int64, maxAge time.Duration) int64 {
+	allowance := t.store.Shard().SkewAllowance(maxAge, t.config.Elapsed()-t.loadedAt)
+	return nowMillis - maxAge.Milliseconds() - allowance.Milliseconds()
+}
+
 // sweepIfDue removes expired offsets, idle groups, and the state of deleted streams and namespaces. It locks the
 // table.
 func (t *table) sweepIfDue() {
@@ -318,13 +325,14 @@ func (t *table) sweepIfDue() {
 	}
 	t.nextSweep = elapsed + min(sweepInterval, t.config.OffsetRetention)
 	nowMillis := t.config.Now().UnixMilli()
+	idleCutoff := t.cutoffMillis(nowMillis, idleGroupLifetime)
 	for key := range t.groups {
 		g := t.findGroup(key)
 		if g == nil {
 			continue
 		}
 		g.removeObsoleteOffsets(nowMillis)
-		isIdle := len(g.topics) == 0 && g.isIdle() && nowMillis-g.emptySinceMillis >= idleGroupLifetime.Milliseconds()
+		isIdle := len(g.topics) == 0 && g.isIdle() && g.emptySinceMillis <= idleCutoff
 		if isIdle {
 			g.setMembership(g.newClassicMembership())
 		}

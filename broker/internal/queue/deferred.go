@@ -16,7 +16,7 @@ const blockOffsets = 1 << 14
 // A deferredRecord is a record that a group has passed, but that may not be delivered yet.
 type deferredRecord struct {
 	offset    record.Offset
-	dueMicros int64  // wall-clock time before which the record is not delivered, or 0
+	dueMicros int64  // the delivery time or, if attempts is not 0, the end of the retry delay; may be 0
 	keyHash   uint64 // 0 if the record is not ordered
 	attempts  uint16 // number of deliveries so far
 }

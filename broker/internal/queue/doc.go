@@ -59,7 +59,7 @@
 //     increments. Replaying a suffix of the changelog onto any later state is therefore idempotent.
 //  3. Apply keeps an undo record for each change until Commit. A checkpoint contains only committed
 //     changes.
-//  4. Only [Group.ExpireLeases], [Group.RestartLeases] and [Group.AdoptRetryDelays] change the state
+//  4. Only [Group.ExpireLeases] and [Group.RestartLeases] change the state
 //     without a change. Two states with the same changes differ at most in their deadlines.
 //  5. A dead letter has a copy of its record in the changelog, and a redriven record keeps that copy.
 //  6. A change affects one checkpoint partition. Moving a record between the records in flight and the

@@ -23,7 +23,9 @@ func (g *Group) RecheckHeld() int {
 	held := x.held
 	x.held = nil
 	for _, c := range held {
-		x.candidates.push(c)
+		if r, _, ok := g.waitingRecord(c.offset); ok {
+			x.offer(r)
+		}
 	}
 	return len(held)
 }

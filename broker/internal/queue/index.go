@@ -22,6 +22,7 @@ type index struct {
 	// candidates holds every waiting record without a key, and the first waiting record of every key that
 	// has no holder. It may also hold outdated elements, which takeDue skips.
 	candidates dueQueue
+	retries    dueQueue    // replaces candidates for retries, whose times are on the clock of leases
 	held       []candidate // the elements that Admission.IsHeld has removed from candidates
 }
 
@@ -62,6 +63,7 @@ func (x *index) memoryBytes() int64 {
 	}
 	const waitingBytes = 16 // an offset, and the spare capacity of its slice
 	variable := x.peakKeys*keyStateBytes + x.waitingCount*waitingBytes + x.candidates.memoryBytes()
+	variable += x.retries.memoryBytes()
 	variable += cap(x.held) * int(unsafe.Sizeof(candidate{}))
 	return int64(unsafe.Sizeof(*x)) + int64(variable)
 }
@@ -69,7 +71,7 @@ func (x *index) memoryBytes() int64 {
 // shrink frees unused memory. It returns nil if the index should be discarded instead.
 func (x *index) shrink() *index {
 	waiting := x.group.waitingCount()
-	if len(x.keys) == 0 && waiting == 0 || x.candidates.Len() > 2*waiting+dueQueueChunk {
+	if len(x.keys) == 0 && waiting == 0 || x.candidates.Len()+x.retries.Len() > 2*waiting+dueQueueChunk {
 		return nil
 	}
 	if x.peakKeys > 4*len(x.keys) { // a Go map never shrinks
@@ -130,7 +132,7 @@ func (x *index) addHolders(keyHash uint64, delta int32) {
 
 func (x *index) addWaiting(r deferredRecord) {
 	if r.keyHash == 0 {
-		x.candidates.push(candidate{r.dueMicros, r.offset})
+		x.offer(r)
 		return
 	}
 	k := x.keys[r.keyHash]
@@ -177,15 +179,43 @@ func (x *index) storeKey(keyHash uint64, k keyState) {
 func (x *index) offerFirst(k keyState) {
 	if k.holders == 0 && len(k.waiting) > 0 {
 		r, _, _ := x.group.waitingRecord(k.waiting[0])
-		x.candidates.push(candidate{r.dueMicros, k.waiting[0]})
+		r.offset = k.waiting[0]
+		x.offer(r)
 	}
+}
+
+// offer makes a waiting record a candidate.
+func (x *index) offer(r deferredRecord) {
+	q := &x.candidates
+	if r.attempts > 0 {
+		q = &x.retries
+	}
+	q.push(candidate{r.dueMicros, r.offset})
+}
+
+// nextDue returns the queue whose first candidate is due next, and the wall-clock time at which it is due.
+// q is nil if there are no candidates.
+func (x *index) nextDue(retryOffsetMicros int64) (q *dueQueue, dueMicros int64) {
+	if x.candidates.Len() > 0 {
+		q, dueMicros = &x.candidates, x.candidates.at(0).dueMicros
+	}
+	if x.retries.Len() > 0 {
+		if due := x.retries.at(0).dueMicros - retryOffsetMicros; q == nil || due < dueMicros {
+			return &x.retries, due
+		}
+	}
+	return q, dueMicros
 }
 
 // takeDue removes the candidate that has been due for the longest time, and reserves its key for the current
 // plan. ok is false if no candidate is due.
 func (x *index) takeDue(a *Admission) (r deferredRecord, isRedrive, ok bool) {
-	for x.candidates.Len() > 0 && x.candidates.at(0).dueMicros <= a.NowMicros {
-		c := x.candidates.pop()
+	for {
+		q, dueMicros := x.nextDue(a.RetryOffsetMicros)
+		if q == nil || dueMicros > a.NowMicros {
+			return deferredRecord{}, false, false
+		}
+		c := q.pop()
 		r, isRedrive, ok = x.group.waitingRecord(c.offset)
 		if !ok || r.dueMicros != c.dueMicros {
 			continue
@@ -203,7 +233,6 @@ func (x *index) takeDue(a *Admission) (r deferredRecord, isRedrive, ok bool) {
 			return r, isRedrive, true
 		}
 	}
-	return deferredRecord{}, false, false
 }
 
 // A candidate is a waiting record that may be admitted at its due time.

@@ -13,7 +13,7 @@ type entry struct {
 	deadlineMicros      int64         // end of the lease or retry delay in Unix microseconds, or 0
 	changelogCopyOffset record.Offset // changelog offset of the record's copy, or 0
 	keyHash             uint64        // 0 if the record is not ordered; see KeyHashOf
-	leaseMillis         uint32        // duration of the lease in a key-ordered group, or 0
+	leaseMillis         uint32        // duration of the lease in an ordered group, or 0
 	member              uint32        // the lease holder; for a dead letter, its DeadLetterQuotaBytes
 	attempts            uint16        // number of deliveries so far
 	state               entryState

@@ -3,7 +3,6 @@ package queue
 import (
 	"cmp"
 	"slices"
-	"time"
 
 	"felix/wal/record"
 )
@@ -29,6 +28,8 @@ func KeyHashOf(key []byte) uint64 {
 type Admission struct {
 	NowMicros int64           // wall-clock time in Unix microseconds
 	Scanned   []ScannedRecord // consecutive records, starting at the group's NextOffset
+	// RetryOffsetMicros is the time on the clock of leases and retry delays minus NowMicros.
+	RetryOffsetMicros int64
 	// MaxAdmitted and MaxDeferred limit the records that the call admits and defers. MaxKeyBlocked limits
 	// the deferred records that are already due.
 	MaxAdmitted, MaxDeferred, MaxKeyBlocked int
@@ -129,14 +130,13 @@ func (p *Plan) planScannedRecords(x *index, a *Admission) (handled int) {
 }
 
 // DeferRetries moves up to max records that are in a retry delay from the records in flight to the deferred
-// records. clockOffsetMicros is the wall-clock time minus the time on the clock of lease deadlines.
-func (g *Group) DeferRetries(p *Plan, max int, clockOffsetMicros int64, write WriteFunc) {
+// records.
+func (g *Group) DeferRetries(p *Plan, max int, write WriteFunc) {
 	p.reset()
 	for _, e := range g.inFlight.entries {
 		// A redriven record stays, because only an entry in flight can refer to its copy.
 		if e.state == stateRetryDelay && e.changelogCopyOffset == 0 && len(p.deferred) < max {
-			dueMicros := e.deadlineMicros + clockOffsetMicros
-			p.deferred = append(p.deferred, deferredRecord{e.offset, dueMicros, e.keyHash, e.attempts})
+			p.deferred = append(p.deferred, deferredRecord{e.offset, e.deadlineMicros, e.keyHash, e.attempts})
 		}
 	}
 	g.writeByBlock(p, opDefer, p.deferred, write)
@@ -176,11 +176,13 @@ func (g *Group) IsDeferred(o record.Offset) bool {
 
 // NextDueMicros returns a wall-clock time before which no waiting record becomes due, in Unix microseconds.
 // ok is false if the passing of time cannot make any record available. It requires a preceding Admit.
-func (g *Group) NextDueMicros() (micros int64, ok bool) {
-	if g.index == nil || g.index.candidates.Len() == 0 {
+// See Admission for retryOffsetMicros.
+func (g *Group) NextDueMicros(retryOffsetMicros int64) (micros int64, ok bool) {
+	if g.index == nil {
 		return 0, false
 	}
-	return g.index.candidates.at(0).dueMicros, true
+	q, micros := g.index.nextDue(retryOffsetMicros)
+	return micros, q != nil
 }
 
 // UncommittedDeferrals returns the number of records that uncommitted changes have deferred. Each needs
@@ -205,32 +207,13 @@ func (g *Group) FirstNewOffset(runs []RecordRange) record.Offset {
 }
 
 // RestartLeases makes every lease that has a duration run for that duration from now on. A new leader calls
-// it, because the deadlines stem from another clock, and a lease that ended early would let two consumers
-// work on one key.
+// it, because a standalone broker cannot tell downtime from a clock that was set forward, and a lease that
+// ended early would let two consumers work on one key.
 func (g *Group) RestartLeases(nowMicros int64) {
 	for _, e := range g.inFlight.entries {
 		if e.state == stateLeased && e.leaseMillis != 0 {
 			e.deadlineMicros = nowMicros + 1000*int64(e.leaseMillis)
 			g.inFlight.put(e)
 		}
-	}
-}
-
-// AdoptRetryDelays converts the deadlines of retry delays to the clock of a new leader, so that a clock error
-// does not hold back a record and its key. nowMicros is the time on the clock of deadlines, which keeps the error
-// that the wall clock had when it started. Each delay ends by the later of that clock and wallMicros. A delay ends
-// at once if it has more time left than any retry can have. maxNackDelay is the longest delay of a nack.
-func (g *Group) AdoptRetryDelays(nowMicros, wallMicros int64, maxNackDelay time.Duration) {
-	for _, e := range g.inFlight.entries {
-		if e.state != stateRetryDelay {
-			continue
-		}
-		leftMicros := e.deadlineMicros - max(nowMicros, wallMicros)
-		longest := max(maxNackDelay, g.RetryDelay(e.attempts, LeaseDefaultBackoff))
-		if leftMicros < 0 || leftMicros > longest.Microseconds() {
-			leftMicros = 0
-		}
-		e.deadlineMicros = nowMicros + leftMicros
-		g.inFlight.put(e)
 	}
 }

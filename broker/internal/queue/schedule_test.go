@@ -100,7 +100,7 @@ func (r *orderedRun) step() {
 		r.apply(g.AppendDiscardDeadLetter(nil, letter.offset))
 		r.finished[letter.offset] = true
 	case choice == 19:
-		g.DeferRetries(&r.plan, 3, 0, r.write)
+		g.DeferRetries(&r.plan, 3, r.write)
 	case choice == 20 && rng.IntN(8) == 0:
 		r.loseRecords(min(g.Position()+record.Offset(rng.IntN(8)), r.base+record.Offset(len(r.records))))
 	case choice == 21:

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"sync/atomic"
+	"time"
 
 	"felix/core"
 	"felix/wal"
@@ -23,6 +24,7 @@ type shardLog struct {
 	startOffset   record.Offset // oldest retained offset
 	durableOffset record.Offset // end of the records that the lane has reported as durable
 	awaitingDisk  appendQueue   // appends that wait for the lane, in response order
+	servedSince   time.Duration // loop time at which this broker last began to serve the shard
 
 	archiveReads []*archiveRead // reads in flight; at most one per subscription
 

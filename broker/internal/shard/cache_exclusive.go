@@ -31,6 +31,9 @@ type ExclusiveCache struct {
 	writtenUpTo   record.Offset // the end of the changes that the owner has seen; owned by the loop
 }
 
+// Shard returns the shard to which x writes.
+func (x *ExclusiveCache) Shard() *Shard { return x.shard }
+
 // OpenExclusiveOffCore returns a new writer of the cache shard, which invalidates all earlier writers. It
 // returns ErrNotLeader if this broker does not serve the shard.
 func (s *Shard) OpenExclusiveOffCore() (*ExclusiveCache, error) {

@@ -74,7 +74,7 @@ func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 			return
 		}
 	}
-	now := c.shard.host.monotonicUnixMicros(l) / 1000
+	now := c.changelog.nowMicros(l) / 1000
 	if r.Op == ListCounters {
 		r.listCounters(l, now)
 		return
@@ -175,7 +175,8 @@ const counterPageBytes = 4 << 10
 
 // listCounters serves ListCounters. The next cursor travels in the field Counter; see Page.
 func (r *cacheCall) listCounters(l *core.Loop, nowMillis int64) {
-	page := r.store.ListCounters(r.Result, r.Cursor, r.Key, nowMillis, counterPageBytes)
+	clockOffsetMillis := r.store.changelog.clockOffsetMicros(l) / 1000
+	page := r.store.ListCounters(r.Result, r.Cursor, r.Key, nowMillis, clockOffsetMillis, counterPageBytes)
 	if r.MaxResultBytes > 0 && len(page.Encoded) > r.MaxResultBytes {
 		r.ValueBytes = len(page.Encoded)
 		r.finish(l, TooLarge)

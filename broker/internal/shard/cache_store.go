@@ -190,7 +190,7 @@ func (c *cacheStore) expireKeys(l *core.Loop) {
 		c.scheduleExpiry(l, keyExpiryInterval)
 		return
 	}
-	now := c.shard.host.monotonicUnixMicros(l) / 1000
+	now := c.changelog.nowMicros(l) / 1000
 	var soonest int64
 	h := c.shard.host
 	var changes []byte

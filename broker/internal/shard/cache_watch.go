@@ -107,6 +107,8 @@ type Watch struct {
 	oldestNeededOffset     atomic.Uint64
 	trimProtectionDeadline time.Duration // loop time after which trimming ignores oldestNeededOffset
 	err                    error         // why the watch cannot start
+
+	clockOffsetMicros int64 // changelog.clockOffsetMicros, for the goroutine that reads the history
 }
 
 // A watchSet holds the watches of a cache shard. It is owned by the shard's loop.
@@ -160,6 +162,7 @@ func (s *Shard) Watch(l *core.Loop, w *Watch) {
 		start = end // an in-memory cache keeps no history
 	}
 	w.VersionBase = s.versionBase
+	w.clockOffsetMicros = s.ensureChangelog().clockOffsetMicros(l)
 	switch {
 	case ws.count >= s.host.fanoutState.Limits().Subscriptions:
 		w.Done.OnWatching(l, fanout.ErrTooManySubscriptions)
@@ -196,7 +199,7 @@ func (s *Shard) Watch(l *core.Loop, w *Watch) {
 		}
 		return
 	}
-	if e := s.cacheStore.Lookup(false, []byte(w.Key), s.host.monotonicUnixMicros(l)/1000); e.Found || e.PossiblyStale {
+	if e := s.cacheStore.Lookup(false, []byte(w.Key), s.changelog.nowMicros(l)/1000); e.Found || e.PossiblyStale {
 		w.addInitialValue([]byte(w.Key), &e)
 	}
 	ws.changelog.waitForCommit(l, w.requiredCommitOffset, w)
@@ -299,7 +302,7 @@ func (ws *watchSet) continueScan(l *core.Loop) {
 	for _, w := range ws.inCurrentScan {
 		prefix = prefix[:commonPrefixLength(prefix, w.Key)]
 	}
-	now, keys := s.host.monotonicUnixMicros(l)/1000, scanKeysPerStep/len(ws.inCurrentScan)
+	now, keys := s.changelog.nowMicros(l)/1000, scanKeysPerStep/len(ws.inCurrentScan)
 	ws.scanCursor = s.cacheStore.Scan(ws.scanCursor, []byte(prefix), now, keys, func(key []byte, e cache.Entry) {
 		for _, w := range ws.inCurrentScan {
 			if hasPrefix(key, w.Key) {
@@ -398,7 +401,8 @@ func (ws *watchSet) onCommitted(c *cache.Change) {
 		if len(ws.recipients) == before {
 			continue
 		}
-		event := encoder.AppendEvent(h.watchEventBuf[:0], newCacheEvent(c, ws.shard.versionBase))
+		clockOffsetMicros := ws.shard.changelog.clockOffsetMicros(h.loop)
+		event := encoder.AppendEvent(h.watchEventBuf[:0], newCacheEvent(c, ws.shard.versionBase, clockOffsetMicros))
 		if cap(event) <= maxScratchBytes {
 			h.watchEventBuf = event
 		}
@@ -431,10 +435,10 @@ type EventEncoder interface {
 }
 
 // newCacheEvent returns the event for c. base is the shard's version base.
-func newCacheEvent(c *cache.Change, base record.Offset) CacheEvent {
+func newCacheEvent(c *cache.Change, base record.Offset, clockOffsetMicros int64) CacheEvent {
 	return CacheEvent{
 		Key: c.Key, Value: c.Value, HasValue: c.Op == cache.Put,
-		Version: base + c.Version, ExpiresAtMillis: uint64(c.ExpiresMillis),
+		Version: base + c.Version, ExpiresAtMillis: uint64(cache.UnixExpiry(c.ExpiresMillis, clockOffsetMicros/1000)),
 	}
 }
 
@@ -509,7 +513,7 @@ func (w *Watch) WriteInitialEventsOffCore(ctx context.Context, write func(events
 			failed = err
 			break
 		}
-		events = w.Encoder.AppendEvent(events, newCacheEvent(c, w.VersionBase))
+		events = w.Encoder.AppendEvent(events, newCacheEvent(c, w.VersionBase, w.clockOffsetMicros))
 		if len(events) >= watchWriteBytes {
 			if err := write(events); err != nil {
 				return err

@@ -147,6 +147,7 @@ type changelog struct {
 
 	checkpoint checkpoint
 	compaction compaction
+	clock      deadlineClock
 }
 
 // A pendingCommit is a commitWaiter with the offset that it waits for.
@@ -478,6 +479,9 @@ func (cl *changelog) buildBatch(l *core.Loop) (*wal.Batch, error) {
 			return nil, err
 		}
 	}
+	if err := cl.saveClockIfDue(l); err != nil {
+		return nil, err
+	}
 	ln.changelogBatch = wal.Batch{
 		Kind: wal.KindRecords, Shard: cl.id, Base: base, Count: cl.bufferedChanges,
 		Time: cl.host.appendMicros(l), Records: cl.buffer, ReservedBytes: cl.reservedBytes,
@@ -628,8 +632,8 @@ func (cl *changelog) displayName() string {
 	return name
 }
 
-// monotonicUnixMicros returns the Unix time in microseconds that lease deadlines and key expiry
-// use. This clock starts at the wall clock time, or at the time of the last write to the host's
+// monotonicUnixMicros returns the Unix time in microseconds that drives the deadlineClock of each
+// changelog. This clock starts at the wall clock time, or at the time of the last write to the host's
 // lanes if that is later. It then advances with the monotonic clock, so a wall clock jump expires
 // nothing early while the broker runs.
 func (h *Host) monotonicUnixMicros(l *core.Loop) int64 {

@@ -18,6 +18,7 @@ import (
 //	slotFirstPartition+n  the state of partition n at the slot's offset
 //	slotCheckpoint        an offset up to which the saved partitions include all changes
 //	slotOldestDeletion    the time of the oldest deletion whose data may still be on disk
+//	slotClock             the clockAnchor of the changelog's deadlines
 type checkpoint struct {
 	partitions           []checkpointPartition // the partitions of all state machines; nil before the first change
 	completeUpTo         record.Offset         // the offset stored in slotCheckpoint
@@ -38,6 +39,7 @@ const (
 	slotNoOp           = 0 // marks a change that has no effect
 	slotCheckpoint     = 4
 	slotOldestDeletion = 5  // i64 little-endian Unix microseconds, or 0 for none
+	slotClock          = 8  // the log of a stream's records uses this number for slotHasDelays
 	slotFirstPartition = 10 // the first of checkpointPartitions consecutive slots
 
 	checkpointPartitions = int(changeIdempotentWrite)*partitionsPerMachine + 1
@@ -192,6 +194,9 @@ func (cl *changelog) restore(state wal.ShardState, r restorer) {
 	if slices.Contains(state.Slots, slotOldestDeletion) {
 		value, _, _ := read(slotOldestDeletion)
 		r.applyChange(func() { cl.compaction.restoreOldestDeletion(value) })
+	}
+	if value, _, ok := read(slotClock); ok {
+		r.applyChange(func() { cl.clock.restore(value) })
 	}
 	c.partitions = make([]checkpointPartition, checkpointPartitions)
 	first := state.End

@@ -139,6 +139,18 @@
 // it delivers them (queue_admission.go, queue_scan.go). The scan advances only while consumers poll. A snapshot
 // slot marks the shards with delayed records, so other shards pay nothing.
 //
+// # Time
+//
+// TTLs, leases and retry delays are deadlines on a clock that belongs to their changelog (changelog_clock.go).
+// It starts at the Unix time and advances with the leader's monotonic clock. Ahead of its first deadline, each
+// leader stores an anchor, which relates that clock to the leader's own clocks. The next leader continues at the
+// anchor's time plus a lower bound on the anchor's age (package clocks). A failover, move or restart can therefore
+// lose time but never gains any, and rewrites no deadline. A standalone broker has to trust its wall clock for
+// its downtime, so the leases of ordered groups also start again.
+//
+// Retention and message IDs measure the age of record timestamps, which are wall-clock times. A new leader adds
+// Shard.SkewAllowance to their limits. Delivery times are compared with the slowest wall clock of the cluster.
+//
 // # Producers with epochs
 //
 // A Kafka producer numbers records instead of batches, and restarts at 0 with each new epoch. Its batches

@@ -50,6 +50,8 @@ func (s *Shard) applyReplicated(l *core.Loop, b *wal.Batch) {
 		s.log.startOffset = max(s.log.startOffset, b.Base)
 	case isChangelog && b.Kind == wal.KindSnapshotSlot && b.Slot == slotOldestDeletion:
 		s.ensureChangelog().compaction.restoreOldestDeletion(b.Records)
+	case isChangelog && b.Kind == wal.KindSnapshotSlot && b.Slot == slotClock:
+		s.ensureChangelog().clock.restore(b.Records)
 	case !isChangelog && b.Kind == wal.KindSnapshotSlot && b.Slot == slotHasDelays:
 		s.log.hasDelays = true
 	case !isChangelog && b.Kind == wal.KindSnapshotSlot && b.Slot == slotMessageIDs:

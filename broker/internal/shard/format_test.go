@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/clocks"
 	"felix/core"
 	"felix/netio/wire"
 	"felix/wal"
@@ -339,4 +340,11 @@ func TestForwardFrameFormats(t *testing.T) {
 
 func TestForwardedPayloadLimitCoversClientFrames(t *testing.T) {
 	check(t, "maxForwardedPayloadBytes", maxForwardedPayloadBytes, wire.MaxFrameBytes)
+}
+
+func TestClockAnchorFormat(t *testing.T) {
+	anchor := clockAnchor{1, clocks.Reading{ProcessID: 2, UptimeMicros: 3, WallMicros: 4}}
+	var c deadlineClock
+	c.restore(checkGoldenBytes(t, "clock_anchor.hex", anchor.encode()))
+	check(t, "anchor", c.anchor, anchor)
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/puzpuzpuz/xsync/v3"
 
 	"felix/broker/internal/cache"
+	"felix/broker/internal/clocks"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/quota"
 	"felix/core"
@@ -34,6 +35,9 @@ type HostConfig struct {
 	// NowMicros returns the Unix time in microseconds, for record timestamps. It is called on the
 	// loop, about once per pass that appends. If it is nil, the loop's clock is used.
 	NowMicros func() int64
+	// Clocks relates the clocks of other brokers to the loop's clock. All hosts of a broker share it with the
+	// cluster node. If it is nil, the host knows only its wall clock.
+	Clocks *clocks.Table
 	// MaxBlockedRequests limits the requests that wait at one shard under backpressure. Further requests fail
 	// with Overloaded. Zero means 32,768, the number of publish slots of 64 cores.
 	MaxBlockedRequests int
@@ -160,6 +164,9 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 	}
 	if cfg.Tenants == nil {
 		cfg.Tenants = quota.NewTable(0)
+	}
+	if cfg.Clocks == nil {
+		cfg.Clocks = clocks.NewTable(0, l.Now)
 	}
 	cfg.MaxBlockedRequests = cmp.Or(cfg.MaxBlockedRequests, 32768)
 	cfg.MaxProducersPerShard = cmp.Or(cfg.MaxProducersPerShard, 4096)

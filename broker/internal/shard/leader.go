@@ -174,6 +174,7 @@ func (s *Shard) startServing(l *core.Loop) {
 			s.log.hasDelays = s.log.hasDelays || isMarked
 			s.log.hasMarkedDelays = false
 		}
+		s.log.servedSince = l.Now()
 		s.log.producerSnapshotter.markCurrent()
 		s.log.producerSnapshotter.fromPreviousLeader = s.producers.shardLRU.length > 0
 	}
@@ -198,6 +199,7 @@ func (cl *changelog) resumeAsLeader(l *core.Loop) {
 	for i := range c.partitions {
 		c.partitions[i].savedUpTo = max(c.completeUpTo, saved[slotFirstPartition+i])
 	}
+	cl.takeOverClock(l)
 	cl.resume(l)
 }
 

@@ -88,7 +88,7 @@ func (gs *consumerGroups) admitRecords(l *core.Loop, g *queue.Group) *queue.Grou
 	if capacity <= 0 {
 		return g // a later poll or settlement continues
 	}
-	a := queue.Admission{NowMicros: gs.deliveryClockMicros(l), MaxAdmitted: capacity}
+	a := queue.Admission{NowMicros: gs.deliveryClockMicros(l), RetryOffsetMicros: gs.retryOffsetMicros(l), MaxAdmitted: capacity}
 	var scan *groupScan
 	if mustScan {
 		scan = gs.scanOf(g)
@@ -135,18 +135,24 @@ func (gs *consumerGroups) readyCount(g *queue.Group) int {
 	return g.AvailableCount(g.NextOffset, math.MaxInt, true)
 }
 
-// deliveryClockMicros returns the time with which delivery times are compared. It is the wall clock, because
-// publishers choose the times. While that clock may be wrong, no delayed record is due.
+// deliveryClockMicros returns the time with which delivery times are compared. Publishers choose those times, so
+// it is the slowest wall clock of the cluster. While the local clock may be wrong, no delayed record is due.
 func (gs *consumerGroups) deliveryClockMicros(l *core.Loop) int64 {
 	if gs.shard.host.clockUnreliable {
 		return 0
 	}
-	return gs.shard.host.appendMicros(l)
+	h := gs.shard.host
+	return h.cfg.Clocks.SlowestWallMicros(h.appendMicros(l), l.Now())
+}
+
+// retryOffsetMicros returns queue.Admission.RetryOffsetMicros.
+func (gs *consumerGroups) retryOffsetMicros(l *core.Loop) int64 {
+	return gs.nowMicros(l) - gs.deliveryClockMicros(l)
 }
 
 // scheduleNextDue ensures that expireLeases runs when the next deferred record of g is due.
 func (gs *consumerGroups) scheduleNextDue(l *core.Loop, g *queue.Group) {
-	due, ok := g.NextDueMicros()
+	due, ok := g.NextDueMicros(gs.retryOffsetMicros(l))
 	// If a record is already due and others are ready, the next poll continues the admission.
 	if wait := due - gs.deliveryClockMicros(l); ok && (wait > 0 || gs.readyCount(g) == 0) {
 		wait = min(max(wait, leaseCheckInterval.Microseconds()), clockCheckInterval.Microseconds())
@@ -175,8 +181,7 @@ func (gs *consumerGroups) deferRetries(l *core.Loop, g *queue.Group) {
 	counts := g.Counts()
 	n := gs.deferralCapacity(counts, min(counts.Retrying, maxAdmissionRecords))
 	if n > 0 && gs.reserveForAdmission(l, g, n) {
-		clockOffsetMicros := gs.shard.host.appendMicros(l) - gs.nowMicros(l)
-		g.DeferRetries(&gs.shard.host.groupPlan, n, clockOffsetMicros, gs.changeWriter(l))
+		g.DeferRetries(&gs.shard.host.groupPlan, n, gs.changeWriter(l))
 	}
 }
 

@@ -40,7 +40,8 @@ const (
 //	queue_dead_letters.go  records that have used all attempts become dead letters
 type consumerGroups struct {
 	*queue.State
-	shard *Shard
+	shard     *Shard
+	changelog *changelog
 
 	waitingPolls          map[string][]*GroupRequest // by group, oldest first
 	lastReclaimConnection map[groupMember]uint64     // the connection on which each member last reclaimed its leases
@@ -58,7 +59,7 @@ type consumerGroups struct {
 	scannedBytes        int64                 // the memory of the records of scans
 
 	expiryTimer    core.Timer
-	timerDueMicros int64            // when expiryTimer fires, on the clock of Host.monotonicUnixMicros
+	timerDueMicros int64            // when expiryTimer fires, on the changelog's deadlineClock
 	onTimer        func(*core.Loop) // expireLeases, stored to avoid an allocation
 
 	initialExpiryDone     bool          // expireLeases has run since this broker began serving the shard
@@ -107,6 +108,7 @@ type groupMember struct {
 func newConsumerGroups(s *Shard) *consumerGroups {
 	gs := &consumerGroups{
 		State: queue.New(uint16(min(s.GroupLimits().MaxAttempts, math.MaxUint16))), shard: s,
+		changelog:             s.changelog,
 		waitingPolls:          make(map[string][]*GroupRequest),
 		lastReclaimConnection: make(map[groupMember]uint64),
 		soloDeliveryMembers:   make(map[string]uint32),
@@ -328,7 +330,7 @@ func (gs *consumerGroups) isActive() bool {
 }
 
 // nowMicros returns the current time on the clock of lease deadlines.
-func (gs *consumerGroups) nowMicros(l *core.Loop) int64 { return gs.shard.host.monotonicUnixMicros(l) }
+func (gs *consumerGroups) nowMicros(l *core.Loop) int64 { return gs.changelog.nowMicros(l) }
 
 // appendChange appends a change of g to the changelog, applies it, and returns its offset. It keeps
 // the memory of change for reuse.

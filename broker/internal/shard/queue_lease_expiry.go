@@ -23,7 +23,6 @@ func (gs *consumerGroups) expireLeases(l *core.Loop) {
 	for _, g := range gs.Groups() {
 		if isFirstRun {
 			g.RestartLeases(now)
-			g.AdoptRetryDelays(now, gs.shard.host.appendMicros(l), gs.shard.GroupLimits().MaxVisibility)
 		}
 		if at := g.ExpireLeases(now); at != 0 && (next == 0 || at < next) {
 			next = at
@@ -41,8 +40,8 @@ func (gs *consumerGroups) expireLeases(l *core.Loop) {
 	}
 }
 
-// scheduleExpiry ensures that expireLeases runs no later than at, a time on the clock of
-// Host.monotonicUnixMicros. It does nothing if at is 0.
+// scheduleExpiry ensures that expireLeases runs no later than at, a time on the changelog's
+// deadlineClock. It does nothing if at is 0.
 func (gs *consumerGroups) scheduleExpiry(l *core.Loop, at int64) {
 	if at == 0 || gs.expiryTimer.Armed() && gs.timerDueMicros <= at {
 		return

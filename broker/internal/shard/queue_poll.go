@@ -69,7 +69,7 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest
 	r.DeliverySequence = uint64(s.ensureChangelog().nextOffset())
 	r.FirstNewOffset = g.FirstNewOffset(r.Claims)
 	lease := queue.Claim{MemberID: r.MemberID, DeadlineMicros: due, DeliveryID: r.DeliveryID}
-	lease.LeaseMillis = restartableLeaseMillis(g, leaseTime)
+	lease.LeaseMillis = gs.restartableLeaseMillis(g, leaseTime)
 	if r.Prefetch {
 		lease.Mode = queue.LeaseUnstarted | queue.LeaseDefaultBackoff
 	}
@@ -89,8 +89,8 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest
 }
 
 // restartableLeaseMillis returns queue.Claim.LeaseMillis for a lease of g with the given duration.
-func restartableLeaseMillis(g *queue.Group, d time.Duration) uint32 {
-	if g.Config.Ordering != queue.OrderingKey {
+func (gs *consumerGroups) restartableLeaseMillis(g *queue.Group, d time.Duration) uint32 {
+	if !gs.isOrdered(g) {
 		return 0
 	}
 	return uint32(min(d.Milliseconds()+1, math.MaxUint32))

@@ -119,7 +119,7 @@ func (gs *consumerGroups) settleRun(l *core.Loop, g *queue.Group, r *GroupReques
 			due = max(due, c.DeadlineMicros) // a periodic renewal must not shorten a longer lease
 		}
 		c.DeadlineMicros = due
-		c.LeaseMillis = restartableLeaseMillis(g, time.Duration(due-gs.nowMicros(l))*time.Microsecond)
+		c.LeaseMillis = gs.restartableLeaseMillis(g, time.Duration(due-gs.nowMicros(l))*time.Microsecond)
 		c.MemberID = cmp.Or(r.MemberID, c.MemberID)
 		gs.scheduleExpiry(l, due)
 		gs.appendChange(l, g, g.AppendLease(buf, []queue.RecordRange{run}, c))

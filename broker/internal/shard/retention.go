@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"math"
 	"time"
 
 	"felix/core"
@@ -73,6 +74,10 @@ func (h *Host) checkRetention(l *core.Loop) {
 			retention := s.logRetention()
 			if retention.MaxAge > 0 && s.ids != nil {
 				retention.MaxAge = max(retention.MaxAge, s.idLifetime()) // the IDs are restored from the records
+			}
+			if retention.MaxAge > 0 {
+				allowance := s.SkewAllowance(retention.MaxAge, l.Now()-s.log.servedSince)
+				retention.MaxAge += min(allowance, math.MaxInt64-retention.MaxAge)
 			}
 			logs = append(logs, retentionCheck{shard: s, retention: retention})
 			if h.clockUnreliable {

@@ -1,0 +1,264 @@
+package cluster_test
+
+import (
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"testing"
+	"time"
+
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/coordinator"
+	"felix/broker/internal/coordinator/consumer"
+	"felix/broker/internal/queue"
+	"felix/broker/internal/quota"
+	"felix/broker/internal/shard"
+	"felix/replicate/placement"
+	"felix/wal/record"
+)
+
+// This file compares leases, TTLs and windows with true time, which no machine's clock affects.
+
+const (
+	// timedPeriod is the length of every period in timedFeatures. It outlasts a leader change.
+	timedPeriod = 15 * time.Second
+	// timedSkew is small enough that the cluster lets every machine lead.
+	timedSkew = 8 * time.Second
+	// ttlResolution is the unit to which the start of a TTL is rounded down.
+	ttlResolution = time.Millisecond
+)
+
+// A timedFeature is a behaviour that lasts for timedPeriod.
+type timedFeature struct {
+	name     string
+	locate   func(*process) *shard.Shard
+	start    func(*process) bool // reports success
+	hasEnded func(*process) bool
+	// maxLate is how late the period may end if a broker has run throughout the leader change.
+	maxLate time.Duration
+}
+
+func timedFeatures() []timedFeature {
+	const exact, restarted = 200 * time.Millisecond, timedPeriod
+	inCache := func(p *process) *shard.Shard { return p.shard("cache", 0) }
+	inStream := func(p *process) *shard.Shard { return p.shard("short", 0) }
+	write := func(op shard.CacheOp, condition shard.CacheCondition) func(*process) bool {
+		return func(p *process) bool {
+			r := &shard.CacheRequest{Op: op, Condition: condition, Delta: 1, TTL: timedPeriod}
+			return p.doCache(r) && r.Applied
+		}
+	}
+	isAbsent := func(op shard.CacheOp) func(*process) bool {
+		return func(p *process) bool {
+			r := &shard.CacheRequest{Op: op, Delta: 1}
+			return p.doCache(r) && !r.Found
+		}
+	}
+	do := func(p *process, r *shard.GroupRequest) bool {
+		r.Group = "timed"
+		err := shard.DoGroupsOffCore(p.ctx, []*shard.Shard{inStream(p)}, []*shard.GroupRequest{r})
+		return err == nil && r.Outcome == shard.Succeeded
+	}
+	poll := func(p *process) bool {
+		r := &shard.GroupRequest{Op: shard.GroupPoll, MaxRecords: 2, Delay: timedPeriod}
+		defer r.Release()
+		return do(p, r) && len(r.Claims) > 0
+	}
+	// publish reports whether a new record was stored.
+	publish := func(p *process, headers record.Headers) bool {
+		a := &shard.Append{
+			Records: record.AppendWithAttributes(nil, "key", true, headers, nil), RecordCount: 1,
+			HasAttributes: true, HasIDs: headers != nil,
+		}
+		outcome := p.publish(inStream(p), a)[0]
+		_, isDuplicate := a.Duplicates.Locate(a.BaseOffset, 0)
+		return outcome == shard.Appended && !isDuplicate
+	}
+	publishID := func(p *process) bool { return publish(p, record.AppendID(nil, "id")) }
+	// lease leases two records and applies the operations to both.
+	lease := func(config shard.GroupConfig, ops ...shard.GroupOp) func(*process) bool {
+		return func(p *process) bool {
+			ok := do(p, &shard.GroupRequest{Op: shard.GroupConfigure, Config: config})
+			ok = ok && publish(p, nil) && publish(p, nil) && poll(p)
+			for _, op := range ops {
+				for offset := range record.Offset(2) {
+					ok = ok && do(p, &shard.GroupRequest{Op: op, Offset: offset, Attempts: 1, Delay: timedPeriod})
+				}
+			}
+			return ok && !poll(p) && do(p, &shard.GroupRequest{Op: shard.GroupDescribe}) // commits the delivery
+		}
+	}
+	patch := func(p *process, patch catalog.Patch) bool {
+		_, err := p.catalog.PatchStream(p.ctx, "t", "n", "short", patch)
+		return err == nil
+	}
+	lock := write(shard.PutValue, shard.IfAbsent)
+	return append(timedKafkaFeatures(), []timedFeature{
+		{"value", inCache, write(shard.PutValue, shard.Always), isAbsent(shard.GetValue), exact},
+		{"counter", inCache, write(shard.AddCounter, shard.Always), isAbsent(shard.AddCounter), exact},
+		{"lock", inCache, lock, lock, exact},
+		{"lease", inStream, lease(shard.GroupConfig{}), poll, exact},
+		{"extended lease", inStream, lease(shard.GroupConfig{}, shard.GroupExtend), poll, exact},
+		{"lease with one in flight", inStream, lease(shard.GroupConfig{MaxInFlight: 1}), poll, restarted},
+		{"lease with key order", inStream, lease(shard.GroupConfig{Ordering: queue.OrderingKey}), poll, restarted},
+		{"retry delay", inStream, lease(shard.GroupConfig{}, shard.GroupNack), poll, exact},
+		{"deferred retry", inStream, lease(shard.GroupConfig{MaxInFlight: 2}, shard.GroupNack), poll, exact},
+		{"delayed record", inStream, func(p *process) bool {
+			due := record.FormatDeliveryTime(time.Now().Add(timedPeriod))
+			headers, _ := record.AddHeader(nil, record.DeliverAtHeader, due)
+			return publish(p, headers)
+		}, poll, timedSkew + exact},
+		{"message ID", inStream, func(p *process) bool {
+			return patch(p, catalog.Patch{DedupWindow: new(timedPeriod)}) && publishID(p)
+		}, publishID, restarted},
+		{"retention", inStream, func(p *process) bool {
+			return patch(p, catalog.Patch{Retention: &shard.Retention{MaxAge: timedPeriod}}) && publish(p, nil)
+		}, func(p *process) bool {
+			start, _, _ := p.contents(inStream(p))
+			return start > 0
+		}, restarted},
+	}...)
+}
+
+func timedKafkaFeatures() []timedFeature {
+	caller := coordinator.Caller{
+		Key:    coordinator.Key{Tenant: "t", Namespace: "n", Name: "timed"},
+		MayUse: func(string) bool { return true }, MayUseAnyTopic: func() bool { return true },
+	}
+	outsider := coordinator.Sender{Generation: -1}
+	locate := func(p *process) *shard.Shard {
+		s, err := p.kafkaGroups().Locate(p.ctx, caller.Key)
+		p.w.must(err)
+		return s
+	}
+	// The commit of an outsider fails while the group has a member.
+	commit := func(p *process) bool {
+		commits := make([]coordinator.Commit, 1)
+		commits[0].Stream = p.stream("short")
+		return p.kafkaGroups().Commit(p.ctx, caller, outsider, commits) == nil
+	}
+	return []timedFeature{
+		{"Kafka offset", locate, commit, func(p *process) bool {
+			offsets, err := p.kafkaGroups().Fetch(p.ctx, caller, outsider, nil)
+			return err == nil && len(offsets) == 0
+		}, timedPeriod},
+		{"Kafka session", locate, func(p *process) bool {
+			join := &consumer.Heartbeat{MemberID: "member", RebalanceTimeout: time.Hour, Names: []string{"short"}}
+			_, err := p.kafkaGroups().ConsumerHeartbeat(p.ctx, caller, join, nil)
+			return err == nil
+		}, commit, timedPeriod},
+	}
+}
+
+// kafkaGroups returns the coordinator of a process, and starts it on the first call. Only the scenario calls it.
+func (p *process) kafkaGroups() *coordinator.Coordinator {
+	if p.coordinator == nil {
+		p.coordinator = coordinator.New(coordinator.Config{
+			Settings: coordinator.Settings{OffsetRetention: timedPeriod, ConsumerSessionTimeout: timedPeriod},
+			Catalog:  p.catalog, Tenants: quota.NewTable(0), Now: p.now, Elapsed: p.group.NowOffCore,
+			Log: slog.New(slog.DiscardHandler),
+		})
+		p.movers.Go(func() { p.coordinator.Run(p.ctx) })
+	}
+	return p.coordinator
+}
+
+// pinLane makes a machine the leader of a lane, and waits until it leads.
+func (w *world) pinLane(lane uint64, m *machine) {
+	w.command(func(v *placement.View) (*placement.Step, error) { return v.PinLeader(lane, m.name) })
+	w.eventually(m.name+" leads", m.process.catalog.Lane(w.layout().Lane(lane)).LeadsOffCore)
+}
+
+// The first machine has the true time and starts the period. The clocks of the other machines are skewed.
+func TestNoPeriodEndsEarlyUnderNewLeader(t *testing.T) {
+	changes := []struct {
+		name    string
+		maxLate time.Duration
+		apply   func(*world, *shard.Shard)
+	}{
+		{"failover", 0, func(w *world, _ *shard.Shard) { w.powerCut(w.machines[0]) }},
+		{"transfer", 0, func(w *world, s *shard.Shard) { w.pinLane(s.LaneID(), w.machines[1]) }},
+		{"move", 0, func(w *world, s *shard.Shard) {
+			p, lanes := w.machines[0].process, w.layout().DataLanes()
+			request := catalog.MoveRequest{Stream: s.Stream(), Shard: s.Index(), ToLane: lanes[0].ID}
+			if request.ToLane == s.LaneID() {
+				request.ToLane = lanes[1].ID
+			}
+			w.pinLane(request.ToLane, w.machines[1])
+			_, err := p.catalog.StartMove(p.ctx, request)
+			w.must(err)
+			w.expectMoveEnd(p.m, "")
+		}},
+		{"restart", timedPeriod, func(w *world, s *shard.Shard) {
+			w.changeAllAddrs(nil)()
+			w.pinLane(s.LaneID(), w.machines[1])
+		}},
+	}
+	for _, feature := range timedFeatures() {
+		for _, change := range changes {
+			for _, skew := range []time.Duration{timedSkew, -timedSkew} {
+				t.Run(fmt.Sprint(feature.name, "/", change.name, "/", skew), func(t *testing.T) {
+					runScenario(t, 3, func(w *world, _ *history) {
+						got := w.measurePeriod(feature, skew, change.apply)
+						if got < timedPeriod-ttlResolution || got > timedPeriod+feature.maxLate+change.maxLate {
+							t.Errorf("a period of %v has lasted %v", timedPeriod, got)
+						}
+					})
+				})
+			}
+		}
+	}
+}
+
+// measurePeriod starts the period of a feature, changes the leader of its shard, and returns the true duration.
+func (w *world) measurePeriod(f timedFeature, skew time.Duration, change func(*world, *shard.Shard)) time.Duration {
+	first := w.machines[0]
+	for _, m := range w.machines {
+		m.drift.Store(0)
+		m.skew.Store(int64(skew))
+	}
+	first.skew.Store(0)
+	s := f.locate(first.process)
+	w.pinLane(s.LaneID(), first)
+	sleep(time.Second)
+	start := time.Now()
+	if !f.start(first.process) {
+		w.t.Fatal("the period has not started")
+	}
+	sleep(time.Second)
+	change(w, s)
+	for ; time.Since(start) < 4*timedPeriod; sleep(100 * time.Millisecond) {
+		for _, p := range w.running() {
+			if f.locate(p).ServedLocally() && f.hasEnded(p) {
+				return time.Since(start)
+			}
+		}
+	}
+	return time.Since(start)
+}
+
+// locker takes a lock without ever releasing it, and checks that it is not granted again within its TTL.
+func (b *history) locker() {
+	var heldUntil time.Time
+	b.runClient(func(p *process, rng *rand.Rand) bool {
+		ttl := 500 * time.Millisecond << rng.IntN(5)
+		r := &shard.CacheRequest{Op: shard.PutValue, Key: []byte("lock"), Condition: shard.IfAbsent, TTL: ttl}
+		sent := time.Now()
+		err := p.shard("cache", 0).DoCacheOffCore(p.ctx, r)
+		if err != nil || p.ctx.Err() != nil || r.Outcome != shard.Succeeded || !r.Applied {
+			return true
+		}
+		if early := time.Until(heldUntil); early > ttlResolution {
+			b.w.logf("the lock is granted early")
+			b.w.t.Errorf("the lock was granted again %v before the end of its TTL", early)
+		}
+		heldUntil = sent.Add(ttl)
+		return true
+	})
+}
+
+// randomSkew returns an offset for the wall clock of a machine, in nanoseconds. Brokers can observe only the
+// differences between their clocks. No offset is positive, so that a delivery time is never reached early.
+func (w *world) randomSkew(m *machine) int64 {
+	return -int64(w.jitter("clock of "+m.name, 4*time.Second))
+}

@@ -1,0 +1,118 @@
+package shard
+
+import (
+	"errors"
+	"time"
+
+	"felix/broker/internal/clocks"
+	"felix/core"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// clockSaveInterval is the age at which a write to a changelog also renews slotClock. After a restart of all
+// brokers, the clock resumes at most this long before the last write.
+const clockSaveInterval = 5 * time.Second
+
+// A deadlineClock is the clock of a changelog's TTLs, leases and retry delays. See "Time" in the package comment.
+type deadlineClock struct {
+	anchor       clockAnchor // the latest value of slotClock, or zero
+	offsetMicros int64       // the clock's time minus Host.monotonicUnixMicros
+	isRunning    bool        // offsetMicros is valid
+	isSaved      bool        // this broker has written anchor since it started the clock
+}
+
+// A clockAnchor relates a deadlineClock to the clocks of a leader. It is stored as an unsigned varint
+// followed by the reading.
+type clockAnchor struct {
+	micros int64 // the time of the deadlineClock at the moment of the reading
+	clocks.Reading
+}
+
+func (a clockAnchor) encode() []byte { return a.Append(record.AppendUvarints(nil, uint64(a.micros))) }
+
+// restore applies a value of slotClock.
+func (c *deadlineClock) restore(value []byte) {
+	d := record.NewDecoder(value)
+	*c = deadlineClock{anchor: clockAnchor{int64(d.Uvarint()), clocks.Decode(&d)}}
+}
+
+// nowMicros returns the time on the changelog's deadlineClock.
+func (cl *changelog) nowMicros(l *core.Loop) int64 {
+	return cl.host.monotonicUnixMicros(l) + cl.clockOffsetMicros(l)
+}
+
+// clockOffsetMicros returns the time on the changelog's deadlineClock minus the host's Unix time. It is constant
+// while this broker serves the shard.
+func (cl *changelog) clockOffsetMicros(l *core.Loop) int64 {
+	c, h := &cl.clock, cl.host
+	if !c.isRunning && c.anchor.micros != 0 {
+		c.offsetMicros = c.anchor.micros + h.minAgeMicros(l, c.anchor.Reading) - h.monotonicUnixMicros(l)
+	}
+	c.isRunning = true
+	return c.offsetMicros
+}
+
+// minAgeMicros returns the time that has certainly passed since a leader took the reading r.
+func (h *Host) minAgeMicros(l *core.Loop, r clocks.Reading) int64 {
+	age, isKnown := h.cfg.Clocks.MinAgeMicros(r, l.Now())
+	switch {
+	case isKnown:
+		return age
+	case h.clockUnreliable || r.WallMicros == 0:
+		return 0
+	case h.peers == nil: // a standalone broker can measure its downtime only with its own clock
+		return max(h.monotonicUnixMicros(l)-r.WallMicros, 0)
+	}
+	return max(h.appendMicros(l)-r.WallMicros-clocks.MaxSkew.Microseconds(), 0)
+}
+
+// takeOverClock continues the previous leader's clock. It saves the clock at once, because the next leader may
+// never have heard from the previous leader.
+func (cl *changelog) takeOverClock(l *core.Loop) {
+	cl.clock = deadlineClock{anchor: cl.clock.anchor}
+	if cl.clock.anchor.micros != 0 && !cl.failed {
+		_ = cl.saveClockIfDue(l) // the next batch retries
+		cl.host.scheduleCommit(l)
+	}
+}
+
+// saveClockIfDue writes slotClock if the changelog may have deadlines, and this leader has not written the slot
+// recently. It returns the lane's errors, except for a full disk, which must not block deletes and settlements.
+func (cl *changelog) saveClockIfDue(l *core.Loop) error {
+	c, h, s := &cl.clock, cl.host, cl.shard
+	uptime := l.Now().Microseconds()
+	if c.isSaved && (uptime-c.anchor.UptimeMicros < clockSaveInterval.Microseconds() || cl.lane.Log().CompactionPaused()) {
+		return nil
+	}
+	if s.groups == nil && (s.cacheStore == nil || s.cacheStore.Counts().ExpiringKeys == 0) {
+		return nil
+	}
+	anchor := clockAnchor{cl.nowMicros(l), clocks.Reading{ProcessID: h.cfg.Clocks.ProcessID(), UptimeMicros: uptime}}
+	if !h.clockUnreliable {
+		// The two times differ after a step of the wall clock. The later time cannot overstate the anchor's age.
+		anchor.WallMicros = max(h.appendMicros(l), h.monotonicUnixMicros(l))
+	}
+	ln := cl.lane
+	ln.changelogBatch = wal.Batch{ // ln.batch may hold the records of a commit
+		Kind: wal.KindSnapshotSlot, Slot: slotClock, Shard: cl.id, Base: cl.committedOffset, Records: anchor.encode(),
+	}
+	_, err := ln.Log().Append(&ln.changelogBatch, wal.None, ln.completionToken(s, tokenNoWaiter))
+	if err == nil {
+		c.anchor = anchor
+		c.isSaved = true
+	} else if errors.Is(err, wal.ErrDiskFull) {
+		return nil // the next batch retries
+	}
+	return err
+}
+
+// SkewAllowance returns the time that a leader must add to maxAge before it compares the age of a stored wall-clock
+// timestamp with it, because an earlier leader's clock may have been behind. heldFor is how long the caller has
+// had the data of earlier leaders. Once that exceeds maxAge, all such data is old enough. Any goroutine may call it.
+func (s *Shard) SkewAllowance(maxAge, heldFor time.Duration) time.Duration {
+	if heldFor > maxAge || s.host.peersOffCore.Load() == nil {
+		return 0
+	}
+	return clocks.MaxSkew
+}
