@@ -99,6 +99,15 @@ func (e *Entry) packedBatches() []byte {
 	return packSingleBatch(&Batch{Kind: kindMembers, Records: e.Data})
 }
 
+// EntryData encodes batches as Entry.Data, in a new slice. They must fit into one commit group.
+func EntryData(batches ...Batch) []byte {
+	var g groupBuffer
+	for i := range batches {
+		g.add(&batches[i], OnCommit, 0)
+	}
+	return packBatches(g.directory, g.body)
+}
+
 // packSingleBatch encodes b as Entry.Data.
 func packSingleBatch(b *Batch) []byte {
 	var g groupBuffer

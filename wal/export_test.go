@@ -78,15 +78,6 @@ func (l *Lane) SlotFileName(shard uint64, slot uint8) string {
 	return l.idx.shards[shard].slot(slot).seg.name
 }
 
-// EntryData encodes batches as Entry.Data.
-func EntryData(batches ...Batch) []byte {
-	var g groupBuffer
-	for i := range batches {
-		g.add(&batches[i], OnCommit, 0)
-	}
-	return packBatches(g.directory, g.body)
-}
-
 // The kinds of the batches that SetStart and Delete append.
 const KindSetStart, KindDelete = kindSetStart, kindDelete
 

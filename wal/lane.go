@@ -372,7 +372,7 @@ func (l *Lane) reserveSpace(cost int64, priority spacePriority) error {
 	total := l.reservedBytes.Add(cost)
 	extra := int64(0)
 	if priority == priorityControl {
-		extra = l.controlReserveBytes()
+		extra = l.controlBatchBytes()
 	}
 	// If there is no next segment, its control reserve does not exist either.
 	next, full := l.nextSegmentFreeBytes.Load(), l.diskFull.Load()
@@ -395,6 +395,15 @@ func (l *Lane) reserveSpace(cost int64, priority spacePriority) error {
 // controlReserveBytes returns the space at the end of each segment that is kept free for operations
 // such as SetStart and Delete.
 func (l *Lane) controlReserveBytes() int64 { return min(64<<10, l.opts.SegmentBytes/16) }
+
+// controlBatchBytes returns the part of the control reserve that batches may use. A replica keeps the rest for
+// an empty group that records its commit index, without which it cannot free the segments that they have emptied.
+func (l *Lane) controlBatchBytes() int64 {
+	if l.replicated.Load() {
+		return l.controlReserveBytes() - min(groupOverhead, l.controlReserveBytes())
+	}
+	return l.controlReserveBytes()
+}
 
 // Commit starts the write of the open group if no other group is in flight. Otherwise the
 // group keeps collecting appends, and the caller must call Commit again after Drain. Commit does

@@ -307,7 +307,7 @@ func (l *Lane) writeCheckpoint(sync bool) error {
 	b := Batch{Kind: kindCheckpoint, Time: l.now().UnixMicro(), Records: appendCheckpoint(nil, table)}
 	cost := int64(b.encodedSize()) + batchOverhead + groupOverhead
 	l.checkpointBytes.Store(cost + cost/8) // the lane may gain shards until the next roll
-	if !l.tryReserveActiveSpace(cost, false) {
+	if !l.tryReserveActiveSpace(cost, 0) {
 		return nil
 	}
 	startsSegment := w.activeSegment.writePos == segmentDataStart
@@ -324,15 +324,11 @@ func (l *Lane) writeCheckpoint(sync bool) error {
 }
 
 // tryReserveActiveSpace reserves cost bytes in the active segment for a checkpoint, sync marker or
-// writeJob. It returns false if that would take space that an accepted append needs. If
-// useControlReserve is true, it may also use the space that is kept for trims and deletions.
-func (l *Lane) tryReserveActiveSpace(cost int64, useControlReserve bool) bool {
+// writeJob. It returns false if that would take space that an accepted append needs. It may
+// also use controlBytes of the space that is kept for trims and deletions.
+func (l *Lane) tryReserveActiveSpace(cost, controlBytes int64) bool {
 	total := l.reservedBytes.Add(cost)
-	extra := int64(0)
-	if useControlReserve {
-		extra = l.controlReserveBytes()
-	}
-	active := l.activeSegmentFreeBytes.Load() + extra
+	active := l.activeSegmentFreeBytes.Load() + controlBytes
 	if cost <= active && (total <= active || total-cost <= l.nextSegmentFreeBytes.Load()) {
 		return true
 	}
@@ -362,7 +358,7 @@ func (l *Lane) writeSyncMarker() {
 		}
 		w.needsSyncMarker = w.lastSequence == before
 	}
-	if w.needsSyncMarker && l.tryReserveActiveSpace(groupOverhead, false) {
+	if w.needsSyncMarker && l.tryReserveActiveSpace(groupOverhead, 0) {
 		err := l.writeAndSyncGroup(nil, nil, true, true)
 		l.reservedBytes.Add(-groupOverhead)
 		if err != nil {
@@ -394,7 +390,7 @@ func (l *Lane) runJob(j *writeJob) error {
 	// recovery reports a missing segment only if live data is missing. The trims and deletions that
 	// emptied the segments must still be durable.
 	if !l.w.isCommitIndexWritten() {
-		return ErrBusy
+		return l.writeJobBatches(&writeJob{kind: jobSyncCommitIndex})
 	}
 	l.syncActiveSegment()
 	return l.Err()
@@ -417,12 +413,17 @@ func (l *Lane) writeJobBatches(j *writeJob) error {
 		return nil
 	}
 	cost := int64(len(g.body)) + int64(len(g.directory))*batchOverhead + groupOverhead
-	useControlReserve := j.kind != jobBackfill
-	if !l.tryReserveActiveSpace(cost, useControlReserve) {
+	controlBytes := l.controlBatchBytes()
+	if j.kind == jobBackfill {
+		controlBytes = 0
+	} else if len(g.directory) == 0 && !l.w.isCommitIndexWritten() {
+		controlBytes = l.controlReserveBytes()
+	}
+	if !l.tryReserveActiveSpace(cost, controlBytes) {
 		if err := l.rollEarly(cost); err != nil {
 			return err
 		}
-		if !l.tryReserveActiveSpace(cost, useControlReserve) {
+		if !l.tryReserveActiveSpace(cost, controlBytes) {
 			return ErrBusy
 		}
 	}

@@ -294,6 +294,8 @@ type ReplicaStatus struct {
 	replicate.ReplicaStatus
 	// DiskFull is set if the replica has no disk space for more records.
 	DiskFull bool `json:"disk_full,omitempty"`
+	// Drained is set on the leader of a retiring lane that has neither a shard nor the source copy of a move.
+	Drained bool `json:"drained,omitempty"`
 	// Failure is the error that keeps the replica from running, or empty.
 	Failure string `json:"failure,omitempty"`
 	// Opening is set while the replica's log is being opened. Only its ID is valid then.
@@ -319,7 +321,7 @@ type View struct {
 	// ShardCounts holds the number of shards in each lane, by lane ID.
 	ShardCounts map[uint64]int
 	// EmptyFor holds the time for which each retiring lane has had no shard and has been the target
-	// of no shard move, by lane ID.
+	// of no shard move, by lane ID. It omits the lanes that may still hold the source copy of a move.
 	EmptyFor map[uint64]time.Duration
 }
 

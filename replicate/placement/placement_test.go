@@ -244,7 +244,7 @@ func TestFormats(t *testing.T) {
 			ReplicaStatus: replicate.ReplicaStatus{
 				Status: raftStatus, Core: 1, ServingAsLeader: true, Initialized: true, InSync: true,
 			},
-			DiskFull: true, Failure: "failure", Opening: true, RepairStalled: true, MissingRecords: 6,
+			DiskFull: true, Drained: true, Failure: "failure", Opening: true, RepairStalled: true, MissingRecords: 6,
 		}},
 	})
 }

@@ -171,19 +171,23 @@ func (s *Server) recoverCluster(w http.ResponseWriter, r *http.Request) {
 		writeFailure(w, err)
 		return
 	}
+	intact, err := n.IntactOffsets(r.Context(), step)
+	if err != nil {
+		writeFailure(w, err)
+		return
+	}
 	done := api.CommandResult{Description: step.Reason, DryRun: c.DryRun}
 	for _, next := range step.Lanes {
-		lane, ends := s.laneDetail(v, next.ID), map[uint64]uint64{}
+		lane := s.laneDetail(v, next.ID)
 		if !next.BootstrapEmpty || next.ID == replicate.CatalogLane {
 			lane.SourceNode = v.NodeName(next.PreferredLeader)
-			ends = n.EndOffsets(r.Context(), next.PreferredLeader, next.ID)
 		}
 		lane.HostedShards = lane.HostedShards[:0]
 		for _, shard := range s.config.Catalog.ShardsIn(next.ID) {
 			if shard.Stream().Config.Durable {
 				lane.HostedShards = append(lane.HostedShards, api.LaneShard{
 					Name:              shard.Stream().ShardName(shard.Index()),
-					IntactBelowOffset: new(ends[shard.ID()]),
+					IntactBelowOffset: new(uint64(intact[shard.ID()])),
 				})
 			}
 		}

@@ -76,8 +76,37 @@ type moveTable struct {
 
 // StartMove records the move of a shard, and returns without waiting for the copy. If the same move is
 // already running, it returns that move. An in-memory shard of a cluster has moved when StartMove returns,
-// and has lost its records. Rejections wrap ErrNotFound, ErrInvalid or ErrCannotMove.
-func (c *Catalog) StartMove(ctx context.Context, r MoveRequest) (move Move, err error) {
+// and has lost its records. An automatic move is rejected instead of losing data, unless the shard's lane
+// is retiring. Rejections wrap ErrNotFound, ErrInvalid or ErrCannotMove.
+func (c *Catalog) StartMove(ctx context.Context, r MoveRequest) (Move, error) {
+	if !r.Automatic || r.DryRun || r.Stream.Config.Durable {
+		return c.recordMove(ctx, r, nil)
+	}
+	preview := r
+	preview.DryRun = true
+	planned, err := c.recordMove(ctx, preview, nil)
+	if err != nil {
+		return planned, err
+	}
+	if lane := c.Layout().Lane(planned.FromLane); lane != nil && lane.Retiring {
+		return c.recordMove(ctx, r, nil)
+	}
+	// If the switch fails, the mover on the shard's leader lifts the fence.
+	source := r.Stream.Shards()[r.Shard]
+	leader, _ := source.Route()
+	if err := source.FenceIfEmptyOffCore(ctx, planned.Generation); err != nil {
+		return planned, fmt.Errorf("%w %s: %w", ErrCannotMove, planned, err)
+	}
+	return c.recordMove(ctx, r, func(move Move) error {
+		if current, _ := source.Route(); current != leader || move.Generation != planned.Generation {
+			return fmt.Errorf("%w %s: it is in memory and may have received data meanwhile", ErrCannotMove, move)
+		}
+		return nil
+	})
+}
+
+// recordMove plans a move and commits its first entry. check, which may be nil, can reject the planned move.
+func (c *Catalog) recordMove(ctx context.Context, r MoveRequest, check func(Move) error) (move Move, err error) {
 	_, err = c.execute(ctx, func() (*entry, error) {
 		running, isMoving := c.state.moves.running[shardKey{r.Stream.ID, r.Shard}]
 		if isMoving && running.ToLane == r.ToLane {
@@ -85,6 +114,9 @@ func (c *Catalog) StartMove(ctx context.Context, r MoveRequest) (move Move, err 
 			return nil, nil
 		}
 		move, err = c.planMove(r)
+		if err == nil && check != nil {
+			err = check(move)
+		}
 		switch {
 		case err != nil || r.DryRun:
 			return nil, err
@@ -309,6 +341,7 @@ func (c *Catalog) announceMoves(e *entry) {
 			source.SwitchLane(c.cfg.Hosts, c.laneByID(move.ToLane), e.Placements[move.Shard])
 		case move.ToLane == move.FromLane:
 			source.RollBackMove(nil, move.Generation)
+			source.DiscardLostCopy(c.cfg.Hosts, move.Generation)
 		default:
 			source.RollBackMove(c.laneByID(move.ToLane), move.Generation)
 		}

@@ -55,3 +55,26 @@ func (c *Catalog) MovedShards() map[uint64]ShardLocation {
 	}
 	return moved
 }
+
+// IsObsoleteCopy reports whether a storage ID belongs to a copy that a move of an existing stream has left behind.
+func (c *Catalog) IsObsoleteCopy(id uint64) bool {
+	c.listingMu.RLock()
+	defer c.listingMu.RUnlock()
+	stream, index, generation := shard.ParseStorageID(id)
+	s := c.state.streams[stream]
+	return s != nil && s.IsObsolete(index, generation)
+}
+
+// LatestSwitch returns the revision of the entry that last switched a durable shard to another lane, or 0.
+func (c *Catalog) LatestSwitch() (latest uint64) {
+	c.listingMu.RLock()
+	defer c.listingMu.RUnlock()
+	for _, s := range c.state.streams {
+		for _, p := range s.placements {
+			if s.Config.Durable {
+				latest = max(latest, p.Revision)
+			}
+		}
+	}
+	return latest
+}

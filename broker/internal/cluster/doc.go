@@ -9,7 +9,7 @@
 // # Threading
 //
 // A Node's methods may be called from any goroutine except an event loop, unless they implement an
-// interface that allows it. The Node has five workers, each woken by events and by a timer:
+// interface that allows it. The Node has six workers, each woken by events and by a timer:
 //
 //	worker          file          task                                              blocks on
 //	reconcile       reconcile.go  sets each lane's desired state; sends heartbeats  event loops
@@ -17,9 +17,20 @@
 //	repairReplicas  repair.go     fetches missing records by shard and offset       disk, peers
 //	followCatalog   catalog.go    applies catalog entries, local or fetched         disk, peers
 //	runPlacement    placement.go  commits placement steps, on the catalog's leader  quorum
+//	settleCopies    (see Moves)   releases and restores from the sources of moves   peers, quorum
 //
 // A publish never waits for a worker, except for reconcile after a change of leader, and never
 // needs a quorum of the catalog's lane.
+//
+// # Moves
+//
+// A move commits with a quorum of the destination lane, but the deletion of its source reaches every replica of
+// the source lane. The source's leader therefore first asks every replica of the destination whether it has the
+// whole copy and knows of the switch (source_copies.go). A retiring lane is not removed before that.
+//
+// After a recovery, a source copy may be the only copy (surviving_copies.go). If the surviving log of the
+// destination lists records that no replica has, the repair fetches them from a source copy. If that log ends
+// before the copy did, its leader appends the rest before it serves the shard. Node.IntactOffsets predicts both.
 //
 // # Formats
 //

@@ -76,9 +76,16 @@ func TestCheckVersion(t *testing.T) {
 	for _, test := range []struct {
 		cluster, binary int
 		ok              bool
-	}{{8, 8, true}, {8, 9, true}, {8, 10, false}, {9, 8, false}, {8, 7, false}, {7, 8, false}} {
+	}{{11, 11, true}, {11, 12, true}, {11, 13, false}, {12, 11, false}, {11, 10, false}, {10, 11, false}} {
 		if err := CheckVersion(&placement.Layout{ProtocolVersion: test.cluster}, test.binary); (err == nil) != test.ok {
 			t.Errorf("%+v: %v", test, err)
 		}
 	}
+}
+
+func TestFormatOfRPCsAboutCopies(t *testing.T) {
+	checkGolden(t, "rpc_copies.json", mustEncodeJSON([]any{
+		rpcRequest{ConfirmCopies: &confirmRequest{1, 2, []uint64{3}}, ListCopies: &listRequest{[]uint64{4}, 5}},
+		storedCopy{Lane: 1, ID: 2, Snapshot: []byte{3}, Missing: []wal.MissingRange{{Shard: 2, From: 4, To: 5}}},
+	}))
 }

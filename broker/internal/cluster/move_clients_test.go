@@ -85,6 +85,9 @@ func (p *process) moveRandomShard(rng *rand.Rand) {
 	request := catalog.MoveRequest{Stream: stream, Shard: rng.Uint32N(stream.ShardCount())}
 	// The balancer leaves a stream alone after a manual move, so most seeds have no manual moves.
 	request.Automatic = p.w.seed%4 != 0
+	if !stream.Config.Durable { // an automatic move is rejected while the shard holds data
+		request.Automatic = rng.IntN(4) == 0
+	}
 	request.ToLane = rng.Uint64N(uint64(len(p.hosts)))
 	if layout := p.catalog.Layout(); layout != nil {
 		request.ToLane = layout.DataLanes()[rng.IntN(len(layout.DataLanes()))].ID

@@ -190,6 +190,10 @@ func TestReplicaWithOldCatalogDoesNotServeMovedShard(t *testing.T) {
 		proceed()
 		w.expectMoveEnd(source, "")
 		w.eventually("the old copy is deleted", func() bool {
+			// The source would not wait for a stale node that had no replica of the destination.
+			for _, h := range source.process.hosts {
+				h.ReleaseCopiesOffCore(map[*shard.Shard]bool{source.process.shard("long", 0): true})
+			}
 			_, exists := oldLane.Log().ShardSnapshotOffCore(shard.StorageID(old.Stream().ID, 0, 0))
 			return !exists
 		})

@@ -104,7 +104,7 @@ type Node struct {
 	tasks  sync.WaitGroup
 
 	// Each of these wakes one worker goroutine; see Start.
-	wakeReconcile, wakeReplicas, wakeRepair, wakeCatalog, wakePlacement wakeup
+	wakeReconcile, wakeReplicas, wakeRepair, wakeCatalog, wakePlacement, wakeCopies wakeup
 
 	rpcs          rpcTable
 	lastHeartbeat heartbeatState // owned by the reconcile worker
@@ -179,6 +179,7 @@ func New(c Config) *Node {
 		wakeRepair:       make(wakeup, 1),
 		wakeCatalog:      make(wakeup, 1),
 		wakePlacement:    make(wakeup, 1),
+		wakeCopies:       make(wakeup, 1),
 		catalogApplyLock: make(chan struct{}, 1),
 		replicaFilesLock: make(chan struct{}, 1),
 		peers:            map[NodeID]*peerState{},
@@ -217,6 +218,7 @@ func (n *Node) Start() error {
 	n.runWorker(n.wakeRepair, n.repairReplicas)
 	n.runWorker(n.wakeCatalog, n.followCatalog)
 	n.runWorker(n.wakePlacement, n.runPlacement)
+	n.runWorker(n.wakeCopies, n.settleCopies)
 	n.tasks.Go(func() {
 		defer n.wakeAll()
 		// Heartbeats are aligned with the ticks of the event loops, so that an idle node wakes up

@@ -70,6 +70,9 @@ func (n *Node) buildView(layout *placement.Layout, revision uint64) *placement.V
 			v.UnreachableFor[node.ID] = max(n.Elapsed()-n.peerLocked(node.ID).lastHeartbeatAt, 1)
 		}
 	}
+	maps.DeleteFunc(v.EmptyFor, func(id uint64, _ time.Duration) bool {
+		return v.Lane(id).AcceptsShards && !v.Leader(v.Lane(id)).Drained
+	})
 	return v
 }
 
@@ -264,6 +267,7 @@ func (n *Node) buildReplicaStatus(
 		return s
 	}
 	s.DiskFull = n.Catalog.Lane(lane).Log().DiskFullOffCore()
+	s.Drained = s.ServingAsLeader && n.isDrained(lane)
 	if !s.InSync {
 		s.MissingRecords = c.missingRecords
 		s.RepairStalled = c.missingRecords > 0 && n.Elapsed()-c.lastProgressAt > repairStalledAfter
@@ -379,7 +383,7 @@ func (n *Node) logStatusChanges(v *placement.View, before, now *placement.NodeSt
 
 // wakeAll wakes every worker goroutine.
 func (n *Node) wakeAll() {
-	for _, a := range []wakeup{n.wakeReconcile, n.wakeReplicas, n.wakeRepair, n.wakeCatalog, n.wakePlacement} {
+	for _, a := range []wakeup{n.wakeReconcile, n.wakeReplicas, n.wakeRepair, n.wakeCatalog, n.wakePlacement, n.wakeCopies} {
 		a.notify()
 	}
 }

@@ -109,7 +109,21 @@ func (n *Node) repairLane(v *placement.View, lane *placement.Lane, local placeme
 			return n.ctx.Err() == nil && !slices.Equal(missing, log.MissingRangesOffCore())
 		}
 	}
-	if unavailable {
+	if !unavailable {
+		return false
+	}
+	hasFound, err := n.repairFromEarlierCopies(log, missing)
+	switch {
+	case errors.Is(err, wal.ErrBusy):
+		return sleep(n.ctx, 10*time.Millisecond)
+	case err != nil:
+		if c, _ := n.lookupLocalReplica(lane.ID); !c.unrecoverable {
+			n.SetFault(health.DiskCorrupt, "the records of "+lane.Name(),
+				fmt.Errorf("restore records from the source copy of a move: %w", err))
+		}
+	case hasFound && !slices.Equal(missing, log.MissingRangesOffCore()):
+		return true
+	default:
 		n.markUnrecoverable(lane, local.LogGeneration, at, asOf)
 	}
 	return false
@@ -264,16 +278,3 @@ func (n *Node) FetchSnapshot(ctx context.Context, id uint64) (*wal.Snapshot, Ran
 // wal.Lane.FetchOffCore does. If pauseCompaction is true, the leader first pauses compaction so that
 // the ranges stay readable.
 type RangeFetcher func(missing []wal.MissingRange, pauseCompaction bool) ([]byte, error)
-
-// EndOffsets asks a node for the end offsets of a lane's shards, and returns them by shard ID. The
-// map is empty if the RPC fails.
-func (n *Node) EndOffsets(ctx context.Context, node NodeID, lane uint64) map[uint64]uint64 {
-	ends := map[uint64]uint64{}
-	encoded, _ := n.call(ctx, node, rpcRequest{SnapshotOfLane: &lane}, nil)
-	if s, err := wal.ParseSnapshot(encoded); err == nil {
-		for _, t := range s.Shards {
-			ends[t.ID] = uint64(t.End)
-		}
-	}
-	return ends
-}

@@ -53,6 +53,10 @@ type rpcRequest struct {
 	FetchRecords *fetchRequest `json:"fetch,omitempty"`
 	// SnapshotOfLane requests the wal.Snapshot of the lane with this ID, as the payload.
 	SnapshotOfLane *uint64 `json:"snapshot_of_lane,omitempty"`
+	// ConfirmCopies runs Node.confirmCopies. The result is an array of storage IDs.
+	ConfirmCopies *confirmRequest `json:"confirm_copies,omitempty"`
+	// ListCopies runs Node.listCopies. The result is an array of storedCopy.
+	ListCopies *listRequest `json:"list_copies,omitempty"`
 	// CatalogAfterRevision requests the catalog entries after this revision, as the payload.
 	CatalogAfterRevision *uint64 `json:"catalog_after,omitempty"`
 	// RecoverLostNodes runs Node.Recover with these nodes declared lost.
@@ -251,13 +255,12 @@ func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) [][]byte {
 		result = [2]uint64{from, log.AppliedIndexOffCore()}
 	case r.SnapshotOfLane != nil:
 		log := n.laneLog(*r.SnapshotOfLane)
-		commit := log.CommitIndexOffCore()
-		for !log.PollApplied(commit) {
-			if !sleep(ctx, time.Millisecond) {
-				break
-			}
-		}
-		payload, err = log.SnapshotOffCore().Append(nil), ctx.Err()
+		err = awaitApplied(ctx, log)
+		payload = log.SnapshotOffCore().Append(nil)
+	case r.ConfirmCopies != nil:
+		result = n.confirmCopies(r.ConfirmCopies)
+	case r.ListCopies != nil:
+		result, err = n.listCopies(ctx, r.ListCopies)
 	case r.CatalogAfterRevision != nil:
 		payload = n.catalogEntriesAfter(*r.CatalogAfterRevision)
 	case r.RecoverLostNodes != nil:
@@ -279,4 +282,15 @@ func (n *Node) laneLog(id uint64) *wal.Lane {
 		return lane.Log()
 	}
 	return wal.NewPlaceholder()
+}
+
+// awaitApplied waits until a log has applied the entries that are committed now, or returns the error of ctx.
+func awaitApplied(ctx context.Context, log *wal.Lane) error {
+	commit := log.CommitIndexOffCore()
+	for !log.PollApplied(commit) {
+		if !sleep(ctx, time.Millisecond) {
+			break
+		}
+	}
+	return ctx.Err()
 }

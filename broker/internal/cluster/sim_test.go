@@ -96,6 +96,7 @@ func randomFaults(w *world, b *history) {
 			losses := []func(*history, *machine){
 				w.restoreOldImage, w.corruptSegments, w.emptyDisk, w.clone, w.setClockYearAhead,
 				w.failingDisk, w.drain, w.corruptTail, w.corruptTail,
+				w.moveDuringOutage, w.moveDuringOutage,
 			}
 			w.awaitStable() // three replicas tolerate one loss of data at a time
 			losses[w.rng.IntN(len(losses))](b, b.pickMachineDuringMove())

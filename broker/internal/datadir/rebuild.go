@@ -59,6 +59,7 @@ func RebuildCatalog(path string, dryRun bool) (*RebuildResult, error) {
 	}
 
 	var lanes []catalog.Lane
+	var logs []catalog.StoredLog
 	var descriptions [][]byte
 	found := map[uint64]*RebuiltStream{} // by stream ID
 	recordCounts := map[uint64]uint64{}  // by storage ID
@@ -83,6 +84,7 @@ func RebuildCatalog(path string, dryRun bool) (*RebuildResult, error) {
 			if stream == 0 {
 				continue // the lane's own state
 			}
+			logs = append(logs, catalog.StoredLog{Lane: id, ShardState: shard})
 			if found[stream] == nil {
 				found[stream] = &RebuiltStream{ID: stream}
 			}
@@ -103,7 +105,7 @@ func RebuildCatalog(path string, dryRun bool) (*RebuildResult, error) {
 	for id := range found {
 		revision = max(revision, id)
 	}
-	snapshot, streams, err := catalog.Rebuild(lanes, descriptions, revision)
+	snapshot, streams, err := catalog.Rebuild(lanes, descriptions, revision, logs...)
 	if err != nil {
 		return nil, err
 	}

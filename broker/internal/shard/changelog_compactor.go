@@ -90,7 +90,11 @@ func (r *compactionRequest) complete(err error) {
 // ctx.Err() and the work continues.
 func (h *Host) CompactChangelogsOffCore(ctx context.Context) error {
 	r := &compactionRequest{done: make(chan error, 1)}
-	if err := h.loop.PostOffCore(core.Func(func(l *core.Loop) { h.compactor.request(l, r) })); err != nil {
+	request := core.Func(func(l *core.Loop) {
+		h.runTasks(l) // adds the shards that have just moved here
+		h.compactor.request(l, r)
+	})
+	if err := h.loop.PostOffCore(request); err != nil {
 		return err
 	}
 	select {
@@ -115,8 +119,15 @@ func (c *compactor) request(l *core.Loop, r *compactionRequest) {
 	}
 	r.remaining = 1 // completed below, in case there is nothing to compact
 	for _, ln := range c.host.lanes {
+		isArriving := func(s *Shard) bool { return s.placement != nil && !s.deleted }
+		if ln.role <= leading && slices.ContainsFunc(ln.unloadedShards, isArriving) {
+			r.err = ErrNotLeader
+		}
 		for cl := range ln.changelogs {
 			if !cl.shard.ServedLocally() {
+				if ln.role <= leading && cl.shard.fenceGeneration > 0 && !cl.shard.isRetired {
+					r.err = ErrNotLeader // no other broker compacts a fenced shard either
+				}
 				continue
 			}
 			state := &cl.compaction

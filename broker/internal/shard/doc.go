@@ -242,7 +242,11 @@
 //     hands its waiting requests over, and the successor serves nothing before it has them.
 //
 // A lane's leader deletes the generations that its catalog has superseded. It first records that catalog
-// revision in the lane, and no replica with an older catalog leads from then on.
+// revision in the lane, and no replica with an older catalog leads from then on. In a cluster it retains the source
+// of a move until package cluster has found the copy on every replica of the destination (move_retained.go).
+//
+// An in-memory shard is not copied. For a move that must lose nothing, its leader checks that it is empty and
+// fences it in the same loop pass (move_memory.go).
 //
 // # Formats
 //

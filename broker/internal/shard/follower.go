@@ -34,7 +34,7 @@ func (m *raftStateMachine) OnEntry(term wal.Term, data []byte) {
 		case s == nil || s.log == nil:
 		case s.loaded:
 			s.applyReplicated(l, b)
-		case b.Kind == wal.KindSnapshotSlot && b.Slot == slotCopyComplete:
+		case b.Kind == wal.KindSnapshotSlot && b.Slot == SlotCopyComplete:
 			ln.onCopyComplete(s)
 		}
 	}

@@ -150,6 +150,7 @@ type Host struct {
 	mu                 sync.Mutex
 	tasks              []func(*core.Loop) // queued by enqueueTask; guarded by mu
 	fences             map[*Shard]uint32  // see FencesOffCore; guarded by mu
+	hasPendingCopies   atomic.Bool        // PendingCopiesOffCore may have a result
 	hasTasks           atomic.Bool        // lets the loop check for tasks without locking mu
 }
 

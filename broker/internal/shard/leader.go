@@ -138,9 +138,9 @@ func (ln *Lane) becomeLeader(l *core.Loop, term wal.Term) {
 		case stream.Deleted():
 			log := &shardLog{lane: ln, id: id}
 			ln.pendingDeletes = append(ln.pendingDeletes, &Shard{stream: stream, host: ln.host, deleted: true, log: log})
-		case stream.isObsolete(index, generation):
+		case stream.IsObsolete(index, generation):
 			stream.unpurgedShards.Add(1)
-			ln.discardCopy(l, obsoleteCopy{stream: stream, id: id})
+			ln.retainCopy(l, obsoleteCopy{stream: stream, id: id})
 		}
 	}
 	ln.host.peers.NotifyChanged()
@@ -157,6 +157,11 @@ func (s *Shard) startServing(l *core.Loop) {
 		return
 	}
 	ln.host.requestPoll(l) // for the parked requests
+	if s.isSuspended {
+		s.isSuspended = false
+		s.notServing.Store(false)
+		return
+	}
 	s.servingPeriod.Add(1)
 	s.notServing.Store(false)
 	s.versionBase = s.stream.versionBase()
@@ -241,7 +246,7 @@ func (ln *Lane) becomeFollower(l *core.Loop, outcome Outcome) {
 		}
 	}
 	ln.failWrites(l)
-	ln.obsoleteCopies = nil
+	ln.obsoleteCopies, ln.retainedCopies, ln.incompleteShards = nil, nil, nil
 	ln.loadIsStale = ln.loadingShards
 	ln.shardsByTokenIndex, ln.freeTokenIndexes = nil, nil
 	ln.blockedShards, ln.pendingDeletes, ln.pendingDescriptions = nil, nil, nil
@@ -260,6 +265,7 @@ func (s *Shard) stopServing(l *core.Loop, outcome Outcome) {
 	s.ring.Free()
 	if log := s.log; log == nil {
 		s.unload(l)
+		s.isSuspended = false
 		s.loaded = true // an in-memory shard has no state to load
 	} else {
 		for log.awaitingDisk.length > 0 {

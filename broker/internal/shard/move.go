@@ -53,7 +53,7 @@ type moveState struct {
 	hasHandedOver     bool // the successor has got the waiting requests, and the state is released
 	awaitsPredecessor bool // requests wait until the predecessor has handed over
 	awaitsCopy        bool // the local replica does not have the whole copy yet; see setAsideIncompleteCopies
-	isCopyFinal       bool // the copy is incomplete, but no replica has the rest
+	isSuspended       bool // an in-memory shard is fenced, and keeps its clients and offsets for a rollback
 }
 
 // laneMoveState holds the fields of a Lane that concern moves.
@@ -65,8 +65,10 @@ type laneMoveState struct {
 	settlingShards   []*Shard
 	startOverTimer   core.Timer
 	obsoleteCopies   []obsoleteCopy
-	retryDeletionsAt time.Duration // loop time before which obsoleteCopies are left alone
-	requiredRevision uint64        // see slotRequiredRevision; valid while the lane leads
+	retainedCopies   []obsoleteCopy // see retainCopy
+	incompleteShards []*Shard       // shards that wait for CompleteCopyOffCore
+	retryDeletionsAt time.Duration  // loop time before which obsoleteCopies are left alone
+	requiredRevision uint64         // see slotRequiredRevision; valid while the lane leads
 }
 
 // Current returns the shard that has replaced s through moves, or s itself. Any goroutine may call it.
@@ -115,6 +117,22 @@ func (s *Shard) RollBackMove(target *Lane, generation uint32) {
 	}
 }
 
+// DiscardLostCopy deletes the copy of a rolled-back move whose destination the catalog has lost. hosts lists all
+// hosts of the broker. It does not block.
+func (s *Shard) DiscardLostCopy(hosts []*Host, generation uint32) {
+	lost := obsoleteCopy{stream: s.stream, id: StorageID(s.stream.ID, s.index, generation)}
+	for _, h := range hosts {
+		h.enqueueTask(func(l *core.Loop) {
+			for _, ln := range h.lanes {
+				if _, _, isStored := ln.Log().RangeOffCore(lost.id); isStored {
+					s.stream.unpurgedShards.Add(1)
+					ln.discardCopy(l, lost)
+				}
+			}
+		})
+	}
+}
+
 // retire stops the shard after its successor has been published. A core sends its requests to the successor
 // from then on, but earlier requests may still be in flight. Each core therefore sends a marker
 // behind them, and the handover waits for all markers.
@@ -122,7 +140,7 @@ func (s *Shard) retire(l *core.Loop, hosts []*Host) {
 	ln := s.lane()
 	s.isRetired = true
 	// A durable shard is already fenced, unless this broker is a former leader that is about to step down.
-	if s.log == nil && s.ServedLocally() {
+	if s.log == nil && (s.ServedLocally() || s.isSuspended) {
 		s.notServing.Store(true)
 		ln.giveBackRequests(func() { s.stopServing(l, NotLeader) })
 	}
@@ -189,7 +207,7 @@ func (s *Shard) handOver(l *core.Loop) {
 	s.unload(l)
 	if s.log != nil {
 		s.log.producerSnapshotter.markCurrent()
-		ln.discardCopy(l, obsoleteCopy{stream: s.stream, id: s.log.id, source: s})
+		ln.retainCopy(l, obsoleteCopy{stream: s.stream, id: s.log.id, source: s})
 	}
 }
 
@@ -277,8 +295,8 @@ func (ln *Lane) setAsideIncompleteCopies(l *core.Loop) {
 	}
 	ln.unloadedShards = slices.DeleteFunc(ln.unloadedShards, func(s *Shard) bool {
 		s.awaitsCopy = false
-		if s.placement != nil && !s.isCopyFinal {
-			_, isComplete := ln.storedSlotOffset(s.log.id, slotCopyComplete)
+		if s.placement != nil {
+			_, isComplete := ln.storedSlotOffset(s.log.id, SlotCopyComplete)
 			s.awaitsCopy = !isComplete
 		}
 		if s.awaitsCopy && ln.role == leading {
@@ -292,11 +310,12 @@ func (ln *Lane) setAsideIncompleteCopies(l *core.Loop) {
 type incompleteCopy Shard
 
 // OnLeadershipChecked implements leadershipWaiter. A confirmed leader has every committed entry. The rest
-// of the copy was therefore lost in a recovery of the lane, and the shard continues without it.
+// of the copy was therefore lost in a recovery of the lane, and the cluster node must look for the source copy.
 func (c *incompleteCopy) OnLeadershipChecked(_ *core.Loop, ok bool) {
-	if s := (*Shard)(c); ok {
-		s.isCopyFinal = true
-		s.lane().onCopyComplete(s)
+	s := (*Shard)(c)
+	if ln := s.lane(); ok {
+		ln.incompleteShards = append(ln.incompleteShards, s)
+		ln.host.hasPendingCopies.Store(true)
 	}
 }
 
@@ -337,8 +356,7 @@ func (ln *Lane) deleteObsoleteCopies(l *core.Loop) {
 }
 
 func (c obsoleteCopy) delete(_ *core.Loop, w *laneWrite) error {
-	_, index, _ := ParseStorageID(c.id)
-	revision := c.stream.Shards()[index].Placement().Revision
+	revision := c.currentShard().Placement().Revision
 	if ln := w.lane; ln.role != standalone && revision > ln.requiredRevision {
 		if err := w.setSlot(laneStateID, slotRequiredRevision, revision); err != nil {
 			return err

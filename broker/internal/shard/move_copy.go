@@ -25,6 +25,10 @@ type Copy struct {
 	generation uint32
 	targetID   uint64 // storage ID of the copy
 
+	// call sends a request to the source, and hasEnded reports whether the copy must no longer be written.
+	call     func(ctx context.Context, method string, ranges []wal.MissingRange) ([]byte, error)
+	hasEnded func() bool
+
 	term wal.Term // the term of target in which copied was read
 	// copied describes the copy as it will be once pending is written, by storage ID. It is nil after an error.
 	copied       map[uint64]*wal.SnapshotShard
@@ -42,7 +46,10 @@ type copiedBatch struct {
 // NewCopy returns the Copy for the move of source with the given generation.
 func NewCopy(source *Shard, target *Lane, generation uint32) *Copy {
 	id := StorageID(source.stream.ID, source.index, generation)
-	return &Copy{source: source, target: target, generation: generation, targetID: id}
+	c := &Copy{source: source, target: target, generation: generation, targetID: id}
+	c.call = c.callSourceLeader
+	c.hasEnded = func() bool { return source.hasEndedMove(generation) }
+	return c
 }
 
 // IsComplete reports whether the source is fenced and the target has committed all of its data. It returns
@@ -53,7 +60,7 @@ func (c *Copy) IsComplete(ctx context.Context) (bool, error) {
 			return false, err
 		}
 	}
-	_, isComplete := findSlot(*c.copied[c.targetID], slotCopyComplete)
+	_, isComplete := findSlot(*c.copied[c.targetID], SlotCopyComplete)
 	return isComplete, nil
 }
 
@@ -124,12 +131,12 @@ func (c *Copy) copyRound(ctx context.Context, method string, pace func(bytes int
 		}
 	}
 	if isFinal {
-		c.add(&wal.Batch{Kind: wal.KindSnapshotSlot, Shard: c.source.log.id, Slot: slotCopyComplete})
+		c.add(&wal.Batch{Kind: wal.KindSnapshotSlot, Shard: c.source.log.id, Slot: SlotCopyComplete})
 	}
 	return c.write(ctx)
 }
 
-func (c *Copy) call(ctx context.Context, method string, ranges []wal.MissingRange) ([]byte, error) {
+func (c *Copy) callSourceLeader(ctx context.Context, method string, ranges []wal.MissingRange) ([]byte, error) {
 	move := MoveRequest{Generation: c.generation, CopiedBytes: c.target.storedBytes(c.targetID), Ranges: ranges}
 	resp, err := c.source.callForMove(ctx, method, move)
 	if err != nil {
@@ -207,7 +214,7 @@ func (c *Copy) gapError(gap wal.MissingRange) error {
 func (c *Copy) copySlots(ctx context.Context, source wal.SnapshotShard, isFinal bool, pace func(int) error) error {
 	var wanted []wal.MissingRange
 	for _, slot := range source.Slots {
-		isWanted := isFinal && slot.Slot != slotFence && slot.Slot != slotCopyComplete
+		isWanted := isFinal && slot.Slot != slotFence && slot.Slot != SlotCopyComplete
 		if slot.Slot >= slotFirstPartition {
 			isWanted = !slices.Contains(c.copyOf(source.ID).Slots, slot)
 		}
@@ -261,7 +268,7 @@ func (c *Copy) write(ctx context.Context) error {
 		if w.lane.term != term {
 			return ErrNotLeader
 		}
-		if c.source.hasEndedMove(c.generation) {
+		if c.hasEnded() {
 			return errMoveEnded // the copy may already have been deleted
 		}
 		for ; len(batches) > 0; batches = batches[1:] {

@@ -18,8 +18,8 @@ const (
 	// slotFence has, as its offset, the generation of the latest move that has fenced the shard. The shard
 	// does not serve in that lane unless the catalog says that this move was rolled back.
 	slotFence = 6
-	// slotCopyComplete is the last batch of a copy.
-	slotCopyComplete = 7
+	// SlotCopyComplete is the last batch of a copy.
+	SlotCopyComplete = 7
 )
 
 // The methods of an RPCRequest that has a MoveRequest. The first two return the offsets and slots of the
@@ -71,9 +71,9 @@ func (s *Shard) LatestMoveRequest() *MoveProgress { return s.copyProgress.Load()
 // callForMove sends one request to the leader of the shard's lane. Unlike callLeader, it reaches a
 // fenced shard, and does not retry.
 func (s *Shard) callForMove(ctx context.Context, method string, move MoveRequest) (*RPCResponse, error) {
-	move.SourceID = s.log.id
+	move.SourceID = s.ID()
 	q := &RPCRequest{Stream: s.stream.ID, Shard: s.index, Method: method, Move: &move}
-	ln := s.log.lane
+	ln := s.lane()
 	if ln.LeadsOffCore() {
 		return s.handleMoveRPC(ctx, q)
 	}
@@ -92,8 +92,10 @@ func (s *Shard) handleMoveRPC(ctx context.Context, q *RPCRequest) (resp *RPCResp
 	resp = new(RPCResponse)
 	move := q.Move
 	switch {
-	case s.log == nil || s.log.id != move.SourceID || move.Generation > MaxGeneration:
+	case s.ID() != move.SourceID || move.Generation > MaxGeneration || s.log == nil && q.Method != rpcMoveFence:
 		return resp, errMoveEnded
+	case s.log == nil:
+		return resp, s.handleInMemoryFence(move.Generation)
 	case q.Method == rpcMoveProgress:
 		if latest := s.copyProgress.Load(); latest != nil && latest.Generation == move.Generation {
 			resp.Progress = *latest
@@ -244,7 +246,7 @@ func (s *Shard) finishFence(l *core.Loop) {
 // loadFence reads the shard's fence from the log, and reports whether it keeps the shard from serving.
 func (s *Shard) loadFence() (isFenced bool) {
 	if s.log == nil {
-		return false
+		return s.fenceGeneration > s.lastMove.Load()
 	}
 	generation, _ := s.log.lane.storedSlotOffset(s.log.id, slotFence)
 	return s.setFence(uint32(generation))

@@ -76,6 +76,17 @@ func (s *Shard) PlacementAfterMove(target *Lane, generation uint32, revision uin
 	}
 }
 
+// AfterUnrecordedMoves returns the placement of a shard of a standalone broker that had placement p in the
+// log with the given ID, and has since been switched to a later generation.
+func (p Placement) AfterUnrecordedMoves(generation uint32, logID uint64) Placement {
+	if p.Generation == 0 {
+		p.HashSeed = logID
+	}
+	p.TermBase += epochsPerMove * int64(generation-p.LastMove)
+	p.Generation, p.LastMove = generation, generation
+	return p
+}
+
 // LeaderEpoch converts a Raft term of the shard's lane to a number that increases with each new leader
 // of the shard, even if the shard moves to a lane with a lower term. Any goroutine may call it.
 func (s *Shard) LeaderEpoch(term wal.Term) wal.Term {
@@ -99,10 +110,10 @@ func (s *Shard) lane() *Lane {
 	return s.log.lane
 }
 
-// isObsolete reports whether the given generation of a shard will never be served again, because its
+// IsObsolete reports whether the given generation of a shard will never be served again, because its
 // move was rolled back or a later move has replaced it. The result is false while this broker's catalog
 // does not know the outcome. Any goroutine may call it.
-func (s *Stream) isObsolete(index, generation uint32) bool {
+func (s *Stream) IsObsolete(index, generation uint32) bool {
 	shards := s.Shards()
 	if int(index) >= len(shards) {
 		return false

@@ -95,7 +95,7 @@ func (h *Host) recover(stream func(id uint64) *Stream, proceed func() bool) (orp
 				ln.pendingDeletes = append(ln.pendingDeletes, &Shard{stream: s, host: h, index: index, deleted: true,
 					log: &shardLog{lane: ln, id: id}})
 			case id == laneStateID: // restored from the backup of a cluster
-			case isKnown && s.isObsolete(index, generation):
+			case isKnown && s.IsObsolete(index, generation):
 				s.unpurgedShards.Add(1)
 				ln.obsoleteCopies = append(ln.obsoleteCopies, obsoleteCopy{stream: s, id: id})
 			case isKnown && generation > s.Shards()[index].lastMove.Load(): // its move continues

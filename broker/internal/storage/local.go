@@ -99,6 +99,8 @@ func (l *Local) CompactChangelogs(ctx context.Context, catalogRevision uint64) (
 		if err := l.Catalog.WaitForRevision(waitCtx, catalogRevision); err != nil {
 			return nil, fmt.Errorf("wait for catalog revision %d: %w", catalogRevision, err)
 		}
+	} else {
+		catalogRevision = l.Catalog.LatestSwitch()
 	}
 	errs := make([]error, len(l.Hosts))
 	var wg sync.WaitGroup
@@ -107,7 +109,7 @@ func (l *Local) CompactChangelogs(ctx context.Context, catalogRevision uint64) (
 	}
 	wg.Wait()
 	logs := l.Store.Logs()
-	err := cmp.Or(cmp.Or(errs...), l.checkLeaders(logs))
+	err := cmp.Or(cmp.Or(errs...), l.checkLeaders(logs), l.checkMoves(catalogRevision))
 	if errors.Is(err, shard.ErrNotLeader) {
 		err = fmt.Errorf("%w; the shard has moved or changed its leader meanwhile, so compact again", err)
 	}
@@ -123,15 +125,26 @@ func (l *Local) CompactChangelogs(ctx context.Context, catalogRevision uint64) (
 	return committed, err
 }
 
+// checkMoves returns an error if a shard is moving, or has moved after the given catalog revision. Its copy
+// may then hold data that the source has trimmed, or both of its leaders may have skipped it.
+func (l *Local) checkMoves(revision uint64) error {
+	if len(l.Catalog.Moves()) > 0 || l.Catalog.LatestSwitch() > revision {
+		return errors.New("a shard may have kept deleted data, because the shard has moved meanwhile or is moving; " +
+			"compact again when `felix shard moves` shows no running move")
+	}
+	return nil
+}
+
 // waitForDeletions waits up to catchUpTimeout until the logs have deleted the shards of all deleted
-// streams. The deletion of a stream returns before that has happened.
+// streams and the obsolete copies of moved shards. A deletion or a move ends before that has happened.
 func (l *Local) waitForDeletions(ctx context.Context, logs map[uint64]*wal.Lane) error {
 	ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)
 	defer cancel()
 	for id, log := range logs {
 		for _, s := range log.SnapshotOffCore().Shards {
 			stream, _, _ := datadir.DecodeLogShardID(s.ID)
-			if !l.Catalog.IsDeletedStream(stream) {
+			isObsolete := l.Catalog.IsObsoleteCopy(s.ID)
+			if !isObsolete && !l.Catalog.IsDeletedStream(stream) {
 				continue
 			}
 			err := poll(ctx, func() bool {
@@ -139,6 +152,10 @@ func (l *Local) waitForDeletions(ctx context.Context, logs map[uint64]*wal.Lane)
 				_, _, known := log.RangeOffCore(s.ID)
 				return !known
 			})
+			if err != nil && isObsolete {
+				return fmt.Errorf("lane %d keeps an old copy of a shard after the shard has moved; compact again "+
+					"when all replicas are in sync and no backup is running: %w", id, err)
+			}
 			if err != nil {
 				return fmt.Errorf("lane %d: wait for the deletion of a stream: %w", id, err)
 			}

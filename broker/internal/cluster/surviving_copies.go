@@ -1,0 +1,316 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"felix/broker/internal/shard"
+	"felix/replicate/placement"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// This file finds the copies of a shard that have survived a loss, including the source copies of its moves.
+// It restores the shard from them, and predicts the result for the preview of a recovery.
+
+// A listRequest asks a node for its copies of some shards, in all lanes.
+type listRequest struct {
+	Shards []uint64 `json:"shards"` // storage IDs of generation 0
+	// Revision, unless it is 0, is a catalog revision whose replicas the node must have opened.
+	Revision uint64 `json:"revision,omitempty"`
+}
+
+// A storedCopy is one generation of a shard on one replica.
+type storedCopy struct {
+	Lane     uint64             `json:"lane"`
+	ID       uint64             `json:"id"`       // storage ID
+	Snapshot []byte             `json:"snapshot"` // the shard and its changelog, as an encoded wal.Snapshot
+	Missing  []wal.MissingRange `json:"missing,omitempty"`
+
+	// findCopies sets the remaining fields.
+	node               NodeID
+	records, changelog wal.SnapshotShard
+}
+
+// originalID returns the storage ID that a shard had before its first move. Later generations have higher IDs.
+func originalID(id uint64) uint64 {
+	stream, index, _ := shard.ParseStorageID(id)
+	return shard.StorageID(stream, index, 0)
+}
+
+// listCopies responds to a listRequest.
+func (n *Node) listCopies(ctx context.Context, r *listRequest) (copies []storedCopy, err error) {
+	if err := n.Catalog.WaitForRevision(ctx, r.Revision); err != nil {
+		return nil, fmt.Errorf("wait for catalog revision %d: %w", r.Revision, err)
+	}
+	slices.Sort(r.Shards)
+	for _, lane := range n.Catalog.Layout().DataLanes() {
+		for r.Revision != 0 && n.isAboutToOpen(&lane) {
+			if !sleep(ctx, 10*time.Millisecond) {
+				return nil, fmt.Errorf("wait until the replica of %s is open: %w", lane.Name(), ctx.Err())
+			}
+		}
+		log := n.laneLog(lane.ID)
+		if err := awaitApplied(ctx, log); err != nil {
+			return nil, err
+		}
+		logs := map[uint64][]wal.SnapshotShard{}
+		for _, stored := range log.SnapshotOffCore().Shards {
+			if _, isWanted := slices.BinarySearch(r.Shards, originalID(stored.ID)); isWanted {
+				id := stored.ID &^ shard.ChangelogIDBit
+				logs[id] = append(logs[id], stored)
+			}
+		}
+		missing := groupByShard(log.MissingRangesOffCore())
+		for _, id := range slices.Sorted(maps.Keys(logs)) {
+			snapshot := wal.Snapshot{Shards: logs[id]}
+			copies = append(copies, storedCopy{Lane: lane.ID, ID: id, Snapshot: snapshot.Append(nil), Missing: missing[id]})
+		}
+	}
+	return copies, nil
+}
+
+// isAboutToOpen reports whether syncReplicas has yet to try to open or reopen the local replica of a lane.
+func (n *Node) isAboutToOpen(lane *placement.Lane) bool {
+	want := lane.ReplicaOn(n.Self)
+	c, _ := n.lookupLocalReplica(lane.ID)
+	return want != nil && want.Role == placement.RoleVoter && (c.id != want.ID || c.bootstrapRevision < lane.BootstrapRevision)
+}
+
+// groupByShard groups ranges by storage ID. The ranges of a changelog count as those of its shard.
+func groupByShard(ranges []wal.MissingRange) map[uint64][]wal.MissingRange {
+	groups := map[uint64][]wal.MissingRange{}
+	for _, r := range ranges {
+		id := r.Shard &^ shard.ChangelogIDBit
+		groups[id] = append(groups[id], r)
+	}
+	return groups
+}
+
+// findCopies asks all reachable nodes for their copies of some shards, and returns them by originalID.
+// See listRequest for revision.
+func (n *Node) findCopies(ctx context.Context, ids []uint64, revision uint64) (map[uint64][]storedCopy, error) {
+	nodes := slices.Sorted(maps.Keys(n.View().NodeStatuses))
+	found := map[uint64][]storedCopy{}
+	for chunk := range slices.Chunk(ids, maxShardsPerRPC) {
+		request := &listRequest{Revision: revision}
+		for _, id := range chunk {
+			request.Shards = append(request.Shards, originalID(id))
+		}
+		for _, node := range nodes {
+			var copies []storedCopy
+			if _, err := n.call(ctx, node, rpcRequest{ListCopies: request}, &copies); err != nil {
+				return nil, fmt.Errorf("list the copies of shards: %w", err)
+			}
+			for _, c := range copies {
+				c.node = node
+				if err := c.parseSnapshot(); err != nil {
+					return nil, err
+				}
+				found[originalID(c.ID)] = append(found[originalID(c.ID)], c)
+			}
+		}
+	}
+	return found, nil
+}
+
+func (c *storedCopy) parseSnapshot() error {
+	snapshot, err := wal.ParseSnapshot(c.Snapshot)
+	if err != nil {
+		return fmt.Errorf("parse the copy of a shard in lane %d: %w", c.Lane, err)
+	}
+	for _, log := range snapshot.Shards {
+		if log.ID == c.ID {
+			c.records = log
+		} else {
+			c.changelog = log
+		}
+	}
+	return nil
+}
+
+// intactEnd returns the first offset at or after from whose record the copy does not have.
+func (c *storedCopy) intactEnd(from record.Offset) record.Offset {
+	if from < c.records.Start {
+		return from
+	}
+	end := c.records.End
+	for _, r := range c.Missing {
+		if r.Shard == c.ID && r.Slot == 0 && r.To > from {
+			end = min(end, r.From)
+		}
+	}
+	return max(end, from)
+}
+
+// hasSlot reports whether the copy has the given version of one of the shard's snapshot slots.
+func (c *storedCopy) hasSlot(slot wal.SnapshotSlot) bool {
+	return slices.Contains(c.records.Slots, slot) &&
+		!slices.Contains(c.Missing, wal.MissingRange{Shard: c.ID, From: slot.Offset, Slot: slot.Slot})
+}
+
+// currentCopy returns a node's copy of the current generation of s. It is empty if the node has none.
+func currentCopy(s *shard.Shard, copies []storedCopy, node NodeID) storedCopy {
+	for _, c := range copies {
+		if c.ID == s.ID() && c.node == node {
+			return c
+		}
+	}
+	return storedCopy{}
+}
+
+// chooseSource returns the earlier copy that extends an incomplete copy of s the furthest, reduced to its usable
+// part. The result has ID 0 if there is none.
+func chooseSource(s *shard.Shard, incomplete storedCopy, copies []storedCopy) (best storedCopy) {
+	for _, c := range copies {
+		// A changelog is usable only together with its whole checkpoint, and with the records that it refers to.
+		if c.ID >= s.ID() || len(c.Missing) > 0 && s.Stream().Config.Kind == shard.KindCache {
+			continue
+		}
+		if len(c.Missing) > 0 || c.changelog.End < incomplete.changelog.End {
+			c.changelog = wal.SnapshotShard{}
+		}
+		if len(c.Missing) > 0 {
+			c.records.End = c.intactEnd(max(c.records.Start, incomplete.records.End))
+			c.records.Slots = slices.DeleteFunc(slices.Clone(c.records.Slots), func(slot wal.SnapshotSlot) bool {
+				return slot.Offset > c.records.End || !c.hasSlot(slot)
+			})
+		}
+		isBetter := c.records.End > best.records.End || c.records.End == best.records.End && c.changelog.End >= best.changelog.End
+		if isBetter && c.records.End >= incomplete.records.End {
+			best = c
+		}
+	}
+	return best
+}
+
+// fetchFromCopy reads ranges of the shard with the given storage ID from an earlier copy, like wal.Lane.FetchOffCore.
+func (n *Node) fetchFromCopy(c storedCopy, id uint64, ranges []wal.MissingRange) ([]byte, error) {
+	ranges = slices.Clone(ranges[:min(len(ranges), MaxRangesPerFetch)])
+	for i := range ranges {
+		ranges[i].Shard = c.ID | ranges[i].Shard&shard.ChangelogIDBit
+	}
+	chunk, err := n.call(n.ctx, c.node, rpcRequest{FetchRecords: &fetchRequest{Lane: c.Lane, Ranges: ranges}}, nil)
+	if len(chunk) == 0 {
+		return nil, err
+	}
+	if err := wal.CheckBatches(chunk); err != nil {
+		return nil, err
+	}
+	var batches []wal.Batch
+	for b := range wal.Batches(chunk) {
+		b.Shard = id | b.Shard&shard.ChangelogIDBit
+		batches = append(batches, *b)
+	}
+	return wal.EntryData(batches...), nil
+}
+
+// completeCopy restores a shard whose lane was recovered from a log that ends before the shard's move did.
+func (n *Node) completeCopy(s *shard.Shard) error {
+	found, err := n.findCopies(n.ctx, []uint64{s.ID()}, n.Catalog.Revision())
+	if err != nil {
+		return err
+	}
+	copies := found[originalID(s.ID())]
+	source := chooseSource(s, currentCopy(s, copies, n.Self), copies)
+	var logs []wal.SnapshotShard
+	for _, log := range []wal.SnapshotShard{source.records, source.changelog} {
+		if log.ID != 0 {
+			log.ID = s.ID() | log.ID&shard.ChangelogIDBit
+			logs = append(logs, log)
+		}
+	}
+	return s.CompleteCopyOffCore(n.ctx, logs, func(ranges []wal.MissingRange) ([]byte, error) {
+		return n.fetchFromCopy(source, s.ID(), ranges)
+	})
+}
+
+// repairFromEarlierCopies takes one turn at fetching data that no replica of a lane has from the source copies of
+// moves. It reports whether it has found any. It has no rate limit, because the lane cannot serve meanwhile.
+func (n *Node) repairFromEarlierCopies(log *wal.Lane, missing []wal.MissingRange) (hasFound bool, err error) {
+	byShard := groupByShard(missing)
+	maps.DeleteFunc(byShard, func(id uint64, _ []wal.MissingRange) bool { return id == originalID(id) })
+	ids := slices.Sorted(maps.Keys(byShard))
+	found, err := n.findCopies(n.ctx, ids, n.Catalog.Revision())
+	if err != nil {
+		return false, err
+	}
+	start := n.Elapsed()
+	for _, id := range ids {
+		// This slot has no value, and the source of a first move does not have it.
+		if slices.Contains(byShard[id], wal.MissingRange{Shard: id, Slot: shard.SlotCopyComplete}) {
+			marker := wal.Batch{Kind: wal.KindSnapshotSlot, Shard: id, Slot: shard.SlotCopyComplete}
+			return true, log.BackfillOffCore(wal.EntryData(marker))
+		}
+		for _, c := range found[originalID(id)] {
+			for ranges := byShard[id]; c.ID < id && len(ranges) > 0; {
+				chunk, fetchErr := n.fetchFromCopy(c, id, ranges)
+				if len(chunk) == 0 {
+					err = errors.Join(err, fetchErr)
+					break
+				}
+				hasFound = true
+				if err := log.BackfillOffCore(chunk); err != nil || n.Elapsed()-start >= maxRepairTurn {
+					return true, err
+				}
+				ranges, _ = RemainingRanges(ranges, chunk)
+			}
+			if hasFound {
+				return true, nil
+			}
+		}
+	}
+	return false, err
+}
+
+// IntactOffsets predicts the result of a step that Recover has planned. For each durable shard of the recovered lanes,
+// by storage ID, it returns the offset below which the survivors have every retained record. It omits the
+// shards of a lane that restarts empty. It fails if a survivor does not respond.
+func (n *Node) IntactOffsets(ctx context.Context, step *placement.Step) (map[uint64]record.Offset, error) {
+	var shards []*shard.Shard
+	chosenNodes := map[uint64]NodeID{}
+	for _, lane := range step.Lanes {
+		if !lane.BootstrapEmpty {
+			chosenNodes[lane.ID] = lane.PreferredLeader
+			shards = append(shards, n.Catalog.ShardsIn(lane.ID)...)
+		}
+	}
+	found, err := n.findCopies(ctx, storageIDs(shards), 0)
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w; try again, or stop that node and also name it as lost", placement.ErrRejected, err)
+	}
+	offsets := map[uint64]record.Offset{}
+	for _, s := range shards {
+		offsets[s.ID()] = intactOffset(s, found[originalID(s.ID())], chosenNodes[s.LaneID()])
+	}
+	return offsets, nil
+}
+
+// intactOffset implements IntactOffsets for one shard, whose lane continues from the replica on node.
+func intactOffset(s *shard.Shard, copies []storedCopy, node NodeID) record.Offset {
+	copies = slices.DeleteFunc(copies, func(c storedCopy) bool { return c.ID > s.ID() })
+	current := currentCopy(s, copies, node)
+	for _, slot := range current.records.Slots {
+		survives := slices.ContainsFunc(copies, func(c storedCopy) bool { return c.hasSlot(slot) })
+		if !survives && slot.Slot != shard.SlotCopyComplete && s.Stream().Config.Kind == shard.KindCache {
+			return 0 // the checkpoint holds keys of any age
+		}
+	}
+	for at := current.records.Start; at < current.records.End; {
+		before := at
+		for _, c := range copies {
+			at = c.intactEnd(at)
+		}
+		if at == before {
+			return at
+		}
+	}
+	if shard.IsCompleteCopy(current.records) {
+		return current.records.End
+	}
+	return max(current.records.End, chooseSource(s, current, copies).records.End)
+}

@@ -1,0 +1,117 @@
+package broker
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/cluster"
+	"felix/broker/internal/datadir"
+	"felix/broker/internal/shard"
+	"felix/broker/internal/storage"
+	"felix/client"
+	"felix/netio/memnet"
+)
+
+// copyWithoutSwitch fences the first shard of s and copies it to the other of two lanes.
+func (f *testCluster) copyWithoutSwitch(b *Broker, s *shard.Stream) {
+	source := s.Shards()[0]
+	f.must(shard.NewCopy(source, shard.FindLane(b.shardHosts, 1-source.LaneID()), 1).Finish(f.ctx))
+}
+
+func keepObsoleteCopies(b *Broker) {
+	for _, log := range b.store.Logs() {
+		log.PauseCompactionOffCore()
+	}
+}
+
+// The catalog is lost before the stream's description in the log shows the outcome of a move.
+func TestRebuildFindsMovesThatTheDescriptionLacks(t *testing.T) {
+	for name, move := range map[string]func(*testCluster, *Broker, *shard.Stream){
+		"source deleted": func(f *testCluster, b *Broker, _ *shard.Stream) {
+			f.moveToNextLane(b, "numbers", 2)
+			f.awaitNoObsoleteCopies(b, "numbers", 2)
+		},
+		"source kept": func(f *testCluster, b *Broker, _ *shard.Stream) {
+			keepObsoleteCopies(b)
+			f.moveToNextLane(b, "numbers", 2)
+		},
+		"there and back": func(f *testCluster, b *Broker, _ *shard.Stream) {
+			keepObsoleteCopies(b)
+			f.moveToNextLane(b, "numbers", 2)
+			f.moveToNextLane(b, "numbers", 2)
+		},
+		"rolled back": func(f *testCluster, b *Broker, s *shard.Stream) {
+			keepObsoleteCopies(b)
+			f.copyWithoutSwitch(b, s)
+			f.must(errorOf(b.catalog.CancelMove(f.ctx, s, 0, 1, "")))
+		},
+	} {
+		memnet.Run(t, name, func(t *testing.T) {
+			f := newTwoCoreBroker(t)
+			b, c := f.brokers["a"], f.dial("a")
+			f.must(c.CreateStream(f.ctx, "numbers", client.StreamOptions{}))
+			f.must(errorOf(c.Publish(f.ctx, "numbers", []byte("before"))))
+			s := f.findStream(b, "numbers")
+			first := s.Shards()[0]
+			description, _, _, err := b.store.Logs()[first.LaneID()].ReadSnapshotSlotOffCore(first.ID(), shard.SlotDescription)
+			f.must(err)
+			move(f, b, s)
+			synctest.Wait()
+			s.StoreDescription(description)
+			f.must(errorOf(c.Publish(f.ctx, "numbers", []byte("after"))))
+			f.stop("a")
+
+			dataDir := f.config("a").DataDir
+			f.must(os.Remove(filepath.Join(dataDir, "meta", datadir.JournalFile)))
+			f.must(errorOf(RebuildCatalog(dataDir, false)))
+			f.restart("a")
+			ack, err := f.dial("a").Publish(f.ctx, "numbers", []byte("rebuilt"))
+			f.must(err)
+			if ack.Offset != 2 {
+				t.Fatalf("the stream continues at offset %d, want 2", ack.Offset)
+			}
+			f.awaitNoObsoleteCopies(f.brokers["a"], "numbers", 2)
+		})
+	}
+}
+
+func TestForcedCompactionReportsMovingShard(t *testing.T) {
+	for name, move := range map[string]func(*testCluster, *Broker, *shard.Stream){
+		"copying": func(f *testCluster, b *Broker, s *shard.Stream) {
+			f.must(errorOf(b.catalog.StartMove(f.ctx, catalog.MoveRequest{Stream: s, ToLane: 1 - s.Shards()[0].LaneID()})))
+			synctest.Wait()
+		},
+		"fenced": (*testCluster).copyWithoutSwitch,
+		"obsolete copy": func(f *testCluster, b *Broker, s *shard.Stream) {
+			target := b.store.Logs()[1-s.Shards()[0].LaneID()]
+			target.PauseCompactionOffCore()
+			f.copyWithoutSwitch(b, s)
+			f.must(errorOf(b.catalog.CancelMove(f.ctx, s, 0, 1, "")))
+			time.AfterFunc(10*time.Second, target.PauseCompactionOffCore) // as a long backup does
+			synctest.Wait()
+		},
+	} {
+		memnet.Run(t, name, func(t *testing.T) {
+			f := newTwoCoreBroker(t)
+			b, c := f.brokers["a"], f.dial("a")
+			f.must(b.catalog.CreateStreamWithParents(f.ctx, shard.StreamConfig{
+				Tenant: "default", Namespace: "default", Name: "keys", Kind: shard.KindCache, Durable: true,
+			}))
+			for range 2 {
+				f.must(c.Cache("keys").Put(f.ctx, "key", make([]byte, 64<<10), 0))
+			}
+			move(f, b, f.findStream(b, "keys"))
+			local := storage.Local{
+				Store: b.store, Hosts: b.shardHosts, Catalog: b.catalog, Node: func() *cluster.Node { return nil },
+			}
+			if _, err := local.CompactChangelogs(f.ctx, 0); err == nil || !strings.Contains(err.Error(), "the shard has moved") {
+				t.Errorf("the compaction ends with %v", err)
+			}
+		})
+	}
+}
