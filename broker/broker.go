@@ -45,6 +45,7 @@ import (
 	"felix/netio"
 	"felix/netio/sockets"
 	"felix/replicate/placement"
+	"felix/wal"
 )
 
 // DefaultName is the name of the tenant and of the namespace that every broker starts with.
@@ -216,6 +217,8 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		PurgeAfter:            c.Log.purgeStage(),
 		CompactionBytesPerSec: c.Log.CompactionBytesPerSec,
 		IndexCacheBytes:       c.Log.IndexCacheBytes,
+		ScrubInterval:         c.Log.ScrubInterval,
+		ScrubLimiter:          wal.NewScrubLimiter(c.Log.ScrubBytesPerSec),
 		AcceptLostLane:        c.Log.AcceptLostLane,
 		RecoveryProgress:      b.startup.reportLane,
 		Now:                   c.Now,

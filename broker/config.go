@@ -153,6 +153,12 @@ type LogConfig struct {
 	// CompactionBytesPerSec limits the rate of each lane's compaction, to which the lane's own write
 	// rate is added [compaction_bytes_per_sec]. The default is 64 MiB.
 	CompactionBytesPerSec int64
+	// ScrubInterval is the time between the starts of two passes of the scrubber, which verifies all
+	// stored records, from 1 s to a year [scrub_interval]. The default is 24 h.
+	ScrubInterval time.Duration
+	// ScrubBytesPerSec limits the rate at which the scrubber reads all lanes of the broker together
+	// [scrub_bytes_per_sec]. The default is 16 MiB.
+	ScrubBytesPerSec int64
 	// MoveBytesPerSec limits the rate at which the broker copies the shards that move to its lanes
 	// [move_bytes_per_sec]. The default is 64 MiB.
 	MoveBytesPerSec int64

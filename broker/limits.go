@@ -93,6 +93,11 @@ var allLimits = []Limit{
 		Description: "bytes per second that each lane may compact, in addition to its own write rate; not " +
 			"limited on a nearly full disk",
 		AtLimit: "the compaction takes longer"},
+	{Field: "Log.ScrubInterval", Key: "scrub_interval", Unit: "s", Min: 1, Max: 365 * 24 * 3600,
+		Description: "time between the starts of two passes of the scrubber, which verifies all stored records"},
+	{Field: "Log.ScrubBytesPerSec", Key: "scrub_bytes_per_sec", Unit: unitBytes, Min: 1 << 20, Max: 1 << 40,
+		Description: "bytes per second that the scrubber reads from all lanes of a broker together",
+		AtLimit:     "a pass takes longer, and may delay the next pass"},
 	{Field: "Log.MoveBytesPerSec", Key: "move_bytes_per_sec", Reloadable: true,
 		Unit: unitBytes, Min: 4 << 20, Max: 1 << 40,
 		Description: "bytes per second that a broker copies for the shards that move to its lanes; catching up " +
@@ -970,6 +975,8 @@ var defaultConfig = Config{
 		SyncInterval:          250 * time.Millisecond,
 		PurgeAfter:            wal.DefaultPurgeAfter,
 		CompactionBytesPerSec: 64 << 20,
+		ScrubInterval:         24 * time.Hour,
+		ScrubBytesPerSec:      wal.DefaultScrubBytesPerSec,
 		MoveBytesPerSec:       64 << 20,
 		IndexCacheBytes:       8 << 20,
 	},

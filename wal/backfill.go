@@ -21,23 +21,62 @@ type MissingRange struct {
 	Slot  uint8         `json:"slot"` // snapshot slot number, or 0 for records
 }
 
-// maxCorruptRanges limits the corrupt ranges that a lane remembers from failed reads. Further
-// ranges are dropped, and a later read detects them again.
+// maxCorruptRanges limits the corrupt ranges that a lane accepts for repair at a time. Further
+// ranges are dropped, and a later read or scrub detects them again.
 const maxCorruptRanges = 256
+
+// A corruptRange is live data that has failed a read.
+type corruptRange struct {
+	MissingRange
+	seg *segment // the segment that holds the data; nil unless the scrubber has found the range
+}
 
 // rememberCorruptRange remembers that a read found corrupt data, so that a replica can repair it. It
 // does nothing on a standalone lane.
 func (l *Lane) rememberCorruptRange(found MissingRange) {
-	x := l.idx
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	if x.replicaID != 0 && len(x.corruptRanges) < maxCorruptRanges && !slices.Contains(x.corruptRanges, found) {
-		x.corruptRanges = append(x.corruptRanges, found)
-		l.opts.Notify()
+	if l.replicated.Load() {
+		l.addCorruptRange(corruptRange{MissingRange: found})
 	}
 }
 
-// HasCorruptionOffCore reports whether reads have found corruption that has not been repaired yet.
+// addCorruptRange adds found to the corrupt ranges, unless one of them includes it. It returns false if the
+// list is full.
+func (l *Lane) addCorruptRange(found corruptRange) bool {
+	x := l.idx
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	x.corruptRanges = slices.DeleteFunc(x.corruptRanges, x.isObsolete)
+	includesFound := func(k corruptRange) bool {
+		return k.Shard == found.Shard && k.Slot == found.Slot && k.From <= found.From && found.To <= k.To
+	}
+	if slices.ContainsFunc(x.corruptRanges, includesFound) {
+		return true
+	}
+	if len(x.corruptRanges) >= maxCorruptRanges {
+		return false
+	}
+	x.corruptRanges = append(x.corruptRanges, found)
+	l.opts.Notify()
+	return true
+}
+
+// isObsolete reports whether the data of k is dead, or has left its corrupt segment. The caller holds x.mu.
+func (x *index) isObsolete(k corruptRange) bool {
+	s := x.shards[k.Shard]
+	switch {
+	case s == nil:
+		return true
+	case k.Slot != 0:
+		at := s.findSlot(k.Slot, k.From)
+		return at == nil || k.seg != nil && at.seg != k.seg
+	case k.seg != nil:
+		return !slices.ContainsFunc(s.overlappingExtents(k.From, k.To), func(e extent) bool { return e.seg == k.seg })
+	}
+	return k.To <= max(k.From, s.start)
+}
+
+// HasCorruptionOffCore reports whether reads or the scrubber have found corruption that has not been
+// repaired yet.
 func (l *Lane) HasCorruptionOffCore() bool {
 	l.idx.mu.RLock()
 	defer l.idx.mu.RUnlock()
@@ -50,11 +89,11 @@ func (l *Lane) MissingRangesOffCore() []MissingRange {
 	x := l.idx
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	x.corruptRanges = slices.DeleteFunc(x.corruptRanges, func(k MissingRange) bool {
-		s := x.shards[k.Shard]
-		return s == nil || k.Slot == 0 && k.To <= max(k.From, s.start) || k.Slot != 0 && s.findSlot(k.Slot, k.From) == nil
-	})
-	all := slices.Clone(x.corruptRanges)
+	x.corruptRanges = slices.DeleteFunc(x.corruptRanges, x.isObsolete)
+	var all []MissingRange
+	for _, k := range x.corruptRanges {
+		all = append(all, k.MissingRange)
+	}
 	for id, s := range x.shards {
 		for _, h := range s.holes() {
 			all = append(all, MissingRange{Shard: id, From: h.From, To: h.To})
@@ -210,13 +249,18 @@ func (l *Lane) isCommittedBatch(b *Batch) bool {
 // caller holds x.mu for writing.
 func (x *index) markRepaired(b *Batch) {
 	for i := len(x.corruptRanges) - 1; i >= 0; i-- {
-		k := &x.corruptRanges[i]
-		if k.Shard == b.Shard && k.Slot == b.Slot && b.Base <= max(k.From, x.ensureShard(k.Shard).start) {
-			k.From = max(k.From, b.End())
-			if k.From >= k.To {
-				x.corruptRanges = slices.Delete(x.corruptRanges, i, i+1)
-			}
+		k := x.corruptRanges[i]
+		if k.Shard != b.Shard || k.Slot != b.Slot {
+			continue
 		}
+		// A peer may have had only the middle of the range. A snapshot slot leaves neither part.
+		before, after := k, k
+		before.To = min(k.To, b.Base)
+		after.From = max(k.From, b.End())
+		start := x.ensureShard(k.Shard).start
+		isEmpty := func(part corruptRange) bool { return part.To <= max(part.From, start) }
+		rest := slices.DeleteFunc([]corruptRange{before, after}, isEmpty)
+		x.corruptRanges = slices.Replace(x.corruptRanges, i, i+1, rest...)
 	}
 }
 

@@ -202,6 +202,7 @@ func (l *Lane) useBatchIndex(seg *segment, inMemory func(memoryIndex), onDisk fu
 	}
 	scanned, err := scanBatches(seg)
 	if err != nil {
+		l.scrubIfUnreadable(seg, err)
 		return err
 	}
 	l.stats.indexRebuilds.Add(1)

@@ -202,6 +202,7 @@ func (w *compactedWriter) readBatches(batches []liveBatch) error {
 			// A bad sector must not keep the other segments from being compacted.
 			seg.corrupt.Store(true)
 			seg.uncopyableBytes.Store(seg.liveBytes.Load())
+			w.l.scrubber.markSuspect(seg)
 		}
 		if err != nil {
 			return err

@@ -19,6 +19,7 @@
 //	recover*.go         recovery; open.go applies its result to the files
 //	segment_manager.go  segment creation; reclaim.go and recycle.go free segments
 //	compact*.go         compaction and purging; reserve.go keeps disk space for them
+//	scrub*.go           the background verification of all segments
 //	format.go           the on-disk format, with batch.go and checkpoint.go
 //
 // # Terms
@@ -46,6 +47,7 @@
 //	writer           writes and syncs groups, updates the index, rolls segments
 //	segment manager  creates and zeroes the next segment; writes index files; frees empty segments
 //	compactor        copies the live data of sparse segments into compacted segments
+//	scrubber         reads all segments from the device and verifies their checksums
 //	remover          frees the blocks of removed files gradually (remove.go)
 //	END goroutine    syncs the END file, and also writes it on a standalone lane
 //	any goroutine    methods that end in OffCore, and Reader
@@ -66,6 +68,7 @@
 //	<lane>/LOCK                       flock; contains the holder's process ID
 //	<lane>/END                        the position at which the synced log ends
 //	<lane>/RESERVE                    preallocated space for compaction on a full disk; no data
+//	<lane>/SCRUB                      the scrubber's position
 //	<lane>/<16 hex epoch>.seg         segment of the log
 //	<lane>/<16 hex number>.compacted  compacted segment
 //	<lane>/<segment name>.index       index of a sealed segment (index_file.go)
@@ -102,6 +105,10 @@
 //	END file
 //	  0 "FXD1"  4 u32 crc of 8-59  8 log ID  16 sequence  24 term  32 vote
 //	  40 term and 48 index of UncertainTail.MaxLastEntry  56 u32 flags (1 standalone, 2 offsets skipped)
+//	SCRUB file
+//	  0 "FXC1"  4 u32 crc of 8-511  8 log ID  16 i64 start of the latest pass in us
+//	  24 i64 end of the last complete pass in us  32 last epoch of the current pass, or 0
+//	  40 last checked segment  48 up to 58 suspect segments, followed by zeros (see segment.logOrder)
 //
 //	batch kinds  1 records  64 snapshot slot  128 set start  130 delete
 //	             131 release segment  132 checkpoint  133 footer
@@ -207,6 +214,26 @@
 // Recovery identifies the shards of a corrupt group from the group's own directory, or else from
 // the previous ends in the next group, or else from a later checkpoint. If all three fail, shards
 // without later records are listed in Recovered.UnknownEndShards and reject appends.
+//
+// # Scrubbing
+//
+// Reads verify only the batches that they return, and a follower serves no reads. The scrubber
+// therefore makes a pass over all segments every Options.ScrubInterval. It verifies both headers, every
+// group and batch, the order of the groups, and the seal. It uses direct I/O, so it sees the device and
+// evicts nothing from the page cache. Index files are left out, because they can be rebuilt.
+//
+// A pass ends with the segment that was active at its start, so it completes at any write rate. Its
+// position is saved in the SCRUB file after each segment, so it also completes despite restarts. The
+// scrubber abandons a segment as soon as the lane wants to free it.
+//
+// If a segment is corrupt, the scrubber looks up the live batches in the bad parts, and adds those that
+// fail their own checksum to the lane's corrupt ranges. A replica fetches these ranges from its peers,
+// and a standalone lane can only report them. The segment is then compacted, which replaces corrupt
+// metadata and moves the intact data away from the bad blocks.
+//
+// A suspect segment is checked ahead of the pass. A segment is suspect after a restart if it was corrupt
+// before, and whenever a read or a compaction gets EIO from it. That read still returns the I/O error
+// and not a CorruptionError, because the failure may be temporary and callers skip corrupt records.
 //
 // # Terms, indexes and checksums
 //

@@ -28,7 +28,7 @@ type index struct {
 	termEnds       []EntryID       // see Snapshot.TermEnds
 	pendingEntries []*pendingEntry // consecutive uncommitted entries, oldest first
 	commitIndex    atomic.Uint64   // set by the owner, applied later by the writer goroutine
-	corruptRanges  []MissingRange  // found by readers, which lock mu to add a range
+	corruptRanges  []corruptRange  // found by readers and the scrubber, which lock mu to add a range
 }
 
 // A shardIndex is the index of a single shard.

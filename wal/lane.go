@@ -13,8 +13,9 @@ import (
 // A Lane is a write-ahead log with a single group commit, shared by many shards.
 //
 // A lane is owned by one core's event loop, which calls all methods without a suffix. Methods that
-// end in OffCore may be called from any goroutine. The lane itself runs five goroutines: the
-// writer, the segment manager, the compactor, the remover, and a goroutine that syncs the END file.
+// end in OffCore may be called from any goroutine. The lane itself runs six goroutines: the
+// writer, the segment manager, the compactor, the scrubber, the remover, and a goroutine that syncs
+// the END file.
 type Lane struct {
 	opts Options
 	dir  string
@@ -67,6 +68,7 @@ type Lane struct {
 	rebuildSlot chan struct{}
 
 	compactor  compactor
+	scrubber   scrubber
 	reserve    spaceReserve
 	idx        *index
 	w          writer
@@ -110,6 +112,8 @@ func Open(dir string, opts Options) (*Lane, *Recovered, error) {
 	l.rebuildSlot = make(chan struct{}, 1)
 	l.manager.removerWake = make(chan struct{}, 1)
 	l.compactor.wake = make(chan struct{}, 1)
+	l.scrubber.lane = l
+	l.scrubber.wake = make(chan struct{}, 1)
 	l.indexCache.limitBytes = opts.IndexCacheBytes
 	l.endFile.dirtySignal = make(chan struct{}, 1)
 	l.endFile.uncertaintyResolved = make(chan struct{}, 1)
@@ -137,6 +141,7 @@ func Open(dir string, opts Options) (*Lane, *Recovered, error) {
 	go l.managerLoop()
 	go l.removerLoop()
 	go l.endFileLoop()
+	l.goroutines.Go(l.scrubber.run)
 	if !opts.DisableCompaction {
 		l.goroutines.Add(1)
 		go l.compactorLoop()

@@ -127,6 +127,13 @@ type Options struct {
 	// IndexCacheBytes limits the memory for cached pages of index files. Zero means 8 MiB.
 	IndexCacheBytes int64
 
+	// ScrubInterval is the time from the start of one pass of the scrubber to the start of the next. If
+	// it is zero, the scrubber checks only the segments in which a read has met an unreadable sector.
+	ScrubInterval time.Duration
+	// ScrubLimiter limits the scrubber's read rate. The lanes on one disk should share it. Nil gives the
+	// lane a limiter of its own, with DefaultScrubBytesPerSec.
+	ScrubLimiter *ScrubLimiter
+
 	// Progress, if set, is called by Open as recovery advances, at least once per segment. done grows
 	// towards total. If it returns an error, Open stops without modifying the log and returns that
 	// error, wrapped.
@@ -152,6 +159,9 @@ func (o Options) withDefaults() (Options, error) {
 	o.IndexCacheBytes = cmp.Or(o.IndexCacheBytes, 8<<20)
 	if o.openBackend == nil {
 		o.openBackend = newBackend
+	}
+	if o.ScrubLimiter == nil {
+		o.ScrubLimiter = NewScrubLimiter(DefaultScrubBytesPerSec)
 	}
 	if o.FS == nil {
 		o.FS = OSFS{}
@@ -195,6 +205,7 @@ func (o Options) withDefaults() (Options, error) {
 	check(o.CompactionBytesPerSec > 0, "CompactionBytesPerSec is %d; must be positive", o.CompactionBytesPerSec)
 	check(o.CompactionDelay > 0, "CompactionDelay is %v; must be positive", o.CompactionDelay)
 	check(o.IndexCacheBytes > 0, "IndexCacheBytes is %d; must be positive", o.IndexCacheBytes)
+	check(o.ScrubInterval >= 0, "ScrubInterval is %v; must not be negative", o.ScrubInterval)
 	return o, errors.Join(errs...)
 }
 

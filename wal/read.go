@@ -271,6 +271,7 @@ func (r *Reader) loadFromExtent(at, end record.Offset, wantBytes, wantRecords in
 		prefetchBatches(f, r.refs[searchRefs(r.refs, r.shard, r.prefetchedTo):])
 		return r.buf.load(e.seg, f, r.refs[:wanted])
 	})
+	r.l.scrubIfUnreadable(e.seg, err)
 	r.prefetchedTo = r.refs[len(r.refs)-1].to()
 	for i := loaded; i < len(r.buf.batches); i++ {
 		if b := &r.buf.batches[i]; !r.buf.isIntact(b) {

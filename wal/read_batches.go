@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"syscall"
 
 	"felix/affinity/platform"
 	"felix/core/poison"
@@ -38,10 +39,11 @@ func (b *batchBuffer) load(seg *segment, f File, refs []batchRef) error {
 		totalBytes += int(refs[i].size)
 	}
 	b.data = slices.Grow(b.data, totalBytes)
+	sharesReads := true
 	for len(refs) > 0 {
 		start, end := int64(refs[0].pos), refs[0].end()
 		n := 1
-		for ; n < len(refs); n++ {
+		for ; sharesReads && n < len(refs); n++ {
 			gap := int64(refs[n].pos) - end
 			if gap < 0 || gap > int64(refs[n].size)/4 {
 				break
@@ -51,6 +53,11 @@ func (b *batchBuffer) load(seg *segment, f File, refs []batchRef) error {
 		dataPos := len(b.data)
 		b.data = slices.Grow(b.data, int(end-start))[:dataPos+int(end-start)]
 		got, err := f.ReadAt(b.data[dataPos:], start)
+		if n > 1 && errors.Is(err, syscall.EIO) {
+			sharesReads = false // the bad sector may be in a later batch, or between two batches
+			b.data = b.data[:dataPos]
+			continue
+		}
 		if err != nil && !errors.Is(err, io.EOF) {
 			return fmt.Errorf("wal: read %s at byte %d: %w", seg.name, start, err)
 		}

@@ -251,7 +251,7 @@ func (r *recovery) openSegments() error {
 	}
 	for _, name := range names {
 		path := r.dir + "/" + name
-		if name == lockFileName || name == endFileName || name == reserveFileName {
+		if name == lockFileName || name == endFileName || name == reserveFileName || name == scrubFileName {
 			continue
 		}
 		if isIndexName(name) {

@@ -293,7 +293,8 @@ func (l *Lane) DiskFullOffCore() bool { return l.diskFull.Load() }
 
 // IsLaneFile reports whether name is the base name of a file that a lane creates in its directory.
 func IsLaneFile(name string) bool {
-	return name == lockFileName || name == endFileName || name == reserveFileName || isIndexName(name) ||
+	return name == lockFileName || name == endFileName || name == reserveFileName || name == scrubFileName ||
+		isIndexName(name) ||
 		slices.ContainsFunc([]string{segmentSuffix, compactedSuffix, spareSuffix, tempSuffix}, func(suffix string) bool {
 			_, ok := parseSegmentName(name, suffix)
 			return ok

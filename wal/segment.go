@@ -38,11 +38,17 @@ type segment struct {
 	// corrupt is set if part of the segment is unreadable. Such a segment is not freed while any
 	// shard has missing offsets, because a repair may need the file.
 	corrupt atomic.Bool
+	// suspect is set while the segment waits for a check by the scrubber outside of a pass.
+	suspect atomic.Bool
+	// failedScrub is set if the last check has found corruption. The scrubber owns it.
+	failedScrub bool
+	// released is set once the lane has dropped its reference in order to free the segment.
+	released atomic.Bool
 	// hasOldBlocks is set while a recycled file may hold data from its previous use.
 	hasOldBlocks atomic.Bool
 	// deadSinceMicros is the time at which the segment's first data died, or 0.
 	deadSinceMicros atomic.Int64
-	purgeRequested  atomic.Bool // set by CompactOffCore, and by a rollback after the seal
+	purgeRequested  atomic.Bool // set by CompactOffCore, by the scrubber, and by a rollback after the seal
 	// uncopyableBytes is the value of liveBytes after a compaction could not empty the segment
 	// because of corruption. The segment is not compacted again until liveBytes changes.
 	uncopyableBytes atomic.Int64

@@ -86,7 +86,7 @@ func (k *segmentManager) segmentsInUse() []*segment {
 	return all
 }
 
-// acquireIfInUse acquires a sealed segment, unless the lane has already released it.
+// acquireIfInUse acquires a segment, unless the lane has already released it.
 func (k *segmentManager) acquireIfInUse(s *segment) bool {
 	k.mu.Lock()
 	defer k.mu.Unlock()

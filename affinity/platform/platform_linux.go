@@ -33,6 +33,17 @@ func Prefetch(fd int, offset, length int64) error {
 	return unix.Fadvise(fd, offset, length, unix.FADV_WILLNEED)
 }
 
+// BypassPageCache turns on direct I/O for an open file. Its reads then come from the device and leave the
+// page cache unchanged. Their buffers, offsets and lengths must be aligned to the device's blocks.
+func BypassPageCache(fd int) error {
+	flags, err := unix.FcntlInt(uintptr(fd), unix.F_GETFL, 0)
+	if err != nil {
+		return err
+	}
+	_, err = unix.FcntlInt(uintptr(fd), unix.F_SETFL, flags|unix.O_DIRECT)
+	return err
+}
+
 // ReadProcFile reads the start of a file in /proc or /sys into buf, and returns the number of bytes
 // read. It needs six system calls fewer than package os.
 func ReadProcFile(path string, buf []byte) (int, error) {

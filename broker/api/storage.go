@@ -20,6 +20,19 @@ type BrokerStorage struct {
 	FreeBytes int64         `json:"free_bytes"` // free space on the file system of the data directory
 	Lanes     []LaneStorage `json:"lanes"`      // the data lanes that have a log on this broker
 	Total     StorageUsage  `json:"total"`      // sum over the lanes
+	Scrub     ScrubStatus   `json:"scrub"`      // progress of the scrubber
+}
+
+// ScrubStatus describes the scrubber of one broker, which verifies all of its lanes in the background.
+type ScrubStatus struct {
+	// RemainingBytes is the size of the files that the current pass has yet to check. It is 0 between passes.
+	RemainingBytes int64 `json:"remaining_bytes"`
+	// Completed is the time since which every lane has completed a pass. It is absent until then.
+	Completed time.Time `json:"completed,omitzero"`
+	// CorruptSegments is the number of corrupt files that were found since the logs were opened.
+	CorruptSegments uint64 `json:"corrupt_segments"`
+	// UnrepairedRanges is the number of ranges of records in those files that are still corrupt.
+	UnrepairedRanges int `json:"unrepaired_ranges"`
 }
 
 // LaneStorage describes the disk use of a lane on one broker.

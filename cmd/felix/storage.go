@@ -41,12 +41,33 @@ func (a *app) storageStatusCommand() *cobra.Command {
   RECLAIMABLE  deleted data that compaction has not removed yet
   RESERVED     space that is allocated in advance for new writes and for compaction
   ON DISK      the sum of these three
-  FREE         free space on the broker's file system`
+  FREE         free space on the broker's file system
+
+A line for each broker shows the progress of the scrubber, which verifies all
+stored records in the background.`
 	return cmd
 }
 
-// formatStorageReport returns a table of all lanes with totals, followed by notes on brokers that
-// did not respond and on the latest forced compaction.
+// describeScrub summarizes the progress and the findings of a broker's scrubber.
+func describeScrub(s api.ScrubStatus) string {
+	text := "no complete pass yet"
+	if !s.Completed.IsZero() {
+		text = "last pass completed " + formatExpiry(s.Completed)
+	}
+	if s.RemainingBytes > 0 {
+		text += "; " + formatBytes(s.RemainingBytes) + " left in the current pass"
+	}
+	if s.CorruptSegments > 0 {
+		text += "; found " + pluralize(int(s.CorruptSegments), "corrupt segment")
+	}
+	if s.UnrepairedRanges > 0 {
+		text += "; " + pluralize(s.UnrepairedRanges, "range") + " not repaired, see `felix doctor`"
+	}
+	return text
+}
+
+// formatStorageReport returns a table of all lanes with totals, followed by notes on the scrubbers,
+// on brokers that did not respond and on the latest forced compaction.
 func formatStorageReport(r *api.StorageReport) string {
 	row := func(broker, lane string, u api.StorageUsage, free string) []string {
 		return []string{
@@ -67,6 +88,7 @@ func formatStorageReport(r *api.StorageReport) string {
 		}
 		rows = append(rows, row(b.Name, "total", b.Total, formatBytes(b.FreeBytes)))
 		freeBytes += b.FreeBytes
+		notes = append(notes, "scrubber of "+b.Name+": "+describeScrub(b.Scrub))
 	}
 	if len(r.Brokers) > 1 {
 		rows = append(rows, row("(all)", "total", r.Total, formatBytes(freeBytes)))

@@ -62,5 +62,5 @@ func TestStorageCompactErasesDeletedData(t *testing.T) {
 		t.Errorf("after the compaction: %+v", after)
 	}
 	wantAll(t, f.mustRun("", "cache", "get", "sessions", "alice"), "kept-value")
-	wantAll(t, f.mustRun("", "storage", "status"), "RECLAIMABLE", "total", ": done")
+	wantAll(t, f.mustRun("", "storage", "status"), "RECLAIMABLE", "total", ": done", "no complete pass yet")
 }

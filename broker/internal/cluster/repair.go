@@ -103,7 +103,7 @@ func (n *Node) repairLane(v *placement.View, lane *placement.Lane, local placeme
 			if wasCorrupt && !log.HasCorruptionOffCore() {
 				n.corruptionsFound.Add(1)
 				n.lastRepairAt.Store(int64(n.Elapsed()))
-				n.Log.Warn("log: corrupt records found by a read were repaired",
+				n.Log.Warn("log: corrupt records were repaired",
 					"lane", lane.ID, "from", v.NodeName(replicate.NodeOf(id)))
 			}
 			return n.ctx.Err() == nil && !slices.Equal(missing, log.MissingRangesOffCore())

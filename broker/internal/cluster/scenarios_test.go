@@ -524,7 +524,7 @@ func TestSimulationIsDeterministic(t *testing.T) {
 	}
 	var traces []uint32
 	for len(traces) < 10 {
-		trace := simulate(t, *firstSeed, randomFaults)
+		trace := simulate(t, *firstSeed, randomFaults, withScrubber)
 		if slices.Contains(traces, trace) {
 			return
 		}

@@ -31,7 +31,7 @@ var (
 // simulate runs a scenario in a new simulated world, and returns a checksum of the time and size of
 // every frame sent. It uses one processor and disables garbage collection, so that goroutines run
 // in a reproducible order.
-func simulate(t *testing.T, seed uint64, scenario func(*world, *history)) (trace uint32) {
+func simulate(t *testing.T, seed uint64, scenario func(*world, *history), options ...func(*world)) (trace uint32) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 	defer debug.SetMemoryLimit(debug.SetMemoryLimit(2 << 30))
 	defer debug.SetGCPercent(debug.SetGCPercent(-1))
@@ -42,6 +42,9 @@ func simulate(t *testing.T, seed uint64, scenario func(*world, *history)) (trace
 			partitioned: map[[2]*machine]bool{}}
 		w.publishing = make(chan struct{})
 		w.moveSteps = make(chan moveStep)
+		for _, apply := range options {
+			apply(w)
+		}
 		b := &history{w: w, records: map[position]string{}, rejected: map[string]bool{}, finished: map[record.Offset]bool{}}
 		defer func() {
 			w.locked(func() { trace = w.trace })
@@ -69,7 +72,7 @@ func simulate(t *testing.T, seed uint64, scenario func(*world, *history)) (trace
 
 func TestSimulation(t *testing.T) {
 	for seed := *firstSeed; seed < *firstSeed+*seeds; seed++ {
-		t.Run(fmt.Sprint(seed), func(t *testing.T) { simulate(t, seed, randomFaults) })
+		t.Run(fmt.Sprint(seed), func(t *testing.T) { simulate(t, seed, randomFaults, withScrubber) })
 	}
 }
 
@@ -95,7 +98,7 @@ func randomFaults(w *world, b *history) {
 		if w.rng.IntN(3) == 0 {
 			losses := []func(*history, *machine){
 				w.restoreOldImage, w.corruptSegments, w.emptyDisk, w.clone, w.setClockYearAhead,
-				w.failingDisk, w.drain, w.corruptTail, w.corruptTail,
+				w.failingDisk, w.drain, w.corruptTail, w.corruptTail, w.corruptOldRecord,
 				w.moveDuringOutage, w.moveDuringOutage,
 			}
 			w.awaitStable() // three replicas tolerate one loss of data at a time

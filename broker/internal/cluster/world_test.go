@@ -54,6 +54,8 @@ type world struct {
 	moveSteps  chan moveStep // signals a waiting scenario that a mover is about to take a step
 	corrupted  *machine
 
+	scrubInterval time.Duration // see withScrubber
+
 	compactions atomic.Int64 // compacted segments that the machines have indexed
 	switches    atomic.Int64 // moves that a mover has completed
 	rollbacks   atomic.Int64 // moves that a mover or a client has rolled back
@@ -268,6 +270,7 @@ func (p *process) options(disk *faultfs.Disk) func(uint64, *shard.Host) wal.Opti
 			SegmentBytes:   256 << 10, ZeroAheadBytes: -1, SpareSegments: 1, ReserveBytes: 1, CheckpointBytes: 64 << 10,
 			SyncMarkerDelay: 250*time.Millisecond + time.Duration(lane+1),
 			CompactionDelay: simPurgeAfter / 8, PurgeAfter: simPurgeAfter,
+			ScrubInterval: p.w.scrubInterval,
 		}
 	}
 }

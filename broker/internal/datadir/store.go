@@ -50,6 +50,8 @@ type StoreConfig struct {
 	PurgeAfter            time.Duration
 	CompactionBytesPerSec int64
 	IndexCacheBytes       int64
+	ScrubInterval         time.Duration
+	ScrubLimiter          *wal.ScrubLimiter
 
 	// WritesOnLoop lets the event loops write the standalone lanes; see wal.Lane.OpenOwnerRing.
 	WritesOnLoop bool
@@ -392,6 +394,8 @@ func (s *Store) laneOptions(lane catalog.Lane, notify, runOwner func()) wal.Opti
 		PurgeAfter:            s.config.PurgeAfter,
 		CompactionBytesPerSec: s.config.CompactionBytesPerSec,
 		IndexCacheBytes:       s.config.IndexCacheBytes,
+		ScrubInterval:         s.config.ScrubInterval,
+		ScrubLimiter:          s.config.ScrubLimiter,
 		Log:                   s.logLaneWarning,
 	}
 	if s.dir.temporary && o.SegmentBytes == 0 {
@@ -530,8 +534,8 @@ func (s *Store) LaneErrors() (texts []string) {
 // The caller must not modify the result.
 func (s *Store) LostLaneFaults() []health.Fault { return s.lostLaneFaults }
 
-// Corruptions describes the corruption that recovery and reads have found. An item disappears once
-// its records have been trimmed.
+// Corruptions describes the corruption that recovery, reads and the scrubber have found. An item
+// disappears once its records have been trimmed.
 func (s *Store) Corruptions() (texts []string) {
 	found := slices.Clone(s.corruptions)
 	for _, host := range s.config.Hosts {
@@ -540,6 +544,7 @@ func (s *Store) Corruptions() (texts []string) {
 			found = append(found, corruption{text, []wal.ShardRange{{Shard: d.Shard, To: d.To}}})
 		}
 	}
+	found = s.appendScrubFindings(found)
 	if found == nil {
 		return nil
 	}

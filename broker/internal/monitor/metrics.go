@@ -6,7 +6,9 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"maps"
 	"math"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -121,6 +123,11 @@ func (m *Monitor) Collect() SampleSet {
 		emit("felix_storage_unsynced_bytes", float64(lane.UnsyncedBytes))
 		emit("felix_storage_recovery_duration_seconds", lane.RecoveryDuration.Seconds())
 		emit("felix_storage_recovery_truncated_bytes", float64(lane.TruncatedBytes))
+	}
+	logs := config.Store.ScrubbedLogs()
+	for _, id := range slices.Sorted(maps.Keys(logs)) {
+		label := `{lane="` + id + `"}`
+		logs[id].ScrubStatsOffCore().EmitMetrics(func(name string, value float64) { emit(name+label, value) })
 	}
 	return set
 }

@@ -88,7 +88,24 @@ func (l *Local) Usage() (api.BrokerStorage, error) {
 		broker.Lanes = append(broker.Lanes, api.LaneStorage{ID: lane.ID, Usage: usage})
 		broker.Total.Add(usage)
 	}
+	broker.Scrub = l.scrubStatus()
 	return broker, nil
+}
+
+// scrubStatus combines the progress of the scrubbers of all lanes.
+func (l *Local) scrubStatus() (status api.ScrubStatus) {
+	var completedMicros []int64
+	for _, log := range l.Store.ScrubbedLogs() {
+		stats := log.ScrubStatsOffCore()
+		status.RemainingBytes += stats.PassBytes - stats.CheckedBytes
+		status.CorruptSegments += stats.CorruptSegments
+		status.UnrepairedRanges += len(log.ScrubFindingsOffCore())
+		completedMicros = append(completedMicros, stats.CompletedMicros)
+	}
+	if len(completedMicros) > 0 && slices.Min(completedMicros) > 0 {
+		status.Completed = time.UnixMicro(slices.Min(completedMicros)).UTC()
+	}
+	return status
 }
 
 // CompactChangelogs implements [Broker].

@@ -231,6 +231,8 @@ func buildSettings() []Setting {
 		segment,
 		number("purge_after"),
 		number("compaction_bytes_per_sec"),
+		number("scrub_interval"),
+		number("scrub_bytes_per_sec"),
 		number("index_cache_bytes"),
 		number("retention_seconds"),
 		number("retention_bytes"),

@@ -158,6 +158,8 @@ func TestSettingsTakeEffect(t *testing.T) {
 		"segment_bytes":                 {"16 MiB", func(c broker.Config) bool { return c.Log.SegmentBytes == 16<<20 }},
 		"purge_after":                   {"9", func(c broker.Config) bool { return c.Log.PurgeAfter == 9*time.Second }},
 		"compaction_bytes_per_sec":      {"9 MiB", func(c broker.Config) bool { return c.Log.CompactionBytesPerSec == 9<<20 }},
+		"scrub_interval":                {"9", func(c broker.Config) bool { return c.Log.ScrubInterval == 9*time.Second }},
+		"scrub_bytes_per_sec":           {"9 MiB", func(c broker.Config) bool { return c.Log.ScrubBytesPerSec == 9<<20 }},
 		"index_cache_bytes":             {"9 MiB", func(c broker.Config) bool { return c.Log.IndexCacheBytes == 9<<20 }},
 		"retention_seconds":             {"9", func(c broker.Config) bool { return c.Log.Retention.MaxAge == 9*time.Second }},
 		"retention_bytes":               {"1 GiB", func(c broker.Config) bool { return c.Log.Retention.MaxSizeBytes == 1<<30 }},

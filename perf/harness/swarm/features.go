@@ -54,6 +54,9 @@ var deploymentFeatures = []feature{
 	{name: "small-segments", summary: "the log has many files", chance: 0.7, settings: func(r random) settings {
 		return settings{"segment_bytes": pick(r, "1MiB", "2MiB", "8MiB"), "index_cache_bytes": pick(r, "64KiB", "4MiB")}
 	}},
+	{name: "fast-scrub", summary: "the scrubber reads the log all the time", settings: func(r random) settings {
+		return settings{"scrub_interval": 1, "scrub_bytes_per_sec": pick(r, "1MiB", "64MiB")}
+	}},
 	{name: "small-budget", summary: "the memory budget is near its minimum", settings: func(r random) settings {
 		return settings{"memory_budget": pick(r, "128MiB", "192MiB")}
 	}},

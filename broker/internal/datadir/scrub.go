@@ -1,0 +1,63 @@
+package datadir
+
+import (
+	"fmt"
+	"slices"
+
+	"felix/replicate"
+	"felix/wal"
+)
+
+// ScrubbedLogs returns the logs of all lanes on this broker. The key is the ID of a data lane, or "catalog".
+func (s *Store) ScrubbedLogs() map[string]*wal.Lane {
+	logs := map[string]*wal.Lane{}
+	for id, log := range s.Logs() {
+		logs[fmt.Sprint(id)] = log
+	}
+	if layout := s.catalog.Layout(); layout != nil {
+		if log := s.catalog.Lane(layout.Lane(replicate.CatalogLane)).Log(); !log.IsPlaceholderOffCore() {
+			logs["catalog"] = log
+		}
+	}
+	return logs
+}
+
+// appendScrubFindings appends the findings of a standalone broker's scrubbers to known, unless a read has
+// found the same records. In a cluster, the repair reports the findings instead.
+func (s *Store) appendScrubFindings(known []corruption) []corruption {
+	if s.catalog.Layout() != nil {
+		return known
+	}
+	var streamNames map[uint64]func(index uint32) string
+	for _, lane := range s.standaloneLanes() {
+		for _, f := range lane.ScrubFindingsOffCore() {
+			if streamNames == nil {
+				streamNames = map[uint64]func(uint32) string{}
+				for stream := range s.catalog.EachStream {
+					streamNames[stream.ID] = stream.ShardName
+				}
+			}
+			id, index, isState := DecodeLogShardID(f.Shard)
+			name := fmt.Sprint("shard ", f.Shard)
+			if shardName := streamNames[id]; shardName != nil {
+				name = shardName(index)
+			}
+			if isState {
+				name = "groups and keys of " + name
+			}
+			where := fmt.Sprintf("(lane %d, %s, found by the scrubber); restore the file from a backup",
+				lane.startupStats.ID, f.Segment)
+			affected := []wal.ShardRange{{Shard: f.Shard, To: f.To}}
+			isSame := func(c corruption) bool { return slices.Equal(c.affectedRanges, affected) }
+			switch {
+			case f.Slot != 0:
+				text := fmt.Sprintf("%s: snapshot slot %d is corrupt %s", name, f.Slot, where)
+				known = append(known, corruption{description: text})
+			case !slices.ContainsFunc(known, isSame):
+				text := fmt.Sprintf("%s: offsets [%d, %d) are corrupt %s", name, f.From, f.To, where)
+				known = append(known, corruption{text, affected})
+			}
+		}
+	}
+	return known
+}
