@@ -258,10 +258,9 @@
 // and snapshot slots have no effect. No data is freed for an entry that can still be rolled back.
 // Checkpoints include the pending entries. A rollback also removes the shards that its entries created.
 //
-// The footer of a segment still lists records that are rolled back after the seal. Recovery recognizes
-// their entries by index and term, and drops the records even if the file with their replacements is lost
-// (recover_replaced.go). The log remembers only its last 64 terms, so such a segment is also compacted as
-// soon as possible.
+// The footer of a segment still lists records that are rolled back after the seal. Checkpoints list
+// these offsets for as long as the segment exists, so recovery drops the records even if the file with their
+// replacements is lost (recover_replaced.go). Such a segment is compacted as soon as possible.
 //
 // A replica that is new or far behind installs a Snapshot (entry.go) and continues from there with
 // holes. These holes, and holes left by corruption, are backfilled from other replicas by shard and

@@ -160,6 +160,7 @@ func TestGoldenReplicaState(t *testing.T) {
 	want.replicaID = 1
 	want.termEnds = []EntryID{{Index: 3, Term: 2, Checksum: 4}}
 	want.members = []byte("members")
+	want.rolledBackFrom[segmentShard{epoch: 15, shard: 8}] = 16
 	want.pendingEntries = []*pendingEntry{{
 		EntryID:       EntryID{Index: 4, Term: 5, Checksum: 6},
 		segmentEpoch:  7,
@@ -175,7 +176,7 @@ func TestGoldenReplicaState(t *testing.T) {
 	want.shards[8].putClippedExtent(extent{from: 2, count: 7, bytes: 70, seg: seg}, 5, 9)
 
 	// The decoder must remove the hole [2, 5) from an extent that covers the whole shard.
-	r := recovery{idx: newIndex()}
+	r := recovery{idx: newIndex(), checkpoint: &checkpoint{segmentEpochs: []uint64{15}}}
 	r.idx.shards[8] = &shardIndex{id: 8, start: 2, end: 9}
 	r.idx.shards[8].putExtent(extent{from: 2, count: 7, bytes: 70, seg: seg})
 	r.restoreReplicaState(golden(t, "replica_state", want.appendReplicaState(nil)))

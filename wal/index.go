@@ -29,6 +29,8 @@ type index struct {
 	pendingEntries []*pendingEntry // consecutive uncommitted entries, oldest first
 	commitIndex    atomic.Uint64   // set by the owner, applied later by the writer goroutine
 	corruptRanges  []corruptRange  // found by readers and the scrubber, which lock mu to add a range
+	// rolledBackFrom has the first offset that was rolled back after a segment's seal. See recover_replaced.go.
+	rolledBackFrom map[segmentShard]record.Offset
 }
 
 // A shardIndex is the index of a single shard.
@@ -56,7 +58,8 @@ type shardIndex struct {
 }
 
 func newIndex() *index {
-	return &index{shards: map[uint64]*shardIndex{}, syncedEnds: map[uint64]record.Offset{}}
+	return &index{shards: map[uint64]*shardIndex{}, syncedEnds: map[uint64]record.Offset{},
+		rolledBackFrom: map[segmentShard]record.Offset{}}
 }
 
 // ensureShard returns the index of shard id, creating it if necessary. The caller holds x.mu for

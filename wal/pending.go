@@ -123,12 +123,10 @@ func (x *index) commit(index uint64) (freed bool) {
 func (x *index) rollBack(firstIndex uint64) {
 	for n := len(x.pendingEntries); n > 0 && x.pendingEntries[n-1].Index >= firstIndex; n-- {
 		p := x.pendingEntries[n-1]
-		if p.seg != nil && p.seg.sealed && len(p.prevShardEnds) > 0 {
-			// The segment's footer lists the removed records, so recovery has to scan the segment for as
-			// long as it exists. See dropReplacedRecords.
-			p.seg.purgeRequested.Store(true)
-		}
 		for _, prev := range p.prevShardEnds {
+			if p.seg != nil && p.seg.sealed {
+				x.markRolledBack(p.seg, prev)
+			}
 			x.revertShard(prev)
 		}
 		x.pendingEntries = slices.Delete(x.pendingEntries, n-1, n)
@@ -229,6 +227,11 @@ func (x *index) shardSnapshot(s *shardIndex, index uint64) SnapshotShard {
 	return t
 }
 
+// includesEntry reports whether the log whose terms end with termEnds includes the entry id.
+func includesEntry(termEnds []EntryID, id EntryID) bool {
+	return slices.ContainsFunc(termEnds, func(t EntryID) bool { return t.Term == id.Term && t.Index >= id.Index })
+}
+
 // installSnapshot resets the index to a snapshot. Records that the lane already has are kept. The
 // other records are missing until they are fetched from another replica.
 func (x *index) installSnapshot(to *Snapshot) {
@@ -266,8 +269,8 @@ func (x *index) installSnapshot(to *Snapshot) {
 }
 
 // appendReplicaState encodes the Raft state for a checkpoint: the replica ID, the last entry of
-// each term, the members, the uncommitted entries and the missing offset ranges.
-// recovery.restoreReplicaState decodes it.
+// each term, the members, the uncommitted entries, the rollbacks in sealed segments and the missing
+// offset ranges. recovery.restoreReplicaState decodes it.
 func (x *index) appendReplicaState(dst []byte) []byte {
 	dst = record.AppendBytes(appendTermEnds(record.AppendUvarints(dst, x.replicaID), x.termEnds), x.members)
 	dst = record.AppendUvarints(dst, uint64(len(x.pendingEntries)))
@@ -284,6 +287,7 @@ func (x *index) appendReplicaState(dst []byte) []byte {
 			dst = record.AppendUvarints(dst, uint64(d.location.pos), uint64(d.location.size), uint64(d.location.crc))
 		}
 	}
+	dst = x.appendRollbacks(dst)
 	// Holes are stored explicitly, because an older footer may still list replaced records at
 	// offsets where a snapshot has since left a hole.
 	for _, id := range slices.Sorted(maps.Keys(x.shards)) {
@@ -318,6 +322,7 @@ func (r *recovery) restoreReplicaState(b []byte) {
 		}
 		x.pendingEntries = append(x.pendingEntries, p)
 	}
+	r.restoreRollbacks(&f)
 	for len(f.Rest()) > 0 {
 		x.ensureShard(f.Uvarint()).removeRange(f.Offset(), f.Offset())
 	}

@@ -97,6 +97,7 @@ func (l *Lane) releaseEmptySegments() error {
 	k.mu.Unlock()
 	for _, s := range released {
 		l.stats.releasedSegments.Add(1)
+		l.idx.forgetRollbacksIn(s)
 		s.released.Store(true)
 		s.release()
 	}

@@ -108,9 +108,6 @@ type recovery struct {
 	intactGroupCount int            // leading scannedGroups that are valid and consecutive
 	discardedGroups  []groupSummary // groups in the discarded tail
 	unknownEndShards map[uint64]struct{}
-	// lastSealedEntries has the last Raft entry of each segment before the checkpoint, if that entry was
-	// uncommitted at the seal.
-	lastSealedEntries map[*segment]EntryID
 
 	endRecord         *endFileRecord // nil if the END file is missing, corrupt or from another log
 	corruptTailHeader *groupSummary  // position of an unreadable group header after all readable groups
@@ -195,7 +192,6 @@ func (r *recovery) loadOnce() error {
 	r.segmentsByEpoch = map[uint64]*segment{}
 	r.releasedEpochs = map[uint64]bool{}
 	r.unknownEndShards = map[uint64]struct{}{}
-	r.lastSealedEntries = map[*segment]EntryID{}
 	// The END file is read first, so that it is never ahead of the scan of a running lane.
 	end, err := readEndFile(r.fs, r.dir)
 	if err != nil {
@@ -430,7 +426,7 @@ func (r *recovery) replayBeforeCheckpoint(base int) error {
 	}
 	r.idx.applyCheckpoint(r.checkpoint, r.segmentByEpoch)
 	r.restoreReplicaState(r.checkpoint.replicaState)
-	return r.dropReplacedRecords()
+	return nil
 }
 
 func (r *recovery) segmentByEpoch(epoch uint64) *segment { return r.segmentsByEpoch[epoch] }
@@ -460,7 +456,6 @@ func (r *recovery) scanSealedSegment(s *segment, includeShard func(uint64) bool)
 		}
 		r.result.ScannedGroups++
 		s.lastWriteMicros = g.writtenMicros
-		r.setLastSealedEntry(s, &g.groupHeader)
 		r.extendEndsForBackfill(g, includeShard)
 		r.replayGroup(s, g, includeShard)
 		pos = g.pos + g.diskLen()

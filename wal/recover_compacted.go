@@ -127,7 +127,6 @@ func (r *recovery) readFooter(s *segment) (*footer, error) {
 		return nil, nil
 	}
 	s.lastWriteMicros = g.writtenMicros
-	r.setLastSealedEntry(s, &g.groupHeader)
 	s.writePos = g.pos + g.diskLen()
 	s.markSealed(g.pos)
 	s.dataBytes.Store(content.dataBytes)

@@ -1,7 +1,9 @@
 package wal
 
 import (
-	"fmt"
+	"cmp"
+	"maps"
+	"math"
 	"slices"
 
 	"felix/wal/record"
@@ -11,91 +13,61 @@ import (
 // leader replaces these entries, the replacements normally take over their offsets during recovery. This
 // file keeps the old records out of the index even if the file with the replacements is lost.
 
-// setLastSealedEntry records that h is the last known group of the sealed segment s.
-func (r *recovery) setLastSealedEntry(s *segment, h *groupHeader) {
-	delete(r.lastSealedEntries, s)
-	if h.replicated && h.entryIndex > h.commitIndex {
-		r.lastSealedEntries[s] = h.lastEntry()
+// A segmentShard identifies the records of one shard in one segment of the log.
+type segmentShard struct{ epoch, shard uint64 }
+
+// markRolledBack records that a rollback has removed a shard's records from prev.end on from the sealed
+// segment seg. The segment is compacted soon, which keeps the list short. The caller holds x.mu for writing.
+func (x *index) markRolledBack(seg *segment, prev shardEnd) {
+	key := segmentShard{seg.epoch, prev.shard}
+	if from, ok := x.rolledBackFrom[key]; !ok || prev.end < from {
+		x.rolledBackFrom[key] = prev.end
 	}
+	seg.purgeRequested.Store(true)
 }
 
-// wasReplaced reports whether the entry id, which the log once held, is known to be no longer part of it.
-// It returns false for an entry that is older than the maxTermEnds terms that the index remembers.
-func (x *index) wasReplaced(id EntryID) bool {
-	if id.Index > x.lastCommitted().Index {
-		isEntry := func(p *pendingEntry) bool { return p.Index == id.Index && p.Term == id.Term }
-		return !slices.ContainsFunc(x.pendingEntries, isEntry)
+// forgetRollbacksIn removes the rollbacks of a segment that checkpoints no longer list. It locks x.mu.
+func (x *index) forgetRollbacksIn(seg *segment) {
+	if seg.compacted {
+		return
 	}
-	if id.Term < x.termEnds[0].Term {
-		return false
-	}
-	return !includesEntry(x.termEnds, id)
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	maps.DeleteFunc(x.rolledBackFrom, func(key segmentShard, _ record.Offset) bool { return key.epoch == seg.epoch })
 }
 
-// includesEntry reports whether the log whose terms end with termEnds includes the entry id.
-func includesEntry(termEnds []EntryID, id EntryID) bool {
-	return slices.ContainsFunc(termEnds, func(t EntryID) bool { return t.Term == id.Term && t.Index >= id.Index })
+// appendRollbacks encodes x.rolledBackFrom for a checkpoint. The caller holds x.mu.
+func (x *index) appendRollbacks(dst []byte) []byte {
+	keys := slices.SortedFunc(maps.Keys(x.rolledBackFrom), func(a, b segmentShard) int {
+		return cmp.Or(cmp.Compare(a.epoch, b.epoch), cmp.Compare(a.shard, b.shard))
+	})
+	dst = record.AppendUvarints(dst, uint64(len(keys)))
+	for _, key := range keys {
+		dst = record.AppendUvarints(dst, key.epoch, key.shard, uint64(x.rolledBackFrom[key]))
+	}
+	return dst
 }
 
-// dropReplacedRecords removes the records of replaced entries that the segments before the checkpoint have
-// added to the index. It scans only the segments that end with such an entry, and has them compacted.
-func (r *recovery) dropReplacedRecords() error {
-	if r.idx.replicaID == 0 {
-		return nil
-	}
-	for seg, last := range r.lastSealedEntries {
-		if !r.idx.wasReplaced(last) {
+// restoreRollbacks decodes the output of appendRollbacks, and removes the rolled-back records that the
+// segments before the checkpoint have added to the index.
+func (r *recovery) restoreRollbacks(f *record.Decoder) {
+	x := r.idx
+	clear(x.rolledBackFrom) // the scan of a sealed segment also replays the rollbacks before its seal
+	for range f.ListLen() {
+		key := segmentShard{f.Uvarint(), f.Uvarint()}
+		from := f.Offset()
+		if !slices.Contains(r.checkpoint.segmentEpochs, key.epoch) {
 			continue
 		}
-		entries, err := r.scanUncommittedEntries(seg)
-		if err != nil {
-			return err
+		x.rolledBackFrom[key] = from
+		seg := r.segmentsByEpoch[key.epoch]
+		if seg == nil {
+			continue
 		}
-		for _, entry := range entries {
-			if !r.idx.wasReplaced(entry.EntryID) {
-				continue
-			}
-			for _, e := range entry.directory {
-				if s := r.idx.shards[e.shard]; s != nil && e.kind.hasOffsets() {
-					s.removeRangeIn(seg, e.baseOffset, e.end())
-					seg.purgeRequested.Store(true)
-				}
-			}
+		seg.purgeRequested.Store(true)
+		if s := x.shards[key.shard]; s != nil {
+			s.removeRangeIn(seg, from, math.MaxUint64)
 		}
-	}
-	return nil
-}
-
-// A scannedEntry is a Raft entry and the list of its batches.
-type scannedEntry struct {
-	EntryID
-	directory []dirEntry
-}
-
-// scanUncommittedEntries returns the readable entries of seg that were in the log and uncommitted at its seal.
-func (r *recovery) scanUncommittedEntries(seg *segment) ([]scannedEntry, error) {
-	sc, err := seg.newScanner()
-	if err != nil {
-		return nil, err
-	}
-	defer func() { r.result.ScannedBytes += sc.bytesRead }()
-	var entries []scannedEntry
-	for pos := int64(segmentDataStart); ; {
-		g, err := sc.next(pos)
-		if err != nil {
-			return nil, fmt.Errorf("wal: read segment %s: %w", seg.name, err)
-		}
-		if g == nil {
-			return entries, nil
-		}
-		isEntry := g.replicated && !g.localOnly
-		entries = slices.DeleteFunc(entries, func(e scannedEntry) bool {
-			return e.Index <= g.commitIndex || isEntry && e.Index >= g.entryIndex || g.resetsLastEntry()
-		})
-		if isEntry {
-			entries = append(entries, scannedEntry{g.lastEntry(), slices.Clone(g.directory)})
-		}
-		pos = g.pos + g.diskLen()
 	}
 }
 

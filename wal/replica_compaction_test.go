@@ -128,6 +128,51 @@ func TestRolledBackRecordsAreNotServedBeforeCompaction(t *testing.T) {
 	}
 }
 
+// The same holds if the segment cannot be compacted for a long time, or is corrupt itself.
+func TestRolledBackRecordsAreNeverServed(t *testing.T) {
+	const sealed = "lane/0000000000000001.seg"
+	for name, disturb := range map[string]func(m *replicaModel, rolledBack []byte){
+		"many terms": func(m *replicaModel, _ []byte) {
+			for range 70 {
+				m.changeLeader(m.last().Index)
+				m.storeRecord()
+				m.commit(m.last().Index)
+			}
+		},
+		"corrupt group header": func(m *replicaModel, rolledBack []byte) {
+			at := bytes.Index(m.disk.ReadFile(sealed), rolledBack)
+			m.disk.FlipBit(sealed, int64(at/4096*4096), 0)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				m := newReplicaModel(t, 0)
+				m.withOptions(func(o *wal.Options) { o.DisableCompaction = true })
+				m.storeUntilRoll()
+				oldRecords := m.last().shards[1].records
+				m.changeLeader(m.last().Index - 3)
+				first := m.last().shards[1].end()
+				m.storeUntilRoll()
+				m.commit(m.last().Index)
+				disturb(m, oldRecords[first].payload)
+				m.reopen(m.disk)
+				m.storeUntilRoll()
+				image := m.disk.CrashProcess()
+				if err := image.Remove("lane/0000000000000002.seg"); err != nil {
+					t.Fatal(err)
+				}
+				m.reopen(image)
+				if payload, err := m.lane.ReadRecordOffCore(1, first, nil); err == nil {
+					t.Errorf("the lost offset %d holds %.12q", first, payload)
+				}
+				if _, err := m.lane.ReadRecordOffCore(1, first-1, nil); err != nil {
+					t.Error(err)
+				}
+			})
+		})
+	}
+}
+
 // A shard that only an uncommitted entry has written is in no snapshot, and disappears with that entry.
 func TestRollbackRemovesCreatedShard(t *testing.T) {
 	const id = 2

@@ -399,12 +399,15 @@ func (j *Journal) Append(revision uint64, entry []byte) error {
 // rollBackAppend handles a failed write in Append. If the disk is full, it removes the new line so
 // that later appends can succeed. Otherwise it fails the journal.
 func (j *Journal) rollBackAppend(err error) error {
-	if isOutOfSpace(err) && j.file.Truncate(j.sizeBytes) == nil {
-		// A crash can still leave a torn tail, which the next start discards.
-		j.allocatedBytes = j.sizeBytes
-		return fmt.Errorf("%s: %w; free space on the disk and try again", j.path, UnwrapPathError(err))
+	if !isOutOfSpace(err) {
+		return j.failPermanently(err)
 	}
-	return j.failPermanently(err)
+	// The line may be durable already. Without the sync, a power failure could restore the rejected entry.
+	if j.file.Truncate(j.sizeBytes) != nil || j.file.Sync() != nil {
+		return j.failPermanently(err)
+	}
+	j.allocatedBytes = j.sizeBytes
+	return fmt.Errorf("%s: %w; free space on the disk and try again", j.path, UnwrapPathError(err))
 }
 
 func isOutOfSpace(err error) bool {

@@ -89,6 +89,22 @@ func TestJournalRemovesEntryIfItsRevisionDoesNotFitOnTheDisk(t *testing.T) {
 	checkStoredEntries(t, j, "first", "second")
 }
 
+// A rejected entry may already be durable, so it would return after a power failure unless its removal is synced.
+func TestJournalFailsIfRemovalOfEntryCannotBeSynced(t *testing.T) {
+	unsyncable, err := os.OpenFile("/proc/self/comm", os.O_WRONLY, 0)
+	if err != nil {
+		t.Skip(err)
+	}
+	defer unsyncable.Close()
+	if unsyncable.Truncate(0) != nil || unsyncable.Sync() == nil {
+		t.Skip("the test needs a file that can be truncated but not synced")
+	}
+	j := &Journal{file: unsyncable}
+	if err := j.rollBackAppend(syscall.ENOSPC); !strings.Contains(err.Error(), "until the broker is restarted") {
+		t.Errorf("the rollback returned %v", err)
+	}
+}
+
 func TestJournalAcceptsAppendsAfterAFailedCompaction(t *testing.T) {
 	large := strings.Repeat("x", 2*journalReserveBytes)
 	j := newJournal(t, large)
