@@ -47,7 +47,8 @@ const (
 	// oldestBackupFormatVersion to backupFormatVersion. Version 3 added expiring counters and quotas.
 	// Version 4 added moved and added shards. Version 5 added key order, delays and message IDs.
 	// Version 6 added the records, producers, topic settings and groups of Kafka clients.
-	backupFormatVersion, oldestBackupFormatVersion = 6, 2
+	// Version 7 added the clocks of changelogs, growth marks, leader epochs and the owners of subscriptions.
+	backupFormatVersion, oldestBackupFormatVersion = 7, 2
 	// maxBackupAttempts limits how often the backup of a lane is restarted; then the backup fails.
 	maxBackupAttempts = 10
 )

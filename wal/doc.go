@@ -126,7 +126,7 @@
 // The overhead is 4 bytes per record, 80 bytes per batch (header, directory entry and previous
 // end), about 13 bytes per batch in the index file, and 112 bytes plus padding per group.
 //
-// The format version is 4. Other versions are rejected.
+// The format version is 5. Other versions are rejected.
 //
 // # The index
 //

@@ -35,7 +35,7 @@
 // # Formats
 //
 // A frame starts with its kind. Numbers are unsigned varints, and "bytes" is a length followed by data.
-// Kinds 0 to 2 belong to package shard. The files in testdata pin these frames of protocol version 9:
+// Kinds 0 to 2 belong to package shard. The files in testdata pin these frames of protocol version 11:
 //
 //	3 heartbeat     a clocks.Reading; bytes: NodeStatus as JSON, empty if unchanged;
 //	                bytes: gossip; rest: changed peer addresses as JSON, or nothing

@@ -41,10 +41,11 @@ const CatalogLane = replicate.CatalogLane
 //	8  the records, producers, topic settings and groups of Kafka clients; not compatible with version 7
 //	9  reads that return only append times; a peer of version 8 returns the records too
 //	10 the reason of a forwarded dead letter; an older peer stores the reason "consumer"
-const ProtocolVersion = 10
+//	11 clock readings, growth marks, source copies, leader epochs, losses of groups; not compatible with version 10
+const ProtocolVersion = 11
 
 // minProtocolVersion is the oldest version whose peers and data this binary can work with.
-const minProtocolVersion = 8
+const minProtocolVersion = 11
 
 // A Network sends frames to other nodes; peer.Mesh implements it and documents the methods.
 // Incoming frames reach the Node through the methods of peer.Host.

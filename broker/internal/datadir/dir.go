@@ -24,7 +24,8 @@ import (
 //	7  shard moves, shard growth, the replication factor, and retiring lanes
 //	8  key order, delayed records, message IDs, named subscriptions, and the history of shard counts
 //	9  producer timestamps, null values, and the producers, topic settings and groups of Kafka clients
-const FormatVersion = 9
+//	10 clocks of changelogs, growth marks, leader epochs, owners of subscriptions, separate entries for Kafka members
+const FormatVersion = 10
 
 // oldestRestorableFormat is the oldest directory format whose brokers write backups that this version
 // can restore.
