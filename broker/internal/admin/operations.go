@@ -254,10 +254,10 @@ var operationGroups = []operationGroup{{
 		query: []parameter{
 			{"shard", "integer", "Reads only this shard."},
 			{"offset", "integer", `Starts at this offset. If the stream has several shards,
-				~shard~ or ~key~ is required.`},
+				~shard~ is required.`},
 			{"time", "string", `Starts at this append time, in RFC 3339 format. It cannot be
 				combined with ~offset~.`},
-			{"key", "string", `Returns only records with exactly this key. Only the key's shard is
+			{"key", "string", `Returns only records with exactly this key. All shards are
 				read, unless ~shard~ is given.`},
 			{"find", "string", `Returns only records whose key, headers or payload contain this
 				text.`},

@@ -218,6 +218,22 @@ func TestRecords(t *testing.T) {
 	}
 }
 
+// Kafka producers and publishers that name a shard do not use the stream's routing.
+func TestKeySearchCoversAllShards(t *testing.T) {
+	t.Parallel()
+	s := newTestBroker(t)
+	s.create("orders", 3, true)
+	for i := range 3 {
+		s.want(201, "POST "+streams+"orders/records", fmt.Sprintf(`{"shard":%d,"key":"k","payload":"x"}`, i))
+	}
+	for query, want := range map[string]int{"key=k": 3, "key=k&limit=1": 3, "key=k&shard=1": 1} {
+		if items, _ := s.scan("orders", query); len(items) != want {
+			t.Errorf("%s: %d records, want %d", query, len(items), want)
+		}
+	}
+	s.want(400, "GET "+streams+"orders/records?key=k&offset=0", "")
+}
+
 func TestSearchStopsAtScanLimits(t *testing.T) {
 	t.Parallel()
 	s := newTestBroker(t)

@@ -65,14 +65,10 @@ type shardScan struct {
 // newScan creates a scan from the query parameters "shard", "key", "find", "limit", "cursor", and
 // either "offset" or "time". Given an offset or a time, the scan runs forward from that position.
 // Otherwise it runs backward from the end of the stream, and stops at the offsets encoded in
-// lastEventID, if any. A key restricts the scan to the key's shard, unless a shard is given.
+// lastEventID, if any. A key does not select a shard, because publishers may choose any shard for it.
 func newScan(stream *shard.Stream, r *http.Request, lastEventID string) (*recordScan, error) {
 	c := &recordScan{keyFilter: r.FormValue("key"), searchText: []byte(r.FormValue("find")), maxRecords: defaultPageRecords}
 	onlyShard := -1
-	// In a stream that has grown, the records of a key may be in several shards.
-	if c.keyFilter != "" && stream.ShardCount() == stream.InitialShardCount() {
-		onlyShard = int(stream.ShardFor([]byte(c.keyFilter), true).Index())
-	}
 	err := errors.Join(parseIntParam(r, "shard", 0, len(stream.Shards())-1, &onlyShard), parseTimeParam(r, "time", &c.startTime),
 		parseIntParam(r, "limit", 1, maxPageRecords, &c.maxRecords))
 	if err != nil {

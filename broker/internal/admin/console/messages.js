@@ -120,7 +120,6 @@ function scanSummary(page) {
       key || find
         ? `${formatNumber(items.length)} found in ${formatCount(scanned, 'record')}`
         : formatCount(items.length, 'record'),
-      key && !page.params.shard && ' of the key’s shard',
       `, ${first} first.`,
       trimmed > 0 && ` Removed by retention: ${formatCount(trimmed, 'record')}.`,
     ),
