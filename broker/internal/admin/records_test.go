@@ -234,6 +234,25 @@ func TestKeySearchCoversAllShards(t *testing.T) {
 	s.want(400, "GET "+streams+"orders/records?key=k&offset=0", "")
 }
 
+func TestScanPositionsOfARecreatedStreamAreRejected(t *testing.T) {
+	t.Parallel()
+	s, list := newTestBroker(t), "GET "+streams+"orders/records?limit=1"
+	s.create("orders", 1, true)
+	s.fill("orders", 5, "old")
+	cursor := decode[api.RecordPage](t, s.want(200, list, "")).NextCursor
+	wantStatus := func(status int) {
+		t.Helper()
+		s.want(status, list+"&cursor="+cursor, "")
+		s.want(status, list+"&offset=0&cursor="+cursor, "")
+		s.want(status, list, "", "Last-Event-ID", cursor)
+	}
+	wantStatus(200)
+	s.want(204, "DELETE "+streams+"orders", "")
+	s.create("orders", 1, true)
+	s.fill("orders", 8, "new")
+	wantStatus(400)
+}
+
 func TestSearchStopsAtScanLimits(t *testing.T) {
 	t.Parallel()
 	s := newTestBroker(t)

@@ -46,6 +46,7 @@ type recordScan struct {
 	// quota allows another read.
 	chargeRead     func(bytes int) bool
 	quotaExhausted bool
+	incarnation    string // of the stream, as it appears in a cursor
 
 	readRecords, readBytes, pageBytes int
 	page                              api.RecordPage
@@ -68,6 +69,7 @@ type shardScan struct {
 // lastEventID, if any. A key does not select a shard, because publishers may choose any shard for it.
 func newScan(stream *shard.Stream, r *http.Request, lastEventID string) (*recordScan, error) {
 	c := &recordScan{keyFilter: r.FormValue("key"), searchText: []byte(r.FormValue("find")), maxRecords: defaultPageRecords}
+	c.incarnation = strconv.FormatUint(uint64(stream.Incarnation()), 36)
 	onlyShard := -1
 	err := errors.Join(parseIntParam(r, "shard", 0, len(stream.Shards())-1, &onlyShard), parseTimeParam(r, "time", &c.startTime),
 		parseIntParam(r, "limit", 1, maxPageRecords, &c.maxRecords))
@@ -111,25 +113,29 @@ func parseOffset(text string) (record.Offset, error) {
 	return record.Offset(n), nil
 }
 
-// formatOffsets encodes one offset per shard as a cursor or event ID. It uses base 36, so that the
-// offsets of 1,024 shards fit in a request header.
+// formatOffsets encodes one offset per shard and the incarnation as a cursor or event ID. It uses base 36,
+// so that the offsets of 1,024 shards fit in a request header.
 func (c *recordScan) formatOffsets(offsetOf func(*shardScan) record.Offset) string {
 	var words []string
 	for _, p := range c.shards {
 		words = append(words, strconv.FormatUint(uint64(offsetOf(p)), 36))
 	}
-	return strings.Join(words, ".")
+	return strings.Join(words, ".") + "-" + c.incarnation
 }
 
 // parseOffsets decodes the result of formatOffsets and calls set for each shard.
 func (c *recordScan) parseOffsets(text string, set func(*shardScan, record.Offset)) error {
-	words := strings.Split(text, ".")
+	offsets, incarnation, hasIncarnation := strings.Cut(text, "-")
+	words := strings.Split(offsets, ".")
 	for i, word := range words {
 		n, err := strconv.ParseUint(word, 36, 64)
 		if err != nil || len(words) != len(c.shards) {
 			return fmt.Errorf("cursor is %.40q; give the next_cursor of a page with the same parameters", text)
 		}
 		set(c.shards[i], record.Offset(n))
+	}
+	if hasIncarnation && incarnation != c.incarnation {
+		return errors.New("the stream was recreated, restored or emptied by a restart; start the scan or live tail again")
 	}
 	return nil
 }
