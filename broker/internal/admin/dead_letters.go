@@ -52,6 +52,9 @@ func (c *groupHandler) listDeadLetters() {
 		c.rejectInvalid("%v", err)
 		return
 	}
+	if len(letters) == 0 && !c.requireGroup() {
+		return
+	}
 	var count, pageBytes int
 	err = c.readLimiter.run(c.r, func(ctx context.Context) error {
 		count, pageBytes = c.readDeadLetters(ctx, letters)

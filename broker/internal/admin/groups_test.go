@@ -113,6 +113,7 @@ func TestGroups(t *testing.T) {
 	check("described", stableJSON("GET", groups+"/g", "", 200),
 		`{"dead_letter_bytes":8192,"dead_letters":2,"group":"g","lag":1,"max_in_flight":9,"retry_delays":["1s"],"shards":[`+
 			`{"dead_letter_bytes":8192,"dead_letters":2,"lag":1,"position":3,"tail":4},{"shard":1}]}`)
+	f.wantError("GET", groups+"/x/dead-letters", "", 404, "not_found", "group not found")
 	check("dead letters", stableJSON("GET", groups+"/g/dead-letters", "", 200),
 		`{"items":[{"attempts":1,"offset":1,"payload":"b","reason":"consumer"},{"attempts":1,"offset":2,"payload_base64":"/w==","reason":"consumer"}]}`)
 	check("after a cursor", stableJSON("GET", groups+"/g/dead-letters?cursor=0/1", "", 200),
