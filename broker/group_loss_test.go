@@ -198,3 +198,27 @@ func TestLossIsReportedOnceToALaterConsumer(t *testing.T) {
 		})
 	}
 }
+
+func TestSubscriptionReportsDeletedRecordsOfAnAddedShard(t *testing.T) {
+	t.Parallel()
+	for name, options := range map[string][]client.SubscribeOption{"unnamed": nil, "named": {client.Named("report")}} {
+		memnet.Run(t, name, func(t *testing.T) {
+			f := newLossTest(t, client.GroupSettings{}, "a")
+			// A new client looks for added shards after a second, and therefore after the purge.
+			s, err := f.dial("a").Subscribe(f.ctx, "jobs", options...)
+			f.must(err)
+			defer s.Close()
+			f.must(f.client.GrowStream(f.ctx, "jobs", 2))
+			f.must(errorOf(f.client.Publish(f.ctx, "jobs", []byte("purged"), client.ToShard(1))))
+			f.purge()
+			f.must(errorOf(f.client.Publish(f.ctx, "jobs", []byte("kept"), client.ToShard(1))))
+			m, err := s.Next(f.ctx)
+			if gap, ok := errors.AsType[*client.GapError](err); !ok || gap.Shard != 1 || gap.From != 0 || gap.To != 1 {
+				t.Fatalf("got %q, %v; want a gap at offset 0 of shard 1", m.Data, err)
+			}
+			if m, err := s.Next(f.ctx); err != nil || string(m.Data) != "kept" {
+				t.Errorf("after the gap: got %q, %v", m.Data, err)
+			}
+		})
+	}
+}

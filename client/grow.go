@@ -168,6 +168,20 @@ type addedShard struct {
 	startOffset Offset
 }
 
+// firstOffsetAlignment divides the offset of every shard's first record; see Offset.
+const firstOffsetAlignment Offset = 1 << 32
+
+// newAddedShardBatch returns the batch that announces an added shard, whose oldest retained record is at start.
+// The earlier records were published and deleted during the subscription, so they are a gap.
+func newAddedShardBatch(x *shardSubscription, start Offset) *eventBatch {
+	first := start - start%firstOffsetAlignment
+	batch := &eventBatch{added: &addedShard{x, first}}
+	if first < start {
+		batch.frames = []eventFrame{{shardIndex: x.index, gapFrom: first, gapTo: start}}
+	}
+	return batch
+}
+
 // registerShard makes an added shard known to the reading goroutine, before any of its records.
 func (s *Subscription) registerShard(added *addedShard) {
 	index := added.shard.index

@@ -228,7 +228,7 @@ func (f *subscriptionStream) completeSubscribe(m wire.Message) bool {
 			case x.followed != nil:
 				x.followed.setStartOffset(m.StartOffset)
 			case x.addedLater:
-				f.sub.pushBatch(&eventBatch{added: &addedShard{x, m.StartOffset}})
+				f.sub.pushBatch(newAddedShardBatch(x, m.StartOffset))
 			default:
 				f.sub.positions[x.index] = m.StartOffset
 			}
