@@ -168,6 +168,12 @@ func TestSizes(t *testing.T) {
 		if _, err := c.Publish(ctx, name, make([]byte, limit+1)); !errors.As(err, &e) || !errors.Is(err, client.ErrInvalid) || !strings.Contains(e.Error(), fmt.Sprint(reportedLimit)) {
 			t.Errorf("%s: %d bytes: %v", name, limit+1, err)
 		}
+		if _, err := c.Publish(ctx, name, make([]byte, limit+1), client.NoAck()); !errors.Is(err, client.ErrInvalid) {
+			t.Errorf("%s: without an ack: %v", name, err)
+		}
+		if _, err := c.Publish(ctx, name, make([]byte, limit), client.NoAck(), client.Key("k")); !errors.Is(err, client.ErrInvalid) {
+			t.Errorf("%s: with a key and without an ack: %v", name, err)
+		}
 		if err := publishAndRead(ctx, c, name, []byte("still here")); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}

@@ -248,11 +248,29 @@ type publishInput struct {
 	publishOptions
 }
 
+// attributesBytes returns the encoded size of the attributes of each record.
+func (m *publishInput) attributesBytes() int {
+	if !m.hasAttributes() {
+		return 0
+	}
+	return record.AttributesBytes(m.key, m.hasKey, m.headers) + m.idBytes() + m.meta.EncodedBytes()
+}
+
+// checkRecordSizes returns ErrInvalid if a record with its attributes exceeds limitBytes. The broker checks this too,
+// but cannot report the result for a NoAck publish.
+func (m *publishInput) checkRecordSizes(stream string, limitBytes int) error {
+	for _, data := range m.records {
+		if size := m.attributesBytes() + len(data); size > limitBytes {
+			return invalidf("publish", stream, "a record has %d bytes with its key and headers, and readers of the "+
+				"stream can receive at most %d; publish smaller records", size, limitBytes)
+		}
+	}
+	return nil
+}
+
 // encodedBytes returns the size of the message's records in a frame.
 func (m *publishInput) encodedBytes() (n int) {
-	if m.hasAttributes() {
-		n = len(m.records) * (record.AttributesBytes(m.key, m.hasKey, m.headers) + m.idBytes() + m.meta.EncodedBytes())
-	}
+	n = len(m.records) * m.attributesBytes()
 	for _, data := range m.records {
 		n += record.LengthPrefixBytes + len(data)
 	}
@@ -369,6 +387,12 @@ func (t *streamOrCache) enqueuePublish(ctx context.Context, m *publishInput, p *
 		t.invalidateRoute() // The next publish notices if the limit has been raised.
 		return nil, invalidf("publish", stream, "the records take %d bytes in a frame, but the broker's max_frame_bytes "+
 			"allows %d; publish smaller records or batches", bytes, r.maxRecordBytes)
+	}
+	if limit := r.maxSingleRecordBytes; limit > 0 && bytes > limit {
+		if err := m.checkRecordSizes(stream, limit); err != nil {
+			t.invalidateRoute() // The stream may have been recreated with another limit.
+			return nil, err
+		}
 	}
 	if m.hasShard && m.shard >= r.shardCount {
 		return nil, invalidf("publish", stream, "shard %d of a stream with %d shards", m.shard, r.shardCount)

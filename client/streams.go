@@ -83,6 +83,8 @@ type route struct {
 	holderByShard []*publishStreamHolder
 	// maxRecordBytes limits the encoded records of one publish frame. It follows from the frame limit of the entry broker.
 	maxRecordBytes int
+	// maxSingleRecordBytes is wire.StreamShardsView.MaxRecordBytes, or 0 if the broker did not report it.
+	maxSingleRecordBytes int
 }
 
 // getStreamState returns the client's state for a stream, creating it if necessary.
@@ -246,6 +248,7 @@ func (t *streamOrCache) fetchRoute() (*route, error) {
 		}
 		r.shardCount, r.routing = m.Shards, m.Routing
 		r.idShardCount = min(m.IDShards, m.Shards)
+		r.maxSingleRecordBytes = int(m.MaxRecordBytes)
 	case *wire.CacheShardsView:
 		if m.Rejection.HasCode {
 			return nil, brokerError(op, name, &m.Rejection)

@@ -21,7 +21,7 @@ import (
 )
 
 // maxRecordBytes limits a record read from standard input or a file. It leaves space for names and
-// headers in a 16 MiB frame.
+// headers in a 16 MiB frame. The client checks the lower limit of a durable stream.
 const maxRecordBytes = 15 << 20
 
 // maxBatchesInFlight limits the unacknowledged batches. At the limit, pub waits for the oldest ack.

@@ -78,6 +78,9 @@ type StreamShardsView struct {
 	// IDShards is the shard count by which the ID of a message without a key is routed. It is the count at
 	// the stream's creation, and needs FeatureDeduplication.
 	IDShards uint32
+	// MaxRecordBytes limits each record that this client publishes, including its attributes. It needs
+	// FeatureExtendedResponses.
+	MaxRecordBytes uint32
 }
 
 func (m *StreamShardsView) MessageType() string { return TypeStreamShardsView }
@@ -87,6 +90,7 @@ func (m *StreamShardsView) encodeOrDecode(f *fieldCodec) {
 	uintField(f, "request_id", &m.RequestID)
 	f.routingField("routing", &m.Routing)
 	omitZeroUintField(f, "id_shards", &m.IDShards)
+	omitZeroUintField(f, "max_record_bytes", &m.MaxRecordBytes)
 	f.optionalStringField("message", &m.Rejection.Message)
 	m.Rejection.encodeOrDecodeErrorFields(f)
 }

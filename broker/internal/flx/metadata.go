@@ -61,6 +61,9 @@ func (h *metadataHandler) handleStreamShards(m *wire.StreamShards) error {
 		if st.features.Has(wire.FeatureDeduplication) {
 			view.IDShards = s.InitialShardCount()
 		}
+		if st.features.Has(wire.FeatureExtendedResponses) {
+			view.MaxRecordBytes = uint32(st.session.MaxRecordBytes(s))
+		}
 	case rejected.isAccessDenied():
 		return st.outbox.reject(rejected.code, rejected.message)
 	case st.features.Has(wire.FeatureExtendedResponses):

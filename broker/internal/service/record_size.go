@@ -18,6 +18,15 @@ const (
 	MaxDurableRecordBytes = clientFrameBytes/4*3 - 64<<10
 )
 
+// MaxRecordBytes returns the size of the largest record, including its attributes, that the readers of stream can
+// receive from this session.
+func (s *Session) MaxRecordBytes(stream *shard.Stream) int {
+	if stream.Config.Durable {
+		return MaxDurableRecordBytes
+	}
+	return clientFrameBytes - eventOverheadBytes - len(s.Principal) - record.LengthPrefixBytes
+}
+
 // checkReadable returns an error unless every kind of response can carry the records of a. It visits the records only
 // if the batch exceeds MaxDurableRecordBytes.
 func checkReadable(a *shard.Append) error {
