@@ -72,7 +72,10 @@ const (
 	maxRuns            = 100
 	minDuration        = 10 * time.Millisecond
 	maxDuration        = 24 * time.Hour
-	maxRecordsPerSec   = 1e9
+
+	// maxDurablePayloadBytes is the broker's limit for a durable record, less 1 KiB for its key and headers.
+	maxDurablePayloadBytes = 12<<20 - 65<<10
+	maxRecordsPerSec       = 1e9
 )
 
 // Config describes a benchmark. Zero fields are not replaced by defaults, so start with the result
@@ -222,7 +225,11 @@ func (c Config) Validate(t Target) error {
 	if c.Stream == "" {
 		checkRange("shards", c.Shards, 1, maxShards)
 		switch c.Durability {
-		case InMemory, SyncOnCommit, SyncPeriodically, NoSync:
+		case InMemory:
+		case SyncOnCommit, SyncPeriodically, NoSync:
+			if c.PayloadBytes > maxDurablePayloadBytes {
+				addProblem("size is %d; give at most %d bytes for a durable stream", c.PayloadBytes, maxDurablePayloadBytes)
+			}
 		default:
 			addProblem("durability is %q; give memory, on_commit, periodic or none", c.Durability)
 		}

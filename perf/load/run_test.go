@@ -227,7 +227,12 @@ func TestRunErrors(t *testing.T) {
 		`durability is "disk"; give memory, on_commit, periodic or none`: func(c *Config) { c.Durability = "disk" },
 		"slow is 2 of 2 subscribers; leave at least one that reads":      func(c *Config) { c.SlowSubscribers = 2 },
 		"duration is -1s; give 10ms to 24h0m0s":                          func(c *Config) { c.Duration = -time.Second },
-		"buffers hold 1074 MB":                                           func(c *Config) { c.NoAcks = true },
+		"give at most 12516352 bytes for a durable stream": func(c *Config) {
+			c.Durability = SyncOnCommit
+			c.BatchRecords = 1
+			c.PayloadBytes = 12 << 20
+		},
+		"buffers hold 1074 MB": func(c *Config) { c.NoAcks = true },
 	} {
 		c := shortConfig()
 		change(&c)
