@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
+	"slices"
 	"testing"
 	"time"
 
@@ -206,6 +207,59 @@ func TestNoPeriodEndsEarlyUnderNewLeader(t *testing.T) {
 					})
 				})
 			}
+		}
+	}
+}
+
+// The clocks agree when the period starts, and are wrong by years under the new leader.
+func TestClockErrorOfAYearNeitherEndsNorProlongsPeriods(t *testing.T) {
+	const year = 365 * 24 * time.Hour
+	// These periods follow the wall clock of the majority, and are suspended if there is no majority.
+	wallClockFeatures := []string{"Kafka offset", "delayed record", "retention"}
+	for _, tt := range []struct {
+		name     string
+		skews    [3]time.Duration
+		restarts bool
+	}{
+		{"old leader ahead", [3]time.Duration{0, -year, -year}, false},
+		{"old leader behind", [3]time.Duration{0, year, year}, false},
+		{"all clocks set back", [3]time.Duration{-year, -year, -year}, true},
+		{"no majority", [3]time.Duration{0, year, 2 * year}, true},
+	} {
+		change := func(w *world, s *shard.Shard) {
+			w.powerCut(w.machines[0])
+			if tt.restarts {
+				w.powerCut(w.machines[1])
+				w.powerCut(w.machines[2])
+			}
+			for i, m := range w.machines {
+				m.skew.Store(int64(tt.skews[i]))
+			}
+			if tt.restarts {
+				for _, m := range w.machines {
+					w.boot(m)
+				}
+				w.pinLane(s.LaneID(), w.machines[1])
+			}
+		}
+		hasMajority := tt.skews[1] == tt.skews[2]
+		for _, feature := range timedFeatures() {
+			usesWallClock := slices.Contains(wallClockFeatures, feature.name)
+			if usesWallClock && hasMajority {
+				continue
+			}
+			longest := timedPeriod + feature.maxLate
+			if tt.restarts {
+				longest += timedPeriod
+			}
+			t.Run(feature.name+"/"+tt.name, func(t *testing.T) {
+				runScenario(t, 3, func(w *world, _ *history) {
+					got := w.measurePeriod(feature, 0, change)
+					if got < timedPeriod-ttlResolution || got > longest && !usesWallClock {
+						w.t.Errorf("a period of %v has lasted %v", timedPeriod, got)
+					}
+				})
+			})
 		}
 	}
 }

@@ -186,7 +186,7 @@ func (c *cacheStore) expireKeys(l *core.Loop) {
 	if !c.shard.ServedLocally() {
 		return // only the leader deletes keys
 	}
-	if c.shard.host.clockUnreliable {
+	if c.shard.host.clockUnreliable.Load() {
 		c.scheduleExpiry(l, keyExpiryInterval)
 		return
 	}

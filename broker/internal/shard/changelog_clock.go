@@ -59,7 +59,7 @@ func (h *Host) minAgeMicros(l *core.Loop, r clocks.Reading) int64 {
 	switch {
 	case isKnown:
 		return age
-	case h.clockUnreliable || r.WallMicros == 0:
+	case h.clockUnreliable.Load() || r.WallMicros == 0:
 		return 0
 	case h.peers == nil: // a standalone broker can measure its downtime only with its own clock
 		return max(h.monotonicUnixMicros(l)-r.WallMicros, 0)
@@ -89,7 +89,7 @@ func (cl *changelog) saveClockIfDue(l *core.Loop) error {
 		return nil
 	}
 	anchor := clockAnchor{cl.nowMicros(l), clocks.Reading{ProcessID: h.cfg.Clocks.ProcessID(), UptimeMicros: uptime}}
-	if !h.clockUnreliable {
+	if !h.clockUnreliable.Load() {
 		// The two times differ after a step of the wall clock. The later time cannot overstate the anchor's age.
 		anchor.WallMicros = max(h.appendMicros(l), h.monotonicUnixMicros(l))
 	}
@@ -116,3 +116,6 @@ func (s *Shard) SkewAllowance(maxAge, heldFor time.Duration) time.Duration {
 	}
 	return clocks.MaxSkew
 }
+
+// HasReliableClockOffCore reports whether this broker may delete data because of its age on the wall clock.
+func (s *Shard) HasReliableClockOffCore() bool { return !s.host.clockUnreliable.Load() }

@@ -241,7 +241,7 @@ func (h *Host) ReconcileOffCore(
 	lanes []*Lane, directives []LaneDirective, clockSuspect bool,
 ) (statuses []replicate.ReplicaStatus, err error) {
 	err = h.runOnLoop(func(l *core.Loop) {
-		h.clockUnreliable = clockSuspect
+		h.clockUnreliable.Store(clockSuspect)
 		for i, ln := range lanes {
 			statuses = append(statuses, ln.reconcile(l, &directives[i]))
 		}

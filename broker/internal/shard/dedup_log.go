@@ -35,7 +35,7 @@ func (s *Shard) oldestIDOffset(l *core.Loop, maxAge time.Duration) record.Offset
 	h := s.host
 	for _, span := range s.ids.spans {
 		heldFor := l.Now() - span.addedAt
-		isOldByWallClock := span.appendMicros != 0 && !h.clockUnreliable &&
+		isOldByWallClock := span.appendMicros != 0 && !h.clockUnreliable.Load() &&
 			h.appendMicros(l)-span.appendMicros > (maxAge+s.SkewAllowance(maxAge, heldFor)).Microseconds()
 		if heldFor <= maxAge && !isOldByWallClock {
 			return span.first

@@ -141,8 +141,8 @@ type Host struct {
 	peers              Peers                 // nil on a standalone broker
 	peersOffCore       atomic.Pointer[Peers] // peers, for use by other goroutines
 	lanesByID          *xsync.MapOf[uint64, *Lane]
-	clockUnreliable    bool // see ReconcileOffCore
-	hasUnflushedFrames bool // frames were sent since the last Peers.Flush
+	clockUnreliable    atomic.Bool // see ReconcileOffCore
+	hasUnflushedFrames bool        // frames were sent since the last Peers.Flush
 	responses          []responseFrame
 	groupFrames        []groupFrame
 	frameHeaderBuf     []byte   // reused to encode frames for other nodes

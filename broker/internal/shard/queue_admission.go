@@ -138,7 +138,7 @@ func (gs *consumerGroups) readyCount(g *queue.Group) int {
 // deliveryClockMicros returns the time with which delivery times are compared. Publishers choose those times, so
 // it is the slowest wall clock of the cluster. While the local clock may be wrong, no delayed record is due.
 func (gs *consumerGroups) deliveryClockMicros(l *core.Loop) int64 {
-	if gs.shard.host.clockUnreliable {
+	if gs.shard.host.clockUnreliable.Load() {
 		return 0
 	}
 	h := gs.shard.host

@@ -80,7 +80,7 @@ func (h *Host) checkRetention(l *core.Loop) {
 				retention.MaxAge += min(allowance, math.MaxInt64-retention.MaxAge)
 			}
 			logs = append(logs, retentionCheck{shard: s, retention: retention})
-			if h.clockUnreliable {
+			if h.clockUnreliable.Load() {
 				logs[len(logs)-1].retention.MaxAge = 0
 			}
 		}
