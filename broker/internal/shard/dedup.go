@@ -46,8 +46,8 @@ type idSpan struct {
 	first, end record.Offset
 	count      int
 	addedAt    time.Duration // loop time of the last addition
-	// appendMicros is the append time of the last ID if the IDs come from the log or from another
-	// leader, and 0 if this process has appended them.
+	// appendMicros is the append time of the last ID if the IDs were loaded from the log. It is 0 if this
+	// process has appended or replicated them, because addedAt then gives their age without a wall clock.
 	appendMicros int64
 }
 

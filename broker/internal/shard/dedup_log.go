@@ -26,7 +26,7 @@ func (s *Shard) idLifetime() time.Duration {
 }
 
 // oldestIDOffset returns the offset of the oldest ID that is at most maxAge old, or the end of the shard.
-// The age is measured on the monotonic clock. For an ID from the log or from another leader, that is only
+// The age is measured on the monotonic clock. For an ID that was loaded from the log, that is only
 // a lower bound, so its append time counts too, unless this broker's wall clock is suspect.
 func (s *Shard) oldestIDOffset(l *core.Loop, maxAge time.Duration) record.Offset {
 	if s.ids == nil {
@@ -103,8 +103,8 @@ func (s *Shard) applyIDFloor(value []byte) {
 }
 
 // applyIDs adds the IDs of a batch from the log to the table. It ignores the tenant's memory limit, because the
-// leader has already admitted them.
-func (s *Shard) applyIDs(b *wal.Batch) {
+// leader has already admitted them. See idSpan for appendMicros.
+func (s *Shard) applyIDs(b *wal.Batch, appendMicros int64) {
 	t := s.ids
 	if t == nil {
 		return // the leader writes slotMessageIDs before the first ID
@@ -117,7 +117,7 @@ func (s *Shard) applyIDs(b *wal.Batch) {
 	}
 	messages, _ := s.host.splitMessages(b.Records)
 	t.index.prefetch(messages)
-	added := idSpan{first: b.Base, end: b.End(), addedAt: s.host.loop.Now(), appendMicros: b.Time}
+	added := idSpan{first: b.Base, end: b.End(), addedAt: s.host.loop.Now(), appendMicros: appendMicros}
 	for _, m := range messages {
 		if !m.hasID {
 			continue
@@ -159,7 +159,8 @@ func (s *Shard) loadIDs(state wal.ShardState, r restorer) {
 	}
 	r.applyChange(func() { s.applyIDFloor(value) })
 	if from := max(record.Offset(binary.LittleEndian.Uint64(value)), state.Start); from < state.End {
-		warn(r.replay(s.log.id, from, state.End, s.applyIDs, func(record.Offset) {}))
+		apply := func(b *wal.Batch) { s.applyIDs(b, b.Time) }
+		warn(r.replay(s.log.id, from, state.End, apply, func(record.Offset) {}))
 	}
 }
 

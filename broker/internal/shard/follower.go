@@ -70,7 +70,7 @@ func (s *Shard) applyReplicated(l *core.Loop, b *wal.Batch) {
 	default:
 		s.resetWatermarks(b.End())
 		s.producers.apply(b)
-		s.applyIDs(b)
+		s.applyIDs(b, 0)
 	}
 }
 
