@@ -291,6 +291,32 @@ func (w *world) measurePeriod(f timedFeature, skew time.Duration, change func(*w
 	return time.Since(start)
 }
 
+// Versions serve as fencing tokens, so they must increase although an in-memory cache loses its contents.
+func TestInMemoryVersionsIncreaseUnderLeaderWithSlowerClock(t *testing.T) {
+	runScenario(t, 3, func(w *world, _ *history) {
+		for _, m := range w.machines {
+			m.skew.Store(0)
+		}
+		first := w.machines[0].process
+		first.m.skew.Store(int64(timedSkew))
+		config := shard.StreamConfig{Tenant: "t", Namespace: "n", Name: "locks", Kind: shard.KindCache}
+		w.must(first.catalog.CreateStreamWithParents(first.ctx, config))
+		sleep(time.Second)
+		var previous record.Offset
+		for _, m := range w.machines {
+			p := m.process
+			s := p.catalog.Caches().Resolve([]byte("t"), []byte("n"), []byte("locks")).Shards()[0]
+			w.pinLane(s.LaneID(), m)
+			r := &shard.CacheRequest{Op: shard.PutValue, Key: []byte("lock")}
+			w.must(s.DoCacheOffCore(p.ctx, r))
+			if r.Outcome != shard.Succeeded || r.CurrentVersion <= previous {
+				w.t.Errorf("%s: %v with version %d after version %d", m.name, r.Outcome, r.CurrentVersion, previous)
+			}
+			previous = r.CurrentVersion
+		}
+	})
+}
+
 // locker takes a lock without ever releasing it, and checks that it is not granted again within its TTL.
 func (b *history) locker() {
 	var heldUntil time.Time

@@ -183,8 +183,7 @@ func (s *Shard) ensureChangelog() *changelog {
 	s.changelog = cl
 	if s.log == nil {
 		cl.hashSeed = maphash.String(maphash.MakeSeed(), "")
-		// start at the clock, so a restart reuses no version
-		first := record.Offset(s.host.appendMicros(s.host.loop))
+		first := s.firstInMemoryVersion()
 		cl.resetOffsets(first, first)
 	} else {
 		cl.lane, cl.id = s.log.lane, s.log.id

@@ -107,6 +107,18 @@ func (cl *changelog) saveClockIfDue(l *core.Loop) error {
 	return err
 }
 
+// firstInMemoryVersion returns the version at which an empty in-memory cache starts. It is based on the wall clock,
+// so that a restart reuses no version. Each leader epoch adds the time by which the previous leader's clock can
+// have been ahead, so that versions also increase across leaders.
+func (s *Shard) firstInMemoryVersion() record.Offset {
+	micros := s.host.appendMicros(s.host.loop)
+	if ln := s.lane(); ln != nil {
+		epoch := s.LeaderEpoch(ln.term)
+		micros += int64(epoch-min(s.creationTerm, epoch)) * clocks.MaxSkew.Microseconds()
+	}
+	return record.Offset(micros)
+}
+
 // SkewAllowance returns the time that a leader must add to maxAge before it compares the age of a stored wall-clock
 // timestamp with it, because an earlier leader's clock may have been behind. heldFor is how long the caller has
 // had the data of earlier leaders. Once that exceeds maxAge, all such data is old enough. Any goroutine may call it.
