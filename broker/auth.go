@@ -108,7 +108,7 @@ func (b *Broker) maintenanceLoop() {
 			return
 		case <-ticker.C:
 		}
-		b.sessions.SweepExpired(b.config.Now())
+		b.sessions.SweepExpired(b.clusterNow())
 		b.service.MeasureUsage()
 		b.membership.runMaintenance()
 		b.oidcKeys.Refresh(b.catalog.Issuers())
@@ -181,7 +181,7 @@ func (b *Broker) applyCredentials(files credentialFiles, err error) {
 }
 
 func (b *Broker) retireExpiredSigningSecrets() {
-	if err := b.keyring.RetireExpired(b.config.Now()); err != nil {
+	if err := b.keyring.RetireExpired(b.clusterNow()); err != nil {
 		b.log.Error("cannot remove a retired signing secret from disk", "error", err)
 	}
 }
@@ -203,7 +203,7 @@ func (b *Broker) rotateSigningSecret(ctx context.Context, leaked bool) error {
 	}
 	if n := b.membership.Node(); n != nil {
 		_, err := n.ExecuteCommand(ctx, false, func(*placement.View) (*placement.Step, error) {
-			sealed := b.keyring.EncryptRotatedSecrets(b.membership.identity.Secret, b.config.Now(), leaked)
+			sealed := b.keyring.EncryptRotatedSecrets(b.membership.identity.Secret, b.clusterNow(), leaked)
 			layout := placement.Layout{TokenSecrets: sealed}
 			return &placement.Step{Layout: layout, Reason: "rotate the token signing secret"}, nil
 		})

@@ -2,6 +2,7 @@ package broker
 
 import (
 	"bytes"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -10,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/api"
 	"felix/client"
 )
 
@@ -191,5 +193,27 @@ func TestClockSteps(t *testing.T) {
 	page, err := c.ReadPage(ctx, "kept", 0, 0, client.ReadOptions{})
 	if n := len(page.Records); err != nil || n != int(next["kept"])+1 || page.Records[n-1].Time.Before(page.Records[n-2].Time) {
 		t.Errorf("after a start in the past: %d records, %v", n, err)
+	}
+}
+
+// The test uses real sockets, because it creates the first key through the Unix socket.
+func TestBrokerWithWrongClockUsesClusterTimeForCredentials(t *testing.T) {
+	t.Parallel()
+	f := newTestCluster(t, "a", "b", "c")
+	f.stop("c")
+	f.config("c").Now = func() time.Time { return time.Now().Add(24 * time.Hour) }
+	f.must(f.start("c"))
+	c := f.brokers["c"]
+	f.await("c knows that its clock is wrong", func() bool {
+		node := c.membership.Node()
+		status := node.View().NodeStatuses[node.Self]
+		return status != nil && status.CannotLeadReason == "its clock is wrong"
+	})
+	_, body, err := requestOverSocket(c, "POST", "/v1/tenants/default/keys", `{"name":"k","expires_in_seconds":3600}`)
+	f.must(err)
+	var key api.Key
+	f.must(json.Unmarshal([]byte(body), &key))
+	if left := time.Until(key.ExpiresAt); left.Round(time.Hour) != time.Hour {
+		t.Errorf("a key for one hour expires in %v: %s", left, body)
 	}
 }

@@ -53,7 +53,7 @@ func (b *Broker) Invite() (token string, err error) {
 func (m *membership) Invite(autoAccept bool, creator admin.InvitationCreator) (created api.Invitation, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	now := m.broker.config.Now()
+	now := m.broker.clusterNow()
 	if lifecycleState(m.broker.state.Load()) > stateServing {
 		return created, ErrClosed
 	}
@@ -136,7 +136,7 @@ func (v *invitation) checkCreator() error {
 func (m *membership) revalidateInvitation(v *invitation) {
 	switch {
 	case !v.isUsable():
-	case !m.broker.config.Now().Before(v.expires):
+	case !m.broker.clusterNow().Before(v.expires):
 		v.State, v.Error = api.InvitationExpired, "the token has expired"
 	case v.CAFingerprint != peer.Fingerprint(m.currentIdentity().CACert):
 		v.State, v.Error = api.InvitationRevoked, "the cluster's CA was rotated after the invitation was created"
@@ -181,7 +181,7 @@ type invitationQuery struct {
 // handleInvitationQuery executes a query on this broker's invitations.
 func (m *membership) handleInvitationQuery(q invitationQuery) (found []api.Invitation) {
 	m.mu.Lock()
-	m.forgetOldInvitations(m.broker.config.Now())
+	m.forgetOldInvitations(m.broker.clusterNow())
 	all := maps.Clone(m.invitations)
 	m.mu.Unlock()
 	for id, v := range all {

@@ -94,7 +94,7 @@ func (h *joinHandler) Secret(ticket string, certified bool) ([]byte, error) {
 	case "":
 		return h.sharedSecret()
 	}
-	if v := (*membership)(h).findInvitation(ticket); v != nil && h.broker.config.Now().Before(v.expires) {
+	if v := (*membership)(h).findInvitation(ticket); v != nil && h.broker.clusterNow().Before(v.expires) {
 		return v.secret, nil
 	}
 	return nil, errors.New("the token has expired (tokens last an hour, or until their broker restarts); " +

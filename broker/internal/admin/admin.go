@@ -63,8 +63,10 @@ type Config struct {
 	Catalog *catalog.Catalog
 	// Sessions authenticates requests.
 	Sessions *auth.Sessions
-	// Now returns the current time.
+	// Now returns the cluster's time, for the expiry of credentials. It may jump.
 	Now func() time.Time
+	// LocalNow returns this broker's time, for audit events, rate limits and the health history. Nil means Now.
+	LocalNow func() time.Time
 	// ProviderKeys caches the public keys of identity providers.
 	ProviderKeys *jwks.Cache
 	// TokenTTL is the lifetime of the tokens that the server issues.
@@ -128,6 +130,14 @@ type Server struct {
 	payloadSlots          *fair.Semaphore // see maxPayloadResponsesPerTenant
 	identityProviderSlots *fair.Semaphore // see maxIdentityProviderCalls
 	unreadResponses       unreadResponses
+}
+
+// localNow returns the time of Config.LocalNow.
+func (s *Server) localNow() time.Time {
+	if s.config.LocalNow == nil {
+		return s.config.Now()
+	}
+	return s.config.LocalNow()
 }
 
 // Listen binds the configured TCP address and Unix socket. If that fails, the error includes a

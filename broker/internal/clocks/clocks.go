@@ -46,6 +46,7 @@ type Table struct {
 	// slowestWallBase is the slowest wall clock of the other processes minus the local uptime, in
 	// microseconds, or math.MaxInt64.
 	slowestWallBase atomic.Int64
+	correctionNanos atomic.Int64 // see SetCorrection
 
 	mu           sync.Mutex
 	observations []observation // one per process, in the order of arrival
@@ -124,4 +125,14 @@ func (t *Table) UpdateSlowest(wall time.Time) {
 // the local wall clock and uptime.
 func (t *Table) SlowestWallMicros(wallMicros int64, now time.Duration) int64 {
 	return min(wallMicros-now.Microseconds(), t.slowestWallBase.Load()) + now.Microseconds()
+}
+
+// SetCorrection sets the time by which the majority's wall clocks are ahead of the local wall clock. It must be 0
+// unless the local clock is known to be wrong.
+func (t *Table) SetCorrection(d time.Duration) { t.correctionNanos.Store(int64(d)) }
+
+// ClusterTime converts a time on the local wall clock to the time of the cluster's majority. The result jumps
+// when the correction changes, so it must not be used to measure rates.
+func (t *Table) ClusterTime(wall time.Time) time.Time {
+	return wall.Add(time.Duration(t.correctionNanos.Load()))
 }

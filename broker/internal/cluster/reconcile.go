@@ -82,6 +82,7 @@ func (n *Node) reconcile() {
 	v := n.View()
 	n.Clocks.UpdateSlowest(n.Now())
 	clock := n.checkClock(v)
+	n.Clocks.SetCorrection(clock.correction)
 	local := n.buildOwnStatus(v, clock)
 	n.mu.Lock()
 	n.recordFailoversLocked(v)
@@ -130,6 +131,8 @@ type clockCheckResult struct {
 	trusted bool // a majority of the nodes agree with the local clock
 	suspect bool // not trusted, and a peer disagrees or the node has just started; expiry is suspended
 	wrong   bool // not trusted, and a trusted peer disagrees; the node must not serve
+
+	correction time.Duration // if wrong is set, the clock of a trusted peer minus the local clock
 }
 
 // checkClock compares the local wall clock with the peers' clocks. It raises a fault if some peer's
@@ -145,7 +148,10 @@ func (n *Node) checkClock(v *placement.View) (clock clockCheckResult) {
 			agree++
 		case n.isReachable(p):
 			disagree++
-			clock.wrong = clock.wrong || p.status.ClockTrusted
+			if p.status.ClockTrusted {
+				clock.wrong = true
+				clock.correction = p.clockOffset
+			}
 			fault = fmt.Errorf("differs by %v from the clock of %s, so expiry is suspended here and other "+
 				"nodes lead where they can; correct the wrong clock (`chronyc makestep`) and restart its broker",
 				(-p.clockOffset).Round(time.Second), node.Name)
@@ -156,6 +162,7 @@ func (n *Node) checkClock(v *placement.View) (clock clockCheckResult) {
 	clock.trusted = 2*agree > len(nodes)
 	if clock.trusted {
 		clock.wrong = false
+		clock.correction = 0
 		fault = nil
 	}
 	clock.suspect = !clock.trusted && (disagree > 0 || justStarted)

@@ -22,8 +22,10 @@ type Config struct {
 	Tenants *quota.Table
 	// Sessions verifies credentials and provides permissions.
 	Sessions *auth.Sessions
-	// Now returns the wall-clock time, for token expiry and audit events.
+	// Now returns the cluster's wall-clock time, for token expiry and delivery times. It may jump.
 	Now func() time.Time
+	// LocalNow returns this broker's time, for audit events and rate limits. Nil means Now.
+	LocalNow func() time.Time
 	// Limits are the initial limits. Service.SetLimits replaces them.
 	Limits Limits
 	// Quotas apply to tenants that have no such limit in the catalog. Service.SetQuotas replaces them.
@@ -69,6 +71,9 @@ type Service struct {
 func New(config Config) (*Service, error) {
 	if err := config.Quotas.Validate(); err != nil {
 		return nil, err
+	}
+	if config.LocalNow == nil {
+		config.LocalNow = config.Now
 	}
 	if config.Tenants == nil {
 		config.Tenants = config.Catalog.QuotaTable()

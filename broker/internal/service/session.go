@@ -208,7 +208,7 @@ func (s *Session) Audit(event catalog.AuditEvent) {
 
 func (s *Session) auditActor() catalog.Actor {
 	return catalog.Actor{
-		Time: s.service.config.Now().UTC(), Principal: s.Principal, PrincipalTenant: s.Tenant,
+		Time: s.service.config.LocalNow().UTC(), Principal: s.Principal, PrincipalTenant: s.Tenant,
 		RemoteAddr: s.conn.RemoteAddr().String(),
 	}
 }
