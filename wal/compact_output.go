@@ -3,7 +3,6 @@ package wal
 import (
 	"errors"
 	"fmt"
-	"syscall"
 )
 
 // A compacted segment has the layout of a log segment, so the same code scans, verifies and indexes both.
@@ -198,7 +197,7 @@ func (w *compactedWriter) readBatches(batches []liveBatch) error {
 			prefetchBatches(f, refs)
 			return w.input.load(seg, f, refs)
 		})
-		if errors.Is(err, syscall.EIO) {
+		if isBadSector(err) {
 			// A bad sector must not keep the other segments from being compacted.
 			seg.corrupt.Store(true)
 			seg.uncopyableBytes.Store(seg.liveBytes.Load())

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"io"
 	"slices"
-	"syscall"
 
 	"felix/affinity/platform"
 	"felix/core/poison"
@@ -53,7 +52,7 @@ func (b *batchBuffer) load(seg *segment, f File, refs []batchRef) error {
 		dataPos := len(b.data)
 		b.data = slices.Grow(b.data, int(end-start))[:dataPos+int(end-start)]
 		got, err := f.ReadAt(b.data[dataPos:], start)
-		if n > 1 && errors.Is(err, syscall.EIO) {
+		if n > 1 && isBadSector(err) {
 			sharesReads = false // the bad sector may be in a later batch, or between two batches
 			b.data = b.data[:dataPos]
 			continue

@@ -107,10 +107,18 @@ func (c *scrubber) updateStats(change func(*ScrubStats)) {
 	change(&c.stats)
 }
 
+// isBadSector reports whether a read has failed because the device cannot return the stored data. The page cache
+// reports EIO. Direct I/O passes on the status of Linux's block layer, which is ENODATA for a medium error and
+// EILSEQ for a failed integrity check. ext4 and XFS report a wrong checksum of a file's metadata as EBADMSG.
+func isBadSector(err error) bool {
+	errno, _ := errors.AsType[syscall.Errno](err)
+	return errno == syscall.EIO || errno == syscall.ENODATA || errno == syscall.EILSEQ || errno == syscall.EBADMSG
+}
+
 // scrubIfUnreadable has the scrubber check seg soon if err reports an unreadable sector. Any goroutine may
 // call it.
 func (l *Lane) scrubIfUnreadable(seg *segment, err error) {
-	if errors.Is(err, syscall.EIO) {
+	if isBadSector(err) {
 		l.scrubber.markSuspect(seg)
 	}
 }

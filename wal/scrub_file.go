@@ -4,7 +4,6 @@ import (
 	"errors"
 	"io"
 	"io/fs"
-	"syscall"
 
 	"felix/affinity/platform"
 )
@@ -36,7 +35,7 @@ func (c *scrubber) openFile(seg *segment) (*scrubFile, error) {
 	}
 	f := &scrubFile{scrubber: c, seg: seg, lostBlocks: map[int64]bool{}}
 	file, err := c.lane.fs.Open(c.lane.dir+"/"+seg.name, true)
-	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.EIO) {
+	if errors.Is(err, fs.ErrNotExist) || isBadSector(err) {
 		return f, nil
 	}
 	if err != nil {
@@ -92,7 +91,7 @@ func (f *scrubFile) readBlocks(p []byte, pos int64) error {
 		}
 		n, err := f.file.ReadAt(p, pos)
 		f.scrubber.updateStats(func(s *ScrubStats) { s.ReadBytes += uint64(n) })
-		if !errors.Is(err, syscall.EIO) && !errors.Is(err, io.EOF) {
+		if !isBadSector(err) && !errors.Is(err, io.EOF) {
 			return err
 		}
 	}

@@ -5,7 +5,6 @@ import (
 	"maps"
 	"slices"
 	"sort"
-	"syscall"
 	"time"
 
 	"felix/wal/record"
@@ -181,7 +180,7 @@ func (c *segmentCheck) checkRecords(live MissingRange) error {
 		return true
 	})
 	// If neither the index nor the segment can be read, no reader finds the remaining batches either.
-	if err != nil && !errors.Is(err, syscall.EIO) && c.file != nil {
+	if err != nil && !isBadSector(err) && c.file != nil {
 		return err
 	}
 	next := live.From

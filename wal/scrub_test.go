@@ -26,10 +26,12 @@ func scrubOptions() wal.Options {
 }
 
 // failSector makes the reads of one byte of a file fail with EIO.
-func failSector(d *faultfs.Disk, name string, at int64) {
+func failSector(d *faultfs.Disk, name string, at int64) { failSectorWith(d, name, at, syscall.EIO) }
+
+func failSectorWith(d *faultfs.Disk, name string, at int64, err error) {
 	d.InjectFaults(func(op faultfs.Op) error {
 		if op.Kind == faultfs.OpRead && op.Path == name && op.Off <= at && at < op.Off+int64(op.Len) {
-			return syscall.EIO
+			return err
 		}
 		return nil
 	})
@@ -101,6 +103,8 @@ func TestScrubberRestoresReplica(t *testing.T) {
 		"segment header": func(s *scrubTarget) { s.disk.FlipBit(s.file, 4096+9, 0) },
 		"seal":           func(s *scrubTarget) { s.disk.FlipBit(s.file, int64(len(s.disk.ReadFile(s.file))-4096), 0) },
 		"bad sector":     func(s *scrubTarget) { failSector(s.disk, s.file, s.pos) },
+		"medium error":   func(s *scrubTarget) { failSectorWith(s.disk, s.file, s.pos, syscall.ENODATA) },
+		"dm-integrity":   func(s *scrubTarget) { failSectorWith(s.disk, s.file, s.pos, syscall.EILSEQ) },
 		"bad sector without index": func(s *scrubTarget) {
 			s.disk.Remove(s.file + ".index")
 			failSector(s.disk, s.file, s.pos)
