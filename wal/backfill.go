@@ -184,6 +184,9 @@ func (l *Lane) fetchRange(g *groupBuffer, k MissingRange) error {
 		if errors.As(err, new(*CorruptionError)) {
 			return nil
 		}
+		if _, ok := l.confirmedBadSector(err, k); ok {
+			return nil
+		}
 		return err
 	}
 	r := l.NewReaderOffCore(k.Shard, k.From)
@@ -198,6 +201,10 @@ func (l *Lane) fetchRange(g *groupBuffer, k MissingRange) error {
 			r.Seek(max(corrupt.To, r.Offset()+1))
 			continue
 		}
+		if end, ok := l.confirmedBadSector(err, MissingRange{Shard: k.Shard, From: r.Offset()}); ok {
+			r.Seek(end)
+			continue
+		}
 		if errors.Is(err, ErrUnknownShard) {
 			break
 		}
@@ -207,6 +214,20 @@ func (l *Lane) fetchRange(g *groupBuffer, k MissingRange) error {
 		return err
 	}
 	return nil
+}
+
+// confirmedBadSector reports whether err, the result of a read at the start of k, is due to a bad sector in
+// data that the scrubber could not read either. For records, end is the offset after that data.
+func (l *Lane) confirmedBadSector(err error, k MissingRange) (end record.Offset, ok bool) {
+	if !isBadSector(err) {
+		return 0, false
+	}
+	for _, f := range l.ScrubFindingsOffCore() {
+		if f.Shard == k.Shard && f.Slot == k.Slot && (k.Slot != 0 || f.From <= k.From && k.From < f.To) {
+			return f.To, true
+		}
+	}
+	return 0, false
 }
 
 // BackfillOffCore writes data returned by FetchOffCore on another replica, and blocks until the

@@ -234,6 +234,8 @@
 // A suspect segment is checked ahead of the pass. A segment is suspect after a restart if it was corrupt
 // before, and whenever a read or a compaction gets EIO from it. That read still returns the I/O error
 // and not a CorruptionError, because the failure may be temporary and callers skip corrupt records.
+// A fetch skips the data once the scrubber has confirmed the failure. Replicas with bad sectors can
+// therefore repair each other, and can agree that none of them has a record.
 //
 // # Terms, indexes and checksums
 //

@@ -170,6 +170,25 @@ func TestBadSectorIsRepairedBeforeNextPass(t *testing.T) {
 	}
 }
 
+// A bad sector must not keep a replica from sending its other data to a peer.
+func TestFetchSkipsConfirmedBadSector(t *testing.T) {
+	for _, isSlot := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			s := newScrubTarget(t, "sealed", isSlot)
+			failSector(s.disk, s.file, s.pos)
+			advance(scrubInterval + time.Minute)
+			unreadable := s.lane.MissingRangesOffCore()
+			if len(unreadable) == 0 {
+				t.Fatal("the scrubber has found nothing")
+			}
+			chunk, err := s.lane.FetchOffCore(append(unreadable, wal.MissingRange{Shard: 1, From: 0, To: 1}))
+			if err != nil || len(chunk) == 0 {
+				t.Errorf("a fetch that includes %v returns %d bytes and error %v", unreadable, len(chunk), err)
+			}
+		})
+	}
+}
+
 // A peer may have only the middle of a corrupt range. The replica must not request that part again.
 func TestPartialRepairSplitsCorruptRange(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
