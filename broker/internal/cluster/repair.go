@@ -67,6 +67,9 @@ func (n *Node) repairLane(v *placement.View, lane *placement.Lane, local placeme
 	for _, id := range others {
 		survivor := !slices.Contains(local.Members.All(), id)
 		if status := v.ReplicaStatus(lane, id); !status.Initialized {
+			if n.isLostPredecessor(v, lane, local, id) {
+				continue
+			}
 			if survivor && status.Failure == "" &&
 				v.UnreachableFor[replicate.NodeOf(id)] < placement.ReplaceUnreachableAfter {
 				unavailable = false
@@ -127,6 +130,19 @@ func (n *Node) repairLane(v *placement.View, lane *placement.Lane, local placeme
 		n.markUnrecoverable(lane, local.LogGeneration, at, asOf)
 	}
 	return false
+}
+
+// isLostPredecessor reports whether the local replica is a learner that need not wait for the records of the
+// stopped replica with the given ID, which it replaces. That replica will not respond again, and an in-sync leader
+// has every record that can be recovered. Otherwise, one unrecoverable record would prevent the replacement.
+func (n *Node) isLostPredecessor(v *placement.View, lane *placement.Lane, local placement.ReplicaStatus, id uint64) bool {
+	own, leader := lane.ReplicaOn(n.Self), v.Leader(lane)
+	if own == nil || own.ID != local.ID || own.Replaces != id {
+		return false
+	}
+	node := replicate.NodeOf(id)
+	isLost := node == n.Self || v.ReplicaStatus(lane, id).Failure != "" || v.Node(node).State == placement.Leaving
+	return isLost && leader.InSync && slices.Contains(local.Members.Voters, leader.ID)
 }
 
 // backfill stores chunk, a peer's response to request, and then fetches and stores up to extraChunks

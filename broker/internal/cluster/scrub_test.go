@@ -135,3 +135,46 @@ func TestScrubberRepairsReplicasWithoutReads(t *testing.T) {
 		})
 	}
 }
+
+func TestLaneWithUnrecoverableRecordReplacesReplica(t *testing.T) {
+	for name, lose := range map[string]func(w *world, m *machine, lane uint64){
+		"lost disk": func(w *world, m *machine, _ uint64) { w.emptyDisk(nil, m) },
+		"lost lane": func(w *world, m *machine, lane uint64) {
+			w.kill(m)
+			deleteLaneFiles(m, lane)
+			w.boot(m)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			runScrubbedScenario(t, func(w *world, b *history) {
+				w.expectPublish(w.machines[0], "long", singleRecord("unrecoverable"), shard.Appended)
+				b.fill(backlogRecords)
+				w.restartOthers(nil)
+				w.awaitStable()
+				lane := w.machines[0].process.shard("long", 0).LaneID()
+				for _, m := range w.machines {
+					if m.flipText(lane, []byte("unrecoverable")) == 0 {
+						w.t.Fatal("a replica does not store the record")
+					}
+				}
+				sleep(30 * time.Second)
+				w.awaitStable()
+				_, follower, _ := w.laneRoles(lane)
+				lose(w, follower, lane)
+				sleep(10 * time.Second)
+				w.awaitStable()
+			})
+		})
+	}
+}
+
+// runScrubbedScenario is like runScenario with three nodes and withScrubber.
+func runScrubbedScenario(t *testing.T, scenario func(*world, *history)) {
+	simulate(t, *firstSeed, func(w *world, b *history) {
+		w.bootstrap(w.machines[0])
+		w.join(w.newMachine("b"))
+		w.join(w.newMachine("c"))
+		w.awaitStable()
+		scenario(w, b)
+	}, withScrubber)
+}
