@@ -106,6 +106,8 @@ type LaneShard struct {
 	Name string `json:"name"`
 	// IntactBelowOffset is set by a recovery. Acknowledged records at this offset or above may have been lost.
 	IntactBelowOffset *uint64 `json:"intact_below,omitempty"`
+	// LosesGroupState is set by a recovery if consumer groups may also lose older positions and dead letters.
+	LosesGroupState bool `json:"loses_group_state,omitempty"`
 }
 
 // A ClusterCommand changes the membership or placement of a cluster (POST /v1/cluster/commands), or

@@ -193,6 +193,9 @@ func formatLaneShards(shards []api.LaneShard) (text string) {
 		if s.IntactBelowOffset != nil {
 			text += fmt.Sprintf(": acknowledged records from offset %d on may be missing", *s.IntactBelowOffset)
 		}
+		if s.LosesGroupState {
+			text += "; its consumer groups may lose positions and dead letters of any age"
+		}
 		text += "\n"
 	}
 	return text

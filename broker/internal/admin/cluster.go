@@ -188,6 +188,7 @@ func (s *Server) recoverCluster(w http.ResponseWriter, r *http.Request) {
 				lane.HostedShards = append(lane.HostedShards, api.LaneShard{
 					Name:              shard.Stream().ShardName(shard.Index()),
 					IntactBelowOffset: new(uint64(intact[shard.ID()])),
+					LosesGroupState:   intact.LosesGroupState(shard.ID()),
 				})
 			}
 		}

@@ -178,3 +178,30 @@ func runScrubbedScenario(t *testing.T, scenario func(*world, *history)) {
 		scenario(w, b)
 	}, withScrubber)
 }
+
+func TestRecoveryPreviewReportsLostGroupState(t *testing.T) {
+	runScrubbedScenario(t, func(w *world, b *history) {
+		b.fill(3)
+		p := w.machines[0].process
+		s := p.shard("long", 0)
+		create := &shard.GroupRequest{Op: shard.GroupConfigure, Group: "old-group", Config: shard.GroupConfig{MaxInFlight: 1}}
+		w.must(shard.DoGroupsOffCore(p.ctx, []*shard.Shard{s}, []*shard.GroupRequest{create}))
+		sleep(5 * time.Second)
+		w.killTogether(w.machines[1:]...)
+		expectLoss := func(want bool) {
+			sleep(15 * time.Second)
+			step, _, err := p.node.Recover(p.ctx, []string{"b", "c"}, true)
+			w.must(err)
+			intact, err := p.node.IntactOffsets(p.ctx, step)
+			w.must(err)
+			if _, isLost := intact[s.ID()|shard.ChangelogIDBit]; isLost != want || intact[s.ID()] != 3 {
+				w.t.Errorf("the preview has %d records and lost groups %v, want 3 and %v", intact[s.ID()], isLost, want)
+			}
+		}
+		expectLoss(false)
+		if p.m.flipText(s.LaneID(), []byte("old-group")) == 0 {
+			w.t.Fatal("the survivor does not store the group")
+		}
+		expectLoss(true)
+	})
+}

@@ -267,10 +267,19 @@ func (n *Node) repairFromEarlierCopies(log *wal.Lane, missing []wal.MissingRange
 	return false, err
 }
 
-// IntactOffsets predicts the result of a step that Recover has planned. For each durable shard of the recovered lanes,
-// by storage ID, it returns the offset below which the survivors have every retained record. It omits the
+// A RecoveryPreview maps the storage ID of each durable shard of the recovered lanes to the offset below which the
+// survivors have every retained record. It lists the changelog of a stream, with offset 0, only if it has a gap.
+type RecoveryPreview map[uint64]record.Offset
+
+// LosesGroupState reports whether the consumer groups of a shard may lose more than their latest changes.
+func (p RecoveryPreview) LosesGroupState(id uint64) bool {
+	_, hasGap := p[id|shard.ChangelogIDBit]
+	return hasGap
+}
+
+// IntactOffsets predicts the result of a step that Recover has planned. It omits the
 // shards of a lane that restarts empty. It fails if a survivor does not respond.
-func (n *Node) IntactOffsets(ctx context.Context, step *placement.Step) (map[uint64]record.Offset, error) {
+func (n *Node) IntactOffsets(ctx context.Context, step *placement.Step) (RecoveryPreview, error) {
 	var shards []*shard.Shard
 	chosenNodes := map[uint64]NodeID{}
 	for _, lane := range step.Lanes {
@@ -283,34 +292,62 @@ func (n *Node) IntactOffsets(ctx context.Context, step *placement.Step) (map[uin
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w; try again, or stop that node and also name it as lost", placement.ErrRejected, err)
 	}
-	offsets := map[uint64]record.Offset{}
+	offsets := RecoveryPreview{}
 	for _, s := range shards {
-		offsets[s.ID()] = intactOffset(s, found[originalID(s.ID())], chosenNodes[s.LaneID()])
+		offsets.addShard(s, found[originalID(s.ID())], chosenNodes[s.LaneID()])
 	}
 	return offsets, nil
 }
 
-// intactOffset implements IntactOffsets for one shard, whose lane continues from the replica on node.
-func intactOffset(s *shard.Shard, copies []storedCopy, node NodeID) record.Offset {
+// addShard adds the prediction for a shard whose lane continues from the replica on node.
+func (p RecoveryPreview) addShard(s *shard.Shard, copies []storedCopy, node NodeID) {
 	copies = slices.DeleteFunc(copies, func(c storedCopy) bool { return c.ID > s.ID() })
 	current := currentCopy(s, copies, node)
-	for _, slot := range current.records.Slots {
+	isCutOff := s.ID() != originalID(s.ID()) && !shard.IsCompleteCopy(current.records)
+	source := chooseSource(s, current, copies)
+	// A move copies a checkpoint after the records, so only an intact source is certain to have it.
+	losesCheckpoint := isCutOff && (source.ID == 0 || len(source.Missing) > 0)
+
+	end, hasSlots := survivingPart(current.records, copies)
+	if isCutOff && end == current.records.End {
+		end = max(end, source.records.End)
+	}
+	p[s.ID()] = end
+	if s.Stream().Config.Kind == shard.KindCache {
+		if losesCheckpoint || !hasSlots {
+			p[s.ID()] = 0 // the checkpoint holds keys of any age
+		}
+		return
+	}
+
+	var changelogs []storedCopy
+	for _, c := range copies {
+		changelogs = append(changelogs, storedCopy{ID: c.ID | shard.ChangelogIDBit, Missing: c.Missing, records: c.changelog})
+	}
+	end, hasSlots = survivingPart(current.changelog, changelogs)
+	if losesCheckpoint || !hasSlots || end < current.changelog.End {
+		p[s.ID()|shard.ChangelogIDBit] = 0
+	}
+}
+
+// survivingPart returns the offset below which the copies together have all records of log, and whether they have all
+// its snapshot slots.
+func survivingPart(log wal.SnapshotShard, copies []storedCopy) (end record.Offset, hasSlots bool) {
+	hasSlots = true
+	for _, slot := range log.Slots {
 		survives := slices.ContainsFunc(copies, func(c storedCopy) bool { return c.hasSlot(slot) })
-		if !survives && slot.Slot != shard.SlotCopyComplete && s.Stream().Config.Kind == shard.KindCache {
-			return 0 // the checkpoint holds keys of any age
+		if !survives && slot.Slot != shard.SlotCopyComplete {
+			hasSlots = false
 		}
 	}
-	for at := current.records.Start; at < current.records.End; {
+	for at := log.Start; at < log.End; {
 		before := at
 		for _, c := range copies {
 			at = c.intactEnd(at)
 		}
 		if at == before {
-			return at
+			return at, hasSlots
 		}
 	}
-	if shard.IsCompleteCopy(current.records) {
-		return current.records.End
-	}
-	return max(current.records.End, chooseSource(s, current, copies).records.End)
+	return log.End, hasSlots
 }
