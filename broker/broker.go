@@ -326,6 +326,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	b.backgroundTasks.Go(b.maintenanceLoop)
 	b.backgroundTasks.Go(b.auditLoop)
 	b.backgroundTasks.Go(b.laneRemovalLoop)
+	b.runUntilQuit(b.store.ScrubMetaFiles)
 	b.runUntilQuit(b.mover.Run)
 	b.runUntilQuit(b.kafkaGroups.Run)
 	b.monitor.Start()

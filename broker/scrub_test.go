@@ -12,6 +12,7 @@ import (
 func TestScrubberRaisesProblemOnStandaloneBroker(t *testing.T) {
 	t.Parallel()
 	r := newResizedBroker(t)
+	r.next.Admin = "127.0.0.1:0"
 	r.next.Log.ScrubInterval = time.Second
 	r.restart(1)
 	ctx := longContext(t)
@@ -41,5 +42,57 @@ func TestScrubberRaisesProblemOnStandaloneBroker(t *testing.T) {
 	texts := r.store.Corruptions()
 	if len(texts) != 1 || !strings.Contains(texts[0], "offsets [0, 1)") || !strings.Contains(texts[0], "stream trim orders") {
 		t.Errorf("the corruption is described as %q", texts)
+	}
+}
+
+func TestScrubberRestoresMetaFiles(t *testing.T) {
+	t.Parallel()
+	for name, fault := range map[string]func(path string, content []byte) error{
+		"removed":   func(path string, _ []byte) error { return os.Remove(path) },
+		"truncated": func(path string, content []byte) error { return os.Truncate(path, int64(len(content)/2)) },
+		"flipped": func(path string, content []byte) error {
+			content[len(content)/2] ^= 1
+			return os.WriteFile(path, content, 0o600)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			r := newResizedBroker(t)
+			r.next.Log.ScrubInterval = time.Second
+			r.restart(1)
+			r.must(r.keyring.EnsureSecret())
+			r.create("before", 0)
+			identity := r.identity
+			originals := map[string]os.FileInfo{}
+			for _, file := range []string{"catalog.journal", "catalog.end", "secret", "node-id", "signing"} {
+				path := r.dir.MetaPath(file)
+				held, err := os.Open(path) // keeps the inode number from being reused
+				r.must(err)
+				defer held.Close()
+				originals[path], err = held.Stat()
+				r.must(err)
+				content, err := os.ReadFile(path)
+				r.must(err)
+				r.must(fault(path, content))
+			}
+			ctx := testContext(t)
+			for path, original := range originals {
+				for now, err := os.Stat(path); err != nil || os.SameFile(now, original); now, err = os.Stat(path) {
+					if ctx.Err() != nil {
+						t.Fatalf("%s was not replaced", path)
+					}
+					<-time.After(10 * time.Millisecond)
+				}
+			}
+			r.create("after", 0)
+			r.must(r.Close())
+			_, err := r.dir.OpenKeyring(time.Hour, time.Hour)
+			r.must(err)
+			r.must(os.Remove(r.dir.MetaPath("signing"))) // the catalog has no identity that belongs to it
+			r.restart(1)
+			if shards := r.catalog.ShardCountByLane()[0]; shards < 8 || r.identity != identity {
+				t.Errorf("the broker restarts with %d shards, and same identity: %v", shards, r.identity == identity)
+			}
+		})
 	}
 }

@@ -33,6 +33,11 @@ func Prefetch(fd int, offset, length int64) error {
 	return unix.Fadvise(fd, offset, length, unix.FADV_WILLNEED)
 }
 
+// EvictFromPageCache drops the clean pages of a file, so that the next read comes from the device.
+func EvictFromPageCache(f *os.File) error {
+	return unix.Fadvise(int(f.Fd()), 0, 0, unix.FADV_DONTNEED)
+}
+
 // BypassPageCache turns on direct I/O for an open file. Its reads then come from the device and leave the
 // page cache unchanged. Their buffers, offsets and lengths must be aligned to the device's blocks.
 func BypassPageCache(fd int) error {

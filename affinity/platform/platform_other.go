@@ -25,6 +25,9 @@ func ReserveBlocks(f *os.File, offset, length int64) error { return Unsupported(
 // Prefetch is supported only on Linux.
 func Prefetch(fd int, offset, length int64) error { return Unsupported("fadvise") }
 
+// EvictFromPageCache is supported only on Linux.
+func EvictFromPageCache(f *os.File) error { return Unsupported("fadvise") }
+
 // BypassPageCache is supported only on Linux.
 func BypassPageCache(fd int) error { return Unsupported("O_DIRECT") }
 

@@ -269,6 +269,17 @@ func (c *Catalog) CompactJournal() {
 	})
 }
 
+// WithIdleJournal calls access while the catalog makes no call to its journal, so that access can check or replace
+// the journal's file. snapshot returns entries that can replace the journal's entries. Commands wait meanwhile.
+// WithIdleJournal does nothing during a compaction.
+func (c *Catalog) WithIdleJournal(access func(snapshot func() iter.Seq[[]byte])) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !c.isCompacting {
+		access(c.state.SnapshotEntries)
+	}
+}
+
 // isCompactionDue reports whether a compaction should start. The caller holds c.mu.
 func (c *Catalog) isCompactionDue() bool {
 	j, ok := c.cfg.Journal.(Compactor)

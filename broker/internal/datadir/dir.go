@@ -52,6 +52,7 @@ type Dir struct {
 	path      string // absolute
 	temporary bool   // created by Open and removed by Close
 	lock      io.Closer
+	files     metaFiles
 }
 
 // Open locks the data directory at path, creating it if necessary. If path is empty, Open creates

@@ -83,11 +83,14 @@
 //
 // A cluster member fetches a missing or corrupt catalog from a peer instead of failing.
 //
+// A running broker has the catalog and the checksummed files in memory. Store.ScrubMetaFiles
+// verifies their files periodically, and rewrites the files that are corrupt or missing.
+//
 // # Invariants
 //
 //  1. At most one broker uses a directory at a time.
 //  2. Identity files are replaced atomically and survive a power failure.
-//  3. An identity file that exists but cannot be parsed is never overwritten.
+//  3. An identity file that exists but cannot be parsed is overwritten only with its former content.
 //  4. A directory in another format version is rejected before any file in it is written.
 //  5. A journal entry is synced before it takes effect, and a failed sync is never retried.
 package datadir

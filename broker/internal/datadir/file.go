@@ -2,7 +2,6 @@ package datadir
 
 import (
 	"bytes"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"hash/crc32"
@@ -58,24 +57,6 @@ func readChecksummed(path string) ([]byte, error) {
 		return nil, errChecksum
 	}
 	return payload, nil
-}
-
-// writeChecksummedJSON stores value as JSON in a checksummed file that only its owner can read.
-func writeChecksummedJSON(path string, value any) error {
-	payload, err := json.Marshal(value)
-	if err != nil {
-		return err
-	}
-	return writeChecksummed(path, payload, 0o600)
-}
-
-// readChecksummedJSON decodes a file that writeChecksummedJSON wrote into value.
-func readChecksummedJSON(path string, value any) error {
-	payload, err := readChecksummed(path)
-	if err != nil {
-		return err
-	}
-	return json.Unmarshal(payload, value)
 }
 
 // WriteFileAtomic replaces a file atomically and durably. After a crash the file has either its

@@ -67,7 +67,9 @@ func TestGoldenFiles(t *testing.T) {
 		nodeKey,
 	}, {
 		signingSecretsFile,
-		func(d *Dir) error { return (&Keyring{path: d.MetaPath(signingSecretsFile)}).write(secrets) },
+		func(d *Dir) error {
+			return (&Keyring{files: &d.files, path: d.MetaPath(signingSecretsFile)}).write(secrets)
+		},
 		func(d *Dir) (any, error) {
 			k, err := d.OpenKeyring(0, 0)
 			must(t, err)

@@ -51,12 +51,12 @@ func (d *Dir) NodeIdentity() (NodeIdentity, error) {
 // not exist, it generates and stores them first.
 func (d *Dir) loadOrCreateRandomHex(name string, perm fs.FileMode, digits int) ([]byte, error) {
 	path := d.MetaPath(name)
-	content, err := readChecksummed(path)
+	content, err := d.files.read(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		random := make([]byte, digits/2)
 		rand.Read(random) // never returns an error
 		content = hex.AppendEncode(nil, random)
-		err = writeChecksummed(path, content, perm)
+		err = d.files.write(path, content, perm)
 	}
 	if err != nil && !errors.Is(err, errChecksum) {
 		return nil, d.accessError(err)
@@ -120,7 +120,7 @@ type storedClusterIdentity struct {
 // WriteClusterIdentity atomically replaces meta/cluster.
 func (d *Dir) WriteClusterIdentity(identity ClusterIdentity) error {
 	stored := storedClusterIdentity{Format: FormatVersion, ClusterIdentity: identity}
-	if err := writeChecksummedJSON(d.MetaPath(ClusterIdentityFile), stored); err != nil {
+	if err := d.files.writeJSON(d.MetaPath(ClusterIdentityFile), stored); err != nil {
 		return d.accessError(err)
 	}
 	return nil
@@ -129,14 +129,14 @@ func (d *Dir) WriteClusterIdentity(identity ClusterIdentity) error {
 // ReadClusterIdentity returns the content of meta/cluster.
 func (d *Dir) ReadClusterIdentity() (ClusterIdentity, error) {
 	var stored storedClusterIdentity
-	err := readChecksummedJSON(d.MetaPath(ClusterIdentityFile), &stored)
+	err := d.files.readJSON(d.MetaPath(ClusterIdentityFile), &stored)
 	return stored.ClusterIdentity, err
 }
 
 // ReadNodeKey returns this node's private key in SEC 1 DER form. If the node has no key yet, the
 // error wraps fs.ErrNotExist.
 func (d *Dir) ReadNodeKey() ([]byte, error) {
-	key, err := readChecksummed(d.MetaPath(NodeKeyFile))
+	key, err := d.files.read(d.MetaPath(NodeKeyFile))
 	if err != nil {
 		return nil, err
 	}
@@ -148,7 +148,7 @@ func (d *Dir) ReadNodeKey() ([]byte, error) {
 
 // WriteNodeKey atomically stores this node's private key, which is in SEC 1 DER form.
 func (d *Dir) WriteNodeKey(key []byte) error {
-	return writeChecksummed(d.MetaPath(NodeKeyFile), key, 0o600)
+	return d.files.write(d.MetaPath(NodeKeyFile), key, 0o600)
 }
 
 // peerList is the payload of meta/peers.
@@ -159,13 +159,13 @@ type peerList struct {
 
 // WritePeers atomically stores the peer addresses of the cluster's members, by node ID.
 func (d *Dir) WritePeers(addrs map[uint16]string) error {
-	return writeChecksummedJSON(d.MetaPath(PeersFile), peerList{Format: FormatVersion, Addrs: addrs})
+	return d.files.writeJSON(d.MetaPath(PeersFile), peerList{Format: FormatVersion, Addrs: addrs})
 }
 
 // ReadPeers returns the addresses that WritePeers stored.
 func (d *Dir) ReadPeers() (map[uint16]string, error) {
 	var list peerList
-	err := readChecksummedJSON(d.MetaPath(PeersFile), &list)
+	err := d.files.readJSON(d.MetaPath(PeersFile), &list)
 	return list.Addrs, err
 }
 

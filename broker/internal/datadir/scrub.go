@@ -1,12 +1,37 @@
 package datadir
 
 import (
+	"context"
 	"fmt"
 	"slices"
+	"time"
 
 	"felix/replicate"
 	"felix/wal"
 )
+
+// maxMetaScrubInterval limits the time between two checks of meta/. Its files are small, and only a running
+// broker can restore them.
+const maxMetaScrubInterval = 10 * time.Minute
+
+// ScrubMetaFiles verifies the files under meta/ periodically until ctx ends, and restores them from memory.
+// Corruptions reports the files that it cannot restore. It must have returned before Close is called.
+func (s *Store) ScrubMetaFiles(ctx context.Context) {
+	for s.config.ScrubInterval > 0 {
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(min(s.config.ScrubInterval, maxMetaScrubInterval)):
+		}
+		var found []corruption
+		for _, err := range append(s.dir.files.scrub(s.log), s.journal.scrub(s.catalog)) {
+			if err != nil {
+				found = append(found, corruption{description: err.Error()})
+			}
+		}
+		s.metaCorruptions.Store(&found)
+	}
+}
 
 // ScrubbedLogs returns the logs of all lanes on this broker. The key is the ID of a data lane, or "catalog".
 func (s *Store) ScrubbedLogs() map[string]*wal.Lane {

@@ -25,6 +25,7 @@ const MaxSigningSecrets = 1024
 // proves that the broker was secured even if the catalog is lost. A Keyring is safe for concurrent
 // use.
 type Keyring struct {
+	files              *metaFiles
 	path               string
 	tokenTTL           time.Duration // longest lifetime of a token
 	sessionGracePeriod time.Duration // how long a session can outlive its token
@@ -48,9 +49,11 @@ type secretSet struct {
 // OpenKeyring reads meta/signing. The keyring is empty if that file does not exist. tokenTTL is the
 // longest lifetime of a token, and sessionGracePeriod is how long a session can outlive its token.
 func (d *Dir) OpenKeyring(tokenTTL, sessionGrace time.Duration) (*Keyring, error) {
-	k := &Keyring{path: d.MetaPath(signingSecretsFile), tokenTTL: tokenTTL, sessionGracePeriod: sessionGrace}
+	k := &Keyring{
+		files: &d.files, path: d.MetaPath(signingSecretsFile), tokenTTL: tokenTTL, sessionGracePeriod: sessionGrace,
+	}
 	set := &secretSet{Format: FormatVersion}
-	payload, err := readChecksummed(k.path)
+	payload, err := k.files.read(k.path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 	case err != nil && !errors.Is(err, errChecksum):
@@ -182,7 +185,7 @@ func (k *Keyring) persistAndActivate(next *secretSet) error {
 }
 
 func (k *Keyring) write(set *secretSet) error {
-	if err := writeChecksummedJSON(k.path, set); err != nil {
+	if err := k.files.writeJSON(k.path, set); err != nil {
 		return fmt.Errorf("write %s: %w; free disk space, and make the directory writable for this user",
 			k.path, UnwrapPathError(err))
 	}

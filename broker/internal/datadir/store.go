@@ -89,6 +89,8 @@ type Store struct {
 	unsavedLanes   []catalog.Lane
 	lostLaneFaults []health.Fault // lost lanes that the operator has accepted
 	corruptions    []corruption   // found during recovery
+
+	metaCorruptions atomic.Pointer[[]corruption] // the latest result of ScrubMetaFiles
 }
 
 // An openLane is an open write-ahead log with the broker's own statistics about it.
@@ -545,6 +547,9 @@ func (s *Store) Corruptions() (texts []string) {
 		}
 	}
 	found = s.appendScrubFindings(found)
+	if meta := s.metaCorruptions.Load(); meta != nil {
+		found = append(found, *meta...)
+	}
 	if found == nil {
 		return nil
 	}
