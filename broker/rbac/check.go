@@ -375,6 +375,9 @@ func (t *Tenant) grantsRevokedByDenying(subject string) []grant {
 		revoked = t.grantsOfIssuerUsers(issuer)
 	case len(subject) == 2*sha256.Size && !strings.Contains(subject, ":"):
 		revoked = t.grantsWhere(func(s string) bool { return strings.HasPrefix(s, "group:") })
+	case strings.HasPrefix(subject, "cert:"):
+		// A certificate is rejected if any of its names is denied, and its other names are unknown.
+		return t.grantsWhere(func(s string) bool { return strings.HasPrefix(s, "cert:") })
 	case subject != "*":
 		return t.grantsOf(subject)
 	}

@@ -10,7 +10,10 @@ import (
 func TestDenylistCannotLockOutMorePrivilegedUsers(t *testing.T) {
 	const staff, admins = "group:https://idp.example#staff", "group:https://idp.example#admins"
 	user := strings.Repeat("a", 64)
-	for _, tt := range []struct{ privileged, denied string }{{admins, staff}, {user, staff}, {admins, user}} {
+	for _, tt := range []struct{ privileged, denied string }{
+		{admins, staff}, {user, staff}, {admins, user},
+		{"cert:spiffe://example/admin", "cert:host.example"}, // one certificate may have both names
+	} {
 		w := newTestTenant(t)
 		w.mustChange(t, Change{RoleBinding: &RoleBinding{tt.privileged, "role:admin"}})
 		w.mustChange(t, Change{RoleBinding: &RoleBinding{"key:a", "role:admin"}})

@@ -54,7 +54,8 @@
 // single command. A caller can grant or revoke only permissions that it holds itself. This covers rules,
 // role bindings, API keys and denylist entries. A caller that changes an issuer could
 // impersonate any of the issuer's users, and so must hold all their permissions. The same applies to
-// denying a group, whose members are unknown. Denying a user requires the permissions of all groups.
+// denying a group, whose members are unknown. Denying a user requires the permissions of all groups, and
+// denying a certificate name requires the permissions of all certificate names.
 //
 // The JSON forms of [Change] and [Tenant] are part of the catalog journal format. The files in
 // testdata pin them.
