@@ -507,14 +507,16 @@ func BenchmarkVerify(b *testing.B) {
 	})
 }
 
-func TestUnknownSigningKeyIsAnAuthenticationFailure(t *testing.T) {
+func TestUnknownSigningKeyFailsAuthenticationOnlyOnceKeysAreFetched(t *testing.T) {
 	b := newFixture(t)
 	key, _ := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	for _, cached := range [][]jose.JSONWebKey{nil, {{Key: key.Public(), KeyID: "old"}}} {
 		b.keys = cached
 		_, err := b.verify(issue(t, jose.ES256, key, "new", nil), start)
 		unknown, ok := errors.AsType[*UnknownSigningKeyError](err)
-		if !ok || unknown.Issuer.URL != provider || !errors.Is(err, ErrUnauthenticated) {
+		isFetched := cached != nil
+		if !ok || unknown.Issuer.URL != provider ||
+			errors.Is(err, ErrUnauthenticated) != isFetched || errors.Is(err, ErrBusy) == isFetched {
 			t.Errorf("with %d cached keys: %v", len(cached), err)
 		}
 	}

@@ -36,7 +36,8 @@ func ParseAlgorithms(text string) (list []jose.SignatureAlgorithm, err error) {
 }
 
 // An UnknownSigningKeyError rejects a token whose signing key is not cached. A retry may succeed after the
-// issuer's keys have been fetched. It wraps ErrUnauthenticated.
+// issuer's keys have been fetched. It wraps ErrBusy if the broker has no keys of the issuer yet, and
+// otherwise ErrUnauthenticated.
 type UnknownSigningKeyError struct {
 	Issuer rbac.Issuer
 	error
@@ -60,7 +61,7 @@ func (c *Config) verifyProviderToken(t *rbac.Tenant, i *rbac.Issuer, text string
 	keys := c.ProviderKeys(i, head.KeyID)
 	if len(keys) == 0 {
 		return nil, &UnknownSigningKeyError{*i,
-			unauthenticatedf("the keys of %s are not fetched yet; try again, or run `felix issuer test`", i.URL)}
+			fmt.Errorf("the keys of %s are not fetched yet; %w, or run `felix issuer test`", i.URL, ErrBusy)}
 	}
 	var standard jwt.Claims
 	var all map[string]any
