@@ -45,6 +45,7 @@ type fixture struct {
 	group    *core.Group
 	ready    api.Readiness
 	allowAll atomic.Bool // any token is accepted
+	isStale  atomic.Bool // credentials are rejected, as after access_stale_max
 
 	subscriptions func(service.SubscriptionQuery) ([]service.SubscriptionInfo, bool, error)
 	client        http.Client
@@ -84,6 +85,12 @@ func startFixture(t *testing.T, durable bool) *fixture {
 	f := &fixture{t: t, group: group, ready: api.Readiness{Ready: true}}
 	sessions := auth.NewSessions(auth.Config{
 		IsAuthDisabled: f.allowAll.Load, SigningSecrets: func() map[uint32][]byte { return map[uint32][]byte{1: []byte("secret")} },
+		CheckCredentialLocally: func(*auth.Credential) error {
+			if f.isStale.Load() {
+				return fmt.Errorf("%w: the catalog is stale; %w", auth.ErrSessionExpired, auth.ErrBusy)
+			}
+			return nil
+		},
 	}, func(tenant string, look func(*rbac.Tenant)) { f.catalog.ViewAccess(tenant, look) })
 	f.catalog = catalog.New(catalog.Config{Hosts: hosts, OnAccessChange: sessions.Invalidate})
 	f.allowAll.Store(true)

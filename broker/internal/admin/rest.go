@@ -159,12 +159,12 @@ func writeFailure(w http.ResponseWriter, err error) {
 		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, strings.TrimPrefix(err.Error(), "invalid: "))
 	case errors.Is(err, rbac.ErrForbidden):
 		writeError(w, http.StatusForbidden, api.CodeForbidden, err.Error())
+	case errors.Is(err, errBusy), errors.Is(err, auth.ErrBusy): // may also wrap auth.ErrSessionExpired
+		writeError(w, http.StatusServiceUnavailable, api.CodeBusy, err.Error())
 	case errors.Is(err, auth.ErrUnauthenticated), errors.Is(err, auth.ErrRevoked),
 		errors.Is(err, auth.ErrSessionExpired):
 		w.Header().Set("WWW-Authenticate", "Bearer")
 		writeError(w, http.StatusUnauthorized, api.CodeUnauthenticated, err.Error())
-	case errors.Is(err, errBusy), errors.Is(err, auth.ErrBusy):
-		writeError(w, http.StatusServiceUnavailable, api.CodeBusy, err.Error())
 	case errors.Is(err, rbac.ErrConflict):
 		writeError(w, http.StatusConflict, api.CodeConflict, strings.TrimPrefix(err.Error(), "conflict: "))
 	case errors.Is(err, core.ErrClosed):

@@ -153,6 +153,9 @@ func (s *Server) authenticateSession(r *http.Request, caller *callerInfo) error 
 	if until.IsZero() || now.Before(until) {
 		err = s.setCaller(r, caller, session)
 	}
+	if errors.Is(err, auth.ErrBusy) {
+		return err // the session is valid again once the broker has recovered
+	}
 	if err == errSignedOut || errors.Is(err, auth.ErrRevoked) || errors.Is(err, auth.ErrSessionExpired) {
 		s.consoleSessions.remove(id)
 	}
@@ -181,7 +184,12 @@ type sessionInfo struct {
 func (s *Server) getSession(w http.ResponseWriter, r *http.Request) {
 	caller, response := callerOf(r), sessionInfo{AllowedFeatures: map[string]bool{}}
 	name := func(param string) string { return cmp.Or(r.FormValue(param), "default") }
-	if err := s.authenticate(r, caller); err != nil {
+	err := s.authenticate(r, caller)
+	if errors.Is(err, auth.ErrBusy) {
+		writeFailure(w, err) // the console retries, and keeps its session
+		return
+	}
+	if err != nil {
 		response.Error = err.Error()
 		s.config.Catalog.ViewAccess(name("tenant"), func(t *rbac.Tenant) {
 			for _, issuer := range issuersOf(t, nil) {
