@@ -2,6 +2,7 @@ package rbac
 
 import (
 	"fmt"
+	"math/bits"
 	"strings"
 )
 
@@ -182,9 +183,18 @@ func (n Requirement) String() string {
 	case n.Actions == allActions:
 		return "needs any permission in the " + n.ObjectKind
 	case n.AnyActionSuffices:
-		return fmt.Sprintf("needs one of %s in the %s", n.Actions, n.ObjectKind)
+		return fmt.Sprintf("needs %s in the %s", formatAlternatives(n.Actions), n.ObjectKind)
 	}
 	return fmt.Sprintf("needs %s on the %s", n.Actions, n.ObjectKind)
+}
+
+// formatAlternatives lists actions in the form "a, b or c".
+func formatAlternatives(actions Action) string {
+	text := actions.String()
+	if i := strings.LastIndex(text, ", "); i >= 0 {
+		return text[:i] + " or " + text[i+len(", "):]
+	}
+	return text
 }
 
 // ResolveObject returns the object that a request acts on. The function pathValue returns the
@@ -220,7 +230,10 @@ func (g *Grants) Authorize(requirement Requirement, object Object) error {
 	}
 	missing := requirement.Actions.String()
 	if requirement.AnyActionSuffices {
-		missing = "any permission"
+		missing = formatAlternatives(requirement.Actions)
+		if bits.OnesCount64(uint64(requirement.Actions)) > 2 { // such sets have all actions of a kind of object
+			missing = "any permission"
+		}
 	}
 	grantor := "an administrator"
 	if !ObjectAt(g.Tenant).contains(object) {
