@@ -94,7 +94,8 @@ var allLimits = []Limit{
 			"limited on a nearly full disk",
 		AtLimit: "the compaction takes longer"},
 	{Field: "Log.ScrubInterval", Key: "scrub_interval", Unit: "s", Min: 1, Max: 365 * 24 * 3600,
-		Description: "time between the starts of two passes of the scrubber, which verifies all stored records"},
+		Description: "time between the starts of two passes of the scrubber, which verifies all stored records",
+		AtLimit:     "the next pass starts"},
 	{Field: "Log.ScrubBytesPerSec", Key: "scrub_bytes_per_sec", Unit: unitBytes, Min: 1 << 20, Max: 1 << 40,
 		Description: "bytes per second that the scrubber reads from all lanes of a broker together",
 		AtLimit:     "a pass takes longer, and may delay the next pass"},
@@ -153,7 +154,7 @@ var allLimits = []Limit{
 		Description: "unsent Raft messages of all cores for one peer, and likewise their forwarded requests; " +
 			"each core may queue 64 KiB and one frame more",
 		AtLimit: "Raft sends the messages again later, and forwarded requests wait"},
-	{Unit: "s", Default: "30 to 60",
+	{Unit: "s", Default: "30 to 60 s",
 		Description: "time for which a core keeps an unused connection to a peer",
 		AtLimit:     "the connection is closed, and the core dials again when it needs the connection"},
 	{Field: "Limits.HandshakesPerSecond", Unit: "handshakes/s", Min: 1, Max: 1 << 20, CanDisable: true,
@@ -164,7 +165,7 @@ var allLimits = []Limit{
 		Description: "time that a new connection has to authenticate",
 		AtLimit:     "the connection is closed"},
 	{Field: "Limits.QUICIdleTimeout", Key: "quic_idle_timeout_ms", Reloadable: true,
-		Unit: "ms", Min: 500, Max: 60_000, Default: "3000 in a cluster, otherwise 6000",
+		Unit: "ms", Min: 500, Max: 60_000, Default: "3000 ms in a cluster, otherwise 6000 ms",
 		Description: "time without any packet on a QUIC connection, unless the client's timeout is shorter; the " +
 			"broker sends keep-alives; a change applies to new connections",
 		AtLimit: "the connection is closed, and the client of a crashed broker moves to another broker"},
@@ -606,7 +607,7 @@ var allLimits = []Limit{
 		Description: "waiting polls and consumers per connection, where a consumer counts once for each shard; " +
 			"the whole broker allows 65,536, or one per 8 KiB of memory_budget if that is more",
 		AtLimit: "overloaded"},
-	{Unit: "responses", Default: "4 to 16",
+	{Unit: "responses", Default: "4 to 16 responses",
 		Description: "responses to consumers whose records are being read from the disk at once, one per " +
 			"128 MiB of memory_budget; each tenant and connection gets a fair share",
 		AtLimit: "further responses wait"},
@@ -759,11 +760,12 @@ var allLimits = []Limit{
 		Description: "names and values of the Kafka topic settings that are stored with a stream",
 		AtLimit:     "INVALID_CONFIG"},
 	{Unit: "items", Default: "10000",
-		Description: "topics or partitions in one administrative request of a Kafka client, which starts none after 20 s",
-		AtLimit:     "POLICY_VIOLATION or REQUEST_TIMED_OUT for the remaining items"},
+		Description: "topics or partitions in one administrative request of a Kafka client; after 20 s, " +
+			"the broker starts no further item",
+		AtLimit: "POLICY_VIOLATION or REQUEST_TIMED_OUT for the remaining items"},
 	{Unit: "names", Default: "65536",
 		Description: "deleted names that are remembered, so that they are not auto-created again",
-		AtLimit:     "the oldest name is forgotten; a tenant that has more names than are free forgets its own"},
+		AtLimit:     "the oldest name is forgotten; a tenant above its fair share loses its own oldest name"},
 	{Unit: "groups", Default: "16",
 		Description: "consumer groups in a stream's retention rule",
 		AtLimit:     "invalid_request"},
@@ -872,8 +874,9 @@ var allLimits = []Limit{
 		Description: "lanes in a cluster; a cluster adds lanes until it has one per core",
 		AtLimit:     "no further lanes are added"},
 	{Unit: "moves", Default: "32",
-		Description: "running moves at which the balancer starts no more; 2 per broker or standalone core if that is less, but at least 4",
-		AtLimit:     "the next moves start when others have ended"},
+		Description: "shard moves that the balancer runs at once: 2 per broker, or per core of a standalone broker, " +
+			"but at least 4",
+		AtLimit: "the next moves start when others have ended"},
 	{Unit: "rotations", Default: strconv.Itoa(maxCrossCerts),
 		Description: "rotations of the cluster's CA after which a client with an old CA certificate can still connect",
 		AtLimit:     "the client needs the current tls/cert.pem"},
@@ -881,7 +884,7 @@ var allLimits = []Limit{
 		Description: "invitations that a broker remembers; each is valid for 1 h and is forgotten 1 h after that",
 		AtLimit:     "limit_exceeded"},
 	{Unit: "times", Default: "15",
-		Description: "starts that accept the loss of one or more lanes (accept_lost_lane)",
+		Description: "broker restarts that accept the loss of one or more lanes (accept_lost_lane)",
 		AtLimit:     "the broker does not start; use an empty data directory"},
 
 	{section: "HTTP API",

@@ -64,7 +64,7 @@ type RotateSecretRequest struct {
 // Permissions restrict the new token to a subset of the caller's permissions. An empty, non-nil
 // Permissions requests a connection-only token, with which a gateway can connect but do nothing else.
 type ExchangeRequest struct {
-	Actions     []string          `json:"requested,omitzero"` // such as "stream.publish"
+	Actions     []string          `json:"requested,omitzero"` // actions, such as "stream.publish"
 	Resources   []string          `json:"resources,omitzero"` // objects, such as "stream:acme/default/orders"
 	Permissions []rbac.Permission `json:"permissions,omitzero"`
 	Audience    string            `json:"audience,omitempty"` // the default is [AudienceBroker]

@@ -13,7 +13,7 @@ type ClusterReport struct {
 	Version         int    `json:"version"`  // protocol version in effect in the cluster
 	PlacementPaused bool   `json:"paused"`   // automatic placement of replicas and leaders is paused
 	// ReplicationFactor is the configured number of replicas of each lane: 3 or 5, or 1 for a standalone
-	// broker. Lanes have fewer replicas while the cluster has fewer nodes.
+	// broker. A lane has fewer replicas while the cluster has fewer nodes.
 	ReplicationFactor int `json:"replication_factor"`
 	// Stable is set if every node is reachable and up to date, every lane is healthy and led by its
 	// preferred leader, and no placement change is pending.

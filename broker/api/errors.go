@@ -67,7 +67,7 @@ type Error struct {
 	Code string `json:"code"`
 	// Message explains the failure to a person. Its wording may change between versions.
 	Message string `json:"message"`
-	// Reason refines Code. It is empty or one of the Reason constants.
+	// Reason refines Code. If it is set, it is one of the Reason constants.
 	Reason string `json:"reason,omitempty"`
 }
 

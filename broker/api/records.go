@@ -20,7 +20,7 @@ type RecordContent struct {
 	PayloadBase64 []byte            `json:"payload_base64,omitempty"`
 	// NullPayload is true if the value is null (a tombstone) instead of empty. The payload is then empty.
 	NullPayload bool `json:"null_payload,omitempty"`
-	// NullHeaders is the list of the names of the headers with null values.
+	// NullHeaders are the names of the headers with null values.
 	NullHeaders []string `json:"null_headers,omitempty"`
 	// TimestampMillis is the producer's timestamp in Unix milliseconds, if the record has a timestamp.
 	TimestampMillis *int64 `json:"timestamp_ms,omitempty"`

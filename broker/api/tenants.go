@@ -44,8 +44,7 @@ type Usage struct {
 	Namespaces         int64 `json:"namespaces"`
 	AutoCreatedStreams int64 `json:"auto_created_streams"`
 
-	// The following fields cover only the broker that responds.
-	Groups          int64 `json:"groups"`
-	Keys            int64 `json:"keys"`
-	RecordsInFlight int64 `json:"records_in_flight"`
+	Groups          int64 `json:"groups"`            // consumer groups on the broker that responds
+	Keys            int64 `json:"keys"`              // keys on the broker that responds
+	RecordsInFlight int64 `json:"records_in_flight"` // claimed and unsettled records on the broker that responds
 }

@@ -81,7 +81,7 @@ type APIKey struct {
 	// PreviousExpiresUnix. A Change sets only PreviousExpiresUnix.
 	PreviousHash        []byte `json:"previous_hash,omitempty"`
 	PreviousExpiresUnix int64  `json:"previous_expires_unix,omitempty"`
-	// set by Apply; tokens from earlier revisions are revoked
+	// set by the broker; tokens from earlier revisions are revoked
 	Revision uint64 `json:"revision,omitempty"`
 }
 
@@ -90,8 +90,8 @@ type APIKey struct {
 type Issuer struct {
 	URL       string   `json:"issuer"`
 	Audiences []string `json:"audiences"`
-	// DiscoveryURL locates the OpenID Connect discovery document. The default is URL followed by
-	// /.well-known/openid-configuration.
+	// DiscoveryURL locates the OpenID Connect discovery document. The default is the issuer's URL
+	// followed by /.well-known/openid-configuration.
 	DiscoveryURL string `json:"discovery_url,omitempty"`
 	JWKSURL      string `json:"jwks_url,omitempty"`
 	// JWKS is an inline key set, for a provider that the broker cannot reach.
@@ -101,7 +101,7 @@ type Issuer struct {
 	// Tenant is the tenant on whose behalf the provider's keys are fetched. It is not stored;
 	// Tenant.Issuer sets it.
 	Tenant string `json:"-"`
-	// set by Apply; tokens from earlier revisions are revoked
+	// set by the broker; tokens from earlier revisions are revoked
 	Revision uint64 `json:"revision,omitempty"`
 }
 
@@ -131,17 +131,16 @@ type Quota struct {
 	DeliverBytesPerSec   int64 `json:"delivered_bytes_per_sec"`
 	Connections          int64 `json:"connections"`
 	Subscriptions        int64 `json:"subscriptions"`
-	Streams              int64 `json:"streams"` // caches included
+	Streams              int64 `json:"streams"` // streams and caches
 	Shards               int64 `json:"shards"`
 	StoredBytes          int64 `json:"stored_bytes"`
 	Namespaces           int64 `json:"namespaces,omitempty"`
-	AutoCreatedStreams   int64 `json:"auto_created_streams,omitempty"` // caches included
+	AutoCreatedStreams   int64 `json:"auto_created_streams,omitempty"` // auto-created streams and caches
 
-	// The following limits apply to each broker separately.
-	Groups               int64 `json:"groups,omitempty"`            // consumer groups
-	Keys                 int64 `json:"keys,omitempty"`              // keys of caches, counters and keyed state
-	RecordsInFlight      int64 `json:"records_in_flight,omitempty"` // claimed and not yet settled
-	CatalogChangesPerSec int64 `json:"catalog_changes_per_sec,omitempty"`
+	Groups               int64 `json:"groups,omitempty"`                  // consumer groups on each broker
+	Keys                 int64 `json:"keys,omitempty"`                    // keys of caches, counters and keyed state on each broker
+	RecordsInFlight      int64 `json:"records_in_flight,omitempty"`       // claimed and unsettled records on each broker
+	CatalogChangesPerSec int64 `json:"catalog_changes_per_sec,omitempty"` // applies to each broker
 }
 
 // Fields returns a pointer to each field of q, keyed by the field's name in JSON.

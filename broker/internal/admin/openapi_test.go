@@ -327,3 +327,15 @@ func translateComment(comment string, t reflect.Type) string {
 	})
 	return strings.ToUpper(text[:1]) + strings.TrimSuffix(text[1:], ".") + "."
 }
+
+// A comment above a group of fields must not become part of the description of the first field.
+func TestFieldDescriptionsDescribeOneField(t *testing.T) {
+	page := &apiPage{}
+	page.readComments(t, "api")
+	page.readComments(t, "rbac")
+	for field, comment := range page.comments {
+		if strings.HasPrefix(comment, "The following") {
+			t.Errorf("%s: %s", field, comment)
+		}
+	}
+}
