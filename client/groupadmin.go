@@ -44,7 +44,8 @@ func (g *Group) Describe(ctx context.Context) ([]GroupInfo, error) {
 	return all, err
 }
 
-// DeadLetters lists the group's dead letters, ordered by shard and offset.
+// DeadLetters lists the group's dead letters, ordered by shard and offset. The list is empty if the group does
+// not exist; [Group.Describe] reports whether it exists.
 func (g *Group) DeadLetters(ctx context.Context) ([]DeadLetter, error) {
 	responses, err := requestAllShards[*wire.GroupDeadLetterList](
 		g, ctx, wire.TypeGroupDeadLetters, wire.FeatureGroupDeadLetters, retryIdempotent)

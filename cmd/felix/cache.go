@@ -55,6 +55,7 @@ func (a *app) cacheCreateCommand() *cobra.Command {
 		return a.printDataOrText(created, "%s (%s, %s)\n",
 			text, pluralize(int(created.Shards), "shard"), cacheTableCells(created)[5])
 	})
+	cmd.Long = "Create a cache. A missing tenant or namespace is created too."
 	flags := cmd.Flags()
 	flags.Uint32Var(&shards, "shards", 1, "number of shards; cannot be changed later")
 	flags.BoolVar(&memory, "memory", false, "keep values in memory only; they are lost when the broker stops")

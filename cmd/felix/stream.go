@@ -163,6 +163,7 @@ func (a *app) streamCreateCommand() *cobra.Command {
 		Use:   "create NAME",
 		Short: "Create a stream",
 		Long: `Create a stream. Records are stored on disk, or only in the broker's memory with --memory.
+A missing tenant or namespace is created too.
 
 For a stream on disk, --fsync selects the durability of an acknowledged record:
   on_commit  the record is synced before the ack and survives a power failure
