@@ -450,9 +450,10 @@ func (a *app) clusterDenyCommand() *cobra.Command {
 	cmd := simpleCommand("deny SUBJECT",
 		"Deny a subject, such as key:NAME, on one broker until that broker stops; needs no quorum", 1,
 		func(cmd *cobra.Command, args []string) error {
-			body, text := api.LocalDenyRequest{Tenant: a.tenant, Subject: args[0], Denied: !remove}, "until it stops"
+			body := api.LocalDenyRequest{Tenant: a.tenant, Subject: args[0], Denied: !remove}
+			text := "denied on this broker until it stops"
 			if remove {
-				text = "no longer"
+				text = "no longer denied on this broker"
 			}
 			var result api.LocalDenyResult
 			err := a.callAdmin(cmd, http.MethodPost, "/v1/cluster/local-denylist", body, &result)
@@ -460,7 +461,7 @@ func (a *app) clusterDenyCommand() *cobra.Command {
 				text += fmt.Sprintf("\nwarning: this broker knows no %s in tenant %s; check the name",
 					args[0], a.tenant)
 			}
-			return a.printUnlessError(err, result, "%s is denied on this broker %s\n", args[0], text)
+			return a.printUnlessError(err, result, "%s is %s\n", args[0], text)
 		})
 	cmd.Flags().BoolVar(&remove, "remove", false, "remove the subject from this broker's denylist")
 	return cmd

@@ -64,7 +64,7 @@ func TestWhyReportsLocalDenylist(t *testing.T) {
 	const why = "access why shop publish orders"
 	f.expect(0, "cluster deny key:shop", "is denied")
 	f.expect(0, why, "no: key:shop is denied on this broker", "cluster deny --remove key:shop")
-	f.expect(0, "cluster deny --remove key:shop", "no longer")
+	f.expect(0, "cluster deny --remove key:shop", "key:shop is no longer denied on this broker")
 	f.expect(0, "cluster deny group:idp#ops", "is denied")
 	f.expect(0, why, "yes:")
 	f.expect(0, why+" --group group:idp#ops", "no: group:idp#ops is denied on this broker")
