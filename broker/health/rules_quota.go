@@ -45,7 +45,7 @@ var quotaTexts = map[string]quotaText{
 	"dead_letter_bytes": {"storage quota with dead letters",
 		"Discard or redrive its dead letters, or add --stored-bytes with a value."},
 	"stored_bytes": {"quota or fair share of stored bytes",
-		"Delete or trim its streams, shorten their retention, delete its unused Kafka groups, or add " +
+		"Delete or trim its streams, shorten their retention, delete its unused keys and Kafka groups, or add " +
 			"--stored-bytes with a value."},
 }
 

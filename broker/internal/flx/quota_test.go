@@ -344,3 +344,44 @@ func TestStorageQuota(t *testing.T) {
 		t.Errorf("after a trim: %+v", a)
 	}
 }
+
+// Keyed state counts as stored bytes. At the quota, only a small commit that deletes state is accepted.
+func TestStorageQuotaCoversKeyedState(t *testing.T) {
+	f := startServer(t, fixtureOptions{log: true})
+	f.createDurable("stored", 1)
+	f.setQuota(rbac.Quota{StoredBytes: 10_000})
+	k := f.connect().openAuthenticated()
+	large := make([]byte, 20_000)
+	put := wire.StateChange{Key: "k", Value: large}
+	remove := wire.StateChange{Key: "k", Delete: true}
+	for _, step := range []struct {
+		name       string
+		eventBytes int
+		changes    []wire.StateChange
+		isAccepted bool
+	}{
+		{"first put", 1, []wire.StateChange{put}, true},
+		{"put at the quota", 1, []wire.StateChange{put}, false},
+		{"no changes", 1, nil, false},
+		{"deletion and put", 1, []wire.StateChange{remove, put}, false},
+		{"deletion with a large event", 2 * len(large), []wire.StateChange{remove}, false},
+		{"deletion", 1, []wire.StateChange{remove}, true},
+		{"put after the deletion", 1, []wire.StateChange{put}, true},
+	} {
+		k.send(&wire.Commit{
+			Scope: scopeOf("stored"), EntityKey: []byte("e"), Event: make([]byte, step.eventBytes),
+			Changes: step.changes, RequestID: 1,
+		})
+		want := "storage quota"
+		if step.isAccepted {
+			want = "commit_ok"
+		}
+		if got := messageJSON(k.readMessage()); !strings.Contains(got, want) {
+			t.Fatalf("%s: got %s, want %q", step.name, got, want)
+		}
+		// The shard has updated its usage when it responds to a later request.
+		k.send(&wire.StateGet{Scope: scopeOf("stored"), EntityKey: []byte("e"), Key: "other", RequestID: 2})
+		k.readMessage()
+		f.service.MeasureUsage()
+	}
+}

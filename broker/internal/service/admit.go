@@ -2,6 +2,7 @@ package service
 
 import (
 	"context"
+	"slices"
 
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
@@ -49,8 +50,10 @@ func (s *Service) checkPublish(account *Account, p *Publish) error {
 	if err := checkMessageIDs(&p.Append); err != nil {
 		return err
 	}
-	if err := account.checkStorageQuota(p.Shard.Stream()); err != nil {
-		return err
+	if !isStateCleanup(&p.Append) {
+		if err := account.checkStorageQuota(p.Shard.Stream()); err != nil {
+			return err
+		}
 	}
 	keyBytes := p.KeyExpansionBytes()
 	if limit := shard.KeyExpansionLimit(len(p.Records)); keyBytes > int64(limit) {
@@ -58,6 +61,17 @@ func (s *Service) checkPublish(account *Account, p *Publish) error {
 			"publish smaller batches", len(p.Key), p.RecordCount, limit)
 	}
 	return checkReadable(&p.Append)
+}
+
+// isStateCleanup reports whether a is exempt from the storage quota because it only deletes keyed state, which
+// no trim can free. Such a commit also appends an event, so the exemption ends when the shard's records are as
+// large as its state.
+func isStateCleanup(a *shard.Append) bool {
+	isPut := func(c shard.StateChange) bool { return !c.Delete }
+	if a.Commit == nil || len(a.Commit.Changes) == 0 || slices.ContainsFunc(a.Commit.Changes, isPut) {
+		return false
+	}
+	return a.Shard.StoredBytesOffCore()+int64(len(a.Records)) < a.Shard.KeyedStateBytesOffCore()
 }
 
 // checkMessageIDs validates the message IDs of a batch and sets a.HasIDs.
@@ -202,7 +216,8 @@ func (a *Account) checkStorageQuota(target *shard.Stream) error {
 		).retryAfter(StorageRetryDelay)
 	}
 	return errorf(KindQuotaExceeded, "tenant %q has reached its storage quota of %d bytes and nothing was "+
-		"stored; delete or trim streams, or raise the quota", a.tenant, a.Usage.Limit(quota.StoredBytes),
+		"stored; delete or trim streams, delete unused keys or Kafka groups, or raise the quota",
+		a.tenant, a.Usage.Limit(quota.StoredBytes),
 	).retryAfter(StorageRetryDelay)
 }
 

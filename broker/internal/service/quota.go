@@ -236,7 +236,7 @@ func (s *Service) addStorageUsage(usage map[string]*Usage) {
 		c.EachStream(func(stream *shard.Stream) bool {
 			if used := usage[stream.Config.Tenant]; used != nil {
 				for _, sh := range stream.Shards() {
-					used.StoredBytes += sh.StoredBytesOffCore()
+					used.StoredBytes += sh.StoredBytesOffCore() + sh.KeyedStateBytesOffCore()
 				}
 			}
 			return true

@@ -52,6 +52,15 @@ func (s *Shard) StoredBytesOffCore() int64 {
 	return s.log.lane.Log().ContentsOffCore(s.log.id).Bytes
 }
 
+// KeyedStateBytesOffCore returns the size of the live keyed state of a stream's shard, which
+// StoredBytesOffCore does not include. It returns 0 if another node serves the shard. It does not block.
+func (s *Shard) KeyedStateBytesOffCore() int64 {
+	if !s.ServedLocally() {
+		return 0
+	}
+	return s.keyedStateBytes.Load()
+}
+
 // Contents returns the offset range, size and timestamps of each shard, in shard order. It may
 // block on the disk and on other nodes, and must not be called on an event loop. It returns
 // ctx.Err() if ctx ends first.

@@ -32,7 +32,8 @@ type Shard struct {
 	changelog      *changelog      // nil until ensureChangelog creates it
 	groups         *consumerGroups // state machine of changelog; only for a durable stream
 
-	cacheStore *cacheStore // key-value state machine of changelog
+	cacheStore      *cacheStore  // key-value state machine of changelog
+	keyedStateBytes atomic.Int64 // a copy of charged.keyedStateBytes for other goroutines
 	// versionBase is added to the offset of a cache change to form its version; see Origin.
 	versionBase record.Offset
 

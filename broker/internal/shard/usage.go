@@ -21,7 +21,7 @@ type usage struct {
 	shardBytes, groupBytes, keyBytes int64
 	undoBytes                        int64 // the part of groupBytes and keyBytes that shrink frees after a commit
 	recordsInFlight, keys            int64
-	deadLetterBytes                  int64
+	deadLetterBytes, keyedStateBytes int64 // on disk
 }
 
 // The fixed costs of a shard. TestChargedMemoryMatchesHeap compares them with the heap.
@@ -73,6 +73,9 @@ func (s *Shard) measureUsage() (u usage) {
 	if c := s.cacheStore; c != nil {
 		u.keyBytes, u.keys = c.KeyMemoryBytes(), c.keyCount()
 		u.undoBytes += c.UndoBytes()
+		if s.stream.Config.Kind != KindCache {
+			u.keyedStateBytes = c.Counts().Bytes
+		}
 	}
 	if gs := s.groups; gs != nil {
 		u.groupBytes, u.recordsInFlight = gs.measureBytes(), gs.RecordsInFlight()
@@ -103,6 +106,9 @@ func (s *Shard) updateUsage() {
 	}
 	if now.deadLetterBytes != old.deadLetterBytes {
 		s.tenant.Add(quota.DeadLetterBytes, now.deadLetterBytes-old.deadLetterBytes)
+	}
+	if now.keyedStateBytes != old.keyedStateBytes {
+		s.keyedStateBytes.Store(now.keyedStateBytes)
 	}
 	if now.keys != old.keys {
 		s.tenant.AddOnCore(s.host.flowCore, quota.Keys, now.keys-old.keys)
