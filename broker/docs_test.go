@@ -120,7 +120,7 @@ publishers exhaust a quota. An allowance of space is at least 512 KiB.
 | Publish, Kafka Produce, put of a value, change of a counter | ~--stored-bytes~ | ~--publish-bytes~ and ~--publish-records~ |
 | Commit with keyed state | The event and the live state count towards ~--stored-bytes~. At the quota, a commit that only deletes keys is accepted while the shard's records are smaller than its state. | ~--publish-bytes~ and ~--publish-records~ |
 | Join, assignment and offset commit of a Kafka group | The groups count as stored bytes. They stop growing when they alone reach ~--stored-bytes~ on a broker. | Per broker and second, the lower of ~--publish-bytes~ and ~--stored-bytes~, but at least 64 KiB. After a burst of 10 s, joins and commits wait for up to 2 s and then get a retriable error. |
-| Dead letter | The dead letters on a broker, including those of replicas, may use ~--stored-bytes~ in addition to the records. Each counts as at least 4 KiB. | A record must be delivered first. |
+| Dead letter | The dead letters on a broker, including those of replicas, may use ~--stored-bytes~ in addition to the records, or else a fair share of the disk. Each counts as at least 4 KiB. | A record must be delivered first. |
 | Poll, settlement, seek and settings of a native group; commit of a named subscription | ~--groups~, ~--records-in-flight~ and the memory for state. Compaction removes the history. | No quota applies. These changes contain no payloads. |
 | Deletion of a key, group or offset; trim | These operations free space. | No quota applies. |
 | Change of the catalog, with its audit event | The quotas on objects | ~--catalog-changes~ |

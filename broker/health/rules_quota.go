@@ -42,7 +42,7 @@ var quotaTexts = map[string]quotaText{
 	"delivery_rate": {"quota for delivery", "Reduce its subscribers and searches, or add --deliver-bytes with a value."},
 	"group_write_rate": {"limit on the disk writes of Kafka groups",
 		"Make its consumers commit and rebalance less often, or raise --publish-bytes and --stored-bytes."},
-	"dead_letter_bytes": {"storage quota with dead letters",
+	"dead_letter_bytes": {"quota or fair share of storage for dead letters",
 		"Discard or redrive its dead letters, or add --stored-bytes with a value."},
 	"stored_bytes": {"quota or fair share of stored bytes",
 		"Delete or trim its streams, shorten their retention, delete its unused keys and Kafka groups, or add " +
@@ -53,7 +53,7 @@ var quotaTexts = map[string]quotaText{
 func (q *ThrottledTenant) effectOnOthers() string {
 	switch q.Quota {
 	case "connections", "tcp_connections", "state_memory", "memory", "namespaces", "streams", "shards",
-		"auto_created_streams", "catalog_text", "access_control", "stored_bytes":
+		"auto_created_streams", "catalog_text", "access_control", "stored_bytes", "dead_letter_bytes":
 		return "All tenants share this resource, so the use of one tenant lowers the shares of the others."
 	}
 	return "Other tenants are not affected."

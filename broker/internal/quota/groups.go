@@ -19,9 +19,10 @@ const (
 )
 
 // AllowsGroupStorage reports whether the usage of r, which is StoredBytes or DeadLetterBytes, may grow by the
-// given bytes under the tenant's storage quota. Like Allows, it records a hit and reserves nothing.
+// given bytes under the tenant's storage quota. Without that quota, the limit of r applies, which package service
+// sets to a fair share of the disk. Like Allows, it records a hit and reserves nothing.
 func (t *Tenant) AllowsGroupStorage(r Resource, bytes int64) bool {
-	limit := t.Limit(StoredBytes)
+	limit := cmp.Or(t.Limit(StoredBytes), t.Limit(r))
 	if limit > 0 && t.Used(r)+bytes > max(limit, minGroupStorageBytes) {
 		t.RecordHit(r)
 		return false

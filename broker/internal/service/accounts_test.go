@@ -70,3 +70,25 @@ func TestTenantsShareTheTCPConnections(t *testing.T) {
 	table.SetShared(true)
 	wantKind(t, account.CheckTCPShare(half), KindOverloaded)
 }
+
+func TestDeadLettersAreLimitedByTheShareOfTheDisk(t *testing.T) {
+	f := newFixture(t, Limits{})
+	tenant := f.session.Account.Usage
+	tenant.Add(quota.DeadLetterBytes, 100<<20)
+	for _, step := range []struct {
+		isShared  bool
+		freeBytes int64
+		isAllowed bool
+	}{
+		{true, 200 << 20, true},
+		{true, 50 << 20, false},
+		{false, 50 << 20, true},
+	} {
+		f.service.Tenants().SetShared(step.isShared)
+		f.service.config.FreeDiskBytes = func() (int64, bool) { return step.freeBytes, true }
+		f.service.MeasureUsage()
+		if got := tenant.AllowsGroupStorage(quota.DeadLetterBytes, 1); got != step.isAllowed {
+			t.Errorf("%+v: AllowsGroupStorage returned %v", step, got)
+		}
+	}
+}

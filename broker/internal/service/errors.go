@@ -199,6 +199,10 @@ func GroupError(s *shard.Shard, r *shard.GroupRequest) error {
 			return fail(KindLimitExceeded, "the dead letters have reached the tenant's storage quota of %d bytes or "+
 				"the group's limit of %d bytes; discard or redrive some", limit, s.GroupLimits().DeadLetterBytes)
 		}
+		if s.Tenant().Limit(quota.DeadLetterBytes) > 0 {
+			return fail(KindLimitExceeded, "the dead letters have reached the tenant's fair share of the disk or "+
+				"their limit of %d bytes; discard or redrive some", s.GroupLimits().DeadLetterBytes)
+		}
 		return fail(KindLimitExceeded, "the dead letters have reached their limit of %d bytes; "+
 			"discard or redrive some", s.GroupLimits().DeadLetterBytes)
 	case shard.Overloaded:

@@ -256,7 +256,9 @@ func (s *Service) MeasureUsage() {
 				rate.SampleUsage()
 			}
 		}
-		if a.hasStorageQuota() || a.hasDiskShare() || a.storageQuotaReached.Load() || a.diskShareReached.Load() {
+		wasLimited := a.storageQuotaReached.Load() || a.diskShareReached.Load() ||
+			a.Usage.Limit(quota.DeadLetterBytes) > 0
+		if a.hasStorageQuota() || a.hasDiskShare() || wasLimited {
 			limited = append(limited, a)
 		}
 	}
@@ -296,7 +298,12 @@ func (s *Service) updateStorageQuotaState(accounts ...*Account) {
 	for _, a := range accounts {
 		limit, local := a.Usage.Limit(quota.StoredBytes), usage[a.tenant].StoredBytes
 		a.storageQuotaReached.Store(limit > 0 && local+a.remoteUsage().StoredBytes >= limit)
-		a.diskShareReached.Store(freeIsKnown && a.hasDiskShare() && local > max(freeBytes, minDiskShareBytes))
+		var shareBytes int64 // 0 means unlimited
+		if freeIsKnown && a.hasDiskShare() {
+			shareBytes = max(freeBytes, minDiskShareBytes)
+		}
+		a.diskShareReached.Store(shareBytes > 0 && local > shareBytes)
+		a.Usage.SetLimit(quota.DeadLetterBytes, shareBytes)
 	}
 }
 
