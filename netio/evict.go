@@ -61,11 +61,16 @@ func (s *Server) runEvictor() {
 func (s *Server) evict() (isWaiting bool) {
 	m, limit := s.memory, s.memory.config.Limit
 	holders, releasedBytes := s.measureHolders()
+	unconnectedBytes := m.unconnectedBytes(holders)
 	for len(holders) > 0 {
 		h := holders[m.unauthenticated]
 		if h == nil || h.bytes() <= m.unauthenticatedLimitBytes() {
 			h = largestHolder(holders)
-			if !limit.IsExceededAfter(h.bytes(), releasedBytes) {
+			ignoredBytes := releasedBytes
+			if unconnectedBytes > h.bytes() {
+				ignoredBytes += unconnectedBytes // A smaller tenant must not pay for this memory.
+			}
+			if !limit.IsExceededAfter(h.bytes(), ignoredBytes) {
 				break
 			}
 		}
@@ -88,6 +93,16 @@ func (s *Server) evict() (isWaiting bool) {
 		isWaiting = isWaiting || releasedBytes > 0 && limit.IsExceeded(tenant)
 	}
 	return isWaiting
+}
+
+// unconnectedBytes returns the connection memory of the tenants that have no connection, such as their unread
+// HTTP responses and the buffers that their closed connections have yet to free.
+func (m *Memory) unconnectedBytes(holders map[*flow.Meter]*holder) int64 {
+	bytes := m.config.Process.ConnectionBytes()
+	for tenant := range holders {
+		bytes -= tenant.ConnectionBytes()
+	}
+	return max(bytes, 0)
 }
 
 // largestHolder returns the holder with the most bytes. holders is not empty.

@@ -69,3 +69,36 @@ func testGrowthDuringEvictionDoesNotHarmAnotherTenant(t *testing.T) {
 		t.Error("the connection of the small tenant was closed")
 	}
 }
+
+func TestTenantWithoutConnectionsDoesNotHarmSmallerTenants(t *testing.T) {
+	for name, test := range map[string]struct {
+		stateMiB, unconnectedMiB, connectedMiB int64
+		isClosed                               bool
+	}{
+		"smaller tenant":            {0, 120, 4, false},
+		"larger tenant":             {40, 35, 40, true},
+		"over the limit on its own": {0, 130, 120, true},
+	} {
+		memnet.Run(t, name, func(t *testing.T) {
+			process := flow.NewMeter(0)
+			handler := idler{conns: make(chan *Conn)}
+			s := startServer(t, func(c *Config) {
+				c.Network = memnet.For(t)
+				c.Handler = handler
+				c.Memory = NewMemory(MemoryConfig{
+					Process: process,
+					Limit:   flow.NewMemoryLimit(process, 128<<20, func() bool { return true }),
+				})
+			})
+			conn := handler.connect(t, s)
+			conn.Meter(process.NewChild()).Add(flow.MemoryConnections, test.connectedMiB<<20)
+			process.NewChild().Add(flow.MemoryResponses, test.unconnectedMiB<<20)
+			process.Add(flow.MemoryKeys, test.stateMiB<<20)
+
+			s.evict()
+			if isClosed := conn.Context().Err() != nil; isClosed != test.isClosed {
+				t.Errorf("the connection is closed: got %v, want %v", isClosed, test.isClosed)
+			}
+		})
+	}
+}
