@@ -88,6 +88,8 @@ func (h *metadataHandler) handleCacheShards(m *wire.CacheShards) error {
 		return st.outbox.reject(rejected.code, rejected.message)
 	case rejected.code != wire.CodeNotFound && st.features.Has(wire.FeatureExtendedResponses):
 		view.Rejection = *st.toWireError(rejected)
+	case rejected.code == wire.CodeLimitExceeded, rejected.code == wire.CodeOverloaded:
+		return st.outbox.rejectWith(rejected) // The published clients would report 0 shards as an unknown cache.
 	}
 	return st.outbox.reply(view)
 }

@@ -385,3 +385,13 @@ func TestStorageQuotaCoversKeyedState(t *testing.T) {
 		f.service.MeasureUsage()
 	}
 }
+
+// The published clients report a shard count of 0 as an unknown cache, so they need an error instead.
+func TestCacheShardsReportsALimitWithoutExtendedResponses(t *testing.T) {
+	f := startServer(t, fixtureOptions{auto: true})
+	f.createStream("updates", 1, fanout.DropNew)
+	f.setQuota(rbac.Quota{Shards: 1})
+	k := f.connect().openAuthenticated()
+	k.send(&wire.CacheShards{CacheScope: wire.CacheScope{TenantID: "t1", Namespace: "default", Cache: "c"}})
+	k.wantError(wire.CodeLimitExceeded)
+}
