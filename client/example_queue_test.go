@@ -20,7 +20,8 @@ func ExampleClient_Group() {
 		log.Fatal(err)
 	}
 
-	g, err := c.Group("mails", "senders", client.Prefetch(8), client.PrefetchBytes(1<<20), client.Visibility(10*time.Second))
+	g, err := c.Group("mails", "senders", client.Prefetch(8), client.PrefetchBytes(1<<20), client.Visibility(10*time.Second),
+		client.OnLoss(func(loss *client.LossError) { log.Printf("%d mails were deleted unsent", loss.Records) }))
 	if err != nil {
 		log.Fatal(err)
 	}
