@@ -257,17 +257,11 @@ func (g *Group) resolveSeeks(ctx context.Context, op string, options []Subscribe
 			"use FromEarliest, FromLatest, FromTime or FromOffsets, or Shard with FromOffset", r.shardCount)
 	}
 	// Resolve all times first, so that a failed lookup moves no shard.
-	err = forEachParallel(seeks, func(m *wire.GroupSeek) error {
+	err = forEachParallel(seeks, func(m *wire.GroupSeek) (err error) {
 		if _, named := o.offsets[m.Shard]; !named && !o.startTime.IsZero() {
-			offset, ok, err := g.client.OffsetForTime(ctx, g.stream, m.Shard, o.startTime)
-			if err != nil {
-				return err
-			}
-			if ok {
-				m.Start = record.Start{Kind: record.StartOffset, Offset: offset}
-			}
+			m.Start, err = g.getStreamState().startAtTime(ctx, op, m.Shard, o.startTime)
 		}
-		return nil
+		return err
 	})
 	if err != nil {
 		return nil, err

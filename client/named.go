@@ -117,23 +117,7 @@ func (t *namedTarget) resolveStart(
 	case o.startTime.IsZero():
 		return record.Start{}, nil
 	}
-	c, scope := t.target.client, t.target.scope
-	return retry(c, ctx, retryIdempotent, op, scope.Stream, func(ctx context.Context) (record.Start, error) {
-		conn, err := t.target.connForShard(ctx, op, shard)
-		if err != nil {
-			return record.Start{}, err
-		}
-		m, err := conn.query(ctx, op, scope.Stream, newOffsetForTimeRequest(scope, shard, o.startTime))
-		first, err := expectResponse[*wire.OffsetValue](op, scope.Stream, m, err)
-		if err != nil {
-			t.target.invalidateRoute() // the shard may have moved
-			return record.Start{}, err
-		}
-		if !first.HasOffset {
-			return record.Start{Kind: record.StartLatest}, nil
-		}
-		return record.Start{Kind: record.StartOffset, Offset: first.Offset}, nil
-	})
+	return t.target.startAtTime(ctx, op, shard, o.startTime)
 }
 
 // A committer commits the positions of a named subscription. It is safe for concurrent use.

@@ -413,14 +413,13 @@ func (c *groupHandler) resolveStarts(body *api.GroupRequest) (shards []*shard.Sh
 		if body.Time.IsZero() {
 			break
 		}
-		first, found, err := shard.OffsetForTimeOffCore(c.r.Context(), body.Time.UnixMicro())
+		first, _, err := shard.OffsetForTimeOffCore(c.r.Context(), body.Time.UnixMicro())
 		if err != nil {
 			c.fail(fmt.Errorf("look up offset by time in shard %d: %w", shard.Index(), err))
 			return nil, nil, false
 		}
-		if found {
-			starts[i] = record.Start{Kind: record.StartOffset, Offset: first}
-		}
+		// Without such a record, first is the end at the time of the lookup. "latest" would skip newer records.
+		starts[i] = record.Start{Kind: record.StartOffset, Offset: max(first, shard.Stream().FirstOffset())}
 	}
 	return shards, starts, true
 }
