@@ -177,11 +177,15 @@ type DeadRecord struct {
 // ReadDeadLetters iterates over the group's dead letters with their records, ordered by shard and offset.
 // The broker keeps a copy of each record, so it is available after retention has removed it from the
 // stream. The iterator fetches about 1 MiB at a time, which counts against the tenant's delivery quota.
-// The loop may redrive and discard dead letters. An error ends the iteration.
+// The loop may redrive and discard dead letters. An error ends the iteration. It is ErrNotFound if the
+// group does not exist.
 func (g *Group) ReadDeadLetters(ctx context.Context) iter.Seq2[DeadRecord, error] {
 	const op = "group read dead letters"
 	return func(yield func(DeadRecord, error) bool) {
 		r, err := g.client.freshRoute(ctx, g.getStreamState(), op)
+		if err == nil {
+			err = g.checkExists(ctx, op, g.wireScope(0))
+		}
 		if err != nil {
 			yield(DeadRecord{}, err)
 			return

@@ -44,8 +44,8 @@ func (g *Group) Describe(ctx context.Context) ([]GroupInfo, error) {
 	return all, err
 }
 
-// DeadLetters lists the group's dead letters, ordered by shard and offset. The list is empty if the group does
-// not exist; [Group.Describe] reports whether it exists.
+// DeadLetters lists the group's dead letters, ordered by shard and offset. The error is ErrNotFound if the group
+// does not exist.
 func (g *Group) DeadLetters(ctx context.Context) ([]DeadLetter, error) {
 	responses, err := requestAllShards[*wire.GroupDeadLetterList](
 		g, ctx, wire.TypeGroupDeadLetters, wire.FeatureGroupDeadLetters, retryIdempotent)
@@ -54,6 +54,9 @@ func (g *Group) DeadLetters(ctx context.Context) ([]DeadLetter, error) {
 		for _, offset := range v.Offsets {
 			all = append(all, DeadLetter{uint32(shard), offset, v.Incarnation})
 		}
+	}
+	if err == nil && len(all) == 0 {
+		return nil, g.checkExists(ctx, "group dead letters", g.wireScope(0))
 	}
 	return all, err
 }

@@ -26,7 +26,13 @@ func TestOperationsDoNotCreateAMissingGroup(t *testing.T) {
 		"Settings":    {func() error { return errorOf(g.Settings(ctx)) }, client.ErrNotFound},
 		"Redrive":     {func() error { return g.Redrive(ctx, client.DeadLetter{}) }, client.ErrInvalid},
 		"Discard":     {func() error { return g.Discard(ctx, client.DeadLetter{}) }, client.ErrInvalid},
-		"DeadLetters": {func() error { return errorOf(g.DeadLetters(ctx)) }, nil},
+		"DeadLetters": {func() error { return errorOf(g.DeadLetters(ctx)) }, client.ErrNotFound},
+		"ReadDeadLetters": {func() error {
+			for _, err := range g.ReadDeadLetters(ctx) {
+				return err
+			}
+			return nil
+		}, client.ErrNotFound},
 	} {
 		var err error
 		g, err = c.Group("jobs", name)
