@@ -106,8 +106,9 @@ func TestOperationsInvalidateClaimedRecords(t *testing.T) {
 				running := f.take(g, 1)[0]
 				memnet.Advance(100 * time.Millisecond) // The consumer prefetches the other records.
 				f.request(test.method, test.path, test.body)
-				if running.Context().Err() == nil {
-					t.Error("the context of the running record is live")
+				// If retention canceled handlers, a group at the edge of the retention would finish nothing.
+				if err := running.Context().Err(); (err == nil) != (test.name == "retention") {
+					t.Errorf("the context of the running record has the error %v", err)
 				}
 				if got := len(f.take(g, records)); got != test.remaining {
 					t.Errorf("the consumer yields %d records, want %d", got, test.remaining)

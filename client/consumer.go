@@ -699,7 +699,7 @@ func (g *Group) addDelivery(cs *consumerStream, h *wire.ConsumerHeader, e *wire.
 	if h.Sequence < cs.revokedBelowSequence[h.Shard] {
 		g.revokeDeliveries(h.Shard, cs.revokedBelowSequence[h.Shard])
 	}
-	g.dropDeletedRecords(out, cs.losses[h.Shard].StartOffset)
+	g.dropDeletedRecords(out, cs.losses[h.Shard])
 	if g.prefetchStopped {
 		g.releasePrefetched()
 	}

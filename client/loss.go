@@ -61,7 +61,7 @@ func (g *Group) handleLoss(cs *consumerStream, shard uint32, loss wire.ConsumerL
 	}
 	for h := range g.heldDeliveries {
 		if h.shard == shard {
-			g.dropDeletedRecords(h, loss.StartOffset)
+			g.dropDeletedRecords(h, loss)
 		}
 	}
 	g.unlockAndFlush(false)
@@ -71,16 +71,18 @@ func (g *Group) handleLoss(cs *consumerStream, shard uint32, loss wire.ConsumerL
 // dropDeletedRecords ends the leases of h below the shard's start offset. It releases only prefetched records, because
 // an ordered group must hold back the successor of a record whose handler may still be running. The caller must hold
 // g.mu.
-func (g *Group) dropDeletedRecords(h *groupDelivery, start Offset) {
-	if h.redriven || h.baseOffset >= start {
+func (g *Group) dropDeletedRecords(h *groupDelivery, loss wire.ConsumerLoss) {
+	if h.redriven || h.baseOffset >= loss.StartOffset {
 		return
 	}
 	var prefetched []*lease
 	for i := range h.leases {
 		switch l := &h.leases[i]; {
-		case !l.open || l.offset >= start:
+		case !l.open || l.offset >= loss.StartOffset:
+		case l.passedToApplication && l.offset >= loss.TrimOffset:
+			// A group that lags by the whole retention period would finish nothing if its handlers were canceled.
 		case l.passedToApplication:
-			g.markLeaseLost(l, "retention, a trim or a purge has deleted the record")
+			g.markLeaseLost(l, "a trim or a purge has deleted the record")
 		default:
 			prefetched = append(prefetched, l)
 		}

@@ -233,10 +233,12 @@ type ConsumerLoss struct {
 	StartOffset     record.Offset
 	Records         uint64 // total of the records that were removed before the group settled them
 	ReportedRecords uint64 // the part of Records that was reported earlier, to any consumer
+	// TrimOffset is the offset below which a trim or a purge, as opposed to retention, has deleted the records.
+	TrimOffset record.Offset
 }
 
 // consumerLossBytes is the body size of a loss, which distinguishes it from a notice.
-const consumerLossBytes = 40
+const consumerLossBytes = 48
 
 // The flags of a delivery.
 const (
@@ -253,7 +255,7 @@ const shardStatusBytes = 21
 //	response  u64 0, u32 settled frames
 //	notice    u64 0, u32 0, u32 shard, u64 revoked_below
 //	status    u64 0, u32 0, u32 shard, u32 offered, u8 status
-//	loss      u64 0, u32 0, u32 shard, u64 start offset, u64 lost, u64 reported
+//	loss      u64 0, u32 0, u32 shard, u64 start offset, u64 lost, u64 reported, u64 trim offset
 func AppendConsumerHeader(dst []byte, h ConsumerHeader) []byte {
 	if h.Status != 0 {
 		dst = AppendHeader(dst, Header{Flags: FlagConsumer, Length: shardStatusBytes})
@@ -270,7 +272,8 @@ func AppendConsumerHeader(dst []byte, h ConsumerHeader) []byte {
 		dst = binary.BigEndian.AppendUint32(dst, h.Shard)
 		dst = binary.BigEndian.AppendUint64(dst, uint64(h.Loss.StartOffset))
 		dst = binary.BigEndian.AppendUint64(dst, h.Loss.Records)
-		return binary.BigEndian.AppendUint64(dst, h.Loss.ReportedRecords)
+		dst = binary.BigEndian.AppendUint64(dst, h.Loss.ReportedRecords)
+		return binary.BigEndian.AppendUint64(dst, uint64(h.Loss.TrimOffset))
 	}
 	if h.IsNotice {
 		dst = AppendHeader(dst, Header{Flags: FlagConsumer, Length: 24})
@@ -318,6 +321,7 @@ func (h *ConsumerHeader) Parse(body []byte) error {
 			h.Loss.StartOffset = record.Offset(r.readUint64("start"))
 			h.Loss.Records = r.readUint64("lost")
 			h.Loss.ReportedRecords = r.readUint64("reported")
+			h.Loss.TrimOffset = record.Offset(r.readUint64("trim"))
 		} else if h.SettledFrames == 0 {
 			h.IsNotice = true
 			h.Shard = r.readUint32("shard")

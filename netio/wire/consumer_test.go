@@ -34,7 +34,7 @@ func FuzzConsumerHeader(f *testing.F) {
 	f.Add(AppendConsumerHeader(nil, ConsumerHeader{IsNotice: true, Shard: 1, RevokedBelowSequence: 9})[HeaderBytes:])
 	f.Add(AppendConsumerHeader(nil, ConsumerHeader{SettledFrames: 5})[HeaderBytes:])
 	f.Add(AppendConsumerHeader(nil, ConsumerHeader{DeliveryID: 7, Redriven: true})[HeaderBytes:])
-	f.Add(AppendConsumerHeader(nil, ConsumerHeader{HasLoss: true, Shard: 1, Loss: ConsumerLoss{4, 3, 2}})[HeaderBytes:])
+	f.Add(AppendConsumerHeader(nil, ConsumerHeader{HasLoss: true, Shard: 1, Loss: ConsumerLoss{4, 3, 2, 1}})[HeaderBytes:])
 	f.Fuzz(func(t *testing.T, body []byte) {
 		var h ConsumerHeader
 		if h.Parse(body) != nil {

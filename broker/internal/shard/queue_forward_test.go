@@ -178,7 +178,7 @@ func groupFrameSamples() (request, response GroupRequest, records []GroupRecord)
 	request = GroupRequest{
 		Op: GroupSettle, Group: "g", MemberID: 11, DeliveryID: 12, Offset: 13, Delay: time.Second, MaxRecords: 14,
 		MaxBytes: 15, OfferedRecords: 16, RevokedBelowSequence: 17, Wait: true, Prefetch: true, Resent: true,
-		Loss: GroupLoss{71, 72, 73}, WatchesLoss: true,
+		Loss: GroupLoss{71, 72, 73, 69}, WatchesLoss: true,
 		Settlements: []GroupSettlement{{Op: GroupNack, MemberID: 21, DeliveryID: 22, From: 23, To: 25, Delay: 26, Resent: true}},
 		Claims:      []GroupClaim{{From: 31, To: 33, Attempts: 2}},
 	}
@@ -194,7 +194,7 @@ func groupFrameSamples() (request, response GroupRequest, records []GroupRecord)
 	response.SoloDeliveryPending = true
 	response.DeliveryID, response.DeliverySequence, response.FirstNewOffset = 46, 47, 48
 	response.OfferedRecords, response.RevokedBelowSequence = 49, 50
-	response.Loss = GroupLoss{74, 75, 76}
+	response.Loss = GroupLoss{74, 75, 76, 70}
 	response.forwardedRecords, response.MemoryBytes = records, 2
 	response.Claims = []GroupClaim{{From: 51, To: 53, Attempts: 2, LostBefore: 54}}
 	return request, response, records

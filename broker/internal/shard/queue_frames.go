@@ -19,7 +19,7 @@ import (
 //	                resent, oversized, watches loss), [caller], group, shard ID, op, member, delivery ID, offset, delay in ns,
 //	                max records, max bytes, offered records, revoked below, loss, settlement list, claim list
 //	settlement      op, flags(resent), member, delivery ID, from, count, delay in ns
-//	loss            start offset, lost records, reported records
+//	loss            start offset, lost records, reported records, trim offset
 //	claim           from, count, attempts
 //	response frame  frameGroupResponses, lane, responses
 //	response        request ID, result, flags(solo pending, solo reserved), delivery ID, delivery sequence,
@@ -82,11 +82,11 @@ func (f *groupFrameDecoder) offsetRange() (from, to record.Offset) {
 func (f *groupFrameDecoder) failed() bool { return f.outOfRange || f.Failed() }
 
 func (loss *GroupLoss) appendEncoded(dst []byte) []byte {
-	return record.AppendUvarints(dst, uint64(loss.StartOffset), loss.Records, loss.ReportedRecords)
+	return record.AppendUvarints(dst, uint64(loss.StartOffset), loss.Records, loss.ReportedRecords, uint64(loss.TrimOffset))
 }
 
 func (f *groupFrameDecoder) loss() GroupLoss {
-	return GroupLoss{StartOffset: f.Offset(), Records: f.Uvarint(), ReportedRecords: f.Uvarint()}
+	return GroupLoss{StartOffset: f.Offset(), Records: f.Uvarint(), ReportedRecords: f.Uvarint(), TrimOffset: f.Offset()}
 }
 
 // appendRequest appends the forwarded encoding of r to dst.

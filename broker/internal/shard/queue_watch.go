@@ -16,6 +16,7 @@ import (
 type groupWatches struct {
 	waiting              map[string][]*GroupRequest // by group; at most one request per consumer
 	revokedBelowSequence map[string]uint64          // by group: RevokedBelowSequence of the last committed seek
+	trimOffset           record.Offset              // see GroupLoss.TrimOffset
 }
 
 // A GroupLoss describes the records that a group has lost in one shard.
@@ -23,6 +24,7 @@ type GroupLoss struct {
 	StartOffset     record.Offset // the records below this offset are deleted, except for copies of dead letters
 	Records         uint64        // queue.Group.LostRecords
 	ReportedRecords uint64        // queue.Group.ReportedLostRecords
+	TrimOffset      record.Offset // the part of StartOffset that an operator has requested from this leader
 }
 
 // watch serves a GroupWatch. g is nil if the group does not exist.
@@ -56,6 +58,7 @@ func (gs *consumerGroups) updateLoss(g *queue.Group, r *GroupRequest) bool {
 		return false
 	}
 	r.Loss = GroupLoss{StartOffset: start, Records: g.LostRecords, ReportedRecords: g.ReportedLostRecords}
+	r.Loss.TrimOffset = min(gs.watches.trimOffset, start)
 	return true
 }
 
