@@ -51,11 +51,13 @@ func TestConsume(t *testing.T) {
 		})
 	}()
 	letters := "[]\n"
-	for deadline := time.Now().Add(testTimeout); letters == "[]\n" || !strings.Contains(out.String(), "did a\n") || !strings.Contains(out.String(), "did c\n"); {
+	for deadline := time.Now().Add(testTimeout); letters == "[]\n" || !strings.Contains(out.String(), "did a\n") || !strings.Contains(out.String(), "did c\n"); <-time.After(time.Millisecond) {
 		if time.Now().After(deadline) {
 			t.Fatalf("%s%s%s", letters, out.String(), errs.String())
 		}
-		letters = f.mustRun("", "group", "dead-letters", "ls", "jobs", "g", "-o", "json")
+		if out.String() != "" { // The consumer has created the group.
+			letters = f.mustRun("", "group", "dead-letters", "ls", "jobs", "g", "-o", "json")
+		}
 	}
 	stop()
 	if code := <-ended; code != exitOK {
