@@ -45,10 +45,7 @@ func newSuspendedClient(t *testing.T, transport Transport) *suspendedClient {
 	}
 	l := newTCPLink(t, b.Addr().String(), "127.0.0.1:0")
 	s.Client = dial(l.addr, TCP)
-	s.suspend = func() {
-		l.stalled.Add(1)
-		t.Cleanup(l.stalled.Done)
-	}
+	s.suspend = func() { t.Cleanup(l.pause()) }
 	return s
 }
 

@@ -31,9 +31,9 @@ type tcpLink struct {
 	delayed   atomic.Bool // each read is forwarded after memnet.DatagramDelay
 	muted     atomic.Bool // drop the data that the broker sends
 
-	mu      sync.Mutex
-	ends    [][2]sockets.TCPConn // client side and broker side; guarded by mu
-	stalled sync.WaitGroup       // nothing is forwarded while the counter is positive
+	mu     sync.Mutex
+	ends   [][2]sockets.TCPConn // client side and broker side; guarded by mu
+	pauses []chan struct{}      // nothing is forwarded until all are closed; guarded by mu
 }
 
 func newTCPLink(t *testing.T, broker, addr string) *tcpLink {
@@ -81,7 +81,7 @@ func (l *tcpLink) pass(from, to sockets.TCPConn) {
 			<-time.After(memnet.DatagramDelay)
 		}
 		for b := buf[:n]; len(b) > 0; {
-			l.stalled.Wait()
+			l.awaitResume()
 			if l.muted.Load() && from.RemoteAddr().String() == l.broker {
 				break
 			}
@@ -124,8 +124,26 @@ func (l *tcpLink) halfOpen() { l.each(func(client, broker sockets.TCPConn) { cli
 
 // stall pauses forwarding for d.
 func (l *tcpLink) stall(d time.Duration) {
-	l.stalled.Add(1)
-	time.AfterFunc(d, l.stalled.Done)
+	time.AfterFunc(d, l.pause())
+}
+
+// pause stops forwarding until resume is called.
+func (l *tcpLink) pause() (resume func()) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	ended := make(chan struct{})
+	l.pauses = append(l.pauses, ended)
+	return func() { close(ended) }
+}
+
+// awaitResume blocks until the current pauses have ended.
+func (l *tcpLink) awaitResume() {
+	l.mu.Lock()
+	pauses := l.pauses
+	l.mu.Unlock()
+	for _, ended := range pauses {
+		<-ended
+	}
 }
 
 func (l *tcpLink) dial(b *fakeBroker) *Client {
@@ -281,8 +299,8 @@ func testFailoverFromSilentBroker(t *testing.T) {
 	c.config.dialTimeout = 200 * time.Millisecond
 	_, err := c.routeWithRetry(within(t), c.getStreamState("default", "orders"), "publish")
 	check(t, err)
-	l.stalled.Add(1)
-	defer l.stalled.Done()
+	resume := l.pause()
+	defer resume()
 	_, err = c.Publish(within(t), "orders", []byte("x"))
 	check(t, err)
 	if got := c.entryBroker.liveConn().addr; got != other.addr {
