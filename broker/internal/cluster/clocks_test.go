@@ -342,3 +342,27 @@ func (b *history) locker() {
 func (w *world) randomSkew(m *machine) int64 {
 	return -int64(w.jitter("clock of "+m.name, 4*time.Second))
 }
+
+// A replica that installs a snapshot keeps a slot whose offset is unchanged. With the anchor of an earlier leader,
+// it would add the time that later leaders have not counted.
+func TestEachClockAnchorHasANewOffset(t *testing.T) {
+	const slotClock = 8
+	runScenario(t, 3, func(w *world, _ *history) {
+		p := w.machines[0].process
+		s := p.shard("cache", 0)
+		if !p.doCache(&shard.CacheRequest{Op: shard.PutValue, TTL: time.Hour}) {
+			w.t.Fatal("the put has failed")
+		}
+		seen := map[record.Offset]bool{}
+		for _, m := range w.machines {
+			w.pinLane(s.LaneID(), m)
+			sleep(time.Second)
+			log := m.process.laneLog(s.LaneID())
+			_, offset, found, err := log.ReadSnapshotSlotOffCore(s.ID(), slotClock)
+			if err != nil || !found || seen[offset] {
+				w.t.Errorf("the anchor of %s has offset %d after %v (found %v, error %v)", m.name, offset, seen, found, err)
+			}
+			seen[offset] = true
+		}
+	})
+}

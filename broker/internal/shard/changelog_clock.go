@@ -20,6 +20,9 @@ type deadlineClock struct {
 	offsetMicros int64       // the clock's time minus Host.monotonicUnixMicros
 	isRunning    bool        // offsetMicros is valid
 	isSaved      bool        // this broker has written anchor since it started the clock
+	// version is the offset of this broker's last write of slotClock. Moves and Raft snapshots detect a new value by
+	// its offset, so the offset must increase even if the changelog has not changed.
+	version uint64
 }
 
 // A clockAnchor relates a deadlineClock to the clocks of a leader. It is stored as an unsigned varint
@@ -70,7 +73,7 @@ func (h *Host) minAgeMicros(l *core.Loop, r clocks.Reading) int64 {
 // takeOverClock continues the previous leader's clock. It saves the clock at once, because the next leader may
 // never have heard from the previous leader.
 func (cl *changelog) takeOverClock(l *core.Loop) {
-	cl.clock = deadlineClock{anchor: cl.clock.anchor}
+	cl.clock = deadlineClock{anchor: cl.clock.anchor, version: cl.clock.version}
 	if cl.clock.anchor.micros != 0 && !cl.failed {
 		_ = cl.saveClockIfDue(l) // the next batch retries
 		cl.host.scheduleCommit(l)
@@ -94,13 +97,18 @@ func (cl *changelog) saveClockIfDue(l *core.Loop) error {
 		anchor.WallMicros = max(h.appendMicros(l), h.monotonicUnixMicros(l))
 	}
 	ln := cl.lane
+	if !c.isSaved {
+		stored, _ := ln.storedSlotOffset(cl.id, slotClock)
+		c.version = max(c.version, stored)
+	}
 	ln.changelogBatch = wal.Batch{ // ln.batch may hold the records of a commit
-		Kind: wal.KindSnapshotSlot, Slot: slotClock, Shard: cl.id, Base: cl.committedOffset, Records: anchor.encode(),
+		Kind: wal.KindSnapshotSlot, Slot: slotClock, Shard: cl.id, Base: record.Offset(c.version + 1), Records: anchor.encode(),
 	}
 	_, err := ln.Log().Append(&ln.changelogBatch, wal.None, ln.completionToken(s, tokenNoWaiter))
 	if err == nil {
 		c.anchor = anchor
 		c.isSaved = true
+		c.version++
 	} else if errors.Is(err, wal.ErrDiskFull) {
 		return nil // the next batch retries
 	}
