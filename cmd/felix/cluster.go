@@ -438,7 +438,13 @@ func (a *app) awaitBrokerJoin(cmd *cobra.Command, v *api.Invitation) error {
 			lastError = v.Error
 			fmt.Fprintf(a.stderr, "%s cannot join yet: %s\n", v.JoinerName, replaceControlChars(lastError))
 		}
-		if err := cmp.Or(sleepClusterPollInterval(cmd.Context()), a.callAdmin(cmd, method, path, body, v)); err != nil {
+		if err := sleepClusterPollInterval(cmd.Context()); err != nil {
+			return err
+		}
+		err := a.retryDuringOutage(cmd.Context(), time.Now().Add(maxOutage), func() error {
+			return a.callAdmin(cmd, method, path, body, v) // A decision is idempotent.
+		})
+		if err != nil {
 			return err
 		}
 	}

@@ -152,7 +152,6 @@ func formatMoveProgress(m *api.ShardMove) string {
 // for each further 5 percent. It returns an error if the move was rolled back.
 func (a *app) awaitMove(cmd *cobra.Command, move api.ShardMove) (api.ShardMove, error) {
 	const progressSteps = 20
-	const maxOutage = time.Minute // a longer outage of the broker ends the wait with an error
 	c := a.newAdminClient(cmd, readAccess)
 	shownStep := int64(-1)
 	for move.State != api.MoveDone {

@@ -12,6 +12,10 @@ import (
 	"felix/broker/api"
 )
 
+// maxOutage is how long a waiting command without a timeout tolerates an outage of the broker. A longer outage
+// ends the wait with an error.
+const maxOutage = time.Minute
+
 // startingError returns the error for a broker that is still starting. cause describes its progress.
 func startingError(cause string) *userError {
 	return &userError{

@@ -1,13 +1,18 @@
 package main
 
 import (
+	"encoding/json"
 	"net/http"
 	"net/http/httptest"
 	"os"
+	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
+	"time"
 
 	"felix/broker"
+	"felix/broker/api"
 )
 
 func TestCommandsReportARecoveringBroker(t *testing.T) {
@@ -38,6 +43,43 @@ func TestCommandsReportARecoveringBroker(t *testing.T) {
 		}
 		if line == "doctor" && !strings.Contains(stdout, progress) {
 			t.Errorf("doctor printed %q", stdout)
+		}
+	}
+}
+
+func TestWaitingCommandsSurviveAFailedPoll(t *testing.T) {
+	t.Parallel()
+	for _, test := range []struct {
+		args        []string
+		first, last any
+	}{{
+		[]string{"storage", "compact"},
+		api.StorageReport{Compaction: &api.Compaction{}},
+		api.StorageReport{Compaction: &api.Compaction{State: api.CompactionDone}},
+	}, {
+		[]string{"cluster", "invite", "--auto", filepath.Join(t.TempDir(), "token")},
+		api.Invitation{ID: "1", Expires: time.Now().Add(time.Hour)},
+		api.Invitation{ID: "1", State: api.InvitationJoined},
+	}} {
+		for status, isTemporary := range map[int]bool{http.StatusServiceUnavailable: true, http.StatusNotFound: false} {
+			var polls atomic.Int32
+			admin := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				w.Header().Set("Content-Type", "application/json")
+				switch {
+				case r.Method == http.MethodPost:
+					json.NewEncoder(w).Encode(test.first)
+				case polls.Add(1) == 1:
+					w.WriteHeader(status)
+					w.Write([]byte(`{"code":"injected","message":"injected failure"}`))
+				default:
+					json.NewEncoder(w).Encode(test.last)
+				}
+			}))
+			code, _, stderr := runCommand(t.Context(), []string{"FELIX_ADMIN=" + admin.URL}, "", test.args...)
+			admin.Close()
+			if (code == exitOK) != isTemporary || !strings.Contains(stderr, "injected failure") {
+				t.Errorf("%v after status %d: exit code %d\n%s", test.args, status, code, stderr)
+			}
 		}
 	}
 }

@@ -173,8 +173,10 @@ func (a *app) awaitCompaction(cmd *cobra.Command, first *api.StorageReport) (*ap
 		case <-time.After(delay):
 		case <-cmd.Context().Done():
 		}
-		report = new(api.StorageReport)
-		err := a.callAdmin(cmd, http.MethodGet, "/v1/storage", nil, report)
+		err := a.retryDuringOutage(cmd.Context(), time.Now().Add(maxOutage), func() error {
+			report = new(api.StorageReport)
+			return a.callAdmin(cmd, http.MethodGet, "/v1/storage", nil, report)
+		})
 		if cmd.Context().Err() != nil {
 			fmt.Fprintln(a.stderr, "felix: the compaction continues; `felix storage status` shows its state")
 			return nil, cmd.Context().Err()
