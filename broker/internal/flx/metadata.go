@@ -114,6 +114,8 @@ func (h *metadataHandler) handleShardOwners(m *wire.ShardOwners) error {
 		}
 	case rejected.isAccessDenied():
 		return st.outbox.reject(rejected.code, rejected.message)
+	case rejected.code == wire.CodeLimitExceeded, rejected.code == wire.CodeOverloaded:
+		return st.outbox.rejectWith(rejected) // An empty list would mean that the name is unknown.
 	}
 	return st.outbox.reply(view)
 }

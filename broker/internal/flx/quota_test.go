@@ -395,3 +395,12 @@ func TestCacheShardsReportsALimitWithoutExtendedResponses(t *testing.T) {
 	k.send(&wire.CacheShards{CacheScope: wire.CacheScope{TenantID: "t1", Namespace: "default", Cache: "c"}})
 	k.wantError(wire.CodeLimitExceeded)
 }
+
+func TestShardOwnersReportsALimit(t *testing.T) {
+	f := startServer(t, fixtureOptions{auto: true})
+	f.createStream("updates", 1, fanout.DropNew)
+	f.setQuota(rbac.Quota{Shards: 1})
+	k := f.connect().openAuthenticated()
+	k.send(&wire.ShardOwners{TenantID: "t1", Namespace: "default", Name: "c", Kind: wire.ShardKindCache})
+	k.wantError(wire.CodeLimitExceeded)
+}
