@@ -374,3 +374,21 @@ func TestFailedEndFileUpdatePoisons(t *testing.T) {
 		})
 	}
 }
+
+func TestBadSectorDuringRecoveryNamesFileAndRemedy(t *testing.T) {
+	runScenario(t, 1<<30, scrubOptions(), func(t *testing.T, s *scenario) {
+		s.addRounds(8, 2, 100)
+		file := s.filesWith(marker(2, 7), ".seg")[0]
+		for _, at := range []int{0, strings.Index(string(s.disk.ReadFile(file)), marker(2, 7))} {
+			disk := s.disk.CrashProcess()
+			failSector(disk, file, int64(at))
+			opts := s.opts
+			opts.FS = disk
+			_, _, err := wal.Open("l", opts)
+			if !errors.Is(err, syscall.EIO) || !strings.Contains(err.Error(), strings.TrimPrefix(file, "l/")) ||
+				!strings.Contains(err.Error(), "restore a backup") {
+				t.Errorf("bad sector at byte %d: %v", at, err)
+			}
+		}
+	})
+}

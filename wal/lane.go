@@ -91,6 +91,15 @@ type shardTail struct {
 	endUnknown       bool // corruption hides the true end, so appends are rejected
 }
 
+// withDiskAdvice adds a remedy to an I/O error of the device. It returns other errors unchanged.
+func withDiskAdvice(err error) error {
+	if !isBadSector(err) {
+		return err
+	}
+	return fmt.Errorf("%w; check the disk and the kernel log, and restart the broker; if the error persists, "+
+		"replace the disk, and then rejoin the cluster or, on a standalone broker, restore a backup", err)
+}
+
 // Open recovers the lane in dir, creating the directory if necessary, and starts the lane's
 // goroutines. It blocks until recovery is complete. A failed Open does not destroy any data that a
 // later Open could recover.
@@ -124,7 +133,7 @@ func Open(dir string, opts Options) (*Lane, *Recovered, error) {
 	if err != nil {
 		l.closeFiles()
 		lock.Close()
-		return nil, nil, err
+		return nil, nil, withDiskAdvice(err)
 	}
 	for i := range rec.Shards {
 		s := &rec.Shards[i]
