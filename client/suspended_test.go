@@ -130,3 +130,38 @@ func TestLagProblemOutlivesASuspendedSubscriber(t *testing.T) {
 		}
 	}
 }
+
+func TestRetentionProblemOutlivesASuspendedSubscriber(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, testRetentionProblemOutlivesASuspendedSubscriber)
+}
+
+func testRetentionProblemOutlivesASuspendedSubscriber(t *testing.T) {
+	s := newSuspendedClient(t, TCP)
+	config := broker.StreamConfig{Name: "short", Shards: 1, Durable: true, MaxLag: time.Hour}
+	config.Retention.MaxAge = 20 * time.Minute
+	check(t, s.broker.CreateStream(within(t), config))
+	wantProblem := func(after time.Duration, want string) {
+		t.Helper()
+		memnet.Advance(after)
+		got := ""
+		for _, p := range s.broker.Problems() {
+			if p.Code == "retention-overrun" {
+				got = p.Description
+			}
+		}
+		if !strings.Contains(got, want) || want == "" && got != "" {
+			t.Fatalf("the problem is %q, want %q", got, want)
+		}
+	}
+	_, err := s.Subscribe(memnet.Context(t), "short")
+	check(t, err)
+	for range 300 { // These records exceed the buffers of the socket and of the subscription.
+		_, err := s.direct.Publish(within(t), "short", make([]byte, 100_000))
+		check(t, err)
+	}
+	wantProblem(30*time.Second, "before it loses records")
+	s.suspend()
+	wantProblem(time.Minute, "was disconnected")
+	wantProblem(5*time.Minute, "")
+}

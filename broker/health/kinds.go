@@ -562,6 +562,9 @@ If a stream is read in periodic batches, raise its threshold:
 fix the subscriber, but uses more disk space. A subscriber that misses records
 is notified of the gap.
 
+If the broker disconnects the subscriber, the problem stays open until a client
+of the same name subscribes again, for at most 5 min.
+
 A consumer group counts the records that it has lost, including delayed records,
 in the column LOST of "felix group ls".`,
 	check: perSubscriberRule(checkRetentionOverrun),

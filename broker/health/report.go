@@ -12,7 +12,7 @@ const EvaluationInterval = 2 * time.Second
 const DefaultMaxLag = minute
 
 // SubscriptionDisconnected is the Subscriber.State of a lagging subscription that the broker has recently disconnected.
-// Its lag is the last value that was measured.
+// Its lag is the last value that was measured, and its TimeToRetentionLoss counts down from the last forecast.
 const SubscriptionDisconnected = "disconnected"
 
 // A Report holds the measurements of a single broker.

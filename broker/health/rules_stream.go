@@ -227,6 +227,11 @@ func checkRetentionOverrun(c *ruleEvaluation, s *Subscriber) {
 	p.Impact = s.describeImpact(c)
 	p.Advice = "If the disk has space, increase the retention. That gives you hours to fix the subscriber."
 	p.SuggestedCommand = s.FormatCLICommand("stream set", flag, s.Stream)
+	if s.State == SubscriptionDisconnected {
+		p.Description = s.newProblem("was disconnected and risks losing records of").Description
+		p.Impact = "It has not caught up, and retention does not wait for it to subscribe again."
+		p.isDisconnection = true
+	}
 	c.raise(p)
 }
 

@@ -45,8 +45,7 @@ func (t *disconnectionTracker) update(now time.Duration, samples []subscriberSam
 			sub.conn = nil
 			sub.State = health.SubscriptionDisconnected
 			sub.ReadRecordsPerSec = 0
-			sub.TimeToRetentionLoss = 0 // The forecast cannot be updated.
-			sub.LosingRecords = false
+			sub.LosingRecords = sub.LosingRecords && sub.TimeToRetentionLoss > 0 // Only retention still causes losses.
 			t.disconnected = append(t.disconnected, sub)
 		}
 	}
@@ -57,7 +56,7 @@ func (t *disconnectionTracker) update(now time.Duration, samples []subscriberSam
 		if s.IsGroup {
 			continue
 		}
-		if s.Lag > s.MaxLag/2 {
+		if s.Lag > s.MaxLag/2 || s.TimeToRetentionLoss > 0 {
 			t.lagging = append(t.lagging, laggingSubscription{s.Subscriber, s.shard.Stream(), s.subscriberHistory, s.conn})
 		}
 		if s.firstSeen == now && len(t.disconnected) > 0 {
@@ -68,8 +67,11 @@ func (t *disconnectionTracker) update(now time.Duration, samples []subscriberSam
 		hasReturned := isNew[subscriptionName{sub.stream, sub.Shard, sub.DisplayName}]
 		return hasReturned || sub.stream.Deleted() || now-sub.history.lastSeen > disconnectedNotice
 	})
-	for i := range t.disconnected {
-		disconnected = append(disconnected, t.disconnected[i].Subscriber)
+	for _, sub := range t.disconnected {
+		if sub.TimeToRetentionLoss > 0 {
+			sub.TimeToRetentionLoss = max(sub.TimeToRetentionLoss-health.SecondsOf(now-sub.history.lastSeen), 1)
+		}
+		disconnected = append(disconnected, sub.Subscriber)
 	}
 	return disconnected
 }
