@@ -15,7 +15,7 @@ func TestScrubberRaisesProblemOnStandaloneBroker(t *testing.T) {
 	r.next.Admin = "127.0.0.1:0"
 	r.next.Log.ScrubInterval = time.Second
 	r.restart(1)
-	ctx := longContext(t)
+	ctx := testContext(t)
 	r.must(r.CreateStream(ctx, StreamConfig{Name: "orders", Durable: true}))
 	_, err := mustDial(t, r.Broker).Publish(ctx, "orders", []byte("unread record"))
 	r.must(err)
