@@ -4,9 +4,12 @@ import (
 	"bytes"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
+
+	"felix/broker/health"
 )
 
 func TestScrubberRaisesProblemOnStandaloneBroker(t *testing.T) {
@@ -42,6 +45,26 @@ func TestScrubberRaisesProblemOnStandaloneBroker(t *testing.T) {
 	texts := r.store.Corruptions()
 	if len(texts) != 1 || !strings.Contains(texts[0], "offsets [0, 1)") || !strings.Contains(texts[0], "stream trim orders") {
 		t.Errorf("the corruption is described as %q", texts)
+	}
+}
+
+func TestScrubberReportsAFileThatItCannotOpen(t *testing.T) {
+	t.Parallel()
+	r := newResizedBroker(t)
+	r.next.Log.ScrubInterval = time.Second
+	r.restart(1)
+	segments, _ := filepath.Glob(r.lanePath(0) + "/*.seg")
+	// A symbolic link to itself cannot be opened, even by root.
+	link := r.lanePath(0) + "/link"
+	r.must(os.Symlink(segments[0], link))
+	r.must(os.Rename(link, segments[0]))
+	isScrubFault := func(f health.Fault) bool { return f.Code == health.ScrubFailing && !f.Critical }
+	ctx := testContext(t)
+	for !slices.ContainsFunc(r.monitor.Faults(), isScrubFault) {
+		if ctx.Err() != nil {
+			t.Fatalf("the faults are %v", r.monitor.Faults())
+		}
+		<-time.After(10 * time.Millisecond)
 	}
 }
 

@@ -59,6 +59,8 @@ type ScrubStats struct {
 	PassBytes, CheckedBytes int64
 	// CompletedMicros is the end of the last complete pass in Unix microseconds, or 0. It survives a restart.
 	CompletedMicros int64
+	// Failure is the error of a check that keeps failing for a reason other than corruption, or nil.
+	Failure error
 
 	Passes          uint64
 	ReadBytes       uint64
@@ -90,6 +92,7 @@ type scrubber struct {
 	nextPass     <-chan time.Time // nil during a pass, and without Options.ScrubInterval
 	suspectPause <-chan time.Time // not nil while suspect segments have to wait
 	buf          []byte           // see scrubFile; nil between passes
+	checkErr     error            // latest failure of a check since checkSuspects last began
 
 	loggedCheckError, loggedSaveError, loggedCachedReads bool
 }
@@ -264,11 +267,13 @@ func (c *scrubber) recordProgress() {
 }
 
 func (c *scrubber) checkSuspects() {
+	c.checkErr = nil
 	for _, seg := range c.segments() {
 		if seg.suspect.Swap(false) && !c.check(seg) {
 			return
 		}
 	}
+	c.updateStats(func(s *ScrubStats) { s.Failure = c.checkErr })
 	c.suspectPause = time.After(suspectCheckInterval)
 	if c.lane.opts.ScrubInterval > 0 {
 		c.save()
@@ -288,7 +293,8 @@ func (c *scrubber) check(seg *segment) bool {
 	}
 	if err != nil && !errors.Is(err, errSegmentReleased) {
 		c.updateStats(func(s *ScrubStats) { s.Errors++ })
-		c.logOnce(&c.loggedCheckError, "scrub %s: %v; the check will be repeated", seg.name, err)
+		c.checkErr = fmt.Errorf("scrub %s: %w", seg.name, err)
+		c.logOnce(&c.loggedCheckError, "%v; the check will be repeated", c.checkErr)
 		c.markSuspect(seg)
 	}
 	return true

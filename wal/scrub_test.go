@@ -307,3 +307,21 @@ func TestScrubPassIsPacedAndCompletes(t *testing.T) {
 		})
 	}
 }
+
+func TestScrubFailureLastsUntilACheckSucceeds(t *testing.T) {
+	runScenario(t, 1<<30, scrubOptions(), func(t *testing.T, s *scenario) {
+		s.addRounds(8, 2, 100)
+		file := s.filesWith(marker(2, 7), ".seg")[0]
+		at := bytes.Index(s.disk.ReadFile(file), []byte(marker(2, 7)))
+		failSectorWith(s.disk, file, int64(at), syscall.EINVAL)
+		advance(scrubInterval + time.Minute)
+		if err := s.lane.ScrubStatsOffCore().Failure; !errors.Is(err, syscall.EINVAL) {
+			t.Errorf("the failure is %v, want EINVAL", err)
+		}
+		s.disk.InjectFaults(nil)
+		advance(time.Minute)
+		if err := s.lane.ScrubStatsOffCore().Failure; err != nil {
+			t.Errorf("the failure remains: %v", err)
+		}
+	})
+}

@@ -145,6 +145,7 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 		PeerRejected:     {1, 0, "b: sample fault", fault(PeerRejected)},
 		IssuerDown:       {1, 0, "b: sample fault", fault(IssuerDown)},
 		Imbalance:        {1, 0, "b: sample fault", fault(Imbalance)},
+		ScrubFailing:     {1, 0, "b: sample fault", fault(ScrubFailing)},
 		AuditBacklog:     {1, 0, "b: sample fault", fault(AuditBacklog)},
 		AuthDisabled:     {1, 0, "b: sample fault", fault(AuthDisabled)},
 		ConfigNotApplied: {1, 0, "b: sample fault", fault(ConfigNotApplied)},

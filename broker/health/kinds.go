@@ -41,6 +41,7 @@ const (
 	RetentionOverrun  Code = "retention-overrun"
 	RetentionPinned   Code = "retention-pinned"
 	TopicUncompacted  Code = "topic-uncompacted"
+	ScrubFailing      Code = "scrub-failing"
 	AuditBacklog      Code = "audit-backlog"
 	AuthDisabled      Code = "auth-disabled"
 	UpgradeIncomplete Code = "upgrade-incomplete"
@@ -607,6 +608,21 @@ more often, or can lose them. To accept the growth and end this problem, replace
 the policy with cleanup.policy=delete, retention.ms=-1 and retention.bytes=-1,
 which also keeps every record. Kafka Connect does not allow that for its topics.`,
 	check: checkTopicUncompacted,
+}, {
+	Code:               ScrubFailing,
+	Title:              "The scrubber cannot check a file",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "checks of a segment fail for 1 min for a reason other than corruption",
+	ClearConditionText: "a check succeeds, or the segment is deleted",
+	RaiseAfter:         time.Minute,
+	Remediation:        "fix the cause of the error that the problem names",
+	Help: `The scrubber opens each segment by its name and reads it with direct I/O. Check
+the file's permissions, the limit on open files and the kernel log. The scrubber
+continues with the other segments, and repeats the failed check every 10 s.`,
+	check: faultRule(
+		"Corruption in the unchecked files goes unnoticed until a client reads them.",
+		"Check the file's permissions, the limit on open files and the kernel log.",
+		"felix storage status"),
 }, {
 	Code:               AuditBacklog,
 	Title:              "Audit events cannot be written",

@@ -47,6 +47,17 @@ func (s *Store) ScrubbedLogs() map[string]*wal.Lane {
 	return logs
 }
 
+// ScrubFailures describes the lanes whose scrubbers cannot check a segment.
+func (s *Store) ScrubFailures() (texts []string) {
+	for id, log := range s.ScrubbedLogs() {
+		if err := log.ScrubStatsOffCore().Failure; err != nil {
+			texts = append(texts, fmt.Sprintf("lane %s: %v", id, err))
+		}
+	}
+	slices.Sort(texts)
+	return texts
+}
+
 // appendScrubFindings appends the findings of a standalone broker's scrubbers to known, unless a read has
 // found the same records. In a cluster, the repair reports the findings instead.
 func (s *Store) appendScrubFindings(known []corruption) []corruption {

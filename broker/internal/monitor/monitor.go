@@ -305,6 +305,9 @@ func (m *Monitor) Faults() []health.Fault {
 	if node != nil {
 		faults = append(faults, node.Faults()...)
 	}
+	for _, text := range store.ScrubFailures() {
+		faults = append(faults, health.Fault{Code: health.ScrubFailing, Text: text})
+	}
 	faults = append(faults, m.config.Balancer.Status().Faults...)
 	return health.TruncateFaults(faults, maxFaultsPerCode)
 }
