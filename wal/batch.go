@@ -53,7 +53,7 @@ type Batch struct {
 	Slot       uint8 // slot number of a KindSnapshotSlot batch
 	Shard      uint64
 	// Base is the offset of the first record. On append it must equal the shard's end. For a
-	// snapshot slot, it is the offset up to which the value reflects the shard's records.
+	// snapshot slot, it is SnapshotSlot.Offset.
 	Base  record.Offset
 	Count uint32 // number of records; 0 unless Kind is KindRecords
 	// Time is the append time in Unix microseconds. Append raises it to the time of the shard's

@@ -147,8 +147,10 @@ type SnapshotShard struct {
 	Slots          []SnapshotSlot
 }
 
-// A SnapshotSlot identifies one version of the value in a shard's snapshot slot. The value reflects
-// the shard's records up to Offset.
+// A SnapshotSlot identifies one version of the value in a shard's snapshot slot. The writer chooses
+// Offset, which is usually the offset up to which the value reflects the shard's records. A replica that
+// installs a Snapshot keeps its own value if the offsets are equal. A write must therefore use a new offset,
+// unless the previous value is an acceptable substitute.
 type SnapshotSlot struct {
 	Slot   uint8
 	Offset record.Offset

@@ -127,6 +127,9 @@ func (cl *changelog) writeOldestDeletion(micros int64, mode wal.Mode, token uint
 		Kind: wal.KindSnapshotSlot, Slot: slotOldestDeletion, Shard: cl.id, Base: cl.committedOffset,
 		Records: binary.LittleEndian.AppendUint64(nil, uint64(micros)),
 	}
+	if micros != 0 {
+		batch.Base++ // A replica must not keep the value 0; see wal.SnapshotSlot.
+	}
 	_, err := cl.lane.Log().Append(&batch, mode, cl.lane.completionToken(cl.shard, token))
 	if err == nil {
 		cl.compaction.savedDeletionMicros = micros

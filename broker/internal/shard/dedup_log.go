@@ -15,7 +15,8 @@ import (
 // This file expires message IDs, and derives them from the log on followers and after a restart.
 
 // slotMessageIDs holds the offset from which the records of a shard must be read to restore its IDs, as a
-// little-endian u64. It is absent or empty if the shard has no IDs.
+// little-endian u64. It is absent or empty if the shard has no IDs. The slot's offset is the value plus 1, which
+// distinguishes it from the preceding empty value, whose offset is the shard's end.
 const slotMessageIDs = 9
 
 // idLifetime returns how long an ID stays in the table. That is longer than the window, so that a batch
@@ -55,7 +56,7 @@ func (s *Shard) expireIDs(l *core.Loop) {
 	switch {
 	case s.log == nil:
 	case t.count == 0:
-		err = s.log.producerSnapshotter.writeSlot(slotMessageIDs, nil, wal.None)
+		err = s.writeSlot(slotMessageIDs, s.appended, nil, wal.None)
 		s.host.scheduleCommit(l)
 	case !t.isFloorSaved || t.savedFloor != t.index.floor:
 		err = s.saveIDFloor()
@@ -82,7 +83,7 @@ func (t *idTable) raiseFloor(floor record.Offset) {
 func (s *Shard) saveIDFloor() error {
 	t := s.ids
 	value := binary.LittleEndian.AppendUint64(nil, uint64(t.index.floor))
-	if err := s.log.producerSnapshotter.writeSlot(slotMessageIDs, value, wal.None); err != nil {
+	if err := s.writeSlot(slotMessageIDs, t.index.floor+1, value, wal.None); err != nil {
 		return err
 	}
 	t.savedFloor, t.isFloorSaved = t.index.floor, true

@@ -77,7 +77,7 @@ func (sn *snapshotter) writeReplayOffset() error {
 			return err
 		}
 	}
-	if err := sn.writeSlot(sn.slot+1, nil, wal.None); err != nil {
+	if err := sn.shard.writeSlot(sn.slot+1, sn.shard.appended, nil, wal.None); err != nil {
 		return err
 	}
 	sn.replayFrom = sn.shard.appended
@@ -131,7 +131,7 @@ func (sn *snapshotter) saveIfDue() {
 func (sn *snapshotter) save(mode wal.Mode) error {
 	h := sn.shard.host
 	h.snapshotBuf = sn.appendSnapshot(h.snapshotBuf[:0])
-	err := sn.writeSlot(sn.slot, h.snapshotBuf, mode)
+	err := sn.shard.writeSlot(sn.slot, sn.shard.appended, h.snapshotBuf, mode)
 	if err == nil {
 		sn.markCurrent()
 		sn.fromPreviousLeader = false
@@ -143,11 +143,10 @@ func (sn *snapshotter) save(mode wal.Mode) error {
 	return err
 }
 
-// writeSlot writes value to a snapshot slot, tagged with the shard's current end offset.
-func (sn *snapshotter) writeSlot(slot uint8, value []byte, mode wal.Mode) error {
-	s := sn.shard
+// writeSlot writes value to one of the shard's snapshot slots. See wal.SnapshotSlot for offset.
+func (s *Shard) writeSlot(slot uint8, offset record.Offset, value []byte, mode wal.Mode) error {
 	ln := s.log.lane
-	ln.batch = wal.Batch{Kind: wal.KindSnapshotSlot, Slot: slot, Shard: s.log.id, Base: s.appended, Records: value}
+	ln.batch = wal.Batch{Kind: wal.KindSnapshotSlot, Slot: slot, Shard: s.log.id, Base: offset, Records: value}
 	_, err := ln.Log().Append(&ln.batch, mode, ln.completionToken(s, tokenNoWaiter))
 	ln.batch.Records = nil
 	return err
