@@ -9,6 +9,7 @@ import (
 	"felix/broker/internal/coordinator"
 	"felix/broker/internal/shard"
 	"felix/netio"
+	"felix/wal/record"
 )
 
 // noLeaderEpoch stands for an unknown leader epoch.
@@ -29,6 +30,15 @@ func (r *topicResolver) checkLeaderEpoch(stream *shard.Stream, clientEpoch int32
 			clientEpoch, epoch, stream.Config.Name)
 	}
 	return epoch, codeUnknownLeaderEpoch
+}
+
+// resolveOffset converts a client's position in a stream. In a durable stream, 0 stands for the first offset that the
+// stream has ever had. A negative offset becomes one that is beyond every shard's end.
+func resolveOffset(stream *shard.Stream, offset int64) record.Offset {
+	if offset == 0 && stream.Config.Durable {
+		return stream.FirstOffset()
+	}
+	return record.Offset(offset)
 }
 
 // An epochQuery is a partition of an OffsetForLeaderEpoch request that this broker must look up.
@@ -93,6 +103,9 @@ func (q epochQuery) setResult(bounds *shard.FetchPart) {
 		return
 	case coordinator.IsOtherHistory(q.requestedEpoch, q.currentEpoch):
 		q.result.EndOffset = int64(bounds.Start)
+		if bounds.Start == resolveOffset(bounds.Shard.Stream(), 0) {
+			q.result.EndOffset = 0 // Clients ignore an end above their position, and would use their reset policy.
+		}
 	case bounds.Shard.Stream().Config.Durable:
 		q.result.EndOffset = int64(bounds.End)
 	default:

@@ -18,7 +18,6 @@ import (
 	"felix/broker/rbac"
 	"felix/fanout"
 	"felix/netio"
-	"felix/wal/record"
 )
 
 const (
@@ -177,7 +176,9 @@ func (f *fetchCall) resolveTopics() error {
 				topic.partitions = append(topic.partitions, p)
 				f.hasErrors = f.hasErrors || p.Shard == nil
 			}
-			p.From = record.Offset(wanted.FetchOffset) // a negative offset is beyond every shard's end
+			if topic.stream != nil {
+				p.From = resolveOffset(topic.stream, wanted.FetchOffset)
+			}
 			p.MaxBytes = max(int(wanted.PartitionMaxBytes), 0)
 		}
 	}

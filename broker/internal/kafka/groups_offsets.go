@@ -68,7 +68,7 @@ func (r *partitionResolver) resolveCommit(p *kmsg.OffsetCommitRequestTopicPartit
 		r.awaitCatalog()
 		return r.resolveCommit(p)
 	}
-	skipsNothing := p.LeaderEpoch < epoch && p.Offset == int64(partition.Stream.FirstOffset())
+	skipsNothing := p.LeaderEpoch < epoch && resolveOffset(partition.Stream, p.Offset) == partition.Stream.FirstOffset()
 	if coordinator.IsOtherHistory(p.LeaderEpoch, epoch) && !skipsNothing {
 		return coordinator.Partition{}, codeUnknownTopicOrPartition
 	}
