@@ -345,6 +345,22 @@ func TestStorageQuota(t *testing.T) {
 	}
 }
 
+// The fixture makes no periodic measurement, like a broker within one second.
+func TestStorageQuotaStopsABurst(t *testing.T) {
+	f := startServer(t, fixtureOptions{log: true})
+	f.createDurable("stored", 1)
+	f.setQuota(rbac.Quota{StoredBytes: 100_000})
+	k := f.connect().openAuthenticated()
+	isRejected := func(bytes int) bool {
+		k.publish(batch(1, "stored", "", strings.Repeat("x", bytes)))
+		return k.readAck().Reason == wire.ReasonTenantQuota
+	}
+	for range 25 {
+		isRejected(50_000)
+	}
+	waitFor(t, "the quota to take effect", func() bool { return isRejected(1) })
+}
+
 // Keyed state counts as stored bytes. At the quota, only a small commit that deletes state is accepted.
 func TestStorageQuotaCoversKeyedState(t *testing.T) {
 	f := startServer(t, fixtureOptions{log: true})

@@ -40,6 +40,10 @@ type Account struct {
 	initialStorageCheck sync.Once                  // runs the first check of the storage quota
 	counters            tenantCounters
 
+	// bytesUntilStorageCheck is the size of the writes that start a check of the storage quota ahead of the periodic
+	// check. It is not positive while such a check is running or is unnecessary.
+	bytesUntilStorageCheck atomic.Int64
+
 	peerUsage        atomic.Pointer[Usage] // usage on the other brokers; see remoteUsage
 	createSlotShares sync.Once
 	slotShares       []slotShare // by core; see slotShare

@@ -51,7 +51,7 @@ func (s *Service) checkPublish(account *Account, p *Publish) error {
 		return err
 	}
 	if !isStateCleanup(&p.Append) {
-		if err := account.checkStorageQuota(p.Shard.Stream()); err != nil {
+		if err := s.admitStorage(account, p.Shard.Stream(), len(p.Records)); err != nil {
 			return err
 		}
 	}
@@ -93,7 +93,7 @@ func checkMessageIDs(a *shard.Append) (err error) {
 // AdmitCacheWrite checks the tenant's storage quota for a write to a cache, and charges the write
 // to the publish quota as one record. It never blocks. The error has KindQuotaExceeded.
 func (s *Session) AdmitCacheWrite(cache *shard.Stream, keyAndValueBytes int) error {
-	if err := s.Account.checkStorageQuota(cache); err != nil {
+	if err := s.service.admitStorage(s.Account, cache, keyAndValueBytes); err != nil {
 		return err
 	}
 	return s.Account.ChargePublish(s.Core, keyAndValueBytes, 1)
@@ -200,6 +200,20 @@ func (a *Account) ChargePublish(core flow.Core, bytes int, records uint32) error
 	limit := rate.PerSecond()
 	return errorf(KindQuotaExceeded, "tenant quota of %d bytes and %d records per second (0 means "+
 		"unlimited) exceeded; nothing was stored, try again later", limit.Bytes, limit.Records).retryAfter(wait)
+}
+
+// admitStorage is like checkStorageQuota, but also measures the tenant's usage in the background as soon as its
+// writes may have reached the quota. The writes alone cannot tell, because they may replace other data.
+func (s *Service) admitStorage(a *Account, target *shard.Stream, bytes int) error {
+	err := a.checkStorageQuota(target)
+	if err != nil || !target.Config.Durable || a.bytesUntilStorageCheck.Load() <= 0 {
+		return err
+	}
+	left := a.bytesUntilStorageCheck.Add(-int64(bytes))
+	if left <= 0 && left+int64(bytes) > 0 {
+		go s.updateStorageQuotaState(a)
+	}
+	return nil
 }
 
 // checkStorageQuota returns an error if target is durable and the tenant has reached its storage

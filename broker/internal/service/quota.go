@@ -245,7 +245,7 @@ func (s *Service) addStorageUsage(usage map[string]*Usage) {
 }
 
 // MeasureUsage samples the rates of all tenants and checks their storage quotas. The broker calls it
-// once per second, so a storage quota takes effect, and is lifted, up to a second late.
+// once per second, so a storage quota is lifted up to a second late. See also admitStorage.
 func (s *Service) MeasureUsage() {
 	t := &s.accounts
 	var limited []*Account
@@ -276,6 +276,14 @@ func (s *Service) acquireAccount(tenant string) *Account {
 	return a
 }
 
+const (
+	// minStorageCheckBytes is the least that a tenant must write to cause an early check, which visits all streams.
+	minStorageCheckBytes = 1 << 20
+	// maxCountedStorageBytes is about the most that a broker writes between two periodic checks. The writes of a
+	// tenant with more space left are not counted, so that the cores do not contend for the counter.
+	maxCountedStorageBytes = 4 << 30
+)
+
 // updateStorageQuotaState compares the stored bytes of each account with its quota, or with
 // the free disk space.
 func (s *Service) updateStorageQuotaState(accounts ...*Account) {
@@ -297,7 +305,13 @@ func (s *Service) updateStorageQuotaState(accounts ...*Account) {
 	defer s.accounts.mu.Unlock()
 	for _, a := range accounts {
 		limit, local := a.Usage.Limit(quota.StoredBytes), usage[a.tenant].StoredBytes
-		a.storageQuotaReached.Store(limit > 0 && local+a.remoteUsage().StoredBytes >= limit)
+		left := limit - local - a.remoteUsage().StoredBytes
+		a.storageQuotaReached.Store(limit > 0 && left <= 0)
+		if limit > 0 && left < maxCountedStorageBytes {
+			a.bytesUntilStorageCheck.Store(max(left, minStorageCheckBytes))
+		} else {
+			a.bytesUntilStorageCheck.Store(0)
+		}
 		var shareBytes int64 // 0 means unlimited
 		if freeIsKnown && a.hasDiskShare() {
 			shareBytes = max(freeBytes, minDiskShareBytes)
