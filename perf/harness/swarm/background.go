@@ -144,10 +144,36 @@ func (t *trial) isExpectedEnd(c *api.Compaction) bool {
 	return c.State == api.CompactionDone || t.has("moves") && strings.Contains(c.Brokers[0].Error, "the shard has moved")
 }
 
+// checkScrubbers fails the trial if a scrubber has found corruption, which no feature causes. It returns the status
+// of the brokers, all of which must be running.
+func (a *app) checkScrubbers() []api.BrokerStorage {
+	var report api.StorageReport
+	a.mustRequest(http.MethodGet, "/v1/storage", nil, &report)
+	for _, broker := range report.Brokers {
+		if broker.Scrub.CorruptSegments > 0 || broker.Scrub.UnrepairedRanges > 0 {
+			a.failf("the scrubber of broker %s has found corruption: %+v", broker.Name, broker.Scrub)
+		}
+	}
+	return report.Brokers
+}
+
+// awaitScrubbers waits until every scrubber has started a pass. A whole pass can take longer than a trial.
+func (a *app) awaitScrubbers() {
+	a.await(func() error {
+		for _, broker := range a.checkScrubbers() {
+			if broker.Scrub.Completed.IsZero() && broker.Scrub.RemainingBytes == 0 {
+				return fmt.Errorf("the scrubber of broker %s has not started", broker.Name)
+			}
+		}
+		return nil
+	})
+}
+
 // restartBroker drains one broker at a random time, and starts it again.
 func restartBroker(a *app) {
 	n := a.anyNode()
 	sleep(a.activity, a.upTo(*activityTime*3/4))
+	a.checkScrubbers() // A restart resets the counters.
 	if a.must("stop broker "+n.name, n.stop(syscall.SIGTERM)) && n.start(a) {
 		a.madeProgress()
 		a.brokers.awaitStability(a)

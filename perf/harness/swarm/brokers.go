@@ -246,6 +246,7 @@ func (n *node) stop(signal syscall.Signal) error {
 
 // stopBrokers drains the brokers and verifies their logs.
 func (a *app) stopBrokers() {
+	a.checkScrubbers()
 	var stopping sync.WaitGroup
 	for _, n := range a.brokers.nodes {
 		stopping.Go(func() {

@@ -35,6 +35,8 @@
 //  6. Only documented errors occur. Temporary errors are retried, and the summary of a seed counts them.
 //  7. No broker crashes or reports a data race.
 //  8. Memory counters, goroutines and descriptors return to their idle values.
+//  9. The scrubber finds no corruption.
+//  10. A consumer skips no record of a recreated topic, and stops processing purged records.
 //
 // Swarm does not notice a stall or a leak that ends within -stall, nor a needless temporary error. It checks key
 // order only within a shard. It kills no broker and cuts no connection; the programs crash and faults do that.

@@ -200,6 +200,9 @@ func (a *app) audit() {
 		}
 		a.must("stream "+s.name, s.history.checkDuplicates())
 	}
+	if a.has("fast-scrub") {
+		a.awaitScrubbers()
+	}
 }
 
 func (a *app) auditDurableStream(c *client.Client, s *stream) {
