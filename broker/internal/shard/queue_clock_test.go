@@ -1,0 +1,66 @@
+package shard
+
+import (
+	"testing"
+	"time"
+
+	"felix/broker/internal/clocks"
+	"felix/core"
+)
+
+// The second broker takes over the log of the first broker, and has received its last heartbeat. The clocks move only
+// with the test, so the deadline is exact.
+func TestClockErrorDoesNotProlongRetryDelay(t *testing.T) {
+	const day = 24 * time.Hour
+	for _, test := range []struct {
+		name  string
+		delay time.Duration
+		// The errors of the wall clocks: of the old leader, of the new leader at its start, and at the takeover.
+		oldError, startError, takeoverError time.Duration
+	}{
+		{"equal clocks", time.Hour, 0, 0, 0},
+		{"long retry delay", 2 * day, 0, 0, 0},
+		{"the wall clock was set back", time.Hour, 0, 0, -time.Minute},
+		{"the new leader's clock was behind", time.Second, 0, -time.Hour, 0},
+		{"the new leader's clock is ahead", 2 * day, 0, 365 * day, 365 * day},
+		{"the old leader's clock was ahead", 2 * day, 365 * day, 0, 0},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			d := durable{dir: t.TempDir(), streams: &fakeCatalog{}}
+			now := time.Now().Add(day) // later than the lane's write times, which are a lower bound for the clock
+			open := func(table *clocks.Table, wall time.Time) (*broker, *Shard) {
+				b := openBroker(t, options{host: HostConfig{Clocks: table, NowMicros: wall.UnixMicro}}, d)
+				return b, b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+			}
+			b, s := open(clocks.NewTable(1, nil), now.Add(test.oldError))
+			startUptime := b.group.NowOffCore()
+			b.fill(s, 0, 1)
+			b.must(s, GroupRequest{Op: GroupConfigure, Config: GroupConfig{RetryDelays: []time.Duration{test.delay}}})
+			check(t, "first attempt", b.poll(s, 1), "0/1")
+			b.must(s, GroupRequest{Op: GroupNack, Attempts: 1})
+			elapsed := test.delay / 4
+			b.advanceGroups(s, elapsed)
+			table := clocks.NewTable(2, func() time.Duration { return startUptime })
+			table.Observe(clocks.Reading{ProcessID: 1, UptimeMicros: b.group.NowOffCore().Microseconds()})
+			check(t, "close", b.close(), nil)
+
+			b, s = open(table, now.Add(elapsed+test.startError))
+			b.on(s, func(l *core.Loop) {
+				s.host.monotonicUnixMicros(l) // starts the host's clock
+				s.host.cfg.NowMicros = now.Add(elapsed + test.takeoverError).UnixMicro
+			})
+			b.advanceGroups(s, time.Microsecond)
+			b.on(s, func(l *core.Loop) { s.ensureChangelog().takeOverClock(l) })
+			check(t, "after the takeover", b.poll(s, 1), "")
+			// expireAfter does not depend on the resolution of timers.
+			expireAfter := func(d time.Duration) {
+				b.advanceGroups(s, d)
+				b.on(s, func(l *core.Loop) { s.groups.expireLeases(l) })
+			}
+			expireAfter(test.delay - elapsed - 2*time.Microsecond)
+			check(t, "1 us before the end of the delay", b.poll(s, 1), "")
+			expireAfter(time.Microsecond)
+			check(t, "at the end of the delay", b.poll(s, 1), "0/2")
+		})
+	}
+}
