@@ -48,10 +48,13 @@ func (gs *consumerGroups) serveSubscription(l *core.Loop, r *GroupRequest) {
 	switch {
 	case g != nil:
 		r.Outcome = gs.changePosition(l, g, r)
-	case r.Op == GroupDelete:
+	case r.Op == GroupDelete, r.Op == GroupDescribe:
 		r.Outcome = Succeeded
 	case r.MustExist:
 		r.Outcome = GroupNotFound
+	case r.needsInheritedOwner():
+		gs.shard.inheritSettings(r)
+		return
 	default:
 		r.Outcome = gs.createPosition(l, r)
 	}
@@ -59,13 +62,23 @@ func (gs *consumerGroups) serveSubscription(l *core.Loop, r *GroupRequest) {
 	changelog.waitForCommit(l, changelog.nextOffset(), (*groupCall)(r))
 }
 
+// needsInheritedOwner reports whether r must look up the subscription's owner in shard 0 before it creates a position.
+// Otherwise any reader could take the name in an added shard that the configuration has not reached yet.
+func (r *GroupRequest) needsInheritedOwner() bool {
+	isAddedShard := r.shard.index >= r.shard.stream.InitialShardCount()
+	return isAddedShard && !r.hasInherited && (r.PrincipalID != 0 || r.Op == GroupSeek)
+}
+
 // createPosition executes r for a subscription that has no position in the shard.
 func (gs *consumerGroups) createPosition(l *core.Loop, r *GroupRequest) Outcome {
-	start, subscriber, owner := r.Start, r.MemberID, r.PrincipalID
+	start, subscriber, owner := r.Start, r.MemberID, cmp.Or(r.inheritedOwnerID, r.PrincipalID)
 	switch r.Op {
 	case SubscriptionOpen, SubscriptionCommit:
+		if owner != r.PrincipalID && !r.IgnoreOwner {
+			return Forbidden
+		}
 	case GroupSeek:
-		subscriber, owner = noSubscriber, 0
+		subscriber, owner = noSubscriber, r.inheritedOwnerID
 	case GroupConfigure: // the shard was added to the stream
 		start, subscriber = record.Start{Kind: record.StartEarliest}, r.Config.SubscriberID
 		owner = r.Config.OwnerID
@@ -124,6 +137,8 @@ func (gs *consumerGroups) changePosition(l *core.Loop, g *queue.Group, r *GroupR
 		gs.storeSubscriber(l, g, noSubscriber, g.Config.OwnerID)
 		gs.storePosition(l, g, r, offset)
 	case GroupConfigure: // a subscriber has reached the added shard first
+	case GroupDescribe: // see Shard.inheritSettings
+		r.Info.Config = *g.Config
 	case GroupDelete:
 		r.Applied = true
 		gs.appendChange(l, g, g.AppendDelete(gs.shard.host.groupChangeBuf[:0]))

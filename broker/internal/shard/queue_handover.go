@@ -360,6 +360,7 @@ func (gs *consumerGroups) onReport(
 
 // inheritSettings handles a poll that would create its group in an added shard. It first copies the
 // group's settings from shard 0, because the command that added the shard may not have done so yet.
+// A request for a named subscription inherits only the owner, because it has its own start position.
 func (s *Shard) inheritSettings(r *GroupRequest) {
 	s.host.readers.spawn(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), handoverTimeout)
@@ -373,6 +374,9 @@ func (s *Shard) inheritSettings(r *GroupRequest) {
 				r.finish(l, StreamDeleted)
 			case err != nil || resp.Group == nil || resp.Group.Outcome != Succeeded:
 				r.finish(l, NoLeader)
+			case record.IsSubscription(r.Group):
+				r.inheritedOwnerID = resp.Group.Info.Config.OwnerID
+				s.SubmitGroup(l, r)
 			case resp.Group.Info.Config.IsDefault() || s.groups != nil && s.groups.Group(r.Group) != nil:
 				s.SubmitGroup(l, r)
 			default:

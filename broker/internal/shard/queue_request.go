@@ -207,7 +207,8 @@ type GroupRequest struct {
 
 	awaitedDeadLetterRounds int // see consumerGroups.awaitDeadLetters
 
-	hasInherited bool // Shard.inheritSettings has handled the poll
+	hasInherited     bool   // Shard.inheritSettings has handled the request
+	inheritedOwnerID uint64 // the owner of the named subscription in shard 0, or 0
 	// inspect, if not nil, is called on the loop with the state that a Describe reports.
 	inspect func(*consumerGroups, *queue.Group)
 }
