@@ -66,7 +66,7 @@ const (
 	Deleted                // the stream was deleted
 	Unsubscribed           // the client left; queued frames were discarded
 	Failed                 // reading the log failed; see Subscription.Err
-	Lagged                 // the queue overflowed with EndOnDrop; resume at Stats.Next
+	Lagged                 // see EndOnDrop and EndOnTrailingGap; resume at Stats.Next
 	LeaderMoved            // the shard has another leader; resume there at Stats.Next
 )
 
@@ -94,6 +94,9 @@ type Subscription struct {
 	// resubscribe and read the missed records from the log. Records that retention has removed do
 	// not end the subscription.
 	EndOnDrop bool
+	// EndOnTrailingGap ends the subscription as Lagged if all of its unread records were removed from the log.
+	// No frame would reveal that gap until the next append, so the client finds it by resubscribing.
+	EndOnTrailingGap bool
 	// OneBatchPerFrame prevents batches that are read from an archive from being merged into one frame,
 	// so that Frame.AppendMicros and Frame.Publisher are correct for every record.
 	OneBatchPerFrame bool
@@ -106,6 +109,7 @@ type Subscription struct {
 	indexInTopic int           // index in topic.subs
 	startOffset  record.Offset // start offset, set by Subscribe
 	shedEnd      record.Offset // no queued record is below this offset; see shedQueue
+	skipEnd      record.Offset // offset after the last skipped record; 0 if none was skipped
 	retryTimer   core.Timer    // retries an archive read that waits for memory
 	// pushedBytes and pushedRecords count all frames that were added to the queue. unsentBytes and
 	// unsentRecords count the frames that the loop removed again before the writer took them.
@@ -304,7 +308,13 @@ func (s *Subscription) skipTo(to record.Offset) (records uint64) {
 	records = uint64(to - s.loadNextOffset())
 	s.droppedRecords.Add(records)
 	s.nextOffset.Store(uint64(to))
+	s.skipEnd = to
 	return records
+}
+
+// hasTrailingGap reports whether s has skipped to the start of the log and has queued nothing since.
+func (s *Subscription) hasTrailingGap(logStart record.Offset) bool {
+	return s.skipEnd != 0 && s.skipEnd == logStart && s.loadNextOffset() == logStart
 }
 
 // pauseRefill stops reading the log for s because a frame of size bytes does not fit in its queue.

@@ -184,7 +184,11 @@ func (t *Topic) refill(l *core.Loop, s *Subscription) {
 			t.coreState.Counters.EventsDropped.Add(s.skipTo(start))
 		}
 		if s.loadNextOffset() >= end {
-			t.switchToLive(l, s)
+			if s.EndOnTrailingGap && s.hasTrailingGap(start) {
+				t.endSubscription(l, s, Lagged)
+			} else {
+				t.switchToLive(l, s)
+			}
 			break
 		}
 		maxFrames := min(max(s.QueueFrames-s.queue.depth(), 1), refillBatchFrames)

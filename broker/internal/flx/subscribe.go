@@ -117,6 +117,9 @@ func (h *subscribeHandler) trySubscribe(m *wire.Subscribe, attempt int) error {
 	}
 	sub.Policy = s.Settings().OnSlow
 	sub.EndOnDrop = s.Config.Durable && offsets && st.features.Has(wire.FeatureSubscriptionLagged)
+	// Incarnations make it safe to resubscribe even to an in-memory stream.
+	sub.EndOnTrailingGap = offsets && st.features.Has(wire.FeatureSubscriptionLagged) &&
+		st.features.Has(wire.FeatureIncarnations)
 	sub.refill.sub = sub
 	const exact = wire.FlagEventPublisher | wire.FlagEventTimestamps
 	sub.frameLayout = wire.FlagEventBatchShared | st.supportedFrameFlags&(wire.FlagEventOffsets|exact)
