@@ -223,3 +223,24 @@ func TestSubscriptionReportsDeletedRecordsOfAnAddedShard(t *testing.T) {
 		})
 	}
 }
+
+func TestConsumerReportsTheDeletionOfItsStream(t *testing.T) {
+	t.Parallel()
+	for name, recreate := range map[string]bool{"deleted": false, "recreated": true} {
+		memnet.Run(t, name, func(t *testing.T) {
+			f := newLossTest(t, client.GroupSettings{}, "a")
+			f.publish(1)
+			g := f.consumer()
+			f.take(g, 1)
+			f.must(f.call("a", "", "DELETE", lossStreamPath, nil, nil))
+			if recreate {
+				f.must(f.brokers["a"].CreateStream(f.ctx, StreamConfig{Name: "jobs", Shards: 1, Durable: true}))
+			}
+			for _, err := range g.Messages(f.ctx) {
+				if !errors.Is(err, client.ErrStreamDeleted) || !errors.Is(err, client.ErrNotFound) {
+					t.Errorf("got %v, want ErrStreamDeleted and ErrNotFound", err)
+				}
+			}
+		})
+	}
+}

@@ -422,7 +422,7 @@ func (g *Group) handleBrokerError(cs *consumerStream, op string, m *wire.Error) 
 	e := brokerError(op, g.stream, m)
 	if m.RequestID == 0 {
 		if errors.Is(e, ErrGroupDeleted) {
-			g.cancel(e) // immediately, so that no prefetched record is yielded
+			g.cancel(g.explainNotFound(e)) // immediately, so that no prefetched record is yielded
 		}
 		return e, nil
 	}
@@ -457,10 +457,11 @@ func (g *Group) consumeLoop() {
 		}
 		if errors.Is(err, ErrNotFound) {
 			g.dropLeasesOfDeletedStream() // The retries would otherwise keep the records alive.
+			g.markStreamMissing(err)
 		}
 		err = g.client.waitForRetry(g.ctx, &retries, mode, op, g.stream, err)
 		if err != nil {
-			g.cancel(err)
+			g.cancel(g.explainNotFound(err))
 		}
 	}
 	g.mu.Lock()

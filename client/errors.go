@@ -53,7 +53,7 @@ var (
 	// ErrNotFound. A new Group with the same name recreates the group, starting at the oldest
 	// record.
 	ErrGroupDeleted = errors.New("client: group deleted")
-	// ErrStreamDeleted means that the subscribed stream or the watched cache was deleted.
+	// ErrStreamDeleted means that the subscribed or consumed stream or the watched cache was deleted.
 	ErrStreamDeleted = errors.New("client: stream deleted")
 	// ErrIncarnationChanged means that an offset belongs to an earlier Incarnation of the stream,
 	// or that a watched cache was recreated with a different shard count. Nothing was applied.

@@ -64,9 +64,11 @@ type Group struct {
 	prefetchStopped bool  // Run is shutting down, so prefetchPaused stays set
 	// leases whose records the application has received, until the broker is notified
 	unreportedAttempts     []*lease
-	attemptReportsInFlight int    // frames from reportStartedAttempts that have no response yet
-	groupExists            bool   // the broker has confirmed that the group exists, so a reconnection does not create it
-	previousMemberID       uint32 // member ID of an earlier stream until wire.SettleLeave is sent; 0 if none
+	attemptReportsInFlight int  // frames from reportStartedAttempts that have no response yet
+	groupExists            bool // the broker has confirmed that the group exists, so a reconnection does not create it
+	// streamMissingUntil is the time, on the scale of Client.elapsed, until which the stream counts as deleted.
+	streamMissingUntil time.Duration
+	previousMemberID   uint32 // member ID of an earlier stream until wire.SettleLeave is sent; 0 if none
 
 	unreportedLosses map[uint32]uint64 // by shard: lost records that onLoss has not received; nil if none
 }
@@ -177,7 +179,7 @@ func (c *Client) Group(stream, name string, opts ...GroupOption) (*Group, error)
 // the next loop.
 //
 // An error ends the iteration. It is the context's error, ErrClosed after Close, ErrGroupDeleted if
-// the group was deleted, or the failure that stopped the consumer.
+// the group was deleted, ErrStreamDeleted if the stream was deleted, or the failure that stopped the consumer.
 // Records that the stream deletes before they are finished do not end the iteration; see [OnLoss].
 func (g *Group) Messages(ctx context.Context) iter.Seq2[Claim, error] {
 	return func(yield func(Claim, error) bool) {

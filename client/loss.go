@@ -104,6 +104,28 @@ func (g *Group) dropLeasesOfDeletedStream() {
 	}
 }
 
+// markStreamMissing records that a running consumer has failed with notFound, unless only its group is missing.
+// The mark expires, because a broker with an outdated catalog can report an existing stream as missing.
+func (g *Group) markStreamMissing(notFound error) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.groupExists && !errors.Is(notFound, ErrGroupDeleted) {
+		g.streamMissingUntil = g.client.elapsed() + maxNotFoundRetryTimeout
+	}
+}
+
+// explainNotFound adds ErrStreamDeleted to an ErrNotFound if the stream was missing recently. If the stream is
+// recreated while the consumer retries, the broker reports only that the group is missing.
+func (g *Group) explainNotFound(err error) error {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	e, ok := errors.AsType[*Error](err)
+	if !ok || e.Code != wire.CodeNotFound || g.client.elapsed() >= g.streamMissingUntil {
+		return err
+	}
+	return &Error{Op: e.Op, Stream: e.Stream, Code: e.Code, Reason: e.Reason, Retry: RetryFatal, Err: ErrStreamDeleted}
+}
+
 // unlockAndReportLosses releases g.mu and passes the queued losses to the application.
 func (g *Group) unlockAndReportLosses() {
 	losses := g.unreportedLosses

@@ -131,7 +131,11 @@ func explainClientError(err error) *userError {
 		return p
 	}
 	if errors.Is(err, client.ErrStreamDeleted) {
-		return &userError{exitNotFound, "the subscription ended", "the stream was deleted", "`felix stream ls`"}
+		summary := "the subscription ended"
+		if e, ok := errors.AsType[*client.Error](err); ok && strings.HasPrefix(e.Op, "group") {
+			summary = "the consumer ended"
+		}
+		return &userError{exitNotFound, summary, "the stream was deleted", "`felix stream ls`"}
 	}
 	if errors.Is(err, client.ErrGroupDeleted) {
 		return &userError{
