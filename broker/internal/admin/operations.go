@@ -250,7 +250,8 @@ var operationGroups = []operationGroup{{
 			search reads a limited amount per request, so a page can be empty and still have a
 			~next_cursor~. With the header ~Accept: text/event-stream~, the response is a stream
 			of server-sent events that carries the newest records once per second and skips
-			records that do not fit.`,
+			records that do not fit. A cursor keeps the direction of its scan; repeat ~shard~,
+			~key~ and ~find~ with it.`,
 		query: []parameter{
 			{"shard", "integer", "Reads only this shard."},
 			{"offset", "integer", `Starts at this offset. If the stream has several shards,

@@ -240,10 +240,11 @@ func TestScanPositionsOfARecreatedStreamAreRejected(t *testing.T) {
 	s.create("orders", 1, true)
 	s.fill("orders", 5, "old")
 	cursor := decode[api.RecordPage](t, s.want(200, list, "")).NextCursor
+	forwardCursor := decode[api.RecordPage](t, s.want(200, list+"&offset=0", "")).NextCursor
 	wantStatus := func(status int) {
 		t.Helper()
 		s.want(status, list+"&cursor="+cursor, "")
-		s.want(status, list+"&offset=0&cursor="+cursor, "")
+		s.want(status, list+"&offset=0&cursor="+forwardCursor, "")
 		s.want(status, list, "", "Last-Event-ID", cursor)
 	}
 	wantStatus(200)
@@ -251,6 +252,20 @@ func TestScanPositionsOfARecreatedStreamAreRejected(t *testing.T) {
 	s.create("orders", 1, true)
 	s.fill("orders", 8, "new")
 	wantStatus(400)
+}
+
+func TestScanCursorKeepsItsDirection(t *testing.T) {
+	t.Parallel()
+	s, list := newTestBroker(t), "GET "+streams+"orders/records?limit=2"
+	s.create("orders", 1, true)
+	s.fill("orders", 10, "x")
+	get := func(query string) api.RecordPage { return decode[api.RecordPage](t, s.want(200, list+query, "")) }
+	for _, start := range []string{"&offset=0", "&time=1999-01-01T00:00:00Z"} {
+		if page := get("&cursor=" + get(start).NextCursor); page.Items[0].Offset != 2 || page.RemainingRecords != 6 {
+			t.Errorf("second page of %s: %+v", start, page)
+		}
+		s.want(400, list+start+"&cursor="+get("").NextCursor, "")
+	}
 }
 
 func TestSearchStopsAtScanLimits(t *testing.T) {

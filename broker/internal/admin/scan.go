@@ -31,6 +31,9 @@ const (
 	maxPageBytes = 512 << 10
 )
 
+// forwardCursorPrefix marks the cursor of a forward scan.
+const forwardCursorPrefix = "f_"
+
 // A recordScan collects one page of records from one or more shards of a stream, merged by append time.
 // Consecutive pages contain each record exactly once and keep the order within each shard. The
 // order across shards is exact unless the scan reaches one of its limits.
@@ -64,7 +67,7 @@ type shardScan struct {
 }
 
 // newScan creates a scan from the query parameters "shard", "key", "find", "limit", "cursor", and
-// either "offset" or "time". Given an offset or a time, the scan runs forward from that position.
+// either "offset" or "time". Given an offset, a time or a forward cursor, the scan runs forward from that position.
 // Otherwise it runs backward from the end of the stream, and stops at the offsets encoded in
 // lastEventID, if any. A key does not select a shard, because publishers may choose any shard for it.
 func newScan(stream *shard.Stream, r *http.Request, lastEventID string) (*recordScan, error) {
@@ -82,8 +85,9 @@ func newScan(stream *shard.Stream, r *http.Request, lastEventID string) (*record
 				lastSortKey: math.MinInt64, recordsPerRead: 1})
 		}
 	}
-	offset, cursor := r.FormValue("offset"), r.FormValue("cursor")
-	c.forward = offset != "" || !c.startTime.IsZero()
+	offset := r.FormValue("offset")
+	cursor, isForwardCursor := strings.CutPrefix(r.FormValue("cursor"), forwardCursorPrefix)
+	c.forward = isForwardCursor || offset != "" || !c.startTime.IsZero()
 	setStart := func(p *shardScan, o record.Offset) { p.unreadStart, p.clientChoseStart = o, true }
 	switch {
 	case (c.forward || cursor != "") && (lastEventID != "" || acceptsMediaType(r, "text/event-stream")):
@@ -94,8 +98,10 @@ func newScan(stream *shard.Stream, r *http.Request, lastEventID string) (*record
 		err = fmt.Errorf("offsets are per shard and the stream has %d shards; specify the shard", len(c.shards))
 	case lastEventID != "":
 		err = c.parseOffsets(lastEventID, setStart)
-	case cursor != "" && c.forward:
+	case isForwardCursor:
 		err = c.parseOffsets(cursor, setStart)
+	case cursor != "" && c.forward:
+		err = errors.New("the cursor belongs to a backward scan; leave out offset and time")
 	case cursor != "":
 		err = c.parseOffsets(cursor, func(p *shardScan, o record.Offset) { p.unreadEnd = o })
 	case offset != "":
@@ -168,6 +174,9 @@ func (c *recordScan) run(ctx context.Context) error {
 		}
 	}
 	cursor := c.formatOffsets(c.rewindUnsentMatches)
+	if c.forward {
+		cursor = forwardCursorPrefix + cursor
+	}
 	c.page.RemainingRecords = c.countUnread()
 	if c.page.RemainingRecords > 0 {
 		c.page.NextCursor = cursor
