@@ -10,6 +10,7 @@ import (
 
 	"felix/broker/api"
 	"felix/client"
+	"felix/netio/memnet"
 )
 
 // readStream gets a stream from the REST API.
@@ -75,5 +76,35 @@ func TestContents(t *testing.T) {
 		if ack, err := c.Publish(ctx, name, []byte("x"), client.ToShard(1)); err != nil || ack.Offset != 3 {
 			t.Errorf("%s: %+v, %v", name, ack, err)
 		}
+	}
+}
+
+func TestTrimRejectsAnOffsetBeyondTheEnd(t *testing.T) {
+	t.Parallel()
+	for name, durable := range map[string]bool{"durable": true, "in memory": false} {
+		memnet.Run(t, name, func(t *testing.T) {
+			f := newTestCluster(t, "a")
+			f.must(f.brokers["a"].CreateStream(f.ctx, StreamConfig{Name: "jobs", Shards: 2, Durable: durable}))
+			c := f.dial("a")
+			for _, shard := range []uint32{0, 0, 1} {
+				f.must(errorOf(c.Publish(f.ctx, "jobs", []byte("x"), client.ToShard(shard))))
+			}
+			for _, step := range []struct {
+				body      map[string]any
+				rejected  bool
+				remaining uint64
+			}{
+				{map[string]any{"before_offset": 3, "shard": 0}, true, 3},
+				{map[string]any{"before_offset": 2}, true, 3},
+				{map[string]any{"before_offset": 2, "shard": 0}, false, 1},
+			} {
+				err := f.call("a", "", "POST", restStreams+"/jobs/trim", step.body, nil)
+				var s api.Stream
+				f.must(f.call("a", "", "GET", restStreams+"/jobs", nil, &s))
+				if (err != nil) != step.rejected || s.Contents.Records != step.remaining {
+					t.Errorf("%v: %d records remain, error %v", step.body, s.Contents.Records, err)
+				}
+			}
+		})
 	}
 }

@@ -215,7 +215,8 @@ var operationGroups = []operationGroup{{
 		summary: "Delete the oldest records",
 		description: `Deletes the records before an offset or a time, or all records, in one
 			shard or in every shard. Offsets are not reused. The shards are trimmed one after
-			another, and the error ~incomplete~ reports how many were done.`,
+			another, and the error ~incomplete~ reports how many were done. An offset beyond the
+			end of any selected shard is rejected, and nothing is deleted.`,
 		idempotence: `Repeating the request is safe, except that ~all~ also deletes the records
 			that were published in the meantime.`,
 		request:  api.TrimRequest{},

@@ -139,6 +139,12 @@ func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
 			return
 		}
 	}
+	if body.BeforeOffset != nil {
+		if err := checkTrimOffset(ctx, shards, below); err != nil {
+			writeFailure(w, err)
+			return
+		}
+	}
 	for i, shard := range shards {
 		if err := trimShard(ctx, shard, below, micros); err != nil {
 			// A trim that timed out or lost its leader may still take effect.
@@ -149,6 +155,22 @@ func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
 		}
 	}
 	writeJSON(w, http.StatusOK, s.streamWithStatsJSON(ctx, stream))
+}
+
+// checkTrimOffset rejects an offset beyond the end of any of the shards, so that a mistyped offset deletes nothing.
+func checkTrimOffset(ctx context.Context, shards []*shard.Shard, offset record.Offset) error {
+	for _, sh := range shards {
+		end, err := sh.EndOffCore(ctx)
+		if err != nil {
+			return err
+		}
+		if offset > end {
+			return fmt.Errorf("%w: offset %d is beyond the end of shard %d, whose next offset is %d; "+
+				"give a lower offset, select another shard, or purge the stream",
+				catalog.ErrInvalid, offset, sh.Index(), end)
+		}
+	}
+	return nil
 }
 
 // trimShard deletes the oldest records of a shard. In a cluster, it first confirms the shard's
