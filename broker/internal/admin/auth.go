@@ -74,7 +74,7 @@ func (s *Server) registerRoute(pattern string, handle http.HandlerFunc) {
 	}
 	s.routes[path][method] = func(plain http.ResponseWriter, r *http.Request) {
 		guard := &guardedWriter{ResponseWriter: plain, conn: connOf(r).conn, unread: &s.unreadResponses}
-		w, caller := &auditWriter{ResponseWriter: guard}, new(callerInfo)
+		w, caller := &auditWriter{ResponseWriter: guard, isRead: method == http.MethodGet}, new(callerInfo)
 		r = r.WithContext(context.WithValue(r.Context(), callerContextKey{}, caller))
 		defer s.auditRejection(w, r, pattern)
 		w.Header().Set("Cache-Control", "no-store")

@@ -171,7 +171,10 @@ func writeFailure(w http.ResponseWriter, err error) {
 		writeError(w, http.StatusServiceUnavailable, api.CodeUnavailable,
 			"the broker is shutting down; use another broker or retry later")
 	default:
-		writeError(w, http.StatusServiceUnavailable, api.CodeUnavailable,
-			"the request did not complete ("+err.Error()+"); check whether it took effect before you retry")
+		message := "the request did not complete (" + err.Error() + ")"
+		if o, ok := w.(*auditWriter); !ok || !o.isRead {
+			message += "; check whether it took effect before you retry"
+		}
+		writeError(w, http.StatusServiceUnavailable, api.CodeUnavailable, message)
 	}
 }
