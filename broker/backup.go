@@ -170,7 +170,7 @@ func (b *Broker) backUpLaneWithRetries(ctx context.Context, w io.Writer, id uint
 // errBackupDataUnavailable reports that data of a shard became unavailable before the backup had
 // read it.
 var errBackupDataUnavailable = errors.New("is corrupt, or is compacted faster than the backup can read it; " +
-	"check /ready and try again")
+	"run `felix doctor`, and try again if it reports no corruption")
 
 // snapshotLane returns a snapshot of a local or remote lane, and a function that fetches its data.
 func (b *Broker) snapshotLane(ctx context.Context, id uint64) (*wal.Snapshot, cluster.RangeFetcher, error) {
@@ -193,7 +193,9 @@ func (b *Broker) backUpLane(ctx context.Context, w io.Writer, id uint64, moved m
 		return err
 	}
 	snapshot.Shards = slices.DeleteFunc(snapshot.Shards, moved.isOtherGeneration)
-	backup := laneBackup{w: w, id: id, fetch: fetch, starts: make(map[uint64]record.Offset)}
+	backup := laneBackup{
+		w: w, id: id, fetch: fetch, shardName: b.catalog.LogShardName, starts: make(map[uint64]record.Offset),
+	}
 	if err := backup.writeData(ctx, snapshot, b.catalog.IsChangelog); err != nil {
 		return err
 	}
@@ -212,9 +214,10 @@ func (b *Broker) backUpLane(ctx context.Context, w io.Writer, id uint64, moved m
 
 // A laneBackup writes the data frames of one lane.
 type laneBackup struct {
-	w     io.Writer
-	id    uint64
-	fetch cluster.RangeFetcher
+	w         io.Writer
+	id        uint64
+	fetch     cluster.RangeFetcher
+	shardName func(shardID uint64) string
 	// starts has an entry for each stream shard of which the lane no longer had some records. The
 	// value is the offset after the last such record.
 	starts map[uint64]record.Offset
@@ -295,7 +298,7 @@ func (lb *laneBackup) acceptTrims(snapshot, current *wal.Snapshot) error {
 }
 
 func (lb *laneBackup) unavailable(shard uint64) error {
-	return fmt.Errorf("lane %d: shard %d %w", lb.id, shard, errBackupDataUnavailable)
+	return fmt.Errorf("lane %d: %s %w", lb.id, lb.shardName(shard), errBackupDataUnavailable)
 }
 
 // ensureEmptyDir creates dir if necessary, and returns an error if it contains anything but

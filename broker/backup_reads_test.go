@@ -107,7 +107,8 @@ func (l *countedLane) newBackup(out *bytes.Buffer, fetches *int) *laneBackup {
 		}
 		return l.FetchOffCore(ranges)
 	}
-	return &laneBackup{w: out, id: 1, fetch: fetch, starts: make(map[uint64]record.Offset)}
+	name := func(uint64) string { return "the shard" }
+	return &laneBackup{w: out, id: 1, fetch: fetch, shardName: name, starts: make(map[uint64]record.Offset)}
 }
 
 func noChangelogs(uint64) bool { return false }

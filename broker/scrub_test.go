@@ -2,6 +2,9 @@ package broker
 
 import (
 	"bytes"
+	"fmt"
+	"io"
+	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -22,14 +25,7 @@ func TestScrubberRaisesProblemOnStandaloneBroker(t *testing.T) {
 	r.must(r.CreateStream(ctx, StreamConfig{Name: "orders", Durable: true}))
 	_, err := mustDial(t, r.Broker).Publish(ctx, "orders", []byte("unread record"))
 	r.must(err)
-	segments, _ := filepath.Glob(r.lanePath(0) + "/*.seg")
-	content, err := os.ReadFile(segments[0])
-	r.must(err)
-	file, err := os.OpenFile(segments[0], os.O_WRONLY, 0)
-	r.must(err)
-	_, err = file.WriteAt([]byte("U"), int64(bytes.Index(content, []byte("unread record"))))
-	r.must(err)
-	r.must(file.Close())
+	corruptUnreadRecord(r)
 
 	await := func(path, want string) {
 		t.Helper()
@@ -45,6 +41,11 @@ func TestScrubberRaisesProblemOnStandaloneBroker(t *testing.T) {
 	texts := r.store.Corruptions()
 	if len(texts) != 1 || !strings.Contains(texts[0], "offsets [0, 1)") || !strings.Contains(texts[0], "stream trim orders") {
 		t.Errorf("the corruption is described as %q", texts)
+	}
+	r.restart(1)
+	status, body := get(t, r.Broker, "/v1/tenants/default/namespaces/default/streams/orders/records?offset=0")
+	if status != http.StatusServiceUnavailable || strings.Contains(body, "took effect") {
+		t.Errorf("a read of the record returns %d: %s", status, body)
 	}
 }
 
@@ -117,5 +118,46 @@ func TestScrubberRestoresMetaFiles(t *testing.T) {
 				t.Errorf("the broker restarts with %d shards, and same identity: %v", shards, r.identity == identity)
 			}
 		})
+	}
+}
+
+// corruptUnreadRecord changes one byte of the text "unread record" in the first segment.
+func corruptUnreadRecord(r *resizedBroker) {
+	segments, _ := filepath.Glob(r.lanePath(0) + "/*.seg")
+	content, err := os.ReadFile(segments[0])
+	r.must(err)
+	file, err := os.OpenFile(segments[0], os.O_WRONLY, 0)
+	r.must(err)
+	_, err = file.WriteAt([]byte("U"), int64(bytes.Index(content, []byte("unread record"))))
+	r.must(err)
+	r.must(file.Close())
+}
+
+func TestCorruptCacheIsNamedWithoutAdviceToTrim(t *testing.T) {
+	t.Parallel()
+	r := newResizedBroker(t)
+	r.next.Log.ScrubInterval = time.Second
+	r.restart(1)
+	ctx := longContext(t)
+	r.must(mustDial(t, r.Broker).Cache("c").Put(ctx, "k", []byte("unread record"), 0))
+	r.must(mustDial(t, r.Broker).Cache("c").Put(ctx, "later", []byte("v"), 0))
+	corruptUnreadRecord(r)
+	for len(r.store.Corruptions()) == 0 {
+		r.must(ctx.Err())
+		<-time.After(10 * time.Millisecond)
+	}
+	reports := map[string]any{"scrubber": r.store.Corruptions()}
+	reports["backup"] = r.backUpLane(ctx, io.Discard, 0, nil)
+	r.restart(1)
+	reports["keys"] = nil
+	for _, err := range mustDial(t, r.Broker).Cache("c").Keys(ctx, "") {
+		reports["keys"] = err
+	}
+	reports["restart"] = r.store.Corruptions()
+	for source, report := range reports {
+		text := fmt.Sprint(report)
+		if !strings.Contains(text, "cache default/default/c") || strings.Contains(text, "trim") {
+			t.Errorf("%s: %s", source, text)
+		}
 	}
 }

@@ -51,6 +51,7 @@ type CorruptionError struct {
 	Segment   string // file name, empty when the segment is missing
 	Position  int64  // byte position in Segment
 	Reason    string
+	NoTrim    bool // operators cannot trim the shard, so the message does not advise it
 }
 
 func (e *CorruptionError) Error() string {
@@ -58,9 +59,12 @@ func (e *CorruptionError) Error() string {
 	if e.Segment != "" {
 		where = fmt.Sprintf("%s at byte %d", e.Segment, e.Position)
 	}
-	return fmt.Sprintf("wal: %s: offsets [%d, %d) are corrupt (%s, %s); "+
-		"restore the file from a backup, or trim the shard to offset %d to discard them",
-		cmp.Or(e.ShardName, defaultShardName(e.Shard)), e.From, e.To, where, e.Reason, e.To)
+	remedy := "restore the file from a backup"
+	if !e.NoTrim {
+		remedy += fmt.Sprintf(", or trim the shard to offset %d to discard them", e.To)
+	}
+	return fmt.Sprintf("wal: %s: offsets [%d, %d) are corrupt (%s, %s); %s",
+		cmp.Or(e.ShardName, defaultShardName(e.Shard)), e.From, e.To, where, e.Reason, remedy)
 }
 
 // ShardRange is a range of offsets of one shard.

@@ -50,6 +50,13 @@ func (st *State) Layout() *placement.Layout { return st.layout }
 // configured.
 func (st *State) HasUserData() bool { return st.hasAccessControl || len(st.streams) > 0 }
 
+// LogShardName is State.LogShardName for the current state.
+func (c *Catalog) LogShardName(shardID uint64) string {
+	c.stateMu.RLock()
+	defer c.stateMu.RUnlock()
+	return c.state.LogShardName(shardID)
+}
+
 // IsChangelog reports whether the log shard with the given ID is the changelog of a cache or of
 // consumer groups, as opposed to the records of a stream.
 func (c *Catalog) IsChangelog(shardID uint64) bool {

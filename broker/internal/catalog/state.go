@@ -196,6 +196,15 @@ func (st *State) ShardName(stream uint64, index uint32) string {
 	return fmt.Sprintf("shard %d of stream %d (not in the catalog)", index, stream)
 }
 
+// LogShardName returns the name, for messages, of the log shard with the given ID.
+func (st *State) LogShardName(shardID uint64) string {
+	stream, index, _ := shard.ParseStorageID(shardID &^ shard.ChangelogIDBit)
+	if shardID&shard.ChangelogIDBit != 0 {
+		return "groups and keys of " + st.ShardName(stream, index)
+	}
+	return st.ShardName(stream, index)
+}
+
 // apply applies e and returns the stream that it created and the streams that it deleted. It
 // ignores an entry whose revision was already applied. It fails only if e has an unknown op.
 func (st *State) apply(e *entry) (created *stream, deleted []*shard.Stream, err error) {

@@ -236,7 +236,7 @@ func (n *Node) updateMissingRanges(lane *placement.Lane, generation uint64, miss
 }
 
 var errNoIntactReplica = errors.New("corrupt on every replica; reads of them fail, and other records " +
-	"are still served; restore a backup, or discard them with `felix stream trim`")
+	"are still served; restore a backup, or discard a stream's records with `felix stream trim`")
 
 // markUnrecoverable gives up on missing records that no peer has, so that the replica can serve
 // without them. The peers may merely have trimmed those records. They therefore count as lost only

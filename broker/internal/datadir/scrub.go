@@ -64,23 +64,9 @@ func (s *Store) appendScrubFindings(known []corruption) []corruption {
 	if s.catalog.Layout() != nil {
 		return known
 	}
-	var streamNames map[uint64]func(index uint32) string
 	for _, lane := range s.standaloneLanes() {
 		for _, f := range lane.ScrubFindingsOffCore() {
-			if streamNames == nil {
-				streamNames = map[uint64]func(uint32) string{}
-				for stream := range s.catalog.EachStream {
-					streamNames[stream.ID] = stream.ShardName
-				}
-			}
-			id, index, isState := DecodeLogShardID(f.Shard)
-			name := fmt.Sprint("shard ", f.Shard)
-			if shardName := streamNames[id]; shardName != nil {
-				name = shardName(index)
-			}
-			if isState {
-				name = "groups and keys of " + name
-			}
+			name := s.catalog.LogShardName(f.Shard)
 			where := fmt.Sprintf("(lane %d, %s, found by the scrubber); restore the file from a backup",
 				lane.startupStats.ID, f.Segment)
 			affected := []wal.ShardRange{{Shard: f.Shard, To: f.To}}

@@ -478,7 +478,7 @@ func (s *Store) reportRecovery(id uint64, r *wal.Recovered, state *catalog.State
 			"byte", r.DiscardedTail.Position, "bytes", r.DiscardedTail.Bytes)
 	}
 	for _, d := range r.Corruption {
-		text := d.Describe(func(shard uint64) string { return describeLogShard(state, shard) })
+		text := d.Describe(func(shard uint64) string { return state.LogShardName(shard) })
 		s.log.Error("log: found corruption; reads of the lost records fail, and all other records are served",
 			"corruption", text)
 		s.corruptions = append(s.corruptions, corruption{text, d.Shards})
@@ -493,15 +493,6 @@ func DecodeLogShardID(number uint64) (stream uint64, index uint32, isState bool)
 	id := number &^ shard.ChangelogIDBit
 	stream, index, _ = shard.ParseStorageID(id)
 	return stream, index, id != number
-}
-
-// describeLogShard returns a human-readable name for a shard number of the log.
-func describeLogShard(state *catalog.State, number uint64) string {
-	stream, index, isState := DecodeLogShardID(number)
-	if isState {
-		return "groups and keys of " + state.ShardName(stream, index)
-	}
-	return state.ShardName(stream, index)
 }
 
 // StreamName returns the name that identifies a stream in health reports.

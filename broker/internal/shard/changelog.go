@@ -617,6 +617,7 @@ func (cl *changelog) readError(err error) error {
 		return removed
 	}
 	if found, ok := errors.AsType[*wal.CorruptionError](err); ok {
+		found.NoTrim = true
 		return cl.lane.corruptionError(found, cl.displayName())
 	}
 	return err

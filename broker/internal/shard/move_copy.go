@@ -203,7 +203,7 @@ func (c *Copy) gapError(gap wal.MissingRange) error {
 	gap.To = 0
 	err := fmt.Errorf("offset %d is unreadable in lane %d", gap.From, c.source.log.lane.id)
 	if gap == c.lastGap {
-		return fmt.Errorf("%w: %w; see `felix doctor`, and trim the shard beyond the corruption", ErrCannotCopy, err)
+		return fmt.Errorf("%w: %w; see `felix doctor` for the corruption and its remedy", ErrCannotCopy, err)
 	}
 	c.lastGap = gap
 	return err

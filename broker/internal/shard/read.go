@@ -160,6 +160,7 @@ func (s *Shard) readError(from record.Offset, err error) error {
 		return &fanout.CursorError{Reason: record.CursorTooOld, Requested: from, Available: trimmed.Start}
 	}
 	if found, ok := errors.AsType[*wal.CorruptionError](err); ok {
+		found.NoTrim = s.stream.Config.Kind == KindCache
 		return s.log.lane.corruptionError(found, s.stream.ShardName(s.index))
 	}
 	return err
