@@ -228,7 +228,7 @@ func (g *Grants) Authorize(requirement Requirement, object Object) error {
 		requirement.AllowOperator && g.AllowedActions(ClusterObject)&TenantManage != 0:
 		return nil
 	}
-	missing := requirement.Actions.String()
+	missing := g.Unmet(requirement, object).Actions.String()
 	if requirement.AnyActionSuffices {
 		missing = formatAlternatives(requirement.Actions)
 		if bits.OnesCount64(uint64(requirement.Actions)) > 2 { // such sets have all actions of a kind of object
@@ -241,6 +241,12 @@ func (g *Grants) Authorize(requirement Requirement, object Object) error {
 	}
 	return fmt.Errorf("%w: %s lacks %s on %s; %s can grant it (felix access grant)",
 		ErrForbidden, g.Principal, missing, object, grantor)
+}
+
+// Unmet returns the requirement without the actions that the grants allow on the object.
+func (g *Grants) Unmet(requirement Requirement, object Object) Requirement {
+	requirement.Actions &^= g.AllowedActions(object)
+	return requirement
 }
 
 // FormatActionAndObject formats the requirement as arguments for `felix access why`: its first action,
