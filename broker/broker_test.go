@@ -547,3 +547,33 @@ func TestMetricsOfGroupsAndCaches(t *testing.T) {
 		}
 	}
 }
+
+func TestMissingCacheIsEmptyUntilFirstWrite(t *testing.T) {
+	r := newResizedBroker(t)
+	r.restart(1)
+	ctx := testContext(t)
+	cache := mustDial(t, r.Broker).Cache("c")
+	_, _, err := cache.Get(ctx, "k")
+	r.must(err)
+	_, _, err = cache.Counter(ctx, "k")
+	r.must(err)
+	_, err = cache.Delete(ctx, "k")
+	r.must(err)
+	_, _, err = cache.DeleteIf(ctx, "k", 1)
+	r.must(err)
+	_, _, err = cache.DeleteCounter(ctx, "k")
+	r.must(err)
+	for key, err := range cache.Keys(ctx, "") {
+		t.Errorf("Keys yields %q, %v", key, err)
+	}
+	for counter, err := range cache.Counters(ctx, "") {
+		t.Errorf("Counters yields %v, %v", counter, err)
+	}
+	for range r.catalog.Caches().EachStream {
+		t.Error("the cache was created")
+	}
+	r.must(mustDial(t, r.Broker).Cache("c").Put(ctx, "k", []byte("v"), 0))
+	if value, _, err := cache.Get(ctx, "k"); string(value) != "v" {
+		t.Errorf("Get returns %q, %v after a put by another client", value, err)
+	}
+}

@@ -23,6 +23,9 @@ import (
 // each write is applied once. A write fails with ErrOutcomeUnknown if the context ends while the
 // write is in flight, or if the broker has lost its deduplication state, as an in-memory cache does
 // when the broker restarts.
+//
+// If the broker auto-creates caches, a put, an add or a watch creates a missing cache. Until then,
+// reads and deletes treat the cache as empty.
 type Cache struct {
 	client *Client
 	name   string
@@ -43,6 +46,9 @@ func (c *Client) Cache(name string) *Cache { return &Cache{client: c, name: name
 // or restored from a backup, so PutIf never accepts a version from an earlier cache of the same
 // name.
 func (k *Cache) Get(ctx context.Context, key string) (value []byte, version Offset, err error) {
+	if empty, err := k.awaitsCreation(ctx); empty || err != nil {
+		return nil, Absent, err
+	}
 	m := &wire.CacheGet{CacheKey: k.wireKey(key), HasRequestID: true}
 	v, err := sendCacheRequest[*wire.CacheValue](k, ctx, key, request{message: m,
 		requestID: &m.RequestID, retryMode: retryIdempotent})
@@ -109,6 +115,9 @@ func (k *Cache) Delete(ctx context.Context, key string) (old []byte, err error) 
 // DeleteIf removes a key only if it still has the given version. ok reports whether the key was
 // removed, and current is the key's version after the call. A version mismatch is not an error.
 func (k *Cache) DeleteIf(ctx context.Context, key string, version Offset) (current Offset, ok bool, err error) {
+	if empty, err := k.awaitsCreation(ctx); empty || err != nil {
+		return Absent, false, err
+	}
 	m := &wire.CacheDeleteIf{CacheKey: k.wireKey(key), Version: version}
 	return k.writeIf(ctx, key, request{message: m, requestID: &m.RequestID})
 }
@@ -158,6 +167,9 @@ func (k *Cache) AddWithTTL(ctx context.Context, key string, delta int64, ttl tim
 // Counter returns the value of a counter. ok is false if the counter was never written, was deleted
 // or has expired.
 func (k *Cache) Counter(ctx context.Context, key string) (sum int64, ok bool, err error) {
+	if empty, err := k.awaitsCreation(ctx); empty || err != nil {
+		return 0, false, err
+	}
 	m := &wire.CounterGet{CacheKey: k.wireKey(key)}
 	v, err := sendCacheRequest[*wire.CounterValue](k, ctx, key, request{
 		message: m, requestID: &m.RequestID, requiredFeatures: wire.FeatureCounters, retryMode: retryIdempotent,
@@ -171,6 +183,9 @@ func (k *Cache) Counter(ctx context.Context, key string) (sum int64, ok bool, er
 // DeleteCounter removes a counter and returns its last value. ok is false if the counter did not
 // exist, which is not an error. A value with the same key is not affected.
 func (k *Cache) DeleteCounter(ctx context.Context, key string) (sum int64, ok bool, err error) {
+	if empty, err := k.awaitsCreation(ctx); empty || err != nil {
+		return 0, false, err
+	}
 	m := &wire.CounterDelete{CacheKey: k.wireKey(key)}
 	v, err := sendCacheRequest[*wire.CounterValue](k, ctx, key, request{
 		message: m, requestID: &m.RequestID, requiredFeatures: wire.FeatureCounterLifecycle,
@@ -204,6 +219,9 @@ func (k *Cache) Counters(ctx context.Context, prefix string) iter.Seq2[CounterEn
 
 // listCounters yields the counters of all shards, until yield returns false or a request fails.
 func (k *Cache) listCounters(ctx context.Context, prefix string, yield func(CounterEntry, error) bool) error {
+	if empty, err := k.awaitsCreation(ctx); empty || err != nil {
+		return err
+	}
 	const op = "counter list"
 	target, err := k.getCacheState()
 	if err != nil {
@@ -247,6 +265,14 @@ func (k *Cache) listCounters(ctx context.Context, prefix string, yield func(Coun
 // ends the iteration.
 func (k *Cache) Keys(ctx context.Context, prefix string) iter.Seq2[string, error] {
 	return func(yield func(string, error) bool) {
+		empty, err := k.awaitsCreation(ctx)
+		if err != nil {
+			yield("", err)
+			return
+		}
+		if empty {
+			return
+		}
 		for change, err := range k.Watch(ctx, WatchOptions{Prefix: prefix, Retained: true}) {
 			if errors.As(err, new(*GapError)) {
 				continue // The listing of a shard was interrupted and starts again.
@@ -276,6 +302,50 @@ func (k *Cache) wireScope() wire.CacheScope {
 
 func (k *Cache) wireKey(key string) wire.CacheKey {
 	return wire.CacheKey{CacheScope: k.wireScope(), Key: key}
+}
+
+// Exists reports whether the cache exists. Like any read, it creates a missing cache only if the
+// broker's auto_create_on_read setting is on.
+func (k *Cache) Exists(ctx context.Context) (bool, error) {
+	if _, err := k.getCacheState(); err != nil {
+		return false, err
+	}
+	view, err := k.lookUp(ctx)
+	return err == nil && view.Shards > 0, err
+}
+
+// awaitsCreation reports whether the cache is missing and a write would create it. It sends no request
+// once the client has seen the cache, because a deleted cache is not auto-created again.
+func (k *Cache) awaitsCreation(ctx context.Context) (bool, error) {
+	t, err := k.getCacheState()
+	if err != nil || t.route.Load() != nil || t.knownShardCount.Load() > 0 {
+		return false, err
+	}
+	view, err := k.lookUp(ctx)
+	return err == nil && view.Creatable, err
+}
+
+// lookUp requests the shard count without creating the cache. Unlike a route fetch, it never joins a
+// request that is in flight, whose response could miss a write that has completed since.
+func (k *Cache) lookUp(ctx context.Context) (*wire.CacheShardsView, error) {
+	const op = "route"
+	return retry(k.client, ctx, retryIdempotent, op, k.name, func(ctx context.Context) (*wire.CacheShardsView, error) {
+		ctx, cancel := context.WithTimeout(ctx, k.client.config.RetryTimeout)
+		defer cancel()
+		conn, err := k.client.entryBroker.getConn(ctx)
+		if err != nil {
+			return nil, err
+		}
+		m, err := conn.query(ctx, op, k.name, &wire.CacheShards{CacheScope: k.wireScope(), NoCreate: true})
+		view, ok := m.(*wire.CacheShardsView)
+		if !ok {
+			return &wire.CacheShardsView{}, err
+		}
+		if view.Rejection.HasCode {
+			return nil, brokerError(op, k.name, &view.Rejection)
+		}
+		return view, nil
+	})
 }
 
 // getCacheState validates the name of the cache and returns its routing state.

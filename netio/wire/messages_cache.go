@@ -309,6 +309,7 @@ func (m *CounterValue) encodeOrDecode(f *fieldCodec) {
 type CacheShards struct {
 	CacheScope
 	RequestID uint64
+	NoCreate  bool // do not auto-create a missing cache; needs FeatureExtendedResponses
 }
 
 func (m *CacheShards) MessageType() string { return TypeCacheShards }
@@ -316,6 +317,7 @@ func (m *CacheShards) MessageType() string { return TypeCacheShards }
 func (m *CacheShards) encodeOrDecode(f *fieldCodec) {
 	m.CacheScope.encodeOrDecode(f)
 	uintField(f, "request_id", &m.RequestID)
+	f.optionalBoolField("no_create", &m.NoCreate)
 }
 
 // CacheShardsView is the response to CacheShards.
@@ -325,6 +327,7 @@ type CacheShardsView struct {
 	// Rejection explains why a missing cache could not be created. It is valid if its HasCode field is set, and
 	// needs FeatureExtendedResponses.
 	Rejection Error
+	Creatable bool // the cache is missing, and a write would create it; needs FeatureExtendedResponses
 }
 
 func (m *CacheShardsView) MessageType() string { return TypeCacheShardsView }
@@ -332,6 +335,7 @@ func (m *CacheShardsView) MessageType() string { return TypeCacheShardsView }
 func (m *CacheShardsView) encodeOrDecode(f *fieldCodec) {
 	uintField(f, "shards", &m.Shards)
 	uintField(f, "request_id", &m.RequestID)
+	f.optionalBoolField("creatable", &m.Creatable)
 	f.optionalStringField("message", &m.Rejection.Message)
 	m.Rejection.encodeOrDecodeErrorFields(f)
 }

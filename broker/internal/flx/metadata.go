@@ -79,8 +79,17 @@ func (h *metadataHandler) handleStreamShards(m *wire.StreamShards) error {
 func (h *metadataHandler) handleCacheShards(m *wire.CacheShards) error {
 	st := h.stream
 	view := &wire.CacheShardsView{RequestID: m.RequestID}
-	s, rejected := st.router.resolve(&st.request.requiredPermissions, nil,
-		[]byte(m.TenantID), []byte(m.Namespace), []byte(m.Cache))
+	tenant, namespace, name := []byte(m.TenantID), []byte(m.Namespace), []byte(m.Cache)
+	var s *shard.Stream
+	var futureShards uint32
+	var err error
+	if m.NoCreate && st.features.Has(wire.FeatureExtendedResponses) {
+		s, futureShards, err = st.session.ResolveExisting(&st.request.requiredPermissions, nil, tenant, namespace, name)
+	} else {
+		s, err = st.session.Resolve(&st.request.requiredPermissions, nil, tenant, namespace, name)
+	}
+	view.Creatable = futureShards > 0
+	rejected := rejectionFor(err)
 	switch {
 	case rejected == nil:
 		view.Shards = uint32(len(s.Shards()))

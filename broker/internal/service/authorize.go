@@ -40,7 +40,7 @@ func (s *Session) Authorize(required *rbac.Requirement, object rbac.Object) erro
 		return err
 	}
 	if err := grants.Authorize(*required, object); err != nil {
-		return s.rejectForbidden(err.Error(), required, object)
+		return s.rejectForbidden(err.Error(), new(grants.Unmet(*required, object)), object)
 	}
 	return nil
 }
@@ -192,7 +192,7 @@ func (s *Session) Lookup(
 		if whole == "" {
 			return nil, errorf(KindInvalid, "invalid name %s/%s", TruncateName(namespace), TruncateName(name))
 		}
-		return nil, s.rejectForbidden(err.Error(), required, object)
+		return nil, s.rejectForbidden(err.Error(), new(grants.Unmet(*required, object)), object)
 	}
 	isCache := required.ObjectKind == "cache"
 	if !cached || last.isCache != isCache {
@@ -273,7 +273,7 @@ func (s *Session) Resolve(
 	return created, nil // it was deleted in the meantime, which its shards will report
 }
 
-// ResolveExisting is like Resolve for a request that must not create a stream, so that a mistyped
+// ResolveExisting is like Resolve for a request that must not create a stream or cache, so that a mistyped
 // name is an error. With Config.AutoCreateOnRead it is the same as Resolve. If the stream is missing
 // but a publish would create it, futureShards is the shard count that it would get.
 func (s *Session) ResolveExisting(
@@ -287,17 +287,22 @@ func (s *Session) ResolveExisting(
 	if found != nil || err != nil {
 		return found, 0, err
 	}
-	found, futureShards, err = s.service.streamCatalog.PreviewStream(s.catalogContext(),
+	kind := "stream"
+	isCache := required.ObjectKind == "cache"
+	if isCache {
+		kind = "cache"
+	}
+	found, futureShards, err = s.service.catalogOf(isCache).PreviewStream(s.catalogContext(),
 		string(tenant), string(namespace), string(name))
 	_, atLimit := errors.AsType[*catalog.LimitError](err)
 	if err != nil && !atLimit {
 		return nil, 0, err
 	}
 	if found == nil {
-		return nil, futureShards, NotFound("stream", string(tenant), string(namespace), string(name))
+		return nil, futureShards, NotFound(kind, string(tenant), string(namespace), string(name))
 	}
 	// Look the stream up again to record the epoch that LastAuthorizedEpoch returns.
-	s.lookupCache.set(found, false, tenant, namespace, name)
+	s.lookupCache.set(found, isCache, tenant, namespace, name)
 	_, err = s.Lookup(required, part, tenant, namespace, name)
 	if err != nil {
 		return nil, 0, err
