@@ -153,7 +153,7 @@ func (a *app) cacheClientCommand(use, short string, args cobra.PositionalArgs, f
 			}
 			defer c.Close()
 			if cmd.Annotations[createsCacheAnnotation] == "" {
-				if err := a.checkCacheExists(cmd, args[0]); err != nil {
+				if err := a.checkCacheExists(cmd, c, args[0]); err != nil {
 					return err
 				}
 				return run(cmd, c.Cache(args[0]), args)
@@ -180,16 +180,23 @@ func allowCacheCreation(cmd *cobra.Command) {
 	cmd.Long += "\nA missing cache is created, unless the broker's auto_create setting is off."
 }
 
-// checkCacheExists returns an error if the admin listener reports that the cache does not exist. Any request on
-// the client port would create it. Like checkAutoCreate, it passes if the admin listener is unavailable.
-func (a *app) checkCacheExists(cmd *cobra.Command, name string) error {
+// checkCacheExists returns an error if the cache does not exist, because the client would treat it as empty.
+// It prefers the admin listener, whose errors have more detail.
+func (a *app) checkCacheExists(cmd *cobra.Command, c *client.Client, name string) error {
 	ctx, cancel := context.WithTimeout(cmd.Context(), time.Second)
 	defer cancel()
 	err := a.getResource(ctx, a.newAdminClient(cmd, readAccess), "cache", name, nil)
-	if p, ok := errors.AsType[*userError](err); ok && p.exitCode == exitNotFound {
+	if p, ok := errors.AsType[*userError](err); err == nil || ok && p.exitCode == exitNotFound {
 		return err
 	}
-	return nil
+	exists, err := c.Cache(name).Exists(cmd.Context())
+	if err != nil || exists {
+		return err
+	}
+	return &userError{
+		exitNotFound, fmt.Sprintf("cache %q was not found", name), "it was never created, or it was deleted",
+		"`felix cache ls`",
+	}
 }
 
 func (a *app) cacheGetCommand() *cobra.Command {
@@ -285,20 +292,37 @@ func putConflictError(args []string, currentVersion client.Offset) error {
 func (a *app) cacheDeleteCommand() *cobra.Command {
 	cmd := a.cacheClientCommand("del CACHE KEY", "Delete a key", requireArgCount(2, 2, "a cache and a key"), "table json yaml",
 		func(cmd *cobra.Command, c *client.Cache, args []string) error {
-			old, err := c.Delete(cmd.Context(), args[1])
+			deleted, err := deleteCacheKey(cmd.Context(), c, args[1])
 			if err != nil {
 				return err
 			}
 			text := "deleted %s from cache %s\n"
-			if old == nil {
+			if !deleted {
 				text = "key %s does not exist in cache %s\n"
 			}
 			return a.printDataOrText(struct {
 				Deleted bool `json:"deleted"`
-			}{old != nil}, text, args[1], args[0])
+			}{deleted}, text, args[1], args[0])
 		})
 	cmd.Aliases = []string{"delete"}
 	return cmd
+}
+
+// deleteCacheKey deletes a key and reports whether it existed. The result of Cache.Delete does not distinguish an
+// absent value from an unreadable value. A key in a corrupt shard may have existed, and counts as deleted.
+func deleteCacheKey(ctx context.Context, c *client.Cache, key string) (deleted bool, err error) {
+	_, version, err := c.Get(ctx, key)
+	if errors.Is(err, client.ErrForbidden) {
+		version, deleted, err = c.DeleteIf(ctx, key, client.Absent) // The mismatch returns the current version.
+	}
+	for err == nil && !deleted && version != client.Absent {
+		version, deleted, err = c.DeleteIf(ctx, key, version)
+	}
+	if errors.Is(err, client.ErrStorage) {
+		_, err = c.Delete(ctx, key)
+		return err == nil, err
+	}
+	return deleted, err
 }
 
 func (a *app) cacheKeysCommand() *cobra.Command {

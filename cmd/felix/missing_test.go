@@ -64,3 +64,37 @@ func TestCommandsDoNotCreateMissingObjects(t *testing.T) {
 	u.run(exitOK, "subscription reset jobs report --to latest --create")
 	u.run(exitOK, "subscription reset jobs report --to earliest")
 }
+
+func TestCacheCommandsReportMissingCacheWithoutAdminListener(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, broker.Config{})
+	u := user{t: t, environ: f.environ}
+	for _, line := range []string{
+		"cache get typo1 k", "cache del typo2 k", "cache keys typo3",
+		"counter get typo4 k", "counter del typo5 k", "counter ls typo6",
+	} {
+		u.run(exitNotFound, "%s --admin 127.0.0.1:1", line)
+	}
+	if list := u.run(exitOK, "cache ls"); strings.Contains(list, "typo") {
+		t.Errorf("caches were created:\n%s", list)
+	}
+}
+
+func TestCacheCommandsWithOnlyWritePermission(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, broker.Config{})
+	u := user{t: t, environ: f.environ}
+	keyFile := t.TempDir() + "/key"
+	u.run(exitOK, "cache put c k v")
+	socket := f.broker.ReadyInfo().AdminSocket
+	u.run(exitOK, "key create writer --role cache.write --cache c --out %s --admin %s", keyFile, socket)
+	for _, want := range []string{"deleted k", "key k does not exist"} {
+		if got := u.run(exitOK, "cache del c k --key-file %s", keyFile); !strings.Contains(got, want) {
+			t.Errorf("cache del printed %q, want %q", got, want)
+		}
+	}
+	_, _, got := runCommand(t.Context(), u.environ, "", "counter", "add", "c", "n", "1", "--key-file", keyFile)
+	if !strings.Contains(got, "lacks cache.read on") {
+		t.Errorf("counter add printed %q", got)
+	}
+}
