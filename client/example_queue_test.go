@@ -241,6 +241,20 @@ func ExampleCache_Keys() {
 	// Output: [team-a/ann team-a/bob]
 }
 
+// A missing cache reads as empty, so only Exists reveals a mistyped name.
+func ExampleCache_Exists() {
+	ctx, c, stop := connect()
+	defer stop()
+	if err := c.Cache("users").Put(ctx, "ann", nil, 0); err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println(c.Cache("users").Exists(ctx))
+	fmt.Println(c.Cache("usres").Exists(ctx))
+	// Output:
+	// true <nil>
+	// false <nil>
+}
+
 // Commit writes an event and the resulting state changes atomically.
 func ExampleClient_Commit() {
 	ctx, c, stop := connect()
