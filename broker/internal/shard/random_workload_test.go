@@ -31,8 +31,8 @@ type workload struct {
 	stop  atomic.Bool // tells the workers to stop
 
 	mu    sync.Mutex
-	log   []workResult           // guarded by mu
-	acked map[record.Offset]bool // guarded by mu
+	log   []workResult          // guarded by mu
+	acked map[record.Offset]int // the index in log of each record's ack; guarded by mu
 }
 
 // A workResult is the response to one request of a worker.
@@ -69,19 +69,34 @@ func (m *workload) open(d durable) {
 	m.jobs.stream.SetSettings(Settings{Retention: Retention{SettledGroups: "g"}})
 }
 
-func (m *workload) recordResult(e workResult) {
+// isDeliveredAfterAck reports whether a poll that began after the first n results has delivered an acked record.
+// A worker can stall before it records its poll, while its lease expires and another worker acks a later attempt.
+func (m *workload) isDeliveredAfterAck(o record.Offset, attempts uint16, n int) bool {
+	ack, isAcked := m.acked[o]
+	resetsAttempts := func(e workResult) bool { return e.settled == GroupDeadLetter && e.offset == o }
+	return isAcked && (ack < n || attempts >= m.log[ack].attempts && !slices.ContainsFunc(m.log[n:], resetsAttempts))
+}
+
+func (m *workload) resultCount() int {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return len(m.log)
+}
+
+// recordResult checks and stores the result of a request that began after the first n results.
+func (m *workload) recordResult(e workResult, n int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.log = append(m.log, e)
 	for _, run := range e.claims {
 		for o := run.From; o < run.To; o++ {
-			if m.acked[o] {
+			if m.isDeliveredAfterAck(o, run.Attempts, n) {
 				m.t.Errorf("%s: record %d was acked and is delivered as attempt %d", m.name, o, run.Attempts)
 			}
 		}
 	}
 	for o := e.offset; o < e.to && e.settled == GroupAck && !e.unknown && !e.skipped; o++ {
-		m.acked[o] = true
+		m.acked[o] = len(m.log) - 1
 	}
 }
 
@@ -295,9 +310,10 @@ func (m *workload) run(disk *faultfs.Disk, seed uint64, cuts int) (all []powerCu
 		rng := rand.New(rand.NewPCG(seed, uint64(i)))
 		wg.Go(func() {
 			for !m.stop.Load() && !m.t.Failed() {
+				n := m.resultCount()
 				e := work(rng)
 				e.worker = i
-				m.recordResult(e)
+				m.recordResult(e, n)
 				if e.unknown {
 					return
 				}
@@ -504,7 +520,7 @@ func (m *workload) verifyRecovery(d durable, cut powerCut, rng *rand.Rand) {
 		}
 	})
 	d.wal.FS = cut.disk
-	j := &workload{t: m.t, name: m.name, log: m.log, acked: map[record.Offset]bool{}}
+	j := &workload{t: m.t, name: m.name, log: m.log, acked: map[record.Offset]int{}}
 	j.open(d)
 	cut.disk.OnOp(nil)
 	mu.Lock()
@@ -549,7 +565,7 @@ func TestPowerCutsUnderMixedWorkload(t *testing.T) {
 			FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10,
 			CompactionDelay: time.Microsecond, PurgeAfter: 20 * time.Millisecond,
 		}}
-		m := &workload{t: t, acked: map[record.Offset]bool{}}
+		m := &workload{t: t, acked: map[record.Offset]int{}}
 		rng := rand.New(rand.NewPCG(seed, 2))
 		for run := range uint64(6) {
 			m.name = fmt.Sprintf("seed %d, life %d", seed, run)
