@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 	"felix/wal"
 )
 
@@ -22,8 +22,8 @@ type movedShards map[uint64]catalog.ShardLocation
 
 // isOtherGeneration reports whether a lane's log is an obsolete or unfinished copy of a shard.
 func (m movedShards) isOtherGeneration(log wal.SnapshotShard) bool {
-	stream, index, generation := shard.ParseStorageID(log.ID)
-	return m[shard.StorageID(stream, index, 0)].Generation != generation
+	stream, index, generation := model.ParseStorageID(log.ID)
+	return m[model.StorageID(stream, index, 0)].Generation != generation
 }
 
 // backedUpLanes maps each lane that a backup has written to the moved shards of which its file has the

@@ -11,7 +11,7 @@ import (
 	"testing"
 
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 	"felix/broker/rbac"
 )
 
@@ -45,8 +45,8 @@ func socketClient(b *Broker) *http.Client {
 func TestBrokerWithoutQuorumRejectsCatalogCommands(t *testing.T) {
 	t.Parallel()
 	f := newTestCluster(t, "a", "b", "c")
-	stream := func(name string, shards uint32) shard.StreamConfig {
-		return shard.StreamConfig{
+	stream := func(name string, shards uint32) model.StreamConfig {
+		return model.StreamConfig{
 			Tenant: DefaultName, Namespace: DefaultName, Name: name, Shards: shards,
 		}
 	}
@@ -122,7 +122,7 @@ func TestLeaderWithoutQuorumRejectsTrim(t *testing.T) {
 	f := newTestCluster(t, "a", "b", "c")
 	names := []string{"durable", "memory"}
 	for _, name := range names {
-		f.must(f.brokers["a"].catalog.CreateStreamWithParents(f.ctx, shard.StreamConfig{
+		f.must(f.brokers["a"].catalog.CreateStreamWithParents(f.ctx, model.StreamConfig{
 			Tenant: DefaultName, Namespace: DefaultName, Name: name, Shards: 1, Durable: name == "durable",
 		}))
 	}

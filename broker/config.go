@@ -17,6 +17,7 @@ import (
 	"felix/broker/internal/auth"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/flx"
+	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/fanout"
@@ -63,15 +64,15 @@ type (
 	// Catalog is a broker's metadata store. It is not part of the stable API; see Broker.Catalog.
 	Catalog = catalog.Catalog
 	// StreamConfig is the configuration with which Broker.CreateStream creates a stream or a cache.
-	StreamConfig = shard.StreamConfig
+	StreamConfig = model.StreamConfig
 	// StreamKind distinguishes streams, work queues and caches.
-	StreamKind = shard.Kind
+	StreamKind = model.Kind
 	// Routing selects how a record's key is mapped to a shard.
 	Routing = record.Routing
 	// Consistency is the consistency level of a stream: leader or quorum.
-	Consistency = shard.Consistency
+	Consistency = model.Consistency
 	// DeliveryGuarantee is the delivery guarantee of a stream: at least once or at most once.
-	DeliveryGuarantee = shard.Delivery
+	DeliveryGuarantee = model.Delivery
 	// StreamPatch lists the settings that Catalog.PatchStream changes.
 	StreamPatch = catalog.Patch
 	// An OverflowPolicy determines how a record is handled when a subscriber's queue is full.
@@ -80,7 +81,7 @@ type (
 	// its default. BudgetBytes must be zero, because the broker derives it from MemoryBudget.
 	DeliveryLimits = fanout.Limits
 	// Retention limits the age and size of the records that a stream keeps.
-	Retention = shard.Retention
+	Retention = model.Retention
 	// GroupLimits restricts consumer groups: their number, leases, attempts and dead letters.
 	GroupLimits = shard.GroupLimits
 	// An FsyncMode determines when a record of a durable stream is acknowledged and delivered.
@@ -91,9 +92,9 @@ type (
 
 // The values of StreamKind.
 const (
-	KindStream = shard.KindStream
-	KindQueue  = shard.KindQueue
-	KindCache  = shard.KindCache
+	KindStream = model.KindStream
+	KindQueue  = model.KindQueue
+	KindCache  = model.KindCache
 )
 
 // The values of Routing.
@@ -104,14 +105,14 @@ const (
 
 // The values of Consistency.
 const (
-	ConsistencyLeader = shard.ConsistencyLeader
-	ConsistencyQuorum = shard.ConsistencyQuorum
+	ConsistencyLeader = model.ConsistencyLeader
+	ConsistencyQuorum = model.ConsistencyQuorum
 )
 
 // The values of DeliveryGuarantee.
 const (
-	AtLeastOnce = shard.AtLeastOnce
-	AtMostOnce  = shard.AtMostOnce
+	AtLeastOnce = model.AtLeastOnce
+	AtMostOnce  = model.AtMostOnce
 )
 
 // The values of FsyncMode.

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/client"
 	"felix/wal/record"
@@ -183,7 +184,7 @@ func TestPollOfAnAddedShardInheritsKeyOrder(t *testing.T) {
 	for _, r := range []*shard.GroupRequest{poll, describe} {
 		s.must(shard.DoGroupsOffCore(s.ctx, stream.Shards()[3:], []*shard.GroupRequest{r}))
 	}
-	if poll.Outcome != shard.Succeeded || len(poll.Claims) > 0 || describe.Info.KeyBlocked == 0 {
+	if poll.Outcome != model.Succeeded || len(poll.Claims) > 0 || describe.Info.KeyBlocked == 0 {
 		t.Errorf("poll: %v with the claims %v; group: %+v", poll.Outcome, poll.Claims, describe.Info)
 	}
 }

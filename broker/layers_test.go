@@ -35,20 +35,21 @@ netio/wire:            wal/record
 netio/kafkabatch:      core/poison wal/record
 netio/udp:
 netio/sockets:         netio/udp
-netio/memnet:          netio/sockets netio/udp
+netio/memnet:          netio/udp netio/sockets
 netio/tcp:             core/poison netio/sockets
 netio/flow:            core/poison
-netio:                 affinity/platform core netio/flow netio/sockets netio/tcp netio/udp
-fanout:                core core/poison wal/record netio/wire netio/flow
-replicate:             core wal wal/record
+netio:                 affinity/platform core netio/udp netio/sockets netio/tcp netio/flow
+fanout:                core/poison core wal/record netio/wire netio/flow
+replicate:             core wal/record wal
 replicate/placement:   wal replicate
 replicate/balance:
-replicate/peer:        core/poison netio/flow netio/sockets netio/tcp replicate
-client:                core/poison wal/record netio/flow netio/sockets netio/tcp netio/udp netio/wire
+replicate/peer:        core/poison netio/sockets netio/tcp netio/flow replicate
+client:                core/poison wal/record netio/wire netio/udp netio/sockets netio/tcp netio/flow
 client/interop:
 broker/rbac:           wal/record
 broker/health:         wal/record broker/rbac
 broker/api:            broker/rbac broker/health
+~model:                wal/record wal fanout
 ~quota:                netio/flow
 ~fair:
 ~auth:                 netio/flow broker/rbac broker/api ~quota ~fair
@@ -56,40 +57,39 @@ broker/api:            broker/rbac broker/health
 ~queue:                wal/record
 ~cache:                core/poison wal/record netio/flow
 ~clocks:               wal/record
-~shard:                core core/poison wal wal/record fanout netio/flow replicate ~quota ~queue ~cache ~clocks
-~catalog:              core wal wal/record fanout replicate replicate/placement broker/rbac broker/health ~fair
-                       ~shard
-                       netio/flow ~quota
+~shard:                core/poison core wal/record wal netio/flow fanout replicate ~model ~quota ~queue ~cache
+                       ~clocks
+~catalog:              core wal/record wal netio/flow fanout replicate replicate/placement broker/rbac
+                       broker/health ~model ~quota ~fair ~shard
 ~mover:                ~shard ~catalog
 ~mover/movetest:       ~catalog
-~cluster:              wal wal/record replicate replicate/placement replicate/peer broker/health broker/api
-                       ~clocks ~shard ~catalog
+~cluster:              wal/record wal replicate replicate/placement replicate/peer broker/health broker/api
+                       ~model ~clocks ~shard ~catalog
 ~balancer:             wal/record replicate/placement replicate/balance broker/health ~shard ~catalog ~cluster
-~datadir:              affinity/platform core wal wal/record replicate broker/health ~shard ~catalog
+~datadir:              affinity/platform core wal/record wal replicate broker/health ~model ~shard ~catalog
 ~coordinator/classic:  wal/record
 ~coordinator/consumer: wal/record
-~coordinator:          wal/record netio/flow ~quota ~cache ~shard ~catalog ~coordinator/classic
+~coordinator:          wal/record netio/flow ~model ~quota ~cache ~shard ~catalog ~coordinator/classic
                        ~coordinator/consumer
-~service:              core core/poison wal wal/record netio/flow fanout broker/rbac broker/health ~quota ~auth
-                       ~shard ~catalog
-~flx:                  core core/poison wal wal/record netio netio/flow netio/udp netio/wire fanout broker/rbac
-                       netio/sockets broker/health ~quota ~shard ~catalog ~cluster ~service
-~kafka:                core core/poison wal wal/record netio netio/flow netio/kafkabatch fanout broker/rbac
-                       broker/health ~quota ~shard ~catalog ~cluster ~service ~coordinator ~coordinator/classic
-                       ~coordinator/consumer
-~admin:                affinity/machine affinity/platform core wal wal/record netio/wire fanout replicate
-                       replicate/placement broker/rbac broker/health broker/api ~auth ~auth/jwks ~shard
-                       netio/flow netio/sockets ~quota ~fair ~catalog ~cluster ~service
-~monitor:              affinity/machine affinity/platform core wal wal/record fanout replicate/placement
-                       netio/flow broker/health ~quota ~shard ~catalog ~cluster ~datadir ~service ~flx ~mover
-                       netio/sockets ~balancer ~kafka ~coordinator
+~service:              core/poison core wal/record wal netio/flow fanout broker/rbac broker/health ~model ~quota
+                       ~auth ~shard ~catalog
+~flx:                  core/poison core wal/record wal netio/wire netio/udp netio/sockets netio/flow netio
+                       fanout broker/rbac broker/health ~model ~quota ~shard ~catalog ~cluster ~service
+~kafka:                core/poison core wal/record wal netio/kafkabatch netio/flow netio fanout broker/rbac
+                       broker/health ~model ~quota ~shard ~catalog ~cluster ~coordinator/classic
+                       ~coordinator/consumer ~coordinator ~service
+~admin:                affinity/platform affinity/machine core wal/record wal netio/wire netio/sockets
+                       netio/flow fanout replicate replicate/placement broker/rbac broker/health broker/api
+                       ~model ~quota ~fair ~auth ~auth/jwks ~shard ~catalog ~cluster ~service
+~monitor:              affinity/platform affinity/machine core wal/record wal netio/sockets fanout
+                       replicate/placement broker/health ~quota ~shard ~catalog ~mover ~cluster ~balancer
+                       ~datadir ~coordinator ~service ~flx ~kafka
 ~requestfuzz:
-~storage:              affinity/platform wal broker/api ~shard ~catalog ~cluster ~datadir
-broker:                affinity affinity/machine affinity/platform core wal wal/record netio netio/udp
-                       netio/wire fanout replicate/placement replicate/peer broker/rbac broker/health
-                       broker/api ~auth ~auth/jwks ~shard ~catalog ~cluster ~datadir ~service ~flx ~admin
-                       netio/sockets ~quota ~fair ~monitor ~storage ~mover
-                       ~balancer ~kafka ~coordinator ~coordinator/consumer ~clocks
+~storage:              affinity/platform wal broker/api ~model ~shard ~catalog ~cluster ~datadir
+broker:                affinity/platform affinity affinity/machine core wal/record wal netio/udp netio/sockets
+                       netio fanout replicate/placement replicate/peer broker/rbac broker/health broker/api
+                       ~model ~quota ~auth ~auth/jwks ~clocks ~shard ~catalog ~mover ~cluster ~balancer ~datadir
+                       ~coordinator/consumer ~coordinator ~service ~flx ~kafka ~admin ~monitor ~storage
 broker/brokertest:     netio/sockets broker
 client/clienttest:     affinity/platform netio/memnet client broker broker/brokertest
 client/examples:
@@ -103,13 +103,13 @@ client/examples/eventsourcing: client
 client/examples/requestreply:  client
 client/examples/embedded:      client broker
 perf:
-perf/load:             affinity affinity/platform client broker/api broker
+perf/load:             affinity/platform affinity client broker/api broker
 perf/compare:          perf/load
 cmd/internal/clidoc:
 cmd/internal/settings: broker
 cmd/felixd:            affinity broker/api broker cmd/internal/settings
 cmd/felix/top:         broker/health
-cmd/felix:             affinity affinity/machine affinity/platform wal wal/record netio/wire client broker/rbac
+cmd/felix:             affinity/platform affinity affinity/machine wal/record wal netio/wire client broker/rbac
                        broker/health broker/api broker perf/load cmd/internal/settings cmd/felix/top
 docs:
 `

@@ -15,6 +15,7 @@ import (
 	"felix/broker/internal/coordinator/consumer"
 	"felix/broker/internal/datadir"
 	"felix/broker/internal/flx"
+	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
@@ -744,7 +745,7 @@ var allLimits = []Limit{
 	{Unit: "shards", Default: "131072",
 		Description: "shards of all streams and caches",
 		AtLimit:     "limit_exceeded"},
-	{Unit: "shards", Default: strconv.Itoa(shard.MaxShards),
+	{Unit: "shards", Default: strconv.Itoa(model.MaxShards),
 		Description: "shards of one stream or cache; the shard count of a stream can grow, and that of a cache is fixed",
 		AtLimit:     "invalid_request"},
 	{Unit: "streams", Default: "1024",
@@ -756,7 +757,7 @@ var allLimits = []Limit{
 	{Unit: unitBytes, Default: strconv.Itoa(record.MaxStreamNameBytes),
 		Description: "length of the name of a stream or Kafka topic",
 		AtLimit:     "invalid_request"},
-	{Unit: unitBytes, Default: strconv.Itoa(shard.MaxTopicConfigBytes),
+	{Unit: unitBytes, Default: strconv.Itoa(model.MaxTopicConfigBytes),
 		Description: "names and values of the Kafka topic settings that are stored with a stream",
 		AtLimit:     "INVALID_CONFIG"},
 	{Unit: "items", Default: "10000",

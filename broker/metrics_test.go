@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"felix/broker/health"
+	"felix/broker/internal/model"
 	"felix/broker/internal/monitor"
 	"felix/broker/internal/shard"
 	"felix/client"
@@ -54,7 +55,7 @@ func startWithStreams(t testing.TB, streams int) *Broker {
 			continue
 		}
 		must(b.CreateStream(ctx, StreamConfig{Name: name, Durable: true, Shards: 2}))
-		must(b.CreateStream(ctx, StreamConfig{Name: "of-" + name, Kind: shard.KindCache}))
+		must(b.CreateStream(ctx, StreamConfig{Name: "of-" + name, Kind: model.KindCache}))
 		s, err := b.catalog.Stream(DefaultName, DefaultName, name)
 		must(err)
 		must(shard.DoGroupsOffCore(ctx, s.Shards(), []*shard.GroupRequest{

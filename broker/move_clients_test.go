@@ -13,7 +13,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/datadir"
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 	"felix/client"
 	"felix/netio/memnet"
 )
@@ -30,7 +30,7 @@ func TestCallsAndWatchesFollowMoves(t *testing.T) {
 	f := newTwoCoreBroker(t)
 	b, c := f.brokers["a"], f.dial("a")
 	f.must(c.CreateStream(f.ctx, "calls", client.StreamOptions{}))
-	cache := shard.StreamConfig{Tenant: "default", Namespace: "default", Name: "keys", Kind: shard.KindCache, Durable: true}
+	cache := model.StreamConfig{Tenant: "default", Namespace: "default", Name: "keys", Kind: model.KindCache, Durable: true}
 	f.must(b.catalog.CreateStreamWithParents(f.ctx, cache))
 
 	ctx, cancel := context.WithCancel(f.ctx)

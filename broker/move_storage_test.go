@@ -11,6 +11,7 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/datadir"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/storage"
 	"felix/client"
@@ -58,7 +59,7 @@ func TestRebuildFindsMovesThatTheDescriptionLacks(t *testing.T) {
 			f.must(errorOf(c.Publish(f.ctx, "numbers", []byte("before"))))
 			s := f.findStream(b, "numbers")
 			first := s.Shards()[0]
-			description, _, _, err := b.store.Logs()[first.LaneID()].ReadSnapshotSlotOffCore(first.ID(), shard.SlotDescription)
+			description, _, _, err := b.store.Logs()[first.LaneID()].ReadSnapshotSlotOffCore(first.ID(), model.SlotDescription)
 			f.must(err)
 			move(f, b, s)
 			synctest.Wait()
@@ -99,8 +100,8 @@ func TestForcedCompactionReportsMovingShard(t *testing.T) {
 		memnet.Run(t, name, func(t *testing.T) {
 			f := newTwoCoreBroker(t)
 			b, c := f.brokers["a"], f.dial("a")
-			f.must(b.catalog.CreateStreamWithParents(f.ctx, shard.StreamConfig{
-				Tenant: "default", Namespace: "default", Name: "keys", Kind: shard.KindCache, Durable: true,
+			f.must(b.catalog.CreateStreamWithParents(f.ctx, model.StreamConfig{
+				Tenant: "default", Namespace: "default", Name: "keys", Kind: model.KindCache, Durable: true,
 			}))
 			for range 2 {
 				f.must(c.Cache("keys").Put(f.ctx, "key", make([]byte, 64<<10), 0))

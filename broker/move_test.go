@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/mover/movetest"
 	"felix/broker/internal/shard"
 	"felix/client"
@@ -44,7 +45,7 @@ func (f *testCluster) awaitNoObsoleteCopies(b *Broker, name string, lanes uint64
 	f.await("the old copies are deleted", func() bool {
 		for id := range lanes {
 			for _, stored := range shard.FindLane(b.shardHosts, id).Log().SnapshotOffCore().Shards {
-				stream, index, generation := shard.ParseStorageID(stored.ID)
+				stream, index, generation := model.ParseStorageID(stored.ID)
 				if stream == s.ID && generation != s.Shards()[index].Placement().Generation {
 					return false
 				}
@@ -89,7 +90,7 @@ func (f *testCluster) keepPublishing(c *client.Client, stream string, options ..
 func testMovesUnderLoad(f *testCluster, lanes uint64) {
 	b, c := f.brokers["a"], f.dial("a")
 	f.must(c.CreateStream(f.ctx, "numbers", client.StreamOptions{}))
-	cache := shard.StreamConfig{Tenant: "default", Namespace: "default", Name: "keys", Kind: shard.KindCache, Durable: true}
+	cache := model.StreamConfig{Tenant: "default", Namespace: "default", Name: "keys", Kind: model.KindCache, Durable: true}
 	f.must(b.catalog.CreateStreamWithParents(f.ctx, cache))
 	sub, err := c.Subscribe(f.ctx, "numbers", client.FromEarliest())
 	f.must(err)

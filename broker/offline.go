@@ -3,7 +3,7 @@ package broker
 import (
 	"felix/affinity/platform"
 	"felix/broker/internal/datadir"
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 )
 
 // This file has the functions for tools that work on a data directory while no broker is running.
@@ -35,6 +35,6 @@ func LogShard(number uint64) (stream uint64, index uint32, isState bool) {
 // LogShardMove returns the number of the move that has created the copy of a shard which the log stores
 // under the given number, or 0 for the original. While a shard moves, two lanes have a copy of it.
 func LogShardMove(number uint64) uint32 {
-	_, _, generation := shard.ParseStorageID(number)
+	_, _, generation := model.ParseStorageID(number)
 	return generation
 }

@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 	"felix/client"
 )
 
@@ -55,7 +55,7 @@ func (f *testCluster) deletionCases(c *client.Client) []deletionCase {
 		}
 	}
 	const streams = "default/namespaces/default/streams/"
-	create := func(config shard.StreamConfig) {
+	create := func(config model.StreamConfig) {
 		config.Namespace, config.Shards, config.Durable = DefaultName, 1, true
 		f.must(f.brokers["a"].catalog.CreateStreamWithParents(ctx, config))
 	}
@@ -90,7 +90,7 @@ func (f *testCluster) deletionCases(c *client.Client) []deletionCase {
 			return func() { rest("DELETE", "default/namespaces/default/caches/deleted", "") }
 		}},
 		{"<deleted tenant>", func(marker string) func() {
-			create(shard.StreamConfig{Tenant: "other", Name: "s"})
+			create(model.StreamConfig{Tenant: "other", Name: "s"})
 			f.must(errorOf(f.dial("a", client.WithTenant("other")).Publish(ctx, "s", []byte(marker))))
 			return func() { rest("DELETE", "other", "") }
 		}},
@@ -107,7 +107,7 @@ func (f *testCluster) deletionCases(c *client.Client) []deletionCase {
 			return func() { rest("PATCH", streams+"aging", `{"retention":{"max_age_seconds":1}}`) }
 		}},
 		{"<settled>", func(marker string) func() {
-			create(shard.StreamConfig{Tenant: DefaultName, Name: "jobs", Retention: shard.Retention{SettledGroups: "workers"}})
+			create(model.StreamConfig{Tenant: DefaultName, Name: "jobs", Retention: model.Retention{SettledGroups: "workers"}})
 			publish("jobs", marker)
 			g, m := claim("jobs")
 			return func() { f.must(g.Ack(ctx, m)) }

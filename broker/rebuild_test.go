@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 	"felix/client"
 )
 
@@ -21,7 +21,7 @@ func TestRebuildCatalog(t *testing.T) {
 	config := Config{DataDir: dir, Cores: 2}
 	b := mustStart(t, config)
 	for _, s := range []StreamConfig{{Name: "orders", Tenant: "shop", Shards: 3, Durable: true}, {Name: "empty", Durable: true},
-		{Name: "empty", Kind: shard.KindCache, Shards: 2, Durable: true}, {Name: "deleted", Durable: true}} {
+		{Name: "empty", Kind: model.KindCache, Shards: 2, Durable: true}, {Name: "deleted", Durable: true}} {
 		if err := b.CreateStream(ctx, s); err != nil {
 			t.Fatal(err)
 		}

@@ -24,6 +24,7 @@ import (
 	"felix/broker/internal/auth"
 	"felix/broker/internal/auth/jwks"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
@@ -392,7 +393,7 @@ func FuzzStreamBody(f *testing.F) {
 			return
 		}
 		config, err := parseStreamConfig(&request)
-		if err == nil && (config.Shards < 1 || config.Shards > shard.MaxShards || config.Retention.MaxAge < 0 || config.Retention.MaxSizeBytes < 0 || config.OnSlow == fanout.CatchUp || config.Durable) {
+		if err == nil && (config.Shards < 1 || config.Shards > model.MaxShards || config.Retention.MaxAge < 0 || config.Retention.MaxSizeBytes < 0 || config.OnSlow == fanout.CatchUp || config.Durable) {
 			t.Errorf("%s became %+v", body, config)
 		}
 	})

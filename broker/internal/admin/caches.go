@@ -6,6 +6,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 )
 
@@ -39,7 +40,7 @@ func (s *Server) createCache(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	config.Tenant, config.Namespace = r.PathValue("tenant"), r.PathValue("namespace")
-	config.Kind = shard.KindCache
+	config.Kind = model.KindCache
 	if body.DisplayName != nil {
 		config.DisplayName = *body.DisplayName
 	}

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"felix/broker/api"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 )
 
@@ -24,7 +25,7 @@ func (f *fixture) doGroupRequest(sh *shard.Shard, r shard.GroupRequest) {
 	r.Group = "g"
 	shards, requests := []*shard.Shard{sh}, []*shard.GroupRequest{&r}
 	err := shard.DoGroupsOffCore(f.t.Context(), shards, requests)
-	if err != nil || r.Outcome != shard.Succeeded {
+	if err != nil || r.Outcome != model.Succeeded {
 		f.t.Fatal(err, r.Outcome)
 	}
 }

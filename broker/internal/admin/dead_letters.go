@@ -15,6 +15,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 )
 
@@ -173,7 +174,7 @@ func (e *partEncoder) writeDeadLetter(letter *storedDeadLetter) {
 	if d.DeadLetteredMicros != 0 {
 		item.Time = time.UnixMicro(d.DeadLetteredMicros).UTC()
 	}
-	stored := &shard.Record{Payload: d.Payload, HasAttributes: d.HasAttributes, Key: d.Key}
+	stored := &model.Record{Payload: d.Payload, HasAttributes: d.HasAttributes, Key: d.Key}
 	key, headers, payload := splitRecord(stored)
 	item.RecordContent = newRecordContent(stored.Meta(), key, headers, nil)
 	item.Payload = nil

@@ -12,6 +12,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/health"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/wal/record"
@@ -149,11 +150,11 @@ func (c *groupHandler) summarizeOutcomes(requests []*shard.GroupRequest) {
 	applied, unknown := 0, 0
 	for _, r := range requests {
 		switch r.Outcome {
-		case shard.Succeeded:
+		case model.Succeeded:
 			if r.Applied || r.Op != shard.GroupSeek && r.Op != shard.GroupDelete {
 				applied++
 			}
-		case shard.OutcomeUnknown, shard.LeaderLost:
+		case model.OutcomeUnknown, model.LeaderLost:
 			unknown++
 		}
 	}

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -103,7 +104,7 @@ func TestGroups(t *testing.T) {
 		t.Helper()
 		for _, r := range requests {
 			r.Group = "g"
-			if err := shard.DoGroupsOffCore(t.Context(), []*shard.Shard{sh}, []*shard.GroupRequest{&r}); err != nil || r.Outcome != shard.Succeeded {
+			if err := shard.DoGroupsOffCore(t.Context(), []*shard.Shard{sh}, []*shard.GroupRequest{&r}); err != nil || r.Outcome != model.Succeeded {
 				t.Fatal(err, r.Outcome)
 			}
 		}

@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 )
 
@@ -61,7 +62,7 @@ func (f *fixture) claim(sh *shard.Shard, n int) *shard.GroupRequest {
 	poll := &shard.GroupRequest{Op: shard.GroupPoll, Group: "g", MaxRecords: n}
 	err := shard.DoGroupsOffCore(f.t.Context(), []*shard.Shard{sh},
 		[]*shard.GroupRequest{poll})
-	if err != nil || poll.Outcome != shard.Succeeded {
+	if err != nil || poll.Outcome != model.Succeeded {
 		f.t.Fatal(poll.Outcome, err)
 	}
 	f.t.Cleanup(poll.Release)

@@ -8,6 +8,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/replicate/placement"
@@ -179,7 +180,7 @@ func (s *Server) withShard(handle func(http.ResponseWriter, *http.Request, *shar
 // findShard returns the shard that a request names. If there is none, it writes the error response.
 func (s *Server) findShard(w http.ResponseWriter, m *api.MoveRequest) *shard.Shard {
 	view := s.config.Catalog
-	if m.Kind == shard.KindCache.Noun() {
+	if m.Kind == model.KindCache.Noun() {
 		view = view.Caches()
 	}
 	stream, err := view.Stream(m.TenantID, m.Namespace, m.Stream)

@@ -15,6 +15,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/fair"
+	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/fanout"
@@ -104,7 +105,7 @@ func (s *Server) listRecords(r *http.Request, lastID string) (any, string, error
 
 // splitRecord returns the key, headers and payload of a record. A record without its own key gets
 // the key of its batch.
-func splitRecord(r *shard.Record) (key []byte, headers record.Headers, payload []byte) {
+func splitRecord(r *model.Record) (key []byte, headers record.Headers, payload []byte) {
 	key, headers, payload = r.Split()
 	if key == nil {
 		key = r.Key
@@ -114,7 +115,7 @@ func splitRecord(r *shard.Record) (key []byte, headers record.Headers, payload [
 
 // recordJSON copies a record into its API form. It truncates the payload to maxPayloadBytes without
 // splitting a UTF-8 character.
-func recordJSON(shard uint32, r *shard.Record, maxPayloadBytes int) api.Record {
+func recordJSON(shard uint32, r *model.Record, maxPayloadBytes int) api.Record {
 	key, headers, payload := splitRecord(r)
 	item := api.Record{
 		RecordPosition: api.RecordPosition{Shard: shard, Offset: uint64(r.Offset)},

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"felix/broker/api"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/fanout"
 	"felix/wal/record"
@@ -61,7 +62,7 @@ type shardScan struct {
 	endOffset              record.Offset  // end offset of the shard when the scan began
 	unreadStart, unreadEnd record.Offset  // range of unread offsets; unreadEnd is exclusive
 	clientChoseStart       bool           // if set, requested records that were already deleted are counted
-	pendingMatches         []shard.Record // matching records not yet in the page, in scan order
+	pendingMatches         []model.Record // matching records not yet in the page, in scan order
 	lastSortKey            int64          // sort key of the last record read
 	recordsPerRead         int            // records in the next read; starts at 1, as a record can be 16 MiB
 }
@@ -223,7 +224,7 @@ func (c *recordScan) countUnread() (records uint64) {
 }
 
 // sortKey returns a sort key for r that increases in scan order.
-func (c *recordScan) sortKey(r *shard.Record) int64 {
+func (c *recordScan) sortKey(r *model.Record) int64 {
 	if c.forward {
 		return r.AppendMicros
 	}
@@ -291,7 +292,7 @@ func (c *recordScan) readShard(ctx context.Context, p *shardScan) error {
 		p.recordsPerRead = min(growth*p.recordsPerRead, shard.MaxReadRecords/len(c.shards))
 	}
 	p.lastSortKey = c.sortKey(&page[len(page)-1])
-	p.pendingMatches = slices.DeleteFunc(page, func(r shard.Record) bool {
+	p.pendingMatches = slices.DeleteFunc(page, func(r model.Record) bool {
 		key, headers, payload := splitRecord(&r)
 		if c.keyFilter != "" && string(key) != c.keyFilter {
 			return true

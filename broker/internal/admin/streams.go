@@ -12,6 +12,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/fanout"
 	"felix/wal"
@@ -187,14 +188,14 @@ func trimShard(ctx context.Context, shard *shard.Shard, beforeOffset record.Offs
 
 // parseStreamConfig converts a create request to a stream configuration. The error lists every
 // invalid field.
-func parseStreamConfig(b *api.StreamRequest) (shard.StreamConfig, error) {
-	c := shard.StreamConfig{Name: b.Stream, Shards: 1}
+func parseStreamConfig(b *api.StreamRequest) (model.StreamConfig, error) {
+	c := model.StreamConfig{Name: b.Stream, Shards: 1}
 	var problems []string
 	reject := func(format string, args ...any) { problems = append(problems, fmt.Sprintf(format, args...)) }
 	if b.Shards != nil {
 		c.Shards = *b.Shards
-		if c.Shards < 1 || c.Shards > shard.MaxShards {
-			reject("shards is %d; give a number from 1 to %d", c.Shards, shard.MaxShards)
+		if c.Shards < 1 || c.Shards > model.MaxShards {
+			reject("shards is %d; give a number from 1 to %d", c.Shards, model.MaxShards)
 		}
 	}
 	c.Durable = b.Durable != nil && *b.Durable
@@ -209,9 +210,9 @@ func parseStreamConfig(b *api.StreamRequest) (shard.StreamConfig, error) {
 	if b.Region != nil {
 		c.Region = *b.Region
 	}
-	parseEnum(reject, "kind", b.Kind, shard.ParseKind, &c.Kind, "Stream or Queue")
-	parseEnum(reject, "consistency", b.Consistency, shard.ParseConsistency, &c.Consistency, validConsistencies)
-	parseEnum(reject, "delivery", b.Delivery, shard.ParseDelivery, &c.Delivery, validDeliveries)
+	parseEnum(reject, "kind", b.Kind, model.ParseKind, &c.Kind, "Stream or Queue")
+	parseEnum(reject, "consistency", b.Consistency, model.ParseConsistency, &c.Consistency, validConsistencies)
+	parseEnum(reject, "delivery", b.Delivery, model.ParseDelivery, &c.Delivery, validDeliveries)
 	parseEnum(reject, "routing", b.Routing, record.ParseRouting, &c.Routing, "modulo or jump_hash")
 	parseSlowSubscriberPolicy(b, reject, c.Durable, &c.OnSlow)
 	c.HasOnSlow = b.OnSlow != nil
@@ -255,12 +256,12 @@ func parseStreamPatch(b *api.StreamRequest, current *shard.Stream) (catalog.Patc
 		patch.DedupWindow = new(time.Duration(*b.DedupWindowSeconds) * time.Second)
 	}
 	if b.Consistency != nil {
-		patch.Consistency = new(shard.Consistency)
-		parseEnum(reject, "consistency", b.Consistency, shard.ParseConsistency, patch.Consistency, validConsistencies)
+		patch.Consistency = new(model.Consistency)
+		parseEnum(reject, "consistency", b.Consistency, model.ParseConsistency, patch.Consistency, validConsistencies)
 	}
 	if b.Delivery != nil {
-		patch.Delivery = new(shard.Delivery)
-		parseEnum(reject, "delivery", b.Delivery, shard.ParseDelivery, patch.Delivery, validDeliveries)
+		patch.Delivery = new(model.Delivery)
+		parseEnum(reject, "delivery", b.Delivery, model.ParseDelivery, patch.Delivery, validDeliveries)
 	}
 	if b.FsyncMode != nil {
 		patch.FsyncMode = new(wal.Mode)
@@ -344,7 +345,7 @@ func parseInMemorySlowPolicy(name string) (fanout.Policy, bool) {
 
 // parseRetention validates and converts retention limits. Zero is rejected because it could mean
 // either "keep nothing" or "keep everything".
-func parseRetention(r *api.RetentionRequest, reject func(string, ...any)) (retention shard.Retention) {
+func parseRetention(r *api.RetentionRequest, reject func(string, ...any)) (retention model.Retention) {
 	if r.MaxAgeSeconds != nil {
 		const limit = 100 * 365 * 24 * 3600
 		if n := *r.MaxAgeSeconds; n == 0 || n > limit {
@@ -367,10 +368,10 @@ func parseRetention(r *api.RetentionRequest, reject func(string, ...any)) (reten
 		reject("retention sets a limit and also declares it unlimited; give only one of the two")
 	}
 	if r.UnlimitedAge {
-		retention.MaxAge = shard.UnlimitedAge
+		retention.MaxAge = model.UnlimitedAge
 	}
 	if r.UnlimitedSize {
-		retention.MaxSizeBytes = shard.UnlimitedSize
+		retention.MaxSizeBytes = model.UnlimitedSize
 	}
 	retention.SettledGroups = strings.Join(r.SettledByGroups, ",")
 	return retention
@@ -400,13 +401,13 @@ func (s *Server) streamJSON(stream *shard.Stream) api.Stream {
 	if c.Durable {
 		response.FsyncMode = settings.FsyncMode.String()
 	}
-	if r := settings.Retention; r != (shard.Retention{}) {
-		limits := r.Effective(shard.Retention{})
+	if r := settings.Retention; r != (model.Retention{}) {
+		limits := r.Effective(model.Retention{})
 		response.Retention = &api.Retention{
 			MaxAgeSeconds: uint64(limits.MaxAge / time.Second),
 			MaxSizeBytes:  uint64(limits.MaxBytes),
-			UnlimitedAge:  r.MaxAge == shard.UnlimitedAge,
-			UnlimitedSize: r.MaxSizeBytes == shard.UnlimitedSize,
+			UnlimitedAge:  r.MaxAge == model.UnlimitedAge,
+			UnlimitedSize: r.MaxSizeBytes == model.UnlimitedSize,
 		}
 		if r.SettledGroups != "" {
 			response.Retention.SettledByGroups = strings.Split(r.SettledGroups, ",")

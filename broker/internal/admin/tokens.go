@@ -13,6 +13,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/internal/auth"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/wal/record"
@@ -26,7 +27,7 @@ import (
 // present the same token concurrently, one of them loses and reads the chain again.
 
 // refreshTokenCache is the internal cache that stores the refresh token chains.
-var refreshTokenCache = shard.StreamConfig{Name: "refresh-tokens", Kind: shard.KindCache}
+var refreshTokenCache = model.StreamConfig{Name: "refresh-tokens", Kind: model.KindCache}
 
 // maxGroupsInError limits the groups that an error message lists.
 const maxGroupsInError = 32
@@ -288,9 +289,9 @@ func (s *Server) doRefreshCacheRequest(ctx context.Context, q *shard.CacheReques
 	case err != nil:
 		return err
 	// PossiblyStale means that nothing was found or applied.
-	case q.Outcome == shard.Succeeded, q.Outcome == shard.PossiblyStale:
+	case q.Outcome == model.Succeeded, q.Outcome == model.PossiblyStale:
 		return nil
-	case q.Outcome == shard.OutcomeUnknown, q.Outcome == shard.LeaderLost:
+	case q.Outcome == model.OutcomeUnknown, q.Outcome == model.LeaderLost:
 		return errors.New("store refresh token: outcome unknown after disk failure or leader change")
 	}
 	return fmt.Errorf("refresh token storage is unavailable (%v): %w", q.Outcome, errBusy)

@@ -11,6 +11,7 @@ import (
 
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/fanout"
@@ -84,7 +85,7 @@ func (f *fixture) setRetiring(retiring bool) {
 }
 
 func (f *fixture) createStream() *shard.Stream {
-	config := shard.StreamConfig{Tenant: "t", Namespace: "n", Name: "s", Shards: 4, Durable: true}
+	config := model.StreamConfig{Tenant: "t", Namespace: "n", Name: "s", Shards: 4, Durable: true}
 	f.must(f.catalog.CreateStreamWithParents(f.t.Context(), config))
 	s, err := f.catalog.Stream("t", "n", "s")
 	f.must(err)
@@ -163,7 +164,7 @@ func TestManualMoveHoldsTheStream(t *testing.T) {
 func TestInMemoryShardIsHeldUnlessItIsEmpty(t *testing.T) {
 	f := newFixture(t)
 	f.wantMovesAfter(2*time.Second, 0)
-	stream := shard.NewStream(99, shard.StreamConfig{Shards: 3})
+	stream := shard.NewStream(99, model.StreamConfig{Shards: 3})
 	for i := range 2 {
 		at := f.now + time.Duration(i)
 		f.historyOf(stream).shard(0).update(shard.Load{}, at)

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 	"felix/broker/rbac"
 )
 
@@ -84,7 +84,7 @@ func TestAccessStateSurvivesRestart(t *testing.T) {
 	_, _, err = f.CreateNamespace(ctx, "u", "n", "")
 	must(err)
 	for i, name := range []string{"wide", "s", "second"} {
-		_, _, err := f.CreateStream(ctx, shard.StreamConfig{Tenant: "u", Namespace: "n", Name: name, Shards: uint32(4 - i)})
+		_, _, err := f.CreateStream(ctx, model.StreamConfig{Tenant: "u", Namespace: "n", Name: name, Shards: uint32(4 - i)})
 		if limit, ok := errors.AsType[*LimitError](err); name == "wide" && !(ok && strings.Contains(limit.Resource, "shards")) {
 			t.Errorf("%s: %v", name, err)
 		}

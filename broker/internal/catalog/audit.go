@@ -13,6 +13,7 @@ import (
 	"sync"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/fanout"
@@ -57,8 +58,8 @@ const (
 	maxAuditTextRunes = 512
 )
 
-var auditStreamConfig = shard.StreamConfig{
-	Name: "audit", Retention: shard.Retention{MaxAge: auditMaxAge, MaxSizeBytes: auditMaxBytes},
+var auditStreamConfig = model.StreamConfig{
+	Name: "audit", Retention: model.Retention{MaxAge: auditMaxAge, MaxSizeBytes: auditMaxBytes},
 }
 
 // An Actor records who made an audited request, when, and from which network address.
@@ -150,7 +151,7 @@ func (st *State) newAuditEvent(e *entry, actor Actor) *AuditEvent {
 
 // auditSettings returns a stream's settings under their REST API keys. Empty strings and zero
 // limits are omitted.
-func auditSettings(cfg *shard.StreamConfig, s shard.Settings) map[string]any {
+func auditSettings(cfg *model.StreamConfig, s model.Settings) map[string]any {
 	all := map[string]any{
 		"shards": cfg.Shards, "durable": cfg.Durable, "on_slow": s.OnSlow.String(), "display_name": s.DisplayName,
 		"max_age_seconds": int64(s.Retention.MaxAge.Seconds()), "max_size_bytes": s.Retention.MaxSizeBytes,
@@ -158,10 +159,10 @@ func auditSettings(cfg *shard.StreamConfig, s shard.Settings) map[string]any {
 		"max_lag_seconds": int64(s.MaxLag.Seconds()), "dedup_window_seconds": int64(s.DedupWindow.Seconds()),
 		"max_message_bytes": int64(s.MaxMessageBytes),
 	}
-	if s.Retention.MaxAge == shard.UnlimitedAge {
+	if s.Retention.MaxAge == model.UnlimitedAge {
 		all["max_age_seconds"] = "unlimited"
 	}
-	if s.Retention.MaxSizeBytes == shard.UnlimitedSize {
+	if s.Retention.MaxSizeBytes == model.UnlimitedSize {
 		all["max_size_bytes"] = "unlimited"
 	}
 	if s.TopicConfig != "" {
@@ -191,7 +192,7 @@ type auditBuffer struct {
 
 	// flushLock is a mutex whose acquisition can be canceled (capacity 1). It guards the fields below.
 	flushLock        chan struct{}
-	appendDone       <-chan shard.Outcome   // receives the result of the append in flight; nil if none
+	appendDone       <-chan model.Outcome   // receives the result of the append in flight; nil if none
 	isInCurrentBatch func(*AuditEvent) bool // reports whether an event is part of that append
 	flushedRevision  uint64                 // revision of the newest journaled event flushed by this node
 }
@@ -453,7 +454,7 @@ func (c *Catalog) FlushAudit(ctx context.Context) error {
 		select {
 		case outcome := <-t.appendDone:
 			t.appendDone = nil
-			if outcome != shard.Appended {
+			if outcome != model.Appended {
 				return fmt.Errorf("append to the audit stream: %v", outcome)
 			}
 		case <-ctx.Done():

@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 )
 
 func startAuditedFixture(t *testing.T) (*fixture, Config) {
@@ -43,13 +43,13 @@ func TestEachChangeIsAuditedOnce(t *testing.T) {
 		f.stop()
 		f.start(cfg)
 	}
-	check(t, "create", f.CreateStreamWithParents(ctx, shard.StreamConfig{Tenant: "t", Namespace: "n", Name: "s"}), nil)
+	check(t, "create", f.CreateStreamWithParents(ctx, model.StreamConfig{Tenant: "t", Namespace: "n", Name: "s"}), nil)
 	want := "create_tenant create_namespace create_stream"
 	for i, compacted := range []bool{false, true, false} {
 		restart(compacted)
 		f.Audit(AuditEvent{Tenant: "t", Action: "note"})
 		check(t, "trail", f.auditActions("t"), want+" note")
-		_, err := f.PatchStream(ctx, "t", "n", "s", Patch{Retention: &shard.Retention{MaxSizeBytes: int64(i + 1)}})
+		_, err := f.PatchStream(ctx, "t", "n", "s", Patch{Retention: &model.Retention{MaxSizeBytes: int64(i + 1)}})
 		check(t, "patch", err, nil)
 		want += " note patch_stream"
 	}

@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 	"felix/replicate"
 	"felix/replicate/balance"
 	"felix/replicate/placement"
@@ -64,7 +64,7 @@ func TestBalancerConvergesAtScale(t *testing.T) {
 	for _, class := range []struct{ streams, shards int }{{100, 256}, {500, 64}, {2000, 12}, {18_400, 1}} {
 		for range class.streams {
 			ids := st.layout.AssignShards(class.shards, st.shardCountByLane)
-			streams = append(streams, apply(&entry{Op: opCreateStream, ShardLanes: ids, Config: &shard.StreamConfig{
+			streams = append(streams, apply(&entry{Op: opCreateStream, ShardLanes: ids, Config: &model.StreamConfig{
 				Tenant: "t", Namespace: "n", Name: fmt.Sprint("stream", len(streams)), Shards: uint32(class.shards), Durable: true,
 			}}))
 			bytes, traffic := rng.ExpFloat64()*(256<<20), rng.ExpFloat64()*(64<<10)
@@ -95,7 +95,7 @@ func TestBalancerConvergesAtScale(t *testing.T) {
 			apply(&entry{
 				Op: opFinishMove, StreamID: target.ID,
 				Move: &Move{Shard: index, Generation: generation, FromLane: uint64(s.Lane), ToLane: uint64(m.ToLane)},
-				Placements: map[uint32]shard.Placement{index: {
+				Placements: map[uint32]model.Placement{index: {
 					Generation: generation, LastMove: generation, Revision: st.revision + 1, HashSeed: rng.Uint64(), TermBase: 1,
 				}},
 			})

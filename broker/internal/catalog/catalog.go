@@ -13,6 +13,7 @@ import (
 	"github.com/puzpuzpuz/xsync/v3"
 
 	"felix/broker/internal/fair"
+	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/fanout"
@@ -72,12 +73,12 @@ type Config struct {
 // loop.
 type Catalog struct {
 	*sharedState
-	kind shard.Kind // KindCache if the stream methods operate on caches; see Caches
+	kind model.Kind // KindCache if the stream methods operate on caches; see Caches
 }
 
 // Caches returns a view of the same catalog in which the stream methods (Stream, Streams, Resolve
 // and so on) operate on caches instead of streams.
-func (c *Catalog) Caches() *Catalog { return &Catalog{c.sharedState, shard.KindCache} }
+func (c *Catalog) Caches() *Catalog { return &Catalog{c.sharedState, model.KindCache} }
 
 // sharedState holds the data that a Catalog shares with its Caches view.
 type sharedState struct {
@@ -138,7 +139,7 @@ type sharedState struct {
 // loops start. On a standalone broker it recovers the shards from the lanes, which blocks on the
 // disk. It panics if cfg is invalid.
 func New(cfg Config) *Catalog {
-	if len(cfg.Hosts) == 0 || cfg.AutoCreateShards > shard.MaxShards {
+	if len(cfg.Hosts) == 0 || cfg.AutoCreateShards > model.MaxShards {
 		panic(fmt.Sprintf("BUG: catalog: invalid Config: %d hosts, AutoCreateShards %d", len(cfg.Hosts), cfg.AutoCreateShards))
 	}
 	setDefault(&cfg.AutoCreateShards, 1)
@@ -442,7 +443,7 @@ func combineHashes(tenant, namespace, stream uint64) uint64 {
 }
 
 // hashName returns a stream's key in the name index. It must match the key that Resolve computes.
-func (c *Catalog) hashName(cfg *shard.StreamConfig) uint64 {
+func (c *Catalog) hashName(cfg *model.StreamConfig) uint64 {
 	return combineHashes(maphash.String(c.nameHashSeed, cfg.Tenant), maphash.String(c.nameHashSeed, cfg.Namespace),
 		maphash.String(c.nameHashSeed, cfg.Name))
 }
@@ -450,7 +451,7 @@ func (c *Catalog) hashName(cfg *shard.StreamConfig) uint64 {
 // matchesKind reports whether s belongs to this view of the catalog: a cache for the Caches view,
 // and a stream or queue otherwise.
 func (c *Catalog) matchesKind(s *shard.Stream) bool {
-	return (s.Config.Kind == shard.KindCache) == (c.kind == shard.KindCache)
+	return (s.Config.Kind == model.KindCache) == (c.kind == model.KindCache)
 }
 
 // EachStream calls f for every stream, in no particular order, until f returns false. It takes no
@@ -575,7 +576,7 @@ func (c *Catalog) Shards() (list []*shard.Shard) {
 	for _, tenant := range c.state.tenants.names {
 		namespaces := &c.state.tenants.byName[tenant].namespaces
 		for _, namespace := range namespaces.names {
-			for _, kind := range []shard.Kind{shard.KindCache, shard.KindStream} {
+			for _, kind := range []model.Kind{model.KindCache, model.KindStream} {
 				names := namespaces.byName[namespace].tableFor(kind)
 				for _, name := range names.names {
 					list = append(list, names.byName[name].Shards()...)

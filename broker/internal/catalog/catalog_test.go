@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/fanout"
@@ -21,7 +22,7 @@ func TestStreamsAreCreatedOnce(t *testing.T) {
 	ctx := context.Background()
 	b := (&fixture{t: t, cores: 2}).start(Config{})
 	c := b.Catalog
-	cfg := shard.StreamConfig{Tenant: "t1", Namespace: "default", Name: "updates", Shards: 4}
+	cfg := model.StreamConfig{Tenant: "t1", Namespace: "default", Name: "updates", Shards: 4}
 	if _, _, err := c.CreateStream(ctx, cfg); !errors.Is(err, ErrNotFound) {
 		t.Fatalf("without its tenant: %v", err)
 	}
@@ -66,16 +67,16 @@ func TestStreamsAreCreatedOnce(t *testing.T) {
 	if _, _, err := c.CreateTenant(ctx, "t1", "Two"); !errors.As(err, &conflict) {
 		t.Fatal(err)
 	}
-	for field, change := range map[string]func(*shard.StreamConfig){
-		"shards":      func(c *shard.StreamConfig) { c.Shards = 5 },
-		"routing":     func(c *shard.StreamConfig) { c.Routing = record.RoutingJumpHash },
-		"kind":        func(c *shard.StreamConfig) { c.Kind = shard.KindQueue },
-		"on_slow":     func(c *shard.StreamConfig) { c.OnSlow = fanout.Block },
-		"max age":     func(c *shard.StreamConfig) { c.Retention.MaxAge = time.Hour },
-		"max size":    func(c *shard.StreamConfig) { c.Retention.MaxSizeBytes = 1 },
-		"consistency": func(c *shard.StreamConfig) { c.Consistency = shard.ConsistencyQuorum },
-		"delivery":    func(c *shard.StreamConfig) { c.Delivery = shard.AtMostOnce },
-		"region":      func(c *shard.StreamConfig) { c.Region = "eu" },
+	for field, change := range map[string]func(*model.StreamConfig){
+		"shards":      func(c *model.StreamConfig) { c.Shards = 5 },
+		"routing":     func(c *model.StreamConfig) { c.Routing = record.RoutingJumpHash },
+		"kind":        func(c *model.StreamConfig) { c.Kind = model.KindQueue },
+		"on_slow":     func(c *model.StreamConfig) { c.OnSlow = fanout.Block },
+		"max age":     func(c *model.StreamConfig) { c.Retention.MaxAge = time.Hour },
+		"max size":    func(c *model.StreamConfig) { c.Retention.MaxSizeBytes = 1 },
+		"consistency": func(c *model.StreamConfig) { c.Consistency = model.ConsistencyQuorum },
+		"delivery":    func(c *model.StreamConfig) { c.Delivery = model.AtMostOnce },
+		"region":      func(c *model.StreamConfig) { c.Region = "eu" },
 	} {
 		other := cfg
 		change(&other)
@@ -91,8 +92,8 @@ func TestStreamsAreCreatedOnce(t *testing.T) {
 func TestInvalidConfigsAreRejected(t *testing.T) {
 	ctx := context.Background()
 	b := (&fixture{t: t}).start(Config{})
-	b.createStream(shard.StreamConfig{Name: "ok"})
-	for want, cfg := range map[string]shard.StreamConfig{
+	b.createStream(model.StreamConfig{Name: "ok"})
+	for want, cfg := range map[string]model.StreamConfig{
 		"no write-ahead log":        {Name: "s", Durable: true},
 		"use 1 to 1024":             {Name: "s", Shards: 1025},
 		"requires a durable stream": {Name: "s", OnSlow: fanout.CatchUp},
@@ -101,13 +102,13 @@ func TestInvalidConfigsAreRejected(t *testing.T) {
 		"kind is 7":                 {Name: "s", Kind: 7},
 		"consistency is 7":          {Name: "s", Consistency: 7},
 		"delivery is 7":             {Name: "s", Delivery: 7},
-		"use at least 1s":           {Name: "s", Retention: shard.Retention{MaxAge: time.Millisecond}},
-		"max size is -1 bytes":      {Name: "s", Retention: shard.Retention{MaxSizeBytes: -1}},
-		"has no consumer groups":    {Name: "s", Retention: shard.Retention{SettledGroups: "a"}},
-		"lists 17 consumer groups":  {Name: "s", Retention: shard.Retention{SettledGroups: "a" + strings.Repeat(",a", 16)}},
-		"group name: it is empty":   {Name: "s", Retention: shard.Retention{SettledGroups: "a,"}},
-		"does not apply to caches":  {Name: "s", Kind: shard.KindCache, Retention: shard.Retention{MaxAge: time.Hour}},
-		"cache keys map to shards":  {Name: "s", Kind: shard.KindCache, Routing: record.RoutingJumpHash},
+		"use at least 1s":           {Name: "s", Retention: model.Retention{MaxAge: time.Millisecond}},
+		"max size is -1 bytes":      {Name: "s", Retention: model.Retention{MaxSizeBytes: -1}},
+		"has no consumer groups":    {Name: "s", Retention: model.Retention{SettledGroups: "a"}},
+		"lists 17 consumer groups":  {Name: "s", Retention: model.Retention{SettledGroups: "a" + strings.Repeat(",a", 16)}},
+		"group name: it is empty":   {Name: "s", Retention: model.Retention{SettledGroups: "a,"}},
+		"does not apply to caches":  {Name: "s", Kind: model.KindCache, Retention: model.Retention{MaxAge: time.Hour}},
+		"cache keys map to shards":  {Name: "s", Kind: model.KindCache, Routing: record.RoutingJumpHash},
 		"it is empty":               {Name: ""},
 	} {
 		cfg.Tenant, cfg.Namespace = "t", "n"
@@ -116,14 +117,14 @@ func TestInvalidConfigsAreRejected(t *testing.T) {
 			t.Errorf("%q: got %v", want, err)
 		}
 	}
-	_, _, err := b.CreateStream(ctx, shard.StreamConfig{Tenant: "t", Namespace: "n", Name: "..", Durable: true, Shards: 5000})
+	_, _, err := b.CreateStream(ctx, model.StreamConfig{Tenant: "t", Namespace: "n", Name: "..", Durable: true, Shards: 5000})
 	for _, want := range []string{"use another name", "log", "5000"} {
 		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("error does not list every problem: %v", err)
 		}
 	}
 	for _, shards := range []uint32{1, 1024} {
-		s := b.createStream(shard.StreamConfig{Name: fmt.Sprint("s", shards), Shards: shards})
+		s := b.createStream(model.StreamConfig{Name: fmt.Sprint("s", shards), Shards: shards})
 		check(t, "shards", len(s.Shards()), int(shards))
 	}
 	check(t, "streams", b.Counts().Streams, 3)
@@ -179,7 +180,7 @@ func TestEnsureStreamAutoCreates(t *testing.T) {
 			t.Fatal(err)
 		}
 		check(t, "revision after a rejection", c.state.revision, revision)
-		if _, created, err := c.CreateStream(ctx, shard.StreamConfig{Tenant: "t1", Namespace: "default", Name: "explicit"}); !created || err != nil {
+		if _, created, err := c.CreateStream(ctx, model.StreamConfig{Tenant: "t1", Namespace: "default", Name: "explicit"}); !created || err != nil {
 			t.Fatal(err)
 		}
 		if err := c.DeleteStream(ctx, "t1", "default", "s"); err != nil {
@@ -191,7 +192,7 @@ func TestEnsureStreamAutoCreates(t *testing.T) {
 		if _, err := c.EnsureStream(ctx, "t1", "default", "another"); err != nil {
 			t.Fatal(err)
 		}
-		back, created, err := c.CreateStream(ctx, shard.StreamConfig{Tenant: "t1", Namespace: "default", Name: "s"})
+		back, created, err := c.CreateStream(ctx, model.StreamConfig{Tenant: "t1", Namespace: "default", Name: "s"})
 		if err != nil || !created || back == s || back.ID == s.ID || back.ID <= s.ID {
 			t.Fatal(back, created, err)
 		}
@@ -246,17 +247,17 @@ func TestCacheAndStreamMayShareAName(t *testing.T) {
 	f := &fixture{t: t, dir: t.TempDir(), journal: &memoryJournal{}}
 	cfg := Config{AutoCreate: true, AutoCreateDurable: true}
 	f.start(cfg)
-	stream := f.createStream(shard.StreamConfig{Name: "x"})
-	named := f.createStream(shard.StreamConfig{Name: "x", Kind: shard.KindCache, Shards: 3, Durable: true, DisplayName: "X"})
+	stream := f.createStream(model.StreamConfig{Name: "x"})
+	named := f.createStream(model.StreamConfig{Name: "x", Kind: model.KindCache, Shards: 3, Durable: true, DisplayName: "X"})
 	used, err := f.Caches().EnsureStream(ctx, "t", "n", "used")
 	if err != nil {
 		t.Fatal(err)
 	}
-	check(t, "kind", used.Config.Kind, shard.KindCache)
+	check(t, "kind", used.Config.Kind, model.KindCache)
 	if _, err := f.Caches().PatchStream(ctx, "t", "n", "x", Patch{DisplayName: ptr("Y")}); err != nil {
 		t.Fatal(err)
 	}
-	if _, _, err := f.CreateStream(ctx, shard.StreamConfig{Tenant: "t", Namespace: "n", Name: "x", Kind: shard.KindCache,
+	if _, _, err := f.CreateStream(ctx, model.StreamConfig{Tenant: "t", Namespace: "n", Name: "x", Kind: model.KindCache,
 		Durable: true, Shards: 2}); err == nil || !strings.Contains(err.Error(), `cache "t/n/x" exists with shards 3, not 2`) {
 		t.Fatal(err)
 	}
@@ -316,7 +317,7 @@ func TestOneTenantCannotPushOutOtherTombstones(t *testing.T) {
 	var g tombstones
 	g.add("good/n/s")
 	for i := range maxTombstones {
-		g.add(tombstoneKey(shard.KindCache, fmt.Sprint("greedy/n/", i)))
+		g.add(tombstoneKey(model.KindCache, fmt.Sprint("greedy/n/", i)))
 	}
 	check(t, "has the other tenant's name", g.has("good/n/s"), true)
 	check(t, "names", len(g.names()), maxTombstones/2)
@@ -348,14 +349,14 @@ func TestCatalogLimits(t *testing.T) {
 	}
 	_, _, err = c.CreateNamespace(ctx, "t0", "n9", "")
 	limit("namespaces", err)
-	_, _, err = c.CreateStream(ctx, shard.StreamConfig{Tenant: "t0", Namespace: "n0", Name: "wide", Shards: 11})
+	_, _, err = c.CreateStream(ctx, model.StreamConfig{Tenant: "t0", Namespace: "n0", Name: "wide", Shards: 11})
 	limit("shards of all streams", err)
 	for i := range 4 {
-		if _, _, err := c.CreateStream(ctx, shard.StreamConfig{Tenant: "t0", Namespace: "n0", Name: fmt.Sprint("s", i)}); err != nil {
+		if _, _, err := c.CreateStream(ctx, model.StreamConfig{Tenant: "t0", Namespace: "n0", Name: fmt.Sprint("s", i)}); err != nil {
 			t.Fatal(err)
 		}
 	}
-	_, _, err = c.CreateStream(ctx, shard.StreamConfig{Tenant: "t0", Namespace: "n0", Name: "s9"})
+	_, _, err = c.CreateStream(ctx, model.StreamConfig{Tenant: "t0", Namespace: "n0", Name: "s9"})
 	limit("streams", err)
 	if err := c.DeleteTenant(ctx, "t0"); err != nil {
 		t.Fatal(err)
@@ -369,7 +370,7 @@ func TestListsAreSortedAndPaged(t *testing.T) {
 	var want []string
 	for i := range 25 {
 		name := fmt.Sprintf("s%02d", i*7%25)
-		b.createStream(shard.StreamConfig{Name: name})
+		b.createStream(model.StreamConfig{Name: name})
 		want = append(want, name)
 	}
 	slices.Sort(want)
@@ -417,19 +418,19 @@ func TestListsAreSortedAndPaged(t *testing.T) {
 func TestPatchStreamChangesSettings(t *testing.T) {
 	ctx := context.Background()
 	b := (&fixture{t: t}).start(Config{})
-	s := b.createStream(shard.StreamConfig{Name: "s"})
+	s := b.createStream(model.StreamConfig{Name: "s"})
 	block, catchUp := fanout.Block, fanout.CatchUp
 	revision := b.state.revision
 	got, err := b.PatchStream(ctx, "t", "n", "s", Patch{OnSlow: &block})
 	if err != nil || got != s {
 		t.Fatal(err)
 	}
-	check(t, "settings", s.Settings(), shard.Settings{OnSlow: fanout.Block})
+	check(t, "settings", s.Settings(), model.Settings{OnSlow: fanout.Block})
 	if _, err := b.PatchStream(ctx, "t", "n", "s", Patch{OnSlow: &block}); err != nil {
 		t.Fatal(err)
 	}
 	check(t, "revision after no change", b.state.revision, revision+1)
-	for _, p := range []Patch{{OnSlow: &catchUp}, {Retention: &shard.Retention{MaxAge: 1}}} {
+	for _, p := range []Patch{{OnSlow: &catchUp}, {Retention: &model.Retention{MaxAge: 1}}} {
 		if _, err := b.PatchStream(ctx, "t", "n", "s", p); !errors.Is(err, ErrInvalid) {
 			t.Fatal(err)
 		}
@@ -438,7 +439,7 @@ func TestPatchStreamChangesSettings(t *testing.T) {
 		t.Fatal(err)
 	}
 	// A repeated create is compared with the patched settings.
-	cfg := shard.StreamConfig{Tenant: "t", Namespace: "n", Name: "s", OnSlow: fanout.Block}
+	cfg := model.StreamConfig{Tenant: "t", Namespace: "n", Name: "s", OnSlow: fanout.Block}
 	if _, created, err := b.CreateStream(ctx, cfg); created || err != nil {
 		t.Fatal(created, err)
 	}
@@ -457,7 +458,7 @@ func TestPatchStreamChangesSettings(t *testing.T) {
 func TestShardsAreAssignedEvenly(t *testing.T) {
 	for _, cores := range []int{1, 2, 3, 4} {
 		b := (&fixture{t: t, cores: cores}).start(Config{})
-		wide := b.createStream(shard.StreamConfig{Name: "wide", Shards: 48})
+		wide := b.createStream(model.StreamConfig{Name: "wide", Shards: 48})
 		owned := make([]int, cores)
 		for _, s := range wide.Shards() {
 			owned[s.Owner()]++
@@ -468,7 +469,7 @@ func TestShardsAreAssignedEvenly(t *testing.T) {
 		clear(owned)
 		const streams = 400
 		for i := range streams {
-			owned[b.createStream(shard.StreamConfig{Name: fmt.Sprint("s", i)}).Shards()[0].Owner()]++
+			owned[b.createStream(model.StreamConfig{Name: fmt.Sprint("s", i)}).Shards()[0].Owner()]++
 		}
 		for _, n := range owned {
 			if n < streams/cores*3/4 || n > streams/cores*5/4 {
@@ -481,7 +482,7 @@ func TestShardsAreAssignedEvenly(t *testing.T) {
 // A deletion stops waiting for the event loops when its context ends, and still completes.
 func TestDeleteReturnsWhenContextIsCanceled(t *testing.T) {
 	b := (&fixture{t: t}).start(Config{})
-	s := b.createStream(shard.StreamConfig{Name: "s"}).Shards()[0]
+	s := b.createStream(model.StreamConfig{Name: "s"}).Shards()[0]
 	b.publish(s, 1)
 	release, busy := make(chan struct{}), make(chan struct{})
 	if err := b.group.Loop(s.Owner()).PostOffCore(core.Func(func(*core.Loop) { close(busy); <-release })); err != nil {
@@ -500,7 +501,7 @@ func TestDeleteReturnsWhenContextIsCanceled(t *testing.T) {
 	}
 	close(release)
 	b.runOnLoop(s, func(*core.Loop) {})
-	check(t, "outcome", b.publish(s, 1), shard.StreamDeleted)
+	check(t, "outcome", b.publish(s, 1), model.StreamDeleted)
 	if err := b.DeleteTenant(ctx, "t"); !errors.Is(err, context.Canceled) {
 		t.Fatal(err)
 	}
@@ -509,7 +510,7 @@ func TestDeleteReturnsWhenContextIsCanceled(t *testing.T) {
 
 func TestDeleteAfterEventLoopsHaveStopped(t *testing.T) {
 	b := (&fixture{t: t}).start(Config{})
-	b.createStream(shard.StreamConfig{Name: "s"})
+	b.createStream(model.StreamConfig{Name: "s"})
 	b.stop()
 	if err := b.DeleteTenant(t.Context(), "t"); err != nil {
 		t.Fatal(err)
@@ -539,7 +540,7 @@ func TestResolveDuringChanges(t *testing.T) {
 		})
 	}
 	for range 200 {
-		s := b.createStream(shard.StreamConfig{Name: "s", Shards: 2})
+		s := b.createStream(model.StreamConfig{Name: "s", Shards: 2})
 		check(t, "resolved", b.Resolve([]byte("t"), []byte("n"), []byte("s")), s)
 		if err := b.DeleteStream(ctx, "t", "n", "s"); err != nil {
 			t.Fatal(err)
@@ -552,7 +553,7 @@ func TestResolveDuringChanges(t *testing.T) {
 
 func TestResolveAllocatesNothing(t *testing.T) {
 	f := (&fixture{t: t}).start(Config{})
-	s := f.createStream(shard.StreamConfig{Name: "s"})
+	s := f.createStream(model.StreamConfig{Name: "s"})
 	tenant, namespace, name := []byte("t"), []byte("n"), []byte("s")
 	if n := testing.AllocsPerRun(1000, func() {
 		if f.Resolve(tenant, namespace, name) != s || f.Resolve(tenant, namespace, namespace) != nil {

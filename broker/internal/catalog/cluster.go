@@ -9,6 +9,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/replicate"
 	"felix/replicate/placement"
@@ -62,9 +63,9 @@ func (c *Catalog) LogShardName(shardID uint64) string {
 func (c *Catalog) IsChangelog(shardID uint64) bool {
 	c.stateMu.RLock()
 	defer c.stateMu.RUnlock()
-	streamID, _, _ := shard.ParseStorageID(shardID)
+	streamID, _, _ := model.ParseStorageID(shardID)
 	s := c.state.streams[streamID]
-	return shardID&shard.ChangelogIDBit != 0 || s != nil && s.Config.Kind == shard.KindCache
+	return shardID&model.ChangelogIDBit != 0 || s != nil && s.Config.Kind == model.KindCache
 }
 
 // Layout returns the cluster's current layout, or nil for a standalone broker. It never blocks. The
@@ -159,9 +160,9 @@ func (c *Catalog) openStreamInCluster(s *stream) {
 // startClusterMode opens the stream that replicates the catalog and publishes the layout and the
 // revision. The caller must already have called openStreamInCluster for all other streams.
 func (c *Catalog) startClusterMode() {
-	c.openStreamInCluster(&stream{shardLaneIDs: []uint64{replicate.CatalogLane}, Stream: shard.NewStream(0, shard.StreamConfig{
+	c.openStreamInCluster(&stream{shardLaneIDs: []uint64{replicate.CatalogLane}, Stream: shard.NewStream(0, model.StreamConfig{
 		Tenant: internalTenant, Namespace: internalTenant, Name: "catalog", Shards: 1, Durable: true,
-		Retention: shard.Retention{MaxAge: shard.UnlimitedAge, MaxSizeBytes: shard.UnlimitedSize},
+		Retention: model.Retention{MaxAge: model.UnlimitedAge, MaxSizeBytes: model.UnlimitedSize},
 	})})
 	for id, s := range c.state.deletedStreams {
 		c.streamsByID.Store(id, s)
@@ -316,15 +317,15 @@ func (c *Catalog) executeInCluster(
 		c.mu.Unlock()
 		o := c.propose(ctx, revision, p.entry)
 		switch o {
-		case shard.Appended, shard.OffsetMismatch:
+		case model.Appended, model.OffsetMismatch:
 			catchUpErr = c.WaitForRevision(ctx, revision)
 			// Until this node has applied the entry at this revision, that entry may be one of our
 			// own attempts.
-			mayBeCommitted = catchUpErr != nil && (mayBeCommitted || o == shard.Appended)
-		case shard.LeaderLost:
+			mayBeCommitted = catchUpErr != nil && (mayBeCommitted || o == model.Appended)
+		case model.LeaderLost:
 			mayBeCommitted = true
 			catchUpErr = c.CatchUp(ctx)
-		case shard.NoLeader:
+		case model.NoLeader:
 			catchUpErr = ErrNoQuorum
 		default:
 			c.mu.Lock()
@@ -336,19 +337,19 @@ func (c *Catalog) executeInCluster(
 
 // propose appends entry to the catalog's shard, on the condition that the next offset equals
 // revision. It returns LeaderLost if ctx ends before the outcome is known.
-func (c *Catalog) propose(ctx context.Context, revision uint64, entry []byte) shard.Outcome {
+func (c *Catalog) propose(ctx context.Context, revision uint64, entry []byte) model.Outcome {
 	done, err := c.StreamByID(0).Shards()[0].AppendOffCore(&shard.Append{
 		Records: record.Append(nil, entry), RecordCount: 1,
 		Commit: &shard.Commit{ExpectedOffset: record.Offset(revision), HasExpectedOffset: true},
 	})
 	if err != nil {
-		return shard.NoLeader
+		return model.NoLeader
 	}
 	select {
 	case o := <-done:
 		return o
 	case <-ctx.Done():
-		return shard.LeaderLost
+		return model.LeaderLost
 	}
 }
 

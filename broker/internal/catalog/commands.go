@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"felix/broker/health"
+	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/fanout"
@@ -99,7 +100,7 @@ func checkSameDisplayName(noun, name, have, want string) error {
 // configuration, the error is a *ConflictError. Other rejections wrap ErrInvalid or ErrNotFound, or
 // are a *LimitError.
 func (c *Catalog) CreateStream(
-	ctx context.Context, cfg shard.StreamConfig,
+	ctx context.Context, cfg model.StreamConfig,
 ) (s *shard.Stream, created bool, err error) {
 	if err := c.admitChange(ctx, cfg.Tenant, int(cfg.Shards)*bytesPerChange/shardsPerChange, false); err != nil {
 		return nil, false, err
@@ -131,7 +132,7 @@ func (c *Catalog) CreateStream(
 
 // CreateStreamWithParents is like CreateStream, but first creates the tenant and the namespace if
 // they do not exist.
-func (c *Catalog) CreateStreamWithParents(ctx context.Context, cfg shard.StreamConfig) error {
+func (c *Catalog) CreateStreamWithParents(ctx context.Context, cfg model.StreamConfig) error {
 	if _, _, err := c.CreateTenant(ctx, cfg.Tenant, ""); err != nil {
 		return err
 	}
@@ -144,7 +145,7 @@ func (c *Catalog) CreateStreamWithParents(ctx context.Context, cfg shard.StreamC
 
 // newCreateStreamEntry returns the entry that creates a new stream, with its origin and lanes
 // chosen.
-func (c *Catalog) newCreateStreamEntry(cfg *shard.StreamConfig) *entry {
+func (c *Catalog) newCreateStreamEntry(cfg *model.StreamConfig) *entry {
 	e := &entry{Op: opCreateStream, Config: cfg, Origin: c.newOrigin(cfg)}
 	if c.state.layout != nil {
 		c.assignClusterLanes(e)
@@ -229,7 +230,7 @@ func (c *Catalog) planAutoCreate(tenant, namespace, name string, mayRecreate boo
 	if err == nil || !c.cfg.AutoCreate {
 		return nil, err
 	}
-	cfg := shard.StreamConfig{Tenant: tenant, Namespace: namespace, Name: name, Shards: c.cfg.AutoCreateShards,
+	cfg := model.StreamConfig{Tenant: tenant, Namespace: namespace, Name: name, Shards: c.cfg.AutoCreateShards,
 		Kind: c.kind, Durable: c.cfg.AutoCreateDurable && c.hasWAL()}
 	if err := c.normalizeStreamConfig(&cfg); err != nil {
 		return nil, err
@@ -283,7 +284,7 @@ func (c *Catalog) checkNamespaceLimit(tenant string) error {
 
 // checkStreamLimits returns a *LimitError if a new stream with cfg would exceed its tenant's quota,
 // a limit of the catalog or the memory for state.
-func (c *Catalog) checkStreamLimits(cfg *shard.StreamConfig) error {
+func (c *Catalog) checkStreamLimits(cfg *model.StreamConfig) error {
 	err := c.checkCount(cfg.Tenant, 1, countLimit{
 		resource: quota.Streams, used: len(c.state.streams), max: c.cfg.MaxStreams,
 		totalNoun: "streams", tenantNoun: "streams and caches", hint: "delete a stream or cache",
@@ -327,16 +328,16 @@ type Patch struct {
 	Shards      *uint32 // may only grow, and only for a stream without keyed state
 	OnSlow      *fanout.Policy
 	FsyncMode   *wal.Mode // only for durable streams
-	Retention   *shard.Retention
+	Retention   *model.Retention
 	MaxLag      *time.Duration
 	DedupWindow *time.Duration
 	DisplayName *string // only for caches
 	// Consistency and Delivery are stored and reported, but do not affect the broker's behavior.
-	Consistency *shard.Consistency
-	Delivery    *shard.Delivery
+	Consistency *model.Consistency
+	Delivery    *model.Delivery
 	// Update, if not nil, changes the current settings after the other fields, atomically. It runs under the
 	// catalog's mutex, possibly several times. Its error rejects the patch.
-	Update func(*shard.Settings) error
+	Update func(*model.Settings) error
 	// ValidateOnly checks the patch without applying it.
 	ValidateOnly bool
 }

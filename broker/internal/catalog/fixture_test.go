@@ -10,6 +10,7 @@ import (
 
 	"go.uber.org/goleak"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/fanout"
@@ -114,13 +115,13 @@ func (f *fixture) stop() {
 }
 
 // createStream creates a stream in tenant t and namespace n.
-func (f *fixture) createStream(cfg shard.StreamConfig) *shard.Stream {
+func (f *fixture) createStream(cfg model.StreamConfig) *shard.Stream {
 	f.t.Helper()
 	cfg.Tenant, cfg.Namespace = "t", "n"
 	return f.createStreamIn(cfg)
 }
 
-func (f *fixture) createStreamIn(cfg shard.StreamConfig) *shard.Stream {
+func (f *fixture) createStreamIn(cfg model.StreamConfig) *shard.Stream {
 	f.t.Helper()
 	_, _, err1 := f.CreateTenant(f.t.Context(), cfg.Tenant, "")
 	_, _, err2 := f.CreateNamespace(f.t.Context(), cfg.Tenant, cfg.Namespace, "")
@@ -146,7 +147,7 @@ type completion chan *shard.Append
 func (c completion) OnAppended(_ *core.Loop, a *shard.Append) { c <- a }
 
 // publish appends n records and returns the outcome.
-func (f *fixture) publish(s *shard.Shard, n int) shard.Outcome {
+func (f *fixture) publish(s *shard.Shard, n int) model.Outcome {
 	f.t.Helper()
 	done := make(completion, 1)
 	a := &shard.Append{Shard: s, RecordCount: uint32(n), Done: done}

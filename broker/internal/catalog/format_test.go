@@ -12,7 +12,7 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 	"felix/broker/rbac"
 	"felix/fanout"
 	"felix/replicate/placement"
@@ -43,18 +43,18 @@ func checkGolden(t *testing.T, name string, entries [][]byte) [][]byte {
 
 // goldenEntries returns a journal with every op that a command can write.
 func goldenEntries() []entry {
-	durable := &shard.StreamConfig{
+	durable := &model.StreamConfig{
 		Tenant: "t", Namespace: "n", Name: "s", Shards: 2, Routing: record.RoutingJumpHash,
-		Kind: shard.KindQueue, Durable: true, OnSlow: fanout.CatchUp, HasOnSlow: true,
+		Kind: model.KindQueue, Durable: true, OnSlow: fanout.CatchUp, HasOnSlow: true,
 		FsyncMode: wal.Periodic, HasFsyncMode: true, MaxLag: time.Minute, ReplicationFactor: 3,
-		Retention:   shard.Retention{MaxAge: time.Hour, MaxSizeBytes: 5, SettledGroups: "g"},
-		Consistency: shard.ConsistencyQuorum, Delivery: shard.AtMostOnce, Region: "eu",
+		Retention:   model.Retention{MaxAge: time.Hour, MaxSizeBytes: 5, SettledGroups: "g"},
+		Consistency: model.ConsistencyQuorum, Delivery: model.AtMostOnce, Region: "eu",
 	}
-	cache := &shard.StreamConfig{
-		Tenant: "t", Namespace: "n", Name: "c", Shards: 1, Kind: shard.KindCache, Durable: true,
+	cache := &model.StreamConfig{
+		Tenant: "t", Namespace: "n", Name: "c", Shards: 1, Kind: model.KindCache, Durable: true,
 		DisplayName: "C",
 	}
-	inMemory := &shard.StreamConfig{
+	inMemory := &model.StreamConfig{
 		Tenant: "t", Namespace: "n", Name: "m", Shards: 1, OnSlow: fanout.DropOld,
 	}
 	event := &AuditEvent{
@@ -68,10 +68,10 @@ func goldenEntries() []entry {
 		{Op: opSetLanes, LaneSet: []Lane{{ID: 1, LogID: 2, LostLogIDs: []uint64{3}, HashSeedOverride: 4}}},
 		{Op: opCreateTenant, Tenant: "t", DisplayName: "T"},
 		{Op: opCreateNamespace, Tenant: "t", Namespace: "n", DisplayName: "N"},
-		{Op: opCreateStream, Config: durable, ShardLanes: []uint64{1, 1}, Origin: shard.Origin{Incarnation: 6, BaseOffset: 7}},
-		{Op: opPatchStream, StreamID: 4, Audit: event, Settings: &shard.Settings{
+		{Op: opCreateStream, Config: durable, ShardLanes: []uint64{1, 1}, Origin: model.Origin{Incarnation: 6, BaseOffset: 7}},
+		{Op: opPatchStream, StreamID: 4, Audit: event, Settings: &model.Settings{
 			OnSlow: fanout.Block, FsyncMode: wal.None, MaxLag: time.Second, Consistency: "Leader", Delivery: "AtLeastOnce",
-		}, ShardCount: 3, ShardLanes: []uint64{1}, Growths: []shard.Growth{{FromShards: 2, ToShards: 3}}},
+		}, ShardCount: 3, ShardLanes: []uint64{1}, Growths: []model.Growth{{FromShards: 2, ToShards: 3}}},
 		{Op: opCreateStream, Config: cache, ShardLanes: []uint64{1}},
 		{Op: opDeleteStream, StreamID: 6},
 		{Op: opDeleteNamespace, Tenant: "t", Namespace: "m"},

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/wal"
@@ -53,14 +54,14 @@ func checkShardCountChange(s *shard.Stream, count uint32) error {
 	switch {
 	case count == current:
 		return nil
-	case cfg.Kind == shard.KindCache:
+	case cfg.Kind == model.KindCache:
 		return invalidConfigError(cfg, "the shard count of a cache cannot change from %d to %d, because its keys "+
 			"would stay in the wrong shards; create a new cache", current, count)
 	case count < current:
 		return invalidConfigError(cfg, "the shard count cannot shrink from %d to %d, because records stay in "+
 			"their shard; create a new stream with fewer shards", current, count)
-	case count > shard.MaxShards:
-		return invalidConfigError(cfg, "shards is %d; use %d to %d", count, current, shard.MaxShards)
+	case count > model.MaxShards:
+		return invalidConfigError(cfg, "shards is %d; use %d to %d", count, current, model.MaxShards)
 	}
 	return nil
 }
@@ -102,10 +103,10 @@ func (c *Catalog) planGrowth(e *entry, s *stream, count uint32) error {
 }
 
 // extendGrowths returns the history of s after a growth to count shards.
-func extendGrowths(s *stream, count uint32) []shard.Growth {
-	growth := shard.Growth{FromShards: s.ShardCount(), ToShards: count}
+func extendGrowths(s *stream, count uint32) []model.Growth {
+	growth := model.Growth{FromShards: s.ShardCount(), ToShards: count}
 	earlier := s.Growths()
-	kept := earlier[max(len(earlier)+1-shard.MaxGrowths, 0):]
+	kept := earlier[max(len(earlier)+1-model.MaxGrowths, 0):]
 	return append(slices.Clone(kept), growth)
 }
 
@@ -156,7 +157,7 @@ func (c *Catalog) openAddedShards(e *entry) {
 
 // adoptGrowth gives cfg, a request to create s again, the shard count of s if cfg has a count from the
 // initial to the current count. A program that creates its stream at every start therefore keeps working.
-func (s *stream) adoptGrowth(cfg *shard.StreamConfig) {
+func (s *stream) adoptGrowth(cfg *model.StreamConfig) {
 	if cfg.Shards >= s.InitialShardCount() && cfg.Shards <= s.ShardCount() {
 		current := s.currentConfig()
 		cfg.Shards, cfg.InitialShards = current.Shards, current.InitialShards

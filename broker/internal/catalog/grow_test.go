@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 	"felix/broker/rbac"
 )
 
@@ -21,11 +21,11 @@ func (f *fixture) grow(name string, count uint32) error {
 func TestGrowthSurvivesRestartCompactionAndRebuild(t *testing.T) {
 	for _, durable := range []bool{true, false} {
 		f, cfg := startAuditedFixture(t)
-		config := shard.StreamConfig{Tenant: "t", Namespace: "n", Name: "s", Shards: 2, Durable: durable}
+		config := model.StreamConfig{Tenant: "t", Namespace: "n", Name: "s", Shards: 2, Durable: durable}
 		s := f.createStream(config)
 		check(t, "grow to 3", f.grow("s", 3), nil)
 		check(t, "grow to 5", f.grow("s", 5), nil)
-		check(t, "publish", f.publish(s.Shards()[4], 3), shard.Appended)
+		check(t, "publish", f.publish(s.Shards()[4], 3), model.Appended)
 		check(t, "flush", f.FlushAudit(t.Context()), nil)
 		events, _, err := f.ReadAudit(context.Background(), "t", time.Time{}, Page{})
 		if err != nil || len(events) != 2 || !strings.Contains(string(events[1].Before), `"shards":3`) ||
@@ -63,9 +63,9 @@ func TestGrowthSurvivesRestartCompactionAndRebuild(t *testing.T) {
 
 func TestGrowthRespectsLimits(t *testing.T) {
 	f := (&fixture{t: t}).start(Config{})
-	s := f.createStream(shard.StreamConfig{Name: "s", Shards: 2})
+	s := f.createStream(model.StreamConfig{Name: "s", Shards: 2})
 	f.setQuota("t", rbac.Quota{Shards: 4})
-	for _, count := range []uint32{0, 1, shard.MaxShards + 1} {
+	for _, count := range []uint32{0, 1, model.MaxShards + 1} {
 		check(t, fmt.Sprint("invalid count ", count), errors.Is(f.grow("s", count), ErrInvalid), true)
 	}
 	check(t, "grow within the quota", f.grow("s", 4), nil)
@@ -78,10 +78,10 @@ func TestGrowthRespectsLimits(t *testing.T) {
 
 func TestStreamRemembersOnlyItsLatestGrowths(t *testing.T) {
 	f := (&fixture{t: t}).start(Config{})
-	s := f.createStream(shard.StreamConfig{Name: "s", Shards: 1})
-	for count := range uint32(shard.MaxGrowths + 1) {
+	s := f.createStream(model.StreamConfig{Name: "s", Shards: 1})
+	for count := range uint32(model.MaxGrowths + 1) {
 		check(t, "grow", f.grow("s", count+2), nil)
 	}
-	check(t, "growths", len(s.Growths()), shard.MaxGrowths)
+	check(t, "growths", len(s.Growths()), model.MaxGrowths)
 	check(t, "oldest shard count", s.Growths()[0].FromShards, 2)
 }

@@ -3,6 +3,7 @@ package catalog
 import (
 	"context"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 )
 
@@ -11,10 +12,10 @@ import (
 // by name, so no request can reach them, regardless of its permissions.
 const internalTenant = "_felix"
 
-func isInternal(cfg *shard.StreamConfig) bool { return cfg.Tenant == internalTenant }
+func isInternal(cfg *model.StreamConfig) bool { return cfg.Tenant == internalTenant }
 
 // InternalShard is like EnsureInternalStream for a stream or cache with one shard, which it returns.
-func (c *Catalog) InternalShard(ctx context.Context, cfg shard.StreamConfig) (*shard.Shard, error) {
+func (c *Catalog) InternalShard(ctx context.Context, cfg model.StreamConfig) (*shard.Shard, error) {
 	s, err := c.EnsureInternalStream(ctx, cfg)
 	if err != nil {
 		return nil, err
@@ -35,7 +36,7 @@ func (c *Catalog) InternalStream(name string) *shard.Stream {
 
 // EnsureInternalStream returns an internal durable stream or cache, and creates it on the first call.
 // Callers set only the name, kind, shard count and retention in cfg. It fails if the broker has no lanes.
-func (c *Catalog) EnsureInternalStream(ctx context.Context, cfg shard.StreamConfig) (*shard.Stream, error) {
+func (c *Catalog) EnsureInternalStream(ctx context.Context, cfg model.StreamConfig) (*shard.Stream, error) {
 	// In a cluster, skip the read barrier if the stream is already open.
 	if open := c.InternalStream(cfg.Name); open != nil && c.StreamByID(open.ID) != nil {
 		return open, nil

@@ -9,7 +9,7 @@ import (
 	"maps"
 	"slices"
 
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 	"felix/broker/rbac"
 	"felix/replicate/placement"
 	"felix/wal"
@@ -85,23 +85,23 @@ type entry struct {
 	// StreamID identifies an existing stream. It is zero for a new stream, whose ID is Revision.
 	StreamID uint64 `json:"stream_id,omitempty"`
 
-	Config      *shard.StreamConfig `json:"config,omitempty"`       // create_stream
+	Config      *model.StreamConfig `json:"config,omitempty"`       // create_stream
 	AutoCreated bool                `json:"auto_created,omitempty"` // create_stream
 	ShardLanes  []uint64            `json:"shard_lanes,omitempty"`  // create_stream: see stream.shardLaneIDs
-	Origin      shard.Origin        `json:"origin,omitzero"`        // create_stream
+	Origin      model.Origin        `json:"origin,omitzero"`        // create_stream
 	// CreationTerms holds the Raft term of each shard's lane. Only a create_stream entry for an
 	// in-memory stream in a cluster uses it.
 	CreationTerms []wal.Term `json:"creation_terms,omitempty"`
 	// Placements holds the results of moves by shard index, for create_stream and finish_move.
-	Placements map[uint32]shard.Placement `json:"placements,omitempty"`
+	Placements map[uint32]model.Placement `json:"placements,omitempty"`
 	Move       *Move                      `json:"move,omitempty"` // start_move, finish_move
 
 	// ShardCount is the new number of shards in a patch_stream entry that adds shards; see grow.go.
 	ShardCount uint32 `json:"shard_count,omitempty"`
 	// Growths is the history of the shard count, in such an entry and in create_stream.
-	Growths []shard.Growth `json:"growths,omitempty"`
+	Growths []model.Growth `json:"growths,omitempty"`
 
-	Settings         *shard.Settings `json:"settings,omitempty"`      // patch_stream
+	Settings         *model.Settings `json:"settings,omitempty"`      // patch_stream
 	LaneSet          []Lane          `json:"lane_set,omitempty"`      // set_lanes
 	AccessChange     *rbac.Change    `json:"access_change,omitempty"` // access
 	AccessState      *rbac.Tenant    `json:"access_state,omitempty"`  // access_state

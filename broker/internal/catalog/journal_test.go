@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/core"
@@ -52,16 +53,16 @@ func TestCatalogSurvivesRestart(t *testing.T) {
 	}
 	_, _, err := f.CreateTenant(ctx, "a", "The A")
 	must(err)
-	s := f.createStreamIn(shard.StreamConfig{Tenant: "a", Namespace: "x", Name: "one", Durable: true, Shards: 12,
-		Routing: record.RoutingJumpHash, Kind: shard.KindQueue, Delivery: shard.AtMostOnce, Consistency: shard.ConsistencyQuorum,
-		Region: "eu", ReplicationFactor: 3, Retention: shard.Retention{MaxAge: time.Hour, MaxSizeBytes: 5}})
+	s := f.createStreamIn(model.StreamConfig{Tenant: "a", Namespace: "x", Name: "one", Durable: true, Shards: 12,
+		Routing: record.RoutingJumpHash, Kind: model.KindQueue, Delivery: model.AtMostOnce, Consistency: model.ConsistencyQuorum,
+		Region: "eu", ReplicationFactor: 3, Retention: model.Retention{MaxAge: time.Hour, MaxSizeBytes: 5}})
 	check(t, "fsync mode", s.Settings().FsyncMode, wal.Periodic)
 	check(t, "shards by lane", fmt.Sprint(f.state.shardCountByLane), "map[0:2 1:2 2:2 3:2 4:2 5:2]")
-	s = f.createStreamIn(shard.StreamConfig{Tenant: "a", Namespace: "x", Name: "two", Durable: true, HasFsyncMode: true, HasOnSlow: true})
+	s = f.createStreamIn(model.StreamConfig{Tenant: "a", Namespace: "x", Name: "two", Durable: true, HasFsyncMode: true, HasOnSlow: true})
 	check(t, "settings", fmt.Sprint(s.Settings().OnSlow, s.Settings().FsyncMode), "drop_new on_commit")
-	memory := f.createStreamIn(shard.StreamConfig{Tenant: "a", Namespace: "x", Name: "three", OnSlow: fanout.Block})
-	for _, p := range []Patch{{FsyncMode: new(wal.Mode)}, {OnSlow: ptr(fanout.CatchUp), FsyncMode: ptr(wal.None), Retention: &shard.Retention{MaxAge: time.Minute}},
-		{Consistency: ptr(shard.ConsistencyQuorum), Delivery: ptr(shard.AtMostOnce)}} {
+	memory := f.createStreamIn(model.StreamConfig{Tenant: "a", Namespace: "x", Name: "three", OnSlow: fanout.Block})
+	for _, p := range []Patch{{FsyncMode: new(wal.Mode)}, {OnSlow: ptr(fanout.CatchUp), FsyncMode: ptr(wal.None), Retention: &model.Retention{MaxAge: time.Minute}},
+		{Consistency: ptr(model.ConsistencyQuorum), Delivery: ptr(model.AtMostOnce)}} {
 		_, err = f.PatchStream(ctx, "a", "x", "two", p)
 		must(err)
 	}
@@ -73,10 +74,10 @@ func TestCatalogSurvivesRestart(t *testing.T) {
 		}
 	}
 	for _, namespace := range []string{"y", "z"} {
-		f.createStreamIn(shard.StreamConfig{Tenant: "b", Namespace: namespace, Name: "gone", Durable: true})
+		f.createStreamIn(model.StreamConfig{Tenant: "b", Namespace: namespace, Name: "gone", Durable: true})
 	}
-	f.createStreamIn(shard.StreamConfig{Tenant: "b", Namespace: "z", Name: "kept"})
-	f.createStreamIn(shard.StreamConfig{Tenant: "c", Namespace: "z", Name: "gone", Durable: true})
+	f.createStreamIn(model.StreamConfig{Tenant: "b", Namespace: "z", Name: "kept"})
+	f.createStreamIn(model.StreamConfig{Tenant: "c", Namespace: "z", Name: "gone", Durable: true})
 	must(f.DeleteNamespace(ctx, "b", "y"))
 	must(f.DeleteStream(ctx, "b", "z", "gone"))
 	must(f.DeleteTenant(ctx, "c"))
@@ -117,7 +118,7 @@ func TestCatalogSurvivesRestart(t *testing.T) {
 		f.stop()
 	}
 	f.start(cfg)
-	if id := f.createStream(shard.StreamConfig{Name: "fresh", Durable: true}).ID; id <= memory.ID || id <= s.ID {
+	if id := f.createStream(model.StreamConfig{Name: "fresh", Durable: true}).ID; id <= memory.ID || id <= s.ID {
 		t.Fatalf("id %d is used again", id)
 	}
 	f.stop()
@@ -153,7 +154,7 @@ func TestJournalFormat(t *testing.T) {
 	check(t, "config", fmt.Sprintf("%+v", s.Config), "{Tenant:t Namespace:n Name:s Shards:2 Routing:jump_hash Kind:Queue Durable:true InitialShards:0 OnSlow:catch_up HasOnSlow:true "+
 		"FsyncMode:periodic HasFsyncMode:true Retention:{MaxAge:1s MaxSizeBytes:5 SettledGroups:} MaxLag:0s DedupWindow:0s ReplicationFactor:3 Consistency:Quorum Delivery:AtMostOnce Region:eu DisplayName: MaxMessageBytes:0 TopicConfig:}")
 	check(t, "settings", fmt.Sprintf("%+v", s.Settings()), "{OnSlow:block FsyncMode:none Retention:{MaxAge:0s MaxSizeBytes:7 SettledGroups:} MaxLag:0s DedupWindow:0s DisplayName: Consistency: Delivery: MaxMessageBytes:0 TopicConfig:}")
-	check(t, "consistency", s.currentConfig().Consistency, shard.ConsistencyQuorum)
+	check(t, "consistency", s.currentConfig().Consistency, model.ConsistencyQuorum)
 	check(t, "lanes", fmt.Sprint(st.Lanes()), "[{0 18446744073709551615 [7 8] 0 false}]")
 	check(t, "deleted", len(st.deletedStreams), 2)
 	check(t, "deleted name", st.tombstones.has("t/n/x"), true)
@@ -204,7 +205,7 @@ func TestAutoCreatedStreamsAfterRestart(t *testing.T) {
 	for range 2 {
 		_, created1, err1 := f.CreateTenant(ctx, "u", "")
 		_, created2, err2 := f.CreateNamespace(ctx, "u", "n", "")
-		_, created3, err3 := f.CreateStream(ctx, shard.StreamConfig{Tenant: "u", Namespace: "n", Name: "s", Shards: 2, OnSlow: fanout.DropOld})
+		_, created3, err3 := f.CreateStream(ctx, model.StreamConfig{Tenant: "u", Namespace: "n", Name: "s", Shards: 2, OnSlow: fanout.DropOld})
 		if err := errors.Join(err1, err2, err3); err != nil || created1 || created2 || created3 {
 			t.Fatal(created1, created2, created3, err)
 		}
@@ -222,12 +223,12 @@ func TestFailedJournalChangesNothing(t *testing.T) {
 	ctx := t.Context()
 	f := &fixture{t: t, dir: t.TempDir(), journal: &memoryJournal{}}
 	f.start(Config{AutoCreate: true, AutoCreateDurable: true})
-	f.createStream(shard.StreamConfig{Name: "s", Durable: true})
+	f.createStream(model.StreamConfig{Name: "s", Durable: true})
 	before, counts, revision := dumpCatalog(f.Catalog), f.Counts(), f.state.revision
 	f.journal.fail = errors.New("no disk")
 	_, _, err1 := f.CreateTenant(ctx, "x", "")
 	_, _, err2 := f.CreateNamespace(ctx, "t", "x", "")
-	_, _, err3 := f.CreateStream(ctx, shard.StreamConfig{Tenant: "t", Namespace: "n", Name: "x", Durable: true})
+	_, _, err3 := f.CreateStream(ctx, model.StreamConfig{Tenant: "t", Namespace: "n", Name: "x", Durable: true})
 	_, err4 := f.PatchStream(ctx, "t", "n", "s", Patch{FsyncMode: ptr(wal.None)})
 	err5 := f.DeleteStream(ctx, "t", "n", "s")
 	err6 := f.DeleteNamespace(ctx, "t", "n")
@@ -245,13 +246,13 @@ func TestFailedJournalChangesNothing(t *testing.T) {
 	f.journal.fail = nil
 	// Simulate an entry that reached the journal although its command failed. A later stream with
 	// the same name must replace it.
-	kept := entry{Revision: f.state.revision, Op: opCreateStream, Config: &shard.StreamConfig{Tenant: "t", Namespace: "n", Name: "x", Shards: 1}}
+	kept := entry{Revision: f.state.revision, Op: opCreateStream, Config: &model.StreamConfig{Tenant: "t", Namespace: "n", Name: "x", Shards: 1}}
 	f.journal.entries = append(f.journal.entries, kept.encode())
-	x := f.createStream(shard.StreamConfig{Name: "x", Durable: true})
+	x := f.createStream(model.StreamConfig{Name: "x", Durable: true})
 	f.publish(x.Shards()[0], 1)
 	f.stop()
 	f.start(Config{})
-	check(t, "id", f.createStream(shard.StreamConfig{Name: "x", Durable: true}).ID, x.ID)
+	check(t, "id", f.createStream(model.StreamConfig{Name: "x", Durable: true}).ID, x.ID)
 	check(t, "orphans", len(f.OrphanShards), 0)
 }
 
@@ -260,7 +261,7 @@ func TestFailedJournalChangesNothing(t *testing.T) {
 func TestOrphansAreReported(t *testing.T) {
 	f := &fixture{t: t, dir: t.TempDir(), journal: &memoryJournal{}}
 	f.start(Config{})
-	s := f.createStream(shard.StreamConfig{Name: "s", Durable: true, Shards: 2})
+	s := f.createStream(model.StreamConfig{Name: "s", Durable: true, Shards: 2})
 	for _, shard := range s.Shards() {
 		f.publish(shard, 3)
 	}
@@ -269,7 +270,7 @@ func TestOrphansAreReported(t *testing.T) {
 	for range 2 {
 		f.start(Config{})
 		check(t, "orphans", fmt.Sprint(f.OrphanShards), fmt.Sprint([]shard.OrphanShard{{Stream: s.ID, End: 3}, {Stream: s.ID, ShardIndex: 1, End: 3}}))
-		if fresh := f.createStream(shard.StreamConfig{Name: "s", Durable: true}); fresh.ID <= s.ID {
+		if fresh := f.createStream(model.StreamConfig{Name: "s", Durable: true}); fresh.ID <= s.ID {
 			t.Fatalf("id %d again", fresh.ID)
 		}
 		f.stop()
@@ -282,7 +283,7 @@ func TestInterruptedDeletionCompletesAtStartup(t *testing.T) {
 	disk := faultfs.New(64 << 20)
 	f := &fixture{t: t, dir: "d", fs: disk, journal: &memoryJournal{}}
 	f.start(Config{})
-	s := f.createStream(shard.StreamConfig{Name: "s", Durable: true})
+	s := f.createStream(model.StreamConfig{Name: "s", Durable: true})
 	f.publish(s.Shards()[0], 3)
 	before := disk.CrashProcess()
 	if err := f.DeleteStream(t.Context(), "t", "n", "s"); err != nil {
@@ -300,7 +301,7 @@ func TestInterruptedDeletionCompletesAtStartup(t *testing.T) {
 		f.fs = before.CrashProcess()
 		f.start(Config{})
 		check(t, "orphans", len(f.OrphanShards), 0)
-		other := f.createStream(shard.StreamConfig{Name: fmt.Sprint("other", snapshot), Durable: true}).Shards()[0]
+		other := f.createStream(model.StreamConfig{Name: fmt.Sprint("other", snapshot), Durable: true}).Shards()[0]
 		deadline := time.Now().Add(30 * time.Second)
 		for strings.Contains(string(f.Snapshot()), opDeleteStream) {
 			f.runOnLoop(other, func(*core.Loop) {})
@@ -335,9 +336,9 @@ func TestDeletedNamespaceIsNotAutoCreatedAgain(t *testing.T) {
 // new fields must wait for the upgrade.
 func TestNewFieldsWaitForVersion2(t *testing.T) {
 	for i, e := range []entry{
-		{Settings: &shard.Settings{}, AccessChange: &rbac.Change{Issuer: &rbac.Issuer{}}},
-		{Config: &shard.StreamConfig{MaxLag: time.Second}},
-		{Settings: &shard.Settings{MaxLag: time.Second}},
+		{Settings: &model.Settings{}, AccessChange: &rbac.Change{Issuer: &rbac.Issuer{}}},
+		{Config: &model.StreamConfig{MaxLag: time.Second}},
+		{Settings: &model.Settings{MaxLag: time.Second}},
 		{AccessChange: &rbac.Change{Issuer: &rbac.Issuer{ConsoleOAuthClient: rbac.ConsoleClient{ClientID: "console"}}}},
 	} {
 		for _, version := range []int{1, 2} {

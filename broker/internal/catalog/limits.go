@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"unicode/utf8"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
-	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 )
 
@@ -61,7 +61,7 @@ func encodedTextBytes(fields ...string) (n int) {
 	return n
 }
 
-func streamTextBytes(cfg *shard.StreamConfig, settings shard.Settings) int {
+func streamTextBytes(cfg *model.StreamConfig, settings model.Settings) int {
 	return encodedTextBytes(cfg.Region, settings.DisplayName, settings.Retention.SettledGroups,
 		string(settings.TopicConfig))
 }

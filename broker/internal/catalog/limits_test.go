@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 	"felix/broker/rbac"
 )
 
@@ -17,17 +17,17 @@ var superuser = rbac.Identity{Root: true, Principal: "root"}
 func TestOversizedFieldsAreRejected(t *testing.T) {
 	f := (&fixture{t: t}).start(Config{})
 	ctx, long := t.Context(), strings.Repeat("x", 65_000)
-	cache := shard.StreamConfig{Tenant: "t", Namespace: "n", Name: "c", Kind: shard.KindCache}
+	cache := model.StreamConfig{Tenant: "t", Namespace: "n", Name: "c", Kind: model.KindCache}
 	check(t, "create", f.CreateStreamWithParents(ctx, cache), nil)
 	errs := map[string]error{}
 	_, _, errs["tenant"] = f.CreateTenant(ctx, "u", long)
 	_, _, errs["invalid UTF-8"] = f.CreateTenant(ctx, "v", "\x80")
 	_, _, errs["namespace"] = f.CreateNamespace(ctx, "t", "m", long)
 	_, errs["patch"] = f.Caches().PatchStream(ctx, "t", "n", "c", Patch{DisplayName: &long})
-	errs["cache"] = f.CreateStreamWithParents(ctx, shard.StreamConfig{
-		Tenant: "t", Namespace: "n", Name: "d", Kind: shard.KindCache, DisplayName: long,
+	errs["cache"] = f.CreateStreamWithParents(ctx, model.StreamConfig{
+		Tenant: "t", Namespace: "n", Name: "d", Kind: model.KindCache, DisplayName: long,
 	})
-	errs["region"] = f.CreateStreamWithParents(ctx, shard.StreamConfig{
+	errs["region"] = f.CreateStreamWithParents(ctx, model.StreamConfig{
 		Tenant: "t", Namespace: "n", Name: "s", Region: long,
 	})
 	one := []string{"a"}
@@ -67,7 +67,7 @@ func TestTotalTextIsLimited(t *testing.T) {
 	}
 	fit := maxTotalTextBytes / encodedTextBytes(text)
 	check(t, "namespaces that fit", fill("t"), fit)
-	cache := shard.StreamConfig{Tenant: "t", Namespace: "n0", Name: "c", Kind: shard.KindCache}
+	cache := model.StreamConfig{Tenant: "t", Namespace: "n0", Name: "c", Kind: model.KindCache}
 	check(t, "a cache without text", f.CreateStreamWithParents(ctx, cache), nil)
 	patch := func() error {
 		_, err := f.Caches().PatchStream(ctx, "t", "n0", "c", Patch{DisplayName: &text})
@@ -142,7 +142,7 @@ func TestSnapshotEntriesReplayToTheSameState(t *testing.T) {
 	f := (&fixture{t: t}).start(Config{})
 	for i := range 2 * maxDeletedNamesPerEntry {
 		name := fmt.Sprint("s", i)
-		cfg := shard.StreamConfig{Tenant: "t", Namespace: "n", Name: name}
+		cfg := model.StreamConfig{Tenant: "t", Namespace: "n", Name: name}
 		check(t, "create", f.CreateStreamWithParents(t.Context(), cfg), nil)
 		if i > 2 {
 			check(t, "delete", f.DeleteStream(t.Context(), "t", "n", name), nil)

@@ -8,6 +8,7 @@ import (
 	"maps"
 	"slices"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/replicate/placement"
 )
@@ -149,8 +150,8 @@ func (c *Catalog) planMove(r MoveRequest) (Move, error) {
 		return reject("it is already in lane %d", r.ToLane)
 	case len(c.state.moves.running) >= MaxMoves:
 		return reject("%d moves are running, which is the limit; try again later", MaxMoves)
-	case s.placements[r.Shard].LastMove >= shard.MaxGeneration:
-		return reject("it has reached the limit of %d moves; recreate the stream", shard.MaxGeneration)
+	case s.placements[r.Shard].LastMove >= model.MaxGeneration:
+		return reject("it has reached the limit of %d moves; recreate the stream", model.MaxGeneration)
 	case !c.state.laneAcceptsShards(r.ToLane):
 		return Move{}, fmt.Errorf("%w lane %d: it does not exist or accepts no shards; `felix storage status` lists the lanes",
 			ErrInvalid, r.ToLane)
@@ -234,7 +235,7 @@ func (c *Catalog) newFinishEntry(move Move) *entry {
 	}
 	return &entry{
 		Op: opFinishMove, StreamID: move.Stream.ID, Move: &move,
-		Placements: map[uint32]shard.Placement{move.Shard: placement},
+		Placements: map[uint32]model.Placement{move.Shard: placement},
 	}
 }
 
@@ -257,7 +258,7 @@ func (st *State) applyMove(e *entry) {
 }
 
 // finishMove records the end of a move. It replaces the stream's slice and map, which snapshots share.
-func (st *State) finishMove(s *stream, move Move, placement shard.Placement) {
+func (st *State) finishMove(s *stream, move Move, placement model.Placement) {
 	lane := move.ToLane
 	if move.Error != "" {
 		lane = move.FromLane
@@ -268,7 +269,7 @@ func (st *State) finishMove(s *stream, move Move, placement shard.Placement) {
 	}
 	s.shardLaneIDs = slices.Clone(s.shardLaneIDs)
 	s.shardLaneIDs[move.Shard] = lane
-	placements := make(map[uint32]shard.Placement, len(s.placements)+1)
+	placements := make(map[uint32]model.Placement, len(s.placements)+1)
 	maps.Copy(placements, s.placements)
 	placements[move.Shard] = placement
 	s.placements = placements
@@ -384,6 +385,6 @@ func (c *Catalog) MoveEndpoints(move Move) (*shard.Shard, *shard.Lane) {
 }
 
 // PlacementOf returns the placement of a shard of an existing stream.
-func (st *State) PlacementOf(stream uint64, index uint32) shard.Placement {
+func (st *State) PlacementOf(stream uint64, index uint32) model.Placement {
 	return st.streams[stream].placements[index]
 }

@@ -1,7 +1,7 @@
 package catalog
 
 import (
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 	"felix/core"
 )
 
@@ -49,7 +49,7 @@ func (c *Catalog) MovedShards() map[uint64]ShardLocation {
 	for id, s := range c.state.streams {
 		for index, p := range s.placements {
 			if p.Generation != 0 && s.Config.Durable {
-				moved[shard.StorageID(id, index, 0)] = ShardLocation{s.shardLaneIDs[index], p.Generation}
+				moved[model.StorageID(id, index, 0)] = ShardLocation{s.shardLaneIDs[index], p.Generation}
 			}
 		}
 	}
@@ -60,7 +60,7 @@ func (c *Catalog) MovedShards() map[uint64]ShardLocation {
 func (c *Catalog) IsObsoleteCopy(id uint64) bool {
 	c.listingMu.RLock()
 	defer c.listingMu.RUnlock()
-	stream, index, generation := shard.ParseStorageID(id)
+	stream, index, generation := model.ParseStorageID(id)
 	s := c.state.streams[stream]
 	return s != nil && s.IsObsolete(index, generation)
 }

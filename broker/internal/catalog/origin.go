@@ -3,6 +3,7 @@ package catalog
 import (
 	"slices"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/replicate/placement"
 	"felix/wal/record"
@@ -74,15 +75,15 @@ func (e Entropy) epoch(minEpoch uint64) uint64 {
 
 // newOrigin chooses the incarnation, the epoch and the base offset of a stream or cache that is being created.
 // The caller holds c.mu.
-func (c *Catalog) newOrigin(cfg *shard.StreamConfig) shard.Origin {
+func (c *Catalog) newOrigin(cfg *model.StreamConfig) model.Origin {
 	if layout := c.state.layout; layout != nil && layout.ProtocolVersion < minVersionWithOrigins {
-		return shard.Origin{} // A rolling upgrade is in progress, and older nodes would reject it.
+		return model.Origin{} // A rolling upgrade is in progress, and older nodes would reject it.
 	}
-	o := shard.Origin{Incarnation: c.cfg.Entropy.newIncarnation()}
+	o := model.Origin{Incarnation: c.cfg.Entropy.newIncarnation()}
 	key := tombstoneKey(cfg.Kind, streamPath(cfg))
 	next := c.state.tombstones.nextBaseOffset(key)
 	switch {
-	case cfg.Kind != shard.KindCache:
+	case cfg.Kind != model.KindCache:
 		o.BaseOffset = next
 		o.Epoch = c.cfg.Entropy.epoch(c.state.tombstones.nextEpochs[key])
 	// An in-memory cache derives its versions from the clock and needs no base.
@@ -96,7 +97,7 @@ func (c *Catalog) newOrigin(cfg *shard.StreamConfig) shard.Origin {
 // name after s has been deleted.
 func (s *stream) successorBaseOffset() record.Offset {
 	next := s.Origin().BaseOffset + recreateOffsetGap
-	if s.Config.Kind == shard.KindCache {
+	if s.Config.Kind == model.KindCache {
 		return next
 	}
 	return next % shard.InMemoryOffsetsPerTerm
@@ -110,12 +111,12 @@ func (st *State) renewInMemoryOrigins(e Entropy) {
 		return
 	}
 	for _, s := range st.streams {
-		if s.Config.Durable || s.Config.Kind == shard.KindCache {
+		if s.Config.Durable || s.Config.Kind == model.KindCache {
 			continue
 		}
 		term := record.Offset(1 + e.Random()%(shard.InMemoryTermsBeforeWrap-1))
 		base := term*shard.InMemoryOffsetsPerTerm + s.Origin().BaseOffset%shard.InMemoryOffsetsPerTerm
-		s.SetOrigin(shard.Origin{Incarnation: e.newIncarnation(), BaseOffset: base, Epoch: s.Origin().Epoch})
+		s.SetOrigin(model.Origin{Incarnation: e.newIncarnation(), BaseOffset: base, Epoch: s.Origin().Epoch})
 	}
 }
 
@@ -123,9 +124,9 @@ func (st *State) renewInMemoryOrigins(e Entropy) {
 // because clients may have seen offsets and versions that were assigned after the backup was made.
 func (st *State) renewRestoredOrigins(e Entropy) {
 	for _, s := range st.streams {
-		o := shard.Origin{Incarnation: e.newIncarnation(), BaseOffset: s.Origin().BaseOffset}
+		o := model.Origin{Incarnation: e.newIncarnation(), BaseOffset: s.Origin().BaseOffset}
 		o.Epoch = e.epoch(s.Origin().Epoch + 1)
-		if s.Config.Kind == shard.KindCache && s.Config.Durable {
+		if s.Config.Kind == model.KindCache && s.Config.Durable {
 			o.BaseOffset = e.cacheBaseVersion(o.BaseOffset + recreateOffsetGap)
 		}
 		s.SetOrigin(o)
@@ -152,7 +153,7 @@ func (st *State) renewRolledBackOrigins(step *placement.Step) {
 			o := s.Origin()
 			o.Epoch++
 			o.Incarnation = (s.Incarnation() + record.Incarnation(lane.BootstrapRevision)) & incarnationMask
-			if s.Config.Kind == shard.KindCache {
+			if s.Config.Kind == model.KindCache {
 				o.BaseOffset += rollbackVersionGap
 			}
 			s.SetOrigin(o)

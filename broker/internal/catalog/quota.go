@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
@@ -169,12 +170,12 @@ func (c *Catalog) checkCount(tenant string, n int, l countLimit) error {
 
 // checkShardMemory returns a *LimitError if the shards of a new stream do not fit into the memory
 // that its tenant may use for state.
-func (c *Catalog) checkShardMemory(cfg *shard.StreamConfig) error {
+func (c *Catalog) checkShardMemory(cfg *model.StreamConfig) error {
 	usage := c.cfg.Tenants.Tenant(cfg.Tenant)
-	if usage.AllowsState(cfg.FixedBytes()) {
+	if usage.AllowsState(shard.FixedBytes(cfg)) {
 		return nil
 	}
-	if cfg.FixedBytes() > c.cfg.Tenants.FreeStateBytes() {
+	if shard.FixedBytes(cfg) > c.cfg.Tenants.FreeStateBytes() {
 		return &LimitError{
 			Resource: "bytes of memory for the shards, groups and keys of all tenants", Limit: int(usage.StateLimitBytes()),
 			Hint: "request fewer shards, or ask the operator to free memory or to raise memory_budget",

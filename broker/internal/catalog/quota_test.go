@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
-	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 )
 
@@ -62,7 +62,7 @@ func TestUnusedDefaultTenantDoesNotMakeABrokerShared(t *testing.T) {
 
 func TestCountsHaveDefaultsAndFairShares(t *testing.T) {
 	createStream := func(f *fixture, tenant, name string) error {
-		_, _, err := f.CreateStream(f.t.Context(), shard.StreamConfig{Tenant: tenant, Namespace: "n", Name: name})
+		_, _, err := f.CreateStream(f.t.Context(), model.StreamConfig{Tenant: tenant, Namespace: "n", Name: name})
 		return err
 	}
 	for r, c := range map[quota.Resource]struct {
@@ -109,7 +109,7 @@ func TestCountsHaveDefaultsAndFairShares(t *testing.T) {
 
 func TestShardsMustFitIntoStateMemory(t *testing.T) {
 	f := startShared(t, Config{Tenants: quota.NewTable(64 << 10)})
-	_, _, err := f.CreateStream(t.Context(), shard.StreamConfig{Tenant: "a", Namespace: "n", Name: "s", Shards: 1024})
+	_, _, err := f.CreateStream(t.Context(), model.StreamConfig{Tenant: "a", Namespace: "n", Name: "s", Shards: 1024})
 	check(t, "is a LimitError", errors.As(err, new(*LimitError)), true)
 	check(t, "hits", f.QuotaTable().Tenant("a").Hits(quota.StateMemory), 1)
 }

@@ -7,6 +7,7 @@ import (
 	"maps"
 	"slices"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/wal"
 	"felix/wal/record"
@@ -80,7 +81,7 @@ type copySummary struct {
 func summarizeCopies(logs []StoredLog) map[shardKey]map[uint32]copySummary {
 	copies := map[shardKey]map[uint32]copySummary{}
 	for _, log := range logs {
-		stream, index, generation := shard.ParseStorageID(log.Shard)
+		stream, index, generation := model.ParseStorageID(log.Shard)
 		key := shardKey{stream, index}
 		if copies[key] == nil {
 			copies[key] = map[uint32]copySummary{}
@@ -88,8 +89,8 @@ func summarizeCopies(logs []StoredLog) map[shardKey]map[uint32]copySummary {
 		c := copies[key][generation]
 		c.lane = log.Lane
 		c.progress += log.Start + log.End
-		if log.Shard&shard.ChangelogIDBit == 0 {
-			c.isComplete = slices.Contains(log.Slots, shard.SlotCopyComplete)
+		if log.Shard&model.ChangelogIDBit == 0 {
+			c.isComplete = slices.Contains(log.Slots, model.SlotCopyComplete)
 		}
 		copies[key][generation] = c
 	}
@@ -114,7 +115,7 @@ func applyUnrecordedMoves(description *entry, lanes []Lane, all map[shardKey]map
 			}
 			p.LastMove = generation
 			if description.Placements == nil {
-				description.Placements = map[uint32]shard.Placement{}
+				description.Placements = map[uint32]model.Placement{}
 			}
 			description.Placements[index] = p
 		}

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"felix/broker/internal/fair"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/replicate/placement"
@@ -107,7 +108,7 @@ type (
 		laneTermsAtCreation []wal.Term // term of each lane when an in-memory stream was created
 		grownShardCount     uint32     // the count in the latest entry that added shards, or 0
 		// placements holds the results of moves, by shard index. Like shardLaneIDs, it is never modified.
-		placements map[uint32]shard.Placement
+		placements map[uint32]model.Placement
 	}
 )
 
@@ -116,15 +117,15 @@ type (
 func (s *stream) isVolatile() bool { return s.autoCreated && s.shardLaneIDs == nil }
 
 // tableFor returns the namespace's caches if kind is KindCache, and its streams otherwise.
-func (n *namespace) tableFor(kind shard.Kind) *sortedMap[*stream] {
-	if kind == shard.KindCache {
+func (n *namespace) tableFor(kind model.Kind) *sortedMap[*stream] {
+	if kind == model.KindCache {
 		return &n.caches
 	}
 	return &n.streams
 }
 
 // currentConfig returns the stream's configuration with all patches applied.
-func (s *stream) currentConfig() shard.StreamConfig {
+func (s *stream) currentConfig() model.StreamConfig {
 	cfg, settings := s.Config, s.Settings()
 	if cfg.Shards != s.countedShards() {
 		cfg.Shards, cfg.InitialShards = s.countedShards(), s.InitialShardCount()
@@ -138,10 +139,10 @@ func (s *stream) currentConfig() shard.StreamConfig {
 	cfg.MaxMessageBytes = settings.MaxMessageBytes
 	cfg.TopicConfig = settings.TopicConfig
 	if settings.Consistency != "" {
-		cfg.Consistency, _ = shard.ParseConsistency(settings.Consistency)
+		cfg.Consistency, _ = model.ParseConsistency(settings.Consistency)
 	}
 	if settings.Delivery != "" {
-		cfg.Delivery, _ = shard.ParseDelivery(settings.Delivery)
+		cfg.Delivery, _ = model.ParseDelivery(settings.Delivery)
 	}
 	return cfg
 }
@@ -198,8 +199,8 @@ func (st *State) ShardName(stream uint64, index uint32) string {
 
 // LogShardName returns the name, for messages, of the log shard with the given ID.
 func (st *State) LogShardName(shardID uint64) string {
-	stream, index, _ := shard.ParseStorageID(shardID &^ shard.ChangelogIDBit)
-	if shardID&shard.ChangelogIDBit != 0 {
+	stream, index, _ := model.ParseStorageID(shardID &^ model.ChangelogIDBit)
+	if shardID&model.ChangelogIDBit != 0 {
 		return "groups and keys of " + st.ShardName(stream, index)
 	}
 	return st.ShardName(stream, index)
@@ -271,7 +272,7 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 		}
 		// The stream is unknown, as when a snapshot lists a deletion that a lane may not have
 		// completed.
-		s := shard.NewStream(e.StreamID, shard.StreamConfig{})
+		s := shard.NewStream(e.StreamID, model.StreamConfig{})
 		s.MarkDeleted()
 		st.deletedStreams[s.ID] = s
 	case opDeleteNamespace:
@@ -374,7 +375,7 @@ func (st *State) createStream(e *entry) (created *stream, deleted []*shard.Strea
 				existing.shardLaneIDs = e.ShardLanes
 				st.updateCounts(existing, 1)
 			}
-			if e.Origin != (shard.Origin{}) {
+			if e.Origin != (model.Origin{}) {
 				// The first node may have renewed the origin at startup.
 				existing.SetOrigin(e.Origin)
 			}
@@ -410,7 +411,7 @@ func (st *State) updateCounts(s *stream, delta int) {
 	st.addTextBytes(t, delta*streamTextBytes(&s.Config, s.Settings()))
 	t.streamCount += delta
 	t.shardCount += delta * int(s.countedShards())
-	if s.Config.Kind == shard.KindCache {
+	if s.Config.Kind == model.KindCache {
 		st.cacheCount += delta
 	}
 	if s.autoCreated {
@@ -485,7 +486,7 @@ func (st *State) findNamespace(tenantName, name string) (*namespace, error) {
 	return n, nil
 }
 
-func (st *State) findStream(kind shard.Kind, tenantName, namespaceName, name string) (*stream, error) {
+func (st *State) findStream(kind model.Kind, tenantName, namespaceName, name string) (*stream, error) {
 	// The error must start with "stream not found" even if the tenant or namespace is missing,
 	// because published tools match that text.
 	full := joinPath(tenantName, namespaceName, name)
@@ -505,9 +506,9 @@ func (st *State) findStream(kind shard.Kind, tenantName, namespaceName, name str
 // names cannot contain a slash.
 func joinPath(names ...string) string { return strings.Join(names, "/") }
 
-func streamPath(cfg *shard.StreamConfig) string { return joinPath(cfg.Tenant, cfg.Namespace, cfg.Name) }
+func streamPath(cfg *model.StreamConfig) string { return joinPath(cfg.Tenant, cfg.Namespace, cfg.Name) }
 
 // quotedName returns the kind and path of a stream or cache for messages, such as `stream "t/n/s"`.
-func quotedName(cfg *shard.StreamConfig) string {
+func quotedName(cfg *model.StreamConfig) string {
 	return fmt.Sprintf("%s %q", cfg.Kind.Noun(), streamPath(cfg))
 }

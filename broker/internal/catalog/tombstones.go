@@ -4,7 +4,7 @@ import (
 	"container/list"
 	"strings"
 
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 	"felix/wal/record"
 )
 
@@ -22,8 +22,8 @@ const (
 )
 
 // tombstoneKey returns the tombstone key of a stream or cache.
-func tombstoneKey(kind shard.Kind, path string) string {
-	if kind == shard.KindCache {
+func tombstoneKey(kind model.Kind, path string) string {
+	if kind == model.KindCache {
 		return cacheKeyPrefix + path
 	}
 	return path

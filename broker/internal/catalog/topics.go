@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 )
 
@@ -18,7 +19,7 @@ var ErrExists = errors.New("already exists")
 // incarnation distinguishes its offsets from those of its predecessors. With validateOnly, CreateTopic
 // creates nothing and returns a nil stream.
 func (c *Catalog) CreateTopic(
-	ctx context.Context, cfg shard.StreamConfig, validateOnly bool,
+	ctx context.Context, cfg model.StreamConfig, validateOnly bool,
 ) (s *shard.Stream, err error) {
 	if err := c.admitChange(ctx, cfg.Tenant, int(cfg.Shards)*bytesPerChange/shardsPerChange, false); err != nil {
 		return nil, err
@@ -73,7 +74,7 @@ func (c *Catalog) DeleteTopic(ctx context.Context, target *shard.Stream) error {
 type StreamDefaults struct {
 	AutoCreate bool            // see Config.AutoCreate
 	Shards     uint32          // see Config.AutoCreateShards
-	Retention  shard.Retention // of durable streams
+	Retention  model.Retention // of durable streams
 	Replicas   int             // the voting replicas of a durable shard that the current brokers allow
 }
 

@@ -6,19 +6,19 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 )
 
 // Backups and the replicas of a cluster are built from the same entries and snapshots.
 func TestTopicSettingsSurviveRestartCompactionAndRebuild(t *testing.T) {
 	f, cfg := startAuditedFixture(t)
 	name := strings.Repeat("_", 249)
-	s := f.createStream(shard.StreamConfig{Tenant: "t", Namespace: "n", Name: name, Durable: true})
+	s := f.createStream(model.StreamConfig{Tenant: "t", Namespace: "n", Name: name, Durable: true})
 	ctx := WithActor(t.Context(), Actor{Principal: "ann"})
-	_, err := f.PatchStream(ctx, "t", "n", name, Patch{Update: func(settings *shard.Settings) error {
-		settings.Retention = shard.Retention{MaxAge: shard.UnlimitedAge, MaxSizeBytes: shard.UnlimitedSize}
+	_, err := f.PatchStream(ctx, "t", "n", name, Patch{Update: func(settings *model.Settings) error {
+		settings.Retention = model.Retention{MaxAge: model.UnlimitedAge, MaxSizeBytes: model.UnlimitedSize}
 		settings.MaxMessageBytes = 7
-		settings.TopicConfig = shard.NewTopicConfig(map[string]string{"cleanup.policy": "compact"})
+		settings.TopicConfig = model.NewTopicConfig(map[string]string{"cleanup.policy": "compact"})
 		return nil
 	}})
 	check(t, "patch", err, nil)

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/fanout"
@@ -46,13 +47,13 @@ func checkName(noun, name string) error {
 	return nil
 }
 
-func checkNames(kind shard.Kind, tenant, namespace, name string) error {
+func checkNames(kind model.Kind, tenant, namespace, name string) error {
 	return errors.Join(checkName("tenant", tenant), checkName("namespace", namespace), checkName(kind.Noun(), name))
 }
 
 // normalizeStreamConfig fills in the defaults of cfg and validates it. The returned error lists
 // every problem and wraps ErrInvalid.
-func (c *Catalog) normalizeStreamConfig(cfg *shard.StreamConfig) error {
+func (c *Catalog) normalizeStreamConfig(cfg *model.StreamConfig) error {
 	setDefault(&cfg.Shards, 1)
 	setDefault(&cfg.ReplicationFactor, 1)
 	if cfg.OnSlow == 0 && !cfg.HasOnSlow {
@@ -67,22 +68,22 @@ func (c *Catalog) normalizeStreamConfig(cfg *shard.StreamConfig) error {
 	cfg.HasOnSlow, cfg.HasFsyncMode = true, true
 	errs := []error{checkNames(cfg.Kind, cfg.Tenant, cfg.Namespace, cfg.Name)}
 	reject := func(format string, args ...any) { errs = append(errs, invalidConfigError(cfg, format, args...)) }
-	if cfg.Shards > shard.MaxShards {
-		reject("shards is %d; use 1 to %d", cfg.Shards, shard.MaxShards)
+	if cfg.Shards > model.MaxShards {
+		reject("shards is %d; use 1 to %d", cfg.Shards, model.MaxShards)
 	}
 	if cfg.Routing > record.RoutingJumpHash {
 		reject("routing is %d; use modulo or jump_hash", uint8(cfg.Routing))
 	}
-	if cfg.Kind > shard.KindCache {
+	if cfg.Kind > model.KindCache {
 		reject("kind is %d; use Stream, Queue or Cache", uint8(cfg.Kind))
 	}
-	if cfg.Kind == shard.KindCache && cfg.Routing != record.RoutingModulo {
+	if cfg.Kind == model.KindCache && cfg.Routing != record.RoutingModulo {
 		reject("routing is %v; omit it: the protocol defines how cache keys map to shards", cfg.Routing)
 	}
-	if _, ok := shard.ParseConsistency(cfg.Consistency.String()); !ok {
+	if _, ok := model.ParseConsistency(cfg.Consistency.String()); !ok {
 		reject("consistency is %d; use Leader or Quorum", uint8(cfg.Consistency))
 	}
-	if _, ok := shard.ParseDelivery(cfg.Delivery.String()); !ok {
+	if _, ok := model.ParseDelivery(cfg.Delivery.String()); !ok {
 		reject("delivery is %d; use AtLeastOnce or AtMostOnce", uint8(cfg.Delivery))
 	}
 	if cfg.Durable && !c.hasWAL() {
@@ -95,7 +96,7 @@ func (c *Catalog) normalizeStreamConfig(cfg *shard.StreamConfig) error {
 }
 
 // invalidConfigError returns an error that wraps ErrInvalid and names the stream or cache.
-func invalidConfigError(cfg *shard.StreamConfig, format string, args ...any) error {
+func invalidConfigError(cfg *model.StreamConfig, format string, args ...any) error {
 	return fmt.Errorf("%w %s %q: %s", ErrInvalid, cfg.Kind.Noun(), cfg.Name, fmt.Sprintf(format, args...))
 }
 
@@ -105,13 +106,13 @@ const maxRetentionGroups = 16
 
 // checkSettings validates the settings that a Patch can change. The returned error lists every
 // problem and wraps ErrInvalid.
-func checkSettings(cfg *shard.StreamConfig, settings shard.Settings) error {
+func checkSettings(cfg *model.StreamConfig, settings model.Settings) error {
 	onSlow := settings.OnSlow
 	r := settings.Retention
 	durable := cfg.Durable
 	errs := []error{
 		checkDisplayName(settings.DisplayName),
-		checkTextField("topic configuration", string(settings.TopicConfig), shard.MaxTopicConfigBytes),
+		checkTextField("topic configuration", string(settings.TopicConfig), model.MaxTopicConfigBytes),
 	}
 	reject := func(format string, args ...any) { errs = append(errs, invalidConfigError(cfg, format, args...)) }
 	switch {
@@ -136,7 +137,7 @@ func checkSettings(cfg *shard.StreamConfig, settings shard.Settings) error {
 	if r.MaxSizeBytes < 0 {
 		reject("retention max size is %d bytes; use at least 1, or omit it", r.MaxSizeBytes)
 	}
-	if r != (shard.Retention{}) && cfg.Kind == shard.KindCache {
+	if r != (model.Retention{}) && cfg.Kind == model.KindCache {
 		reject("retention does not apply to caches; omit it: entries stay until they expire or are deleted")
 	}
 	if r.SettledGroups != "" {
@@ -160,7 +161,7 @@ func checkSettings(cfg *shard.StreamConfig, settings shard.Settings) error {
 // checkConfigConflict compares the configuration of an existing stream with a requested
 // configuration. It returns a *ConflictError for the first field that differs, or nil if they
 // match. A zero MaxLag or DedupWindow or an empty DisplayName in the request matches any value.
-func checkConfigConflict(object string, existing, requested shard.StreamConfig) error {
+func checkConfigConflict(object string, existing, requested model.StreamConfig) error {
 	window := cmp.Or(existing.DedupWindow, shard.DefaultDedupWindow)
 	for _, f := range []struct {
 		name                string

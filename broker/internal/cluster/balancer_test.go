@@ -7,7 +7,7 @@ import (
 
 	"felix/broker/internal/balancer"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 	"felix/replicate/placement"
 	"felix/wal/faultfs"
 )
@@ -18,9 +18,9 @@ const wideShards = 6
 // startBalancing creates a stream on the first broker, which the balancer must spread as the cluster grows.
 func (b *history) startBalancing() {
 	p := b.w.running()[0]
-	b.w.must(p.catalog.CreateStreamWithParents(p.ctx, shard.StreamConfig{
+	b.w.must(p.catalog.CreateStreamWithParents(p.ctx, model.StreamConfig{
 		Tenant: "t", Namespace: "n", Name: "wide", Shards: wideShards, Durable: true,
-		Retention: shard.Retention{MaxAge: 24 * time.Hour},
+		Retention: model.Retention{MaxAge: 24 * time.Hour},
 	}))
 	b.publisher("wide", 0)
 	b.publisher("wide", wideShards-1)

@@ -11,6 +11,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/fanout"
@@ -94,8 +95,8 @@ func (b *history) expectRecord(at position, payload string) {
 
 // publish pipelines batches and returns their outcomes. The outcome is Pending if the process has
 // stopped.
-func (p *process) publish(s *shard.Shard, batches ...*shard.Append) []shard.Outcome {
-	outcomes, responses := make([]shard.Outcome, len(batches)), make([]<-chan shard.Outcome, len(batches))
+func (p *process) publish(s *shard.Shard, batches ...*shard.Append) []model.Outcome {
+	outcomes, responses := make([]model.Outcome, len(batches)), make([]<-chan model.Outcome, len(batches))
 	for i, a := range batches {
 		responses[i], _ = s.AppendOffCore(a)
 		sleep(p.w.jitter(string(a.Records), 500*time.Microsecond))
@@ -131,10 +132,10 @@ func (b *history) producer(shardID int) {
 		}
 		for i, o := range p.publish(p.shard("long", shardID), batches...) {
 			switch o {
-			case shard.Appended, shard.Duplicate:
+			case model.Appended, model.Duplicate:
 				b.expectRecord(position{"long", shardID, batches[i].BaseOffset}, payload(next))
 				next++
-			case shard.SequenceGap, shard.UnknownProducer, shard.SequenceExpired, shard.SequenceReused:
+			case model.SequenceGap, model.UnknownProducer, model.SequenceExpired, model.SequenceReused:
 				// for later batches, the previous ack may stem from an earlier attempt
 				if i == 0 {
 					b.w.t.Errorf("the producer of shard %d got %v for %d", shardID, o, next)
@@ -162,13 +163,13 @@ func (b *history) publisher(stream string, shardID int) {
 		end := record.Offset(0)
 		for i, o := range p.publish(p.shard(stream, shardID), batches...) {
 			switch payload := string(batches[i].Records[record.LengthPrefixBytes:]); o {
-			case shard.Appended:
+			case model.Appended:
 				if batches[i].BaseOffset < end {
 					b.w.t.Errorf("%.20q has overtaken the record before it", payload)
 				}
 				end = batches[i].BaseOffset + 1
 				b.expectRecord(position{stream, shardID, end - 1}, payload)
-			case shard.Pending, shard.LeaderLost, shard.OutcomeUnknown:
+			case model.Pending, model.LeaderLost, model.OutcomeUnknown:
 			default:
 				b.locked(func() { b.rejected[payload] = true })
 			}
@@ -188,7 +189,7 @@ const doomedPayload = "doomed record"
 
 // deleter repeatedly creates the stream "doomed", publishes to it and deletes it. Any step may fail.
 func (b *history) deleter() {
-	config := shard.StreamConfig{Tenant: "t", Namespace: "n", Name: "doomed", Durable: true}
+	config := model.StreamConfig{Tenant: "t", Namespace: "n", Name: "doomed", Durable: true}
 	b.runClient(func(p *process, rng *rand.Rand) bool {
 		ctx, cancel := context.WithTimeout(p.ctx, time.Second+1)
 		defer cancel()
@@ -279,7 +280,7 @@ func (b *history) subscriber(shard int) {
 
 func (p *process) doCache(r *shard.CacheRequest) bool {
 	r.Key = []byte("key")
-	return p.shard("cache", 0).DoCacheOffCore(p.ctx, r) == nil && p.ctx.Err() == nil && r.Outcome == shard.Succeeded
+	return p.shard("cache", 0).DoCacheOffCore(p.ctx, r) == nil && p.ctx.Err() == nil && r.Outcome == model.Succeeded
 }
 
 // counter increments a counter by one, and retries each increment until it is acknowledged.
@@ -332,7 +333,7 @@ func (b *history) worker(shardID int) {
 	ask := func(p *process, r *shard.GroupRequest) bool {
 		r.Group = "workers"
 		err := shard.DoGroupsOffCore(p.ctx, []*shard.Shard{p.shard("long", shardID)}, []*shard.GroupRequest{r})
-		return err == nil && p.ctx.Err() == nil && r.Outcome == shard.Succeeded
+		return err == nil && p.ctx.Err() == nil && r.Outcome == model.Succeeded
 	}
 	ask(b.w.running()[0], &shard.GroupRequest{
 		Op: shard.GroupConfigure, Config: shard.GroupConfig{MaxInFlight: 1},
@@ -354,7 +355,7 @@ func (b *history) worker(shardID int) {
 // contents reads a shard from the disk of a process. ok is false if any part is unreadable.
 func (p *process) contents(s *shard.Shard) (start record.Offset, payloads []string, ok bool) {
 	log := p.catalog.Lane(p.catalog.Layout().Lane(s.LaneID())).Log()
-	id := shard.StorageID(s.Stream().ID, s.Index(), s.Placement().Generation)
+	id := model.StorageID(s.Stream().ID, s.Index(), s.Placement().Generation)
 	start, end, _ := log.RangeOffCore(id)
 	r := log.NewReaderOffCore(id, start)
 	defer r.Close()

@@ -11,6 +11,7 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/coordinator"
 	"felix/broker/internal/coordinator/consumer"
+	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
@@ -58,7 +59,7 @@ func timedFeatures() []timedFeature {
 	do := func(p *process, r *shard.GroupRequest) bool {
 		r.Group = "timed"
 		err := shard.DoGroupsOffCore(p.ctx, []*shard.Shard{inStream(p)}, []*shard.GroupRequest{r})
-		return err == nil && r.Outcome == shard.Succeeded
+		return err == nil && r.Outcome == model.Succeeded
 	}
 	poll := func(p *process) bool {
 		r := &shard.GroupRequest{Op: shard.GroupPoll, MaxRecords: 2, Delay: timedPeriod}
@@ -73,7 +74,7 @@ func timedFeatures() []timedFeature {
 		}
 		outcome := p.publish(inStream(p), a)[0]
 		_, isDuplicate := a.Duplicates.Locate(a.BaseOffset, 0)
-		return outcome == shard.Appended && !isDuplicate
+		return outcome == model.Appended && !isDuplicate
 	}
 	publishID := func(p *process) bool { return publish(p, record.AppendID(nil, "id")) }
 	// lease leases two records and applies the operations to both.
@@ -113,7 +114,7 @@ func timedFeatures() []timedFeature {
 			return patch(p, catalog.Patch{DedupWindow: new(timedPeriod)}) && publishID(p)
 		}, publishID, restarted},
 		{"retention", inStream, func(p *process) bool {
-			return patch(p, catalog.Patch{Retention: &shard.Retention{MaxAge: timedPeriod}}) && publish(p, nil)
+			return patch(p, catalog.Patch{Retention: &model.Retention{MaxAge: timedPeriod}}) && publish(p, nil)
 		}, func(p *process) bool {
 			start, _, _ := p.contents(inStream(p))
 			return start > 0
@@ -299,7 +300,7 @@ func TestInMemoryVersionsIncreaseUnderLeaderWithSlowerClock(t *testing.T) {
 		}
 		first := w.machines[0].process
 		first.m.skew.Store(int64(timedSkew))
-		config := shard.StreamConfig{Tenant: "t", Namespace: "n", Name: "locks", Kind: shard.KindCache}
+		config := model.StreamConfig{Tenant: "t", Namespace: "n", Name: "locks", Kind: model.KindCache}
 		w.must(first.catalog.CreateStreamWithParents(first.ctx, config))
 		sleep(time.Second)
 		var previous record.Offset
@@ -309,7 +310,7 @@ func TestInMemoryVersionsIncreaseUnderLeaderWithSlowerClock(t *testing.T) {
 			w.pinLane(s.LaneID(), m)
 			r := &shard.CacheRequest{Op: shard.PutValue, Key: []byte("lock")}
 			w.must(s.DoCacheOffCore(p.ctx, r))
-			if r.Outcome != shard.Succeeded || r.CurrentVersion <= previous {
+			if r.Outcome != model.Succeeded || r.CurrentVersion <= previous {
 				w.t.Errorf("%s: %v with version %d after version %d", m.name, r.Outcome, r.CurrentVersion, previous)
 			}
 			previous = r.CurrentVersion
@@ -325,7 +326,7 @@ func (b *history) locker() {
 		r := &shard.CacheRequest{Op: shard.PutValue, Key: []byte("lock"), Condition: shard.IfAbsent, TTL: ttl}
 		sent := time.Now()
 		err := p.shard("cache", 0).DoCacheOffCore(p.ctx, r)
-		if err != nil || p.ctx.Err() != nil || r.Outcome != shard.Succeeded || !r.Applied {
+		if err != nil || p.ctx.Err() != nil || r.Outcome != model.Succeeded || !r.Applied {
 			return true
 		}
 		if early := time.Until(heldUntil); early > ttlResolution {

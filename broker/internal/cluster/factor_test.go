@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 	"felix/replicate/placement"
 )
 
@@ -37,7 +37,7 @@ func TestFactorFiveToleratesTwoFailuresUnderLoad(t *testing.T) {
 		w.kill(followers[0])
 		sleep(5 * time.Second)
 		w.create("later", 1)
-		w.expectPublish(followers[1], "later", singleRecord("after two failures"), shard.Appended)
+		w.expectPublish(followers[1], "later", singleRecord("after two failures"), model.Appended)
 		for index := range simShards {
 			if _, _, ok := followers[1].process.contents(followers[1].process.shard("long", index)); !ok {
 				w.t.Errorf("shard %d is unavailable", index)

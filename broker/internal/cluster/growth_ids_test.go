@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/wal/record"
 )
@@ -24,7 +25,7 @@ func (s growthScenario) expectStored(index int, a *shard.Append, want uint32) {
 	s.t.Helper()
 	p := s.running()[0]
 	o := p.publish(p.shard(jobStream, index), a)[0]
-	if o != shard.Appended && o != shard.Duplicate || a.StoredRecordCount() != want {
+	if o != model.Appended && o != model.Duplicate || a.StoredRecordCount() != want {
 		s.t.Fatalf("shard %d: %v with %d stored records, want %d", index, o, a.StoredRecordCount(), want)
 	}
 }
@@ -78,7 +79,7 @@ func TestConcurrentPublishesToBothShardsOfAKeyStoreAnIDOnce(t *testing.T) {
 			sleep(time.Duration(i) * 50 * time.Microsecond)
 			second, _ := p.shard(jobStream, 1-i%2).AppendOffCore(b)
 			x, y := <-first, <-second
-			if stored := a.StoredRecordCount() + b.StoredRecordCount(); x != shard.Appended || y != x || stored != 1 {
+			if stored := a.StoredRecordCount() + b.StoredRecordCount(); x != model.Appended || y != x || stored != 1 {
 				s.t.Fatalf("ID %d: %v and %v with %d stored records", i, x, y, stored)
 			}
 		}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
 	"felix/replicate"
@@ -82,7 +83,7 @@ func (s growthScenario) do(index int, request shard.GroupRequest) (r *shard.Grou
 		ctx, cancel := context.WithTimeout(p.ctx, 5*time.Second+1)
 		defer cancel()
 		err := shard.DoGroupsOffCore(ctx, []*shard.Shard{p.shard(jobStream, index)}, []*shard.GroupRequest{r})
-		return err == nil && r.Outcome == shard.Succeeded
+		return err == nil && r.Outcome == model.Succeeded
 	})
 	r.Release()
 	return r
@@ -95,7 +96,7 @@ func keyedRecord(key string) *shard.Append {
 func (s growthScenario) store(index int, key string) {
 	s.t.Helper()
 	p := s.running()[0]
-	if o := p.publish(p.shard(jobStream, index), keyedRecord(key))[0]; o != shard.Appended {
+	if o := p.publish(p.shard(jobStream, index), keyedRecord(key))[0]; o != model.Appended {
 		s.t.Fatalf("a publish to shard %d ends with %v", index, o)
 	}
 }
@@ -229,7 +230,7 @@ func TestLeaderLearnsOfGrowthBeforeItStoresForwardedKey(t *testing.T) {
 		key := keyWithHomes(1, 0, 1)
 		p := proposer.process
 		outcome := p.publish(p.shard(jobStream, 0), keyedRecord(key))[0]
-		if outcome == shard.Appended && leader.process.shard(jobStream, 0).ServedLocally() {
+		if outcome == model.Appended && leader.process.shard(jobStream, 0).ServedLocally() {
 			s.t.Error("a leader that does not know of the growth has stored a moved key")
 		}
 		resume()

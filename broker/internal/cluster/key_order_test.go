@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
 	"felix/wal/record"
@@ -106,7 +107,7 @@ func faultsOfJobLeader(w *world, b *history) {
 func (b *history) startJobs() *jobHistory {
 	h := &jobHistory{history: b, blockOnDeadLetter: b.w.seed%2 == 0, jobs: map[record.Offset]*job{}}
 	p := b.w.running()[0]
-	config := shard.StreamConfig{Tenant: "t", Namespace: "n", Name: jobStream, Durable: true}
+	config := model.StreamConfig{Tenant: "t", Namespace: "n", Name: jobStream, Durable: true}
 	b.w.must(p.catalog.CreateStreamWithParents(p.ctx, config))
 	b.w.eventually("the group is configured", func() bool {
 		return p.doJobs(&shard.GroupRequest{Op: shard.GroupConfigure, Config: shard.GroupConfig{
@@ -128,7 +129,7 @@ func (p *process) doJobs(r *shard.GroupRequest) bool {
 	ctx, cancel := context.WithTimeout(p.ctx, 5*time.Second+1)
 	defer cancel()
 	err := shard.DoGroupsOffCore(ctx, []*shard.Shard{p.shard(jobStream, 0)}, []*shard.GroupRequest{r})
-	return err == nil && p.ctx.Err() == nil && r.Outcome == shard.Succeeded
+	return err == nil && p.ctx.Err() == nil && r.Outcome == model.Succeeded
 }
 
 // update calls f with the job at an offset, under the lock.
@@ -171,7 +172,7 @@ func (h *jobHistory) publish(p *process, rng *rand.Rand) (mayEnd bool) {
 		batches[i] = &shard.Append{Records: records, RecordCount: 1, HasAttributes: true}
 	}
 	for i, o := range p.publish(p.shard(jobStream, 0), batches...) {
-		if a := batches[i]; o == shard.Appended {
+		if a := batches[i]; o == model.Appended {
 			h.expectRecord(position{jobStream, 0, a.BaseOffset}, string(a.Records[record.LengthPrefixBytes:]))
 			h.update(a.BaseOffset, func(*job) { h.publishedEnd = max(h.publishedEnd, a.BaseOffset+1) })
 		}

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 	"felix/replicate/placement"
 )
 
@@ -64,7 +64,7 @@ func TestLostFilesLoseNoAcknowledgedRecord(t *testing.T) {
 					w.boot(corrupt)
 					w.boot(lagging)
 					sleep(10 * time.Second)
-					w.expectPublish(lagging, "long", singleRecord("must wait"), shard.NoLeader)
+					w.expectPublish(lagging, "long", singleRecord("must wait"), model.NoLeader)
 					w.boot(intact)
 					sleep(5 * time.Second)
 					w.awaitStable()
@@ -105,7 +105,7 @@ func TestZeroedTermAndEndFileLoseNoAcknowledgedRecord(t *testing.T) {
 		w.boot(corrupt)
 		w.boot(lagging)
 		sleep(10 * time.Second)
-		w.expectPublish(lagging, "long", singleRecord("must wait"), shard.NoLeader)
+		w.expectPublish(lagging, "long", singleRecord("must wait"), model.NoLeader)
 		w.boot(intact)
 		w.awaitStable()
 		b.verifyShard("long", 0)
@@ -137,7 +137,7 @@ func TestTruncatedReplicaIsRebuiltWithoutLostMarker(t *testing.T) {
 		w.moveTo("long", corrupt)
 		w.awaitStable()
 		a := singleRecord("next")
-		w.expectPublish(corrupt, "long", a, shard.Appended)
+		w.expectPublish(corrupt, "long", a, model.Appended)
 		if a.BaseOffset != 3 {
 			w.t.Errorf("the next record has offset %d, want 3", a.BaseOffset)
 		}
@@ -151,7 +151,7 @@ func TestOnlyVoterReportsLostTail(t *testing.T) {
 	runScenario(t, 1, func(w *world, _ *history) {
 		m := w.machines[0]
 		lane := m.process.shard("long", 0).LaneID()
-		w.expectPublish(m, "long", singleRecord("lost"), shard.Appended)
+		w.expectPublish(m, "long", singleRecord("lost"), model.Appended)
 		w.killTogether(m)
 		zeroLast(1)(m, lane)
 		w.boot(m)
@@ -160,7 +160,7 @@ func TestOnlyVoterReportsLostTail(t *testing.T) {
 		if len(faults) != 2 || !strings.Contains(faults[0].Text, "acknowledged records may be lost") {
 			w.t.Errorf("the problems are %v", faults)
 		}
-		w.expectPublish(m, "long", singleRecord("next"), shard.Appended)
+		w.expectPublish(m, "long", singleRecord("next"), model.Appended)
 	})
 }
 

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/wal/record"
 )
@@ -55,14 +56,14 @@ func (b *history) idPublisher(producerID uint64, next *int) {
 		}
 		for i, o := range p.publish(p.shard("long", idShard), appends...) {
 			switch o {
-			case shard.Appended, shard.Duplicate:
-			case shard.SequenceGap, shard.UnknownProducer:
+			case model.Appended, model.Duplicate:
+			case model.SequenceGap, model.UnknownProducer:
 				if i == 0 { // the shard's log does not have the latest batches, because they stored nothing
 					batches, results = nil, nil
 					generation++
 				}
 				return false
-			case shard.SequenceExpired, shard.SequenceReused:
+			case model.SequenceExpired, model.SequenceReused:
 				b.w.t.Errorf("producer %d got %v for sequence %d", appends[i].ProducerID, o, first+i)
 				return false
 			default:

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 )
 
 // This file holds the simulated clients that move and add shards, and the checks of their results.
@@ -56,7 +56,7 @@ func (o moveObserver) Handle(_ context.Context, r slog.Record) error {
 // added shards and of an in-memory stream.
 func (b *history) startShardChanges() {
 	p := b.w.running()[0]
-	b.w.must(p.catalog.CreateStreamWithParents(p.ctx, shard.StreamConfig{Tenant: "t", Namespace: "n", Name: "memory"}))
+	b.w.must(p.catalog.CreateStreamWithParents(p.ctx, model.StreamConfig{Tenant: "t", Namespace: "n", Name: "memory"}))
 	b.publisher("memory", 0)
 	for index := simShards; index < grownShards; index++ {
 		b.producer(index)
@@ -199,14 +199,14 @@ func (p *process) unfinishedMove() string {
 		lane := p.catalog.Lane(&placed)
 		current := map[uint64]bool{}
 		for _, s := range p.catalog.ShardsIn(placed.ID) {
-			current[shard.StorageID(s.Stream().ID, s.Index(), s.Placement().Generation)] = true
+			current[model.StorageID(s.Stream().ID, s.Index(), s.Placement().Generation)] = true
 			if s.ServedLocally() != lane.LeadsOffCore() {
 				return fmt.Sprintf("%s is served: %v", s.Stream().ShardName(s.Index()), s.ServedLocally())
 			}
 		}
 		for _, stored := range lane.Log().SnapshotOffCore().Shards {
-			stream, index, generation := shard.ParseStorageID(stored.ID)
-			if stream != 0 && !current[stored.ID&^shard.ChangelogIDBit] {
+			stream, index, generation := model.ParseStorageID(stored.ID)
+			if stream != 0 && !current[stored.ID&^model.ChangelogIDBit] {
 				return fmt.Sprintf("lane %d stores generation %d of shard %d of stream %d: %+v",
 					placed.ID, generation, index, stream, stored)
 			}

@@ -9,6 +9,7 @@ import (
 
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/replicate/placement"
 	"felix/wal"
@@ -100,7 +101,7 @@ func TestSurvivorThatMissedMoveKeepsOldRecords(t *testing.T) {
 					return a
 				}
 				source, followers, _ := w.roles("long")
-				w.expectPublish(source, "long", idempotent(0), shard.Appended)
+				w.expectPublish(source, "long", idempotent(0), model.Appended)
 				sleep(time.Second)
 				lane, destination := w.otherLane("long")
 				survivor := followers[1-slices.Index(followers, destination)]
@@ -114,7 +115,7 @@ func TestSurvivorThatMissedMoveKeepsOldRecords(t *testing.T) {
 				if intact := w.recoverAlone(survivor); intact != backlogRecords+1 {
 					w.t.Errorf("the preview promises %d records, want %d", intact, backlogRecords+1)
 				}
-				w.expectPublish(survivor, "long", idempotent(1), shard.Appended)
+				w.expectPublish(survivor, "long", idempotent(1), model.Appended)
 				w.awaitMovesAtRest()
 				b.verifyShard("long", 0)
 			})
@@ -209,8 +210,8 @@ func (w *world) moveDuringOutage(_ *history, m *machine) {
 		for _, lane := range m.process.catalog.Layout().DataLanes() {
 			log := m.process.laneLog(lane.ID)
 			for _, stored := range log.SnapshotOffCore().Shards {
-				_, _, generation := shard.ParseStorageID(stored.ID)
-				most = max(most, log.ContentsOffCore(shard.StorageID(s.Stream().ID, 0, generation)).RecordCount)
+				_, _, generation := model.ParseStorageID(stored.ID)
+				most = max(most, log.ContentsOffCore(model.StorageID(s.Stream().ID, 0, generation)).RecordCount)
 			}
 		}
 		return most
@@ -241,7 +242,7 @@ func TestAutomaticMoveLosesNoInMemoryRecord(t *testing.T) {
 		outcomes := map[bool]int{}
 		for i := range 24 {
 			name, p := fmt.Sprint("memory", i), w.machines[i%2].process
-			w.must(p.catalog.CreateStreamWithParents(p.ctx, shard.StreamConfig{Tenant: "t", Namespace: "n", Name: name}))
+			w.must(p.catalog.CreateStreamWithParents(p.ctx, model.StreamConfig{Tenant: "t", Namespace: "n", Name: name}))
 			sleep(time.Second)
 			lane, _ := w.otherLane(name)
 			result := make(chan error, 1)
@@ -250,7 +251,7 @@ func TestAutomaticMoveLosesNoInMemoryRecord(t *testing.T) {
 				result <- err
 			})
 			sleep(time.Duration(i) * 300 * time.Microsecond)
-			w.expectPublish(w.machines[i%3], name, singleRecord("record"), shard.Appended)
+			w.expectPublish(w.machines[i%3], name, singleRecord("record"), model.Appended)
 			err := <-result
 			if !errors.Is(err, catalog.ErrCannotMove) {
 				w.must(err)
@@ -274,17 +275,17 @@ func TestAutomaticMoveLosesNoInMemoryRecord(t *testing.T) {
 func TestAbandonedFenceOfInMemoryShardIsLifted(t *testing.T) {
 	runScenario(t, 3, func(w *world, _ *history) {
 		p := w.machines[0].process
-		w.must(p.catalog.CreateStreamWithParents(p.ctx, shard.StreamConfig{
-			Tenant: "t", Namespace: "n", Name: "memory", Retention: shard.Retention{MaxAge: time.Second},
+		w.must(p.catalog.CreateStreamWithParents(p.ctx, model.StreamConfig{
+			Tenant: "t", Namespace: "n", Name: "memory", Retention: model.Retention{MaxAge: time.Second},
 		}))
 		sleep(time.Second)
 		first := singleRecord("expires")
-		w.expectPublish(p.m, "memory", first, shard.Appended)
+		w.expectPublish(p.m, "memory", first, model.Appended)
 		w.eventually("the shard is fenced", func() bool { return p.shard("memory", 0).FenceIfEmptyOffCore(p.ctx, 1) == nil })
 		w.awaitMovesAtRest()
 		for i, m := range w.machines {
 			a := singleRecord("after")
-			w.expectPublish(m, "memory", a, shard.Appended)
+			w.expectPublish(m, "memory", a, model.Appended)
 			if want := first.BaseOffset + record.Offset(i+1); a.BaseOffset != want {
 				w.t.Errorf("the shard continues at offset %d, want %d", a.BaseOffset, want)
 			}

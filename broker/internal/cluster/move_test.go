@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/replicate/placement"
 	"felix/wal/record"
@@ -70,7 +71,7 @@ func (b *history) fill(n int) (bytes int64) {
 	for i := range n {
 		payload := fmt.Sprintf("%-16000s", fmt.Sprint(i, time.Now()))
 		a := singleRecord(payload)
-		b.w.expectPublish(b.w.machines[0], "long", a, shard.Appended)
+		b.w.expectPublish(b.w.machines[0], "long", a, model.Appended)
 		b.expectRecord(position{"long", 0, a.BaseOffset}, payload)
 		bytes += int64(len(payload))
 	}
@@ -89,7 +90,7 @@ func (b *history) publishSteadily(maxPause time.Duration) (stop func()) {
 				}
 				start, end := time.Now(), record.Offset(0)
 				for i, o := range p.publish(p.shard("long", 0), batches...) {
-					if o != shard.Appended || batches[i].BaseOffset < end {
+					if o != model.Appended || batches[i].BaseOffset < end {
 						b.w.t.Errorf("a publish through %s ends with %v at %d, after %d", p.m.name, o, batches[i].BaseOffset, end)
 					}
 					end = batches[i].BaseOffset + 1
@@ -194,7 +195,7 @@ func TestReplicaWithOldCatalogDoesNotServeMovedShard(t *testing.T) {
 			for _, h := range source.process.hosts {
 				h.ReleaseCopiesOffCore(map[*shard.Shard]bool{source.process.shard("long", 0): true})
 			}
-			_, exists := oldLane.Log().ShardSnapshotOffCore(shard.StorageID(old.Stream().ID, 0, 0))
+			_, exists := oldLane.Log().ShardSnapshotOffCore(model.StorageID(old.Stream().ID, 0, 0))
 			return !exists
 		})
 		// The destination misses an entry, so only the stale replica can win. It restarts to forget the fence.
@@ -202,11 +203,11 @@ func TestReplicaWithOldCatalogDoesNotServeMovedShard(t *testing.T) {
 		<-stale.process.started
 		sleep(time.Second)
 		undo := w.dropRaft(old.LaneID(), destination)
-		w.expectPublish(source, "short", singleRecord("in the old lane"), shard.Appended)
+		w.expectPublish(source, "short", singleRecord("in the old lane"), model.Appended)
 		start := w.kill(source)
 		undo()
 		sleep(time.Second)
-		if o := stale.process.publish(stale.process.shard("long", 0), singleRecord("stale"))[0]; o == shard.Appended {
+		if o := stale.process.publish(stale.process.shard("long", 0), singleRecord("stale"))[0]; o == model.Appended {
 			w.t.Error("the old lane has accepted a publish")
 		}
 		stale.journalFails.Store(false)
@@ -249,7 +250,7 @@ func TestDeposedLeaderDoesNotLoadIncompleteCopy(t *testing.T) {
 		publish := func(sequence uint64) {
 			a := singleRecord("idempotent")
 			a.Idempotent, a.ProducerID, a.Sequence = true, 7, sequence
-			w.expectPublish(source, "long", a, shard.Appended)
+			w.expectPublish(source, "long", a, model.Appended)
 		}
 		publish(0)
 		b.fill(1)
@@ -315,7 +316,7 @@ func TestDeletionDuringShardMoveLeavesNoCopy(t *testing.T) {
 	runScenario(t, 3, func(w *world, _ *history) {
 		for _, step := range []string{"copying", "fencing", "switching"} {
 			source, _, _ := w.roles("short")
-			w.expectPublish(source, "short", singleRecord("record"), shard.Appended)
+			w.expectPublish(source, "short", singleRecord("record"), model.Appended)
 			lane, _ := w.otherLane("short")
 			proceed := w.startMoveUntil(step, source, "short", lane)
 			w.recreate("short")

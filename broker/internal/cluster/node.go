@@ -14,6 +14,7 @@ import (
 	"felix/broker/health"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/clocks"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/replicate"
 	"felix/replicate/peer"
@@ -475,25 +476,25 @@ func (d *shardDirectory) Lane(id uint64) *shard.Lane {
 	return nil
 }
 
-func (d *shardDirectory) Shard(stream uint64, index uint32) (*shard.Shard, shard.Outcome) {
+func (d *shardDirectory) Shard(stream uint64, index uint32) (*shard.Shard, model.Outcome) {
 	// A stream's ID is the catalog revision that created it.
 	created := func(ctx context.Context) bool { return d.Catalog.WaitForRevision(ctx, stream) == nil }
 	if d.Catalog.Revision() < stream && !(*Node)(d).awaitCatalog(created) {
-		return nil, shard.NoLeader
+		return nil, model.NoLeader
 	}
 	s := d.Catalog.StreamByID(stream)
 	if s == nil || s.Deleted() {
-		return nil, shard.StreamDeleted
+		return nil, model.StreamDeleted
 	}
 	// The shard may have been added in a revision that this node has not applied yet.
 	caughtUp := func(ctx context.Context) bool { return d.Catalog.CatchUp(ctx) == nil }
 	if index >= s.ShardCount() && !(*Node)(d).awaitCatalog(caughtUp) {
-		return nil, shard.NoLeader
+		return nil, model.NoLeader
 	}
 	if shards := s.Shards(); int(index) < len(shards) {
-		return shards[index], shard.Pending
+		return shards[index], model.Pending
 	}
-	return nil, shard.StreamDeleted
+	return nil, model.StreamDeleted
 }
 
 func (d *shardDirectory) AwaitCatalog(isReady func() bool) bool {

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/wal"
 	"felix/wal/record"
@@ -15,7 +16,7 @@ import (
 func (w *world) publishOne(m *machine) record.Offset {
 	w.t.Helper()
 	a := singleRecord("record")
-	w.expectPublish(m, "long", a, shard.Appended)
+	w.expectPublish(m, "long", a, model.Appended)
 	return a.BaseOffset
 }
 

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 )
 
@@ -44,6 +45,6 @@ func TestLanesFollowCores(t *testing.T) {
 			w.eventually(m.name+" has forgotten the lane", func() bool { return !m.hasTraceOf(last) })
 		}
 		w.awaitStable()
-		w.expectPublish(w.machines[2], "long", singleRecord("after"), shard.Appended)
+		w.expectPublish(w.machines[2], "long", singleRecord("after"), model.Appended)
 	})
 }

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 )
 
@@ -17,13 +18,13 @@ func TestNewReplicaReadsTheLogOnce(t *testing.T) {
 		w.create("wide", shards)
 		source := w.machines[0]
 		for range rounds {
-			var outcomes []<-chan shard.Outcome
+			var outcomes []<-chan model.Outcome
 			for i := range shards {
 				outcome, _ := source.process.shard("wide", i).AppendOffCore(singleRecord(strings.Repeat("x", recordBytes)))
 				outcomes = append(outcomes, outcome)
 			}
 			for _, outcome := range outcomes {
-				if got := <-outcome; got != shard.Appended {
+				if got := <-outcome; got != model.Appended {
 					t.Fatalf("a publish ends with %v", got)
 				}
 			}
@@ -50,10 +51,10 @@ func TestCompactionRepairsBatchBehindCorruptGroupHeader(t *testing.T) {
 		const marker = "the unread record"
 		w.create("other", 1)
 		leader, followers, _ := w.roles("other")
-		w.expectPublish(leader, "other", singleRecord("trimmed"), shard.Appended)
-		w.expectPublish(leader, "other", singleRecord(marker), shard.Appended)
+		w.expectPublish(leader, "other", singleRecord("trimmed"), model.Appended)
+		w.expectPublish(leader, "other", singleRecord(marker), model.Appended)
 		for range 40 {
-			w.expectPublish(leader, "other", singleRecord(strings.Repeat(".", 16<<10)), shard.Appended)
+			w.expectPublish(leader, "other", singleRecord(strings.Repeat(".", 16<<10)), model.Appended)
 		}
 		sleep(time.Second)
 		disk, segment := followers[0].disk, ""

@@ -14,6 +14,7 @@ import (
 
 	"felix/affinity"
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/replicate/placement"
 	"felix/wal/faultfs"
@@ -51,7 +52,7 @@ func (w *world) roles(stream string) (leader *machine, followers, others []*mach
 }
 
 // expectPublish publishes through a machine, checks the outcome, and returns the latency.
-func (w *world) expectPublish(m *machine, stream string, a *shard.Append, want shard.Outcome) time.Duration {
+func (w *world) expectPublish(m *machine, stream string, a *shard.Append, want model.Outcome) time.Duration {
 	w.t.Helper()
 	start := time.Now()
 	if got := m.process.publish(m.process.shard(stream, 0), a)[0]; got != want {
@@ -62,7 +63,7 @@ func (w *world) expectPublish(m *machine, stream string, a *shard.Append, want s
 
 func (w *world) create(name string, shards uint32) {
 	p := w.running()[0]
-	c := shard.StreamConfig{Tenant: "t", Namespace: "n", Name: name, Shards: shards, Durable: true}
+	c := model.StreamConfig{Tenant: "t", Namespace: "n", Name: name, Shards: shards, Durable: true}
 	w.must(p.catalog.CreateStreamWithParents(p.ctx, c))
 	sleep(time.Second)
 }
@@ -100,7 +101,7 @@ func TestSlowLaneDoesNotBlockOtherForwardedPublishes(t *testing.T) {
 			return nil
 		})
 		waiting, _ := via.shard("long", 0).AppendOffCore(singleRecord("waits"))
-		if took := w.expectPublish(via.m, "other", singleRecord("passes"), shard.Appended); len(waiting) > 0 {
+		if took := w.expectPublish(via.m, "other", singleRecord("passes"), model.Appended); len(waiting) > 0 {
 			w.t.Errorf("it has waited for %v", took)
 		}
 	})
@@ -127,8 +128,8 @@ func TestRequestsTimeOutWithoutQuorum(t *testing.T) {
 		w.powerCut(leader)
 		w.powerCut(followers[0])
 		p, start := followers[1].process, time.Now()
-		w.expectPublish(p.m, "long", singleRecord("in flight"), shard.LeaderLost)
-		w.expectPublish(p.m, "long", singleRecord("later"), shard.NoLeader)
+		w.expectPublish(p.m, "long", singleRecord("in flight"), model.LeaderLost)
+		w.expectPublish(p.m, "long", singleRecord("later"), model.NoLeader)
 		if p.catalog.DeleteStream(p.ctx, "t", "n", "long") == nil {
 			w.t.Error("the catalog has changed without a majority")
 		}
@@ -142,7 +143,7 @@ func TestReadsFromRemoteLeaderEndWithTheirContext(t *testing.T) {
 	runScenario(t, 3, func(w *world, _ *history) {
 		w.create("other", 1)
 		leader, followers, _ := w.roles("other")
-		w.expectPublish(leader, "other", singleRecord("first"), shard.Appended)
+		w.expectPublish(leader, "other", singleRecord("first"), model.Appended)
 		p := followers[0].process
 		s := p.shard("other", 0)
 		page, _, err := s.ReadOffCore(p.ctx, 0, 1, 1, 1)
@@ -185,7 +186,7 @@ func TestMoveToDeadNodeIsCancelledWhilePaused(t *testing.T) {
 		w.eventually("the move begins", func() bool { return w.layout().Lane(lane).IsMoving() })
 		w.powerCut(others[0])
 		w.eventually("the move is cancelled", func() bool {
-			if took := w.expectPublish(leader, "long", singleRecord("meanwhile"), shard.Appended); took > 10*time.Millisecond {
+			if took := w.expectPublish(leader, "long", singleRecord("meanwhile"), model.Appended); took > 10*time.Millisecond {
 				w.t.Errorf("a publish has waited for %v", took)
 			}
 			return w.layout().Lane(lane).ReplicaOn(others[0].id) == nil
@@ -203,11 +204,11 @@ func TestMovedStreamCanBeDeletedAndRecreated(t *testing.T) {
 			w.moveTo("short", p.m)
 			w.awaitStable()
 			old, a := p.shard("short", 0), singleRecord("first")
-			if w.expectPublish(p.m, "short", a, shard.Appended); a.BaseOffset != old.Stream().FirstOffset() || a.Forwarded {
+			if w.expectPublish(p.m, "short", a, model.Appended); a.BaseOffset != old.Stream().FirstOffset() || a.Forwarded {
 				w.t.Errorf("offset %d, forwarded %v", a.BaseOffset, a.Forwarded)
 			}
 			w.recreate("short")
-			if o := p.publish(old, singleRecord("late"))[0]; o != shard.StreamDeleted {
+			if o := p.publish(old, singleRecord("late"))[0]; o != model.StreamDeleted {
 				w.t.Errorf("the deleted stream says %v", o)
 			}
 		}
@@ -219,14 +220,14 @@ func TestMovedStreamCanBeDeletedAndRecreated(t *testing.T) {
 func TestFollowerThatMissedRecreationDiscardsOldStream(t *testing.T) {
 	runScenario(t, 3, func(w *world, b *history) {
 		leader, followers, _ := w.roles("short")
-		w.expectPublish(leader, "short", singleRecord("old"), shard.Appended)
+		w.expectPublish(leader, "short", singleRecord("old"), model.Appended)
 		start := w.kill(followers[0])
 		w.recreate("short")
 		start()
 		w.awaitStable()
 		start = w.plannedStop(followers[1])
 		sleep(time.Second)
-		w.expectPublish(leader, "short", singleRecord("new"), shard.Appended)
+		w.expectPublish(leader, "short", singleRecord("new"), model.Appended)
 		start()
 		first := leader.process.shard("short", 0).Stream().FirstOffset()
 		b.trimmed = first // the recreated stream has no earlier offsets
@@ -247,7 +248,7 @@ func TestAckDoesNotWaitForCatalog(t *testing.T) {
 			})
 		}
 		leader, _, _ := w.roles("long")
-		if took := w.expectPublish(leader, "long", singleRecord("quick"), shard.Appended); took > 640*time.Microsecond {
+		if took := w.expectPublish(leader, "long", singleRecord("quick"), model.Appended); took > 640*time.Microsecond {
 			w.t.Errorf("an ack took %v, which is more than one round trip", took)
 		}
 	})
@@ -257,13 +258,13 @@ func TestAckDoesNotWaitForCatalog(t *testing.T) {
 func TestHeavyForwardingDoesNotBlockReplication(t *testing.T) {
 	runScenario(t, 3, func(w *world, _ *history) {
 		w.create("wide", 3)
-		var responses []<-chan shard.Outcome
+		var responses []<-chan model.Outcome
 		for i := range 9000 {
 			response, _ := w.machines[i%3].process.shard("wide", i/3%3).AppendOffCore(singleRecord(fmt.Sprint(i)))
 			responses = append(responses, response)
 		}
 		for i, response := range responses {
-			if o := <-response; o != shard.Appended {
+			if o := <-response; o != model.Appended {
 				w.t.Fatalf("publish %d: %v", i, o)
 			}
 		}
@@ -273,7 +274,7 @@ func TestHeavyForwardingDoesNotBlockReplication(t *testing.T) {
 func TestLeaderAuthorizesForwardedPublish(t *testing.T) {
 	runScenario(t, 3, func(w *world, _ *history) {
 		_, followers, _ := w.roles("long")
-		for caller, want := range map[string]shard.Outcome{"ann": shard.Appended, "mallory": shard.Forbidden} {
+		for caller, want := range map[string]model.Outcome{"ann": model.Appended, "mallory": model.Forbidden} {
 			a := singleRecord("record")
 			a.CallerIdentity = []byte(caller)
 			w.expectPublish(followers[0], "long", a, want)
@@ -310,7 +311,7 @@ func TestLeaderWithSlowDiskStepsDown(t *testing.T) {
 	runScenario(t, 3, func(w *world, _ *history) {
 		leader, followers, _ := w.roles("long")
 		leader.syncDelay.Store(int64(50 * time.Millisecond))
-		for start := time.Now(); w.expectPublish(followers[0], "long", singleRecord("x"), shard.Appended) > 10*time.Millisecond; {
+		for start := time.Now(); w.expectPublish(followers[0], "long", singleRecord("x"), model.Appended) > 10*time.Millisecond; {
 			if time.Since(start) > 20*time.Second {
 				w.t.Fatal("the slow disk still leads")
 			}
@@ -324,18 +325,18 @@ func TestFullQuorumRejectsPublishesUntilTrim(t *testing.T) {
 		leader, followers, _ := w.roles("short")
 		p, large := leader.process, func() *shard.Append { return singleRecord(fmt.Sprintf("%-16000v", time.Now())) }
 		for range 100 {
-			w.expectPublish(leader, "short", large(), shard.Appended)
+			w.expectPublish(leader, "short", large(), model.Appended)
 		}
 		followers[0].disk.ConsumeSpace(diskBytes)
 		followers[1].disk.ConsumeSpace(diskBytes)
-		for i := 0; p.publish(p.shard("short", 0), large())[0] != shard.DiskFull; i++ {
+		for i := 0; p.publish(p.shard("short", 0), large())[0] != model.DiskFull; i++ {
 			if sleep(100 * time.Millisecond); i > 200 {
 				w.t.Fatal("no publish is rejected")
 			}
 		}
 		b.trimmed = 100
 		w.must(p.shard("short", 0).TrimOffCore(p.ctx, b.trimmed, shard.AnyTime))
-		w.eventually("publishes succeed again", func() bool { return p.publish(p.shard("short", 0), large())[0] == shard.Appended })
+		w.eventually("publishes succeed again", func() bool { return p.publish(p.shard("short", 0), large())[0] == model.Appended })
 		b.verifyShard("short", 0)
 	})
 }
@@ -350,7 +351,7 @@ func TestFullFollowerKeepsSpaceForTrim(t *testing.T) {
 			if i == 100 {
 				followers[0].disk.ConsumeSpace(diskBytes)
 			}
-			w.expectPublish(leader, "short", singleRecord(fmt.Sprintf("%-16000v", time.Now())), shard.Appended)
+			w.expectPublish(leader, "short", singleRecord(fmt.Sprintf("%-16000v", time.Now())), model.Appended)
 			// small trims, like those of retention, which free no space yet
 			if sleep(200 * time.Millisecond); i > 100 && i%50 == 0 {
 				w.must(p.shard("short", 0).TrimOffCore(p.ctx, i/50, shard.AnyTime))
@@ -372,7 +373,7 @@ func TestFullFollowerCompletesQuorum(t *testing.T) {
 			if i == 100 {
 				followers[0].disk.ConsumeSpace(diskBytes)
 			}
-			w.expectPublish(leader, "short", singleRecord(fmt.Sprintf("%-16000v", time.Now())), shard.Appended)
+			w.expectPublish(leader, "short", singleRecord(fmt.Sprintf("%-16000v", time.Now())), model.Appended)
 			sleep(50 * time.Millisecond)
 		}
 		undo := w.partition(func(from, to *machine) bool { return from != followers[0] && to != followers[0] })
@@ -438,7 +439,7 @@ func TestRecoverAfterLosingThreeOfFiveNodes(t *testing.T) {
 		w.join(w.newMachine("f"))
 		w.awaitStable()
 		for i := range len(next) {
-			if a := singleRecord("after"); p.publish(p.shard("wide", i), a)[0] != shard.Appended || a.BaseOffset != next[i] {
+			if a := singleRecord("after"); p.publish(p.shard("wide", i), a)[0] != model.Appended || a.BaseOffset != next[i] {
 				w.t.Errorf("shard %d goes on at %d with %v, want %d", i, a.BaseOffset, a.Outcome, next[i])
 			}
 		}
@@ -452,7 +453,7 @@ func TestRecoverCombinesRecordsOfSurvivors(t *testing.T) {
 		leader, followers, others := w.roles("short")
 		publish := func(at record.Offset) {
 			payload := fmt.Sprintf("%-16000d", at)
-			w.expectPublish(leader, "short", singleRecord(payload), shard.Appended)
+			w.expectPublish(leader, "short", singleRecord(payload), model.Appended)
 			b.expectRecord(position{"short", 0, at}, payload)
 		}
 		for at := range record.Offset(300) {
@@ -585,7 +586,7 @@ func TestPublishToNewLeaderDuringDeletion(t *testing.T) {
 	runScenario(t, 3, func(w *world, _ *history) {
 		w.create("ending", 1)
 		leader, followers, _ := w.roles("ending")
-		w.expectPublish(leader, "ending", singleRecord("first"), shard.Appended)
+		w.expectPublish(leader, "ending", singleRecord("first"), model.Appended)
 		next := followers[0]
 		s := next.process.shard("ending", 0)
 		s.Stream().MarkDeleted()
@@ -595,7 +596,7 @@ func TestPublishToNewLeaderDuringDeletion(t *testing.T) {
 			sleep(100 * time.Millisecond)
 			w.must(s.Stream().Close(next.process.ctx))
 		})
-		if got := next.process.publish(s, singleRecord("second"))[0]; got != shard.StreamDeleted {
+		if got := next.process.publish(s, singleRecord("second"))[0]; got != model.StreamDeleted {
 			w.t.Errorf("the publish ends with %v", got)
 		}
 	})

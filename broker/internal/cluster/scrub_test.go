@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/replicate"
 	"felix/wal/record"
@@ -112,7 +113,7 @@ func TestScrubberRepairsReplicasWithoutReads(t *testing.T) {
 					}
 				}
 				for range 30 {
-					w.expectPublish(p.m, stream, singleRecord(strings.Repeat(".", 20<<10)), shard.Appended)
+					w.expectPublish(p.m, stream, singleRecord(strings.Repeat(".", 20<<10)), model.Appended)
 				}
 				sleep(3 * simPurgeAfter) // compaction, which would also find the corruption, has ended
 				if test.inCatalog {
@@ -147,7 +148,7 @@ func TestLaneWithUnrecoverableRecordReplacesReplica(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			runScrubbedScenario(t, func(w *world, b *history) {
-				w.expectPublish(w.machines[0], "long", singleRecord("unrecoverable"), shard.Appended)
+				w.expectPublish(w.machines[0], "long", singleRecord("unrecoverable"), model.Appended)
 				b.fill(backlogRecords)
 				w.restartOthers(nil)
 				w.awaitStable()
@@ -194,7 +195,7 @@ func TestRecoveryPreviewReportsLostGroupState(t *testing.T) {
 			w.must(err)
 			intact, err := p.node.IntactOffsets(p.ctx, step)
 			w.must(err)
-			if _, isLost := intact[s.ID()|shard.ChangelogIDBit]; isLost != want || intact[s.ID()] != 3 {
+			if _, isLost := intact[s.ID()|model.ChangelogIDBit]; isLost != want || intact[s.ID()] != 3 {
 				w.t.Errorf("the preview has %d records and lost groups %v, want 3 and %v", intact[s.ID()], isLost, want)
 			}
 		}

@@ -17,7 +17,7 @@ import (
 	"time"
 
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 	"felix/replicate/placement"
 	"felix/wal/faultfs"
 	"felix/wal/record"
@@ -58,9 +58,9 @@ func simulate(t *testing.T, seed uint64, scenario func(*world, *history), option
 			}
 		}()
 		first := w.boot(w.newMachine("a"))
-		for _, c := range []shard.StreamConfig{
-			{Name: "long", Shards: simShards, Retention: shard.Retention{MaxAge: 24 * time.Hour}},
-			{Name: "short"}, {Name: "cache", Kind: shard.KindCache},
+		for _, c := range []model.StreamConfig{
+			{Name: "long", Shards: simShards, Retention: model.Retention{MaxAge: 24 * time.Hour}},
+			{Name: "short"}, {Name: "cache", Kind: model.KindCache},
 		} {
 			c.Tenant, c.Namespace, c.Durable = "t", "n", true
 			w.must(first.catalog.CreateStreamWithParents(first.ctx, c))

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"felix/broker/health"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/replicate/placement"
 )
@@ -34,7 +35,7 @@ func (n *Node) settleCopies() {
 		}
 		for _, s := range incomplete {
 			err := n.completeCopy(s)
-			if err != nil && !errors.Is(err, shard.ErrNotLeader) {
+			if err != nil && !errors.Is(err, model.ErrNotLeader) {
 				fault = fmt.Errorf("unavailable until it has been copied into lane %d, which is retried: %w", s.LaneID(), err)
 			}
 		}
@@ -103,7 +104,7 @@ func (n *Node) confirmCopies(r *confirmRequest) (confirmed []uint64) {
 	log := n.laneLog(r.Lane)
 	log.PollApplied(log.CommitIndexOffCore()) // a replica applies snapshot slots lazily
 	for _, id := range r.Shards {
-		streamID, index, _ := shard.ParseStorageID(id)
+		streamID, index, _ := model.ParseStorageID(id)
 		stream := n.Catalog.StreamByID(streamID)
 		stored, _ := log.ShardSnapshotOffCore(id)
 		isCurrent := stream != nil && int(index) < len(stream.Shards()) && stream.Shards()[index].ID() == id
@@ -115,7 +116,7 @@ func (n *Node) confirmCopies(r *confirmRequest) (confirmed []uint64) {
 	isMissing := map[uint64]bool{}
 	for _, missing := range log.MissingRangesOffCore() {
 		if missing.Slot == 0 || !replica.unrecoverable {
-			isMissing[missing.Shard&^shard.ChangelogIDBit] = true
+			isMissing[missing.Shard&^model.ChangelogIDBit] = true
 		}
 	}
 	return slices.DeleteFunc(confirmed, func(id uint64) bool { return isMissing[id] })
@@ -127,7 +128,7 @@ func (n *Node) isDrained(lane *placement.Lane) bool {
 		return false
 	}
 	for _, stored := range n.Catalog.Lane(lane).Log().SnapshotOffCore().Shards {
-		streamID, index, generation := shard.ParseStorageID(stored.ID)
+		streamID, index, generation := model.ParseStorageID(stored.ID)
 		if s := n.Catalog.StreamByID(streamID); s != nil && !s.Deleted() && s.IsObsolete(index, generation) {
 			return false
 		}

@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
@@ -15,7 +16,7 @@ const subscriptionOwner, otherReader = 7, 8
 var openReport = service.OpenPosition("report", shard.MinSubscriberID, record.Start{Kind: record.StartLatest})
 
 // expectAs sends a request for a named subscription as a principal, and checks whether it is allowed.
-func (s growthScenario) expectAs(principal uint64, index int, request shard.GroupRequest, want shard.Outcome) {
+func (s growthScenario) expectAs(principal uint64, index int, request shard.GroupRequest, want model.Outcome) {
 	s.t.Helper()
 	request.PrincipalID = principal
 	var r *shard.GroupRequest
@@ -23,7 +24,7 @@ func (s growthScenario) expectAs(principal uint64, index int, request shard.Grou
 		p := s.running()[0]
 		r = new(request)
 		err := shard.DoGroupsOffCore(p.ctx, []*shard.Shard{p.shard(jobStream, index)}, []*shard.GroupRequest{r})
-		return err == nil && (r.Outcome == shard.Succeeded || r.Outcome == shard.Forbidden)
+		return err == nil && (r.Outcome == model.Succeeded || r.Outcome == model.Forbidden)
 	})
 	if r.Outcome != want {
 		s.t.Errorf("request %d of principal %d in shard %d: got %v, want %v", r.Op, principal, index, r.Outcome, want)
@@ -32,15 +33,15 @@ func (s growthScenario) expectAs(principal uint64, index int, request shard.Grou
 
 func (s growthScenario) expectOwner(index int) {
 	s.t.Helper()
-	s.expectAs(otherReader, index, openReport, shard.Forbidden)
-	s.expectAs(subscriptionOwner, index, openReport, shard.Succeeded)
+	s.expectAs(otherReader, index, openReport, model.Forbidden)
+	s.expectAs(subscriptionOwner, index, openReport, model.Succeeded)
 }
 
 func TestSubscriptionOwnerSurvivesGrowthAndFaults(t *testing.T) {
 	for name, fault := range growthFaults {
 		t.Run(name, func(t *testing.T) {
 			runGrowthScenario(t, func(s growthScenario) {
-				s.expectAs(subscriptionOwner, 0, openReport, shard.Succeeded)
+				s.expectAs(subscriptionOwner, 0, openReport, model.Succeeded)
 				p := s.machines[0].process
 				s.grow(p.m, 3)
 				operations, err := service.New(service.Config{
@@ -60,22 +61,22 @@ func TestSubscriptionOwnerSurvivesGrowthAndFaults(t *testing.T) {
 // A request can reach an added shard before Service.ExtendGroups does, or after that call has failed.
 func TestFirstRequestToAddedShardKeepsSubscriptionOwner(t *testing.T) {
 	runGrowthScenario(t, func(s growthScenario) {
-		s.expectAs(subscriptionOwner, 0, openReport, shard.Succeeded)
+		s.expectAs(subscriptionOwner, 0, openReport, model.Succeeded)
 		s.grow(s.machines[0], 6)
 		openAsManager := openReport
 		openAsManager.IgnoreOwner = true
 		for i, first := range []struct {
 			request shard.GroupRequest
-			want    shard.Outcome
+			want    model.Outcome
 		}{
-			{openReport, shard.Forbidden},
-			{service.CommitPosition("report", shard.MinSubscriberID, 0, true), shard.Forbidden},
-			{service.ResetPosition("report", openReport.Start), shard.Succeeded},
-			{openAsManager, shard.Succeeded},
+			{openReport, model.Forbidden},
+			{service.CommitPosition("report", shard.MinSubscriberID, 0, true), model.Forbidden},
+			{service.ResetPosition("report", openReport.Start), model.Succeeded},
+			{openAsManager, model.Succeeded},
 		} {
 			s.expectAs(otherReader, 2+i, first.request, first.want)
 			s.expectOwner(2 + i)
 		}
-		s.expectAs(otherReader, 2, service.OpenPosition("new", shard.MinSubscriberID, openReport.Start), shard.Succeeded)
+		s.expectAs(otherReader, 2, service.OpenPosition("new", shard.MinSubscriberID, openReport.Start), model.Succeeded)
 	})
 }

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/replicate/placement"
 	"felix/wal"
@@ -38,8 +39,8 @@ type storedCopy struct {
 
 // originalID returns the storage ID that a shard had before its first move. Later generations have higher IDs.
 func originalID(id uint64) uint64 {
-	stream, index, _ := shard.ParseStorageID(id)
-	return shard.StorageID(stream, index, 0)
+	stream, index, _ := model.ParseStorageID(id)
+	return model.StorageID(stream, index, 0)
 }
 
 // listCopies responds to a listRequest.
@@ -61,7 +62,7 @@ func (n *Node) listCopies(ctx context.Context, r *listRequest) (copies []storedC
 		logs := map[uint64][]wal.SnapshotShard{}
 		for _, stored := range log.SnapshotOffCore().Shards {
 			if _, isWanted := slices.BinarySearch(r.Shards, originalID(stored.ID)); isWanted {
-				id := stored.ID &^ shard.ChangelogIDBit
+				id := stored.ID &^ model.ChangelogIDBit
 				logs[id] = append(logs[id], stored)
 			}
 		}
@@ -85,7 +86,7 @@ func (n *Node) isAboutToOpen(lane *placement.Lane) bool {
 func groupByShard(ranges []wal.MissingRange) map[uint64][]wal.MissingRange {
 	groups := map[uint64][]wal.MissingRange{}
 	for _, r := range ranges {
-		id := r.Shard &^ shard.ChangelogIDBit
+		id := r.Shard &^ model.ChangelogIDBit
 		groups[id] = append(groups[id], r)
 	}
 	return groups
@@ -168,7 +169,7 @@ func currentCopy(s *shard.Shard, copies []storedCopy, node NodeID) storedCopy {
 func chooseSource(s *shard.Shard, incomplete storedCopy, copies []storedCopy) (best storedCopy) {
 	for _, c := range copies {
 		// A changelog is usable only together with its whole checkpoint, and with the records that it refers to.
-		if c.ID >= s.ID() || len(c.Missing) > 0 && s.Stream().Config.Kind == shard.KindCache {
+		if c.ID >= s.ID() || len(c.Missing) > 0 && s.Stream().Config.Kind == model.KindCache {
 			continue
 		}
 		if len(c.Missing) > 0 || c.changelog.End < incomplete.changelog.End {
@@ -192,7 +193,7 @@ func chooseSource(s *shard.Shard, incomplete storedCopy, copies []storedCopy) (b
 func (n *Node) fetchFromCopy(c storedCopy, id uint64, ranges []wal.MissingRange) ([]byte, error) {
 	ranges = slices.Clone(ranges[:min(len(ranges), MaxRangesPerFetch)])
 	for i := range ranges {
-		ranges[i].Shard = c.ID | ranges[i].Shard&shard.ChangelogIDBit
+		ranges[i].Shard = c.ID | ranges[i].Shard&model.ChangelogIDBit
 	}
 	chunk, err := n.call(n.ctx, c.node, rpcRequest{FetchRecords: &fetchRequest{Lane: c.Lane, Ranges: ranges}}, nil)
 	if len(chunk) == 0 {
@@ -203,7 +204,7 @@ func (n *Node) fetchFromCopy(c storedCopy, id uint64, ranges []wal.MissingRange)
 	}
 	var batches []wal.Batch
 	for b := range wal.Batches(chunk) {
-		b.Shard = id | b.Shard&shard.ChangelogIDBit
+		b.Shard = id | b.Shard&model.ChangelogIDBit
 		batches = append(batches, *b)
 	}
 	return wal.EntryData(batches...), nil
@@ -220,7 +221,7 @@ func (n *Node) completeCopy(s *shard.Shard) error {
 	var logs []wal.SnapshotShard
 	for _, log := range []wal.SnapshotShard{source.records, source.changelog} {
 		if log.ID != 0 {
-			log.ID = s.ID() | log.ID&shard.ChangelogIDBit
+			log.ID = s.ID() | log.ID&model.ChangelogIDBit
 			logs = append(logs, log)
 		}
 	}
@@ -242,8 +243,8 @@ func (n *Node) repairFromEarlierCopies(log *wal.Lane, missing []wal.MissingRange
 	start := n.Elapsed()
 	for _, id := range ids {
 		// This slot has no value, and the source of a first move does not have it.
-		if slices.Contains(byShard[id], wal.MissingRange{Shard: id, Slot: shard.SlotCopyComplete}) {
-			marker := wal.Batch{Kind: wal.KindSnapshotSlot, Shard: id, Slot: shard.SlotCopyComplete}
+		if slices.Contains(byShard[id], wal.MissingRange{Shard: id, Slot: model.SlotCopyComplete}) {
+			marker := wal.Batch{Kind: wal.KindSnapshotSlot, Shard: id, Slot: model.SlotCopyComplete}
 			return true, log.BackfillOffCore(wal.EntryData(marker))
 		}
 		for _, c := range found[originalID(id)] {
@@ -273,7 +274,7 @@ type RecoveryPreview map[uint64]record.Offset
 
 // LosesGroupState reports whether the consumer groups of a shard may lose more than their latest changes.
 func (p RecoveryPreview) LosesGroupState(id uint64) bool {
-	_, hasGap := p[id|shard.ChangelogIDBit]
+	_, hasGap := p[id|model.ChangelogIDBit]
 	return hasGap
 }
 
@@ -313,7 +314,7 @@ func (p RecoveryPreview) addShard(s *shard.Shard, copies []storedCopy, node Node
 		end = max(end, source.records.End)
 	}
 	p[s.ID()] = end
-	if s.Stream().Config.Kind == shard.KindCache {
+	if s.Stream().Config.Kind == model.KindCache {
 		if losesCheckpoint || !hasSlots {
 			p[s.ID()] = 0 // the checkpoint holds keys of any age
 		}
@@ -322,11 +323,11 @@ func (p RecoveryPreview) addShard(s *shard.Shard, copies []storedCopy, node Node
 
 	var changelogs []storedCopy
 	for _, c := range copies {
-		changelogs = append(changelogs, storedCopy{ID: c.ID | shard.ChangelogIDBit, Missing: c.Missing, records: c.changelog})
+		changelogs = append(changelogs, storedCopy{ID: c.ID | model.ChangelogIDBit, Missing: c.Missing, records: c.changelog})
 	}
 	end, hasSlots = survivingPart(current.changelog, changelogs)
 	if losesCheckpoint || !hasSlots || end < current.changelog.End {
-		p[s.ID()|shard.ChangelogIDBit] = 0
+		p[s.ID()|model.ChangelogIDBit] = 0
 	}
 }
 
@@ -336,7 +337,7 @@ func survivingPart(log wal.SnapshotShard, copies []storedCopy) (end record.Offse
 	hasSlots = true
 	for _, slot := range log.Slots {
 		survives := slices.ContainsFunc(copies, func(c storedCopy) bool { return c.hasSlot(slot) })
-		if !survives && slot.Slot != shard.SlotCopyComplete {
+		if !survives && slot.Slot != model.SlotCopyComplete {
 			hasSlots = false
 		}
 	}

@@ -12,7 +12,7 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 	"felix/replicate"
 	"felix/replicate/placement"
 	"felix/wal/faultfs"
@@ -177,7 +177,7 @@ func (w *world) publishAcknowledged(b *history, via *machine, n int) {
 	for i := range n {
 		payload := fmt.Sprint("record ", i, " at ", time.Since(w.startedAt))
 		a := singleRecord(payload)
-		w.expectPublish(via, "long", a, shard.Appended)
+		w.expectPublish(via, "long", a, model.Appended)
 		b.expectRecord(position{"long", 0, a.BaseOffset}, payload)
 	}
 }
@@ -222,7 +222,7 @@ func TestCorruptTailLosesNoAcknowledgedRecord(t *testing.T) {
 				}
 				w.boot(lagging)
 				sleep(10 * time.Second)
-				w.expectPublish(lagging, "long", singleRecord("must wait"), shard.NoLeader)
+				w.expectPublish(lagging, "long", singleRecord("must wait"), model.NoLeader)
 				if !w.logged(test.logged) {
 					w.t.Errorf("%q was not logged", test.logged)
 				}
@@ -319,7 +319,7 @@ func TestClusterRecoversFromPowerCutWithThreeTornTails(t *testing.T) {
 		leader, _, _ := w.laneRoles(lane)
 		w.publishAcknowledged(b, leader, 3)
 		for i := range 3 { // not in the history, so they stand for writes in flight
-			w.expectPublish(leader, "long", singleRecord(fmt.Sprint("in flight ", i)), shard.Appended)
+			w.expectPublish(leader, "long", singleRecord(fmt.Sprint("in flight ", i)), model.Appended)
 		}
 		sleep(10 * time.Millisecond)
 		for _, m := range w.machines {
@@ -400,7 +400,7 @@ func TestDivergedReplicaStopsAndKeepsItsFiles(t *testing.T) {
 				sleep(3 * time.Second)
 				image := restored.disk.CrashProcess()
 				for range 4 {
-					w.expectPublish(holder, "long", singleRecord("the only instance"), shard.Appended)
+					w.expectPublish(holder, "long", singleRecord("the only instance"), model.Appended)
 				}
 				sleep(time.Second)
 				w.killTogether(holder, restored)
@@ -413,7 +413,7 @@ func TestDivergedReplicaStopsAndKeepsItsFiles(t *testing.T) {
 				w.boot(lagging)
 				sleep(10 * time.Second)
 				for i := range record.Offset(test.records) {
-					w.expectPublish(lagging, "long", singleRecord(fmt.Sprint("other ", i)), shard.Appended)
+					w.expectPublish(lagging, "long", singleRecord(fmt.Sprint("other ", i)), model.Appended)
 				}
 				if test.snapshot {
 					sleep(time.Second)

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 )
@@ -64,7 +65,7 @@ const (
 	writeWait = 5 * time.Second
 )
 
-var storeConfig = shard.StreamConfig{Name: "kafka-groups", Kind: shard.KindCache, Shards: shardCount}
+var storeConfig = model.StreamConfig{Name: "kafka-groups", Kind: model.KindCache, Shards: shardCount}
 
 // Settings holds the settings of all groups.
 type Settings struct {
@@ -286,9 +287,9 @@ func awaitWrite(ctx context.Context, w *shard.ExclusiveWrite) error {
 	ctx, cancel := context.WithTimeout(ctx, writeWait)
 	defer cancel()
 	switch o := w.Wait(ctx); o {
-	case shard.Succeeded:
+	case model.Succeeded:
 		return nil
-	case shard.NotLeader, shard.LeaderLost:
+	case model.NotLeader, model.LeaderLost:
 		return ErrNotCoordinator
 	default:
 		return fmt.Errorf("%w: %v", ErrUnavailable, o)

@@ -10,7 +10,7 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -119,7 +119,7 @@ func (s *Store) recreateLostLane(root string, lane *catalog.Lane, generation int
 	for stream, index := range state.ShardsIn(lane.ID) {
 		for {
 			first := start + state.FirstOffset(stream)
-			id := shard.StorageID(stream, index, state.PlacementOf(stream, index).Generation)
+			id := model.StorageID(stream, index, state.PlacementOf(stream, index).Generation)
 			err = log.SetStart(id, first, wal.Periodic, 0)
 			if !errors.Is(err, wal.ErrBusy) {
 				break

@@ -9,7 +9,7 @@ import (
 	"slices"
 
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -68,7 +68,7 @@ func RebuildCatalog(path string, dryRun bool) (*RebuildResult, error) {
 		if err != nil {
 			return nil, withPermissionAdvice(err)
 		}
-		slots, err := wal.ReadSnapshotSlots(nil, LanePath(root, id), shard.SlotDescription)
+		slots, err := wal.ReadSnapshotSlots(nil, LanePath(root, id), model.SlotDescription)
 		if err != nil {
 			return nil, withPermissionAdvice(err)
 		}
@@ -117,12 +117,12 @@ func RebuildCatalog(path string, dryRun bool) (*RebuildResult, error) {
 		c := &s.Config
 		records := uint64(0) // without the obsolete and unfinished copies of moves
 		for index := range c.Shards {
-			records += recordCounts[shard.StorageID(s.ID, index, state.PlacementOf(s.ID, index).Generation)]
+			records += recordCounts[model.StorageID(s.ID, index, state.PlacementOf(s.ID, index).Generation)]
 		}
 		result.Streams = append(result.Streams, RebuiltStream{
 			ID:          s.ID,
 			Path:        c.Tenant + "/" + c.Namespace + "/" + c.Name,
-			IsCache:     c.Kind == shard.KindCache,
+			IsCache:     c.Kind == model.KindCache,
 			ShardCount:  c.Shards,
 			RecordCount: records,
 		})

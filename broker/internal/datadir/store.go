@@ -19,6 +19,7 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/replicate"
@@ -490,8 +491,8 @@ func (s *Store) reportRecovery(id uint64, r *wal.Recovered, state *catalog.State
 // shard's index. isState is true if the number refers to the shard's consumer group and key-value
 // state rather than to its records.
 func DecodeLogShardID(number uint64) (stream uint64, index uint32, isState bool) {
-	id := number &^ shard.ChangelogIDBit
-	stream, index, _ = shard.ParseStorageID(id)
+	id := number &^ model.ChangelogIDBit
+	stream, index, _ = model.ParseStorageID(id)
 	return stream, index, id != number
 }
 

@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 	"felix/broker/rbac"
 	"felix/core"
 	"felix/netio/memnet"
@@ -388,8 +388,8 @@ func TestHandlersDoNotUseTheCatalogDirectly(t *testing.T) {
 // between them and caches its lookups.
 func TestCachesHaveTheirOwnNames(t *testing.T) {
 	f := startServer(t, fixtureOptions{auto: true})
-	if err := f.catalog.CreateStreamWithParents(t.Context(), shard.StreamConfig{Tenant: "t1", Namespace: "default", Name: "x",
-		Kind: shard.KindCache, Shards: 3}); err != nil {
+	if err := f.catalog.CreateStreamWithParents(t.Context(), model.StreamConfig{Tenant: "t1", Namespace: "default", Name: "x",
+		Kind: model.KindCache, Shards: 3}); err != nil {
 		t.Fatal(err)
 	}
 	k := f.connect().openAuthenticated()

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 	"felix/netio/flow"
 	"felix/netio/memnet"
 	"felix/netio/wire"
@@ -148,7 +148,7 @@ func exhaust(budget *flow.SharedBudget) (release func()) {
 func TestUnexpectedOutcomeIsAnError(t *testing.T) {
 	f := startServer(t, fixtureOptions{})
 	sh := f.createStream("s", 1, 0).Shards()[0]
-	for _, o := range []shard.Outcome{shard.Pending, shard.StaleClaim, 255} {
+	for _, o := range []model.Outcome{model.Pending, model.StaleClaim, 255} {
 		if r := shardRejection(o, sh); r.code != wire.CodeInternal || r.retryClass() != wire.RetryOutcomeUnknown {
 			t.Errorf("outcome %d: %+v", o, r)
 		}

@@ -6,6 +6,7 @@ import (
 	"encoding/base64"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -247,7 +248,7 @@ func (req *cacheRequest) OnComplete(*core.Loop) {
 		req.release()
 		return
 	}
-	needsFetch := req.Outcome == shard.TooLarge && req.ValueBytes > req.MaxResultBytes
+	needsFetch := req.Outcome == model.TooLarge && req.ValueBytes > req.MaxResultBytes
 	if req.rejection == nil && needsFetch && !st.writer.sendFailed {
 		st.conn.goroutines.Go(req.fetchLargeValue) // safe: the reader does not exit before this response
 		return
@@ -281,7 +282,7 @@ func (req *cacheRequest) fetchLargeValue() {
 	st.chargeMemory(flow.MemoryResponses, ownBytes)
 	defer st.chargeMemory(flow.MemoryResponses, -ownBytes)
 	reservedBytes, frameBytes := int64(0), 0
-	for size := 0; req.Outcome == shard.TooLarge && req.ValueBytes > size; {
+	for size := 0; req.Outcome == model.TooLarge && req.ValueBytes > size; {
 		memory.Release(reservedBytes)
 		size = req.ValueBytes
 		frameBytes = base64.StdEncoding.EncodedLen(size) + len(req.Key) + 2*wire.MaxNameBytes +

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/netio/wire"
 	"felix/wal/record"
@@ -23,7 +23,7 @@ func (f *fixture) createCache() {
 	f.t.Helper()
 	f.createStream("c", 1, 0) // a stream with the same name is a different object
 	_, _, err := f.catalog.Caches().CreateStream(f.t.Context(),
-		shard.StreamConfig{Tenant: "t1", Namespace: "default", Name: "c", Kind: shard.KindCache, Shards: 2, Durable: true})
+		model.StreamConfig{Tenant: "t1", Namespace: "default", Name: "c", Kind: model.KindCache, Shards: 2, Durable: true})
 	if err != nil {
 		f.t.Fatal(err)
 	}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -59,7 +60,7 @@ func (h *subscribeHandler) tryWatch(m *wire.CacheWatch, attempt int) error {
 	}
 	if err != nil {
 		h.releaseID(id)
-		if errors.Is(err, shard.ErrNotLeader) && attempt < maxRegisterAttempts {
+		if errors.Is(err, model.ErrNotLeader) && attempt < maxRegisterAttempts {
 			return h.tryWatch(m, attempt+1)
 		}
 		server.counters.subscribesRejected.Add(1)
@@ -164,7 +165,7 @@ func (sub *subscription) writeInitialEvents(ctx context.Context) (finished bool,
 		sub.close(&wire.CacheWatchLagged{ResumeFrom: sub.watch.VersionBase + cursor.Requested})
 	case errors.Is(failed, fanout.ErrDeleted):
 		sub.finishWatch(fanout.Deleted)
-	case errors.Is(failed, shard.ErrNotLeader):
+	case errors.Is(failed, model.ErrNotLeader):
 		sub.finishWatch(fanout.LeaderMoved)
 	default:
 		sub.close(sub.clientStream.toWireError(logReadRejection(failed)))

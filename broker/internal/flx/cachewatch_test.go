@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 	"felix/netio/memnet"
 	"felix/netio/wire"
 	"felix/wal/record"
@@ -17,8 +17,8 @@ import (
 func (f *fixture) createPeopleCache(shards uint32) {
 	f.t.Helper()
 	f.createStream("people", 1, 0) // also creates the tenant and the namespace
-	_, _, err := f.catalog.CreateStream(f.t.Context(), shard.StreamConfig{Tenant: "t1", Namespace: "default",
-		Name: people.Cache, Kind: shard.KindCache, Shards: shards, Durable: true})
+	_, _, err := f.catalog.CreateStream(f.t.Context(), model.StreamConfig{Tenant: "t1", Namespace: "default",
+		Name: people.Cache, Kind: model.KindCache, Shards: shards, Durable: true})
 	if err != nil {
 		f.t.Fatal(err)
 	}

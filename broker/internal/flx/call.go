@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -341,9 +342,9 @@ func (pool *responderPool) OnDetached(l *core.Loop) {
 
 // evict makes the responder leave because its stream was deleted or has moved to another broker.
 func (r *responder) evict(l *core.Loop) {
-	cause := shard.NotLeader
+	cause := model.NotLeader
 	if r.shard.Stream().Deleted() {
-		cause = shard.StreamDeleted
+		cause = model.StreamDeleted
 	} else if !r.hasLeftPool {
 		r.stream.conn.server.awaitResponders(l, r.shard.Stream().ID)
 	}

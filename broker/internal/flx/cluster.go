@@ -6,6 +6,7 @@ import (
 	"strconv"
 
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/fanout"
@@ -101,7 +102,7 @@ func (sub *subscription) finishAfterLeaderMoved() {
 		// If this broker still serves the shard, the stream just ends, as FLX1 specifies for these clients.
 		var cause wire.Message
 		if !sub.shard.Current().ServedLocally() {
-			cause = sub.clientStream.toWireError(shardRejection(shard.NotLeader, sub.shard))
+			cause = sub.clientStream.toWireError(shardRejection(model.NotLeader, sub.shard))
 		}
 		sub.close(cause)
 		return

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -202,7 +203,7 @@ func (w *shardWait) OnComplete(l *core.Loop) {
 	switch {
 	case c.stopped:
 		w.declineOffer(l)
-	case w.Outcome != shard.Succeeded:
+	case w.Outcome != model.Succeeded:
 		c.fail(groupRejection(w.Shard, &w.GroupRequest))
 	case c.isDirect():
 		w.unclaimedRecords = w.OfferedRecords
@@ -302,7 +303,7 @@ func (claim *groupClaim) OnComplete(l *core.Loop) {
 	c := claim.shardWait.consumer
 	out := &c.stream.writer
 	switch {
-	case claim.Outcome != shard.Succeeded:
+	case claim.Outcome != model.Succeeded:
 		c.fail(groupRejection(claim.Shard, &claim.GroupRequest))
 	case len(claim.Claims) == 0:
 	case c.stopped || out.closed || out.sendFailed:
@@ -722,15 +723,15 @@ func (p *shardSettle) OnComplete(l *core.Loop) {
 	s := p.batch
 	for i, frame := range p.frameIndexes {
 		r := &p.GroupRequest
-		if r.Outcome == shard.Succeeded && p.Op == shard.GroupSettle {
+		if r.Outcome == model.Succeeded && p.Op == shard.GroupSettle {
 			r = p.Settlements[i].Rejected
 		}
-		if r == nil || r.Outcome == shard.Succeeded {
+		if r == nil || r.Outcome == model.Succeeded {
 			continue
 		}
 		// A stale claim means that the other records are settled, so any other failure replaces it.
 		// Further stale claims are skipped, because a frame may have thousands of them.
-		first, isStale := s.frameRejections[frame], r.Outcome == shard.StaleClaim || r.Outcome == shard.NotDelivered
+		first, isStale := s.frameRejections[frame], r.Outcome == model.StaleClaim || r.Outcome == model.NotDelivered
 		if first == nil || first.code == wire.CodeStaleClaim && !isStale {
 			s.frameRejections[frame] = groupRejection(p.Shard, r)
 		}

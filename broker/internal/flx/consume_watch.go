@@ -1,6 +1,7 @@
 package flx
 
 import (
+	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -30,7 +31,7 @@ func (r *consumerShardRequest) send(l *core.Loop) {
 func (r *consumerShardRequest) OnComplete(l *core.Loop) {
 	switch c := r.consumer; {
 	case c.stopped:
-	case r.Outcome != shard.Succeeded:
+	case r.Outcome != model.Succeeded:
 		c.fail(groupRejection(r.Shard, &r.GroupRequest))
 	default:
 		r.onSuccess(l)

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/netio/wire"
@@ -101,7 +102,7 @@ func rejectionFor(err error) *rejection {
 
 // shardRejection converts a shard outcome that is not specific to one request type, such as a lost
 // leadership, to a rejection. See service.ShardError.
-func shardRejection(o shard.Outcome, s *shard.Shard) *rejection {
+func shardRejection(o model.Outcome, s *shard.Shard) *rejection {
 	return rejectionFor(service.ShardError(o, s))
 }
 

@@ -27,6 +27,7 @@ import (
 
 	"felix/broker/internal/auth"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
@@ -242,7 +243,7 @@ func (f *fixture) createStream(name string, shards uint32, policy fanout.Policy)
 	if _, _, err := f.catalog.CreateNamespace(f.t.Context(), "t1", "default", ""); err != nil {
 		f.t.Fatal(err)
 	}
-	s, _, err := f.catalog.CreateStream(f.t.Context(), shard.StreamConfig{Tenant: "t1", Namespace: "default", Name: name, Shards: shards, OnSlow: policy})
+	s, _, err := f.catalog.CreateStream(f.t.Context(), model.StreamConfig{Tenant: "t1", Namespace: "default", Name: name, Shards: shards, OnSlow: policy})
 	if err != nil {
 		f.t.Fatal(err)
 	}

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
@@ -242,7 +243,7 @@ func (req *groupRequest) OnComplete(l *core.Loop) {
 		}
 	}
 	switch {
-	case len(req.Claims) == 0 || req.Outcome != shard.Succeeded:
+	case len(req.Claims) == 0 || req.Outcome != model.Succeeded:
 		req.Release()
 		out.encodedResponses = wire.AppendMessage(out.encodedResponses, req.buildResponse())
 	case out.closed || out.sendFailed:
@@ -262,12 +263,12 @@ func (req *groupRequest) buildResponse() wire.Message {
 	if req.isNamed {
 		return req.buildNamedResponse()
 	}
-	if req.deadLetterMustExist && req.Outcome == shard.Succeeded && !req.Applied {
-		req.Outcome = shard.DeadLetterNotFound
+	if req.deadLetterMustExist && req.Outcome == model.Succeeded && !req.Applied {
+		req.Outcome = model.DeadLetterNotFound
 	}
 	// the next poll gets the redirect
-	moved := req.Op == shard.GroupPoll && req.Outcome == shard.NotLeader
-	if req.rejection == nil && req.Outcome != shard.Succeeded && !moved {
+	moved := req.Op == shard.GroupPoll && req.Outcome == model.NotLeader
+	if req.rejection == nil && req.Outcome != model.Succeeded && !moved {
 		req.rejection = groupRejection(req.Shard, &req.GroupRequest)
 	}
 	if req.rejection != nil {

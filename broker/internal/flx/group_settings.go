@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/fanout"
@@ -33,7 +34,7 @@ func (h *groupHandler) handleConfigure(m *wire.GroupConfigure) error {
 		return st.outbox.rejectWith(invalidRequest("group %s: there are %d retry delays; the limit is %d",
 			m.Group, len(m.Settings.RetryDelaysMillis), shard.MaxRetryDelays))
 	}
-	if len(m.Starts) > shard.MaxShards {
+	if len(m.Starts) > model.MaxShards {
 		return st.outbox.rejectWith(invalidRequest("group %s: there are %d start positions; give at most one per shard",
 			m.Group, len(m.Starts)))
 	}
@@ -182,7 +183,7 @@ func (h *groupHandler) readDeadPage(sh *shard.Shard, m *wire.GroupDeadRead, page
 		case err != nil:
 			return 0, logReadRejection(err)
 		default:
-			r := &shard.Record{
+			r := &model.Record{
 				Payload: dead.Payload, HasAttributes: dead.HasAttributes, Key: dead.Key, Publisher: dead.Publisher,
 			}
 			item.Key, item.Headers, item.Payload = r.Split()

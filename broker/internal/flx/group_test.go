@@ -11,6 +11,7 @@ import (
 
 	"github.com/quic-go/quic-go"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/fanout"
@@ -166,7 +167,7 @@ func TestGroupRequests(t *testing.T) {
 // already be waiting for its goroutines, so no further goroutine may start.
 func TestRequestOfFailedStreamIsNotRerouted(t *testing.T) {
 	req := &groupRequest{stream: &clientStream{conn: new(conn)}}
-	req.Op, req.Outcome = shard.GroupAck, shard.NotLeader
+	req.Op, req.Outcome = shard.GroupAck, model.NotLeader
 	req.stream.writer.sendFailed = true
 	if req.rerouteOnce() {
 		t.Error("the request was rerouted")

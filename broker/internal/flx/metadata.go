@@ -3,6 +3,7 @@ package flx
 import (
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/netio/wire"
@@ -17,10 +18,10 @@ type metadataHandler struct {
 // createStream serves a stream_create request.
 func (h *metadataHandler) createStream(m *wire.StreamCreate) error {
 	st := h.stream
-	return st.outbox.replyStatus(st.session.CreateStream(&st.request.requiredPermissions, shard.StreamConfig{
+	return st.outbox.replyStatus(st.session.CreateStream(&st.request.requiredPermissions, model.StreamConfig{
 		Tenant: m.TenantID, Namespace: m.Namespace, Name: m.Stream, Shards: m.Shards, Durable: !m.InMemory,
 		// A value above the range of int64 becomes negative here, and the catalog rejects it.
-		Retention:   shard.Retention{MaxAge: time.Duration(m.MaxAgeNanos), MaxSizeBytes: int64(m.MaxBytes)},
+		Retention:   model.Retention{MaxAge: time.Duration(m.MaxAgeNanos), MaxSizeBytes: int64(m.MaxBytes)},
 		DedupWindow: time.Duration(m.DedupWindowNanos),
 	}))
 }

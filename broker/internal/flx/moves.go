@@ -3,6 +3,7 @@ package flx
 import (
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/netio/wire"
@@ -38,7 +39,7 @@ func (s *Server) isAwaitingResponders(stream uint64) bool {
 // reports whether it will do so. The shard may continue on this broker, to which a client cannot be
 // redirected. A poll instead gets a response without records.
 func (req *groupRequest) rerouteOnce() bool {
-	if req.Outcome != shard.NotLeader || req.Op == shard.GroupPoll || req.wasRerouted {
+	if req.Outcome != model.NotLeader || req.Op == shard.GroupPoll || req.wasRerouted {
 		return false
 	}
 	st := req.stream

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
@@ -79,7 +80,7 @@ func (req *groupRequest) routeNamed(m *wire.NamedRequest) *rejection {
 func (req *groupRequest) buildNamedResponse() wire.Message {
 	if req.rejection == nil {
 		req.rejection = groupRejection(req.Shard, &req.GroupRequest)
-		if req.Outcome == shard.StaleClaim || req.Outcome == shard.GroupNotFound {
+		if req.Outcome == model.StaleClaim || req.Outcome == model.GroupNotFound {
 			req.rejection.reason = wire.ReasonSubscriberFenced
 		}
 	}

@@ -3,8 +3,8 @@ package flx
 import (
 	"sync"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/service"
-	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/core/poison"
 	"felix/netio/flow"
@@ -112,7 +112,7 @@ func (p *publish) OnComplete(l *core.Loop) {
 	if p.Err != nil && (p.WantsAck || p.Idempotent) {
 		p.rejection = rejectionFor(p.Err)
 	}
-	if p.Idempotent && p.Commit == nil && p.Outcome != shard.Appended {
+	if p.Idempotent && p.Commit == nil && p.Outcome != model.Appended {
 		st.writer.propagateRejection(l, p)
 	}
 	if p.TimedOut() {

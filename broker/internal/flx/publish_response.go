@@ -1,8 +1,8 @@
 package flx
 
 import (
+	"felix/broker/internal/model"
 	"felix/broker/internal/service"
-	"felix/broker/internal/shard"
 	"felix/netio/wire"
 )
 
@@ -23,7 +23,7 @@ func (p *publish) appendResponse(dst []byte) []byte {
 				Shard: p.Shard.Index(), HasShard: st.features.Has(wire.FeatureExactResults),
 			})
 		}
-		hasOffset := st.supportedFrameFlags.Has(wire.FlagAckOffset) && p.Outcome != shard.SequenceReused || p.Commit != nil
+		hasOffset := st.supportedFrameFlags.Has(wire.FlagAckOffset) && p.Outcome != model.SequenceReused || p.Commit != nil
 		if asJSON {
 			return wire.AppendMessage(dst,
 				&wire.PublishOK{RequestID: p.requestID, Offset: p.BaseOffset, HasOffset: hasOffset})
@@ -78,14 +78,14 @@ func (p *publish) finalRejection(client wire.Features) *rejection {
 // It returns nil on success.
 func (p *publish) outcomeRejection(client wire.Features) *rejection {
 	switch p.Outcome {
-	case shard.Appended, shard.Duplicate:
+	case model.Appended, model.Duplicate:
 		return nil
-	case shard.SequenceGap, shard.UnknownProducer, shard.SequenceExpired, shard.SequenceReused:
-		if p.Outcome == shard.SequenceReused && !client.Has(wire.FeatureSequenceReused) {
+	case model.SequenceGap, model.UnknownProducer, model.SequenceExpired, model.SequenceReused:
+		if p.Outcome == model.SequenceReused && !client.Has(wire.FeatureSequenceReused) {
 			return nil // as older clients expect; nothing was appended
 		}
 		return sequenceRejection(p.Outcome, p.ProducerID, p.Sequence, p.ExpectedSequence)
-	case shard.OffsetMismatch:
+	case model.OffsetMismatch:
 		return producerRejection(wire.RefusalReason{Kind: wire.RefusalOffsetMismatch, Tail: p.BaseOffset},
 			"the shard's next offset is %d, not %d; nothing was appended", p.BaseOffset, p.Commit.ExpectedOffset)
 	}
@@ -94,18 +94,18 @@ func (p *publish) outcomeRejection(client wire.Features) *rejection {
 
 // sequenceRejection returns the error for an idempotent write whose producer or sequence number the
 // shard did not accept. It returns nil for all other outcomes.
-func sequenceRejection(o shard.Outcome, producer, sequence, expected uint64) *rejection {
+func sequenceRejection(o model.Outcome, producer, sequence, expected uint64) *rejection {
 	switch o {
-	case shard.SequenceGap:
+	case model.SequenceGap:
 		return producerRejection(wire.RefusalReason{Kind: wire.RefusalSequenceGap, ExpectedSequence: expected},
 			"sequence gap: got sequence %d, expected %d", sequence, expected)
-	case shard.UnknownProducer:
+	case model.UnknownProducer:
 		return producerRejection(wire.RefusalReason{Kind: wire.RefusalUnknownProducer},
 			"unknown producer %d; restart at sequence 0 with a new producer ID", producer)
-	case shard.SequenceExpired:
+	case model.SequenceExpired:
 		return producerRejection(wire.RefusalReason{Kind: wire.RefusalSequenceExpired},
 			"sequence %d is too old to be checked for duplicates", sequence)
-	case shard.SequenceReused:
+	case model.SequenceReused:
 		return producerRejection(wire.RefusalReason{Kind: wire.RefusalSequenceReused},
 			"sequence %d was already used for different payloads", sequence)
 	}

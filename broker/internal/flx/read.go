@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/fanout"
 	"felix/netio/wire"
@@ -65,7 +66,7 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 		maxBytes = int(min(uint64(maxBytes), m.MaxBytes))
 	}
 	var (
-		page    []shard.Record
+		page    []model.Record
 		next    record.Offset
 		readErr error
 	)
@@ -139,7 +140,7 @@ func estimateFrameBytes(page *wire.StreamRecords) int {
 
 // recordJSONBytes returns an upper limit on the size of r in a stream_records response. Each record
 // repeats the key of its batch, which was read once.
-func recordJSONBytes(r *shard.Record) int {
+func recordJSONBytes(r *model.Record) int {
 	return base64.StdEncoding.EncodedLen(len(r.Payload)+len(r.Key)) +
 		maxJSONBytesPerByte*len(r.Publisher) + recordOverheadBytes + metaJSONBytes(r.Meta())
 }
@@ -153,7 +154,7 @@ func metaJSONBytes(meta record.Meta) int {
 }
 
 // pageMemoryBytes returns the memory of a page and of its encoding.
-func pageMemoryBytes(page []shard.Record) int64 {
+func pageMemoryBytes(page []model.Record) int64 {
 	recordBytes, jsonBytes := 0, 0
 	for i := range page {
 		recordBytes += len(page[i].Payload) + recordOverheadBytes
@@ -166,7 +167,7 @@ func pageMemoryBytes(page []shard.Record) int64 {
 
 // countRecordsThatFit returns how many records of page fit into one JSON frame. ok is false if even the first
 // record is too large.
-func countRecordsThatFit(page []shard.Record, frameBytes int) (n int, ok bool) {
+func countRecordsThatFit(page []model.Record, frameBytes int) (n int, ok bool) {
 	size := recordOverheadBytes // for the enclosing message
 	for i := range page {
 		size += recordJSONBytes(&page[i])
@@ -204,7 +205,7 @@ func (h *readHandler) routeRead(request string, s wire.Scope, shardID uint32) (*
 	// Confirm the leadership first, because only the current leader knows where the log ends.
 	if _, clustered := found.Route(); clustered && found.ServedLocally() {
 		if _, err := found.EndOffCore(st.conn.transport.Context()); err != nil {
-			return nil, shardRejection(shard.NoLeader, found)
+			return nil, shardRejection(model.NoLeader, found)
 		}
 	}
 	return st.router.requireLeader(found)

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/netio/wire"
 	"felix/wal"
@@ -25,7 +26,7 @@ func (f *fixture) createDurable(name string, shards uint32) *shard.Stream {
 			f.t.Fatal(err)
 		}
 	}
-	s, _, err := f.catalog.CreateStream(f.t.Context(), shard.StreamConfig{Tenant: "t1", Namespace: "default", Name: name, Shards: shards, Durable: true})
+	s, _, err := f.catalog.CreateStream(f.t.Context(), model.StreamConfig{Tenant: "t1", Namespace: "default", Name: name, Shards: shards, Durable: true})
 	if err != nil {
 		f.t.Fatal(err)
 	}
@@ -279,16 +280,16 @@ func TestDiskFails(t *testing.T) {
 
 // TestLogFailureEncodings encodes each kind of log failure as a binary ack and as JSON.
 func TestLogFailureEncodings(t *testing.T) {
-	for outcome, want := range map[shard.Outcome]struct {
+	for outcome, want := range map[model.Outcome]struct {
 		code   wire.Code
 		retry  wire.Retry
 		millis uint64
 		word   string
 	}{
-		shard.DiskFull:       {wire.CodeOverloaded, wire.RetryAfter, 1000, "disk is full"},
-		shard.TooLarge:       {wire.CodeInvalidRequest, wire.RetryFatal, 0, "smaller batches"},
-		shard.StorageFailed:  {wire.CodeStorage, wire.RetryRetry, 0, "nothing was appended"},
-		shard.OutcomeUnknown: {wire.CodeStorage, wire.RetryOutcomeUnknown, 0, "next start"},
+		model.DiskFull:       {wire.CodeOverloaded, wire.RetryAfter, 1000, "disk is full"},
+		model.TooLarge:       {wire.CodeInvalidRequest, wire.RetryFatal, 0, "smaller batches"},
+		model.StorageFailed:  {wire.CodeStorage, wire.RetryRetry, 0, "nothing was appended"},
+		model.OutcomeUnknown: {wire.CodeStorage, wire.RetryOutcomeUnknown, 0, "next start"},
 	} {
 		st := &clientStream{supportedFrameFlags: wire.DefaultClientFlags, features: allFeatures}
 		p := &publish{run: &publishRun{stream: st}, requestID: 3}
@@ -323,9 +324,9 @@ func TestLogFailureEncodings(t *testing.T) {
 }
 
 func TestFitPage(t *testing.T) {
-	page := func(sizes ...int) (p []shard.Record) {
+	page := func(sizes ...int) (p []model.Record) {
 		for _, size := range sizes {
-			p = append(p, shard.Record{Payload: bytes.Repeat([]byte("x"), size), Offset: 1<<64 - 1 - record.Offset(len(sizes)), AppendMicros: 1<<63 - 1})
+			p = append(p, model.Record{Payload: bytes.Repeat([]byte("x"), size), Offset: 1<<64 - 1 - record.Offset(len(sizes)), AppendMicros: 1<<63 - 1})
 		}
 		return p
 	}

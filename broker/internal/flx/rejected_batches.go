@@ -4,6 +4,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/netio/wire"
@@ -36,7 +37,7 @@ type rejectedBatch struct {
 func (w *responseWriter) propagateRejection(l *core.Loop, p *publish) {
 	st := p.run.stream
 	cause := p.rejection
-	if p.Outcome != shard.Pending {
+	if p.Outcome != model.Pending {
 		cause = p.outcomeRejection(st.features) // even if the batch has already timed out
 	}
 	if cause == nil {

@@ -11,8 +11,8 @@ import (
 
 	"github.com/quic-go/quic-go"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
-	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/fanout"
 	"felix/netio/flow"
@@ -56,7 +56,7 @@ func (f *fixture) putInNewCache(tenant string, valueBytes int) *wire.CacheGet {
 	if _, _, err := f.catalog.CreateNamespace(ctx, tenant, "default", ""); err != nil {
 		f.t.Fatal(err)
 	}
-	config := shard.StreamConfig{Tenant: tenant, Namespace: "default", Name: "c", Kind: shard.KindCache, Shards: 1}
+	config := model.StreamConfig{Tenant: tenant, Namespace: "default", Name: "c", Kind: model.KindCache, Shards: 1}
 	if _, _, err := f.catalog.Caches().CreateStream(ctx, config); err != nil {
 		f.t.Fatal(err)
 	}

@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/fanout"
@@ -132,7 +133,7 @@ func (h *subscribeHandler) trySubscribe(m *wire.Subscribe, attempt int) error {
 	}
 	if err != nil {
 		h.releaseID(id)
-		if errors.Is(err, shard.ErrNotLeader) && attempt < maxRegisterAttempts {
+		if errors.Is(err, model.ErrNotLeader) && attempt < maxRegisterAttempts {
 			return h.trySubscribe(m, attempt+1)
 		}
 		server.counters.subscribesRejected.Add(1)
@@ -196,7 +197,7 @@ func (sub *subscription) register(start record.Start) (from, tail record.Offset,
 	ctx := sub.conn.transport.Context()
 	done := make(chan struct{})
 	postErr := sub.conn.postToCore(sub.shard.Owner(), core.Func(func(l *core.Loop) {
-		err = shard.ErrNotLeader
+		err = model.ErrNotLeader
 		if sub.shard.ServedLocally() {
 			from, tail, err = sub.shard.Topic().Subscribe(l, &sub.Subscription, start)
 		}
@@ -266,7 +267,7 @@ func (h *subscribeHandler) replyFailure(err error, s *shard.Stream) error {
 	case errors.Is(err, fanout.ErrDeleted):
 		rejected := notFoundRejection(s.Config.Kind.Noun(), s.Config.Tenant, s.Config.Namespace, s.Config.Name)
 		return st.outbox.reject(rejected.code, rejected.message)
-	case errors.Is(err, shard.ErrNotLeader):
+	case errors.Is(err, model.ErrNotLeader):
 		return st.outbox.reject(wire.CodeNotLeader, err.Error())
 	case errors.Is(err, fanout.ErrTooManySubscriptions):
 		return st.outbox.reject(wire.CodeLimitExceeded, err.Error())

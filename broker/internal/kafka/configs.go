@@ -11,6 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 )
 
@@ -25,7 +26,7 @@ type describedConfig = kmsg.DescribeConfigsResponseResourceConfig
 func (c *conn) topicDefaults(durable bool) topicValues {
 	defaults := c.session.StreamDefaults()
 	if !durable {
-		defaults.Retention, defaults.Replicas = shard.Retention{}, 1
+		defaults.Retention, defaults.Replicas = model.Retention{}, 1
 	}
 	millis, size := formatRetention(defaults.Retention)
 	return topicValues{
@@ -37,7 +38,7 @@ func (c *conn) topicDefaults(durable bool) topicValues {
 }
 
 // describeTopicSettings returns all settings of a topic. Each has its own value and its default as synonyms.
-func (c *conn) describeTopicSettings(settings shard.Settings, durable bool) []describedConfig {
+func (c *conn) describeTopicSettings(settings model.Settings, durable bool) []describedConfig {
 	values, defaults := topicValuesOf(settings), c.topicDefaults(durable)
 	configs := make([]describedConfig, len(topicSettings))
 	for i := range topicSettings {
@@ -240,7 +241,7 @@ func (a *adminRequest) alterResource(
 	if err := c.checkSettingChanges(changes); err != nil {
 		return err
 	}
-	update := func(settings *shard.Settings) error {
+	update := func(settings *model.Settings) error {
 		values := topicValuesOf(*settings)
 		if replaceAll {
 			clear(values)

@@ -17,6 +17,7 @@ import (
 
 	felixbroker "felix/broker"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/client"
@@ -41,7 +42,7 @@ func (b *testBroker) storeBatch(topic string, partition int, a *shard.Append) {
 	a.Shard = b.shardOfTopic(topic, partition)
 	done, err := a.Shard.AppendOffCore(a)
 	must(b.t, err)
-	if outcome := <-done; outcome != shard.Appended {
+	if outcome := <-done; outcome != model.Appended {
 		b.t.Fatalf("append to %s: %s", topic, outcome)
 	}
 }

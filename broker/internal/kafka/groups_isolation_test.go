@@ -14,7 +14,7 @@ import (
 
 	felixbroker "felix/broker"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 	"felix/netio/memnet"
 )
 
@@ -178,7 +178,7 @@ func TestCompactPolicyAndRetentionBySettledGroups(t *testing.T) {
 	a := topicAdmin{rawConn: b.dialRaw()}
 	a.want("create", a.create("state", 1, "cleanup.policy=compact").ErrorCode, nil)
 	stream, err := b.Catalog().PatchStream(testContext(t), "default", "default", "state", catalog.Patch{
-		Update: func(settings *shard.Settings) error {
+		Update: func(settings *model.Settings) error {
 			settings.Retention.SettledGroups = "workers"
 			return nil
 		},

@@ -8,6 +8,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/fanout"
 	"felix/wal/record"
@@ -235,7 +236,7 @@ func (s *timeSearch) scan(
 			return false, nil
 		}
 		pageBytes, loadedBytes, wantsMore := 0, 0, true
-		err := s.withPage(ctx, from, func(page []shard.Record, next record.Offset) {
+		err := s.withPage(ctx, from, func(page []model.Record, next record.Offset) {
 			from = next
 			for i := range page {
 				pageBytes += record.LengthPrefixBytes + len(page[i].Payload)
@@ -251,7 +252,7 @@ func (s *timeSearch) scan(
 		// consumers for long.
 		s.conn.server.service.ChargeRead(s.conn.session.Tenant, max(pageBytes, loadedBytes))
 		if err == nil && pageBytes == 0 {
-			err = shard.ErrNotLeader // this replica has rolled back since the end was confirmed
+			err = model.ErrNotLeader // this replica has rolled back since the end was confirmed
 		}
 		if err != nil || !wantsMore {
 			return false, err
@@ -264,7 +265,7 @@ func (s *timeSearch) scan(
 // withPage reads the page of records at from and passes it to use. The budget for disk reads limits the pages in
 // memory.
 func (s *timeSearch) withPage(
-	ctx context.Context, from record.Offset, use func(page []shard.Record, next record.Offset),
+	ctx context.Context, from record.Offset, use func(page []model.Record, next record.Offset),
 ) error {
 	reads := s.conn.shares.diskReads
 	if err := reads.Reserve(ctx, 1); err != nil {
@@ -279,7 +280,7 @@ func (s *timeSearch) withPage(
 }
 
 // recordMillis returns the timestamp that Kafka consumers see for r, in Unix milliseconds.
-func recordMillis(r *shard.Record) int64 {
+func recordMillis(r *model.Record) int64 {
 	if r.HasAttributes {
 		if meta := record.MetaOf(r.Payload); meta.HasTimestamp {
 			return meta.TimestampMillis

@@ -9,8 +9,8 @@ import (
 	"sync/atomic"
 	"unsafe"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/service"
-	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/core/poison"
 	"felix/netio/flow"
@@ -266,19 +266,19 @@ func (b *produceBatch) result() *produceError {
 		return &produceError{errorCode(b.Err), b.Err}
 	}
 	switch b.Outcome {
-	case shard.Appended, shard.Duplicate:
+	case model.Appended, model.Duplicate:
 		return nil
-	case shard.SequenceExpired:
+	case model.SequenceExpired:
 		return errStoredEarlier
-	case shard.SequenceGap:
+	case model.SequenceGap:
 		return errSequenceGap
-	case shard.UnknownProducer:
+	case model.UnknownProducer:
 		return errUnknownProducer
-	case shard.StaleEpoch:
+	case model.StaleEpoch:
 		return errStaleEpoch
-	case shard.DiskFull:
+	case model.DiskFull:
 		return &produceError{codeKafkaStorageError, service.AppendError(&b.Append)}
-	case shard.TooLarge:
+	case model.TooLarge:
 		return &produceError{codeMessageTooLarge, service.AppendError(&b.Append)}
 	}
 	err := service.AppendError(&b.Append)

@@ -14,7 +14,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"felix/broker/internal/shard"
+	"felix/broker/internal/model"
 	"felix/wal"
 )
 
@@ -129,8 +129,8 @@ func (s *topicSetting) normalize(value string) (string, error) {
 	reject := func(format string, args ...any) (string, error) {
 		return "", fmt.Errorf("%w %s=%.100q: %s", errInvalidConfig, s.name, value, fmt.Sprintf(format, args...))
 	}
-	if len(value) > shard.MaxTopicConfigBytes {
-		return reject("use at most %d bytes", shard.MaxTopicConfigBytes)
+	if len(value) > model.MaxTopicConfigBytes {
+		return reject("use at most %d bytes", model.MaxTopicConfigBytes)
 	}
 	text := strings.TrimSpace(value)
 	switch s.kind {
@@ -230,7 +230,7 @@ func (v topicValues) apply(change settingChange) error {
 }
 
 // applyAll applies the changes to v, and stores the result in settings.
-func (v topicValues) applyAll(changes []settingChange, settings *shard.Settings) error {
+func (v topicValues) applyAll(changes []settingChange, settings *model.Settings) error {
 	for _, change := range changes {
 		if err := v.apply(change); err != nil {
 			return err
@@ -261,10 +261,10 @@ const maxRetentionAge = 100 * 365 * 24 * time.Hour
 
 // storeIn writes the values to the settings of a stream. While the topic keeps every record, retention.ms and
 // retention.bytes have no effect, and stay in TopicConfig until its cleanup policy changes.
-func (v topicValues) storeIn(settings *shard.Settings) error {
+func (v topicValues) storeIn(settings *model.Settings) error {
 	stored := maps.Clone(v)
 	retention := &settings.Retention
-	retention.MaxAge, retention.MaxSizeBytes = shard.UnlimitedAge, shard.UnlimitedSize
+	retention.MaxAge, retention.MaxSizeBytes = model.UnlimitedAge, model.UnlimitedSize
 	if v.keepsEveryRecord() {
 		retention.SettledGroups = ""
 	} else {
@@ -291,17 +291,17 @@ func (v topicValues) storeIn(settings *shard.Settings) error {
 	if v.requestsFsync() {
 		settings.FsyncMode = wal.OnCommit
 	}
-	settings.TopicConfig = shard.NewTopicConfig(stored)
-	if size := len(settings.TopicConfig); size > shard.MaxTopicConfigBytes {
+	settings.TopicConfig = model.NewTopicConfig(stored)
+	if size := len(settings.TopicConfig); size > model.MaxTopicConfigBytes {
 		return fmt.Errorf("%w: the settings have %d bytes together; use at most %d",
-			errInvalidConfig, size, shard.MaxTopicConfigBytes)
+			errInvalidConfig, size, model.MaxTopicConfigBytes)
 	}
 	return nil
 }
 
 // topicValuesOf is the inverse of topicValues.storeIn. If a native client has changed the retention or the
 // fsync mode since, the result describes the change and not the values that were stored.
-func topicValuesOf(settings shard.Settings) topicValues {
+func topicValuesOf(settings model.Settings) topicValues {
 	v, retention := topicValues(settings.TopicConfig.Map()), settings.Retention
 	if settings.MaxMessageBytes > 0 {
 		v[settingMaxMessageBytes] = strconv.Itoa(settings.MaxMessageBytes)
@@ -311,7 +311,7 @@ func topicValuesOf(settings shard.Settings) topicValues {
 		delete(v, settingFlushMillis)
 	}
 	if v.keepsEveryRecord() {
-		if retention == (shard.Retention{MaxAge: shard.UnlimitedAge, MaxSizeBytes: shard.UnlimitedSize}) {
+		if retention == (model.Retention{MaxAge: model.UnlimitedAge, MaxSizeBytes: model.UnlimitedSize}) {
 			return v
 		}
 		v[settingCleanupPolicy] = strings.TrimPrefix(v[settingCleanupPolicy]+",delete", ",")
@@ -329,8 +329,8 @@ func topicValuesOf(settings shard.Settings) topicValues {
 }
 
 // formatRetention returns the values of retention.ms and retention.bytes, which are -1 for no limit.
-func formatRetention(retention shard.Retention) (millis, size string) {
-	limits := retention.Effective(shard.Retention{})
+func formatRetention(retention model.Retention) (millis, size string) {
+	limits := retention.Effective(model.Retention{})
 	return strconv.FormatInt(cmp.Or(limits.MaxAge.Milliseconds(), -1), 10),
 		strconv.FormatInt(cmp.Or(limits.MaxBytes, -1), 10)
 }

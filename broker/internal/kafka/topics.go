@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
@@ -149,10 +150,10 @@ var errReplicaAssignment = adminErrorf(codeInvalidReplicaAssignment,
 func (c *conn) createTopics(ctx context.Context, req *kmsg.CreateTopicsRequest) (*kmsg.CreateTopicsResponse, error) {
 	admin := c.newAdminRequest(ctx)
 	response := kmsg.NewPtrCreateTopicsResponse()
-	created := make(map[int]shard.Settings) // by index in the response
+	created := make(map[int]model.Settings) // by index in the response
 	for topic, err := range distinctItems(req.Topics, func(t kmsg.CreateTopicsRequestTopic) string { return t.Topic }) {
 		result := kmsg.NewCreateTopicsResponseTopic()
-		var config shard.StreamConfig
+		var config model.StreamConfig
 		if err == nil {
 			config, result.TopicID, err = admin.createTopic(&topic, req.ValidateOnly)
 		}
@@ -181,7 +182,7 @@ func (c *conn) createTopics(ctx context.Context, req *kmsg.CreateTopicsRequest) 
 // createTopic creates a topic, and returns its configuration and its ID. With validateOnly, the ID is zero.
 func (a *adminRequest) createTopic(
 	topic *kmsg.CreateTopicsRequestTopic, validateOnly bool,
-) (config shard.StreamConfig, id [16]byte, err error) {
+) (config model.StreamConfig, id [16]byte, err error) {
 	if err := a.beginItem(); err != nil {
 		return config, id, err
 	}
@@ -214,7 +215,7 @@ func topicExistsError(name string) error {
 }
 
 // newTopicConfig validates the parameters of a new topic and returns the configuration of its stream.
-func (c *conn) newTopicConfig(topic *kmsg.CreateTopicsRequestTopic) (config shard.StreamConfig, err error) {
+func (c *conn) newTopicConfig(topic *kmsg.CreateTopicsRequestTopic) (config model.StreamConfig, err error) {
 	const useDefault = -1
 	partitions := topic.NumPartitions
 	if partitions == useDefault {
@@ -226,9 +227,9 @@ func (c *conn) newTopicConfig(topic *kmsg.CreateTopicsRequestTopic) (config shar
 	case topic.ReplicationFactor < 1 && topic.ReplicationFactor != useDefault:
 		return config, adminErrorf(codeInvalidReplicationFactor,
 			"the replication factor is %d; use a positive number, or -1 for the default", topic.ReplicationFactor)
-	case partitions < 1 || partitions > shard.MaxShards:
+	case partitions < 1 || partitions > model.MaxShards:
 		return config, adminErrorf(codeInvalidPartitions,
-			"the number of partitions is %d; use 1 to %d, or -1 for the default", partitions, shard.MaxShards)
+			"the number of partitions is %d; use 1 to %d, or -1 for the default", partitions, model.MaxShards)
 	}
 	var changes []settingChange
 	for _, setting := range topic.Configs {
@@ -237,12 +238,12 @@ func (c *conn) newTopicConfig(topic *kmsg.CreateTopicsRequestTopic) (config shar
 	if err := c.checkSettingChanges(changes); err != nil {
 		return config, err
 	}
-	var settings shard.Settings
+	var settings model.Settings
 	values := topicValues{}
 	if err := values.applyAll(changes, &settings); err != nil {
 		return config, err
 	}
-	return shard.StreamConfig{
+	return model.StreamConfig{
 		Namespace: c.namespace, Name: topic.Topic, Shards: uint32(partitions), Durable: true,
 		Retention: settings.Retention, MaxMessageBytes: settings.MaxMessageBytes, TopicConfig: settings.TopicConfig,
 		FsyncMode: settings.FsyncMode, HasFsyncMode: values.requestsFsync(),
@@ -328,9 +329,9 @@ func (a *adminRequest) growTopic(topic *kmsg.CreatePartitionsRequestTopic, valid
 		return err
 	}
 	switch current := int32(stream.ShardCount()); {
-	case topic.Count <= current || topic.Count > shard.MaxShards:
+	case topic.Count <= current || topic.Count > model.MaxShards:
 		return adminErrorf(codeInvalidPartitions, "topic %s has %d partitions and cannot have %d; "+
-			"the number can only grow, up to %d", topic.Topic, current, topic.Count, shard.MaxShards)
+			"the number can only grow, up to %d", topic.Topic, current, topic.Count, model.MaxShards)
 	case len(topic.Assignment) > 0:
 		return errReplicaAssignment
 	}

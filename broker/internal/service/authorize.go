@@ -8,6 +8,7 @@ import (
 	"felix/broker/health"
 	"felix/broker/internal/auth"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/wal/record"
@@ -323,7 +324,7 @@ func (s *Session) LookupAnyTenant(
 
 // CreateStream authorizes and creates a stream, with its tenant and namespace if they are missing.
 // It blocks until the catalog has stored the change.
-func (s *Session) CreateStream(required *rbac.Requirement, config shard.StreamConfig) error {
+func (s *Session) CreateStream(required *rbac.Requirement, config model.StreamConfig) error {
 	if err := s.authorizeStreamChange(required, config.Tenant, config.Namespace, config.Name); err != nil {
 		return err
 	}
@@ -389,7 +390,7 @@ func (s *Service) AuthorizeForwarded(identity []byte, target *shard.Stream, r *s
 		return false
 	case r == nil:
 		return allows(rbac.StreamPublish, "stream", PermissionObject(target))
-	case target.Config.Kind != shard.KindCache: // a read of a stream's keyed state
+	case target.Config.Kind != model.KindCache: // a read of a stream's keyed state
 		return r.Op == shard.GetValue && allows(rbac.StreamSubscribe, "stream", PermissionObject(target))
 	}
 	keys := KeySubresource(string(r.Key), r.Op == shard.ListCounters)(PermissionObject(target))

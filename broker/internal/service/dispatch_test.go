@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/netio/flow"
@@ -71,7 +72,7 @@ func TestPublishesCrossCoresInOneTaskAndCompleteInOrder(t *testing.T) {
 		}
 		for i := range publishes {
 			wantCompletion(t, calls, i)
-			if p := &publishes[i]; p.Outcome != shard.Appended || p.BaseOffset != publishes[0].BaseOffset+record.Offset(i) {
+			if p := &publishes[i]; p.Outcome != model.Appended || p.BaseOffset != publishes[0].BaseOffset+record.Offset(i) {
 				t.Errorf("owner %d: publish %d has outcome %v and offset %d", owner, i, p.Outcome, p.BaseOffset)
 			}
 		}
@@ -123,7 +124,7 @@ func TestTimedOutPublishKeepsItsSlotUntilTheShardResponds(t *testing.T) {
 	}
 	resume()
 	wantCompletion(t, calls, 0)
-	if p := &publishes[0]; !p.TimedOut() || p.Outcome != shard.Appended {
+	if p := &publishes[0]; !p.TimedOut() || p.Outcome != model.Appended {
 		t.Errorf("timed out: %v, outcome %v", p.TimedOut(), p.Outcome)
 	}
 	if stats := f.stats(); stats.SlotsInUse != 0 || stats.Rejected != 1 || stats.Acked != 0 {
@@ -168,7 +169,7 @@ func TestCancelPollCompletesAWaitingPoll(t *testing.T) {
 			d.CancelPoll(l, poll)
 		})
 		wantCompletion(t, calls, 0)
-		if poll.Outcome != shard.Succeeded || len(poll.Claims) != 0 {
+		if poll.Outcome != model.Succeeded || len(poll.Claims) != 0 {
 			t.Errorf("outcome %v with claims %v", poll.Outcome, poll.Claims)
 		}
 	}

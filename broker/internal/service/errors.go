@@ -6,6 +6,7 @@ import (
 	"strings"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/wal/record"
@@ -110,15 +111,15 @@ func TimeoutError(s *shard.Shard, timeout time.Duration) error {
 // stored. A protocol that offers idempotent or conditional appends handles their outcomes itself.
 func AppendError(a *shard.Append) error {
 	switch a.Outcome {
-	case shard.Appended, shard.Duplicate:
+	case model.Appended, model.Duplicate:
 		return nil
-	case shard.Overloaded:
+	case model.Overloaded:
 		return errorf(KindQueueFull, "publish queue full: the shard is waiting for a slow subscriber "+
 			"or for its log; nothing was stored, try again")
-	case shard.TooLarge:
+	case model.TooLarge:
 		return errorf(KindInvalid, "a batch of %d bytes exceeds the largest log entry; publish smaller batches",
 			len(a.Records))
-	case shard.IDMemoryFull:
+	case model.IDMemoryFull:
 		tenant := a.Shard.Tenant()
 		return errorf(KindOverloaded, "message ID memory limit reached in %s, and nothing was stored: tenant %s has "+
 			"used up its share of the %d MiB for state (state_memory); try again when older IDs have expired, "+
@@ -132,16 +133,16 @@ func AppendError(a *shard.Append) error {
 // succeeded. A protocol that offers idempotent writes handles their outcomes itself.
 func CacheError(r *shard.CacheRequest) error {
 	switch r.Outcome {
-	case shard.Succeeded:
+	case model.Succeeded:
 		return nil
-	case shard.Overloaded:
+	case model.Overloaded:
 		return errorf(KindQueueFull, "the shard's log is busy; nothing was changed, try again")
-	case shard.PossiblyStale:
+	case model.PossiblyStale:
 		return errorf(KindDataLost, "%s lost updates to disk corruption, so the value of this key may "+
 			"be stale; put or delete the key, or delete the counter, to use it again", shardName(r.Shard))
-	case shard.TooLarge:
+	case model.TooLarge:
 		return errorf(KindInvalid, "a value of %d bytes exceeds the largest log entry", len(r.Value))
-	case shard.CounterOverflow:
+	case model.CounterOverflow:
 		return errorf(KindInvalid, "adding %d would overflow the 64-bit counter; it was not changed", r.Delta)
 	}
 	return ShardError(r.Outcome, r.Shard)
@@ -157,31 +158,31 @@ func GroupError(s *shard.Shard, r *shard.GroupRequest) error {
 		return errorf(kind, "group %s, %s: %s", r.Group, shardName(s), fmt.Sprintf(format, args...))
 	}
 	switch r.Outcome {
-	case shard.Succeeded:
+	case model.Succeeded:
 		return nil
-	case shard.OffsetOutOfRange:
+	case model.OffsetOutOfRange:
 		offset := r.Offset
 		if r.Op == shard.GroupSeek {
 			offset = r.Start.Offset
 		}
 		return fail(KindInvalid, "offset %d is outside of the log, which has offsets from %d to below %d",
 			offset, r.OldestOffset, r.Tail)
-	case shard.NotDelivered:
+	case model.NotDelivered:
 		return fail(KindNotDelivered, "offset %d has not been delivered; the next delivery starts at %d, "+
 			"so poll first", r.Offset, r.Position)
-	case shard.StaleClaim:
+	case model.StaleClaim:
 		return fail(KindStaleDelivery,
 			"delivery %d of offset %d is no longer current: the record was finished, returned or redelivered",
 			cmp.Or(r.DeliveryID, uint64(r.Attempts)), r.Offset)
-	case shard.GroupNotFound:
+	case model.GroupNotFound:
 		return fail(KindGroupDeleted,
 			"the group was deleted; create it again, or start a new consumer to read from the oldest record")
-	case shard.GroupBusy:
+	case model.GroupBusy:
 		return fail(KindInvalid, "the ordering cannot change to key while records are in flight or delayed; "+
 			"let the consumers finish these records and stop, or seek the group, and then try again")
-	case shard.DeadLetterNotFound:
+	case model.DeadLetterNotFound:
 		return fail(KindInvalid, "offset %d is not a dead letter; list the dead letters first", r.Offset)
-	case shard.TooManyGroups:
+	case model.TooManyGroups:
 		if r.GroupsPerCoreLimit > 0 {
 			return fail(KindLimitExceeded,
 				"the shards on this shard's core have reached their limit of %d groups in total; "+
@@ -189,12 +190,12 @@ func GroupError(s *shard.Shard, r *shard.GroupRequest) error {
 		}
 		return fail(KindLimitExceeded, "the shard has reached its limit of %d groups; delete unused groups",
 			s.GroupLimits().MaxPerShard)
-	case shard.GroupQuotaReached:
+	case model.GroupQuotaReached:
 		return fail(KindLimitExceeded, "tenant %s has reached its quota of %d groups; delete unused groups, "+
 			"or ask the operator to raise the quota", s.Tenant().Name, s.Tenant().Limit(quota.Groups))
-	case shard.GroupMemoryFull:
+	case model.GroupMemoryFull:
 		return fail(KindLimitExceeded, "no new group can be added: %s", stateMemoryAdvice(s.Tenant()))
-	case shard.DeadLettersFull:
+	case model.DeadLettersFull:
 		if limit := s.Tenant().Limit(quota.StoredBytes); limit > 0 {
 			return fail(KindLimitExceeded, "the dead letters have reached the tenant's storage quota of %d bytes or "+
 				"the group's limit of %d bytes; discard or redrive some", limit, s.GroupLimits().DeadLetterBytes)
@@ -205,7 +206,7 @@ func GroupError(s *shard.Shard, r *shard.GroupRequest) error {
 		}
 		return fail(KindLimitExceeded, "the dead letters have reached their limit of %d bytes; "+
 			"discard or redrive some", s.GroupLimits().DeadLetterBytes)
-	case shard.Overloaded:
+	case model.Overloaded:
 		return fail(KindOverloaded, "the shard's log is busy; nothing was changed, try again")
 	}
 	return ShardError(r.Outcome, s)
@@ -220,33 +221,33 @@ func stateMemoryAdvice(tenant *quota.Tenant) string {
 
 // ShardError returns the *Error for a failure that any kind of request to s can have, such as a full
 // disk or a change of leader. It never returns nil.
-func ShardError(outcome shard.Outcome, s *shard.Shard) error {
+func ShardError(outcome model.Outcome, s *shard.Shard) error {
 	switch outcome {
-	case shard.StreamDeleted:
+	case model.StreamDeleted:
 		config := &s.Stream().Config
 		return NotFound(config.Kind.Noun(), config.Tenant, config.Namespace, config.Name)
-	case shard.DiskFull:
+	case model.DiskFull:
 		return errorf(KindOverloaded, "the broker's disk is full and nothing was appended; free disk "+
 			"space or delete records, and writes resume automatically").retryAfter(StorageRetryDelay)
-	case shard.KeyMemoryFull:
+	case model.KeyMemoryFull:
 		return errorf(KindOverloaded, "key memory limit reached, so no new key can be added: %s",
 			stateMemoryAdvice(s.Tenant())).retryAfter(StorageRetryDelay)
-	case shard.KeyQuotaReached:
+	case model.KeyQuotaReached:
 		return errorf(KindLimitExceeded, "tenant %s has reached its quota of %d keys, so no new key can be added; "+
 			"delete keys, let them expire, or ask the operator to raise the quota", s.Tenant().Name, s.Tenant().Limit(quota.Keys))
-	case shard.StorageFailed:
+	case model.StorageFailed:
 		return errorf(KindStorageFailed, "the shard's log stopped after a disk error and nothing was "+
 			"appended; check the broker's log, then restart the broker to recover from disk")
-	case shard.OutcomeUnknown:
+	case model.OutcomeUnknown:
 		return errorf(KindOutcomeUnknown, "the disk failed during the write; whether the write was "+
 			"stored is unknown until the next start of the broker")
-	case shard.NotLeader:
+	case model.NotLeader:
 		return &Error{Kind: KindNotLeader, Message: "another broker serves " + shardName(s), Shard: s}
-	case shard.NoLeader:
+	case model.NoLeader:
 		return errorf(KindNoLeader, "%s: %v", shardName(s), shard.ErrNoLeader).retryAfter(leaderRetryDelay)
-	case shard.LeaderLost:
+	case model.LeaderLost:
 		return errorf(KindLeaderLost, "the leader of %s failed or lost its quorum during the request", shardName(s))
-	case shard.Forbidden:
+	case model.Forbidden:
 		return errorf(KindForbidden, "the leader of %s denied the request: the permission was removed", shardName(s))
 	}
 	// The outcome of a forwarded request comes from another broker, so this is not a local bug.

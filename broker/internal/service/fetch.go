@@ -5,6 +5,7 @@ import (
 	"math"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/fanout"
@@ -24,9 +25,9 @@ func FetchError(s *shard.Shard, err error) error {
 	case err == nil || isCursorError:
 		return err
 	case errors.Is(err, fanout.ErrDeleted) || s.Stream().Deleted():
-		return ShardError(shard.StreamDeleted, s)
-	case errors.Is(err, shard.ErrNotLeader) || !s.ServedLocally():
-		return ShardError(shard.NotLeader, s)
+		return ShardError(model.StreamDeleted, s)
+	case errors.Is(err, model.ErrNotLeader) || !s.ServedLocally():
+		return ShardError(model.NotLeader, s)
 	case isCorruption:
 		return errorf(KindDataLost, "%v", err)
 	}

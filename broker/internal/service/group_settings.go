@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/wal/record"
 )
@@ -134,10 +135,10 @@ func checkGroupChange(sh *shard.Shard, info *shard.GroupInfo, config *shard.Grou
 	startsKeyOrder := config.Ordering == shard.GroupOrderedByKey && info.Config.Ordering != shard.GroupOrderedByKey
 	switch {
 	case info.Exists && info.HasUnsettled() && startsKeyOrder:
-		r.Outcome = shard.GroupBusy
+		r.Outcome = model.GroupBusy
 	case !info.Exists && r.Start.Kind == record.StartOffset &&
 		(r.Start.Offset < info.Position || r.Start.Offset > info.Tail):
-		r.Outcome, r.OldestOffset, r.Tail = shard.OffsetOutOfRange, info.Position, info.Tail
+		r.Outcome, r.OldestOffset, r.Tail = model.OffsetOutOfRange, info.Position, info.Tail
 	default:
 		return nil
 	}
@@ -169,7 +170,7 @@ func applyGroupConfig(
 		case errs[i] == nil:
 			applied++
 			created = created || r.Applied
-		case !errors.As(errs[i], new(*Error)) || r.Outcome == shard.OutcomeUnknown || r.Outcome == shard.LeaderLost:
+		case !errors.As(errs[i], new(*Error)) || r.Outcome == model.OutcomeUnknown || r.Outcome == model.LeaderLost:
 			unknown++
 		}
 	}

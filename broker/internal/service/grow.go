@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/wal/record"
@@ -36,7 +37,7 @@ func (s *Session) GrowStream(required *rbac.Requirement, tenant, namespace, name
 // catalog is current. The stream may still have fewer shards afterwards. The error wraps
 // catalog.ErrNoQuorum.
 func (s *Session) AwaitShards(stream *shard.Stream, count uint32) error {
-	if count <= stream.ShardCount() || count > shard.MaxShards || stream.Config.Kind == shard.KindCache {
+	if count <= stream.ShardCount() || count > model.MaxShards || stream.Config.Kind == model.KindCache {
 		return nil
 	}
 	return s.service.streamCatalog.RequireQuorum(s.catalogContext())

@@ -15,6 +15,7 @@ import (
 
 	"felix/broker/internal/auth"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
@@ -117,7 +118,7 @@ func newFixture(t *testing.T, limits Limits) *fixture {
 	must(t, err)
 	t.Cleanup(f.session.Release)
 	manage := rbac.Requirement{Actions: rbac.StreamManage, ObjectKind: "stream"}
-	config := shard.StreamConfig{Tenant: "t1", Namespace: "ns", Name: "orders", Shards: 2, Durable: true}
+	config := model.StreamConfig{Tenant: "t1", Namespace: "ns", Name: "orders", Shards: 2, Durable: true}
 	must(t, f.session.CreateStream(&manage, config))
 	stream, err := f.session.Resolve(&publishRequirement, nil, []byte("t1"), []byte("ns"), []byte("orders"))
 	must(t, err)

@@ -3,6 +3,7 @@ package service
 import (
 	"context"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/wal"
 )
@@ -17,9 +18,9 @@ func RequireLeader(ctx context.Context, s *shard.Shard) error {
 	leader, err := s.AwaitLeaderOffCore(ctx)
 	switch {
 	case err != nil:
-		return ShardError(shard.NoLeader, s)
+		return ShardError(model.NoLeader, s)
 	case leader != 0:
-		return ShardError(shard.NotLeader, s)
+		return ShardError(model.NotLeader, s)
 	}
 	return nil
 }

@@ -1,6 +1,7 @@
 package service
 
 import (
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/wal/record"
@@ -72,7 +73,7 @@ func (sc *StreamScan) Next() (selected []*shard.Stream, more bool, err error) {
 // anything about the stream.
 func (s *Session) StreamByID(namespace string, id uint64) *shard.Stream {
 	stream := s.service.streamCatalog.LiveStreamByID(id)
-	if stream == nil || stream.Config.Kind == shard.KindCache {
+	if stream == nil || stream.Config.Kind == model.KindCache {
 		return nil
 	}
 	if stream.Config.Tenant != s.Tenant || stream.Config.Namespace != namespace {

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"strings"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/wal/record"
@@ -124,15 +125,15 @@ func subscriptionError(s *shard.Shard, r *shard.GroupRequest) error {
 		return errorf(kind, "subscription %s, %s: %s", name, shardName(s), cause)
 	}
 	switch r.Outcome {
-	case shard.StaleClaim:
+	case model.StaleClaim:
 		return fail(KindStaleDelivery, "the subscription was reset, or a newer subscriber has taken it over; "+
 			"subscribe again to continue at the stored position")
-	case shard.Forbidden:
+	case model.Forbidden:
 		return fail(KindForbidden, "the subscription belongs to another principal; choose another name, "+
 			"or ask an administrator to delete the subscription or to grant group.manage on the stream")
-	case shard.GroupNotFound:
+	case model.GroupNotFound:
 		return fail(KindGroupDeleted, "the subscription was deleted; subscribe again to create it")
-	case shard.OffsetOutOfRange:
+	case model.OffsetOutOfRange:
 		return fail(KindInvalid, fmt.Sprintf("offset %d is outside of the log, which has offsets from %d to below %d",
 			r.Start.Offset, r.OldestOffset, r.Tail))
 	}

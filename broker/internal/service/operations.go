@@ -1,6 +1,7 @@
 package service
 
 import (
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/wal/record"
@@ -88,7 +89,7 @@ func (c *CacheOperation) OnCacheResponse(l *core.Loop, _ *shard.CacheRequest) {
 }
 
 func (c *CacheOperation) readsStreamState() bool {
-	return c.Shard.Stream().Config.Kind != shard.KindCache
+	return c.Shard.Stream().Config.Kind != model.KindCache
 }
 
 // A GroupOperation is a request for a consumer group on one shard. The caller fills in Shard and the

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/core"
 )
@@ -203,7 +204,7 @@ func (c *publishCallbacks) execute(l *core.Loop) {
 
 // OnAppended implements shard.AppendCompleter. It is called on the owner core.
 func (c *publishCallbacks) OnAppended(l *core.Loop, _ *shard.Append) {
-	if c.Outcome == shard.Appended {
+	if c.Outcome == model.Appended {
 		c.Shard.RecordPublishMetrics(&c.Append, l.Now()-c.batch.arrivedAt)
 	}
 	c.roundTrip.respond(l)
@@ -263,11 +264,11 @@ func (d *Dispatcher) rejectQueuedPublishes(l *core.Loop) {
 
 // countResult counts a publish that has completed without timing out.
 func (c *publishCounters) countResult(p *Publish) {
-	if p.Err != nil || p.Outcome != shard.Appended && p.Outcome != shard.Duplicate {
+	if p.Err != nil || p.Outcome != model.Appended && p.Outcome != model.Duplicate {
 		c.countFailure(p.WantsAck)
 		return
 	}
-	if p.Outcome == shard.Appended {
+	if p.Outcome == model.Appended {
 		c.batches++
 		c.records += uint64(p.StoredRecordCount())
 		c.payloadBytes += uint64(p.StoredBytes())

@@ -6,6 +6,7 @@ import (
 	"fmt"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/wal/record"
@@ -38,7 +39,7 @@ func (s *Session) EnsureTopic(required *rbac.Requirement, namespace, name string
 // CreateTopic authorizes catalog.Catalog.CreateTopic in the session's tenant, and calls it. It creates a
 // missing tenant or namespace if auto_create is on, or if the client may create them.
 func (s *Session) CreateTopic(
-	required *rbac.Requirement, config shard.StreamConfig, validateOnly bool,
+	required *rbac.Requirement, config model.StreamConfig, validateOnly bool,
 ) (*shard.Stream, error) {
 	config.Tenant = s.Tenant
 	if err := s.Authorize(required, rbac.ObjectAt(s.Tenant, config.Namespace, config.Name)); err != nil {

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal/record"
 )
@@ -108,7 +109,7 @@ type Append struct {
 	ForwardState
 
 	// Response fields.
-	Outcome Outcome
+	Outcome model.Outcome
 	// BaseOffset is the offset of the batch's first record. It is set with the outcomes Appended,
 	// Duplicate, SequenceReused and OffsetMismatch.
 	BaseOffset       record.Offset
@@ -123,21 +124,21 @@ type Append struct {
 	waitingShard *Shard  // the shard that is delaying the response
 	next         *Append // link in an appendQueue
 	// deferredOutcome is the outcome to report once the state that it depends on is committed.
-	deferredOutcome Outcome
+	deferredOutcome model.Outcome
 }
 
 // endOffset returns the offset up to which the shard must be committed before the append can
 // complete. That is the end of its records or, after an offset mismatch, the offset that the
 // response reports.
 func (a *Append) endOffset() record.Offset {
-	if a.deferredOutcome == OffsetMismatch {
+	if a.deferredOutcome == model.OffsetMismatch {
 		return a.BaseOffset
 	}
 	return a.BaseOffset + record.Offset(a.StoredRecordCount())
 }
 
 // finish sets the outcome and calls Done. The shard must not access a afterwards.
-func (a *Append) finish(l *core.Loop, o Outcome) {
+func (a *Append) finish(l *core.Loop, o model.Outcome) {
 	a.Outcome = a.finalOutcome(o)
 	a.Done.OnAppended(l, a)
 }

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal/record"
@@ -15,7 +16,7 @@ type counter struct{ n, rejected int }
 
 func (c *counter) OnAppended(_ *core.Loop, a *Append) {
 	c.n++
-	if a.Outcome != Appended {
+	if a.Outcome != model.Appended {
 		c.rejected++
 	}
 }
@@ -32,7 +33,7 @@ func idleStream(t testing.TB, cfg HostConfig, shards uint32) (*Host, *Stream) {
 	cfg.Slabs = fanout.NewSlabPool(fanout.SlabPoolConfig{})
 	h := NewHost(group.Loop(0), cfg)
 	group.Loop(0).AddPoller(h)
-	s := NewStream(1, StreamConfig{Shards: shards})
+	s := NewStream(1, model.StreamConfig{Shards: shards})
 	s.Open([]*Host{h}, nil)
 	return h, s
 }

@@ -6,14 +6,11 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
 )
-
-// walShardID returns the ID of a shard regardless of its moves. It is unique because stream IDs are
-// never reused and a stream has at most MaxShards shards.
-func walShardID(stream uint64, index uint32) uint64 { return stream*MaxShards + uint64(index) }
 
 // A shardLog is a durable shard's view of its log in a lane. It is owned by the shard's loop. The
 // fields lane and id never change, so any goroutine may read them.
@@ -37,11 +34,11 @@ type shardLog struct {
 	// producerSnapshotter persists the shard's table of idempotent producers.
 	producerSnapshotter snapshotter
 
-	hasDelays       bool // the lane has slotHasDelays, so groups must scan the records
-	hasMarkedDelays bool // this broker has written slotHasDelays since it began serving the shard
+	hasDelays       bool // the lane has SlotHasDelays, so groups must scan the records
+	hasMarkedDelays bool // this broker has written SlotHasDelays since it began serving the shard
 
 	readAhead    readAhead
-	oldestRecord atomic.Pointer[Record] // offset and time of the oldest record, for logContents
+	oldestRecord atomic.Pointer[model.Record] // offset and time of the oldest record, for logContents
 }
 
 // markBlocked records that the lane rejected an append to s as busy, and schedules a retry.
@@ -56,7 +53,7 @@ func (log *shardLog) markBlocked(l *core.Loop, s *Shard) {
 func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 	log := s.log
 	ln := log.lane
-	a.deferredOutcome, a.Duplicates = Appended, nil
+	a.deferredOutcome, a.Duplicates = model.Appended, nil
 	if err := s.writeFirstOffset(); err != nil {
 		return s.rejectAppend(l, a, err)
 	}
@@ -74,16 +71,16 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 	}
 	if fromProducer {
 		o := s.checkSequence(a, records)
-		if o == Duplicate && a.endOffset() > s.committed {
+		if o == model.Duplicate && a.endOffset() > s.committed {
 			if log.failed {
-				a.finish(l, OutcomeUnknown)
+				a.finish(l, model.OutcomeUnknown)
 				return true
 			}
-			a.deferredOutcome = Duplicate
+			a.deferredOutcome = model.Duplicate
 			log.awaitingDisk.push(a)
 			return true
 		}
-		if o != Appended {
+		if o != model.Appended {
 			s.finishWithoutAppend(l, a, o)
 			return true
 		}
@@ -92,12 +89,12 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 		}
 	}
 	if a.Commit.offsetMismatch(s.appended) {
-		a.BaseOffset, a.deferredOutcome = s.appended, OffsetMismatch
+		a.BaseOffset, a.deferredOutcome = s.appended, model.OffsetMismatch
 		switch {
 		case s.appended <= s.committed:
-			s.finishWithoutAppend(l, a, OffsetMismatch)
+			s.finishWithoutAppend(l, a, model.OffsetMismatch)
 		case log.failed:
-			a.finish(l, StorageFailed)
+			a.finish(l, model.StorageFailed)
 		default:
 			log.awaitingDisk.push(a)
 		}
@@ -119,7 +116,7 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 	count := a.StoredRecordCount()
 	if count == 0 {
 		if log.failed {
-			a.finish(l, StorageFailed)
+			a.finish(l, model.StorageFailed)
 			return true
 		}
 		a.BaseOffset = s.appended
@@ -130,7 +127,7 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 			log.awaitingDisk.push(a) // keep responses in request order, and after the commit of originals
 			return true
 		}
-		a.finish(l, Appended)
+		a.finish(l, model.Appended)
 		return true
 	}
 	if s.ring.NeedsNewSlab(records, count, a.Publisher, attributed) {
@@ -182,8 +179,8 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 
 // finishWithoutAppend completes an append that wrote nothing. A rejection is based on local state,
 // which a newer leader may have superseded, so it is sent only after a leadership check.
-func (s *Shard) finishWithoutAppend(l *core.Loop, a *Append, o Outcome) {
-	if o == Duplicate {
+func (s *Shard) finishWithoutAppend(l *core.Loop, a *Append, o model.Outcome) {
+	if o == model.Duplicate {
 		a.finish(l, o)
 		return
 	}
@@ -231,19 +228,19 @@ func (s *Shard) rejectAppend(l *core.Loop, a *Append, err error) (done bool) {
 }
 
 // outcomeOfLogError maps an error from a lane to an Outcome.
-func outcomeOfLogError(err error) Outcome {
+func outcomeOfLogError(err error) model.Outcome {
 	switch {
 	case errors.Is(err, wal.ErrBusy):
-		return Overloaded
+		return model.Overloaded
 	case errors.Is(err, wal.ErrDiskFull):
-		return DiskFull
+		return model.DiskFull
 	case errors.Is(err, wal.ErrTooLarge):
-		return TooLarge
+		return model.TooLarge
 	}
 	if rejected, ok := errors.AsType[keysRejectedError](err); ok {
 		return rejected.outcome
 	}
-	return StorageFailed
+	return model.StorageFailed
 }
 
 // processCompletions advances the commit offset and responds to the appends that the lane has
@@ -259,7 +256,7 @@ func (s *Shard) processCompletions(l *core.Loop) {
 		log.awaitingDisk.pop()
 		switch {
 		case !s.mayAck(a.endOffset()):
-			a.finish(l, OutcomeUnknown)
+			a.finish(l, model.OutcomeUnknown)
 		default:
 			a.finish(l, a.deferredOutcome)
 		}
@@ -270,7 +267,7 @@ func (s *Shard) processCompletions(l *core.Loop) {
 // StreamDeleted.
 func (log *shardLog) close(l *core.Loop, s *Shard) {
 	for log.awaitingDisk.length > 0 {
-		log.awaitingDisk.pop().finish(l, StreamDeleted)
+		log.awaitingDisk.pop().finish(l, model.StreamDeleted)
 	}
 	log.producerSnapshotter.markCurrent()
 	if log.lane.role > leading {
@@ -294,7 +291,7 @@ func (s *Shard) advanceStartOffset(l *core.Loop, start record.Offset, mode wal.M
 		return nil
 	}
 	if !s.ServedLocally() {
-		return ErrNotLeader
+		return model.ErrNotLeader
 	}
 	if !log.producerSnapshotter.saveBeforeTrim(start) {
 		return wal.ErrBusy

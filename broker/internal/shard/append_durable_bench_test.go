@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal"
@@ -40,7 +41,7 @@ func idleDurable(t testing.TB, cfg HostConfig, mode wal.Mode, shards uint32) (h 
 		}
 		h.readers.goroutines.Wait()
 	})
-	s = NewStream(1, StreamConfig{Shards: shards, Durable: true, FsyncMode: mode})
+	s = NewStream(1, model.StreamConfig{Shards: shards, Durable: true, FsyncMode: mode})
 	s.Open([]*Host{h}, make([]uint64, shards))
 	lanes := h.LanePoller()
 	return h, s, func(wait bool) {
@@ -147,7 +148,7 @@ func BenchmarkCatchUp(b *testing.B) {
 		b.Fatal(err)
 	}
 	h.AddLane(0, lane, recovered)
-	s := NewStream(1, StreamConfig{Shards: 1, Durable: true, FsyncMode: wal.None})
+	s := NewStream(1, model.StreamConfig{Shards: 1, Durable: true, FsyncMode: wal.None})
 	s.Open([]*Host{h}, make([]uint64, 1))
 	l.AddPoller(h.LanePoller())
 	l.AddPoller(h)

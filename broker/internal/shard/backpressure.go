@@ -3,6 +3,7 @@ package shard
 import (
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 )
 
@@ -71,7 +72,7 @@ func (s *Shard) expireBlockedAppends(l *core.Loop) (earliest time.Duration) {
 	}
 	for expired.length > 0 {
 		// the callback may append again, after the blocked appends
-		expired.pop().finish(l, Overloaded)
+		expired.pop().finish(l, model.Overloaded)
 	}
 	return earliest
 }

@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal/record"
@@ -12,7 +13,7 @@ import (
 // blockedShard returns a shard with two records and a subscription that applies backpressure.
 func blockedShard(t *testing.T, b *broker) (*Shard, *fanout.Subscription) {
 	t.Helper()
-	s := b.stream(StreamConfig{Name: "s", OnSlow: fanout.Block}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", OnSlow: fanout.Block}).Shards()[0]
 	sub := &fanout.Subscription{QueueFrames: 1, Policy: fanout.Block}
 	b.on(s, func(l *core.Loop) { subscribe(t, l, s, sub, record.StartLatest) })
 	for i := range 2 {
@@ -45,7 +46,7 @@ func TestHeldAppendsHaveADeadline(t *testing.T) {
 	a := <-done
 	check(t, "producer", a.ProducerID, 7)
 	check(t, "sequence", a.Sequence, 0)
-	check(t, "outcome", a.Outcome, Overloaded)
+	check(t, "outcome", a.Outcome, model.Overloaded)
 	held(6, 7, 2, now+2*time.Second)
 	b.on(s, func(*core.Loop) { check(t, "held", s.Stats().BlockedAppends, 4) })
 	feed := func() {
@@ -57,13 +58,13 @@ func TestHeldAppendsHaveADeadline(t *testing.T) {
 		a := <-done
 		switch {
 		case a.ProducerID == 7:
-			check(t, "the one behind", a.Outcome, UnknownProducer)
+			check(t, "the one behind", a.Outcome, model.UnknownProducer)
 		default:
-			check(t, "others", a.Outcome, Appended)
+			check(t, "others", a.Outcome, model.Appended)
 		}
 	}
 	for sequence := range uint64(3) {
 		feed()
-		check(t, "sent again", b.appendIdempotent(s, 7, sequence, "x").Outcome, Appended)
+		check(t, "sent again", b.appendIdempotent(s, 7, sequence, "x").Outcome, model.Appended)
 	}
 }

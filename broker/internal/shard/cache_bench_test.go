@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 )
@@ -18,7 +19,7 @@ type cacheCounter struct{ n, rejected int }
 
 func (c *cacheCounter) OnCacheResponse(_ *core.Loop, r *CacheRequest) {
 	c.n++
-	if r.Outcome != Succeeded {
+	if r.Outcome != model.Succeeded {
 		c.rejected++
 	}
 }
@@ -30,7 +31,7 @@ func BenchmarkCache(b *testing.B) {
 		for op, name := range map[CacheOp]string{GetValue: "get", PutValue: "put", AddCounter: "add"} {
 			b.Run(fmt.Sprintf("%s/mode=%v", name, mode), func(b *testing.B) {
 				h, _, pass := idleDurable(b, HostConfig{}, mode, 1)
-				s := NewStream(2, StreamConfig{Kind: KindCache, Shards: 1, Durable: true, FsyncMode: mode})
+				s := NewStream(2, model.StreamConfig{Kind: model.KindCache, Shards: 1, Durable: true, FsyncMode: mode})
 				s.Open([]*Host{h}, []uint64{0})
 				done := &cacheCounter{}
 				const keys = 10_000
@@ -75,7 +76,7 @@ func BenchmarkCompaction(b *testing.B) {
 	for _, compacts := range []bool{false, true} {
 		b.Run(fmt.Sprintf("compacts=%v", compacts), func(b *testing.B) {
 			broker := openBroker(b, options{skipOwnerChecks: true}, durable{dir: b.TempDir(), wal: wal.Options{SegmentBytes: 16 << 20}})
-			s := broker.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true, FsyncMode: wal.Periodic}).Shards()[0]
+			s := broker.stream(model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true, FsyncMode: wal.Periodic}).Shards()[0]
 			const keys, clients = 4096, 16
 			broker.on(s, func(*core.Loop) {
 				if s.ensureChangelog(); !compacts {
@@ -93,7 +94,7 @@ func BenchmarkCompaction(b *testing.B) {
 				for i := range n {
 					r := &CacheRequest{Op: CacheOp(i % 2), Key: fmt.Append(nil, rng.IntN(keys)), Value: value}
 					began := time.Now()
-					if broker.doCache(s, r); r.Outcome != Succeeded {
+					if broker.doCache(s, r); r.Outcome != model.Succeeded {
 						b.Error(r.Outcome)
 						return
 					}

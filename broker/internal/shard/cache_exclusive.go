@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 
 	"felix/broker/internal/cache"
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
@@ -42,7 +43,7 @@ func (s *Shard) OpenExclusiveOffCore() (*ExclusiveCache, error) {
 		return nil, err
 	}
 	if !x.IsValid() {
-		return nil, ErrNotLeader
+		return nil, model.ErrNotLeader
 	}
 	return x, nil
 }
@@ -66,7 +67,7 @@ type ExclusiveWrite struct {
 
 	owner   *ExclusiveCache
 	term    wal.Term
-	outcome Outcome
+	outcome model.Outcome
 	done    chan struct{}
 }
 
@@ -75,18 +76,18 @@ func (x *ExclusiveCache) Submit(w *ExclusiveWrite) {
 	w.owner = x
 	w.done = make(chan struct{})
 	if x.shard.host.loop.PostOffCore((*exclusiveCall)(w)) != nil {
-		(*exclusiveCall)(w).finish(NotLeader)
+		(*exclusiveCall)(w).finish(model.NotLeader)
 	}
 }
 
 // Wait returns Succeeded once the write is committed, or the reason for its failure. It returns OutcomeUnknown
 // if ctx ends first. Several goroutines may wait.
-func (w *ExclusiveWrite) Wait(ctx context.Context) Outcome {
+func (w *ExclusiveWrite) Wait(ctx context.Context) model.Outcome {
 	select {
 	case <-w.done:
 		return w.outcome
 	case <-ctx.Done():
-		return OutcomeUnknown
+		return model.OutcomeUnknown
 	}
 }
 
@@ -107,7 +108,7 @@ type exclusiveCall ExclusiveWrite
 // Run implements core.Task.
 func (w *exclusiveCall) Run(l *core.Loop) {
 	if !w.owner.IsValid() {
-		w.finish(NotLeader)
+		w.finish(model.NotLeader)
 		return
 	}
 	w.owner.shard.ensureChangelog().submit(l, w)
@@ -125,12 +126,12 @@ func (w *exclusiveCall) SpaceNeeded() (bytes int, mayUseReserve bool) {
 }
 
 // Serve implements changelogRequest.
-func (w *exclusiveCall) Serve(l *core.Loop, o Outcome) {
+func (w *exclusiveCall) Serve(l *core.Loop, o model.Outcome) {
 	x := w.owner
-	if o == Pending && !x.IsValid() {
-		o = NotLeader
+	if o == model.Pending && !x.IsValid() {
+		o = model.NotLeader
 	}
-	if o != Pending {
+	if o != model.Pending {
 		w.finish(o)
 		return
 	}
@@ -149,7 +150,7 @@ func (w *exclusiveCall) OnCommitted(l *core.Loop, ok bool) {
 		w.owner.hasEnded.Store(true)
 		w.finish(s.abandonedOutcome())
 	case len(w.Changes) > 0:
-		w.finish(Succeeded)
+		w.finish(model.Succeeded)
 	default:
 		s.checkLeadership(l, w.term, w)
 	}
@@ -158,14 +159,14 @@ func (w *exclusiveCall) OnCommitted(l *core.Loop, ok bool) {
 // OnLeadershipChecked implements leadershipWaiter.
 func (w *exclusiveCall) OnLeadershipChecked(_ *core.Loop, ok bool) {
 	if ok {
-		w.finish(Succeeded)
+		w.finish(model.Succeeded)
 	} else {
-		w.finish(NotLeader)
+		w.finish(model.NotLeader)
 	}
 }
 
-func (w *exclusiveCall) finish(o Outcome) {
-	if o != Succeeded && !w.IsProbe {
+func (w *exclusiveCall) finish(o model.Outcome) {
+	if o != model.Succeeded && !w.IsProbe {
 		w.owner.hasEnded.Store(true)
 	}
 	w.Changes = nil
@@ -214,7 +215,7 @@ func (x *ExclusiveCache) Scan(ctx context.Context, visit func(key, value []byte)
 	}
 	barrier := new(ExclusiveWrite)
 	x.Submit(barrier)
-	if o := barrier.Wait(ctx); o != Succeeded {
+	if o := barrier.Wait(ctx); o != model.Succeeded {
 		return false, fmt.Errorf("scan %s: %v", x.shard.stream.ShardName(x.shard.index), o)
 	}
 	for _, e := range inMemory {

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"felix/broker/internal/cache"
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/faultfs"
@@ -19,7 +20,7 @@ func openExclusive(t *testing.T, s *Shard) *ExclusiveCache {
 	return x
 }
 
-func (x *ExclusiveCache) write(t *testing.T, w *ExclusiveWrite) Outcome {
+func (x *ExclusiveCache) write(t *testing.T, w *ExclusiveWrite) model.Outcome {
 	x.Submit(w)
 	return w.Wait(t.Context())
 }
@@ -30,7 +31,7 @@ func exclusivePut(key string, valueBytes int) *ExclusiveWrite {
 
 func TestExclusiveCacheScansValuesOnDisk(t *testing.T) {
 	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}}
-	config := StreamConfig{Name: "c", Kind: KindCache, Durable: true}
+	config := model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true}
 	b := openBroker(t, options{}, d)
 	s := b.stream(config).Shards()[0]
 	const keys = 2000
@@ -41,9 +42,9 @@ func TestExclusiveCacheScansValuesOnDisk(t *testing.T) {
 	}
 	x := openExclusive(t, s)
 	overwritten := slices.Clone(all.Changes[500:1000])
-	check(t, "write", x.write(t, all), Succeeded)
-	check(t, "write to another key", x.write(t, exclusivePut("", 0)), Succeeded)
-	check(t, "overwrite", x.write(t, &ExclusiveWrite{Changes: overwritten}), Succeeded)
+	check(t, "write", x.write(t, all), model.Succeeded)
+	check(t, "write to another key", x.write(t, exclusivePut("", 0)), model.Succeeded)
+	check(t, "overwrite", x.write(t, &ExclusiveWrite{Changes: overwritten}), model.Succeeded)
 	b.on(s, func(*core.Loop) { s.changelog.writeFullCheckpoint() }) // a checkpoint has no values
 	b.close()
 
@@ -67,32 +68,32 @@ func TestExclusiveCacheScansValuesOnDisk(t *testing.T) {
 
 func TestExclusiveCacheEndsWithItsServingPeriod(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
-	s := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true}).Shards()[0]
 	x := openExclusive(t, s)
-	check(t, "write", x.write(t, exclusivePut("k", 1)), Succeeded)
+	check(t, "write", x.write(t, exclusivePut("k", 1)), model.Succeeded)
 	b.on(s, func(l *core.Loop) {
 		s.notServing.Store(true)
 		s.startServing(l)
 	})
 	check(t, "serves again", s.ServedLocally(), true)
-	check(t, "write of the earlier period", x.write(t, exclusivePut("k", 1)), NotLeader)
-	check(t, "write of a new writer", openExclusive(t, s).write(t, exclusivePut("k", 1)), Succeeded)
+	check(t, "write of the earlier period", x.write(t, exclusivePut("k", 1)), model.NotLeader)
+	check(t, "write of a new writer", openExclusive(t, s).write(t, exclusivePut("k", 1)), model.Succeeded)
 }
 
 func TestExclusiveCacheOnFullDisk(t *testing.T) {
 	log := wal.Options{FS: faultfs.New(8 << 20), SegmentBytes: 512 << 10, ReserveBytes: 1 << 20, SpareSegments: -1}
 	b := openBroker(t, options{}, durable{dir: "d", wal: log})
-	s := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true}).Shards()[0]
 	b.on(s, func(*core.Loop) { s.ensureChangelog().checkpoint.nextWriteAtLaneBytes = math.MaxUint64 })
 	x := openExclusive(t, s)
-	outcome := Succeeded
-	for i := 0; outcome == Succeeded; i++ {
+	outcome := model.Succeeded
+	for i := 0; outcome == model.Succeeded; i++ {
 		outcome = x.write(t, exclusivePut(fmt.Sprint(i), 20_000))
 	}
-	check(t, "last write", outcome, DiskFull)
-	check(t, "write after a failure", x.write(t, new(ExclusiveWrite)), NotLeader)
+	check(t, "last write", outcome, model.DiskFull)
+	check(t, "write after a failure", x.write(t, new(ExclusiveWrite)), model.NotLeader)
 
 	x = openExclusive(t, s)
-	check(t, "probe", x.write(t, &ExclusiveWrite{IsProbe: true}), DiskFull)
-	check(t, "read barrier", x.write(t, new(ExclusiveWrite)), Succeeded)
+	check(t, "probe", x.write(t, &ExclusiveWrite{IsProbe: true}), model.DiskFull)
+	check(t, "read barrier", x.write(t, new(ExclusiveWrite)), model.Succeeded)
 }

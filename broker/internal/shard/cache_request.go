@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"felix/broker/internal/cache"
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
@@ -78,7 +79,7 @@ type CacheRequest struct {
 
 	// Response fields. The cache is unchanged unless Outcome is Succeeded, OutcomeUnknown or
 	// LeaderLost.
-	Outcome    Outcome
+	Outcome    model.Outcome
 	ValueBytes int // size of the value that was found
 	// Applied reports whether the condition held and the write was applied.
 	Applied bool

@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"felix/broker/internal/cache"
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
@@ -31,7 +32,7 @@ func (s *Shard) SubmitCache(l *core.Loop, r *CacheRequest) {
 
 // submitCacheLocal resets the response fields of r and executes it on this broker.
 func (s *Shard) submitCacheLocal(l *core.Loop, r *CacheRequest) {
-	r.Outcome = Pending
+	r.Outcome = model.Pending
 	r.Applied, r.Found = false, false
 	r.CurrentVersion, r.Counter, r.ValueBytes = 0, 0, 0
 	r.Result = r.Result[:0]
@@ -55,8 +56,8 @@ func (r *cacheCall) SpaceNeeded() (bytes int, mayUseReserve bool) {
 
 // Serve implements changelogRequest. It evaluates the condition, appends the resulting change, and
 // waits for its commit.
-func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
-	if o != Pending {
+func (r *cacheCall) Serve(l *core.Loop, o model.Outcome) {
+	if o != model.Pending {
 		r.finish(l, o)
 		return
 	}
@@ -65,12 +66,12 @@ func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 	digest := uint64(0)
 	if r.Idempotent {
 		digest = r.digest()
-		if w, expected, o := c.idempotentWriters.checkSequence(r.ProducerID, r.Sequence, digest); o != Appended {
+		if w, expected, o := c.idempotentWriters.checkSequence(r.ProducerID, r.Sequence, digest); o != model.Appended {
 			r.respondOutOfSequence(l, &w, expected, o)
 			return
 		}
 		if !c.changelog.admitsWriteResult() {
-			r.finish(l, KeyMemoryFull)
+			r.finish(l, model.KeyMemoryFull)
 			return
 		}
 	}
@@ -80,7 +81,7 @@ func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 		return
 	}
 	e := c.Lookup(r.Op.isForCounter(), r.Key, now)
-	r.Outcome = Succeeded
+	r.Outcome = model.Succeeded
 	if e.Found && !e.PossiblyStale {
 		r.Found, r.CurrentVersion, r.ValueBytes = true, e.Version+c.shard.versionBase, e.ValueBytes
 	}
@@ -91,19 +92,19 @@ func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 	change := cache.Change{Key: r.Key}
 	conditionFailed := r.Condition == IfAbsent && e.Found ||
 		r.Condition == IfVersion && (!e.Found || r.CurrentVersion != r.Version)
-	admission := Pending
+	admission := model.Pending
 	if !e.Found && !conditionFailed && (r.Op == PutValue || r.Op == AddCounter) {
 		admission = c.admitKeys(1, cache.NewKeyBytes(len(r.Key)))
 	}
 	switch {
 	case e.PossiblyStale && (r.Condition != Always || r.Op != PutValue && !r.Op.isDelete()):
-		r.Outcome = PossiblyStale
+		r.Outcome = model.PossiblyStale
 	case conditionFailed:
 		// The condition failed. The response reports the current state.
-	case admission != Pending:
+	case admission != model.Pending:
 		r.Outcome = admission
 	case r.returnsValue() && r.Found && r.MaxResultBytes > 0 && e.ValueBytes > r.MaxResultBytes:
-		r.finish(l, TooLarge)
+		r.finish(l, model.TooLarge)
 		return
 	case r.Op == GetValue && e.Found:
 		r.fetchValue(&e)
@@ -137,7 +138,7 @@ func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 		}
 		if (change.Counter > e.Counter) != (r.Delta > 0) && r.Delta != 0 {
 			change.Op = 0
-			r.Outcome = CounterOverflow
+			r.Outcome = model.CounterOverflow
 		}
 	}
 	if change.Op != 0 {
@@ -149,9 +150,9 @@ func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 			r.CurrentVersion = at + c.shard.versionBase
 		}
 	}
-	if r.Idempotent && (r.Outcome == Succeeded || r.Outcome == CounterOverflow) {
+	if r.Idempotent && (r.Outcome == model.Succeeded || r.Outcome == model.CounterOverflow) {
 		flags := bitIf(r.Applied, writeApplied) | bitIf(r.Found, writeFound) |
-			bitIf(r.Outcome == CounterOverflow, writeOverflowed)
+			bitIf(r.Outcome == model.CounterOverflow, writeOverflowed)
 		w := writeResult{digest: digest, value: uint64(r.CurrentVersion), flags: flags}
 		if r.Op.isForCounter() {
 			w.value = uint64(r.Counter)
@@ -179,14 +180,14 @@ func (r *cacheCall) listCounters(l *core.Loop, nowMillis int64) {
 	page := r.store.ListCounters(r.Result, r.Cursor, r.Key, nowMillis, clockOffsetMillis, counterPageBytes)
 	if r.MaxResultBytes > 0 && len(page.Encoded) > r.MaxResultBytes {
 		r.ValueBytes = len(page.Encoded)
-		r.finish(l, TooLarge)
+		r.finish(l, model.TooLarge)
 		return
 	}
-	r.Outcome = Succeeded
+	r.Outcome = model.Succeeded
 	r.Result = page.Encoded
 	r.Counter = int64(page.NextCursor)
 	if page.RequiredCommitOffset == 0 {
-		r.finish(l, Succeeded)
+		r.finish(l, model.Succeeded)
 		return
 	}
 	r.store.changelog.waitForCommit(l, page.RequiredCommitOffset, r)
@@ -195,17 +196,17 @@ func (r *cacheCall) listCounters(l *core.Loop, nowMillis int64) {
 // respondOutOfSequence completes an idempotent write whose sequence number is not the next expected
 // number. If o is Duplicate, the response is the saved result w. Otherwise the write is rejected
 // with o.
-func (r *cacheCall) respondOutOfSequence(l *core.Loop, w *writeResult, expected uint64, o Outcome) {
-	if o != Duplicate {
+func (r *cacheCall) respondOutOfSequence(l *core.Loop, w *writeResult, expected uint64, o model.Outcome) {
+	if o != model.Duplicate {
 		r.ExpectedSequence = expected
 		r.finish(l, o)
 		return
 	}
-	r.Outcome = Succeeded
+	r.Outcome = model.Succeeded
 	r.Applied = w.flags&writeApplied != 0
 	r.Found = w.flags&writeFound != 0
 	if w.flags&writeOverflowed != 0 {
-		r.Outcome = CounterOverflow
+		r.Outcome = model.CounterOverflow
 	}
 	if r.Op.isForCounter() {
 		r.Counter = int64(w.value)
@@ -248,9 +249,9 @@ func (r *cacheCall) OnCommitted(l *core.Loop, ok bool) {
 	case !ok && r.wroteChange:
 		r.Outcome = r.store.shard.abandonedOutcome()
 	case !ok && !r.store.shard.ServedLocally():
-		r.Outcome = NotLeader
+		r.Outcome = model.NotLeader
 	case !ok:
-		r.Outcome = StorageFailed
+		r.Outcome = model.StorageFailed
 	case r.needsDiskRead:
 		r.store.shard.host.readers.submit(smallRead, r.store.shard, r.readValueOffCore)
 		return
@@ -278,8 +279,8 @@ func (r *cacheCall) Run(l *core.Loop) {
 	r.unpinValue()
 	if r.readErr != nil {
 		r.Outcome = r.store.readErrorOutcome(r.readErr)
-		if r.Outcome == NotLeader && r.wroteChange {
-			r.Outcome = LeaderLost
+		if r.Outcome == model.NotLeader && r.wroteChange {
+			r.Outcome = model.LeaderLost
 		}
 	} else if !r.store.changelog.closed {
 		r.store.CacheValue(r.Key, r.valueOffset, r.Result)
@@ -301,14 +302,14 @@ func (r *cacheCall) unpinValue() {
 
 // finish completes the request with o. If leadership was lost, it forwards the request to the new
 // leader instead.
-func (r *cacheCall) finish(l *core.Loop, o Outcome) {
+func (r *cacheCall) finish(l *core.Loop, o model.Outcome) {
 	s := r.store.shard
 	r.Outcome = o
 	switch {
-	case o == NotLeader || o == LeaderLost:
-		retry := outboundRequest{shard: s, cache: (*CacheRequest)(r), maybeApplied: o == LeaderLost}
+	case o == model.NotLeader || o == model.LeaderLost:
+		retry := outboundRequest{shard: s, cache: (*CacheRequest)(r), maybeApplied: o == model.LeaderLost}
 		s.lane().queueOutbound(l, retry)
-	case !r.wroteChange && (o == Succeeded || o == CounterOverflow || o == SequenceGap || o == UnknownProducer):
+	case !r.wroteChange && (o == model.Succeeded || o == model.CounterOverflow || o == model.SequenceGap || o == model.UnknownProducer):
 		// A read needs a leadership check. For a write, the commit already proves leadership.
 		s.checkLeadership(l, r.servedTerm, r)
 	default:
@@ -319,15 +320,15 @@ func (r *cacheCall) finish(l *core.Loop, o Outcome) {
 // OnLeadershipChecked implements leadershipWaiter. It updates the metrics and calls Done.
 func (r *cacheCall) OnLeadershipChecked(l *core.Loop, ok bool) {
 	if !ok {
-		r.finish(l, NotLeader)
+		r.finish(l, model.NotLeader)
 		return
 	}
 	o := r.finalOutcome(r.Outcome)
 	r.Outcome = o
 	switch counters := &r.store.shard.host.cacheCounters; {
-	case o == KeyMemoryFull, o == KeyQuotaReached:
+	case o == model.KeyMemoryFull, o == model.KeyQuotaReached:
 		counters.KeysRejected.Add(1)
-	case o == Succeeded:
+	case o == model.Succeeded:
 		counters.Requests[r.Op].Add(1)
 		if r.Op == GetValue && !r.Found {
 			counters.Misses.Add(1)
@@ -342,17 +343,17 @@ func (r *cacheCall) OnLeadershipChecked(l *core.Loop, ok bool) {
 }
 
 // readErrorOutcome maps the error of a failed value read to an Outcome.
-func (c *cacheStore) readErrorOutcome(err error) Outcome {
+func (c *cacheStore) readErrorOutcome(err error) model.Outcome {
 	_, corrupt := errors.AsType[*wal.CorruptionError](err)
 	// a live value is trimmed only after corruption
 	_, trimmed := errors.AsType[*wal.TrimmedError](err)
 	switch {
 	case c.shard.stream.Deleted():
-		return StreamDeleted
+		return model.StreamDeleted
 	case c.shard.successor.Load() != nil: // the lane may have deleted the value during the read
-		return NotLeader
+		return model.NotLeader
 	case corrupt || trimmed:
-		return PossiblyStale
+		return model.PossiblyStale
 	}
-	return StorageFailed
+	return model.StorageFailed
 }

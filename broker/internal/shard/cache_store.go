@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"felix/broker/internal/cache"
+	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/core"
 	"felix/wal/record"
@@ -153,16 +154,16 @@ func (c *cacheStore) updateMemoryUsage() {
 
 // admitKeys returns Pending if the tenant may add count keys that use the given bytes of memory, and
 // otherwise the reason for the rejection. It writes no shared memory unless it rejects the keys.
-func (c *cacheStore) admitKeys(count, bytes int64) Outcome {
+func (c *cacheStore) admitKeys(count, bytes int64) model.Outcome {
 	s := c.shard
 	uncharged := c.keyCount() - s.charged.keys
 	switch {
 	case !s.tenant.Allows(quota.Keys, uncharged+count):
-		return KeyQuotaReached
+		return model.KeyQuotaReached
 	case !s.tenant.AllowsState(bytes), c.KeyMemoryBytes()+bytes > cache.MaxKeyMemoryBytes:
-		return KeyMemoryFull
+		return model.KeyMemoryFull
 	}
-	return Pending
+	return model.Pending
 }
 
 // keyCount returns the number of values and counters.
@@ -199,7 +200,7 @@ func (c *cacheStore) expireKeys(l *core.Loop) {
 		h.expiredKeysBuf = changes
 	}
 	maxBytes := len(changes) + 2*keyExpiryBatch*cacheChangeOverheadBytes
-	if len(changes) > 0 && c.changelog.reserveForBackgroundWork(l, maxBytes, true) != Pending {
+	if len(changes) > 0 && c.changelog.reserveForBackgroundWork(l, maxBytes, true) != model.Pending {
 		c.expiryCursor = 0
 		c.scheduleExpiry(l, keyExpiryInterval)
 		return

@@ -13,6 +13,7 @@ import (
 	"github.com/anishathalye/porcupine"
 
 	"felix/broker/internal/cache"
+	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/core"
 	"felix/fanout"
@@ -42,7 +43,7 @@ func (b *broker) get(s *Shard, key string) *CacheRequest {
 
 func (b *broker) put(s *Shard, key, value string, ttl time.Duration) record.Offset {
 	r := b.doCache(s, &CacheRequest{Op: PutValue, Key: []byte(key), Value: []byte(value), TTL: ttl})
-	check(b.t, "outcome of a put", r.Outcome, Succeeded)
+	check(b.t, "outcome of a put", r.Outcome, model.Succeeded)
 	return r.CurrentVersion
 }
 
@@ -56,7 +57,7 @@ func TestCacheRequests(t *testing.T) {
 	for _, durableCache := range []bool{false, true} {
 		t.Run(fmt.Sprintf("durable=%v", durableCache), func(t *testing.T) {
 			b := openBroker(t, options{}, durable{dir: t.TempDir()})
-			s := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: durableCache}).Shards()[0]
+			s := b.stream(model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: durableCache}).Shards()[0]
 			key := []byte("k")
 			// the versions of an in-memory cache start at the clock
 			first := b.put(s, "start", "", 0)
@@ -98,7 +99,7 @@ func TestCacheRequests(t *testing.T) {
 				}
 			}
 			b.delete("c")
-			check(t, "outcome after the deletion", b.get(s, "k").Outcome, StreamDeleted)
+			check(t, "outcome after the deletion", b.get(s, "k").Outcome, model.StreamDeleted)
 			check(t, "memory of caches after the deletion", s.tenant.Memory.TotalBytes(), 0)
 		})
 	}
@@ -109,7 +110,7 @@ func TestCacheResponsesWaitOnlyForTheirKey(t *testing.T) {
 	d := durable{dir: t.TempDir()}
 	gate := stuck(&d.wal)
 	b := openBroker(t, options{}, d)
-	s := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true}).Shards()[0]
 	done := make(cacheResponses, 10)
 	submit := func(l *core.Loop, op CacheOp, key string) {
 		s.SubmitCache(l, &CacheRequest{Op: op, Key: []byte(key), Value: []byte("v"), Done: done})
@@ -137,7 +138,7 @@ func TestCacheSurvivesCompactionAndRestart(t *testing.T) {
 	d := onSimulatedDisk()
 	o := options{host: HostConfig{Limits: fanout.Limits{BudgetBytes: 4 << 20}}} // 1 MiB of values
 	b := openBroker(t, o, d)
-	cfg := StreamConfig{Name: "c", Kind: KindCache, Durable: true, FsyncMode: wal.Periodic}
+	cfg := model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true, FsyncMode: wal.Periodic}
 	s := b.stream(cfg).Shards()[0]
 	const keys = 2000
 	value := func(key int, version int) string { return fmt.Sprintf("%0*d", 2000+key, version) }
@@ -191,7 +192,7 @@ func TestDeletedKeyStaysDeletedAfterCrash(t *testing.T) {
 	t.Parallel()
 	d := onSimulatedDisk()
 	b := openBroker(t, options{}, d)
-	cfg := StreamConfig{Name: "c", Kind: KindCache, Durable: true}
+	cfg := model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true}
 	s := b.stream(cfg).Shards()[0]
 	for i := range 100 {
 		b.put(s, fmt.Sprint("gone", i), "value", time.Duration(i%2)*time.Second)
@@ -229,7 +230,7 @@ func TestCorruptCacheRejectsPossiblyStaleKeys(t *testing.T) {
 	disk := faultfs.New(64 << 20)
 	d := durable{dir: "d", streams: &fakeCatalog{}, wal: wal.Options{FS: disk}}
 	b := openBroker(t, options{}, d)
-	cfg := StreamConfig{Name: "c", Kind: KindCache, Durable: true}
+	cfg := model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true}
 	s := b.stream(cfg).Shards()[0]
 	b.put(s, "before", "is well", 0)
 	b.put(s, "corrupt", "bytes to break", 0)
@@ -251,15 +252,15 @@ func TestCorruptCacheRejectsPossiblyStaleKeys(t *testing.T) {
 	check(t, "outcome of a key written after the corruption", formatResponse(b.get(s, "behind")),
 		`succeeded applied=false found=true version=3 value="is well" sum=0`)
 	for _, key := range []string{"before", "corrupt", "never there"} {
-		check(t, "outcome of "+key, b.get(s, key).Outcome, PossiblyStale)
-		check(t, "condition on "+key, b.doCache(s, &CacheRequest{Op: PutValue, Key: []byte(key), Condition: IfAbsent}).Outcome, PossiblyStale)
-		check(t, "counter of "+key, b.doCache(s, &CacheRequest{Op: AddCounter, Key: []byte(key)}).Outcome, PossiblyStale)
+		check(t, "outcome of "+key, b.get(s, key).Outcome, model.PossiblyStale)
+		check(t, "condition on "+key, b.doCache(s, &CacheRequest{Op: PutValue, Key: []byte(key), Condition: IfAbsent}).Outcome, model.PossiblyStale)
+		check(t, "counter of "+key, b.doCache(s, &CacheRequest{Op: AddCounter, Key: []byte(key)}).Outcome, model.PossiblyStale)
 	}
 	b.put(s, "before", "new", 0)
 	check(t, "value after a put", string(b.get(s, "before").Result), "new")
 	check(t, "outcome of a delete", formatResponse(b.doCache(s, &CacheRequest{Op: DeleteValue, Key: []byte("corrupt")})),
 		`succeeded applied=true found=false version=0 value="" sum=0`)
-	check(t, "outcome after it", b.get(s, "corrupt").Outcome, Succeeded)
+	check(t, "outcome after it", b.get(s, "corrupt").Outcome, model.Succeeded)
 }
 
 // No key expires early when the wall clock jumps, and expired keys are deleted within a second.
@@ -272,7 +273,7 @@ func TestKeyExpiryIgnoresClockJumps(t *testing.T) {
 	}}
 	o := options{host: HostConfig{NowMicros: wall.Load}}
 	b := openBroker(t, o, d)
-	cfg := StreamConfig{Name: "c", Kind: KindCache, Durable: true}
+	cfg := model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true}
 	s := b.stream(cfg).Shards()[0]
 	pass := func(d time.Duration) { wall.Add(d.Microseconds()); b.advance(d) }
 	for i := range 3000 {
@@ -311,21 +312,21 @@ func TestKeyExpiryIgnoresClockJumps(t *testing.T) {
 // At the key memory limit, new keys are rejected and no existing key is evicted.
 func TestNewKeysAreRejectedAtMemoryLimit(t *testing.T) {
 	b := openBroker(t, options{host: HostConfig{Tenants: quota.NewTable(6 << 20)}}, durable{dir: t.TempDir()})
-	s := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true, FsyncMode: wal.Periodic}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true, FsyncMode: wal.Periodic}).Shards()[0]
 	n := 0
 	for ; ; n++ {
 		r := b.doCache(s, &CacheRequest{Op: PutValue, Key: fmt.Appendf(nil, "%01000d", n)})
-		if r.Outcome == KeyMemoryFull {
+		if r.Outcome == model.KeyMemoryFull {
 			break
 		}
-		if check(t, "outcome", r.Outcome, Succeeded); n > 10000 {
+		if check(t, "outcome", r.Outcome, model.Succeeded); n > 10000 {
 			t.Fatal("keys of 10 MB are taken, with a budget of 6 MiB")
 		}
 	}
 	check(t, "at least 1500 keys of 1000 bytes", n > 1500, true)
 	last := fmt.Appendf(nil, "%01000d", n-1)
-	check(t, "outcome of a put of a key that is there", b.doCache(s, &CacheRequest{Op: PutValue, Key: last}).Outcome, Succeeded)
-	check(t, "outcome of a new counter", b.doCache(s, &CacheRequest{Op: AddCounter, Key: last, Delta: 1}).Outcome, KeyMemoryFull)
+	check(t, "outcome of a put of a key that is there", b.doCache(s, &CacheRequest{Op: PutValue, Key: last}).Outcome, model.Succeeded)
+	check(t, "outcome of a new counter", b.doCache(s, &CacheRequest{Op: AddCounter, Key: last, Delta: 1}).Outcome, model.KeyMemoryFull)
 	check(t, "the first key is there", b.get(s, fmt.Sprintf("%01000d", 0)).Found, true)
 }
 
@@ -370,7 +371,7 @@ func TestCacheIsLinearizable(t *testing.T) {
 		disk := faultfs.New(256 << 20)
 		d := durable{dir: "d", streams: &fakeCatalog{}, wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
 		o := options{skipOwnerChecks: true, host: HostConfig{Limits: fanout.Limits{BudgetBytes: 1 << 20}}}
-		cfg := StreamConfig{Name: "c", Kind: KindCache, Durable: true}
+		cfg := model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true}
 		var now atomic.Int64
 		var mu sync.Mutex
 		var histories [keys][]porcupine.Operation // guarded by mu
@@ -415,7 +416,7 @@ func TestCacheIsLinearizable(t *testing.T) {
 							r.Condition = IfVersion
 						}
 						op := porcupine.Operation{ClientId: run*clients + client, Input: r, Call: now.Add(1)}
-						if b.doCache(s, r); r.Outcome != Succeeded {
+						if b.doCache(s, r); r.Outcome != model.Succeeded {
 							t.Errorf("seed %d: %s", seed, formatResponse(r))
 							return
 						}

@@ -13,6 +13,7 @@ import (
 	"unsafe"
 
 	"felix/broker/internal/cache"
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
 	"felix/netio/flow"
@@ -550,7 +551,7 @@ func (w *Watch) growEvents(ctx context.Context, events []byte, c *cache.Change) 
 
 // readPage calls read with the size limit of a page, once the tenant has memory and a turn for it.
 // It charges the result in place of the previous page.
-func (w *Watch) readPage(ctx context.Context, read func(maxBytes int) ([]Record, error)) ([]Record, error) {
+func (w *Watch) readPage(ctx context.Context, read func(maxBytes int) ([]model.Record, error)) ([]model.Record, error) {
 	w.Queue.Memory.Add(flow.MemoryDeliveries, -w.pageBytes)
 	w.pageBytes = 0
 	turns := w.set.shard.tenant.WatchReads
@@ -569,7 +570,7 @@ func (w *Watch) readPage(ctx context.Context, read func(maxBytes int) ([]Record,
 		maxBytes = laggingWatchReadBytes
 	}
 	page, err := read(maxBytes)
-	w.pageBytes = int64(cap(page)) * int64(unsafe.Sizeof(Record{}))
+	w.pageBytes = int64(cap(page)) * int64(unsafe.Sizeof(model.Record{}))
 	for i := range page {
 		w.pageBytes += int64(len(page[i].Payload))
 	}
@@ -593,7 +594,7 @@ func (w *Watch) initialChanges(ctx context.Context, yield func(*cache.Change, er
 	slices.Sort(w.valueOffsets)
 	for left := w.valueOffsets; len(left) > 0; {
 		w.oldestNeededOffset.Store(uint64(left[0]))
-		page, err := w.readPage(ctx, func(maxBytes int) ([]Record, error) { return w.readValues(left, maxBytes) })
+		page, err := w.readPage(ctx, func(maxBytes int) ([]model.Record, error) { return w.readValues(left, maxBytes) })
 		if err == nil && (len(page) == 0 || page[0].Offset != left[0]) {
 			err = fmt.Errorf("read initial watch value: %s has no change at offset %d", w.set.changelog.displayName(), left[0])
 		}
@@ -619,7 +620,7 @@ func (w *Watch) initialChanges(ctx context.Context, yield func(*cache.Change, er
 	w.oldestNeededOffset.Store(math.MaxUint64)
 	for w.HasFromVersion && w.FromVersion < w.FirstLiveOffset {
 		var next record.Offset
-		page, err := w.readPage(ctx, func(maxBytes int) (page []Record, err error) {
+		page, err := w.readPage(ctx, func(maxBytes int) (page []model.Record, err error) {
 			page, next, err = s.readLocal(w.FromVersion, w.FirstLiveOffset, 0, maxBytes)
 			return page, err
 		})
@@ -639,7 +640,7 @@ func (w *Watch) initialChanges(ctx context.Context, yield func(*cache.Change, er
 
 // readValues reads the change at the first of the given sorted offsets. If the following offsets
 // are close together, it reads a whole page of consecutive changes instead.
-func (w *Watch) readValues(at []record.Offset, maxBytes int) (page []Record, err error) {
+func (w *Watch) readValues(at []record.Offset, maxBytes int) (page []model.Record, err error) {
 	const near = 64
 	s := w.set.shard
 	if len(at) > near && at[near]-at[0] < 4*near {
@@ -659,7 +660,7 @@ func (w *Watch) readValues(at []record.Offset, maxBytes int) (page []Record, err
 
 // readFirstValue reads only the change at the first of the given sorted offsets. It leaves its
 // reader at the second offset, so that values in the same batch share one disk read.
-func (w *Watch) readFirstValue(at []record.Offset) ([]Record, error) {
+func (w *Watch) readFirstValue(at []record.Offset) ([]model.Record, error) {
 	cl, h := w.set.changelog, w.set.shard.host
 	release := h.readers.acquireOffCore(smallRead, w.set.shard)
 	defer release()
@@ -673,7 +674,7 @@ func (w *Watch) readFirstValue(at []record.Offset) ([]Record, error) {
 		return nil, cl.readError(err)
 	}
 	change, _ := record.Next(batches[0].Records)
-	page := []Record{{Offset: at[0], Payload: slices.Clone(change[1:])}} // without the slot byte
+	page := []model.Record{{Offset: at[0], Payload: slices.Clone(change[1:])}} // without the slot byte
 	if len(at) > 1 {
 		reader.Seek(at[1])
 		h.idleReaders.putOffCore(lane, cl.id, reader)

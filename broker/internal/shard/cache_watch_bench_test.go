@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"felix/broker/internal/cache"
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
 )
@@ -15,7 +16,7 @@ func BenchmarkWatchEvent(b *testing.B) {
 	for _, n := range []int{0, 1, 50, 500} {
 		b.Run(fmt.Sprintf("watches=%d", n), func(b *testing.B) {
 			br := newBroker(b, options{skipOwnerChecks: true})
-			s := br.stream(StreamConfig{Name: "c", Kind: KindCache}).Shards()[0]
+			s := br.stream(model.StreamConfig{Name: "c", Kind: model.KindCache}).Shards()[0]
 			var matching []*watcher
 			br.on(s, func(l *core.Loop) {
 				for i := range 1000 {

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"testing"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/core"
 	"felix/fanout"
@@ -110,7 +111,7 @@ func TestWatchInitialValuesAreASnapshot(t *testing.T) {
 				o.host.Limits.BudgetBytes = 2 << 20 // 512 KiB for values
 			}
 			b := openBroker(t, o, durable{dir: t.TempDir()})
-			s := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: durableCache, FsyncMode: wal.None}).Shards()[0]
+			s := b.stream(model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: durableCache, FsyncMode: wal.None}).Shards()[0]
 			const keys = 1000
 			var want []string
 			for i := range keys {
@@ -154,7 +155,7 @@ func TestEndedWatchesLeaveNoBuffersInTheirShards(t *testing.T) {
 	const shards, valueBytes = 128, 150 << 10
 	smallValueCache := options{host: HostConfig{Limits: fanout.Limits{BudgetBytes: 8 << 20}}}
 	b := openBroker(t, smallValueCache, durable{dir: t.TempDir()})
-	cache := b.stream(StreamConfig{Name: "c", Kind: KindCache, Shards: shards})
+	cache := b.stream(model.StreamConfig{Name: "c", Kind: model.KindCache, Shards: shards})
 	liveBytes := func() int64 {
 		var stats runtime.MemStats
 		runtime.GC()
@@ -179,7 +180,7 @@ func TestWatchWaitsForCommitOfInitialValues(t *testing.T) {
 	d := durable{dir: t.TempDir()}
 	gate := stuck(&d.wal)
 	b := openBroker(t, options{}, d)
-	s := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true}).Shards()[0]
 	done := make(cacheResponses, 1)
 	var live, key, other, all *watcher
 	b.on(s, func(l *core.Loop) {
@@ -194,7 +195,7 @@ func TestWatchWaitsForCommitOfInitialValues(t *testing.T) {
 	check(t, "others have begun", len(key.begun)+len(all.begun), 0)
 	check(t, "changes before the commit", live.queued(t), "")
 	close(gate)
-	check(t, "outcome of the put", (<-done).Outcome, Succeeded)
+	check(t, "outcome of the put", (<-done).Outcome, model.Succeeded)
 	for _, w := range []*watcher{key, all} {
 		if err := <-w.begun; err != nil {
 			t.Fatal(err)
@@ -210,7 +211,7 @@ func TestWatchWaitsForCommitOfInitialValues(t *testing.T) {
 // while others wait.
 func TestWatchesShareScans(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
-	stream := b.stream(StreamConfig{Name: "c", Kind: KindCache})
+	stream := b.stream(model.StreamConfig{Name: "c", Kind: model.KindCache})
 	s := stream.Shards()[0]
 	const keys = 20_000
 	done := make(cacheResponses, keys)
@@ -264,7 +265,7 @@ func TestWatchesShareScans(t *testing.T) {
 func TestCompactionWaitsForWatches(t *testing.T) {
 	t.Parallel()
 	b := openBroker(t, options{host: HostConfig{Limits: fanout.Limits{BudgetBytes: 2 << 20}}}, durable{dir: t.TempDir()})
-	s := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true, FsyncMode: wal.None}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true, FsyncMode: wal.None}).Shards()[0]
 	big := strings.Repeat("x", 32<<10)
 	for i := range 100 {
 		b.put(s, fmt.Sprint("k", i), big, 0)
@@ -327,7 +328,7 @@ func TestShedWatchIsReportedForItsTenant(t *testing.T) {
 	tenant := tenants.Tenant("t")
 	limit := flow.NewMemoryLimit(tenant.Memory, budgetBytes, func() bool { return false })
 	b := newBroker(t, options{host: HostConfig{Tenants: tenants}, memoryLimit: limit})
-	s := b.stream(StreamConfig{Tenant: "t", Name: "c", Kind: KindCache}).Shards()[0]
+	s := b.stream(model.StreamConfig{Tenant: "t", Name: "c", Kind: model.KindCache}).Shards()[0]
 	w := b.watch(s, &Watch{Key: "k"})
 	for range budgetBytes / valueBytes {
 		b.put(s, "k", strings.Repeat("v", valueBytes), 0)

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"sort"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
@@ -86,7 +87,7 @@ type changelogRequest interface {
 	// Serve is called once, on the loop. If o is Pending, the space is reserved and the request may
 	// append changes. Otherwise o is the reason for the rejection, and Serve must not append:
 	// DiskFull, StorageFailed, StreamDeleted, NotLeader, TooLarge or Overloaded.
-	Serve(l *core.Loop, o Outcome)
+	Serve(l *core.Loop, o model.Outcome)
 }
 
 // A changelog is a log of changes together with the state machines derived from it. A cache shard
@@ -169,10 +170,6 @@ const (
 	maxUnsyncedChanges = 4096
 )
 
-// ChangelogIDBit is set in a stream shard's ID to form the ID under which the lane stores that
-// shard's changelog.
-const ChangelogIDBit = 1 << 63
-
 // ensureChangelog returns the changelog of a cache shard or a durable stream shard, creating it on
 // first use.
 func (s *Shard) ensureChangelog() *changelog {
@@ -187,14 +184,14 @@ func (s *Shard) ensureChangelog() *changelog {
 		cl.resetOffsets(first, first)
 	} else {
 		cl.lane, cl.id = s.log.lane, s.log.id
-		if s.stream.Config.Kind != KindCache {
-			cl.id |= ChangelogIDBit
+		if s.stream.Config.Kind != model.KindCache {
+			cl.id |= model.ChangelogIDBit
 			// After the loss of a lane, start at the new generation's first offset so that no
 			// offset is reused.
 			first := s.log.startOffset - s.log.startOffset%record.OffsetsPerGeneration
 			cl.resetOffsets(first, first)
 		}
-		cl.hashSeed = mix64(s.hashSeed() ^ mix64(walShardID(s.stream.ID, s.index)|cl.id&ChangelogIDBit))
+		cl.hashSeed = model.Mix64(s.hashSeed() ^ model.Mix64(model.ShardID(s.stream.ID, s.index)|cl.id&model.ChangelogIDBit))
 		cl.failed = slices.Contains(cl.lane.shardsWithUnknownEnd, cl.id)
 		cl.lane.changelogs[cl] = struct{}{}
 	}
@@ -210,7 +207,7 @@ func newStateMachines(cl *changelog) {
 	cl.shard.cacheStore = newCacheStore(cl)
 	cl.stateMachines[changeCache] = cl.shard.cacheStore
 	cl.stateMachines[changeIdempotentWrite] = cl.shard.cacheStore.idempotentWriters
-	if cl.id&ChangelogIDBit != 0 {
+	if cl.id&model.ChangelogIDBit != 0 {
 		cl.shard.groups = newConsumerGroups(cl.shard)
 		cl.stateMachines[changeGroup] = cl.shard.groups
 	}
@@ -232,7 +229,7 @@ func (cl *changelog) submit(l *core.Loop, r changelogRequest) {
 		}
 	}
 	if len(cl.blockedRequests) >= cl.host.cfg.MaxBlockedRequests {
-		r.Serve(l, Overloaded)
+		r.Serve(l, model.Overloaded)
 		return
 	}
 	cl.blockedRequests = append(cl.blockedRequests, r)
@@ -242,35 +239,35 @@ func (cl *changelog) submit(l *core.Loop, r changelogRequest) {
 // reserveForBackgroundWork reserves space for changes that the broker makes on its own, such as deleting
 // expired keys. It returns Pending on success. Unlike submit it never queues, so the caller must
 // retry later after any other outcome.
-func (cl *changelog) reserveForBackgroundWork(l *core.Loop, bytes int, mayUseReserve bool) Outcome {
+func (cl *changelog) reserveForBackgroundWork(l *core.Loop, bytes int, mayUseReserve bool) model.Outcome {
 	o, _ := cl.reserve(l, bytes, mayUseReserve)
 	return o
 }
 
 // reserveFor calls reserve with the space that r needs.
-func (cl *changelog) reserveFor(l *core.Loop, r changelogRequest) (o Outcome, busy bool) {
+func (cl *changelog) reserveFor(l *core.Loop, r changelogRequest) (o model.Outcome, busy bool) {
 	bytes, mayUseReserve := r.SpaceNeeded()
 	return cl.reserve(l, bytes, mayUseReserve)
 }
 
 // reserve reserves log space for the given bytes of changes. It returns Pending on success, or the
 // reason for the failure. busy reports that the failure is temporary and the request should wait.
-func (cl *changelog) reserve(l *core.Loop, bytes int, mayUseReserve bool) (o Outcome, busy bool) {
+func (cl *changelog) reserve(l *core.Loop, bytes int, mayUseReserve bool) (o model.Outcome, busy bool) {
 	switch {
 	case cl.closed && !cl.shard.isRetired:
-		return StreamDeleted, false
+		return model.StreamDeleted, false
 	case !cl.shard.ServedLocally():
 		// During a step-down, hold the request so that it stays ordered after the requests in flight.
-		return NotLeader, cl.shard.lane().role == steppingDown
+		return model.NotLeader, cl.shard.lane().role == steppingDown
 	case cl.formatErr != nil:
-		return StorageFailed, false
+		return model.StorageFailed, false
 	case bytes == 0 || cl.lane == nil:
-		return Pending, false
+		return model.Pending, false
 	case cl.failed:
-		return StorageFailed, false
+		return model.StorageFailed, false
 	}
 	if len(cl.buffer) >= changelogBatchBytes && !cl.flush(l) && len(cl.buffer) >= maxBufferedBytes {
-		return Overloaded, true
+		return model.Overloaded, true
 	}
 	if cl.reservedBytes == 0 {
 		bytes += wal.MaxBatchOverheadBytes
@@ -280,7 +277,7 @@ func (cl *changelog) reserve(l *core.Loop, bytes int, mayUseReserve bool) (o Out
 	}
 	cl.reservedBytes += int64(bytes)
 	cl.schedule(l)
-	return Pending, false
+	return model.Pending, false
 }
 
 // append applies a change, buffers it for the write at the end of the loop pass, and returns its
@@ -397,7 +394,7 @@ func (cl *changelog) processPending(l *core.Loop) {
 	}
 	busy := !cl.flush(l)
 	for !busy && len(cl.blockedRequests) > 0 {
-		var o Outcome
+		var o model.Outcome
 		r := cl.blockedRequests[0]
 		o, busy = cl.reserveFor(l, r)
 		if !busy {
@@ -432,7 +429,7 @@ func (cl *changelog) flush(l *core.Loop) bool {
 				return cl.handleWriteError(l, err)
 			}
 			cl.reservedBytes += wal.MaxBatchOverheadBytes + changeHeaderBytes
-			cl.bufferChange(slotNoOp, nil)
+			cl.bufferChange(model.SlotNoOp, nil)
 		}
 		cl.needsSync = true
 	}
@@ -541,7 +538,7 @@ func (cl *changelog) fail(l *core.Loop) {
 	}
 	cl.failed = true
 	cl.rollback()
-	cl.abortPending(l, StorageFailed)
+	cl.abortPending(l, model.StorageFailed)
 }
 
 // rollback undoes all uncommitted changes.
@@ -573,7 +570,7 @@ func (cl *changelog) close(l *core.Loop) {
 		delete(cl.lane.changelogs, cl)
 		cl.lane.Log().Unreserve(cl.reservedBytes)
 	}
-	cl.abortPending(l, StreamDeleted)
+	cl.abortPending(l, model.StreamDeleted)
 	if cl.shard.cacheStore != nil {
 		cl.shard.cacheStore.close(l)
 	}
@@ -581,7 +578,7 @@ func (cl *changelog) close(l *core.Loop) {
 
 // abortPending discards the buffered changes, fails all commit waiters, and rejects the blocked
 // requests with o.
-func (cl *changelog) abortPending(l *core.Loop, o Outcome) {
+func (cl *changelog) abortPending(l *core.Loop, o model.Outcome) {
 	cl.buffer, cl.bufferedChanges, cl.reservedBytes = nil, 0, 0
 	for cl.firstWaiter < len(cl.waiters) {
 		cl.popWaiter().OnCommitted(l, false)
@@ -589,7 +586,7 @@ func (cl *changelog) abortPending(l *core.Loop, o Outcome) {
 	cl.rejectBlockedRequests(l, o)
 }
 
-func (cl *changelog) rejectBlockedRequests(l *core.Loop, o Outcome) {
+func (cl *changelog) rejectBlockedRequests(l *core.Loop, o model.Outcome) {
 	for len(cl.blockedRequests) > 0 {
 		r := cl.blockedRequests[0]
 		cl.blockedRequests = cl.blockedRequests[1:]
@@ -626,7 +623,7 @@ func (cl *changelog) readError(err error) error {
 // displayName returns the changelog's name for error messages.
 func (cl *changelog) displayName() string {
 	name := cl.shard.stream.ShardName(cl.shard.index)
-	if cl.id&ChangelogIDBit != 0 {
+	if cl.id&model.ChangelogIDBit != 0 {
 		return "groups and keys of " + name
 	}
 	return name

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/wal"
 	"felix/wal/record"
@@ -15,13 +16,13 @@ import (
 // while new changes continue to arrive. The writes are paced by the growth of the lane, which
 // limits both their cost and the amount of log that recovery must replay. The slots are:
 //
-//	slotFirstPartition+n  the state of partition n at the slot's offset
-//	slotCheckpoint        an offset up to which the saved partitions include all changes
-//	slotOldestDeletion    the time of the oldest deletion whose data may still be on disk
-//	slotClock             the clockAnchor of the changelog's deadlines
+//	SlotFirstPartition+n  the state of partition n at the slot's offset
+//	SlotCheckpoint        an offset up to which the saved partitions include all changes
+//	SlotOldestDeletion    the time of the oldest deletion whose data may still be on disk
+//	SlotClock             the clockAnchor of the changelog's deadlines
 type checkpoint struct {
 	partitions           []checkpointPartition // the partitions of all state machines; nil before the first change
-	completeUpTo         record.Offset         // the offset stored in slotCheckpoint
+	completeUpTo         record.Offset         // the offset stored in SlotCheckpoint
 	nextPartition        int                   // the next partition to consider in the current round
 	roundStartOffset     record.Offset         // the commit offset when the current round started
 	nextWriteAtLaneBytes uint64                // the value of lane.appendedBytes at which the next partition is written
@@ -33,26 +34,17 @@ type checkpointPartition struct {
 	savedUpTo   record.Offset // the partition's snapshot includes the changes below this offset
 }
 
-// The snapshot slots of a changelog. Each stored change starts with the slot of its partition. The
-// numbers are part of the on-disk format.
-const (
-	slotNoOp           = 0 // marks a change that has no effect
-	slotCheckpoint     = 4
-	slotOldestDeletion = 5  // i64 little-endian Unix microseconds, or 0 for none
-	slotClock          = 8  // the log of a stream's records uses this number for slotHasDelays
-	slotFirstPartition = 10 // the first of checkpointPartitions consecutive slots
-
-	checkpointPartitions = int(changeIdempotentWrite)*partitionsPerMachine + 1
-)
+// checkpointPartitions is the number of partitions of all state machines together.
+const checkpointPartitions = int(changeIdempotentWrite)*partitionsPerMachine + 1
 
 // kindOf returns the kind of a change from its slot byte.
 func kindOf(slot uint8) changeKind {
-	return changeKind((slot - slotFirstPartition) / partitionsPerMachine)
+	return changeKind((slot - model.SlotFirstPartition) / partitionsPerMachine)
 }
 
 // slotOf returns the snapshot slot of a partition of a state machine.
 func slotOf(kind changeKind, partition int) uint8 {
-	return uint8(slotFirstPartition + int(kind)*partitionsPerMachine + partition)
+	return uint8(model.SlotFirstPartition + int(kind)*partitionsPerMachine + partition)
 }
 
 // checkpointSpacingFactor paces checkpoint writes. After a partition of n bytes, the lane must grow by
@@ -62,11 +54,11 @@ const checkpointSpacingFactor = 8
 // markPartitionChanged records that the partition with the given slot has changed. end is the
 // offset after the change.
 func (c *checkpoint) markPartitionChanged(slot uint8, end record.Offset) {
-	if slot < slotFirstPartition {
+	if slot < model.SlotFirstPartition {
 		return
 	}
 	c.allocatePartitions()
-	c.partitions[slot-slotFirstPartition].changedUpTo = end
+	c.partitions[slot-model.SlotFirstPartition].changedUpTo = end
 }
 
 func (c *checkpoint) allocatePartitions() {
@@ -105,7 +97,7 @@ func (cl *changelog) writeNextPartition() error {
 		c.nextPartition++
 	}
 	if c.nextPartition == len(c.partitions) {
-		err := cl.writeSlot(slotCheckpoint, c.roundStartOffset, nil)
+		err := cl.writeSlot(model.SlotCheckpoint, c.roundStartOffset, nil)
 		if err == nil {
 			c.completeUpTo = c.roundStartOffset
 			c.nextPartition = 0
@@ -116,7 +108,7 @@ func (cl *changelog) writeNextPartition() error {
 	}
 	machine := cl.stateMachines[c.nextPartition/partitionsPerMachine]
 	h.snapshotBuf = machine.AppendPartition(h.snapshotBuf[:0], c.nextPartition%partitionsPerMachine)
-	err := cl.writeSlot(uint8(slotFirstPartition+c.nextPartition), cl.committedOffset, h.snapshotBuf)
+	err := cl.writeSlot(uint8(model.SlotFirstPartition+c.nextPartition), cl.committedOffset, h.snapshotBuf)
 	if err == nil {
 		c.partitions[c.nextPartition].savedUpTo = cl.committedOffset
 		c.nextPartition++
@@ -190,12 +182,12 @@ func (cl *changelog) restore(state wal.ShardState, r restorer) {
 	}
 	var c checkpoint // the loop may read cl.checkpoint meanwhile
 	r.applyChange(func() { cl.resetOffsets(state.Start, state.End) })
-	_, c.completeUpTo, _ = read(slotCheckpoint)
-	if slices.Contains(state.Slots, slotOldestDeletion) {
-		value, _, _ := read(slotOldestDeletion)
+	_, c.completeUpTo, _ = read(model.SlotCheckpoint)
+	if slices.Contains(state.Slots, model.SlotOldestDeletion) {
+		value, _, _ := read(model.SlotOldestDeletion)
 		r.applyChange(func() { cl.compaction.restoreOldestDeletion(value) })
 	}
-	if value, _, ok := read(slotClock); ok {
+	if value, _, ok := read(model.SlotClock); ok {
 		r.applyChange(func() { cl.clock.restore(value) })
 	}
 	c.partitions = make([]checkpointPartition, checkpointPartitions)
@@ -206,7 +198,7 @@ func (cl *changelog) restore(state wal.ShardState, r restorer) {
 			continue
 		}
 		p.savedUpTo = c.completeUpTo
-		if slot := uint8(slotFirstPartition + i); slices.Contains(state.Slots, slot) {
+		if slot := uint8(model.SlotFirstPartition + i); slices.Contains(state.Slots, slot) {
 			value, upTo, ok := read(slot)
 			if ok {
 				var err error
@@ -285,9 +277,9 @@ func (cl *changelog) commitStateMachines(upTo record.Offset) {
 func (cl *changelog) replayBatch(b *wal.Batch) {
 	at := b.Base
 	for change := range record.All(b.Records) {
-		if len(change) > 0 && change[0] >= slotFirstPartition &&
-			int(change[0])-slotFirstPartition < len(cl.checkpoint.partitions) {
-			i := int(change[0]) - slotFirstPartition
+		if len(change) > 0 && change[0] >= model.SlotFirstPartition &&
+			int(change[0])-model.SlotFirstPartition < len(cl.checkpoint.partitions) {
+			i := int(change[0]) - model.SlotFirstPartition
 			p, machine := &cl.checkpoint.partitions[i], cl.stateMachines[i/partitionsPerMachine]
 			if at >= p.savedUpTo && machine != nil {
 				cl.replayChange(at, change, b.Time)

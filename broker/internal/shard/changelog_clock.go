@@ -5,22 +5,23 @@ import (
 	"time"
 
 	"felix/broker/internal/clocks"
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
 )
 
-// clockSaveInterval is the age at which a write to a changelog also renews slotClock. After a restart of all
+// clockSaveInterval is the age at which a write to a changelog also renews SlotClock. After a restart of all
 // brokers, the clock resumes at most this long before the last write.
 const clockSaveInterval = 5 * time.Second
 
 // A deadlineClock is the clock of a changelog's TTLs, leases and retry delays. See "Time" in the package comment.
 type deadlineClock struct {
-	anchor       clockAnchor // the latest value of slotClock, or zero
+	anchor       clockAnchor // the latest value of SlotClock, or zero
 	offsetMicros int64       // the clock's time minus Host.monotonicUnixMicros
 	isRunning    bool        // offsetMicros is valid
 	isSaved      bool        // this broker has written anchor since it started the clock
-	// version is the offset of this broker's last write of slotClock. Moves and Raft snapshots detect a new value by
+	// version is the offset of this broker's last write of SlotClock. Moves and Raft snapshots detect a new value by
 	// its offset, so the offset must increase even if the changelog has not changed.
 	version uint64
 }
@@ -34,7 +35,7 @@ type clockAnchor struct {
 
 func (a clockAnchor) encode() []byte { return a.Append(record.AppendUvarints(nil, uint64(a.micros))) }
 
-// restore applies a value of slotClock.
+// restore applies a value of SlotClock.
 func (c *deadlineClock) restore(value []byte) {
 	d := record.NewDecoder(value)
 	*c = deadlineClock{anchor: clockAnchor{int64(d.Uvarint()), clocks.Decode(&d)}}
@@ -80,7 +81,7 @@ func (cl *changelog) takeOverClock(l *core.Loop) {
 	}
 }
 
-// saveClockIfDue writes slotClock if the changelog may have deadlines, and this leader has not written the slot
+// saveClockIfDue writes SlotClock if the changelog may have deadlines, and this leader has not written the slot
 // recently. It returns the lane's errors, except for a full disk, which must not block deletes and settlements.
 func (cl *changelog) saveClockIfDue(l *core.Loop) error {
 	c, h, s := &cl.clock, cl.host, cl.shard
@@ -98,11 +99,11 @@ func (cl *changelog) saveClockIfDue(l *core.Loop) error {
 	}
 	ln := cl.lane
 	if !c.isSaved {
-		stored, _ := ln.storedSlotOffset(cl.id, slotClock)
+		stored, _ := ln.storedSlotOffset(cl.id, model.SlotClock)
 		c.version = max(c.version, stored)
 	}
 	ln.changelogBatch = wal.Batch{ // ln.batch may hold the records of a commit
-		Kind: wal.KindSnapshotSlot, Slot: slotClock, Shard: cl.id, Base: record.Offset(c.version + 1), Records: anchor.encode(),
+		Kind: wal.KindSnapshotSlot, Slot: model.SlotClock, Shard: cl.id, Base: record.Offset(c.version + 1), Records: anchor.encode(),
 	}
 	_, err := ln.Log().Append(&ln.changelogBatch, wal.None, ln.completionToken(s, tokenNoWaiter))
 	if err == nil {

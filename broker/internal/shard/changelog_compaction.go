@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
@@ -35,7 +36,7 @@ const (
 	// checkpointEntryBytes is the approximate size of a counter, a group, a record in flight or an
 	// idempotent writer in a checkpoint.
 	checkpointEntryBytes = 32
-	// unknownDeletionTime differs from every value of slotOldestDeletion.
+	// unknownDeletionTime differs from every value of SlotOldestDeletion.
 	unknownDeletionTime = -1
 )
 
@@ -56,7 +57,7 @@ type compaction struct {
 	// oldestDeletionMicros is the Unix time of the oldest deletion or overwrite that no running or
 	// completed full compaction covers, or 0 if there is none.
 	oldestDeletionMicros int64
-	savedDeletionMicros  int64 // the value last written to slotOldestDeletion
+	savedDeletionMicros  int64 // the value last written to SlotOldestDeletion
 
 	running *fullCompaction // nil if no full compaction is running
 
@@ -98,7 +99,7 @@ func earlierDeletion(a, b int64) int64 {
 	return a
 }
 
-// restoreOldestDeletion applies a value of slotOldestDeletion. An unreadable value counts as an
+// restoreOldestDeletion applies a value of SlotOldestDeletion. An unreadable value counts as an
 // overdue deletion.
 func (c *compaction) restoreOldestDeletion(value []byte) {
 	c.oldestDeletionMicros = 1
@@ -108,7 +109,7 @@ func (c *compaction) restoreOldestDeletion(value []byte) {
 	c.savedDeletionMicros = c.oldestDeletionMicros
 }
 
-// saveOldestDeletion updates slotOldestDeletion if its value has changed. The slot keeps a restart or
+// saveOldestDeletion updates SlotOldestDeletion if its value has changed. The slot keeps a restart or
 // leader change from postponing the purge.
 func (cl *changelog) saveOldestDeletion() error {
 	c := &cl.compaction
@@ -124,7 +125,7 @@ func (cl *changelog) saveOldestDeletion() error {
 
 func (cl *changelog) writeOldestDeletion(micros int64, mode wal.Mode, token uint64) error {
 	batch := wal.Batch{
-		Kind: wal.KindSnapshotSlot, Slot: slotOldestDeletion, Shard: cl.id, Base: cl.committedOffset,
+		Kind: wal.KindSnapshotSlot, Slot: model.SlotOldestDeletion, Shard: cl.id, Base: cl.committedOffset,
 		Records: binary.LittleEndian.AppendUint64(nil, uint64(micros)),
 	}
 	if micros != 0 {
@@ -167,7 +168,7 @@ func (cl *changelog) measureGarbage() (garbageBytes, costBytes int64) {
 func (cl *changelog) compactionErr() error {
 	switch {
 	case cl.closed || !cl.shard.ServedLocally():
-		return ErrNotLeader
+		return model.ErrNotLeader
 	case cl.formatErr != nil:
 		return cl.formatErr
 	case cl.failed:
@@ -267,7 +268,7 @@ func (cl *changelog) copyLiveChanges(l *core.Loop, batches []wal.Batch, mayUseRe
 // copyIfLive appends a copy of the change stored at the given offset, if the change holds a live
 // value or dead letter. Other changes need no space, so they can be passed on a full disk.
 func (cl *changelog) copyIfLive(l *core.Loop, at record.Offset, stored []byte, mayUseReserve bool) error {
-	if len(stored) == 0 || stored[0] < slotFirstPartition {
+	if len(stored) == 0 || stored[0] < model.SlotFirstPartition {
 		return nil
 	}
 	var change []byte
@@ -286,9 +287,9 @@ func (cl *changelog) copyIfLive(l *core.Loop, at record.Offset, stored []byte, m
 	switch {
 	case busy:
 		return errCompactionBlocked
-	case outcome == DiskFull:
+	case outcome == model.DiskFull:
 		return wal.ErrDiskFull
-	case outcome != Pending:
+	case outcome != model.Pending:
 		return fmt.Errorf("reserve %d bytes: %v", bytes, outcome)
 	}
 	cl.appendWithoutSync(l, kind, int(stored[0]-slotOf(kind, 0)), change)
@@ -369,7 +370,7 @@ func (f *fullCompaction) advance(l *core.Loop) (done bool, err error) {
 	}
 	switch {
 	case cl.lane.term != f.term:
-		return false, ErrNotLeader
+		return false, model.ErrNotLeader
 	case f.err != nil:
 		err, f.err = f.err, nil
 		return false, err
@@ -430,7 +431,7 @@ func (f *fullCompaction) finish(err error) {
 	case err != nil:
 		cl.trim() // frees the part that has been copied
 		c.oldestDeletionMicros = earlierDeletion(c.oldestDeletionMicros, f.oldestDeletionMicros)
-		if !errors.Is(err, ErrNotLeader) {
+		if !errors.Is(err, model.ErrNotLeader) {
 			cl.host.cacheCounters.CompactionsFailed.Add(1)
 		}
 		err = fmt.Errorf("compact %s: %w", cl.displayName(), err)

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/faultfs"
@@ -52,11 +53,11 @@ func (f *purgeFixture) restart(checkpoint bool) {
 }
 
 func (f *purgeFixture) cache(name string) *Shard {
-	return f.stream(StreamConfig{Name: name, Kind: KindCache, Durable: true}).Shards()[0]
+	return f.stream(model.StreamConfig{Name: name, Kind: model.KindCache, Durable: true}).Shards()[0]
 }
 
 func (f *purgeFixture) queue() *Shard {
-	return f.stream(StreamConfig{Name: "q", Durable: true}).Shards()[0]
+	return f.stream(model.StreamConfig{Name: "q", Durable: true}).Shards()[0]
 }
 
 // pass lets time pass, and waits for the scan and the compactions that follow.
@@ -76,8 +77,8 @@ func (f *purgeFixture) pass(s *Shard, d time.Duration) {
 func (f *purgeFixture) changelogHolds(s *Shard, marker string) (found bool) {
 	f.t.Helper()
 	log, id := s.log.lane.Log(), s.log.id
-	if s.stream.Config.Kind != KindCache {
-		id |= ChangelogIDBit
+	if s.stream.Config.Kind != model.KindCache {
+		id |= model.ChangelogIDBit
 	}
 	state, _ := log.ShardSnapshotOffCore(id)
 	for at := state.Start; at < state.End; at++ {
@@ -243,18 +244,18 @@ func TestOverwrittenValuesFreeFullDisk(t *testing.T) {
 	f := newPurgeFixture(t, 6<<20)
 	s := f.cache("c")
 	f.put(s, "kept", "kept", 0)
-	overwrite := func() Outcome {
+	overwrite := func() model.Outcome {
 		return f.doCache(s, &CacheRequest{Op: PutValue, Key: []byte("k"), Value: make([]byte, 30<<10)}).Outcome
 	}
 	outcome := overwrite()
-	for outcome == Succeeded {
+	for outcome == model.Succeeded {
 		outcome = overwrite()
 	}
-	check(t, "outcome of the last put", outcome, DiskFull)
+	check(t, "outcome of the last put", outcome, model.DiskFull)
 	f.eventually(s, "the lane reports a full disk", func(*core.Loop) bool { return s.log.lane.rejectsNewData() })
 	f.pass(s, maxScanInterval)
 	f.eventually(s, "the disk has space", func(*core.Loop) bool { return !s.log.lane.rejectsNewData() })
-	check(t, "outcome after the compaction", overwrite(), Succeeded)
+	check(t, "outcome after the compaction", overwrite(), model.Succeeded)
 	check(t, "value", string(f.get(s, "kept").Result), "kept")
 }
 
@@ -295,7 +296,7 @@ func TestMovedDeadLetterIsNotLost(t *testing.T) {
 		s.groups.readForDeadLetter(r, poll.Claims[0].ChangelogCopyOffset)
 	})
 	poll.Release()
-	check(t, "outcome", f.waitGroup(done).Outcome, Overloaded)
+	check(t, "outcome", f.waitGroup(done).Outcome, model.Overloaded)
 	f.must(s, GroupRequest{Op: GroupDeadLetter, Offset: offset})
 	check(t, "dead letters", fmt.Sprint(f.deadLetterPayloads()), "[job]")
 }

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 )
@@ -121,12 +122,12 @@ func (c *compactor) request(l *core.Loop, r *compactionRequest) {
 	for _, ln := range c.host.lanes {
 		isArriving := func(s *Shard) bool { return s.placement != nil && !s.deleted }
 		if ln.role <= leading && slices.ContainsFunc(ln.unloadedShards, isArriving) {
-			r.err = ErrNotLeader
+			r.err = model.ErrNotLeader
 		}
 		for cl := range ln.changelogs {
 			if !cl.shard.ServedLocally() {
 				if ln.role <= leading && cl.shard.fenceGeneration > 0 && !cl.shard.isRetired {
-					r.err = ErrNotLeader // no other broker compacts a fenced shard either
+					r.err = model.ErrNotLeader // no other broker compacts a fenced shard either
 				}
 				continue
 			}
@@ -242,7 +243,7 @@ func (c *compactor) examine(l *core.Loop, cl *changelog) (keepTracking bool) {
 // 7/8 of HostConfig.PurgeAfter, which spreads out the changelogs and leaves time for the work.
 func (c *compactor) purgeDelay(cl *changelog) time.Duration {
 	eighth := max(c.host.cfg.PurgeAfter/8, 1)
-	return 5*eighth + time.Duration(mix64(cl.hashSeed)%uint64(2*eighth))
+	return 5*eighth + time.Duration(model.Mix64(cl.hashSeed)%uint64(2*eighth))
 }
 
 // rejectsNewData reports whether the lane's disk, or in a cluster the disks of its quorum, are full.

@@ -13,6 +13,7 @@ import (
 	"syscall"
 	"testing"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/faultfs"
@@ -138,7 +139,9 @@ type commitBarrier struct {
 
 func (commitBarrier) SpaceNeeded() (int, bool) { return 0, false }
 
-func (w commitBarrier) Serve(l *core.Loop, _ Outcome) { w.g.waitForCommit(l, w.g.nextOffset(), w) }
+func (w commitBarrier) Serve(l *core.Loop, _ model.Outcome) {
+	w.g.waitForCommit(l, w.g.nextOffset(), w)
+}
 
 // A sharedSource is a random source that the test and the loop can use concurrently.
 type sharedSource struct {
@@ -187,10 +190,10 @@ func (c *randomWrite) OnCommitted(_ *core.Loop, ok bool) {
 func (c *randomWrite) SpaceNeeded() (int, bool) { return 5 * (1000 + changeHeaderBytes), false }
 
 // Serve appends a few changes and waits for some of them.
-func (c *randomWrite) Serve(l *core.Loop, o Outcome) {
+func (c *randomWrite) Serve(l *core.Loop, o model.Outcome) {
 	s, g := c.s, c.s.changelog()
-	if o != Pending {
-		if o != StorageFailed && o != Overloaded {
+	if o != model.Pending {
+		if o != model.StorageFailed && o != model.Overloaded {
 			s.t.Errorf("refused: %v", o)
 		}
 		return
@@ -235,7 +238,7 @@ func (s *changelogScenario) step() {
 		case 0:
 			g.checkpoint.nextWriteAtLaneBytes = 0
 		case 1: // compaction: rewrite the oldest entries
-			if g.reserveForBackgroundWork(l, 40*(9+changeHeaderBytes), true) != Pending {
+			if g.reserveForBackgroundWork(l, 40*(9+changeHeaderBytes), true) != model.Pending {
 				return
 			}
 			for key, e := range maps.Clone(s.machine().committedEntries()) {
@@ -292,7 +295,7 @@ func TestChangelogRandomHistories(t *testing.T) {
 		disk := faultfs.New(256 << 20)
 		d := durable{dir: "d", streams: &fakeCatalog{}, newMachines: useTally,
 			wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
-		cfg := StreamConfig{Name: "s", Durable: true, Kind: []Kind{KindStream, KindCache}[seed%2]}
+		cfg := model.StreamConfig{Name: "s", Durable: true, Kind: []model.Kind{model.KindStream, model.KindCache}[seed%2]}
 		s := &changelogScenario{t: t, rng: rng}
 		open := func() {
 			s.b = openBroker(t, options{skipOwnerChecks: true}, d)
@@ -358,7 +361,7 @@ func TestChangelogSurvivesPowerCuts(t *testing.T) {
 		disk := faultfs.New(256 << 20)
 		d := durable{dir: "d", streams: &fakeCatalog{}, newMachines: useTally,
 			wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
-		cfg := StreamConfig{Name: "s", Durable: true, Kind: []Kind{KindStream, KindCache}[seed%2]}
+		cfg := model.StreamConfig{Name: "s", Durable: true, Kind: []model.Kind{model.KindStream, model.KindCache}[seed%2]}
 		s := &changelogScenario{t: t, rng: rng, b: openBroker(t, options{skipOwnerChecks: true}, d)}
 		s.shard = s.b.stream(cfg).Shards()[0]
 		var cut atomic.Pointer[faultfs.Disk]
@@ -395,13 +398,13 @@ type put struct {
 	g             *changelog
 	bytes         int
 	mayUseReserve bool
-	done          func(o Outcome)
+	done          func(o model.Outcome)
 }
 
 func (p *put) SpaceNeeded() (int, bool) { return p.bytes + changeHeaderBytes, p.mayUseReserve }
 
-func (p *put) Serve(l *core.Loop, o Outcome) {
-	if o != Pending {
+func (p *put) Serve(l *core.Loop, o model.Outcome) {
+	if o != model.Pending {
 		p.done(o)
 		return
 	}
@@ -412,9 +415,9 @@ func (p *put) Serve(l *core.Loop, o Outcome) {
 
 func (p *put) OnCommitted(_ *core.Loop, ok bool) {
 	if ok {
-		p.done(Appended)
+		p.done(model.Appended)
 	} else {
-		p.done(OutcomeUnknown)
+		p.done(model.OutcomeUnknown)
 	}
 }
 
@@ -424,16 +427,16 @@ func TestChangelogHoldsRequestsWhileLaneIsBusy(t *testing.T) {
 	d := durable{dir: t.TempDir(), newMachines: useTally, wal: wal.Options{SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
 	gate := stuck(&d.wal)
 	b := openBroker(t, options{host: HostConfig{MaxBlockedRequests: 50}}, d)
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	var served []int
 	refused, all := 0, 0
 	b.on(s, func(l *core.Loop) {
 		for ; refused == 0; all++ {
-			s.ensureChangelog().submit(l, &put{s.ensureChangelog(), 5000, false, func(o Outcome) {
+			s.ensureChangelog().submit(l, &put{s.ensureChangelog(), 5000, false, func(o model.Outcome) {
 				switch o {
-				case Appended:
+				case model.Appended:
 					served = append(served, all)
-				case Overloaded:
+				case model.Overloaded:
 					refused++
 				default:
 					t.Errorf("outcome %v", o)
@@ -455,21 +458,21 @@ func TestChangelogOnFullDisk(t *testing.T) {
 	d := durable{dir: "d", newMachines: useTally,
 		wal: wal.Options{FS: disk, SegmentBytes: 512 << 10, ReserveBytes: 1 << 20, SpareSegments: -1}}
 	b := openBroker(t, options{}, d)
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
-	submit := func(mayUseReserve bool) Outcome {
-		done := make(chan Outcome, 1)
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	submit := func(mayUseReserve bool) model.Outcome {
+		done := make(chan model.Outcome, 1)
 		b.on(s, func(l *core.Loop) {
 			s.ensureChangelog().checkpoint.nextWriteAtLaneBytes = math.MaxUint64
 			bytes := 20000
 			if mayUseReserve {
 				bytes = 100
 			}
-			s.ensureChangelog().submit(l, &put{s.ensureChangelog(), bytes, mayUseReserve, func(o Outcome) { done <- o }})
+			s.ensureChangelog().submit(l, &put{s.ensureChangelog(), bytes, mayUseReserve, func(o model.Outcome) { done <- o }})
 		})
 		return <-done
 	}
-	o := Appended
-	for n := 0; o == Appended; n++ {
+	o := model.Appended
+	for n := 0; o == model.Appended; n++ {
 		// Until the lane has tried to create its next segment, puts could use up the rest of the active segment.
 		b.eventually(s, "the lane knows whether the disk is full", func(*core.Loop) bool {
 			stats := s.log.lane.Log().StatsOffCore()
@@ -479,17 +482,17 @@ func TestChangelogOnFullDisk(t *testing.T) {
 			t.Fatal("the disk is never full")
 		}
 	}
-	check(t, "outcome", o, DiskFull)
+	check(t, "outcome", o, model.DiskFull)
 	for range 5 {
-		check(t, "outcome of what frees room", submit(true), Appended)
-		check(t, "outcome", submit(false), DiskFull)
+		check(t, "outcome of what frees room", submit(true), model.Appended)
+		check(t, "outcome", submit(false), model.DiskFull)
 	}
 	// allows trimming up to the last put
 	b.on(s, func(*core.Loop) { s.ensureChangelog().writeFullCheckpoint() })
 	b.eventually(s, "there is room again", func(*core.Loop) bool {
 		return !s.log.lane.Log().StatsOffCore().IsDiskFull
 	})
-	check(t, "outcome after", submit(false), Appended)
+	check(t, "outcome after", submit(false), model.Appended)
 }
 
 // A changelog is deleted with its stream and does not become an orphan, even after a crash before
@@ -498,16 +501,16 @@ func TestSideLogsAreDeleted(t *testing.T) {
 	d := onSimulatedDisk()
 	d.newMachines = useTally
 	b := openBroker(t, options{}, d)
-	done := make(chan Outcome, 1)
+	done := make(chan model.Outcome, 1)
 	use := func(name string, records int) *Stream {
-		s := b.stream(StreamConfig{Name: name, Durable: true}).Shards()[0]
+		s := b.stream(model.StreamConfig{Name: name, Durable: true}).Shards()[0]
 		if records > 0 {
-			check(t, "outcome", b.publish(s, payloads("x")).Outcome, Appended)
+			check(t, "outcome", b.publish(s, payloads("x")).Outcome, model.Appended)
 		}
 		b.on(s, func(l *core.Loop) {
-			s.ensureChangelog().submit(l, &put{s.ensureChangelog(), 9, false, func(o Outcome) { done <- o }})
+			s.ensureChangelog().submit(l, &put{s.ensureChangelog(), 9, false, func(o model.Outcome) { done <- o }})
 		})
-		check(t, "outcome", <-done, Appended)
+		check(t, "outcome", <-done, model.Appended)
 		return s.stream
 	}
 	use("kept", 1)
@@ -516,14 +519,14 @@ func TestSideLogsAreDeleted(t *testing.T) {
 		killed := d.crashImage()
 		b.delete(s.Config.Name)
 		b.eventually(s.Shards()[0], "the lane has nothing of it", func(*core.Loop) bool { return s.Purged() })
-		if _, _, known := lane.RangeOffCore(id | ChangelogIDBit); known {
+		if _, _, known := lane.RangeOffCore(id | model.ChangelogIDBit); known {
 			t.Errorf("the changelog of stream %q is still there", s.Config.Name)
 		}
 		// the catalog has the deletion, but the lane does not
 		again := openBroker(t, options{}, killed)
 		check(t, "orphans", len(again.orphans), 0)
 		gone := again.streams[s.ID]
-		again.eventually(again.stream(StreamConfig{Name: "kept"}).Shards()[0], "it is deleted after all",
+		again.eventually(again.stream(model.StreamConfig{Name: "kept"}).Shards()[0], "it is deleted after all",
 			func(*core.Loop) bool { return gone.Purged() })
 		again.close()
 	}
@@ -535,12 +538,12 @@ func TestChangelogReportsCorruptChanges(t *testing.T) {
 	disk := faultfs.New(64 << 20)
 	d := durable{dir: "d", streams: &fakeCatalog{}, newMachines: useTally, wal: wal.Options{FS: disk}}
 	b := openBroker(t, options{}, d)
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	note := func(key byte) {
 		done := make(commitChan, 1)
 		b.on(s, func(l *core.Loop) {
 			g := s.ensureChangelog()
-			check(t, "admitted", g.reserveForBackgroundWork(l, 100, false), Pending)
+			check(t, "admitted", g.reserveForBackgroundWork(l, 100, false), model.Pending)
 			at := g.append(l, changeCache, tallyPart(key), append([]byte{key, 0, 0, 0, 0, 0, 0, 0, 1}, fmt.Sprint("change of ", key)...))
 			g.waitForCommit(l, at+1, done)
 		})
@@ -560,7 +563,7 @@ func TestChangelogReportsCorruptChanges(t *testing.T) {
 	}
 	d.wal.FS = disk
 	b = openBroker(t, options{}, d)
-	s = b.stream(StreamConfig{Name: "s"}).Shards()[0]
+	s = b.stream(model.StreamConfig{Name: "s"}).Shards()[0]
 	b.on(s, func(*core.Loop) {
 		f := s.ensureChangelog().stateMachines[changeCache].(*tally)
 		check(t, "keys", len(f.entries), 3)
@@ -577,7 +580,7 @@ func TestChangelogReportsCorruptChanges(t *testing.T) {
 func TestSideLogStartsInShardGeneration(t *testing.T) {
 	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}, newMachines: useTally}
 	b := openBroker(t, options{}, d)
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	b.on(s, func(*core.Loop) { // as at a startup that accepts the loss
 		if err := s.log.lane.Log().SetStart(s.log.id, 3*record.OffsetsPerGeneration, wal.OnCommit,
 			s.log.lane.completionToken(s, tokenNoWaiter)); err != nil {
@@ -587,13 +590,13 @@ func TestSideLogStartsInShardGeneration(t *testing.T) {
 	for run := range 2 {
 		b.close()
 		b = openBroker(t, options{}, d)
-		s = b.stream(StreamConfig{Name: "s"}).Shards()[0]
-		done := make(chan Outcome, 1)
+		s = b.stream(model.StreamConfig{Name: "s"}).Shards()[0]
+		done := make(chan model.Outcome, 1)
 		b.on(s, func(l *core.Loop) {
 			check(t, "next", s.ensureChangelog().nextOffset(), 3*record.OffsetsPerGeneration+record.Offset(run))
-			s.ensureChangelog().submit(l, &put{s.ensureChangelog(), 9, false, func(o Outcome) { done <- o }})
+			s.ensureChangelog().submit(l, &put{s.ensureChangelog(), 9, false, func(o model.Outcome) { done <- o }})
 		})
-		check(t, "outcome", <-done, Appended)
+		check(t, "outcome", <-done, model.Appended)
 	}
 	check(t, "warnings", fmt.Sprint(b.warnings), "[]")
 }

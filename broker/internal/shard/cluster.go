@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/replicate"
 	"felix/wal"
@@ -342,7 +343,7 @@ type Directory interface {
 	Lane(id uint64) *Lane
 	// Shard returns a shard of a stream. If there is no such shard, it returns nil and the outcome
 	// with which to reject the request.
-	Shard(stream uint64, index uint32) (*Shard, Outcome)
+	Shard(stream uint64, index uint32) (*Shard, model.Outcome)
 	// AwaitCatalog waits briefly until a catalog change makes isReady true, and returns its last result.
 	AwaitCatalog(isReady func() bool) bool
 	// Authorize repeats the permission check for a forwarded request. r is the cache request, or

@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"felix/broker/internal/cache"
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
@@ -51,7 +52,7 @@ func (c *Commit) estimateEncodedBytes() int {
 }
 
 // A keysRejectedError reports why the new keys of a commit were rejected.
-type keysRejectedError struct{ outcome Outcome }
+type keysRejectedError struct{ outcome model.Outcome }
 
 func (e keysRejectedError) Error() string { return "add keys: " + e.outcome.String() }
 
@@ -70,7 +71,7 @@ func (s *Shard) admitCommit(c *Commit) error {
 	if count == 0 {
 		return nil
 	}
-	if o := s.cacheStore.admitKeys(count, bytes); o != Pending {
+	if o := s.cacheStore.admitKeys(count, bytes); o != model.Pending {
 		return keysRejectedError{o}
 	}
 	return nil
@@ -84,13 +85,13 @@ func (s *Shard) checkIdempotentCommit(l *core.Loop, a *Append) (proceed, done bo
 	cl, digest := s.ensureChangelog(), a.digest()
 	w, expected, o := s.cacheStore.idempotentWriters.checkSequence(a.ProducerID, a.Sequence, digest)
 	switch {
-	case o == Duplicate:
-	case o != Appended:
+	case o == model.Duplicate:
+	case o != model.Appended:
 		a.ExpectedSequence = expected
 		s.finishWithoutAppend(l, a, o)
 		return false, true
 	case !cl.admitsWriteResult():
-		a.finish(l, KeyMemoryFull)
+		a.finish(l, model.KeyMemoryFull)
 		return false, true
 	case !a.Commit.offsetMismatch(s.appended):
 		return true, false
@@ -99,16 +100,16 @@ func (s *Shard) checkIdempotentCommit(l *core.Loop, a *Append) (proceed, done bo
 		if busy {
 			return false, false
 		}
-		if o != Pending {
+		if o != model.Pending {
 			a.finish(l, o)
 			return false, true
 		}
 		w = writeResult{digest: digest, value: uint64(s.appended)}
 		w.offset = s.cacheStore.idempotentWriters.appendResult(l, cl, a.ProducerID, a.Sequence, w)
 	}
-	a.BaseOffset, a.deferredOutcome = record.Offset(w.value), OffsetMismatch
+	a.BaseOffset, a.deferredOutcome = record.Offset(w.value), model.OffsetMismatch
 	if w.flags&writeApplied != 0 {
-		a.deferredOutcome = Duplicate
+		a.deferredOutcome = model.Duplicate
 	}
 	a.waitingShard = s
 	cl.waitForCommit(l, w.offset+1, a)

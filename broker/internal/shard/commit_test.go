@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/faultfs"
@@ -24,7 +25,7 @@ func commitOf(key, number int) *Append {
 // checkCommits compares the key-value state of a shard with a replay of its commits' records.
 func checkCommits(t *testing.T, b *broker, s *Shard, when string) (events int) {
 	t.Helper()
-	last := map[int]Record{}
+	last := map[int]model.Record{}
 	for at := record.Offset(0); ; {
 		page, next, err := s.ReadOffCore(context.Background(), at, 0, 0, 0)
 		if err != nil {
@@ -70,7 +71,7 @@ func TestCommitsAreAtomic(t *testing.T) {
 			// smaller than two commits
 			wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 150}}
 		b := openBroker(t, options{skipOwnerChecks: true}, d)
-		s := b.stream(StreamConfig{Name: "s", Durable: true, FsyncMode: wal.Mode(seed % 3)}).Shards()[0]
+		s := b.stream(model.StreamConfig{Name: "s", Durable: true, FsyncMode: wal.Mode(seed % 3)}).Shards()[0]
 		var cut atomic.Pointer[faultfs.Disk]
 		var left, acked atomic.Int64
 		left.Store(int64(50 + rng.IntN(400)))
@@ -90,7 +91,7 @@ func TestCommitsAreAtomic(t *testing.T) {
 						b.publish(s, payloads("nothing"))
 						continue
 					}
-					if a := b.publish(s, commitOf(rng.IntN(20), rng.IntN(5))); a.Outcome == Appended {
+					if a := b.publish(s, commitOf(rng.IntN(20), rng.IntN(5))); a.Outcome == model.Appended {
 						acked.Add(1)
 					}
 				}
@@ -101,7 +102,7 @@ func TestCommitsAreAtomic(t *testing.T) {
 		b.close()
 		d.wal.FS = cut.Load()
 		b = openBroker(t, options{skipOwnerChecks: true}, d)
-		s = b.stream(StreamConfig{Name: "s"}).Shards()[0]
+		s = b.stream(model.StreamConfig{Name: "s"}).Shards()[0]
 		check(t, "warnings", fmt.Sprint(b.warnings), "[]")
 		if n := checkCommits(t, b, s, fmt.Sprintf("seed %d, after", seed)); int64(n) < before {
 			t.Errorf("seed %d: %d commits are left, %d were acknowledged", seed, n, before)
@@ -116,7 +117,7 @@ func TestExpectedOffsetAdmitsOneWriter(t *testing.T) {
 	d := durable{dir: t.TempDir()}
 	gate := stuck(&d.wal)
 	b := openBroker(t, options{}, d)
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	done := make(completion, 10)
 	b.on(s, func(l *core.Loop) {
 		for i := range 3 {
@@ -127,15 +128,15 @@ func TestExpectedOffsetAdmitsOneWriter(t *testing.T) {
 	})
 	b.on(s, func(*core.Loop) { check(t, "responses before anything is durable", len(done), 0) })
 	close(gate)
-	for i, want := range []Outcome{Appended, OffsetMismatch, OffsetMismatch} {
+	for i, want := range []model.Outcome{model.Appended, model.OffsetMismatch, model.OffsetMismatch} {
 		a := b.wait(done)
 		check(t, fmt.Sprint("outcome of ", i), a.Outcome, want)
 		check(t, "offset", a.BaseOffset, record.Offset(min(i, 1)))
 	}
 	a := payloads("x", "y")
 	a.Commit = &Commit{HasExpectedOffset: true, ExpectedOffset: 1}
-	check(t, "outcome", b.publish(s, a).Outcome, Appended)
-	check(t, "outcome of the same again", b.publish(s, a).Outcome, OffsetMismatch)
+	check(t, "outcome", b.publish(s, a).Outcome, model.Appended)
+	check(t, "outcome of the same again", b.publish(s, a).Outcome, model.OffsetMismatch)
 	check(t, "next offset", a.BaseOffset, 3)
 	check(t, "events", checkCommits(t, b, s, "after"), 1)
 }

@@ -7,6 +7,7 @@ import (
 	"time"
 	"unsafe"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal/record"
 )
@@ -32,7 +33,7 @@ type idTable struct {
 	index idIndex
 	spans []idSpan // oldest first
 	count int      // the sum of idSpan.count
-	// savedFloor is the replay offset that this broker has written to slotMessageIDs. It is valid if
+	// savedFloor is the replay offset that this broker has written to SlotMessageIDs. It is valid if
 	// isFloorSaved is set, which requires that the broker has served the shard ever since.
 	savedFloor   record.Offset
 	isFloorSaved bool
@@ -169,7 +170,7 @@ func (a *Append) StoredBytes() int {
 }
 
 // errIDMemoryFull is the error of a batch whose new IDs exceed the memory of its tenant.
-var errIDMemoryFull error = keysRejectedError{IDMemoryFull}
+var errIDMemoryFull error = keysRejectedError{model.IDMemoryFull}
 
 // insertIDs sets a.Duplicates, inserts the other IDs of a into the index, and returns the records to store
 // at s.appended. The caller must then call keepIDs or discardIDs. After an error, which is errIDMemoryFull
@@ -246,12 +247,12 @@ func (s *Shard) discardIDs(a *Append) {
 // checkSequence is like producerTable.checkSequence, but also recognizes a resent batch from which duplicates
 // were dropped, and sets a.Duplicates as the first attempt did. The digest of the stored records verifies the
 // reconstruction. If an original has left the table, the result is SequenceExpired.
-func (s *Shard) checkSequence(a *Append, records []byte) Outcome {
+func (s *Shard) checkSequence(a *Append, records []byte) model.Outcome {
 	if a.RecordSequence != 0 {
 		return s.checkRecordSequence(a)
 	}
 	o := s.producers.checkSequence(a, records)
-	if o != SequenceReused || !a.HasIDs {
+	if o != model.SequenceReused || !a.HasIDs {
 		return o
 	}
 	messages, _ := s.host.splitMessages(a.Records)
@@ -263,9 +264,9 @@ func (s *Shard) checkSequence(a *Append, records []byte) Outcome {
 			next += record.Offset(m.count)
 		}
 	}
-	if s.producers.checkSequence(a, s.host.withoutDuplicates(a, messages)) != Duplicate {
+	if s.producers.checkSequence(a, s.host.withoutDuplicates(a, messages)) != model.Duplicate {
 		a.Duplicates = nil
-		return SequenceExpired
+		return model.SequenceExpired
 	}
-	return Duplicate
+	return model.Duplicate
 }

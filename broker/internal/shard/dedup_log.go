@@ -7,17 +7,13 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
 )
 
 // This file expires message IDs, and derives them from the log on followers and after a restart.
-
-// slotMessageIDs holds the offset from which the records of a shard must be read to restore its IDs, as a
-// little-endian u64. It is absent or empty if the shard has no IDs. The slot's offset is the value plus 1, which
-// distinguishes it from the preceding empty value, whose offset is the shard's end.
-const slotMessageIDs = 9
 
 // idLifetime returns how long an ID stays in the table. That is longer than the window, so that a batch
 // that was deduplicated at the end of the window gets the same response when it is resent.
@@ -56,7 +52,7 @@ func (s *Shard) expireIDs(l *core.Loop) {
 	switch {
 	case s.log == nil:
 	case t.count == 0:
-		err = s.writeSlot(slotMessageIDs, s.appended, nil, wal.None)
+		err = s.writeSlot(model.SlotMessageIDs, s.appended, nil, wal.None)
 		s.host.scheduleCommit(l)
 	case !t.isFloorSaved || t.savedFloor != t.index.floor:
 		err = s.saveIDFloor()
@@ -83,14 +79,14 @@ func (t *idTable) raiseFloor(floor record.Offset) {
 func (s *Shard) saveIDFloor() error {
 	t := s.ids
 	value := binary.LittleEndian.AppendUint64(nil, uint64(t.index.floor))
-	if err := s.writeSlot(slotMessageIDs, t.index.floor+1, value, wal.None); err != nil {
+	if err := s.writeSlot(model.SlotMessageIDs, t.index.floor+1, value, wal.None); err != nil {
 		return err
 	}
 	t.savedFloor, t.isFloorSaved = t.index.floor, true
 	return nil
 }
 
-// applyIDFloor applies a value of slotMessageIDs that the leader has written.
+// applyIDFloor applies a value of SlotMessageIDs that the leader has written.
 func (s *Shard) applyIDFloor(value []byte) {
 	if len(value) < 8 {
 		s.ids = nil
@@ -108,7 +104,7 @@ func (s *Shard) applyIDFloor(value []byte) {
 func (s *Shard) applyIDs(b *wal.Batch, appendMicros int64) {
 	t := s.ids
 	if t == nil {
-		return // the leader writes slotMessageIDs before the first ID
+		return // the leader writes SlotMessageIDs before the first ID
 	}
 	if _, attributed := b.Extension(wal.ExtAttributes); !attributed {
 		return
@@ -141,7 +137,7 @@ func (s *Shard) applyIDs(b *wal.Batch, appendMicros int64) {
 
 // loadIDs restores the IDs of a durable shard from its records. Unreadable data is skipped with a warning.
 func (s *Shard) loadIDs(state wal.ShardState, r restorer) {
-	if !slices.Contains(state.Slots, slotMessageIDs) {
+	if !slices.Contains(state.Slots, model.SlotMessageIDs) {
 		return
 	}
 	warn := func(err error) {
@@ -150,7 +146,7 @@ func (s *Shard) loadIDs(state wal.ShardState, r restorer) {
 				s.log.lane.id, s.stream.ShardName(s.index), s.readError(0, err)))
 		}
 	}
-	value, writtenAt, _, err := r.log.ReadSnapshotSlotOffCore(s.log.id, slotMessageIDs)
+	value, writtenAt, _, err := r.log.ReadSnapshotSlotOffCore(s.log.id, model.SlotMessageIDs)
 	warn(err)
 	if err != nil {
 		value = binary.LittleEndian.AppendUint64(nil, uint64(min(writtenAt, state.End)))

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal/record"
 )
@@ -103,7 +104,7 @@ func (s *Shard) appendOtherHomes(homes []uint32, history keyHistory, a *Append, 
 
 // visitRemoteIDs calls visit for each result that a needs from another shard.
 func (s *Shard) visitRemoteIDs(history keyHistory, a *Append, visit func(remoteID, message)) {
-	var buf [MaxGrowths]uint32
+	var buf [model.MaxGrowths]uint32
 	messages, _ := s.host.splitMessages(a.Records)
 	for _, m := range messages {
 		for _, home := range s.appendOtherHomes(buf[:0], history, a, m) {
@@ -132,7 +133,7 @@ func (s *Shard) resolveRemoteIDs(l *core.Loop, a *Append) bool {
 	})
 	switch {
 	case hasFailed:
-		a.finish(l, NoLeader)
+		a.finish(l, model.NoLeader)
 	case !isResolved:
 		s.blockedAppends.pushFront(a)
 		s.host.trackDeadline(l, s, a)
@@ -291,7 +292,7 @@ func (s *Shard) addRemoteDuplicate(a *Append, m message, from record.Offset) boo
 	if _, found := s.lookUpID(m.hash, from); found {
 		return false
 	}
-	var buf [MaxGrowths]uint32
+	var buf [model.MaxGrowths]uint32
 	for _, home := range s.appendOtherHomes(buf[:0], s.stream.keyHistory(), a, m) {
 		if result := lookup.results[remoteID{m.hash, home}]; result != nil && result.Found {
 			a.Duplicates = a.Duplicates.Add(record.Duplicate{

@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/core"
 	"felix/wal/record"
@@ -30,7 +31,7 @@ func withIDs(ids string) *Append {
 // offsetsOf returns the offset of each record of a completed batch, with a star for a duplicate, or the
 // outcome of a failure.
 func offsetsOf(a *Append) string {
-	if a.Outcome != Appended && a.Outcome != Duplicate {
+	if a.Outcome != model.Appended && a.Outcome != model.Duplicate {
 		return a.Outcome.String()
 	}
 	var words []string
@@ -45,13 +46,13 @@ func offsetsOf(a *Append) string {
 type idFixture struct {
 	*broker
 	shard      *Shard
-	config     StreamConfig
+	config     model.StreamConfig
 	options    options
 	disk       durable
 	wallMicros atomic.Int64
 }
 
-func newIDFixture(t *testing.T, config StreamConfig, host HostConfig) *idFixture {
+func newIDFixture(t *testing.T, config model.StreamConfig, host HostConfig) *idFixture {
 	f := &idFixture{config: config, disk: onSimulatedDisk()}
 	f.wallMicros.Store(time.Now().UnixMicro())
 	host.NowMicros = f.wallMicros.Load
@@ -91,7 +92,7 @@ func (f *idFixture) expectIdempotent(sequence uint64, ids, want string) {
 func TestMessageIDsExpireWithTheWindow(t *testing.T) {
 	for _, isDurable := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			f := newIDFixture(t, StreamConfig{Name: "s", Durable: isDurable}, HostConfig{})
+			f := newIDFixture(t, model.StreamConfig{Name: "s", Durable: isDurable}, HostConfig{})
 			f.expect("a b b - c a", "0 1 2 3 4 0*")
 			f.pass(DefaultDedupWindow - time.Second)
 			f.expect("d b b - a", "5 1* 2* 6 0*")
@@ -111,7 +112,7 @@ func TestMessageIDsExpireWithTheWindow(t *testing.T) {
 
 func TestMessageIDsSurviveCrashes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := newIDFixture(t, StreamConfig{Name: "s", Durable: true}, HostConfig{})
+		f := newIDFixture(t, model.StreamConfig{Name: "s", Durable: true}, HostConfig{})
 		f.expect("old", "0")
 		f.pass(DefaultDedupWindow - 10*time.Second)
 		for range 3 { // the first attempt, a resend, and a resend after a crash
@@ -142,9 +143,9 @@ func TestMessageIDsSurviveCrashes(t *testing.T) {
 }
 
 func TestRetentionKeepsRecordsWithMessageIDs(t *testing.T) {
-	for _, retention := range []Retention{{MaxAge: time.Second}, {SettledGroups: "g"}} {
+	for _, retention := range []model.Retention{{MaxAge: time.Second}, {SettledGroups: "g"}} {
 		synctest.Test(t, func(t *testing.T) {
-			f := newIDFixture(t, StreamConfig{Name: "s", Durable: true, Retention: retention}, HostConfig{})
+			f := newIDFixture(t, model.StreamConfig{Name: "s", Durable: true, Retention: retention}, HostConfig{})
 			f.expect("a b", "0 1")
 			f.must(f.shard, GroupRequest{Op: GroupSeek, Group: "g", Start: record.Start{Kind: record.StartLatest}})
 			f.pass(time.Minute)
@@ -158,7 +159,7 @@ func TestRetentionKeepsRecordsWithMessageIDs(t *testing.T) {
 }
 
 func TestDuplicateIDWaitsForOriginalCommit(t *testing.T) {
-	f := newIDFixture(t, StreamConfig{Name: "s", Durable: true}, HostConfig{})
+	f := newIDFixture(t, model.StreamConfig{Name: "s", Durable: true}, HostConfig{})
 	done := make(completion, 2)
 	original, duplicate := withIDs("a"), withIDs("a")
 	f.on(f.shard, func(l *core.Loop) {
@@ -173,7 +174,7 @@ func TestDuplicateIDWaitsForOriginalCommit(t *testing.T) {
 
 func TestMessageIDsAreRejectedAtTheMemoryLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := newIDFixture(t, StreamConfig{Name: "s"}, HostConfig{Tenants: quota.NewTable(1 << 20)})
+		f := newIDFixture(t, model.StreamConfig{Name: "s"}, HostConfig{Tenants: quota.NewTable(1 << 20)})
 		batch := func(n int) *Append {
 			var ids strings.Builder
 			for i := range 500 {
@@ -182,10 +183,10 @@ func TestMessageIDsAreRejectedAtTheMemoryLimit(t *testing.T) {
 			return f.publish(f.shard, withIDs(ids.String()))
 		}
 		full := 0
-		for full < 100 && batch(full).Outcome == Appended {
+		for full < 100 && batch(full).Outcome == model.Appended {
 			full++
 		}
-		check(t, "outcome at the limit", batch(full).Outcome, IDMemoryFull)
+		check(t, "outcome at the limit", batch(full).Outcome, model.IDMemoryFull)
 		for n := range full {
 			check(t, "duplicates at the limit", batch(n).Duplicates.RecordCount(), 500)
 		}
@@ -219,8 +220,8 @@ func TestRejectedBatchLeavesNoMessageIDs(t *testing.T) {
 	d := onSimulatedDisk()
 	d.wal.MaxBatchBytes = 1000
 	b := openBroker(t, options{}, d)
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	check(t, "first batch", offsetsOf(b.publish(s, withIDs("a"))), "0")
-	check(t, "oversized batch", b.publish(s, withIDs("b a c b"+strings.Repeat(" -", 200))).Outcome, TooLarge)
+	check(t, "oversized batch", b.publish(s, withIDs("b a c b"+strings.Repeat(" -", 200))).Outcome, model.TooLarge)
 	check(t, "smaller batch", offsetsOf(b.publish(s, withIDs("c a b"))), "1 0* 2")
 }

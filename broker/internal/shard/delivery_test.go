@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
 	"felix/netio/wire"
@@ -51,7 +52,7 @@ func (p *publisher) run(t *testing.T, batches, inFlight int, size func() int) {
 	for open > 0 {
 		a := <-p.done
 		open--
-		if a.Outcome != Appended || a.BaseOffset < p.base {
+		if a.Outcome != model.Appended || a.BaseOffset < p.base {
 			t.Errorf("publisher %d: %v at %d, after %d", p.id, a.Outcome, a.BaseOffset, p.base)
 		}
 		p.base = a.BaseOffset + record.Offset(a.RecordCount)
@@ -159,7 +160,7 @@ func TestDeliveryWithEveryPolicy(t *testing.T) {
 		for _, policy := range []fanout.Policy{fanout.DropNew, fanout.DropOld, fanout.Block, fanout.CatchUp} {
 			t.Run(fmt.Sprintf("cores=%d/%v", cores, policy), func(t *testing.T) {
 				b := newBroker(t, options{cores: cores, host: HostConfig{Limits: fanout.Limits{RingRecords: 4000, MinRecords: 100, RingBytes: 1 << 20}}})
-				stream := b.stream(StreamConfig{Name: "s", Shards: 4})
+				stream := b.stream(model.StreamConfig{Name: "s", Shards: 4})
 				var publishers, readers sync.WaitGroup
 				totals := make([]atomic.Uint64, len(stream.Shards()))
 				for i, s := range stream.Shards() {
@@ -264,7 +265,7 @@ func TestJoinsUnderFullRate(t *testing.T) {
 	for _, cores := range []int{1, 2} {
 		t.Run(fmt.Sprintf("cores=%d", cores), func(t *testing.T) {
 			b := newBroker(t, options{cores: cores, skipOwnerChecks: true})
-			stream := b.stream(StreamConfig{Name: "s", Shards: uint32(cores), OnSlow: fanout.Block})
+			stream := b.stream(model.StreamConfig{Name: "s", Shards: uint32(cores), OnSlow: fanout.Block})
 			var publishers, joiners sync.WaitGroup
 			var stop atomic.Bool
 			for i, s := range stream.Shards() {

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 )
@@ -36,7 +37,7 @@ func (s *Stream) StoreDescription(text []byte) {
 // It must be called before the loops run, and blocks on the disk.
 func (s *Stream) RestoreDescription(text []byte) {
 	log := s.Shards()[0].log
-	have, _, _, err := log.lane.Log().ReadSnapshotSlotOffCore(log.id, SlotDescription)
+	have, _, _, err := log.lane.Log().ReadSnapshotSlotOffCore(log.id, model.SlotDescription)
 	if err != nil || !bytes.Equal(have, text) {
 		log.lane.pendingDescriptions = append(log.lane.pendingDescriptions, pendingDescription{s.Shards()[0], text})
 	}
@@ -49,7 +50,7 @@ func (ln *Lane) writeDescriptions(l *core.Loop) (progress int) {
 		if !d.shard.deleted && !d.shard.isRetired { // a slot written after the deletion would recreate the shard
 			err := d.shard.writeFirstOffset()
 			if err == nil {
-				ln.batch = wal.Batch{Kind: wal.KindSnapshotSlot, Slot: SlotDescription, Shard: d.shard.log.id,
+				ln.batch = wal.Batch{Kind: wal.KindSnapshotSlot, Slot: model.SlotDescription, Shard: d.shard.log.id,
 					Base: d.shard.appended, Records: d.description}
 				_, err = ln.Log().Append(&ln.batch, wal.Periodic, ln.completionToken(d.shard, tokenNoWaiter))
 				ln.batch.Records = nil

@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal/record"
@@ -224,7 +225,7 @@ func (f *Fetch) confirmLeaders(ctx context.Context) error {
 		select {
 		case isLeader := <-p.confirmation:
 			if !isLeader {
-				p.Err = ErrNotLeader
+				p.Err = model.ErrNotLeader
 			}
 		case <-ctx.Done():
 			return ctx.Err()

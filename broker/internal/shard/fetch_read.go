@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math"
 
+	"felix/broker/internal/model"
 	"felix/fanout"
 	"felix/wal"
 	"felix/wal/record"
@@ -124,7 +125,7 @@ func (p *FetchPart) logError(err error) error {
 	case s.stream.Deleted():
 		return fanout.ErrDeleted
 	case !s.ServedLocally():
-		return ErrNotLeader
+		return model.ErrNotLeader
 	case isTrimmed:
 		return nil // the next fetch gets a CursorError from a confirmed leader
 	case err == nil:

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal/record"
@@ -45,7 +46,7 @@ func (b *broker) startFetch(ctx context.Context, minBytes int, parts ...*FetchPa
 func TestFetchWaitsForMinBytesAndReadsTheTailFromMemory(t *testing.T) {
 	for _, isDurable := range []bool{false, true} {
 		b := openBroker(t, options{cores: 2}, durable{dir: t.TempDir()})
-		shards := b.stream(StreamConfig{Name: "s", Shards: 2, Durable: isDurable}).Shards()
+		shards := b.stream(model.StreamConfig{Name: "s", Shards: 2, Durable: isDurable}).Shards()
 		b.publish(shards[0], &Append{Records: records(0, 5), RecordCount: 5})
 		parts := []*FetchPart{{Shard: shards[0], From: 3, MaxBytes: 1 << 20}, {Shard: shards[1], MaxBytes: 1 << 20}}
 		f, done := b.startFetch(t.Context(), 1000, parts...)
@@ -70,7 +71,7 @@ func TestFetchWaitsForMinBytesAndReadsTheTailFromMemory(t *testing.T) {
 
 func TestFetchEndsWithItsContextOrItsStream(t *testing.T) {
 	b := newBroker(t, options{})
-	s := b.stream(StreamConfig{Name: "s"}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s"}).Shards()[0]
 	ctx, cancel := context.WithCancel(t.Context())
 	first, last := &FetchPart{Shard: s}, &FetchPart{Shard: s}
 	_, firstDone := b.startFetch(t.Context(), 1, first)
@@ -95,7 +96,7 @@ func TestFetchCatchingUpOnManyShardsLoadsEachBatchOnce(t *testing.T) {
 	} {
 		disk := newSlowDisk()
 		b := disk.open(t, nil)
-		shards := b.stream(StreamConfig{Name: "s", Shards: uint32(c.shards), Durable: true}).Shards()
+		shards := b.stream(model.StreamConfig{Name: "s", Shards: uint32(c.shards), Durable: true}).Shards()
 		payload := func(o int) string { return fmt.Sprintf("%4d", o) + strings.Repeat("x", recordBytes-4) }
 		b.publishPipelined(batches*c.shards, func(i int) *Append {
 			a := &Append{Shard: shards[i%c.shards], RecordCount: batchRecords}
@@ -134,7 +135,7 @@ func TestFetchCatchingUpOnManyShardsLoadsEachBatchOnce(t *testing.T) {
 
 func TestFetchReadsSeveralStepsOfTheLog(t *testing.T) {
 	b := newSlowDisk().open(t, nil)
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	for range 8 {
 		b.publish(s, payloads(strings.Repeat("x", fetchStepBytes/3)))
 	}

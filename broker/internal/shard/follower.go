@@ -3,6 +3,7 @@ package shard
 import (
 	"slices"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/replicate"
 	"felix/wal"
@@ -28,13 +29,13 @@ func (m *raftStateMachine) OnEntry(term wal.Term, data []byte) {
 		}
 		return
 	}
-	ln.becomeFollower(l, NotLeader) // after this entry, no entry of an older term can commit
+	ln.becomeFollower(l, model.NotLeader) // after this entry, no entry of an older term can commit
 	for b := range wal.Batches(data) {
-		switch s := ln.shards[b.Shard&^ChangelogIDBit]; {
+		switch s := ln.shards[b.Shard&^model.ChangelogIDBit]; {
 		case s == nil || s.log == nil:
 		case s.loaded:
 			s.applyReplicated(l, b)
-		case b.Kind == wal.KindSnapshotSlot && b.Slot == SlotCopyComplete:
+		case b.Kind == wal.KindSnapshotSlot && b.Slot == model.SlotCopyComplete:
 			ln.onCopyComplete(s)
 		}
 	}
@@ -42,21 +43,21 @@ func (m *raftStateMachine) OnEntry(term wal.Term, data []byte) {
 
 // applyReplicated applies a committed batch that another replica appended.
 func (s *Shard) applyReplicated(l *core.Loop, b *wal.Batch) {
-	isChangelog := b.Shard&ChangelogIDBit != 0 || s.stream.Config.Kind == KindCache
+	isChangelog := b.Shard&model.ChangelogIDBit != 0 || s.stream.Config.Kind == model.KindCache
 	switch {
 	case b.IsDelete():
 		s.unload(l) // the catalog's deletion or move will arrive shortly
 	case b.IsSetStart() && !isChangelog:
 		s.log.startOffset = max(s.log.startOffset, b.Base)
-	case isChangelog && b.Kind == wal.KindSnapshotSlot && b.Slot == slotOldestDeletion:
+	case isChangelog && b.Kind == wal.KindSnapshotSlot && b.Slot == model.SlotOldestDeletion:
 		s.ensureChangelog().compaction.restoreOldestDeletion(b.Records)
-	case isChangelog && b.Kind == wal.KindSnapshotSlot && b.Slot == slotClock:
+	case isChangelog && b.Kind == wal.KindSnapshotSlot && b.Slot == model.SlotClock:
 		s.ensureChangelog().clock.restore(b.Records)
-	case !isChangelog && b.Kind == wal.KindSnapshotSlot && b.Slot == slotHasDelays:
+	case !isChangelog && b.Kind == wal.KindSnapshotSlot && b.Slot == model.SlotHasDelays:
 		s.log.hasDelays = true
-	case !isChangelog && b.Kind == wal.KindSnapshotSlot && b.Slot == slotMessageIDs:
+	case !isChangelog && b.Kind == wal.KindSnapshotSlot && b.Slot == model.SlotMessageIDs:
 		s.applyIDFloor(b.Records)
-	case !isChangelog && b.Kind == wal.KindSnapshotSlot && b.Slot == slotGrowthMarks:
+	case !isChangelog && b.Kind == wal.KindSnapshotSlot && b.Slot == model.SlotGrowthMarks:
 		if err := s.applyGrowthMarks(b.Records, b.Base); err != nil {
 			s.host.peers.Warn(s.growthMarksWarning(err))
 		}
@@ -95,7 +96,7 @@ func (m *raftStateMachine) Send(message *replicate.Message) bool {
 // unloadShards discards all state derived from the lane's log. loadShards restores it once the
 // replica is in sync again.
 func (ln *Lane) unloadShards(l *core.Loop) {
-	ln.becomeFollower(l, LeaderLost)
+	ln.becomeFollower(l, model.LeaderLost)
 	ln.unloadedShards = nil
 	ln.loadingShards, ln.inSync = false, false
 	ln.loadGeneration++
@@ -184,7 +185,7 @@ func (ln *Lane) loadShards() {
 
 // restoreFrom restores the shard and its changelog from the lane while the loops are running.
 func (s *Shard) restoreFrom(r restorer) {
-	for _, id := range []uint64{s.log.id, s.log.id | ChangelogIDBit} {
+	for _, id := range []uint64{s.log.id, s.log.id | model.ChangelogIDBit} {
 		t, known := r.log.ShardSnapshotOffCore(id)
 		if !known {
 			continue
@@ -193,7 +194,7 @@ func (s *Shard) restoreFrom(r restorer) {
 		for _, slot := range t.Slots {
 			state.Slots = append(state.Slots, slot.Slot)
 		}
-		if id == s.log.id && s.stream.Config.Kind != KindCache {
+		if id == s.log.id && s.stream.Config.Kind != model.KindCache {
 			r.applyChange(func() { s.setBounds(t.Start, t.End) })
 			s.log.producerSnapshotter.load(state, r)
 			s.loadIDs(state, r)

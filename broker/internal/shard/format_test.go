@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"felix/broker/internal/clocks"
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/netio/wire"
 	"felix/wal"
@@ -54,25 +55,25 @@ func checkGoldenBytes(t *testing.T, name string, got []byte) []byte {
 
 func TestEnumNumbersAreStable(t *testing.T) {
 	var text strings.Builder
-	for o := range outcomeNames {
-		fmt.Fprintf(&text, "outcome %d %v\n", o, Outcome(o))
+	for o := range model.NumOutcomes {
+		fmt.Fprintf(&text, "outcome %d %v\n", o, model.Outcome(o))
 	}
 	checkGolden(t, "outcomes.txt", text.String())
 
-	checkNumbered(t, Pending, Appended, Duplicate, SequenceGap, UnknownProducer, SequenceExpired,
-		SequenceReused, StreamDeleted, Overloaded, DiskFull, TooLarge, StorageFailed, OutcomeUnknown,
-		OffsetMismatch, Succeeded, KeyMemoryFull, PossiblyStale, CounterOverflow, OffsetOutOfRange,
-		NotDelivered, StaleClaim, DeadLetterNotFound, TooManyGroups, DeadLettersFull, NotLeader, NoLeader,
-		LeaderLost, Forbidden, GroupNotFound, KeyQuotaReached, GroupQuotaReached, GroupMemoryFull, Moved)
+	checkNumbered(t, model.Pending, model.Appended, model.Duplicate, model.SequenceGap, model.UnknownProducer, model.SequenceExpired,
+		model.SequenceReused, model.StreamDeleted, model.Overloaded, model.DiskFull, model.TooLarge, model.StorageFailed, model.OutcomeUnknown,
+		model.OffsetMismatch, model.Succeeded, model.KeyMemoryFull, model.PossiblyStale, model.CounterOverflow, model.OffsetOutOfRange,
+		model.NotDelivered, model.StaleClaim, model.DeadLetterNotFound, model.TooManyGroups, model.DeadLettersFull, model.NotLeader, model.NoLeader,
+		model.LeaderLost, model.Forbidden, model.GroupNotFound, model.KeyQuotaReached, model.GroupQuotaReached, model.GroupMemoryFull, model.Moved)
 	checkNumbered(t, GroupPoll, GroupAck, GroupNack, GroupExtend, GroupDeadLetter, GroupReturnClaims, GroupSettle,
 		GroupLeave, GroupListDeadLetters, GroupDiscardDeadLetter, GroupRedrive, GroupSeek, GroupDescribe, GroupConfigure,
 		GroupDelete, groupSkipLost, groupUnusedOp, GroupStartAttempt, GroupReleasePrefetched, GroupReleaseAllPrefetched,
 		GroupDisconnect, GroupWatch, groupDeclineOffer, SubscriptionOpen, SubscriptionCommit)
 	checkNumbered(t, GetValue, PutValue, DeleteValue, GetCounter, AddCounter)
 	checkNumbered(t, Always, IfAbsent, IfVersion)
-	checkNumbered(t, KindStream, KindQueue, KindCache)
-	checkNumbered(t, ConsistencyLeader, ConsistencyQuorum)
-	checkNumbered(t, AtLeastOnce, AtMostOnce)
+	checkNumbered(t, model.KindStream, model.KindQueue, model.KindCache)
+	checkNumbered(t, model.ConsistencyLeader, model.ConsistencyQuorum)
+	checkNumbered(t, model.AtLeastOnce, model.AtMostOnce)
 	checkNumbered(t, changeGroup, changeCache, changeIdempotentWrite)
 	checkNumbered[uint8](t, frameConsensus, frameForward, frameResponses, NumLaneFrameKinds)
 
@@ -135,10 +136,10 @@ func fillFields(t *testing.T, v reflect.Value, key string, enclosing map[reflect
 
 func TestJSONFormats(t *testing.T) {
 	for name, value := range map[string]any{
-		"stream_config.json":   new(StreamConfig),
-		"stream_settings.json": new(Settings),
-		"origin.json":          new(Origin),
-		"placement.json":       new(Placement),
+		"stream_config.json":   new(model.StreamConfig),
+		"stream_settings.json": new(model.Settings),
+		"origin.json":          new(model.Origin),
+		"placement.json":       new(model.Placement),
 		"rpc_request.json":     new(RPCRequest),
 		"rpc_response.json":    new(RPCResponse),
 	} {
@@ -176,9 +177,9 @@ func TestProducerSnapshotFormat(t *testing.T) {
 	}
 	check(t, "batch with an epoch", restored.historyOf(11).newest(), withEpoch)
 	retry := &Append{ProducerID: 7, Sequence: 1}
-	check(t, "outcome of a retry", restored.checkSequence(retry, []byte("second")), Duplicate)
+	check(t, "outcome of a retry", restored.checkSequence(retry, []byte("second")), model.Duplicate)
 	check(t, "base of a retry", retry.BaseOffset, 103)
-	check(t, "outcome of the next batch", restored.checkSequence(&Append{ProducerID: 9, Sequence: 501}, nil), Appended)
+	check(t, "outcome of the next batch", restored.checkSequence(&Append{ProducerID: 9, Sequence: 501}, nil), model.Appended)
 }
 
 // The golden files cover the framing of changes, the slot numbers and the results of idempotent writes.
@@ -189,7 +190,7 @@ func TestChangelogFormat(t *testing.T) {
 		newStateMachines(cl)
 		useTally(cl)
 	}
-	config := StreamConfig{Name: "c", Kind: KindCache, Durable: true}
+	config := model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true}
 	b := openBroker(t, options{}, d)
 	s := b.stream(config).Shards()[0]
 
@@ -207,9 +208,9 @@ func TestChangelogFormat(t *testing.T) {
 	committed := make(commitChan, 1)
 	b.on(s, func(l *core.Loop) {
 		cl := s.ensureChangelog()
-		check(t, "reservation", cl.reserveForBackgroundWork(l, 1000, false), Pending)
+		check(t, "reservation", cl.reserveForBackgroundWork(l, 1000, false), model.Pending)
 		cl.append(l, changeCache, tallyPart(key), []byte{key, 0, 0, 0, 0, 0, 0, 0, 42})
-		cl.bufferChange(slotNoOp, nil)
+		cl.bufferChange(model.SlotNoOp, nil)
 		for writer, result := range results {
 			s.cacheStore.idempotentWriters.appendResult(l, cl, uint64(writer+1), 6, result)
 		}
@@ -236,7 +237,7 @@ func TestChangelogFormat(t *testing.T) {
 			for writer, want := range results {
 				got, _, outcome := s.cacheStore.idempotentWriters.checkSequence(uint64(writer+1), 6, want.digest)
 				got.offset = 0
-				check(t, "outcome of a retry", outcome, Duplicate)
+				check(t, "outcome of a retry", outcome, model.Duplicate)
 				check(t, "saved result", got, want)
 			}
 		})
@@ -287,7 +288,7 @@ func TestForwardFrameFormats(t *testing.T) {
 	ln := h.newLane(laneID, 0, wal.NewPlaceholder())
 	ln.role = following
 	ln.route.Store(&Route{Node: leader, Term: term})
-	s := &Shard{stream: NewStream(3, StreamConfig{Durable: true}), host: h, index: 1}
+	s := &Shard{stream: NewStream(3, model.StreamConfig{Durable: true}), host: h, index: 1}
 	s.raftLane.Store(ln)
 	s.notServing.Store(true)
 
@@ -323,9 +324,9 @@ func TestForwardFrameFormats(t *testing.T) {
 		t.Errorf("decoded cache request %+v, want %+v", *second.cache, wantCache)
 	}
 
-	first.OnAppended(h.loop, &Append{Outcome: SequenceGap, BaseOffset: 31, ExpectedSequence: 32})
+	first.OnAppended(h.loop, &Append{Outcome: model.SequenceGap, BaseOffset: 31, ExpectedSequence: 32})
 	second.OnCacheResponse(h.loop, &CacheRequest{
-		Outcome: Succeeded, CurrentVersion: 41, ValueBytes: 42, Counter: -43, Found: true, Result: []byte("result"),
+		Outcome: model.Succeeded, CurrentVersion: 41, ValueBytes: 42, Counter: -43, Found: true, Result: []byte("result"),
 	})
 	h.sendResponses()
 

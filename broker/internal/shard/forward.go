@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/replicate"
 	"felix/wal"
@@ -78,11 +79,11 @@ type ForwardState struct {
 
 // finalOutcome returns the outcome to report for o. It replaces a rejection with LeaderLost if an
 // earlier attempt may have been applied, because a rejection would claim that nothing changed.
-func (p *ForwardState) finalOutcome(o Outcome) Outcome {
+func (p *ForwardState) finalOutcome(o model.Outcome) model.Outcome {
 	maybeApplied := p.maybeApplied
 	p.maybeApplied = false
-	if maybeApplied && o != Appended && o != Duplicate && o != Succeeded && o != CounterOverflow {
-		return LeaderLost
+	if maybeApplied && o != model.Appended && o != model.Duplicate && o != model.Succeeded && o != model.CounterOverflow {
+		return model.LeaderLost
 	}
 	return o
 }
@@ -103,7 +104,7 @@ func (req *outboundRequest) retryable() bool {
 }
 
 // finish clears req and completes its request with o.
-func (req *outboundRequest) finish(l *core.Loop, o Outcome) {
+func (req *outboundRequest) finish(l *core.Loop, o model.Outcome) {
 	a, r := req.append, req.cache
 	*req = outboundRequest{}
 	if a != nil {
@@ -173,7 +174,7 @@ func (ln *Lane) dispatchOutbound(l *core.Loop) (progress int) {
 		if req.shard == nil {
 			continue
 		}
-		if o := ln.checkOutbound(l, req); o != Pending {
+		if o := ln.checkOutbound(l, req); o != model.Pending {
 			req.finish(l, o)
 			progress++
 		} else if req.shard.hasHandedOver {
@@ -199,24 +200,24 @@ func (ln *Lane) dispatchOutbound(l *core.Loop) (progress int) {
 }
 
 // checkOutbound returns the outcome with which req must fail, or Pending if it can proceed.
-func (ln *Lane) checkOutbound(l *core.Loop, req *outboundRequest) Outcome {
+func (ln *Lane) checkOutbound(l *core.Loop, req *outboundRequest) model.Outcome {
 	p := req.forwardState()
 	p.maybeApplied = p.maybeApplied || req.maybeApplied && (req.cache == nil || !req.cache.Op.IsRead())
 	switch {
 	case req.shard.deleted:
-		return StreamDeleted
+		return model.StreamDeleted
 	case p.maybeApplied && !req.retryable():
-		return LeaderLost
+		return model.LeaderLost
 	case p.leaderTerm != 0 && (ln.role != leading || ln.term != p.leaderTerm):
-		return NotLeader
+		return model.NotLeader
 	case p.leaderTerm != 0 && req.shard.rejectsForwarded(p.senderLastMove):
-		return Moved
+		return model.Moved
 	case req.append != nil && !req.append.mayForward() && ln.role == following:
-		return NotLeader
+		return model.NotLeader
 	case l.Now()-req.queuedAt > leaderWaitTimeout:
-		return NoLeader
+		return model.NoLeader
 	}
-	return Pending
+	return model.Pending
 }
 
 // mayForward reports whether a follower may send a to the leader.
@@ -260,7 +261,7 @@ func (f *forwardFrame) add(ln *Lane, req *outboundRequest) bool {
 	s := req.shard
 	mayHaveKeys := req.append != nil && (req.append.Key != nil || req.append.HasAttributes)
 	hasShardCount := mayHaveKeys && len(s.stream.Growths()) > 0
-	f.bytes = record.AppendUvarints(f.bytes, req.id, walShardID(s.stream.ID, s.index), uint64(s.announcedMove),
+	f.bytes = record.AppendUvarints(f.bytes, req.id, model.ShardID(s.stream.ID, s.index), uint64(s.announcedMove),
 		record.PackFlags(req.append != nil, newCaller, hasShardCount))
 	f.caller = caller
 	if newCaller {
@@ -391,7 +392,7 @@ func (ln *Lane) parseForwardFrame(d Directory, from NodeID, f *record.Decoder) (
 		switch {
 		case in.Shard == nil, publishes && in.Shard.stream == allowed:
 		case len(caller) > 0 && !d.Authorize(caller, in.Shard.stream, in.cache):
-			in.Outcome = Forbidden
+			in.Outcome = model.Forbidden
 		case publishes:
 			allowed = in.Shard.stream
 		}
@@ -412,31 +413,31 @@ func (ln *Lane) parseForwardFrame(d Directory, from NodeID, f *record.Decoder) (
 // resolveForwarded returns the shard that a forwarded request names, or nil and the outcome with which to
 // reject the request. If the sender knows of a later move or growth, it waits for the catalog. Responding with
 // Moved instead would let the following requests overtake this request once the catalog has caught up.
-func (ln *Lane) resolveForwarded(d Directory, id uint64, senderLastMove, senderShards uint32) (*Shard, Outcome) {
-	s, outcome := d.Shard(id/MaxShards, uint32(id%MaxShards))
+func (ln *Lane) resolveForwarded(d Directory, id uint64, senderLastMove, senderShards uint32) (*Shard, model.Outcome) {
+	s, outcome := d.Shard(id/model.MaxShards, uint32(id%model.MaxShards))
 	if s == nil {
 		return nil, outcome
 	}
 	if stream := s.stream; stream.ShardCount() < senderShards {
 		if !d.AwaitCatalog(func() bool { return stream.ShardCount() >= senderShards || stream.Deleted() }) {
-			return nil, NoLeader
+			return nil, model.NoLeader
 		}
 		s = s.Current()
 	}
 	if s.lastMove.Load() < senderLastMove {
 		behind := s
 		if !d.AwaitCatalog(func() bool { return behind.hasEndedMove(senderLastMove) }) {
-			return nil, NoLeader
+			return nil, model.NoLeader
 		}
 		s = s.Current()
 	}
 	switch {
 	case s.stream.Deleted():
-		return nil, StreamDeleted
+		return nil, model.StreamDeleted
 	case s.Placement().Generation > senderLastMove:
-		return nil, Moved
+		return nil, model.Moved
 	}
-	return s, Pending
+	return s, model.Pending
 }
 
 // Run implements core.Task. It submits the request and the rest of its frame to their shards.
@@ -448,11 +449,11 @@ func (in *inboundRequest) Run(l *core.Loop) {
 		}
 		switch ln := in.lane; {
 		case ln.role != leading || ln.term != term:
-			in.respond(l, &CacheRequest{Outcome: NotLeader})
-		case in.Outcome != Pending:
+			in.respond(l, &CacheRequest{Outcome: model.NotLeader})
+		case in.Outcome != model.Pending:
 			in.respond(l, &CacheRequest{Outcome: in.Outcome})
 		case in.Shard.rejectsForwarded(in.senderLastMove):
-			in.respond(l, &CacheRequest{Outcome: Moved})
+			in.respond(l, &CacheRequest{Outcome: model.Moved})
 		case in.cache != nil:
 			in.Shard.SubmitCache(l, in.cache)
 		default:
@@ -514,12 +515,12 @@ func (h *Host) sendResponses() {
 func (ln *Lane) onResponses(l *core.Loop, from NodeID, frame []byte) {
 	at := 0 // search position; responses arrive almost in request order
 	for f := record.NewDecoder(frame); len(f.Rest()) > 0 && from == ln.forwardTarget.Node && ln.dispatchedCount > 0; {
-		number, o, current, expected := f.Uvarint(), Outcome(f.Uvarint()), f.Offset(), f.Uvarint()
+		number, o, current, expected := f.Uvarint(), model.Outcome(f.Uvarint()), f.Offset(), f.Uvarint()
 		size, sum := int(f.Uvarint()), int64(f.Uvarint())
 		var applied, found bool
 		f.UnpackFlags(&applied, &found)
 		result := f.Bytes()
-		if f.Failed() || int(o) >= len(outcomeNames) {
+		if f.Failed() || int(o) >= model.NumOutcomes {
 			return // a malformed response is ignored, and its request times out
 		}
 		for looked := 0; looked < ln.dispatchedCount && ln.outboundRequests[at].id != number; looked++ {
@@ -527,13 +528,13 @@ func (ln *Lane) onResponses(l *core.Loop, from NodeID, frame []byte) {
 		}
 		switch req := &ln.outboundRequests[at]; {
 		case req.id != number || number == 0: // the request was abandoned
-		case o == Moved:
+		case o == model.Moved:
 			req.id = 0
 			req.shard.pausedUntil = l.Now() + movedPause
 			ln.park(l, req.shard)
-		case o == NotLeader || o == LeaderLost:
+		case o == model.NotLeader || o == model.LeaderLost:
 			req.id = 0
-			req.maybeApplied = req.maybeApplied || o == LeaderLost
+			req.maybeApplied = req.maybeApplied || o == model.LeaderLost
 			ln.needsResend = true
 			ln.lastEndedTerm = max(ln.lastEndedTerm, ln.forwardTarget.Term)
 			if ln.Route() == ln.forwardTarget {

@@ -3,6 +3,7 @@ package shard
 import (
 	"context"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/core"
 	"felix/wal/record"
@@ -53,7 +54,7 @@ func (s *Shard) handleConfigureRPC(ctx context.Context, r *GroupRequest) (*Group
 			return nil, ctx.Err()
 		}
 	}
-	if setup.seek.Outcome != Succeeded {
+	if setup.seek.Outcome != model.Succeeded {
 		return &setup.seek, nil
 	}
 	setup.configure.Applied = setup.seek.Applied
@@ -68,12 +69,12 @@ type groupSetup struct {
 
 // Run implements core.Task.
 func (u *groupSetup) Run(l *core.Loop) {
-	u.seek.Outcome, u.configure.Outcome = Pending, Pending
+	u.seek.Outcome, u.configure.Outcome = model.Pending, model.Pending
 	switch s := u.seek.shard; {
 	case s.deleted:
-		u.Serve(l, StreamDeleted)
+		u.Serve(l, model.StreamDeleted)
 	case !s.ServedLocally():
-		u.Serve(l, NotLeader)
+		u.Serve(l, model.NotLeader)
 	default:
 		s.ensureChangelog().submit(l, u)
 	}
@@ -87,11 +88,11 @@ func (u *groupSetup) SpaceNeeded() (bytes int, mayUseReserve bool) {
 }
 
 // Serve implements changelogRequest.
-func (u *groupSetup) Serve(l *core.Loop, o Outcome) {
+func (u *groupSetup) Serve(l *core.Loop, o model.Outcome) {
 	(*groupCall)(&u.seek).Serve(l, o)
-	if u.seek.Outcome != Succeeded {
+	if u.seek.Outcome != model.Succeeded {
 		u.configure.finish(l, u.seek.Outcome)
 		return
 	}
-	(*groupCall)(&u.configure).Serve(l, Pending)
+	(*groupCall)(&u.configure).Serve(l, model.Pending)
 }

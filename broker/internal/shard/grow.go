@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 )
@@ -12,21 +13,9 @@ import (
 // this index or a higher index were added later. Any goroutine may call it.
 func (s *Stream) InitialShardCount() uint32 { return cmp.Or(s.Config.InitialShards, s.Config.Shards) }
 
-// MaxGrowths is the number of growths that a stream remembers. It limits the work per record of a
-// key-ordered group, which does not order records across earlier growths.
-const MaxGrowths = 32
-
-// A Growth records one increase of a stream's shard count. The catalog stores it as JSON.
-type Growth struct {
-	FromShards uint32 `json:"from_shards"`
-	ToShards   uint32 `json:"to_shards"`
-	// UnusedTimeMicros lets the catalogs in backups of formats 5 and 6 be decoded.
-	UnusedTimeMicros int64 `json:"time_micros,omitzero"`
-}
-
 // Growths returns the latest MaxGrowths growths of the stream, oldest first. Any goroutine may call it.
 // The caller must not modify the slice.
-func (s *Stream) Growths() []Growth {
+func (s *Stream) Growths() []model.Growth {
 	if growths := s.growths.Load(); growths != nil {
 		return *growths
 	}
@@ -34,7 +23,7 @@ func (s *Stream) Growths() []Growth {
 }
 
 // SetGrowths replaces the result of Growths. It must be called before the shards are added.
-func (s *Stream) SetGrowths(growths []Growth) {
+func (s *Stream) SetGrowths(growths []model.Growth) {
 	if len(growths) > 0 {
 		s.growths.Store(&growths)
 	}
@@ -47,9 +36,9 @@ func (s *Stream) Grow(hosts []*Host, lanes []uint64, count uint32) {
 	for i := len(shards); i < int(count); i++ {
 		if s.Config.Durable {
 			ln := FindLane(hosts, lanes[i])
-			shards = append(shards, s.openShard(i, ln.host, ln, Placement{}))
+			shards = append(shards, s.openShard(i, ln.host, ln, model.Placement{}))
 		} else {
-			shards = append(shards, s.openShard(i, hosts[AssignRoundRobin(s.ID, i, len(hosts))], nil, Placement{}))
+			shards = append(shards, s.openShard(i, hosts[AssignRoundRobin(s.ID, i, len(hosts))], nil, model.Placement{}))
 		}
 		shards[i].loaded = true
 	}
@@ -62,7 +51,7 @@ func (s *Stream) Grow(hosts []*Host, lanes []uint64, count uint32) {
 func (s *Stream) GrowInCluster(addedLanes []*Lane, creationTerms []wal.Term) {
 	shards := slices.Clone(s.Shards())
 	for i, ln := range addedLanes {
-		shard := s.openShard(len(shards), ln.host, ln, Placement{})
+		shard := s.openShard(len(shards), ln.host, ln, model.Placement{})
 		shard.notServing.Store(true)
 		if i < len(creationTerms) {
 			shard.creationTerm = creationTerms[i]

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
@@ -13,10 +14,6 @@ import (
 
 // This file locates the growths of a stream in the log of each shard. See "Added shards" in the package
 // documentation.
-
-// slotGrowthMarks holds the result of growthState.encode. Its offset is growthState.version. The number is
-// part of the on-disk format.
-const slotGrowthMarks = 255
 
 // A growthPhase tells whether a shard still expects records that were routed by the shard count from before
 // a growth; see queue_handover.go. The numbers are part of the on-disk format.
@@ -62,7 +59,7 @@ func (s *Shard) ensureGrowthState() *growthState {
 }
 
 // markOf returns the mark of a growth. ok is false if the shard has not marked it yet.
-func (s *Shard) markOf(growth Growth) (mark growthMark, ok bool) {
+func (s *Shard) markOf(growth model.Growth) (mark growthMark, ok bool) {
 	if s.index >= growth.FromShards {
 		return growthMark{phase: phaseFinal}, true // The shard has no record from before the growth.
 	}
@@ -97,7 +94,7 @@ func (s *Shard) markGrowth(l *core.Loop) error {
 	if _, ok := s.latestMark(); !ok {
 		g := s.ensureGrowthState()
 		mark := growthMark{shards: s.stream.keyHistory().shardCount(), grown: s.appended, since: l.Now()}
-		g.marks = append(g.marks[max(len(g.marks)+1-MaxGrowths, 0):], mark)
+		g.marks = append(g.marks[max(len(g.marks)+1-model.MaxGrowths, 0):], mark)
 		g.isUnsaved = true
 	}
 	g := s.growth
@@ -110,7 +107,7 @@ func (s *Shard) markGrowth(l *core.Loop) error {
 		}
 		ln := s.log.lane
 		b := wal.Batch{
-			Kind: wal.KindSnapshotSlot, Slot: slotGrowthMarks, Shard: s.log.id, Base: g.version + 1, Records: g.encode(),
+			Kind: wal.KindSnapshotSlot, Slot: model.SlotGrowthMarks, Shard: s.log.id, Base: g.version + 1, Records: g.encode(),
 		}
 		if _, err := ln.Log().Append(&b, wal.None, ln.completionToken(s, tokenNoWaiter)); err != nil {
 			return err
@@ -194,7 +191,7 @@ func (g *growthState) rollBack(committed record.Offset) {
 	g.isUnsaved = true // the last write may not be committed
 }
 
-// encode returns the value of slotGrowthMarks. It consists of uvarints: flags(has recent seek), and then the
+// encode returns the value of SlotGrowthMarks. It consists of uvarints: flags(has recent seek), and then the
 // shard count, the phase and the two offsets of each mark.
 func (g *growthState) encode() []byte {
 	value := record.AppendUvarints(nil, record.PackFlags(g.hasRecentSeek))
@@ -204,11 +201,11 @@ func (g *growthState) encode() []byte {
 	return value
 }
 
-// applyGrowthMarks applies a value of slotGrowthMarks. After an error, the shard is unchanged.
+// applyGrowthMarks applies a value of SlotGrowthMarks. After an error, the shard is unchanged.
 func (s *Shard) applyGrowthMarks(value []byte, version record.Offset) error {
 	g, f := &growthState{version: version}, record.NewDecoder(value)
 	f.UnpackFlags(&g.hasRecentSeek)
-	for len(f.Rest()) > 0 && len(g.marks) < MaxGrowths {
+	for len(f.Rest()) > 0 && len(g.marks) < model.MaxGrowths {
 		m := growthMark{shards: uint32(f.Uvarint()), phase: growthPhase(f.Uvarint()), grown: f.Offset(), final: f.Offset()}
 		g.marks = append(g.marks, m)
 	}
@@ -222,10 +219,10 @@ func (s *Shard) applyGrowthMarks(value []byte, version record.Offset) error {
 // loadGrowthMarks restores the marks of a durable shard. If they are unreadable, it logs a warning, and the
 // shard marks the growths again at its end.
 func (s *Shard) loadGrowthMarks(state wal.ShardState, r restorer) {
-	if !slices.Contains(state.Slots, slotGrowthMarks) {
+	if !slices.Contains(state.Slots, model.SlotGrowthMarks) {
 		return
 	}
-	value, version, found, err := r.log.ReadSnapshotSlotOffCore(s.log.id, slotGrowthMarks)
+	value, version, found, err := r.log.ReadSnapshotSlotOffCore(s.log.id, model.SlotGrowthMarks)
 	if found {
 		r.applyChange(func() { err = s.applyGrowthMarks(value, version) })
 	}

@@ -10,6 +10,7 @@ import (
 
 	"go.uber.org/goleak"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
 	"felix/netio/flow"
@@ -41,7 +42,7 @@ type fakeCatalog struct {
 
 type catalogEntry struct {
 	id      uint64
-	cfg     StreamConfig
+	cfg     model.StreamConfig
 	lanes   []uint64
 	deleted bool
 }
@@ -77,7 +78,7 @@ func newBroker(t testing.TB, o options) *broker {
 }
 
 // stream returns the stream named in cfg, creating it if necessary.
-func (b *broker) stream(cfg StreamConfig) *Stream {
+func (b *broker) stream(cfg model.StreamConfig) *Stream {
 	b.t.Helper()
 	if b.catalog == nil {
 		b.catalog = &fakeCatalog{}

@@ -10,6 +10,7 @@ import (
 
 	"felix/broker/internal/cache"
 	"felix/broker/internal/clocks"
+	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/quota"
 	"felix/core"
@@ -48,7 +49,7 @@ type HostConfig struct {
 	MaxProducersPerShard, MaxProducers int
 	// LogRetention supplies the defaults for zero fields in the retention of durable streams. A
 	// zero field sets no limit.
-	LogRetention Retention
+	LogRetention model.Retention
 	// Groups limits the consumer groups of durable streams.
 	Groups GroupLimits
 	// PurgeAfter is the time within which a changelog is trimmed past a value, key or dead letter
@@ -62,7 +63,7 @@ type HostConfig struct {
 // hostLimits holds the current values of HostConfig.LogRetention and HostConfig.Groups, which can
 // be reloaded.
 type hostLimits struct {
-	retention Retention
+	retention model.Retention
 	groups    GroupLimits
 }
 
@@ -196,7 +197,7 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 // SetLimitsOffCore replaces HostConfig.LogRetention and HostConfig.Groups. groups.MaxAttempts must
 // not change. Idle shards that had no retention limit see the new limit only after
 // Stream.ScheduleRetention.
-func (h *Host) SetLimitsOffCore(retention Retention, groups GroupLimits) {
+func (h *Host) SetLimitsOffCore(retention model.Retention, groups GroupLimits) {
 	h.limits.Store(&hostLimits{retention, groups.WithDefaults()})
 }
 

@@ -6,6 +6,7 @@ import (
 	"math"
 	"slices"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal/record"
 )
@@ -46,21 +47,21 @@ var _ stateMachine = (*idempotentWriteTable)(nil)
 
 // checkSequence returns Appended if sequence is the writer's next sequence number. For a retry of
 // the last write it returns Duplicate and the saved result. Any other outcome is a rejection.
-func (ws *idempotentWriteTable) checkSequence(id, sequence, digest uint64) (w writeResult, expected uint64, o Outcome) {
+func (ws *idempotentWriteTable) checkSequence(id, sequence, digest uint64) (w writeResult, expected uint64, o model.Outcome) {
 	p := ws.byID[id]
 	switch {
 	case p == nil && sequence == 0, p != nil && sequence == p.nextSequence:
-		return w, sequence, Appended
+		return w, sequence, model.Appended
 	case p == nil:
-		return w, 0, UnknownProducer
+		return w, 0, model.UnknownProducer
 	case sequence > p.nextSequence:
-		return w, p.nextSequence, SequenceGap
+		return w, p.nextSequence, model.SequenceGap
 	case sequence+1 < p.nextSequence:
-		return w, p.nextSequence, SequenceExpired
+		return w, p.nextSequence, model.SequenceExpired
 	case p.lastWrite.digest != digest:
-		return w, p.nextSequence, SequenceReused
+		return w, p.nextSequence, model.SequenceReused
 	}
-	return p.lastWrite, p.nextSequence, Duplicate
+	return p.lastWrite, p.nextSequence, model.Duplicate
 }
 
 // writeResultBytes is the encoded size of a writeResult in a changelog or checkpoint. The layout is

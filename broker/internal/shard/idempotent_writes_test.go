@@ -5,6 +5,7 @@ import (
 	"math"
 	"testing"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 )
@@ -14,9 +15,9 @@ import (
 func TestIdempotentWritesApplyOnce(t *testing.T) {
 	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}, wal: wal.Options{SegmentBytes: 1 << 20}}
 	b := openBroker(t, options{}, d)
-	cache := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true}).Shards()[0]
-	events := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
-	memory := b.stream(StreamConfig{Name: "m", Kind: KindCache}).Shards()[0]
+	cache := b.stream(model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true}).Shards()[0]
+	events := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	memory := b.stream(model.StreamConfig{Name: "m", Kind: model.KindCache}).Shards()[0]
 	first := b.put(cache, "k", "v", 0)
 
 	writes := []CacheRequest{
@@ -48,8 +49,8 @@ func TestIdempotentWritesApplyOnce(t *testing.T) {
 		a := payloads(fmt.Sprint("event ", i))
 		a.Idempotent, a.ProducerID, a.Commit = true, uint64(100+i), &commits[i]
 		b.publish(events, a)
-		if a.Outcome == Duplicate {
-			a.Outcome = Appended
+		if a.Outcome == model.Duplicate {
+			a.Outcome = model.Appended
 		}
 		return fmt.Sprintln(a.Outcome, a.BaseOffset)
 	}
@@ -85,18 +86,18 @@ func TestIdempotentWritesApplyOnce(t *testing.T) {
 
 	other := writes[0]
 	other.Key, other.Idempotent, other.ProducerID = []byte("other"), true, 0
-	check(t, "another write under a number", b.doCache(cache, &other).Outcome, SequenceReused)
+	check(t, "another write under a number", b.doCache(cache, &other).Outcome, model.SequenceReused)
 	other.Sequence = 2
-	check(t, "a number that is ahead", b.doCache(cache, &other).Outcome, SequenceGap)
+	check(t, "a number that is ahead", b.doCache(cache, &other).Outcome, model.SequenceGap)
 	check(t, "the next number", other.ExpectedSequence, 1)
 	other.ProducerID = 77
-	check(t, "a writer who is not known", b.doCache(cache, &other).Outcome, UnknownProducer)
+	check(t, "a writer who is not known", b.doCache(cache, &other).Outcome, model.UnknownProducer)
 	other.ProducerID, other.Sequence = 0, 1
-	check(t, "the next write", b.doCache(cache, &other).Outcome, Succeeded)
+	check(t, "the next write", b.doCache(cache, &other).Outcome, model.Succeeded)
 	writes[0] = CacheRequest{Op: PutValue, Key: []byte("k")}
 	other = writes[0]
 	other.Key, other.Idempotent = []byte("k"), true
-	check(t, "one before the last", b.doCache(cache, &other).Outcome, SequenceExpired)
+	check(t, "one before the last", b.doCache(cache, &other).Outcome, model.SequenceExpired)
 	delete(want, "c 0")
 	delete(want, "m 0")
 
@@ -104,8 +105,8 @@ func TestIdempotentWritesApplyOnce(t *testing.T) {
 		b.close()
 		b = openBroker(t, options{}, d)
 		check(t, "warnings", fmt.Sprint(b.warnings), "[]")
-		cache, events, memory = b.stream(StreamConfig{Name: "c"}).Shards()[0], b.stream(StreamConfig{Name: "s"}).Shards()[0],
-			b.stream(StreamConfig{Name: "m"}).Shards()[0]
+		cache, events, memory = b.stream(model.StreamConfig{Name: "c"}).Shards()[0], b.stream(model.StreamConfig{Name: "s"}).Shards()[0],
+			b.stream(model.StreamConfig{Name: "m"}).Shards()[0]
 	}
 	reopen()
 	submit("after a restart")

@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"felix/broker/internal/cache"
+	"felix/broker/internal/model"
 	"felix/fanout"
 	"felix/wal"
 	"felix/wal/record"
@@ -110,7 +111,7 @@ func (s *Shard) logContents() wal.ShardContents {
 		if err != nil || len(page) == 0 {
 			return c // the record is corrupt or has just been trimmed
 		}
-		first = &Record{Offset: c.Start, AppendMicros: page[0].AppendMicros}
+		first = &model.Record{Offset: c.Start, AppendMicros: page[0].AppendMicros}
 		s.log.oldestRecord.Store(first)
 	}
 	c.FirstTimeMicros = first.AppendMicros

@@ -5,6 +5,7 @@ import (
 	"sync"
 	"testing"
 
+	"felix/broker/internal/model"
 	"felix/core"
 )
 
@@ -22,7 +23,7 @@ func (c waitHook) Done() <-chan struct{} {
 // The destination of a move has no groups until it starts to serve the shard.
 func TestGroupsOfAShardThatStartsServingDuringTheList(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
-	stream := b.stream(StreamConfig{Name: "s", Durable: true})
+	stream := b.stream(model.StreamConfig{Name: "s", Durable: true})
 	s := stream.Shards()[0]
 	b.must(s, GroupRequest{Op: GroupConfigure})
 	var groups *consumerGroups

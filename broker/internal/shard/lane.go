@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
@@ -221,7 +222,7 @@ func (ln *Lane) OnDurable(id uint64, upTo record.Offset, token uint64, err error
 	}
 	slot := token >> tokenKindBits
 	s := ln.shardsByTokenIndex[slot]
-	if s == nil || s.log.id != id&^ChangelogIDBit {
+	if s == nil || s.log.id != id&^model.ChangelogIDBit {
 		panic(fmt.Sprintf("BUG: shard: completion for shard %d in lane %d does not match slot %d", id, ln.id, slot))
 	}
 	switch kind := token & (1<<tokenKindBits - 1); kind {
@@ -299,13 +300,13 @@ func (ln *Lane) deleteShards(l *core.Loop) (progress int) {
 		s := ln.pendingDeletes[0]
 		err := error(nil)
 		_, known := ln.Log().End(s.log.id)
-		_, side := ln.Log().End(s.log.id | ChangelogIDBit)
+		_, side := ln.Log().End(s.log.id | model.ChangelogIDBit)
 		if side {
 			kind := tokenDelete
 			if known {
 				kind = tokenNoWaiter // the shard's own deletion follows and completes the purge
 			}
-			err = ln.Log().Delete(s.log.id|ChangelogIDBit, wal.OnCommit, ln.completionToken(s, kind))
+			err = ln.Log().Delete(s.log.id|model.ChangelogIDBit, wal.OnCommit, ln.completionToken(s, kind))
 		}
 		if known && err == nil {
 			err = ln.Log().Delete(s.log.id, wal.OnCommit, ln.completionToken(s, tokenDelete))

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal"
@@ -154,10 +155,10 @@ func TestLaneFailure(t *testing.T) {
 	disk := faultfs.New(64 << 20)
 	d := durable{dir: "d", streams: &fakeCatalog{}, wal: wal.Options{FS: disk}}
 	b := openBroker(t, options{}, d)
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	sub := &fanout.Subscription{Policy: fanout.CatchUp}
 	b.on(s, func(l *core.Loop) { subscribe(t, l, s, sub, record.StartLatest) })
-	check(t, "outcome", b.publish(s, &Append{Records: records(0, 2), RecordCount: 2}).Outcome, Appended)
+	check(t, "outcome", b.publish(s, &Append{Records: records(0, 2), RecordCount: 2}).Outcome, model.Appended)
 	disk.InjectFaults(func(op faultfs.Op) error {
 		if op.Kind == faultfs.OpSync {
 			return syscall.EIO
@@ -165,12 +166,12 @@ func TestLaneFailure(t *testing.T) {
 		return nil
 	})
 	idem := &Append{Records: records(2, 1), RecordCount: 1, Idempotent: true, ProducerID: 3}
-	check(t, "outcome", b.publish(s, idem).Outcome, OutcomeUnknown)
-	check(t, "outcome of the same again", b.publish(s, idem).Outcome, OutcomeUnknown)
-	check(t, "outcome after", b.publish(s, &Append{Records: records(3, 1), RecordCount: 1}).Outcome, StorageFailed)
+	check(t, "outcome", b.publish(s, idem).Outcome, model.OutcomeUnknown)
+	check(t, "outcome of the same again", b.publish(s, idem).Outcome, model.OutcomeUnknown)
+	check(t, "outcome after", b.publish(s, &Append{Records: records(3, 1), RecordCount: 1}).Outcome, model.StorageFailed)
 	idem2 := &Append{Records: records(3, 1), RecordCount: 1, Idempotent: true, ProducerID: 3, Sequence: 1}
-	check(t, "outcome after", b.publish(s, idem2).Outcome, StorageFailed)
-	check(t, "outcome after, not remembered", b.publish(s, idem2).Outcome, StorageFailed)
+	check(t, "outcome after", b.publish(s, idem2).Outcome, model.StorageFailed)
+	check(t, "outcome after, not remembered", b.publish(s, idem2).Outcome, model.StorageFailed)
 	b.on(s, func(*core.Loop) {
 		_, end := s.Bounds()
 		check(t, "end", end, 2)
@@ -184,9 +185,9 @@ func TestLaneFailure(t *testing.T) {
 	disk.InjectFaults(nil)
 	d.wal.FS = disk.CrashProcess()
 	b = openBroker(t, options{}, d)
-	s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s = b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	a := b.publish(s, &Append{Records: records(0, 1), RecordCount: 1})
-	check(t, "outcome after the restart", a.Outcome, Appended)
+	check(t, "outcome after the restart", a.Outcome, model.Appended)
 	if a.BaseOffset < 2 {
 		t.Fatalf("offset %d again", a.BaseOffset)
 	}
@@ -196,24 +197,24 @@ func TestFullDisk(t *testing.T) {
 	disk := faultfs.New(16 << 20)
 	d := durable{dir: "d", streams: &fakeCatalog{}, wal: wal.Options{FS: disk, SegmentBytes: 1 << 20, ReserveBytes: 1 << 20}}
 	b := openBroker(t, options{}, d)
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	payload := func() *Append { return &Append{Records: record.Append(nil, make([]byte, 100<<10)), RecordCount: 1} }
-	check(t, "outcome", b.publish(s, payload()).Outcome, Appended)
+	check(t, "outcome", b.publish(s, payload()).Outcome, model.Appended)
 	free, _ := disk.FreeBytes("d")
 	disk.ConsumeSpace(free)
-	n, outcome := record.Offset(1), Appended
-	for outcome == Appended && n < 1000 {
+	n, outcome := record.Offset(1), model.Appended
+	for outcome == model.Appended && n < 1000 {
 		a := payload()
 		a.Idempotent, a.ProducerID, a.Sequence = true, 1, uint64(n-1)
-		if outcome = b.publish(s, a).Outcome; outcome == Appended {
+		if outcome = b.publish(s, a).Outcome; outcome == model.Appended {
 			check(t, "base", a.BaseOffset, n)
 			n++
 		}
 	}
-	check(t, "outcome on a full disk", outcome, DiskFull)
+	check(t, "outcome on a full disk", outcome, model.DiskFull)
 	a := payload()
 	a.Idempotent, a.ProducerID, a.Sequence = true, 1, uint64(n-1)
-	check(t, "outcome on a full disk", b.publish(s, a).Outcome, DiskFull)
+	check(t, "outcome on a full disk", b.publish(s, a).Outcome, model.DiskFull)
 	check(t, "full", s.log.lane.Log().StatsOffCore().IsDiskFull, true)
 	b.eventually(s, "retention makes room, also without a snapshot of the producers", func(l *core.Loop) bool {
 		_ = s.advanceStartOffset(l, n-1, wal.Periodic)
@@ -221,18 +222,18 @@ func TestFullDisk(t *testing.T) {
 	})
 	disk.ConsumeSpace(-free)
 	deadline := time.Now().Add(30 * time.Second)
-	for outcome = DiskFull; outcome == DiskFull; {
+	for outcome = model.DiskFull; outcome == model.DiskFull; {
 		a := payload()
 		a.Idempotent, a.ProducerID, a.Sequence = true, 1, uint64(n-1)
 		outcome = b.publish(s, a).Outcome
 		if time.Now().After(deadline) {
 			t.Fatal("not resumed within 30 s")
 		}
-		if outcome == Appended {
+		if outcome == model.Appended {
 			check(t, "base", a.BaseOffset, n)
 		}
 	}
-	check(t, "outcome with room again", outcome, Appended)
+	check(t, "outcome with room again", outcome, model.Appended)
 	b.eventually(s, "no longer full", func(*core.Loop) bool { return !s.log.lane.Log().StatsOffCore().IsDiskFull })
 }
 
@@ -258,7 +259,7 @@ func TestBusyLaneHoldsAppendsInOrder(t *testing.T) {
 	d := durable{dir: t.TempDir(), wal: wal.Options{MaxGroupBytes: 4 << 10, GroupBuffers: 2}}
 	gate := stuck(&d.wal)
 	b := openBroker(t, options{host: HostConfig{MaxBlockedRequests: 20}}, d)
-	stream := b.stream(StreamConfig{Name: "s", Durable: true, Shards: 2})
+	stream := b.stream(model.StreamConfig{Name: "s", Durable: true, Shards: 2})
 	one, two := stream.Shards()[0], stream.Shards()[1]
 	done := make(completion, 100)
 	refused := 0
@@ -271,14 +272,14 @@ func TestBusyLaneHoldsAppendsInOrder(t *testing.T) {
 		check(t, "held", two.Stats().BlockedAppends, 20)
 	})
 	for len(done) > 0 {
-		check(t, "outcome before anything is written", (<-done).Outcome, Overloaded)
+		check(t, "outcome before anything is written", (<-done).Outcome, model.Overloaded)
 		refused++
 	}
 	close(gate)
 	next := map[*Shard]record.Offset{}
 	for range 80 - refused {
 		a := b.wait(done)
-		check(t, "outcome", a.Outcome, Appended)
+		check(t, "outcome", a.Outcome, model.Appended)
 		check(t, "base", a.BaseOffset, next[a.Shard])
 		next[a.Shard]++
 	}
@@ -293,7 +294,7 @@ func TestDeletedDurableStream(t *testing.T) {
 	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}, wal: wal.Options{MaxGroupBytes: 4 << 10, GroupBuffers: 2}}
 	gate := stuck(&d.wal)
 	b := openBroker(t, options{}, d)
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	done := make(completion, 100)
 	b.on(s, func(l *core.Loop) {
 		for range 40 {
@@ -303,7 +304,7 @@ func TestDeletedDurableStream(t *testing.T) {
 	b.delete("s")
 	check(t, "responses", len(done), 40)
 	for range 40 {
-		check(t, "outcome", (<-done).Outcome, StreamDeleted)
+		check(t, "outcome", (<-done).Outcome, model.StreamDeleted)
 	}
 	close(gate)
 	b.eventually(s, "deleted in the lane", func(*core.Loop) bool { return s.stream.unpurgedShards.Load() == 0 })

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
@@ -57,7 +58,7 @@ func (w *laneWrite) delete(id uint64) error {
 // queueWrite schedules w, or fails it with ErrNotLeader. The callers limit the number of writes.
 func (ln *Lane) queueWrite(l *core.Loop, w *laneWrite) {
 	if ln.role > leading {
-		w.done(l, ErrNotLeader)
+		w.done(l, model.ErrNotLeader)
 		return
 	}
 	w.lane = ln
@@ -130,7 +131,7 @@ func (ln *Lane) failWrites(l *core.Loop) {
 	writes := ln.writes
 	ln.writes = nil
 	for _, w := range writes {
-		w.done(l, ErrNotLeader)
+		w.done(l, model.ErrNotLeader)
 	}
 }
 

@@ -2,13 +2,13 @@ package shard
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
 	"maps"
 	"slices"
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
 	"felix/replicate"
@@ -51,7 +51,7 @@ type clusterState struct {
 	lastEndedTerm      wal.Term      // the newest term whose leader is known to have stopped serving
 	steppedDownAt      time.Duration // loop time of the last stepDown
 	// uncommittedOutcome is the outcome for requests that were uncommitted at the last step-down.
-	uncommittedOutcome Outcome
+	uncommittedOutcome model.Outcome
 
 	unloadedShards     []*Shard // durable shards whose state has yet to be loaded from the log
 	loadWarnings       []string // sorted warnings of the previous load, which are already logged
@@ -95,7 +95,7 @@ func (ln *Lane) stepRaft(l *core.Loop) (progress int) {
 		ln.stepDown(l)
 	}
 	if ln.role == steppingDown && (ended || l.Now()-ln.steppedDownAt > stepDownTimeout) {
-		ln.becomeFollower(l, LeaderLost)
+		ln.becomeFollower(l, model.LeaderLost)
 	}
 	ln.loadShards()
 	ready := ln.inSync && !ln.mustNotServe && len(ln.unloadedShards) == 0
@@ -130,8 +130,8 @@ func (ln *Lane) becomeLeader(l *core.Loop, term wal.Term) {
 	// The previous leader may have failed before it deleted the shards of a deleted stream, or a copy that
 	// a move has left behind.
 	for _, t := range ln.Log().SnapshotOffCore().Shards {
-		id := t.ID &^ ChangelogIDBit
-		streamID, index, generation := ParseStorageID(id)
+		id := t.ID &^ model.ChangelogIDBit
+		streamID, index, generation := model.ParseStorageID(id)
 		switch stream := ln.host.peers.Stream(streamID); {
 		case stream == nil:
 		case stream.Deleted() && ln.shards[id] != nil: // the shard deletes its log when it is closed
@@ -172,10 +172,10 @@ func (s *Shard) startServing(l *core.Loop) {
 		s.watermarks = watermarks{first, first, first}
 		s.ring.Init(s.host.fanoutState, &s.topic, first)
 	} else {
-		if t, _ := ln.Log().ShardSnapshotOffCore(s.log.id); s.stream.Config.Kind != KindCache {
+		if t, _ := ln.Log().ShardSnapshotOffCore(s.log.id); s.stream.Config.Kind != model.KindCache {
 			s.setBounds(t.Start, t.End)
 			s.ring.Init(s.host.fanoutState, nil, s.appended)
-			_, isMarked := findSlot(t, slotHasDelays)
+			_, isMarked := model.FindSlot(t, model.SlotHasDelays)
 			s.log.hasDelays = s.log.hasDelays || isMarked
 			s.log.hasMarkedDelays = false
 		}
@@ -197,12 +197,12 @@ func (cl *changelog) resumeAsLeader(l *core.Loop) {
 		saved[r.Slot] = r.Offset
 	}
 	c := &cl.checkpoint
-	c.completeUpTo = saved[slotCheckpoint]
+	c.completeUpTo = saved[model.SlotCheckpoint]
 	c.nextPartition = 0
 	cl.startOffset = t.Start
 	cl.compaction.savedDeletionMicros = unknownDeletionTime // this node's last write may have been rolled back
 	for i := range c.partitions {
-		c.partitions[i].savedUpTo = max(c.completeUpTo, saved[slotFirstPartition+i])
+		c.partitions[i].savedUpTo = max(c.completeUpTo, saved[model.SlotFirstPartition+i])
 	}
 	cl.takeOverClock(l)
 	cl.resume(l)
@@ -225,7 +225,7 @@ func (ln *Lane) stepDown(l *core.Loop) {
 // becomeFollower completes a step-down and rolls the shards back to the committed state. outcome
 // applies to the uncommitted requests. If they are known not to have been committed, it is
 // NotLeader, and they are forwarded to the next leader in order. Otherwise it is LeaderLost.
-func (ln *Lane) becomeFollower(l *core.Loop, outcome Outcome) {
+func (ln *Lane) becomeFollower(l *core.Loop, outcome model.Outcome) {
 	if ln.role == following {
 		return
 	}
@@ -255,7 +255,7 @@ func (ln *Lane) becomeFollower(l *core.Loop, outcome Outcome) {
 
 // stopServing disconnects the shard's clients, discards its uncommitted state, and queues its
 // unfinished appends for the next leader.
-func (s *Shard) stopServing(l *core.Loop, outcome Outcome) {
+func (s *Shard) stopServing(l *core.Loop, outcome model.Outcome) {
 	ln := s.lane()
 	if cl := s.changelog; cl != nil && cl.lane != nil {
 		cl.discardUncommitted(l)
@@ -270,10 +270,10 @@ func (s *Shard) stopServing(l *core.Loop, outcome Outcome) {
 	} else {
 		for log.awaitingDisk.length > 0 {
 			a := log.awaitingDisk.pop()
-			if a.deferredOutcome == Appended && a.Idempotent && a.Commit == nil {
+			if a.deferredOutcome == model.Appended && a.Idempotent && a.Commit == nil {
 				s.producers.rollbackBatch(a)
 			}
-			ln.queueOutbound(l, outboundRequest{shard: s, append: a, maybeApplied: outcome != NotLeader})
+			ln.queueOutbound(l, outboundRequest{shard: s, append: a, maybeApplied: outcome != model.NotLeader})
 		}
 		s.rollBackIDs()
 		s.growth.rollBack(s.committed)
@@ -303,7 +303,7 @@ func (cl *changelog) discardUncommitted(l *core.Loop) {
 	cl.durableOffset = cl.committedOffset
 	cl.batchesInFlight = 0
 	cl.needsSync = false
-	cl.abortPending(l, NotLeader)
+	cl.abortPending(l, model.NotLeader)
 	cl.onUsed(l)
 }
 
@@ -326,11 +326,11 @@ func (ps *producerTable) rollbackBatch(a *Append) {
 }
 
 // abandonedOutcome returns the outcome of a change that the shard abandoned before it was committed.
-func (s *Shard) abandonedOutcome() Outcome {
+func (s *Shard) abandonedOutcome() model.Outcome {
 	if s.ServedLocally() {
-		return OutcomeUnknown
+		return model.OutcomeUnknown
 	}
-	return cmp.Or(s.lane().uncommittedOutcome, LeaderLost)
+	return cmp.Or(s.lane().uncommittedOutcome, model.LeaderLost)
 }
 
 // A pendingRead delays a response until a quorum has confirmed, by Raft's ReadIndex, that this node
@@ -385,7 +385,3 @@ func (ln *Lane) processPendingReads(l *core.Loop) (n int) {
 	ln.pendingReads = slices.Delete(ln.pendingReads, 0, n)
 	return n
 }
-
-// ErrNotLeader reports that this broker does not serve the shard, because another node leads its
-// lane or the lane has no leader.
-var ErrNotLeader = errors.New("this broker is not the shard's leader")

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal/record"
 )
@@ -13,10 +14,10 @@ import (
 // oneShard is a Directory that finds one shard and permits everything.
 type oneShard struct{ shard *Shard }
 
-func (oneShard) Lane(uint64) *Lane                             { return nil }
-func (d oneShard) Shard(uint64, uint32) (*Shard, Outcome)      { return d.shard, Pending }
-func (oneShard) AwaitCatalog(isReady func() bool) bool         { return isReady() }
-func (oneShard) Authorize([]byte, *Stream, *CacheRequest) bool { return true }
+func (oneShard) Lane(uint64) *Lane                              { return nil }
+func (d oneShard) Shard(uint64, uint32) (*Shard, model.Outcome) { return d.shard, model.Pending }
+func (oneShard) AwaitCatalog(isReady func() bool) bool          { return isReady() }
+func (oneShard) Authorize([]byte, *Stream, *CacheRequest) bool  { return true }
 
 func (oneShard) AuthorizeGroup(caller []byte, _ *Stream, _ string) bool {
 	return string(caller) != "mallory"
@@ -24,7 +25,7 @@ func (oneShard) AuthorizeGroup(caller []byte, _ *Stream, _ string) bool {
 
 func TestInvalidForwardedRequestsAreRejected(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	parse := func(isAppend bool, request []byte) error {
 		head := record.AppendUvarints(nil, 1, 1, s.ID(), 0, record.PackFlags(isAppend, false))
 		fields := record.NewDecoder(append(head, request...))
@@ -58,8 +59,8 @@ func TestInvalidForwardedRequestsAreRejected(t *testing.T) {
 
 func TestInvalidRemoteCallsAreRejected(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
-	stored := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
-	inMemory := b.stream(StreamConfig{Name: "m"}).Shards()[0]
+	stored := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	inMemory := b.stream(model.StreamConfig{Name: "m"}).Shards()[0]
 	endless := []GroupSettlement{{Op: GroupAck, From: 1}}
 	for i, test := range []struct {
 		shard *Shard
@@ -81,7 +82,7 @@ func TestInvalidRemoteCallsAreRejected(t *testing.T) {
 // Every record of a page carries the key of its batch, also in the response to another broker.
 func TestPageCountsTheBatchKeyForEachRecord(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	const count = 1000
 	b.publish(s, &Append{
 		Records: bytes.Repeat(record.AppendWithAttributes(nil, "", false, nil, nil), count), RecordCount: count,
@@ -109,7 +110,7 @@ func TestPageCountsTheBatchKeyForEachRecord(t *testing.T) {
 func TestDeadLetteringHoldsFewRecordsAtATime(t *testing.T) {
 	const records = 6
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	for range records {
 		b.publish(s, payloads(strings.Repeat("x", maxUncommittedDeadLetterBytes/2)))
 		b.must(s, GroupRequest{MaxRecords: 1}).Release()
@@ -122,14 +123,14 @@ func TestDeadLetteringHoldsFewRecordsAtATime(t *testing.T) {
 		check(t, "waiting requests", len(s.host.deadLetterQueues[s.tenant].waiting), records-maxDeadLetterReads)
 	})
 	for range records {
-		check(t, "outcome", b.waitGroup(done).Outcome, Succeeded)
+		check(t, "outcome", b.waitGroup(done).Outcome, model.Succeeded)
 	}
 	b.on(s, func(*core.Loop) { check(t, "queues", len(s.host.deadLetterQueues), 0) })
 }
 
 func TestDeadLetterRequestsDoNotKeepTheirRecords(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	b.publish(s, payloads(strings.Repeat("x", 1<<20), strings.Repeat("y", 1<<20)))
 	b.must(s, GroupRequest{MaxRecords: 2}).Release()
 	if r := b.must(s, GroupRequest{Op: GroupDeadLetter}); r.deadRecord != nil {
@@ -146,14 +147,14 @@ func TestDeadLetterRequestsDoNotKeepTheirRecords(t *testing.T) {
 		s.groups.submitDeadLetter(l, r)
 		side.blockedRequests = nil
 	})
-	if len(done) == 0 || r.Outcome != Overloaded || r.deadRecord != nil {
+	if len(done) == 0 || r.Outcome != model.Overloaded || r.deadRecord != nil {
 		t.Errorf("the outcome is %v, want overloaded", r.Outcome)
 	}
 }
 
 func TestCompactorForgetsDeletedStreamsAtOnce(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
-	stream := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true})
+	stream := b.stream(model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true})
 	s := stream.Shards()[0]
 	b.put(s, "k", "v", 0)
 	b.on(s, func(l *core.Loop) {

@@ -3,6 +3,7 @@ package shard
 import (
 	"slices"
 
+	"felix/broker/internal/model"
 	"felix/core"
 )
 
@@ -53,7 +54,7 @@ func MeasureLoadsOffCore(hosts []*Host, shards []*Shard) (loads []Load, err erro
 // durableLoad may be called from any goroutine.
 func (s *Shard) durableLoad() Load {
 	records := s.storedContents()
-	changes := s.log.lane.Log().ContentsOffCore(s.log.id | ChangelogIDBit)
+	changes := s.log.lane.Log().ContentsOffCore(s.log.id | model.ChangelogIDBit)
 	bytes := records.Bytes + changes.Bytes
 	return Load{
 		Stream: s.stream.ID, Shard: s.index, DiskBytes: bytes, Writes: uint64(records.End + changes.End),

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 )
@@ -22,17 +23,9 @@ const (
 	parkedRetryInterval = 25 * time.Millisecond
 )
 
-// The lane's own state is stored under an ID that no shard has.
-const (
-	laneStateID = 1
-	// slotRequiredRevision has, as its offset, the catalog revision that a replica must have applied before
-	// it leads. A replica with an older catalog would take a shard that has moved away for an empty shard.
-	slotRequiredRevision = 1
-)
-
 // moveState holds the fields of a Shard that concern moves.
 type moveState struct {
-	placement    *Placement                   // nil if the shard has never moved; immutable
+	placement    *model.Placement             // nil if the shard has never moved; immutable
 	successor    atomic.Pointer[Shard]        // set when the catalog switches the shard to another lane
 	copyProgress atomic.Pointer[MoveProgress] // the latest report of the destination, on the source's leader
 	lastMove     atomic.Uint32                // the current Placement.LastMove
@@ -68,7 +61,7 @@ type laneMoveState struct {
 	retainedCopies   []obsoleteCopy // see retainCopy
 	incompleteShards []*Shard       // shards that wait for CompleteCopyOffCore
 	retryDeletionsAt time.Duration  // loop time before which obsoleteCopies are left alone
-	requiredRevision uint64         // see slotRequiredRevision; valid while the lane leads
+	requiredRevision uint64         // see SlotRequiredRevision; valid while the lane leads
 }
 
 // Current returns the shard that has replaced s through moves, or s itself. Any goroutine may call it.
@@ -82,7 +75,7 @@ func (s *Shard) Current() *Shard {
 
 // SwitchLane replaces s, which must be current, by a new shard in target. hosts lists all hosts of the broker.
 // It does not block, and must not run concurrently with other changes to the stream's shards.
-func (s *Shard) SwitchLane(hosts []*Host, target *Lane, placement Placement) {
+func (s *Shard) SwitchLane(hosts []*Host, target *Lane, placement model.Placement) {
 	next := s.stream.openShard(int(s.index), target.host, target, placement)
 	next.creationTerm = s.creationTerm
 	next.awaitsPredecessor = true
@@ -112,7 +105,7 @@ func (s *Shard) RollBackMove(target *Lane, generation uint32) {
 	})
 	if target != nil {
 		s.stream.unpurgedShards.Add(1)
-		copy := obsoleteCopy{stream: s.stream, id: StorageID(s.stream.ID, s.index, generation)}
+		copy := obsoleteCopy{stream: s.stream, id: model.StorageID(s.stream.ID, s.index, generation)}
 		target.host.enqueueTask(func(l *core.Loop) { target.discardCopy(l, copy) })
 	}
 }
@@ -120,7 +113,7 @@ func (s *Shard) RollBackMove(target *Lane, generation uint32) {
 // DiscardLostCopy deletes the copy of a rolled-back move whose destination the catalog has lost. hosts lists all
 // hosts of the broker. It does not block.
 func (s *Shard) DiscardLostCopy(hosts []*Host, generation uint32) {
-	lost := obsoleteCopy{stream: s.stream, id: StorageID(s.stream.ID, s.index, generation)}
+	lost := obsoleteCopy{stream: s.stream, id: model.StorageID(s.stream.ID, s.index, generation)}
 	for _, h := range hosts {
 		h.enqueueTask(func(l *core.Loop) {
 			for _, ln := range h.lanes {
@@ -142,7 +135,7 @@ func (s *Shard) retire(l *core.Loop, hosts []*Host) {
 	// A durable shard is already fenced, unless this broker is a former leader that is about to step down.
 	if s.log == nil && (s.ServedLocally() || s.isSuspended) {
 		s.notServing.Store(true)
-		ln.giveBackRequests(func() { s.stopServing(l, NotLeader) })
+		ln.giveBackRequests(func() { s.stopServing(l, model.NotLeader) })
 	}
 	marker := core.Func(func(l *core.Loop) {
 		s.busyCores--
@@ -296,7 +289,7 @@ func (ln *Lane) setAsideIncompleteCopies(l *core.Loop) {
 	ln.unloadedShards = slices.DeleteFunc(ln.unloadedShards, func(s *Shard) bool {
 		s.awaitsCopy = false
 		if s.placement != nil {
-			_, isComplete := ln.storedSlotOffset(s.log.id, SlotCopyComplete)
+			_, isComplete := ln.storedSlotOffset(s.log.id, model.SlotCopyComplete)
 			s.awaitsCopy = !isComplete
 		}
 		if s.awaitsCopy && ln.role == leading {
@@ -358,12 +351,12 @@ func (ln *Lane) deleteObsoleteCopies(l *core.Loop) {
 func (c obsoleteCopy) delete(_ *core.Loop, w *laneWrite) error {
 	revision := c.currentShard().Placement().Revision
 	if ln := w.lane; ln.role != standalone && revision > ln.requiredRevision {
-		if err := w.setSlot(laneStateID, slotRequiredRevision, revision); err != nil {
+		if err := w.setSlot(model.LaneStateID, model.SlotRequiredRevision, revision); err != nil {
 			return err
 		}
 		ln.requiredRevision = revision
 	}
-	if err := w.delete(c.id | ChangelogIDBit); err != nil {
+	if err := w.delete(c.id | model.ChangelogIDBit); err != nil {
 		return err
 	}
 	return w.delete(c.id)
@@ -396,6 +389,6 @@ func (ln *Lane) releaseTokenIndex(s *Shard) {
 
 // hasRequiredCatalog reports whether this broker's catalog is recent enough for it to lead the lane.
 func (ln *Lane) hasRequiredCatalog() bool {
-	ln.requiredRevision, _ = ln.storedSlotOffset(laneStateID, slotRequiredRevision)
+	ln.requiredRevision, _ = ln.storedSlotOffset(model.LaneStateID, model.SlotRequiredRevision)
 	return ln.host.peers.CatalogRevision() >= ln.requiredRevision
 }

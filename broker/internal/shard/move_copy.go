@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 )
@@ -45,7 +46,7 @@ type copiedBatch struct {
 
 // NewCopy returns the Copy for the move of source with the given generation.
 func NewCopy(source *Shard, target *Lane, generation uint32) *Copy {
-	id := StorageID(source.stream.ID, source.index, generation)
+	id := model.StorageID(source.stream.ID, source.index, generation)
 	c := &Copy{source: source, target: target, generation: generation, targetID: id}
 	c.call = c.callSourceLeader
 	c.hasEnded = func() bool { return source.hasEndedMove(generation) }
@@ -60,7 +61,7 @@ func (c *Copy) IsComplete(ctx context.Context) (bool, error) {
 			return false, err
 		}
 	}
-	_, isComplete := findSlot(*c.copied[c.targetID], SlotCopyComplete)
+	_, isComplete := model.FindSlot(*c.copied[c.targetID], model.SlotCopyComplete)
 	return isComplete, nil
 }
 
@@ -79,7 +80,7 @@ func (c *Copy) readTarget(ctx context.Context) error {
 	}
 	c.term = <-term
 	c.copied = make(map[uint64]*wal.SnapshotShard)
-	for _, id := range []uint64{c.targetID, c.targetID | ChangelogIDBit} {
+	for _, id := range []uint64{c.targetID, c.targetID | model.ChangelogIDBit} {
 		log, _ := c.target.Log().ShardSnapshotOffCore(id)
 		log.ID = id
 		c.copied[id] = &log
@@ -131,7 +132,7 @@ func (c *Copy) copyRound(ctx context.Context, method string, pace func(bytes int
 		}
 	}
 	if isFinal {
-		c.add(&wal.Batch{Kind: wal.KindSnapshotSlot, Shard: c.source.log.id, Slot: SlotCopyComplete})
+		c.add(&wal.Batch{Kind: wal.KindSnapshotSlot, Shard: c.source.log.id, Slot: model.SlotCopyComplete})
 	}
 	return c.write(ctx)
 }
@@ -165,7 +166,7 @@ func (c *Copy) fetch(ctx context.Context, ranges []wal.MissingRange, pace func(i
 
 // copyOf returns the state of the copy of one of the source's logs.
 func (c *Copy) copyOf(sourceID uint64) *wal.SnapshotShard {
-	return c.copied[c.targetID|sourceID&ChangelogIDBit]
+	return c.copied[c.targetID|sourceID&model.ChangelogIDBit]
 }
 
 func (c *Copy) copyRecords(ctx context.Context, source wal.SnapshotShard, pace func(int) error) error {
@@ -214,8 +215,8 @@ func (c *Copy) gapError(gap wal.MissingRange) error {
 func (c *Copy) copySlots(ctx context.Context, source wal.SnapshotShard, isFinal bool, pace func(int) error) error {
 	var wanted []wal.MissingRange
 	for _, slot := range source.Slots {
-		isWanted := isFinal && slot.Slot != slotFence && slot.Slot != SlotCopyComplete
-		if slot.Slot >= slotFirstPartition {
+		isWanted := isFinal && slot.Slot != model.SlotFence && slot.Slot != model.SlotCopyComplete
+		if slot.Slot >= model.SlotFirstPartition {
 			isWanted = !slices.Contains(c.copyOf(source.ID).Slots, slot)
 		}
 		if isWanted {
@@ -266,7 +267,7 @@ func (c *Copy) write(ctx context.Context) error {
 	c.pending, c.pendingBytes = nil, 0
 	err := c.target.writeOffCore(ctx, func(_ *core.Loop, w *laneWrite) error {
 		if w.lane.term != term {
-			return ErrNotLeader
+			return model.ErrNotLeader
 		}
 		if c.hasEnded() {
 			return errMoveEnded // the copy may already have been deleted

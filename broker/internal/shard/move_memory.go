@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 
+	"felix/broker/internal/model"
 	"felix/core"
 )
 
@@ -22,7 +23,7 @@ func (s *Shard) handleInMemoryFence(generation uint32) (err error) {
 		case s.hasEndedMove(generation):
 			err = errMoveEnded
 		case !s.ServedLocally():
-			err = ErrNotLeader
+			err = model.ErrNotLeader
 		case s.inMemoryLoad().HasVolatileData || s.hasUnfinishedWrites():
 			err = errors.New("it is in memory and holds data, which the move would lose")
 		default:

@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 )
@@ -14,7 +15,7 @@ import (
 // retainCopy keeps the copy that a move has left on a lane's leader until ReleaseCopiesOffCore. It discards
 // the copy at once if no replica can need it.
 func (ln *Lane) retainCopy(l *core.Loop, c obsoleteCopy) {
-	_, _, generation := ParseStorageID(c.id)
+	_, _, generation := model.ParseStorageID(c.id)
 	wasRolledBack := generation > c.currentShard().Placement().Generation
 	if ln.role != leading || wasRolledBack {
 		ln.discardCopy(l, c)
@@ -25,7 +26,7 @@ func (ln *Lane) retainCopy(l *core.Loop, c obsoleteCopy) {
 }
 
 func (c obsoleteCopy) currentShard() *Shard {
-	_, index, _ := ParseStorageID(c.id)
+	_, index, _ := model.ParseStorageID(c.id)
 	return c.stream.Shards()[index]
 }
 
@@ -98,6 +99,6 @@ func (s *Shard) CompleteCopyOffCore(
 // IsCompleteCopy reports whether a log has reached the last batch that its move has copied. A replica may still
 // have to fetch earlier batches.
 func IsCompleteCopy(log wal.SnapshotShard) bool {
-	_, isComplete := findSlot(log, SlotCopyComplete)
+	_, isComplete := model.FindSlot(log, model.SlotCopyComplete)
 	return isComplete
 }

@@ -7,20 +7,12 @@ import (
 	"maps"
 	"slices"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 )
 
 // This file serves the requests that the destination of a move sends to the leader of the source lane.
-
-// The snapshot slots of a move, under the shard's storage ID. They have no value.
-const (
-	// slotFence has, as its offset, the generation of the latest move that has fenced the shard. The shard
-	// does not serve in that lane unless the catalog says that this move was rolled back.
-	slotFence = 6
-	// SlotCopyComplete is the last batch of a copy.
-	SlotCopyComplete = 7
-)
 
 // The methods of an RPCRequest that has a MoveRequest. The first two return the offsets and slots of the
 // shard's logs as an encoded wal.Snapshot.
@@ -92,7 +84,7 @@ func (s *Shard) handleMoveRPC(ctx context.Context, q *RPCRequest) (resp *RPCResp
 	resp = new(RPCResponse)
 	move := q.Move
 	switch {
-	case s.ID() != move.SourceID || move.Generation > MaxGeneration || s.log == nil && q.Method != rpcMoveFence:
+	case s.ID() != move.SourceID || move.Generation > model.MaxGeneration || s.log == nil && q.Method != rpcMoveFence:
 		return resp, errMoveEnded
 	case s.log == nil:
 		return resp, s.handleInMemoryFence(move.Generation)
@@ -103,7 +95,7 @@ func (s *Shard) handleMoveRPC(ctx context.Context, q *RPCRequest) (resp *RPCResp
 		resp.Progress.TotalBytes = s.log.lane.storedBytes(s.log.id)
 		return resp, nil
 	case !s.log.lane.LeadsOffCore():
-		return resp, ErrNotLeader
+		return resp, model.ErrNotLeader
 	case s.hasEndedMove(move.Generation):
 		return resp, errMoveEnded
 	}
@@ -118,7 +110,7 @@ func (s *Shard) handleMoveRPC(ctx context.Context, q *RPCRequest) (resp *RPCResp
 	case rpcMoveFence:
 		resp.Payload, err = s.fenceOffCore(ctx, move.Generation)
 	case rpcMoveFetch:
-		if slices.ContainsFunc(move.Ranges, func(r wal.MissingRange) bool { return r.Shard&^ChangelogIDBit != s.log.id }) {
+		if slices.ContainsFunc(move.Ranges, func(r wal.MissingRange) bool { return r.Shard&^model.ChangelogIDBit != s.log.id }) {
 			return resp, errors.New("a move has asked for the data of another shard")
 		}
 		resp.Payload, err = s.log.lane.Log().FetchOffCore(move.Ranges)
@@ -135,13 +127,13 @@ func (s *Shard) hasEndedMove(generation uint32) bool {
 
 // storedBytes returns the size of a shard and its changelog in the local log.
 func (ln *Lane) storedBytes(id uint64) int64 {
-	return ln.Log().ContentsOffCore(id).Bytes + ln.Log().ContentsOffCore(id|ChangelogIDBit).Bytes
+	return ln.Log().ContentsOffCore(id).Bytes + ln.Log().ContentsOffCore(id|model.ChangelogIDBit).Bytes
 }
 
 // describeLogs encodes the offsets and slots of the shard and its changelog.
 func (s *Shard) describeLogs() []byte {
 	var logs wal.Snapshot
-	for _, id := range []uint64{s.log.id, s.log.id | ChangelogIDBit} {
+	for _, id := range []uint64{s.log.id, s.log.id | model.ChangelogIDBit} {
 		if log, exists := s.log.lane.Log().ShardSnapshotOffCore(id); exists {
 			logs.Shards = append(logs.Shards, log)
 		}
@@ -169,7 +161,7 @@ func (s *Shard) writeFenceSlot(w *laneWrite, generation uint32) error {
 	if err := s.writeFirstOffset(); err != nil {
 		return err
 	}
-	return w.setSlot(s.log.id, slotFence, uint64(generation))
+	return w.setSlot(s.log.id, model.SlotFence, uint64(generation))
 }
 
 // fenceOffCore stops the shard in its lane, also for future leaders, and then describes its logs, which
@@ -228,7 +220,7 @@ func (s *Shard) beginFence(l *core.Loop, w *laneWrite, generation uint32) error 
 			w.lane.queueOutbound(l, outboundRequest{shard: s, append: s.blockedAppends.pop()})
 		}
 		if s.changelog != nil {
-			s.changelog.rejectBlockedRequests(l, NotLeader)
+			s.changelog.rejectBlockedRequests(l, model.NotLeader)
 		}
 	})
 	return nil
@@ -238,7 +230,7 @@ func (s *Shard) beginFence(l *core.Loop, w *laneWrite, generation uint32) error 
 func (s *Shard) finishFence(l *core.Loop) {
 	s.isFencing = false
 	if ln := s.log.lane; ln.role != following && !s.deleted { // becomeFollower has already stopped the shard
-		ln.giveBackRequests(func() { s.stopServing(l, NotLeader) })
+		ln.giveBackRequests(func() { s.stopServing(l, model.NotLeader) })
 		s.startServing(l) // the move may have been rolled back in the meantime
 	}
 }
@@ -248,7 +240,7 @@ func (s *Shard) loadFence() (isFenced bool) {
 	if s.log == nil {
 		return s.fenceGeneration > s.lastMove.Load()
 	}
-	generation, _ := s.log.lane.storedSlotOffset(s.log.id, slotFence)
+	generation, _ := s.log.lane.storedSlotOffset(s.log.id, model.SlotFence)
 	return s.setFence(uint32(generation))
 }
 

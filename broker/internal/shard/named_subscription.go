@@ -3,6 +3,7 @@ package shard
 import (
 	"cmp"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/core"
 	"felix/wal/record"
@@ -49,9 +50,9 @@ func (gs *consumerGroups) serveSubscription(l *core.Loop, r *GroupRequest) {
 	case g != nil:
 		r.Outcome = gs.changePosition(l, g, r)
 	case r.Op == GroupDelete, r.Op == GroupDescribe:
-		r.Outcome = Succeeded
+		r.Outcome = model.Succeeded
 	case r.MustExist:
-		r.Outcome = GroupNotFound
+		r.Outcome = model.GroupNotFound
 	case r.needsInheritedOwner():
 		gs.shard.inheritSettings(r)
 		return
@@ -70,12 +71,12 @@ func (r *GroupRequest) needsInheritedOwner() bool {
 }
 
 // createPosition executes r for a subscription that has no position in the shard.
-func (gs *consumerGroups) createPosition(l *core.Loop, r *GroupRequest) Outcome {
+func (gs *consumerGroups) createPosition(l *core.Loop, r *GroupRequest) model.Outcome {
 	start, subscriber, owner := r.Start, r.MemberID, cmp.Or(r.inheritedOwnerID, r.PrincipalID)
 	switch r.Op {
 	case SubscriptionOpen, SubscriptionCommit:
 		if owner != r.PrincipalID && !r.IgnoreOwner {
-			return Forbidden
+			return model.Forbidden
 		}
 	case GroupSeek:
 		subscriber, owner = noSubscriber, r.inheritedOwnerID
@@ -83,23 +84,23 @@ func (gs *consumerGroups) createPosition(l *core.Loop, r *GroupRequest) Outcome 
 		start, subscriber = record.Start{Kind: record.StartEarliest}, r.Config.SubscriberID
 		owner = r.Config.OwnerID
 	default:
-		return GroupNotFound
+		return model.GroupNotFound
 	}
 	offset, outcome := gs.resolvePosition(r, start)
-	if outcome == Pending {
+	if outcome == model.Pending {
 		outcome = gs.admitGroup(r)
 	}
-	if outcome != Pending {
+	if outcome != model.Pending {
 		return outcome
 	}
 	g := gs.NewGroup(r.Group, offset)
 	gs.storePosition(l, g, r, offset)
 	gs.storeSubscriber(l, g, subscriber, owner)
-	return Succeeded
+	return model.Succeeded
 }
 
 // changePosition executes r for the existing position g.
-func (gs *consumerGroups) changePosition(l *core.Loop, g *queue.Group, r *GroupRequest) Outcome {
+func (gs *consumerGroups) changePosition(l *core.Loop, g *queue.Group, r *GroupRequest) model.Outcome {
 	// Retention advances NextOffset. The subscriber must learn that it has missed these records.
 	r.Position = g.NextOffset - record.Offset(g.LostBeforeNext)
 	owner := cmp.Or(g.Config.OwnerID, r.PrincipalID)
@@ -107,21 +108,21 @@ func (gs *consumerGroups) changePosition(l *core.Loop, g *queue.Group, r *GroupR
 	switch r.Op {
 	case SubscriptionOpen:
 		if !mayUse {
-			return Forbidden
+			return model.Forbidden
 		}
 		gs.storeSubscriber(l, g, r.MemberID, owner)
 	case SubscriptionCommit:
 		if r.MemberID != g.Config.SubscriberID {
-			return StaleClaim
+			return model.StaleClaim
 		}
 		if !mayUse {
-			return Forbidden
+			return model.Forbidden
 		}
 		if r.Start.Offset <= r.Position || r.Start.Offset < g.NextOffset {
 			break // a repeated or overtaken commit
 		}
 		offset, outcome := gs.resolvePosition(r, r.Start)
-		if outcome != Pending {
+		if outcome != model.Pending {
 			return outcome
 		}
 		gs.storePosition(l, g, r, offset)
@@ -130,7 +131,7 @@ func (gs *consumerGroups) changePosition(l *core.Loop, g *queue.Group, r *GroupR
 			break
 		}
 		offset, outcome := gs.resolvePosition(r, r.Start)
-		if outcome != Pending {
+		if outcome != model.Pending {
 			return outcome
 		}
 		// The subscriber is fenced first, in case a crash keeps only one of the changes.
@@ -143,25 +144,25 @@ func (gs *consumerGroups) changePosition(l *core.Loop, g *queue.Group, r *GroupR
 		r.Applied = true
 		gs.appendChange(l, g, g.AppendDelete(gs.shard.host.groupChangeBuf[:0]))
 	default:
-		return GroupNotFound
+		return model.GroupNotFound
 	}
-	return Succeeded
+	return model.Succeeded
 }
 
 // resolvePosition returns the offset that start selects and Pending, or OffsetOutOfRange. A commit may
 // name a record that retention has deleted in the meantime.
-func (gs *consumerGroups) resolvePosition(r *GroupRequest, start record.Start) (record.Offset, Outcome) {
+func (gs *consumerGroups) resolvePosition(r *GroupRequest, start record.Start) (record.Offset, model.Outcome) {
 	oldest, tail := gs.shard.log.startOffset, gs.shard.committed
 	switch {
 	case start.Kind == record.StartEarliest:
-		return oldest, Pending
+		return oldest, model.Pending
 	case start.Kind == record.StartLatest:
-		return tail, Pending
+		return tail, model.Pending
 	case start.Offset > tail, start.Offset < oldest && r.Op != SubscriptionCommit:
 		r.OldestOffset, r.Tail = oldest, tail
-		return 0, OffsetOutOfRange
+		return 0, model.OffsetOutOfRange
 	}
-	return start.Offset, Pending
+	return start.Offset, model.Pending
 }
 
 // storePosition moves g to offset and reports the change in r.

@@ -7,6 +7,7 @@ import (
 	"sort"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal"
@@ -18,7 +19,7 @@ import (
 
 // AppendOffCore submits a batch to the shard and returns a channel that receives the outcome. The
 // caller must not access the Append until then. The only error is core.ErrClosed.
-func (s *Shard) AppendOffCore(a *Append) (<-chan Outcome, error) {
+func (s *Shard) AppendOffCore(a *Append) (<-chan model.Outcome, error) {
 	done := make(outcomeChan, 1)
 	return done, s.host.loop.PostOffCore(core.Func(func(l *core.Loop) {
 		a.Done = metricsCompleter{s, l.Now(), done}
@@ -35,7 +36,7 @@ type metricsCompleter struct {
 }
 
 func (o metricsCompleter) OnAppended(l *core.Loop, a *Append) {
-	if a.Outcome == Appended {
+	if a.Outcome == model.Appended {
 		o.shard.RecordPublishMetrics(a, l.Now()-o.submittedAt)
 	}
 	o.done <- a.Outcome
@@ -59,7 +60,7 @@ func (s *Shard) DoCacheOffCore(ctx context.Context, r *CacheRequest) error {
 
 // An outcomeChan receives one outcome. It must have capacity 1 so that a send never blocks the
 // loop.
-type outcomeChan chan Outcome
+type outcomeChan chan model.Outcome
 
 func (c outcomeChan) OnCacheResponse(_ *core.Loop, r *CacheRequest) { c <- r.Outcome }
 
@@ -72,7 +73,7 @@ func (s *Shard) ContentsOffCore(ctx context.Context) (wal.ShardContents, error) 
 
 // readRing implements readLocal for an in-memory shard. It only retains the frames on the loop, and
 // copies the records on the calling goroutine.
-func (s *Shard) readRing(from, end record.Offset, maxRecords, maxBytes int) ([]Record, record.Offset, error) {
+func (s *Shard) readRing(from, end record.Offset, maxRecords, maxBytes int) ([]model.Record, record.Offset, error) {
 	var frames []*fanout.Frame
 	var contents wal.ShardContents
 	err := s.host.runOnLoop(func(*core.Loop) {
@@ -89,9 +90,9 @@ func (s *Shard) readRing(from, end record.Offset, maxRecords, maxBytes int) ([]R
 		return nil, from, &fanout.CursorError{Reason: record.CursorInFuture, Requested: from, Available: contents.End}
 	}
 	end = min(cmp.Or(end, contents.End), contents.End, from+record.Offset(maxRecords))
-	var page []Record
+	var page []model.Record
 	for _, f := range frames {
-		r := Record{
+		r := model.Record{
 			Offset: f.BaseOffset, HasAttributes: f.HasAttributes(),
 			AppendMicros: f.AppendMicros, Publisher: string(f.Publisher()),
 		}

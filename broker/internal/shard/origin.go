@@ -3,34 +3,23 @@ package shard
 import (
 	"cmp"
 
+	"felix/broker/internal/model"
 	"felix/wal"
 	"felix/wal/record"
 )
 
-// An Origin distinguishes a stream or cache from deleted predecessors with the same name. The
-// catalog chooses and stores it.
-type Origin struct {
-	// Incarnation is a random number that changes whenever offsets may be used for a second time.
-	// Clients send it with a position, and the broker rejects the request if it differs.
-	Incarnation record.Incarnation `json:"incarnation,omitempty"`
-	// BaseOffset keeps the offsets of a recreated stream apart from those of its predecessors, for
-	// clients that cannot send an incarnation. For a stream it is the offset of the first record of
-	// each shard. For a durable cache it is added to the offset of a change to form the version
-	// that clients see.
-	BaseOffset record.Offset `json:"base,omitempty"`
-	// Epoch orders the histories of a stream's name, for Kafka clients. It increases when the stream is recreated
-	// or rolled back. Caches do not use it.
-	Epoch uint64 `json:"epoch,omitempty"`
-}
-
 // Origin returns the origin that SetOrigin stored. Any goroutine may call it.
-func (s *Stream) Origin() Origin {
-	return Origin{record.Incarnation(s.incarnation.Load()), record.Offset(s.baseOffset.Load()), s.epoch.Load()}
+func (s *Stream) Origin() model.Origin {
+	return model.Origin{
+		Incarnation: record.Incarnation(s.incarnation.Load()),
+		BaseOffset:  record.Offset(s.baseOffset.Load()),
+		Epoch:       s.epoch.Load(),
+	}
 }
 
 // SetOrigin stores the origin. The BaseOffset of a stream must not change once its shards are open.
 // A cache shard adopts a new BaseOffset when it is next opened or gets a new leader.
-func (s *Stream) SetOrigin(o Origin) {
+func (s *Stream) SetOrigin(o model.Origin) {
 	s.incarnation.Store(uint64(o.Incarnation))
 	s.baseOffset.Store(uint64(o.BaseOffset))
 	s.epoch.Store(o.Epoch)
@@ -44,7 +33,7 @@ func (s *Stream) Incarnation() record.Incarnation {
 
 // FirstOffset returns the offset at which the log of each shard began. Any goroutine may call it.
 func (s *Stream) FirstOffset() record.Offset {
-	if s.Config.Kind == KindCache {
+	if s.Config.Kind == model.KindCache {
 		return 0
 	}
 	return record.Offset(s.baseOffset.Load())
@@ -52,7 +41,7 @@ func (s *Stream) FirstOffset() record.Offset {
 
 // versionBase returns the difference between the version of a cache entry and its offset.
 func (s *Stream) versionBase() record.Offset {
-	if s.Config.Kind != KindCache {
+	if s.Config.Kind != model.KindCache {
 		return 0
 	}
 	return record.Offset(s.baseOffset.Load())
@@ -67,7 +56,7 @@ const deliveryIncarnationShift = 48
 // a claim even if offset and term are equal.
 func (s *Stream) deliveryID(at record.Offset, term wal.Term) uint64 {
 	unique := uint64(uint32(at))<<16 | uint64(uint16(term))
-	return unique ^ (mix64(uint64(s.Incarnation())) | 1<<63)
+	return unique ^ (model.Mix64(uint64(s.Incarnation())) | 1<<63)
 }
 
 // isDeliveryOfIncarnation reports whether a delivery ID was issued by the stream's current

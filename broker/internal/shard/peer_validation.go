@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"felix/broker/internal/model"
 	"felix/wal/record"
 )
 
@@ -20,7 +21,7 @@ const maxForwardedPayloadBytes = 16 << 20
 func (a *Append) validate(s *Shard) error {
 	config := &s.stream.Config
 	switch {
-	case config.Kind == KindCache:
+	case config.Kind == model.KindCache:
 		return fmt.Errorf("cannot append records to cache %s", config.Name)
 	case a.Commit != nil && !config.Durable:
 		return fmt.Errorf("conditional append to in-memory stream %s is not supported", config.Name)
@@ -115,7 +116,7 @@ func (q *handoverRequest) validate(s *Shard) error {
 
 // checkHasGroups returns an error unless the shard can have consumer groups.
 func (s *Shard) checkHasGroups() error {
-	if config := &s.stream.Config; !config.Durable || config.Kind == KindCache {
+	if config := &s.stream.Config; !config.Durable || config.Kind == model.KindCache {
 		return fmt.Errorf("%s has no consumer groups", config.Name)
 	}
 	return nil

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal"
@@ -32,7 +33,7 @@ func TestPowerCuts(t *testing.T) {
 		o := options{cores: 1 + int(seed%2), skipOwnerChecks: true, host: HostConfig{Limits: fanout.Limits{RingRecords: 200, MinRecords: 1}}}
 		b := openBroker(t, o, d)
 		const shards, perShard = 4, 2
-		stream := b.stream(StreamConfig{Name: "s", Durable: true, Shards: shards, FsyncMode: mode})
+		stream := b.stream(model.StreamConfig{Name: "s", Durable: true, Shards: shards, FsyncMode: mode})
 
 		var acked [shards * perShard]atomic.Uint64 // batches
 		var seen [shards]atomic.Uint64             // offset
@@ -82,7 +83,7 @@ func TestPowerCuts(t *testing.T) {
 				}
 				a := b.wait(done)
 				open--
-				if a.Outcome != Appended && a.Outcome != Duplicate {
+				if a.Outcome != model.Appended && a.Outcome != model.Duplicate {
 					t.Errorf("seed %d: publisher %d: batch %d: %v", seed, publisher, a.Sequence, a.Outcome)
 				}
 				acked[publisher].Store(a.Sequence + 1)
@@ -119,7 +120,7 @@ func TestPowerCuts(t *testing.T) {
 		d.wal.FS = cut.Load()
 		cut.Store(nil)
 		b = openBroker(t, o, d)
-		stream = b.stream(StreamConfig{Name: "s", Durable: true, Shards: shards, FsyncMode: mode})
+		stream = b.stream(model.StreamConfig{Name: "s", Durable: true, Shards: shards, FsyncMode: mode})
 		check(t, "warnings", fmt.Sprint(b.warnings), "[]")
 		if mode != wal.OnCommit {
 			// Weaker fsync modes guarantee only that the surviving log is a prefix of the original.
@@ -188,7 +189,7 @@ func TestRestartWithDifferentCoreCount(t *testing.T) {
 	for round, cores := range []int{1, 4, 2, 1, 4} {
 		d.lanes = 4 / cores
 		b := openBroker(t, options{cores: cores}, d)
-		s := b.stream(StreamConfig{Name: "s", Durable: true, Shards: 8})
+		s := b.stream(model.StreamConfig{Name: "s", Durable: true, Shards: 8})
 		used := map[core.ID]bool{}
 		for i, shard := range s.Shards() {
 			if round == 0 {
@@ -198,7 +199,7 @@ func TestRestartWithDifferentCoreCount(t *testing.T) {
 			check(t, "owner", int(shard.Owner()), int(lanes[i])/d.lanes)
 			used[shard.Owner()] = true
 			a := b.publish(shard, &Append{Records: records(base, 10), RecordCount: 10, Idempotent: true, ProducerID: 1, Sequence: uint64(round)})
-			check(t, "outcome", a.Outcome, Appended)
+			check(t, "outcome", a.Outcome, model.Appended)
 			check(t, "base", a.BaseOffset, base)
 			checkReads(t, shard, 0, base+10)
 		}

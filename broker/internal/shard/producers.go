@@ -4,6 +4,7 @@ import (
 	"hash/crc32"
 	"maps"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/wal/record"
 )
@@ -105,25 +106,25 @@ type producerTable struct {
 // checkSequence returns Appended if the batch has its producer's next sequence number. Otherwise it
 // returns Duplicate or a rejection, and sets the response fields. Duplicates are compared by the
 // stored form of their records, because recovery rebuilds the digests from the log.
-func (ps *producerTable) checkSequence(a *Append, stored []byte) Outcome {
+func (ps *producerTable) checkSequence(a *Append, stored []byte) model.Outcome {
 	p := ps.byID[a.ProducerID]
 	switch {
 	case p == nil && a.Sequence == 0, p != nil && a.Sequence == p.nextSequence:
-		return Appended
+		return model.Appended
 	case p == nil:
-		return UnknownProducer
+		return model.UnknownProducer
 	case a.Sequence > p.nextSequence:
 		a.ExpectedSequence = p.nextSequence
-		return SequenceGap
+		return model.SequenceGap
 	case p.nextSequence-a.Sequence > dedupWindowBatches || a.Sequence < p.firstSequence:
-		return SequenceExpired
+		return model.SequenceExpired
 	}
 	b := p.batches[a.Sequence%dedupWindowBatches]
 	a.BaseOffset = b.baseOffset
 	if b.digest != digest(stored) {
-		return SequenceReused
+		return model.SequenceReused
 	}
-	return Duplicate
+	return model.Duplicate
 }
 
 // rememberAppend records a batch that checkSequence has accepted.

@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"slices"
 
+	"felix/broker/internal/model"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -111,35 +112,35 @@ func (ps *producerTable) historyOf(id uint64) *epochHistory {
 
 // checkRecordSequence returns Appended if the shard may append a batch that has a RecordSequence.
 // Otherwise it returns Duplicate and sets a.BaseOffset, or returns a rejection.
-func (s *Shard) checkRecordSequence(a *Append) Outcome {
+func (s *Shard) checkRecordSequence(a *Append) model.Outcome {
 	q, h := a.RecordSequence, s.producers.historyOf(a.ProducerID)
 	if h == nil {
 		// The rule also applies to an empty shard, whose stream may have replaced a stream that knew the producer.
 		if q.firstRecord() == 0 || a.MayResume {
-			return Appended
+			return model.Appended
 		}
-		return UnknownProducer
+		return model.UnknownProducer
 	}
 	newest := h.newest().sequence
 	switch {
 	case q.follows(newest), q.epoch() > newest.epoch() && q.firstRecord() == 0:
-		return Appended
+		return model.Appended
 	case q.epoch() < newest.epoch():
-		return StaleEpoch
+		return model.StaleEpoch
 	}
 	for _, b := range slices.Backward(h.batches[:h.length]) {
 		if b.sequence == q {
 			a.BaseOffset = b.baseOffset
-			return Duplicate
+			return model.Duplicate
 		}
 	}
 	switch {
 	case !h.storedEarlier(q):
-		return SequenceGap
+		return model.SequenceGap
 	case h.batches[0].baseOffset > s.committed:
-		return Overloaded // the original may not be committed yet
+		return model.Overloaded // the original may not be committed yet
 	}
-	return SequenceExpired
+	return model.SequenceExpired
 }
 
 // recordEpochBatch adds a batch to the history of its producer, and returns that history.

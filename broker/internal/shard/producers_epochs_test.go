@@ -5,6 +5,7 @@ import (
 	"slices"
 	"testing"
 
+	"felix/broker/internal/model"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -19,7 +20,7 @@ func epochAppend(id uint64, epoch int16, first int32, count int) *Append {
 
 func TestProducerWithEpochs(t *testing.T) {
 	b := newBroker(t, options{})
-	s := b.stream(StreamConfig{Name: "s"}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s"}).Shards()[0]
 	for _, step := range []struct {
 		name      string
 		id        uint64
@@ -27,23 +28,23 @@ func TestProducerWithEpochs(t *testing.T) {
 		first     int32
 		count     int
 		mayResume bool
-		want      Outcome
+		want      model.Outcome
 		offset    record.Offset
 	}{
-		{"empty shard, not 0", 1, 0, 3, 2, false, UnknownProducer, 0},
-		{"first", 1, 0, 0, 3, false, Appended, 0},
-		{"next", 1, 0, 3, 2, false, Appended, 3},
-		{"retry", 1, 0, 0, 3, false, Duplicate, 0},
-		{"retry with another count", 1, 0, 3, 1, false, SequenceGap, 0},
-		{"gap", 1, 0, 6, 1, true, SequenceGap, 0},
-		{"later epoch, not 0", 1, 1, 5, 1, true, SequenceGap, 0},
-		{"later epoch", 1, 1, 0, 3, false, Appended, 5},
-		{"retry in the later epoch", 1, 1, 0, 3, false, Duplicate, 5},
-		{"earlier epoch", 1, 0, 5, 1, false, StaleEpoch, 0},
-		{"unknown", 2, 0, math.MaxInt32, 2, false, UnknownProducer, 0},
-		{"resumed", 2, 0, math.MaxInt32, 2, true, Appended, 8},
-		{"wrapped", 2, 0, 1, 1, false, Appended, 10},
-		{"before the resumption", 2, 0, math.MaxInt32 - 1, 1, true, SequenceGap, 0},
+		{"empty shard, not 0", 1, 0, 3, 2, false, model.UnknownProducer, 0},
+		{"first", 1, 0, 0, 3, false, model.Appended, 0},
+		{"next", 1, 0, 3, 2, false, model.Appended, 3},
+		{"retry", 1, 0, 0, 3, false, model.Duplicate, 0},
+		{"retry with another count", 1, 0, 3, 1, false, model.SequenceGap, 0},
+		{"gap", 1, 0, 6, 1, true, model.SequenceGap, 0},
+		{"later epoch, not 0", 1, 1, 5, 1, true, model.SequenceGap, 0},
+		{"later epoch", 1, 1, 0, 3, false, model.Appended, 5},
+		{"retry in the later epoch", 1, 1, 0, 3, false, model.Duplicate, 5},
+		{"earlier epoch", 1, 0, 5, 1, false, model.StaleEpoch, 0},
+		{"unknown", 2, 0, math.MaxInt32, 2, false, model.UnknownProducer, 0},
+		{"resumed", 2, 0, math.MaxInt32, 2, true, model.Appended, 8},
+		{"wrapped", 2, 0, 1, 1, false, model.Appended, 10},
+		{"before the resumption", 2, 0, math.MaxInt32 - 1, 1, true, model.SequenceGap, 0},
 	} {
 		a := epochAppend(step.id, step.epoch, step.first, step.count)
 		a.MayResume = step.mayResume
@@ -54,13 +55,13 @@ func TestProducerWithEpochs(t *testing.T) {
 	for first := range int32(epochWindowBatches) {
 		b.append(s, epochAppend(1, 1, 3+first, 1))
 	}
-	check(t, "stored before the window", b.append(s, epochAppend(1, 1, 0, 3)).Outcome, SequenceExpired)
-	check(t, "never stored", b.append(s, epochAppend(1, 1, math.MaxInt32, 1)).Outcome, SequenceGap)
+	check(t, "stored before the window", b.append(s, epochAppend(1, 1, 0, 3)).Outcome, model.SequenceExpired)
+	check(t, "never stored", b.append(s, epochAppend(1, 1, math.MaxInt32, 1)).Outcome, model.SequenceGap)
 
 	flagged := uint64(NewRecordSequence(1, 3+epochWindowBatches, 1))
-	check(t, "native batch with the flag", b.appendIdempotent(s, 1, flagged, "x").Outcome, SequenceGap)
-	check(t, "native producer with the same ID", b.appendIdempotent(s, 1, 0, "x").Outcome, Appended)
-	check(t, "after the native batch", b.append(s, epochAppend(1, 1, 3+epochWindowBatches, 1)).Outcome, Appended)
+	check(t, "native batch with the flag", b.appendIdempotent(s, 1, flagged, "x").Outcome, model.SequenceGap)
+	check(t, "native producer with the same ID", b.appendIdempotent(s, 1, 0, "x").Outcome, model.Appended)
+	check(t, "after the native batch", b.append(s, epochAppend(1, 1, 3+epochWindowBatches, 1)).Outcome, model.Appended)
 }
 
 func TestEpochHistorySurvivesReplaySnapshotAndRollback(t *testing.T) {

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"testing"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/core"
 	"felix/wal"
@@ -17,7 +18,7 @@ func TestProducersSurviveCrashes(t *testing.T) {
 	base := record.Offset(0)
 	for run := range 4 {
 		b := openBroker(t, options{}, d)
-		s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+		s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 		for i := range 30 {
 			// The batch is larger than one replay read.
 			payload := make([]byte, 40<<10)
@@ -29,10 +30,10 @@ func TestProducersSurviveCrashes(t *testing.T) {
 				}
 				a.RecordCount = 41
 			}
-			check(t, "outcome", b.publish(s, a).Outcome, Appended)
+			check(t, "outcome", b.publish(s, a).Outcome, model.Appended)
 			check(t, "base", a.BaseOffset, base)
 			base = a.endOffset()
-			check(t, "outcome of a copy", b.publish(s, a).Outcome, Duplicate)
+			check(t, "outcome of a copy", b.publish(s, a).Outcome, model.Duplicate)
 			if run == 2 && i == 10 {
 				b.on(s, func(*core.Loop) {
 					if err := s.log.producerSnapshotter.save(wal.OnCommit); err != nil {
@@ -41,22 +42,22 @@ func TestProducersSurviveCrashes(t *testing.T) {
 				})
 			}
 			if i >= 28 || i == 10 { // also a producer that is new in the last run
-				check(t, "outcome", b.publish(s, &Append{Records: records(base, 1), RecordCount: 1}).Outcome, Appended)
+				check(t, "outcome", b.publish(s, &Append{Records: records(base, 1), RecordCount: 1}).Outcome, model.Appended)
 				base++
 			}
 		}
 		d = d.crashImage()
 		b.close()
 		b = openBroker(t, options{}, d.crashImage())
-		s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+		s = b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 		payload := make([]byte, 40<<10)
 		payload[0] = 3
 		big := &Append{RecordCount: 41, Idempotent: true, ProducerID: 7, Sequence: uint64(30*run + 3)}
 		for range 41 {
 			big.Records = record.Append(big.Records, payload)
 		}
-		check(t, "outcome of the large batch again", b.publish(s, big).Outcome, Duplicate)
-		check(t, "outcome of a reused sequence", b.publish(s, &Append{Records: records(0, 1), RecordCount: 1, Idempotent: true, ProducerID: 7, Sequence: uint64(30*run + 4)}).Outcome, SequenceReused)
+		check(t, "outcome of the large batch again", b.publish(s, big).Outcome, model.Duplicate)
+		check(t, "outcome of a reused sequence", b.publish(s, &Append{Records: records(0, 1), RecordCount: 1, Idempotent: true, ProducerID: 7, Sequence: uint64(30*run + 4)}).Outcome, model.SequenceReused)
 		b.close()
 	}
 }
@@ -65,7 +66,7 @@ func TestProducersSurviveCrashes(t *testing.T) {
 func TestReplayOfProducersWithGaps(t *testing.T) {
 	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}}
 	b := openBroker(t, options{}, d)
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	b.on(s, func(*core.Loop) {
 		// as if retention had deleted the earlier batches
 		s.producers.recordBatch(1, 10, dedupEntry{digest: 1, baseOffset: 5})
@@ -75,14 +76,14 @@ func TestReplayOfProducersWithGaps(t *testing.T) {
 		// the batches in between were corrupt
 		s.producers.recordBatch(1, 90, dedupEntry{digest: 3, baseOffset: 7})
 		s.producers.recordBatch(2, 0, dedupEntry{digest: 1})
-		for seq, want := range map[uint64]Outcome{9: SequenceExpired, 11: SequenceExpired, 89: SequenceExpired, 90: SequenceReused, 91: Appended, 92: SequenceGap} {
+		for seq, want := range map[uint64]model.Outcome{9: model.SequenceExpired, 11: model.SequenceExpired, 89: model.SequenceExpired, 90: model.SequenceReused, 91: model.Appended, 92: model.SequenceGap} {
 			check(t, fmt.Sprint("outcome of ", seq), s.producers.checkSequence(&Append{ProducerID: 1, Sequence: seq}, nil), want)
 		}
 		again := newProducerTable()
 		if err := again.restore(s.producers.appendSnapshot(nil)); err != nil {
 			t.Error(err)
 		}
-		for seq, want := range map[uint64]Outcome{89: SequenceExpired, 90: SequenceReused, 91: Appended} {
+		for seq, want := range map[uint64]model.Outcome{89: model.SequenceExpired, 90: model.SequenceReused, 91: model.Appended} {
 			check(t, fmt.Sprint("outcome of ", seq, " after a restart"), again.checkSequence(&Append{ProducerID: 1, Sequence: seq}, nil), want)
 		}
 	})

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"testing"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal/record"
 )
@@ -19,49 +20,49 @@ func (b *broker) appendIdempotent(s *Shard, id, sequence uint64, payload string)
 // The test covers every outcome that FLX1 defines for an idempotent batch.
 func TestIdempotentProducer(t *testing.T) {
 	b := newBroker(t, options{})
-	s := b.stream(StreamConfig{Name: "s"}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s"}).Shards()[0]
 	name := func(i uint64) string { return fmt.Sprintf("payload %d", i) }
 
-	check(t, "unknown, not 0", b.appendIdempotent(s, 1, 1, "x").Outcome, UnknownProducer)
+	check(t, "unknown, not 0", b.appendIdempotent(s, 1, 1, "x").Outcome, model.UnknownProducer)
 	for i := range uint64(100) {
 		a := b.appendIdempotent(s, 1, i, name(i))
-		check(t, "next", a.Outcome, Appended)
+		check(t, "next", a.Outcome, model.Appended)
 		check(t, "base", a.BaseOffset, record.Offset(i))
 	}
 	for i := uint64(36); i < 100; i++ { // the last 64
 		a := b.appendIdempotent(s, 1, i, name(i))
-		check(t, "remembered, same payloads", a.Outcome, Duplicate)
+		check(t, "remembered, same payloads", a.Outcome, model.Duplicate)
 		check(t, "original offset", a.BaseOffset, record.Offset(i))
 		a = b.appendIdempotent(s, 1, i, "other")
-		check(t, "remembered, other payloads", a.Outcome, SequenceReused)
+		check(t, "remembered, other payloads", a.Outcome, model.SequenceReused)
 		check(t, "original offset", a.BaseOffset, record.Offset(i))
 	}
-	check(t, "older than remembered", b.appendIdempotent(s, 1, 35, name(35)).Outcome, SequenceExpired)
-	check(t, "older than remembered", b.appendIdempotent(s, 1, 0, name(0)).Outcome, SequenceExpired)
+	check(t, "older than remembered", b.appendIdempotent(s, 1, 35, name(35)).Outcome, model.SequenceExpired)
+	check(t, "older than remembered", b.appendIdempotent(s, 1, 0, name(0)).Outcome, model.SequenceExpired)
 	for _, sequence := range []uint64{101, 1 << 63, 1<<64 - 1} {
 		a := b.appendIdempotent(s, 1, sequence, "x")
-		check(t, "above", a.Outcome, SequenceGap)
+		check(t, "above", a.Outcome, model.SequenceGap)
 		check(t, "expected", a.ExpectedSequence, 100)
 	}
 	b.on(s, func(*core.Loop) { check(t, "appended", s.appended, 100) })
 
 	// An empty batch consumes a sequence number but no offset.
 	empty := &Append{Idempotent: true, ProducerID: 1, Sequence: 100}
-	check(t, "empty", b.append(s, empty).Outcome, Appended)
+	check(t, "empty", b.append(s, empty).Outcome, model.Appended)
 	check(t, "base", empty.BaseOffset, 100)
 	check(t, "next after empty", b.appendIdempotent(s, 1, 101, "x").BaseOffset, 100)
-	check(t, "empty again", b.append(s, &Append{Idempotent: true, ProducerID: 1, Sequence: 100}).Outcome, Duplicate)
+	check(t, "empty again", b.append(s, &Append{Idempotent: true, ProducerID: 1, Sequence: 100}).Outcome, model.Duplicate)
 
 	// Sequences count per producer and shard.
-	check(t, "another producer", b.appendIdempotent(s, 2, 0, "x").Outcome, Appended)
-	other := b.stream(StreamConfig{Name: "other"}).Shards()[0]
-	check(t, "another shard", b.appendIdempotent(other, 1, 0, "x").Outcome, Appended)
+	check(t, "another producer", b.appendIdempotent(s, 2, 0, "x").Outcome, model.Appended)
+	other := b.stream(model.StreamConfig{Name: "other"}).Shards()[0]
+	check(t, "another shard", b.appendIdempotent(other, 1, 0, "x").Outcome, model.Appended)
 	check(t, "batches with their records split otherwise", digest(payloads("ab", "c").Records) == digest(payloads("a", "bc").Records), false)
 }
 
 func TestLeastRecentProducerIsEvicted(t *testing.T) {
 	b := newBroker(t, options{host: HostConfig{MaxProducersPerShard: 10, MaxProducers: 15}})
-	s := b.stream(StreamConfig{Name: "s"}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s"}).Shards()[0]
 	for id := range uint64(10) {
 		b.appendIdempotent(s, id, 0, "x")
 	}
@@ -69,12 +70,12 @@ func TestLeastRecentProducerIsEvicted(t *testing.T) {
 	b.appendIdempotent(s, 1, 1, "y") // now producer 0 is the least recently active, then 2
 	b.appendIdempotent(s, 10, 0, "x")
 	b.appendIdempotent(s, 11, 0, "x")
-	check(t, "0 is forgotten", b.appendIdempotent(s, 0, 1, "y").Outcome, UnknownProducer)
-	check(t, "1 is known", b.appendIdempotent(s, 1, 2, "y").Outcome, Appended)
-	check(t, "2 is forgotten", b.appendIdempotent(s, 2, 1, "y").Outcome, UnknownProducer)
-	check(t, "3 is known", b.appendIdempotent(s, 3, 0, "x").Outcome, Duplicate)
+	check(t, "0 is forgotten", b.appendIdempotent(s, 0, 1, "y").Outcome, model.UnknownProducer)
+	check(t, "1 is known", b.appendIdempotent(s, 1, 2, "y").Outcome, model.Appended)
+	check(t, "2 is forgotten", b.appendIdempotent(s, 2, 1, "y").Outcome, model.UnknownProducer)
+	check(t, "3 is known", b.appendIdempotent(s, 3, 0, "x").Outcome, model.Duplicate)
 
-	other := b.stream(StreamConfig{Name: "other"}).Shards()[0]
+	other := b.stream(model.StreamConfig{Name: "other"}).Shards()[0]
 	for id := range uint64(10) {
 		b.appendIdempotent(other, id, 0, "x")
 	}
@@ -84,5 +85,5 @@ func TestLeastRecentProducerIsEvicted(t *testing.T) {
 		check(t, "of the second", other.Stats().Producers, 10)
 		check(t, "entries", len(s.producers.byID), 5)
 	})
-	check(t, "3 of the first shard is forgotten", b.appendIdempotent(s, 3, 1, "x").Outcome, UnknownProducer)
+	check(t, "3 of the first shard is forgotten", b.appendIdempotent(s, 3, 1, "x").Outcome, model.UnknownProducer)
 }

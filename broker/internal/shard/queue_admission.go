@@ -4,6 +4,7 @@ import (
 	"math"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/core"
 	"felix/wal"
@@ -12,10 +13,6 @@ import (
 
 // This file runs the admission of package queue for key-ordered groups, delayed records and long retries.
 // queue_scan.go supplies the keys and delivery times. Other groups deliver straight from the log.
-
-// slotHasDelays is a snapshot slot without a value. It exists once the shard has stored a record with a
-// delivery time. The number is part of the on-disk format.
-const slotHasDelays = 8
 
 const (
 	// admitAheadRecords is the number of ready records up to which a group admits. It starts when half of
@@ -32,7 +29,7 @@ const (
 	clockCheckInterval = time.Second
 )
 
-// markDelays writes slotHasDelays ahead of the first batch that has a delivery time. Each leader writes it
+// markDelays writes SlotHasDelays ahead of the first batch that has a delivery time. Each leader writes it
 // once, because it does not know whether an earlier write was committed.
 func (s *Shard) markDelays(records []byte) error {
 	if s.log.hasMarkedDelays {
@@ -43,7 +40,7 @@ func (s *Shard) markDelays(records []byte) error {
 		return nil
 	}
 	ln := s.log.lane
-	ln.batch = wal.Batch{Kind: wal.KindSnapshotSlot, Slot: slotHasDelays, Shard: s.log.id, Base: s.appended}
+	ln.batch = wal.Batch{Kind: wal.KindSnapshotSlot, Slot: model.SlotHasDelays, Shard: s.log.id, Base: s.appended}
 	if _, err := ln.Log().Append(&ln.batch, wal.None, ln.completionToken(s, tokenNoWaiter)); err != nil {
 		return err
 	}
@@ -190,7 +187,7 @@ func (gs *consumerGroups) deferRetries(l *core.Loop, g *queue.Group) {
 func (gs *consumerGroups) reserveForAdmission(l *core.Loop, g *queue.Group, records int) bool {
 	// In the worst case every record needs a change of its own.
 	bytes := groupChangeBytes + len(g.Name) + records*(admissionRecordBytes+len(g.Name))
-	if gs.shard.ensureChangelog().reserveForBackgroundWork(l, bytes, true) != Pending {
+	if gs.shard.ensureChangelog().reserveForBackgroundWork(l, bytes, true) != model.Pending {
 		gs.scheduleExpiry(l, gs.nowMicros(l)+leaseCheckInterval.Microseconds())
 		return false
 	}

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/quota"
 	"felix/core"
@@ -39,7 +40,7 @@ func newAdmissionTest(t *testing.T, limits GroupLimits, config GroupConfig) *adm
 func (a *admissionTest) open(t *testing.T) {
 	o := options{skipOwnerChecks: true, host: HostConfig{Groups: a.limits, NowMicros: a.wallMicros.Load}}
 	a.broker = openBroker(t, o, durable{dir: "d", streams: a.streams, wal: wal.Options{FS: a.disk, SegmentBytes: 8 << 20}})
-	a.s = a.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	a.s = a.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 }
 
 // restart stops the broker, cleanly or by a power cut, and starts it again.
@@ -74,7 +75,7 @@ func (a *admissionTest) add(delay time.Duration, keys ...string) {
 		batch = record.AppendWithAttributes(batch, key, key != "", headers, nil)
 	}
 	done := a.publish(a.s, &Append{Records: batch, RecordCount: uint32(len(keys)), HasAttributes: true})
-	check(a.t, "outcome", done.Outcome, Appended)
+	check(a.t, "outcome", done.Outcome, model.Appended)
 	a.eventually(a.s, "the records are delivered", func(*core.Loop) bool { return a.s.delivered == a.s.appended })
 }
 
@@ -106,7 +107,7 @@ func TestKeyOrderSurvivesRestarts(t *testing.T) {
 		a := newAdmissionTest(t, GroupLimits{}, byKey)
 		a.add(0, "a", "a", "b", "", "", "b", "a")
 		a.expect("the first record of each key, and all records without a key", "0 2 3 4")
-		check(t, "ack of a waiting record", a.doGroup(a.s, GroupRequest{Op: GroupAck, Offset: 1}).Outcome, StaleClaim)
+		check(t, "ack of a waiting record", a.doGroup(a.s, GroupRequest{Op: GroupAck, Offset: 1}).Outcome, model.StaleClaim)
 		a.wallMicros.Add(time.Hour.Microseconds())
 		a.restart(t, isPowerCut)
 		a.expect("the leases continue, although the clock has stepped", "")
@@ -133,7 +134,7 @@ func TestFailedPollHoldsNoFrames(t *testing.T) {
 		a.s.stream.MarkDeleted()
 		a.s.close(l)
 	})
-	check(t, "outcome", a.waitGroup(done).Outcome, StreamDeleted)
+	check(t, "outcome", a.waitGroup(done).Outcome, model.StreamDeleted)
 	check(t, "bytes held", a.slabs.InUseBytes(), 0)
 }
 
@@ -242,7 +243,7 @@ func TestOrderingStartsOnlyWithoutUnsettledRecords(t *testing.T) {
 	a := newAdmissionTest(t, GroupLimits{}, GroupConfig{})
 	a.add(0, "a")
 	a.expect("unordered", "0")
-	check(t, "outcome", a.doGroup(a.s, GroupRequest{Op: GroupConfigure, Config: byKey}).Outcome, GroupBusy)
+	check(t, "outcome", a.doGroup(a.s, GroupRequest{Op: GroupConfigure, Config: byKey}).Outcome, model.GroupBusy)
 	a.settle(GroupAck, 0)
 	a.must(a.s, GroupRequest{Op: GroupConfigure, Config: byKey})
 	a.add(0, "a", "a")
@@ -381,6 +382,6 @@ func TestTrimmedLeaseHasAnAgeButNoDeadLetter(t *testing.T) {
 	info := a.info(a.s)
 	check(t, "oldest time", a.s.FirstAppendTimeOffCore(t.Context(), info.Position, info.Tail).IsZero(), false)
 	r := a.doGroup(a.s, GroupRequest{Op: GroupDeadLetter, Offset: 0, DeliveryID: poll.DeliveryID})
-	check(t, "outcome", r.Outcome, StaleClaim)
+	check(t, "outcome", r.Outcome, model.StaleClaim)
 	a.expect("the next record", "1")
 }

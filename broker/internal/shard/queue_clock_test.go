@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"felix/broker/internal/clocks"
+	"felix/broker/internal/model"
 	"felix/core"
 )
 
@@ -30,7 +31,7 @@ func TestClockErrorDoesNotProlongRetryDelay(t *testing.T) {
 			now := time.Now().Add(day) // later than the lane's write times, which are a lower bound for the clock
 			open := func(table *clocks.Table, wall time.Time) (*broker, *Shard) {
 				b := openBroker(t, options{host: HostConfig{Clocks: table, NowMicros: wall.UnixMicro}}, d)
-				return b, b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+				return b, b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 			}
 			b, s := open(clocks.NewTable(1, nil), now.Add(test.oldError))
 			startUptime := b.group.NowOffCore()

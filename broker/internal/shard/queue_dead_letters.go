@@ -5,6 +5,7 @@ import (
 	"errors"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/quota"
 	"felix/core"
@@ -47,7 +48,7 @@ func (s *Shard) DeadLetterOffCore(ctx context.Context, letter DeadLetter) (*Dead
 // readChangeOffCore reads the change at an offset of the changelog. It blocks on the disk.
 func (s *Shard) readChangeOffCore(at record.Offset) ([]byte, error) {
 	// Use a temporary changelog, because only the loop may access s.changelog.
-	side := changelog{shard: s, host: s.host, lane: s.log.lane, id: s.log.id | ChangelogIDBit}
+	side := changelog{shard: s, host: s.host, lane: s.log.lane, id: s.log.id | model.ChangelogIDBit}
 	return side.ReadOffCore(at)
 }
 
@@ -79,11 +80,11 @@ func (s *Shard) readDeadRecord(o, copied record.Offset) (*DeadRecord, error) {
 	if len(page) == 0 {
 		return nil, &wal.TrimmedError{Start: o + 1}
 	}
-	return page[0].toDeadRecord(), nil
+	return toDeadRecord(&page[0]), nil
 }
 
 // toDeadRecord converts r to the form that a dead letter stores. The result shares r's slices.
-func (r *Record) toDeadRecord() *DeadRecord {
+func toDeadRecord(r *model.Record) *DeadRecord {
 	return &DeadRecord{
 		Offset: r.Offset, AppendedMicros: r.AppendMicros, Key: r.Key, Publisher: r.Publisher,
 		HasAttributes: r.HasAttributes, Payload: r.Payload,
@@ -178,16 +179,16 @@ func (r *GroupRequest) releaseDeadLetterBytes() {
 // submitDeadLetter submits a GroupDeadLetter request whose record has been read.
 func (gs *consumerGroups) submitDeadLetter(l *core.Loop, r *GroupRequest) {
 	if gs.shard.stream.Deleted() {
-		r.finish(l, StreamDeleted)
+		r.finish(l, model.StreamDeleted)
 		return
 	}
 	if !gs.shard.ServedLocally() {
-		r.finish(l, NotLeader)
+		r.finish(l, model.NotLeader)
 		return
 	}
 	side := gs.shard.ensureChangelog()
 	if r.deadRecord != nil && len(side.blockedRequests)*len(r.deadRecord.Payload) > maxBlockedDeadLetterBytes {
-		r.finish(l, Overloaded)
+		r.finish(l, model.Overloaded)
 		return
 	}
 	side.submit(l, (*groupCall)(r))
@@ -202,26 +203,26 @@ func (gs *consumerGroups) deadLetterChange(l *core.Loop, g *queue.Group, r *Grou
 	switch {
 	// compaction moved the copy while it was being read
 	case d == nil && copyWasMoved(g, r.Offset, r.readCopyOffset):
-		r.Outcome = Overloaded
+		r.Outcome = model.Overloaded
 		return nil
 	case d == nil && isRecordLost(r.readErr):
 		gs.counters.Lost.Add(1)
 		if r.DeliveryID != 0 {
-			r.Outcome = StaleClaim // The consumer must not assume that a dead letter exists.
+			r.Outcome = model.StaleClaim // The consumer must not assume that a dead letter exists.
 		}
 		return g.AppendMarkLost(buf, r.Offset, r.Offset+1, true)
 	// the record was delivered after r was submitted, so it was not read
 	case d == nil && r.readErr == nil:
-		r.Outcome = Overloaded
+		r.Outcome = model.Overloaded
 		return nil
 	case d == nil:
-		r.Outcome = StorageFailed
+		r.Outcome = model.StorageFailed
 		return nil
 	}
 	d.Attempts, d.DeadLetteredMicros = attempts, now
 	d.Reason = gs.deadLetterReason(r)
 	if !gs.admitsDeadLetter(g, len(d.Payload)) {
-		r.Outcome = DeadLettersFull
+		r.Outcome = model.DeadLettersFull
 		if r.Done != gs {
 			return nil
 		}
@@ -259,7 +260,7 @@ func (gs *consumerGroups) deadLetterExhaustedRecords(l *core.Loop) {
 // OnGroupResponse implements GroupCompleter for the requests that the shard submits itself.
 func (gs *consumerGroups) OnGroupResponse(l *core.Loop, r *GroupRequest) {
 	pause := leaseCheckInterval
-	if r.Outcome != Succeeded && r.Outcome != DeadLettersFull {
+	if r.Outcome != model.Succeeded && r.Outcome != model.DeadLettersFull {
 		pause = groupRetryInterval // the disk may be full
 		gs.deadLetterRoundFailed = true
 	}

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/core"
 )
@@ -12,7 +13,7 @@ import (
 // A published client can nack by offset alone, long after its own lease has expired.
 func TestLateNackByOffsetDoesNotEndNewerLease(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	b.fill(s, 0, 1)
 	check(t, "first delivery", b.poll(s, 1), "0/1")
 	b.advanceGroups(s, time.Minute)
@@ -28,7 +29,7 @@ func TestLateNackByOffsetDoesNotEndNewerLease(t *testing.T) {
 // between cancels the dead-lettering.
 func TestLeaseExtendedDuringDeadLetteringIsKept(t *testing.T) {
 	b := openBroker(t, realTime(GroupLimits{MaxAttempts: 1}), durable{dir: t.TempDir()})
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	b.fill(s, 0, 1)
 	poll := b.must(s, GroupRequest{MaxRecords: 1})
 	poll.Release()
@@ -40,7 +41,7 @@ func TestLeaseExtendedDuringDeadLetteringIsKept(t *testing.T) {
 			Op: GroupExtend, Group: "g", DeliveryID: poll.DeliveryID, Delay: time.Minute, Done: done,
 		})
 	})
-	check(t, "extend", b.waitGroup(done).Outcome, Succeeded)
+	check(t, "extend", b.waitGroup(done).Outcome, model.Succeeded)
 	b.eventually(s, "the record is read", func(*core.Loop) bool { return s.groups.deadLettersInProgress == 0 })
 	check(t, "dead letters", b.info(s).DeadLetters, 0)
 }
@@ -64,7 +65,7 @@ func TestUnknownGroupDataIsReportedAndKept(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			d := durable{dir: t.TempDir(), streams: &fakeCatalog{}}
 			b := openBroker(t, options{}, d)
-			s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+			s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 			b.fill(s, 0, 1)
 			b.on(s, func(l *core.Loop) {
 				side := s.ensureChangelog()
@@ -83,12 +84,12 @@ func TestUnknownGroupDataIsReportedAndKept(t *testing.T) {
 					t.Fatal(err)
 				}
 				b = openBroker(t, options{}, d)
-				s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+				s = b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 				if len(b.warnings) != 1 || !strings.Contains(b.warnings[0], "version of felix") {
 					t.Fatalf("notices: %q", b.warnings)
 				}
-				check(t, "poll", b.doGroup(s, GroupRequest{MaxRecords: 1}).Outcome, StorageFailed)
-				check(t, "describe", b.doGroup(s, GroupRequest{Op: GroupDescribe}).Outcome, StorageFailed)
+				check(t, "poll", b.doGroup(s, GroupRequest{MaxRecords: 1}).Outcome, model.StorageFailed)
+				check(t, "describe", b.doGroup(s, GroupRequest{Op: GroupDescribe}).Outcome, model.StorageFailed)
 			}
 		})
 	}
@@ -96,7 +97,7 @@ func TestUnknownGroupDataIsReportedAndKept(t *testing.T) {
 
 func TestUndeliveredPollDoesNotCountAsAnAttempt(t *testing.T) {
 	b := openBroker(t, options{}, onSimulatedDisk())
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	b.fill(s, 0, 2)
 	undelivered := b.must(s, GroupRequest{MaxRecords: 2})
 	check(t, "first poll", b.polled(undelivered), "0/1 1/1")

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/replicate"
 	"felix/wal/record"
@@ -82,7 +83,7 @@ func (h *Host) sendGroupFrames() {
 		}
 		for _, id := range f.ids {
 			if a := f.lane.takeGroupAttempt(h.loop, id, f.to); a != nil {
-				a.fail(h.loop, NotLeader)
+				a.fail(h.loop, model.NotLeader)
 			}
 		}
 	}
@@ -94,7 +95,7 @@ func (h *Host) sendGroupFrames() {
 func (ln *Lane) forwardGroupAttempt(l *core.Loop, a *groupAttempt) {
 	leader := ln.Route().Node
 	if leader == 0 || leader == ln.host.peers.Self() {
-		a.fail(l, NotLeader)
+		a.fail(l, model.NotLeader)
 		return
 	}
 	if a.Op == GroupPoll && a.MaxRecords > 0 && a.forwardPermit == nil && !a.acquirePermit() {
@@ -111,13 +112,13 @@ func (ln *Lane) forwardGroupAttempt(l *core.Loop, a *groupAttempt) {
 	a.id = id
 	a.leader = leader
 	g.outbound[id] = a
-	l.Arm(&a.timeout, forwardTimeout, func(l *core.Loop) { ln.takeGroupAttempt(l, id, leader).fail(l, LeaderLost) })
+	l.Arm(&a.timeout, forwardTimeout, func(l *core.Loop) { ln.takeGroupAttempt(l, id, leader).fail(l, model.LeaderLost) })
 
 	f := ln.nextGroupEntry(l, frameGroupRequests, leader)
 	f.ids = append(f.ids, id)
 	newCaller := !bytes.Equal(a.CallerIdentity, f.caller)
 	f.caller = a.CallerIdentity
-	f.bytes = a.appendRequest(f.bytes, id, walShardID(a.target.stream.ID, a.target.index), newCaller)
+	f.bytes = a.appendRequest(f.bytes, id, model.ShardID(a.target.stream.ID, a.target.index), newCaller)
 }
 
 // acquirePermit reserves a unit of Host.forwardedPolls for the attempt. If none is free, it returns
@@ -135,7 +136,7 @@ func (a *groupAttempt) acquirePermit() bool {
 		err := permit.Reserve(ctx, 1)
 		_ = h.loop.PostOffCore(core.Func(func(l *core.Loop) {
 			if err != nil {
-				a.fail(l, Succeeded)
+				a.fail(l, model.Succeeded)
 				return
 			}
 			a.forwardPermit = permit
@@ -171,7 +172,7 @@ func (ln *Lane) abandonGroupAttempts(l *core.Loop, nodes ...NodeID) {
 	}
 	for id, a := range ln.groupForwarding.outbound {
 		if slices.Contains(nodes, a.leader) {
-			ln.takeGroupAttempt(l, id, a.leader).fail(l, LeaderLost)
+			ln.takeGroupAttempt(l, id, a.leader).fail(l, model.LeaderLost)
 		}
 	}
 }
@@ -185,7 +186,7 @@ func (ln *Lane) onGroupResponses(l *core.Loop, from NodeID, responses []groupRes
 		case responses[i].copyTo(&a.GroupRequest):
 			a.OnGroupResponse(l, nil)
 		default: // The response does not fit the request, so the result is unknown.
-			a.fail(l, LeaderLost)
+			a.fail(l, model.LeaderLost)
 		}
 	}
 }
@@ -221,10 +222,10 @@ func (ln *Lane) executeGroupRequests(l *core.Loop, requests []*inboundGroupReque
 				running.cancel(l)
 			}
 		case running != nil: // Only a faulty peer repeats an ID. It gets one response.
-		case in.Outcome != Pending:
+		case in.Outcome != model.Pending:
 			in.respond(l, nil)
 		case len(g.inbound) >= maxInboundGroupRequests:
-			in.Outcome = Overloaded
+			in.Outcome = model.Overloaded
 			in.respond(l, nil)
 		default:
 			g.inbound[in.key] = in
@@ -247,7 +248,7 @@ func (in *inboundGroupRequest) cancel(l *core.Loop) {
 func (in *inboundGroupRequest) OnGroupResponse(l *core.Loop, r *GroupRequest) {
 	in.completed = true
 	l.Disarm(&in.waitTimer)
-	if r.Op != GroupPoll || r.Outcome != Succeeded || len(r.Claims) == 0 {
+	if r.Op != GroupPoll || r.Outcome != model.Succeeded || len(r.Claims) == 0 {
 		in.respond(l, nil)
 		return
 	}
@@ -274,9 +275,9 @@ func (in *inboundGroupRequest) readRecordsOffCore() {
 	ln := in.lane
 	records, err := in.RecordsOffCore(nil, in.byteLimit(), 0)
 	if err != nil {
-		in.Outcome = StorageFailed
+		in.Outcome = model.StorageFailed
 		if !in.shard.ServedLocally() {
-			in.Outcome = NotLeader
+			in.Outcome = model.NotLeader
 		}
 	}
 	frame := groupFrame{kind: frameGroupResponses, to: in.key.from, lane: ln, entries: maxGroupFrameEntries}

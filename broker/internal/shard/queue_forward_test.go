@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/core"
 	"felix/wal/record"
@@ -53,7 +54,7 @@ func connectGroupNodes(t *testing.T) (leader, follower *groupNode) {
 	stop := make(chan struct{})
 	for i := range nodes {
 		b := openBroker(t, options{}, durable{dir: t.TempDir()})
-		s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+		s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 		n := &groupNode{oneShard: oneShard{s}, broker: b, id: NodeID(i + 1), outbox: make(chan []byte, 1024)}
 		nodes[i] = n
 		b.on(s, func(*core.Loop) {
@@ -88,7 +89,7 @@ func TestForwardedPollAndSettlements(t *testing.T) {
 	leader, follower := connectGroupNodes(t)
 	leader.fill(leader.shard, 0, 3)
 	denied := follower.doRelayed(GroupRequest{MaxRecords: 3, CallerIdentity: []byte("mallory")})
-	check(t, "outcome without permission", denied.Outcome, Forbidden)
+	check(t, "outcome without permission", denied.Outcome, model.Forbidden)
 
 	poll := follower.doRelayed(GroupRequest{MaxRecords: 3, CallerIdentity: []byte("ann")})
 	check(t, "records", follower.polled(poll), "0/1 1/1 2/1")
@@ -114,7 +115,7 @@ func TestForwardedPollAndSettlements(t *testing.T) {
 		follower.advanceGroups(follower.shard, maxRelayPause)
 	}
 	settle = follower.waitGroup(done)
-	check(t, "outcome of the repeated ack", settle.Outcome, Succeeded)
+	check(t, "outcome of the repeated ack", settle.Outcome, model.Succeeded)
 	check(t, "rejection of the repeated ack", settle.Settlements[0].Rejected, nil)
 }
 
@@ -135,7 +136,7 @@ func TestForwardedWaitIsCanceledAndItsOfferDeclined(t *testing.T) {
 	done := follower.relay(wait)
 	check(t, "while the poll waits", leaderState(), "1 waiting, 0 offered")
 	cancel(wait)
-	check(t, "outcome", follower.waitGroup(done).Outcome, Succeeded)
+	check(t, "outcome", follower.waitGroup(done).Outcome, model.Succeeded)
 	check(t, "after the cancellation", leaderState(), "0 waiting, 0 offered")
 
 	leader.fill(leader.shard, 0, 2)
@@ -183,14 +184,14 @@ func groupFrameSamples() (request, response GroupRequest, records []GroupRecord)
 		Claims:      []GroupClaim{{From: 31, To: 33, Attempts: 2}},
 	}
 	records = []GroupRecord{
-		{Record{Offset: 51, Payload: []byte("a"), AppendMicros: 53, Publisher: "ann"}, 2, 54, false},
-		{Record{Offset: 52, Payload: []byte("b"), AppendMicros: 55, Publisher: "ann", HasAttributes: true}, 2, 0, true},
+		{model.Record{Offset: 51, Payload: []byte("a"), AppendMicros: 53, Publisher: "ann"}, 2, 54, false},
+		{model.Record{Offset: 52, Payload: []byte("b"), AppendMicros: 55, Publisher: "ann", HasAttributes: true}, 2, 0, true},
 	}
 	response = request
 	response.Settlements = slices.Clone(request.Settlements)
 	response.Settlements[0].Rejected = request.Settlements[0].request("g")
-	(&groupResult{StaleClaim, 61, 62, 63, 64, 0}).copyTo(response.Settlements[0].Rejected)
-	(&groupResult{Succeeded, 41, 42, 43, 44, 45}).copyTo(&response)
+	(&groupResult{model.StaleClaim, 61, 62, 63, 64, 0}).copyTo(response.Settlements[0].Rejected)
+	(&groupResult{model.Succeeded, 41, 42, 43, 44, 45}).copyTo(&response)
 	response.SoloDeliveryPending = true
 	response.DeliveryID, response.DeliverySequence, response.FirstNewOffset = 46, 47, 48
 	response.OfferedRecords, response.RevokedBelowSequence = 49, 50
@@ -233,7 +234,7 @@ func TestGroupFrameFormats(t *testing.T) {
 // parseGroupFrame parses body, which follows the lane ID, as a request frame and as a response frame.
 func parseGroupFrame(body []byte) (requestErr, responseErr error) {
 	ln := new(Lane)
-	s := &Shard{stream: NewStream(3, StreamConfig{Durable: true})}
+	s := &Shard{stream: NewStream(3, model.StreamConfig{Durable: true})}
 	s.raftLane.Store(ln)
 	_, requestErr = ln.parseGroupRequests(oneShard{s}, 2, new(record.NewDecoder(body)))
 	_, responseErr = ln.parseGroupResponses(2, new(record.NewDecoder(body)))

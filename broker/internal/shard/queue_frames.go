@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal/record"
 )
@@ -179,7 +180,7 @@ func (ln *Lane) parseGroupRequests(d Directory, from NodeID, fields *record.Deco
 		if f.failed() || !slices.Contains(forwardedGroupOps, in.Op) {
 			return nil, errBadFrame
 		}
-		in.shard, in.Outcome = d.Shard(id/MaxShards, uint32(id%MaxShards))
+		in.shard, in.Outcome = d.Shard(id/model.MaxShards, uint32(id%model.MaxShards))
 		if in.shard == nil {
 			continue
 		}
@@ -188,12 +189,12 @@ func (ln *Lane) parseGroupRequests(d Directory, from NodeID, fields *record.Deco
 		}
 		switch {
 		case in.shard.raftLane.Load() != ln: // One of the two nodes has not applied a move yet.
-			in.Outcome = NotLeader
+			in.Outcome = model.NotLeader
 		case len(caller) == 0 || in.shard.stream == allowed:
 		case d.AuthorizeGroup(caller, in.shard.stream, group):
 			allowed = in.shard.stream
 		default:
-			in.Outcome = Forbidden
+			in.Outcome = model.Forbidden
 		}
 	}
 	if !f.Done() {
@@ -204,7 +205,7 @@ func (ln *Lane) parseGroupRequests(d Directory, from NodeID, fields *record.Deco
 
 // A groupResult holds the outcome of a request or settlement, and the details that its error reports.
 type groupResult struct {
-	outcome                              Outcome
+	outcome                              model.Outcome
 	offset, position, oldestOffset, tail record.Offset
 	groupsPerCoreLimit                   int
 }
@@ -216,7 +217,7 @@ func (r *GroupRequest) appendResult(dst []byte) []byte {
 
 func (f *groupFrameDecoder) result() groupResult {
 	return groupResult{
-		outcome: Outcome(f.upTo(uint64(len(outcomeNames) - 1))),
+		outcome: model.Outcome(f.upTo(uint64(model.NumOutcomes - 1))),
 		offset:  f.Offset(), position: f.Offset(), oldestOffset: f.Offset(), tail: f.Offset(),
 		groupsPerCoreLimit: int(f.upTo(math.MaxInt)),
 	}

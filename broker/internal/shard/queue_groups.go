@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/core"
 	"felix/wal/record"
@@ -132,19 +133,19 @@ func (s *Shard) GroupLimits() GroupLimits { return s.host.limits.Load().groups }
 // block. The shard must belong to a durable stream.
 func (s *Shard) SubmitGroup(l *core.Loop, r *GroupRequest) {
 	l.AssertOwner()
-	r.shard, r.Outcome = s, Pending
+	r.shard, r.Outcome = s, model.Pending
 	if s.deleted {
-		r.finish(l, StreamDeleted)
+		r.finish(l, model.StreamDeleted)
 		return
 	}
 	if !s.ServedLocally() {
-		r.finish(l, NotLeader)
+		r.finish(l, model.NotLeader)
 		return
 	}
 	side := s.ensureChangelog()
 	if r.Op == GroupDeadLetter && r.deadRecord == nil {
 		if g := s.groups.Group(r.Group); g != nil {
-			if c, o := s.groups.validateClaim(l, g, r, r.Offset); o == Pending {
+			if c, o := s.groups.validateClaim(l, g, r, r.Offset); o == model.Pending {
 				s.groups.readForDeadLetter(r, c.ChangelogCopyOffset)
 				return
 			}
@@ -155,14 +156,14 @@ func (s *Shard) SubmitGroup(l *core.Loop, r *GroupRequest) {
 
 // finish completes r with o. If this node is not the leader and r.ForwardToLeader is set, it
 // relays r to the leader instead.
-func (r *GroupRequest) finish(l *core.Loop, o Outcome) {
+func (r *GroupRequest) finish(l *core.Loop, o model.Outcome) {
 	r.deadRecord = nil
 	r.releaseDeadLetterBytes()
-	if o != Succeeded {
+	if o != model.Succeeded {
 		r.Release() // a poll may have claimed records before its commit failed
 	}
-	if r.ForwardToLeader && (o == NotLeader || o == LeaderLost) {
-		if o == LeaderLost {
+	if r.ForwardToLeader && (o == model.NotLeader || o == model.LeaderLost) {
+		if o == model.LeaderLost {
 			r.markResent()
 		}
 		r.startRelay(l)
@@ -238,7 +239,7 @@ func (c *groupCall) OnCommitted(l *core.Loop, ok bool) {
 	o := c.Outcome
 	switch {
 	case c.shard.deleted:
-		o = StreamDeleted
+		o = model.StreamDeleted
 	case !ok:
 		o = c.shard.abandonedOutcome()
 	case c.Applied && c.shard.groups != nil && c.shard.groups.isActive():
@@ -248,9 +249,9 @@ func (c *groupCall) OnCommitted(l *core.Loop, ok bool) {
 }
 
 // Serve implements changelogRequest.
-func (c *groupCall) Serve(l *core.Loop, o Outcome) {
+func (c *groupCall) Serve(l *core.Loop, o model.Outcome) {
 	r := (*GroupRequest)(c)
-	if o != Pending {
+	if o != model.Pending {
 		r.finish(l, o)
 		return
 	}
@@ -264,7 +265,7 @@ func (c *groupCall) Serve(l *core.Loop, o Outcome) {
 	}
 	g := gs.Group(r.Group)
 	if g == nil && r.MustExist {
-		r.Outcome = GroupNotFound
+		r.Outcome = model.GroupNotFound
 		// The group's deletion may not be committed yet.
 		side := r.shard.ensureChangelog()
 		side.waitForCommit(l, side.nextOffset(), c)
@@ -284,7 +285,7 @@ func (c *groupCall) Serve(l *core.Loop, o Outcome) {
 	if g == nil {
 		g = gs.NewGroup(r.Group, r.shard.log.startOffset)
 		if r.Op == GroupPoll || r.Op == GroupSeek || r.Op == GroupConfigure {
-			if o := gs.admitGroup(r); o != Pending {
+			if o := gs.admitGroup(r); o != model.Pending {
 				r.finish(l, o)
 				return
 			}
@@ -302,8 +303,8 @@ func (c *groupCall) Serve(l *core.Loop, o Outcome) {
 	change := gs.execute(l, g, r)
 	r.deadRecord = nil // release the record early; the change has its own copy
 	side := r.shard.ensureChangelog()
-	if r.Outcome == Pending {
-		r.Outcome = Succeeded
+	if r.Outcome == model.Pending {
+		r.Outcome = model.Succeeded
 	}
 	if r.hasOnlyStartSettlements() || r.Op == GroupDisconnect || r.Op == groupDeclineOffer {
 		c.OnCommitted(l, true)
@@ -359,7 +360,7 @@ func (gs *consumerGroups) execute(l *core.Loop, g *queue.Group, r *GroupRequest)
 	case GroupDeadLetter:
 		c, o := gs.validateClaim(l, g, r, r.Offset)
 		r.Outcome = o
-		if o == Pending {
+		if o == model.Pending {
 			return gs.deadLetterChange(l, g, r, c.Attempts)
 		}
 	case GroupSettle:
@@ -408,7 +409,7 @@ func (gs *consumerGroups) execute(l *core.Loop, g *queue.Group, r *GroupRequest)
 		case ok:
 			return g.AppendRedrive(buf, r.Offset)
 		case r.Op == GroupRedrive:
-			r.Outcome = DeadLetterNotFound
+			r.Outcome = model.DeadLetterNotFound
 		}
 	case GroupSeek:
 		r.Position = g.Position()
@@ -424,7 +425,7 @@ func (gs *consumerGroups) execute(l *core.Loop, g *queue.Group, r *GroupRequest)
 		}
 		if to < s.log.startOffset || to > s.committed {
 			r.OldestOffset, r.Tail = s.log.startOffset, s.committed
-			r.Outcome = OffsetOutOfRange
+			r.Outcome = model.OffsetOutOfRange
 			return nil
 		}
 		r.Position, r.Applied = to, true
@@ -456,7 +457,7 @@ func (gs *consumerGroups) execute(l *core.Loop, g *queue.Group, r *GroupRequest)
 func (gs *consumerGroups) configChange(l *core.Loop, g *queue.Group, r *GroupRequest) []byte {
 	startsOrdering := r.Config.Ordering == queue.OrderingKey && g.Config.Ordering != queue.OrderingKey
 	if startsOrdering && g.Position() < g.NextOffset {
-		r.Outcome = GroupBusy // the keys of the unsettled records are unknown
+		r.Outcome = model.GroupBusy // the keys of the unsettled records are unknown
 		return nil
 	}
 	if gs.Group(r.Group) == nil && g.NextOffset > 0 {
@@ -485,9 +486,9 @@ func (gs *consumerGroups) info(g *queue.Group) GroupInfo {
 // close fails the waiting polls and watches and stops the timer. It is called when the stream is
 // deleted or this broker stops serving the shard.
 func (gs *consumerGroups) close(l *core.Loop) {
-	outcome := StreamDeleted
+	outcome := model.StreamDeleted
 	if !gs.shard.deleted {
-		outcome = NotLeader
+		outcome = model.NotLeader
 	}
 	gs.initialExpiryDone, gs.trimmedUpTo = false, 0
 	clear(gs.soloDeliveryMembers)

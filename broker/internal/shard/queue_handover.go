@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/core"
 	"felix/wal/record"
@@ -56,7 +57,7 @@ const (
 // A keyHistory maps keys to their shards in each epoch. Epoch 0 precedes the first growth.
 type keyHistory struct {
 	routing record.Routing
-	growths []Growth
+	growths []model.Growth
 }
 
 func (s *Stream) keyHistory() keyHistory { return keyHistory{s.Config.Routing, s.Growths()} }
@@ -74,7 +75,7 @@ func (h keyHistory) home(hash uint64, epoch int) uint32 {
 
 // exchangesKeys reports whether a key can move to a shard with a lower index.
 func (h keyHistory) exchangesKeys() bool {
-	isUneven := func(g Growth) bool { return g.ToShards%g.FromShards != 0 }
+	isUneven := func(g model.Growth) bool { return g.ToShards%g.FromShards != 0 }
 	return h.routing == record.RoutingModulo && slices.ContainsFunc(h.growths, isUneven)
 }
 
@@ -371,9 +372,9 @@ func (s *Shard) inheritSettings(r *GroupRequest) {
 			r.hasInherited = true
 			switch {
 			case s.deleted:
-				r.finish(l, StreamDeleted)
-			case err != nil || resp.Group == nil || resp.Group.Outcome != Succeeded:
-				r.finish(l, NoLeader)
+				r.finish(l, model.StreamDeleted)
+			case err != nil || resp.Group == nil || resp.Group.Outcome != model.Succeeded:
+				r.finish(l, model.NoLeader)
 			case record.IsSubscription(r.Group):
 				r.inheritedOwnerID = resp.Group.Info.Config.OwnerID
 				s.SubmitGroup(l, r)
@@ -392,7 +393,7 @@ type resumePoll struct{ poll *GroupRequest }
 
 // OnGroupResponse implements GroupCompleter.
 func (c resumePoll) OnGroupResponse(l *core.Loop, configure *GroupRequest) {
-	if configure.Outcome != Succeeded {
+	if configure.Outcome != model.Succeeded {
 		c.poll.GroupsPerCoreLimit = configure.GroupsPerCoreLimit
 		c.poll.finish(l, configure.Outcome)
 		return

@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/core"
 	"felix/wal/record"
@@ -55,7 +56,7 @@ type growthOffsets struct {
 }
 
 // locateGrowthsOffCore derives the growthOffsets from the shard's marks. It blocks on the loop and a quorum.
-func (s *Shard) locateGrowthsOffCore(ctx context.Context, growths []Growth) (at growthOffsets, err error) {
+func (s *Shard) locateGrowthsOffCore(ctx context.Context, growths []model.Growth) (at growthOffsets, err error) {
 	var marks []growthMark
 	if err := s.host.runOnLoop(func(l *core.Loop) {
 		s.advanceGrowth(l)
@@ -68,7 +69,7 @@ func (s *Shard) locateGrowthsOffCore(ctx context.Context, growths []Growth) (at 
 		return at, err
 	}
 	if len(marks) < len(growths) {
-		return at, ErrNotLeader
+		return at, model.ErrNotLeader
 	}
 	at.end, err = s.linearizableEndOffset(ctx)
 	if err != nil {
@@ -106,7 +107,7 @@ func (s *Shard) handleHandoverRPC(ctx context.Context, q *handoverRequest) (*han
 	if err := s.handleGroupRPC(ctx, r); err != nil {
 		return nil, err
 	}
-	if r.Outcome != Succeeded {
+	if r.Outcome != model.Succeeded {
 		return new(handoverResponse), nil
 	}
 	return resp, nil

@@ -3,10 +3,12 @@ package shard
 import (
 	"testing"
 	"time"
+
+	"felix/broker/internal/model"
 )
 
 // settleOne applies one settlement to the first record of a poll and returns its outcome.
-func (b *broker) settleOne(s *Shard, poll *GroupRequest, one GroupSettlement) Outcome {
+func (b *broker) settleOne(s *Shard, poll *GroupRequest, one GroupSettlement) model.Outcome {
 	b.t.Helper()
 	one.DeliveryID = poll.DeliveryID
 	one.From = poll.Claims[0].From
@@ -15,7 +17,7 @@ func (b *broker) settleOne(s *Shard, poll *GroupRequest, one GroupSettlement) Ou
 	if rejected := r.Settlements[0].Rejected; rejected != nil {
 		return rejected.Outcome
 	}
-	return Succeeded
+	return model.Succeeded
 }
 
 func TestRetryDelaysApplyToEveryFailure(t *testing.T) {
@@ -35,7 +37,7 @@ func TestRetryDelaysApplyToEveryFailure(t *testing.T) {
 		} {
 			t.Run(name+"/"+test.name, func(t *testing.T) {
 				b := openBroker(t, options{}, durable{dir: t.TempDir()})
-				s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+				s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 				b.fill(s, 0, 1)
 				b.must(s, GroupRequest{Op: GroupConfigure, Config: GroupConfig{RetryDelays: test.configured}})
 				for i, delay := range test.want {
@@ -58,7 +60,7 @@ func TestRetryDelaysApplyToEveryFailure(t *testing.T) {
 func TestUnstartedLeasesSurviveARestart(t *testing.T) {
 	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}}
 	b := openBroker(t, realTime(GroupLimits{}), d)
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	b.fill(s, 0, 3)
 	r := b.must(s, GroupRequest{MaxRecords: 3, Prefetch: true})
 	r.Release()
@@ -67,7 +69,7 @@ func TestUnstartedLeasesSurviveARestart(t *testing.T) {
 		t.Fatal(err)
 	}
 	b = openBroker(t, realTime(GroupLimits{}), d)
-	s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s = b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	check(t, "while the leases last", b.poll(s, 3), "")
 	b.advanceGroups(s, time.Minute)
 	check(t, "after they have expired", b.poll(s, 3), "0/2 1/1 2/1")
@@ -75,7 +77,7 @@ func TestUnstartedLeasesSurviveARestart(t *testing.T) {
 
 func TestRenewalDoesNotShortenALease(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	b.fill(s, 0, 1)
 	r := b.must(s, GroupRequest{MaxRecords: 1, Prefetch: true})
 	r.Release()
@@ -83,7 +85,7 @@ func TestRenewalDoesNotShortenALease(t *testing.T) {
 	b.settleOne(s, r, GroupSettlement{Op: GroupExtend, Delay: time.Second})
 	b.advanceGroups(s, 9*time.Minute)
 	check(t, "polled", b.poll(s, 1), "")
-	check(t, "ack", b.settleOne(s, r, GroupSettlement{Op: GroupAck}), Succeeded)
-	check(t, "resent ack", b.settleOne(s, r, GroupSettlement{Op: GroupAck, Resent: true}), Succeeded)
-	check(t, "new ack of a finished record", b.settleOne(s, r, GroupSettlement{Op: GroupAck}), StaleClaim)
+	check(t, "ack", b.settleOne(s, r, GroupSettlement{Op: GroupAck}), model.Succeeded)
+	check(t, "resent ack", b.settleOne(s, r, GroupSettlement{Op: GroupAck, Resent: true}), model.Succeeded)
+	check(t, "new ack of a finished record", b.settleOne(s, r, GroupSettlement{Op: GroupAck}), model.StaleClaim)
 }

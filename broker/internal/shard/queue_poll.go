@@ -5,6 +5,7 @@ import (
 	"math"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/core"
 	"felix/wal/record"
@@ -19,7 +20,7 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest
 	if r.MaxRecords == 0 && g.AvailableCount(gs.deliverableEnd(g), maxInFlight, r.HoldsOtherRecords) > 0 {
 		r.OfferedRecords = limit
 		gs.offeredRecordCounts[r.Group] += limit
-		r.finish(l, Succeeded)
+		r.finish(l, model.Succeeded)
 		return true
 	}
 	gs.releaseOffer(r.Group, r.OfferedRecords)
@@ -80,11 +81,11 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest
 	if gs.isOrdered(g) {
 		// Ordering requires a committed delivery. After a crash, the group could otherwise
 		// deliver a record while the consumer is still processing the previous delivery.
-		r.Outcome = Succeeded
+		r.Outcome = model.Succeeded
 		s.ensureChangelog().waitForCommit(l, at+1, (*groupCall)(r))
 		return true
 	}
-	r.finish(l, Succeeded)
+	r.finish(l, model.Succeeded)
 	return true
 }
 
@@ -144,7 +145,7 @@ func (gs *consumerGroups) retainFrames(r *GroupRequest, run queue.RecordRange) {
 // with Prefetch need not, because its consumer waits with another poll.
 func (gs *consumerGroups) waitOrRespond(l *core.Loop, r *GroupRequest) {
 	if !r.Wait && (r.Prefetch || !gs.isScanning(r.Group)) {
-		r.finish(l, Succeeded)
+		r.finish(l, model.Succeeded)
 		return
 	}
 	gs.waitingPolls[r.Group] = append(gs.waitingPolls[r.Group], r)
@@ -159,7 +160,7 @@ func (gs *consumerGroups) servePolls(l *core.Loop, name string) {
 		polls := gs.waitingPolls[name]
 		r := polls[0]
 		if g == nil {
-			if o := gs.admitGroup(r); o != Pending { // A limit was reached while the poll waited.
+			if o := gs.admitGroup(r); o != model.Pending { // A limit was reached while the poll waited.
 				gs.removePoll(name, 0)
 				r.finish(l, o)
 				continue
@@ -177,7 +178,7 @@ func (gs *consumerGroups) servePolls(l *core.Loop, name string) {
 			return
 		}
 		bytes, mayUseReserve := (*groupCall)(r).SpaceNeeded()
-		if gs.shard.ensureChangelog().reserveForBackgroundWork(l, bytes, mayUseReserve) != Pending {
+		if gs.shard.ensureChangelog().reserveForBackgroundWork(l, bytes, mayUseReserve) != model.Pending {
 			gs.scheduleExpiry(l, gs.nowMicros(l)+leaseCheckInterval.Microseconds())
 			return
 		}
@@ -216,7 +217,7 @@ func (s *Shard) CancelPoll(l *core.Loop, r *GroupRequest) {
 	for i, p := range s.groups.waitingPolls[r.Group] {
 		if p == r {
 			s.groups.removePoll(r.Group, i)
-			r.finish(l, Succeeded)
+			r.finish(l, model.Succeeded)
 			return
 		}
 	}

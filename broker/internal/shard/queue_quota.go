@@ -5,6 +5,7 @@ import (
 	"sync"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/quota"
 	"felix/core"
@@ -81,20 +82,20 @@ func (s *Shard) releaseGroupCount() {
 
 // admitGroup returns Pending if r may create its group on this shard, and otherwise the reason for
 // the rejection.
-func (gs *consumerGroups) admitGroup(r *GroupRequest) Outcome {
+func (gs *consumerGroups) admitGroup(r *GroupRequest) model.Outcome {
 	s, limits := gs.shard, gs.shard.GroupLimits()
 	switch {
 	case !s.stream.groupNames.admits(s.tenant, r.Group):
-		return GroupQuotaReached
+		return model.GroupQuotaReached
 	case len(gs.Groups()) >= limits.MaxPerShard:
-		return TooManyGroups
+		return model.TooManyGroups
 	case s.host.groupCount.Load() >= int64(limits.MaxPerCore):
 		r.GroupsPerCoreLimit = limits.MaxPerCore
-		return TooManyGroups
+		return model.TooManyGroups
 	case !s.tenant.AllowsState(queue.NewGroupBytes(r.Group)):
-		return GroupMemoryFull
+		return model.GroupMemoryFull
 	}
-	return Pending
+	return model.Pending
 }
 
 // admittedInFlight returns the number of records that g may have in flight now: maxInFlight, lowered

@@ -5,6 +5,7 @@ import (
 	"sync"
 	"weak"
 
+	"felix/broker/internal/model"
 	"felix/wal/record"
 )
 
@@ -22,7 +23,7 @@ const (
 // used on an event loop.
 type readAhead struct {
 	mu            sync.Mutex
-	pages         [readAheadPages]weak.Pointer[[]Record]
+	pages         [readAheadPages]weak.Pointer[[]model.Record]
 	nextPageIndex int
 	reads         []*pageRead // reads in flight; at most one per poll
 }
@@ -32,12 +33,12 @@ type readAhead struct {
 type pageRead struct {
 	from, to record.Offset
 	done     chan struct{} // closed after page is set
-	page     []Record
+	page     []model.Record
 }
 
 // readAheadOffCore reads records in [from, to) for their first delivery, through the read-ahead
 // cache. The result is shared and must not be modified.
-func (s *Shard) readAheadOffCore(from, to record.Offset) ([]Record, error) {
+func (s *Shard) readAheadOffCore(from, to record.Offset) ([]model.Record, error) {
 	a := &s.log.readAhead
 	for {
 		cached, read, started := a.find(from, to)
@@ -57,7 +58,7 @@ func (s *Shard) readAheadOffCore(from, to record.Offset) ([]Record, error) {
 }
 
 // readBacklogOffCore reads a page that starts with the records [from, to) and ends before limit.
-func (s *Shard) readBacklogOffCore(from, to, limit record.Offset) ([]Record, error) {
+func (s *Shard) readBacklogOffCore(from, to, limit record.Offset) ([]model.Record, error) {
 	release := s.host.readers.acquireOffCore(backlogRead, s)
 	defer release()
 	page, _, err := s.readPage(from, 0, int(limit-from), readAheadBytes)
@@ -69,7 +70,7 @@ func (s *Shard) readBacklogOffCore(from, to, limit record.Offset) ([]Record, err
 
 // find returns the cached records of [from, to), or else a read that covers from. If started is
 // true, the read is new, and the caller must perform it and call finish.
-func (a *readAhead) find(from, to record.Offset) (cached []Record, read *pageRead, started bool) {
+func (a *readAhead) find(from, to record.Offset) (cached []model.Record, read *pageRead, started bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for _, held := range a.pages {
@@ -88,7 +89,7 @@ func (a *readAhead) find(from, to record.Offset) (cached []Record, read *pageRea
 }
 
 // finish caches the result of read and wakes the polls that wait for it.
-func (a *readAhead) finish(read *pageRead, page []Record) {
+func (a *readAhead) finish(read *pageRead, page []model.Record) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.reads = slices.DeleteFunc(a.reads, func(other *pageRead) bool { return other == read })
@@ -99,7 +100,7 @@ func (a *readAhead) finish(read *pageRead, page []Record) {
 }
 
 // slicePage returns the records of page in [from, to), or nil if page does not contain from.
-func slicePage(page []Record, from, to record.Offset) []Record {
+func slicePage(page []model.Record, from, to record.Offset) []model.Record {
 	if len(page) == 0 || from < page[0].Offset || from-page[0].Offset >= record.Offset(len(page)) {
 		return nil
 	}

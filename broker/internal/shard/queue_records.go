@@ -4,6 +4,7 @@ import (
 	"errors"
 	"slices"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal"
@@ -15,7 +16,7 @@ import (
 
 // A GroupRecord is a record delivered to a consumer group.
 type GroupRecord struct {
-	Record
+	model.Record
 	Attempts uint16 `json:"attempts,omitzero"` // number of deliveries, including this delivery
 	// LostBefore is the number of lost, unsettled records that directly precede this record.
 	LostBefore uint64 `json:"skipped,omitzero"`
@@ -34,7 +35,7 @@ func (r *GroupRequest) RecordsOffCore(dst []GroupRecord, maxBytes, recordBytes i
 	if r.forwardedRecords != nil {
 		return append(dst, r.forwardedRecords...), nil
 	}
-	var page []Record
+	var page []model.Record
 	var unsent, lost []GroupClaim
 	left, frames := maxBytes, r.frames
 	for _, run := range r.Claims {
@@ -107,8 +108,8 @@ func (r *GroupRequest) KeepClaims(records []GroupRecord) {
 // to page, from the offset up to the end of the claim. It also returns the remaining frames,
 // starting with that frame.
 func recordsFromFrames(
-	page []Record, frames []*fanout.Frame, at record.Offset, run GroupClaim,
-) ([]Record, []*fanout.Frame) {
+	page []model.Record, frames []*fanout.Frame, at record.Offset, run GroupClaim,
+) ([]model.Record, []*fanout.Frame) {
 	for i, f := range frames {
 		if run.ChangelogCopyOffset != 0 || at < f.BaseOffset || at >= f.End() {
 			continue
@@ -118,7 +119,7 @@ func recordsFromFrames(
 			var payload []byte
 			payload, left = record.Next(left)
 			if o >= at {
-				page = append(page, Record{
+				page = append(page, model.Record{
 					Offset: o, Payload: payload, HasAttributes: f.HasAttributes(),
 					AppendMicros: f.AppendMicros, Publisher: publisher,
 				})
@@ -132,11 +133,11 @@ func recordsFromFrames(
 // readClaimOffCore reads the claim's records from the log, starting at the given offset, and
 // appends them to page. It appends at least one record or returns an error.
 func (r *GroupRequest) readClaimOffCore(
-	page []Record, at record.Offset, run GroupClaim, maxBytes int,
-) ([]Record, error) {
+	page []model.Record, at record.Offset, run GroupClaim, maxBytes int,
+) ([]model.Record, error) {
 	s := r.shard
 	if run.ChangelogCopyOffset == 0 {
-		var read []Record
+		var read []model.Record
 		var err error
 		if at >= r.FirstNewOffset {
 			read, err = s.readAheadOffCore(at, run.To)
@@ -155,7 +156,7 @@ func (r *GroupRequest) readClaimOffCore(
 	if err != nil {
 		return page, err
 	}
-	return append(page, Record{
+	return append(page, model.Record{
 		Offset: at, Payload: d.Payload, HasAttributes: d.HasAttributes, AppendMicros: d.AppendedMicros,
 		Key: d.Key, Publisher: d.Publisher,
 	}), nil
@@ -173,7 +174,7 @@ func (r *GroupRequest) RecordsInMemory(records []GroupRecord) []GroupRecord {
 		n += int(run.To - run.From)
 	}
 	records = slices.Grow(records, n)
-	page, frames := make([]Record, 0, n), r.frames
+	page, frames := make([]model.Record, 0, n), r.frames
 	for _, run := range r.Claims {
 		skipped := run.LostBefore
 		for at := run.From; at < run.To; at = page[len(page)-1].Offset + 1 {
@@ -218,7 +219,7 @@ func (r *GroupRequest) returnOffCore(claims []GroupClaim) {
 
 // RejectOversizedOffCore dead-letters rec because it is larger than its consumer can receive.
 func (r *GroupRequest) RejectOversizedOffCore(rec *GroupRecord) {
-	letter := rec.toDeadRecord()
+	letter := toDeadRecord(&rec.Record)
 	letter.Payload = slices.Clone(letter.Payload)
 	letter.Key = slices.Clone(letter.Key)
 	next := r.newFollowUp(GroupDeadLetter, nil)

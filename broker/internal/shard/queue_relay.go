@@ -3,6 +3,7 @@ package shard
 import (
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 )
 
@@ -82,14 +83,14 @@ func (a *groupAttempt) Run(l *core.Loop) {
 // OnGroupResponse implements GroupCompleter. It passes the attempt back to the submitting loop.
 func (a *groupAttempt) OnGroupResponse(l *core.Loop, _ *GroupRequest) {
 	a.completed = true
-	if len(a.Claims) == 0 || a.Outcome != Succeeded {
+	if len(a.Claims) == 0 || a.Outcome != model.Succeeded {
 		a.Release()
 	}
 	l.Send(a.submitter, a.relay)
 }
 
 // fail completes the attempt with o.
-func (a *groupAttempt) fail(l *core.Loop, o Outcome) {
+func (a *groupAttempt) fail(l *core.Loop, o model.Outcome) {
 	a.Outcome = o
 	a.OnGroupResponse(l, nil)
 }
@@ -98,7 +99,7 @@ func (a *groupAttempt) fail(l *core.Loop, o Outcome) {
 func (rl *groupRelay) Run(l *core.Loop) {
 	r, a := rl.request, rl.attempt
 	rl.attempt = nil
-	if a.Outcome != NotLeader && a.Outcome != LeaderLost {
+	if a.Outcome != model.NotLeader && a.Outcome != model.LeaderLost {
 		done := r.Done
 		*r = a.GroupRequest
 		r.Done = done
@@ -106,21 +107,21 @@ func (rl *groupRelay) Run(l *core.Loop) {
 		rl.finish(l, a.Outcome)
 		return
 	}
-	if a.Outcome == LeaderLost {
+	if a.Outcome == model.LeaderLost {
 		r.markResent()
 	}
 	// An attempt that has waited for records before its leader stepped down is not a failure to
 	// find a leader.
-	waitedAtLeader := r.Wait && a.Outcome == NotLeader && l.Now()-rl.attemptStarted > leaderWaitTimeout
+	waitedAtLeader := r.Wait && a.Outcome == model.NotLeader && l.Now()-rl.attemptStarted > leaderWaitTimeout
 	if rl.pause == 0 || waitedAtLeader {
 		rl.firstFailure = l.Now()
 		rl.pause = 0
 	}
 	switch {
 	case rl.canceled:
-		rl.finish(l, Succeeded)
+		rl.finish(l, model.Succeeded)
 	case l.Now()-rl.firstFailure > leaderWaitTimeout:
-		rl.finish(l, NoLeader)
+		rl.finish(l, model.NoLeader)
 	default:
 		rl.pause = min(max(2*rl.pause, routePollInterval), maxRelayPause)
 		l.Arm(&rl.retryTimer, rl.pause, rl.startAttempt)
@@ -128,7 +129,7 @@ func (rl *groupRelay) Run(l *core.Loop) {
 }
 
 // finish completes the request with o.
-func (rl *groupRelay) finish(l *core.Loop, o Outcome) {
+func (rl *groupRelay) finish(l *core.Loop, o model.Outcome) {
 	r := rl.request
 	r.relay = nil
 	r.Outcome = o
@@ -147,7 +148,7 @@ func (rl *groupRelay) cancel(l *core.Loop) {
 		return
 	}
 	l.Disarm(&rl.retryTimer)
-	rl.finish(l, Succeeded)
+	rl.finish(l, model.Succeeded)
 }
 
 // cancel ends the wait of the attempt, on the loop of its target.

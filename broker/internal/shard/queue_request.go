@@ -5,6 +5,7 @@ import (
 	"context"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/core"
 	"felix/fanout"
@@ -149,7 +150,7 @@ type GroupRequest struct {
 	// Response fields follow.
 
 	// Outcome is the result. The group is unchanged unless it is Succeeded, OutcomeUnknown or LeaderLost.
-	Outcome Outcome `json:"outcome,omitzero"`
+	Outcome model.Outcome `json:"outcome,omitzero"`
 	// Claims lists the offsets that a Poll leased. RecordsInMemory and RecordsOffCore return the records.
 	Claims []GroupClaim `json:"claims,omitzero"`
 	// DeliverySequence is the changelog offset of a Poll's delivery. Comparing it with

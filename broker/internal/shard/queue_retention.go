@@ -4,6 +4,7 @@ import (
 	"math"
 	"strings"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/core"
 	"felix/wal/record"
@@ -36,7 +37,7 @@ func (gs *consumerGroups) skipTrimmedOf(l *core.Loop, g *queue.Group) (isComplet
 		return !trim.HasKeptLeases
 	}
 	bytes := trim.Changes()*(groupChangeBytes+len(g.Name)) + gs.dropBytes(g.Name)
-	if gs.shard.ensureChangelog().reserveForBackgroundWork(l, bytes, true) != Pending {
+	if gs.shard.ensureChangelog().reserveForBackgroundWork(l, bytes, true) != model.Pending {
 		gs.scheduleExpiry(l, gs.nowMicros(l)+groupRetryInterval.Microseconds())
 		return false
 	}

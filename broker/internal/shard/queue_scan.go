@@ -5,6 +5,7 @@ import (
 	"slices"
 	"unsafe"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/core"
 	"felix/fanout"
@@ -238,7 +239,7 @@ func (gs *consumerGroups) finishImmediatePolls(l *core.Loop, name string) {
 		}
 		r := gs.waitingPolls[name][i]
 		gs.removePoll(name, i)
-		r.finish(l, Succeeded)
+		r.finish(l, model.Succeeded)
 	}
 }
 

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/core"
 	"felix/wal/record"
@@ -14,7 +15,7 @@ import (
 // otherwise the reason for its rejection.
 func (gs *consumerGroups) validateClaim(
 	l *core.Loop, g *queue.Group, r *GroupRequest, o record.Offset,
-) (queue.Claim, Outcome) {
+) (queue.Claim, model.Outcome) {
 	s := gs.shard
 	c, ok := g.Claim(o)
 	named := r.Attempts != 0 || r.Op == GroupExtend // r refers to a specific delivery
@@ -26,42 +27,42 @@ func (gs *consumerGroups) validateClaim(
 	_, dead := g.DeadLetter(o)
 	switch {
 	case o < s.stream.FirstOffset(), r.DeliveryID != 0 && !s.stream.isDeliveryOfIncarnation(r.DeliveryID):
-		return c, StaleClaim // The record belongs to an earlier incarnation of the stream.
+		return c, model.StaleClaim // The record belongs to an earlier incarnation of the stream.
 	case o >= s.committed:
 		r.OldestOffset, r.Tail = s.log.startOffset, s.committed
-		return c, OffsetOutOfRange
+		return c, model.OffsetOutOfRange
 	case c.IsAdmitted, !ok && g.IsDeferred(o):
-		return c, StaleClaim // The record has never been delivered, or waits for a retry without a delivery ID.
+		return c, model.StaleClaim // The record has never been delivered, or waits for a retry without a delivery ID.
 	case !ok && o < g.NextOffset && (r.DeliveryID == 0 || r.Resent) &&
 		(r.Op == GroupAck && !dead || r.Op == GroupDeadLetter && dead):
-		return c, Succeeded // already done, probably by an attempt whose response was lost
+		return c, model.Succeeded // already done, probably by an attempt whose response was lost
 	case named && !current:
-		return c, StaleClaim
+		return c, model.StaleClaim
 	case !named && r.Op == GroupNack && c.Leased && c.Mode != 0:
 		// Only a consumer that sends delivery IDs gets a lease with a mode, so this nack refers to
 		// an earlier delivery. It must not end the current delivery or consume its attempt.
-		return c, Succeeded
+		return c, model.Succeeded
 	case r.Done == gs && r.Op == GroupDeadLetter && ok && (c.Leased || c.Attempts < g.MaxAttempts()):
-		return c, Succeeded // extended, released or moved by a seek while the shard was reading the record
+		return c, model.Succeeded // extended, released or moved by a seek while the shard was reading the record
 	case r.DeliveryID == 0 && c.Leased && c.Mode != 0 && gs.isOrdered(g):
 		// The holder of this lease sends delivery IDs, so r refers to an earlier delivery. Applying r would
 		// release the next record while the holder is still working.
-		return c, StaleClaim
+		return c, model.StaleClaim
 	case ok:
-		return c, Pending
+		return c, model.Pending
 	case o >= g.NextOffset:
 		r.Position = g.NextOffset
-		return c, NotDelivered
+		return c, model.NotDelivered
 	}
-	return c, Succeeded
+	return c, model.Succeeded
 }
 
 // settle applies r to the records in [from, to) and skips the records that fail validation. It
 // returns the outcome of the first rejected record and stores its offset in r.Offset.
 func (gs *consumerGroups) settle(
 	l *core.Loop, g *queue.Group, r *GroupRequest, from, to record.Offset,
-) (outcome Outcome) {
-	outcome = Succeeded
+) (outcome model.Outcome) {
+	outcome = model.Succeeded
 	var run queue.RecordRange // records with the same claim, which share one change
 	var held queue.Claim
 	flushRun := func() {
@@ -71,8 +72,8 @@ func (gs *consumerGroups) settle(
 	}
 	for o := from; o < to; o++ {
 		c, result := gs.validateClaim(l, g, r, o)
-		if result != Pending {
-			if result != Succeeded && outcome == Succeeded {
+		if result != model.Pending {
+			if result != model.Succeeded && outcome == model.Succeeded {
 				outcome, r.Offset = result, o
 			}
 			continue
@@ -163,7 +164,7 @@ func (gs *consumerGroups) settleAll(l *core.Loop, g *queue.Group, r *GroupReques
 			s := &all[i]
 			request := s.request(r.Group)
 			request.Outcome = gs.settle(l, g, request, s.From, s.To)
-			if request.Outcome != Succeeded {
+			if request.Outcome != model.Succeeded {
 				rejected := *request // only a rejection allocates
 				s.Rejected = &rejected
 			}

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/wal/record"
 )
@@ -16,14 +17,14 @@ func TestLateSettlementDoesNotEndOrderedPushDelivery(t *testing.T) {
 		for j, tt := range []struct {
 			op       GroupOp
 			attempts uint32
-			want     Outcome
+			want     model.Outcome
 		}{
-			{GroupAck, 0, StaleClaim}, {GroupDeadLetter, 0, StaleClaim}, {GroupNack, 0, Succeeded},
-			{GroupAck, 1, StaleClaim}, {GroupDeadLetter, 1, StaleClaim}, {GroupNack, 1, StaleClaim},
-			{GroupExtend, 1, StaleClaim},
+			{GroupAck, 0, model.StaleClaim}, {GroupDeadLetter, 0, model.StaleClaim}, {GroupNack, 0, model.Succeeded},
+			{GroupAck, 1, model.StaleClaim}, {GroupDeadLetter, 1, model.StaleClaim}, {GroupNack, 1, model.StaleClaim},
+			{GroupExtend, 1, model.StaleClaim},
 		} {
 			name := fmt.Sprintf("config%d-case%d", i, j)
-			s := b.stream(StreamConfig{Name: name, Durable: true}).Shards()[0]
+			s := b.stream(model.StreamConfig{Name: name, Durable: true}).Shards()[0]
 			b.fill(s, 0, 1)
 			b.must(s, GroupRequest{Op: GroupConfigure, Config: config})
 			check(t, name, b.polled(b.doGroup(s, GroupRequest{MaxRecords: 1, Wait: true})), "0/1")
@@ -37,7 +38,7 @@ func TestLateSettlementDoesNotEndOrderedPushDelivery(t *testing.T) {
 			check(t, name+": outcome", b.doGroup(s, GroupRequest{Op: tt.op, Attempts: tt.attempts}).Outcome, tt.want)
 			check(t, name+": in flight", b.info(s).InFlight, 1)
 			ack := GroupRequest{Op: GroupAck, DeliveryID: redelivery.DeliveryID}
-			check(t, name+": ack of the holder", b.doGroup(s, ack).Outcome, Succeeded)
+			check(t, name+": ack of the holder", b.doGroup(s, ack).Outcome, model.Succeeded)
 		}
 	}
 }

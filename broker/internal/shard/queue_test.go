@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/faultfs"
@@ -56,7 +57,7 @@ func (b *broker) doGroup(s *Shard, r GroupRequest) *GroupRequest {
 func (b *broker) must(s *Shard, r GroupRequest) *GroupRequest {
 	b.t.Helper()
 	a := b.doGroup(s, r)
-	if a.Outcome != Succeeded {
+	if a.Outcome != model.Succeeded {
 		b.t.Fatalf("request %d about offset %d: %v", r.Op, r.Offset, a.Outcome)
 	}
 	return a
@@ -65,7 +66,7 @@ func (b *broker) must(s *Shard, r GroupRequest) *GroupRequest {
 // polled returns the records of a poll as "offset/attempts", and checks their payloads.
 func (b *broker) polled(r *GroupRequest) string {
 	b.t.Helper()
-	if r.Outcome != Succeeded {
+	if r.Outcome != model.Succeeded {
 		b.t.Fatalf("a poll ends with %v", r.Outcome)
 	}
 	list, err := r.RecordsOffCore(nil, MaxReadBytes, 0)
@@ -135,7 +136,7 @@ func (b *broker) fill(s *Shard, from, to record.Offset) {
 	b.t.Helper()
 	for from < to {
 		n := min(int(to-from), 1000)
-		if a := b.publish(s, &Append{Records: records(from, n), RecordCount: uint32(n)}); a.Outcome != Appended || a.BaseOffset != from {
+		if a := b.publish(s, &Append{Records: records(from, n), RecordCount: uint32(n)}); a.Outcome != model.Appended || a.BaseOffset != from {
 			b.t.Fatalf("publish: %v at %d", a.Outcome, a.BaseOffset)
 		}
 		from += record.Offset(n)
@@ -144,8 +145,8 @@ func (b *broker) fill(s *Shard, from, to record.Offset) {
 
 func TestGroupPollAckNackAndExpiry(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
-	refused := func(want Outcome, r GroupRequest) *GroupRequest {
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	refused := func(want model.Outcome, r GroupRequest) *GroupRequest {
 		t.Helper()
 		a := b.doGroup(s, r)
 		if a.Outcome != want {
@@ -159,13 +160,13 @@ func TestGroupPollAckNackAndExpiry(t *testing.T) {
 	check(t, "the first poll", b.poll(s, 3), "0/1 1/1 2/1")
 	check(t, "another one", b.poll(s, 2), "3/1 4/1")
 
-	refused(OffsetOutOfRange, GroupRequest{Op: GroupAck, Offset: 10})
-	check(t, "next", refused(NotDelivered, GroupRequest{Op: GroupAck, Offset: 7}).Position, 5)
-	refused(NotDelivered, GroupRequest{Op: GroupNack, Offset: 0, Group: "unknown"})
+	refused(model.OffsetOutOfRange, GroupRequest{Op: GroupAck, Offset: 10})
+	check(t, "next", refused(model.NotDelivered, GroupRequest{Op: GroupAck, Offset: 7}).Position, 5)
+	refused(model.NotDelivered, GroupRequest{Op: GroupNack, Offset: 0, Group: "unknown"})
 	b.must(s, GroupRequest{Op: GroupAck, Offset: 1})
 	b.must(s, GroupRequest{Op: GroupAck, Offset: 1}) // again
-	refused(StaleClaim, GroupRequest{Op: GroupNack, Offset: 1, Attempts: 1})
-	refused(StaleClaim, GroupRequest{Op: GroupExtend, Offset: 2, Attempts: 2, Delay: time.Minute})
+	refused(model.StaleClaim, GroupRequest{Op: GroupNack, Offset: 1, Attempts: 1})
+	refused(model.StaleClaim, GroupRequest{Op: GroupExtend, Offset: 2, Attempts: 2, Delay: time.Minute})
 	check(t, "granted", b.must(s, GroupRequest{Op: GroupExtend, Offset: 2, Attempts: 1, Delay: 100 * time.Hour}).GrantedDelay, 12*time.Hour)
 	b.must(s, GroupRequest{Op: GroupNack, Offset: 4, Attempts: 1})
 	b.must(s, GroupRequest{Op: GroupNack, Offset: 0, Delay: time.Second})
@@ -181,7 +182,7 @@ func TestGroupPollAckNackAndExpiry(t *testing.T) {
 	b.advanceGroups(s, 30*time.Second)
 	check(t, "after the visibility timeout", b.poll(s, 100), "0/3 3/2 4/3 5/2 6/1 7/1 8/1 9/1") // 2 is extended
 
-	refused(OffsetOutOfRange, GroupRequest{Op: GroupSeek, Start: record.Start{Kind: record.StartOffset, Offset: 11}})
+	refused(model.OffsetOutOfRange, GroupRequest{Op: GroupSeek, Start: record.Start{Kind: record.StartOffset, Offset: 11}})
 	a := b.must(s, GroupRequest{Op: GroupSeek, Start: record.Start{Kind: record.StartLatest}, OnlyIfNewGroup: true})
 	check(t, "moved", a.Applied, false)
 	check(t, "at", a.Position, 0)
@@ -195,7 +196,7 @@ func TestGroupPollAckNackAndExpiry(t *testing.T) {
 
 func TestWaitingPollsShareRecords(t *testing.T) {
 	b := openBroker(t, options{host: HostConfig{Groups: GroupLimits{MaxInFlight: 12}}}, durable{dir: t.TempDir()})
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	var polls []groupDone
 	var first *GroupRequest
 	for range 5 {
@@ -231,14 +232,14 @@ func TestWaitingPollsShareRecords(t *testing.T) {
 	b.must(s, GroupRequest{Op: GroupSeek, Start: record.Start{Kind: record.StartLatest}, Group: "idle"})
 	waiting = b.submitGroup(s, &GroupRequest{MaxRecords: 1, Wait: true, Group: "idle"})
 	b.delete("s")
-	check(t, "when the stream is deleted", b.waitGroup(waiting).Outcome, StreamDeleted)
+	check(t, "when the stream is deleted", b.waitGroup(waiting).Outcome, model.StreamDeleted)
 }
 
 // A notification poll reports that records are available. If its offer is not claimed, the next
 // poll is notified.
 func TestNotificationPolls(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	var polls []groupDone
 	for range 4 {
 		polls = append(polls, b.submitGroup(s, &GroupRequest{Wait: true}))
@@ -264,7 +265,7 @@ func TestDeadLetters(t *testing.T) {
 	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}}
 	limits := realTime(GroupLimits{MaxAttempts: 2, DeadLetterBytes: 1 << 20})
 	b := openBroker(t, limits, d)
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	deadLetters := func() (all []record.Offset) {
 		t.Helper()
 		for _, letter := range b.must(s, GroupRequest{Op: GroupListDeadLetters}).DeadLetters {
@@ -297,11 +298,11 @@ func TestDeadLetters(t *testing.T) {
 	}
 
 	b = openBroker(t, limits, d)
-	s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s = b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	check(t, "after a restart, without their records", fmt.Sprint(deadLetters()), "[1 2 3]")
 	b.must(s, GroupRequest{Op: GroupDiscardDeadLetter, Offset: 2})
 	b.must(s, GroupRequest{Op: GroupDiscardDeadLetter, Offset: 2}) // again
-	check(t, "no dead letter", b.doGroup(s, GroupRequest{Op: GroupRedrive, Offset: 2}).Outcome, DeadLetterNotFound)
+	check(t, "no dead letter", b.doGroup(s, GroupRequest{Op: GroupRedrive, Offset: 2}).Outcome, model.DeadLetterNotFound)
 	b.must(s, GroupRequest{Op: GroupRedrive, Offset: 1})
 	check(t, "a letter that is owed again", b.poll(s, 2), "1/1 5/1(1)")
 	i := b.info(s)
@@ -318,7 +319,7 @@ func TestDeadLetters(t *testing.T) {
 func TestDeadLetterSizeIsLimited(t *testing.T) {
 	limits := options{host: HostConfig{Groups: GroupLimits{MaxAttempts: 1, DeadLetterBytes: 3 * 4096}}}
 	b := openBroker(t, limits, durable{dir: t.TempDir()})
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	b.fill(s, 0, 5)
 	check(t, "polled", b.poll(s, 5), "0/1 1/1 2/1 3/1 4/1")
 	b.advanceGroups(s, 30*time.Second)
@@ -328,7 +329,7 @@ func TestDeadLetterSizeIsLimited(t *testing.T) {
 		return n == 3 && g.InFlight() == 2 && g.Counts().AwaitingRedelivery == 0
 	})
 	check(t, "nothing is delivered", b.poll(s, 5), "")
-	check(t, "a consumer hears of it", b.doGroup(s, GroupRequest{Op: GroupDeadLetter, Offset: b.info(s).Position}).Outcome, DeadLettersFull)
+	check(t, "a consumer hears of it", b.doGroup(s, GroupRequest{Op: GroupDeadLetter, Offset: b.info(s).Position}).Outcome, model.DeadLettersFull)
 	b.advanceGroups(s, deadLettersFullDelay)
 	left := b.poll(s, 5)
 	check(t, "the last attempt again", strings.Count(left, "/1"), 2)
@@ -345,7 +346,7 @@ func TestAckGapsSurviveRestart(t *testing.T) {
 	d := onSimulatedDisk()
 	limits := realTime(GroupLimits{MaxInFlight: 1 << 20})
 	b := openBroker(t, limits, d)
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	const n = 24_000
 	b.fill(s, 0, n)
 	for i := 0; i < n; i += 1000 {
@@ -358,13 +359,13 @@ func TestAckGapsSurviveRestart(t *testing.T) {
 		}
 	})
 	for range n / 2 {
-		check(t, "outcome", b.waitGroup(done).Outcome, Succeeded)
+		check(t, "outcome", b.waitGroup(done).Outcome, model.Succeeded)
 	}
 	before := b.info(s)
 	d = d.crashImage()
 	b.close()
 	b = openBroker(t, limits, d)
-	s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s = b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	check(t, "the group", fmt.Sprint(b.info(s)), fmt.Sprint(before))
 	b.advanceGroups(s, time.Hour)
 	next := record.Offset(1)
@@ -384,14 +385,14 @@ func TestAckGapsSurviveRestart(t *testing.T) {
 // 4786).
 func TestLateAckDoesNotSettleRedelivery(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	b.fill(s, 0, 2)
 	check(t, "polled", b.poll(s, 2), "0/1 1/1")
 	b.advanceGroups(s, 30*time.Second)
 	// late, but the record has not been redelivered
 	b.must(s, GroupRequest{Op: GroupAck, Offset: 0, Attempts: 1})
 	check(t, "delivered again", b.poll(s, 2), "1/2")
-	check(t, "of the first delivery", b.doGroup(s, GroupRequest{Op: GroupAck, Offset: 1, Attempts: 1}).Outcome, StaleClaim)
+	check(t, "of the first delivery", b.doGroup(s, GroupRequest{Op: GroupAck, Offset: 1, Attempts: 1}).Outcome, model.StaleClaim)
 	check(t, "in flight", b.info(s).InFlight, 1)
 	b.must(s, GroupRequest{Op: GroupAck, Offset: 1, Attempts: 2})
 }
@@ -399,7 +400,7 @@ func TestLateAckDoesNotSettleRedelivery(t *testing.T) {
 // A member that reconnects gets its leased records immediately, and only once (nats-server 4627).
 func TestReconnectedMemberReclaimsLeases(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	b.fill(s, 0, 6)
 	poll := func(name string, connection uint64, limit int) string {
 		t.Helper()
@@ -417,7 +418,7 @@ func TestReconnectedMemberReclaimsLeases(t *testing.T) {
 func TestStrictOrderWaitsForDeliveryCommit(t *testing.T) {
 	disk := faultfs.New(64 << 20)
 	b := openBroker(t, options{}, durable{dir: "d", wal: wal.Options{FS: disk}})
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	b.fill(s, 0, 3)
 	b.must(s, GroupRequest{Op: GroupConfigure, Group: "strict", Config: GroupConfig{MaxInFlight: 1}})
 	gate := make(chan struct{})
@@ -438,7 +439,7 @@ func TestStrictOrderWaitsForDeliveryCommit(t *testing.T) {
 // groups deletes only records that all groups have settled.
 func TestGroupsAndRetention(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
-	stream := b.stream(StreamConfig{Name: "s", Durable: true})
+	stream := b.stream(model.StreamConfig{Name: "s", Durable: true})
 	s := stream.Shards()[0]
 	b.fill(s, 0, 20)
 	check(t, "polled", b.poll(s, 3), "0/1 1/1 2/1")
@@ -451,7 +452,7 @@ func TestGroupsAndRetention(t *testing.T) {
 	check(t, "lost", i.LostRecords, 7)
 	check(t, "position", i.Position, 7)
 
-	stream.SetSettings(Settings{Retention: Retention{SettledGroups: "g,other"}})
+	stream.SetSettings(model.Settings{Retention: model.Retention{SettledGroups: "g,other"}})
 	sweep := func(what string, want record.Offset) {
 		t.Helper()
 		b.eventually(s, what, func(l *core.Loop) bool {
@@ -474,7 +475,7 @@ func TestGroupsAndRetention(t *testing.T) {
 // state.
 func TestTooManyGroups(t *testing.T) {
 	b := openBroker(t, options{skipOwnerChecks: true}, durable{dir: t.TempDir()})
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	b.fill(s, 0, 1)
 	const n = 100_000
 	done, limit := make(groupDone, n), s.GroupLimits().MaxPerShard
@@ -485,13 +486,13 @@ func TestTooManyGroups(t *testing.T) {
 			}
 		})
 	}
-	outcomes := map[Outcome]int{}
+	outcomes := map[model.Outcome]int{}
 	for range n {
 		r := b.waitGroup(done)
 		outcomes[r.Outcome]++
 		r.Release()
 	}
-	if outcomes[Succeeded] != limit || outcomes[TooManyGroups] != n-limit || len(s.groups.Groups()) != limit || len(s.groups.waitingPolls) > 0 {
+	if outcomes[model.Succeeded] != limit || outcomes[model.TooManyGroups] != n-limit || len(s.groups.Groups()) != limit || len(s.groups.waitingPolls) > 0 {
 		t.Errorf("%v, %d groups, %d polls wait", outcomes, len(s.groups.Groups()), len(s.groups.waitingPolls))
 	}
 }
@@ -500,7 +501,7 @@ func TestTooManyGroups(t *testing.T) {
 // letters in rounds in the background. A query waits for a limited number of rounds.
 func TestGroupQueriesAwaitDeadLetters(t *testing.T) {
 	b := openBroker(t, options{}, onSimulatedDisk())
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	const awaited = maxAwaitedDeadLetterRounds * maxConcurrentDeadLetters
 	exhaust := func(from, to record.Offset) {
 		b.fill(s, from, to)
@@ -542,7 +543,7 @@ func TestGroupRandomHistories(t *testing.T) {
 		}
 		open := func() {
 			b = openBroker(t, limits, d)
-			s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+			s = b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 			check(t, "warnings", fmt.Sprint(b.warnings), "[]")
 		}
 		open()
@@ -569,10 +570,10 @@ func TestGroupRandomHistories(t *testing.T) {
 				o := held[i]
 				held = slices.Delete(held, i, i+1)
 				switch r := b.doGroup(s, GroupRequest{Op: GroupAck, Offset: o, Attempts: uint32(attempts[o])}); r.Outcome {
-				case Succeeded:
+				case model.Succeeded:
 					finished[o] = true
 				// the record is a dead letter, or a crash has lost the delivery
-				case StaleClaim:
+				case model.StaleClaim:
 				default:
 					t.Fatalf("seed %d: ack of %d: %v", seed, o, r.Outcome)
 				}
@@ -638,7 +639,7 @@ func TestGroupsSkipCorruptRecords(t *testing.T) {
 	disk := faultfs.New(64 << 20)
 	d := durable{dir: "d", streams: &fakeCatalog{}, wal: wal.Options{FS: disk, SegmentBytes: 1 << 20}}
 	b := openBroker(t, options{}, d)
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	for n := range byte(total) {
 		b.publish(s, &Append{Records: record.Append(nil, bytes.Repeat([]byte{n}, 10<<10)), RecordCount: 1})
 	}
@@ -649,7 +650,7 @@ func TestGroupsSkipCorruptRecords(t *testing.T) {
 		}
 	}
 	b = openBroker(t, options{}, d)
-	s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s = b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	seen := map[string][]byte{}
 	for range total {
 		for name, limit := range map[string]int{"slow": 1, "g": 7} {

@@ -3,6 +3,7 @@ package shard
 import (
 	"slices"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/core"
 	"felix/wal/record"
@@ -44,7 +45,7 @@ func (gs *consumerGroups) markLossReported(l *core.Loop, g *queue.Group, lostRec
 	if lostRecords <= g.ReportedLostRecords {
 		return
 	}
-	if gs.shard.ensureChangelog().reserveForBackgroundWork(l, groupChangeBytes+len(g.Name), true) == Pending {
+	if gs.shard.ensureChangelog().reserveForBackgroundWork(l, groupChangeBytes+len(g.Name), true) == model.Pending {
 		gs.appendChange(l, g, g.AppendReportLoss(gs.shard.host.groupChangeBuf[:0], lostRecords))
 	}
 }
@@ -71,7 +72,7 @@ func (gs *consumerGroups) notifyLoss(l *core.Loop, g *queue.Group) {
 		}
 	}
 	if isChanged {
-		gs.watches.finishAll(l, g.Name, Succeeded)
+		gs.watches.finishAll(l, g.Name, model.Succeeded)
 	}
 }
 
@@ -79,7 +80,7 @@ func (gs *consumerGroups) notifyLoss(l *core.Loop, g *queue.Group) {
 func (w *groupWatches) add(l *core.Loop, r *GroupRequest) {
 	if revoked := w.revokedBelowSequence[r.Group]; revoked > r.RevokedBelowSequence || !r.Wait {
 		r.RevokedBelowSequence = max(r.RevokedBelowSequence, revoked)
-		r.finish(l, Succeeded)
+		r.finish(l, model.Succeeded)
 		return
 	}
 	if w.waiting == nil {
@@ -100,7 +101,7 @@ func (w *groupWatches) cancel(l *core.Loop, r *GroupRequest) {
 	default:
 		w.waiting[r.Group] = slices.Delete(waiting, i, i+1)
 	}
-	r.finish(l, Succeeded)
+	r.finish(l, model.Succeeded)
 }
 
 // onCommitted notifies the watches of a group that a seek or a deletion has been committed. It
@@ -108,7 +109,7 @@ func (w *groupWatches) cancel(l *core.Loop, r *GroupRequest) {
 func (w *groupWatches) onCommitted(l *core.Loop, change *GroupRequest) {
 	if change.Op == GroupDelete {
 		delete(w.revokedBelowSequence, change.Group)
-		w.finishAll(l, change.Group, GroupNotFound)
+		w.finishAll(l, change.Group, model.GroupNotFound)
 		return
 	}
 	if change.Op != GroupSeek {
@@ -118,11 +119,11 @@ func (w *groupWatches) onCommitted(l *core.Loop, change *GroupRequest) {
 		w.revokedBelowSequence = make(map[string]uint64)
 	}
 	w.revokedBelowSequence[change.Group] = change.RevokedBelowSequence
-	w.finishAll(l, change.Group, Succeeded)
+	w.finishAll(l, change.Group, model.Succeeded)
 }
 
 // finishAll completes all waiting watches of a group with o.
-func (w *groupWatches) finishAll(l *core.Loop, group string, o Outcome) {
+func (w *groupWatches) finishAll(l *core.Loop, group string, o model.Outcome) {
 	waiting := w.waiting[group]
 	delete(w.waiting, group)
 	for _, r := range waiting {
@@ -132,7 +133,7 @@ func (w *groupWatches) finishAll(l *core.Loop, group string, o Outcome) {
 }
 
 // close ends all watches when this broker stops serving the shard.
-func (w *groupWatches) close(l *core.Loop, outcome Outcome) {
+func (w *groupWatches) close(l *core.Loop, outcome model.Outcome) {
 	w.revokedBelowSequence = nil
 	for group := range w.waiting {
 		w.finishAll(l, group, outcome)

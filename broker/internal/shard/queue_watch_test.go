@@ -1,11 +1,15 @@
 package shard
 
-import "testing"
+import (
+	"testing"
+
+	"felix/broker/internal/model"
+)
 
 // A consumer that starts to watch its group late must still learn of an earlier seek.
 func TestDiscardDoesNotHideAnEarlierSeek(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	b.fill(s, 0, 1)
 	poll := b.must(s, GroupRequest{MaxRecords: 1})
 	poll.Release()

@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/faultfs"
@@ -64,9 +65,9 @@ var workloadLimits = GroupLimits{MaxAttempts: 4}
 func (m *workload) open(d durable) {
 	m.b = openBroker(m.t, realTime(workloadLimits), d)
 	check(m.t, m.name+": notices", fmt.Sprint(m.b.warnings), "[]")
-	m.jobs = m.b.stream(StreamConfig{Name: "jobs", Durable: true}).Shards()[0]
-	m.cache = m.b.stream(StreamConfig{Name: "cache", Kind: KindCache, Durable: true}).Shards()[0]
-	m.jobs.stream.SetSettings(Settings{Retention: Retention{SettledGroups: "g"}})
+	m.jobs = m.b.stream(model.StreamConfig{Name: "jobs", Durable: true}).Shards()[0]
+	m.cache = m.b.stream(model.StreamConfig{Name: "cache", Kind: model.KindCache, Durable: true}).Shards()[0]
+	m.jobs.stream.SetSettings(model.Settings{Retention: model.Retention{SettledGroups: "g"}})
 }
 
 // isDeliveredAfterAck reports whether a poll that began after the first n results has delivered an acked record.
@@ -111,7 +112,7 @@ func (m *workload) lookup(key string) string {
 	case 'n':
 		r.Op = GetCounter
 	}
-	if m.b.doCache(s, r); r.Outcome != Succeeded {
+	if m.b.doCache(s, r); r.Outcome != model.Succeeded {
 		return r.Outcome.String()
 	}
 	return storedValue(r)
@@ -147,7 +148,7 @@ func (m *workload) writeKeys(worker int) worker {
 			r.Op, r.Key, r.Delta = AddCounter, fmt.Appendf(nil, "n%d", worker), rng.Int64N(100)
 		}
 		e := workResult{key: string(r.Key), write: r}
-		if m.b.doCache(m.cache, r); r.Outcome != Succeeded {
+		if m.b.doCache(m.cache, r); r.Outcome != model.Succeeded {
 			e.unknown = true
 		} else if r.Op != DeleteValue {
 			e.value, e.version = storedValue(r), r.CurrentVersion
@@ -169,7 +170,7 @@ func (m *workload) publish(commits bool) worker {
 			a.Commit = &Commit{Changes: []StateChange{change}}
 		}
 		m.b.publish(m.jobs, a)
-		e.published, e.unknown, e.offset = a.Outcome == Appended, a.Outcome != Appended, a.BaseOffset
+		e.published, e.unknown, e.offset = a.Outcome == model.Appended, a.Outcome != model.Appended, a.BaseOffset
 		if e.value += fmt.Sprint("@", a.BaseOffset); !commits || n%5 == 0 {
 			e.value = ""
 		}
@@ -190,7 +191,7 @@ func (m *workload) consume() worker {
 					held, attempts[o] = append(held, o), run.Attempts
 				}
 			}
-			return workResult{polled: true, claims: r.Claims, unknown: r.Outcome != Succeeded}
+			return workResult{polled: true, claims: r.Claims, unknown: r.Outcome != model.Succeeded}
 		}
 		i := rng.IntN(len(held))
 		r := GroupRequest{Op: GroupAck, Offset: held[i], Attempts: uint32(attempts[held[i]])}
@@ -208,12 +209,12 @@ func (m *workload) consume() worker {
 		}
 		e := workResult{settled: r.Op, offset: r.Offset, to: r.Offset + 1, attempts: uint16(r.Attempts)}
 		switch m.b.doGroup(m.jobs, r).Outcome {
-		case Succeeded:
+		case model.Succeeded:
 			if r.Op == GroupDeadLetter {
 				deadLetters = append(deadLetters, r.Offset)
 			}
 			return e
-		case StaleClaim: // the record has been redelivered to another consumer
+		case model.StaleClaim: // the record has been redelivered to another consumer
 			return workResult{}
 		}
 		e.unknown = true
@@ -231,11 +232,11 @@ func (m *workload) consumeRuns(member uint32) worker {
 			r := m.b.doGroup(m.jobs, GroupRequest{MaxRecords: 1 + rng.IntN(20), MemberID: member})
 			r.Release()
 			held, delivery = slices.Clone(r.Claims), r.DeliveryID
-			return workResult{polled: true, claims: r.Claims, unknown: r.Outcome != Succeeded}
+			return workResult{polled: true, claims: r.Claims, unknown: r.Outcome != model.Succeeded}
 		}
 		if rng.IntN(20) == 0 {
 			held = nil
-			return workResult{unknown: m.b.doGroup(m.jobs, GroupRequest{Op: GroupLeave, MemberID: member}).Outcome != Succeeded}
+			return workResult{unknown: m.b.doGroup(m.jobs, GroupRequest{Op: GroupLeave, MemberID: member}).Outcome != model.Succeeded}
 		}
 		run := &held[0]
 		s := []GroupSettlement{{Op: GroupAck, MemberID: member, DeliveryID: delivery, From: run.From,
@@ -247,7 +248,7 @@ func (m *workload) consumeRuns(member uint32) worker {
 		if run.From = s[0].To; run.From == run.To {
 			held = held[1:]
 		}
-		e.unknown = m.b.doGroup(m.jobs, GroupRequest{Op: GroupSettle, Settlements: s}).Outcome != Succeeded
+		e.unknown = m.b.doGroup(m.jobs, GroupRequest{Op: GroupSettle, Settlements: s}).Outcome != model.Succeeded
 		e.skipped = s[0].Rejected != nil
 		return e
 	}
@@ -256,7 +257,7 @@ func (m *workload) consumeRuns(member uint32) worker {
 // maintain returns a worker that advances the clock and trims the logs, paced by the disk.
 func (m *workload) maintain() worker {
 	return func(rng *rand.Rand) workResult {
-		if m.b.doCache(m.cache, &CacheRequest{Op: PutValue, Key: []byte("pace")}).Outcome != Succeeded {
+		if m.b.doCache(m.cache, &CacheRequest{Op: PutValue, Key: []byte("pace")}).Outcome != model.Succeeded {
 			return workResult{unknown: true}
 		}
 		switch rng.IntN(12) {
@@ -392,7 +393,7 @@ func (m *workload) checkWrites(n int) {
 			continue
 		}
 		r, was := *e.write, e.write
-		if m.b.doCache(m.cache, &r); r.Outcome != Succeeded || !e.unknown && (r.Counter != was.Counter || r.Applied != was.Applied) {
+		if m.b.doCache(m.cache, &r); r.Outcome != model.Succeeded || !e.unknown && (r.Counter != was.Counter || r.Applied != was.Applied) {
 			m.t.Errorf("%s: write %d to %s says %.90s, and said %.90s", m.name, r.Sequence, r.Key, formatResponse(&r), formatResponse(was))
 		}
 		if got := m.lookup(e.key); r.Op == AddCounter && !strings.HasPrefix(got, fmt.Sprint(r.Counter, "@")) {
@@ -487,7 +488,7 @@ func (m *workload) checkGroup(n int, start, tail record.Offset) {
 			}
 		})
 		for range all {
-			check(m.t, m.name+": outcome of an ack", m.b.waitGroup(done).Outcome, Succeeded)
+			check(m.t, m.name+": outcome of an ack", m.b.waitGroup(done).Outcome, model.Succeeded)
 		}
 		if all == 0 {
 			m.b.advanceGroups(m.jobs, time.Minute)

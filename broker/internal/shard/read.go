@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal"
@@ -145,7 +146,7 @@ func (s *Shard) logRemovalErr() error {
 	case s.stream.Deleted():
 		return fanout.ErrDeleted
 	case s.successor.Load() != nil:
-		return ErrNotLeader
+		return model.ErrNotLeader
 	}
 	return nil
 }
@@ -160,7 +161,7 @@ func (s *Shard) readError(from record.Offset, err error) error {
 		return &fanout.CursorError{Reason: record.CursorTooOld, Requested: from, Available: trimmed.Start}
 	}
 	if found, ok := errors.AsType[*wal.CorruptionError](err); ok {
-		found.NoTrim = s.stream.Config.Kind == KindCache
+		found.NoTrim = s.stream.Config.Kind == model.KindCache
 		return s.log.lane.corruptionError(found, s.stream.ShardName(s.index))
 	}
 	return err
@@ -215,39 +216,6 @@ const (
 	MaxReadRecords = 10000
 )
 
-// A Record is a record read from a shard, with the metadata of its batch.
-type Record struct {
-	Offset  record.Offset `json:"offset,omitzero"`
-	Payload []byte        `json:"payload,omitzero"` // owned by the caller, like Key
-	// HasAttributes reports whether Payload starts with attributes. Split separates them from the
-	// published payload.
-	HasAttributes bool  `json:"attributed,omitzero"`
-	AppendMicros  int64 `json:"append_micros,omitzero"` // append time in Unix microseconds
-	// Key is the batch's routing key. It is nil if the batch had none or was read from memory.
-	Key []byte `json:"key,omitzero"`
-	// Publisher is the name of the batch's publisher, or empty if it was not recorded.
-	Publisher string `json:"publisher,omitzero"`
-	// LoadedBytes is set in the first record of a page from the disk. It is the size of the data that
-	// was read for the page, which includes the whole batches that contain the page's records.
-	LoadedBytes int `json:"loaded_bytes,omitzero"`
-}
-
-// Split returns the record's own key and headers, and its payload as it was published.
-func (r *Record) Split() (key []byte, headers record.Headers, payload []byte) {
-	if r.HasAttributes {
-		return record.SplitAttributes(r.Payload)
-	}
-	return nil, nil, r.Payload
-}
-
-// Meta returns the record's producer timestamp and null flag.
-func (r *Record) Meta() record.Meta {
-	if r.HasAttributes {
-		return record.MetaOf(r.Payload)
-	}
-	return record.Meta{}
-}
-
 // ReadOffCore reads a page of committed records in [from, end), where an end of 0 means no limit.
 // next is the offset at which the following page starts. The page has at most maxRecords and maxBytes,
 // which default to and are capped at MaxReadRecords and MaxReadBytes. It has at least one record if
@@ -258,10 +226,10 @@ func (r *Record) Meta() record.Meta {
 // Other errors are fanout.ErrDeleted, a *wal.CorruptionError or a read error.
 func (s *Shard) ReadOffCore(
 	ctx context.Context, from, end record.Offset, maxRecords, maxBytes int,
-) (page []Record, next record.Offset, err error) {
+) (page []model.Record, next record.Offset, err error) {
 	if s.ServedLocally() {
 		page, next, err = s.readLocal(from, end, maxRecords, maxBytes)
-		if !errors.Is(err, ErrNotLeader) {
+		if !errors.Is(err, model.ErrNotLeader) {
 			return page, next, err
 		}
 	}
@@ -290,7 +258,7 @@ func (s *Shard) FirstAppendTimeOffCore(ctx context.Context, from, end record.Off
 // readLocal is like ReadOffCore, but always reads the local replica.
 func (s *Shard) readLocal(
 	from, end record.Offset, maxRecords, maxBytes int,
-) (page []Record, next record.Offset, err error) {
+) (page []model.Record, next record.Offset, err error) {
 	if maxRecords <= 0 || maxRecords > MaxReadRecords {
 		maxRecords = MaxReadRecords
 	}
@@ -312,7 +280,7 @@ func (s *Shard) readLocal(
 // readPage implements readLocal for a durable shard. The caller has a turn in the read pool.
 func (s *Shard) readPage(
 	from, end record.Offset, maxRecords, maxBytes int,
-) (page []Record, next record.Offset, err error) {
+) (page []model.Record, next record.Offset, err error) {
 	lane := s.log.lane.Log()
 	start, visible, _ := lane.RangeOffCore(s.log.id)
 	if err := s.logRemovalErr(); err != nil {
@@ -374,7 +342,7 @@ func (s *Shard) readPage(
 			}
 			var payload []byte
 			payload, rest = record.Next(rest)
-			page = append(page, Record{
+			page = append(page, model.Record{
 				Offset: o, Payload: payload, HasAttributes: attributed, AppendMicros: b.Time,
 				Key: key, Publisher: publisher, LoadedBytes: loadedBytes,
 			})
@@ -390,7 +358,7 @@ func (s *Shard) readPage(
 func (s *Shard) OffsetForTimeOffCore(ctx context.Context, micros int64) (offset record.Offset, ok bool, err error) {
 	if s.ServedLocally() {
 		offset, ok, err = s.localOffsetForTime(micros)
-		if !errors.Is(err, ErrNotLeader) {
+		if !errors.Is(err, model.ErrNotLeader) {
 			return offset, ok, err
 		}
 	}

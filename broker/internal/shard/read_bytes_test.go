@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal/record"
@@ -27,7 +28,7 @@ func (b *broker) publishPipelined(batches int, next func(i int) *Append) {
 	}))
 	check(b.t, "post", err, nil)
 	for range batches {
-		check(b.t, "outcome", b.wait(done).Outcome, Appended)
+		check(b.t, "outcome", b.wait(done).Outcome, model.Appended)
 	}
 }
 
@@ -35,8 +36,8 @@ func TestPointReadsReadOnlyTheirBatch(t *testing.T) {
 	const jobs, jobBytes, valueBytes = 1200, 4 << 10, 100
 	disk := newSlowDisk()
 	b := disk.open(t, nil)
-	queue := b.stream(StreamConfig{Name: "jobs", Durable: true}).Shards()[0]
-	kv := b.stream(StreamConfig{Name: "kv", Kind: KindCache, Durable: true}).Shards()[0]
+	queue := b.stream(model.StreamConfig{Name: "jobs", Durable: true}).Shards()[0]
+	kv := b.stream(model.StreamConfig{Name: "kv", Kind: model.KindCache, Durable: true}).Shards()[0]
 	for i := range 20 {
 		b.put(kv, fmt.Sprint("k", i), strings.Repeat("v", valueBytes), 0)
 		b.publishPipelined(jobs/20, func(int) *Append {
@@ -53,8 +54,8 @@ func TestPointReadsReadOnlyTheirBatch(t *testing.T) {
 	b.must(queue, GroupRequest{Op: GroupReturnClaims, Claims: []GroupClaim{{From: 20, To: 21, Attempts: 1}}, DeliveryID: claimed.DeliveryID})
 	b.close()
 	b = disk.open(t, b.catalog)
-	queue = b.stream(StreamConfig{Name: "jobs"}).Shards()[0]
-	kv = b.stream(StreamConfig{Name: "kv"}).Shards()[0]
+	queue = b.stream(model.StreamConfig{Name: "jobs"}).Shards()[0]
+	kv = b.stream(model.StreamConfig{Name: "kv"}).Shards()[0]
 
 	poll := func(offset record.Offset, attempts uint16) {
 		r := b.must(queue, GroupRequest{MaxRecords: 1})
@@ -93,10 +94,10 @@ func TestScansReadALargeBatchOnce(t *testing.T) {
 	disk := newSlowDisk()
 	b := disk.open(t, nil)
 	batch := records(0, count)
-	b.publish(b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0], &Append{Records: batch, RecordCount: count})
+	b.publish(b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0], &Append{Records: batch, RecordCount: count})
 	b.close()
 	b = disk.open(t, b.catalog)
-	s := b.stream(StreamConfig{Name: "s"}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s"}).Shards()[0]
 
 	for name, scan := range map[string]func(){
 		"pages": func() { checkReads(t, s, 0, count) },
@@ -126,7 +127,7 @@ func TestWatchReadsABatchOfValuesOnce(t *testing.T) {
 	const keys, valueBytes = 40, 2 << 10
 	disk := newSlowDisk()
 	b := disk.open(t, nil)
-	s := b.stream(StreamConfig{Name: "kv", Kind: KindCache, Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "kv", Kind: model.KindCache, Durable: true}).Shards()[0]
 	done := make(cacheResponses, keys)
 	b.on(s, func(l *core.Loop) { // the changes of one loop pass form one batch
 		for i := range keys {
@@ -134,11 +135,11 @@ func TestWatchReadsABatchOfValuesOnce(t *testing.T) {
 		}
 	})
 	for range keys {
-		check(t, "outcome", (<-done).Outcome, Succeeded)
+		check(t, "outcome", (<-done).Outcome, model.Succeeded)
 	}
 	b.close()
 	b = disk.open(t, b.catalog)
-	s = b.stream(StreamConfig{Name: "kv"}).Shards()[0]
+	s = b.stream(model.StreamConfig{Name: "kv"}).Shards()[0]
 	read := disk.bytesReadBy(func() {
 		list, err := b.watch(s, &Watch{Key: "1", IsPrefix: true, SendCurrentValues: true}).initial(t)
 		check(t, "error", err, nil)
@@ -153,7 +154,7 @@ func TestRecoveryOfManyShardsReadsTheTailOnce(t *testing.T) {
 	const shards, rounds, recordBytes = 1000, 3, 1 << 10
 	disk := newSlowDisk()
 	b := disk.open(t, nil)
-	stream := b.stream(StreamConfig{Name: "s", Durable: true, Shards: shards})
+	stream := b.stream(model.StreamConfig{Name: "s", Durable: true, Shards: shards})
 	b.publishPipelined(shards*rounds, func(i int) *Append {
 		a := payloads(strings.Repeat("r", recordBytes))
 		a.Shard = stream.Shards()[i%shards]

@@ -7,6 +7,7 @@ import (
 	"syscall"
 	"testing"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal/faultfs"
 )
@@ -50,7 +51,7 @@ func holdReads(s *Shard) (release func()) {
 // openColdCache returns a cache with the keys a, b and c, whose values are only on the disk.
 func openColdCache(t *testing.T) (*broker, *Shard, *faultfs.Disk) {
 	d := onSimulatedDisk()
-	config := StreamConfig{Name: "c", Kind: KindCache, Durable: true}
+	config := model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true}
 	b := openBroker(t, options{cores: 2}, d)
 	s := b.stream(config).Shards()[0]
 	for _, key := range []string{"a", "b", "c"} {
@@ -65,21 +66,21 @@ func openColdCache(t *testing.T) (*broker, *Shard, *faultfs.Disk) {
 func TestCacheGetDistinguishesReadErrorsFromCorruption(t *testing.T) {
 	b, s, disk := openColdCache(t)
 	disk.InjectFaults(failReads)
-	check(t, "outcome of a failed read", b.get(s, "a").Outcome, StorageFailed)
+	check(t, "outcome of a failed read", b.get(s, "a").Outcome, model.StorageFailed)
 	disk.InjectFaults(nil)
 	corruptText(t, disk, "value of b")
-	check(t, "outcome of a corrupt value", b.get(s, "b").Outcome, PossiblyStale)
+	check(t, "outcome of a corrupt value", b.get(s, "b").Outcome, model.PossiblyStale)
 	check(t, "value after the failed read", string(b.get(s, "a").Result), "value of a")
 }
 
 func TestCacheGetThatWaitsForTheDiskOutlivesItsLog(t *testing.T) {
-	for name, want := range map[string]Outcome{"moved": Succeeded, "deleted": StreamDeleted} {
+	for name, want := range map[string]model.Outcome{"moved": model.Succeeded, "deleted": model.StreamDeleted} {
 		t.Run(name, func(t *testing.T) {
 			b, s, _ := openColdCache(t)
 			release := holdReads(s)
 			done := make(cacheResponses, 1)
 			b.on(s, func(l *core.Loop) { s.SubmitCache(l, &CacheRequest{Op: GetValue, Key: []byte("a"), Done: done}) })
-			if want == Succeeded {
+			if want == model.Succeeded {
 				b.moveToOtherCore(s)
 			} else {
 				b.delete("c")
@@ -89,7 +90,7 @@ func TestCacheGetThatWaitsForTheDiskOutlivesItsLog(t *testing.T) {
 			b.eventually(s, "the response", func(*core.Loop) bool { return len(done) > 0 })
 			r := <-done
 			check(t, "outcome", r.Outcome, want)
-			if want == Succeeded {
+			if want == model.Succeeded {
 				check(t, "value", string(r.Result), "value of a")
 			}
 		})
@@ -116,7 +117,7 @@ func TestExclusiveCacheScanSkipsOnlyLostValues(t *testing.T) {
 func TestCopyOfCorruptShardFailsUntilItIsTrimmed(t *testing.T) {
 	d := onSimulatedDisk()
 	b := openBroker(t, options{cores: 2}, d)
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	for _, payload := range []string{"first record", "second record", "third record"} {
 		b.publish(s, payloads(payload))
 	}

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal"
@@ -117,13 +118,13 @@ func TestBlockedReplaysDoNotBlockOtherReads(t *testing.T) {
 		b := disk.open(t, nil)
 		var shards []*Shard
 		for _, tenant := range []string{"a", "b", "c"} {
-			b.fill(b.stream(StreamConfig{Tenant: tenant, Name: tenant, Durable: true}).Shards()[0], 0, 1000)
+			b.fill(b.stream(model.StreamConfig{Tenant: tenant, Name: tenant, Durable: true}).Shards()[0], 0, 1000)
 		}
-		b.put(b.stream(StreamConfig{Tenant: "a", Name: "kv", Kind: KindCache, Durable: true}).Shards()[0], "k", "v", 0)
+		b.put(b.stream(model.StreamConfig{Tenant: "a", Name: "kv", Kind: model.KindCache, Durable: true}).Shards()[0], "k", "v", 0)
 		b.close()
 		b = disk.open(t, b.catalog)
 		for _, name := range []string{"a", "b", "c", "kv"} {
-			shards = append(shards, b.stream(StreamConfig{Name: name}).Shards()[0])
+			shards = append(shards, b.stream(model.StreamConfig{Name: name}).Shards()[0])
 		}
 
 		limit := readConcurrency[bulkRead]
@@ -154,7 +155,7 @@ func TestBlockedBacklogReadDoesNotBlockOtherGroups(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := newSlowDisk()
 		b := disk.open(t, nil)
-		s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+		s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 		b.fill(s, 0, 3000)
 		var polls sync.WaitGroup
 		for from := range record.Offset(3) {
@@ -176,7 +177,7 @@ func TestBlockedBacklogReadDoesNotBlockOtherGroups(t *testing.T) {
 }
 
 func tenantShard(tenant string) *Shard {
-	return &Shard{stream: &Stream{Config: StreamConfig{Tenant: tenant}}}
+	return &Shard{stream: &Stream{Config: model.StreamConfig{Tenant: tenant}}}
 }
 
 func TestTenantsAndShardsTakeTurns(t *testing.T) {

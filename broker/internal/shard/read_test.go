@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal"
@@ -70,7 +71,7 @@ func TestSubscriptionsJoinFromLog(t *testing.T) {
 			limits := fanout.Limits{RingRecords: 300, MinRecords: 1, RingBytes: 64 << 10}
 			d := durable{dir: t.TempDir(), wal: wal.Options{SegmentBytes: 8 << 20}}
 			b := openBroker(t, options{cores: cores, skipOwnerChecks: true, host: HostConfig{Limits: limits}}, d)
-			stream := b.stream(StreamConfig{Name: "s", Durable: true, Shards: uint32(cores)})
+			stream := b.stream(model.StreamConfig{Name: "s", Durable: true, Shards: uint32(cores)})
 			var publishers, joiners sync.WaitGroup
 			var stop atomic.Bool
 			var fromLog atomic.Int64
@@ -135,7 +136,7 @@ func TestStalledSubscriberCatchesUp(t *testing.T) {
 	for _, policy := range []fanout.Policy{fanout.CatchUp, fanout.Block} {
 		limits := fanout.Limits{RingRecords: 100, MinRecords: 1, RingBytes: 32 << 10}
 		b := openBroker(t, options{host: HostConfig{Limits: limits}}, durable{dir: t.TempDir()})
-		s := b.stream(StreamConfig{Name: "s", Durable: true, OnSlow: policy}).Shards()[0]
+		s := b.stream(model.StreamConfig{Name: "s", Durable: true, OnSlow: policy}).Shards()[0]
 		r := &reader{shard: s}
 		r.Policy, r.QueueFrames = policy, 8
 		if !r.join(t, func() record.Start { return record.Start{Kind: record.StartLatest} }) {
@@ -145,7 +146,7 @@ func TestStalledSubscriberCatchesUp(t *testing.T) {
 		go func() {
 			n := record.Offset(0)
 			for range 400 {
-				if a := b.publish(s, &Append{Records: records(n, 5), RecordCount: 5}); a.Outcome != Appended {
+				if a := b.publish(s, &Append{Records: records(n, 5), RecordCount: 5}); a.Outcome != model.Appended {
 					t.Errorf("%v", a.Outcome)
 				}
 				n += 5
@@ -185,7 +186,7 @@ func TestStalledSubscriberCatchesUp(t *testing.T) {
 // released.
 func TestLeavingWhileReading(t *testing.T) {
 	b := openBroker(t, options{host: HostConfig{Limits: fanout.Limits{RingRecords: 10, MinRecords: 1, RingBytes: 4096}}}, durable{dir: t.TempDir()})
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	for n := record.Offset(0); n < 3000; n += 30 {
 		b.publish(s, &Append{Records: records(n, 30), RecordCount: 30})
 	}
@@ -225,25 +226,25 @@ func TestLeavingWhileReading(t *testing.T) {
 func TestLogRetention(t *testing.T) {
 	for _, c := range []struct {
 		name string
-		r    Retention
-	}{{"size", Retention{MaxSizeBytes: 1 << 20}}, {"age", Retention{MaxAge: time.Hour}}, {"default", Retention{MaxAge: 10 * time.Hour}}} {
+		r    model.Retention
+	}{{"size", model.Retention{MaxSizeBytes: 1 << 20}}, {"age", model.Retention{MaxAge: time.Hour}}, {"default", model.Retention{MaxAge: 10 * time.Hour}}} {
 		t.Run(c.name, func(t *testing.T) {
 			var now atomic.Int64
 			now.Store(time.Unix(1e9, 0).UnixMicro())
 			d := durable{dir: t.TempDir(), streams: &fakeCatalog{}, wal: wal.Options{SegmentBytes: 1 << 20}}
-			var defaults Retention
+			var defaults model.Retention
 			if c.name == "default" {
-				defaults = Retention{MaxAge: time.Second, MaxSizeBytes: 1 << 20}
+				defaults = model.Retention{MaxAge: time.Second, MaxSizeBytes: 1 << 20}
 			}
 			o := options{host: HostConfig{NowMicros: now.Load, LogRetention: defaults, Limits: fanout.Limits{RingRecords: 50, MinRecords: 1, RingBytes: 4096}}}
 			b := openBroker(t, o, d)
-			s := b.stream(StreamConfig{Name: "s", Durable: true, Retention: c.r}).Shards()[0]
+			s := b.stream(model.StreamConfig{Name: "s", Durable: true, Retention: c.r}).Shards()[0]
 			slow := &fanout.Subscription{Policy: fanout.CatchUp, QueueFrames: 1}
 			b.on(s, func(l *core.Loop) { subscribe(t, l, s, slow, record.StartEarliest) })
 			batch := func(n record.Offset) {
 				payload := binary.BigEndian.AppendUint64(nil, uint64(n))
 				payload = append(payload, make([]byte, 32<<10)...)
-				check(t, "outcome", b.publish(s, &Append{Records: record.Append(nil, payload), RecordCount: 1}).Outcome, Appended)
+				check(t, "outcome", b.publish(s, &Append{Records: record.Append(nil, payload), RecordCount: 1}).Outcome, model.Appended)
 			}
 			for n := range record.Offset(120) { // 3.8 MiB
 				batch(n)
@@ -293,7 +294,7 @@ func TestLogRetention(t *testing.T) {
 			b.on(s, func(l *core.Loop) { s.Topic().Unsubscribe(l, slow) })
 			b.close()
 			b = openBroker(t, o, d)
-			s = b.stream(StreamConfig{Name: "s", Durable: true, Retention: c.r}).Shards()[0]
+			s = b.stream(model.StreamConfig{Name: "s", Durable: true, Retention: c.r}).Shards()[0]
 			if at := start(); at < first {
 				t.Fatalf("start %d after the restart, %d before", at, first)
 			}
@@ -316,7 +317,7 @@ func TestCorruptionEndsTheSubscription(t *testing.T) {
 	disk := faultfs.New(64 << 20)
 	d := durable{dir: "d", streams: &fakeCatalog{}, wal: wal.Options{FS: disk, SegmentBytes: 1 << 20}}
 	b := openBroker(t, options{}, d)
-	stream := b.stream(StreamConfig{Name: "s", Durable: true, Shards: 2})
+	stream := b.stream(model.StreamConfig{Name: "s", Durable: true, Shards: 2})
 	s, other := stream.Shards()[0], stream.Shards()[1]
 	for n := record.Offset(0); n < 200; n++ {
 		b.publish(s, &Append{Records: record.Append(nil, append(binary.BigEndian.AppendUint64(nil, uint64(n)), make([]byte, 10<<10)...)), RecordCount: 1})
@@ -330,7 +331,7 @@ func TestCorruptionEndsTheSubscription(t *testing.T) {
 		}
 	}
 	b = openBroker(t, options{}, d)
-	stream = b.stream(StreamConfig{Name: "s", Durable: true, Shards: 2})
+	stream = b.stream(model.StreamConfig{Name: "s", Durable: true, Shards: 2})
 	s, other = stream.Shards()[0], stream.Shards()[1]
 	r := &reader{shard: s}
 	r.Policy = fanout.CatchUp
@@ -367,7 +368,7 @@ func TestOffsetForTime(t *testing.T) {
 	var now atomic.Int64
 	now.Store(1000)
 	b := openBroker(t, options{host: HostConfig{NowMicros: now.Load}}, durable{dir: t.TempDir()})
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	if _, ok, err := s.OffsetForTimeOffCore(context.Background(), 0); ok || err != nil {
 		t.Fatal(ok, err)
 	}
@@ -397,7 +398,7 @@ func TestOffsetForTime(t *testing.T) {
 	if page, next, _ := s.ReadOffCore(context.Background(), 3, 0, 0, 1); len(page) != 1 || next != 4 {
 		t.Fatal(page, next)
 	}
-	memory := b.stream(StreamConfig{Name: "m"}).Shards()[0]
+	memory := b.stream(model.StreamConfig{Name: "m"}).Shards()[0]
 	if _, _, err := memory.ReadOffCore(context.Background(), 1, 0, 0, 0); !errors.As(err, new(*fanout.CursorError)) {
 		t.Fatal(err)
 	}
@@ -409,7 +410,7 @@ func TestOffsetForTime(t *testing.T) {
 // Subscriptions at the same offset share a read and its frames.
 func TestReadersShareReads(t *testing.T) {
 	b := openBroker(t, options{host: HostConfig{Limits: fanout.Limits{RingRecords: 10, MinRecords: 1, RingBytes: 4096}}}, durable{dir: t.TempDir()})
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	for n := record.Offset(0); n < 300; n += 30 {
 		b.publish(s, &Append{Records: records(n, 30), RecordCount: 30})
 	}

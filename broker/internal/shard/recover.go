@@ -6,6 +6,7 @@ import (
 	"slices"
 	"sync"
 
+	"felix/broker/internal/model"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -66,7 +67,7 @@ func Recover(
 	slices.SortFunc(orphans, func(a, b OrphanShard) int {
 		return cmp.Or(
 			cmp.Compare(a.Lane, b.Lane),
-			cmp.Compare(walShardID(a.Stream, a.ShardIndex), walShardID(b.Stream, b.ShardIndex)),
+			cmp.Compare(model.ShardID(a.Stream, a.ShardIndex), model.ShardID(b.Stream, b.ShardIndex)),
 		)
 	})
 	return orphans, warnings, nil
@@ -82,8 +83,8 @@ func (h *Host) recover(stream func(id uint64) *Stream, proceed func() bool) (orp
 			if !proceed() {
 				return nil, nil
 			}
-			state, id := ln.recoveredShards[number], number&^ChangelogIDBit
-			streamID, index, generation := ParseStorageID(id)
+			state, id := ln.recoveredShards[number], number&^model.ChangelogIDBit
+			streamID, index, generation := model.ParseStorageID(id)
 			s := stream(streamID)
 			isKnown := s != nil && int(index) < len(s.Shards())
 			if _, both := ln.recoveredShards[id]; both && number != id && (s == nil || s.Deleted()) {
@@ -94,17 +95,17 @@ func (h *Host) recover(stream func(id uint64) *Stream, proceed func() bool) (orp
 				s.unpurgedShards.Add(1)
 				ln.pendingDeletes = append(ln.pendingDeletes, &Shard{stream: s, host: h, index: index, deleted: true,
 					log: &shardLog{lane: ln, id: id}})
-			case id == laneStateID: // restored from the backup of a cluster
+			case id == model.LaneStateID: // restored from the backup of a cluster
 			case isKnown && s.IsObsolete(index, generation):
 				s.unpurgedShards.Add(1)
 				ln.obsoleteCopies = append(ln.obsoleteCopies, obsoleteCopy{stream: s, id: id})
 			case isKnown && generation > s.Shards()[index].lastMove.Load(): // its move continues
 			case isKnown && s.Shards()[index].log != nil && s.Shards()[index].log.lane == ln:
 				shard := s.Shards()[index]
-				if slices.Contains(state.Slots, slotFence) && shard.loadFence() {
+				if slices.Contains(state.Slots, model.SlotFence) && shard.loadFence() {
 					shard.notServing.Store(true)
 				}
-				if number != id || s.Config.Kind == KindCache {
+				if number != id || s.Config.Kind == model.KindCache {
 					shard.ensureChangelog().restore(state, from(ln))
 					h.needsTimersAfterRecovery = true
 				} else {
@@ -126,7 +127,7 @@ func (h *Host) recover(stream func(id uint64) *Stream, proceed func() bool) (orp
 // recover sets the shard's offsets to the state found in its lane. It runs before the loops start.
 func (s *Shard) recover(state wal.ShardState) {
 	s.setBounds(state.Start, state.End)
-	s.log.hasDelays = slices.Contains(state.Slots, slotHasDelays)
+	s.log.hasDelays = slices.Contains(state.Slots, model.SlotHasDelays)
 	s.ring.Init(s.host.fanoutState, nil, s.appended)
 	if s.needsRetentionCheck() {
 		s.retentionTracked = true

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal"
@@ -59,7 +60,7 @@ type RPCResponse struct {
 	NotLeader  bool                `json:"not_leader,omitzero"` // the node does not serve the shard; retry
 	Offset     record.Offset       `json:"offset,omitzero"`
 	Found      bool                `json:"found,omitzero"`
-	Page       []Record            `json:"page,omitzero"`
+	Page       []model.Record      `json:"page,omitzero"`
 	Contents   wal.ShardContents   `json:"contents,omitzero"`
 	Groups     []GroupView         `json:"groups,omitzero"`
 	Cache      CacheContents       `json:"cache,omitzero"`
@@ -163,7 +164,7 @@ func (s *Shard) HandleRPCOffCore(ctx context.Context, q *RPCRequest) (resp *RPCR
 		resp.Page, resp.Offset, err = s.readLocal(q.From, q.To, q.MaxRecords, q.MaxBytes)
 		if q.TimesOnly {
 			for i, r := range resp.Page {
-				resp.Page[i] = Record{Offset: r.Offset, AppendMicros: r.AppendMicros}
+				resp.Page[i] = model.Record{Offset: r.Offset, AppendMicros: r.AppendMicros}
 			}
 		}
 	case rpcOffsetForTime:
@@ -177,11 +178,11 @@ func (s *Shard) HandleRPCOffCore(ctx context.Context, q *RPCRequest) (resp *RPCR
 		err = s.handleGroupRPC(ctx, &r)
 		if err == nil {
 			resp.Group = &r
-			resp.NotLeader = r.Outcome == NotLeader
+			resp.NotLeader = r.Outcome == model.NotLeader
 		}
 	case rpcConfigureGroup:
 		resp.Group, err = s.handleConfigureRPC(ctx, q.Group)
-		resp.NotLeader = err == nil && resp.Group.Outcome == NotLeader
+		resp.NotLeader = err == nil && resp.Group.Outcome == model.NotLeader
 	case rpcHandover:
 		resp.Handover, err = s.handleHandoverRPC(ctx, q.Handover)
 	case rpcFindIDs:
@@ -196,7 +197,7 @@ func (s *Shard) HandleRPCOffCore(ctx context.Context, q *RPCRequest) (resp *RPCR
 		err = fmt.Errorf("unknown shard RPC method %q; upgrade this broker", q.Method)
 	}
 	// These two errors travel in the response, so that they keep their type on the calling node.
-	resp.NotLeader = resp.NotLeader || errors.Is(err, ErrNotLeader)
+	resp.NotLeader = resp.NotLeader || errors.Is(err, model.ErrNotLeader)
 	if resp.NotLeader || errors.As(err, &resp.CursorErr) {
 		err = nil
 	}
@@ -222,7 +223,7 @@ func (s *Shard) linearizableEndOffset(ctx context.Context) (end record.Offset, e
 	select {
 	case ok := <-done:
 		if !ok {
-			err = ErrNotLeader
+			err = model.ErrNotLeader
 		}
 		return end, err
 	case <-ctx.Done():
@@ -300,6 +301,6 @@ func (s *Shard) handleGroupRPC(ctx context.Context, r *GroupRequest) error {
 		r.Release()
 		return nil
 	case <-ctx.Done():
-		return ErrNotLeader
+		return model.ErrNotLeader
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"testing"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
 )
@@ -19,7 +20,7 @@ func (b *broker) moveToOtherCore(s *Shard) {
 	if err := c.Finish(b.t.Context()); err != nil {
 		b.t.Fatal(err)
 	}
-	s.SwitchLane(b.hosts, target, Placement{Generation: 1, LastMove: 1})
+	s.SwitchLane(b.hosts, target, model.Placement{Generation: 1, LastMove: 1})
 	b.awaitLogRemoval(s)
 }
 
@@ -33,16 +34,16 @@ func (b *broker) awaitLogRemoval(s *Shard) {
 
 // A read can wait for its turn until the lane has deleted the shard's log. It must not take the shard for empty.
 func TestReadsOfRemovedLogReportTheCause(t *testing.T) {
-	for name, want := range map[string]error{"moved": ErrNotLeader, "deleted": fanout.ErrDeleted} {
+	for name, want := range map[string]error{"moved": model.ErrNotLeader, "deleted": fanout.ErrDeleted} {
 		t.Run(name, func(t *testing.T) {
 			b := openBroker(t, options{cores: 2}, onSimulatedDisk())
-			stream := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+			stream := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 			b.fill(stream, 0, 10)
-			cache := b.stream(StreamConfig{Name: "c", Kind: KindCache, Durable: true}).Shards()[0]
+			cache := b.stream(model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true}).Shards()[0]
 			b.put(cache, "k", "v", 0)
 			w := b.watch(cache, &Watch{Key: "k", HasFromVersion: true})
 			for _, s := range []*Shard{stream, cache} {
-				if want == ErrNotLeader {
+				if want == model.ErrNotLeader {
 					b.moveToOtherCore(s)
 				} else {
 					b.delete(s.stream.Config.Name)
@@ -72,13 +73,13 @@ func TestReadsOfRemovedLogReportTheCause(t *testing.T) {
 
 func TestLateDeadLetterLeavesNoChangelogInTheOldLane(t *testing.T) {
 	b := openBroker(t, options{cores: 2}, onSimulatedDisk())
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	b.fill(s, 0, 1)
 	b.poll(s, 1)
 	release := holdReads(s)
 	done := b.submitGroup(s, &GroupRequest{Op: GroupDeadLetter})
 	b.moveToOtherCore(s)
 	release()
-	check(t, "outcome", b.waitGroup(done).Outcome, NotLeader)
+	check(t, "outcome", b.waitGroup(done).Outcome, model.NotLeader)
 	b.on(s, func(*core.Loop) { check(t, "changelogs", len(s.log.lane.changelogs), 0) })
 }

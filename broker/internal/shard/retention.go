@@ -4,6 +4,7 @@ import (
 	"math"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
@@ -24,7 +25,7 @@ func (s *Shard) needsRetentionCheck() bool {
 		return !s.deleted && s.ServedLocally() && s.log.startOffset < s.appended &&
 			(s.logRetention() != (wal.Retention{}) || s.settledGroups() != "")
 	}
-	return s.stream.settings.Load().Retention.Effective(Retention{}).MaxAge > 0 && s.ring.MemoryBytes() > 0
+	return s.stream.settings.Load().Retention.Effective(model.Retention{}).MaxAge > 0 && s.ring.MemoryBytes() > 0
 }
 
 // settledGroups returns the stream's current Retention.SettledGroups.
@@ -35,7 +36,7 @@ func (s *Shard) settledGroups() string { return s.stream.settings.Load().Retenti
 func (s *Shard) MaxAge() time.Duration { return s.logRetention().MaxAge }
 
 // DefaultRetention returns the broker's current default limits for durable shards. Any goroutine may call it.
-func (h *Host) DefaultRetention() Retention { return h.limits.Load().retention }
+func (h *Host) DefaultRetention() model.Retention { return h.limits.Load().retention }
 
 // logRetention returns the retention limits of a durable shard, with the host's defaults applied.
 func (s *Shard) logRetention() wal.Retention {

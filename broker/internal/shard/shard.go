@@ -5,6 +5,7 @@ import (
 	"math"
 	"sync/atomic"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/core"
 	"felix/fanout"
@@ -89,7 +90,7 @@ func (s *Shard) Stream() *Stream { return s.stream }
 func (s *Shard) Index() uint32 { return s.index }
 
 // ID returns the unique ID under which a lane stores the shard; see StorageID.
-func (s *Shard) ID() uint64 { return StorageID(s.stream.ID, s.index, s.Placement().Generation) }
+func (s *Shard) ID() uint64 { return model.StorageID(s.stream.ID, s.index, s.Placement().Generation) }
 
 // Owner returns the core that owns the shard.
 func (s *Shard) Owner() core.ID { return s.host.loop.ID() }
@@ -134,7 +135,7 @@ func (s *Shard) Stats() ShardStats {
 // subscriber or a busy log applies backpressure, batches wait in order.
 func (s *Shard) Append(l *core.Loop, a *Append) {
 	l.AssertOwner()
-	a.Outcome, a.next, a.successor = Pending, nil, nil
+	a.Outcome, a.next, a.successor = model.Pending, nil, nil
 	a.Duplicates = nil
 	if ln := s.forwardingLane(); ln != nil {
 		ln.queueOutbound(l, outboundRequest{shard: s, append: a})
@@ -150,14 +151,14 @@ func (s *Shard) appendLocal(l *core.Loop, a *Append) {
 	}
 	switch {
 	case s.deleted:
-		a.finish(l, StreamDeleted)
+		a.finish(l, model.StreamDeleted)
 	case s.blockedAppends.length == 0 && !s.topic.BlocksAppends():
 		s.tryAppend(l, a)
 	case s.blockedAppends.length < s.host.cfg.MaxBlockedRequests:
 		s.blockedAppends.push(a)
 		s.host.trackDeadline(l, s, a)
 	default:
-		a.finish(l, Overloaded)
+		a.finish(l, model.Overloaded)
 	}
 }
 
@@ -181,7 +182,7 @@ func (s *Shard) tryAppend(l *core.Loop, a *Append) {
 func (s *Shard) appendInMemory(l *core.Loop, a *Append) {
 	records, attributed := s.host.recordsToStore(a)
 	if a.Idempotent {
-		if o := s.checkSequence(a, records); o != Appended {
+		if o := s.checkSequence(a, records); o != model.Appended {
 			a.finish(l, o)
 			return
 		}
@@ -212,7 +213,7 @@ func (s *Shard) appendInMemory(l *core.Loop, a *Append) {
 	if !s.mayAck(s.appended) {
 		panic(fmt.Sprintf("BUG: shard: in-memory shard ends at %d but is committed at %d", s.appended, s.committed))
 	}
-	a.finish(l, Appended)
+	a.finish(l, model.Appended)
 }
 
 // commitOffset returns the end of the records that are as durable as the stream requires. In-memory
@@ -332,7 +333,7 @@ const maxFramesPerFlush = 256
 
 // applyRetention applies r to an in-memory shard immediately, and schedules the periodic check for
 // any shard.
-func (s *Shard) applyRetention(l *core.Loop, r Retention) {
+func (s *Shard) applyRetention(l *core.Loop, r model.Retention) {
 	if s.log != nil {
 		s.host.trackRetention(l, s)
 		return
@@ -354,7 +355,7 @@ func (s *Shard) close(l *core.Loop) {
 		delete(ln.shards, s.ID())
 	}
 	for s.blockedAppends.length > 0 {
-		s.blockedAppends.pop().finish(l, StreamDeleted)
+		s.blockedAppends.pop().finish(l, model.StreamDeleted)
 	}
 	if s.changelog != nil {
 		s.changelog.close(l)
@@ -391,7 +392,7 @@ func (s *Shard) unavailableErr() error {
 	case s.deleted:
 		return fanout.ErrDeleted
 	case !s.ServedLocally():
-		return ErrNotLeader
+		return model.ErrNotLeader
 	}
 	return nil
 }

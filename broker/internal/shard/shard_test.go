@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal/record"
@@ -12,11 +13,11 @@ import (
 
 func TestAppendGivesOffsetsWithoutGaps(t *testing.T) {
 	b := newBroker(t, options{})
-	s := b.stream(StreamConfig{Name: "s"}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s"}).Shards()[0]
 	next := record.Offset(0)
 	for _, n := range []int{1, 3, 0, 200, 0, 1} {
 		a := b.append(s, &Append{Records: records(next, n), RecordCount: uint32(n)})
-		check(t, "outcome", a.Outcome, Appended)
+		check(t, "outcome", a.Outcome, model.Appended)
 		check(t, "base", a.BaseOffset, next)
 		next += record.Offset(n)
 	}
@@ -34,7 +35,7 @@ func TestAppendGivesOffsetsWithoutGaps(t *testing.T) {
 func TestAppendsOfOnePassShareATimestamp(t *testing.T) {
 	now, asked := int64(1000), 0
 	b := newBroker(t, options{host: HostConfig{NowMicros: func() int64 { asked++; return now }}})
-	s := b.stream(StreamConfig{Name: "s"}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s"}).Shards()[0]
 	b.on(s, func(l *core.Loop) {
 		for range 100 {
 			s.Append(l, &Append{Records: records(0, 1), RecordCount: 1, Done: make(completion, 1)})
@@ -62,7 +63,7 @@ func TestAppendAfterPollIsDelivered(t *testing.T) {
 	l.AddPoller(late) // after the host
 	group.Start()
 	b := &broker{t: t, group: group, hosts: []*Host{host}}
-	s := b.stream(StreamConfig{Name: "s"}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s"}).Shards()[0]
 	sub := &fanout.Subscription{}
 	b.on(s, func(l *core.Loop) { subscribe(t, l, s, sub, record.StartLatest) })
 	if err := l.PostOffCore(core.Func(func(*core.Loop) { late.shard = s })); err != nil {
@@ -104,11 +105,11 @@ func drain(sub *fanout.Subscription) (records int) {
 
 func TestHeldAppendsResumeInOrder(t *testing.T) {
 	b := newBroker(t, options{host: HostConfig{MaxBlockedRequests: 50}})
-	s := b.stream(StreamConfig{Name: "s", OnSlow: fanout.Block}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", OnSlow: fanout.Block}).Shards()[0]
 	sub := &fanout.Subscription{QueueFrames: 4, Policy: fanout.Block}
 	b.on(s, func(l *core.Loop) { subscribe(t, l, s, sub, record.StartLatest) })
 	for i := range 5 { // one frame each; the fifth does not fit
-		check(t, "outcome", b.append(s, &Append{Records: records(record.Offset(i), 1), RecordCount: 1}).Outcome, Appended)
+		check(t, "outcome", b.append(s, &Append{Records: records(record.Offset(i), 1), RecordCount: 1}).Outcome, model.Appended)
 	}
 	done := make(completion, 100)
 	b.on(s, func(l *core.Loop) {
@@ -117,7 +118,7 @@ func TestHeldAppendsResumeInOrder(t *testing.T) {
 		}
 		check(t, "held", s.Stats().BlockedAppends, 50)
 	})
-	check(t, "outcome of the one too many", (<-done).Outcome, Overloaded)
+	check(t, "outcome of the one too many", (<-done).Outcome, model.Overloaded)
 	check(t, "responses while held", len(done), 0)
 	if n := drain(sub); n != 4 || !sub.NeedsRefill() {
 		t.Fatalf("%d records", n)
@@ -125,7 +126,7 @@ func TestHeldAppendsResumeInOrder(t *testing.T) {
 	b.on(s, func(l *core.Loop) { s.Topic().Refill(l, sub) })
 	for i := range 50 {
 		a := <-done
-		check(t, "outcome", a.Outcome, Appended)
+		check(t, "outcome", a.Outcome, model.Appended)
 		check(t, "base", a.BaseOffset, record.Offset(5+i))
 	}
 	// All 50 were appended in one pass: one frame.
@@ -135,20 +136,20 @@ func TestHeldAppendsResumeInOrder(t *testing.T) {
 
 func TestHeldAppendsResumeAfterMaxBlock(t *testing.T) {
 	b := newBroker(t, options{})
-	s := b.stream(StreamConfig{Name: "s", OnSlow: fanout.Block}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", OnSlow: fanout.Block}).Shards()[0]
 	sub := &fanout.Subscription{QueueFrames: 1, Policy: fanout.Block}
 	b.on(s, func(l *core.Loop) { subscribe(t, l, s, sub, record.StartLatest) })
 	for i := range 2 {
 		b.append(s, &Append{Records: records(record.Offset(i), 1), RecordCount: 1})
 	}
 	a := b.append(s, &Append{Records: records(2, 1), RecordCount: 1})
-	check(t, "outcome", a.Outcome, Pending)
+	check(t, "outcome", a.Outcome, model.Pending)
 	b.advance(5*time.Second - 1)
 	b.on(s, func(*core.Loop) {})
-	check(t, "outcome just before", a.Outcome, Pending)
+	check(t, "outcome just before", a.Outcome, model.Pending)
 	b.advance(1)
 	b.on(s, func(*core.Loop) {})
-	b.on(s, func(*core.Loop) { check(t, "outcome", a.Outcome, Appended) })
+	b.on(s, func(*core.Loop) { check(t, "outcome", a.Outcome, model.Appended) })
 	st := sub.Stats()
 	check(t, "dropped", st.DroppedRecords, 2)
 	check(t, "records", drain(sub), 1)
@@ -158,23 +159,23 @@ func TestHeldAppendsResumeAfterMaxBlock(t *testing.T) {
 // Backpressure ends when the slow subscription is unsubscribed or deleted.
 func TestHeldAppendsResumeWhenSubscriberLeaves(t *testing.T) {
 	b := newBroker(t, options{})
-	s := b.stream(StreamConfig{Name: "s", OnSlow: fanout.Block}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", OnSlow: fanout.Block}).Shards()[0]
 	sub := &fanout.Subscription{QueueFrames: 1, Policy: fanout.Block}
 	b.on(s, func(l *core.Loop) { subscribe(t, l, s, sub, record.StartLatest) })
 	for i := range 2 {
 		b.append(s, &Append{Records: records(record.Offset(i), 1), RecordCount: 1})
 	}
 	a := b.append(s, &Append{Records: records(2, 1), RecordCount: 1})
-	check(t, "outcome", a.Outcome, Pending)
+	check(t, "outcome", a.Outcome, model.Pending)
 	b.on(s, func(l *core.Loop) { s.Topic().Unsubscribe(l, sub) })
 	b.on(s, func(*core.Loop) {})
-	check(t, "outcome", a.Outcome, Appended)
+	check(t, "outcome", a.Outcome, model.Appended)
 }
 
 func TestDeletedStream(t *testing.T) {
 	for _, cores := range []int{1, 2, 4} {
 		b := newBroker(t, options{cores: cores})
-		stream := b.stream(StreamConfig{Name: "s", Shards: 8, OnSlow: fanout.Block})
+		stream := b.stream(model.StreamConfig{Name: "s", Shards: 8, OnSlow: fanout.Block})
 		var subs []*fanout.Subscription
 		held := make(completion, 8)
 		for _, s := range stream.Shards() {
@@ -189,7 +190,7 @@ func TestDeletedStream(t *testing.T) {
 		b.delete("s")
 		check(t, "responses", len(held), 8)
 		for range 8 {
-			check(t, "outcome", (<-held).Outcome, StreamDeleted)
+			check(t, "outcome", (<-held).Outcome, model.StreamDeleted)
 		}
 		check(t, "gone", stream.Deleted(), true)
 		for i, s := range stream.Shards() {
@@ -200,7 +201,7 @@ func TestDeletedStream(t *testing.T) {
 			if _, ended := subs[i].Finished(); !ended {
 				t.Fatal("not ended")
 			}
-			check(t, "outcome", b.append(s, &Append{Records: records(0, 1), RecordCount: 1}).Outcome, StreamDeleted)
+			check(t, "outcome", b.append(s, &Append{Records: records(0, 1), RecordCount: 1}).Outcome, model.StreamDeleted)
 			b.on(s, func(l *core.Loop) { s.Topic().Unsubscribe(l, subs[i]) })
 			check(t, "producers", s.Stats().Producers, 0)
 		}
@@ -214,7 +215,7 @@ func TestDeletedStream(t *testing.T) {
 // Records acknowledged in the loop pass that deletes the stream are still delivered.
 func TestDeletedStreamDeliversAcknowledgedRecords(t *testing.T) {
 	b := newBroker(t, options{})
-	s := b.stream(StreamConfig{Name: "s"}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s"}).Shards()[0]
 	sub := &fanout.Subscription{}
 	b.on(s, func(l *core.Loop) {
 		subscribe(t, l, s, sub, record.StartLatest)
@@ -231,7 +232,7 @@ func TestDeletedStreamDeliversAcknowledgedRecords(t *testing.T) {
 func TestMemoryIsBoundedWithinAPass(t *testing.T) {
 	const bound = 1 << 20
 	b := newBroker(t, options{host: HostConfig{Limits: fanout.Limits{RingBytes: bound}}})
-	s := b.stream(StreamConfig{Name: "s"}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s"}).Shards()[0]
 	b.on(s, func(l *core.Loop) {
 		for range 1000 {
 			s.Append(l, &Append{Records: record.Append(nil, make([]byte, 20_000)), RecordCount: 1, Done: make(completion, 1)})
@@ -245,7 +246,7 @@ func TestMemoryIsBoundedWithinAPass(t *testing.T) {
 
 func TestRetentionByAge(t *testing.T) {
 	b := newBroker(t, options{})
-	stream := b.stream(StreamConfig{Name: "s", Retention: Retention{MaxAge: 10 * time.Second}})
+	stream := b.stream(model.StreamConfig{Name: "s", Retention: model.Retention{MaxAge: 10 * time.Second}})
 	s := stream.Shards()[0]
 	kept := func() (n record.Offset) {
 		b.on(s, func(*core.Loop) {})
@@ -266,12 +267,12 @@ func TestRetentionByAge(t *testing.T) {
 	check(t, "shards to look at", len(b.hosts[0].retentionShards), 0)
 
 	// A limit that is added later also applies to existing records.
-	other := b.stream(StreamConfig{Name: "other"})
+	other := b.stream(model.StreamConfig{Name: "other"})
 	s = other.Shards()[0]
 	b.append(s, &Append{Records: records(0, 1), RecordCount: 1})
 	b.advance(time.Hour)
 	check(t, "kept without a bound", kept(), 1)
-	other.SetSettings(Settings{Retention: Retention{MaxAge: 2 * time.Hour}})
+	other.SetSettings(model.Settings{Retention: model.Retention{MaxAge: 2 * time.Hour}})
 	if err := other.ApplyRetention(t.Context()); err != nil {
 		t.Fatal(err)
 	}
@@ -282,7 +283,7 @@ func TestRetentionByAge(t *testing.T) {
 
 func TestRetentionBySize(t *testing.T) {
 	b := newBroker(t, options{})
-	s := b.stream(StreamConfig{Name: "s", Retention: Retention{MaxSizeBytes: 5000}}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Retention: model.Retention{MaxSizeBytes: 5000}}).Shards()[0]
 	for range 50 {
 		b.append(s, &Append{Records: record.Append(nil, make([]byte, 972)), RecordCount: 1})
 	}
@@ -292,7 +293,7 @@ func TestRetentionBySize(t *testing.T) {
 // The test measures 1,000 streams that are created and never used.
 func TestIdleStreamsAreSmall(t *testing.T) {
 	b := newBroker(t, options{})
-	b.stream(StreamConfig{Name: "first"})
+	b.stream(model.StreamConfig{Name: "first"})
 	const streams = 1000
 	names := make([]string, streams)
 	for i := range names {
@@ -302,7 +303,7 @@ func TestIdleStreamsAreSmall(t *testing.T) {
 	runtime.GC()
 	runtime.ReadMemStats(&before)
 	for _, name := range names {
-		b.stream(StreamConfig{Name: name})
+		b.stream(model.StreamConfig{Name: name})
 	}
 	runtime.GC()
 	runtime.ReadMemStats(&after)
@@ -317,7 +318,7 @@ func TestIdleStreamsAreSmall(t *testing.T) {
 func TestShardForFollowsTheRouting(t *testing.T) {
 	b := newBroker(t, options{})
 	for _, routing := range []record.Routing{record.RoutingModulo, record.RoutingJumpHash} {
-		s := b.stream(StreamConfig{Name: "s" + routing.String(), Shards: 12, Routing: routing})
+		s := b.stream(model.StreamConfig{Name: "s" + routing.String(), Shards: 12, Routing: routing})
 		check(t, "without a key", s.ShardFor(nil, false).Index(), 0)
 		for _, key := range []string{"", "a", "k0", "customer-1"} {
 			check(t, key, s.ShardFor([]byte(key), true).Index(), record.ShardOf(routing, []byte(key), true, 12))

@@ -5,6 +5,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal/record"
 )
@@ -23,12 +24,12 @@ func slotOffset(t *testing.T, s *Shard, slot uint8) record.Offset {
 
 func TestFirstIDAfterExpiryChangesSlotOffset(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := newIDFixture(t, StreamConfig{Name: "s", Durable: true}, HostConfig{})
+		f := newIDFixture(t, model.StreamConfig{Name: "s", Durable: true}, HostConfig{})
 		f.expect("a", "0")
 		f.pass(time.Hour)
-		withoutIDs := slotOffset(t, f.shard, slotMessageIDs)
+		withoutIDs := slotOffset(t, f.shard, model.SlotMessageIDs)
 		f.expect("b", "1")
-		check(t, "offset has changed", slotOffset(t, f.shard, slotMessageIDs) != withoutIDs, true)
+		check(t, "offset has changed", slotOffset(t, f.shard, model.SlotMessageIDs) != withoutIDs, true)
 	})
 }
 
@@ -38,11 +39,11 @@ func TestFirstDeletionAfterPurgeChangesSlotOffset(t *testing.T) {
 	f.put(s, "k", "first", 0)
 	f.put(s, "k", "second", 0)
 	f.pass(s, testPurgeAfter)
-	withoutDeletions := slotOffset(t, s, slotOldestDeletion)
+	withoutDeletions := slotOffset(t, s, model.SlotOldestDeletion)
 	f.on(s, func(*core.Loop) { // A checkpoint can save the time of a deletion that is not committed yet.
 		s.changelog.compaction.recordDeletion(f.wallMicros.Load())
 		check(t, "error of the write", s.changelog.saveOldestDeletion(), nil)
 	})
 	f.put(s, "other", "waits for the earlier writes", 0)
-	check(t, "offset has changed", slotOffset(t, s, slotOldestDeletion) != withoutDeletions, true)
+	check(t, "offset has changed", slotOffset(t, s, model.SlotOldestDeletion) != withoutDeletions, true)
 }

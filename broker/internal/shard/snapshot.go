@@ -47,13 +47,6 @@ type snapshotter struct {
 	fromPreviousLeader  bool          // taken over from another leader, so the snapshot's age is unknown
 }
 
-// The snapshot slots of a shard. The numbers are part of the on-disk format. The slots of
-// changelogs are in changelog_checkpoint.go.
-const (
-	slotProducers   = 1 // and slot 2 for its replay offset
-	SlotDescription = 3 // only in a stream's first shard; see Stream.StoreDescription
-)
-
 const (
 	// snapshotIntervalBytes is the minimum growth of a lane between two snapshots of the same
 	// state.

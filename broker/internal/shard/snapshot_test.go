@@ -6,6 +6,7 @@ import (
 	"slices"
 	"testing"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
@@ -36,7 +37,7 @@ func (f *total) restore(b []byte) error {
 func TestSnapshotsSurviveCrashes(t *testing.T) {
 	d := onSimulatedDisk()
 	b := openBroker(t, options{}, d)
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	attach := func(s *Shard) (one, two *total, kept []*snapshotter) {
 		one, two = &total{}, &total{}
 		return one, two, []*snapshotter{{batchStateMachine: one, shard: s, slot: 11}, {batchStateMachine: two, shard: s, slot: 13}}
@@ -52,7 +53,7 @@ func TestSnapshotsSurviveCrashes(t *testing.T) {
 				}
 			}
 		})
-		check(t, "outcome", b.publish(s, &Append{Records: batch.Records, RecordCount: batch.Count}).Outcome, Appended)
+		check(t, "outcome", b.publish(s, &Append{Records: batch.Records, RecordCount: batch.Count}).Outcome, model.Appended)
 		b.on(s, func(*core.Loop) {
 			for k, f := range kept {
 				f.apply(&batch)
@@ -70,7 +71,7 @@ func TestSnapshotsSurviveCrashes(t *testing.T) {
 			})
 		}
 		killed := openBroker(t, options{}, d.crashImage())
-		again := killed.stream(StreamConfig{Name: "s"}).Shards()[0]
+		again := killed.stream(model.StreamConfig{Name: "s"}).Shards()[0]
 		gotOne, gotTwo, found := attach(again)
 		killed.on(again, func(*core.Loop) {
 			for _, f := range found {
@@ -96,22 +97,22 @@ func idempotentBatch(sequence uint64) *Append {
 func TestProducerStateOutlivesRetention(t *testing.T) {
 	d := onSimulatedDisk()
 	b := openBroker(t, options{}, d)
-	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	for run := range 2 { // the second run starts with a restored table
-		check(t, "outcome", b.publish(s, idempotentBatch(uint64(run))).Outcome, Appended)
-		check(t, "outcome", b.publish(s, &Append{Records: records(0, 9), RecordCount: 9}).Outcome, Appended)
+		check(t, "outcome", b.publish(s, idempotentBatch(uint64(run))).Outcome, model.Appended)
+		check(t, "outcome", b.publish(s, &Append{Records: records(0, 9), RecordCount: 9}).Outcome, model.Appended)
 		b.eventually(s, "all but the last batch is trimmed", func(l *core.Loop) bool {
 			_ = s.advanceStartOffset(l, s.appended-9, wal.Periodic)
 			return s.log.startOffset == s.appended-9
 		})
 		// syncs the earlier writes
-		check(t, "outcome", b.publish(s, &Append{Records: records(0, 1), RecordCount: 1}).Outcome, Appended)
+		check(t, "outcome", b.publish(s, &Append{Records: records(0, 1), RecordCount: 1}).Outcome, model.Appended)
 		d = d.crashImage()
 		b.close()
 		b = openBroker(t, options{}, d)
-		s = b.stream(StreamConfig{Name: "s"}).Shards()[0]
+		s = b.stream(model.StreamConfig{Name: "s"}).Shards()[0]
 	}
-	check(t, "outcome of the next batch", b.publish(s, idempotentBatch(2)).Outcome, Appended)
+	check(t, "outcome of the next batch", b.publish(s, idempotentBatch(2)).Outcome, model.Appended)
 }
 
 // A lane keeps no snapshot state of a deleted shard.
@@ -119,8 +120,8 @@ func TestDeletedShardLeavesNoSnapshotState(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
 	for i := range 3 {
 		name := string(rune('a' + i))
-		s := b.stream(StreamConfig{Name: name, Durable: true}).Shards()[0]
-		check(t, "outcome", b.publish(s, idempotentBatch(0)).Outcome, Appended)
+		s := b.stream(model.StreamConfig{Name: name, Durable: true}).Shards()[0]
+		check(t, "outcome", b.publish(s, idempotentBatch(0)).Outcome, model.Appended)
 		if i == 1 {
 			continue
 		}

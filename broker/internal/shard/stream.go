@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"sync/atomic"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
@@ -18,11 +19,11 @@ type Stream struct {
 	ID uint64
 	// Config is the configuration at creation, with defaults filled in. Settings returns the
 	// current values of the changeable fields, and ShardCount the current number of shards.
-	Config StreamConfig
+	Config model.StreamConfig
 
-	shards         atomic.Pointer[[]*Shard] // nil until the stream is opened; see Shards
-	growths        atomic.Pointer[[]Growth] // nil unless shards were added; see Growths
-	settings       atomic.Pointer[Settings]
+	shards         atomic.Pointer[[]*Shard]       // nil until the stream is opened; see Shards
+	growths        atomic.Pointer[[]model.Growth] // nil unless shards were added; see Growths
+	settings       atomic.Pointer[model.Settings]
 	deleted        atomic.Bool
 	unpurgedShards atomic.Int32 // obsolete copies, and after the deletion also the shards, that lanes still store
 
@@ -31,7 +32,7 @@ type Stream struct {
 	epoch                   atomic.Uint64 // see Origin
 
 	groupNames       groupNames
-	placementsAtOpen map[uint32]Placement // see SetPlacements
+	placementsAtOpen map[uint32]model.Placement // see SetPlacements
 }
 
 // Shards returns the stream's current shards by index, or nil before the stream is opened. The slice
@@ -66,7 +67,7 @@ func (s *Stream) ShedTotals() (frames, records uint64) {
 
 // NewStream returns a stream that has no shards until it is opened. cfg must have all defaults
 // filled in.
-func NewStream(id uint64, cfg StreamConfig) *Stream {
+func NewStream(id uint64, cfg model.StreamConfig) *Stream {
 	s := &Stream{ID: id, Config: cfg}
 	s.SetSettings(cfg.Settings())
 	return s
@@ -83,7 +84,7 @@ func (s *Stream) Open(hosts []*Host, lanes []uint64) {
 			ln := FindLane(hosts, lanes[i])
 			shards[i] = s.openShard(i, ln.host, ln, s.placementsAtOpen[uint32(i)])
 		} else {
-			shards[i] = s.openShard(i, hosts[AssignRoundRobin(s.ID, i, len(hosts))], nil, Placement{})
+			shards[i] = s.openShard(i, hosts[AssignRoundRobin(s.ID, i, len(hosts))], nil, model.Placement{})
 		}
 		shards[i].loaded = true
 	}
@@ -92,7 +93,7 @@ func (s *Stream) Open(hosts []*Host, lanes []uint64) {
 }
 
 // openShard creates shard i on host h. ln is the lane that stores it, if the stream is durable.
-func (s *Stream) openShard(i int, h *Host, ln *Lane, placement Placement) *Shard {
+func (s *Stream) openShard(i int, h *Host, ln *Lane, placement model.Placement) *Shard {
 	tenant := h.cfg.Tenants.Tenant(s.Config.Tenant)
 	shard := &Shard{stream: s, host: h, tenant: tenant, index: uint32(i), producers: producerTable{host: h, tenant: tenant}}
 	shard.setPlacement(placement)
@@ -101,7 +102,7 @@ func (s *Stream) openShard(i int, h *Host, ln *Lane, placement Placement) *Shard
 	shard.versionBase = s.versionBase()
 	if s.Config.Durable {
 		shard.log = &shardLog{lane: ln, id: shard.ID()}
-		shard.log.producerSnapshotter = snapshotter{batchStateMachine: &shard.producers, shard: shard, slot: slotProducers}
+		shard.log.producerSnapshotter = snapshotter{batchStateMachine: &shard.producers, shard: shard, slot: model.SlotProducers}
 		shard.setBounds(first, first)
 		// no topic: lagging subscriptions read from the log
 		shard.ring.Init(h.fanoutState, nil, first)
@@ -152,16 +153,7 @@ func FindLane(hosts []*Host, id uint64) *Lane {
 // index. The first shard's target depends on a hash of the stream ID. This spreads both the shards
 // of one stream and the first shards of many streams evenly.
 func AssignRoundRobin(stream uint64, index, n int) int {
-	return int((mix64(stream) + uint64(index)) % uint64(n))
-}
-
-// mix64 hashes consecutive IDs to well-distributed 63-bit values, with the finalizer of splitmix64.
-func mix64(x uint64) uint64 {
-	x ^= x >> 30
-	x *= 0xbf58476d1ce4e5b9
-	x ^= x >> 27
-	x *= 0x94d049bb133111eb
-	return (x ^ x>>31) >> 1 // the top bit stays clear, so adding an index cannot overflow
+	return int((model.Mix64(stream) + uint64(index)) % uint64(n))
 }
 
 // ShardFor returns the shard to which key is routed. If hasKey is false, that is shard 0. An empty
@@ -178,7 +170,7 @@ func (s *Stream) ShardName(index uint32) string {
 }
 
 // Settings returns the stream's current settings.
-func (s *Stream) Settings() Settings { return *s.settings.Load() }
+func (s *Stream) Settings() model.Settings { return *s.settings.Load() }
 
 // Deleted reports whether the stream was deleted. Its shards are closed shortly afterwards, each on
 // its loop.
@@ -186,7 +178,7 @@ func (s *Stream) Deleted() bool { return s.deleted.Load() }
 
 // SetSettings replaces the stream's settings. Call ApplyRetention afterwards to apply new retention
 // limits.
-func (s *Stream) SetSettings(set Settings) { s.settings.Store(&set) }
+func (s *Stream) SetSettings(set model.Settings) { s.settings.Store(&set) }
 
 // ApplyRetention applies the current retention limits to all shards. It waits until in-memory
 // shards are trimmed; durable shards are trimmed by the next periodic check. If ctx ends first, it

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/core"
 	"felix/fanout"
@@ -286,7 +287,7 @@ func (s *Shard) sampleTraffic(l *core.Loop, r *TrafficSample, acks *LatencyHisto
 	r.HasSubscribers = len(s.topic.Subscriptions()) > 0
 	if s.log == nil {
 		r.Contents = s.ringContents()
-		r.Retention = s.stream.settings.Load().Retention.Effective(Retention{})
+		r.Retention = s.stream.settings.Load().Retention.Effective(model.Retention{})
 		return
 	}
 	r.Retention = s.logRetention()

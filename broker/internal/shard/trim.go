@@ -6,6 +6,7 @@ import (
 	"math"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
@@ -55,7 +56,7 @@ func (s *Shard) TrimOffCore(ctx context.Context, below record.Offset, micros int
 			err = lane.Err()
 		}
 		if !s.ServedLocally() {
-			err = ErrNotLeader
+			err = model.ErrNotLeader
 		}
 		start, _, known := lane.RangeOffCore(s.log.id)
 		if errors.Is(err, wal.ErrBusy) || err == nil && known && start < below {

@@ -4,6 +4,7 @@ import (
 	"time"
 	"unsafe"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/core"
 	"felix/core/poison"
@@ -37,19 +38,19 @@ const (
 )
 
 // FixedBytes returns the memory that a new stream with this configuration is charged.
-func (c *StreamConfig) FixedBytes() int64 { return streamBytes + int64(c.Shards)*c.fixedShardBytes() }
+func FixedBytes(c *model.StreamConfig) int64 { return streamBytes + int64(c.Shards)*fixedShardBytes(c) }
 
 // fixedShardBytes returns the memory that each shard is charged from its creation. It includes the
 // structures that a publish or a read allocates later, because no quota rejects these requests.
-func (c *StreamConfig) fixedShardBytes() int64 {
+func fixedShardBytes(c *model.StreamConfig) int64 {
 	bytes := int64(unsafe.Sizeof(Shard{}))
-	if c.Kind != KindCache {
+	if c.Kind != model.KindCache {
 		bytes += int64(unsafe.Sizeof(trafficMeter{}))
 	}
 	if c.Durable {
 		bytes += int64(unsafe.Sizeof(shardLog{})) + logIndexBytes
 	}
-	if c.Durable || c.Kind == KindCache {
+	if c.Durable || c.Kind == model.KindCache {
 		bytes += changelogBytes
 	}
 	return bytes
@@ -60,7 +61,7 @@ func (s *Shard) measureUsage() (u usage) {
 	if s.deleted || s.hasHandedOver {
 		return u
 	}
-	u.shardBytes = s.stream.Config.fixedShardBytes() + s.ids.memoryBytes(0)
+	u.shardBytes = fixedShardBytes(&s.stream.Config) + s.ids.memoryBytes(0)
 	if s.index == 0 {
 		u.shardBytes += streamBytes
 	}
@@ -73,7 +74,7 @@ func (s *Shard) measureUsage() (u usage) {
 	if c := s.cacheStore; c != nil {
 		u.keyBytes, u.keys = c.KeyMemoryBytes(), c.keyCount()
 		u.undoBytes += c.UndoBytes()
-		if s.stream.Config.Kind != KindCache {
+		if s.stream.Config.Kind != model.KindCache {
 			u.keyedStateBytes = c.Counts().Bytes
 		}
 	}

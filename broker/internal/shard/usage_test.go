@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/core"
 	"felix/netio/flow"
@@ -18,8 +19,8 @@ func withTenants(table *quota.Table, cores int) options {
 }
 
 // tenantStream returns a durable stream or cache whose writes wait for no fsync.
-func (b *broker) tenantStream(tenant, name string, kind Kind, shards uint32) *Stream {
-	return b.stream(StreamConfig{Tenant: tenant, Name: name, Kind: kind, Shards: shards, Durable: true, FsyncMode: wal.Periodic})
+func (b *broker) tenantStream(tenant, name string, kind model.Kind, shards uint32) *Stream {
+	return b.stream(model.StreamConfig{Tenant: tenant, Name: name, Kind: kind, Shards: shards, Durable: true, FsyncMode: wal.Periodic})
 }
 
 // shrink waits until the changelog of s has freed its unused capacity.
@@ -58,7 +59,7 @@ func TestUsageIsRestoredAndReturnsToZero(t *testing.T) {
 	table := quota.NewTable(128 << 20)
 	tenant := table.Tenant("t")
 	b := openBroker(t, withTenants(table, 2), d)
-	for _, s := range b.tenantStream("t", "queue", KindQueue, 2).Shards() {
+	for _, s := range b.tenantStream("t", "queue", model.KindQueue, 2).Shards() {
 		b.fillBatch(s, 10)
 		b.claim(s, "kept", 4)
 		b.claim(s, "deleted", 10)
@@ -72,7 +73,7 @@ func TestUsageIsRestoredAndReturnsToZero(t *testing.T) {
 		b.publish(s, a)
 		b.on(s, func(*core.Loop) { s.RecordPublishMetrics(a, 0) })
 	}
-	s := b.tenantStream("t", "cache", KindCache, 2).Shards()[0]
+	s := b.tenantStream("t", "cache", model.KindCache, 2).Shards()[0]
 	b.put(s, "kept", "v", 0)
 	b.put(s, "expires", "v", time.Second)
 	b.doCache(s, &CacheRequest{Op: AddCounter, Key: []byte("counter"), Delta: 1})
@@ -86,12 +87,12 @@ func TestUsageIsRestoredAndReturnsToZero(t *testing.T) {
 	tenant.SetLimit(quota.Keys, 1)
 	b = openBroker(t, withTenants(table, 2), d)
 	check(t, "counts after a restart", counts(tenant), [3]int64{1, 6, 4})
-	cache := b.tenantStream("t", "cache", KindCache, 2)
+	cache := b.tenantStream("t", "cache", model.KindCache, 2)
 	b.get(cache.Shards()[0], "kept")
 	for _, kind := range []flow.MemoryKind{flow.MemoryShards, flow.MemoryGroups, flow.MemoryKeys, flow.MemoryCacheValues} {
 		check(t, kind.String()+" are charged", tenant.Memory.Bytes(kind) > 0, true)
 	}
-	s = b.tenantStream("t", "queue", KindQueue, 2).Shards()[0]
+	s = b.tenantStream("t", "queue", model.KindQueue, 2).Shards()[0]
 	b.on(s, s.unload)
 	check(t, "counts after unloading a shard", counts(tenant), [3]int64{1, 3, 3})
 	b.delete("queue")
@@ -112,7 +113,7 @@ func liveHeapBytes() int64 {
 func TestChargedMemoryMatchesHeap(t *testing.T) {
 	table := quota.NewTable(0)
 	b := openBroker(t, withTenants(table, 1), durable{dir: t.TempDir()})
-	s := b.tenantStream("t", "queue", KindQueue, 1).Shards()[0]
+	s := b.tenantStream("t", "queue", model.KindQueue, 1).Shards()[0]
 	b.fillBatch(s, 2000)
 	measure := func(what string, grow func()) {
 		heap, charged := liveHeapBytes(), table.Memory.StateBytes()
@@ -145,7 +146,7 @@ func TestChargedMemoryMatchesHeap(t *testing.T) {
 		forGroups(100, GroupRequest{Op: GroupSeek, Start: record.Start{Kind: record.StartLatest}})
 	})
 	measure("shards with one key", func() {
-		shards := b.tenantStream("t", "cache", KindCache, MaxShards).Shards()
+		shards := b.tenantStream("t", "cache", model.KindCache, model.MaxShards).Shards()
 		done := make(cacheResponses, len(shards))
 		b.on(s, func(l *core.Loop) {
 			for _, shard := range shards {
@@ -171,23 +172,23 @@ func TestChargedMemoryMatchesHeap(t *testing.T) {
 func TestGroupCountsOncePerStream(t *testing.T) {
 	table := quota.NewTable(0)
 	b := openBroker(t, withTenants(table, 2), durable{dir: t.TempDir()})
-	shards := b.tenantStream("t", "s", KindQueue, 2).Shards()
+	shards := b.tenantStream("t", "s", model.KindQueue, 2).Shards()
 	table.Tenant("t").SetLimit(quota.Groups, 1)
-	b.createGroup(shards[0], "a", Succeeded)
-	b.createGroup(shards[1], "b", GroupQuotaReached)
-	b.createGroup(shards[1], "a", Succeeded)
-	b.createGroup(b.tenantStream("t", "second", KindQueue, 1).Shards()[0], "a", GroupQuotaReached)
-	b.createGroup(b.tenantStream("other", "other", KindQueue, 1).Shards()[0], "a", Succeeded)
+	b.createGroup(shards[0], "a", model.Succeeded)
+	b.createGroup(shards[1], "b", model.GroupQuotaReached)
+	b.createGroup(shards[1], "a", model.Succeeded)
+	b.createGroup(b.tenantStream("t", "second", model.KindQueue, 1).Shards()[0], "a", model.GroupQuotaReached)
+	b.createGroup(b.tenantStream("other", "other", model.KindQueue, 1).Shards()[0], "a", model.Succeeded)
 	b.must(shards[0], GroupRequest{Op: GroupDelete, Group: "a"})
-	b.createGroup(shards[0], "b", GroupQuotaReached)
+	b.createGroup(shards[0], "b", model.GroupQuotaReached)
 	b.must(shards[1], GroupRequest{Op: GroupDelete, Group: "a"})
-	b.createGroup(shards[0], "b", Succeeded)
+	b.createGroup(shards[0], "b", model.Succeeded)
 }
 
 func TestPollWaitsForRecordsInFlightOfAnotherCore(t *testing.T) {
 	table := quota.NewTable(0)
 	b := openBroker(t, withTenants(table, 2), durable{dir: t.TempDir()})
-	shards := b.tenantStream("t", "s", KindQueue, 2).Shards()
+	shards := b.tenantStream("t", "s", model.KindQueue, 2).Shards()
 	tenant := table.Tenant("t")
 	tenant.SetLimit(quota.RecordsInFlight, 3)
 	b.fillBatch(shards[0], 10)
@@ -207,29 +208,29 @@ func TestGroupsOfOneTenantCannotUseAllStateMemory(t *testing.T) {
 	table := quota.NewTable(2 << 20)
 	table.SetShared(true)
 	b := openBroker(t, withTenants(table, 1), durable{dir: t.TempDir()})
-	greedy, modest := b.tenantStream("greedy", "a", KindQueue, 1).Shards()[0], b.tenantStream("modest", "b", KindQueue, 1).Shards()[0]
+	greedy, modest := b.tenantStream("greedy", "a", model.KindQueue, 1).Shards()[0], b.tenantStream("modest", "b", model.KindQueue, 1).Shards()[0]
 	b.fillBatch(greedy, 1000)
 	b.fillBatch(modest, 1000)
 	groups := 0
-	for ; b.doGroup(greedy, GroupRequest{Op: GroupConfigure, Group: fmt.Sprint(groups)}).Outcome == Succeeded; groups++ {
+	for ; b.doGroup(greedy, GroupRequest{Op: GroupConfigure, Group: fmt.Sprint(groups)}).Outcome == model.Succeeded; groups++ {
 		if claimed := b.claim(greedy, fmt.Sprint(groups), 1000); claimed < guaranteedEntries {
 			t.Fatalf("group %d got %d records", groups, claimed)
 		}
 	}
-	b.createGroup(greedy, "new", GroupMemoryFull)
+	b.createGroup(greedy, "new", model.GroupMemoryFull)
 	check(t, "records at the limit", b.claim(greedy, fmt.Sprint(groups-1), 1000), 0)
 	check(t, "the tenant holds about half", greedy.tenant.Memory.StateBytes() < table.StateLimitBytes()/10*6, true)
 	check(t, "records of another tenant", b.claim(modest, "g", 1000), 1000)
 	b.must(greedy, GroupRequest{Op: GroupSeek, Group: "0", Start: record.Start{Kind: record.StartLatest}})
 	b.must(greedy, GroupRequest{Op: GroupDelete, Group: "1"})
 	b.shrink(greedy)
-	b.createGroup(greedy, "new", Succeeded)
+	b.createGroup(greedy, "new", model.Succeeded)
 }
 
 func TestUndoRecordsDoNotRejectOtherTenants(t *testing.T) {
 	table := quota.NewTable(1 << 20)
 	b := openBroker(t, withTenants(table, 1), durable{dir: t.TempDir()})
-	s := b.tenantStream("greedy", "s", KindQueue, 1).Shards()[0]
+	s := b.tenantStream("greedy", "s", model.KindQueue, 1).Shards()[0]
 	b.fillBatch(s, 6000)
 	for range 6 {
 		b.claim(s, "g", 1000)
@@ -237,46 +238,46 @@ func TestUndoRecordsDoNotRejectOtherTenants(t *testing.T) {
 	b.must(s, GroupRequest{Op: GroupSeek, Start: record.Start{Kind: record.StartLatest}})
 	b.on(s, func(*core.Loop) {})
 	check(t, "the undo records exceed the limit", table.Memory.StateBytes() > table.StateLimitBytes(), true)
-	b.put(b.tenantStream("modest", "c", KindCache, 1).Shards()[0], "k", "v", 0)
+	b.put(b.tenantStream("modest", "c", model.KindCache, 1).Shards()[0], "k", "v", 0)
 }
 
 func TestKeyQuotaRejectsOnlyNewKeys(t *testing.T) {
 	table := quota.NewTable(0)
 	b := openBroker(t, withTenants(table, 1), durable{dir: t.TempDir()})
-	cache, stream := b.tenantStream("t", "c", KindCache, 1).Shards()[0], b.tenantStream("t", "s", KindStream, 1).Shards()[0]
+	cache, stream := b.tenantStream("t", "c", model.KindCache, 1).Shards()[0], b.tenantStream("t", "s", model.KindStream, 1).Shards()[0]
 	table.Tenant("t").SetLimit(quota.Keys, 2)
-	commit := func(changes ...StateChange) Outcome {
+	commit := func(changes ...StateChange) model.Outcome {
 		a := payloads("x")
 		a.Commit = &Commit{Changes: changes}
 		return b.publish(stream, a).Outcome
 	}
 	first, second := StateChange{Key: []byte("first")}, StateChange{Key: []byte("second")}
 	b.put(cache, "k", "v", 0)
-	check(t, "commit beyond the quota", commit(first, second), KeyQuotaReached)
-	check(t, "commit within the quota", commit(first), Appended)
-	check(t, "new value", b.doCache(cache, &CacheRequest{Op: PutValue, Key: []byte("new")}).Outcome, KeyQuotaReached)
-	check(t, "new counter", b.doCache(cache, &CacheRequest{Op: AddCounter, Key: []byte("k")}).Outcome, KeyQuotaReached)
+	check(t, "commit beyond the quota", commit(first, second), model.KeyQuotaReached)
+	check(t, "commit within the quota", commit(first), model.Appended)
+	check(t, "new value", b.doCache(cache, &CacheRequest{Op: PutValue, Key: []byte("new")}).Outcome, model.KeyQuotaReached)
+	check(t, "new counter", b.doCache(cache, &CacheRequest{Op: AddCounter, Key: []byte("k")}).Outcome, model.KeyQuotaReached)
 	b.put(cache, "k", "overwritten", 0)
-	check(t, "commit that overwrites", commit(first), Appended)
-	b.put(b.tenantStream("other", "other", KindCache, 1).Shards()[0], "k", "v", 0)
+	check(t, "commit that overwrites", commit(first), model.Appended)
+	b.put(b.tenantStream("other", "other", model.KindCache, 1).Shards()[0], "k", "v", 0)
 	b.doCache(cache, &CacheRequest{Op: DeleteValue, Key: []byte("k")})
-	check(t, "commit after a delete", commit(second), Appended)
+	check(t, "commit after a delete", commit(second), model.Appended)
 }
 
 func TestTenantEvictsOnlyItsOwnProducers(t *testing.T) {
 	table := quota.NewTable(16 << 20)
 	table.SetShared(true)
 	b := newBroker(t, withTenants(table, 1))
-	modest := b.stream(StreamConfig{Tenant: "modest", Name: "a"}).Shards()[0]
+	modest := b.stream(model.StreamConfig{Tenant: "modest", Name: "a"}).Shards()[0]
 	b.appendIdempotent(modest, 1, 0, "x")
-	for _, s := range b.stream(StreamConfig{Tenant: "greedy", Name: "b", Shards: 20}).Shards() {
+	for _, s := range b.stream(model.StreamConfig{Tenant: "greedy", Name: "b", Shards: 20}).Shards() {
 		b.on(s, func(*core.Loop) {
 			for id := range uint64(4000) {
 				s.producers.recordBatch(id, 0, dedupEntry{})
 			}
 		})
 	}
-	check(t, "retry of the other tenant", b.appendIdempotent(modest, 1, 0, "x").Outcome, Duplicate)
+	check(t, "retry of the other tenant", b.appendIdempotent(modest, 1, 0, "x").Outcome, model.Duplicate)
 	check(t, "the producers are limited", table.Memory.StateBytes() < table.StateLimitBytes()/5, true)
 }
 

@@ -14,6 +14,7 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/datadir"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/wal"
 )
@@ -127,7 +128,7 @@ func (l *Local) CompactChangelogs(ctx context.Context, catalogRevision uint64) (
 	wg.Wait()
 	logs := l.Store.Logs()
 	err := cmp.Or(cmp.Or(errs...), l.checkLeaders(logs), l.checkMoves(catalogRevision))
-	if errors.Is(err, shard.ErrNotLeader) {
+	if errors.Is(err, model.ErrNotLeader) {
 		err = fmt.Errorf("%w; the shard has moved or changed its leader meanwhile, so compact again", err)
 	}
 	if err == nil {

@@ -1,4 +1,4 @@
-package shard
+package model
 
 import (
 	"fmt"
@@ -26,5 +26,12 @@ func TestEnumNames(t *testing.T) {
 		if s.String() == "" {
 			t.Error("no name")
 		}
+	}
+}
+
+func check[T comparable](t *testing.T, what string, got, want T) {
+	t.Helper()
+	if got != want {
+		t.Errorf("%s: got %v, want %v", what, got, want)
 	}
 }

@@ -1,6 +1,10 @@
-package shard
+package model
 
-import "felix/wal/record"
+import (
+	"errors"
+
+	"felix/wal/record"
+)
 
 // Outcome is the result of an Append, CacheRequest or GroupRequest. The numbers are sent between
 // brokers and must not change.
@@ -103,7 +107,10 @@ const (
 	StaleEpoch Outcome = 35
 )
 
-var outcomeNames = []string{
+// NumOutcomes is the number of outcomes. Every lower value is valid.
+const NumOutcomes = len(outcomeNames)
+
+var outcomeNames = [...]string{
 	"pending", "appended", "duplicate", "sequence_gap", "unknown_producer", "sequence_expired", "sequence_reused",
 	"stream_deleted", "overloaded", "disk_full", "too_large", "storage_failed", "outcome_unknown",
 	"offset_mismatch", "succeeded", "key_memory_full", "possibly_stale", "counter_overflow",
@@ -114,4 +121,8 @@ var outcomeNames = []string{
 }
 
 // String returns the outcome's name for log lines.
-func (o Outcome) String() string { return record.EnumName(outcomeNames, o) }
+func (o Outcome) String() string { return record.EnumName(outcomeNames[:], o) }
+
+// ErrNotLeader reports that this broker does not serve the shard, because another node leads its
+// lane or the lane has no leader.
+var ErrNotLeader = errors.New("this broker is not the shard's leader")

@@ -1,0 +1,63 @@
+package model
+
+import "felix/wal/record"
+
+// An Origin distinguishes a stream or cache from deleted predecessors with the same name. The
+// catalog chooses and stores it.
+type Origin struct {
+	// Incarnation is a random number that changes whenever offsets may be used for a second time.
+	// Clients send it with a position, and the broker rejects the request if it differs.
+	Incarnation record.Incarnation `json:"incarnation,omitempty"`
+	// BaseOffset keeps the offsets of a recreated stream apart from those of its predecessors, for
+	// clients that cannot send an incarnation. For a stream it is the offset of the first record of
+	// each shard. For a durable cache it is added to the offset of a change to form the version
+	// that clients see.
+	BaseOffset record.Offset `json:"base,omitempty"`
+	// Epoch orders the histories of a stream's name, for Kafka clients. It increases when the stream is recreated
+	// or rolled back. Caches do not use it.
+	Epoch uint64 `json:"epoch,omitempty"`
+}
+
+// MaxGrowths is the number of growths that a stream remembers. It limits the work per record of a
+// key-ordered group, which does not order records across earlier growths.
+const MaxGrowths = 32
+
+// A Growth records one increase of a stream's shard count. The catalog stores it as JSON.
+type Growth struct {
+	FromShards uint32 `json:"from_shards"`
+	ToShards   uint32 `json:"to_shards"`
+	// UnusedTimeMicros lets the catalogs in backups of formats 5 and 6 be decoded.
+	UnusedTimeMicros int64 `json:"time_micros,omitzero"`
+}
+
+// A Placement holds the results of a shard's moves. It is zero for a shard that no move has concerned.
+// The catalog stores it.
+type Placement struct {
+	// Generation identifies the move that brought the shard to its lane, or is 0. Each attempt to move a
+	// shard has a higher generation than all earlier attempts.
+	Generation uint32 `json:"generation,omitempty"`
+	// LastMove is the generation of the latest move that has ended, by a switch or by a rollback.
+	LastMove uint32 `json:"last_move,omitempty"`
+	// Revision is the catalog revision that switched the shard to its lane.
+	Revision uint64 `json:"revision,omitempty"`
+	// HashSeed is the seed of the lane in which the shard was created. Its checkpoints depend on that seed.
+	HashSeed uint64 `json:"hash_seed,omitempty"`
+	// TermBase is added to the lane's Raft term, so that Shard.LeaderEpoch increases across moves.
+	TermBase int64 `json:"term_base,omitempty"`
+}
+
+// EpochsPerMove is the amount by which a move increases Shard.LeaderEpoch. The margin covers the elections in
+// the source lane that this broker has not heard of, or whose winners do not know of the move yet. They
+// would otherwise serve an in-memory shard at the same offsets as the destination.
+const EpochsPerMove = 8
+
+// AfterUnrecordedMoves returns the placement of a shard of a standalone broker that had placement p in the
+// log with the given ID, and has since been switched to a later generation.
+func (p Placement) AfterUnrecordedMoves(generation uint32, logID uint64) Placement {
+	if p.Generation == 0 {
+		p.HashSeed = logID
+	}
+	p.TermBase += EpochsPerMove * int64(generation-p.LastMove)
+	p.Generation, p.LastMove = generation, generation
+	return p
+}
