@@ -22,7 +22,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"felix/affinity/platform"
 	"felix/broker/api"
 	"felix/broker/internal/auth"
 	"felix/broker/internal/cluster"
@@ -362,7 +361,7 @@ func (m *membership) newNode() *cluster.Node {
 		Log:                     b.log,
 		HandleQuery:             b.handlePeerQuery,
 		LowOnDisk: func() bool { // more than 80 % full
-			disk, err := platform.StatDisk(b.dir.Path())
+			disk, err := b.diskForPlacement()
 			return err == nil && disk.UsedBytes > 4*disk.FreeBytes
 		},
 	})
