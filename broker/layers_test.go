@@ -59,6 +59,7 @@ broker/api:            broker/rbac broker/health
 ~clocks:               wal/record
 ~shard:                core/poison core wal/record wal netio/flow fanout replicate ~model ~quota ~queue ~cache
                        ~clocks
+~shard/shardtest:      core wal/record wal wal/faultfs netio/flow fanout ~model ~shard
 ~catalog:              core wal/record wal netio/flow fanout replicate replicate/placement broker/rbac
                        broker/health ~model ~quota ~fair ~shard
 ~mover:                ~shard ~catalog

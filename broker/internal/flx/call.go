@@ -14,6 +14,7 @@ import (
 	"felix/core/poison"
 	"felix/netio/flow"
 	"felix/netio/wire"
+	"felix/wal/record"
 )
 
 // This file relays request-reply calls (wire.Call) from a caller to a responder, which is a client
@@ -279,7 +280,7 @@ func (r *responder) postToPoolLoop(f core.Func) { _ = r.stream.conn.postToCore(r
 // joinPool adds the responder to its stream's pool, and creates the pool if necessary.
 func (r *responder) joinPool(l *core.Loop) {
 	config := &r.shard.Stream().Config
-	pool, _ := r.shard.Attachment.(*responderPool)
+	pool, _ := r.shard.Attachments[shard.CallService].(*responderPool)
 	switch {
 	case r.shard.Stream().Deleted() || !r.shard.ServedLocally():
 		r.evict(l)
@@ -287,7 +288,7 @@ func (r *responder) joinPool(l *core.Loop) {
 	case pool == nil:
 		pool = new(responderPool)
 		pool.failExpiredCallsFunc = pool.failExpiredCalls
-		r.shard.Attachment = pool
+		r.shard.Attachments[shard.CallService] = pool
 	case len(pool.responders) >= maxResponders:
 		r.leavePool(l, &rejection{
 			code:    wire.CodeLimitExceeded,
@@ -322,19 +323,28 @@ func (r *responder) disconnect(l *core.Loop) {
 		call.failOutcomeUnknown(l, "the responder disconnected before it replied")
 	}
 	clear(r.inFlightCalls)
-	pool, _ := r.shard.Attachment.(*responderPool)
+	pool, _ := r.shard.Attachments[shard.CallService].(*responderPool)
 	if pool == nil {
 		return // the responder never joined
 	}
 	pool.responders = slices.DeleteFunc(pool.responders, func(other *responder) bool { return other == r })
 	if len(pool.responders) == 0 {
 		l.Disarm(&pool.callTimeoutTimer)
-		r.shard.Attachment = nil
+		r.shard.Attachments[shard.CallService] = nil
 	}
 }
 
-// OnDetached implements shard.Attachment. It evicts all responders.
-func (pool *responderPool) OnDetached(l *core.Loop) {
+// Usage implements shard.Attachment. Responders are charged to their connections.
+func (pool *responderPool) Usage() shard.Usage { return shard.Usage{} }
+
+// SettledOffset implements shard.Attachment.
+func (pool *responderPool) SettledOffset() record.Offset { return 0 }
+
+// OnShardEvent implements shard.Attachment. It evicts all responders when the shard is no longer served.
+func (pool *responderPool) OnShardEvent(l *core.Loop, e shard.Event) {
+	if e != shard.ServingEnded {
+		return
+	}
 	for _, r := range pool.responders {
 		r.evict(l)
 	}
@@ -373,7 +383,7 @@ func (f *callFrame) Run(l *core.Loop) {
 
 // dispatchCall passes a request to a responder, or fails it if no responder is available.
 func dispatchCall(l *core.Loop, f *callFrame) {
-	pool, _ := f.shard.Attachment.(*responderPool)
+	pool, _ := f.shard.Attachments[shard.CallService].(*responderPool)
 	r, result := pool.pickResponder()
 	f.server.cores[l.ID()].countCall(result)
 	if r == nil {

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/fanout"
 	"felix/netio/memnet"
@@ -79,9 +80,9 @@ func (f *fixture) startResponder(places uint32) *testStream {
 
 // responders returns the number of responders in the stream's pool.
 func (f *fixture) responders() (n int) {
-	shard := f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("prices")).Shards()[0]
-	f.onLoop(shard.Owner(), func(*core.Loop) {
-		if s, ok := shard.Attachment.(*responderPool); ok {
+	first := f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("prices")).Shards()[0]
+	f.onLoop(first.Owner(), func(*core.Loop) {
+		if s, ok := first.Attachments[shard.CallService].(*responderPool); ok {
 			n = len(s.responders)
 		}
 	})

@@ -300,9 +300,7 @@ func (s *Shard) advanceStartOffset(l *core.Loop, start record.Offset, mode wal.M
 		return err
 	}
 	log.startOffset = start
-	if s.groups != nil {
-		s.groups.skipTrimmed(l)
-	}
+	s.notify(l, StartAdvanced)
 	s.host.scheduleCommit(l)
 	return nil
 }

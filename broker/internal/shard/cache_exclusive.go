@@ -39,7 +39,7 @@ func (x *ExclusiveCache) Shard() *Shard { return x.shard }
 // returns ErrNotLeader if this broker does not serve the shard.
 func (s *Shard) OpenExclusiveOffCore() (*ExclusiveCache, error) {
 	x := &ExclusiveCache{shard: s}
-	if err := s.host.runOnLoop(func(*core.Loop) { x.servingPeriod = s.servingPeriod.Add(1) }); err != nil {
+	if err := s.host.RunOffCore(func(*core.Loop) { x.servingPeriod = s.servingPeriod.Add(1) }); err != nil {
 		return nil, err
 	}
 	if !x.IsValid() {
@@ -193,7 +193,7 @@ func (x *ExclusiveCache) Scan(ctx context.Context, visit func(key, value []byte)
 	var inMemory, onDisk []scannedEntry
 	var log *changelog
 	for cursor := uint64(0); cursor < cache.EndCursor && x.IsValid(); {
-		err := x.shard.host.runOnLoop(func(*core.Loop) {
+		err := x.shard.host.RunOffCore(func(*core.Loop) {
 			if !x.IsValid() {
 				return
 			}
@@ -281,7 +281,7 @@ func (x *ExclusiveCache) isLost(e *scannedEntry, readErr error) (isLost bool) {
 	if _, trimmed := errors.AsType[*wal.TrimmedError](readErr); !trimmed {
 		return false
 	}
-	err := s.host.runOnLoop(func(*core.Loop) {
+	err := s.host.RunOffCore(func(*core.Loop) {
 		isLost = x.IsValid() && s.cacheStore.Lookup(false, e.key, 0).Offset == e.offset
 	})
 	return err == nil && isLost

@@ -147,8 +147,8 @@ func (c *cacheStore) updateMemoryUsage() {
 		h.cacheCounters.Keys.Add(int64(counts.Values + counts.Counters - c.keyCountInMetrics))
 		c.keyCountInMetrics = counts.Values + counts.Counters
 	}
-	if c.KeyMemoryBytes() != c.shard.charged.keyBytes {
-		c.shard.updateUsage() // the other shards must see a new block before they admit more keys
+	if c.KeyMemoryBytes() != c.shard.Charged.KeyBytes {
+		c.shard.UpdateUsage() // the other shards must see a new block before they admit more keys
 	}
 }
 
@@ -156,7 +156,7 @@ func (c *cacheStore) updateMemoryUsage() {
 // otherwise the reason for the rejection. It writes no shared memory unless it rejects the keys.
 func (c *cacheStore) admitKeys(count, bytes int64) model.Outcome {
 	s := c.shard
-	uncharged := c.keyCount() - s.charged.keys
+	uncharged := c.keyCount() - s.Charged.Keys
 	switch {
 	case !s.tenant.Allows(quota.Keys, uncharged+count):
 		return model.KeyQuotaReached

@@ -207,9 +207,10 @@ func newStateMachines(cl *changelog) {
 	cl.shard.cacheStore = newCacheStore(cl)
 	cl.stateMachines[changeCache] = cl.shard.cacheStore
 	cl.stateMachines[changeIdempotentWrite] = cl.shard.cacheStore.idempotentWriters
-	if cl.id&model.ChangelogIDBit != 0 {
-		cl.shard.groups = newConsumerGroups(cl.shard)
-		cl.stateMachines[changeGroup] = cl.shard.groups
+	for id, service := range cl.host.Services {
+		if service.Attach != nil {
+			cl.shard.Attachments[id] = service.Attach(cl.shard)
+		}
 	}
 }
 

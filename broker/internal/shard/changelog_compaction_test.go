@@ -45,7 +45,7 @@ func (f *purgeFixture) start(t testing.TB) {
 func (f *purgeFixture) restart(checkpoint bool) {
 	f.t.Helper()
 	if !checkpoint {
-		_ = f.hosts[0].runOnLoop(func(*core.Loop) { clear(f.hosts[0].lanes[0].changelogs) })
+		_ = f.hosts[0].RunOffCore(func(*core.Loop) { clear(f.hosts[0].lanes[0].changelogs) })
 	}
 	check(f.t, "error of the shutdown", f.close(), nil)
 	f.start(f.t)

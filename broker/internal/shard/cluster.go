@@ -117,9 +117,9 @@ func (h *Host) runTasks(l *core.Loop) {
 	}
 }
 
-// runOnLoop runs f on the loop, after the tasks already queued, and waits for it to return. The
+// RunOffCore runs f on the loop, after the tasks already queued, and waits for it to return. The
 // only error is core.ErrClosed.
-func (h *Host) runOnLoop(f func(*core.Loop)) error {
+func (h *Host) RunOffCore(f func(*core.Loop)) error {
 	done := make(chan struct{})
 	err := h.loop.PostOffCore(core.Func(func(l *core.Loop) {
 		h.runTasks(l)
@@ -179,7 +179,7 @@ func (ln *Lane) Route() Route { return *ln.route.Load() }
 // BootstrapRaftOffCore turns a standalone lane into the first replica of a Raft group, without interrupting
 // service. It returns the errors of wal.Lane.Store.
 func (ln *Lane) BootstrapRaftOffCore(members replicate.Members) (err error) {
-	failed := ln.host.runOnLoop(func(*core.Loop) {
+	failed := ln.host.RunOffCore(func(*core.Loop) {
 		id := members.Voters[0]
 		err = ln.Log().Store(&wal.RaftWrite{Term: ln.term, ReplicaID: id, Members: members.Encode()})
 		if err == nil {
@@ -194,7 +194,7 @@ func (ln *Lane) BootstrapRaftOffCore(members replicate.Members) (err error) {
 // AttachReplicaOffCore makes the given log the local replica of a lane that has no replica yet. The
 // arguments are the results of wal.Open.
 func (ln *Lane) AttachReplicaOffCore(log *wal.Lane, found *wal.Recovered) (err error) {
-	failed := ln.host.runOnLoop(func(*core.Loop) {
+	failed := ln.host.RunOffCore(func(*core.Loop) {
 		var replica *replicate.Replica
 		replica, err = replicate.New(log, found, (*raftStateMachine)(ln))
 		if err == nil {
@@ -208,7 +208,7 @@ func (ln *Lane) AttachReplicaOffCore(log *wal.Lane, found *wal.Recovered) (err e
 // DetachReplicaOffCore removes the local replica from the lane and closes its log. It blocks on the disk.
 func (ln *Lane) DetachReplicaOffCore() error {
 	log := ln.Log()
-	if err := ln.host.runOnLoop(func(l *core.Loop) {
+	if err := ln.host.RunOffCore(func(l *core.Loop) {
 		ln.unloadShards(l)
 		ln.replica = nil
 		ln.currentLog.Store(wal.NewPlaceholder())
@@ -241,7 +241,7 @@ type LaneDirective struct {
 func (h *Host) ReconcileOffCore(
 	lanes []*Lane, directives []LaneDirective, clockSuspect bool,
 ) (statuses []replicate.ReplicaStatus, err error) {
-	err = h.runOnLoop(func(l *core.Loop) {
+	err = h.RunOffCore(func(l *core.Loop) {
 		h.clockUnreliable.Store(clockSuspect)
 		for i, ln := range lanes {
 			statuses = append(statuses, ln.reconcile(l, &directives[i]))

@@ -190,7 +190,7 @@ func (s *Shard) insertIDs(l *core.Loop, a *Append) (records []byte, added idSpan
 	}
 	if s.log != nil && !s.ids.isFloorSaved {
 		if err := s.saveIDFloor(); err != nil {
-			s.updateUsage()
+			s.UpdateUsage()
 			return nil, added, err
 		}
 	}
@@ -229,7 +229,7 @@ func (s *Shard) admitsIDs(messages []message, idCount int, from record.Offset) b
 // keepIDs completes insertIDs after the records have been appended.
 func (s *Shard) keepIDs(added idSpan) {
 	s.ids.addSpan(added)
-	s.updateUsage()
+	s.UpdateUsage()
 }
 
 // discardIDs undoes insertIDs after the lane has rejected the records.
@@ -241,7 +241,7 @@ func (s *Shard) discardIDs(a *Append) {
 		}
 	}
 	a.Duplicates = nil
-	s.updateUsage()
+	s.UpdateUsage()
 }
 
 // checkSequence is like producerTable.checkSequence, but also recognizes a resent batch from which duplicates

@@ -61,7 +61,7 @@ func (s *Shard) expireIDs(l *core.Loop) {
 	if err == nil && t.count == 0 { // after an error, the next call retries
 		s.ids = nil
 	}
-	s.updateUsage()
+	s.UpdateUsage()
 }
 
 // raiseFloor removes the IDs below floor.
@@ -96,7 +96,7 @@ func (s *Shard) applyIDFloor(value []byte) {
 		}
 		s.ids.raiseFloor(record.Offset(binary.LittleEndian.Uint64(value)))
 	}
-	s.updateUsage()
+	s.UpdateUsage()
 }
 
 // applyIDs adds the IDs of a batch from the log to the table. It ignores the tenant's memory limit, because the
@@ -132,7 +132,7 @@ func (s *Shard) applyIDs(b *wal.Batch, appendMicros int64) {
 		}
 	}
 	t.addSpan(added)
-	s.updateUsage()
+	s.UpdateUsage()
 }
 
 // loadIDs restores the IDs of a durable shard from its records. Unreadable data is skipped with a warning.
@@ -182,7 +182,7 @@ func (s *Shard) rollBackIDs() {
 		t.count -= last.count
 		t.spans = t.spans[:len(t.spans)-1]
 	}
-	s.updateUsage()
+	s.UpdateUsage()
 }
 
 // firstOffsetWithID returns the offset from which the records are needed to restore the shard's IDs.

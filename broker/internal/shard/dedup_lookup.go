@@ -225,7 +225,7 @@ func (s *Shard) handleIDsRPC(ctx context.Context, q *idRequest) (resp *idRespons
 	if _, err := s.linearizableEndOffset(ctx); err != nil {
 		return nil, err
 	}
-	if err := s.host.runOnLoop(func(l *core.Loop) { resp = s.findIDs(l, q) }); err != nil {
+	if err := s.host.RunOffCore(func(l *core.Loop) { resp = s.findIDs(l, q) }); err != nil {
 		return nil, err
 	}
 	return resp, nil

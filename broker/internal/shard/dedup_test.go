@@ -104,7 +104,7 @@ func TestMessageIDsExpireWithTheWindow(t *testing.T) {
 			f.pass(DefaultDedupWindow + maxResendGrace + time.Second)
 			f.on(f.shard, func(*core.Loop) {
 				check(t, "table", f.shard.ids, nil)
-				check(t, "charged memory", f.shard.charged, f.shard.measureUsage())
+				check(t, "charged memory", f.shard.Charged, f.shard.measureUsage())
 			})
 		})
 	}

@@ -115,13 +115,18 @@ func (s *Shard) unload(l *core.Loop) {
 	if s.changelog != nil {
 		s.changelog.close(l)
 	}
-	s.releaseGroupCount()
+	s.notify(l, Unloaded)
+	for id, service := range s.host.Services {
+		if service.Attach != nil {
+			s.Attachments[id] = nil
+		}
+	}
 	s.changelog, s.groups, s.cacheStore = nil, nil, nil
 	s.loaded = false
 	s.producers.reset()
 	s.ids = nil
 	s.growth = nil
-	s.updateUsage()
+	s.UpdateUsage()
 }
 
 // addShard registers a shard of a newly opened stream with the lane.
@@ -158,7 +163,7 @@ func (ln *Lane) loadShards() {
 			s.restoreFrom(restorer{
 				log: log, warn: func(line string) { warnings = append(warnings, line) },
 				applyChange: func(f func()) {
-					_ = h.runOnLoop(func(*core.Loop) {
+					_ = h.RunOffCore(func(*core.Loop) {
 						if ln.loadGeneration == generation && !s.deleted && !s.hasHandedOver {
 							f()
 						}
@@ -173,7 +178,7 @@ func (ln *Lane) loadShards() {
 			}
 		}
 		slices.Sort(warnings)
-		_ = h.runOnLoop(func(l *core.Loop) {
+		_ = h.RunOffCore(func(l *core.Loop) {
 			ln.loadWarnings = warnings
 			if ln.loadGeneration == generation {
 				isUsable := len(warnings) == 0 || isStandalone || ln.unrecoverable.Load()

@@ -72,6 +72,10 @@ type hostLimits struct {
 // The fields whose names end in Buf are scratch buffers that all shards of the core share. Their content
 // is valid until the next use of the same field, and at most until the end of the loop pass.
 type Host struct {
+	// Services holds the services of the host's shards. They register before Recover and before the loop
+	// starts. Afterwards any goroutine may read the array.
+	Services [numServices]Service
+
 	loop        *core.Loop
 	cfg         HostConfig
 	limits      atomic.Pointer[hostLimits]
@@ -190,6 +194,7 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 	h.shrinkFn = h.shrinkChangelogs
 	h.compactor.init(h)
 	h.newStateMachines = newStateMachines
+	h.Services[GroupService].Attach = attachGroups
 	h.lanesByID = xsync.NewMapOf[uint64, *Lane]()
 	return h
 }

@@ -16,7 +16,7 @@ func (h *Host) RemoveLaneOffCore(id uint64) (removed bool, err error) {
 	if !known {
 		return true, nil
 	}
-	failed := h.runOnLoop(func(l *core.Loop) {
+	failed := h.RunOffCore(func(l *core.Loop) {
 		i := slices.Index(h.lanes, ln)
 		if i < 0 || len(ln.outboundRequests) > 0 {
 			return

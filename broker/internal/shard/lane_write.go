@@ -78,7 +78,7 @@ func (ln *Lane) writeOffCore(
 		}
 		result <- err
 	}}
-	if err := ln.host.runOnLoop(func(l *core.Loop) { ln.queueWrite(l, w) }); err != nil {
+	if err := ln.host.RunOffCore(func(l *core.Loop) { ln.queueWrite(l, w) }); err != nil {
 		return err
 	}
 	select {

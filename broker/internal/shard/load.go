@@ -38,7 +38,7 @@ func MeasureLoadsOffCore(hosts []*Host, shards []*Shard) (loads []Load, err erro
 	}
 	for _, h := range hosts {
 		for chunk := range slices.Chunk(inMemory[h], shardsPerSampleTask) {
-			err := h.runOnLoop(func(*core.Loop) {
+			err := h.RunOffCore(func(*core.Loop) {
 				for _, s := range chunk {
 					loads = append(loads, s.inMemoryLoad())
 				}

@@ -18,7 +18,7 @@ func (s *Shard) FenceIfEmptyOffCore(ctx context.Context, generation uint32) erro
 
 // handleInMemoryFence implements FenceIfEmptyOffCore on the leader.
 func (s *Shard) handleInMemoryFence(generation uint32) (err error) {
-	failed := s.host.runOnLoop(func(*core.Loop) {
+	failed := s.host.RunOffCore(func(*core.Loop) {
 		switch {
 		case s.hasEndedMove(generation):
 			err = errMoveEnded

@@ -36,7 +36,7 @@ func (h *Host) PendingCopiesOffCore() (moved, incomplete []*Shard) {
 	if !h.hasPendingCopies.Load() {
 		return nil, nil
 	}
-	_ = h.runOnLoop(func(*core.Loop) { // a closed loop leads no lane
+	_ = h.RunOffCore(func(*core.Loop) { // a closed loop leads no lane
 		for _, ln := range h.lanes {
 			for _, c := range ln.retainedCopies {
 				moved = append(moved, c.currentShard())
@@ -54,7 +54,7 @@ func (h *Host) PendingCopiesOffCore() (moved, incomplete []*Shard) {
 // ReleaseCopiesOffCore schedules the deletion of the earlier copies of the shards whose value is true. It
 // ignores a shard that has moved again. It waits for the loop.
 func (h *Host) ReleaseCopiesOffCore(shards map[*Shard]bool) {
-	_ = h.runOnLoop(func(l *core.Loop) { // the next leader finds the copies itself
+	_ = h.RunOffCore(func(l *core.Loop) { // the next leader finds the copies itself
 		for _, ln := range h.lanes {
 			ln.retainedCopies = slices.DeleteFunc(ln.retainedCopies, func(c obsoleteCopy) bool {
 				isReleased := shards[c.currentShard()]
@@ -90,7 +90,7 @@ func (s *Shard) CompleteCopyOffCore(
 	if err := c.Finish(ctx); err != nil {
 		return err
 	}
-	return s.host.runOnLoop(func(l *core.Loop) {
+	return s.host.RunOffCore(func(l *core.Loop) {
 		s.log.lane.onCopyComplete(s)
 		l.WakeOffCore()
 	})

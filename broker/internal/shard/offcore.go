@@ -76,7 +76,7 @@ func (s *Shard) ContentsOffCore(ctx context.Context) (wal.ShardContents, error) 
 func (s *Shard) readRing(from, end record.Offset, maxRecords, maxBytes int) ([]model.Record, record.Offset, error) {
 	var frames []*fanout.Frame
 	var contents wal.ShardContents
-	err := s.host.runOnLoop(func(*core.Loop) {
+	err := s.host.RunOffCore(func(*core.Loop) {
 		contents = s.ringContents()
 		frames = s.ring.ReadFrames(nil, from, maxRecords, maxBytes)
 	})
@@ -109,7 +109,7 @@ func (s *Shard) readRing(from, end record.Offset, maxRecords, maxBytes int) ([]m
 
 // ringOffsetForTime implements OffsetForTimeOffCore for an in-memory shard.
 func (s *Shard) ringOffsetForTime(micros int64) (offset record.Offset, ok bool, err error) {
-	err = s.host.runOnLoop(func(*core.Loop) {
+	err = s.host.RunOffCore(func(*core.Loop) {
 		contents := s.ringContents()
 		offset = contents.Start + record.Offset(sort.Search(int(contents.RecordCount), func(i int) bool {
 			frames := s.ring.ReadFrames(nil, contents.Start+record.Offset(i), 1, 0)

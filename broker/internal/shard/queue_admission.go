@@ -103,7 +103,7 @@ func (gs *consumerGroups) admitRecords(l *core.Loop, g *queue.Group) *queue.Grou
 		defer gs.requestReports(l, g.Name, handover)
 	}
 	isBacklogFull := g.Admit(&gs.shard.host.groupPlan, a, gs.changeWriter(l))
-	gs.shard.updateUsage()
+	gs.shard.UpdateUsage()
 	gs.scheduleNextDue(l, g)
 	if scan != nil {
 		scan.onAdmitted(l, g, isBacklogFull)

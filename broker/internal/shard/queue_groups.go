@@ -121,6 +121,38 @@ func newConsumerGroups(s *Shard) *consumerGroups {
 	return gs
 }
 
+// attachGroups implements Service.Attach.
+func attachGroups(s *Shard) Attachment {
+	if s.checkHasGroups() != nil {
+		return nil
+	}
+	s.groups = newConsumerGroups(s)
+	s.changelog.stateMachines[changeGroup] = s.groups
+	return s.groups
+}
+
+// OnShardEvent implements shard.Attachment.
+func (gs *consumerGroups) OnShardEvent(l *core.Loop, e Event) {
+	switch e {
+	case RecordsDelivered:
+		gs.serveAllPolls(l)
+	case StartAdvanced:
+		gs.skipTrimmed(l)
+	case ServingEnded:
+		gs.close(l)
+	case Unloaded:
+		gs.shard.releaseGroupCount()
+	}
+}
+
+// Usage implements shard.Attachment.
+func (gs *consumerGroups) Usage() Usage {
+	return Usage{
+		GroupBytes: gs.measureBytes(), UndoBytes: gs.UndoBytes(),
+		RecordsInFlight: gs.RecordsInFlight(), DeadLetterBytes: gs.DeadLetterBytes(),
+	}
+}
+
 // MarkPartitionStale implements stateMachine. It does nothing, because the only effect of lost deliveries and
 // acks is that records are delivered again.
 func (gs *consumerGroups) MarkPartitionStale(int, record.Offset) {}
@@ -343,7 +375,7 @@ func (gs *consumerGroups) appendChange(l *core.Loop, g *queue.Group, change []by
 	groups := len(gs.Groups())
 	at := gs.shard.ensureChangelog().append(l, changeGroup, g.Partition, change)
 	if len(gs.Groups()) != groups {
-		gs.shard.updateUsage() // the next new group may be on another shard
+		gs.shard.UpdateUsage() // the next new group may be on another shard
 	}
 	return at
 }

@@ -350,7 +350,7 @@ func (gs *consumerGroups) onReport(
 		f.pause = min(time.Duration(g.RecheckHeld()*len(h.homes))*pausePerHeldKey, maxPause)
 	}
 	gs.measureHandover(h)
-	gs.shard.updateUsage()
+	gs.shard.UpdateUsage()
 	// Computing a report for a large group is slow, so the pause also limits the load on the other shard's loop.
 	elapsed := time.Duration(now-sentMicros) * time.Microsecond
 	f.pause = max(f.pause, minHandoverPause*time.Duration(len(h.homes)), min(4*elapsed, maxPause))

@@ -58,7 +58,7 @@ type growthOffsets struct {
 // locateGrowthsOffCore derives the growthOffsets from the shard's marks. It blocks on the loop and a quorum.
 func (s *Shard) locateGrowthsOffCore(ctx context.Context, growths []model.Growth) (at growthOffsets, err error) {
 	var marks []growthMark
-	if err := s.host.runOnLoop(func(l *core.Loop) {
+	if err := s.host.RunOffCore(func(l *core.Loop) {
 		s.advanceGrowth(l)
 		for _, growth := range growths {
 			if mark, ok := s.markOf(growth); ok && s.ServedLocally() {

@@ -77,7 +77,7 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest
 	gs.shard.host.groupChangeBuf = g.AppendLease(gs.shard.host.groupChangeBuf[:0], r.Claims, lease)
 	at := s.ensureChangelog().appendWithoutSync(l, changeGroup, g.Partition, gs.shard.host.groupChangeBuf)
 	gs.scheduleExpiry(l, due)
-	s.updateUsage() // the next poll may be for another shard
+	s.UpdateUsage() // the next poll may be for another shard
 	if gs.isOrdered(g) {
 		// Ordering requires a committed delivery. After a crash, the group could otherwise
 		// deliver a record while the consumer is still processing the previous delivery.

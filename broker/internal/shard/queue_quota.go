@@ -109,7 +109,7 @@ func (gs *consumerGroups) admittedInFlight(l *core.Loop, g *queue.Group) int {
 		return limit
 	}
 	if allowed := s.tenant.Limit(quota.RecordsInFlight); allowed > 0 {
-		uncharged := gs.RecordsInFlight() - s.charged.recordsInFlight
+		uncharged := gs.RecordsInFlight() - s.Charged.RecordsInFlight
 		free := allowed - s.tenant.MaxUsed(quota.RecordsInFlight) - uncharged
 		if free < int64(limit-held) { // near the quota, the credit of the cores matters
 			free = max(allowed-s.tenant.Used(quota.RecordsInFlight)-uncharged, 0)
@@ -137,7 +137,7 @@ func (gs *consumerGroups) admitsDeadLetter(g *queue.Group, payloadBytes int) boo
 	s := gs.shard
 	_, held := g.DeadLetterTotals()
 	added := int64(queue.DeadLetterQuotaBytes(payloadBytes))
-	uncharged := gs.DeadLetterBytes() - s.charged.deadLetterBytes
+	uncharged := gs.DeadLetterBytes() - s.Charged.DeadLetterBytes
 	return held+added <= s.GroupLimits().DeadLetterBytes &&
 		s.tenant.AllowsGroupStorage(quota.DeadLetterBytes, uncharged+added)
 }

@@ -59,16 +59,16 @@ func (gs *consumerGroups) skipLost(l *core.Loop, g *queue.Group, from, to record
 	}
 }
 
-// settledOffset returns the offset below which all groups in Retention.SettledGroups have settled
-// every record. It returns 0 if there are no such groups or any of them does not exist.
-func (s *Shard) settledOffset() record.Offset {
-	names := s.settledGroups()
-	if names == "" || s.groups == nil || s.ensureChangelog().formatErr != nil {
+// SettledOffset implements shard.Attachment. All groups in Retention.SettledGroups have settled every record
+// below the result. It is 0 if there are no such groups or any of them does not exist.
+func (gs *consumerGroups) SettledOffset() record.Offset {
+	names := gs.shard.settledGroups()
+	if names == "" || gs.changelog.formatErr != nil {
 		return 0
 	}
 	least := record.Offset(math.MaxUint64)
 	for name := range strings.SplitSeq(names, ",") {
-		o, _ := s.groups.CommittedPosition(name)
+		o, _ := gs.CommittedPosition(name)
 		least = min(least, o)
 	}
 	return least

@@ -188,7 +188,7 @@ func (s *Shard) HandleRPCOffCore(ctx context.Context, q *RPCRequest) (resp *RPCR
 	case rpcFindIDs:
 		resp.IDs, err = s.handleIDsRPC(ctx, q.IDs)
 	case rpcInspect:
-		err = s.host.runOnLoop(func(*core.Loop) { resp = s.inspect(q.Groups) })
+		err = s.host.RunOffCore(func(*core.Loop) { resp = s.inspect(q.Groups) })
 		if s.log != nil && !resp.NotLeader {
 			resp.Contents = s.logContents()
 			resp.NotLeader = !s.ServedLocally() // a move may have deleted the log meanwhile
@@ -214,7 +214,7 @@ func (s *Shard) EndOffCore(ctx context.Context) (record.Offset, error) {
 // linearizableEndOffset returns the commit offset after confirming that this node is still the leader.
 func (s *Shard) linearizableEndOffset(ctx context.Context) (end record.Offset, err error) {
 	done := make(leadershipChan, 1)
-	if err := s.host.runOnLoop(func(l *core.Loop) {
+	if err := s.host.RunOffCore(func(l *core.Loop) {
 		end = s.committed
 		s.checkLeadership(l, s.term(), done)
 	}); err != nil {

@@ -118,7 +118,7 @@ func (h *Host) applyLogRetention(list []retentionCheck, nowMicros int64) {
 		_ = h.loop.PostOffCore(core.Func(func(l *core.Loop) {
 			h.checkingRetention = false
 			for _, r := range list {
-				start := max(r.start, min(r.shard.settledOffset(), r.shard.firstOffsetWithID()))
+				start := max(r.start, min(settledOffset(r.shard), r.shard.firstOffsetWithID()))
 				_ = r.shard.advanceStartOffset(l, start, wal.Periodic) // the next check retries
 			}
 		}))

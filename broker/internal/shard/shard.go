@@ -19,7 +19,7 @@ type Shard struct {
 	stream  *Stream
 	host    *Host
 	tenant  *quota.Tenant // is charged for the shard's memory and state
-	charged usage         // the part of the tenant's usage that updateUsage has charged
+	Charged Usage         // the part of the tenant's usage that updateUsage has charged; read-only for services
 	index   uint32
 
 	watermarks
@@ -44,9 +44,9 @@ type Shard struct {
 	traffic *trafficMeter // nil before the first publish
 	watches *watchSet     // only for a cache; nil before the first watch
 
-	// Attachment is optional state that another package keeps with the shard. It may be accessed only
-	// on the shard's loop.
-	Attachment Attachment
+	// Attachments holds the state that each service keeps with the shard, or nil. It may be accessed only on
+	// the shard's loop. A service that is not in Host.Services sets and clears its own element.
+	Attachments [numServices]Attachment
 
 	// raftLane is the lane whose leader serves the shard. In a cluster, in-memory shards have one
 	// too. It is nil on a standalone broker.
@@ -67,10 +67,6 @@ type Shard struct {
 	retentionTracked  bool // listed in host.retentionShards
 	deleted           bool // the stream was deleted
 }
-
-// An Attachment is state that another package keeps with a shard. OnDetached is called when the
-// stream is deleted or this broker stops serving the shard.
-type Attachment interface{ OnDetached(l *core.Loop) }
 
 var _ fanout.Archive = (*Shard)(nil) // fanout.Topic detects this interface at run time
 
@@ -94,6 +90,15 @@ func (s *Shard) ID() uint64 { return model.StorageID(s.stream.ID, s.index, s.Pla
 
 // Owner returns the core that owns the shard.
 func (s *Shard) Owner() core.ID { return s.host.loop.ID() }
+
+// Host returns the host that owns the shard. Any goroutine may call it.
+func (s *Shard) Host() *Host { return s.host }
+
+// Ring returns the shard's records in memory. The result may be used only on the shard's loop.
+func (s *Shard) Ring() *fanout.Ring { return &s.ring }
+
+// Closed reports whether the shard has been shut down because its stream was deleted.
+func (s *Shard) Closed() bool { return s.deleted }
 
 // Tenant returns the usage and limits of the shard's tenant. Any goroutine may call it.
 func (s *Shard) Tenant() *quota.Tenant { return s.tenant }
@@ -282,9 +287,7 @@ func (s *Shard) processPending(l *core.Loop) {
 		s.retryBlockedAppends(l)
 	}
 	s.flush(l)
-	if s.groups != nil {
-		s.groups.serveAllPolls(l)
-	}
+	s.notify(l, RecordsDelivered)
 }
 
 // retryBlockedAppends retries the blocked appends in order until backpressure applies again.
@@ -366,11 +369,11 @@ func (s *Shard) close(l *core.Loop) {
 	s.ring.Free()
 	s.producers.reset()
 	s.ids = nil
-	s.releaseGroupCount()
-	s.updateUsage()
+	s.notify(l, Unloaded)
+	s.UpdateUsage()
 }
 
-// disconnectClients ends the shard's subscriptions, watches, polls and fetches, and notifies its Attachment.
+// disconnectClients ends the shard's subscriptions, watches, polls and fetches, and notifies its attachments.
 func (s *Shard) disconnectClients(l *core.Loop, reason fanout.EndReason) {
 	s.topic.EndAll(l, reason)
 	s.wakeFetches()
@@ -378,12 +381,7 @@ func (s *Shard) disconnectClients(l *core.Loop, reason fanout.EndReason) {
 		s.watches.close(l, reason)
 		s.watches, s.cacheStore.OnCommitted = nil, nil
 	}
-	if s.Attachment != nil {
-		s.Attachment.OnDetached(l)
-	}
-	if s.groups != nil {
-		s.groups.close(l)
-	}
+	s.notify(l, ServingEnded)
 }
 
 // unavailableErr returns the reason why the shard cannot serve requests, or nil if it can.

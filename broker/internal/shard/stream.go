@@ -113,7 +113,7 @@ func (s *Stream) openShard(i int, h *Host, ln *Lane, placement model.Placement) 
 	}
 	shard.topic.Init(h.fanoutState, shard, shard)
 	shard.ring.SetOwner(shard.tenant.Memory, &shard.topic)
-	shard.updateUsage()
+	shard.UpdateUsage()
 	return shard
 }
 

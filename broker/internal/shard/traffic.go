@@ -221,7 +221,7 @@ func SampleTrafficOffCore(shards []*Shard, acks *LatencyHistogram) ([]TrafficSam
 	}
 	for h, indexes := range byHost {
 		for chunk := range slices.Chunk(indexes, shardsPerSampleTask) {
-			if err := h.runOnLoop(func(l *core.Loop) {
+			if err := h.RunOffCore(func(l *core.Loop) {
 				for _, i := range chunk {
 					shards[i].sampleTraffic(l, &all[i], acks)
 				}
@@ -281,7 +281,7 @@ func (s *Shard) sampleTraffic(l *core.Loop, r *TrafficSample, acks *LatencyHisto
 		if r.Records >= keySamplingMinRecords {
 			m.hotKeySampler = &keySampler{meanSampleInterval: r.Records/targetKeySamples + 1}
 		}
-		s.updateUsage()
+		s.UpdateUsage()
 	}
 	r.FetchedRecords = s.fetchedRecords.Swap(0)
 	r.HasSubscribers = len(s.topic.Subscriptions()) > 0

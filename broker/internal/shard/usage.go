@@ -15,14 +15,25 @@ import (
 // It measures its state in constant time and charges the difference from its previous measurement,
 // so the charges cannot drift, whether a request, a rollback, recovery or replication made the change.
 
-// A usage is the part of a tenant's resources that one shard holds. Idempotent producers and cache
+// A Usage is the part of a tenant's resources that one shard holds. Idempotent producers and cache
 // values are evicted across shards, so tenantProducers and cache.ValueCache charge them. Groups count
-// per stream; see groupNames.
-type usage struct {
-	shardBytes, groupBytes, keyBytes int64
-	undoBytes                        int64 // the part of groupBytes and keyBytes that shrink frees after a commit
-	recordsInFlight, keys            int64
-	deadLetterBytes, keyedStateBytes int64 // on disk
+// per stream.
+type Usage struct {
+	shardBytes, GroupBytes, KeyBytes int64
+	UndoBytes                        int64 // the part of groupBytes and keyBytes that shrink frees after a commit
+	RecordsInFlight, Keys            int64
+	DeadLetterBytes, KeyedStateBytes int64 // on disk
+}
+
+// add adds the usage of an attachment to u.
+func (u *Usage) add(other Usage) {
+	u.GroupBytes += other.GroupBytes
+	u.KeyBytes += other.KeyBytes
+	u.UndoBytes += other.UndoBytes
+	u.RecordsInFlight += other.RecordsInFlight
+	u.Keys += other.Keys
+	u.DeadLetterBytes += other.DeadLetterBytes
+	u.KeyedStateBytes += other.KeyedStateBytes
 }
 
 // The fixed costs of a shard. TestChargedMemoryMatchesHeap compares them with the heap.
@@ -57,7 +68,7 @@ func fixedShardBytes(c *model.StreamConfig) int64 {
 }
 
 // measureUsage returns the current usage of the shard.
-func (s *Shard) measureUsage() (u usage) {
+func (s *Shard) measureUsage() (u Usage) {
 	if s.deleted || s.hasHandedOver {
 		return u
 	}
@@ -72,47 +83,47 @@ func (s *Shard) measureUsage() (u usage) {
 		u.shardBytes += checkpointBytes
 	}
 	if c := s.cacheStore; c != nil {
-		u.keyBytes, u.keys = c.KeyMemoryBytes(), c.keyCount()
-		u.undoBytes += c.UndoBytes()
+		u.KeyBytes, u.Keys = c.KeyMemoryBytes(), c.keyCount()
+		u.UndoBytes += c.UndoBytes()
 		if s.stream.Config.Kind != model.KindCache {
-			u.keyedStateBytes = c.Counts().Bytes
+			u.KeyedStateBytes = c.Counts().Bytes
 		}
 	}
-	if gs := s.groups; gs != nil {
-		u.groupBytes, u.recordsInFlight = gs.measureBytes(), gs.RecordsInFlight()
-		u.undoBytes += gs.UndoBytes()
-		u.deadLetterBytes = gs.DeadLetterBytes()
+	for _, a := range &s.Attachments {
+		if a != nil {
+			u.add(a.Usage())
+		}
 	}
 	return u
 }
 
-// updateUsage charges the tenant for the changes since the previous call. It writes only the shared
+// UpdateUsage charges the tenant for the changes since the previous call. It writes only the shared
 // counters that have changed.
-func (s *Shard) updateUsage() {
-	old, now := s.charged, s.measureUsage()
-	s.charged = now
+func (s *Shard) UpdateUsage() {
+	old, now := s.Charged, s.measureUsage()
+	s.Charged = now
 	// In this order, other cores never mistake undo records for lasting state.
-	undoDelta := now.undoBytes - old.undoBytes
+	undoDelta := now.UndoBytes - old.UndoBytes
 	if undoDelta > 0 {
 		s.tenant.AddTransientState(s.host.flowCore, undoDelta)
 	}
 	s.chargeMemory(flow.MemoryShards, now.shardBytes-old.shardBytes)
-	s.chargeMemory(flow.MemoryGroups, now.groupBytes-old.groupBytes)
-	s.chargeMemory(flow.MemoryKeys, now.keyBytes-old.keyBytes)
+	s.chargeMemory(flow.MemoryGroups, now.GroupBytes-old.GroupBytes)
+	s.chargeMemory(flow.MemoryKeys, now.KeyBytes-old.KeyBytes)
 	if undoDelta < 0 {
 		s.tenant.AddTransientState(s.host.flowCore, undoDelta)
 	}
-	if now.recordsInFlight != old.recordsInFlight {
-		s.tenant.AddOnCore(s.host.flowCore, quota.RecordsInFlight, now.recordsInFlight-old.recordsInFlight)
+	if now.RecordsInFlight != old.RecordsInFlight {
+		s.tenant.AddOnCore(s.host.flowCore, quota.RecordsInFlight, now.RecordsInFlight-old.RecordsInFlight)
 	}
-	if now.deadLetterBytes != old.deadLetterBytes {
-		s.tenant.Add(quota.DeadLetterBytes, now.deadLetterBytes-old.deadLetterBytes)
+	if now.DeadLetterBytes != old.DeadLetterBytes {
+		s.tenant.Add(quota.DeadLetterBytes, now.DeadLetterBytes-old.DeadLetterBytes)
 	}
-	if now.keyedStateBytes != old.keyedStateBytes {
-		s.keyedStateBytes.Store(now.keyedStateBytes)
+	if now.KeyedStateBytes != old.KeyedStateBytes {
+		s.keyedStateBytes.Store(now.KeyedStateBytes)
 	}
-	if now.keys != old.keys {
-		s.tenant.AddOnCore(s.host.flowCore, quota.Keys, now.keys-old.keys)
+	if now.Keys != old.Keys {
+		s.tenant.AddOnCore(s.host.flowCore, quota.Keys, now.Keys-old.Keys)
 	}
 }
 
@@ -134,7 +145,7 @@ const shrinkInterval = 100 * time.Millisecond
 
 // onUsed charges the changes of a loop pass or of a commit, and schedules shrink.
 func (cl *changelog) onUsed(l *core.Loop) {
-	cl.shard.updateUsage()
+	cl.shard.UpdateUsage()
 	cl.scheduleShrink(l)
 }
 
@@ -183,7 +194,7 @@ func (cl *changelog) shrink() {
 	if s.groups != nil {
 		s.groups.shrink()
 	}
-	s.updateUsage()
+	s.UpdateUsage()
 }
 
 // maxPooledChangelogBytes limits the unused write buffers that a host keeps.
