@@ -57,8 +57,9 @@ broker/api:            broker/rbac broker/health
 ~queue:                wal/record
 ~cache:                core/poison wal/record netio/flow
 ~clocks:               wal/record
+~changelog:            core wal/record ~model
 ~shard:                core/poison core wal/record wal netio/flow fanout replicate ~model ~quota ~queue ~cache
-                       ~clocks
+                       ~clocks ~changelog
 ~shard/shardtest:      core wal/record wal wal/faultfs netio/flow fanout ~model ~shard
 ~catalog:              core wal/record wal netio/flow fanout replicate replicate/placement broker/rbac
                        broker/health ~model ~quota ~fair ~shard

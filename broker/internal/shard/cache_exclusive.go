@@ -111,10 +111,10 @@ func (w *exclusiveCall) Run(l *core.Loop) {
 		w.finish(model.NotLeader)
 		return
 	}
-	w.owner.shard.ensureChangelog().submit(l, w)
+	w.owner.shard.ensureChangelog().Submit(l, w)
 }
 
-// SpaceNeeded implements changelogRequest.
+// SpaceNeeded implements changelog.Request.
 func (w *exclusiveCall) SpaceNeeded() (bytes int, mayUseReserve bool) {
 	if w.IsProbe {
 		bytes = cacheChangeOverheadBytes
@@ -125,7 +125,7 @@ func (w *exclusiveCall) SpaceNeeded() (bytes int, mayUseReserve bool) {
 	return bytes, w.MayUseReserve
 }
 
-// Serve implements changelogRequest.
+// Serve implements changelog.Request.
 func (w *exclusiveCall) Serve(l *core.Loop, o model.Outcome) {
 	x := w.owner
 	if o == model.Pending && !x.IsValid() {
@@ -140,10 +140,10 @@ func (w *exclusiveCall) Serve(l *core.Loop, o model.Outcome) {
 	for i := range w.Changes {
 		x.writtenUpTo = store.appendChange(l, &w.Changes[i]) + 1
 	}
-	store.changelog.waitForCommit(l, x.writtenUpTo, w)
+	store.changelog.WaitForCommit(l, x.writtenUpTo, w)
 }
 
-// OnCommitted implements commitWaiter.
+// OnCommitted implements changelog.CommitWaiter.
 func (w *exclusiveCall) OnCommitted(l *core.Loop, ok bool) {
 	switch s := w.owner.shard; {
 	case !ok:
@@ -191,7 +191,7 @@ type scannedEntry struct {
 // be outdated, and sets possiblyStale.
 func (x *ExclusiveCache) Scan(ctx context.Context, visit func(key, value []byte)) (possiblyStale bool, err error) {
 	var inMemory, onDisk []scannedEntry
-	var log *changelog
+	var log *ChangelogLog
 	for cursor := uint64(0); cursor < cache.EndCursor && x.IsValid(); {
 		err := x.shard.host.RunOffCore(func(*core.Loop) {
 			if !x.IsValid() {
@@ -243,7 +243,7 @@ func (x *ExclusiveCache) Scan(ctx context.Context, visit func(key, value []byte)
 
 // readCacheValue advances reader to the put at the given offset, and returns a copy of its value. It blocks on
 // the disk.
-func (cl *changelog) readCacheValue(reader *wal.Reader, offset record.Offset) ([]byte, error) {
+func (cl *ChangelogLog) readCacheValue(reader *wal.Reader, offset record.Offset) ([]byte, error) {
 	memory := cl.shard.newReadReservation()
 	defer memory.release()
 	for {

@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"felix/broker/internal/cache"
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -40,21 +41,21 @@ func (s *Shard) submitCacheLocal(l *core.Loop, r *CacheRequest) {
 	r.store = s.cacheStore
 	r.wroteChange, r.needsDiskRead = false, false
 	r.readErr = nil
-	cl.submit(l, (*cacheCall)(r))
+	cl.Submit(l, (*cacheCall)(r))
 }
 
-// SpaceNeeded implements changelogRequest.
+// SpaceNeeded implements changelog.Request.
 func (r *cacheCall) SpaceNeeded() (bytes int, mayUseReserve bool) {
 	if r.Op.IsRead() {
 		return 0, false
 	}
 	if r.Idempotent {
-		bytes = changeHeaderBytes + writeResultBytes
+		bytes = changelog.HeaderBytes + writeResultBytes
 	}
 	return bytes + len(r.Key) + len(r.Value) + cacheChangeOverheadBytes, r.Op.isDelete()
 }
 
-// Serve implements changelogRequest. It evaluates the condition, appends the resulting change, and
+// Serve implements changelog.Request. It evaluates the condition, appends the resulting change, and
 // waits for its commit.
 func (r *cacheCall) Serve(l *core.Loop, o model.Outcome) {
 	if o != model.Pending {
@@ -75,7 +76,7 @@ func (r *cacheCall) Serve(l *core.Loop, o model.Outcome) {
 			return
 		}
 	}
-	now := c.changelog.nowMicros(l) / 1000
+	now := c.changelog.NowMicros(l) / 1000
 	if r.Op == ListCounters {
 		r.listCounters(l, now)
 		return
@@ -168,7 +169,7 @@ func (r *cacheCall) Serve(l *core.Loop, o model.Outcome) {
 		r.finish(l, r.Outcome)
 		return
 	}
-	c.changelog.waitForCommit(l, wait, r)
+	c.changelog.WaitForCommit(l, wait, r)
 }
 
 // counterPageBytes is the encoded size at which a page of ListCounters ends.
@@ -176,7 +177,7 @@ const counterPageBytes = 4 << 10
 
 // listCounters serves ListCounters. The next cursor travels in the field Counter; see Page.
 func (r *cacheCall) listCounters(l *core.Loop, nowMillis int64) {
-	clockOffsetMillis := r.store.changelog.clockOffsetMicros(l) / 1000
+	clockOffsetMillis := r.store.changelog.ClockOffsetMicros(l) / 1000
 	page := r.store.ListCounters(r.Result, r.Cursor, r.Key, nowMillis, clockOffsetMillis, counterPageBytes)
 	if r.MaxResultBytes > 0 && len(page.Encoded) > r.MaxResultBytes {
 		r.ValueBytes = len(page.Encoded)
@@ -190,7 +191,7 @@ func (r *cacheCall) listCounters(l *core.Loop, nowMillis int64) {
 		r.finish(l, model.Succeeded)
 		return
 	}
-	r.store.changelog.waitForCommit(l, page.RequiredCommitOffset, r)
+	r.store.changelog.WaitForCommit(l, page.RequiredCommitOffset, r)
 }
 
 // respondOutOfSequence completes an idempotent write whose sequence number is not the next expected
@@ -214,7 +215,7 @@ func (r *cacheCall) respondOutOfSequence(l *core.Loop, w *writeResult, expected 
 		r.CurrentVersion = record.Offset(w.value)
 	}
 	r.wroteChange = true
-	r.store.changelog.waitForCommit(l, w.offset+1, r)
+	r.store.changelog.WaitForCommit(l, w.offset+1, r)
 }
 
 // bitIf returns bit if set is true, and 0 otherwise.
@@ -243,7 +244,7 @@ func (r *cacheCall) fetchValue(e *cache.Entry) {
 	r.store.diskReads = append(r.store.diskReads, r)
 }
 
-// OnCommitted implements commitWaiter.
+// OnCommitted implements changelog.CommitWaiter.
 func (r *cacheCall) OnCommitted(l *core.Loop, ok bool) {
 	switch {
 	case !ok && r.wroteChange:

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"felix/broker/internal/cache"
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/core"
@@ -26,7 +27,7 @@ const (
 type cacheStore struct {
 	*cache.Store
 	shard             *Shard
-	changelog         *changelog
+	changelog         *ChangelogLog
 	idempotentWriters *idempotentWriteTable
 	keyCountInMetrics int // keys currently included in CacheCounters.Keys
 
@@ -77,10 +78,10 @@ func (c *CacheCounters) EmitMetrics(emit func(name string, value float64)) {
 
 // cacheChangeOverheadBytes is the maximum size of a cache change in a changelog, excluding its key
 // and value.
-const cacheChangeOverheadBytes = changeHeaderBytes + 27
+const cacheChangeOverheadBytes = changelog.HeaderBytes + 27
 
 // newCacheStore returns an empty key-value state machine for cl.
-func newCacheStore(cl *changelog) *cacheStore {
+func newCacheStore(cl *ChangelogLog) *cacheStore {
 	h := cl.host
 	if h.valuePool == nil {
 		// Values may use an eighth of the memory budget, which is a quarter of the budget of the rings.
@@ -118,7 +119,7 @@ func (c *cacheStore) close(l *core.Loop) {
 
 // appendChange appends change to the changelog, applies it, and returns its offset.
 func (c *cacheStore) appendChange(l *core.Loop, change *cache.Change) record.Offset {
-	return c.changelog.append(l, changeCache, c.PartitionOf(change), c.encode(change))
+	return c.changelog.Append(l, changelog.KindCache, c.PartitionOf(change), c.encode(change))
 }
 
 // encode returns the encoding of change. The result is valid until the next call on this core.
@@ -132,7 +133,7 @@ func (c *cacheStore) encode(change *cache.Change) []byte {
 	return b
 }
 
-// Apply implements stateMachine.
+// Apply implements changelog.StateMachine.
 func (c *cacheStore) Apply(at record.Offset, change []byte) (deletesData bool) {
 	deletesData = c.Store.Apply(at, change)
 	c.updateMemoryUsage()
@@ -191,7 +192,7 @@ func (c *cacheStore) expireKeys(l *core.Loop) {
 		c.scheduleExpiry(l, keyExpiryInterval)
 		return
 	}
-	now := c.changelog.nowMicros(l) / 1000
+	now := c.changelog.NowMicros(l) / 1000
 	var soonest int64
 	h := c.shard.host
 	var changes []byte
@@ -200,7 +201,7 @@ func (c *cacheStore) expireKeys(l *core.Loop) {
 		h.expiredKeysBuf = changes
 	}
 	maxBytes := len(changes) + 2*keyExpiryBatch*cacheChangeOverheadBytes
-	if len(changes) > 0 && c.changelog.reserveForBackgroundWork(l, maxBytes, true) != model.Pending {
+	if len(changes) > 0 && c.changelog.ReserveForBackgroundWork(l, maxBytes, true) != model.Pending {
 		c.expiryCursor = 0
 		c.scheduleExpiry(l, keyExpiryInterval)
 		return
@@ -222,10 +223,10 @@ func (c *cacheStore) expireKeys(l *core.Loop) {
 	c.expiryCursor, c.nextExpirySeconds = 0, math.MaxInt64
 }
 
-// OldestNeededOffset implements stateMachine. It returns the offset of the oldest value that is
+// OldestNeededOffset implements changelog.StateMachine. It returns the offset of the oldest value that is
 // live or that a request or watch has yet to read.
 func (c *cacheStore) OldestNeededOffset() record.Offset {
-	oldest := c.oldestLiveOffset()
+	oldest := c.OldestLiveOffset()
 	for _, a := range c.diskReads {
 		oldest = min(oldest, a.valueOffset)
 	}
@@ -235,24 +236,41 @@ func (c *cacheStore) OldestNeededOffset() record.Offset {
 	return oldest
 }
 
-// oldestLiveOffset returns an offset below which the changelog holds no live value.
-func (c *cacheStore) oldestLiveOffset() record.Offset {
+// OldestLiveOffset returns an offset below which the changelog holds no live value.
+func (c *cacheStore) OldestLiveOffset() record.Offset {
 	if c.Counts().Values == 0 && !c.HasUncommittedChanges() {
 		c.emptyAtOffset = c.changelog.committedOffset
 	}
 	return max(c.emptyAtOffset, c.changelog.compaction.copiedUpTo)
 }
 
-// rewriteIfLive returns a change that writes a value again, or nil if the change stored at the given
+// RewriteIfLive returns a change that writes a value again, or nil if the change stored at the given
 // offset does not hold a key's current value. The result is valid until the next call of encode.
-func (c *cacheStore) rewriteIfLive(at record.Offset, stored []byte) []byte {
+func (c *cacheStore) RewriteIfLive(at record.Offset, stored []byte) []byte {
 	var change cache.Change
 	if !change.Parse(at, stored) {
 		return nil
 	}
-	copied, live := c.RewriteIfLive(&change)
+	copied, live := c.Store.RewriteIfLive(&change)
 	if !live {
 		return nil
 	}
 	return c.encode(&copied)
+}
+
+// LiveSize implements changelog.StateMachine.
+func (c *cacheStore) LiveSize() (logBytes int64, entries int) {
+	return c.Counts().Bytes, c.Counts().Counters
+}
+
+// CheckChange implements changelog.StateMachine. Apply handles malformed changes.
+func (c *cacheStore) CheckChange([]byte) error { return nil }
+
+// HasDeadlines implements changelog.StateMachine.
+func (c *cacheStore) HasDeadlines() bool { return c.Counts().ExpiringKeys > 0 }
+
+// Shrink implements changelog.StateMachine.
+func (c *cacheStore) Shrink() {
+	c.Store.Shrink()
+	c.updateMemoryUsage()
 }

@@ -13,6 +13,7 @@ import (
 	"unsafe"
 
 	"felix/broker/internal/cache"
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
@@ -115,7 +116,7 @@ type Watch struct {
 // A watchSet holds the watches of a cache shard. It is owned by the shard's loop.
 type watchSet struct {
 	shard     *Shard
-	changelog *changelog
+	changelog *ChangelogLog
 	tree      watchNode
 	count     int
 
@@ -163,7 +164,7 @@ func (s *Shard) Watch(l *core.Loop, w *Watch) {
 		start = end // an in-memory cache keeps no history
 	}
 	w.VersionBase = s.versionBase
-	w.clockOffsetMicros = s.ensureChangelog().clockOffsetMicros(l)
+	w.clockOffsetMicros = s.ensureChangelog().ClockOffsetMicros(l)
 	switch {
 	case ws.count >= s.host.fanoutState.Limits().Subscriptions:
 		w.Done.OnWatching(l, fanout.ErrTooManySubscriptions)
@@ -200,10 +201,10 @@ func (s *Shard) Watch(l *core.Loop, w *Watch) {
 		}
 		return
 	}
-	if e := s.cacheStore.Lookup(false, []byte(w.Key), s.changelog.nowMicros(l)/1000); e.Found || e.PossiblyStale {
+	if e := s.cacheStore.Lookup(false, []byte(w.Key), s.changelog.NowMicros(l)/1000); e.Found || e.PossiblyStale {
 		w.addInitialValue([]byte(w.Key), &e)
 	}
-	ws.changelog.waitForCommit(l, w.requiredCommitOffset, w)
+	ws.changelog.WaitForCommit(l, w.requiredCommitOffset, w)
 }
 
 // finishStart calls OnWatching. If err is not nil, it first unregisters the watch.
@@ -215,7 +216,7 @@ func (w *Watch) finishStart(l *core.Loop, err error) {
 	w.Done.OnWatching(l, err)
 }
 
-// OnCommitted implements commitWaiter. It starts the watch once its initial values are committed.
+// OnCommitted implements changelog.CommitWaiter. It starts the watch once its initial values are committed.
 func (w *Watch) OnCommitted(l *core.Loop, ok bool) {
 	if w.node == nil {
 		return // Unwatch was called
@@ -303,7 +304,7 @@ func (ws *watchSet) continueScan(l *core.Loop) {
 	for _, w := range ws.inCurrentScan {
 		prefix = prefix[:commonPrefixLength(prefix, w.Key)]
 	}
-	now, keys := s.changelog.nowMicros(l)/1000, scanKeysPerStep/len(ws.inCurrentScan)
+	now, keys := s.changelog.NowMicros(l)/1000, scanKeysPerStep/len(ws.inCurrentScan)
 	ws.scanCursor = s.cacheStore.Scan(ws.scanCursor, []byte(prefix), now, keys, func(key []byte, e cache.Entry) {
 		for _, w := range ws.inCurrentScan {
 			if hasPrefix(key, w.Key) {
@@ -315,7 +316,7 @@ func (ws *watchSet) continueScan(l *core.Loop) {
 		finished := ws.inCurrentScan
 		ws.inCurrentScan, ws.scanCursor = nil, 0
 		for _, w := range finished {
-			ws.changelog.waitForCommit(l, w.requiredCommitOffset, w)
+			ws.changelog.WaitForCommit(l, w.requiredCommitOffset, w)
 		}
 	}
 	if len(ws.inCurrentScan)+len(ws.awaitingScan) > 0 {
@@ -402,7 +403,7 @@ func (ws *watchSet) onCommitted(c *cache.Change) {
 		if len(ws.recipients) == before {
 			continue
 		}
-		clockOffsetMicros := ws.shard.changelog.clockOffsetMicros(h.loop)
+		clockOffsetMicros := ws.shard.changelog.ClockOffsetMicros(h.loop)
 		event := encoder.AppendEvent(h.watchEventBuf[:0], newCacheEvent(c, ws.shard.versionBase, clockOffsetMicros))
 		if cap(event) <= maxScratchBytes {
 			h.watchEventBuf = event
@@ -629,7 +630,7 @@ func (w *Watch) initialChanges(ctx context.Context, yield func(*cache.Change, er
 			return
 		}
 		for _, r := range page {
-			isValue := kindOf(r.Payload[0]) == changeCache && c.Parse(r.Offset, r.Payload[1:]) && !c.Op.IsForCounter()
+			isValue := kindOf(r.Payload[0]) == changelog.KindCache && c.Parse(r.Offset, r.Payload[1:]) && !c.Op.IsForCounter()
 			if isValue && !c.FromCompaction && w.matches(c.Key) && !yield(&c, nil) {
 				return
 			}

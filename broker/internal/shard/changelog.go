@@ -7,88 +7,12 @@ import (
 	"slices"
 	"sort"
 
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
 )
-
-// A stateMachine is in-memory state derived from the changes in a changelog, such as consumer
-// groups or cache entries. It performs no I/O and reads no clock. It is owned by the shard's loop,
-// except at startup, when another goroutine restores it before the loops run.
-//
-// A change holds the resulting state, such as the counter's new value, and never a delta. It can
-// therefore be applied more than once, and on top of a later state.
-//
-// The state is divided into partitionsPerMachine partitions for checkpoints. Each change belongs to
-// one partition, chosen by a hash of its key or group name. The hash is stable across restarts, so
-// all changes of a key belong to the same partition.
-type stateMachine interface {
-	// Apply applies the change at the given offset. It is called when the change is appended,
-	// before its commit, and during replay. change is valid only during the call. deletesData
-	// reports that the change deletes or overwrites user data, which must then leave the disk.
-	Apply(at record.Offset, change []byte) (deletesData bool)
-	// Commit marks the changes below upTo as committed. Their undo information can be dropped, and
-	// watches may see them. It is called before the responses that waited for the commit are sent.
-	Commit(upTo record.Offset)
-	// Rollback undoes the changes at or after the given offset, newest first.
-	Rollback(from record.Offset)
-	// AppendPartition appends a snapshot of the committed state of a partition to dst. It appends
-	// nothing for an empty partition.
-	AppendPartition(dst []byte, partition int) []byte
-	// RestorePartition loads a snapshot into an empty partition. After an error the partition is still
-	// empty.
-	RestorePartition(partition int, snapshot []byte) error
-	// MarkPartitionStale reports that corruption has destroyed changes of a partition below the
-	// given offset. Entries that have not changed since then are possibly stale, and
-	// AppendPartition must save that fact. It is called in log order with Apply.
-	MarkPartitionStale(partition int, below record.Offset)
-	// OldestNeededOffset returns the lowest offset that the state machine may still read from the log,
-	// including after a Rollback. It may underestimate. math.MaxUint64 means that no change is
-	// needed.
-	OldestNeededOffset() record.Offset
-}
-
-// partitionsPerMachine is the number of partitions into which a checkpoint divides a state machine.
-// It is part of the on-disk format.
-const partitionsPerMachine = 120
-
-// A changeKind identifies the state machine to which a change applies. It is part of the on-disk
-// format.
-type changeKind uint8
-
-const (
-	changeGroup           changeKind = 0 // consumer groups and their dead letters; only for streams
-	changeCache           changeKind = 1 // cache values, counters, and state written by commits
-	changeIdempotentWrite changeKind = 2 // results of idempotent writes; uses only partition 0
-	numChangeKinds        changeKind = 3
-)
-
-// changeHeaderBytes is the overhead of each change in a changelog: a length prefix and the slot
-// byte.
-const changeHeaderBytes = record.LengthPrefixBytes + 1
-
-// A commitWaiter waits for a changelog to be committed up to an offset.
-type commitWaiter interface {
-	// OnCommitted is called once, on the loop. ok is false if the stream was deleted, the disk
-	// failed or leadership was lost. The waiter's own changes may or may not survive in that case,
-	// and the state that it read may have been rolled back.
-	OnCommitted(l *core.Loop, ok bool)
-}
-
-// A changelogRequest reads or changes the state machines of a changelog. Requests are served in
-// submission order.
-type changelogRequest interface {
-	// SpaceNeeded returns the maximum number of bytes that Serve appends, including
-	// changeHeaderBytes per change, or 0 for a read. mayUseReserve allows the request to use the
-	// emergency reserve when the disk is full. It is true for deliveries, settlements, deletes and
-	// compaction copies, which help to free space, and false for puts and adds.
-	SpaceNeeded() (bytes int, mayUseReserve bool)
-	// Serve is called once, on the loop. If o is Pending, the space is reserved and the request may
-	// append changes. Otherwise o is the reason for the rejection, and Serve must not append:
-	// DiskFull, StorageFailed, StreamDeleted, NotLeader, TooLarge or Overloaded.
-	Serve(l *core.Loop, o model.Outcome)
-}
 
 // A changelog is a log of changes together with the state machines derived from it. A cache shard
 // stores its changelog under the shard's own ID. A durable stream shard gets a changelog next to
@@ -105,12 +29,12 @@ type changelogRequest interface {
 //
 // Each change is stored as one record, (u8 slot, change). The slot identifies the snapshot slot
 // that holds the checkpoint of the change's partition. The shard's loop owns the changelog.
-type changelog struct {
+type ChangelogLog struct {
 	shard         *Shard
 	host          *Host
 	lane          *Lane  // nil for an in-memory cache
 	id            uint64 // shard ID in the lane; includes ChangelogIDBit for a stream
-	stateMachines [numChangeKinds]stateMachine
+	stateMachines [changelog.NumKinds]changelog.StateMachine
 	// hashSeed seeds the hash that maps a key to its partition. It is random, hidden from clients, and
 	// constant for the lifetime of the log.
 	hashSeed uint64
@@ -134,13 +58,13 @@ type changelog struct {
 
 	waiters         []pendingCommit // sorted by upTo; entries before firstWaiter are done
 	firstWaiter     int
-	blockedRequests []changelogRequest // blocked by a busy lane; at most HostConfig.MaxBlockedRequests
-	scheduled       bool               // listed in host.dirtyChangelogs
-	awaitsShrink    bool               // listed in host.usedChangelogs
-	hasCompletions  bool               // listed in lane.completedChangelogs
-	writeFailed     bool               // a completion reported an error
-	failed          bool               // read-only after a failure; the state is that of the last commit
-	closed          bool               // the stream was deleted or the shard was unloaded
+	blockedRequests []changelog.Request // blocked by a busy lane; at most HostConfig.MaxBlockedRequests
+	scheduled       bool                // listed in host.dirtyChangelogs
+	awaitsShrink    bool                // listed in host.usedChangelogs
+	hasCompletions  bool                // listed in lane.completedChangelogs
+	writeFailed     bool                // a completion reported an error
+	failed          bool                // read-only after a failure; the state is that of the last commit
+	closed          bool                // the stream was deleted or the shard was unloaded
 
 	// formatErr is set if restore found data in an unknown format. The state is then incomplete, so
 	// the changelog rejects all requests and writes nothing.
@@ -151,10 +75,10 @@ type changelog struct {
 	clock      deadlineClock
 }
 
-// A pendingCommit is a commitWaiter with the offset that it waits for.
+// A pendingCommit is a changelog.CommitWaiter with the offset that it waits for.
 type pendingCommit struct {
 	upTo record.Offset
-	done commitWaiter
+	done changelog.CommitWaiter
 }
 
 const (
@@ -172,11 +96,11 @@ const (
 
 // ensureChangelog returns the changelog of a cache shard or a durable stream shard, creating it on
 // first use.
-func (s *Shard) ensureChangelog() *changelog {
+func (s *Shard) ensureChangelog() *ChangelogLog {
 	if s.changelog != nil {
 		return s.changelog
 	}
-	cl := &changelog{shard: s, host: s.host, closed: s.deleted}
+	cl := &ChangelogLog{shard: s, host: s.host, closed: s.deleted}
 	s.changelog = cl
 	if s.log == nil {
 		cl.hashSeed = maphash.String(maphash.MakeSeed(), "")
@@ -203,10 +127,10 @@ func (s *Shard) ensureChangelog() *changelog {
 }
 
 // newStateMachines creates the state machines of a new changelog.
-func newStateMachines(cl *changelog) {
+func newStateMachines(cl *ChangelogLog) {
 	cl.shard.cacheStore = newCacheStore(cl)
-	cl.stateMachines[changeCache] = cl.shard.cacheStore
-	cl.stateMachines[changeIdempotentWrite] = cl.shard.cacheStore.idempotentWriters
+	cl.stateMachines[changelog.KindCache] = cl.shard.cacheStore
+	cl.stateMachines[changelog.KindIdempotentWrite] = cl.shard.cacheStore.idempotentWriters
 	for id, service := range cl.host.Services {
 		if service.Attach != nil {
 			cl.shard.Attachments[id] = service.Attach(cl.shard)
@@ -215,14 +139,14 @@ func newStateMachines(cl *changelog) {
 }
 
 // resetOffsets sets the changelog's range to [start, end), all of it committed.
-func (cl *changelog) resetOffsets(start, end record.Offset) {
+func (cl *ChangelogLog) resetOffsets(start, end record.Offset) {
 	cl.startOffset = start
 	cl.committedOffset, cl.committingUpTo, cl.durableOffset, cl.appendedOffset = end, end, end, end
 }
 
-// submit reserves space for r and serves it. While the lane is busy, r waits in a queue behind the
+// Submit reserves space for r and serves it. While the lane is busy, r waits in a queue behind the
 // earlier requests.
-func (cl *changelog) submit(l *core.Loop, r changelogRequest) {
+func (cl *ChangelogLog) Submit(l *core.Loop, r changelog.Request) {
 	if len(cl.blockedRequests) == 0 {
 		if o, busy := cl.reserveFor(l, r); !busy {
 			r.Serve(l, o)
@@ -237,23 +161,23 @@ func (cl *changelog) submit(l *core.Loop, r changelogRequest) {
 	cl.schedule(l)
 }
 
-// reserveForBackgroundWork reserves space for changes that the broker makes on its own, such as deleting
+// ReserveForBackgroundWork reserves space for changes that the broker makes on its own, such as deleting
 // expired keys. It returns Pending on success. Unlike submit it never queues, so the caller must
 // retry later after any other outcome.
-func (cl *changelog) reserveForBackgroundWork(l *core.Loop, bytes int, mayUseReserve bool) model.Outcome {
+func (cl *ChangelogLog) ReserveForBackgroundWork(l *core.Loop, bytes int, mayUseReserve bool) model.Outcome {
 	o, _ := cl.reserve(l, bytes, mayUseReserve)
 	return o
 }
 
 // reserveFor calls reserve with the space that r needs.
-func (cl *changelog) reserveFor(l *core.Loop, r changelogRequest) (o model.Outcome, busy bool) {
+func (cl *ChangelogLog) reserveFor(l *core.Loop, r changelog.Request) (o model.Outcome, busy bool) {
 	bytes, mayUseReserve := r.SpaceNeeded()
 	return cl.reserve(l, bytes, mayUseReserve)
 }
 
 // reserve reserves log space for the given bytes of changes. It returns Pending on success, or the
 // reason for the failure. busy reports that the failure is temporary and the request should wait.
-func (cl *changelog) reserve(l *core.Loop, bytes int, mayUseReserve bool) (o model.Outcome, busy bool) {
+func (cl *ChangelogLog) reserve(l *core.Loop, bytes int, mayUseReserve bool) (o model.Outcome, busy bool) {
 	switch {
 	case cl.closed && !cl.shard.isRetired:
 		return model.StreamDeleted, false
@@ -281,17 +205,17 @@ func (cl *changelog) reserve(l *core.Loop, bytes int, mayUseReserve bool) (o mod
 	return model.Pending, false
 }
 
-// append applies a change, buffers it for the write at the end of the loop pass, and returns its
+// Append applies a change, buffers it for the write at the end of the loop pass, and returns its
 // offset. The caller must have reserved space with submit or reserveForBackgroundWork.
-func (cl *changelog) append(l *core.Loop, kind changeKind, partition int, change []byte) record.Offset {
+func (cl *ChangelogLog) Append(l *core.Loop, kind changelog.Kind, partition int, change []byte) record.Offset {
 	cl.needsSync = true
-	return cl.appendWithoutSync(l, kind, partition, change)
+	return cl.AppendWithoutSync(l, kind, partition, change)
 }
 
-// appendWithoutSync is like append, but does not request a sync. It suits changes for which
+// AppendWithoutSync is like append, but does not request a sync. It suits changes for which
 // normally no request waits, such as deliveries and compaction copies. The change is synced with
 // the next change that requires a sync, or when a caller waits for it.
-func (cl *changelog) appendWithoutSync(l *core.Loop, kind changeKind, partition int, change []byte) record.Offset {
+func (cl *ChangelogLog) AppendWithoutSync(l *core.Loop, kind changelog.Kind, partition int, change []byte) record.Offset {
 	at := cl.appendedOffset
 	cl.bufferChange(slotOf(kind, partition), change)
 	cl.applyNewChange(l, kind, at, change)
@@ -300,7 +224,7 @@ func (cl *changelog) appendWithoutSync(l *core.Loop, kind changeKind, partition 
 
 // applyNewChange applies a change that this broker has just buffered, and schedules the work that
 // follows a change: its write, checkpoints and compaction.
-func (cl *changelog) applyNewChange(l *core.Loop, kind changeKind, at record.Offset, change []byte) {
+func (cl *ChangelogLog) applyNewChange(l *core.Loop, kind changelog.Kind, at record.Offset, change []byte) {
 	deletesData := cl.stateMachines[kind].Apply(at, change)
 	if deletesData && cl.lane != nil {
 		cl.compaction.recordDeletion(cl.host.appendMicros(l))
@@ -310,7 +234,7 @@ func (cl *changelog) applyNewChange(l *core.Loop, kind changeKind, at record.Off
 
 // bufferChange assigns the next offset to a change and adds it to the write buffer, without
 // applying it.
-func (cl *changelog) bufferChange(slot uint8, change []byte) {
+func (cl *ChangelogLog) bufferChange(slot uint8, change []byte) {
 	cl.appendedOffset++
 	if cl.lane != nil {
 		cl.ensureBuffer()
@@ -322,18 +246,18 @@ func (cl *changelog) bufferChange(slot uint8, change []byte) {
 }
 
 // ensureBuffer takes a write buffer from the host's pool, unless the changelog has a buffer.
-func (cl *changelog) ensureBuffer() {
+func (cl *ChangelogLog) ensureBuffer() {
 	if cl.buffer == nil {
 		cl.buffer = cl.host.changelogBuffers.take()
 	}
 }
 
-// nextOffset returns the offset that the next change will get.
-func (cl *changelog) nextOffset() record.Offset { return cl.appendedOffset }
+// NextOffset returns the offset that the next change will get.
+func (cl *ChangelogLog) NextOffset() record.Offset { return cl.appendedOffset }
 
-// waitForCommit calls w once the changes below upTo are committed, which may be immediately.
+// WaitForCommit calls w once the changes below upTo are committed, which may be immediately.
 // Waiters are called in the order of upTo, and in call order for equal values.
-func (cl *changelog) waitForCommit(l *core.Loop, upTo record.Offset, w commitWaiter) {
+func (cl *ChangelogLog) WaitForCommit(l *core.Loop, upTo record.Offset, w changelog.CommitWaiter) {
 	if cl.lane == nil && upTo > cl.committedOffset {
 		cl.commit(l, cl.appendedOffset)
 	}
@@ -356,7 +280,7 @@ func (cl *changelog) waitForCommit(l *core.Loop, upTo record.Offset, w commitWai
 }
 
 // commit advances the commit offset, and notifies first the state machines and then the waiters.
-func (cl *changelog) commit(l *core.Loop, upTo record.Offset) {
+func (cl *ChangelogLog) commit(l *core.Loop, upTo record.Offset) {
 	cl.committedOffset = upTo
 	cl.committingUpTo = max(cl.committingUpTo, upTo)
 	cl.commitStateMachines(upTo)
@@ -365,7 +289,7 @@ func (cl *changelog) commit(l *core.Loop, upTo record.Offset) {
 	}
 }
 
-func (cl *changelog) popWaiter() commitWaiter {
+func (cl *ChangelogLog) popWaiter() changelog.CommitWaiter {
 	w := cl.waiters[cl.firstWaiter].done
 	cl.waiters[cl.firstWaiter] = pendingCommit{}
 	cl.firstWaiter++
@@ -373,7 +297,7 @@ func (cl *changelog) popWaiter() commitWaiter {
 }
 
 // schedule makes Host.Poll call processPending at the end of the loop pass.
-func (cl *changelog) schedule(l *core.Loop) {
+func (cl *ChangelogLog) schedule(l *core.Loop) {
 	if cl.scheduled || cl.closed {
 		return
 	}
@@ -386,7 +310,7 @@ func (cl *changelog) schedule(l *core.Loop) {
 
 // processPending flushes the buffered changes, serves the blocked requests, and writes a checkpoint partition if one
 // is due. Host.Poll calls it.
-func (cl *changelog) processPending(l *core.Loop) {
+func (cl *ChangelogLog) processPending(l *core.Loop) {
 	defer cl.onUsed(l)
 	if cl.lane == nil {
 		cl.scheduled = false
@@ -418,7 +342,7 @@ func (cl *changelog) processPending(l *core.Loop) {
 
 // flush passes the buffered changes to the lane as one batch. It returns false if the write must be
 // retried later.
-func (cl *changelog) flush(l *core.Loop) bool {
+func (cl *ChangelogLog) flush(l *core.Loop) bool {
 	if cl.failed || cl.closed || !cl.shard.ServedLocally() {
 		return true
 	}
@@ -426,10 +350,10 @@ func (cl *changelog) flush(l *core.Loop) bool {
 		if cl.bufferedChanges == 0 {
 			// A waiter needs changes that were already written without a sync. Sync a no-op to
 			// commit them.
-			if err := cl.lane.Log().Reserve(wal.MaxBatchOverheadBytes+changeHeaderBytes, true); err != nil {
+			if err := cl.lane.Log().Reserve(wal.MaxBatchOverheadBytes+changelog.HeaderBytes, true); err != nil {
 				return cl.handleWriteError(l, err)
 			}
-			cl.reservedBytes += wal.MaxBatchOverheadBytes + changeHeaderBytes
+			cl.reservedBytes += wal.MaxBatchOverheadBytes + changelog.HeaderBytes
 			cl.bufferChange(model.SlotNoOp, nil)
 		}
 		cl.needsSync = true
@@ -458,7 +382,7 @@ func (cl *changelog) flush(l *core.Loop) bool {
 
 // handleWriteError handles an error from the lane. It returns false if the write should be retried,
 // and otherwise fails the changelog.
-func (cl *changelog) handleWriteError(l *core.Loop, err error) bool {
+func (cl *ChangelogLog) handleWriteError(l *core.Loop, err error) bool {
 	if errors.Is(err, wal.ErrBusy) || errors.Is(err, wal.ErrDiskFull) || cl.batchesInFlight > 0 {
 		return false // batches in flight must complete before the changelog can fail
 	}
@@ -468,7 +392,7 @@ func (cl *changelog) handleWriteError(l *core.Loop, err error) bool {
 
 // buildBatch returns the buffered changes as a batch for the lane. The result is valid until the
 // next call for any changelog of the lane.
-func (cl *changelog) buildBatch(l *core.Loop) (*wal.Batch, error) {
+func (cl *ChangelogLog) buildBatch(l *core.Loop) (*wal.Batch, error) {
 	ln, base := cl.lane, cl.appendedOffset-record.Offset(cl.bufferedChanges)
 	// the first batch of a log that does not start at 0
 	if end, _ := ln.Log().End(cl.id); end == 0 && base > 0 {
@@ -488,7 +412,7 @@ func (cl *changelog) buildBatch(l *core.Loop) (*wal.Batch, error) {
 
 // onBatchWritten resets the buffer after the lane has accepted it as a batch. commits is false if
 // the batch was written without a sync.
-func (cl *changelog) onBatchWritten(commits bool) {
+func (cl *ChangelogLog) onBatchWritten(commits bool) {
 	cl.lane.appendedBytes += uint64(len(cl.buffer)) + batchOverheadBytes
 	cl.compaction.bytesSinceSizeCheck += len(cl.buffer)
 	if commits {
@@ -503,7 +427,7 @@ func (cl *changelog) onBatchWritten(commits bool) {
 
 // onDurable records the completion of a batch. processCompletions acts on it later; see
 // Lane.OnDurable.
-func (cl *changelog) onDurable(upTo record.Offset, commits bool, err error) {
+func (cl *ChangelogLog) onDurable(upTo record.Offset, commits bool, err error) {
 	cl.batchesInFlight--
 	switch {
 	case err != nil:
@@ -517,7 +441,7 @@ func (cl *changelog) onDurable(upTo record.Offset, commits bool, err error) {
 
 // processCompletions commits the changes that have become durable, and fails the changelog after a
 // write error.
-func (cl *changelog) processCompletions(l *core.Loop) {
+func (cl *ChangelogLog) processCompletions(l *core.Loop) {
 	cl.hasCompletions = false
 	if cl.closed || cl.failed {
 		return
@@ -533,7 +457,7 @@ func (cl *changelog) processCompletions(l *core.Loop) {
 
 // fail makes the changelog read-only after a log failure, and rolls its state back to the last
 // commit.
-func (cl *changelog) fail(l *core.Loop) {
+func (cl *ChangelogLog) fail(l *core.Loop) {
 	if cl.lane.role != standalone {
 		return // in a cluster, the lane steps down and rolls back instead
 	}
@@ -543,7 +467,7 @@ func (cl *changelog) fail(l *core.Loop) {
 }
 
 // rollback undoes all uncommitted changes.
-func (cl *changelog) rollback() {
+func (cl *ChangelogLog) rollback() {
 	for _, f := range cl.stateMachines {
 		if f != nil {
 			f.Rollback(cl.committedOffset)
@@ -554,7 +478,7 @@ func (cl *changelog) rollback() {
 
 // resume restarts the background work of the changelog. It needs a running loop because it
 // arms timers.
-func (cl *changelog) resume(l *core.Loop) {
+func (cl *ChangelogLog) resume(l *core.Loop) {
 	if cl.shard.cacheStore != nil {
 		cl.shard.cacheStore.resume(l)
 	}
@@ -563,7 +487,7 @@ func (cl *changelog) resume(l *core.Loop) {
 
 // close fails all pending requests and releases the state. It is called when the stream is deleted
 // or the shard is unloaded.
-func (cl *changelog) close(l *core.Loop) {
+func (cl *ChangelogLog) close(l *core.Loop) {
 	cl.closed = true
 	// The changelog's memory is no longer charged, so it must not stay reachable until the next scan.
 	cl.host.compactor.untrack(cl)
@@ -579,7 +503,7 @@ func (cl *changelog) close(l *core.Loop) {
 
 // abortPending discards the buffered changes, fails all commit waiters, and rejects the blocked
 // requests with o.
-func (cl *changelog) abortPending(l *core.Loop, o model.Outcome) {
+func (cl *ChangelogLog) abortPending(l *core.Loop, o model.Outcome) {
 	cl.buffer, cl.bufferedChanges, cl.reservedBytes = nil, 0, 0
 	for cl.firstWaiter < len(cl.waiters) {
 		cl.popWaiter().OnCommitted(l, false)
@@ -587,7 +511,7 @@ func (cl *changelog) abortPending(l *core.Loop, o model.Outcome) {
 	cl.rejectBlockedRequests(l, o)
 }
 
-func (cl *changelog) rejectBlockedRequests(l *core.Loop, o model.Outcome) {
+func (cl *ChangelogLog) rejectBlockedRequests(l *core.Loop, o model.Outcome) {
 	for len(cl.blockedRequests) > 0 {
 		r := cl.blockedRequests[0]
 		cl.blockedRequests = cl.blockedRequests[1:]
@@ -598,7 +522,7 @@ func (cl *changelog) rejectBlockedRequests(l *core.Loop, o model.Outcome) {
 // ReadOffCore returns the committed change at the given offset, without its slot byte. It blocks on
 // the disk and must not be called on an event loop. The error is a *wal.TrimmedError, a
 // *wal.CorruptionError or a read error.
-func (cl *changelog) ReadOffCore(at record.Offset) (change []byte, err error) {
+func (cl *ChangelogLog) ReadOffCore(at record.Offset) (change []byte, err error) {
 	memory := cl.shard.newReadReservation()
 	defer memory.release()
 	b, err := cl.lane.Log().ReadRecordOffCore(cl.id, at, memory.reserve)
@@ -610,7 +534,7 @@ func (cl *changelog) ReadOffCore(at record.Offset) (change []byte, err error) {
 
 // readError records corruption found by a read and adds the changelog's name to the error. It
 // returns other errors unchanged, unless the log is being removed.
-func (cl *changelog) readError(err error) error {
+func (cl *ChangelogLog) readError(err error) error {
 	if removed := cl.shard.logRemovalErr(); removed != nil {
 		return removed
 	}
@@ -622,7 +546,7 @@ func (cl *changelog) readError(err error) error {
 }
 
 // displayName returns the changelog's name for error messages.
-func (cl *changelog) displayName() string {
+func (cl *ChangelogLog) displayName() string {
 	name := cl.shard.stream.ShardName(cl.shard.index)
 	if cl.id&model.ChangelogIDBit != 0 {
 		return "groups and keys of " + name
@@ -640,3 +564,9 @@ func (h *Host) monotonicUnixMicros(l *core.Loop) int64 {
 	}
 	return h.monotonicClockBaseMicros + l.Now().Microseconds()
 }
+
+// BlockedRequests returns the number of requests that wait for a busy lane.
+func (cl *ChangelogLog) BlockedRequests() int { return len(cl.blockedRequests) }
+
+// FormatErr returns an error if the changelog holds data in an unknown format. Its state is then incomplete.
+func (cl *ChangelogLog) FormatErr() error { return cl.formatErr }

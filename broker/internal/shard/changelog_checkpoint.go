@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/wal"
@@ -35,16 +36,16 @@ type checkpointPartition struct {
 }
 
 // checkpointPartitions is the number of partitions of all state machines together.
-const checkpointPartitions = int(changeIdempotentWrite)*partitionsPerMachine + 1
+const checkpointPartitions = int(changelog.KindIdempotentWrite)*changelog.PartitionsPerMachine + 1
 
 // kindOf returns the kind of a change from its slot byte.
-func kindOf(slot uint8) changeKind {
-	return changeKind((slot - model.SlotFirstPartition) / partitionsPerMachine)
+func kindOf(slot uint8) changelog.Kind {
+	return changelog.Kind((slot - model.SlotFirstPartition) / changelog.PartitionsPerMachine)
 }
 
 // slotOf returns the snapshot slot of a partition of a state machine.
-func slotOf(kind changeKind, partition int) uint8 {
-	return uint8(model.SlotFirstPartition + int(kind)*partitionsPerMachine + partition)
+func slotOf(kind changelog.Kind, partition int) uint8 {
+	return uint8(model.SlotFirstPartition + int(kind)*changelog.PartitionsPerMachine + partition)
 }
 
 // checkpointSpacingFactor paces checkpoint writes. After a partition of n bytes, the lane must grow by
@@ -68,7 +69,7 @@ func (c *checkpoint) allocatePartitions() {
 }
 
 // checkpointIfDue writes the next checkpoint partition if the lane has grown enough.
-func (cl *changelog) checkpointIfDue() {
+func (cl *ChangelogLog) checkpointIfDue() {
 	c := &cl.checkpoint
 	if cl.lane.appendedBytes < c.nextWriteAtLaneBytes || cl.lane.Log().CompactionPaused() {
 		return
@@ -80,7 +81,7 @@ func (cl *changelog) checkpointIfDue() {
 
 // writeNextPartition saves the next changed partition. If none is left, it completes the round and
 // trims the log.
-func (cl *changelog) writeNextPartition() error {
+func (cl *ChangelogLog) writeNextPartition() error {
 	c, h := &cl.checkpoint, cl.host
 	if !cl.shard.ServedLocally() || cl.committedOffset == c.completeUpTo || cl.failed || cl.closed {
 		return nil
@@ -106,8 +107,8 @@ func (cl *changelog) writeNextPartition() error {
 		}
 		return err
 	}
-	machine := cl.stateMachines[c.nextPartition/partitionsPerMachine]
-	h.snapshotBuf = machine.AppendPartition(h.snapshotBuf[:0], c.nextPartition%partitionsPerMachine)
+	machine := cl.stateMachines[c.nextPartition/changelog.PartitionsPerMachine]
+	h.snapshotBuf = machine.AppendPartition(h.snapshotBuf[:0], c.nextPartition%changelog.PartitionsPerMachine)
 	err := cl.writeSlot(uint8(model.SlotFirstPartition+c.nextPartition), cl.committedOffset, h.snapshotBuf)
 	if err == nil {
 		c.partitions[c.nextPartition].savedUpTo = cl.committedOffset
@@ -122,7 +123,7 @@ func (cl *changelog) writeNextPartition() error {
 }
 
 // writeSlot writes value, the state at offset upTo, to a snapshot slot without requesting a sync.
-func (cl *changelog) writeSlot(slot uint8, upTo record.Offset, value []byte) error {
+func (cl *ChangelogLog) writeSlot(slot uint8, upTo record.Offset, value []byte) error {
 	ln := cl.lane
 	ln.batch = wal.Batch{Kind: wal.KindSnapshotSlot, Slot: slot, Shard: cl.id, Base: upTo, Records: value}
 	_, err := ln.Log().Append(&ln.batch, wal.None, ln.completionToken(cl.shard, tokenNoWaiter))
@@ -132,7 +133,7 @@ func (cl *changelog) writeSlot(slot uint8, upTo record.Offset, value []byte) err
 
 // trim advances the start of the log to the oldest change that recovery or a state machine still
 // needs. It is called after a checkpoint round and after compaction.
-func (cl *changelog) trim() {
+func (cl *ChangelogLog) trim() {
 	if cl.lane == nil || cl.failed || cl.closed || !cl.shard.ServedLocally() || cl.lane.Log().CompactionPaused() {
 		return
 	}
@@ -152,7 +153,7 @@ func (cl *changelog) trim() {
 
 // writeFullCheckpoint saves all changed partitions before the lane is closed. It stops early if the
 // lane rejects a write.
-func (cl *changelog) writeFullCheckpoint() {
+func (cl *ChangelogLog) writeFullCheckpoint() {
 	for !cl.failed && cl.committedOffset != cl.checkpoint.completeUpTo {
 		if cl.writeNextPartition() != nil {
 			return
@@ -162,7 +163,7 @@ func (cl *changelog) writeFullCheckpoint() {
 
 // restore loads the checkpoint and replays the changes after it. Unreadable data is reported to the
 // state machines with MarkPartitionStale, and to the operator as a warning.
-func (cl *changelog) restore(state wal.ShardState, r restorer) {
+func (cl *ChangelogLog) restore(state wal.ShardState, r restorer) {
 	warn := func(err error) {
 		r.warn(fmt.Sprintf("lane %d: %s: recent changes may be lost: %v",
 			cl.lane.id, cl.displayName(), cl.readError(err)))
@@ -193,7 +194,7 @@ func (cl *changelog) restore(state wal.ShardState, r restorer) {
 	c.partitions = make([]checkpointPartition, checkpointPartitions)
 	first := state.End
 	for i := range c.partitions {
-		p, machine, partition := &c.partitions[i], cl.stateMachines[i/partitionsPerMachine], i%partitionsPerMachine
+		p, machine, partition := &c.partitions[i], cl.stateMachines[i/changelog.PartitionsPerMachine], i%changelog.PartitionsPerMachine
 		if machine == nil {
 			continue
 		}
@@ -242,7 +243,7 @@ func (cl *changelog) restore(state wal.ShardState, r restorer) {
 
 // failOnUnknownFormat fails the changelog, so that no checkpoint or trim overwrites data in an unknown
 // format.
-func (cl *changelog) failOnUnknownFormat(err error) {
+func (cl *ChangelogLog) failOnUnknownFormat(err error) {
 	cl.failed = true
 	if cl.formatErr == nil {
 		cl.formatErr = err
@@ -251,13 +252,10 @@ func (cl *changelog) failOnUnknownFormat(err error) {
 
 // replayChange applies a stored change, which starts with its slot byte. It stops the changelog if
 // the change has an unknown format. micros is the time at which the change was written.
-func (cl *changelog) replayChange(at record.Offset, change []byte, micros int64) {
+func (cl *ChangelogLog) replayChange(at record.Offset, change []byte, micros int64) {
 	kind := kindOf(change[0])
-	if kind == changeGroup {
-		err := queue.CheckChange(change[1:])
-		if err != nil {
-			cl.failOnUnknownFormat(fmt.Errorf("change %d: %w", at, err))
-		}
+	if err := cl.stateMachines[kind].CheckChange(change[1:]); err != nil {
+		cl.failOnUnknownFormat(fmt.Errorf("change %d: %w", at, err))
 	}
 	if cl.formatErr == nil && cl.stateMachines[kind].Apply(at, change[1:]) {
 		cl.compaction.recordDeletion(micros)
@@ -265,7 +263,7 @@ func (cl *changelog) replayChange(at record.Offset, change []byte, micros int64)
 }
 
 // commitStateMachines passes the commit offset to all state machines.
-func (cl *changelog) commitStateMachines(upTo record.Offset) {
+func (cl *ChangelogLog) commitStateMachines(upTo record.Offset) {
 	for _, machine := range cl.stateMachines {
 		if machine != nil {
 			machine.Commit(upTo)
@@ -274,13 +272,13 @@ func (cl *changelog) commitStateMachines(upTo record.Offset) {
 }
 
 // replayBatch applies the committed changes in b that the checkpoint does not already include.
-func (cl *changelog) replayBatch(b *wal.Batch) {
+func (cl *ChangelogLog) replayBatch(b *wal.Batch) {
 	at := b.Base
 	for change := range record.All(b.Records) {
 		if len(change) > 0 && change[0] >= model.SlotFirstPartition &&
 			int(change[0])-model.SlotFirstPartition < len(cl.checkpoint.partitions) {
 			i := int(change[0]) - model.SlotFirstPartition
-			p, machine := &cl.checkpoint.partitions[i], cl.stateMachines[i/partitionsPerMachine]
+			p, machine := &cl.checkpoint.partitions[i], cl.stateMachines[i/changelog.PartitionsPerMachine]
 			if at >= p.savedUpTo && machine != nil {
 				cl.replayChange(at, change, b.Time)
 				p.changedUpTo = at + 1
@@ -292,11 +290,11 @@ func (cl *changelog) replayBatch(b *wal.Batch) {
 }
 
 // markLost reports the loss of changes below upTo for every partition whose snapshot is older.
-func (cl *changelog) markLost(upTo record.Offset) {
+func (cl *ChangelogLog) markLost(upTo record.Offset) {
 	for i := range cl.checkpoint.partitions {
-		p, machine := &cl.checkpoint.partitions[i], cl.stateMachines[i/partitionsPerMachine]
+		p, machine := &cl.checkpoint.partitions[i], cl.stateMachines[i/changelog.PartitionsPerMachine]
 		if machine != nil && p.savedUpTo < upTo {
-			machine.MarkPartitionStale(i%partitionsPerMachine, upTo)
+			machine.MarkPartitionStale(i%changelog.PartitionsPerMachine, upTo)
 			p.changedUpTo = upTo
 		}
 	}

@@ -2,8 +2,10 @@ package shard
 
 import (
 	"errors"
+	"slices"
 	"time"
 
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/clocks"
 	"felix/broker/internal/model"
 	"felix/core"
@@ -41,14 +43,14 @@ func (c *deadlineClock) restore(value []byte) {
 	*c = deadlineClock{anchor: clockAnchor{int64(d.Uvarint()), clocks.Decode(&d)}}
 }
 
-// nowMicros returns the time on the changelog's deadlineClock.
-func (cl *changelog) nowMicros(l *core.Loop) int64 {
-	return cl.host.monotonicUnixMicros(l) + cl.clockOffsetMicros(l)
+// NowMicros returns the time on the changelog's deadlineClock.
+func (cl *ChangelogLog) NowMicros(l *core.Loop) int64 {
+	return cl.host.monotonicUnixMicros(l) + cl.ClockOffsetMicros(l)
 }
 
-// clockOffsetMicros returns the time on the changelog's deadlineClock minus the host's Unix time. It is constant
+// ClockOffsetMicros returns the time on the changelog's deadlineClock minus the host's Unix time. It is constant
 // while this broker serves the shard.
-func (cl *changelog) clockOffsetMicros(l *core.Loop) int64 {
+func (cl *ChangelogLog) ClockOffsetMicros(l *core.Loop) int64 {
 	c, h := &cl.clock, cl.host
 	if !c.isRunning && c.anchor.micros != 0 {
 		c.offsetMicros = c.anchor.micros + h.minAgeMicros(l, c.anchor.Reading) - h.monotonicUnixMicros(l)
@@ -73,7 +75,7 @@ func (h *Host) minAgeMicros(l *core.Loop, r clocks.Reading) int64 {
 
 // takeOverClock continues the previous leader's clock. It saves the clock at once, because the next leader may
 // never have heard from the previous leader.
-func (cl *changelog) takeOverClock(l *core.Loop) {
+func (cl *ChangelogLog) takeOverClock(l *core.Loop) {
 	cl.clock = deadlineClock{anchor: cl.clock.anchor, version: cl.clock.version}
 	if cl.clock.anchor.micros != 0 && !cl.failed {
 		_ = cl.saveClockIfDue(l) // the next batch retries
@@ -83,16 +85,16 @@ func (cl *changelog) takeOverClock(l *core.Loop) {
 
 // saveClockIfDue writes SlotClock if the changelog may have deadlines, and this leader has not written the slot
 // recently. It returns the lane's errors, except for a full disk, which must not block deletes and settlements.
-func (cl *changelog) saveClockIfDue(l *core.Loop) error {
+func (cl *ChangelogLog) saveClockIfDue(l *core.Loop) error {
 	c, h, s := &cl.clock, cl.host, cl.shard
 	uptime := l.Now().Microseconds()
 	if c.isSaved && (uptime-c.anchor.UptimeMicros < clockSaveInterval.Microseconds() || cl.lane.Log().CompactionPaused()) {
 		return nil
 	}
-	if s.groups == nil && (s.cacheStore == nil || s.cacheStore.Counts().ExpiringKeys == 0) {
+	if !slices.ContainsFunc(cl.stateMachines[:], func(m changelog.StateMachine) bool { return m != nil && m.HasDeadlines() }) {
 		return nil
 	}
-	anchor := clockAnchor{cl.nowMicros(l), clocks.Reading{ProcessID: h.cfg.Clocks.ProcessID(), UptimeMicros: uptime}}
+	anchor := clockAnchor{cl.NowMicros(l), clocks.Reading{ProcessID: h.cfg.Clocks.ProcessID(), UptimeMicros: uptime}}
 	if !h.clockUnreliable.Load() {
 		// The two times differ after a step of the wall clock. The later time cannot overstate the anchor's age.
 		anchor.WallMicros = max(h.appendMicros(l), h.monotonicUnixMicros(l))

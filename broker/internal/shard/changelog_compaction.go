@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -70,7 +71,7 @@ type compaction struct {
 
 // A fullCompaction is a full compaction in progress.
 type fullCompaction struct {
-	changelog *changelog
+	changelog *ChangelogLog
 	term      wal.Term      // the lane's term at the start
 	upTo      record.Offset // the end of the log at the start, and its start afterwards
 	// oldestDeletionMicros is the time of the oldest deletion below upTo, or 0. The changelog takes
@@ -111,7 +112,7 @@ func (c *compaction) restoreOldestDeletion(value []byte) {
 
 // saveOldestDeletion updates SlotOldestDeletion if its value has changed. The slot keeps a restart or
 // leader change from postponing the purge.
-func (cl *changelog) saveOldestDeletion() error {
+func (cl *ChangelogLog) saveOldestDeletion() error {
 	c := &cl.compaction
 	micros := c.oldestDeletionMicros
 	if c.running != nil && !c.running.trimmed {
@@ -123,7 +124,7 @@ func (cl *changelog) saveOldestDeletion() error {
 	return cl.writeOldestDeletion(micros, wal.None, tokenNoWaiter)
 }
 
-func (cl *changelog) writeOldestDeletion(micros int64, mode wal.Mode, token uint64) error {
+func (cl *ChangelogLog) writeOldestDeletion(micros int64, mode wal.Mode, token uint64) error {
 	batch := wal.Batch{
 		Kind: wal.KindSnapshotSlot, Slot: model.SlotOldestDeletion, Shard: cl.id, Base: cl.committedOffset,
 		Records: binary.LittleEndian.AppendUint64(nil, uint64(micros)),
@@ -139,33 +140,27 @@ func (cl *changelog) writeOldestDeletion(micros int64, mode wal.Mode, token uint
 }
 
 // liveBytes estimates the size of the changelog and its checkpoint after a full compaction.
-func (cl *changelog) liveBytes() (logBytes, checkpointBytes int64) {
-	entries := 0
-	if store := cl.shard.cacheStore; store != nil {
-		logBytes = store.Counts().Bytes
-		entries = store.Counts().Counters + store.idempotentWriters.shardLRU.length
-	}
-	if groups := cl.shard.groups; groups != nil {
-		for _, g := range groups.Groups() {
-			_, deadLetterBytes := g.DeadLetterTotals()
-			counts := g.Counts()
-			logBytes += deadLetterBytes
-			entries += 1 + g.InFlight() + counts.Delayed + counts.KeyBlocked
+func (cl *ChangelogLog) liveBytes() (logBytes, checkpointBytes int64) {
+	for _, machine := range cl.stateMachines {
+		if machine != nil {
+			bytes, entries := machine.LiveSize()
+			logBytes += bytes
+			checkpointBytes += int64(entries) * checkpointEntryBytes
 		}
 	}
-	return logBytes, int64(entries) * checkpointEntryBytes
+	return logBytes, checkpointBytes
 }
 
 // measureGarbage estimates the bytes that a full compaction would free and the bytes that it would
 // write.
-func (cl *changelog) measureGarbage() (garbageBytes, costBytes int64) {
+func (cl *ChangelogLog) measureGarbage() (garbageBytes, costBytes int64) {
 	live, checkpointBytes := cl.liveBytes()
 	live += cl.compaction.uncountedBytes
 	return max(cl.lane.Log().ContentsOffCore(cl.id).Bytes-live, 0), live + checkpointBytes
 }
 
 // compactionErr returns the reason why this broker cannot compact the changelog, or nil.
-func (cl *changelog) compactionErr() error {
+func (cl *ChangelogLog) compactionErr() error {
 	switch {
 	case cl.closed || !cl.shard.ServedLocally():
 		return model.ErrNotLeader
@@ -178,19 +173,21 @@ func (cl *changelog) compactionErr() error {
 }
 
 // oldestLiveOffset returns an offset below which the log holds no live value or dead letter.
-func (cl *changelog) oldestLiveOffset() record.Offset {
+func (cl *ChangelogLog) oldestLiveOffset() record.Offset {
 	oldest := cl.committedOffset
-	if store := cl.shard.cacheStore; store != nil {
-		oldest = min(oldest, store.oldestLiveOffset())
-	}
-	if groups := cl.shard.groups; groups != nil {
-		oldest = min(oldest, groups.OldestNeededOffset())
+	for _, machine := range cl.stateMachines {
+		if machine != nil {
+			oldest = min(oldest, machine.OldestLiveOffset())
+		}
 	}
 	return max(oldest, cl.startOffset)
 }
 
+// CopiedUpTo returns the offset below which compaction has committed a copy of all live data.
+func (cl *ChangelogLog) CopiedUpTo() record.Offset { return cl.compaction.copiedUpTo }
+
 // copyIfOversized starts incremental compaction if enough has been written since the last check.
-func (cl *changelog) copyIfOversized() {
+func (cl *ChangelogLog) copyIfOversized() {
 	if cl.compaction.bytesSinceSizeCheck >= compactionCheckIntervalBytes {
 		cl.compaction.bytesSinceSizeCheck = 0
 		cl.compactIncrementally()
@@ -198,7 +195,7 @@ func (cl *changelog) copyIfOversized() {
 }
 
 // compactIncrementally starts a copy step if the log is much larger than its live data.
-func (cl *changelog) compactIncrementally() {
+func (cl *ChangelogLog) compactIncrementally() {
 	if cl.compaction.copying || cl.compaction.running != nil || cl.compactionErr() != nil {
 		return
 	}
@@ -215,7 +212,7 @@ func (cl *changelog) compactIncrementally() {
 
 // startCopyStep reads the first changes of [from, to) off the loop, and then appends copies of the
 // live values and dead letters among them. Once the copies are committed, the log is trimmed.
-func (cl *changelog) startCopyStep(from, to record.Offset, mayUseReserve bool) {
+func (cl *ChangelogLog) startCopyStep(from, to record.Offset, mayUseReserve bool) {
 	h, lane := cl.host, cl.lane.Log()
 	cl.compaction.copying = true
 	// In a cluster, a trim would also destroy the intact values on the other replicas.
@@ -249,7 +246,7 @@ func (cl *changelog) startCopyStep(from, to record.Offset, mayUseReserve bool) {
 }
 
 // copyLiveChanges appends a copy of each value and dead letter in batches that is still live.
-func (cl *changelog) copyLiveChanges(l *core.Loop, batches []wal.Batch, mayUseReserve bool) error {
+func (cl *ChangelogLog) copyLiveChanges(l *core.Loop, batches []wal.Batch, mayUseReserve bool) error {
 	if err := cl.compactionErr(); err != nil {
 		return err
 	}
@@ -267,22 +264,19 @@ func (cl *changelog) copyLiveChanges(l *core.Loop, batches []wal.Batch, mayUseRe
 
 // copyIfLive appends a copy of the change stored at the given offset, if the change holds a live
 // value or dead letter. Other changes need no space, so they can be passed on a full disk.
-func (cl *changelog) copyIfLive(l *core.Loop, at record.Offset, stored []byte, mayUseReserve bool) error {
+func (cl *ChangelogLog) copyIfLive(l *core.Loop, at record.Offset, stored []byte, mayUseReserve bool) error {
 	if len(stored) == 0 || stored[0] < model.SlotFirstPartition {
 		return nil
 	}
-	var change []byte
 	kind := kindOf(stored[0])
-	switch {
-	case kind == changeCache:
-		change = cl.shard.cacheStore.rewriteIfLive(at, stored[1:])
-	case kind == changeGroup && cl.shard.groups != nil:
-		change = cl.shard.groups.rewriteIfLive(at, stored[1:])
+	if cl.stateMachines[kind] == nil {
+		return nil
 	}
+	change := cl.stateMachines[kind].RewriteIfLive(at, stored[1:])
 	if change == nil {
 		return nil
 	}
-	bytes := changeHeaderBytes + len(change)
+	bytes := changelog.HeaderBytes + len(change)
 	outcome, busy := cl.reserve(l, bytes, mayUseReserve)
 	switch {
 	case busy:
@@ -292,7 +286,7 @@ func (cl *changelog) copyIfLive(l *core.Loop, at record.Offset, stored []byte, m
 	case outcome != model.Pending:
 		return fmt.Errorf("reserve %d bytes: %v", bytes, outcome)
 	}
-	cl.appendWithoutSync(l, kind, int(stored[0]-slotOf(kind, 0)), change)
+	cl.AppendWithoutSync(l, kind, int(stored[0]-slotOf(kind, 0)), change)
 	cl.host.cacheCounters.ValuesCompacted.Add(1)
 	if full := cl.compaction.running; full != nil {
 		full.copiedBytes += int64(bytes)
@@ -302,12 +296,12 @@ func (cl *changelog) copyIfLive(l *core.Loop, at record.Offset, stored []byte, m
 
 // finishCopyStep waits for the commit of a step that has copied the live data below upTo, unless
 // the step has failed with err.
-func (cl *changelog) finishCopyStep(l *core.Loop, upTo record.Offset, err error) {
+func (cl *ChangelogLog) finishCopyStep(l *core.Loop, upTo record.Offset, err error) {
 	c := &cl.compaction
 	if err == nil {
 		c.copyingUpTo = upTo
 		// Also wait for uncommitted changes that replaced values in this range. They could be rolled back.
-		cl.waitForCommit(l, cl.nextOffset(), (*copyCommitWaiter)(cl))
+		cl.WaitForCommit(l, cl.NextOffset(), (*copyCommitWaiter)(cl))
 		return
 	}
 	c.copying = false // the next size check retries an incremental compaction
@@ -318,13 +312,13 @@ func (cl *changelog) finishCopyStep(l *core.Loop, upTo record.Offset, err error)
 	}
 }
 
-// A copyCommitWaiter is the commitWaiter with which a changelog waits for the commit of a copy step.
-type copyCommitWaiter changelog
+// A copyCommitWaiter is the changelog.CommitWaiter with which a changelog waits for the commit of a copy step.
+type copyCommitWaiter ChangelogLog
 
-// OnCommitted implements commitWaiter. It trims the log and continues an incremental compaction. A
+// OnCommitted implements changelog.CommitWaiter. It trims the log and continues an incremental compaction. A
 // full compaction continues in advance.
 func (w *copyCommitWaiter) OnCommitted(_ *core.Loop, ok bool) {
-	cl := (*changelog)(w)
+	cl := (*ChangelogLog)(w)
 	cl.compaction.copying = false
 	if !ok {
 		return
@@ -338,7 +332,7 @@ func (w *copyCommitWaiter) OnCommitted(_ *core.Loop, ok bool) {
 
 // startFullCompaction begins a full compaction. The write buffer must be empty, so that the new
 // start of the log is the start of a batch.
-func (cl *changelog) startFullCompaction(l *core.Loop) *fullCompaction {
+func (cl *ChangelogLog) startFullCompaction(l *core.Loop) *fullCompaction {
 	c := &cl.compaction
 	full := &fullCompaction{
 		changelog: cl, term: cl.lane.term, upTo: cl.appendedOffset,
@@ -350,12 +344,12 @@ func (cl *changelog) startFullCompaction(l *core.Loop) *fullCompaction {
 	if cl.compactionErr() == nil {
 		garbage, cost := cl.measureGarbage()
 		full.mayUseReserve = garbage > cost/urgentCostDivisor
-		cl.waitForCommit(l, full.upTo, full) // requests a sync if no other change does
+		cl.WaitForCommit(l, full.upTo, full) // requests a sync if no other change does
 	}
 	return full
 }
 
-// OnCommitted implements commitWaiter. It does nothing, because advance checks the commit offset.
+// OnCommitted implements changelog.CommitWaiter. It does nothing, because advance checks the commit offset.
 func (*fullCompaction) OnCommitted(*core.Loop, bool) {}
 
 // advance performs the next step of the compaction, if the previous step has completed. It returns
@@ -413,7 +407,7 @@ func (f *fullCompaction) writePartitions(l *core.Loop) error {
 }
 
 // onCompactionDurable records the completion of the last write of a full compaction.
-func (cl *changelog) onCompactionDurable(err error) {
+func (cl *ChangelogLog) onCompactionDurable(err error) {
 	if full := cl.compaction.running; full != nil && full.trimmed {
 		full.durable = err == nil
 		full.err = err

@@ -48,19 +48,19 @@ type compactor struct {
 
 	// tracked lists the changelogs that may hold deleted data or garbage. A scan drops the others,
 	// and their next write adds them again.
-	tracked    []*changelog
+	tracked    []*ChangelogLog
 	timer      core.Timer
 	scanFn     func(*core.Loop)
 	nextIndex  int // the next element of tracked that the current scan examines
 	candidates []compactionCandidate
 
-	queue   []*changelog
+	queue   []*ChangelogLog
 	running []*fullCompaction
 }
 
 // A compactionCandidate is a changelog that the current scan may compact to save space.
 type compactionCandidate struct {
-	changelog    *changelog
+	changelog    *ChangelogLog
 	garbageBytes int64
 	diskFull     bool
 }
@@ -148,13 +148,13 @@ func (c *compactor) request(l *core.Loop, r *compactionRequest) {
 }
 
 // hasMuchGarbage reports whether an urgent compaction is worthwhile.
-func (cl *changelog) hasMuchGarbage() bool {
+func (cl *ChangelogLog) hasMuchGarbage() bool {
 	garbage, cost := cl.measureGarbage()
 	return garbage >= minGarbageBytes && garbage > cost/urgentCostDivisor
 }
 
 // track includes cl in the periodic scans.
-func (c *compactor) track(l *core.Loop, cl *changelog) {
+func (c *compactor) track(l *core.Loop, cl *ChangelogLog) {
 	if cl.compaction.trackedPosition > 0 || cl.lane == nil || cl.closed || c.closed {
 		return
 	}
@@ -167,7 +167,7 @@ func (c *compactor) track(l *core.Loop, cl *changelog) {
 
 // untrack removes cl from the periodic scans, if it is included. A running scan may then miss another
 // changelog, which the next scan examines.
-func (c *compactor) untrack(cl *changelog) {
+func (c *compactor) untrack(cl *ChangelogLog) {
 	position := cl.compaction.trackedPosition
 	if position == 0 {
 		return
@@ -208,7 +208,7 @@ func (c *compactor) scan(l *core.Loop) {
 
 // examine queues cl if its purge is due, or else makes it a candidate if much of it is garbage. It
 // reports whether later scans must examine cl again.
-func (c *compactor) examine(l *core.Loop, cl *changelog) (keepTracking bool) {
+func (c *compactor) examine(l *core.Loop, cl *ChangelogLog) (keepTracking bool) {
 	state := &cl.compaction
 	if cl.compactionErr() != nil {
 		return false
@@ -241,7 +241,7 @@ func (c *compactor) examine(l *core.Loop, cl *changelog) (keepTracking bool) {
 
 // purgeDelay returns the age of the oldest deletion at which cl is compacted. It is between 5/8 and
 // 7/8 of HostConfig.PurgeAfter, which spreads out the changelogs and leaves time for the work.
-func (c *compactor) purgeDelay(cl *changelog) time.Duration {
+func (c *compactor) purgeDelay(cl *ChangelogLog) time.Duration {
 	eighth := max(c.host.cfg.PurgeAfter/8, 1)
 	return 5*eighth + time.Duration(model.Mix64(cl.hashSeed)%uint64(2*eighth))
 }
@@ -274,7 +274,7 @@ func (c *compactor) enqueueCandidates() {
 }
 
 // enqueue schedules a full compaction of cl. If one is running, another follows it.
-func (c *compactor) enqueue(cl *changelog) {
+func (c *compactor) enqueue(cl *ChangelogLog) {
 	state := &cl.compaction
 	if state.queued {
 		return

@@ -13,6 +13,7 @@ import (
 	"syscall"
 	"testing"
 
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -44,7 +45,7 @@ type tallyUndo struct {
 
 func newTally() *tally { return &tally{entries: map[byte]tallyEntry{}, lost: map[int]record.Offset{}} }
 
-func tallyPart(key byte) int { return int(key) * 7 % partitionsPerMachine }
+func tallyPart(key byte) int { return int(key) * 7 % changelog.PartitionsPerMachine }
 
 func (f *tally) set(key byte, e tallyEntry) {
 	if e.number == 0 {
@@ -123,10 +124,17 @@ func (f *tally) OldestNeededOffset() record.Offset {
 	return oldest
 }
 
-// useTally makes a tally the key-value state machine of a changelog.
-func useTally(g *changelog) { g.stateMachines[changeCache] = newTally() }
+func (*tally) OldestLiveOffset() record.Offset            { return math.MaxUint64 }
+func (*tally) RewriteIfLive(record.Offset, []byte) []byte { return nil }
+func (*tally) CheckChange([]byte) error                   { return nil }
+func (*tally) HasDeadlines() bool                         { return false }
+func (*tally) Shrink()                                    {}
+func (*tally) LiveSize() (int64, int)                     { return 0, 0 }
 
-// A commitChan is a commitWaiter that sends the result to a channel.
+// useTally makes a tally the key-value state machine of a changelog.
+func useTally(g *ChangelogLog) { g.stateMachines[changelog.KindCache] = newTally() }
+
+// A commitChan is a changelog.CommitWaiter that sends the result to a channel.
 type commitChan chan bool
 
 func (w commitChan) OnCommitted(_ *core.Loop, ok bool) { w <- ok }
@@ -134,13 +142,13 @@ func (w commitChan) OnCommitted(_ *core.Loop, ok bool) { w <- ok }
 // A commitBarrier is a request that completes when all earlier requests are committed.
 type commitBarrier struct {
 	commitChan
-	g *changelog
+	g *ChangelogLog
 }
 
 func (commitBarrier) SpaceNeeded() (int, bool) { return 0, false }
 
 func (w commitBarrier) Serve(l *core.Loop, _ model.Outcome) {
-	w.g.waitForCommit(l, w.g.nextOffset(), w)
+	w.g.WaitForCommit(l, w.g.NextOffset(), w)
 }
 
 // A sharedSource is a random source that the test and the loop can use concurrently.
@@ -165,10 +173,10 @@ type changelogScenario struct {
 	acked atomic.Uint64
 }
 
-func (s *changelogScenario) changelog() *changelog { return s.shard.ensureChangelog() }
+func (s *changelogScenario) changelog() *ChangelogLog { return s.shard.ensureChangelog() }
 
 func (s *changelogScenario) machine() *tally {
-	return s.changelog().stateMachines[changeCache].(*tally)
+	return s.changelog().stateMachines[changelog.KindCache].(*tally)
 }
 
 // A randomWrite is a request that appends random changes and records how far they are committed.
@@ -187,7 +195,7 @@ func (c *randomWrite) OnCommitted(_ *core.Loop, ok bool) {
 	}
 }
 
-func (c *randomWrite) SpaceNeeded() (int, bool) { return 5 * (1000 + changeHeaderBytes), false }
+func (c *randomWrite) SpaceNeeded() (int, bool) { return 5 * (1000 + changelog.HeaderBytes), false }
 
 // Serve appends a few changes and waits for some of them.
 func (c *randomWrite) Serve(l *core.Loop, o model.Outcome) {
@@ -208,21 +216,21 @@ func (c *randomWrite) Serve(l *core.Loop, o model.Outcome) {
 	}
 	switch s.rng.IntN(3) {
 	case 0:
-		c.upTo = g.nextOffset()
+		c.upTo = g.NextOffset()
 	case 1:
-		c.upTo = g.nextOffset() - 1 // wait for an earlier change, out of order
+		c.upTo = g.NextOffset() - 1 // wait for an earlier change, out of order
 	default:
 		return
 	}
-	g.waitForCommit(l, c.upTo, c)
+	g.WaitForCommit(l, c.upTo, c)
 }
 
-func (s *changelogScenario) appendChange(l *core.Loop, g *changelog, change []byte, lazily bool) {
+func (s *changelogScenario) appendChange(l *core.Loop, g *ChangelogLog, change []byte, lazily bool) {
 	var at record.Offset
 	if lazily {
-		at = g.appendWithoutSync(l, changeCache, tallyPart(change[0]), change)
+		at = g.AppendWithoutSync(l, changelog.KindCache, tallyPart(change[0]), change)
 	} else {
-		at = g.append(l, changeCache, tallyPart(change[0]), change)
+		at = g.Append(l, changelog.KindCache, tallyPart(change[0]), change)
 	}
 	for record.Offset(len(s.log)) < at {
 		s.log = append(s.log, nil) // the changelog has inserted a no-op for a waiter
@@ -238,7 +246,7 @@ func (s *changelogScenario) step() {
 		case 0:
 			g.checkpoint.nextWriteAtLaneBytes = 0
 		case 1: // compaction: rewrite the oldest entries
-			if g.reserveForBackgroundWork(l, 40*(9+changeHeaderBytes), true) != model.Pending {
+			if g.ReserveForBackgroundWork(l, 40*(9+changelog.HeaderBytes), true) != model.Pending {
 				return
 			}
 			for key, e := range maps.Clone(s.machine().committedEntries()) {
@@ -250,7 +258,7 @@ func (s *changelogScenario) step() {
 		case 2:
 			g.trim()
 		default:
-			g.submit(l, &randomWrite{s: s})
+			g.Submit(l, &randomWrite{s: s})
 		}
 	})
 }
@@ -320,7 +328,7 @@ func TestChangelogRandomHistories(t *testing.T) {
 				}
 			}
 			done := make(commitChan, 1)
-			s.b.on(s.shard, func(l *core.Loop) { s.changelog().submit(l, commitBarrier{done, s.changelog()}) })
+			s.b.on(s.shard, func(l *core.Loop) { s.changelog().Submit(l, commitBarrier{done, s.changelog()}) })
 			<-done
 			s.check(fmt.Sprintf("seed %d, before", seed))
 			if rng.IntN(2) == 0 && !failed {
@@ -395,13 +403,13 @@ func TestChangelogSurvivesPowerCuts(t *testing.T) {
 
 // put is a request for one change of a given size.
 type put struct {
-	g             *changelog
+	g             *ChangelogLog
 	bytes         int
 	mayUseReserve bool
 	done          func(o model.Outcome)
 }
 
-func (p *put) SpaceNeeded() (int, bool) { return p.bytes + changeHeaderBytes, p.mayUseReserve }
+func (p *put) SpaceNeeded() (int, bool) { return p.bytes + changelog.HeaderBytes, p.mayUseReserve }
 
 func (p *put) Serve(l *core.Loop, o model.Outcome) {
 	if o != model.Pending {
@@ -410,7 +418,7 @@ func (p *put) Serve(l *core.Loop, o model.Outcome) {
 	}
 	change := make([]byte, p.bytes)
 	change[8] = 1
-	p.g.waitForCommit(l, p.g.append(l, changeCache, 0, change)+1, p)
+	p.g.WaitForCommit(l, p.g.Append(l, changelog.KindCache, 0, change)+1, p)
 }
 
 func (p *put) OnCommitted(_ *core.Loop, ok bool) {
@@ -432,7 +440,7 @@ func TestChangelogHoldsRequestsWhileLaneIsBusy(t *testing.T) {
 	refused, all := 0, 0
 	b.on(s, func(l *core.Loop) {
 		for ; refused == 0; all++ {
-			s.ensureChangelog().submit(l, &put{s.ensureChangelog(), 5000, false, func(o model.Outcome) {
+			s.ensureChangelog().Submit(l, &put{s.ensureChangelog(), 5000, false, func(o model.Outcome) {
 				switch o {
 				case model.Appended:
 					served = append(served, all)
@@ -467,7 +475,7 @@ func TestChangelogOnFullDisk(t *testing.T) {
 			if mayUseReserve {
 				bytes = 100
 			}
-			s.ensureChangelog().submit(l, &put{s.ensureChangelog(), bytes, mayUseReserve, func(o model.Outcome) { done <- o }})
+			s.ensureChangelog().Submit(l, &put{s.ensureChangelog(), bytes, mayUseReserve, func(o model.Outcome) { done <- o }})
 		})
 		return <-done
 	}
@@ -508,7 +516,7 @@ func TestSideLogsAreDeleted(t *testing.T) {
 			check(t, "outcome", b.publish(s, payloads("x")).Outcome, model.Appended)
 		}
 		b.on(s, func(l *core.Loop) {
-			s.ensureChangelog().submit(l, &put{s.ensureChangelog(), 9, false, func(o model.Outcome) { done <- o }})
+			s.ensureChangelog().Submit(l, &put{s.ensureChangelog(), 9, false, func(o model.Outcome) { done <- o }})
 		})
 		check(t, "outcome", <-done, model.Appended)
 		return s.stream
@@ -543,9 +551,9 @@ func TestChangelogReportsCorruptChanges(t *testing.T) {
 		done := make(commitChan, 1)
 		b.on(s, func(l *core.Loop) {
 			g := s.ensureChangelog()
-			check(t, "admitted", g.reserveForBackgroundWork(l, 100, false), model.Pending)
-			at := g.append(l, changeCache, tallyPart(key), append([]byte{key, 0, 0, 0, 0, 0, 0, 0, 1}, fmt.Sprint("change of ", key)...))
-			g.waitForCommit(l, at+1, done)
+			check(t, "admitted", g.ReserveForBackgroundWork(l, 100, false), model.Pending)
+			at := g.Append(l, changelog.KindCache, tallyPart(key), append([]byte{key, 0, 0, 0, 0, 0, 0, 0, 1}, fmt.Sprint("change of ", key)...))
+			g.WaitForCommit(l, at+1, done)
 		})
 		check(t, "committed", <-done, true)
 	}
@@ -565,9 +573,9 @@ func TestChangelogReportsCorruptChanges(t *testing.T) {
 	b = openBroker(t, options{}, d)
 	s = b.stream(model.StreamConfig{Name: "s"}).Shards()[0]
 	b.on(s, func(*core.Loop) {
-		f := s.ensureChangelog().stateMachines[changeCache].(*tally)
+		f := s.ensureChangelog().stateMachines[changelog.KindCache].(*tally)
 		check(t, "keys", len(f.entries), 3)
-		check(t, "parts that lack changes", len(f.lost), partitionsPerMachine)
+		check(t, "parts that lack changes", len(f.lost), changelog.PartitionsPerMachine)
 		check(t, "lost below", f.lost[tallyPart(1)], 3)
 		check(t, "number of the key behind the hole", f.entries[4].number, 1)
 	})
@@ -593,8 +601,8 @@ func TestSideLogStartsInShardGeneration(t *testing.T) {
 		s = b.stream(model.StreamConfig{Name: "s"}).Shards()[0]
 		done := make(chan model.Outcome, 1)
 		b.on(s, func(l *core.Loop) {
-			check(t, "next", s.ensureChangelog().nextOffset(), 3*record.OffsetsPerGeneration+record.Offset(run))
-			s.ensureChangelog().submit(l, &put{s.ensureChangelog(), 9, false, func(o model.Outcome) { done <- o }})
+			check(t, "next", s.ensureChangelog().NextOffset(), 3*record.OffsetsPerGeneration+record.Offset(run))
+			s.ensureChangelog().Submit(l, &put{s.ensureChangelog(), 9, false, func(o model.Outcome) { done <- o }})
 		})
 		check(t, "outcome", <-done, model.Appended)
 	}

@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"felix/broker/internal/cache"
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -96,7 +97,7 @@ func (s *Shard) checkIdempotentCommit(l *core.Loop, a *Append) (proceed, done bo
 	case !a.Commit.offsetMismatch(s.appended):
 		return true, false
 	default:
-		o, busy := cl.reserve(l, changeHeaderBytes+writeResultBytes, false)
+		o, busy := cl.reserve(l, changelog.HeaderBytes+writeResultBytes, false)
 		if busy {
 			return false, false
 		}
@@ -112,11 +113,11 @@ func (s *Shard) checkIdempotentCommit(l *core.Loop, a *Append) (proceed, done bo
 		a.deferredOutcome = model.Duplicate
 	}
 	a.waitingShard = s
-	cl.waitForCommit(l, w.offset+1, a)
+	cl.WaitForCommit(l, w.offset+1, a)
 	return false, true
 }
 
-// OnCommitted implements commitWaiter. It completes an idempotent commit that was a duplicate or
+// OnCommitted implements changelog.CommitWaiter. It completes an idempotent commit that was a duplicate or
 // failed its condition.
 func (a *Append) OnCommitted(l *core.Loop, ok bool) {
 	if !ok {
@@ -153,12 +154,12 @@ func (s *Shard) appendCommit(l *core.Loop, a *Append, b *wal.Batch) error {
 			change.Op, change.Value = cache.Delete, nil
 		}
 		s.host.changeBuf = change.Append(s.host.changeBuf[:0])
-		cl.bufferChange(slotOf(changeCache, s.cacheStore.PartitionOf(&change)), s.host.changeBuf)
+		cl.bufferChange(slotOf(changelog.KindCache, s.cacheStore.PartitionOf(&change)), s.host.changeBuf)
 	}
 	if a.Idempotent {
 		w := writeResult{digest: a.digest(), flags: writeApplied, value: uint64(b.Base)}
 		s.host.changeBuf = appendWriteResult(s.host.changeBuf[:0], a.ProducerID, a.Sequence, &w)
-		cl.bufferChange(slotOf(changeIdempotentWrite, 0), s.host.changeBuf)
+		cl.bufferChange(slotOf(changelog.KindIdempotentWrite, 0), s.host.changeBuf)
 	}
 	if cap(s.host.changeBuf) > maxScratchBytes {
 		s.host.changeBuf = nil

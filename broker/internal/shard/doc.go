@@ -106,7 +106,7 @@
 //	              compaction continue in the rest of the segment
 //	disk failure  the state is rolled back to the last commit and stays readable; waiting writes
 //	              fail with OutcomeUnknown
-//	corruption    stateMachine.MarkPartitionStale reports the partitions that lost changes after their checkpoint
+//	corruption    changelog.StateMachine.MarkPartitionStale reports the partitions that lost changes after their checkpoint
 //	deletion      the changelog is deleted with its shard
 //
 // Cache entries and the state written by commits are held in a cache.Store. A commit is a pair of

@@ -206,7 +206,7 @@ func (s *Shard) restoreFrom(r restorer) {
 			s.loadGrowthMarks(state, r)
 			continue
 		}
-		var cl *changelog
+		var cl *ChangelogLog
 		r.applyChange(func() { cl = s.ensureChangelog() })
 		if cl != nil {
 			cl.restore(state, r)

@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/clocks"
 	"felix/broker/internal/model"
 	"felix/core"
@@ -74,7 +75,7 @@ func TestEnumNumbersAreStable(t *testing.T) {
 	checkNumbered(t, model.KindStream, model.KindQueue, model.KindCache)
 	checkNumbered(t, model.ConsistencyLeader, model.ConsistencyQuorum)
 	checkNumbered(t, model.AtLeastOnce, model.AtMostOnce)
-	checkNumbered(t, changeGroup, changeCache, changeIdempotentWrite)
+	checkNumbered(t, changelog.KindGroup, changelog.KindCache, changelog.KindIdempotentWrite)
 	checkNumbered[uint8](t, frameConsensus, frameForward, frameResponses, NumLaneFrameKinds)
 
 	methods := []string{rpcEndOffset, rpcRead, rpcOffsetForTime, rpcTrim, rpcDeadLetter, rpcGroup, rpcInspect,
@@ -186,7 +187,7 @@ func TestProducerSnapshotFormat(t *testing.T) {
 // The payloads of cache and group changes are defined by their own packages, so a tally stands in.
 func TestChangelogFormat(t *testing.T) {
 	d := onSimulatedDisk()
-	d.newMachines = func(cl *changelog) {
+	d.newMachines = func(cl *ChangelogLog) {
 		newStateMachines(cl)
 		useTally(cl)
 	}
@@ -208,13 +209,13 @@ func TestChangelogFormat(t *testing.T) {
 	committed := make(commitChan, 1)
 	b.on(s, func(l *core.Loop) {
 		cl := s.ensureChangelog()
-		check(t, "reservation", cl.reserveForBackgroundWork(l, 1000, false), model.Pending)
-		cl.append(l, changeCache, tallyPart(key), []byte{key, 0, 0, 0, 0, 0, 0, 0, 42})
+		check(t, "reservation", cl.ReserveForBackgroundWork(l, 1000, false), model.Pending)
+		cl.Append(l, changelog.KindCache, tallyPart(key), []byte{key, 0, 0, 0, 0, 0, 0, 0, 42})
 		cl.bufferChange(model.SlotNoOp, nil)
 		for writer, result := range results {
 			s.cacheStore.idempotentWriters.appendResult(l, cl, uint64(writer+1), 6, result)
 		}
-		cl.waitForCommit(l, cl.nextOffset(), committed)
+		cl.WaitForCommit(l, cl.NextOffset(), committed)
 	})
 	check(t, "commit", <-committed, true)
 
@@ -233,7 +234,7 @@ func TestChangelogFormat(t *testing.T) {
 		b := openBroker(t, options{}, d)
 		s := b.stream(config).Shards()[0]
 		b.on(s, func(*core.Loop) {
-			check(t, "number", s.changelog.stateMachines[changeCache].(*tally).entries[key].number, 42)
+			check(t, "number", s.changelog.stateMachines[changelog.KindCache].(*tally).entries[key].number, 42)
 			for writer, want := range results {
 				got, _, outcome := s.cacheStore.idempotentWriters.checkSequence(uint64(writer+1), 6, want.digest)
 				got.offset = 0

@@ -76,18 +76,18 @@ func (u *groupSetup) Run(l *core.Loop) {
 	case !s.ServedLocally():
 		u.Serve(l, model.NotLeader)
 	default:
-		s.ensureChangelog().submit(l, u)
+		s.ensureChangelog().Submit(l, u)
 	}
 }
 
-// SpaceNeeded implements changelogRequest.
+// SpaceNeeded implements changelog.Request.
 func (u *groupSetup) SpaceNeeded() (bytes int, mayUseReserve bool) {
 	seekBytes, seekMayUseReserve := (*groupCall)(&u.seek).SpaceNeeded()
 	bytes, mayUseReserve = (*groupCall)(&u.configure).SpaceNeeded()
 	return seekBytes + bytes, seekMayUseReserve && mayUseReserve
 }
 
-// Serve implements changelogRequest.
+// Serve implements changelog.Request.
 func (u *groupSetup) Serve(l *core.Loop, o model.Outcome) {
 	(*groupCall)(&u.seek).Serve(l, o)
 	if u.seek.Outcome != model.Succeeded {

@@ -105,14 +105,14 @@ type Host struct {
 	producers     map[*quota.Tenant]*tenantProducers // tenants that have idempotent producers on this core
 	producerBytes int64                              // the sum of tenantProducers.bytes
 
-	usedChangelogs   []*changelog // changelogs to shrink when shrinkTimer fires
+	usedChangelogs   []*ChangelogLog // changelogs to shrink when shrinkTimer fires
 	shrinkTimer      core.Timer
 	shrinkFn         func(*core.Loop)
 	changelogBuffers bufferPool
 
-	dirtyChangelogs          []*changelog     // changelogs with work to do at the end of the pass
-	spareChangelogs          []*changelog     // the previous dirtyChangelogs, kept for reuse
-	newStateMachines         func(*changelog) // replaced in tests
+	dirtyChangelogs          []*ChangelogLog     // changelogs with work to do at the end of the pass
+	spareChangelogs          []*ChangelogLog     // the previous dirtyChangelogs, kept for reuse
+	newStateMachines         func(*ChangelogLog) // replaced in tests
 	compactor                compactor
 	handoverRequests         int        // requests in flight; see maxHandoverRequests
 	groupPlan                queue.Plan // reused by the admissions of all groups

@@ -6,6 +6,7 @@ import (
 	"math"
 	"slices"
 
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal/record"
@@ -43,7 +44,7 @@ type idempotentWriteTable struct {
 	committedOffset record.Offset
 }
 
-var _ stateMachine = (*idempotentWriteTable)(nil)
+var _ changelog.StateMachine = (*idempotentWriteTable)(nil)
 
 // checkSequence returns Appended if sequence is the writer's next sequence number. For a retry of
 // the last write it returns Duplicate and the saved result. Any other outcome is a rejection.
@@ -79,12 +80,12 @@ func appendWriteResult(dst []byte, id, sequence uint64, w *writeResult) []byte {
 
 // appendResult appends w to the changelog and returns its offset. The response must wait until that
 // offset is committed.
-func (ws *idempotentWriteTable) appendResult(l *core.Loop, cl *changelog, id, sequence uint64, w writeResult) record.Offset {
+func (ws *idempotentWriteTable) appendResult(l *core.Loop, cl *ChangelogLog, id, sequence uint64, w writeResult) record.Offset {
 	var b [writeResultBytes]byte
-	return cl.append(l, changeIdempotentWrite, 0, appendWriteResult(b[:0], id, sequence, &w))
+	return cl.Append(l, changelog.KindIdempotentWrite, 0, appendWriteResult(b[:0], id, sequence, &w))
 }
 
-// Apply implements stateMachine.
+// Apply implements changelog.StateMachine.
 func (ws *idempotentWriteTable) Apply(at record.Offset, b []byte) (deletesData bool) {
 	if len(b) != writeResultBytes {
 		ws.MarkPartitionStale(0, at)
@@ -97,10 +98,10 @@ func (ws *idempotentWriteTable) Apply(at record.Offset, b []byte) (deletesData b
 	return false
 }
 
-// Commit implements stateMachine.
+// Commit implements changelog.StateMachine.
 func (ws *idempotentWriteTable) Commit(upTo record.Offset) { ws.committedOffset = upTo }
 
-// Rollback implements stateMachine. It need not restore a writer's previous result, because the
+// Rollback implements changelog.StateMachine. It need not restore a writer's previous result, because the
 // writer had received that response before it sent the write that is undone.
 func (ws *idempotentWriteTable) Rollback(from record.Offset) {
 	for p := ws.shardLRU.newest; p != nil && p.lastWrite.offset >= from; {
@@ -115,7 +116,7 @@ func (ws *idempotentWriteTable) Rollback(from record.Offset) {
 	}
 }
 
-// AppendPartition implements stateMachine. An uncommitted write is saved as if it had been rolled back.
+// AppendPartition implements changelog.StateMachine. An uncommitted write is saved as if it had been rolled back.
 func (ws *idempotentWriteTable) AppendPartition(dst []byte, _ int) []byte {
 	for p := ws.shardLRU.oldest; p != nil; p = p.lruLinks[shardLRULink].newer {
 		sequence, w := p.nextSequence-1, p.lastWrite
@@ -130,7 +131,7 @@ func (ws *idempotentWriteTable) AppendPartition(dst []byte, _ int) []byte {
 	return dst
 }
 
-// RestorePartition implements stateMachine.
+// RestorePartition implements changelog.StateMachine.
 func (ws *idempotentWriteTable) RestorePartition(_ int, b []byte) error {
 	if len(b)%writeResultBytes != 0 {
 		return errors.New("restore idempotent writers: malformed snapshot")
@@ -141,12 +142,23 @@ func (ws *idempotentWriteTable) RestorePartition(_ int, b []byte) error {
 	return nil
 }
 
-// MarkPartitionStale implements stateMachine. It drops all writers, which then get UnknownProducer and restart
+// MarkPartitionStale implements changelog.StateMachine. It drops all writers, which then get UnknownProducer and restart
 // their sequences.
 func (ws *idempotentWriteTable) MarkPartitionStale(int, record.Offset) { ws.reset() }
 
-// OldestNeededOffset implements stateMachine. The table never reads from the log.
-func (ws *idempotentWriteTable) OldestNeededOffset() record.Offset { return math.MaxUint64 }
+// LiveSize implements changelog.StateMachine.
+func (ws *idempotentWriteTable) LiveSize() (logBytes int64, entries int) {
+	return 0, ws.shardLRU.length
+}
+
+// The table never reads from the log, and has neither deadlines nor spare capacity.
+
+func (*idempotentWriteTable) OldestNeededOffset() record.Offset          { return math.MaxUint64 }
+func (*idempotentWriteTable) OldestLiveOffset() record.Offset            { return math.MaxUint64 }
+func (*idempotentWriteTable) RewriteIfLive(record.Offset, []byte) []byte { return nil }
+func (*idempotentWriteTable) CheckChange([]byte) error                   { return nil }
+func (*idempotentWriteTable) HasDeadlines() bool                         { return false }
+func (*idempotentWriteTable) Shrink()                                    {}
 
 // digestOf adds the fields of a request to a running checksum. sum is the checksum so far, or 0 at
 // the start.

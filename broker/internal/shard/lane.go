@@ -39,16 +39,16 @@ type Lane struct {
 	spareBlockedShards   []*Shard // the previous blockedShards, kept for reuse
 	pendingDeletes       []*Shard // shards whose deletion has not been written yet
 	pendingDescriptions  []pendingDescription
-	staleSnapshots       []*snapshotter          // snapshotters whose state is newer than their last snapshot
-	changelogs           map[*changelog]struct{} // all changelogs stored in the lane
-	completedChangelogs  []*changelog            // changelogs with completions in the current Drain
-	shardsWithUnknownEnd []uint64                // shards that reject appends because corruption hides their end
-	logID                uint64                  // random, and constant for the lifetime of the log
-	term                 wal.Term                // the term in which the lane was opened or last became leader
-	batch                wal.Batch               // reused for record batches and snapshot slots
-	changelogBatch       wal.Batch               // reused by changelog.buildBatch
-	extensionsBuf        []byte                  // reused by encodeExtensions
-	appendedBytes        uint64                  // bytes appended since the process started; paces snapshots
+	staleSnapshots       []*snapshotter             // snapshotters whose state is newer than their last snapshot
+	changelogs           map[*ChangelogLog]struct{} // all changelogs stored in the lane
+	completedChangelogs  []*ChangelogLog            // changelogs with completions in the current Drain
+	shardsWithUnknownEnd []uint64                   // shards that reject appends because corruption hides their end
+	logID                uint64                     // random, and constant for the lifetime of the log
+	term                 wal.Term                   // the term in which the lane was opened or last became leader
+	batch                wal.Batch                  // reused for record batches and snapshot slots
+	changelogBatch       wal.Batch                  // reused by changelog.buildBatch
+	extensionsBuf        []byte                     // reused by encodeExtensions
+	appendedBytes        uint64                     // bytes appended since the process started; paces snapshots
 	closed               bool
 }
 
@@ -84,7 +84,7 @@ func (h *Host) AddLane(id uint64, lane *wal.Lane, recovered *wal.Recovered) {
 }
 
 func (h *Host) newLane(id, seed uint64, log *wal.Lane) *Lane {
-	ln := &Lane{id: id, host: h, changelogs: make(map[*changelog]struct{}), logID: seed}
+	ln := &Lane{id: id, host: h, changelogs: make(map[*ChangelogLog]struct{}), logID: seed}
 	ln.currentLog.Store(log)
 	ln.shards = make(map[uint64]*Shard)
 	ln.route.Store(new(Route))

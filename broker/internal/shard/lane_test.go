@@ -22,7 +22,7 @@ type durable struct {
 	lanes       int // per core; 0 means 1
 	wal         wal.Options
 	streams     *fakeCatalog
-	newMachines func(*changelog)
+	newMachines func(*ChangelogLog)
 }
 
 // onSimulatedDisk returns a configuration whose lanes are in memory, so that crashImage can copy them.

@@ -190,7 +190,7 @@ func (s *Shard) startServing(l *core.Loop) {
 }
 
 // resumeAsLeader makes the changelog continue from the checkpoint that the previous leader wrote.
-func (cl *changelog) resumeAsLeader(l *core.Loop) {
+func (cl *ChangelogLog) resumeAsLeader(l *core.Loop) {
 	t, _ := cl.lane.Log().ShardSnapshotOffCore(cl.id)
 	var saved [256]record.Offset
 	for _, r := range t.Slots {
@@ -293,7 +293,7 @@ func (s *Shard) resetWatermarks(end record.Offset) {
 
 // discardUncommitted rolls back the uncommitted changes after a loss of leadership, and fails the
 // pending requests.
-func (cl *changelog) discardUncommitted(l *core.Loop) {
+func (cl *ChangelogLog) discardUncommitted(l *core.Loop) {
 	// Raft has committed these changes, although they requested no sync
 	if cl.completedOffset > cl.committedOffset {
 		cl.commit(l, cl.completedOffset)

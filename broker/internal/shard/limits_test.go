@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal/record"
@@ -143,7 +144,7 @@ func TestDeadLetterRequestsDoNotKeepTheirRecords(t *testing.T) {
 	r.deadRecord = &DeadRecord{Payload: make([]byte, 1<<20)}
 	b.on(s, func(l *core.Loop) {
 		side := s.ensureChangelog()
-		side.blockedRequests = make([]changelogRequest, maxBlockedDeadLetterBytes>>20+1)
+		side.blockedRequests = make([]changelog.Request, maxBlockedDeadLetterBytes>>20+1)
 		s.groups.submitDeadLetter(l, r)
 		side.blockedRequests = nil
 	})

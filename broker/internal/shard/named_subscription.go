@@ -59,8 +59,8 @@ func (gs *consumerGroups) serveSubscription(l *core.Loop, r *GroupRequest) {
 	default:
 		r.Outcome = gs.createPosition(l, r)
 	}
-	changelog := gs.shard.ensureChangelog()
-	changelog.waitForCommit(l, changelog.nextOffset(), (*groupCall)(r))
+	cl := gs.shard.ensureChangelog()
+	cl.WaitForCommit(l, cl.NextOffset(), (*groupCall)(r))
 }
 
 // needsInheritedOwner reports whether r must look up the subscription's owner in shard 0 before it creates a position.

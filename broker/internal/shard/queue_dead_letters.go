@@ -48,7 +48,7 @@ func (s *Shard) DeadLetterOffCore(ctx context.Context, letter DeadLetter) (*Dead
 // readChangeOffCore reads the change at an offset of the changelog. It blocks on the disk.
 func (s *Shard) readChangeOffCore(at record.Offset) ([]byte, error) {
 	// Use a temporary changelog, because only the loop may access s.changelog.
-	side := changelog{shard: s, host: s.host, lane: s.log.lane, id: s.log.id | model.ChangelogIDBit}
+	side := ChangelogLog{shard: s, host: s.host, lane: s.log.lane, id: s.log.id | model.ChangelogIDBit}
 	return side.ReadOffCore(at)
 }
 
@@ -187,11 +187,11 @@ func (gs *consumerGroups) submitDeadLetter(l *core.Loop, r *GroupRequest) {
 		return
 	}
 	side := gs.shard.ensureChangelog()
-	if r.deadRecord != nil && len(side.blockedRequests)*len(r.deadRecord.Payload) > maxBlockedDeadLetterBytes {
+	if r.deadRecord != nil && side.BlockedRequests()*len(r.deadRecord.Payload) > maxBlockedDeadLetterBytes {
 		r.finish(l, model.Overloaded)
 		return
 	}
-	side.submit(l, (*groupCall)(r))
+	side.Submit(l, (*groupCall)(r))
 }
 
 // deadLetterChange returns the change that dead-letters the record of r. If the record is lost, the
@@ -301,15 +301,15 @@ func copyWasMoved(g *queue.Group, o, copyOffset record.Offset) bool {
 	return claim.ChangelogCopyOffset != 0 && claim.ChangelogCopyOffset != copyOffset
 }
 
-// OldestNeededOffset implements stateMachine. Compaction skips a corrupt copy, which must not keep
+// OldestNeededOffset implements changelog.StateMachine. Compaction skips a corrupt copy, which must not keep
 // the changelog from being trimmed.
 func (gs *consumerGroups) OldestNeededOffset() record.Offset {
-	return max(gs.State.OldestNeededOffset(), gs.shard.changelog.compaction.copiedUpTo)
+	return max(gs.State.OldestNeededOffset(), gs.shard.changelog.CopiedUpTo())
 }
 
-// rewriteIfLive returns a change that writes a dead letter again, or nil if the change stored at the
+// RewriteIfLive returns a change that writes a dead letter again, or nil if the change stored at the
 // given offset is not a dead letter that a group still refers to.
-func (gs *consumerGroups) rewriteIfLive(at record.Offset, stored []byte) []byte {
+func (gs *consumerGroups) RewriteIfLive(at record.Offset, stored []byte) []byte {
 	name, dead, err := queue.ParseDeadRecord(stored)
 	if err != nil {
 		return nil // another kind of change
@@ -325,3 +325,23 @@ func (gs *consumerGroups) rewriteIfLive(at record.Offset, stored []byte) []byte 
 	}
 	return g.AppendRelocateDeadLetter(nil, dead)
 }
+
+// OldestLiveOffset implements changelog.StateMachine.
+func (gs *consumerGroups) OldestLiveOffset() record.Offset { return gs.OldestNeededOffset() }
+
+// LiveSize implements changelog.StateMachine.
+func (gs *consumerGroups) LiveSize() (logBytes int64, entries int) {
+	for _, g := range gs.Groups() {
+		_, deadLetterBytes := g.DeadLetterTotals()
+		counts := g.Counts()
+		logBytes += deadLetterBytes
+		entries += 1 + g.InFlight() + counts.Delayed + counts.KeyBlocked
+	}
+	return logBytes, entries
+}
+
+// CheckChange implements changelog.StateMachine.
+func (gs *consumerGroups) CheckChange(change []byte) error { return queue.CheckChange(change) }
+
+// HasDeadlines implements changelog.StateMachine.
+func (gs *consumerGroups) HasDeadlines() bool { return true }

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/core"
@@ -53,13 +54,13 @@ func TestUnknownGroupDataIsReportedAndKept(t *testing.T) {
 	}
 	for name, write := range map[string]func(*core.Loop, *Shard){
 		"operation": func(l *core.Loop, s *Shard) {
-			s.ensureChangelog().bufferChange(slotOf(changeGroup, queue.PartitionOf("g")), []byte{200, 1, 'g'})
+			s.ensureChangelog().bufferChange(slotOf(changelog.KindGroup, queue.PartitionOf("g")), []byte{200, 1, 'g'})
 		},
 		"mode in the log": func(l *core.Loop, s *Shard) {
-			s.ensureChangelog().bufferChange(slotOf(changeGroup, queue.PartitionOf("g")), unknownMode(s))
+			s.ensureChangelog().bufferChange(slotOf(changelog.KindGroup, queue.PartitionOf("g")), unknownMode(s))
 		},
 		"mode in a checkpoint": func(l *core.Loop, s *Shard) {
-			s.ensureChangelog().append(l, changeGroup, queue.PartitionOf("g"), unknownMode(s))
+			s.ensureChangelog().Append(l, changelog.KindGroup, queue.PartitionOf("g"), unknownMode(s))
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -72,7 +73,7 @@ func TestUnknownGroupDataIsReportedAndKept(t *testing.T) {
 				if name != "mode in a checkpoint" {
 					side.checkpoint.nextWriteAtLaneBytes = 1 << 62
 				}
-				side.reserveForBackgroundWork(l, 1000, true)
+				side.ReserveForBackgroundWork(l, 1000, true)
 				write(l, s)
 			})
 			b.info(s) // waits for the commit

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/core"
@@ -42,7 +43,7 @@ const (
 type consumerGroups struct {
 	*queue.State
 	shard     *Shard
-	changelog *changelog
+	changelog *ChangelogLog
 
 	waitingPolls          map[string][]*GroupRequest // by group, oldest first
 	lastReclaimConnection map[groupMember]uint64     // the connection on which each member last reclaimed its leases
@@ -127,7 +128,7 @@ func attachGroups(s *Shard) Attachment {
 		return nil
 	}
 	s.groups = newConsumerGroups(s)
-	s.changelog.stateMachines[changeGroup] = s.groups
+	s.changelog.stateMachines[changelog.KindGroup] = s.groups
 	return s.groups
 }
 
@@ -153,7 +154,7 @@ func (gs *consumerGroups) Usage() Usage {
 	}
 }
 
-// MarkPartitionStale implements stateMachine. It does nothing, because the only effect of lost deliveries and
+// MarkPartitionStale implements changelog.StateMachine. It does nothing, because the only effect of lost deliveries and
 // acks is that records are delivered again.
 func (gs *consumerGroups) MarkPartitionStale(int, record.Offset) {}
 
@@ -183,7 +184,7 @@ func (s *Shard) SubmitGroup(l *core.Loop, r *GroupRequest) {
 			}
 		}
 	}
-	side.submit(l, (*groupCall)(r))
+	side.Submit(l, (*groupCall)(r))
 }
 
 // finish completes r with o. If this node is not the leader and r.ForwardToLeader is set, it
@@ -227,7 +228,7 @@ func (r *GroupRequest) hasOnlyStartSettlements() bool {
 // the exported API.
 type groupCall GroupRequest
 
-// SpaceNeeded implements changelogRequest.
+// SpaceNeeded implements changelog.Request.
 func (c *groupCall) SpaceNeeded() (bytes int, mayUseReserve bool) {
 	bytes = groupChangeBytes + len(c.Group)
 	if record.IsSubscription(c.Group) {
@@ -266,7 +267,7 @@ func (c *groupCall) SpaceNeeded() (bytes int, mayUseReserve bool) {
 	return bytes, true
 }
 
-// OnCommitted implements commitWaiter.
+// OnCommitted implements changelog.CommitWaiter.
 func (c *groupCall) OnCommitted(l *core.Loop, ok bool) {
 	o := c.Outcome
 	switch {
@@ -280,7 +281,7 @@ func (c *groupCall) OnCommitted(l *core.Loop, ok bool) {
 	(*GroupRequest)(c).finish(l, o)
 }
 
-// Serve implements changelogRequest.
+// Serve implements changelog.Request.
 func (c *groupCall) Serve(l *core.Loop, o model.Outcome) {
 	r := (*GroupRequest)(c)
 	if o != model.Pending {
@@ -300,7 +301,7 @@ func (c *groupCall) Serve(l *core.Loop, o model.Outcome) {
 		r.Outcome = model.GroupNotFound
 		// The group's deletion may not be committed yet.
 		side := r.shard.ensureChangelog()
-		side.waitForCommit(l, side.nextOffset(), c)
+		side.WaitForCommit(l, side.NextOffset(), c)
 		return
 	}
 	if r.Op == GroupWatch {
@@ -342,7 +343,7 @@ func (c *groupCall) Serve(l *core.Loop, o model.Outcome) {
 		c.OnCommitted(l, true)
 		return
 	}
-	upTo := side.nextOffset()
+	upTo := side.NextOffset()
 	if change != nil {
 		upTo = gs.appendChange(l, g, change) + 1
 	}
@@ -350,7 +351,7 @@ func (c *groupCall) Serve(l *core.Loop, o model.Outcome) {
 		gs.notifyLoss(l, g) // The record may have been unreadable.
 	}
 	group := r.Group // r may complete during the next call
-	side.waitForCommit(l, upTo, c)
+	side.WaitForCommit(l, upTo, c)
 	if change != nil {
 		gs.servePolls(l, group)
 	}
@@ -363,7 +364,7 @@ func (gs *consumerGroups) isActive() bool {
 }
 
 // nowMicros returns the current time on the clock of lease deadlines.
-func (gs *consumerGroups) nowMicros(l *core.Loop) int64 { return gs.changelog.nowMicros(l) }
+func (gs *consumerGroups) nowMicros(l *core.Loop) int64 { return gs.changelog.NowMicros(l) }
 
 // appendChange appends a change of g to the changelog, applies it, and returns its offset. It keeps
 // the memory of change for reuse.
@@ -373,7 +374,7 @@ func (gs *consumerGroups) appendChange(l *core.Loop, g *queue.Group, change []by
 		gs.shard.host.groupChangeBuf = change
 	}
 	groups := len(gs.Groups())
-	at := gs.shard.ensureChangelog().append(l, changeGroup, g.Partition, change)
+	at := gs.shard.ensureChangelog().Append(l, changelog.KindGroup, g.Partition, change)
 	if len(gs.Groups()) != groups {
 		gs.shard.UpdateUsage() // the next new group may be on another shard
 	}
@@ -463,7 +464,7 @@ func (gs *consumerGroups) execute(l *core.Loop, g *queue.Group, r *GroupRequest)
 		r.Position, r.Applied = to, true
 		gs.restartHandover(l, g)
 		gs.dropAllDeferred(l, g)
-		r.RevokedBelowSequence = uint64(s.ensureChangelog().nextOffset())
+		r.RevokedBelowSequence = uint64(s.ensureChangelog().NextOffset())
 		return g.AppendSeek(buf, to)
 	case GroupDescribe:
 		r.Info = gs.info(g)

@@ -162,9 +162,9 @@ func (gs *consumerGroups) measureBytes() int64 {
 	return gs.MemoryBytes() + volatile + int64(gs.peakMapEntries+len(gs.Groups()))*groupMapEntryBytes
 }
 
-// shrink frees unused capacity and the entries of groups that do not exist.
-func (gs *consumerGroups) shrink() {
-	gs.Shrink()
+// Shrink frees unused capacity and the entries of groups that do not exist.
+func (gs *consumerGroups) Shrink() {
+	gs.State.Shrink()
 	gs.dropIdleScans()
 	isUnused := func(name string) bool { return gs.Group(name) == nil && gs.waitingPolls[name] == nil }
 	maps.DeleteFunc(gs.soloDeliveryMembers, func(name string, _ uint32) bool { return isUnused(name) })

@@ -37,7 +37,7 @@ func (gs *consumerGroups) skipTrimmedOf(l *core.Loop, g *queue.Group) (isComplet
 		return !trim.HasKeptLeases
 	}
 	bytes := trim.Changes()*(groupChangeBytes+len(g.Name)) + gs.dropBytes(g.Name)
-	if gs.shard.ensureChangelog().reserveForBackgroundWork(l, bytes, true) != model.Pending {
+	if gs.shard.ensureChangelog().ReserveForBackgroundWork(l, bytes, true) != model.Pending {
 		gs.scheduleExpiry(l, gs.nowMicros(l)+groupRetryInterval.Microseconds())
 		return false
 	}

@@ -58,7 +58,7 @@ func (scan *groupScan) next(l *core.Loop, g *queue.Group) []queue.ScannedRecord 
 		if !scan.isPending {
 			scan.isPending = true
 			cl := gs.shard.ensureChangelog()
-			cl.waitForCommit(l, cl.nextOffset(), scan)
+			cl.WaitForCommit(l, cl.NextOffset(), scan)
 		}
 		return nil
 	}
@@ -205,7 +205,7 @@ func (scan *groupScan) onReadError(l *core.Loop, from record.Offset, err error) 
 	l.Arm(&scan.timer, quotaRetryInterval, scan.resume)
 }
 
-// OnCommitted implements commitWaiter.
+// OnCommitted implements changelog.CommitWaiter.
 func (scan *groupScan) OnCommitted(l *core.Loop, _ bool) { scan.resumeInNextPass(l) }
 
 func (scan *groupScan) resumeInNextPass(l *core.Loop) {

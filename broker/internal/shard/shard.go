@@ -30,7 +30,7 @@ type Shard struct {
 	growth         *growthState    // nil unless the stream has grown
 	blockedAppends appendQueue     // appends blocked by backpressure
 	log            *shardLog       // nil for an in-memory shard
-	changelog      *changelog      // nil until ensureChangelog creates it
+	changelog      *ChangelogLog   // nil until ensureChangelog creates it
 	groups         *consumerGroups // state machine of changelog; only for a durable stream
 
 	cacheStore      *cacheStore  // key-value state machine of changelog

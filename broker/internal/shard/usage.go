@@ -135,7 +135,7 @@ func (s *Shard) chargeMemory(kind flow.MemoryKind, deltaBytes int64) {
 
 // admitsWriteResult reports whether the changelog may save the result of an idempotent write. Such a
 // write needs memory even if it changes no key, but only if it is the changelog's first change.
-func (cl *changelog) admitsWriteResult() bool {
+func (cl *ChangelogLog) admitsWriteResult() bool {
 	return cl.lane == nil || cl.checkpoint.partitions != nil || cl.shard.tenant.AllowsState(checkpointBytes)
 }
 
@@ -144,13 +144,13 @@ func (cl *changelog) admitsWriteResult() bool {
 const shrinkInterval = 100 * time.Millisecond
 
 // onUsed charges the changes of a loop pass or of a commit, and schedules shrink.
-func (cl *changelog) onUsed(l *core.Loop) {
+func (cl *ChangelogLog) onUsed(l *core.Loop) {
 	cl.shard.UpdateUsage()
-	cl.scheduleShrink(l)
+	cl.ScheduleShrink(l)
 }
 
-// scheduleShrink ensures that shrink runs within shrinkInterval.
-func (cl *changelog) scheduleShrink(l *core.Loop) {
+// ScheduleShrink ensures that shrink runs within shrinkInterval.
+func (cl *ChangelogLog) ScheduleShrink(l *core.Loop) {
 	if cl.awaitsShrink || cl.closed {
 		return
 	}
@@ -176,7 +176,7 @@ func (h *Host) shrinkChangelogs(*core.Loop) {
 }
 
 // shrink frees the unused capacity of the changelog and its state machines.
-func (cl *changelog) shrink() {
+func (cl *ChangelogLog) shrink() {
 	if cl.closed {
 		return
 	}
@@ -186,15 +186,12 @@ func (cl *changelog) shrink() {
 	if len(cl.blockedRequests) == 0 {
 		cl.blockedRequests = nil
 	}
-	s := cl.shard
-	if s.cacheStore != nil {
-		s.cacheStore.Shrink()
-		s.cacheStore.updateMemoryUsage()
+	for _, machine := range cl.stateMachines {
+		if machine != nil {
+			machine.Shrink()
+		}
 	}
-	if s.groups != nil {
-		s.groups.shrink()
-	}
-	s.UpdateUsage()
+	cl.shard.UpdateUsage()
 }
 
 // maxPooledChangelogBytes limits the unused write buffers that a host keeps.
