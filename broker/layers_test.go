@@ -27,6 +27,8 @@ affinity/platform:
 affinity:              affinity/platform
 affinity/machine:      affinity/platform
 core/poison:
+core/golden:
+core/await:
 core:                  affinity
 wal/record:
 wal:                   affinity/platform core/poison wal/record
@@ -118,7 +120,7 @@ docs:
 
 // clockAllowed lists the packages that may read the clock. Other packages receive a clock as an
 // argument. A name that ends in "/..." includes all packages below it.
-const clockAllowed = "netio/memnet broker client/... perf/... cmd/..."
+const clockAllowed = "core/await netio/memnet broker client/... perf/... cmd/..."
 
 // repositoryRoot is the root of the module, relative to this package.
 const repositoryRoot = ".."

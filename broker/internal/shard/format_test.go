@@ -4,10 +4,7 @@ import (
 	"context"
 	"encoding/hex"
 	"encoding/json"
-	"flag"
 	"fmt"
-	"os"
-	"path/filepath"
 	"reflect"
 	"regexp"
 	"strings"
@@ -18,48 +15,18 @@ import (
 	"felix/broker/internal/clocks"
 	"felix/broker/internal/model"
 	"felix/core"
+	"felix/core/golden"
 	"felix/netio/wire"
 	"felix/wal"
 	"felix/wal/record"
 )
-
-var update = flag.Bool("update", false, "rewrite the golden files in testdata")
-
-// checkGolden compares got with the named file in testdata, and returns the file's contents.
-func checkGolden(t *testing.T, name, got string) string {
-	t.Helper()
-	path := filepath.Join("testdata", name)
-	if *update {
-		if err := os.WriteFile(path, []byte(got), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	want, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if got != string(want) {
-		t.Errorf("the format in %s has changed, which requires a new version\ngot:\n%s\nwant:\n%s", path, got, want)
-	}
-	return string(want)
-}
-
-// checkGoldenBytes is checkGolden for binary data, which the file holds in hexadecimal.
-func checkGoldenBytes(t *testing.T, name string, got []byte) []byte {
-	t.Helper()
-	want, err := hex.DecodeString(strings.TrimSpace(checkGolden(t, name, hex.EncodeToString(got)+"\n")))
-	if err != nil {
-		t.Fatal(err)
-	}
-	return want
-}
 
 func TestEnumNumbersAreStable(t *testing.T) {
 	var text strings.Builder
 	for o := range model.NumOutcomes {
 		fmt.Fprintf(&text, "outcome %d %v\n", o, model.Outcome(o))
 	}
-	checkGolden(t, "outcomes.txt", text.String())
+	golden.Check(t, "testdata/outcomes.txt", text.String())
 
 	checkNumbered(t, model.Pending, model.Appended, model.Duplicate, model.SequenceGap, model.UnknownProducer, model.SequenceExpired,
 		model.SequenceReused, model.StreamDeleted, model.Overloaded, model.DiskFull, model.TooLarge, model.StorageFailed, model.OutcomeUnknown,
@@ -80,7 +47,7 @@ func TestEnumNumbersAreStable(t *testing.T) {
 
 	methods := []string{rpcEndOffset, rpcRead, rpcOffsetForTime, rpcTrim, rpcDeadLetter, rpcGroup, rpcInspect,
 		rpcMoveDescribe, rpcMoveFence, rpcMoveFetch, rpcMoveProgress, rpcHandover, rpcConfigureGroup, rpcFindIDs}
-	checkGolden(t, "rpc_methods.txt", strings.Join(methods, "\n")+"\n")
+	golden.Check(t, "testdata/rpc_methods.txt", strings.Join(methods, "\n")+"\n")
 }
 
 // checkNumbered checks that values are numbered 0, 1, 2 and so on.
@@ -151,9 +118,9 @@ func TestJSONFormats(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			golden := checkGolden(t, name, string(encoded)+"\n")
+			stored := golden.Check(t, "testdata/"+name, string(encoded)+"\n")
 			decoded := reflect.New(v.Type()).Interface()
-			if err := json.Unmarshal([]byte(golden), decoded); err != nil {
+			if err := json.Unmarshal([]byte(stored), decoded); err != nil {
 				t.Fatal(err)
 			}
 			if !reflect.DeepEqual(decoded, value) {
@@ -172,8 +139,8 @@ func TestProducerSnapshotFormat(t *testing.T) {
 	withEpoch := epochBatch{sequence: NewRecordSequence(2, 40, 3), baseOffset: 105}
 	saved.recordEpochBatch(11, withEpoch).olderRecords = 40
 
-	golden := checkGoldenBytes(t, "producer_snapshot.hex", saved.appendSnapshot(nil))
-	if err := restored.restore(golden); err != nil {
+	stored := golden.Hex(t, "testdata/producer_snapshot.hex", saved.appendSnapshot(nil))
+	if err := restored.restore(stored); err != nil {
 		t.Fatal(err)
 	}
 	check(t, "batch with an epoch", restored.historyOf(11).newest(), withEpoch)
@@ -227,7 +194,7 @@ func TestChangelogFormat(t *testing.T) {
 	for _, r := range page {
 		fmt.Fprintf(&text, "offset %d: slot %d, change %q\n", r.Offset, r.Payload[0], hex.EncodeToString(r.Payload[1:]))
 	}
-	checkGolden(t, "changelog_records.txt", text.String())
+	golden.Check(t, "testdata/changelog_records.txt", text.String())
 
 	// checkRecovered opens the data in d and checks the state that was decoded from it.
 	checkRecovered := func(d durable) *Shard {
@@ -261,7 +228,7 @@ func TestChangelogFormat(t *testing.T) {
 			fmt.Fprintf(&text, "slot %d: offset %d, value %q\n", slot, offset, hex.EncodeToString(value))
 		}
 	}
-	checkGolden(t, "changelog_checkpoint.txt", text.String())
+	golden.Check(t, "testdata/changelog_checkpoint.txt", text.String())
 }
 
 // recordingPeers is a Peers that keeps the last frame that was sent.
@@ -307,7 +274,7 @@ func TestForwardFrameFormats(t *testing.T) {
 	ln.outboundRequests = []outboundRequest{{shard: s, append: &a}, {shard: s, cache: &r}}
 	ln.dispatchOutbound(h.loop)
 
-	fields := record.NewDecoder(checkGoldenBytes(t, "forward_frame.hex", peers.frame))
+	fields := record.NewDecoder(golden.Hex(t, "testdata/forward_frame.hex", peers.frame))
 	check(t, "frame kind", fields.Uvarint(), frameForward)
 	check(t, "lane", fields.Uvarint(), laneID)
 	task, err := ln.parseForwardFrame(oneShard{s}, follower, &fields)
@@ -331,7 +298,7 @@ func TestForwardFrameFormats(t *testing.T) {
 	})
 	h.sendResponses()
 
-	fields = record.NewDecoder(checkGoldenBytes(t, "response_frame.hex", peers.frame))
+	fields = record.NewDecoder(golden.Hex(t, "testdata/response_frame.hex", peers.frame))
 	check(t, "frame kind", fields.Uvarint(), frameResponses)
 	check(t, "lane", fields.Uvarint(), laneID)
 	ln.onResponses(h.loop, leader, fields.Rest())
@@ -347,6 +314,6 @@ func TestForwardedPayloadLimitCoversClientFrames(t *testing.T) {
 func TestClockAnchorFormat(t *testing.T) {
 	anchor := clockAnchor{1, clocks.Reading{ProcessID: 2, UptimeMicros: 3, WallMicros: 4}}
 	var c deadlineClock
-	c.restore(checkGoldenBytes(t, "clock_anchor.hex", anchor.encode()))
+	c.restore(golden.Hex(t, "testdata/clock_anchor.hex", anchor.encode()))
 	check(t, "anchor", c.anchor, anchor)
 }

@@ -4,13 +4,15 @@ import (
 	"slices"
 	"testing"
 	"time"
+
+	"felix/core/golden"
 )
 
 func TestGrowthMarksFormat(t *testing.T) {
 	g := &growthState{hasRecentSeek: true, marks: []growthMark{
 		{shards: 2, phase: phaseFinal, grown: 5, final: 300}, {shards: 3, phase: phaseLate, grown: 400}, {shards: 4, grown: 500},
 	}}
-	value := checkGoldenBytes(t, "growth_marks.hex", g.encode())
+	value := golden.Hex(t, "testdata/growth_marks.hex", g.encode())
 	s := new(Shard)
 	check(t, "truncated value is rejected", s.applyGrowthMarks(value[:len(value)-1], 1) != nil, true)
 	check(t, "error", s.applyGrowthMarks(value, 1), nil)

@@ -13,6 +13,7 @@ import (
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/core"
+	"felix/core/golden"
 	"felix/wal/record"
 )
 
@@ -207,7 +208,7 @@ func TestGroupFrameFormats(t *testing.T) {
 	sent := request
 	sent.CallerIdentity = []byte("caller")
 	frame := sent.appendRequest(record.AppendUvarints(nil, frameGroupRequests, laneID), requestID, shardID, true)
-	f := &groupFrameDecoder{Decoder: new(record.NewDecoder(checkGoldenBytes(t, "group_request_frame.hex", frame)))}
+	f := &groupFrameDecoder{Decoder: new(record.NewDecoder(golden.Hex(t, "testdata/group_request_frame.hex", frame)))}
 	check(t, "head", fmt.Sprint(f.Uvarint(), f.Uvarint(), f.Uvarint()), "16 7 8")
 	var got GroupRequest
 	f.UnpackFlags(new(bool), new(bool), &got.Wait, &got.HoldsOtherRecords, &got.Prefetch, &got.MustExist, &got.Resent,
@@ -221,7 +222,7 @@ func TestGroupFrameFormats(t *testing.T) {
 	}
 
 	frame = response.appendResponse(record.AppendUvarints(nil, frameGroupResponses, laneID), requestID, records)
-	f = &groupFrameDecoder{Decoder: new(record.NewDecoder(checkGoldenBytes(t, "group_response_frame.hex", frame)))}
+	f = &groupFrameDecoder{Decoder: new(record.NewDecoder(golden.Hex(t, "testdata/group_response_frame.hex", frame)))}
 	check(t, "head", fmt.Sprint(f.Uvarint(), f.Uvarint()), "17 7")
 	var decoded groupResponse
 	decoded.parse(f)
