@@ -60,8 +60,9 @@ broker/api:            broker/rbac broker/health
 ~cache:                core/poison wal/record netio/flow
 ~clocks:               wal/record
 ~changelog:            core wal/record ~model
+~lane:                 core wal/record wal replicate ~model
 ~shard:                core/poison core wal/record wal netio/flow fanout replicate ~model ~quota ~queue ~cache
-                       ~clocks ~changelog
+                       ~clocks ~changelog ~lane
 ~shard/shardtest:      core wal/record wal wal/faultfs netio/flow fanout ~model ~shard
 ~catalog:              core wal/record wal netio/flow fanout replicate replicate/placement broker/rbac
                        broker/health ~model ~quota ~fair ~shard

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -18,6 +19,8 @@ type shardLog struct {
 	lane *Lane
 	id   uint64 // the shard's ID in the lane; see StorageID
 
+	writer lane.Writer
+
 	startOffset   record.Offset // oldest retained offset
 	durableOffset record.Offset // end of the records that the lane has reported as durable
 	awaitingDisk  appendQueue   // appends that wait for the lane, in response order
@@ -25,11 +28,8 @@ type shardLog struct {
 
 	archiveReads []*archiveRead // reads in flight; at most one per subscription
 
-	failed            bool   // a write failed; no further record becomes durable before a restart
-	blockedByBusyLane bool   // the shard is in lane.blockedShards
-	hasCompletions    bool   // the shard is in lane.completedShards
-	hasTokenIndex     bool   // tokenIndex is valid
-	tokenIndex        uint32 // index in lane.shardsByTokenIndex
+	failed            bool // a write failed; no further record becomes durable before a restart
+	blockedByBusyLane bool // the shard is in lane.blockedShards
 
 	// producerSnapshotter persists the shard's table of idempotent producers.
 	producerSnapshotter snapshotter
@@ -41,11 +41,15 @@ type shardLog struct {
 	oldestRecord atomic.Pointer[model.Record] // offset and time of the oldest record, for logContents
 }
 
+func newShardLog(s *Shard, ln *Lane, id uint64) *shardLog {
+	return &shardLog{lane: ln, id: id, writer: lane.Writer{Lane: ln.Lane, ID: id, Records: (*recordSink)(s)}}
+}
+
 // markBlocked records that the lane rejected an append to s as busy, and schedules a retry.
 func (log *shardLog) markBlocked(l *core.Loop, s *Shard) {
 	log.blockedByBusyLane = true
 	log.lane.blockedShards = append(log.lane.blockedShards, s)
-	s.host.scheduleRetry(l)
+	s.host.ScheduleRetry(l)
 }
 
 // appendDurable writes a batch to the lane and the ring, or completes the request with a rejection.
@@ -136,7 +140,7 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 	b := &ln.batch
 	*b = wal.Batch{
 		Kind: wal.KindRecords, Shard: log.id, Base: s.appended, Count: count,
-		Time: s.host.appendMicros(l), Records: records,
+		Time: s.host.AppendMicros(l), Records: records,
 	}
 	if fromProducer {
 		b.Producer, b.Sequence = a.ProducerID, cmp.Or(uint64(a.RecordSequence), a.Sequence)
@@ -153,7 +157,7 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 	if a.Commit != nil && (a.Commit.Changes != nil || a.Idempotent) {
 		err = s.appendCommit(l, a, b)
 	} else {
-		_, err = ln.Log().Append(b, s.stream.settings.Load().FsyncMode, ln.completionToken(s, tokenAppend))
+		_, err = ln.Log().Append(b, s.stream.settings.Load().FsyncMode, s.log.writer.Token(lane.TokenAppend))
 	}
 	b.Records = nil
 	if err != nil {
@@ -167,7 +171,7 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 	}
 	a.BaseOffset = s.ring.Append(records, count, b.Time, a.Publisher, attributed)
 	s.appended = s.ring.Tail()
-	ln.appendedBytes += uint64(len(records)+len(b.Extensions)) + batchOverheadBytes
+	ln.AppendedBytes += uint64(len(records)+len(b.Extensions)) + lane.BatchOverheadBytes
 	s.markDirty(l)
 	if fromProducer {
 		s.producers.rememberAppend(a, records)
@@ -188,7 +192,7 @@ func (s *Shard) finishWithoutAppend(l *core.Loop, a *Append, o model.Outcome) {
 	s.checkLeadership(l, s.term(), a)
 }
 
-// OnLeadershipChecked implements leadershipWaiter. If leadership was lost, the append is forwarded
+// OnLeadershipChecked implements lane.LeadershipWaiter. If leadership was lost, the append is forwarded
 // to the new leader.
 func (a *Append) OnLeadershipChecked(l *core.Loop, ok bool) {
 	if ok {
@@ -213,9 +217,6 @@ func (ln *Lane) encodeExtensions(a *Append, attributed bool) []byte {
 	}
 	return ln.extensionsBuf
 }
-
-// batchOverheadBytes is the approximate size of a batch in a lane, excluding its records.
-const batchOverheadBytes = 80
 
 // rejectAppend completes an append that the lane rejected with err. If the lane was only busy, it
 // returns false and leaves the append to be retried.
@@ -243,9 +244,27 @@ func outcomeOfLogError(err error) model.Outcome {
 	return model.StorageFailed
 }
 
-// processCompletions advances the commit offset and responds to the appends that the lane has
+// recordSink adapts a durable Shard to lane.Sink.
+type recordSink Shard
+
+// OnDurable records the completion of an append or of the shard's deletion.
+func (s *recordSink) OnDurable(kind lane.TokenKind, upTo record.Offset, err error) {
+	switch {
+	case kind == lane.TokenDelete:
+		if err == nil {
+			s.stream.unpurgedShards.Add(-1)
+		}
+	case err != nil:
+		s.log.failed = true
+	default:
+		s.log.durableOffset = upTo
+	}
+}
+
+// ProcessCompletions advances the commit offset and responds to the appends that the lane has
 // completed. Their records are delivered to subscribers at the end of the loop pass.
-func (s *Shard) processCompletions(l *core.Loop) {
+func (sink *recordSink) ProcessCompletions(l *core.Loop) {
+	s := (*Shard)(sink)
 	log := s.log
 	s.committed = max(s.committed, s.commitOffset())
 	if s.deleted {
@@ -270,7 +289,7 @@ func (log *shardLog) close(l *core.Loop, s *Shard) {
 		log.awaitingDisk.pop().finish(l, model.StreamDeleted)
 	}
 	log.producerSnapshotter.markCurrent()
-	if log.lane.role > leading {
+	if log.lane.Role() > lane.Leading {
 		return // only the leader writes the deletion
 	}
 	log.lane.pendingDeletes = append(log.lane.pendingDeletes, s)
@@ -296,7 +315,7 @@ func (s *Shard) advanceStartOffset(l *core.Loop, start record.Offset, mode wal.M
 	if !log.producerSnapshotter.saveBeforeTrim(start) {
 		return wal.ErrBusy
 	}
-	if err := log.lane.Log().SetStart(log.id, start, mode, log.lane.completionToken(s, tokenNoWaiter)); err != nil {
+	if err := s.log.writer.SetStart(log.id, start, mode); err != nil {
 		return err
 	}
 	log.startOffset = start

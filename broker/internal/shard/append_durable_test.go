@@ -39,7 +39,7 @@ func TestDurableRecordsSurviveRestart(t *testing.T) {
 				b.delete("gone")
 				owners := make([]uint64, 6)
 				for i, s := range stream.Shards() {
-					owners[i] = s.log.lane.id
+					owners[i] = s.log.lane.ID()
 				}
 				if kill {
 					// The image may or may not include the deletion in the lane. Recovery must
@@ -56,7 +56,7 @@ func TestDurableRecordsSurviveRestart(t *testing.T) {
 				again := b.stream(model.StreamConfig{Name: "s", Durable: true, Shards: 6})
 				check(t, "id", again.ID, stream.ID)
 				for i, s := range again.Shards() {
-					check(t, "lane", s.log.lane.id, owners[i])
+					check(t, "lane", s.log.lane.ID(), owners[i])
 					b.on(s, func(*core.Loop) {
 						start, end := s.Bounds()
 						check(t, "start", start, 0)

@@ -156,7 +156,7 @@ func (w *exclusiveCall) OnCommitted(l *core.Loop, ok bool) {
 	}
 }
 
-// OnLeadershipChecked implements leadershipWaiter.
+// OnLeadershipChecked implements lane.LeadershipWaiter.
 func (w *exclusiveCall) OnLeadershipChecked(_ *core.Loop, ok bool) {
 	if ok {
 		w.finish(model.Succeeded)
@@ -276,7 +276,7 @@ func (x *ExclusiveCache) isLost(e *scannedEntry, readErr error) (isLost bool) {
 	s := x.shard
 	if _, corrupt := errors.AsType[*wal.CorruptionError](readErr); corrupt {
 		_, inCluster := s.Route()
-		return !inCluster || s.lane().unrecoverable.Load()
+		return !inCluster || s.lane().IsUnrecoverable()
 	}
 	if _, trimmed := errors.AsType[*wal.TrimmedError](readErr); !trimmed {
 		return false

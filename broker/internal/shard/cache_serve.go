@@ -318,7 +318,7 @@ func (r *cacheCall) finish(l *core.Loop, o model.Outcome) {
 	}
 }
 
-// OnLeadershipChecked implements leadershipWaiter. It updates the metrics and calls Done.
+// OnLeadershipChecked implements lane.LeadershipWaiter. It updates the metrics and calls Done.
 func (r *cacheCall) OnLeadershipChecked(l *core.Loop, ok bool) {
 	if !ok {
 		r.finish(l, model.NotLeader)

@@ -447,9 +447,7 @@ func newCacheEvent(c *cache.Change, base record.Offset, clockOffsetMicros int64)
 // scheduleWatchDelivery makes Host.Poll deliver the buffered events of ws.
 func (h *Host) scheduleWatchDelivery(ws *watchSet) {
 	h.pendingWatches = append(h.pendingWatches, ws)
-	if h.lastPollTime == h.loop.Now() {
-		h.loop.WakeOffCore() // Host.Poll has already run in this pass
-	}
+	h.RequestPoll(h.loop)
 }
 
 // deliver sends the buffered events to the queues of their watches.

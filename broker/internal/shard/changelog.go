@@ -8,6 +8,7 @@ import (
 	"sort"
 
 	"felix/broker/internal/changelog"
+	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -61,7 +62,6 @@ type ChangelogLog struct {
 	blockedRequests []changelog.Request // blocked by a busy lane; at most HostConfig.MaxBlockedRequests
 	scheduled       bool                // listed in host.dirtyChangelogs
 	awaitsShrink    bool                // listed in host.usedChangelogs
-	hasCompletions  bool                // listed in lane.completedChangelogs
 	writeFailed     bool                // a completion reported an error
 	failed          bool                // read-only after a failure; the state is that of the last commit
 	closed          bool                // the stream was deleted or the shard was unloaded
@@ -116,8 +116,9 @@ func (s *Shard) ensureChangelog() *ChangelogLog {
 			cl.resetOffsets(first, first)
 		}
 		cl.hashSeed = model.Mix64(s.hashSeed() ^ model.Mix64(model.ShardID(s.stream.ID, s.index)|cl.id&model.ChangelogIDBit))
-		cl.failed = slices.Contains(cl.lane.shardsWithUnknownEnd, cl.id)
+		cl.failed = cl.lane.HasUnknownEnd(cl.id)
 		cl.lane.changelogs[cl] = struct{}{}
+		s.log.writer.Changelog = cl
 	}
 	s.host.newStateMachines(cl)
 	if s.deleted && s.cacheStore != nil {
@@ -183,7 +184,7 @@ func (cl *ChangelogLog) reserve(l *core.Loop, bytes int, mayUseReserve bool) (o 
 		return model.StreamDeleted, false
 	case !cl.shard.ServedLocally():
 		// During a step-down, hold the request so that it stays ordered after the requests in flight.
-		return model.NotLeader, cl.shard.lane().role == steppingDown
+		return model.NotLeader, cl.shard.lane().Role() == lane.SteppingDown
 	case cl.formatErr != nil:
 		return model.StorageFailed, false
 	case bytes == 0 || cl.lane == nil:
@@ -227,7 +228,7 @@ func (cl *ChangelogLog) AppendWithoutSync(l *core.Loop, kind changelog.Kind, par
 func (cl *ChangelogLog) applyNewChange(l *core.Loop, kind changelog.Kind, at record.Offset, change []byte) {
 	deletesData := cl.stateMachines[kind].Apply(at, change)
 	if deletesData && cl.lane != nil {
-		cl.compaction.recordDeletion(cl.host.appendMicros(l))
+		cl.compaction.recordDeletion(cl.host.AppendMicros(l))
 	}
 	cl.schedule(l)
 }
@@ -303,9 +304,7 @@ func (cl *ChangelogLog) schedule(l *core.Loop) {
 	}
 	cl.scheduled = true
 	cl.host.dirtyChangelogs = append(cl.host.dirtyChangelogs, cl)
-	if cl.host.lastPollTime == l.Now() {
-		l.WakeOffCore() // Host.Poll has already run in this pass
-	}
+	cl.host.RequestPoll(l)
 }
 
 // processPending flushes the buffered changes, serves the blocked requests, and writes a checkpoint partition if one
@@ -331,7 +330,7 @@ func (cl *ChangelogLog) processPending(l *core.Loop) {
 	if !flushed || busy {
 		// Retry in the pass that the next completion or the retry timer starts.
 		cl.host.dirtyChangelogs = append(cl.host.dirtyChangelogs, cl)
-		cl.host.scheduleRetry(l)
+		cl.host.ScheduleRetry(l)
 		return
 	}
 	cl.scheduled = false
@@ -365,18 +364,18 @@ func (cl *ChangelogLog) flush(l *core.Loop) bool {
 		}
 		return true
 	}
-	mode, token := cl.shard.stream.settings.Load().FsyncMode, tokenChangelog
+	mode, token := cl.shard.stream.settings.Load().FsyncMode, lane.TokenChangelog
 	if !cl.needsSync && cl.appendedOffset-cl.committingUpTo < maxUnsyncedChanges {
-		mode, token = max(mode, wal.Periodic), tokenUnsyncedChangelog
+		mode, token = max(mode, wal.Periodic), lane.TokenUnsyncedChangelog
 	}
 	b, err := cl.buildBatch(l)
 	if err == nil {
-		_, err = cl.lane.Log().Append(b, mode, cl.lane.completionToken(cl.shard, token))
+		_, err = cl.lane.Log().Append(b, mode, cl.shard.log.writer.Token(token))
 	}
 	if err != nil {
 		return cl.handleWriteError(l, err)
 	}
-	cl.onBatchWritten(token == tokenChangelog)
+	cl.onBatchWritten(token == lane.TokenChangelog)
 	return true
 }
 
@@ -396,7 +395,7 @@ func (cl *ChangelogLog) buildBatch(l *core.Loop) (*wal.Batch, error) {
 	ln, base := cl.lane, cl.appendedOffset-record.Offset(cl.bufferedChanges)
 	// the first batch of a log that does not start at 0
 	if end, _ := ln.Log().End(cl.id); end == 0 && base > 0 {
-		if err := ln.Log().SetStart(cl.id, base, wal.None, ln.completionToken(cl.shard, tokenNoWaiter)); err != nil {
+		if err := cl.shard.log.writer.SetStart(cl.id, base, wal.None); err != nil {
 			return nil, err
 		}
 	}
@@ -405,7 +404,7 @@ func (cl *ChangelogLog) buildBatch(l *core.Loop) (*wal.Batch, error) {
 	}
 	ln.changelogBatch = wal.Batch{
 		Kind: wal.KindRecords, Shard: cl.id, Base: base, Count: cl.bufferedChanges,
-		Time: cl.host.appendMicros(l), Records: cl.buffer, ReservedBytes: cl.reservedBytes,
+		Time: cl.host.AppendMicros(l), Records: cl.buffer, ReservedBytes: cl.reservedBytes,
 	}
 	return &ln.changelogBatch, nil
 }
@@ -413,7 +412,7 @@ func (cl *ChangelogLog) buildBatch(l *core.Loop) (*wal.Batch, error) {
 // onBatchWritten resets the buffer after the lane has accepted it as a batch. commits is false if
 // the batch was written without a sync.
 func (cl *ChangelogLog) onBatchWritten(commits bool) {
-	cl.lane.appendedBytes += uint64(len(cl.buffer)) + batchOverheadBytes
+	cl.lane.AppendedBytes += uint64(len(cl.buffer)) + lane.BatchOverheadBytes
 	cl.compaction.bytesSinceSizeCheck += len(cl.buffer)
 	if commits {
 		cl.committingUpTo = cl.appendedOffset
@@ -425,7 +424,16 @@ func (cl *ChangelogLog) onBatchWritten(commits bool) {
 	cl.needsSync = false
 }
 
-// onDurable records the completion of a batch. processCompletions acts on it later; see
+// OnDurable implements lane.Sink.
+func (cl *ChangelogLog) OnDurable(kind lane.TokenKind, upTo record.Offset, err error) {
+	if kind == lane.TokenCompaction {
+		cl.onCompactionDurable(err)
+	} else {
+		cl.onDurable(upTo, kind == lane.TokenChangelog, err)
+	}
+}
+
+// onDurable records the completion of a batch. ProcessCompletions acts on it later; see
 // Lane.OnDurable.
 func (cl *ChangelogLog) onDurable(upTo record.Offset, commits bool, err error) {
 	cl.batchesInFlight--
@@ -439,10 +447,9 @@ func (cl *ChangelogLog) onDurable(upTo record.Offset, commits bool, err error) {
 	}
 }
 
-// processCompletions commits the changes that have become durable, and fails the changelog after a
+// ProcessCompletions commits the changes that have become durable, and fails the changelog after a
 // write error.
-func (cl *ChangelogLog) processCompletions(l *core.Loop) {
-	cl.hasCompletions = false
+func (cl *ChangelogLog) ProcessCompletions(l *core.Loop) {
 	if cl.closed || cl.failed {
 		return
 	}
@@ -458,7 +465,7 @@ func (cl *ChangelogLog) processCompletions(l *core.Loop) {
 // fail makes the changelog read-only after a log failure, and rolls its state back to the last
 // commit.
 func (cl *ChangelogLog) fail(l *core.Loop) {
-	if cl.lane.role != standalone {
+	if cl.lane.Role() != lane.Standalone {
 		return // in a cluster, the lane steps down and rolls back instead
 	}
 	cl.failed = true
@@ -560,7 +567,7 @@ func (cl *ChangelogLog) displayName() string {
 // nothing early while the broker runs.
 func (h *Host) monotonicUnixMicros(l *core.Loop) int64 {
 	if h.monotonicClockBaseMicros == 0 {
-		h.monotonicClockBaseMicros = max(h.appendMicros(l), h.lastWriteMicros) - l.Now().Microseconds()
+		h.monotonicClockBaseMicros = max(h.AppendMicros(l), h.lastWriteMicros) - l.Now().Microseconds()
 	}
 	return h.monotonicClockBaseMicros + l.Now().Microseconds()
 }

@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"felix/broker/internal/changelog"
+	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/wal"
@@ -26,7 +27,7 @@ type checkpoint struct {
 	completeUpTo         record.Offset         // the offset stored in SlotCheckpoint
 	nextPartition        int                   // the next partition to consider in the current round
 	roundStartOffset     record.Offset         // the commit offset when the current round started
-	nextWriteAtLaneBytes uint64                // the value of lane.appendedBytes at which the next partition is written
+	nextWriteAtLaneBytes uint64                // the value of lane.AppendedBytes at which the next partition is written
 }
 
 // A checkpointPartition tracks whether one partition has changed since it was saved.
@@ -71,11 +72,11 @@ func (c *checkpoint) allocatePartitions() {
 // checkpointIfDue writes the next checkpoint partition if the lane has grown enough.
 func (cl *ChangelogLog) checkpointIfDue() {
 	c := &cl.checkpoint
-	if cl.lane.appendedBytes < c.nextWriteAtLaneBytes || cl.lane.Log().CompactionPaused() {
+	if cl.lane.AppendedBytes < c.nextWriteAtLaneBytes || cl.lane.Log().CompactionPaused() {
 		return
 	}
 	if err := cl.writeNextPartition(); err != nil {
-		c.nextWriteAtLaneBytes = cl.lane.appendedBytes + 1 // retry once the lane accepts writes again
+		c.nextWriteAtLaneBytes = cl.lane.AppendedBytes + 1 // retry once the lane accepts writes again
 	}
 }
 
@@ -102,7 +103,7 @@ func (cl *ChangelogLog) writeNextPartition() error {
 		if err == nil {
 			c.completeUpTo = c.roundStartOffset
 			c.nextPartition = 0
-			c.nextWriteAtLaneBytes = cl.lane.appendedBytes + snapshotIntervalBytes
+			c.nextWriteAtLaneBytes = cl.lane.AppendedBytes + snapshotIntervalBytes
 			cl.trim()
 		}
 		return err
@@ -113,8 +114,8 @@ func (cl *ChangelogLog) writeNextPartition() error {
 	if err == nil {
 		c.partitions[c.nextPartition].savedUpTo = cl.committedOffset
 		c.nextPartition++
-		cl.lane.appendedBytes += uint64(len(h.snapshotBuf))
-		c.nextWriteAtLaneBytes = cl.lane.appendedBytes + checkpointSpacingFactor*uint64(len(h.snapshotBuf))
+		cl.lane.AppendedBytes += uint64(len(h.snapshotBuf))
+		c.nextWriteAtLaneBytes = cl.lane.AppendedBytes + checkpointSpacingFactor*uint64(len(h.snapshotBuf))
 	}
 	if cap(h.snapshotBuf) > maxScratchBytes {
 		h.snapshotBuf = nil
@@ -126,7 +127,7 @@ func (cl *ChangelogLog) writeNextPartition() error {
 func (cl *ChangelogLog) writeSlot(slot uint8, upTo record.Offset, value []byte) error {
 	ln := cl.lane
 	ln.batch = wal.Batch{Kind: wal.KindSnapshotSlot, Slot: slot, Shard: cl.id, Base: upTo, Records: value}
-	_, err := ln.Log().Append(&ln.batch, wal.None, ln.completionToken(cl.shard, tokenNoWaiter))
+	_, err := ln.Log().Append(&ln.batch, wal.None, cl.shard.log.writer.Token(lane.TokenNoWaiter))
 	ln.batch.Records = nil
 	return err
 }
@@ -146,7 +147,7 @@ func (cl *ChangelogLog) trim() {
 	if start <= cl.startOffset {
 		return
 	}
-	if err := cl.lane.Log().SetStart(cl.id, start, wal.None, cl.lane.completionToken(cl.shard, tokenNoWaiter)); err == nil {
+	if err := cl.shard.log.writer.SetStart(cl.id, start, wal.None); err == nil {
 		cl.startOffset = start
 	}
 }
@@ -166,7 +167,7 @@ func (cl *ChangelogLog) writeFullCheckpoint() {
 func (cl *ChangelogLog) restore(state wal.ShardState, r restorer) {
 	warn := func(err error) {
 		r.warn(fmt.Sprintf("lane %d: %s: recent changes may be lost: %v",
-			cl.lane.id, cl.displayName(), cl.readError(err)))
+			cl.lane.ID(), cl.displayName(), cl.readError(err)))
 	}
 	read := func(slot uint8) (value []byte, upTo record.Offset, ok bool) {
 		if !slices.Contains(state.Slots, slot) {
@@ -237,7 +238,7 @@ func (cl *ChangelogLog) restore(state wal.ShardState, r restorer) {
 	})
 	if unreadable != nil {
 		r.warn(fmt.Sprintf("lane %d: %s are unavailable and were left unchanged: %v; "+
-			"start the version of felix that wrote them", cl.lane.id, cl.displayName(), unreadable))
+			"start the version of felix that wrote them", cl.lane.ID(), cl.displayName(), unreadable))
 	}
 }
 

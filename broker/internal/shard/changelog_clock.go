@@ -7,6 +7,7 @@ import (
 
 	"felix/broker/internal/changelog"
 	"felix/broker/internal/clocks"
+	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -70,7 +71,7 @@ func (h *Host) minAgeMicros(l *core.Loop, r clocks.Reading) int64 {
 	case h.peers == nil: // a standalone broker can measure its downtime only with its own clock
 		return max(h.monotonicUnixMicros(l)-r.WallMicros, 0)
 	}
-	return max(h.appendMicros(l)-r.WallMicros-clocks.MaxSkew.Microseconds(), 0)
+	return max(h.AppendMicros(l)-r.WallMicros-clocks.MaxSkew.Microseconds(), 0)
 }
 
 // takeOverClock continues the previous leader's clock. It saves the clock at once, because the next leader may
@@ -97,17 +98,17 @@ func (cl *ChangelogLog) saveClockIfDue(l *core.Loop) error {
 	anchor := clockAnchor{cl.NowMicros(l), clocks.Reading{ProcessID: h.cfg.Clocks.ProcessID(), UptimeMicros: uptime}}
 	if !h.clockUnreliable.Load() {
 		// The two times differ after a step of the wall clock. The later time cannot overstate the anchor's age.
-		anchor.WallMicros = max(h.appendMicros(l), h.monotonicUnixMicros(l))
+		anchor.WallMicros = max(h.AppendMicros(l), h.monotonicUnixMicros(l))
 	}
 	ln := cl.lane
 	if !c.isSaved {
-		stored, _ := ln.storedSlotOffset(cl.id, model.SlotClock)
+		stored, _ := ln.StoredSlotOffset(cl.id, model.SlotClock)
 		c.version = max(c.version, stored)
 	}
 	ln.changelogBatch = wal.Batch{ // ln.batch may hold the records of a commit
 		Kind: wal.KindSnapshotSlot, Slot: model.SlotClock, Shard: cl.id, Base: record.Offset(c.version + 1), Records: anchor.encode(),
 	}
-	_, err := ln.Log().Append(&ln.changelogBatch, wal.None, ln.completionToken(s, tokenNoWaiter))
+	_, err := ln.Log().Append(&ln.changelogBatch, wal.None, s.log.writer.Token(lane.TokenNoWaiter))
 	if err == nil {
 		c.anchor = anchor
 		c.isSaved = true
@@ -122,9 +123,9 @@ func (cl *ChangelogLog) saveClockIfDue(l *core.Loop) error {
 // so that a restart reuses no version. Each leader epoch adds the time by which the previous leader's clock can
 // have been ahead, so that versions also increase across leaders.
 func (s *Shard) firstInMemoryVersion() record.Offset {
-	micros := s.host.appendMicros(s.host.loop)
+	micros := s.host.AppendMicros(s.host.loop)
 	if ln := s.lane(); ln != nil {
-		epoch := s.LeaderEpoch(ln.term)
+		epoch := s.LeaderEpoch(ln.Term())
 		micros += int64(epoch-min(s.creationTerm, epoch)) * clocks.MaxSkew.Microseconds()
 	}
 	return record.Offset(micros)

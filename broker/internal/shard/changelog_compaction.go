@@ -6,6 +6,7 @@ import (
 	"fmt"
 
 	"felix/broker/internal/changelog"
+	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -121,10 +122,10 @@ func (cl *ChangelogLog) saveOldestDeletion() error {
 	if micros == c.savedDeletionMicros {
 		return nil
 	}
-	return cl.writeOldestDeletion(micros, wal.None, tokenNoWaiter)
+	return cl.writeOldestDeletion(micros, wal.None, lane.TokenNoWaiter)
 }
 
-func (cl *ChangelogLog) writeOldestDeletion(micros int64, mode wal.Mode, token uint64) error {
+func (cl *ChangelogLog) writeOldestDeletion(micros int64, mode wal.Mode, token lane.TokenKind) error {
 	batch := wal.Batch{
 		Kind: wal.KindSnapshotSlot, Slot: model.SlotOldestDeletion, Shard: cl.id, Base: cl.committedOffset,
 		Records: binary.LittleEndian.AppendUint64(nil, uint64(micros)),
@@ -132,7 +133,7 @@ func (cl *ChangelogLog) writeOldestDeletion(micros int64, mode wal.Mode, token u
 	if micros != 0 {
 		batch.Base++ // A replica must not keep the value 0; see wal.SnapshotSlot.
 	}
-	_, err := cl.lane.Log().Append(&batch, mode, cl.lane.completionToken(cl.shard, token))
+	_, err := cl.lane.Log().Append(&batch, mode, cl.shard.log.writer.Token(token))
 	if err == nil {
 		cl.compaction.savedDeletionMicros = micros
 	}
@@ -213,12 +214,12 @@ func (cl *ChangelogLog) compactIncrementally() {
 // startCopyStep reads the first changes of [from, to) off the loop, and then appends copies of the
 // live values and dead letters among them. Once the copies are committed, the log is trimmed.
 func (cl *ChangelogLog) startCopyStep(from, to record.Offset, mayUseReserve bool) {
-	h, lane := cl.host, cl.lane.Log()
+	h, log := cl.host, cl.lane.Log()
 	cl.compaction.copying = true
 	// In a cluster, a trim would also destroy the intact values on the other replicas.
-	skipCorruption := cl.lane.role == standalone || cl.lane.unrecoverable.Load()
+	skipCorruption := cl.lane.Role() == lane.Standalone || cl.lane.IsUnrecoverable()
 	h.readers.submit(bulkRead, cl.shard, func() {
-		reader := lane.NewReaderOffCore(cl.id, from)
+		reader := log.NewReaderOffCore(cl.id, from)
 		memory := cl.shard.newReadReservation()
 		defer memory.release()
 		batches, err := reader.Read(wal.ReadLimits{
@@ -335,7 +336,7 @@ func (w *copyCommitWaiter) OnCommitted(_ *core.Loop, ok bool) {
 func (cl *ChangelogLog) startFullCompaction(l *core.Loop) *fullCompaction {
 	c := &cl.compaction
 	full := &fullCompaction{
-		changelog: cl, term: cl.lane.term, upTo: cl.appendedOffset,
+		changelog: cl, term: cl.lane.Term(), upTo: cl.appendedOffset,
 		oldestDeletionMicros: c.oldestDeletionMicros, requests: c.requests,
 	}
 	c.running = full
@@ -363,7 +364,7 @@ func (f *fullCompaction) advance(l *core.Loop) (done bool, err error) {
 		return false, err
 	}
 	switch {
-	case cl.lane.term != f.term:
+	case cl.lane.Term() != f.term:
 		return false, model.ErrNotLeader
 	case f.err != nil:
 		err, f.err = f.err, nil
@@ -387,7 +388,7 @@ func (f *fullCompaction) advance(l *core.Loop) (done bool, err error) {
 	if cl.startOffset < f.upTo {
 		return false, errCompactionBlocked // a request or watch is still reading, or the lane is busy
 	}
-	err = cl.writeOldestDeletion(cl.compaction.oldestDeletionMicros, wal.OnCommit, tokenCompaction)
+	err = cl.writeOldestDeletion(cl.compaction.oldestDeletionMicros, wal.OnCommit, lane.TokenCompaction)
 	f.trimmed = err == nil
 	return false, err
 }
@@ -396,8 +397,8 @@ func (f *fullCompaction) advance(l *core.Loop) (done bool, err error) {
 // also replaces every snapshot slot that holds a deleted key or an old counter value.
 func (f *fullCompaction) writePartitions(l *core.Loop) error {
 	cl := f.changelog
-	limit := cl.lane.appendedBytes + fullCompactionStrideBytes
-	for cl.checkpoint.completeUpTo < f.upTo && cl.lane.appendedBytes < limit {
+	limit := cl.lane.AppendedBytes + fullCompactionStrideBytes
+	for cl.checkpoint.completeUpTo < f.upTo && cl.lane.AppendedBytes < limit {
 		if err := cl.writeNextPartition(); err != nil {
 			return err
 		}

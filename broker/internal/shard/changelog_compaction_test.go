@@ -252,9 +252,9 @@ func TestOverwrittenValuesFreeFullDisk(t *testing.T) {
 		outcome = overwrite()
 	}
 	check(t, "outcome of the last put", outcome, model.DiskFull)
-	f.eventually(s, "the lane reports a full disk", func(*core.Loop) bool { return s.log.lane.rejectsNewData() })
+	f.eventually(s, "the lane reports a full disk", func(*core.Loop) bool { return s.log.lane.RejectsNewData() })
 	f.pass(s, maxScanInterval)
-	f.eventually(s, "the disk has space", func(*core.Loop) bool { return !s.log.lane.rejectsNewData() })
+	f.eventually(s, "the disk has space", func(*core.Loop) bool { return !s.log.lane.RejectsNewData() })
 	check(t, "outcome after the compaction", overwrite(), model.Succeeded)
 	check(t, "value", string(f.get(s, "kept").Result), "kept")
 }

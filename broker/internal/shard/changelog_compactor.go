@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -92,7 +93,7 @@ func (r *compactionRequest) complete(err error) {
 func (h *Host) CompactChangelogsOffCore(ctx context.Context) error {
 	r := &compactionRequest{done: make(chan error, 1)}
 	request := core.Func(func(l *core.Loop) {
-		h.runTasks(l) // adds the shards that have just moved here
+		h.RunTasks(l) // adds the shards that have just moved here
 		h.compactor.request(l, r)
 	})
 	if err := h.loop.PostOffCore(request); err != nil {
@@ -121,12 +122,12 @@ func (c *compactor) request(l *core.Loop, r *compactionRequest) {
 	r.remaining = 1 // completed below, in case there is nothing to compact
 	for _, ln := range c.host.lanes {
 		isArriving := func(s *Shard) bool { return s.placement != nil && !s.deleted }
-		if ln.role <= leading && slices.ContainsFunc(ln.unloadedShards, isArriving) {
+		if ln.Role() <= lane.Leading && slices.ContainsFunc(ln.unloadedShards, isArriving) {
 			r.err = model.ErrNotLeader
 		}
 		for cl := range ln.changelogs {
 			if !cl.shard.ServedLocally() {
-				if ln.role <= leading && cl.shard.fenceGeneration > 0 && !cl.shard.isRetired {
+				if ln.Role() <= lane.Leading && cl.shard.fenceGeneration > 0 && !cl.shard.isRetired {
 					r.err = model.ErrNotLeader // no other broker compacts a fenced shard either
 				}
 				continue
@@ -144,7 +145,7 @@ func (c *compactor) request(l *core.Loop, r *compactionRequest) {
 		}
 	}
 	r.complete(nil)
-	c.host.requestPoll(l)
+	c.host.RequestPoll(l)
 }
 
 // hasMuchGarbage reports whether an urgent compaction is worthwhile.
@@ -217,7 +218,7 @@ func (c *compactor) examine(l *core.Loop, cl *ChangelogLog) (keepTracking bool) 
 		return true
 	}
 	if state.oldestDeletionMicros != 0 {
-		now := c.host.appendMicros(l)
+		now := c.host.AppendMicros(l)
 		state.recordDeletion(now) // a clock that was set back must not postpone the purge for ever
 		if now-state.oldestDeletionMicros >= c.purgeDelay(cl).Microseconds() {
 			c.enqueue(cl)
@@ -232,7 +233,7 @@ func (c *compactor) examine(l *core.Loop, cl *ChangelogLog) (keepTracking bool) 
 	}
 	// Under writes, compaction copies at most one byte per byte that it frees. An idle changelog is
 	// compacted only once, so it can afford a tighter limit.
-	diskFull := cl.lane.rejectsNewData()
+	diskFull := cl.lane.RejectsNewData()
 	if diskFull || garbage > cost || idle && garbage > cost/2 {
 		c.candidates = append(c.candidates, compactionCandidate{cl, garbage, diskFull})
 	}
@@ -244,15 +245,6 @@ func (c *compactor) examine(l *core.Loop, cl *ChangelogLog) (keepTracking bool) 
 func (c *compactor) purgeDelay(cl *ChangelogLog) time.Duration {
 	eighth := max(c.host.cfg.PurgeAfter/8, 1)
 	return 5*eighth + time.Duration(model.Mix64(cl.hashSeed)%uint64(2*eighth))
-}
-
-// rejectsNewData reports whether the lane's disk, or in a cluster the disks of its quorum, are full.
-func (ln *Lane) rejectsNewData() bool {
-	err := ln.Log().Reserve(1, false)
-	if err == nil {
-		ln.Log().Unreserve(1)
-	}
-	return errors.Is(err, wal.ErrDiskFull)
 }
 
 // enqueueCandidates ends a scan. If the candidates exceed the host's limit on garbage, it queues
@@ -290,7 +282,7 @@ func (c *compactor) poll(l *core.Loop) {
 	for len(c.running) < maxFullCompactions && len(c.queue) > 0 {
 		cl := c.queue[0]
 		if !cl.flush(l) {
-			c.host.scheduleRetry(l)
+			c.host.ScheduleRetry(l)
 			break
 		}
 		c.queue[0] = nil
@@ -308,7 +300,7 @@ func (c *compactor) poll(l *core.Loop) {
 func (c *compactor) advance(l *core.Loop, f *fullCompaction) (ended bool) {
 	done, err := f.advance(l)
 	if errors.Is(err, errCompactionBlocked) || errors.Is(err, wal.ErrBusy) {
-		c.host.scheduleRetry(l)
+		c.host.ScheduleRetry(l)
 		return false
 	}
 	if !done && err == nil {

@@ -14,6 +14,7 @@ import (
 	"testing"
 
 	"felix/broker/internal/changelog"
+	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -591,7 +592,7 @@ func TestSideLogStartsInShardGeneration(t *testing.T) {
 	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	b.on(s, func(*core.Loop) { // as at a startup that accepts the loss
 		if err := s.log.lane.Log().SetStart(s.log.id, 3*record.OffsetsPerGeneration, wal.OnCommit,
-			s.log.lane.completionToken(s, tokenNoWaiter)); err != nil {
+			s.log.writer.Token(lane.TokenNoWaiter)); err != nil {
 			t.Error(err)
 		}
 	})

@@ -4,8 +4,8 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"time"
 
+	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/replicate"
@@ -74,15 +74,14 @@ type Route struct {
 // JoinOffCore connects the host to a cluster and starts the Raft ticks. It must be called before
 // any other cluster method.
 func (h *Host) JoinOffCore(peers Peers) {
-	h.enqueueTask(func(l *core.Loop) {
+	h.EnqueueOffCore(func(l *core.Loop) {
 		h.peers = peers
+		h.SetCluster(raftTransport{peers, h})
 		var timer core.Timer
 		var tick func(*core.Loop)
 		tick = func(l *core.Loop) {
 			for _, ln := range h.lanes {
-				if ln.replica != nil {
-					ln.replica.Tick()
-				}
+				ln.Tick()
 			}
 			// aligned, so all cores tick together
 			l.Arm(&timer, replicate.TickInterval-l.Now()%replicate.TickInterval, tick)
@@ -90,46 +89,6 @@ func (h *Host) JoinOffCore(peers Peers) {
 		tick(l)
 	})
 	h.peersOffCore.Store(&peers)
-}
-
-// enqueueTask queues f to run on the loop, which need not have started. It never blocks, so callers must
-// limit the number of tasks that they queue.
-func (h *Host) enqueueTask(f func(*core.Loop)) {
-	h.mu.Lock()
-	h.tasks = append(h.tasks, f)
-	h.mu.Unlock()
-	h.hasTasks.Store(true)
-	h.loop.WakeOffCore()
-}
-
-// runTasks runs the functions that enqueueTask has queued.
-func (h *Host) runTasks(l *core.Loop) {
-	if !h.hasTasks.Load() {
-		return
-	}
-	h.hasTasks.Store(false)
-	h.mu.Lock()
-	tasks := h.tasks
-	h.tasks = nil
-	h.mu.Unlock()
-	for _, f := range tasks {
-		f(l)
-	}
-}
-
-// RunOffCore runs f on the loop, after the tasks already queued, and waits for it to return. The
-// only error is core.ErrClosed.
-func (h *Host) RunOffCore(f func(*core.Loop)) error {
-	done := make(chan struct{})
-	err := h.loop.PostOffCore(core.Func(func(l *core.Loop) {
-		h.runTasks(l)
-		f(l)
-		close(done)
-	}))
-	if err == nil {
-		<-done
-	}
-	return err
 }
 
 // send queues a frame for another node until flushPeers. It returns false if the node is
@@ -157,12 +116,12 @@ func (h *Host) flushPeers() {
 // necessary. seed seeds the key hashes of the lane's changelogs and must be equal on all nodes.
 func (h *Host) LaneOffCore(id, seed uint64) *Lane {
 	ln, known := h.lanesByID.LoadOrCompute(id, func() *Lane {
-		ln := h.newLane(id, seed, wal.NewPlaceholder())
-		ln.role = following
+		ln := h.newLane()
+		ln.Lane = lane.NewFollower(h.Core, ln, id, seed)
 		return ln
 	})
 	if !known {
-		h.enqueueTask(func(*core.Loop) { h.lanes = append(h.lanes, ln) })
+		h.EnqueueOffCore(func(*core.Loop) { h.lanes = append(h.lanes, ln) })
 	}
 	return ln
 }
@@ -170,69 +129,25 @@ func (h *Host) LaneOffCore(id, seed uint64) *Lane {
 // Host returns the host that drives the lane.
 func (ln *Lane) Host() *Host { return ln.host }
 
-// Loop returns the host's loop.
-func (h *Host) Loop() *core.Loop { return h.loop }
+// LeadsOffCore reports whether this broker serves the lane, as its Raft leader or without a cluster.
+func (ln *Lane) LeadsOffCore() bool {
+	if ln.Log().IsStandaloneOffCore() {
+		return true
+	}
+	peers := ln.host.peersOffCore.Load()
+	return peers != nil && ln.Route().Node == (*peers).Self()
+}
 
 // Route returns the lane's current leader. Any goroutine may call it.
 func (ln *Lane) Route() Route { return *ln.route.Load() }
 
-// BootstrapRaftOffCore turns a standalone lane into the first replica of a Raft group, without interrupting
-// service. It returns the errors of wal.Lane.Store.
-func (ln *Lane) BootstrapRaftOffCore(members replicate.Members) (err error) {
-	failed := ln.host.RunOffCore(func(*core.Loop) {
-		id := members.Voters[0]
-		err = ln.Log().Store(&wal.RaftWrite{Term: ln.term, ReplicaID: id, Members: members.Encode()})
-		if err == nil {
-			ln.role = bootstrapping
-			ln.bootstrapReplicaID = id
-			ln.inSync = true
-		}
-	})
-	return errors.Join(failed, err)
-}
-
-// AttachReplicaOffCore makes the given log the local replica of a lane that has no replica yet. The
-// arguments are the results of wal.Open.
-func (ln *Lane) AttachReplicaOffCore(log *wal.Lane, found *wal.Recovered) (err error) {
-	failed := ln.host.RunOffCore(func(*core.Loop) {
-		var replica *replicate.Replica
-		replica, err = replicate.New(log, found, (*raftStateMachine)(ln))
-		if err == nil {
-			ln.replica = replica
-			ln.currentLog.Store(log)
-		}
-	})
-	return errors.Join(failed, err)
-}
-
-// DetachReplicaOffCore removes the local replica from the lane and closes its log. It blocks on the disk.
-func (ln *Lane) DetachReplicaOffCore() error {
-	log := ln.Log()
-	if err := ln.host.RunOffCore(func(l *core.Loop) {
-		ln.unloadShards(l)
-		ln.replica = nil
-		ln.currentLog.Store(wal.NewPlaceholder())
-	}); err != nil {
-		return err
-	}
-	return log.Close()
-}
-
 // A LaneDirective carries the cluster node's decisions and observations about a lane to the lane's
 // host.
 type LaneDirective struct {
-	replicate.DesiredState
+	lane.Directive
 	Route Route // the leader, if it is another node
 	// Unreachable lists the nodes that have stopped responding.
 	Unreachable []NodeID
-	// MustNotServe keeps the lane from starting to serve requests, even if it wins an election.
-	MustNotServe bool
-	// LowOnDisk makes the lane reject new records because a quorum of replicas is low on disk space.
-	LowOnDisk bool
-	// Unrecoverable reports that no other replica has the records that the local replica is
-	// missing. It is ignored unless Generation equals the lane's current loadGeneration.
-	Unrecoverable bool
-	Generation    uint64
 }
 
 // ReconcileOffCore applies directives[i] to lanes[i] and returns the status of each lane's replica.
@@ -253,7 +168,7 @@ func (h *Host) ReconcileOffCore(
 // reconcile applies a directive and returns the status of the local replica, which is zero if there
 // is none.
 func (ln *Lane) reconcile(l *core.Loop, o *LaneDirective) replicate.ReplicaStatus {
-	if ln.role >= steppingDown {
+	if ln.Role() >= lane.SteppingDown {
 		route := o.Route
 		if route.Term <= ln.lastEndedTerm {
 			route = Route{Term: ln.lastEndedTerm}
@@ -264,76 +179,23 @@ func (ln *Lane) reconcile(l *core.Loop, o *LaneDirective) replicate.ReplicaStatu
 		ln.abandonInFlight()
 	}
 	ln.abandonGroupAttempts(l, o.Unreachable...)
-	if ln.replica == nil {
-		return replicate.ReplicaStatus{}
-	}
-	// Followers send nothing to each other, but an election must not wait for their handshakes.
-	for _, id := range o.Members.Voters {
-		if node := replicate.NodeOf(id); node != ln.host.peers.Self() {
-			ln.host.peers.KeepConnected(node)
-		}
-	}
-	log := ln.Log()
-	ln.mustNotServe = o.MustNotServe
-	ln.unrecoverable.Store(o.Unrecoverable && o.Generation == ln.loadGeneration)
-	if (!ln.inSync || log.HasCorruptionOffCore()) && !ln.loadingShards {
-		ln.inSync = ln.replica.Initialized() && (len(log.MissingRangesOffCore()) == 0 || ln.unrecoverable.Load())
-	}
-	log.SetQuorumLowOnDisk(o.LowOnDisk)
-	ln.replica.Reconcile(o.DesiredState)
-	return replicate.ReplicaStatus{
-		Status:          ln.replica.Status(),
-		Core:            l.ID(),
-		ServingAsLeader: ln.role == leading && ln.replica.LeaderTerm() == ln.term,
-		LogGeneration:   ln.loadGeneration,
-		InSync:          ln.inSync && (len(ln.unloadedShards) == 0 || ln.role == leading),
-		Initialized:     ln.replica.Initialized(),
-		Err:             ln.replica.Err(),
-	}
+	return ln.Reconcile(l, &o.Directive)
 }
-
-// After a leader dies, the surviving voters campaign in turn, campaignStagger apart. Each tries at
-// most maxCampaignAttempts times and then falls back to the normal election timeout.
-const (
-	campaignStagger     = 15 * time.Millisecond
-	maxCampaignAttempts = 10
-)
 
 // PeerLostOffCore reports that a connection to node has closed. If dead is true, the node's process
 // has exited, and the lanes that it led start an election immediately.
 func (h *Host) PeerLostOffCore(node NodeID, dead bool) {
-	h.enqueueTask(func(l *core.Loop) {
+	h.EnqueueOffCore(func(l *core.Loop) {
 		for _, ln := range h.lanes {
 			if ln.forwardTarget.Node == node {
 				ln.abandonInFlight()
 			}
 			ln.abandonGroupAttempts(l, node)
-			if dead && ln.replica != nil && replicate.NodeOf(ln.replica.Leader()) == node {
-				ln.startElection(l)
+			if dead {
+				ln.OnPeerDied(l, node)
 			}
 		}
 	})
-}
-
-// startElection starts an election without waiting for the election timeout. The order of
-// candidates depends on the lane ID, which spreads the new leaders over the nodes.
-func (ln *Lane) startElection(l *core.Loop) {
-	voters := ln.replica.ForgetLeader()
-	index := slices.IndexFunc(voters, func(id uint64) bool { return replicate.NodeOf(id) == ln.host.peers.Self() })
-	if index < 0 {
-		return
-	}
-	tries := 0
-	var try func(*core.Loop)
-	try = func(l *core.Loop) {
-		tries++
-		if ln.replica != nil && ln.replica.Leader() == 0 && tries <= maxCampaignAttempts {
-			ln.replica.Campaign()
-			l.Arm(&ln.electionTimer, time.Duration(len(voters))*campaignStagger, try)
-		}
-	}
-	rank := (ln.id + uint64(index)) % uint64(len(voters))
-	l.Arm(&ln.electionTimer, time.Millisecond+time.Duration(rank)*campaignStagger, try)
 }
 
 // A Directory resolves the lanes and shards named in frames from other nodes. Its methods may block
@@ -368,7 +230,7 @@ func ReceiveOffCore(d Directory, from NodeID, frame []byte, more bool) (err erro
 	var task core.Task
 	switch kind {
 	case frameConsensus:
-		m := &raftMessageTask{lane: ln}
+		m := &lane.MessageTask{Lane: ln.Lane}
 		task = m
 		err = replicate.ParseMessage(f.Rest(), &m.Message)
 		if replicate.NodeOf(m.From) != from {
@@ -391,16 +253,4 @@ func ReceiveOffCore(d Directory, from NodeID, frame []byte, more bool) (err erro
 		return ln.host.loop.PostOffCore(task)
 	}
 	return ln.host.loop.RunOffCore(task)
-}
-
-// A raftMessageTask delivers a received Raft message to the lane's loop.
-type raftMessageTask struct {
-	replicate.Message
-	lane *Lane
-}
-
-func (m *raftMessageTask) Run(*core.Loop) {
-	if m.lane.replica != nil {
-		m.lane.replica.Step(&m.Message)
-	}
 }

@@ -5,6 +5,7 @@ import (
 
 	"felix/broker/internal/cache"
 	"felix/broker/internal/changelog"
+	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -131,7 +132,7 @@ func (a *Append) OnCommitted(l *core.Loop, ok bool) {
 func (s *Shard) appendCommit(l *core.Loop, a *Append, b *wal.Batch) error {
 	ln, c := s.log.lane, a.Commit
 	if len(c.Changes) == 0 && !a.Idempotent {
-		_, err := ln.Log().Append(b, wal.OnCommit, ln.completionToken(s, tokenAppend))
+		_, err := ln.Log().Append(b, wal.OnCommit, s.log.writer.Token(lane.TokenAppend))
 		return err
 	}
 	cl := s.ensureChangelog()
@@ -167,7 +168,7 @@ func (s *Shard) appendCommit(l *core.Loop, a *Append, b *wal.Batch) error {
 	changes, err := cl.buildBatch(l)
 	if err == nil {
 		err = ln.Log().AppendPair(changes, b, wal.OnCommit,
-			ln.completionToken(s, tokenChangelog), ln.completionToken(s, tokenAppend))
+			s.log.writer.Token(lane.TokenChangelog), s.log.writer.Token(lane.TokenAppend))
 	}
 	if err != nil {
 		cl.buffer, cl.bufferedChanges, cl.appendedOffset = cl.buffer[:bytes], count, first

@@ -33,7 +33,7 @@ func (s *Shard) oldestIDOffset(l *core.Loop, maxAge time.Duration) record.Offset
 	for _, span := range s.ids.spans {
 		heldFor := l.Now() - span.addedAt
 		isOldByWallClock := span.appendMicros != 0 && !h.clockUnreliable.Load() &&
-			h.appendMicros(l)-span.appendMicros > (maxAge+s.SkewAllowance(maxAge, heldFor)).Microseconds()
+			h.AppendMicros(l)-span.appendMicros > (maxAge+s.SkewAllowance(maxAge, heldFor)).Microseconds()
 		if heldFor <= maxAge && !isOldByWallClock {
 			return span.first
 		}
@@ -143,7 +143,7 @@ func (s *Shard) loadIDs(state wal.ShardState, r restorer) {
 	warn := func(err error) {
 		if err != nil {
 			r.warn(fmt.Sprintf("lane %d: %s: the message IDs for deduplication may be incomplete: %v",
-				s.log.lane.id, s.stream.ShardName(s.index), s.readError(0, err)))
+				s.log.lane.ID(), s.stream.ShardName(s.index), s.readError(0, err)))
 		}
 	}
 	value, writtenAt, _, err := r.log.ReadSnapshotSlotOffCore(s.log.id, model.SlotMessageIDs)

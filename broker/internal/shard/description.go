@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 
+	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -24,7 +25,7 @@ func (s *Stream) StoreDescription(text []byte) {
 	// on error, the lanes are already closed
 	_ = shard.host.loop.PostOffCore(core.Func(func(l *core.Loop) {
 		ln := shard.log.lane
-		if ln.role != standalone {
+		if ln.Role() != lane.Standalone {
 			return // in a cluster, every node has a replica of the catalog
 		}
 		ln.pendingDescriptions = append(ln.pendingDescriptions, pendingDescription{shard, text})
@@ -52,11 +53,11 @@ func (ln *Lane) writeDescriptions(l *core.Loop) (progress int) {
 			if err == nil {
 				ln.batch = wal.Batch{Kind: wal.KindSnapshotSlot, Slot: model.SlotDescription, Shard: d.shard.log.id,
 					Base: d.shard.appended, Records: d.description}
-				_, err = ln.Log().Append(&ln.batch, wal.Periodic, ln.completionToken(d.shard, tokenNoWaiter))
+				_, err = ln.Log().Append(&ln.batch, wal.Periodic, d.shard.log.writer.Token(lane.TokenNoWaiter))
 				ln.batch.Records = nil
 			}
 			if errors.Is(err, wal.ErrBusy) || errors.Is(err, wal.ErrDiskFull) {
-				ln.host.scheduleRetry(l)
+				ln.host.ScheduleRetry(l)
 				break
 			}
 		}

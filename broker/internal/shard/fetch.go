@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
@@ -143,7 +144,7 @@ func (f *Fetch) runRound(minBytes int) (err error) {
 // shards if the fetch still lacks records.
 func (c *fetchCore) Run(l *core.Loop) {
 	f := c.fetch
-	c.host.runTasks(l)
+	c.host.RunTasks(l)
 	foundBytes := 0
 	for _, p := range c.parts {
 		foundBytes += p.collect(l, f.lendBytes-foundBytes)
@@ -209,10 +210,9 @@ func (p *FetchPart) borrowFrames(maxBytes int, readableEnd record.Offset) (found
 // also does so for an in-memory shard, because the next leader of such a shard has different offsets.
 func (p *FetchPart) rejectOffset(l *core.Loop, reason record.CursorErrorReason, available record.Offset) {
 	p.Err = &fanout.CursorError{Reason: reason, Requested: p.From, Available: available}
-	if ln := p.Shard.lane(); ln != nil && ln.role > bootstrapping {
+	if ln := p.Shard.lane(); ln != nil && ln.Role() > lane.Bootstrapping {
 		p.confirmation = make(leadershipChan, 1)
-		ln.pendingReads = append(ln.pendingReads, pendingRead{term: ln.term, waiter: p.confirmation})
-		ln.host.requestPoll(l)
+		ln.CheckLeadership(l, ln.Term(), p.confirmation)
 	}
 }
 

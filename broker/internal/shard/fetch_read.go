@@ -130,7 +130,7 @@ func (p *FetchPart) logError(err error) error {
 		return nil // the next fetch gets a CursorError from a confirmed leader
 	case err == nil:
 		return fmt.Errorf("read lane %d: %s has no record at offset %d, although its committed end is %d",
-			s.log.lane.id, s.stream.ShardName(s.index), p.From, p.End)
+			s.log.lane.ID(), s.stream.ShardName(s.index), p.From, p.End)
 	}
 	return s.readError(p.From, err)
 }

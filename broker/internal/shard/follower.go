@@ -3,6 +3,7 @@ package shard
 import (
 	"slices"
 
+	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/replicate"
@@ -13,24 +14,9 @@ import (
 // This file applies committed Raft entries to the shards of a follower, so that it can take over as
 // leader immediately.
 
-// raftStateMachine adapts a Lane to the state machine interface of package replicate.
-type raftStateMachine Lane
-
-// OnEntry handles a committed Raft entry. On the leader that proposed the entry, it completes the
-// appends in the entry. On other replicas, it applies the entry's batches to the shards.
-func (m *raftStateMachine) OnEntry(term wal.Term, data []byte) {
-	ln, l := (*Lane)(m), m.host.loop
-	if ln.id == replicate.CatalogLane {
-		ln.host.peers.NotifyChanged()
-	}
-	if ln.role == bootstrapping || ln.role != following && term == ln.term {
-		if len(data) > 0 {
-			ln.Log().CompleteProposal(ln)
-		}
-		return
-	}
-	ln.becomeFollower(l, model.NotLeader) // after this entry, no entry of an older term can commit
-	for b := range wal.Batches(data) {
+// Apply implements lane.State.
+func (ln *Lane) Apply(l *core.Loop, entry []byte) {
+	for b := range wal.Batches(entry) {
 		switch s := ln.shards[b.Shard&^model.ChangelogIDBit]; {
 		case s == nil || s.log == nil:
 		case s.loaded:
@@ -75,31 +61,29 @@ func (s *Shard) applyReplicated(l *core.Loop, b *wal.Batch) {
 	}
 }
 
-// OnSnapshot discards the shard state after a Raft snapshot has replaced the log.
-func (m *raftStateMachine) OnSnapshot() { (*Lane)(m).unloadShards(m.host.loop) }
-
-// Paused reports whether Raft must stop applying entries because shard state is being loaded from
-// the log. A leader continues, because it writes nothing to a shard that it has not loaded.
-func (m *raftStateMachine) Paused() bool {
-	return m.inSync && len(m.unloadedShards) > 0 && m.role != leading
+// raftTransport adapts a host and its peers to lane.Cluster.
+type raftTransport struct {
+	Peers
+	host *Host
 }
 
-// Send queues a Raft message for another node. It returns false if the node is unreachable.
-func (m *raftStateMachine) Send(message *replicate.Message) bool {
-	h := m.host
-	h.frameHeaderBuf = record.AppendUvarints(h.frameHeaderBuf[:0], frameConsensus, m.id)
+func (t raftTransport) SendRaft(laneID uint64, message *replicate.Message) bool {
+	h := t.host
+	h.frameHeaderBuf = record.AppendUvarints(h.frameHeaderBuf[:0], frameConsensus, laneID)
 	h.frameHeaderBuf, h.framePartsBuf = message.Append(h.frameHeaderBuf, h.framePartsBuf[:0])
 	defer clear(h.framePartsBuf)
 	return h.send(replicate.NodeOf(message.To), replicate.ChannelConsensus, h.frameHeaderBuf, h.framePartsBuf...)
 }
 
-// unloadShards discards all state derived from the lane's log. loadShards restores it once the
-// replica is in sync again.
-func (ln *Lane) unloadShards(l *core.Loop) {
-	ln.becomeFollower(l, model.LeaderLost)
+// LoadStatus implements lane.State.
+func (ln *Lane) LoadStatus() (isIncomplete, isRunning bool) {
+	return len(ln.unloadedShards) > 0, ln.loadingShards
+}
+
+// Unload implements lane.State.
+func (ln *Lane) Unload(l *core.Loop) {
 	ln.unloadedShards = nil
-	ln.loadingShards, ln.inSync = false, false
-	ln.loadGeneration++
+	ln.loadingShards = false
 	for _, s := range ln.sortedShards() {
 		if s.log != nil {
 			s.unload(l)
@@ -107,7 +91,6 @@ func (ln *Lane) unloadShards(l *core.Loop) {
 			ln.unloadedShards = append(ln.unloadedShards, s)
 		}
 	}
-	ln.host.peers.NotifyChanged()
 }
 
 // unload frees the state derived from the shard's log.
@@ -122,6 +105,9 @@ func (s *Shard) unload(l *core.Loop) {
 		}
 	}
 	s.changelog, s.groups, s.cacheStore = nil, nil, nil
+	if s.log != nil {
+		s.log.writer.Changelog = nil
+	}
 	s.loaded = false
 	s.producers.reset()
 	s.ids = nil
@@ -137,22 +123,22 @@ func (ln *Lane) addShard(l *core.Loop, s *Shard) {
 	ln.shards[s.ID()] = s
 	s.loaded = s.loaded || s.log == nil
 	// A standalone broker that starts a cluster adds its shards again, including those that it is loading.
-	if !s.loaded && (ln.role > bootstrapping || !slices.Contains(ln.unloadedShards, s)) {
+	if !s.loaded && (ln.Role() > lane.Bootstrapping || !slices.Contains(ln.unloadedShards, s)) {
 		ln.unloadedShards = append(ln.unloadedShards, s)
 	}
 	s.startServing(l)
 }
 
-// loadShards starts restoring the unloaded shards, if the replica is in sync. A separate goroutine
+// Load starts restoring the unloaded shards, if the replica is in sync. A separate goroutine
 // reads the disk and applies each piece of state on the loop.
-func (ln *Lane) loadShards() {
-	isStandalone := ln.role == standalone
-	if ln.loadingShards || len(ln.unloadedShards) == 0 || !isStandalone && (!ln.inSync || !ln.replica.PollApplied()) {
+func (ln *Lane) Load() {
+	isStandalone := ln.Role() == lane.Standalone
+	if ln.loadingShards || len(ln.unloadedShards) == 0 || !ln.IsReadable() {
 		return
 	}
 	ln.setAsideIncompleteCopies(ln.host.loop)
 	ln.loadingShards, ln.loadIsStale = true, false
-	h, log, generation, shards := ln.host, ln.Log(), ln.loadGeneration, slices.Clone(ln.unloadedShards)
+	h, log, generation, shards := ln.host, ln.Log(), ln.Generation(), slices.Clone(ln.unloadedShards)
 	warn, logged := h.cfg.Warn, ln.loadWarnings
 	if h.peers != nil {
 		warn = h.peers.Warn
@@ -164,7 +150,7 @@ func (ln *Lane) loadShards() {
 				log: log, warn: func(line string) { warnings = append(warnings, line) },
 				applyChange: func(f func()) {
 					_ = h.RunOffCore(func(*core.Loop) {
-						if ln.loadGeneration == generation && !s.deleted && !s.hasHandedOver {
+						if ln.Generation() == generation && !s.deleted && !s.hasHandedOver {
 							f()
 						}
 					})
@@ -180,8 +166,8 @@ func (ln *Lane) loadShards() {
 		slices.Sort(warnings)
 		_ = h.RunOffCore(func(l *core.Loop) {
 			ln.loadWarnings = warnings
-			if ln.loadGeneration == generation {
-				isUsable := len(warnings) == 0 || isStandalone || ln.unrecoverable.Load()
+			if ln.Generation() == generation {
+				isUsable := len(warnings) == 0 || isStandalone || ln.IsUnrecoverable()
 				ln.onLoaded(l, shards, isUsable && !ln.loadIsStale)
 			}
 		})
@@ -217,7 +203,8 @@ func (s *Shard) restoreFrom(r restorer) {
 // onLoaded finishes a load. ok is false if the load found corruption, which must be repaired before
 // the next attempt.
 func (ln *Lane) onLoaded(l *core.Loop, shards []*Shard, ok bool) {
-	ln.loadingShards, ln.inSync = false, ok
+	ln.loadingShards = false
+	ln.SetInSync(ok)
 	if ok {
 		ln.unloadedShards = ln.unloadedShards[len(shards):]
 	}
@@ -229,7 +216,7 @@ func (ln *Lane) onLoaded(l *core.Loop, shards []*Shard, ok bool) {
 			s.unload(l)
 		}
 	}
-	if ok && ln.role == following {
+	if ok && ln.Role() == lane.Following {
 		ln.host.peers.NotifyChanged()
 	}
 }

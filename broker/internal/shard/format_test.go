@@ -17,7 +17,6 @@ import (
 	"felix/core"
 	"felix/core/golden"
 	"felix/netio/wire"
-	"felix/wal"
 	"felix/wal/record"
 )
 
@@ -253,8 +252,7 @@ func TestForwardFrameFormats(t *testing.T) {
 	h, _ := idleStream(t, HostConfig{}, 1)
 	peers := &recordingPeers{}
 	h.peers = peers
-	ln := h.newLane(laneID, 0, wal.NewPlaceholder())
-	ln.role = following
+	ln := h.LaneOffCore(laneID, 0)
 	ln.route.Store(&Route{Node: leader, Term: term})
 	s := &Shard{stream: NewStream(3, model.StreamConfig{Durable: true}), host: h, index: 1}
 	s.raftLane.Store(ln)

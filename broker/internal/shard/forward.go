@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/replicate"
@@ -133,7 +134,7 @@ func (s *Shard) forwardingLane() *Lane {
 func (ln *Lane) queueOutbound(l *core.Loop, req outboundRequest) {
 	req.queuedAt = l.Now()
 	ln.outboundRequests = append(ln.outboundRequests, req)
-	ln.host.requestPoll(l)
+	ln.host.RequestPoll(l)
 }
 
 // abandonInFlight stops waiting for responses to the forwarded requests. They are marked as
@@ -167,7 +168,7 @@ func (ln *Lane) dispatchOutbound(l *core.Loop) (progress int) {
 		ln.unparkAll()
 		ln.settleMoves(l)
 	}
-	canSend := !ln.needsResend && ln.forwardTarget == ln.Route() && ln.role != steppingDown
+	canSend := !ln.needsResend && ln.forwardTarget == ln.Route() && ln.Role() != lane.SteppingDown
 	var frame forwardFrame
 	for ; ln.dispatchedCount < len(ln.outboundRequests); ln.dispatchedCount++ {
 		req := &ln.outboundRequests[ln.dispatchedCount]
@@ -184,7 +185,7 @@ func (ln *Lane) dispatchOutbound(l *core.Loop) (progress int) {
 		} else if canSend && req.shard.ServedLocally() {
 			req.serveLocally(l)
 			progress++
-		} else if !canSend || ln.role != following || ln.forwardTarget.Node == 0 || !frame.add(ln, req) {
+		} else if !canSend || ln.Role() != lane.Following || ln.forwardTarget.Node == 0 || !frame.add(ln, req) {
 			break
 		}
 	}
@@ -208,11 +209,11 @@ func (ln *Lane) checkOutbound(l *core.Loop, req *outboundRequest) model.Outcome 
 		return model.StreamDeleted
 	case p.maybeApplied && !req.retryable():
 		return model.LeaderLost
-	case p.leaderTerm != 0 && (ln.role != leading || ln.term != p.leaderTerm):
+	case p.leaderTerm != 0 && (ln.Role() != lane.Leading || ln.Term() != p.leaderTerm):
 		return model.NotLeader
 	case p.leaderTerm != 0 && req.shard.rejectsForwarded(p.senderLastMove):
 		return model.Moved
-	case req.append != nil && !req.append.mayForward() && ln.role == following:
+	case req.append != nil && !req.append.mayForward() && ln.Role() == lane.Following:
 		return model.NotLeader
 	case l.Now()-req.queuedAt > leaderWaitTimeout:
 		return model.NoLeader
@@ -251,7 +252,7 @@ func (f *forwardFrame) add(ln *Lane, req *outboundRequest) bool {
 		return false
 	}
 	if f.bytes == nil {
-		f.bytes = record.AppendUvarints(ln.host.frameHeaderBuf[:0], frameForward, ln.id, uint64(ln.forwardTarget.Term))
+		f.bytes = record.AppendUvarints(ln.host.frameHeaderBuf[:0], frameForward, ln.ID(), uint64(ln.forwardTarget.Term))
 		f.firstRequestIndex = ln.dispatchedCount
 	}
 	ln.lastRequestID++
@@ -448,7 +449,7 @@ func (in *inboundRequest) Run(l *core.Loop) {
 			term = in.cache.leaderTerm
 		}
 		switch ln := in.lane; {
-		case ln.role != leading || ln.term != term:
+		case ln.Role() != lane.Leading || ln.Term() != term:
 			in.respond(l, &CacheRequest{Outcome: model.NotLeader})
 		case in.Outcome != model.Pending:
 			in.respond(l, &CacheRequest{Outcome: in.Outcome})
@@ -492,9 +493,9 @@ func (in *inboundRequest) respond(l *core.Loop, r *CacheRequest) {
 	})
 	if i < 0 {
 		i = len(h.responses)
-		head := record.AppendUvarints(make([]byte, 0, 512), frameResponses, in.lane.id)
+		head := record.AppendUvarints(make([]byte, 0, 512), frameResponses, in.lane.ID())
 		h.responses = append(h.responses, responseFrame{in.from, in.lane, head})
-		h.requestPoll(l)
+		h.RequestPoll(l)
 	}
 	f := &h.responses[i]
 	f.bytes = record.AppendUvarints(f.bytes, in.id, uint64(r.Outcome), uint64(r.CurrentVersion),

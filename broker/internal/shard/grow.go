@@ -57,7 +57,7 @@ func (s *Stream) GrowInCluster(addedLanes []*Lane, creationTerms []wal.Term) {
 			shard.creationTerm = creationTerms[i]
 		}
 		shard.raftLane.Store(ln)
-		shard.host.enqueueTask(func(l *core.Loop) { ln.addShard(l, shard) })
+		shard.host.EnqueueOffCore(func(l *core.Loop) { ln.addShard(l, shard) })
 		shards = append(shards, shard)
 	}
 	s.shards.Store(&shards)
@@ -67,6 +67,6 @@ func (s *Stream) GrowInCluster(addedLanes []*Lane, creationTerms []wal.Term) {
 // announceGrowth makes the shards that this broker serves mark the latest growth. It does not block.
 func (s *Stream) announceGrowth() {
 	for _, shard := range s.Shards() {
-		shard.host.enqueueTask(shard.advanceGrowth)
+		shard.host.EnqueueOffCore(shard.advanceGrowth)
 	}
 }

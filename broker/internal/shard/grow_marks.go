@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -109,7 +110,7 @@ func (s *Shard) markGrowth(l *core.Loop) error {
 		b := wal.Batch{
 			Kind: wal.KindSnapshotSlot, Slot: model.SlotGrowthMarks, Shard: s.log.id, Base: g.version + 1, Records: g.encode(),
 		}
-		if _, err := ln.Log().Append(&b, wal.None, ln.completionToken(s, tokenNoWaiter)); err != nil {
+		if _, err := ln.Log().Append(&b, wal.None, s.log.writer.Token(lane.TokenNoWaiter)); err != nil {
 			return err
 		}
 		g.version++
@@ -233,5 +234,5 @@ func (s *Shard) loadGrowthMarks(state wal.ShardState, r restorer) {
 
 func (s *Shard) growthMarksWarning(cause error) string {
 	return fmt.Sprintf("lane %d: %s: key-ordered groups may reorder records from before and after shards were added: %v",
-		s.log.lane.id, s.stream.ShardName(s.index), cause)
+		s.log.lane.ID(), s.stream.ShardName(s.index), cause)
 }

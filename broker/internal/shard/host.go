@@ -10,6 +10,7 @@ import (
 
 	"felix/broker/internal/cache"
 	"felix/broker/internal/clocks"
+	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/quota"
@@ -72,6 +73,8 @@ type hostLimits struct {
 // The fields whose names end in Buf are scratch buffers that all shards of the core share. Their content
 // is valid until the next use of the same field, and at most until the end of the loop pass.
 type Host struct {
+	*lane.Core
+
 	// Services holds the services of the host's shards. They register before Recover and before the loop
 	// starts. Afterwards any goroutine may read the array.
 	Services [numServices]Service
@@ -88,13 +91,9 @@ type Host struct {
 	keyedRecordsBuf  []byte          // reused by recordsToStore and withoutDuplicates
 	messageBuf       []message       // reused by splitMessages
 
-	// cachedAppendMicros caches the record timestamp for the loop pass that started at appendMicrosCachedAt.
-	cachedAppendMicros   int64
-	appendMicrosCachedAt time.Duration
-	lastPollTime         time.Duration // start time of the last loop pass in which Poll ran
-	retentionShards      []*Shard      // shards for which needsRetentionCheck was true
-	retentionTimer       core.Timer
-	checkRetentionFn     func(*core.Loop)
+	retentionShards  []*Shard // shards for which needsRetentionCheck was true
+	retentionTimer   core.Timer
+	checkRetentionFn func(*core.Loop)
 
 	shardsWithDeadlines    []*Shard // shards that hold appends with a deadline
 	deadlineTimer          core.Timer
@@ -131,16 +130,15 @@ type Host struct {
 	corruptions              corruptionList
 	flowCore                 flow.Core          // selects this core's credit in the counters of tenants
 	forwardedPolls           *flow.SharedBudget // enforces maxForwardedPolls
-	retryTimer               core.Timer
-	checkingRetention        bool     // applyLogRetention is in progress
-	needsTimersAfterRecovery bool     // recovery has left timers to arm in the first loop pass
-	recoveryInterrupted      bool     // the shards are partly restored, so their state must not be saved
-	snapshotBuf              []byte   // reused to encode snapshots and checkpoint parts
-	changeBuf                []byte   // reused to encode the changes of a commit
-	cacheChangeBuf           []byte   // reused by cacheStore.encode
-	watchEventBuf            []byte   // reused to encode the events of cache watches
-	watchMatchBuf            []*Watch // reused to find the watches of a key
-	groupChangeBuf           []byte   // reused to encode the changes of consumer groups
+	checkingRetention        bool               // applyLogRetention is in progress
+	needsTimersAfterRecovery bool               // recovery has left timers to arm in the first loop pass
+	recoveryInterrupted      bool               // the shards are partly restored, so their state must not be saved
+	snapshotBuf              []byte             // reused to encode snapshots and checkpoint parts
+	changeBuf                []byte             // reused to encode the changes of a commit
+	cacheChangeBuf           []byte             // reused by cacheStore.encode
+	watchEventBuf            []byte             // reused to encode the events of cache watches
+	watchMatchBuf            []*Watch           // reused to find the watches of a key
+	groupChangeBuf           []byte             // reused to encode the changes of consumer groups
 
 	// Cluster state; see cluster.go.
 	peers              Peers                 // nil on a standalone broker
@@ -153,10 +151,8 @@ type Host struct {
 	frameHeaderBuf     []byte   // reused to encode frames for other nodes
 	framePartsBuf      [][]byte // reused for the payload slices of Raft messages
 	mu                 sync.Mutex
-	tasks              []func(*core.Loop) // queued by enqueueTask; guarded by mu
-	fences             map[*Shard]uint32  // see FencesOffCore; guarded by mu
-	hasPendingCopies   atomic.Bool        // PendingCopiesOffCore may have a result
-	hasTasks           atomic.Bool        // lets the loop check for tasks without locking mu
+	fences             map[*Shard]uint32 // see FencesOffCore; guarded by mu
+	hasPendingCopies   atomic.Bool       // PendingCopiesOffCore may have a result
 }
 
 // NewHost returns the host for the core of l. It panics if cfg.Slabs is nil.
@@ -180,7 +176,7 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 	cfg.PurgeAfter = cmp.Or(cfg.PurgeAfter, 12*time.Hour)
 	h := &Host{
 		loop: l, cfg: cfg, fanoutState: fanout.NewCoreState(l, cfg.Slabs, cfg.Limits),
-		appendMicrosCachedAt: -1, lastPollTime: -1,
+		Core: lane.NewCore(l, cfg.NowMicros),
 	}
 	h.SetLimitsOffCore(cfg.LogRetention, cfg.Groups)
 	h.fanoutState.SetPacer(cfg.Pacer)
@@ -216,7 +212,7 @@ func (h *Host) CacheCounters() *CacheCounters { return &h.cacheCounters }
 // records and watch events, compacts and flushes changelogs, evicts frames if the memory budget is
 // exceeded, and commits the lanes.
 func (h *Host) Poll(l *core.Loop) (progress int) {
-	h.lastPollTime = l.Now()
+	h.BeginPoll(l)
 	work := h.dirtyShards
 	h.dirtyShards, h.spareDirtyShards = h.spareDirtyShards[:0], work
 	for i, s := range work {
@@ -256,32 +252,11 @@ func (h *Host) poisonScratchBuffers() {
 	}
 }
 
-// requestPoll ensures that Poll runs again, by waking the loop if Poll has already run in this
-// pass.
-func (h *Host) requestPoll(l *core.Loop) {
-	if h.lastPollTime == l.Now() {
-		l.WakeOffCore()
-	}
-}
-
 // addDirtyShard schedules s for the next Poll.
 func (h *Host) addDirtyShard(l *core.Loop, s *Shard) {
-	if len(h.dirtyShards) == 0 && h.lastPollTime == l.Now() {
-		// Poll has already run in this pass, and the loop could park before the next one.
-		l.WakeOffCore()
+	if len(h.dirtyShards) == 0 {
+		h.RequestPoll(l)
 	}
 	h.dirtyShards = append(h.dirtyShards, s)
 	h.trackRetention(l, s)
-}
-
-// appendMicros returns the timestamp for records appended in this loop pass, in Unix microseconds.
-func (h *Host) appendMicros(l *core.Loop) int64 {
-	if at := l.Now(); at != h.appendMicrosCachedAt {
-		h.appendMicrosCachedAt = at
-		h.cachedAppendMicros = at.Microseconds()
-		if h.cfg.NowMicros != nil {
-			h.cachedAppendMicros = h.cfg.NowMicros()
-		}
-	}
-	return h.cachedAppendMicros
 }

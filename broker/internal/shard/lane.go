@@ -4,77 +4,43 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync/atomic"
-	"time"
 
+	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
-	"felix/wal/record"
 )
 
-// retryInterval is how often appends that a busy lane rejected are retried if the lane does not
-// wake the loop first.
-const retryInterval = 100 * time.Millisecond
-
-// A Lane connects a write-ahead log lane to the shards stored in it, and in a cluster to its Raft
-// replica. It is owned by the host's loop.
+// A Lane is a lane.Lane together with the shards that it stores or serves. It is owned by the host's loop.
 type Lane struct {
-	id         uint64
-	currentLog atomic.Pointer[wal.Lane] // see Log
-	host       *Host
+	*lane.Lane
+	host *Host
 	clusterState
 	laneMoveState
 	groupForwarding groupForwarding
 
 	recoveredShards map[uint64]wal.ShardState // the shards found by wal.Open; cleared by Recover
 
-	// shardsByTokenIndex maps the index in a completion token to its shard. A shard gets an index
-	// with its first append and keeps it until its deletion completes.
-	shardsByTokenIndex []*Shard
-	freeTokenIndexes   []uint32
-
-	completedShards      []*Shard // shards with completions in the current Drain
-	blockedShards        []*Shard // shards whose append got wal.ErrBusy, oldest first, without duplicates
-	spareBlockedShards   []*Shard // the previous blockedShards, kept for reuse
-	pendingDeletes       []*Shard // shards whose deletion has not been written yet
-	pendingDescriptions  []pendingDescription
-	staleSnapshots       []*snapshotter             // snapshotters whose state is newer than their last snapshot
-	changelogs           map[*ChangelogLog]struct{} // all changelogs stored in the lane
-	completedChangelogs  []*ChangelogLog            // changelogs with completions in the current Drain
-	shardsWithUnknownEnd []uint64                   // shards that reject appends because corruption hides their end
-	logID                uint64                     // random, and constant for the lifetime of the log
-	term                 wal.Term                   // the term in which the lane was opened or last became leader
-	batch                wal.Batch                  // reused for record batches and snapshot slots
-	changelogBatch       wal.Batch                  // reused by changelog.buildBatch
-	extensionsBuf        []byte                     // reused by encodeExtensions
-	appendedBytes        uint64                     // bytes appended since the process started; paces snapshots
-	closed               bool
+	blockedShards       []*Shard // shards whose append got wal.ErrBusy, oldest first, without duplicates
+	spareBlockedShards  []*Shard // the previous blockedShards, kept for reuse
+	pendingDeletes      []*Shard // shards whose deletion has not been written yet
+	pendingDescriptions []pendingDescription
+	staleSnapshots      []*snapshotter             // snapshotters whose state is newer than their last snapshot
+	changelogs          map[*ChangelogLog]struct{} // all changelogs stored in the lane
+	batch               wal.Batch                  // reused for record batches and snapshot slots
+	changelogBatch      wal.Batch                  // reused by changelog.buildBatch
+	extensionsBuf       []byte                     // reused by encodeExtensions
+	closed              bool
 }
 
-// Token kinds. The low tokenKindBits bits of a completion token hold its kind, and the other bits index
-// Lane.shardsByTokenIndex.
-const (
-	tokenAppend uint64 = iota
-	tokenDelete
-	tokenNoWaiter          // snapshot slots and start offsets, which have no waiter
-	tokenChangelog         // changelog changes whose completion commits them
-	tokenUnsyncedChangelog // changelog changes that may not be synced yet
-	tokenCompaction        // the last write of a full compaction
-	tokenLaneWrite         // the batches of a laneWrite; has no index
-
-	tokenKindBits = 3
-)
-
-// AddLane gives the host a lane for durable shards. lane and recovered are the results of wal.Open,
+// AddLane gives the host a lane for durable shards. log and recovered are the results of wal.Open,
 // and id must be unique across all hosts. The lane's Notify callback must be the loop's
 // WakeOffCore. AddLane must be called before the lane's streams are opened and before the loops start.
 // The host takes ownership of the lane and closes it.
-func (h *Host) AddLane(id uint64, lane *wal.Lane, recovered *wal.Recovered) {
-	ln := h.newLane(id, recovered.LogID, lane)
+func (h *Host) AddLane(id uint64, log *wal.Lane, recovered *wal.Recovered) {
+	ln := h.newLane()
+	ln.Lane = lane.NewStandalone(h.Core, ln, id, log, recovered)
 	ln.recoveredShards = make(map[uint64]wal.ShardState)
-	ln.shardsWithUnknownEnd = recovered.UnknownEndShards
-	ln.term = recovered.Term
 	h.lastWriteMicros = max(h.lastWriteMicros, recovered.LastWriteMicros)
 	for _, s := range recovered.Shards {
 		ln.recoveredShards[s.Shard] = s
@@ -83,9 +49,8 @@ func (h *Host) AddLane(id uint64, lane *wal.Lane, recovered *wal.Recovered) {
 	h.lanesByID.Store(id, ln)
 }
 
-func (h *Host) newLane(id, seed uint64, log *wal.Lane) *Lane {
-	ln := &Lane{id: id, host: h, changelogs: make(map[*ChangelogLog]struct{}), logID: seed}
-	ln.currentLog.Store(log)
+func (h *Host) newLane() *Lane {
+	ln := &Lane{host: h, changelogs: make(map[*ChangelogLog]struct{})}
 	ln.shards = make(map[uint64]*Shard)
 	ln.route.Store(new(Route))
 	if h.cfg.NowMicros != nil {
@@ -94,10 +59,6 @@ func (h *Host) newLane(id, seed uint64, log *wal.Lane) *Lane {
 	}
 	return ln
 }
-
-// Log returns the lane's local log, or a placeholder if this broker has no replica. Any goroutine
-// may call it.
-func (ln *Lane) Log() *wal.Lane { return ln.currentLog.Load() }
 
 // LaneIDs returns a new slice of the sorted IDs of the host's lanes. Any goroutine may call it.
 func (h *Host) LaneIDs() (ids []uint64) {
@@ -119,7 +80,7 @@ func (h *Host) LanePoller() *LanePoller { return &LanePoller{h} }
 // Poll runs the host's queued tasks and processes the completions of each lane. The loop calls it
 // in every pass.
 func (a *LanePoller) Poll(l *core.Loop) (progress int) {
-	a.host.runTasks(l)
+	a.host.RunTasks(l)
 	for _, ln := range a.host.lanes {
 		progress += ln.processPending(l)
 	}
@@ -141,22 +102,20 @@ func (a *LanePoller) Poll(l *core.Loop) (progress int) {
 
 // processPending processes completions, drives Raft, and retries the writes that the lane rejected as busy.
 func (ln *Lane) processPending(l *core.Loop) (progress int) {
-	progress = ln.drainCompletions(l)
-	if ln.role != standalone {
-		progress += ln.stepRaft(l)
-		if ln.role > leading {
+	progress = ln.DrainCompletions(l)
+	if ln.Role() != lane.Standalone {
+		progress += ln.StepRaft(l)
+		if ln.Role() > lane.Leading {
 			return progress
 		}
 	}
-	if ln.role == standalone && len(ln.unloadedShards) > 0 {
-		ln.loadShards()
+	if ln.Role() == lane.Standalone && len(ln.unloadedShards) > 0 {
+		ln.Load()
 	}
 	if len(ln.obsoleteCopies) > 0 {
 		ln.deleteObsoleteCopies(l)
 	}
-	if len(ln.writes) > 0 { // before the blocked appends, which could keep the log busy indefinitely
-		progress += ln.appendWrites(l)
-	}
+	progress += ln.AppendWrites(l) // before the blocked appends, which could keep the log busy indefinitely
 	if len(ln.blockedShards) > 0 {
 		progress += ln.retryBlocked(l)
 	}
@@ -175,101 +134,9 @@ func (ln *Lane) processPending(l *core.Loop) (progress int) {
 				cl.flush(l)
 			}
 		}
-		ln.commit()
+		ln.Commit()
 	}
 	return progress
-}
-
-// commit starts the write of the appended batches. In a cluster, it proposes them to Raft.
-func (ln *Lane) commit() {
-	if ln.role == leading {
-		ln.replica.Propose(ln.term)
-	} else if ln.role == standalone {
-		ln.Log().Commit()
-	}
-}
-
-// drainCompletions processes the log's pending completions and returns their number.
-func (ln *Lane) drainCompletions(l *core.Loop) int {
-	n := ln.Log().Drain(ln)
-	ln.processCompletions(l)
-	return n
-}
-
-// processCompletions acts on the completions that OnDurable has recorded.
-func (ln *Lane) processCompletions(l *core.Loop) {
-	// Changelogs come first, so that a reader who sees the records of a commit also sees its changes.
-	for i, cl := range ln.completedChangelogs {
-		ln.completedChangelogs[i] = nil
-		cl.processCompletions(l)
-	}
-	ln.completedChangelogs = ln.completedChangelogs[:0]
-	for i, s := range ln.completedShards {
-		ln.completedShards[i] = nil
-		s.log.hasCompletions = false
-		s.processCompletions(l)
-	}
-	ln.completedShards = ln.completedShards[:0]
-	ln.completeWrites(l)
-}
-
-// OnDurable implements wal.CompletionSink. It only records the completion, because a response
-// callback may append again and the log does not allow that during Drain.
-func (ln *Lane) OnDurable(id uint64, upTo record.Offset, token uint64, err error) {
-	if token == tokenLaneWrite {
-		ln.onWriteDurable(err)
-		return
-	}
-	slot := token >> tokenKindBits
-	s := ln.shardsByTokenIndex[slot]
-	if s == nil || s.log.id != id&^model.ChangelogIDBit {
-		panic(fmt.Sprintf("BUG: shard: completion for shard %d in lane %d does not match slot %d", id, ln.id, slot))
-	}
-	switch kind := token & (1<<tokenKindBits - 1); kind {
-	case tokenChangelog, tokenUnsyncedChangelog:
-		cl := s.changelog
-		cl.onDurable(upTo, kind == tokenChangelog, err)
-		if !cl.hasCompletions {
-			cl.hasCompletions = true
-			ln.completedChangelogs = append(ln.completedChangelogs, cl)
-		}
-	case tokenCompaction:
-		s.changelog.onCompactionDurable(err)
-	case tokenAppend:
-		if err != nil {
-			s.log.failed = true
-		} else {
-			s.log.durableOffset = upTo
-		}
-		if !s.log.hasCompletions {
-			s.log.hasCompletions = true
-			ln.completedShards = append(ln.completedShards, s)
-		}
-	case tokenDelete:
-		if err == nil {
-			s.stream.unpurgedShards.Add(-1)
-		}
-		ln.shardsByTokenIndex[slot] = nil
-		ln.freeTokenIndexes = append(ln.freeTokenIndexes, uint32(slot))
-	}
-}
-
-// completionToken returns the value that the log passes to OnDurable when a batch of s completes.
-// The token encodes its kind and the shard's token index, which is assigned here on first use.
-func (ln *Lane) completionToken(s *Shard, kind uint64) uint64 {
-	log := s.log
-	if !log.hasTokenIndex {
-		log.hasTokenIndex = true
-		if n := len(ln.freeTokenIndexes); n > 0 {
-			log.tokenIndex = ln.freeTokenIndexes[n-1]
-			ln.freeTokenIndexes = ln.freeTokenIndexes[:n-1]
-			ln.shardsByTokenIndex[log.tokenIndex] = s
-		} else {
-			log.tokenIndex = uint32(len(ln.shardsByTokenIndex))
-			ln.shardsByTokenIndex = append(ln.shardsByTokenIndex, s)
-		}
-	}
-	return uint64(log.tokenIndex)<<tokenKindBits | kind
 }
 
 // retryBlocked retries the appends that were rejected as busy, in order, until the lane is busy
@@ -294,29 +161,36 @@ func (ln *Lane) retryBlocked(l *core.Loop) (progress int) {
 	return progress
 }
 
+// queueDeletion schedules the deletion of a log of a deleted stream that has no open shard.
+func (ln *Lane) queueDeletion(stream *Stream, id uint64) {
+	s := &Shard{stream: stream, host: ln.host, deleted: true}
+	s.log = newShardLog(s, ln, id)
+	ln.pendingDeletes = append(ln.pendingDeletes, s)
+}
+
 // deleteShards writes the pending shard deletions to the lane, including the shards' changelogs.
 func (ln *Lane) deleteShards(l *core.Loop) (progress int) {
-	for len(ln.pendingDeletes) > 0 && ln.role <= leading {
+	for len(ln.pendingDeletes) > 0 && ln.Role() <= lane.Leading {
 		s := ln.pendingDeletes[0]
 		err := error(nil)
 		_, known := ln.Log().End(s.log.id)
 		_, side := ln.Log().End(s.log.id | model.ChangelogIDBit)
 		if side {
-			kind := tokenDelete
+			kind := lane.TokenDelete
 			if known {
-				kind = tokenNoWaiter // the shard's own deletion follows and completes the purge
+				kind = lane.TokenNoWaiter // the shard's own deletion follows and completes the purge
 			}
-			err = ln.Log().Delete(s.log.id|model.ChangelogIDBit, wal.OnCommit, ln.completionToken(s, kind))
+			err = ln.Log().Delete(s.log.id|model.ChangelogIDBit, wal.OnCommit, s.log.writer.Token(kind))
 		}
 		if known && err == nil {
-			err = ln.Log().Delete(s.log.id, wal.OnCommit, ln.completionToken(s, tokenDelete))
+			err = ln.Log().Delete(s.log.id, wal.OnCommit, s.log.writer.Token(lane.TokenDelete))
 		}
 		if !known && !side {
 			s.stream.unpurgedShards.Add(-1)
-			ln.releaseTokenIndex(s)
+			s.log.writer.Release()
 		}
 		if errors.Is(err, wal.ErrBusy) || errors.Is(err, wal.ErrDiskFull) {
-			ln.host.scheduleRetry(l)
+			ln.host.ScheduleRetry(l)
 			break
 		}
 		// Any other error means that the lane has stopped. The next start deletes the shards of all
@@ -328,18 +202,11 @@ func (ln *Lane) deleteShards(l *core.Loop) (progress int) {
 	return progress
 }
 
-// scheduleRetry wakes the loop after retryInterval.
-func (h *Host) scheduleRetry(l *core.Loop) {
-	if !h.retryTimer.Armed() {
-		l.Arm(&h.retryTimer, retryInterval, func(*core.Loop) {})
-	}
-}
-
 // commitLanes dispatches outbound requests and commits the batches appended in this loop pass.
 func (h *Host) commitLanes(l *core.Loop) (progress int) {
 	for _, ln := range h.lanes {
 		progress += ln.dispatchOutbound(l)
-		ln.commit()
+		ln.Commit()
 	}
 	h.flushPeers()
 	return progress
@@ -355,7 +222,7 @@ func (h *Host) CloseLanes(l *core.Loop) error {
 	h.compactor.close(l)
 	var errs []error
 	for _, ln := range h.lanes {
-		if ln.closed || ln.role != standalone { // DetachReplicaOffCore closes replicas
+		if ln.closed || ln.Role() != lane.Standalone { // DetachReplicaOffCore closes replicas
 			continue
 		}
 		ln.closed = true
@@ -375,9 +242,9 @@ func (h *Host) CloseLanes(l *core.Loop) error {
 			}
 		}
 		if err := ln.Log().Close(); err != nil {
-			errs = append(errs, fmt.Errorf("lane %d: %w", ln.id, err))
+			errs = append(errs, fmt.Errorf("lane %d: %w", ln.ID(), err))
 		}
-		ln.drainCompletions(l)
+		ln.DrainCompletions(l)
 		ln.retryBlocked(l) // the closed log now rejects these appends permanently
 	}
 	return errors.Join(errs...)

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"slices"
 
+	"felix/broker/internal/lane"
 	"felix/core"
 )
 
@@ -21,10 +22,10 @@ func (h *Host) RemoveLaneOffCore(id uint64) (removed bool, err error) {
 		if i < 0 || len(ln.outboundRequests) > 0 {
 			return
 		}
-		if ln.role == standalone && !ln.closed {
+		if ln.Role() == lane.Standalone && !ln.closed {
 			ln.closed = true
 			err = ln.Log().Close()
-			ln.drainCompletions(l)
+			ln.DrainCompletions(l)
 		}
 		// The loop may be iterating over the old slice.
 		h.lanes = slices.Delete(slices.Clone(h.lanes), i, i+1)

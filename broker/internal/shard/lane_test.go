@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
@@ -311,6 +312,7 @@ func TestDeletedDurableStream(t *testing.T) {
 	b.on(s, func(*core.Loop) {
 		_, known := s.log.lane.Log().End(s.log.id)
 		check(t, "known to the lane", known, false)
-		check(t, "places free", len(s.log.lane.freeTokenIndexes), 1)
+		next := lane.Writer{Lane: s.log.lane.Lane}
+		check(t, "token of the next shard, which reuses index 0", next.Token(lane.TokenAppend), 0)
 	})
 }

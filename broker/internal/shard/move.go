@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -51,7 +52,6 @@ type moveState struct {
 
 // laneMoveState holds the fields of a Lane that concern moves.
 type laneMoveState struct {
-	writes []*laneWrite
 	// parkedShards lists the shards whose requests dispatchOutbound has skipped since it last started over.
 	parkedShards []*Shard
 	// settlingShards lists the shards whose move has ended and that wait for dispatchOutbound to start over.
@@ -83,7 +83,7 @@ func (s *Shard) SwitchLane(hosts []*Host, target *Lane, placement model.Placemen
 	if s.raftLane.Load() != nil {
 		next.raftLane.Store(target)
 	}
-	target.host.enqueueTask(func(l *core.Loop) { target.addShard(l, next) })
+	target.host.EnqueueOffCore(func(l *core.Loop) { target.addShard(l, next) })
 
 	s.successor.Store(next)
 	shards := slices.Clone(s.stream.Shards())
@@ -92,21 +92,21 @@ func (s *Shard) SwitchLane(hosts []*Host, target *Lane, placement model.Placemen
 	if s.log != nil {
 		s.stream.unpurgedShards.Add(1)
 	}
-	s.host.enqueueTask(func(l *core.Loop) { s.retire(l, hosts) })
+	s.host.EnqueueOffCore(func(l *core.Loop) { s.retire(l, hosts) })
 }
 
 // RollBackMove ends the move with the given generation without a switch. The shard serves again, and the
 // copy in target, which may be nil, is deleted. It does not block.
 func (s *Shard) RollBackMove(target *Lane, generation uint32) {
 	s.lastMove.Store(generation)
-	s.host.enqueueTask(func(l *core.Loop) {
+	s.host.EnqueueOffCore(func(l *core.Loop) {
 		s.lane().scheduleSettling(l, s)
 		s.startServing(l)
 	})
 	if target != nil {
 		s.stream.unpurgedShards.Add(1)
 		copy := obsoleteCopy{stream: s.stream, id: model.StorageID(s.stream.ID, s.index, generation)}
-		target.host.enqueueTask(func(l *core.Loop) { target.discardCopy(l, copy) })
+		target.host.EnqueueOffCore(func(l *core.Loop) { target.discardCopy(l, copy) })
 	}
 }
 
@@ -115,7 +115,7 @@ func (s *Shard) RollBackMove(target *Lane, generation uint32) {
 func (s *Shard) DiscardLostCopy(hosts []*Host, generation uint32) {
 	lost := obsoleteCopy{stream: s.stream, id: model.StorageID(s.stream.ID, s.index, generation)}
 	for _, h := range hosts {
-		h.enqueueTask(func(l *core.Loop) {
+		h.EnqueueOffCore(func(l *core.Loop) {
 			for _, ln := range h.lanes {
 				if _, _, isStored := ln.Log().RangeOffCore(lost.id); isStored {
 					s.stream.unpurgedShards.Add(1)
@@ -146,8 +146,8 @@ func (s *Shard) retire(l *core.Loop, hosts []*Host) {
 	s.busyCores = uint8(len(hosts))
 	for _, h := range hosts {
 		// The second task runs in a later pass, after the pollers have sent the requests that they had collected.
-		h.enqueueTask(func(*core.Loop) {
-			h.enqueueTask(func(l *core.Loop) { l.Send(s.Owner(), marker) })
+		h.EnqueueOffCore(func(*core.Loop) {
+			h.EnqueueOffCore(func(l *core.Loop) { l.Send(s.Owner(), marker) })
 		})
 	}
 }
@@ -156,7 +156,7 @@ func (s *Shard) retire(l *core.Loop, hosts []*Host) {
 func (ln *Lane) scheduleSettling(l *core.Loop, s *Shard) {
 	ln.settlingShards = append(ln.settlingShards, s)
 	ln.needsResend = true
-	ln.host.requestPoll(l)
+	ln.host.RequestPoll(l)
 }
 
 // settleMoves acts on the moves that have ended. No request of the lane may be in flight.
@@ -166,7 +166,7 @@ func (ln *Lane) settleMoves(l *core.Loop) {
 		s.pausedUntil = 0
 		switch {
 		case !s.isRetired || s.busyCores > 0 || s.hasHandedOver:
-		case s.awaitsPredecessor || s.isFencing || s.ServedLocally() || ln.role == steppingDown:
+		case s.awaitsPredecessor || s.isFencing || s.ServedLocally() || ln.Role() == lane.SteppingDown:
 			ln.scheduleStartOver(l)
 			return false
 		default:
@@ -212,7 +212,7 @@ func (s *Shard) takeOver(l *core.Loop, requests []outboundRequest) {
 	ln.dispatchedCount += len(requests)
 	ln.park(l, s)
 	ln.needsResend = true
-	ln.host.requestPoll(l)
+	ln.host.RequestPoll(l)
 }
 
 // takeFor clears req and returns its request, addressed to next.
@@ -235,7 +235,7 @@ func (req *outboundRequest) passToSuccessor(l *core.Loop) {
 
 // mustPark reports whether the requests of s must wait while the requests of other shards proceed.
 func (ln *Lane) mustPark(l *core.Loop, s *Shard) bool {
-	isClosedHere := ln.role <= leading && !s.ServedLocally()
+	isClosedHere := ln.Role() <= lane.Leading && !s.ServedLocally()
 	return s.isParked || s.isRetired || s.awaitsPredecessor || isClosedHere || l.Now() < s.pausedUntil
 }
 
@@ -283,17 +283,17 @@ func (ln *Lane) giveBackRequests(giveBack func()) {
 // received completely, because its catalog is ahead of its log. onCopyComplete puts them back. A replica
 // that seems to lead is no exception, because another leader may have replaced it and completed the copy.
 func (ln *Lane) setAsideIncompleteCopies(l *core.Loop) {
-	if ln.role <= bootstrapping {
+	if ln.Role() <= lane.Bootstrapping {
 		return
 	}
 	ln.unloadedShards = slices.DeleteFunc(ln.unloadedShards, func(s *Shard) bool {
 		s.awaitsCopy = false
 		if s.placement != nil {
-			_, isComplete := ln.storedSlotOffset(s.log.id, model.SlotCopyComplete)
+			_, isComplete := ln.StoredSlotOffset(s.log.id, model.SlotCopyComplete)
 			s.awaitsCopy = !isComplete
 		}
-		if s.awaitsCopy && ln.role == leading {
-			s.checkLeadership(l, ln.term, (*incompleteCopy)(s))
+		if s.awaitsCopy && ln.Role() == lane.Leading {
+			s.checkLeadership(l, ln.Term(), (*incompleteCopy)(s))
 		}
 		return s.awaitsCopy
 	})
@@ -302,7 +302,7 @@ func (ln *Lane) setAsideIncompleteCopies(l *core.Loop) {
 // An incompleteCopy is a shard that a leader has set aside.
 type incompleteCopy Shard
 
-// OnLeadershipChecked implements leadershipWaiter. A confirmed leader has every committed entry. The rest
+// OnLeadershipChecked implements lane.LeadershipWaiter. A confirmed leader has every committed entry. The rest
 // of the copy was therefore lost in a recovery of the lane, and the cluster node must look for the source copy.
 func (c *incompleteCopy) OnLeadershipChecked(_ *core.Loop, ok bool) {
 	s := (*Shard)(c)
@@ -330,7 +330,7 @@ type obsoleteCopy struct {
 
 // discardCopy schedules the deletion of a copy if the lane leads. Any later leader finds the copy itself.
 func (ln *Lane) discardCopy(l *core.Loop, c obsoleteCopy) {
-	if ln.role <= leading {
+	if ln.Role() <= lane.Leading {
 		ln.obsoleteCopies = append(ln.obsoleteCopies, c)
 		l.WakeOffCore()
 	}
@@ -339,34 +339,37 @@ func (ln *Lane) discardCopy(l *core.Loop, c obsoleteCopy) {
 // deleteObsoleteCopies writes the scheduled deletions, unless a backup or a repair is reading the lane.
 func (ln *Lane) deleteObsoleteCopies(l *core.Loop) {
 	if ln.Log().CompactionPaused() || l.Now() < ln.retryDeletionsAt {
-		ln.host.scheduleRetry(l)
+		ln.host.ScheduleRetry(l)
 		return
 	}
 	for _, c := range ln.obsoleteCopies {
-		ln.queueWrite(l, &laneWrite{step: c.delete, done: func(l *core.Loop, err error) { ln.onCopyDeleted(l, c, err) }})
+		ln.QueueWrite(l, &lane.Write{
+			Step: func(_ *core.Loop, w *lane.Write) error { return ln.deleteCopy(w, c) },
+			Done: func(l *core.Loop, err error) { ln.onCopyDeleted(l, c, err) },
+		})
 	}
 	ln.obsoleteCopies = nil
 }
 
-func (c obsoleteCopy) delete(_ *core.Loop, w *laneWrite) error {
+func (ln *Lane) deleteCopy(w *lane.Write, c obsoleteCopy) error {
 	revision := c.currentShard().Placement().Revision
-	if ln := w.lane; ln.role != standalone && revision > ln.requiredRevision {
-		if err := w.setSlot(model.LaneStateID, model.SlotRequiredRevision, revision); err != nil {
+	if ln.Role() != lane.Standalone && revision > ln.requiredRevision {
+		if err := w.SetSlot(model.LaneStateID, model.SlotRequiredRevision, revision); err != nil {
 			return err
 		}
 		ln.requiredRevision = revision
 	}
-	if err := w.delete(c.id | model.ChangelogIDBit); err != nil {
+	if err := w.Delete(c.id | model.ChangelogIDBit); err != nil {
 		return err
 	}
-	return w.delete(c.id)
+	return w.Delete(c.id)
 }
 
 // onCopyDeleted handles the result of a deletion. After any error but a full disk the lane has stopped
 // serving, and its next leader or the next start deletes the copy.
 func (ln *Lane) onCopyDeleted(l *core.Loop, c obsoleteCopy, err error) {
 	if errors.Is(err, wal.ErrDiskFull) {
-		ln.retryDeletionsAt = l.Now() + retryInterval
+		ln.retryDeletionsAt = l.Now() + lane.RetryInterval
 		ln.discardCopy(l, c)
 	}
 	if err != nil {
@@ -374,21 +377,12 @@ func (ln *Lane) onCopyDeleted(l *core.Loop, c obsoleteCopy, err error) {
 	}
 	c.stream.unpurgedShards.Add(-1)
 	if c.source != nil {
-		ln.releaseTokenIndex(c.source)
-	}
-}
-
-// releaseTokenIndex frees the token index of a shard that has no batch in flight.
-func (ln *Lane) releaseTokenIndex(s *Shard) {
-	if s.log.hasTokenIndex {
-		s.log.hasTokenIndex = false
-		ln.shardsByTokenIndex[s.log.tokenIndex] = nil
-		ln.freeTokenIndexes = append(ln.freeTokenIndexes, s.log.tokenIndex)
+		c.source.log.writer.Release()
 	}
 }
 
 // hasRequiredCatalog reports whether this broker's catalog is recent enough for it to lead the lane.
 func (ln *Lane) hasRequiredCatalog() bool {
-	ln.requiredRevision, _ = ln.storedSlotOffset(model.LaneStateID, model.SlotRequiredRevision)
+	ln.requiredRevision, _ = ln.StoredSlotOffset(model.LaneStateID, model.SlotRequiredRevision)
 	return ln.host.peers.CatalogRevision() >= ln.requiredRevision
 }

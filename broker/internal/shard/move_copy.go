@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -68,14 +69,14 @@ func (c *Copy) IsComplete(ctx context.Context) (bool, error) {
 // readTarget finds out how far earlier attempts and earlier leaders have got.
 func (c *Copy) readTarget(ctx context.Context) error {
 	term := make(chan wal.Term, 1)
-	awaitEarlierWrites := func(*core.Loop, *laneWrite) error {
-		term <- c.target.term
+	awaitEarlierWrites := func(*core.Loop, *lane.Write) error {
+		term <- c.target.Term()
 		return nil
 	}
-	if err := c.target.writeOffCore(ctx, awaitEarlierWrites, nil); err != nil {
+	if err := c.target.WriteOffCore(ctx, awaitEarlierWrites, nil); err != nil {
 		return err
 	}
-	if err := c.target.awaitAppliedOffCore(ctx); err != nil {
+	if err := c.target.AwaitAppliedOffCore(ctx); err != nil {
 		return err
 	}
 	c.term = <-term
@@ -202,7 +203,7 @@ func (c *Copy) copyRecords(ctx context.Context, source wal.SnapshotShard, pace f
 // deleted them, which the next round shows. If they are missing again, they are unreadable.
 func (c *Copy) gapError(gap wal.MissingRange) error {
 	gap.To = 0
-	err := fmt.Errorf("offset %d is unreadable in lane %d", gap.From, c.source.log.lane.id)
+	err := fmt.Errorf("offset %d is unreadable in lane %d", gap.From, c.source.log.lane.ID())
 	if gap == c.lastGap {
 		return fmt.Errorf("%w: %w; see `felix doctor` for the corruption and its remedy", ErrCannotCopy, err)
 	}
@@ -242,7 +243,7 @@ func (c *Copy) copySlots(ctx context.Context, source wal.SnapshotShard, isFinal 
 	}
 	if isFinal && len(wanted) > 0 {
 		return fmt.Errorf("snapshot slot %d is unreadable in lane %d; see `felix doctor`",
-			wanted[0].Slot, c.source.log.lane.id)
+			wanted[0].Slot, c.source.log.lane.ID())
 	}
 	return nil
 }
@@ -252,7 +253,7 @@ func (c *Copy) add(b *wal.Batch) {
 	copied := c.copyOf(b.Shard)
 	c.pending = append(c.pending, copiedBatch{Batch: *b})
 	c.pending[len(c.pending)-1].Shard = copied.ID
-	c.pendingBytes += len(b.Records) + len(b.Extensions) + batchOverheadBytes
+	c.pendingBytes += len(b.Records) + len(b.Extensions) + lane.BatchOverheadBytes
 	if b.Kind == wal.KindRecords {
 		copied.End = b.End()
 		return
@@ -265,36 +266,36 @@ func (c *Copy) add(b *wal.Batch) {
 func (c *Copy) write(ctx context.Context) error {
 	batches, term := c.pending, c.term
 	c.pending, c.pendingBytes = nil, 0
-	err := c.target.writeOffCore(ctx, func(_ *core.Loop, w *laneWrite) error {
-		if w.lane.term != term {
+	err := c.target.WriteOffCore(ctx, func(_ *core.Loop, w *lane.Write) error {
+		if c.target.Term() != term {
 			return model.ErrNotLeader
 		}
 		if c.hasEnded() {
 			return errMoveEnded // the copy may already have been deleted
 		}
 		for ; len(batches) > 0; batches = batches[1:] {
-			if err := batches[0].appendTo(w); err != nil {
+			if err := batches[0].appendTo(c.target.Lane, w); err != nil {
 				return err
 			}
 		}
 		return nil
 	}, nil)
 	if errors.Is(err, wal.ErrDiskFull) {
-		return fmt.Errorf("%w: the disk of lane %d is full; free space or choose another lane", ErrCannotCopy, c.target.id)
+		return fmt.Errorf("%w: the disk of lane %d is full; free space or choose another lane", ErrCannotCopy, c.target.ID())
 	}
 	return err
 }
 
-func (b *copiedBatch) appendTo(w *laneWrite) error {
+func (b *copiedBatch) appendTo(target *lane.Lane, w *lane.Write) error {
 	if b.isStart {
-		return w.setStart(b.Shard, b.Base)
+		return w.SetStart(b.Shard, b.Base)
 	}
-	if end, _ := w.lane.Log().End(b.Shard); b.Kind == wal.KindRecords && b.Base != end {
+	if end, _ := target.Log().End(b.Shard); b.Kind == wal.KindRecords && b.Base != end {
 		return fmt.Errorf("its copy ends at offset %d instead of %d", end, b.Base)
 	}
-	if err := w.append(&b.Batch); err != nil {
+	if err := w.Append(&b.Batch); err != nil {
 		return err
 	}
-	w.lane.appendedBytes += uint64(len(b.Records)) + batchOverheadBytes
+	target.AppendedBytes += uint64(len(b.Records)) + lane.BatchOverheadBytes
 	return nil
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 
+	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -17,7 +18,7 @@ import (
 func (ln *Lane) retainCopy(l *core.Loop, c obsoleteCopy) {
 	_, _, generation := model.ParseStorageID(c.id)
 	wasRolledBack := generation > c.currentShard().Placement().Generation
-	if ln.role != leading || wasRolledBack {
+	if ln.Role() != lane.Leading || wasRolledBack {
 		ln.discardCopy(l, c)
 		return
 	}

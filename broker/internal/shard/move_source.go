@@ -7,6 +7,7 @@ import (
 	"maps"
 	"slices"
 
+	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -71,11 +72,11 @@ func (s *Shard) callForMove(ctx context.Context, method string, move MoveRequest
 	}
 	leader := ln.Route().Node
 	if leader == 0 {
-		return nil, fmt.Errorf("lane %d: %w", ln.id, ErrNoLeader)
+		return nil, fmt.Errorf("lane %d: %w", ln.ID(), ErrNoLeader)
 	}
 	resp, err := (*s.host.peersOffCore.Load()).Call(ctx, leader, q)
 	if err == nil && resp.NotLeader {
-		err = fmt.Errorf("lane %d: its leader does not respond", ln.id)
+		err = fmt.Errorf("lane %d: its leader does not respond", ln.ID())
 	}
 	return resp, err
 }
@@ -148,27 +149,27 @@ func (s *Shard) describeDurableLogs(ctx context.Context) ([]byte, error) {
 	if !s.log.lane.Log().IsStandaloneOffCore() {
 		return logs, nil
 	}
-	sync := func(_ *core.Loop, w *laneWrite) error {
+	sync := func(_ *core.Loop, w *lane.Write) error {
 		if s.deleted || s.isRetired || !s.loaded {
 			return errMoveEnded
 		}
 		return s.writeFenceSlot(w, s.fenceGeneration)
 	}
-	return logs, s.log.lane.writeOffCore(ctx, sync, nil)
+	return logs, s.log.lane.WriteOffCore(ctx, sync, nil)
 }
 
-func (s *Shard) writeFenceSlot(w *laneWrite, generation uint32) error {
+func (s *Shard) writeFenceSlot(w *lane.Write, generation uint32) error {
 	if err := s.writeFirstOffset(); err != nil {
 		return err
 	}
-	return w.setSlot(s.log.id, model.SlotFence, uint64(generation))
+	return w.SetSlot(s.log.id, model.SlotFence, uint64(generation))
 }
 
 // fenceOffCore stops the shard in its lane, also for future leaders, and then describes its logs, which
 // no longer change. The requests that the shard has accepted complete first. It may be repeated.
 func (s *Shard) fenceOffCore(ctx context.Context, generation uint32) ([]byte, error) {
 	hasStopped := false // this call has stopped the shard
-	begin := func(l *core.Loop, w *laneWrite) error {
+	begin := func(l *core.Loop, w *lane.Write) error {
 		if s.hasEndedMove(generation) || generation < s.fenceGeneration || !s.loaded {
 			return errMoveEnded
 		}
@@ -182,10 +183,10 @@ func (s *Shard) fenceOffCore(ctx context.Context, generation uint32) ([]byte, er
 			s.finishFence(l)
 		}
 	}
-	if err := s.log.lane.writeOffCore(ctx, begin, finish); err != nil {
+	if err := s.log.lane.WriteOffCore(ctx, begin, finish); err != nil {
 		return nil, err
 	}
-	if err := s.log.lane.awaitAppliedOffCore(ctx); err != nil {
+	if err := s.log.lane.AwaitAppliedOffCore(ctx); err != nil {
 		return nil, err
 	}
 	return s.describeLogs(), nil
@@ -193,7 +194,7 @@ func (s *Shard) fenceOffCore(ctx context.Context, generation uint32) ([]byte, er
 
 // beginFence appends the shard's buffered state and the fence, and stops accepting requests. After an
 // error the shard still serves.
-func (s *Shard) beginFence(l *core.Loop, w *laneWrite, generation uint32) error {
+func (s *Shard) beginFence(l *core.Loop, w *lane.Write, generation uint32) error {
 	wasServing := s.ServedLocally()
 	if wasServing {
 		if s.changelog != nil && !s.changelog.flush(l) {
@@ -215,9 +216,9 @@ func (s *Shard) beginFence(l *core.Loop, w *laneWrite, generation uint32) error 
 	}
 	s.isFencing = true
 	s.notServing.Store(true)
-	w.lane.giveBackRequests(func() {
+	s.log.lane.giveBackRequests(func() {
 		for s.blockedAppends.length > 0 {
-			w.lane.queueOutbound(l, outboundRequest{shard: s, append: s.blockedAppends.pop()})
+			s.log.lane.queueOutbound(l, outboundRequest{shard: s, append: s.blockedAppends.pop()})
 		}
 		if s.changelog != nil {
 			s.changelog.rejectBlockedRequests(l, model.NotLeader)
@@ -229,7 +230,7 @@ func (s *Shard) beginFence(l *core.Loop, w *laneWrite, generation uint32) error 
 // finishFence disconnects the clients of a shard whose accepted requests have all completed.
 func (s *Shard) finishFence(l *core.Loop) {
 	s.isFencing = false
-	if ln := s.log.lane; ln.role != following && !s.deleted { // becomeFollower has already stopped the shard
+	if ln := s.log.lane; ln.Role() != lane.Following && !s.deleted { // becomeFollower has already stopped the shard
 		ln.giveBackRequests(func() { s.stopServing(l, model.NotLeader) })
 		s.startServing(l) // the move may have been rolled back in the meantime
 	}
@@ -240,7 +241,7 @@ func (s *Shard) loadFence() (isFenced bool) {
 	if s.log == nil {
 		return s.fenceGeneration > s.lastMove.Load()
 	}
-	generation, _ := s.log.lane.storedSlotOffset(s.log.id, model.SlotFence)
+	generation, _ := s.log.lane.StoredSlotOffset(s.log.id, model.SlotFence)
 	return s.setFence(uint32(generation))
 }
 

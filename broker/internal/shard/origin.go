@@ -79,7 +79,7 @@ func (s *Shard) writeFirstOffset() error {
 	if end >= first {
 		return nil
 	}
-	return ln.Log().SetStart(s.log.id, first, wal.None, ln.completionToken(s, tokenNoWaiter))
+	return s.log.writer.SetStart(s.log.id, first, wal.None)
 }
 
 // storedContents returns the lane's summary of a durable shard. A shard that has not been written

@@ -49,7 +49,7 @@ func (s *Shard) hashSeed() uint64 {
 	if s.placement != nil {
 		return s.placement.HashSeed
 	}
-	return s.lane().logID
+	return s.lane().LogID()
 }
 
 // lane returns the lane that serves the shard, or nil for an in-memory shard of a standalone broker.
@@ -71,10 +71,4 @@ func (s *Stream) IsObsolete(index, generation uint32) bool {
 	}
 	p := shards[index].Placement()
 	return generation != p.Generation && generation <= p.LastMove
-}
-
-// storedSlotOffset is like FindSlot for a shard of the local log. It does not access the disk.
-func (ln *Lane) storedSlotOffset(id uint64, slot uint8) (offset uint64, ok bool) {
-	shard, _ := ln.Log().ShardSnapshotOffCore(id)
-	return model.FindSlot(shard, slot)
 }

@@ -193,9 +193,9 @@ func TestRestartWithDifferentCoreCount(t *testing.T) {
 		used := map[core.ID]bool{}
 		for i, shard := range s.Shards() {
 			if round == 0 {
-				lanes = append(lanes, shard.log.lane.id)
+				lanes = append(lanes, shard.log.lane.ID())
 			}
-			check(t, "lane", shard.log.lane.id, lanes[i])
+			check(t, "lane", shard.log.lane.ID(), lanes[i])
 			check(t, "owner", int(shard.Owner()), int(lanes[i])/d.lanes)
 			used[shard.Owner()] = true
 			a := b.publish(shard, &Append{Records: records(base, 10), RecordCount: 10, Idempotent: true, ProducerID: 1, Sequence: uint64(round)})

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"felix/broker/internal/changelog"
+	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/core"
@@ -42,7 +43,7 @@ func (s *Shard) markDelays(records []byte) error {
 	}
 	ln := s.log.lane
 	ln.batch = wal.Batch{Kind: wal.KindSnapshotSlot, Slot: model.SlotHasDelays, Shard: s.log.id, Base: s.appended}
-	if _, err := ln.Log().Append(&ln.batch, wal.None, ln.completionToken(s, tokenNoWaiter)); err != nil {
+	if _, err := ln.Log().Append(&ln.batch, wal.None, s.log.writer.Token(lane.TokenNoWaiter)); err != nil {
 		return err
 	}
 	s.log.hasDelays, s.log.hasMarkedDelays = true, true
@@ -140,7 +141,7 @@ func (gs *consumerGroups) deliveryClockMicros(l *core.Loop) int64 {
 		return 0
 	}
 	h := gs.shard.host
-	return h.cfg.Clocks.SlowestWallMicros(h.appendMicros(l), l.Now())
+	return h.cfg.Clocks.SlowestWallMicros(h.AppendMicros(l), l.Now())
 }
 
 // retryOffsetMicros returns queue.Admission.RetryOffsetMicros.

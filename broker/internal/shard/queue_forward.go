@@ -66,9 +66,9 @@ func (ln *Lane) nextGroupEntry(l *core.Loop, kind uint64, to NodeID) *groupFrame
 	})
 	if i < 0 {
 		i = len(h.groupFrames)
-		head := record.AppendUvarints(make([]byte, 0, 512), kind, ln.id)
+		head := record.AppendUvarints(make([]byte, 0, 512), kind, ln.ID())
 		h.groupFrames = append(h.groupFrames, groupFrame{kind: kind, to: to, lane: ln, bytes: head})
-		h.requestPoll(l)
+		h.RequestPoll(l)
 	}
 	h.groupFrames[i].entries++
 	return &h.groupFrames[i]
@@ -105,7 +105,7 @@ func (ln *Lane) forwardGroupAttempt(l *core.Loop, a *groupAttempt) {
 	if g.outbound == nil {
 		g.outbound = make(map[uint64]*groupAttempt)
 		// The leader may still respond to requests from before a restart of this node, so IDs must not repeat.
-		g.lastID = uint64(ln.host.appendMicros(l)) << 8
+		g.lastID = uint64(ln.host.AppendMicros(l)) << 8
 	}
 	g.lastID++
 	id := g.lastID
@@ -281,13 +281,13 @@ func (in *inboundGroupRequest) readRecordsOffCore() {
 		}
 	}
 	frame := groupFrame{kind: frameGroupResponses, to: in.key.from, lane: ln, entries: maxGroupFrameEntries}
-	frame.bytes = in.appendResponse(record.AppendUvarints(nil, frame.kind, ln.id), in.key.id, records)
+	frame.bytes = in.appendResponse(record.AppendUvarints(nil, frame.kind, ln.ID()), in.key.id, records)
 	in.Release()
 	_ = ln.host.loop.PostOffCore(core.Func(func(l *core.Loop) {
 		ln.groupForwarding.inboundReads--
 		delete(ln.groupForwarding.inbound, in.key)
 		ln.host.groupFrames = append(ln.host.groupFrames, frame)
-		ln.host.requestPoll(l)
+		ln.host.RequestPoll(l)
 	}))
 }
 

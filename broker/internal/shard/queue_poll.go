@@ -67,7 +67,7 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest
 	}
 	leaseTime := min(cmp.Or(r.Delay, g.Config.Lease, limits.Visibility), limits.MaxVisibility)
 	due := gs.nowMicros(l) + leaseTime.Microseconds()
-	r.DeliveryID = s.stream.deliveryID(s.ensureChangelog().NextOffset(), s.LeaderEpoch(s.log.lane.term))
+	r.DeliveryID = s.stream.deliveryID(s.ensureChangelog().NextOffset(), s.LeaderEpoch(s.log.lane.Term()))
 	r.DeliverySequence = uint64(s.ensureChangelog().NextOffset())
 	r.FirstNewOffset = g.FirstNewOffset(r.Claims)
 	lease := queue.Claim{MemberID: r.MemberID, DeadlineMicros: due, DeliveryID: r.DeliveryID}

@@ -104,7 +104,7 @@ func (s *Shard) readFrames(
 		err = lane.Err()
 		if err == nil {
 			err = fmt.Errorf("read lane %d: %s has no record at offset %d, although its committed end is %d",
-				log.lane.id, s.stream.ShardName(s.index), from, to)
+				log.lane.ID(), s.stream.ShardName(s.index), from, to)
 		}
 	}
 	if err != nil {
@@ -171,7 +171,7 @@ func (s *Shard) readError(from record.Offset, err error) error {
 // replica may still have the records, it triggers a repair and returns a retryable error. Otherwise
 // it returns found, which callers treat as permanent loss.
 func (ln *Lane) corruptionError(found *wal.CorruptionError, name string) error {
-	if peers := ln.host.peersOffCore.Load(); peers != nil && !ln.unrecoverable.Load() {
+	if peers := ln.host.peersOffCore.Load(); peers != nil && !ln.IsUnrecoverable() {
 		(*peers).NotifyChanged()
 		return fmt.Errorf("%s: offsets [%d, %d) are corrupt on this broker and are being repaired from another replica; retry",
 			name, found.From, found.To)

@@ -93,8 +93,7 @@ func (h *Host) recover(stream func(id uint64) *Stream, proceed func() bool) (orp
 			switch {
 			case s != nil && s.Deleted():
 				s.unpurgedShards.Add(1)
-				ln.pendingDeletes = append(ln.pendingDeletes, &Shard{stream: s, host: h, index: index, deleted: true,
-					log: &shardLog{lane: ln, id: id}})
+				ln.queueDeletion(s, id)
 			case id == model.LaneStateID: // restored from the backup of a cluster
 			case isKnown && s.IsObsolete(index, generation):
 				s.unpurgedShards.Add(1)
@@ -115,7 +114,7 @@ func (h *Host) recover(stream func(id uint64) *Stream, proceed func() bool) (orp
 					shard.log.producerSnapshotter.load(state, from(ln))
 				}
 			default:
-				orphans = append(orphans, OrphanShard{Lane: ln.id, Stream: streamID, ShardIndex: index, Start: state.Start,
+				orphans = append(orphans, OrphanShard{Lane: ln.ID(), Stream: streamID, ShardIndex: index, Start: state.Start,
 					End: state.End})
 			}
 		}

@@ -99,7 +99,7 @@ func (s *Shard) Route() (r Route, ok bool) {
 
 // LaneID returns the ID of the shard's lane. It must not be called for an in-memory shard of a standalone
 // broker, which has no lane.
-func (s *Shard) LaneID() uint64 { return s.lane().id }
+func (s *Shard) LaneID() uint64 { return s.lane().ID() }
 
 // AwaitLeaderOffCore waits for the shard to have a leader, for at most as long as a publish does.
 // It returns the leader's node ID, or 0 if this node is the leader or the stream was deleted. The

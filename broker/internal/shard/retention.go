@@ -58,7 +58,7 @@ func (h *Host) trackRetention(l *core.Loop, s *Shard) {
 
 // checkRetention is the timer callback that applies retention to all tracked shards.
 func (h *Host) checkRetention(l *core.Loop) {
-	now, kept := h.appendMicros(l), h.retentionShards[:0]
+	now, kept := h.AppendMicros(l), h.retentionShards[:0]
 	var logs []retentionCheck
 	for _, s := range h.retentionShards {
 		if s.log == nil {

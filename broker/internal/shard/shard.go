@@ -207,7 +207,7 @@ func (s *Shard) appendInMemory(l *core.Loop, a *Append) {
 			// Deliver first, so that the ring can release its oldest slab.
 			s.flush(l)
 		}
-		s.ring.Append(records, count, s.host.appendMicros(l), a.Publisher, attributed)
+		s.ring.Append(records, count, s.host.AppendMicros(l), a.Publisher, attributed)
 		s.appended = s.ring.Tail()
 		s.markDirty(l)
 	}
@@ -326,7 +326,7 @@ func (s *Shard) flush(l *core.Loop) {
 	}
 	s.ring.MarkOffered(s.delivered)
 	// A durable shard can reread trimmed records from its log, so it needs no backpressure here.
-	if s.ring.Trim(s.host.appendMicros(l)) && s.log == nil {
+	if s.ring.Trim(s.host.AppendMicros(l)) && s.log == nil {
 		s.topic.BlockAppends(l)
 	}
 }
@@ -343,7 +343,7 @@ func (s *Shard) applyRetention(l *core.Loop, r model.Retention) {
 	}
 	s.ring.SetRetention(r.MaxSizeBytes, r.MaxAge.Microseconds())
 	if s.ring.MemoryBytes() > 0 {
-		s.ring.Trim(s.host.appendMicros(l))
+		s.ring.Trim(s.host.AppendMicros(l))
 		s.host.trackRetention(l, s)
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 
+	"felix/broker/internal/lane"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -41,7 +42,7 @@ type snapshotter struct {
 
 	// staleListPosition is the 1-based index in lane.staleSnapshots, or 0 if the snapshot is current.
 	staleListPosition int
-	// nextSaveAtLaneBytes is the value of lane.appendedBytes at which the next snapshot is written.
+	// nextSaveAtLaneBytes is the value of lane.AppendedBytes at which the next snapshot is written.
 	nextSaveAtLaneBytes uint64
 	replayFrom          record.Offset // offset of the first batch that the snapshot does not include
 	fromPreviousLeader  bool          // taken over from another leader, so the snapshot's age is unknown
@@ -75,7 +76,7 @@ func (sn *snapshotter) writeReplayOffset() error {
 	}
 	sn.replayFrom = sn.shard.appended
 	interval := max(snapshotIntervalBytes, snapshotSpacingFactor*uint64(sn.snapshotBytes()))
-	sn.nextSaveAtLaneBytes = sn.shard.log.lane.appendedBytes + interval
+	sn.nextSaveAtLaneBytes = sn.shard.log.lane.AppendedBytes + interval
 	sn.markStale()
 	return nil
 }
@@ -115,7 +116,7 @@ func (sn *snapshotter) saveBeforeTrim(start record.Offset) bool {
 
 // saveIfDue writes a snapshot if the lane has grown enough since the last snapshot became stale.
 func (sn *snapshotter) saveIfDue() {
-	if sn.shard.log.lane.appendedBytes >= sn.nextSaveAtLaneBytes {
+	if sn.shard.log.lane.AppendedBytes >= sn.nextSaveAtLaneBytes {
 		_ = sn.save(wal.None) // if the lane is busy, the next batch retries
 	}
 }
@@ -128,7 +129,7 @@ func (sn *snapshotter) save(mode wal.Mode) error {
 	if err == nil {
 		sn.markCurrent()
 		sn.fromPreviousLeader = false
-		sn.shard.log.lane.appendedBytes += uint64(len(h.snapshotBuf))
+		sn.shard.log.lane.AppendedBytes += uint64(len(h.snapshotBuf))
 	}
 	if cap(h.snapshotBuf) > maxScratchBytes {
 		h.snapshotBuf = nil
@@ -140,7 +141,7 @@ func (sn *snapshotter) save(mode wal.Mode) error {
 func (s *Shard) writeSlot(slot uint8, offset record.Offset, value []byte, mode wal.Mode) error {
 	ln := s.log.lane
 	ln.batch = wal.Batch{Kind: wal.KindSnapshotSlot, Slot: slot, Shard: s.log.id, Base: offset, Records: value}
-	_, err := ln.Log().Append(&ln.batch, mode, ln.completionToken(s, tokenNoWaiter))
+	_, err := ln.Log().Append(&ln.batch, mode, s.log.writer.Token(lane.TokenNoWaiter))
 	ln.batch.Records = nil
 	return err
 }
@@ -162,7 +163,7 @@ func (sn *snapshotter) load(state wal.ShardState, r restorer) {
 	warn := func(err error) {
 		if err != nil {
 			r.warn(fmt.Sprintf("lane %d: %s: the state of idempotent producers may be incomplete: %v",
-				s.log.lane.id, s.stream.ShardName(s.index), s.readError(0, err)))
+				s.log.lane.ID(), s.stream.ShardName(s.index), s.readError(0, err)))
 		}
 	}
 	value, end, saved, failed := r.log.ReadSnapshotSlotOffCore(s.log.id, sn.slot)

@@ -101,7 +101,7 @@ func (s *Stream) openShard(i int, h *Host, ln *Lane, placement model.Placement) 
 	shard.watermarks = watermarks{first, first, first}
 	shard.versionBase = s.versionBase()
 	if s.Config.Durable {
-		shard.log = &shardLog{lane: ln, id: shard.ID()}
+		shard.log = newShardLog(shard, ln, shard.ID())
 		shard.log.producerSnapshotter = snapshotter{batchStateMachine: &shard.producers, shard: shard, slot: model.SlotProducers}
 		shard.setBounds(first, first)
 		// no topic: lagging subscriptions read from the log
@@ -135,7 +135,7 @@ func (s *Stream) OpenInCluster(lanes []*Lane, creationTerms []wal.Term) {
 			shard.creationTerm = creationTerms[i]
 		}
 		shard.raftLane.Store(lanes[i])
-		shard.host.enqueueTask(func(l *core.Loop) { lanes[i].addShard(l, shard) })
+		shard.host.EnqueueOffCore(func(l *core.Loop) { lanes[i].addShard(l, shard) })
 	}
 }
 
@@ -195,7 +195,7 @@ func (s *Stream) ApplyRetention(ctx context.Context) error {
 // limits have changed. It does not block.
 func (s *Stream) ScheduleRetention() {
 	for _, shard := range s.Shards() {
-		shard.host.enqueueTask(func(l *core.Loop) { shard.host.trackRetention(l, shard) })
+		shard.host.EnqueueOffCore(func(l *core.Loop) { shard.host.trackRetention(l, shard) })
 	}
 }
 

@@ -301,7 +301,7 @@ func (s *Shard) sampleTraffic(l *core.Loop, r *TrafficSample, acks *LatencyHisto
 	}
 	for name, g := range s.groups.Groups() {
 		sample := GroupSample{Name: name, GroupInfo: s.groups.info(g)}
-		if due, ok := g.NextDueMicros(s.groups.nowMicros(l) - s.host.appendMicros(l)); ok && sample.Delayed > 0 {
+		if due, ok := g.NextDueMicros(s.groups.nowMicros(l) - s.host.AppendMicros(l)); ok && sample.Delayed > 0 {
 			sample.DueMicros = due
 		}
 		if claim, ok := g.FirstLease(); ok {

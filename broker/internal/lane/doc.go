@@ -1,0 +1,29 @@
+// Package lane drives a write-ahead log from a core's event loop, and in a cluster the log's Raft replica. It
+// decides whether this broker may write to the log, and reports when a write is committed. It does not interpret
+// the log: the state that is derived from it is behind the interface State, which package shard implements.
+//
+// # Threading
+//
+// A Core and its lanes belong to one event loop. Other goroutines may call the methods that end in OffCore, and
+// the methods whose comments allow it. In each pass, the owner of a lane calls DrainCompletions, StepRaft and
+// AppendWrites before responses are sent, and Commit after all batches of the pass are appended.
+//
+// # Writing
+//
+// The data path appends directly to Lane.Log, with a token from a Writer (writer.go). The token leads the
+// completion to a Sink without an allocation or a map lookup. Background work, such as a move, uses a Write
+// (write.go), which is retried while the log is busy and ends with a callback.
+//
+// # Clusters
+//
+// Every node has a Lane for every lane of the cluster, whether or not it has a replica (replica.go). The leader
+// serves as a standalone broker does, except that a commit group completes when Raft has committed it. Followers
+// apply the committed entries, so that they can take over at once (role.go). A response that changes nothing is
+// delayed until a quorum has confirmed the leader (read_index.go).
+//
+// # Invariants
+//
+//  1. A follower becomes the leader only after its state is loaded and all entries of earlier terms are applied.
+//  2. Among the completions of one pass, changelogs are processed first, then records, and then Writes.
+//  3. Once the role is Following, no earlier token completes, and all Writes and leadership checks fail.
+package lane
