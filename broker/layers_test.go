@@ -29,9 +29,11 @@ affinity/machine:      affinity/platform
 core/poison:
 core/golden:
 core/await:
-core:                  affinity
+core:                  affinity core/intrusive
+core/intrusive:
+core/pace:
 wal/record:
-wal:                   affinity/platform core/poison wal/record
+wal:                   affinity/platform core/poison core/intrusive wal/record
 wal/faultfs:           wal
 netio/wire:            wal/record
 netio/kafkabatch:      core/poison wal/record
@@ -39,22 +41,22 @@ netio/udp:
 netio/sockets:         netio/udp
 netio/memnet:          netio/udp netio/sockets
 netio/tcp:             core/poison netio/sockets
-netio/flow:            core/poison
+netio/flow:            core/poison core/intrusive core/pace
 netio:                 affinity/platform core netio/udp netio/sockets netio/tcp netio/flow
-fanout:                core/poison core wal/record netio/wire netio/flow
+fanout:                core/poison core core/intrusive wal/record netio/wire netio/flow
 replicate:             core wal/record wal
 replicate/placement:   wal replicate
 replicate/balance:
-replicate/peer:        core/poison netio/sockets netio/tcp netio/flow replicate
+replicate/peer:        core/poison core/pace netio/sockets netio/tcp netio/flow replicate
 client:                core/poison wal/record netio/wire netio/udp netio/sockets netio/tcp netio/flow
 client/interop:
 broker/rbac:           wal/record
 broker/health:         wal/record broker/rbac
 broker/api:            broker/rbac broker/health
 ~model:                wal/record wal fanout
-~quota:                netio/flow
 ~fair:
-~auth:                 netio/flow broker/rbac broker/api ~quota ~fair
+~quota:                core/pace netio/flow
+~auth:                 core/intrusive netio/flow broker/rbac broker/api ~fair ~quota
 ~auth/jwks:            broker/rbac ~fair
 ~queue:                wal/record
 ~cache:                core/poison wal/record netio/flow
@@ -64,28 +66,29 @@ broker/api:            broker/rbac broker/health
 ~shard:                core/poison core wal/record wal netio/flow fanout replicate ~model ~quota ~queue ~cache
                        ~clocks ~changelog ~lane
 ~shard/shardtest:      core wal/record wal wal/faultfs netio/flow fanout ~model ~shard
-~catalog:              core wal/record wal netio/flow fanout replicate replicate/placement broker/rbac
-                       broker/health ~model ~quota ~fair ~shard
-~mover:                ~shard ~catalog
+~catalog:              core core/intrusive wal/record wal netio/flow fanout replicate replicate/placement
+                       broker/rbac broker/health ~model ~fair ~quota ~shard
+~mover:                core/pace netio/flow ~shard ~catalog
 ~mover/movetest:       ~catalog
-~cluster:              wal/record wal replicate replicate/placement replicate/peer broker/health broker/api
-                       ~model ~clocks ~shard ~catalog
+~cluster:              wal/record wal netio/flow replicate replicate/placement replicate/peer broker/health
+                       broker/api ~model ~clocks ~shard ~catalog
 ~balancer:             wal/record replicate/placement replicate/balance broker/health ~shard ~catalog ~cluster
 ~datadir:              affinity/platform core wal/record wal replicate broker/health ~model ~shard ~catalog
 ~coordinator/classic:  wal/record
 ~coordinator/consumer: wal/record
 ~coordinator:          wal/record netio/flow ~model ~quota ~cache ~shard ~catalog ~coordinator/classic
                        ~coordinator/consumer
-~service:              core/poison core wal/record wal netio/flow fanout broker/rbac broker/health ~model ~quota
-                       ~auth ~shard ~catalog
-~flx:                  core/poison core wal/record wal netio/wire netio/udp netio/sockets netio/flow netio
-                       fanout broker/rbac broker/health ~model ~quota ~shard ~catalog ~cluster ~service
+~service:              core/poison core core/intrusive wal/record wal netio/flow fanout broker/rbac
+                       broker/health ~model ~quota ~auth ~shard ~catalog
+~flx:                  core/poison core core/intrusive wal/record wal netio/wire netio/udp netio/sockets
+                       netio/flow netio fanout broker/rbac broker/health ~model ~quota ~shard ~catalog ~cluster
+                       ~service
 ~kafka:                core/poison core wal/record wal netio/kafkabatch netio/flow netio fanout broker/rbac
                        broker/health ~model ~quota ~shard ~catalog ~cluster ~coordinator/classic
                        ~coordinator/consumer ~coordinator ~service
 ~admin:                affinity/platform affinity/machine core wal/record wal netio/wire netio/sockets
                        netio/flow fanout replicate replicate/placement broker/rbac broker/health broker/api
-                       ~model ~quota ~fair ~auth ~auth/jwks ~shard ~catalog ~cluster ~service
+                       ~model ~fair ~quota ~auth ~auth/jwks ~shard ~catalog ~cluster ~service
 ~monitor:              affinity/platform affinity/machine core wal/record wal netio/sockets fanout
                        replicate/placement broker/health ~quota ~shard ~catalog ~mover ~cluster ~balancer
                        ~datadir ~coordinator ~service ~flx ~kafka
@@ -339,7 +342,7 @@ func TestRulesDetectViolations(t *testing.T) {
 		want               string // part of the expected violation, or "" for none
 	}{
 		{"lower layer", "core/a.go", importOwn("affinity"), ""},
-		{"higher layer", "core/a.go", importOwn("netio"), "may import only [affinity]"},
+		{"higher layer", "core/a.go", importOwn("netio"), "may import only [affinity core/intrusive]"},
 		{"higher layer in a test", "core/a_test.go", importOwn("netio"), ""},
 		{"continued line", "broker/a.go", importOwn("broker/internal/monitor"), ""},
 		{"unknown package", "util/a.go", "", "is not in the layers table"},

@@ -1,6 +1,10 @@
 package core
 
-import "fmt"
+import (
+	"fmt"
+
+	"felix/core/intrusive"
+)
 
 // roundRobinQuantumBytes is the credit that a tenant receives in each round of deficit round robin (Shreedhar
 // and Varghese, SIGCOMM 1995).
@@ -21,21 +25,20 @@ type SlotWaiter struct {
 	Bytes   int          // the cost for fair scheduling; 0 counts as 1
 	Handler AdmitHandler // notified when the waiter is admitted
 
-	queue      *tenantQueue // nil while the waiter is not queued
-	prev, next *SlotWaiter
+	queue *tenantQueue // nil while the waiter is not queued
+	link  intrusive.Link[SlotWaiter]
 }
 
 // Queued reports whether w is waiting for a slot.
 func (w *SlotWaiter) Queued() bool { return w.queue != nil }
 
-// A tenantQueue holds one tenant's waiters in arrival order. The queues of all tenants with waiters
-// form a circular list.
+// A tenantQueue holds one tenant's waiters in arrival order.
 type tenantQueue struct {
 	tenant            uint64
-	first, last       *SlotWaiter
-	deficitBytes      int  // bytes that the tenant may still admit in this round
-	creditedThisRound bool // the tenant has received its quantum for this round
-	prev, next        *tenantQueue
+	waiters           intrusive.List[SlotWaiter]
+	deficitBytes      int                         // bytes that the tenant may still admit in this round
+	creditedThisRound bool                        // the tenant has received its quantum for this round
+	link              intrusive.Link[tenantQueue] // in Slots.round or Slots.freeQueues
 }
 
 // Slots is a counting semaphore that limits the publishes in flight on one loop. Waiters are
@@ -52,10 +55,10 @@ type Slots struct {
 	reservedForWaiters int
 	admittingWaiters   bool // an outer call to Release is admitting waiters
 
-	queues           map[uint64]*tenantQueue // the queues in the circular list, by tenant
-	roundRobinCursor *tenantQueue            // the queue that the round robin is visiting
-	admittingQueue   *tenantQueue            // stays in the list while its waiter's OnAdmit runs
-	freeQueues       *tenantQueue            // unused queues, linked by next
+	round          intrusive.List[tenantQueue] // the tenants with waiters; the round robin is visiting the first
+	queues         map[uint64]*tenantQueue     // the queues in round, by tenant
+	admittingQueue *tenantQueue                // stays in round while its waiter's OnAdmit runs
+	freeQueues     intrusive.List[tenantQueue] // unused queues
 
 	totalAdmitted     uint64
 	releasedToWaiters uint64
@@ -92,7 +95,7 @@ func (s *Slots) Acquire(l *Loop, w *SlotWaiter) bool {
 	}
 	q := s.queues[w.Tenant]
 	spareSlots := s.size - s.inUse - s.reservedForWaiters
-	if spareSlots > 0 && (q == nil || q.first == nil) {
+	if spareSlots > 0 && (q == nil || q.waiters.Len() == 0) {
 		s.inUse++
 		return true
 	}
@@ -102,13 +105,8 @@ func (s *Slots) Acquire(l *Loop, w *SlotWaiter) bool {
 	if q == nil {
 		q = s.addTenant(w.Tenant)
 	}
-	w.queue, w.prev, w.next = q, q.last, nil
-	if q.last == nil {
-		q.first = w
-	} else {
-		q.last.next = w
-	}
-	q.last = w
+	w.queue = q
+	q.waiters.PushBack(w, &w.link)
 	s.waiterCount++
 	if spareSlots > 0 {
 		s.reserve(1)
@@ -121,7 +119,7 @@ func (s *Slots) Acquire(l *Loop, w *SlotWaiter) bool {
 func (s *Slots) TryAcquire(l *Loop, tenant uint64) bool {
 	l.AssertOwner()
 	q := s.queues[tenant]
-	if s.size-s.inUse-s.reservedForWaiters <= 0 || q != nil && q.first != nil {
+	if s.size-s.inUse-s.reservedForWaiters <= 0 || q != nil && q.waiters.Len() > 0 {
 		return false
 	}
 	s.inUse++
@@ -150,7 +148,7 @@ func (s *Slots) Release(l *Loop, k int) {
 		s.totalAdmitted++
 		w.Handler.OnAdmit(l)
 		// A tenant that queued another waiter during OnAdmit keeps its position and its deficit.
-		if q := s.admittingQueue; q.first == nil {
+		if q := s.admittingQueue; q.waiters.Len() == 0 {
 			s.removeTenant(q)
 		}
 		s.admittingQueue = nil
@@ -193,9 +191,9 @@ func (s *Slots) reserve(k int) {
 // must be queued.
 func (s *Slots) dequeue() *SlotWaiter {
 	for {
-		q := s.roundRobinCursor
-		w := q.first
-		if q.next == q {
+		q := s.round.Front()
+		w := q.waiters.Front()
+		if s.round.Len() == 1 {
 			// A single tenant needs no deficit accounting.
 			s.admittingQueue = q
 			s.remove(w)
@@ -212,7 +210,7 @@ func (s *Slots) dequeue() *SlotWaiter {
 			return w
 		}
 		q.creditedThisRound = false
-		s.roundRobinCursor = q.next
+		s.round.MoveToBack(&q.link)
 	}
 }
 
@@ -220,44 +218,29 @@ func (s *Slots) dequeue() *SlotWaiter {
 // forfeits its deficit, unless the tenant is currently being served.
 func (s *Slots) remove(w *SlotWaiter) {
 	q := w.queue
-	if w.prev == nil {
-		q.first = w.next
-	} else {
-		w.prev.next = w.next
-	}
-	if w.next == nil {
-		q.last = w.prev
-	} else {
-		w.next.prev = w.prev
-	}
-	w.queue, w.prev, w.next = nil, nil, nil
+	q.waiters.Remove(&w.link)
+	w.queue = nil
 	s.waiterCount--
-	if q.first == nil && q != s.admittingQueue {
+	if q.waiters.Len() == 0 && q != s.admittingQueue {
 		s.removeTenant(q)
 	}
 }
 
 // addTenant creates an empty queue for the tenant at the end of the current round.
 func (s *Slots) addTenant(tenant uint64) *tenantQueue {
-	q := s.freeQueues
+	q := s.freeQueues.Back()
 	if q == nil {
 		q = new(tenantQueue)
 	} else {
-		s.freeQueues = q.next
+		s.freeQueues.Remove(&q.link)
 	}
 	*q = tenantQueue{tenant: tenant}
-	if s.roundRobinCursor == nil {
-		q.prev, q.next = q, q
-		s.roundRobinCursor = q
-	} else {
-		if s.roundRobinCursor.next == s.roundRobinCursor {
-			// Reset the tenant that had no competition, so that both tenants start without a
-			// deficit.
-			s.roundRobinCursor.deficitBytes, s.roundRobinCursor.creditedThisRound = 0, false
-		}
-		q.prev, q.next = s.roundRobinCursor.prev, s.roundRobinCursor
-		q.prev.next, q.next.prev = q, q
+	if s.round.Len() == 1 {
+		// Reset the tenant that had no competition, so that both tenants start without a deficit.
+		other := s.round.Front()
+		other.deficitBytes, other.creditedThisRound = 0, false
 	}
+	s.round.PushBack(q, &q.link)
 	s.queues[tenant] = q
 	return q
 }
@@ -265,14 +248,6 @@ func (s *Slots) addTenant(tenant uint64) *tenantQueue {
 // removeTenant takes an empty queue out of the round robin and keeps it for reuse.
 func (s *Slots) removeTenant(q *tenantQueue) {
 	delete(s.queues, q.tenant)
-	if q.next == q {
-		s.roundRobinCursor = nil
-	} else {
-		q.prev.next, q.next.prev = q.next, q.prev
-		if s.roundRobinCursor == q {
-			s.roundRobinCursor = q.next
-		}
-	}
-	*q = tenantQueue{next: s.freeQueues}
-	s.freeQueues = q
+	s.round.Remove(&q.link)
+	s.freeQueues.PushBack(q, &q.link)
 }

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/core/intrusive"
 	"felix/netio/flow"
 )
 
@@ -26,7 +27,7 @@ type tenantSlabs struct {
 	// Each slab is in one of these two lists, oldest first. A slab moves from candidates to deferred
 	// if its ring could not shrink when the slab was due for eviction. It is then evicted when a
 	// younger slab of the same ring becomes due.
-	candidates, deferred slabList
+	candidates, deferred intrusive.List[slab]
 
 	// oldestSlabMicros is the creation time of the first candidate in Unix microseconds, or
 	// noEvictableSlab. Other cores read it.
@@ -44,16 +45,18 @@ func (c *CoreState) addRingSlab(s *slab) {
 		c.slabs.ringsByTenant[s.tenant] = append(slices.Clone(c.slabs.ringsByTenant[s.tenant]), t)
 		c.slabs.mu.Unlock()
 	}
-	t.candidates.pushBack(s)
+	s.evictionList = &t.candidates
+	t.candidates.PushBack(s, &s.evictionLink)
 	t.updateOldestSlabTime()
 }
 
 // removeRingSlab reverses addRingSlab.
 func (c *CoreState) removeRingSlab(s *slab) {
 	t := c.slabsByTenant[s.tenant]
-	s.evictionList.remove(s)
+	s.evictionList.Remove(&s.evictionLink)
+	s.evictionList = nil
 	t.updateOldestSlabTime()
-	if t.candidates.first != nil || t.deferred.first != nil {
+	if t.candidates.Len() > 0 || t.deferred.Len() > 0 {
 		return
 	}
 	delete(c.slabsByTenant, s.tenant)
@@ -145,14 +148,15 @@ func withOldestSlab(cores []*tenantSlabs) (found *tenantSlabs) {
 // evictKeepingMinRecords evicts the oldest slab whose ring still has at least MinRecords records
 // afterwards. It reports whether it found such a slab.
 func (t *tenantSlabs) evictKeepingMinRecords() bool {
-	for s := t.candidates.first; s != nil; s = t.candidates.first {
+	for s := t.candidates.Front(); s != nil; s = t.candidates.Front() {
 		// A ring always evicts its oldest slab, which may be in the deferred list.
 		if s.ring.canEvictKeepingMinRecords() {
 			s.ring.evictOldestSlab()
 			return true
 		}
-		t.candidates.remove(s)
-		t.deferred.pushBack(s)
+		t.candidates.Remove(&s.evictionLink)
+		s.evictionList = &t.deferred
+		t.deferred.PushBack(s, &s.evictionLink)
 		t.updateOldestSlabTime()
 	}
 	return false
@@ -162,7 +166,7 @@ func (t *tenantSlabs) evictKeepingMinRecords() bool {
 // reports whether it found such a slab. If ignoresBlock is set, it also evicts records that a
 // subscription with the policy Block has not read.
 func (t *tenantSlabs) evictAny(ignoresBlock bool) bool {
-	for s := t.deferred.first; s != nil; s = s.next {
+	for s := t.deferred.Front(); s != nil; s = s.evictionLink.Next() {
 		r, oldest := s.ring, s.ring.slabs[0]
 		isOffered := oldest.frames[oldest.frameCount-1].End() <= r.offeredEnd
 		if isOffered && (ignoresBlock || r.canEvictOldestSlab()) {
@@ -176,37 +180,10 @@ func (t *tenantSlabs) evictAny(ignoresBlock bool) bool {
 // updateOldestSlabTime recomputes oldestSlabMicros after candidates has changed.
 func (t *tenantSlabs) updateOldestSlabTime() {
 	createdMicros := int64(noEvictableSlab)
-	if s := t.candidates.first; s != nil {
+	if s := t.candidates.Front(); s != nil {
 		createdMicros = s.createdMicros
 	}
 	if createdMicros != t.oldestSlabMicros.Load() {
 		t.oldestSlabMicros.Store(createdMicros)
 	}
-}
-
-// A slabList is an intrusive doubly linked list of slabs.
-type slabList struct{ first, last *slab }
-
-func (a *slabList) pushBack(s *slab) {
-	s.evictionList, s.prev, s.next = a, a.last, nil
-	if a.last == nil {
-		a.first = s
-	} else {
-		a.last.next = s
-	}
-	a.last = s
-}
-
-func (a *slabList) remove(s *slab) {
-	if s.prev == nil {
-		a.first = s.next
-	} else {
-		s.prev.next = s.next
-	}
-	if s.next == nil {
-		a.last = s.prev
-	} else {
-		s.next.prev = s.prev
-	}
-	s.evictionList, s.prev, s.next = nil, nil, nil
 }

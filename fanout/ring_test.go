@@ -320,7 +320,7 @@ func TestBudgetRevisitsSkippedRings(t *testing.T) {
 		local.EvictToBudget()
 	}
 	check(t, "start of the small ring", small.Start(), 0)
-	if local.slabsByTenant[nil].deferred.first == nil {
+	if local.slabsByTenant[nil].deferred.Front() == nil {
 		t.Fatal("nothing was spared")
 	}
 	for range 900 {

@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"unsafe"
 
+	"felix/core/intrusive"
 	"felix/core/poison"
 	"felix/netio/flow"
 	"felix/netio/wire"
@@ -146,8 +147,8 @@ type slab struct {
 	// createdMicros is in Unix microseconds.
 	ring          *Ring
 	createdMicros int64
-	evictionList  *slabList
-	prev, next    *slab
+	evictionList  *intrusive.List[slab]
+	evictionLink  intrusive.Link[slab]
 }
 
 // freeBytes returns the unused space in buf.

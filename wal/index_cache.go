@@ -1,11 +1,11 @@
 package wal
 
 import (
-	"container/list"
 	"fmt"
 	"sync"
 	"unsafe"
 
+	"felix/core/intrusive"
 	"felix/wal/record"
 )
 
@@ -15,8 +15,8 @@ type indexCache struct {
 	limitBytes int64
 
 	mu    sync.Mutex
-	pages map[indexPageKey]*list.Element
-	lru   list.List // of *cachedIndexPage, most recently used first
+	pages map[indexPageKey]*cachedIndexPage
+	lru   intrusive.List[cachedIndexPage] // least recently used first
 	bytes int64
 }
 
@@ -28,6 +28,7 @@ type indexPageKey struct {
 type cachedIndexPage struct {
 	key indexPageKey
 	*indexPage
+	link intrusive.Link[cachedIndexPage]
 }
 
 // memoryBytes estimates the heap that the page and its cache entry take.
@@ -82,19 +83,19 @@ func (c *indexCache) page(seg *segment, key indexPageKey) (*indexPage, error) {
 	if err != nil {
 		return nil, fmt.Errorf("page %d: %w", key.number, err)
 	}
-	c.put(&cachedIndexPage{key, page})
+	c.put(&cachedIndexPage{key: key, indexPage: page})
 	return page, nil
 }
 
 func (c *indexCache) get(key indexPageKey) *indexPage {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	element := c.pages[key]
-	if element == nil {
+	page := c.pages[key]
+	if page == nil {
 		return nil
 	}
-	c.lru.MoveToFront(element)
-	return element.Value.(*cachedIndexPage).indexPage
+	c.lru.MoveToBack(&page.link)
+	return page.indexPage
 }
 
 // put adds a page and evicts the least recently used pages in excess of the limit.
@@ -105,12 +106,14 @@ func (c *indexCache) put(page *cachedIndexPage) {
 		return // another reader was faster
 	}
 	if c.pages == nil {
-		c.pages = map[indexPageKey]*list.Element{}
+		c.pages = map[indexPageKey]*cachedIndexPage{}
 	}
-	c.pages[page.key] = c.lru.PushFront(page)
+	c.pages[page.key] = page
+	c.lru.PushBack(page, &page.link)
 	c.bytes += page.memoryBytes()
 	for c.bytes > c.limitBytes {
-		oldest := c.lru.Remove(c.lru.Back()).(*cachedIndexPage)
+		oldest := c.lru.Front()
+		c.lru.Remove(&oldest.link)
 		delete(c.pages, oldest.key)
 		c.bytes -= oldest.memoryBytes()
 	}

@@ -8,7 +8,7 @@
 //	Window              limits the publishes in flight on one client stream
 //	Quota               limits a tenant's publish rate across all cores
 //	RequestRateLimiter  limits a connection's other requests
-//	TokenBucket         implements the token bucket for both rates
+//	TokenBucket         implements both rates, and paces background work
 //	PendingConns        limits the connections that have not authenticated yet
 //
 // While capacity is available, acquiring it costs a few atomic operations and takes no lock.

@@ -1,10 +1,11 @@
 package flow
 
 import (
-	"container/list"
 	"net/netip"
 	"sync"
 	"time"
+
+	"felix/core/intrusive"
 )
 
 const (
@@ -42,7 +43,7 @@ type PendingConns struct {
 
 // A pendingSource holds the connections from one address.
 type pendingSource struct {
-	byStage        map[Stage]*list.List // of *PendingConn, in the order of reaching the stage
+	byStage        map[Stage]*intrusive.List[PendingConn] // in the order of reaching the stage
 	count, closing int
 }
 
@@ -55,7 +56,7 @@ type PendingConn struct {
 
 	// The remaining fields are guarded by set.mu.
 	stage            Stage
-	element          *list.Element
+	link             intrusive.Link[PendingConn]
 	close            func()
 	evicted, removed bool
 }
@@ -82,12 +83,12 @@ func (p *PendingConns) Add(
 	}
 	source := p.sources[addr]
 	if source == nil {
-		source = &pendingSource{byStage: make(map[Stage]*list.List)}
+		source = &pendingSource{byStage: make(map[Stage]*intrusive.List[PendingConn])}
 		p.sources[addr] = source
 	}
 	var victim *PendingConn
 	if source.count >= sourceLimit {
-		victim = source.largestGroup(nil, nil).Front().Value.(*PendingConn)
+		victim = source.largestGroup(nil, nil).Front()
 	} else if p.count >= limit {
 		victim = p.chooseVictim(nil)
 	}
@@ -148,20 +149,22 @@ func (p *PendingConns) Closing(addr netip.Addr) (total, fromAddr int) {
 // chooseVictim returns the oldest connection of the largest group, or nil if there is none. A nil
 // eligible allows all stages.
 func (p *PendingConns) chooseVictim(eligible func(Stage) bool) *PendingConn {
-	var largest *list.List
+	var largest *intrusive.List[PendingConn]
 	for _, source := range p.sources {
 		largest = source.largestGroup(largest, eligible)
 	}
 	if largest == nil {
 		return nil
 	}
-	return largest.Front().Value.(*PendingConn)
+	return largest.Front()
 }
 
 // largestGroup returns the largest among best, which may be nil, and the source's eligible groups.
 // A tie goes to the group whose first connection is older.
-func (s *pendingSource) largestGroup(best *list.List, eligible func(Stage) bool) *list.List {
-	firstSeq := func(group *list.List) uint64 { return group.Front().Value.(*PendingConn).seq }
+func (s *pendingSource) largestGroup(
+	best *intrusive.List[PendingConn], eligible func(Stage) bool,
+) *intrusive.List[PendingConn] {
+	firstSeq := func(group *intrusive.List[PendingConn]) uint64 { return group.Front().seq }
 	for stage, group := range s.byStage {
 		if group.Len() == 0 || eligible != nil && !eligible(stage) {
 			continue
@@ -176,9 +179,9 @@ func (s *pendingSource) largestGroup(best *list.List, eligible func(Stage) bool)
 // link appends c to the group of its stage.
 func (s *pendingSource) link(c *PendingConn) {
 	if s.byStage[c.stage] == nil {
-		s.byStage[c.stage] = list.New()
+		s.byStage[c.stage] = new(intrusive.List[PendingConn])
 	}
-	c.element = s.byStage[c.stage].PushBack(c)
+	s.byStage[c.stage].PushBack(c, &c.link)
 }
 
 // evict marks c, which may be nil, as evicted. It returns a function that the caller must call
@@ -188,7 +191,7 @@ func (p *PendingConns) evict(c *PendingConn) (closeConn func()) {
 		return func() {}
 	}
 	source := p.sources[c.addr]
-	source.byStage[c.stage].Remove(c.element)
+	source.byStage[c.stage].Remove(&c.link)
 	c.evicted = true
 	source.count--
 	source.closing++
@@ -225,7 +228,7 @@ func (c *PendingConn) Advance(stage Stage) {
 		return
 	}
 	source := c.set.sources[c.addr]
-	source.byStage[c.stage].Remove(c.element)
+	source.byStage[c.stage].Remove(&c.link)
 	c.stage = stage
 	source.link(c)
 }
@@ -244,7 +247,7 @@ func (c *PendingConn) Remove() {
 		source.closing--
 		p.closing--
 	} else {
-		source.byStage[c.stage].Remove(c.element)
+		source.byStage[c.stage].Remove(&c.link)
 		source.count--
 		p.count--
 	}

@@ -4,6 +4,8 @@ import (
 	"math"
 	"sync/atomic"
 	"time"
+
+	"felix/core/pace"
 )
 
 // A TokenBucket is a lock-free token bucket that stores only the time at which it will be full
@@ -31,6 +33,13 @@ func (b *TokenBucket) Take(now, cost, limit, maxDeficit time.Duration) (wait tim
 			return 0
 		}
 	}
+}
+
+// Charge paces background work. It charges bytes whose transfer began at start, and returns the time until
+// which the caller must pause to keep all users of the bucket within bytesPerSec. There is no burst.
+func (b *TokenBucket) Charge(start time.Duration, bytes int, bytesPerSec int64) (due time.Duration) {
+	b.Take(start, pace.Cost(int64(bytes), bytesPerSec), NoLimit, NoLimit)
+	return start + b.Deficit(start)
 }
 
 // refund reverses a Take of the given cost.

@@ -49,3 +49,16 @@ func TestRequestRate(t *testing.T) {
 		t.Errorf("%d requests of 8 goroutines at once, want %d", n.Load(), burst)
 	}
 }
+
+func TestChargeQueuesTransfersAndSavesNoCredit(t *testing.T) {
+	var bucket TokenBucket
+	for _, step := range []struct{ start, want time.Duration }{
+		{0, 2 * time.Second},
+		{time.Second, 4 * time.Second},
+		{time.Minute, time.Minute + 2*time.Second},
+	} {
+		if due := bucket.Charge(step.start, 200, 100); due != step.want {
+			t.Errorf("a transfer at %v is due at %v, want %v", step.start, due, step.want)
+		}
+	}
+}

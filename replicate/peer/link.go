@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/core/pace"
 	"felix/core/poison"
 	"felix/netio/tcp"
 	"felix/replicate"
@@ -29,10 +30,10 @@ const (
 	copyThresholdBytes = 32 << 10
 	// maxSpareBufferBytes limits the write buffer that a link keeps for reuse.
 	maxSpareBufferBytes = 4 << 20
-	// The delay between connection attempts doubles from minRedialDelay up to maxRedialDelay.
-	minRedialDelay = 5 * time.Millisecond
-	maxRedialDelay = 500 * time.Millisecond
 )
+
+// redialBackoff sets the delay between connection attempts.
+var redialBackoff = pace.Backoff{Min: 5 * time.Millisecond, Max: 500 * time.Millisecond}
 
 // A link is an outbound connection of one channel to one node, with its send queue. A shared link
 // serves Mesh.Send, and its goroutine runs maintainLink. A core's link serves one Sender, and its
@@ -256,7 +257,7 @@ func (k *link) reset() (discarded bool) {
 func (m *Mesh) maintainLink(k *link, connected *atomic.Bool) {
 	// The ID of the last connected remote process, or 0 once it is known to be dead.
 	var process uint64
-	for wait := time.Duration(0); ; wait = min(max(2*wait, minRedialDelay), maxRedialDelay) {
+	for wait := time.Duration(0); ; wait = redialBackoff.Next(wait) {
 		select {
 		case <-time.After(wait):
 		case <-k.wake:

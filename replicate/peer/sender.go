@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"felix/core/pace"
 	"felix/netio/tcp"
 	"felix/replicate"
 )
@@ -132,7 +133,7 @@ func (m *Mesh) maintainCoreLink(k *link) {
 			if m.runCoreConn(self, k, c) {
 				continue
 			}
-			if m.Now().Sub(start) > maxRedialDelay {
+			if m.Now().Sub(start) > redialBackoff.Max {
 				backoff = 0
 			}
 		}
@@ -140,10 +141,8 @@ func (m *Mesh) maintainCoreLink(k *link) {
 		if discarded := k.reset(); self.Host != nil && (discarded || c != nil) {
 			self.OnDisconnect(k.node, false)
 		}
-		backoff = min(max(2*backoff, minRedialDelay), maxRedialDelay)
-		select {
-		case <-time.After(backoff):
-		case <-m.ctx.Done():
+		backoff = redialBackoff.Next(backoff)
+		if !pace.Sleep(m.ctx, backoff) {
 			return
 		}
 		k.mu.Lock()

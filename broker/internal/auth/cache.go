@@ -1,11 +1,11 @@
 package auth
 
 import (
-	"container/list"
 	"crypto/sha256"
 	"fmt"
 
 	"felix/broker/internal/quota"
+	"felix/core/intrusive"
 	"felix/netio/flow"
 )
 
@@ -29,7 +29,7 @@ const (
 type tenantSessions struct {
 	account               *quota.Tenant
 	sessions              map[*Session]struct{}
-	idle                  list.List // of *Session, least recently used first
+	idle                  intrusive.List[Session] // least recently used first
 	idleBytes, inUseBytes int64
 }
 
@@ -123,7 +123,7 @@ func (a *Sessions) release(s *Session, keep bool) {
 		a.evictLocked(s)
 		return
 	}
-	s.idleElement = s.owner.idle.PushBack(s)
+	s.owner.idle.PushBack(s, &s.idleLink)
 	a.addIdleBytesLocked(s.owner, s.sizeBytes)
 	for a.idleBytes > a.config.MaxSessionBytes/idleBytesDivisor {
 		var largest *tenantSessions
@@ -132,7 +132,7 @@ func (a *Sessions) release(s *Session, keep bool) {
 				largest = t
 			}
 		}
-		a.evictLocked(largest.idle.Front().Value.(*Session))
+		a.evictLocked(largest.idle.Front())
 	}
 }
 
@@ -151,11 +151,10 @@ func (a *Sessions) addIdleBytesLocked(t *tenantSessions, deltaBytes int64) {
 }
 
 func (a *Sessions) removeFromIdleLocked(s *Session) {
-	if s.idleElement == nil {
+	if !s.idleLink.Linked() {
 		return
 	}
-	s.owner.idle.Remove(s.idleElement)
-	s.idleElement = nil
+	s.owner.idle.Remove(&s.idleLink)
 	a.addIdleBytesLocked(s.owner, -s.sizeBytes)
 }
 

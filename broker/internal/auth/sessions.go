@@ -2,7 +2,6 @@ package auth
 
 import (
 	"cmp"
-	"container/list"
 	"crypto/sha256"
 	"encoding/json"
 	"fmt"
@@ -15,6 +14,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/internal/quota"
 	"felix/broker/rbac"
+	"felix/core/intrusive"
 )
 
 // Sessions caches verified credentials and invalidates their permissions when the rules change. It
@@ -68,9 +68,9 @@ type Session struct {
 	sizeBytes              int64 // see estimateBytes
 
 	// Sessions.mu guards the remaining fields.
-	refCount    int // unmatched Open calls
-	owner       *tenantSessions
-	idleElement *list.Element // in owner.idle; nil while the session has references
+	refCount int // unmatched Open calls
+	owner    *tenantSessions
+	idleLink intrusive.Link[Session] // in owner.idle while the session has no references
 }
 
 // cachedGrants holds a session's compiled permissions, or the error that ended the session. It is

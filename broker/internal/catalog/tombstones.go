@@ -1,10 +1,10 @@
 package catalog
 
 import (
-	"container/list"
 	"strings"
 
 	"felix/broker/internal/model"
+	"felix/core/intrusive"
 	"felix/wal/record"
 )
 
@@ -39,9 +39,9 @@ func tenantOfTombstone(key string) string {
 // auto-creating a deleted object again. A tenant that has more names than there is free space
 // replaces its own oldest names, so that it cannot push out the names of other tenants.
 type tombstones struct {
-	byName      map[string]tombstone
-	oldestFirst list.List             // of string
-	byTenant    map[string]*list.List // each tenant's part of oldestFirst; no list is empty
+	byName      map[string]*tombstone
+	oldestFirst intrusive.List[tombstone]
+	byTenant    map[string]*intrusive.List[tombstone] // each tenant's part of oldestFirst; no list is empty
 	// nextBaseOffsets maps the key of a deleted stream or cache to the Origin.BaseOffset of its
 	// successor.
 	nextBaseOffsets map[string]record.Offset
@@ -49,32 +49,38 @@ type tombstones struct {
 	nextEpochs map[string]uint64
 }
 
-// A tombstone holds the positions of a name in tombstones.oldestFirst and in its tenant's list.
-type tombstone struct{ inAll, inTenant *list.Element }
+// A tombstone is a deleted name with its links in tombstones.oldestFirst and in its tenant's list.
+type tombstone struct {
+	name            string
+	inAll, inTenant intrusive.Link[tombstone]
+}
 
-func (t *tombstones) has(name string) bool { return t.byName[name].inAll != nil }
+func (t *tombstones) has(name string) bool { return t.byName[name] != nil }
 
 func (t *tombstones) add(name string) {
 	if t.byName == nil {
-		t.byName = make(map[string]tombstone)
-		t.byTenant = make(map[string]*list.List)
+		t.byName = make(map[string]*tombstone)
+		t.byTenant = make(map[string]*intrusive.List[tombstone])
 	}
 	tenant := tenantOfTombstone(name)
 	if t.byTenant[tenant] == nil {
-		t.byTenant[strings.Clone(tenant)] = list.New()
+		t.byTenant[strings.Clone(tenant)] = new(intrusive.List[tombstone])
 	}
 	own := t.byTenant[tenant]
 	if existing, ok := t.byName[name]; ok {
-		t.oldestFirst.MoveToBack(existing.inAll)
-		own.MoveToBack(existing.inTenant)
+		t.oldestFirst.MoveToBack(&existing.inAll)
+		own.MoveToBack(&existing.inTenant)
 		return
 	}
-	t.byName[name] = tombstone{t.oldestFirst.PushBack(name), own.PushBack(name)}
+	added := &tombstone{name: name}
+	t.byName[name] = added
+	t.oldestFirst.PushBack(added, &added.inAll)
+	own.PushBack(added, &added.inTenant)
 	for own.Len() > max(maxTombstones-len(t.byName), minTombstoneShare) {
-		t.remove(own.Front().Value.(string))
+		t.remove(own.Front().name)
 	}
 	if len(t.byName) > maxTombstones {
-		t.remove(t.oldestFirst.Front().Value.(string))
+		t.remove(t.oldestFirst.Front().name)
 	}
 }
 
@@ -84,8 +90,8 @@ func (t *tombstones) remove(name string) {
 		return
 	}
 	tenant := tenantOfTombstone(name)
-	t.oldestFirst.Remove(existing.inAll)
-	t.byTenant[tenant].Remove(existing.inTenant)
+	t.oldestFirst.Remove(&existing.inAll)
+	t.byTenant[tenant].Remove(&existing.inTenant)
 	if t.byTenant[tenant].Len() == 0 {
 		delete(t.byTenant, tenant)
 	}
@@ -121,8 +127,8 @@ func (t *tombstones) setNextEpoch(name string, epoch uint64) {
 
 // names returns the deleted names, oldest first.
 func (t *tombstones) names() (names []string) {
-	for e := t.oldestFirst.Front(); e != nil; e = e.Next() {
-		names = append(names, e.Value.(string))
+	for e := t.oldestFirst.Front(); e != nil; e = e.inAll.Next() {
+		names = append(names, e.name)
 	}
 	return names
 }

@@ -9,6 +9,7 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/internal/shard"
+	"felix/netio/flow"
 	"felix/replicate"
 	"felix/replicate/placement"
 	"felix/wal"
@@ -151,13 +152,13 @@ func (n *Node) isLostPredecessor(v *placement.View, lane *placement.Lane, local 
 func (n *Node) backfill(
 	log *wal.Lane, peer NodeID, request fetchRequest, chunk []byte, extraChunks int, start time.Duration,
 ) error {
-	due := start
+	var rate flow.TokenBucket
 	for ; len(chunk) > 0; extraChunks-- {
 		if err := log.BackfillOffCore(chunk); err != nil {
 			return err
 		}
 		n.fetchedBytes.Add(uint64(len(chunk)))
-		due += time.Duration(len(chunk)) * time.Second / time.Duration(n.RepairBytesPerSec())
+		due := rate.Charge(start, len(chunk), n.RepairBytesPerSec())
 		if !sleep(n.ctx, due-n.Elapsed()) || extraChunks == 0 || n.Elapsed()-start >= maxRepairTurn {
 			break
 		}

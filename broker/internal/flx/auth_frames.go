@@ -1,11 +1,11 @@
 package flx
 
 import (
-	"container/list"
 	"io"
 	"slices"
 	"sync"
 
+	"felix/core/intrusive"
 	"felix/netio/flow"
 )
 
@@ -27,14 +27,14 @@ type authFrames struct {
 	limitBytes int64
 
 	mu        sync.Mutex
-	frames    list.List // of *authFrame, oldest first
+	frames    intrusive.List[authFrame] // oldest first
 	heldBytes int64
 }
 
 // An authFrame is an entry of authFrames. authFrames.mu guards its fields.
 type authFrame struct {
 	cancelRead func()
-	element    *list.Element // nil until the frame is large
+	link       intrusive.Link[authFrame] // linked once the frame is large
 	heldBytes  int64
 	removed    bool
 }
@@ -73,18 +73,17 @@ func (a *authFrames) grow(frame *authFrame, n int64) {
 	if frame.removed {
 		return
 	}
-	if frame.element == nil {
-		frame.element = a.frames.PushBack(frame)
+	if !frame.link.Linked() {
+		a.frames.PushBack(frame, &frame.link)
 	}
 	frame.heldBytes += n
 	a.heldBytes += n
 	a.memory.Add(flow.MemoryRequests, n)
 	for a.heldBytes > a.limitBytes && a.frames.Len() > 1 {
-		oldest := a.frames.Front()
-		if oldest == frame.element {
-			oldest = oldest.Next()
+		victim := a.frames.Front()
+		if victim == frame {
+			victim = frame.link.Next()
 		}
-		victim := oldest.Value.(*authFrame)
 		a.removeLocked(victim)
 		victim.cancelRead()
 	}
@@ -93,14 +92,14 @@ func (a *authFrames) grow(frame *authFrame, n int64) {
 func (a *authFrames) finish(frame *authFrame) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if frame.element != nil && !frame.removed {
+	if frame.link.Linked() {
 		a.removeLocked(frame)
 	}
 }
 
 func (a *authFrames) removeLocked(frame *authFrame) {
 	frame.removed = true
-	a.frames.Remove(frame.element)
+	a.frames.Remove(&frame.link)
 	a.heldBytes -= frame.heldBytes
 	a.memory.Add(flow.MemoryRequests, -frame.heldBytes)
 }

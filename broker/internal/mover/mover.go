@@ -12,6 +12,8 @@ import (
 
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/shard"
+	"felix/core/pace"
+	"felix/netio/flow"
 )
 
 const (
@@ -54,8 +56,7 @@ type Mover struct {
 	watches map[moveID]*watch
 	tasks   sync.WaitGroup
 
-	paceMu    sync.Mutex
-	paidUntil time.Duration // when the bytes that have been copied so far are within the rate limit
+	rate flow.TokenBucket // enforces Config.BytesPerSec
 
 	copiedBytes, switches, rollbacks atomic.Uint64
 }
@@ -164,7 +165,7 @@ func (m *Mover) carryOut(ctx context.Context, a *attempt, target *shard.Lane) {
 		case m.config.Elapsed()-a.progressAt > stallTimeout:
 			m.rollBack(ctx, a.move.Stream, idOf(a.move), fmt.Sprintf("no progress for %v: %v", stallTimeout, err))
 		}
-		if sleep(ctx, retryPause) != nil {
+		if !pace.Sleep(ctx, retryPause) {
 			return
 		}
 	}
@@ -217,7 +218,10 @@ func (a *attempt) catchUp(ctx context.Context) error {
 			if a.rounds > 0 {
 				return nil
 			}
-			return sleep(ctx, a.charge(bytes))
+			now := a.config.Elapsed()
+			due := a.rate.Charge(now, bytes, a.config.BytesPerSec())
+			pace.Sleep(ctx, due-now)
+			return ctx.Err()
 		})
 		if err != nil {
 			return err
@@ -231,16 +235,6 @@ func (a *attempt) catchUp(ctx context.Context) error {
 				shard.ErrCannotCopy)
 		}
 	}
-}
-
-// charge counts copied bytes against the rate limit, and returns how long the caller must wait.
-func (m *Mover) charge(bytes int) time.Duration {
-	m.paceMu.Lock()
-	defer m.paceMu.Unlock()
-	now := m.config.Elapsed()
-	cost := time.Duration(float64(bytes) / float64(m.config.BytesPerSec()) * float64(time.Second))
-	m.paidUntil = max(m.paidUntil, now) + cost
-	return m.paidUntil - now
 }
 
 // watchSources rolls back the moves whose source this broker serves and whose destination has fallen silent.
@@ -307,17 +301,5 @@ func (m *Mover) rollBack(ctx context.Context, stream *shard.Stream, id moveID, c
 	if cancelled {
 		m.rollbacks.Add(1)
 		m.config.Log.Warn("move: rolled back the move of " + stream.ShardName(id.index) + ": " + cause)
-	}
-}
-
-// sleep waits for d, or returns the error of ctx.
-func sleep(ctx context.Context, d time.Duration) error {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-timer.C:
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
 	}
 }

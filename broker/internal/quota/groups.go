@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"time"
 
+	"felix/core/pace"
 	"felix/netio/flow"
 )
 
@@ -43,7 +44,7 @@ func (t *Tenant) groupWriteBytesPerSec() int64 {
 // ChargeGroupWrite charges bytes that a Kafka group has written. now is the time of a monotonic clock.
 func (t *Tenant) ChargeGroupWrite(now time.Duration, bytes int) {
 	if rate := t.groupWriteBytesPerSec(); rate > 0 {
-		cost := time.Duration(int64(bytes) * int64(time.Second) / rate)
+		cost := pace.Cost(int64(bytes), rate)
 		t.groupWrites.Take(now, cost, flow.NoLimit, groupWriteBurst+maxGroupWriteDelay)
 	}
 }

@@ -163,7 +163,7 @@ func TestCancelPollCompletesAWaitingPoll(t *testing.T) {
 		poll := &GroupOperation{GroupRequest: request, Shard: s}
 		f.onOrigin(func(l *core.Loop, d *Dispatcher) {
 			d.SubmitGroup(l, poll, recorder{0, calls})
-			if d.inFlightOperations.first != nil {
+			if d.inFlightOperations.links.Front() != nil {
 				t.Error("the poll has a timeout")
 			}
 			d.CancelPoll(l, poll)

@@ -7,6 +7,7 @@ import (
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/core"
+	"felix/core/intrusive"
 )
 
 // A Publish is a request to append records to a shard. The caller starts with a zero value and fills
@@ -26,11 +27,10 @@ type Publish struct {
 	nextInBatch *Publish
 
 	// The following fields belong to the origin core.
-	prevHeldBack, nextHeldBack *Publish
-	heldBack                   bool // the publish is in the queue of its slotShare
-	hasSlot                    bool
-	timedOut                   bool
-	completed                  bool
+	heldBackLink intrusive.Link[Publish] // in slotShare.heldBack
+	hasSlot      bool
+	timedOut     bool
+	completed    bool
 }
 
 // TimedOut reports whether OnTimeout has been called. Call it on the core that submitted p.
@@ -98,7 +98,7 @@ func (b *Batch) Add(l *core.Loop, p *Publish, h Handler) {
 		b.last = p
 	}
 	share := b.slotShare
-	withinShare := share.first == nil && d.withinSlotShare(share)
+	withinShare := share.heldBack.Len() == 0 && d.withinSlotShare(share)
 	if !p.WantsAck && b.shedUnacked {
 		if withinShare && d.slots.TryAcquire(l, b.tenantHash) {
 			share.admitted++

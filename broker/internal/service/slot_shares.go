@@ -1,6 +1,9 @@
 package service
 
-import "felix/core"
+import (
+	"felix/core"
+	"felix/core/intrusive"
+)
 
 // This file limits each tenant to a fair share of a core's publish slots. core.Slots hands out free
 // slots fairly, but a publish keeps its slot while its shard applies backpressure, so a tenant with
@@ -12,11 +15,11 @@ import "felix/core"
 // Invariant: outside admitHeldBack, publishes are held back only while admitted is positive, so a
 // completion always follows that can admit them.
 type slotShare struct {
-	admitted    int      // publishes that hold a slot or wait in core.Slots
-	first, last *Publish // the publishes that are held back, oldest first
-	admitting   bool     // an outer call of admitHeldBack is running
+	admitted  int                     // publishes that hold a slot or wait in core.Slots
+	heldBack  intrusive.List[Publish] // oldest first
+	admitting bool                    // an outer call of admitHeldBack is running
 
-	_ [32]byte // keeps the shares of different cores in separate cache lines
+	_ [24]byte // keeps the shares of different cores in separate cache lines
 }
 
 // slotShare returns the tenant's share of the slots of d.
@@ -33,40 +36,23 @@ func (d *Dispatcher) withinSlotShare(s *slotShare) bool {
 
 // holdBack appends p to the publishes that wait for their tenant's share.
 func (d *Dispatcher) holdBack(s *slotShare, p *Publish) {
-	p.heldBack = true
-	p.prevHeldBack = s.last
-	if s.last == nil {
-		s.first = p
-	} else {
-		s.last.nextHeldBack = p
-	}
-	s.last = p
+	s.heldBack.PushBack(p, &p.heldBackLink)
 	d.heldBackCount++
 }
 
 func (d *Dispatcher) removeHeldBack(s *slotShare, p *Publish) {
-	if p.prevHeldBack == nil {
-		s.first = p.nextHeldBack
-	} else {
-		p.prevHeldBack.nextHeldBack = p.nextHeldBack
-	}
-	if p.nextHeldBack == nil {
-		s.last = p.prevHeldBack
-	} else {
-		p.nextHeldBack.prevHeldBack = p.prevHeldBack
-	}
-	p.heldBack, p.prevHeldBack, p.nextHeldBack = false, nil, nil
+	s.heldBack.Remove(&p.heldBackLink)
 	d.heldBackCount--
 }
 
 // admitHeldBack passes the publishes that are now within their tenant's share to core.Slots.
 func (d *Dispatcher) admitHeldBack(l *core.Loop, s *slotShare) {
-	if s.first == nil || s.admitting {
+	if s.heldBack.Len() == 0 || s.admitting {
 		return // a publish can complete during its admission, and recursion would be unlimited
 	}
 	s.admitting = true
-	for s.first != nil && d.withinSlotShare(s) {
-		p := s.first
+	for s.heldBack.Len() > 0 && d.withinSlotShare(s) {
+		p := s.heldBack.Front()
 		d.removeHeldBack(s, p)
 		s.admitted++
 		if d.slots.Acquire(l, &p.slotWaiter) {
@@ -79,7 +65,7 @@ func (d *Dispatcher) admitHeldBack(l *core.Loop, s *slotShare) {
 // cancelSlotWait removes p from the queue in which it waits for a slot, and reports whether it was
 // waiting. The caller must call admitHeldBack afterwards.
 func (d *Dispatcher) cancelSlotWait(s *slotShare, p *Publish) bool {
-	if p.heldBack {
+	if p.heldBackLink.Linked() {
 		d.removeHeldBack(s, p)
 		return true
 	}

@@ -1,0 +1,30 @@
+// Package pace computes the pauses of retries and of background work with a limited rate. It keeps no
+// state and reads no clock. Goroutines that share one rate use flow.TokenBucket.Charge.
+package pace
+
+import (
+	"context"
+	"time"
+)
+
+// A Backoff describes pauses that double from Min up to Max. It adds no jitter.
+type Backoff struct{ Min, Max time.Duration }
+
+// Next returns the pause that follows previous, which is zero before the first retry.
+func (b Backoff) Next(previous time.Duration) time.Duration {
+	return min(max(2*previous, b.Min), b.Max)
+}
+
+// Cost returns the time that the bytes take at the given rate, which must be positive.
+func Cost(bytes, bytesPerSec int64) time.Duration {
+	return time.Duration(float64(bytes) * float64(time.Second) / float64(bytesPerSec))
+}
+
+// Sleep blocks for d or until ctx ends, and reports whether ctx is still active.
+func Sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-time.After(d):
+	case <-ctx.Done():
+	}
+	return ctx.Err() == nil
+}
