@@ -55,7 +55,7 @@ broker/health:         wal/record broker/rbac
 broker/api:            broker/rbac broker/health
 ~model:                wal/record wal fanout
 ~fair:
-~quota:                core/pace netio/flow
+~quota:                core/pace netio/flow ~fair
 ~auth:                 core/intrusive netio/flow broker/rbac broker/api ~fair ~quota
 ~auth/jwks:            broker/rbac ~fair
 ~queue:                wal/record
@@ -76,7 +76,7 @@ broker/api:            broker/rbac broker/health
 ~datadir:              affinity/platform core wal/record wal replicate broker/health ~model ~shard ~catalog
 ~coordinator/classic:  wal/record
 ~coordinator/consumer: wal/record
-~coordinator:          wal/record netio/flow ~model ~quota ~cache ~shard ~catalog ~coordinator/classic
+~coordinator:          wal/record netio/flow ~model ~fair ~quota ~cache ~shard ~catalog ~coordinator/classic
                        ~coordinator/consumer
 ~service:              core/poison core core/intrusive wal/record wal netio/flow fanout broker/rbac
                        broker/health ~model ~quota ~auth ~shard ~catalog
@@ -84,7 +84,7 @@ broker/api:            broker/rbac broker/health
                        netio/flow netio fanout broker/rbac broker/health ~model ~quota ~shard ~catalog ~cluster
                        ~service
 ~kafka:                core/poison core wal/record wal netio/kafkabatch netio/flow netio fanout broker/rbac
-                       broker/health ~model ~quota ~shard ~catalog ~cluster ~coordinator/classic
+                       broker/health ~model ~fair ~quota ~shard ~catalog ~cluster ~coordinator/classic
                        ~coordinator/consumer ~coordinator ~service
 ~admin:                affinity/platform affinity/machine core wal/record wal netio/wire netio/sockets
                        netio/flow fanout replicate replicate/placement broker/rbac broker/health broker/api

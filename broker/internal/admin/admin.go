@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
-	"math"
 	"net"
 	"net/http"
 	"net/http/pprof"
@@ -150,8 +149,8 @@ func Listen(config Config) (*Server, error) {
 		conns:           connTable{byConn: map[net.Conn]*connInfo{}},
 		consoleSessions: sessionTable{byID: map[sessionID]*consoleSession{}},
 		scanLimiter:     newReadLimiter(),
-		getSlots:        fair.NewSemaphore(fair.Limits{Slots: math.MaxInt, SlotsPerOwner: maxConcurrentGetsPerTenant}),
-		payloadSlots:    fair.NewSemaphore(fair.Limits{Slots: math.MaxInt, SlotsPerOwner: maxPayloadResponsesPerTenant}),
+		getSlots:        fair.NewSemaphore(fair.Limits{SlotsPerOwner: maxConcurrentGetsPerTenant}),
+		payloadSlots:    fair.NewSemaphore(fair.Limits{SlotsPerOwner: maxPayloadResponsesPerTenant}),
 		identityProviderSlots: fair.NewSemaphore(fair.Limits{
 			Slots: maxIdentityProviderCalls, SlotsPerOwner: maxIdentityProviderCallsPerTenant,
 		}),

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/fair"
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
@@ -116,7 +117,7 @@ type slot struct {
 	refreshRequests chan struct{}
 	// lockQueue lets one request of each tenant wait for the table's lock. A request then waits for at most two
 	// operations of each other tenant, however many connections that tenant has.
-	lockQueue *quota.Gate
+	lockQueue *fair.Semaphore
 }
 
 // New returns a Coordinator. It serves no group until Run is called.
@@ -124,7 +125,7 @@ func New(config Config) *Coordinator {
 	c := &Coordinator{config: config, storeFound: make(chan struct{})}
 	for i := range c.slots {
 		c.slots[i].refreshRequests = make(chan struct{})
-		c.slots[i].lockQueue = quota.NewGate(1)
+		c.slots[i].lockQueue = fair.NewSemaphore(fair.Limits{SlotsPerOwner: 1})
 	}
 	return c
 }
@@ -252,11 +253,12 @@ func (c *Coordinator) lockTable(ctx context.Context, tenant string, s *shard.Sha
 	var timeout <-chan time.Time
 	for requests := 0; ; requests++ {
 		if t := slot.table.Load(); t != nil {
-			if slot.lockQueue.Enter(ctx, tenant) != nil {
+			release, err := slot.lockQueue.Acquire(ctx, fair.Owner{Name: tenant})
+			if err != nil {
 				return nil, ErrNotCoordinator
 			}
 			isLocked := t.lockIfValid()
-			slot.lockQueue.Leave(tenant)
+			release()
 			if isLocked {
 				return t, nil
 			}

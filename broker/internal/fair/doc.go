@@ -1,6 +1,6 @@
 // Package fair provides a counting semaphore whose slots are shared fairly between owners, such as
-// tenants. The control plane uses it wherever requests of different tenants wait for the same thing:
-// catalog commands, token verification, calls to identity providers and REST reads.
+// tenants. The broker uses it wherever goroutines of different tenants wait for the same thing:
+// catalog commands, token verification, calls to identity providers, reads and expensive Kafka requests.
 //
 // # Threading
 //

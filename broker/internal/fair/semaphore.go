@@ -1,8 +1,10 @@
 package fair
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"math"
 	"slices"
 	"sync"
 )
@@ -20,7 +22,7 @@ type Owner struct {
 
 // Limits configures a Semaphore.
 type Limits struct {
-	Slots         int // for all owners together
+	Slots         int // for all owners together; zero means no limit
 	SlotsPerOwner int // zero means Slots
 	// Waiters is the number of waiting requests from which Acquire rejects each owner that has its
 	// equal share of them. Zero means that the callers limit their own number.
@@ -47,9 +49,8 @@ type ownerState struct {
 
 // NewSemaphore returns a semaphore whose slots are all free.
 func NewSemaphore(limits Limits) *Semaphore {
-	if limits.SlotsPerOwner == 0 {
-		limits.SlotsPerOwner = limits.Slots
-	}
+	limits.Slots = cmp.Or(limits.Slots, math.MaxInt)
+	limits.SlotsPerOwner = cmp.Or(limits.SlotsPerOwner, limits.Slots)
 	return &Semaphore{limits: limits, owners: make(map[Owner]*ownerState)}
 }
 

@@ -11,6 +11,7 @@ import (
 
 	"felix/broker/internal/coordinator"
 	"felix/broker/internal/coordinator/consumer"
+	"felix/broker/internal/fair"
 	"felix/broker/internal/service"
 	"felix/broker/rbac"
 	"felix/netio/flow"
@@ -142,10 +143,11 @@ func (c *conn) matchTopics(ctx context.Context, regex string) ([]string, error) 
 			return last.topics, nil
 		}
 	}
-	if c.server.regexMatches.Enter(ctx, c.session.Tenant) != nil {
+	release, err := c.server.regexMatches.Acquire(ctx, fair.Owner{Name: c.session.Tenant})
+	if err != nil {
 		return nil, coordinator.ErrNotCoordinator // the connection is about to close
 	}
-	defer c.server.regexMatches.Leave(c.session.Tenant)
+	defer release()
 	streams, err := c.listTopics()
 	if err != nil {
 		return nil, coordinator.ErrNotCoordinator // the session has ended, and the client will retry

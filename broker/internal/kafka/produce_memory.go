@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 
+	"felix/broker/internal/fair"
 	"felix/netio/flow"
 	"felix/netio/kafkabatch"
 )
@@ -152,27 +153,14 @@ func (p *produceReader) ensureSpace(ctx context.Context, size, batchBytes int) e
 		}
 	}
 	if run.chunk == nil {
-		if err := c.acquireOverdraft(ctx); err != nil {
+		release, err := c.server.conversionOverdraft.Acquire(ctx, fair.Owner{Name: c.session.Tenant})
+		if err != nil {
 			return err
 		}
-		run.hasOverdraft = true
+		run.endOverdraft = release
 		run.chunk = c.server.chunkPool.TryBorrow(nil, size)
 		c.memory.Add(flow.MemoryRequests, int64(len(run.chunk.Buf)))
 	}
 	run.free = run.chunk.Buf
 	return nil
-}
-
-// acquireOverdraft blocks until it has Server.conversionOverdraft, or until ctx ends. Tenants take turns.
-func (c *conn) acquireOverdraft(ctx context.Context) error {
-	if err := c.server.overdraftQueue.Enter(ctx, c.session.Tenant); err != nil {
-		return err
-	}
-	defer c.server.overdraftQueue.Leave(c.session.Tenant)
-	select {
-	case c.server.conversionOverdraft <- struct{}{}:
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
 }

@@ -98,7 +98,7 @@ type produceRun struct {
 	chunk         *flow.Chunk // holds the converted records; may be nil
 	free          []byte      // the unused end of chunk
 	reservedBytes int64       // reserved from the request budget in addition to the chunk's own reservation
-	hasOverdraft  bool        // the run holds Server.conversionOverdraft
+	endOverdraft  func()      // releases Server.conversionOverdraft; nil unless the run holds it
 
 	publishes      service.Batch
 	pendingBatches int // batches that have no result yet
@@ -205,15 +205,15 @@ func (r *produceRun) unref() {
 func (r *produceRun) release() {
 	r.guard.CheckInUse()
 	c := r.conn
-	if r.hasOverdraft {
+	if r.endOverdraft != nil {
 		c.memory.Add(flow.MemoryRequests, -int64(len(r.chunk.Buf)))
 	}
 	if r.chunk != nil {
 		r.chunk.Release()
 	}
 	c.shares.requests.Release(r.reservedBytes)
-	if r.hasOverdraft {
-		<-c.server.conversionOverdraft
+	if r.endOverdraft != nil {
+		r.endOverdraft()
 	}
 	clear(r.batches)
 	poison.Fill(r.template)

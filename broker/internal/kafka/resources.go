@@ -3,6 +3,7 @@ package kafka
 import (
 	"context"
 
+	"felix/broker/internal/fair"
 	"felix/netio/flow"
 )
 
@@ -21,10 +22,10 @@ const (
 
 // requestResources holds the resources of a connection's current request, which conn.releaseResources releases.
 type requestResources struct {
-	chargedBytes  int64 // charged to conn.memory
-	reservedBytes int64 // reserved from the response budget
-	frameBytes    int   // the expected size of the response, or 0
-	isExpensive   bool  // the request has entered Server.expensiveRequests
+	chargedBytes  int64  // charged to conn.memory
+	reservedBytes int64  // reserved from the response budget
+	frameBytes    int    // the expected size of the response, or 0
+	releaseSlot   func() // nil unless the request holds a slot of Server.expensiveRequests
 }
 
 // awaitMemory blocks while the tenant exceeds its share of the broker's memory, or until ctx ends.
@@ -42,8 +43,8 @@ func (c *conn) chargeMemory(bytes int) {
 
 // beginExpensiveRequest blocks until the tenant may execute another expensive request, or until ctx ends.
 func (c *conn) beginExpensiveRequest(ctx context.Context) error {
-	err := c.server.expensiveRequests.Enter(ctx, c.session.Tenant)
-	c.resources.isExpensive = err == nil
+	release, err := c.server.expensiveRequests.Acquire(ctx, fair.Owner{Name: c.session.Tenant})
+	c.resources.releaseSlot = release
 	return err
 }
 
@@ -74,7 +75,7 @@ func (c *conn) releaseResources() {
 	if held.reservedBytes > 0 {
 		c.shares.responses.Release(held.reservedBytes)
 	}
-	if held.isExpensive {
-		c.server.expensiveRequests.Leave(c.session.Tenant)
+	if held.releaseSlot != nil {
+		held.releaseSlot()
 	}
 }

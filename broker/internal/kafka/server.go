@@ -13,6 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"felix/broker/internal/coordinator"
+	"felix/broker/internal/fair"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/service"
 	"felix/core"
@@ -72,11 +73,10 @@ type Server struct {
 	limits    atomic.Pointer[Limits]
 	addr      netip.AddrPort
 	chunkPool flow.ChunkPool
-	// conversionOverdraft is a semaphore of capacity 1; see produce_memory.go.
-	conversionOverdraft chan struct{}
-	overdraftQueue      *quota.Gate // lets one connection of each tenant wait for conversionOverdraft
-	// These gates limit the work of each tenant; see resources.go.
-	expensiveRequests, regexMatches *quota.Gate
+	// conversionOverdraft has one slot; see produce_memory.go.
+	conversionOverdraft *fair.Semaphore
+	// These semaphores limit the work of each tenant; see resources.go.
+	expensiveRequests, regexMatches *fair.Semaphore
 
 	standalone atomic.Pointer[brokerList] // this broker, until it joins a cluster
 	cluster    atomic.Pointer[Cluster]    // nil on a standalone broker
@@ -93,10 +93,9 @@ type Server struct {
 // Listen binds the port. The caller must then call SetAdvertisedAddr, start Config.Listener and call Run.
 func Listen(config Config) (*Server, error) {
 	s := &Server{config: config, service: config.Service, conns: make(map[*conn]struct{})}
-	s.conversionOverdraft = make(chan struct{}, 1)
-	s.overdraftQueue = quota.NewGate(1)
-	s.expensiveRequests = quota.NewGate(maxExpensiveRequests)
-	s.regexMatches = quota.NewGate(maxRegexMatches)
+	s.conversionOverdraft = fair.NewSemaphore(fair.Limits{Slots: 1})
+	s.expensiveRequests = fair.NewSemaphore(fair.Limits{SlotsPerOwner: maxExpensiveRequests})
+	s.regexMatches = fair.NewSemaphore(fair.Limits{SlotsPerOwner: maxRegexMatches})
 	s.SetLimits(config.Limits)
 	addr, err := config.Listener.AddTCPPort(config.Listen, connHandler{s}, config.UseTLS)
 	if err != nil {

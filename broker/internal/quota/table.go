@@ -7,10 +7,11 @@ import (
 	"sync/atomic"
 	"weak"
 
+	"felix/broker/internal/fair"
 	"felix/netio/flow"
 )
 
-// maxWatchReads is the capacity of Tenant.WatchReads.
+// maxWatchReads is the number of slots of each tenant; see Tenant.AcquireWatchRead.
 const maxWatchReads = 2
 
 // stateReserveDivisor gives the reserve for small tenants as a fraction of the memory for state.
@@ -38,6 +39,7 @@ type Table struct {
 	budgetBytes     int64 // 0 means unlimited
 	stateLimitBytes int64 // 0 means unlimited
 	shared          atomic.Bool
+	watchReads      *fair.Semaphore
 
 	transientStateBytes flow.Counter                // see Tenant.AddTransientState
 	defaultLimits       [ResourceCount]atomic.Int64 // see SetDefaultLimit
@@ -53,6 +55,7 @@ func NewTable(budgetBytes int64) *Table {
 		Memory:          flow.NewMeter(cmp.Or(budgetBytes/memoryCreditDivisor, unlimitedCreditBytes)),
 		budgetBytes:     budgetBytes,
 		stateLimitBytes: budgetBytes / 8 * 3,
+		watchReads:      fair.NewSemaphore(fair.Limits{SlotsPerOwner: maxWatchReads}),
 		tenants:         make(map[string]weak.Pointer[Tenant]),
 	}
 	t.MemoryLimit = flow.NewMemoryLimit(t.Memory, budgetBytes, t.IsShared)
@@ -90,7 +93,6 @@ func (t *Table) Tenant(name string) *Tenant {
 		return tenant
 	}
 	tenant := &Tenant{Name: name, Memory: t.Memory.NewChild(), table: t}
-	tenant.WatchReads = make(chan struct{}, maxWatchReads)
 	t.tenants[name] = weak.Make(tenant)
 	runtime.AddCleanup(tenant, t.forget, name)
 	return tenant

@@ -1,8 +1,10 @@
 package quota
 
 import (
+	"context"
 	"sync/atomic"
 
+	"felix/broker/internal/fair"
 	"felix/netio/flow"
 )
 
@@ -12,9 +14,6 @@ type Tenant struct {
 	Name string
 	// Memory counts the tenant's memory. It is a child of Table.Memory.
 	Memory *flow.Meter
-	// WatchReads is a semaphore for the log reads of the tenant's starting cache watches. The size
-	// of a page is known only after its read, so it limits the memory that is not charged yet.
-	WatchReads chan struct{}
 
 	table       *Table
 	resources   [ResourceCount]resourceState
@@ -134,3 +133,9 @@ func (t *Tenant) RecordHit(r Resource) { t.resources[r].hits.Add(1) }
 
 // Hits returns the number of calls of RecordHit for r.
 func (t *Tenant) Hits(r Resource) uint64 { return t.resources[r].hits.Load() }
+
+// AcquireWatchRead blocks until a starting cache watch may read a page of the log, or until ctx ends. The size
+// of a page is known only after its read, so the turns limit the memory that is not charged yet.
+func (t *Tenant) AcquireWatchRead(ctx context.Context) (release func(), err error) {
+	return t.table.watchReads.Acquire(ctx, fair.Owner{Name: t.Name})
+}

@@ -553,13 +553,11 @@ func (w *Watch) growEvents(ctx context.Context, events []byte, c *cache.Change) 
 func (w *Watch) readPage(ctx context.Context, read func(maxBytes int) ([]model.Record, error)) ([]model.Record, error) {
 	w.Queue.Memory.Add(flow.MemoryDeliveries, -w.pageBytes)
 	w.pageBytes = 0
-	turns := w.set.shard.tenant.WatchReads
-	select {
-	case turns <- struct{}{}:
-		defer func() { <-turns }()
-	case <-ctx.Done():
+	release, err := w.set.shard.tenant.AcquireWatchRead(ctx)
+	if err != nil {
 		return nil, context.Cause(ctx)
 	}
+	defer release()
 	limit, tenant := w.memoryLimit()
 	if err := limit.Await(ctx, tenant); err != nil {
 		return nil, err
