@@ -60,11 +60,12 @@ broker/api:            broker/rbac broker/health
 ~auth/jwks:            broker/rbac ~fair
 ~queue:                wal/record
 ~cache:                core/poison wal/record netio/flow
+~meter:                wal/record
 ~clocks:               wal/record
 ~changelog:            core wal/record ~model
 ~lane:                 core wal/record wal replicate ~model
 ~shard:                core/poison core wal/record wal netio/flow fanout replicate ~model ~quota ~queue ~cache
-                       ~clocks ~changelog ~lane
+                       ~meter ~clocks ~changelog ~lane
 ~shard/shardtest:      core wal/record wal wal/faultfs netio/flow fanout ~model ~shard
 ~catalog:              core core/intrusive wal/record wal netio/flow fanout replicate replicate/placement
                        broker/rbac broker/health ~model ~fair ~quota ~shard
@@ -73,7 +74,8 @@ broker/api:            broker/rbac broker/health
 ~cluster:              wal/record wal netio/flow replicate replicate/placement replicate/peer broker/health
                        broker/api ~model ~clocks ~shard ~catalog
 ~balancer:             wal/record replicate/placement replicate/balance broker/health ~shard ~catalog ~cluster
-~datadir:              affinity/platform core wal/record wal replicate broker/health ~model ~shard ~catalog
+~datadir:              affinity/platform core wal/record wal replicate broker/health ~model ~meter ~shard
+                       ~catalog
 ~coordinator/classic:  wal/record
 ~coordinator/consumer: wal/record
 ~coordinator:          wal/record netio/flow ~model ~fair ~quota ~cache ~shard ~catalog ~coordinator/classic
@@ -90,7 +92,7 @@ broker/api:            broker/rbac broker/health
                        netio/flow fanout replicate replicate/placement broker/rbac broker/health broker/api
                        ~model ~fair ~quota ~auth ~auth/jwks ~shard ~catalog ~cluster ~service
 ~monitor:              affinity/platform affinity/machine core wal/record wal netio/sockets fanout
-                       replicate/placement broker/health ~quota ~shard ~catalog ~mover ~cluster ~balancer
+                       replicate/placement broker/health ~quota ~meter ~shard ~catalog ~mover ~cluster ~balancer
                        ~datadir ~coordinator ~service ~flx ~kafka
 ~requestfuzz:
 ~storage:              affinity/platform wal broker/api ~model ~shard ~catalog ~cluster ~datadir

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"felix/broker/api"
+	"felix/broker/internal/meter"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 )
@@ -42,7 +43,7 @@ func TestLagCountsShardsThatWereNeverPolled(t *testing.T) {
 	f.wantText("GET", streams+"/s/groups", "", `"group":"g","lag":3,`, `"max_in_flight":7`)
 	f.wantText("GET", streams+"/s/groups/g", "", `{"shard":0,"position":1,"tail":4,"lag":3,`)
 
-	readings, err := shard.SampleTrafficOffCore(sh.Stream().Shards(), new(shard.LatencyHistogram))
+	readings, err := shard.SampleTrafficOffCore(sh.Stream().Shards(), new(meter.LatencyHistogram))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -7,7 +7,7 @@ import (
 
 	"github.com/VictoriaMetrics/metrics"
 
-	"felix/broker/internal/shard"
+	"felix/broker/internal/meter"
 	"felix/wal"
 )
 
@@ -26,7 +26,7 @@ type diskMeter struct {
 	syncLatency   *metrics.PrometheusHistogram // writes with a sync, and separate syncs
 
 	mu                  sync.Mutex
-	recentSyncLatencies shard.LatencyHistogram // since the last takeSyncLatencies; guarded by mu
+	recentSyncLatencies meter.LatencyHistogram // since the last takeSyncLatencies; guarded by mu
 }
 
 func newDiskMeter() *diskMeter {
@@ -46,11 +46,11 @@ func (m *diskMeter) observeSync(latency time.Duration) {
 }
 
 // takeSyncLatencies returns the durations of the syncs since the previous call.
-func (m *diskMeter) takeSyncLatencies() shard.LatencyHistogram {
+func (m *diskMeter) takeSyncLatencies() meter.LatencyHistogram {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	latencies := m.recentSyncLatencies
-	m.recentSyncLatencies = shard.LatencyHistogram{}
+	m.recentSyncLatencies = meter.LatencyHistogram{}
 	return latencies
 }
 

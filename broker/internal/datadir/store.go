@@ -19,6 +19,7 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/meter"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -596,7 +597,7 @@ func (s *Store) Logs() map[uint64]*wal.Lane {
 }
 
 // TakeSyncLatencies returns the durations of all lanes' syncs since the previous call.
-func (s *Store) TakeSyncLatencies() (all shard.LatencyHistogram) {
+func (s *Store) TakeSyncLatencies() (all meter.LatencyHistogram) {
 	for _, meter := range s.meters {
 		all.Merge(new(meter.takeSyncLatencies()))
 	}

@@ -10,6 +10,7 @@ import (
 	"felix/broker/health"
 	"felix/broker/internal/datadir"
 	"felix/broker/internal/flx"
+	"felix/broker/internal/meter"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/wal/record"
@@ -36,7 +37,7 @@ type trafficSnapshot struct {
 	groupMembers   []health.GroupMembers
 	kafkaLags      kafkaLags
 	totalTraffic   health.Traffic
-	ackLatencies   shard.LatencyHistogram
+	ackLatencies   meter.LatencyHistogram
 	growingStreams []health.StreamUsage // durable streams that will take more disk space
 	largestStreams []health.StreamUsage // in descending order of size
 	catalogLimits  []health.ResourceLimit

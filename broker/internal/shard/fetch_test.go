@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/meter"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
@@ -59,7 +60,7 @@ func TestFetchWaitsForMinBytesAndReadsTheTailFromMemory(t *testing.T) {
 			check(t, "records are equal", bytes.Equal(got, want), true)
 		}
 		f.CloseOffCore()
-		samples, _ := SampleTrafficOffCore(shards, new(LatencyHistogram))
+		samples, _ := SampleTrafficOffCore(shards, new(meter.LatencyHistogram))
 		for i, want := range []uint64{2, 51} {
 			check(t, "fetched records", samples[i].FetchedRecords, want)
 			b.on(shards[i], func(*core.Loop) { check(t, "waiters", shards[i].fetchWaiters, nil) })

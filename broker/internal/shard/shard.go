@@ -5,6 +5,7 @@ import (
 	"math"
 	"sync/atomic"
 
+	"felix/broker/internal/meter"
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/core"
@@ -41,8 +42,8 @@ type Shard struct {
 	fetchWaiters   *FetchPart    // the first of the waiting fetches, which form a linked list
 	fetchedRecords atomic.Uint64 // records that fetches have read since the last traffic sample
 
-	traffic *trafficMeter // nil before the first publish
-	watches *watchSet     // only for a cache; nil before the first watch
+	traffic *meter.Publishes // nil before the first publish
+	watches *watchSet        // only for a cache; nil before the first watch
 
 	// Attachments holds the state that each service keeps with the shard, or nil. It may be accessed only on
 	// the shard's loop. A service that is not in Host.Services sets and clears its own element.

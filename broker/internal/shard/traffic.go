@@ -1,74 +1,18 @@
 package shard
 
 import (
-	"bytes"
 	"cmp"
 	"maps"
-	"math/bits"
-	"math/rand/v2"
 	"slices"
 	"time"
 
+	"felix/broker/internal/meter"
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal"
 	"felix/wal/record"
-)
-
-// This file measures the traffic of a shard. The cost per publish is three additions and no clock
-// read.
-
-// A LatencyHistogram counts durations from 4 us to about 30 s, in four buckets per power of two.
-type LatencyHistogram [88]uint32
-
-const latencyUnitShift = 12 // the histogram's unit is 2^12 ns
-
-// Add records the duration d.
-func (h *LatencyHistogram) Add(d time.Duration) {
-	n := uint64(max(d, 0)) >> latencyUnitShift
-	octave := max(bits.Len64(n)-3, 0)
-	h[min(4*octave+int(n>>octave), len(h)-1)]++
-}
-
-// Merge adds the counts of other to h.
-func (h *LatencyHistogram) Merge(other *LatencyHistogram) {
-	for i, n := range other {
-		h[i] += n
-	}
-}
-
-// Quantile estimates the q-quantile, for q in [0, 1], as the midpoint of its bucket. It returns 0
-// for an empty histogram.
-func (h *LatencyHistogram) Quantile(q float64) time.Duration {
-	var all, seen float64
-	for _, n := range h {
-		all += float64(n)
-	}
-	for i, n := range h {
-		seen += float64(n)
-		if n > 0 && seen >= q*all {
-			octave := max(i/4-1, 0)
-			return time.Duration(2*(i-4*octave)+1) << (octave + latencyUnitShift - 1)
-		}
-	}
-	return 0
-}
-
-// A trafficMeter counts the publishes of this broker's clients to a shard since the last sample.
-type trafficMeter struct {
-	records, bytes uint64
-	ackLatency     LatencyHistogram
-	hotKeySampler  *keySampler // nil unless the previous interval had keySamplingMinRecords records
-}
-
-const (
-	// keySamplingMinRecords is the number of records in one interval that enables key sampling for
-	// the next interval.
-	keySamplingMinRecords = 200
-	// targetKeySamples is the approximate number of keys sampled per interval.
-	targetKeySamples = 256
 )
 
 // RecordPublishMetrics adds an appended batch and its acknowledgement latency to the shard's traffic metrics.
@@ -78,102 +22,18 @@ func (s *Shard) RecordPublishMetrics(a *Append, took time.Duration) {
 		s = a.successor
 	}
 	if s.traffic == nil {
-		s.traffic = new(trafficMeter) // allocated lazily to keep idle shards small
+		s.traffic = new(meter.Publishes) // allocated lazily to keep idle shards small
 	}
-	m := s.traffic
-	m.records += uint64(a.StoredRecordCount())
-	m.bytes += uint64(a.StoredBytes())
-	m.ackLatency.Add(took)
-	if m.hotKeySampler != nil && m.records > m.hotKeySampler.nextSampleIndex {
-		m.hotKeySampler.sample(a, m.records)
+	count := uint64(a.StoredRecordCount())
+	if s.traffic.Add(count, uint64(a.StoredBytes()), took) {
+		s.traffic.SampleKeys(a.Records, count, a.Key, a.HasAttributes)
 	}
-}
-
-// A keySampler finds the most frequent keys in a random sample of records, with the Space-Saving
-// algorithm.
-type keySampler struct {
-	// nextSampleIndex is the index of the next record to sample, and meanSampleInterval is the mean
-	// number of records between two samples.
-	nextSampleIndex, meanSampleInterval uint64
-	samples                             int
-	counters                            [8]keyCounter
-}
-
-// A keyCounter counts the samples of one key, which is truncated to 64 bytes.
-type keyCounter struct {
-	key                                  [64]byte
-	keyLength                            int
-	samplesUpperBound, samplesLowerBound int // upper and lower bound of the key's true sample count
-}
-
-// sample counts the keys of randomly chosen records of a batch. end is the number of records in the
-// current interval, including this batch.
-func (k *keySampler) sample(a *Append, end uint64) {
-	at, rest := end-uint64(a.StoredRecordCount()), a.Records
-	for ; k.nextSampleIndex < end; k.nextSampleIndex += 1 + rand.Uint64N(2*k.meanSampleInterval) {
-		key := a.Key
-		if a.HasAttributes {
-			var sampled []byte
-			for ; at <= k.nextSampleIndex; at++ {
-				sampled, rest = record.Next(rest)
-			}
-			if recordKey, _, _ := record.SplitAttributes(sampled); recordKey != nil {
-				key = recordKey
-			}
-		}
-		k.samples++
-		if k.samples%(2*targetKeySamples) == 0 {
-			k.meanSampleInterval *= 2 // the traffic has increased
-		}
-		if key != nil {
-			k.countKey(key[:min(len(key), len(keyCounter{}.key))])
-		}
-	}
-}
-
-// countKey counts one sample of key. A new key replaces the key with the lowest count.
-func (k *keySampler) countKey(key []byte) {
-	least := &k.counters[0]
-	for i := range k.counters {
-		slot := &k.counters[i]
-		if bytes.Equal(slot.key[:slot.keyLength], key) {
-			slot.samplesUpperBound++
-			slot.samplesLowerBound++
-			return
-		}
-		if slot.samplesUpperBound < least.samplesUpperBound {
-			least = slot
-		}
-	}
-	least.keyLength = copy(least.key[:], key)
-	least.samplesUpperBound++
-	least.samplesLowerBound = 1
-}
-
-// A HotKey is a key that accounts for at least a tenth of a shard's records. Key is truncated to 64
-// bytes, and Share is its fraction of the records.
-type HotKey struct {
-	Key   string
-	Share float64
-}
-
-// hotKeys returns the hot keys of the sample, most frequent first.
-func (k *keySampler) hotKeys() (keys []HotKey) {
-	for _, slot := range k.counters {
-		if slot.samplesLowerBound >= max(k.samples/10, 5) {
-			keys = append(keys, HotKey{string(slot.key[:slot.keyLength]), float64(slot.samplesLowerBound) / float64(k.samples)})
-		}
-	}
-	slices.SortFunc(keys, func(a, b HotKey) int { return cmp.Compare(b.Share, a.Share) })
-	return keys
 }
 
 // A TrafficSample holds a shard's traffic since the previous sample, and its current contents.
 type TrafficSample struct {
-	Records, Bytes uint64
+	meter.Sample
 	FetchedRecords uint64 // records read by a Fetch
-	AckP99         time.Duration
-	HotKeys        []HotKey
 
 	Contents       wal.ShardContents // of the local replica; FirstTimeMicros may be 0
 	Retention      wal.Retention     // the effective limits
@@ -211,7 +71,7 @@ const shardsPerSampleTask = 2048
 // SampleTrafficOffCore returns a sample for each shard and resets the shards' meters. It also
 // merges their acknowledgement latencies into acks. It waits for the loops, and the only error is
 // core.ErrClosed.
-func SampleTrafficOffCore(shards []*Shard, acks *LatencyHistogram) ([]TrafficSample, error) {
+func SampleTrafficOffCore(shards []*Shard, acks *meter.LatencyHistogram) ([]TrafficSample, error) {
 	all, byHost := make([]TrafficSample, len(shards)), map[*Host][]int{}
 	for i, s := range shards {
 		byHost[s.host] = append(byHost[s.host], i)
@@ -269,18 +129,11 @@ func addGroupsOfOtherShards(shards []*Shard, readings []TrafficSample) {
 }
 
 // sampleTraffic fills in r and resets the shard's meter.
-func (s *Shard) sampleTraffic(l *core.Loop, r *TrafficSample, acks *LatencyHistogram) {
-	if m := s.traffic; m != nil && m.records > 0 {
-		r.Records, r.Bytes = m.records, m.bytes
-		r.AckP99 = m.ackLatency.Quantile(0.99)
-		acks.Merge(&m.ackLatency)
-		if m.hotKeySampler != nil {
-			r.HotKeys = m.hotKeySampler.hotKeys()
-		}
-		*m = trafficMeter{}
-		if r.Records >= keySamplingMinRecords {
-			m.hotKeySampler = &keySampler{meanSampleInterval: r.Records/targetKeySamples + 1}
-		}
+func (s *Shard) sampleTraffic(l *core.Loop, r *TrafficSample, acks *meter.LatencyHistogram) {
+	if s.traffic != nil {
+		r.Sample = s.traffic.TakeSample(acks)
+	}
+	if r.Records > 0 {
 		s.UpdateUsage()
 	}
 	r.FetchedRecords = s.fetchedRecords.Swap(0)

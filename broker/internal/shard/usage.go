@@ -4,6 +4,7 @@ import (
 	"time"
 	"unsafe"
 
+	"felix/broker/internal/meter"
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/core"
@@ -56,7 +57,7 @@ func FixedBytes(c *model.StreamConfig) int64 { return streamBytes + int64(c.Shar
 func fixedShardBytes(c *model.StreamConfig) int64 {
 	bytes := int64(unsafe.Sizeof(Shard{}))
 	if c.Kind != model.KindCache {
-		bytes += int64(unsafe.Sizeof(trafficMeter{}))
+		bytes += int64(unsafe.Sizeof(meter.Publishes{}))
 	}
 	if c.Durable {
 		bytes += int64(unsafe.Sizeof(shardLog{})) + logIndexBytes
@@ -76,8 +77,8 @@ func (s *Shard) measureUsage() (u Usage) {
 	if s.index == 0 {
 		u.shardBytes += streamBytes
 	}
-	if s.traffic != nil && s.traffic.hotKeySampler != nil {
-		u.shardBytes += int64(unsafe.Sizeof(keySampler{}))
+	if s.traffic != nil {
+		u.shardBytes += s.traffic.SamplerBytes()
 	}
 	if s.changelog != nil && s.changelog.checkpoint.partitions != nil {
 		u.shardBytes += checkpointBytes

@@ -1,4 +1,4 @@
-package shard
+package meter
 
 import (
 	"fmt"
@@ -24,20 +24,25 @@ func TestLatencyHistogramQuantiles(t *testing.T) {
 
 // keyedBatch returns n records. Every second record has the key "guest", and the others have
 // distinct keys.
-func keyedBatch(n uint32) *Append {
-	a := &Append{RecordCount: n, HasAttributes: true}
+func keyedBatch(n uint64) (records []byte) {
 	for i := range n {
-		a.Records = record.AppendWithAttributes(a.Records, []string{fmt.Sprint(i), "guest"}[i%2], true, nil, nil)
+		records = record.AppendWithAttributes(records, []string{fmt.Sprint(i), "guest"}[i%2], true, nil, nil)
 	}
-	return a
+	return records
+}
+
+func addBatch(m *Publishes, records []byte, count uint64) {
+	if m.Add(count, uint64(len(records)), time.Millisecond) {
+		m.SampleKeys(records, count, nil, true)
+	}
 }
 
 func TestHotKeysAreDetected(t *testing.T) {
-	s, a := &Shard{traffic: &trafficMeter{hotKeySampler: &keySampler{meanSampleInterval: 1}}}, keyedBatch(100)
-	if n := testing.AllocsPerRun(1000, func() { s.RecordPublishMetrics(a, time.Millisecond) }); n != 0 {
+	m, records := &Publishes{hotKeySampler: &keySampler{meanSampleInterval: 1}}, keyedBatch(100)
+	if n := testing.AllocsPerRun(1000, func() { addBatch(m, records, 100) }); n != 0 {
 		t.Errorf("%v allocations", n)
 	}
-	k := s.traffic.hotKeySampler
+	k := m.hotKeySampler
 	if keys := k.hotKeys(); len(keys) != 1 || keys[0].Key != "guest" || keys[0].Share < 0.4 || keys[0].Share > 0.6 ||
 		k.samples > 5000 {
 		t.Errorf("%v of %d samples", keys, k.samples)
@@ -45,9 +50,9 @@ func TestHotKeysAreDetected(t *testing.T) {
 }
 
 func BenchmarkObserve(b *testing.B) {
-	s, a := &Shard{traffic: &trafficMeter{hotKeySampler: &keySampler{meanSampleInterval: 4000}}}, keyedBatch(1)
+	m, records := &Publishes{hotKeySampler: &keySampler{meanSampleInterval: 4000}}, keyedBatch(1)
 	b.ReportAllocs()
 	for b.Loop() {
-		s.RecordPublishMetrics(a, time.Millisecond)
+		addBatch(m, records, 1)
 	}
 }
