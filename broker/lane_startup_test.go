@@ -29,7 +29,7 @@ func TestGoroutinesOfClusterLanesHaveTheCoreLabel(t *testing.T) {
 	}
 	writers := 0
 	for stack := range strings.SplitSeq(profile.String(), "\n\n") {
-		if !strings.Contains(stack, "/wal.(*Lane).writeLoop") {
+		if !strings.Contains(stack, "/wal.(*writer).run") {
 			continue
 		}
 		writers++

@@ -150,7 +150,7 @@ func (l *Lane) inLogOrder(ranges []MissingRange) []MissingRange {
 	keyed := make([]keyedRange, len(ranges))
 	for i, k := range ranges {
 		keyed[i].MissingRange = k
-		if e, ok := l.extentAtOrAfter(k.Shard, k.From); ok && k.Slot == 0 {
+		if e, ok := l.idx.extentAtOrAfter(k.Shard, k.From); ok && k.Slot == 0 {
 			keyed[i].order = e.seg.logOrder()
 		}
 	}
@@ -164,10 +164,10 @@ func (l *Lane) inLogOrder(ranges []MissingRange) []MissingRange {
 
 // extentAtOrAfter returns the shard's extent that contains offset, or else its next extent. It does not
 // acquire the segment.
-func (l *Lane) extentAtOrAfter(shard uint64, offset record.Offset) (extent, bool) {
-	l.idx.mu.RLock()
-	defer l.idx.mu.RUnlock()
-	if s := l.idx.shards[shard]; s != nil {
+func (x *index) extentAtOrAfter(shard uint64, offset record.Offset) (extent, bool) {
+	x.mu.RLock()
+	defer x.mu.RUnlock()
+	if s := x.shards[shard]; s != nil {
 		return s.extentAtOrAfter(offset)
 	}
 	return extent{}, false
@@ -245,7 +245,7 @@ func (l *Lane) BackfillOffCore(data []byte) error {
 		b.backfilled = true
 		j.batches = append(j.batches, *b)
 	}
-	err := l.submitJob(j)
+	err := l.writer.submitJob(j)
 	if errors.Is(err, ErrBusy) {
 		l.neededSegmentBytes.Store(EntryDiskBytes(data))
 		l.manager.wakeUp()
@@ -255,8 +255,7 @@ func (l *Lane) BackfillOffCore(data []byte) error {
 
 // isCommittedBatch reports whether b belongs to the lane's committed state and can therefore be
 // backfilled.
-func (l *Lane) isCommittedBatch(b *Batch) bool {
-	x := l.idx
+func (x *index) isCommittedBatch(b *Batch) bool {
 	x.mu.RLock()
 	defer x.mu.RUnlock()
 	s := x.shards[b.Shard]

@@ -202,7 +202,7 @@ func (l *Lane) useBatchIndex(seg *segment, inMemory func(memoryIndex), onDisk fu
 	}
 	scanned, err := scanBatches(seg)
 	if err != nil {
-		l.scrubIfUnreadable(seg, err)
+		l.scrubber.markIfUnreadable(seg, err)
 		return err
 	}
 	l.stats.indexRebuilds.Add(1)
@@ -212,7 +212,7 @@ func (l *Lane) useBatchIndex(seg *segment, inMemory func(memoryIndex), onDisk fu
 	l.idx.mu.Lock()
 	seg.batchRefs = scanned.refs
 	l.idx.mu.Unlock()
-	l.scheduleIndexFile(seg)
+	l.manager.scheduleIndexFile(seg)
 	return nil
 }
 
@@ -306,8 +306,7 @@ const maxUnstoredIndexes = 8
 
 // scheduleIndexFile asks the segment manager to write the in-memory index of a sealed segment to its
 // index file.
-func (l *Lane) scheduleIndexFile(seg *segment) {
-	k := &l.manager
+func (k *segmentManager) scheduleIndexFile(seg *segment) {
 	var dropped *segment
 	k.mu.Lock()
 	if !slices.Contains(k.unstoredIndexes, seg) {
@@ -319,23 +318,22 @@ func (l *Lane) scheduleIndexFile(seg *segment) {
 	}
 	k.mu.Unlock()
 	if dropped != nil {
-		l.idx.mu.Lock()
+		k.lane.idx.mu.Lock()
 		dropped.batchRefs = nil
-		l.idx.mu.Unlock()
+		k.lane.idx.mu.Unlock()
 	}
 	k.wakeUp()
 }
 
 // storeIndexFiles writes the scheduled index files and frees their memory. It runs on the segment
 // manager goroutine, which also removes segments, so it never writes the index of a removed segment.
-func (l *Lane) storeIndexFiles() error {
-	k := &l.manager
+func (k *segmentManager) storeIndexFiles() error {
 	k.mu.Lock()
 	waiting := k.unstoredIndexes
 	k.unstoredIndexes = nil
 	k.mu.Unlock()
 	for i, seg := range waiting {
-		if err := l.storeIndexFile(seg); err != nil {
+		if err := k.storeIndexFile(seg); err != nil {
 			k.mu.Lock()
 			k.unstoredIndexes = append(waiting[i:], k.unstoredIndexes...)
 			k.mu.Unlock()
@@ -345,7 +343,8 @@ func (l *Lane) storeIndexFiles() error {
 	return nil
 }
 
-func (l *Lane) storeIndexFile(seg *segment) error {
+func (k *segmentManager) storeIndexFile(seg *segment) error {
+	l := k.lane
 	l.idx.mu.RLock()
 	index := seg.batchRefs
 	l.idx.mu.RUnlock()
@@ -368,7 +367,7 @@ func (l *Lane) storeIndexFile(seg *segment) error {
 	// A new pooledFile keeps readers from using cached pages of the previous file.
 	l.idx.mu.Lock()
 	previous := seg.indexFile
-	seg.indexFile = l.manager.pool.adopt(path, nil, false)
+	seg.indexFile = k.pool.adopt(path, nil, false)
 	seg.batchRefs = nil
 	l.idx.mu.Unlock()
 	previous.Close()

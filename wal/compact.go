@@ -34,6 +34,8 @@ const (
 
 // A compactor holds the state of the goroutine that compacts and purges a lane's segments.
 type compactor struct {
+	lane *Lane
+
 	wake     chan struct{}         // signals that the lane has changed; capacity 1
 	requests atomic.Int32          // calls of CompactOffCore in progress
 	failure  atomic.Pointer[error] // error of the last attempt, or nil
@@ -46,14 +48,12 @@ type compactor struct {
 	timer           *time.Timer
 }
 
-// compactorLoop is the compactor goroutine. It runs until the lane is closed.
-func (l *Lane) compactorLoop() {
-	defer l.goroutines.Done()
-	c := &l.compactor
+// run is the compactor goroutine. It runs until the lane is closed.
+func (c *compactor) run() {
 	c.timer = stoppedTimer()
 	defer c.timer.Stop()
 	for {
-		wait, err := l.compactUntilDone()
+		wait, err := c.compactUntilDone()
 		switch {
 		case errors.Is(err, ErrClosed):
 			return
@@ -63,22 +63,22 @@ func (l *Lane) compactorLoop() {
 			wait = managerRetryInterval
 		default:
 			if c.failure.Swap(&err) == nil {
-				l.opts.Log(fmt.Sprintf("lane %d: %v", l.opts.Lane, err))
+				c.lane.opts.Log(fmt.Sprintf("lane %d: %v", c.lane.opts.Lane, err))
 			}
 			// Ignore wake-ups, because a busy lane would repeat the failure after every trim.
-			if l.compactorSleep(compactionRetryInterval) != nil {
+			if c.sleep(compactionRetryInterval) != nil {
 				return
 			}
 			continue
 		}
-		if l.compactorSleep(minSurveyInterval) != nil {
+		if c.sleep(minSurveyInterval) != nil {
 			return
 		}
 		if wait > 0 {
 			c.timer.Reset(wait)
 		}
 		select {
-		case <-l.stop:
+		case <-c.lane.stop:
 			return
 		case <-c.wake:
 		case <-c.timer.C:
@@ -88,20 +88,20 @@ func (l *Lane) compactorLoop() {
 
 // compactUntilDone compacts segments until a survey finds no work. It returns the delay until the next
 // survey, or 0 to wait for a change.
-func (l *Lane) compactUntilDone() (time.Duration, error) {
-	for l.Err() == nil {
-		free, err := l.compactionFreeBytes()
+func (c *compactor) compactUntilDone() (time.Duration, error) {
+	for c.lane.Err() == nil {
+		free, err := c.lane.compactionFreeBytes()
 		if err != nil {
 			return 0, err
 		}
-		plan := l.planCompaction(free)
-		l.compactor.isUrgent = plan.isUrgent
+		plan := c.planCompaction(free)
+		c.isUrgent = plan.isUrgent
 		switch {
 		case len(plan.sources) > 0:
-			err = l.compact(plan.sources, free)
+			err = c.compact(plan.sources, free)
 		case plan.needsRoll:
-			err = l.submitJob(&writeJob{kind: jobRoll, reply: make(chan error, 1)})
-			if errors.Is(err, ErrBusy) && l.diskFull.Load() {
+			err = c.lane.writer.submitJob(&writeJob{kind: jobRoll, reply: make(chan error, 1)})
+			if errors.Is(err, ErrBusy) && c.lane.diskFull.Load() {
 				err = fmt.Errorf("seal the active segment to purge deleted data: %w; free some space", ErrDiskFull)
 			}
 		default:
@@ -131,40 +131,41 @@ type compaction struct {
 
 // compact copies the live data of the first candidates into a compacted segment, and points the index at
 // the copy. freeBytes is the free disk space that it may use.
-func (l *Lane) compact(candidates []*segment, freeBytes int64) error {
-	number, salt := l.nextCompactedID() // before the index is read; see segment.supersedes
-	var c compaction
+func (c *compactor) compact(candidates []*segment, freeBytes int64) error {
+	l := c.lane
+	number, salt := c.nextCompactedID() // before the index is read; see segment.supersedes
+	var input compaction
 	defer func() {
-		for _, s := range c.sources {
+		for _, s := range input.sources {
 			s.release()
 		}
 	}()
-	if err := l.collect(&c, candidates, max(freeBytes, l.reserve.bytes.Load())); err != nil {
+	if err := c.collect(&input, candidates, max(freeBytes, l.reserve.bytes.Load())); err != nil {
 		return err
 	}
 	if l.replicated.Load() {
 		// Recovery treats the output as committed, so the log must record the commit first.
-		if err := l.submitJob(&writeJob{kind: jobSyncCommitIndex, reply: make(chan error, 1)}); err != nil {
+		if err := l.writer.submitJob(&writeJob{kind: jobSyncCommitIndex, reply: make(chan error, 1)}); err != nil {
 			return err
 		}
 	}
-	if len(c.batches) > 0 {
-		slices.SortFunc(c.batches, func(a, b liveBatch) int {
+	if len(input.batches) > 0 {
+		slices.SortFunc(input.batches, func(a, b liveBatch) int {
 			return cmp.Or(cmp.Compare(a.shard, b.shard), cmp.Compare(a.from, b.from))
 		})
 		header := segmentHeader{version: formatVersion, compacted: true, lane: l.opts.Lane, epoch: number, salt: salt,
 			createdMicros: l.now().UnixMicro(), logID: l.manager.logID}
-		seg, content, err := l.writeCompactedSegment(header, &c, freeBytes)
+		seg, content, err := c.writeCompactedSegment(header, &input, freeBytes)
 		if err != nil {
-			return fmt.Errorf("compact %s: %w", c.sources[0].name, err)
+			return fmt.Errorf("compact %s: %w", input.sources[0].name, err)
 		}
-		l.installCompactedSegment(seg, content)
+		c.installCompactedSegment(seg, content)
 	}
-	for _, s := range c.sources {
-		if live := s.liveBytes.Load(); live > 0 && !c.isPartial {
+	for _, s := range input.sources {
+		if live := s.liveBytes.Load(); live > 0 && !input.isPartial {
 			s.corrupt.Store(true)
 			s.uncopyableBytes.Store(live)
-			l.reportUncopiedData(s)
+			c.reportUncopiedData(s)
 			l.opts.Log(fmt.Sprintf("lane %d: segment %s cannot be freed, because some of its records are corrupt; "+
 				"`felix wal verify` lists them", l.opts.Lane, s.name))
 		}
@@ -176,7 +177,8 @@ func (l *Lane) compact(candidates []*segment, freeBytes int64) error {
 // reportUncopiedData asks a replica to repair the live data that a compaction has left in seg. It scans all
 // shards, because the segment's own index may lack a batch whose group header is corrupt. It holds the index
 // lock for one shard at a time.
-func (l *Lane) reportUncopiedData(seg *segment) {
+func (c *compactor) reportUncopiedData(seg *segment) {
+	l := c.lane
 	l.idx.mu.RLock()
 	shards := slices.Collect(maps.Keys(l.idx.shards))
 	l.idx.mu.RUnlock()
@@ -211,8 +213,8 @@ func (x *index) liveRangesIn(seg *segment, shard uint64) (ranges []MissingRange)
 
 // nextCompactedID returns the number and the salt of a new compacted segment. The salt is derived from
 // the active segment's, which is equally secret, because Options.Rand need not be safe for concurrent use.
-func (l *Lane) nextCompactedID() (number, salt uint64) {
-	k, c := &l.manager, &l.compactor
+func (c *compactor) nextCompactedID() (number, salt uint64) {
+	k := &c.lane.manager
 	k.mu.Lock()
 	active := k.segments[len(k.segments)-1]
 	k.mu.Unlock()
@@ -220,29 +222,29 @@ func (l *Lane) nextCompactedID() (number, salt uint64) {
 	return c.lastNumber, active.salt + c.lastNumber
 }
 
-// collect adds candidates and their live batches to c, until c reaches a limit. It skips a candidate that
+// collect adds candidates and their live batches to input, until input reaches a limit. It skips a candidate that
 // would make the output exceed maxOutputBytes, and fails if it has skipped all of them.
-func (l *Lane) collect(c *compaction, candidates []*segment, maxOutputBytes int64) error {
+func (c *compactor) collect(input *compaction, candidates []*segment, maxOutputBytes int64) error {
 	var skipped error
 	for _, s := range candidates[:min(len(candidates), maxCompactionSources)] {
 		needed := s.neededBytes()
-		isFull := c.sourceBytes+s.size > maxSourceSegments*l.opts.SegmentBytes ||
-			c.batchBytes+needed > l.opts.SegmentBytes || len(c.batches) >= maxCompactionBatches
-		if isFull && len(c.sources) > 0 {
+		isFull := input.sourceBytes+s.size > maxSourceSegments*c.lane.opts.SegmentBytes ||
+			input.batchBytes+needed > c.lane.opts.SegmentBytes || len(input.batches) >= maxCompactionBatches
+		if isFull && len(input.sources) > 0 {
 			break
 		}
 		noSpace := fmt.Errorf("compact %s: %w: its live data needs about %d bytes, and %d are available; "+
 			"free some space or lower retention", s.name, ErrDiskFull, needed, maxOutputBytes)
-		if c.batchBytes+s.liveBytes.Load() > maxOutputBytes {
+		if input.batchBytes+s.liveBytes.Load() > maxOutputBytes {
 			skipped = noSpace
 			continue
 		}
-		if !l.manager.acquireIfInUse(s) {
+		if !c.lane.manager.acquireIfInUse(s) {
 			continue
 		}
-		with := *c
-		err := l.addLiveBatches(&with, s)
-		if err == nil && l.maxOutputBytes(&with) > maxOutputBytes {
+		with := *input
+		err := c.addLiveBatches(&with, s)
+		if err == nil && c.maxOutputBytes(&with) > maxOutputBytes {
 			err = noSpace
 		}
 		if err != nil {
@@ -250,14 +252,14 @@ func (l *Lane) collect(c *compaction, candidates []*segment, maxOutputBytes int6
 			skipped = err
 			continue
 		}
-		*c = with
-		c.sources = append(c.sources, s)
-		c.sourceBytes += s.size
+		*input = with
+		input.sources = append(input.sources, s)
+		input.sourceBytes += s.size
 	}
-	if len(c.sources) > 0 {
+	if len(input.sources) > 0 {
 		return nil
 	}
-	if IsOutOfSpace(skipped) && l.isFreeingSpace() {
+	if IsOutOfSpace(skipped) && c.lane.manager.isFreeingSpace() {
 		return ErrBusy
 	}
 	return skipped
@@ -265,20 +267,20 @@ func (l *Lane) collect(c *compaction, candidates []*segment, maxOutputBytes int6
 
 // addLiveBatches adds the batches of seg that the index still refers to. It holds the index lock for one
 // shard at a time.
-func (l *Lane) addLiveBatches(c *compaction, seg *segment) error {
-	refs, err := l.allRefs(seg)
+func (c *compactor) addLiveBatches(input *compaction, seg *segment) error {
+	refs, err := c.lane.allRefs(seg)
 	if err != nil {
 		return err
 	}
 	add := func(ref batchRef) {
-		if c.batchBytes+int64(ref.size)+dirEntrySize*int64(len(c.batches)) > maxCompactionBytes {
-			c.isPartial = true
+		if input.batchBytes+int64(ref.size)+dirEntrySize*int64(len(input.batches)) > maxCompactionBytes {
+			input.isPartial = true
 			return
 		}
-		c.batches = append(c.batches, liveBatch{ref, seg})
-		c.batchBytes += int64(ref.size)
+		input.batches = append(input.batches, liveBatch{ref, seg})
+		input.batchBytes += int64(ref.size)
 	}
-	x := l.idx
+	x := c.lane.idx
 	for len(refs) > 0 {
 		shard := refs[0].shard
 		ofShard := refs[:searchRefs(refs, shard, 1<<64-1)]
@@ -319,8 +321,8 @@ func (l *Lane) addLiveBatches(c *compaction, seg *segment) error {
 
 // installCompactedSegment points the index at the runs and snapshot slots of a durable compacted segment.
 // Data that has died since it was copied is ignored.
-func (l *Lane) installCompactedSegment(seg *segment, content *footer) {
-	x := l.idx
+func (c *compactor) installCompactedSegment(seg *segment, content *footer) {
+	x := c.lane.idx
 	for _, run := range content.runs {
 		x.mu.Lock()
 		if s := x.shards[run.shard]; s != nil {
@@ -339,37 +341,36 @@ func (l *Lane) installCompactedSegment(seg *segment, content *footer) {
 		seg.deadSinceMicros.Store(seg.createdMicros)
 	}
 	// The segment is listed last, because the segment manager frees a listed segment without live bytes.
-	k := &l.manager
+	k := &c.lane.manager
 	k.mu.Lock()
 	k.compactedSegments = append(k.compactedSegments, seg)
 	k.mu.Unlock()
-	l.scheduleIndexFile(seg)
-	l.stats.compactions.Add(1)
+	c.lane.manager.scheduleIndexFile(seg)
+	c.lane.stats.compactions.Add(1)
 }
 
 // resetPace starts the pacing of a compaction. Earlier writes of the lane give it no credit.
-func (l *Lane) resetPace() {
-	l.compactor.lastLogBytes = l.stats.logBytes.Load()
-	l.compactor.lastCreditBytes = 0
+func (c *compactor) resetPace() {
+	c.lastLogBytes = c.lane.stats.logBytes.Load()
+	c.lastCreditBytes = 0
 }
 
 // pace sleeps for the time that copying n bytes takes at Options.CompactionBytesPerSec. The bytes that the
 // lane has written since the previous call are subtracted from n, so compaction keeps up with any write
 // rate. In an idle lane, the time since start, when the copying began, counts too; a lane in use keeps the
 // whole pause for its own I/O. pace returns ErrClosed if the lane is closed.
-func (l *Lane) pace(n int64, start time.Time) error {
-	c := &l.compactor
-	logBytes := l.stats.logBytes.Load()
+func (c *compactor) pace(n int64, start time.Time) error {
+	logBytes := c.lane.stats.logBytes.Load()
 	c.lastCreditBytes = int64(logBytes - c.lastLogBytes)
 	c.lastLogBytes = logBytes
 	if c.isUrgent {
-		return l.compactorSleep(0)
+		return c.sleep(0)
 	}
-	pause := time.Duration((n - c.lastCreditBytes) * int64(time.Second) / l.opts.CompactionBytesPerSec)
-	if l.isIdle() {
-		pause -= max(l.now().Sub(start), 0)
+	pause := time.Duration((n - c.lastCreditBytes) * int64(time.Second) / c.lane.opts.CompactionBytesPerSec)
+	if c.lane.isIdle() {
+		pause -= max(c.lane.now().Sub(start), 0)
 	}
-	return l.compactorSleep(pause)
+	return c.sleep(pause)
 }
 
 // isIdle reports whether the lane has written no entry for a second. Background work then does not have to
@@ -378,16 +379,16 @@ func (l *Lane) isIdle() bool {
 	return l.now().UnixMicro()-l.lastEntryMicros.Load() > time.Second.Microseconds()
 }
 
-// compactorSleep waits for d. It returns ErrClosed as soon as the lane is closed.
-func (l *Lane) compactorSleep(d time.Duration) error {
+// sleep waits for d. It returns ErrClosed as soon as the lane is closed.
+func (c *compactor) sleep(d time.Duration) error {
 	if d > 0 {
-		l.compactor.timer.Reset(d)
+		c.timer.Reset(d)
 		select {
-		case <-l.stop:
-		case <-l.compactor.timer.C:
+		case <-c.lane.stop:
+		case <-c.timer.C:
 		}
 	}
-	if l.isStopped() {
+	if c.lane.isStopped() {
 		return ErrClosed
 	}
 	return nil
@@ -454,11 +455,11 @@ func (l *Lane) CompactOffCore(ctx context.Context) error {
 	return waitUntil(func() (bool, error) {
 		// The spares are counted before the segments are listed. A spare that is reused in between is
 		// then seen in at least one of the two places.
-		hasSpares := l.hasSpareFiles()
+		hasSpares := l.manager.hasSpareFiles()
 		remaining := l.manager.requestPurge(func(s *segment, _ bool) bool { return s.hasOldBlocks.Load() })
 		l.requestReclaim()
 		if len(remaining) == 0 {
-			return !hasSpares && !l.hasSpareFiles(), l.Err()
+			return !hasSpares && !l.manager.hasSpareFiles(), l.Err()
 		}
 		if failure := c.failure.Load(); failure != nil && failure != oldFailure {
 			return false, *failure

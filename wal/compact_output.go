@@ -14,30 +14,30 @@ import (
 const smallGroupBytes = 64 << 10
 
 // minGroupBytes returns the lowest value of nextGroupBytes during the current compaction.
-func (l *Lane) minGroupBytes() int {
-	if l.compactor.isUrgent {
-		return l.opts.MaxGroupBytes
+func (c *compactor) minGroupBytes() int {
+	if c.isUrgent {
+		return c.lane.opts.MaxGroupBytes
 	}
-	return min(smallGroupBytes, l.opts.MaxGroupBytes)
+	return min(smallGroupBytes, c.lane.opts.MaxGroupBytes)
 }
 
 // nextGroupBytes returns the size limit of the compactor's next group. The group may be as large as the
 // log's own writes during the previous group, because the compactor must keep up with them.
-func (l *Lane) nextGroupBytes() int {
-	if l.isIdle() {
-		return l.opts.MaxGroupBytes
+func (c *compactor) nextGroupBytes() int {
+	if c.lane.isIdle() {
+		return c.lane.opts.MaxGroupBytes
 	}
-	return max(int(min(l.compactor.lastCreditBytes, int64(l.opts.MaxGroupBytes))), l.minGroupBytes())
+	return max(int(min(c.lastCreditBytes, int64(c.lane.opts.MaxGroupBytes))), c.minGroupBytes())
 }
 
-// maxOutputBytes returns an upper bound on the size of the compacted segment for c.
-func (l *Lane) maxOutputBytes(c *compaction) int64 {
-	batches := int64(len(c.batches))
+// maxOutputBytes returns an upper bound on the size of the compacted segment for input.
+func (c *compactor) maxOutputBytes(input *compaction) int64 {
+	batches := int64(len(input.batches))
 	// A group ends when it has maxGroupBatches, or when the next batch does not fit. Two consecutive
 	// groups of the second kind hold more than minGroupBytes.
-	groups := min(batches, 2*c.batchBytes/int64(l.minGroupBytes())+batches/maxGroupBatches+1)
-	data := c.batchBytes + batches*dirEntrySize + groups*groupOverhead
-	return segmentDataStart + alignToBlock(data) + footerGroupBytes(0, len(c.batches)) + blockSize
+	groups := min(batches, 2*input.batchBytes/int64(c.minGroupBytes())+batches/maxGroupBatches+1)
+	data := input.batchBytes + batches*dirEntrySize + groups*groupOverhead
+	return segmentDataStart + alignToBlock(data) + footerGroupBytes(0, len(input.batches)) + blockSize
 }
 
 // A compactedWriter writes a compacted segment.
@@ -54,21 +54,24 @@ type compactedWriter struct {
 	refs   memoryIndex
 }
 
-// writeCompactedSegment copies the batches of c, which are sorted, into a new file, and makes the file and
+// writeCompactedSegment copies the batches of input, which are sorted, into a new file, and makes the file and
 // its name durable. Corrupt batches are left out. It uses the RESERVE file if the output might exceed
 // freeBytes.
-func (l *Lane) writeCompactedSegment(h segmentHeader, c *compaction, freeBytes int64) (*segment, *footer, error) {
+func (c *compactor) writeCompactedSegment(
+	h segmentHeader, input *compaction, freeBytes int64,
+) (*segment, *footer, error) {
+	l := c.lane
 	name := compactedName(h.epoch)
 	path := l.dir + "/" + name
 	temp := fmt.Sprintf("%s/%016x%s", l.dir, h.epoch, tempSuffix)
-	w := compactedWriter{l: l, header: h, writePos: segmentDataStart, refs: memoryIndex{}}
+	w := compactedWriter{l: c.lane, header: h, writePos: segmentDataStart, refs: memoryIndex{}}
 	var err error
-	w.file, err = l.createOutputFile(temp, l.maxOutputBytes(c), freeBytes)
+	w.file, err = c.createOutputFile(temp, c.maxOutputBytes(input), freeBytes)
 	if err != nil {
 		_ = l.fs.Remove(temp) // if that fails, the next Open removes the file
 		return nil, nil, err
 	}
-	footerPos, err := w.writeAll(c.batches)
+	footerPos, err := w.writeAll(input.batches)
 	w.file.Close()
 	if err == nil {
 		err = l.fs.Rename(temp, path)
@@ -84,7 +87,7 @@ func (l *Lane) writeCompactedSegment(h segmentHeader, c *compaction, freeBytes i
 	}
 
 	seg := newSegment(w.header, name, l.manager.pool.adopt(path, nil, false))
-	seg.onReleased = l.queueForRecycling
+	seg.onReleased = l.manager.queueForRecycling
 	seg.sealed = true
 	seg.footerPos, seg.writePos = footerPos, w.writePos
 	seg.batchRefs = w.refs
@@ -94,11 +97,11 @@ func (l *Lane) writeCompactedSegment(h segmentHeader, c *compaction, freeBytes i
 }
 
 // createOutputFile creates a file with size bytes of preallocated space.
-func (l *Lane) createOutputFile(path string, size, freeBytes int64) (File, error) {
+func (c *compactor) createOutputFile(path string, size, freeBytes int64) (File, error) {
 	if size > freeBytes {
-		return l.takeReserve(path)
+		return c.takeReserve(path)
 	}
-	f, err := l.fs.Create(path)
+	f, err := c.lane.fs.Create(path)
 	if err != nil {
 		return nil, err
 	}
@@ -107,18 +110,18 @@ func (l *Lane) createOutputFile(path string, size, freeBytes int64) (File, error
 		return f, nil
 	}
 	f.Close()
-	if IsOutOfSpace(err) && size <= l.reserve.bytes.Load() {
-		return l.takeReserve(path) // another writer has taken the free space
+	if IsOutOfSpace(err) && size <= c.lane.reserve.bytes.Load() {
+		return c.takeReserve(path) // another writer has taken the free space
 	}
 	return nil, err
 }
 
 // writeAll writes and syncs the whole file, and returns the position of its footer.
 func (w *compactedWriter) writeAll(batches []liveBatch) (footerPos int64, err error) {
-	w.l.resetPace()
+	w.l.compactor.resetPace()
 	for len(batches) > 0 {
 		start := w.l.now()
-		maxBytes := w.l.nextGroupBytes()
+		maxBytes := w.l.compactor.nextGroupBytes()
 		n, bytes := 1, int(batches[0].size)
 		for n < min(len(batches), maxGroupBatches) && bytes+int(batches[n].size) <= maxBytes {
 			bytes += int(batches[n].size)
@@ -127,7 +130,7 @@ func (w *compactedWriter) writeAll(batches []liveBatch) (footerPos int64, err er
 		if err := w.copyGroup(batches[:n]); err != nil {
 			return 0, err
 		}
-		if err := w.l.pace(int64(bytes), start); err != nil {
+		if err := w.l.compactor.pace(int64(bytes), start); err != nil {
 			return 0, err
 		}
 		batches = batches[n:]

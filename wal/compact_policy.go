@@ -69,7 +69,8 @@ type survey struct {
 // planCompaction surveys the lane's segments. It runs on the compactor goroutine. Its cost is linear in
 // the number of segments, and it does not hold the index lock meanwhile. freeBytes is the free disk
 // space.
-func (l *Lane) planCompaction(freeBytes int64) compactionPlan {
+func (c *compactor) planCompaction(freeBytes int64) compactionPlan {
+	l := c.lane
 	v := survey{Lane: l, nowMicros: l.now().UnixMicro()}
 	checkpointEpoch := l.checkpointEpoch.Load()
 	isDue := map[*segment]bool{}
@@ -83,7 +84,7 @@ func (l *Lane) planCompaction(freeBytes int64) compactionPlan {
 	v.plan.needsRoll = v.plan.needsRoll || l.manager.hasEmptySealedSegmentFrom(checkpointEpoch)
 
 	var others []*segment
-	for _, s := range l.reclaimCandidates() {
+	for _, s := range l.manager.reclaimCandidates() {
 		live := s.liveBytes.Load()
 		switch {
 		case live == 0 || live == s.uncopyableBytes.Load():

@@ -18,6 +18,8 @@
 //	read*.go            reads by offset and by time, and the limits of retention
 //	recover*.go         recovery; open.go applies its result to the files
 //	segment_manager.go  segment creation; reclaim.go and recycle.go free segments
+//	remove.go           the gradual removal of large files
+//	durable_end.go      the END file
 //	compact*.go         compaction and purging; reserve.go keeps disk space for them
 //	scrub*.go           the background verification of all segments
 //	format.go           the on-disk format, with batch.go and checkpoint.go
@@ -43,22 +45,31 @@
 //
 // # Threads
 //
-//	owner            Append, AppendPair, Reserve, SetStart, Delete, Commit, Drain, Close
-//	writer           writes and syncs groups, updates the index, rolls segments
-//	segment manager  creates and zeroes the next segment; writes index files; frees empty segments
-//	compactor        copies the live data of sparse segments into compacted segments
-//	scrubber         reads all segments from the device and verifies their checksums
-//	remover          frees the blocks of removed files gradually (remove.go)
-//	END goroutine    syncs the END file, and also writes it on a standalone lane
-//	any goroutine    methods that end in OffCore, and Reader
+// Each goroutine has a type that holds its state and its methods. Except for the owner, the goroutine
+// is the type's method run.
+//
+//	owner            Lane            Append, AppendPair, Reserve, SetStart, Delete, Commit, Drain, Close
+//	writer           writer          writes and syncs groups, updates the index, rolls segments
+//	segment manager  segmentManager  creates and zeroes the next segment; writes index files; frees empty segments
+//	compactor        compactor       copies the live data of sparse segments into compacted segments
+//	scrubber         scrubber        reads all segments from the device and verifies their checksums
+//	remover          remover         frees the blocks of removed files gradually
+//	END goroutine    endFile         syncs the END file, and also writes it on a standalone lane
+//	any goroutine    Lane, Reader    the methods of Lane that end in OffCore
+//
+// The Lane also holds the state that the goroutines share: the options, the index, the accounting of
+// disk space, the counters and the first disk error. A goroutine passes work to another through the
+// receiver's type, as with writer.submitJob, segmentManager.scheduleIndexFile and scrubber.markSuspect.
+// Any goroutine may use the lists of segments while it holds segmentManager.mu. Open and Close
+// call the methods of a goroutine's type directly while that goroutine is not running.
 //
 // The owner never waits for the disk, except in Close. It sends a group to the writer on one
 // channel and gets it back on another. Each channel can hold all groups, so no send
 // blocks. Options.Notify or Options.RunOwnerInline is called when Drain has completions to deliver.
 //
 // After [Lane.OpenOwnerRing], the owner of a standalone lane submits a group's write and sync to
-// io_uring itself, and applies the result in Drain. It borrows the writer's state for that time, and
-// leaves every group to the writer whose handling could block.
+// io_uring itself, and applies the result in Drain. Its ownerWriter borrows the writer's state for that
+// time, and leaves every group to the writer whose handling could block.
 //
 // # On-disk format
 //

@@ -34,7 +34,7 @@ const (
 	endFlagOffsetsSkipped uint32 = 2
 )
 
-// A endFileRecord is the content of the END file.
+// An endFileRecord is the content of the END file.
 type endFileRecord struct {
 	logID          uint64 // Recovered.LogID of the log that the file describes
 	syncedSequence uint64 // sequence of the last group known to be synced
@@ -86,10 +86,12 @@ func readEndFile(fsys FS, dir string) (*endFileRecord, error) {
 	}, nil
 }
 
-// A endFile is the open END file of a lane. On a replica, the writer goroutine writes it
-// after every sync of the log, and endFileLoop syncs it later. On a standalone lane, endFileLoop
-// does both, so that a publish costs no additional system call.
+// An endFile is the open END file of a lane. On a replica, the writer goroutine writes it
+// after every sync of the log, and the END goroutine syncs it later. On a standalone lane, the END
+// goroutine does both, so that a publish costs no additional system call.
 type endFile struct {
+	lane *Lane
+
 	dirtySignal         chan struct{} // signals that the file needs a write or a sync; capacity 1
 	uncertaintyResolved chan struct{} // signals a call of ClearUncertainTail; capacity 1
 
@@ -140,38 +142,40 @@ func trySignal(c chan<- struct{}) {
 	}
 }
 
-// openEndFile opens or creates the END file, and writes and syncs the given record. It does not
+// open opens or creates the END file, and writes and syncs the given record. It does not
 // truncate an existing file, so it needs no space on a full disk.
-func (l *Lane) openEndFile(record endFileRecord) error {
+func (f *endFile) open(record endFileRecord) error {
+	l := f.lane
 	path := l.dir + "/" + endFileName
-	f, err := l.fs.Open(path, false)
+	file, err := l.fs.Open(path, false)
 	created := errors.Is(err, fs.ErrNotExist)
 	if created {
-		f, err = l.fs.Create(path)
+		file, err = l.fs.Create(path)
 	}
 	if err != nil {
 		return fmt.Errorf("open %s: %w", path, err)
 	}
-	l.endFile.file = f
-	err = l.endFile.update(func(e *endFileRecord) { *e = record })
+	f.file = file
+	err = f.update(func(e *endFileRecord) { *e = record })
 	if err == nil {
-		err = f.Datasync()
+		err = file.Datasync()
 	}
 	if err == nil && created {
 		err = l.fs.SyncDir(l.dir)
 	}
 	if err != nil {
-		l.endFile.file = nil
-		return errors.Join(fmt.Errorf("write %s: %w", path, err), f.Close())
+		f.file = nil
+		return errors.Join(fmt.Errorf("write %s: %w", path, err), file.Close())
 	}
 	return nil
 }
 
-// scheduleEndFileWrite notifies endFileLoop that a standalone lane has synced its log.
-func (l *Lane) scheduleEndFileWrite() {
-	if l.endFile.file != nil && l.endFile.syncedEntrySequence.Load() != l.w.lastEntrySequence {
-		l.endFile.syncedEntrySequence.Store(l.w.lastEntrySequence)
-		trySignal(l.endFile.dirtySignal)
+// scheduleWrite notifies the END goroutine that a standalone lane has synced its log, whose newest
+// entry has the given sequence. The caller holds writer.mu.
+func (f *endFile) scheduleWrite(sequence uint64) {
+	if f.file != nil && f.syncedEntrySequence.Load() != sequence {
+		f.syncedEntrySequence.Store(sequence)
+		trySignal(f.dirtySignal)
 	}
 }
 
@@ -179,11 +183,11 @@ func (l *Lane) scheduleEndFileWrite() {
 // before the data is acknowledged, so the file is up to date if the process crashes. The file
 // itself is synced immediately only if the flags, term or vote have changed, because a replica that
 // forgot its vote could elect two leaders in one term. An error poisons the lane.
-func (l *Lane) writeReplicaEndFile() error {
-	w := &l.w
+func (w *writer) writeReplicaEndFile() error {
+	l := w.lane
 	if l.endFile.file == nil {
 		record := endFileRecord{logID: l.manager.logID, syncedSequence: w.durableSequence, term: w.term, vote: w.vote}
-		if err := l.openEndFile(record); err != nil {
+		if err := l.endFile.open(record); err != nil {
 			return l.poison(err)
 		}
 		return nil
@@ -210,25 +214,24 @@ func (l *Lane) writeReplicaEndFile() error {
 	return nil
 }
 
-// endFileLoop syncs the END file at most endFileMaxSyncDelay after it was written, and writes the file
+// run syncs the END file at most endFileMaxSyncDelay after it was written, and writes the file
 // of a standalone lane in the meantime. It has its own goroutine so that no append waits for it.
-func (l *Lane) endFileLoop() {
-	defer l.goroutines.Done()
+func (f *endFile) run() {
 	timer := stoppedTimer()
 	defer timer.Stop()
 	for {
 		resolved := false
 		select {
-		case <-l.stop:
+		case <-f.lane.stop:
 			return
-		case <-l.endFile.uncertaintyResolved:
+		case <-f.uncertaintyResolved:
 			resolved = true
-		case <-l.endFile.dirtySignal:
+		case <-f.dirtySignal:
 		}
 		for left := endFileMaxSyncDelay; left > 0 && !resolved; {
-			standalone, err := l.endFile.writeIfStandalone()
+			standalone, err := f.writeIfStandalone()
 			if err != nil {
-				l.onEndFileError(err)
+				f.onError(err)
 				return
 			}
 			wait := left
@@ -238,40 +241,40 @@ func (l *Lane) endFileLoop() {
 			left -= wait
 			timer.Reset(wait)
 			select {
-			case <-l.stop:
+			case <-f.lane.stop:
 				return
-			case <-l.endFile.uncertaintyResolved:
+			case <-f.uncertaintyResolved:
 				resolved = true
 			case <-timer.C:
 			}
 		}
-		l.syncEndFile(resolved)
+		f.sync(resolved)
 	}
 }
 
-// syncEndFile syncs the END file. If clearUncertainTail is true, it first erases the file's note
+// sync syncs the END file. If clearUncertainTail is true, it first erases the file's note
 // that the log may have lost acknowledged entries. A failure poisons the lane.
-func (l *Lane) syncEndFile(clearUncertainTail bool) {
-	if l.Err() != nil {
+func (f *endFile) sync(clearUncertainTail bool) {
+	if f.lane.Err() != nil {
 		return
 	}
-	_, err := l.endFile.writeIfStandalone()
+	_, err := f.writeIfStandalone()
 	if err == nil && clearUncertainTail {
-		err = l.endFile.update(func(e *endFileRecord) { e.lostTailLimit = EntryID{} })
+		err = f.update(func(e *endFileRecord) { e.lostTailLimit = EntryID{} })
 	}
 	if err == nil {
-		err = l.endFile.file.Datasync()
+		err = f.file.Datasync()
 	}
 	if err != nil {
-		l.onEndFileError(err)
+		f.onError(err)
 	}
 }
 
-// onEndFileError stops the lane after a failed write or sync of the END file, and notifies the
+// onError stops the lane after a failed write or sync of the END file, and notifies the
 // lane's event loop.
-func (l *Lane) onEndFileError(err error) {
-	_ = l.poison(fmt.Errorf("update %s/%s: %w", l.dir, endFileName, err))
-	l.opts.Notify()
+func (f *endFile) onError(err error) {
+	_ = f.lane.poison(fmt.Errorf("update %s/%s: %w", f.lane.dir, endFileName, err))
+	f.lane.opts.Notify()
 }
 
 // ClearUncertainTail records that the replica's synced log again holds every committed entry that

@@ -109,7 +109,8 @@ type simulatedCompletion struct {
 
 // UseSimulatedRing is like OpenOwnerRing. It calls nextFault for each write, and Notify after it.
 func (l *Lane) UseSimulatedRing(nextFault func() RingFault) {
-	l.ownerWriter = &ownerWriter{ring: &simulatedRing{nextFault, l.opts.Notify, make(chan simulatedCompletion, 2)}}
+	ring := &simulatedRing{nextFault, l.opts.Notify, make(chan simulatedCompletion, 2)}
+	l.ownerWriter = &ownerWriter{lane: l, ring: ring}
 }
 
 // LockIndex acquires the index lock as a reader would, and returns the function that releases it.

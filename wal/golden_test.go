@@ -251,10 +251,11 @@ func TestGoldenEndFile(t *testing.T) {
 func TestGoldenScrubFile(t *testing.T) {
 	want := scrubState{startedMicros: 2, completedMicros: 3, lastEpoch: 4, checkedOrder: 5, suspects: []uint64{6, 7}}
 	l := &Lane{fs: OSFS{}, dir: t.TempDir()}
+	l.initWorkers()
 	l.manager.logID = 1
 	content := make([]byte, scrubFileBytes)
 	copy(content, golden(t, "scrub", bytes.TrimRight(want.encode(1), "\x00")))
 	err := os.WriteFile(filepath.Join(l.dir, "SCRUB"), content, 0o600)
-	got, _ := l.readScrubState()
+	got, _ := l.scrubber.readState()
 	checkDecoded(t, got, want, err)
 }

@@ -33,10 +33,10 @@ type encodedGroup struct {
 //
 // The caller has checked that the group fits. localOnly is true for a group that is not a Raft
 // entry. If writeAndSyncGroup returns an error, the lane is poisoned.
-func (l *Lane) writeAndSyncGroup(dir []dirEntry, body []byte, sync, localOnly bool) error {
-	w, seg := &l.w, l.w.activeSegment
-	g := l.encodeGroup(dir, body, sync, localOnly)
-	for !l.claimFromZeroing(g.size) {
+func (w *writer) writeAndSyncGroup(dir []dirEntry, body []byte, sync, localOnly bool) error {
+	seg := w.activeSegment
+	g := w.encodeGroup(dir, body, sync, localOnly)
+	for !w.claimFromZeroing(g.size) {
 		seg.zeroFill.awaitChunk()
 	}
 	if w.syncHinter != nil && g.sync && len(dir) > 0 {
@@ -44,27 +44,27 @@ func (l *Lane) writeAndSyncGroup(dir []dirEntry, body []byte, sync, localOnly bo
 	}
 	// This call writes the group and, if sync is set, waits for fdatasync.
 	if err := w.backend.Write(seg.file, g.bufs, seg.writePos, g.sync); err != nil {
-		return l.poisonAfterWrite(&g, err)
+		return w.poisonAfterWrite(&g, err)
 	}
-	l.idx.mu.Lock()
-	l.recordWrittenGroup(&g)
-	l.idx.mu.Unlock()
+	w.lane.idx.mu.Lock()
+	w.recordWrittenGroup(&g)
+	w.lane.idx.mu.Unlock()
 	if g.sync && w.replicated {
-		return l.writeReplicaEndFile()
+		return w.writeReplicaEndFile()
 	}
 	return nil
 }
 
 // encodeGroup builds the next group of the log. It does not block. The result is valid until the
 // next call, and may be discarded.
-func (l *Lane) encodeGroup(dir []dirEntry, body []byte, sync, localOnly bool) encodedGroup {
-	w, seg := &l.w, l.w.activeSegment
+func (w *writer) encodeGroup(dir []dirEntry, body []byte, sync, localOnly bool) encodedGroup {
+	seg := w.activeSegment
 	// The first group after Open starts a term, and must be durable before another group follows.
 	sync = sync || w.durableSequence == w.recoveredSequence
 	if w.currentEntry == nil { // a Raft entry already has its checksums
 		setChecksums(dir, body)
 	}
-	now := l.now()
+	now := w.lane.now()
 	w.lastWriteMicros = max(w.lastWriteMicros, now.UnixMicro())
 	h := groupHeader{
 		lane:              seg.lane,
@@ -89,7 +89,7 @@ func (l *Lane) encodeGroup(dir []dirEntry, body []byte, sync, localOnly bool) en
 	case localOnly:
 	case h.replicated:
 		h.entryIndex, h.entryTerm, h.prevEntryChecksum =
-			w.currentEntry.Index, w.currentEntry.Term, l.idx.checksumBefore(w.currentEntry.Index)
+			w.currentEntry.Index, w.currentEntry.Term, w.lane.idx.checksumBefore(w.currentEntry.Index)
 	default:
 		h.entryIndex, h.entryTerm = h.entryIndex+1, w.term
 	}
@@ -110,28 +110,30 @@ func (l *Lane) encodeGroup(dir []dirEntry, body []byte, sync, localOnly bool) en
 
 // claimFromZeroing keeps the segment manager from zeroing the next size bytes of the active segment.
 // It returns false, without blocking, if some of them are being zeroed.
-func (l *Lane) claimFromZeroing(size int64) bool {
-	seg := l.w.activeSegment
-	ok, zeroed, needsZeroing := seg.zeroFill.reserveForGroup(seg.writePos, size, l.opts.ZeroAheadBytes)
+func (w *writer) claimFromZeroing(size int64) bool {
+	seg := w.activeSegment
+	ok, zeroed, needsZeroing := seg.zeroFill.reserveForGroup(seg.writePos, size, w.lane.opts.ZeroAheadBytes)
 	if zeroed {
-		l.stats.prezeroedGroups.Add(1)
+		w.lane.stats.prezeroedGroups.Add(1)
 	}
 	if needsZeroing {
-		l.manager.wakeUp()
+		w.lane.manager.wakeUp()
 	}
 	return ok
 }
 
 // poisonAfterWrite stops the lane because the write or the sync of g has failed with err.
-func (l *Lane) poisonAfterWrite(g *encodedGroup, err error) error {
-	seg := l.w.activeSegment
+func (w *writer) poisonAfterWrite(g *encodedGroup, err error) error {
+	l := w.lane
+	seg := w.activeSegment
 	return l.poison(fmt.Errorf("write group %d at byte %d of %s: %w", g.header.sequence, seg.writePos, seg.name, err))
 }
 
 // recordWrittenGroup advances the log past g, which has been written and, if required, synced. The
-// caller holds l.idx.mu. It does not block.
-func (l *Lane) recordWrittenGroup(g *encodedGroup) {
-	w, seg, h := &l.w, l.w.activeSegment, &g.header
+// caller holds index.mu. It does not block.
+func (w *writer) recordWrittenGroup(g *encodedGroup) {
+	l := w.lane
+	seg, h := w.activeSegment, &g.header
 	l.stats.groups.Add(1)
 	l.stats.logBytes.Add(uint64(g.size))
 	w.lastSequence, w.lastEntry = h.sequence, h.lastEntry()
@@ -146,20 +148,20 @@ func (l *Lane) recordWrittenGroup(g *encodedGroup) {
 	w.bytesSinceCheckpoint += g.size
 	seg.lastWriteMicros = w.lastWriteMicros
 	w.writtenCommitIndex = h.commitIndex
-	l.applyGroup(h, g.body, seg.writePos, g.sync)
+	w.applyGroup(h, g.body, seg.writePos, g.sync)
 	seg.writePos += g.size
 	if !h.isFooter() { // a segment that is sealed early must not offer its remaining space
-		l.publishFreeBytes()
+		w.publishFreeBytes()
 	}
 	if g.sync && !w.replicated {
-		l.scheduleEndFileWrite()
+		l.endFile.scheduleWrite(w.lastEntrySequence)
 	}
 }
 
 // applyGroup applies a written group to the index. On a standalone lane, that makes its records
-// visible to readers. The caller holds l.idx.mu.
-func (l *Lane) applyGroup(h *groupHeader, body []byte, pos int64, sync bool) {
-	w, x := &l.w, l.idx
+// visible to readers. The caller holds index.mu.
+func (w *writer) applyGroup(h *groupHeader, body []byte, pos int64, sync bool) {
+	x := w.lane.idx
 	// cleanup is set if the group may make data dead.
 	cleanup := h.resetsLastEntry() || h.replacesEntry(x.lastCommitted().Index+uint64(len(x.pendingEntries)))
 	dir, pending := h.directory, x.beginGroup(h, w.activeSegment, pos)
@@ -185,21 +187,21 @@ func (l *Lane) applyGroup(h *groupHeader, body []byte, pos int64, sync bool) {
 		w.commitIndex = w.lastEntry.Index
 		w.writtenCommitIndex = w.commitIndex
 		w.replicated = x.replicaID != 0
-		l.appliedIndex.Store(w.commitIndex)
+		w.lane.appliedIndex.Store(w.commitIndex)
 	}
 	if sync {
 		clear(x.syncedEnds)
 	}
 	w.prevShardEnds = x.appendShardEnds(w.prevShardEnds[:0], dir, w.lastSequence)
 	if cleanup {
-		l.requestReclaim()
+		w.lane.requestReclaim()
 	}
 }
 
 // syncActiveSegment syncs the groups that were written without a sync, in Periodic or None mode. A
 // failure poisons the lane.
-func (l *Lane) syncActiveSegment() {
-	w := &l.w
+func (w *writer) syncActiveSegment() {
+	l := w.lane
 	if l.Err() != nil || w.durableSequence == w.lastSequence {
 		return
 	}
@@ -213,6 +215,6 @@ func (l *Lane) syncActiveSegment() {
 	clear(l.idx.syncedEnds)
 	l.idx.mu.Unlock()
 	if !w.replicated {
-		l.scheduleEndFileWrite()
+		l.endFile.scheduleWrite(w.lastEntrySequence)
 	}
 }

@@ -226,6 +226,7 @@ func TestIndexFileAgainstModel(t *testing.T) {
 
 		// The lane cannot rebuild the index, because the segment itself does not exist.
 		l := &Lane{idx: newIndex(), rebuildSlot: make(chan struct{}, 1)}
+		l.initWorkers()
 		l.indexCache.limitBytes = 64 << 10
 		for range 500 {
 			var near batchRef

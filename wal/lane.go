@@ -69,9 +69,10 @@ type Lane struct {
 
 	compactor  compactor
 	scrubber   scrubber
+	remover    remover
 	reserve    spaceReserve
 	idx        *index
-	w          writer
+	writer     writer
 	manager    segmentManager
 	endFile    endFile
 	stats      laneStats
@@ -119,13 +120,8 @@ func Open(dir string, opts Options) (*Lane, *Recovered, error) {
 		stop:     make(chan struct{}),
 		toWriter: make(chan *groupBuffer, maxQueuedWrites), fromWriter: make(chan *groupBuffer, maxQueuedWrites)}
 	l.rebuildSlot = make(chan struct{}, 1)
-	l.manager.removerWake = make(chan struct{}, 1)
-	l.compactor.wake = make(chan struct{}, 1)
-	l.scrubber.lane = l
-	l.scrubber.wake = make(chan struct{}, 1)
 	l.indexCache.limitBytes = opts.IndexCacheBytes
-	l.endFile.dirtySignal = make(chan struct{}, 1)
-	l.endFile.uncertaintyResolved = make(chan struct{}, 1)
+	l.initWorkers()
 	for range opts.GroupBuffers {
 		l.freeGroups = append(l.freeGroups, &groupBuffer{})
 	}
@@ -144,18 +140,27 @@ func Open(dir string, opts Options) (*Lane, *Recovered, error) {
 			t.endUnknown = true
 		}
 	}
-	l.goroutines.Add(4)
-	l.w.mu.Lock() // writeLoop unlocks it after it has opened the backend
-	go l.writeLoop()
-	go l.managerLoop()
-	go l.removerLoop()
-	go l.endFileLoop()
+	l.writer.mu.Lock() // writer.run unlocks it after it has opened the backend
+	l.goroutines.Go(l.writer.run)
+	l.goroutines.Go(l.manager.run)
+	l.goroutines.Go(l.remover.run)
+	l.goroutines.Go(l.endFile.run)
 	l.goroutines.Go(l.scrubber.run)
 	if !opts.DisableCompaction {
-		l.goroutines.Add(1)
-		go l.compactorLoop()
+		l.goroutines.Go(l.compactor.run)
 	}
 	return l, rec, nil
+}
+
+// initWorkers initializes the state of the lane's goroutines, without starting them.
+func (l *Lane) initWorkers() {
+	newSignal := func() chan struct{} { return make(chan struct{}, 1) }
+	l.writer = writer{lane: l, backend: syncBackend{}, jobs: make(chan *writeJob), commitSignal: newSignal()}
+	l.manager = segmentManager{lane: l, wake: newSignal()}
+	l.compactor = compactor{lane: l, wake: newSignal()}
+	l.scrubber = scrubber{lane: l, wake: newSignal()}
+	l.remover = remover{lane: l, wake: newSignal()}
+	l.endFile = endFile{lane: l, dirtySignal: newSignal(), uncertaintyResolved: newSignal()}
 }
 
 // Append copies b into the open commit group and returns the shard's new end. It does not block.
@@ -456,7 +461,9 @@ func (l *Lane) Drain(s CompletionSink) int {
 	if p := l.poller.Load(); p != nil && l.groupsInFlight > 0 && !l.closed {
 		(*p).Poll()
 	}
-	l.pollOwnerWrite()
+	if l.ownerWriter != nil {
+		l.ownerWriter.poll()
+	}
 	n := 0
 	for {
 		select {
@@ -516,16 +523,19 @@ func (l *Lane) Close() error {
 		l.submitOpenGroup()
 	}
 	l.closed = true
-	l.closeOwnerRing()
+	if l.ownerWriter != nil {
+		l.ownerWriter.close()
+		l.ownerWriter = nil
+	}
 	close(l.toWriter)
 	close(l.stop)
 	l.goroutines.Wait()
-	l.removeDeferredFiles(nil)
+	l.remover.removeDeferredFiles()
 	if l.Err() == nil {
-		_ = l.storeIndexFiles() // a missing file is rebuilt after the next Open
+		_ = l.manager.storeIndexFiles() // a missing file is rebuilt after the next Open
 	}
 	if l.endFile.file != nil {
-		l.syncEndFile(len(l.endFile.uncertaintyResolved) > 0)
+		l.endFile.sync(len(l.endFile.uncertaintyResolved) > 0)
 	}
 	if l.replicated.Load() { // a replica can be removed while readers are still active
 		l.idx.mu.Lock()

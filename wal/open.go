@@ -12,16 +12,12 @@ import (
 // run would also discard.
 func (l *Lane) recover() (*Recovered, error) {
 	r := recovery{fs: l.fs, dir: l.dir, lane: l.opts.Lane, progress: l.opts.Progress}
-	l.manager.wake = make(chan struct{}, 1)
-	l.w.jobs = make(chan *writeJob)
-	l.w.commitSignal = make(chan struct{}, 1)
-	l.w.backend = syncBackend{}
 	err := r.load()
 	l.idx, l.manager.pool = r.idx, r.pool
 	l.manager.segments = r.segments // so that closeFiles closes them after an error
 	l.manager.compactedSegments = r.compactedSegments
 	for _, s := range r.allSegments() {
-		s.onReleased = l.queueForRecycling
+		s.onReleased = l.manager.queueForRecycling
 	}
 	if err != nil {
 		return nil, err
@@ -40,10 +36,10 @@ func (l *Lane) recover() (*Recovered, error) {
 		return nil, fmt.Errorf("%w: %s contains compacted segments but no log; restore its segment files",
 			ErrLostLog, l.dir)
 	}
-	if err := l.persistTailState(&r); err != nil {
+	if err := l.endFile.persistTailState(&r); err != nil {
 		return nil, err
 	}
-	if err := l.discardTail(&r); err != nil {
+	if err := r.discardTail(); err != nil {
 		return nil, err
 	}
 	if r.logID == 0 {
@@ -53,12 +49,12 @@ func (l *Lane) recover() (*Recovered, error) {
 		}
 	}
 	l.manager.logID = r.result.LogID
-	l.w.replicated = r.result.ReplicaID != 0
-	if l.w.replicated { // only Raft starts new terms on a replica
+	l.writer.replicated = r.result.ReplicaID != 0
+	if l.writer.replicated { // only Raft starts new terms on a replica
 		l.becomeReplica()
-		l.w.vote, l.w.commitIndex = r.result.Vote, l.idx.lastCommitted().Index
-		l.w.writtenCommitIndex = l.w.commitIndex
-		l.appliedIndex.Store(l.w.commitIndex)
+		l.writer.vote, l.writer.commitIndex = r.result.Vote, l.idx.lastCommitted().Index
+		l.writer.writtenCommitIndex = l.writer.commitIndex
+		l.appliedIndex.Store(l.writer.commitIndex)
 	} else {
 		r.result.Term++
 	}
@@ -79,7 +75,7 @@ func (l *Lane) recover() (*Recovered, error) {
 		// The age of the file's data is unknown, so it has expired.
 		l.manager.spareFiles = append(l.manager.spareFiles, spareFile{name: name})
 	}
-	l.removeExpiredSpares()
+	l.manager.removeExpiredSpares()
 	l.compactor.lastNumber = r.lastCompactedNumber
 	l.checkpointEpoch.Store(r.checkpointEpoch)
 	l.checkpointBytes.Store(estimateCheckpointBytes(&r))
@@ -93,7 +89,7 @@ func (l *Lane) recover() (*Recovered, error) {
 		return nil, err
 	}
 	l.manager.reclaimNeeded.Store(true)
-	if err := l.writeCheckpoint(true); err != nil {
+	if err := l.writer.writeCheckpoint(true); err != nil {
 		return nil, err
 	}
 	return &r.result, l.openStandaloneEndFile(&r)
@@ -102,7 +98,7 @@ func (l *Lane) recover() (*Recovered, error) {
 // discardTail erases the headers of the commit groups that recovery has discarded, and makes the
 // remaining log durable. Groups that may not have been synced are written again first, because
 // after a failed sync Linux treats the affected pages as clean and another sync would skip them.
-func (l *Lane) discardTail(r *recovery) error {
+func (r *recovery) discardTail() error {
 	dirty := map[*segment]bool{}
 	if r.lastSegment != nil {
 		dirty[r.lastSegment] = true
@@ -158,14 +154,14 @@ func (l *Lane) discardTail(r *recovery) error {
 		}
 	}
 	for _, name := range r.tempFiles {
-		if err := l.fs.Remove(l.dir + "/" + name); err != nil {
+		if err := r.fs.Remove(r.dir + "/" + name); err != nil {
 			return fmt.Errorf("wal: remove unfinished %s: %w", name, err)
 		}
 	}
 	// If the previous process was killed between a rename and the directory sync, a power failure
 	// could still undo the rename.
-	if err := l.fs.SyncDir(l.dir); err != nil {
-		return fmt.Errorf("wal: sync directory %s: %w", l.dir, err)
+	if err := r.fs.SyncDir(r.dir); err != nil {
+		return fmt.Errorf("wal: sync directory %s: %w", r.dir, err)
 	}
 	return nil
 }
@@ -233,7 +229,7 @@ func (l *Lane) initDiskReserve(segmentBytes int64) error {
 // initSegments initializes the writer from the recovery result and chooses the active and next
 // segments. It queues released and surplus segments for recycling.
 func (l *Lane) initSegments(r *recovery) error {
-	w, k := &l.w, &l.manager
+	w, k := &l.writer, &l.manager
 	w.lastSequence, w.recoveredSequence = r.lastSequence, r.lastSequence
 	w.lastEntry = r.lastEntry
 	w.term = r.result.Term
@@ -263,7 +259,7 @@ func (l *Lane) initSegments(r *recovery) error {
 	}
 	if w.activeSegment == nil {
 		if len(empty) == 0 {
-			s, err := l.createSegment()
+			s, err := l.manager.createSegment()
 			if err != nil {
 				return fmt.Errorf("wal: lane %d: %w", l.opts.Lane, err)
 			}
@@ -282,12 +278,12 @@ func (l *Lane) initSegments(r *recovery) error {
 	}
 	w.activeSegment.zeroFill.restartAt(w.activeSegment.writePos)
 	k.segments = live
-	l.publishFreeBytes()
+	l.writer.publishFreeBytes()
 	if len(empty) > 0 {
 		if err := empty[0].file.pin(); err != nil {
 			return err
 		}
-		l.setNextSegment(empty[0])
+		l.manager.setNextSegment(empty[0])
 		k.recycleQueue = append(k.recycleQueue, empty[1:]...)
 	}
 	for _, s := range slices.Concat(k.compactedSegments, live) {
@@ -295,7 +291,7 @@ func (l *Lane) initSegments(r *recovery) error {
 			s.deadSinceMicros.Store(s.createdMicros) // the earliest possible time
 		}
 		if s.sealed && s.batchRefs != nil {
-			l.scheduleIndexFile(s)
+			l.manager.scheduleIndexFile(s)
 		}
 	}
 	return nil

@@ -8,7 +8,7 @@ import (
 
 // This file lets the owner of a standalone lane write a commit group without the writer goroutine:
 //
-//	owner:   Append -> Commit -> tryStartOwnerWrite        Drain -> pollOwnerWrite -> OnDurable
+//	owner:   Append -> Commit -> tryStartOwnerWrite        Drain -> ownerWriter.poll -> OnDurable
 //	kernel:                      pwritev -> fdatasync -----^
 //
 // The owner takes this path only if no step can block. It leaves a group to the writer goroutine if
@@ -40,6 +40,7 @@ type writeQueue interface {
 
 // An ownerWriter holds the owner's ring and the write that is in flight on it.
 type ownerWriter struct {
+	lane *Lane
 	ring writeQueue
 	// awaited is the number of completions that have not arrived. It is 0 if no write is in flight.
 	awaited int
@@ -76,18 +77,18 @@ func (l *Lane) OpenOwnerRing(watch func(fd int) error) error {
 	if err != nil {
 		return fmt.Errorf("wal: open io_uring: %w", err)
 	}
-	l.ownerWriter = &ownerWriter{ring: r}
+	l.ownerWriter = &ownerWriter{lane: l, ring: r}
 	return nil
 }
 
 // tryStartOwnerWrite submits the open group to the owner's ring. It returns false if the group must go
 // to the writer goroutine. No group may be in flight.
 func (l *Lane) tryStartOwnerWrite() bool {
-	if l.ownerWriter == nil || !l.w.mu.TryLock() {
+	if l.ownerWriter == nil || !l.writer.mu.TryLock() {
 		return false
 	}
-	if !l.submitToOwnerRing(l.openGroup) {
-		l.w.mu.Unlock()
+	if !l.ownerWriter.submit(l.openGroup) {
+		l.writer.mu.Unlock()
 		return false
 	}
 	l.openGroup = nil
@@ -96,14 +97,15 @@ func (l *Lane) tryStartOwnerWrite() bool {
 	return true
 }
 
-// submitToOwnerRing reports whether the kernel has accepted the write of g. The caller holds l.w.mu.
-func (l *Lane) submitToOwnerRing(g *groupBuffer) bool {
-	o, seg := l.ownerWriter, l.w.activeSegment
-	if l.Err() != nil || !l.w.fitsActiveSegment(g.directory, g.body) {
+// submit reports whether the kernel has accepted the write of g. The caller holds writer.mu.
+func (o *ownerWriter) submit(g *groupBuffer) bool {
+	l := o.lane
+	seg := l.writer.activeSegment
+	if l.Err() != nil || !l.writer.fitsActiveSegment(g.directory, g.body) {
 		return false
 	}
-	group := l.encodeGroup(g.directory, g.body, g.needsSync, false)
-	if !l.claimFromZeroing(group.size) {
+	group := l.writer.encodeGroup(g.directory, g.body, g.needsSync, false)
+	if !l.writer.claimFromZeroing(group.size) {
 		return false
 	}
 	o.write = ownerWrite{buffer: g, group: group, results: [2]int32{resultCanceled, resultCanceled}}
@@ -112,20 +114,19 @@ func (l *Lane) submitToOwnerRing(g *groupBuffer) bool {
 	return o.awaited > 0
 }
 
-// pollOwnerWrite passes the owner's write to Drain if the kernel has completed it. It does not block.
-func (l *Lane) pollOwnerWrite() {
-	o := l.ownerWriter
-	if o == nil || o.awaited == 0 || !o.takeCompletions() {
+// poll passes the owner's write to Drain if the kernel has completed it. It does not block.
+func (o *ownerWriter) poll() {
+	if o.awaited == 0 || !o.takeCompletions() {
 		return
 	}
-	if o.write.hasSucceeded() && l.idx.mu.TryLock() {
-		l.finishOwnerWrite(&o.write)
+	if o.write.hasSucceeded() && o.lane.idx.mu.TryLock() {
+		o.finish(&o.write)
 		return
 	}
-	// The next write cannot reuse o.write before this goroutine has released l.w.mu.
+	// The next write cannot reuse o.write before this goroutine has released writer.mu.
 	go func() {
-		l.finishOwnerWriteBlocking(&o.write)
-		l.opts.Notify()
+		o.finishBlocking(&o.write)
+		o.lane.opts.Notify()
 	}()
 }
 
@@ -156,50 +157,45 @@ func (w *ownerWrite) failure() error {
 	return nil
 }
 
-// finishOwnerWrite records a successful write. The caller holds l.w.mu and l.idx.mu, and
-// finishOwnerWrite releases both.
-func (l *Lane) finishOwnerWrite(w *ownerWrite) {
-	l.recordWrittenGroup(&w.group)
-	l.idx.mu.Unlock()
-	l.endOwnerWrite(w, nil)
+// finish records a successful write. The caller holds writer.mu and index.mu, and
+// finish releases both.
+func (o *ownerWriter) finish(w *ownerWrite) {
+	o.lane.writer.recordWrittenGroup(&w.group)
+	o.lane.idx.mu.Unlock()
+	o.end(w, nil)
 }
 
-// finishOwnerWriteBlocking is like finishOwnerWrite for any result, but waits for l.idx.mu and
+// finishBlocking is like finish for any result, but waits for index.mu and
 // repeats a write that did not run to its end. A failed sync is never repeated.
-func (l *Lane) finishOwnerWriteBlocking(w *ownerWrite) {
+func (o *ownerWriter) finishBlocking(w *ownerWrite) {
 	err := w.failure()
 	if err == nil && !w.hasSucceeded() {
-		seg := l.w.activeSegment
+		seg := o.lane.writer.activeSegment
 		err = syncBackend{}.Write(seg.file, w.group.bufs, seg.writePos, w.group.sync)
 	}
 	if err != nil {
-		l.endOwnerWrite(w, l.poisonAfterWrite(&w.group, err))
+		o.end(w, o.lane.writer.poisonAfterWrite(&w.group, err))
 		return
 	}
-	l.idx.mu.Lock()
-	l.finishOwnerWrite(w)
+	o.lane.idx.mu.Lock()
+	o.finish(w)
 }
 
-// endOwnerWrite passes the group to Drain and releases l.w.mu.
-func (l *Lane) endOwnerWrite(w *ownerWrite, err error) {
-	l.reportDiskWrite(DiskWrite{Bytes: w.group.size, Sync: w.group.sync, Err: err}, w.group.encodedAt)
-	l.returnGroup(w.buffer, err)
-	l.armIdleTimer()
-	l.w.mu.Unlock()
+// end passes the group to Drain and releases writer.mu.
+func (o *ownerWriter) end(w *ownerWrite, err error) {
+	o.lane.reportDiskWrite(DiskWrite{Bytes: w.group.size, Sync: w.group.sync, Err: err}, w.group.encodedAt)
+	o.lane.writer.returnGroup(w.buffer, err)
+	o.lane.writer.armIdleTimer()
+	o.lane.writer.mu.Unlock()
 }
 
-// closeOwnerRing waits for the write in flight, if any, and closes the ring.
-func (l *Lane) closeOwnerRing() {
-	o := l.ownerWriter
-	if o == nil {
-		return
-	}
+// close waits for the write in flight, if any, and closes the ring.
+func (o *ownerWriter) close() {
 	if o.awaited > 0 {
 		for !o.takeCompletions() {
 			o.ring.awaitCompletion()
 		}
-		l.finishOwnerWriteBlocking(&o.write)
+		o.finishBlocking(&o.write)
 	}
 	_ = o.ring.close()
-	l.ownerWriter = nil
 }

@@ -220,14 +220,14 @@ func (r *Reader) keepUnfinishedBatch() {
 
 // acquireExtent returns the extent that contains an offset, with a reference to its segment. The
 // extent has no segment if the offset is no longer visible, which happens after a failed sync.
-func (l *Lane) acquireExtent(shard uint64, at record.Offset) (extent, error) {
-	l.idx.mu.RLock()
-	defer l.idx.mu.RUnlock()
-	s := l.idx.shards[shard]
+func (x *index) acquireExtent(shard uint64, at record.Offset) (extent, error) {
+	x.mu.RLock()
+	defer x.mu.RUnlock()
+	s := x.shards[shard]
 	if s == nil {
 		return extent{}, fmt.Errorf("%w: %d", ErrUnknownShard, shard)
 	}
-	end := l.idx.visibleEnd(s)
+	end := x.visibleEnd(s)
 	switch {
 	case at < s.start:
 		return extent{}, &TrimmedError{shard, at, s.start}
@@ -249,7 +249,7 @@ func (l *Lane) acquireExtent(shard uint64, at record.Offset) (extent, error) {
 // loadFromExtent appends verified batches to the buffer, starting with the batch that contains offset
 // at. It stops at the end of the extent, at offset end, or after the wanted bytes or records.
 func (r *Reader) loadFromExtent(at, end record.Offset, wantBytes, wantRecords int, lim ReadLimits) error {
-	e, err := r.l.acquireExtent(r.shard, at)
+	e, err := r.l.idx.acquireExtent(r.shard, at)
 	if e.seg == nil {
 		return err
 	}
@@ -271,7 +271,7 @@ func (r *Reader) loadFromExtent(at, end record.Offset, wantBytes, wantRecords in
 		prefetchBatches(f, r.refs[searchRefs(r.refs, r.shard, r.prefetchedTo):])
 		return r.buf.load(e.seg, f, r.refs[:wanted])
 	})
-	r.l.scrubIfUnreadable(e.seg, err)
+	r.l.scrubber.markIfUnreadable(e.seg, err)
 	r.prefetchedTo = r.refs[len(r.refs)-1].to()
 	for i := loaded; i < len(r.buf.batches); i++ {
 		if b := &r.buf.batches[i]; !r.buf.isIntact(b) {

@@ -77,7 +77,7 @@ func TestReadCorruptRecord(t *testing.T) {
 	for range 3 {
 		r.publish(1, 1, 100, OnCommit)
 	}
-	s := r.lane.w.activeSegment
+	s := r.lane.writer.activeSegment
 	at := bytes.Index(readAll(t, s), testRecord(1, 1, 100))
 	if err := s.file.Writev([][]byte{[]byte("x")}, int64(at)+50); err != nil {
 		t.Fatal(err)

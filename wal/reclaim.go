@@ -10,7 +10,8 @@ import (
 // followed by the sealed segments of the log, oldest first. It excludes the segments that recovery
 // needs for their checkpoint or their uncommitted entries. It also excludes corrupt segments while
 // any shard has missing offsets.
-func (l *Lane) reclaimCandidates() []*segment {
+func (k *segmentManager) reclaimCandidates() []*segment {
+	l := k.lane
 	// The checkpoint's epoch is read before the pending entries. An entry that is written after that
 	// cannot be in an older segment, so no candidate gains a pending entry.
 	limit := l.checkpointEpoch.Load()
@@ -20,7 +21,6 @@ func (l *Lane) reclaimCandidates() []*segment {
 	}
 	l.idx.mu.RUnlock()
 
-	k := &l.manager
 	k.mu.Lock()
 	out := slices.Concat(k.compactedSegments, k.segments)
 	k.mu.Unlock()
@@ -35,34 +35,35 @@ func (l *Lane) reclaimCandidates() []*segment {
 
 // isEmpty reports whether a candidate for reclaiming has no live data. An empty candidate stays empty,
 // because nothing is written to a sealed segment.
-func (l *Lane) isEmpty(s *segment) bool {
+func (x *index) isEmpty(s *segment) bool {
 	if s.liveBytes.Load() != 0 {
 		return false
 	}
 	// The counter can be zero for a moment while the index replaces an extent.
-	l.idx.mu.RLock()
-	defer l.idx.mu.RUnlock()
+	x.mu.RLock()
+	defer x.mu.RUnlock()
 	return s.liveBytes.Load() == 0
 }
 
 // isFreeingSpace reports whether segments are about to be removed.
-func (l *Lane) isFreeingSpace() bool {
-	if slices.ContainsFunc(l.reclaimCandidates(), l.isEmpty) {
+func (k *segmentManager) isFreeingSpace() bool {
+	if slices.ContainsFunc(k.reclaimCandidates(), k.lane.idx.isEmpty) {
 		return true
 	}
-	l.manager.mu.Lock()
-	defer l.manager.mu.Unlock()
-	return len(l.manager.retiredSegments) > 0
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return len(k.retiredSegments) > 0
 }
 
 // releaseEmptySegments frees the segments without live data. It first makes the log durable, with a
 // record of the release, and then drops the lane's reference to them. It runs on the segment manager
 // goroutine. It returns ErrBusy if there was no space to write, and is then retried.
-func (l *Lane) releaseEmptySegments() error {
+func (k *segmentManager) releaseEmptySegments() error {
+	l := k.lane
 	empty := map[*segment]bool{}
 	j := &writeJob{kind: jobRelease, reply: make(chan error, 1)}
-	for _, s := range l.reclaimCandidates() {
-		if !l.isEmpty(s) {
+	for _, s := range k.reclaimCandidates() {
+		if !l.idx.isEmpty(s) {
 			continue
 		}
 		if len(empty) == maxReleasesPerGroup {
@@ -78,11 +79,10 @@ func (l *Lane) releaseEmptySegments() error {
 	if len(empty) == 0 {
 		return nil
 	}
-	if err := l.submitJob(j); err != nil {
+	if err := l.writer.submitJob(j); err != nil {
 		return err
 	}
 
-	k := &l.manager
 	var released []*segment
 	moveIfEmpty := func(s *segment) bool {
 		if empty[s] {
@@ -114,14 +114,4 @@ func (l *Lane) requestReclaim() {
 	l.manager.reclaimNeeded.Store(true)
 	l.manager.wakeUp()
 	trySignal(l.compactor.wake)
-}
-
-// submitJob sends j to the writer goroutine and waits for the result.
-func (l *Lane) submitJob(j *writeJob) error {
-	select {
-	case l.w.jobs <- j:
-		return <-j.reply
-	case <-l.stop:
-		return ErrClosed
-	}
 }

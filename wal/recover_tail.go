@@ -167,7 +167,7 @@ func (r *recovery) restoreVote(term Term, vote uint64) {
 // persistTailState writes a replica's term, vote and UncertainTail to its END file and syncs the
 // file. It must run before the torn tail is erased, because these values cannot be recovered from
 // the log afterwards.
-func (l *Lane) persistTailState(r *recovery) error {
+func (f *endFile) persistTailState(r *recovery) error {
 	if r.result.ReplicaID == 0 {
 		return nil
 	}
@@ -183,10 +183,10 @@ func (l *Lane) persistTailState(r *recovery) error {
 		record.flags = endFlagOffsetsSkipped
 	}
 	if u := r.result.UncertainTail; u != nil {
-		u.Nonce = l.opts.Rand()
+		u.Nonce = f.lane.opts.Rand()
 		record.lostTailLimit = u.MaxLastEntry
 	}
-	if err := l.openEndFile(record); err != nil {
+	if err := f.open(record); err != nil {
 		return fmt.Errorf("wal: %w", err)
 	}
 	return nil
@@ -200,12 +200,12 @@ func (l *Lane) openStandaloneEndFile(r *recovery) error {
 		return nil
 	}
 	sequence := r.syncedEntrySequence()
-	if checkpointed := l.w.lastSequence > r.lastSequence; checkpointed {
+	if checkpointed := l.writer.lastSequence > r.lastSequence; checkpointed {
 		sequence = min(sequence, r.lastSequence)
 	}
-	l.w.lastEntrySequence = sequence
+	l.writer.lastEntrySequence = sequence
 	l.endFile.syncedEntrySequence.Store(sequence)
-	err := l.openEndFile(endFileRecord{logID: r.result.LogID, syncedSequence: sequence, flags: endFlagStandalone})
+	err := l.endFile.open(endFileRecord{logID: r.result.LogID, syncedSequence: sequence, flags: endFlagStandalone})
 	if IsOutOfSpace(err) {
 		// The lane must open on a full disk, so that records can be read and deleted.
 		r.warnf("%v; the next start cannot verify that the log is complete; free disk space and restart", err)

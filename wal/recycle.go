@@ -21,48 +21,46 @@ type spareFile struct {
 
 // isSpareUsable reports whether a spare file may still be reused. After the clock was set back, its
 // age is unknown.
-func (l *Lane) isSpareUsable(f spareFile, nowMicros int64) bool {
+func (k *segmentManager) isSpareUsable(f spareFile, nowMicros int64) bool {
 	left := f.expiresMicros - nowMicros
-	return left > 0 && left <= maxSpareAge.Microseconds() && l.compactor.requests.Load() == 0
+	return left > 0 && left <= maxSpareAge.Microseconds() && k.lane.compactor.requests.Load() == 0
 }
 
 // openSpare opens a spare segment file of size h.size for reuse, sets h.recycled, and returns the
 // file and its path. It returns a nil File if there is no such file.
-func (l *Lane) openSpare(h *segmentHeader) (File, string) {
-	k := &l.manager
-	l.removeExpiredSpares()
-	if len(k.spareFiles) == 0 || h.size != l.opts.SegmentBytes {
+func (k *segmentManager) openSpare(h *segmentHeader) (File, string) {
+	k.removeExpiredSpares()
+	if len(k.spareFiles) == 0 || h.size != k.lane.opts.SegmentBytes {
 		return nil, ""
 	}
 	last := len(k.spareFiles) - 1
-	path := l.dir + "/" + k.spareFiles[last].name
-	f, err := l.fs.Open(path, false)
+	path := k.lane.dir + "/" + k.spareFiles[last].name
+	f, err := k.lane.fs.Open(path, false)
 	if err != nil {
 		return nil, "" // the file is removed when it expires
 	}
 	k.spareFiles = k.spareFiles[:last]
 	h.recycled = true
-	l.stats.recycledSegments.Add(1)
+	k.lane.stats.recycledSegments.Add(1)
 	return f, path
 }
 
 // removeExpiredSpares removes the spare files that may no longer be reused. It returns the time until
 // the next one expires, or 0 if none is left.
-func (l *Lane) removeExpiredSpares() (wait time.Duration) {
-	k := &l.manager
+func (k *segmentManager) removeExpiredSpares() (wait time.Duration) {
 	if len(k.spareFiles) > 0 {
-		now := l.now().UnixMicro()
+		now := k.lane.now().UnixMicro()
 		k.spareFiles = slices.DeleteFunc(k.spareFiles, func(f spareFile) bool {
-			if l.isSpareUsable(f, now) {
+			if k.isSpareUsable(f, now) {
 				wait = earlier(wait, time.Duration(f.expiresMicros-now)*time.Microsecond)
 				return false
 			}
-			_, err := l.removeOrDefer(removal{name: f.name, bytes: f.bytes})
-			l.logFailureOnce("retire", err)
+			_, err := k.removeOrDefer(removal{name: f.name, bytes: f.bytes})
+			k.logFailureOnce("retire", err)
 			return true
 		})
 	}
-	l.stats.spareSegments.Store(int64(len(k.spareFiles)))
+	k.lane.stats.spareSegments.Store(int64(len(k.spareFiles)))
 	return wait
 }
 
@@ -84,8 +82,7 @@ func (l *Lane) removeFile(name string) error {
 
 // queueForRecycling queues a segment for recycling after its last reference is released. It may run on a
 // reader's goroutine.
-func (l *Lane) queueForRecycling(s *segment) {
-	k := &l.manager
+func (k *segmentManager) queueForRecycling(s *segment) {
 	k.mu.Lock()
 	closed := k.closed
 	if !closed {
@@ -102,8 +99,8 @@ func (l *Lane) queueForRecycling(s *segment) {
 // recycleSegments renames the segments in the recycle queue to spare files, or removes them if they
 // cannot be reused. The log already records their release. The directory is synced only once for
 // all segments, because appends may be waiting for the next segment, which is created afterwards.
-func (l *Lane) recycleSegments() {
-	k := &l.manager
+func (k *segmentManager) recycleSegments() {
+	l := k.lane
 	k.mu.Lock()
 	queue := k.recycleQueue
 	k.recycleQueue = nil
@@ -114,10 +111,10 @@ func (l *Lane) recycleSegments() {
 	before := len(k.spareFiles)
 	isGone := map[*segment]bool{}
 	for _, s := range queue {
-		deferred, err := l.recycleSegment(s)
+		deferred, err := k.recycleSegment(s)
 		isGone[s] = !deferred
 		if err != nil {
-			l.logFailureOnce("retire", err)
+			k.logFailureOnce("retire", err)
 		}
 	}
 	// The renames must be durable before the files get new headers.
@@ -125,7 +122,7 @@ func (l *Lane) recycleSegments() {
 		for i := range k.spareFiles[before:] {
 			k.spareFiles[before+i].expiresMicros = 0
 		}
-		l.logFailureOnce("retire", fmt.Errorf("retire segments of %s: %w", l.dir, err))
+		k.logFailureOnce("retire", fmt.Errorf("retire segments of %s: %w", l.dir, err))
 	}
 	l.stats.spareSegments.Store(int64(len(k.spareFiles)))
 	k.mu.Lock()
@@ -136,8 +133,8 @@ func (l *Lane) recycleSegments() {
 
 // recycleSegment turns the file of s into a spare or removes it, and removes its index file.
 // deferred is true if the removal is left to the remover goroutine.
-func (l *Lane) recycleSegment(s *segment) (deferred bool, err error) {
-	k := &l.manager
+func (k *segmentManager) recycleSegment(s *segment) (deferred bool, err error) {
+	l := k.lane
 	s.closeFiles()
 	indexErr := l.removeFile(s.name + indexSuffix)
 
@@ -155,8 +152,8 @@ func (l *Lane) recycleSegment(s *segment) (deferred bool, err error) {
 	// Purging a recycled file seals segments without data. If they were recycled in turn, an idle lane
 	// would roll forever.
 	isReusable = isReusable && s.dataBytes.Load() > 0 && !s.purgeRequested.Load()
-	if !isReusable || len(k.spareFiles) >= l.opts.SpareSegments || !l.isSpareUsable(spare, now) {
-		deferred, err = l.removeOrDefer(removal{s.name, s.size, s})
+	if !isReusable || len(k.spareFiles) >= l.opts.SpareSegments || !k.isSpareUsable(spare, now) {
+		deferred, err = k.removeOrDefer(removal{s.name, s.size, s})
 		return deferred, errors.Join(indexErr, err)
 	}
 	if err := l.fs.Rename(l.dir+"/"+s.name, l.dir+"/"+spare.name); err != nil {

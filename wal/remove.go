@@ -22,6 +22,14 @@ const (
 	minFreeSegmentsToShrink = 8
 )
 
+// A remover holds the state of the goroutine that removes large files. Its queue is
+// segmentManager.removals, so that one lock covers all of the lane's files.
+type remover struct {
+	lane  *Lane
+	wake  chan struct{} // signals that there are removals; capacity 1
+	timer *time.Timer   // belongs to the remover goroutine
+}
+
 // A removal is a file that waits for the remover goroutine.
 type removal struct {
 	name  string
@@ -31,15 +39,14 @@ type removal struct {
 
 // removeOrDefer removes a file at once if it is small or if disk space is short, and otherwise passes it to
 // the remover goroutine. It runs on the segment manager goroutine.
-func (l *Lane) removeOrDefer(r removal) (deferred bool, err error) {
-	if r.bytes <= maxDirectRemovalBytes || l.isShortOfSpace() {
-		return false, l.removeFile(r.name)
+func (k *segmentManager) removeOrDefer(r removal) (deferred bool, err error) {
+	if r.bytes <= maxDirectRemovalBytes || k.lane.isShortOfSpace() {
+		return false, k.lane.removeFile(r.name)
 	}
-	k := &l.manager
 	k.mu.Lock()
 	k.removals = append(k.removals, r)
 	k.mu.Unlock()
-	trySignal(k.removerWake)
+	trySignal(k.lane.remover.wake)
 	return true, nil
 }
 
@@ -48,24 +55,24 @@ func (l *Lane) isShortOfSpace() bool {
 	return err != nil || free < minFreeSegmentsToShrink*l.opts.SegmentBytes
 }
 
-// removerLoop is the remover goroutine. It runs until the lane is closed.
-func (l *Lane) removerLoop() {
-	defer l.goroutines.Done()
-	timer := stoppedTimer()
-	defer timer.Stop()
+// run is the remover goroutine. It runs until the lane is closed.
+func (m *remover) run() {
+	m.timer = stoppedTimer()
+	defer m.timer.Stop()
 	for {
 		select {
-		case <-l.stop:
+		case <-m.lane.stop:
 			return
-		case <-l.manager.removerWake:
-			l.removeDeferredFiles(timer)
+		case <-m.wake:
+			m.removeDeferredFiles()
 		}
 	}
 }
 
 // removeDeferredFiles removes the files that removeOrDefer has queued. Once the lane is closed, it removes
 // them without pauses and does not use the timer.
-func (l *Lane) removeDeferredFiles(timer *time.Timer) {
+func (m *remover) removeDeferredFiles() {
+	l := m.lane
 	k := &l.manager
 	for {
 		k.mu.Lock()
@@ -76,7 +83,7 @@ func (l *Lane) removeDeferredFiles(timer *time.Timer) {
 		r := k.removals[0]
 		k.mu.Unlock()
 
-		if err := l.removeGradually(r, timer); err != nil {
+		if err := m.removeGradually(r); err != nil {
 			l.opts.Log(fmt.Sprintf("lane %d: %v", l.opts.Lane, err))
 		}
 		k.mu.Lock()
@@ -92,7 +99,8 @@ func (l *Lane) removeDeferredFiles(timer *time.Timer) {
 
 // removeGradually removes a file and frees its blocks in small steps. A step needs no pause if the lane has
 // written as much in the meantime, so removal keeps up with any write rate.
-func (l *Lane) removeGradually(r removal, timer *time.Timer) error {
+func (m *remover) removeGradually(r removal) error {
+	l := m.lane
 	f, err := l.fs.Open(l.dir+"/"+r.name, false)
 	if err != nil {
 		return l.removeFile(r.name)
@@ -128,10 +136,10 @@ func (l *Lane) removeGradually(r removal, timer *time.Timer) error {
 			continue
 		}
 		const maxPause = 10 * time.Millisecond // in case the clock has jumped
-		timer.Reset(min(shrinkPauseFactor*l.now().Sub(start), maxPause))
+		m.timer.Reset(min(shrinkPauseFactor*l.now().Sub(start), maxPause))
 		select {
 		case <-l.stop:
-		case <-timer.C:
+		case <-m.timer.C:
 		}
 	}
 	return nil
@@ -149,11 +157,11 @@ func (k *segmentManager) removingSpareCount() (n int64) {
 }
 
 // hasSpareFiles reports whether any spare file still exists.
-func (l *Lane) hasSpareFiles() bool {
-	if l.stats.spareSegments.Load() > 0 { // read first, because a spare is queued before it is uncounted
+func (k *segmentManager) hasSpareFiles() bool {
+	if k.lane.stats.spareSegments.Load() > 0 { // read first, because a spare is queued before it is uncounted
 		return true
 	}
-	l.manager.mu.Lock()
-	defer l.manager.mu.Unlock()
-	return l.manager.removingSpareCount() > 0
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return k.removingSpareCount() > 0
 }

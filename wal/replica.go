@@ -42,7 +42,9 @@ type RaftWrite struct {
 // NewPlaceholder returns an empty, closed Lane. It represents a lane that has no replica on this
 // node.
 func NewPlaceholder() *Lane {
-	return &Lane{idx: newIndex(), shardTails: map[uint64]*shardTail{}, closed: true}
+	l := &Lane{idx: newIndex(), shardTails: map[uint64]*shardTail{}, closed: true}
+	l.initWorkers()
+	return l
 }
 
 // Store queues w to be written and synced after all earlier RaftWrites. It does not block. Disk
@@ -96,9 +98,9 @@ func (l *Lane) TakeStoredWriteCount() (n int) {
 
 // persistWrite writes a RaftWrite that Store has queued. It runs on the writer goroutine.
 // Consecutive queued writes share a single sync, and complete together after that sync.
-func (l *Lane) persistWrite(g *groupBuffer) {
-	w := &l.w
-	l.applyCommitIndex()
+func (w *writer) persistWrite(g *groupBuffer) {
+	l := w.lane
+	w.applyCommitIndex()
 	w.awaitingSync = append(w.awaitingSync, g)
 	last := len(l.toWriter) == 0
 	dir, body := splitBatches(g.body)
@@ -107,12 +109,12 @@ func (l *Lane) persistWrite(g *groupBuffer) {
 		e, _ := parseDirEntry(raw)
 		w.jobDirectory = append(w.jobDirectory, e)
 	}
-	if l.Err() == nil && l.rollIfNeeded(w.jobDirectory, body) == nil {
+	if l.Err() == nil && w.rollIfNeeded(w.jobDirectory, body) == nil {
 		w.term, w.vote, w.currentEntry = g.raftWrite.Term, g.raftWrite.Vote, &g.raftWrite.Entry
 		if g.raftWrite.ReplicaID != 0 && g.raftWrite.Members != nil {
 			w.bootstrappedRaftGroup = true
 		}
-		if l.writeAndSyncGroup(w.jobDirectory, body, last, w.currentEntry.Index == 0) == nil {
+		if w.writeAndSyncGroup(w.jobDirectory, body, last, w.currentEntry.Index == 0) == nil {
 			l.stats.batches.Add(uint64(len(w.jobDirectory)))
 			l.stats.batchBytes.Add(uint64(len(body)))
 		}
@@ -129,7 +131,7 @@ func (l *Lane) persistWrite(g *groupBuffer) {
 	}
 	w.awaitingSync = slices.Delete(w.awaitingSync, 0, len(w.awaitingSync))
 	l.opts.RunOwnerInline()
-	l.armIdleTimer()
+	w.armIdleTimer()
 }
 
 // ReserveEntry reserves EntryDiskBytes(data) bytes of disk space for an entry received from the leader.
@@ -182,7 +184,7 @@ func (l *Lane) AcceptsSnapshot(snapshot []byte) bool {
 		}
 	}
 	l.idx.mu.RUnlock()
-	return slices.ContainsFunc(l.reclaimCandidates(), func(s *segment) bool {
+	return slices.ContainsFunc(l.manager.reclaimCandidates(), func(s *segment) bool {
 		freed := freedBytes[s]
 		return freed > 0 && (freed == s.liveBytes.Load() || freed*100 >= s.dataBytes.Load()*minGainPercent)
 	})
@@ -269,7 +271,7 @@ func (l *Lane) PollApplied(index uint64) bool {
 		return true
 	}
 	select {
-	case l.w.commitSignal <- struct{}{}:
+	case l.writer.commitSignal <- struct{}{}:
 	default:
 	}
 	return false
@@ -304,8 +306,8 @@ func IsLaneFile(name string) bool {
 // applyCommitIndex applies the trims, deletions and snapshot slots of newly committed entries to
 // the index. It runs on the writer goroutine. The next commit group persists the commit index
 // before any disk space is freed.
-func (l *Lane) applyCommitIndex() {
-	w, x := &l.w, l.idx
+func (w *writer) applyCommitIndex() {
+	x := w.lane.idx
 	commitIndex := x.commitIndex.Load()
 	if commitIndex <= w.commitIndex {
 		return
@@ -315,9 +317,9 @@ func (l *Lane) applyCommitIndex() {
 	x.mu.Unlock()
 	w.commitIndex = commitIndex
 	w.needsSyncMarker = true
-	l.appliedIndex.Store(commitIndex)
+	w.lane.appliedIndex.Store(commitIndex)
 	if freed {
-		l.requestReclaim()
+		w.lane.requestReclaim()
 	}
 }
 

@@ -29,8 +29,9 @@ type spaceReserve struct {
 // refillReserve creates or grows the RESERVE file as far as the free space allows. A lane needs none
 // until it has a sealed segment. The segment manager calls it before it creates a segment, so space that
 // compaction has freed restores the reserve first.
-func (l *Lane) refillReserve() error {
-	r, k := &l.reserve, &l.manager
+func (k *segmentManager) refillReserve() error {
+	l := k.lane
+	r := &l.reserve
 	if r.bytes.Load() >= r.wantBytes {
 		return nil
 	}
@@ -83,7 +84,8 @@ func (l *Lane) compactionFreeBytes() (int64, error) {
 
 // takeReserve renames the RESERVE file to path and opens it. It returns ErrBusy if the file is being
 // grown.
-func (l *Lane) takeReserve(path string) (File, error) {
+func (c *compactor) takeReserve(path string) (File, error) {
+	l := c.lane
 	r := &l.reserve
 	if !r.mu.TryLock() {
 		return nil, ErrBusy

@@ -118,11 +118,11 @@ func isBadSector(err error) bool {
 	return errno == syscall.EIO || errno == syscall.ENODATA || errno == syscall.EILSEQ || errno == syscall.EBADMSG
 }
 
-// scrubIfUnreadable has the scrubber check seg soon if err reports an unreadable sector. Any goroutine may
+// markIfUnreadable has the scrubber check seg soon if err reports an unreadable sector. Any goroutine may
 // call it.
-func (l *Lane) scrubIfUnreadable(seg *segment, err error) {
+func (c *scrubber) markIfUnreadable(seg *segment, err error) {
 	if isBadSector(err) {
-		l.scrubber.markSuspect(seg)
+		c.markSuspect(seg)
 	}
 }
 
@@ -175,7 +175,7 @@ func (c *scrubber) segments() []*segment {
 // first pass is due.
 func (c *scrubber) resume() {
 	segments := c.segments()
-	state, ok := c.lane.readScrubState()
+	state, ok := c.readState()
 	if !ok {
 		byAge := func(a, b *segment) int { return cmp.Compare(a.createdMicros, b.createdMicros) }
 		state = scrubState{startedMicros: slices.MinFunc(segments, byAge).createdMicros}
@@ -308,7 +308,7 @@ func (c *scrubber) save() {
 			c.state.suspects = append(c.state.suspects, seg.logOrder())
 		}
 	}
-	if err := c.lane.writeScrubState(&c.state); err != nil {
+	if err := c.writeState(&c.state); err != nil {
 		c.logOnce(&c.loggedSaveError, "save the scrubber's position: %v; a restart will repeat its work", err)
 		return
 	}

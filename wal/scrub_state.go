@@ -36,10 +36,10 @@ func (s *scrubState) encode(logID uint64) []byte {
 	return b
 }
 
-// readScrubState reads the SCRUB file. ok is false if the file is missing, unreadable or from another log,
+// readState reads the SCRUB file. ok is false if the file is missing, unreadable or from another log,
 // which only makes the next pass start earlier.
-func (l *Lane) readScrubState() (s scrubState, ok bool) {
-	f, err := l.fs.Open(l.dir+"/"+scrubFileName, true)
+func (c *scrubber) readState() (s scrubState, ok bool) {
+	f, err := c.lane.fs.Open(c.lane.dir+"/"+scrubFileName, true)
 	if err != nil {
 		return s, false
 	}
@@ -48,7 +48,7 @@ func (l *Lane) readScrubState() (s scrubState, ok bool) {
 	if _, err := f.ReadAt(b, 0); err != nil {
 		return s, false
 	}
-	if string(b[:4]) != scrubMagic || le.Uint32(b[4:]) != checksum(b[8:]) || le.Uint64(b[8:]) != l.manager.logID {
+	if string(b[:4]) != scrubMagic || le.Uint32(b[4:]) != checksum(b[8:]) || le.Uint64(b[8:]) != c.lane.manager.logID {
 		return s, false
 	}
 	s.startedMicros = int64(le.Uint64(b[16:]))
@@ -61,16 +61,16 @@ func (l *Lane) readScrubState() (s scrubState, ok bool) {
 	return s, true
 }
 
-// writeScrubState overwrites the SCRUB file. It does not sync, because a lost write only repeats some work.
-func (l *Lane) writeScrubState(s *scrubState) error {
-	path := l.dir + "/" + scrubFileName
-	f, err := l.fs.Open(path, false)
+// writeState overwrites the SCRUB file. It does not sync, because a lost write only repeats some work.
+func (c *scrubber) writeState(s *scrubState) error {
+	path := c.lane.dir + "/" + scrubFileName
+	f, err := c.lane.fs.Open(path, false)
 	if errors.Is(err, fs.ErrNotExist) {
-		f, err = l.fs.Create(path)
+		f, err = c.lane.fs.Create(path)
 	}
 	if err != nil {
 		return err
 	}
 	defer f.Close()
-	return f.Writev([][]byte{s.encode(l.manager.logID)}, 0)
+	return f.Writev([][]byte{s.encode(c.lane.manager.logID)}, 0)
 }

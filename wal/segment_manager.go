@@ -14,6 +14,8 @@ import (
 // goroutine creates the next segment while the active segment fills, writes zeros ahead of the log,
 // and recycles segments that retention has emptied.
 type segmentManager struct {
+	lane *Lane
+
 	mu                sync.Mutex
 	segments          []*segment // segments of the log by epoch; the last is active
 	nextSegment       *segment   // preallocated successor of the active segment, or nil
@@ -31,7 +33,6 @@ type segmentManager struct {
 	missingEpochs []uint64
 
 	wake          chan struct{} // signals that there is work; capacity 1
-	removerWake   chan struct{} // signals that there are removals; capacity 1
 	reclaimNeeded atomic.Bool   // data was trimmed or deleted, so segments may be freeable
 
 	// The remaining fields belong to the manager goroutine, or to Open before it starts.
@@ -134,12 +135,11 @@ func (k *segmentManager) requestPurge(shouldPurge func(s *segment, sealed bool) 
 
 // segmentEpochs returns the numbers of the segments to list in a checkpoint, oldest first. Segments
 // whose files are missing are included while any shard has missing offsets.
-func (l *Lane) segmentEpochs() []uint64 {
-	k := &l.manager
+func (k *segmentManager) segmentEpochs() []uint64 {
 	k.mu.Lock()
 	missing := len(k.missingEpochs) > 0
 	k.mu.Unlock()
-	if missing && !l.idx.hasHoles() {
+	if missing && !k.lane.idx.hasHoles() {
 		k.mu.Lock()
 		k.missingEpochs = nil
 		k.mu.Unlock()
@@ -156,21 +156,20 @@ func (l *Lane) segmentEpochs() []uint64 {
 
 // takeNextSegment hands the preallocated next segment to the writer goroutine. It returns nil if no
 // segment is ready.
-func (l *Lane) takeNextSegment() *segment {
-	k := &l.manager
+func (k *segmentManager) takeNextSegment() *segment {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	s := k.nextSegment
 	k.nextSegment = nil
 	k.rollingSegment = s
 	k.rollInProgress = true
-	l.nextSegmentFreeBytes.Store(0)
+	k.lane.nextSegmentFreeBytes.Store(0)
 	return s
 }
 
 // setNextSegment makes s the next segment and notifies the owner of the new capacity.
-func (l *Lane) setNextSegment(s *segment) {
-	k := &l.manager
+func (k *segmentManager) setNextSegment(s *segment) {
+	l := k.lane
 	k.mu.Lock()
 	k.nextSegment = s
 	s.capacityBytes = max(s.freeBytes(0)-l.controlReserveBytes()-l.checkpointBytes.Load(), 1)
@@ -182,22 +181,21 @@ func (l *Lane) setNextSegment(s *segment) {
 	l.opts.Notify()
 }
 
-// managerLoop is the segment manager goroutine. It runs until the lane is closed.
-func (l *Lane) managerLoop() {
-	defer l.goroutines.Done()
+// run is the segment manager goroutine. It runs until the lane is closed.
+func (k *segmentManager) run() {
 	// The writer goroutine already logs a fallback to another backend.
-	l.manager.backend = newBackend(l.opts.Backend, func(string) {})
-	defer l.manager.backend.Close()
+	k.backend = newBackend(k.lane.opts.Backend, func(string) {})
+	defer k.backend.Close()
 	timer := stoppedTimer()
 	defer timer.Stop()
 	for {
-		if wait := l.maintainSegments(); wait > 0 {
+		if wait := k.maintainSegments(); wait > 0 {
 			timer.Reset(wait)
 		}
 		select {
-		case <-l.stop:
+		case <-k.lane.stop:
 			return
-		case <-l.manager.wake:
+		case <-k.wake:
 		case <-timer.C:
 		}
 	}
@@ -210,29 +208,30 @@ const (
 
 // maintainSegments reclaims, recycles, creates and zeroes segments as needed. It returns the delay
 // until it should run again, or zero to wait for wakeUp.
-func (l *Lane) maintainSegments() time.Duration {
+func (k *segmentManager) maintainSegments() time.Duration {
+	l := k.lane
 	var wait time.Duration
 	retryAfter := func(d time.Duration) { wait = earlier(wait, d) }
 	if l.Err() != nil {
 		return 0
 	}
-	l.recycleSegments()
-	if l.manager.reclaimNeeded.Swap(false) {
-		if err := l.releaseEmptySegments(); err != nil {
-			l.manager.reclaimNeeded.Store(true)
+	k.recycleSegments()
+	if k.reclaimNeeded.Swap(false) {
+		if err := k.releaseEmptySegments(); err != nil {
+			k.reclaimNeeded.Store(true)
 			if !errors.Is(err, ErrBusy) && !errors.Is(err, ErrClosed) {
-				l.logFailureOnce("reclaim", err)
+				k.logFailureOnce("reclaim", err)
 			}
 			retryAfter(managerRetryInterval)
 		} else {
-			l.logFailureOnce("reclaim", nil)
+			k.logFailureOnce("reclaim", nil)
 		}
-		l.recycleSegments()
+		k.recycleSegments()
 	}
-	l.logFailureOnce("reserve", l.refillReserve())
-	if l.needsNextSegment() {
-		l.recycleSegments() // free a next segment that was too small
-		s, err := l.createSegment()
+	k.logFailureOnce("reserve", k.refillReserve())
+	if k.needsNextSegment() {
+		k.recycleSegments() // free a next segment that was too small
+		s, err := k.createSegment()
 		if err != nil {
 			full := errors.Is(err, ErrDiskFull)
 			want := l.neededSegmentBytes.Swap(0) // an oversized batch must not block normal segments
@@ -249,36 +248,35 @@ func (l *Lane) maintainSegments() time.Duration {
 				l.opts.Notify() // appends that got ErrBusy now get ErrDiskFull
 			}
 			if full && !diskFull {
-				l.manager.wakeUp() // a segment of normal size may still fit
+				k.wakeUp() // a segment of normal size may still fit
 			}
-			l.logFailureOnce("next", err)
+			k.logFailureOnce("next", err)
 			retryAfter(managerRetryInterval)
 		} else {
 			l.diskFull.Store(false)
-			l.logFailureOnce("next", nil)
-			l.setNextSegment(s)
+			k.logFailureOnce("next", nil)
+			k.setNextSegment(s)
 		}
 	}
 	if l.neededSegmentBytes.Load() > 0 {
 		retryAfter(managerRetryInterval)
 	}
-	if l.minRejectedBytes.Load() > 0 && !l.recheckFreeSpace() {
+	if l.minRejectedBytes.Load() > 0 && !k.recheckFreeSpace() {
 		retryAfter(managerRetryInterval)
 	}
-	retryAfter(l.removeExpiredSpares())
-	err := l.storeIndexFiles()
-	l.logFailureOnce("index", err)
+	retryAfter(k.removeExpiredSpares())
+	err := k.storeIndexFiles()
+	k.logFailureOnce("index", err)
 	if err != nil {
 		retryAfter(compactionRetryInterval)
 	}
-	retryAfter(l.zeroAhead())
+	retryAfter(k.zeroAhead())
 	return wait
 }
 
 // logFailureOnce logs err unless the previous attempt of the same task also failed. A nil err
 // records that the task has succeeded again, which is logged only for segment creation.
-func (l *Lane) logFailureOnce(task string, err error) {
-	k := &l.manager
+func (k *segmentManager) logFailureOnce(task string, err error) {
 	if k.failingTasks[task] == (err != nil) {
 		return
 	}
@@ -288,17 +286,17 @@ func (l *Lane) logFailureOnce(task string, err error) {
 	k.failingTasks[task] = err != nil
 	switch {
 	case err != nil:
-		l.opts.Log(fmt.Sprintf("lane %d: %v", l.opts.Lane, err))
+		k.lane.opts.Log(fmt.Sprintf("lane %d: %v", k.lane.opts.Lane, err))
 	case task == "next":
-		l.opts.Log(fmt.Sprintf("lane %d: segments can be created again; appends resume", l.opts.Lane))
+		k.lane.opts.Log(fmt.Sprintf("lane %d: segments can be created again; appends resume", k.lane.opts.Lane))
 	}
 }
 
 // needsNextSegment reports whether a next segment must be created. If the existing next segment is
 // too small for a waiting batch and no reservation depends on it, that segment is queued for
 // recycling and the result is true.
-func (l *Lane) needsNextSegment() bool {
-	k := &l.manager
+func (k *segmentManager) needsNextSegment() bool {
+	l := k.lane
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if k.nextSegment == nil {
@@ -336,19 +334,19 @@ func IsOutOfSpace(err error) bool {
 // createSegment creates the next segment and makes its header and name durable. It reuses a spare
 // of the right size if possible. A new file takes at most an eighth of the free space, unless a
 // single batch needs more, and never uses the disk reserve.
-func (l *Lane) createSegment() (*segment, error) {
-	k := &l.manager
-	minBytes := max(64<<10, l.segmentSizeFor(minSegmentCapacity))
+func (k *segmentManager) createSegment() (*segment, error) {
+	l := k.lane
+	minBytes := max(64<<10, k.segmentSizeFor(minSegmentCapacity))
 	// With very many shards, the checkpoint must not take most of each segment.
 	size := max(l.opts.SegmentBytes, alignToBlock(2*l.checkpointBytes.Load()))
 	if want := l.neededSegmentBytes.Load(); want > 0 {
-		minBytes = l.segmentSizeFor(want)
+		minBytes = k.segmentSizeFor(want)
 		size = max(size, minBytes)
 	}
 	h := segmentHeader{version: formatVersion, lane: l.opts.Lane, epoch: k.lastEpoch + 1, salt: l.opts.Rand(),
 		size: size, createdMicros: l.now().UnixMicro(), logID: k.logID}
 	name := segmentName(h.epoch)
-	f, temp := l.openSpare(&h)
+	f, temp := k.openSpare(&h)
 	if f == nil {
 		free, err := l.fs.FreeBytes(l.dir)
 		if err != nil {
@@ -360,7 +358,7 @@ func (l *Lane) createSegment() (*segment, error) {
 				"free some space or lower retention", ErrDiskFull, l.dir, free, h.size, k.minFreeDiskBytes)
 		}
 		temp = l.dir + "/" + fmt.Sprintf("%016x%s", h.epoch, tempSuffix)
-		f, err = l.allocateFile(temp, h.size)
+		f, err = k.allocateFile(temp, h.size)
 		if err != nil {
 			return nil, err
 		}
@@ -383,7 +381,7 @@ func (l *Lane) createSegment() (*segment, error) {
 	}
 	k.lastEpoch = h.epoch
 	s := newSegment(h, name, k.pool.adopt(l.dir+"/"+name, f, true))
-	s.onReleased = l.queueForRecycling
+	s.onReleased = k.queueForRecycling
 	return s, nil
 }
 
@@ -405,7 +403,8 @@ const minFooterBytes = 2 * blockSize
 const minSegmentCapacity = 4 * blockSize
 
 // segmentSizeFor returns the size of the smallest segment that can hold a batch of cost bytes.
-func (l *Lane) segmentSizeFor(cost int64) int64 {
+func (k *segmentManager) segmentSizeFor(cost int64) int64 {
+	l := k.lane
 	overhead := segmentDataStart + 2*blockSize + minFooterBytes + l.controlReserveBytes() + l.checkpointBytes.Load()
 	return alignToBlock(cost + overhead)
 }
@@ -413,15 +412,16 @@ func (l *Lane) segmentSizeFor(cost int64) int64 {
 // recheckFreeSpace reports whether the disk now has space for an oversized segment that could not
 // be allocated earlier. If so, it makes the lane accept large batches again and calls
 // Options.Notify.
-func (l *Lane) recheckFreeSpace() bool {
+func (k *segmentManager) recheckFreeSpace() bool {
+	l := k.lane
 	free, err := l.fs.FreeBytes(l.dir)
-	l.manager.mu.Lock()
-	if l.manager.nextSegment != nil {
-		free += l.manager.nextSegment.size // the larger segment would replace it
+	k.mu.Lock()
+	if k.nextSegment != nil {
+		free += k.nextSegment.size // the larger segment would replace it
 	}
-	l.manager.mu.Unlock()
+	k.mu.Unlock()
 	const margin = 64 << 10 // file system overhead beyond the data blocks
-	if err != nil || free < l.segmentSizeFor(l.minRejectedBytes.Load())+l.manager.minFreeDiskBytes+margin {
+	if err != nil || free < k.segmentSizeFor(l.minRejectedBytes.Load())+k.minFreeDiskBytes+margin {
 		return false
 	}
 	l.minRejectedBytes.Store(0)
@@ -430,7 +430,8 @@ func (l *Lane) recheckFreeSpace() bool {
 }
 
 // allocateFile creates a file of size bytes, preallocated if the file system supports it.
-func (l *Lane) allocateFile(name string, size int64) (File, error) {
+func (k *segmentManager) allocateFile(name string, size int64) (File, error) {
+	l := k.lane
 	f, err := l.fs.Create(name)
 	if err != nil {
 		if IsOutOfSpace(err) {
@@ -440,8 +441,8 @@ func (l *Lane) allocateFile(name string, size int64) (File, error) {
 	}
 	err = f.Allocate(size)
 	if errors.Is(err, ErrPreallocateUnsupported) {
-		if !l.manager.cannotPreallocate {
-			l.manager.cannotPreallocate = true
+		if !k.cannotPreallocate {
+			k.cannotPreallocate = true
 			l.opts.Log(fmt.Sprintf("lane %d: the file system of %s cannot preallocate; "+
 				"segments grow as they are written and syncs are slower", l.opts.Lane, l.dir))
 		}

@@ -28,7 +28,7 @@ func (l *Lane) ReadSnapshotSlotOffCore(shard uint64, slot uint8) (value []byte, 
 	}
 	defer at.seg.release()
 	value, good, err := at.read(shard)
-	l.scrubIfUnreadable(at.seg, err)
+	l.scrubber.markIfUnreadable(at.seg, err)
 	if err == nil && !good {
 		at.seg.corrupt.Store(true)
 		l.rememberCorruptRange(MissingRange{Shard: shard, From: at.offset, Slot: slot})

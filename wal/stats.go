@@ -109,27 +109,26 @@ func (l *Lane) StatsOffCore() Stats {
 	out.CompactionReadBytes = s.compactionReadBytes.Load()
 	out.CompactionWrittenBytes = s.compactionWrittenBytes.Load()
 	out.IndexRebuilds = s.indexRebuilds.Load()
-	l.addDiskUse(&out)
+	l.manager.addDiskUse(&out)
 	return out
 }
 
 // addDiskUse fills in the fields of out that describe the lane's files.
-func (l *Lane) addDiskUse(out *Stats) {
-	k := &l.manager
+func (k *segmentManager) addDiskUse(out *Stats) {
 	k.mu.Lock()
 	out.Segments, out.CompactedSegments = len(k.segments), len(k.compactedSegments)
 	inUse := slices.Concat(k.compactedSegments, k.segments)
 	for _, seg := range k.retiredSegments {
 		out.ReclaimableBytes += seg.size + seg.indexBytes.Load()
 	}
-	out.ReclaimableBytes += k.removingSpareCount() * l.opts.SegmentBytes
+	out.ReclaimableBytes += k.removingSpareCount() * k.lane.opts.SegmentBytes
 	if k.nextSegment != nil {
 		out.HasNextSegment = true
 		out.PreallocatedBytes += k.nextSegment.size
 	}
 	k.mu.Unlock()
 
-	out.PreallocatedBytes += l.reserve.bytes.Load() + l.stats.spareSegments.Load()*l.opts.SegmentBytes
+	out.PreallocatedBytes += k.lane.reserve.bytes.Load() + k.lane.stats.spareSegments.Load()*k.lane.opts.SegmentBytes
 	for i, seg := range inUse {
 		indexBytes := seg.indexBytes.Load()
 		total := seg.size + indexBytes

@@ -8,7 +8,9 @@ import (
 
 // A writer holds the state that is needed to append commit groups to the active segment.
 type writer struct {
-	// mu guards the other fields, except the channels. The writer goroutine holds it unless it is
+	lane *Lane
+
+	// mu guards the following fields, except the channels. The writer goroutine holds it unless it is
 	// waiting for work. The owner holds it while its own write is in flight, and never waits for it.
 	mu sync.Mutex
 
@@ -71,11 +73,20 @@ const (
 	jobSyncCommitIndex                // make a replica's commit index durable
 )
 
-// writeLoop is the writer goroutine. It starts with l.w.mu locked, and returns after Close has closed
-// l.toWriter and every group has been written.
-func (l *Lane) writeLoop() {
-	defer l.goroutines.Done()
-	w := &l.w
+// submitJob sends j to the writer goroutine and waits for the result. Any other goroutine may call it.
+func (w *writer) submitJob(j *writeJob) error {
+	select {
+	case w.jobs <- j:
+		return <-j.reply
+	case <-w.lane.stop:
+		return ErrClosed
+	}
+}
+
+// run is the writer goroutine. It starts with w.mu locked, and returns after Close has closed
+// Lane.toWriter and every group has been written.
+func (w *writer) run() {
+	l := w.lane
 	defer w.mu.Unlock()
 	w.backend = l.opts.openBackend(l.opts.Backend, l.opts.Log)
 	if p, ok := w.backend.(completionPoller); ok {
@@ -96,10 +107,10 @@ func (l *Lane) writeLoop() {
 		select {
 		case g, ok := <-l.toWriter:
 			if !ok {
-				l.writeSyncMarker() // record that the tail is durable before closing
+				w.writeSyncMarker() // record that the tail is durable before closing
 				return
 			}
-			l.handleGroup(g)
+			w.handleGroup(g)
 			continue
 		default:
 		}
@@ -107,7 +118,7 @@ func (l *Lane) writeLoop() {
 		// deterministic.
 		if len(w.commitSignal) > 0 {
 			<-w.commitSignal
-			l.onCommit()
+			w.onCommit()
 			continue
 		}
 		w.mu.Unlock()
@@ -115,35 +126,35 @@ func (l *Lane) writeLoop() {
 		case g, ok := <-l.toWriter:
 			w.mu.Lock()
 			if !ok {
-				l.writeSyncMarker() // record that the tail is durable before closing
+				w.writeSyncMarker() // record that the tail is durable before closing
 				return
 			}
-			l.handleGroup(g)
+			w.handleGroup(g)
 		case j := <-w.jobs:
 			w.mu.Lock()
-			j.reply <- l.runJob(j)
-			l.armIdleTimer()
+			j.reply <- w.runJob(j)
+			w.armIdleTimer()
 			l.opts.Notify() // the job's reservation may have caused an ErrBusy
 		case <-w.commitSignal:
 			w.mu.Lock()
-			l.onCommit()
+			w.onCommit()
 		case <-w.syncTimer.C:
 			w.mu.Lock()
 			w.syncTimerArmed = false
-			l.syncActiveSegment()
+			w.syncActiveSegment()
 		case <-w.idleTimer.C:
 			w.mu.Lock()
-			l.writeSyncMarker()
+			w.writeSyncMarker()
 			l.opts.Notify()
 		}
 	}
 }
 
 // onCommit applies a new commit index and notifies the owner.
-func (l *Lane) onCommit() {
-	l.applyCommitIndex()
-	l.armIdleTimer()
-	l.opts.Notify()
+func (w *writer) onCommit() {
+	w.applyCommitIndex()
+	w.armIdleTimer()
+	w.lane.opts.Notify()
 }
 
 func stoppedTimer() *time.Timer {
@@ -154,28 +165,28 @@ func stoppedTimer() *time.Timer {
 
 // handleGroup writes a commit group received from the lane's event loop, and sends it back with the
 // result.
-func (l *Lane) handleGroup(g *groupBuffer) {
+func (w *writer) handleGroup(g *groupBuffer) {
 	if g.raftWrite != nil {
-		l.persistWrite(g)
+		w.persistWrite(g)
 		return
 	}
-	err := l.Err()
+	err := w.lane.Err()
 	if err == nil {
-		err = l.rollAndWriteGroup(g.directory, g.body, g.needsSync)
+		err = w.rollAndWriteGroup(g.directory, g.body, g.needsSync)
 	}
 	single := len(g.directory) == 1
-	l.returnGroup(g, err)
+	w.returnGroup(g, err)
 	if single {
-		l.opts.RunOwnerInline()
+		w.lane.opts.RunOwnerInline()
 	} else { // more groups are likely, so do not delay the disk by running the owner here
-		l.opts.Notify()
+		w.lane.opts.Notify()
 	}
-	l.armIdleTimer()
+	w.armIdleTimer()
 }
 
 // returnGroup passes a standalone lane's group to Drain, with the result of its write. It does not block.
-func (l *Lane) returnGroup(g *groupBuffer, err error) {
-	w := &l.w
+func (w *writer) returnGroup(g *groupBuffer, err error) {
+	l := w.lane
 	if err == nil {
 		l.stats.batches.Add(uint64(len(g.directory)))
 		l.stats.batchBytes.Add(uint64(len(g.body)))
@@ -193,28 +204,28 @@ func (l *Lane) returnGroup(g *groupBuffer, err error) {
 
 // armIdleTimer schedules a sync marker to be written when the lane becomes idle, if the log needs a
 // marker.
-func (l *Lane) armIdleTimer() {
-	if l.w.needsSyncMarker && l.Err() == nil {
-		l.w.idleTimer.Reset(l.opts.SyncMarkerDelay)
+func (w *writer) armIdleTimer() {
+	if w.needsSyncMarker && w.lane.Err() == nil {
+		w.idleTimer.Reset(w.lane.opts.SyncMarkerDelay)
 	}
 }
 
 // rollAndWriteGroup writes a standalone lane's group, first rolling to the next segment if the
 // group does not fit. If it returns an error, the lane is poisoned.
-func (l *Lane) rollAndWriteGroup(dir []dirEntry, body []byte, sync bool) error {
-	if err := l.rollIfNeeded(dir, body); err != nil {
+func (w *writer) rollAndWriteGroup(dir []dirEntry, body []byte, sync bool) error {
+	if err := w.rollIfNeeded(dir, body); err != nil {
 		return err
 	}
-	return l.writeAndSyncGroup(dir, body, sync, false)
+	return w.writeAndSyncGroup(dir, body, sync, false)
 }
 
 // rollIfNeeded rolls to the next segment if a group does not fit into the active segment.
-func (l *Lane) rollIfNeeded(dir []dirEntry, body []byte) error {
-	if l.w.fitsActiveSegment(dir, body) {
+func (w *writer) rollIfNeeded(dir []dirEntry, body []byte) error {
+	if w.fitsActiveSegment(dir, body) {
 		return nil
 	}
-	if err := l.rollSegment(); err != nil {
-		return l.poison(err)
+	if err := w.rollSegment(); err != nil {
+		return w.lane.poison(err)
 	}
 	return nil
 }
@@ -226,16 +237,16 @@ func (w *writer) fitsActiveSegment(dir []dirEntry, body []byte) bool {
 
 // publishFreeBytes stores the active segment's free space in activeSegmentFreeBytes, where the
 // lane's event loop can read it.
-func (l *Lane) publishFreeBytes() {
-	l.activeSegmentFreeBytes.Store(l.w.activeSegment.freeBytes(0) -
-		int64(len(l.w.prevShardEnds))*shardEndSize - l.controlReserveBytes())
+func (w *writer) publishFreeBytes() {
+	w.lane.activeSegmentFreeBytes.Store(w.activeSegment.freeBytes(0) -
+		int64(len(w.prevShardEnds))*shardEndSize - w.lane.controlReserveBytes())
 }
 
 // rollSegment seals the active segment and makes the next segment active. The sealed segment is synced
 // first, so any group in a later segment proves that all of it is durable.
-func (l *Lane) rollSegment() error {
-	w := &l.w
-	next := l.takeNextSegment()
+func (w *writer) rollSegment() error {
+	l := w.lane
+	next := l.manager.takeNextSegment()
 	if next == nil {
 		// reserveSpace and tryReserveActiveSpace accept no write that needs a segment that does not
 		// exist.
@@ -245,24 +256,25 @@ func (l *Lane) rollSegment() error {
 	// The footer must not be older than the next segment, even if the clock was set back. See
 	// isLastSegmentLost.
 	w.lastWriteMicros = max(w.lastWriteMicros, next.createdMicros)
-	if err := l.sealActiveSegment(); err != nil {
-		l.setNextSegment(next) // so that Close closes its file
+	if err := w.sealActiveSegment(); err != nil {
+		l.manager.setNextSegment(next) // so that Close closes its file
 		return err
 	}
 	w.activeSegment = next
 	l.manager.addActiveSegment(next)
-	l.publishFreeBytes()
+	w.publishFreeBytes()
 	l.stats.segmentRolls.Add(1)
 	l.manager.wakeUp()
-	err := l.writeCheckpoint(false)
+	err := w.writeCheckpoint(false)
 	l.requestReclaim()
 	return err
 }
 
 // sealActiveSegment writes the active segment's footer and seal, and syncs the segment. If the
 // footer does not fit, both are omitted, since a scan can reconstruct them.
-func (l *Lane) sealActiveSegment() error {
-	w, seg := &l.w, l.w.activeSegment
+func (w *writer) sealActiveSegment() error {
+	l := w.lane
+	seg := w.activeSegment
 	l.idx.mu.RLock()
 	content := l.idx.buildFooter(seg)
 	l.idx.mu.RUnlock()
@@ -270,7 +282,7 @@ func (l *Lane) sealActiveSegment() error {
 	pos := seg.writePos
 	if alignToBlock(int64(groupHeaderLen(1, len(w.prevShardEnds))+len(body))) <= seg.gapBytes() {
 		dir := []dirEntry{{kind: kindFooter, size: uint32(len(body))}}
-		if err := l.writeAndSyncGroup(dir, body, false, true); err != nil {
+		if err := w.writeAndSyncGroup(dir, body, false, true); err != nil {
 			return err
 		}
 		bufs, sealPos := seg.sealWrite(pos, w.lastSequence)
@@ -292,27 +304,27 @@ func (l *Lane) sealActiveSegment() error {
 	}
 	l.idx.mu.Unlock()
 	seg.file.unpin()
-	l.scheduleIndexFile(seg)
+	l.manager.scheduleIndexFile(seg)
 	return nil
 }
 
 // writeCheckpoint writes a checkpoint if there is enough unreserved space. Otherwise it does
 // nothing, and the next recovery starts from an earlier checkpoint.
-func (l *Lane) writeCheckpoint(sync bool) error {
-	w := &l.w
+func (w *writer) writeCheckpoint(sync bool) error {
+	l := w.lane
 	l.idx.mu.RLock()
 	table := l.idx.buildCheckpoint()
 	l.idx.mu.RUnlock()
-	table.segmentEpochs = l.segmentEpochs()
+	table.segmentEpochs = l.manager.segmentEpochs()
 	b := Batch{Kind: kindCheckpoint, Time: l.now().UnixMicro(), Records: appendCheckpoint(nil, table)}
 	cost := int64(b.encodedSize()) + batchOverhead + groupOverhead
 	l.checkpointBytes.Store(cost + cost/8) // the lane may gain shards until the next roll
-	if !l.tryReserveActiveSpace(cost, 0) {
+	if !w.tryReserveActiveSpace(cost, 0) {
 		return nil
 	}
 	startsSegment := w.activeSegment.writePos == segmentDataStart
 	body := appendBatch(nil, &b)
-	err := l.writeAndSyncGroup([]dirEntry{{kind: kindCheckpoint, size: uint32(len(body))}}, body, sync, true)
+	err := w.writeAndSyncGroup([]dirEntry{{kind: kindCheckpoint, size: uint32(len(body))}}, body, sync, true)
 	l.reservedBytes.Add(-cost)
 	if err == nil {
 		w.bytesSinceCheckpoint = 0
@@ -326,40 +338,40 @@ func (l *Lane) writeCheckpoint(sync bool) error {
 // tryReserveActiveSpace reserves cost bytes in the active segment for a checkpoint, sync marker or
 // writeJob. It returns false if that would take space that an accepted append needs. It may
 // also use controlBytes of the space that is kept for trims and deletions.
-func (l *Lane) tryReserveActiveSpace(cost, controlBytes int64) bool {
-	total := l.reservedBytes.Add(cost)
-	active := l.activeSegmentFreeBytes.Load() + controlBytes
-	if cost <= active && (total <= active || total-cost <= l.nextSegmentFreeBytes.Load()) {
+func (w *writer) tryReserveActiveSpace(cost, controlBytes int64) bool {
+	total := w.lane.reservedBytes.Add(cost)
+	active := w.lane.activeSegmentFreeBytes.Load() + controlBytes
+	if cost <= active && (total <= active || total-cost <= w.lane.nextSegmentFreeBytes.Load()) {
 		return true
 	}
-	l.reservedBytes.Add(-cost)
+	w.lane.reservedBytes.Add(-cost)
 	return false
 }
 
 // writeSyncMarker syncs any unsynced groups and then writes an empty group that records that they
 // are durable. If Options.CheckpointBytes have been written since the last checkpoint, it writes a
 // checkpoint instead of the empty group.
-func (l *Lane) writeSyncMarker() {
-	w := &l.w
-	l.applyCommitIndex()
+func (w *writer) writeSyncMarker() {
+	l := w.lane
+	w.applyCommitIndex()
 	if l.Err() != nil || !w.needsSyncMarker {
 		return
 	}
 	if w.durableSequence < w.lastSequence {
-		l.syncActiveSegment()
+		w.syncActiveSegment()
 		if l.Err() != nil {
 			return
 		}
 	}
 	if w.bytesSinceCheckpoint >= l.opts.CheckpointBytes {
 		before := w.lastSequence
-		if l.writeCheckpoint(true) != nil {
+		if w.writeCheckpoint(true) != nil {
 			return
 		}
 		w.needsSyncMarker = w.lastSequence == before
 	}
-	if w.needsSyncMarker && l.tryReserveActiveSpace(groupOverhead, 0) {
-		err := l.writeAndSyncGroup(nil, nil, true, true)
+	if w.needsSyncMarker && w.tryReserveActiveSpace(groupOverhead, 0) {
+		err := w.writeAndSyncGroup(nil, nil, true, true)
 		l.reservedBytes.Add(-groupOverhead)
 		if err != nil {
 			return
@@ -370,30 +382,30 @@ func (l *Lane) writeSyncMarker() {
 }
 
 // runJob does the work of j. It returns ErrBusy if there is no space.
-func (l *Lane) runJob(j *writeJob) error {
-	if err := l.Err(); err != nil {
+func (w *writer) runJob(j *writeJob) error {
+	if err := w.lane.Err(); err != nil {
 		return err
 	}
-	l.applyCommitIndex()
+	w.applyCommitIndex()
 	if j.kind == jobRoll {
-		return l.rollEarly(0)
+		return w.rollEarly(0)
 	}
-	if j.kind == jobSyncCommitIndex && l.w.isCommitIndexWritten() {
-		l.syncActiveSegment()
-		return l.Err()
+	if j.kind == jobSyncCommitIndex && w.isCommitIndexWritten() {
+		w.syncActiveSegment()
+		return w.lane.Err()
 	}
-	err := l.writeJobBatches(j)
-	if j.kind != jobRelease || err != ErrBusy || !l.diskFull.Load() {
+	err := w.writeJobBatches(j)
+	if j.kind != jobRelease || err != ErrBusy || !w.lane.diskFull.Load() {
 		return err
 	}
 	// Freeing segments is the only way out of a full disk. The record of the release is optional, because
 	// recovery reports a missing segment only if live data is missing. The trims and deletions that
 	// emptied the segments must still be durable.
-	if !l.w.isCommitIndexWritten() {
-		return l.writeJobBatches(&writeJob{kind: jobSyncCommitIndex})
+	if !w.isCommitIndexWritten() {
+		return w.writeJobBatches(&writeJob{kind: jobSyncCommitIndex})
 	}
-	l.syncActiveSegment()
-	return l.Err()
+	w.syncActiveSegment()
+	return w.lane.Err()
 }
 
 // isCommitIndexWritten reports whether recovery would find the current commit index after a sync.
@@ -402,10 +414,10 @@ func (w *writer) isCommitIndexWritten() bool {
 }
 
 // writeJobBatches writes the batches of j that are still needed as a single synced local group.
-func (l *Lane) writeJobBatches(j *writeJob) error {
+func (w *writer) writeJobBatches(j *writeJob) error {
 	var g groupBuffer
 	for i := range j.batches {
-		if b := &j.batches[i]; j.kind != jobBackfill || l.isCommittedBatch(b) {
+		if b := &j.batches[i]; j.kind != jobBackfill || w.lane.idx.isCommittedBatch(b) {
 			g.add(b, OnCommit, 0)
 		}
 	}
@@ -413,30 +425,31 @@ func (l *Lane) writeJobBatches(j *writeJob) error {
 		return nil
 	}
 	cost := int64(len(g.body)) + int64(len(g.directory))*batchOverhead + groupOverhead
-	controlBytes := l.controlBatchBytes()
+	controlBytes := w.lane.controlBatchBytes()
 	if j.kind == jobBackfill {
 		controlBytes = 0
-	} else if len(g.directory) == 0 && !l.w.isCommitIndexWritten() {
-		controlBytes = l.controlReserveBytes()
+	} else if len(g.directory) == 0 && !w.isCommitIndexWritten() {
+		controlBytes = w.lane.controlReserveBytes()
 	}
-	if !l.tryReserveActiveSpace(cost, controlBytes) {
-		if err := l.rollEarly(cost); err != nil {
+	if !w.tryReserveActiveSpace(cost, controlBytes) {
+		if err := w.rollEarly(cost); err != nil {
 			return err
 		}
-		if !l.tryReserveActiveSpace(cost, controlBytes) {
+		if !w.tryReserveActiveSpace(cost, controlBytes) {
 			return ErrBusy
 		}
 	}
-	err := l.writeAndSyncGroup(g.directory, g.body, true, true)
-	l.reservedBytes.Add(-cost)
-	l.w.needsSyncMarker = true
+	err := w.writeAndSyncGroup(g.directory, g.body, true, true)
+	w.lane.reservedBytes.Add(-cost)
+	w.needsSyncMarker = true
 	return err
 }
 
 // rollEarly rolls to the next segment before the active segment is full. Accepted appends may have
 // reserved space in the active segment, so it returns ErrBusy unless the next segment can hold those
 // appends and extraBytes more.
-func (l *Lane) rollEarly(extraBytes int64) error {
+func (w *writer) rollEarly(extraBytes int64) error {
+	l := w.lane
 	// reserveSpace adds to reservedBytes and then reads activeSegmentFreeBytes. Either the append sees
 	// that the space is withdrawn, or this code sees the reservation.
 	activeBytes := l.activeSegmentFreeBytes.Swap(0)
@@ -445,9 +458,9 @@ func (l *Lane) rollEarly(extraBytes int64) error {
 		l.activeSegmentFreeBytes.Store(activeBytes)
 		return ErrBusy
 	}
-	if err := l.rollSegment(); err != nil {
+	if err := w.rollSegment(); err != nil {
 		return l.poison(err)
 	}
-	l.w.needsSyncMarker = true
+	w.needsSyncMarker = true
 	return nil
 }

@@ -124,8 +124,8 @@ func (s *syncSizeEstimator) update(syncs, bytes uint64) {
 // A group's sync also waits for zeros in the same file, so the active segment is zeroed only when
 // the lane is idle or the groups are about to catch up. While syncs exceed maxSyncBytesForZeroing,
 // zeroing pauses until the lane is idle.
-func (l *Lane) zeroAhead() time.Duration {
-	k := &l.manager
+func (k *segmentManager) zeroAhead() time.Duration {
+	l := k.lane
 	if l.opts.ZeroAheadBytes < 0 || k.cannotPreallocate {
 		return 0
 	}
@@ -173,10 +173,10 @@ func (l *Lane) zeroAhead() time.Duration {
 	if len(k.zeroBuf) < int(to-from) {
 		k.zeroBuf = make([]byte, to-from)
 	}
-	err := l.writeZeros(target.name, k.zeroBuf[:to-from], from)
+	err := k.writeZeros(target.name, k.zeroBuf[:to-from], from)
 	target.zeroFill.finishChunk(err == nil)
 	if err != nil {
-		l.logFailureOnce("zero", fmt.Errorf("zero %s at byte %d: %w; the segment is used without zeroing",
+		k.logFailureOnce("zero", fmt.Errorf("zero %s at byte %d: %w; the segment is used without zeroing",
 			target.name, from, err))
 		return 0
 	}
@@ -187,13 +187,13 @@ func (l *Lane) zeroAhead() time.Duration {
 // writeZeros writes and syncs zeros through a separate file descriptor. Linux reports a write-back
 // failure once per descriptor, and this sync must not consume an error that the writer's next sync
 // needs to see.
-func (l *Lane) writeZeros(name string, zeros []byte, at int64) error {
-	f, err := l.fs.Open(l.dir+"/"+name, false)
+func (k *segmentManager) writeZeros(name string, zeros []byte, at int64) error {
+	f, err := k.lane.fs.Open(k.lane.dir+"/"+name, false)
 	if err != nil {
 		return err
 	}
 	defer f.Close()
-	return l.manager.backend.Write(f, [][]byte{zeros}, at, true)
+	return k.backend.Write(f, [][]byte{zeros}, at, true)
 }
 
 // writtenTo returns the position up to which the segment has been written, by groups or zeros.

@@ -26,7 +26,7 @@ func TestPinnedLayoutAndProfiles(t *testing.T) {
 		{"/debug/pprof/mutex?debug=1", "sampling period=100"},
 		{"/debug/pprof/block?debug=1", "felix/"},
 		{"/debug/pprof/goroutine?debug=1", `"core":"0".*\n(#.*\n)*#.*core\.\(\*Loop\)\.run\+`},
-		{"/debug/pprof/goroutine?debug=1", `"core":"0".*\n(#.*\n)*#.*wal\.\(\*Lane\)\.managerLoop`},
+		{"/debug/pprof/goroutine?debug=1", `"core":"0".*\n(#.*\n)*#.*wal\.\(\*segmentManager\)\.run`},
 	} {
 		response, err := (&http.Client{Timeout: testTimeout}).Get("http://" + d.Admin + tt.path)
 		if err != nil {
