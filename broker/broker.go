@@ -34,6 +34,7 @@ import (
 	"felix/broker/internal/datadir"
 	"felix/broker/internal/flx"
 	"felix/broker/internal/kafka"
+	"felix/broker/internal/logread"
 	"felix/broker/internal/monitor"
 	"felix/broker/internal/mover"
 	"felix/broker/internal/quota"
@@ -504,7 +505,7 @@ func (b *Broker) createCores() (err error) {
 	b.slabs = fanout.NewSlabPool(fanout.SlabPoolConfig{
 		PoolBytes: min(b.memoryBudget/8, maxSlabPoolBytes), Limit: b.tenants.MemoryLimit,
 	})
-	reads := shard.NewReadBudget(b.memoryBudget / 16)
+	reads := logread.NewBudget(b.memoryBudget / 16)
 	for _, loop := range b.cores.Loops() {
 		pacer, err := fanout.NewPacer(b.cores.NowOffCore)
 		if err != nil {

@@ -64,8 +64,9 @@ broker/api:            broker/rbac broker/health
 ~clocks:               wal/record
 ~changelog:            core wal/record ~model
 ~lane:                 core wal/record wal replicate ~model
+~logread:              core wal/record wal netio/flow fanout ~model ~fair ~quota
 ~shard:                core/poison core wal/record wal netio/flow fanout replicate ~model ~quota ~queue ~cache
-                       ~meter ~clocks ~changelog ~lane
+                       ~meter ~clocks ~changelog ~lane ~logread
 ~shard/shardtest:      core wal/record wal wal/faultfs netio/flow fanout ~model ~shard
 ~catalog:              core core/intrusive wal/record wal netio/flow fanout replicate replicate/placement
                        broker/rbac broker/health ~model ~fair ~quota ~shard
@@ -83,14 +84,14 @@ broker/api:            broker/rbac broker/health
 ~service:              core/poison core core/intrusive wal/record wal netio/flow fanout broker/rbac
                        broker/health ~model ~quota ~auth ~shard ~catalog
 ~flx:                  core/poison core core/intrusive wal/record wal netio/wire netio/udp netio/sockets
-                       netio/flow netio fanout broker/rbac broker/health ~model ~quota ~shard ~catalog ~cluster
-                       ~service
+                       netio/flow netio fanout broker/rbac broker/health ~model ~quota ~logread ~shard ~catalog
+                       ~cluster ~service
 ~kafka:                core/poison core wal/record wal netio/kafkabatch netio/flow netio fanout broker/rbac
-                       broker/health ~model ~fair ~quota ~shard ~catalog ~cluster ~coordinator/classic
+                       broker/health ~model ~fair ~quota ~logread ~shard ~catalog ~cluster ~coordinator/classic
                        ~coordinator/consumer ~coordinator ~service
 ~admin:                affinity/platform affinity/machine core wal/record wal netio/wire netio/sockets
                        netio/flow fanout replicate replicate/placement broker/rbac broker/health broker/api
-                       ~model ~fair ~quota ~auth ~auth/jwks ~shard ~catalog ~cluster ~service
+                       ~model ~fair ~quota ~auth ~auth/jwks ~logread ~shard ~catalog ~cluster ~service
 ~monitor:              affinity/platform affinity/machine core wal/record wal netio/sockets fanout
                        replicate/placement broker/health ~quota ~meter ~shard ~catalog ~mover ~cluster ~balancer
                        ~datadir ~coordinator ~service ~flx ~kafka
@@ -98,8 +99,8 @@ broker/api:            broker/rbac broker/health
 ~storage:              affinity/platform wal broker/api ~model ~shard ~catalog ~cluster ~datadir
 broker:                affinity/platform affinity affinity/machine core wal/record wal netio/udp netio/sockets
                        netio fanout replicate/placement replicate/peer broker/rbac broker/health broker/api
-                       ~model ~quota ~auth ~auth/jwks ~clocks ~shard ~catalog ~mover ~cluster ~balancer ~datadir
-                       ~coordinator/consumer ~coordinator ~service ~flx ~kafka ~admin ~monitor ~storage
+                       ~model ~quota ~auth ~auth/jwks ~clocks ~logread ~shard ~catalog ~mover ~cluster ~balancer
+                       ~datadir ~coordinator/consumer ~coordinator ~service ~flx ~kafka ~admin ~monitor ~storage
 broker/brokertest:     netio/sockets broker
 client/clienttest:     affinity/platform netio/memnet client broker broker/brokertest
 client/examples:

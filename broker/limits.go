@@ -15,6 +15,7 @@ import (
 	"felix/broker/internal/coordinator/consumer"
 	"felix/broker/internal/datadir"
 	"felix/broker/internal/flx"
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
@@ -419,7 +420,7 @@ var allLimits = []Limit{
 		Description: "maximum size of a frame that combines records for a subscriber; at most max_frame_bytes",
 		AtLimit:     "the remaining records go into the next frame"},
 	{Field: "Limits.ReadRecords", Key: "max_records_per_read", Reloadable: true,
-		Unit: "records", Min: 1, Max: shard.MaxReadRecords,
+		Unit: "records", Min: 1, Max: logread.MaxPageRecords,
 		Description: "maximum number of records in the response to one read request",
 		AtLimit:     "the remaining records are on the next page"},
 	{Unit: unitBytes, Default: "4 MiB",

@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 )
@@ -76,7 +77,7 @@ func TestDeadLettersOfOversizedRecordsAreListedAndRedriven(t *testing.T) {
 	const letters = deadLetterBatchSize + 1
 	sh := f.publish("s", make([]string, letters)...)
 	poll := f.claim(sh, letters)
-	records, err := poll.RecordsOffCore(nil, shard.MaxReadBytes, 0)
+	records, err := poll.RecordsOffCore(nil, logread.MaxPageBytes, 0)
 	if err != nil || len(records) != letters {
 		t.Fatal(len(records), err)
 	}

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"felix/broker/api"
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/fanout"
@@ -286,10 +287,10 @@ func (c *recordScan) readShard(ctx context.Context, p *shardScan) error {
 		p.unreadEnd = from
 		slices.Reverse(page)
 	}
-	if size < shard.MaxReadBytes/8 {
+	if size < logread.MaxPageBytes/8 {
 		// Ask for as many records as the last read has paid for, so that a batch is not read many times.
-		growth := max(4, min(costBytes, shard.MaxReadBytes/2)/max(size, 1))
-		p.recordsPerRead = min(growth*p.recordsPerRead, shard.MaxReadRecords/len(c.shards))
+		growth := max(4, min(costBytes, logread.MaxPageBytes/2)/max(size, 1))
+		p.recordsPerRead = min(growth*p.recordsPerRead, logread.MaxPageRecords/len(c.shards))
 	}
 	p.lastSortKey = c.sortKey(&page[len(page)-1])
 	p.pendingMatches = slices.DeleteFunc(page, func(r model.Record) bool {

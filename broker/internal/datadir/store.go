@@ -534,7 +534,7 @@ func (s *Store) LostLaneFaults() []health.Fault { return s.lostLaneFaults }
 func (s *Store) Corruptions() (texts []string) {
 	found := slices.Clone(s.corruptions)
 	for _, host := range s.config.Hosts {
-		for _, d := range host.CorruptionOffCore() {
+		for _, d := range host.Reads().Corruptions() {
 			text := strings.TrimPrefix(d.Error(), "wal: ")
 			found = append(found, corruption{text, []wal.ShardRange{{Shard: d.Shard, To: d.To}}})
 		}

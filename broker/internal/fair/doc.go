@@ -5,6 +5,7 @@
 // # Threading
 //
 // A Semaphore is safe for concurrent use. Acquire blocks, so it must not be called on an event loop.
+// Enqueue does not block.
 //
 // # Invariants
 //

@@ -44,7 +44,7 @@ type Semaphore struct {
 type ownerState struct {
 	Owner
 	heldSlots int
-	waiters   []chan struct{} // oldest first; closed when the waiter gets a slot
+	waiters   []*Ticket // oldest first
 }
 
 // NewSemaphore returns a semaphore whose slots are all free.
@@ -57,26 +57,36 @@ func NewSemaphore(limits Limits) *Semaphore {
 // Acquire blocks until the owner gets a slot, and returns a function that the caller must call
 // exactly once to release the slot. The error is ErrTooManyWaiters or the error of ctx.
 func (s *Semaphore) Acquire(ctx context.Context, owner Owner) (release func(), err error) {
-	o, granted := s.enqueue(owner)
-	if granted == nil {
+	granted := make(chan struct{})
+	ticket := &Ticket{OnGranted: func() { close(granted) }}
+	if !s.Enqueue(owner, ticket) {
 		return nil, ErrTooManyWaiters
 	}
-	release = func() { s.release(o) }
 	select {
 	case <-granted:
-		return release, nil
+		return ticket.Release, nil
 	case <-ctx.Done():
+		ticket.Release()
+		return nil, ctx.Err()
 	}
-	if !s.withdraw(o, granted) {
-		release()
-	}
-	return nil, ctx.Err()
 }
 
-// enqueue adds a waiter and returns its channel, or nil at Limits.Waiters.
-func (s *Semaphore) enqueue(owner Owner) (*ownerState, chan struct{}) {
+// A Ticket is a request for a slot that needs no goroutine while it waits. It is used only once.
+type Ticket struct {
+	// OnGranted is called without the semaphore's lock when the ticket gets its slot: by Enqueue, or by
+	// the Release of another ticket. It must not block.
+	OnGranted func()
+
+	semaphore *Semaphore
+	owner     *ownerState
+	hasSlot   bool // guarded by semaphore.mu
+}
+
+// Enqueue is like Acquire, but does not block. It returns false at Limits.Waiters. Otherwise the caller
+// must call t.Release exactly once.
+func (s *Semaphore) Enqueue(owner Owner, t *Ticket) bool {
 	s.mu.Lock()
-	defer s.mu.Unlock()
+	defer s.grantAndUnlock()
 	o := s.owners[owner]
 	if o == nil {
 		o = &ownerState{Owner: owner}
@@ -86,75 +96,85 @@ func (s *Semaphore) enqueue(owner Owner) (*ownerState, chan struct{}) {
 	if len(o.waiters) == 0 {
 		s.turns = append(s.turns, o)
 	} else if limit > 0 && s.waiterCount >= limit && len(o.waiters) >= limit/len(s.turns) {
-		return nil, nil
-	}
-	granted := make(chan struct{})
-	o.waiters = append(o.waiters, granted)
-	s.waiterCount++
-	s.grantLocked()
-	return o, granted
-}
-
-// withdraw removes a waiter. It returns false if the waiter has already been given a slot.
-func (s *Semaphore) withdraw(o *ownerState, granted chan struct{}) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	i := slices.Index(o.waiters, granted)
-	if i < 0 {
 		return false
 	}
+	t.semaphore, t.owner = s, o
+	o.waiters = append(o.waiters, t)
+	s.waiterCount++
+	return true
+}
+
+// Release frees the ticket's slot, or withdraws the ticket if it is still waiting.
+func (t *Ticket) Release() {
+	s, o := t.semaphore, t.owner
+	s.mu.Lock()
+	defer s.grantAndUnlock()
+	if t.hasSlot {
+		s.releaseLocked(o)
+	} else {
+		s.withdrawLocked(o, t)
+	}
+	if o.heldSlots == 0 && len(o.waiters) == 0 {
+		delete(s.owners, o.Owner)
+	}
+}
+
+func (s *Semaphore) withdrawLocked(o *ownerState, t *Ticket) {
+	i := slices.Index(o.waiters, t)
 	o.waiters = slices.Delete(o.waiters, i, i+1)
 	s.waiterCount--
 	if len(o.waiters) == 0 {
 		s.turns = slices.DeleteFunc(s.turns, func(other *ownerState) bool { return other == o })
 	}
-	s.forgetIfIdleLocked(o)
-	return true
 }
 
-func (s *Semaphore) release(o *ownerState) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
+func (s *Semaphore) releaseLocked(o *ownerState) {
 	o.heldSlots--
 	s.heldSlots--
 	// The owner has just had its turn, so it goes behind the owners that arrived in the meantime.
 	if i := slices.Index(s.turns, o); i >= 0 {
 		s.turns = append(slices.Delete(s.turns, i, i+1), o)
 	}
-	s.forgetIfIdleLocked(o)
-	s.grantLocked()
 }
 
-func (s *Semaphore) forgetIfIdleLocked(o *ownerState) {
-	if o.heldSlots == 0 && len(o.waiters) == 0 {
-		delete(s.owners, o.Owner)
+// grantAndUnlock ends a change of the semaphore. A change adds one waiter or frees one slot, so at most
+// one waiter can proceed.
+func (s *Semaphore) grantAndUnlock() {
+	t := s.grantLocked()
+	s.mu.Unlock()
+	if t != nil {
+		t.OnGranted()
 	}
 }
 
-// grantLocked hands the free slots to waiters.
-func (s *Semaphore) grantLocked() {
-	for s.heldSlots < s.limits.Slots {
-		next := -1
-		for i, o := range s.turns {
-			if o.heldSlots < s.limits.SlotsPerOwner && (next < 0 || s.goesBefore(o, s.turns[next])) {
-				next = i
-			}
-		}
-		if next < 0 {
-			return
-		}
-		o := s.turns[next]
-		close(o.waiters[0])
-		o.waiters = o.waiters[1:]
-		o.heldSlots++
-		s.heldSlots++
-		s.waiterCount--
-		s.lastWasUrgent = o.Urgent
-		s.turns = slices.Delete(s.turns, next, next+1)
-		if len(o.waiters) > 0 {
-			s.turns = append(s.turns, o)
+// grantLocked hands a free slot to the next waiter and returns that waiter, or nil.
+func (s *Semaphore) grantLocked() *Ticket {
+	if s.heldSlots >= s.limits.Slots {
+		return nil
+	}
+	next := -1
+	for i, o := range s.turns {
+		if o.heldSlots < s.limits.SlotsPerOwner && (next < 0 || s.goesBefore(o, s.turns[next])) {
+			next = i
 		}
 	}
+	if next < 0 {
+		return nil
+	}
+	o := s.turns[next]
+	t := o.waiters[0]
+	t.hasSlot = true
+	o.waiters[0] = nil
+	o.waiters = o.waiters[1:]
+	o.heldSlots++
+	s.heldSlots++
+	s.waiterCount--
+	s.lastWasUrgent = o.Urgent
+	s.turns = slices.Delete(s.turns, next, next+1)
+	if len(o.waiters) > 0 {
+		s.turns = append(s.turns, o)
+	}
+	return t
 }
 
 // goesBefore reports whether a is served before b although it is later in s.turns.

@@ -8,8 +8,8 @@ import (
 	"net/netip"
 	"time"
 
+	"felix/broker/internal/logread"
 	"felix/broker/internal/service"
-	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/netio"
 	"felix/netio/sockets"
@@ -153,7 +153,7 @@ func (l Limits) WithDefaults() Limits {
 	l.LogLinesPerMinute = cmp.Or(l.LogLinesPerMinute, 10)
 	l.SubscriberQueue = cmp.Or(l.SubscriberQueue, 512)
 	l.SubscriberQueueMax = cmp.Or(l.SubscriberQueueMax, 4096)
-	l.ReadRecords = cmp.Or(l.ReadRecords, shard.MaxReadRecords)
+	l.ReadRecords = cmp.Or(l.ReadRecords, logread.MaxPageRecords)
 	l.PublishWindow = cmp.Or(l.PublishWindow, defaultPublishWindow)
 	l.UnackedWindow = cmp.Or(l.UnackedWindow, 1024)
 	l.Slots = cmp.Or(l.Slots, 512)

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
@@ -346,7 +347,7 @@ func (req *groupRequest) fetchRecords() {
 		return bytes
 	}
 	records, reservedBytes, err := st.fetchClaimedRecords(&req.GroupRequest,
-		min(shard.MaxReadBytes, maxFrameBytes/4*3), recordOverheadBytes, memoryFor)
+		min(logread.MaxPageBytes, maxFrameBytes/4*3), recordOverheadBytes, memoryFor)
 	// A single record may exceed max_frame_bytes. It can exceed the client's limit only if a broker without
 	// service.MaxDurableRecordBytes has stored it.
 	maxFrameBytes = wire.MaxFrameBytes

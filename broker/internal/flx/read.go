@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/fanout"
@@ -21,7 +22,7 @@ import (
 
 const (
 	// maxPageJSONBytes limits the encoding of a stream_read response, unless it has a single record.
-	maxPageJSONBytes = 2 * shard.MaxReadBytes
+	maxPageJSONBytes = 2 * logread.MaxPageBytes
 	// recordOverheadBytes is an upper limit on the JSON size of a record without its payload,
 	// attributes and publisher.
 	recordOverheadBytes = 128
@@ -58,7 +59,7 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 	}
 	server := st.conn.server
 	limits := server.limits.Load()
-	maxRecords, maxBytes := limits.ReadRecords, min(shard.MaxReadBytes, limits.FrameBytes)
+	maxRecords, maxBytes := limits.ReadRecords, min(logread.MaxPageBytes, limits.FrameBytes)
 	if m.MaxRecords > 0 {
 		maxRecords = int(min(uint64(maxRecords), m.MaxRecords))
 	}

@@ -7,6 +7,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"felix/broker/internal/coordinator"
+	"felix/broker/internal/logread"
 	"felix/broker/internal/shard"
 	"felix/netio"
 	"felix/wal/record"
@@ -43,6 +44,7 @@ func resolveOffset(stream *shard.Stream, offset int64) record.Offset {
 
 // An epochQuery is a partition of an OffsetForLeaderEpoch request that this broker must look up.
 type epochQuery struct {
+	shard                        *shard.Shard
 	requestedEpoch, currentEpoch int32
 	result                       *kmsg.OffsetForLeaderEpochResponseTopicPartition
 }
@@ -62,7 +64,7 @@ func (c *conn) offsetForLeaderEpoch(
 	response := kmsg.NewPtrOffsetForLeaderEpochResponse()
 	resolver := topicResolver{conn: c}
 	var queries []epochQuery
-	var shards []*shard.Shard // for each element of queries
+	var shards []logread.FetchSource // for each element of queries
 	for _, topic := range req.Topics {
 		stream, topicCode := resolver.streamToRead(topic.Topic)
 		results := make([]kmsg.OffsetForLeaderEpochResponseTopicPartition, len(topic.Partitions))
@@ -78,12 +80,12 @@ func (c *conn) offsetForLeaderEpoch(
 			found, epoch, code := resolver.shardToRead(stream, wanted.Partition, wanted.CurrentLeaderEpoch)
 			results[i].ErrorCode = code
 			if found != nil {
-				queries = append(queries, epochQuery{wanted.LeaderEpoch, epoch, &results[i]})
-				shards = append(shards, found)
+				queries = append(queries, epochQuery{found, wanted.LeaderEpoch, epoch, &results[i]})
+				shards = append(shards, found.FetchSource())
 			}
 		}
 	}
-	bounds, err := shard.ConfirmedBoundsOffCore(ctx, shards)
+	bounds, err := logread.ConfirmedBoundsOffCore(ctx, shards)
 	if err != nil {
 		return nil, err
 	}
@@ -94,19 +96,19 @@ func (c *conn) offsetForLeaderEpoch(
 }
 
 // setResult sets q.result from the confirmed bounds of the partition.
-func (q epochQuery) setResult(bounds *shard.FetchPart) {
+func (q epochQuery) setResult(bounds *logread.FetchPart) {
 	switch {
 	case bounds.Err != nil:
-		q.result.ErrorCode = readErrorCode(bounds.Shard, bounds.Err)
+		q.result.ErrorCode = readErrorCode(q.shard, bounds.Err)
 		return
 	case q.requestedEpoch < 0:
 		return
 	case coordinator.IsOtherHistory(q.requestedEpoch, q.currentEpoch):
 		q.result.EndOffset = int64(bounds.Start)
-		if bounds.Start == resolveOffset(bounds.Shard.Stream(), 0) {
+		if bounds.Start == resolveOffset(q.shard.Stream(), 0) {
 			q.result.EndOffset = 0 // Clients ignore an end above their position, and would use their reset policy.
 		}
-	case bounds.Shard.Stream().Config.Durable:
+	case q.shard.Stream().Config.Durable:
 		q.result.EndOffset = int64(bounds.End)
 	default:
 		// The offsets of an in-memory shard can jump to a lower range. A consumer that went back to the end of that

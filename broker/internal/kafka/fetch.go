@@ -12,6 +12,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"felix/broker/internal/logread"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
@@ -53,7 +54,7 @@ type fetchCall struct {
 	hasErrors      bool   // a partition was rejected before its shard was read
 	epoch          uint64 // the permission epoch in which the topics were authorized
 
-	shards       *shard.Fetch
+	shards       *logread.Fetch
 	framingBytes int // upper bound of the response without its record batches
 	limitBytes   int // limit of all record batches together
 }
@@ -72,9 +73,10 @@ type topicKey struct {
 	id   [16]byte
 }
 
-// A fetchPartition is a partition of a Fetch request. Its Shard is nil if the lookup has failed.
+// A fetchPartition is a partition of a Fetch request.
 type fetchPartition struct {
-	shard.FetchPart
+	logread.FetchPart
+	shard       *shard.Shard // nil if the lookup has failed
 	index       int32
 	leaderEpoch int32
 	code        int16 // takes precedence over the shard's result
@@ -170,11 +172,11 @@ func (f *fetchCall) resolveTopics() error {
 				p = &storage[len(partitions)]
 				p.index, p.code = wanted.Partition, topic.code
 				if topic.stream != nil {
-					p.Shard, p.leaderEpoch, p.code = resolver.shardToRead(topic.stream, p.index, wanted.CurrentLeaderEpoch)
+					p.shard, p.leaderEpoch, p.code = resolver.shardToRead(topic.stream, p.index, wanted.CurrentLeaderEpoch)
 				}
 				partitions[key] = p
 				topic.partitions = append(topic.partitions, p)
-				f.hasErrors = f.hasErrors || p.Shard == nil
+				f.hasErrors = f.hasErrors || p.shard == nil
 			}
 			if topic.stream != nil {
 				p.From = resolveOffset(topic.stream, wanted.FetchOffset)
@@ -280,15 +282,16 @@ func (f *fetchCall) prepare() {
 		}
 		byPriority = f.shuffledTopics
 	}
-	parts := make([]*shard.FetchPart, 0, f.partitionCount)
+	parts := make([]*logread.FetchPart, 0, f.partitionCount)
 	for _, topic := range byPriority {
 		for _, p := range topic.partitions {
-			if p.Shard != nil {
+			if p.shard != nil {
+				p.Source = p.shard.FetchSource()
 				parts = append(parts, &p.FetchPart)
 			}
 		}
 	}
-	f.shards = shard.NewFetch(parts)
+	f.shards = logread.NewFetch(parts)
 }
 
 // shuffled returns a copy of list in random order. A fixed rotation could cancel out the rotation of the client.

@@ -6,7 +6,7 @@ import (
 	"math/bits"
 	"sync"
 
-	"felix/broker/internal/shard"
+	"felix/broker/internal/logread"
 	"felix/core/poison"
 	"felix/netio/flow"
 	"felix/netio/kafkabatch"
@@ -193,7 +193,7 @@ func (e *fetchEncoder) finish(throttleMillis int32) []byte {
 func (e *fetchEncoder) appendPartition(ctx context.Context, p *fetchPartition) error {
 	code := p.code
 	if code == codeNone && p.Err != nil {
-		code = readErrorCode(p.Shard, p.Err)
+		code = readErrorCode(p.shard, p.Err)
 	}
 	start := len(e.frame)
 	e.appendPartitionHeader(p, code)
@@ -202,15 +202,12 @@ func (e *fetchEncoder) appendPartition(ctx context.Context, p *fetchPartition) e
 		e.appendEmptyTags()
 		return nil
 	}
-	if reads := e.call.conn.shares.diskReads; p.NeedsDiskRead() {
-		if err := reads.Reserve(ctx, 1); err != nil {
-			return err
-		}
-		defer reads.Release(1)
+	if p.NeedsDiskRead() && ctx.Err() != nil {
+		return ctx.Err()
 	}
 	if err := e.appendBatch(p); err != nil {
 		e.frame = e.frame[:start]
-		e.appendPartitionHeader(p, readErrorCode(p.Shard, err))
+		e.appendPartitionHeader(p, readErrorCode(p.shard, err))
 		e.appendLength(0)
 	}
 	e.appendEmptyTags()
@@ -286,7 +283,7 @@ func (e *fetchEncoder) appendBatch(p *fetchPartition) error {
 
 // addRecords adds records to the current batch until it reaches its limit. The first record of a response may
 // exceed all limits, so that the client makes progress.
-func (e *fetchEncoder) addRecords(b shard.FetchedBatch) (added int, wantsMore bool) {
+func (e *fetchEncoder) addRecords(b logread.Batch) (added int, wantsMore bool) {
 	emptyBatchBytes := kafkabatch.EncodedBytesBound(0, 0)
 	for rest := b.Records; len(rest) > 0; added++ {
 		var stored []byte

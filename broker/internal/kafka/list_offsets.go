@@ -8,6 +8,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/fanout"
@@ -58,9 +59,9 @@ func (c *conn) listOffsets(ctx context.Context, req *kmsg.ListOffsetsRequest) (*
 	if err != nil {
 		return nil, err
 	}
-	shards, scans := make([]*shard.Shard, len(queries)), 0
+	shards, scans := make([]logread.FetchSource, len(queries)), 0
 	for i := range queries {
-		shards[i] = queries[i].shard
+		shards[i] = queries[i].shard.FetchSource()
 		if queries[i].needsScan() {
 			scans++
 		}
@@ -72,7 +73,7 @@ func (c *conn) listOffsets(ctx context.Context, req *kmsg.ListOffsetsRequest) (*
 			return nil, err
 		}
 	}
-	bounds, err := shard.ConfirmedBoundsOffCore(ctx, shards)
+	bounds, err := logread.ConfirmedBoundsOffCore(ctx, shards)
 	if err != nil {
 		return nil, err
 	}
@@ -272,7 +273,7 @@ func (s *timeSearch) withPage(
 		return err
 	}
 	defer reads.Release(1)
-	page, next, err := s.shard.ReadOffCore(ctx, from, s.end, shard.MaxReadRecords, min(scanPageBytes, s.limitBytes))
+	page, next, err := s.shard.ReadOffCore(ctx, from, s.end, logread.MaxPageRecords, min(scanPageBytes, s.limitBytes))
 	if err == nil {
 		use(page, next)
 	}

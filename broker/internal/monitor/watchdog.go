@@ -73,7 +73,7 @@ func (m *Monitor) snapshotProgress() progressSnapshot {
 		p.loops = append(p.loops, loop.StatsOffCore())
 	}
 	for _, host := range m.config.Hosts {
-		p.corruptions = append(p.corruptions, host.CorruptionOffCore()...)
+		p.corruptions = append(p.corruptions, host.Reads().Corruptions()...)
 	}
 	return p
 }

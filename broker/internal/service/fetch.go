@@ -13,10 +13,10 @@ import (
 	"felix/wal"
 )
 
-// This file supports protocols whose clients pull records with a shard.Fetch. If the delivery quota is exhausted, the
+// This file supports protocols whose clients pull records with a logread.Fetch. If the delivery quota is exhausted, the
 // response asks such a client to pause.
 
-// FetchError converts the error of a shard.FetchPart of s to an *Error. It returns nil and a
+// FetchError converts the error of a logread.FetchPart of s to an *Error. It returns nil and a
 // *fanout.CursorError unchanged.
 func FetchError(s *shard.Shard, err error) error {
 	_, isCursorError := errors.AsType[*fanout.CursorError](err)

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"felix/broker/internal/lane"
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -26,7 +27,7 @@ type shardLog struct {
 	awaitingDisk  appendQueue   // appends that wait for the lane, in response order
 	servedSince   time.Duration // loop time at which this broker last began to serve the shard
 
-	archiveReads []*archiveRead // reads in flight; at most one per subscription
+	replays logread.Replays
 
 	failed            bool // a write failed; no further record becomes durable before a restart
 	blockedByBusyLane bool // the shard is in lane.blockedShards

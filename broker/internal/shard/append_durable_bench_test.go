@@ -39,7 +39,7 @@ func idleDurable(t testing.TB, cfg HostConfig, mode wal.Mode, shards uint32) (h 
 		if err := h.CloseLanes(l); err != nil {
 			t.Error(err)
 		}
-		h.readers.goroutines.Wait()
+		h.reads.Wait()
 	})
 	s = NewStream(1, model.StreamConfig{Shards: shards, Durable: true, FsyncMode: mode})
 	s.Open([]*Host{h}, make([]uint64, shards))

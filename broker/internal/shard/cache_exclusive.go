@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 
 	"felix/broker/internal/cache"
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -223,10 +224,10 @@ func (x *ExclusiveCache) Scan(ctx context.Context, visit func(key, value []byte)
 	}
 	// In the order of the log, each batch is read once, however many values it holds.
 	slices.SortFunc(onDisk, func(a, b scannedEntry) int { return cmp.Compare(a.offset, b.offset) })
-	reader := log.lane.Log().NewReaderOffCore(log.id, 0)
-	defer reader.Close()
+	cursor := log.reader.Open(0)
+	defer cursor.Close()
 	for _, e := range onDisk {
-		value, err := log.readCacheValue(reader, e.offset)
+		value, err := readCacheValue(log.reader, &cursor, e.offset)
 		switch {
 		case ctx.Err() != nil:
 			return false, ctx.Err()
@@ -241,33 +242,21 @@ func (x *ExclusiveCache) Scan(ctx context.Context, visit func(key, value []byte)
 	return possiblyStale, nil
 }
 
-// readCacheValue advances reader to the put at the given offset, and returns a copy of its value. It blocks on
-// the disk.
-func (cl *ChangelogLog) readCacheValue(reader *wal.Reader, offset record.Offset) ([]byte, error) {
-	memory := cl.shard.newReadReservation()
-	defer memory.release()
-	for {
-		if !reader.HasBufferedRecords() {
-			reader.Seek(offset)
-		}
-		at := reader.Offset()
-		batches, err := reader.Read(wal.ReadLimits{Records: 1, BeforeLoad: memory.reserve})
-		if err != nil {
-			return nil, cl.readError(err)
-		}
-		if len(batches) == 0 {
-			return nil, fmt.Errorf("read cache value: the log has no change at offset %d", at)
-		}
-		if at < offset {
-			continue
-		}
-		stored, _ := record.Next(batches[0].Records)
-		var change cache.Change
-		if len(stored) == 0 || !change.Parse(offset, stored[1:]) {
-			return nil, fmt.Errorf("read cache value: change at offset %d is not a valid value", offset)
-		}
-		return bytes.Clone(change.Value), nil
+// readCacheValue advances a cursor of log to the put at the given offset, and returns a copy of its value. It blocks
+// on a turn and the disk.
+func readCacheValue(log logread.Log, cursor *logread.Cursor, offset record.Offset) ([]byte, error) {
+	release := log.Acquire(logread.Small)
+	defer release()
+	defer cursor.ReleaseBudget()
+	stored, err := cursor.ReadRecord(offset, 0)
+	if err != nil {
+		return nil, err
 	}
+	var change cache.Change
+	if len(stored) == 0 || !change.Parse(offset, stored[1:]) {
+		return nil, fmt.Errorf("read cache value: change at offset %d is not a valid value", offset)
+	}
+	return bytes.Clone(change.Value), nil
 }
 
 // isLost reports whether the error of reading e is permanent. It is not if another replica can repair the

@@ -6,6 +6,7 @@ import (
 
 	"felix/broker/internal/cache"
 	"felix/broker/internal/changelog"
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -254,14 +255,14 @@ func (r *cacheCall) OnCommitted(l *core.Loop, ok bool) {
 	case !ok:
 		r.Outcome = model.StorageFailed
 	case r.needsDiskRead:
-		r.store.shard.host.readers.submit(smallRead, r.store.shard, r.readValueOffCore)
+		r.store.shard.Log().Submit(logread.Small, r.readValueOffCore)
 		return
 	}
 	r.unpinValue()
 	r.finish(l, r.Outcome)
 }
 
-// readValueOffCore reads the value from the log on a goroutine of the read pool, and posts r back
+// readValueOffCore reads the value from the log on a goroutine of the read scheduler, and posts r back
 // to the loop.
 func (r *cacheCall) readValueOffCore() {
 	change, err := r.store.changelog.ReadOffCore(r.valueOffset)

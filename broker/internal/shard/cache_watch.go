@@ -14,6 +14,7 @@ import (
 
 	"felix/broker/internal/cache"
 	"felix/broker/internal/changelog"
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
@@ -593,7 +594,7 @@ func (w *Watch) initialChanges(ctx context.Context, yield func(*cache.Change, er
 		w.oldestNeededOffset.Store(uint64(left[0]))
 		page, err := w.readPage(ctx, func(maxBytes int) ([]model.Record, error) { return w.readValues(left, maxBytes) })
 		if err == nil && (len(page) == 0 || page[0].Offset != left[0]) {
-			err = fmt.Errorf("read initial watch value: %s has no change at offset %d", w.set.changelog.displayName(), left[0])
+			err = fmt.Errorf("read initial watch value: %s has no change at offset %d", w.set.changelog.reader.Name(), left[0])
 		}
 		if err != nil {
 			yield(nil, err)
@@ -618,7 +619,7 @@ func (w *Watch) initialChanges(ctx context.Context, yield func(*cache.Change, er
 	for w.HasFromVersion && w.FromVersion < w.FirstLiveOffset {
 		var next record.Offset
 		page, err := w.readPage(ctx, func(maxBytes int) (page []model.Record, err error) {
-			page, next, err = s.readLocal(w.FromVersion, w.FirstLiveOffset, 0, maxBytes)
+			page, next, err = s.Log().Read(w.FromVersion, w.FirstLiveOffset, 0, maxBytes)
 			return page, err
 		})
 		if err != nil {
@@ -641,7 +642,7 @@ func (w *Watch) readValues(at []record.Offset, maxBytes int) (page []model.Recor
 	const near = 64
 	s := w.set.shard
 	if len(at) > near && at[near]-at[0] < 4*near {
-		page, _, err = s.readLocal(at[0], at[len(at)-1]+1, 0, maxBytes)
+		page, _, err = s.Log().Read(at[0], at[len(at)-1]+1, 0, maxBytes)
 		for i := range page {
 			page[i].Payload = page[i].Payload[1:] // strip the slot byte
 		}
@@ -658,25 +659,19 @@ func (w *Watch) readValues(at []record.Offset, maxBytes int) (page []model.Recor
 // readFirstValue reads only the change at the first of the given sorted offsets. It leaves its
 // reader at the second offset, so that values in the same batch share one disk read.
 func (w *Watch) readFirstValue(at []record.Offset) ([]model.Record, error) {
-	cl, h := w.set.changelog, w.set.shard.host
-	release := h.readers.acquireOffCore(smallRead, w.set.shard)
+	log := w.set.changelog.reader
+	release := log.Acquire(logread.Small)
 	defer release()
-	lane := cl.lane.Log()
-	reader := h.idleReaders.take(lane, cl.id, at[0])
-	memory := w.set.shard.newReadReservation()
-	defer memory.release()
-	batches, err := reader.Read(wal.ReadLimits{Records: 1, To: at[0] + 1, BeforeLoad: memory.reserve})
-	if len(batches) == 0 {
-		reader.Close()
-		return nil, cl.readError(err)
+	cursor := log.Open(at[0])
+	defer cursor.Close()
+	change, err := cursor.ReadRecord(at[0], at[0]+1)
+	if err != nil {
+		return nil, err
 	}
-	change, _ := record.Next(batches[0].Records)
 	page := []model.Record{{Offset: at[0], Payload: slices.Clone(change[1:])}} // without the slot byte
 	if len(at) > 1 {
-		reader.Seek(at[1])
-		h.idleReaders.putOffCore(lane, cl.id, reader)
-	} else {
-		reader.Close()
+		cursor.Seek(at[1])
+		cursor.Suspend()
 	}
 	return page, nil
 }

@@ -9,6 +9,7 @@ import (
 
 	"felix/broker/internal/changelog"
 	"felix/broker/internal/lane"
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -31,6 +32,8 @@ import (
 // Each change is stored as one record, (u8 slot, change). The slot identifies the snapshot slot
 // that holds the checkpoint of the change's partition. The shard's loop owns the changelog.
 type ChangelogLog struct {
+	reader logread.Log // never changes, so any goroutine may use it
+
 	shard         *Shard
 	host          *Host
 	lane          *Lane  // nil for an in-memory cache
@@ -100,7 +103,7 @@ func (s *Shard) ensureChangelog() *ChangelogLog {
 	if s.changelog != nil {
 		return s.changelog
 	}
-	cl := &ChangelogLog{shard: s, host: s.host, closed: s.deleted}
+	cl := &ChangelogLog{reader: s.Log().Changelog(), shard: s, host: s.host, closed: s.deleted}
 	s.changelog = cl
 	if s.log == nil {
 		cl.hashSeed = maphash.String(maphash.MakeSeed(), "")
@@ -530,35 +533,11 @@ func (cl *ChangelogLog) rejectBlockedRequests(l *core.Loop, o model.Outcome) {
 // the disk and must not be called on an event loop. The error is a *wal.TrimmedError, a
 // *wal.CorruptionError or a read error.
 func (cl *ChangelogLog) ReadOffCore(at record.Offset) (change []byte, err error) {
-	memory := cl.shard.newReadReservation()
-	defer memory.release()
-	b, err := cl.lane.Log().ReadRecordOffCore(cl.id, at, memory.reserve)
+	b, err := cl.reader.ReadRecord(at)
 	if err != nil {
-		return nil, cl.readError(err)
+		return nil, err
 	}
 	return b[1:], nil
-}
-
-// readError records corruption found by a read and adds the changelog's name to the error. It
-// returns other errors unchanged, unless the log is being removed.
-func (cl *ChangelogLog) readError(err error) error {
-	if removed := cl.shard.logRemovalErr(); removed != nil {
-		return removed
-	}
-	if found, ok := errors.AsType[*wal.CorruptionError](err); ok {
-		found.NoTrim = true
-		return cl.lane.corruptionError(found, cl.displayName())
-	}
-	return err
-}
-
-// displayName returns the changelog's name for error messages.
-func (cl *ChangelogLog) displayName() string {
-	name := cl.shard.stream.ShardName(cl.shard.index)
-	if cl.id&model.ChangelogIDBit != 0 {
-		return "groups and keys of " + name
-	}
-	return name
 }
 
 // monotonicUnixMicros returns the Unix time in microseconds that drives the deadlineClock of each

@@ -167,7 +167,7 @@ func (cl *ChangelogLog) writeFullCheckpoint() {
 func (cl *ChangelogLog) restore(state wal.ShardState, r restorer) {
 	warn := func(err error) {
 		r.warn(fmt.Sprintf("lane %d: %s: recent changes may be lost: %v",
-			cl.lane.ID(), cl.displayName(), cl.readError(err)))
+			cl.lane.ID(), cl.reader.Name(), cl.reader.ReadError(err)))
 	}
 	read := func(slot uint8) (value []byte, upTo record.Offset, ok bool) {
 		if !slices.Contains(state.Slots, slot) {
@@ -238,7 +238,7 @@ func (cl *ChangelogLog) restore(state wal.ShardState, r restorer) {
 	})
 	if unreadable != nil {
 		r.warn(fmt.Sprintf("lane %d: %s are unavailable and were left unchanged: %v; "+
-			"start the version of felix that wrote them", cl.lane.ID(), cl.displayName(), unreadable))
+			"start the version of felix that wrote them", cl.lane.ID(), cl.reader.Name(), unreadable))
 	}
 }
 

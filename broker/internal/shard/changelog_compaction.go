@@ -7,6 +7,7 @@ import (
 
 	"felix/broker/internal/changelog"
 	"felix/broker/internal/lane"
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -214,50 +215,43 @@ func (cl *ChangelogLog) compactIncrementally() {
 // startCopyStep reads the first changes of [from, to) off the loop, and then appends copies of the
 // live values and dead letters among them. Once the copies are committed, the log is trimmed.
 func (cl *ChangelogLog) startCopyStep(from, to record.Offset, mayUseReserve bool) {
-	h, log := cl.host, cl.lane.Log()
 	cl.compaction.copying = true
 	// In a cluster, a trim would also destroy the intact values on the other replicas.
 	skipCorruption := cl.lane.Role() == lane.Standalone || cl.lane.IsUnrecoverable()
-	h.readers.submit(bulkRead, cl.shard, func() {
-		reader := log.NewReaderOffCore(cl.id, from)
-		memory := cl.shard.newReadReservation()
-		defer memory.release()
-		batches, err := reader.Read(wal.ReadLimits{
-			Bytes: compactReadBytes, Records: compactReadChanges, To: to, BeforeLoad: memory.reserve,
-		})
-		if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok {
-			err = cl.readError(err)
-			if skipCorruption {
-				// a request that reads a value from the range gets an error
-				reader.Seek(min(max(corrupt.To, from+1), to))
-				err = nil
-			}
+	cl.reader.Submit(logread.Bulk, func() {
+		cursor := cl.reader.Open(from)
+		err := cursor.Load(wal.ReadLimits{Bytes: compactReadBytes, Records: compactReadChanges, To: to})
+		cursor.ReleaseBudget()
+		if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok && skipCorruption {
+			// a request that reads a value from the range gets an error
+			cursor.Seek(min(max(corrupt.To, from+1), to))
+			err = nil
+		} else if errors.Is(err, logread.ErrNoRecord) {
+			err = nil // the next step tries again
 		}
 		apply := func(l *core.Loop) {
-			defer reader.Close()
+			defer cursor.Close()
 			if err == nil {
-				err = cl.copyLiveChanges(l, batches, mayUseReserve)
+				err = cl.copyLiveChanges(l, &cursor, mayUseReserve)
 			}
-			cl.finishCopyStep(l, reader.Offset(), err)
+			cl.finishCopyStep(l, cursor.Offset(), err)
 		}
-		if h.loop.PostOffCore(core.Func(apply)) != nil {
-			reader.Close()
+		if cl.host.loop.PostOffCore(core.Func(apply)) != nil {
+			cursor.Close()
 		}
 	})
 }
 
-// copyLiveChanges appends a copy of each value and dead letter in batches that is still live.
-func (cl *ChangelogLog) copyLiveChanges(l *core.Loop, batches []wal.Batch, mayUseReserve bool) error {
+// copyLiveChanges appends a copy of each value and dead letter in the loaded batches that is still live.
+func (cl *ChangelogLog) copyLiveChanges(l *core.Loop, cursor *logread.Cursor, mayUseReserve bool) error {
 	if err := cl.compactionErr(); err != nil {
 		return err
 	}
-	for i := range batches {
-		at := batches[i].Base
-		for stored := range record.All(batches[i].Records) {
+	for batch := range cursor.Batches {
+		for at, stored := range batch.All {
 			if err := cl.copyIfLive(l, at, stored, mayUseReserve); err != nil {
 				return err
 			}
-			at++
 		}
 	}
 	return nil
@@ -429,7 +423,7 @@ func (f *fullCompaction) finish(err error) {
 		if !errors.Is(err, model.ErrNotLeader) {
 			cl.host.cacheCounters.CompactionsFailed.Add(1)
 		}
-		err = fmt.Errorf("compact %s: %w", cl.displayName(), err)
+		err = fmt.Errorf("compact %s: %w", cl.reader.Name(), err)
 	default:
 		cl.host.cacheCounters.Compactions.Add(1)
 		live, _ := cl.liveBytes()

@@ -580,8 +580,8 @@ func TestChangelogReportsCorruptChanges(t *testing.T) {
 		check(t, "lost below", f.lost[tallyPart(1)], 3)
 		check(t, "number of the key behind the hole", f.entries[4].number, 1)
 	})
-	if len(b.warnings) != 1 || len(b.hosts[0].CorruptionOffCore()) != 1 {
-		t.Errorf("warnings %q, corruption %v", b.warnings, b.hosts[0].CorruptionOffCore())
+	if len(b.warnings) != 1 || len(b.hosts[0].Reads().Corruptions()) != 1 {
+		t.Errorf("warnings %q, corruption %v", b.warnings, b.hosts[0].Reads().Corruptions())
 	}
 }
 

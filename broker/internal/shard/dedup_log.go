@@ -143,7 +143,7 @@ func (s *Shard) loadIDs(state wal.ShardState, r restorer) {
 	warn := func(err error) {
 		if err != nil {
 			r.warn(fmt.Sprintf("lane %d: %s: the message IDs for deduplication may be incomplete: %v",
-				s.log.lane.ID(), s.stream.ShardName(s.index), s.readError(0, err)))
+				s.log.lane.ID(), s.stream.ShardName(s.index), s.Log().ReadError(err)))
 		}
 	}
 	value, writtenAt, _, err := r.log.ReadSnapshotSlotOffCore(s.log.id, model.SlotMessageIDs)

@@ -162,7 +162,7 @@ func (s *Shard) startIDLookup(history keyHistory) {
 			}
 		})
 	}
-	s.host.readers.spawn(func() {
+	s.host.reads.Spawn(func() {
 		responses := make(map[uint32]*idResponse)
 		for _, home := range slices.Sorted(maps.Keys(ids)) {
 			resp := s.fetchIDsOffCore(home, &idRequest{FromShard: s.index, Shards: history.shardCount(), IDs: ids[home]})

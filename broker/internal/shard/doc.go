@@ -12,15 +12,14 @@
 //	the work of a loop pass       host.go
 //	idempotence                   producers*.go, snapshot.go, idempotent_writes.go
 //	message IDs                   dedup*.go
-//	reads and retention           read*.go, retention.go, trim.go
-//	long polls of many shards     fetch.go, fetch_read.go
+//	reads and retention           read.go (see package logread), retention.go, trim.go
 //	the log of groups and caches  changelog*.go
 //	consumer groups               queue_*.go; a lease expires in queue_lease_expiry.go
 //	named subscriptions           named_subscription.go
 //	caches, counters and watches  cache_*.go
 //	caches of internal components cache_exclusive.go
 //	key order across growths      grow_marks.go, queue_handover.go, queue_handover_source.go
-//	memory and quotas of tenants  usage.go, queue_quota.go, producers_memory.go, read_budget.go
+//	memory and quotas of tenants  usage.go, queue_quota.go, producers_memory.go
 //	leader changes                leader.go (a leader steps down in Lane.stepDown), follower.go
 //	moves between lanes           move*.go, placement.go, lane_write.go
 //	requests to other nodes       forward.go, remote.go, cluster.go
@@ -30,8 +29,7 @@
 //
 // A Host owns the shards and lanes of one core, and all of them belong to that core's event loop.
 // Methods that end in OffCore are for other goroutines. The loop never waits for a disk: each lane
-// has its own writer goroutine, and disk reads run on other goroutines, which the host's readPool
-// schedules. Small reads and bulk reads have separate limits, and tenants and shards take turns.
+// has its own writer goroutine, and disk reads run on other goroutines, which package logread schedules.
 //
 // A Stream is a handle that any goroutine may keep. Conditions that can change, such as deletion, are
 // checked on the owning loop when a request is executed. The catalog, not this package, knows which
@@ -63,18 +61,6 @@
 //
 // Startup has this order: open the lanes, Host.AddLane, Stream.Open, Recover, and start the loops.
 // Recover takes offsets from the lanes, and restores state machines from snapshots and later batches.
-//
-// # Fetches
-//
-// A Fetch reads many shards for a client that pulls records, such as a Kafka consumer. It posts one task to
-// each core that owns some of them. The task borrows frames from the rings, which keep recent records up to
-// their limits whether or not a shard has subscriptions. If there are too few records, the task adds the fetch to
-// each shard's waiters. Shard.flush counts new frames for the waiters, and a deletion, a step-down or a move wakes
-// them. For a shard without waiters, this costs one comparison per flush.
-//
-// The fetching goroutine reads older records from the log after the readPool has admitted it. These reads end with a
-// whole batch and use pooled buffers, so catching up on many shards loads each batch once. Only a batch that exceeds
-// the client's limit leaves a reader in the readerCache.
 //
 // # Changelogs
 //

@@ -5,10 +5,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
+	"felix/broker/internal/logread"
 	"felix/broker/internal/meter"
 	"felix/broker/internal/model"
 	"felix/core"
@@ -17,9 +19,9 @@ import (
 )
 
 // readPart returns the encoded records of a collected part, at most maxRecords of them.
-func readPart(t *testing.T, p *FetchPart, maxRecords int) (encoded []byte, count int) {
+func readPart(t *testing.T, p *logread.FetchPart, maxRecords int) (encoded []byte, count int) {
 	t.Helper()
-	err := p.ReadOffCore(p.MaxBytes, func(b FetchedBatch) (taken int, wantsMore bool) {
+	err := p.ReadOffCore(p.MaxBytes, func(b logread.Batch) (taken int, wantsMore bool) {
 		for payload := range record.All(b.Records) {
 			if count == maxRecords {
 				return taken, false
@@ -35,11 +37,14 @@ func readPart(t *testing.T, p *FetchPart, maxRecords int) (encoded []byte, count
 }
 
 // startFetch collects the parts on another goroutine, and returns once they wait at their shards.
-func (b *broker) startFetch(ctx context.Context, minBytes int, parts ...*FetchPart) (*Fetch, <-chan error) {
-	f, done := NewFetch(parts), make(chan error, 1)
+func (b *broker) startFetch(ctx context.Context, minBytes int, parts ...*logread.FetchPart) (*logread.Fetch, <-chan error) {
+	f, done := logread.NewFetch(parts), make(chan error, 1)
 	go func() { done <- f.CollectOffCore(ctx, minBytes, 1<<20, time.Minute) }()
 	for _, p := range parts {
-		b.eventually(p.Shard, "the fetch waits", func(*core.Loop) bool { return p.waitingFetch != nil })
+		s := p.Source.(readSource).Shard
+		b.eventually(s, "the fetch waits", func(*core.Loop) bool {
+			return slices.Contains(slices.Collect(s.fetches.Waiters), p)
+		})
 	}
 	return f, done
 }
@@ -49,7 +54,7 @@ func TestFetchWaitsForMinBytesAndReadsTheTailFromMemory(t *testing.T) {
 		b := openBroker(t, options{cores: 2}, durable{dir: t.TempDir()})
 		shards := b.stream(model.StreamConfig{Name: "s", Shards: 2, Durable: isDurable}).Shards()
 		b.publish(shards[0], &Append{Records: records(0, 5), RecordCount: 5})
-		parts := []*FetchPart{{Shard: shards[0], From: 3, MaxBytes: 1 << 20}, {Shard: shards[1], MaxBytes: 1 << 20}}
+		parts := []*logread.FetchPart{{Source: shards[0].FetchSource(), From: 3, MaxBytes: 1 << 20}, {Source: shards[1].FetchSource(), MaxBytes: 1 << 20}}
 		f, done := b.startFetch(t.Context(), 1000, parts...)
 		b.publish(shards[1], &Append{Records: records(0, 1), RecordCount: 1})
 		b.publish(shards[1], &Append{Records: records(1, 50), RecordCount: 50})
@@ -63,7 +68,7 @@ func TestFetchWaitsForMinBytesAndReadsTheTailFromMemory(t *testing.T) {
 		samples, _ := SampleTrafficOffCore(shards, new(meter.LatencyHistogram))
 		for i, want := range []uint64{2, 51} {
 			check(t, "fetched records", samples[i].FetchedRecords, want)
-			b.on(shards[i], func(*core.Loop) { check(t, "waiters", shards[i].fetchWaiters, nil) })
+			b.on(shards[i], func(*core.Loop) { check(t, "waiters", shards[i].fetches.HasWaiters(), false) })
 		}
 		check(t, "close", b.close(), nil)
 		checkNoSlabs(t, b)
@@ -74,14 +79,16 @@ func TestFetchEndsWithItsContextOrItsStream(t *testing.T) {
 	b := newBroker(t, options{})
 	s := b.stream(model.StreamConfig{Name: "s"}).Shards()[0]
 	ctx, cancel := context.WithCancel(t.Context())
-	first, last := &FetchPart{Shard: s}, &FetchPart{Shard: s}
+	first, last := &logread.FetchPart{Source: s.FetchSource()}, &logread.FetchPart{Source: s.FetchSource()}
 	_, firstDone := b.startFetch(t.Context(), 1, first)
-	canceled, canceledDone := b.startFetch(ctx, 1, &FetchPart{Shard: s})
+	canceled, canceledDone := b.startFetch(ctx, 1, &logread.FetchPart{Source: s.FetchSource()})
 	_, lastDone := b.startFetch(t.Context(), 1, last)
 	cancel()
 	check(t, "canceled fetch", <-canceledDone, context.Canceled)
 	canceled.CloseOffCore()
-	b.on(s, func(*core.Loop) { check(t, "second waiter", s.fetchWaiters.nextWaiter, first) })
+	b.on(s, func(*core.Loop) {
+		check(t, "the others wait", slices.Equal(slices.Collect(s.fetches.Waiters), []*logread.FetchPart{last, first}), true)
+	})
 	b.delete("s")
 	check(t, "collect", errors.Join(<-firstDone, <-lastDone), nil)
 	check(t, "first error", first.Err, fanout.ErrDeleted)
@@ -91,9 +98,9 @@ func TestFetchEndsWithItsContextOrItsStream(t *testing.T) {
 func TestFetchCatchingUpOnManyShardsLoadsEachBatchOnce(t *testing.T) {
 	const batches, batchRecords, recordBytes = 4, 8, 1000
 	for _, c := range []struct{ shards, maxBytes, maxRecords int }{
-		{2 * maxIdleReaders, batchRecords * recordBytes * 3 / 2, 100}, // the limit ends within the second batch
-		{48, 3 * recordBytes, 100},                                    // each batch exceeds the limit
-		{48, 1 << 20, 5},                                              // the caller stops within a batch
+		{2 * logread.MaxIdleReaders, batchRecords * recordBytes * 3 / 2, 100}, // the limit ends within the second batch
+		{48, 3 * recordBytes, 100}, // each batch exceeds the limit
+		{48, 1 << 20, 5},           // the caller stops within a batch
 	} {
 		disk := newSlowDisk()
 		b := disk.open(t, nil)
@@ -115,8 +122,8 @@ func TestFetchCatchingUpOnManyShardsLoadsEachBatchOnce(t *testing.T) {
 		loaded := disk.bytesReadBy(func() {
 			for from, count := 0, 0; from < batches*batchRecords; from += count {
 				for _, s := range shards {
-					p := &FetchPart{Shard: s, From: record.Offset(from), MaxBytes: c.maxBytes}
-					f := NewFetch([]*FetchPart{p})
+					p := &logread.FetchPart{Source: s.FetchSource(), From: record.Offset(from), MaxBytes: c.maxBytes}
+					f := logread.NewFetch([]*logread.FetchPart{p})
 					check(t, "collect", f.CollectOffCore(t.Context(), 1, 1<<20, time.Minute), nil)
 					var encoded []byte
 					encoded, count = readPart(t, p, c.maxRecords)
@@ -138,10 +145,10 @@ func TestFetchReadsSeveralStepsOfTheLog(t *testing.T) {
 	b := newSlowDisk().open(t, nil)
 	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	for range 8 {
-		b.publish(s, payloads(strings.Repeat("x", fetchStepBytes/3)))
+		b.publish(s, payloads(strings.Repeat("x", logread.FetchStepBytes/3)))
 	}
-	p := &FetchPart{Shard: s, MaxBytes: 2 * fetchStepBytes}
-	f := NewFetch([]*FetchPart{p})
+	p := &logread.FetchPart{Source: s.FetchSource(), MaxBytes: 2 * logread.FetchStepBytes}
+	f := logread.NewFetch([]*logread.FetchPart{p})
 	defer f.CloseOffCore()
 	check(t, "collect", f.CollectOffCore(t.Context(), 0, p.MaxBytes, 0), nil)
 	_, count := readPart(t, p, 100)

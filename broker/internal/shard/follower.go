@@ -143,7 +143,7 @@ func (ln *Lane) Load() {
 	if h.peers != nil {
 		warn = h.peers.Warn
 	}
-	h.readers.spawn(func() {
+	h.reads.Spawn(func() {
 		var warnings []string
 		for _, s := range shards {
 			s.restoreFrom(restorer{

@@ -11,6 +11,7 @@ import (
 	"felix/broker/internal/cache"
 	"felix/broker/internal/clocks"
 	"felix/broker/internal/lane"
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/quota"
@@ -28,7 +29,7 @@ type HostConfig struct {
 	// broker share it. If it is nil, the host has a table of its own without limits.
 	Tenants *quota.Table
 	// Reads limits the memory of disk reads. All hosts of a broker share it. Nil means no limit.
-	Reads *ReadBudget
+	Reads *logread.Budget
 	// Limits holds the size limits of rings and topics.
 	Limits fanout.Limits
 	// Pacer wakes the writers of this core's subscriptions in slices. The caller closes it. If it is
@@ -125,9 +126,7 @@ type Host struct {
 	expiredKeysBuf []byte           // reused by expireKeys
 
 	lanes                    []*Lane
-	readers                  readPool
-	idleReaders              readerCache
-	corruptions              corruptionList
+	reads                    *logread.Scheduler
 	flowCore                 flow.Core          // selects this core's credit in the counters of tenants
 	forwardedPolls           *flow.SharedBudget // enforces maxForwardedPolls
 	checkingRetention        bool               // applyLogRetention is in progress
@@ -181,10 +180,10 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 	h.SetLimitsOffCore(cfg.LogRetention, cfg.Groups)
 	h.fanoutState.SetPacer(cfg.Pacer)
 	h.flowCore = flow.Core{Index: int(l.ID()), Count: l.Cores()}
-	h.readers.loop = l
-	h.idleReaders.loop = l
+	h.reads = logread.NewScheduler(logread.Config{
+		Loop: l, RunTasks: h.RunTasks, Fanout: h.fanoutState, Tenants: cfg.Tenants, Budget: cfg.Reads,
+	})
 	h.forwardedPolls = flow.NewSharedBudget(flow.SharedBudgetConfig{Limit: maxForwardedPolls, HasTenants: cfg.Tenants.IsShared})
-	h.idleReaders.memory, h.idleReaders.limit = cfg.Tenants.Memory, cfg.Tenants.MemoryLimit
 	h.checkRetentionFn = h.checkRetention
 	h.expireBlockedAppendsFn = h.expireBlockedAppends
 	h.shrinkFn = h.shrinkChangelogs

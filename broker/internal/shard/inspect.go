@@ -101,13 +101,13 @@ func (s *Shard) ringContents() (c wal.ShardContents) {
 // logContents summarizes the records of a durable shard. If the index lacks the first record's
 // timestamp, it reads that record and caches the timestamp until the start offset moves.
 func (s *Shard) logContents() wal.ShardContents {
-	c := s.storedContents()
+	c := s.Log().Contents()
 	if c.FirstTimeMicros != 0 || c.Start == c.End {
 		return c
 	}
 	first := s.log.oldestRecord.Load()
 	if first == nil || first.Offset != c.Start {
-		page, _, err := s.readLocal(c.Start, 0, 1, 1)
+		page, _, err := s.Log().Read(c.Start, 0, 1, 1)
 		if err != nil || len(page) == 0 {
 			return c // the record is corrupt or has just been trimmed
 		}

@@ -218,7 +218,7 @@ func (h *Host) commitLanes(l *core.Loop) (progress int) {
 // do nothing.
 func (h *Host) CloseLanes(l *core.Loop) error {
 	l.AssertOwner()
-	h.readers.close()
+	h.reads.Close()
 	h.compactor.close(l)
 	var errs []error
 	for _, ln := range h.lanes {
@@ -262,6 +262,6 @@ func (h *Host) CloseOffCore() error {
 		return fmt.Errorf("close lanes of core %d: %w", h.loop.ID(), err)
 	}
 	err = <-done
-	h.readers.goroutines.Wait()
+	h.reads.Wait()
 	return err
 }

@@ -154,7 +154,7 @@ func (ln *Lane) suspendShards() {
 	ln.route.Store(&Route{Term: ln.Term()})
 	for _, s := range ln.shards {
 		s.notServing.Store(true)
-		s.wakeFetches()
+		s.fetches.WakeAll()
 	}
 }
 

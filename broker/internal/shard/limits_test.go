@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"felix/broker/internal/changelog"
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal/record"
@@ -94,7 +95,7 @@ func TestPageCountsTheBatchKeyForEachRecord(t *testing.T) {
 		if err != nil || len(page) == 0 || page[0].Offset != at || next != at+record.Offset(len(page)) {
 			t.Fatalf("at %d: %d records up to %d, %v", at, len(page), next, err)
 		}
-		if keyBytes := len(page) * len(page[0].Key); keyBytes > MaxReadBytes {
+		if keyBytes := len(page) * len(page[0].Key); keyBytes > logread.MaxPageBytes {
 			t.Fatalf("a page has %d bytes of keys", keyBytes)
 		}
 		at = next

@@ -53,7 +53,7 @@ func MeasureLoadsOffCore(hosts []*Host, shards []*Shard) (loads []Load, err erro
 
 // durableLoad may be called from any goroutine.
 func (s *Shard) durableLoad() Load {
-	records := s.storedContents()
+	records := s.Log().Contents()
 	changes := s.log.lane.Log().ContentsOffCore(s.log.id | model.ChangelogIDBit)
 	bytes := records.Bytes + changes.Bytes
 	return Load{

@@ -1,20 +1,15 @@
 package shard
 
 import (
-	"cmp"
 	"context"
-	"slices"
-	"sort"
 	"time"
 
 	"felix/broker/internal/model"
 	"felix/core"
-	"felix/fanout"
 	"felix/wal"
-	"felix/wal/record"
 )
 
-// This file lets the broker's own goroutines write to shards and read in-memory shards. Its
+// This file lets the broker's own goroutines write to shards and inspect them. Its
 // functions must not be called on an event loop.
 
 // AppendOffCore submits a batch to the shard and returns a channel that receives the outcome. The
@@ -69,54 +64,4 @@ func (c outcomeChan) OnCacheResponse(_ *core.Loop, r *CacheRequest) { c <- r.Out
 func (s *Shard) ContentsOffCore(ctx context.Context) (wal.ShardContents, error) {
 	resp, err := s.callLeader(ctx, RPCRequest{Method: rpcInspect})
 	return resp.Contents, err
-}
-
-// readRing implements readLocal for an in-memory shard. It only retains the frames on the loop, and
-// copies the records on the calling goroutine.
-func (s *Shard) readRing(from, end record.Offset, maxRecords, maxBytes int) ([]model.Record, record.Offset, error) {
-	var frames []*fanout.Frame
-	var contents wal.ShardContents
-	err := s.host.RunOffCore(func(*core.Loop) {
-		contents = s.ringContents()
-		frames = s.ring.ReadFrames(nil, from, maxRecords, maxBytes)
-	})
-	defer fanout.ReleaseAll(frames)
-	switch {
-	case err != nil:
-		return nil, from, err
-	case from < contents.Start:
-		return nil, from, &fanout.CursorError{Reason: record.CursorTooOld, Requested: from, Available: contents.Start}
-	case from > contents.End:
-		return nil, from, &fanout.CursorError{Reason: record.CursorInFuture, Requested: from, Available: contents.End}
-	}
-	end = min(cmp.Or(end, contents.End), contents.End, from+record.Offset(maxRecords))
-	var page []model.Record
-	for _, f := range frames {
-		r := model.Record{
-			Offset: f.BaseOffset, HasAttributes: f.HasAttributes(),
-			AppendMicros: f.AppendMicros, Publisher: string(f.Publisher()),
-		}
-		for rest := f.Records(); r.Offset < min(f.End(), end); r.Offset++ {
-			r.Payload, rest = record.Next(rest)
-			if r.Offset >= from {
-				r.Payload = slices.Clone(r.Payload)
-				page = append(page, r)
-			}
-		}
-	}
-	return page, from + record.Offset(len(page)), nil
-}
-
-// ringOffsetForTime implements OffsetForTimeOffCore for an in-memory shard.
-func (s *Shard) ringOffsetForTime(micros int64) (offset record.Offset, ok bool, err error) {
-	err = s.host.RunOffCore(func(*core.Loop) {
-		contents := s.ringContents()
-		offset = contents.Start + record.Offset(sort.Search(int(contents.RecordCount), func(i int) bool {
-			frames := s.ring.ReadFrames(nil, contents.Start+record.Offset(i), 1, 0)
-			defer fanout.ReleaseAll(frames)
-			return len(frames) > 0 && frames[0].AppendMicros >= micros
-		}))
-		ok = offset < contents.End
-	})
-	return offset, ok, err
 }

@@ -82,16 +82,6 @@ func (s *Shard) writeFirstOffset() error {
 	return s.log.writer.SetStart(s.log.id, first, wal.None)
 }
 
-// storedContents returns the lane's summary of a durable shard. A shard that has not been written
-// yet is empty at its first offset. Any goroutine may call it.
-func (s *Shard) storedContents() wal.ShardContents {
-	c := s.log.lane.Log().ContentsOffCore(s.log.id)
-	first := s.stream.FirstOffset()
-	c.Start = max(c.Start, first)
-	c.End = max(c.End, first)
-	return c
-}
-
 // setBounds sets the offset range of a durable shard to [start, end), as reported by its lane.
 func (s *Shard) setBounds(start, end record.Offset) {
 	first := s.stream.FirstOffset()

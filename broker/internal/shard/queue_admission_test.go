@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/quota"
@@ -84,7 +85,7 @@ func (a *admissionTest) expect(description, want string) {
 	a.t.Helper()
 	r := a.must(a.s, GroupRequest{MaxRecords: 100})
 	defer r.Release()
-	records, err := r.RecordsOffCore(nil, MaxReadBytes, 0)
+	records, err := r.RecordsOffCore(nil, logread.MaxPageBytes, 0)
 	check(a.t, "error", err, nil)
 	var got []string
 	for _, rec := range records {
@@ -302,7 +303,7 @@ func TestScanWaitsForTheCommitOfManyDeferrals(t *testing.T) {
 	resumeDisk()
 	r := a.waitGroup(done)
 	defer r.Release()
-	records, err := r.RecordsOffCore(nil, MaxReadBytes, 0)
+	records, err := r.RecordsOffCore(nil, logread.MaxPageBytes, 0)
 	if err != nil || len(records) != 1 || records[0].Offset != blocked+1 {
 		t.Fatalf("the poll returned %v, %v; want the record of the other key", records, err)
 	}
@@ -358,7 +359,7 @@ func TestRecordThatIsTrimmedBeforeItsReadFreesItsKey(t *testing.T) {
 	defer poll.Release()
 	a.trim(a.s, 1)
 	runtime.GC() // This empties the read-ahead cache.
-	records, err := poll.RecordsOffCore(nil, MaxReadBytes, 0)
+	records, err := poll.RecordsOffCore(nil, logread.MaxPageBytes, 0)
 	check(t, "records and error", fmt.Sprint(len(records), err), "0 <nil>")
 	a.expect("the next record", "1")
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"time"
 
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/quota"
@@ -45,27 +46,20 @@ func (s *Shard) DeadLetterOffCore(ctx context.Context, letter DeadLetter) (*Dead
 	return resp.DeadRecord, err
 }
 
-// readChangeOffCore reads the change at an offset of the changelog. It blocks on the disk.
-func (s *Shard) readChangeOffCore(at record.Offset) ([]byte, error) {
-	// Use a temporary changelog, because only the loop may access s.changelog.
-	side := ChangelogLog{shard: s, host: s.host, lane: s.log.lane, id: s.log.id | model.ChangelogIDBit}
-	return side.ReadOffCore(at)
-}
-
 // readDeadRecordOffCore reads the record at offset o for a dead letter. If copied is not 0, it is
 // the changelog offset of a copy of the record, which is tried first.
 func (s *Shard) readDeadRecordOffCore(o, copied record.Offset) (*DeadRecord, error) {
-	release := s.host.readers.acquireOffCore(smallRead, s)
+	release := s.Log().Acquire(logread.Small)
 	defer release()
 	return s.readDeadRecord(o, copied)
 }
 
-// readDeadRecord implements readDeadRecordOffCore. The caller has a turn in the read pool.
+// readDeadRecord implements readDeadRecordOffCore. The caller has a turn to read.
 func (s *Shard) readDeadRecord(o, copied record.Offset) (*DeadRecord, error) {
 	if copied != 0 {
-		change, err := s.readChangeOffCore(copied)
+		change, err := s.Log().Changelog().ReadRecord(copied)
 		if err == nil {
-			_, letter, err := queue.ParseDeadRecord(change)
+			_, letter, err := queue.ParseDeadRecord(change[1:]) // without the slot byte
 			return letter, err
 		}
 		if !isRecordLost(err) {
@@ -73,7 +67,7 @@ func (s *Shard) readDeadRecord(o, copied record.Offset) (*DeadRecord, error) {
 		}
 	}
 	// the stream may still have the original if the copy is corrupt
-	page, _, err := s.readPage(o, o+1, 1, 1)
+	page, _, err := s.Log().ReadPage(o, o+1, 1, 1)
 	if err != nil {
 		return nil, err
 	}
@@ -140,7 +134,7 @@ func (h *Host) startDeadLetterReads(tenant *quota.Tenant) {
 
 func (gs *consumerGroups) startDeadLetterRead(q *deadLetterQueue, r *GroupRequest) {
 	s := gs.shard
-	s.host.readers.submit(smallRead, s, func() {
+	s.Log().Submit(logread.Small, func() {
 		r.deadRecord, r.readErr = s.readDeadRecord(r.Offset, r.readCopyOffset)
 		if r.deadRecord != nil {
 			r.deadLetterBytes = len(r.deadRecord.Payload) + len(r.deadRecord.Key)

@@ -21,7 +21,7 @@ const (
 	// then completes without a result. It must be less than forwardTimeout.
 	forwardedPollTimeout = 5 * time.Second
 	// maxForwardedPolls limits the forwarded polls of a core that fetch or hold records. Each has at most
-	// MaxPollRecords records and MaxReadBytes bytes, or one larger record. Each tenant gets a fair share.
+	// MaxPollRecords records and logread.MaxPageBytes bytes, or one larger record. Each tenant gets a fair share.
 	maxForwardedPolls = 16
 	// forwardPermitTimeout is how long a poll waits while maxForwardedPolls other polls are being
 	// forwarded. It then completes without records.
@@ -130,7 +130,7 @@ func (a *groupAttempt) acquirePermit() bool {
 		a.forwardPermit = permit
 		return true
 	}
-	h.readers.spawn(func() {
+	h.reads.Spawn(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), forwardPermitTimeout)
 		defer cancel()
 		err := permit.Reserve(ctx, 1)
@@ -266,7 +266,7 @@ func (in *inboundGroupRequest) OnGroupResponse(l *core.Loop, r *GroupRequest) {
 		return
 	}
 	g.inboundReads++
-	in.lane.host.readers.spawn(in.readRecordsOffCore)
+	in.lane.host.reads.Spawn(in.readRecordsOffCore)
 }
 
 // readRecordsOffCore reads and encodes claimed records that are large or only in the log, and

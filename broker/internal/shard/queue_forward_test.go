@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/core"
@@ -150,7 +151,7 @@ func TestForwardedWaitIsCanceledAndItsOfferDeclined(t *testing.T) {
 
 func TestForwardedPollHasAByteLimit(t *testing.T) {
 	leader, follower := connectGroupNodes(t)
-	const size = MaxReadBytes / 8
+	const size = logread.MaxPageBytes / 8
 	large := append(binary.BigEndian.AppendUint32(nil, size), make([]byte, size)...)
 	for range 12 {
 		leader.publish(leader.shard, &Append{Records: large, RecordCount: 1})

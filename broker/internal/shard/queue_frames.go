@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal/record"
@@ -124,7 +125,7 @@ func (r *GroupRequest) parseRequest(f *groupFrameDecoder) {
 	r.Offset = record.Offset(f.upTo(math.MaxUint64 - 1))
 	r.Delay = time.Duration(f.upTo(math.MaxInt64))
 	r.MaxRecords = int(f.upTo(MaxPollRecords))
-	r.MaxBytes = int(f.upTo(MaxReadBytes))
+	r.MaxBytes = int(f.upTo(logread.MaxPageBytes))
 	r.OfferedRecords = int(f.upTo(math.MaxInt32))
 	r.RevokedBelowSequence = f.Uvarint()
 	r.Loss = f.loss()

@@ -305,7 +305,7 @@ func (gs *consumerGroups) requestReport(l *core.Loop, group string, h *handover,
 	f.inFlight = true
 	s.host.handoverRequests++
 	sentMicros := gs.nowMicros(l)
-	s.host.readers.spawn(func() {
+	s.host.reads.Spawn(func() {
 		report := s.stream.fetchReport(index, q)
 		_ = s.host.loop.PostOffCore(core.Func(func(l *core.Loop) {
 			s.host.handoverRequests--
@@ -363,7 +363,7 @@ func (gs *consumerGroups) onReport(
 // group's settings from shard 0, because the command that added the shard may not have done so yet.
 // A request for a named subscription inherits only the owner, because it has its own start position.
 func (s *Shard) inheritSettings(r *GroupRequest) {
-	s.host.readers.spawn(func() {
+	s.host.reads.Spawn(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), handoverTimeout)
 		defer cancel()
 		describe := &GroupRequest{Op: GroupDescribe, Group: r.Group}

@@ -5,6 +5,7 @@ import (
 	"sync"
 	"weak"
 
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/wal/record"
 )
@@ -59,11 +60,11 @@ func (s *Shard) readAheadOffCore(from, to record.Offset) ([]model.Record, error)
 
 // readBacklogOffCore reads a page that starts with the records [from, to) and ends before limit.
 func (s *Shard) readBacklogOffCore(from, to, limit record.Offset) ([]model.Record, error) {
-	release := s.host.readers.acquireOffCore(backlogRead, s)
+	release := s.Log().Acquire(logread.Backlog)
 	defer release()
-	page, _, err := s.readPage(from, 0, int(limit-from), readAheadBytes)
+	page, _, err := s.Log().ReadPage(from, 0, int(limit-from), readAheadBytes)
 	if err != nil { // the error may concern only records beyond the requested range
-		page, _, err = s.readPage(from, to, int(to-from), readAheadBytes)
+		page, _, err = s.Log().ReadPage(from, to, int(to-from), readAheadBytes)
 	}
 	return page, err
 }
@@ -83,7 +84,7 @@ func (a *readAhead) find(from, to record.Offset) (cached []model.Record, read *p
 			return nil, read, false
 		}
 	}
-	read = &pageRead{from: from, to: from + min(readAheadFactor*(to-from), MaxReadRecords), done: make(chan struct{})}
+	read = &pageRead{from: from, to: from + min(readAheadFactor*(to-from), logread.MaxPageRecords), done: make(chan struct{})}
 	a.reads = append(a.reads, read)
 	return nil, read, true
 }

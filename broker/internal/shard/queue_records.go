@@ -4,6 +4,7 @@ import (
 	"errors"
 	"slices"
 
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
@@ -78,7 +79,7 @@ func (r *GroupRequest) RecordsOffCore(dst []GroupRecord, maxBytes, recordBytes i
 		r.newFollowUp(groupSkipLost, lost).postOffCore()
 	}
 	r.returnOffCore(unsent)
-	if len(dst) > 0 || r.shard.logRemovalErr() != nil {
+	if len(dst) > 0 || r.shard.Log().RemovalErr() != nil {
 		err = nil // the next poll reports the cause
 	}
 	return dst, err
@@ -114,16 +115,9 @@ func recordsFromFrames(
 		if run.ChangelogCopyOffset != 0 || at < f.BaseOffset || at >= f.End() {
 			continue
 		}
-		publisher, left := string(f.Publisher()), f.Records()
-		for o := f.BaseOffset; o < min(f.End(), run.To); o++ {
-			var payload []byte
-			payload, left = record.Next(left)
-			if o >= at {
-				page = append(page, model.Record{
-					Offset: o, Payload: payload, HasAttributes: f.HasAttributes(),
-					AppendMicros: f.AppendMicros, Publisher: publisher,
-				})
-			}
+		cursor := logread.OpenFrames(frames[i:i+1], at, run.To)
+		for batch := range cursor.Batches {
+			page = batch.AppendTo(page)
 		}
 		return page, frames[i:]
 	}
@@ -143,8 +137,8 @@ func (r *GroupRequest) readClaimOffCore(
 			read, err = s.readAheadOffCore(at, run.To)
 		} else {
 			// The neighbours of a redelivered record are usually settled, so nothing is read ahead.
-			release := s.host.readers.acquireOffCore(classFor(uint64(run.To-at), backlogRead), s)
-			read, _, err = s.readPage(at, run.To, int(run.To-at), min(maxBytes, MaxReadBytes))
+			release := s.Log().Acquire(logread.ClassFor(uint64(run.To-at), logread.Backlog))
+			read, _, err = s.Log().ReadPage(at, run.To, int(run.To-at), min(maxBytes, logread.MaxPageBytes))
 			release()
 		}
 		if err == nil && len(read) == 0 {

@@ -5,6 +5,7 @@ import (
 	"context"
 	"time"
 
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/core"
@@ -59,7 +60,7 @@ const (
 )
 
 // MaxPollRecords is the maximum number of records in a poll's response. The response is also
-// limited to MaxReadBytes, unless it consists of a single larger record.
+// limited to logread.MaxPageBytes, unless it consists of a single larger record.
 const MaxPollRecords = 1000
 
 // MaxRetryDelays is the maximum length of GroupConfig.RetryDelays.
@@ -107,7 +108,7 @@ type GroupRequest struct {
 	MaxRecords int `json:"max_records,omitzero"`
 	// Wait makes a Poll or Watch wait until it has a result or CancelPoll is called.
 	Wait bool `json:"wait,omitzero"`
-	// MaxBytes is the approximate size limit of a Poll's records. MaxReadBytes is the default and
+	// MaxBytes is the approximate size limit of a Poll's records. logread.MaxPageBytes is the default and
 	// the maximum. A single larger record is still delivered.
 	MaxBytes int `json:"max_bytes,omitzero"`
 	// HoldsOtherRecords reports that the polling member has unsettled records. It then does not
@@ -215,7 +216,9 @@ type GroupRequest struct {
 }
 
 // byteLimit returns the effective size limit for a poll's records.
-func (r *GroupRequest) byteLimit() int { return min(cmp.Or(r.MaxBytes, MaxReadBytes), MaxReadBytes) }
+func (r *GroupRequest) byteLimit() int {
+	return min(cmp.Or(r.MaxBytes, logread.MaxPageBytes), logread.MaxPageBytes)
+}
 
 // A GroupSettlement applies an ack, nack, extension, attempt start or release to the records [From, To) of one
 // delivery. Records for which the operation is invalid are skipped. The request fields have the

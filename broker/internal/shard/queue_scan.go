@@ -5,6 +5,7 @@ import (
 	"slices"
 	"unsafe"
 
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/core"
@@ -113,17 +114,14 @@ func (scan *groupScan) readRing() bool {
 	frames := s.ring.ReadFramesTo(nil, scan.from, s.delivered, maxFrames, maxBytes)
 	defer fanout.ReleaseAll(frames)
 	var records []queue.ScannedRecord
-	for _, f := range frames {
+	cursor := logread.OpenFrames(frames, scan.from, s.delivered)
+	for batch := range cursor.Batches {
 		if len(records) >= maxAdmissionRecords {
 			break
 		}
-		records = slices.Grow(records, int(f.End()-max(f.BaseOffset, scan.from)))
-		o := f.BaseOffset
-		for stored := range record.All(f.Records()) {
-			if o >= scan.from {
-				records = append(records, scanRecord(stored, f.HasAttributes(), scan.hasKeys))
-			}
-			o++
+		records = slices.Grow(records, int(batch.Count))
+		for _, stored := range batch.All {
+			records = append(records, scanRecord(stored, batch.HasAttributes, scan.hasKeys))
 		}
 	}
 	scan.setRecords(records)
@@ -145,7 +143,7 @@ func (scan *groupScan) startRead() {
 	scan.isPending = true
 	s := scan.groups.shard
 	from, end, needsKeys := scan.from, s.delivered, scan.hasKeys
-	s.host.readers.submit(backlogRead, s, func() {
+	s.Log().Submit(logread.Backlog, func() {
 		records, err := s.scanPage(from, end, needsKeys)
 		_ = s.host.loop.PostOffCore(core.Func(func(l *core.Loop) {
 			switch {
@@ -162,11 +160,11 @@ func (scan *groupScan) startRead() {
 }
 
 // scanPage reads the attributes of at least one record in [from, end). It leaves the page in the read-ahead
-// cache for the deliveries. The caller has a turn in the read pool.
+// cache for the deliveries. The caller has a turn to read.
 func (s *Shard) scanPage(from, end record.Offset, needsKeys bool) ([]queue.ScannedRecord, error) {
-	page, _, err := s.readPage(from, end, maxAdmissionRecords, readAheadBytes)
+	page, _, err := s.Log().ReadPage(from, end, maxAdmissionRecords, readAheadBytes)
 	if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok && corrupt.From > from {
-		page, _, err = s.readPage(from, corrupt.From, maxAdmissionRecords, readAheadBytes)
+		page, _, err = s.Log().ReadPage(from, corrupt.From, maxAdmissionRecords, readAheadBytes)
 	}
 	if err != nil {
 		return nil, err

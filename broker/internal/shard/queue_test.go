@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -69,7 +70,7 @@ func (b *broker) polled(r *GroupRequest) string {
 	if r.Outcome != model.Succeeded {
 		b.t.Fatalf("a poll ends with %v", r.Outcome)
 	}
-	list, err := r.RecordsOffCore(nil, MaxReadBytes, 0)
+	list, err := r.RecordsOffCore(nil, logread.MaxPageBytes, 0)
 	if err != nil {
 		b.t.Fatal(err)
 	}
@@ -655,7 +656,7 @@ func TestGroupsSkipCorruptRecords(t *testing.T) {
 	for range total {
 		for name, limit := range map[string]int{"slow": 1, "g": 7} {
 			r := b.must(s, GroupRequest{Group: name, MaxRecords: limit})
-			list, err := r.RecordsOffCore(nil, MaxReadBytes, 0)
+			list, err := r.RecordsOffCore(nil, logread.MaxPageBytes, 0)
 			check(t, "error", err, nil)
 			for _, rec := range list {
 				check(t, "payload", rec.Payload[0], byte(rec.Offset))

@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
@@ -60,7 +61,7 @@ func TestPointReadsReadOnlyTheirBatch(t *testing.T) {
 	poll := func(offset record.Offset, attempts uint16) {
 		r := b.must(queue, GroupRequest{MaxRecords: 1})
 		defer r.Release()
-		list, err := r.RecordsOffCore(nil, MaxReadBytes, 0)
+		list, err := r.RecordsOffCore(nil, logread.MaxPageBytes, 0)
 		if len(list) != 1 || list[0].Offset != offset || list[0].Attempts != attempts {
 			t.Fatalf("poll for offset %d: claims %v, %v", offset, r.Claims, err)
 		}
@@ -103,7 +104,7 @@ func TestScansReadALargeBatchOnce(t *testing.T) {
 		"pages": func() { checkReads(t, s, 0, count) },
 		"replay": func() {
 			for at := record.Offset(0); at < count; {
-				frames, err := s.readFrames(at, count, false, 4, 16<<10)
+				frames, err := s.Log().EncodeFrames(at, count, false, 4, 16<<10)
 				check(t, "error", err, nil)
 				at = frames[len(frames)-1].End()
 				fanout.ReleaseAll(frames)

@@ -7,6 +7,7 @@ import (
 	"syscall"
 	"testing"
 
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal/faultfs"
@@ -38,8 +39,8 @@ func failReads(op faultfs.Op) error {
 // holdReads keeps the small disk reads of s waiting until release is called.
 func holdReads(s *Shard) (release func()) {
 	var turns []func()
-	for range readConcurrency[smallRead].perTenant {
-		turns = append(turns, s.host.readers.acquireOffCore(smallRead, s))
+	for range logread.Small.Limits().SlotsPerOwner {
+		turns = append(turns, s.Log().Acquire(logread.Small))
 	}
 	return func() {
 		for _, endTurn := range turns {

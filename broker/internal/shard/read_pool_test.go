@@ -1,14 +1,12 @@
 package shard
 
 import (
-	"fmt"
-	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
@@ -127,14 +125,14 @@ func TestBlockedReplaysDoNotBlockOtherReads(t *testing.T) {
 			shards = append(shards, b.stream(model.StreamConfig{Name: name}).Shards()[0])
 		}
 
-		limit := readConcurrency[bulkRead]
+		limit := logread.Bulk.Limits()
 		var flood, late *atomic.Int64
-		check(t, "reads of one tenant", disk.hold(func() { flood = b.replay(shards[0], 1000) }), limit.perTenant)
+		check(t, "reads of one tenant", disk.hold(func() { flood = b.replay(shards[0], 1000) }), limit.SlotsPerOwner)
 		other := b.replay(shards[1], 10)
 		synctest.Wait()
 		check(t, "completed reads of another tenant", other.Load(), 10)
 
-		check(t, "reads of two tenants", disk.hold(func() { b.replay(shards[2], 10) }), limit.total)
+		check(t, "reads of two tenants", disk.hold(func() { b.replay(shards[2], 10) }), limit.Slots)
 		late = b.replay(shards[1], 1)
 		check(t, "cache value", string(b.get(shards[3], "k").Result), "v")
 		check(t, "cache reads from disk", b.hosts[0].cacheCounters.DiskReads.Load(), 1)
@@ -147,7 +145,6 @@ func TestBlockedReplaysDoNotBlockOtherReads(t *testing.T) {
 		disk.releaseAll()
 		synctest.Wait()
 		check(t, "completed bulk reads", flood.Load()+late.Load(), 1001)
-		check(t, "tenants in the pool", len(b.hosts[0].readers.queues[bulkRead].tenants), 0)
 	})
 }
 
@@ -173,70 +170,5 @@ func TestBlockedBacklogReadDoesNotBlockOtherGroups(t *testing.T) {
 		}
 		disk.releaseAll()
 		polls.Wait()
-	})
-}
-
-func tenantShard(tenant string) *Shard {
-	return &Shard{stream: &Stream{Config: model.StreamConfig{Tenant: tenant}}}
-}
-
-func TestTenantsAndShardsTakeTurns(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		pool := &newBroker(t, options{}).hosts[0].readers
-		// Leave one turn free, so that the reads below run one at a time.
-		var releases []func()
-		for i := range readConcurrency[bulkRead].total {
-			releases = append(releases, pool.acquireOffCore(bulkRead, tenantShard(fmt.Sprint(i))))
-		}
-		var order []string
-		submit := func(name string, s *Shard, reads int) {
-			for range reads {
-				pool.submit(bulkRead, s, func() { order = append(order, name) })
-			}
-		}
-		submit("a1", tenantShard("a"), 1000)
-		submit("a2", tenantShard("a"), 2)
-		submit("b", tenantShard("b"), 3)
-		releases[0]()
-		synctest.Wait()
-		check(t, "reads", len(order), 1005)
-		check(t, "order", strings.Join(order[:8], " "), "a1 b a2 b a1 b a2 a1")
-		check(t, "other reads after those", slices.ContainsFunc(order[8:], func(s string) bool { return s != "a1" }), false)
-	})
-}
-
-func TestBulkReadsDoNotOutrunTheLoop(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		host := newBroker(t, options{}).hosts[0]
-		var reads atomic.Int64
-		resume := make(chan struct{})
-		_ = host.loop.PostOffCore(core.Func(func(*core.Loop) { <-resume }))
-		for range 100 {
-			host.readers.submit(bulkRead, nil, func() { reads.Add(1) })
-		}
-		synctest.Wait()
-		check(t, "reads while the loop is busy", int(reads.Load()), readConcurrency[bulkRead].perTenant)
-		close(resume)
-		synctest.Wait()
-		check(t, "reads", reads.Load(), 100)
-	})
-}
-
-func TestClosingThePoolUnblocksReaders(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		var pool readPool
-		var acquired atomic.Int64
-		for range 20 {
-			go func() {
-				pool.acquireOffCore(smallRead, nil)
-				acquired.Add(1)
-			}()
-		}
-		synctest.Wait()
-		check(t, "running reads", int(acquired.Load()), readConcurrency[smallRead].perTenant)
-		pool.submit(smallRead, nil, func() { t.Error("a waiting job ran after close") })
-		pool.close()
-		synctest.Wait()
-		check(t, "unblocked readers", acquired.Load(), 20)
 	})
 }

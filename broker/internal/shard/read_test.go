@@ -420,7 +420,7 @@ func TestReadersShareReads(t *testing.T) {
 			subs[i] = &fanout.Subscription{Policy: fanout.CatchUp, QueueFrames: 2 + i}
 			subscribe(t, l, s, subs[i], record.StartEarliest)
 		}
-		check(t, "reads", len(s.log.archiveReads), 1)
+		check(t, "reads", len(s.log.replays), 1)
 	})
 	first := make([]*fanout.Frame, len(subs))
 	for i, sub := range subs {

@@ -161,14 +161,14 @@ func (s *Shard) HandleRPCOffCore(ctx context.Context, q *RPCRequest) (resp *RPCR
 	case rpcEndOffset:
 		resp.Offset, err = s.linearizableEndOffset(ctx)
 	case rpcRead:
-		resp.Page, resp.Offset, err = s.readLocal(q.From, q.To, q.MaxRecords, q.MaxBytes)
+		resp.Page, resp.Offset, err = s.Log().Read(q.From, q.To, q.MaxRecords, q.MaxBytes)
 		if q.TimesOnly {
 			for i, r := range resp.Page {
 				resp.Page[i] = model.Record{Offset: r.Offset, AppendMicros: r.AppendMicros}
 			}
 		}
 	case rpcOffsetForTime:
-		resp.Offset, resp.Found, err = s.localOffsetForTime(q.TimeMicros)
+		resp.Offset, resp.Found, err = s.Log().OffsetForTime(q.TimeMicros)
 	case rpcTrim:
 		err = s.TrimOffCore(ctx, q.To, q.TimeMicros)
 	case rpcDeadLetter:

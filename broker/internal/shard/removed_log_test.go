@@ -55,13 +55,13 @@ func TestReadsOfRemovedLogReportTheCause(t *testing.T) {
 					t.Fatalf("%s: got %v, want %v", read, err, want)
 				}
 			}
-			_, _, err := stream.readLocal(0, 0, 0, 0)
+			_, _, err := stream.Log().Read(0, 0, 0, 0)
 			expect("the first page", err)
-			_, _, err = stream.readLocal(5, 0, 0, 0)
+			_, _, err = stream.Log().Read(5, 0, 0, 0)
 			expect("a later page", err)
-			_, _, err = stream.localOffsetForTime(0)
+			_, _, err = stream.Log().OffsetForTime(0)
 			expect("the offset for a time", err)
-			_, err = stream.readFrames(5, 10, false, 1, 1)
+			_, err = stream.Log().EncodeFrames(5, 10, false, 1, 1)
 			expect("a subscriber's frames", err)
 			_, err = stream.readDeadRecordOffCore(5, 1)
 			expect("a dead letter", err)

@@ -108,7 +108,7 @@ type retentionCheck struct {
 // time.
 func (h *Host) applyLogRetention(list []retentionCheck, nowMicros int64) {
 	h.checkingRetention = true
-	h.readers.submit(bulkRead, nil, func() {
+	h.reads.Submit(func() {
 		now := time.UnixMicro(nowMicros)
 		for i := range list {
 			r := &list[i]

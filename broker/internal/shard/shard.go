@@ -5,6 +5,7 @@ import (
 	"math"
 	"sync/atomic"
 
+	"felix/broker/internal/logread"
 	"felix/broker/internal/meter"
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
@@ -39,8 +40,7 @@ type Shard struct {
 	// versionBase is added to the offset of a cache change to form its version; see Origin.
 	versionBase record.Offset
 
-	fetchWaiters   *FetchPart    // the first of the waiting fetches, which form a linked list
-	fetchedRecords atomic.Uint64 // records that fetches have read since the last traffic sample
+	fetches logread.Fetches
 
 	traffic *meter.Publishes // nil before the first publish
 	watches *watchSet        // only for a cache; nil before the first watch
@@ -310,8 +310,10 @@ func (s *Shard) flush(l *core.Loop) {
 	}
 	s.ring.Seal()
 	to := s.ring.RoundDownToFrame(s.visibleEnd())
-	if s.fetchWaiters != nil {
-		s.notifyFetches(s.delivered, to)
+	if s.fetches.HasWaiters() {
+		s.host.frameBuf = s.ring.ReadFramesTo(s.host.frameBuf[:0], s.delivered, to, math.MaxInt, math.MaxInt)
+		s.fetches.Notify(s.host.frameBuf)
+		fanout.ReleaseAll(s.host.frameBuf)
 	}
 	if len(s.topic.Subscriptions()) == 0 {
 		s.delivered = max(s.delivered, to)
@@ -377,7 +379,7 @@ func (s *Shard) close(l *core.Loop) {
 // disconnectClients ends the shard's subscriptions, watches, polls and fetches, and notifies its attachments.
 func (s *Shard) disconnectClients(l *core.Loop, reason fanout.EndReason) {
 	s.topic.EndAll(l, reason)
-	s.wakeFetches()
+	s.fetches.WakeAll()
 	if s.watches != nil {
 		s.watches.close(l, reason)
 		s.watches, s.cacheStore.OnCommitted = nil, nil

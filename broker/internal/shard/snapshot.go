@@ -163,7 +163,7 @@ func (sn *snapshotter) load(state wal.ShardState, r restorer) {
 	warn := func(err error) {
 		if err != nil {
 			r.warn(fmt.Sprintf("lane %d: %s: the state of idempotent producers may be incomplete: %v",
-				s.log.lane.ID(), s.stream.ShardName(s.index), s.readError(0, err)))
+				s.log.lane.ID(), s.stream.ShardName(s.index), s.Log().ReadError(err)))
 		}
 	}
 	value, end, saved, failed := r.log.ReadSnapshotSlotOffCore(s.log.id, sn.slot)

@@ -76,7 +76,7 @@ func SampleTrafficOffCore(shards []*Shard, acks *meter.LatencyHistogram) ([]Traf
 	for i, s := range shards {
 		byHost[s.host] = append(byHost[s.host], i)
 		if s.log != nil {
-			all[i].Contents = s.storedContents()
+			all[i].Contents = s.Log().Contents()
 		}
 	}
 	for h, indexes := range byHost {
@@ -136,7 +136,7 @@ func (s *Shard) sampleTraffic(l *core.Loop, r *TrafficSample, acks *meter.Latenc
 	if r.Records > 0 {
 		s.UpdateUsage()
 	}
-	r.FetchedRecords = s.fetchedRecords.Swap(0)
+	r.FetchedRecords = s.fetches.RecordCount.Swap(0)
 	r.HasSubscribers = len(s.topic.Subscriptions()) > 0
 	if s.log == nil {
 		r.Contents = s.ringContents()
@@ -191,7 +191,7 @@ func (s *Shard) AppendMicrosOffCore(o record.Offset) int64 {
 		return 0
 	}
 	start, _, _ := s.log.lane.Log().RangeOffCore(s.log.id)
-	if page, _, err := s.readLocal(max(o, start), 0, 1, 1); err == nil && len(page) > 0 {
+	if page, _, err := s.Log().Read(max(o, start), 0, 1, 1); err == nil && len(page) > 0 {
 		return page[0].AppendMicros
 	}
 	return 0
@@ -202,7 +202,7 @@ func (s *Shard) AppendMicrosOffCore(o record.Offset) int64 {
 // returns 0 and from if no record can be read. It blocks on the disk.
 func (s *Shard) ReadyMicrosOffCore(from, to record.Offset) (earliest int64, next record.Offset) {
 	const maxPageBytes = 256 << 10
-	page, _, err := s.readLocal(from, to, MaxPollRecords, maxPageBytes)
+	page, _, err := s.Log().Read(from, to, MaxPollRecords, maxPageBytes)
 	if err != nil || len(page) == 0 {
 		return 0, from
 	}

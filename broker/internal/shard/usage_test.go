@@ -280,31 +280,3 @@ func TestTenantEvictsOnlyItsOwnProducers(t *testing.T) {
 	check(t, "retry of the other tenant", b.appendIdempotent(modest, 1, 0, "x").Outcome, model.Duplicate)
 	check(t, "the producers are limited", table.Memory.StateBytes() < table.StateLimitBytes()/5, true)
 }
-
-func TestLargeReadsTakeTurnsByTenant(t *testing.T) {
-	table, budget := quota.NewTable(0), NewReadBudget(1<<20)
-	start := func(tenant string, bytes int) *readReservation {
-		r := &readReservation{budget: budget, tenant: table.Tenant(tenant)}
-		budget.enqueue(r, bytes)
-		return r
-	}
-	runs := func(r *readReservation) bool {
-		select {
-		case <-r.granted:
-			return true
-		default:
-			return false
-		}
-	}
-	first, second := start("a", 16<<20), start("a", 16<<20)
-	check(t, "a read above the budget runs", runs(first), true)
-	check(t, "a second read of the tenant runs", runs(second), false)
-	check(t, "a read of another tenant runs", runs(start("b", 16<<20)), true)
-	check(t, "a read that fits runs", runs(start("a", 1<<20)), true)
-	third := start("c", 1<<20)
-	check(t, "a read of a third tenant runs at once", runs(third), false)
-	first.release()
-	check(t, "the third tenant has the next turn", runs(third) && !runs(second), true)
-	third.release()
-	check(t, "the waiting read runs", runs(second), true)
-}

@@ -1,4 +1,4 @@
-package shard
+package logread
 
 import (
 	"context"
@@ -8,7 +8,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
@@ -34,13 +33,27 @@ type Fetch struct {
 	woken        chan struct{} // capacity 1
 }
 
+// A FetchSource is a shard of a stream that a Fetch reads. Any goroutine may call Log, ServedLocally and Fetches.
+// The other methods run on the shard's loop.
+type FetchSource interface {
+	fanout.Log
+	Log() Log
+	ServedLocally() bool
+	Fetches() *Fetches
+	// Watermarks returns the shard's end offsets, or the reason why this broker does not serve the shard.
+	Watermarks() (committed, appended record.Offset, err error)
+	// ConfirmLeader returns a channel that receives whether a quorum has confirmed this broker as the leader. It
+	// returns nil if the shard is not replicated.
+	ConfirmLeader(*core.Loop) <-chan bool
+}
+
 // A FetchPart is the request and the result of a Fetch for one shard.
 type FetchPart struct {
-	Shard    *Shard // a shard of a stream
+	Source   FetchSource
 	From     record.Offset
 	MaxBytes int // approximate limit of the records in their stored encoding
 
-	// Err is fanout.ErrDeleted, ErrNotLeader or a *fanout.CursorError. A CursorError is reported only after a
+	// Err is fanout.ErrDeleted, model.ErrNotLeader or a *fanout.CursorError. A CursorError is reported only after a
 	// quorum has confirmed the leader, because readers react to it by giving up their position.
 	Err error
 	// Start is the oldest retained offset and End the high watermark. They are also set with a CursorError.
@@ -48,17 +61,17 @@ type FetchPart struct {
 
 	frames       []*fanout.Frame // lent by the ring; the first frame contains From
 	logEnd       record.Offset   // if not 0, the records in [From, logEnd) must be read from the log
-	confirmation leadershipChan  // set with a CursorError until the leader is confirmed
+	confirmation <-chan bool     // set with a CursorError until the leader is confirmed
 
 	// The shard's loop owns the remaining fields.
-	waitingFetch           *Fetch // nil unless the part is in Shard.fetchWaiters
+	waitingFetch           *Fetch // nil unless the part is in Fetches.waiters
 	prevWaiter, nextWaiter *FetchPart
 }
 
 // A fetchCore is the task that handles the parts of a Fetch that one core owns.
 type fetchCore struct {
 	fetch      *Fetch
-	host       *Host
+	scheduler  *Scheduler
 	parts      []*FetchPart
 	hasWaiters bool
 }
@@ -68,10 +81,11 @@ type fetchCore struct {
 func NewFetch(parts []*FetchPart) *Fetch {
 	f := &Fetch{parts: parts, woken: make(chan struct{}, 1)}
 	for _, p := range parts {
-		i := slices.IndexFunc(f.cores, func(c *fetchCore) bool { return c.host == p.Shard.host })
+		scheduler := p.Source.Log().Scheduler
+		i := slices.IndexFunc(f.cores, func(c *fetchCore) bool { return c.scheduler == scheduler })
 		if i < 0 {
 			i = len(f.cores)
-			f.cores = append(f.cores, &fetchCore{fetch: f, host: p.Shard.host})
+			f.cores = append(f.cores, &fetchCore{fetch: f, scheduler: scheduler})
 		}
 		f.cores[i].parts = append(f.cores[i].parts, p)
 	}
@@ -122,9 +136,9 @@ func (f *Fetch) runRound(minBytes int) (err error) {
 	f.missingBytes.Store(int64(minBytes))
 	f.running.Add(len(f.cores))
 	for i, c := range f.cores {
-		post := c.host.loop.PostOffCore
+		post := c.scheduler.cfg.Loop.PostOffCore
 		if i == len(f.cores)-1 {
-			post = c.host.loop.RunOffCore // this goroutine would only wait for the task
+			post = c.scheduler.cfg.Loop.RunOffCore // this goroutine would only wait for the task
 		}
 		if postErr := post(c); postErr != nil {
 			err = postErr
@@ -144,7 +158,7 @@ func (f *Fetch) runRound(minBytes int) (err error) {
 // shards if the fetch still lacks records.
 func (c *fetchCore) Run(l *core.Loop) {
 	f := c.fetch
-	c.host.RunTasks(l)
+	c.scheduler.cfg.RunTasks(l)
 	foundBytes := 0
 	for _, p := range c.parts {
 		foundBytes += p.collect(l, f.lendBytes-foundBytes)
@@ -167,18 +181,18 @@ func (c *fetchCore) Run(l *core.Loop) {
 // collect sets the part's results and borrows up to about lendBytes of frames. It returns the approximate size
 // of the requested records in these frames.
 func (p *FetchPart) collect(l *core.Loop, lendBytes int) (foundBytes int) {
-	s := p.Shard
 	p.logEnd, p.confirmation = 0, nil
-	p.Err = s.unavailableErr()
+	committed, appended, err := p.Source.Watermarks()
+	p.Err = err
 	if p.Err != nil {
 		return 0
 	}
-	start, readableEnd := s.Bounds()
-	p.Start, p.End = start, s.visibleEnd()
+	start, readableEnd := p.Source.Bounds()
+	p.Start, p.End = start, committed
 	switch {
 	case p.From < start:
 		p.rejectOffset(l, record.CursorTooOld, start)
-	case p.From > s.appended:
+	case p.From > appended:
 		p.rejectOffset(l, record.CursorInFuture, p.End)
 	case p.From >= readableEnd || lendBytes <= 0:
 	default:
@@ -190,7 +204,7 @@ func (p *FetchPart) collect(l *core.Loop, lendBytes int) (foundBytes int) {
 // borrowFrames borrows frames, and returns the size of their records from p.From on, or maxBytes if
 // the shard has more records. If the records have left the ring, it sets p.logEnd instead.
 func (p *FetchPart) borrowFrames(maxBytes int, readableEnd record.Offset) (foundBytes int) {
-	p.frames = p.Shard.ReadFrames(p.frames, p.From, math.MaxInt, maxBytes)
+	p.frames = p.Source.ReadFrames(p.frames, p.From, math.MaxInt, maxBytes)
 	if len(p.frames) == 0 {
 		p.logEnd = readableEnd
 		return 0
@@ -206,14 +220,10 @@ func (p *FetchPart) borrowFrames(maxBytes int, readableEnd record.Offset) (found
 	return min(foundBytes, maxBytes)
 }
 
-// rejectOffset sets a CursorError and asks a quorum to confirm the leader. Unlike Shard.checkLeadership, it
-// also does so for an in-memory shard, because the next leader of such a shard has different offsets.
+// rejectOffset sets a CursorError and asks a quorum to confirm the leader.
 func (p *FetchPart) rejectOffset(l *core.Loop, reason record.CursorErrorReason, available record.Offset) {
 	p.Err = &fanout.CursorError{Reason: reason, Requested: p.From, Available: available}
-	if ln := p.Shard.lane(); ln != nil && ln.Role() > lane.Bootstrapping {
-		p.confirmation = make(leadershipChan, 1)
-		ln.CheckLeadership(l, ln.Term(), p.confirmation)
-	}
+	p.confirmation = p.Source.ConfirmLeader(l)
 }
 
 // confirmLeaders waits for the confirmations that rejectOffset has requested.
@@ -270,7 +280,7 @@ func (f *Fetch) CloseOffCore() {
 	f.ReleaseFrames()
 	for _, c := range f.cores {
 		if c.hasWaiters {
-			_ = c.host.loop.PostOffCore(core.Func(c.stopWaiting)) // fails only if the loop has stopped
+			_ = c.scheduler.cfg.Loop.PostOffCore(core.Func(c.stopWaiting)) // fails only if the loop has stopped
 		}
 	}
 }
@@ -286,11 +296,11 @@ func (p *FetchPart) startWaiting(f *Fetch) {
 	if p.waitingFetch != nil {
 		return
 	}
-	p.waitingFetch, p.nextWaiter = f, p.Shard.fetchWaiters
+	p.waitingFetch, p.nextWaiter = f, p.Source.Fetches().waiters
 	if p.nextWaiter != nil {
 		p.nextWaiter.prevWaiter = p
 	}
-	p.Shard.fetchWaiters = p
+	p.Source.Fetches().waiters = p
 }
 
 // stopWaiting removes p from the waiters of its shard, if it is there.
@@ -299,7 +309,7 @@ func (p *FetchPart) stopWaiting() {
 		return
 	}
 	if p.prevWaiter == nil {
-		p.Shard.fetchWaiters = p.nextWaiter
+		p.Source.Fetches().waiters = p.nextWaiter
 	} else {
 		p.prevWaiter.nextWaiter = p.nextWaiter
 	}
@@ -309,35 +319,49 @@ func (p *FetchPart) stopWaiting() {
 	p.waitingFetch, p.prevWaiter, p.nextWaiter = nil, nil, nil
 }
 
-// notifyFetches reports the frames in [from, to), which have become readable, to the waiting fetches.
-func (s *Shard) notifyFetches(from, to record.Offset) {
-	frames := s.ring.ReadFramesTo(s.host.frameBuf[:0], from, to, math.MaxInt, math.MaxInt)
-	s.host.frameBuf = frames
+// Fetches is the state that a shard keeps for fetches. Its methods run on the shard's loop.
+type Fetches struct {
+	// RecordCount counts the records that fetches have read. Any goroutine may read and reset it.
+	RecordCount atomic.Uint64
+	waiters     *FetchPart // the first of the waiting parts, which form a linked list
+}
+
+// HasWaiters reports whether a fetch waits for records of the shard.
+func (fs *Fetches) HasWaiters() bool { return fs.waiters != nil }
+
+// Waiters yields the parts that wait for records of the shard.
+func (fs *Fetches) Waiters(yield func(*FetchPart) bool) {
+	for p := fs.waiters; p != nil && yield(p); {
+		p = p.nextWaiter
+	}
+}
+
+// Notify reports frames that have become readable to the waiting fetches.
+func (fs *Fetches) Notify(frames []*fanout.Frame) {
 	bytes := 0
 	for _, frame := range frames {
 		bytes += frame.Size()
 	}
-	fanout.ReleaseAll(frames)
-	for p := s.fetchWaiters; p != nil; p = p.nextWaiter {
+	for p := range fs.Waiters {
 		p.waitingFetch.countBytes(bytes)
 	}
 }
 
-// wakeFetches ends the wait of all fetches, because the shard has stopped serving.
-func (s *Shard) wakeFetches() {
-	for p := s.fetchWaiters; p != nil; p = s.fetchWaiters {
+// WakeAll ends the wait of all fetches, because the shard has stopped serving.
+func (fs *Fetches) WakeAll() {
+	for p := fs.waiters; p != nil; p = fs.waiters {
 		p.waitingFetch.wake()
 		p.stopWaiting()
 	}
 }
 
 // ConfirmedBoundsOffCore returns a part with Start and End for each shard, after a quorum has confirmed that this
-// broker leads the shard. Otherwise the part's Err is ErrNotLeader or fanout.ErrDeleted. The error is that of
+// broker leads the shard. Otherwise the part's Err is model.ErrNotLeader or fanout.ErrDeleted. The error is that of
 // ctx, or core.ErrClosed.
-func ConfirmedBoundsOffCore(ctx context.Context, shards []*Shard) ([]*FetchPart, error) {
+func ConfirmedBoundsOffCore(ctx context.Context, shards []FetchSource) ([]*FetchPart, error) {
 	parts := make([]*FetchPart, len(shards))
 	for i, s := range shards {
-		parts[i] = &FetchPart{Shard: s, From: math.MaxUint64} // an offset out of range needs the confirmation
+		parts[i] = &FetchPart{Source: s, From: math.MaxUint64} // an offset out of range needs the confirmation
 	}
 	f := NewFetch(parts)
 	defer f.CloseOffCore()

@@ -1,4 +1,4 @@
-package shard
+package logread
 
 import (
 	"slices"
@@ -12,9 +12,9 @@ import (
 )
 
 const (
-	// maxIdleReaders limits the log readers that a host keeps between the steps of scans. At the
+	// MaxIdleReaders limits the log readers that a core keeps between the steps of scans. At the
 	// limit, the oldest is closed, and its scan reads the batch at its offset again.
-	maxIdleReaders = 64
+	MaxIdleReaders = 64
 	// smallReaderBytes covers the buffer of a reader whose batches are smaller than a step.
 	smallReaderBytes = 1 << 20
 	// readerIdleTimeout is the interval at which unused readers are closed.
@@ -35,7 +35,7 @@ type readerCache struct {
 	limit  *flow.MemoryLimit
 
 	mu       sync.Mutex
-	idle     []idleReader // oldest first; at most maxIdleReaders
+	idle     []idleReader // oldest first; at most MaxIdleReaders
 	sweeping bool         // a call of sweep is scheduled
 }
 
@@ -47,16 +47,8 @@ type idleReader struct {
 	swept  bool // the next sweep closes the reader
 }
 
-// take returns a reader for the shard, positioned at from. It reuses a cached reader if possible.
+// take removes and returns a reader of the shard that is positioned at from, or nil if there is none.
 func (c *readerCache) take(lane *wal.Lane, shard uint64, from record.Offset) *wal.Reader {
-	if reader := c.takeCached(lane, shard, from); reader != nil {
-		return reader
-	}
-	return lane.NewReaderOffCore(shard, from)
-}
-
-// takeCached is like take, but returns nil if no such reader is cached.
-func (c *readerCache) takeCached(lane *wal.Lane, shard uint64, from record.Offset) *wal.Reader {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for i, have := range c.idle {
@@ -80,7 +72,7 @@ func (c *readerCache) add(lane *wal.Lane, shard uint64, reader *wal.Reader) (nee
 	defer c.mu.Unlock()
 	bytes, budget := reader.BufferBytes(), c.limit.BudgetBytes()
 	isLarge := bytes > smallReaderBytes
-	for len(c.idle) == maxIdleReaders || len(c.idle) > 0 && isLarge && c.limit.FreeBytes()-bytes < budget/2 {
+	for len(c.idle) == MaxIdleReaders || len(c.idle) > 0 && isLarge && c.limit.FreeBytes()-bytes < budget/2 {
 		c.remove(0).Close()
 	}
 	if c.limit.FreeBytes()-bytes < budget/4 {

@@ -1,0 +1,124 @@
+package logread
+
+import (
+	"cmp"
+	"errors"
+	"slices"
+
+	"felix/broker/internal/model"
+	"felix/fanout"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// MaxPageBytes and MaxPageRecords limit the size of a page that Log.Read returns.
+const (
+	MaxPageBytes   = 4 << 20
+	MaxPageRecords = 10000
+)
+
+// Read copies a page of committed records in [from, end), where an end of 0 means no limit. next is the offset at
+// which the following page starts. The page has at most maxRecords and maxBytes, which default to and are capped
+// at MaxPageRecords and MaxPageBytes. It has at least one record if the range is not empty. Read does not wait for
+// new records, but it blocks on a turn and the disk, or on the loop.
+//
+// It returns a *fanout.CursorError if from is below the shard's start or beyond its high watermark. The other
+// errors are those of ReadError.
+func (log Log) Read(
+	from, end record.Offset, maxRecords, maxBytes int,
+) (page []model.Record, next record.Offset, err error) {
+	if maxRecords <= 0 || maxRecords > MaxPageRecords {
+		maxRecords = MaxPageRecords
+	}
+	if maxBytes <= 0 || maxBytes > MaxPageBytes {
+		maxBytes = MaxPageBytes
+	}
+	if log.WAL() == nil {
+		return log.readRing(from, end, maxRecords, maxBytes)
+	}
+	records := uint64(maxRecords)
+	if end > from {
+		records = min(records, uint64(end-from))
+	}
+	release := log.Acquire(ClassFor(records, Bulk))
+	defer release()
+	return log.ReadPage(from, end, maxRecords, maxBytes)
+}
+
+// ReadPage is like Read for a caller that has a turn. The log must be durable, and the limits positive.
+func (log Log) ReadPage(
+	from, end record.Offset, maxRecords, maxBytes int,
+) (page []model.Record, next record.Offset, err error) {
+	stored := log.Contents()
+	if err := cmp.Or(log.RemovalErr(), checkOffset(from, stored.Start, stored.End)); err != nil {
+		return nil, from, err
+	}
+	end = min(cmp.Or(end, stored.End), stored.End)
+	if from >= end {
+		return nil, from, nil
+	}
+	c := log.Open(from)
+	defer c.Close()
+	err = c.Load(wal.ReadLimits{Bytes: maxBytes, Records: maxRecords, To: end})
+	if errors.Is(err, ErrNoRecord) {
+		return nil, from, nil // a failed sync has hidden the records meanwhile
+	}
+	if err != nil {
+		return nil, from, trimmedToCursorError(from, err)
+	}
+	page = c.copyRecords(make([]model.Record, 0, c.Offset()-from))
+	page[0].LoadedBytes = c.loadedBytes
+	next = from + record.Offset(len(page))
+	// A lookup of one record is rarely continued, and must not evict the readers of scans.
+	if maxRecords > 1 && end > from+1 && next < stored.End {
+		c.Suspend()
+	}
+	return page, next, nil
+}
+
+// readRing implements Read for an in-memory shard. It only retains the frames on the loop, and copies the records
+// on the calling goroutine.
+func (log Log) readRing(from, end record.Offset, maxRecords, maxBytes int) ([]model.Record, record.Offset, error) {
+	var frames []*fanout.Frame
+	var start, visible record.Offset
+	err := log.Scheduler.runOnLoop(func() {
+		start, visible = log.Bounds()
+		frames = log.ReadFrames(nil, from, maxRecords, maxBytes)
+	})
+	defer fanout.ReleaseAll(frames)
+	if err := cmp.Or(err, checkOffset(from, start, visible)); err != nil {
+		return nil, from, err
+	}
+	c := OpenFrames(frames, from, min(cmp.Or(end, visible), visible, from+record.Offset(maxRecords)))
+	page := c.copyRecords(nil)
+	return page, from + record.Offset(len(page)), nil
+}
+
+// checkOffset returns a *fanout.CursorError unless from is in [start, end].
+func checkOffset(from, start, end record.Offset) error {
+	switch {
+	case from < start:
+		return &fanout.CursorError{Reason: record.CursorTooOld, Requested: from, Available: start}
+	case from > end:
+		return &fanout.CursorError{Reason: record.CursorInFuture, Requested: from, Available: end}
+	}
+	return nil
+}
+
+// copyRecords appends copies of the cursor's records to page. Each record repeats the key of its batch when the
+// page is encoded, so the page ends before these keys exceed MaxPageBytes, but not before its first record.
+func (c *Cursor) copyRecords(page []model.Record) []model.Record {
+	keyBytes := 0
+	for b := range c.Batches {
+		first := len(page)
+		b.Records = slices.Clone(b.Records)
+		page = b.AppendTo(page)
+		for i := first; i < len(page); i++ {
+			keyBytes += len(page[i].Key)
+			if keyBytes > MaxPageBytes {
+				return page[:max(i, 1)]
+			}
+		}
+	}
+	return page
+}

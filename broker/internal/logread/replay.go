@@ -1,0 +1,97 @@
+package logread
+
+import (
+	"slices"
+
+	"felix/core"
+	"felix/fanout"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// Replays holds the log reads in flight for the lagging subscriptions of a shard, at most one per subscription.
+// It is owned by the shard's loop.
+type Replays []*replay
+
+// A replay is a log read in flight. Subscriptions at the same offset share the read and its frames.
+type replay struct {
+	from         record.Offset
+	wholeBatches bool
+	done         []func(*core.Loop, []*fanout.Frame, error)
+}
+
+// Read runs log.EncodeFrames off the loop, and passes the result to done on the loop. The result is empty if the
+// tenant exceeds its memory limit.
+func (rs *Replays) Read(
+	log Log, from, to record.Offset, wholeBatches bool, maxFrames, maxBytes int,
+	done func(*core.Loop, []*fanout.Frame, error),
+) {
+	for _, r := range *rs {
+		if r.from == from && r.wholeBatches == wholeBatches {
+			r.done = append(r.done, done)
+			return
+		}
+	}
+	cfg := &log.Scheduler.cfg
+	r := &replay{from: from, wholeBatches: wholeBatches, done: []func(*core.Loop, []*fanout.Frame, error){done}}
+	*rs = append(*rs, r)
+	log.Submit(Bulk, func() {
+		var frames []*fanout.Frame
+		var err error
+		// Thousands of reads may have been queued before the tenant reached the limit.
+		if !cfg.Tenants.MemoryLimit.IsExceeded(log.Tenant.Memory) {
+			frames, err = log.EncodeFrames(from, to, wholeBatches, maxFrames, maxBytes)
+		}
+		if cfg.Loop.PostOffCore(core.Func(func(l *core.Loop) { rs.onRead(l, r, frames, err) })) != nil {
+			fanout.ReleaseAll(frames)
+		}
+	})
+}
+
+// onRead passes the result of r to every subscription that waits for it.
+func (rs *Replays) onRead(l *core.Loop, r *replay, frames []*fanout.Frame, err error) {
+	*rs = slices.DeleteFunc(*rs, func(other *replay) bool { return other == r })
+	for _, done := range r.done[1:] {
+		for _, f := range frames {
+			f.Retain(1)
+		}
+		done(l, slices.Clone(frames), err)
+	}
+	r.done[0](l, frames, err)
+}
+
+// EncodeFrames reads records in [from, to) from a durable log, at least one, and encodes them as frames. The caller
+// must have a turn. It blocks on the disk, and has the errors of Read.
+func (log Log) EncodeFrames(
+	from, to record.Offset, wholeBatches bool, maxFrames, maxBytes int,
+) ([]*fanout.Frame, error) {
+	state := log.Scheduler.cfg.Fanout
+	limits := state.Limits()
+	c := log.Open(from)
+	defer c.Close()
+	if err := c.Load(wal.ReadLimits{Bytes: maxBytes, Records: maxFrames * limits.FrameRecords, To: to}); err != nil {
+		return nil, trimmedToCursorError(from, err)
+	}
+	left := 0
+	for i := range c.loaded {
+		left += len(c.loaded[i].Records)
+	}
+	if wholeBatches {
+		limits.FrameRecords = 1 // gives each batch its own frame
+	}
+	p := fanout.NewFrameBuilder(state.SlabPool(), log.Tenant.Memory, limits)
+	for b := range c.Batches {
+		if p.FrameCount() >= maxFrames && !p.CanExtendFrame(b.Base, len(b.Records), b.Count, b.HasAttributes) {
+			c.Seek(b.Base)
+			break
+		}
+		publisher := ""
+		if wholeBatches {
+			publisher = b.publisher()
+		}
+		p.Add(b.Base, b.Records, b.Count, b.AppendMicros, publisher, b.HasAttributes, left)
+		left -= len(b.Records)
+	}
+	c.Suspend()
+	return p.TakeFrames(), nil
+}
