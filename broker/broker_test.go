@@ -22,6 +22,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/internal/datadir"
 	"felix/client"
+	"felix/core/await"
 	"felix/netio/memnet"
 	"felix/netio/sockets"
 	"felix/netio/wire"
@@ -339,15 +340,10 @@ func TestDrain(t *testing.T) {
 	if s := b.Stats(); s.SlotsInUse != 0 || s.PublishRecords != uint64(ack.Offset)+1 {
 		t.Errorf("after the drain %+v", s)
 	}
-	again, ctx := time.NewTicker(time.Millisecond), testContext(t)
-	defer again.Stop()
-	// until the requests of the reconnected client have been rejected
-	for b.Stats().IngressBytes != 0 {
-		select {
-		case <-again.C:
-		case <-ctx.Done():
-			t.Fatalf("after the drain %+v", b.Stats())
-		}
+	// Wait until the requests of the reconnected client have been rejected.
+	poller := await.Poller{Interval: time.Millisecond, Timeout: testTimeout}
+	if !poller.Poll(func() bool { return b.Stats().IngressBytes == 0 }) {
+		t.Fatalf("after the drain %+v", b.Stats())
 	}
 	if status, r := readReady(t, b); status != http.StatusServiceUnavailable || r.Ready || len(r.Reasons) != 1 || !strings.HasPrefix(r.Reasons[0], "draining") {
 		t.Errorf("after: %d %+v", status, r)

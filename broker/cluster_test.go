@@ -22,6 +22,7 @@ import (
 	"felix/broker/internal/admin"
 	"felix/broker/rbac"
 	"felix/client"
+	"felix/core/await"
 	"felix/netio/memnet"
 	"felix/netio/sockets"
 	"felix/replicate/placement"
@@ -149,13 +150,12 @@ func (f *testCluster) addNodes(names ...string) {
 
 func (f *testCluster) await(what string, condition func() bool) {
 	f.t.Helper()
-	for end := time.Now().Add(2 * testTimeout); !condition(); <-time.After(10 * time.Millisecond) {
-		if time.Now().After(end) {
-			for _, b := range f.brokers {
-				f.t.Logf("%+v", b.ClusterReport())
-			}
-			f.t.Fatal("it has not happened that " + what)
+	poller := await.Poller{Interval: 10 * time.Millisecond, Timeout: 2 * testTimeout}
+	if !poller.Poll(condition) {
+		for _, b := range f.brokers {
+			f.t.Logf("%+v", b.ClusterReport())
 		}
+		f.t.Fatal("it has not happened that " + what)
 	}
 }
 

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"felix/broker/health"
+	"felix/core/golden"
 )
 
 // TestDocuments checks that the generated documents are up to date. -update rewrites them.
@@ -19,14 +20,7 @@ func TestDocuments(t *testing.T) {
 		"../docs/limits.md":     limitsDocument(),
 		"../docs/metrics.md":    metricsDocument(t),
 	} {
-		if *update {
-			if err := os.WriteFile(file, []byte(want), 0o644); err != nil {
-				t.Fatal(err)
-			}
-		}
-		if have, err := os.ReadFile(file); err != nil || string(have) != want {
-			t.Errorf("%s is out of date; run go test ./broker -run Documents -update (%v)", file, err)
-		}
+		golden.Check(t, file, want)
 	}
 }
 

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"felix/broker/internal/datadir"
+	"felix/core/golden"
 	"felix/replicate/peer"
 	"felix/replicate/placement"
 )
@@ -100,23 +101,6 @@ func TestPreviousFormatIsRejectedWithAWayToMigrate(t *testing.T) {
 	}
 }
 
-// checkGolden compares got with a file in testdata, and returns the file's content. A change of a
-// golden file needs a new format or protocol version.
-func checkGolden(t *testing.T, name string, got []byte) []byte {
-	t.Helper()
-	path := filepath.Join("testdata", name)
-	if *update {
-		if err := os.WriteFile(path, got, 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	golden, err := os.ReadFile(path)
-	if err != nil || !bytes.Equal(got, golden) {
-		t.Fatalf("%s: encoded %q, want %q (%v)", name, got, golden, err)
-	}
-	return golden
-}
-
 func TestJSONFormatsMatchGoldenFiles(t *testing.T) {
 	snapshot := json.RawMessage(`"snapshot"`)
 	for name, value := range map[string]any{
@@ -140,9 +124,9 @@ func TestJSONFormatsMatchGoldenFiles(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		golden := checkGolden(t, name, append(encoded, '\n'))
+		stored := golden.Check(t, "testdata/"+name, append(encoded, '\n'))
 		decoded := reflect.New(reflect.TypeOf(value).Elem()).Interface()
-		if err := json.Unmarshal(golden, decoded); err != nil || !reflect.DeepEqual(decoded, value) {
+		if err := json.Unmarshal(stored, decoded); err != nil || !reflect.DeepEqual(decoded, value) {
 			t.Errorf("%s: decoded %+v (%v), want %+v", name, decoded, err, value)
 		}
 	}
@@ -150,7 +134,7 @@ func TestJSONFormatsMatchGoldenFiles(t *testing.T) {
 
 func TestJoinTokenMatchesGoldenFile(t *testing.T) {
 	want := peer.JoinToken{Addr: "a:5100", InvitationID: "TICKET", Secret: []byte("secret"), AuthorityFingerprint: "ca"}
-	checkGolden(t, "join_token.txt", []byte(encodeJoinToken(want)+"\n"))
+	golden.Check(t, "testdata/join_token.txt", []byte(encodeJoinToken(want)+"\n"))
 	if got, err := readJoinToken("testdata/join_token.txt"); err != nil || !reflect.DeepEqual(*got, want) {
 		t.Errorf("decoded %+v (%v), want %+v", got, err, want)
 	}
@@ -165,8 +149,8 @@ func TestBackupFramesMatchGoldenFile(t *testing.T) {
 		writeBackupFrame(&encoded, kind, []byte(want[kind]))
 	}
 	got := map[byte]string{}
-	golden := checkGolden(t, "backup_frames.bin", encoded.Bytes())
-	err := forEachBackupFrame(bytes.NewReader(golden), func(kind byte, body []byte) error {
+	stored := golden.Check(t, "testdata/backup_frames.bin", encoded.Bytes())
+	err := forEachBackupFrame(bytes.NewReader(stored), func(kind byte, body []byte) error {
 		got[kind] = string(body)
 		return nil
 	})

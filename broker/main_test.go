@@ -10,8 +10,6 @@ import (
 	"go.uber.org/goleak"
 )
 
-var update = flag.Bool("update", false, "write the generated documents anew")
-
 func TestMain(m *testing.M) {
 	// Parallel tests mostly wait for elections and timeouts. The command line can override this value.
 	flag.Set("test.parallel", fmt.Sprint(max(6, runtime.GOMAXPROCS(0))))

@@ -15,17 +15,11 @@ import (
 	"felix/broker/internal/monitor"
 	"felix/broker/internal/shard"
 	"felix/client"
+	"felix/core/await"
 )
 
-// await polls until condition is true, and fails the test after testTimeout.
-func await(t testing.TB, what string, condition func() bool) {
-	t.Helper()
-	for start := time.Now(); !condition(); <-time.After(20 * time.Millisecond) {
-		if time.Since(start) > testTimeout {
-			t.Fatal("timed out waiting for", what)
-		}
-	}
-}
+// eventually polls a condition until it holds, and ends the test at the timeout.
+var eventually = await.Poller{Interval: 20 * time.Millisecond, Timeout: testTimeout}.Until
 
 func metricsOf(b *Broker) string {
 	var text strings.Builder
@@ -62,7 +56,7 @@ func startWithStreams(t testing.TB, streams int) *Broker {
 			{Op: shard.GroupSeek, Group: "mail"}, {Op: shard.GroupSeek, Group: "mail"},
 		}))
 	}
-	await(t, "a measurement", func() bool { return len(b.monitor.LocalReport().Streams) >= streams })
+	eventually(t, "a measurement", func() bool { return len(b.monitor.LocalReport().Streams) >= streams })
 	return b
 }
 
@@ -70,7 +64,7 @@ func TestMetricsOf10000Streams(t *testing.T) {
 	t.Parallel()
 	b := startWithStreams(t, 10_000)
 	c, text := mustDial(t, b), ""
-	await(t, "the last stream among the busiest, and cores with time", func() bool {
+	eventually(t, "the last stream among the busiest, and cores with time", func() bool {
 		c.Publish(t.Context(), "s09999", nil)
 		text = metricsOf(b)
 		return strings.Contains(text, `stream="s09999",shard="0"`) && strings.Contains(text, `cache="of-s00099"`)
@@ -105,7 +99,7 @@ func collectAllSamples(t *testing.T) (set monitor.SampleSet) {
 	b := startWithStreams(t, 1)
 	f.must(mustDial(t, b).ResetSubscription(f.ctx, "s00000", "report", client.FromEarliest()))
 	f.must(b.Drain(f.ctx))
-	await(t, "an unhealthy stream and a complete scrape", func() bool {
+	eventually(t, "an unhealthy stream and a complete scrape", func() bool {
 		set = f.brokers["a"].monitor.Collect()
 		maps.Copy(set, b.monitor.Collect())
 		return set["felix_cluster_stream_unhealthy_shards"] != nil && set["felix_cache_bytes"] != nil

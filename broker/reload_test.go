@@ -117,7 +117,7 @@ func TestReloadIsAtomic(t *testing.T) {
 	}
 	rejected := func(text string) {
 		t.Helper()
-		await(t, "a problem with "+text, func() bool {
+		eventually(t, "a problem with "+text, func() bool {
 			return slices.ContainsFunc(b.Problems(), func(p Problem) bool {
 				return p.Code == health.ConfigNotApplied && strings.Contains(p.Description, text)
 			})

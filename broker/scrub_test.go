@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"felix/broker/health"
+	"felix/core/await"
 )
 
 func TestScrubberRaisesProblemOnStandaloneBroker(t *testing.T) {
@@ -27,7 +28,7 @@ func TestScrubberRaisesProblemOnStandaloneBroker(t *testing.T) {
 	r.must(err)
 	corruptUnreadRecord(r)
 
-	await := func(path, want string) {
+	awaitText := func(path, want string) {
 		t.Helper()
 		for _, body := get(t, r.Broker, path); !strings.Contains(body, want); _, body = get(t, r.Broker, path) {
 			if ctx.Err() != nil {
@@ -36,8 +37,8 @@ func TestScrubberRaisesProblemOnStandaloneBroker(t *testing.T) {
 			<-time.After(10 * time.Millisecond)
 		}
 	}
-	await("/ready", "disk-corrupt")
-	await("/metrics", `felix_storage_scrub_corrupt_segments_total{lane="0"} 1`)
+	awaitText("/ready", "disk-corrupt")
+	awaitText("/metrics", `felix_storage_scrub_corrupt_segments_total{lane="0"} 1`)
 	texts := r.store.Corruptions()
 	if len(texts) != 1 || !strings.Contains(texts[0], "offsets [0, 1)") || !strings.Contains(texts[0], "stream trim orders") {
 		t.Errorf("the corruption is described as %q", texts)
@@ -60,12 +61,10 @@ func TestScrubberReportsAFileThatItCannotOpen(t *testing.T) {
 	r.must(os.Symlink(segments[0], link))
 	r.must(os.Rename(link, segments[0]))
 	isScrubFault := func(f health.Fault) bool { return f.Code == health.ScrubFailing && !f.Critical }
-	ctx := testContext(t)
-	for !slices.ContainsFunc(r.monitor.Faults(), isScrubFault) {
-		if ctx.Err() != nil {
-			t.Fatalf("the faults are %v", r.monitor.Faults())
-		}
-		<-time.After(10 * time.Millisecond)
+	hasFault := func() bool { return slices.ContainsFunc(r.monitor.Faults(), isScrubFault) }
+	poller := await.Poller{Interval: 10 * time.Millisecond, Timeout: testTimeout}
+	if !poller.Poll(hasFault) {
+		t.Fatalf("the faults are %v", r.monitor.Faults())
 	}
 }
 

@@ -10,6 +10,7 @@ import (
 
 	"go.uber.org/goleak"
 
+	"felix/core/await"
 	"felix/netio/memnet"
 )
 
@@ -27,17 +28,5 @@ func within(t testing.TB) context.Context {
 	return ctx
 }
 
-// eventually polls until ok returns true, and fails the test on timeout.
-func eventually(t testing.TB, what string, ok func() bool) {
-	t.Helper()
-	tick := time.NewTicker(time.Millisecond)
-	defer tick.Stop()
-	deadline := time.After(testTimeout)
-	for !ok() {
-		select {
-		case <-tick.C:
-		case <-deadline:
-			t.Fatalf("not in time: %s", what)
-		}
-	}
-}
+// eventually polls a condition until it holds, and ends the test at the timeout.
+var eventually = await.Poller{Interval: time.Millisecond, Timeout: testTimeout}.Until

@@ -137,7 +137,7 @@ func TestCloseDrains(t *testing.T) {
 				}()
 			}
 		}
-		until(t, func() bool { return accepted.Load() > 100 }, "posts")
+		eventually(t, "posts", func() bool { return accepted.Load() > 100 })
 		g.Close()
 		after := hops.Load()
 		wg.Wait()
@@ -169,7 +169,7 @@ func TestCloseUnblocksProducers(t *testing.T) {
 	post(t, l, func(*Loop) { ran = true })
 	failed := make(chan error, 1)
 	go func() { failed <- l.PostOffCore(Func(func(*Loop) { t.Error("a refused task ran") })) }()
-	until(t, hasBlockedProducers(l.inbox, 1), "a waiting poster")
+	eventually(t, "a waiting poster", hasBlockedProducers(l.inbox, 1))
 	closed := make(chan struct{})
 	go func() { g.Close(); close(closed) }()
 	select {

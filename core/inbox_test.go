@@ -34,7 +34,7 @@ func TestInboxFullIsFair(t *testing.T) {
 	done := make(chan error, 5)
 	for i := 2; i < 7; i++ {
 		go func() { _, err := b.put(num(i), true); done <- err }()
-		until(t, hasBlockedProducers(b, i-1), "a waiting poster")
+		eventually(t, "a waiting poster", hasBlockedProducers(b, i-1))
 	}
 	spare := make([]Task, 0, 2)
 	for got := 0; got < 7; {
@@ -66,7 +66,7 @@ func TestInboxClose(t *testing.T) {
 	failed := make(chan error, 3)
 	for i := range 3 {
 		go func() { _, err := b.put(Func(nil), true); failed <- err }()
-		until(t, hasBlockedProducers(b, i+1), "a waiting poster")
+		eventually(t, "a waiting poster", hasBlockedProducers(b, i+1))
 	}
 	b.close()
 	for range 3 {

@@ -7,6 +7,7 @@ import (
 	"go.uber.org/goleak"
 
 	"felix/affinity"
+	"felix/core/await"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -104,19 +105,11 @@ func wait(t testing.TB, done <-chan struct{}, what string) {
 // idle waits until l is parked.
 func idle(t testing.TB, l *Loop) {
 	t.Helper()
-	until(t, func() bool { return !l.StatsOffCore().Busy }, "idle loop")
+	eventually(t, "idle loop", func() bool { return !l.StatsOffCore().Busy })
 }
 
-// until polls cond, yielding in between.
-func until(t testing.TB, cond func() bool, what string) {
-	t.Helper()
-	for end := time.Now().Add(testTimeout); !cond(); {
-		if time.Now().After(end) {
-			t.Fatalf("%s: not within %v", what, testTimeout)
-		}
-		<-time.After(50 * time.Microsecond)
-	}
-}
+// eventually polls a condition until it holds, and ends the test at the timeout.
+var eventually = await.Poller{Interval: 50 * time.Microsecond, Timeout: testTimeout}.Until
 
 // mustPanic runs f and returns its panic value.
 func mustPanic(t testing.TB, f func()) (v any) {

@@ -118,7 +118,7 @@ func TestRunOffCoreLimitsItsPasses(t *testing.T) {
 	go func() { run(t, l, again); close(returned) }()
 	wait(t, returned, "the poster's return")
 	before := l.StatsOffCore()
-	until(t, func() bool { return l.StatsOffCore().Passes > before.Passes+100 }, "passes of the loop's goroutine")
+	eventually(t, "passes of the loop's goroutine", func() bool { return l.StatsOffCore().Passes > before.Passes+100 })
 	enough.Store(true)
 	idle(t, l)
 }

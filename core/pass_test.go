@@ -144,10 +144,10 @@ func TestFullRingStopsInbox(t *testing.T) {
 			t.Error("still backlogged")
 		}
 	})
-	until(t, func() (all bool) {
+	eventually(t, "all ten in order", func() (all bool) {
 		do(t, busy, func(*Loop) { all = slices.Equal(got, []int{0, 1, 2, 3, 4, 5, 6, 7, 8, 9}) })
 		return all
-	}, "all ten in order")
+	})
 }
 
 // A funcPoller adapts a function to the Poller interface.

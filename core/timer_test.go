@@ -146,7 +146,7 @@ func TestTimerByInjectedClock(t *testing.T) {
 	do(t, l, func(l *Loop) { l.Arm(&tm, time.Millisecond, func(l *Loop) { fired <- l.Now() }) })
 	// The wake-up timer expires several times in real time during this wait.
 	passes := l.StatsOffCore().Passes
-	until(t, func() bool { return l.StatsOffCore().Passes >= passes+3 }, "passes after alarms")
+	eventually(t, "passes after alarms", func() bool { return l.StatsOffCore().Passes >= passes+3 })
 	if len(fired) != 0 {
 		t.Fatal("fired before its time")
 	}

@@ -1,13 +1,12 @@
 package perf
 
 import (
-	"flag"
 	"os"
 	"strings"
 	"testing"
-)
 
-var update = flag.Bool("update", false, "copy the numbers of the recorded session into README.md and docs/comparison.md")
+	"felix/core/golden"
+)
 
 // TestDocumentsMatchRecordedSession checks that the text between the markers in README.md and
 // docs/comparison.md equals the same part of the recorded benchmark report.
@@ -21,16 +20,9 @@ func TestDocumentsMatchRecordedSession(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		before, got, after := cut(t, file, string(text), marker)
+		before, _, after := cut(t, file, string(text), marker)
 		_, want, _ := cut(t, "the page", string(page), marker)
-		if got == want {
-			continue
-		}
-		if !*update {
-			t.Errorf("%s differs from perf/results/session.md; run go test ./perf -update", file)
-		} else if err := os.WriteFile(file, []byte(before+want+after), 0o644); err != nil {
-			t.Error(err)
-		}
+		golden.Check(t, file, before+want+after)
 	}
 }
 

@@ -8,6 +8,7 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
+	"felix/core/golden"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -75,7 +76,7 @@ func FuzzParseMessage(f *testing.F) {
 
 func TestMessageFormat(t *testing.T) {
 	members := Members{Revision: 7, Voters: []uint64{1, 2, 4}, OutgoingVoters: []uint64{1, 2, 3}, Learners: []uint64{5}}
-	decoded, err := ParseMembers(checkGolden(t, "members.bin", members.Encode()))
+	decoded, err := ParseMembers(golden.Check(t, "testdata/members.bin", members.Encode()))
 	if err != nil || !decoded.Equal(members) {
 		t.Errorf("members.bin decodes to %+v, %v", decoded, err)
 	}
@@ -95,9 +96,9 @@ func TestMessageFormat(t *testing.T) {
 		"tail_request.bin":  {Message: raftpb.Message{Type: msgLogEndRequest, Term: 1, Context: []byte("12345678")}},
 		"tail_response.bin": {Message: raftpb.Message{Type: msgLogEndResponse, Term: 1, LogTerm: 1, Index: 9}},
 	} {
-		golden := checkGolden(t, name, encode(m))
+		stored := golden.Check(t, "testdata/"+name, encode(m))
 		var parsed Message
-		if err := ParseMessage(golden, &parsed); err != nil || !bytes.Equal(encode(&parsed), golden) {
+		if err := ParseMessage(stored, &parsed); err != nil || !bytes.Equal(encode(&parsed), stored) {
 			t.Errorf("%s decodes to %+v, %v", name, parsed, err)
 		}
 	}

@@ -2,46 +2,20 @@ package wal
 
 import (
 	"bytes"
-	"encoding/hex"
-	"flag"
 	"os"
 	"path/filepath"
 	"reflect"
-	"slices"
-	"strings"
 	"testing"
 
+	"felix/core/golden"
 	"felix/wal/record"
 )
 
-var updateGolden = flag.Bool("update", false, "rewrite the golden files")
-
-// golden checks that encoded equals testdata/golden/<name>.hex, and returns the file's bytes.
+// checkFormat checks that encoded equals testdata/golden/<name>.hex, and returns the file's bytes.
 // A difference means that the on-disk format has changed, which requires a new format version.
-func golden(t *testing.T, name string, encoded []byte) []byte {
+func checkFormat(t *testing.T, name string, encoded []byte) []byte {
 	t.Helper()
-	path := filepath.Join("testdata", "golden", name+".hex")
-	if *updateGolden {
-		var text strings.Builder
-		for line := range slices.Chunk(encoded, 16) {
-			text.WriteString(hex.EncodeToString(line) + "\n")
-		}
-		if err := os.WriteFile(path, []byte(text.String()), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	text, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	want, err := hex.DecodeString(strings.Join(strings.Fields(string(text)), ""))
-	if err != nil {
-		t.Fatalf("%s: %v", path, err)
-	}
-	if !bytes.Equal(encoded, want) {
-		t.Errorf("encoding differs from %s:\n got %x\nwant %x", path, encoded, want)
-	}
-	return want
+	return golden.HexLines(t, "testdata/golden/"+name+".hex", encoded, 16)
 }
 
 func checkDecoded(t *testing.T, got, want any, err error) {
@@ -60,7 +34,7 @@ func TestGoldenSegmentHeader(t *testing.T) {
 		want.lane, want.epoch, want.salt, want.logID = 1, 2, 3, 4
 		want.size, want.createdMicros = 64<<20, 5
 		var got segmentHeader
-		err := parseSegmentHeader(golden(t, name, appendSegmentHeader(nil, &want)), &got)
+		err := parseSegmentHeader(checkFormat(t, name, appendSegmentHeader(nil, &want)), &got)
 		checkDecoded(t, got, want, err)
 	}
 }
@@ -68,7 +42,7 @@ func TestGoldenSegmentHeader(t *testing.T) {
 func TestGoldenSeal(t *testing.T) {
 	want := segmentSeal{epoch: 1, salt: 2, footerPos: 3 * blockSize, lastSequence: 4}
 	var got segmentSeal
-	err := parseSeal(golden(t, "seal", appendSeal(nil, &want)), &got)
+	err := parseSeal(checkFormat(t, "seal", appendSeal(nil, &want)), &got)
 	checkDecoded(t, got, want, err)
 }
 
@@ -114,7 +88,7 @@ func TestGoldenCommitGroup(t *testing.T) {
 		want.entryIndex, want.entryTerm, want.prevEntryChecksum = 11, 7, 12
 		want.directory, want.bodyLen = g.directory, uint32(len(g.body))
 		want.prevShardEnds = []shardEnd{{shard: 13, end: 14}}
-		stored := golden(t, name, append(appendGroupHeader(nil, &want), g.body...))
+		stored := checkFormat(t, name, append(appendGroupHeader(nil, &want), g.body...))
 
 		var got scannedGroup
 		err := parseGroupHeader(stored, &got.groupHeader)
@@ -132,7 +106,7 @@ func TestGoldenCommitGroup(t *testing.T) {
 func TestGoldenEntryData(t *testing.T) {
 	want := goldenBatches()[:5] // the kinds that an owner can append
 	g := assembleGroup(want)
-	data := golden(t, "entry_data", packBatches(g.directory, g.body))
+	data := checkFormat(t, "entry_data", packBatches(g.directory, g.body))
 	if err := CheckBatches(data); err != nil {
 		t.Fatal(err)
 	}
@@ -151,7 +125,7 @@ func TestGoldenCheckpoint(t *testing.T) {
 		replicaState:  []byte("replica state"),
 	}
 	var got checkpoint
-	err := parseCheckpoint(golden(t, "checkpoint", appendCheckpoint(nil, &want)), &got)
+	err := parseCheckpoint(checkFormat(t, "checkpoint", appendCheckpoint(nil, &want)), &got)
 	checkDecoded(t, got, want, err)
 }
 
@@ -179,7 +153,7 @@ func TestGoldenReplicaState(t *testing.T) {
 	r := recovery{idx: newIndex(), checkpoint: &checkpoint{segmentEpochs: []uint64{15}}}
 	r.idx.shards[8] = &shardIndex{id: 8, start: 2, end: 9}
 	r.idx.shards[8].putExtent(extent{from: 2, count: 7, bytes: 70, seg: seg})
-	r.restoreReplicaState(golden(t, "replica_state", want.appendReplicaState(nil)))
+	r.restoreReplicaState(checkFormat(t, "replica_state", want.appendReplicaState(nil)))
 	checkDecoded(t, r.idx, want, nil)
 }
 
@@ -192,7 +166,7 @@ func goldenFooter() *footer {
 }
 
 func TestGoldenFooter(t *testing.T) {
-	got, err := parseFooter(golden(t, "footer", appendFooter(nil, goldenFooter())))
+	got, err := parseFooter(checkFormat(t, "footer", appendFooter(nil, goldenFooter())))
 	checkDecoded(t, got, goldenFooter(), err)
 }
 
@@ -214,7 +188,7 @@ func TestGoldenIndexFile(t *testing.T) {
 	}
 	for number, name := range []string{"index_root", "index_leaf"} {
 		page := make([]byte, blockSize)
-		copy(page, golden(t, name, bytes.TrimRight(file[number*blockSize:][:blockSize], "\x00")))
+		copy(page, checkFormat(t, name, bytes.TrimRight(file[number*blockSize:][:blockSize], "\x00")))
 		got, err := parseIndexPage(h, uint32(number), page)
 		checkDecoded(t, got, want[number], err)
 	}
@@ -228,7 +202,7 @@ func TestGoldenSnapshot(t *testing.T) {
 			{ID: 7, Start: 8, End: 300, LastTimeMicros: 9, Slots: []SnapshotSlot{{Slot: 10, Offset: 11}}},
 		},
 	}
-	got, err := ParseSnapshot(golden(t, "snapshot", want.Append(nil)))
+	got, err := ParseSnapshot(checkFormat(t, "snapshot", want.Append(nil)))
 	checkDecoded(t, got, want, err)
 }
 
@@ -239,7 +213,7 @@ func TestGoldenEndFile(t *testing.T) {
 		var encoded [endFileSize]byte
 		want.encode(&encoded)
 		dir := t.TempDir()
-		if err := os.WriteFile(filepath.Join(dir, "END"), golden(t, name, encoded[:]), 0o600); err != nil {
+		if err := os.WriteFile(filepath.Join(dir, "END"), checkFormat(t, name, encoded[:]), 0o600); err != nil {
 			t.Fatal(err)
 		}
 		got, err := readEndFile(OSFS{}, dir)
@@ -254,7 +228,7 @@ func TestGoldenScrubFile(t *testing.T) {
 	l.initWorkers()
 	l.manager.logID = 1
 	content := make([]byte, scrubFileBytes)
-	copy(content, golden(t, "scrub", bytes.TrimRight(want.encode(1), "\x00")))
+	copy(content, checkFormat(t, "scrub", bytes.TrimRight(want.encode(1), "\x00")))
 	err := os.WriteFile(filepath.Join(l.dir, "SCRUB"), content, 0o600)
 	got, _ := l.scrubber.readState()
 	checkDecoded(t, got, want, err)

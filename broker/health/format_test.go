@@ -2,58 +2,15 @@ package health
 
 import (
 	"bytes"
-	"encoding/json"
-	"flag"
 	"fmt"
 	"maps"
-	"os"
-	"path/filepath"
 	"reflect"
 	"slices"
 	"testing"
 	"time"
+
+	"felix/core/golden"
 )
-
-var update = flag.Bool("update", false, "rewrite the golden files in testdata")
-
-// golden compares got with a file in testdata and returns the file's content.
-func golden(t *testing.T, name string, got []byte) []byte {
-	t.Helper()
-	path := filepath.Join("testdata", name)
-	if *update {
-		if err := os.WriteFile(path, got, 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	want, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if !bytes.Equal(got, want) {
-		t.Errorf("the format in %s changed, which needs a new version:\ngot  %s\nwant %s", path, got, want)
-	}
-	return want
-}
-
-// goldenJSON checks that v encodes to a golden file and that the file decodes to v.
-func goldenJSON[T any](t *testing.T, name string, v T) {
-	t.Helper()
-	encoded, err := json.MarshalIndent(v, "", "\t")
-	if err != nil {
-		t.Fatal(err)
-	}
-	var compact bytes.Buffer
-	if err := json.Compact(&compact, golden(t, name, append(encoded, '\n'))); err != nil {
-		t.Fatal(err)
-	}
-	var decoded T
-	if err := json.Unmarshal(compact.Bytes(), &decoded); err != nil {
-		t.Fatal(err)
-	}
-	if !reflect.DeepEqual(decoded, v) {
-		t.Errorf("%s decodes to %+v, want %+v", name, decoded, v)
-	}
-}
 
 // fillFields sets every encoded field in v to a non-zero value, so that a new field changes the
 // golden files.
@@ -89,7 +46,7 @@ func fillFields(v reflect.Value) {
 func TestReportFormat(t *testing.T) {
 	var report Report
 	fillFields(reflect.ValueOf(&report).Elem())
-	goldenJSON(t, "report.json", report)
+	golden.JSON(t, "testdata/report.json", report)
 }
 
 // A slotLog records each write to a history file by its offset.
@@ -112,7 +69,7 @@ func TestHistoryFormat(t *testing.T) {
 		metrics[series.Name] = float64(i + 1)
 		names = append(names, series.Name)
 	}
-	goldenJSON(t, "history_series.json", names)
+	golden.JSON(t, "testdata/history_series.json", names)
 
 	writes := slotLog{}
 	status := &Status{Time: baseTime, Metrics: metrics, Problems: []Problem{problem}}
@@ -125,7 +82,7 @@ func TestHistoryFormat(t *testing.T) {
 	}
 
 	file := make(memoryFile, HistoryFileBytes)
-	for line := range bytes.Lines(golden(t, "history_slots.txt", dump)) {
+	for line := range bytes.Lines(golden.Check(t, "testdata/history_slots.txt", dump)) {
 		var offset int
 		var slot string
 		if _, err := fmt.Sscanf(string(line), "%d %q", &offset, &slot); err != nil {

@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"felix/broker"
+	"felix/core/await"
 )
 
 // tenant is the tenant of all test clients. The namespace is always "default".
@@ -77,7 +78,7 @@ func startBroker(t *testing.T, args ...string) *brokerProcess {
 			t.Errorf("felixd ended with %v\n%s", b.err, b.stderr.String())
 		}
 	})
-	if _, ok := await(t, ready, b.exited, "felixd to be ready"); !ok {
+	if _, ok := receive(t, ready, b.exited, "felixd to be ready"); !ok {
 		t.Fatal("felixd ended before it was ready")
 	}
 	content, err := os.ReadFile(readyFile)
@@ -201,11 +202,9 @@ func (b *brokerProcess) awaitIdle() {
 	if b.t.Failed() {
 		return
 	}
-	timer, look := time.NewTimer(waitTimeout), time.NewTicker(20*time.Millisecond)
-	defer timer.Stop()
-	defer look.Stop()
-	for {
-		held := map[string]float64{}
+	held := map[string]float64{}
+	isIdle := func() bool {
+		clear(held)
 		for _, name := range idleGauges {
 			if v := sum(b.metric(name)); v != 0 {
 				held[name] = v
@@ -215,14 +214,10 @@ func (b *brokerProcess) awaitIdle() {
 		if queued := sum(b.metric("felix_event_bytes_held")) - sum(b.metric("felix_replay_ring_bytes")); queued != 0 {
 			held["frames outside of rings"] = queued
 		}
-		if len(held) == 0 {
-			return
-		}
-		select {
-		case <-look.C:
-		case <-timer.C:
-			b.t.Errorf("%v after the last client the broker still holds %v", waitTimeout, held)
-			return
-		}
+		return len(held) == 0
+	}
+	poller := await.Poller{Interval: 20 * time.Millisecond, Timeout: waitTimeout}
+	if !poller.Poll(isIdle) {
+		b.t.Errorf("%v after the last client the broker still holds %v", waitTimeout, held)
 	}
 }

@@ -20,9 +20,9 @@ import (
 // other tests.
 const waitTimeout = 90 * time.Second
 
-// await receives from ch. ok is false if ended is closed first, which means that the sending
+// receive receives from ch. ok is false if ended is closed first, which means that the sending
 // process has exited. It fails the test after waitTimeout.
-func await[T any](t *testing.T, ch <-chan T, ended <-chan struct{}, description string) (v T, ok bool) {
+func receive[T any](t *testing.T, ch <-chan T, ended <-chan struct{}, description string) (v T, ok bool) {
 	t.Helper()
 	timer := time.NewTimer(waitTimeout)
 	defer timer.Stop()
@@ -40,7 +40,7 @@ func await[T any](t *testing.T, ch <-chan T, ended <-chan struct{}, description 
 // receiveWithTimeout receives from ch, and fails the test after waitTimeout.
 func receiveWithTimeout[T any](t *testing.T, ch <-chan T, description string) T {
 	t.Helper()
-	v, _ := await(t, ch, nil, description)
+	v, _ := receive(t, ch, nil, description)
 	return v
 }
 
@@ -249,7 +249,7 @@ func (d *driver) start(do string, c command) <-chan response {
 // finish waits for the response to a command.
 func (d *driver) finish(waiting <-chan response, description string) response {
 	d.t.Helper()
-	a, ok := await(d.t, waiting, d.exited, "the response to "+description)
+	a, ok := receive(d.t, waiting, d.exited, "the response to "+description)
 	if !ok {
 		d.t.Fatalf("driver ended during %s: %v\n%s", description, d.err, d.stderr.String())
 	}

@@ -5,6 +5,8 @@ import (
 	"net/netip"
 	"testing"
 	"time"
+
+	"felix/core/await"
 )
 
 // anyPort is a listen address that selects a free loopback port.
@@ -23,16 +25,5 @@ func startProxy(t *testing.T, listen, target string) *Proxy {
 	return p
 }
 
-// eventually polls until ok returns true, and fails the test after waitTimeout.
-func eventually(t *testing.T, description string, ok func() bool) {
-	t.Helper()
-	tick := time.NewTicker(time.Millisecond)
-	defer tick.Stop()
-	for deadline := time.After(waitTimeout); !ok(); {
-		select {
-		case <-tick.C:
-		case <-deadline:
-			t.Fatalf("waited %v for %s", waitTimeout, description)
-		}
-	}
-}
+// eventually polls a condition until it holds, and ends the test at the timeout.
+var eventually = await.Poller{Interval: time.Millisecond, Timeout: waitTimeout}.Until

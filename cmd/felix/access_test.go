@@ -11,6 +11,7 @@ import (
 
 	"felix/broker"
 	"felix/broker/brokertest"
+	"felix/core/golden"
 )
 
 // A user runs commands with a separate configuration directory and environment.
@@ -69,7 +70,7 @@ func TestAccessScenario(t *testing.T) {
 			fmt.Fprintf(&text, "exit code %d\n", code)
 		}
 	}
-	checkGolden(t, "access.txt", text.String())
+	golden.Check(t, "testdata/access.txt", text.String())
 	if info, err := os.Stat(filepath.Join(dir, "shop.key")); err != nil || info.Mode().Perm() != 0o600 {
 		t.Errorf("%v, %v", info, err)
 	}

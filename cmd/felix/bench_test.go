@@ -17,6 +17,7 @@ import (
 
 	"felix/affinity"
 	"felix/broker"
+	"felix/core/golden"
 	"felix/perf/load"
 )
 
@@ -268,7 +269,7 @@ func TestPrintBench(t *testing.T) {
 	if err := printBenchReport(&all, small); err != nil {
 		t.Fatal(err)
 	}
-	checkGolden(t, "bench.txt", all.String())
+	golden.Check(t, "testdata/bench.txt", all.String())
 }
 
 func TestBenchProgressLine(t *testing.T) {

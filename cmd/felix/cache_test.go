@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"felix/broker"
+	"felix/core/golden"
 )
 
 // transcriptRunner returns a function that runs a command and appends it and its output to text.
@@ -54,7 +55,7 @@ func TestCacheScenario(t *testing.T) {
 	step("", "counter", "get", "sessions", "visits", "-o", "json")
 	step("", "cache", "rm", "quick", "--yes")
 	versions := regexp.MustCompile(`\b\d{16}\b`) // They derive from the clock.
-	checkGolden(t, "caches.txt", versions.ReplaceAllString(f.maskAddresses(text.String()), "VERSION"))
+	golden.Check(t, "testdata/caches.txt", versions.ReplaceAllString(f.maskAddresses(text.String()), "VERSION"))
 }
 
 func TestCountersAreListedAndDeletedByPrefix(t *testing.T) {

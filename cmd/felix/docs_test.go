@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"felix/cmd/internal/clidoc"
+	"felix/core/golden"
 )
 
 var cliIntroduction = strings.ReplaceAll(`# Command-line reference
@@ -50,13 +51,7 @@ func TestCLIDocumentIsCurrent(t *testing.T) {
 	}
 	_, felixd, _ := strings.Cut(string(have), felixdHeading)
 	want := cliIntroduction + clidoc.Render(new(app).rootCommand()) + felixdHeading + felixd
-	if *update {
-		if err := os.WriteFile(file, []byte(want), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	} else if string(have) != want {
-		t.Error("docs/cli.md is out of date; run go test ./cmd/felix -run CLIDocument -update")
-	}
+	golden.Check(t, file, want)
 }
 
 func TestPagesUseOnlyExistingCommandsAndFlags(t *testing.T) {

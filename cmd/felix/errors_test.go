@@ -14,6 +14,7 @@ import (
 	"testing"
 
 	"felix/broker"
+	"felix/core/golden"
 )
 
 // mistakes lists commands that must fail, grouped by environment. The test substitutes real values
@@ -283,7 +284,7 @@ func TestErrorMessagesAndHints(t *testing.T) {
 		}
 		text.WriteString("\n")
 	}
-	checkGolden(t, "mistakes.txt", text.String())
+	golden.Check(t, "testdata/mistakes.txt", text.String())
 }
 
 // shellSplit uses a shell to split a command line into words.

@@ -8,6 +8,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"felix/broker"
+	"felix/core/golden"
 )
 
 // TestKafkaGroupScenario runs the group commands on a Kafka group and compares their output with a golden file.
@@ -43,5 +44,5 @@ func TestKafkaGroupScenario(t *testing.T) {
 	step("", "group", "create", "jobs", name)
 	step("", "group", "dead-letters", "ls", "jobs", name)
 	step("", "group", "poll", "jobs", name)
-	checkGolden(t, "groups_kafka.txt", f.maskAddresses(text.String()))
+	golden.Check(t, "testdata/groups_kafka.txt", f.maskAddresses(text.String()))
 }

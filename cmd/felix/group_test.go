@@ -8,6 +8,7 @@ import (
 
 	"felix/broker"
 	"felix/client"
+	"felix/core/golden"
 )
 
 // TestGroupScenario runs consumer group commands and compares their output with a golden file.
@@ -33,7 +34,7 @@ func TestGroupScenario(t *testing.T) {
 	step("", "group", "rm", "jobs", "mail", "--yes")
 	step("", "group", "create", "jobs", "billing", "--ordering", "key", "--on-dead-letter", "block",
 		"--max-attempts", "3", "--lease", "2m")
-	checkGolden(t, "groups.txt", f.maskAddresses(text.String()))
+	golden.Check(t, "testdata/groups.txt", f.maskAddresses(text.String()))
 }
 
 // TestConsume runs a handler that always fails on one record, which must then be dead-lettered.

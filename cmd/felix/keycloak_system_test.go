@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"felix/broker"
+	"felix/core/golden"
 )
 
 // TestKeycloak uses the Keycloak that .ci/keycloak has started, and then changes its keys and
@@ -50,9 +51,10 @@ func TestKeycloak(t *testing.T) {
 		Access: token("felix", "access_token", asAnn), ID: token("felix", "id_token", asAnn),
 		OfService: token("felix", "access_token", "grant_type=client_credentials&client_id=service&client_secret=service"),
 	}
-	if send("GET", "/realms/felix/protocol/openid-connect/certs", "", &r.Keys); *update {
+	send("GET", "/realms/felix/protocol/openid-connect/certs", "", &r.Keys)
+	if golden.Updating() {
 		text, _ := json.MarshalIndent(r, "", " ")
-		checkGolden(t, "keycloak.json", string(text)+"\n")
+		golden.Check(t, "testdata/keycloak.json", string(text)+"\n")
 	}
 	host, ann := withIssuer(t, broker.Config{}, r.Issuer+" --audience felix")
 	r.check(t, host, ann)

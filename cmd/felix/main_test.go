@@ -9,7 +9,6 @@ import (
 	"fmt"
 	"net"
 	"os"
-	"path/filepath"
 	"runtime"
 	"slices"
 	"strings"
@@ -22,10 +21,9 @@ import (
 	"felix/broker"
 	"felix/broker/brokertest"
 	"felix/client"
+	"felix/core/golden"
 	"felix/wal/record"
 )
-
-var update = flag.Bool("update", false, "rewrite the golden files")
 
 // testTimeout limits every wait in these tests. It allows for a machine that is many times slower than usual.
 const testTimeout = 3 * time.Minute
@@ -117,24 +115,6 @@ func (f *fixture) maskAddresses(text string) string {
 	return strings.NewReplacer(f.broker.Addr().String(), "ADDR", f.broker.AdminAddr().String(), "ADMIN").Replace(text)
 }
 
-// checkGolden compares text with a file in testdata.
-func checkGolden(t *testing.T, name, text string) {
-	t.Helper()
-	file := filepath.Join("testdata", name)
-	if *update {
-		if err := os.WriteFile(file, []byte(text), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	want, err := os.ReadFile(file)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if text != string(want) {
-		t.Errorf("%s:\n got:\n%s\nwant:\n%s", file, text, want)
-	}
-}
-
 // TestStreamScenario runs stream, pub and sub commands and compares their output with a golden
 // file.
 func TestStreamScenario(t *testing.T) {
@@ -183,7 +163,7 @@ func TestStreamScenario(t *testing.T) {
 	step("", "stream", "rm", "events", "-y", "-o", "json")
 	step("", "stream", "purge", "orders", "--yes")
 	step("", "stream", "ls")
-	checkGolden(t, "streams.txt", f.maskAddresses(text.String()))
+	golden.Check(t, "testdata/streams.txt", f.maskAddresses(text.String()))
 }
 
 // TestJSONOutputOfBinaryPayload checks that a payload that is not UTF-8 is printed in base64.

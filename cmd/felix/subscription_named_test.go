@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"felix/broker"
+	"felix/core/golden"
 )
 
 // TestNamedSubscriptionScenario runs the commands for named subscriptions and compares their output with
@@ -30,5 +31,5 @@ func TestNamedSubscriptionScenario(t *testing.T) {
 	step("", "sub", "orders", "--name", "report", "--count", "1")
 	step("", "subscription", "rm", "orders", "report", "--yes")
 	step("", "subscription", "rm", "orders", "report", "--yes")
-	checkGolden(t, "named_subscriptions.txt", f.maskAddresses(text.String()))
+	golden.Check(t, "testdata/named_subscriptions.txt", f.maskAddresses(text.String()))
 }

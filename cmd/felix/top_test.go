@@ -19,6 +19,7 @@ import (
 	"felix/broker"
 	"felix/broker/brokertest"
 	"felix/broker/health"
+	"felix/core/golden"
 )
 
 const (
@@ -166,7 +167,7 @@ func TestTopPicture(t *testing.T) {
 	s := newFakeAdmin(t, incidentStatus(0))
 	term := openTerminal(t, 80, 24, s.environ, "top")
 	term.press("", "prod-eu", lastLine)
-	checkGolden(t, "../../../docs/top.svg", term.svg())
+	golden.Check(t, "../../docs/top.svg", term.svg())
 
 	calm := incidentStatus(1)
 	calm.Problems = nil

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"felix/client"
+	"felix/core/await"
 )
 
 // expectStartFailure runs felixd, checks that it exits with code 1 and one error message, and
@@ -70,20 +71,8 @@ func (d *daemon) adminRequest(method, path, body string) (code int, responseBody
 
 const streamsPath = "/v1/tenants/default/namespaces/default/streams/"
 
-// eventually polls try until it returns true, and fails the test after testTimeout.
-func eventually(t *testing.T, what string, try func() bool) {
-	t.Helper()
-	deadline := time.After(testTimeout)
-	again := time.NewTicker(20 * time.Millisecond)
-	defer again.Stop()
-	for !try() {
-		select {
-		case <-again.C:
-		case <-deadline:
-			t.Fatalf("%s: not within %v", what, testTimeout)
-		}
-	}
-}
+// eventually polls a condition until it holds, and ends the test at the timeout.
+var eventually = await.Poller{Interval: 20 * time.Millisecond, Timeout: testTimeout}.Until
 
 // A filler publishes 64 KiB records that contain their offset, and tracks the next offset of each
 // stream.

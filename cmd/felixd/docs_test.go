@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"felix/cmd/internal/clidoc"
+	"felix/core/golden"
 )
 
 // TestCLIDocumentIsCurrent checks the last section of docs/cli.md. The test of the same name in
@@ -18,13 +19,7 @@ func TestCLIDocumentIsCurrent(t *testing.T) {
 	}
 	felix, _, _ := strings.Cut(string(have), "\n## felixd\n")
 	want := felix + clidoc.Render(rootCommand(processEnv{}))
-	if *update {
-		if err := os.WriteFile(file, []byte(want), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	} else if string(have) != want {
-		t.Error("docs/cli.md is out of date; run go test ./cmd/felixd -run CLIDocument -update")
-	}
+	golden.Check(t, file, want)
 }
 
 func TestPagesUseOnlyExistingCommandsAndFlags(t *testing.T) {

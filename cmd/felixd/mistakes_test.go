@@ -1,7 +1,6 @@
 package main
 
 import (
-	"flag"
 	"fmt"
 
 	"os"
@@ -19,9 +18,8 @@ import (
 
 	"felix/broker"
 	"felix/broker/rbac"
+	"felix/core/golden"
 )
-
-var update = flag.Bool("update", false, "rewrite the golden files")
 
 // mistakes lists common operator mistakes. The test replaces the addresses and paths with its own:
 // port 5000 is a running broker, port 5080 is its admin listener, and /tmp is a temporary
@@ -240,14 +238,7 @@ func TestProvokedErrors(t *testing.T) {
 		}
 	}
 	const file = "testdata/mistakes.txt"
-	if *update {
-		if err := os.WriteFile(file, []byte(text.String()), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	if want, err := os.ReadFile(file); err != nil || text.String() != string(want) {
-		t.Errorf("%v\n got:\n%s\nwant:\n%s", err, text.String(), want)
-	}
+	golden.Check(t, file, text.String())
 }
 
 // stopOnBanner is a standard output that sends SIGTERM when the banner is written. An earlier signal

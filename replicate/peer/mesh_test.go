@@ -17,6 +17,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/core/golden"
 	"felix/netio/tcp"
 	"felix/replicate"
 )
@@ -71,7 +72,7 @@ func offer[T any](c chan T, v T) {
 	}
 }
 
-func await[T any](t *testing.T, c chan T) (v T) {
+func receive[T any](t *testing.T, c chan T) (v T) {
 	t.Helper()
 	select {
 	case v = <-c:
@@ -121,7 +122,7 @@ func (h *testHost) dialPeer(other *testHost) {
 func (h *testHost) connectTo(other *testHost) {
 	h.dialPeer(other)
 	for range 2 {
-		await(h.t, h.connected)
+		receive(h.t, h.connected)
 	}
 }
 
@@ -152,7 +153,7 @@ func TestFramesArriveIntactAndInOrder(t *testing.T) {
 		sent = append(sent, fmt.Appendf(nil, "head%stail", part))
 	}
 	for i, want := range sent {
-		if got := await(t, b.frames); !bytes.Equal(got, want) {
+		if got := receive(t, b.frames); !bytes.Equal(got, want) {
 			t.Errorf("frame %d differs: %d bytes, want %d", i, len(got), len(want))
 		}
 	}
@@ -176,7 +177,7 @@ func TestRejectedHandshakeIsReported(t *testing.T) {
 		t.Run(test.name, func(t *testing.T) {
 			a := newHost(t, 1, ca, test.localErr)
 			a.dialPeer(newHost(t, 2, test.remoteCA, test.peerErr))
-			err := await(t, a.rejected)
+			err := receive(t, a.rejected)
 			if !strings.Contains(err.Error(), test.text) || errors.Is(err, ErrRemoved) != test.removed {
 				t.Errorf("the error is %v, want %q and ErrRemoved: %v", err, test.text, test.removed)
 			}
@@ -216,7 +217,7 @@ func TestRevokedConnectionsAreClosed(t *testing.T) {
 		}
 		c, _ := a.handshakeWith(b)
 		must(c.Write([]byte{1, 0, 0, 0, 'x'}))
-		await(t, b.frames)
+		receive(t, b.frames)
 		sealed := b.Seal(a.Fingerprint(), []byte("key"))
 		if _, err := b.Unseal(sealed); err == nil || string(must(a.Unseal(sealed))) != "key" {
 			t.Error("a sealed key must be readable only by its recipient")
@@ -235,7 +236,7 @@ func TestRevokedConnectionsAreClosed(t *testing.T) {
 			_, err := io.ReadAll(c)
 			closed <- err
 		}()
-		await(t, closed)
+		receive(t, closed)
 	}
 }
 
@@ -258,7 +259,7 @@ func TestOversizedFrameClosesConnection(t *testing.T) {
 		_, err := io.ReadAll(c)
 		closed <- err
 	}()
-	await(t, closed)
+	receive(t, closed)
 }
 
 func TestSendFailsWhileQueueIsFull(t *testing.T) {
@@ -282,14 +283,14 @@ func TestRestartedPeerIsReportedDeadAndReconnected(t *testing.T) {
 	a, b := newHost(t, 1, ca, nil), newHost(t, 2, ca, nil)
 	a.connectTo(b)
 	b.Close()
-	if id := await(t, a.died); id != 2 {
+	if id := receive(t, a.died); id != 2 {
 		t.Errorf("node %d is reported dead", id)
 	}
 	restarted := newHost(t, 2, ca, nil)
 	a.connectTo(restarted)
 	a.Send(2, replicate.ChannelConsensus, []byte("again"))
 	a.Flush()
-	if got := await(t, restarted.frames); string(got) != "again" {
+	if got := receive(t, restarted.frames); string(got) != "again" {
 		t.Errorf("received %q", got)
 	}
 }
@@ -320,27 +321,27 @@ func TestJoinAuthenticatesBothSides(t *testing.T) {
 
 func TestFormats(t *testing.T) {
 	hello := Hello{ClusterID: "cluster", Node: 1, ProcessID: 7, ProtocolVersion: 4, Addr: "host:5100"}
-	checkGoldenJSON(t, "handshakes.json", []handshake{
+	golden.JSON(t, "testdata/handshakes.json", []handshake{
 		{Hello: hello, To: 2, Channel: replicate.ChannelBulk},
 		{Hello: hello, RejectionReason: "removed", NodeRemoved: true},
 		{RejectionReason: "unknown", Retryable: true},
 	})
-	checkGoldenJSON(t, "join_messages.json", []joinMessage{
+	golden.JSON(t, "testdata/join_messages.json", []joinMessage{
 		{InvitationID: "ticket", SecretProof: []byte("proof"), Body: json.RawMessage(`"request"`)},
 		{RejectionReason: "wrong secret"},
 	})
-	checkGoldenJSON(t, "join_token.json", JoinToken{"host:5100", "ticket", []byte("secret"), "SHA256:ca"})
-	checkGoldenJSON(t, "authority.json", Authority{Cert: []byte("cert"), Key: []byte("key")})
+	golden.JSON(t, "testdata/join_token.json", JoinToken{"host:5100", "ticket", []byte("secret"), "SHA256:ca"})
+	golden.JSON(t, "testdata/authority.json", Authority{Cert: []byte("cert"), Key: []byte("key")})
 
 	var frame bytes.Buffer
 	if err := writeJSON(&frame, "text"); err != nil {
 		t.Fatal(err)
 	}
-	golden := checkGolden(t, "frame.bin", frame.Bytes())
-	if got, err := readFrame(bytes.NewReader(golden), 6); err != nil || string(got) != `"text"` {
+	stored := golden.Check(t, "testdata/frame.bin", frame.Bytes())
+	if got, err := readFrame(bytes.NewReader(stored), 6); err != nil || string(got) != `"text"` {
 		t.Errorf("frame.bin decodes to %q, %v", got, err)
 	}
-	if _, err := readFrame(bytes.NewReader(golden), 5); err == nil {
+	if _, err := readFrame(bytes.NewReader(stored), 5); err == nil {
 		t.Error("a frame above the limit is accepted")
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/core/await"
 	"felix/netio/tcp"
 	"felix/replicate"
 )
@@ -17,19 +18,8 @@ func connOf(s Sender, channel int) *tcp.Conn {
 	return k.conn
 }
 
-// awaitCondition polls a state of which the mesh reports no event.
-func awaitCondition(t *testing.T, description string, condition func() bool) {
-	t.Helper()
-	poll, timeout := time.NewTicker(time.Millisecond), time.After(testTimeout)
-	defer poll.Stop()
-	for !condition() {
-		select {
-		case <-poll.C:
-		case <-timeout:
-			t.Fatal("timed out waiting until " + description)
-		}
-	}
-}
+// eventually polls a condition until it holds, and ends the test at the timeout.
+var eventually = await.Poller{Interval: time.Millisecond, Timeout: testTimeout}.Until
 
 func connectedHosts(t *testing.T) (a, b *testHost) {
 	ca := newCA("test")
@@ -49,7 +39,7 @@ func sendInOrder(t *testing.T, s Sender, channel int, to *testHost) {
 		s.Flush()
 	}
 	for i := range count {
-		if got := string(await(t, to.frames)); got != fmt.Sprint(i) {
+		if got := string(receive(t, to.frames)); got != fmt.Sprint(i) {
 			t.Fatalf("frame %d is %q", i, got)
 		}
 	}
@@ -93,7 +83,7 @@ func TestIdleCoreConnectionClosesWithoutLoss(t *testing.T) {
 	s := a.NewSender()
 	for range 5 {
 		sendInOrder(t, s, replicate.ChannelForward, b)
-		awaitCondition(t, "the connection is closed", func() bool { return connOf(s, replicate.ChannelForward) == nil })
+		eventually(t, "the connection is closed", func() bool { return connOf(s, replicate.ChannelForward) == nil })
 	}
 	if n := a.failures.Load() + b.failures.Load(); n != 0 {
 		t.Errorf("OnDisconnect was called %d times", n)
@@ -105,15 +95,15 @@ func TestFailedCoreConnectionIsReportedBeforeLaterFrames(t *testing.T) {
 	a, b := connectedHosts(t)
 	s := a.NewSender()
 	s.KeepConnected(2)
-	awaitCondition(t, "the connection is open", func() bool { return connOf(s, channel) != nil })
+	eventually(t, "the connection is open", func() bool { return connOf(s, channel) != nil })
 	connOf(s, channel).Close()
-	awaitCondition(t, "the failure is noticed", func() bool { return connOf(s, channel) == nil })
-	awaitCondition(t, "Send succeeds", func() bool { return s.Send(2, channel, []byte("later")) })
+	eventually(t, "the failure is noticed", func() bool { return connOf(s, channel) == nil })
+	eventually(t, "Send succeeds", func() bool { return s.Send(2, channel, []byte("later")) })
 	if a.failures.Load() == 0 || len(a.died) > 0 {
 		t.Errorf("%d failures and %d exits were reported", a.failures.Load(), len(a.died))
 	}
 	s.Flush()
-	if got := await(t, b.frames); string(got) != "later" {
+	if got := receive(t, b.frames); string(got) != "later" {
 		t.Errorf("received %q", got)
 	}
 }
@@ -144,7 +134,7 @@ func TestCoresShareTheQueueLimitAndTheDialLimit(t *testing.T) {
 	for range maxCoreDials {
 		<-remote.coreDials
 	}
-	awaitCondition(t, "every loss is reported", func() bool { return a.failures.Load() == cores })
+	eventually(t, "every loss is reported", func() bool { return a.failures.Load() == cores })
 	if n := remote.coreBacklogs[replicate.ChannelForward].Load(); n != 0 {
 		t.Errorf("%d bytes still count as queued", n)
 	}

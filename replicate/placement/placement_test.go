@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/core/golden"
 	"felix/replicate"
 	"felix/wal"
 )
@@ -230,14 +231,14 @@ func TestFormats(t *testing.T) {
 	for i, state := range []NodeState{Joining, Active, Draining, Leaving, Removed} {
 		step.Nodes = append(step.Nodes, Node{NodeID(i + 1), "name", "SHA256:key", "host:5100", "zone", 8, state})
 	}
-	checkGoldenJSON(t, "step.json", step)
+	golden.JSON(t, "testdata/step.json", step)
 
 	raftStatus := replicate.Status{
 		ID: 1, Term: 2, LastEntry: wal.EntryID{Index: 4, Term: 2, Checksum: 5}, AppliedIndex: 3,
 		Members:  replicate.Members{Revision: 8, Voters: []uint64{1}, OutgoingVoters: []uint64{3}, Learners: []uint64{2}},
 		SlowDisk: true, ElectedByFailover: true, TailUncertain: true, LagEntries: map[uint64]uint64{2: 1},
 	}
-	checkGoldenJSON(t, "node_status.json", NodeStatus{
+	golden.JSON(t, "testdata/node_status.json", NodeStatus{
 		CatalogRevision: 9, ProtocolVersion: 4, Addr: "host:5100", Zone: "zone", ClientAddrs: []string{"host:5000"},
 		CannotLeadReason: "no lead", NoNewReplicaReason: "no replica", ClockTrusted: true,
 		Replicas: map[uint64]ReplicaStatus{1: {

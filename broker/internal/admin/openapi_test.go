@@ -3,7 +3,6 @@ package admin
 import (
 	"cmp"
 	"encoding/json"
-	"flag"
 	"fmt"
 	"go/ast"
 	"go/parser"
@@ -20,9 +19,8 @@ import (
 	"time"
 
 	"felix/broker/api"
+	"felix/core/golden"
 )
-
-var update = flag.Bool("update", false, "regenerate docs/http-api.md and field_descriptions.json")
 
 func TestOpenAPIDescribesEveryRoute(t *testing.T) {
 	f := newFixture(t)
@@ -83,14 +81,7 @@ func TestHTTPAPIDocumentIsCurrent(t *testing.T) {
 		"../../../docs/http-api.md": page.String(),
 		"field_descriptions.json":   string(descriptions) + "\n",
 	} {
-		if *update {
-			if err := os.WriteFile(file, []byte(want), 0o644); err != nil {
-				t.Fatal(err)
-			}
-		}
-		if have, err := os.ReadFile(file); err != nil || string(have) != want {
-			t.Errorf("%s is out of date; run go test ./broker/internal/admin -run Document -update (%v)", file, err)
-		}
+		golden.Check(t, file, want)
 	}
 }
 

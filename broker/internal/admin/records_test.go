@@ -25,6 +25,7 @@ import (
 	"felix/broker/rbac"
 	"felix/client"
 	"felix/client/clienttest"
+	"felix/core/await"
 	"felix/wal/record"
 )
 
@@ -70,16 +71,18 @@ func check(t testing.TB, err error) {
 	}
 }
 
-// await polls until check returns an empty string. On timeout, it fails the test with the last
+// awaitNoComplaint polls until check returns an empty string. On timeout, it fails the test with the last
 // result.
-func await(t testing.TB, check func() (complaint string)) {
+func awaitNoComplaint(t testing.TB, check func() (complaint string)) {
 	t.Helper()
-	for end := time.Now().Add(testTimeout); ; <-time.After(40 * time.Millisecond) {
-		if complaint := check(); complaint == "" {
-			return
-		} else if time.Now().After(end) {
-			t.Fatal(complaint)
-		}
+	var complaint string
+	passes := func() bool {
+		complaint = check()
+		return complaint == ""
+	}
+	poller := await.Poller{Interval: 40 * time.Millisecond, Timeout: testTimeout}
+	if !poller.Poll(passes) {
+		t.Fatal(complaint)
 	}
 }
 
@@ -181,7 +184,7 @@ func TestRecords(t *testing.T) {
 	shop := as(brokers[0].key("shop", "publisher"))
 	brokers[0].create("disk", 3, true)
 	brokers[0].create("memory", 3, false)
-	await(t, func() string {
+	awaitNoComplaint(t, func() string {
 		for _, s := range brokers {
 			if _, err := s.Catalog().Stream("default", "default", "memory"); err != nil || !s.ClusterReport().Stable {
 				return "the cluster is not stable"
@@ -403,7 +406,7 @@ func TestRecordsShowInTheStatus(t *testing.T) {
 	s, path := newTestBroker(t, secured(t)), " "+streams+"orders/records"
 	s.create("orders", 1, false)
 	s.want(200, "PUT "+tenant+"/quota", `{"delivered_bytes_per_sec":1}`)
-	await(t, func() string {
+	awaitNoComplaint(t, func() string {
 		s.want(201, "POST"+path, `{"payload":"more than a second's worth"}`)
 		s.send("GET"+path, "").Body.Close()
 		got := decode[health.Status](t, s.want(200, "GET /v1/status?stream=orders", ""))
@@ -418,7 +421,7 @@ func TestRejectedRequestsAreReportedAsAProblem(t *testing.T) {
 	t.Parallel()
 	s := newTestBroker(t, secured(t))
 	shop := s.key("shop", "publisher")
-	await(t, func() string {
+	awaitNoComplaint(t, func() string {
 		s.want(403, "GET "+streams+"orders/records", "", as(shop)...)
 		s.want(401, "GET /metrics", "", as("forged")...)
 		problems := ""

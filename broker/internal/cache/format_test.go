@@ -1,16 +1,14 @@
 package cache
 
 import (
-	"flag"
 	"fmt"
 	"math"
-	"os"
 	"reflect"
 	"strings"
 	"testing"
-)
 
-var update = flag.Bool("update", false, "rewrite the golden files in testdata")
+	"felix/core/golden"
+)
 
 // TestStoredFormat compares the encoding of every kind of change, and of a snapshot, with a golden
 // file. The file also fixes the hash function, which determines the partition of a key. A difference
@@ -56,16 +54,5 @@ func TestStoredFormat(t *testing.T) {
 		t.Errorf("restored %+v, want %+v", restored.Counts(), store.Counts())
 	}
 
-	if *update {
-		if err := os.WriteFile(path, []byte(got.String()), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	want, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if got.String() != string(want) {
-		t.Errorf("the stored format changed:\n%s\nwant\n%s", &got, want)
-	}
+	golden.Check(t, path, got.String())
 }

@@ -3,9 +3,6 @@ package catalog
 import (
 	"bytes"
 	"encoding/json"
-	"flag"
-	"os"
-	"path/filepath"
 	"reflect"
 	"regexp"
 	"strings"
@@ -14,30 +11,19 @@ import (
 
 	"felix/broker/internal/model"
 	"felix/broker/rbac"
+	"felix/core/golden"
 	"felix/fanout"
 	"felix/replicate/placement"
 	"felix/wal"
 	"felix/wal/record"
 )
 
-var update = flag.Bool("update", false, "rewrite the golden files")
-
-// checkGolden compares the entries, one per line, with a file in testdata, and returns the file's
+// checkEntries compares the entries, one per line, with a file in testdata, and returns the file's
 // lines. A change to a golden file requires a new format version.
-func checkGolden(t *testing.T, name string, entries [][]byte) [][]byte {
+func checkEntries(t *testing.T, name string, entries [][]byte) [][]byte {
 	t.Helper()
-	path := filepath.Join("testdata", name)
 	got := append(bytes.Join(entries, []byte("\n")), '\n')
-	if *update {
-		check(t, "write "+path, os.WriteFile(path, got, 0o644), nil)
-	}
-	want, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if !bytes.Equal(got, want) {
-		t.Fatalf("encoding differs from %s:\n%s\nwant\n%s", path, got, want)
-	}
+	want := golden.Check(t, "testdata/"+name, got)
 	return bytes.Split(bytes.TrimSpace(want), []byte("\n"))
 }
 
@@ -96,7 +82,7 @@ func TestJournalAndSnapshotsMatchGoldenFiles(t *testing.T) {
 	for _, e := range entries {
 		encoded = append(encoded, e.encode())
 	}
-	journal := checkGolden(t, "journal.jsonl", encoded)
+	journal := checkEntries(t, "journal.jsonl", encoded)
 	for i, line := range journal {
 		if got, err := parseEntry(line); err != nil || !reflect.DeepEqual(*got, entries[i]) {
 			t.Errorf("%s decodes to %+v, %v; want %+v", line, got, err, entries[i])
@@ -113,7 +99,7 @@ func TestJournalAndSnapshotsMatchGoldenFiles(t *testing.T) {
 		parts = append(parts, part)
 	}
 	for name, encoded := range map[string][][]byte{"snapshot.jsonl": {snapshot}, "snapshot_parts.jsonl": parts} {
-		replayed, err := Replay(checkGolden(t, name, encoded))
+		replayed, err := Replay(checkEntries(t, name, encoded))
 		if err != nil {
 			t.Fatalf("%s: %v", name, err)
 		}
@@ -121,7 +107,7 @@ func TestJournalAndSnapshotsMatchGoldenFiles(t *testing.T) {
 	}
 
 	description := st.streams[4].toCreateEntry().encode()
-	_, streams, err := Rebuild(st.Lanes(), checkGolden(t, "description.jsonl", [][]byte{description}), 0)
+	_, streams, err := Rebuild(st.Lanes(), checkEntries(t, "description.jsonl", [][]byte{description}), 0)
 	if err != nil || len(streams) != 1 {
 		t.Fatalf("Rebuild returned %d streams, %v", len(streams), err)
 	}

@@ -13,6 +13,7 @@ import (
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/core"
+	"felix/core/await"
 	"felix/fanout"
 	"felix/replicate/placement"
 	"felix/wal"
@@ -302,13 +303,10 @@ func TestInterruptedDeletionCompletesAtStartup(t *testing.T) {
 		f.start(Config{})
 		check(t, "orphans", len(f.OrphanShards), 0)
 		other := f.createStream(model.StreamConfig{Name: fmt.Sprint("other", snapshot), Durable: true}).Shards()[0]
-		deadline := time.Now().Add(30 * time.Second)
-		for strings.Contains(string(f.Snapshot()), opDeleteStream) {
+		await.Poller{Timeout: 30 * time.Second}.Until(t, "the lane deletes the shard", func() bool {
 			f.runOnLoop(other, func(*core.Loop) {})
-			if time.Now().After(deadline) {
-				t.Fatal("the lane has the shard after 30 s")
-			}
-		}
+			return !strings.Contains(string(f.Snapshot()), opDeleteStream)
+		})
 		f.stop()
 	}
 }

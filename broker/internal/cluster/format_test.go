@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"felix/broker/internal/clocks"
+	"felix/core/golden"
 	"felix/replicate/placement"
 	"felix/wal"
 	"felix/wal/record"
@@ -20,14 +21,15 @@ func TestHeartbeatFormat(t *testing.T) {
 	status := &placement.NodeStatus{CatalogRevision: 9, ProtocolVersion: 4, Addr: "b:5100", CannotLeadReason: ReasonStopping}
 	reading := clocks.Reading{ProcessID: 7, UptimeMicros: 8, WallMicros: now.UnixMicro()}
 	frame := encodeHeartbeat(reading, mustEncodeJSON(status), []byte("gossip"), map[NodeID]string{3: "c:5100"})
-	checkGolden(t, "no_lead_reasons.json", mustEncodeJSON([]string{ReasonStopping, reasonIsolated, reasonSlowDisk}))
+	reasons := []string{ReasonStopping, reasonIsolated, reasonSlowDisk}
+	golden.Check(t, "testdata/no_lead_reasons.json", mustEncodeJSON(reasons))
 
 	n := New(Config{
 		Now:     func() time.Time { return now.Add(-time.Second) },
 		Elapsed: func() time.Duration { return 1 },
 		Clocks:  clocks.NewTable(1, func() time.Duration { return 1 }),
 	})
-	f := record.NewDecoder(checkGolden(t, "heartbeat.bin", frame))
+	f := record.NewDecoder(golden.Check(t, "testdata/heartbeat.bin", frame))
 	f.Uvarint() // the frame kind
 	if err := n.onHeartbeat(2, &f); err != nil {
 		t.Fatal(err)
@@ -50,24 +52,24 @@ func TestRPCFormat(t *testing.T) {
 		Query:                json.RawMessage(`"query"`),
 	}
 	head := record.AppendUvarints(nil, frameRPCRequest, 9)
-	golden := checkGolden(t, "rpc_request.bin", slices.Concat(head, mustEncodeJSON(request)))
+	stored := golden.Check(t, "testdata/rpc_request.bin", slices.Concat(head, mustEncodeJSON(request)))
 	var decoded rpcRequest
-	if err := json.Unmarshal(golden[len(head):], &decoded); err != nil || !reflect.DeepEqual(decoded, request) {
+	if err := json.Unmarshal(stored[len(head):], &decoded); err != nil || !reflect.DeepEqual(decoded, request) {
 		t.Errorf("the request decodes to %+v, %v", decoded, err)
 	}
 
 	head = record.AppendUvarints(nil, frameRPCResponse, 9)
 	body := slices.Concat(encodeRPCResponse([2]uint64{1, 2}, []byte("payload"), nil)...)
-	golden = checkGolden(t, "rpc_response.bin", slices.Concat(head, body))
+	stored = golden.Check(t, "testdata/rpc_response.bin", slices.Concat(head, body))
 	var result [2]uint64
-	payload, err := parseRPCResponse(golden[len(head):], &result)
+	payload, err := parseRPCResponse(stored[len(head):], &result)
 	if err != nil || result != [2]uint64{1, 2} || !bytes.Equal(payload, []byte("payload")) {
 		t.Errorf("the response decodes to %v, %q, %v", result, payload, err)
 	}
 
 	body = slices.Concat(encodeRPCResponse(nil, nil, errors.New("failure"))...)
-	golden = checkGolden(t, "rpc_error.bin", slices.Concat(head, body))
-	if _, err := parseRPCResponse(golden[len(head):], nil); err == nil || err.Error() != "failure" {
+	stored = golden.Check(t, "testdata/rpc_error.bin", slices.Concat(head, body))
+	if _, err := parseRPCResponse(stored[len(head):], nil); err == nil || err.Error() != "failure" {
 		t.Errorf("the error decodes to %v", err)
 	}
 }
@@ -84,7 +86,7 @@ func TestCheckVersion(t *testing.T) {
 }
 
 func TestFormatOfRPCsAboutCopies(t *testing.T) {
-	checkGolden(t, "rpc_copies.json", mustEncodeJSON([]any{
+	golden.Check(t, "testdata/rpc_copies.json", mustEncodeJSON([]any{
 		rpcRequest{ConfirmCopies: &confirmRequest{1, 2, []uint64{3}}, ListCopies: &listRequest{[]uint64{4}, 5}},
 		storedCopy{Lane: 1, ID: 2, Snapshot: []byte{3}, Missing: []wal.MissingRange{{Shard: 2, From: 4, To: 5}}},
 	}))

@@ -1,19 +1,16 @@
 package coordinator
 
 import (
-	"flag"
 	"fmt"
 	"maps"
-	"os"
 	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"felix/broker/internal/coordinator/classic"
+	"felix/core/golden"
 )
-
-var update = flag.Bool("update", false, "rewrite the golden files in testdata")
 
 // classicSnapshot returns the snapshot of a stable group with a static leader and a dynamic follower.
 func classicSnapshot(t *testing.T) map[string][]byte {
@@ -67,16 +64,5 @@ func TestStoredFormat(t *testing.T) {
 		fmt.Fprintf(&got, "classic entry %s: %x %x\n", name, key.membershipKey(name), entries[name])
 	}
 	fmt.Fprintf(&got, "offset: %x %x\n", key.offsetKey(topicID{"orders", 300, 5}, 1023), offset.encode())
-	if *update {
-		if err := os.WriteFile(path, []byte(got.String()), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	want, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if got.String() != string(want) {
-		t.Errorf("the stored format changed:\n%s\nwant\n%s", &got, want)
-	}
+	golden.Check(t, path, got.String())
 }

@@ -1,18 +1,16 @@
 package datadir
 
 import (
-	"bytes"
 	"encoding/base64"
 	"errors"
-	"flag"
 	"os"
 	"path/filepath"
 	"reflect"
 	"strings"
 	"testing"
-)
 
-var update = flag.Bool("update", false, "rewrite the golden files")
+	"felix/core/golden"
+)
 
 func must(t *testing.T, err error) {
 	t.Helper()
@@ -113,19 +111,11 @@ func TestGoldenFiles(t *testing.T) {
 			must(t, test.write(writer))
 			written, err := os.ReadFile(writer.MetaPath(test.file))
 			must(t, err)
-			goldenPath := filepath.Join("testdata", test.file+".golden")
-			if *update {
-				must(t, os.WriteFile(goldenPath, written, 0o644))
-			}
-			golden, err := os.ReadFile(goldenPath)
-			must(t, err)
-			if !bytes.Equal(written, golden) {
-				t.Errorf("wrote %q, want %q", written, golden)
-			}
+			stored := golden.Check(t, "testdata/"+test.file+".golden", written)
 
 			path := t.TempDir()
 			must(t, os.Mkdir(filepath.Join(path, "meta"), 0o700))
-			must(t, os.WriteFile(filepath.Join(path, "meta", test.file), golden, 0o600))
+			must(t, os.WriteFile(filepath.Join(path, "meta", test.file), stored, 0o600))
 			reader := mustOpenDataDir(t, path) // fails unless the file has FormatVersion
 			defer reader.Close()
 			if got, err := test.read(reader); err != nil || !reflect.DeepEqual(got, test.want) {

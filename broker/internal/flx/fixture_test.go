@@ -32,6 +32,7 @@ import (
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/core"
+	"felix/core/await"
 	"felix/fanout"
 	"felix/netio/memnet"
 	"felix/netio/sockets"
@@ -564,16 +565,5 @@ func subscribeTo(stream string, shard uint32, start record.Start) *wire.Subscrib
 	return &wire.Subscribe{Scope: wire.Scope{TenantID: "t1", Namespace: "default", Stream: stream}, Shard: shard, HasShard: true, Start: start}
 }
 
-// waitFor polls done until it returns true, and fails the test after testTimeout.
-func waitFor(t *testing.T, what string, done func() bool) {
-	t.Helper()
-	tick := time.NewTicker(time.Millisecond)
-	defer tick.Stop()
-	for deadline := time.After(testTimeout); !done(); {
-		select {
-		case <-tick.C:
-		case <-deadline:
-			t.Fatalf("waited %s for: %s", testTimeout, what)
-		}
-	}
-}
+// waitFor polls a condition until it holds, and ends the test at the timeout.
+var waitFor = await.Poller{Interval: time.Millisecond, Timeout: testTimeout}.Until

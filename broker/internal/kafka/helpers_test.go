@@ -26,6 +26,7 @@ import (
 	"felix/broker/brokertest"
 	"felix/broker/rbac"
 	"felix/client"
+	"felix/core/await"
 	"felix/netio/memnet"
 	"felix/netio/sockets"
 )
@@ -46,15 +47,8 @@ func must(t testing.TB, err error) {
 	}
 }
 
-// waitFor polls condition until it holds.
-func waitFor(t testing.TB, description string, condition func() bool) {
-	t.Helper()
-	for end := time.Now().Add(testTimeout); !condition(); <-time.After(5 * time.Millisecond) {
-		if time.Now().After(end) {
-			t.Fatalf("timed out waiting for %s", description)
-		}
-	}
-}
+// waitFor polls a condition until it holds, and ends the test at the timeout.
+var waitFor = await.Poller{Interval: 5 * time.Millisecond, Timeout: testTimeout}.Until
 
 // A testBroker is a broker with a Kafka listener. By default it has no TLS and no authentication.
 type testBroker struct {

@@ -18,6 +18,7 @@ import (
 	"felix/broker/internal/monitor"
 	"felix/broker/internal/shard"
 	"felix/client"
+	"felix/core/await"
 )
 
 // startBroker starts a broker and returns it with its monitor. The monitor is read by reflection,
@@ -57,11 +58,8 @@ func TestScrapeReportsProblemsWhileLogReadsHang(t *testing.T) {
 		t.Fatal(err)
 	}
 	const fromLog = "felix_stream_first_timestamp_seconds"
-	for start := time.Now(); m.Collect()[fromLog] == nil; <-time.After(20 * time.Millisecond) {
-		if time.Since(start) > 30*time.Second {
-			t.Fatal("timed out waiting for", fromLog)
-		}
-	}
+	poller := await.Poller{Interval: 20 * time.Millisecond, Timeout: 30 * time.Second}
+	poller.Until(t, fromLog, func() bool { return m.Collect()[fromLog] != nil })
 	m.ExhaustLogReadSlots()
 	if samples := m.Collect(); samples[fromLog] != nil || samples["felix_problem"] == nil {
 		t.Error("the scrape read the log, or omitted the problems")

@@ -9,6 +9,7 @@ import (
 	"felix/broker/health"
 	"felix/broker/internal/quota"
 	"felix/client"
+	"felix/core/await"
 	"felix/netio/flow"
 )
 
@@ -57,17 +58,18 @@ func TestLateTenantAfterAnotherHasFilledTheMemory(t *testing.T) {
 			t.Errorf("%s without a reserve: got %v, want an error about the memory of all tenants", name, err)
 		}
 	}
-	for start := time.Now(); time.Since(start) < time.Minute; <-time.After(20 * time.Millisecond) {
+	poller := await.Poller{Interval: 20 * time.Millisecond, Timeout: time.Minute}
+	poller.Until(t, "a problem is raised", func() bool {
 		for _, p := range b.Problems() {
 			if p.Code == health.QuotaExceeded {
 				if strings.Contains(p.Impact, "not affected") {
 					t.Errorf("%s: %s", p.Description, p.Impact)
 				}
-				return
+				return true
 			}
 		}
-	}
-	t.Error("no problem was raised")
+		return false
+	})
 }
 
 func TestDeadLettersAreLimitedByTheStorageQuota(t *testing.T) {

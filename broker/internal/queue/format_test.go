@@ -1,18 +1,15 @@
 package queue
 
 import (
-	"flag"
 	"fmt"
 	"math"
-	"os"
 	"strings"
 	"testing"
 	"time"
 
+	"felix/core/golden"
 	"felix/wal/record"
 )
-
-var update = flag.Bool("update", false, "rewrite the golden files in testdata")
 
 // TestStoredFormat compares the encoding of every kind of change, and of a checkpoint, with a golden
 // file. A difference means that stored data needs a new format version.
@@ -84,16 +81,5 @@ func TestStoredFormat(t *testing.T) {
 	fmt.Fprintf(&got, "checkpoint with key order: %x\n", state.AppendPartition(nil, g.Partition))
 	g.DropDeferred(0, 100, write)
 
-	if *update {
-		if err := os.WriteFile(path, []byte(got.String()), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	want, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if got.String() != string(want) {
-		t.Errorf("the stored format changed:\n%s\nwant\n%s", &got, want)
-	}
+	golden.Check(t, path, got.String())
 }

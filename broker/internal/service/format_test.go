@@ -1,17 +1,13 @@
 package service
 
 import (
-	"bytes"
 	"encoding/json"
-	"flag"
-	"os"
 	"testing"
 	"time"
 
+	"felix/core/golden"
 	"felix/fanout"
 )
-
-var update = flag.Bool("update", false, "rewrite the golden files")
 
 // peerMessages holds a value of each type that brokers exchange as JSON.
 type peerMessages struct {
@@ -34,16 +30,9 @@ func TestPeerMessagesMatchTheGoldenFile(t *testing.T) {
 	encoded, err := json.MarshalIndent(want, "", "  ")
 	must(t, err)
 	encoded = append(encoded, '\n')
-	if *update {
-		must(t, os.WriteFile(path, encoded, 0o644))
-	}
-	golden, err := os.ReadFile(path)
-	must(t, err)
-	if !bytes.Equal(encoded, golden) {
-		t.Errorf("the encoding differs from %s:\n%s", path, encoded)
-	}
+	stored := golden.Check(t, path, encoded)
 	var got peerMessages
-	must(t, json.Unmarshal(golden, &got))
+	must(t, json.Unmarshal(stored, &got))
 	if got != want {
 		t.Errorf("decoded %+v, want %+v", got, want)
 	}

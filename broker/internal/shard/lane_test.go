@@ -11,6 +11,7 @@ import (
 	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
+	"felix/core/await"
 	"felix/fanout"
 	"felix/wal"
 	"felix/wal/faultfs"
@@ -130,13 +131,10 @@ func (b *broker) wait(done completion) *Append {
 // eventually polls f on the loop of s until it returns true.
 func (b *broker) eventually(s *Shard, what string, f func(l *core.Loop) bool) {
 	b.t.Helper()
-	deadline := time.Now().Add(30 * time.Second)
-	for ok := false; !ok; {
+	await.Poller{Timeout: 30 * time.Second}.Until(b.t, what, func() (ok bool) {
 		b.on(s, func(l *core.Loop) { ok = f(l) })
-		if time.Now().After(deadline) {
-			b.t.Fatal("not within 30 s: " + what)
-		}
-	}
+		return ok
+	})
 }
 
 // checkNoSlabs frees the rings of a closed broker and checks that no slab has leaked.

@@ -1,7 +1,6 @@
 package settings
 
 import (
-	"flag"
 	"fmt"
 	"log/slog"
 	"os"
@@ -15,6 +14,7 @@ import (
 	"go.uber.org/goleak"
 
 	"felix/broker"
+	"felix/core/golden"
 )
 
 // load calls Load without a configuration file.
@@ -447,8 +447,6 @@ func TestDisablingAckOnCommitWarns(t *testing.T) {
 	}
 }
 
-var update = flag.Bool("update", false, "regenerate docs/settings.md")
-
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 var settingsPreface = strings.ReplaceAll(`# Settings
@@ -507,14 +505,7 @@ func TestSettingsDocumentIsCurrent(t *testing.T) {
 			s.Key, strings.Join(s.EnvVars, "`, `"), s.Default, s.AllowedValues, by, s.Help)
 	}
 	const file = "../../../docs/settings.md"
-	if *update {
-		if err := os.WriteFile(file, []byte(b.String()), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	if have, err := os.ReadFile(file); err != nil || string(have) != b.String() {
-		t.Errorf("docs/settings.md is out of date; run go test ./cmd/internal/settings -update (%v)", err)
-	}
+	golden.Check(t, file, b.String())
 }
 
 func TestFileRejectsExtraDocumentsAndInlineSecrets(t *testing.T) {

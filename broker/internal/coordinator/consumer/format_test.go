@@ -1,16 +1,14 @@
 package consumer
 
 import (
-	"flag"
 	"fmt"
 	"maps"
-	"os"
 	"slices"
 	"strings"
 	"testing"
-)
 
-var update = flag.Bool("update", false, "rewrite the golden files in testdata")
+	"felix/core/golden"
+)
 
 func newStoredFixture(t *testing.T) *fixture {
 	f := newRevokingFixture(t)
@@ -31,18 +29,7 @@ func TestStoredFormat(t *testing.T) {
 	for _, key := range slices.Sorted(maps.Keys(f.committed)) {
 		fmt.Fprintf(&got, "%s: %x\n", key, f.committed[key])
 	}
-	if *update {
-		if err := os.WriteFile(path, []byte(got.String()), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	want, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if got.String() != string(want) {
-		t.Errorf("the stored format changed:\n%s\nwant\n%s", &got, want)
-	}
+	golden.Check(t, path, got.String())
 }
 
 func TestFailoverCausesNoRebalanceAndNoWrite(t *testing.T) {

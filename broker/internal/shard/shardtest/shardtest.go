@@ -17,6 +17,7 @@ import (
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/core"
+	"felix/core/await"
 	"felix/fanout"
 	"felix/netio/flow"
 	"felix/wal"
@@ -180,13 +181,10 @@ func (b *Broker) Wait(done Completion) *shard.Append {
 // Eventually polls f on the loop of s until it returns true.
 func (b *Broker) Eventually(s *shard.Shard, what string, f func(l *core.Loop) bool) {
 	b.T.Helper()
-	deadline := time.Now().Add(30 * time.Second)
-	for ok := false; !ok; {
+	await.Poller{Timeout: 30 * time.Second}.Until(b.T, what, func() (ok bool) {
 		b.On(s, func(l *core.Loop) { ok = f(l) })
-		if time.Now().After(deadline) {
-			b.T.Fatal("not within 30 s: " + what)
-		}
-	}
+		return ok
+	})
 }
 
 // CheckNoSlabs frees the rings of a closed broker and checks that no slab has leaked.
