@@ -64,10 +64,10 @@ broker/api:            broker/rbac broker/health
 ~clocks:               wal/record
 ~changelog:            core wal/record ~model
 ~lane:                 core wal/record wal replicate ~model
-~logread:              core wal/record wal netio/flow fanout ~model ~fair ~quota
+~logread:              core core/intrusive wal/record wal netio/flow fanout ~model ~fair ~quota
 ~shard:                core/poison core wal/record wal netio/flow fanout replicate ~model ~quota ~queue ~cache
                        ~meter ~clocks ~changelog ~lane ~logread
-~shard/shardtest:      core wal/record wal wal/faultfs netio/flow fanout ~model ~shard
+~shard/shardtest:      core/await core wal/record wal wal/faultfs netio/flow fanout ~model ~shard
 ~catalog:              core core/intrusive wal/record wal netio/flow fanout replicate replicate/placement
                        broker/rbac broker/health ~model ~fair ~quota ~shard
 ~mover:                core/pace netio/flow ~shard ~catalog

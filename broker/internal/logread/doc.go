@@ -6,7 +6,8 @@
 //	Scheduler  gives out the turns of one core, and keeps suspended cursors
 //
 // The readers in this package are pages of copied records (page.go), frames for lagging subscriptions (replay.go),
-// and long polls of many shards (fetch.go). Consumer groups, cache watches and compaction have their own.
+// backlogs of consumer groups (readahead.go) and long polls of many shards (fetch.go). Cache watches and
+// compaction have their own.
 //
 // # Adding a reader
 //

@@ -10,6 +10,7 @@ import (
 
 	"felix/broker/internal/model"
 	"felix/core"
+	"felix/core/intrusive"
 	"felix/fanout"
 	"felix/wal/record"
 )
@@ -64,8 +65,8 @@ type FetchPart struct {
 	confirmation <-chan bool     // set with a CursorError until the leader is confirmed
 
 	// The shard's loop owns the remaining fields.
-	waitingFetch           *Fetch // nil unless the part is in Fetches.waiters
-	prevWaiter, nextWaiter *FetchPart
+	waitingFetch *Fetch // valid while the part is in Fetches.waiters
+	waiterLink   intrusive.Link[FetchPart]
 }
 
 // A fetchCore is the task that handles the parts of a Fetch that one core owns.
@@ -293,46 +294,29 @@ func (c *fetchCore) stopWaiting(*core.Loop) {
 
 // startWaiting adds p to the waiters of its shard, unless it is already there.
 func (p *FetchPart) startWaiting(f *Fetch) {
-	if p.waitingFetch != nil {
-		return
+	if !p.waiterLink.Linked() {
+		p.waitingFetch = f
+		p.Source.Fetches().waiters.PushBack(p, &p.waiterLink)
 	}
-	p.waitingFetch, p.nextWaiter = f, p.Source.Fetches().waiters
-	if p.nextWaiter != nil {
-		p.nextWaiter.prevWaiter = p
-	}
-	p.Source.Fetches().waiters = p
 }
 
 // stopWaiting removes p from the waiters of its shard, if it is there.
-func (p *FetchPart) stopWaiting() {
-	if p.waitingFetch == nil {
-		return
-	}
-	if p.prevWaiter == nil {
-		p.Source.Fetches().waiters = p.nextWaiter
-	} else {
-		p.prevWaiter.nextWaiter = p.nextWaiter
-	}
-	if p.nextWaiter != nil {
-		p.nextWaiter.prevWaiter = p.prevWaiter
-	}
-	p.waitingFetch, p.prevWaiter, p.nextWaiter = nil, nil, nil
-}
+func (p *FetchPart) stopWaiting() { p.Source.Fetches().waiters.Remove(&p.waiterLink) }
 
 // Fetches is the state that a shard keeps for fetches. Its methods run on the shard's loop.
 type Fetches struct {
 	// RecordCount counts the records that fetches have read. Any goroutine may read and reset it.
 	RecordCount atomic.Uint64
-	waiters     *FetchPart // the first of the waiting parts, which form a linked list
+	waiters     intrusive.List[FetchPart]
 }
 
 // HasWaiters reports whether a fetch waits for records of the shard.
-func (fs *Fetches) HasWaiters() bool { return fs.waiters != nil }
+func (fs *Fetches) HasWaiters() bool { return fs.waiters.Len() > 0 }
 
 // Waiters yields the parts that wait for records of the shard.
 func (fs *Fetches) Waiters(yield func(*FetchPart) bool) {
-	for p := fs.waiters; p != nil && yield(p); {
-		p = p.nextWaiter
+	for p := fs.waiters.Front(); p != nil && yield(p); {
+		p = p.waiterLink.Next()
 	}
 }
 
@@ -349,7 +333,7 @@ func (fs *Fetches) Notify(frames []*fanout.Frame) {
 
 // WakeAll ends the wait of all fetches, because the shard has stopped serving.
 func (fs *Fetches) WakeAll() {
-	for p := fs.waiters; p != nil; p = fs.waiters {
+	for p := fs.waiters.Front(); p != nil; p = fs.waiters.Front() {
 		p.waitingFetch.wake()
 		p.stopWaiting()
 	}

@@ -38,7 +38,7 @@ type shardLog struct {
 	hasDelays       bool // the lane has SlotHasDelays, so groups must scan the records
 	hasMarkedDelays bool // this broker has written SlotHasDelays since it began serving the shard
 
-	readAhead    readAhead
+	readAhead    logread.ReadAhead
 	oldestRecord atomic.Pointer[model.Record] // offset and time of the oldest record, for logContents
 }
 

@@ -87,7 +87,7 @@ func TestFetchEndsWithItsContextOrItsStream(t *testing.T) {
 	check(t, "canceled fetch", <-canceledDone, context.Canceled)
 	canceled.CloseOffCore()
 	b.on(s, func(*core.Loop) {
-		check(t, "the others wait", slices.Equal(slices.Collect(s.fetches.Waiters), []*logread.FetchPart{last, first}), true)
+		check(t, "the others wait", slices.Equal(slices.Collect(s.fetches.Waiters), []*logread.FetchPart{first, last}), true)
 	})
 	b.delete("s")
 	check(t, "collect", errors.Join(<-firstDone, <-lastDone), nil)

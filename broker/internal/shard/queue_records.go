@@ -134,7 +134,7 @@ func (r *GroupRequest) readClaimOffCore(
 		var read []model.Record
 		var err error
 		if at >= r.FirstNewOffset {
-			read, err = s.readAheadOffCore(at, run.To)
+			read, err = s.ReadAhead().Read(s.Log(), at, run.To)
 		} else {
 			// The neighbours of a redelivered record are usually settled, so nothing is read ahead.
 			release := s.Log().Acquire(logread.ClassFor(uint64(run.To-at), logread.Backlog))

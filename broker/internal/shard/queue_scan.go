@@ -162,26 +162,16 @@ func (scan *groupScan) startRead() {
 // scanPage reads the attributes of at least one record in [from, end). It leaves the page in the read-ahead
 // cache for the deliveries. The caller has a turn to read.
 func (s *Shard) scanPage(from, end record.Offset, needsKeys bool) ([]queue.ScannedRecord, error) {
-	page, _, err := s.Log().ReadPage(from, end, maxAdmissionRecords, readAheadBytes)
-	if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok && corrupt.From > from {
-		page, _, err = s.Log().ReadPage(from, corrupt.From, maxAdmissionRecords, readAheadBytes)
-	}
+	page, err := s.ReadAhead().Scan(s.Log(), from, end, maxAdmissionRecords)
 	if err != nil {
 		return nil, err
-	}
-	if len(page) == 0 {
-		return nil, errNotReadable
 	}
 	records := make([]queue.ScannedRecord, len(page))
 	for i := range page {
 		records[i] = scanRecord(page[i].Payload, page[i].HasAttributes, needsKeys)
 	}
-	s.log.readAhead.finish(&pageRead{done: make(chan struct{})}, page)
 	return records, nil
 }
-
-// errNotReadable reports that the lane does not show committed records to its readers yet.
-var errNotReadable = errors.New("the records are not readable yet")
 
 // onReadError skips the records from the given offset on if they are lost, and otherwise retries later.
 func (scan *groupScan) onReadError(l *core.Loop, from record.Offset, err error) {

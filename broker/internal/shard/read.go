@@ -30,6 +30,9 @@ func (s *Shard) Log() logread.Log {
 // FetchSource returns the shard as the source of a logread.FetchPart. Any goroutine may call it.
 func (s *Shard) FetchSource() logread.FetchSource { return readSource{s} }
 
+// ReadAhead returns the page cache for the consumer groups of a durable shard. Any goroutine may call it.
+func (s *Shard) ReadAhead() *logread.ReadAhead { return &s.log.readAhead }
+
 // Reads returns the scheduler of the host's disk reads. Any goroutine may call it.
 func (h *Host) Reads() *logread.Scheduler { return h.reads }
 

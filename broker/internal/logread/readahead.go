@@ -1,12 +1,14 @@
-package shard
+package logread
 
 import (
+	"cmp"
+	"errors"
 	"slices"
 	"sync"
 	"weak"
 
-	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
+	"felix/wal"
 	"felix/wal/record"
 )
 
@@ -19,10 +21,10 @@ const (
 	readAheadPages  = 16 // per shard, because groups read at different offsets
 )
 
-// A readAhead caches the pages most recently read for a shard's consumer groups. It holds them by
+// A ReadAhead caches the pages most recently read for a shard's consumer groups. It holds them by
 // weak pointers, so an idle backlog uses no memory. It is safe for concurrent use, but must not be
 // used on an event loop.
-type readAhead struct {
+type ReadAhead struct {
 	mu            sync.Mutex
 	pages         [readAheadPages]weak.Pointer[[]model.Record]
 	nextPageIndex int
@@ -37,17 +39,16 @@ type pageRead struct {
 	page     []model.Record
 }
 
-// readAheadOffCore reads records in [from, to) for their first delivery, through the read-ahead
-// cache. The result is shared and must not be modified.
-func (s *Shard) readAheadOffCore(from, to record.Offset) ([]model.Record, error) {
-	a := &s.log.readAhead
+// Read reads records in [from, to) for their first delivery, through the read-ahead
+// cache. The result is shared and must not be modified. It blocks and fails like Log.Read.
+func (a *ReadAhead) Read(log Log, from, to record.Offset) ([]model.Record, error) {
 	for {
 		cached, read, started := a.find(from, to)
 		if len(cached) > 0 {
 			return cached, nil
 		}
 		if started {
-			page, err := s.readBacklogOffCore(from, to, read.to)
+			page, err := log.readBacklog(from, to, read.to)
 			a.finish(read, page)
 			return slicePage(page, from, to), err
 		}
@@ -58,20 +59,34 @@ func (s *Shard) readAheadOffCore(from, to record.Offset) ([]model.Record, error)
 	}
 }
 
-// readBacklogOffCore reads a page that starts with the records [from, to) and ends before limit.
-func (s *Shard) readBacklogOffCore(from, to, limit record.Offset) ([]model.Record, error) {
-	release := s.Log().Acquire(logread.Backlog)
+// readBacklog reads a page that starts with the records [from, to) and ends before limit.
+func (log Log) readBacklog(from, to, limit record.Offset) ([]model.Record, error) {
+	release := log.Acquire(Backlog)
 	defer release()
-	page, _, err := s.Log().ReadPage(from, 0, int(limit-from), readAheadBytes)
+	page, _, err := log.ReadPage(from, 0, int(limit-from), readAheadBytes)
 	if err != nil { // the error may concern only records beyond the requested range
-		page, _, err = s.Log().ReadPage(from, to, int(to-from), readAheadBytes)
+		page, _, err = log.ReadPage(from, to, int(to-from), readAheadBytes)
 	}
 	return page, err
 }
 
+// Scan reads a page of [from, end) that ends before any corruption, and caches it for the deliveries that will
+// follow. The caller must have a turn. Otherwise it is like Read.
+func (a *ReadAhead) Scan(log Log, from, end record.Offset, maxRecords int) ([]model.Record, error) {
+	page, _, err := log.ReadPage(from, end, maxRecords, readAheadBytes)
+	if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok && corrupt.From > from {
+		page, _, err = log.ReadPage(from, corrupt.From, maxRecords, readAheadBytes)
+	}
+	if len(page) == 0 {
+		return nil, cmp.Or(err, ErrNoRecord)
+	}
+	a.finish(&pageRead{done: make(chan struct{})}, page)
+	return page, nil
+}
+
 // find returns the cached records of [from, to), or else a read that covers from. If started is
 // true, the read is new, and the caller must perform it and call finish.
-func (a *readAhead) find(from, to record.Offset) (cached []model.Record, read *pageRead, started bool) {
+func (a *ReadAhead) find(from, to record.Offset) (cached []model.Record, read *pageRead, started bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for _, held := range a.pages {
@@ -84,13 +99,13 @@ func (a *readAhead) find(from, to record.Offset) (cached []model.Record, read *p
 			return nil, read, false
 		}
 	}
-	read = &pageRead{from: from, to: from + min(readAheadFactor*(to-from), logread.MaxPageRecords), done: make(chan struct{})}
+	read = &pageRead{from: from, to: from + min(readAheadFactor*(to-from), MaxPageRecords), done: make(chan struct{})}
 	a.reads = append(a.reads, read)
 	return nil, read, true
 }
 
 // finish caches the result of read and wakes the polls that wait for it.
-func (a *readAhead) finish(read *pageRead, page []model.Record) {
+func (a *ReadAhead) finish(read *pageRead, page []model.Record) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.reads = slices.DeleteFunc(a.reads, func(other *pageRead) bool { return other == read })
