@@ -91,7 +91,8 @@ type Broker struct {
 	store        *datadir.Store
 	catalog      *catalog.Catalog
 	service      *service.Service
-	server       *flx.Server
+	listener     *netio.Server // accepts the clients of all protocols
+	flx          *flx.Server
 	kafka        *kafka.Server // nil if the Kafka listener is disabled
 	kafkaGroups  *coordinator.Coordinator
 	admin        *admin.Server
@@ -263,39 +264,30 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		Sessions:         b.sessions,
 		Now:              b.clusterNow,
 		LocalNow:         c.Now,
-		Limits:           flx.ServiceLimits(b.currentLimits()),
+		Limits:           b.currentLimits(),
 		Quotas:           c.Quotas,
 		FreeDiskBytes:    b.freeDiskBytes,
 	})
 	if err != nil {
 		return err
 	}
-	b.server, err = flx.Listen(flx.Config{
-		Group:          b.cores,
-		Service:        b.service,
-		Network:        b.network,
-		Listen:         c.listenAddr,
-		Listeners:      c.Listeners,
-		ListenerPorts:  c.ListenerPorts,
-		Advertise:      c.Advertise,
-		NodeID:         b.identity.Name,
-		ClusterID:      cmp.Or(b.membership.identity.ClusterID, b.identity.ClusterID),
-		TLS:            b.credentials.tlsConfig(),
-		RequireALPN:    c.RequireALPN,
-		MaxPacketBytes: c.MaxPacketBytes,
-		ResetSecret:    b.identity.StatelessResetKey,
-		TokenKey:       b.identity.RetryTokenKey,
-		Now:            c.Now,
-		Limits:         b.currentLimits(),
-		DrainLinger:    c.DrainLinger,
-		Rand:           rand.Reader,
-		Logger:         c.Logger,
-
-		MinConnsForLoopReads: b.minConnsForLoopReads(),
+	b.flx = flx.New(flx.Config{
+		Group:       b.cores,
+		Service:     b.service,
+		Network:     b.network,
+		Advertise:   c.Advertise,
+		NodeID:      b.identity.Name,
+		ClusterID:   cmp.Or(b.membership.identity.ClusterID, b.identity.ClusterID),
+		Now:         c.Now,
+		DrainLinger: c.DrainLinger,
+		Rand:        rand.Reader,
+		Logger:      c.Logger,
 	})
+	b.listener, err = netio.Listen(b.listenerConfig())
 	if err != nil {
 		return err
 	}
+	b.flx.SetListener(b.listener)
 	b.kafkaGroups = b.newKafkaCoordinator()
 	if err := b.listenForKafka(); err != nil {
 		return err
@@ -331,12 +323,39 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	b.runUntilQuit(b.mover.Run)
 	b.runUntilQuit(b.kafkaGroups.Run)
 	b.monitor.Start()
-	b.server.Start()
+	b.runUntilQuit(b.service.Budgets().Run)
+	b.flx.Start()
+	b.listener.Start()
 	if b.kafka != nil {
 		b.runUntilQuit(b.kafka.Run)
 	}
 	b.runUntilQuit(b.balancer.Run)
 	return nil
+}
+
+// listenerConfig configures the client listener with the ports of FLX1. Other protocols add their own ports.
+func (b *Broker) listenerConfig() netio.Config {
+	c := &b.config
+	return netio.Config{
+		Group:                b.cores,
+		Handler:              b.flx,
+		Network:              b.network,
+		Listen:               c.listenAddr,
+		Listeners:            c.Listeners,
+		ListenerPorts:        c.ListenerPorts,
+		TLS:                  b.credentials.tlsConfig(),
+		ALPN:                 flx.ALPN,
+		RequireALPN:          c.RequireALPN,
+		MinConnsForLoopReads: b.minConnsForLoopReads(),
+		MaxPacketBytes:       c.MaxPacketBytes,
+		QUICIdleTimeout:      b.flx.QUICIdleTimeout,
+		ResetSecret:          b.identity.StatelessResetKey,
+		TokenKey:             b.identity.RetryTokenKey,
+		Limits:               b.service.ListenerLimits(),
+		Memory:               b.service.NewListenerMemory(b.flx.WeighDeliveries),
+		OnEvict:              func(addr netip.Addr) { b.service.RecordEviction("client", addr) },
+		Logger:               c.Logger,
+	}
 }
 
 // runUntilQuit runs a background task with a context that ends when the broker closes.
@@ -539,7 +558,7 @@ func (b *Broker) addPollers() {
 	for i, loop := range b.cores.Loops() {
 		loop.AddPoller(b.shardHosts[i].LanePoller())
 		loop.AddPoller(b.service.Dispatcher(loop.ID()))
-		loop.AddPoller(b.server.Poller(loop.ID()))
+		loop.AddPoller(b.flx.Poller(loop.ID()))
 		loop.AddPoller(b.shardHosts[i])
 	}
 }
@@ -641,7 +660,9 @@ func (b *Broker) readiness() api.Readiness {
 		r.Reasons = append(r.Reasons, "closed")
 	}
 	r.Reasons = slices.Concat(r.Reasons, b.monitor.UnreadyReasons(), b.store.LaneErrors(), b.membership.unreadyReasons())
-	r.Reasons = append(r.Reasons, b.server.UnreadyReasons()...)
+	if b.listener.Memory().IsExhausted() {
+		r.Reasons = append(r.Reasons, "memory_budget is used up, and closing connections cannot free it")
+	}
 	if b.config.Now().After(b.credentials.cert.Load().keyPair.Leaf.NotAfter) {
 		r.Reasons = append(r.Reasons, "the TLS certificate has expired")
 	}
@@ -695,8 +716,10 @@ func (b *Broker) Close() error {
 		if b.admin != nil {
 			b.closeErr = errors.Join(b.closeErr, b.admin.Close())
 		}
-		if b.server != nil {
-			b.closeErr = errors.Join(b.closeErr, b.server.Close())
+		if b.listener != nil {
+			b.flx.Stop()
+			b.closeErr = errors.Join(b.closeErr, b.listener.Close())
+			b.flx.Wait()
 		}
 		if b.monitor != nil {
 			b.monitor.Close()
@@ -731,11 +754,11 @@ func (b *Broker) Close() error {
 
 // Addr returns the address that clients connect to, over QUIC or TCP. All listening cores share
 // this port.
-func (b *Broker) Addr() netip.AddrPort { return b.server.Addr() }
+func (b *Broker) Addr() netip.AddrPort { return b.listener.Addr() }
 
 // Ports returns the dedicated port of each listening core, in core order. It is empty if the broker
 // listens only on the shared port.
-func (b *Broker) Ports() []uint16 { return b.server.Ports() }
+func (b *Broker) Ports() []uint16 { return b.listener.DedicatedPorts() }
 
 // AdminAddr returns the address of the admin listener, or the zero AddrPort if it is disabled.
 func (b *Broker) AdminAddr() netip.AddrPort {

@@ -16,7 +16,6 @@ import (
 	"felix/broker/internal/admin"
 	"felix/broker/internal/auth"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/flx"
 	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
@@ -48,7 +47,7 @@ const (
 
 // Limits restricts the connections, requests and memory that clients can use. A zero field selects
 // its default. docs/limits.md lists the fields.
-type Limits = flx.Limits
+type Limits = service.Limits
 
 type (
 	// A Quota limits the rate at which a tenant can publish.

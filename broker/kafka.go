@@ -100,40 +100,24 @@ func (b *Broker) listenForKafka() error {
 		Group:            b.cores,
 		Service:          b.service,
 		Groups:           b.kafkaGroups,
-		Listener:         b.server.Listener(),
-		Budgets:          b.server.Budgets(),
+		Listener:         b.listener,
 		Listen:           c.kafka.listenAddr,
 		UseTLS:           !c.Kafka.Plaintext,
 		ClusterID:        cmp.Or(b.membership.identity.ClusterID, b.identity.ClusterID),
 		DefaultTenant:    c.kafka.tenant,
 		DefaultNamespace: c.kafka.namespace,
 		IsAuthDisabled:   b.authDisabled.Load,
-		Limits:           b.kafkaLimits(),
 	})
 	if err != nil {
 		return kafkaPortError(err)
 	}
 	b.kafka = server
-	b.server.OnContention(server.EndStalledTransfers)
 	hostName, err := os.Hostname()
 	if err != nil {
 		hostName = "localhost" // loadDevCertificate reports the error
 	}
 	server.SetAdvertisedAddr(b.advertisedKafkaAddr(hostName))
 	return nil
-}
-
-// kafkaLimits returns the client limits that the Kafka listener enforces itself.
-func (b *Broker) kafkaLimits() kafka.Limits {
-	limits := b.currentLimits().WithDefaults()
-	return kafka.Limits{
-		BatchBytes:          limits.FrameBytes,
-		PreauthRequestBytes: limits.PreauthFrameBytes,
-		SASLWait:            limits.AuthTimeout / 2,
-		RequestsPerSecond:   limits.RequestsPerSecond,
-		RequestTimeout:      limits.FrameTimeout,
-		ResponseTimeout:     limits.ResponseTimeout,
-	}
 }
 
 // advertisedKafkaAddr returns the host:port that Kafka clients should use. It uses fallbackHost if the
@@ -158,7 +142,7 @@ func (b *Broker) drainClients(ctx context.Context) error {
 	if b.kafka != nil {
 		draining.Go(func() { b.kafka.Drain(ctx) })
 	}
-	err := b.server.Drain(ctx)
+	err := b.flx.Drain(ctx)
 	draining.Wait()
 	return cmp.Or(err, ctx.Err())
 }

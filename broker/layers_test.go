@@ -29,9 +29,9 @@ affinity/machine:      affinity/platform
 core/poison:
 core/golden:
 core/await:
-core:                  affinity core/intrusive
 core/intrusive:
 core/pace:
+core:                  affinity core/intrusive
 wal/record:
 wal:                   affinity/platform core/poison core/intrusive wal/record
 wal/faultfs:           wal
@@ -43,7 +43,7 @@ netio/memnet:          netio/udp netio/sockets
 netio/tcp:             core/poison netio/sockets
 netio/flow:            core/poison core/intrusive core/pace
 netio:                 affinity/platform core netio/udp netio/sockets netio/tcp netio/flow
-fanout:                core/poison core core/intrusive wal/record netio/wire netio/flow
+fanout:                core/poison core/intrusive core wal/record netio/wire netio/flow
 replicate:             core wal/record wal
 replicate/placement:   wal replicate
 replicate/balance:
@@ -64,11 +64,11 @@ broker/api:            broker/rbac broker/health
 ~clocks:               wal/record
 ~changelog:            core wal/record ~model
 ~lane:                 core wal/record wal replicate ~model
-~logread:              core core/intrusive wal/record wal netio/flow fanout ~model ~fair ~quota
+~logread:              core/intrusive core wal/record wal netio/flow fanout ~model ~fair ~quota
 ~shard:                core/poison core wal/record wal netio/flow fanout replicate ~model ~quota ~queue ~cache
                        ~meter ~clocks ~changelog ~lane ~logread
 ~shard/shardtest:      core/await core wal/record wal wal/faultfs netio/flow fanout ~model ~shard
-~catalog:              core core/intrusive wal/record wal netio/flow fanout replicate replicate/placement
+~catalog:              core/intrusive core wal/record wal netio/flow fanout replicate replicate/placement
                        broker/rbac broker/health ~model ~fair ~quota ~shard
 ~mover:                core/pace netio/flow ~shard ~catalog
 ~mover/movetest:       ~catalog
@@ -81,20 +81,19 @@ broker/api:            broker/rbac broker/health
 ~coordinator/consumer: wal/record
 ~coordinator:          wal/record netio/flow ~model ~fair ~quota ~cache ~shard ~catalog ~coordinator/classic
                        ~coordinator/consumer
-~service:              core/poison core core/intrusive wal/record wal netio/flow fanout broker/rbac
-                       broker/health ~model ~quota ~auth ~shard ~catalog
-~flx:                  core/poison core core/intrusive wal/record wal netio/wire netio/udp netio/sockets
-                       netio/flow netio fanout broker/rbac broker/health ~model ~quota ~logread ~shard ~catalog
-                       ~cluster ~service
+~service:              core/poison core/intrusive core/pace core wal/record wal netio/flow netio fanout
+                       broker/rbac broker/health ~model ~quota ~auth ~logread ~shard ~catalog
+~flx:                  core/poison core/intrusive core wal/record wal netio/wire netio/sockets netio/flow netio
+                       fanout broker/rbac ~model ~quota ~logread ~shard ~catalog ~cluster ~service
 ~kafka:                core/poison core wal/record wal netio/kafkabatch netio/flow netio fanout broker/rbac
                        broker/health ~model ~fair ~quota ~logread ~shard ~catalog ~cluster ~coordinator/classic
                        ~coordinator/consumer ~coordinator ~service
 ~admin:                affinity/platform affinity/machine core wal/record wal netio/wire netio/sockets
                        netio/flow fanout replicate replicate/placement broker/rbac broker/health broker/api
                        ~model ~fair ~quota ~auth ~auth/jwks ~logread ~shard ~catalog ~cluster ~service
-~monitor:              affinity/platform affinity/machine core wal/record wal netio/sockets fanout
-                       replicate/placement broker/health ~quota ~meter ~shard ~catalog ~mover ~cluster ~balancer
-                       ~datadir ~coordinator ~service ~flx ~kafka
+~monitor:              affinity/platform affinity/machine core wal/record wal netio/udp netio/sockets netio
+                       fanout replicate/placement broker/health ~quota ~meter ~shard ~catalog ~mover ~cluster
+                       ~balancer ~datadir ~coordinator ~service ~flx ~kafka
 ~requestfuzz:
 ~storage:              affinity/platform wal broker/api ~model ~shard ~catalog ~cluster ~datadir
 broker:                affinity/platform affinity affinity/machine core wal/record wal netio/udp netio/sockets

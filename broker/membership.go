@@ -374,13 +374,13 @@ func (m *membership) startNode(n *cluster.Node) error {
 	if err := n.Start(); err != nil {
 		return errors.Join(err, n.Close())
 	}
-	m.broker.server.SetCluster(n)
+	m.broker.flx.SetCluster(n)
 	m.node.Store(n)
 	if kafka := m.broker.kafka; kafka != nil {
 		kafka.SetCluster(n)
 		n.SetKafkaAddr(m.broker.advertisedKafkaAddr(stripPort(m.advertisedPeerAddr)))
 	}
-	n.SetClientAddrs(m.broker.server.Addrs(stripPort(m.advertisedPeerAddr)))
+	n.SetClientAddrs(m.broker.flx.Addrs(stripPort(m.advertisedPeerAddr)))
 	if err := m.configureMesh(n); err != nil {
 		return err
 	}

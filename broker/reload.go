@@ -14,7 +14,6 @@ import (
 	"felix/affinity"
 	"felix/affinity/platform"
 	"felix/broker/api"
-	"felix/broker/internal/flx"
 	"felix/broker/internal/shard"
 )
 
@@ -222,11 +221,8 @@ func (p *reloadPlan) mergeSettings(newConfig *Config) {
 func (b *Broker) applyReload(plan *reloadPlan) {
 	c := &plan.config
 	before := b.reloads.currentConfig.Swap(c)
-	b.service.SetLimits(flx.ServiceLimits(b.currentLimits()))
-	b.server.SetLimits(b.currentLimits())
-	if b.kafka != nil {
-		b.kafka.SetLimits(b.kafkaLimits())
-	}
+	b.service.SetLimits(b.currentLimits())
+	b.listener.SetLimits(b.service.ListenerLimits())
 	b.service.SetQuotas(c.Quotas)
 	for _, host := range b.shardHosts {
 		host.SetLimitsOffCore(c.Log.Retention, c.Groups)

@@ -53,7 +53,7 @@ func TestReloadQuotas(t *testing.T) {
 	}
 	config.Quotas.Default.BytesPerSec = 1
 	mustReload(t, b, "tenant_publish_bytes_per_sec")
-	for ctx.Err() == nil && len(b.server.Stats().Tenants) == 0 {
+	for ctx.Err() == nil && len(b.Stats().Tenants) == 0 {
 		brief, cancel := context.WithTimeout(ctx, 100*time.Millisecond)
 		c.Publish(brief, "orders", nil)
 		cancel()
@@ -131,7 +131,7 @@ func TestReloadIsAtomic(t *testing.T) {
 	renew(minSecretBytes + 1)
 	mustReload(t, b, "tls_cert", "admin_key_file", "max_client_connections")
 	roundTrip(t, b, "orders", "trusts only the new certificate")
-	if l := b.server.Pressure().Limits[0]; l.Max != 7 || b.currentLimits().Slots == 7 {
+	if l := b.service.ListenerLimits(); l.Clients != 7 || b.currentLimits().Slots == 7 {
 		t.Errorf("in effect: %+v of %+v", l, b.currentLimits())
 	}
 	rejected("pub_queue_depth needs a restart")

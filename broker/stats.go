@@ -6,9 +6,9 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/internal/datadir"
-	"felix/broker/internal/flx"
 	"felix/broker/internal/monitor"
 	"felix/broker/internal/service"
+	"felix/netio"
 )
 
 // Stats is a snapshot of a broker's main counters. The fields are read one after another, so they
@@ -27,9 +27,43 @@ type Stats struct {
 	Lanes []LaneStats // the write-ahead logs on this broker
 }
 
+// ServerStats counts connections, client streams and publishes. The int64 fields are gauges, and the
+// uint64 fields are counters that only increase.
+type ServerStats struct {
+	Connections, Unauthenticated, Streams, Subscriptions int64
+	IngressBytes, SlotsInUse, SlotsWaiting               int64
+
+	ConnectionsAccepted     uint64
+	ConnectionsPerCore      []uint64 // accepted connections, by core
+	RejectedTotalLimit      uint64   // connections rejected by Limits.Connections
+	RejectedPerIPLimit      uint64   // connections rejected by Limits.ConnectionsPerIP
+	RejectedUnauthenticated uint64   // connections rejected by a limit on unauthenticated connections
+	EvictedUnauthenticated  uint64   // unauthenticated connections closed in favour of newer connections
+	RetriesSent             uint64   // QUIC Retry packets
+	AuthTimeouts            uint64
+
+	PublishFrames, PublishRecords, PublishBytes uint64 // appended to a shard
+	PublishDuplicates                           uint64 // records dropped because of their message IDs
+
+	PublishAcked    uint64 // frames that were acknowledged as successful
+	PublishRejected uint64 // frames that got an error response
+	PublishDropped  uint64 // fire-and-forget frames that were not appended
+	PublishShed     uint64 // the part of PublishDropped caused by Limits.ShedUnacked
+
+	MalformedFrames, UnknownFlags, OversizedFrames, SlowFrames uint64
+	WaitersAdmitted, SlotsFreedWhileWaiting                    uint64
+
+	Subscribes         uint64
+	StreamsAbandoned   uint64 // streams with requests still in flight Limits.AckWait after Close
+	SubscriberStalls   uint64 // subscriptions that the watchdog found stalled
+	RequestsRejected   uint64 // requests rejected by Limits.RequestsPerSecond
+	LogLinesSuppressed uint64 // log lines suppressed by Limits.LogLinesPerMinute
+
+	Memory  netio.MemoryStats
+	Tenants []TenantStats // tenants with a nonzero counter, sorted by name
+}
+
 type (
-	// ServerStats counts connections, client streams and publishes.
-	ServerStats = flx.Stats
 	// TenantStats holds the counters of a tenant in ServerStats.
 	TenantStats = service.TenantStats
 	// LaneStats holds the statistics of a lane, which is a write-ahead log that many shards share.
@@ -41,7 +75,7 @@ type (
 // Stats returns a snapshot of the broker's counters.
 func (b *Broker) Stats() Stats {
 	s := Stats{
-		ServerStats: b.server.Stats(),
+		ServerStats: b.serverStats(),
 		HeldBytes:   b.slabs.InUseBytes(),
 		RingBytes:   b.slabs.RingBytes(),
 		Lanes:       b.store.Stats(),
@@ -57,9 +91,55 @@ func (b *Broker) Stats() Stats {
 	return s
 }
 
+// serverStats combines the statistics of the listener, the service and the FLX1 server.
+func (b *Broker) serverStats() ServerStats {
+	conns, publishes, flx := b.listener.Stats(), b.service.Stats(), b.flx.Stats()
+	s := ServerStats{
+		Connections:             conns.Clients,
+		Unauthenticated:         conns.Unauthenticated,
+		ConnectionsPerCore:      conns.AcceptedPerCore,
+		RejectedTotalLimit:      conns.RejectedTotalLimit,
+		RejectedPerIPLimit:      conns.RejectedPerIPLimit,
+		RejectedUnauthenticated: conns.RejectedUnauthenticated,
+		EvictedUnauthenticated:  conns.EvictedUnauthenticated,
+		RetriesSent:             conns.RetriesSent,
+		AuthTimeouts:            conns.AuthTimeouts,
+		LogLinesSuppressed:      conns.SuppressedLogLines,
+		Memory:                  b.listener.Memory().Stats(),
+		IngressBytes:            b.service.Budgets().IngressBytes(),
+		PublishFrames:           publishes.Batches,
+		PublishRecords:          publishes.Records,
+		PublishBytes:            publishes.PayloadBytes,
+		PublishDuplicates:       publishes.Duplicates,
+		PublishAcked:            publishes.Acked,
+		PublishRejected:         publishes.Rejected,
+		PublishDropped:          publishes.Dropped,
+		PublishShed:             publishes.Shed,
+		SlotsInUse:              publishes.SlotsInUse,
+		SlotsWaiting:            publishes.SlotsWaiting,
+		WaitersAdmitted:         publishes.WaitersAdmitted,
+		SlotsFreedWhileWaiting:  publishes.SlotsFreedWhileWaiting,
+		Tenants:                 publishes.Tenants,
+		Streams:                 flx.Streams,
+		Subscriptions:           flx.Subscriptions,
+		MalformedFrames:         flx.MalformedFrames,
+		UnknownFlags:            flx.UnknownFlags,
+		OversizedFrames:         flx.OversizedFrames,
+		SlowFrames:              flx.SlowFrames,
+		Subscribes:              flx.Subscribes,
+		StreamsAbandoned:        flx.StreamsAbandoned,
+		SubscriberStalls:        flx.SubscriberStalls,
+		RequestsRejected:        flx.RequestsRejected,
+	}
+	for _, n := range conns.AcceptedPerCore {
+		s.ConnectionsAccepted += n
+	}
+	return s
+}
+
 // SubscriptionStates returns the number of open subscriptions in each of the states joining, live,
 // catching_up, blocked, blocked_by_peer and ended.
-func (b *Broker) SubscriptionStates() map[string]int64 { return b.server.SubscriptionStates() }
+func (b *Broker) SubscriptionStates() map[string]int64 { return b.flx.SubscriptionStates() }
 
 // WriteMetrics writes the metrics of the broker and its process in the Prometheus text format;
 // docs/metrics.md lists them. It blocks for a few seconds at most if a core or a disk hangs. Names
@@ -84,7 +164,8 @@ func (b *Broker) newMonitor() *monitor.Monitor {
 		Catalog:           b.catalog,
 		Service:           b.service,
 		Mover:             b.mover,
-		Server:            b.server,
+		Listener:          b.listener,
+		FLX:               b.flx,
 		Network:           b.network,
 		Kafka:             b.kafka,
 		Balancer:          b.balancer,

@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"felix/core"
-	"felix/netio/flow"
 	"felix/netio/sockets"
 )
 
@@ -163,13 +162,4 @@ func recordTCPHello(hello *tls.ClientHelloInfo) {
 	if reservation, ok := hello.Context().Value(reservationKey{}).(*connReservation); ok {
 		reservation.pending.Advance(stageTCPHelloReceived)
 	}
-}
-
-// Budgets are the limits that the handlers of all ports share, so that a client cannot double its part
-// of the broker by speaking two protocols.
-type Budgets struct {
-	Requests   *flow.SharedBudget // bytes of requests that are being read or executed
-	Responses  *flow.SharedBudget // bytes of responses that are being built or are not yet written
-	ShardWaits *flow.SharedBudget // requests that wait for records, counted once per shard
-	DiskReads  *flow.SharedBudget // running disk reads for responses
 }

@@ -1,6 +1,11 @@
 package netio
 
-import "felix/netio/udp"
+import (
+	"fmt"
+
+	"felix/netio/flow"
+	"felix/netio/udp"
+)
 
 // Stats is a snapshot of a Server's gauges (int64) and counters (uint64).
 type Stats struct {
@@ -71,4 +76,63 @@ func (s *Server) GrowUDPBuffers() {
 	for _, sock := range s.sockets {
 		sock.conn.GrowReadBuffer(udp.DefaultBufferBytes)
 	}
+}
+
+// EmitMetrics calls emit with the Prometheus name and the value of each metric. It emits some names
+// once per socket, and the caller must sum those values.
+func (s *Server) EmitMetrics(emit func(name string, value float64)) {
+	count := func(name string, value uint64) { emit(name, float64(value)) }
+	gauge := func(name string, value int64) { emit(name, float64(max(value, 0))) }
+	st := s.Stats()
+	gauge("felix_quic_connections", st.Clients)
+	gauge("felix_quic_connections_unauthenticated", st.Unauthenticated)
+	gauge("felix_tcp_connections", st.TCPConnections)
+	for core, n := range st.AcceptedPerCore {
+		count(fmt.Sprintf(`felix_quic_connections_accepted_total{core="%d"}`, core), n)
+	}
+	count(`felix_quic_connections_rejected_total{reason="limit"}`, st.RejectedTotalLimit)
+	count(`felix_quic_connections_rejected_total{reason="per_ip"}`, st.RejectedPerIPLimit)
+	count(`felix_quic_connections_rejected_total{reason="unauthenticated"}`, st.RejectedUnauthenticated)
+	count("felix_unauthenticated_connections_evicted_total", st.EvictedUnauthenticated)
+	count("felix_quic_retries_total", st.RetriesSent)
+	count("felix_quic_auth_timeout_total", st.AuthTimeouts)
+	count("felix_log_lines_suppressed_total", st.SuppressedLogLines)
+
+	memory := s.memory.Stats()
+	emit("felix_memory_held_bytes", float64(memory.Held()))
+	for kind := range flow.MemoryKinds {
+		emit(fmt.Sprintf("felix_memory_bytes{part=%q}", kind), float64(memory.Bytes[kind]))
+	}
+	emit("felix_memory_window_growth_rejected_total", float64(memory.GrowthDenied))
+	emit("felix_memory_connections_closed_total", float64(memory.ConnectionsClosed))
+
+	gro, gso, readBuffer, writeBuffer := true, true, 0, 0
+	for i, u := range s.UDPStats() {
+		count("felix_udp_packets_received_total", u.PacketsReceived)
+		count("felix_udp_packets_sent_total", u.PacketsSent)
+		count("felix_udp_bytes_received_total", u.BytesReceived)
+		count("felix_udp_bytes_sent_total", u.BytesSent)
+		count("felix_udp_super_buffers_total", u.CoalescedMessages)
+		count("felix_udp_foreign_segments_total", u.ForwardedOut)
+		count("felix_udp_foreign_segments_dropped_total", u.ForwardDropped)
+		count("felix_udp_send_retries_total", u.SendWaits+u.NoBuffers)
+		count("felix_udp_kernel_drops_total", u.KernelDrops)
+		gro, gso = gro && u.GRO, gso && u.GSO
+		if i == 0 {
+			readBuffer, writeBuffer = u.ReadBufferBytes, u.WriteBufferBytes
+		}
+		readBuffer, writeBuffer = min(readBuffer, u.ReadBufferBytes), min(writeBuffer, u.WriteBufferBytes)
+	}
+	gauge("felix_udp_read_buffer_bytes", int64(readBuffer))
+	gauge("felix_udp_write_buffer_bytes", int64(writeBuffer))
+	flag := func(name string, on bool) {
+		if on {
+			emit(name, 1)
+		} else {
+			emit(name, 0)
+		}
+	}
+	flag("felix_udp_gro", gro)
+	flag("felix_udp_gso", gso)
+	flag("felix_udp_steered", st.Steered)
 }

@@ -99,7 +99,7 @@ func startFixture(t *testing.T, durable bool) *fixture {
 	t.Cleanup(providers.Close)
 	requests, err := service.New(service.Config{
 		Cores: group, Catalog: f.catalog, Sessions: sessions, Now: time.Now,
-		Limits: service.Limits{PublishSlotsPerCore: 8, MaxBatchBytes: 1 << 20, QueueWait: time.Minute, AckWait: time.Minute},
+		Limits: service.Limits{Slots: 8, FrameBytes: 1 << 20, QueueWait: time.Minute, AckWait: time.Minute},
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -46,7 +46,7 @@ func TestSubscriptionOwnerSurvivesGrowthAndFaults(t *testing.T) {
 				s.grow(p.m, 3)
 				operations, err := service.New(service.Config{
 					Catalog: p.catalog, Cores: p.group, Tenants: quota.NewTable(0), Now: p.now,
-					Limits: service.Limits{PublishSlotsPerCore: 8, AckWait: time.Minute},
+					Limits: service.Limits{Slots: 8, AckWait: time.Minute},
 				})
 				s.must(err)
 				s.must(operations.ExtendGroups(p.ctx, p.stream(jobStream), ""))

@@ -144,7 +144,7 @@ func TestEveryRequestIsAuthorized(t *testing.T) {
 					}
 				}
 			}
-			if s := f.server.Stats(); s.Subscriptions != 0 || s.PublishFrames != 0 || s.PublishDropped != 0 {
+			if s := f.stats(); s.Subscriptions != 0 || s.Batches != 0 || s.Dropped != 0 {
 				t.Errorf("what was rejected has changed the books: %+v", s)
 			}
 			if state == "" {
@@ -207,7 +207,7 @@ func testEveryMessageNeedsAToken(t *testing.T) {
 		k.wantError(wire.CodeUnauthenticated)
 		k.mustEnd()
 	}
-	if s := f.server.Stats(); s.PublishFrames+s.PublishDropped != 0 || f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("orders")) != nil {
+	if s := f.stats(); s.Batches+s.Dropped != 0 || f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("orders")) != nil {
 		t.Errorf("unauthenticated clients changed the counters: %+v", s)
 	}
 }
@@ -302,7 +302,7 @@ func TestRevokedPermissionEndsRunningOperations(t *testing.T) {
 				poller.send(&wire.GroupPoll{GroupScope: groupScope(), MaxRecords: 1, RequestID: 9})
 				poller.wantError(want)
 			}
-			waitFor(t, "the subscriptions to end", func() bool { return f.server.Stats().Subscriptions == 0 })
+			waitFor(t, "the subscriptions to end", func() bool { return f.stats().Subscriptions == 0 })
 		})
 	}
 }
@@ -350,7 +350,7 @@ func TestPermissionsOnSubresources(t *testing.T) {
 	}
 	k.send(&wire.CacheGet{CacheKey: key("secret")})
 	k.readMessage()
-	if told := fmt.Sprint(f.server.Pressure().Rejections); !strings.Contains(told, "cache.read on cache:") ||
+	if told := fmt.Sprint(f.service.Rejections()); !strings.Contains(told, "cache.read on cache:") ||
 		strings.Contains(told, "secret") {
 		t.Errorf("operators are told %s", told)
 	}

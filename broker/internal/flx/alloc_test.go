@@ -44,20 +44,17 @@ func newPublishPath(t testing.TB, principal string) *publishPath {
 	host := shard.NewHost(group.Loop(0), shard.HostConfig{Slabs: slabs, Limits: fanout.Limits{RingBytes: 1 << 20}})
 	group.Loop(0).AddPoller(host)
 	s := &Server{coreGroup: group}
-	s.limits.Store(new(Limits{}.WithDefaults()))
 	streams := catalog.New(catalog.Config{Hosts: []*shard.Host{host}, AutoCreate: true, AutoCreateShards: 48})
-	s.memory = netio.NewMemory(netio.MemoryConfig{})
 	s.service, err = service.New(service.Config{
-		Cores: group, Catalog: streams, Sessions: anonymousSessions(), Now: time.Now, Limits: ServiceLimits(Limits{}),
+		Cores: group, Catalog: streams, Sessions: anonymousSessions(), Now: time.Now,
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	s.budgets = newBudgets(s.limits.Load(), s.service.Tenants())
 	s.cores = []*coreState{newCoreState(s, 0)}
 	c := &conn{server: s, loop: group.Loop(0), coreState: s.cores[0]}
 	d := &publishPath{t: t, stream: newClientStream(c, nil, unusedSendStream{}), hosts: []*shard.Host{host}, ins: s.cores, group: group}
-	d.stream.shares = s.budgets.newShares(flow.Core{}, nil, nil)
+	d.stream.shares = s.service.Budgets().NewShares(flow.Core{}, nil, nil)
 	d.stream.supportedFrameFlags = wire.DefaultClientFlags
 	credentials := service.Credentials{Tenant: "default", Token: "x", ClientName: "test"}
 	d.stream.session, err = s.service.Authenticate(sessionConn{Transport: addressOnlyTransport{}}, credentials)
@@ -74,7 +71,7 @@ func newPublishPath(t testing.TB, principal string) *publishPath {
 
 // pass simulates one read of the stream and the loop pass that processes it.
 func (d *publishPath) pass(frames []byte) {
-	c, err := d.stream.conn.server.chunkPool.Borrow(context.Background(), d.stream.shares.requests, len(frames))
+	c, err := d.stream.conn.server.chunkPool.Borrow(context.Background(), d.stream.shares.Requests, len(frames))
 	if err != nil {
 		d.t.Fatal(err)
 	}

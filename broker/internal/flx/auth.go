@@ -213,7 +213,7 @@ func (a *authenticator) renewSession(auth *wire.Auth) error {
 // from holding the memory of a large frame.
 func (a *authenticator) checkFrameSize(h wire.Header) error {
 	st := a.stream
-	limit := st.conn.server.limits.Load().PreauthFrameBytes
+	limit := st.conn.server.service.Limits().PreauthFrameBytes
 	if int64(h.Length) <= int64(limit) {
 		return nil
 	}
@@ -261,12 +261,12 @@ func (a *authenticator) newAuthOK(auth *wire.Auth) *wire.AuthOK {
 		m.Identity = server.identity()
 	}
 	if auth.ClientFeatures.Has(wire.FeatureMultiplexedRequests) {
-		m.MaxFrameBytes = uint32(server.limits.Load().FrameBytes)
+		m.MaxFrameBytes = uint32(server.service.Limits().FrameBytes)
 	}
 	served := serverFeatures
-	if server.limits.Load().PublishWindow > 0 && auth.ClientFeatures.Has(wire.FeaturePublishPipeline) {
-		m.PublishWindow, m.HasPublishWindow = uint32(server.limits.Load().PublishWindow), true
-	} else if server.limits.Load().PublishWindow < 0 {
+	if server.service.Limits().PublishWindow > 0 && auth.ClientFeatures.Has(wire.FeaturePublishPipeline) {
+		m.PublishWindow, m.HasPublishWindow = uint32(server.service.Limits().PublishWindow), true
+	} else if server.service.Limits().PublishWindow < 0 {
 		served &^= pipelineFeatures
 	}
 	served &^= extensionFeatures &^ auth.ClientFeatures
@@ -287,7 +287,7 @@ func (a *authenticator) readAuthFrame() error {
 		st.reader.reportMalformed(err)
 		return err
 	}
-	if int64(h.Length) > int64(st.conn.server.limits.Load().PreauthFrameBytes) {
+	if int64(h.Length) > int64(st.conn.server.service.Limits().PreauthFrameBytes) {
 		st.reader.reportOversized(h)
 		return errEndStream
 	}

@@ -92,7 +92,7 @@ func testKeyCopiesOfUnackedPublishAreCharged(t *testing.T) {
 	p := f.connect()
 	// The request uses the quota of 0.4 s, and the copies of its key overdraw it by the maximum of 5 s.
 	p.openAuthenticated().publish(unackedBatch("updates", strings.Repeat("k", 2000), make([]string, 500)...))
-	waitFor(t, "the publish to be stored", func() bool { return f.server.Stats().PublishRecords == 500 })
+	waitFor(t, "the publish to be stored", func() bool { return f.stats().Records == 500 })
 	k := p.openAuthenticated()
 	waitFor(t, "a long retry delay", func() bool {
 		k.publish(batch(1, "updates", "", "x"))

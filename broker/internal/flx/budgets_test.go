@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"felix/broker/internal/model"
+	"felix/broker/internal/service"
 	"felix/netio/flow"
 	"felix/netio/memnet"
 	"felix/netio/wire"
@@ -16,7 +17,7 @@ import (
 func TestConsumersTimesShardsAreLimited(t *testing.T) {
 	f := startServer(t, fixtureOptions{log: true})
 	f.createDurable("updates", 4)
-	f.server.budgets.shardWaits.SetLimits(5, 0)
+	f.service.Budgets().ShardWaits.SetLimits(5, 0)
 	p := f.connect()
 	first, second := p.openWithFeatures(wire.FeaturePushConsumers), p.openWithFeatures(wire.FeaturePushConsumers)
 	first.send(consumeRequest(nil))
@@ -32,7 +33,7 @@ func TestConsumersTimesShardsAreLimited(t *testing.T) {
 	second.mustReject(wire.CodeOverloaded, "once per shard")
 
 	p.close()
-	waitFor(t, "the waits to be released", func() bool { return f.server.budgets.shardWaits.Held() == 0 })
+	waitFor(t, "the waits to be released", func() bool { return f.service.Budgets().ShardWaits.Held() == 0 })
 }
 
 func TestUnreadPollResponsesWaitForMemory(t *testing.T) {
@@ -43,24 +44,24 @@ func testUnreadPollResponsesWaitForMemory(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{})
 	const recordBytes, polls = 1 << 20, 24
 	p.publish(strings.Repeat("x", recordBytes))
-	f.server.budgets.responses.SetLimits(2*recordBytes, 0)
+	f.service.Budgets().Responses.SetLimits(2*recordBytes, 0)
 	k := p.openAuthenticated()
 	for i := range polls {
 		scope := groupScope()
 		scope.Group = fmt.Sprint("g", i)
 		k.send(&wire.GroupPoll{GroupScope: scope, MaxRecords: 1})
 	}
-	tooMuch := func() bool { return f.server.budgets.responses.Held() > 12*recordBytes }
-	waitFor(t, "a response to wait", func() bool { return f.server.budgets.responses.WaiterCount() > 0 || tooMuch() })
+	tooMuch := func() bool { return f.service.Budgets().Responses.Held() > 12*recordBytes }
+	waitFor(t, "a response to wait", func() bool { return f.service.Budgets().Responses.WaiterCount() > 0 || tooMuch() })
 	if tooMuch() {
-		t.Fatalf("unread responses hold %d bytes", f.server.budgets.responses.Held())
+		t.Fatalf("unread responses hold %d bytes", f.service.Budgets().Responses.Held())
 	}
 	for range polls {
 		if m, ok := k.readMessage().(*wire.GroupRecords); !ok || len(m.Records) != 1 {
 			t.Fatalf("got %T, want one record", m)
 		}
 	}
-	waitFor(t, "the memory to be released", func() bool { return f.server.budgets.responses.Held() == 0 })
+	waitFor(t, "the memory to be released", func() bool { return f.service.Budgets().Responses.Held() == 0 })
 }
 
 func TestStalledSubscribersShareOneEncoding(t *testing.T) {
@@ -152,5 +153,11 @@ func TestUnexpectedOutcomeIsAnError(t *testing.T) {
 		if r := shardRejection(o, sh); r.code != wire.CodeInternal || r.retryClass() != wire.RetryOutcomeUnknown {
 			t.Errorf("outcome %d: %+v", o, r)
 		}
+	}
+}
+
+func TestDefaultFrameLimitIsTheProtocolMaximum(t *testing.T) {
+	if got := (service.Limits{}).WithDefaults().FrameBytes; got != wire.MaxFrameBytes {
+		t.Errorf("the default is %d bytes, want %d", got, wire.MaxFrameBytes)
 	}
 }

@@ -176,7 +176,7 @@ func (req *cacheRequest) route(key *wire.CacheKey) *rejection {
 	st := req.stream
 	// A stored value must fit into the response to a later get.
 	names := len(key.TenantID) + len(key.Namespace) + len(key.Cache) + len(key.Key)
-	availableBytes := st.conn.server.limits.Load().FrameBytes - responseOverheadBytes - maxJSONBytesPerByte*names
+	availableBytes := st.conn.server.service.Limits().FrameBytes - responseOverheadBytes - maxJSONBytesPerByte*names
 	maxValueBytes := base64.StdEncoding.DecodedLen(max(availableBytes, 0))
 	switch {
 	case st.draining.Load():
@@ -272,7 +272,7 @@ const waitingFetchBytes = 8 << 10
 // goroutine of its own.
 func (req *cacheRequest) fetchLargeValue() {
 	st := req.stream
-	memory := st.shares.responses
+	memory := st.shares.Responses
 	// A JSON request does not refer to its chunk, and a client could pad it to pin a large chunk.
 	if !req.isBinary && req.chunk != nil && len(req.chunk.Buf) > flow.MaxReadChunkBytes {
 		req.chunk.Release()
@@ -296,7 +296,7 @@ func (req *cacheRequest) fetchLargeValue() {
 			reservedBytes, frameBytes = 0, 0
 		} else {
 			req.MaxResultBytes = size
-			limit := st.conn.server.limits.Load().AckWait
+			limit := st.conn.server.service.Limits().AckWait
 			ctx, cancel := context.WithTimeout(st.conn.transport.Context(), limit)
 			err = req.resubmit(ctx)
 			abandoned := err != nil && err == ctx.Err()

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"felix/broker/internal/model"
+	"felix/broker/internal/service"
 	"felix/core"
 	"felix/netio/wire"
 	"felix/wal/record"
@@ -229,33 +230,35 @@ func TestAbandonedCacheFetchReleasesItsChunk(t *testing.T) {
 				if m, ok := k.readMessage().(*wire.OK); !ok {
 					t.Fatalf("put: %+v", m)
 				}
-				if cause == "timeout" {
-					f.server.SetLimits(Limits{AckWait: time.Millisecond}) // the service keeps its own timeout
-				}
 
 				// Hold the fetch at its memory reservation, and stall the loops before it resubmits.
-				pages := f.server.budgets.responses
+				pages := f.service.Budgets().Responses
 				release := exhaust(pages)
 				k.send(&wire.CacheGet{CacheKey: cacheKey(key), RequestID: 1, HasRequestID: true})
 				waitFor(t, "the fetch to wait for memory", func() bool { return pages.WaiterCount() == 1 })
 				resume := f.stallLoops()
+				limits := *f.service.Limits()
+				if cause == "timeout" {
+					f.service.SetLimits(service.Limits{AckWait: time.Millisecond})
+				}
 				release()
 				if cause == "disconnect" {
 					waitFor(t, "the fetch to get its memory", func() bool { return pages.WaiterCount() == 0 })
 					p.close()
 				}
 				waitFor(t, "the fetch to give up", func() bool { return pages.WaiterCount() == 0 && pages.Held() == 0 })
-				if f.server.Stats().IngressBytes == 0 {
+				if f.stats().IngressBytes == 0 {
 					t.Error("the chunk was released while the request was still in flight")
 				}
 
+				f.service.SetLimits(limits) // the dispatcher must not time out as well
 				resume()
 				if cause == "timeout" {
 					if e, ok := k.readMessage().(*wire.Error); !ok || e.Code != wire.CodeUnacknowledged {
 						t.Errorf("response %+v, want unacknowledged", e)
 					}
 				}
-				waitFor(t, "the chunk to be released", func() bool { return f.server.Stats().IngressBytes == 0 })
+				waitFor(t, "the chunk to be released", func() bool { return f.stats().IngressBytes == 0 })
 			})
 		}
 	}

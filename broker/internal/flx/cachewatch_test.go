@@ -242,7 +242,7 @@ func testWatchLagged(t *testing.T) {
 	for seen < after {
 		next(w.next())
 	}
-	waitFor(t, "the watch that lagged to go", func() bool { return f.server.Stats().Subscriptions == 1 })
+	waitFor(t, "the watch that lagged to go", func() bool { return f.stats().Subscriptions == 1 })
 }
 
 // A watch that starts during writes receives every change after its start position exactly once.
@@ -334,7 +334,7 @@ func TestInvalidWatchesAreRejected(t *testing.T) {
 	if e, ok := k.readMessage().(*wire.SubscribeCursorError); !ok || *e != (wire.SubscribeCursorError{Reason: record.CursorInFuture, RequestedOffset: 1}) {
 		t.Errorf("a watch from the future: %+v", e)
 	}
-	if n := f.server.Stats().Subscriptions; n != 0 {
+	if n := f.stats().Subscriptions; n != 0 {
 		t.Errorf("%d subscriptions are left", n)
 	}
 	p.watch(&wire.CacheWatch{HasKey: true})

@@ -51,7 +51,7 @@ const (
 	maxResponders = 1024
 	// maxCallBytesPerStream limits the headers and payloads of requests and replies that wait to be
 	// written to one client stream. A call fails at this limit, and at the connection's share of
-	// budgets.calls.
+	// budgets.Calls.
 	maxCallBytesPerStream = 4 << 20
 )
 
@@ -264,7 +264,7 @@ func (h *callHandler) handleServe(f *callFrame) *rejection {
 	if rejected != nil {
 		return rejected
 	}
-	maxInFlight := int(min(int64(f.Limit), int64(st.conn.server.limits.Load().PendingRequests)))
+	maxInFlight := int(min(int64(f.Limit), int64(st.conn.server.service.Limits().PendingRequests)))
 	r = &responder{
 		shard: first, stream: st, serveRequestID: f.ID, maxInFlightCalls: maxInFlight,
 		authorizedEpoch: st.session.LastAuthorizedEpoch(), inFlightCalls: make(map[uint64]pendingCall),
@@ -514,7 +514,7 @@ func deliverCallFrame(l *core.Loop, f *callFrame) {
 		}
 		n := int64(f.ContentBytes())
 		switch {
-		case int64(len(w.encodedResponses))+n <= maxCallBytesPerStream && st.shares.calls.TryReserve(n):
+		case int64(len(w.encodedResponses))+n <= maxCallBytesPerStream && st.shares.Calls.TryReserve(n):
 			w.reservation.callBytes += n
 		case isRequest: // return the failure to the pool in place of a reply
 			st.session.Account.Usage.RecordHit(quota.Memory)

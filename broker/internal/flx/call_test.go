@@ -243,7 +243,7 @@ func testCallsToStalledResponderAreLimited(t *testing.T) {
 		caller.sendCall(wire.Call{Kind: wire.CallRequest, ID: i, Payload: data})
 	}
 	caller.readCall(wire.CallFailure)
-	if held := f.server.budgets.calls.Held(); held > 2*maxCallBytesPerStream {
+	if held := f.service.Budgets().Calls.Held(); held > 2*maxCallBytesPerStream {
 		t.Errorf("%d bytes wait for one server", held)
 	}
 }
@@ -265,7 +265,7 @@ func testTooManyCalls(t *testing.T) {
 	caller.writeRaw(all)
 	waitFor(t, "the caller's reader to wait", func() bool {
 		waits := func(c *conn) bool { return c.pendingResponseBudget.WaiterCount() == 1 }
-		return slices.ContainsFunc(f.server.connections(), waits) && f.server.Stats().IngressBytes == 0
+		return slices.ContainsFunc(f.server.connections(), waits) && f.stats().IngressBytes == 0
 	})
 	caller.sendCall(wire.Call{Kind: wire.CallRequest, ID: 3})
 	for i := range 4 {

@@ -19,9 +19,9 @@ func TestPartialLargeFramesDoNotBlockSmallFrames(t *testing.T) {
 		k.writeRaw(wire.AppendHeader(nil, wire.Header{Flags: wire.FlagPublishBatch, Length: most}))
 		k.writeRaw(make([]byte, 5<<10))
 	}
-	waitFor(t, "a chunk for one", func() bool { return f.server.budgets.requests.Held() >= most })
+	waitFor(t, "a chunk for one", func() bool { return f.service.Budgets().Requests.Held() >= most })
 	waitFor(t, "the other to wait for one", func() bool {
-		return f.server.budgets.requests.WaiterCount() > 0
+		return f.service.Budgets().Requests.WaiterCount() > 0
 	})
 	k := f.connect().openAuthenticated()
 	for i, size := range []int{100, 100 << 10, 900 << 10} {

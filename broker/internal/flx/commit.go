@@ -95,7 +95,7 @@ func (h *publishHandler) commitBytes(m *wire.Commit, prefixBytes int) (int, *rej
 		return 0, invalidRequest("the entity_key of the commit, counted once per change, takes %d bytes, and the "+
 			"limit is %d; use fewer changes or a shorter entity_key", repeatedBytes, limit)
 	}
-	if maxBytes := h.stream.conn.server.limits.Load().FrameBytes; bytes > maxBytes {
+	if maxBytes := h.stream.conn.server.service.Limits().FrameBytes; bytes > maxBytes {
 		return 0, invalidRequest("the changes of the commit have %d bytes, with entity_key counted once per "+
 			"change, and max_frame_bytes is %d; use fewer changes or a shorter entity_key", bytes, maxBytes)
 	}

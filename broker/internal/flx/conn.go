@@ -35,16 +35,16 @@ type conn struct {
 	pendingResponseBudget *flow.Budget // enforces Limits.PendingRequests
 
 	mu                   sync.Mutex
-	streams              map[*clientStream]struct{}    // every stream with a reader; guarded by mu
-	preauthStreamCount   int                           // streams whose auth message is being read; guarded by mu
-	waitingStreams       []waitingStream               // streams that wait for a reader, oldest first; guarded by mu
-	draining             bool                          // no new requests are accepted; guarded by mu
-	drainDone            chan struct{}                 // closed when draining and no authenticated stream is left
-	drainDoneClosed      bool                          // guarded by mu
-	subscriptionCount    int                           // number of open subscriptions; guarded by mu
-	subscriptionAccounts map[uint64]*service.Account   // the tenant's account by subscription ID; guarded by mu
-	lastSubscriptionID   uint64                        // guarded by mu
-	shares               map[*quota.Tenant]*connShares // guarded by mu
+	streams              map[*clientStream]struct{}        // every stream with a reader; guarded by mu
+	preauthStreamCount   int                               // streams whose auth message is being read; guarded by mu
+	waitingStreams       []waitingStream                   // streams that wait for a reader, oldest first; guarded by mu
+	draining             bool                              // no new requests are accepted; guarded by mu
+	drainDone            chan struct{}                     // closed when draining and no authenticated stream is left
+	drainDoneClosed      bool                              // guarded by mu
+	subscriptionCount    int                               // number of open subscriptions; guarded by mu
+	subscriptionAccounts map[uint64]*service.Account       // the tenant's account by subscription ID; guarded by mu
+	lastSubscriptionID   uint64                            // guarded by mu
+	shares               map[*quota.Tenant]*service.Shares // guarded by mu
 
 	pollerExpiries map[groupMember]time.Time // when each poller stops being a member; guarded by mu
 
@@ -53,17 +53,14 @@ type conn struct {
 	goroutines sync.WaitGroup // stream readers, event writers and background writes
 }
 
-// connHandler implements netio.Handler for a Server.
-type connHandler struct{ server *Server }
-
 // CloseMessage encodes the goodbye frame that ends a TCP connection.
-func (connHandler) CloseMessage(code netio.CloseCode, reason string) []byte {
+func (*Server) CloseMessage(code netio.CloseCode, reason string) []byte {
 	return wire.AppendMessage(nil, &wire.Goodbye{CloseCode: uint64(code), Message: reason})
 }
 
 // ServeConn starts a reader for each stream of the connection, and returns when all have finished.
-func (h connHandler) ServeConn(transport *netio.Conn) {
-	s, id := h.server, transport.Core()
+func (s *Server) ServeConn(transport *netio.Conn) {
+	id := transport.Core()
 	c := &conn{
 		server:                s,
 		id:                    s.counters.lastConnID.Add(1),
@@ -71,11 +68,11 @@ func (h connHandler) ServeConn(transport *netio.Conn) {
 		core:                  id,
 		loop:                  s.coreGroup.Loop(id),
 		coreState:             s.cores[id],
-		pendingResponseBudget: flow.NewBudget(int64(s.limits.Load().PendingRequests)),
+		pendingResponseBudget: flow.NewBudget(int64(s.service.Limits().PendingRequests)),
 		streams:               make(map[*clientStream]struct{}),
 		subscriptionAccounts:  make(map[uint64]*service.Account),
 		drainDone:             make(chan struct{}),
-		shares:                make(map[*quota.Tenant]*connShares),
+		shares:                make(map[*quota.Tenant]*service.Shares),
 	}
 	s.addConn(c)
 	defer s.removeConn(c)
@@ -132,7 +129,7 @@ type waitingStream struct {
 func (c *conn) acceptStream(recv netio.ReceiveStream, send netio.SendStream) {
 	c.transport.AddFixedBytes(waitingStreamBytes)
 	c.mu.Lock()
-	if c.preauthStreamCount >= c.server.limits.Load().PreauthStreams {
+	if c.preauthStreamCount >= c.server.service.Limits().PreauthStreams {
 		c.waitingStreams = append(c.waitingStreams, waitingStream{recv, send})
 		waitingCount := len(c.waitingStreams)
 		c.mu.Unlock()
@@ -223,7 +220,7 @@ var (
 func (c *conn) reserveSubscription(requestedID uint64, hasID bool, account *service.Account) (uint64, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.subscriptionCount >= c.server.limits.Load().Subscriptions {
+	if c.subscriptionCount >= c.server.service.Limits().Subscriptions {
 		return 0, errSubscriptionLimit
 	}
 	id := requestedID
@@ -345,7 +342,7 @@ func (c *conn) scheduleReconnect() {
 		select {
 		case <-due:
 			// a shard can wait for its disk indefinitely
-			ctx, cancel := context.WithTimeout(ctx, c.server.limits.Load().AckWait)
+			ctx, cancel := context.WithTimeout(ctx, c.server.service.Limits().AckWait)
 			defer cancel()
 			c.shutdown(ctx, c.server.config.DrainLinger)
 		case <-ctx.Done():

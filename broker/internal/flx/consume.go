@@ -336,7 +336,7 @@ func (claim *groupClaim) reserveOnLoop(sizeBytes int) bool {
 	if sizeBytes <= maxOnLoopPollBytes {
 		return true
 	}
-	if !st.shares.responses.TryReserve(int64(sizeBytes)) {
+	if !st.shares.Responses.TryReserve(int64(sizeBytes)) {
 		return false
 	}
 	st.writer.reservation.responseBytes += int64(sizeBytes)

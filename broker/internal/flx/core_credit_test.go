@@ -26,7 +26,7 @@ func testRequestsRarelyWriteSharedCounters(t *testing.T) {
 	}})
 	get := f.putInNewCache("t1", 100)
 	f.createDurable("updates", 1)
-	tenants, b := f.service.Tenants(), f.server.budgets
+	tenants, b := f.service.Tenants(), f.service.Budgets()
 	tenants.SetShared(true)
 	tenant := tenants.Tenant("t1")
 	tenant.SetLimit(quota.RecordsInFlight, 1<<20)
@@ -59,7 +59,7 @@ func testRequestsRarelyWriteSharedCounters(t *testing.T) {
 			"tenant":         tenant.SharedWrites(),
 			"rate quotas":    account.SharedWrites(),
 		}
-		for _, budget := range []*flow.SharedBudget{b.requests, b.responses, b.settleRanges, b.shardWaits} {
+		for _, budget := range []*flow.SharedBudget{b.Requests, b.Responses, b.SettleRanges, b.ShardWaits} {
 			writes["budgets"] += budget.SharedWrites()
 		}
 		return writes

@@ -64,7 +64,9 @@ func (cs *coreState) Poll(l *core.Loop) (did int) {
 	if cs.activeSinceLastPoll || len(cs.streamsToFlush) > 0 {
 		cs.activeSinceLastPoll = false
 		cs.copyToSharedCounters()
-		cs.server.memory.CheckBudget()
+		if limit := cs.server.service.Tenants().MemoryLimit; limit.IsOverBudget() {
+			limit.Signal() // the listener closes connections in the background
+		}
 	}
 	if len(cs.streamsToFlush) > 0 {
 		did += len(cs.streamsToFlush)

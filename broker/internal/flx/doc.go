@@ -110,14 +110,14 @@
 // Log lines that clients cause are limited to Limits.LogLinesPerMinute for each cause. netio.PeerLog
 // counts the suppressed lines and reports their number.
 //
-// Each tenant and each connection gets a fair share of the budgets in budgets.go. A large response
+// Each tenant and each connection gets a fair share of service.Budgets. A large response
 // reserves its memory before it is encoded (response_memory.go), and a small response is charged when
 // its write blocks. A stream that stalls in a frame or a response is ended while other clients wait
 // for its memory; package flow has the rules. spare_chunks.go keeps the waiting streams of a QUIC
 // connection from stalling its other streams.
 //
 // Products of limits are limited too: see settle_limits.go for settle frames, commit.go for commits,
-// budgets.go for consumers and polls, and auth_frames.go for auth frames.
+// service.Budgets for consumers and polls, and auth_frames.go for auth frames.
 //
 // memory.go charges the fixed costs of client
 // streams and subscriptions, and reencode.go the frames that are encoded for a client's layout.

@@ -62,8 +62,8 @@ func TestDrainRespondsToAcceptedPublishes(t *testing.T) {
 	<-sending
 	<-read
 	// Exactly the appended publishes were acknowledged.
-	if s := f.server.Stats(); int64(s.PublishFrames) != acked.Load() {
-		t.Errorf("%d frames appended, %d acknowledged", s.PublishFrames, acked.Load())
+	if s := f.stats(); int64(s.Batches) != acked.Load() {
+		t.Errorf("%d frames appended, %d acknowledged", s.Batches, acked.Load())
 	}
 	p.awaitEnd()
 	var closed *quic.ApplicationError

@@ -18,13 +18,13 @@ import (
 // no other broker to use, so they keep netio.DefaultQUICIdleTimeout, which needs half as many keep-alives.
 const clusterQUICIdleTimeout = 3 * time.Second
 
-// quicIdleTimeout returns the idle timeout for a new QUIC connection.
-func (s *Server) quicIdleTimeout() time.Duration {
+// QUICIdleTimeout returns the idle timeout for a new QUIC connection.
+func (s *Server) QUICIdleTimeout() time.Duration {
 	fallback := netio.DefaultQUICIdleTimeout
 	if s.cluster.Load() != nil {
 		fallback = clusterQUICIdleTimeout
 	}
-	return cmp.Or(s.limits.Load().QUICIdleTimeout, fallback)
+	return cmp.Or(s.service.Limits().QUICIdleTimeout, fallback)
 }
 
 // topologyFor returns the topology for a client with the given features. A client with

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/service"
 	"felix/netio/wire"
 )
 
@@ -37,13 +38,12 @@ func TestPublishedClientsFindOtherBrokersFirst(t *testing.T) {
 }
 
 func TestQUICIdleTimeoutIsShorterInACluster(t *testing.T) {
-	s := new(Server)
-	s.limits.Store(new(Limits))
-	standalone := s.quicIdleTimeout()
+	s := &Server{service: startServer(t, fixtureOptions{}).service}
+	standalone := s.QUICIdleTimeout()
 	s.SetCluster(threeBrokers{})
-	inCluster := s.quicIdleTimeout()
-	s.limits.Store(&Limits{QUICIdleTimeout: time.Second})
-	if set := s.quicIdleTimeout(); standalone != 6*time.Second || inCluster != 3*time.Second || set != time.Second {
+	inCluster := s.QUICIdleTimeout()
+	s.service.SetLimits(service.Limits{QUICIdleTimeout: time.Second})
+	if set := s.QUICIdleTimeout(); standalone != 6*time.Second || inCluster != 3*time.Second || set != time.Second {
 		t.Errorf("the timeout is %v standalone, %v in a cluster, and %v if it is set to 1s", standalone, inCluster, set)
 	}
 }

@@ -34,6 +34,7 @@ import (
 	"felix/core"
 	"felix/core/await"
 	"felix/fanout"
+	"felix/netio"
 	"felix/netio/memnet"
 	"felix/netio/sockets"
 	"felix/netio/tcp"
@@ -60,6 +61,8 @@ type fixture struct {
 	t           *testing.T
 	network     sockets.Network
 	server      *Server
+	listener    *netio.Server
+	closeServer func() error // stops the server and its listener, but not the loops
 	service     *service.Service
 	catalog     *catalog.Catalog
 	group       *core.Group
@@ -72,6 +75,8 @@ type fixture struct {
 // testConfig holds the settings of the server and of its service that tests change.
 type testConfig struct {
 	Config
+	Listener netio.Config
+	Limits   service.Limits
 	Sessions *auth.Sessions
 	Quotas   service.QuotaConfig
 }
@@ -129,33 +134,42 @@ func startServer(t *testing.T, o fixtureOptions) *fixture {
 	cert, roots := testCertificate(t)
 	f.roots = roots
 	config := testConfig{Sessions: anonymousSessions()}
-	config.Config = Config{
+	config.Config = Config{Group: group, Network: network, Now: time.Now}
+	config.Listener = netio.Config{
 		Group:   group,
 		Network: network,
 		Listen:  netip.MustParseAddrPort("127.0.0.1:0"),
 		TLS:     &tls.Config{Certificates: []tls.Certificate{cert}},
-		Now:     time.Now,
+		ALPN:    ALPN,
 	}
 	config.Limits.AckWait = testTimeout // a slow disk must not fail a test
 	if o.noLoopReads {
-		config.MinConnsForLoopReads = math.MaxInt
+		config.Listener.MinConnsForLoopReads = math.MaxInt
 	}
-	rand.Read(config.ResetSecret[:])
+	rand.Read(config.Listener.ResetSecret[:])
 	if o.change != nil {
 		o.change(&config)
 	}
 	f.service, err = service.New(service.Config{
 		Cores: group, Catalog: f.catalog, Sessions: config.Sessions, Now: config.Now,
-		Limits: ServiceLimits(config.Limits), Quotas: config.Quotas, Tenants: tenants,
+		Limits: config.Limits, Quotas: config.Quotas, Tenants: tenants,
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
 	config.Service = f.service
-	f.server, err = Listen(config.Config)
+	f.server = New(config.Config)
+	config.Listener.Handler = f.server
+	config.Listener.QUICIdleTimeout = f.server.QUICIdleTimeout
+	config.Listener.Limits = f.service.ListenerLimits()
+	config.Listener.Memory = f.service.NewListenerMemory(f.server.WeighDeliveries)
+	config.Listener.OnEvict = func(addr netip.Addr) { f.service.RecordEviction("client", addr) }
+	config.Listener.Logger = config.Logger
+	f.listener, err = netio.Listen(config.Listener)
 	if err != nil {
 		t.Fatal(err)
 	}
+	f.server.SetListener(f.listener)
 	for i, l := range group.Loops() {
 		l.AddPoller(f.service.Dispatcher(l.ID()))
 		l.AddPoller(f.server.Poller(l.ID()))
@@ -164,8 +178,41 @@ func startServer(t *testing.T, o fixtureOptions) *fixture {
 	f.hosts = hosts
 	group.Start()
 	f.server.Start()
+	f.server.goroutines.Go(func() { f.service.Budgets().Run(f.server.ctx) })
+	f.listener.Start()
+	f.closeServer = func() error {
+		defer f.server.Wait()
+		f.server.Stop()
+		return f.listener.Close()
+	}
 	t.Cleanup(f.close)
 	return f
+}
+
+type (
+	listenerStats = netio.Stats
+	serviceStats  = service.Stats
+)
+
+// fixtureStats holds the statistics of a server, its listener and its service.
+type fixtureStats struct {
+	Stats
+	listenerStats
+	serviceStats
+	Memory              netio.MemoryStats
+	IngressBytes        int64
+	ConnectionsAccepted uint64
+}
+
+func (f *fixture) stats() fixtureStats {
+	s := fixtureStats{
+		listenerStats: f.listener.Stats(), Stats: f.server.Stats(), IngressBytes: f.service.Budgets().IngressBytes(),
+		serviceStats: f.service.Stats(), Memory: f.listener.Memory().Stats(),
+	}
+	for _, n := range s.AcceptedPerCore {
+		s.ConnectionsAccepted += n
+	}
+	return s
 }
 
 // errDisk is the error that failing test disks return.
@@ -194,7 +241,7 @@ func (f *fixture) close() {
 		return
 	}
 	f.closed = true
-	if err := f.server.Close(); err != nil {
+	if err := f.closeServer(); err != nil {
 		f.t.Errorf("Close: %v", err)
 	}
 	for _, h := range f.hosts {
@@ -205,9 +252,9 @@ func (f *fixture) close() {
 	f.group.Close()
 	// A connection's slot is released asynchronously, after its context ends.
 	waitFor(f.t, "all resources to be released after Close", func() bool {
-		s := f.server.Stats()
-		return s.Connections == 0 && s.Unauthenticated == 0 && s.Streams == 0 && s.Subscriptions == 0 && f.server.SubscriptionStates()["live"] == 0 && s.IngressBytes == 0 && s.SlotsInUse == 0 && s.SlotsWaiting == 0 &&
-			f.server.budgets.calls.Held() == 0 && f.callsInFlight() == 0
+		s := f.stats()
+		return s.Clients == 0 && s.Unauthenticated == 0 && s.Streams == 0 && s.Subscriptions == 0 && f.server.SubscriptionStates()["live"] == 0 && s.IngressBytes == 0 && s.SlotsInUse == 0 && s.SlotsWaiting == 0 &&
+			f.service.Budgets().Calls.Held() == 0 && f.callsInFlight() == 0
 	})
 }
 
@@ -273,7 +320,7 @@ func (f *fixture) dialer() *dialer {
 }
 
 func (d *dialer) dial(protos ...string) (*quic.Conn, error) {
-	return d.dialTo(d.f.server.Addr(), protos...)
+	return d.dialTo(d.f.listener.Addr(), protos...)
 }
 
 func (d *dialer) dialTo(addr netip.AddrPort, protos ...string) (*quic.Conn, error) {
@@ -354,7 +401,7 @@ func (p *peer) open() *testStream {
 	ctx, cancel := context.WithTimeout(p.f.t.Context(), testTimeout)
 	defer cancel()
 	if p.conn == nil {
-		c, err := tcp.Dial(ctx, p.f.network, p.f.server.Addr().String(),
+		c, err := tcp.Dial(ctx, p.f.network, p.f.listener.Addr().String(),
 			&tls.Config{RootCAs: p.f.roots, ServerName: "localhost", NextProtos: []string{ALPN}, Certificates: p.f.clientCerts})
 		if err != nil {
 			p.f.t.Fatal(err)

@@ -17,6 +17,7 @@ import (
 
 	"github.com/quic-go/quic-go"
 
+	"felix/broker/internal/service"
 	"felix/fanout"
 )
 
@@ -179,25 +180,25 @@ func TestFloods(t *testing.T) {
 	const rate, begun = 4, 2 * (4 + 10*4)
 	for _, tt := range []struct {
 		name     string
-		limits   Limits
+		limits   service.Limits
 		oneIP    bool
 		retries  bool  // the broker must send Retry packets
 		most     int64 // limit on concurrent unauthenticated connections
-		rejected func(s Stats) uint64
+		rejected func(s fixtureStats) uint64
 	}{
-		{name: "rate", limits: Limits{HandshakesPerSecond: rate}, retries: true, most: begun + slack},
-		{name: "places", limits: Limits{HandshakesPerSecond: -1, Unauthenticated: 40}, retries: true, most: 20 + slack},
-		{name: "no more clients", limits: Limits{HandshakesPerSecond: -1, Connections: 1}, oneIP: true, most: 0,
-			rejected: func(s Stats) uint64 { return s.RejectedTotalLimit }},
+		{name: "rate", limits: service.Limits{HandshakesPerSecond: rate}, retries: true, most: begun + slack},
+		{name: "places", limits: service.Limits{HandshakesPerSecond: -1, Unauthenticated: 40}, retries: true, most: 20 + slack},
+		{name: "no more clients", limits: service.Limits{HandshakesPerSecond: -1, Connections: 1}, oneIP: true, most: 0,
+			rejected: func(s fixtureStats) uint64 { return s.RejectedTotalLimit }},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
 			f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits = tt.limits }})
 			f.createStream("updates", 1, fanout.Block)
 			k := f.connect().openAuthenticated()
-			waitFor(t, "the client's connection to be the only one", func() bool { s := f.server.Stats(); return s.Connections == 1 && s.Unauthenticated == 0 })
+			waitFor(t, "the client's connection to be the only one", func() bool { s := f.stats(); return s.Clients == 1 && s.Unauthenticated == 0 })
 
-			flood := newFlood(t, f.server.Addr(), 64, tt.oneIP)
+			flood := newFlood(t, f.listener.Addr(), 64, tt.oneIP)
 			const round = 50
 			published := uint64(0)
 			for i, packet := range packets {
@@ -210,11 +211,11 @@ func TestFloods(t *testing.T) {
 				if a := k.readAck(); a.Failed || a.RequestID != published {
 					t.Fatalf("publish %d during the flood: %+v", published, a)
 				}
-				if s := f.server.Stats(); s.Unauthenticated > tt.most {
+				if s := f.stats(); s.Unauthenticated > tt.most {
 					t.Fatalf("after %d packets %d connections have not authenticated, want %d at most", i+1, s.Unauthenticated, tt.most)
 				}
 			}
-			s := f.server.Stats()
+			s := f.stats()
 			if s.Unauthenticated > tt.most {
 				t.Errorf("%d connections have not authenticated, want %d at most", s.Unauthenticated, tt.most)
 			}
@@ -222,8 +223,8 @@ func TestFloods(t *testing.T) {
 				t.Errorf("no connection was rejected: %+v", s)
 			}
 			waitFor(t, "the connections of the flood to be given up", func() bool {
-				s := f.server.Stats()
-				return s.Connections == 1 && s.Unauthenticated == 0
+				s := f.stats()
+				return s.Clients == 1 && s.Unauthenticated == 0
 			})
 			published++
 			k.publish(batch(published, "updates", "", "after"))
@@ -241,7 +242,7 @@ func TestFloods(t *testing.T) {
 			if heard == 0 {
 				t.Error("the broker sent nothing: the flood did not reach it")
 			}
-			if s := f.server.Stats(); tt.retries != (s.RetriesSent > 0) || tt.retries != (retries > 0) {
+			if s := f.stats(); tt.retries != (s.RetriesSent > 0) || tt.retries != (retries > 0) {
 				t.Errorf("the broker asked for %d retries and %d arrived, want some: %v", s.RetriesSent, retries, tt.retries)
 			}
 			t.Logf("%d packets: %d bytes came back, %d retries, rejected: limit %d, per IP %d, unauthenticated %d",

@@ -237,7 +237,7 @@ func (req *groupRequest) OnComplete(l *core.Loop) {
 	reservedBytes := int64(0)
 	if len(req.DeadLetters) > maxUnchargedDeadLetters {
 		reservedBytes = int64(len(req.DeadLetters) * deadLetterEntryBytes)
-		if !st.shares.responses.TryReserve(reservedBytes) {
+		if !st.shares.Responses.TryReserve(reservedBytes) {
 			reservedBytes = 0
 			req.rejection = rejectf(wire.CodeOverloaded,
 				"group %s: not enough memory to list %d dead letters; try again", req.Group, len(req.DeadLetters))
@@ -332,14 +332,14 @@ func (req *groupRequest) canEncodeOnLoop() bool {
 	for _, run := range req.Claims {
 		bytes += int(run.To-run.From) * recordOverheadBytes
 	}
-	return !req.NeedsDiskRead && bytes <= min(maxOnLoopPollBytes, req.stream.conn.server.limits.Load().FrameBytes/2)
+	return !req.NeedsDiskRead && bytes <= min(maxOnLoopPollBytes, req.stream.conn.server.service.Limits().FrameBytes/2)
 }
 
 // fetchRecords reads and encodes the response to a poll whose records are large or only in the log.
 // It runs on a goroutine of its own.
 func (req *groupRequest) fetchRecords() {
 	st, server := req.stream, req.stream.conn.server
-	maxFrameBytes := server.limits.Load().FrameBytes
+	maxFrameBytes := server.service.Limits().FrameBytes
 	memoryFor := func(records []shard.GroupRecord) (bytes int64) {
 		for i := range records {
 			bytes += int64(recordJSONBytes(&records[i].Record) + len(records[i].Payload))
@@ -375,7 +375,7 @@ func (req *groupRequest) fetchRecords() {
 			req.ReturnClaimsOffCore()
 		}
 		req.Release()
-		st.shares.responses.Release(reservedBytes)
+		st.shares.Responses.Release(reservedBytes)
 		st.writer.releaseSendStream(err)
 		return
 	}

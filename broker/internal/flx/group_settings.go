@@ -144,11 +144,11 @@ func (h *groupHandler) handleDeadRead(m *wire.GroupDeadRead) error {
 		memoryBytes, rejected = h.readDeadPage(sh, m, response)
 		return memoryBytes
 	}
-	reservedBytes, err := st.readWithinShare(st.shares.pageReads, read, func() { response.Records = nil })
+	reservedBytes, err := st.readWithinShare(st.shares.PageReads, read, func() { response.Records = nil })
 	if err != nil {
 		return err
 	}
-	defer func() { st.shares.responses.Release(reservedBytes) }()
+	defer func() { st.shares.Responses.Release(reservedBytes) }()
 	if rejected != nil {
 		return st.outbox.rejectWith(rejected)
 	}

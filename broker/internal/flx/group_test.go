@@ -160,7 +160,7 @@ func TestGroupRequests(t *testing.T) {
 		}
 	}
 	check("seek if new", seek(record.Start{Kind: record.StartLatest}, true), "6 true")
-	waitFor(t, "no pages to be held", func() bool { return f.server.budgets.responses.Held() == 0 })
+	waitFor(t, "no pages to be held", func() bool { return f.service.Budgets().Responses.Held() == 0 })
 }
 
 // A stream whose sending side has failed ends without waiting for its requests. Its connection may then
@@ -267,7 +267,7 @@ func testGroupPollWaits(t *testing.T) {
 	first, second := waiting(), waiting()
 	polls(2)
 	// A stream's reader may release its buffer after the shard has registered the poll.
-	waitFor(t, "waiting polls to release their read buffers", func() bool { return f.server.budgets.requests.Held() == 0 })
+	waitFor(t, "waiting polls to release their read buffers", func() bool { return f.service.Budgets().Requests.Held() == 0 })
 	polls(2)
 	p.publish("a")
 	p.publish("b")
@@ -405,7 +405,7 @@ func TestPollResponsesFitAFrame(t *testing.T) {
 	if r := a.Records[0]; r.Publisher != "me" || time.Since(time.UnixMicro(int64(r.TimestampMicros))) > time.Hour {
 		t.Errorf("a client that reads publishers and times gets %+v", r)
 	}
-	waitFor(t, "no pages to be held", func() bool { return f.server.budgets.responses.Held() == 0 })
+	waitFor(t, "no pages to be held", func() bool { return f.service.Budgets().Responses.Held() == 0 })
 }
 
 // A waiting request does not block other requests on its stream, and an error carries the ID of its

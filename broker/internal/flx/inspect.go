@@ -302,13 +302,13 @@ func (h *metadataHandler) listSubscriptions(m *wire.SubscriptionsList) error {
 	if m.HasLimit {
 		q.Limit = int(m.Limit)
 	}
-	q.Limit = max(min(q.Limit, server.limits.Load().FrameBytes/inspectEntryBytes-1), 1)
+	q.Limit = max(min(q.Limit, server.service.Limits().FrameBytes/inspectEntryBytes-1), 1)
 	ctx := st.send.Context()
 	reservedBytes := int64(q.Limit * 2 * inspectEntryBytes) // the entries and their JSON encoding
-	if err := st.shares.responses.Reserve(ctx, reservedBytes); err != nil {
+	if err := st.shares.Responses.Reserve(ctx, reservedBytes); err != nil {
 		return err
 	}
-	defer st.shares.responses.Release(reservedBytes)
+	defer st.shares.Responses.Release(reservedBytes)
 	page, more, err := server.Subscriptions(ctx, q)
 	if errors.Is(err, core.ErrClosed) {
 		return st.outbox.reject(wire.CodeDraining, "broker is shutting down; connect to another broker")

@@ -84,7 +84,7 @@ func (f *fixture) watchSendBuffer() (isFull func() bool) {
 	for fd := range 1 << 16 {
 		local, _ := unix.Getsockname(fd)
 		address, ok := local.(*unix.SockaddrInet4)
-		if !ok || address.Port != int(f.server.Addr().Port()) || !net.IP(address.Addr[:]).IsLoopback() {
+		if !ok || address.Port != int(f.listener.Addr().Port()) || !net.IP(address.Addr[:]).IsLoopback() {
 			continue
 		}
 		if _, err := unix.Getpeername(fd); err != nil {

@@ -30,13 +30,13 @@ func TestFreedSlotsWakeNoExtraWaiters(t *testing.T) {
 				key = text
 			}
 		}
-		slots, n := f.service.Dispatcher(0).Slots, f.server.limits.Load().Slots
+		slots, n := f.service.Dispatcher(0).Slots, f.service.Limits().Slots
 		free := f.occupySlots()
 		const peers, each = 5, 40
 		var talks []*testStream
 		d := f.dialer()
 		for range peers {
-			conn, err := d.dialTo(netip.AddrPortFrom(f.server.Addr().Addr(), f.server.Ports()[0]), "felix/1")
+			conn, err := d.dialTo(netip.AddrPortFrom(f.listener.Addr().Addr(), f.listener.DedicatedPorts()[0]), "felix/1")
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -62,7 +62,7 @@ func TestFreedSlotsWakeNoExtraWaiters(t *testing.T) {
 				}
 			}
 		}
-		if s := f.server.Stats(); s.WaitersAdmitted != peers*each || s.WaitersAdmitted != s.SlotsFreedWhileWaiting {
+		if s := f.stats(); s.WaitersAdmitted != peers*each || s.WaitersAdmitted != s.SlotsFreedWhileWaiting {
 			t.Errorf("%d admissions for %d freed slots", s.WaitersAdmitted, s.SlotsFreedWhileWaiting)
 		}
 		f.runOnCore(0, func(l *core.Loop) {
@@ -96,8 +96,8 @@ func testStalledStreamDoesNotBlockItsConnection(t *testing.T) {
 		}
 		k.writeRaw(all)
 	}()
-	window := int64(f.server.limits.Load().UnackedWindow)
-	waitFor(t, "the stream to hold all it may", func() bool { return f.server.Stats().SlotsWaiting == window })
+	window := int64(f.service.Limits().UnackedWindow)
+	waitFor(t, "the stream to hold all it may", func() bool { return f.stats().SlotsWaiting == window })
 	p.assertAlive()
 	sub := p.openAuthenticated()
 	sub.send(subscribeTo("updates", 0, record.Start{}))
@@ -107,8 +107,8 @@ func testStalledStreamDoesNotBlockItsConnection(t *testing.T) {
 	e := p.acceptEvents()
 	other := p.openAuthenticated() // each stream has its own window
 	other.publish(unackedBatch("updates", "", "other"))
-	waitFor(t, "the other stream's", func() bool { return f.server.Stats().SlotsWaiting == window+1 })
-	if s := f.server.Stats(); s.SlotsWaiting != window+1 || s.PublishRecords != 0 {
+	waitFor(t, "the other stream's", func() bool { return f.stats().SlotsWaiting == window+1 })
+	if s := f.stats(); s.SlotsWaiting != window+1 || s.Records != 0 {
 		t.Errorf("stats %+v", s)
 	}
 	free()
@@ -142,17 +142,17 @@ func testShutdownDoesNotWaitForever(t *testing.T) {
 		t.Errorf("drain: %v", err)
 	}
 	memnet.CheckElapsed(t, "Drain returned", start, 100*time.Millisecond)
-	if err := f.server.Close(); err != nil {
+	if err := f.closeServer(); err != nil {
 		t.Errorf("close: %v", err)
 	}
 	memnet.CheckElapsed(t, "Close returned", start, 150*time.Millisecond)
-	if s := f.server.Stats(); s.StreamsAbandoned != 1 {
+	if s := f.stats(); s.StreamsAbandoned != 1 {
 		t.Errorf("stats %+v", s)
 	}
 	free() // late completions must still release their resources
 	waitFor(t, "balanced books", func() bool {
-		s := f.server.Stats()
-		return s.PublishRecords == 2 && s.SlotsWaiting == 0 && s.SlotsInUse == 0 && s.IngressBytes == 0
+		s := f.stats()
+		return s.Records == 2 && s.SlotsWaiting == 0 && s.SlotsInUse == 0 && s.IngressBytes == 0
 	})
 }
 

@@ -20,12 +20,12 @@ func testForgedAddressesDoNotFillTheLimiter(t *testing.T) {
 	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.Unauthenticated = 4 }})
 	d := f.dialer()
 	for i := range 4 {
-		retries := f.server.Stats().RetriesSent
+		retries := f.stats().RetriesSent
 		conn, err := d.dial()
 		if err != nil {
 			t.Fatal(err)
 		}
-		if retried := f.server.Stats().RetriesSent > retries; retried != (i >= 2) {
+		if retried := f.stats().RetriesSent > retries; retried != (i >= 2) {
 			t.Errorf("with %d connections, Retry sent: %v", i, retried)
 		}
 		defer conn.CloseWithError(0, "")
@@ -35,7 +35,7 @@ func testForgedAddressesDoNotFillTheLimiter(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer fifth.CloseWithError(0, "")
-	if s := f.server.Stats(); s.Unauthenticated != 4 || s.EvictedUnauthenticated != 1 {
+	if s := f.stats(); s.Unauthenticated != 4 || s.EvictedUnauthenticated != 1 {
 		t.Errorf("%d unauthenticated and %d evicted connections, want 4 and 1", s.Unauthenticated, s.EvictedUnauthenticated)
 	}
 }
@@ -88,8 +88,8 @@ func testHandshakeRateTriggersRetry(t *testing.T) {
 			}
 			defer conn.CloseWithError(0, "")
 		}
-		if s := f.server.Stats(); !tt.retries(s.RetriesSent) || s.Connections != int64(tt.dials) {
-			t.Errorf("rate %d: %d retries for %d connections", tt.rate, s.RetriesSent, s.Connections)
+		if s := f.stats(); !tt.retries(s.RetriesSent) || s.Clients != int64(tt.dials) {
+			t.Errorf("rate %d: %d retries for %d connections", tt.rate, s.RetriesSent, s.Clients)
 		}
 	}
 }

@@ -130,7 +130,7 @@ func (h *metadataHandler) awaitRequestRate() *rejection {
 	st := h.stream
 	server := st.conn.server
 	for {
-		limit := server.limits.Load().RequestsPerSecond
+		limit := server.service.Limits().RequestsPerSecond
 		if limit < 0 {
 			return nil
 		}

@@ -22,7 +22,7 @@ func testListWaitEndsWithItsConnection(t *testing.T) {
 	memnet.Advance(time.Second)
 	p.close()
 	memnet.Advance(wire.MaxStreamListWait / 4)
-	if bytes := f.server.Stats().Memory.Bytes[flow.MemoryConnections]; bytes != 0 {
+	if bytes := f.stats().Memory.Bytes[flow.MemoryConnections]; bytes != 0 {
 		t.Errorf("the closed connection still holds %d bytes", bytes)
 	}
 }

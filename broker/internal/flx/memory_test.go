@@ -45,7 +45,7 @@ func TestMemoryIsBounded(t *testing.T) {
 	all := bytes.Repeat(wire.AppendPublish(nil, unackedBatch("updates", "", strings.Repeat("x", 30<<10))), each)
 	var most atomic.Int64
 	look := func() {
-		m := f.server.Stats().Memory
+		m := f.stats().Memory
 		if m.Bytes[flow.MemoryWindows] > 2<<20 || m.Bytes[flow.MemoryRequests] > 4<<20+64<<10 {
 			t.Errorf("memory %+v", m)
 		}
@@ -70,12 +70,12 @@ func TestMemoryIsBounded(t *testing.T) {
 		look()
 		select {
 		case <-done:
-			return f.server.Stats().PublishRecords == peers*streams*each
+			return f.stats().Records == peers*streams*each
 		default:
 			return false
 		}
 	})
-	if m := f.server.Stats().Memory; m.GrowthDenied == 0 || most.Load() == 0 {
+	if m := f.stats().Memory; m.GrowthDenied == 0 || most.Load() == 0 {
 		t.Errorf("windows grew to %d, %d times they did not: the test shows nothing", most.Load(), m.GrowthDenied)
 	}
 	var free []func()
@@ -85,14 +85,14 @@ func TestMemoryIsBounded(t *testing.T) {
 	for _, s := range ends {
 		wait.Go(func() { s.Write(all) })
 	}
-	waitFor(t, "publishes to fill their part", func() bool { look(); return f.server.budgets.requests.WaiterCount() > 0 })
+	waitFor(t, "publishes to fill their part", func() bool { look(); return f.service.Budgets().Requests.WaiterCount() > 0 })
 	look()
 	for _, f := range free {
 		f()
 	}
 	wait.Wait()
-	waitFor(t, "the rest", func() bool { look(); return f.server.Stats().PublishRecords == 2*peers*streams*each })
-	if s := f.server.Stats(); s.Memory.ConnectionsClosed != 0 {
+	waitFor(t, "the rest", func() bool { look(); return f.stats().Records == 2*peers*streams*each })
+	if s := f.stats(); s.Memory.ConnectionsClosed != 0 {
 		t.Errorf("memory %+v", s.Memory)
 	}
 }
@@ -132,13 +132,13 @@ func TestTenantOverItsShareOfMemory(t *testing.T) {
 	if _, m := other.openAsTenant("t2"); m.MessageType() != wire.TypeAuthOK {
 		t.Errorf("the other tenant got %#v", m)
 	}
-	f.server.memory.CheckBudget()
+	f.listener.Memory().CheckBudget()
 	large.awaitEnd()
 	meter.Add(flow.MemoryConnections, -smallBudgetBytes/2)
 	meter.Add(flow.MemoryResponses, -smallBudgetBytes)
 	small.assertAlive()
 	other.assertAlive()
-	if closed := f.server.Stats().Memory.ConnectionsClosed; closed != 1 {
+	if closed := f.stats().Memory.ConnectionsClosed; closed != 1 {
 		t.Errorf("%d connections were closed, want 1", closed)
 	}
 	if a, b := tenants.Tenant("t1").Hits(quota.Memory), tenants.Tenant("t2").Hits(quota.Memory); a != 3 || b != 0 {
@@ -152,11 +152,11 @@ func TestServerIsUnreadyWhileStateFillsTheBudget(t *testing.T) {
 	p := f.connect()
 	p.openAuthenticated()
 	f.service.Tenants().Memory.Add(flow.MemoryKeys, smallBudgetBytes)
-	waitFor(t, "the server to be unready", func() bool { return len(f.server.UnreadyReasons()) > 0 })
+	waitFor(t, "the server to be unready", f.listener.Memory().IsExhausted)
 	p.assertAlive()
 	f.service.Tenants().Memory.Add(flow.MemoryKeys, -smallBudgetBytes)
-	if reasons := f.server.UnreadyReasons(); len(reasons) > 0 {
-		t.Errorf("unready: %v", reasons)
+	if f.listener.Memory().IsExhausted() {
+		t.Error("the server is still unready")
 	}
 }
 
@@ -183,9 +183,9 @@ func testBlockedSubscriptionsAreClosedAtTheMemoryBudget(t *testing.T) {
 		k.readMessage()
 	}
 	hasFrame := make(map[uint32]bool)
-	for key := 0; f.server.Stats().Memory.ConnectionsClosed == 0; key++ {
+	for key := 0; f.stats().Memory.ConnectionsClosed == 0; key++ {
 		if len(hasFrame)*len(payload) > smallBudgetBytes {
-			t.Fatalf("the frames exceed the budget, but no connection was closed: %+v", f.server.Stats().Memory)
+			t.Fatalf("the frames exceed the budget, but no connection was closed: %+v", f.stats().Memory)
 		}
 		hasFrame[stream.ShardFor(fmt.Append(nil, key), true).Index()] = true
 		publisher.publish(batch(1, "wide", fmt.Sprint(key), payload))
@@ -194,7 +194,7 @@ func testBlockedSubscriptionsAreClosedAtTheMemoryBudget(t *testing.T) {
 		}
 		memnet.Advance(10 * time.Millisecond) // covers the pause between two passes of the evictor
 	}
-	waitFor(t, "the frames to be released", func() bool { return f.server.Stats().Memory.Bytes[flow.MemoryDeliveries] == 0 })
+	waitFor(t, "the frames to be released", func() bool { return f.stats().Memory.Bytes[flow.MemoryDeliveries] == 0 })
 	publisher.publish(batch(1, "updates", "", "x"))
 	publisher.readAck()
 }
@@ -211,7 +211,7 @@ func TestUnauthenticatedConnectionsWithManyStreamsAreClosed(t *testing.T) {
 		}
 		last.Write([]byte{0})
 	}
-	waitFor(t, "a connection to be closed", func() bool { return f.server.Stats().Memory.ConnectionsClosed > 0 })
+	waitFor(t, "a connection to be closed", func() bool { return f.stats().Memory.ConnectionsClosed > 0 })
 	quiet.openAuthenticated()
 }
 

@@ -142,7 +142,7 @@ func (h *messageHandler) handleNonRequest(m wire.Message) error {
 func (h *messageHandler) checkRequestRate() *rejection {
 	st := h.stream
 	server := st.conn.server
-	limit := server.limits.Load().RequestsPerSecond
+	limit := server.service.Limits().RequestsPerSecond
 	if limit < 0 {
 		return nil
 	}

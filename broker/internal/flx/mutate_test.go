@@ -130,12 +130,12 @@ func TestMutatedFrames(t *testing.T) {
 		p.conn.CloseWithError(0, "")
 	}
 	waitFor(t, "the books to balance", func() bool {
-		s := f.server.Stats()
-		return s.Connections == 0 && s.Streams == 0 && s.Subscriptions == 0 && s.IngressBytes == 0 && s.SlotsInUse == 0 && s.SlotsWaiting == 0
+		s := f.stats()
+		return s.Clients == 0 && s.Streams == 0 && s.Subscriptions == 0 && s.IngressBytes == 0 && s.SlotsInUse == 0 && s.SlotsWaiting == 0
 	})
 	waitFor(t, "the goroutines to end", func() bool { return runtime.NumGoroutine() <= before+10 })
-	s := f.server.Stats()
-	if s.MalformedFrames == 0 || s.UnknownFlags == 0 || s.PublishFrames == 0 {
+	s := f.stats()
+	if s.MalformedFrames == 0 || s.UnknownFlags == 0 || s.Batches == 0 {
 		t.Errorf("the mutations reached too little: %+v", s)
 	}
 }

@@ -73,7 +73,7 @@ func testPeersDoNotFillTheLog(t *testing.T) {
 			t.Log(line)
 		}
 	}
-	if s := f.server.Stats(); s.LogLinesSuppressed != 4*times-3*logLines {
-		t.Errorf("%d lines left out", s.LogLinesSuppressed)
+	if s := f.stats(); s.SuppressedLogLines != 4*times-3*logLines {
+		t.Errorf("%d lines left out", s.SuppressedLogLines)
 	}
 }

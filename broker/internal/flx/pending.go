@@ -14,8 +14,8 @@ type pendingRequests struct {
 // A writeReservation records the budgets that encoded frames occupy until they are written.
 type writeReservation struct {
 	responseCount int32 // number of pending requests that the frames complete
-	callBytes     int64 // reserved from connShares.calls
-	responseBytes int64 // reserved from connShares.responses
+	callBytes     int64 // reserved from service.Shares.calls
+	responseBytes int64 // reserved from service.Shares.responses
 }
 
 // release returns a reservation after its frames have been written or dropped.
@@ -29,10 +29,10 @@ func (p *pendingRequests) release(d writeReservation) {
 		}
 	}
 	if d.callBytes > 0 {
-		st.shares.calls.Release(d.callBytes)
+		st.shares.Calls.Release(d.callBytes)
 	}
 	if d.responseBytes > 0 {
-		st.shares.responses.Release(d.responseBytes)
+		st.shares.Responses.Release(d.responseBytes)
 	}
 }
 
@@ -59,14 +59,14 @@ func (p *pendingRequests) atLimit() bool { return p.atCountLimit() || p.atMemory
 // Limits.PendingRequests.
 func (p *pendingRequests) atCountLimit() bool {
 	c := p.stream.conn
-	return p.count.Load() > 0 && c.pendingResponseBudget.Held() >= int64(c.server.limits.Load().PendingRequests)
+	return p.count.Load() > 0 && c.pendingResponseBudget.Held() >= int64(c.server.service.Limits().PendingRequests)
 }
 
 // atMemoryLimit reports whether the stream has pending requests and unread responses, and its
 // connection has used up its share of the response budget.
 func (p *pendingRequests) atMemoryLimit() bool {
 	st := p.stream
-	return p.count.Load() > 0 && st.writer.transfer.SizeBytes() > 0 && st.shares.responses.Exhausted()
+	return p.count.Load() > 0 && st.writer.transfer.SizeBytes() > 0 && st.shares.Responses.Exhausted()
 }
 
 // awaitCapacity blocks while the stream is at a limit. The caller must not hold a chunk, because
@@ -74,10 +74,10 @@ func (p *pendingRequests) atMemoryLimit() bool {
 func (p *pendingRequests) awaitCapacity() error {
 	st := p.stream
 	if p.atMemoryLimit() {
-		if err := st.shares.responses.Reserve(st.send.Context(), 1); err != nil {
+		if err := st.shares.Responses.Reserve(st.send.Context(), 1); err != nil {
 			return err
 		}
-		st.shares.responses.Release(1)
+		st.shares.Responses.Release(1)
 	}
 	if p.atCountLimit() {
 		if err := st.conn.pendingResponseBudget.Reserve(st.conn.transport.Context(), 1); err != nil {

@@ -53,8 +53,8 @@ func TestAuthOK(t *testing.T) {
 			if offered := tt.auth.ClientFeatures.Has(wire.FeaturePublishPipeline); got.HasPublishWindow != offered || offered && got.PublishWindow != 256 {
 				t.Errorf("publish_window %d (%v)", got.PublishWindow, got.HasPublishWindow)
 			}
-			if fmt.Sprint(got.ListenerPorts) != fmt.Sprint(f.server.Ports()) || len(got.ListenerPorts) != 2 {
-				t.Errorf("listener_ports %v, own ports %v", got.ListenerPorts, f.server.Ports())
+			if fmt.Sprint(got.ListenerPorts) != fmt.Sprint(f.listener.DedicatedPorts()) || len(got.ListenerPorts) != 2 {
+				t.Errorf("listener_ports %v, own ports %v", got.ListenerPorts, f.listener.DedicatedPorts())
 			}
 		})
 	}
@@ -295,7 +295,7 @@ func TestUnidirectionalStream(t *testing.T) {
 	if _, err := u.Write(b); err != nil {
 		t.Fatal(err)
 	}
-	waitFor(t, "three records", func() bool { return f.server.Stats().PublishRecords == 3 })
+	waitFor(t, "three records", func() bool { return f.stats().Records == 3 })
 	// A request that needs a response closes the stream.
 	if _, err := u.Write(wire.AppendMessage(nil, &wire.Topology{})); err != nil {
 		t.Fatal(err)
@@ -310,7 +310,7 @@ func TestUnidirectionalStream(t *testing.T) {
 
 func TestALPN(t *testing.T) {
 	f := startServer(t, fixtureOptions{})
-	strict := startServer(t, fixtureOptions{change: func(c *testConfig) { c.RequireALPN = true }})
+	strict := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Listener.RequireALPN = true }})
 	for _, tt := range []struct {
 		f      *fixture
 		protos []string
@@ -345,11 +345,11 @@ func TestConnectionsOfOneSourcePortSpread(t *testing.T) {
 			}
 		}
 		want := uint64(20 * clients)
-		waitFor(t, "every connection", func() bool { return f.server.Stats().ConnectionsAccepted == want })
-		s := f.server.Stats()
-		for core, n := range s.ConnectionsPerCore {
+		waitFor(t, "every connection", func() bool { return f.stats().ConnectionsAccepted == want })
+		s := f.stats()
+		for core, n := range s.AcceptedPerCore {
 			if n == 0 {
-				t.Errorf("%d cores: core %d has none of %d connections: %v", cores, core, want, s.ConnectionsPerCore)
+				t.Errorf("%d cores: core %d has none of %d connections: %v", cores, core, want, s.AcceptedPerCore)
 			}
 		}
 	}
@@ -400,7 +400,7 @@ func TestConnectionLimitsRejectDuringHandshake(t *testing.T) {
 	}
 	// The ClientHello takes two packets. The second can briefly take a slot after the first was
 	// rejected.
-	waitFor(t, "the rejection to leave no place taken", func() bool { s := f.server.Stats(); return s.RejectedPerIPLimit > 0 && s.Connections == 2 })
+	waitFor(t, "the rejection to leave no place taken", func() bool { s := f.stats(); return s.RejectedPerIPLimit > 0 && s.Clients == 2 })
 }
 
 func TestAuthTimeout(t *testing.T) { memnet.Test(t, testAuthTimeout) }
@@ -416,8 +416,8 @@ func testAuthTimeout(t *testing.T) {
 	if !errors.As(err, &closed) || netio.CloseCode(closed.ErrorCode) != netio.CloseAuthTimeout || closed.ErrorMessage != "authentication timeout" {
 		t.Fatalf("closed with %v", err)
 	}
-	waitFor(t, "the connection to leave", func() bool { return f.server.Stats().Connections == 0 })
-	if s := f.server.Stats(); s.AuthTimeouts != 1 {
+	waitFor(t, "the connection to leave", func() bool { return f.stats().Clients == 0 })
+	if s := f.stats(); s.AuthTimeouts != 1 {
 		t.Errorf("stats %+v", s)
 	}
 }
@@ -504,7 +504,7 @@ func testIncompleteFrameTimesOut(t *testing.T) {
 	// A frame of 70 KiB gets another 1,094 ms, and its progress is checked every 50 ms.
 	memnet.CheckElapsed(t, "the frame timed out", start, 1150*time.Millisecond)
 	k.mustEnd()
-	waitFor(t, "its memory", func() bool { s := f.server.Stats(); return s.SlowFrames == 1 && s.IngressBytes == 0 })
+	waitFor(t, "its memory", func() bool { s := f.stats(); return s.SlowFrames == 1 && s.IngressBytes == 0 })
 	p.assertAlive()
 }
 
@@ -528,7 +528,7 @@ func TestPartialFrames(t *testing.T) {
 	k.writeRaw(b[:len(b)/40])
 	k.s.Close()
 	k.mustEnd()
-	waitFor(t, "the broken frame to be counted", func() bool { return f.server.Stats().MalformedFrames == 1 })
+	waitFor(t, "the broken frame to be counted", func() bool { return f.stats().MalformedFrames == 1 })
 }
 
 func TestVanishedPeerLeaksNothing(t *testing.T) {
@@ -545,8 +545,8 @@ func TestVanishedPeerLeaksNothing(t *testing.T) {
 		p.close()
 	}
 	waitFor(t, "the books to balance", func() bool {
-		s := f.server.Stats()
-		return s.Connections == 0 && s.Streams == 0 && s.Subscriptions == 0 && s.IngressBytes == 0 && s.SlotsInUse == 0
+		s := f.stats()
+		return s.Clients == 0 && s.Streams == 0 && s.Subscriptions == 0 && s.IngressBytes == 0 && s.SlotsInUse == 0
 	})
 }
 

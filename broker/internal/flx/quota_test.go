@@ -77,7 +77,7 @@ func testQuotaRejectsAckedPublishes(t *testing.T) {
 			t.Fatalf("%+v", m)
 		}
 	}
-	if s := f.server.Stats(); len(s.Tenants) != 1 || s.Tenants[0].QuotaRejected != 4 || s.PublishRejected != 6 {
+	if s := f.stats(); len(s.Tenants) != 1 || s.Tenants[0].QuotaRejected != 4 || s.Rejected != 6 {
 		t.Errorf("stats %+v", s)
 	}
 	if q := f.service.Quota("t1"); q.Effective != (rbac.Quota{PublishRecordsPerSec: service.MaxQuotaRate}) || q.Sources["msgs_per_sec"] != service.QuotaFromCatalog {
@@ -115,8 +115,8 @@ func testQuotaThrottlesReaders(t *testing.T) {
 	wrote := make(chan error, 1)
 	go func() { _, err := k.s.Write(all); k.s.Close(); wrote <- err }()
 	waitFor(t, "the reader to pause", func() bool {
-		s := f.server.Stats()
-		return s.PublishRecords >= 1 && s.IngressBytes == 0 && len(s.Tenants) == 1 && s.Tenants[0].QuotaWaits > 0
+		s := f.stats()
+		return s.Records >= 1 && s.IngressBytes == 0 && len(s.Tenants) == 1 && s.Tenants[0].QuotaWaits > 0
 	})
 	// On another stream of the connection, acknowledged publishes are rejected without delay.
 	// Another tenant is unaffected.
@@ -134,7 +134,7 @@ func testQuotaThrottlesReaders(t *testing.T) {
 	if a := other.readAck(); a.Code != wire.CodeNotFound {
 		t.Fatalf("ack %+v", a)
 	}
-	if n := f.server.Stats().PublishRecords; n >= uint64(len(payloads)) {
+	if n := f.stats().Records; n >= uint64(len(payloads)) {
 		t.Fatalf("%d records went through", n)
 	}
 	// still causes a few waits
@@ -158,7 +158,7 @@ func testQuotaThrottlesReaders(t *testing.T) {
 			i++
 		}
 	}
-	waitFor(t, "the books to balance", func() bool { return f.server.Stats().IngressBytes == 0 })
+	waitFor(t, "the books to balance", func() bool { return f.stats().IngressBytes == 0 })
 }
 
 // startWithPausedReader returns a broker that has appended four records from its only stream. The reader of that
@@ -168,9 +168,9 @@ func startWithPausedReader(t *testing.T) *fixture {
 	k := f.connect().openAuthenticated()
 	for _, records := range []uint64{2, 4} { // the first batch finds a full bucket
 		k.publish(unackedBatch("updates", "", "x", "y"))
-		waitFor(t, "a batch to be published", func() bool { return f.server.Stats().PublishRecords == records })
+		waitFor(t, "a batch to be published", func() bool { return f.stats().Records == records })
 	}
-	waitFor(t, "the reader to pause", func() bool { s := f.server.Stats(); return len(s.Tenants) == 1 && s.Tenants[0].QuotaWaits == 1 })
+	waitFor(t, "the reader to pause", func() bool { s := f.stats(); return len(s.Tenants) == 1 && s.Tenants[0].QuotaWaits == 1 })
 	k.publish(unackedBatch("updates", "", "z"))
 	memnet.Advance(time.Second) // the publish arrives, and the pause lasts for another second
 	return f
@@ -184,8 +184,8 @@ func testQuotaDrain(t *testing.T) {
 	if err := f.server.Drain(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	if s := f.server.Stats(); s.PublishRecords != 4 {
-		t.Errorf("%d records were published, want the 4 that had been read", s.PublishRecords)
+	if s := f.stats(); s.Records != 4 {
+		t.Errorf("%d records were published, want the 4 that had been read", s.Records)
 	}
 }
 
@@ -200,8 +200,8 @@ func testDrainDoesNotResumeAPausedReader(t *testing.T) {
 	st.draining.Store(true)
 	close(st.drainStarted)
 	memnet.Advance(time.Millisecond)
-	if s := f.server.Stats(); s.PublishRecords != 4 {
-		t.Errorf("%d records were published, want the 4 that had been read", s.PublishRecords)
+	if s := f.stats(); s.Records != 4 {
+		t.Errorf("%d records were published, want the 4 that had been read", s.Records)
 	}
 }
 
@@ -216,9 +216,9 @@ func testQuotaSheds(t *testing.T) {
 	}
 	k.writeRaw(all)
 	// The reader counts the dropped publishes, and the loop counts the appended one.
-	waitFor(t, "two to be dropped and one to be published", func() bool { s := f.server.Stats(); return s.PublishShed == 2 && s.PublishRecords == 3 })
-	s := f.server.Stats()
-	if frames, records := f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("updates")).ShedTotals(); frames != 2 || records != 6 || s.PublishRecords != 3 || s.Tenants[0].QuotaShed != 2 {
+	waitFor(t, "two to be dropped and one to be published", func() bool { s := f.stats(); return s.Shed == 2 && s.Records == 3 })
+	s := f.stats()
+	if frames, records := f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("updates")).ShedTotals(); frames != 2 || records != 6 || s.Records != 3 || s.Tenants[0].QuotaShed != 2 {
 		t.Errorf("%d frames with %d records dropped; stats %+v", frames, records, s)
 	}
 }

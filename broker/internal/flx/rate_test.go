@@ -41,7 +41,7 @@ func testRequestsPerConnection(t *testing.T) {
 	if m, ok := f.connect().request(ask).(*wire.StreamShardsView); !ok || m.Shards != 1 {
 		t.Fatalf("another connection: %#v", m)
 	}
-	if n := f.server.Stats().RequestsRejected; n != 1 {
+	if n := f.stats().RequestsRejected; n != 1 {
 		t.Errorf("%d rejections were counted, want 1", n)
 	}
 }

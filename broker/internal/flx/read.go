@@ -58,7 +58,7 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 		return st.outbox.reply(response)
 	}
 	server := st.conn.server
-	limits := server.limits.Load()
+	limits := server.service.Limits()
 	maxRecords, maxBytes := limits.ReadRecords, min(logread.MaxPageBytes, limits.FrameBytes)
 	if m.MaxRecords > 0 {
 		maxRecords = int(min(uint64(maxRecords), m.MaxRecords))
@@ -80,15 +80,15 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 		}
 		return pageMemoryBytes(page)
 	}
-	reservedBytes, err := st.readWithinShare(st.shares.pageReads, read, func() { page = nil })
+	reservedBytes, err := st.readWithinShare(st.shares.PageReads, read, func() { page = nil })
 	if err != nil {
 		return err
 	}
-	defer func() { st.shares.responses.Release(reservedBytes) }()
+	defer func() { st.shares.Responses.Release(reservedBytes) }()
 	if readErr != nil || sh.Stream().Deleted() {
 		return h.replyFailure(sh, readErr)
 	}
-	n, ok := countRecordsThatFit(page, server.limits.Load().FrameBytes)
+	n, ok := countRecordsThatFit(page, server.service.Limits().FrameBytes)
 	if !ok { // A single record may exceed max_frame_bytes.
 		n, ok = countRecordsThatFit(page[:1], wire.MaxFrameBytes)
 	}

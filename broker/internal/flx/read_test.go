@@ -129,7 +129,7 @@ func TestStreamRead(t *testing.T) {
 	if e := k.wantError(wire.CodeInvalidRequest); !strings.Contains(e.Message, "cannot share a client stream") {
 		t.Errorf("%q", e.Message)
 	}
-	waitFor(t, "no pages to be held", func() bool { return f.server.budgets.responses.Held() == 0 })
+	waitFor(t, "no pages to be held", func() bool { return f.service.Budgets().Responses.Held() == 0 })
 }
 
 // TestStreamReadFitsTheFrame reads records that exceed one JSON frame together, and a record that

@@ -274,7 +274,7 @@ func (fr *frameReader) borrowChunk(size int) (*flow.Chunk, error) {
 	if c := fr.tryBorrowChunk(size); c != nil {
 		return c, nil
 	}
-	if fr.stream.conn.server.limits.Load().ShedUnacked {
+	if fr.stream.conn.server.service.Limits().ShedUnacked {
 		if shed, err := fr.shedNextFrame(); shed || err != nil {
 			return nil, err
 		}
@@ -284,7 +284,7 @@ func (fr *frameReader) borrowChunk(size int) (*flow.Chunk, error) {
 
 // tryBorrowChunk returns a chunk without blocking, or nil if the connection's share is exhausted.
 func (fr *frameReader) tryBorrowChunk(size int) *flow.Chunk {
-	return fr.stream.conn.server.chunkPool.TryBorrow(fr.stream.shares.requests, size)
+	return fr.stream.conn.server.chunkPool.TryBorrow(fr.stream.shares.Requests, size)
 }
 
 // A frameTimer ends a stream whose incomplete frame occupies a chunk for too long. The stream's
@@ -317,7 +317,7 @@ func (fr *frameReader) startFrameTimer(frameBytes int) {
 	if p.frameBytes.Load() != 0 {
 		return
 	}
-	limit := fr.stream.conn.server.limits.Load().FrameTimeout
+	limit := fr.stream.conn.server.service.Limits().FrameTimeout
 	timeout := limit + time.Duration(frameBytes)*time.Second/minFrameBytesPerSecond
 	p.deadline.Store(int64(fr.stream.conn.server.coreGroup.NowOffCore() + timeout))
 	p.bytesAtLastCheck.Store(p.bytesRead.Load())
@@ -354,10 +354,10 @@ func (fr *frameReader) checkFrameProgress() {
 	if need == 0 {
 		return
 	}
-	pause := min(frameCheckInterval, server.limits.Load().FrameTimeout)
+	pause := min(frameCheckInterval, server.service.Limits().FrameTimeout)
 	read := p.bytesRead.Load()
 	slow := read-p.bytesAtLastCheck.Swap(read) < int64(minFrameBytesPerSecond*pause/time.Second)
-	blocksOthers := p.transfer.SizeBytes() > 0 && st.shares.requests.HasWaiters()
+	blocksOthers := p.transfer.SizeBytes() > 0 && st.shares.Requests.HasWaiters()
 	if int64(server.coreGroup.NowOffCore()) < p.deadline.Load() && !(slow && blocksOthers) {
 		p.timer.Reset(pause)
 		return
@@ -413,7 +413,7 @@ func isTimeout(err error) bool {
 func (fr *frameReader) parseFrames(c *flow.Chunk, b []byte) (rest []byte, need int, err error) {
 	st := fr.stream
 	for {
-		h, body, rest, ok, err := wire.SplitFrame(b, uint32(st.conn.server.limits.Load().FrameBytes))
+		h, body, rest, ok, err := wire.SplitFrame(b, uint32(st.conn.server.service.Limits().FrameBytes))
 		if err != nil {
 			return nil, 0, fr.rejectInvalidHeader(h, b, err)
 		}

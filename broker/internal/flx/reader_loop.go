@@ -72,7 +72,7 @@ func (fr *frameReader) ReadOnce(l *core.Loop) netio.ReadResult {
 // it returns that frame and all following bytes with errNeedsGoroutine.
 func (fr *frameReader) parseFramesOnLoop(c *flow.Chunk, b []byte) (rest []byte, need int, err error) {
 	st := fr.stream
-	limits := st.conn.server.limits.Load()
+	limits := st.conn.server.service.Limits()
 	for {
 		h, body, rest, isComplete, err := wire.SplitFrame(b, uint32(limits.FrameBytes))
 		switch {

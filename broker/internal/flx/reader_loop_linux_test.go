@@ -58,7 +58,7 @@ func TestHalfATLSRecordDoesNotBlockTheLoop(t *testing.T) {
 	for _, pinned := range []bool{false, true} {
 		f := startServer(t, fixtureOptions{cores: 1, pinned: pinned})
 		f.tcp = true
-		raw, err := net.Dial("tcp", f.server.Addr().String())
+		raw, err := net.Dial("tcp", f.listener.Addr().String())
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -157,7 +157,7 @@ func (w *recordWriter) Write(b []byte) (int, error) {
 func (f *fixture) openRecordWriter() (*testStream, *recordWriter) {
 	t := f.t
 	t.Helper()
-	raw, err := net.DialTCP("tcp", nil, net.TCPAddrFromAddrPort(f.server.Addr()))
+	raw, err := net.DialTCP("tcp", nil, net.TCPAddrFromAddrPort(f.listener.Addr()))
 	if err != nil {
 		t.Fatal(err)
 	}

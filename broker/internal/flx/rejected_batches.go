@@ -61,7 +61,7 @@ func (w *responseWriter) propagateRejection(l *core.Loop, p *publish) {
 		if len(w.rejectedBatches) == min(st.conn.server.publishWindow(), maxRejectedBatches) {
 			w.rejectedBatches = slices.Delete(w.rejectedBatches, 0, 1)
 		}
-		until := now + st.conn.server.limits.Load().QueueWait + rejectedBatchTTL
+		until := now + st.conn.server.service.Limits().QueueWait + rejectedBatchTTL
 		w.rejectedBatches = append(w.rejectedBatches, rejectedBatch{p.ProducerID, p.Shard, cause, until})
 	}
 }

@@ -48,6 +48,6 @@ func TestRejectedBatchesExpire(t *testing.T) {
 	behind(0, false) // the oldest
 	behind(1, true)
 	behind(producers-1, true)
-	clock.Add(int64(f.server.limits.Load().QueueWait + rejectedBatchTTL))
+	clock.Add(int64(f.service.Limits().QueueWait + rejectedBatchTTL))
 	behind(producers-1, false)
 }

@@ -22,7 +22,7 @@ const initialReadBytes = 512 << 10
 // for its client to read earlier responses. If the stream ends first, readWithinShare returns an
 // error, and there is no result.
 func (st *clientStream) readWithinShare(turns *flow.Share, read func() int64, discard func()) (int64, error) {
-	ctx, memory := st.send.Context(), st.shares.responses
+	ctx, memory := st.send.Context(), st.shares.Responses
 	for reservedBytes := int64(initialReadBytes); ; {
 		if err := memory.Reserve(ctx, reservedBytes); err != nil {
 			return 0, err
@@ -60,10 +60,10 @@ func (st *clientStream) fetchClaimedRecords(
 	}
 	var err error
 	if poll.NeedsDiskRead {
-		reservedBytes, err = st.readWithinShare(st.shares.groupReads, read, func() { records = nil })
+		reservedBytes, err = st.readWithinShare(st.shares.GroupReads, read, func() { records = nil })
 	} else { // the records refer to the shard's memory
 		reservedBytes = read()
-		err = st.shares.responses.Reserve(st.send.Context(), reservedBytes)
+		err = st.shares.Responses.Reserve(st.send.Context(), reservedBytes)
 	}
 	if err != nil {
 		poll.ReturnClaimsOffCore()
@@ -77,9 +77,9 @@ func (st *clientStream) fetchClaimedRecords(
 // response, and returns that size.
 func (st *clientStream) resizeReservation(reservedBytes int64, actualBytes int) int64 {
 	if extra := int64(actualBytes) - reservedBytes; extra > 0 {
-		st.shares.responses.ForceReserve(extra)
+		st.shares.Responses.ForceReserve(extra)
 	} else {
-		st.shares.responses.Release(-extra)
+		st.shares.Responses.Release(-extra)
 	}
 	return int64(actualBytes)
 }

@@ -32,10 +32,10 @@ func testUnreadWatchesAreStoppedAtTheMemoryBudget(t *testing.T) {
 	k.writeRaw(requests)
 	// The connection is closed only if watches start faster than their values are encoded.
 	waitFor(t, "watches to be rejected or closed", func() bool {
-		return f.server.counters.memoryRejections.Load()+f.server.memory.Stats().ConnectionsClosed > 0
+		return f.server.counters.memoryRejections.Load()+f.listener.Memory().Stats().ConnectionsClosed > 0
 	})
 	p.close()
-	waitFor(t, "the memory to be released", func() bool { return f.server.memory.Stats().Bytes[flow.MemoryDeliveries] == 0 })
+	waitFor(t, "the memory to be released", func() bool { return f.listener.Memory().Stats().Bytes[flow.MemoryDeliveries] == 0 })
 
 	writer.send(&wire.CachePut{CacheKey: cacheKey("k")})
 	if m, ok := writer.readMessage().(*wire.OK); !ok {
@@ -61,7 +61,7 @@ func TestLongDeadLetterListNeedsMemory(t *testing.T) {
 
 	k := p.openAuthenticated()
 	list := &wire.GroupRequest{Type: wire.TypeGroupDeadLetters, GroupScope: groupScope()}
-	release := exhaust(f.server.budgets.responses)
+	release := exhaust(f.service.Budgets().Responses)
 	k.send(list)
 	k.mustReject(wire.CodeOverloaded, "dead letters")
 	release()
@@ -69,5 +69,5 @@ func TestLongDeadLetterListNeedsMemory(t *testing.T) {
 	if m, ok := k.readMessage().(*wire.GroupDeadLetterList); !ok || len(m.Offsets) != letters {
 		t.Fatalf("got %T, want %d offsets", m, letters)
 	}
-	waitFor(t, "the memory to be released", func() bool { return f.server.budgets.responses.Held() == 0 })
+	waitFor(t, "the memory to be released", func() bool { return f.service.Budgets().Responses.Held() == 0 })
 }

@@ -8,7 +8,6 @@ import (
 	"io"
 	"log/slog"
 	"net"
-	"net/netip"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -25,11 +24,10 @@ import (
 // ALPN names FLX1 in the TLS handshake.
 const ALPN = "felix/1"
 
-// A Server serves FLX1 clients. It owns their sockets, connections and streams. Its methods are
+// A Server serves FLX1 clients. It owns their connections and streams. Its methods are
 // safe for concurrent use unless their comments state otherwise.
 type Server struct {
 	config    Config
-	limits    atomic.Pointer[Limits] // current limits; see SetLimits
 	coreGroup *core.Group
 	service   *service.Service
 	rand      io.Reader
@@ -37,11 +35,7 @@ type Server struct {
 
 	cores     []*coreState // by core
 	listener  *netio.Server
-	memory    *netio.Memory
-	budgets   *budgets
 	chunkPool flow.ChunkPool
-
-	endOtherStalledTransfers func(requests, responses *flow.Contention) // see OnContention; may be nil
 
 	authFrames      authFrames
 	sharedEncodings sharedEncodings
@@ -61,7 +55,7 @@ type Server struct {
 
 	instanceID string // see wire.BrokerIdentity
 
-	ctx      context.Context // canceled by Close
+	ctx      context.Context // canceled by Stop
 	cancel   context.CancelFunc
 	draining atomic.Bool
 
@@ -72,10 +66,9 @@ type Server struct {
 	counters serverCounters
 }
 
-// Listen creates a server and binds its sockets. On failure, the error names each address that
-// could not be bound and suggests a remedy. The caller must add Server.Poller to every event loop
-// and then call Start.
-func Listen(config Config) (*Server, error) {
+// New returns a server, which is a netio.Handler. The caller must add Server.Poller to every event loop,
+// call SetListener, start the loops, call Start, and then start the listener.
+func New(config Config) *Server {
 	s := &Server{
 		config:    config,
 		coreGroup: config.Group,
@@ -87,8 +80,6 @@ func Listen(config Config) (*Server, error) {
 		instanceID: rand.Text(),
 	}
 	s.config.Network = sockets.OrOS(config.Network)
-	limits := config.Limits.WithDefaults()
-	s.limits.Store(&limits)
 	if s.log == nil {
 		s.log = slog.New(slog.DiscardHandler)
 	}
@@ -100,53 +91,27 @@ func Listen(config Config) (*Server, error) {
 	}
 	cores := len(s.coreGroup.Loops())
 
-	s.budgets = newBudgets(&limits, s.service.Tenants())
 	s.authFrames.memory = s.service.Tenants().Memory
 	s.authFrames.limitBytes = largeAuthBudgetBytes
-	s.memory = s.newMemory()
 	s.subscriptionListSemaphore = make(chan struct{}, 1)
 	s.counters.deliveredPerCore = make([]eventCounters, cores)
-	listener, err := netio.Listen(netio.Config{
-		Group:          config.Group,
-		Handler:        connHandler{s},
-		OnEvict:        func(addr netip.Addr) { config.Service.RecordEviction("client", addr) },
-		Network:        config.Network,
-		Listen:         config.Listen,
-		Listeners:      config.Listeners,
-		ListenerPorts:  config.ListenerPorts,
-		TLS:            config.TLS,
-		ALPN:           ALPN,
-		RequireALPN:    config.RequireALPN,
-		MaxPacketBytes: config.MaxPacketBytes,
-		ResetSecret:    config.ResetSecret,
-		TokenKey:       config.TokenKey,
-		Limits:         limits.listenerLimits(),
-		Memory:         s.memory,
-
-		MinConnsForLoopReads: config.MinConnsForLoopReads,
-		QUICIdleTimeout:      s.quicIdleTimeout,
-		Logger:               s.log,
-	})
-	if err != nil {
-		return nil, err
-	}
-	s.listener = listener
 	s.ctx, s.cancel = context.WithCancel(context.Background())
-	s.initCoreEndpoints()
 	for id := range cores {
 		s.cores = append(s.cores, newCoreState(s, core.ID(id)))
 	}
-	return s, nil
+	s.service.Budgets().AddStallHandler(s.endStalledTransfers)
+	return s
 }
 
 // Poller returns the poller that writes the responses of a core. It must be added to the core's loop
 // after the service's dispatcher.
 func (s *Server) Poller(c core.ID) core.Poller { return s.cores[c] }
 
-// initCoreEndpoints computes the addresses of the cores' dedicated ports for clients. An
-// unreachable address costs a client six seconds, so none are advertised unless the bind address or
-// Config.Advertise names a host.
-func (s *Server) initCoreEndpoints() {
+// SetListener names the listener whose connections s serves, and computes the addresses of the cores'
+// dedicated ports for clients. An unreachable address costs a client six seconds, so none are advertised
+// unless the bind address or Config.Advertise names a host.
+func (s *Server) SetListener(listener *netio.Server) {
+	s.listener = listener
 	if len(s.listener.DedicatedPorts()) == 0 {
 		return
 	}
@@ -176,12 +141,8 @@ func (s *Server) initCoreEndpoints() {
 
 func (s *Server) advertisesCorePorts() bool { return len(s.coreEndpoints) > 0 }
 
-// Start accepts connections. Group.Start must have been called.
-func (s *Server) Start() {
-	s.goroutines.Go(s.reauthorizeLoop)
-	s.goroutines.Go(s.endStalledTransfersLoop)
-	s.listener.Start()
-}
+// Start starts the background tasks. Group.Start must have been called.
+func (s *Server) Start() { s.goroutines.Go(s.reauthorizeLoop) }
 
 // addConn registers a connection. If the server is draining, the connection drains too.
 func (s *Server) addConn(c *conn) {
@@ -211,7 +172,7 @@ func (s *Server) connections() []*conn {
 
 // Drain shuts down gracefully. It rejects new streams with the code draining, completes the
 // accepted requests, and closes every connection with code 0. If ctx ends first, it returns the
-// context's error. Close must be called in either case.
+// context's error. Stop must be called in either case.
 func (s *Server) Drain(ctx context.Context) error {
 	s.mu.Lock()
 	s.draining.Store(true)
@@ -224,32 +185,20 @@ func (s *Server) Drain(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// Close ends every connection and releases the sockets. It waits for every goroutine of the server.
-func (s *Server) Close() error {
-	s.cancel()
-	err := s.listener.Close()
-	s.goroutines.Wait()
-	return err
-}
+// Stop cancels the background tasks and the waits of all connections, without blocking. The caller then
+// closes the listener, which ends the connections, and calls Wait.
+func (s *Server) Stop() { s.cancel() }
 
-// Listener returns the server's listener, to which the handlers of other protocols add their ports. Start
-// and Close also start and close those ports.
-func (s *Server) Listener() *netio.Server { return s.listener }
-
-// Addr is the address of the shared port.
-func (s *Server) Addr() netip.AddrPort { return s.listener.Addr() }
-
-// Ports returns the dedicated ports of the listening cores, in core order. It is empty if there is
-// only the shared port.
-func (s *Server) Ports() []uint16 { return s.listener.DedicatedPorts() }
+// Wait blocks until the background tasks have ended.
+func (s *Server) Wait() { s.goroutines.Wait() }
 
 // publishWindow returns the limit on a stream's pending publish responses. It applies even if
 // pipelining is not advertised.
 func (s *Server) publishWindow() int {
-	if s.limits.Load().PublishWindow < 0 {
-		return defaultPublishWindow
+	if s.service.Limits().PublishWindow < 0 {
+		return service.DefaultPublishWindow
 	}
-	return s.limits.Load().PublishWindow
+	return s.service.Limits().PublishWindow
 }
 
 // newClientSecret returns 128 random bits in hexadecimal. The TCP connections of one client share

@@ -1,23 +1,13 @@
 package flx
 
-import (
-	"felix/netio/wire"
-)
+import "felix/netio/wire"
 
 // This file limits the work that settle frames cause. A range takes 29 bytes on the wire, but up to
 // a task and about 600 bytes of memory until its shard has responded.
 
-const (
-	// maxSettleRecords limits the records that one settle frame may cover. It equals the most
-	// records that a consumer can hold.
-	maxSettleRecords = maxConsumerRecords
-	// maxPendingSettleRanges limits the ranges that wait for their shards in the whole broker, and
-	// maxPendingSettleRangesPerConn limits them per connection. At the limit a frame is rejected as
-	// overloaded. The first range of a frame is exempt, because Limits.PendingRequests counts
-	// frames.
-	maxPendingSettleRanges        = 1 << 15
-	maxPendingSettleRangesPerConn = maxPendingSettleRanges / 2
-)
+// maxSettleRecords limits the records that one settle frame may cover. It equals the most
+// records that a consumer can hold.
+const maxSettleRecords = maxConsumerRecords
 
 // checkSettleBytes rejects a frame with too many ranges before it is parsed.
 func (c *consumer) checkSettleBytes(bodyBytes int) *rejection {
@@ -49,7 +39,7 @@ func (s *settleBatch) admit(settles []wire.Settle) *rejection {
 		return c.tooManySettlesRejection()
 	}
 	if extra := int64(len(settles) - 1); extra > 0 {
-		if !c.stream.shares.settleRanges.TryReserve(extra) {
+		if !c.stream.shares.SettleRanges.TryReserve(extra) {
 			return rejectf(wire.CodeOverloaded,
 				"group %s: too many settles are pending; nothing was applied, try again", c.group)
 		}
@@ -62,6 +52,6 @@ func (s *settleBatch) admit(settles []wire.Settle) *rejection {
 // release returns the ranges that admit reserved. It is called once every shard has responded.
 func (s *settleBatch) release() {
 	if s.reservedRanges > 0 {
-		s.consumer.stream.shares.settleRanges.Release(s.reservedRanges)
+		s.consumer.stream.shares.SettleRanges.Release(s.reservedRanges)
 	}
 }

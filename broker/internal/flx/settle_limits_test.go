@@ -39,12 +39,12 @@ func TestOversizedSettleFramesAreRejected(t *testing.T) {
 	// The largest valid frame reaches the shard and returns its reservation.
 	send(wire.SettleDeadLetter, 10_000, 1)
 	k.mustReject(wire.CodeStaleClaim, "delivery 1 of offset 0")
-	if held := f.server.budgets.settleRanges.Held(); held != 0 {
+	if held := f.service.Budgets().SettleRanges.Held(); held != 0 {
 		t.Errorf("%d ranges are still reserved", held)
 	}
 
 	// While other connections use up the broker's budget, only single ranges are accepted.
-	exhaust(f.server.budgets.settleRanges)
+	exhaust(f.service.Budgets().SettleRanges)
 	send(wire.SettleAck, 2, 1)
 	k.mustReject(wire.CodeOverloaded, "settles are pending")
 	send(wire.SettleAck, 1, 1)

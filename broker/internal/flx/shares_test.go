@@ -27,7 +27,7 @@ func startShared(t *testing.T) *fixture {
 		c.Limits.IngressBytes = 4 << 20
 		c.Limits.FrameTimeout, c.Limits.ResponseTimeout = 2*testTimeout, 2*testTimeout
 	}})
-	f.server.budgets.responses.SetLimits(4<<20, 0)
+	f.service.Budgets().Responses.SetLimits(4<<20, 0)
 	f.createStream("updates", 1, fanout.DropNew)
 	f.service.Tenants().SetShared(true)
 	return f
@@ -91,7 +91,7 @@ func testStalledFramesYieldMemoryToWaiters(t *testing.T) {
 	for i := range 4 {
 		f.openAs(fmt.Sprint("stalled", i%2)).writeRaw(start)
 	}
-	requests := f.server.budgets.requests
+	requests := f.service.Budgets().Requests
 	waitFor(t, "the budget to be used up", func() bool { return requests.Held() >= 2*frameBytes && requests.WaiterCount() > 0 })
 	k := f.openAs("t1")
 	for i, size := range []int{1, frameBytes} {
@@ -124,7 +124,7 @@ func TestUnreadResponsesDoNotBlockOtherClients(t *testing.T) {
 func testUnreadResponsesDoNotBlockOtherClients(t *testing.T) {
 	f := startShared(t)
 	unread, large := f.putInNewCache("t2", 100<<10), f.putInNewCache("t1", 2<<20)
-	responses := f.server.budgets.responses
+	responses := f.service.Budgets().Responses
 	sendUnread := func() {
 		k := f.openAs("t2")
 		var gets []byte
@@ -153,7 +153,7 @@ func testUnreadResponsesYieldMemoryToWaiters(t *testing.T) {
 	f := startShared(t)
 	unread, wanted := f.putInNewCache("t2", 2<<20), f.putInNewCache("t1", 2<<20)
 	f.openAs("t2").send(unread)
-	waitFor(t, "the response to be reserved", func() bool { return f.server.budgets.responses.Held() > 2<<20 })
+	waitFor(t, "the response to be reserved", func() bool { return f.service.Budgets().Responses.Held() > 2<<20 })
 	f.openAs("t1").mustGet(wanted)
 }
 
@@ -164,14 +164,14 @@ func TestPageIsReadAgainWhenItsMemoryIsAvailable(t *testing.T) {
 func testPageIsReadAgainWhenItsMemoryIsAvailable(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{})
 	p.publish(strings.Repeat("x", 1<<20))
-	responses := f.server.budgets.responses
+	responses := f.service.Budgets().Responses
 	responses.SetLimits(2<<20, 0)
 	other := responses.NewShare(new(flow.Meter), nil)
 	other.TryReserve(4 << 20) // the overdraft
 	k := p.openAuthenticated()
 	k.send(&wire.StreamRead{Scope: groupScope().Scope})
 	waitFor(t, "the read to wait", func() bool { return responses.WaiterCount() == 1 })
-	if held, turns := responses.Held(), f.server.budgets.pageReads.Held(); held != other.Held() || turns != 0 {
+	if held, turns := responses.Held(), f.service.Budgets().PageReads.Held(); held != other.Held() || turns != 0 {
 		t.Errorf("the waiting read holds %d bytes and %d turns", held-other.Held(), turns)
 	}
 	other.Release(other.Held())

@@ -42,7 +42,7 @@ func (fr *frameReader) shedNextFrame() (shed bool, err error) {
 		return true, nil
 	}
 	unacked := h.Flags.Kind() == wire.FramePublish && !h.Flags.Has(wire.FlagPublishAcked)
-	if err != nil || !unacked || int64(h.Length) > int64(st.conn.server.limits.Load().FrameBytes) {
+	if err != nil || !unacked || int64(h.Length) > int64(st.conn.server.service.Limits().FrameBytes) {
 		return false, err
 	}
 	var buf [shedPrefixBytes]byte

@@ -27,19 +27,19 @@ func testShedWithoutASlot(t *testing.T) {
 	stream := f.createStream("updates", 1, fanout.DropNew)
 	k := f.connect().openAuthenticated()
 	k.publish(unackedBatch("updates", "", "kept"))
-	waitFor(t, "the first", func() bool { return f.server.Stats().PublishRecords == 1 })
+	waitFor(t, "the first", func() bool { return f.stats().Records == 1 })
 	free := f.occupySlots()
 	k.publish(unackedBatch("updates", "", "a"))
 	k.publish(batch(1, "updates", "", "b"))
 	k.publish(unackedBatch("updates", "", "c", "d"))
-	waitFor(t, "two to be dropped", func() bool { return f.server.Stats().PublishShed == 2 })
+	waitFor(t, "two to be dropped", func() bool { return f.stats().Shed == 2 })
 	free()
 	if a := k.readAck(); a.Failed || a.RequestID != 1 || a.Offset != 1 {
 		t.Fatalf("ack %+v", a)
 	}
 	frames, records := stream.ShedTotals()
-	s := f.server.Stats()
-	if frames != 2 || records != 3 || s.PublishDropped != 2 || s.PublishRecords != 2 || s.SlotsInUse != 0 {
+	s := f.stats()
+	if frames != 2 || records != 3 || s.Dropped != 2 || s.Records != 2 || s.SlotsInUse != 0 {
 		t.Errorf("%d frames with %d records dropped, stats %+v", frames, records, s)
 	}
 	if want := []service.TenantStats{{Tenant: "t1", QueueShed: 2}}; fmt.Sprint(s.Tenants) != fmt.Sprint(want) {
@@ -55,14 +55,14 @@ func testShedWithoutBytes(t *testing.T) {
 	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.ShedUnacked = true }})
 	stream := f.createStream("updates", 1, fanout.DropNew)
 	k := f.connect().openAuthenticated()
-	release := exhaust(f.server.budgets.requests)
+	release := exhaust(f.service.Budgets().Requests)
 	for i, size := range []int{0, 10, 500, 5000, 500_000} {
 		k.publish(unackedBatch("updates", strings.Repeat("k", size%1000), strings.Repeat("x", size)))
-		waitFor(t, "it to be dropped", func() bool { return f.server.Stats().PublishShed == uint64(i+1) })
+		waitFor(t, "it to be dropped", func() bool { return f.stats().Shed == uint64(i+1) })
 	}
 	k.publish(unackedBatch("nowhere", "", "x"))
 	k.publish(batch(1, "updates", "", "acked"))
-	waitFor(t, "it to be dropped", func() bool { return f.server.Stats().PublishShed == 6 })
+	waitFor(t, "it to be dropped", func() bool { return f.stats().Shed == 6 })
 	release()
 	if a := k.readAck(); a.Failed || a.RequestID != 1 || a.Offset != 0 {
 		t.Fatalf("ack %+v", a)

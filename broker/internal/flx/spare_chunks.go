@@ -26,7 +26,7 @@ func (fr *frameReader) awaitChunk(size int) (*flow.Chunk, error) {
 	for {
 		ctx, interrupt := context.WithCancel(connCtx)
 		fr.chunkWait.Store(&chunkWait{sizeBytes: size, interrupt: interrupt})
-		c, err := pool.Borrow(ctx, st.shares.requests, size)
+		c, err := pool.Borrow(ctx, st.shares.Requests, size)
 		interrupt()
 		if err == nil || connCtx.Err() != nil {
 			return c, err
@@ -34,7 +34,7 @@ func (fr *frameReader) awaitChunk(size int) (*flow.Chunk, error) {
 		if !st.hasSpareMemory(size) {
 			continue
 		}
-		if c := pool.TryBorrow(st.shares.spareChunks, size); c != nil {
+		if c := pool.TryBorrow(st.shares.SpareChunks, size); c != nil {
 			return c, nil
 		}
 	}
@@ -44,12 +44,12 @@ func (fr *frameReader) awaitChunk(size int) (*flow.Chunk, error) {
 // chunks, and leaves a quarter of the memory budget free.
 func (st *clientStream) hasSpareMemory(size int) bool {
 	limit, bytes := st.conn.server.service.Tenants().MemoryLimit, int64(size)
-	return st.shares.spareChunks.Fits(bytes) && limit.FreeBytes()-bytes >= limit.BudgetBytes()/4
+	return st.shares.SpareChunks.Fits(bytes) && limit.FreeBytes()-bytes >= limit.BudgetBytes()/4
 }
 
 // unblockStalledFrames gives spare chunks to the waiting streams of each connection on which an
 // incomplete frame holds a chunk and has made no progress since the previous call. Only
-// endStalledTransfersLoop calls it.
+// Server.endStalledTransfers calls it.
 func unblockStalledFrames(streams []*clientStream) {
 	stalled := make(map[*conn]bool)
 	for _, st := range streams {

@@ -102,10 +102,6 @@ func (s *Server) CheckSubscribers() (stalled []StalledSubscriber) {
 	return stalled
 }
 
-// FlushLog logs the number of client-related lines that rate limiting has suppressed, at most once
-// a minute. Call it every few seconds.
-func (s *Server) FlushLog() { s.listener.PeerLog().Flush() }
-
 // hasWork reports whether the subscription should be making progress: it has queued frames, must
 // read the log, or must close.
 func (l *subscriberSnapshot) hasWork() bool {

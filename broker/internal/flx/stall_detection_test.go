@@ -69,7 +69,7 @@ func TestStalledSubscriber(t *testing.T) {
 	waitFor(t, "the record to be queued", func() bool { return sub.Stats().QueuedFrames > 0 })
 	check(0, false)
 	check(1, true)
-	if n := f.server.Stats().SubscriberStalls; n != 2 {
+	if n := f.stats().SubscriberStalls; n != 2 {
 		t.Errorf("%d stalls counted", n)
 	}
 }

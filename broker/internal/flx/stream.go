@@ -27,7 +27,7 @@ type clientStream struct {
 	authenticated       atomic.Bool
 	session             *service.Session // nil until the credentials have been verified
 	memory              *flow.Meter      // the connection's memory for the session's tenant
-	shares              *connShares      // the connection's shares for the session's tenant
+	shares              *service.Shares  // the connection's shares for the session's tenant
 	supportedFrameFlags wire.Flags       // frame layouts that the client can read
 	features            wire.Features    // protocol features that the client supports
 
@@ -89,7 +89,7 @@ func newClientStream(c *conn, recv netio.ReceiveStream, send netio.SendStream) *
 	st.readHandler.stream = st
 	st.metadataHandler.stream = st
 	st.outbox.ackedPublishWindow = flow.NewWindow(c.server.publishWindow())
-	st.outbox.unackedPublishWindow = flow.NewWindow(c.server.limits.Load().UnackedWindow)
+	st.outbox.unackedPublishWindow = flow.NewWindow(c.server.service.Limits().UnackedWindow)
 	st.writer.done = make(chan struct{})
 	return st
 }
@@ -222,7 +222,7 @@ func (st *clientStream) finish() {
 			st.dropPendingResponses()
 		case <-serverClosing:
 			serverClosing = nil
-			timeout = time.After(st.conn.server.limits.Load().AckWait)
+			timeout = time.After(st.conn.server.service.Limits().AckWait)
 		case <-timeout:
 			st.abandonPendingRequests()
 			return

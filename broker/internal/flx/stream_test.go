@@ -46,7 +46,7 @@ func testUnauthenticatedStreamsWait(t *testing.T) {
 	memnet.Advance(time.Second)
 	served.send(&wire.Topology{})
 	served.readMessage()
-	if n := f.server.Stats().Streams; n != 3 {
+	if n := f.stats().Streams; n != 3 {
 		t.Errorf("%d streams are read, want the authenticated one and two", n)
 	}
 	for _, k := range silent {
@@ -65,7 +65,7 @@ func TestUnauthenticatedConnectionWithManyStreamsIsClosed(t *testing.T) {
 		last = p.open()
 	}
 	last.writeRaw([]byte("F")) // opens the earlier streams too
-	waitFor(t, "the connection to be closed", func() bool { return f.server.memory.Stats().ConnectionsClosed > 0 })
+	waitFor(t, "the connection to be closed", func() bool { return f.listener.Memory().Stats().ConnectionsClosed > 0 })
 }
 
 // Errors do not repeat overlong names. Otherwise a client that does not read could make the broker

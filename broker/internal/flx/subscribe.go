@@ -112,9 +112,9 @@ func (h *subscribeHandler) trySubscribe(m *wire.Subscribe, attempt int) error {
 	}
 	sub.ID = id
 	sub.Memory = st.memory
-	sub.QueueFrames = server.limits.Load().SubscriberQueue
+	sub.QueueFrames = server.service.Limits().SubscriberQueue
 	if m.HasQueueCapacity {
-		sub.QueueFrames = int(min(max(m.QueueCapacity, 1), uint64(server.limits.Load().SubscriberQueueMax)))
+		sub.QueueFrames = int(min(max(m.QueueCapacity, 1), uint64(server.service.Limits().SubscriberQueueMax)))
 	}
 	sub.Policy = s.Settings().OnSlow
 	sub.EndOnDrop = s.Config.Durable && offsets && st.features.Has(wire.FeatureSubscriptionLagged)
@@ -177,7 +177,7 @@ func (h *subscribeHandler) reserveID(requestedID uint64, hasID bool) (uint64, *r
 	switch {
 	case errors.Is(err, errSubscriptionLimit):
 		return 0, &rejection{code: wire.CodeLimitExceeded, message: fmt.Sprintf(
-			"%v: at most %d; close some or use another connection", err, st.conn.server.limits.Load().Subscriptions)}
+			"%v: at most %d; close some or use another connection", err, st.conn.server.service.Limits().Subscriptions)}
 	case err != nil:
 		return 0, &rejection{code: wire.CodeInvalidRequest, message: fmt.Sprintf("%v: %d", err, requestedID)}
 	}

@@ -111,8 +111,8 @@ func TestSubscriptionLagged(t *testing.T) {
 				end == records {
 				t.Fatalf("read up to %d of %d, missed %d, ended by %#v", end, records, missed, m)
 			}
-			if s := f.server.Stats(); s.Subscriptions != 0 {
-				waitFor(t, "the subscription to go", func() bool { return f.server.Stats().Subscriptions == 0 })
+			if s := f.stats(); s.Subscriptions != 0 {
+				waitFor(t, "the subscription to go", func() bool { return f.stats().Subscriptions == 0 })
 			}
 
 			again := p.openAuthenticated()

@@ -141,7 +141,7 @@ func testGoodbye(t *testing.T) {
 	}
 
 	f = startOverTCP(t, func(c *testConfig) { c.Limits.AuthTimeout = time.Second })
-	silent, err := f.network.DialContext(t.Context(), "tcp", f.server.Addr().String())
+	silent, err := f.network.DialContext(t.Context(), "tcp", f.listener.Addr().String())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -152,7 +152,7 @@ func testGoodbye(t *testing.T) {
 		t.Error("a connection without a handshake got a response")
 	}
 	memnet.CheckElapsed(t, "both connections were closed", start, time.Second)
-	waitFor(t, "both to be counted", func() bool { s := f.server.Stats(); return s.AuthTimeouts == 2 && s.Unauthenticated == 0 })
+	waitFor(t, "both to be counted", func() bool { s := f.stats(); return s.AuthTimeouts == 2 && s.Unauthenticated == 0 })
 }
 
 // A broker that closes with a pending response resets the stream. A clean end would imply that the
@@ -169,7 +169,7 @@ func testAbandonedStreamIsLost(t *testing.T) {
 	k := f.connect().openAuthenticated()
 	k.publish(batch(1, "updates", "", "x"))
 	f.awaitSlotWaiters(1)
-	if err := f.server.Close(); err != nil {
+	if err := f.closeServer(); err != nil {
 		t.Error(err)
 	}
 	free()
@@ -201,7 +201,7 @@ func TestHandshakesThatFail(t *testing.T) {
 	var log bytes.Buffer
 	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Logger = slog.New(slog.NewTextHandler(&log, nil)) }})
 	dial := func(first string) {
-		c, err := f.network.DialContext(t.Context(), "tcp", f.server.Addr().String())
+		c, err := f.network.DialContext(t.Context(), "tcp", f.listener.Addr().String())
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -219,12 +219,12 @@ func TestHandshakesThatFail(t *testing.T) {
 	dial("hello\n\n")
 	for _, config := range []*tls.Config{{MaxVersion: tls.VersionTLS12}, {NextProtos: []string{"h2", "http/1.1"}}} {
 		config.RootCAs, config.ServerName = f.roots, "localhost"
-		if c, err := tls.Dial("tcp", f.server.Addr().String(), config); err == nil {
+		if c, err := tls.Dial("tcp", f.listener.Addr().String(), config); err == nil {
 			c.Close()
 			t.Errorf("%+v was let in", config)
 		}
 	}
-	waitFor(t, "them to go", func() bool { return f.server.Stats().Unauthenticated == 0 })
+	waitFor(t, "them to go", func() bool { return f.stats().Unauthenticated == 0 })
 	f.close()
 	for want, lines := range map[string]int{"does not speak TLS": 2, "unsupported versions": 1, "unsupported application protocols": 1, "handshake failed": 4} {
 		if n := strings.Count(log.String(), want); n != lines {
@@ -240,7 +240,7 @@ func TestConnectionLimitsCountClients(t *testing.T) {
 	for range netio.MaxConnsPerClient + 1 { // one too many for one client
 		first.openAuthenticated()
 	}
-	if n := f.server.Stats().Connections; n != 2 {
+	if n := f.stats().Clients; n != 2 {
 		t.Fatalf("%d clients", n)
 	}
 	k := second.open()
@@ -251,7 +251,7 @@ func TestConnectionLimitsCountClients(t *testing.T) {
 	k.mustEnd()
 	secret := first.secret
 	first.close()
-	waitFor(t, "the clients to go", func() bool { return f.server.Stats().Connections == 0 })
+	waitFor(t, "the clients to go", func() bool { return f.stats().Clients == 0 })
 	second.secret = secret // no longer valid
 	if second.openAuthenticated(); second.secret == secret {
 		t.Error("a secret outlived its client")
@@ -263,7 +263,7 @@ func TestConnectionLimitsCountClients(t *testing.T) {
 	a.TenantID = "t2"
 	k.send(a)
 	k.readMessage()
-	if otherClient.secret == second.secret || f.server.Stats().Connections != 2 {
+	if otherClient.secret == second.secret || f.stats().Clients != 2 {
 		t.Error("another tenant joined a client")
 	}
 }
@@ -274,14 +274,14 @@ func TestConnectionFlood(t *testing.T) {
 	f := startOverTCP(t, func(c *testConfig) { c.Limits.Unauthenticated, c.Limits.AuthTimeout = 20, 10*time.Minute })
 	slow := f.connect().open()
 	for range 200 {
-		c, err := f.network.DialContext(t.Context(), "tcp", f.server.Addr().String())
+		c, err := f.network.DialContext(t.Context(), "tcp", f.listener.Addr().String())
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer c.Close()
 	}
 	waitFor(t, "the oldest connections to be closed", func() bool {
-		s := f.server.Stats()
+		s := f.stats()
 		return s.EvictedUnauthenticated == 181 && s.Unauthenticated == 20
 	})
 	slow.send(authMessage())
@@ -309,10 +309,10 @@ func TestTruncatedFrames(t *testing.T) {
 		}
 	}
 	waitFor(t, "the books to balance", func() bool {
-		s := f.server.Stats()
-		return s.Connections == 0 && s.Streams == 0 && s.IngressBytes == 0
+		s := f.stats()
+		return s.Clients == 0 && s.Streams == 0 && s.IngressBytes == 0
 	})
-	if n := f.server.Stats().PublishFrames; n != 0 {
+	if n := f.stats().Batches; n != 0 {
 		t.Errorf("%d frames were appended", n)
 	}
 }
@@ -371,7 +371,7 @@ func TestSharedEvents(t *testing.T) {
 		t.Errorf("events of %v, subscribed were %v", seen, ids)
 	}
 	k.s.Close()
-	waitFor(t, "the subscriptions to end", func() bool { return f.server.Stats().Subscriptions == 0 })
+	waitFor(t, "the subscriptions to end", func() bool { return f.stats().Subscriptions == 0 })
 }
 
 // Connections to the shared port are spread over all cores, and connections to a dedicated port go
@@ -379,20 +379,20 @@ func TestSharedEvents(t *testing.T) {
 func TestTCPConnectionsSpreadOverCores(t *testing.T) {
 	f := startOverTCP(t, nil)
 	config := &tls.Config{RootCAs: f.roots, ServerName: "localhost"}
-	for _, port := range []uint16{f.server.Addr().Port(), f.server.Addr().Port(), f.server.Ports()[1]} {
+	for _, port := range []uint16{f.listener.Addr().Port(), f.listener.Addr().Port(), f.listener.DedicatedPorts()[1]} {
 		c, err := tcp.Dial(t.Context(), f.network, fmt.Sprintf("127.0.0.1:%d", port), config)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer c.Close()
 	}
-	waitFor(t, "the connections", func() bool { return f.server.Stats().ConnectionsAccepted == 3 })
-	if n := f.server.Stats().ConnectionsPerCore; n[0] != 1 || n[1] != 2 {
+	waitFor(t, "the connections", func() bool { return f.stats().ConnectionsAccepted == 3 })
+	if n := f.stats().AcceptedPerCore; n[0] != 1 || n[1] != 2 {
 		t.Errorf("connections per core: %v", n)
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	if _, err := tcp.Dial(ctx, f.network, f.server.Addr().String(), config); !errors.Is(err, context.Canceled) {
+	if _, err := tcp.Dial(ctx, f.network, f.listener.Addr().String(), config); !errors.Is(err, context.Canceled) {
 		t.Error(err)
 	}
 }

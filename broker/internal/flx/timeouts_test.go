@@ -60,8 +60,8 @@ func testBlockedPublishTimesOutAsUnacknowledged(t *testing.T) {
 		next += record.Offset(ev.Count)
 	}
 	waitFor(t, "the books to balance", func() bool {
-		s := f.server.Stats()
-		return s.SlotsInUse == 0 && s.IngressBytes == 0 && s.PublishRejected == 1
+		s := f.stats()
+		return s.SlotsInUse == 0 && s.IngressBytes == 0 && s.Rejected == 1
 	})
 	k.publish(batch(sent+1, "updates", "", "after"))
 	if a := k.readAck(); a.Failed || a.Offset != record.Offset(sent) {
@@ -140,7 +140,7 @@ func (f *fixture) occupySlots() (free func()) { return f.occupyCoreSlots(0) }
 func (f *fixture) occupyCoreSlots(id int) (free func()) {
 	f.t.Helper()
 	slots, loop := f.service.Dispatcher(core.ID(id)).Slots, core.ID(id)
-	n := f.server.limits.Load().Slots
+	n := f.service.Limits().Slots
 	f.runOnCore(loop, func(l *core.Loop) {
 		for range n {
 			if !slots().Acquire(l, &core.SlotWaiter{}) {
@@ -165,7 +165,7 @@ func (f *fixture) runOnCore(id core.ID, run func(*core.Loop)) {
 
 func (f *fixture) awaitSlotWaiters(n int64) {
 	f.t.Helper()
-	waitFor(f.t, "publishes to wait for a slot", func() bool { return f.server.Stats().SlotsWaiting == n })
+	waitFor(f.t, "publishes to wait for a slot", func() bool { return f.stats().SlotsWaiting == n })
 }
 
 func idempotent(id, producer, sequence uint64) *wire.Publish {
@@ -203,8 +203,8 @@ func testQueueWait(t *testing.T) {
 	if a := k.readAck(); a.Failed || a.RequestID != 3 || a.Offset != 1 {
 		t.Fatalf("ack %+v, want offset 1: behind the one without ack", a)
 	}
-	s := f.server.Stats()
-	if s.PublishRejected != 2 || s.PublishRecords != 2 || s.SlotsInUse != 0 || s.SlotsWaiting != 0 || s.WaitersAdmitted != s.SlotsFreedWhileWaiting {
+	s := f.stats()
+	if s.Rejected != 2 || s.Records != 2 || s.SlotsInUse != 0 || s.SlotsWaiting != 0 || s.WaitersAdmitted != s.SlotsFreedWhileWaiting {
 		t.Errorf("stats %+v", s)
 	}
 	// The timer serves later waits as well.
@@ -285,7 +285,7 @@ func testQueueWaitKeepsSequences(t *testing.T) {
 		k.publish(idempotent(7+i, 7, i))
 		appended(7+i, record.Offset(1+i))
 	}
-	if s := f.server.Stats(); s.SlotsInUse != 0 || s.SlotsWaiting != 0 || s.PublishRecords != 5 {
+	if s := f.stats(); s.SlotsInUse != 0 || s.SlotsWaiting != 0 || s.Records != 5 {
 		t.Errorf("stats %+v", s)
 	}
 }
@@ -394,15 +394,15 @@ func TestRaisedLimitEndsTheWait(t *testing.T) { memnet.Test(t, testRaisedLimitEn
 func testRaisedLimitEndsTheWait(t *testing.T) {
 	f := startServer(t, fixtureOptions{})
 	f.createStream("updates", 1, fanout.DropNew)
-	k, limits := f.connect().openAuthenticated(), *f.server.limits.Load()
+	k, limits := f.connect().openAuthenticated(), *f.service.Limits()
 	shares := f.server.connections()[0].sharesFor(f.server.service.Tenants().Tenant("t1"), nil)
 	taken := limits.IngressBytes
-	shares.requests.ForceReserve(taken)
-	defer shares.requests.Release(taken)
+	shares.Requests.ForceReserve(taken)
+	defer shares.Requests.Release(taken)
 	k.publish(batch(1, "updates", "", "x"))
-	waitFor(t, "the publish to wait", shares.requests.HasWaiters)
+	waitFor(t, "the publish to wait", shares.Requests.HasWaiters)
 	limits.IngressBytes, limits.ConnectionBytes = 8*taken, 8*taken
-	f.server.SetLimits(limits)
+	f.service.SetLimits(limits)
 	if a := k.readAck(); a.Failed {
 		t.Fatalf("%+v", a)
 	}

@@ -201,7 +201,7 @@ func TestClientCertificateAuthentication(t *testing.T) {
 	var own []tls.Certificate
 	var signers atomic.Pointer[x509.CertPool]
 	f := startServer(t, fixtureOptions{change: func(c *testConfig) {
-		own, c.TLS.ClientAuth = c.TLS.Certificates, tls.RequestClientCert
+		own, c.Listener.TLS.ClientAuth = c.Listener.TLS.Certificates, tls.RequestClientCert
 		c.Sessions = auth.NewSessions(auth.Config{ClientCAs: signers.Load},
 			func(tenant string, look func(*rbac.Tenant)) {
 				look(tenantWithRules("cert:localhost ns.view tenant:t1").tenant)

@@ -96,7 +96,7 @@ func (w *responseWriter) flush() {
 func (w *responseWriter) reserveUnwritten() {
 	unreservedBytes := int64(len(w.encodedResponses)) - w.reservation.responseBytes - w.reservation.callBytes
 	if unreservedBytes > 0 {
-		w.stream.shares.responses.ForceReserve(unreservedBytes)
+		w.stream.shares.Responses.ForceReserve(unreservedBytes)
 		w.reservation.responseBytes += unreservedBytes
 	}
 }
@@ -217,7 +217,7 @@ func (w *responseWriter) releaseSendStream(err error) {
 }
 
 // onResponseQueued accounts for a response that was appended to w.encodedResponses, and schedules
-// its write. reservedBytes is the amount that the response has reserved from connShares.responses.
+// its write. reservedBytes is the amount that the response has reserved from service.Shares.responses.
 func (w *responseWriter) onResponseQueued(reservedBytes int64) {
 	w.reservation.responseCount++
 	w.reservation.responseBytes += reservedBytes
@@ -233,7 +233,7 @@ func (w *responseWriter) onResponseQueued(reservedBytes int64) {
 // ingress budget.
 func (w *responseWriter) writeBlocking(b []byte) error {
 	st := w.stream
-	timeout := time.AfterFunc(st.conn.server.limits.Load().ResponseTimeout, st.reset)
+	timeout := time.AfterFunc(st.conn.server.service.Limits().ResponseTimeout, st.reset)
 	defer timeout.Stop()
 	w.transfer.Begin(int64(len(b)))
 	defer w.transfer.End()

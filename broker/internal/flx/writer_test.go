@@ -87,5 +87,5 @@ func testUnreadResponsesResetTheStream(t *testing.T) {
 		}
 	}
 	p.assertAlive()
-	waitFor(t, "its bytes to come back", func() bool { return f.server.Stats().IngressBytes == 0 })
+	waitFor(t, "its bytes to come back", func() bool { return f.stats().IngressBytes == 0 })
 }

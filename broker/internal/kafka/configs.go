@@ -32,7 +32,7 @@ func (c *conn) topicDefaults(durable bool) topicValues {
 	return topicValues{
 		settingRetentionMillis:   millis,
 		settingRetentionBytes:    size,
-		settingMaxMessageBytes:   strconv.Itoa(c.server.limits.Load().BatchBytes),
+		settingMaxMessageBytes:   strconv.Itoa(c.server.service.Limits().FrameBytes),
 		settingMinInSyncReplicas: strconv.Itoa(defaults.Replicas/2 + 1),
 	}
 }

@@ -43,7 +43,7 @@ type conn struct {
 	session       *service.Session
 	namespace     string
 	memory        *flow.Meter // the connection's meter in the tenant's meter
-	shares        connShares
+	shares        service.Shares
 	authenticated atomic.Bool
 
 	clientID       string // from the header of the latest request
@@ -66,11 +66,6 @@ type conn struct {
 	// checkedEpoch is the permission epoch for which Server.Run has verified the session.
 	checkedEpoch    atomic.Uint64
 	checkingSession atomic.Bool
-}
-
-// connShares holds a connection's share of each field of netio.Budgets.
-type connShares struct {
-	requests, responses, shardWaits, diskReads *flow.Share
 }
 
 // A countingReader counts the bytes that it has read. Any goroutine may load the count.
@@ -225,7 +220,7 @@ func (c *conn) admit(r *request) error {
 	case c.sasl.mechanism != "" && !r.api.beforeAuth:
 		return malformedf("the client sent %s instead of completing its SASL authentication", r.api.key.Name())
 	case r.api.beforeAuth:
-		if limit := c.server.limits.Load().PreauthRequestBytes; r.remaining > limit {
+		if limit := c.server.service.Limits().PreauthFrameBytes; r.remaining > limit {
 			return r.oversizedError(limit)
 		}
 		return nil
@@ -238,7 +233,7 @@ func (c *conn) admit(r *request) error {
 
 // awaitRequestRate blocks until the connection's request rate allows another request, or ctx ends.
 func (c *conn) awaitRequestRate(ctx context.Context) error {
-	limit := c.server.limits.Load().RequestsPerSecond
+	limit := c.server.service.Limits().RequestsPerSecond
 	for limit > 0 {
 		wait := c.requestRate.Take(c.server.now(), limit)
 		if wait == 0 {
@@ -311,7 +306,7 @@ func (c *conn) checkSession() {
 // that holds heldBytes of memory.
 func (c *conn) readFull(b []byte, heldBytes int) error {
 	if c.reader.Buffered() < len(b) {
-		c.reading.begin(c.server.now(), c.server.limits.Load().RequestTimeout, heldBytes)
+		c.reading.begin(c.server.now(), c.server.service.Limits().FrameTimeout, heldBytes)
 		defer c.reading.end()
 	}
 	_, err := io.ReadFull(c.reader, b)

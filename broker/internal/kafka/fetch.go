@@ -257,7 +257,7 @@ func (f *fetchCall) prepare() {
 	c := f.conn
 	brokerLimit, quotaBytes := int64(maxFetchBytes), c.session.DeliveryBytesPerSec()
 	isTooLarge := func(bytes int64) bool {
-		return !c.shares.responses.Fits(bytes) || quotaBytes > 0 && bytes > quotaBytes
+		return !c.shares.Responses.Fits(bytes) || quotaBytes > 0 && bytes > quotaBytes
 	}
 	for brokerLimit > minFetchBytes && isTooLarge(brokerLimit) {
 		brokerLimit /= 2
@@ -308,7 +308,7 @@ func (f *fetchCall) awaitRecords(ctx context.Context, maxWait time.Duration) err
 	if f.hasErrors || f.partitionCount == 0 || minBytes <= 0 || maxWait <= 0 {
 		return f.collect(ctx)
 	}
-	waits := f.conn.shares.shardWaits
+	waits := f.conn.shares.ShardWaits
 	if waits.TryReserve(int64(f.partitionCount)) {
 		defer waits.Release(int64(f.partitionCount))
 		return f.shards.CollectOffCore(ctx, minBytes, f.limitBytes, maxWait)
@@ -351,7 +351,7 @@ func (f *fetchCall) reauthorize() {
 
 // respond reserves memory for the collected records, and encodes and writes the response.
 func (f *fetchCall) respond(ctx context.Context) error {
-	buffer := fetchBuffer{share: f.conn.shares.responses}
+	buffer := fetchBuffer{share: f.conn.shares.Responses}
 	defer buffer.release()
 	for firstRecordBytes := 0; ; {
 		size := f.framingBytes + max(min(f.wantedBytes(), f.limitBytes), firstRecordBytes)

@@ -268,7 +268,7 @@ func (s *timeSearch) scan(
 func (s *timeSearch) withPage(
 	ctx context.Context, from record.Offset, use func(page []model.Record, next record.Offset),
 ) error {
-	reads := s.conn.shares.diskReads
+	reads := s.conn.shares.PageReads
 	if err := reads.Reserve(ctx, 1); err != nil {
 		return err
 	}

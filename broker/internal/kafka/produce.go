@@ -103,7 +103,7 @@ func (c *conn) produce(ctx context.Context, r *request) error {
 // awaitProduceTurn blocks until the connection may read a Produce request, or until ctx ends. The wait for the quota
 // precedes the request, so that a client cannot avoid it by opening another connection.
 func (c *conn) awaitProduceTurn(ctx context.Context) error {
-	if c.shares.responses.Held() >= maxUnreadProduceBytes {
+	if c.shares.Responses.Held() >= maxUnreadProduceBytes {
 		if err := c.responses.awaitIdle(ctx); err != nil {
 			return err
 		}
@@ -225,7 +225,7 @@ func (p *produceReader) lookupTopic(name string) produceTopic {
 	case err != nil:
 		return produceTopic{name: name, rejection: &produceError{errorCode(err), err}}
 	}
-	limit := p.conn.server.limits.Load().BatchBytes
+	limit := p.conn.server.service.Limits().FrameBytes
 	limit = min(cmp.Or(stream.Settings().MaxMessageBytes, limit), limit)
 	return produceTopic{name: name, stream: stream, maxBatchBytes: limit}
 }
@@ -269,7 +269,7 @@ func (p *produceReader) readPartition(ctx context.Context, topic *produceTopic) 
 		// Batches without records need no chunk, so the memory budget alone would not stop them from flooding the
 		// loop.
 		runLimit := maxProduceRuns
-		if (p.run.isFull() || b.rejection != nil) && p.conn.shares.requests.Exhausted() {
+		if (p.run.isFull() || b.rejection != nil) && p.conn.shares.Requests.Exhausted() {
 			runLimit = 0
 		}
 		p.submitRun()

@@ -48,7 +48,7 @@ func (p *produceReader) convert(ctx context.Context, b *produceBatch, batch []by
 		return nil
 	}
 	c := p.conn
-	limit := c.server.limits.Load().BatchBytes
+	limit := c.server.service.Limits().FrameBytes
 	bound, isUncompressed := kafkabatch.DecodedBytesBound(batch)
 	if isUncompressed {
 		limit = min(limit, bound)
@@ -144,7 +144,7 @@ func (p *produceReader) ensureSpace(ctx context.Context, size, batchBytes int) e
 	c, run := p.conn, p.run
 	for {
 		earlierRuns := int(c.producer.runCount.Load())
-		run.chunk = c.server.chunkPool.TryBorrow(c.shares.requests, size)
+		run.chunk = c.server.chunkPool.TryBorrow(c.shares.Requests, size)
 		if run.chunk != nil || earlierRuns == 0 {
 			break
 		}

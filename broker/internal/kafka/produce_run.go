@@ -125,7 +125,7 @@ func (r *produceRun) submit(format produceFormat) {
 	c := r.conn
 	r.format = format
 	r.reservedBytes = int64(len(r.batches)*int(unsafe.Sizeof(produceBatch{})) + len(r.template))
-	c.shares.requests.ForceReserve(r.reservedBytes)
+	c.shares.Requests.ForceReserve(r.reservedBytes)
 	post := c.loop.PostOffCore
 	if inFlight := c.producer.runCount.Add(1); inFlight == 1 && r.endsRequest {
 		post = c.loop.RunOffCore // saves a wake-up for a client that waits for each response
@@ -211,7 +211,7 @@ func (r *produceRun) release() {
 	if r.chunk != nil {
 		r.chunk.Release()
 	}
-	c.shares.requests.Release(r.reservedBytes)
+	c.shares.Requests.Release(r.reservedBytes)
 	if r.endOverdraft != nil {
 		r.endOverdraft()
 	}

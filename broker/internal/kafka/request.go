@@ -205,7 +205,7 @@ func (r *request) discard(n int) error {
 		return err
 	}
 	c := r.conn
-	c.reading.begin(c.server.now(), c.server.limits.Load().RequestTimeout, n)
+	c.reading.begin(c.server.now(), c.server.service.Limits().FrameTimeout, n)
 	defer c.reading.end()
 	c.reading.End() // the read has a deadline, but it holds no memory
 	_, err := io.CopyN(io.Discard, c.reader, int64(n))
@@ -220,7 +220,7 @@ func (r *request) readChunk(ctx context.Context, n int) (*flow.Chunk, error) {
 		return nil, err
 	}
 	c := r.conn
-	chunk, err := c.server.chunkPool.Borrow(ctx, c.shares.requests, n)
+	chunk, err := c.server.chunkPool.Borrow(ctx, c.shares.Requests, n)
 	if err != nil {
 		return nil, err
 	}
@@ -273,10 +273,10 @@ func (r *request) decode(ctx context.Context, message kmsg.Request) error {
 	// The reservation delays the requests of a tenant whose responses are unread. It cannot be kept, because the
 	// handler may wait for a long time.
 	decodedBytes := size + entryCount*entryBytes // the strings are copied
-	if err := c.shares.responses.Reserve(ctx, int64(decodedBytes)); err != nil {
+	if err := c.shares.Responses.Reserve(ctx, int64(decodedBytes)); err != nil {
 		return err
 	}
-	c.shares.responses.Release(int64(decodedBytes))
+	c.shares.Responses.Release(int64(decodedBytes))
 	c.chargeMemory(decodedBytes)
 	if err := c.awaitMemory(ctx); err != nil {
 		return err
@@ -296,7 +296,7 @@ func (r *request) decodeBeforeAuth(message kmsg.Request) error {
 	return r.decodeBody(message, body)
 }
 
-// readWithoutBudget reads the rest of a request that is within Limits.PreauthRequestBytes. While it
+// readWithoutBudget reads the rest of a request that is within Limits.PreauthFrameBytes. While it
 // waits, its buffer is charged to the connection itself.
 func (r *request) readWithoutBudget() ([]byte, error) {
 	size := int64(r.remaining)

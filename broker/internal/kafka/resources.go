@@ -51,7 +51,7 @@ func (c *conn) beginExpensiveRequest(ctx context.Context) error {
 // reserveResponse reserves memory from the response budget until the response has been encoded. It blocks while
 // other responses are unread, or until ctx ends. A request may call it only once.
 func (c *conn) reserveResponse(ctx context.Context, bytes int64) error {
-	if err := c.shares.responses.Reserve(ctx, bytes); err != nil {
+	if err := c.shares.Responses.Reserve(ctx, bytes); err != nil {
 		return err
 	}
 	c.resources.reservedBytes += bytes
@@ -73,7 +73,7 @@ func (c *conn) releaseResources() {
 		c.memory.Add(flow.MemoryConnections, -held.chargedBytes)
 	}
 	if held.reservedBytes > 0 {
-		c.shares.responses.Release(held.reservedBytes)
+		c.shares.Responses.Release(held.reservedBytes)
 	}
 	if held.releaseSlot != nil {
 		held.releaseSlot()

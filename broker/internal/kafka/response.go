@@ -60,9 +60,9 @@ func (c *conn) respond(r *request, response kmsg.Response) error {
 }
 
 // writeResponse writes a complete frame, and blocks until the kernel has accepted it. The caller has reserved
-// its memory from conn.shares.responses. The connection must have no responses pending.
+// its memory from conn.shares.Responses. The connection must have no responses pending.
 func (c *conn) writeResponse(frame []byte) error {
-	c.writing.begin(c.server.now(), c.server.limits.Load().ResponseTimeout, len(frame))
+	c.writing.begin(c.server.now(), c.server.service.Limits().ResponseTimeout, len(frame))
 	defer c.writing.end()
 	_, err := c.send.Write(frame)
 	return err
@@ -72,8 +72,8 @@ func (c *conn) writeResponse(frame []byte) error {
 // charge replaces the resources of the request.
 func (c *conn) writeUnreserved(frame []byte) error {
 	if c.authenticated.Load() {
-		c.shares.responses.ForceReserve(int64(cap(frame)))
-		defer c.shares.responses.Release(int64(cap(frame)))
+		c.shares.Responses.ForceReserve(int64(cap(frame)))
+		defer c.shares.Responses.Release(int64(cap(frame)))
 		c.releaseResources()
 	}
 	return c.writeResponse(frame)
@@ -141,7 +141,7 @@ func (q *responseQueue) await(ctx context.Context, maxLength responseTicket) err
 // response.
 // complete is safe for concurrent use and never blocks, so an event loop may call it.
 func (q *responseQueue) complete(ticket responseTicket, frame []byte) {
-	q.conn.shares.responses.ForceReserve(int64(cap(frame)))
+	q.conn.shares.Responses.ForceReserve(int64(cap(frame)))
 	q.mu.Lock()
 	q.slots[ticket%maxPendingResponses] = pendingResponse{isComplete: true, frame: frame}
 	wasWriting := q.isWriting
@@ -171,7 +171,7 @@ func (q *responseQueue) writeCompleted(write func([]byte) error) bool {
 		if frame != nil && errors.Is(write(frame), netio.ErrWouldBlock) {
 			return false
 		}
-		q.conn.shares.responses.Release(int64(cap(frame)))
+		q.conn.shares.Responses.Release(int64(cap(frame)))
 		q.mu.Lock()
 		*oldest = pendingResponse{}
 		q.first++

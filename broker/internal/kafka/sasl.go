@@ -96,7 +96,7 @@ func (c *conn) authenticateWithRawToken() (err error) {
 	if err != nil {
 		return err
 	}
-	if limit := c.server.limits.Load().PreauthRequestBytes; r.remaining > limit {
+	if limit := c.server.service.Limits().PreauthFrameBytes; r.remaining > limit {
 		return malformedf("the SASL credentials have %d bytes; the limit is %d", r.remaining, limit)
 	}
 	message, err := r.readWithoutBudget()
@@ -182,10 +182,10 @@ func (c *conn) authenticateWithoutSASL() error {
 }
 
 // authenticateIfIdle waits for the next request of a client that has not authenticated. If none arrives within
-// Limits.SASLWait and the client needs no SASL, it opens the session. Clients keep connections on which they have
-// only negotiated versions, and the timeout for authentication would otherwise close these connections.
+// half of Limits.AuthTimeout and the client needs no SASL, it opens the session. Clients keep connections on which
+// they have only negotiated versions, and the timeout for authentication would otherwise close these connections.
 func (c *conn) authenticateIfIdle() error {
-	wait := c.server.limits.Load().SASLWait
+	wait := c.server.service.Limits().AuthTimeout / 2
 	needsSASL := len(c.transport.Certificates()) == 0 && !c.server.config.IsAuthDisabled()
 	if wait <= 0 || needsSASL || c.input.bytesRead.Load() == 0 {
 		return nil
@@ -260,13 +260,7 @@ func (c *conn) openSession(credentials service.Credentials, namespace string) er
 	c.session, c.namespace = session, namespace
 	c.tenantBytes, c.namespaceBytes = []byte(session.Tenant), []byte(namespace)
 	c.memory = c.transport.Meter(tenant)
-	budgets := c.server.config.Budgets
-	c.shares = connShares{
-		requests:   budgets.Requests.NewShareOnCore(session.Core, tenant, c.memory),
-		responses:  budgets.Responses.NewShareOnCore(session.Core, tenant, c.memory),
-		shardWaits: budgets.ShardWaits.NewShareOnCore(session.Core, tenant, nil),
-		diskReads:  budgets.DiskReads.NewShareOnCore(session.Core, tenant, nil),
-	}
+	c.shares = *c.server.service.Budgets().NewShares(session.Core, tenant, c.memory)
 	c.authenticated.Store(true)
 	return nil
 }

@@ -21,7 +21,7 @@ import (
 	"felix/netio/flow"
 )
 
-// Config configures a Server. Only the limits can change after Listen.
+// Config configures a Server.
 type Config struct {
 	// Group holds the event loops and provides the monotonic clock.
 	Group *core.Group
@@ -32,8 +32,6 @@ type Config struct {
 	// Listener accepts and limits the connections. It must not have been started. Starting and closing it
 	// starts and closes the Server's port.
 	Listener *netio.Server
-	// Budgets limit the memory of requests and responses.
-	Budgets netio.Budgets
 
 	Listen netip.AddrPort // port 0 selects a free port
 	UseTLS bool
@@ -43,34 +41,12 @@ type Config struct {
 	DefaultTenant, DefaultNamespace string
 	// IsAuthDisabled reports whether the broker currently accepts clients without credentials.
 	IsAuthDisabled func() bool
-
-	Limits Limits
-}
-
-// Limits restricts the requests of clients. There are no defaults: the caller sets every field.
-type Limits struct {
-	// BatchBytes limits one record batch, both as it is sent and after decompression.
-	BatchBytes int
-	// PreauthRequestBytes limits a request on a connection that has not authenticated.
-	PreauthRequestBytes int
-	// SASLWait is how long an idle client has to start SASL before the broker authenticates it without SASL, if
-	// that is possible. It must be shorter than the listener's timeout for authentication. Zero or less means
-	// no limit.
-	SASLWait time.Duration
-	// RequestsPerSecond limits the rate of a connection's requests other than Produce and Fetch. Further
-	// requests wait. A negative value disables the limit.
-	RequestsPerSecond int
-	// RequestTimeout is how long the broker waits for a part of a request that has begun to arrive, and
-	// ResponseTimeout how long it waits for a client to accept a response. Both grow by one second per
-	// 64 KiB. The broker then closes the connection.
-	RequestTimeout, ResponseTimeout time.Duration
 }
 
 // A Server serves Kafka clients. Its methods are safe for concurrent use.
 type Server struct {
 	config    Config
 	service   *service.Service
-	limits    atomic.Pointer[Limits]
 	addr      netip.AddrPort
 	chunkPool flow.ChunkPool
 	// conversionOverdraft has one slot; see produce_memory.go.
@@ -96,20 +72,17 @@ func Listen(config Config) (*Server, error) {
 	s.conversionOverdraft = fair.NewSemaphore(fair.Limits{Slots: 1})
 	s.expensiveRequests = fair.NewSemaphore(fair.Limits{SlotsPerOwner: maxExpensiveRequests})
 	s.regexMatches = fair.NewSemaphore(fair.Limits{SlotsPerOwner: maxRegexMatches})
-	s.SetLimits(config.Limits)
 	addr, err := config.Listener.AddTCPPort(config.Listen, connHandler{s}, config.UseTLS)
 	if err != nil {
 		return nil, err
 	}
 	s.addr = addr
+	s.service.Budgets().AddStallHandler(s.endStalledTransfers)
 	return s, nil
 }
 
 // Addr returns the address of the port.
 func (s *Server) Addr() netip.AddrPort { return s.addr }
-
-// SetLimits replaces the limits, also for open connections.
-func (s *Server) SetLimits(l Limits) { s.limits.Store(&l) }
 
 // now returns the monotonic time of the event loops.
 func (s *Server) now() time.Duration { return s.config.Group.NowOffCore() }
@@ -192,18 +165,17 @@ func (s *Server) Run(ctx context.Context) {
 	}
 }
 
-// EndStalledTransfers closes the connections that hold memory for which other clients wait, and that send
-// their requests or read their responses too slowly. An argument is nil if its budget is not contended.
-// Calls must not overlap.
-func (s *Server) EndStalledTransfers(requests, responses *flow.Contention) {
+// endStalledTransfers closes the connections that hold memory for which other clients wait, and that send
+// their requests or read their responses too slowly. It is a service.StallHandler.
+func (s *Server) endStalledTransfers(requests, responses *flow.Contention) {
 	for _, c := range s.connections() {
 		if !c.authenticated.Load() {
 			continue
 		}
 		switch {
-		case requests != nil && requests.MustEnd(c.shares.requests, &c.reading.Transfer, c.input.bytesRead.Load()):
+		case requests != nil && requests.MustEnd(c.shares.Requests, &c.reading.Transfer, c.input.bytesRead.Load()):
 			c.abort(netio.LogSlowFrame, "tenant %q held memory for which other clients waited", c.session.Tenant)
-		case responses != nil && responses.MustEnd(c.shares.responses, &c.writing.Transfer, c.send.WrittenBytes()):
+		case responses != nil && responses.MustEnd(c.shares.Responses, &c.writing.Transfer, c.send.WrittenBytes()):
 			c.abort(netio.LogUnreadResponses, "tenant %q held memory for which other clients waited", c.session.Tenant)
 		default:
 			continue

@@ -15,7 +15,7 @@ import (
 
 // localGroupMembers returns the members that are connected to this broker, sorted by stream and group.
 func localGroupMembers(config *Config) (lists []health.GroupMembers) {
-	idsByGroup := config.Server.GroupMembers()
+	idsByGroup := config.FLX.GroupMembers()
 	if len(idsByGroup) == 0 {
 		return nil
 	}

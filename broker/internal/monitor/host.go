@@ -16,7 +16,8 @@ import (
 	"felix/affinity/platform"
 	"felix/broker/health"
 	"felix/broker/internal/datadir"
-	"felix/broker/internal/flx"
+	"felix/netio"
+	"felix/netio/udp"
 )
 
 // A hostSampler measures the broker's process and machine from counters and kernel statistics. It
@@ -64,7 +65,8 @@ func (h *hostSampler) sample(t *trafficSnapshot) health.Broker {
 	config, previous := h.config, h.sampleTime
 	h.sampleTime = config.Elapsed()
 	lanes := config.Store.Stats()
-	pressure := config.Server.Pressure()
+	config.FLX.RecordUnreadResponses()
+	memory := h.sampleMemory()
 	state := config.State()
 	b := health.Broker{
 		Name:                   config.NodeName,
@@ -73,13 +75,13 @@ func (h *hostSampler) sample(t *trafficSnapshot) health.Broker {
 		Version:                config.Version,
 		PID:                    os.Getpid(),
 		Uptime:                 health.SecondsOf(h.sampleTime),
-		Metrics:                h.brokerMetrics(t, &pressure),
-		Memory:                 pressure.Memory,
+		Metrics:                h.brokerMetrics(t, memory.UsedBytes),
+		Memory:                 memory,
 		CPU:                    h.sampleCPU(),
 		WallClockJump:          health.SecondsOf(config.SystemNow().Round(0).Sub(config.Now())),
-		AuthRejections:         pressure.Rejections,
+		AuthRejections:         config.Service.Rejections(),
 		Faults:                 h.monitor.Faults(),
-		Limits:                 slices.Concat(pressure.Limits, t.catalogLimits, openFilesLimit()),
+		Limits:                 slices.Concat(h.connectionLimits(), t.catalogLimits, openFilesLimit()),
 		SettingsPendingRestart: state.SettingsPendingRestart,
 		Certificate:            state.Certificate,
 	}
@@ -89,15 +91,43 @@ func (h *hostSampler) sample(t *trafficSnapshot) health.Broker {
 	}
 	b.ThrottledTenants = h.quotas.sample(config.Service.Tenants(), h.sampleTime-previous)
 	b.Disk = h.sampleDisk(t, lanes, b.Metrics)
-	b.UDP = h.sampleUDP(&pressure, b.Metrics)
+	b.UDP = h.sampleUDP(b.Metrics)
 	b.Metrics["busiest_core"] = slices.Max(b.CoreLoads)
 	b.Metrics["starved"] = max(b.CPU.StolenFraction, b.CPU.ThrottledFraction)
 	return b
 }
 
+// sampleMemory returns the use of the memory budget, and its largest users.
+func (h *hostSampler) sampleMemory() health.Memory {
+	service, stats := h.config.Service, h.config.Listener.Memory().Stats()
+	m := health.Memory{
+		UsedBytes: stats.Held(), BudgetBytes: stats.Budget, PublishInFlightLimitBytes: service.Limits().IngressBytes,
+		WaitingPublishers: service.Budgets().Requests.WaiterCount(),
+	}
+	if tenants := service.MemoryByTenant(); len(tenants) > 0 {
+		m.TopTenant, m.TopTenantBytes = tenants[0].Name, tenants[0].Bytes
+	}
+	if m.WaitingPublishers > 0 {
+		m.TopClient, m.TopClientBytes = h.config.FLX.TopIngressClient()
+	}
+	return m
+}
+
+// connectionLimits compares the connections of all protocols with their limits.
+func (h *hostSampler) connectionLimits() []health.ResourceLimit {
+	limits, conns := h.config.Service.Limits(), h.config.Listener.Stats()
+	return []health.ResourceLimit{
+		{Resource: "clients", Setting: "max_client_connections", Used: conns.Clients, Max: int64(limits.Connections)},
+		{Resource: "clients from one address", Setting: "max_connections_per_ip",
+			Used: h.config.Listener.MaxClientsFromOneIP(), Max: int64(limits.ConnectionsPerIP)},
+		{Resource: "TCP connections", Setting: health.OpenFilesSetting,
+			Used: conns.TCPConnections, Max: netio.MaxTCPConnections()},
+	}
+}
+
 // brokerMetrics returns the broker's traffic, memory and CPU metrics.
-func (h *hostSampler) brokerMetrics(t *trafficSnapshot, p *flx.Pressure) health.Metrics {
-	stats := h.config.Server.Stats()
+func (h *hostSampler) brokerMetrics(t *trafficSnapshot, memoryBytes int64) health.Metrics {
+	stats := h.config.Service.Stats()
 	var eventsDropped uint64
 	for _, host := range h.config.Hosts {
 		eventsDropped += host.FanoutCounters().EventsDropped.Load()
@@ -111,13 +141,13 @@ func (h *hostSampler) brokerMetrics(t *trafficSnapshot, p *flx.Pressure) health.
 		"ack_p99":      t.ackLatencies.Quantile(0.99).Seconds(),
 		"stored":       float64(t.totalTraffic.StoredBytes),
 		"subscribers":  0,
-		"clients":      float64(stats.Connections),
+		"clients":      float64(h.config.Listener.Stats().Clients),
 		"waiting":      float64(stats.SlotsWaiting),
-		"memory":       float64(p.Memory.UsedBytes),
+		"memory":       float64(memoryBytes),
 		"lag_records":  0,
 		"dead_letters": 0,
-		"out_bytes":    h.updateCounterRate("sent", float64(p.SentBytes)),
-		"rejected":     h.updateCounterRate("rejected", float64(stats.PublishRejected+stats.PublishDropped)),
+		"out_bytes":    h.updateCounterRate("sent", float64(h.config.FLX.Stats().SentBytes)),
+		"rejected":     h.updateCounterRate("rejected", float64(stats.Rejected+stats.Dropped)),
 		"dropped":      h.updateCounterRate("dropped", float64(eventsDropped)),
 		"cpus":         h.updateCounterRate("cpu", platform.ProcessCPUTime().Seconds()),
 		"resident":     readProcFields("/proc/self/statm").numberAt(1) * float64(os.Getpagesize()),
@@ -249,20 +279,26 @@ func (h *hostSampler) schedLatencyP99() float64 {
 
 // sampleUDP measures datagram loss and adds it to m. If datagrams were dropped while the receive
 // buffers are smaller than requested, it tries to enlarge them.
-func (h *hostSampler) sampleUDP(p *flx.Pressure, m health.Metrics) health.UDP {
-	server := h.config.Server
-	u := p.UDP
-	u.Ports = strconv.Itoa(int(server.Addr().Port()))
-	for _, port := range server.Ports() {
+func (h *hostSampler) sampleUDP(m health.Metrics) health.UDP {
+	listener := h.config.Listener
+	var u health.UDP
+	var datagrams, droppedDatagrams uint64
+	for _, socket := range listener.UDPStats() {
+		datagrams += socket.PacketsReceived
+		droppedDatagrams += socket.KernelDrops
+		u = health.UDP{BufferBytes: socket.ReadBufferBytes / 2, RequestedBufferBytes: udp.DefaultBufferBytes}
+	}
+	u.Ports = strconv.Itoa(int(listener.Addr().Port()))
+	for _, port := range listener.DedicatedPorts() {
 		u.Ports += fmt.Sprintf(",%d", port)
 	}
-	dropped := h.updateCounterRate("udp dropped", float64(p.DroppedDatagrams))
-	received := h.updateCounterRate("udp received", float64(p.Datagrams))
+	dropped := h.updateCounterRate("udp dropped", float64(droppedDatagrams))
+	received := h.updateCounterRate("udp received", float64(datagrams))
 	m["udp_drops"] = dropped
 	if dropped > 0 {
 		u.DroppedFraction = dropped / (dropped + received)
 		if u.BufferBytes < u.RequestedBufferBytes {
-			server.GrowUDPBuffers()
+			listener.GrowUDPBuffers()
 		}
 	}
 	return u

@@ -96,7 +96,9 @@ func (m *Monitor) Collect() SampleSet {
 	if n := config.Node(); n != nil {
 		n.EmitMetrics(emit)
 	}
-	config.Server.EmitMetrics(emit)
+	config.Listener.EmitMetrics(emit)
+	config.Service.EmitMetrics(emit)
+	config.FLX.EmitMetrics(emit)
 	if config.Kafka != nil {
 		config.Kafka.EmitMetrics(emit)
 	}
@@ -169,7 +171,7 @@ func (m *Monitor) emitBrokerMetrics(emit emitFunc) {
 	emit("felix_memory_budget_bytes", float64(m.config.MemoryBudgetBytes))
 	ctx, cancel := context.WithTimeout(context.Background(), scrapeEventLoopTimeout)
 	defer cancel()
-	if records, err := m.config.Server.MaxLag(ctx); err == nil {
+	if records, err := m.config.FLX.MaxLag(ctx); err == nil {
 		emit("felix_sub_lag_records_max", float64(records))
 	}
 	collectWithTimeout(m.logReadSemaphore, func(emit emitFunc) { m.emitStoredDataMetrics(shard.LocalOnly(ctx), emit) }, emit)

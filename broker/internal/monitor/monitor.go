@@ -25,6 +25,7 @@ import (
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/fanout"
+	"felix/netio"
 	"felix/netio/sockets"
 )
 
@@ -46,18 +47,19 @@ type Config struct {
 	Version           string
 	MemoryBudgetBytes int64
 
-	Dir     *datadir.Dir
-	Store   *datadir.Store
-	Loops   []*core.Loop
-	Hosts   []*shard.Host
-	Slabs   *fanout.SlabPool
-	Catalog *catalog.Catalog
-	Service *service.Service
-	Mover   *mover.Mover // optional
-	Server  *flx.Server
-	Kafka   *kafka.Server // nil without a Kafka listener
-	Network sockets.Network
-	Logger  *slog.Logger
+	Dir      *datadir.Dir
+	Store    *datadir.Store
+	Loops    []*core.Loop
+	Hosts    []*shard.Host
+	Slabs    *fanout.SlabPool
+	Catalog  *catalog.Catalog
+	Service  *service.Service
+	Mover    *mover.Mover // optional
+	Listener *netio.Server
+	FLX      *flx.Server
+	Kafka    *kafka.Server // nil without a Kafka listener
+	Network  sockets.Network
+	Logger   *slog.Logger
 
 	Balancer    *balancer.Balancer
 	Coordinator *coordinator.Coordinator
@@ -126,7 +128,7 @@ type Monitor struct {
 func New(config Config) *Monitor {
 	return &Monitor{
 		config:             &config,
-		subscriberWatchdog: subscriberWatchdog{server: config.Server, log: config.Logger},
+		subscriberWatchdog: subscriberWatchdog{server: config.FLX, log: config.Logger},
 		quit:               make(chan struct{}),
 		peerReports:        map[string]peerReport{},
 		logReadSemaphore:   make(chan struct{}, maxLogReadingScrapes),
@@ -135,7 +137,10 @@ func New(config Config) *Monitor {
 
 // Start computes a first status and starts the monitor's goroutines.
 func (m *Monitor) Start() {
-	m.watchdog = startWatchdog(m.snapshotProgress, m.config.Logger, m.config.OnStall, m.subscriberWatchdog.checkForStalls)
+	m.watchdog = startWatchdog(m.snapshotProgress, m.config.Logger, m.config.OnStall, func() {
+		m.config.Listener.PeerLog().Flush()
+		m.subscriberWatchdog.checkForStalls()
+	})
 	m.openHistory()
 	m.hostSampler.init(m, health.Seconds(m.history.Baseline(m.config.Now())["baseline_sync"]))
 	m.latestTraffic.Store(new(trafficSnapshot))

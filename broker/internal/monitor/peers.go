@@ -61,7 +61,7 @@ func (m *Monitor) HandleQuery(ctx context.Context, body json.RawMessage) (any, e
 		return nil, err
 	}
 	if query.Subscriptions != nil {
-		page, more, err := m.config.Server.Subscriptions(ctx, *query.Subscriptions)
+		page, more, err := m.config.FLX.Subscriptions(ctx, *query.Subscriptions)
 		return subscriptionPage{page, more}, err
 	}
 	if query.MembersOf != nil {
@@ -249,7 +249,7 @@ func (m *Monitor) Status(ctx context.Context) *health.Status {
 func (m *Monitor) Subscriptions(
 	ctx context.Context, query service.SubscriptionQuery,
 ) (page []service.SubscriptionInfo, more bool, err error) {
-	page, more, err = m.config.Server.Subscriptions(ctx, query)
+	page, more, err = m.config.FLX.Subscriptions(ctx, query)
 	n := m.config.Node()
 	if n == nil || err != nil {
 		return page, more, err

@@ -25,7 +25,6 @@ type subscriberWatchdog struct {
 // checkForStalls finds the stalled subscriptions and logs the new ones. The watchdog calls it every
 // watchdogInterval.
 func (w *subscriberWatchdog) checkForStalls() {
-	w.server.FlushLog()
 	stalled := w.server.CheckSubscribers()
 	logged, omitted := 0, 0
 	for _, s := range stalled {

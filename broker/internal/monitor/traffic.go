@@ -310,7 +310,7 @@ func (s *trafficSampler) sampleSubscribers(
 		sample.conn = conn
 		samples = append(samples, sample)
 	}
-	err := s.config.Server.EachSubscription(context.Background(), addSubscription)
+	err := s.config.FLX.EachSubscription(context.Background(), addSubscription)
 	for shard, sampled := range shards {
 		for _, g := range sampled.sample.Groups {
 			sample := s.recordProgress(subscriberKey{shard, g.Name, 0}, sampled, subscriberProgress{

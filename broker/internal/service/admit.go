@@ -36,7 +36,7 @@ func (s *Service) admitPublish(core flow.Core, account *Account, p *Publish, req
 func (s *Service) checkPublish(account *Account, p *Publish) error {
 	// Records that were decoded from JSON can be a third larger than their request, and no
 	// subscriber would accept an event frame of that size.
-	if limit := s.limits.Load().MaxBatchBytes; len(p.Records) > limit {
+	if limit := s.limits.Load().FrameBytes; len(p.Records) > limit {
 		return errorf(KindInvalid, "the batch has %d bytes, with %d for the length of each record, and "+
 			"max_frame_bytes is %d; publish smaller batches", len(p.Records), record.LengthPrefixBytes, limit)
 	}

@@ -60,7 +60,7 @@ func newDispatcher(s *Service, loop *core.Loop) *Dispatcher {
 		service:           s,
 		loop:              loop,
 		core:              loop.ID(),
-		slots:             core.NewSlots(s.limits.Load().PublishSlotsPerCore),
+		slots:             core.NewSlots(s.limits.Load().Slots),
 		outgoingRequests:  make([]*crossCoreBatch, cores),
 		outgoingResponses: make([]*crossCoreBatch, cores),
 	}

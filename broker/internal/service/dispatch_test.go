@@ -83,7 +83,7 @@ func TestPublishesCrossCoresInOneTaskAndCompleteInOrder(t *testing.T) {
 }
 
 func TestWaitingPublishesReceiveReleasedSlots(t *testing.T) {
-	f := newFixture(t, Limits{PublishSlotsPerCore: 1})
+	f := newFixture(t, Limits{Slots: 1})
 	_, calls, _ := f.submit(f.shards[1], 3, true)
 	for i := range 3 {
 		wantCompletion(t, calls, i)
@@ -95,7 +95,7 @@ func TestWaitingPublishesReceiveReleasedSlots(t *testing.T) {
 
 func TestPublishWithoutASlotIsRejectedOrShed(t *testing.T) {
 	for _, acked := range []bool{true, false} {
-		f := newFixture(t, Limits{PublishSlotsPerCore: 1, QueueWait: time.Millisecond, ShedUnacked: true})
+		f := newFixture(t, Limits{Slots: 1, QueueWait: time.Millisecond, ShedUnacked: true})
 		resume := f.stallRemoteCore()
 		publishes, calls, _ := f.submit(f.shards[1], 3, acked)
 		for i := 1; i < 3; i++ {
@@ -250,7 +250,7 @@ func TestDeferredOperationOnTheSameCoreRunsInALaterTask(t *testing.T) {
 }
 
 func TestBlockingPublishIsValidatedAndChargedToTheQuota(t *testing.T) {
-	f := newFixture(t, Limits{MaxBatchBytes: 100})
+	f := newFixture(t, Limits{FrameBytes: 100})
 	large := oneRecord(f.shards[1])
 	large.Records = record.Append(nil, make([]byte, 100))
 	_, err := f.service.Publish(t.Context(), &large)

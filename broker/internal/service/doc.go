@@ -63,6 +63,9 @@
 //
 // # Limits
 //
+// The service owns the [Limits] and the [Budgets] of all protocols. A protocol takes [Shares] for each
+// connection, and adds a [StallHandler] that ends its slow transfers while other clients wait for memory.
+//
 // The service keeps accounts for 4,096 tenants and reports 100 of them by name. It tracks the
 // rejections of 256 clients. Beyond each of these limits, the rest are counted together.
 //

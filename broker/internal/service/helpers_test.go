@@ -76,8 +76,8 @@ func must(t *testing.T, err error) {
 // newFixture starts a fixture. Zero limits get values that a test does not reach.
 func newFixture(t *testing.T, limits Limits) *fixture {
 	t.Helper()
-	limits.PublishSlotsPerCore = cmp.Or(limits.PublishSlotsPerCore, 64)
-	limits.MaxBatchBytes = cmp.Or(limits.MaxBatchBytes, 1<<20)
+	limits.Slots = cmp.Or(limits.Slots, 64)
+	limits.FrameBytes = cmp.Or(limits.FrameBytes, 1<<20)
 	limits.QueueWait = cmp.Or(limits.QueueWait, time.Hour)
 	limits.AckWait = cmp.Or(limits.AckWait, time.Hour)
 	start := time.Now()

@@ -37,28 +37,12 @@ type Config struct {
 	AutoCreateOnRead bool
 }
 
-// Limits restricts the requests in flight. There are no defaults: the caller sets every field.
-type Limits struct {
-	// PublishSlotsPerCore is the number of publishes that one core may have in flight. Further
-	// publishes wait in a queue that is fair between tenants. SetLimits does not change it.
-	PublishSlotsPerCore int
-	// MaxBatchBytes limits the size of the records of one publish. A larger publish is rejected.
-	MaxBatchBytes int
-	// QueueWait is how long a publish that requests an ack may wait, in total, for a slot and for
-	// its shard to accept it. It is then rejected.
-	QueueWait time.Duration
-	// AckWait is how long a request may wait for the response of its shard before it times out.
-	AckWait time.Duration
-	// ShedUnacked makes the service drop fire-and-forget publishes instead of making them wait for
-	// a free slot or for the tenant's quota.
-	ShedUnacked bool
-}
-
 // A Service admits the requests of all client protocols and dispatches them to their shards. It is
 // safe for concurrent use.
 type Service struct {
 	config             Config
 	limits             atomic.Pointer[Limits]
+	budgets            *Budgets
 	streamCatalog      *catalog.Catalog
 	cacheCatalog       *catalog.Catalog
 	dispatchers        []*Dispatcher // indexed by core
@@ -79,7 +63,8 @@ func New(config Config) (*Service, error) {
 		config.Tenants = config.Catalog.QuotaTable()
 	}
 	s := &Service{config: config, streamCatalog: config.Catalog, cacheCatalog: config.Catalog.Caches()}
-	s.SetLimits(config.Limits)
+	s.limits.Store(new(config.Limits.WithDefaults()))
+	s.budgets = newBudgets(s.Limits(), config.Tenants)
 	s.accounts.init(config.Quotas, config.Tenants, config.Cores.NowOffCore, config.Catalog.ViewAccess)
 	for _, loop := range config.Cores.Loops() {
 		s.dispatchers = append(s.dispatchers, newDispatcher(s, loop))
@@ -89,9 +74,6 @@ func New(config Config) (*Service, error) {
 
 // Tenants returns the table that holds the usage of each tenant.
 func (s *Service) Tenants() *quota.Table { return s.config.Tenants }
-
-// SetLimits replaces the limits, also for existing sessions.
-func (s *Service) SetLimits(l Limits) { s.limits.Store(&l) }
 
 // Dispatcher returns the dispatcher of a core. Add it to the core's loop before the pollers that
 // write responses, so that Stats counts a request before the client receives its response.

@@ -24,7 +24,7 @@ func TestResolveRejectsAnotherTenantBeforeCreatingAnything(t *testing.T) {
 
 func TestQuotaChecksDoNotAllocate(t *testing.T) {
 	s := &Session{service: new(Service), Account: new(Account)}
-	s.service.SetLimits(Limits{})
+	s.service.limits.Store(new(Limits))
 	rate := flow.Volume{Bytes: MaxQuotaRate, Records: MaxQuotaRate}
 	s.Account.publishLimiter.Store(flow.NewQuota(rate, time.Second, func() time.Duration { return time.Hour }))
 	allocations := testing.AllocsPerRun(1000, func() {

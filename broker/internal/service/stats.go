@@ -1,6 +1,7 @@
 package service
 
 import (
+	"fmt"
 	"sync/atomic"
 
 	"felix/core"
@@ -82,6 +83,48 @@ func (s *Service) Stats() Stats {
 	}
 	stats.Tenants = s.accounts.stats()
 	return stats
+}
+
+// EmitMetrics calls emit with the Prometheus name and the value of each metric.
+func (s *Service) EmitMetrics(emit func(name string, value float64)) {
+	count := func(name string, value uint64) { emit(name, float64(value)) }
+	gauge := func(name string, value int64) { emit(name, float64(max(value, 0))) }
+	st := s.Stats()
+	count(`felix_publish_requests_total{result="accepted"}`, st.Batches)
+	count(`felix_publish_requests_total{result="ok"}`, st.Acked)
+	count(`felix_publish_requests_total{result="error"}`, st.Rejected)
+	count(`felix_publish_requests_total{result="dropped"}`, st.Dropped)
+	count("felix_publish_shed_total", st.Shed)
+	count("felix_publish_records_total", st.Records)
+	count("felix_publish_duplicates_total", st.Duplicates)
+	count("felix_publish_bytes_total", st.PayloadBytes)
+	tenants := st.Tenants
+	if n := len(tenants); n == 0 || tenants[n-1].Tenant != OverflowTenant {
+		// Always emit the overflow tenant, so that every series exists from the start.
+		tenants = append(tenants, TenantStats{Tenant: OverflowTenant})
+	}
+	for _, t := range tenants {
+		tenant := func(name, action string, value uint64) {
+			if value > 0 || t.Tenant == OverflowTenant {
+				count(fmt.Sprintf(`%s{tenant=%q,action=%q}`, name, t.Tenant, action), value)
+			}
+		}
+		tenant("felix_tenant_publish_queue_full_total", "rejected", t.QueueRejected)
+		tenant("felix_tenant_publish_queue_full_total", "dropped", t.QueueShed)
+		tenant("felix_tenant_publish_throttled_total", "rejected", t.QuotaRejected)
+		tenant("felix_tenant_publish_throttled_total", "waited", t.QuotaWaits)
+		tenant("felix_tenant_publish_throttled_total", "dropped", t.QuotaShed)
+	}
+	gauge("felix_inflight_requests", st.SlotsInUse)
+	gauge("felix_broker_ingress_queue_depth", st.SlotsWaiting)
+	gauge("felix_broker_ingress_bytes", s.budgets.IngressBytes())
+	count("felix_broker_ingress_waited_total", st.WaitersAdmitted)
+	perSlot := 1.0
+	if st.SlotsFreedWhileWaiting > 0 {
+		perSlot = float64(st.WaitersAdmitted) / float64(st.SlotsFreedWhileWaiting)
+	}
+	emit("felix_broker_admissions_per_freed_slot", perSlot)
+	s.emitMemoryMetrics(emit)
 }
 
 // QueueStats is a snapshot of one core's publish slots, for the broker's watchdog.
