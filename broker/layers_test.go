@@ -61,12 +61,13 @@ broker/api:            broker/rbac broker/health
 ~queue:                wal/record
 ~cache:                core/poison wal/record netio/flow
 ~meter:                wal/record
+~dedup:                wal/record wal netio/flow ~model ~quota
 ~clocks:               wal/record
 ~changelog:            core wal/record ~model
 ~lane:                 core wal/record wal replicate ~model
 ~logread:              core/intrusive core wal/record wal netio/flow fanout ~model ~fair ~quota
 ~shard:                core/poison core wal/record wal netio/flow fanout replicate ~model ~quota ~queue ~cache
-                       ~meter ~clocks ~changelog ~lane ~logread
+                       ~meter ~dedup ~clocks ~changelog ~lane ~logread
 ~shard/shardtest:      core/await core wal/record wal wal/faultfs netio/flow fanout ~model ~shard
 ~catalog:              core/intrusive core wal/record wal netio/flow fanout replicate replicate/placement
                        broker/rbac broker/health ~model ~fair ~quota ~shard
@@ -86,8 +87,8 @@ broker/api:            broker/rbac broker/health
 ~flx:                  core/poison core/intrusive core wal/record wal netio/wire netio/sockets netio/flow netio
                        fanout broker/rbac ~model ~quota ~logread ~shard ~catalog ~cluster ~service
 ~kafka:                core/poison core wal/record wal netio/kafkabatch netio/flow netio fanout broker/rbac
-                       broker/health ~model ~fair ~quota ~logread ~shard ~catalog ~cluster ~coordinator/classic
-                       ~coordinator/consumer ~coordinator ~service
+                       broker/health ~model ~fair ~quota ~dedup ~logread ~shard ~catalog ~cluster
+                       ~coordinator/classic ~coordinator/consumer ~coordinator ~service
 ~admin:                affinity/platform affinity/machine core wal/record wal netio/wire netio/sockets
                        netio/flow fanout replicate replicate/placement broker/rbac broker/health broker/api
                        ~model ~fair ~quota ~auth ~auth/jwks ~logread ~shard ~catalog ~cluster ~service

@@ -12,6 +12,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"felix/broker/internal/dedup"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
@@ -318,7 +319,7 @@ func (p *produceReader) prepare(ctx context.Context, b *produceBatch, batch []by
 	b.RecordCount = uint32(header.RecordCount)
 	if header.ProducerID >= 0 {
 		b.Idempotent, b.ProducerID = true, uint64(header.ProducerID)
-		b.RecordSequence = shard.NewRecordSequence(header.ProducerEpoch, header.BaseSequence, b.RecordCount)
+		b.RecordSequence = dedup.NewRecordSequence(header.ProducerEpoch, header.BaseSequence, b.RecordCount)
 	}
 	if err := p.convert(ctx, b, batch); err != nil || b.rejection != nil {
 		return err

@@ -1,6 +1,6 @@
 package kafka
 
-import "felix/broker/internal/shard"
+import "felix/broker/internal/dedup"
 
 // This file decides when a producer that a shard does not know may continue at a sequence number other than 0.
 //
@@ -47,7 +47,7 @@ type failedBatches struct {
 
 type failedBatch struct {
 	producerID  uint64
-	sequence    shard.RecordSequence
+	sequence    dedup.RecordSequence
 	isRetriable bool
 	// lastRun is the number of the latest run that may have a batch for the partition.
 	lastRun uint64

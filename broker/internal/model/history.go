@@ -1,6 +1,10 @@
 package model
 
-import "felix/wal/record"
+import (
+	"slices"
+
+	"felix/wal/record"
+)
 
 // An Origin distinguishes a stream or cache from deleted predecessors with the same name. The
 // catalog chooses and stores it.
@@ -60,4 +64,50 @@ func (p Placement) AfterUnrecordedMoves(generation uint32, logID uint64) Placeme
 	p.TermBase += EpochsPerMove * int64(generation-p.LastMove)
 	p.Generation, p.LastMove = generation, generation
 	return p
+}
+
+// A KeyHistory maps keys to their shards in each epoch. Epoch 0 precedes the first growth.
+type KeyHistory struct {
+	Routing record.Routing
+	Growths []Growth
+}
+
+// ShardCount returns the shard count of the latest epoch. There must be a growth.
+func (h KeyHistory) ShardCount() uint32 { return h.Growths[len(h.Growths)-1].ToShards }
+
+// Home returns the shard of a key in an epoch.
+func (h KeyHistory) Home(hash uint64, epoch int) uint32 {
+	if epoch == 0 {
+		return record.ShardOfHash(h.Routing, hash, h.Growths[0].FromShards)
+	}
+	return record.ShardOfHash(h.Routing, hash, h.Growths[epoch-1].ToShards)
+}
+
+// ExchangesKeys reports whether a key can move to a shard with a lower index.
+func (h KeyHistory) ExchangesKeys() bool {
+	isUneven := func(g Growth) bool { return g.ToShards%g.FromShards != 0 }
+	return h.Routing == record.RoutingModulo && slices.ContainsFunc(h.Growths, isUneven)
+}
+
+// EpochOf returns the epoch of a record. If its key has left the shard and returned, the offset determines
+// the epoch: starts[i] is the shard's first offset that can belong to epoch i+1. If starts is needed but is
+// nil, the result is -1. isRouted is false if the shard was never the key's home.
+func (h KeyHistory) EpochOf(
+	hash uint64, shard uint32, offset record.Offset, starts []record.Offset,
+) (epoch int, isRouted bool) {
+	wasHome := false
+	for e := range len(h.Growths) + 1 {
+		isHome := h.Home(hash, e) == shard
+		switch {
+		case !isHome || wasHome:
+		case !isRouted:
+			epoch, isRouted = e, true
+		case starts == nil:
+			return -1, true
+		case offset >= starts[e-1]:
+			epoch = e
+		}
+		wasHome = isHome
+	}
+	return epoch, isRouted
 }

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/dedup"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal/record"
@@ -84,7 +85,7 @@ type Append struct {
 	ProducerID, Sequence uint64
 	// RecordSequence, if not zero, replaces Sequence for a producer that has epochs and numbers its
 	// records. It requires Idempotent and FromKafka.
-	RecordSequence RecordSequence
+	RecordSequence dedup.RecordSequence
 	// MayResume lets a producer that the shard does not know start at any RecordSequence. The caller
 	// must have established that the producer will not send an earlier batch again.
 	MayResume bool
@@ -179,4 +180,37 @@ func (h *appendQueue) pop() *Append {
 	}
 	h.length--
 	return a
+}
+
+// withoutDuplicates returns the records of a that are not in a.Duplicates. The result is valid until the
+// next call of this method or of recordsToStore.
+func (h *Host) withoutDuplicates(a *Append, b *dedup.Batch) []byte {
+	if len(a.Duplicates) == 0 {
+		return a.Records
+	}
+	records := b.AppendWithout(h.keyedRecordsBuf[:0], a.Duplicates)
+	if cap(records) <= maxKeyedRecordsBufferBytes {
+		h.keyedRecordsBuf = records
+	}
+	return records
+}
+
+// StoredRecordCount returns the number of the batch's records that are not duplicates.
+func (a *Append) StoredRecordCount() uint32 { return a.RecordCount - a.Duplicates.RecordCount() }
+
+// StoredBytes returns the size of the batch's records that are not duplicates, without their length
+// prefixes.
+func (a *Append) StoredBytes() int {
+	stored := len(a.Records) - record.LengthPrefixBytes*int(a.RecordCount)
+	index, rest := uint32(0), a.Records
+	for _, d := range a.Duplicates {
+		for ; index < d.Index+d.Count; index++ {
+			var b []byte
+			b, rest = record.Next(rest)
+			if index >= d.Index {
+				stored -= len(b)
+			}
+		}
+	}
+	return stored
 }

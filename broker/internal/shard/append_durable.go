@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/dedup"
 	"felix/broker/internal/lane"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
@@ -35,9 +36,6 @@ type shardLog struct {
 	// producerSnapshotter persists the shard's table of idempotent producers.
 	producerSnapshotter snapshotter
 
-	hasDelays       bool // the lane has SlotHasDelays, so groups must scan the records
-	hasMarkedDelays bool // this broker has written SlotHasDelays since it began serving the shard
-
 	readAhead    logread.ReadAhead
 	oldestRecord atomic.Pointer[model.Record] // offset and time of the oldest record, for logContents
 }
@@ -62,7 +60,7 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 	if err := s.writeFirstOffset(); err != nil {
 		return s.rejectAppend(l, a, err)
 	}
-	if err := s.markGrowth(l); err != nil {
+	if err := s.growth.save(l); err != nil {
 		return s.rejectAppend(l, a, err)
 	}
 	records, attributed := s.host.recordsToStore(a)
@@ -75,7 +73,7 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 		}
 	}
 	if fromProducer {
-		o := s.checkSequence(a, records)
+		o := s.producers.checkAppend(a, records)
 		if o == model.Duplicate && a.endOffset() > s.committed {
 			if log.failed {
 				a.finish(l, model.OutcomeUnknown)
@@ -106,14 +104,14 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 		return true
 	}
 	if a.HasAttributes {
-		if err := s.markDelays(records); err != nil {
+		if err := s.delays.mark(s, records); err != nil {
 			return s.rejectAppend(l, a, err)
 		}
 	}
-	var addedIDs idSpan
+	var addedIDs dedup.Span
 	if a.HasIDs {
 		var err error
-		records, addedIDs, err = s.insertIDs(l, a)
+		records, addedIDs, err = s.ids.insert(l, a)
 		if err != nil {
 			return s.rejectAppend(l, a, err)
 		}
@@ -126,7 +124,7 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 		}
 		a.BaseOffset = s.appended
 		if fromProducer {
-			s.producers.rememberAppend(a, records)
+			s.producers.Remember(a.sequence(), records, a.BaseOffset)
 		}
 		if log.awaitingDisk.length > 0 {
 			log.awaitingDisk.push(a) // keep responses in request order, and after the commit of originals
@@ -148,11 +146,11 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 	}
 	b.Extensions = ln.encodeExtensions(a, attributed)
 	switch {
-	case s.ids == nil:
+	case s.ids.table == nil:
 	case a.FromKafka:
 		b.Extensions = wal.AppendExtension(b.Extensions, wal.ExtIgnoreIDs, "")
 	case fromProducer:
-		b.Extensions = s.producers.appendEmptyBatches(b.Extensions, a.ProducerID)
+		b.Extensions = s.producers.AppendEmptyBatches(b.Extensions, a.ProducerID)
 	}
 	var err error
 	if a.Commit != nil && (a.Commit.Changes != nil || a.Idempotent) {
@@ -163,19 +161,19 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 	b.Records = nil
 	if err != nil {
 		if a.HasIDs {
-			s.discardIDs(a)
+			s.ids.discard(a)
 		}
 		return s.rejectAppend(l, a, err)
 	}
 	if a.HasIDs {
-		s.keepIDs(addedIDs)
+		s.ids.keep(addedIDs)
 	}
 	a.BaseOffset = s.ring.Append(records, count, b.Time, a.Publisher, attributed)
 	s.appended = s.ring.Tail()
 	ln.AppendedBytes += uint64(len(records)+len(b.Extensions)) + lane.BatchOverheadBytes
 	s.markDirty(l)
 	if fromProducer {
-		s.producers.rememberAppend(a, records)
+		s.producers.Remember(a.sequence(), records, a.BaseOffset)
 		log.producerSnapshotter.saveIfDue()
 	}
 	log.awaitingDisk.push(a)
@@ -289,7 +287,6 @@ func (log *shardLog) close(l *core.Loop, s *Shard) {
 	for log.awaitingDisk.length > 0 {
 		log.awaitingDisk.pop().finish(l, model.StreamDeleted)
 	}
-	log.producerSnapshotter.markCurrent()
 	if log.lane.Role() > lane.Leading {
 		return // only the leader writes the deletion
 	}

@@ -6,6 +6,7 @@ import (
 
 	"felix/broker/internal/cache"
 	"felix/broker/internal/changelog"
+	"felix/broker/internal/dedup"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/core"
@@ -51,7 +52,7 @@ func (r *cacheCall) SpaceNeeded() (bytes int, mayUseReserve bool) {
 		return 0, false
 	}
 	if r.Idempotent {
-		bytes = changelog.HeaderBytes + writeResultBytes
+		bytes = changelog.HeaderBytes + dedup.WriteResultBytes
 	}
 	return bytes + len(r.Key) + len(r.Value) + cacheChangeOverheadBytes, r.Op.isDelete()
 }
@@ -68,7 +69,7 @@ func (r *cacheCall) Serve(l *core.Loop, o model.Outcome) {
 	digest := uint64(0)
 	if r.Idempotent {
 		digest = r.digest()
-		if w, expected, o := c.idempotentWriters.checkSequence(r.ProducerID, r.Sequence, digest); o != model.Appended {
+		if w, expected, o := c.idempotentWriters.Check(r.ProducerID, r.Sequence, digest); o != model.Appended {
 			r.respondOutOfSequence(l, &w, expected, o)
 			return
 		}
@@ -153,13 +154,13 @@ func (r *cacheCall) Serve(l *core.Loop, o model.Outcome) {
 		}
 	}
 	if r.Idempotent && (r.Outcome == model.Succeeded || r.Outcome == model.CounterOverflow) {
-		flags := bitIf(r.Applied, writeApplied) | bitIf(r.Found, writeFound) |
-			bitIf(r.Outcome == model.CounterOverflow, writeOverflowed)
-		w := writeResult{digest: digest, value: uint64(r.CurrentVersion), flags: flags}
+		flags := bitIf(r.Applied, dedup.WriteApplied) | bitIf(r.Found, dedup.WriteFound) |
+			bitIf(r.Outcome == model.CounterOverflow, dedup.WriteOverflowed)
+		w := dedup.WriteResult{Digest: digest, Value: uint64(r.CurrentVersion), Flags: flags}
 		if r.Op.isForCounter() {
-			w.value = uint64(r.Counter)
+			w.Value = uint64(r.Counter)
 		}
-		wait = c.idempotentWriters.appendResult(l, c.changelog, r.ProducerID, r.Sequence, w) + 1
+		wait = appendResult(l, c.changelog, r.ProducerID, r.Sequence, w) + 1
 		r.wroteChange = true
 	}
 	if r.needsDiskRead && !c.IsCommitted(r.valueOffset) {
@@ -198,25 +199,25 @@ func (r *cacheCall) listCounters(l *core.Loop, nowMillis int64) {
 // respondOutOfSequence completes an idempotent write whose sequence number is not the next expected
 // number. If o is Duplicate, the response is the saved result w. Otherwise the write is rejected
 // with o.
-func (r *cacheCall) respondOutOfSequence(l *core.Loop, w *writeResult, expected uint64, o model.Outcome) {
+func (r *cacheCall) respondOutOfSequence(l *core.Loop, w *dedup.WriteResult, expected uint64, o model.Outcome) {
 	if o != model.Duplicate {
 		r.ExpectedSequence = expected
 		r.finish(l, o)
 		return
 	}
 	r.Outcome = model.Succeeded
-	r.Applied = w.flags&writeApplied != 0
-	r.Found = w.flags&writeFound != 0
-	if w.flags&writeOverflowed != 0 {
+	r.Applied = w.Flags&dedup.WriteApplied != 0
+	r.Found = w.Flags&dedup.WriteFound != 0
+	if w.Flags&dedup.WriteOverflowed != 0 {
 		r.Outcome = model.CounterOverflow
 	}
 	if r.Op.isForCounter() {
-		r.Counter = int64(w.value)
+		r.Counter = int64(w.Value)
 	} else {
-		r.CurrentVersion = record.Offset(w.value)
+		r.CurrentVersion = record.Offset(w.Value)
 	}
 	r.wroteChange = true
-	r.store.changelog.WaitForCommit(l, w.offset+1, r)
+	r.store.changelog.WaitForCommit(l, w.Offset+1, r)
 }
 
 // bitIf returns bit if set is true, and 0 otherwise.

@@ -7,6 +7,7 @@ import (
 
 	"felix/broker/internal/cache"
 	"felix/broker/internal/changelog"
+	"felix/broker/internal/dedup"
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/core"
@@ -28,7 +29,7 @@ type cacheStore struct {
 	*cache.Store
 	shard             *Shard
 	changelog         *ChangelogLog
-	idempotentWriters *idempotentWriteTable
+	idempotentWriters *dedup.Writers
 	keyCountInMetrics int // keys currently included in CacheCounters.Keys
 
 	expiryTimer       core.Timer
@@ -88,7 +89,7 @@ func newCacheStore(cl *ChangelogLog) *cacheStore {
 		// It is divided evenly among the cores.
 		h.valuePool = cache.NewValuePool(h.fanoutState.Limits().BudgetBytes / 4 / int64(h.fanoutState.SlabPool().Cores()))
 	}
-	writers := &idempotentWriteTable{producerTable: producerTable{host: h, tenant: cl.shard.tenant}}
+	writers := h.producers.NewWriters(cl.shard.tenant)
 	c := &cacheStore{
 		Store:             cache.New(cl.hashSeed, h.valuePool.CacheFor(cl.shard.tenant.Memory), cl.lane == nil),
 		shard:             cl.shard,
@@ -112,7 +113,7 @@ func (c *cacheStore) resume(l *core.Loop) {
 // close stops key expiry and releases the store's memory.
 func (c *cacheStore) close(l *core.Loop) {
 	l.Disarm(&c.expiryTimer)
-	c.idempotentWriters.reset()
+	c.idempotentWriters.Reset()
 	c.Close()
 	c.updateMemoryUsage()
 }

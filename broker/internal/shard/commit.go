@@ -5,6 +5,7 @@ import (
 
 	"felix/broker/internal/cache"
 	"felix/broker/internal/changelog"
+	"felix/broker/internal/dedup"
 	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
@@ -85,7 +86,7 @@ func (s *Shard) admitCommit(c *Commit) error {
 // commit with the wrong expected offset still consumes its sequence number.
 func (s *Shard) checkIdempotentCommit(l *core.Loop, a *Append) (proceed, done bool) {
 	cl, digest := s.ensureChangelog(), a.digest()
-	w, expected, o := s.cacheStore.idempotentWriters.checkSequence(a.ProducerID, a.Sequence, digest)
+	w, expected, o := s.cacheStore.idempotentWriters.Check(a.ProducerID, a.Sequence, digest)
 	switch {
 	case o == model.Duplicate:
 	case o != model.Appended:
@@ -98,7 +99,7 @@ func (s *Shard) checkIdempotentCommit(l *core.Loop, a *Append) (proceed, done bo
 	case !a.Commit.offsetMismatch(s.appended):
 		return true, false
 	default:
-		o, busy := cl.reserve(l, changelog.HeaderBytes+writeResultBytes, false)
+		o, busy := cl.reserve(l, changelog.HeaderBytes+dedup.WriteResultBytes, false)
 		if busy {
 			return false, false
 		}
@@ -106,15 +107,15 @@ func (s *Shard) checkIdempotentCommit(l *core.Loop, a *Append) (proceed, done bo
 			a.finish(l, o)
 			return false, true
 		}
-		w = writeResult{digest: digest, value: uint64(s.appended)}
-		w.offset = s.cacheStore.idempotentWriters.appendResult(l, cl, a.ProducerID, a.Sequence, w)
+		w = dedup.WriteResult{Digest: digest, Value: uint64(s.appended)}
+		w.Offset = appendResult(l, cl, a.ProducerID, a.Sequence, w)
 	}
-	a.BaseOffset, a.deferredOutcome = record.Offset(w.value), model.OffsetMismatch
-	if w.flags&writeApplied != 0 {
+	a.BaseOffset, a.deferredOutcome = record.Offset(w.Value), model.OffsetMismatch
+	if w.Flags&dedup.WriteApplied != 0 {
 		a.deferredOutcome = model.Duplicate
 	}
 	a.waitingShard = s
-	cl.WaitForCommit(l, w.offset+1, a)
+	cl.WaitForCommit(l, w.Offset+1, a)
 	return false, true
 }
 
@@ -158,8 +159,8 @@ func (s *Shard) appendCommit(l *core.Loop, a *Append, b *wal.Batch) error {
 		cl.bufferChange(slotOf(changelog.KindCache, s.cacheStore.PartitionOf(&change)), s.host.changeBuf)
 	}
 	if a.Idempotent {
-		w := writeResult{digest: a.digest(), flags: writeApplied, value: uint64(b.Base)}
-		s.host.changeBuf = appendWriteResult(s.host.changeBuf[:0], a.ProducerID, a.Sequence, &w)
+		w := dedup.WriteResult{Digest: a.digest(), Flags: dedup.WriteApplied, Value: uint64(b.Base)}
+		s.host.changeBuf = dedup.AppendWriteResult(s.host.changeBuf[:0], a.ProducerID, a.Sequence, &w)
 		cl.bufferChange(slotOf(changelog.KindIdempotentWrite, 0), s.host.changeBuf)
 	}
 	if cap(s.host.changeBuf) > maxScratchBytes {

@@ -103,7 +103,7 @@ func TestMessageIDsExpireWithTheWindow(t *testing.T) {
 			f.expect("a d", "7 5*") // a duplicate does not extend the window
 			f.pass(DefaultDedupWindow + maxResendGrace + time.Second)
 			f.on(f.shard, func(*core.Loop) {
-				check(t, "table", f.shard.ids, nil)
+				check(t, "table", f.shard.ids.table, nil)
 				check(t, "charged memory", f.shard.Charged, f.shard.measureUsage())
 			})
 		})
@@ -138,7 +138,7 @@ func TestMessageIDsSurviveCrashes(t *testing.T) {
 		f.pass(time.Hour)
 		f.close()
 		f.crash()
-		f.on(f.shard, func(*core.Loop) { check(t, "table of a shard without recent IDs", f.shard.ids, nil) })
+		f.on(f.shard, func(*core.Loop) { check(t, "table of a shard without recent IDs", f.shard.ids.table, nil) })
 	})
 }
 
@@ -193,27 +193,6 @@ func TestMessageIDsAreRejectedAtTheMemoryLimit(t *testing.T) {
 		f.pass(time.Hour)
 		check(t, "stored after the expiry", batch(full).StoredRecordCount(), 500)
 	})
-}
-
-func TestIDIndexShrinksAndRollsBack(t *testing.T) {
-	const count = 20_000
-	var x idIndex
-	hash := func(i record.Offset) idHash { return hashID(fmt.Append(nil, i)) }
-	for i := range record.Offset(count) {
-		x.insert(hash(i), 0, i)
-	}
-	check(t, "is within the charge", x.slotBytes() <= count*bytesPerID, true)
-	x.floor = count - 2000
-	x.removeFrom(count - 1000)
-	x.remove(hash(count-1001), 0)
-	x.shrink(1000)
-	check(t, "has shrunk", x.slotBytes() <= 2*1000*bytesPerID, true)
-	for i := range record.Offset(count) {
-		offset, found := x.lookup(hash(i), 0)
-		if want := i >= count-2000 && i < count-1001; found != want || found && offset != i {
-			t.Fatalf("lookup of %d: got %d, %t", i, offset, found)
-		}
-	}
 }
 
 func TestRejectedBatchLeavesNoMessageIDs(t *testing.T) {

@@ -10,7 +10,8 @@
 //	appending a batch             shard.go, append*.go, backpressure.go
 //	disk completions              lane.go
 //	the work of a loop pass       host.go
-//	idempotence                   producers*.go, snapshot.go, idempotent_writes.go
+//	idempotence                   producer_state.go, snapshot.go, idempotent_writes.go
+//	state derived from the log    derived.go
 //	message IDs                   dedup*.go
 //	reads and retention           read.go (see package logread), retention.go, trim.go
 //	the log of groups and caches  changelog*.go
@@ -19,7 +20,7 @@
 //	caches, counters and watches  cache_*.go
 //	caches of internal components cache_exclusive.go
 //	key order across growths      grow_marks.go, queue_handover.go, queue_handover_source.go
-//	memory and quotas of tenants  usage.go, queue_quota.go, producers_memory.go
+//	memory and quotas of tenants  usage.go, queue_quota.go
 //	leader changes                leader.go (a leader steps down in Lane.stepDown), follower.go
 //	moves between lanes           move*.go, placement.go, lane_write.go
 //	requests to other nodes       forward.go, remote.go, cluster.go
@@ -137,36 +138,33 @@
 // Retention and message IDs measure the age of record timestamps, which are wall-clock times. A new leader adds
 // Shard.SkewAllowance to their limits. Delivery times are compared with the slowest wall clock of the cluster.
 //
-// # Producers with epochs
+// # Derived state
 //
-// A Kafka producer numbers records instead of batches, and restarts at 0 with each new epoch. Its batches
-// carry a RecordSequence, and share the table, the snapshots and the eviction with other producers.
+// Every replica derives four kinds of state from a shard's records and snapshot slots: idempotent producers, message
+// IDs, growth marks and the delay marker. Package dedup has the tables and the rules of the first two. Each kind
+// implements derivedState, and each event is one loop over allDerived:
 //
-//	the next record number, or 0 in a later epoch  appended
-//	one of the last 16 batches                     Duplicate, with its offset
-//	older records that are known to be stored      SequenceExpired
-//	an earlier epoch                               StaleEpoch
-//	any other number                               SequenceGap
+//	startup, restored backup, new replica, move    load
+//	a follower receives a committed batch          apply
+//	this broker takes the shard over               resume
+//	step-down, or the fence of a move              rollBack
+//	Raft snapshot, deletion, the end of a move     reset
 //
-// The shard cannot distinguish an evicted producer from a new producer whose first batch was rejected or is still in
-// flight. An unknown producer must therefore start at 0, unless the caller sets Append.MayResume. These batches have
-// no digest, because some clients assign new timestamps when they encode a retry.
+// To add a kind of derived state:
 //
-// # Message IDs
+//  1. Declare its snapshot slots in model/slots.go. Moves, backups and Raft snapshots copy all slots. They detect a
+//     new value by the slot's offset, so that offset must change with the value.
+//  2. Implement derivedState, and add the type to derivedStates and allDerived in derived.go. delays.go is the
+//     smallest example. State that must outlive the retention of its records can use a snapshotter.
+//  3. Update the state on the leader in appendDurable, and in appendInMemory if it applies there. Write a slot before
+//     the records that depend on it.
+//  4. Add a case to TestDerivedStateConformance in package cluster, which fails until there is one.
 //
-// The leader drops the messages of a batch whose IDs are in the shard's idTable, and appends the others as
-// one batch. The response waits until all earlier records are committed, which includes the originals. A
-// resent idempotent batch gets the same response, which the shard reconstructs from the table and verifies
-// against the digest of the stored records.
-//
-// The table has no snapshot, because the records contain the IDs. Slot 9 holds the offset from which they
-// must be read. The leader writes it before the first ID, advances it as IDs expire, and clears it after the
-// last ID. Followers expire IDs when they apply that slot, so their tables do not depend on their clocks. A
-// shard without recent IDs has no table and is not read at startup.
+// State that changes without a record, such as a consumer's position, belongs in the changelog instead.
 //
 // # Added shards
 //
-// A growth has no timestamp. Each shard locates it in its own log: the leader writes a growthMark with its
+// A growth has no timestamp. Each shard locates it in its own log: the leader writes a GrowthMark with its
 // end offset to slot 255 before it appends another record. A request that was routed by the new shard count
 // waits until the leader knows that count, so its records follow the mark. Key-ordered groups compare
 // offsets with the marks (queue_handover.go).
@@ -175,12 +173,6 @@
 // phase on its monotonic clock and writes its end to the slot. A new leader starts the current phase again.
 // A leader change can therefore lengthen a phase, but can never shorten it. The wait after a seek works
 // in the same way.
-//
-// The original of a keyed message with an ID may be in another shard that the key maps to or has mapped to.
-// The batch therefore waits among the blocked appends while the leader looks up its IDs in those shards
-// (dedup_lookup.go). A shard has one lookup in flight, which covers several batches. If two shards look up
-// the same ID in each other, the lower index stores it. The lookups in a former home end when its mark is
-// final and its IDs below the mark have expired. That result is not stored, so a new leader requests it again.
 //
 // # Memory and quotas
 //
@@ -237,7 +229,7 @@
 // # Formats
 //
 // The directory testdata has a golden file for each format that this package stores or sends:
-// changelog records, checkpoints, producer snapshots, stream configuration, forwarded frames and
+// changelog records, checkpoints, growth marks, stream configuration, forwarded frames and
 // RPCs. A change to a golden file requires a new version of the format or of the peer protocol.
 //
 // # Invariants
@@ -274,10 +266,6 @@
 // the lane from the shard's replay offset, including the batches of other shards. A shard whose
 // producer table has not changed is not read at startup at all.
 //
-// The digest that distinguishes a duplicate from a different batch with the same sequence number is
-// the CRC-32C and length of the records. It detects mistakes, not attacks. It depends only on the
-// records, so it is equal on every node and after a restart.
-//
 // Retention of an in-memory stream checks the size at each append and the age about once a second.
 // Retention of a durable stream advances the log's start about once a second, even past active
 // readers, which are told how many records they skipped.
@@ -285,10 +273,6 @@
 // A purge rewrites the whole changelog. A deleted key is also in its tombstone, which is near the end
 // of the log, so tracking the offsets of deleted data would rarely save a copy. A changelog without
 // deletions or overwrites is never rewritten for a purge.
-//
-// Idempotent writes do not use the producer table, because the writes of many callers complete in any
-// order and their results cannot be derived from records. Each takes 38 bytes in the log, even if its
-// condition failed.
 //
 // BenchmarkDurableAppend (busy 2-vCPU EPYC, 2026-11-29, 256 B records, 64 in flight, measured to the
 // completion) takes 3.0 us per record with on_commit, 0.9 us with periodic and 0.15 us in memory.

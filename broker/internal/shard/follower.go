@@ -39,25 +39,19 @@ func (s *Shard) applyReplicated(l *core.Loop, b *wal.Batch) {
 		s.ensureChangelog().compaction.restoreOldestDeletion(b.Records)
 	case isChangelog && b.Kind == wal.KindSnapshotSlot && b.Slot == model.SlotClock:
 		s.ensureChangelog().clock.restore(b.Records)
-	case !isChangelog && b.Kind == wal.KindSnapshotSlot && b.Slot == model.SlotHasDelays:
-		s.log.hasDelays = true
-	case !isChangelog && b.Kind == wal.KindSnapshotSlot && b.Slot == model.SlotMessageIDs:
-		s.applyIDFloor(b.Records)
-	case !isChangelog && b.Kind == wal.KindSnapshotSlot && b.Slot == model.SlotGrowthMarks:
-		if err := s.applyGrowthMarks(b.Records, b.Base); err != nil {
-			s.host.peers.Warn(s.growthMarksWarning(err))
-		}
-	case b.Kind != wal.KindRecords:
-	case isChangelog:
+	case isChangelog && b.Kind == wal.KindRecords:
 		cl := s.ensureChangelog()
 		cl.checkpoint.allocatePartitions()
 		cl.resetOffsets(cl.startOffset, b.End())
 		cl.replayBatch(b)
 		cl.onUsed(l)
-	default:
-		s.resetWatermarks(b.End())
-		s.producers.apply(b)
-		s.applyIDs(b, 0)
+	case !isChangelog && (b.Kind == wal.KindRecords || b.Kind == wal.KindSnapshotSlot):
+		if b.Kind == wal.KindRecords {
+			s.resetWatermarks(b.End())
+		}
+		for _, d := range s.allDerived() {
+			d.apply(b)
+		}
 	}
 }
 
@@ -109,9 +103,9 @@ func (s *Shard) unload(l *core.Loop) {
 		s.log.writer.Changelog = nil
 	}
 	s.loaded = false
-	s.producers.reset()
-	s.ids = nil
-	s.growth = nil
+	for _, d := range s.allDerived() {
+		d.reset()
+	}
 	s.UpdateUsage()
 }
 
@@ -185,18 +179,7 @@ func (s *Shard) restoreFrom(r restorer) {
 		for _, slot := range t.Slots {
 			state.Slots = append(state.Slots, slot.Slot)
 		}
-		if id == s.log.id && s.stream.Config.Kind != model.KindCache {
-			r.applyChange(func() { s.setBounds(t.Start, t.End) })
-			s.log.producerSnapshotter.load(state, r)
-			s.loadIDs(state, r)
-			s.loadGrowthMarks(state, r)
-			continue
-		}
-		var cl *ChangelogLog
-		r.applyChange(func() { cl = s.ensureChangelog() })
-		if cl != nil {
-			cl.restore(state, r)
-		}
+		s.loadLog(state, r)
 	}
 }
 

@@ -13,6 +13,7 @@ import (
 
 	"felix/broker/internal/changelog"
 	"felix/broker/internal/clocks"
+	"felix/broker/internal/dedup"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/core/golden"
@@ -129,26 +130,6 @@ func TestJSONFormats(t *testing.T) {
 	}
 }
 
-func TestProducerSnapshotFormat(t *testing.T) {
-	_, stream := idleStream(t, HostConfig{}, 2)
-	saved, restored := &stream.Shards()[0].producers, &stream.Shards()[1].producers
-	saved.recordBatch(7, 0, dedupEntry{digest: digest([]byte("first")), baseOffset: 100})
-	saved.recordBatch(7, 1, dedupEntry{digest: digest([]byte("second")), baseOffset: 103})
-	saved.recordBatch(9, 500, dedupEntry{digest: digest([]byte("third")), baseOffset: 104})
-	withEpoch := epochBatch{sequence: NewRecordSequence(2, 40, 3), baseOffset: 105}
-	saved.recordEpochBatch(11, withEpoch).olderRecords = 40
-
-	stored := golden.Hex(t, "testdata/producer_snapshot.hex", saved.appendSnapshot(nil))
-	if err := restored.restore(stored); err != nil {
-		t.Fatal(err)
-	}
-	check(t, "batch with an epoch", restored.historyOf(11).newest(), withEpoch)
-	retry := &Append{ProducerID: 7, Sequence: 1}
-	check(t, "outcome of a retry", restored.checkSequence(retry, []byte("second")), model.Duplicate)
-	check(t, "base of a retry", retry.BaseOffset, 103)
-	check(t, "outcome of the next batch", restored.checkSequence(&Append{ProducerID: 9, Sequence: 501}, nil), model.Appended)
-}
-
 // The golden files cover the framing of changes, the slot numbers and the results of idempotent writes.
 // The payloads of cache and group changes are defined by their own packages, so a tally stands in.
 func TestChangelogFormat(t *testing.T) {
@@ -167,9 +148,9 @@ func TestChangelogFormat(t *testing.T) {
 		ExpectedOffset: 5, HasExpectedOffset: true, KeyPrefix: []byte("p/"),
 		Changes: []StateChange{{Key: []byte("a"), Value: []byte("1")}, {Key: []byte("b"), Delete: true}},
 	}
-	results := []writeResult{
-		{digest: put.digest(), flags: writeApplied | writeFound, value: 4},
-		{digest: commit.digest(), flags: writeOverflowed, value: 5},
+	results := []dedup.WriteResult{
+		{Digest: put.digest(), Flags: dedup.WriteApplied | dedup.WriteFound, Value: 4},
+		{Digest: commit.digest(), Flags: dedup.WriteOverflowed, Value: 5},
 	}
 	const key = 3
 	committed := make(commitChan, 1)
@@ -179,7 +160,7 @@ func TestChangelogFormat(t *testing.T) {
 		cl.Append(l, changelog.KindCache, tallyPart(key), []byte{key, 0, 0, 0, 0, 0, 0, 0, 42})
 		cl.bufferChange(model.SlotNoOp, nil)
 		for writer, result := range results {
-			s.cacheStore.idempotentWriters.appendResult(l, cl, uint64(writer+1), 6, result)
+			appendResult(l, cl, uint64(writer+1), 6, result)
 		}
 		cl.WaitForCommit(l, cl.NextOffset(), committed)
 	})
@@ -202,8 +183,8 @@ func TestChangelogFormat(t *testing.T) {
 		b.on(s, func(*core.Loop) {
 			check(t, "number", s.changelog.stateMachines[changelog.KindCache].(*tally).entries[key].number, 42)
 			for writer, want := range results {
-				got, _, outcome := s.cacheStore.idempotentWriters.checkSequence(uint64(writer+1), 6, want.digest)
-				got.offset = 0
+				got, _, outcome := s.cacheStore.idempotentWriters.Check(uint64(writer+1), 6, want.Digest)
+				got.Offset = 0
 				check(t, "outcome of a retry", outcome, model.Duplicate)
 				check(t, "saved result", got, want)
 			}

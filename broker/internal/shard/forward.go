@@ -39,7 +39,7 @@ import (
 // The last move is the generation of the latest move of the shard whose outcome the sender knows.
 // A request without a caller has the caller of the previous request in the frame.
 // An append that may have keys has the sender's shard count if the stream has grown. The leader waits
-// until it knows that count, so that it stores the records after its growthMark.
+// until it knows that count, so that it stores the records after its GrowthMark.
 
 const (
 	// leaderWaitTimeout is how long a request waits for its lane to have a leader.

@@ -22,6 +22,11 @@ func (s *Stream) Growths() []model.Growth {
 	return nil
 }
 
+// KeyHistory returns the routing of the stream's keys across its growths. Any goroutine may call it.
+func (s *Stream) KeyHistory() model.KeyHistory {
+	return model.KeyHistory{Routing: s.Config.Routing, Growths: s.Growths()}
+}
+
 // SetGrowths replaces the result of Growths. It must be called before the shards are added.
 func (s *Stream) SetGrowths(growths []model.Growth) {
 	if len(growths) > 0 {
@@ -67,6 +72,6 @@ func (s *Stream) GrowInCluster(addedLanes []*Lane, creationTerms []wal.Term) {
 // announceGrowth makes the shards that this broker serves mark the latest growth. It does not block.
 func (s *Stream) announceGrowth() {
 	for _, shard := range s.Shards() {
-		shard.host.EnqueueOffCore(shard.advanceGrowth)
+		shard.host.EnqueueOffCore(shard.growth.Advance)
 	}
 }

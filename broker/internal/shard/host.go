@@ -10,6 +10,7 @@ import (
 
 	"felix/broker/internal/cache"
 	"felix/broker/internal/clocks"
+	"felix/broker/internal/dedup"
 	"felix/broker/internal/lane"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
@@ -46,7 +47,7 @@ type HostConfig struct {
 	MaxBlockedRequests int
 	// MaxProducersPerShard limits the idempotent producers that one shard tracks; zero means 4,096.
 	// MaxProducers limits the producers of one tenant on a core; zero means 65,536. At either limit,
-	// and at the tenant's share of producerBudgetBytes, the tenant's least recently active producer is
+	// and at the tenant's share of their memory, the tenant's least recently active producer is
 	// evicted. A producer takes about 1.2 KiB after 64 batches.
 	MaxProducersPerShard, MaxProducers int
 	// LogRetention supplies the defaults for zero fields in the retention of durable streams. A
@@ -90,7 +91,6 @@ type Host struct {
 	spareDirtyShards []*Shard        // the previous dirtyShards, kept for reuse
 	frameBuf         []*fanout.Frame // reused for ring reads
 	keyedRecordsBuf  []byte          // reused by recordsToStore and withoutDuplicates
-	messageBuf       []message       // reused by splitMessages
 
 	retentionShards  []*Shard // shards for which needsRetentionCheck was true
 	retentionTimer   core.Timer
@@ -102,8 +102,9 @@ type Host struct {
 
 	deadLetterQueues map[*quota.Tenant]*deadLetterQueue // tenants that are dead-lettering records on this core
 
-	producers     map[*quota.Tenant]*tenantProducers // tenants that have idempotent producers on this core
-	producerBytes int64                              // the sum of tenantProducers.bytes
+	producers      dedup.Pool
+	splitter       dedup.Splitter
+	staleSnapshots []*snapshotter // snapshotters whose state is newer than their last snapshot
 
 	usedChangelogs   []*ChangelogLog // changelogs to shrink when shrinkTimer fires
 	shrinkTimer      core.Timer
@@ -170,14 +171,16 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 		cfg.Clocks = clocks.NewTable(0, l.Now)
 	}
 	cfg.MaxBlockedRequests = cmp.Or(cfg.MaxBlockedRequests, 32768)
-	cfg.MaxProducersPerShard = cmp.Or(cfg.MaxProducersPerShard, 4096)
-	cfg.MaxProducers = cmp.Or(cfg.MaxProducers, 65536)
 	cfg.PurgeAfter = cmp.Or(cfg.PurgeAfter, 12*time.Hour)
 	h := &Host{
 		loop: l, cfg: cfg, fanoutState: fanout.NewCoreState(l, cfg.Slabs, cfg.Limits),
 		Core: lane.NewCore(l, cfg.NowMicros),
 	}
 	h.SetLimitsOffCore(cfg.LogRetention, cfg.Groups)
+	h.producers = dedup.Pool{
+		MaxPerTable: cmp.Or(cfg.MaxProducersPerShard, 4096), MaxPerTenant: cmp.Or(cfg.MaxProducers, 65536),
+		Tenants: cfg.Tenants, Cores: cfg.Slabs.Cores(),
+	}
 	h.fanoutState.SetPacer(cfg.Pacer)
 	h.flowCore = flow.Core{Index: int(l.ID()), Count: l.Cores()}
 	h.reads = logread.NewScheduler(logread.Config{

@@ -25,7 +25,6 @@ type Lane struct {
 	spareBlockedShards  []*Shard // the previous blockedShards, kept for reuse
 	pendingDeletes      []*Shard // shards whose deletion has not been written yet
 	pendingDescriptions []pendingDescription
-	staleSnapshots      []*snapshotter             // snapshotters whose state is newer than their last snapshot
 	changelogs          map[*ChangelogLog]struct{} // all changelogs stored in the lane
 	batch               wal.Batch                  // reused for record batches and snapshot slots
 	changelogBatch      wal.Batch                  // reused by changelog.buildBatch
@@ -231,11 +230,7 @@ func (h *Host) CloseLanes(l *core.Loop) error {
 			continue
 		}
 		ln.processPending(l)
-		for _, f := range slices.Clone(ln.staleSnapshots) {
-			if f.shard.ServedLocally() { // a shard that is moving may be incomplete
-				_ = f.save(wal.OnCommit) // on failure, recovery replays the batches instead
-			}
-		}
+		h.saveSnapshots(ln)
 		for cl := range ln.changelogs {
 			if cl.shard.ServedLocally() && cl.flush(l) {
 				cl.writeFullCheckpoint()

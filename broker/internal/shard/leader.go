@@ -115,13 +115,11 @@ func (s *Shard) startServing(l *core.Loop) {
 		if t, _ := ln.Log().ShardSnapshotOffCore(s.log.id); s.stream.Config.Kind != model.KindCache {
 			s.setBounds(t.Start, t.End)
 			s.ring.Init(s.host.fanoutState, nil, s.appended)
-			_, isMarked := model.FindSlot(t, model.SlotHasDelays)
-			s.log.hasDelays = s.log.hasDelays || isMarked
-			s.log.hasMarkedDelays = false
 		}
 		s.log.servedSince = l.Now()
-		s.log.producerSnapshotter.markCurrent()
-		s.log.producerSnapshotter.fromPreviousLeader = s.producers.shardLRU.length > 0
+		for _, d := range s.allDerived() {
+			d.resume()
+		}
 	}
 	if s.changelog != nil {
 		s.changelog.resumeAsLeader(l)
@@ -185,15 +183,13 @@ func (s *Shard) stopServing(l *core.Loop, outcome model.Outcome) {
 		s.isSuspended = false
 		s.loaded = true // an in-memory shard has no state to load
 	} else {
+		for _, d := range s.allDerived() {
+			d.rollBack(s.committed)
+		}
 		for log.awaitingDisk.length > 0 {
 			a := log.awaitingDisk.pop()
-			if a.deferredOutcome == model.Appended && a.Idempotent && a.Commit == nil {
-				s.producers.rollbackBatch(a)
-			}
 			ln.queueOutbound(l, outboundRequest{shard: s, append: a, maybeApplied: outcome != model.NotLeader})
 		}
-		s.rollBackIDs()
-		s.growth.rollBack(s.committed)
 		log.blockedByBusyLane = false
 		s.resetWatermarks(s.committed)
 		s.ring.Init(s.host.fanoutState, nil, s.committed)
@@ -222,24 +218,6 @@ func (cl *ChangelogLog) discardUncommitted(l *core.Loop) {
 	cl.needsSync = false
 	cl.abortPending(l, model.NotLeader)
 	cl.onUsed(l)
-}
-
-// rollbackBatch removes an uncommitted batch, and all later batches of its producer, from the
-// table.
-func (ps *producerTable) rollbackBatch(a *Append) {
-	p := ps.byID[a.ProducerID]
-	switch {
-	case a.RecordSequence != 0:
-		ps.rollbackEpochBatches(a.ProducerID, a.BaseOffset)
-	case p == nil || a.Sequence >= p.nextSequence:
-	case a.Sequence == 0:
-		p.remove()
-	default:
-		p.firstSequence, p.nextSequence = min(p.oldestSequence(), a.Sequence-1), a.Sequence
-		if len(p.batches) < dedupWindowBatches {
-			p.batches = p.batches[:a.Sequence]
-		}
-	}
 }
 
 // abandonedOutcome returns the outcome of a change that the shard abandoned before it was committed.

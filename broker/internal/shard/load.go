@@ -68,8 +68,8 @@ func (s *Shard) inMemoryLoad() Load {
 	load := Load{
 		Stream: s.stream.ID, Shard: s.index, Writes: uint64(records.End),
 		MeanWriteBytes: records.Bytes / int64(max(records.RecordCount, 1)),
-		HasVolatileData: records.RecordCount > 0 || keys.Values+keys.Counters > 0 || s.producers.shardLRU.length > 0 ||
-			s.ids != nil,
+		HasVolatileData: records.RecordCount > 0 || keys.Values+keys.Counters > 0 || s.producers.Len() > 0 ||
+			s.ids.table != nil,
 	}
 	if s.changelog != nil {
 		load.Writes += uint64(s.changelog.appendedOffset)

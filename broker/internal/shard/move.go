@@ -199,7 +199,6 @@ func (s *Shard) handOver(l *core.Loop) {
 	}
 	s.unload(l)
 	if s.log != nil {
-		s.log.producerSnapshotter.markCurrent()
 		ln.retainCopy(l, obsoleteCopy{stream: s.stream, id: s.log.id, source: s})
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"felix/broker/internal/dedup"
 	"felix/broker/internal/model"
 	"felix/wal/record"
 )
@@ -89,8 +90,8 @@ func (q *RPCRequest) validate(s *Shard) error {
 	switch {
 	case q.Method == rpcHandover:
 		return q.Handover.validate(s)
-	case q.Method == rpcFindIDs && (q.IDs == nil || len(q.IDs.IDs) > maxLookupIDs):
-		return fmt.Errorf("method %s requires a request for at most %d IDs", q.Method, maxLookupIDs)
+	case q.Method == rpcFindIDs && (q.IDs == nil || len(q.IDs.IDs) > dedup.MaxLookupIDs):
+		return fmt.Errorf("method %s requires a request for at most %d IDs", q.Method, dedup.MaxLookupIDs)
 	case q.Method == rpcDeadLetter:
 		return s.checkHasGroups()
 	case q.Method != rpcGroup && q.Method != rpcConfigureGroup:

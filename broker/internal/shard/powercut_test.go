@@ -139,9 +139,7 @@ func TestPowerCuts(t *testing.T) {
 				// the last response that it could have received.
 				have := uint64(0)
 				b.on(s, func(*core.Loop) {
-					if known := s.producers.byID[uint64(p)+1]; known != nil {
-						have = known.nextSequence
-					}
+					have = s.producers.NextSequence(uint64(p) + 1)
 				})
 				if have < ackedAtCut[p] {
 					t.Errorf("seed %d: publisher %d has %d batches, %d were acknowledged", seed, p, have, ackedAtCut[p])

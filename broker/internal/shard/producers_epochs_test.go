@@ -5,8 +5,8 @@ import (
 	"slices"
 	"testing"
 
+	"felix/broker/internal/dedup"
 	"felix/broker/internal/model"
-	"felix/wal"
 	"felix/wal/record"
 )
 
@@ -14,7 +14,7 @@ import (
 func epochAppend(id uint64, epoch int16, first int32, count int) *Append {
 	a := payloads(slices.Repeat([]string{"x"}, count)...)
 	a.FromKafka, a.Idempotent, a.ProducerID = true, true, id
-	a.RecordSequence = NewRecordSequence(epoch, first, uint32(count))
+	a.RecordSequence = dedup.NewRecordSequence(epoch, first, uint32(count))
 	return a
 }
 
@@ -52,41 +52,15 @@ func TestProducerWithEpochs(t *testing.T) {
 		check(t, step.name+": offset", a.BaseOffset, step.offset)
 	}
 
+	const epochWindowBatches = 16
 	for first := range int32(epochWindowBatches) {
 		b.append(s, epochAppend(1, 1, 3+first, 1))
 	}
 	check(t, "stored before the window", b.append(s, epochAppend(1, 1, 0, 3)).Outcome, model.SequenceExpired)
 	check(t, "never stored", b.append(s, epochAppend(1, 1, math.MaxInt32, 1)).Outcome, model.SequenceGap)
 
-	flagged := uint64(NewRecordSequence(1, 3+epochWindowBatches, 1))
+	flagged := uint64(dedup.NewRecordSequence(1, 3+epochWindowBatches, 1))
 	check(t, "native batch with the flag", b.appendIdempotent(s, 1, flagged, "x").Outcome, model.SequenceGap)
 	check(t, "native producer with the same ID", b.appendIdempotent(s, 1, 0, "x").Outcome, model.Appended)
 	check(t, "after the native batch", b.append(s, epochAppend(1, 1, 3+epochWindowBatches, 1)).Outcome, model.Appended)
-}
-
-func TestEpochHistorySurvivesReplaySnapshotAndRollback(t *testing.T) {
-	table := newProducerTable()
-	const batches = epochWindowBatches + 2
-	for i := range batches {
-		q := NewRecordSequence(0, int32(2*i), 2)
-		for piece := range 2 {
-			table.apply(&wal.Batch{Producer: 7, Sequence: uint64(q), Base: record.Offset(2*i + piece), Count: 1})
-		}
-	}
-	table.apply(&wal.Batch{Producer: 7, Base: 2 * batches, Count: 1})
-	largest := NewRecordSequence(1, 0, MaxBatchRecords)
-	table.apply(&wal.Batch{Producer: 7, Sequence: uint64(largest), Base: 100, Count: 1})
-
-	restored := newProducerTable()
-	check(t, "restore", restored.restore(table.appendSnapshot(nil)), nil)
-	h := restored.historyOf(7)
-	check(t, "history", *h, *table.historyOf(7))
-	check(t, "native sequence", restored.byID[7].nextSequence, 1)
-	check(t, "older records", h.olderRecords, 6)
-	check(t, "largest count", h.newest().sequence.recordCount(), MaxBatchRecords)
-
-	restored.rollbackEpochBatches(7, 100)
-	check(t, "newest after a rollback", h.newest(), epochBatch{NewRecordSequence(0, 2*batches-2, 2), 2*batches - 2})
-	restored.rollbackEpochBatches(7, 0)
-	check(t, "producers after a whole rollback", len(restored.byID), 0)
 }

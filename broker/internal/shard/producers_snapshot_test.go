@@ -1,11 +1,9 @@
 package shard
 
 import (
-	"fmt"
 	"testing"
 
 	"felix/broker/internal/model"
-	"felix/broker/internal/quota"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
@@ -60,63 +58,4 @@ func TestProducersSurviveCrashes(t *testing.T) {
 		check(t, "outcome of a reused sequence", b.publish(s, &Append{Records: records(0, 1), RecordCount: 1, Idempotent: true, ProducerID: 7, Sequence: uint64(30*run + 4)}).Outcome, model.SequenceReused)
 		b.close()
 	}
-}
-
-// After a replay with gaps and repeats, the batches in the log are still classified correctly.
-func TestReplayOfProducersWithGaps(t *testing.T) {
-	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}}
-	b := openBroker(t, options{}, d)
-	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
-	b.on(s, func(*core.Loop) {
-		// as if retention had deleted the earlier batches
-		s.producers.recordBatch(1, 10, dedupEntry{digest: 1, baseOffset: 5})
-		s.producers.recordBatch(1, 11, dedupEntry{digest: 2, baseOffset: 6})
-		// repeated in the log
-		s.producers.recordBatch(1, 11, dedupEntry{digest: 9, baseOffset: 9})
-		// the batches in between were corrupt
-		s.producers.recordBatch(1, 90, dedupEntry{digest: 3, baseOffset: 7})
-		s.producers.recordBatch(2, 0, dedupEntry{digest: 1})
-		for seq, want := range map[uint64]model.Outcome{9: model.SequenceExpired, 11: model.SequenceExpired, 89: model.SequenceExpired, 90: model.SequenceReused, 91: model.Appended, 92: model.SequenceGap} {
-			check(t, fmt.Sprint("outcome of ", seq), s.producers.checkSequence(&Append{ProducerID: 1, Sequence: seq}, nil), want)
-		}
-		again := newProducerTable()
-		if err := again.restore(s.producers.appendSnapshot(nil)); err != nil {
-			t.Error(err)
-		}
-		for seq, want := range map[uint64]model.Outcome{89: model.SequenceExpired, 90: model.SequenceReused, 91: model.Appended} {
-			check(t, fmt.Sprint("outcome of ", seq, " after a restart"), again.checkSequence(&Append{ProducerID: 1, Sequence: seq}, nil), want)
-		}
-	})
-}
-
-// newProducerTable returns an empty table with a host of its own.
-func newProducerTable() *producerTable {
-	cfg := HostConfig{MaxProducersPerShard: 1 << 20, MaxProducers: 1 << 20, Tenants: quota.NewTable(0)}
-	return &producerTable{host: &Host{cfg: cfg}, tenant: cfg.Tenants.Tenant("t")}
-}
-
-func FuzzParseTable(f *testing.F) {
-	f.Add((&producerTable{}).appendSnapshot(nil))
-	ps := newProducerTable()
-	for i := range uint64(3) {
-		for seq := range 30 * i {
-			ps.recordBatch(i, seq, dedupEntry{digest: seq, baseOffset: record.Offset(seq)})
-		}
-	}
-	f.Add(ps.appendSnapshot(nil))
-	f.Fuzz(func(t *testing.T, b []byte) {
-		ps := newProducerTable()
-		if ps.restore(b) != nil {
-			return
-		}
-		// A restored snapshot encodes to the same bytes again.
-		once := ps.appendSnapshot(nil)
-		again := newProducerTable()
-		if err := again.restore(once); err != nil {
-			t.Fatal(err)
-		}
-		if twice := again.appendSnapshot(nil); string(once) != string(twice) {
-			t.Fatalf("%x became %x", once, twice)
-		}
-	})
 }

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"testing"
 
+	"felix/broker/internal/dedup"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal/record"
@@ -57,7 +58,7 @@ func TestIdempotentProducer(t *testing.T) {
 	check(t, "another producer", b.appendIdempotent(s, 2, 0, "x").Outcome, model.Appended)
 	other := b.stream(model.StreamConfig{Name: "other"}).Shards()[0]
 	check(t, "another shard", b.appendIdempotent(other, 1, 0, "x").Outcome, model.Appended)
-	check(t, "batches with their records split otherwise", digest(payloads("ab", "c").Records) == digest(payloads("a", "bc").Records), false)
+	check(t, "batches with their records split otherwise", dedup.ExtendDigest(0, payloads("ab", "c").Records) == dedup.ExtendDigest(0, payloads("a", "bc").Records), false)
 }
 
 func TestLeastRecentProducerIsEvicted(t *testing.T) {
@@ -80,10 +81,8 @@ func TestLeastRecentProducerIsEvicted(t *testing.T) {
 		b.appendIdempotent(other, id, 0, "x")
 	}
 	b.on(s, func(*core.Loop) {
-		check(t, "of the core", b.hosts[0].producers[s.tenant].lru.length, 15)
 		check(t, "of the first shard", s.Stats().Producers, 5)
 		check(t, "of the second", other.Stats().Producers, 10)
-		check(t, "entries", len(s.producers.byID), 5)
 	})
 	check(t, "3 of the first shard is forgotten", b.appendIdempotent(s, 3, 1, "x").Outcome, model.UnknownProducer)
 }

@@ -5,11 +5,9 @@ import (
 	"time"
 
 	"felix/broker/internal/changelog"
-	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/core"
-	"felix/wal"
 	"felix/wal/record"
 )
 
@@ -31,28 +29,9 @@ const (
 	clockCheckInterval = time.Second
 )
 
-// markDelays writes SlotHasDelays ahead of the first batch that has a delivery time. Each leader writes it
-// once, because it does not know whether an earlier write was committed.
-func (s *Shard) markDelays(records []byte) error {
-	if s.log.hasMarkedDelays {
-		return nil
-	}
-	// A malformed time was rejected by the broker that received it, and is otherwise ignored.
-	if latest, err := record.LatestDeliveryMicros(records); latest == 0 && err == nil {
-		return nil
-	}
-	ln := s.log.lane
-	ln.batch = wal.Batch{Kind: wal.KindSnapshotSlot, Slot: model.SlotHasDelays, Shard: s.log.id, Base: s.appended}
-	if _, err := ln.Log().Append(&ln.batch, wal.None, s.log.writer.Token(lane.TokenNoWaiter)); err != nil {
-		return err
-	}
-	s.log.hasDelays, s.log.hasMarkedDelays = true, true
-	return nil
-}
-
 // scansLog reports whether g must examine each record before it may deliver it.
 func (gs *consumerGroups) scansLog(g *queue.Group) bool {
-	return g.Config.Ordering == queue.OrderingKey || gs.shard.log.hasDelays
+	return g.Config.Ordering == queue.OrderingKey || gs.shard.HasDelays()
 }
 
 // deliverableEnd returns the offset up to which polls may take new records of g straight from the log.

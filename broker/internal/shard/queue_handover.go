@@ -21,7 +21,7 @@ import (
 // still have unsettled records there. Records wait only for earlier epochs, so they cannot deadlock.
 //
 // Publishers learn of a growth late and may still write to a former home, so the meaning of a report
-// depends on the phase that the former home has recorded for the growth in its log (see growthMark):
+// depends on the phase that the former home has recorded for the growth in its log (see GrowthMark):
 //
 //	window       Lasts for GroupLimits.HandoverWindow. A report releases no record of the new epoch.
 //	late period  Lasts until latePeriodWindows windows have passed. A publisher may still resend a batch, so
@@ -32,9 +32,6 @@ import (
 // and consumers poll the shard.
 
 const (
-	// latePeriodWindows is the length of the late period in windows. By default the period exceeds the
-	// 30 s for which the Go client resends a batch.
-	latePeriodWindows = 10
 	// maxHandoverKeys limits the keys that the former homes together list for one group and shard. If a
 	// former home exceeds its share, all keys that moved from it in the unlisted epochs wait.
 	maxHandoverKeys = 1 << 16
@@ -54,57 +51,9 @@ const (
 	handoverKeyBytes = 9
 )
 
-// A keyHistory maps keys to their shards in each epoch. Epoch 0 precedes the first growth.
-type keyHistory struct {
-	routing record.Routing
-	growths []model.Growth
-}
-
-func (s *Stream) keyHistory() keyHistory { return keyHistory{s.Config.Routing, s.Growths()} }
-
-// shardCount returns the shard count of the latest epoch. There must be a growth.
-func (h keyHistory) shardCount() uint32 { return h.growths[len(h.growths)-1].ToShards }
-
-// home returns the shard of a key in an epoch.
-func (h keyHistory) home(hash uint64, epoch int) uint32 {
-	if epoch == 0 {
-		return record.ShardOfHash(h.routing, hash, h.growths[0].FromShards)
-	}
-	return record.ShardOfHash(h.routing, hash, h.growths[epoch-1].ToShards)
-}
-
-// exchangesKeys reports whether a key can move to a shard with a lower index.
-func (h keyHistory) exchangesKeys() bool {
-	isUneven := func(g model.Growth) bool { return g.ToShards%g.FromShards != 0 }
-	return h.routing == record.RoutingModulo && slices.ContainsFunc(h.growths, isUneven)
-}
-
-// epochOf returns the epoch of a record. If its key has left the shard and returned, the offset determines
-// the epoch: starts[i] is the shard's first offset that can belong to epoch i+1. If starts is needed but is
-// nil, the result is -1. isRouted is false if the shard was never the key's home.
-func (h keyHistory) epochOf(
-	hash uint64, shard uint32, offset record.Offset, starts []record.Offset,
-) (epoch int, isRouted bool) {
-	wasHome := false
-	for e := range len(h.growths) + 1 {
-		isHome := h.home(hash, e) == shard
-		switch {
-		case !isHome || wasHome:
-		case !isRouted:
-			epoch, isRouted = e, true
-		case starts == nil:
-			return -1, true
-		case offset >= starts[e-1]:
-			epoch = e
-		}
-		wasHome = isHome
-	}
-	return epoch, isRouted
-}
-
 // A handover holds the reports that one group of a shard has received.
 type handover struct {
-	history keyHistory
+	history model.KeyHistory
 	shard   uint32
 	bytes   int64 // see consumerGroups.measureHandover
 	// homes holds the shards that records have waited for, by index. The entry for this shard itself exists
@@ -176,17 +125,17 @@ func (h *handover) await(f *formerHome) {
 // isHeld reports whether a record must wait for a former home of its key.
 func (h *handover) isHeld(hash uint64, offset record.Offset) (isHeld bool) {
 	shard := h.shard
-	epoch, _ := h.history.epochOf(hash, shard, offset, nil)
+	epoch, _ := h.history.EpochOf(hash, shard, offset, nil)
 	if epoch < 0 {
 		own := h.home(shard)
 		if own.report.Starts == nil {
 			h.await(own)
 			return true
 		}
-		epoch, _ = h.history.epochOf(hash, shard, offset, own.report.Starts)
+		epoch, _ = h.history.EpochOf(hash, shard, offset, own.report.Starts)
 	}
 	for earlier := range epoch {
-		index := h.history.home(hash, earlier)
+		index := h.history.Home(hash, earlier)
 		if index == shard {
 			continue
 		}
@@ -201,13 +150,13 @@ func (h *handover) isHeld(hash uint64, offset record.Offset) (isHeld bool) {
 // handoverOf returns the handover of g for the stream's current history. It returns nil if g has no
 // key order or the stream has never grown.
 func (gs *consumerGroups) handoverOf(g *queue.Group) *handover {
-	history := gs.shard.stream.keyHistory()
-	if len(history.growths) == 0 || g.Config.Ordering != queue.OrderingKey {
+	history := gs.shard.stream.KeyHistory()
+	if len(history.Growths) == 0 || g.Config.Ordering != queue.OrderingKey {
 		gs.dropHandover(g.Name)
 		return nil
 	}
 	earlier := gs.handovers[g.Name]
-	if earlier != nil && earlier.history.shardCount() == history.shardCount() {
+	if earlier != nil && earlier.history.ShardCount() == history.ShardCount() {
 		return earlier
 	}
 	h := &handover{history: history, shard: gs.shard.index, homes: make(map[uint32]*formerHome)}
@@ -229,7 +178,7 @@ func (gs *consumerGroups) restartHandover(l *core.Loop, g *queue.Group) {
 	gs.dropHandover(g.Name)
 	if h := gs.handoverOf(g); h != nil {
 		h.notBeforeMicros = gs.nowMicros(l) + gs.shard.GroupLimits().HandoverWindow.Microseconds()
-		gs.shard.markSeek(l)
+		gs.shard.Growth().MarkSeek(l)
 	}
 }
 
@@ -270,7 +219,7 @@ func (gs *consumerGroups) requestReports(l *core.Loop, group string, h *handover
 		return
 	}
 	now := gs.nowMicros(l)
-	if due := max(h.dueMicros, h.notBeforeMicros, now+gs.shard.inheritedSeekWait(l).Microseconds()); now < due {
+	if due := max(h.dueMicros, h.notBeforeMicros, now+gs.shard.Growth().InheritedSeekWait(l).Microseconds()); now < due {
 		gs.scheduleExpiry(l, due)
 		return
 	}
@@ -294,7 +243,7 @@ func (gs *consumerGroups) requestReports(l *core.Loop, group string, h *handover
 func (gs *consumerGroups) requestReport(l *core.Loop, group string, h *handover, index uint32) {
 	s, f := gs.shard, h.homes[index]
 	q := &handoverRequest{
-		Group: group, ToShard: s.index, Shards: h.history.shardCount(), MaxKeys: maxHandoverKeys / len(h.homes),
+		Group: group, ToShard: s.index, Shards: h.history.ShardCount(), MaxKeys: maxHandoverKeys / len(h.homes),
 	}
 	if !f.report.Scanned {
 		q.End = f.report.End // A busy shard would never catch up with its current end.
@@ -334,8 +283,8 @@ func (s *Stream) fetchReport(index uint32, q *handoverRequest) *handoverResponse
 }
 
 // fits reports whether a response of another broker is consistent with the history.
-func (r *handoverResponse) fits(history keyHistory) bool {
-	return len(r.Epochs) == len(r.Keys) && (r.Starts == nil || len(r.Starts) == len(history.growths))
+func (r *handoverResponse) fits(history model.KeyHistory) bool {
+	return len(r.Epochs) == len(r.Keys) && (r.Starts == nil || len(r.Starts) == len(history.Growths))
 }
 
 // onReport handles the end of a request to f. report is nil if the request has failed.

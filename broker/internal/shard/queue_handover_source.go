@@ -41,7 +41,7 @@ type handoverResponse struct {
 	Epochs []uint8  `json:"epochs,omitzero"`
 	// ListsAllEpochs is false if Keys omits epochs above FinalEpoch.
 	ListsAllEpochs bool `json:"lists_all_epochs,omitzero"`
-	// Starts is the argument of keyHistory.epochOf for this shard. It is set only for a request of the
+	// Starts is the argument of model.KeyHistory.epochOf for this shard. It is set only for a request of the
 	// shard to itself, and not during the window of the latest growth.
 	Starts []record.Offset `json:"starts,omitzero"`
 }
@@ -51,17 +51,17 @@ type handoverResponse struct {
 type growthOffsets struct {
 	end         record.Offset   // the commit offset, as confirmed by a quorum
 	windowEnded bool            // the window of the latest growth has ended
-	starts      []record.Offset // the first record after the growth; see keyHistory.epochOf
+	starts      []record.Offset // the first record after the growth; see model.KeyHistory.epochOf
 	final       []record.Offset // the first record after the late period; only for periods that have ended
 }
 
 // locateGrowthsOffCore derives the growthOffsets from the shard's marks. It blocks on the loop and a quorum.
 func (s *Shard) locateGrowthsOffCore(ctx context.Context, growths []model.Growth) (at growthOffsets, err error) {
-	var marks []growthMark
+	var marks []GrowthMark
 	if err := s.host.RunOffCore(func(l *core.Loop) {
-		s.advanceGrowth(l)
+		s.Growth().Advance(l)
 		for _, growth := range growths {
-			if mark, ok := s.markOf(growth); ok && s.ServedLocally() {
+			if mark, ok := s.Growth().MarkOf(growth); ok && s.ServedLocally() {
 				marks = append(marks, mark)
 			}
 		}
@@ -75,11 +75,11 @@ func (s *Shard) locateGrowthsOffCore(ctx context.Context, growths []model.Growth
 	if err != nil {
 		return at, err
 	}
-	at.windowEnded = marks[len(marks)-1].phase != phaseWindow
+	at.windowEnded = marks[len(marks)-1].Phase != PhaseWindow
 	for i, mark := range marks {
-		at.starts = append(at.starts, mark.grown)
-		if mark.phase == phaseFinal && mark.final <= at.end && len(at.final) == i {
-			at.final = append(at.final, mark.final)
+		at.starts = append(at.starts, mark.Grown)
+		if mark.Phase == PhaseFinal && mark.Final <= at.end && len(at.final) == i {
+			at.final = append(at.final, mark.Final)
 		}
 	}
 	return at, nil
@@ -87,11 +87,11 @@ func (s *Shard) locateGrowthsOffCore(ctx context.Context, growths []model.Growth
 
 // handleHandoverRPC responds to q once the state that the response describes is committed.
 func (s *Shard) handleHandoverRPC(ctx context.Context, q *handoverRequest) (*handoverResponse, error) {
-	history := s.stream.keyHistory()
-	if len(history.growths) == 0 || history.shardCount() != q.Shards {
+	history := s.stream.KeyHistory()
+	if len(history.Growths) == 0 || history.ShardCount() != q.Shards {
 		return new(handoverResponse), nil // One of the brokers has not applied the latest growth yet.
 	}
-	at, err := s.locateGrowthsOffCore(ctx, history.growths)
+	at, err := s.locateGrowthsOffCore(ctx, history.Growths)
 	if err != nil {
 		return nil, err
 	}
@@ -115,7 +115,7 @@ func (s *Shard) handleHandoverRPC(ctx context.Context, q *handoverRequest) (*han
 
 // reportHandover computes the response to q from the current state of g.
 func (gs *consumerGroups) reportHandover(
-	g *queue.Group, q *handoverRequest, history keyHistory, at *growthOffsets,
+	g *queue.Group, q *handoverRequest, history model.KeyHistory, at *growthOffsets,
 ) (resp handoverResponse) {
 	// Without key order, the keys of unsettled records are unknown, so all records must be settled.
 	scanned := g.Position()
@@ -125,12 +125,12 @@ func (gs *consumerGroups) reportHandover(
 	scanned = max(scanned, gs.shard.log.startOffset)
 	// Two shards that exchange keys could fill their backlogs with records that wait for each other's scan.
 	// To avoid that deadlock, a stalled shard only has to scan the records from before the growth.
-	isStalled := history.exchangesKeys() && gs.awaitsHandover(g) && gs.info(g).BacklogFull
+	isStalled := history.ExchangesKeys() && gs.awaitsHandover(g) && gs.info(g).BacklogFull
 	hasScanned := func(growth int, end record.Offset) bool {
 		return scanned >= end || isStalled && scanned >= at.starts[growth]
 	}
 
-	latest := len(history.growths)
+	latest := len(history.Growths)
 	for resp.FinalEpoch < len(at.final) && hasScanned(resp.FinalEpoch, at.final[resp.FinalEpoch]) {
 		resp.FinalEpoch++
 	}
@@ -158,16 +158,16 @@ func (gs *consumerGroups) reportHandover(
 // epochs, because their records may be waiting for the lower epochs. listedEpoch is the highest epoch whose
 // keys are all listed.
 func (gs *consumerGroups) departedKeys(
-	g *queue.Group, q *handoverRequest, history keyHistory, starts []record.Offset, end record.Offset,
+	g *queue.Group, q *handoverRequest, history model.KeyHistory, starts []record.Offset, end record.Offset,
 ) (keys map[uint64]uint8, listedEpoch int) {
 	keys = make(map[uint64]uint8)
-	listedEpoch = len(history.growths)
+	listedEpoch = len(history.Growths)
 	for hash, offset := range g.OldestUnsettledByKey() {
-		epoch, isRouted := history.epochOf(hash, gs.shard.index, offset, starts)
+		epoch, isRouted := history.EpochOf(hash, gs.shard.index, offset, starts)
 		if !isRouted || offset >= end {
 			continue
 		}
-		for epoch <= listedEpoch && history.home(hash, epoch) != q.ToShard {
+		for epoch <= listedEpoch && history.Home(hash, epoch) != q.ToShard {
 			epoch++
 		}
 		if known, ok := keys[hash]; epoch <= listedEpoch && (!ok || uint8(epoch) < known) {

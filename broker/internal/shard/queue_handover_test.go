@@ -9,7 +9,7 @@ import (
 )
 
 // testHistory is 2, 3 and then 4 shards with modulo routing.
-var testHistory = keyHistory{growths: []model.Growth{{FromShards: 2, ToShards: 3}, {FromShards: 3, ToShards: 4}}}
+var testHistory = model.KeyHistory{Growths: []model.Growth{{FromShards: 2, ToShards: 3}, {FromShards: 3, ToShards: 4}}}
 
 func TestFinalReportEndsTheRequests(t *testing.T) {
 	const moved, other = 2, 14 // both hashes have the shards 0, 2 and 2

@@ -104,15 +104,7 @@ func (h *Host) recover(stream func(id uint64) *Stream, proceed func() bool) (orp
 				if slices.Contains(state.Slots, model.SlotFence) && shard.loadFence() {
 					shard.notServing.Store(true)
 				}
-				if number != id || s.Config.Kind == model.KindCache {
-					shard.ensureChangelog().restore(state, from(ln))
-					h.needsTimersAfterRecovery = true
-				} else {
-					shard.loadIDs(state, from(ln)) // first, because recover schedules their expiry
-					shard.loadGrowthMarks(state, from(ln))
-					shard.recover(state)
-					shard.log.producerSnapshotter.load(state, from(ln))
-				}
+				shard.recover(state, from(ln))
 			default:
 				orphans = append(orphans, OrphanShard{Lane: ln.ID(), Stream: streamID, ShardIndex: index, Start: state.Start,
 					End: state.End})
@@ -123,10 +115,12 @@ func (h *Host) recover(stream func(id uint64) *Stream, proceed func() bool) (orp
 	return orphans, warnings
 }
 
-// recover sets the shard's offsets to the state found in its lane. It runs before the loops start.
-func (s *Shard) recover(state wal.ShardState) {
-	s.setBounds(state.Start, state.End)
-	s.log.hasDelays = slices.Contains(state.Slots, model.SlotHasDelays)
+// recover restores one of the shard's logs and schedules its periodic work. It runs before the loops start.
+func (s *Shard) recover(state wal.ShardState, r restorer) {
+	if isChangelog := s.loadLog(state, r); isChangelog {
+		s.host.needsTimersAfterRecovery = true
+		return
+	}
 	s.ring.Init(s.host.fanoutState, nil, s.appended)
 	if s.needsRetentionCheck() {
 		s.retentionTracked = true

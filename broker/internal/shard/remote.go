@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"felix/broker/internal/dedup"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
@@ -48,7 +49,7 @@ type RPCRequest struct {
 	Move       *MoveRequest   `json:"move,omitempty"`  // set for the methods in move_source.go
 
 	Handover *handoverRequest `json:"handover,omitempty"`
-	IDs      *idRequest       `json:"ids,omitempty"`
+	IDs      *dedup.IDRequest `json:"ids,omitempty"`
 }
 
 // Retryable reports whether the request is safe to send again after its response was lost.
@@ -71,7 +72,7 @@ type RPCResponse struct {
 	NewGroupInfo *GroupInfo `json:"default_group,omitzero"` // see Shard.newGroupInfo
 
 	Handover *handoverResponse `json:"handover,omitzero"`
-	IDs      *idResponse       `json:"ids,omitzero"`
+	IDs      *dedup.IDResponse `json:"ids,omitzero"`
 
 	Progress MoveProgress `json:"progress,omitzero"`
 	// Payload travels beside the JSON.
@@ -186,7 +187,7 @@ func (s *Shard) HandleRPCOffCore(ctx context.Context, q *RPCRequest) (resp *RPCR
 	case rpcHandover:
 		resp.Handover, err = s.handleHandoverRPC(ctx, q.Handover)
 	case rpcFindIDs:
-		resp.IDs, err = s.handleIDsRPC(ctx, q.IDs)
+		resp.IDs, err = s.ids.handleRPC(ctx, q.IDs)
 	case rpcInspect:
 		err = s.host.RunOffCore(func(*core.Loop) { resp = s.inspect(q.Groups) })
 		if s.log != nil && !resp.NotLeader {

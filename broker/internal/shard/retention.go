@@ -17,7 +17,7 @@ const retentionInterval = time.Second
 // needs them if it has any retention limit, and a non-empty in-memory shard if it has an age limit.
 // The same checks expire message IDs and advance the marks of growths.
 func (s *Shard) needsRetentionCheck() bool {
-	if s.ids != nil || s.needsGrowthCheck() {
+	if s.ids.table != nil || s.growth.needsCheck() {
 		return s.ServedLocally()
 	}
 	// false for a cache, whose start and appended stay 0; compaction trims it
@@ -64,8 +64,8 @@ func (h *Host) checkRetention(l *core.Loop) {
 		if s.log == nil {
 			s.ring.Trim(now)
 		}
-		s.expireIDs(l)
-		s.advanceGrowth(l)
+		s.ids.expire(l)
+		s.growth.Advance(l)
 		if !s.needsRetentionCheck() {
 			s.retentionTracked = false
 			continue
@@ -73,8 +73,8 @@ func (h *Host) checkRetention(l *core.Loop) {
 		kept = append(kept, s)
 		if s.log != nil && !h.checkingRetention {
 			retention := s.logRetention()
-			if retention.MaxAge > 0 && s.ids != nil {
-				retention.MaxAge = max(retention.MaxAge, s.idLifetime()) // the IDs are restored from the records
+			if retention.MaxAge > 0 && s.ids.table != nil {
+				retention.MaxAge = max(retention.MaxAge, s.ids.lifetime()) // the IDs are restored from the records
 			}
 			if retention.MaxAge > 0 {
 				allowance := s.SkewAllowance(retention.MaxAge, l.Now()-s.log.servedSince)
@@ -118,7 +118,7 @@ func (h *Host) applyLogRetention(list []retentionCheck, nowMicros int64) {
 		_ = h.loop.PostOffCore(core.Func(func(l *core.Loop) {
 			h.checkingRetention = false
 			for _, r := range list {
-				start := max(r.start, min(settledOffset(r.shard), r.shard.firstOffsetWithID()))
+				start := max(r.start, min(settledOffset(r.shard), r.shard.ids.table.Floor()))
 				_ = r.shard.advanceStartOffset(l, start, wal.Periodic) // the next check retries
 			}
 		}))

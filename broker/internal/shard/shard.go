@@ -21,15 +21,13 @@ type Shard struct {
 	stream  *Stream
 	host    *Host
 	tenant  *quota.Tenant // is charged for the shard's memory and state
-	Charged Usage         // the part of the tenant's usage that updateUsage has charged; read-only for services
+	Charged Usage         // the part of the tenant's usage that UpdateUsage has charged; read-only for services
 	index   uint32
 
 	watermarks
-	ring           fanout.Ring  // the records in memory, up to the appended offset; empty for a cache
-	topic          fanout.Topic // the subscriptions. Empty for a cache
-	producers      producerTable
-	ids            *idTable        // nil while the shard remembers no message ID
-	growth         *growthState    // nil unless the stream has grown
+	derivedStates
+	ring           fanout.Ring     // the records in memory, up to the appended offset; empty for a cache
+	topic          fanout.Topic    // the subscriptions. Empty for a cache
 	blockedAppends appendQueue     // appends blocked by backpressure
 	log            *shardLog       // nil for an in-memory shard
 	changelog      *ChangelogLog   // nil until ensureChangelog creates it
@@ -121,7 +119,7 @@ type ShardStats struct {
 func (s *Shard) Stats() ShardStats {
 	st := ShardStats{
 		Appended: s.appended, Committed: s.committed, Delivered: s.delivered,
-		BlockedAppends: s.blockedAppends.length, Producers: s.producers.shardLRU.length,
+		BlockedAppends: s.blockedAppends.length, Producers: s.producers.Len(),
 		Subscriptions: len(s.topic.Subscriptions()),
 	}
 	if s.log != nil {
@@ -172,7 +170,7 @@ func (s *Shard) appendLocal(l *core.Loop, a *Append) {
 // needs message IDs of other shards. If it calls Done, that is its last action, because the callback may
 // append again.
 func (s *Shard) tryAppend(l *core.Loop, a *Append) {
-	if a.HasIDs && !s.resolveRemoteIDs(l, a) {
+	if a.HasIDs && !s.ids.resolveRemote(l, a) {
 		return
 	}
 	if s.log == nil {
@@ -188,19 +186,19 @@ func (s *Shard) tryAppend(l *core.Loop, a *Append) {
 func (s *Shard) appendInMemory(l *core.Loop, a *Append) {
 	records, attributed := s.host.recordsToStore(a)
 	if a.Idempotent {
-		if o := s.checkSequence(a, records); o != model.Appended {
+		if o := s.producers.checkAppend(a, records); o != model.Appended {
 			a.finish(l, o)
 			return
 		}
 	}
 	if a.HasIDs {
-		newRecords, added, err := s.insertIDs(l, a)
+		newRecords, added, err := s.ids.insert(l, a)
 		if err != nil {
 			a.finish(l, outcomeOfLogError(err))
 			return
 		}
 		records = newRecords
-		s.keepIDs(added)
+		s.ids.keep(added)
 	}
 	a.BaseOffset = s.appended
 	if count := a.StoredRecordCount(); count > 0 {
@@ -213,7 +211,7 @@ func (s *Shard) appendInMemory(l *core.Loop, a *Append) {
 		s.markDirty(l)
 	}
 	if a.Idempotent {
-		s.producers.rememberAppend(a, records)
+		s.producers.Remember(a.sequence(), records, a.BaseOffset)
 	}
 	s.committed = s.commitOffset()
 	if !s.mayAck(s.appended) {
@@ -294,11 +292,11 @@ func (s *Shard) processPending(l *core.Loop) {
 // retryBlockedAppends retries the blocked appends in order until backpressure applies again.
 func (s *Shard) retryBlockedAppends(l *core.Loop) {
 	for s.blockedAppends.length > 0 && s.ServedLocally() && !s.topic.BlocksAppends() &&
-		(s.log == nil || !s.log.blockedByBusyLane) && !s.awaitsIDLookup() {
+		(s.log == nil || !s.log.blockedByBusyLane) && !s.ids.remote.InFlight() {
 		s.tryAppend(l, s.blockedAppends.pop())
 	}
-	if s.growth != nil && s.blockedAppends.length == 0 && !s.awaitsIDLookup() {
-		s.growth.lookup = nil
+	if s.blockedAppends.length == 0 {
+		s.ids.remote.DropResults()
 	}
 }
 
@@ -370,8 +368,9 @@ func (s *Shard) close(l *core.Loop) {
 		s.log.close(l, s)
 	}
 	s.ring.Free()
-	s.producers.reset()
-	s.ids = nil
+	for _, d := range s.allDerived() {
+		d.reset()
+	}
 	s.notify(l, Unloaded)
 	s.UpdateUsage()
 }

@@ -2,7 +2,7 @@ package shard
 
 import (
 	"errors"
-	"fmt"
+	"slices"
 
 	"felix/broker/internal/lane"
 	"felix/wal"
@@ -12,15 +12,15 @@ import (
 // A batchStateMachine is state derived from the record batches of a durable shard, such as the
 // producer table. It is owned by the shard's loop.
 type batchStateMachine interface {
-	// apply applies the next batch of the log. Reads are limited in size, so a large batch may
+	// Apply applies the next batch of the log. Reads are limited in size, so a large batch may
 	// arrive in consecutive pieces.
-	apply(b *wal.Batch)
-	// appendSnapshot appends the encoded state to dst.
-	appendSnapshot(dst []byte) []byte
-	// restore loads a snapshot into an empty state machine. After an error it is still empty.
-	restore(snapshot []byte) error
-	// snapshotBytes returns the approximate size of a snapshot.
-	snapshotBytes() int
+	Apply(b *wal.Batch)
+	// AppendSnapshot appends the encoded state to dst.
+	AppendSnapshot(dst []byte) []byte
+	// Restore loads a snapshot into an empty state machine. After an error it is still empty.
+	Restore(snapshot []byte) error
+	// SnapshotBytes returns the approximate size of a snapshot.
+	SnapshotBytes() int
 }
 
 // A snapshotter persists a batchStateMachine as a snapshot in a slot of the lane, plus the batches
@@ -40,7 +40,7 @@ type snapshotter struct {
 	shard *Shard
 	slot  uint8 // the snapshot's slot; the replay offset uses slot+1
 
-	// staleListPosition is the 1-based index in lane.staleSnapshots, or 0 if the snapshot is current.
+	// staleListPosition is the 1-based index in host.staleSnapshots, or 0 if the snapshot is current.
 	staleListPosition int
 	// nextSaveAtLaneBytes is the value of lane.AppendedBytes at which the next snapshot is written.
 	nextSaveAtLaneBytes uint64
@@ -75,32 +75,32 @@ func (sn *snapshotter) writeReplayOffset() error {
 		return err
 	}
 	sn.replayFrom = sn.shard.appended
-	interval := max(snapshotIntervalBytes, snapshotSpacingFactor*uint64(sn.snapshotBytes()))
+	interval := max(snapshotIntervalBytes, snapshotSpacingFactor*uint64(sn.SnapshotBytes()))
 	sn.nextSaveAtLaneBytes = sn.shard.log.lane.AppendedBytes + interval
 	sn.markStale()
 	return nil
 }
 
-// markStale adds sn to the lane's list of stale snapshots.
+// markStale adds sn to the host's list of stale snapshots.
 func (sn *snapshotter) markStale() {
-	ln := sn.shard.log.lane
-	ln.staleSnapshots = append(ln.staleSnapshots, sn)
-	sn.staleListPosition = len(ln.staleSnapshots)
+	h := sn.shard.host
+	h.staleSnapshots = append(h.staleSnapshots, sn)
+	sn.staleListPosition = len(h.staleSnapshots)
 }
 
-// markCurrent removes sn from the lane's list of stale snapshots, because its snapshot is current
+// markCurrent removes sn from the host's list of stale snapshots, because its snapshot is current
 // or no longer needed.
 func (sn *snapshotter) markCurrent() {
 	if sn.staleListPosition == 0 {
 		return
 	}
-	ln := sn.shard.log.lane
-	last := len(ln.staleSnapshots) - 1
-	moved := ln.staleSnapshots[last]
-	ln.staleSnapshots[sn.staleListPosition-1] = moved
+	h := sn.shard.host
+	last := len(h.staleSnapshots) - 1
+	moved := h.staleSnapshots[last]
+	h.staleSnapshots[sn.staleListPosition-1] = moved
 	moved.staleListPosition = sn.staleListPosition
-	ln.staleSnapshots[last], sn.staleListPosition = nil, 0
-	ln.staleSnapshots = ln.staleSnapshots[:last]
+	h.staleSnapshots[last], sn.staleListPosition = nil, 0
+	h.staleSnapshots = h.staleSnapshots[:last]
 }
 
 // saveBeforeTrim writes a snapshot if trimming the log to start would delete batches that recovery
@@ -124,7 +124,7 @@ func (sn *snapshotter) saveIfDue() {
 // save writes a snapshot of the current state.
 func (sn *snapshotter) save(mode wal.Mode) error {
 	h := sn.shard.host
-	h.snapshotBuf = sn.appendSnapshot(h.snapshotBuf[:0])
+	h.snapshotBuf = sn.AppendSnapshot(h.snapshotBuf[:0])
 	err := sn.shard.writeSlot(sn.slot, sn.shard.appended, h.snapshotBuf, mode)
 	if err == nil {
 		sn.markCurrent()
@@ -135,6 +135,15 @@ func (sn *snapshotter) save(mode wal.Mode) error {
 		h.snapshotBuf = nil
 	}
 	return err
+}
+
+// saveSnapshots writes the stale snapshots of a lane that is about to close.
+func (h *Host) saveSnapshots(ln *Lane) {
+	for _, sn := range slices.Clone(h.staleSnapshots) {
+		if sn.shard.log.lane == ln && sn.shard.ServedLocally() { // a shard that is moving may be incomplete
+			_ = sn.save(wal.OnCommit) // on failure, recovery replays the batches instead
+		}
+	}
 }
 
 // writeSlot writes value to one of the shard's snapshot slots. See wal.SnapshotSlot for offset.
@@ -160,15 +169,10 @@ type restorer struct {
 // warning.
 func (sn *snapshotter) load(state wal.ShardState, r restorer) {
 	s := sn.shard
-	warn := func(err error) {
-		if err != nil {
-			r.warn(fmt.Sprintf("lane %d: %s: the state of idempotent producers may be incomplete: %v",
-				s.log.lane.ID(), s.stream.ShardName(s.index), s.Log().ReadError(err)))
-		}
-	}
+	warn := s.warnAbout(r.warn, "the state of idempotent producers may be incomplete")
 	value, end, saved, failed := r.log.ReadSnapshotSlotOffCore(s.log.id, sn.slot)
 	if failed == nil && saved {
-		r.applyChange(func() { failed = sn.restore(value) })
+		r.applyChange(func() { failed = sn.Restore(value) })
 	}
 	saved = saved && failed == nil
 	_, mark, marked, err := r.log.ReadSnapshotSlotOffCore(s.log.id, sn.slot+1)
@@ -186,6 +190,6 @@ func (sn *snapshotter) load(state wal.ShardState, r restorer) {
 		sn.markStale() // the next change writes a snapshot immediately
 	})
 	if from < state.End {
-		warn(r.replay(s.log.id, from, state.End, sn.apply, func(record.Offset) {}))
+		warn(r.replay(s.log.id, from, state.End, sn.Apply, func(record.Offset) {}))
 	}
 }

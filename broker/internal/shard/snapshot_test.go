@@ -15,16 +15,16 @@ import (
 // total is a minimal batchStateMachine that counts records and bytes.
 type total struct{ records, bytes uint64 }
 
-func (f *total) apply(b *wal.Batch) {
+func (f *total) Apply(b *wal.Batch) {
 	f.records, f.bytes = f.records+uint64(b.Count), f.bytes+uint64(len(b.Records))
 }
-func (f *total) snapshotBytes() int { return 16 }
+func (f *total) SnapshotBytes() int { return 16 }
 
-func (f *total) appendSnapshot(dst []byte) []byte {
+func (f *total) AppendSnapshot(dst []byte) []byte {
 	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(dst, f.records), f.bytes)
 }
 
-func (f *total) restore(b []byte) error {
+func (f *total) Restore(b []byte) error {
 	if len(b) != 16 {
 		return errors.New("not 16 bytes")
 	}
@@ -56,7 +56,7 @@ func TestSnapshotsSurviveCrashes(t *testing.T) {
 		check(t, "outcome", b.publish(s, &Append{Records: batch.Records, RecordCount: batch.Count}).Outcome, model.Appended)
 		b.on(s, func(*core.Loop) {
 			for k, f := range kept {
-				f.apply(&batch)
+				f.Apply(&batch)
 				if i == 2+3*k {
 					if err := f.save(wal.OnCommit); err != nil {
 						t.Error(err)
@@ -115,7 +115,7 @@ func TestProducerStateOutlivesRetention(t *testing.T) {
 	check(t, "outcome of the next batch", b.publish(s, idempotentBatch(2)).Outcome, model.Appended)
 }
 
-// A lane keeps no snapshot state of a deleted shard.
+// A host keeps no snapshot state of a deleted shard.
 func TestDeletedShardLeavesNoSnapshotState(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
 	for i := range 3 {
@@ -126,6 +126,6 @@ func TestDeletedShardLeavesNoSnapshotState(t *testing.T) {
 			continue
 		}
 		b.delete(name)
-		b.on(s, func(*core.Loop) { check(t, "stale snapshots", len(s.log.lane.staleSnapshots), i/2) })
+		b.on(s, func(*core.Loop) { check(t, "stale snapshots", len(s.host.staleSnapshots), i/2) })
 	}
 }

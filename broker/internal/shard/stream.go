@@ -95,7 +95,8 @@ func (s *Stream) Open(hosts []*Host, lanes []uint64) {
 // openShard creates shard i on host h. ln is the lane that stores it, if the stream is durable.
 func (s *Stream) openShard(i int, h *Host, ln *Lane, placement model.Placement) *Shard {
 	tenant := h.cfg.Tenants.Tenant(s.Config.Tenant)
-	shard := &Shard{stream: s, host: h, tenant: tenant, index: uint32(i), producers: producerTable{host: h, tenant: tenant}}
+	shard := &Shard{stream: s, host: h, tenant: tenant, index: uint32(i)}
+	shard.derivedStates = newDerivedStates(shard)
 	shard.setPlacement(placement)
 	first := s.FirstOffset()
 	shard.watermarks = watermarks{first, first, first}

@@ -148,7 +148,7 @@ func (s *Shard) sampleTraffic(l *core.Loop, r *TrafficSample, acks *meter.Latenc
 		return
 	}
 	r.newGroupInfo = s.newGroupInfo()
-	r.HasDelays = s.log.hasDelays
+	r.HasDelays = s.HasDelays()
 	if s.groups == nil {
 		return
 	}

@@ -17,7 +17,7 @@ import (
 // so the charges cannot drift, whether a request, a rollback, recovery or replication made the change.
 
 // A Usage is the part of a tenant's resources that one shard holds. Idempotent producers and cache
-// values are evicted across shards, so tenantProducers and cache.ValueCache charge them. Groups count
+// values are evicted across shards, so dedup.Pool and cache.ValueCache charge them. Groups count
 // per stream.
 type Usage struct {
 	shardBytes, GroupBytes, KeyBytes int64
@@ -73,7 +73,10 @@ func (s *Shard) measureUsage() (u Usage) {
 	if s.deleted || s.hasHandedOver {
 		return u
 	}
-	u.shardBytes = fixedShardBytes(&s.stream.Config) + s.ids.memoryBytes(0)
+	u.shardBytes = fixedShardBytes(&s.stream.Config)
+	for _, d := range s.allDerived() {
+		u.shardBytes += d.memoryBytes()
+	}
 	if s.index == 0 {
 		u.shardBytes += streamBytes
 	}

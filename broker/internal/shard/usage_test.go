@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/dedup"
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/core"
@@ -162,7 +163,7 @@ func TestChargedMemoryMatchesHeap(t *testing.T) {
 		b.on(s, func(*core.Loop) {
 			for id := range uint64(4000) {
 				for sequence := range id % 20 {
-					s.producers.recordBatch(id, sequence, dedupEntry{})
+					s.producers.Remember(dedup.Sequence{Producer: id, Number: sequence}, nil, 0)
 				}
 			}
 		})
@@ -273,7 +274,7 @@ func TestTenantEvictsOnlyItsOwnProducers(t *testing.T) {
 	for _, s := range b.stream(model.StreamConfig{Tenant: "greedy", Name: "b", Shards: 20}).Shards() {
 		b.on(s, func(*core.Loop) {
 			for id := range uint64(4000) {
-				s.producers.recordBatch(id, 0, dedupEntry{})
+				s.producers.Remember(dedup.Sequence{Producer: id, Number: 0}, nil, 0)
 			}
 		})
 	}

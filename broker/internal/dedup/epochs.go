@@ -1,4 +1,4 @@
-package shard
+package dedup
 
 import (
 	"encoding/binary"
@@ -35,7 +35,7 @@ const (
 	epochWindowBatches = 16
 )
 
-// NewRecordSequence returns the sequence of a batch of 1 to MaxBatchRecords records. epoch and
+// NewRecordSequence returns the sequence of a batch of 1 to 65,536 records. epoch and
 // firstRecord must not be negative.
 func NewRecordSequence(epoch int16, firstRecord int32, recordCount uint32) RecordSequence {
 	return recordSequenceFlag | RecordSequence(recordCount-1)<<recordCountShift |
@@ -103,48 +103,46 @@ func (h *epochHistory) storedEarlier(q RecordSequence) bool {
 }
 
 // historyOf returns the history of a producer with epochs, or nil if the producer is unknown.
-func (ps *producerTable) historyOf(id uint64) *epochHistory {
+func (ps *Producers) historyOf(id uint64) *epochHistory {
 	if p := ps.byID[id]; p != nil {
 		return p.epochs
 	}
 	return nil
 }
 
-// checkRecordSequence returns Appended if the shard may append a batch that has a RecordSequence.
-// Otherwise it returns Duplicate and sets a.BaseOffset, or returns a rejection.
-func (s *Shard) checkRecordSequence(a *Append) model.Outcome {
-	q, h := a.RecordSequence, s.producers.historyOf(a.ProducerID)
+// checkRecordSequence implements Check for a batch that has a RecordSequence.
+func (ps *Producers) checkRecordSequence(batch Sequence, committed record.Offset) (model.Outcome, record.Offset) {
+	q, h := batch.Records, ps.historyOf(batch.Producer)
 	if h == nil {
 		// The rule also applies to an empty shard, whose stream may have replaced a stream that knew the producer.
-		if q.firstRecord() == 0 || a.MayResume {
-			return model.Appended
+		if q.firstRecord() == 0 || batch.MayResume {
+			return model.Appended, 0
 		}
-		return model.UnknownProducer
+		return model.UnknownProducer, 0
 	}
 	newest := h.newest().sequence
 	switch {
 	case q.follows(newest), q.epoch() > newest.epoch() && q.firstRecord() == 0:
-		return model.Appended
+		return model.Appended, 0
 	case q.epoch() < newest.epoch():
-		return model.StaleEpoch
+		return model.StaleEpoch, 0
 	}
 	for _, b := range slices.Backward(h.batches[:h.length]) {
 		if b.sequence == q {
-			a.BaseOffset = b.baseOffset
-			return model.Duplicate
+			return model.Duplicate, b.baseOffset
 		}
 	}
 	switch {
 	case !h.storedEarlier(q):
-		return model.SequenceGap
-	case h.batches[0].baseOffset > s.committed:
-		return model.Overloaded // the original may not be committed yet
+		return model.SequenceGap, 0
+	case h.batches[0].baseOffset > committed:
+		return model.Overloaded, 0 // the original may not be committed yet
 	}
-	return model.SequenceExpired
+	return model.SequenceExpired, 0
 }
 
 // recordEpochBatch adds a batch to the history of its producer, and returns that history.
-func (ps *producerTable) recordEpochBatch(id uint64, b epochBatch) *epochHistory {
+func (ps *Producers) recordEpochBatch(id uint64, b epochBatch) *epochHistory {
 	p := ps.touch(id)
 	if p.epochs != nil {
 		p.epochs.add(b)
@@ -161,7 +159,7 @@ func (ps *producerTable) recordEpochBatch(id uint64, b epochBatch) *epochHistory
 // applyEpochBatch records a batch from the log. It does not check the sequence, because the leader may
 // have evicted a producer that this replica remembers. It ignores a batch that the history already
 // covers, and the later pieces of a batch that is read in pieces.
-func (ps *producerTable) applyEpochBatch(b *wal.Batch) {
+func (ps *Producers) applyEpochBatch(b *wal.Batch) {
 	q := RecordSequence(b.Sequence)
 	if h := ps.historyOf(b.Producer); h != nil && (h.newest().sequence == q || h.newest().baseOffset >= b.Base) {
 		return
@@ -170,7 +168,7 @@ func (ps *producerTable) applyEpochBatch(b *wal.Batch) {
 }
 
 // rollbackEpochBatches removes the batches of a producer from the given offset on.
-func (ps *producerTable) rollbackEpochBatches(id uint64, from record.Offset) {
+func (ps *Producers) rollbackEpochBatches(id uint64, from record.Offset) {
 	h := ps.historyOf(id)
 	if h == nil {
 		return
@@ -198,7 +196,7 @@ func (h *epochHistory) appendSnapshotEntry(dst []byte, id uint64) []byte {
 
 // restoreEpochHistory adds the encoded batches of a snapshot entry, of which there is at least one, to
 // the table. It reports whether the entry is valid.
-func (ps *producerTable) restoreEpochHistory(id, olderRecords uint64, batches []byte) bool {
+func (ps *Producers) restoreEpochHistory(id, olderRecords uint64, batches []byte) bool {
 	if olderRecords > maxRecordDistance || len(batches) > epochWindowBatches*batchEntryBytes {
 		return false
 	}

@@ -1,4 +1,4 @@
-package shard
+package dedup
 
 import (
 	"hash/crc32"
@@ -9,19 +9,19 @@ import (
 	"felix/wal/record"
 )
 
-// dedupWindowBatches is the number of recent batches per producer for which a shard detects
+// windowBatches is the number of recent batches per producer for which a shard detects
 // duplicates. FLX1 guarantees this window to clients.
-const dedupWindowBatches = 64
+const windowBatches = 64
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 // digest returns the CRC-32C and length of a batch's records, packed into 64 bits. It detects a
 // client that reuses a sequence number by mistake. It is not a cryptographic hash.
-func digest(records []byte) uint64 { return extendDigest(0, records) }
+func digest(records []byte) uint64 { return ExtendDigest(0, records) }
 
-// extendDigest returns the digest of some earlier data followed by records. The first argument is
+// ExtendDigest returns the digest of some earlier data followed by records. The first argument is
 // the digest of the earlier data.
-func extendDigest(before uint64, records []byte) uint64 {
+func ExtendDigest(before uint64, records []byte) uint64 {
 	crc := crc32.Update(uint32(before>>32), castagnoli, records)
 	length := uint32(before) + uint32(len(records))
 	return uint64(crc)<<32 | uint64(length)
@@ -35,26 +35,25 @@ type producer struct {
 	// firstSequence is the lowest sequence number whose batch may be known. It is nonzero after a
 	// gap in the log.
 	firstSequence uint64
-	// batches is a ring of the newest batches, with sequence n at index n mod dedupWindowBatches.
+	// batches is a ring of the newest batches, with sequence n at index n mod windowBatches.
 	// Sequences start at 0, so it grows by appending until it is full.
-	batches []dedupEntry
-	// lastWrite is the result of the last write. It is used instead of batches in an
-	// idempotentWriteTable.
-	lastWrite writeResult
+	batches []batchEntry
+	// lastWrite is the result of the last write. It is used instead of batches in Writers.
+	lastWrite WriteResult
 	// epochs is used instead of the fields above for batches with a RecordSequence. It may be nil.
 	epochs *epochHistory
 
-	table    *producerTable
+	table    *Producers
 	lruLinks [2]struct{ older, newer *producer } // indexed by shardLRULink and tenantLRULink
 }
 
-// A dedupEntry holds the data needed to respond to a duplicate of a batch.
-type dedupEntry struct {
+// A batchEntry holds the data needed to respond to a duplicate of a batch.
+type batchEntry struct {
 	digest     uint64
 	baseOffset record.Offset
 }
 
-// Indexes into producer.lruLinks, for producerTable.shardLRU and tenantProducers.lru.
+// Indexes into producer.lruLinks, for Producers.shardLRU and tenantProducers.lru.
 const (
 	shardLRULink = iota
 	tenantLRULink
@@ -92,10 +91,10 @@ func (list *producerList) remove(p *producer, link int) {
 	list.length--
 }
 
-// A producerTable tracks the sequence numbers of a shard's idempotent producers, to detect
-// duplicate batches.
-type producerTable struct {
-	host       *Host
+// Producers tracks the sequence numbers of a shard's idempotent producers, to detect
+// duplicate batches. It must not be copied after its first use.
+type Producers struct {
+	pool       *Pool
 	tenant     *quota.Tenant
 	owner      *tenantProducers     // nil while the table is empty
 	byID       map[uint64]*producer // nil while the table is empty
@@ -103,42 +102,80 @@ type producerTable struct {
 	shardLRU   producerList
 }
 
-// checkSequence returns Appended if the batch has its producer's next sequence number. Otherwise it
-// returns Duplicate or a rejection, and sets the response fields. Duplicates are compared by the
-// stored form of their records, because recovery rebuilds the digests from the log.
-func (ps *producerTable) checkSequence(a *Append, stored []byte) model.Outcome {
-	p := ps.byID[a.ProducerID]
-	switch {
-	case p == nil && a.Sequence == 0, p != nil && a.Sequence == p.nextSequence:
-		return model.Appended
-	case p == nil:
-		return model.UnknownProducer
-	case a.Sequence > p.nextSequence:
-		a.ExpectedSequence = p.nextSequence
-		return model.SequenceGap
-	case p.nextSequence-a.Sequence > dedupWindowBatches || a.Sequence < p.firstSequence:
-		return model.SequenceExpired
-	}
-	b := p.batches[a.Sequence%dedupWindowBatches]
-	a.BaseOffset = b.baseOffset
-	if b.digest != digest(stored) {
-		return model.SequenceReused
-	}
-	return model.Duplicate
+// A Sequence identifies one batch of an idempotent producer.
+type Sequence struct {
+	Producer uint64
+	Number   uint64         // counts the producer's batches from 0
+	Records  RecordSequence // replaces Number unless it is zero
+	// MayResume lets an unknown producer start at any value of Records.
+	MayResume bool
 }
 
-// rememberAppend records a batch that checkSequence has accepted.
-func (ps *producerTable) rememberAppend(a *Append, stored []byte) {
-	if a.RecordSequence != 0 {
-		ps.recordEpochBatch(a.ProducerID, epochBatch{sequence: a.RecordSequence, baseOffset: a.BaseOffset})
+// Len returns the number of producers in the table.
+func (ps *Producers) Len() int { return ps.shardLRU.length }
+
+// NextSequence returns the Sequence.Number that the producer's next batch must have.
+func (ps *Producers) NextSequence(id uint64) uint64 {
+	if p := ps.byID[id]; p != nil {
+		return p.nextSequence
+	}
+	return 0
+}
+
+// Check returns Appended if q is its producer's next batch, and otherwise Duplicate or a rejection. With Duplicate
+// and SequenceReused, it also returns the offset of the original. Batches are compared by the stored form of their
+// records, because recovery rebuilds the digests from the log. committed is the shard's commit offset.
+func (ps *Producers) Check(q Sequence, stored []byte, committed record.Offset) (model.Outcome, record.Offset) {
+	if q.Records != 0 {
+		return ps.checkRecordSequence(q, committed)
+	}
+	p := ps.byID[q.Producer]
+	switch {
+	case p == nil && q.Number == 0, p != nil && q.Number == p.nextSequence:
+		return model.Appended, 0
+	case p == nil:
+		return model.UnknownProducer, 0
+	case q.Number > p.nextSequence:
+		return model.SequenceGap, 0
+	case p.nextSequence-q.Number > windowBatches || q.Number < p.firstSequence:
+		return model.SequenceExpired, 0
+	}
+	b := p.batches[q.Number%windowBatches]
+	if b.digest != digest(stored) {
+		return model.SequenceReused, b.baseOffset
+	}
+	return model.Duplicate, b.baseOffset
+}
+
+// Remember records a batch that Check has accepted and that the shard has stored at the offset base.
+func (ps *Producers) Remember(q Sequence, stored []byte, base record.Offset) {
+	if q.Records != 0 {
+		ps.recordEpochBatch(q.Producer, epochBatch{sequence: q.Records, baseOffset: base})
 		return
 	}
-	ps.recordBatch(a.ProducerID, a.Sequence, dedupEntry{digest: digest(stored), baseOffset: a.BaseOffset})
+	ps.recordBatch(q.Producer, q.Number, batchEntry{digest: digest(stored), baseOffset: base})
+}
+
+// RollBack removes the uncommitted batch at the offset base, and all later batches of its producer, from the table.
+func (ps *Producers) RollBack(q Sequence, base record.Offset) {
+	p := ps.byID[q.Producer]
+	switch {
+	case q.Records != 0:
+		ps.rollbackEpochBatches(q.Producer, base)
+	case p == nil || q.Number >= p.nextSequence:
+	case q.Number == 0:
+		p.remove()
+	default:
+		p.firstSequence, p.nextSequence = min(p.oldestSequence(), q.Number-1), q.Number
+		if len(p.batches) < windowBatches {
+			p.batches = p.batches[:q.Number]
+		}
+	}
 }
 
 // recordBatch adds a batch to its producer's history. During replay, it ignores repeated batches,
 // and it drops the older history if batches are missing.
-func (ps *producerTable) recordBatch(id, sequence uint64, b dedupEntry) {
+func (ps *Producers) recordBatch(id, sequence uint64, b batchEntry) {
 	if p := ps.byID[id]; p != nil && sequence < p.nextSequence {
 		return
 	}
@@ -146,12 +183,12 @@ func (ps *producerTable) recordBatch(id, sequence uint64, b dedupEntry) {
 	bytesBefore := p.memoryBytes()
 	if sequence > p.nextSequence {
 		p.firstSequence = sequence
-		p.batches = append(p.batches, make([]dedupEntry, dedupWindowBatches-len(p.batches))...)
+		p.batches = append(p.batches, make([]batchEntry, windowBatches-len(p.batches))...)
 	}
-	if len(p.batches) < dedupWindowBatches {
+	if len(p.batches) < windowBatches {
 		p.batches = append(p.batches, b)
 	} else {
-		p.batches[sequence%dedupWindowBatches] = b
+		p.batches[sequence%windowBatches] = b
 	}
 	p.nextSequence = sequence + 1
 	if grown := p.memoryBytes() - bytesBefore; grown > 0 {
@@ -163,7 +200,7 @@ func (ps *producerTable) recordBatch(id, sequence uint64, b dedupEntry) {
 // touch returns the producer with the given ID and marks it as the most recently active. It creates
 // the producer if necessary. At a limit, it evicts the least recently active producers of the same
 // tenant.
-func (ps *producerTable) touch(id uint64) *producer {
+func (ps *Producers) touch(id uint64) *producer {
 	if p := ps.byID[id]; p != nil {
 		ps.shardLRU.remove(p, shardLRULink)
 		ps.owner.lru.remove(p, tenantLRULink)
@@ -171,12 +208,12 @@ func (ps *producerTable) touch(id uint64) *producer {
 		ps.owner.lru.push(p, tenantLRULink)
 		return p
 	}
-	if ps.shardLRU.length >= ps.host.cfg.MaxProducersPerShard {
+	if ps.shardLRU.length >= ps.pool.MaxPerTable {
 		ps.shardLRU.oldest.remove()
 	}
 	if ps.byID == nil {
 		ps.byID = make(map[uint64]*producer)
-		ps.owner = ps.host.producersOf(ps.tenant)
+		ps.owner = ps.pool.producersOf(ps.tenant)
 	}
 	p := &producer{id: id, table: ps}
 	ps.byID[id] = p
@@ -190,7 +227,7 @@ func (ps *producerTable) touch(id uint64) *producer {
 
 // oldestSequence returns the lowest sequence number that is still remembered.
 func (p *producer) oldestSequence() uint64 {
-	return max(p.firstSequence, p.nextSequence-min(p.nextSequence, dedupWindowBatches))
+	return max(p.firstSequence, p.nextSequence-min(p.nextSequence, windowBatches))
 }
 
 // remove deletes p from its table and from both lists.
@@ -208,8 +245,8 @@ func (p *producer) remove() {
 	}
 }
 
-// reset removes all producers from the table.
-func (ps *producerTable) reset() {
+// Reset removes all producers from the table.
+func (ps *Producers) Reset() {
 	for p := ps.shardLRU.oldest; p != nil; p = ps.shardLRU.oldest {
 		p.remove()
 	}

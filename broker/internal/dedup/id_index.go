@@ -1,4 +1,4 @@
-package shard
+package dedup
 
 import (
 	"hash/maphash"

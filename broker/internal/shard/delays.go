@@ -1,0 +1,52 @@
+package shard
+
+import (
+	"slices"
+
+	"felix/broker/internal/model"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// A delayMarker is the derivedState that tells whether a shard has stored a record with a delivery time.
+type delayMarker struct {
+	isSet     bool // the log may have SlotHasDelays
+	isWritten bool // this broker has written the slot since it began to serve the shard
+}
+
+// HasDelays reports whether the shard may have stored a record with a delivery time. It runs on the shard's loop.
+func (s *Shard) HasDelays() bool { return s.delays.isSet }
+
+// mark writes SlotHasDelays ahead of the first batch of s that has a delivery time. Each leader writes it
+// once, because it does not know whether an earlier write was committed.
+func (d *delayMarker) mark(s *Shard, records []byte) error {
+	if d.isWritten {
+		return nil
+	}
+	// A malformed time was rejected by the broker that received it, and is otherwise ignored.
+	if latest, err := record.LatestDeliveryMicros(records); latest == 0 && err == nil {
+		return nil
+	}
+	if err := s.writeSlot(model.SlotHasDelays, s.appended, nil, wal.None); err != nil {
+		return err
+	}
+	d.isSet, d.isWritten = true, true
+	return nil
+}
+
+func (d *delayMarker) load(log wal.ShardState, r restorer) {
+	if slices.Contains(log.Slots, model.SlotHasDelays) {
+		r.applyChange(func() { d.isSet = true })
+	}
+}
+
+func (d *delayMarker) apply(b *wal.Batch) {
+	if b.Kind == wal.KindSnapshotSlot && b.Slot == model.SlotHasDelays {
+		d.isSet = true
+	}
+}
+
+func (d *delayMarker) resume()                { d.isWritten = false }
+func (d *delayMarker) rollBack(record.Offset) {} // a needless marker only makes groups scan the records
+func (d *delayMarker) reset()                 { *d = delayMarker{} }
+func (d *delayMarker) memoryBytes() int64     { return 0 }

@@ -1,0 +1,74 @@
+package shard
+
+import (
+	"felix/broker/internal/dedup"
+	"felix/broker/internal/model"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// A producerState is the derivedState for idempotent producers. shardLog.producerSnapshotter persists it.
+type producerState struct {
+	dedup.Producers
+	shard *Shard
+}
+
+// sequence identifies an idempotent batch.
+func (a *Append) sequence() dedup.Sequence {
+	return dedup.Sequence{Producer: a.ProducerID, Number: a.Sequence, Records: a.RecordSequence, MayResume: a.MayResume}
+}
+
+// checkAppend is like Check, and sets the response fields of a. It also recognizes a resent batch from which
+// duplicates were dropped, and sets a.Duplicates as the first attempt did. The digest of the stored records verifies
+// the reconstruction. If an original has left the table of IDs, the result is SequenceExpired.
+func (d *producerState) checkAppend(a *Append, records []byte) (o model.Outcome) {
+	s := d.shard
+	o, a.BaseOffset = d.Check(a.sequence(), records, s.committed)
+	if o == model.SequenceGap && a.RecordSequence == 0 {
+		a.ExpectedSequence = d.NextSequence(a.ProducerID)
+	}
+	if o != model.SequenceReused || !a.HasIDs {
+		return o
+	}
+	b := s.host.splitter.Split(a.Records, a.Key)
+	a.Duplicates = s.ids.table.EarlierDuplicates(&b, s.ids.remote, a.BaseOffset)
+	if o, _ := d.Check(a.sequence(), s.host.withoutDuplicates(a, &b), s.committed); o != model.Duplicate {
+		a.Duplicates = nil
+		return model.SequenceExpired
+	}
+	return model.Duplicate
+}
+
+func (d *producerState) load(log wal.ShardState, r restorer) {
+	d.shard.log.producerSnapshotter.load(log, r)
+}
+
+func (d *producerState) apply(b *wal.Batch) {
+	if b.Kind == wal.KindRecords {
+		d.Apply(b)
+	}
+}
+
+func (d *producerState) resume() {
+	sn := &d.shard.log.producerSnapshotter
+	sn.markCurrent()
+	sn.fromPreviousLeader = d.Len() > 0
+}
+
+func (d *producerState) rollBack(record.Offset) {
+	for a := d.shard.log.awaitingDisk.first; a != nil; a = a.next {
+		if a.deferredOutcome == model.Appended && a.Idempotent && a.Commit == nil {
+			d.RollBack(a.sequence(), a.BaseOffset)
+		}
+	}
+}
+
+func (d *producerState) reset() {
+	d.Reset()
+	if log := d.shard.log; log != nil {
+		log.producerSnapshotter.markCurrent()
+	}
+}
+
+// memoryBytes returns 0, because dedup.Pool evicts producers across shards and therefore charges them itself.
+func (d *producerState) memoryBytes() int64 { return 0 }
