@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"felix/broker/internal/fair"
 	"felix/broker/internal/quota"
@@ -21,7 +22,7 @@ func check[T comparable](t *testing.T, what string, got, want T) {
 }
 
 func newScheduler(t *testing.T) *Scheduler {
-	group, err := core.NewGroup(core.Config{Cores: 1})
+	group, err := core.NewGroup(core.Config{Cores: 1, Now: func() time.Duration { return time.Second }})
 	check(t, "create the loop", err, nil)
 	group.Start()
 	t.Cleanup(group.Close)
