@@ -68,7 +68,9 @@ broker/api:            broker/rbac broker/health
 ~logread:              core/intrusive core wal/record wal netio/flow fanout ~model ~fair ~quota
 ~shard:                core/poison core wal/record wal netio/flow fanout replicate ~model ~quota ~queue ~cache
                        ~meter ~dedup ~clocks ~changelog ~lane ~logread
-~shard/shardtest:      core/await core wal/record wal wal/faultfs netio/flow fanout ~model ~shard
+~shard/disktest:       wal/faultfs
+~shard/shardtest:      core/await core wal/record wal wal/faultfs netio/flow fanout ~model ~logread ~shard
+                       ~shard/disktest
 ~catalog:              core/intrusive core wal/record wal netio/flow fanout replicate replicate/placement
                        broker/rbac broker/health ~model ~fair ~quota ~shard
 ~mover:                core/pace netio/flow ~shard ~catalog

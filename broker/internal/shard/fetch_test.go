@@ -13,6 +13,7 @@ import (
 	"felix/broker/internal/logread"
 	"felix/broker/internal/meter"
 	"felix/broker/internal/model"
+	"felix/broker/internal/shard/disktest"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal/record"
@@ -102,8 +103,8 @@ func TestFetchCatchingUpOnManyShardsLoadsEachBatchOnce(t *testing.T) {
 		{48, 3 * recordBytes, 100}, // each batch exceeds the limit
 		{48, 1 << 20, 5},           // the caller stops within a batch
 	} {
-		disk := newSlowDisk()
-		b := disk.open(t, nil)
+		disk := disktest.NewSlowDisk()
+		b := openSlow(t, disk, nil)
 		shards := b.stream(model.StreamConfig{Name: "s", Shards: uint32(c.shards), Durable: true}).Shards()
 		payload := func(o int) string { return fmt.Sprintf("%4d", o) + strings.Repeat("x", recordBytes-4) }
 		b.publishPipelined(batches*c.shards, func(i int) *Append {
@@ -119,7 +120,7 @@ func TestFetchCatchingUpOnManyShardsLoadsEachBatchOnce(t *testing.T) {
 				s.ring.Free()
 			})
 		}
-		loaded := disk.bytesReadBy(func() {
+		loaded := disk.BytesReadBy(func() {
 			for from, count := 0, 0; from < batches*batchRecords; from += count {
 				for _, s := range shards {
 					p := &logread.FetchPart{Source: s.FetchSource(), From: record.Offset(from), MaxBytes: c.maxBytes}
@@ -142,7 +143,7 @@ func TestFetchCatchingUpOnManyShardsLoadsEachBatchOnce(t *testing.T) {
 }
 
 func TestFetchReadsSeveralStepsOfTheLog(t *testing.T) {
-	b := newSlowDisk().open(t, nil)
+	b := openSlow(t, disktest.NewSlowDisk(), nil)
 	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	for range 8 {
 		b.publish(s, payloads(strings.Repeat("x", logread.FetchStepBytes/3)))

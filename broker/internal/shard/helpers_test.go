@@ -14,6 +14,7 @@ import (
 	"felix/core"
 	"felix/fanout"
 	"felix/netio/flow"
+	"felix/wal"
 	"felix/wal/record"
 )
 
@@ -213,4 +214,26 @@ func iterations(short, normal, long uint64) uint64 {
 		return long
 	}
 	return normal
+}
+
+// fill publishes records up to an offset.
+func (b *broker) fill(s *Shard, from, to record.Offset) {
+	b.t.Helper()
+	for from < to {
+		n := min(int(to-from), 1000)
+		if a := b.publish(s, &Append{Records: records(from, n), RecordCount: uint32(n)}); a.Outcome != model.Appended || a.BaseOffset != from {
+			b.t.Fatalf("publish: %v at %d", a.Outcome, a.BaseOffset)
+		}
+		from += record.Offset(n)
+	}
+}
+
+// trim moves the start of the log. Like TrimOffCore, it returns once disk reads see the new start.
+func (b *broker) trim(s *Shard, start record.Offset) {
+	b.t.Helper()
+	b.eventually(s, "the start of the log moves", func(l *core.Loop) bool {
+		_ = s.advanceStartOffset(l, start, wal.Periodic)
+		visibleStart, _, _ := s.log.lane.Log().RangeOffCore(s.log.id)
+		return s.log.startOffset == start && visibleStart == start
+	})
 }

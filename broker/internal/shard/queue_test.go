@@ -99,16 +99,6 @@ func (b *broker) info(s *Shard) GroupInfo {
 	return b.must(s, GroupRequest{Op: GroupDescribe}).Info
 }
 
-// trim moves the start of the log. Like TrimOffCore, it returns once disk reads see the new start.
-func (b *broker) trim(s *Shard, start record.Offset) {
-	b.t.Helper()
-	b.eventually(s, "the start of the log moves", func(l *core.Loop) bool {
-		_ = s.advanceStartOffset(l, start, wal.Periodic)
-		visibleStart, _, _ := s.log.lane.Log().RangeOffCore(s.log.id)
-		return s.log.startOffset == start && visibleStart == start
-	})
-}
-
 // waitDeadLetters waits until the group has the given number of dead letters.
 func (b *broker) waitDeadLetters(s *Shard, want int) {
 	b.t.Helper()
@@ -130,18 +120,6 @@ func (b *broker) advanceGroups(s *Shard, d time.Duration) {
 	b.t.Helper()
 	b.advance(d)
 	b.on(s, func(*core.Loop) {})
-}
-
-// fill publishes records up to an offset.
-func (b *broker) fill(s *Shard, from, to record.Offset) {
-	b.t.Helper()
-	for from < to {
-		n := min(int(to-from), 1000)
-		if a := b.publish(s, &Append{Records: records(from, n), RecordCount: uint32(n)}); a.Outcome != model.Appended || a.BaseOffset != from {
-			b.t.Fatalf("publish: %v at %d", a.Outcome, a.BaseOffset)
-		}
-		from += record.Offset(n)
-	}
 }
 
 func TestGroupPollAckNackAndExpiry(t *testing.T) {

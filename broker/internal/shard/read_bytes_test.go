@@ -7,6 +7,7 @@ import (
 
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
+	"felix/broker/internal/shard/disktest"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal/record"
@@ -35,8 +36,8 @@ func (b *broker) publishPipelined(batches int, next func(i int) *Append) {
 
 func TestPointReadsReadOnlyTheirBatch(t *testing.T) {
 	const jobs, jobBytes, valueBytes = 1200, 4 << 10, 100
-	disk := newSlowDisk()
-	b := disk.open(t, nil)
+	disk := disktest.NewSlowDisk()
+	b := openSlow(t, disk, nil)
 	queue := b.stream(model.StreamConfig{Name: "jobs", Durable: true}).Shards()[0]
 	kv := b.stream(model.StreamConfig{Name: "kv", Kind: model.KindCache, Durable: true}).Shards()[0]
 	for i := range 20 {
@@ -54,7 +55,7 @@ func TestPointReadsReadOnlyTheirBatch(t *testing.T) {
 	b.must(queue, GroupRequest{Op: GroupNack, Offset: 10})
 	b.must(queue, GroupRequest{Op: GroupReturnClaims, Claims: []GroupClaim{{From: 20, To: 21, Attempts: 1}}, DeliveryID: claimed.DeliveryID})
 	b.close()
-	b = disk.open(t, b.catalog)
+	b = openSlow(t, disk, b.catalog)
 	queue = b.stream(model.StreamConfig{Name: "jobs"}).Shards()[0]
 	kv = b.stream(model.StreamConfig{Name: "kv"}).Shards()[0]
 
@@ -84,7 +85,7 @@ func TestPointReadsReadOnlyTheirBatch(t *testing.T) {
 			poll(50, 1)
 		}},
 	} {
-		if read := disk.bytesReadBy(c.read); read < c.batchBytes || read > c.batchBytes+pointReadOverheadBytes {
+		if read := disk.BytesReadBy(c.read); read < c.batchBytes || read > c.batchBytes+pointReadOverheadBytes {
 			t.Errorf("%s: read %d bytes for a batch of %d", c.name, read, c.batchBytes)
 		}
 	}
@@ -92,12 +93,12 @@ func TestPointReadsReadOnlyTheirBatch(t *testing.T) {
 
 func TestScansReadALargeBatchOnce(t *testing.T) {
 	const count = 40000
-	disk := newSlowDisk()
-	b := disk.open(t, nil)
+	disk := disktest.NewSlowDisk()
+	b := openSlow(t, disk, nil)
 	batch := records(0, count)
 	b.publish(b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0], &Append{Records: batch, RecordCount: count})
 	b.close()
-	b = disk.open(t, b.catalog)
+	b = openSlow(t, disk, b.catalog)
 	s := b.stream(model.StreamConfig{Name: "s"}).Shards()[0]
 
 	for name, scan := range map[string]func(){
@@ -118,7 +119,7 @@ func TestScansReadALargeBatchOnce(t *testing.T) {
 			}
 		},
 	} {
-		if read := disk.bytesReadBy(scan); read > int64(len(batch))+pointReadOverheadBytes {
+		if read := disk.BytesReadBy(scan); read > int64(len(batch))+pointReadOverheadBytes {
 			t.Errorf("%s: read %d bytes for a batch of %d", name, read, len(batch))
 		}
 	}
@@ -126,8 +127,8 @@ func TestScansReadALargeBatchOnce(t *testing.T) {
 
 func TestWatchReadsABatchOfValuesOnce(t *testing.T) {
 	const keys, valueBytes = 40, 2 << 10
-	disk := newSlowDisk()
-	b := disk.open(t, nil)
+	disk := disktest.NewSlowDisk()
+	b := openSlow(t, disk, nil)
 	s := b.stream(model.StreamConfig{Name: "kv", Kind: model.KindCache, Durable: true}).Shards()[0]
 	done := make(cacheResponses, keys)
 	b.on(s, func(l *core.Loop) { // the changes of one loop pass form one batch
@@ -139,9 +140,9 @@ func TestWatchReadsABatchOfValuesOnce(t *testing.T) {
 		check(t, "outcome", (<-done).Outcome, model.Succeeded)
 	}
 	b.close()
-	b = disk.open(t, b.catalog)
+	b = openSlow(t, disk, b.catalog)
 	s = b.stream(model.StreamConfig{Name: "kv"}).Shards()[0]
-	read := disk.bytesReadBy(func() {
+	read := disk.BytesReadBy(func() {
 		list, err := b.watch(s, &Watch{Key: "1", IsPrefix: true, SendCurrentValues: true}).initial(t)
 		check(t, "error", err, nil)
 		check(t, "values", len(list), keys/2)
@@ -153,8 +154,8 @@ func TestWatchReadsABatchOfValuesOnce(t *testing.T) {
 
 func TestRecoveryOfManyShardsReadsTheTailOnce(t *testing.T) {
 	const shards, rounds, recordBytes = 1000, 3, 1 << 10
-	disk := newSlowDisk()
-	b := disk.open(t, nil)
+	disk := disktest.NewSlowDisk()
+	b := openSlow(t, disk, nil)
 	stream := b.stream(model.StreamConfig{Name: "s", Durable: true, Shards: shards})
 	b.publishPipelined(shards*rounds, func(i int) *Append {
 		a := payloads(strings.Repeat("r", recordBytes))
@@ -165,13 +166,13 @@ func TestRecoveryOfManyShardsReadsTheTailOnce(t *testing.T) {
 		return a
 	})
 	// Opening the log reads its tail once, and searches the rest of the segment for torn writes.
-	logOnly := newSlowDiskFrom(disk.CrashProcess())
-	crashed := newSlowDiskFrom(disk.CrashProcess())
-	logOnly.open(t, nil)
-	b = crashed.open(t, b.catalog)
+	logOnly := disktest.NewSlowDiskFrom(disk.CrashProcess())
+	crashed := disktest.NewSlowDiskFrom(disk.CrashProcess())
+	openSlow(t, logOnly, nil)
+	b = openSlow(t, crashed, b.catalog)
 	check(t, "warnings", len(b.warnings), 0)
 	const tailBytes = shards * rounds * recordBytes
-	if read := crashed.readBytes.Load() - logOnly.readBytes.Load(); read < tailBytes || read > tailBytes*5/4 {
+	if read := crashed.ReadBytes.Load() - logOnly.ReadBytes.Load(); read < tailBytes || read > tailBytes*5/4 {
 		t.Errorf("the shards read %d bytes for a tail of %d", read, tailBytes)
 	}
 }

@@ -1,7 +1,6 @@
 package shard
 
 import (
-	"bytes"
 	"errors"
 	"strings"
 	"syscall"
@@ -9,32 +8,10 @@ import (
 
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
+	"felix/broker/internal/shard/disktest"
 	"felix/core"
 	"felix/wal/faultfs"
 )
-
-// corruptText flips a bit of text in each file that contains it.
-func corruptText(t *testing.T, disk *faultfs.Disk, text string) {
-	t.Helper()
-	found := false
-	for _, name := range disk.FileNames() {
-		if at := bytes.Index(disk.ReadFile(name), []byte(text)); at >= 0 {
-			disk.FlipBit(name, int64(at), 1)
-			found = true
-		}
-	}
-	if !found {
-		t.Fatalf("no file contains %q", text)
-	}
-}
-
-// failReads is a fault hook whose error is temporary and does not indicate corruption.
-func failReads(op faultfs.Op) error {
-	if op.Kind == faultfs.OpRead {
-		return syscall.ENOMEM
-	}
-	return nil
-}
 
 // holdReads keeps the small disk reads of s waiting until release is called.
 func holdReads(s *Shard) (release func()) {
@@ -66,10 +43,10 @@ func openColdCache(t *testing.T) (*broker, *Shard, *faultfs.Disk) {
 
 func TestCacheGetDistinguishesReadErrorsFromCorruption(t *testing.T) {
 	b, s, disk := openColdCache(t)
-	disk.InjectFaults(failReads)
+	disk.InjectFaults(disktest.FailReads)
 	check(t, "outcome of a failed read", b.get(s, "a").Outcome, model.StorageFailed)
 	disk.InjectFaults(nil)
-	corruptText(t, disk, "value of b")
+	disktest.CorruptText(t, disk, "value of b")
 	check(t, "outcome of a corrupt value", b.get(s, "b").Outcome, model.PossiblyStale)
 	check(t, "value after the failed read", string(b.get(s, "a").Result), "value of a")
 }
@@ -100,12 +77,12 @@ func TestCacheGetThatWaitsForTheDiskOutlivesItsLog(t *testing.T) {
 
 func TestExclusiveCacheScanSkipsOnlyLostValues(t *testing.T) {
 	_, s, disk := openColdCache(t)
-	disk.InjectFaults(failReads)
+	disk.InjectFaults(disktest.FailReads)
 	if _, err := openExclusive(t, s).Scan(t.Context(), func(_, _ []byte) {}); !errors.Is(err, syscall.ENOMEM) {
 		t.Errorf("a scan with a failed read returned %v", err)
 	}
 	disk.InjectFaults(nil)
-	corruptText(t, disk, "value of b")
+	disktest.CorruptText(t, disk, "value of b")
 	var values []string
 	possiblyStale, err := openExclusive(t, s).Scan(t.Context(), func(_, value []byte) {
 		values = append(values, string(value))
@@ -122,7 +99,7 @@ func TestCopyOfCorruptShardFailsUntilItIsTrimmed(t *testing.T) {
 	for _, payload := range []string{"first record", "second record", "third record"} {
 		b.publish(s, payloads(payload))
 	}
-	corruptText(t, d.wal.FS.(*faultfs.Disk), "second record")
+	disktest.CorruptText(t, d.wal.FS.(*faultfs.Disk), "second record")
 	c := NewCopy(s, FindLane(b.hosts, 1-s.LaneID()), 1)
 	for _, isPermanent := range []bool{false, true} {
 		_, err := c.CatchUp(t.Context(), func(int) error { return nil })
@@ -142,7 +119,7 @@ func TestKeyOrderedGroupSkipsCorruptRecords(t *testing.T) {
 	a.add(0, "corrupt key", "b")
 	a.add(0, "b")
 	a.restart(t, false)
-	corruptText(t, a.disk, "corrupt key")
+	disktest.CorruptText(t, a.disk, "corrupt key")
 	a.expect("before the corruption", "0")
 	a.expect("after the corruption", "3")
 	check(t, "lost records", a.info(a.s).LostRecords, 2)
@@ -152,7 +129,7 @@ func TestKeyOrderedGroupRetriesFailedReads(t *testing.T) {
 	a := newAdmissionTest(t, GroupLimits{}, byKey)
 	a.add(0, "a", "b")
 	a.restart(t, false)
-	a.disk.InjectFaults(failReads)
+	a.disk.InjectFaults(disktest.FailReads)
 	a.expect("while reads fail", "")
 	a.disk.InjectFaults(nil)
 	a.pass(quotaRetryInterval)

@@ -5,90 +5,23 @@ import (
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
+	"felix/broker/internal/shard/disktest"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal"
-	"felix/wal/faultfs"
 	"felix/wal/record"
 )
 
-// A slowDisk is an in-memory disk that counts the bytes read, and can hold reads until the test
-// releases them.
-type slowDisk struct {
-	*faultfs.Disk
-	readBytes atomic.Int64
-
-	mu      sync.Mutex
-	holding bool
-	held    []chan struct{} // oldest first
-}
-
-func newSlowDisk() *slowDisk { return newSlowDiskFrom(faultfs.New(1 << 30)) }
-
-func newSlowDiskFrom(disk *faultfs.Disk) *slowDisk {
-	d := &slowDisk{Disk: disk}
-	d.InjectFaults(func(op faultfs.Op) error {
-		if op.Kind == faultfs.OpRead {
-			d.readBytes.Add(int64(op.Len))
-			d.waitIfHolding()
-		}
-		return nil
-	})
-	return d
-}
-
-func (d *slowDisk) waitIfHolding() {
-	d.mu.Lock()
-	if !d.holding {
-		d.mu.Unlock()
-		return
-	}
-	gate := make(chan struct{})
-	d.held = append(d.held, gate)
-	d.mu.Unlock()
-	<-gate
-}
-
-// hold runs f and holds the reads that it causes. Later reads pass. It returns the number of reads
-// that are held in total. It must be called in a synctest bubble.
-func (d *slowDisk) hold(f func()) int {
-	d.mu.Lock()
-	d.holding = true
-	d.mu.Unlock()
-	f()
-	synctest.Wait()
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	d.holding = false
-	return len(d.held)
-}
-
-// releaseAll lets the held reads continue.
-func (d *slowDisk) releaseAll() {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	for _, gate := range d.held {
-		close(gate)
-	}
-	d.held = nil
-}
-
-// bytesReadBy returns the number of bytes that are read while f runs.
-func (d *slowDisk) bytesReadBy(f func()) int64 {
-	before := d.readBytes.Load()
-	f()
-	return d.readBytes.Load() - before
-}
-
-// open starts a broker on the disk. Its rings are small, so nearly all records are read from the log.
-func (d *slowDisk) open(t *testing.T, streams *fakeCatalog) *broker {
-	o := realTime(GroupLimits{})
+// openSlow starts a broker on the disk. Its rings are small, so nearly all records are read from the log.
+func openSlow(t *testing.T, d *disktest.SlowDisk, streams *fakeCatalog) *broker {
+	o := options{skipOwnerChecks: true, host: HostConfig{NowMicros: func() int64 { return time.Now().UnixMicro() }}}
 	o.host.Limits = fanout.Limits{RingRecords: 1, MinRecords: 1, RingBytes: 4096}
 	b := openBroker(t, o, durable{dir: "data", wal: wal.Options{FS: d.Disk}, streams: streams})
-	t.Cleanup(d.releaseAll)
+	t.Cleanup(d.ReleaseAll)
 	return b
 }
 
@@ -112,27 +45,27 @@ func (b *broker) replay(s *Shard, n record.Offset) *atomic.Int64 {
 
 func TestBlockedReplaysDoNotBlockOtherReads(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := newSlowDisk()
-		b := disk.open(t, nil)
+		disk := disktest.NewSlowDisk()
+		b := openSlow(t, disk, nil)
 		var shards []*Shard
 		for _, tenant := range []string{"a", "b", "c"} {
 			b.fill(b.stream(model.StreamConfig{Tenant: tenant, Name: tenant, Durable: true}).Shards()[0], 0, 1000)
 		}
 		b.put(b.stream(model.StreamConfig{Tenant: "a", Name: "kv", Kind: model.KindCache, Durable: true}).Shards()[0], "k", "v", 0)
 		b.close()
-		b = disk.open(t, b.catalog)
+		b = openSlow(t, disk, b.catalog)
 		for _, name := range []string{"a", "b", "c", "kv"} {
 			shards = append(shards, b.stream(model.StreamConfig{Name: name}).Shards()[0])
 		}
 
 		limit := logread.Bulk.Limits()
 		var flood, late *atomic.Int64
-		check(t, "reads of one tenant", disk.hold(func() { flood = b.replay(shards[0], 1000) }), limit.SlotsPerOwner)
+		check(t, "reads of one tenant", disk.Hold(func() { flood = b.replay(shards[0], 1000) }), limit.SlotsPerOwner)
 		other := b.replay(shards[1], 10)
 		synctest.Wait()
 		check(t, "completed reads of another tenant", other.Load(), 10)
 
-		check(t, "reads of two tenants", disk.hold(func() { b.replay(shards[2], 10) }), limit.Slots)
+		check(t, "reads of two tenants", disk.Hold(func() { b.replay(shards[2], 10) }), limit.Slots)
 		late = b.replay(shards[1], 1)
 		check(t, "cache value", string(b.get(shards[3], "k").Result), "v")
 		check(t, "cache reads from disk", b.hosts[0].cacheCounters.DiskReads.Load(), 1)
@@ -142,7 +75,7 @@ func TestBlockedReplaysDoNotBlockOtherReads(t *testing.T) {
 		check(t, "retried job", b.poll(shards[0], 1), "1/2")
 		check(t, "completed bulk reads", flood.Load()+late.Load(), 0)
 
-		disk.releaseAll()
+		disk.ReleaseAll()
 		synctest.Wait()
 		check(t, "completed bulk reads", flood.Load()+late.Load(), 1001)
 	})
@@ -150,13 +83,13 @@ func TestBlockedReplaysDoNotBlockOtherReads(t *testing.T) {
 
 func TestBlockedBacklogReadDoesNotBlockOtherGroups(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := newSlowDisk()
-		b := disk.open(t, nil)
+		disk := disktest.NewSlowDisk()
+		b := openSlow(t, disk, nil)
 		s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 		b.fill(s, 0, 3000)
 		var polls sync.WaitGroup
 		for from := range record.Offset(3) {
-			held := disk.hold(func() {
+			held := disk.Hold(func() {
 				polls.Go(func() {
 					if page, err := s.ReadAhead().Read(s.Log(), from, from+1); len(page) != 1 || page[0].Offset != from {
 						t.Errorf("read offset %d: %v, %v", from, page, err)
@@ -168,7 +101,7 @@ func TestBlockedBacklogReadDoesNotBlockOtherGroups(t *testing.T) {
 		if page, err := s.ReadAhead().Read(s.Log(), 1000, 1001); len(page) != 1 {
 			t.Fatal(err)
 		}
-		disk.releaseAll()
+		disk.ReleaseAll()
 		polls.Wait()
 	})
 }

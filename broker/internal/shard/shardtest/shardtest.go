@@ -14,8 +14,10 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/disktest"
 	"felix/core"
 	"felix/core/await"
 	"felix/fanout"
@@ -352,4 +354,58 @@ func Stuck(o *wal.Options) (gate chan struct{}) {
 	gate = make(chan struct{})
 	o.WrapBackend = func(b wal.Backend) wal.Backend { return &stuckBackend{b, gate} }
 	return gate
+}
+
+// Fill publishes records up to an offset.
+func (b *Broker) Fill(s *shard.Shard, from, to record.Offset) {
+	b.T.Helper()
+	for from < to {
+		n := min(int(to-from), 1000)
+		a := b.Publish(s, &shard.Append{Records: Records(from, n), RecordCount: uint32(n)})
+		if a.Outcome != model.Appended || a.BaseOffset != from {
+			b.T.Fatalf("publish: %v at %d", a.Outcome, a.BaseOffset)
+		}
+		from += record.Offset(n)
+	}
+}
+
+// PublishPipelined appends the batches that next returns without waiting between them, so that they
+// share commit groups.
+func (b *Broker) PublishPipelined(batches int, next func(i int) *shard.Append) {
+	b.T.Helper()
+	done := make(Completion, batches)
+	err := b.Hosts[0].Loop().PostOffCore(core.Func(func(l *core.Loop) {
+		for i := range batches {
+			a := next(i)
+			a.Done = done
+			a.Shard.Append(l, a)
+		}
+	}))
+	Check(b.T, "post", err, nil)
+	for range batches {
+		Check(b.T, "outcome", b.Wait(done).Outcome, model.Appended)
+	}
+}
+
+// OpenSlow starts a broker on the disk. Its rings are small, so nearly all records are read from the log.
+func OpenSlow(t *testing.T, d *disktest.SlowDisk, streams *Catalog, setup func(*shard.Host)) *Broker {
+	o := Options{SkipOwnerChecks: true, Host: shard.HostConfig{NowMicros: func() int64 { return time.Now().UnixMicro() }}}
+	o.Host.Limits = fanout.Limits{RingRecords: 1, MinRecords: 1, RingBytes: 4096}
+	o.Setup = setup
+	b := Open(t, o, Durable{Dir: "data", WAL: wal.Options{FS: d.Disk}, Streams: streams})
+	t.Cleanup(d.ReleaseAll)
+	return b
+}
+
+// HoldReads keeps the small disk reads of s waiting until release is called.
+func HoldReads(s *shard.Shard) (release func()) {
+	var turns []func()
+	for range logread.Small.Limits().SlotsPerOwner {
+		turns = append(turns, s.Log().Acquire(logread.Small))
+	}
+	return func() {
+		for _, endTurn := range turns {
+			endTurn()
+		}
+	}
 }
