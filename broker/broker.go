@@ -44,9 +44,9 @@ import (
 	"felix/core"
 	"felix/fanout"
 	"felix/netio"
+	"felix/netio/flow"
 	"felix/netio/sockets"
 	"felix/replicate/placement"
-	"felix/wal"
 )
 
 // DefaultName is the name of the tenant and of the namespace that every broker starts with.
@@ -87,6 +87,7 @@ type Broker struct {
 	coresStarted bool // cores.Start has been called
 	slabs        *fanout.SlabPool
 	pacers       []*fanout.Pacer
+	scrubRate    flow.TokenBucket
 	shardHosts   []*shard.Host
 	store        *datadir.Store
 	catalog      *catalog.Catalog
@@ -220,7 +221,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		CompactionBytesPerSec: c.Log.CompactionBytesPerSec,
 		IndexCacheBytes:       c.Log.IndexCacheBytes,
 		ScrubInterval:         c.Log.ScrubInterval,
-		ScrubLimiter:          wal.NewScrubLimiter(c.Log.ScrubBytesPerSec),
+		ScrubPause:            b.scrubPause,
 		AcceptLostLane:        c.Log.AcceptLostLane,
 		RecoveryProgress:      b.startup.reportLane,
 		Now:                   c.Now,
@@ -331,6 +332,12 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	}
 	b.runUntilQuit(b.balancer.Run)
 	return nil
+}
+
+// scrubPause implements wal.Options.ScrubPause with one rate for all lanes.
+func (b *Broker) scrubPause(bytes int) time.Duration {
+	now := b.uptime()
+	return b.scrubRate.Charge(now, bytes, b.config.Log.ScrubBytesPerSec) - now
 }
 
 // listenerConfig configures the client listener with the ports of FLX1. Other protocols add their own ports.

@@ -33,7 +33,7 @@ core/intrusive:
 core/pace:
 core:                  affinity core/intrusive
 wal/record:
-wal:                   affinity/platform core/poison core/intrusive wal/record
+wal:                   affinity/platform core/poison core/intrusive core/pace wal/record
 wal/faultfs:           wal
 netio/wire:            wal/record
 netio/kafkabatch:      core/poison wal/record
@@ -100,9 +100,10 @@ broker/api:            broker/rbac broker/health
 ~requestfuzz:
 ~storage:              affinity/platform wal broker/api ~model ~shard ~catalog ~cluster ~datadir
 broker:                affinity/platform affinity affinity/machine core wal/record wal netio/udp netio/sockets
-                       netio fanout replicate/placement replicate/peer broker/rbac broker/health broker/api
-                       ~model ~quota ~auth ~auth/jwks ~clocks ~logread ~shard ~catalog ~mover ~cluster ~balancer
-                       ~datadir ~coordinator/consumer ~coordinator ~service ~flx ~kafka ~admin ~monitor ~storage
+                       netio/flow netio fanout replicate/placement replicate/peer broker/rbac broker/health
+                       broker/api ~model ~quota ~auth ~auth/jwks ~clocks ~logread ~shard ~catalog ~mover
+                       ~cluster ~balancer ~datadir ~coordinator/consumer ~coordinator ~service ~flx ~kafka
+                       ~admin ~monitor ~storage
 broker/brokertest:     netio/sockets broker
 client/clienttest:     affinity/platform netio/memnet client broker broker/brokertest
 client/examples:

@@ -9,6 +9,8 @@ import (
 	"slices"
 	"sync/atomic"
 	"time"
+
+	"felix/core/pace"
 )
 
 const (
@@ -366,7 +368,7 @@ func (c *compactor) pace(n int64, start time.Time) error {
 	if c.isUrgent {
 		return c.sleep(0)
 	}
-	pause := time.Duration((n - c.lastCreditBytes) * int64(time.Second) / c.lane.opts.CompactionBytesPerSec)
+	pause := pace.Cost(n-c.lastCreditBytes, c.lane.opts.CompactionBytesPerSec)
 	if c.lane.isIdle() {
 		pause -= max(c.lane.now().Sub(start), 0)
 	}

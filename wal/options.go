@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"time"
 
+	"felix/core/pace"
 	"felix/wal/record"
 )
 
@@ -130,9 +131,9 @@ type Options struct {
 	// ScrubInterval is the time from the start of one pass of the scrubber to the start of the next. If
 	// it is zero, the scrubber checks only the segments in which a read has met an unreadable sector.
 	ScrubInterval time.Duration
-	// ScrubLimiter limits the scrubber's read rate. The lanes on one disk should share it. Nil gives the
-	// lane a limiter of its own, with DefaultScrubBytesPerSec.
-	ScrubLimiter *ScrubLimiter
+	// ScrubPause returns how long the scrubber must wait before it reads the given number of bytes. The
+	// lanes on one disk should share one rate. Nil gives the lane DefaultScrubBytesPerSec for itself.
+	ScrubPause func(bytes int) time.Duration
 
 	// Progress, if set, is called by Open as recovery advances, at least once per segment. done grows
 	// towards total. If it returns an error, Open stops without modifying the log and returns that
@@ -160,8 +161,8 @@ func (o Options) withDefaults() (Options, error) {
 	if o.openBackend == nil {
 		o.openBackend = newBackend
 	}
-	if o.ScrubLimiter == nil {
-		o.ScrubLimiter = NewScrubLimiter(DefaultScrubBytesPerSec)
+	if o.ScrubPause == nil {
+		o.ScrubPause = func(bytes int) time.Duration { return pace.Cost(int64(bytes), DefaultScrubBytesPerSec) }
 	}
 	if o.FS == nil {
 		o.FS = OSFS{}

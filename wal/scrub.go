@@ -13,34 +13,12 @@ import (
 // This file decides when the scrubber checks which segment. doc.go describes the design.
 
 const (
-	// DefaultScrubBytesPerSec is the rate of a lane without Options.ScrubLimiter.
+	// DefaultScrubBytesPerSec is the rate of a lane without Options.ScrubPause.
 	DefaultScrubBytesPerSec = 16 << 20
 	// suspectCheckInterval is the shortest time between two checks of the suspect segments. A client that
 	// keeps reading a bad sector therefore cannot keep the scrubber from its pass.
 	suspectCheckInterval = 10 * time.Second
 )
-
-// A ScrubLimiter limits the total read rate of the scrubbers that share it. It is safe for concurrent use.
-type ScrubLimiter struct {
-	bytesPerSec int64
-	turn        chan struct{} // held by the scrubber that is pausing; capacity 1
-}
-
-// NewScrubLimiter returns a limiter for the given rate. Zero means DefaultScrubBytesPerSec.
-func NewScrubLimiter(bytesPerSec int64) *ScrubLimiter {
-	return &ScrubLimiter{cmp.Or(bytesPerSec, DefaultScrubBytesPerSec), make(chan struct{}, 1)}
-}
-
-// wait blocks until n bytes may be read. It returns ErrClosed as soon as stop is closed.
-func (s *ScrubLimiter) wait(n int, stop <-chan struct{}) error {
-	select {
-	case s.turn <- struct{}{}:
-		defer func() { <-s.turn }()
-	case <-stop:
-		return ErrClosed
-	}
-	return sleepUnlessStopped(time.Duration(int64(n)*int64(time.Second)/s.bytesPerSec), stop)
-}
 
 // sleepUnlessStopped waits for d. It returns ErrClosed as soon as stop is closed.
 func sleepUnlessStopped(d time.Duration, stop <-chan struct{}) error {

@@ -86,7 +86,7 @@ func (f *scrubFile) readBlocks(p []byte, pos int64) error {
 		return errSegmentReleased
 	}
 	if pos+int64(len(p)) <= f.size {
-		if err := l.opts.ScrubLimiter.wait(len(p), l.stop); err != nil {
+		if err := sleepUnlessStopped(l.opts.ScrubPause(len(p)), l.stop); err != nil {
 			return err
 		}
 		n, err := f.file.ReadAt(p, pos)

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"os"
 	"testing"
+	"time"
 
 	"golang.org/x/sys/unix"
 )
@@ -19,7 +20,7 @@ func TestScrubberBypassesPageCache(t *testing.T) {
 		t.Skipf("the file system has no direct I/O: %v", err)
 	}
 	probe.Close()
-	c := scrubber{lane: &Lane{dir: dir, fs: OSFS{}, opts: Options{ScrubLimiter: NewScrubLimiter(1 << 40)}}}
+	c := scrubber{lane: &Lane{dir: dir, fs: OSFS{}, opts: Options{ScrubPause: func(int) time.Duration { return 0 }}}}
 	f, err := c.openFile(&segment{name: "segment"})
 	if err != nil {
 		t.Fatal(err)

@@ -12,6 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"felix/core/pace"
 	"felix/wal"
 	"felix/wal/faultfs"
 )
@@ -289,7 +290,8 @@ func TestScrubPassIsPacedAndCompletes(t *testing.T) {
 				s.addRounds(100, 3, 10_000)
 				clockOffset.Store(0)
 				s.opts.Now = func() time.Time { return time.Now().Add(time.Duration(clockOffset.Load())) }
-				s.opts.ScrubInterval, s.opts.ScrubLimiter = 2*step, wal.NewScrubLimiter(rate)
+				s.opts.ScrubInterval = 2 * step
+				s.opts.ScrubPause = func(bytes int) time.Duration { return pace.Cost(int64(bytes), rate) }
 				var stats wal.ScrubStats
 				steps := 0
 				for ; stats.CompletedMicros == 0 && steps < 20; steps++ {

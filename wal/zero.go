@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"sync"
 	"time"
+
+	"felix/core/pace"
 )
 
 // A zeroFillState coordinates the zeroing of a new segment with the writer goroutine, so that zeros
@@ -132,7 +134,7 @@ func (k *segmentManager) zeroAhead() time.Duration {
 	k.mu.Lock()
 	active, next := k.segments[len(k.segments)-1], k.nextSegment
 	k.mu.Unlock()
-	pace := time.Duration(int64(time.Second) * zeroChunkBytes / l.opts.ZeroBytesPerSec)
+	pause := pace.Cost(zeroChunkBytes, l.opts.ZeroBytesPerSec)
 	groups := l.stats.groups.Load()
 	busy := groups != k.lastGroupCount
 	k.lastGroupCount = groups
@@ -144,7 +146,7 @@ func (k *segmentManager) zeroAhead() time.Duration {
 		}
 		// If the clock was set back, left exceeds zeroResumeDelay and the pause ends.
 		if left := k.zeroPausedUntil.Sub(now); left > 0 && left <= zeroResumeDelay {
-			return max(left/8, pace)
+			return max(left/8, pause)
 		}
 	}
 	distance := max(l.opts.ZeroAheadBytes, l.stats.recentLogBytes(l.now(), l.opts.ZeroAheadBytes))
@@ -161,7 +163,7 @@ func (k *segmentManager) zeroAhead() time.Duration {
 		left := distance - max(0, active.size-active.zeroFill.writtenTo())
 		if next == nil || left <= 0 {
 			if busy {
-				return 4 * pace
+				return 4 * pause
 			}
 			return 0
 		}
@@ -181,7 +183,7 @@ func (k *segmentManager) zeroAhead() time.Duration {
 		return 0
 	}
 	l.stats.zeroedBytes.Add(uint64(to - from))
-	return pace
+	return pause
 }
 
 // writeZeros writes and syncs zeros through a separate file descriptor. Linux reports a write-back

@@ -53,7 +53,7 @@ type StoreConfig struct {
 	CompactionBytesPerSec int64
 	IndexCacheBytes       int64
 	ScrubInterval         time.Duration
-	ScrubLimiter          *wal.ScrubLimiter
+	ScrubPause            func(bytes int) time.Duration
 
 	// WritesOnLoop lets the event loops write the standalone lanes; see wal.Lane.OpenOwnerRing.
 	WritesOnLoop bool
@@ -399,7 +399,7 @@ func (s *Store) laneOptions(lane catalog.Lane, notify, runOwner func()) wal.Opti
 		CompactionBytesPerSec: s.config.CompactionBytesPerSec,
 		IndexCacheBytes:       s.config.IndexCacheBytes,
 		ScrubInterval:         s.config.ScrubInterval,
-		ScrubLimiter:          s.config.ScrubLimiter,
+		ScrubPause:            s.config.ScrubPause,
 		Log:                   s.logLaneWarning,
 	}
 	if s.dir.temporary && o.SegmentBytes == 0 {
