@@ -58,16 +58,16 @@ broker/api:            broker/rbac broker/health
 ~quota:                core/pace netio/flow ~fair
 ~auth:                 core/intrusive netio/flow broker/rbac broker/api ~fair ~quota
 ~auth/jwks:            broker/rbac ~fair
-~queue:                wal/record
+~queue:                wal/record ~model
 ~cache:                core/poison wal/record netio/flow
 ~meter:                wal/record
 ~dedup:                wal/record wal netio/flow ~model ~quota
 ~clocks:               wal/record
-~changelog:            core wal/record ~model
 ~lane:                 core wal/record wal replicate ~model
 ~logread:              core/intrusive core wal/record wal netio/flow fanout ~model ~fair ~quota
+~changelog:            core/poison core wal/record wal ~model ~clocks ~lane ~logread
 ~shard:                core/poison core wal/record wal netio/flow fanout replicate ~model ~quota ~queue ~cache
-                       ~meter ~dedup ~clocks ~changelog ~lane ~logread
+                       ~meter ~dedup ~clocks ~lane ~logread ~changelog
 ~shard/disktest:       wal/faultfs
 ~shard/shardtest:      core/await core wal/record wal wal/faultfs netio/flow fanout ~model ~logread ~shard
                        ~shard/disktest

@@ -73,7 +73,7 @@ const (
 	KindGroup           Kind = 0 // consumer groups and their dead letters; only for streams
 	KindCache           Kind = 1 // cache values, counters, and state written by commits
 	KindIdempotentWrite Kind = 2 // results of idempotent writes; uses only partition 0
-	NumKinds            Kind = 3
+	numKinds            Kind = 3
 )
 
 // HeaderBytes is the overhead of each change in a changelog: a length prefix and the slot

@@ -571,7 +571,7 @@ func TestLeaderChangesDoNotPostponeOrRepeatPurge(t *testing.T) {
 		copies := uint64(0)
 		for _, p := range w.running() {
 			for _, h := range p.hosts {
-				copies += h.CacheCounters().ValuesCompacted.Load()
+				copies += h.Changelogs.Counters.ValuesCompacted.Load()
 			}
 		}
 		if copies != 1 {

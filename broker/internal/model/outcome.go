@@ -3,6 +3,7 @@ package model
 import (
 	"errors"
 
+	"felix/wal"
 	"felix/wal/record"
 )
 
@@ -126,3 +127,27 @@ func (o Outcome) String() string { return record.EnumName(outcomeNames[:], o) }
 // ErrNotLeader reports that this broker does not serve the shard, because another node leads its
 // lane or the lane has no leader.
 var ErrNotLeader = errors.New("this broker is not the shard's leader")
+
+// ErrUnknownFormat reports stored data that this version of felix does not write.
+var ErrUnknownFormat = errors.New("unknown format")
+
+// A RejectedError carries the Outcome of a write that was rejected before it reached the log.
+type RejectedError struct{ Outcome Outcome }
+
+func (e RejectedError) Error() string { return "write rejected: " + e.Outcome.String() }
+
+// OutcomeOfLogError maps an error from a lane to an Outcome.
+func OutcomeOfLogError(err error) Outcome {
+	switch {
+	case errors.Is(err, wal.ErrBusy):
+		return Overloaded
+	case errors.Is(err, wal.ErrDiskFull):
+		return DiskFull
+	case errors.Is(err, wal.ErrTooLarge):
+		return TooLarge
+	}
+	if rejected, ok := errors.AsType[RejectedError](err); ok {
+		return rejected.Outcome
+	}
+	return StorageFailed
+}

@@ -34,3 +34,6 @@ func (r *Record) Meta() record.Meta {
 	}
 	return record.Meta{}
 }
+
+// MaxScratchBytes is the capacity above which an encoding buffer is dropped instead of reused.
+const MaxScratchBytes = 1 << 20

@@ -113,6 +113,7 @@ func (m *Monitor) Collect() SampleSet {
 		host.FanoutCounters().EmitMetrics(emit)
 		host.GroupCounters().EmitMetrics(emit)
 		host.CacheCounters().EmitMetrics(emit)
+		host.Changelogs.Counters.EmitMetrics(emit)
 	}
 	for _, loop := range config.Loops {
 		stats := loop.StatsOffCore()

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/wal/record"
 )
 
@@ -419,7 +420,7 @@ func (r *reader) config(o op) *Config {
 }
 
 // ErrUnknownFormat reports stored data that this version of felix does not write.
-var ErrUnknownFormat = errors.New("unknown format of consumer group data")
+var ErrUnknownFormat = fmt.Errorf("%w of consumer group data", model.ErrUnknownFormat)
 
 // CheckChange returns an error that wraps ErrUnknownFormat if a stored change has an unknown
 // operation or lease mode, or lacks a field. Apply accepts every change that passes this check.

@@ -223,24 +223,8 @@ func (s *Shard) rejectAppend(l *core.Loop, a *Append, err error) (done bool) {
 	if errors.Is(err, wal.ErrBusy) {
 		return false
 	}
-	a.finish(l, outcomeOfLogError(err))
+	a.finish(l, model.OutcomeOfLogError(err))
 	return true
-}
-
-// outcomeOfLogError maps an error from a lane to an Outcome.
-func outcomeOfLogError(err error) model.Outcome {
-	switch {
-	case errors.Is(err, wal.ErrBusy):
-		return model.Overloaded
-	case errors.Is(err, wal.ErrDiskFull):
-		return model.DiskFull
-	case errors.Is(err, wal.ErrTooLarge):
-		return model.TooLarge
-	}
-	if rejected, ok := errors.AsType[keysRejectedError](err); ok {
-		return rejected.outcome
-	}
-	return model.StorageFailed
 }
 
 // recordSink adapts a durable Shard to lane.Sink.

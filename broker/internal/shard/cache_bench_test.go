@@ -71,7 +71,7 @@ func BenchmarkCache(b *testing.B) {
 // and read 4 KiB values, either without compaction or with compaction as soon as half of the log is
 // garbage. The p99 latencies, including the round trip to the loop, are 0.2 and 0.9 ms for a get,
 // and 3.6 and 7.8 ms for a put (2-vCPU EPYC, 2026-12-17). In production the log may grow by another
-// compactionThresholdBytes, so compaction copies less.
+// changelog.DefaultGarbageLimitBytes, so compaction copies less.
 func BenchmarkCompaction(b *testing.B) {
 	for _, compacts := range []bool{false, true} {
 		b.Run(fmt.Sprintf("compacts=%v", compacts), func(b *testing.B) {
@@ -79,10 +79,10 @@ func BenchmarkCompaction(b *testing.B) {
 			s := broker.stream(model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true, FsyncMode: wal.Periodic}).Shards()[0]
 			const keys, clients = 4096, 16
 			broker.on(s, func(*core.Loop) {
-				if s.ensureChangelog(); !compacts {
-					s.host.compactor.thresholdBytes = math.MaxInt64 / 2
+				if s.Changelog(); !compacts {
+					s.host.Changelogs.GarbageLimitBytes = math.MaxInt64 / 2
 				} else {
-					s.host.compactor.thresholdBytes = 0
+					s.host.Changelogs.GarbageLimitBytes = 0
 				}
 			})
 			value := make([]byte, 4096)
@@ -108,7 +108,7 @@ func BenchmarkCompaction(b *testing.B) {
 			}
 			work(8*keys, 0) // create some garbage in the log
 			took = [2][]time.Duration{}
-			before := s.host.CacheCounters().ValuesCompacted.Load()
+			before := s.host.Changelogs.Counters.ValuesCompacted.Load()
 			b.ResetTimer()
 			var wg sync.WaitGroup
 			for i := range uint64(clients) {
@@ -120,7 +120,7 @@ func BenchmarkCompaction(b *testing.B) {
 				slices.Sort(took[op])
 				b.ReportMetric(float64(took[op][len(took[op])*99/100].Microseconds()), name+"-p99-us")
 			}
-			b.ReportMetric(float64(s.host.CacheCounters().ValuesCompacted.Load()-before), "copies")
+			b.ReportMetric(float64(s.host.Changelogs.Counters.ValuesCompacted.Load()-before), "copies")
 		})
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 
 	"felix/broker/internal/cache"
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/core"
@@ -112,7 +113,7 @@ func (w *exclusiveCall) Run(l *core.Loop) {
 		w.finish(model.NotLeader)
 		return
 	}
-	w.owner.shard.ensureChangelog().Submit(l, w)
+	w.owner.shard.Changelog().Submit(l, w)
 }
 
 // SpaceNeeded implements changelog.Request.
@@ -192,14 +193,14 @@ type scannedEntry struct {
 // be outdated, and sets possiblyStale.
 func (x *ExclusiveCache) Scan(ctx context.Context, visit func(key, value []byte)) (possiblyStale bool, err error) {
 	var inMemory, onDisk []scannedEntry
-	var log *ChangelogLog
+	var log *changelog.Log
 	for cursor := uint64(0); cursor < cache.EndCursor && x.IsValid(); {
 		err := x.shard.host.RunOffCore(func(*core.Loop) {
 			if !x.IsValid() {
 				return
 			}
-			log = x.shard.ensureChangelog()
-			x.writtenUpTo = log.appendedOffset
+			log = x.shard.Changelog()
+			x.writtenUpTo = log.NextOffset()
 			store := x.shard.cacheStore
 			cursor = store.Scan(cursor, nil, 0, scanPageKeys, func(key []byte, e cache.Entry) {
 				possiblyStale = possiblyStale || e.PossiblyStale
@@ -224,10 +225,10 @@ func (x *ExclusiveCache) Scan(ctx context.Context, visit func(key, value []byte)
 	}
 	// In the order of the log, each batch is read once, however many values it holds.
 	slices.SortFunc(onDisk, func(a, b scannedEntry) int { return cmp.Compare(a.offset, b.offset) })
-	cursor := log.reader.Open(0)
+	cursor := x.shard.Log().Open(0)
 	defer cursor.Close()
 	for _, e := range onDisk {
-		value, err := readCacheValue(log.reader, &cursor, e.offset)
+		value, err := readCacheValue(x.shard.Log(), &cursor, e.offset)
 		switch {
 		case ctx.Err() != nil:
 			return false, ctx.Err()

@@ -45,7 +45,7 @@ func TestExclusiveCacheScansValuesOnDisk(t *testing.T) {
 	check(t, "write", x.write(t, all), model.Succeeded)
 	check(t, "write to another key", x.write(t, exclusivePut("", 0)), model.Succeeded)
 	check(t, "overwrite", x.write(t, &ExclusiveWrite{Changes: overwritten}), model.Succeeded)
-	b.on(s, func(*core.Loop) { s.changelog.writeFullCheckpoint() }) // a checkpoint has no values
+	b.on(s, func(*core.Loop) { s.changelog.WriteFullCheckpoint() }) // a checkpoint has no values
 	b.close()
 
 	b = openBroker(t, options{}, d)
@@ -84,7 +84,7 @@ func TestExclusiveCacheOnFullDisk(t *testing.T) {
 	log := wal.Options{FS: faultfs.New(8 << 20), SegmentBytes: 512 << 10, ReserveBytes: 1 << 20, SpareSegments: -1}
 	b := openBroker(t, options{}, durable{dir: "d", wal: log})
 	s := b.stream(model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true}).Shards()[0]
-	b.on(s, func(*core.Loop) { s.ensureChangelog().checkpoint.nextWriteAtLaneBytes = math.MaxUint64 })
+	b.on(s, func(*core.Loop) { s.Changelog().SetNextCheckpoint(math.MaxUint64) })
 	x := openExclusive(t, s)
 	outcome := model.Succeeded
 	for i := 0; outcome == model.Succeeded; i++ {

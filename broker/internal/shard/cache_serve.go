@@ -39,7 +39,7 @@ func (s *Shard) submitCacheLocal(l *core.Loop, r *CacheRequest) {
 	r.Applied, r.Found = false, false
 	r.CurrentVersion, r.Counter, r.ValueBytes = 0, 0, 0
 	r.Result = r.Result[:0]
-	cl := s.ensureChangelog()
+	cl := s.Changelog()
 	r.store = s.cacheStore
 	r.wroteChange, r.needsDiskRead = false, false
 	r.readErr = nil
@@ -73,7 +73,7 @@ func (r *cacheCall) Serve(l *core.Loop, o model.Outcome) {
 			r.respondOutOfSequence(l, &w, expected, o)
 			return
 		}
-		if !c.changelog.admitsWriteResult() {
+		if !c.changelog.HasMemoryForChange() {
 			r.finish(l, model.KeyMemoryFull)
 			return
 		}
@@ -285,7 +285,7 @@ func (r *cacheCall) Run(l *core.Loop) {
 		if r.Outcome == model.NotLeader && r.wroteChange {
 			r.Outcome = model.LeaderLost
 		}
-	} else if !r.store.changelog.closed {
+	} else if !r.store.changelog.Closed() {
 		r.store.CacheValue(r.Key, r.valueOffset, r.Result)
 	}
 	r.finish(l, r.Outcome)

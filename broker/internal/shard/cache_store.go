@@ -28,7 +28,7 @@ const (
 type cacheStore struct {
 	*cache.Store
 	shard             *Shard
-	changelog         *ChangelogLog
+	changelog         *changelog.Log
 	idempotentWriters *dedup.Writers
 	keyCountInMetrics int // keys currently included in CacheCounters.Keys
 
@@ -45,16 +45,13 @@ type cacheStore struct {
 // CacheCounters holds the cache metrics of one core. Only that core's loop writes them, and any
 // goroutine may read them.
 type CacheCounters struct {
-	Requests          [cacheOpCount]atomic.Uint64 // successful requests, indexed by CacheOp
-	Hits              atomic.Uint64               // GetValue requests that found a value
-	Misses            atomic.Uint64               // GetValue requests that found no value
-	DiskReads         atomic.Uint64               // values read from the log
-	Expired           atomic.Uint64               // values and counters deleted after their time to live
-	KeysRejected      atomic.Uint64               // new keys rejected with KeyMemoryFull or KeyQuotaReached
-	ValuesCompacted   atomic.Uint64               // live values and dead letters rewritten by compaction
-	Compactions       atomic.Uint64               // completed full compactions of changelogs
-	CompactionsFailed atomic.Uint64               // full compactions that failed, except for leader changes
-	Keys              atomic.Int64                // current number of values and counters
+	Requests     [cacheOpCount]atomic.Uint64 // successful requests, indexed by CacheOp
+	Hits         atomic.Uint64               // GetValue requests that found a value
+	Misses       atomic.Uint64               // GetValue requests that found no value
+	DiskReads    atomic.Uint64               // values read from the log
+	Expired      atomic.Uint64               // values and counters deleted after their time to live
+	KeysRejected atomic.Uint64               // new keys rejected with KeyMemoryFull or KeyQuotaReached
+	Keys         atomic.Int64                // current number of values and counters
 }
 
 var cacheOpNames = [cacheOpCount]string{
@@ -71,9 +68,6 @@ func (c *CacheCounters) EmitMetrics(emit func(name string, value float64)) {
 	emit("felix_cache_disk_reads_total", float64(c.DiskReads.Load()))
 	emit("felix_cache_expired_total", float64(c.Expired.Load()))
 	emit("felix_cache_keys_rejected_total", float64(c.KeysRejected.Load()))
-	emit("felix_cache_compacted_total", float64(c.ValuesCompacted.Load()))
-	emit("felix_changelog_compactions_total", float64(c.Compactions.Load()))
-	emit("felix_changelog_compaction_failures_total", float64(c.CompactionsFailed.Load()))
 	emit("felix_cache_keys", float64(c.Keys.Load()))
 }
 
@@ -81,42 +75,61 @@ func (c *CacheCounters) EmitMetrics(emit func(name string, value float64)) {
 // and value.
 const cacheChangeOverheadBytes = changelog.HeaderBytes + 27
 
-// newCacheStore returns an empty key-value state machine for cl.
-func newCacheStore(cl *ChangelogLog) *cacheStore {
-	h := cl.host
+// newCacheStore adds an empty key-value state to the changelog of s.
+func newCacheStore(s *Shard) Attachment {
+	h, cl := s.host, s.Changelog()
 	if h.valuePool == nil {
 		// Values may use an eighth of the memory budget, which is a quarter of the budget of the rings.
 		// It is divided evenly among the cores.
 		h.valuePool = cache.NewValuePool(h.fanoutState.Limits().BudgetBytes / 4 / int64(h.fanoutState.SlabPool().Cores()))
+		h.Changelogs.BeforeShrink = h.valuePool.EvictToBudget // uncommitted values may have prevented the eviction
 	}
-	writers := h.producers.NewWriters(cl.shard.tenant)
+	writers := h.Producers.NewWriters(s.tenant)
 	c := &cacheStore{
-		Store:             cache.New(cl.hashSeed, h.valuePool.CacheFor(cl.shard.tenant.Memory), cl.lane == nil),
-		shard:             cl.shard,
+		Store:             cache.New(cl.HashSeed(), h.valuePool.CacheFor(s.tenant.Memory), s.log == nil),
+		shard:             s,
 		changelog:         cl,
 		idempotentWriters: writers,
 		nextExpirySeconds: math.MaxInt64,
 	}
 	c.expireFn = c.expireKeys
 	c.OnEvicted = func() { c.scheduleExpiry(h.loop, keyExpiryInterval) }
+	cl.Attach(changelog.KindCache, c)
+	cl.Attach(changelog.KindIdempotentWrite, writers)
+	if s.Closed() {
+		c.Close() // an open store would keep the tenant's values in memory
+	}
+	s.cacheStore = c
 	return c
 }
 
-// resume starts memory accounting and key expiry after a restart or a leader change.
-func (c *cacheStore) resume(l *core.Loop) {
-	c.updateMemoryUsage()
-	if c.Counts().ExpiringKeys > 0 {
-		c.scheduleExpiry(l, 0)
+// OnShardEvent implements Attachment.
+func (c *cacheStore) OnShardEvent(l *core.Loop, e Event) {
+	switch e {
+	case ServingStarted:
+		c.updateMemoryUsage()
+		if c.Counts().ExpiringKeys > 0 {
+			c.scheduleExpiry(l, 0)
+		}
+	case Unloaded:
+		l.Disarm(&c.expiryTimer)
+		c.idempotentWriters.Reset()
+		c.Close()
+		c.updateMemoryUsage()
 	}
 }
 
-// close stops key expiry and releases the store's memory.
-func (c *cacheStore) close(l *core.Loop) {
-	l.Disarm(&c.expiryTimer)
-	c.idempotentWriters.Reset()
-	c.Close()
-	c.updateMemoryUsage()
+// Usage implements Attachment.
+func (c *cacheStore) Usage() Usage {
+	u := Usage{KeyBytes: c.KeyMemoryBytes(), Keys: c.keyCount(), UndoBytes: c.UndoBytes()}
+	if c.shard.stream.Config.Kind != model.KindCache {
+		u.KeyedStateBytes = c.Counts().Bytes
+	}
+	return u
 }
+
+// SettledOffset implements Attachment. Keys do not affect the retention of records.
+func (c *cacheStore) SettledOffset() record.Offset { return 0 }
 
 // appendChange appends change to the changelog, applies it, and returns its offset.
 func (c *cacheStore) appendChange(l *core.Loop, change *cache.Change) record.Offset {
@@ -128,7 +141,7 @@ func (c *cacheStore) encode(change *cache.Change) []byte {
 	h := c.shard.host
 	b := change.Append(h.cacheChangeBuf[:0])
 	h.cacheChangeBuf = b
-	if cap(b) > maxScratchBytes {
+	if cap(b) > model.MaxScratchBytes {
 		h.cacheChangeBuf = nil
 	}
 	return b
@@ -198,7 +211,7 @@ func (c *cacheStore) expireKeys(l *core.Loop) {
 	h := c.shard.host
 	var changes []byte
 	changes, c.expiryCursor, soonest = c.AppendExpiryChanges(h.expiredKeysBuf[:0], c.expiryCursor, now, keyExpiryBatch)
-	if cap(changes) <= maxScratchBytes {
+	if cap(changes) <= model.MaxScratchBytes {
 		h.expiredKeysBuf = changes
 	}
 	maxBytes := len(changes) + 2*keyExpiryBatch*cacheChangeOverheadBytes
@@ -240,9 +253,9 @@ func (c *cacheStore) OldestNeededOffset() record.Offset {
 // OldestLiveOffset returns an offset below which the changelog holds no live value.
 func (c *cacheStore) OldestLiveOffset() record.Offset {
 	if c.Counts().Values == 0 && !c.HasUncommittedChanges() {
-		c.emptyAtOffset = c.changelog.committedOffset
+		c.emptyAtOffset = c.changelog.CommittedOffset()
 	}
-	return max(c.emptyAtOffset, c.changelog.compaction.copiedUpTo)
+	return max(c.emptyAtOffset, c.changelog.CopiedUpTo())
 }
 
 // RewriteIfLive returns a change that writes a value again, or nil if the change stored at the given

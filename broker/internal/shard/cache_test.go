@@ -13,6 +13,7 @@ import (
 	"github.com/anishathalye/porcupine"
 
 	"felix/broker/internal/cache"
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/core"
@@ -168,7 +169,7 @@ func TestCacheSurvivesCompactionAndRestart(t *testing.T) {
 	write(15000) // 45 MB in total, of which 6 MB are live
 	checkAll("at once", 15000)
 	b.eventually(s, "the log is compacted", func(*core.Loop) bool {
-		return s.changelog.startOffset > 0 && s.changelog.lane.Log().ContentsOffCore(s.changelog.id).Bytes < 40<<20
+		return s.changelog.StartOffset() > 0 && s.Log().Contents().Bytes < 40<<20
 	})
 	checkAll("after compaction", 15000)
 	killed := d.crashImage() // the writes have reached the files
@@ -203,10 +204,10 @@ func TestDeletedKeyStaysDeletedAfterCrash(t *testing.T) {
 	}
 	big := make([]byte, 64<<10)
 	// enough to checkpoint all parts and then compact
-	for range 2 * (compactionThresholdBytes + 2*snapshotIntervalBytes) / len(big) {
+	for range 2 * (changelog.DefaultGarbageLimitBytes + 2*snapshotIntervalBytes) / len(big) {
 		b.put(s, "churn", string(big), 0)
 	}
-	b.eventually(s, "what was deleted has left the log", func(*core.Loop) bool { return s.changelog.startOffset > 300 })
+	b.eventually(s, "what was deleted has left the log", func(*core.Loop) bool { return s.changelog.StartOffset() > 300 })
 	for restart := range 3 {
 		d = d.crashImage()
 		b.close()
@@ -234,7 +235,7 @@ func TestCorruptCacheRejectsPossiblyStaleKeys(t *testing.T) {
 	s := b.stream(cfg).Shards()[0]
 	b.put(s, "before", "is well", 0)
 	b.put(s, "corrupt", "bytes to break", 0)
-	b.on(s, func(*core.Loop) { s.ensureChangelog().writeFullCheckpoint() })
+	b.on(s, func(*core.Loop) { s.Changelog().WriteFullCheckpoint() })
 	b.put(s, "before", "a change to break", 0)
 	b.put(s, "behind", "is well", 0)
 	disk = disk.CrashProcess()
@@ -431,8 +432,8 @@ func TestCacheIsLinearizable(t *testing.T) {
 			work.Go(func() {
 				for cut.Load() == nil && !t.Failed() {
 					b.on(s, func(*core.Loop) {
-						s.ensureChangelog().checkpoint.nextWriteAtLaneBytes = 0
-						s.host.compactor.enqueue(s.changelog)
+						s.Changelog().SetNextCheckpoint(0)
+						s.changelog.QueueCompaction()
 					})
 				}
 			})
@@ -440,9 +441,9 @@ func TestCacheIsLinearizable(t *testing.T) {
 			if t.Failed() {
 				return
 			}
-			compacted += s.host.CacheCounters().ValuesCompacted.Load()
+			compacted += s.host.Changelogs.Counters.ValuesCompacted.Load()
 			b.close()
-			trimmed += s.changelog.startOffset
+			trimmed += s.changelog.StartOffset()
 			disk = cut.Load()
 			d.wal.FS = disk
 			for k := range histories {

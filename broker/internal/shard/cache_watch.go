@@ -117,7 +117,7 @@ type Watch struct {
 // A watchSet holds the watches of a cache shard. It is owned by the shard's loop.
 type watchSet struct {
 	shard     *Shard
-	changelog *ChangelogLog
+	changelog *changelog.Log
 	tree      watchNode
 	count     int
 
@@ -154,18 +154,18 @@ func (s *Shard) Watch(l *core.Loop, w *Watch) {
 	if s.watches == nil {
 		s.watches = &watchSet{
 			shard:                s,
-			changelog:            s.ensureChangelog(),
+			changelog:            s.Changelog(),
 			frameBuilder:         fanout.NewFrameBuilder(s.host.fanoutState.SlabPool(), s.tenant.Memory, fanout.Limits{}),
 			readingInitialValues: make(map[*Watch]struct{}),
 		}
 	}
 	ws := s.watches
-	start, end := ws.changelog.startOffset, ws.changelog.committedOffset
+	start, end := ws.changelog.StartOffset(), ws.changelog.CommittedOffset()
 	if s.log == nil {
 		start = end // an in-memory cache keeps no history
 	}
 	w.VersionBase = s.versionBase
-	w.clockOffsetMicros = s.ensureChangelog().ClockOffsetMicros(l)
+	w.clockOffsetMicros = s.Changelog().ClockOffsetMicros(l)
 	switch {
 	case ws.count >= s.host.fanoutState.Limits().Subscriptions:
 		w.Done.OnWatching(l, fanout.ErrTooManySubscriptions)
@@ -406,7 +406,7 @@ func (ws *watchSet) onCommitted(c *cache.Change) {
 		}
 		clockOffsetMicros := ws.shard.changelog.ClockOffsetMicros(h.loop)
 		event := encoder.AppendEvent(h.watchEventBuf[:0], newCacheEvent(c, ws.shard.versionBase, clockOffsetMicros))
-		if cap(event) <= maxScratchBytes {
+		if cap(event) <= model.MaxScratchBytes {
 			h.watchEventBuf = event
 		}
 		ws.frameBuilder.AddEncoded(c.Offset, event, ws.bufferedEventBytes)
@@ -594,7 +594,7 @@ func (w *Watch) initialChanges(ctx context.Context, yield func(*cache.Change, er
 		w.oldestNeededOffset.Store(uint64(left[0]))
 		page, err := w.readPage(ctx, func(maxBytes int) ([]model.Record, error) { return w.readValues(left, maxBytes) })
 		if err == nil && (len(page) == 0 || page[0].Offset != left[0]) {
-			err = fmt.Errorf("read initial watch value: %s has no change at offset %d", w.set.changelog.reader.Name(), left[0])
+			err = fmt.Errorf("read initial watch value: %s has no change at offset %d", w.set.shard.Log().Name(), left[0])
 		}
 		if err != nil {
 			yield(nil, err)
@@ -627,7 +627,7 @@ func (w *Watch) initialChanges(ctx context.Context, yield func(*cache.Change, er
 			return
 		}
 		for _, r := range page {
-			isValue := kindOf(r.Payload[0]) == changelog.KindCache && c.Parse(r.Offset, r.Payload[1:]) && !c.Op.IsForCounter()
+			isValue := changelog.KindOf(r.Payload[0]) == changelog.KindCache && c.Parse(r.Offset, r.Payload[1:]) && !c.Op.IsForCounter()
 			if isValue && !c.FromCompaction && w.matches(c.Key) && !yield(&c, nil) {
 				return
 			}
@@ -659,7 +659,7 @@ func (w *Watch) readValues(at []record.Offset, maxBytes int) (page []model.Recor
 // readFirstValue reads only the change at the first of the given sorted offsets. It leaves its
 // reader at the second offset, so that values in the same batch share one disk read.
 func (w *Watch) readFirstValue(at []record.Offset) ([]model.Record, error) {
-	log := w.set.changelog.reader
+	log := w.set.shard.Log()
 	release := log.Acquire(logread.Small)
 	defer release()
 	cursor := log.Open(at[0])

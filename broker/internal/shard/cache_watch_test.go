@@ -9,6 +9,7 @@ import (
 	"strings"
 	"testing"
 
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/core"
@@ -278,20 +279,20 @@ func TestCompactionWaitsForWatches(t *testing.T) {
 		oldest = min(oldest, at)
 	}
 	overwrite := func() {
-		for i := range 2 * (compactionThresholdBytes + 2*snapshotIntervalBytes) / len(big) {
+		for i := range 2 * (changelog.DefaultGarbageLimitBytes + 2*snapshotIntervalBytes) / len(big) {
 			b.put(s, fmt.Sprint("k", i%100), big, 0)
 		}
 	}
 	overwrite()
 	var start record.Offset
-	b.on(s, func(*core.Loop) { start = s.changelog.startOffset })
+	b.on(s, func(*core.Loop) { start = s.changelog.StartOffset() })
 	check(t, "the log begins at or below what the watches need", start <= oldest, true)
 	got, err := quick.initial(t)
 	check(t, "live values", fmt.Sprint(len(got), err), "100 <nil>")
 
 	b.advance(initialValuesReadTimeout)
 	overwrite()
-	b.eventually(s, "compaction goes on", func(*core.Loop) bool { return s.changelog.startOffset > oldest })
+	b.eventually(s, "compaction goes on", func(*core.Loop) bool { return s.changelog.StartOffset() > oldest })
 	if got, err := slow.initial(t); err == nil || !strings.Contains(err.Error(), "watch again") || len(got) == 100 {
 		t.Errorf("%d live values, and %v", len(got), err)
 	}

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -45,7 +46,7 @@ func (f *purgeFixture) start(t testing.TB) {
 func (f *purgeFixture) restart(checkpoint bool) {
 	f.t.Helper()
 	if !checkpoint {
-		_ = f.hosts[0].RunOffCore(func(*core.Loop) { clear(f.hosts[0].lanes[0].changelogs) })
+		_ = f.hosts[0].RunOffCore(func(*core.Loop) { clear(f.hosts[0].lanes[0].shardsWithChangelog) })
 	}
 	check(f.t, "error of the shutdown", f.close(), nil)
 	f.start(f.t)
@@ -68,7 +69,7 @@ func (f *purgeFixture) pass(s *Shard, d time.Duration) {
 	f.advance(d)
 	f.on(s, func(*core.Loop) {})
 	f.eventually(s, "the compactions end", func(*core.Loop) bool {
-		return len(s.host.compactor.running)+len(s.host.compactor.queue) == 0
+		return s.Changelog().Stats().CoreCompactions == 0
 	})
 }
 
@@ -130,7 +131,7 @@ func TestDeletedDataLeavesChangelogInTime(t *testing.T) {
 		}},
 		{"deleted key in a checkpoint", false, func(f *purgeFixture, s *Shard) {
 			f.put(s, marker, marker, 0)
-			f.on(s, func(*core.Loop) { s.changelog.writeFullCheckpoint() })
+			f.on(s, func(*core.Loop) { s.changelog.WriteFullCheckpoint() })
 			f.doCache(s, &CacheRequest{Op: DeleteValue, Key: []byte(marker)})
 		}},
 		{"expired key", false, func(f *purgeFixture, s *Shard) {
@@ -184,7 +185,7 @@ func TestDeletedDataLeavesChangelogInTime(t *testing.T) {
 				f.restart(false)
 				s := shard()
 				f.on(s, func(*core.Loop) {
-					check(t, "time of the oldest deletion", s.changelog.compaction.oldestDeletionMicros, 0)
+					check(t, "time of the oldest deletion", s.changelog.Stats().OldestDeletionMicros, 0)
 				})
 				if test.queue {
 					check(t, "dead letters", fmt.Sprint(f.deadLetterPayloads()), "[kept]")
@@ -199,14 +200,14 @@ func TestDeletedDataLeavesChangelogInTime(t *testing.T) {
 func TestCacheIsRewrittenOncePerDeletion(t *testing.T) {
 	f := newPurgeFixture(t, 64<<20)
 	s := f.cache("c")
-	copies := &s.host.cacheCounters.ValuesCompacted
+	copies := &s.host.Changelogs.Counters.ValuesCompacted
 	for i := range 20 {
 		f.put(s, fmt.Sprint(i), strings.Repeat("v", 1000), 0)
 	}
 	f.pass(s, 2*testPurgeAfter)
 	check(t, "error of a forced compaction", s.host.CompactChangelogsOffCore(t.Context()), nil)
 	check(t, "copies without a deletion", copies.Load(), 0)
-	f.on(s, func(*core.Loop) { check(t, "changelogs left to scan", len(s.host.compactor.tracked), 0) })
+	f.on(s, func(*core.Loop) { check(t, "changelogs left to scan", s.Changelog().Stats().IsTracked, false) })
 
 	f.put(s, "0", "new", 0)
 	for range 3 {
@@ -216,16 +217,16 @@ func TestCacheIsRewrittenOncePerDeletion(t *testing.T) {
 }
 
 func TestGarbageOfSmallChangelogsAddsUp(t *testing.T) {
-	const limit, shards = 200 << 10, 3 * maxFullCompactions
+	const limit, shards = 200 << 10, 3 * changelog.MaxFullCompactions
 	f := newPurgeFixture(t, 64<<20)
 	first := f.cache("0")
-	f.on(first, func(*core.Loop) { first.host.compactor.thresholdBytes = limit })
+	f.on(first, func(*core.Loop) { first.host.Changelogs.GarbageLimitBytes = limit })
 	write := func(from, to int) (logBytes int64) {
 		for i := from; i < to; i++ {
 			f.put(f.cache(fmt.Sprint(i)), "k", strings.Repeat("v", 10<<10), 0)
 			f.put(f.cache(fmt.Sprint(i)), "k", "small", 0)
 		}
-		f.pass(first, maxScanInterval)
+		f.pass(first, changelog.MaxScanInterval)
 		for i := range to {
 			logBytes += first.log.lane.Log().ContentsOffCore(f.cache(fmt.Sprint(i)).ID()).Bytes
 		}
@@ -253,7 +254,7 @@ func TestOverwrittenValuesFreeFullDisk(t *testing.T) {
 	}
 	check(t, "outcome of the last put", outcome, model.DiskFull)
 	f.eventually(s, "the lane reports a full disk", func(*core.Loop) bool { return s.log.lane.RejectsNewData() })
-	f.pass(s, maxScanInterval)
+	f.pass(s, changelog.MaxScanInterval)
 	f.eventually(s, "the disk has space", func(*core.Loop) bool { return !s.log.lane.RejectsNewData() })
 	check(t, "outcome after the compaction", overwrite(), model.Succeeded)
 	check(t, "value", string(f.get(s, "kept").Result), "kept")
@@ -272,12 +273,12 @@ func TestForcedCompaction(t *testing.T) {
 	s.log.lane.Log().PauseCompactionOffCore()
 	result := make(chan error)
 	go func() { result <- s.host.CompactChangelogsOffCore(t.Context()) }()
-	f.eventually(s, "the compaction starts", func(*core.Loop) bool { return s.changelog.compaction.running != nil })
+	f.eventually(s, "the compaction starts", func(*core.Loop) bool { return s.changelog.Stats().IsCompacting })
 	f.restart(true)
 	check(t, "the error reports the shutdown", errors.Is(<-result, core.ErrClosed), true)
 	s = f.cache("c")
 	f.pass(s, testPurgeAfter)
-	check(t, "copies after the restart", s.host.cacheCounters.ValuesCompacted.Load(), 1)
+	check(t, "copies after the restart", s.host.Changelogs.Counters.ValuesCompacted.Load(), 1)
 }
 
 // A redriven record is read off the loop when it becomes a dead letter again, so compaction can move

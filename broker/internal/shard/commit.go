@@ -54,12 +54,7 @@ func (c *Commit) estimateEncodedBytes() int {
 	return bytes
 }
 
-// A keysRejectedError reports why the new keys of a commit were rejected.
-type keysRejectedError struct{ outcome model.Outcome }
-
-func (e keysRejectedError) Error() string { return "add keys: " + e.outcome.String() }
-
-// admitCommit returns a keysRejectedError if the tenant may not add the new keys of c. A commit that
+// admitCommit returns a model.RejectedError if the tenant may not add the new keys of c. A commit that
 // only overwrites and deletes keys is always admitted.
 func (s *Shard) admitCommit(c *Commit) error {
 	var count, bytes int64
@@ -75,7 +70,7 @@ func (s *Shard) admitCommit(c *Commit) error {
 		return nil
 	}
 	if o := s.cacheStore.admitKeys(count, bytes); o != model.Pending {
-		return keysRejectedError{o}
+		return model.RejectedError{Outcome: o}
 	}
 	return nil
 }
@@ -85,7 +80,7 @@ func (s *Shard) admitCommit(c *Commit) error {
 // has been sent or scheduled. If both are false, the lane is busy and the caller must retry. A
 // commit with the wrong expected offset still consumes its sequence number.
 func (s *Shard) checkIdempotentCommit(l *core.Loop, a *Append) (proceed, done bool) {
-	cl, digest := s.ensureChangelog(), a.digest()
+	cl, digest := s.Changelog(), a.digest()
 	w, expected, o := s.cacheStore.idempotentWriters.Check(a.ProducerID, a.Sequence, digest)
 	switch {
 	case o == model.Duplicate:
@@ -93,13 +88,13 @@ func (s *Shard) checkIdempotentCommit(l *core.Loop, a *Append) (proceed, done bo
 		a.ExpectedSequence = expected
 		s.finishWithoutAppend(l, a, o)
 		return false, true
-	case !cl.admitsWriteResult():
+	case !cl.HasMemoryForChange():
 		a.finish(l, model.KeyMemoryFull)
 		return false, true
 	case !a.Commit.offsetMismatch(s.appended):
 		return true, false
 	default:
-		o, busy := cl.reserve(l, changelog.HeaderBytes+dedup.WriteResultBytes, false)
+		o, busy := cl.Reserve(l, changelog.HeaderBytes+dedup.WriteResultBytes, false)
 		if busy {
 			return false, false
 		}
@@ -136,52 +131,36 @@ func (s *Shard) appendCommit(l *core.Loop, a *Append, b *wal.Batch) error {
 		_, err := ln.Log().Append(b, wal.OnCommit, s.log.writer.Token(lane.TokenAppend))
 		return err
 	}
-	cl := s.ensureChangelog()
-	if cl.failed {
+	cl := s.Changelog()
+	if cl.Failed() {
 		return wal.ErrPoisoned
 	}
 	if err := s.admitCommit(c); err != nil {
 		return err
 	}
-	// Remember the buffer's state, to undo the buffered changes after an error.
-	bytes, count, first := len(cl.buffer), cl.bufferedChanges, cl.appendedOffset
-	cl.ensureBuffer()
-	cl.buffer = slices.Grow(cl.buffer, c.estimateEncodedBytes())
+	return cl.AppendWithRecords(l, b, c.estimateEncodedBytes(), func() { s.stageCommit(a, b.Base) })
+}
+
+// stageCommit stages the changes of a commit whose records start at base.
+func (s *Shard) stageCommit(a *Append, base record.Offset) {
+	cl, c := s.changelog, a.Commit
 	key := slices.Clip(c.KeyPrefix)
 	for i := range c.Changes {
 		from := &c.Changes[i]
 		key = append(key[:len(c.KeyPrefix)], from.Key...)
-		change := cache.Change{Op: cache.Put, Key: key, Value: from.Value, Version: b.Base, HasVersion: true}
+		change := cache.Change{Op: cache.Put, Key: key, Value: from.Value, Version: base, HasVersion: true}
 		if from.Delete {
 			change.Op, change.Value = cache.Delete, nil
 		}
 		s.host.changeBuf = change.Append(s.host.changeBuf[:0])
-		cl.bufferChange(slotOf(changelog.KindCache, s.cacheStore.PartitionOf(&change)), s.host.changeBuf)
+		cl.Stage(changelog.KindCache, s.cacheStore.PartitionOf(&change), s.host.changeBuf)
 	}
 	if a.Idempotent {
-		w := dedup.WriteResult{Digest: a.digest(), Flags: dedup.WriteApplied, Value: uint64(b.Base)}
+		w := dedup.WriteResult{Digest: a.digest(), Flags: dedup.WriteApplied, Value: uint64(base)}
 		s.host.changeBuf = dedup.AppendWriteResult(s.host.changeBuf[:0], a.ProducerID, a.Sequence, &w)
-		cl.bufferChange(slotOf(changelog.KindIdempotentWrite, 0), s.host.changeBuf)
+		cl.Stage(changelog.KindIdempotentWrite, 0, s.host.changeBuf)
 	}
-	if cap(s.host.changeBuf) > maxScratchBytes {
+	if cap(s.host.changeBuf) > model.MaxScratchBytes {
 		s.host.changeBuf = nil
 	}
-	changes, err := cl.buildBatch(l)
-	if err == nil {
-		err = ln.Log().AppendPair(changes, b, wal.OnCommit,
-			s.log.writer.Token(lane.TokenChangelog), s.log.writer.Token(lane.TokenAppend))
-	}
-	if err != nil {
-		cl.buffer, cl.bufferedChanges, cl.appendedOffset = cl.buffer[:bytes], count, first
-		if count == 0 {
-			cl.buffer, ln.changelogBatch.Records = nil, nil // the rejected changes may be large
-		}
-		return err
-	}
-	for change := range record.All(cl.buffer[bytes:]) {
-		cl.applyNewChange(l, kindOf(change[0]), first, change[1:])
-		first++
-	}
-	cl.onBatchWritten(true)
-	return nil
 }

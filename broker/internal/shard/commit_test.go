@@ -44,7 +44,8 @@ func checkCommits(t *testing.T, b *broker, s *Shard, when string) (events int) {
 		at = next
 	}
 	b.on(s, func(*core.Loop) {
-		store := s.ensureChangelog().shard.cacheStore
+		s.Changelog()
+		store := s.cacheStore
 		for key := range 20 {
 			e := store.Lookup(false, fmt.Append(nil, key), 0)
 			r, ok := last[key]

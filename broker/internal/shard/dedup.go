@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/dedup"
 	"felix/broker/internal/model"
 	"felix/core"
@@ -38,7 +39,7 @@ func (s *Stream) ShardForID(id []byte) *Shard {
 }
 
 // errIDMemoryFull is the error of a batch whose new IDs exceed the memory of its tenant.
-var errIDMemoryFull error = keysRejectedError{model.IDMemoryFull}
+var errIDMemoryFull error = model.RejectedError{Outcome: model.IDMemoryFull}
 
 // An idState is the derivedState for message IDs.
 type idState struct {
@@ -166,13 +167,13 @@ func (d *idState) applyFloor(value []byte) {
 }
 
 // load restores the IDs of a durable shard from its records. Unreadable data is skipped with a warning.
-func (d *idState) load(state wal.ShardState, r restorer) {
+func (d *idState) load(state wal.ShardState, r changelog.Restorer) {
 	s := d.shard
 	if !slices.Contains(state.Slots, model.SlotMessageIDs) {
 		return
 	}
-	warn := s.warnAbout(r.warn, "the message IDs for deduplication may be incomplete")
-	value, writtenAt, _, err := r.log.ReadSnapshotSlotOffCore(s.log.id, model.SlotMessageIDs)
+	warn := s.warnAbout(r.Warn, "the message IDs for deduplication may be incomplete")
+	value, writtenAt, _, err := r.Log.ReadSnapshotSlotOffCore(s.log.id, model.SlotMessageIDs)
 	warn(err)
 	if err != nil {
 		value = binary.LittleEndian.AppendUint64(nil, uint64(min(writtenAt, state.End)))
@@ -180,10 +181,10 @@ func (d *idState) load(state wal.ShardState, r restorer) {
 	if len(value) < 8 {
 		return
 	}
-	r.applyChange(func() { d.applyFloor(value) })
+	r.Apply(func() { d.applyFloor(value) })
 	if from := max(record.Offset(binary.LittleEndian.Uint64(value)), state.Start); from < state.End {
 		apply := func(b *wal.Batch) { d.applyRecords(b, b.Time) }
-		warn(r.replay(s.log.id, from, state.End, apply, func(record.Offset) {}))
+		warn(r.Replay(s.log.id, from, state.End, apply, func(record.Offset) {}))
 	}
 }
 

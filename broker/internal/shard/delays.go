@@ -3,6 +3,7 @@ package shard
 import (
 	"slices"
 
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/model"
 	"felix/wal"
 	"felix/wal/record"
@@ -34,9 +35,9 @@ func (d *delayMarker) mark(s *Shard, records []byte) error {
 	return nil
 }
 
-func (d *delayMarker) load(log wal.ShardState, r restorer) {
+func (d *delayMarker) load(log wal.ShardState, r changelog.Restorer) {
 	if slices.Contains(log.Slots, model.SlotHasDelays) {
-		r.applyChange(func() { d.isSet = true })
+		r.Apply(func() { d.isSet = true })
 	}
 }
 

@@ -3,6 +3,7 @@ package shard
 import (
 	"fmt"
 
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/model"
 	"felix/wal"
 	"felix/wal/record"
@@ -14,7 +15,7 @@ import (
 type derivedState interface {
 	// load fills the empty state from the log: at startup, on a new replica, and after a move. It blocks on the
 	// disk, and may access the state only through r. It skips unreadable data with a warning.
-	load(log wal.ShardState, r restorer)
+	load(log wal.ShardState, r changelog.Restorer)
 	// apply applies a committed batch on a follower. The batch holds records or the value of any snapshot slot.
 	apply(b *wal.Batch)
 	// resume is called when this broker takes the shard over. Its own earlier writes to a slot may have been
@@ -39,7 +40,7 @@ type derivedStates struct {
 
 func newDerivedStates(s *Shard) derivedStates {
 	return derivedStates{
-		producers: producerState{shard: s, Producers: s.host.producers.NewProducers(s.tenant)},
+		producers: producerState{shard: s, Producers: s.host.Producers.NewProducers(s.tenant)},
 		ids:       idState{shard: s},
 		growth:    GrowthMarks{shard: s},
 	}
@@ -52,18 +53,18 @@ func (d *derivedStates) allDerived() [4]derivedState {
 
 // loadLog restores the state of one of the shard's two logs, which hold its records and its changelog. It reports
 // which of them log describes. It blocks on the disk.
-func (s *Shard) loadLog(log wal.ShardState, r restorer) (isChangelog bool) {
+func (s *Shard) loadLog(log wal.ShardState, r changelog.Restorer) (isChangelog bool) {
 	if log.Shard == s.log.id && s.stream.Config.Kind != model.KindCache {
-		r.applyChange(func() { s.setBounds(log.Start, log.End) })
+		r.Apply(func() { s.setBounds(log.Start, log.End) })
 		for _, d := range s.allDerived() {
 			d.load(log, r)
 		}
 		return false
 	}
-	var cl *ChangelogLog
-	r.applyChange(func() { cl = s.ensureChangelog() })
+	var cl *changelog.Log
+	r.Apply(func() { cl = s.Changelog() })
 	if cl != nil {
-		cl.restore(log, r)
+		cl.Restore(log, r)
 	}
 	return true
 }

@@ -14,7 +14,7 @@
 //	state derived from the log    derived.go
 //	message IDs                   dedup*.go
 //	reads and retention           read.go (see package logread), retention.go, trim.go
-//	the log of groups and caches  changelog*.go
+//	the log of groups and caches  changelog.go
 //	consumer groups               queue_*.go; a lease expires in queue_lease_expiry.go
 //	named subscriptions           named_subscription.go
 //	caches, counters and watches  cache_*.go
@@ -70,32 +70,6 @@
 // group or a commit. The changelog is a second shard in the same lane, with the top bit of its ID set.
 // Both logs therefore share their fsyncs, and a torn write cannot keep an ack but lose its record.
 //
-//	submit              in order; waits while the lane is busy             => Serve
-//	append              assign an offset and apply to the state machine    => appended
-//	waitForCommit       delay the response until its state is committed
-//	Host.Poll           write the changes of a loop pass as one batch
-//	processCompletions  notify state machines and watches, then respond    => committed
-//
-// The state is checkpointed in partitions. Each partition has its own snapshot slot and offset. At
-// most one partition is written per loop pass, paced by the growth of the lane. Recovery replays
-// the log from the oldest partition. The log is trimmed only at its start, and only as far as
-// checkpoints and state machines allow, so offsets never change and a deleted value never
-// reappears.
-//
-// Compaction copies the live values and dead letters to the end of the log, so that its start can be
-// trimmed (changelog_compaction.go). The host's compactor starts it without any new writes: when
-// the oldest deletion approaches HostConfig.PurgeAfter, or when the garbage of all changelogs
-// together is too large (changelog_compactor.go). The time of the oldest deletion is kept in a
-// snapshot slot, so a restart or leader change does not postpone the purge.
-//
-//	lane busy     requests wait in order
-//	disk full     requests that add data are rejected; settlements, deletes, checkpoints and
-//	              compaction continue in the rest of the segment
-//	disk failure  the state is rolled back to the last commit and stays readable; waiting writes
-//	              fail with OutcomeUnknown
-//	corruption    changelog.StateMachine.MarkPartitionStale reports the partitions that lost changes after their checkpoint
-//	deletion      the changelog is deleted with its shard
-//
 // Cache entries and the state written by commits are held in a cache.Store. A commit is a pair of
 // batches in one commit group: first the changes, then the records.
 //
@@ -128,13 +102,7 @@
 //
 // # Time
 //
-// TTLs, leases and retry delays are deadlines on a clock that belongs to their changelog (changelog_clock.go).
-// It starts at the Unix time and advances with the leader's monotonic clock. Ahead of its first deadline, each
-// leader stores an anchor, which relates that clock to the leader's own clocks. The next leader continues at the
-// anchor's time plus a lower bound on the anchor's age (package clocks). A failover, move or restart can therefore
-// lose time but never gains any, and rewrites no deadline. A standalone broker has to trust its wall clock for
-// its downtime, so the leases of ordered groups also start again.
-//
+// Package changelog has the clock of TTLs, leases and retry delays.
 // Retention and message IDs measure the age of record timestamps, which are wall-clock times. A new leader adds
 // Shard.SkewAllowance to their limits. Delivery times are compared with the slowest wall clock of the cluster.
 //
@@ -269,10 +237,6 @@
 // Retention of an in-memory stream checks the size at each append and the age about once a second.
 // Retention of a durable stream advances the log's start about once a second, even past active
 // readers, which are told how many records they skipped.
-//
-// A purge rewrites the whole changelog. A deleted key is also in its tombstone, which is near the end
-// of the log, so tracking the offsets of deleted data would rarely save a copy. A changelog without
-// deletions or overwrites is never rewritten for a purge.
 //
 // BenchmarkDurableAppend (busy 2-vCPU EPYC, 2026-11-29, 256 B records, 64 in flight, measured to the
 // completion) takes 3.0 us per record with on_commit, 0.9 us with periodic and 0.15 us in memory.

@@ -3,6 +3,7 @@ package shard
 import (
 	"slices"
 
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
@@ -35,16 +36,8 @@ func (s *Shard) applyReplicated(l *core.Loop, b *wal.Batch) {
 		s.unload(l) // the catalog's deletion or move will arrive shortly
 	case b.IsSetStart() && !isChangelog:
 		s.log.startOffset = max(s.log.startOffset, b.Base)
-	case isChangelog && b.Kind == wal.KindSnapshotSlot && b.Slot == model.SlotOldestDeletion:
-		s.ensureChangelog().compaction.restoreOldestDeletion(b.Records)
-	case isChangelog && b.Kind == wal.KindSnapshotSlot && b.Slot == model.SlotClock:
-		s.ensureChangelog().clock.restore(b.Records)
-	case isChangelog && b.Kind == wal.KindRecords:
-		cl := s.ensureChangelog()
-		cl.checkpoint.allocatePartitions()
-		cl.resetOffsets(cl.startOffset, b.End())
-		cl.replayBatch(b)
-		cl.onUsed(l)
+	case isChangelog && changelog.AffectsState(b):
+		s.Changelog().ApplyReplicated(l, b)
 	case !isChangelog && (b.Kind == wal.KindRecords || b.Kind == wal.KindSnapshotSlot):
 		if b.Kind == wal.KindRecords {
 			s.resetWatermarks(b.End())
@@ -89,9 +82,7 @@ func (ln *Lane) Unload(l *core.Loop) {
 
 // unload frees the state derived from the shard's log.
 func (s *Shard) unload(l *core.Loop) {
-	if s.changelog != nil {
-		s.changelog.close(l)
-	}
+	s.closeChangelog(l)
 	s.notify(l, Unloaded)
 	for id, service := range s.host.Services {
 		if service.Attach != nil {
@@ -140,9 +131,9 @@ func (ln *Lane) Load() {
 	h.reads.Spawn(func() {
 		var warnings []string
 		for _, s := range shards {
-			s.restoreFrom(restorer{
-				log: log, warn: func(line string) { warnings = append(warnings, line) },
-				applyChange: func(f func()) {
+			s.restoreFrom(changelog.Restorer{
+				Log: log, Warn: func(line string) { warnings = append(warnings, line) },
+				Apply: func(f func()) {
 					_ = h.RunOffCore(func(*core.Loop) {
 						if ln.Generation() == generation && !s.deleted && !s.hasHandedOver {
 							f()
@@ -169,9 +160,9 @@ func (ln *Lane) Load() {
 }
 
 // restoreFrom restores the shard and its changelog from the lane while the loops are running.
-func (s *Shard) restoreFrom(r restorer) {
+func (s *Shard) restoreFrom(r changelog.Restorer) {
 	for _, id := range []uint64{s.log.id, s.log.id | model.ChangelogIDBit} {
-		t, known := r.log.ShardSnapshotOffCore(id)
+		t, known := r.Log.ShardSnapshotOffCore(id)
 		if !known {
 			continue
 		}

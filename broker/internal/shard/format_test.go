@@ -1,8 +1,6 @@
 package shard
 
 import (
-	"context"
-	"encoding/hex"
 	"encoding/json"
 	"fmt"
 	"reflect"
@@ -12,10 +10,7 @@ import (
 	"time"
 
 	"felix/broker/internal/changelog"
-	"felix/broker/internal/clocks"
-	"felix/broker/internal/dedup"
 	"felix/broker/internal/model"
-	"felix/core"
 	"felix/core/golden"
 	"felix/netio/wire"
 	"felix/wal/record"
@@ -130,87 +125,6 @@ func TestJSONFormats(t *testing.T) {
 	}
 }
 
-// The golden files cover the framing of changes, the slot numbers and the results of idempotent writes.
-// The payloads of cache and group changes are defined by their own packages, so a tally stands in.
-func TestChangelogFormat(t *testing.T) {
-	d := onSimulatedDisk()
-	d.newMachines = func(cl *ChangelogLog) {
-		newStateMachines(cl)
-		useTally(cl)
-	}
-	config := model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true}
-	b := openBroker(t, options{}, d)
-	s := b.stream(config).Shards()[0]
-
-	put := &cacheCall{Op: PutValue, Key: []byte("k"), Value: []byte("v"), TTL: time.Second, Condition: IfVersion, Version: 3}
-	commit := payloads("event")
-	commit.Commit = &Commit{
-		ExpectedOffset: 5, HasExpectedOffset: true, KeyPrefix: []byte("p/"),
-		Changes: []StateChange{{Key: []byte("a"), Value: []byte("1")}, {Key: []byte("b"), Delete: true}},
-	}
-	results := []dedup.WriteResult{
-		{Digest: put.digest(), Flags: dedup.WriteApplied | dedup.WriteFound, Value: 4},
-		{Digest: commit.digest(), Flags: dedup.WriteOverflowed, Value: 5},
-	}
-	const key = 3
-	committed := make(commitChan, 1)
-	b.on(s, func(l *core.Loop) {
-		cl := s.ensureChangelog()
-		check(t, "reservation", cl.ReserveForBackgroundWork(l, 1000, false), model.Pending)
-		cl.Append(l, changelog.KindCache, tallyPart(key), []byte{key, 0, 0, 0, 0, 0, 0, 0, 42})
-		cl.bufferChange(model.SlotNoOp, nil)
-		for writer, result := range results {
-			appendResult(l, cl, uint64(writer+1), 6, result)
-		}
-		cl.WaitForCommit(l, cl.NextOffset(), committed)
-	})
-	check(t, "commit", <-committed, true)
-
-	page, _, err := s.ReadOffCore(context.Background(), 0, 0, 0, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
-	var text strings.Builder
-	for _, r := range page {
-		fmt.Fprintf(&text, "offset %d: slot %d, change %q\n", r.Offset, r.Payload[0], hex.EncodeToString(r.Payload[1:]))
-	}
-	golden.Check(t, "testdata/changelog_records.txt", text.String())
-
-	// checkRecovered opens the data in d and checks the state that was decoded from it.
-	checkRecovered := func(d durable) *Shard {
-		b := openBroker(t, options{}, d)
-		s := b.stream(config).Shards()[0]
-		b.on(s, func(*core.Loop) {
-			check(t, "number", s.changelog.stateMachines[changelog.KindCache].(*tally).entries[key].number, 42)
-			for writer, want := range results {
-				got, _, outcome := s.cacheStore.idempotentWriters.Check(uint64(writer+1), 6, want.Digest)
-				got.Offset = 0
-				check(t, "outcome of a retry", outcome, model.Duplicate)
-				check(t, "saved result", got, want)
-			}
-		})
-		return s
-	}
-	crashed := d.crashImage()
-	if err := b.close(); err != nil { // writes a checkpoint
-		t.Fatal(err)
-	}
-	checkRecovered(crashed)
-	s = checkRecovered(d)
-
-	text.Reset()
-	for slot := range 256 {
-		value, offset, ok, err := s.log.lane.Log().ReadSnapshotSlotOffCore(s.log.id, uint8(slot))
-		if err != nil {
-			t.Fatal(err)
-		}
-		if ok {
-			fmt.Fprintf(&text, "slot %d: offset %d, value %q\n", slot, offset, hex.EncodeToString(value))
-		}
-	}
-	golden.Check(t, "testdata/changelog_checkpoint.txt", text.String())
-}
-
 // recordingPeers is a Peers that keeps the last frame that was sent.
 type recordingPeers struct {
 	Peers
@@ -288,11 +202,4 @@ func TestForwardFrameFormats(t *testing.T) {
 
 func TestForwardedPayloadLimitCoversClientFrames(t *testing.T) {
 	check(t, "maxForwardedPayloadBytes", maxForwardedPayloadBytes, wire.MaxFrameBytes)
-}
-
-func TestClockAnchorFormat(t *testing.T) {
-	anchor := clockAnchor{1, clocks.Reading{ProcessID: 2, UptimeMicros: 3, WallMicros: 4}}
-	var c deadlineClock
-	c.restore(golden.Hex(t, "testdata/clock_anchor.hex", anchor.encode()))
-	check(t, "anchor", c.anchor, anchor)
 }

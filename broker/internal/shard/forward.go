@@ -286,7 +286,7 @@ func (f *forwardFrame) send(ln *Lane) bool {
 	for ; !sent && ln.dispatchedCount > f.firstRequestIndex; ln.dispatchedCount-- {
 		ln.outboundRequests[ln.dispatchedCount-1].id = 0
 	}
-	if f.bytes != nil && cap(f.bytes) <= maxScratchBytes {
+	if f.bytes != nil && cap(f.bytes) <= model.MaxScratchBytes {
 		ln.host.frameHeaderBuf = f.bytes
 	}
 	*f = forwardFrame{}

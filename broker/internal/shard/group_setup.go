@@ -76,7 +76,7 @@ func (u *groupSetup) Run(l *core.Loop) {
 	case !s.ServedLocally():
 		u.Serve(l, model.NotLeader)
 	default:
-		s.ensureChangelog().Submit(l, u)
+		s.Changelog().Submit(l, u)
 	}
 }
 

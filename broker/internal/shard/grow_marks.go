@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -226,16 +227,16 @@ func (d *GrowthMarks) decode(value []byte, version record.Offset) error {
 
 // load restores the marks of a durable shard. If they are unreadable, it logs a warning, and the
 // shard marks the growths again at its end.
-func (d *GrowthMarks) load(state wal.ShardState, r restorer) {
+func (d *GrowthMarks) load(state wal.ShardState, r changelog.Restorer) {
 	s := d.shard
 	if !slices.Contains(state.Slots, model.SlotGrowthMarks) {
 		return
 	}
-	value, version, found, err := r.log.ReadSnapshotSlotOffCore(s.log.id, model.SlotGrowthMarks)
+	value, version, found, err := r.Log.ReadSnapshotSlotOffCore(s.log.id, model.SlotGrowthMarks)
 	if found {
-		r.applyChange(func() { err = d.decode(value, version) })
+		r.Apply(func() { err = d.decode(value, version) })
 	}
-	s.warnAbout(r.warn, lostMarksImpact)(err)
+	s.warnAbout(r.Warn, lostMarksImpact)(err)
 }
 
 const lostMarksImpact = "key-ordered groups may reorder records from before and after shards were added"

@@ -9,6 +9,7 @@ import (
 	"github.com/puzpuzpuz/xsync/v3"
 
 	"felix/broker/internal/cache"
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/clocks"
 	"felix/broker/internal/dedup"
 	"felix/broker/internal/lane"
@@ -80,6 +81,8 @@ type Host struct {
 	// Services holds the services of the host's shards. They register before Recover and before the loop
 	// starts. Afterwards any goroutine may read the array.
 	Services [numServices]Service
+	// Changelogs runs the changelogs of the host's shards.
+	Changelogs *changelog.Scheduler
 
 	loop        *core.Loop
 	cfg         HostConfig
@@ -102,25 +105,14 @@ type Host struct {
 
 	deadLetterQueues map[*quota.Tenant]*deadLetterQueue // tenants that are dead-lettering records on this core
 
-	producers      dedup.Pool
+	Producers      dedup.Pool
 	splitter       dedup.Splitter
 	staleSnapshots []*snapshotter // snapshotters whose state is newer than their last snapshot
 
-	usedChangelogs   []*ChangelogLog // changelogs to shrink when shrinkTimer fires
-	shrinkTimer      core.Timer
-	shrinkFn         func(*core.Loop)
-	changelogBuffers bufferPool
-
-	dirtyChangelogs          []*ChangelogLog     // changelogs with work to do at the end of the pass
-	spareChangelogs          []*ChangelogLog     // the previous dirtyChangelogs, kept for reuse
-	newStateMachines         func(*ChangelogLog) // replaced in tests
-	compactor                compactor
-	handoverRequests         int        // requests in flight; see maxHandoverRequests
-	groupPlan                queue.Plan // reused by the admissions of all groups
-	groupCounters            GroupCounters
-	groupCount               atomic.Int64 // consumer groups in all shards; see GroupLimits.MaxPerCore
-	lastWriteMicros          int64        // Unix time of the last write found in the lanes at startup
-	monotonicClockBaseMicros int64        // see monotonicUnixMicros
+	handoverRequests int        // requests in flight; see maxHandoverRequests
+	groupPlan        queue.Plan // reused by the admissions of all groups
+	groupCounters    GroupCounters
+	groupCount       atomic.Int64 // consumer groups in all shards; see GroupLimits.MaxPerCore
 
 	cacheCounters  CacheCounters
 	valuePool      *cache.ValuePool // in-memory values of all caches; nil until first use
@@ -133,7 +125,7 @@ type Host struct {
 	checkingRetention        bool               // applyLogRetention is in progress
 	needsTimersAfterRecovery bool               // recovery has left timers to arm in the first loop pass
 	recoveryInterrupted      bool               // the shards are partly restored, so their state must not be saved
-	snapshotBuf              []byte             // reused to encode snapshots and checkpoint parts
+	snapshotBuf              []byte             // reused to encode snapshots
 	changeBuf                []byte             // reused to encode the changes of a commit
 	cacheChangeBuf           []byte             // reused by cacheStore.encode
 	watchEventBuf            []byte             // reused to encode the events of cache watches
@@ -177,7 +169,7 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 		Core: lane.NewCore(l, cfg.NowMicros),
 	}
 	h.SetLimitsOffCore(cfg.LogRetention, cfg.Groups)
-	h.producers = dedup.Pool{
+	h.Producers = dedup.Pool{
 		MaxPerTable: cmp.Or(cfg.MaxProducersPerShard, 4096), MaxPerTenant: cmp.Or(cfg.MaxProducers, 65536),
 		Tenants: cfg.Tenants, Cores: cfg.Slabs.Cores(),
 	}
@@ -189,9 +181,11 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 	h.forwardedPolls = flow.NewSharedBudget(flow.SharedBudgetConfig{Limit: maxForwardedPolls, HasTenants: cfg.Tenants.IsShared})
 	h.checkRetentionFn = h.checkRetention
 	h.expireBlockedAppendsFn = h.expireBlockedAppends
-	h.shrinkFn = h.shrinkChangelogs
-	h.compactor.init(h)
-	h.newStateMachines = newStateMachines
+	h.Changelogs = changelog.NewScheduler(h.Core, changelog.SchedulerConfig{
+		MaxBlockedRequests: cfg.MaxBlockedRequests, PurgeAfter: cfg.PurgeAfter,
+		Clocks: cfg.Clocks, ClockUnreliable: &h.clockUnreliable, IsStandalone: func() bool { return h.peers == nil },
+	})
+	h.Services[KeyService].Attach = newCacheStore
 	h.Services[GroupService].Attach = attachGroups
 	h.lanesByID = xsync.NewMapOf[uint64, *Lane]()
 	return h
@@ -221,13 +215,7 @@ func (h *Host) Poll(l *core.Loop) (progress int) {
 		work[i] = nil
 		s.processPending(l)
 	}
-	h.compactor.poll(l)
-	changelogs := h.dirtyChangelogs
-	h.dirtyChangelogs, h.spareChangelogs = h.spareChangelogs[:0], changelogs
-	for i, cl := range changelogs {
-		changelogs[i] = nil
-		cl.processPending(l)
-	}
+	h.Changelogs.Poll(l)
 	for i, ws := range h.pendingWatches {
 		h.pendingWatches[i] = nil
 		ws.deliver()

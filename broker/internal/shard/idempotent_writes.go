@@ -14,7 +14,7 @@ import (
 
 // appendResult appends w to the changelog and returns its offset. The response must wait until that
 // offset is committed.
-func appendResult(l *core.Loop, cl *ChangelogLog, id, sequence uint64, w dedup.WriteResult) record.Offset {
+func appendResult(l *core.Loop, cl *changelog.Log, id, sequence uint64, w dedup.WriteResult) record.Offset {
 	var b [dedup.WriteResultBytes]byte
 	return cl.Append(l, changelog.KindIdempotentWrite, 0, dedup.AppendWriteResult(b[:0], id, sequence, &w))
 }

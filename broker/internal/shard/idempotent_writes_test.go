@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"math"
 	"testing"
+	"time"
 
 	"felix/broker/internal/model"
 	"felix/core"
@@ -112,11 +113,23 @@ func TestIdempotentWritesApplyOnce(t *testing.T) {
 	submit("after a restart")
 	for _, s := range []*Shard{cache, events} {
 		b.eventually(s, "a checkpoint has all", func(*core.Loop) bool {
-			s.ensureChangelog().writeFullCheckpoint()
-			return s.ensureChangelog().checkpoint.completeUpTo == s.ensureChangelog().committedOffset
+			s.Changelog().WriteFullCheckpoint()
+			return s.Changelog().Stats().CheckpointOffset == s.Changelog().CommittedOffset()
 		})
 	}
 	submit("after a checkpoint")
 	reopen()
 	submit("after a restart")
+}
+
+// The digests of idempotent writes are stored with their results.
+func TestWriteDigestsAreStable(t *testing.T) {
+	put := &cacheCall{Op: PutValue, Key: []byte("k"), Value: []byte("v"), TTL: time.Second, Condition: IfVersion, Version: 3}
+	commit := payloads("event")
+	commit.Commit = &Commit{
+		ExpectedOffset: 5, HasExpectedOffset: true, KeyPrefix: []byte("p/"),
+		Changes: []StateChange{{Key: []byte("a"), Value: []byte("1")}, {Key: []byte("b"), Delete: true}},
+	}
+	check(t, "digest of a put", put.digest(), 0x1e5e00ae0000002a)
+	check(t, "digest of a commit", commit.digest(), 0x83880aaa00000088)
 }

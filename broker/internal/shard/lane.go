@@ -25,10 +25,9 @@ type Lane struct {
 	spareBlockedShards  []*Shard // the previous blockedShards, kept for reuse
 	pendingDeletes      []*Shard // shards whose deletion has not been written yet
 	pendingDescriptions []pendingDescription
-	changelogs          map[*ChangelogLog]struct{} // all changelogs stored in the lane
-	batch               wal.Batch                  // reused for record batches and snapshot slots
-	changelogBatch      wal.Batch                  // reused by changelog.buildBatch
-	extensionsBuf       []byte                     // reused by encodeExtensions
+	shardsWithChangelog map[*Shard]struct{} // the durable shards whose changelog is open
+	batch               wal.Batch           // reused for record batches and snapshot slots
+	extensionsBuf       []byte              // reused by encodeExtensions
 	closed              bool
 }
 
@@ -40,7 +39,7 @@ func (h *Host) AddLane(id uint64, log *wal.Lane, recovered *wal.Recovered) {
 	ln := h.newLane()
 	ln.Lane = lane.NewStandalone(h.Core, ln, id, log, recovered)
 	ln.recoveredShards = make(map[uint64]wal.ShardState)
-	h.lastWriteMicros = max(h.lastWriteMicros, recovered.LastWriteMicros)
+	h.Changelogs.StartClockAfter(recovered.LastWriteMicros)
 	for _, s := range recovered.Shards {
 		ln.recoveredShards[s.Shard] = s
 	}
@@ -49,7 +48,7 @@ func (h *Host) AddLane(id uint64, log *wal.Lane, recovered *wal.Recovered) {
 }
 
 func (h *Host) newLane() *Lane {
-	ln := &Lane{host: h, changelogs: make(map[*ChangelogLog]struct{})}
+	ln := &Lane{host: h, shardsWithChangelog: make(map[*Shard]struct{})}
 	ln.shards = make(map[uint64]*Shard)
 	ln.route.Store(new(Route))
 	if h.cfg.NowMicros != nil {
@@ -91,8 +90,9 @@ func (a *LanePoller) Poll(l *core.Loop) (progress int) {
 			l.Arm(&a.host.retentionTimer, retentionInterval, a.host.checkRetentionFn)
 		}
 		for _, ln := range a.host.lanes {
-			for cl := range ln.changelogs {
-				cl.resume(l)
+			for s := range ln.shardsWithChangelog {
+				s.changelog.Resume(l)
+				s.notify(l, ServingStarted)
 			}
 		}
 	}
@@ -128,11 +128,7 @@ func (ln *Lane) processPending(l *core.Loop) (progress int) {
 		// The completions have freed publish slots and admitted waiting requests. Commit now, so
 		// that those requests join this commit group and the disk works while the responses are
 		// sent.
-		for _, cl := range ln.host.dirtyChangelogs {
-			if cl.lane == ln {
-				cl.flush(l)
-			}
-		}
+		ln.host.Changelogs.FlushLane(l, ln.Lane)
 		ln.Commit()
 	}
 	return progress
@@ -218,7 +214,7 @@ func (h *Host) commitLanes(l *core.Loop) (progress int) {
 func (h *Host) CloseLanes(l *core.Loop) error {
 	l.AssertOwner()
 	h.reads.Close()
-	h.compactor.close(l)
+	h.Changelogs.Close(l)
 	var errs []error
 	for _, ln := range h.lanes {
 		if ln.closed || ln.Role() != lane.Standalone { // DetachReplicaOffCore closes replicas
@@ -231,9 +227,9 @@ func (h *Host) CloseLanes(l *core.Loop) error {
 		}
 		ln.processPending(l)
 		h.saveSnapshots(ln)
-		for cl := range ln.changelogs {
-			if cl.shard.ServedLocally() && cl.flush(l) {
-				cl.writeFullCheckpoint()
+		for s := range ln.shardsWithChangelog {
+			if s.ServedLocally() && s.changelog.Flush(l) {
+				s.changelog.WriteFullCheckpoint()
 			}
 		}
 		if err := ln.Log().Close(); err != nil {

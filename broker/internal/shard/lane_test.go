@@ -20,11 +20,10 @@ import (
 
 // durable configures the lanes of a test broker.
 type durable struct {
-	dir         string
-	lanes       int // per core; 0 means 1
-	wal         wal.Options
-	streams     *fakeCatalog
-	newMachines func(*ChangelogLog)
+	dir     string
+	lanes   int // per core; 0 means 1
+	wal     wal.Options
+	streams *fakeCatalog
 }
 
 // onSimulatedDisk returns a configuration whose lanes are in memory, so that crashImage can copy them.
@@ -57,9 +56,6 @@ func openBroker(t testing.TB, o options, d durable) *broker {
 	lane := uint64(0)
 	for _, l := range group.Loops() {
 		host := NewHost(l, o.host)
-		if d.newMachines != nil {
-			host.newStateMachines = d.newMachines
-		}
 		for range max(d.lanes, 1) {
 			w := d.wal
 			w.Lane, w.Notify = lane, l.WakeOffCore

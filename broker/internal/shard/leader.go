@@ -122,28 +122,10 @@ func (s *Shard) startServing(l *core.Loop) {
 		}
 	}
 	if s.changelog != nil {
-		s.changelog.resumeAsLeader(l)
+		s.changelog.ResumeAsLeader(l)
+		s.notify(l, ServingStarted)
 	}
 	s.applyRetention(l, s.stream.settings.Load().Retention)
-}
-
-// resumeAsLeader makes the changelog continue from the checkpoint that the previous leader wrote.
-func (cl *ChangelogLog) resumeAsLeader(l *core.Loop) {
-	t, _ := cl.lane.Log().ShardSnapshotOffCore(cl.id)
-	var saved [256]record.Offset
-	for _, r := range t.Slots {
-		saved[r.Slot] = r.Offset
-	}
-	c := &cl.checkpoint
-	c.completeUpTo = saved[model.SlotCheckpoint]
-	c.nextPartition = 0
-	cl.startOffset = t.Start
-	cl.compaction.savedDeletionMicros = unknownDeletionTime // this node's last write may have been rolled back
-	for i := range c.partitions {
-		c.partitions[i].savedUpTo = max(c.completeUpTo, saved[model.SlotFirstPartition+i])
-	}
-	cl.takeOverClock(l)
-	cl.resume(l)
 }
 
 // suspendShards stops accepting requests at the start of a step-down.
@@ -172,8 +154,8 @@ func (ln *Lane) rollBackShards(l *core.Loop) {
 // unfinished appends for the next leader.
 func (s *Shard) stopServing(l *core.Loop, outcome model.Outcome) {
 	ln := s.lane()
-	if cl := s.changelog; cl != nil && cl.lane != nil {
-		cl.discardUncommitted(l)
+	if s.changelog != nil && s.log != nil {
+		s.changelog.DiscardUncommitted(l)
 	}
 	s.flush(l)
 	s.disconnectClients(l, fanout.LeaderMoved)
@@ -202,22 +184,6 @@ func (s *Shard) stopServing(l *core.Loop, outcome model.Outcome) {
 // resetWatermarks sets all watermarks of a durable shard to end, which must be committed.
 func (s *Shard) resetWatermarks(end record.Offset) {
 	s.watermarks, s.log.durableOffset = watermarks{end, end, end}, end
-}
-
-// discardUncommitted rolls back the uncommitted changes after a loss of leadership, and fails the
-// pending requests.
-func (cl *ChangelogLog) discardUncommitted(l *core.Loop) {
-	// Raft has committed these changes, although they requested no sync
-	if cl.completedOffset > cl.committedOffset {
-		cl.commit(l, cl.completedOffset)
-	}
-	cl.lane.Log().Unreserve(cl.reservedBytes)
-	cl.rollback()
-	cl.durableOffset = cl.committedOffset
-	cl.batchesInFlight = 0
-	cl.needsSync = false
-	cl.abortPending(l, model.NotLeader)
-	cl.onUsed(l)
 }
 
 // abandonedOutcome returns the outcome of a change that the shard abandoned before it was committed.

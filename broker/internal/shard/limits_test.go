@@ -130,6 +130,19 @@ func TestDeadLetteringHoldsFewRecordsAtATime(t *testing.T) {
 	b.on(s, func(*core.Loop) { check(t, "queues", len(s.host.deadLetterQueues), 0) })
 }
 
+// A steppingDownOwner makes its changelog block all requests.
+type steppingDownOwner struct{ changelog.Owner }
+
+func (steppingDownOwner) ServedLocally() bool  { return false }
+func (steppingDownOwner) IsSteppingDown() bool { return true }
+func (steppingDownOwner) Closed() bool         { return false }
+func (steppingDownOwner) UpdateUsage()         {}
+
+// A blockedRequest is never served.
+type blockedRequest struct{ changelog.Request }
+
+func (blockedRequest) SpaceNeeded() (int, bool) { return 0, false }
+
 func TestDeadLetterRequestsDoNotKeepTheirRecords(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
 	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
@@ -144,10 +157,13 @@ func TestDeadLetterRequestsDoNotKeepTheirRecords(t *testing.T) {
 	r := &GroupRequest{Op: GroupDeadLetter, Group: "g", Offset: 1, Done: done, shard: s}
 	r.deadRecord = &DeadRecord{Payload: make([]byte, 1<<20)}
 	b.on(s, func(l *core.Loop) {
-		side := s.ensureChangelog()
-		side.blockedRequests = make([]changelog.Request, maxBlockedDeadLetterBytes>>20+1)
+		busy := s.Host().Changelogs.NewLog(changelog.Config{Owner: steppingDownOwner{}})
+		for range maxBlockedDeadLetterBytes>>20 + 1 {
+			busy.Submit(l, blockedRequest{})
+		}
+		s.groups.changelog = busy
 		s.groups.submitDeadLetter(l, r)
-		side.blockedRequests = nil
+		s.groups.changelog = s.Changelog()
 	})
 	if len(done) == 0 || r.Outcome != model.Overloaded || r.deadRecord != nil {
 		t.Errorf("the outcome is %v, want overloaded", r.Outcome)
@@ -160,8 +176,8 @@ func TestCompactorForgetsDeletedStreamsAtOnce(t *testing.T) {
 	s := stream.Shards()[0]
 	b.put(s, "k", "v", 0)
 	b.on(s, func(l *core.Loop) {
-		check(t, "tracked before", len(s.host.compactor.tracked), 1)
+		check(t, "tracked before", s.Changelog().Stats().IsTracked, true)
 		s.close(l)
-		check(t, "tracked afterwards", len(s.host.compactor.tracked), 0)
+		check(t, "tracked afterwards", s.Changelog().Stats().IsTracked, false)
 	})
 }

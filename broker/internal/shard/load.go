@@ -72,7 +72,7 @@ func (s *Shard) inMemoryLoad() Load {
 			s.ids.table != nil,
 	}
 	if s.changelog != nil {
-		load.Writes += uint64(s.changelog.appendedOffset)
+		load.Writes += uint64(s.changelog.NextOffset())
 	}
 	return load
 }

@@ -37,5 +37,5 @@ func (s *Shard) handleInMemoryFence(generation uint32) (err error) {
 
 func (s *Shard) hasUnfinishedWrites() bool {
 	cl := s.changelog
-	return s.delivered < s.appended || s.blockedAppends.length > 0 || cl != nil && cl.committedOffset < cl.appendedOffset
+	return s.delivered < s.appended || s.blockedAppends.length > 0 || cl != nil && cl.CommittedOffset() < cl.NextOffset()
 }

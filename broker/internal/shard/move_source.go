@@ -197,7 +197,7 @@ func (s *Shard) fenceOffCore(ctx context.Context, generation uint32) ([]byte, er
 func (s *Shard) beginFence(l *core.Loop, w *lane.Write, generation uint32) error {
 	wasServing := s.ServedLocally()
 	if wasServing {
-		if s.changelog != nil && !s.changelog.flush(l) {
+		if s.changelog != nil && !s.changelog.Flush(l) {
 			return wal.ErrBusy
 		}
 		// A current snapshot saves the destination a replay.
@@ -221,7 +221,7 @@ func (s *Shard) beginFence(l *core.Loop, w *lane.Write, generation uint32) error
 			s.log.lane.queueOutbound(l, outboundRequest{shard: s, append: s.blockedAppends.pop()})
 		}
 		if s.changelog != nil {
-			s.changelog.rejectBlockedRequests(l, model.NotLeader)
+			s.changelog.RejectBlockedRequests(l, model.NotLeader)
 		}
 	})
 	return nil

@@ -59,7 +59,7 @@ func (gs *consumerGroups) serveSubscription(l *core.Loop, r *GroupRequest) {
 	default:
 		r.Outcome = gs.createPosition(l, r)
 	}
-	cl := gs.shard.ensureChangelog()
+	cl := gs.shard.Changelog()
 	cl.WaitForCommit(l, cl.NextOffset(), (*groupCall)(r))
 }
 

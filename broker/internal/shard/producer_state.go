@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/dedup"
 	"felix/broker/internal/model"
 	"felix/wal"
@@ -39,7 +40,7 @@ func (d *producerState) checkAppend(a *Append, records []byte) (o model.Outcome)
 	return model.Duplicate
 }
 
-func (d *producerState) load(log wal.ShardState, r restorer) {
+func (d *producerState) load(log wal.ShardState, r changelog.Restorer) {
 	d.shard.log.producerSnapshotter.load(log, r)
 }
 

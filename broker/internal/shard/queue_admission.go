@@ -168,7 +168,7 @@ func (gs *consumerGroups) deferRetries(l *core.Loop, g *queue.Group) {
 func (gs *consumerGroups) reserveForAdmission(l *core.Loop, g *queue.Group, records int) bool {
 	// In the worst case every record needs a change of its own.
 	bytes := groupChangeBytes + len(g.Name) + records*(admissionRecordBytes+len(g.Name))
-	if gs.shard.ensureChangelog().ReserveForBackgroundWork(l, bytes, true) != model.Pending {
+	if gs.shard.Changelog().ReserveForBackgroundWork(l, bytes, true) != model.Pending {
 		gs.scheduleExpiry(l, gs.nowMicros(l)+leaseCheckInterval.Microseconds())
 		return false
 	}
@@ -179,7 +179,7 @@ func (gs *consumerGroups) reserveForAdmission(l *core.Loop, g *queue.Group, reco
 // the changelog is flushed only when space is reserved and at the end of a loop pass.
 func (gs *consumerGroups) changeWriter(l *core.Loop) queue.WriteFunc {
 	return func(partition int, change []byte) {
-		gs.shard.ensureChangelog().Append(l, changelog.KindGroup, partition, change)
+		gs.shard.Changelog().Append(l, changelog.KindGroup, partition, change)
 	}
 }
 

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
@@ -298,7 +299,7 @@ func TestScanWaitsForTheCommitOfManyDeferrals(t *testing.T) {
 	done := a.submitGroup(a.s, &GroupRequest{MaxRecords: 1})
 	a.eventually(a.s, "the scan waits for a commit", func(*core.Loop) bool {
 		scan := a.s.groups.scans["g"]
-		return slices.ContainsFunc(a.s.changelog.waiters, func(p pendingCommit) bool { return p.done == scan })
+		return slices.Contains(a.s.changelog.Stats().CommitWaiters, changelog.CommitWaiter(scan))
 	})
 	resumeDisk()
 	r := a.waitGroup(done)

@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -29,8 +30,10 @@ func TestClockErrorDoesNotProlongRetryDelay(t *testing.T) {
 		t.Run(test.name, func(t *testing.T) {
 			d := durable{dir: t.TempDir(), streams: &fakeCatalog{}}
 			now := time.Now().Add(day) // later than the lane's write times, which are a lower bound for the clock
+			var wallMicros atomic.Int64
 			open := func(table *clocks.Table, wall time.Time) (*broker, *Shard) {
-				b := openBroker(t, options{host: HostConfig{Clocks: table, NowMicros: wall.UnixMicro}}, d)
+				wallMicros.Store(wall.UnixMicro())
+				b := openBroker(t, options{host: HostConfig{Clocks: table, NowMicros: wallMicros.Load}}, d)
 				return b, b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 			}
 			b, s := open(clocks.NewTable(1, nil), now.Add(test.oldError))
@@ -47,11 +50,11 @@ func TestClockErrorDoesNotProlongRetryDelay(t *testing.T) {
 
 			b, s = open(table, now.Add(elapsed+test.startError))
 			b.on(s, func(l *core.Loop) {
-				s.host.monotonicUnixMicros(l) // starts the host's clock
-				s.host.cfg.NowMicros = now.Add(elapsed + test.takeoverError).UnixMicro
+				s.Changelog().NowMicros(l) // starts the host's clock
+				wallMicros.Store(now.Add(elapsed + test.takeoverError).UnixMicro())
 			})
 			b.advanceGroups(s, time.Microsecond)
-			b.on(s, func(l *core.Loop) { s.ensureChangelog().takeOverClock(l) })
+			b.on(s, func(l *core.Loop) { s.Changelog().ResumeAsLeader(l) })
 			check(t, "after the takeover", b.poll(s, 1), "")
 			// expireAfter does not depend on the resolution of timers.
 			expireAfter := func(d time.Duration) {

@@ -180,7 +180,7 @@ func (gs *consumerGroups) submitDeadLetter(l *core.Loop, r *GroupRequest) {
 		r.finish(l, model.NotLeader)
 		return
 	}
-	side := gs.shard.ensureChangelog()
+	side := gs.changelog
 	if r.deadRecord != nil && side.BlockedRequests()*len(r.deadRecord.Payload) > maxBlockedDeadLetterBytes {
 		r.finish(l, model.Overloaded)
 		return

@@ -54,31 +54,31 @@ func TestUnknownGroupDataIsReportedAndKept(t *testing.T) {
 	}
 	for name, write := range map[string]func(*core.Loop, *Shard){
 		"operation": func(l *core.Loop, s *Shard) {
-			s.ensureChangelog().bufferChange(slotOf(changelog.KindGroup, queue.PartitionOf("g")), []byte{200, 1, 'g'})
+			s.Changelog().Stage(changelog.KindGroup, queue.PartitionOf("g"), []byte{200, 1, 'g'})
 		},
 		"mode in the log": func(l *core.Loop, s *Shard) {
-			s.ensureChangelog().bufferChange(slotOf(changelog.KindGroup, queue.PartitionOf("g")), unknownMode(s))
+			s.Changelog().Stage(changelog.KindGroup, queue.PartitionOf("g"), unknownMode(s))
 		},
 		"mode in a checkpoint": func(l *core.Loop, s *Shard) {
-			s.ensureChangelog().Append(l, changelog.KindGroup, queue.PartitionOf("g"), unknownMode(s))
+			s.Changelog().Append(l, changelog.KindGroup, queue.PartitionOf("g"), unknownMode(s))
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			d := durable{dir: t.TempDir(), streams: &fakeCatalog{}}
+			d := onSimulatedDisk()
 			b := openBroker(t, options{}, d)
 			s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 			b.fill(s, 0, 1)
 			b.on(s, func(l *core.Loop) {
-				side := s.ensureChangelog()
+				side := s.Changelog()
 				if name != "mode in a checkpoint" {
-					side.checkpoint.nextWriteAtLaneBytes = 1 << 62
+					side.SetNextCheckpoint(1 << 62)
 				}
 				side.ReserveForBackgroundWork(l, 1000, true)
 				write(l, s)
 			})
 			b.info(s) // waits for the commit
 			if name != "mode in a checkpoint" {
-				b.on(s, func(*core.Loop) { s.ensureChangelog().failed = true }) // prevents a checkpoint
+				d = d.crashImage() // lacks the checkpoint of the shutdown
 			}
 			for range 2 { // the second start shows that the first overwrote nothing
 				if err := b.close(); err != nil {

@@ -43,7 +43,7 @@ const (
 type consumerGroups struct {
 	*queue.State
 	shard     *Shard
-	changelog *ChangelogLog
+	changelog *changelog.Log
 
 	waitingPolls          map[string][]*GroupRequest // by group, oldest first
 	lastReclaimConnection map[groupMember]uint64     // the connection on which each member last reclaimed its leases
@@ -128,7 +128,7 @@ func attachGroups(s *Shard) Attachment {
 		return nil
 	}
 	s.groups = newConsumerGroups(s)
-	s.changelog.stateMachines[changelog.KindGroup] = s.groups
+	s.changelog.Attach(changelog.KindGroup, s.groups)
 	return s.groups
 }
 
@@ -175,7 +175,7 @@ func (s *Shard) SubmitGroup(l *core.Loop, r *GroupRequest) {
 		r.finish(l, model.NotLeader)
 		return
 	}
-	side := s.ensureChangelog()
+	side := s.Changelog()
 	if r.Op == GroupDeadLetter && r.deadRecord == nil {
 		if g := s.groups.Group(r.Group); g != nil {
 			if c, o := s.groups.validateClaim(l, g, r, r.Offset); o == model.Pending {
@@ -300,7 +300,7 @@ func (c *groupCall) Serve(l *core.Loop, o model.Outcome) {
 	if g == nil && r.MustExist {
 		r.Outcome = model.GroupNotFound
 		// The group's deletion may not be committed yet.
-		side := r.shard.ensureChangelog()
+		side := r.shard.Changelog()
 		side.WaitForCommit(l, side.NextOffset(), c)
 		return
 	}
@@ -335,7 +335,7 @@ func (c *groupCall) Serve(l *core.Loop, o model.Outcome) {
 	}
 	change := gs.execute(l, g, r)
 	r.deadRecord = nil // release the record early; the change has its own copy
-	side := r.shard.ensureChangelog()
+	side := r.shard.Changelog()
 	if r.Outcome == model.Pending {
 		r.Outcome = model.Succeeded
 	}
@@ -370,11 +370,11 @@ func (gs *consumerGroups) nowMicros(l *core.Loop) int64 { return gs.changelog.No
 // the memory of change for reuse.
 func (gs *consumerGroups) appendChange(l *core.Loop, g *queue.Group, change []byte) record.Offset {
 	gs.shard.host.groupChangeBuf = nil
-	if cap(change) <= maxScratchBytes {
+	if cap(change) <= model.MaxScratchBytes {
 		gs.shard.host.groupChangeBuf = change
 	}
 	groups := len(gs.Groups())
-	at := gs.shard.ensureChangelog().Append(l, changelog.KindGroup, g.Partition, change)
+	at := gs.shard.Changelog().Append(l, changelog.KindGroup, g.Partition, change)
 	if len(gs.Groups()) != groups {
 		gs.shard.UpdateUsage() // the next new group may be on another shard
 	}
@@ -464,7 +464,7 @@ func (gs *consumerGroups) execute(l *core.Loop, g *queue.Group, r *GroupRequest)
 		r.Position, r.Applied = to, true
 		gs.restartHandover(l, g)
 		gs.dropAllDeferred(l, g)
-		r.RevokedBelowSequence = uint64(s.ensureChangelog().NextOffset())
+		r.RevokedBelowSequence = uint64(s.Changelog().NextOffset())
 		return g.AppendSeek(buf, to)
 	case GroupDescribe:
 		r.Info = gs.info(g)

@@ -67,8 +67,8 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest
 	}
 	leaseTime := min(cmp.Or(r.Delay, g.Config.Lease, limits.Visibility), limits.MaxVisibility)
 	due := gs.nowMicros(l) + leaseTime.Microseconds()
-	r.DeliveryID = s.stream.deliveryID(s.ensureChangelog().NextOffset(), s.LeaderEpoch(s.log.lane.Term()))
-	r.DeliverySequence = uint64(s.ensureChangelog().NextOffset())
+	r.DeliveryID = s.stream.deliveryID(s.Changelog().NextOffset(), s.LeaderEpoch(s.log.lane.Term()))
+	r.DeliverySequence = uint64(s.Changelog().NextOffset())
 	r.FirstNewOffset = g.FirstNewOffset(r.Claims)
 	lease := queue.Claim{MemberID: r.MemberID, DeadlineMicros: due, DeliveryID: r.DeliveryID}
 	lease.LeaseMillis = gs.restartableLeaseMillis(g, leaseTime)
@@ -76,14 +76,14 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest
 		lease.Mode = queue.LeaseUnstarted | queue.LeaseDefaultBackoff
 	}
 	gs.shard.host.groupChangeBuf = g.AppendLease(gs.shard.host.groupChangeBuf[:0], r.Claims, lease)
-	at := s.ensureChangelog().AppendWithoutSync(l, changelog.KindGroup, g.Partition, gs.shard.host.groupChangeBuf)
+	at := s.Changelog().AppendWithoutSync(l, changelog.KindGroup, g.Partition, gs.shard.host.groupChangeBuf)
 	gs.scheduleExpiry(l, due)
 	s.UpdateUsage() // the next poll may be for another shard
 	if gs.isOrdered(g) {
 		// Ordering requires a committed delivery. After a crash, the group could otherwise
 		// deliver a record while the consumer is still processing the previous delivery.
 		r.Outcome = model.Succeeded
-		s.ensureChangelog().WaitForCommit(l, at+1, (*groupCall)(r))
+		s.Changelog().WaitForCommit(l, at+1, (*groupCall)(r))
 		return true
 	}
 	r.finish(l, model.Succeeded)
@@ -179,7 +179,7 @@ func (gs *consumerGroups) servePolls(l *core.Loop, name string) {
 			return
 		}
 		bytes, mayUseReserve := (*groupCall)(r).SpaceNeeded()
-		if gs.shard.ensureChangelog().ReserveForBackgroundWork(l, bytes, mayUseReserve) != model.Pending {
+		if gs.shard.Changelog().ReserveForBackgroundWork(l, bytes, mayUseReserve) != model.Pending {
 			gs.scheduleExpiry(l, gs.nowMicros(l)+leaseCheckInterval.Microseconds())
 			return
 		}

@@ -37,7 +37,7 @@ func (gs *consumerGroups) skipTrimmedOf(l *core.Loop, g *queue.Group) (isComplet
 		return !trim.HasKeptLeases
 	}
 	bytes := trim.Changes()*(groupChangeBytes+len(g.Name)) + gs.dropBytes(g.Name)
-	if gs.shard.ensureChangelog().ReserveForBackgroundWork(l, bytes, true) != model.Pending {
+	if gs.shard.Changelog().ReserveForBackgroundWork(l, bytes, true) != model.Pending {
 		gs.scheduleExpiry(l, gs.nowMicros(l)+groupRetryInterval.Microseconds())
 		return false
 	}
@@ -63,7 +63,7 @@ func (gs *consumerGroups) skipLost(l *core.Loop, g *queue.Group, from, to record
 // below the result. It is 0 if there are no such groups or any of them does not exist.
 func (gs *consumerGroups) SettledOffset() record.Offset {
 	names := gs.shard.settledGroups()
-	if names == "" || gs.changelog.formatErr != nil {
+	if names == "" || gs.changelog.FormatErr() != nil {
 		return 0
 	}
 	least := record.Offset(math.MaxUint64)

@@ -58,7 +58,7 @@ func (scan *groupScan) next(l *core.Loop, g *queue.Group) []queue.ScannedRecord 
 	if gs.UncommittedDeferrals() >= maxUncommittedDeferrals {
 		if !scan.isPending {
 			scan.isPending = true
-			cl := gs.shard.ensureChangelog()
+			cl := gs.shard.Changelog()
 			cl.WaitForCommit(l, cl.NextOffset(), scan)
 		}
 		return nil

@@ -113,7 +113,7 @@ func (gs *consumerGroups) settleRun(l *core.Loop, g *queue.Group, r *GroupReques
 		if c.Mode&queue.LeaseUnstarted != 0 {
 			c.Mode &^= queue.LeaseUnstarted
 			gs.shard.host.groupChangeBuf = g.AppendLease(buf, []queue.RecordRange{run}, c)
-			gs.shard.ensureChangelog().AppendWithoutSync(l, changelog.KindGroup, g.Partition, gs.shard.host.groupChangeBuf)
+			gs.shard.Changelog().AppendWithoutSync(l, changelog.KindGroup, g.Partition, gs.shard.host.groupChangeBuf)
 		}
 	case GroupExtend:
 		due := gs.nowMicros(l) + r.GrantedDelay.Microseconds()

@@ -45,7 +45,7 @@ func (gs *consumerGroups) markLossReported(l *core.Loop, g *queue.Group, lostRec
 	if lostRecords <= g.ReportedLostRecords {
 		return
 	}
-	if gs.shard.ensureChangelog().ReserveForBackgroundWork(l, groupChangeBytes+len(g.Name), true) == model.Pending {
+	if gs.shard.Changelog().ReserveForBackgroundWork(l, groupChangeBytes+len(g.Name), true) == model.Pending {
 		gs.appendChange(l, g, g.AppendReportLoss(gs.shard.host.groupChangeBuf[:0], lostRecords))
 	}
 }

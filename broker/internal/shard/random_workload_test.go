@@ -276,9 +276,9 @@ func (m *workload) maintain() worker {
 		default:
 			for _, s := range []*Shard{m.jobs, m.cache} {
 				m.b.on(s, func(*core.Loop) {
-					g := s.ensureChangelog()
-					g.checkpoint.nextWriteAtLaneBytes = 0
-					s.host.compactor.enqueue(g)
+					g := s.Changelog()
+					g.SetNextCheckpoint(0)
+					g.QueueCompaction()
 				})
 			}
 		}
@@ -575,8 +575,8 @@ func TestPowerCutsUnderMixedWorkload(t *testing.T) {
 			m.checkValues(len(m.log))
 			info := m.b.info(m.jobs)
 			deadLetters, lost = deadLetters+info.DeadLetters, lost+info.LostRecords
-			m.b.on(m.cache, func(*core.Loop) { cutOff += uint64(m.cache.ensureChangelog().startOffset) })
-			compacted += m.cache.host.CacheCounters().ValuesCompacted.Load()
+			m.b.on(m.cache, func(*core.Loop) { cutOff += uint64(m.cache.Changelog().StartOffset()) })
+			compacted += m.cache.host.Changelogs.Counters.ValuesCompacted.Load()
 			fails := run%3 == 1
 			if fails {
 				disk.InjectFaults(func(op faultfs.Op) error {

@@ -35,7 +35,7 @@ func openColdCache(t *testing.T) (*broker, *Shard, *faultfs.Disk) {
 	for _, key := range []string{"a", "b", "c"} {
 		b.put(s, key, "value of "+key, 0)
 	}
-	b.on(s, func(*core.Loop) { s.changelog.writeFullCheckpoint() }) // a checkpoint has no values
+	b.on(s, func(*core.Loop) { s.changelog.WriteFullCheckpoint() }) // a checkpoint has no values
 	b.close()
 	b = openBroker(t, options{cores: 2}, d)
 	return b, b.stream(config).Shards()[0], d.wal.FS.(*faultfs.Disk)

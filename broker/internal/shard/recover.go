@@ -6,6 +6,7 @@ import (
 	"slices"
 	"sync"
 
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/model"
 	"felix/wal"
 	"felix/wal/record"
@@ -77,7 +78,9 @@ func Recover(
 // recoveredShards, and stops if proceed returns false.
 func (h *Host) recover(stream func(id uint64) *Stream, proceed func() bool) (orphans []OrphanShard, warnings []string) {
 	warn := func(line string) { warnings = append(warnings, line) }
-	from := func(ln *Lane) restorer { return restorer{ln.Log(), warn, func(f func()) { f() }} }
+	from := func(ln *Lane) changelog.Restorer {
+		return changelog.Restorer{Log: ln.Log(), Warn: warn, Apply: func(f func()) { f() }}
+	}
 	for _, ln := range h.lanes {
 		for _, number := range slices.Sorted(maps.Keys(ln.recoveredShards)) { // changelogs come last
 			if !proceed() {
@@ -116,7 +119,7 @@ func (h *Host) recover(stream func(id uint64) *Stream, proceed func() bool) (orp
 }
 
 // recover restores one of the shard's logs and schedules its periodic work. It runs before the loops start.
-func (s *Shard) recover(state wal.ShardState, r restorer) {
+func (s *Shard) recover(state wal.ShardState, r changelog.Restorer) {
 	if isChangelog := s.loadLog(state, r); isChangelog {
 		s.host.needsTimersAfterRecovery = true
 		return

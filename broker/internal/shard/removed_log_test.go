@@ -81,5 +81,5 @@ func TestLateDeadLetterLeavesNoChangelogInTheOldLane(t *testing.T) {
 	b.moveToOtherCore(s)
 	release()
 	check(t, "outcome", b.waitGroup(done).Outcome, model.NotLeader)
-	b.on(s, func(*core.Loop) { check(t, "changelogs", len(s.log.lane.changelogs), 0) })
+	b.on(s, func(*core.Loop) { check(t, "changelogs", len(s.log.lane.shardsWithChangelog), 0) })
 }

@@ -4,6 +4,7 @@ import (
 	"math"
 	"time"
 
+	"felix/broker/internal/clocks"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -124,3 +125,16 @@ func (h *Host) applyLogRetention(list []retentionCheck, nowMicros int64) {
 		}))
 	})
 }
+
+// SkewAllowance returns the time that a leader must add to maxAge before it compares the age of a stored wall-clock
+// timestamp with it, because an earlier leader's clock may have been behind. heldFor is how long the caller has
+// had the data of earlier leaders. Once that exceeds maxAge, all such data is old enough. Any goroutine may call it.
+func (s *Shard) SkewAllowance(maxAge, heldFor time.Duration) time.Duration {
+	if heldFor > maxAge || s.host.peersOffCore.Load() == nil {
+		return 0
+	}
+	return clocks.MaxSkew
+}
+
+// HasReliableClockOffCore reports whether this broker may delete data because of its age on the wall clock.
+func (s *Shard) HasReliableClockOffCore() bool { return !s.host.clockUnreliable.Load() }

@@ -5,6 +5,7 @@ import (
 	"math"
 	"sync/atomic"
 
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/meter"
 	"felix/broker/internal/model"
@@ -30,7 +31,7 @@ type Shard struct {
 	topic          fanout.Topic    // the subscriptions. Empty for a cache
 	blockedAppends appendQueue     // appends blocked by backpressure
 	log            *shardLog       // nil for an in-memory shard
-	changelog      *ChangelogLog   // nil until ensureChangelog creates it
+	changelog      *changelog.Log  // nil until Changelog creates it
 	groups         *consumerGroups // state machine of changelog; only for a durable stream
 
 	cacheStore      *cacheStore  // key-value state machine of changelog
@@ -194,7 +195,7 @@ func (s *Shard) appendInMemory(l *core.Loop, a *Append) {
 	if a.HasIDs {
 		newRecords, added, err := s.ids.insert(l, a)
 		if err != nil {
-			a.finish(l, outcomeOfLogError(err))
+			a.finish(l, model.OutcomeOfLogError(err))
 			return
 		}
 		records = newRecords
@@ -361,9 +362,7 @@ func (s *Shard) close(l *core.Loop) {
 	for s.blockedAppends.length > 0 {
 		s.blockedAppends.pop().finish(l, model.StreamDeleted)
 	}
-	if s.changelog != nil {
-		s.changelog.close(l)
-	}
+	s.closeChangelog(l)
 	if s.log != nil {
 		s.log.close(l, s)
 	}

@@ -207,7 +207,7 @@ func TestDeletedStream(t *testing.T) {
 		}
 		check(t, "bytes held", b.slabs.InUseBytes(), 0)
 		for _, h := range b.hosts {
-			check(t, "producers of the core", h.producers.TenantCount(), 0)
+			check(t, "producers of the core", h.Producers.TenantCount(), 0)
 		}
 	}
 }

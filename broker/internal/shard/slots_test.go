@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"felix/broker/internal/model"
-	"felix/core"
 	"felix/wal/record"
 )
 
@@ -31,19 +30,4 @@ func TestFirstIDAfterExpiryChangesSlotOffset(t *testing.T) {
 		f.expect("b", "1")
 		check(t, "offset has changed", slotOffset(t, f.shard, model.SlotMessageIDs) != withoutIDs, true)
 	})
-}
-
-func TestFirstDeletionAfterPurgeChangesSlotOffset(t *testing.T) {
-	f := newPurgeFixture(t, 64<<20)
-	s := f.cache("c")
-	f.put(s, "k", "first", 0)
-	f.put(s, "k", "second", 0)
-	f.pass(s, testPurgeAfter)
-	withoutDeletions := slotOffset(t, s, model.SlotOldestDeletion)
-	f.on(s, func(*core.Loop) { // A checkpoint can save the time of a deletion that is not committed yet.
-		s.changelog.compaction.recordDeletion(f.wallMicros.Load())
-		check(t, "error of the write", s.changelog.saveOldestDeletion(), nil)
-	})
-	f.put(s, "other", "waits for the earlier writes", 0)
-	check(t, "offset has changed", slotOffset(t, s, model.SlotOldestDeletion) != withoutDeletions, true)
 }

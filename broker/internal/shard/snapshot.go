@@ -4,7 +4,9 @@ import (
 	"errors"
 	"slices"
 
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/lane"
+	"felix/broker/internal/model"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -55,8 +57,6 @@ const (
 	// snapshotSpacingFactor is the minimum growth of a lane between two snapshots, as a multiple of
 	// the snapshot's size.
 	snapshotSpacingFactor = 16
-	// maxScratchBytes is the capacity above which an encoding buffer is dropped instead of reused.
-	maxScratchBytes = 1 << 20
 )
 
 // writeReplayOffset records in the lane that recovery must replay the batches from the current
@@ -131,7 +131,7 @@ func (sn *snapshotter) save(mode wal.Mode) error {
 		sn.fromPreviousLeader = false
 		sn.shard.log.lane.AppendedBytes += uint64(len(h.snapshotBuf))
 	}
-	if cap(h.snapshotBuf) > maxScratchBytes {
+	if cap(h.snapshotBuf) > model.MaxScratchBytes {
 		h.snapshotBuf = nil
 	}
 	return err
@@ -155,27 +155,17 @@ func (s *Shard) writeSlot(slot uint8, offset record.Offset, value []byte, mode w
 	return err
 }
 
-// A restorer holds the dependencies for restoring shard state from a log. Its reads block on the
-// disk.
-type restorer struct {
-	log  *wal.Lane
-	warn func(string) // reports unreadable data to the operator
-	// applyChange runs a function that modifies shard state: directly at startup, and otherwise on
-	// the shard's loop.
-	applyChange func(func())
-}
-
 // load restores the snapshot and replays the batches after it. Unreadable data is skipped with a
 // warning.
-func (sn *snapshotter) load(state wal.ShardState, r restorer) {
+func (sn *snapshotter) load(state wal.ShardState, r changelog.Restorer) {
 	s := sn.shard
-	warn := s.warnAbout(r.warn, "the state of idempotent producers may be incomplete")
-	value, end, saved, failed := r.log.ReadSnapshotSlotOffCore(s.log.id, sn.slot)
+	warn := s.warnAbout(r.Warn, "the state of idempotent producers may be incomplete")
+	value, end, saved, failed := r.Log.ReadSnapshotSlotOffCore(s.log.id, sn.slot)
 	if failed == nil && saved {
-		r.applyChange(func() { failed = sn.Restore(value) })
+		r.Apply(func() { failed = sn.Restore(value) })
 	}
 	saved = saved && failed == nil
-	_, mark, marked, err := r.log.ReadSnapshotSlotOffCore(s.log.id, sn.slot+1)
+	_, mark, marked, err := r.Log.ReadSnapshotSlotOffCore(s.log.id, sn.slot+1)
 	if err != nil {
 		mark, marked = end, true
 	}
@@ -184,12 +174,12 @@ func (sn *snapshotter) load(state wal.ShardState, r restorer) {
 		return
 	}
 	from := max(mark, state.Start)
-	r.applyChange(func() {
+	r.Apply(func() {
 		sn.markCurrent()
 		sn.replayFrom = from
 		sn.markStale() // the next change writes a snapshot immediately
 	})
 	if from < state.End {
-		warn(r.replay(s.log.id, from, state.End, sn.Apply, func(record.Offset) {}))
+		warn(r.Replay(s.log.id, from, state.End, sn.Apply, func(record.Offset) {}))
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"testing"
 
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -76,7 +77,7 @@ func TestSnapshotsSurviveCrashes(t *testing.T) {
 		killed.on(again, func(*core.Loop) {
 			for _, f := range found {
 				f.load(wal.ShardState{End: again.appended},
-					restorer{again.log.lane.Log(), func(line string) { t.Error(line) }, func(f func()) { f() }})
+					changelog.Restorer{again.log.lane.Log(), func(line string) { t.Error(line) }, func(f func()) { f() }})
 			}
 		})
 		check(t, "first state machine", *gotOne, *one)

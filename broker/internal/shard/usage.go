@@ -1,14 +1,11 @@
 package shard
 
 import (
-	"time"
 	"unsafe"
 
 	"felix/broker/internal/meter"
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
-	"felix/core"
-	"felix/core/poison"
 	"felix/netio/flow"
 )
 
@@ -45,8 +42,6 @@ const (
 	logIndexBytes = 384
 	// changelogBytes covers a changelog and its empty state machines.
 	changelogBytes = 2048
-	// checkpointBytes is allocated by the first change of a durable changelog.
-	checkpointBytes = int64(checkpointPartitions) * int64(unsafe.Sizeof(checkpointPartition{}))
 )
 
 // FixedBytes returns the memory that a new stream with this configuration is charged.
@@ -83,15 +78,8 @@ func (s *Shard) measureUsage() (u Usage) {
 	if s.traffic != nil {
 		u.shardBytes += s.traffic.SamplerBytes()
 	}
-	if s.changelog != nil && s.changelog.checkpoint.partitions != nil {
-		u.shardBytes += checkpointBytes
-	}
-	if c := s.cacheStore; c != nil {
-		u.KeyBytes, u.Keys = c.KeyMemoryBytes(), c.keyCount()
-		u.UndoBytes += c.UndoBytes()
-		if s.stream.Config.Kind != model.KindCache {
-			u.KeyedStateBytes = c.Counts().Bytes
-		}
+	if s.changelog != nil {
+		u.shardBytes += s.changelog.MemoryBytes()
 	}
 	for _, a := range &s.Attachments {
 		if a != nil {
@@ -134,98 +122,5 @@ func (s *Shard) UpdateUsage() {
 func (s *Shard) chargeMemory(kind flow.MemoryKind, deltaBytes int64) {
 	if deltaBytes != 0 {
 		s.tenant.Memory.AddOnCore(s.host.flowCore, kind, deltaBytes)
-	}
-}
-
-// admitsWriteResult reports whether the changelog may save the result of an idempotent write. Such a
-// write needs memory even if it changes no key, but only if it is the changelog's first change.
-func (cl *ChangelogLog) admitsWriteResult() bool {
-	return cl.lane == nil || cl.checkpoint.partitions != nil || cl.shard.tenant.AllowsState(checkpointBytes)
-}
-
-// shrinkInterval is how long a changelog keeps the capacity that a burst of changes has allocated. A
-// busy changelog allocates that capacity again once per interval.
-const shrinkInterval = 100 * time.Millisecond
-
-// onUsed charges the changes of a loop pass or of a commit, and schedules shrink.
-func (cl *ChangelogLog) onUsed(l *core.Loop) {
-	cl.shard.UpdateUsage()
-	cl.ScheduleShrink(l)
-}
-
-// ScheduleShrink ensures that shrink runs within shrinkInterval.
-func (cl *ChangelogLog) ScheduleShrink(l *core.Loop) {
-	if cl.awaitsShrink || cl.closed {
-		return
-	}
-	h := cl.host
-	cl.awaitsShrink = true
-	h.usedChangelogs = append(h.usedChangelogs, cl)
-	if !h.shrinkTimer.Armed() {
-		l.Arm(&h.shrinkTimer, shrinkInterval, h.shrinkFn)
-	}
-}
-
-// shrinkChangelogs shrinks the changelogs that were used since its previous call.
-func (h *Host) shrinkChangelogs(*core.Loop) {
-	if h.valuePool != nil {
-		h.valuePool.EvictToBudget() // uncommitted values may have prevented the eviction
-	}
-	for i, cl := range h.usedChangelogs {
-		h.usedChangelogs[i] = nil
-		cl.awaitsShrink = false
-		cl.shrink()
-	}
-	h.usedChangelogs = h.usedChangelogs[:0]
-}
-
-// shrink frees the unused capacity of the changelog and its state machines.
-func (cl *ChangelogLog) shrink() {
-	if cl.closed {
-		return
-	}
-	if cl.firstWaiter == len(cl.waiters) {
-		cl.waiters, cl.firstWaiter = nil, 0
-	}
-	if len(cl.blockedRequests) == 0 {
-		cl.blockedRequests = nil
-	}
-	for _, machine := range cl.stateMachines {
-		if machine != nil {
-			machine.Shrink()
-		}
-	}
-	cl.shard.UpdateUsage()
-}
-
-// maxPooledChangelogBytes limits the unused write buffers that a host keeps.
-const maxPooledChangelogBytes = 1 << 20
-
-// A bufferPool keeps the write buffers of a host's changelogs between batches, so that an idle
-// changelog holds none. It is owned by the host's loop.
-type bufferPool struct {
-	buffers [][]byte
-	bytes   int // total capacity of buffers
-}
-
-// take returns an empty buffer, which is nil if the pool has none.
-func (p *bufferPool) take() []byte {
-	last := len(p.buffers) - 1
-	if last < 0 {
-		return nil
-	}
-	buf := p.buffers[last]
-	p.buffers[last] = nil
-	p.buffers = p.buffers[:last]
-	p.bytes -= cap(buf)
-	return buf
-}
-
-// put keeps buf for reuse, unless it is larger than an ordinary batch or the pool is full.
-func (p *bufferPool) put(buf []byte) {
-	poison.Fill(buf)
-	if cap(buf) > 0 && cap(buf) <= 2*changelogBatchBytes && p.bytes+cap(buf) <= maxPooledChangelogBytes {
-		p.buffers = append(p.buffers, buf[:0])
-		p.bytes += cap(buf)
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/dedup"
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
@@ -28,8 +29,8 @@ func (b *broker) tenantStream(tenant, name string, kind model.Kind, shards uint3
 func (b *broker) shrink(s *Shard) {
 	b.t.Helper()
 	b.on(s, func(*core.Loop) {})
-	b.advance(shrinkInterval)
-	b.eventually(s, "the changelog shrinks", func(*core.Loop) bool { return !s.changelog.awaitsShrink })
+	b.advance(changelog.ShrinkInterval)
+	b.eventually(s, "the changelog shrinks", func(*core.Loop) bool { return !s.changelog.Stats().AwaitsShrink })
 }
 
 // claim polls up to limit records and returns their number.

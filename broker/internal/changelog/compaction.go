@@ -1,11 +1,10 @@
-package shard
+package changelog
 
 import (
 	"encoding/binary"
 	"errors"
 	"fmt"
 
-	"felix/broker/internal/changelog"
 	"felix/broker/internal/lane"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
@@ -18,14 +17,13 @@ import (
 // the live values and dead letters from the start to the end. There are two kinds:
 //
 //   - Incremental compaction keeps up with writes. It copies while the log is larger than twice its
-//     live data plus compactionThresholdBytes, and never passes the last checkpoint.
+//     live data plus Scheduler.GarbageLimitBytes, and never passes the last checkpoint.
 //   - A full compaction removes every change that the log held when it began. It needs no further
-//     writes to make progress. The host's compactor decides when to run it.
+//     writes to make progress. The core's compactor decides when to run it.
 
 const (
-	// compactionThresholdBytes is the garbage that a changelog may hold in addition to the size of
-	// its live data. The compactor applies the same limit to all changelogs of a host together.
-	compactionThresholdBytes = 16 << 20
+	// DefaultGarbageLimitBytes is the initial value of Scheduler.GarbageLimitBytes.
+	DefaultGarbageLimitBytes = 16 << 20
 	// compactReadBytes and compactReadChanges limit how much of the log one copy step reads.
 	compactReadBytes   = 128 << 10
 	compactReadChanges = 512
@@ -73,7 +71,7 @@ type compaction struct {
 
 // A fullCompaction is a full compaction in progress.
 type fullCompaction struct {
-	changelog *ChangelogLog
+	changelog *Log
 	term      wal.Term      // the lane's term at the start
 	upTo      record.Offset // the end of the log at the start, and its start afterwards
 	// oldestDeletionMicros is the time of the oldest deletion below upTo, or 0. The changelog takes
@@ -114,7 +112,7 @@ func (c *compaction) restoreOldestDeletion(value []byte) {
 
 // saveOldestDeletion updates SlotOldestDeletion if its value has changed. The slot keeps a restart or
 // leader change from postponing the purge.
-func (cl *ChangelogLog) saveOldestDeletion() error {
+func (cl *Log) saveOldestDeletion() error {
 	c := &cl.compaction
 	micros := c.oldestDeletionMicros
 	if c.running != nil && !c.running.trimmed {
@@ -126,7 +124,7 @@ func (cl *ChangelogLog) saveOldestDeletion() error {
 	return cl.writeOldestDeletion(micros, wal.None, lane.TokenNoWaiter)
 }
 
-func (cl *ChangelogLog) writeOldestDeletion(micros int64, mode wal.Mode, token lane.TokenKind) error {
+func (cl *Log) writeOldestDeletion(micros int64, mode wal.Mode, token lane.TokenKind) error {
 	batch := wal.Batch{
 		Kind: wal.KindSnapshotSlot, Slot: model.SlotOldestDeletion, Shard: cl.id, Base: cl.committedOffset,
 		Records: binary.LittleEndian.AppendUint64(nil, uint64(micros)),
@@ -134,7 +132,7 @@ func (cl *ChangelogLog) writeOldestDeletion(micros int64, mode wal.Mode, token l
 	if micros != 0 {
 		batch.Base++ // A replica must not keep the value 0; see wal.SnapshotSlot.
 	}
-	_, err := cl.lane.Log().Append(&batch, mode, cl.shard.log.writer.Token(token))
+	_, err := cl.lane.Log().Append(&batch, mode, cl.writer.Token(token))
 	if err == nil {
 		cl.compaction.savedDeletionMicros = micros
 	}
@@ -142,7 +140,7 @@ func (cl *ChangelogLog) writeOldestDeletion(micros int64, mode wal.Mode, token l
 }
 
 // liveBytes estimates the size of the changelog and its checkpoint after a full compaction.
-func (cl *ChangelogLog) liveBytes() (logBytes, checkpointBytes int64) {
+func (cl *Log) liveBytes() (logBytes, checkpointBytes int64) {
 	for _, machine := range cl.stateMachines {
 		if machine != nil {
 			bytes, entries := machine.LiveSize()
@@ -155,16 +153,16 @@ func (cl *ChangelogLog) liveBytes() (logBytes, checkpointBytes int64) {
 
 // measureGarbage estimates the bytes that a full compaction would free and the bytes that it would
 // write.
-func (cl *ChangelogLog) measureGarbage() (garbageBytes, costBytes int64) {
+func (cl *Log) measureGarbage() (garbageBytes, costBytes int64) {
 	live, checkpointBytes := cl.liveBytes()
 	live += cl.compaction.uncountedBytes
 	return max(cl.lane.Log().ContentsOffCore(cl.id).Bytes-live, 0), live + checkpointBytes
 }
 
 // compactionErr returns the reason why this broker cannot compact the changelog, or nil.
-func (cl *ChangelogLog) compactionErr() error {
+func (cl *Log) compactionErr() error {
 	switch {
-	case cl.closed || !cl.shard.ServedLocally():
+	case cl.closed || !cl.owner.ServedLocally():
 		return model.ErrNotLeader
 	case cl.formatErr != nil:
 		return cl.formatErr
@@ -175,7 +173,7 @@ func (cl *ChangelogLog) compactionErr() error {
 }
 
 // oldestLiveOffset returns an offset below which the log holds no live value or dead letter.
-func (cl *ChangelogLog) oldestLiveOffset() record.Offset {
+func (cl *Log) oldestLiveOffset() record.Offset {
 	oldest := cl.committedOffset
 	for _, machine := range cl.stateMachines {
 		if machine != nil {
@@ -186,10 +184,10 @@ func (cl *ChangelogLog) oldestLiveOffset() record.Offset {
 }
 
 // CopiedUpTo returns the offset below which compaction has committed a copy of all live data.
-func (cl *ChangelogLog) CopiedUpTo() record.Offset { return cl.compaction.copiedUpTo }
+func (cl *Log) CopiedUpTo() record.Offset { return cl.compaction.copiedUpTo }
 
 // copyIfOversized starts incremental compaction if enough has been written since the last check.
-func (cl *ChangelogLog) copyIfOversized() {
+func (cl *Log) copyIfOversized() {
 	if cl.compaction.bytesSinceSizeCheck >= compactionCheckIntervalBytes {
 		cl.compaction.bytesSinceSizeCheck = 0
 		cl.compactIncrementally()
@@ -197,7 +195,7 @@ func (cl *ChangelogLog) copyIfOversized() {
 }
 
 // compactIncrementally starts a copy step if the log is much larger than its live data.
-func (cl *ChangelogLog) compactIncrementally() {
+func (cl *Log) compactIncrementally() {
 	if cl.compaction.copying || cl.compaction.running != nil || cl.compactionErr() != nil {
 		return
 	}
@@ -207,14 +205,14 @@ func (cl *ChangelogLog) compactIncrementally() {
 		return
 	}
 	garbage, cost := cl.measureGarbage()
-	if garbage >= cost+cl.host.compactor.thresholdBytes {
+	if garbage >= cost+cl.scheduler.GarbageLimitBytes {
 		cl.startCopyStep(from, to, true)
 	}
 }
 
 // startCopyStep reads the first changes of [from, to) off the loop, and then appends copies of the
 // live values and dead letters among them. Once the copies are committed, the log is trimmed.
-func (cl *ChangelogLog) startCopyStep(from, to record.Offset, mayUseReserve bool) {
+func (cl *Log) startCopyStep(from, to record.Offset, mayUseReserve bool) {
 	cl.compaction.copying = true
 	// In a cluster, a trim would also destroy the intact values on the other replicas.
 	skipCorruption := cl.lane.Role() == lane.Standalone || cl.lane.IsUnrecoverable()
@@ -236,14 +234,14 @@ func (cl *ChangelogLog) startCopyStep(from, to record.Offset, mayUseReserve bool
 			}
 			cl.finishCopyStep(l, cursor.Offset(), err)
 		}
-		if cl.host.loop.PostOffCore(core.Func(apply)) != nil {
+		if cl.scheduler.core.Loop().PostOffCore(core.Func(apply)) != nil {
 			cursor.Close()
 		}
 	})
 }
 
 // copyLiveChanges appends a copy of each value and dead letter in the loaded batches that is still live.
-func (cl *ChangelogLog) copyLiveChanges(l *core.Loop, cursor *logread.Cursor, mayUseReserve bool) error {
+func (cl *Log) copyLiveChanges(l *core.Loop, cursor *logread.Cursor, mayUseReserve bool) error {
 	if err := cl.compactionErr(); err != nil {
 		return err
 	}
@@ -259,11 +257,11 @@ func (cl *ChangelogLog) copyLiveChanges(l *core.Loop, cursor *logread.Cursor, ma
 
 // copyIfLive appends a copy of the change stored at the given offset, if the change holds a live
 // value or dead letter. Other changes need no space, so they can be passed on a full disk.
-func (cl *ChangelogLog) copyIfLive(l *core.Loop, at record.Offset, stored []byte, mayUseReserve bool) error {
+func (cl *Log) copyIfLive(l *core.Loop, at record.Offset, stored []byte, mayUseReserve bool) error {
 	if len(stored) == 0 || stored[0] < model.SlotFirstPartition {
 		return nil
 	}
-	kind := kindOf(stored[0])
+	kind := KindOf(stored[0])
 	if cl.stateMachines[kind] == nil {
 		return nil
 	}
@@ -271,8 +269,8 @@ func (cl *ChangelogLog) copyIfLive(l *core.Loop, at record.Offset, stored []byte
 	if change == nil {
 		return nil
 	}
-	bytes := changelog.HeaderBytes + len(change)
-	outcome, busy := cl.reserve(l, bytes, mayUseReserve)
+	bytes := HeaderBytes + len(change)
+	outcome, busy := cl.Reserve(l, bytes, mayUseReserve)
 	switch {
 	case busy:
 		return errCompactionBlocked
@@ -282,7 +280,7 @@ func (cl *ChangelogLog) copyIfLive(l *core.Loop, at record.Offset, stored []byte
 		return fmt.Errorf("reserve %d bytes: %v", bytes, outcome)
 	}
 	cl.AppendWithoutSync(l, kind, int(stored[0]-slotOf(kind, 0)), change)
-	cl.host.cacheCounters.ValuesCompacted.Add(1)
+	cl.scheduler.Counters.ValuesCompacted.Add(1)
 	if full := cl.compaction.running; full != nil {
 		full.copiedBytes += int64(bytes)
 	}
@@ -291,7 +289,7 @@ func (cl *ChangelogLog) copyIfLive(l *core.Loop, at record.Offset, stored []byte
 
 // finishCopyStep waits for the commit of a step that has copied the live data below upTo, unless
 // the step has failed with err.
-func (cl *ChangelogLog) finishCopyStep(l *core.Loop, upTo record.Offset, err error) {
+func (cl *Log) finishCopyStep(l *core.Loop, upTo record.Offset, err error) {
 	c := &cl.compaction
 	if err == nil {
 		c.copyingUpTo = upTo
@@ -307,13 +305,13 @@ func (cl *ChangelogLog) finishCopyStep(l *core.Loop, upTo record.Offset, err err
 	}
 }
 
-// A copyCommitWaiter is the changelog.CommitWaiter with which a changelog waits for the commit of a copy step.
-type copyCommitWaiter ChangelogLog
+// A copyCommitWaiter is the CommitWaiter with which a changelog waits for the commit of a copy step.
+type copyCommitWaiter Log
 
-// OnCommitted implements changelog.CommitWaiter. It trims the log and continues an incremental compaction. A
+// OnCommitted implements CommitWaiter. It trims the log and continues an incremental compaction. A
 // full compaction continues in advance.
 func (w *copyCommitWaiter) OnCommitted(_ *core.Loop, ok bool) {
-	cl := (*ChangelogLog)(w)
+	cl := (*Log)(w)
 	cl.compaction.copying = false
 	if !ok {
 		return
@@ -327,7 +325,7 @@ func (w *copyCommitWaiter) OnCommitted(_ *core.Loop, ok bool) {
 
 // startFullCompaction begins a full compaction. The write buffer must be empty, so that the new
 // start of the log is the start of a batch.
-func (cl *ChangelogLog) startFullCompaction(l *core.Loop) *fullCompaction {
+func (cl *Log) startFullCompaction(l *core.Loop) *fullCompaction {
 	c := &cl.compaction
 	full := &fullCompaction{
 		changelog: cl, term: cl.lane.Term(), upTo: cl.appendedOffset,
@@ -344,7 +342,7 @@ func (cl *ChangelogLog) startFullCompaction(l *core.Loop) *fullCompaction {
 	return full
 }
 
-// OnCommitted implements changelog.CommitWaiter. It does nothing, because advance checks the commit offset.
+// OnCommitted implements CommitWaiter. It does nothing, because advance checks the commit offset.
 func (*fullCompaction) OnCommitted(*core.Loop, bool) {}
 
 // advance performs the next step of the compaction, if the previous step has completed. It returns
@@ -402,7 +400,7 @@ func (f *fullCompaction) writePartitions(l *core.Loop) error {
 }
 
 // onCompactionDurable records the completion of the last write of a full compaction.
-func (cl *ChangelogLog) onCompactionDurable(err error) {
+func (cl *Log) onCompactionDurable(err error) {
 	if full := cl.compaction.running; full != nil && full.trimmed {
 		full.durable = err == nil
 		full.err = err
@@ -415,17 +413,17 @@ func (f *fullCompaction) finish(err error) {
 	c := &cl.compaction
 	c.running = nil
 	switch {
-	case cl.shard.deleted:
+	case cl.owner.Closed():
 		err = nil // the changelog is deleted with its stream
 	case err != nil:
 		cl.trim() // frees the part that has been copied
 		c.oldestDeletionMicros = earlierDeletion(c.oldestDeletionMicros, f.oldestDeletionMicros)
 		if !errors.Is(err, model.ErrNotLeader) {
-			cl.host.cacheCounters.CompactionsFailed.Add(1)
+			cl.scheduler.Counters.CompactionsFailed.Add(1)
 		}
 		err = fmt.Errorf("compact %s: %w", cl.reader.Name(), err)
 	default:
-		cl.host.cacheCounters.Compactions.Add(1)
+		cl.scheduler.Counters.Compactions.Add(1)
 		live, _ := cl.liveBytes()
 		c.uncountedBytes = max(f.copiedBytes-live, 0)
 	}

@@ -1,76 +1,73 @@
-package shard
+package changelog
 
 import (
 	"cmp"
-	"context"
 	"errors"
 	"slices"
 	"time"
 
-	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 )
 
 const (
-	// maxFullCompactions limits the full compactions that run at a time on one host. Further
+	// MaxFullCompactions limits the full compactions that run at a time on one core. Further
 	// changelogs wait in a queue. Each compaction holds at most one read buffer.
-	maxFullCompactions = 8
-	// maxScanInterval is the pause between two scans of the changelogs. With a short
-	// HostConfig.PurgeAfter, the pause is a sixteenth of that time, but at least minScanInterval.
-	maxScanInterval = 10 * time.Second
+	MaxFullCompactions = 8
+	// MaxScanInterval is the pause between two scans of the changelogs. With a short
+	// SchedulerConfig.PurgeAfter, the pause is a sixteenth of that time, but at least minScanInterval.
+	MaxScanInterval = 10 * time.Second
 	minScanInterval = 10 * time.Millisecond
 	// changelogsPerScanStep limits the changelogs that a scan examines in one loop pass.
 	changelogsPerScanStep = 512
 	// minGarbageBytes is the garbage below which a changelog is not compacted to save space.
 	minGarbageBytes = 1 << 10
-	// urgentCostDivisor applies on a full disk and to CompactChangelogsOffCore. A compaction is then
+	// urgentCostDivisor applies on a full disk and to Scheduler.Compact. A compaction is then
 	// worthwhile if it frees more than its cost divided by this number.
 	urgentCostDivisor = 4
-	// fullDiskThresholdDivisor lowers the host's limit on garbage while a disk is full.
+	// fullDiskThresholdDivisor lowers the core's limit on garbage while a disk is full.
 	fullDiskThresholdDivisor = 64
 )
 
-// A compactor schedules the full compactions of the changelogs that a host leads. It scans them
+// A compactor schedules the full compactions of the changelogs that a core leads. It scans them
 // periodically, and compacts a changelog for one of three reasons:
 //
-//   - Time: its oldest deletion is approaching HostConfig.PurgeAfter.
-//   - Space: much of it is garbage, and all such changelogs together exceed thresholdBytes. The
-//     limit is shared so that small shards do not add up, while a host with little garbage keeps
+//   - Time: its oldest deletion is approaching SchedulerConfig.PurgeAfter.
+//   - Space: much of it is garbage, and all such changelogs together exceed GarbageLimitBytes. The
+//     limit is shared so that small shards do not add up, while a core with little garbage keeps
 //     the history from which watches resume.
-//   - A call of CompactChangelogsOffCore.
+//   - A call of Scheduler.Compact.
 //
-// A changelog is in each list at most once. The compactor is owned by the host's loop.
+// A changelog is in each list at most once. The compactor is owned by the core's loop.
 type compactor struct {
-	host           *Host
-	thresholdBytes int64 // compactionThresholdBytes; tests lower it
-	closed         bool
+	scheduler *Scheduler
+	closed    bool
 
 	// tracked lists the changelogs that may hold deleted data or garbage. A scan drops the others,
 	// and their next write adds them again.
-	tracked    []*ChangelogLog
+	tracked    []*Log
 	timer      core.Timer
 	scanFn     func(*core.Loop)
 	nextIndex  int // the next element of tracked that the current scan examines
 	candidates []compactionCandidate
 
-	queue   []*ChangelogLog
+	queue   []*Log
 	running []*fullCompaction
 }
 
 // A compactionCandidate is a changelog that the current scan may compact to save space.
 type compactionCandidate struct {
-	changelog    *ChangelogLog
+	changelog    *Log
 	garbageBytes int64
 	diskFull     bool
 }
 
-// A compactionRequest is a call of CompactChangelogsOffCore.
+// A compactionRequest is a call of Scheduler.Compact.
 type compactionRequest struct {
-	remaining int        // compactions that have not ended
-	err       error      // the first failure
-	done      chan error // has capacity 1
+	remaining int   // compactions that have not ended
+	err       error // the first failure
+	done      func(error)
 }
 
 // complete records the result of one compaction, and responds after the last.
@@ -78,84 +75,42 @@ func (r *compactionRequest) complete(err error) {
 	r.err = cmp.Or(r.err, err)
 	r.remaining--
 	if r.remaining == 0 {
-		r.done <- r.err
+		r.done(r.err)
 	}
 }
 
-// CompactChangelogsOffCore compacts every changelog of this host that the broker leads and that
-// holds deleted or overwritten data, or much other garbage. It returns when the trims are durable,
-// after which wal.Lane.CompactOffCore can remove the data from the disk. It waits while a backup
-// pauses compaction.
-//
-// If a changelog cannot be compacted, for example after a loss of leadership or on a full disk, the
-// others are still compacted and the first error is returned. If ctx ends first, it returns
-// ctx.Err() and the work continues.
-func (h *Host) CompactChangelogsOffCore(ctx context.Context) error {
-	r := &compactionRequest{done: make(chan error, 1)}
-	request := core.Func(func(l *core.Loop) {
-		h.RunTasks(l) // adds the shards that have just moved here
-		h.compactor.request(l, r)
-	})
-	if err := h.loop.PostOffCore(request); err != nil {
-		return err
-	}
-	select {
-	case err := <-r.done:
-		return err
-	case <-ctx.Done():
-		return ctx.Err()
-	}
-}
-
-func (c *compactor) init(h *Host) {
-	c.host = h
-	c.thresholdBytes = compactionThresholdBytes
-	c.scanFn = c.scan
-}
-
-// request queues the compactions that r must wait for.
-func (c *compactor) request(l *core.Loop, r *compactionRequest) {
-	if c.closed {
-		r.done <- core.ErrClosed
+// Compact runs a full compaction of each of the durable changelogs that holds deleted or overwritten data, or much
+// other garbage. It calls done on the loop after all have ended, with the first error.
+func (sc *Scheduler) Compact(l *core.Loop, logs []*Log, done func(error)) {
+	if sc.compactor.closed {
+		done(core.ErrClosed)
 		return
 	}
-	r.remaining = 1 // completed below, in case there is nothing to compact
-	for _, ln := range c.host.lanes {
-		isArriving := func(s *Shard) bool { return s.placement != nil && !s.deleted }
-		if ln.Role() <= lane.Leading && slices.ContainsFunc(ln.unloadedShards, isArriving) {
-			r.err = model.ErrNotLeader
+	r := &compactionRequest{remaining: 1, done: done} // completed below, in case there is nothing to compact
+	for _, cl := range logs {
+		state := &cl.compaction
+		if state.running != nil {
+			r.remaining++
+			state.running.requests = append(state.running.requests, r)
 		}
-		for cl := range ln.changelogs {
-			if !cl.shard.ServedLocally() {
-				if ln.Role() <= lane.Leading && cl.shard.fenceGeneration > 0 && !cl.shard.isRetired {
-					r.err = model.ErrNotLeader // no other broker compacts a fenced shard either
-				}
-				continue
-			}
-			state := &cl.compaction
-			if state.running != nil {
-				r.remaining++
-				state.running.requests = append(state.running.requests, r)
-			}
-			if state.oldestDeletionMicros != 0 || state.running == nil && cl.hasMuchGarbage() {
-				r.remaining++
-				state.requests = append(state.requests, r)
-				c.enqueue(cl)
-			}
+		if state.oldestDeletionMicros != 0 || state.running == nil && cl.hasMuchGarbage() {
+			r.remaining++
+			state.requests = append(state.requests, r)
+			cl.QueueCompaction()
 		}
 	}
 	r.complete(nil)
-	c.host.RequestPoll(l)
+	sc.core.RequestPoll(l)
 }
 
 // hasMuchGarbage reports whether an urgent compaction is worthwhile.
-func (cl *ChangelogLog) hasMuchGarbage() bool {
+func (cl *Log) hasMuchGarbage() bool {
 	garbage, cost := cl.measureGarbage()
 	return garbage >= minGarbageBytes && garbage > cost/urgentCostDivisor
 }
 
 // track includes cl in the periodic scans.
-func (c *compactor) track(l *core.Loop, cl *ChangelogLog) {
+func (c *compactor) track(l *core.Loop, cl *Log) {
 	if cl.compaction.trackedPosition > 0 || cl.lane == nil || cl.closed || c.closed {
 		return
 	}
@@ -168,7 +123,7 @@ func (c *compactor) track(l *core.Loop, cl *ChangelogLog) {
 
 // untrack removes cl from the periodic scans, if it is included. A running scan may then miss another
 // changelog, which the next scan examines.
-func (c *compactor) untrack(cl *ChangelogLog) {
+func (c *compactor) untrack(cl *Log) {
 	position := cl.compaction.trackedPosition
 	if position == 0 {
 		return
@@ -183,7 +138,7 @@ func (c *compactor) untrack(cl *ChangelogLog) {
 }
 
 func (c *compactor) scanInterval() time.Duration {
-	return max(min(c.host.cfg.PurgeAfter/16, maxScanInterval), minScanInterval)
+	return max(min(c.scheduler.cfg.PurgeAfter/16, MaxScanInterval), minScanInterval)
 }
 
 // scan is the timer callback that examines the next tracked changelogs.
@@ -209,7 +164,7 @@ func (c *compactor) scan(l *core.Loop) {
 
 // examine queues cl if its purge is due, or else makes it a candidate if much of it is garbage. It
 // reports whether later scans must examine cl again.
-func (c *compactor) examine(l *core.Loop, cl *ChangelogLog) (keepTracking bool) {
+func (c *compactor) examine(l *core.Loop, cl *Log) (keepTracking bool) {
 	state := &cl.compaction
 	if cl.compactionErr() != nil {
 		return false
@@ -218,10 +173,10 @@ func (c *compactor) examine(l *core.Loop, cl *ChangelogLog) (keepTracking bool) 
 		return true
 	}
 	if state.oldestDeletionMicros != 0 {
-		now := c.host.AppendMicros(l)
+		now := c.scheduler.core.AppendMicros(l)
 		state.recordDeletion(now) // a clock that was set back must not postpone the purge for ever
 		if now-state.oldestDeletionMicros >= c.purgeDelay(cl).Microseconds() {
-			c.enqueue(cl)
+			cl.QueueCompaction()
 			return true
 		}
 	}
@@ -241,33 +196,33 @@ func (c *compactor) examine(l *core.Loop, cl *ChangelogLog) (keepTracking bool) 
 }
 
 // purgeDelay returns the age of the oldest deletion at which cl is compacted. It is between 5/8 and
-// 7/8 of HostConfig.PurgeAfter, which spreads out the changelogs and leaves time for the work.
-func (c *compactor) purgeDelay(cl *ChangelogLog) time.Duration {
-	eighth := max(c.host.cfg.PurgeAfter/8, 1)
+// 7/8 of SchedulerConfig.PurgeAfter, which spreads out the changelogs and leaves time for the work.
+func (c *compactor) purgeDelay(cl *Log) time.Duration {
+	eighth := max(c.scheduler.cfg.PurgeAfter/8, 1)
 	return 5*eighth + time.Duration(model.Mix64(cl.hashSeed)%uint64(2*eighth))
 }
 
-// enqueueCandidates ends a scan. If the candidates exceed the host's limit on garbage, it queues
+// enqueueCandidates ends a scan. If the candidates exceed the core's limit on garbage, it queues
 // the larger candidates, so that at most half of the limit remains.
 func (c *compactor) enqueueCandidates() {
-	limit, total := c.thresholdBytes, int64(0)
+	limit, total := c.scheduler.GarbageLimitBytes, int64(0)
 	for _, candidate := range c.candidates {
 		total += candidate.garbageBytes
 		if candidate.diskFull {
-			limit = c.thresholdBytes / fullDiskThresholdDivisor
+			limit = c.scheduler.GarbageLimitBytes / fullDiskThresholdDivisor
 		}
 	}
 	for _, candidate := range c.candidates {
 		if total > limit && candidate.garbageBytes >= limit/2/int64(len(c.candidates)) {
-			c.enqueue(candidate.changelog)
+			candidate.changelog.QueueCompaction()
 		}
 	}
 	c.candidates = nil
 }
 
-// enqueue schedules a full compaction of cl. If one is running, another follows it.
-func (c *compactor) enqueue(cl *ChangelogLog) {
-	state := &cl.compaction
+// QueueCompaction schedules a full compaction of cl. If one is running, another follows it.
+func (cl *Log) QueueCompaction() {
+	c, state := &cl.scheduler.compactor, &cl.compaction
 	if state.queued {
 		return
 	}
@@ -277,12 +232,12 @@ func (c *compactor) enqueue(cl *ChangelogLog) {
 	}
 }
 
-// poll starts queued compactions and advances the running compactions. Host.Poll calls it.
+// poll starts queued compactions and advances the running compactions. Scheduler.Poll calls it.
 func (c *compactor) poll(l *core.Loop) {
-	for len(c.running) < maxFullCompactions && len(c.queue) > 0 {
+	for len(c.running) < MaxFullCompactions && len(c.queue) > 0 {
 		cl := c.queue[0]
-		if !cl.flush(l) {
-			c.host.ScheduleRetry(l)
+		if !cl.Flush(l) {
+			c.scheduler.core.ScheduleRetry(l)
 			break
 		}
 		c.queue[0] = nil
@@ -300,7 +255,7 @@ func (c *compactor) poll(l *core.Loop) {
 func (c *compactor) advance(l *core.Loop, f *fullCompaction) (ended bool) {
 	done, err := f.advance(l)
 	if errors.Is(err, errCompactionBlocked) || errors.Is(err, wal.ErrBusy) {
-		c.host.ScheduleRetry(l)
+		c.scheduler.core.ScheduleRetry(l)
 		return false
 	}
 	if !done && err == nil {
@@ -316,8 +271,9 @@ func (c *compactor) advance(l *core.Loop, f *fullCompaction) (ended bool) {
 	return true
 }
 
-// close abandons all compactions before the lanes are closed. The next start repeats them.
-func (c *compactor) close(l *core.Loop) {
+// Close abandons all compactions before the lanes are closed. The next start repeats them.
+func (sc *Scheduler) Close(l *core.Loop) {
+	c := &sc.compactor
 	c.closed = true
 	l.Disarm(&c.timer)
 	for _, f := range c.running {

@@ -1,22 +1,31 @@
-package shard
+package changelog_test
 
 import (
 	"bytes"
+	"context"
 	"encoding/binary"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"maps"
 	"math"
 	"math/rand/v2"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
 	"testing"
 
+	"go.uber.org/goleak"
+
 	"felix/broker/internal/changelog"
+	"felix/broker/internal/dedup"
 	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
+	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/shardtest"
 	"felix/core"
+	"felix/core/golden"
 	"felix/wal"
 	"felix/wal/faultfs"
 	"felix/wal/record"
@@ -132,8 +141,17 @@ func (*tally) HasDeadlines() bool                         { return false }
 func (*tally) Shrink()                                    {}
 func (*tally) LiveSize() (int64, int)                     { return 0, 0 }
 
-// useTally makes a tally the key-value state machine of a changelog.
-func useTally(g *ChangelogLog) { g.stateMachines[changelog.KindCache] = newTally() }
+// useTally makes a tally the key-value state machine of the host's changelogs.
+func useTally(h *shard.Host) {
+	clear(h.Services[:])
+	h.Services[shard.KeyService].Attach = func(s *shard.Shard) shard.Attachment {
+		s.Changelog().Attach(changelog.KindCache, newTally())
+		s.Changelog().Attach(changelog.KindIdempotentWrite, h.Producers.NewWriters(s.Tenant()))
+		return nil
+	}
+}
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // A commitChan is a changelog.CommitWaiter that sends the result to a channel.
 type commitChan chan bool
@@ -143,7 +161,7 @@ func (w commitChan) OnCommitted(_ *core.Loop, ok bool) { w <- ok }
 // A commitBarrier is a request that completes when all earlier requests are committed.
 type commitBarrier struct {
 	commitChan
-	g *ChangelogLog
+	g *changelog.Log
 }
 
 func (commitBarrier) SpaceNeeded() (int, bool) { return 0, false }
@@ -168,16 +186,16 @@ func (s *sharedSource) Uint64() uint64 {
 type changelogScenario struct {
 	t     *testing.T
 	rng   *rand.Rand
-	b     *broker
-	shard *Shard
+	b     *shardtest.Broker
+	shard *shard.Shard
 	log   [][]byte // by offset; nil for no-op changes
 	acked atomic.Uint64
 }
 
-func (s *changelogScenario) changelog() *ChangelogLog { return s.shard.ensureChangelog() }
+func (s *changelogScenario) changelog() *changelog.Log { return s.shard.Changelog() }
 
 func (s *changelogScenario) machine() *tally {
-	return s.changelog().stateMachines[changelog.KindCache].(*tally)
+	return s.changelog().Machine(changelog.KindCache).(*tally)
 }
 
 // A randomWrite is a request that appends random changes and records how far they are committed.
@@ -226,7 +244,7 @@ func (c *randomWrite) Serve(l *core.Loop, o model.Outcome) {
 	g.WaitForCommit(l, c.upTo, c)
 }
 
-func (s *changelogScenario) appendChange(l *core.Loop, g *ChangelogLog, change []byte, lazily bool) {
+func (s *changelogScenario) appendChange(l *core.Loop, g *changelog.Log, change []byte, lazily bool) {
 	var at record.Offset
 	if lazily {
 		at = g.AppendWithoutSync(l, changelog.KindCache, tallyPart(change[0]), change)
@@ -241,23 +259,23 @@ func (s *changelogScenario) appendChange(l *core.Loop, g *ChangelogLog, change [
 
 // step performs a random operation on the changelog's loop.
 func (s *changelogScenario) step() {
-	s.b.on(s.shard, func(l *core.Loop) {
+	s.b.On(s.shard, func(l *core.Loop) {
 		g := s.changelog()
 		switch s.rng.IntN(10) {
 		case 0:
-			g.checkpoint.nextWriteAtLaneBytes = 0
+			g.SetNextCheckpoint(0)
 		case 1: // compaction: rewrite the oldest entries
 			if g.ReserveForBackgroundWork(l, 40*(9+changelog.HeaderBytes), true) != model.Pending {
 				return
 			}
 			for key, e := range maps.Clone(s.machine().committedEntries()) {
-				if now := s.machine().entries[key]; now == e && e.at < g.startOffset+50 {
+				if now := s.machine().entries[key]; now == e && e.at < g.StartOffset()+50 {
 					change := binary.BigEndian.AppendUint32([]byte{key}, uint32(e.version))
 					s.appendChange(l, g, binary.BigEndian.AppendUint32(change, e.number), true)
 				}
 			}
 		case 2:
-			g.trim()
+			g.Trim()
 		default:
 			g.Submit(l, &randomWrite{s: s})
 		}
@@ -270,9 +288,9 @@ func (s *changelogScenario) check(when string) {
 	s.t.Helper()
 	var got map[byte]tallyEntry
 	var start, end record.Offset
-	s.b.on(s.shard, func(*core.Loop) {
+	s.b.On(s.shard, func(*core.Loop) {
 		g := s.changelog()
-		got, start, end = maps.Clone(s.machine().committedEntries()), g.startOffset, g.committedOffset
+		got, start, end = maps.Clone(s.machine().committedEntries()), g.StartOffset(), g.CommittedOffset()
 		if len(s.machine().lost) > 0 {
 			s.t.Errorf("%s: lost %v", when, s.machine().lost)
 		}
@@ -297,19 +315,19 @@ func (s *changelogScenario) check(when string) {
 // In random histories of changelogs and caches, the state after every restart, crash and disk
 // failure matches the surviving log, which includes all acknowledged changes.
 func TestChangelogRandomHistories(t *testing.T) {
-	rounds := iterations(6, 20, 40)
+	rounds := shardtest.Iterations(6, 20, 40)
 	trimmed := record.Offset(0)
 	for seed := range rounds {
 		rng := rand.New(&sharedSource{source: rand.NewPCG(seed, 5)})
 		disk := faultfs.New(256 << 20)
-		d := durable{dir: "d", streams: &fakeCatalog{}, newMachines: useTally,
-			wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
+		d := shardtest.Durable{Dir: "d", Streams: &shardtest.Catalog{},
+			WAL: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
 		cfg := model.StreamConfig{Name: "s", Durable: true, Kind: []model.Kind{model.KindStream, model.KindCache}[seed%2]}
 		s := &changelogScenario{t: t, rng: rng}
 		open := func() {
-			s.b = openBroker(t, options{skipOwnerChecks: true}, d)
-			s.shard = s.b.stream(cfg).Shards()[0]
-			check(t, "warnings", fmt.Sprint(s.b.warnings), "[]")
+			s.b = shardtest.Open(t, shardtest.Options{Setup: useTally, SkipOwnerChecks: true}, d)
+			s.shard = s.b.Stream(cfg).Shards()[0]
+			shardtest.Check(t, "warnings", fmt.Sprint(s.b.Warnings), "[]")
 		}
 		open()
 		for range 6 {
@@ -329,32 +347,32 @@ func TestChangelogRandomHistories(t *testing.T) {
 				}
 			}
 			done := make(commitChan, 1)
-			s.b.on(s.shard, func(l *core.Loop) { s.changelog().Submit(l, commitBarrier{done, s.changelog()}) })
+			s.b.On(s.shard, func(l *core.Loop) { s.changelog().Submit(l, commitBarrier{done, s.changelog()}) })
 			<-done
 			s.check(fmt.Sprintf("seed %d, before", seed))
 			if rng.IntN(2) == 0 && !failed {
-				d.wal.FS = disk.CrashProcess() // simulates a crash of the process
-				s.b.close()
+				d.WAL.FS = disk.CrashProcess() // simulates a crash of the process
+				s.b.Close()
 			} else {
-				if err := s.b.close(); err != nil && !failed {
+				if err := s.b.Close(); err != nil && !failed {
 					t.Fatal(err)
 				}
 				disk.InjectFaults(nil)
-				d.wal.FS = disk.CrashProcess()
+				d.WAL.FS = disk.CrashProcess()
 			}
-			disk = d.wal.FS.(*faultfs.Disk)
+			disk = d.WAL.FS.(*faultfs.Disk)
 			open()
-			s.b.on(s.shard, func(*core.Loop) {
+			s.b.On(s.shard, func(*core.Loop) {
 				g := s.changelog()
-				if uint64(g.committedOffset) < s.acked.Load() {
-					t.Errorf("seed %d: %d changes are left, %d were acknowledged", seed, g.committedOffset, s.acked.Load())
+				if uint64(g.CommittedOffset()) < s.acked.Load() {
+					t.Errorf("seed %d: %d changes are left, %d were acknowledged", seed, g.CommittedOffset(), s.acked.Load())
 				}
-				s.log = s.log[:min(len(s.log), int(g.committedOffset))]
-				trimmed += g.startOffset
+				s.log = s.log[:min(len(s.log), int(g.CommittedOffset()))]
+				trimmed += g.StartOffset()
 			})
 			s.check(fmt.Sprintf("seed %d, after", seed))
 		}
-		s.b.close()
+		s.b.Close()
 	}
 	if trimmed == 0 {
 		t.Error("no log was ever cut")
@@ -364,15 +382,15 @@ func TestChangelogRandomHistories(t *testing.T) {
 // After a power cut at a random disk operation, all acknowledged changes survive and the state
 // matches the surviving log.
 func TestChangelogSurvivesPowerCuts(t *testing.T) {
-	cuts := iterations(8, 20, 60)
+	cuts := shardtest.Iterations(8, 20, 60)
 	for seed := range cuts {
 		rng := rand.New(&sharedSource{source: rand.NewPCG(seed, 6)})
 		disk := faultfs.New(256 << 20)
-		d := durable{dir: "d", streams: &fakeCatalog{}, newMachines: useTally,
-			wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
+		d := shardtest.Durable{Dir: "d", Streams: &shardtest.Catalog{},
+			WAL: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
 		cfg := model.StreamConfig{Name: "s", Durable: true, Kind: []model.Kind{model.KindStream, model.KindCache}[seed%2]}
-		s := &changelogScenario{t: t, rng: rng, b: openBroker(t, options{skipOwnerChecks: true}, d)}
-		s.shard = s.b.stream(cfg).Shards()[0]
+		s := &changelogScenario{t: t, rng: rng, b: shardtest.Open(t, shardtest.Options{Setup: useTally, SkipOwnerChecks: true}, d)}
+		s.shard = s.b.Stream(cfg).Shards()[0]
 		var cut atomic.Pointer[faultfs.Disk]
 		acked := uint64(0)
 		var left atomic.Int64
@@ -387,24 +405,24 @@ func TestChangelogSurvivesPowerCuts(t *testing.T) {
 		for cut.Load() == nil {
 			s.step()
 		}
-		s.b.close()
-		d.wal.FS = cut.Load()
-		s.b = openBroker(t, options{skipOwnerChecks: true}, d)
-		s.shard = s.b.stream(cfg).Shards()[0]
-		check(t, "warnings", fmt.Sprint(s.b.warnings), "[]")
-		s.b.on(s.shard, func(*core.Loop) {
-			if end := s.changelog().committedOffset; uint64(end) < acked {
+		s.b.Close()
+		d.WAL.FS = cut.Load()
+		s.b = shardtest.Open(t, shardtest.Options{Setup: useTally, SkipOwnerChecks: true}, d)
+		s.shard = s.b.Stream(cfg).Shards()[0]
+		shardtest.Check(t, "warnings", fmt.Sprint(s.b.Warnings), "[]")
+		s.b.On(s.shard, func(*core.Loop) {
+			if end := s.changelog().CommittedOffset(); uint64(end) < acked {
 				t.Errorf("seed %d: %d changes are left, %d were acknowledged", seed, end, acked)
 			}
 		})
 		s.check(fmt.Sprintf("seed %d, after the cut", seed))
-		s.b.close()
+		s.b.Close()
 	}
 }
 
 // put is a request for one change of a given size.
 type put struct {
-	g             *ChangelogLog
+	g             *changelog.Log
 	bytes         int
 	mayUseReserve bool
 	done          func(o model.Outcome)
@@ -433,15 +451,15 @@ func (p *put) OnCommitted(_ *core.Loop, ok bool) {
 // While the disk is stalled, requests beyond the lane's capacity are held, and requests beyond
 // MaxBlockedRequests are rejected. Afterwards the blocked requests are served in order.
 func TestChangelogHoldsRequestsWhileLaneIsBusy(t *testing.T) {
-	d := durable{dir: t.TempDir(), newMachines: useTally, wal: wal.Options{SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
-	gate := stuck(&d.wal)
-	b := openBroker(t, options{host: HostConfig{MaxBlockedRequests: 50}}, d)
-	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	d := shardtest.Durable{Dir: t.TempDir(), WAL: wal.Options{SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
+	gate := shardtest.Stuck(&d.WAL)
+	b := shardtest.Open(t, shardtest.Options{Setup: useTally, Host: shard.HostConfig{MaxBlockedRequests: 50}}, d)
+	s := b.Stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	var served []int
 	refused, all := 0, 0
-	b.on(s, func(l *core.Loop) {
+	b.On(s, func(l *core.Loop) {
 		for ; refused == 0; all++ {
-			s.ensureChangelog().Submit(l, &put{s.ensureChangelog(), 5000, false, func(o model.Outcome) {
+			s.Changelog().Submit(l, &put{s.Changelog(), 5000, false, func(o model.Outcome) {
 				switch o {
 				case model.Appended:
 					served = append(served, all)
@@ -452,92 +470,91 @@ func TestChangelogHoldsRequestsWhileLaneIsBusy(t *testing.T) {
 				}
 			}})
 		}
-		check(t, "held", len(s.ensureChangelog().blockedRequests), 50)
-		check(t, "served while the disk is stuck", len(served), 0)
+		shardtest.Check(t, "held", s.Changelog().BlockedRequests(), 50)
+		shardtest.Check(t, "served while the disk is stuck", len(served), 0)
 	})
 	close(gate)
-	b.eventually(s, "all are served", func(*core.Loop) bool { return len(served) == all-1 })
-	b.on(s, func(*core.Loop) { check(t, "in the log", int(s.ensureChangelog().committedOffset), all-1) })
+	b.Eventually(s, "all are served", func(*core.Loop) bool { return len(served) == all-1 })
+	b.On(s, func(*core.Loop) { shardtest.Check(t, "in the log", int(s.Changelog().CommittedOffset()), all-1) })
 }
 
 // On a full disk, puts are rejected and requests that free space continue. Puts succeed again once
 // the log is trimmed.
 func TestChangelogOnFullDisk(t *testing.T) {
 	disk := faultfs.New(8 << 20)
-	d := durable{dir: "d", newMachines: useTally,
-		wal: wal.Options{FS: disk, SegmentBytes: 512 << 10, ReserveBytes: 1 << 20, SpareSegments: -1}}
-	b := openBroker(t, options{}, d)
-	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	d := shardtest.Durable{Dir: "d",
+		WAL: wal.Options{FS: disk, SegmentBytes: 512 << 10, ReserveBytes: 1 << 20, SpareSegments: -1}}
+	b := shardtest.Open(t, shardtest.Options{Setup: useTally}, d)
+	s := b.Stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	submit := func(mayUseReserve bool) model.Outcome {
 		done := make(chan model.Outcome, 1)
-		b.on(s, func(l *core.Loop) {
-			s.ensureChangelog().checkpoint.nextWriteAtLaneBytes = math.MaxUint64
+		b.On(s, func(l *core.Loop) {
+			s.Changelog().SetNextCheckpoint(math.MaxUint64)
 			bytes := 20000
 			if mayUseReserve {
 				bytes = 100
 			}
-			s.ensureChangelog().Submit(l, &put{s.ensureChangelog(), bytes, mayUseReserve, func(o model.Outcome) { done <- o }})
+			s.Changelog().Submit(l, &put{s.Changelog(), bytes, mayUseReserve, func(o model.Outcome) { done <- o }})
 		})
 		return <-done
 	}
 	o := model.Appended
 	for n := 0; o == model.Appended; n++ {
 		// Until the lane has tried to create its next segment, puts could use up the rest of the active segment.
-		b.eventually(s, "the lane knows whether the disk is full", func(*core.Loop) bool {
-			stats := s.log.lane.Log().StatsOffCore()
+		b.Eventually(s, "the lane knows whether the disk is full", func(*core.Loop) bool {
+			stats := s.Log().WAL().StatsOffCore()
 			return stats.HasNextSegment || stats.IsDiskFull
 		})
 		if o = submit(false); n > 1000 {
 			t.Fatal("the disk is never full")
 		}
 	}
-	check(t, "outcome", o, model.DiskFull)
+	shardtest.Check(t, "outcome", o, model.DiskFull)
 	for range 5 {
-		check(t, "outcome of what frees room", submit(true), model.Appended)
-		check(t, "outcome", submit(false), model.DiskFull)
+		shardtest.Check(t, "outcome of what frees room", submit(true), model.Appended)
+		shardtest.Check(t, "outcome", submit(false), model.DiskFull)
 	}
 	// allows trimming up to the last put
-	b.on(s, func(*core.Loop) { s.ensureChangelog().writeFullCheckpoint() })
-	b.eventually(s, "there is room again", func(*core.Loop) bool {
-		return !s.log.lane.Log().StatsOffCore().IsDiskFull
+	b.On(s, func(*core.Loop) { s.Changelog().WriteFullCheckpoint() })
+	b.Eventually(s, "there is room again", func(*core.Loop) bool {
+		return !s.Log().WAL().StatsOffCore().IsDiskFull
 	})
-	check(t, "outcome after", submit(false), model.Appended)
+	shardtest.Check(t, "outcome after", submit(false), model.Appended)
 }
 
 // A changelog is deleted with its stream and does not become an orphan, even after a crash before
 // the lane has the deletion.
 func TestSideLogsAreDeleted(t *testing.T) {
-	d := onSimulatedDisk()
-	d.newMachines = useTally
-	b := openBroker(t, options{}, d)
+	d := shardtest.OnSimulatedDisk()
+	b := shardtest.Open(t, shardtest.Options{Setup: useTally}, d)
 	done := make(chan model.Outcome, 1)
-	use := func(name string, records int) *Stream {
-		s := b.stream(model.StreamConfig{Name: name, Durable: true}).Shards()[0]
+	use := func(name string, records int) *shard.Stream {
+		s := b.Stream(model.StreamConfig{Name: name, Durable: true}).Shards()[0]
 		if records > 0 {
-			check(t, "outcome", b.publish(s, payloads("x")).Outcome, model.Appended)
+			shardtest.Check(t, "outcome", b.Publish(s, shardtest.Payloads("x")).Outcome, model.Appended)
 		}
-		b.on(s, func(l *core.Loop) {
-			s.ensureChangelog().Submit(l, &put{s.ensureChangelog(), 9, false, func(o model.Outcome) { done <- o }})
+		b.On(s, func(l *core.Loop) {
+			s.Changelog().Submit(l, &put{s.Changelog(), 9, false, func(o model.Outcome) { done <- o }})
 		})
-		check(t, "outcome", <-done, model.Appended)
-		return s.stream
+		shardtest.Check(t, "outcome", <-done, model.Appended)
+		return s.Stream()
 	}
 	use("kept", 1)
-	for _, s := range []*Stream{use("records", 1), use("no records", 0)} {
-		lane, id := s.Shards()[0].log.lane.Log(), s.Shards()[0].log.id
-		killed := d.crashImage()
-		b.delete(s.Config.Name)
-		b.eventually(s.Shards()[0], "the lane has nothing of it", func(*core.Loop) bool { return s.Purged() })
+	for _, s := range []*shard.Stream{use("records", 1), use("no records", 0)} {
+		lane, id := s.Shards()[0].Log().WAL(), s.Shards()[0].ID()
+		killed := d.CrashImage()
+		b.Delete(s.Config.Name)
+		b.Eventually(s.Shards()[0], "the lane has nothing of it", func(*core.Loop) bool { return s.Purged() })
 		if _, _, known := lane.RangeOffCore(id | model.ChangelogIDBit); known {
 			t.Errorf("the changelog of stream %q is still there", s.Config.Name)
 		}
 		// the catalog has the deletion, but the lane does not
-		again := openBroker(t, options{}, killed)
-		check(t, "orphans", len(again.orphans), 0)
-		gone := again.streams[s.ID]
-		again.eventually(again.stream(model.StreamConfig{Name: "kept"}).Shards()[0], "it is deleted after all",
+		again := shardtest.Open(t, shardtest.Options{Setup: useTally}, killed)
+		shardtest.Check(t, "orphans", len(again.Orphans), 0)
+		gone := again.Streams[s.ID]
+		again.Eventually(again.Stream(model.StreamConfig{Name: "kept"}).Shards()[0], "it is deleted after all",
 			func(*core.Loop) bool { return gone.Purged() })
-		again.close()
+		again.Close()
 	}
 }
 
@@ -545,67 +562,170 @@ func TestSideLogsAreDeleted(t *testing.T) {
 // are still applied.
 func TestChangelogReportsCorruptChanges(t *testing.T) {
 	disk := faultfs.New(64 << 20)
-	d := durable{dir: "d", streams: &fakeCatalog{}, newMachines: useTally, wal: wal.Options{FS: disk}}
-	b := openBroker(t, options{}, d)
-	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	d := shardtest.Durable{Dir: "d", Streams: &shardtest.Catalog{}, WAL: wal.Options{FS: disk}}
+	b := shardtest.Open(t, shardtest.Options{Setup: useTally}, d)
+	s := b.Stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	note := func(key byte) {
 		done := make(commitChan, 1)
-		b.on(s, func(l *core.Loop) {
-			g := s.ensureChangelog()
-			check(t, "admitted", g.ReserveForBackgroundWork(l, 100, false), model.Pending)
+		b.On(s, func(l *core.Loop) {
+			g := s.Changelog()
+			shardtest.Check(t, "admitted", g.ReserveForBackgroundWork(l, 100, false), model.Pending)
 			at := g.Append(l, changelog.KindCache, tallyPart(key), append([]byte{key, 0, 0, 0, 0, 0, 0, 0, 1}, fmt.Sprint("change of ", key)...))
 			g.WaitForCommit(l, at+1, done)
 		})
-		check(t, "committed", <-done, true)
+		shardtest.Check(t, "committed", <-done, true)
 	}
 	note(1)
-	b.on(s, func(*core.Loop) { s.ensureChangelog().writeFullCheckpoint() })
+	b.On(s, func(*core.Loop) { s.Changelog().WriteFullCheckpoint() })
 	note(2)
 	note(3)
 	note(4)
 	disk = disk.CrashProcess()
-	b.close()
+	b.Close()
 	for _, name := range disk.FileNames() {
 		if at := bytes.Index(disk.ReadFile(name), []byte("change of 3")); at >= 0 {
 			disk.FlipBit(name, int64(at), 1)
 		}
 	}
-	d.wal.FS = disk
-	b = openBroker(t, options{}, d)
-	s = b.stream(model.StreamConfig{Name: "s"}).Shards()[0]
-	b.on(s, func(*core.Loop) {
-		f := s.ensureChangelog().stateMachines[changelog.KindCache].(*tally)
-		check(t, "keys", len(f.entries), 3)
-		check(t, "parts that lack changes", len(f.lost), changelog.PartitionsPerMachine)
-		check(t, "lost below", f.lost[tallyPart(1)], 3)
-		check(t, "number of the key behind the hole", f.entries[4].number, 1)
+	d.WAL.FS = disk
+	b = shardtest.Open(t, shardtest.Options{Setup: useTally}, d)
+	s = b.Stream(model.StreamConfig{Name: "s"}).Shards()[0]
+	b.On(s, func(*core.Loop) {
+		f := s.Changelog().Machine(changelog.KindCache).(*tally)
+		shardtest.Check(t, "keys", len(f.entries), 3)
+		shardtest.Check(t, "parts that lack changes", len(f.lost), changelog.PartitionsPerMachine)
+		shardtest.Check(t, "lost below", f.lost[tallyPart(1)], 3)
+		shardtest.Check(t, "number of the key behind the hole", f.entries[4].number, 1)
 	})
-	if len(b.warnings) != 1 || len(b.hosts[0].Reads().Corruptions()) != 1 {
-		t.Errorf("warnings %q, corruption %v", b.warnings, b.hosts[0].Reads().Corruptions())
+	if len(b.Warnings) != 1 || len(b.Hosts[0].Reads().Corruptions()) != 1 {
+		t.Errorf("warnings %q, corruption %v", b.Warnings, b.Hosts[0].Reads().Corruptions())
 	}
 }
 
 // After the loss of a lane, a changelog starts in the same generation as its shard.
 func TestSideLogStartsInShardGeneration(t *testing.T) {
-	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}, newMachines: useTally}
-	b := openBroker(t, options{}, d)
-	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
-	b.on(s, func(*core.Loop) { // as at a startup that accepts the loss
-		if err := s.log.lane.Log().SetStart(s.log.id, 3*record.OffsetsPerGeneration, wal.OnCommit,
-			s.log.writer.Token(lane.TokenNoWaiter)); err != nil {
+	d := shardtest.Durable{Dir: t.TempDir(), Streams: &shardtest.Catalog{}}
+	b := shardtest.Open(t, shardtest.Options{Setup: useTally}, d)
+	s := b.Stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	b.On(s, func(*core.Loop) { // as at a startup that accepts the loss
+		if err := s.Log().WAL().SetStart(s.ID(), 3*record.OffsetsPerGeneration, wal.OnCommit,
+			s.Changelog().Writer().Token(lane.TokenNoWaiter)); err != nil {
 			t.Error(err)
 		}
 	})
 	for run := range 2 {
-		b.close()
-		b = openBroker(t, options{}, d)
-		s = b.stream(model.StreamConfig{Name: "s"}).Shards()[0]
+		b.Close()
+		b = shardtest.Open(t, shardtest.Options{Setup: useTally}, d)
+		s = b.Stream(model.StreamConfig{Name: "s"}).Shards()[0]
 		done := make(chan model.Outcome, 1)
-		b.on(s, func(l *core.Loop) {
-			check(t, "next", s.ensureChangelog().NextOffset(), 3*record.OffsetsPerGeneration+record.Offset(run))
-			s.ensureChangelog().Submit(l, &put{s.ensureChangelog(), 9, false, func(o model.Outcome) { done <- o }})
+		b.On(s, func(l *core.Loop) {
+			shardtest.Check(t, "next", s.Changelog().NextOffset(), 3*record.OffsetsPerGeneration+record.Offset(run))
+			s.Changelog().Submit(l, &put{s.Changelog(), 9, false, func(o model.Outcome) { done <- o }})
 		})
-		check(t, "outcome", <-done, model.Appended)
+		shardtest.Check(t, "outcome", <-done, model.Appended)
 	}
-	check(t, "warnings", fmt.Sprint(b.warnings), "[]")
+	shardtest.Check(t, "warnings", fmt.Sprint(b.Warnings), "[]")
+}
+
+// The golden files cover the framing of changes, the slot numbers and the results of idempotent writes.
+// The payloads of cache and group changes are defined by their own packages, so a tally stands in.
+func TestChangelogFormat(t *testing.T) {
+	d := shardtest.OnSimulatedDisk()
+	config := model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true}
+	b := shardtest.Open(t, shardtest.Options{Setup: useTally}, d)
+	s := b.Stream(config).Shards()[0]
+
+	results := []dedup.WriteResult{
+		{Digest: 0x1e5e00ae0000002a, Flags: dedup.WriteApplied | dedup.WriteFound, Value: 4},
+		{Digest: 0x83880aaa00000088, Flags: dedup.WriteOverflowed, Value: 5},
+	}
+	const key = 3
+	committed := make(commitChan, 1)
+	b.On(s, func(l *core.Loop) {
+		cl := s.Changelog()
+		shardtest.Check(t, "reservation", cl.ReserveForBackgroundWork(l, 1000, false), model.Pending)
+		cl.Append(l, changelog.KindCache, tallyPart(key), []byte{key, 0, 0, 0, 0, 0, 0, 0, 42})
+		cl.StageNoOp()
+		for writer, result := range results {
+			cl.Append(l, changelog.KindIdempotentWrite, 0, dedup.AppendWriteResult(nil, uint64(writer+1), 6, &result))
+		}
+		cl.WaitForCommit(l, cl.NextOffset(), committed)
+	})
+	shardtest.Check(t, "commit", <-committed, true)
+
+	page, _, err := s.ReadOffCore(context.Background(), 0, 0, 0, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	var text strings.Builder
+	for _, r := range page {
+		fmt.Fprintf(&text, "offset %d: slot %d, change %q\n", r.Offset, r.Payload[0], hex.EncodeToString(r.Payload[1:]))
+	}
+	golden.Check(t, "testdata/changelog_records.txt", text.String())
+
+	// checkRecovered opens the data in d and checks the state that was decoded from it.
+	checkRecovered := func(d shardtest.Durable) *shard.Shard {
+		b := shardtest.Open(t, shardtest.Options{Setup: useTally}, d)
+		s := b.Stream(config).Shards()[0]
+		b.On(s, func(*core.Loop) {
+			shardtest.Check(t, "number", s.Changelog().Machine(changelog.KindCache).(*tally).entries[key].number, 42)
+			for writer, want := range results {
+				got, _, outcome := s.Changelog().Machine(changelog.KindIdempotentWrite).(*dedup.Writers).Check(uint64(writer+1), 6, want.Digest)
+				got.Offset = 0
+				shardtest.Check(t, "outcome of a retry", outcome, model.Duplicate)
+				shardtest.Check(t, "saved result", got, want)
+			}
+		})
+		return s
+	}
+	crashed := d.CrashImage()
+	if err := b.Close(); err != nil { // writes a checkpoint
+		t.Fatal(err)
+	}
+	checkRecovered(crashed)
+	s = checkRecovered(d)
+
+	text.Reset()
+	for slot := range 256 {
+		value, offset, ok, err := s.Log().WAL().ReadSnapshotSlotOffCore(s.ID(), uint8(slot))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if ok {
+			fmt.Fprintf(&text, "slot %d: offset %d, value %q\n", slot, offset, hex.EncodeToString(value))
+		}
+	}
+	golden.Check(t, "testdata/changelog_checkpoint.txt", text.String())
+}
+
+// A replica that installs a Raft snapshot keeps its own value of a slot whose offset is unchanged, and an outdated
+// value of this slot would hide a deletion.
+func TestFirstDeletionAfterPurgeChangesSlotOffset(t *testing.T) {
+	b := shardtest.Open(t, shardtest.Options{Setup: useTally}, shardtest.OnSimulatedDisk())
+	s := b.Stream(model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true}).Shards()[0]
+	deleteKey := func() { // also waits for the earlier writes
+		done := make(commitChan, 1)
+		b.On(s, func(l *core.Loop) {
+			g := s.Changelog()
+			// A checkpoint can save the time of a deletion that is not committed yet.
+			shardtest.Check(t, "error of the write", g.SaveDeletion(1), nil)
+			shardtest.Check(t, "reservation", g.ReserveForBackgroundWork(l, 100, false), model.Pending)
+			g.WaitForCommit(l, g.Append(l, changelog.KindCache, 0, make([]byte, 9))+1, done)
+		})
+		shardtest.Check(t, "commit", <-done, true)
+	}
+	slot := func() (micros uint64, offset record.Offset) {
+		value, offset, found, err := s.Log().WAL().ReadSnapshotSlotOffCore(s.ID(), model.SlotOldestDeletion)
+		if err != nil || !found {
+			t.Fatalf("read slot: found %v, error %v", found, err)
+		}
+		return binary.LittleEndian.Uint64(value), offset
+	}
+	deleteKey()
+	shardtest.Check(t, "error of the purge", s.Host().CompactChangelogsOffCore(t.Context()), nil)
+	micros, withoutDeletions := slot()
+	shardtest.Check(t, "oldest deletion after the purge", micros, 0)
+	deleteKey()
+	_, offset := slot()
+	shardtest.Check(t, "offset has changed", offset != withoutDeletions, true)
 }

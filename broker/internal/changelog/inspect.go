@@ -1,0 +1,37 @@
+package changelog
+
+import (
+	"slices"
+
+	"felix/wal/record"
+)
+
+// This file lets the tests of state machines observe and steer the background work of their changelog.
+
+// Stats describes the background work of a changelog.
+type Stats struct {
+	CheckpointOffset     record.Offset // the last complete checkpoint includes the changes below this offset
+	OldestDeletionMicros int64         // Unix time of the oldest deletion that no compaction covers, or 0
+	CommitWaiters        []CommitWaiter
+	IsTracked            bool // the compactor's scans include the changelog
+	IsCompacting         bool // a full compaction is running
+	AwaitsShrink         bool
+	CoreCompactions      int // the queued and running full compactions of all changelogs of the core
+}
+
+// Stats returns the current state of the background work.
+func (cl *Log) Stats() Stats {
+	c, compactor := &cl.compaction, &cl.scheduler.compactor
+	stats := Stats{
+		CheckpointOffset: cl.checkpoint.completeUpTo, OldestDeletionMicros: c.oldestDeletionMicros,
+		IsTracked: slices.Contains(compactor.tracked, cl), IsCompacting: c.running != nil,
+		AwaitsShrink: cl.awaitsShrink, CoreCompactions: len(compactor.queue) + len(compactor.running),
+	}
+	for _, w := range cl.waiters[cl.firstWaiter:] {
+		stats.CommitWaiters = append(stats.CommitWaiters, w.done)
+	}
+	return stats
+}
+
+// SetNextCheckpoint makes the next checkpoint write due when lane.Lane.AppendedBytes reaches laneBytes.
+func (cl *Log) SetNextCheckpoint(laneBytes uint64) { cl.checkpoint.nextWriteAtLaneBytes = laneBytes }
