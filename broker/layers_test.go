@@ -61,7 +61,7 @@ broker/api:            broker/rbac broker/health
 ~queue:                wal/record ~model
 ~cache:                core/poison wal/record netio/flow
 ~meter:                wal/record
-~dedup:                wal/record wal netio/flow ~model ~quota
+~dedup:                core/intrusive wal/record wal netio/flow ~model ~quota
 ~clocks:               wal/record
 ~lane:                 core wal/record wal replicate ~model
 ~logread:              core/intrusive core wal/record wal netio/flow fanout ~model ~fair ~quota

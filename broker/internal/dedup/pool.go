@@ -4,6 +4,7 @@ import (
 	"unsafe"
 
 	"felix/broker/internal/quota"
+	"felix/core/intrusive"
 	"felix/netio/flow"
 )
 
@@ -15,7 +16,7 @@ const (
 	// allocation.
 	producerOverheadBytes = 48
 	// guaranteedProducerBytes is the memory that a tenant's producers may use on each core regardless of
-	// other tenants. It holds 100 producers with a full history, or 700 writers.
+	// other tenants. It holds 100 producers with a full history, or 680 writers.
 	guaranteedProducerBytes = 128 << 10
 )
 
@@ -52,7 +53,7 @@ func (pool *Pool) TenantCount() int { return len(pool.byTenant) }
 type tenantProducers struct {
 	pool   *Pool
 	tenant *quota.Tenant
-	lru    producerList
+	lru    intrusive.List[producer] // least recently active first
 	bytes  int64
 }
 
@@ -87,9 +88,9 @@ func (t *tenantProducers) charge(deltaBytes int64) {
 
 // remove takes p out of the list and releases its memory.
 func (t *tenantProducers) remove(p *producer) {
-	t.lru.remove(p, tenantLRULink)
+	t.lru.Remove(&p.tenantLink)
 	t.charge(-p.memoryBytes())
-	if t.lru.length == 0 {
+	if t.lru.Len() == 0 {
 		delete(t.pool.byTenant, t.tenant)
 	}
 }
@@ -97,8 +98,8 @@ func (t *tenantProducers) remove(p *producer) {
 // evictToLimits evicts the tenant's least recently active producers until the tenant is within its
 // limits. It never evicts the most recently active producer.
 func (t *tenantProducers) evictToLimits() {
-	for t.lru.length > t.pool.MaxPerTenant || t.exceedsShare() {
-		t.lru.oldest.remove()
+	for t.lru.Len() > t.pool.MaxPerTenant || t.exceedsShare() {
+		t.lru.Front().remove()
 	}
 }
 

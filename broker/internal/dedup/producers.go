@@ -6,6 +6,7 @@ import (
 
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
+	"felix/core/intrusive"
 	"felix/wal/record"
 )
 
@@ -43,8 +44,9 @@ type producer struct {
 	// epochs is used instead of the fields above for batches with a RecordSequence. It may be nil.
 	epochs *epochHistory
 
-	table    *Producers
-	lruLinks [2]struct{ older, newer *producer } // indexed by shardLRULink and tenantLRULink
+	table      *Producers
+	shardLink  intrusive.Link[producer] // in Producers.shardLRU
+	tenantLink intrusive.Link[producer] // in tenantProducers.lru
 }
 
 // A batchEntry holds the data needed to respond to a duplicate of a batch.
@@ -53,53 +55,15 @@ type batchEntry struct {
 	baseOffset record.Offset
 }
 
-// Indexes into producer.lruLinks, for Producers.shardLRU and tenantProducers.lru.
-const (
-	shardLRULink = iota
-	tenantLRULink
-)
-
-// A producerList is an intrusive list of producers, from the least to the most recently active.
-type producerList struct {
-	oldest, newest *producer
-	length         int
-}
-
-func (list *producerList) push(p *producer, link int) {
-	p.lruLinks[link].older, p.lruLinks[link].newer = list.newest, nil
-	if list.newest == nil {
-		list.oldest = p
-	} else {
-		list.newest.lruLinks[link].newer = p
-	}
-	list.newest = p
-	list.length++
-}
-
-func (list *producerList) remove(p *producer, link int) {
-	older, newer := p.lruLinks[link].older, p.lruLinks[link].newer
-	if older == nil {
-		list.oldest = newer
-	} else {
-		older.lruLinks[link].newer = newer
-	}
-	if newer == nil {
-		list.newest = older
-	} else {
-		newer.lruLinks[link].older = older
-	}
-	list.length--
-}
-
 // Producers tracks the sequence numbers of a shard's idempotent producers, to detect
 // duplicate batches. It must not be copied after its first use.
 type Producers struct {
 	pool       *Pool
 	tenant     *quota.Tenant
-	owner      *tenantProducers     // nil while the table is empty
-	byID       map[uint64]*producer // nil while the table is empty
-	peakLength int                  // the largest size of byID since the map was allocated
-	shardLRU   producerList
+	owner      *tenantProducers         // nil while the table is empty
+	byID       map[uint64]*producer     // nil while the table is empty
+	peakLength int                      // the largest size of byID since the map was allocated
+	shardLRU   intrusive.List[producer] // least recently active first
 }
 
 // A Sequence identifies one batch of an idempotent producer.
@@ -112,7 +76,7 @@ type Sequence struct {
 }
 
 // Len returns the number of producers in the table.
-func (ps *Producers) Len() int { return ps.shardLRU.length }
+func (ps *Producers) Len() int { return ps.shardLRU.Len() }
 
 // NextSequence returns the Sequence.Number that the producer's next batch must have.
 func (ps *Producers) NextSequence(id uint64) uint64 {
@@ -202,14 +166,12 @@ func (ps *Producers) recordBatch(id, sequence uint64, b batchEntry) {
 // tenant.
 func (ps *Producers) touch(id uint64) *producer {
 	if p := ps.byID[id]; p != nil {
-		ps.shardLRU.remove(p, shardLRULink)
-		ps.owner.lru.remove(p, tenantLRULink)
-		ps.shardLRU.push(p, shardLRULink)
-		ps.owner.lru.push(p, tenantLRULink)
+		ps.shardLRU.MoveToBack(&p.shardLink)
+		ps.owner.lru.MoveToBack(&p.tenantLink)
 		return p
 	}
-	if ps.shardLRU.length >= ps.pool.MaxPerTable {
-		ps.shardLRU.oldest.remove()
+	if ps.shardLRU.Len() >= ps.pool.MaxPerTable {
+		ps.shardLRU.Front().remove()
 	}
 	if ps.byID == nil {
 		ps.byID = make(map[uint64]*producer)
@@ -218,8 +180,8 @@ func (ps *Producers) touch(id uint64) *producer {
 	p := &producer{id: id, table: ps}
 	ps.byID[id] = p
 	ps.peakLength = max(ps.peakLength, len(ps.byID))
-	ps.shardLRU.push(p, shardLRULink)
-	ps.owner.lru.push(p, tenantLRULink)
+	ps.shardLRU.PushBack(p, &p.shardLink)
+	ps.owner.lru.PushBack(p, &p.tenantLink)
 	ps.owner.charge(p.memoryBytes())
 	ps.owner.evictToLimits()
 	return p
@@ -234,7 +196,7 @@ func (p *producer) oldestSequence() uint64 {
 func (p *producer) remove() {
 	ps := p.table
 	delete(ps.byID, p.id)
-	ps.shardLRU.remove(p, shardLRULink)
+	ps.shardLRU.Remove(&p.shardLink)
 	ps.owner.remove(p)
 	switch {
 	case len(ps.byID) == 0:
@@ -247,7 +209,7 @@ func (p *producer) remove() {
 
 // Reset removes all producers from the table.
 func (ps *Producers) Reset() {
-	for p := ps.shardLRU.oldest; p != nil; p = ps.shardLRU.oldest {
+	for p := ps.shardLRU.Front(); p != nil; p = ps.shardLRU.Front() {
 		p.remove()
 	}
 }

@@ -83,14 +83,14 @@ const (
 
 // SnapshotBytes returns the approximate size of a snapshot.
 func (ps *Producers) SnapshotBytes() int {
-	return 1 + ps.shardLRU.length*(producerEntryBytes+windowBatches*batchEntryBytes)
+	return 1 + ps.shardLRU.Len()*(producerEntryBytes+windowBatches*batchEntryBytes)
 }
 
 // AppendSnapshot appends the encoded table to dst.
 func (ps *Producers) AppendSnapshot(dst []byte) []byte {
 	le := binary.LittleEndian
 	dst = append(dst, producerSnapshotVersion)
-	for p := ps.shardLRU.oldest; p != nil; p = p.lruLinks[shardLRULink].newer {
+	for p := ps.shardLRU.Front(); p != nil; p = p.shardLink.Next() {
 		if p.epochs != nil {
 			dst = p.epochs.appendSnapshotEntry(dst, p.id)
 			if p.nextSequence == 0 {

@@ -41,7 +41,7 @@ func TestPoolEvictsAcrossTables(t *testing.T) {
 			ps.Remember(Sequence{Producer: id}, nil, 0)
 		}
 	}
-	check(t, "of the core", pool.byTenant[first.tenant].lru.length, 15)
+	check(t, "of the core", pool.byTenant[first.tenant].lru.Len(), 15)
 	check(t, "entries", len(first.byID), 5)
 	first.Reset()
 	second.Reset()

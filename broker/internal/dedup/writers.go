@@ -104,8 +104,8 @@ func (ws *Writers) Commit(upTo record.Offset) { ws.committedOffset = upTo }
 // Rollback implements changelog.StateMachine. It need not restore a writer's previous result, because the
 // writer had received that response before it sent the write that is undone.
 func (ws *Writers) Rollback(from record.Offset) {
-	for p := ws.table.shardLRU.newest; p != nil && p.lastWrite.Offset >= from; {
-		older := p.lruLinks[shardLRULink].older
+	for p := ws.table.shardLRU.Back(); p != nil && p.lastWrite.Offset >= from; {
+		older := p.shardLink.Prev()
 		p.nextSequence--
 		if p.nextSequence == 0 {
 			p.remove()
@@ -118,7 +118,7 @@ func (ws *Writers) Rollback(from record.Offset) {
 
 // AppendPartition implements changelog.StateMachine. An uncommitted write is saved as if it had been rolled back.
 func (ws *Writers) AppendPartition(dst []byte, _ int) []byte {
-	for p := ws.table.shardLRU.oldest; p != nil; p = p.lruLinks[shardLRULink].newer {
+	for p := ws.table.shardLRU.Front(); p != nil; p = p.shardLink.Next() {
 		sequence, w := p.nextSequence-1, p.lastWrite
 		if w.Offset >= ws.committedOffset {
 			if sequence == 0 {
@@ -148,7 +148,7 @@ func (ws *Writers) MarkPartitionStale(int, record.Offset) { ws.Reset() }
 
 // LiveSize implements changelog.StateMachine.
 func (ws *Writers) LiveSize() (logBytes int64, entries int) {
-	return 0, ws.table.shardLRU.length
+	return 0, ws.table.shardLRU.Len()
 }
 
 // The table never reads from the log, and has neither deadlines nor spare capacity.
