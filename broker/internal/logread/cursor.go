@@ -151,7 +151,9 @@ func (c *Cursor) Batches(yield func(Batch) bool) {
 	}
 	for i := range c.loaded {
 		stored := &c.loaded[i]
-		b := Batch{Base: stored.Base, Count: stored.Count, Records: stored.Records, AppendMicros: stored.Time, stored: stored}
+		b := Batch{
+			Base: stored.Base, Count: stored.Count, Records: stored.Records, AppendMicros: stored.Time, stored: stored,
+		}
 		_, b.HasAttributes = stored.Extension(wal.ExtAttributes)
 		if !yield(b) {
 			return

@@ -313,20 +313,13 @@ type Fetches struct {
 // HasWaiters reports whether a fetch waits for records of the shard.
 func (fs *Fetches) HasWaiters() bool { return fs.waiters.Len() > 0 }
 
-// Waiters yields the parts that wait for records of the shard.
-func (fs *Fetches) Waiters(yield func(*FetchPart) bool) {
-	for p := fs.waiters.Front(); p != nil && yield(p); {
-		p = p.waiterLink.Next()
-	}
-}
-
 // Notify reports frames that have become readable to the waiting fetches.
 func (fs *Fetches) Notify(frames []*fanout.Frame) {
 	bytes := 0
 	for _, frame := range frames {
 		bytes += frame.Size()
 	}
-	for p := range fs.Waiters {
+	for p := fs.waiters.Front(); p != nil; p = p.waiterLink.Next() {
 		p.waitingFetch.countBytes(bytes)
 	}
 }

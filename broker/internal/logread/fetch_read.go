@@ -10,8 +10,8 @@ import (
 	"felix/wal/record"
 )
 
-// FetchStepBytes limits one read of the log for a fetch, so that its buffer is small enough to be pooled.
-const FetchStepBytes = 1 << 20
+// fetchStepBytes limits one read of the log for a fetch, so that its buffer is small enough to be pooled.
+const fetchStepBytes = 1 << 20
 
 // HasRecords reports whether the last Fetch.CollectOffCore has provided records for ReadOffCore.
 func (p *FetchPart) HasRecords() bool { return len(p.frames) > 0 || p.NeedsDiskRead() }
@@ -81,7 +81,7 @@ func (p *FetchPart) readLog(maxBytes int, take func(Batch) (int, bool)) error {
 	limits := wal.ReadLimits{Records: math.MaxInt32, To: p.logEnd, WholeBatches: true}
 	next := p.From
 	for {
-		limits.Bytes = min(max(maxBytes, 1), FetchStepBytes)
+		limits.Bytes = min(max(maxBytes, 1), fetchStepBytes)
 		if err := c.Load(limits); err != nil {
 			if next == p.From {
 				return p.logError(err)
@@ -91,7 +91,7 @@ func (p *FetchPart) readLog(maxBytes int, take func(Batch) (int, bool)) error {
 		records, bytes, wantsMore := p.offer(&c, take)
 		next += record.Offset(records)
 		maxBytes -= bytes
-		if !wantsMore || maxBytes < FetchStepBytes || next >= p.logEnd {
+		if !wantsMore || maxBytes < fetchStepBytes || next >= p.logEnd {
 			break
 		}
 	}

@@ -82,7 +82,8 @@ func (log Log) ReadError(err error) error {
 		return err
 	}
 	if log.RequestRepair() {
-		return fmt.Errorf("%s: offsets [%d, %d) are corrupt on this broker and are being repaired from another replica; retry",
+		return fmt.Errorf(
+			"%s: offsets [%d, %d) are corrupt on this broker and are being repaired from another replica; retry",
 			log.Name(), found.From, found.To)
 	}
 	found.NoTrim = log.IsChangelog

@@ -12,9 +12,9 @@ import (
 )
 
 const (
-	// MaxIdleReaders limits the log readers that a core keeps between the steps of scans. At the
+	// maxIdleReaders limits the log readers that a core keeps between the steps of scans. At the
 	// limit, the oldest is closed, and its scan reads the batch at its offset again.
-	MaxIdleReaders = 64
+	maxIdleReaders = 64
 	// smallReaderBytes covers the buffer of a reader whose batches are smaller than a step.
 	smallReaderBytes = 1 << 20
 	// readerIdleTimeout is the interval at which unused readers are closed.
@@ -35,7 +35,7 @@ type readerCache struct {
 	limit  *flow.MemoryLimit
 
 	mu       sync.Mutex
-	idle     []idleReader // oldest first; at most MaxIdleReaders
+	idle     []idleReader // oldest first; at most maxIdleReaders
 	sweeping bool         // a call of sweep is scheduled
 }
 
@@ -72,7 +72,7 @@ func (c *readerCache) add(lane *wal.Lane, shard uint64, reader *wal.Reader) (nee
 	defer c.mu.Unlock()
 	bytes, budget := reader.BufferBytes(), c.limit.BudgetBytes()
 	isLarge := bytes > smallReaderBytes
-	for len(c.idle) == MaxIdleReaders || len(c.idle) > 0 && isLarge && c.limit.FreeBytes()-bytes < budget/2 {
+	for len(c.idle) == maxIdleReaders || len(c.idle) > 0 && isLarge && c.limit.FreeBytes()-bytes < budget/2 {
 		c.remove(0).Close()
 	}
 	if c.limit.FreeBytes()-bytes < budget/4 {
