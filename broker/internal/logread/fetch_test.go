@@ -59,7 +59,10 @@ func TestFetchWaitsForMinBytesAndReadsTheTailFromMemory(t *testing.T) {
 		b := shardtest.Open(t, shardtest.Options{Cores: 2}, shardtest.Durable{Dir: t.TempDir()})
 		shards := b.Stream(model.StreamConfig{Name: "s", Shards: 2, Durable: isDurable}).Shards()
 		b.Publish(shards[0], &shard.Append{Records: shardtest.Records(0, 5), RecordCount: 5})
-		parts := []*logread.FetchPart{{Source: shards[0].FetchSource(), From: 3, MaxBytes: 1 << 20}, {Source: shards[1].FetchSource(), MaxBytes: 1 << 20}}
+		parts := []*logread.FetchPart{
+			{Source: shards[0].FetchSource(), From: 3, MaxBytes: 1 << 20},
+			{Source: shards[1].FetchSource(), MaxBytes: 1 << 20},
+		}
 		f, done := startFetch(t.Context(), b, shards, 1000, parts...)
 		b.Publish(shards[1], &shard.Append{Records: shardtest.Records(0, 1), RecordCount: 1})
 		b.Publish(shards[1], &shard.Append{Records: shardtest.Records(1, 50), RecordCount: 50})
@@ -123,7 +126,9 @@ func TestFetchCatchingUpOnManyShardsLoadsEachBatchOnce(t *testing.T) {
 			return a
 		})
 		for _, s := range shards {
-			b.Eventually(s, "the delivery", func(*core.Loop) bool { return s.Stats().Delivered == batches*batchRecords })
+			b.Eventually(s, "the delivery", func(*core.Loop) bool {
+				return s.Stats().Delivered == batches*batchRecords
+			})
 			b.On(s, func(*core.Loop) { s.Ring().Free() })
 		}
 		loaded := disk.BytesReadBy(func() {

@@ -56,7 +56,8 @@ func TestTenantsAndShardsTakeTurns(t *testing.T) {
 		check(t, "reads", len(order), 1005)
 		check(t, "queues in the scheduler", len(scheduler.waiting), 0)
 		check(t, "order", strings.Join(order[:8], " "), "a1 b a2 b a1 b a2 a1")
-		check(t, "other reads after those", slices.ContainsFunc(order[8:], func(s string) bool { return s != "a1" }), false)
+		hasOthers := slices.ContainsFunc(order[8:], func(s string) bool { return s != "a1" })
+		check(t, "other reads after those", hasOthers, false)
 	})
 }
 
