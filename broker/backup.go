@@ -21,7 +21,7 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/datadir"
-	"felix/broker/internal/shard"
+	"felix/broker/internal/route"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -156,7 +156,7 @@ func (b *Broker) dataLaneIDs() (ids []uint64) {
 func (b *Broker) backUpLaneWithRetries(ctx context.Context, w io.Writer, id uint64, moved movedShards) error {
 	for attempt := 1; ; attempt++ {
 		err := b.backUpLane(ctx, w, id, moved)
-		retryable := errors.Is(err, errBackupDataUnavailable) || errors.Is(err, shard.ErrNoLeader)
+		retryable := errors.Is(err, errBackupDataUnavailable) || errors.Is(err, route.ErrNoLeader)
 		if !retryable || attempt == maxBackupAttempts {
 			return err
 		}

@@ -64,10 +64,11 @@ broker/api:            broker/rbac broker/health
 ~dedup:                core/intrusive wal/record wal netio/flow ~model ~quota
 ~clocks:               wal/record
 ~lane:                 core wal/record wal replicate ~model
+~route:                core/poison core/pace core wal/record wal fanout replicate ~model ~lane
 ~logread:              core/intrusive core wal/record wal netio/flow fanout ~model ~fair ~quota
 ~changelog:            core/poison core wal/record wal ~model ~clocks ~lane ~logread
 ~shard:                core/poison core wal/record wal netio/flow fanout replicate ~model ~quota ~queue ~cache
-                       ~meter ~dedup ~clocks ~lane ~logread ~changelog
+                       ~meter ~dedup ~clocks ~lane ~route ~logread ~changelog
 ~shard/disktest:       wal/faultfs
 ~shard/shardtest:      core/await core wal/record wal wal/faultfs netio/flow fanout ~model ~logread ~shard
                        ~shard/disktest
@@ -76,7 +77,7 @@ broker/api:            broker/rbac broker/health
 ~mover:                core/pace netio/flow ~shard ~catalog
 ~mover/movetest:       ~catalog
 ~cluster:              wal/record wal netio/flow replicate replicate/placement replicate/peer broker/health
-                       broker/api ~model ~clocks ~shard ~catalog
+                       broker/api ~model ~clocks ~route ~shard ~catalog
 ~balancer:             wal/record replicate/placement replicate/balance broker/health ~shard ~catalog ~cluster
 ~datadir:              affinity/platform core wal/record wal replicate broker/health ~model ~meter ~shard
                        ~catalog
@@ -85,15 +86,15 @@ broker/api:            broker/rbac broker/health
 ~coordinator:          wal/record netio/flow ~model ~fair ~quota ~cache ~shard ~catalog ~coordinator/classic
                        ~coordinator/consumer
 ~service:              core/poison core/intrusive core/pace core wal/record wal netio/flow netio fanout
-                       broker/rbac broker/health ~model ~quota ~auth ~logread ~shard ~catalog
+                       broker/rbac broker/health ~model ~quota ~auth ~route ~logread ~shard ~catalog
 ~flx:                  core/poison core/intrusive core wal/record wal netio/wire netio/sockets netio/flow netio
-                       fanout broker/rbac ~model ~quota ~logread ~shard ~catalog ~cluster ~service
+                       fanout broker/rbac ~model ~quota ~route ~logread ~shard ~catalog ~cluster ~service
 ~kafka:                core/poison core wal/record wal netio/kafkabatch netio/flow netio fanout broker/rbac
-                       broker/health ~model ~fair ~quota ~dedup ~logread ~shard ~catalog ~cluster
+                       broker/health ~model ~fair ~quota ~dedup ~route ~logread ~shard ~catalog ~cluster
                        ~coordinator/classic ~coordinator/consumer ~coordinator ~service
 ~admin:                affinity/platform affinity/machine core wal/record wal netio/wire netio/sockets
                        netio/flow fanout replicate replicate/placement broker/rbac broker/health broker/api
-                       ~model ~fair ~quota ~auth ~auth/jwks ~logread ~shard ~catalog ~cluster ~service
+                       ~model ~fair ~quota ~auth ~auth/jwks ~route ~logread ~shard ~catalog ~cluster ~service
 ~monitor:              affinity/platform affinity/machine core wal/record wal netio/udp netio/sockets netio
                        fanout replicate/placement broker/health ~quota ~meter ~shard ~catalog ~mover ~cluster
                        ~balancer ~datadir ~coordinator ~service ~flx ~kafka
@@ -101,7 +102,7 @@ broker/api:            broker/rbac broker/health
 ~storage:              affinity/platform wal broker/api ~model ~shard ~catalog ~cluster ~datadir
 broker:                affinity/platform affinity affinity/machine core wal/record wal netio/udp netio/sockets
                        netio/flow netio fanout replicate/placement replicate/peer broker/rbac broker/health
-                       broker/api ~model ~quota ~auth ~auth/jwks ~clocks ~logread ~shard ~catalog ~mover
+                       broker/api ~model ~quota ~auth ~auth/jwks ~clocks ~route ~logread ~shard ~catalog ~mover
                        ~cluster ~balancer ~datadir ~coordinator/consumer ~coordinator ~service ~flx ~kafka
                        ~admin ~monitor ~storage
 broker/brokertest:     netio/sockets broker

@@ -14,8 +14,8 @@ import (
 	"felix/broker/api"
 	"felix/broker/internal/auth"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/route"
 	"felix/broker/internal/service"
-	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/core"
 	"felix/fanout"
@@ -151,7 +151,7 @@ func writeFailure(w http.ResponseWriter, err error) {
 		writeError(w, http.StatusTooManyRequests, api.CodeQuotaReached, err.Error())
 	case errors.Is(err, placement.ErrRejected):
 		writeError(w, http.StatusConflict, api.CodeConflict, strings.TrimPrefix(err.Error(), placement.ErrRejected.Error()+": "))
-	case errors.Is(err, catalog.ErrNoQuorum), errors.Is(err, shard.ErrNoLeader):
+	case errors.Is(err, catalog.ErrNoQuorum), errors.Is(err, route.ErrNoLeader):
 		writeError(w, http.StatusServiceUnavailable, api.CodeNoQuorum, err.Error())
 	case errors.Is(err, catalog.ErrNotFound), errors.Is(err, placement.ErrNotFound), errors.Is(err, fanout.ErrDeleted):
 		writeError(w, http.StatusNotFound, api.CodeNotFound, err.Error())

@@ -392,7 +392,7 @@ func (c *Catalog) assignClusterLanes(e *entry) {
 	e.ShardLanes = layout.AssignShards(int(e.Config.Shards), c.state.shardCountByLane)
 	if !e.Config.Durable {
 		for _, id := range e.ShardLanes {
-			e.CreationTerms = append(e.CreationTerms, c.Lane(layout.Lane(id)).Route().Term)
+			e.CreationTerms = append(e.CreationTerms, c.Lane(layout.Lane(id)).Link().Leader().Term)
 		}
 	}
 }

@@ -161,7 +161,7 @@ func (c *Catalog) planMove(r MoveRequest) (Move, error) {
 		FromLane: s.shardLaneIDs[r.Shard], ToLane: r.ToLane, Reason: shortenMoveText(r.Reason), Automatic: r.Automatic,
 	}
 	for _, id := range []uint64{move.FromLane, move.ToLane} {
-		if c.state.layout != nil && c.laneByID(id).Route().Node == 0 {
+		if c.state.layout != nil && c.laneByID(id).Link().Leader().Node == 0 {
 			return reject("lane %d has no leader; see `felix cluster status`", id)
 		}
 	}

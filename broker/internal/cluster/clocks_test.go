@@ -168,7 +168,7 @@ func (p *process) kafkaGroups() *coordinator.Coordinator {
 // pinLane makes a machine the leader of a lane, and waits until it leads.
 func (w *world) pinLane(lane uint64, m *machine) {
 	w.command(func(v *placement.View) (*placement.Step, error) { return v.PinLeader(lane, m.name) })
-	w.eventually(m.name+" leads", m.process.catalog.Lane(w.layout().Lane(lane)).LeadsOffCore)
+	w.eventually(m.name+" leads", m.process.catalog.Lane(w.layout().Lane(lane)).Link().LeadsOffCore)
 }
 
 // The first machine has the true time and starts the period. The clocks of the other machines are skewed.

@@ -35,12 +35,12 @@
 // # Formats
 //
 // A frame starts with its kind. Numbers are unsigned varints, and "bytes" is a length followed by data.
-// Kinds 0 to 2 belong to package shard. The files in testdata pin these frames of protocol version 11:
+// Other kinds belong to package route. The files in testdata pin these frames of protocol version 12:
 //
 //	3 heartbeat     a clocks.Reading; bytes: NodeStatus as JSON, empty if unchanged;
 //	                bytes: gossip; rest: changed peer addresses as JSON, or nothing
 //	4 RPC request   ID; rest: rpcRequest as JSON
-//	5 RPC response  ID; bytes: error text; if that is empty, bytes: result as JSON; rest: payload
+//	5 RPC response  ID; rest: the output of route.EncodeResult
 //
 // # Invariants
 //
@@ -54,7 +54,7 @@
 //
 // # Limits
 //
-// A node handles at most maxConcurrentRPCs inbound RPCs at a time, each within rpcTimeout. A node counts
+// A node handles at most maxConcurrentRPCs inbound RPCs at a time, each within route.CallTimeout. A node counts
 // as down after unreachableAfter without a heartbeat.
 //
 // # Decisions

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"felix/broker/internal/clocks"
+	"felix/broker/internal/route"
 	"felix/core/golden"
 	"felix/replicate/placement"
 	"felix/wal"
@@ -41,7 +42,6 @@ func TestHeartbeatFormat(t *testing.T) {
 	}
 }
 
-// Package shard pins the content of rpcRequest.Shard.
 func TestRPCFormat(t *testing.T) {
 	request := rpcRequest{
 		FetchRecords:         &fetchRequest{1, []wal.MissingRange{{Shard: 2, From: 3, To: 4, Slot: 5}}, true},
@@ -59,17 +59,17 @@ func TestRPCFormat(t *testing.T) {
 	}
 
 	head = record.AppendUvarints(nil, frameRPCResponse, 9)
-	body := slices.Concat(encodeRPCResponse([2]uint64{1, 2}, []byte("payload"), nil)...)
+	body := slices.Concat(route.EncodeResult([2]uint64{1, 2}, []byte("payload"), nil)...)
 	stored = golden.Check(t, "testdata/rpc_response.bin", slices.Concat(head, body))
 	var result [2]uint64
-	payload, err := parseRPCResponse(stored[len(head):], &result)
+	payload, err := route.ParseResult(stored[len(head):], &result)
 	if err != nil || result != [2]uint64{1, 2} || !bytes.Equal(payload, []byte("payload")) {
 		t.Errorf("the response decodes to %v, %q, %v", result, payload, err)
 	}
 
-	body = slices.Concat(encodeRPCResponse(nil, nil, errors.New("failure"))...)
+	body = slices.Concat(route.EncodeResult(nil, nil, errors.New("failure"))...)
 	stored = golden.Check(t, "testdata/rpc_error.bin", slices.Concat(head, body))
-	if _, err := parseRPCResponse(stored[len(head):], nil); err == nil || err.Error() != "failure" {
+	if _, err := route.ParseResult(stored[len(head):], nil); err == nil || err.Error() != "failure" {
 		t.Errorf("the error decodes to %v", err)
 	}
 }
@@ -78,7 +78,7 @@ func TestCheckVersion(t *testing.T) {
 	for _, test := range []struct {
 		cluster, binary int
 		ok              bool
-	}{{11, 11, true}, {11, 12, true}, {11, 13, false}, {12, 11, false}, {11, 10, false}, {10, 11, false}} {
+	}{{12, 12, true}, {12, 13, true}, {12, 14, false}, {13, 12, false}, {12, 11, false}, {11, 12, false}} {
 		if err := CheckVersion(&placement.Layout{ProtocolVersion: test.cluster}, test.binary); (err == nil) != test.ok {
 			t.Errorf("%+v: %v", test, err)
 		}

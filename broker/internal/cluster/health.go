@@ -9,7 +9,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/internal/shard"
+	"felix/broker/internal/route"
 	"felix/replicate"
 	"felix/replicate/placement"
 )
@@ -33,7 +33,7 @@ func (n *Node) recordFailoversLocked(v *placement.View) {
 		if leader.Term <= before.Term {
 			continue
 		}
-		n.leaders[v.Lanes[i].ID] = shard.Route{Node: replicate.NodeOf(leader.ID), Term: leader.Term}
+		n.leaders[v.Lanes[i].ID] = route.Leader{Node: replicate.NodeOf(leader.ID), Term: leader.Term}
 		p := n.peers[before.Node]
 		if p == nil || p.announcedShutdown || !leader.ElectedByFailover ||
 			len(leader.Members.Voters) < placement.MinReplicationFactor {
@@ -126,7 +126,7 @@ func (n *Node) ClientAddr(id NodeID) string {
 }
 
 // Query sends query to the Config.HandleQuery of a node and decodes the result into response. Both are
-// encoded as JSON. It blocks for at most rpcTimeout.
+// encoded as JSON. It blocks for at most route.CallTimeout.
 func (n *Node) Query(ctx context.Context, to NodeID, query, response any) error {
 	_, err := n.call(ctx, to, rpcRequest{Query: mustEncodeJSON(query)}, response)
 	return err

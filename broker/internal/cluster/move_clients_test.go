@@ -200,7 +200,7 @@ func (p *process) unfinishedMove() string {
 		current := map[uint64]bool{}
 		for _, s := range p.catalog.ShardsIn(placed.ID) {
 			current[model.StorageID(s.Stream().ID, s.Index(), s.Placement().Generation)] = true
-			if s.ServedLocally() != lane.LeadsOffCore() {
+			if s.ServedLocally() != lane.Link().LeadsOffCore() {
 				return fmt.Sprintf("%s is served: %v", s.Stream().ShardName(s.Index()), s.ServedLocally())
 			}
 		}

@@ -20,7 +20,7 @@ import (
 func (w *world) otherLane(stream string) (lane uint64, leader *machine) {
 	for _, p := range w.running() {
 		for _, l := range w.layout().DataLanes() {
-			if p.catalog.Lane(&l).LeadsOffCore() && !p.shard(stream, 0).ServedLocally() {
+			if p.catalog.Lane(&l).Link().LeadsOffCore() && !p.shard(stream, 0).ServedLocally() {
 				return l.ID, p.m
 			}
 		}

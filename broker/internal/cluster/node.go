@@ -15,6 +15,7 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/clocks"
 	"felix/broker/internal/model"
+	"felix/broker/internal/route"
 	"felix/broker/internal/shard"
 	"felix/replicate"
 	"felix/replicate/peer"
@@ -43,10 +44,11 @@ const CatalogLane = replicate.CatalogLane
 //	9  reads that return only append times; a peer of version 8 returns the records too
 //	10 the reason of a forwarded dead letter; an older peer stores the reason "consumer"
 //	11 clock readings, growth marks, source copies, leader epochs, losses of groups; not compatible with version 10
-const ProtocolVersion = 11
+//	12 one format for forwarded requests, typed calls to leaders, error codes; not compatible with version 11
+const ProtocolVersion = 12
 
 // minProtocolVersion is the oldest version whose peers and data this binary can work with.
-const minProtocolVersion = 11
+const minProtocolVersion = 12
 
 // A Network sends frames to other nodes; peer.Mesh implements it and documents the methods.
 // Incoming frames reach the Node through the methods of peer.Host.
@@ -84,9 +86,7 @@ type Config struct {
 	Rejoin bool
 
 	// AuthorizeForwarded checks the permissions of a forwarded request; see shard.Directory.
-	AuthorizeForwarded func(caller []byte, stream *shard.Stream, r *shard.CacheRequest) bool
-	// AuthorizeForwardedGroup does the same for a request of a consumer.
-	AuthorizeForwardedGroup func(caller []byte, stream *shard.Stream, group string) bool
+	AuthorizeForwarded func(caller []byte, stream *shard.Stream, access model.Access) bool
 
 	// HandleQuery returns the response to a query that a node has sent with Node.Query.
 	HandleQuery func(ctx context.Context, query json.RawMessage) (any, error)
@@ -135,7 +135,7 @@ type Node struct {
 	peers             map[NodeID]*peerState    // includes the local node
 	replicas          map[uint64]localReplica  // by lane ID
 	faults            map[string]health.Fault  // by subject
-	leaders           map[uint64]shard.Route   // last known leader, by lane ID
+	leaders           map[uint64]route.Leader  // last known leader, by lane ID
 	lanesEmptySince   map[uint64]time.Duration // see measureEmptyLanes
 	startedAt         time.Duration
 	catalogUpToDateAt time.Duration // when the catalog was last known to be up to date
@@ -187,7 +187,7 @@ func New(c Config) *Node {
 		peers:            map[NodeID]*peerState{},
 		replicas:         map[uint64]localReplica{},
 		faults:           map[string]health.Fault{},
-		leaders:          map[uint64]shard.Route{},
+		leaders:          map[uint64]route.Leader{},
 		deletedLanes:     map[uint64]bool{},
 		startedAt:        c.Elapsed(),
 		// A random first ID keeps responses to a previous process from matching new RPCs.
@@ -454,16 +454,16 @@ func (k shardPeersAdapter) Stream(id uint64) *shard.Stream { return k.n.Catalog.
 
 func (k shardPeersAdapter) CatalogRevision() uint64 { return k.n.Catalog.Revision() }
 
-// Call sends an RPC to the leader of a shard. If the RPC fails but is safe to retry, Call returns a
-// NotLeader response instead of an error, so that the caller looks up the leader again.
-func (k shardPeersAdapter) Call(ctx context.Context, to NodeID, q *shard.RPCRequest) (*shard.RPCResponse, error) {
-	a := new(shard.RPCResponse)
-	payload, err := k.n.call(ctx, to, rpcRequest{Shard: q}, a)
-	a.Payload = payload
-	if errors.Is(err, errNotConnected) || errors.Is(err, errNoResponse) && q.Retryable() && ctx.Err() == nil {
-		return &shard.RPCResponse{NotLeader: true}, nil
+func (k shardPeersAdapter) NodeName(id NodeID) string { return k.n.Catalog.Layout().NodeName(id) }
+
+func (k shardPeersAdapter) Done() <-chan struct{} { return k.n.ctx.Done() }
+
+// Send uses the core's own connections, except that all cores share the connection of the bulk channel.
+func (k shardPeersAdapter) Send(to NodeID, channel int, head []byte, parts ...[]byte) bool {
+	if channel == replicate.ChannelBulk {
+		return k.n.send(to, channel, head, parts...)
 	}
-	return a, err
+	return k.Sender.Send(to, channel, head, parts...)
 }
 
 // shardDirectory adapts a Node to shard.Directory, which documents the methods.
@@ -508,21 +508,13 @@ func (d *shardDirectory) AwaitCatalog(isReady func() bool) bool {
 	})
 }
 
-func (d *shardDirectory) Authorize(caller []byte, of *shard.Stream, r *shard.CacheRequest) bool {
-	return d.authorize(func() bool { return d.Config.AuthorizeForwarded(caller, of, r) })
-}
-
-func (d *shardDirectory) AuthorizeGroup(caller []byte, of *shard.Stream, group string) bool {
-	return d.authorize(func() bool { return d.Config.AuthorizeForwardedGroup(caller, of, group) })
-}
-
-// authorize returns the result of a permission check. It repeats a failed check with the latest catalog.
-func (d *shardDirectory) authorize(isAllowed func() bool) bool {
-	if isAllowed() {
+// Authorize repeats a failed check with the latest catalog.
+func (d *shardDirectory) Authorize(caller []byte, of *shard.Stream, access model.Access) bool {
+	if d.AuthorizeForwarded(caller, of, access) {
 		return true
 	}
 	// The permission may have been granted in a revision that this node has not applied yet.
 	return (*Node)(d).awaitCatalog(func(ctx context.Context) bool {
-		return d.Catalog.CatchUp(ctx) == nil && isAllowed()
+		return d.Catalog.CatchUp(ctx) == nil && d.AuthorizeForwarded(caller, of, access)
 	})
 }

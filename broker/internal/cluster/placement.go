@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/route"
 	"felix/broker/internal/shard"
 	"felix/replicate"
 	"felix/replicate/placement"
@@ -138,10 +139,10 @@ func (n *Node) syncSurvivorCatalogs(ctx context.Context, v *placement.View) erro
 	return n.awaitRevisionOnAll(ctx, revision)
 }
 
-// awaitRevisionOnAll waits up to rpcTimeout until every reachable node has applied the given
+// awaitRevisionOnAll waits up to route.CallTimeout until every reachable node has applied the given
 // catalog revision.
 func (n *Node) awaitRevisionOnAll(ctx context.Context, revision uint64) error {
-	ctx, cancel := context.WithTimeout(ctx, rpcTimeout)
+	ctx, cancel := context.WithTimeout(ctx, route.CallTimeout)
 	defer cancel()
 	for {
 		v := n.View()

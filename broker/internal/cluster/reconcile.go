@@ -13,6 +13,7 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/internal/clocks"
+	"felix/broker/internal/route"
 	"felix/broker/internal/shard"
 	"felix/replicate"
 	"felix/replicate/placement"
@@ -231,7 +232,7 @@ func (n *Node) buildLaneDirective(
 	v *placement.View, lane *placement.Lane, c localReplica, mustNotLead bool, overdueNodes []NodeID,
 ) (o shard.LaneDirective) {
 	if leader := v.Leader(lane); replicate.NodeOf(leader.ID) != n.Self {
-		o.Route = shard.Route{Node: replicate.NodeOf(leader.ID), Core: leader.Core, Term: leader.Term}
+		o.Route = route.Leader{Node: replicate.NodeOf(leader.ID), Core: leader.Core, Term: leader.Term}
 	}
 	o.Unreachable = slices.DeleteFunc(slices.Clone(overdueNodes), func(id NodeID) bool { return id == o.Route.Node })
 	if c.id == 0 {

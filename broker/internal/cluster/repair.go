@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"felix/broker/health"
-	"felix/broker/internal/shard"
+	"felix/broker/internal/route"
 	"felix/netio/flow"
 	"felix/replicate"
 	"felix/replicate/placement"
@@ -271,21 +271,21 @@ func (n *Node) FetchSnapshot(ctx context.Context, id uint64) (*wal.Snapshot, Ran
 	}
 	from := replicate.NodeOf(v.Leader(v.Lane(id)).ID)
 	if from == 0 {
-		return nil, nil, fmt.Errorf("lane %d: %w", id, shard.ErrNoLeader)
+		return nil, nil, fmt.Errorf("lane %d: %w", id, route.ErrNoLeader)
 	}
 	encoded, err := n.call(ctx, from, rpcRequest{SnapshotOfLane: &id}, nil)
 	if err != nil {
-		return nil, nil, fmt.Errorf("lane %d (%w): %w", id, err, shard.ErrNoLeader)
+		return nil, nil, fmt.Errorf("lane %d (%w): %w", id, err, route.ErrNoLeader)
 	}
 	s, err := wal.ParseSnapshot(encoded)
 	if err == nil && len(s.Members) == 0 { // the leader has just closed its replica
-		err = fmt.Errorf("lane %d: %w", id, shard.ErrNoLeader)
+		err = fmt.Errorf("lane %d: %w", id, route.ErrNoLeader)
 	}
 	return s, func(missing []wal.MissingRange, pauseCompaction bool) ([]byte, error) {
 		request := &fetchRequest{Lane: id, Ranges: missing, PauseCompaction: pauseCompaction}
 		chunk, err := n.call(ctx, from, rpcRequest{FetchRecords: request}, nil)
 		if err != nil {
-			err = fmt.Errorf("lane %d (%w): %w", id, err, shard.ErrNoLeader)
+			err = fmt.Errorf("lane %d (%w): %w", id, err, route.ErrNoLeader)
 		}
 		return chunk, err
 	}, err

@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"felix/broker/api"
-	"felix/broker/internal/shard"
+	"felix/broker/internal/route"
 	"felix/replicate"
 	"felix/replicate/placement"
 	"felix/wal/record"
@@ -230,7 +230,7 @@ type Endpoint struct {
 
 // EndpointFor returns the client endpoint of the core that serves a route. It returns the zero Endpoint
 // if that node is unresponsive.
-func (n *Node) EndpointFor(r shard.Route) Endpoint {
+func (n *Node) EndpointFor(r route.Leader) Endpoint {
 	if all := n.endpointsOf(r.Node, true); len(all) > 0 {
 		return all[int(r.Core)%len(all)]
 	}

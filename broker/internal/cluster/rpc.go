@@ -11,6 +11,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/route"
 	"felix/broker/internal/shard"
 	"felix/replicate"
 	"felix/replicate/peer"
@@ -18,7 +19,7 @@ import (
 	"felix/wal/record"
 )
 
-// The frame kinds of this package, which follow those of package shard. The numbers are part of the
+// The frame kinds of this package, which differ from those of package route. The numbers are part of the
 // peer protocol. The package documentation describes the formats.
 const (
 	frameHeartbeat   = 3
@@ -26,28 +27,12 @@ const (
 	frameRPCResponse = 5
 )
 
-// This fails to compile if package shard takes one of the frame kinds above.
-const _ uint = frameHeartbeat - shard.NumLaneFrameKinds
-
-const (
-	// rpcTimeout limits how long a caller waits for an RPC, and how long its handler may run.
-	rpcTimeout = 10 * time.Second
-	// maxConcurrentRPCs limits the inbound RPCs that run at a time; further requests are rejected. The
-	// limit is high because each waiting consumer holds a poll and a watch for each shard.
-	maxConcurrentRPCs = 1 << 16
-)
-
-var (
-	// errNotConnected means that the request was not sent.
-	errNotConnected = errors.New("not connected")
-	// errNoResponse means that the request may or may not have been executed.
-	errNoResponse = errors.New("no response")
-)
+// maxConcurrentRPCs limits the inbound RPCs and calls to leaders that run at a time. Further requests are
+// rejected. The limit is high because each client of another node may be reading from this node.
+const maxConcurrentRPCs = 1 << 16
 
 // An rpcRequest is a request to another node. Exactly one field is set, and selects the method.
 type rpcRequest struct {
-	// Shard is a request to the leader of a shard. The result is a shard.RPCResponse.
-	Shard *shard.RPCRequest `json:"shard,omitempty"`
 	// FetchRecords requests records. The response payload holds the records, and the JSON result is an
 	// array of the lane's applied index before and after the read.
 	FetchRecords *fetchRequest `json:"fetch,omitempty"`
@@ -110,11 +95,11 @@ func (c *rpcTable) failAll(to NodeID) {
 	}
 }
 
-// call sends an RPC to a node, which may be the local node, and waits up to rpcTimeout for the
+// call sends an RPC to a node, which may be the local node, and waits up to route.CallTimeout for the
 // response. It decodes the JSON result into result, which may be nil, and returns the binary
 // payload.
 func (n *Node) call(ctx context.Context, to NodeID, r rpcRequest, result any) ([]byte, error) {
-	ctx, cancel := context.WithTimeout(ctx, rpcTimeout)
+	ctx, cancel := context.WithTimeout(ctx, route.CallTimeout)
 	defer cancel()
 	defer context.AfterFunc(n.ctx, cancel)()
 	c, response := &n.rpcs, make(chan []byte, 1)
@@ -125,46 +110,24 @@ func (n *Node) call(ctx context.Context, to NodeID, r rpcRequest, result any) ([
 	c.mu.Unlock()
 	defer context.AfterFunc(ctx, func() { c.complete(id, to, nil) })()
 
-	err := errNoResponse
+	err := errors.New("no response")
 	if to == n.Self {
-		c.complete(id, to, slices.Concat(n.handleRPC(ctx, &r)...))
+		c.complete(id, to, slices.Concat(route.EncodeResult(n.handleRPC(ctx, &r))...))
 	} else {
 		head := record.AppendUvarints(nil, frameRPCRequest, id)
 		if !n.send(to, replicate.ChannelBulk, head, mustEncodeJSON(r)) {
-			err = errNotConnected
+			err = errors.New("not connected")
 			c.complete(id, to, nil)
 		}
 	}
 	if frame := <-response; frame != nil {
 		var payload []byte
-		payload, err = parseRPCResponse(frame, result)
+		payload, err = route.ParseResult(frame, result)
 		if err == nil {
 			return payload, nil
 		}
 	}
 	return nil, fmt.Errorf("node %s: %w", n.Catalog.Layout().NodeName(to), err)
-}
-
-// encodeRPCResponse returns the parts of a response frame that follow its kind and ID.
-func encodeRPCResponse(result any, payload []byte, err error) [][]byte {
-	if err != nil {
-		return [][]byte{record.AppendBytes(nil, err.Error())}
-	}
-	const noError = 0 // length of the error text
-	return [][]byte{record.AppendBytes([]byte{noError}, mustEncodeJSON(result)), payload}
-}
-
-// parseRPCResponse reverses encodeRPCResponse. It decodes the result into result, which may be nil.
-func parseRPCResponse(b []byte, result any) (payload []byte, err error) {
-	f := record.NewDecoder(b)
-	errorText, encodedResult := f.Bytes(), f.Bytes()
-	if len(errorText) > 0 {
-		return nil, errors.New(string(errorText))
-	}
-	if err := json.Unmarshal(encodedResult, &result); err != nil {
-		return nil, err
-	}
-	return f.Rest(), nil
 }
 
 // send sends one frame and flushes it. It returns false if the frame was dropped.
@@ -189,14 +152,14 @@ func (n *Node) Receive(from NodeID, frame []byte, more bool) error {
 		return peer.ErrUnknownPeer
 	}
 	f := record.NewDecoder(frame)
-	switch kind := f.Uvarint(); {
-	case shard.IsLaneFrame(kind):
+	switch kind := f.Uvarint(); kind {
+	case route.FrameConsensus, route.FrameRequests, route.FrameResponses, route.FrameCall, route.FrameResult:
 		return shard.ReceiveOffCore((*shardDirectory)(n), from, frame, more)
-	case kind == frameHeartbeat:
+	case frameHeartbeat:
 		return n.onHeartbeat(from, &f)
-	case kind == frameRPCRequest:
+	case frameRPCRequest:
 		return n.onRPCRequest(from, f.Uvarint(), f.Rest())
-	case kind == frameRPCResponse:
+	case frameRPCResponse:
 		n.rpcs.complete(f.Uvarint(), from, f.Rest())
 		return nil
 	default:
@@ -211,40 +174,36 @@ func (n *Node) onRPCRequest(from NodeID, id uint64, text []byte) error {
 		return err
 	}
 	head := record.AppendUvarints(nil, frameRPCResponse, id)
+	(*shardDirectory)(n).Serve(from, head, func(ctx context.Context) (any, []byte, error) { return n.handleRPC(ctx, &r) })
+	return nil
+}
+
+func (d *shardDirectory) Serve(to NodeID, head []byte, handle func(context.Context) (any, []byte, error)) {
+	n := (*Node)(d)
 	serving := n.rpcs.inboundCount.Add(1)
 	if serving > maxConcurrentRPCs {
 		n.rpcs.inboundCount.Add(-1)
-		n.send(from, replicate.ChannelBulk, record.AppendBytes(head, "too many concurrent peer requests; retry"))
-		return nil
+		rejection := route.EncodeResult(nil, nil, errors.New("too many concurrent peer requests; retry"))
+		n.send(to, replicate.ChannelBulk, head, rejection...)
+		return
 	}
 	n.tasks.Go(func() {
 		defer n.rpcs.inboundCount.Add(-1)
-		ctx, cancel := context.WithTimeout(n.ctx, rpcTimeout)
+		ctx, cancel := context.WithTimeout(n.ctx, route.CallTimeout)
 		defer cancel()
-		response := n.handleRPC(ctx, &r)
+		response := route.EncodeResult(handle(ctx))
 		// Retry, because the outbound connection may come up a moment after the inbound connection.
-		for !n.send(from, replicate.ChannelBulk, head, response...) {
+		for !n.send(to, replicate.ChannelBulk, head, response...) {
 			if !sleep(ctx, 10*time.Millisecond) {
 				return
 			}
 		}
 	})
-	return nil
 }
 
-// handleRPC executes a request and returns the encoded response.
-func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) [][]byte {
-	var result any
-	var payload []byte
-	var err error
+// handleRPC executes a request.
+func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) (result any, payload []byte, err error) {
 	switch {
-	case r.Shard != nil:
-		result = shard.RPCResponse{NotLeader: true}
-		if target, _ := (*shardDirectory)(n).Shard(r.Shard.Stream, r.Shard.Shard); target != nil {
-			var resp *shard.RPCResponse
-			resp, err = target.HandleRPCOffCore(ctx, r.Shard)
-			result, payload = resp, resp.Payload
-		}
 	case r.FetchRecords != nil:
 		log := n.laneLog(r.FetchRecords.Lane)
 		if r.FetchRecords.PauseCompaction {
@@ -272,7 +231,7 @@ func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) [][]byte {
 	default:
 		err = errors.New("unknown RPC method; upgrade that node")
 	}
-	return encodeRPCResponse(result, payload, err)
+	return result, payload, err
 }
 
 // laneLog returns the local log of a lane, or an empty placeholder if this node has no replica of

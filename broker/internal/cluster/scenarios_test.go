@@ -15,6 +15,7 @@ import (
 	"felix/affinity"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/model"
+	"felix/broker/internal/route"
 	"felix/broker/internal/shard"
 	"felix/replicate/placement"
 	"felix/wal/faultfs"
@@ -151,8 +152,10 @@ func TestReadsFromRemoteLeaderEndWithTheirContext(t *testing.T) {
 		if got := s.FirstAppendTimeOffCore(p.ctx, 0, 1).UnixMicro(); got != page[0].AppendMicros {
 			w.t.Errorf("the append time is %d, want %d", got, page[0].AppendMicros)
 		}
-		request := &shard.RPCRequest{Method: "read", TimesOnly: true}
-		response, err := leader.process.shard("other", 0).HandleRPCOffCore(p.ctx, request)
+		target := leader.process.shard("other", 0).Target()
+		result := route.EncodeResult(route.ServeCall(p.ctx, target, "read", []byte(`{"times_only": true}`)))
+		var response struct{ Page []model.Record }
+		_, err = route.ParseResult(slices.Concat(result...), &response)
 		w.must(err)
 		if len(response.Page[0].Payload) > 0 {
 			w.t.Error("the leader has sent a payload with the append time")

@@ -22,6 +22,7 @@ import (
 	"felix/broker/internal/clocks"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/coordinator"
+	"felix/broker/internal/model"
 	"felix/broker/internal/mover"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -294,7 +295,7 @@ func (p *process) startNode(first func()) {
 		Catalog: p.catalog, Network: p, Dir: "lanes", LogOptions: p.options(m.disk), LowOnDisk: func() bool { return false },
 		RepairBytesPerSec: func() int64 { return cmp.Or(m.repairBytesPerSec.Load(), 64<<20) },
 		Rejoin:            m.rejoin, Now: p.now, Elapsed: func() time.Duration { return time.Since(start) + 1000 },
-		AuthorizeForwarded: func(caller []byte, _ *shard.Stream, _ *shard.CacheRequest) bool {
+		AuthorizeForwarded: func(caller []byte, _ *shard.Stream, _ model.Access) bool {
 			return string(caller) != "mallory"
 		},
 		HandleQuery: func(context.Context, json.RawMessage) (any, error) { return p.balancer.Measure() },

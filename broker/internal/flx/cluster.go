@@ -7,6 +7,7 @@ import (
 
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/model"
+	"felix/broker/internal/route"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/fanout"
@@ -22,7 +23,7 @@ type Cluster interface {
 	// ClientEndpoints returns the brokers that clients should dial, this one first.
 	ClientEndpoints() []cluster.Endpoint
 	// EndpointFor returns the broker that serves a route, or the zero value if there is none or it is unresponsive.
-	EndpointFor(shard.Route) cluster.Endpoint
+	EndpointFor(route.Leader) cluster.Endpoint
 }
 
 // SetCluster switches the server from standalone to cluster mode.
@@ -76,16 +77,16 @@ func (s *Server) leaderOf(shard *shard.Shard) (owner wire.ShardOwnerHint, ok boo
 // cachedLeaderOf is Server.leaderOf with a per-core cache, for the acks of forwarded publishes.
 func (cs *coreState) cachedLeaderOf(sh *shard.Shard) wire.ShardOwnerHint {
 	sh = sh.Current()
-	route, _ := sh.Route()
-	owner := cs.leaderCache[route]
+	address, _ := sh.Route()
+	owner := cs.leaderCache[address]
 	if owner.NodeID == "" {
 		owner, _ = cs.server.leaderOf(sh)
 		if len(cs.leaderCache) > maxCachedLeaders || cs.leaderCache == nil {
-			cs.leaderCache = make(map[shard.Route]wire.ShardOwnerHint)
+			cs.leaderCache = make(map[route.Leader]wire.ShardOwnerHint)
 		}
-		cs.leaderCache[route] = owner
+		cs.leaderCache[address] = owner
 	}
-	owner.Generation = service.LeaderGeneration(sh, uint64(route.Term))
+	owner.Generation = service.LeaderGeneration(sh, uint64(address.Term))
 	return owner
 }
 
@@ -97,7 +98,7 @@ const maxCachedLeaders = 1024
 // and sends the client the new leader if it is known.
 func (sub *subscription) finishAfterLeaderMoved() {
 	// on failure the client looks the leader up itself
-	_, _ = sub.shard.AwaitLeaderOffCore(sub.eventStream.Context())
+	_, _ = route.AwaitLeader(sub.eventStream.Context(), sub.shard.Target())
 	if !sub.clientStream.features.Has(wire.FeatureShardMoved) {
 		// If this broker still serves the shard, the stream just ends, as FLX1 specifies for these clients.
 		var cause wire.Message

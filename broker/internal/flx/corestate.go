@@ -3,8 +3,8 @@ package flx
 import (
 	"sync/atomic"
 
+	"felix/broker/internal/route"
 	"felix/broker/internal/service"
-	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/netio/wire"
 )
@@ -15,8 +15,8 @@ type coreState struct {
 	server     *Server
 	dispatcher *service.Dispatcher
 
-	streamsToFlush []*clientStream                     // streams with responses to write, without duplicates
-	leaderCache    map[shard.Route]wire.ShardOwnerHint // see cachedLeaderOf
+	streamsToFlush []*clientStream                      // streams with responses to write, without duplicates
+	leaderCache    map[route.Leader]wire.ShardOwnerHint // see cachedLeaderOf
 
 	counters            coreCounters
 	activeSinceLastPoll bool // there was activity since the last Poll

@@ -13,6 +13,7 @@ import (
 
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/model"
+	"felix/broker/internal/route"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
@@ -120,7 +121,7 @@ func (a *adminRequest) awaitLeaders(stream *shard.Stream) {
 	ctx, cancel := context.WithTimeout(a.ctx, a.deadline-a.conn.server.now())
 	defer cancel()
 	for _, sh := range stream.Shards() {
-		if _, err := sh.AwaitLeaderOffCore(ctx); err != nil {
+		if _, err := route.AwaitLeader(ctx, sh.Target()); err != nil {
 			return
 		}
 	}

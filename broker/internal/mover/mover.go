@@ -129,7 +129,7 @@ func (m *Mover) updateWorkers(ctx context.Context, moves []catalog.Move) {
 	}
 	for _, move := range moves {
 		source, target := m.config.Catalog.MoveEndpoints(move)
-		if source == nil || m.workers[idOf(move)] != nil || !target.LeadsOffCore() {
+		if source == nil || m.workers[idOf(move)] != nil || !target.Link().LeadsOffCore() {
 			continue
 		}
 		workerCtx, stop := context.WithCancel(ctx)
@@ -155,7 +155,7 @@ type attempt struct {
 func (m *Mover) carryOut(ctx context.Context, a *attempt, target *shard.Lane) {
 	a.logStep(slog.LevelInfo, "copying")
 	a.progressAt = m.config.Elapsed()
-	for target.LeadsOffCore() {
+	for target.Link().LeadsOffCore() {
 		err := a.run(ctx)
 		switch {
 		case err == nil || ctx.Err() != nil || errors.Is(err, catalog.ErrCannotMove):

@@ -367,32 +367,24 @@ var forwardedCacheActions = [...]rbac.Action{
 	shard.ListCounters:  rbac.CacheRead,
 }
 
-// AuthorizeForwardedGroup reports whether the client with the encoded identity may consume a group
-// of the stream, for a request that another broker has forwarded to this one.
-func (s *Service) AuthorizeForwardedGroup(identity []byte, target *shard.Stream, group string) bool {
-	grants, err := s.config.Sessions.GrantsOfForwardedIdentity(identity)
-	if err != nil || grants.Tenant != target.Config.Tenant {
-		return false
-	}
-	required := rbac.Requirement{Actions: rbac.GroupConsume, ObjectKind: "group"}
-	return grants.Authorize(required, PermissionObject(target, group)) == nil
-}
-
 // AuthorizeForwarded reports whether the client with the encoded identity may make a request that
-// another broker has forwarded to this one. r is nil for a publish.
-func (s *Service) AuthorizeForwarded(identity []byte, target *shard.Stream, r *shard.CacheRequest) bool {
+// another broker has forwarded to this one.
+func (s *Service) AuthorizeForwarded(identity []byte, target *shard.Stream, access model.Access) bool {
 	grants, err := s.config.Sessions.GrantsOfForwardedIdentity(identity)
 	allows := func(action rbac.Action, kind string, object rbac.Object) bool {
 		return grants.Authorize(rbac.Requirement{Actions: action, ObjectKind: kind}, object) == nil
 	}
+	op := shard.CacheOp(access.Op)
 	switch {
 	case err != nil || grants.Tenant != target.Config.Tenant:
 		return false
-	case r == nil:
+	case access.Object == model.AccessGroup:
+		return allows(rbac.GroupConsume, "group", PermissionObject(target, string(access.Name)))
+	case access.Object == model.AccessRecords:
 		return allows(rbac.StreamPublish, "stream", PermissionObject(target))
 	case target.Config.Kind != model.KindCache: // a read of a stream's keyed state
-		return r.Op == shard.GetValue && allows(rbac.StreamSubscribe, "stream", PermissionObject(target))
+		return op == shard.GetValue && allows(rbac.StreamSubscribe, "stream", PermissionObject(target))
 	}
-	keys := KeySubresource(string(r.Key), r.Op == shard.ListCounters)(PermissionObject(target))
-	return int(r.Op) < len(forwardedCacheActions) && allows(forwardedCacheActions[r.Op], "cache", keys)
+	keys := KeySubresource(string(access.Name), op == shard.ListCounters)(PermissionObject(target))
+	return int(op) < len(forwardedCacheActions) && allows(forwardedCacheActions[op], "cache", keys)
 }

@@ -8,6 +8,7 @@ import (
 
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
+	"felix/broker/internal/route"
 	"felix/broker/internal/shard"
 	"felix/wal/record"
 )
@@ -244,7 +245,7 @@ func ShardError(outcome model.Outcome, s *shard.Shard) error {
 	case model.NotLeader:
 		return &Error{Kind: KindNotLeader, Message: "another broker serves " + shardName(s), Shard: s}
 	case model.NoLeader:
-		return errorf(KindNoLeader, "%s: %v", shardName(s), shard.ErrNoLeader).retryAfter(leaderRetryDelay)
+		return errorf(KindNoLeader, "%s: %v", shardName(s), route.ErrNoLeader).retryAfter(leaderRetryDelay)
 	case model.LeaderLost:
 		return errorf(KindLeaderLost, "the leader of %s failed or lost its quorum during the request", shardName(s))
 	case model.Forbidden:

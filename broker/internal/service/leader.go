@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"felix/broker/internal/model"
+	"felix/broker/internal/route"
 	"felix/broker/internal/shard"
 	"felix/wal"
 )
@@ -15,7 +16,7 @@ func RequireLeader(ctx context.Context, s *shard.Shard) error {
 	if s.Current().ServedLocally() {
 		return nil
 	}
-	leader, err := s.AwaitLeaderOffCore(ctx)
+	leader, err := route.AwaitLeader(ctx, s.Target())
 	switch {
 	case err != nil:
 		return ShardError(model.NoLeader, s)

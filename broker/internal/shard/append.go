@@ -6,6 +6,7 @@ import (
 
 	"felix/broker/internal/dedup"
 	"felix/broker/internal/model"
+	"felix/broker/internal/route"
 	"felix/core"
 	"felix/wal/record"
 )
@@ -107,7 +108,7 @@ type Append struct {
 	// Deadline is the loop time at which the batch fails with Overloaded if backpressure from a
 	// subscriber or a busy log still blocks it. Zero means no deadline.
 	Deadline time.Duration
-	ForwardState
+	route.ForwardState
 
 	// Response fields.
 	Outcome model.Outcome
@@ -121,7 +122,7 @@ type Append struct {
 	// outcomes Appended and Duplicate. BaseOffset then refers to the first of the other records.
 	Duplicates record.Duplicates
 
-	successor    *Shard  // the shard that has taken the append over after a move, or nil
+	routedTo     *Shard  // the shard for which the append has left the queue, possibly after a move, or nil
 	waitingShard *Shard  // the shard that is delaying the response
 	next         *Append // link in an appendQueue
 	// deferredOutcome is the outcome to report once the state that it depends on is committed.
@@ -140,7 +141,7 @@ func (a *Append) endOffset() record.Offset {
 
 // finish sets the outcome and calls Done. The shard must not access a afterwards.
 func (a *Append) finish(l *core.Loop, o model.Outcome) {
-	a.Outcome = a.finalOutcome(o)
+	a.Outcome = a.FinalOutcome(o)
 	a.Done.OnAppended(l, a)
 }
 

@@ -197,7 +197,7 @@ func (a *Append) OnLeadershipChecked(l *core.Loop, ok bool) {
 	if ok {
 		a.finish(l, a.deferredOutcome)
 	} else {
-		a.waitingShard.log.lane.queueOutbound(l, outboundRequest{shard: a.waitingShard, append: a})
+		a.enqueue(l, a.waitingShard, false)
 	}
 }
 

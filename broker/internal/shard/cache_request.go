@@ -6,6 +6,7 @@ import (
 
 	"felix/broker/internal/cache"
 	"felix/broker/internal/model"
+	"felix/broker/internal/route"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
@@ -75,7 +76,7 @@ type CacheRequest struct {
 	// and fails with TooLarge, and ValueBytes has the size. Zero means no limit.
 	MaxResultBytes int
 	Done           CacheCompleter
-	ForwardState
+	route.ForwardState
 
 	// Response fields. The cache is unchanged unless Outcome is Succeeded, OutcomeUnknown or
 	// LeaderLost.

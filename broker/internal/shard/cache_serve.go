@@ -9,6 +9,7 @@ import (
 	"felix/broker/internal/dedup"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
+	"felix/broker/internal/route"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
@@ -26,8 +27,8 @@ type cacheCall CacheRequest
 // reordered.
 func (s *Shard) SubmitCache(l *core.Loop, r *CacheRequest) {
 	l.AssertOwner()
-	if ln := s.forwardingLane(); ln != nil {
-		ln.queueOutbound(l, outboundRequest{shard: s, cache: r})
+	if s.MustQueue() {
+		route.Enqueue(l, s.Target(), (*outboundCacheRequest)(r), false)
 		return
 	}
 	s.submitCacheLocal(l, r)
@@ -310,8 +311,7 @@ func (r *cacheCall) finish(l *core.Loop, o model.Outcome) {
 	r.Outcome = o
 	switch {
 	case o == model.NotLeader || o == model.LeaderLost:
-		retry := outboundRequest{shard: s, cache: (*CacheRequest)(r), maybeApplied: o == model.LeaderLost}
-		s.lane().queueOutbound(l, retry)
+		route.Enqueue(l, s.Target(), (*outboundCacheRequest)(r), o == model.LeaderLost)
 	case !r.wroteChange && (o == model.Succeeded || o == model.CounterOverflow || o == model.SequenceGap || o == model.UnknownProducer):
 		// A read needs a leadership check. For a write, the commit already proves leadership.
 		s.checkLeadership(l, r.servedTerm, r)
@@ -326,7 +326,7 @@ func (r *cacheCall) OnLeadershipChecked(l *core.Loop, ok bool) {
 		r.finish(l, model.NotLeader)
 		return
 	}
-	o := r.finalOutcome(r.Outcome)
+	o := r.FinalOutcome(r.Outcome)
 	r.Outcome = o
 	switch counters := &r.store.shard.host.cacheCounters; {
 	case o == model.KeyMemoryFull, o == model.KeyQuotaReached:

@@ -65,7 +65,7 @@ func (s *Shard) closeChangelog(l *core.Loop) {
 type changelogOwner struct{ *Shard }
 
 func (s changelogOwner) FsyncMode() wal.Mode  { return s.stream.settings.Load().FsyncMode }
-func (s changelogOwner) HasMoved() bool       { return s.isRetired }
+func (s changelogOwner) HasMoved() bool       { return s.order.IsRetired }
 func (s changelogOwner) IsSteppingDown() bool { return s.lane().Role() == lane.SteppingDown }
 
 // CompactChangelogsOffCore compacts every changelog of this host that the broker leads and that
@@ -106,7 +106,7 @@ func (h *Host) servedChangelogs() (logs []*changelog.Log, err error) {
 		for s := range ln.shardsWithChangelog {
 			if s.ServedLocally() {
 				logs = append(logs, s.changelog)
-			} else if leads && s.fenceGeneration > 0 && !s.isRetired {
+			} else if leads && s.order.FenceGeneration > 0 && !s.order.IsRetired {
 				err = model.ErrNotLeader
 			}
 		}

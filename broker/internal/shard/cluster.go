@@ -2,14 +2,12 @@ package shard
 
 import (
 	"context"
-	"errors"
-	"slices"
 
 	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
+	"felix/broker/internal/route"
 	"felix/core"
 	"felix/replicate"
-	"felix/wal"
 	"felix/wal/record"
 )
 
@@ -18,41 +16,12 @@ import (
 // NodeID identifies a node of a cluster.
 type NodeID = replicate.NodeID
 
-// The kinds of frames that nodes exchange about a lane. Such a frame starts with its kind and the
-// lane ID. The numbers are part of the peer protocol.
-const (
-	frameConsensus    = 0
-	frameForward      = 1
-	frameResponses    = 2
-	NumLaneFrameKinds = 3 // kinds from here to 15 belong to the cluster package
-)
-
-// The kinds of the frames of forwarded group requests. They also start with a lane ID.
-const (
-	frameGroupRequests  = 16
-	frameGroupResponses = 17
-)
-
-// IsLaneFrame reports whether ReceiveOffCore handles frames of the given kind.
-func IsLaneFrame(kind uint64) bool {
-	return kind < NumLaneFrameKinds || kind == frameGroupRequests || kind == frameGroupResponses
-}
-
-// Peers is a host's interface to the rest of the cluster. Send, Flush and KeepConnected use the
-// connections of the host's core and must be called on its loop. The other methods may be called from
-// any goroutine. Only Call and Warn may block.
+// Peers is a host's interface to the rest of the cluster. KeepConnected must be called on the host's loop.
+// The methods after it may be called from any goroutine. Only Warn may block.
 type Peers interface {
-	// Self returns the ID of this node.
-	Self() NodeID
-	// Send queues a frame until Flush. It returns false if the node is unreachable. head is copied,
-	// but parts may be retained.
-	Send(to NodeID, channel int, head []byte, parts ...[]byte) bool
-	// Flush transmits the queued frames.
-	Flush()
+	route.Peers
 	// KeepConnected keeps the connection for Raft messages to a node open for the next few seconds.
 	KeepConnected(to NodeID)
-	// Call sends q to the given node and waits for the response.
-	Call(ctx context.Context, to NodeID, q *RPCRequest) (*RPCResponse, error)
 	// NotifyChanged signals that a lane's status has changed or that the catalog lane has a new
 	// entry.
 	NotifyChanged()
@@ -64,19 +33,13 @@ type Peers interface {
 	Warn(message string)
 }
 
-// A Route identifies the leader of a lane, which serves the lane's shards.
-type Route struct {
-	Node NodeID // 0 if no leader is known
-	Core core.ID
-	Term wal.Term
-}
-
 // JoinOffCore connects the host to a cluster and starts the Raft ticks. It must be called before
 // any other cluster method.
 func (h *Host) JoinOffCore(peers Peers) {
+	h.router.JoinOffCore(peers)
 	h.EnqueueOffCore(func(l *core.Loop) {
 		h.peers = peers
-		h.SetCluster(raftTransport{peers, h})
+		h.SetCluster(raftTransport{peers, &h.router})
 		var timer core.Timer
 		var tick func(*core.Loop)
 		tick = func(l *core.Loop) {
@@ -91,33 +54,12 @@ func (h *Host) JoinOffCore(peers Peers) {
 	h.peersOffCore.Store(&peers)
 }
 
-// send queues a frame for another node until flushPeers. It returns false if the node is
-// unreachable.
-func (h *Host) send(to NodeID, channel int, head []byte, parts ...[]byte) bool {
-	h.hasUnflushedFrames = true
-	return h.peers.Send(to, channel, head, parts...)
-}
-
-// flushPeers sends the frames queued for other nodes.
-func (h *Host) flushPeers() {
-	if len(h.responses) > 0 {
-		h.sendResponses()
-	}
-	if len(h.groupFrames) > 0 {
-		h.sendGroupFrames()
-	}
-	if h.hasUnflushedFrames {
-		h.hasUnflushedFrames = false
-		h.peers.Flush()
-	}
-}
-
 // LaneOffCore returns the host's lane with the given ID, creating it without a local replica if
 // necessary. seed seeds the key hashes of the lane's changelogs and must be equal on all nodes.
 func (h *Host) LaneOffCore(id, seed uint64) *Lane {
 	ln, known := h.lanesByID.LoadOrCompute(id, func() *Lane {
 		ln := h.newLane()
-		ln.Lane = lane.NewFollower(h.Core, ln, id, seed)
+		ln.attach(lane.NewFollower(h.Core, ln, id, seed))
 		return ln
 	})
 	if !known {
@@ -129,23 +71,14 @@ func (h *Host) LaneOffCore(id, seed uint64) *Lane {
 // Host returns the host that drives the lane.
 func (ln *Lane) Host() *Host { return ln.host }
 
-// LeadsOffCore reports whether this broker serves the lane, as its Raft leader or without a cluster.
-func (ln *Lane) LeadsOffCore() bool {
-	if ln.Log().IsStandaloneOffCore() {
-		return true
-	}
-	peers := ln.host.peersOffCore.Load()
-	return peers != nil && ln.Route().Node == (*peers).Self()
-}
-
-// Route returns the lane's current leader. Any goroutine may call it.
-func (ln *Lane) Route() Route { return *ln.route.Load() }
+// Link returns the lane's link to its leader. Any goroutine may call it.
+func (ln *Lane) Link() *route.Link { return ln.link }
 
 // A LaneDirective carries the cluster node's decisions and observations about a lane to the lane's
 // host.
 type LaneDirective struct {
 	lane.Directive
-	Route Route // the leader, if it is another node
+	Route route.Leader // the leader, if it is another node
 	// Unreachable lists the nodes that have stopped responding.
 	Unreachable []NodeID
 }
@@ -169,16 +102,9 @@ func (h *Host) ReconcileOffCore(
 // is none.
 func (ln *Lane) reconcile(l *core.Loop, o *LaneDirective) replicate.ReplicaStatus {
 	if ln.Role() >= lane.SteppingDown {
-		route := o.Route
-		if route.Term <= ln.lastEndedTerm {
-			route = Route{Term: ln.lastEndedTerm}
-		}
-		ln.route.Store(&route)
+		ln.link.SetLeader(o.Route)
 	}
-	if slices.Contains(o.Unreachable, ln.forwardTarget.Node) {
-		ln.abandonInFlight()
-	}
-	ln.abandonGroupAttempts(l, o.Unreachable...)
+	ln.link.Abandon(l, o.Unreachable...)
 	return ln.Reconcile(l, &o.Directive)
 }
 
@@ -187,10 +113,7 @@ func (ln *Lane) reconcile(l *core.Loop, o *LaneDirective) replicate.ReplicaStatu
 func (h *Host) PeerLostOffCore(node NodeID, dead bool) {
 	h.EnqueueOffCore(func(l *core.Loop) {
 		for _, ln := range h.lanes {
-			if ln.forwardTarget.Node == node {
-				ln.abandonInFlight()
-			}
-			ln.abandonGroupAttempts(l, node)
+			ln.link.Abandon(l, node)
 			if dead {
 				ln.OnPeerDied(l, node)
 			}
@@ -208,43 +131,46 @@ type Directory interface {
 	Shard(stream uint64, index uint32) (*Shard, model.Outcome)
 	// AwaitCatalog waits briefly until a catalog change makes isReady true, and returns its last result.
 	AwaitCatalog(isReady func() bool) bool
-	// Authorize repeats the permission check for a forwarded request. r is the cache request, or
-	// nil for a publish.
-	Authorize(caller []byte, stream *Stream, r *CacheRequest) bool
-	// AuthorizeGroup repeats the check that the caller may consume a group of the stream.
-	AuthorizeGroup(caller []byte, stream *Stream, group string) bool
+	// Authorize repeats the permission check for a forwarded request.
+	Authorize(caller []byte, stream *Stream, access model.Access) bool
+	// Serve runs handle on another goroutine, and sends head and route.EncodeResult of its results to a node
+	// on the bulk channel. If too many calls are running, it sends an error instead.
+	Serve(to NodeID, head []byte, handle func(context.Context) (value any, payload []byte, err error))
 }
 
-var errBadFrame = errors.New("malformed frame from peer")
-
-// ReceiveOffCore handles a Raft message, forwarded requests or their responses from another node.
+// ReceiveOffCore handles a frame of package route from another node.
 // It takes ownership of frame. more reports whether further frames are ready; if it is false, the
 // calling goroutine may briefly run the lane's loop itself. After an error the caller must close
 // the connection.
 func ReceiveOffCore(d Directory, from NodeID, frame []byte, more bool) (err error) {
 	f := record.NewDecoder(frame)
-	kind, ln := f.Uvarint(), d.Lane(f.Uvarint())
+	kind, laneID := f.Uvarint(), f.Uvarint()
+	if kind == route.FrameCall {
+		return receiveCall(d, from, laneID, &f)
+	}
+	ln := d.Lane(laneID)
 	if ln == nil {
 		return nil // the local catalog does not know the lane yet
 	}
 	var task core.Task
 	switch kind {
-	case frameConsensus:
+	case route.FrameConsensus:
 		m := &lane.MessageTask{Lane: ln.Lane}
 		task = m
 		err = replicate.ParseMessage(f.Rest(), &m.Message)
 		if replicate.NodeOf(m.From) != from {
-			err = errBadFrame
+			err = route.ErrBadFrame
 		}
-	case frameForward:
-		task, err = ln.parseForwardFrame(d, from, &f)
-	case frameGroupRequests:
-		task, err = ln.parseGroupRequests(d, from, &f)
-	case frameGroupResponses:
-		task, err = ln.parseGroupResponses(from, &f)
-	default:
+	case route.FrameRequests:
+		task, err = ln.ParseRequestsOffCore(d, from, f.Rest())
+	case route.FrameResponses:
 		responses := f.Rest()
-		task = core.Func(func(l *core.Loop) { ln.onResponses(l, from, responses) })
+		task = core.Func(func(l *core.Loop) { ln.link.OnResponses(l, from, responses) })
+	case route.FrameResult:
+		ln.link.OnResultOffCore(from, f.Rest())
+		return nil
+	default:
+		err = route.ErrBadFrame
 	}
 	switch {
 	case err != nil:
@@ -253,4 +179,21 @@ func ReceiveOffCore(d Directory, from NodeID, frame []byte, more bool) (err erro
 		return ln.host.loop.PostOffCore(task)
 	}
 	return ln.host.loop.RunOffCore(task)
+}
+
+// receiveCall starts the handler of a call frame. It needs no loop, and this node need not know the lane.
+func receiveCall(d Directory, from NodeID, laneID uint64, f *record.Decoder) error {
+	id, targetID, method, argument := f.Uvarint(), f.Uvarint(), f.Bytes(), f.Rest()
+	if f.Failed() {
+		return route.ErrBadFrame
+	}
+	head := record.AppendUvarints(nil, route.FrameResult, laneID, id)
+	d.Serve(from, head, func(ctx context.Context) (any, []byte, error) {
+		s, _ := findTarget(d, targetID)
+		if s == nil {
+			return nil, nil, model.ErrNotLeader
+		}
+		return route.ServeCall(ctx, s.Target(), string(method), argument)
+	})
+	return nil
 }

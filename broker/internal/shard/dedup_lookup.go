@@ -9,6 +9,7 @@ import (
 
 	"felix/broker/internal/dedup"
 	"felix/broker/internal/model"
+	"felix/broker/internal/route"
 	"felix/core"
 )
 
@@ -17,7 +18,7 @@ import (
 const (
 	// idLookupTimeout limits the attempts to get a response from one shard. The batches that need the
 	// response then fail with NoLeader.
-	idLookupTimeout = leaderWaitTimeout
+	idLookupTimeout = route.LeaderWaitTimeout
 	// idLookupPause is the time between two attempts.
 	idLookupPause = 10 * time.Millisecond
 )
@@ -89,12 +90,12 @@ func (d *idState) fetchOffCore(home uint32, q *dedup.IDRequest) *dedup.IDRespons
 		if int(home) >= len(shards) {
 			continue // The catalog is about to add the shard.
 		}
-		resp, err := shards[home].callLeader(ctx, RPCRequest{Method: rpcFindIDs, IDs: q})
+		resp, err := findIDsCall.Call(ctx, shards[home].Target(), q)
 		if errors.Is(err, core.ErrClosed) {
 			break
 		}
-		if err == nil && resp.IDs != nil && len(resp.IDs.Results) == len(q.IDs) {
-			return resp.IDs
+		if err == nil && resp != nil && len(resp.Results) == len(q.IDs) {
+			return resp
 		}
 	}
 	return nil

@@ -48,7 +48,7 @@ func (s *Stream) RestoreDescription(text []byte) {
 func (ln *Lane) writeDescriptions(l *core.Loop) (progress int) {
 	for len(ln.pendingDescriptions) > 0 {
 		d := &ln.pendingDescriptions[0]
-		if !d.shard.deleted && !d.shard.isRetired { // a slot written after the deletion would recreate the shard
+		if !d.shard.deleted && !d.shard.order.IsRetired { // a slot written after the deletion would recreate the shard
 			err := d.shard.writeFirstOffset()
 			if err == nil {
 				ln.batch = wal.Batch{Kind: wal.KindSnapshotSlot, Slot: model.SlotDescription, Shard: d.shard.log.id,

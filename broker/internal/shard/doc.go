@@ -23,8 +23,8 @@
 //	memory and quotas of tenants  usage.go, queue_quota.go
 //	leader changes                leader.go (a leader steps down in Lane.stepDown), follower.go
 //	moves between lanes           move*.go, placement.go, lane_write.go
-//	requests to other nodes       forward.go, remote.go, cluster.go
-//	relayed group requests        queue_relay.go, queue_forward.go, queue_frames.go
+//	requests to other nodes       forward.go, append_forward.go, remote.go, cluster.go; see package route
+//	relayed group requests        queue_forward.go, queue_frames.go
 //
 // # Threading
 //
@@ -177,15 +177,7 @@
 // lane honours the fence until its catalog shows that the move was rolled back, so two lanes never serve
 // one shard. The successor restores its state from the copy, exactly as after a restart.
 //
-// Appends and cache requests keep their order across a move:
-//
-//  1. They wait in the lane's outbound queue on the broker that received them from the client. They are parked
-//     there, which lets the requests of other shards pass. A fenced leader rejects forwarded requests with Moved.
-//  2. A forwarded request carries the latest move whose outcome its sender knows. The leader compares that with
-//     its fence, so once it has rejected a request, it rejects all later requests with the same knowledge,
-//     even after a rollback.
-//  3. After the switch, each core sends a marker behind its last request to the old Shard. The old Shard then
-//     hands its waiting requests over, and the successor serves nothing before it has them.
+// Appends and cache requests keep their order across a move. Package route describes how.
 //
 // A lane's leader deletes the generations that its catalog has superseded. It first records that catalog
 // revision in the lane, and no replica with an older catalog leads from then on. In a cluster it retains the source

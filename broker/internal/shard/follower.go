@@ -6,10 +6,9 @@ import (
 	"felix/broker/internal/changelog"
 	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
+	"felix/broker/internal/route"
 	"felix/core"
-	"felix/replicate"
 	"felix/wal"
-	"felix/wal/record"
 )
 
 // This file applies committed Raft entries to the shards of a follower, so that it can take over as
@@ -48,18 +47,10 @@ func (s *Shard) applyReplicated(l *core.Loop, b *wal.Batch) {
 	}
 }
 
-// raftTransport adapts a host and its peers to lane.Cluster.
+// raftTransport combines the methods of lane.Cluster.
 type raftTransport struct {
 	Peers
-	host *Host
-}
-
-func (t raftTransport) SendRaft(laneID uint64, message *replicate.Message) bool {
-	h := t.host
-	h.frameHeaderBuf = record.AppendUvarints(h.frameHeaderBuf[:0], frameConsensus, laneID)
-	h.frameHeaderBuf, h.framePartsBuf = message.Append(h.frameHeaderBuf, h.framePartsBuf[:0])
-	defer clear(h.framePartsBuf)
-	return h.send(replicate.NodeOf(message.To), replicate.ChannelConsensus, h.frameHeaderBuf, h.framePartsBuf...)
+	*route.Router
 }
 
 // LoadStatus implements lane.State.
@@ -102,7 +93,7 @@ func (s *Shard) unload(l *core.Loop) {
 
 // addShard registers a shard of a newly opened stream with the lane.
 func (ln *Lane) addShard(l *core.Loop, s *Shard) {
-	if s.deleted || s.hasHandedOver {
+	if s.deleted || s.order.HasHandedOver {
 		return
 	}
 	ln.shards[s.ID()] = s
@@ -135,7 +126,7 @@ func (ln *Lane) Load() {
 				Log: log, Warn: func(line string) { warnings = append(warnings, line) },
 				Apply: func(f func()) {
 					_ = h.RunOffCore(func(*core.Loop) {
-						if ln.Generation() == generation && !s.deleted && !s.hasHandedOver {
+						if ln.Generation() == generation && !s.deleted && !s.order.HasHandedOver {
 							f()
 						}
 					})
@@ -183,7 +174,7 @@ func (ln *Lane) onLoaded(l *core.Loop, shards []*Shard, ok bool) {
 		ln.unloadedShards = ln.unloadedShards[len(shards):]
 	}
 	for _, s := range shards {
-		s.loaded = ok && !s.deleted && !s.hasHandedOver
+		s.loaded = ok && !s.deleted && !s.order.HasHandedOver
 		if s.loaded {
 			s.startServing(l)
 		} else if !s.deleted {

@@ -11,6 +11,8 @@ import (
 
 	"felix/broker/internal/changelog"
 	"felix/broker/internal/model"
+	"felix/broker/internal/route"
+	"felix/core"
 	"felix/core/golden"
 	"felix/netio/wire"
 	"felix/wal/record"
@@ -38,11 +40,7 @@ func TestEnumNumbersAreStable(t *testing.T) {
 	checkNumbered(t, model.ConsistencyLeader, model.ConsistencyQuorum)
 	checkNumbered(t, model.AtLeastOnce, model.AtMostOnce)
 	checkNumbered(t, changelog.KindGroup, changelog.KindCache, changelog.KindIdempotentWrite)
-	checkNumbered[uint8](t, frameConsensus, frameForward, frameResponses, NumLaneFrameKinds)
-
-	methods := []string{rpcEndOffset, rpcRead, rpcOffsetForTime, rpcTrim, rpcDeadLetter, rpcGroup, rpcInspect,
-		rpcMoveDescribe, rpcMoveFence, rpcMoveFetch, rpcMoveProgress, rpcHandover, rpcConfigureGroup, rpcFindIDs}
-	golden.Check(t, "testdata/rpc_methods.txt", strings.Join(methods, "\n")+"\n")
+	checkNumbered[uint8](t, route.FrameConsensus, route.FrameRequests, route.FrameResponses)
 }
 
 // checkNumbered checks that values are numbered 0, 1, 2 and so on.
@@ -97,15 +95,36 @@ func fillFields(t *testing.T, v reflect.Value, key string, enclosing map[reflect
 	}
 }
 
+// addCall adds the argument and the result of m to formats. The file's name pins the method's name.
+func addCall[Q, R any](formats map[string]any, m *route.Method[Q, R]) {
+	formats["call_"+m.Name+".json"] = new(struct {
+		Argument Q `json:"argument"`
+		Result   R `json:"result"`
+	})
+}
+
 func TestJSONFormats(t *testing.T) {
-	for name, value := range map[string]any{
+	formats := map[string]any{
 		"stream_config.json":   new(model.StreamConfig),
 		"stream_settings.json": new(model.Settings),
 		"origin.json":          new(model.Origin),
 		"placement.json":       new(model.Placement),
-		"rpc_request.json":     new(RPCRequest),
-		"rpc_response.json":    new(RPCResponse),
-	} {
+	}
+	addCall(formats, &endOffsetCall)
+	addCall(formats, &readCall)
+	addCall(formats, &offsetForTimeCall)
+	addCall(formats, &trimCall)
+	addCall(formats, &contentsCall)
+	addCall(formats, &findIDsCall)
+	addCall(formats, &moveStepCall)
+	addCall(formats, &moveProgressCall)
+	addCall(formats, &keyCountsCall)
+	addCall(formats, &groupAdminCall)
+	addCall(formats, &configureGroupCall)
+	addCall(formats, &deadLetterCall)
+	addCall(formats, &handoverCall)
+	addCall(formats, &listGroupsCall)
+	for name, value := range formats {
 		t.Run(name, func(t *testing.T) {
 			v := reflect.ValueOf(value).Elem()
 			fillFields(t, v, "", map[reflect.Type]bool{})
@@ -141,65 +160,83 @@ func (p *recordingPeers) Send(_ NodeID, _ int, head []byte, parts ...[]byte) boo
 	return true
 }
 
-// The test takes an append and a cache request from a follower to the leader, and their responses back.
-func TestForwardFrameFormats(t *testing.T) {
+// roundTrip takes two requests of one caller from a follower to the leader, and the response to the second
+// request back. serve checks and completes the decoded second request. The frames must match their golden files.
+func roundTrip(t *testing.T, name string, first, second route.Ordered, serve func(*core.Loop, *Shard, route.Inbound)) {
 	const laneID, term, leader, follower = 7, 9, 1, 2
 	h, _ := idleStream(t, HostConfig{}, 1)
 	peers := &recordingPeers{}
-	h.peers = peers
+	h.router.JoinOffCore(peers)
 	ln := h.LaneOffCore(laneID, 0)
-	ln.route.Store(&Route{Node: leader, Term: term})
+	ln.link.SetLeader(route.Leader{Node: leader, Term: term})
 	s := &Shard{stream: NewStream(3, model.StreamConfig{Durable: true}), host: h, index: 1}
 	s.raftLane.Store(ln)
 	s.notServing.Store(true)
+	route.Enqueue(h.loop, s.Target(), first, false)
+	route.Enqueue(h.loop, s.Target(), second, false)
+	ln.link.Dispatch(h.loop)
 
-	wantAppend := Append{
-		Records: record.Append(nil, []byte("payload")), RecordCount: 1, Idempotent: true, ProducerID: 11, Sequence: 12,
-		Key: []byte("key"), Publisher: "ann", Commit: &Commit{ExpectedOffset: 13, HasExpectedOffset: true}, Deadline: leaderWaitTimeout,
-	}
-	wantCache := CacheRequest{
-		Op: AddCounter, Key: []byte("k"), Value: []byte("v"), TTL: time.Second, Condition: IfVersion, Version: 21,
-		Delta: -22, Idempotent: true, ProducerID: 23, Sequence: 24, MaxResultBytes: 25,
-	}
-	a, r := wantAppend, wantCache
-	a.Done, r.Done = make(completion, 1), make(cacheResponses, 1)
-	a.CallerIdentity, r.CallerIdentity = []byte("caller"), []byte("caller")
-	ln.outboundRequests = []outboundRequest{{shard: s, append: &a}, {shard: s, cache: &r}}
-	ln.dispatchOutbound(h.loop)
-
-	fields := record.NewDecoder(golden.Hex(t, "testdata/forward_frame.hex", peers.frame))
-	check(t, "frame kind", fields.Uvarint(), frameForward)
+	fields := record.NewDecoder(golden.Hex(t, "testdata/"+name+"_request_frame.hex", peers.frame))
+	check(t, "frame kind", fields.Uvarint(), route.FrameRequests)
 	check(t, "lane", fields.Uvarint(), laneID)
-	task, err := ln.parseForwardFrame(oneShard{s}, follower, &fields)
+	frame, err := ln.ParseRequestsOffCore(oneShard{s}, follower, fields.Rest())
 	if err != nil {
 		t.Fatal(err)
 	}
-	first := task.(*inboundRequest)
-	second := first.nextInFrame
-	wantAppend.Shard, wantAppend.Done, wantAppend.leaderTerm = s, first, term
-	if !reflect.DeepEqual(first.Append, wantAppend) {
-		t.Errorf("decoded append %+v, want %+v", first.Append, wantAppend)
-	}
-	wantCache.Done, wantCache.leaderTerm = second, term
-	if !reflect.DeepEqual(*second.cache, wantCache) {
-		t.Errorf("decoded cache request %+v, want %+v", *second.cache, wantCache)
-	}
+	check(t, "caller", string(frame.Caller), "caller")
+	serve(h.loop, s, frame.Previous())
+	h.router.Flush(h.loop)
 
-	first.OnAppended(h.loop, &Append{Outcome: model.SequenceGap, BaseOffset: 31, ExpectedSequence: 32})
-	second.OnCacheResponse(h.loop, &CacheRequest{
-		Outcome: model.Succeeded, CurrentVersion: 41, ValueBytes: 42, Counter: -43, Found: true, Result: []byte("result"),
-	})
-	h.sendResponses()
-
-	fields = record.NewDecoder(golden.Hex(t, "testdata/response_frame.hex", peers.frame))
-	check(t, "frame kind", fields.Uvarint(), frameResponses)
+	fields = record.NewDecoder(golden.Hex(t, "testdata/"+name+"_response_frame.hex", peers.frame))
+	check(t, "frame kind", fields.Uvarint(), route.FrameResponses)
 	check(t, "lane", fields.Uvarint(), laneID)
-	ln.onResponses(h.loop, leader, fields.Rest())
-	check(t, "append response", fmt.Sprint(a.Outcome, a.BaseOffset, a.ExpectedSequence), "sequence_gap 31 32")
+	ln.link.OnResponses(h.loop, leader, fields.Rest())
+}
+
+func TestForwardedAppendFormat(t *testing.T) {
+	want := Append{
+		Records: record.Append(nil, []byte("payload")), RecordCount: 1, Idempotent: true, ProducerID: 11, Sequence: 12,
+		Key: []byte("key"), Publisher: "ann", Commit: &Commit{ExpectedOffset: 13, HasExpectedOffset: true},
+		Deadline: route.LeaderWaitTimeout,
+	}
+	a := outboundAppend(want)
+	a.Done = make(completion, 1)
+	a.CallerIdentity = []byte("caller")
+	roundTrip(t, "append", new(a), &a, func(l *core.Loop, s *Shard, request route.Inbound) {
+		in := request.(*inboundAppend)
+		want.Shard, want.Done, want.ForwardState = s, in, in.ForwardState
+		if !reflect.DeepEqual(in.Append, want) {
+			t.Errorf("decoded append %+v, want %+v", in.Append, want)
+		}
+		in.BaseOffset, in.ExpectedSequence = 31, 32
+		in.finish(l, model.SequenceGap)
+	})
+	check(t, "response", fmt.Sprint(a.Outcome, a.BaseOffset, a.ExpectedSequence), "sequence_gap 31 32")
+}
+
+func TestForwardedCacheRequestFormat(t *testing.T) {
+	want := CacheRequest{
+		Op: AddCounter, Key: []byte("k"), Value: []byte("v"), TTL: time.Second, Condition: IfVersion, Version: 21,
+		Delta: -22, Idempotent: true, ProducerID: 23, Sequence: 24, MaxResultBytes: 25,
+	}
+	r := outboundCacheRequest(want)
+	r.Done = make(cacheResponses, 1)
+	r.CallerIdentity = []byte("caller")
+	roundTrip(t, "cache", new(r), &r, func(l *core.Loop, s *Shard, request route.Inbound) {
+		in := request.(*inboundCacheRequest)
+		want.Shard, want.Done, want.ForwardState = s, in, in.ForwardState
+		if !reflect.DeepEqual(in.CacheRequest, want) {
+			t.Errorf("decoded cache request %+v, want %+v", in.CacheRequest, want)
+		}
+		in.CacheRequest = CacheRequest{
+			Outcome: model.Succeeded, CurrentVersion: 41, ValueBytes: 42, Counter: -43, Found: true, Result: []byte("result"),
+		}
+		in.OnCacheResponse(l, &in.CacheRequest)
+	})
 	got := fmt.Sprintln(r.Outcome, r.CurrentVersion, r.ValueBytes, r.Counter, r.Applied, r.Found, string(r.Result))
-	check(t, "cache response", got, "succeeded 41 42 -43 false true result\n")
+	check(t, "response", got, "succeeded 41 42 -43 false true result\n")
 }
 
 func TestForwardedPayloadLimitCoversClientFrames(t *testing.T) {
-	check(t, "maxForwardedPayloadBytes", maxForwardedPayloadBytes, wire.MaxFrameBytes)
+	check(t, "MaxForwardedPayloadBytes", MaxForwardedPayloadBytes, wire.MaxFrameBytes)
 }

@@ -31,8 +31,7 @@ func (s *Shard) ConfigureGroupOffCore(ctx context.Context, group string, config 
 	*GroupRequest, error,
 ) {
 	r := &GroupRequest{Op: GroupConfigure, Group: group, Config: config, Start: start}
-	resp, err := s.callLeader(ctx, RPCRequest{Method: rpcConfigureGroup, Group: r})
-	return resp.Group, err
+	return configureGroupCall.Call(ctx, s.Target(), *r)
 }
 
 // handleConfigureRPC implements ConfigureGroupOffCore on the leader.

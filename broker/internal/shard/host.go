@@ -17,6 +17,7 @@ import (
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/quota"
+	"felix/broker/internal/route"
 	"felix/core"
 	"felix/core/poison"
 	"felix/fanout"
@@ -133,18 +134,14 @@ type Host struct {
 	groupChangeBuf           []byte             // reused to encode the changes of consumer groups
 
 	// Cluster state; see cluster.go.
-	peers              Peers                 // nil on a standalone broker
-	peersOffCore       atomic.Pointer[Peers] // peers, for use by other goroutines
-	lanesByID          *xsync.MapOf[uint64, *Lane]
-	clockUnreliable    atomic.Bool // see ReconcileOffCore
-	hasUnflushedFrames bool        // frames were sent since the last Peers.Flush
-	responses          []responseFrame
-	groupFrames        []groupFrame
-	frameHeaderBuf     []byte   // reused to encode frames for other nodes
-	framePartsBuf      [][]byte // reused for the payload slices of Raft messages
-	mu                 sync.Mutex
-	fences             map[*Shard]uint32 // see FencesOffCore; guarded by mu
-	hasPendingCopies   atomic.Bool       // PendingCopiesOffCore may have a result
+	peers            Peers                 // nil on a standalone broker
+	peersOffCore     atomic.Pointer[Peers] // peers, for use by other goroutines
+	lanesByID        *xsync.MapOf[uint64, *Lane]
+	clockUnreliable  atomic.Bool // see ReconcileOffCore
+	router           route.Router
+	mu               sync.Mutex
+	fences           map[*Shard]uint32 // see FencesOffCore; guarded by mu
+	hasPendingCopies atomic.Bool       // PendingCopiesOffCore may have a result
 }
 
 // NewHost returns the host for the core of l. It panics if cfg.Slabs is nil.
@@ -235,7 +232,7 @@ func (h *Host) Poll(l *core.Loop) (progress int) {
 func (h *Host) poisonScratchBuffers() {
 	for _, buf := range [...]*[]byte{
 		&h.keyedRecordsBuf, &h.expiredKeysBuf, &h.snapshotBuf, &h.changeBuf, &h.cacheChangeBuf,
-		&h.watchEventBuf, &h.groupChangeBuf, &h.frameHeaderBuf,
+		&h.watchEventBuf, &h.groupChangeBuf,
 	} {
 		poison.Fill(*buf)
 		*buf = (*buf)[:0]

@@ -67,22 +67,22 @@ func (s *Shard) KeyedStateBytesOffCore() int64 {
 // ctx.Err() if ctx ends first.
 func (s *Stream) Contents(ctx context.Context) ([]wal.ShardContents, error) {
 	current := s.Shards()
-	all := make([]wal.ShardContents, len(current))
 	if !s.Config.Durable {
-		responses, err := inspectShards(ctx, current, GroupSelection{})
-		for i, resp := range responses {
-			all[i] = resp.Contents
+		all, err := Inspect(ctx, current, &contentsCall, ringContentsOf, struct{}{})
+		if all == nil {
+			all = make([]wal.ShardContents, len(current))
 		}
 		return all, err
 	}
+	all := make([]wal.ShardContents, len(current))
 	for i, shard := range current {
 		wasServed := shard.ServedLocally()
 		all[i] = shard.logContents()
 		if wasServed && shard.ServedLocally() {
 			continue
 		}
-		resp, err := shard.inspectAtLeader(ctx, GroupSelection{})
-		all[i] = resp.Contents
+		var err error
+		all[i], err = inspectAtLeader(ctx, shard, &contentsCall, struct{}{})
 		if err != nil {
 			return all, err
 		}
@@ -147,7 +147,7 @@ func (s *Stream) Groups(ctx context.Context, selection GroupSelection) (page []G
 	current := s.Shards()
 	limit := max(min(selection.Limit, maxGroupViews/len(current)), 1)
 	selection.Limit = limit + 1 // An extra group shows whether another page follows.
-	all, err := inspectShards(ctx, current, selection)
+	all, err := Inspect(ctx, current, &listGroupsCall, listGroups, selection)
 	found := make(map[string]bool)
 	for _, resp := range all {
 		for _, v := range resp.Groups {
@@ -164,7 +164,7 @@ func (s *Stream) Groups(ctx context.Context, selection GroupSelection) (page []G
 			switch views := resp.Groups; {
 			case len(views) > 0 && views[0].Name == name:
 				page = append(page, GroupView{name, uint32(i), views[0].GroupInfo})
-				resp.Groups = views[1:]
+				all[i].Groups = views[1:]
 			case resp.NewGroupInfo != nil: // It is nil for shards that were left out.
 				page = append(page, GroupView{name, uint32(i), *resp.NewGroupInfo})
 			}
@@ -215,11 +215,11 @@ type CacheContents = cache.Counts
 // CacheContents returns the key counts and size of a cache, summed over its shards. It must not be
 // called on an event loop. It returns ctx.Err() if ctx ends first.
 func (s *Stream) CacheContents(ctx context.Context) (all CacheContents, err error) {
-	parts, err := inspectShards(ctx, s.Shards(), GroupSelection{})
+	parts, err := Inspect(ctx, s.Shards(), &keyCountsCall, keyCountsOf, struct{}{})
 	for _, part := range parts {
-		all.Values += part.Cache.Values
-		all.Counters += part.Cache.Counters
-		all.Bytes += part.Cache.Bytes
+		all.Values += part.Values
+		all.Counters += part.Counters
+		all.Bytes += part.Bytes
 	}
 	return all, err
 }

@@ -7,6 +7,7 @@ import (
 
 	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
+	"felix/broker/internal/route"
 	"felix/core"
 	"felix/wal"
 )
@@ -15,9 +16,9 @@ import (
 type Lane struct {
 	*lane.Lane
 	host *Host
+	link *route.Link
 	clusterState
 	laneMoveState
-	groupForwarding groupForwarding
 
 	recoveredShards map[uint64]wal.ShardState // the shards found by wal.Open; cleared by Recover
 
@@ -37,7 +38,7 @@ type Lane struct {
 // The host takes ownership of the lane and closes it.
 func (h *Host) AddLane(id uint64, log *wal.Lane, recovered *wal.Recovered) {
 	ln := h.newLane()
-	ln.Lane = lane.NewStandalone(h.Core, ln, id, log, recovered)
+	ln.attach(lane.NewStandalone(h.Core, ln, id, log, recovered))
 	ln.recoveredShards = make(map[uint64]wal.ShardState)
 	h.Changelogs.StartClockAfter(recovered.LastWriteMicros)
 	for _, s := range recovered.Shards {
@@ -50,12 +51,17 @@ func (h *Host) AddLane(id uint64, log *wal.Lane, recovered *wal.Recovered) {
 func (h *Host) newLane() *Lane {
 	ln := &Lane{host: h, shardsWithChangelog: make(map[*Shard]struct{})}
 	ln.shards = make(map[uint64]*Shard)
-	ln.route.Store(new(Route))
-	if h.cfg.NowMicros != nil {
-		// Start at the clock, so that late responses to an earlier process match no new request.
-		ln.lastRequestID = uint64(h.cfg.NowMicros()) << 8
-	}
 	return ln
+}
+
+// attach completes the result of newLane with the lane.Lane that reports to it.
+func (ln *Lane) attach(base *lane.Lane) {
+	var nowMicros int64
+	if now := ln.host.cfg.NowMicros; now != nil {
+		nowMicros = now()
+	}
+	ln.Lane = base
+	ln.link = ln.host.router.NewLink(base, nowMicros)
 }
 
 // LaneIDs returns a new slice of the sorted IDs of the host's lanes. Any goroutine may call it.
@@ -82,7 +88,7 @@ func (a *LanePoller) Poll(l *core.Loop) (progress int) {
 	for _, ln := range a.host.lanes {
 		progress += ln.processPending(l)
 	}
-	a.host.flushPeers()
+	a.host.router.Flush(l)
 	if a.host.needsTimersAfterRecovery {
 		// Timers cannot be armed before the loop runs.
 		a.host.needsTimersAfterRecovery = false
@@ -200,10 +206,10 @@ func (ln *Lane) deleteShards(l *core.Loop) (progress int) {
 // commitLanes dispatches outbound requests and commits the batches appended in this loop pass.
 func (h *Host) commitLanes(l *core.Loop) (progress int) {
 	for _, ln := range h.lanes {
-		progress += ln.dispatchOutbound(l)
+		progress += ln.link.Dispatch(l)
 		ln.Commit()
 	}
-	h.flushPeers()
+	h.router.Flush(l)
 	return progress
 }
 

@@ -19,7 +19,7 @@ func (h *Host) RemoveLaneOffCore(id uint64) (removed bool, err error) {
 	}
 	failed := h.RunOffCore(func(l *core.Loop) {
 		i := slices.Index(h.lanes, ln)
-		if i < 0 || len(ln.outboundRequests) > 0 {
+		if i < 0 || ln.link.HasQueued() {
 			return
 		}
 		if ln.Role() == lane.Standalone && !ln.closed {

@@ -4,10 +4,10 @@ import (
 	"cmp"
 	"maps"
 	"slices"
-	"sync/atomic"
 
 	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
+	"felix/broker/internal/route"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal"
@@ -23,20 +23,12 @@ const InMemoryOffsetsPerTerm, InMemoryTermsBeforeWrap = 1 << 40, 1<<12 - 1
 
 // clusterState holds the fields of a Lane that are used only in a cluster.
 type clusterState struct {
-	shards        map[uint64]*Shard
-	route         atomic.Pointer[Route]
-	lastEndedTerm wal.Term // the newest term whose leader is known to have stopped serving
+	shards map[uint64]*Shard
 
 	unloadedShards []*Shard // durable shards whose state has yet to be loaded from the log
 	loadWarnings   []string // sorted warnings of the previous load, which are already logged
 	loadingShards  bool
 	loadIsStale    bool // the lane has stopped leading during the load, so the load may miss entries
-
-	outboundRequests []outboundRequest // requests queued for the leader; see forward.go
-	dispatchedCount  int               // number of leading outboundRequests that have been dispatched
-	forwardTarget    Route             // the leader to which the dispatched requests were sent
-	needsResend      bool              // a dispatched request was rejected or abandoned and must be sent again
-	lastRequestID    uint64
 }
 
 // sortedShards returns the lane's shards in ID order, which makes the order of their writes
@@ -59,12 +51,12 @@ func (ln *Lane) OnRoleChanged(l *core.Loop) {
 
 // MayLead implements lane.State.
 func (ln *Lane) MayLead(term wal.Term) bool {
-	return term > ln.lastEndedTerm && ln.hasRequiredCatalog()
+	return !ln.link.HasEnded(term) && ln.hasRequiredCatalog()
 }
 
 // serveShards starts serving the shards of a lane that has become the leader.
 func (ln *Lane) serveShards(l *core.Loop) {
-	ln.route.Store(&Route{Node: ln.host.peers.Self(), Core: l.ID(), Term: ln.Term()})
+	ln.link.SetLeader(route.Leader{Node: ln.host.peers.Self(), Core: l.ID(), Term: ln.Term()})
 	for _, s := range ln.sortedShards() {
 		ln.onCopyComplete(s) // a leader cannot wait for the rest of a copy
 		s.startServing(l)
@@ -130,8 +122,7 @@ func (s *Shard) startServing(l *core.Loop) {
 
 // suspendShards stops accepting requests at the start of a step-down.
 func (ln *Lane) suspendShards() {
-	ln.lastEndedTerm = ln.Term()
-	ln.route.Store(&Route{Term: ln.Term()})
+	ln.link.StepDown()
 	for _, s := range ln.shards {
 		s.notServing.Store(true)
 		s.fetches.WakeAll()
@@ -140,7 +131,7 @@ func (ln *Lane) suspendShards() {
 
 // rollBackShards returns the shards to their committed state at the end of a step-down.
 func (ln *Lane) rollBackShards(l *core.Loop) {
-	ln.giveBackRequests(func() {
+	ln.link.GiveBack(func() {
 		for _, s := range ln.sortedShards() {
 			s.stopServing(l, ln.UncommittedOutcome())
 		}
@@ -153,7 +144,6 @@ func (ln *Lane) rollBackShards(l *core.Loop) {
 // stopServing disconnects the shard's clients, discards its uncommitted state, and queues its
 // unfinished appends for the next leader.
 func (s *Shard) stopServing(l *core.Loop, outcome model.Outcome) {
-	ln := s.lane()
 	if s.changelog != nil && s.log != nil {
 		s.changelog.DiscardUncommitted(l)
 	}
@@ -170,14 +160,14 @@ func (s *Shard) stopServing(l *core.Loop, outcome model.Outcome) {
 		}
 		for log.awaitingDisk.length > 0 {
 			a := log.awaitingDisk.pop()
-			ln.queueOutbound(l, outboundRequest{shard: s, append: a, maybeApplied: outcome != model.NotLeader})
+			a.enqueue(l, s, outcome != model.NotLeader)
 		}
 		log.blockedByBusyLane = false
 		s.resetWatermarks(s.committed)
 		s.ring.Init(s.host.fanoutState, nil, s.committed)
 	}
 	for s.blockedAppends.length > 0 {
-		ln.queueOutbound(l, outboundRequest{shard: s, append: s.blockedAppends.pop()})
+		s.blockedAppends.pop().enqueue(l, s, false)
 	}
 }
 

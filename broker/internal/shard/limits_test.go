@@ -3,12 +3,14 @@ package shard
 import (
 	"bytes"
 	"context"
+	"encoding/json"
 	"strings"
 	"testing"
 
 	"felix/broker/internal/changelog"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
+	"felix/broker/internal/route"
 	"felix/core"
 	"felix/wal/record"
 )
@@ -19,41 +21,43 @@ type oneShard struct{ shard *Shard }
 func (oneShard) Lane(uint64) *Lane                              { return nil }
 func (d oneShard) Shard(uint64, uint32) (*Shard, model.Outcome) { return d.shard, model.Pending }
 func (oneShard) AwaitCatalog(isReady func() bool) bool          { return isReady() }
-func (oneShard) Authorize([]byte, *Stream, *CacheRequest) bool  { return true }
 
-func (oneShard) AuthorizeGroup(caller []byte, _ *Stream, _ string) bool {
+func (oneShard) Serve(NodeID, []byte, func(context.Context) (any, []byte, error)) {}
+
+func (oneShard) Authorize(caller []byte, _ *Stream, _ model.Access) bool {
 	return string(caller) != "mallory"
 }
 
 func TestInvalidForwardedRequestsAreRejected(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir()})
 	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
-	parse := func(isAppend bool, request []byte) error {
-		head := record.AppendUvarints(nil, 1, 1, s.ID(), 0, record.PackFlags(isAppend, false))
-		fields := record.NewDecoder(append(head, request...))
-		_, err := s.raftLane.Load().parseForwardFrame(oneShard{s}, 1, &fields)
+	ln := s.log.lane
+	s.raftLane.Store(ln)
+	parse := func(r route.Request) error {
+		head := record.AppendUvarints(nil, 1, 2, uint64(r.Kind()), s.ID(), 0, 0)
+		_, err := ln.ParseRequestsOffCore(oneShard{s}, 1, r.AppendRequest(head, s.Target()))
 		return err
 	}
 	one := record.Append(nil, []byte("payload"))
-	if err := parse(true, (&Append{Records: one, RecordCount: 1}).appendEncoded(nil)); err != nil {
+	if err := parse(&outboundAppend{Records: one, RecordCount: 1}); err != nil {
 		t.Fatalf("a valid append: %v", err)
 	}
-	for name, a := range map[string]*Append{
+	for name, a := range map[string]*outboundAppend{
 		"too few records":  {Records: one, RecordCount: 2},
 		"too many records": {Records: one},
 		"bad attributes":   {Records: one, RecordCount: 1, HasAttributes: true},
 		"long key":         {Records: one, RecordCount: 1, Key: make([]byte, 1<<16)},
 		"long publisher":   {Records: one, RecordCount: 1, Publisher: strings.Repeat("p", 256)},
 	} {
-		if parse(true, a.appendEncoded(nil)) == nil {
+		if parse(a) == nil {
 			t.Errorf("an append with %s is accepted", name)
 		}
 	}
-	for name, r := range map[string]*CacheRequest{
+	for name, r := range map[string]*outboundCacheRequest{
 		"an unknown operation": {Op: 200},
 		"a long key":           {Key: make([]byte, 1<<16)},
 	} {
-		if parse(false, r.appendEncoded(nil)) == nil {
+		if parse(r) == nil {
 			t.Errorf("a request with %s is accepted", name)
 		}
 	}
@@ -65,17 +69,20 @@ func TestInvalidRemoteCallsAreRejected(t *testing.T) {
 	inMemory := b.stream(model.StreamConfig{Name: "m"}).Shards()[0]
 	endless := []GroupSettlement{{Op: GroupAck, From: 1}}
 	for i, test := range []struct {
-		shard *Shard
-		q     RPCRequest
+		shard    *Shard
+		method   string
+		argument any
 	}{
-		{stored, RPCRequest{Method: rpcGroup}},
-		{stored, RPCRequest{Method: rpcGroup, Group: &GroupRequest{Op: GroupSeek, Group: strings.Repeat("g", 300)}}},
-		{stored, RPCRequest{Method: rpcGroup, Group: &GroupRequest{Op: groupUnusedOp, Group: "g"}}},
-		{stored, RPCRequest{Method: rpcGroup, Group: &GroupRequest{Op: GroupSettle, Group: "g", Settlements: endless}}},
-		{inMemory, RPCRequest{Method: rpcGroup, Group: &GroupRequest{Group: "g"}}},
-		{inMemory, RPCRequest{Method: rpcDeadLetter, To: 1}},
+		{stored, "group", nil},
+		{stored, "group", GroupRequest{Op: GroupSeek, Group: strings.Repeat("g", 300)}},
+		{stored, "group", GroupRequest{Op: groupUnusedOp, Group: "g"}},
+		{stored, "group", GroupRequest{Op: GroupSettle, Group: "g", Settlements: endless}},
+		{inMemory, "group", GroupRequest{Group: "g"}},
+		{inMemory, "dead_letter", DeadLetter{ChangelogCopyOffset: 1}},
 	} {
-		if _, err := test.shard.HandleRPCOffCore(t.Context(), &test.q); err == nil {
+		argument, err := json.Marshal(test.argument)
+		check(t, "error of the encoding", err, nil)
+		if _, _, err := route.ServeCall(t.Context(), test.shard.Target(), test.method, argument); err == nil {
 			t.Errorf("call %d is accepted", i)
 		}
 	}

@@ -8,21 +8,13 @@ import (
 
 	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
+	"felix/broker/internal/route"
 	"felix/core"
 	"felix/wal"
 )
 
 // This file carries out the end of a move on every broker: it replaces the Shard, passes the waiting
 // requests to the successor in order, and deletes the obsolete copy. See "Moves" in the package documentation.
-
-const (
-	// movedPause is how long a broker keeps the requests of a shard after the leader has responded with
-	// Moved, unless the catalog reports the end of the move earlier.
-	movedPause = 20 * time.Millisecond
-	// parkedRetryInterval is how often a lane reconsiders its parked requests. Each time, its other
-	// requests wait until the requests in flight have completed.
-	parkedRetryInterval = 25 * time.Millisecond
-)
 
 // moveState holds the fields of a Shard that concern moves.
 type moveState struct {
@@ -33,30 +25,16 @@ type moveState struct {
 
 	// The loop owns the remaining fields.
 
-	// announcedMove is the value of lastMove that forwarded requests carry. It changes only while no request
-	// of the lane is in flight, so the leader cannot accept a request after it has rejected an earlier one.
-	announcedMove uint32
-	// fenceGeneration identifies the latest move that has fenced the shard in this lane.
-	fenceGeneration uint32
-	pausedUntil     time.Duration // see movedPause
-	busyCores       uint8         // cores that may still have requests in flight to this retired shard
+	order     route.Order
+	busyCores uint8 // cores that may still have requests in flight to this retired shard
 
-	isFencing         bool // the fence has been appended and has not completed
-	isParked          bool // listed in Lane.parkedShards
-	isRetired         bool // the loop has learned of successor
-	hasHandedOver     bool // the successor has got the waiting requests, and the state is released
-	awaitsPredecessor bool // requests wait until the predecessor has handed over
-	awaitsCopy        bool // the local replica does not have the whole copy yet; see setAsideIncompleteCopies
-	isSuspended       bool // an in-memory shard is fenced, and keeps its clients and offsets for a rollback
+	isFencing   bool // the fence has been appended and has not completed
+	awaitsCopy  bool // the local replica does not have the whole copy yet; see setAsideIncompleteCopies
+	isSuspended bool // an in-memory shard is fenced, and keeps its clients and offsets for a rollback
 }
 
 // laneMoveState holds the fields of a Lane that concern moves.
 type laneMoveState struct {
-	// parkedShards lists the shards whose requests dispatchOutbound has skipped since it last started over.
-	parkedShards []*Shard
-	// settlingShards lists the shards whose move has ended and that wait for dispatchOutbound to start over.
-	settlingShards   []*Shard
-	startOverTimer   core.Timer
 	obsoleteCopies   []obsoleteCopy
 	retainedCopies   []obsoleteCopy // see retainCopy
 	incompleteShards []*Shard       // shards that wait for CompleteCopyOffCore
@@ -78,7 +56,7 @@ func (s *Shard) Current() *Shard {
 func (s *Shard) SwitchLane(hosts []*Host, target *Lane, placement model.Placement) {
 	next := s.stream.openShard(int(s.index), target.host, target, placement)
 	next.creationTerm = s.creationTerm
-	next.awaitsPredecessor = true
+	next.order.AwaitsPredecessor = true
 	next.notServing.Store(true)
 	if s.raftLane.Load() != nil {
 		next.raftLane.Store(target)
@@ -100,7 +78,7 @@ func (s *Shard) SwitchLane(hosts []*Host, target *Lane, placement model.Placemen
 func (s *Shard) RollBackMove(target *Lane, generation uint32) {
 	s.lastMove.Store(generation)
 	s.host.EnqueueOffCore(func(l *core.Loop) {
-		s.lane().scheduleSettling(l, s)
+		route.SettleMove(l, s.Target(), s.settleMove)
 		s.startServing(l)
 	})
 	if target != nil {
@@ -131,16 +109,16 @@ func (s *Shard) DiscardLostCopy(hosts []*Host, generation uint32) {
 // behind them, and the handover waits for all markers.
 func (s *Shard) retire(l *core.Loop, hosts []*Host) {
 	ln := s.lane()
-	s.isRetired = true
+	s.order.IsRetired = true
 	// A durable shard is already fenced, unless this broker is a former leader that is about to step down.
 	if s.log == nil && (s.ServedLocally() || s.isSuspended) {
 		s.notServing.Store(true)
-		ln.giveBackRequests(func() { s.stopServing(l, model.NotLeader) })
+		ln.link.GiveBack(func() { s.stopServing(l, model.NotLeader) })
 	}
 	marker := core.Func(func(l *core.Loop) {
 		s.busyCores--
 		if s.busyCores == 0 {
-			ln.scheduleSettling(l, s)
+			route.SettleMove(l, s.Target(), s.settleMove)
 		}
 	})
 	s.busyCores = uint8(len(hosts))
@@ -152,47 +130,25 @@ func (s *Shard) retire(l *core.Loop, hosts []*Host) {
 	}
 }
 
-// scheduleSettling calls settleMoves for s as soon as no request of the lane is in flight.
-func (ln *Lane) scheduleSettling(l *core.Loop, s *Shard) {
-	ln.settlingShards = append(ln.settlingShards, s)
-	ln.needsResend = true
-	ln.host.RequestPoll(l)
-}
-
-// settleMoves acts on the moves that have ended. No request of the lane may be in flight.
-func (ln *Lane) settleMoves(l *core.Loop) {
-	ln.settlingShards = slices.DeleteFunc(ln.settlingShards, func(s *Shard) (isSettled bool) {
-		s.announcedMove = s.lastMove.Load()
-		s.pausedUntil = 0
-		switch {
-		case !s.isRetired || s.busyCores > 0 || s.hasHandedOver:
-		case s.awaitsPredecessor || s.isFencing || s.ServedLocally() || ln.Role() == lane.SteppingDown:
-			ln.scheduleStartOver(l)
-			return false
-		default:
-			s.handOver(l)
-		}
-		return true
-	})
-}
-
-// handOver sends the waiting requests of local clients to the successor, and releases the shard's state.
-func (s *Shard) handOver(l *core.Loop) {
-	ln, next := s.lane(), s.successor.Load()
-	var requests []outboundRequest
-	for i := range ln.outboundRequests {
-		if req := &ln.outboundRequests[i]; req.shard == s && req.forwardState().leaderTerm == 0 {
-			requests = append(requests, req.takeFor(next))
-		}
+// settleMove acts on a move that has ended; see route.SettleMove.
+func (s *Shard) settleMove(l *core.Loop) (isSettled bool) {
+	s.order.AnnouncedMove = s.lastMove.Load()
+	switch {
+	case !s.order.IsRetired || s.busyCores > 0 || s.order.HasHandedOver:
+	case s.order.AwaitsPredecessor || s.isFencing || s.ServedLocally() || s.lane().Role() == lane.SteppingDown:
+		return false
+	default:
+		s.lane().handOver(l, s)
 	}
-	traffic := s.traffic
-	s.traffic = nil
-	l.Send(next.Owner(), core.Func(func(l *core.Loop) {
-		next.traffic = traffic
-		next.takeOver(l, requests)
-	}))
+	return true
+}
 
-	s.hasHandedOver = true
+// handOver sends the waiting requests of local clients to the successor of s, and releases the state of s.
+func (ln *Lane) handOver(l *core.Loop, s *Shard) {
+	next, traffic := s.successor.Load(), s.traffic
+	s.traffic = nil
+	route.HandOver(l, s.Target(), func() { next.traffic = traffic })
+
 	delete(ln.shards, s.ID())
 	if !ln.loadingShards {
 		ln.unloadedShards = slices.DeleteFunc(ln.unloadedShards, func(other *Shard) bool { return other == s })
@@ -201,81 +157,6 @@ func (s *Shard) handOver(l *core.Loop) {
 	if s.log != nil {
 		ln.retainCopy(l, obsoleteCopy{stream: s.stream, id: s.log.id, source: s})
 	}
-}
-
-// takeOver puts the predecessor's requests before the requests that have been waiting here.
-func (s *Shard) takeOver(l *core.Loop, requests []outboundRequest) {
-	ln := s.lane()
-	s.awaitsPredecessor = false
-	ln.outboundRequests = slices.Insert(ln.outboundRequests, 0, requests...)
-	ln.dispatchedCount += len(requests)
-	ln.park(l, s)
-	ln.needsResend = true
-	ln.host.RequestPoll(l)
-}
-
-// takeFor clears req and returns its request, addressed to next.
-func (req *outboundRequest) takeFor(next *Shard) outboundRequest {
-	taken := *req
-	*req = outboundRequest{}
-	taken.shard = next
-	if taken.append != nil {
-		taken.append.successor = next
-	}
-	return taken
-}
-
-// passToSuccessor passes on a request that has reached its shard after the handover.
-func (req *outboundRequest) passToSuccessor(l *core.Loop) {
-	next := req.shard.successor.Load()
-	taken := req.takeFor(next)
-	l.Send(next.Owner(), core.Func(func(l *core.Loop) { next.lane().queueOutbound(l, taken) }))
-}
-
-// mustPark reports whether the requests of s must wait while the requests of other shards proceed.
-func (ln *Lane) mustPark(l *core.Loop, s *Shard) bool {
-	isClosedHere := ln.Role() <= lane.Leading && !s.ServedLocally()
-	return s.isParked || s.isRetired || s.awaitsPredecessor || isClosedHere || l.Now() < s.pausedUntil
-}
-
-// park makes dispatchOutbound skip all requests of s until it starts over, which keeps them in order.
-func (ln *Lane) park(l *core.Loop, s *Shard) {
-	if !s.isParked {
-		s.isParked = true
-		ln.parkedShards = append(ln.parkedShards, s)
-	}
-	ln.scheduleStartOver(l)
-}
-
-func (ln *Lane) scheduleStartOver(l *core.Loop) {
-	if !ln.startOverTimer.Armed() {
-		l.Arm(&ln.startOverTimer, parkedRetryInterval, func(*core.Loop) { ln.needsResend = true })
-	}
-}
-
-// unparkAll lets dispatchOutbound reconsider the parked requests, and removes the completed requests
-// behind them. No request may count as dispatched.
-func (ln *Lane) unparkAll() {
-	if len(ln.parkedShards) == 0 {
-		return
-	}
-	for _, s := range ln.parkedShards {
-		s.isParked = false
-	}
-	ln.parkedShards = slices.Delete(ln.parkedShards, 0, len(ln.parkedShards))
-	ln.outboundRequests = slices.DeleteFunc(ln.outboundRequests, func(req outboundRequest) bool { return req.shard == nil })
-}
-
-// giveBackRequests calls giveBack, which queues requests that shards had already accepted. They are
-// older than the requests that are waiting in the queue, and are therefore put before them.
-func (ln *Lane) giveBackRequests(giveBack func()) {
-	for ln.dispatchedCount > 0 && ln.outboundRequests[ln.dispatchedCount-1].id == 0 {
-		ln.dispatchedCount--
-	}
-	later := slices.Clone(ln.outboundRequests[ln.dispatchedCount:])
-	ln.outboundRequests = ln.outboundRequests[:ln.dispatchedCount]
-	giveBack()
-	ln.outboundRequests = append(ln.outboundRequests, later...)
 }
 
 // setAsideIncompleteCopies takes the shards out of unloadedShards whose copy this replica has not

@@ -139,12 +139,10 @@ func (c *Copy) copyRound(ctx context.Context, method string, pace func(bytes int
 }
 
 func (c *Copy) callSourceLeader(ctx context.Context, method string, ranges []wal.MissingRange) ([]byte, error) {
-	move := MoveRequest{Generation: c.generation, CopiedBytes: c.target.storedBytes(c.targetID), Ranges: ranges}
-	resp, err := c.source.callForMove(ctx, method, move)
-	if err != nil {
-		return nil, err
-	}
-	return resp.Payload, nil
+	return moveStepCall.Call(ctx, c.source.Target(), MoveRequest{
+		Step: method, SourceID: c.source.ID(), Generation: c.generation,
+		CopiedBytes: c.target.storedBytes(c.targetID), Ranges: ranges,
+	})
 }
 
 // fetch returns validated batches for some of the ranges. It first writes the pending batches if they

@@ -12,7 +12,7 @@ import (
 // the given generation. It fails if the shard holds data. Requests then wait until the catalog switches the
 // shard or rolls the move back. The fence is not replicated, like the shard's data.
 func (s *Shard) FenceIfEmptyOffCore(ctx context.Context, generation uint32) error {
-	_, err := s.callForMove(ctx, rpcMoveFence, MoveRequest{Generation: generation})
+	_, err := moveStepCall.Call(ctx, s.Target(), MoveRequest{Step: rpcMoveFence, SourceID: s.ID(), Generation: generation})
 	return err
 }
 

@@ -43,7 +43,7 @@ func (h *Host) PendingCopiesOffCore() (moved, incomplete []*Shard) {
 				moved = append(moved, c.currentShard())
 			}
 			ln.incompleteShards = slices.DeleteFunc(ln.incompleteShards, func(s *Shard) bool {
-				return !s.awaitsCopy || s.deleted || s.isRetired
+				return !s.awaitsCopy || s.deleted || s.order.IsRetired
 			})
 			incomplete = append(incomplete, ln.incompleteShards...)
 		}

@@ -9,23 +9,34 @@ import (
 
 	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
+	"felix/broker/internal/route"
 	"felix/core"
 	"felix/wal"
 )
 
 // This file serves the requests that the destination of a move sends to the leader of the source lane.
 
-// The methods of an RPCRequest that has a MoveRequest. The first two return the offsets and slots of the
-// shard's logs as an encoded wal.Snapshot.
+// The steps of a MoveRequest. The first two return the offsets and slots of the shard's logs as an encoded
+// wal.Snapshot.
 const (
 	rpcMoveDescribe = "move_describe"
-	rpcMoveFence    = "move_fence"    // first stops the shard durably
-	rpcMoveFetch    = "move_fetch"    // returns the result of wal.Lane.FetchOffCore
-	rpcMoveProgress = "move_progress" // returns Progress
+	rpcMoveFence    = "move_fence" // first stops the shard durably
+	rpcMoveFetch    = "move_fetch" // returns the result of wal.Lane.FetchOffCore
 )
 
-// A MoveRequest is the part of an RPCRequest that concerns a move.
+var (
+	moveStepCall     = route.Method[MoveRequest, []byte]{Name: "move_step", ToLane: true}
+	moveProgressCall = route.Method[MoveRequest, MoveProgress]{Name: "move_progress", ToLane: true}
+)
+
+func init() {
+	Handle(&moveStepCall, serveMoveStep)
+	Handle(&moveProgressCall, serveMoveProgress)
+}
+
+// A MoveRequest is a call to the leader of the source lane of a move.
 type MoveRequest struct {
+	Step        string             `json:"step,omitzero"`
 	SourceID    uint64             `json:"source"` // storage ID of the shard in the source lane
 	Generation  uint32             `json:"generation"`
 	CopiedBytes int64              `json:"copied_bytes,omitzero"`
@@ -50,75 +61,52 @@ func (s *Shard) MoveProgressOffCore(ctx context.Context, generation uint32) (Mov
 	if s.log == nil {
 		return MoveProgress{}, nil
 	}
-	resp, err := s.callForMove(ctx, rpcMoveProgress, MoveRequest{Generation: generation})
-	if err != nil {
-		return MoveProgress{}, err
-	}
-	return resp.Progress, nil
+	return moveProgressCall.Call(ctx, s.Target(), MoveRequest{SourceID: s.ID(), Generation: generation})
 }
 
 // LatestMoveRequest returns a value that changes whenever this broker serves a request of the shard's
 // move. Any goroutine may call it.
 func (s *Shard) LatestMoveRequest() *MoveProgress { return s.copyProgress.Load() }
 
-// callForMove sends one request to the leader of the shard's lane. Unlike callLeader, it reaches a
-// fenced shard, and does not retry.
-func (s *Shard) callForMove(ctx context.Context, method string, move MoveRequest) (*RPCResponse, error) {
-	move.SourceID = s.ID()
-	q := &RPCRequest{Stream: s.stream.ID, Shard: s.index, Method: method, Move: &move}
-	ln := s.lane()
-	if ln.LeadsOffCore() {
-		return s.handleMoveRPC(ctx, q)
+func serveMoveProgress(_ context.Context, s *Shard, move MoveRequest) (progress MoveProgress, _ error) {
+	if s.ID() != move.SourceID || move.Generation > model.MaxGeneration || s.log == nil {
+		return progress, errMoveEnded
 	}
-	leader := ln.Route().Node
-	if leader == 0 {
-		return nil, fmt.Errorf("lane %d: %w", ln.ID(), ErrNoLeader)
+	if latest := s.copyProgress.Load(); latest != nil && latest.Generation == move.Generation {
+		progress = *latest
 	}
-	resp, err := (*s.host.peersOffCore.Load()).Call(ctx, leader, q)
-	if err == nil && resp.NotLeader {
-		err = fmt.Errorf("lane %d: its leader does not respond", ln.ID())
-	}
-	return resp, err
+	progress.TotalBytes = s.log.lane.storedBytes(s.log.id)
+	return progress, nil
 }
 
-func (s *Shard) handleMoveRPC(ctx context.Context, q *RPCRequest) (resp *RPCResponse, err error) {
-	resp = new(RPCResponse)
-	move := q.Move
+func serveMoveStep(ctx context.Context, s *Shard, move MoveRequest) ([]byte, error) {
 	switch {
-	case s.ID() != move.SourceID || move.Generation > model.MaxGeneration || s.log == nil && q.Method != rpcMoveFence:
-		return resp, errMoveEnded
+	case s.ID() != move.SourceID || move.Generation > model.MaxGeneration || s.log == nil && move.Step != rpcMoveFence:
+		return nil, errMoveEnded
 	case s.log == nil:
-		return resp, s.handleInMemoryFence(move.Generation)
-	case q.Method == rpcMoveProgress:
-		if latest := s.copyProgress.Load(); latest != nil && latest.Generation == move.Generation {
-			resp.Progress = *latest
-		}
-		resp.Progress.TotalBytes = s.log.lane.storedBytes(s.log.id)
-		return resp, nil
-	case !s.log.lane.LeadsOffCore():
-		return resp, model.ErrNotLeader
+		return nil, s.handleInMemoryFence(move.Generation)
+	case !s.log.lane.link.LeadsOffCore():
+		return nil, model.ErrNotLeader
 	case s.hasEndedMove(move.Generation):
-		return resp, errMoveEnded
+		return nil, errMoveEnded
 	}
-	progress := &MoveProgress{Generation: move.Generation, CopiedBytes: move.CopiedBytes, Fenced: q.Method == rpcMoveFence}
+	progress := &MoveProgress{Generation: move.Generation, CopiedBytes: move.CopiedBytes, Fenced: move.Step == rpcMoveFence}
 	if earlier := s.copyProgress.Load(); earlier != nil && earlier.Generation == move.Generation {
 		progress.Fenced = progress.Fenced || earlier.Fenced
 	}
 	s.copyProgress.Store(progress)
-	switch q.Method {
+	switch move.Step {
 	case rpcMoveDescribe:
-		resp.Payload, err = s.describeDurableLogs(ctx)
+		return s.describeDurableLogs(ctx)
 	case rpcMoveFence:
-		resp.Payload, err = s.fenceOffCore(ctx, move.Generation)
+		return s.fenceOffCore(ctx, move.Generation)
 	case rpcMoveFetch:
 		if slices.ContainsFunc(move.Ranges, func(r wal.MissingRange) bool { return r.Shard&^model.ChangelogIDBit != s.log.id }) {
-			return resp, errors.New("a move has asked for the data of another shard")
+			return nil, errors.New("a move has asked for the data of another shard")
 		}
-		resp.Payload, err = s.log.lane.Log().FetchOffCore(move.Ranges)
-	default:
-		err = fmt.Errorf("unknown shard RPC method %q; upgrade this broker", q.Method)
+		return s.log.lane.Log().FetchOffCore(move.Ranges)
 	}
-	return resp, err
+	return nil, fmt.Errorf("unknown step %q of a move; upgrade this broker", move.Step)
 }
 
 // hasEndedMove reports whether this broker knows that a move is over. Any goroutine may call it.
@@ -150,10 +138,10 @@ func (s *Shard) describeDurableLogs(ctx context.Context) ([]byte, error) {
 		return logs, nil
 	}
 	sync := func(_ *core.Loop, w *lane.Write) error {
-		if s.deleted || s.isRetired || !s.loaded {
+		if s.deleted || s.order.IsRetired || !s.loaded {
 			return errMoveEnded
 		}
-		return s.writeFenceSlot(w, s.fenceGeneration)
+		return s.writeFenceSlot(w, s.order.FenceGeneration)
 	}
 	return logs, s.log.lane.WriteOffCore(ctx, sync, nil)
 }
@@ -170,7 +158,7 @@ func (s *Shard) writeFenceSlot(w *lane.Write, generation uint32) error {
 func (s *Shard) fenceOffCore(ctx context.Context, generation uint32) ([]byte, error) {
 	hasStopped := false // this call has stopped the shard
 	begin := func(l *core.Loop, w *lane.Write) error {
-		if s.hasEndedMove(generation) || generation < s.fenceGeneration || !s.loaded {
+		if s.hasEndedMove(generation) || generation < s.order.FenceGeneration || !s.loaded {
 			return errMoveEnded
 		}
 		wasServing := s.ServedLocally()
@@ -216,9 +204,9 @@ func (s *Shard) beginFence(l *core.Loop, w *lane.Write, generation uint32) error
 	}
 	s.isFencing = true
 	s.notServing.Store(true)
-	s.log.lane.giveBackRequests(func() {
+	s.log.lane.link.GiveBack(func() {
 		for s.blockedAppends.length > 0 {
-			s.log.lane.queueOutbound(l, outboundRequest{shard: s, append: s.blockedAppends.pop()})
+			s.blockedAppends.pop().enqueue(l, s, false)
 		}
 		if s.changelog != nil {
 			s.changelog.RejectBlockedRequests(l, model.NotLeader)
@@ -231,7 +219,7 @@ func (s *Shard) beginFence(l *core.Loop, w *lane.Write, generation uint32) error
 func (s *Shard) finishFence(l *core.Loop) {
 	s.isFencing = false
 	if ln := s.log.lane; ln.Role() != lane.Following && !s.deleted { // becomeFollower has already stopped the shard
-		ln.giveBackRequests(func() { s.stopServing(l, model.NotLeader) })
+		ln.link.GiveBack(func() { s.stopServing(l, model.NotLeader) })
 		s.startServing(l) // the move may have been rolled back in the meantime
 	}
 }
@@ -239,7 +227,7 @@ func (s *Shard) finishFence(l *core.Loop) {
 // loadFence reads the shard's fence from the log, and reports whether it keeps the shard from serving.
 func (s *Shard) loadFence() (isFenced bool) {
 	if s.log == nil {
-		return s.fenceGeneration > s.lastMove.Load()
+		return s.order.FenceGeneration > s.lastMove.Load()
 	}
 	generation, _ := s.log.lane.StoredSlotOffset(s.log.id, model.SlotFence)
 	return s.setFence(uint32(generation))
@@ -247,8 +235,8 @@ func (s *Shard) loadFence() (isFenced bool) {
 
 // setFence records a fence, and reports whether the shard is fenced by a move that has not ended.
 func (s *Shard) setFence(generation uint32) (isFenced bool) {
-	s.fenceGeneration = max(s.fenceGeneration, generation)
-	if s.fenceGeneration <= s.lastMove.Load() {
+	s.order.FenceGeneration = max(s.order.FenceGeneration, generation)
+	if s.order.FenceGeneration <= s.lastMove.Load() {
 		return false
 	}
 	h := s.host
@@ -257,7 +245,7 @@ func (s *Shard) setFence(generation uint32) (isFenced bool) {
 	if h.fences == nil {
 		h.fences = make(map[*Shard]uint32)
 	}
-	h.fences[s] = s.fenceGeneration
+	h.fences[s] = s.order.FenceGeneration
 	return true
 }
 
@@ -268,11 +256,4 @@ func (h *Host) FencesOffCore() map[*Shard]uint32 {
 	defer h.mu.Unlock()
 	maps.DeleteFunc(h.fences, (*Shard).hasEndedMove)
 	return maps.Clone(h.fences)
-}
-
-// rejectsForwarded reports whether a request must be rejected with Moved, because its sender did not know
-// the outcome of the latest move that has fenced the shard. All later requests with the same knowledge are
-// then rejected too.
-func (s *Shard) rejectsForwarded(senderLastMove uint32) bool {
-	return s.isRetired || senderLastMove < s.fenceGeneration
 }

@@ -62,6 +62,5 @@ func (c outcomeChan) OnCacheResponse(_ *core.Loop, r *CacheRequest) { c <- r.Out
 // ContentsOffCore returns the offset range, size and timestamps of the shard's records, as seen by
 // its leader.
 func (s *Shard) ContentsOffCore(ctx context.Context) (wal.ShardContents, error) {
-	resp, err := s.callLeader(ctx, RPCRequest{Method: rpcInspect})
-	return resp.Contents, err
+	return contentsCall.Call(ctx, s.Target(), struct{}{})
 }

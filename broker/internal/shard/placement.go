@@ -25,16 +25,16 @@ func (s *Shard) setPlacement(p model.Placement) {
 		s.placement = &p
 	}
 	s.lastMove.Store(p.LastMove)
-	s.announcedMove = p.LastMove
+	s.order.AnnouncedMove = p.LastMove
 }
 
 // PlacementAfterMove returns the placement that the shard has once the move with the given generation
 // has switched it to target, at the given catalog revision. Any goroutine may call it.
 func (s *Shard) PlacementAfterMove(target *Lane, generation uint32, revision uint64) model.Placement {
-	epoch := max(s.LeaderEpoch(s.lane().Route().Term), s.creationTerm)
+	epoch := max(s.LeaderEpoch(s.lane().link.Leader().Term), s.creationTerm)
 	return model.Placement{
 		Generation: generation, LastMove: generation, Revision: revision, HashSeed: s.hashSeed(),
-		TermBase: int64(epoch) + model.EpochsPerMove - int64(target.Route().Term),
+		TermBase: int64(epoch) + model.EpochsPerMove - int64(target.link.Leader().Term),
 	}
 }
 

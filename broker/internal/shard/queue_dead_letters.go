@@ -41,9 +41,7 @@ const (
 // DeadLetterOffCore reads the record of a dead letter. It blocks on the disk or the shard's leader,
 // and must not be called on an event loop. ctx limits the wait for the leader.
 func (s *Shard) DeadLetterOffCore(ctx context.Context, letter DeadLetter) (*DeadRecord, error) {
-	request := RPCRequest{Method: rpcDeadLetter, From: letter.Offset, To: letter.ChangelogCopyOffset}
-	resp, err := s.callLeader(ctx, request)
-	return resp.DeadRecord, err
+	return deadLetterCall.Call(ctx, s.Target(), letter)
 }
 
 // readDeadRecordOffCore reads the record at offset o for a dead letter. If copied is not 0, it is

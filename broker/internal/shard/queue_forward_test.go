@@ -13,6 +13,7 @@ import (
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
+	"felix/broker/internal/route"
 	"felix/core"
 	"felix/core/golden"
 	"felix/wal/record"
@@ -61,8 +62,9 @@ func connectGroupNodes(t *testing.T) (leader, follower *groupNode) {
 		nodes[i] = n
 		b.on(s, func(*core.Loop) {
 			s.host.peers = n
+			s.host.router.JoinOffCore(n)
 			s.raftLane.Store(s.log.lane)
-			s.log.lane.route.Store(&Route{Node: 1, Term: 1})
+			s.log.lane.link.SetLeader(route.Leader{Node: 1, Term: 1})
 			s.notServing.Store(n.id != 1)
 		})
 	}
@@ -112,9 +114,9 @@ func TestForwardedPollAndSettlements(t *testing.T) {
 	for leader.lostFrames.Load() > 0 {
 		leader.info(leader.shard)
 	}
-	follower.on(follower.shard, func(l *core.Loop) { follower.shard.log.lane.abandonGroupAttempts(l, leader.id) })
+	follower.on(follower.shard, func(l *core.Loop) { follower.shard.log.lane.link.Abandon(l, leader.id) })
 	for len(done) == 0 {
-		follower.advanceGroups(follower.shard, maxRelayPause)
+		follower.advanceGroups(follower.shard, route.MaxRelayPause)
 	}
 	settle = follower.waitGroup(done)
 	check(t, "outcome of the repeated ack", settle.Outcome, model.Succeeded)
@@ -192,8 +194,13 @@ func groupFrameSamples() (request, response GroupRequest, records []GroupRecord)
 	response = request
 	response.Settlements = slices.Clone(request.Settlements)
 	response.Settlements[0].Rejected = request.Settlements[0].request("g")
-	(&groupResult{model.StaleClaim, 61, 62, 63, 64, 0}).copyTo(response.Settlements[0].Rejected)
-	(&groupResult{model.Succeeded, 41, 42, 43, 44, 45}).copyTo(&response)
+	setResult := func(r *GroupRequest, o model.Outcome, n record.Offset) {
+		r.Outcome = o
+		r.Offset, r.Position, r.OldestOffset, r.Tail = n, n+1, n+2, n+3
+	}
+	setResult(response.Settlements[0].Rejected, model.StaleClaim, 61)
+	setResult(&response, model.Succeeded, 41)
+	response.GroupsPerCoreLimit = 45
 	response.SoloDeliveryPending = true
 	response.DeliveryID, response.DeliverySequence, response.FirstNewOffset = 46, 47, 48
 	response.OfferedRecords, response.RevokedBelowSequence = 49, 50
@@ -203,50 +210,55 @@ func groupFrameSamples() (request, response GroupRequest, records []GroupRecord)
 	return request, response, records
 }
 
-func TestGroupFrameFormats(t *testing.T) {
-	const laneID, requestID, shardID = 7, 8, 9
-	request, response, records := groupFrameSamples()
-	sent := request
-	sent.CallerIdentity = []byte("caller")
-	frame := sent.appendRequest(record.AppendUvarints(nil, frameGroupRequests, laneID), requestID, shardID, true)
-	f := &groupFrameDecoder{Decoder: new(record.NewDecoder(golden.Hex(t, "testdata/group_request_frame.hex", frame)))}
-	check(t, "head", fmt.Sprint(f.Uvarint(), f.Uvarint(), f.Uvarint()), "16 7 8")
-	var got GroupRequest
-	f.UnpackFlags(new(bool), new(bool), &got.Wait, &got.HoldsOtherRecords, &got.Prefetch, &got.MustExist, &got.Resent,
-		&got.isOversized, &got.WatchesLoss)
-	check(t, "caller", string(f.Bytes()), "caller")
-	got.Group = string(f.Bytes())
-	check(t, "shard", f.Uvarint(), shardID)
-	got.parseRequest(f)
-	if !f.Done() || !reflect.DeepEqual(got, request) {
-		t.Errorf("decoded request %+v, want %+v", got, request)
-	}
-
-	frame = response.appendResponse(record.AppendUvarints(nil, frameGroupResponses, laneID), requestID, records)
-	f = &groupFrameDecoder{Decoder: new(record.NewDecoder(golden.Hex(t, "testdata/group_response_frame.hex", frame)))}
-	check(t, "head", fmt.Sprint(f.Uvarint(), f.Uvarint()), "17 7")
-	var decoded groupResponse
-	decoded.parse(f)
-	check(t, "fits a request without settlements", decoded.copyTo(&GroupRequest{MaxRecords: 2}), false)
-	if !f.Done() || !decoded.copyTo(&got) || !reflect.DeepEqual(got, response) {
-		t.Errorf("decoded response %+v, want %+v", got, response)
-	}
+// encodeGroupRequest returns r as an entry of a request frame.
+func encodeGroupRequest(r GroupRequest) []byte {
+	const requestID, shardID = 7, 9
+	head := record.AppendUvarints(nil, requestID, uint64(kindGroupRequest), shardID, 0, record.PackFlags(true))
+	return (&groupAttempt{GroupRequest: r}).AppendRequest(record.AppendBytes(head, "caller"), nil)
 }
 
-// parseGroupFrame parses body, which follows the lane ID, as a request frame and as a response frame.
-func parseGroupFrame(body []byte) (requestErr, responseErr error) {
+func encodeGroupResponse(r GroupRequest, records []GroupRecord) []byte {
+	return (&inboundGroupRequest{GroupRequest: r, records: records}).AppendResponse(nil)
+}
+
+// parseGroupRequests parses the entries of a frame of unordered requests.
+func parseGroupRequests(entries []byte) (*Forwarded, error) {
 	ln := new(Lane)
 	s := &Shard{stream: NewStream(3, model.StreamConfig{Durable: true})}
 	s.raftLane.Store(ln)
-	_, requestErr = ln.parseGroupRequests(oneShard{s}, 2, new(record.NewDecoder(body)))
-	_, responseErr = ln.parseGroupResponses(2, new(record.NewDecoder(body)))
-	return requestErr, responseErr
+	return ln.ParseRequestsOffCore(oneShard{s}, 2, append([]byte{0}, entries...))
+}
+
+// fitsRequest reports whether response is accepted for r.
+func fitsRequest(r GroupRequest, response []byte) bool {
+	return (&groupAttempt{GroupRequest: r}).ParseResponse(response)
+}
+
+func TestGroupFrameFormats(t *testing.T) {
+	request, response, records := groupFrameSamples()
+	frame, err := parseGroupRequests(golden.Hex(t, "testdata/group_request_frame.hex", encodeGroupRequest(request)))
+	if err != nil {
+		t.Fatal(err)
+	}
+	check(t, "caller", string(frame.Caller), "caller")
+	check(t, "shard", frame.TargetID, 9)
+	got := &groupAttempt{GroupRequest: frame.Previous().(*inboundGroupRequest).GroupRequest}
+	got.Done, got.shard = nil, nil
+	if !reflect.DeepEqual(got.GroupRequest, request) {
+		t.Errorf("decoded request %+v, want %+v", got.GroupRequest, request)
+	}
+
+	body := golden.Hex(t, "testdata/group_response_frame.hex", encodeGroupResponse(response, records))
+	check(t, "fits a request without settlements", fitsRequest(GroupRequest{MaxRecords: 2}, body), false)
+	if !got.ParseResponse(body) || !reflect.DeepEqual(got.GroupRequest, response) {
+		t.Errorf("decoded response %+v, want %+v", got.GroupRequest, response)
+	}
 }
 
 func TestInvalidGroupFramesAreRejected(t *testing.T) {
-	encode := func(r GroupRequest) []byte { return r.appendRequest(nil, 1, 2, false) }
+	encode := encodeGroupRequest
 	valid := encode(GroupRequest{Group: "g"})
-	err, _ := parseGroupFrame(valid)
+	_, err := parseGroupRequests(valid)
 	check(t, "error of a valid frame", err, nil)
 	for name, body := range map[string][]byte{
 		"an administrative operation": encode(GroupRequest{Op: GroupDelete, Group: "g"}),
@@ -255,17 +267,17 @@ func TestInvalidGroupFramesAreRejected(t *testing.T) {
 		"an endless settlement":       encode(GroupRequest{Group: "g", Settlements: []GroupSettlement{{Op: GroupAck, From: 1}}}),
 		"a seek as a settlement":      encode(GroupRequest{Group: "g", Settlements: []GroupSettlement{{Op: GroupSeek}}}),
 		"a truncated request":         valid[:len(valid)-1],
-		"too many requests":           slices.Repeat(valid, maxGroupFrameEntries+1),
+		"too many requests":           slices.Repeat(valid, route.MaxFrameEntries+1),
 	} {
-		if err, _ := parseGroupFrame(body); err == nil {
+		if _, err := parseGroupRequests(body); err == nil {
 			t.Errorf("a frame with %s is accepted", name)
 		}
 	}
 	for name, body := range map[string][]byte{
-		"an unknown outcome": (&GroupRequest{Outcome: 200}).appendResponse(nil, 1, nil),
-		"too many records":   new(GroupRequest).appendResponse(nil, 1, make([]GroupRecord, MaxPollRecords+1)),
+		"an unknown outcome": encodeGroupResponse(GroupRequest{Outcome: 200}, nil),
+		"too many records":   encodeGroupResponse(GroupRequest{}, make([]GroupRecord, MaxPollRecords+1)),
 	} {
-		if _, err := parseGroupFrame(body); err == nil {
+		if fitsRequest(GroupRequest{MaxRecords: 2 * MaxPollRecords}, body) {
 			t.Errorf("a response with %s is accepted", name)
 		}
 	}
@@ -273,9 +285,12 @@ func TestInvalidGroupFramesAreRejected(t *testing.T) {
 
 func FuzzGroupFrames(f *testing.F) {
 	request, response, records := groupFrameSamples()
-	f.Add(request.appendRequest(nil, 1, 2, true))
-	f.Add(response.appendResponse(nil, 1, records))
-	f.Fuzz(func(_ *testing.T, body []byte) { _, _ = parseGroupFrame(body) })
+	f.Add(encodeGroupRequest(request))
+	f.Add(encodeGroupResponse(response, records))
+	f.Fuzz(func(_ *testing.T, body []byte) {
+		_, _ = parseGroupRequests(body)
+		fitsRequest(request, body)
+	})
 }
 
 func TestForwardedDeadLetterKeepsItsReason(t *testing.T) {

@@ -275,11 +275,11 @@ func (s *Stream) fetchReport(index uint32, q *handoverRequest) *handoverResponse
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), handoverTimeout)
 	defer cancel()
-	resp, err := shards[index].callLeader(ctx, RPCRequest{Method: rpcHandover, Handover: q})
+	resp, err := handoverCall.Call(ctx, shards[index].Target(), q)
 	if err != nil {
 		return nil
 	}
-	return resp.Handover
+	return resp
 }
 
 // fits reports whether a response of another broker is consistent with the history.
@@ -315,22 +315,22 @@ func (s *Shard) inheritSettings(r *GroupRequest) {
 	s.host.reads.Spawn(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), handoverTimeout)
 		defer cancel()
-		describe := &GroupRequest{Op: GroupDescribe, Group: r.Group}
-		resp, err := s.stream.Shards()[0].callLeader(ctx, RPCRequest{Method: rpcGroup, Group: describe})
+		describe := GroupRequest{Op: GroupDescribe, Group: r.Group}
+		resp, err := groupAdminCall.Call(ctx, s.stream.Shards()[0].Target(), describe)
 		_ = s.host.loop.PostOffCore(core.Func(func(l *core.Loop) {
 			r.hasInherited = true
 			switch {
 			case s.deleted:
 				r.finish(l, model.StreamDeleted)
-			case err != nil || resp.Group == nil || resp.Group.Outcome != model.Succeeded:
+			case err != nil || resp.Outcome != model.Succeeded:
 				r.finish(l, model.NoLeader)
 			case record.IsSubscription(r.Group):
-				r.inheritedOwnerID = resp.Group.Info.Config.OwnerID
+				r.inheritedOwnerID = resp.Info.Config.OwnerID
 				s.SubmitGroup(l, r)
-			case resp.Group.Info.Config.IsDefault() || s.groups != nil && s.groups.Group(r.Group) != nil:
+			case resp.Info.Config.IsDefault() || s.groups != nil && s.groups.Group(r.Group) != nil:
 				s.SubmitGroup(l, r)
 			default:
-				config := resp.Group.Info.Config
+				config := resp.Info.Config
 				s.SubmitGroup(l, &GroupRequest{Op: GroupConfigure, Group: r.Group, Config: config, Done: resumePoll{r}})
 			}
 		}))

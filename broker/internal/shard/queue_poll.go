@@ -203,7 +203,8 @@ func (gs *consumerGroups) serveAllPolls(l *core.Loop) {
 // use a completed request while a call may be pending.
 func (s *Shard) CancelPoll(l *core.Loop, r *GroupRequest) {
 	if r.relay != nil {
-		r.relay.cancel(l)
+		r.Wait = false
+		r.relay.Cancel(l)
 		return
 	}
 	r.Wait = false // r may still be held by the changelog, and must not wait afterwards

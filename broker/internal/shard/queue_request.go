@@ -8,6 +8,7 @@ import (
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
+	"felix/broker/internal/route"
 	"felix/core"
 	"felix/fanout"
 	"felix/netio/flow"
@@ -199,7 +200,7 @@ type GroupRequest struct {
 	forwardedRecords []GroupRecord // the records of a forwarded poll, as read by the leader
 	// holds one unit of Host.forwardedPolls until Release; may be nil
 	forwardPermit   *flow.Share
-	relay           *groupRelay       // not nil while the request is being relayed
+	relay           *route.Relay      // not nil while the request is being relayed
 	frames          []*fanout.Frame   // hold the records of Claims until Release
 	deadRecord      *queue.DeadRecord // the record to dead-letter, once it has been read
 	isOversized     bool              // the record is dead-lettered because its consumer cannot receive it
@@ -307,11 +308,11 @@ func DoGroupsOffCore(ctx context.Context, shards []*Shard, requests []*GroupRequ
 	done := make(groupResponses, len(requests))
 	for i, r := range requests {
 		if !shards[i].ServedLocally() {
-			resp, err := shards[i].callLeader(ctx, RPCRequest{Method: rpcGroup, Group: r})
+			resp, err := groupAdminCall.Call(ctx, shards[i].Target(), *r)
 			if err != nil {
 				return err
 			}
-			*r = *resp.Group
+			*r = resp
 			done <- struct{}{}
 			continue
 		}

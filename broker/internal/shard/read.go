@@ -114,9 +114,8 @@ func (s *Shard) ReadOffCore(
 			return page, next, err
 		}
 	}
-	resp, err := s.callLeader(ctx,
-		RPCRequest{Method: rpcRead, From: from, To: end, MaxRecords: maxRecords, MaxBytes: maxBytes})
-	return resp.Page, resp.Offset, err
+	resp, err := readCall.Call(ctx, s.Target(), readRequest{From: from, To: end, MaxRecords: maxRecords, MaxBytes: maxBytes})
+	return resp.Page, resp.Next, err
 }
 
 // FirstAppendTimeOffCore returns the append time of the first retained record in [from, end), in UTC. It returns the
@@ -126,7 +125,7 @@ func (s *Shard) FirstAppendTimeOffCore(ctx context.Context, from, end record.Off
 	if from >= end {
 		return time.Time{}
 	}
-	resp, err := s.callLeader(ctx, RPCRequest{Method: rpcRead, From: from, To: end, MaxRecords: 1, MaxBytes: 1, TimesOnly: true})
+	resp, err := readCall.Call(ctx, s.Target(), readRequest{From: from, To: end, MaxRecords: 1, MaxBytes: 1, TimesOnly: true})
 	if trimmed, ok := errors.AsType[*fanout.CursorError](err); ok && trimmed.Available > from {
 		return s.FirstAppendTimeOffCore(ctx, trimmed.Available, end)
 	}
@@ -146,6 +145,6 @@ func (s *Shard) OffsetForTimeOffCore(ctx context.Context, micros int64) (offset 
 			return offset, ok, err
 		}
 	}
-	resp, err := s.callLeader(ctx, RPCRequest{Method: rpcOffsetForTime, TimeMicros: micros})
+	resp, err := offsetForTimeCall.Call(ctx, s.Target(), micros)
 	return resp.Offset, resp.Found, err
 }

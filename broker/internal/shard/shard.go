@@ -140,10 +140,10 @@ func (s *Shard) Stats() ShardStats {
 // subscriber or a busy log applies backpressure, batches wait in order.
 func (s *Shard) Append(l *core.Loop, a *Append) {
 	l.AssertOwner()
-	a.Outcome, a.next, a.successor = model.Pending, nil, nil
+	a.Outcome, a.next, a.routedTo = model.Pending, nil, nil
 	a.Duplicates = nil
-	if ln := s.forwardingLane(); ln != nil {
-		ln.queueOutbound(l, outboundRequest{shard: s, append: a})
+	if s.MustQueue() {
+		a.enqueue(l, s, false)
 		return
 	}
 	s.appendLocal(l, a)

@@ -18,8 +18,8 @@ import (
 // RecordPublishMetrics adds an appended batch and its acknowledgement latency to the shard's traffic metrics.
 // The batch may have been forwarded to another node. It runs on the loop that has completed a.
 func (s *Shard) RecordPublishMetrics(a *Append, took time.Duration) {
-	if a.successor != nil {
-		s = a.successor
+	if a.routedTo != nil {
+		s = a.routedTo
 	}
 	if s.traffic == nil {
 		s.traffic = new(meter.Publishes) // allocated lazily to keep idle shards small

@@ -25,7 +25,7 @@ const AnyTime = math.MaxInt64
 // durable and visible to readers. It must not be called on an event loop.
 func (s *Shard) TrimOffCore(ctx context.Context, below record.Offset, micros int64) error {
 	if !s.ServedLocally() {
-		_, err := s.callLeader(ctx, RPCRequest{Method: rpcTrim, To: below, TimeMicros: micros})
+		_, err := trimCall.Call(ctx, s.Target(), trimRequest{Below: below, TimeMicros: micros})
 		return err
 	}
 	if s.log != nil && micros != AnyTime {

@@ -65,7 +65,7 @@ func fixedShardBytes(c *model.StreamConfig) int64 {
 
 // measureUsage returns the current usage of the shard.
 func (s *Shard) measureUsage() (u Usage) {
-	if s.deleted || s.hasHandedOver {
+	if s.deleted || s.order.HasHandedOver {
 		return u
 	}
 	u.shardBytes = fixedShardBytes(&s.stream.Config)

@@ -1,0 +1,165 @@
+package shard
+
+import (
+	"errors"
+	"fmt"
+
+	"felix/broker/internal/model"
+	"felix/broker/internal/route"
+	"felix/core"
+	"felix/wal/record"
+)
+
+// This file forwards appends to the leader of their shard.
+//
+//	request   flags(attributed, idempotent, has key, has deadline, conditional, has IDs), shard count, count,
+//	          producer, sequence, [expected offset], key, publisher, records
+//	response  base offset, expected sequence, duplicates
+//
+// An append that may have keys has the sender's shard count if the stream has grown, and otherwise 0. The leader
+// waits until it knows that count, so that it stores the records after its GrowthMark.
+
+const kindAppend route.Kind = 1
+
+// MaxForwardedPayloadBytes limits the records or the value of a forwarded request. It equals the
+// largest frame that a client may send.
+const MaxForwardedPayloadBytes = 16 << 20
+
+func init() { HandleForwarded(kindAppend, decodeAppend) }
+
+// An outboundAppend is an Append with the methods of route.Ordered.
+type outboundAppend Append
+
+// enqueue passes a to the leader of s; see route.Enqueue.
+func (a *Append) enqueue(l *core.Loop, s *Shard, maybeApplied bool) {
+	route.Enqueue(l, s.Target(), (*outboundAppend)(a), maybeApplied)
+}
+
+func (a *outboundAppend) Kind() route.Kind { return kindAppend }
+
+func (a *outboundAppend) Traits(t route.Target) route.Traits {
+	return route.Traits{
+		IsIdempotent: a.Idempotent && a.Commit == nil && Of(t).log != nil,
+		IsLocalOnly:  a.FromKafka || a.Commit != nil && a.Commit.Changes != nil,
+	}
+}
+
+func (a *outboundAppend) Execute(l *core.Loop, t route.Target) {
+	a.routedTo = Of(t)
+	Of(t).appendLocal(l, (*Append)(a))
+}
+
+func (a *outboundAppend) Finish(l *core.Loop, t route.Target, o model.Outcome) {
+	a.routedTo = Of(t)
+	(*Append)(a).finish(l, o)
+}
+
+func (a *outboundAppend) AppendRequest(dst []byte, t route.Target) []byte {
+	var shardCount uint32
+	if stream := Of(t).stream; (a.Key != nil || a.HasAttributes) && len(stream.Growths()) > 0 {
+		shardCount = stream.ShardCount()
+	}
+	dst = record.AppendUvarints(dst,
+		record.PackFlags(a.HasAttributes, a.Idempotent, a.Key != nil, a.Deadline != 0, a.Commit != nil, a.HasIDs),
+		uint64(shardCount), uint64(a.RecordCount), a.ProducerID, a.Sequence)
+	if a.Commit != nil {
+		dst = record.AppendUvarints(dst, uint64(a.Commit.ExpectedOffset))
+	}
+	return record.AppendBytes(record.AppendBytes(record.AppendBytes(dst, a.Key), a.Publisher), a.Records)
+}
+
+func (a *outboundAppend) ParseResponse(body []byte) bool {
+	f := record.NewDecoder(body)
+	base, expected := f.Offset(), f.Uvarint()
+	duplicates, err := record.ParseDuplicates(f.Rest(), a.RecordCount)
+	if err != nil || f.Failed() {
+		return false
+	}
+	a.BaseOffset, a.ExpectedSequence = base, expected
+	a.Duplicates = duplicates
+	return true
+}
+
+// An inboundAppend is an Inbound for an Append. Its slices point into the frame.
+type inboundAppend struct {
+	route.Reply
+	Append // Deadline is a duration until Submit
+}
+
+func decodeAppend(f *Forwarded) error {
+	a := new(inboundAppend)
+	a.Done = a
+	var keyed, timed, conditional bool
+	f.UnpackFlags(&a.HasAttributes, &a.Idempotent, &keyed, &timed, &conditional, &a.HasIDs)
+	senderShards := uint32(f.Uvarint())
+	a.RecordCount, a.ProducerID, a.Sequence = uint32(f.Uvarint()), f.Uvarint(), f.Uvarint()
+	if conditional {
+		a.Commit = &Commit{ExpectedOffset: f.Offset(), HasExpectedOffset: true}
+	}
+	if key := f.Bytes(); keyed {
+		a.Key = key
+	}
+	if previous, ok := f.Previous().(*inboundAppend); ok {
+		a.Publisher = previous.Publisher // usually unchanged, which saves an allocation
+	}
+	if name := f.Bytes(); string(name) != a.Publisher {
+		a.Publisher = string(name)
+	}
+	a.Records = f.Bytes()
+	if timed {
+		a.Deadline = route.LeaderWaitTimeout
+	}
+	return f.AcceptOrdered(a, &a.ForwardState, model.Access{Object: model.AccessRecords}, senderShards)
+}
+
+func (a *inboundAppend) Bind(s *Shard) error {
+	a.Shard = s
+	config := &s.stream.Config
+	switch {
+	case config.Kind == model.KindCache:
+		return fmt.Errorf("cannot append records to cache %s", config.Name)
+	case a.Commit != nil && !config.Durable:
+		return fmt.Errorf("conditional append to in-memory stream %s is not supported", config.Name)
+	case len(a.Key) > MaxKeyBytes:
+		return fmt.Errorf("key of %d bytes is too long", len(a.Key))
+	case a.KeyExpansionBytes() > MaxKeyExpansionBytes:
+		return fmt.Errorf("key of %d bytes is too long to copy into %d records", len(a.Key), a.RecordCount)
+	case len(a.Publisher) > record.MaxPublisherBytes:
+		return fmt.Errorf("publisher name of %d bytes is too long", len(a.Publisher))
+	case len(a.Records) > MaxForwardedPayloadBytes:
+		return fmt.Errorf("batch of %d bytes is too large", len(a.Records))
+	}
+	size, err := record.Check(a.Records, a.RecordCount)
+	if err != nil {
+		return err
+	}
+	if size != len(a.Records) {
+		return fmt.Errorf("%d unexpected bytes after the last record", len(a.Records)-size)
+	}
+	if a.HasIDs {
+		if !a.HasAttributes || a.Commit != nil {
+			return errors.New("a batch with message IDs must have attributes and no condition")
+		}
+		if _, err := record.CheckIDs(a.Records); err != nil {
+			return err
+		}
+	}
+	if a.HasAttributes {
+		return record.CheckAttributes(a.Records, 0)
+	}
+	return nil
+}
+
+func (a *inboundAppend) Submit(l *core.Loop) {
+	if a.Deadline != 0 {
+		a.Deadline += l.Now()
+	}
+	a.Shard.Append(l, &a.Append)
+}
+
+// OnAppended implements AppendCompleter.
+func (a *inboundAppend) OnAppended(l *core.Loop, _ *Append) { a.Respond(l, a.Outcome) }
+
+func (a *inboundAppend) AppendResponse(dst []byte) []byte {
+	return a.Duplicates.AppendEncoded(record.AppendUvarints(dst, uint64(a.BaseOffset), a.ExpectedSequence))
+}
