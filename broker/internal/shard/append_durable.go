@@ -188,7 +188,7 @@ func (s *Shard) finishWithoutAppend(l *core.Loop, a *Append, o model.Outcome) {
 		return
 	}
 	a.waitingShard, a.deferredOutcome = s, o
-	s.checkLeadership(l, s.term(), a)
+	s.checkLeadership(l, s.Term(), a)
 }
 
 // OnLeadershipChecked implements lane.LeadershipWaiter. If leadership was lost, the append is forwarded

@@ -138,7 +138,7 @@ func (w *exclusiveCall) Serve(l *core.Loop, o model.Outcome) {
 		return
 	}
 	store := x.shard.cacheStore
-	w.term = x.shard.term()
+	w.term = x.shard.Term()
 	for i := range w.Changes {
 		x.writtenUpTo = store.appendChange(l, &w.Changes[i]) + 1
 	}
@@ -150,7 +150,7 @@ func (w *exclusiveCall) OnCommitted(l *core.Loop, ok bool) {
 	switch s := w.owner.shard; {
 	case !ok:
 		w.owner.hasEnded.Store(true)
-		w.finish(s.abandonedOutcome())
+		w.finish(s.AbandonedOutcome())
 	case len(w.Changes) > 0:
 		w.finish(model.Succeeded)
 	default:

@@ -66,7 +66,7 @@ func (r *cacheCall) Serve(l *core.Loop, o model.Outcome) {
 		return
 	}
 	c := r.store
-	r.servedTerm = c.shard.term()
+	r.servedTerm = c.shard.Term()
 	digest := uint64(0)
 	if r.Idempotent {
 		digest = r.digest()
@@ -251,7 +251,7 @@ func (r *cacheCall) fetchValue(e *cache.Entry) {
 func (r *cacheCall) OnCommitted(l *core.Loop, ok bool) {
 	switch {
 	case !ok && r.wroteChange:
-		r.Outcome = r.store.shard.abandonedOutcome()
+		r.Outcome = r.store.shard.AbandonedOutcome()
 	case !ok && !r.store.shard.ServedLocally():
 		r.Outcome = model.NotLeader
 	case !ok:

@@ -118,7 +118,7 @@ func (s *Shard) checkIdempotentCommit(l *core.Loop, a *Append) (proceed, done bo
 // failed its condition.
 func (a *Append) OnCommitted(l *core.Loop, ok bool) {
 	if !ok {
-		a.deferredOutcome = a.waitingShard.abandonedOutcome()
+		a.deferredOutcome = a.waitingShard.AbandonedOutcome()
 	}
 	a.finish(l, a.deferredOutcome)
 }

@@ -104,7 +104,7 @@ func (d *idState) fetchOffCore(home uint32, q *dedup.IDRequest) *dedup.IDRespons
 // handleRPC responds to q after a quorum has confirmed the leader. After a nil response, the caller retries.
 func (d *idState) handleRPC(ctx context.Context, q *dedup.IDRequest) (resp *dedup.IDResponse, err error) {
 	s := d.shard
-	if _, err := s.linearizableEndOffset(ctx); err != nil {
+	if _, err := s.LinearizableEndOffCore(ctx); err != nil {
 		return nil, err
 	}
 	if err := s.host.RunOffCore(func(l *core.Loop) { resp = d.find(l, q) }); err != nil {

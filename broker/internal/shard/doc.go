@@ -44,7 +44,7 @@
 //	  commitOffset in memory: immediately; durable: in LanePoller.Poll        => committed
 //	  mayAck       call Append.Done
 //	Host.Poll      at the end of the loop pass: seal the frame, commit the lanes
-//	  visibleEnd   offer whole committed frames to the subscriptions          => delivered
+//	  VisibleEnd   offer whole committed frames to the subscriptions          => delivered
 //	  ring.Trim    drop the oldest records beyond the ring's limits
 //
 //	pollers of a loop pass: LanePoller (completions), client responses, Host (delivery, commit)

@@ -1,10 +1,8 @@
 package shard
 
 import (
-	"encoding/json"
 	"fmt"
 	"reflect"
-	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -53,48 +51,6 @@ func checkNumbered[T ~uint8](t *testing.T, values ...T) {
 	}
 }
 
-var snakeCase = regexp.MustCompile(`^[a-z][a-z0-9_]*$`)
-
-// fillFields sets every JSON field of v to a nonzero value that depends on its key, and fails the test
-// for a field without a snake_case tag. It leaves pointers to an enclosing type nil.
-func fillFields(t *testing.T, v reflect.Value, key string, enclosing map[reflect.Type]bool) {
-	number := uint64(len(key))
-	switch {
-	case v.CanUint():
-		v.SetUint(number)
-	case v.CanInt():
-		v.SetInt(int64(number))
-	case v.Kind() == reflect.Bool:
-		v.SetBool(true)
-	case v.Kind() == reflect.String:
-		v.SetString(key)
-	case v.Kind() == reflect.Slice:
-		v.Set(reflect.MakeSlice(v.Type(), 1, 1))
-		fillFields(t, v.Index(0), key, enclosing)
-	case v.Kind() == reflect.Pointer:
-		if !enclosing[v.Type().Elem()] {
-			v.Set(reflect.New(v.Type().Elem()))
-			fillFields(t, v.Elem(), key, enclosing)
-		}
-	case v.Kind() == reflect.Struct:
-		enclosing[v.Type()] = true
-		defer delete(enclosing, v.Type())
-		for i := range v.NumField() {
-			field := v.Type().Field(i)
-			key, _, _ := strings.Cut(field.Tag.Get("json"), ",")
-			if !field.IsExported() || key == "-" {
-				continue
-			}
-			if !field.Anonymous && !snakeCase.MatchString(key) {
-				t.Errorf("%v.%s has no snake_case JSON tag", v.Type(), field.Name)
-			}
-			fillFields(t, v.Field(i), key, enclosing)
-		}
-	default:
-		t.Fatalf("field %q has the unsupported type %v", key, v.Type())
-	}
-}
-
 // addCall adds the argument and the result of m to formats. The file's name pins the method's name.
 func addCall[Q, R any](formats map[string]any, m *route.Method[Q, R]) {
 	formats["call_"+m.Name+".json"] = new(struct {
@@ -126,20 +82,7 @@ func TestJSONFormats(t *testing.T) {
 	addCall(formats, &listGroupsCall)
 	for name, value := range formats {
 		t.Run(name, func(t *testing.T) {
-			v := reflect.ValueOf(value).Elem()
-			fillFields(t, v, "", map[reflect.Type]bool{})
-			encoded, err := json.MarshalIndent(value, "", "  ")
-			if err != nil {
-				t.Fatal(err)
-			}
-			stored := golden.Check(t, "testdata/"+name, string(encoded)+"\n")
-			decoded := reflect.New(v.Type()).Interface()
-			if err := json.Unmarshal([]byte(stored), decoded); err != nil {
-				t.Fatal(err)
-			}
-			if !reflect.DeepEqual(decoded, value) {
-				t.Errorf("decoded %+v, want %+v", decoded, value)
-			}
+			golden.Fields(t, "testdata/"+name, value)
 		})
 	}
 }

@@ -195,6 +195,9 @@ func (h *Host) SetLimitsOffCore(retention model.Retention, groups GroupLimits) {
 	h.limits.Store(&hostLimits{retention, groups.WithDefaults()})
 }
 
+// Config returns the host's configuration with its defaults. Any goroutine may read the result.
+func (h *Host) Config() *HostConfig { return &h.cfg }
+
 // FanoutCounters returns the host's fan-out metrics. Any goroutine may call it and read the result.
 func (h *Host) FanoutCounters() *fanout.Counters { return &h.fanoutState.Counters }
 

@@ -24,9 +24,9 @@ type SubscriptionView struct {
 // InspectSubscription returns the position and lag of sub. It runs on the shard's loop and takes well under a
 // microsecond. For a record that is not in memory, AppendMicrosOffCore returns the append time.
 func (s *Shard) InspectSubscription(sub *fanout.Subscription) SubscriptionView {
-	v := SubscriptionView{Stats: sub.Stats(), Tail: s.visibleEnd()}
+	v := SubscriptionView{Stats: sub.Stats(), Tail: s.VisibleEnd()}
 	if v.Position < v.Tail {
-		v.LagRecords, v.OldestUnreadMicros = uint64(v.Tail-v.Position), s.ringAppendMicros(v.Position)
+		v.LagRecords, v.OldestUnreadMicros = uint64(v.Tail-v.Position), s.RingAppendMicros(v.Position)
 	}
 	v.LagBytes = uint64(max(sub.QueuedBytes(), 0))
 	if v.Next < v.Tail {

@@ -176,8 +176,8 @@ func (s *Shard) resetWatermarks(end record.Offset) {
 	s.watermarks, s.log.durableOffset = watermarks{end, end, end}, end
 }
 
-// abandonedOutcome returns the outcome of a change that the shard abandoned before it was committed.
-func (s *Shard) abandonedOutcome() model.Outcome {
+// AbandonedOutcome returns the outcome of a change that the shard abandoned before it was committed.
+func (s *Shard) AbandonedOutcome() model.Outcome {
 	if s.ServedLocally() {
 		return model.OutcomeUnknown
 	}
@@ -194,8 +194,8 @@ func (s *Shard) checkLeadership(l *core.Loop, term wal.Term, c lane.LeadershipWa
 	s.log.lane.CheckLeadership(l, term, c)
 }
 
-// term returns the term in which a durable shard is served, or 0 for a shard in memory.
-func (s *Shard) term() wal.Term {
+// Term returns the term in which a durable shard is served, or 0 for a shard in memory.
+func (s *Shard) Term() wal.Term {
 	if s.log == nil {
 		return 0
 	}

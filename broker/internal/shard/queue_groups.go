@@ -274,7 +274,7 @@ func (c *groupCall) OnCommitted(l *core.Loop, ok bool) {
 	case c.shard.deleted:
 		o = model.StreamDeleted
 	case !ok:
-		o = c.shard.abandonedOutcome()
+		o = c.shard.AbandonedOutcome()
 	case c.Applied && c.shard.groups != nil && c.shard.groups.isActive():
 		c.shard.groups.watches.onCommitted(l, (*GroupRequest)(c))
 	}

@@ -71,7 +71,7 @@ func (s *Shard) locateGrowthsOffCore(ctx context.Context, growths []model.Growth
 	if len(marks) < len(growths) {
 		return at, model.ErrNotLeader
 	}
-	at.end, err = s.linearizableEndOffset(ctx)
+	at.end, err = s.LinearizableEndOffCore(ctx)
 	if err != nil {
 		return at, err
 	}

@@ -62,7 +62,7 @@ func (s readSource) RemovalErr() error {
 }
 
 func (s readSource) Watermarks() (committed, appended record.Offset, err error) {
-	return s.visibleEnd(), s.appended, s.unavailableErr()
+	return s.VisibleEnd(), s.appended, s.unavailableErr()
 }
 
 // ConfirmLeader also asks the quorum for an in-memory shard, unlike Shard.checkLeadership, because the next leader
@@ -101,7 +101,7 @@ func (s *Shard) ReadArchive(
 }
 
 // Committed implements fanout.Archive.
-func (s *Shard) Committed() record.Offset { return s.visibleEnd() }
+func (s *Shard) Committed() record.Offset { return s.VisibleEnd() }
 
 // ReadOffCore runs logread.Log.Read on the shard's leader. It blocks on the disk or the leader, and must not be
 // called on an event loop. ctx limits the wait for the leader.

@@ -51,7 +51,7 @@ type trimRequest struct {
 
 func init() {
 	Handle(&endOffsetCall, func(ctx context.Context, s *Shard, _ struct{}) (record.Offset, error) {
-		return s.linearizableEndOffset(ctx)
+		return s.LinearizableEndOffCore(ctx)
 	})
 	Handle(&readCall, serveRead)
 	Handle(&offsetForTimeCall, func(_ context.Context, s *Shard, micros int64) (r foundOffset, err error) {
@@ -135,12 +135,12 @@ func (s *Shard) EndOffCore(ctx context.Context) (record.Offset, error) {
 	return endOffsetCall.Call(ctx, s.Target(), struct{}{})
 }
 
-// linearizableEndOffset returns the commit offset after confirming that this node is still the leader.
-func (s *Shard) linearizableEndOffset(ctx context.Context) (end record.Offset, err error) {
+// LinearizableEndOffCore returns the commit offset after confirming that this node is still the leader.
+func (s *Shard) LinearizableEndOffCore(ctx context.Context) (end record.Offset, err error) {
 	done := make(leadershipChan, 1)
 	if err := s.host.RunOffCore(func(l *core.Loop) {
 		end = s.committed
-		s.checkLeadership(l, s.term(), done)
+		s.checkLeadership(l, s.Term(), done)
 	}); err != nil {
 		return 0, err
 	}

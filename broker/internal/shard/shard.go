@@ -223,7 +223,7 @@ func (s *Shard) appendInMemory(l *core.Loop, a *Append) {
 
 // commitOffset returns the end of the records that are as durable as the stream requires. In-memory
 // records commit immediately, and durable records when the lane completes them, which in a cluster
-// requires a quorum. This method, mayAck and visibleEnd are the only places that define commitment.
+// requires a quorum. This method, mayAck and VisibleEnd are the only places that define commitment.
 func (s *Shard) commitOffset() record.Offset {
 	if s.log != nil {
 		return s.log.durableOffset
@@ -234,8 +234,8 @@ func (s *Shard) commitOffset() record.Offset {
 // mayAck reports whether a batch with the given end offset may be acknowledged.
 func (s *Shard) mayAck(end record.Offset) bool { return end <= s.committed }
 
-// visibleEnd returns the end of the records that readers may see.
-func (s *Shard) visibleEnd() record.Offset { return s.committed }
+// VisibleEnd returns the end of the records that readers may see.
+func (s *Shard) VisibleEnd() record.Offset { return s.committed }
 
 // Bounds implements fanout.Log. For an in-memory shard the end is the commit offset, because
 // ReadFrames seals the open frame on demand. A durable shard's last frame may contain uncommitted
@@ -244,7 +244,7 @@ func (s *Shard) Bounds() (start, end record.Offset) {
 	if s.log != nil {
 		return s.log.startOffset, s.delivered
 	}
-	return s.ring.Start(), s.visibleEnd()
+	return s.ring.Start(), s.VisibleEnd()
 }
 
 // ReadFrames implements fanout.Log. For a durable shard, it returns no frames for records that have
@@ -308,7 +308,7 @@ func (s *Shard) flush(l *core.Loop) {
 		return // on a follower the watermarks advance, but the ring does not
 	}
 	s.ring.Seal()
-	to := s.ring.RoundDownToFrame(s.visibleEnd())
+	to := s.ring.RoundDownToFrame(s.VisibleEnd())
 	if s.fetches.HasWaiters() {
 		s.host.frameBuf = s.ring.ReadFramesTo(s.host.frameBuf[:0], s.delivered, to, math.MaxInt, math.MaxInt)
 		s.fetches.Notify(s.host.frameBuf)

@@ -162,16 +162,16 @@ func (s *Shard) sampleTraffic(l *core.Loop, r *TrafficSample, acks *meter.Latenc
 			sample.DeliveryID = claim.DeliveryID
 		}
 		if !r.HasDelays {
-			sample.NextAppendMicros = s.ringAppendMicros(g.NextOffset)
+			sample.NextAppendMicros = s.RingAppendMicros(g.NextOffset)
 		}
 		r.Groups = append(r.Groups, sample)
 	}
 }
 
-// ringAppendMicros returns the append time of the record at o, or 0 if the record is not in the
+// RingAppendMicros returns the append time of the record at o, or 0 if the record is not in the
 // ring. For a trimmed record of an in-memory shard, it returns the time of the oldest remaining
 // record.
-func (s *Shard) ringAppendMicros(o record.Offset) (micros int64) {
+func (s *Shard) RingAppendMicros(o record.Offset) (micros int64) {
 	if s.log == nil {
 		o = max(o, s.ring.Start())
 	}
