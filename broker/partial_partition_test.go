@@ -13,16 +13,17 @@ import (
 	"felix/netio/sockets"
 )
 
-// A lossyNetwork discards the data that one broker sends to blockedAddr.
+// A lossyNetwork discards the data that one broker sends to blockedAddr, or to any address.
 type lossyNetwork struct {
 	sockets.Network
 	blockedAddr atomic.Value // string
+	blocksAll   atomic.Bool
 }
 
 func (n *lossyNetwork) DialContext(ctx context.Context, network, address string) (net.Conn, error) {
 	conn, err := n.Network.DialContext(ctx, network, address)
 	if tcp, ok := conn.(sockets.InMemoryTCPConn); ok {
-		return &lossyConn{tcp, func() bool { return n.blockedAddr.Load() == address }}, nil
+		return &lossyConn{tcp, func() bool { return n.blocksAll.Load() || n.blockedAddr.Load() == address }}, nil
 	}
 	return conn, err
 }

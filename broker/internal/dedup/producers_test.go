@@ -59,14 +59,19 @@ func TestReplayOfProducersWithGaps(t *testing.T) {
 	// the batches in between were corrupt
 	ps.recordBatch(1, 90, batchEntry{digest: 3, baseOffset: 7})
 	ps.recordBatch(2, 0, batchEntry{digest: 1})
-	for seq, want := range map[uint64]model.Outcome{9: model.SequenceExpired, 11: model.SequenceExpired, 89: model.SequenceExpired, 90: model.SequenceReused, 91: model.Appended, 92: model.SequenceGap} {
+	for seq, want := range map[uint64]model.Outcome{
+		9: model.SequenceExpired, 11: model.SequenceExpired, 89: model.SequenceExpired, 90: model.SequenceReused,
+		91: model.Appended, 92: model.SequenceGap,
+	} {
 		check(t, fmt.Sprint("outcome of ", seq), outcomeOf(ps, 1, seq), want)
 	}
 	again := newProducerTable()
 	if err := again.Restore(ps.AppendSnapshot(nil)); err != nil {
 		t.Error(err)
 	}
-	for seq, want := range map[uint64]model.Outcome{89: model.SequenceExpired, 90: model.SequenceReused, 91: model.Appended} {
+	for seq, want := range map[uint64]model.Outcome{
+		89: model.SequenceExpired, 90: model.SequenceReused, 91: model.Appended,
+	} {
 		check(t, fmt.Sprint("outcome of ", seq, " after a restart"), outcomeOf(again, 1, seq), want)
 	}
 }

@@ -126,7 +126,7 @@
 //     smallest example. State that must outlive the retention of its records can use a snapshotter.
 //  3. Update the state on the leader in appendDurable, and in appendInMemory if it applies there. Write a slot before
 //     the records that depend on it.
-//  4. Add a case to TestDerivedStateConformance in package cluster, which fails until there is one.
+//  4. Add a case to TestDerivedStateConformance in package broker, which fails until there is one.
 //
 // State that changes without a record, such as a consumer's position, belongs in the changelog instead.
 //
