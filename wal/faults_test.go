@@ -3,6 +3,7 @@ package wal_test
 import (
 	"errors"
 	"io/fs"
+	"math"
 	"os"
 	"path/filepath"
 	"strings"
@@ -91,6 +92,44 @@ func TestFailedSyncThenPowerCut(t *testing.T) {
 	good, errs := readAll(t, o.lane, 1, 100, wal.ReadLimits{})
 	if len(good) != 6 || len(errs) > 0 || len(o.rec.Corruption) > 0 {
 		t.Fatalf("after the power cut: %d records, %v, corruption %v", len(good), errs, o.rec.Corruption)
+	}
+}
+
+// Appends wait for the next segment. If the disk cannot create one, the lane must fail, although no write to the
+// active segment does. A brief disk error, or a lack of file descriptors, is retried.
+func TestFailedSegmentCreation(t *testing.T) {
+	tests := []struct {
+		cause    syscall.Errno
+		attempts int64
+		want     error
+	}{
+		{syscall.EIO, math.MaxInt64, wal.ErrPoisoned},
+		{syscall.EROFS, math.MaxInt64, wal.ErrPoisoned},
+		{syscall.EIO, 2, nil},
+		{syscall.EMFILE, 50, nil},
+	}
+	for _, test := range tests {
+		synctest.Test(t, func(t *testing.T) {
+			d := faultfs.New(8 << 20)
+			o := openOwner(t, "l", diskOptions(d))
+			defer o.lane.Close()
+			synctest.Wait()
+			var attempts atomic.Int64
+			d.InjectFaults(func(op faultfs.Op) error {
+				isNewSegment := op.Kind == faultfs.OpCreate && strings.HasSuffix(op.Path, ".new")
+				if isNewSegment && attempts.Add(1) <= test.attempts {
+					return test.cause
+				}
+				return nil
+			})
+			var err error
+			for i := 0; i < 50 && err == nil; i++ {
+				err = o.publish(1, 1, 8000, wal.OnCommit)
+			}
+			if !errors.Is(err, test.want) {
+				t.Errorf("after %d attempts that failed with %q: got %v, want %v", test.attempts, test.cause, err, test.want)
+			}
+		})
 	}
 }
 

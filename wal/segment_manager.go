@@ -43,6 +43,7 @@ type segmentManager struct {
 	logID             uint64 // see segmentHeader
 	minFreeDiskBytes  int64
 	cannotPreallocate bool
+	diskErrors        int             // see countDiskError
 	failingTasks      map[string]bool // tasks whose ongoing failure has been logged
 	zeroBuf           []byte
 	lastGroupCount    uint64 // groups written at the last check, to detect idleness
@@ -232,6 +233,7 @@ func (k *segmentManager) maintainSegments() time.Duration {
 	if k.needsNextSegment() {
 		k.recycleSegments() // free a next segment that was too small
 		s, err := k.createSegment()
+		k.countDiskError(err)
 		if err != nil {
 			full := errors.Is(err, ErrDiskFull)
 			want := l.neededSegmentBytes.Swap(0) // an oversized batch must not block normal segments
@@ -329,6 +331,24 @@ func (k *segmentManager) needsNextSegment() bool {
 // IsOutOfSpace reports whether err was caused by a full disk or an exceeded quota.
 func IsOutOfSpace(err error) bool {
 	return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) || errors.Is(err, ErrDiskFull)
+}
+
+// maxSegmentDiskErrors is the number of consecutive disk errors in createSegment that stops the lane. They take
+// about a second.
+const maxSegmentDiskErrors = 5
+
+// countDiskError takes the result of createSegment, and stops the lane if the disk keeps failing. Appends would
+// otherwise get ErrBusy indefinitely once the active segment is full, and no failed write would reveal the fault.
+func (k *segmentManager) countDiskError(err error) {
+	if !errors.Is(err, syscall.EIO) && !errors.Is(err, syscall.EROFS) {
+		k.diskErrors = 0
+		return
+	}
+	k.diskErrors++
+	if k.diskErrors == maxSegmentDiskErrors {
+		_ = k.lane.poison(err)
+		k.lane.opts.Notify()
+	}
 }
 
 // createSegment creates the next segment and makes its header and name durable. It reuses a spare
