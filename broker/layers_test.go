@@ -76,8 +76,8 @@ broker/api:            broker/rbac broker/health
                        broker/rbac broker/health ~model ~fair ~quota ~shard
 ~mover:                core/pace netio/flow ~shard ~catalog
 ~mover/movetest:       ~catalog
-~cluster:              wal/record wal netio/flow replicate replicate/placement replicate/peer broker/health
-                       broker/api ~model ~clocks ~route ~shard ~catalog
+~cluster:              core/pace wal/record wal netio/flow replicate replicate/placement replicate/peer
+                       broker/health broker/api ~model ~clocks ~route ~shard ~catalog
 ~balancer:             wal/record replicate/placement replicate/balance broker/health ~shard ~catalog ~cluster
 ~datadir:              affinity/platform core wal/record wal replicate broker/health ~model ~meter ~shard
                        ~catalog

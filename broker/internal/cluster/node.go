@@ -17,6 +17,7 @@ import (
 	"felix/broker/internal/model"
 	"felix/broker/internal/route"
 	"felix/broker/internal/shard"
+	"felix/core/pace"
 	"felix/replicate"
 	"felix/replicate/peer"
 	"felix/replicate/placement"
@@ -225,7 +226,7 @@ func (n *Node) Start() error {
 		defer n.wakeAll()
 		// Heartbeats are aligned with the ticks of the event loops, so that an idle node wakes up
 		// rarely.
-		for tick := 1; sleep(n.ctx, heartbeatInterval-n.Elapsed()%heartbeatInterval); tick++ {
+		for tick := 1; pace.Sleep(n.ctx, heartbeatInterval-n.Elapsed()%heartbeatInterval); tick++ {
 			n.wakeReconcile.notify()
 			if tick%3 == 0 {
 				n.wakeAll()
@@ -243,17 +244,6 @@ func (n *Node) runWorker(a wakeup, work func()) {
 			work()
 		}
 	})
-}
-
-// sleep waits for d or until ctx is done, and reports whether ctx is still live.
-func sleep(ctx context.Context, d time.Duration) bool {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
-	select {
-	case <-timer.C:
-	case <-ctx.Done():
-	}
-	return ctx.Err() == nil
 }
 
 // SetClientAddrs publishes the addresses at which this node serves clients; see

@@ -10,6 +10,7 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/route"
 	"felix/broker/internal/shard"
+	"felix/core/pace"
 	"felix/replicate"
 	"felix/replicate/placement"
 	"felix/wal/record"
@@ -77,7 +78,7 @@ func (n *Node) Recover(ctx context.Context, lost []string, dryRun bool) (*placem
 	start := n.startedAt
 	n.mu.Unlock()
 	// Just after a start, wait until the running nodes have sent a heartbeat.
-	if n.Elapsed()-start < unreachableAfter && !sleep(ctx, unreachableAfter) {
+	if n.Elapsed()-start < unreachableAfter && !pace.Sleep(ctx, unreachableAfter) {
 		return nil, nil, ctx.Err()
 	}
 	v := n.View()
@@ -152,7 +153,7 @@ func (n *Node) awaitRevisionOnAll(ctx context.Context, revision uint64) error {
 		if lagging < 0 {
 			return nil
 		}
-		if !sleep(ctx, 10*time.Millisecond) {
+		if !pace.Sleep(ctx, 10*time.Millisecond) {
 			return fmt.Errorf("%w: the catalog of %s did not reach revision %d; stop that node and also name it as lost",
 				placement.ErrRejected, v.Nodes[lagging].Name, revision)
 		}

@@ -9,6 +9,7 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/internal/route"
+	"felix/core/pace"
 	"felix/netio/flow"
 	"felix/replicate"
 	"felix/replicate/placement"
@@ -96,7 +97,7 @@ func (n *Node) repairLane(v *placement.View, lane *placement.Lane, local placeme
 			extraChunks := len(missing) / rangesPerExtraChunk
 			err = n.backfill(log, replicate.NodeOf(id), *request.FetchRecords, chunk, extraChunks, start)
 			if errors.Is(err, wal.ErrBusy) {
-				return sleep(n.ctx, 10*time.Millisecond)
+				return pace.Sleep(n.ctx, 10*time.Millisecond)
 			}
 			if err != nil {
 				n.SetFault(health.DiskCorrupt, "the records of "+lane.Name(),
@@ -119,7 +120,7 @@ func (n *Node) repairLane(v *placement.View, lane *placement.Lane, local placeme
 	hasFound, err := n.repairFromEarlierCopies(log, missing)
 	switch {
 	case errors.Is(err, wal.ErrBusy):
-		return sleep(n.ctx, 10*time.Millisecond)
+		return pace.Sleep(n.ctx, 10*time.Millisecond)
 	case err != nil:
 		if c, _ := n.lookupLocalReplica(lane.ID); !c.unrecoverable {
 			n.SetFault(health.DiskCorrupt, "the records of "+lane.Name(),
@@ -159,7 +160,7 @@ func (n *Node) backfill(
 		}
 		n.fetchedBytes.Add(uint64(len(chunk)))
 		due := rate.Charge(start, len(chunk), n.RepairBytesPerSec())
-		if !sleep(n.ctx, due-n.Elapsed()) || extraChunks == 0 || n.Elapsed()-start >= maxRepairTurn {
+		if !pace.Sleep(n.ctx, due-n.Elapsed()) || extraChunks == 0 || n.Elapsed()-start >= maxRepairTurn {
 			break
 		}
 		request.Ranges, _ = RemainingRanges(request.Ranges, chunk)

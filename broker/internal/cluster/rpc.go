@@ -13,6 +13,7 @@ import (
 
 	"felix/broker/internal/route"
 	"felix/broker/internal/shard"
+	"felix/core/pace"
 	"felix/replicate"
 	"felix/replicate/peer"
 	"felix/wal"
@@ -194,7 +195,7 @@ func (d *shardDirectory) Serve(to NodeID, head []byte, handle func(context.Conte
 		response := route.EncodeResult(handle(ctx))
 		// Retry, because the outbound connection may come up a moment after the inbound connection.
 		for !n.send(to, replicate.ChannelBulk, head, response...) {
-			if !sleep(ctx, 10*time.Millisecond) {
+			if !pace.Sleep(ctx, 10*time.Millisecond) {
 				return
 			}
 		}
@@ -247,7 +248,7 @@ func (n *Node) laneLog(id uint64) *wal.Lane {
 func awaitApplied(ctx context.Context, log *wal.Lane) error {
 	commit := log.CommitIndexOffCore()
 	for !log.PollApplied(commit) {
-		if !sleep(ctx, time.Millisecond) {
+		if !pace.Sleep(ctx, time.Millisecond) {
 			break
 		}
 	}

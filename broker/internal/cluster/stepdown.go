@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/core/pace"
 	"felix/replicate"
 	"felix/replicate/placement"
 )
@@ -20,7 +21,7 @@ import (
 // returns when that is done, no other node can take over, or ctx ends.
 func (n *Node) TransferLeadership(ctx context.Context) {
 	n.stopping.Store(true)
-	for waiting := true; waiting && sleep(ctx, 2*time.Millisecond); {
+	for waiting := true; waiting && pace.Sleep(ctx, 2*time.Millisecond); {
 		n.wakeReconcile.notify()
 		v := n.View()
 		waiting = slices.ContainsFunc(v.Lanes, func(lane placement.Lane) bool {

@@ -10,6 +10,7 @@ import (
 
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
+	"felix/core/pace"
 	"felix/replicate/placement"
 	"felix/wal"
 	"felix/wal/record"
@@ -51,7 +52,7 @@ func (n *Node) listCopies(ctx context.Context, r *listRequest) (copies []storedC
 	slices.Sort(r.Shards)
 	for _, lane := range n.Catalog.Layout().DataLanes() {
 		for r.Revision != 0 && n.isAboutToOpen(&lane) {
-			if !sleep(ctx, 10*time.Millisecond) {
+			if !pace.Sleep(ctx, 10*time.Millisecond) {
 				return nil, fmt.Errorf("wait until the replica of %s is open: %w", lane.Name(), ctx.Err())
 			}
 		}

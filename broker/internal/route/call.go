@@ -9,6 +9,7 @@ import (
 
 	"felix/broker/internal/model"
 	"felix/core"
+	"felix/core/pace"
 	"felix/fanout"
 	"felix/replicate"
 	"felix/wal/record"
@@ -68,7 +69,8 @@ func (m *Method[Q, R]) Call(ctx context.Context, t Target, q Q) (none R, _ error
 	if m.ToLane {
 		return m.callLane(ctx, t, q)
 	}
-	for pause := leaderPollInterval; pause < LeaderWaitTimeout; pause *= 2 {
+	backoff := pace.Backoff{Min: leaderPollInterval, Max: LeaderWaitTimeout}
+	for pause := backoff.Min; pause < backoff.Max; pause = backoff.Next(pause) {
 		var result R
 		node, err := AwaitLeader(ctx, t)
 		if node != 0 {
