@@ -103,7 +103,9 @@ var errBadFields = errors.New("a field is truncated or out of range")
 
 // AcceptOrdered adds a decoded request, which has the given forwarding state and needs access. It first waits
 // until this broker knows that the stream has senderShards shards, which may be 0.
-func (f *Forwarded) AcceptOrdered(in Inbound, state *route.ForwardState, access model.Access, senderShards uint32) error {
+func (f *Forwarded) AcceptOrdered(
+	in Inbound, state *route.ForwardState, access model.Access, senderShards uint32,
+) error {
 	if f.Failed() {
 		return errBadFields
 	}

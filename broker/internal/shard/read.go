@@ -114,7 +114,8 @@ func (s *Shard) ReadOffCore(
 			return page, next, err
 		}
 	}
-	resp, err := readCall.Call(ctx, s.Target(), readRequest{From: from, To: end, MaxRecords: maxRecords, MaxBytes: maxBytes})
+	q := readRequest{From: from, To: end, MaxRecords: maxRecords, MaxBytes: maxBytes}
+	resp, err := readCall.Call(ctx, s.Target(), q)
 	return resp.Page, resp.Next, err
 }
 
@@ -125,7 +126,8 @@ func (s *Shard) FirstAppendTimeOffCore(ctx context.Context, from, end record.Off
 	if from >= end {
 		return time.Time{}
 	}
-	resp, err := readCall.Call(ctx, s.Target(), readRequest{From: from, To: end, MaxRecords: 1, MaxBytes: 1, TimesOnly: true})
+	q := readRequest{From: from, To: end, MaxRecords: 1, MaxBytes: 1, TimesOnly: true}
+	resp, err := readCall.Call(ctx, s.Target(), q)
 	if trimmed, ok := errors.AsType[*fanout.CursorError](err); ok && trimmed.Available > from {
 		return s.FirstAppendTimeOffCore(ctx, trimmed.Available, end)
 	}
