@@ -33,6 +33,7 @@ import (
 	"felix/broker/internal/coordinator"
 	"felix/broker/internal/datadir"
 	"felix/broker/internal/flx"
+	"felix/broker/internal/groups"
 	"felix/broker/internal/kafka"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/monitor"
@@ -552,8 +553,9 @@ func (b *Broker) createCores() (err error) {
 			Clocks:       b.clocks,
 			LogRetention: c.Log.Retention,
 			PurgeAfter:   c.Log.purgeStage(),
-			Groups:       c.Groups,
+			GrowthWindow: c.Groups.HandoverWindow,
 		}))
+		groups.Register(b.shardHosts[loop.ID()], c.Groups)
 	}
 	return nil
 }

@@ -16,9 +16,9 @@ import (
 	"felix/broker/internal/admin"
 	"felix/broker/internal/auth"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/groups"
 	"felix/broker/internal/model"
 	"felix/broker/internal/service"
-	"felix/broker/internal/shard"
 	"felix/fanout"
 	"felix/wal"
 	"felix/wal/record"
@@ -82,7 +82,7 @@ type (
 	// Retention limits the age and size of the records that a stream keeps.
 	Retention = model.Retention
 	// GroupLimits restricts consumer groups: their number, leases, attempts and dead letters.
-	GroupLimits = shard.GroupLimits
+	GroupLimits = groups.Limits
 	// An FsyncMode determines when a record of a durable stream is acknowledged and delivered.
 	FsyncMode = wal.Mode
 	// A StorageBackend selects the system interface through which the log is written.

@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/groups"
+	"felix/broker/internal/groups/groupstest"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/client"
@@ -179,10 +181,10 @@ func TestPollOfAnAddedShardInheritsKeyOrder(t *testing.T) {
 	stream := s.growCatalog(4)
 	s.publish(s.dial("a"))
 
-	poll := &shard.GroupRequest{Op: shard.GroupPoll, Group: "g", MaxRecords: 100}
-	describe := &shard.GroupRequest{Op: shard.GroupDescribe, Group: "g"}
-	for _, r := range []*shard.GroupRequest{poll, describe} {
-		s.must(shard.DoGroupsOffCore(s.ctx, stream.Shards()[3:], []*shard.GroupRequest{r}))
+	poll := &groups.Poll{Header: groups.Header{Group: "g"}, MaxRecords: 100}
+	describe := &groups.Admin{Header: groups.Header{Group: "g"}, Op: groups.Describe}
+	for _, r := range []groups.Request{poll, describe} {
+		s.must(groupstest.Do(s.ctx, stream.Shards()[3], r))
 	}
 	if poll.Outcome != model.Succeeded || len(poll.Claims) > 0 || describe.Info.KeyBlocked == 0 {
 		t.Errorf("poll: %v with the claims %v; group: %+v", poll.Outcome, poll.Claims, describe.Info)

@@ -17,6 +17,7 @@ import (
 	"felix/broker/internal/flx"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
@@ -613,7 +614,7 @@ var allLimits = []Limit{
 		Description: "responses to consumers whose records are being read from the disk at once, one per " +
 			"128 MiB of memory_budget; each tenant and connection gets a fair share",
 		AtLimit: "further responses wait"},
-	{Unit: "delays", Default: strconv.Itoa(shard.MaxRetryDelays),
+	{Unit: "delays", Default: strconv.Itoa(queue.MaxRetryDelays),
 		Description: "entries in a group's list of retry delays",
 		AtLimit:     "invalid_request"},
 	{Unit: "attempts", Default: "65535",

@@ -11,9 +11,9 @@ import (
 	"time"
 
 	"felix/broker/health"
+	"felix/broker/internal/groups"
 	"felix/broker/internal/model"
 	"felix/broker/internal/monitor"
-	"felix/broker/internal/shard"
 	"felix/client"
 	"felix/core/await"
 )
@@ -52,8 +52,8 @@ func startWithStreams(t testing.TB, streams int) *Broker {
 		must(b.CreateStream(ctx, StreamConfig{Name: "of-" + name, Kind: model.KindCache}))
 		s, err := b.catalog.Stream(DefaultName, DefaultName, name)
 		must(err)
-		must(shard.DoGroupsOffCore(ctx, s.Shards(), []*shard.GroupRequest{
-			{Op: shard.GroupSeek, Group: "mail"}, {Op: shard.GroupSeek, Group: "mail"},
+		must(b.service.DoGroups(ctx, s.Shards(), []*groups.Admin{
+			{Header: groups.Header{Group: "mail"}, Op: groups.Seek}, {Header: groups.Header{Group: "mail"}, Op: groups.Seek},
 		}))
 	}
 	eventually(t, "a measurement", func() bool { return len(b.monitor.LocalReport().Streams) >= streams })

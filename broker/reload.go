@@ -14,6 +14,7 @@ import (
 	"felix/affinity"
 	"felix/affinity/platform"
 	"felix/broker/api"
+	"felix/broker/internal/groups"
 	"felix/broker/internal/shard"
 )
 
@@ -225,7 +226,8 @@ func (b *Broker) applyReload(plan *reloadPlan) {
 	b.listener.SetLimits(b.service.ListenerLimits())
 	b.service.SetQuotas(c.Quotas)
 	for _, host := range b.shardHosts {
-		host.SetLimitsOffCore(c.Log.Retention, c.Groups)
+		host.SetLimitsOffCore(c.Log.Retention, c.Groups.HandoverWindow)
+		groups.SetLimitsOffCore(host, c.Groups)
 	}
 	if c.Log.Retention != before.Log.Retention {
 		b.catalog.EachStream(func(s *shard.Stream) bool {

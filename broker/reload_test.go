@@ -12,6 +12,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/internal/groups"
 	"felix/broker/internal/shard"
 )
 
@@ -84,7 +85,7 @@ func TestReloadRetention(t *testing.T) {
 	mustReload(t, b, "retention_seconds", "group_max_in_flight")
 	ctx := testContext(t)
 	b.catalog.EachStream(func(s *shard.Stream) bool {
-		if n := s.Shards()[0].GroupLimits().MaxInFlight; n != 7 {
+		if n := groups.LimitsOf(s.Shards()[0]).MaxInFlight; n != 7 {
 			t.Errorf("%s lets groups have %d records", s.Config.Name, n)
 		}
 		for ; s.Shards()[0].StoredBytesOffCore() > 0; <-time.After(20 * time.Millisecond) {

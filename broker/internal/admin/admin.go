@@ -26,8 +26,8 @@ import (
 	"felix/broker/internal/auth/jwks"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/fair"
+	"felix/broker/internal/groups"
 	"felix/broker/internal/service"
-	"felix/broker/internal/shard"
 	"felix/netio/sockets"
 )
 
@@ -351,9 +351,9 @@ func (s *Server) registerRoutes() {
 	s.registerRoute("POST"+group+"/seek", s.withAudit("seek_group", s.withGroupHandler((*groupHandler).seekGroup)))
 	s.registerRoute("GET"+group+"/dead-letters", s.withPayloadSlot(s.withGroupHandler((*groupHandler).listDeadLetters)))
 	s.registerRoute("POST"+group+"/dead-letters/redrive",
-		s.withAudit("redrive", s.withGroupHandler(redriveOrDiscardHandler(shard.GroupRedrive))))
+		s.withAudit("redrive", s.withGroupHandler(redriveOrDiscardHandler(groups.Redrive))))
 	s.registerRoute("POST"+group+"/dead-letters/discard",
-		s.withAudit("discard", s.withGroupHandler(redriveOrDiscardHandler(shard.GroupDiscardDeadLetter))))
+		s.withAudit("discard", s.withGroupHandler(redriveOrDiscardHandler(groups.DiscardDeadLetter))))
 	s.registerRoute("GET"+namespace+"/caches", s.listCaches)
 	s.registerRoute("POST"+namespace+"/caches", s.createCache)
 	const cache = namespace + "/caches/{cache}"

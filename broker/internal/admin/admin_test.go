@@ -24,6 +24,7 @@ import (
 	"felix/broker/internal/auth"
 	"felix/broker/internal/auth/jwks"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/groups"
 	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
@@ -69,6 +70,7 @@ func startFixture(t *testing.T, durable bool) *fixture {
 	var hosts []*shard.Host
 	for _, loop := range group.Loops() {
 		host := shard.NewHost(loop, shard.HostConfig{Slabs: slabs})
+		groups.Register(host, groups.Limits{})
 		if durable {
 			id := uint64(loop.ID())
 			lane, recovered, err := wal.Open(filepath.Join(t.TempDir(), fmt.Sprint(id)), wal.Options{
@@ -406,7 +408,7 @@ func (stubHealth) Status(context.Context) *health.Status { return health.Merge()
 func (w stubHealth) History() *health.History            { return w.history }
 func (stubHealth) RecordUDPProbe(string, bool)           {}
 
-func (stubHealth) KafkaGroups(context.Context, *shard.Stream, shard.GroupSelection) ([]health.KafkaGroup, error) {
+func (stubHealth) KafkaGroups(context.Context, *shard.Stream, groups.Selection) ([]health.KafkaGroup, error) {
 	return nil, nil
 }
 

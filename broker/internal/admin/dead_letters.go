@@ -15,8 +15,9 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/groups"
 	"felix/broker/internal/model"
-	"felix/broker/internal/shard"
+	"felix/broker/internal/queue"
 )
 
 // This file lists dead letters. Their payloads are never truncated, and JSON can make a payload
@@ -32,9 +33,9 @@ const (
 
 // A storedDeadLetter is an item of a page before it is encoded.
 type storedDeadLetter struct {
-	shard.DeadLetter
+	queue.DeadLetter
 	shard     uint32
-	record    *shard.DeadRecord // nil if the record cannot be read
+	record    *queue.DeadRecord // nil if the record cannot be read
 	readError string            // the reason why record is nil
 }
 
@@ -79,7 +80,7 @@ func (c *groupHandler) listDeadLetters() {
 
 // selectDeadLetters returns up to catalog.DefaultPageSize dead letters that follow the cursor, without
 // their records, and whether more follow.
-func selectDeadLetters(responses []*shard.GroupRequest, cursor string) (page []storedDeadLetter, more bool, err error) {
+func selectDeadLetters(responses []*groups.Admin, cursor string) (page []storedDeadLetter, more bool, err error) {
 	afterShard, afterOffset, _ := strings.Cut(cursor, "/")
 	first, err1 := strconv.Atoi(afterShard)
 	after, err2 := strconv.ParseUint(afterOffset, 10, 64)
@@ -106,7 +107,7 @@ func selectDeadLetters(responses []*shard.GroupRequest, cursor string) (page []s
 func (c *groupHandler) readDeadLetters(ctx context.Context, letters []storedDeadLetter) (count, pageBytes int) {
 	for i := range letters {
 		letter, size := &letters[i], 0
-		d, err := c.stream.Shards()[letter.shard].DeadLetterOffCore(ctx, letter.DeadLetter)
+		d, err := groups.ReadDeadLetterOffCore(ctx, c.stream.Shards()[letter.shard], letter.DeadLetter)
 		if err != nil && ctx.Err() != nil {
 			return i, pageBytes
 		}
@@ -168,7 +169,7 @@ func (e *partEncoder) writeDeadLetter(letter *storedDeadLetter) {
 		return
 	}
 	item.Attempts = d.Attempts
-	item.Reason = shard.DeadLetterReason(d)
+	item.Reason = groups.DeadLetterReason(d)
 	item.Publisher = d.Publisher
 	item.Appended = time.UnixMicro(d.AppendedMicros).UTC()
 	if d.DeadLetteredMicros != 0 {

@@ -12,6 +12,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/health"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/groups"
 	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
@@ -91,8 +92,8 @@ func (c *groupHandler) rejectInvalid(format string, args ...any) {
 
 // sendToShards sends request(i) to shards[i], for all shards concurrently, and waits for the
 // responses. It fails if any shard fails.
-func (c *groupHandler) sendToShards(shards []*shard.Shard, request func(i int) shard.GroupRequest) (
-	responses []*shard.GroupRequest, ok bool,
+func (c *groupHandler) sendToShards(shards []*shard.Shard, request func(i int) groups.Admin) (
+	responses []*groups.Admin, ok bool,
 ) {
 	for i := range shards {
 		r := request(i)
@@ -102,8 +103,7 @@ func (c *groupHandler) sendToShards(shards []*shard.Shard, request func(i int) s
 	if len(responses) == 0 {
 		return nil, true
 	}
-	op := responses[0].Op
-	changes := op != shard.GroupDescribe && op != shard.GroupListDeadLetters
+	changes := !responses[0].Op.IsQuery()
 	if err := c.service.DoGroups(c.r.Context(), shards, responses); err != nil {
 		if changes {
 			c.appendToSummary("the change may have been applied to some shards")
@@ -116,7 +116,7 @@ func (c *groupHandler) sendToShards(shards []*shard.Shard, request func(i int) s
 	}
 	for i, r := range responses {
 		var failure *service.Error
-		if !errors.As(service.GroupError(shards[i], r), &failure) {
+		if !errors.As(service.GroupError(shards[i], r.Group, &r.Status), &failure) {
 			continue
 		}
 		c.failInShard(failure)
@@ -146,12 +146,12 @@ func (c *groupHandler) failInShard(failure *service.Error) {
 
 // summarizeOutcomes counts the per-shard requests that took effect or have an unknown outcome, and
 // appends the counts to c.appliedSummary.
-func (c *groupHandler) summarizeOutcomes(requests []*shard.GroupRequest) {
+func (c *groupHandler) summarizeOutcomes(requests []*groups.Admin) {
 	applied, unknown := 0, 0
 	for _, r := range requests {
 		switch r.Outcome {
 		case model.Succeeded:
-			if r.Applied || r.Op != shard.GroupSeek && r.Op != shard.GroupDelete {
+			if r.Applied || r.Op != groups.Seek && r.Op != groups.Delete {
 				applied++
 			}
 		case model.OutcomeUnknown, model.LeaderLost:
@@ -169,11 +169,11 @@ func (c *groupHandler) summarizeOutcomes(requests []*shard.GroupRequest) {
 
 // groupOpResultPhrases describes the effect of each consumer group operation. The error message for
 // a partial failure uses it after a count, as in "2 of 4 shards have the new position".
-var groupOpResultPhrases = map[shard.GroupOp]string{
-	shard.GroupSeek:              "shards have the new position",
-	shard.GroupDelete:            "shards have deleted the group",
-	shard.GroupRedrive:           "dead letters were redriven",
-	shard.GroupDiscardDeadLetter: "dead letters were discarded",
+var groupOpResultPhrases = map[groups.AdminOp]string{
+	groups.Seek:              "shards have the new position",
+	groups.Delete:            "shards have deleted the group",
+	groups.Redrive:           "dead letters were redriven",
+	groups.DiscardDeadLetter: "dead letters were discarded",
 }
 
 func (c *groupHandler) appendToSummary(text string) {
@@ -201,19 +201,19 @@ func writePartialFailure(w http.ResponseWriter, progress, cause string) {
 
 // findGroup returns a slice that contains the requested group, or is empty if the group does not
 // exist.
-func (c *groupHandler) findGroup() (groups []api.Group, ok bool) {
-	groups, _, err := c.readPage(shard.GroupSelection{Name: c.group, Limit: 1})
+func (c *groupHandler) findGroup() (items []api.Group, ok bool) {
+	items, _, err := c.readPage(groups.Selection{Name: c.group, Limit: 1})
 	if err != nil {
 		c.fail(err)
 		return nil, false
 	}
-	return groups, true
+	return items, true
 }
 
 // readPage returns the selected groups, sorted by name, and the cursor of the next page.
-func (c *groupHandler) readPage(selection shard.GroupSelection) (groups []api.Group, next string, err error) {
-	selection.Kind = shard.OnlyGroups
-	views, next, err := c.stream.Groups(c.r.Context(), selection)
+func (c *groupHandler) readPage(selection groups.Selection) (items []api.Group, next string, err error) {
+	selection.Kind = groups.OnlyGroups
+	views, next, err := groups.List(c.r.Context(), c.stream, selection)
 	if err != nil {
 		return nil, "", err
 	}
@@ -222,18 +222,18 @@ func (c *groupHandler) readPage(selection shard.GroupSelection) (groups []api.Gr
 		if err := c.r.Context().Err(); err != nil {
 			return nil, "", err
 		}
-		if n := len(groups); n == 0 || groups[n-1].Group != v.Name {
-			groups = append(groups, api.Group{Group: v.Name})
+		if n := len(items); n == 0 || items[n-1].Group != v.Name {
+			items = append(items, api.Group{Group: v.Name})
 		}
-		g := &groups[len(groups)-1]
+		g := &items[len(items)-1]
 		addGroupSettings(g, &v.Config)
-		addGroupShard(c.r.Context(), g, c.stream.Shards()[v.Shard], &v.GroupInfo)
+		addGroupShard(c.r.Context(), g, c.stream.Shards()[v.Shard], &v.Info)
 	}
-	return groups, next, nil
+	return items, next, nil
 }
 
 // addGroupShard appends the group's state in one shard to g.Shards and adds it to the totals of g.
-func addGroupShard(ctx context.Context, g *api.Group, shard *shard.Shard, i *shard.GroupInfo) {
+func addGroupShard(ctx context.Context, g *api.Group, shard *shard.Shard, i *groups.Info) {
 	records := api.GroupCounts{
 		Lag: i.Lag(), InFlight: i.InFlight, AwaitingRedelivery: i.AwaitingRedelivery,
 		DeadLetters: i.DeadLetters, DeadLetterBytes: i.DeadLetterBytes, LostRecords: i.LostRecords,
@@ -264,30 +264,30 @@ func (c *groupHandler) streamName() health.StreamName {
 }
 
 // countMembers sets the number of members in each of the native groups.
-func (c *groupHandler) countMembers(groups []api.Group) {
+func (c *groupHandler) countMembers(items []api.Group) {
 	stream := c.streamName()
 	counts := c.health.GroupMembers(c.r.Context(), stream)
-	for i := range groups {
-		groups[i].Members = counts[health.GroupName{StreamName: stream, Group: health.Sanitize(groups[i].Group)}]
+	for i := range items {
+		items[i].Members = counts[health.GroupName{StreamName: stream, Group: health.Sanitize(items[i].Group)}]
 	}
 }
 
 func (c *groupHandler) list() {
 	writeList(c.w, c.r, func(p catalog.Page) ([]api.Group, string, error) {
-		selection := shard.GroupSelection{After: p.After, Limit: cmp.Or(p.Limit, catalog.DefaultPageSize)}
+		selection := groups.Selection{After: p.After, Limit: cmp.Or(p.Limit, catalog.DefaultPageSize)}
 		if !c.stream.Config.Durable {
-			groups, next, err := c.addKafkaGroups(nil, "", selection)
-			if err == nil && len(groups) == 0 && p.After == "" {
+			items, next, err := c.addKafkaGroups(nil, "", selection)
+			if err == nil && len(items) == 0 && p.After == "" {
 				err = c.newInMemoryError()
 			}
-			return groups, next, err
+			return items, next, err
 		}
-		groups, next, err := c.readPage(selection)
+		items, next, err := c.readPage(selection)
 		if err != nil {
 			return nil, "", err
 		}
-		c.countMembers(groups)
-		return c.addKafkaGroups(groups, next, selection)
+		c.countMembers(items)
+		return c.addKafkaGroups(items, next, selection)
 	}, func(g api.Group) api.Group {
 		g.Shards = nil
 		return g
@@ -296,14 +296,14 @@ func (c *groupHandler) list() {
 
 // writeGroup responds with the current state of the group.
 func (c *groupHandler) writeGroup(status int) {
-	groups, ok := c.findGroup()
+	items, ok := c.findGroup()
 	switch {
 	case !ok:
-	case len(groups) == 0:
+	case len(items) == 0:
 		c.writeNotFound()
 	default:
-		c.countMembers(groups)
-		writeJSON(c.w, status, groups[0])
+		c.countMembers(items)
+		writeJSON(c.w, status, items[0])
 	}
 }
 
@@ -321,8 +321,8 @@ func (c *groupHandler) writeNotFound() {
 
 // requireGroup reports whether the group exists in any shard. If not, it responds with an error.
 func (c *groupHandler) requireGroup() bool {
-	groups, ok := c.findGroup()
-	if ok && len(groups) == 0 {
+	items, ok := c.findGroup()
+	if ok && len(items) == 0 {
 		c.writeNotFound()
 		return false
 	}
@@ -378,10 +378,10 @@ func (c *groupHandler) seek(body *api.GroupRequest, onlyIfNew bool) (moved, ok b
 	if !ok {
 		return false, false
 	}
-	responses, ok := c.sendToShards(shards, func(i int) shard.GroupRequest {
-		return shard.GroupRequest{Op: shard.GroupSeek, Start: starts[i], OnlyIfNewGroup: onlyIfNew}
+	responses, ok := c.sendToShards(shards, func(i int) groups.Admin {
+		return groups.Admin{Op: groups.Seek, Start: starts[i], OnlyIfNewGroup: onlyIfNew}
 	})
-	return slices.ContainsFunc(responses, func(r *shard.GroupRequest) bool { return r.Applied }), ok
+	return slices.ContainsFunc(responses, func(r *groups.Admin) bool { return r.Applied }), ok
 }
 
 // resolveStarts returns the shards that the request selects, and the requested position in each.
@@ -426,12 +426,12 @@ func (c *groupHandler) resolveStarts(body *api.GroupRequest) (shards []*shard.Sh
 }
 
 func (c *groupHandler) remove() {
-	responses, ok := c.sendToShards(c.stream.Shards(), func(int) shard.GroupRequest {
-		return shard.GroupRequest{Op: shard.GroupDelete}
+	responses, ok := c.sendToShards(c.stream.Shards(), func(int) groups.Admin {
+		return groups.Admin{Op: groups.Delete}
 	})
 	switch {
 	case !ok:
-	case slices.ContainsFunc(responses, func(r *shard.GroupRequest) bool { return r.Applied }):
+	case slices.ContainsFunc(responses, func(r *groups.Admin) bool { return r.Applied }):
 		c.w.WriteHeader(http.StatusNoContent)
 	default:
 		c.writeNotFound()
@@ -442,15 +442,15 @@ func (c *groupHandler) remove() {
 const deadLetterBatchSize = 512
 
 // fetchDeadLetters returns the group's dead letters, in one response per shard.
-func (c *groupHandler) fetchDeadLetters() (responses []*shard.GroupRequest, ok bool) {
-	return c.sendToShards(c.stream.Shards(), func(int) shard.GroupRequest {
-		return shard.GroupRequest{Op: shard.GroupListDeadLetters}
+func (c *groupHandler) fetchDeadLetters() (responses []*groups.Admin, ok bool) {
+	return c.sendToShards(c.stream.Shards(), func(int) groups.Admin {
+		return groups.Admin{Op: groups.ListDeadLetters}
 	})
 }
 
 // redriveOrDiscardHandler returns a handler that redrives or discards, depending on op, one dead letter
 // or all dead letters.
-func redriveOrDiscardHandler(op shard.GroupOp) func(c *groupHandler) {
+func redriveOrDiscardHandler(op groups.AdminOp) func(c *groupHandler) {
 	return func(c *groupHandler) {
 		var body api.DeadLetterRequest
 		if !readBody(c.w, c.r, &body) {
@@ -489,8 +489,8 @@ func redriveOrDiscardHandler(op shard.GroupOp) func(c *groupHandler) {
 		}
 		for first := 0; first < len(offsets); first += deadLetterBatchSize {
 			batch := shards[first:min(first+deadLetterBatchSize, len(shards))]
-			responses, ok := c.sendToShards(batch, func(i int) shard.GroupRequest {
-				return shard.GroupRequest{Op: op, Offset: offsets[first+i]}
+			responses, ok := c.sendToShards(batch, func(i int) groups.Admin {
+				return groups.Admin{Op: op, Offset: offsets[first+i]}
 			})
 			if !ok {
 				return

@@ -9,6 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/groups"
+	"felix/broker/internal/groups/groupstest"
 	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
@@ -43,10 +45,10 @@ func TestGroups(t *testing.T) {
 	f.createNamespace()
 	f.do("POST", streams, `{"stream":"s","durable":true,"shards":2}`)
 	f.do("POST", streams, `{"stream":"m"}`)
-	const groups = streams + "/s/groups"
+	const path = streams + "/s/groups"
 	f.wantError("GET", streams+"/m/groups", "", 400, "invalid_request", "in memory")
 	f.wantError("GET", streams+"/x/groups", "", 404, "not_found", "stream not found")
-	f.want("GET", groups, "", 200, `{"items":[]}`)
+	f.want("GET", path, "", 200, `{"items":[]}`)
 	sh := f.publish("s", "a", "b", "\xff", "d")
 
 	// stableJSON sends a request and returns the response with sorted keys, and without timestamps
@@ -94,48 +96,48 @@ func TestGroups(t *testing.T) {
 			t.Errorf("%s:\n got %s\nwant %s", what, got, want)
 		}
 	}
-	check("created", stableJSON("POST", groups, `{"group":"g","retry_delays":["10s","1m","2h"]}`, 201),
+	check("created", stableJSON("POST", path, `{"group":"g","retry_delays":["10s","1m","2h"]}`, 201),
 		`{"group":"g","lag":4,"retry_delays":["10s","1m","2h"],"shards":[{"lag":4,"tail":4},{"shard":1}]}`)
-	check("configured", stableJSON("POST", groups, `{"group":"g","max_in_flight":9,"retry_delays":["1s"]}`, 200),
+	check("configured", stableJSON("POST", path, `{"group":"g","max_in_flight":9,"retry_delays":["1s"]}`, 200),
 		`{"group":"g","lag":4,"max_in_flight":9,"retry_delays":["1s"],"shards":[{"lag":4,"tail":4},{"shard":1}]}`)
-	check("listed", stableJSON("GET", groups, "", 200), `{"items":[{"group":"g","lag":4,"max_in_flight":9,"retry_delays":["1s"]}]}`)
+	check("listed", stableJSON("GET", path, "", 200), `{"items":[{"group":"g","lag":4,"max_in_flight":9,"retry_delays":["1s"]}]}`)
 
-	send := func(requests ...shard.GroupRequest) {
+	send := func(requests ...groups.Request) {
 		t.Helper()
 		for _, r := range requests {
-			r.Group = "g"
-			if err := shard.DoGroupsOffCore(t.Context(), []*shard.Shard{sh}, []*shard.GroupRequest{&r}); err != nil || r.Outcome != model.Succeeded {
-				t.Fatal(err, r.Outcome)
+			r.Head().Group = "g"
+			if err := groupstest.Do(t.Context(), sh, r); err != nil || r.Head().Outcome != model.Succeeded {
+				t.Fatal(err, r.Head().Outcome)
 			}
 		}
 	}
-	send(shard.GroupRequest{Op: shard.GroupPoll, MaxRecords: 3}, shard.GroupRequest{Op: shard.GroupAck, Offset: 0},
-		shard.GroupRequest{Op: shard.GroupDeadLetter, Offset: 1}, shard.GroupRequest{Op: shard.GroupDeadLetter, Offset: 2})
-	check("described", stableJSON("GET", groups+"/g", "", 200),
+	send(&groups.Poll{MaxRecords: 3}, &groups.Settle{Op: groups.Ack, Offset: 0},
+		&groups.Settle{Op: groups.DeadLetter, Offset: 1}, &groups.Settle{Op: groups.DeadLetter, Offset: 2})
+	check("described", stableJSON("GET", path+"/g", "", 200),
 		`{"dead_letter_bytes":8192,"dead_letters":2,"group":"g","lag":1,"max_in_flight":9,"retry_delays":["1s"],"shards":[`+
 			`{"dead_letter_bytes":8192,"dead_letters":2,"lag":1,"position":3,"tail":4},{"shard":1}]}`)
-	f.wantError("GET", groups+"/x/dead-letters", "", 404, "not_found", "group not found")
-	check("dead letters", stableJSON("GET", groups+"/g/dead-letters", "", 200),
+	f.wantError("GET", path+"/x/dead-letters", "", 404, "not_found", "group not found")
+	check("dead letters", stableJSON("GET", path+"/g/dead-letters", "", 200),
 		`{"items":[{"attempts":1,"offset":1,"payload":"b","reason":"consumer"},{"attempts":1,"offset":2,"payload_base64":"/w==","reason":"consumer"}]}`)
-	check("after a cursor", stableJSON("GET", groups+"/g/dead-letters?cursor=0/1", "", 200),
+	check("after a cursor", stableJSON("GET", path+"/g/dead-letters?cursor=0/1", "", 200),
 		`{"items":[{"attempts":1,"offset":2,"payload_base64":"/w==","reason":"consumer"}]}`)
 	f.server.config.Service.SetQuotas(service.QuotaConfig{Burst: time.Millisecond})
 	f.do("PUT", "/v1/tenants/t1/quota", `{"delivered_bytes_per_sec":1}`)
 	f.server.config.Service.ReloadQuota("t1")
-	f.do("GET", groups+"/g/dead-letters", "")
-	f.wantError("GET", groups+"/g/dead-letters", "", 429, "quota_reached", "delivery quota")
+	f.do("GET", path+"/g/dead-letters", "")
+	f.wantError("GET", path+"/g/dead-letters", "", 429, "quota_reached", "delivery quota")
 	f.do("DELETE", "/v1/tenants/t1/quota", "")
 	f.server.config.Service.ReloadQuota("t1")
-	f.want("POST", groups+"/g/dead-letters/redrive", `{"shard":0,"offset":1}`, 200, `{"changed":1}`)
-	f.wantError("POST", groups+"/g/dead-letters/redrive", `{"offset":1}`, 400, "invalid_request", "not a dead letter")
-	f.wantError("POST", groups+"/g/dead-letters/discard", `{"offset":1}`, 400, "invalid_request", "no dead letter")
-	f.want("POST", groups+"/g/dead-letters/discard", `{"all":true,"shard":1}`, 200, `{"changed":0}`)
-	f.wantError("POST", groups+"/x/dead-letters/redrive", `{"all":true}`, 404, "not_found", "group not found")
-	f.want("POST", groups+"/g/dead-letters/discard", `{"all":true}`, 200, `{"changed":1}`)
-	f.want("POST", groups+"/g/dead-letters/discard", `{"all":true}`, 200, `{"changed":0}`)
-	check("moved", stableJSON("POST", groups+"/g/seek", `{"offset":2,"shard":0}`, 200),
+	f.want("POST", path+"/g/dead-letters/redrive", `{"shard":0,"offset":1}`, 200, `{"changed":1}`)
+	f.wantError("POST", path+"/g/dead-letters/redrive", `{"offset":1}`, 400, "invalid_request", "not a dead letter")
+	f.wantError("POST", path+"/g/dead-letters/discard", `{"offset":1}`, 400, "invalid_request", "no dead letter")
+	f.want("POST", path+"/g/dead-letters/discard", `{"all":true,"shard":1}`, 200, `{"changed":0}`)
+	f.wantError("POST", path+"/x/dead-letters/redrive", `{"all":true}`, 404, "not_found", "group not found")
+	f.want("POST", path+"/g/dead-letters/discard", `{"all":true}`, 200, `{"changed":1}`)
+	f.want("POST", path+"/g/dead-letters/discard", `{"all":true}`, 200, `{"changed":0}`)
+	check("moved", stableJSON("POST", path+"/g/seek", `{"offset":2,"shard":0}`, 200),
 		`{"group":"g","lag":2,"max_in_flight":9,"retry_delays":["1s"],"shards":[{"lag":2,"position":2,"tail":4},{"shard":1}]}`)
-	check("moved to a time", stableJSON("POST", groups+"/g/seek", `{"time":"1970-01-01T00:00:00Z"}`, 200),
+	check("moved to a time", stableJSON("POST", path+"/g/seek", `{"time":"1970-01-01T00:00:00Z"}`, 200),
 		`{"group":"g","lag":4,"max_in_flight":9,"retry_delays":["1s"],"shards":[{"lag":4,"tail":4},{"shard":1}]}`)
 
 	for _, rejected := range []struct{ path, body, word string }{
@@ -148,12 +150,12 @@ func TestGroups(t *testing.T) {
 		{"/g/dead-letters/discard", `{}`, "all: true"},
 		{"/g/dead-letters/discard", `{"all":true,"offset":1}`, "all: true"},
 	} {
-		f.wantError("POST", groups+rejected.path, rejected.body, 400, "invalid_request", rejected.word)
+		f.wantError("POST", path+rejected.path, rejected.body, 400, "invalid_request", rejected.word)
 	}
-	f.wantError("GET", groups+"/g/dead-letters?cursor=x", "", 400, "invalid_request", "next_cursor")
-	f.wantError("GET", groups+"/x", "", 404, "not_found", "group not found")
-	f.want("DELETE", groups+"/g", "", 204, "")
-	f.wantError("DELETE", groups+"/g", "", 404, "not_found", "group not found")
+	f.wantError("GET", path+"/g/dead-letters?cursor=x", "", 400, "invalid_request", "next_cursor")
+	f.wantError("GET", path+"/x", "", 404, "not_found", "group not found")
+	f.want("DELETE", path+"/g", "", 204, "")
+	f.wantError("DELETE", path+"/g", "", 404, "not_found", "group not found")
 }
 
 func TestInterruptedGroupRequestReportsPossibleChanges(t *testing.T) {

@@ -10,7 +10,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/internal/shard"
+	"felix/broker/internal/groups"
 	"felix/broker/rbac"
 	"felix/wal"
 	"felix/wal/record"
@@ -18,7 +18,7 @@ import (
 
 // This file adds Kafka consumer groups to the routes that read a stream's groups. The other routes reject them.
 
-// maxKafkaGroupShards limits the groups times shards in one page, as shard.Stream.Groups does for native groups.
+// maxKafkaGroupShards limits the groups times shards in one page, as groups.List does for native groups.
 const maxKafkaGroupShards = 1 << 15
 
 func isKafkaGroup(name string) bool { return strings.HasPrefix(name, rbac.KafkaGroupPrefix) }
@@ -41,7 +41,7 @@ func rejectKafkaGroup(w http.ResponseWriter, r *http.Request, name string) {
 }
 
 // readKafkaPage is like readPage for Kafka groups. It does not set OldestUnprocessedTime.
-func (c *groupHandler) readKafkaPage(selection shard.GroupSelection) (groups []api.Group, next string, err error) {
+func (c *groupHandler) readKafkaPage(selection groups.Selection) (items []api.Group, next string, err error) {
 	limit := max(min(selection.Limit, maxKafkaGroupShards/int(c.stream.ShardCount())), 1)
 	selection.Limit = limit + 1 // An extra group shows whether another page follows.
 	found, err := c.health.KafkaGroups(c.r.Context(), c.stream, selection)
@@ -60,9 +60,9 @@ func (c *groupHandler) readKafkaPage(selection shard.GroupSelection) (groups []a
 		return nil, "", err
 	}
 	for i := range found {
-		groups = append(groups, c.convertKafkaGroup(&found[i], contents))
+		items = append(items, c.convertKafkaGroup(&found[i], contents))
 	}
-	return groups, next, nil
+	return items, next, nil
 }
 
 // convertKafkaGroup computes a group's lag in each shard for which the group has committed an offset.
@@ -87,7 +87,7 @@ func (c *groupHandler) convertKafkaGroup(group *health.KafkaGroup, contents []wa
 }
 
 // addKafkaGroups merges the selected Kafka groups into a page of native groups, whose cursor is next.
-func (c *groupHandler) addKafkaGroups(page []api.Group, next string, selection shard.GroupSelection) (
+func (c *groupHandler) addKafkaGroups(page []api.Group, next string, selection groups.Selection) (
 	[]api.Group, string, error,
 ) {
 	kafkaPage, kafkaNext, err := c.readKafkaPage(selection)
@@ -108,7 +108,7 @@ func (c *groupHandler) addKafkaGroups(page []api.Group, next string, selection s
 
 // estimateOldestTimes takes the OldestUnprocessedTime of Kafka groups from the latest status. Reading the
 // records would need a request for each group and shard.
-func (c *groupHandler) estimateOldestTimes(groups []api.Group) {
+func (c *groupHandler) estimateOldestTimes(items []api.Group) {
 	status, stream := c.health.Status(c.r.Context()), c.streamName()
 	lags := map[string]time.Duration{}
 	for i := range status.Subscribers {
@@ -116,8 +116,8 @@ func (c *groupHandler) estimateOldestTimes(groups []api.Group) {
 			lags[s.DisplayName] = s.Lag.Duration()
 		}
 	}
-	for i := range groups {
-		if g := &groups[i]; g.Lag > 0 && lags[g.Group] > 0 {
+	for i := range items {
+		if g := &items[i]; g.Lag > 0 && lags[g.Group] > 0 {
 			g.OldestUnprocessedTime = status.Time.Add(-lags[g.Group])
 		}
 	}
@@ -125,16 +125,16 @@ func (c *groupHandler) estimateOldestTimes(groups []api.Group) {
 
 // describeKafkaGroup responds with the committed offset and the lag of a Kafka group in each shard.
 func (c *groupHandler) describeKafkaGroup() {
-	groups, _, err := c.readKafkaPage(shard.GroupSelection{Name: c.group, Limit: 1})
+	items, _, err := c.readKafkaPage(groups.Selection{Name: c.group, Limit: 1})
 	if err != nil {
 		c.fail(err)
 		return
 	}
-	if len(groups) == 0 {
+	if len(items) == 0 {
 		c.writeNotFound()
 		return
 	}
-	g := &groups[0]
+	g := &items[0]
 	for i := range g.Shards {
 		s := &g.Shards[i]
 		if s.Lag == 0 || c.r.Context().Err() != nil {

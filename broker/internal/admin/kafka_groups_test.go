@@ -9,6 +9,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/internal/groups"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 )
@@ -17,7 +18,7 @@ import (
 type kafkaHealth struct{ Health }
 
 func (kafkaHealth) KafkaGroups(
-	_ context.Context, _ *shard.Stream, s shard.GroupSelection,
+	_ context.Context, _ *shard.Stream, s groups.Selection,
 ) ([]health.KafkaGroup, error) {
 	var groups []health.KafkaGroup
 	for _, name := range []string{"kafka:a", "kafka:b%20c", "kafka:d"} {

@@ -11,6 +11,8 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/groups"
+	"felix/broker/internal/groups/groupstest"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
@@ -58,11 +60,10 @@ func TestParametersAreNotReadFromTheBody(t *testing.T) {
 }
 
 // claim delivers up to n records of a shard to group g.
-func (f *fixture) claim(sh *shard.Shard, n int) *shard.GroupRequest {
+func (f *fixture) claim(sh *shard.Shard, n int) *groups.Poll {
 	f.t.Helper()
-	poll := &shard.GroupRequest{Op: shard.GroupPoll, Group: "g", MaxRecords: n}
-	err := shard.DoGroupsOffCore(f.t.Context(), []*shard.Shard{sh},
-		[]*shard.GroupRequest{poll})
+	poll := &groups.Poll{Header: groups.Header{Group: "g"}, MaxRecords: n}
+	err := groupstest.Do(f.t.Context(), sh, poll)
 	if err != nil || poll.Outcome != model.Succeeded {
 		f.t.Fatal(poll.Outcome, err)
 	}

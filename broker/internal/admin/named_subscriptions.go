@@ -9,8 +9,8 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/groups"
 	"felix/broker/internal/service"
-	"felix/broker/internal/shard"
 	"felix/wal/record"
 )
 
@@ -50,7 +50,7 @@ func (s *Server) withNamedHandler(serve func(c *namedHandler)) http.HandlerFunc 
 }
 
 // readSubscriptions returns the selected subscriptions, sorted by name, and the cursor of the next page.
-func (c *namedHandler) readSubscriptions(selection shard.GroupSelection) ([]api.NamedSubscription, string, error) {
+func (c *namedHandler) readSubscriptions(selection groups.Selection) ([]api.NamedSubscription, string, error) {
 	page, next, err := service.ListNamedSubscriptions(c.r.Context(), c.stream, selection)
 	if err != nil {
 		return nil, "", err
@@ -82,7 +82,7 @@ func (c *namedHandler) readSubscriptions(selection shard.GroupSelection) ([]api.
 func (c *namedHandler) listSubscriptions() {
 	writeList(c.w, c.r, func(p catalog.Page) ([]api.NamedSubscription, string, error) {
 		limit := cmp.Or(p.Limit, catalog.DefaultPageSize)
-		return c.readSubscriptions(shard.GroupSelection{After: p.After, Limit: limit})
+		return c.readSubscriptions(groups.Selection{After: p.After, Limit: limit})
 	}, func(s api.NamedSubscription) api.NamedSubscription {
 		s.Shards = nil
 		return s
@@ -91,7 +91,7 @@ func (c *namedHandler) listSubscriptions() {
 
 // requireSubscription returns the requested subscription. If it does not exist, it responds with an error.
 func (c *namedHandler) requireSubscription() (s api.NamedSubscription, ok bool) {
-	found, _, err := c.readSubscriptions(shard.GroupSelection{Name: c.name, Limit: 1})
+	found, _, err := c.readSubscriptions(groups.Selection{Name: c.name, Limit: 1})
 	switch {
 	case err != nil:
 		c.fail(err)
@@ -130,12 +130,12 @@ func (c *namedHandler) resetSubscription() {
 }
 
 func (c *namedHandler) deleteSubscription() {
-	responses, ok := c.sendToShards(c.stream.Shards(), func(int) shard.GroupRequest {
+	responses, ok := c.sendToShards(c.stream.Shards(), func(int) groups.Admin {
 		return service.DeletePosition(c.name)
 	})
 	switch {
 	case !ok:
-	case slices.ContainsFunc(responses, func(r *shard.GroupRequest) bool { return r.Applied }):
+	case slices.ContainsFunc(responses, func(r *groups.Admin) bool { return r.Applied }):
 		c.w.WriteHeader(http.StatusNoContent)
 	default:
 		c.writeSubscriptionNotFound()

@@ -11,7 +11,10 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/groups"
+	"felix/broker/internal/groups/groupstest"
 	"felix/broker/internal/model"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/fanout"
@@ -330,16 +333,16 @@ func (b *history) reader() {
 
 // worker consumes a shard in strict order, and checks that no acknowledged record is redelivered.
 func (b *history) worker(shardID int) {
-	ask := func(p *process, r *shard.GroupRequest) bool {
-		r.Group = "workers"
-		err := shard.DoGroupsOffCore(p.ctx, []*shard.Shard{p.shard("long", shardID)}, []*shard.GroupRequest{r})
-		return err == nil && p.ctx.Err() == nil && r.Outcome == model.Succeeded
+	ask := func(p *process, r groups.Request) bool {
+		r.Head().Group = "workers"
+		err := groupstest.Do(p.ctx, p.shard("long", shardID), r)
+		return err == nil && p.ctx.Err() == nil && r.Head().Outcome == model.Succeeded
 	}
-	ask(b.w.running()[0], &shard.GroupRequest{
-		Op: shard.GroupConfigure, Config: shard.GroupConfig{MaxInFlight: 1},
+	ask(b.w.running()[0], &groups.Admin{
+		Op: groups.Configure, Config: queue.Config{MaxInFlight: 1},
 	})
 	b.runClient(func(p *process, _ *rand.Rand) bool {
-		poll := &shard.GroupRequest{Op: shard.GroupPoll, MaxRecords: 1, Delay: time.Second}
+		poll := &groups.Poll{MaxRecords: 1, Lease: time.Second}
 		if !ask(p, poll) || len(poll.Claims) == 0 {
 			return true
 		}
@@ -347,7 +350,7 @@ func (b *history) worker(shardID int) {
 		if b.finished[at] {
 			b.w.t.Errorf("record %d was acknowledged, but is redelivered", at)
 		}
-		b.finished[at] = ask(p, &shard.GroupRequest{Op: shard.GroupAck, Offset: at, DeliveryID: poll.DeliveryID})
+		b.finished[at] = ask(p, &groups.Settle{Op: groups.Ack, Offset: at, DeliveryID: poll.DeliveryID})
 		return true
 	})
 }

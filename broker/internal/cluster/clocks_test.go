@@ -11,6 +11,8 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/coordinator"
 	"felix/broker/internal/coordinator/consumer"
+	"felix/broker/internal/groups"
+	"felix/broker/internal/groups/groupstest"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/quota"
@@ -56,14 +58,13 @@ func timedFeatures() []timedFeature {
 			return p.doCache(r) && !r.Found
 		}
 	}
-	do := func(p *process, r *shard.GroupRequest) bool {
-		r.Group = "timed"
-		err := shard.DoGroupsOffCore(p.ctx, []*shard.Shard{inStream(p)}, []*shard.GroupRequest{r})
-		return err == nil && r.Outcome == model.Succeeded
+	do := func(p *process, r groups.Request) bool {
+		r.Head().Group = "timed"
+		err := groupstest.Do(p.ctx, inStream(p), r)
+		return err == nil && r.Head().Outcome == model.Succeeded
 	}
 	poll := func(p *process) bool {
-		r := &shard.GroupRequest{Op: shard.GroupPoll, MaxRecords: 2, Delay: timedPeriod}
-		defer r.Release()
+		r := &groups.Poll{MaxRecords: 2, Lease: timedPeriod}
 		return do(p, r) && len(r.Claims) > 0
 	}
 	// publish reports whether a new record was stored.
@@ -78,16 +79,16 @@ func timedFeatures() []timedFeature {
 	}
 	publishID := func(p *process) bool { return publish(p, record.AppendID(nil, "id")) }
 	// lease leases two records and applies the operations to both.
-	lease := func(config shard.GroupConfig, ops ...shard.GroupOp) func(*process) bool {
+	lease := func(config queue.Config, ops ...groups.SettleOp) func(*process) bool {
 		return func(p *process) bool {
-			ok := do(p, &shard.GroupRequest{Op: shard.GroupConfigure, Config: config})
+			ok := do(p, &groups.Admin{Op: groups.Configure, Config: config})
 			ok = ok && publish(p, nil) && publish(p, nil) && poll(p)
 			for _, op := range ops {
 				for offset := range record.Offset(2) {
-					ok = ok && do(p, &shard.GroupRequest{Op: op, Offset: offset, Attempts: 1, Delay: timedPeriod})
+					ok = ok && do(p, &groups.Settle{Op: op, Offset: offset, Attempts: 1, Delay: timedPeriod})
 				}
 			}
-			return ok && !poll(p) && do(p, &shard.GroupRequest{Op: shard.GroupDescribe}) // commits the delivery
+			return ok && !poll(p) && do(p, &groups.Admin{Op: groups.Describe}) // commits the delivery
 		}
 	}
 	patch := func(p *process, patch catalog.Patch) bool {
@@ -99,12 +100,12 @@ func timedFeatures() []timedFeature {
 		{"value", inCache, write(shard.PutValue, shard.Always), isAbsent(shard.GetValue), exact},
 		{"counter", inCache, write(shard.AddCounter, shard.Always), isAbsent(shard.AddCounter), exact},
 		{"lock", inCache, lock, lock, exact},
-		{"lease", inStream, lease(shard.GroupConfig{}), poll, exact},
-		{"extended lease", inStream, lease(shard.GroupConfig{}, shard.GroupExtend), poll, exact},
-		{"lease with one in flight", inStream, lease(shard.GroupConfig{MaxInFlight: 1}), poll, restarted},
-		{"lease with key order", inStream, lease(shard.GroupConfig{Ordering: queue.OrderingKey}), poll, restarted},
-		{"retry delay", inStream, lease(shard.GroupConfig{}, shard.GroupNack), poll, exact},
-		{"deferred retry", inStream, lease(shard.GroupConfig{MaxInFlight: 2}, shard.GroupNack), poll, exact},
+		{"lease", inStream, lease(queue.Config{}), poll, exact},
+		{"extended lease", inStream, lease(queue.Config{}, groups.Extend), poll, exact},
+		{"lease with one in flight", inStream, lease(queue.Config{MaxInFlight: 1}), poll, restarted},
+		{"lease with key order", inStream, lease(queue.Config{Ordering: queue.OrderingKey}), poll, restarted},
+		{"retry delay", inStream, lease(queue.Config{}, groups.Nack), poll, exact},
+		{"deferred retry", inStream, lease(queue.Config{MaxInFlight: 2}, groups.Nack), poll, exact},
 		{"delayed record", inStream, func(p *process) bool {
 			due := record.FormatDeliveryTime(time.Now().Add(timedPeriod))
 			headers, _ := record.AddHeader(nil, record.DeliverAtHeader, due)

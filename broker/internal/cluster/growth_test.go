@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/groups"
+	"felix/broker/internal/groups/groupstest"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
@@ -15,7 +17,7 @@ import (
 	"felix/wal/record"
 )
 
-// handoverWindow is the default of shard.GroupLimits.HandoverWindow.
+// handoverWindow is the default of groups.Limits.HandoverWindow.
 const handoverWindow = 7 * time.Second
 
 // A growthScenario has a stream that starts with two shards, and a key-ordered group.
@@ -26,7 +28,7 @@ func runGrowthScenario(t *testing.T, scenario func(growthScenario)) {
 		w.create(jobStream, 2)
 		s := growthScenario{w}
 		for index := range 2 {
-			s.do(index, shard.GroupRequest{Op: shard.GroupConfigure, Config: shard.GroupConfig{Ordering: queue.OrderingKey}})
+			doGroup(s, index, groups.Admin{Op: groups.Configure, Config: queue.Config{Ordering: queue.OrderingKey}})
 		}
 		scenario(s)
 	})
@@ -38,7 +40,7 @@ var growthFaults = map[string]func(growthScenario){
 	"failover": func(s growthScenario) {
 		leader, _, _ := s.roles(jobStream)
 		restart := s.kill(leader)
-		s.do(0, shard.GroupRequest{Op: shard.GroupDescribe})
+		doGroup(s, 0, groups.Admin{Op: groups.Describe})
 		restart()
 	},
 	"restart": func(s growthScenario) {
@@ -48,7 +50,7 @@ var growthFaults = map[string]func(growthScenario){
 		for _, m := range s.machines {
 			s.boot(m)
 		}
-		s.do(0, shard.GroupRequest{Op: shard.GroupDescribe})
+		doGroup(s, 0, groups.Admin{Op: groups.Describe})
 	},
 	"move": func(s growthScenario) {
 		lane, leader := s.otherLane(jobStream)
@@ -74,18 +76,20 @@ func (s growthScenario) grow(via *machine, count uint32) {
 	sleep(500 * time.Millisecond)
 }
 
-// do repeats a request to the group until it succeeds.
-func (s growthScenario) do(index int, request shard.GroupRequest) (r *shard.GroupRequest) {
-	request.Group = "ordered"
+// doGroup repeats a request to the group until it succeeds.
+func doGroup[T any, P interface {
+	*T
+	groups.Request
+}](s growthScenario, index int, request T) (r P) {
+	P(&request).Head().Group = "ordered"
 	s.eventually("the group responds", func() bool {
 		p, attempt := s.running()[0], request
 		r = &attempt
 		ctx, cancel := context.WithTimeout(p.ctx, 5*time.Second+1)
 		defer cancel()
-		err := shard.DoGroupsOffCore(ctx, []*shard.Shard{p.shard(jobStream, index)}, []*shard.GroupRequest{r})
-		return err == nil && r.Outcome == model.Succeeded
+		err := groupstest.Do(ctx, p.shard(jobStream, index), r)
+		return err == nil && r.Head().Outcome == model.Succeeded
 	})
-	r.Release()
 	return r
 }
 
@@ -102,9 +106,9 @@ func (s growthScenario) store(index int, key string) {
 }
 
 // poll polls a shard until it delivers a record or the time has passed.
-func (s growthScenario) poll(index int, limit time.Duration) (claims []shard.GroupClaim) {
+func (s growthScenario) poll(index int, limit time.Duration) (claims []queue.RecordRange) {
 	for start := time.Now(); len(claims) == 0 && time.Since(start) < limit; sleep(100 * time.Millisecond) {
-		claims = s.do(index, shard.GroupRequest{Op: shard.GroupPoll, MaxRecords: 1}).Claims
+		claims = doGroup(s, index, groups.Poll{MaxRecords: 1}).Claims
 	}
 	return claims
 }
@@ -123,7 +127,7 @@ func (s growthScenario) finish(index int) {
 	if len(claims) == 0 {
 		s.t.Fatalf("shard %d delivers no record", index)
 	}
-	s.do(index, shard.GroupRequest{Op: shard.GroupAck, Offset: claims[0].From})
+	doGroup(s, index, groups.Settle{Op: groups.Ack, Offset: claims[0].From})
 }
 
 // A key moves from shard 0 to shard 1 and back.
@@ -190,7 +194,7 @@ func TestMovedKeyWaitsForLateRecordsInItsFormerShard(t *testing.T) {
 		unsettled := s.poll(1, time.Second)
 		s.finish(3)
 		s.expectHeld(3, 3*time.Second)
-		s.do(1, shard.GroupRequest{Op: shard.GroupAck, Offset: unsettled[0].From})
+		doGroup(s, 1, groups.Settle{Op: groups.Ack, Offset: unsettled[0].From})
 		s.finish(3)
 	})
 }
@@ -207,11 +211,11 @@ func TestWaitAfterSeekSurvivesLeaderChanges(t *testing.T) {
 				s.finish(1)
 				s.finish(0)
 
-				seek := shard.GroupRequest{Op: shard.GroupSeek, Start: record.Start{Kind: record.StartEarliest}}
-				s.do(0, seek)
+				seek := groups.Admin{Op: groups.Seek, Start: record.Start{Kind: record.StartEarliest}}
+				doGroup(s, 0, seek)
 				fault(s)
 				s.expectHeld(0, handoverWindow/2)
-				s.do(1, seek)
+				doGroup(s, 1, seek)
 				s.expectHeld(0, handoverWindow)
 				s.finish(1)
 				s.finish(0)

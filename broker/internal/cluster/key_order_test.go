@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/groups"
+	"felix/broker/internal/groups/groupstest"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
@@ -39,7 +41,7 @@ type jobHistory struct {
 	isPublished  bool          // the publisher has stopped
 	isDrained    bool          // the group has finished all records below drainedEnd
 	drainedEnd   record.Offset
-	lastInfo     shard.GroupInfo
+	lastInfo     groups.Info
 }
 
 // A job is the history of one record. A time is zero until its event has happened.
@@ -110,7 +112,7 @@ func (b *history) startJobs() *jobHistory {
 	config := model.StreamConfig{Tenant: "t", Namespace: "n", Name: jobStream, Durable: true}
 	b.w.must(p.catalog.CreateStreamWithParents(p.ctx, config))
 	b.w.eventually("the group is configured", func() bool {
-		return p.doJobs(&shard.GroupRequest{Op: shard.GroupConfigure, Config: shard.GroupConfig{
+		return p.doJobs(&groups.Admin{Op: groups.Configure, Config: queue.Config{
 			Ordering: queue.OrderingKey, BlockOnDeadLetter: h.blockOnDeadLetter, MaxInFlight: jobsInFlight,
 			MaxAttempts: 3, RetryDelays: []time.Duration{0, 300 * time.Millisecond},
 		}})
@@ -124,12 +126,12 @@ func (b *history) startJobs() *jobHistory {
 }
 
 // doJobs sends a request to the group, and reports whether it has succeeded.
-func (p *process) doJobs(r *shard.GroupRequest) bool {
-	r.Group = "ordered"
+func (p *process) doJobs(r groups.Request) bool {
+	r.Head().Group = "ordered"
 	ctx, cancel := context.WithTimeout(p.ctx, 5*time.Second+1)
 	defer cancel()
-	err := shard.DoGroupsOffCore(ctx, []*shard.Shard{p.shard(jobStream, 0)}, []*shard.GroupRequest{r})
-	return err == nil && p.ctx.Err() == nil && r.Outcome == model.Succeeded
+	err := groupstest.Do(ctx, p.shard(jobStream, 0), r)
+	return err == nil && p.ctx.Err() == nil && r.Head().Outcome == model.Succeeded
 }
 
 // update calls f with the job at an offset, under the lock.
@@ -183,10 +185,9 @@ func (h *jobHistory) publish(p *process, rng *rand.Rand) (mayEnd bool) {
 // work polls once and handles the records.
 func (h *jobHistory) work(p *process, rng *rand.Rand) (mayEnd bool) {
 	lease := []time.Duration{200 * time.Millisecond, time.Second, 4 * time.Second}[rng.IntN(3)]
-	poll := &shard.GroupRequest{Op: shard.GroupPoll, MaxRecords: 1 + rng.IntN(3), Delay: lease}
+	poll := &groups.Poll{MaxRecords: 1 + rng.IntN(3), Lease: lease}
 	sent := time.Now()
 	if p.doJobs(poll) {
-		poll.Release()
 		var held []*jobDelivery
 		for _, run := range poll.Claims {
 			for o := run.From; o < run.To; o++ {
@@ -208,7 +209,7 @@ func (h *jobHistory) work(p *process, rng *rand.Rand) (mayEnd bool) {
 // settle acknowledges, nacks, dead-letters or abandons a record, through a random node. Once the history is
 // done, it always acknowledges.
 func (h *jobHistory) settle(d *jobDelivery, deliveryID uint64, rng *rand.Rand) {
-	r := &shard.GroupRequest{Op: shard.GroupAck, Offset: d.offset, DeliveryID: deliveryID}
+	r := &groups.Settle{Op: groups.Ack, Offset: d.offset, DeliveryID: deliveryID}
 	p := h.w.randomProcess(rng)
 	switch choice := rng.IntN(16); {
 	case p == nil:
@@ -217,12 +218,12 @@ func (h *jobHistory) settle(d *jobDelivery, deliveryID uint64, rng *rand.Rand) {
 	case choice == 0:
 		return
 	case choice == 1:
-		r.Op = shard.GroupDeadLetter
+		r.Op = groups.DeadLetter
 	case choice < 5:
-		r.Op = shard.GroupNack
+		r.Op = groups.Nack
 		r.Delay = time.Duration(rng.IntN(3)) * time.Second
 	}
-	isAck := r.Op == shard.GroupAck
+	isAck := r.Op == groups.Ack
 	h.update(d.offset, func(j *job) {
 		if time.Now().Before(d.heldUntil) {
 			d.heldUntil = time.Now()
@@ -238,13 +239,13 @@ func (h *jobHistory) settle(d *jobDelivery, deliveryID uint64, rng *rand.Rand) {
 
 // redrive redrives all dead letters. After the last publish, it also detects that the group is drained.
 func (h *jobHistory) redrive(p *process, _ *rand.Rand) (mayEnd bool) {
-	if list := (&shard.GroupRequest{Op: shard.GroupListDeadLetters}); p.doJobs(list) {
+	if list := (&groups.Admin{Op: groups.ListDeadLetters}); p.doJobs(list) {
 		for _, letter := range list.DeadLetters {
 			h.update(letter.Offset, func(j *job) { setOnce(&j.redriveSent) })
-			p.doJobs(&shard.GroupRequest{Op: shard.GroupRedrive, Offset: letter.Offset})
+			p.doJobs(&groups.Admin{Op: groups.Redrive, Offset: letter.Offset})
 		}
 	}
-	describe := &shard.GroupRequest{Op: shard.GroupDescribe}
+	describe := &groups.Admin{Op: groups.Describe}
 	isDescribed := h.done.Load() && p.doJobs(describe)
 	h.mu.Lock()
 	defer h.mu.Unlock()

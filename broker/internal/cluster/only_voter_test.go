@@ -6,6 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/groups"
+	"felix/broker/internal/groups/groupstest"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/wal"
@@ -127,10 +129,9 @@ func TestCachesAndGroupsWorkAfterOnlyVoterSkippedOffsets(t *testing.T) {
 			}
 			return r.CurrentVersion
 		}
-		poll := func() *shard.GroupRequest {
-			r := &shard.GroupRequest{Op: shard.GroupPoll, Group: "workers", MaxRecords: 1}
-			shards := []*shard.Shard{m.process.shard("long", 0)}
-			w.must(shard.DoGroupsOffCore(m.process.ctx, shards, []*shard.GroupRequest{r}))
+		poll := func() *groups.Poll {
+			r := &groups.Poll{Header: groups.Header{Group: "workers"}, MaxRecords: 1}
+			w.must(groupstest.Do(m.process.ctx, m.process.shard("long", 0), r))
 			return r
 		}
 		lane := m.process.shard("cache", 0).LaneID()

@@ -14,7 +14,9 @@ import (
 
 	"felix/affinity"
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/groups"
 	"felix/broker/internal/model"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/route"
 	"felix/broker/internal/shard"
 	"felix/replicate/placement"
@@ -169,7 +171,7 @@ func TestReadsFromRemoteLeaderEndWithTheirContext(t *testing.T) {
 		start := time.Now()
 		_, _, readErr := s.ReadOffCore(ctx, 0, 1, 1, 1)
 		_, _, searchErr := s.OffsetForTimeOffCore(ctx, 0)
-		_, letterErr := s.DeadLetterOffCore(ctx, shard.DeadLetter{})
+		_, letterErr := groups.ReadDeadLetterOffCore(ctx, s, queue.DeadLetter{})
 		errs := []error{readErr, searchErr, letterErr}
 		if took := time.Since(start); took > 2*limit || slices.Contains(errs, nil) {
 			w.t.Errorf("the reads ended after %v with %v", took, errs)

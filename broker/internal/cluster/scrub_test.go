@@ -10,8 +10,10 @@ import (
 	"time"
 
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/groups"
+	"felix/broker/internal/groups/groupstest"
 	"felix/broker/internal/model"
-	"felix/broker/internal/shard"
+	"felix/broker/internal/queue"
 	"felix/replicate"
 	"felix/wal/record"
 )
@@ -185,8 +187,8 @@ func TestRecoveryPreviewReportsLostGroupState(t *testing.T) {
 		b.fill(3)
 		p := w.machines[0].process
 		s := p.shard("long", 0)
-		create := &shard.GroupRequest{Op: shard.GroupConfigure, Group: "old-group", Config: shard.GroupConfig{MaxInFlight: 1}}
-		w.must(shard.DoGroupsOffCore(p.ctx, []*shard.Shard{s}, []*shard.GroupRequest{create}))
+		create := &groups.Admin{Header: groups.Header{Group: "old-group"}, Op: groups.Configure, Config: queue.Config{MaxInFlight: 1}}
+		w.must(groupstest.Do(p.ctx, s, create))
 		sleep(5 * time.Second)
 		w.killTogether(w.machines[1:]...)
 		expectLoss := func(want bool) {

@@ -4,26 +4,27 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/groups"
+	"felix/broker/internal/groups/groupstest"
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/service"
-	"felix/broker/internal/shard"
 	"felix/wal/record"
 )
 
 const subscriptionOwner, otherReader = 7, 8
 
-var openReport = service.OpenPosition("report", shard.MinSubscriberID, record.Start{Kind: record.StartLatest})
+var openReport = service.OpenPosition("report", groups.MinSubscriberID, record.Start{Kind: record.StartLatest})
 
 // expectAs sends a request for a named subscription as a principal, and checks whether it is allowed.
-func (s growthScenario) expectAs(principal uint64, index int, request shard.GroupRequest, want model.Outcome) {
+func (s growthScenario) expectAs(principal uint64, index int, request groups.Admin, want model.Outcome) {
 	s.t.Helper()
 	request.PrincipalID = principal
-	var r *shard.GroupRequest
+	var r *groups.Admin
 	s.eventually("the subscription responds", func() bool {
 		p := s.running()[0]
 		r = new(request)
-		err := shard.DoGroupsOffCore(p.ctx, []*shard.Shard{p.shard(jobStream, index)}, []*shard.GroupRequest{r})
+		err := groupstest.Do(p.ctx, p.shard(jobStream, index), r)
 		return err == nil && (r.Outcome == model.Succeeded || r.Outcome == model.Forbidden)
 	})
 	if r.Outcome != want {
@@ -66,17 +67,17 @@ func TestFirstRequestToAddedShardKeepsSubscriptionOwner(t *testing.T) {
 		openAsManager := openReport
 		openAsManager.IgnoreOwner = true
 		for i, first := range []struct {
-			request shard.GroupRequest
+			request groups.Admin
 			want    model.Outcome
 		}{
 			{openReport, model.Forbidden},
-			{service.CommitPosition("report", shard.MinSubscriberID, 0, true), model.Forbidden},
+			{service.CommitPosition("report", groups.MinSubscriberID, 0, true), model.Forbidden},
 			{service.ResetPosition("report", openReport.Start), model.Succeeded},
 			{openAsManager, model.Succeeded},
 		} {
 			s.expectAs(otherReader, 2+i, first.request, first.want)
 			s.expectOwner(2 + i)
 		}
-		s.expectAs(otherReader, 2, service.OpenPosition("new", shard.MinSubscriberID, openReport.Start), model.Succeeded)
+		s.expectAs(otherReader, 2, service.OpenPosition("new", groups.MinSubscriberID, openReport.Start), model.Succeeded)
 	})
 }

@@ -22,6 +22,7 @@ import (
 	"felix/broker/internal/clocks"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/coordinator"
+	"felix/broker/internal/groups"
 	"felix/broker/internal/model"
 	"felix/broker/internal/mover"
 	"felix/broker/internal/shard"
@@ -214,6 +215,7 @@ func (w *world) boot(m *machine) *process {
 			Slabs: slabs, PurgeAfter: 4 * time.Second, NowMicros: func() int64 { return p.now().UnixMicro() },
 			Clocks: p.clocks,
 		})
+		groups.Register(h, groups.Limits{})
 		loop.AddPoller(h.LanePoller())
 		loop.AddPoller(h)
 		p.hosts = append(p.hosts, h)

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/groups"
 	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
@@ -79,10 +80,11 @@ type consumer struct {
 }
 
 // A shardWait is a request that completes when a shard has records for a consumer. It claims no
-// records itself. The shard's loop owns the GroupOperation while it is in flight, and the
+// records itself. The shard's loop owns the embedded fields while it is in flight, and the
 // connection's loop owns the other fields.
 type shardWait struct {
 	service.GroupOperation
+	groups.Poll        // the operation's Request
 	consumer           *consumer
 	ignoresSoloRecords bool // the wait ignores records that must be delivered alone
 	offerEnded         bool // the shard's offer was claimed or declined, so no records are set aside
@@ -177,7 +179,7 @@ func (c *consumer) route(m *wire.GroupConsume) *rejection {
 // checkVisibilityDelay rejects a visibility timeout or redelivery delay that is below minDelay or above the
 // shard's maximum.
 func checkVisibilityDelay(s *shard.Shard, group string, d, minDelay time.Duration) *rejection {
-	if maxDelay := s.GroupLimits().MaxVisibility; d < minDelay || d > maxDelay {
+	if maxDelay := groups.LimitsOf(s).MaxVisibility; d < minDelay || d > maxDelay {
 		return invalidRequest("group %s: a visibility timeout or delay must be from %v up to %v, got %v",
 			group, minDelay, maxDelay, d)
 	}
@@ -188,10 +190,9 @@ func checkVisibilityDelay(s *shard.Shard, group string, d, minDelay time.Duratio
 // delivered only to a consumer that holds no other records.
 func (w *shardWait) submit(l *core.Loop, ignoreSoloRecords bool) {
 	c := w.consumer
-	w.GroupRequest = shard.GroupRequest{
-		Op: shard.GroupPoll, Group: c.group, MemberID: c.memberID, Wait: true, HoldsOtherRecords: ignoreSoloRecords,
-		ForwardToLeader: true, CallerIdentity: c.identity(), MustExist: true,
-	}
+	w.Poll = groups.Poll{Header: c.header(), MemberID: c.memberID, Wait: true, HoldsOtherRecords: ignoreSoloRecords}
+	w.MustExist = true
+	w.Request = &w.Poll
 	w.ignoresSoloRecords = ignoreSoloRecords
 	w.offerEnded = false
 	c.dispatcher().SubmitGroupDeferred(l, &w.GroupOperation, w)
@@ -204,7 +205,7 @@ func (w *shardWait) OnComplete(l *core.Loop) {
 	case c.stopped:
 		w.declineOffer(l)
 	case w.Outcome != model.Succeeded:
-		c.fail(groupRejection(w.Shard, &w.GroupRequest))
+		c.fail(groupRejection(w.Shard, &w.Header))
 	case c.isDirect():
 		w.unclaimedRecords = w.OfferedRecords
 		w.offer(0)
@@ -229,8 +230,10 @@ func (w *shardWait) declineOffer(l *core.Loop) {
 // dispatcher returns the dispatcher of the consumer's core.
 func (c *consumer) dispatcher() *service.Dispatcher { return c.stream.conn.coreState.dispatcher }
 
-// identity returns the identity with which the leader of a shard authorizes forwarded requests.
-func (c *consumer) identity() []byte { return c.stream.session.EncodedIdentity() }
+// header returns the header for the consumer's requests, which are relayed to the leaders of their shards.
+func (c *consumer) header() groups.Header {
+	return groups.Header{Group: c.group, ForwardToLeader: true, CallerIdentity: c.stream.session.EncodedIdentity()}
+}
 
 // claimNext claims records from the next ready shard if the client has capacity for them. Otherwise
 // it declines the shards' offers, so that other consumers get the records.
@@ -271,16 +274,16 @@ func (c *consumer) startClaim(l *core.Loop, maxRecords int, holdsOtherRecords bo
 	c.readyShards = append(c.readyShards[:0], c.readyShards[1:]...)
 	claim := &c.claim
 	claim.shardWait, claim.inFlight = w, true
-	claim.GroupRequest = shard.GroupRequest{
-		Op: shard.GroupPoll, Group: c.group, MemberID: c.memberID, HoldsOtherRecords: holdsOtherRecords,
-		Delay:      c.visibilityTimeout,
-		MaxRecords: maxRecords, MaxBytes: targetClaimBytes,
-		Claims:          claim.Claims[:0],
-		ForwardToLeader: true, CallerIdentity: c.identity(), Prefetch: true, MustExist: true,
+	claim.Poll = groups.Poll{
+		Header: c.header(), MemberID: c.memberID, HoldsOtherRecords: holdsOtherRecords, Prefetch: true,
+		Lease: c.visibilityTimeout, MaxRecords: maxRecords, MaxBytes: targetClaimBytes,
+		PollResult: groups.PollResult{Claims: claim.Claims[:0]},
 	}
+	claim.MustExist = true
+	claim.Request = &claim.Poll
 	if !w.offerEnded {
 		w.offerEnded = true
-		claim.OfferedRecords = w.OfferedRecords
+		claim.ClaimedOffer = w.OfferedRecords
 	}
 	claim.Shard = w.Shard
 	c.dispatcher().SubmitGroupDeferred(l, &claim.GroupOperation, claim)
@@ -291,9 +294,10 @@ func (c *consumer) startClaim(l *core.Loop, maxRecords int, holdsOtherRecords bo
 // loop or to fetchRecords. The next claim may overwrite it as soon as finishClaim has been called.
 type groupClaim struct {
 	service.GroupOperation
+	groups.Poll  // the operation's Request
 	shardWait    *shardWait
 	inFlight     bool // owned by the connection's loop
-	records      []shard.GroupRecord
+	records      []groups.Record
 	scratch      []byte // reused buffer for records with timestamps
 	encodedBytes uint64 // encoded by appendFrames and not yet counted by finishClaim
 }
@@ -304,7 +308,7 @@ func (claim *groupClaim) OnComplete(l *core.Loop) {
 	out := &c.stream.writer
 	switch {
 	case claim.Outcome != model.Succeeded:
-		c.fail(groupRejection(claim.Shard, &claim.GroupRequest))
+		c.fail(groupRejection(claim.Shard, &claim.Header))
 	case len(claim.Claims) == 0:
 	case c.stopped || out.closed || out.sendFailed:
 		claim.ReturnClaims(l)
@@ -372,7 +376,7 @@ func (claim *groupClaim) finishClaim(l *core.Loop, n int) {
 
 // appendFrames encodes claimed records and appends them to dst. Consecutive records with the same
 // metadata share one consumer header and one event frame.
-func (claim *groupClaim) appendFrames(dst []byte, records []shard.GroupRecord) []byte {
+func (claim *groupClaim) appendFrames(dst []byte, records []groups.Record) []byte {
 	for len(records) > 0 {
 		first, n := &records[0], 0
 		claim.scratch = claim.scratch[:0]
@@ -411,7 +415,7 @@ func (claim *groupClaim) appendFrames(dst []byte, records []shard.GroupRecord) [
 // frames to the connection's loop. It runs on a goroutine of its own.
 func (claim *groupClaim) fetchRecords() {
 	st := claim.shardWait.consumer.stream
-	memoryFor := func(records []shard.GroupRecord) (bytes int64) {
+	memoryFor := func(records []groups.Record) (bytes int64) {
 		for i := range records {
 			bytes += int64(len(records[i].Payload) + recordOverheadBytes)
 		}
@@ -419,7 +423,7 @@ func (claim *groupClaim) fetchRecords() {
 	}
 	clear(claim.records)
 	claim.records = claim.records[:0]
-	records, reservedBytes, err := st.fetchClaimedRecords(&claim.GroupRequest,
+	records, reservedBytes, err := st.fetchClaimedRecords(&claim.Poll,
 		targetClaimBytes, record.LengthPrefixBytes, memoryFor)
 	frames := claim.appendFrames(nil, records)
 	recordCount := len(records)
@@ -477,25 +481,25 @@ func (c *consumer) leaveIfIdle(l *core.Loop) {
 	c.mustLeaveGroup = false
 	if c.releaseLeasesOnClose {
 		c.pendingShardLeaves = c.consumedShardCount()
-		c.sendToAllShards(l, shard.GroupLeave, c.memberID, service.CompleterFunc(c.onShardLeft))
+		c.sendToAllShards(l, groups.Leave, c.memberID, service.CompleterFunc(c.onShardLeft))
 		return
 	}
-	c.sendToAllShards(l, shard.GroupDisconnect, c.memberID, nil)
+	c.sendToAllShards(l, groups.Disconnect, c.memberID, nil)
 	c.finishLeave()
 }
 
 // sendToAllShards sends a request about a group member to every consumed shard. done may be nil if a failure
 // would only delay a redelivery.
-func (c *consumer) sendToAllShards(l *core.Loop, op shard.GroupOp, member uint32, done service.Completer) {
+func (c *consumer) sendToAllShards(l *core.Loop, op groups.MemberOp, member uint32, done service.Completer) {
 	for i, sh := range c.shards {
 		if !c.consumes(i) {
 			continue
 		}
-		request := shard.GroupRequest{Op: op, Group: c.group, MemberID: member, ForwardToLeader: true}
-		if op != shard.GroupDisconnect { // The broker reports a disconnection even if the client has lost its permission.
-			request.CallerIdentity = c.identity()
+		request := &groups.Member{Header: c.header(), Op: op, MemberID: member}
+		if op == groups.Disconnect { // The broker reports a disconnection even if the client has lost its permission.
+			request.CallerIdentity = nil
 		}
-		c.dispatcher().SubmitGroupDeferred(l, &service.GroupOperation{GroupRequest: request, Shard: sh}, done)
+		c.dispatcher().SubmitGroupDeferred(l, &service.GroupOperation{Request: request, Shard: sh}, done)
 	}
 }
 
@@ -534,14 +538,15 @@ type settleBatch struct {
 // settlements or a single dead letter.
 type shardSettle struct {
 	service.GroupOperation
-	batch        *settleBatch
-	frameIndexes []int // for each settlement, the index of its frame in the batch
+	groups.SettleBatch // the operation's Request, unless that is a dead letter
+	batch              *settleBatch
+	frameIndexes       []int // for each settlement, the index of its frame in the batch
 }
 
-var settleOps = [...]shard.GroupOp{
-	wire.SettleAck: shard.GroupAck, wire.SettleNack: shard.GroupNack, wire.SettleDeadLetter: shard.GroupDeadLetter,
-	wire.SettleExtend: shard.GroupExtend, wire.SettleStart: shard.GroupStartAttempt,
-	wire.SettleRelease: shard.GroupReleasePrefetched,
+var settleOps = [...]groups.SettleOp{
+	wire.SettleAck: groups.Ack, wire.SettleNack: groups.Nack, wire.SettleDeadLetter: groups.DeadLetter,
+	wire.SettleExtend: groups.Extend, wire.SettleStart: groups.StartAttempt,
+	wire.SettleRelease: groups.ReleasePrefetched,
 }
 
 // settleControls holds the operations of a settleBatch that configure the consumer instead of
@@ -586,7 +591,7 @@ func (c *consumer) applyControls(l *core.Loop, s *settleControls) {
 	}
 	if s.previousMemberID != 0 && !c.previousMemberReleased {
 		c.previousMemberReleased = true
-		c.sendToAllShards(l, shard.GroupReleaseAllPrefetched, s.previousMemberID, nil)
+		c.sendToAllShards(l, groups.ReleaseAllPrefetched, s.previousMemberID, nil)
 	}
 	c.releaseLeasesOnClose = c.releaseLeasesOnClose || s.releaseLeasesOnClose
 	c.applyShardControls(l, s.shardControls)
@@ -644,9 +649,9 @@ func (c *consumer) validateSettles(settles []wire.Settle) *rejection {
 		case int(s.Shard) >= len(c.shards):
 			return invalidRequest("group %s: shard %d is out of range: the stream has %d shards",
 				c.group, s.Shard, len(c.shards))
-		case s.RecordCount == 0 || s.RecordCount > shard.MaxPollRecords:
+		case s.RecordCount == 0 || s.RecordCount > groups.MaxPollRecords:
 			return invalidRequest("group %s: a settle names %d records; it must name 1 to %d", c.group, s.RecordCount,
-				shard.MaxPollRecords)
+				groups.MaxPollRecords)
 		case s.From > math.MaxUint64-record.Offset(s.RecordCount):
 			return invalidRequest("group %s: a settle of %d records from offset %d ends beyond the largest offset",
 				c.group, s.RecordCount, s.From)
@@ -669,19 +674,19 @@ func (c *consumer) validateSettles(settles []wire.Settle) *rejection {
 // in the batch.
 func (s *settleBatch) add(m *wire.Settle, frame int) {
 	c, op, sh := s.consumer, settleOps[m.Op], s.consumer.shards[m.Shard]
-	part := func(o shard.GroupOp) *shardSettle {
+	part := func() *shardSettle {
 		p := &shardSettle{batch: s}
 		p.Shard = sh
-		p.GroupRequest = shard.GroupRequest{Op: o, Group: c.group, MemberID: c.memberID, ForwardToLeader: true}
-		p.CallerIdentity = c.identity()
+		p.Header = c.header()
+		p.Request = &p.SettleBatch
 		s.shardSettles = append(s.shardSettles, p)
 		return p
 	}
 	to := m.From + record.Offset(m.RecordCount)
-	if op == shard.GroupDeadLetter {
-		p := part(op)
-		p.Offset, p.DeliveryID, p.frameIndexes = m.From, m.DeliveryID, []int{frame}
-		p.Resent = m.Resent
+	if op == groups.DeadLetter {
+		p := part()
+		p.Request = &groups.Settle{Header: p.Header, Op: op, Offset: m.From, DeliveryID: m.DeliveryID, Resent: m.Resent}
+		p.frameIndexes = []int{frame}
 		return
 	}
 	var p *shardSettle // only the shard's newest part may be extended, to preserve order
@@ -690,11 +695,11 @@ func (s *settleBatch) add(m *wire.Settle, frame int) {
 			p = s.shardSettles[i]
 		}
 	}
-	if p == nil || p.Op != shard.GroupSettle {
-		p = part(shard.GroupSettle)
+	if p == nil || p.Settlements == nil {
+		p = part()
 	}
 	p.frameIndexes = append(p.frameIndexes, frame)
-	p.Settlements = append(p.Settlements, shard.GroupSettlement{
+	p.Settlements = append(p.Settlements, groups.Settlement{
 		Op: op, MemberID: c.memberID, DeliveryID: m.DeliveryID, From: m.From, To: to,
 		Delay: durationFromMillis(uint64(m.DelayMillis)), Resent: m.Resent,
 	})
@@ -722,8 +727,8 @@ func (s *settleBatch) Run(l *core.Loop) {
 func (p *shardSettle) OnComplete(l *core.Loop) {
 	s := p.batch
 	for i, frame := range p.frameIndexes {
-		r := &p.GroupRequest
-		if r.Outcome == model.Succeeded && p.Op == shard.GroupSettle {
+		r := &p.Request.Head().Status
+		if r.Outcome == model.Succeeded && p.Settlements != nil {
 			r = p.Settlements[i].Rejected
 		}
 		if r == nil || r.Outcome == model.Succeeded {
@@ -733,7 +738,7 @@ func (p *shardSettle) OnComplete(l *core.Loop) {
 		// Further stale claims are skipped, because a frame may have thousands of them.
 		first, isStale := s.frameRejections[frame], r.Outcome == model.StaleClaim || r.Outcome == model.NotDelivered
 		if first == nil || first.code == wire.CodeStaleClaim && !isStale {
-			s.frameRejections[frame] = groupRejection(p.Shard, r)
+			s.frameRejections[frame] = rejectionFor(service.GroupError(p.Shard, p.Group, r))
 		}
 	}
 	s.pendingShardSettles--

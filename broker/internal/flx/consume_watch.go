@@ -1,12 +1,12 @@
 package flx
 
 import (
+	"felix/broker/internal/groups"
 	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/netio/wire"
-	"felix/wal/record"
 )
 
 // This file attaches a consumer to its group, and reports seeks, lost records and deletions to it. A consumer
@@ -21,9 +21,6 @@ type consumerShardRequest struct {
 }
 
 func (r *consumerShardRequest) send(l *core.Loop) {
-	r.Group = r.consumer.group
-	r.ForwardToLeader = true
-	r.CallerIdentity = r.consumer.identity()
 	r.consumer.dispatcher().SubmitGroupDeferred(l, &r.GroupOperation, r)
 }
 
@@ -31,8 +28,8 @@ func (r *consumerShardRequest) send(l *core.Loop) {
 func (r *consumerShardRequest) OnComplete(l *core.Loop) {
 	switch c := r.consumer; {
 	case c.stopped:
-	case r.Outcome != model.Succeeded:
-		c.fail(groupRejection(r.Shard, &r.GroupRequest))
+	case r.Request.Head().Outcome != model.Succeeded:
+		c.fail(groupRejection(r.Shard, r.Request.Head()))
 	default:
 		r.onSuccess(l)
 	}
@@ -59,9 +56,7 @@ func (c *consumer) createGroup(l *core.Loop) {
 		}
 		r := &consumerShardRequest{consumer: c, onSuccess: created}
 		r.Shard = sh
-		r.Op = shard.GroupSeek
-		r.OnlyIfNewGroup = true
-		r.Start = record.Start{Kind: record.StartEarliest}
+		r.Request = &groups.Member{Header: c.header(), Op: groups.Join}
 		r.send(l)
 	}
 }
@@ -71,30 +66,31 @@ func (c *consumer) attachToGroup(l *core.Loop) {
 	c.groupWatches = make([]*consumerShardRequest, len(c.shards))
 	for i, sh := range c.shards {
 		if c.consumes(i) {
-			c.watchGroup(l, sh, 0, shard.GroupLoss{})
+			c.watchGroup(l, sh, groups.WatchState{})
 			c.shardWaits[i].submit(l, false)
 		}
 	}
 }
 
 // watchGroup asks the shard to report when the group is deleted, a seek revokes deliveries or the group loses records.
-// The last two arguments are the values that the consumer has seen. The client is notified of each event, and the
+// known is the state that the consumer has seen. The client is notified of each event, and the
 // watch is renewed unless the group was deleted.
-func (c *consumer) watchGroup(l *core.Loop, sh *shard.Shard, knownRevokedBelow uint64, knownLoss shard.GroupLoss) {
+func (c *consumer) watchGroup(l *core.Loop, sh *shard.Shard, known groups.WatchState) {
 	r := &consumerShardRequest{consumer: c}
 	r.Shard = sh
-	r.GroupRequest = shard.GroupRequest{
-		Op: shard.GroupWatch, Wait: true, MustExist: true, RevokedBelowSequence: knownRevokedBelow,
-		WatchesLoss: c.stream.features.Has(wire.FeatureGroupLoss), Loss: knownLoss,
+	w := &groups.Watch{
+		Header: c.header(), Wait: true, WatchesLoss: c.stream.features.Has(wire.FeatureGroupLoss), WatchState: known,
 	}
+	w.MustExist = true
+	r.Request = w
 	r.onSuccess = func(l *core.Loop) {
-		if r.RevokedBelowSequence > knownRevokedBelow {
-			c.sendNotice(wire.ConsumerHeader{IsNotice: true, Shard: sh.Index(), RevokedBelowSequence: r.RevokedBelowSequence})
+		if w.RevokedBelowSequence > known.RevokedBelowSequence {
+			c.sendNotice(wire.ConsumerHeader{IsNotice: true, Shard: sh.Index(), RevokedBelowSequence: w.RevokedBelowSequence})
 		}
-		if r.Loss != knownLoss {
-			c.sendNotice(wire.ConsumerHeader{HasLoss: true, Shard: sh.Index(), Loss: wire.ConsumerLoss(r.Loss)})
+		if w.Loss != known.Loss {
+			c.sendNotice(wire.ConsumerHeader{HasLoss: true, Shard: sh.Index(), Loss: wire.ConsumerLoss(w.Loss)})
 		}
-		c.watchGroup(l, sh, r.RevokedBelowSequence, r.Loss)
+		c.watchGroup(l, sh, w.WatchState)
 	}
 	c.groupWatches[sh.Index()] = r
 	r.send(l)

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/groups"
 	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
@@ -107,8 +108,8 @@ func shardRejection(o model.Outcome, s *shard.Shard) *rejection {
 }
 
 // groupRejection converts the outcome of a group request. It returns nil if the request succeeded.
-func groupRejection(s *shard.Shard, r *shard.GroupRequest) *rejection {
-	return rejectionFor(service.GroupError(s, r))
+func groupRejection(s *shard.Shard, r *groups.Header) *rejection {
+	return rejectionFor(service.GroupError(s, r.Group, &r.Status))
 }
 
 // notFoundRejection reports a missing object; noun is "stream" or "cache".

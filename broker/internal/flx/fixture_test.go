@@ -27,6 +27,7 @@ import (
 
 	"felix/broker/internal/auth"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/groups"
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/service"
@@ -94,7 +95,7 @@ type fixtureOptions struct {
 	disk   func(wal.Backend) wal.Backend // wraps the log's backend; may be nil
 	ring   fanout.Limits                 // limits of the in-memory ring; zero fields are defaults
 	now    func() time.Duration          // the clock of the loops; nil is the real one
-	groups shard.GroupLimits
+	groups groups.Limits
 	change func(*testConfig)
 }
 
@@ -125,7 +126,8 @@ func startServer(t *testing.T, o fixtureOptions) *fixture {
 			t.Fatal(err)
 		}
 		t.Cleanup(func() { _ = pacer.Close() })
-		hosts = append(hosts, shard.NewHost(l, shard.HostConfig{Slabs: slabs, Pacer: pacer, Tenants: tenants, Limits: o.ring, Groups: o.groups, NowMicros: func() int64 { return time.Now().UnixMicro() }}))
+		hosts = append(hosts, shard.NewHost(l, shard.HostConfig{Slabs: slabs, Pacer: pacer, Tenants: tenants, Limits: o.ring, NowMicros: func() int64 { return time.Now().UnixMicro() }}))
+		groups.Register(hosts[l.ID()], o.groups)
 		if o.log {
 			f.addLane(hosts[l.ID()], l, o.disk)
 		}

@@ -9,10 +9,10 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/groups"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/service"
-	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/core"
 	"felix/netio/wire"
@@ -44,6 +44,8 @@ const maxUnchargedDeadLetters, deadLetterEntryBytes = 256, len("1844674407370955
 // loop that is currently processing it.
 type groupRequest struct {
 	service.GroupOperation
+	*groups.Header               // of the operation's Request
+	poll            *groups.Poll // the Request if it is a poll, and otherwise nil
 	stream          *clientStream
 	requestID       uint64
 	maxWait         time.Duration // how long a poll may wait for records
@@ -59,16 +61,80 @@ type groupRequest struct {
 	wasRerouted         bool               // see rerouteOnce
 }
 
-// groupOps maps the message types of wire.GroupSettle and wire.GroupRequest to shard operations.
-var groupOps = map[string]shard.GroupOp{
-	wire.TypeGroupAck:         shard.GroupAck,
-	wire.TypeGroupNack:        shard.GroupNack,
-	wire.TypeGroupDeadLetter:  shard.GroupDeadLetter,
-	wire.TypeGroupDiscard:     shard.GroupDiscardDeadLetter,
-	wire.TypeGroupRedrive:     shard.GroupRedrive,
-	wire.TypeGroupDeadLetters: shard.GroupListDeadLetters,
-	wire.TypeGroupDescribe:    shard.GroupDescribe,
-	wire.TypeGroupDelete:      shard.GroupDelete,
+// newGroupRequest returns a groupRequest for the stream's current request and its empty Request of type T, which
+// share one allocation.
+func newGroupRequest[T any, P interface {
+	*T
+	groups.Request
+}](st *clientStream) (*groupRequest, P) {
+	both := new(struct {
+		groupRequest
+		request T
+	})
+	both.stream, both.requestID = st, st.request.id
+	both.Request = P(&both.request)
+	both.Header = both.Request.Head()
+	return &both.groupRequest, &both.request
+}
+
+// These tables map the message types of wire.GroupSettle and wire.GroupRequest to operations.
+var (
+	groupSettleOps = map[string]groups.SettleOp{
+		wire.TypeGroupAck: groups.Ack, wire.TypeGroupNack: groups.Nack, wire.TypeGroupDeadLetter: groups.DeadLetter,
+	}
+	groupAdminOps = map[string]groups.AdminOp{
+		wire.TypeGroupDiscard:     groups.DiscardDeadLetter,
+		wire.TypeGroupRedrive:     groups.Redrive,
+		wire.TypeGroupDeadLetters: groups.ListDeadLetters,
+		wire.TypeGroupDescribe:    groups.Describe,
+		wire.TypeGroupDelete:      groups.Delete,
+	}
+)
+
+// parseGroupRequest converts a client's message. It also returns the visibility timeout or delay that must be
+// within the shard's limit.
+func parseGroupRequest(st *clientStream, m wire.Message) (*groupRequest, *wire.GroupScope, time.Duration) {
+	switch m := m.(type) {
+	case *wire.GroupPoll:
+		req, r := newGroupRequest[groups.Poll](st)
+		req.poll, req.maxWait = r, durationFromMillis(m.WaitMillis)
+		r.MaxRecords = int(min(m.MaxRecords, groups.MaxPollRecords))
+		r.Lease = durationFromMillis(m.VisibilityMillis)
+		if n := len(m.Consumer); m.HasConsumer && (n == 0 || n > wire.MaxNameBytes) {
+			req.rejection = invalidRequest("the consumer name has %d bytes; it must have 1 to %d, or be omitted",
+				n, wire.MaxNameBytes)
+		} else if m.HasConsumer {
+			r.MemberID, r.ReclaimLeases = groups.MemberID(st.session.Principal, m.Consumer), m.Reclaim
+			r.ConnectionID = st.conn.clientID()
+		}
+		return req, &m.GroupScope, r.Lease
+	case *wire.GroupSettle:
+		delay := durationFromMillis(m.DelayMillis)
+		if op, ok := groupSettleOps[m.Type]; ok {
+			req, r := newGroupRequest[groups.Settle](st)
+			*r = groups.Settle{Op: op, Offset: m.Offset, Attempts: m.Attempts, Delay: delay}
+			return req, &m.GroupScope, delay
+		}
+		req, r := newGroupRequest[groups.Admin](st)
+		r.Op, r.Offset = groupAdminOps[m.Type], m.Offset
+		req.deadLetterMustExist = m.MustExist && st.features.Has(wire.FeatureExactResults)
+		return req, &m.GroupScope, delay
+	case *wire.GroupExtend:
+		req, r := newGroupRequest[groups.Settle](st)
+		*r = groups.Settle{Op: groups.Extend, Offset: m.Offset, Attempts: m.Attempts}
+		r.Delay = durationFromMillis(m.ExtendMillis)
+		if r.Delay == 0 {
+			req.rejection = invalidRequest("extend_ms is 0; it must be positive, or use group_nack to release the record")
+		}
+		return req, &m.GroupScope, 0 // The shard caps an extension and reports the result.
+	case *wire.GroupSeek:
+		req, r := newGroupRequest[groups.Admin](st)
+		*r = groups.Admin{Op: groups.Seek, Start: m.Start, OnlyIfNewGroup: m.OnlyIfNewGroup}
+		return req, &m.GroupScope, 0
+	}
+	req, r := newGroupRequest[groups.Admin](st)
+	r.Op = groupAdminOps[m.MessageType()]
+	return req, &m.(*wire.GroupRequest).GroupScope, 0
 }
 
 // A groupHandler serves a stream's requests for consumer groups.
@@ -82,41 +148,12 @@ type groupHandler struct {
 // handle validates and routes a consumer group request, and queues it in the outbox.
 func (h *groupHandler) handle(m wire.Message) {
 	st := h.stream
-	req := &groupRequest{stream: st, requestID: st.request.id}
-	var g *wire.GroupScope
-	switch m := m.(type) {
-	case *wire.GroupPoll:
-		g, req.maxWait = &m.GroupScope, durationFromMillis(m.WaitMillis)
-		req.MaxRecords = int(min(m.MaxRecords, shard.MaxPollRecords))
-		req.Delay = durationFromMillis(m.VisibilityMillis)
-		if n := len(m.Consumer); m.HasConsumer && (n == 0 || n > wire.MaxNameBytes) {
-			req.rejection = invalidRequest("the consumer name has %d bytes; it must have 1 to %d, or be omitted",
-				n, wire.MaxNameBytes)
-		} else if m.HasConsumer {
-			req.MemberID, req.ReclaimLeases = shard.GroupMemberID(st.session.Principal, m.Consumer), m.Reclaim
-			req.ConnectionID = st.conn.clientID()
-		}
-	case *wire.GroupSettle:
-		g, req.Offset, req.Attempts = &m.GroupScope, m.Offset, m.Attempts
-		req.Delay = durationFromMillis(m.DelayMillis)
-		req.Op = groupOps[m.Type]
-		req.deadLetterMustExist = m.MustExist && st.features.Has(wire.FeatureExactResults)
-	case *wire.GroupExtend:
-		g, req.Op, req.Offset, req.Attempts = &m.GroupScope, shard.GroupExtend, m.Offset, m.Attempts
-		req.Delay = durationFromMillis(m.ExtendMillis)
-		if req.Delay == 0 {
-			req.rejection = invalidRequest("extend_ms is 0; it must be positive, or use group_nack to release the record")
-		}
-	case *wire.GroupSeek:
-		g, req.Op, req.Start, req.OnlyIfNewGroup = &m.GroupScope, shard.GroupSeek, m.Start, m.OnlyIfNewGroup
-	case *wire.GroupRequest:
-		g, req.Op = &m.GroupScope, groupOps[m.Type]
-	}
+	req, g, delay := parseGroupRequest(st, m)
 	req.Group = g.Group
 	if req.rejection == nil {
-		req.rejection = req.route(g)
+		req.rejection = req.route(g, delay)
 	}
-	if req.rejection == nil && req.Op == shard.GroupPoll {
+	if req.rejection == nil && req.poll != nil {
 		st.conn.recordPoller(req)
 	}
 	// Audit the request instead of its outcome, which is known only on a loop that must not take locks.
@@ -133,7 +170,7 @@ func (h *groupHandler) handle(m wire.Message) {
 }
 
 // route validates and authorizes the request, and sets req.Shard. It returns nil on success.
-func (req *groupRequest) route(g *wire.GroupScope) *rejection {
+func (req *groupRequest) route(g *wire.GroupScope, delay time.Duration) *rejection {
 	st := req.stream
 	if st.draining.Load() {
 		return errDraining
@@ -146,9 +183,8 @@ func (req *groupRequest) route(g *wire.GroupScope) *rejection {
 	if rejected == nil && !sh.Stream().Config.Durable {
 		rejected = nonDurableGroupRejection(g.Stream)
 	}
-	// the shard caps an extension and reports the result
-	if rejected == nil && req.Op != shard.GroupExtend {
-		rejected = checkVisibilityDelay(sh, g.Group, req.Delay, 0)
+	if rejected == nil {
+		rejected = checkVisibilityDelay(sh, g.Group, delay, 0)
 	}
 	if rejected == nil {
 		sh, rejected = st.router.requireLeader(sh)
@@ -159,8 +195,7 @@ func (req *groupRequest) route(g *wire.GroupScope) *rejection {
 	}
 	if rejected == nil {
 		req.Shard = sh
-		req.maxWait = min(req.maxWait, sh.GroupLimits().MaxWait)
-		req.Wait = req.maxWait > 0
+		req.maxWait = min(req.maxWait, groups.LimitsOf(sh).MaxWait)
 		req.authorizedEpoch = st.session.LastAuthorizedEpoch()
 		req.incarnation = sh.Stream().Incarnation()
 	}
@@ -193,14 +228,14 @@ func (req *groupRequest) Run(l *core.Loop) {
 		req.OnComplete(l)
 		return
 	}
-	if req.Wait {
+	if req.maxWait > 0 {
 		if st.groupHandler.waitingPolls == nil {
 			st.groupHandler.waitingPolls = make(map[*groupRequest]struct{})
 		}
 		st.groupHandler.waitingPolls[req] = struct{}{}
 		l.Arm(&req.pollTimer, req.maxWait, req.cancelPoll)
 		// The stream may have drained or lost the permission before the poll was registered.
-		req.Wait = !st.draining.Load() && req.authorizedEpoch == st.session.PermissionEpoch()
+		req.poll.Wait = !st.draining.Load() && req.authorizedEpoch == st.session.PermissionEpoch()
 	}
 	st.conn.coreState.dispatcher.SubmitGroup(l, &req.GroupOperation, req)
 }
@@ -235,26 +270,28 @@ func (req *groupRequest) OnComplete(l *core.Loop) {
 	}
 	out := &st.writer
 	reservedBytes := int64(0)
-	if len(req.DeadLetters) > maxUnchargedDeadLetters {
-		reservedBytes = int64(len(req.DeadLetters) * deadLetterEntryBytes)
+	if r, ok := req.Request.(*groups.Admin); ok && len(r.DeadLetters) > maxUnchargedDeadLetters {
+		reservedBytes = int64(len(r.DeadLetters) * deadLetterEntryBytes)
 		if !st.shares.Responses.TryReserve(reservedBytes) {
 			reservedBytes = 0
 			req.rejection = rejectf(wire.CodeOverloaded,
-				"group %s: not enough memory to list %d dead letters; try again", req.Group, len(req.DeadLetters))
+				"group %s: not enough memory to list %d dead letters; try again", req.Group, len(r.DeadLetters))
 		}
 	}
 	switch {
-	case len(req.Claims) == 0 || req.Outcome != model.Succeeded:
-		req.Release()
+	case req.poll == nil:
+		out.encodedResponses = wire.AppendMessage(out.encodedResponses, req.buildResponse())
+	case len(req.poll.Claims) == 0 || req.Outcome != model.Succeeded:
+		req.poll.Release()
 		out.encodedResponses = wire.AppendMessage(out.encodedResponses, req.buildResponse())
 	case out.closed || out.sendFailed:
-		req.ReturnClaims(l)
+		req.poll.ReturnClaims(l)
 	case !req.canEncodeOnLoop():
 		st.conn.goroutines.Go(req.fetchRecords) // safe: the reader does not exit before this response
 		return
 	default:
-		out.encodedResponses = wire.AppendMessage(out.encodedResponses, req.buildPollResponse(req.RecordsInMemory(nil)))
-		req.Release()
+		out.encodedResponses = wire.AppendMessage(out.encodedResponses, req.buildPollResponse(req.poll.RecordsInMemory(nil)))
+		req.poll.Release()
 	}
 	st.writer.onResponseQueued(reservedBytes)
 }
@@ -264,48 +301,54 @@ func (req *groupRequest) buildResponse() wire.Message {
 	if req.isNamed {
 		return req.buildNamedResponse()
 	}
-	if req.deadLetterMustExist && req.Outcome == model.Succeeded && !req.Applied {
-		req.Outcome = model.DeadLetterNotFound
+	admin, _ := req.Request.(*groups.Admin)
+	if req.deadLetterMustExist && req.Outcome == model.Succeeded && !admin.Applied {
+		req.Status = groups.Status{Outcome: model.DeadLetterNotFound, RejectedOffset: admin.Offset}
 	}
 	// the next poll gets the redirect
-	moved := req.Op == shard.GroupPoll && req.Outcome == model.NotLeader
+	moved := req.poll != nil && req.Outcome == model.NotLeader
 	if req.rejection == nil && req.Outcome != model.Succeeded && !moved {
-		req.rejection = groupRejection(req.Shard, &req.GroupRequest)
+		req.rejection = groupRejection(req.Shard, req.Header)
 	}
 	if req.rejection != nil {
 		return req.stream.rejectionMessage(req.rejection, req.requestID)
 	}
-	switch req.Op {
-	case shard.GroupPoll:
+	switch r := req.Request.(type) {
+	case *groups.Poll:
 		return &wire.GroupRecords{RequestID: req.requestID}
-	case shard.GroupExtend:
-		return &wire.GroupExtended{VisibleMillis: uint64(req.GrantedDelay.Milliseconds()), RequestID: req.requestID}
-	case shard.GroupSeek:
-		position := &wire.GroupPosition{Offset: req.Position, Moved: req.Applied, RequestID: req.requestID}
+	case *groups.Settle:
+		if r.Op == groups.Extend {
+			return &wire.GroupExtended{VisibleMillis: uint64(r.GrantedDelay.Milliseconds()), RequestID: req.requestID}
+		}
+		return &wire.CacheOK{RequestID: req.requestID}
+	}
+	switch admin.Op {
+	case groups.Seek:
+		position := &wire.GroupPosition{Offset: admin.Position, Moved: admin.Applied, RequestID: req.requestID}
 		if req.stream.features.Has(wire.FeaturePushConsumers) {
-			position.RevokedBelowSequence = req.RevokedBelowSequence
+			position.RevokedBelowSequence = admin.RevokedBelowSequence
 		}
 		return position
-	case shard.GroupDelete:
-		return &wire.GroupDeleted{Existed: req.Applied, RequestID: req.requestID}
-	case shard.GroupListDeadLetters:
-		list := &wire.GroupDeadLetterList{Offsets: make([]record.Offset, len(req.DeadLetters)), RequestID: req.requestID}
-		for i, letter := range req.DeadLetters {
+	case groups.Delete:
+		return &wire.GroupDeleted{Existed: admin.Applied, RequestID: req.requestID}
+	case groups.ListDeadLetters:
+		list := &wire.GroupDeadLetterList{Offsets: make([]record.Offset, len(admin.DeadLetters)), RequestID: req.requestID}
+		for i, letter := range admin.DeadLetters {
 			list.Offsets[i] = letter.Offset
 		}
 		if req.stream.features.Has(wire.FeatureIncarnations) {
 			list.Incarnation = req.incarnation
 		}
 		return list
-	case shard.GroupDescribe:
-		return req.buildGroupInfo()
+	case groups.Describe:
+		return req.buildGroupInfo(&admin.Info)
 	}
 	return &wire.CacheOK{RequestID: req.requestID}
 }
 
 // buildPollResponse returns the response to a poll that has claimed records. The response refers to
-// the records' payloads, which are valid until req.Release.
-func (req *groupRequest) buildPollResponse(records []shard.GroupRecord) *wire.GroupRecords {
+// the records' payloads, which are valid until req.poll.Release.
+func (req *groupRequest) buildPollResponse(records []groups.Record) *wire.GroupRecords {
 	features := req.stream.features
 	response := &wire.GroupRecords{Records: make([]wire.GroupRecord, len(records)), RequestID: req.requestID}
 	for i := range records {
@@ -328,11 +371,11 @@ func (req *groupRequest) buildPollResponse(records []shard.GroupRecord) *wire.Gr
 // canEncodeOnLoop reports whether the claimed records are in memory and small enough to encode on the event
 // loop.
 func (req *groupRequest) canEncodeOnLoop() bool {
-	bytes := req.MemoryBytes
-	for _, run := range req.Claims {
+	bytes := req.poll.MemoryBytes
+	for _, run := range req.poll.Claims {
 		bytes += int(run.To-run.From) * recordOverheadBytes
 	}
-	return !req.NeedsDiskRead && bytes <= min(maxOnLoopPollBytes, req.stream.conn.server.service.Limits().FrameBytes/2)
+	return !req.poll.NeedsDiskRead && bytes <= min(maxOnLoopPollBytes, req.stream.conn.server.service.Limits().FrameBytes/2)
 }
 
 // fetchRecords reads and encodes the response to a poll whose records are large or only in the log.
@@ -340,13 +383,13 @@ func (req *groupRequest) canEncodeOnLoop() bool {
 func (req *groupRequest) fetchRecords() {
 	st, server := req.stream, req.stream.conn.server
 	maxFrameBytes := server.service.Limits().FrameBytes
-	memoryFor := func(records []shard.GroupRecord) (bytes int64) {
+	memoryFor := func(records []groups.Record) (bytes int64) {
 		for i := range records {
 			bytes += int64(recordJSONBytes(&records[i].Record) + len(records[i].Payload))
 		}
 		return bytes
 	}
-	records, reservedBytes, err := st.fetchClaimedRecords(&req.GroupRequest,
+	records, reservedBytes, err := st.fetchClaimedRecords(req.poll,
 		min(logread.MaxPageBytes, maxFrameBytes/4*3), recordOverheadBytes, memoryFor)
 	// A single record may exceed max_frame_bytes. It can exceed the client's limit only if a broker without
 	// service.MaxDurableRecordBytes has stored it.
@@ -354,10 +397,10 @@ func (req *groupRequest) fetchRecords() {
 	if st.features.Has(wire.FeatureExtendedResponses) {
 		maxFrameBytes = wire.MaxStreamRecordsBytes
 	}
-	records = slices.DeleteFunc(records, func(r shard.GroupRecord) bool {
+	records = slices.DeleteFunc(records, func(r groups.Record) bool {
 		tooLarge := base64.StdEncoding.EncodedLen(len(r.Payload))+recordOverheadBytes > maxFrameBytes
 		if tooLarge {
-			req.RejectOversizedOffCore(&r)
+			req.poll.RejectOversizedOffCore(&r)
 		}
 		return tooLarge
 	})
@@ -372,9 +415,9 @@ func (req *groupRequest) fetchRecords() {
 		st.writer.transfer.End()
 		stopWatching()
 		if err != nil {
-			req.ReturnClaimsOffCore()
+			req.poll.ReturnClaimsOffCore()
 		}
-		req.Release()
+		req.poll.Release()
 		st.shares.Responses.Release(reservedBytes)
 		st.writer.releaseSendStream(err)
 		return
@@ -385,11 +428,11 @@ func (req *groupRequest) fetchRecords() {
 		message = req.buildResponse()
 	}
 	frame := wire.AppendMessage(nil, message)
-	req.Release()
+	req.poll.Release()
 	reservedBytes = st.resizeReservation(reservedBytes, len(frame))
 	_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
 		if st.writer.closed || st.writer.sendFailed {
-			req.ReturnClaims(l)
+			req.poll.ReturnClaims(l)
 		}
 		st.writer.appendEncoded(frame)
 		st.writer.onResponseQueued(reservedBytes)

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"felix/broker/internal/shard"
+	"felix/broker/internal/groups"
 )
 
 // This file lists the members of consumer groups. A member is an open consumer stream, or an open
@@ -36,7 +36,7 @@ type groupMember struct {
 
 // recordPoller makes the sender of a routed poll a member of its group.
 func (c *conn) recordPoller(req *groupRequest) {
-	key := groupMember{GroupKey{req.Shard.Stream().ID, req.Group}, req.MemberID}
+	key := groupMember{GroupKey{req.Shard.Stream().ID, req.Group}, req.poll.MemberID}
 	now := c.server.config.Now()
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -87,7 +87,7 @@ func (s *Server) GroupMembers() map[GroupKey][]uint32 {
 					unnamedClients[from] = map[uint64]bool{}
 				}
 				unnamedClients[from][c.clientID()] = true
-				id = shard.GroupMemberID(host, fmt.Sprint(len(unnamedClients[from])))
+				id = groups.MemberID(host, fmt.Sprint(len(unnamedClients[from])))
 			}
 			idsByGroup[key] = append(idsByGroup[key], id)
 		}

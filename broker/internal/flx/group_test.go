@@ -11,6 +11,7 @@ import (
 
 	"github.com/quic-go/quic-go"
 
+	"felix/broker/internal/groups"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -166,8 +167,8 @@ func TestGroupRequests(t *testing.T) {
 // A stream whose sending side has failed ends without waiting for its requests. Its connection may then
 // already be waiting for its goroutines, so no further goroutine may start.
 func TestRequestOfFailedStreamIsNotRerouted(t *testing.T) {
-	req := &groupRequest{stream: &clientStream{conn: new(conn)}}
-	req.Op, req.Outcome = shard.GroupAck, model.NotLeader
+	req, _ := newGroupRequest[groups.Settle](&clientStream{conn: new(conn)})
+	req.Outcome = model.NotLeader
 	req.stream.writer.sendFailed = true
 	if req.rerouteOnce() {
 		t.Error("the request was rerouted")
@@ -223,7 +224,7 @@ func TestGroupBadInput(t *testing.T) {
 
 // TestGroupsPerShardAreLimited creates groups up to the limit of a shard.
 func TestGroupsPerShardAreLimited(t *testing.T) {
-	_, p := startGroups(t, fixtureOptions{groups: shard.GroupLimits{MaxPerShard: 2}})
+	_, p := startGroups(t, fixtureOptions{groups: groups.Limits{MaxPerShard: 2}})
 	p.publish("a")
 	for _, name := range []string{"a", "b", "c"} {
 		request := &wire.GroupPoll{GroupScope: groupScope(), MaxRecords: 1, RequestID: 9}
@@ -253,7 +254,7 @@ func testGroupPollWaits(t *testing.T) {
 		t.Helper()
 		waitFor(t, fmt.Sprint(n, " polls to wait"), func() bool {
 			waiting := make(chan int)
-			if err := f.group.Loop(shard.Owner()).PostOffCore(core.Func(func(*core.Loop) { waiting <- shard.Stats().WaitingPolls })); err != nil {
+			if err := f.group.Loop(shard.Owner()).PostOffCore(core.Func(func(*core.Loop) { waiting <- groups.WaitingPolls(shard) })); err != nil {
 				t.Fatal(err)
 			}
 			return <-waiting == n
@@ -465,7 +466,7 @@ func TestAckOfAnOffsetOfADeletedStreamIsStale(t *testing.T) {
 }
 
 func TestCoreGroupLimitNamesItsSetting(t *testing.T) {
-	_, p := startGroups(t, fixtureOptions{groups: shard.GroupLimits{MaxPerCore: 1}})
+	_, p := startGroups(t, fixtureOptions{groups: groups.Limits{MaxPerCore: 1}})
 	p.publish("a")
 	request := &wire.GroupPoll{GroupScope: groupScope(), MaxRecords: 1, RequestID: 9}
 	p.records(p.request(request))

@@ -4,7 +4,6 @@ import (
 	"time"
 
 	"felix/broker/internal/model"
-	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/netio/wire"
 )
@@ -39,7 +38,7 @@ func (s *Server) isAwaitingResponders(stream uint64) bool {
 // reports whether it will do so. The shard may continue on this broker, to which a client cannot be
 // redirected. A poll instead gets a response without records.
 func (req *groupRequest) rerouteOnce() bool {
-	if req.Outcome != model.NotLeader || req.Op == shard.GroupPoll || req.wasRerouted {
+	if req.Outcome != model.NotLeader || req.poll != nil || req.wasRerouted {
 		return false
 	}
 	st := req.stream

@@ -5,9 +5,9 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/groups"
 	"felix/broker/internal/model"
 	"felix/broker/internal/service"
-	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/netio/wire"
 )
@@ -27,8 +27,9 @@ const (
 // handleNamed validates and routes a request for a stored position, and queues it in the outbox.
 func (h *groupHandler) handleNamed(m *wire.NamedRequest) {
 	st := h.stream
-	req := &groupRequest{stream: st, requestID: st.request.id, isNamed: true}
-	req.rejection = req.routeNamed(m)
+	req, r := newGroupRequest[groups.Admin](st)
+	req.isNamed = true
+	req.rejection = req.routeNamed(m, r)
 	if req.rejection == nil && st.request.requiredPermissions.Actions == rbac.GroupManage {
 		st.session.Audit(catalog.AuditEvent{
 			Tenant: st.session.Tenant,
@@ -41,9 +42,9 @@ func (h *groupHandler) handleNamed(m *wire.NamedRequest) {
 	st.outbox.enqueue(req)
 }
 
-// routeNamed authorizes and validates m, and sets the operation and the shard of req. It returns nil on
+// routeNamed authorizes and validates m, and sets the Request r and the shard of req. It returns nil on
 // success.
-func (req *groupRequest) routeNamed(m *wire.NamedRequest) *rejection {
+func (req *groupRequest) routeNamed(m *wire.NamedRequest, r *groups.Admin) *rejection {
 	st := req.stream
 	if st.draining.Load() {
 		return errDraining
@@ -56,21 +57,21 @@ func (req *groupRequest) routeNamed(m *wire.NamedRequest) *rejection {
 	if err := service.CheckNamedSubscription(sh.Stream(), m.Name); err != nil {
 		return rejectionFor(err)
 	}
-	if (m.Type == wire.TypeNamedOpen || m.Type == wire.TypeNamedCommit) && m.Subscriber < shard.MinSubscriberID {
+	if (m.Type == wire.TypeNamedOpen || m.Type == wire.TypeNamedCommit) && m.Subscriber < groups.MinSubscriberID {
 		return invalidRequest("subscriber is %d; use a random number of at least %d",
-			m.Subscriber, shard.MinSubscriberID)
+			m.Subscriber, groups.MinSubscriberID)
 	}
 	switch m.Type {
 	case wire.TypeNamedOpen:
-		req.GroupRequest = service.OpenPosition(m.Name, m.Subscriber, m.Start)
+		*r = service.OpenPosition(m.Name, m.Subscriber, m.Start)
 	case wire.TypeNamedCommit:
-		req.GroupRequest = service.CommitPosition(m.Name, m.Subscriber, m.Offset, m.Create)
+		*r = service.CommitPosition(m.Name, m.Subscriber, m.Offset, m.Create)
 	case wire.TypeNamedReset:
-		req.GroupRequest = service.ResetPosition(m.Name, m.Start)
+		*r = service.ResetPosition(m.Name, m.Start)
 	case wire.TypeNamedDelete:
-		req.GroupRequest = service.DeletePosition(m.Name)
+		*r = service.DeletePosition(m.Name)
 	}
-	st.session.IdentifySubscriber(&req.GroupRequest, sh.Stream())
+	st.session.IdentifySubscriber(r, sh.Stream())
 	req.incarnation = sh.Stream().Incarnation()
 	req.Shard, rejected = st.router.requireLeader(sh)
 	return rejected
@@ -79,7 +80,7 @@ func (req *groupRequest) routeNamed(m *wire.NamedRequest) *rejection {
 // buildNamedResponse returns the response to a completed request for a stored position.
 func (req *groupRequest) buildNamedResponse() wire.Message {
 	if req.rejection == nil {
-		req.rejection = groupRejection(req.Shard, &req.GroupRequest)
+		req.rejection = groupRejection(req.Shard, req.Header)
 		if req.Outcome == model.StaleClaim || req.Outcome == model.GroupNotFound {
 			req.rejection.reason = wire.ReasonSubscriberFenced
 		}
@@ -87,8 +88,9 @@ func (req *groupRequest) buildNamedResponse() wire.Message {
 	if req.rejection != nil {
 		return req.stream.rejectionMessage(req.rejection, req.requestID)
 	}
+	r := req.Request.(*groups.Admin)
 	return &wire.NamedPosition{
-		Offset: req.Position, Changed: req.Applied, Incarnation: req.incarnation, RequestID: req.requestID,
+		Offset: r.Position, Changed: r.Applied, Incarnation: req.incarnation, RequestID: req.requestID,
 	}
 }
 
@@ -107,7 +109,7 @@ func (h *groupHandler) listNamed(m *wire.NamedList) error {
 	ctx, cancel := context.WithTimeout(st.conn.transport.Context(), namedListTimeout)
 	defer cancel()
 	limit := min(max(maxNamedPagePositions/int(stream.ShardCount()), 1), maxNamedPageNames)
-	page, next, err := service.ListNamedSubscriptions(ctx, stream, shard.GroupSelection{After: m.Cursor, Limit: limit})
+	page, next, err := service.ListNamedSubscriptions(ctx, stream, groups.Selection{After: m.Cursor, Limit: limit})
 	if err != nil {
 		return st.outbox.rejectWith(rejectionFor(err))
 	}

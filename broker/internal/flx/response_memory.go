@@ -3,7 +3,7 @@ package flx
 import (
 	"time"
 
-	"felix/broker/internal/shard"
+	"felix/broker/internal/groups"
 	"felix/netio"
 	"felix/netio/flow"
 )
@@ -47,12 +47,12 @@ func (st *clientStream) readWithinShare(turns *flow.Share, read func() int64, di
 }
 
 // fetchClaimedRecords returns the records that a poll has claimed, like
-// shard.GroupRequest.RecordsOffCore. It blocks until it has reserved the bytes that memoryFor
+// groups.Poll.RecordsOffCore. It blocks until it has reserved the bytes that memoryFor
 // returns for them, and the caller must release those bytes. If the stream ends first, it returns
 // the records to their group, and its result is empty.
 func (st *clientStream) fetchClaimedRecords(
-	poll *shard.GroupRequest, maxBytes, recordBytes int, memoryFor func([]shard.GroupRecord) int64,
-) (records []shard.GroupRecord, reservedBytes int64, readErr error) {
+	poll *groups.Poll, maxBytes, recordBytes int, memoryFor func([]groups.Record) int64,
+) (records []groups.Record, reservedBytes int64, readErr error) {
 	read := func() int64 {
 		records, readErr = poll.RecordsOffCore(nil, maxBytes, recordBytes)
 		poll.KeepClaims(records)

@@ -3,7 +3,8 @@ package flx
 import (
 	"testing"
 
-	"felix/broker/internal/shard"
+	"felix/broker/internal/groups"
+	"felix/broker/internal/groups/groupstest"
 	"felix/netio/flow"
 	"felix/netio/memnet"
 	"felix/netio/wire"
@@ -48,8 +49,8 @@ func TestLongDeadLetterListNeedsMemory(t *testing.T) {
 	const letters = maxUnchargedDeadLetters + 1
 	p.publish(make([]string, letters)...)
 	sh := f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("updates")).Shards()[0]
-	poll := &shard.GroupRequest{Op: shard.GroupPoll, Group: "g", MaxRecords: letters}
-	err := shard.DoGroupsOffCore(t.Context(), []*shard.Shard{sh}, []*shard.GroupRequest{poll})
+	poll := &groups.Poll{Header: groups.Header{Group: "g"}, MaxRecords: letters}
+	err := groupstest.Do(t.Context(), sh, poll)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/groups"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/meter"
 	"felix/broker/internal/model"
@@ -73,7 +74,7 @@ func TestFetchWaitsForMinBytesAndReadsTheTailFromMemory(t *testing.T) {
 			shardtest.Check(t, "records are equal", bytes.Equal(got, want), true)
 		}
 		f.CloseOffCore()
-		samples, _ := shard.SampleTrafficOffCore(shards, new(meter.LatencyHistogram))
+		samples, _ := groups.SampleTrafficOffCore(shards, new(meter.LatencyHistogram))
 		for i, want := range []uint64{2, 51} {
 			shardtest.Check(t, "fetched records", samples[i].FetchedRecords, want)
 			b.On(shards[i], func(*core.Loop) {

@@ -72,7 +72,7 @@ const (
 	DeadLetterNotFound Outcome = 21
 	// TooManyGroups means that a new group would exceed the limit of the shard or its core.
 	TooManyGroups Outcome = 22
-	// DeadLettersFull means that the group has reached GroupLimits.DeadLetterBytes or its tenant's storage quota.
+	// DeadLettersFull means that the group has reached groups.Limits.DeadLetterBytes or its tenant's storage quota.
 	DeadLettersFull Outcome = 23
 
 	// NotLeader means that another node serves the shard and this kind of request is not forwarded.

@@ -8,6 +8,7 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/internal/datadir"
+	"felix/broker/internal/groups"
 	"felix/broker/internal/shard"
 )
 
@@ -67,7 +68,7 @@ func (s *subscriberSample) mayHaveDelayedRecords() bool {
 // examineNextPage reads the delivery times of further records that a group has not reached. A group does so
 // itself only while a consumer polls, so the delayed records of a group without members would look like lag.
 func (s *subscriberSample) examineNextPage() {
-	ready, next := s.shard.ReadyMicrosOffCore(s.examinedTo, s.sampledTail)
+	ready, next := groups.ReadyMicrosOffCore(s.shard.Shard, s.examinedTo, s.sampledTail)
 	if ready != 0 {
 		s.firstUnsentAppendMicros = min(cmp.Or(s.firstUnsentAppendMicros, ready), ready)
 		s.examinedTo = next
@@ -88,7 +89,7 @@ type readyWait struct {
 
 // add records a sample of the group, and reports whether a delayed record is due. Unless the delivery time
 // gives the exact wait, the wait restarts whenever the group has received a record.
-func (w *readyWait) add(nowMicros int64, g *shard.GroupSample) (hasDueRecord bool) {
+func (w *readyWait) add(nowMicros int64, g *groups.Sample) (hasDueRecord bool) {
 	hasDueRecord = g.DueMicros != 0 && g.DueMicros <= nowMicros
 	switch {
 	case hasDueRecord && g.Config.Ordering == 0: // no key can have held the record back
@@ -103,7 +104,7 @@ func (w *readyWait) add(nowMicros int64, g *shard.GroupSample) (hasDueRecord boo
 }
 
 // deliveredRecords returns the number of the shard's records that are neither waiting for g nor lost.
-func deliveredRecords(g *shard.GroupSample) uint64 {
+func deliveredRecords(g *groups.Sample) uint64 {
 	return uint64(g.Tail) - min(g.Lag()+g.Delayed+g.LostRecords, uint64(g.Tail))
 }
 

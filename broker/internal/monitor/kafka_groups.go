@@ -9,6 +9,7 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/internal/coordinator"
+	"felix/broker/internal/groups"
 	"felix/broker/internal/shard"
 	"felix/wal/record"
 )
@@ -25,10 +26,10 @@ const maxSampledKafkaOffsets = 16384
 // A kafkaGroupQuery selects the Kafka groups of one stream, or the offsets in the shards of one leader.
 type kafkaGroupQuery struct {
 	// These fields select groups of a stream with all their offsets.
-	Tenant    string               `json:"tenant_id,omitzero"`
-	Namespace string               `json:"namespace,omitzero"`
-	StreamID  uint64               `json:"stream_id,omitzero"`
-	Selection shard.GroupSelection `json:"selection,omitzero"`
+	Tenant    string           `json:"tenant_id,omitzero"`
+	Namespace string           `json:"namespace,omitzero"`
+	StreamID  uint64           `json:"stream_id,omitzero"`
+	Selection groups.Selection `json:"selection,omitzero"`
 
 	// Leader is used if StreamID is 0. It is 0 on a standalone broker.
 	Leader shard.NodeID `json:"leader,omitzero"`
@@ -144,7 +145,7 @@ func queryKafkaGroups(
 // KafkaGroups returns the selected Kafka groups of a stream, sorted by name. selection.Limit must be positive.
 // It fails if a reachable broker does not respond within peerQueryTimeout. It implements admin.Health.
 func (m *Monitor) KafkaGroups(
-	ctx context.Context, stream *shard.Stream, selection shard.GroupSelection,
+	ctx context.Context, stream *shard.Stream, selection groups.Selection,
 ) ([]health.KafkaGroup, error) {
 	groups, err := queryKafkaGroups(ctx, m.config, &kafkaGroupQuery{
 		Tenant: stream.Config.Tenant, Namespace: stream.Config.Namespace, StreamID: stream.ID, Selection: selection,

@@ -16,6 +16,7 @@ import (
 	"github.com/VictoriaMetrics/metrics"
 
 	"felix/broker/health"
+	"felix/broker/internal/groups"
 	"felix/broker/internal/shard"
 )
 
@@ -111,7 +112,7 @@ func (m *Monitor) Collect() SampleSet {
 	emitQuotaMetrics(config.Service.Tenants(), emit)
 	for _, host := range config.Hosts {
 		host.FanoutCounters().EmitMetrics(emit)
-		host.GroupCounters().EmitMetrics(emit)
+		groups.CountersOf(host).EmitMetrics(emit)
 		host.CacheCounters().EmitMetrics(emit)
 		host.Changelogs.Counters.EmitMetrics(emit)
 	}

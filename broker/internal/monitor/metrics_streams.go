@@ -10,6 +10,7 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/groups"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/wal/record"
@@ -137,8 +138,8 @@ func emitGroupMetrics(
 	if limit == 0 {
 		return 0
 	}
-	views, _, _ := s.Groups(ctx, shard.GroupSelection{Limit: limit}) // empty after a timeout
-	byName := map[string][]shard.GroupView{}
+	views, _, _ := groups.List(ctx, s, groups.Selection{Limit: limit}) // empty after a timeout
+	byName := map[string][]groups.View{}
 	for _, g := range views {
 		byName[g.Name] = append(byName[g.Name], g)
 	}

@@ -10,6 +10,7 @@ import (
 	"felix/broker/health"
 	"felix/broker/internal/datadir"
 	"felix/broker/internal/flx"
+	"felix/broker/internal/groups"
 	"felix/broker/internal/meter"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
@@ -100,7 +101,7 @@ type subscriberSample struct {
 // A sampledShard is a shard with its current sample and its stream's entry in the snapshot.
 type sampledShard struct {
 	*shard.Shard
-	sample *shard.TrafficSample
+	sample *groups.TrafficSample
 	stream *health.Stream
 
 	kafkaGroups []*health.KafkaGroup
@@ -153,7 +154,7 @@ func (s *trafficSampler) sample() (*trafficSnapshot, error) {
 		kafkaLags:     kafkaLags{},
 		catalogLimits: s.config.Catalog.Limits(),
 	}
-	remaining, err := shard.SampleTrafficOffCore(shards, &t.ackLatencies)
+	remaining, err := groups.SampleTrafficOffCore(shards, &t.ackLatencies)
 	if err != nil {
 		return nil, err
 	}
@@ -193,7 +194,7 @@ func (s *trafficSampler) sample() (*trafficSnapshot, error) {
 
 // describeStream converts the samples of a stream's shards, which cover intervalSeconds, to rates.
 func (s *trafficSampler) describeStream(
-	stream *shard.Stream, samples []shard.TrafficSample, intervalSeconds float64,
+	stream *shard.Stream, samples []groups.TrafficSample, intervalSeconds float64,
 ) health.Stream {
 	result := health.Stream{
 		StreamName:     datadir.StreamName(stream),
@@ -232,7 +233,7 @@ func (s *trafficSampler) describeStream(
 // lets it grow. It adds the stream to the snapshot's lists of growing and of largest streams if it
 // qualifies. sizes holds the stream's earlier sizes and may be nil.
 func (s *trafficSampler) addDiskUsage(
-	t *trafficSnapshot, stream *shard.Stream, samples []shard.TrafficSample, sizes *trend,
+	t *trafficSnapshot, stream *shard.Stream, samples []groups.TrafficSample, sizes *trend,
 ) {
 	u := health.StreamUsage{
 		StreamName:             datadir.StreamName(stream),
@@ -375,7 +376,7 @@ func (s *trafficSampler) recordProgress(
 }
 
 // addGroupDetails adds a consumer group's name, state, counts and oldest claim to its sample.
-func (s *trafficSampler) addGroupDetails(sample *subscriberSample, g *shard.GroupSample) {
+func (s *trafficSampler) addGroupDetails(sample *subscriberSample, g *groups.Sample) {
 	sample.DisplayName = health.Sanitize(g.Name)
 	sample.IsGroup = true
 	sample.State = health.GroupIdle

@@ -18,6 +18,7 @@ type Tenant struct {
 	table       *Table
 	resources   [ResourceCount]resourceState
 	groupWrites flow.TokenBucket // see GroupWriteDelay
+	groupNames  groupNames
 }
 
 type resourceState struct {

@@ -3,6 +3,7 @@ package service
 import (
 	"context"
 
+	"felix/broker/internal/groups"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -12,7 +13,7 @@ import (
 
 // This file is the request path for callers that wait on a goroutine of their own. The caller has
 // already authorized the request. If a method returns the error of its context or core.ErrClosed,
-// the shard may still apply the request, and the caller must not modify or reuse it.
+// the shard may still apply the request, and the caller must not access it again.
 
 // A completionChan is a Completer that wakes a waiting goroutine. It needs a buffer slot for every
 // outstanding request, so that OnComplete never blocks an event loop.
@@ -142,31 +143,27 @@ func (d *Dispatcher) DoCacheOffCore(ctx context.Context, c *CacheOperation) erro
 // DoGroups executes requests[i] on shards[i] and blocks until all have completed or ctx ends.
 // Requests for local shards run concurrently. The other requests are forwarded to their leaders one
 // at a time, and an error from forwarding is returned unchanged.
-func (s *Service) DoGroups(ctx context.Context, shards []*shard.Shard, requests []*shard.GroupRequest) error {
+func (s *Service) DoGroups(ctx context.Context, shards []*shard.Shard, requests []*groups.Admin) error {
 	done := make(completionChan, len(requests))
-	local := make(map[*shard.GroupRequest]*GroupOperation)
 	for i, r := range requests {
 		if !shards[i].ServedLocally() {
-			if err := shard.DoGroupsOffCore(ctx, shards[i:i+1], requests[i:i+1]); err != nil {
+			if err := r.CallLeaderOffCore(ctx, shards[i]); err != nil {
 				return err
 			}
+			done <- struct{}{}
 			continue
 		}
-		g := &GroupOperation{GroupRequest: *r, Shard: shards[i]}
+		g := &GroupOperation{Request: r, Shard: shards[i]}
 		d := s.dispatchers[g.Shard.Owner()]
 		err := d.loop.PostOffCore(core.Func(func(l *core.Loop) { d.SubmitGroupDeferred(l, g, done) }))
 		if err != nil {
 			return err
 		}
-		local[r] = g
 	}
-	for range local {
+	for range requests {
 		if err := done.wait(ctx); err != nil {
 			return err
 		}
-	}
-	for r, g := range local {
-		*r = g.GroupRequest
 	}
 	return nil
 }

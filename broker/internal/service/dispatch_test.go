@@ -9,7 +9,9 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/groups"
 	"felix/broker/internal/model"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/netio/flow"
@@ -139,8 +141,8 @@ func TestOperationsTimeOutAndThenComplete(t *testing.T) {
 			d.SubmitCache(l, &CacheOperation{CacheRequest: request}, h)
 		},
 		"group": func(l *core.Loop, d *Dispatcher, s *shard.Shard, h Handler) {
-			request := shard.GroupRequest{Op: shard.GroupDescribe, Group: "g"}
-			d.SubmitGroup(l, &GroupOperation{GroupRequest: request, Shard: s}, h)
+			request := groups.Admin{Header: groups.Header{Group: "g"}, Op: groups.Describe}
+			d.SubmitGroup(l, &GroupOperation{Request: &request, Shard: s}, h)
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -159,8 +161,8 @@ func TestCancelPollCompletesAWaitingPoll(t *testing.T) {
 	f := newFixture(t, Limits{})
 	for _, s := range f.shards {
 		calls := make(chan callback, 2)
-		request := shard.GroupRequest{Op: shard.GroupPoll, Group: "g", MaxRecords: 1, Wait: true}
-		poll := &GroupOperation{GroupRequest: request, Shard: s}
+		request := groups.Poll{Header: groups.Header{Group: "g"}, MaxRecords: 1, Wait: true}
+		poll := &GroupOperation{Request: &request, Shard: s}
 		f.onOrigin(func(l *core.Loop, d *Dispatcher) {
 			d.SubmitGroup(l, poll, recorder{0, calls})
 			if d.inFlightOperations.links.Front() != nil {
@@ -169,8 +171,8 @@ func TestCancelPollCompletesAWaitingPoll(t *testing.T) {
 			d.CancelPoll(l, poll)
 		})
 		wantCompletion(t, calls, 0)
-		if poll.Outcome != model.Succeeded || len(poll.Claims) != 0 {
-			t.Errorf("outcome %v with claims %v", poll.Outcome, poll.Claims)
+		if request.Outcome != model.Succeeded || len(request.Claims) != 0 {
+			t.Errorf("outcome %v with claims %v", request.Outcome, request.Claims)
 		}
 	}
 }
@@ -178,7 +180,7 @@ func TestCancelPollCompletesAWaitingPoll(t *testing.T) {
 func TestOperationIsReusedOnlyAfterItsCompletion(t *testing.T) {
 	f := newFixture(t, Limits{})
 	calls := make(chan callback, 2)
-	g := &GroupOperation{GroupRequest: shard.GroupRequest{Op: shard.GroupDescribe, Group: "g"}, Shard: f.shards[0]}
+	g := &GroupOperation{Request: &groups.Admin{Header: groups.Header{Group: "g"}, Op: groups.Describe}, Shard: f.shards[0]}
 	wantPanic := func(misuse string, use func()) {
 		defer func() {
 			if recover() == nil {
@@ -196,7 +198,7 @@ func TestOperationIsReusedOnlyAfterItsCompletion(t *testing.T) {
 		wantCompletion(t, calls, request)
 	}
 	f.onOrigin(func(l *core.Loop, _ *Dispatcher) {
-		wantPanic("a second response", func() { g.OnGroupResponse(l, &g.GroupRequest) })
+		wantPanic("a second response", func() { g.OnGroupResponse(l, g.Request) })
 	})
 }
 
@@ -205,8 +207,8 @@ func TestPollCompletesOnlyAfterItsCancellationHasReturned(t *testing.T) {
 	f := newFixture(t, Limits{})
 	calls := make(chan callback, 2)
 	// The watch fails at once, because its group does not exist.
-	request := shard.GroupRequest{Op: shard.GroupWatch, Group: "g", Wait: true, MustExist: true}
-	watch := &GroupOperation{GroupRequest: request, Shard: f.shards[1]}
+	request := groups.Watch{Header: groups.Header{Group: "g", MustExist: true}, Wait: true}
+	watch := &GroupOperation{Request: &request, Shard: f.shards[1]}
 	responded, stalled := make(chan struct{}), make(chan struct{})
 	resume := sync.OnceFunc(func() { close(stalled) })
 	t.Cleanup(resume)
@@ -239,10 +241,10 @@ func TestPollCompletesOnlyAfterItsCancellationHasReturned(t *testing.T) {
 func TestDeferredOperationOnTheSameCoreRunsInALaterTask(t *testing.T) {
 	f := newFixture(t, Limits{})
 	calls := make(chan callback, 1)
-	g := &GroupOperation{GroupRequest: shard.GroupRequest{Op: shard.GroupDescribe, Group: "g"}, Shard: f.shards[0]}
+	g := &GroupOperation{Request: &groups.Admin{Header: groups.Header{Group: "g"}, Op: groups.Describe}, Shard: f.shards[0]}
 	f.onOrigin(func(l *core.Loop, d *Dispatcher) {
 		d.SubmitGroupDeferred(l, g, recorder{0, calls})
-		if g.Done != nil {
+		if g.Request.Head().Done != nil {
 			t.Error("the operation reached its shard during the call")
 		}
 	})
@@ -271,13 +273,13 @@ func TestBlockingPublishIsValidatedAndChargedToTheQuota(t *testing.T) {
 
 func TestDoGroupsReturnsTheResponseOfEachShard(t *testing.T) {
 	f := newFixture(t, Limits{})
-	requests := []*shard.GroupRequest{
-		{Op: shard.GroupDescribe, Group: "g"},
-		{Op: shard.GroupSeek, Group: "g", Start: record.Start{Kind: record.StartOffset, Offset: 1 << 60}},
+	requests := []*groups.Admin{
+		{Header: groups.Header{Group: "g"}, Op: groups.Describe},
+		{Header: groups.Header{Group: "g"}, Op: groups.Seek, Start: record.Start{Kind: record.StartOffset, Offset: 1 << 60}},
 	}
 	must(t, f.service.DoGroups(t.Context(), f.shards[:], requests))
-	must(t, GroupError(f.shards[0], requests[0]))
-	wantKind(t, GroupError(f.shards[1], requests[1]), KindInvalid)
+	must(t, GroupError(f.shards[0], "g", &requests[0].Status))
+	wantKind(t, GroupError(f.shards[1], "g", &requests[1].Status), KindInvalid)
 }
 
 func TestBlockingPublishTimesOutWithoutACommit(t *testing.T) {
@@ -292,7 +294,7 @@ func TestFullStateMemoryRejectsGroupsWithAdvice(t *testing.T) {
 	f := newFixture(t, Limits{})
 	tenant := f.shards[0].Tenant()
 	tenant.Memory.Add(flow.MemoryKeys, tenant.StateLimitBytes())
-	change := GroupChange{Group: "g", Update: func(*shard.GroupConfig) {}}
+	change := GroupChange{Group: "g", Update: func(*queue.Config) {}}
 	_, err := f.service.ConfigureGroup(t.Context(), f.shards[0].Stream(), change)
 	wantKind(t, err, KindLimitExceeded)
 	for _, want := range []string{"tenant t1 has used up its share of the 384 MiB", "raise memory_budget"} {
@@ -307,7 +309,7 @@ func TestInterruptedGroupChangeReportsItsProgress(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	// Update runs after the shards have been read and before they are changed.
-	change := GroupChange{Group: "g", Update: func(*shard.GroupConfig) {
+	change := GroupChange{Group: "g", Update: func(*queue.Config) {
 		f.commitsPaused.Store(true)
 		cancel()
 	}}

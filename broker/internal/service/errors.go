@@ -1,11 +1,11 @@
 package service
 
 import (
-	"cmp"
 	"fmt"
 	"strings"
 	"time"
 
+	"felix/broker/internal/groups"
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/route"
@@ -151,30 +151,26 @@ func CacheError(r *shard.CacheRequest) error {
 
 // GroupError returns the *Error for the outcome of a group request that s has completed, or nil if
 // it succeeded.
-func GroupError(s *shard.Shard, r *shard.GroupRequest) error {
-	if err := subscriptionError(s, r); err != nil {
+func GroupError(s *shard.Shard, group string, r *groups.Status) error {
+	if err := subscriptionError(s, group, r); err != nil {
 		return err
 	}
 	fail := func(kind ErrorKind, format string, args ...any) error {
-		return errorf(kind, "group %s, %s: %s", r.Group, shardName(s), fmt.Sprintf(format, args...))
+		return errorf(kind, "group %s, %s: %s", group, shardName(s), fmt.Sprintf(format, args...))
 	}
 	switch r.Outcome {
 	case model.Succeeded:
 		return nil
 	case model.OffsetOutOfRange:
-		offset := r.Offset
-		if r.Op == shard.GroupSeek {
-			offset = r.Start.Offset
-		}
 		return fail(KindInvalid, "offset %d is outside of the log, which has offsets from %d to below %d",
-			offset, r.OldestOffset, r.Tail)
+			r.RejectedOffset, r.OldestOffset, r.Tail)
 	case model.NotDelivered:
 		return fail(KindNotDelivered, "offset %d has not been delivered; the next delivery starts at %d, "+
-			"so poll first", r.Offset, r.Position)
+			"so poll first", r.RejectedOffset, r.NextOffset)
 	case model.StaleClaim:
 		return fail(KindStaleDelivery,
 			"delivery %d of offset %d is no longer current: the record was finished, returned or redelivered",
-			cmp.Or(r.DeliveryID, uint64(r.Attempts)), r.Offset)
+			r.StaleDelivery, r.RejectedOffset)
 	case model.GroupNotFound:
 		return fail(KindGroupDeleted,
 			"the group was deleted; create it again, or start a new consumer to read from the oldest record")
@@ -182,7 +178,7 @@ func GroupError(s *shard.Shard, r *shard.GroupRequest) error {
 		return fail(KindInvalid, "the ordering cannot change to key while records are in flight or delayed; "+
 			"let the consumers finish these records and stop, or seek the group, and then try again")
 	case model.DeadLetterNotFound:
-		return fail(KindInvalid, "offset %d is not a dead letter; list the dead letters first", r.Offset)
+		return fail(KindInvalid, "offset %d is not a dead letter; list the dead letters first", r.RejectedOffset)
 	case model.TooManyGroups:
 		if r.GroupsPerCoreLimit > 0 {
 			return fail(KindLimitExceeded,
@@ -190,7 +186,7 @@ func GroupError(s *shard.Shard, r *shard.GroupRequest) error {
 					"delete unused groups of any stream, or raise group_max_per_core", r.GroupsPerCoreLimit)
 		}
 		return fail(KindLimitExceeded, "the shard has reached its limit of %d groups; delete unused groups",
-			s.GroupLimits().MaxPerShard)
+			groups.LimitsOf(s).MaxPerShard)
 	case model.GroupQuotaReached:
 		return fail(KindLimitExceeded, "tenant %s has reached its quota of %d groups; delete unused groups, "+
 			"or ask the operator to raise the quota", s.Tenant().Name, s.Tenant().Limit(quota.Groups))
@@ -199,14 +195,14 @@ func GroupError(s *shard.Shard, r *shard.GroupRequest) error {
 	case model.DeadLettersFull:
 		if limit := s.Tenant().Limit(quota.StoredBytes); limit > 0 {
 			return fail(KindLimitExceeded, "the dead letters have reached the tenant's storage quota of %d bytes or "+
-				"the group's limit of %d bytes; discard or redrive some", limit, s.GroupLimits().DeadLetterBytes)
+				"the group's limit of %d bytes; discard or redrive some", limit, groups.LimitsOf(s).DeadLetterBytes)
 		}
 		if s.Tenant().Limit(quota.DeadLetterBytes) > 0 {
 			return fail(KindLimitExceeded, "the dead letters have reached the tenant's fair share of the disk or "+
-				"their limit of %d bytes; discard or redrive some", s.GroupLimits().DeadLetterBytes)
+				"their limit of %d bytes; discard or redrive some", groups.LimitsOf(s).DeadLetterBytes)
 		}
 		return fail(KindLimitExceeded, "the dead letters have reached their limit of %d bytes; "+
-			"discard or redrive some", s.GroupLimits().DeadLetterBytes)
+			"discard or redrive some", groups.LimitsOf(s).DeadLetterBytes)
 	case model.Overloaded:
 		return fail(KindOverloaded, "the shard's log is busy; nothing was changed, try again")
 	}

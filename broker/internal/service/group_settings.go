@@ -9,7 +9,9 @@ import (
 	"sync"
 	"time"
 
+	"felix/broker/internal/groups"
 	"felix/broker/internal/model"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
 	"felix/wal/record"
 )
@@ -27,7 +29,7 @@ type GroupChange struct {
 	Group string
 	// Update turns the group's current settings into the new settings. It must not modify the elements of
 	// RetryDelays.
-	Update func(*shard.GroupConfig)
+	Update func(*queue.Config)
 	// Starts gives the position of a new group by shard. In other shards, it starts at the oldest record.
 	Starts map[uint32]record.Start
 }
@@ -51,10 +53,10 @@ func (s *Session) ConfigureGroup(stream *shard.Stream, change GroupChange) error
 
 // ListDeadLetters returns the dead letters of a group in offset order, for a request that the caller has
 // authorized. It blocks until the shard responds. The error is an *Error.
-func (s *Session) ListDeadLetters(sh *shard.Shard, group string) ([]shard.DeadLetter, error) {
+func (s *Session) ListDeadLetters(sh *shard.Shard, group string) ([]queue.DeadLetter, error) {
 	ctx, cancel := context.WithTimeout(s.conn.Context(), groupRequestTimeout)
 	defer cancel()
-	responses, err := s.service.queryGroup(ctx, []*shard.Shard{sh}, group, shard.GroupListDeadLetters)
+	responses, err := s.service.queryGroup(ctx, []*shard.Shard{sh}, group, groups.ListDeadLetters)
 	if err != nil {
 		return nil, err
 	}
@@ -62,18 +64,18 @@ func (s *Session) ListDeadLetters(sh *shard.Shard, group string) ([]shard.DeadLe
 }
 
 // queryGroup sends a read-only operation to each of the shards. The error is an *Error.
-func (s *Service) queryGroup(ctx context.Context, shards []*shard.Shard, group string, op shard.GroupOp) (
-	[]*shard.GroupRequest, error,
+func (s *Service) queryGroup(ctx context.Context, shards []*shard.Shard, group string, op groups.AdminOp) (
+	[]*groups.Admin, error,
 ) {
-	requests := make([]*shard.GroupRequest, len(shards))
+	requests := make([]*groups.Admin, len(shards))
 	for i := range requests {
-		requests[i] = &shard.GroupRequest{Op: op, Group: group}
+		requests[i] = &groups.Admin{Header: groups.Header{Group: group}, Op: op}
 	}
 	if err := s.DoGroups(ctx, shards, requests); err != nil {
 		return nil, errorf(KindNoLeader, "group %s: a shard did not respond; try again: %v", group, err)
 	}
 	for i, r := range requests {
-		if err := GroupError(shards[i], r); err != nil {
+		if err := GroupError(shards[i], r.Group, &r.Status); err != nil {
 			return nil, err
 		}
 	}
@@ -90,18 +92,18 @@ func (s *Service) ConfigureGroup(ctx context.Context, stream *shard.Stream, chan
 	created bool, err error,
 ) {
 	shards := stream.Shards()
-	current, err := s.queryGroup(ctx, shards, change.Group, shard.GroupDescribe)
+	current, err := s.queryGroup(ctx, shards, change.Group, groups.Describe)
 	if err != nil {
 		return false, err
 	}
-	var config shard.GroupConfig
+	var config queue.Config
 	for _, r := range current {
 		if config.IsDefault() {
 			config = r.Info.Config
 		}
 	}
 	change.Update(&config)
-	if err := checkGroupConfig(&config, shards[0].GroupLimits()); err != nil {
+	if err := checkGroupConfig(&config, groups.LimitsOf(shards[0])); err != nil {
 		return false, errorf(KindInvalid, "group %s: %v", change.Group, err)
 	}
 	var outdated []*shard.Shard
@@ -118,7 +120,7 @@ func (s *Service) ConfigureGroup(ctx context.Context, stream *shard.Stream, chan
 }
 
 // checkGroupConfig returns an error if config is invalid or exceeds the broker's limits.
-func checkGroupConfig(config *shard.GroupConfig, limits shard.GroupLimits) error {
+func checkGroupConfig(config *queue.Config, limits groups.Limits) error {
 	switch {
 	case int64(config.MaxInFlight) > int64(limits.MaxInFlight):
 		return fmt.Errorf("the maximum in flight is %d; use at most %d, or raise group_max_in_flight",
@@ -130,33 +132,38 @@ func checkGroupConfig(config *shard.GroupConfig, limits shard.GroupLimits) error
 }
 
 // checkGroupChange returns the error with which a shard in the state info would reject the change.
-func checkGroupChange(sh *shard.Shard, info *shard.GroupInfo, config *shard.GroupConfig, change *GroupChange) error {
-	r := &shard.GroupRequest{Op: shard.GroupSeek, Group: change.Group, Start: change.Starts[sh.Index()]}
-	startsKeyOrder := config.Ordering == shard.GroupOrderedByKey && info.Config.Ordering != shard.GroupOrderedByKey
+func checkGroupChange(sh *shard.Shard, info *groups.Info, config *queue.Config, change *GroupChange) error {
+	var status groups.Status
+	start := change.Starts[sh.Index()]
+	startsKeyOrder := config.Ordering == queue.OrderingKey && info.Config.Ordering != queue.OrderingKey
 	switch {
 	case info.Exists && info.HasUnsettled() && startsKeyOrder:
-		r.Outcome = model.GroupBusy
-	case !info.Exists && r.Start.Kind == record.StartOffset &&
-		(r.Start.Offset < info.Position || r.Start.Offset > info.Tail):
-		r.Outcome, r.OldestOffset, r.Tail = model.OffsetOutOfRange, info.Position, info.Tail
+		status.Outcome = model.GroupBusy
+	case !info.Exists && start.Kind == record.StartOffset &&
+		(start.Offset < info.Position || start.Offset > info.Tail):
+		status.Outcome, status.RejectedOffset = model.OffsetOutOfRange, start.Offset
+		status.OldestOffset, status.Tail = info.Position, info.Tail
 	default:
 		return nil
 	}
-	return GroupError(sh, r)
+	return GroupError(sh, change.Group, &status)
 }
 
 // applyGroupConfig sends config to the outdated shards of a stream that has shardCount shards.
 func applyGroupConfig(
-	ctx context.Context, outdated []*shard.Shard, shardCount int, config shard.GroupConfig, change *GroupChange,
+	ctx context.Context, outdated []*shard.Shard, shardCount int, config queue.Config, change *GroupChange,
 ) (created bool, err error) {
-	responses := make([]*shard.GroupRequest, len(outdated))
+	responses := make([]*groups.Admin, len(outdated))
 	errs := make([]error, len(outdated))
 	var wg sync.WaitGroup
 	for first := range min(len(outdated), maxParallelConfigures) {
 		wg.Go(func() {
 			for i := first; i < len(outdated); i += maxParallelConfigures {
 				start := cmp.Or(change.Starts[outdated[i].Index()], record.Start{Kind: record.StartEarliest})
-				responses[i], errs[i] = outdated[i].ConfigureGroupOffCore(ctx, change.Group, config, start)
+				responses[i] = &groups.Admin{
+					Header: groups.Header{Group: change.Group}, Op: groups.SetUp, Config: config, Start: start,
+				}
+				errs[i] = responses[i].CallLeaderOffCore(ctx, outdated[i])
 			}
 		})
 	}
@@ -164,7 +171,7 @@ func applyGroupConfig(
 	applied, unknown := 0, 0
 	for i, r := range responses {
 		if errs[i] == nil {
-			errs[i] = GroupError(outdated[i], r)
+			errs[i] = GroupError(outdated[i], r.Group, &r.Status)
 		}
 		switch {
 		case errs[i] == nil:

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/groups"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
@@ -56,7 +57,7 @@ func (s *Service) ExtendGroups(ctx context.Context, stream *shard.Stream, group 
 	if !stream.Config.Durable || stream.ShardCount() == stream.InitialShardCount() {
 		return nil
 	}
-	selection := shard.GroupSelection{Name: group, Limit: groupCopyPageSize}
+	selection := groups.Selection{Name: group, Limit: groupCopyPageSize}
 	for {
 		next, err := s.extendGroupPage(ctx, stream, selection)
 		if err != nil {
@@ -70,19 +71,19 @@ func (s *Service) ExtendGroups(ctx context.Context, stream *shard.Stream, group 
 	}
 }
 
-// extendGroupPage implements ExtendGroups for one page of groups. next is as for Stream.Groups.
+// extendGroupPage implements ExtendGroups for one page of groups. next is as for groups.List.
 func (s *Service) extendGroupPage(
-	ctx context.Context, stream *shard.Stream, selection shard.GroupSelection,
+	ctx context.Context, stream *shard.Stream, selection groups.Selection,
 ) (next string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, groupCopyTimeout)
 	defer cancel()
-	views, next, err := stream.Groups(ctx, selection)
+	views, next, err := groups.List(ctx, stream, selection)
 	if err != nil {
 		return "", err
 	}
 	var shards []*shard.Shard
-	var requests []*shard.GroupRequest
-	var source *shard.GroupView // the first shard in which the current group exists
+	var requests []*groups.Admin
+	var source *groups.View // the first shard in which the current group exists
 	for i := range views {
 		v := &views[i]
 		if v.Exists && (source == nil || source.Name != v.Name) {
@@ -91,13 +92,13 @@ func (s *Service) extendGroupPage(
 		if v.Shard < stream.InitialShardCount() || source == nil || source.Name != v.Name {
 			continue
 		}
-		r := &shard.GroupRequest{Group: v.Name}
+		r := &groups.Admin{Header: groups.Header{Group: v.Name}}
 		switch {
 		case !source.Config.IsDefault() && v.Config.IsDefault():
 			// This request also creates a missing group, at the first record.
-			r.Op, r.Config = shard.GroupConfigure, source.Config
+			r.Op, r.Config = groups.Configure, source.Config
 		case !v.Exists:
-			r.Op, r.OnlyIfNewGroup, r.Start = shard.GroupSeek, true, record.Start{Kind: record.StartEarliest}
+			r.Op, r.OnlyIfNewGroup, r.Start = groups.Seek, true, record.Start{Kind: record.StartEarliest}
 		default:
 			continue
 		}
@@ -108,7 +109,7 @@ func (s *Service) extendGroupPage(
 		return "", err
 	}
 	for i, r := range requests {
-		if err := GroupError(shards[i], r); err != nil {
+		if err := GroupError(shards[i], r.Group, &r.Status); err != nil {
 			return "", err
 		}
 	}

@@ -1,6 +1,7 @@
 package service
 
 import (
+	"felix/broker/internal/groups"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -93,11 +94,11 @@ func (c *CacheOperation) readsStreamState() bool {
 }
 
 // A GroupOperation is a request for a consumer group on one shard. The caller fills in Shard and the
-// GroupRequest, except for Done. The shard's core owns the GroupRequest from the submission until the
+// Request, except for Done. The shard's core owns the Request from the submission until the
 // completion. Afterwards no other core refers to the operation, and the caller may submit it again.
 type GroupOperation struct {
-	shard.GroupRequest
-	Shard *shard.Shard
+	Request groups.Request
+	Shard   *shard.Shard
 
 	op operation
 
@@ -112,7 +113,7 @@ type GroupOperation struct {
 // SubmitGroup dispatches a group operation. h may be called before SubmitGroup returns. A poll never
 // times out, because it may be waiting for records; the caller ends it with CancelPoll.
 func (d *Dispatcher) SubmitGroup(l *core.Loop, g *GroupOperation, h Handler) {
-	if g.Op == shard.GroupPoll {
+	if _, isPoll := g.Request.(*groups.Poll); isPoll {
 		d.submitCancelable(l, g, sendDirect, h)
 		return
 	}
@@ -177,7 +178,7 @@ func (r *groupResponse) OnComplete(l *core.Loop) {
 type pollCancellation GroupOperation
 
 func (c *pollCancellation) execute(l *core.Loop) {
-	c.Shard.CancelPoll(l, &c.GroupRequest)
+	groups.Cancel(l, c.Shard, c.Request)
 	c.cancellation.respond(l)
 }
 
@@ -191,11 +192,11 @@ func (c *pollCancellation) OnComplete(l *core.Loop) {
 func (g *GroupOperation) TimedOut() bool { return g.op.timedOut }
 
 func (g *GroupOperation) execute(l *core.Loop) {
-	g.Done = g
-	g.Shard.SubmitGroup(l, &g.GroupRequest)
+	g.Request.Head().Done = g
+	groups.Submit(l, g.Shard, g.Request)
 }
 
-// OnGroupResponse implements shard.GroupCompleter. Only the shard calls it.
-func (g *GroupOperation) OnGroupResponse(l *core.Loop, _ *shard.GroupRequest) {
+// OnGroupResponse implements groups.Completer. Only the shard calls it.
+func (g *GroupOperation) OnGroupResponse(l *core.Loop, _ groups.Request) {
 	g.op.roundTrip.respond(l)
 }

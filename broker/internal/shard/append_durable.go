@@ -24,6 +24,7 @@ type shardLog struct {
 	writer lane.Writer
 
 	startOffset   record.Offset // oldest retained offset
+	requestedTrim record.Offset // see ShardStats.RequestedTrim
 	durableOffset record.Offset // end of the records that the lane has reported as durable
 	awaitingDisk  appendQueue   // appends that wait for the lane, in response order
 	servedSince   time.Duration // loop time at which this broker last began to serve the shard

@@ -74,10 +74,3 @@ func settledOffset(s *Shard) (settled record.Offset) {
 	}
 	return settled
 }
-
-// SetServedForTest makes a durable shard of a standalone broker act as if its lane had joined a cluster, and as if
-// this broker did or did not lead that lane. It lets services test their forwarding without Raft.
-func SetServedForTest(s *Shard, isServed bool) {
-	s.raftLane.Store(s.log.lane)
-	s.notServing.Store(!isServed)
-}

@@ -142,12 +142,21 @@ func TestMessageIDsSurviveCrashes(t *testing.T) {
 	})
 }
 
+// settledBelow is an Attachment that has finished with the records below an offset.
+type settledBelow record.Offset
+
+func (settledBelow) OnShardEvent(*core.Loop, Event) {}
+func (settledBelow) Usage() Usage                   { return Usage{} }
+func (o settledBelow) SettledOffset() record.Offset { return record.Offset(o) }
+
 func TestRetentionKeepsRecordsWithMessageIDs(t *testing.T) {
 	for _, retention := range []model.Retention{{MaxAge: time.Second}, {SettledGroups: "g"}} {
 		synctest.Test(t, func(t *testing.T) {
 			f := newIDFixture(t, model.StreamConfig{Name: "s", Durable: true, Retention: retention}, HostConfig{})
 			f.expect("a b", "0 1")
-			f.must(f.shard, GroupRequest{Op: GroupSeek, Group: "g", Start: record.Start{Kind: record.StartLatest}})
+			if retention.SettledGroups != "" {
+				f.on(f.shard, func(*core.Loop) { f.shard.Attachments[GroupService] = settledBelow(2) })
+			}
 			f.pass(time.Minute)
 			f.expect("a", "0*")
 			f.on(f.shard, func(l *core.Loop) { check(t, "trim", f.shard.advanceStartOffset(l, 1, 0), nil) })

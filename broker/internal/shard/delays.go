@@ -5,6 +5,7 @@ import (
 
 	"felix/broker/internal/changelog"
 	"felix/broker/internal/model"
+	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -51,3 +52,12 @@ func (d *delayMarker) resume()                { d.isWritten = false }
 func (d *delayMarker) rollBack(record.Offset) {} // a needless marker only makes groups scan the records
 func (d *delayMarker) reset()                 { *d = delayMarker{} }
 func (d *delayMarker) memoryBytes() int64     { return 0 }
+
+// DeliveryClockMicros returns the Unix time with which delivery times are compared. Publishers choose those times, so
+// it is the slowest wall clock of the cluster. While the local clock may be wrong, no delayed record is due.
+func (h *Host) DeliveryClockMicros(l *core.Loop) int64 {
+	if h.clockUnreliable.Load() {
+		return 0
+	}
+	return h.cfg.Clocks.SlowestWallMicros(h.AppendMicros(l), l.Now())
+}

@@ -1,5 +1,5 @@
 // Package shard implements the shards of streams and caches: offsets, the high watermark, idempotent
-// producers, consumer groups, key-value state, and the forwarding of requests to a shard's leader.
+// producers, key-value state, and the forwarding of requests to a shard's leader.
 //
 // Package fanout holds records in memory and delivers them to subscribers, and package wal stores
 // them on disk. This package decides when a record is committed, and therefore when it may be
@@ -15,16 +15,14 @@
 //	message IDs                   dedup*.go
 //	reads and retention           read.go (see package logread), retention.go, trim.go
 //	the log of groups and caches  changelog.go
-//	consumer groups               queue_*.go; a lease expires in queue_lease_expiry.go
-//	named subscriptions           named_subscription.go
 //	caches, counters and watches  cache_*.go
 //	caches of internal components cache_exclusive.go
-//	key order across growths      grow_marks.go, queue_handover.go, queue_handover_source.go
-//	memory and quotas of tenants  usage.go, queue_quota.go
+//	key order across growths      grow_marks.go
+//	memory and quotas of tenants  usage.go
 //	leader changes                leader.go (a leader steps down in Lane.stepDown), follower.go
 //	moves between lanes           move*.go, placement.go, lane_write.go
 //	requests to other nodes       forward.go, append_forward.go, remote.go, cluster.go; see package route
-//	relayed group requests        queue_forward.go, queue_frames.go
+//	attached services             attachment.go
 //
 // # Threading
 //
@@ -82,23 +80,10 @@
 // of the loop pass. A watch's initial values or history are read by the receiving goroutine and do not
 // count against the limit of its queue.
 //
-// # Consumer groups
+// # Services
 //
-// The state of a shard's groups is derived from its changelog by package queue. A poll leases records
-// and receives shared frames for the records in memory; the caller reads the rest from the log. A
-// notification poll claims nothing and only learns how many records it should claim. A consumer can
-// therefore wait on many shards and claim from one shard at a time.
-//
-// Every delivery has a unique ID, derived from the stream's incarnation, the lane's term and the
-// offset of its change. A settlement with that ID is valid until the record is redelivered.
-//
-// A poll does not wait for its delivery to be committed, unless the group is key-ordered or allows only one
-// record in flight. After a crash, the latest deliveries are therefore repeated. A settlement is acknowledged
-// only after its commit.
-//
-// A key-ordered group, and every group of a shard that has stored a delayed record, examines the records before
-// it delivers them (queue_admission.go, queue_scan.go). The scan advances only while consumers poll. A snapshot
-// slot marks the shards with delayed records, so other shards pay nothing.
+// A service, such as package groups, keeps state with a shard without being known to this package. It registers
+// its per-core state in Host.Services, and its per-shard state implements Attachment.
 //
 // # Time
 //
@@ -135,7 +120,7 @@
 // A growth has no timestamp. Each shard locates it in its own log: the leader writes a GrowthMark with its
 // end offset to slot 255 before it appends another record. A request that was routed by the new shard count
 // waits until the leader knows that count, so its records follow the mark. Key-ordered groups compare
-// offsets with the marks (queue_handover.go).
+// offsets with the marks (package groups).
 //
 // Publishers may use the old count for a while, so a mark passes through phases. The leader measures each
 // phase on its monotonic clock and writes its end to the slot. A new leader starts the current phase again.

@@ -28,10 +28,6 @@ func TestEnumNumbersAreStable(t *testing.T) {
 		model.OffsetMismatch, model.Succeeded, model.KeyMemoryFull, model.PossiblyStale, model.CounterOverflow, model.OffsetOutOfRange,
 		model.NotDelivered, model.StaleClaim, model.DeadLetterNotFound, model.TooManyGroups, model.DeadLettersFull, model.NotLeader, model.NoLeader,
 		model.LeaderLost, model.Forbidden, model.GroupNotFound, model.KeyQuotaReached, model.GroupQuotaReached, model.GroupMemoryFull, model.Moved)
-	checkNumbered(t, GroupPoll, GroupAck, GroupNack, GroupExtend, GroupDeadLetter, GroupReturnClaims, GroupSettle,
-		GroupLeave, GroupListDeadLetters, GroupDiscardDeadLetter, GroupRedrive, GroupSeek, GroupDescribe, GroupConfigure,
-		GroupDelete, groupSkipLost, groupUnusedOp, GroupStartAttempt, GroupReleasePrefetched, GroupReleaseAllPrefetched,
-		GroupDisconnect, GroupWatch, groupDeclineOffer, SubscriptionOpen, SubscriptionCommit)
 	checkNumbered(t, GetValue, PutValue, DeleteValue, GetCounter, AddCounter)
 	checkNumbered(t, Always, IfAbsent, IfVersion)
 	checkNumbered(t, model.KindStream, model.KindQueue, model.KindCache)
@@ -75,11 +71,6 @@ func TestJSONFormats(t *testing.T) {
 	addCall(formats, &moveStepCall)
 	addCall(formats, &moveProgressCall)
 	addCall(formats, &keyCountsCall)
-	addCall(formats, &groupAdminCall)
-	addCall(formats, &configureGroupCall)
-	addCall(formats, &deadLetterCall)
-	addCall(formats, &handoverCall)
-	addCall(formats, &listGroupsCall)
 	for name, value := range formats {
 		t.Run(name, func(t *testing.T) {
 			golden.Fields(t, "testdata/"+name, value)

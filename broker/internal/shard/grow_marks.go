@@ -16,7 +16,7 @@ import (
 // documentation.
 
 // A GrowthPhase tells whether a shard still expects records that were routed by the shard count from before
-// a growth; see queue_handover.go. The numbers are part of the on-disk format.
+// a growth; see handover.go in package groups. The numbers are part of the on-disk format.
 type GrowthPhase uint8
 
 // The phases of a growth, in their order.
@@ -25,6 +25,9 @@ const (
 	PhaseLate   GrowthPhase = 1
 	PhaseFinal  GrowthPhase = 2
 )
+
+// DefaultGrowthWindow exceeds the 6 s within which clients refresh the shard count.
+const DefaultGrowthWindow = 7 * time.Second
 
 // latePeriodWindows is the length of the late period in windows. By default the period exceeds the
 // 30 s for which the Go client resends a batch.
@@ -134,7 +137,7 @@ func (d *GrowthMarks) Advance(l *core.Loop) {
 	if !d.needsCheck() || !s.ServedLocally() || s.stream.Deleted() {
 		return
 	}
-	d.ensureState().advance(l.Now(), s.GroupLimits().HandoverWindow, s.appended)
+	d.ensureState().advance(l.Now(), s.host.limits.Load().growthWindow, s.appended)
 	_ = d.save(l) // the next check retries
 	s.host.trackRetention(l, s)
 }
@@ -168,7 +171,7 @@ func (g *growthState) advance(now, window time.Duration, end record.Offset) {
 // MarkSeek records a seek of a key-ordered group in the log, so that a new leader also waits for it.
 func (d *GrowthMarks) MarkSeek(l *core.Loop) {
 	s := d.shard
-	g, window := d.ensureState(), s.GroupLimits().HandoverWindow
+	g, window := d.ensureState(), s.host.limits.Load().growthWindow
 	g.advance(l.Now(), window, s.appended)
 	g.isUnsaved = g.isUnsaved || !g.hasRecentSeek
 	g.hasRecentSeek = true

@@ -15,7 +15,6 @@ import (
 	"felix/broker/internal/lane"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
-	"felix/broker/internal/queue"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/route"
 	"felix/core"
@@ -55,8 +54,9 @@ type HostConfig struct {
 	// LogRetention supplies the defaults for zero fields in the retention of durable streams. A
 	// zero field sets no limit.
 	LogRetention model.Retention
-	// Groups limits the consumer groups of durable streams.
-	Groups GroupLimits
+	// GrowthWindow is how long publishers may keep using the earlier shard count after shards were added.
+	// Zero means DefaultGrowthWindow.
+	GrowthWindow time.Duration
 	// PurgeAfter is the time within which a changelog is trimmed past a value, key or dead letter
 	// that was deleted or overwritten. The lane then needs up to wal.Options.PurgeAfter to remove
 	// the bytes. Zero means 12 hours.
@@ -65,11 +65,11 @@ type HostConfig struct {
 	Warn func(message string)
 }
 
-// hostLimits holds the current values of HostConfig.LogRetention and HostConfig.Groups, which can
+// hostLimits holds the current values of HostConfig.LogRetention and HostConfig.GrowthWindow, which can
 // be reloaded.
 type hostLimits struct {
-	retention model.Retention
-	groups    GroupLimits
+	retention    model.Retention
+	growthWindow time.Duration
 }
 
 // A Host owns the shards and lanes of one core. It runs as a poller of that core's event loop.
@@ -104,16 +104,9 @@ type Host struct {
 	deadlineTimer          core.Timer
 	expireBlockedAppendsFn func(*core.Loop)
 
-	deadLetterQueues map[*quota.Tenant]*deadLetterQueue // tenants that are dead-lettering records on this core
-
 	Producers      dedup.Pool
 	splitter       dedup.Splitter
 	staleSnapshots []*snapshotter // snapshotters whose state is newer than their last snapshot
-
-	handoverRequests int        // requests in flight; see maxHandoverRequests
-	groupPlan        queue.Plan // reused by the admissions of all groups
-	groupCounters    GroupCounters
-	groupCount       atomic.Int64 // consumer groups in all shards; see GroupLimits.MaxPerCore
 
 	cacheCounters  CacheCounters
 	valuePool      *cache.ValuePool // in-memory values of all caches; nil until first use
@@ -121,17 +114,15 @@ type Host struct {
 
 	lanes                    []*Lane
 	reads                    *logread.Scheduler
-	flowCore                 flow.Core          // selects this core's credit in the counters of tenants
-	forwardedPolls           *flow.SharedBudget // enforces maxForwardedPolls
-	checkingRetention        bool               // applyLogRetention is in progress
-	needsTimersAfterRecovery bool               // recovery has left timers to arm in the first loop pass
-	recoveryInterrupted      bool               // the shards are partly restored, so their state must not be saved
-	snapshotBuf              []byte             // reused to encode snapshots
-	changeBuf                []byte             // reused to encode the changes of a commit
-	cacheChangeBuf           []byte             // reused by cacheStore.encode
-	watchEventBuf            []byte             // reused to encode the events of cache watches
-	watchMatchBuf            []*Watch           // reused to find the watches of a key
-	groupChangeBuf           []byte             // reused to encode the changes of consumer groups
+	flowCore                 flow.Core // selects this core's credit in the counters of tenants
+	checkingRetention        bool      // applyLogRetention is in progress
+	needsTimersAfterRecovery bool      // recovery has left timers to arm in the first loop pass
+	recoveryInterrupted      bool      // the shards are partly restored, so their state must not be saved
+	snapshotBuf              []byte    // reused to encode snapshots
+	changeBuf                []byte    // reused to encode the changes of a commit
+	cacheChangeBuf           []byte    // reused by cacheStore.encode
+	watchEventBuf            []byte    // reused to encode the events of cache watches
+	watchMatchBuf            []*Watch  // reused to find the watches of a key
 
 	// Cluster state; see cluster.go.
 	peers            Peers                 // nil on a standalone broker
@@ -165,7 +156,7 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 		loop: l, cfg: cfg, fanoutState: fanout.NewCoreState(l, cfg.Slabs, cfg.Limits),
 		Core: lane.NewCore(l, cfg.NowMicros),
 	}
-	h.SetLimitsOffCore(cfg.LogRetention, cfg.Groups)
+	h.SetLimitsOffCore(cfg.LogRetention, cfg.GrowthWindow)
 	h.Producers = dedup.Pool{
 		MaxPerTable: cmp.Or(cfg.MaxProducersPerShard, 4096), MaxPerTenant: cmp.Or(cfg.MaxProducers, 65536),
 		Tenants: cfg.Tenants, Cores: cfg.Slabs.Cores(),
@@ -175,7 +166,6 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 	h.reads = logread.NewScheduler(logread.Config{
 		Loop: l, RunTasks: h.RunTasks, Fanout: h.fanoutState, Tenants: cfg.Tenants, Budget: cfg.Reads,
 	})
-	h.forwardedPolls = flow.NewSharedBudget(flow.SharedBudgetConfig{Limit: maxForwardedPolls, HasTenants: cfg.Tenants.IsShared})
 	h.checkRetentionFn = h.checkRetention
 	h.expireBlockedAppendsFn = h.expireBlockedAppends
 	h.Changelogs = changelog.NewScheduler(h.Core, changelog.SchedulerConfig{
@@ -183,16 +173,15 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 		Clocks: cfg.Clocks, ClockUnreliable: &h.clockUnreliable, IsStandalone: func() bool { return h.peers == nil },
 	})
 	h.Services[KeyService].Attach = newCacheStore
-	h.Services[GroupService].Attach = attachGroups
 	h.lanesByID = xsync.NewMapOf[uint64, *Lane]()
 	return h
 }
 
-// SetLimitsOffCore replaces HostConfig.LogRetention and HostConfig.Groups. groups.MaxAttempts must
-// not change. Idle shards that had no retention limit see the new limit only after
+// SetLimitsOffCore replaces HostConfig.LogRetention and HostConfig.GrowthWindow.
+// Idle shards that had no retention limit see the new limit only after
 // Stream.ScheduleRetention.
-func (h *Host) SetLimitsOffCore(retention model.Retention, groups GroupLimits) {
-	h.limits.Store(&hostLimits{retention, groups.WithDefaults()})
+func (h *Host) SetLimitsOffCore(retention model.Retention, growthWindow time.Duration) {
+	h.limits.Store(&hostLimits{retention, cmp.Or(growthWindow, DefaultGrowthWindow)})
 }
 
 // Config returns the host's configuration with its defaults. Any goroutine may read the result.
@@ -235,7 +224,7 @@ func (h *Host) Poll(l *core.Loop) (progress int) {
 func (h *Host) poisonScratchBuffers() {
 	for _, buf := range [...]*[]byte{
 		&h.keyedRecordsBuf, &h.expiredKeysBuf, &h.snapshotBuf, &h.changeBuf, &h.cacheChangeBuf,
-		&h.watchEventBuf, &h.groupChangeBuf,
+		&h.watchEventBuf,
 	} {
 		poison.Fill(*buf)
 		*buf = (*buf)[:0]

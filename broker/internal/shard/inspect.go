@@ -2,8 +2,6 @@ package shard
 
 import (
 	"context"
-	"maps"
-	"slices"
 
 	"felix/broker/internal/cache"
 	"felix/broker/internal/model"
@@ -116,89 +114,6 @@ func (s *Shard) logContents() wal.ShardContents {
 	}
 	c.FirstTimeMicros = first.AppendMicros
 	return c
-}
-
-// A GroupView is the state of a named consumer group in one shard.
-type GroupView struct {
-	Name  string `json:"name,omitzero"`
-	Shard uint32 `json:"shard,omitzero"`
-	GroupInfo
-}
-
-// maxGroupViews limits the entries, groups times shards, in one page of Stream.Groups.
-const maxGroupViews = 1 << 15
-
-// A GroupSelection selects consumer groups in the order of their names. The zero value selects none.
-type GroupSelection struct {
-	Name  string    `json:"name,omitzero"`  // if not empty, only this group
-	After string    `json:"after,omitzero"` // only groups with a greater name
-	Limit int       `json:"limit,omitzero"` // the maximum number of groups
-	Kind  GroupKind `json:"kind,omitzero"`
-}
-
-// Groups returns a page of the stream's consumer groups, sorted by name and then by shard. The page
-// of a stream with many shards may have fewer groups than selection.Limit, which must be positive.
-// If more groups follow, next is the After of the next page.
-//
-// A group that exists in one shard is listed for every shard. In shards where it has no position
-// yet, Exists is false and all records count as lag. Groups must not be called on an event loop. It
-// returns ctx.Err() if ctx ends first.
-func (s *Stream) Groups(ctx context.Context, selection GroupSelection) (page []GroupView, next string, err error) {
-	current := s.Shards()
-	limit := max(min(selection.Limit, maxGroupViews/len(current)), 1)
-	selection.Limit = limit + 1 // An extra group shows whether another page follows.
-	all, err := Inspect(ctx, current, &listGroupsCall, listGroups, selection)
-	found := make(map[string]bool)
-	for _, resp := range all {
-		for _, v := range resp.Groups {
-			found[v.Name] = true
-		}
-	}
-	names := slices.Sorted(maps.Keys(found))
-	if len(names) > limit {
-		names = names[:limit]
-		next = names[limit-1]
-	}
-	for _, name := range names {
-		for i, resp := range all {
-			switch views := resp.Groups; {
-			case len(views) > 0 && views[0].Name == name:
-				page = append(page, GroupView{name, uint32(i), views[0].GroupInfo})
-				all[i].Groups = views[1:]
-			case resp.NewGroupInfo != nil: // It is nil for shards that were left out.
-				page = append(page, GroupView{name, uint32(i), *resp.NewGroupInfo})
-			}
-		}
-	}
-	return page, next, err
-}
-
-// newGroupInfo returns the state that a consumer group has before its first poll of the shard. It
-// returns nil for an in-memory shard, which cannot have groups.
-func (s *Shard) newGroupInfo() *GroupInfo {
-	if s.log == nil {
-		return nil
-	}
-	start := s.log.startOffset
-	return &GroupInfo{Position: start, NextOffset: start, Tail: max(s.committed, start)}
-}
-
-// groupViews returns the selected groups of the shard, sorted by name.
-func (s *Shard) groupViews(selection GroupSelection) (views []GroupView) {
-	if s.groups == nil || selection.Limit <= 0 {
-		return nil
-	}
-	var names []string
-	for name := range s.groups.Groups() {
-		if name > selection.After && selection.Kind.includes(name) && (selection.Name == "" || name == selection.Name) {
-			names = append(names, name)
-		}
-	}
-	slices.Sort(names)
-	for _, name := range names[:min(len(names), selection.Limit)] {
-		views = append(views, GroupView{name, s.index, s.groups.info(s.groups.Group(name))})
-	}
-	return views
 }
 
 // keyCounts returns the key statistics of the shard's key-value state.

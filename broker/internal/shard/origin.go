@@ -47,25 +47,6 @@ func (s *Stream) versionBase() record.Offset {
 	return record.Offset(s.baseOffset.Load())
 }
 
-// deliveryIncarnationShift selects the top 16 bits of a delivery ID, which depend only on the
-// stream's incarnation.
-const deliveryIncarnationShift = 48
-
-// deliveryID derives a nonzero ID for a delivery from its changelog offset and the Raft term. The
-// stream's incarnation is mixed in, so an ID from a deleted stream of the same name does not match
-// a claim even if offset and term are equal.
-func (s *Stream) deliveryID(at record.Offset, term wal.Term) uint64 {
-	unique := uint64(uint32(at))<<16 | uint64(uint16(term))
-	return unique ^ (model.Mix64(uint64(s.Incarnation())) | 1<<63)
-}
-
-// isDeliveryOfIncarnation reports whether a delivery ID was issued by the stream's current
-// incarnation. The check is needed for a resent ack of a settled record, which has no claim left to
-// compare the ID with.
-func (s *Stream) isDeliveryOfIncarnation(id uint64) bool {
-	return id>>deliveryIncarnationShift == s.deliveryID(0, 0)>>deliveryIncarnationShift
-}
-
 // writeFirstOffset writes the shard's first offset to the lane. It must precede the shard's first write,
 // because a lane assumes that an unknown shard starts at 0. It returns the errors of
 // wal.Lane.SetStart.

@@ -2,10 +2,12 @@ package shard
 
 import (
 	"fmt"
+	"runtime"
 	"testing"
 
 	"felix/broker/internal/dedup"
 	"felix/broker/internal/model"
+	"felix/broker/internal/quota"
 	"felix/core"
 	"felix/wal/record"
 )
@@ -85,4 +87,47 @@ func TestLeastRecentProducerIsEvicted(t *testing.T) {
 		check(t, "of the second", other.Stats().Producers, 10)
 	})
 	check(t, "3 of the first shard is forgotten", b.appendIdempotent(s, 3, 1, "x").Outcome, model.UnknownProducer)
+}
+
+func TestTenantEvictsOnlyItsOwnProducers(t *testing.T) {
+	table := quota.NewTable(16 << 20)
+	table.SetShared(true)
+	b := newBroker(t, options{skipOwnerChecks: true, host: HostConfig{Tenants: table}})
+	modest := b.stream(model.StreamConfig{Tenant: "modest", Name: "a"}).Shards()[0]
+	b.appendIdempotent(modest, 1, 0, "x")
+	for _, s := range b.stream(model.StreamConfig{Tenant: "greedy", Name: "b", Shards: 20}).Shards() {
+		b.on(s, func(*core.Loop) {
+			for id := range uint64(4000) {
+				s.producers.Remember(dedup.Sequence{Producer: id, Number: 0}, nil, 0)
+			}
+		})
+	}
+	check(t, "retry of the other tenant", b.appendIdempotent(modest, 1, 0, "x").Outcome, model.Duplicate)
+	check(t, "the producers are limited", table.Memory.StateBytes() < table.StateLimitBytes()/5, true)
+}
+
+func liveHeapBytes() int64 {
+	runtime.GC()
+	runtime.GC() // empties the sync.Pools
+	var stats runtime.MemStats
+	runtime.ReadMemStats(&stats)
+	return int64(stats.HeapAlloc)
+}
+
+func TestChargedProducerMemoryMatchesHeap(t *testing.T) {
+	table := quota.NewTable(0)
+	b := newBroker(t, options{skipOwnerChecks: true, host: HostConfig{Tenants: table}})
+	s := b.stream(model.StreamConfig{Tenant: "t", Name: "s"}).Shards()[0]
+	heap, charged := liveHeapBytes(), table.Memory.StateBytes()
+	b.on(s, func(*core.Loop) {
+		for id := range uint64(4000) {
+			for sequence := range id % 20 {
+				s.producers.Remember(dedup.Sequence{Producer: id, Number: sequence}, nil, 0)
+			}
+		}
+	})
+	heap, charged = liveHeapBytes()-heap, table.Memory.StateBytes()-charged
+	if ratio := float64(charged) / float64(heap); ratio < 0.8 || ratio > 1.5 {
+		t.Errorf("the heap grew by %d bytes, but %d were charged", heap, charged)
+	}
 }

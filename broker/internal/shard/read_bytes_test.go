@@ -5,7 +5,6 @@ import (
 	"strings"
 	"testing"
 
-	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard/disktest"
 	"felix/core"
@@ -48,25 +47,10 @@ func TestPointReadsReadOnlyTheirBatch(t *testing.T) {
 			return a
 		})
 	}
-	b.must(queue, GroupRequest{Op: GroupSeek, Start: record.Start{Kind: record.StartEarliest}})
-	claimed := b.must(queue, GroupRequest{MaxRecords: 100})
-	claimed.Release()
-	b.must(queue, GroupRequest{Op: GroupDeadLetter, Offset: 50})
-	b.must(queue, GroupRequest{Op: GroupNack, Offset: 10})
-	b.must(queue, GroupRequest{Op: GroupReturnClaims, Claims: []GroupClaim{{From: 20, To: 21, Attempts: 1}}, DeliveryID: claimed.DeliveryID})
 	b.close()
 	b = openSlow(t, disk, b.catalog)
-	queue = b.stream(model.StreamConfig{Name: "jobs"}).Shards()[0]
 	kv = b.stream(model.StreamConfig{Name: "kv"}).Shards()[0]
 
-	poll := func(offset record.Offset, attempts uint16) {
-		r := b.must(queue, GroupRequest{MaxRecords: 1})
-		defer r.Release()
-		list, err := r.RecordsOffCore(nil, logread.MaxPageBytes, 0)
-		if len(list) != 1 || list[0].Offset != offset || list[0].Attempts != attempts {
-			t.Fatalf("poll for offset %d: claims %v, %v", offset, r.Claims, err)
-		}
-	}
 	for _, c := range []struct {
 		name       string
 		batchBytes int64
@@ -76,13 +60,6 @@ func TestPointReadsReadOnlyTheirBatch(t *testing.T) {
 		{"initial value of a watch", valueBytes, func() {
 			list, err := b.watch(kv, &Watch{Key: "k7", SendCurrentValues: true}).initial(t)
 			check(t, "events", fmt.Sprint(list, err), "[k7=vvvvvvvv] <nil>")
-		}},
-		{"retried job", jobBytes, func() { poll(10, 2) }},
-		{"returned job", jobBytes, func() { poll(20, 1) }},
-		{"new dead letter", jobBytes, func() { b.must(queue, GroupRequest{Op: GroupDeadLetter, Offset: 30}) }},
-		{"redriven job", jobBytes, func() {
-			b.must(queue, GroupRequest{Op: GroupRedrive, Offset: 50})
-			poll(50, 1)
 		}},
 	} {
 		if read := disk.BytesReadBy(c.read); read < c.batchBytes || read > c.batchBytes+pointReadOverheadBytes {

@@ -112,27 +112,3 @@ func TestCopyOfCorruptShardFailsUntilItIsTrimmed(t *testing.T) {
 	b.publish(s, payloads("fourth record")) // commits the trim
 	b.moveToOtherCore(s)
 }
-
-func TestKeyOrderedGroupSkipsCorruptRecords(t *testing.T) {
-	a := newAdmissionTest(t, GroupLimits{}, byKey)
-	a.add(0, "a")
-	a.add(0, "corrupt key", "b")
-	a.add(0, "b")
-	a.restart(t, false)
-	disktest.CorruptText(t, a.disk, "corrupt key")
-	a.expect("before the corruption", "0")
-	a.expect("after the corruption", "3")
-	check(t, "lost records", a.info(a.s).LostRecords, 2)
-}
-
-func TestKeyOrderedGroupRetriesFailedReads(t *testing.T) {
-	a := newAdmissionTest(t, GroupLimits{}, byKey)
-	a.add(0, "a", "b")
-	a.restart(t, false)
-	a.disk.InjectFaults(disktest.FailReads)
-	a.expect("while reads fail", "")
-	a.disk.InjectFaults(nil)
-	a.pass(quotaRetryInterval)
-	a.expect("after the retry", "0 1")
-	check(t, "lost records", a.info(a.s).LostRecords, 0)
-}

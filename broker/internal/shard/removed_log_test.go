@@ -63,23 +63,8 @@ func TestReadsOfRemovedLogReportTheCause(t *testing.T) {
 			expect("the offset for a time", err)
 			_, err = stream.Log().EncodeFrames(5, 10, false, 1, 1)
 			expect("a subscriber's frames", err)
-			_, err = stream.readDeadRecordOffCore(5, 1)
-			expect("a dead letter", err)
 			_, err = w.initial(t)
 			expect("a watch's history", err)
 		})
 	}
-}
-
-func TestLateDeadLetterLeavesNoChangelogInTheOldLane(t *testing.T) {
-	b := openBroker(t, options{cores: 2}, onSimulatedDisk())
-	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
-	b.fill(s, 0, 1)
-	b.poll(s, 1)
-	release := holdReads(s)
-	done := b.submitGroup(s, &GroupRequest{Op: GroupDeadLetter})
-	b.moveToOtherCore(s)
-	release()
-	check(t, "outcome", b.waitGroup(done).Outcome, model.NotLeader)
-	b.on(s, func(*core.Loop) { check(t, "changelogs", len(s.log.lane.shardsWithChangelog), 0) })
 }

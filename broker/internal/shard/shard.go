@@ -27,12 +27,11 @@ type Shard struct {
 
 	watermarks
 	derivedStates
-	ring           fanout.Ring     // the records in memory, up to the appended offset; empty for a cache
-	topic          fanout.Topic    // the subscriptions. Empty for a cache
-	blockedAppends appendQueue     // appends blocked by backpressure
-	log            *shardLog       // nil for an in-memory shard
-	changelog      *changelog.Log  // nil until Changelog creates it
-	groups         *consumerGroups // state machine of changelog; only for a durable stream
+	ring           fanout.Ring    // the records in memory, up to the appended offset; empty for a cache
+	topic          fanout.Topic   // the subscriptions. Empty for a cache
+	blockedAppends appendQueue    // appends blocked by backpressure
+	log            *shardLog      // nil for an in-memory shard
+	changelog      *changelog.Log // nil until Changelog creates it
 
 	cacheStore      *cacheStore  // key-value state machine of changelog
 	keyedStateBytes atomic.Int64 // a copy of charged.keyedStateBytes for other goroutines
@@ -109,11 +108,11 @@ func (s *Shard) Topic() *fanout.Topic { return &s.topic }
 // ShardStats is a snapshot of a shard's watermarks and queue lengths.
 type ShardStats struct {
 	Appended, Committed, Delivered record.Offset
-	BlockedAppends                 int // appends blocked by backpressure
-	AppendsAwaitingDisk            int // appends that wait for the disk
-	Producers                      int // tracked idempotent producers
+	RequestedTrim                  record.Offset // the highest start offset that an operator has requested from this broker
+	BlockedAppends                 int           // appends blocked by backpressure
+	AppendsAwaitingDisk            int           // appends that wait for the disk
+	Producers                      int           // tracked idempotent producers
 	Subscriptions                  int
-	WaitingPolls                   int // waiting consumer group polls
 }
 
 // Stats returns the shard's current statistics. It runs on the shard's loop.
@@ -124,12 +123,8 @@ func (s *Shard) Stats() ShardStats {
 		Subscriptions: len(s.topic.Subscriptions()),
 	}
 	if s.log != nil {
+		st.RequestedTrim = s.log.requestedTrim
 		st.AppendsAwaitingDisk = s.log.awaitingDisk.length
-	}
-	if s.groups != nil {
-		for _, polls := range s.groups.waitingPolls {
-			st.WaitingPolls += len(polls)
-		}
 	}
 	return st
 }

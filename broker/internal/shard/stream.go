@@ -31,7 +31,6 @@ type Stream struct {
 	incarnation, baseOffset atomic.Uint64 // see Origin
 	epoch                   atomic.Uint64 // see Origin
 
-	groupNames       groupNames
 	placementsAtOpen map[uint32]model.Placement // see SetPlacements
 }
 

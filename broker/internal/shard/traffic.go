@@ -2,13 +2,11 @@ package shard
 
 import (
 	"cmp"
-	"maps"
 	"slices"
 	"time"
 
 	"felix/broker/internal/meter"
 	"felix/broker/internal/model"
-	"felix/broker/internal/quota"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal"
@@ -37,30 +35,9 @@ type TrafficSample struct {
 
 	Contents       wal.ShardContents // of the local replica; FirstTimeMicros may be 0
 	Retention      wal.Retention     // the effective limits
-	Groups         []GroupSample
 	HasSubscribers bool
 	HasDelays      bool // the shard has stored a record with a delivery time
 
-	newGroupInfo *GroupInfo // see Shard.newGroupInfo; nil if this broker does not serve the shard
-}
-
-// HasGroupState reports whether Groups is valid, which requires that this broker served the durable shard.
-func (t *TrafficSample) HasGroupState() bool { return t.newGroupInfo != nil }
-
-// A GroupSample is the state of a consumer group in a TrafficSample.
-type GroupSample struct {
-	Name string
-	GroupInfo
-	// NextAppendMicros is the append time of the record at NextOffset. It is 0 if the record is not in
-	// memory, or may be a delayed record.
-	NextAppendMicros int64
-	// DueMicros is the delivery time of the first record in Delayed, or 0 if it is unknown. It is in the past
-	// while no consumer takes the record.
-	DueMicros int64
-	// LeaseRemaining and DeliveryID describe the lease with the lowest offset. They are 0 if no record
-	// is leased.
-	LeaseRemaining time.Duration
-	DeliveryID     uint64
 }
 
 // shardsPerSampleTask is the number of shards that a loop samples in one task, so that publishes
@@ -70,8 +47,10 @@ const shardsPerSampleTask = 2048
 
 // SampleTrafficOffCore returns a sample for each shard and resets the shards' meters. It also
 // merges their acknowledgement latencies into acks. It waits for the loops, and the only error is
-// core.ErrClosed.
-func SampleTrafficOffCore(shards []*Shard, acks *meter.LatencyHistogram) ([]TrafficSample, error) {
+// core.ErrClosed. It calls visit on the loop of shards[i], directly after it has sampled that shard.
+func SampleTrafficOffCore(
+	shards []*Shard, acks *meter.LatencyHistogram, visit func(l *core.Loop, i int),
+) ([]TrafficSample, error) {
 	all, byHost := make([]TrafficSample, len(shards)), map[*Host][]int{}
 	for i, s := range shards {
 		byHost[s.host] = append(byHost[s.host], i)
@@ -83,53 +62,19 @@ func SampleTrafficOffCore(shards []*Shard, acks *meter.LatencyHistogram) ([]Traf
 		for chunk := range slices.Chunk(indexes, shardsPerSampleTask) {
 			if err := h.RunOffCore(func(l *core.Loop) {
 				for _, i := range chunk {
-					shards[i].sampleTraffic(l, &all[i], acks)
+					shards[i].sampleTraffic(&all[i], acks)
+					visit(l, i)
 				}
 			}); err != nil {
 				return nil, err
 			}
 		}
 	}
-	addGroupsOfOtherShards(shards, all)
 	return all, nil
 }
 
-// maxAddedGroupSamples limits the samples, of about 200 bytes each, that addGroupsOfOtherShards adds for one
-// tenant. Beyond the limit, the lag of a group omits the shards that the group has never polled.
-const maxAddedGroupSamples = 16384
-
-// addGroupsOfOtherShards adds to each sample the groups that exist only in other shards of its stream, so
-// that a group's lag includes the shards that it has never polled.
-func addGroupsOfOtherShards(shards []*Shard, readings []TrafficSample) {
-	names := make(map[*Stream]map[string]bool)
-	for i, s := range shards {
-		for _, g := range readings[i].Groups {
-			if names[s.stream] == nil {
-				names[s.stream] = make(map[string]bool)
-			}
-			names[s.stream][g.Name] = true
-		}
-	}
-	added := make(map[*quota.Tenant]int)
-	for i, s := range shards {
-		r := &readings[i]
-		count := len(names[s.stream]) - len(r.Groups)
-		if r.newGroupInfo == nil || count == 0 || added[s.tenant]+count > maxAddedGroupSamples {
-			continue
-		}
-		added[s.tenant] += count
-		missing := maps.Clone(names[s.stream])
-		for _, g := range r.Groups {
-			delete(missing, g.Name)
-		}
-		for name := range missing {
-			r.Groups = append(r.Groups, GroupSample{Name: name, GroupInfo: *r.newGroupInfo})
-		}
-	}
-}
-
 // sampleTraffic fills in r and resets the shard's meter.
-func (s *Shard) sampleTraffic(l *core.Loop, r *TrafficSample, acks *meter.LatencyHistogram) {
+func (s *Shard) sampleTraffic(r *TrafficSample, acks *meter.LatencyHistogram) {
 	if s.traffic != nil {
 		r.Sample = s.traffic.TakeSample(acks)
 	}
@@ -147,25 +92,7 @@ func (s *Shard) sampleTraffic(l *core.Loop, r *TrafficSample, acks *meter.Latenc
 	if s.unavailableErr() != nil {
 		return
 	}
-	r.newGroupInfo = s.newGroupInfo()
 	r.HasDelays = s.HasDelays()
-	if s.groups == nil {
-		return
-	}
-	for name, g := range s.groups.Groups() {
-		sample := GroupSample{Name: name, GroupInfo: s.groups.info(g)}
-		if due, ok := g.NextDueMicros(s.groups.nowMicros(l) - s.host.AppendMicros(l)); ok && sample.Delayed > 0 {
-			sample.DueMicros = due
-		}
-		if claim, ok := g.FirstLease(); ok {
-			sample.LeaseRemaining = time.Duration(claim.DeadlineMicros-s.groups.nowMicros(l)) * time.Microsecond
-			sample.DeliveryID = claim.DeliveryID
-		}
-		if !r.HasDelays {
-			sample.NextAppendMicros = s.RingAppendMicros(g.NextOffset)
-		}
-		r.Groups = append(r.Groups, sample)
-	}
 }
 
 // RingAppendMicros returns the append time of the record at o, or 0 if the record is not in the
@@ -195,23 +122,6 @@ func (s *Shard) AppendMicrosOffCore(o record.Offset) int64 {
 		return page[0].AppendMicros
 	}
 	return 0
-}
-
-// ReadyMicrosOffCore reads one page of the records in [from, to) from the local log. It returns the earliest
-// time at which a group may receive one of them, in Unix microseconds, and the offset after the page. It
-// returns 0 and from if no record can be read. It blocks on the disk.
-func (s *Shard) ReadyMicrosOffCore(from, to record.Offset) (earliest int64, next record.Offset) {
-	const maxPageBytes = 256 << 10
-	page, _, err := s.Log().Read(from, to, MaxPollRecords, maxPageBytes)
-	if err != nil || len(page) == 0 {
-		return 0, from
-	}
-	for i := range page {
-		r := &page[i]
-		ready := max(r.AppendMicros, scanRecord(r.Payload, r.HasAttributes, false).DueMicros)
-		earliest = min(cmp.Or(earliest, ready), ready)
-	}
-	return earliest, page[len(page)-1].Offset + 1
 }
 
 // OldestAppendMicrosOffCore returns the append time, in Unix microseconds, of the stream's oldest record

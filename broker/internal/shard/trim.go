@@ -47,9 +47,7 @@ func (s *Shard) TrimOffCore(ctx context.Context, below record.Offset, micros int
 		}
 		// fixed at the first attempt, so that later records are kept
 		below = min(below, s.delivered)
-		if gs := s.groups; gs != nil {
-			gs.watches.trimOffset = max(gs.watches.trimOffset, below)
-		}
+		s.log.requestedTrim = max(s.log.requestedTrim, below)
 		err := s.advanceStartOffset(l, below, wal.OnCommit)
 		lane := s.log.lane.Log()
 		if err == nil {

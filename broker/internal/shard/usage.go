@@ -18,7 +18,7 @@ import (
 // per stream.
 type Usage struct {
 	shardBytes, GroupBytes, KeyBytes int64
-	UndoBytes                        int64 // the part of groupBytes and keyBytes that shrink frees after a commit
+	UndoBytes                        int64 // the part of GroupBytes and KeyBytes that shrink frees after a commit
 	RecordsInFlight, Keys            int64
 	DeadLetterBytes, KeyedStateBytes int64 // on disk
 }

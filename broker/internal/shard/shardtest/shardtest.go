@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
@@ -408,4 +409,84 @@ func HoldReads(s *shard.Shard) (release func()) {
 			endTurn()
 		}
 	}
+}
+
+// TenantStream returns a durable stream or cache whose writes wait for no fsync.
+func (b *Broker) TenantStream(tenant, name string, kind model.Kind, shards uint32) *shard.Stream {
+	return b.Stream(model.StreamConfig{
+		Tenant: tenant, Name: name, Kind: kind, Shards: shards, Durable: true, FsyncMode: wal.Periodic,
+	})
+}
+
+// Shrink waits until the changelog of s has freed its unused capacity.
+func (b *Broker) Shrink(s *shard.Shard) {
+	b.T.Helper()
+	b.On(s, func(*core.Loop) {})
+	b.Advance(changelog.ShrinkInterval)
+	b.Eventually(s, "the changelog shrinks", func(*core.Loop) bool { return !s.Changelog().Stats().AwaitsShrink })
+}
+
+// FillBatch publishes count records in one batch and waits until groups can claim them.
+func (b *Broker) FillBatch(s *shard.Shard, count int) {
+	b.T.Helper()
+	a := b.Publish(s, &shard.Append{Records: Records(0, count), RecordCount: uint32(count)})
+	b.Eventually(s, "the records are delivered", func(*core.Loop) bool {
+		return s.Stats().Delivered == a.BaseOffset+record.Offset(count)
+	})
+}
+
+// IdleDurable returns a host with one lane whose loop never runs. pass runs one loop pass; with
+// wait, it first waits for a notification from the lane.
+func IdleDurable(
+	t testing.TB, cfg shard.HostConfig, mode wal.Mode, shards uint32,
+) (h *shard.Host, s *shard.Stream, pass func(wait bool)) {
+	t.Helper()
+	group, err := core.NewGroup(core.Config{Cores: 1, Now: func() time.Duration { return 0 }})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(group.Close)
+	cfg.Slabs = fanout.NewSlabPool(fanout.SlabPoolConfig{})
+	l := group.Loop(0)
+	h = shard.NewHost(l, cfg)
+	notified := make(chan struct{}, 1)
+	lane, recovered, err := wal.Open(t.TempDir(), wal.Options{Now: time.Now, SegmentBytes: 256 << 20, Notify: func() {
+		select {
+		case notified <- struct{}{}:
+		default:
+		}
+	}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	h.AddLane(0, lane, recovered)
+	t.Cleanup(func() {
+		if err := h.CloseLanes(l); err != nil {
+			t.Error(err)
+		}
+		h.Reads().Wait()
+	})
+	s = shard.NewStream(1, model.StreamConfig{Shards: shards, Durable: true, FsyncMode: mode})
+	s.Open([]*shard.Host{h}, make([]uint64, shards))
+	lanes := h.LanePoller()
+	return h, s, func(wait bool) {
+		if wait {
+			<-notified
+		}
+		lanes.Poll(l)
+		h.Poll(l)
+	}
+}
+
+// LaneOf returns the lane of a durable shard.
+func LaneOf(s *shard.Shard) *shard.Lane { return shard.FindLane([]*shard.Host{s.Host()}, s.LaneID()) }
+
+// Trim moves the start of the log of s. Like TrimOffCore, it returns once disk reads see the new start.
+func (b *Broker) Trim(s *shard.Shard, start record.Offset) {
+	b.T.Helper()
+	b.Eventually(s, "the start of the log moves", func(l *core.Loop) bool {
+		shard.TrimForTest(l, s, start)
+		visibleStart, _, _ := LaneOf(s).Log().RangeOffCore(s.ID())
+		return visibleStart == start
+	})
 }

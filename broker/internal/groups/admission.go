@@ -1,0 +1,190 @@
+package groups
+
+import (
+	"math"
+	"time"
+
+	"felix/broker/internal/changelog"
+	"felix/broker/internal/model"
+	"felix/broker/internal/queue"
+	"felix/core"
+	"felix/wal/record"
+)
+
+// This file runs the admission of package queue for key-ordered groups, delayed records and long retries.
+// scan.go supplies the keys and delivery times. Other groups deliver straight from the log.
+
+const (
+	// admitAheadRecords is the number of ready records up to which a group admits. It starts when half of
+	// them are gone, so that one change admits many records.
+	admitAheadRecords = 2 * MaxPollRecords
+	// maxAdmissionRecords limits the records that one admission examines, and thereby its duration.
+	maxAdmissionRecords = 4096
+	// admissionRecordBytes is the maximum size that one record adds to the changes of an admission.
+	admissionRecordBytes = 48
+	// maxUncommittedDeferrals limits the undo records of a shard. At the limit its scans wait for a commit.
+	maxUncommittedDeferrals = 1 << 16
+	// clockCheckInterval is the longest sleep before a delivery time. It bounds the time after which a
+	// step of the wall clock is noticed.
+	clockCheckInterval = time.Second
+)
+
+// scansLog reports whether g must examine each record before it may deliver it.
+func (gs *consumerGroups) scansLog(g *queue.Group) bool {
+	return g.Config.Ordering == queue.OrderingKey || gs.shard.HasDelays()
+}
+
+// deliverableEnd returns the offset up to which polls may take new records of g straight from the log.
+func (gs *consumerGroups) deliverableEnd(g *queue.Group) record.Offset {
+	if gs.scansLog(g) {
+		return g.NextOffset
+	}
+	return gs.endOffset()
+}
+
+// admitRecords makes the records of g available whose time and turn have come. It returns g, or the group
+// that it has created in place of g. If it cannot finish, it ensures that the waiting polls are served later.
+func (gs *consumerGroups) admitRecords(l *core.Loop, g *queue.Group) *queue.Group {
+	if gs.trimmedUpTo != gs.startOffset() {
+		gs.skipTrimmedOf(l, g) // The lease of a trimmed record may have ended.
+	}
+	mustScan := gs.scansLog(g) && g.NextOffset < gs.endOffset()
+	if gs.isFullOfRetries(g) {
+		gs.deferRetries(l, g)
+	}
+	if !mustScan && !g.HasWaitingRecords() {
+		return g
+	}
+	if gs.Group(g.Name) == nil {
+		if !gs.reserveForAdmission(l, g, 0) {
+			return g
+		}
+		gs.appendChange(l, g, g.AppendSeek(nil, g.NextOffset))
+		g = gs.Group(g.Name)
+	}
+	capacity := gs.admissionCapacity(l, g)
+	if capacity <= 0 {
+		return g // a later poll or settlement continues
+	}
+	a := queue.Admission{NowMicros: gs.shard.Host().DeliveryClockMicros(l), RetryOffsetMicros: gs.retryOffsetMicros(l), MaxAdmitted: capacity}
+	var scan *groupScan
+	if mustScan {
+		scan = gs.scanOf(g)
+		a.Scanned = scan.next(l, g)
+	}
+	counts := g.Counts()
+	if !gs.reserveForAdmission(l, g, len(a.Scanned)+min(capacity, counts.Delayed+counts.KeyBlocked)) {
+		return g
+	}
+	a.MaxDeferred = gs.deferralCapacity(counts, len(a.Scanned))
+	a.MaxKeyBlocked = gs.service.limits.Load().MaxKeyBacklog - counts.KeyBlocked
+	handover := gs.handoverOf(g)
+	if handover != nil {
+		a.IsHeld = handover.isHeld
+		defer gs.requestReports(l, g.Name, handover)
+	}
+	isBacklogFull := g.Admit(&gs.service.plan, a, gs.changeWriter(l))
+	gs.shard.UpdateUsage()
+	gs.scheduleNextDue(l, g)
+	if scan != nil {
+		scan.onAdmitted(l, g, isBacklogFull)
+	}
+	return g
+}
+
+// admissionCapacity returns how many records g should admit now. The tenant's quota of records in flight applies
+// later, when they are delivered.
+func (gs *consumerGroups) admissionCapacity(l *core.Loop, g *queue.Group) int {
+	ready := gs.readyCount(g)
+	capacity := min(gs.maxInFlight(g)-g.InFlight(), admitAheadRecords-ready)
+	if ready > admitAheadRecords/2 || capacity <= 0 {
+		return 0
+	}
+	if !gs.shard.Tenant().AllowsState(int64(capacity) * queue.EntryBytes) {
+		gs.scheduleExpiry(l, gs.nowMicros(l)+quotaRetryInterval.Microseconds())
+		deadLetters, _ := g.DeadLetterTotals()
+		return min(capacity, guaranteedEntries-deadLetters-g.InFlight())
+	}
+	return capacity
+}
+
+// readyCount returns the number of records in flight that a poll could receive.
+func (gs *consumerGroups) readyCount(g *queue.Group) int {
+	return g.AvailableCount(g.NextOffset, math.MaxInt, true)
+}
+
+// retryOffsetMicros returns queue.Admission.RetryOffsetMicros.
+func (gs *consumerGroups) retryOffsetMicros(l *core.Loop) int64 {
+	return gs.nowMicros(l) - gs.shard.Host().DeliveryClockMicros(l)
+}
+
+// scheduleNextDue ensures that expireLeases runs when the next deferred record of g is due.
+func (gs *consumerGroups) scheduleNextDue(l *core.Loop, g *queue.Group) {
+	due, ok := g.NextDueMicros(gs.retryOffsetMicros(l))
+	// If a record is already due and others are ready, the next poll continues the admission.
+	if wait := due - gs.shard.Host().DeliveryClockMicros(l); ok && (wait > 0 || gs.readyCount(g) == 0) {
+		wait = min(max(wait, leaseCheckInterval.Microseconds()), clockCheckInterval.Microseconds())
+		gs.scheduleExpiry(l, gs.nowMicros(l)+wait)
+	}
+}
+
+// deferralCapacity returns how many of the wanted records a group with the given counts may still defer.
+func (gs *consumerGroups) deferralCapacity(counts queue.Counts, wanted int) int {
+	n := min(wanted, gs.service.limits.Load().MaxDeferred-counts.Delayed-counts.KeyBlocked)
+	if n <= 0 || !gs.shard.Tenant().AllowsState(int64(n)*queue.DeferredRecordBytes) {
+		return 0
+	}
+	return n
+}
+
+// isFullOfRetries reports whether records in a retry delay keep g from delivering other records. A group
+// with a limit of 1 is meant to wait for them.
+func (gs *consumerGroups) isFullOfRetries(g *queue.Group) bool {
+	limit := gs.maxInFlight(g)
+	return g.InFlight() >= limit && limit > 1 && g.Counts().Retrying > 0
+}
+
+// deferRetries frees the places in flight of the records that are in a retry delay.
+func (gs *consumerGroups) deferRetries(l *core.Loop, g *queue.Group) {
+	counts := g.Counts()
+	n := gs.deferralCapacity(counts, min(counts.Retrying, maxAdmissionRecords))
+	if n > 0 && gs.reserveForAdmission(l, g, n) {
+		g.DeferRetries(&gs.service.plan, n, gs.changeWriter(l))
+	}
+}
+
+// reserveForAdmission reserves log space for changes that affect the given number of records. If that fails,
+// it schedules another attempt and returns false.
+func (gs *consumerGroups) reserveForAdmission(l *core.Loop, g *queue.Group, records int) bool {
+	// In the worst case every record needs a change of its own.
+	bytes := groupChangeBytes + len(g.Name) + records*(admissionRecordBytes+len(g.Name))
+	if gs.changelog.ReserveForBackgroundWork(l, bytes, true) != model.Pending {
+		gs.scheduleExpiry(l, gs.nowMicros(l)+leaseCheckInterval.Microseconds())
+		return false
+	}
+	return true
+}
+
+// changeWriter returns a function that appends changes of groups. The changes reach the lane in one batch, because
+// the changelog is flushed only when space is reserved and at the end of a loop pass.
+func (gs *consumerGroups) changeWriter(l *core.Loop) queue.WriteFunc {
+	return func(partition int, change []byte) {
+		gs.changelog.Append(l, changelog.KindGroup, partition, change)
+	}
+}
+
+// dropAllDeferred deletes all deferred records of g, ahead of a seek or of the group's deletion.
+func (gs *consumerGroups) dropAllDeferred(l *core.Loop, g *queue.Group) {
+	g.DropDeferred(0, math.MaxUint64, gs.changeWriter(l))
+}
+
+// dropBytes returns the maximum size of the changes that delete deferred records of the named group.
+func (gs *consumerGroups) dropBytes(name string) int {
+	if gs == nil {
+		return 0
+	}
+	if g := gs.Group(name); g == nil || !g.HasWaitingRecords() {
+		return 0
+	}
+	return queue.Partitions * (groupChangeBytes + len(name))
+}

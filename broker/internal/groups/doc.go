@@ -1,0 +1,54 @@
+// Package groups serves the consumer groups and named subscriptions of durable shards. It attaches to a shard as a
+// shard.Attachment, and stores its state in the shard's changelog.
+//
+// # Where to look
+//
+//	the life of a request           request.go
+//	leasing records (Poll)          poll.go, records.go
+//	Settle and SettleBatch          settle.go, dead_letters.go
+//	joining and leaving (Member)    member.go
+//	notices to consumers (Watch)    watch.go
+//	administration (Admin)          admin.go, named_subscription.go
+//	the state of a core, a shard    service.go, groups.go
+//	the end of leases and delays    lease_expiry.go
+//	key order and delayed records   admission.go, scan.go
+//	key order across added shards   handover.go, handover_source.go
+//	limits, quotas and retention    limits.go, quota.go, retention.go
+//	listings and monitoring         inspect.go, sample.go
+//	requests to the leader          forward.go, encoding.go, calls.go
+//
+// # Adding an operation
+//
+// An administrative operation needs an AdminOp and a case in administer, and a case in Admin.spaceNeeded unless it
+// writes one small change. All are in admin.go, and the JSON tags of Admin take the operation to the leader. An
+// operation of consumers is a SettleOp or a MemberOp in the same way, but encoding.go must list new fields and the
+// highest valid operation. Package queue defines new kinds of stored changes.
+//
+// # Threading
+//
+// The shard's loop owns the groups, and each Request from Submit until its completion. Functions that end in
+// OffCore, and List, are for other goroutines. The loop never reads the disk.
+//
+// # Deliveries
+//
+// The state of a shard's groups is derived from its changelog by package queue. A poll leases records
+// and receives shared frames for the records in memory; the caller reads the rest from the log. A
+// notification poll claims nothing and only learns how many records it should claim. A consumer can
+// therefore wait on many shards and claim from one shard at a time.
+//
+// Every delivery has a unique ID, derived from the stream's incarnation, the lane's term and the
+// offset of its change. A settlement with that ID is valid until the record is redelivered.
+//
+// A poll does not wait for its delivery to be committed, unless the group is key-ordered or allows only one
+// record in flight. After a crash, the latest deliveries are therefore repeated. A settlement is acknowledged
+// only after its commit.
+//
+// A key-ordered group, and every group of a shard that has stored a delayed record, examines the records before
+// it delivers them (admission.go, scan.go). The scan advances only while consumers poll. A snapshot
+// slot marks the shards with delayed records, so other shards pay nothing.
+//
+// # Formats
+//
+// Each operation has one encoding between brokers: Admin requests are JSON, and all others are binary. A change to
+// a golden file in testdata requires a new version of the peer protocol.
+package groups

@@ -1,0 +1,4 @@
+package groups
+
+// ReadDeadRecordOffCore reads from the local log, even if the shard has moved.
+var ReadDeadRecordOffCore = readDeadRecordOffCore

@@ -1,0 +1,254 @@
+package groups
+
+import (
+	"errors"
+	"slices"
+
+	"felix/broker/internal/logread"
+	"felix/broker/internal/model"
+	"felix/broker/internal/queue"
+	"felix/broker/internal/shard"
+	"felix/core"
+	"felix/fanout"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// This file fetches the records that a poll has claimed. Its Poll methods may be called
+// only after the poll has completed.
+
+// A Record is a record delivered to a consumer group.
+type Record struct {
+	model.Record
+	Attempts uint16 `json:"attempts,omitzero"` // number of deliveries, including this delivery
+	// LostBefore is the number of lost, unsettled records that directly precede this record.
+	LostBefore uint64 `json:"skipped,omitzero"`
+	// IsRedriven marks the copy of a dead letter, which a trim does not delete.
+	IsRedriven bool `json:"-"`
+}
+
+// RecordsOffCore appends the poll's records to dst, from shared frames or from the log. It may
+// block on the disk and may be called again only after KeepClaims. The records are valid until Release.
+//
+// Each record counts its payload, its key and recordBytes towards maxBytes, but the first record is
+// always included. Records beyond the limit, or after a failed read, are returned to the group. The
+// read error is reported only if dst is empty. Records lost to retention or corruption are skipped
+// and settled.
+func (r *Poll) RecordsOffCore(dst []Record, maxBytes, recordBytes int) (records []Record, err error) {
+	if r.forwardedRecords != nil {
+		return append(dst, r.forwardedRecords...), nil
+	}
+	var page []model.Record
+	var unsent, lost []queue.RecordRange
+	left, frames := maxBytes, r.frames
+	for _, run := range r.Claims {
+		at, skipped := run.From, run.LostBefore
+		for at < run.To && left > 0 && err == nil {
+			page, frames = recordsFromFrames(page[:0], frames, at, run)
+			if len(page) == 0 {
+				page, err = r.readClaimOffCore(page, at, run, left)
+			}
+			for i := range page {
+				if n := len(page[i].Payload) + len(page[i].Key) + recordBytes; len(dst) == 0 || n <= left {
+					dst = append(dst, Record{page[i], run.Attempts, skipped, run.ChangelogCopyOffset != 0})
+					at = page[i].Offset + 1
+					left -= n
+					skipped = 0
+				} else {
+					left = 0
+					break
+				}
+			}
+			if cursor, ok := errors.AsType[*fanout.CursorError](err); ok && cursor.Available > at {
+				// The trimmed records are reported as lost, because an ordered group keeps their leases.
+				lost = append(lost, queue.RecordRange{From: at, To: min(cursor.Available, run.To)})
+				at, err = cursor.Available, nil
+			} else if isRecordLost(err) {
+				to := run.To
+				if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok && run.ChangelogCopyOffset == 0 {
+					to = max(corrupt.To, at+1)
+				}
+				lost = append(lost, queue.RecordRange{From: at, To: to, ChangelogCopyOffset: run.ChangelogCopyOffset})
+				skipped += uint64(to - at)
+				at, err = to, nil
+			}
+		}
+		if at < run.To {
+			unsent = append(unsent, queue.RecordRange{From: at, To: run.To, Attempts: run.Attempts})
+		}
+	}
+	if len(lost) > 0 {
+		_ = submitOffCore(r.shard, r.newFollowUp(skipLost, lost))
+	}
+	r.returnOffCore(unsent)
+	if len(dst) > 0 || r.shard.Log().RemovalErr() != nil {
+		err = nil // the next poll reports the cause
+	}
+	return dst, err
+}
+
+// KeepClaims reduces the poll's claims to records, which RecordsOffCore has returned. The caller may
+// then drop the records and read them again later.
+func (r *Poll) KeepClaims(records []Record) {
+	var kept []queue.RecordRange
+	for _, run := range r.Claims {
+		firstOfRun := len(kept)
+		for ; len(records) > 0 && run.From <= records[0].Offset && records[0].Offset < run.To; records = records[1:] {
+			rec := &records[0]
+			if last := len(kept) - 1; last >= firstOfRun && kept[last].To == rec.Offset {
+				kept[last].To++
+				continue
+			}
+			part := run
+			part.From, part.To, part.LostBefore = rec.Offset, rec.Offset+1, rec.LostBefore
+			kept = append(kept, part)
+		}
+	}
+	r.Claims = kept
+}
+
+// recordsFromFrames finds the frame that contains the given offset and appends that frame's records
+// to page, from the offset up to the end of the claim. It also returns the remaining frames,
+// starting with that frame.
+func recordsFromFrames(
+	page []model.Record, frames []*fanout.Frame, at record.Offset, run queue.RecordRange,
+) ([]model.Record, []*fanout.Frame) {
+	for i, f := range frames {
+		if run.ChangelogCopyOffset != 0 || at < f.BaseOffset || at >= f.End() {
+			continue
+		}
+		cursor := logread.OpenFrames(frames[i:i+1], at, run.To)
+		for batch := range cursor.Batches {
+			page = batch.AppendTo(page)
+		}
+		return page, frames[i:]
+	}
+	return page, frames
+}
+
+// readClaimOffCore reads the claim's records from the log, starting at the given offset, and
+// appends them to page. It appends at least one record or returns an error.
+func (r *Poll) readClaimOffCore(
+	page []model.Record, at record.Offset, run queue.RecordRange, maxBytes int,
+) ([]model.Record, error) {
+	s := r.shard
+	if run.ChangelogCopyOffset == 0 {
+		var read []model.Record
+		var err error
+		if at >= r.FirstNewOffset {
+			read, err = s.ReadAhead().Read(s.Log(), at, run.To)
+		} else {
+			// The neighbours of a redelivered record are usually settled, so nothing is read ahead.
+			release := s.Log().Acquire(logread.ClassFor(uint64(run.To-at), logread.Backlog))
+			read, _, err = s.Log().ReadPage(at, run.To, int(run.To-at), min(maxBytes, logread.MaxPageBytes))
+			release()
+		}
+		if err == nil && len(read) == 0 {
+			err = &wal.CorruptionError{Shard: s.ID(), From: at, To: run.To}
+		}
+		return append(page, read...), err
+	}
+	d, err := readDeadRecordOffCore(s, at, run.ChangelogCopyOffset)
+	if err != nil {
+		return page, err
+	}
+	return append(page, model.Record{
+		Offset: at, Payload: d.Payload, HasAttributes: d.HasAttributes, AppendMicros: d.AppendedMicros,
+		Key: d.Key, Publisher: d.Publisher,
+	}), nil
+}
+
+// RecordsInMemory appends the poll's records to records, without a size limit. It requires that
+// NeedsDiskRead is false, and does not block. The records are valid until Release. Any goroutine may
+// call it.
+func (r *Poll) RecordsInMemory(records []Record) []Record {
+	if r.forwardedRecords != nil {
+		return append(records, r.forwardedRecords...)
+	}
+	n := 0
+	for _, run := range r.Claims {
+		n += int(run.To - run.From)
+	}
+	records = slices.Grow(records, n)
+	page, frames := make([]model.Record, 0, n), r.frames
+	for _, run := range r.Claims {
+		skipped := run.LostBefore
+		for at := run.From; at < run.To; at = page[len(page)-1].Offset + 1 {
+			page, frames = recordsFromFrames(page[:0], frames, at, run)
+			for i := range page {
+				records = append(records, Record{page[i], run.Attempts, skipped, run.ChangelogCopyOffset != 0})
+				skipped = 0
+			}
+		}
+	}
+	return records
+}
+
+// Release frees the memory that holds the poll's records. Any goroutine may call it.
+func (r *Poll) Release() {
+	fanout.ReleaseAll(r.frames)
+	r.frames = nil
+	r.forwardedRecords = nil
+	if r.forwardPermit != nil {
+		r.forwardPermit.Release(1)
+		r.forwardPermit = nil
+	}
+}
+
+// ReturnClaimsOffCore returns the poll's records to the group because the response did not reach the
+// consumer. The delivery does not count as an attempt.
+func (r *Poll) ReturnClaimsOffCore() { r.returnOffCore(r.Claims) }
+
+// ReturnClaims releases the poll's records and returns them to the group, like ReturnClaimsOffCore. It runs on
+// any event loop.
+func (r *Poll) ReturnClaims(l *core.Loop) {
+	r.Release()
+	s, followUp := r.shard, r.newFollowUp(ReturnClaims, r.Claims)
+	l.Send(s.Owner(), core.Func(func(l *core.Loop) { Submit(l, s, followUp) }))
+}
+
+// returnOffCore returns the given part of the poll's claims to the group.
+func (r *Poll) returnOffCore(claims []queue.RecordRange) {
+	if len(claims) > 0 {
+		_ = submitOffCore(r.shard, r.newFollowUp(ReturnClaims, claims))
+	}
+}
+
+// RejectOversizedOffCore dead-letters rec because it is larger than its consumer can receive.
+func (r *Poll) RejectOversizedOffCore(rec *Record) {
+	letter := toDeadRecord(&rec.Record)
+	letter.Payload = slices.Clone(letter.Payload)
+	letter.Key = slices.Clone(letter.Key)
+	_ = submitOffCore(r.shard, &Settle{
+		Header: Header{Group: r.Group, ForwardToLeader: r.ForwardToLeader},
+		Op:     DeadLetter, Offset: rec.Offset, DeliveryID: r.DeliveryID, deadRecord: letter, isOversized: true,
+	})
+}
+
+// newFollowUp returns a request about the delivery of r, whose response is ignored. It shares no memory with the
+// poll, because the poll's owner may reuse the poll at once.
+func (r *Poll) newFollowUp(op MemberOp, claims []queue.RecordRange) *Member {
+	return &Member{
+		Header: Header{Group: r.Group, ForwardToLeader: r.ForwardToLeader && op != skipLost},
+		Op:     op, DeliveryID: r.DeliveryID, Claims: slices.Clone(claims),
+	}
+}
+
+// deliveryIncarnationShift selects the top 16 bits of a delivery ID, which depend only on the
+// stream's incarnation.
+const deliveryIncarnationShift = 48
+
+// deliveryID derives a nonzero ID for a delivery from its changelog offset and the Raft term. The
+// stream's incarnation is mixed in, so an ID from a deleted stream of the same name does not match
+// a claim even if offset and term are equal.
+func deliveryID(s *shard.Stream, at record.Offset, term wal.Term) uint64 {
+	unique := uint64(uint32(at))<<16 | uint64(uint16(term))
+	return unique ^ (model.Mix64(uint64(s.Incarnation())) | 1<<63)
+}
+
+// isDeliveryOfIncarnation reports whether a delivery ID was issued by the stream's current
+// incarnation. The check is needed for a resent ack of a settled record, which has no claim left to
+// compare the ID with.
+func isDeliveryOfIncarnation(s *shard.Stream, id uint64) bool {
+	return id>>deliveryIncarnationShift == deliveryID(s, 0, 0)>>deliveryIncarnationShift
+}

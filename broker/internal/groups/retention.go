@@ -1,0 +1,75 @@
+package groups
+
+import (
+	"math"
+	"strings"
+
+	"felix/broker/internal/model"
+	"felix/broker/internal/queue"
+	"felix/core"
+	"felix/wal/record"
+)
+
+// skipTrimmed marks the unsettled records that retention has trimmed as lost, in all groups.
+func (gs *consumerGroups) skipTrimmed(l *core.Loop) {
+	start := gs.startOffset()
+	if start == gs.trimmedUpTo {
+		return
+	}
+	isComplete := true
+	for _, g := range gs.Groups() {
+		if !gs.skipTrimmedOf(l, g) {
+			isComplete = false
+		}
+	}
+	if isComplete {
+		gs.trimmedUpTo = start
+	}
+}
+
+// skipTrimmedOf marks the trimmed records of g as lost, and reports whether none is left. An ordered group keeps a
+// leased record until its lease ends, because its successor would otherwise be delivered while a consumer is still
+// processing it.
+func (gs *consumerGroups) skipTrimmedOf(l *core.Loop, g *queue.Group) (isComplete bool) {
+	defer gs.notifyLoss(l, g)
+	trim := g.PlanTrim(gs.startOffset(), gs.isOrdered(g))
+	if trim.Changes() == 0 {
+		return !trim.HasKeptLeases
+	}
+	bytes := trim.Changes()*(groupChangeBytes+len(g.Name)) + gs.dropBytes(g.Name)
+	if gs.changelog.ReserveForBackgroundWork(l, bytes, true) != model.Pending {
+		gs.scheduleExpiry(l, gs.nowMicros(l)+groupRetryInterval.Microseconds())
+		return false
+	}
+	gs.service.counters.Lost.Add(trim.LostRecords)
+	g.WriteTrim(trim, gs.changeWriter(l))
+	gs.scheduleExpiry(l, gs.nowMicros(l)) // The lost records may have held back others.
+	return !trim.HasKeptLeases
+}
+
+// skipLost settles the unsettled records of g in [from, to) and counts them as lost. Records that
+// have a copy in the changelog are included only if copied is true.
+func (gs *consumerGroups) skipLost(l *core.Loop, g *queue.Group, from, to record.Offset, copied bool) {
+	gs.service.counters.Lost.Add(g.CountLost(from, to, copied))
+	gs.appendChange(l, g, g.AppendMarkLost(gs.service.changeBuf[:0], from, to, copied))
+	g.DropDeferred(from, to, gs.changeWriter(l))
+	gs.notifyLoss(l, g)
+	if gs.scansLog(g) {
+		gs.scheduleExpiry(l, gs.nowMicros(l)) // the lost records may have blocked their keys
+	}
+}
+
+// SettledOffset implements shard.Attachment. All groups in Retention.SettledGroups have settled every record
+// below the result. It is 0 if there are no such groups or any of them does not exist.
+func (gs *consumerGroups) SettledOffset() record.Offset {
+	names := gs.shard.Stream().Settings().Retention.SettledGroups
+	if names == "" || gs.changelog.FormatErr() != nil {
+		return 0
+	}
+	least := record.Offset(math.MaxUint64)
+	for name := range strings.SplitSeq(names, ",") {
+		o, _ := gs.CommittedPosition(name)
+		least = min(least, o)
+	}
+	return least
+}
