@@ -125,7 +125,6 @@ client/examples/requestreply:  client
 client/examples/embedded:      client broker
 perf:
 perf/load:             affinity/platform affinity client broker/api broker
-perf/compare:          perf/load
 cmd/internal/clidoc:
 cmd/internal/settings: broker
 cmd/felixd:            affinity broker/api broker cmd/internal/settings

@@ -1,7 +1,7 @@
 // Package perf groups the tools that measure and stress felix. It has no production code.
 //
 //	load             the load generator behind felix bench and the other tools
-//	compare          benchmarks this tree against another commit, using benchstat
+//	harness/compare  benchmarks this tree against another commit, using benchstat
 //	harness/crash    kills and partitions brokers, and verifies the data that survives
 //	harness/soak     checks ordering, backpressure and resource usage under sustained load
 //	harness/faults   causes each problem that a broker can report, and resolves it

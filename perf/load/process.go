@@ -8,7 +8,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -146,9 +145,6 @@ func (p *Process) FelixTarget() Felix {
 	return Felix{Addr: p.Listen, AdminAddr: p.Admin, CAFile: p.CAFile, ListenerCount: len(p.Ports)}
 }
 
-// NewFelixTarget returns p.FelixTarget() as a Target, for use with RunIsolated.
-func NewFelixTarget(p *Process) Target { return p.FelixTarget() }
-
 // Exited returns a channel that is closed when the process exits. The caller must still call Stop
 // or StopWithSignal to remove its temporary files.
 func (p *Process) Exited() <-chan struct{} { return p.exited }
@@ -187,39 +183,4 @@ func (p *Process) StopWithSignal(signal syscall.Signal) (err error) {
 		err = fmt.Errorf("%w: %s", err, p.LogTail())
 	}
 	return errors.Join(err, os.RemoveAll(p.tempDir))
-}
-
-// BuildProgram runs "go build" with flags in dir to compile pkg into an executable at outputPath.
-// An error includes the output of the go command.
-func BuildProgram(ctx context.Context, dir, outputPath, pkg string, flags ...string) error {
-	cmd := exec.CommandContext(ctx, "go", slices.Concat([]string{"build", "-o", outputPath}, flags, []string{pkg})...)
-	cmd.Dir = dir
-	if text, err := cmd.CombinedOutput(); err != nil {
-		return fmt.Errorf("go build %s in %q: %w\n%s", pkg, dir, err, text)
-	}
-	return nil
-}
-
-// BuildRevision compiles pkg as of a git revision into an executable at outputPath, which must be
-// absolute. The working directory must be inside the repository.
-func BuildRevision(ctx context.Context, revision, outputPath, pkg string) (err error) {
-	tree, err := os.MkdirTemp("", "felix-revision-")
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, os.RemoveAll(tree)) }()
-	if err := runGit(ctx, "worktree", "add", "--detach", tree, revision); err != nil {
-		return err
-	}
-	defer func() {
-		err = errors.Join(err, runGit(context.WithoutCancel(ctx), "worktree", "remove", "--force", tree))
-	}()
-	return BuildProgram(ctx, tree, outputPath, pkg)
-}
-
-func runGit(ctx context.Context, args ...string) error {
-	if text, err := exec.CommandContext(ctx, "git", args...).CombinedOutput(); err != nil {
-		return fmt.Errorf("git %s: %w\n%s", strings.Join(args, " "), err, text)
-	}
-	return nil
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log"
 	"math"
 	"math/rand/v2"
 	"sync"
@@ -60,39 +59,6 @@ func Run(ctx context.Context, target Target, c Config) (*Report, error) {
 	}
 	report.Metrics = AggregateMetrics(counted)
 	return report, nil
-}
-
-// RunIsolated starts a new broker process, executes one run against it and stops the process.
-// newTarget returns the Target for the process. If the run fails or is invalid, RunIsolated logs
-// the error and retries with twice the duration, up to maxAttempts attempts in total.
-func RunIsolated(
-	ctx context.Context, maxAttempts int, p ProcessConfig, newTarget func(*Process) Target, c Config,
-) (f Metrics, err error) {
-	for range maxAttempts {
-		f, err = runIsolatedOnce(ctx, p, newTarget, c)
-		if err == nil || ctx.Err() != nil {
-			break
-		}
-		log.Print(err)
-		c.Duration *= 2
-	}
-	return f, err
-}
-
-func runIsolatedOnce(ctx context.Context, p ProcessConfig, newTarget func(*Process) Target, c Config) (f Metrics, err error) {
-	broker, err := StartProcess(ctx, p)
-	if err != nil {
-		return f, err
-	}
-	defer func() { err = errors.Join(err, broker.Stop()) }()
-	report, err := Run(ctx, newTarget(broker), c)
-	if err != nil {
-		return f, err
-	}
-	if run := report.Runs[0]; run.Invalid || run.Interrupted {
-		return f, fmt.Errorf("the run is void or was interrupted: %q", append(run.InvalidReasons, run.Warnings...))
-	}
-	return report.Metrics, nil
 }
 
 // A run is the state of a single benchmark run. Its configuration, publishers, readers and clock do

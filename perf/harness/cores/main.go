@@ -2,12 +2,10 @@ package main
 
 import (
 	"context"
-	"errors"
 	"flag"
-	"fmt"
+	"log"
 	"os"
 	"os/signal"
-	"path/filepath"
 	"regexp"
 	"syscall"
 	"time"
@@ -18,81 +16,52 @@ import (
 )
 
 var (
-	oldRevision = flag.String("old", "HEAD", "git revision of the old broker")
-	oldFelixd   = flag.String("old-felixd", "", "prebuilt old broker, instead of building -old")
-	newFelixd   = flag.String("new-felixd", "", "prebuilt new broker, instead of building the working tree")
-	only        = flag.String("only", "", "measure only the cells that match this regular expression, such as split/tcp/lone or idle")
-	runs        = flag.Int("runs", 10, "measured runs per broker and cell")
-	duration    = flag.Duration("duration", 200*time.Millisecond, "measured duration of each run")
-	warmup      = flag.Duration("warmup", 50*time.Millisecond, "warm-up before each run")
-	subscribers = flag.Bool("serve-subscribers", false, "internal: run as the subscriber process")
+	oldFelixd = scenario.OldFelixdFlags("HEAD")
+	newFelixd = flag.String("new-felixd", "", "prebuilt new broker, instead of building the working tree")
+	only      = flag.String("only", "",
+		"measure only the cells that match this regular expression, such as split/tcp/lone or idle")
+	runs     = flag.Int("runs", 10, "measured runs per broker and cell")
+	duration = flag.Duration("duration", 200*time.Millisecond, "measured duration of each run")
+	warmup   = flag.Duration("warmup", 50*time.Millisecond, "warm-up before each run")
 )
 
+// subscribersArg is the argument with which the program runs itself as the subscriber process.
+const subscribersArg = "serve-subscribers"
+
 func main() {
-	flag.Parse()
-	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	var err error
-	if *subscribers {
-		err = load.ServeSubscribers(ctx, os.Stdin, os.Stdout)
-	} else {
-		err = measureAndPrint(ctx)
+	if len(os.Args) == 2 && os.Args[1] == subscribersArg {
+		ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+		defer stop()
+		if err := load.ServeSubscribers(ctx, os.Stdin, os.Stdout); err != nil {
+			log.Fatalf("cores %s: %v", subscribersArg, err)
+		}
+		return
 	}
-	stop()
-	if err != nil {
-		fmt.Fprintln(os.Stderr, "cores:", err)
-		os.Exit(1)
-	}
+	os.Exit(scenario.Program{
+		Name:        "cores",
+		Description: "Cores measures pinned and default mode against an earlier broker.",
+		Scenarios:   []scenario.Scenario{{Name: "cells", Summary: "those that -only selects", Run: measureAndPrint}},
+	}.Main())
 }
 
 // measureAndPrint measures the selected cells. After an error, it prints the cells that are complete.
-func measureAndPrint(ctx context.Context) (err error) {
+func measureAndPrint(r *scenario.Run) {
 	pattern, err := regexp.Compile(*only)
-	if err != nil {
-		return fmt.Errorf("-only: %w", err)
-	}
+	r.Must(err)
 	if *runs < 1 {
-		return fmt.Errorf("-runs is %d; give at least 1", *runs)
+		r.Fatalf("-runs is %d; give at least 1", *runs)
 	}
 	cpus, err := affinity.AllowedCPUs()
-	if err != nil {
-		return err
-	}
+	r.Must(err)
 	if len(cpus) < 2 {
-		return fmt.Errorf("only CPU %d is available; run this program with at least two CPUs", cpus[0])
+		r.Fatalf("only CPU %d is available; run this program with at least two CPUs", cpus[0])
 	}
-	dir, err := os.MkdirTemp("", "felix-cores-")
-	if err != nil {
-		return err
+	if *newFelixd == "" {
+		*newFelixd = r.Executable("felixd")
 	}
-	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	if err := buildBrokers(ctx, dir); err != nil {
-		return err
-	}
-	r := results{machine: load.ThisMachine()}
-	defer func() { r.print(os.Stdout) }()
-	for _, l := range []layout{{splitLayout, cpus[:1], cpus[1:2]}, {sharedLayout, cpus, cpus}} {
-		if err := l.measure(ctx, pattern, &r); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// buildBrokers builds in dir each broker that no flag names, and sets that flag.
-func buildBrokers(ctx context.Context, dir string) error {
-	if *oldFelixd == "" {
-		*oldFelixd = filepath.Join(dir, "old")
-		if err := load.BuildRevision(ctx, *oldRevision, *oldFelixd, "./cmd/felixd"); err != nil {
-			return err
-		}
-	}
-	if *newFelixd != "" {
-		return nil
-	}
-	root, err := scenario.RepoRoot()
-	if err != nil {
-		return err
-	}
-	*newFelixd = filepath.Join(dir, "new")
-	return load.BuildProgram(ctx, root, *newFelixd, "./cmd/felixd")
+	paths := [...]string{oldBroker: oldFelixd(r), newBroker: *newFelixd, pinnedBroker: *newFelixd}
+	all := results{machine: load.ThisMachine()}
+	defer func() { all.print(os.Stdout) }()
+	layout{splitLayout, cpus[:1], cpus[1:2], paths}.measure(r, pattern, &all)
+	layout{sharedLayout, cpus, cpus, paths}.measure(r, pattern, &all)
 }

@@ -7,13 +7,11 @@ import (
 	"os"
 	"regexp"
 	"strings"
-	"syscall"
 	"time"
-
-	"golang.org/x/sys/unix"
 
 	"felix/affinity"
 	"felix/client"
+	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
 )
 
@@ -74,115 +72,80 @@ var workloads = []workload{
 type layout struct {
 	name                 string
 	brokerCPUs, loadCPUs []int
+	felixdPaths          [len(brokerNames)]string
 }
 
-// measure adds the layout's cells that match pattern to r.
-func (l layout) measure(ctx context.Context, pattern *regexp.Regexp, r *results) error {
-	if err := affinity.RestrictProcess(l.loadCPUs); err != nil {
-		return err
+// measure adds the layout's cells that match pattern to all. It measures nothing after a failure.
+func (l layout) measure(r *scenario.Run, pattern *regexp.Regexp, all *results) {
+	r.Must(affinity.RestrictProcess(l.loadCPUs))
+	runIfSelected := func(name string, measure func(*scenario.Run)) {
+		if pattern.MatchString(name) && !r.Failed() {
+			r.Logf("measuring %s", name)
+			r.RunInSubscope(measure)
+		}
 	}
 	for _, transport := range []client.Transport{client.TCP, client.QUIC} {
 		for _, w := range workloads {
 			c := cell{layout: l.name, transport: strings.ToLower(transport.String()), workload: w.name}
-			if !pattern.MatchString(c.name()) {
-				continue
-			}
-			start := time.Now()
-			if err := l.measureCell(ctx, &c, transport, w); err != nil {
-				return fmt.Errorf("%s: %w", c.name(), err)
-			}
-			fmt.Fprintf(os.Stderr, "%s took %.1f s\n", c.name(), time.Since(start).Seconds())
-			r.cells = append(r.cells, c)
+			runIfSelected(c.name(), func(r *scenario.Run) {
+				l.measureCell(r, &c, transport, w)
+				all.cells = append(all.cells, c)
+			})
 		}
 	}
-	if name := l.name + "/idle"; pattern.MatchString(name) {
-		cores, err := l.measureIdle(ctx)
-		if err != nil {
-			return fmt.Errorf("%s: %w", name, err)
-		}
-		r.idle = append(r.idle, idleResult{name, cores})
-	}
-	return nil
+	name := l.name + "/idle"
+	runIfSelected(name, func(r *scenario.Run) { all.idle = append(all.idle, idleResult{name, l.measureIdle(r)}) })
 }
 
-func (l layout) startBroker(ctx context.Context, broker int) (*load.Process, error) {
-	c := load.ProcessConfig{Command: []string{*newFelixd}, CPUs: l.brokerCPUs}
-	switch broker {
-	case oldBroker:
-		c.Command = []string{*oldFelixd}
-	case pinnedBroker:
+func (l layout) startBroker(r *scenario.Run, broker int) *load.Process {
+	c := load.ProcessConfig{Command: []string{l.felixdPaths[broker]}, CPUs: l.brokerCPUs}
+	if broker == pinnedBroker {
 		c.Env = []string{fmt.Sprintf("FELIX_CORE_SHARDS=%d", len(l.brokerCPUs))}
 	}
-	p, err := load.StartProcess(ctx, c)
-	if err != nil {
-		return nil, fmt.Errorf("start the %s broker: %w", brokerNames[broker], err)
-	}
-	return p, nil
+	return r.StartNode(c).Process()
 }
 
 // measureCell runs all rounds of a workload and stores the results in c.
-func (l layout) measureCell(ctx context.Context, c *cell, transport client.Transport, w workload) (err error) {
+func (l layout) measureCell(r *scenario.Run, c *cell, transport client.Transport, w workload) {
 	self, err := os.Executable()
-	if err != nil {
-		return err
-	}
+	r.Must(err)
 	config := load.DefaultConfig(w.scenario)
 	config.Duration, config.Warmup, config.MeasureTotals = *duration, *warmup, true
-	config.SubscriberCommand = []string{self, "-serve-subscribers"}
+	config.SubscriberCommand = []string{self, subscribersArg}
 	w.configure(&config)
-	var targets [len(brokerNames)]preciseTarget
-	for broker := range targets {
-		p, startErr := l.startBroker(ctx, broker)
-		if startErr != nil {
-			return startErr
-		}
-		defer func() { err = errors.Join(err, p.StopWithSignal(syscall.SIGKILL)) }()
-		targets[broker] = preciseTarget{p.FelixTarget(), p.PID}
-		targets[broker].Transport = transport
-	}
-	var measured [len(brokerNames)][]load.Metrics
-	for round := range *runs + 1 {
-		for turn := range targets {
-			broker := (round + turn) % len(targets)
-			report, err := load.Run(ctx, targets[broker], config)
-			if err = errors.Join(err, ctx.Err()); err != nil {
-				return fmt.Errorf("%s broker: %w", brokerNames[broker], err)
+	var sides []func() load.Metrics
+	for broker, name := range brokerNames {
+		p := l.startBroker(r, broker)
+		target := preciseTarget{p.FelixTarget(), p.PID}
+		target.Transport = transport
+		sides = append(sides, func() load.Metrics {
+			report, err := load.Run(r.Context(), target, config)
+			if err := errors.Join(err, r.Context().Err()); err != nil {
+				r.Fatalf("%s broker: %v", name, err)
 			}
-			if round == 0 {
-				continue
-			}
-			measured[broker] = append(measured[broker], report.Metrics)
 			if report.Invalid {
+				r.Logf("%s broker: invalid run: %q", name, report.Runs[0].InvalidReasons)
+			}
+			return report.Metrics
+		})
+	}
+	for broker, measured := range scenario.Interleave(*runs, sides...) {
+		c.brokers[broker].Metrics = load.AggregateMetrics(measured)
+		for _, run := range measured {
+			if run.Invalid {
 				c.brokers[broker].invalidRuns++
-				fmt.Fprintf(os.Stderr, "%s, %s broker: invalid run: %q\n", c.name(), brokerNames[broker], report.Runs[0].InvalidReasons)
 			}
 		}
 	}
-	for broker := range measured {
-		c.brokers[broker].Metrics = load.AggregateMetrics(measured[broker])
-	}
-	return nil
 }
 
 // measureIdle returns the CPU use, in cores, of a pinned broker without clients.
-func (l layout) measureIdle(ctx context.Context) (cores float64, err error) {
-	p, err := l.startBroker(ctx, pinnedBroker)
-	if err != nil {
-		return 0, err
-	}
-	defer func() { err = errors.Join(err, p.StopWithSignal(syscall.SIGKILL)) }()
-	var used [2]time.Duration
-	for i, wait := range []time.Duration{idleSettleTime, idleDuration} {
-		select {
-		case <-time.After(wait):
-		case <-ctx.Done():
-			return 0, ctx.Err()
-		}
-		if used[i], err = processCPUTime(p.PID); err != nil {
-			return 0, err
-		}
-	}
-	return float64(used[1]-used[0]) / float64(idleDuration), nil
+func (l layout) measureIdle(r *scenario.Run) float64 {
+	pid := l.startBroker(r, pinnedBroker).PID
+	r.Sleep(idleSettleTime)
+	before := r.CPUTime(pid)
+	r.Sleep(idleDuration)
+	return float64(r.CPUTime(pid)-before) / float64(idleDuration)
 }
 
 // A preciseTarget reads the broker's CPU time from the kernel. The broker's own metric advances in
@@ -197,17 +160,7 @@ func (t preciseTarget) FetchCounters(ctx context.Context) (load.Counters, error)
 	if err != nil {
 		return nil, err
 	}
-	used, err := processCPUTime(t.pid)
+	used, err := scenario.ProcessCPUTime(t.pid)
 	counters[load.CPUSeconds] = used.Seconds()
 	return counters, err
-}
-
-// processCPUTime returns the CPU time of all threads of a process.
-func processCPUTime(pid int) (time.Duration, error) {
-	clock := int32(^pid<<3 | 2) // the ID that clock_getcpuclockid(3) returns on Linux
-	var used unix.Timespec
-	if err := unix.ClockGettime(clock, &used); err != nil {
-		return 0, fmt.Errorf("read the CPU time of process %d: %w", pid, err)
-	}
-	return time.Duration(used.Nano()), nil
 }

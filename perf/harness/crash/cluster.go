@@ -97,11 +97,9 @@ func runOnCluster(sc *scenario.Run, prepare, inject func(*cluster)) {
 	k.must(err)
 	sc.Logf("%d records acknowledged and read back, %d calls to a cache linearizable, %d queued records finished",
 		acked, calls, jobs)
-	slices.Sort(k.publishStalls)
-	if len(k.publishStalls) > 0 {
-		n := len(k.publishStalls)
+	if stalls := k.publishStalls; len(stalls) > 0 {
 		sc.Logf("longest wait for an ack in %d rounds: median %v, p90 %v, max %v",
-			n, k.publishStalls[n/2], k.publishStalls[n*9/10], k.publishStalls[n-1])
+			len(stalls), scenario.Median(stalls), scenario.Percentile(stalls, 90), slices.Max(stalls))
 	}
 }
 
@@ -272,7 +270,7 @@ func clusterScenarios() []scenario.Scenario {
 					})
 				}
 			}},
-		{Name: "cluster/upgrade", Summary: "rolling upgrade from the revision given by -old", OnlyIfNamed: true,
+		{Name: "cluster/upgrade", Summary: "rolling upgrade from -old; formats must be compatible", OnlyIfNamed: true,
 			Run: func(sc *scenario.Run) { runOnCluster(sc, useOldRevision, rollingUpgrade) }},
 	}
 }
@@ -403,14 +401,9 @@ func fillDisk(k *cluster) {
 
 // useOldRevision builds felixd from the revision given by -old and starts the brokers with it.
 func useOldRevision(k *cluster) {
-	dir := k.scenarioRun.TempDir()
-	unpack := exec.Command("sh", "-c", `git -C "$0" archive "$1" | tar -xC "$2"`, k.scenarioRun.RepoRoot(), *oldRevision, dir)
-	if out, err := unpack.CombinedOutput(); err != nil {
-		k.scenarioRun.Fatalf("check out revision %s: %v: %s", *oldRevision, err, out)
-	}
-	k.must(load.BuildProgram(k.ctx, dir, "felixd", "./cmd/felixd"))
+	felixd := oldFelixd(k.scenarioRun)
 	for i := range k.NodeConfigs {
-		k.NodeConfigs[i].Command = []string{filepath.Join(dir, "felixd")}
+		k.NodeConfigs[i].Command = []string{felixd}
 	}
 }
 

@@ -16,6 +16,7 @@ import (
 	"syscall"
 	"time"
 
+	"felix/broker/brokertest"
 	"felix/client"
 	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
@@ -49,8 +50,7 @@ type jobHistory struct {
 
 // A jobsScenario is the state of the jobs scenario: a broker and a group of consumer processes.
 type jobsScenario struct {
-	host    *brokerHost
-	broker  *load.Process
+	broker  *scenario.Broker
 	client  *client.Client
 	group   *client.Group
 	workers []*jobWorker // running consumers
@@ -77,7 +77,7 @@ type jobWorker struct {
 func (r *jobsScenario) startWorker() error {
 	r.lastWorkerID++
 	w := &jobWorker{id: r.lastWorkerID, cmd: exec.Command(os.Args[0]), becameIdle: make(chan struct{}, 2)}
-	w.cmd.Env = append(os.Environ(), workerAddressEnv+"="+r.host.readyInfo.Listen, workerCAFileEnv+"="+r.host.readyInfo.CAFile)
+	w.cmd.Env = append(os.Environ(), workerAddressEnv+"="+r.broker.Listen, workerCAFileEnv+"="+r.broker.CAFile)
 	w.cmd.Stderr = os.Stderr
 	w.cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	events, err := w.cmd.StdoutPipe()
@@ -217,11 +217,10 @@ func (r *jobsScenario) stableGroupState(ctx context.Context) (now [jobShards]cli
 // has been killed.
 func (r *jobsScenario) restartBroker(ctx context.Context, planned, checkAttempts bool) (err error) {
 	if !planned {
-		if err := kill(r.broker); err != nil {
+		if err := r.broker.Stop(syscall.SIGKILL); err != nil {
 			return err
 		}
-		r.broker, err = r.host.start(ctx)
-		return err
+		return r.broker.Start(ctx)
 	}
 	if err := r.pauseWorkers(); err != nil {
 		return err
@@ -234,11 +233,10 @@ func (r *jobsScenario) restartBroker(ctx context.Context, planned, checkAttempts
 		return err
 	}
 	// frozen consumers cannot poll
-	if err := errors.Join(r.signalWorkers(syscall.SIGSTOP), r.broker.Stop()); err != nil {
+	if err := errors.Join(r.signalWorkers(syscall.SIGSTOP), r.broker.Stop(syscall.SIGTERM)); err != nil {
 		return err
 	}
-	r.broker, err = r.host.start(ctx)
-	if err != nil {
+	if err := r.broker.Start(ctx); err != nil {
 		return err
 	}
 	after, err := r.stableGroupState(ctx)
@@ -344,19 +342,15 @@ func killConsumers(sc *scenario.Run) {
 	if n == 0 {
 		n, consumers, restarts = 10_000, 6, 4
 	}
-	dir := sc.TempDir()
-	felixd := sc.Executable("felixd")
+	node := sc.NewNode(load.ProcessConfig{Env: brokertest.DaemonEnv()})
+	node.KeepPorts = true
+	node.Start()
 	ctx, end := context.WithCancel(sc.Context())
-	r := &jobsScenario{host: &brokerHost{felixdPath: felixd, dir: dir}, killedWorkerIDs: make(map[uint16]bool)}
+	r := &jobsScenario{broker: &node.Broker, killedWorkerIDs: make(map[uint16]bool)}
+	stream := load.Config{Shards: jobShards, Durability: load.SyncOnCommit}
+	sc.Must(node.Process().FelixTarget().CreateStream(ctx, "jobs", stream))
+	r.client = node.Dial(client.Tuning{RetryTimeout: publishRetryTimeout})
 	var err error
-	r.broker, err = r.host.start(ctx)
-	sc.Must(err)
-	defer func() { r.broker.Stop() }()
-	sc.Must(r.broker.FelixTarget().CreateStream(ctx, "jobs", load.Config{Shards: jobShards, Durability: load.SyncOnCommit}))
-	r.client, err = client.Dial(ctx, r.host.readyInfo.Listen, client.WithCAFile(r.host.readyInfo.CAFile),
-		client.WithTuning(client.Tuning{RetryTimeout: publishRetryTimeout}))
-	sc.Must(err)
-	defer r.client.Close()
 	r.group, err = r.client.Group("jobs", "workers")
 	sc.Must(err)
 	defer r.wg.Wait()

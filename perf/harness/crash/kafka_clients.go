@@ -16,6 +16,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
 )
 
@@ -106,7 +107,7 @@ func startKafkaLoad(ctx context.Context, addrs []string) *kafkaLoad {
 			w.tasks.Go(func() { w.consume(group, time.Hour) })
 		}
 		w.tasks.Go(func() { // members that come and go
-			for w.pause(rand.N(2 * time.Second)) {
+			for scenario.Sleep(w.ctx, rand.N(2*time.Second)) {
 				w.consume(group, rand.N(2*time.Second))
 			}
 		})
@@ -115,15 +116,6 @@ func startKafkaLoad(ctx context.Context, addrs []string) *kafkaLoad {
 		}
 	}
 	return w
-}
-
-// pause waits for the given time, and reports whether the load is still running.
-func (w *kafkaLoad) pause(d time.Duration) bool {
-	select {
-	case <-time.After(d):
-	case <-w.ctx.Done():
-	}
-	return w.ctx.Err() == nil
 }
 
 // newClient returns a client that detects failures and retries much sooner than by default.
@@ -188,7 +180,7 @@ func (w *kafkaLoad) consume(group string, lifetime time.Duration) {
 	c := w.newClient(fmt.Sprint(group, "-member-", w.memberCount.Add(1)), options...)
 	defer w.leave(c, group)
 	var end time.Time
-	for (end.IsZero() || time.Now().Before(end)) && w.pause(rand.N(40*time.Millisecond)) {
+	for (end.IsZero() || time.Now().Before(end)) && scenario.Sleep(w.ctx, rand.N(40*time.Millisecond)) {
 		ctx, cancel := context.WithTimeout(w.ctx, time.Second)
 		fetches := c.PollFetches(ctx)
 		cancel()
@@ -214,7 +206,7 @@ func (w *kafkaLoad) leave(c *kgo.Client, group string) {
 	request.MemberID, _ = c.GroupMetadata()
 	request.MemberEpoch = -1
 	c.CloseAllowingRebalance()
-	for group == consumerGroup && w.pause(pollInterval) {
+	for group == consumerGroup && scenario.Sleep(w.ctx, pollInterval) {
 		response, err := request.RequestWith(w.ctx, w.admin)
 		if err == nil && !kerr.IsRetriable(kerr.ErrorForCode(response.ErrorCode)) {
 			return
@@ -243,7 +235,7 @@ func (w *kafkaLoad) commit(c *kgo.Client, group string) {
 // watchOffsets keeps fetching a group's offsets from one broker, whether or not that broker is the coordinator. A
 // deposed coordinator thus gets the chance to return outdated offsets.
 func (w *kafkaLoad) watchOffsets(group string, broker *kgo.Broker) {
-	for w.pause(rand.N(2 * pollInterval)) {
+	for scenario.Sleep(w.ctx, rand.N(2*pollInterval)) {
 		floors := w.oracle.committedOffsets(group)
 		request := kmsg.NewPtrOffsetFetchRequest()
 		request.Groups = []kmsg.OffsetFetchRequestGroup{{Group: group, MemberEpoch: -1}}

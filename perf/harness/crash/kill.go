@@ -9,9 +9,12 @@ import (
 	"path/filepath"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
+	"felix/broker/brokertest"
 	"felix/client"
+	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
 	"felix/wal"
 )
@@ -54,7 +57,7 @@ type killScenario struct {
 	rand   *rand.Rand
 	report killReport
 
-	host            *brokerHost
+	broker          *scenario.Broker
 	oracle          *oracle
 	longLivedClient *client.Client            // reconnects after every kill
 	publishers      []*publisher              // of longLivedClient, one per fsync mode
@@ -71,7 +74,10 @@ func runKillCycles(ctx context.Context, c killConfig) (_ killReport, err error) 
 	if err != nil {
 		return r.report, err
 	}
-	r.host = &brokerHost{felixdPath: c.FelixdPath, dir: c.Dir, args: c.Args, kafkaAddr: kafkaAddrs[0]}
+	r.broker = &scenario.Broker{KeepPorts: true, Config: load.ProcessConfig{
+		Command: []string{c.FelixdPath}, Args: c.Args, DataDir: filepath.Join(c.Dir, "data"),
+		Env: append(brokertest.DaemonEnv(), kafkaEnv(kafkaAddrs[0])...),
+	}}
 	if err := r.withCycleTimeout(ctx, r.createStreams); err != nil {
 		return r.report, fmt.Errorf("create the streams: %w", err)
 	}
@@ -98,21 +104,21 @@ func (r *killScenario) withCycleTimeout(ctx context.Context, f func(context.Cont
 // createStreams creates one stream per fsync mode and the Kafka topic, and kills the broker
 // immediately. The streams must survive in the catalog.
 func (r *killScenario) createStreams(ctx context.Context) error {
-	b, err := r.host.start(ctx)
+	err := r.broker.Start(ctx)
 	if err != nil {
 		return err
 	}
 	for _, mode := range fsyncModes {
-		err = errors.Join(err, b.FelixTarget().CreateStream(ctx, string(mode),
+		err = errors.Join(err, r.broker.Process().FelixTarget().CreateStream(ctx, string(mode),
 			load.Config{Shards: shardsPerStream, Durability: mode}))
 	}
-	return errors.Join(err, createKafkaTopic(ctx, r.host.kafkaAddr), kill(b))
+	return errors.Join(err, createKafkaTopic(ctx, r.broker.Kafka), r.broker.Stop(syscall.SIGKILL))
 }
 
 func (r *killScenario) dial(ctx context.Context, opts ...client.Option) (*client.Client, error) {
-	opts = append(opts, client.WithTransport(transport), client.WithCAFile(r.host.readyInfo.CAFile),
+	opts = append(opts, client.WithTransport(transport), client.WithCAFile(r.broker.CAFile),
 		client.WithTuning(client.Tuning{CloseTimeout: 100 * time.Millisecond}))
-	return client.Dial(ctx, r.host.readyInfo.Listen, opts...)
+	return client.Dial(ctx, r.broker.Listen, opts...)
 }
 
 // startLongLivedClient starts the client, publishers and subscriptions that outlive the kills.
@@ -159,12 +165,12 @@ func (r *killScenario) runCycle(ctx context.Context) error {
 			return err
 		}
 	}
-	b, err := r.host.start(ctx)
+	err := r.broker.Start(ctx)
 	if err != nil {
 		return err
 	}
 	if err := r.verifyStreams(ctx); err != nil {
-		return errors.Join(err, killWithStackDump(b))
+		return errors.Join(err, r.killWithStackDump())
 	}
 	mode := r.rand.IntN(len(fsyncModes))
 	if r.rand.IntN(3) > 0 {
@@ -172,7 +178,7 @@ func (r *killScenario) runCycle(ctx context.Context) error {
 	}
 	acks := int64(math.Exp(r.rand.Float64() * math.Log(maxAcksBeforeKill))) // log-uniform
 	delay := time.Duration(r.rand.Int64N(int64(maxKillDelay)))
-	if err := r.loadAndKill(ctx, b, mode, acks, delay); err != nil {
+	if err := r.loadAndKill(ctx, r.broker.Process(), mode, acks, delay); err != nil {
 		return err
 	}
 	r.report.Kills++
@@ -181,13 +187,13 @@ func (r *killScenario) runCycle(ctx context.Context) error {
 
 // killDuringStartup starts a broker and kills it after a random delay, whether or not it is ready.
 func (r *killScenario) killDuringStartup(ctx context.Context) error {
-	b, err := load.LaunchProcess(r.host.config())
+	b, err := load.LaunchProcess(r.broker.Config)
 	if err != nil {
 		return err
 	}
 	<-time.After(time.Duration(r.rand.Int64N(int64(maxStartupKillDelay))))
 	r.report.StartupKills++
-	_ = kill(b) // an early exit means a port was in use, or the next start reports the cause
+	_ = b.StopWithSignal(syscall.SIGKILL) // an early exit means a port was in use, or the next start reports the cause
 	return nil
 }
 
@@ -278,9 +284,9 @@ func (r *killScenario) loadAndKill(ctx context.Context, b *load.Process, mode in
 		err = fmt.Errorf("%d of %d batches acknowledged: %w", acked.Load(), acks, ctx.Err())
 	}
 	if err == nil {
-		err = kill(b)
+		err = r.broker.Stop(syscall.SIGKILL)
 	} else {
-		err = errors.Join(err, killWithStackDump(b))
+		err = errors.Join(err, r.killWithStackDump())
 	}
 	end()
 	wait.Wait()
@@ -303,9 +309,9 @@ func (r *killScenario) loadAndKill(ctx context.Context, b *load.Process, mode in
 
 // verifyOffline checks the lanes' files while no broker is running.
 func (r *killScenario) verifyOffline() error {
-	lanes, err := filepath.Glob(filepath.Join(r.host.dir, "data", "lanes", "lane-*"))
+	lanes, err := filepath.Glob(filepath.Join(r.broker.Config.DataDir, "lanes", "lane-*"))
 	if err != nil || len(lanes) == 0 {
-		return fmt.Errorf("no lanes found in %s (error: %v)", r.host.dir, err)
+		return fmt.Errorf("no lanes found in %s (error: %v)", r.config.Dir, err)
 	}
 	for _, lane := range lanes {
 		v, err := wal.Verify(nil, lane)
@@ -324,21 +330,24 @@ func (r *killScenario) verifyOffline() error {
 
 // verifyAndShutDown verifies the data that the last kill left, and shuts the broker down gracefully.
 func (r *killScenario) verifyAndShutDown(ctx context.Context) error {
-	b, err := r.host.start(ctx)
+	err := r.broker.Start(ctx)
 	if err != nil {
 		return err
 	}
 	// The subscriptions need no separate check: the oracle has verified that their records are
 	// contiguous and were read back.
 	if err := errors.Join(r.verifyStreams(ctx), r.closeLongLivedClient()); err != nil {
-		return errors.Join(err, killWithStackDump(b))
+		return errors.Join(err, r.killWithStackDump())
 	}
 	r.report.KafkaSummary, err = r.kafka.check(ctx)
 	if err != nil {
-		return errors.Join(err, killWithStackDump(b))
+		return errors.Join(err, r.killWithStackDump())
 	}
-	if err := b.Stop(); err != nil {
+	if err := r.broker.Stop(syscall.SIGTERM); err != nil {
 		return err
 	}
 	return r.verifyOffline()
 }
+
+// killWithStackDump terminates the broker. The returned error contains the stacks of its goroutines.
+func (r *killScenario) killWithStackDump() error { return r.broker.Stop(syscall.SIGQUIT) }

@@ -18,9 +18,8 @@ var (
 	faultRounds         = flag.Int("rounds", 3, "cluster: number of times that a scenario injects its fault")
 	outageDuration      = flag.Duration("outage", 3*time.Second, "cluster: duration of a quorum loss or of CPU starvation")
 	mixedFaultsDuration = flag.Duration("mixed", mixedFaultTimePerCluster, "cluster/mixed: how long to inject random faults")
-	oldRevision         = flag.String("old", "HEAD^",
-		"cluster/upgrade: git `revision` to upgrade from; its formats must be compatible")
-	logKafkaClients = flag.Bool("kafka-log", false, "print the logs of the Kafka clients")
+	oldFelixd           = scenario.OldFelixdFlags("HEAD^")
+	logKafkaClients     = flag.Bool("kafka-log", false, "print the logs of the Kafka clients")
 
 	transport = client.Auto // set by -transport
 )

@@ -114,11 +114,8 @@ func (s *deployment) mountTmpfs(dir, size string) {
 // await polls done and fails the scenario if it is not true within the expected time plus
 // extraWaitTime.
 func (s *deployment) await(condition string, expected time.Duration, done func() bool) {
-	for deadline := time.Now().Add(expected + extraWaitTime); !done(); <-time.After(200 * time.Millisecond) {
-		s.Must(context.Cause(s.Context()))
-		if time.Now().After(deadline) {
-			s.Fatalf("wait until %s: timed out after %v", condition, expected+extraWaitTime)
-		}
+	if _, ok := s.Poll(200*time.Millisecond, expected+extraWaitTime, done); !ok {
+		s.Fatalf("wait until %s: timed out after %v", condition, expected+extraWaitTime)
 	}
 }
 

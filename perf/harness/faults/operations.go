@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"os/exec"
 	"path/filepath"
 	"reflect"
 	"strings"
@@ -27,11 +26,7 @@ func newThreeNodes(sc *scenario.Run) (a, b, c *node) {
 // starts it.
 func (s *deployment) buildNextVersion() []string {
 	program, version := filepath.Join(s.dir, "felixd"), reflect.TypeFor[broker.Config]().PkgPath()+".release=99.0.0"
-	build := exec.Command("go", "build", "-C", s.RepoRoot(), "-o", program, "-ldflags", "-X "+version, "./cmd/felixd")
-	out, err := build.CombinedOutput()
-	if err != nil {
-		s.Fatalf("%v: %s", err, out)
-	}
+	s.Must(scenario.BuildProgram(s.Context(), s.RepoRoot(), program, "./cmd/felixd", "-ldflags", "-X "+version))
 	return []string{program}
 }
 

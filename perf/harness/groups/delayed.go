@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"felix/client"
+	"felix/perf/harness/internal/scenario"
 )
 
 const (
@@ -60,9 +61,8 @@ func (n *node) startTimedWorkers(stream string) (lateness <-chan time.Duration, 
 
 // percentiles sorts durations, and returns their 99th percentile and a summary.
 func percentiles(durations []time.Duration) (p99 time.Duration, summary string) {
-	slices.Sort(durations)
 	at := func(percent int) time.Duration {
-		return durations[(len(durations)-1)*percent/100].Round(10 * time.Microsecond)
+		return scenario.Percentile(durations, percent).Round(10 * time.Microsecond)
 	}
 	return at(99), fmt.Sprintf("p50 %v, p99 %v, max %v", at(50), at(99), at(100))
 }
@@ -87,7 +87,7 @@ func (r run) reportLateness(subject string, lateness <-chan time.Duration) {
 		all = append(all, receive(r, lateness))
 	}
 	p99, summary := percentiles(all)
-	r.report(subject, summary, fmt.Sprintf("p99 at most %v", maxLateness), p99 <= maxLateness)
+	r.ReportTarget(subject, summary, fmt.Sprintf("p99 at most %v", maxLateness), p99 <= maxLateness)
 }
 
 // awaitScan waits until the group has passed all records of the stream.
@@ -112,12 +112,12 @@ func measureDelayed(r run) {
 	n.awaitScan(stream)
 	scanned := n.heapBytes()
 	perRecord := (scanned - published) / float64(*delayedCount)
-	r.report(fmt.Sprintf("memory of %d delayed records", *delayedCount),
+	r.ReportTarget(fmt.Sprintf("memory of %d delayed records", *delayedCount),
 		fmt.Sprintf("%.1f bytes each; %.1f with the stream's buffers", perRecord, (scanned-empty)/float64(*delayedCount)),
 		fmt.Sprintf("at most %d bytes each", maxBytesPerDelayedRecord), perRecord <= maxBytesPerDelayedRecord)
 
 	p99, summary := n.probe(stream, lateness)
-	r.report("latency of a job that is due now", summary+"; without delayed records "+plainSummary,
+	r.ReportTarget("latency of a job that is due now", summary+"; without delayed records "+plainSummary,
 		"p99 at most doubled, plus 1ms", p99 <= 2*plainP99+time.Millisecond)
 
 	n.publishDelayed(stream, 0, *dueCount, time.Now().Add(time.Second))

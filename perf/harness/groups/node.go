@@ -5,20 +5,14 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"io"
-	"io/fs"
-	"os"
-	"path/filepath"
 	"strconv"
 	"strings"
 	"sync"
 	"syscall"
 	"time"
 
-	"golang.org/x/sys/unix"
-
-	"felix/broker/api"
 	"felix/client"
+	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
 )
 
@@ -31,79 +25,32 @@ const (
 // A node is a broker process and a client that is connected to it.
 type node struct {
 	run
-	felixd, dataDir string
-	process         *load.Process // nil while the broker is stopped
-	client          *client.Client
-	streamCount     int
+	*scenario.Node
+	client      *client.Client
+	streamCount int
 }
 
 // startNode starts a broker with an empty data directory. It is killed when the scenario ends.
 func (r run) startNode(felixd string) *node {
-	n := &node{run: r, felixd: felixd, dataDir: r.TempDir()}
-	r.Cleanup(func() { n.stop(syscall.SIGKILL) })
-	n.start()
-	return n
-}
-
-func (n *node) start() {
-	var err error
-	n.process, err = load.StartProcess(n.Context(), load.ProcessConfig{
-		Command: []string{n.felixd}, Args: []string{"--max-requests-per-conn-per-sec", "0"}, DataDir: n.dataDir,
+	n := r.StartNode(load.ProcessConfig{
+		Command: []string{felixd}, Args: []string{"--max-requests-per-conn-per-sec", "0"},
 	})
-	n.Must(err)
-	n.client, err = client.Dial(n.Context(), n.process.Listen, client.WithCAFile(n.process.CAFile))
-	n.Must(err)
-}
-
-func (n *node) stop(signal syscall.Signal) {
-	if n.client != nil {
-		n.client.Close()
-	}
-	if process := n.process; process != nil {
-		n.process = nil
-		n.Must(process.StopWithSignal(signal))
-	}
+	return &node{run: r, Node: n, client: n.Dial(client.Tuning{})}
 }
 
 // restartCold restarts the broker and removes its files from the page cache.
 func (n *node) restartCold() {
-	n.stop(syscall.SIGTERM)
-	n.start()
-	n.Must(filepath.WalkDir(n.dataDir, func(path string, entry fs.DirEntry, err error) error {
-		if err == nil && entry.Type().IsRegular() {
-			err = evictFile(path)
-		}
-		if errors.Is(err, fs.ErrNotExist) {
-			return nil
-		}
-		return err
-	}))
-}
-
-func evictFile(path string) error {
-	file, err := os.Open(path)
-	if err != nil {
-		return err
-	}
-	defer file.Close()
-	return errors.Join(file.Sync(), unix.Fadvise(int(file.Fd()), 0, 0, unix.FADV_DONTNEED))
-}
-
-// get returns the body of a response of the admin listener.
-func (n *node) get(path string) string {
-	body, err := (&api.Client{BaseURL: "http://" + n.process.Admin}).Open(n.Context(), path)
-	n.Must(err)
-	defer body.Close()
-	content, err := io.ReadAll(body)
-	n.Must(err)
-	return string(content)
+	n.Stop(syscall.SIGTERM)
+	n.Start()
+	n.client = n.Dial(client.Tuning{})
+	n.EvictPageCache()
 }
 
 // heapBytes returns the size of the broker's live heap.
 func (n *node) heapBytes() float64 {
 	// The second collection frees the contents of each sync.Pool.
-	n.get("/debug/pprof/heap?gc=1")
-	_, rest, _ := strings.Cut(n.get("/debug/pprof/heap?gc=1&debug=1"), "# HeapAlloc = ")
+	n.Get("/debug/pprof/heap?gc=1")
+	_, rest, _ := strings.Cut(n.Get("/debug/pprof/heap?gc=1&debug=1"), "# HeapAlloc = ")
 	number, _, _ := strings.Cut(rest, "\n")
 	bytes, err := strconv.ParseFloat(number, 64)
 	n.Must(err)

@@ -72,7 +72,7 @@ func (n *node) orderedRate(work time.Duration) float64 {
 func measureWorkers(r run) {
 	rate := r.startNode(r.Executable("felixd")).orderedRate(*jobDuration)
 	ideal := float64(*workerCount) / jobDuration.Seconds()
-	r.report(fmt.Sprintf("%d keys, %d workers, %v per job", *keyCount, *workerCount, *jobDuration),
+	r.ReportTarget(fmt.Sprintf("%d keys, %d workers, %v per job", *keyCount, *workerCount, *jobDuration),
 		fmt.Sprintf("%.0f/s of %.0f/s (%.0f %%)", rate, ideal, 100*rate/ideal), "at least 80 %", rate >= 0.8*ideal)
 }
 
@@ -103,7 +103,7 @@ func measureStuckKey(r run) {
 	n := r.startNode(r.Executable("felixd"))
 	stream, bytes := n.newStuckStream()
 	perRecord := bytes / float64(*waitingCount)
-	r.report(fmt.Sprintf("memory of %d waiting records", *waitingCount),
+	r.ReportTarget(fmt.Sprintf("memory of %d waiting records", *waitingCount),
 		fmt.Sprintf("%.1f MB, %.0f bytes each", bytes/1e6, perRecord),
 		fmt.Sprintf("at most %d bytes each", maxBytesPerWaitingRecord), perRecord <= maxBytesPerWaitingRecord)
 	r.compare("other keys, with against without a stuck key", 0.5, func() float64 {
@@ -128,10 +128,7 @@ func (n *node) plainQueueRate() float64 {
 }
 
 func measureRegression(r run) {
-	if *oldFelixd == "" {
-		r.Skipf("name the broker to compare with in -old-felixd")
-	}
-	current, old := r.startNode(r.Executable("felixd")), r.startNode(*oldFelixd)
+	old, current := r.startNode(oldFelixd(r.Run)), r.startNode(r.Executable("felixd"))
 	r.compare("plain publishing against the old broker", 0.95, current.plainPublishRate, old.plainPublishRate)
 	r.compare("plain queue against the old broker", 0.95, current.plainQueueRate, old.plainQueueRate)
 }

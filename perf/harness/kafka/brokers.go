@@ -15,7 +15,6 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
-	"syscall"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -58,20 +57,10 @@ func (r run) writeCertificate() (file string, config *tls.Config) {
 	return file, config
 }
 
-// startFelixProcess starts a felixd, which is killed when the scenario ends.
-func (r run) startFelixProcess(felixd string, args ...string) *load.Process {
-	process, err := load.StartProcess(r.Context(), load.ProcessConfig{
-		Command: []string{felixd}, Args: args, DataDir: r.TempDir(),
-	})
-	r.Must(err)
-	r.Cleanup(func() { r.Must(process.StopWithSignal(syscall.SIGKILL)) })
-	return process
-}
-
 func (r run) startFelix() *broker {
 	file, config := r.writeCertificate()
-	process := r.startFelixProcess(r.Executable("felixd"),
-		"--kafka-listen", "127.0.0.1:0", "--tls-cert", file, "--tls-key", file)
+	args := []string{"--kafka-listen", "127.0.0.1:0", "--tls-cert", file, "--tls-key", file}
+	process := r.StartNode(load.ProcessConfig{Args: args}).Process()
 	r.Logf("felix has the admin listener %s", process.Admin)
 	return &broker{run: r, addr: process.Kafka, pid: process.PID, tls: config, felix: process}
 }
@@ -101,22 +90,15 @@ var kafkaJVMOptions = []string{
 	"-XX:+ExplicitGCInvokesConcurrent", "-XX:MaxInlineLevel=15",
 }
 
-func (r run) freeAddr() string {
-	listener, err := load.ListenLowPort()
-	r.Must(err)
-	defer listener.Close()
-	return listener.Addr().String()
-}
-
 func (r run) startKafka() *broker {
 	if *kafkaLib == "" {
 		r.Skipf("name the directory with Kafka's jars in -kafka-lib")
 	}
 	file, config := r.writeCertificate()
-	b := &broker{run: r, addr: r.freeAddr(), tls: config}
+	b := &broker{run: r, addr: r.FreeAddr(), tls: config}
 	dir := r.TempDir()
 	settings := filepath.Join(dir, "server.properties")
-	text := fmt.Sprintf(kafkaSettings, b.addr, r.freeAddr(), file, filepath.Join(dir, "data"))
+	text := fmt.Sprintf(kafkaSettings, b.addr, r.FreeAddr(), file, filepath.Join(dir, "data"))
 	r.Must(os.WriteFile(settings, []byte(text), 0o600))
 	java := func(args ...string) *exec.Cmd {
 		classPath := []string{"-cp", filepath.Join(*kafkaLib, "*")}
@@ -148,14 +130,6 @@ func (b *broker) newClient(options ...kgo.Opt) *kgo.Client {
 	client, err := kgo.NewClient(append(common, options...)...)
 	b.Must(err)
 	return client
-}
-
-// cpuTime returns the CPU time that the broker's process has used.
-func (b *broker) cpuTime() time.Duration {
-	const schedulerClock = 2 // CPUCLOCK_SCHED; see MAKE_PROCESS_CPUCLOCK in Linux's posix-timers.h
-	var now unix.Timespec
-	b.Must(unix.ClockGettime(^int32(b.pid)<<3|schedulerClock, &now))
-	return time.Duration(now.Nano())
 }
 
 // durability returns felix's fsync mode for a topic with or without fsync.
@@ -212,10 +186,10 @@ func (b *broker) deleteTopic(name string) {
 func (b *broker) awaitIdle() {
 	const interval = 100 * time.Millisecond
 	for range 20 {
-		before := b.cpuTime()
+		before := b.CPUTime(b.pid)
 		unix.Sync()
 		<-time.After(interval)
-		if b.cpuTime()-before < interval/10 {
+		if b.CPUTime(b.pid)-before < interval/10 {
 			return
 		}
 	}

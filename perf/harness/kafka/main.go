@@ -4,16 +4,16 @@ import (
 	"flag"
 	"fmt"
 	"os"
-	"slices"
 	"strings"
 	"time"
 
 	"felix/perf/harness/internal/scenario"
+	"felix/perf/load"
 )
 
 var (
 	kafkaLib   = flag.String("kafka-lib", "", "`directory` with the jars of Apache Kafka")
-	oldFelixd  = flag.String("old-felixd", "", "idle: absolute `path` of a broker without a Kafka listener")
+	oldFelixd  = scenario.OldFelixdFlags("")
 	partitions = flag.Int("partitions", 48, "number of partitions of each topic")
 	clients    = flag.Int("clients", 4, "number of producers")
 	totalBytes = flag.Int("bytes", 512<<20, "bytes of values in each run")
@@ -23,29 +23,18 @@ var (
 	only       = flag.String("only", "", "run only the workloads whose description contains this `text`")
 )
 
-// A run is one execution of a scenario. Scenarios run one at a time.
-type run struct {
-	*scenario.Run
-	rows *[]string
-}
+// A run is one execution of a scenario.
+type run struct{ *scenario.Run }
 
 // compare alternates between two measurements, and adds a row with their medians to the table.
 func (r run) compare(subject string, candidate, baseline func() result) {
 	if !strings.Contains(subject, *only) {
 		return
 	}
-	sides := [2]func() result{candidate, baseline}
-	var results [2][]result
-	for round := range 1 + *rounds {
-		for turn := range sides {
-			side := (round + turn) % len(sides)
-			results[side] = append(results[side], sides[side]())
-		}
-	}
+	results := scenario.Interleave(*rounds, candidate, baseline)
 	r.Logf("%s: all rounds: %.2f", subject, results)
-	got, base := medians(results[0][1:]), medians(results[1][1:])
-	*r.rows = append(*r.rows,
-		fmt.Sprintf("| %s | %s | %s | %.2f× |", subject, got, base, got.recordsPerSec/base.recordsPerSec))
+	got, base := medians(results[0]), medians(results[1])
+	r.AddRow(subject, got.String(), base.String(), fmt.Sprintf("%.2f×", got.recordsPerSec/base.recordsPerSec))
 }
 
 // medians returns the median of each field.
@@ -55,8 +44,7 @@ func medians(results []result) result {
 		for _, r := range results {
 			values = append(values, field(r))
 		}
-		slices.Sort(values)
-		return values[len(values)/2]
+		return scenario.Median(values)
 	}
 	return result{
 		recordsPerSec: median(func(r result) float64 { return r.recordsPerSec }),
@@ -83,32 +71,25 @@ type recordSize struct {
 var recordSizes = []recordSize{{"256 B", 256}, {"4 KiB", 4096}}
 
 func main() {
-	var rows []string
 	define := func(name, summary string, measure func(run)) scenario.Scenario {
 		return scenario.Scenario{Name: name, Summary: summary, Run: func(sc *scenario.Run) {
 			if min(*partitions, *clients, *samples, *rounds, *warmups+1) < 1 || *totalBytes < *clients<<12 {
 				sc.Fatalf("every count must be at least 1, and -bytes must be at least 4096 for each client")
 			}
-			measure(run{sc, &rows})
+			measure(run{sc})
 		}}
 	}
-	code := scenario.Program{
+	os.Exit(scenario.Program{
 		Name:            "kafka",
 		Description:     "Kafka compares felix's Kafka listener with Apache Kafka and with native publishing.",
 		ScenarioTimeout: time.Hour,
+		TableHeader:     []string{"Workload", "felix", "Baseline", "Ratio of the rates"},
 		Scenarios: []scenario.Scenario{
 			define("kafka", "producing and consuming against Apache Kafka", compareWithKafka),
 			define("native", "the Kafka protocol against felix's own protocol", compareWithNative),
-			define("idle", "native publishing with an idle listener against -old-felixd", compareIdleListener),
+			define("idle", "native publishing with an idle listener against the old broker", compareIdleListener),
 		},
-	}.Main()
-	if len(rows) > 0 {
-		fmt.Print("\n| Workload | felix | Baseline | Ratio of the rates |\n|---|---|---|---|\n")
-	}
-	for _, row := range rows {
-		fmt.Println(row)
-	}
-	os.Exit(code)
+	}.Main())
 }
 
 // compareWithKafka runs all workloads on the same two processes, so that the JVM stays warm.
@@ -139,11 +120,8 @@ func compareWithNative(r run) {
 }
 
 func compareIdleListener(r run) {
-	if *oldFelixd == "" {
-		r.Skipf("name the broker to compare with in -old-felixd")
-	}
-	current := r.startFelixProcess(r.Executable("felixd"), "--kafka-listen", "127.0.0.1:0")
-	old := r.startFelixProcess(*oldFelixd)
+	old := r.StartNode(load.ProcessConfig{Command: []string{oldFelixd(r.Run)}}).Process()
+	current := r.StartNode(load.ProcessConfig{Args: []string{"--kafka-listen", "127.0.0.1:0"}}).Process()
 	r.compare("Native publishing with an idle listener against the old broker, 256 B",
 		func() result { return r.measureNative(current, 256) },
 		func() result { return r.measureNative(old, 256) })

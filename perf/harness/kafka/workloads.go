@@ -2,12 +2,12 @@ package main
 
 import (
 	"crypto/rand"
-	"slices"
 	"sync"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
 )
 
@@ -20,11 +20,11 @@ type result struct {
 
 // measure runs work, which handles the given number of records.
 func (b *broker) measure(records int, work func()) result {
-	cpuBefore, start := b.cpuTime(), time.Now()
+	cpuBefore, start := b.CPUTime(b.pid), time.Now()
 	work()
 	return result{
 		recordsPerSec: float64(records) / time.Since(start).Seconds(),
-		cpuMicros:     float64((b.cpuTime() - cpuBefore).Microseconds()) / float64(records),
+		cpuMicros:     float64((b.CPUTime(b.pid) - cpuBefore).Microseconds()) / float64(records),
 	}
 }
 
@@ -119,8 +119,7 @@ func (b *broker) measureLatency() result {
 			micros[i] = float64(time.Since(start).Nanoseconds()) / 1e3
 		}
 	})
-	slices.Sort(micros)
-	measured.p50Micros, measured.p99Micros = micros[len(micros)/2], micros[len(micros)*99/100]
+	measured.p50Micros, measured.p99Micros = scenario.Percentile(micros, 50), scenario.Percentile(micros, 99)
 	return measured
 }
 
@@ -131,11 +130,8 @@ func (r run) measureNative(process *load.Process, recordBytes int) result {
 	config.PayloadBytes, config.BatchRecords = recordBytes, 64
 	config.Publishers, config.KeysPerPublisher, config.InFlightBatches = 64, 64, 4
 	config.Duration, config.Warmup, config.Runs, config.MeasureTotals = time.Second, 0, 1, true
-	report, err := load.Run(r.Context(), process.FelixTarget(), config)
+	report, err := scenario.RunLoad(r.Context(), process.FelixTarget(), config)
 	r.Must(err)
-	if reasons := report.Runs[0].InvalidReasons; len(reasons) > 0 {
-		r.Fatalf("the native run is invalid: %v", reasons)
-	}
 	(&broker{run: r, pid: process.PID}).awaitIdle()
 	return result{recordsPerSec: report.AckedPerSec, cpuMicros: *report.BrokerCPUMicrosPerRecord}
 }

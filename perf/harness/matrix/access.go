@@ -13,6 +13,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/go-jose/go-jose/v4"
@@ -76,16 +77,11 @@ func newTargetWithToken(p *load.Process, name string, rules int) load.Felix {
 // measureAccessControlCost prints the costs of access control. The cost of publishing with
 // a token is measured by measureBenchmarkCases.
 func measureAccessControlCost(sc *scenario.Run) {
-	felixd := sc.Executable("felixd")
 	for _, measure := range []func(*scenario.Run, *load.Process){measureTokenExchange, measureRevocationDelay,
 		measureForgedTokenFlood} {
-		sc.RunInSubscope(func(sc *scenario.Run) {
-			p := must(load.StartProcess(sc.Context(), load.ProcessConfig{Command: []string{felixd}}))
-			defer p.Stop()
-			measure(sc, p)
-		})
+		sc.RunInSubscope(func(sc *scenario.Run) { measure(sc, sc.StartNode(load.ProcessConfig{}).Process()) })
 	}
-	measureStartupWithManyRules(sc, felixd)
+	measureStartupWithManyRules(sc)
 }
 
 // timeRequest returns the duration of an HTTP request. Connections are reused between calls.
@@ -127,7 +123,7 @@ func measureTokenExchange(sc *scenario.Run, p *load.Process) {
 		write = append(write, time.Since(begun))
 	}
 	fmt.Printf("an exchange of a new token takes %v, an empty request %v, a durable publish %v\n",
-		medianOf(exchange), medianOf(bare), medianOf(write))
+		scenario.Median(exchange), scenario.Median(bare), scenario.Median(write))
 }
 
 func measureRevocationDelay(sc *scenario.Run, p *load.Process) {
@@ -201,18 +197,19 @@ func measureForgedTokenFlood(sc *scenario.Run, p *load.Process) {
 	}
 	for kind, name := range []string{"without attackers", "with forged tokens", "with forged handshakes"} {
 		fmt.Printf("p99 of a single publish %s: %.0f us; %.0f rejections per second\n",
-			name, medianOf(p99[kind]), medianOf(rejectionRate[kind]))
+			name, scenario.Median(p99[kind]), scenario.Median(rejectionRate[kind]))
 	}
 }
 
-func measureStartupWithManyRules(sc *scenario.Run, felixd string) {
-	dirs := [2]string{sc.TempDir(), sc.TempDir()}
+func measureStartupWithManyRules(sc *scenario.Run) {
+	nodes := [2]*scenario.Node{sc.NewNode(load.ProcessConfig{}), sc.NewNode(load.ProcessConfig{})}
 	var took [2][]time.Duration
 	var rss [2][]float64
 	for run := range 2*opts.runs + 2 {
 		begun := time.Now()
-		p := must(load.StartProcess(sc.Context(), load.ProcessConfig{Command: []string{felixd}, DataDir: dirs[run%2]}))
-		f := adminTarget(p)
+		n := nodes[run%2]
+		n.Start()
+		f := adminTarget(n.Process())
 		if run > 1 {
 			took[run%2] = append(took[run%2], time.Since(begun))
 			rss[run%2] = append(rss[run%2], must(f.FetchCounters(sc.Context()))[load.RSSBytes]/(1<<20))
@@ -225,9 +222,10 @@ func measureStartupWithManyRules(sc *scenario.Run, felixd string) {
 			postAndReadField(f, "/v1/tenants/"+tenant+"/keys", jsonObject{"name": name}, "")
 			postAndReadField(f, "/v1/tenants/"+tenant+"/rbac/policies", newPublishRule("key:"+name, tenant+"/default/"+name), "")
 		}
-		must(0, p.Stop())
+		n.Stop(syscall.SIGTERM)
 	}
 	fmt.Printf("a start takes %v and %.0f MiB; with 10,000 rules, 10,000 keys and 1,000 tenants %v and %.0f MiB, "+
 		"the first time %v and %.0f MiB\n",
-		medianOf(took[0]), medianOf(rss[0]), medianOf(took[1]), medianOf(rss[1]), took[1][0], rss[1][0])
+		scenario.Median(took[0]), scenario.Median(rss[0]),
+		scenario.Median(took[1]), scenario.Median(rss[1]), took[1][0], rss[1][0])
 }

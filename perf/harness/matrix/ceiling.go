@@ -50,7 +50,7 @@ func printMachineLimits(sc *scenario.Run) {
 		}
 	}
 	for i, name := range machineLimitNames {
-		fmt.Printf("%8s %s\n", formatNumber(medianOf(values[i])), name)
+		fmt.Printf("%8s %s\n", formatNumber(scenario.Median(values[i])), name)
 	}
 }
 
@@ -307,6 +307,5 @@ func measureRoundTrip(ctx context.Context, p *load.Process, transportKind client
 		}
 		took = append(took, float64(time.Since(begun))/1e3)
 	}
-	slices.Sort(took)
-	return took[len(took)/2], nil
+	return scenario.Median(took), nil
 }

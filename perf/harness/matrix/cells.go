@@ -2,7 +2,6 @@ package main
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -26,7 +25,7 @@ type benchmarkCase struct {
 	baselineCaseName   string  // the case that the goal is based on
 	baselineMultiplier float64 // 0 if this case has no goal
 	addedCaseName      string  // a case whose result is added to the goal; optional
-	newTarget          func(*load.Process) load.Target
+	newTarget          func(*load.Process) load.Felix
 }
 
 // rawRoundTripCaseName names the round trip of a record over TLS on TCP without a broker.
@@ -42,7 +41,7 @@ func selectedBenchmarkCases() (all []benchmarkCase) {
 		if change != nil {
 			change(&c)
 		}
-		all = append(all, benchmarkCase{name, c, f, of, times, "", load.NewFelixTarget})
+		all = append(all, benchmarkCase{name, c, f, of, times, "", (*load.Process).FelixTarget})
 	}
 	add("publish, lone, memory", ackLatencyP50, "", 0, load.ScenarioPublish, 1, load.InMemory, nil)
 	add("publish, 64, memory", ackedRate, "", 0, load.ScenarioPublish, 64, load.InMemory, nil)
@@ -74,9 +73,9 @@ func selectedBenchmarkCases() (all []benchmarkCase) {
 	})
 	full := func(c *load.Config) { c.InFlightBatches = 64 }
 	unacked := func(c *load.Config) { c.InFlightBatches, c.NoAcks = 64, true }
-	tokens := func(p *load.Process) load.Target { return newTargetWithToken(p, "shop", 1000) }
+	tokens := func(p *load.Process) load.Felix { return newTargetWithToken(p, "shop", 1000) }
 	add("full, at most once", ackedRate, "", 0, load.ScenarioPublish, 64, load.InMemory, full)
-	all[len(all)-1].newTarget = func(p *load.Process) load.Target {
+	all[len(all)-1].newTarget = func(p *load.Process) load.Felix {
 		f := p.FelixTarget()
 		f.PublishOptions = []client.PublishOption{client.AtMostOnce()}
 		return f
@@ -107,20 +106,18 @@ func measureBenchmarkCases(sc *scenario.Run) {
 				c.config.Duration *= 2
 			}
 			broker := load.ProcessConfig{Command: []string{felixd}}
-			figures, err := load.RunIsolated(ctx, maxRunAttempts, broker, c.newTarget, c.config)
-			if v := c.metric.extractValue(&figures); err == nil && v != nil {
-				runs[c.name] = append(runs[c.name], *v)
-			} else {
-				sc.Fatalf("%s: %v", c.name, err)
+			figures, err := scenario.RetryLonger(ctx, c.name, c.config, func(config load.Config) (load.Metrics, error) {
+				return scenario.RunIsolated(ctx, broker, c.newTarget, config)
+			})
+			sc.Must(err)
+			v := c.metric.extractValue(&figures)
+			if v == nil {
+				sc.Fatalf("%s: the run was too short to measure", c.name)
 			}
+			runs[c.name] = append(runs[c.name], *v)
 		}
 	}
-	median := func(name string) float64 {
-		if len(runs[name]) == 0 {
-			return 0
-		}
-		return medianOf(runs[name])
-	}
+	median := func(name string) float64 { return scenario.Median(runs[name]) }
 	fmt.Printf("%-24s %s us\n", rawRoundTripCaseName, formatNumber(median(rawRoundTripCaseName)))
 	for _, c := range selectedBenchmarkCases() {
 		v := median(c.name)
@@ -137,9 +134,7 @@ func measureBenchmarkCases(sc *scenario.Run) {
 // client's first watch reuses an open client stream, and its second watch opens a new one.
 func measureWatchInitialSync(sc *scenario.Run) {
 	ctx := sc.Context()
-	p, err := load.StartProcess(ctx, load.ProcessConfig{Command: []string{sc.Executable("felixd")}})
-	sc.Must(err)
-	defer func() { _ = p.StopWithSignal(syscall.SIGKILL) }()
+	p := sc.StartNode(load.ProcessConfig{}).Process()
 	for _, keys := range []int{100, 1000, 10_000} {
 		var took [2][]time.Duration
 		for run := range 21 {
@@ -165,19 +160,18 @@ func measureWatchInitialSync(sc *scenario.Run) {
 			}
 			c.Close()
 		}
-		fmt.Printf("a watch has all %d values after %v, the next one after %v\n", keys, medianOf(took[0]), medianOf(took[1]))
+		fmt.Printf("a watch has all %d values after %v, the next one after %v\n",
+			keys, scenario.Median(took[0]), scenario.Median(took[1]))
 	}
 }
 
 // measureIdleConnections measures the broker's memory per authenticated, idle client.
 func measureIdleConnections(sc *scenario.Run) {
 	const clients = 2000
-	broker := load.ProcessConfig{Command: []string{sc.Executable("felixd")}, Env: []string{"FELIX_MAX_CONNECTIONS_PER_IP=0"}}
+	broker := load.ProcessConfig{Env: []string{"FELIX_MAX_CONNECTIONS_PER_IP=0"}}
 	for _, transportKind := range []client.Transport{client.TCP, client.QUIC} {
 		sc.RunInSubscope(func(sc *scenario.Run) {
-			p := must(load.StartProcess(sc.Context(), broker))
-			defer p.Stop()
-			f := p.FelixTarget()
+			f := sc.StartNode(broker).Process().FelixTarget()
 			f.Transport = transportKind
 			before := must(f.FetchCounters(sc.Context()))[load.RSSBytes]
 			for range clients {
@@ -189,19 +183,12 @@ func measureIdleConnections(sc *scenario.Run) {
 	}
 }
 
-// medianOf returns the median, or the upper median of an even number of values.
-func medianOf[T cmp.Ordered](all []T) T { return slices.Sorted(slices.Values(all))[len(all)/2] }
-
 // measureRecovery measures the restart time of a broker that was killed while it held a million
 // values of 4 KiB and 100,000 unfinished jobs.
 func measureRecovery(sc *scenario.Run) {
-	ctx, felixd, dir := sc.Context(), sc.Executable("felixd"), sc.TempDir()
-	broker := load.ProcessConfig{
-		Command: []string{felixd}, DataDir: dir, Env: []string{"FELIX_GROUP_MAX_IN_FLIGHT=100000", "FELIX_FSYNC_MODE=none"},
-	}
-	p, err := load.StartProcess(ctx, broker)
-	sc.Must(err)
-	defer func() { _ = p.StopWithSignal(syscall.SIGKILL) }()
+	ctx := sc.Context()
+	n := sc.StartNode(load.ProcessConfig{Env: []string{"FELIX_GROUP_MAX_IN_FLIGHT=100000", "FELIX_FSYNC_MODE=none"}})
+	p := n.Process()
 	c, err := p.FelixTarget().Dial(ctx)
 	sc.Must(err)
 	const values, jobs = 1_000_000, 100_000
@@ -214,12 +201,11 @@ func measureRecovery(sc *scenario.Run) {
 	fmt.Printf("%d values of 4 KiB and %d leased jobs: %.0f MB of additional memory\n", values, jobs,
 		(after[load.RSSBytes]-before[load.RSSBytes])/1e6)
 	_ = c.Close()
-	sc.Must(p.StopWithSignal(syscall.SIGKILL))
+	n.Stop(syscall.SIGKILL)
 	begun := time.Now()
-	p, err = load.StartProcess(ctx, broker)
-	sc.Must(err)
+	n.Start()
 	ready := time.Since(begun)
-	c, err = p.FelixTarget().Dial(ctx)
+	c, err = n.Process().FelixTarget().Dial(ctx)
 	sc.Must(err)
 	defer c.Close()
 	value, _, err := c.Cache("large").Get(ctx, fmt.Sprint(values-1))

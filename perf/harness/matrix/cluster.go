@@ -32,8 +32,8 @@ func measureClusters(sc *scenario.Run) {
 		{"rejoined", setupClusterWithRejoinedNode}, {"distant", setupClusterWithPeerDelay},
 	}
 	for round := range opts.runs {
-		for turn := range setups {
-			s := setups[(turn+round)%len(setups)]
+		for _, side := range scenario.Turns(round, len(setups)) {
+			s := setups[side]
 			if err := measureCluster(sc.Context(), felixd, s.name, s.clusterSetupFunc); err != nil {
 				sc.Errorf("%s: %v", s.name, err)
 			}

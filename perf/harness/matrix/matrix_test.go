@@ -13,6 +13,7 @@ import (
 
 	"go.uber.org/goleak"
 
+	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
 )
 
@@ -84,7 +85,7 @@ func TestReportShowsWinsAndLosses(t *testing.T) {
 func TestShortSessionWritesReports(t *testing.T) {
 	dir := t.TempDir()
 	felixd := filepath.Join(dir, "felixd")
-	if err := load.BuildProgram(t.Context(), "../../..", felixd, "./cmd/felixd"); err != nil {
+	if err := scenario.BuildProgram(t.Context(), "../../..", felixd, "./cmd/felixd"); err != nil {
 		t.Fatal(err)
 	}
 	err := runSession(t.Context(), felixd, options{

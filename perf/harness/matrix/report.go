@@ -9,8 +9,8 @@ import (
 	"strings"
 
 	"github.com/nats-io/nats-server/v2/server"
-	"golang.org/x/perf/benchmath"
 
+	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
 )
 
@@ -66,29 +66,26 @@ func (s *benchmarkSession) buildReportRows() (rows []reportRow) {
 			continue
 		}
 		row := reportRow{comparisonResult: r}
-		natsSample, natsMedian := r.sample(natsBrokerIndex)
+		natsValues := r.values(natsBrokerIndex)
 		for side := range row.ratios {
-			sample, median := r.sample(side)
-			speedup := median / natsMedian
+			values := r.values(side)
+			speedup := scenario.Median(values) / scenario.Median(natsValues)
 			if r.metric.lowerIsBetter {
 				speedup = 1 / speedup
 			}
-			test := benchmath.AssumeNothing.Compare(sample, natsSample)
-			row.ratios[side] = ratio{speedup, test.P < test.Alpha}
+			row.ratios[side] = ratio{speedup, scenario.Differ(values, natsValues)}
 		}
 		rows = append(rows, row)
 	}
 	return rows
 }
 
-// sample returns the values of the comparison's metric on one broker, and their median.
-func (r *comparisonResult) sample(brokerIndex int) (*benchmath.Sample, float64) {
-	var values []float64
+// values returns the comparison's metric for each run on one broker.
+func (r *comparisonResult) values(brokerIndex int) (values []float64) {
 	for _, run := range r.runsByBroker[brokerIndex] {
 		values = append(values, *r.metric.extractValue(&run))
 	}
-	sample := benchmath.NewSample(values, &benchmath.DefaultThresholds)
-	return sample, benchmath.AssumeNothing.Summary(sample, 0.95).Center
+	return values
 }
 
 func (r ratio) isLoss() bool { return r.significant && r.speedup < 1 }

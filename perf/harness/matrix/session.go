@@ -81,10 +81,6 @@ var comparedBrokers = [...]struct {
 
 const natsBrokerIndex = len(comparedBrokers) - 1 // index in comparedBrokers
 
-// maxRunAttempts limits how often a failed or invalid run is attempted. Each attempt is twice as long
-// as the previous one.
-const maxRunAttempts = 3
-
 // runRounds chooses the NATS variants in a warm-up round and then runs the measured rounds. It writes
 // the reports after each measured round.
 func (s *benchmarkSession) runRounds(ctx context.Context) (err error) {
@@ -125,8 +121,8 @@ type plannedRun struct {
 func (s *benchmarkSession) planRound(round int) []plannedRun {
 	var standalone, felixCluster, natsCluster []plannedRun
 	for _, r := range s.results {
-		for turn := range comparedBrokers {
-			run := plannedRun{r, (turn + round) % len(comparedBrokers)}
+		for _, side := range scenario.Turns(round, len(comparedBrokers)) {
+			run := plannedRun{r, side}
 			switch {
 			case r.mode != modeReplicatedStream:
 				standalone = append(standalone, run)
@@ -166,21 +162,16 @@ func (s *benchmarkSession) timedConfig(c comparison) load.Config {
 func (s *benchmarkSession) runOnce(ctx context.Context, r *comparisonResult, brokerIndex int) {
 	config := s.timedConfig(r.comparison)
 	name := r.name + " on " + comparedBrokers[brokerIndex].name
-	for attempt := 1; ctx.Err() == nil; attempt++ {
-		begun := time.Now()
-		metrics, err := s.measure(ctx, r, brokerIndex, config)
-		if err == nil {
-			r.runsByBroker[brokerIndex] = append(r.runsByBroker[brokerIndex], metrics)
-			fmt.Fprintf(os.Stderr, "  %s: %s (took %.1f s)\n", name, r.formatCell(metrics), time.Since(begun).Seconds())
-			return
-		}
-		fmt.Fprintf(os.Stderr, "  %s: attempt %d failed: %v\n", name, attempt, err)
-		if attempt == maxRunAttempts {
-			r.failures = append(r.failures, fmt.Errorf("%s: %w", name, err))
-			return
-		}
-		config.Duration *= 2
+	begun := time.Now()
+	metrics, err := scenario.RetryLonger(ctx, name, config, func(config load.Config) (load.Metrics, error) {
+		return s.measure(ctx, r, brokerIndex, config)
+	})
+	if err != nil {
+		r.failures = append(r.failures, err)
+		return
 	}
+	r.runsByBroker[brokerIndex] = append(r.runsByBroker[brokerIndex], metrics)
+	fmt.Fprintf(os.Stderr, "  %s: %s (took %.1f s)\n", name, r.formatCell(metrics), time.Since(begun).Seconds())
 }
 
 // measure runs config once on a new broker process or on the shared cluster.
@@ -281,13 +272,12 @@ func (shortRunTarget) Info() load.TargetInfo { return load.TargetInfo{BrokerName
 // runValidated runs config once. It returns an error unless the record counts agree, no publish
 // failed and the comparison's metric was measured.
 func (c comparison) runValidated(ctx context.Context, target load.Target, config load.Config) (load.Metrics, error) {
-	report, err := load.Run(ctx, target, config)
+	run, err := scenario.RunLoad(ctx, target, config)
 	if err != nil {
 		return load.Metrics{}, err
 	}
-	run := report.Runs[0]
-	if run.Invalid || run.Interrupted || run.RejectedRecords+run.UnknownOutcomeRecords > 0 {
-		return load.Metrics{}, fmt.Errorf("invalid run: %q", append(run.InvalidReasons, run.Warnings...))
+	if run.RejectedRecords+run.UnknownOutcomeRecords > 0 {
+		return load.Metrics{}, fmt.Errorf("some publishes failed: %q", run.Warnings)
 	}
 	if value := c.metric.extractValue(&run.Metrics); value == nil || !(*value > 0) {
 		return load.Metrics{}, errors.New("the run was too short to measure")

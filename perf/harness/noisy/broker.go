@@ -14,7 +14,6 @@ import (
 	"strconv"
 	"strings"
 	"sync"
-	"syscall"
 	"time"
 
 	"felix/broker/api"
@@ -36,13 +35,12 @@ const (
 // A testBroker is a felixd process in a memory cgroup.
 type testBroker struct {
 	*scenario.Run
-	process          *load.Process
-	root             *api.Client // uses the admin socket, which grants every permission
+	node             *scenario.Node
+	process          *load.Process // of node; remains set after the node is stopped
+	root             *api.Client   // uses the admin socket, which grants every permission
 	peerAddr         string
 	maxResidentBytes int64
 
-	// kill ends the process. It returns an error with the log if the process had already exited.
-	kill func() error
 	// stopWatchingMemory returns the peak resident memory in bytes.
 	stopWatchingMemory func() int64
 	// heapProfile is the path of the saved profile, or the reason why there is none. It is valid
@@ -56,22 +54,20 @@ func startBroker(r *scenario.Run) *testBroker {
 	if path == "" {
 		path = r.Executable("felixd")
 	}
-	listener, err := load.ListenLowPort()
-	r.Must(err)
-	b := &testBroker{Run: r, peerAddr: listener.Addr().String()}
-	r.Must(listener.Close())
-	b.process, err = load.StartProcess(r.Context(), load.ProcessConfig{
+	b := &testBroker{Run: r, peerAddr: r.FreeAddr()}
+	b.node = r.StartNode(load.ProcessConfig{
 		Command: append(r.NewMemoryCgroup(cgroupLimitBytes).Launcher(), path),
 		Args:    []string{"--auth", "tokens", "--peer-listen", b.peerAddr, "--kafka-listen", "127.0.0.1:0"},
 		Env:     brokertest.DaemonEnv(),
 	})
-	r.Must(err)
-	b.kill = sync.OnceValue(func() error { return b.process.StopWithSignal(syscall.SIGKILL) })
-	r.Cleanup(func() { b.kill() })
+	b.process = b.node.Process()
 	b.root = api.NewSocketClient(b.process.AdminSocket)
 	b.root.Timeout = requestTimeout
 
-	budgetBytes := b.readMemoryBudget()
+	budgetBytes, ok := b.node.Metrics()["felix_memory_budget_bytes"]
+	if !ok {
+		r.Fatalf("the metrics do not include the memory budget")
+	}
 	if budgetBytes > cgroupLimitBytes/4 {
 		r.Fatalf("the memory budget is %d MiB, so the broker has not detected its cgroup", budgetBytes/miB)
 	}
@@ -80,23 +76,7 @@ func startBroker(r *scenario.Run) *testBroker {
 	return b
 }
 
-var (
-	memoryBudgetPattern = regexp.MustCompile(`(?m)^felix_memory_budget_bytes (\S+)$`)
-	peakResidentPattern = regexp.MustCompile(`VmHWM:\s+(\d+) kB`)
-)
-
-func (b *testBroker) readMemoryBudget() int64 {
-	var metrics []byte
-	_, err := b.root.Do(b.Context(), http.MethodGet, "/metrics", nil, &metrics)
-	b.Must(err)
-	match := memoryBudgetPattern.FindSubmatch(metrics)
-	if match == nil {
-		b.Fatalf("the metrics do not include the memory budget")
-	}
-	budget, err := strconv.ParseFloat(string(match[1]), 64)
-	b.Must(err)
-	return int64(budget)
-}
+var peakResidentPattern = regexp.MustCompile(`VmHWM:\s+(\d+) kB`)
 
 // watchMemory polls the peak resident memory, because the kernel forgets it when the process exits.
 // For the same reason, it requests a heap profile as soon as the peak exceeds the limit.
@@ -151,12 +131,7 @@ func (b *testBroker) isRunning() bool {
 
 // await polls done until it returns true, the timeout expires or the broker exits.
 func (b *testBroker) await(timeout time.Duration, done func() bool) {
-	deadline := time.Now().Add(timeout)
-	for b.isRunning() && !done() && time.Now().Before(deadline) {
-		if !sleep(b.Context(), 100*time.Millisecond) {
-			b.Must(context.Cause(b.Context()))
-		}
-	}
+	b.Poll(100*time.Millisecond, timeout, func() bool { return !b.isRunning() || done() })
 }
 
 // wait waits for d, or until the broker exits.

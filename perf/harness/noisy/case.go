@@ -6,6 +6,7 @@ import (
 	"io"
 	"slices"
 	"strings"
+	"syscall"
 	"text/tabwriter"
 	"time"
 
@@ -113,7 +114,7 @@ func (c testCase) run(r *scenario.Run, attacks []*attack, transport client.Trans
 		r.Errorf("%s: %s", row.transport, fmt.Sprintf(format, args...))
 	}
 	if !isUp {
-		fail("crash", "%v", b.kill())
+		fail("crash", "%v", b.node.Broker.Stop(syscall.SIGKILL))
 	}
 	if row.peakBytes > b.maxResidentBytes {
 		fail("memory", "the peak resident memory was %d MiB, and the limit is %d MiB; heap profile: %s",

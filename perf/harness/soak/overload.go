@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"felix/broker/brokertest"
+	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
 )
 
@@ -30,7 +31,7 @@ func runOverload(ctx context.Context, logf logFunc, felixd string, seconds int) 
 		c.Publishers, c.InFlightBatches, c.PayloadBytes = publishers, 64, 1<<10
 		c.Duration = time.Duration(seconds) * time.Second
 		c.Warmup = c.Duration / 10
-		r, err := load.RunIsolated(ctx, 1, broker, load.NewFelixTarget, c)
+		r, err := scenario.RunIsolated(ctx, broker, (*load.Process).FelixTarget, c)
 		if err != nil {
 			return fmt.Errorf("%d publishers: %w", publishers, err)
 		}

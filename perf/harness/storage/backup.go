@@ -9,7 +9,6 @@ import (
 
 	"felix/broker/api"
 	"felix/client"
-	"felix/perf/load"
 )
 
 // backupAndReplica returns a scenario that copies a lane with the given number of shards, first
@@ -30,10 +29,7 @@ func backupAndReplica(shards int) func(*run) {
 
 // memberArgs returns the flags of a broker that can become a member of a cluster.
 func (r *run) memberArgs(name string) []string {
-	listener, err := load.ListenLowPort()
-	r.Must(err)
-	defer listener.Close()
-	return []string{"--node-name", name, "--peer-listen", listener.Addr().String()}
+	return []string{"--node-name", name, "--peer-listen", r.FreeAddr()}
 }
 
 func (n *node) reportCopy(kind string, s *stream, used usage) {
@@ -53,10 +49,10 @@ func (n *node) measureBackup(s *stream) {
 	used := n.usage().since(before)
 
 	restored := n.newNode(filepath.Join(dir, "restored"), n.segmentBytes)
-	n.cli("restore", backupDir, restored.dataDir)
+	n.cli("restore", backupDir, restored.Config.DataDir)
 	restored.start()
 	restored.verify(s)
-	restored.stop(syscall.SIGKILL)
+	restored.Stop(syscall.SIGKILL)
 	n.reportCopy("Backup", s, used)
 }
 
@@ -73,8 +69,8 @@ func (n *node) measureNewReplica(s *stream) {
 	n.awaitCluster("broker b leads lane 0", func(report *api.ClusterReport) bool {
 		return firstLane(report).Leader == "b"
 	})
-	replica.client = replica.dial(client.Tuning{})
-	replica.evictPageCache()
+	replica.client = replica.Dial(client.Tuning{})
+	replica.EvictPageCache()
 	before = replica.usage()
 	replica.verify(s)
 	replica.requireCold(replica.usage().since(before), payloadBytes(s))
@@ -97,9 +93,9 @@ func (n *node) addMember(name string) *node {
 func (n *node) awaitCluster(condition string, holds func(*api.ClusterReport) bool) {
 	const limit = 5 * time.Minute
 	var report *api.ClusterReport
-	_, ok := n.poll(100*time.Millisecond, limit, func() bool {
+	_, ok := n.Poll(100*time.Millisecond, limit, func() bool {
 		var err error
-		report, err = n.process.FetchClusterReport(n.Context())
+		report, err = n.Process().FetchClusterReport(n.Context())
 		n.Must(err)
 		return holds(report)
 	})

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"felix/client"
+	"felix/perf/harness/internal/scenario"
 )
 
 const (
@@ -44,7 +45,7 @@ func runCompaction(r *run) {
 		n := r.newNode(r.TempDir(), scaledSegmentBytes(compactionSegmentBytes))
 		n.start()
 		n.measureCompaction(&totals)
-		n.stop(syscall.SIGKILL)
+		n.Stop(syscall.SIGKILL)
 	}
 	subject := fmt.Sprintf("Compaction of %s with %d surviving shards", formatBytes(scaled(100e6)), survivingShards)
 	measured := fmt.Sprintf("%.2f times the log read, %.2f from disk",
@@ -57,8 +58,8 @@ func runCompaction(r *run) {
 	if len(totals.before) == 0 || len(totals.during) == 0 {
 		r.Fatalf("%d publishes succeeded before the compaction and %d during it", len(totals.before), len(totals.during))
 	}
-	before := percentile(totals.before, 99)
-	during := percentile(totals.during, 99)
+	before := scenario.Percentile(totals.before, 99)
+	during := scenario.Percentile(totals.during, 99)
 	r.report(subject+": rejected publishes to another stream", fmt.Sprint(totals.rejected), "none", totals.rejected == 0)
 	r.reportLatency(subject+": latency of another stream",
 		fmt.Sprintf("p99 %v before and %v during (%d publishes, slowest %v)",
@@ -86,15 +87,15 @@ func (n *node) measureCompaction(totals *compactionTotals) {
 		n.Fatalf("the log has no sealed segment; raise -scale")
 	}
 	sealed = sealed[:len(sealed)-2]
-	n.evictPageCache()
+	n.EvictPageCache()
 
 	probe := n.startProbe()
-	n.sleep(baselineDuration / 4) // warm-up
+	n.Sleep(baselineDuration / 4) // warm-up
 	baseline := period{start: time.Now()}
-	n.sleep(baselineDuration)
+	n.Sleep(baselineDuration)
 	baseline.end = time.Now()
 
-	totals.logBytes += n.metrics()["felix_storage_log_bytes_total"]
+	totals.logBytes += n.Metrics()["felix_storage_log_bytes_total"]
 	before := n.usage()
 	active, finished := n.deleteAndWatch(doomed, sealed)
 	used := n.usage().since(before)
@@ -127,7 +128,7 @@ func (n *node) deleteAndWatch(s *stream, segments []string) (active []period, fi
 	lastUsage := n.usage()
 	lastTime := time.Now()
 	n.Must(n.client.DeleteStream(n.Context(), s.name))
-	_, finished = n.poll(activityInterval, reclaimTimeLimit, func() bool {
+	_, finished = n.Poll(activityInterval, reclaimTimeLimit, func() bool {
 		existing := n.segmentFiles()
 		count := len(segments)
 		segments = slices.DeleteFunc(segments, func(path string) bool { return !slices.Contains(existing, path) })
@@ -145,7 +146,7 @@ func (n *node) deleteAndWatch(s *stream, segments []string) (active []period, fi
 
 // segmentFiles returns the paths of the lane's segments, oldest first.
 func (n *node) segmentFiles() []string {
-	paths, err := filepath.Glob(filepath.Join(n.dataDir, "lanes", "lane-0", "*.seg"))
+	paths, err := filepath.Glob(filepath.Join(n.Config.DataDir, "lanes", "lane-0", "*.seg"))
 	n.Must(err)
 	return paths
 }
@@ -176,7 +177,7 @@ type probe struct {
 
 func (n *node) startProbe() *probe {
 	p := &probe{stream: newStream("probe", 1, 100)}
-	c := n.dial(client.Tuning{Attempts: 1})
+	c := n.Dial(client.Tuning{Attempts: 1})
 	n.Must(c.CreateStream(n.Context(), p.stream.name, client.StreamOptions{}))
 	publisher, err := c.Publisher(p.stream.name, client.AtMostOnce())
 	n.Must(err)

@@ -22,7 +22,7 @@ func runLarge(r *run) {
 	}
 	group := r.NewMemoryCgroup(limitBytes)
 	n := r.newNode(r.TempDir(), defaultSegmentBytes)
-	n.launcher = group.Launcher()
+	n.Config.Command = append(group.Launcher(), n.Config.Command...)
 	n.start()
 
 	data := n.newPointData()
@@ -40,7 +40,7 @@ func runLarge(r *run) {
 // more of its files than the limit. The broker must just have written or read more than the limit.
 func (n *node) checkMemoryLimit(group scenario.MemoryCgroup, activity string) {
 	members := strings.Fields(n.readFile(filepath.Join(group.Dir, "cgroup.procs")))
-	if !slices.Contains(members, fmt.Sprint(n.process.PID)) {
+	if !slices.Contains(members, fmt.Sprint(n.PID)) {
 		n.Fatalf("the broker is not in the cgroup %s", group.Dir)
 	}
 	charged := n.parseInt(n.readFile(filepath.Join(group.Dir, group.UsageFile)))
@@ -57,7 +57,7 @@ func (n *node) checkMemoryLimit(group scenario.MemoryCgroup, activity string) {
 // pages are charged to. It reads no file content.
 func (n *node) pageCacheBytes() (total int64) {
 	pageBytes := os.Getpagesize()
-	n.forEachFile(func(path string) error {
+	n.ForEachFile(func(path string) error {
 		file, err := os.Open(path)
 		if err != nil {
 			return err

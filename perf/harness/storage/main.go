@@ -24,9 +24,8 @@ var (
 func scaled(n int64) int64 { return max(int64(float64(n)**scale), 1) }
 
 func main() {
-	var results table
 	row := func(name, summary string, measure func(*run)) scenario.Scenario {
-		return scenario.Scenario{Name: name, Summary: summary, Run: results.wrap(measure)}
+		return scenario.Scenario{Name: name, Summary: summary, Run: wrap(measure)}
 	}
 	large := row("large", "several of the rows on a log that is ten times the page cache", runLarge)
 	large.OnlyIfNamed = true
@@ -34,11 +33,12 @@ func main() {
 	compaction.KnownMisses = map[string]string{
 		latencyTarget: "a sync of the log waits for the compactor's current step on the disk",
 	}
-	code := scenario.Program{
+	os.Exit(scenario.Program{
 		Name: "storage",
 		Description: "Storage measures the bytes that a broker reads, writes and keeps on disk, and prints a table\n" +
 			"that compares them with their targets. A missed target fails its scenario unless it is a known miss.",
 		ScenarioTimeout: 15 * time.Minute,
+		TableHeader:     scenario.TargetColumns,
 		Scenarios: []scenario.Scenario{
 			row("replay/sparse", "cold replay of shards that are 1 % and 0.1 % of their lane", runSparseReplay),
 			row("replay/all", "replay of all 48 shards of a lane", runFullReplay),
@@ -54,7 +54,5 @@ func main() {
 			row("index", "heap and lock hold time of the index of a 1 TiB lane", runIndex),
 			large,
 		},
-	}.Main()
-	results.print(os.Stdout)
-	os.Exit(code)
+	}.Main())
 }

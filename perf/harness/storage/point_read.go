@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"felix/client"
+	"felix/perf/harness/internal/scenario"
 )
 
 const (
@@ -107,7 +108,7 @@ func (n *node) measureRetries(jobs *stream) {
 func (n *node) measureColdReads(subject string, read func(i client.Offset)) {
 	var readBytes, diskReadBytes []int64
 	for i := range client.Offset(pointReads) {
-		n.evictPageCache()
+		n.EvictPageCache()
 		before := n.usage()
 		read(i)
 		used := n.usage().since(before)
@@ -115,16 +116,9 @@ func (n *node) measureColdReads(subject string, read func(i client.Offset)) {
 		readBytes = append(readBytes, used.readBytes)
 		diskReadBytes = append(diskReadBytes, used.diskReadBytes)
 	}
-	p90 := usage{readBytes: percentile(readBytes, 90), diskReadBytes: percentile(diskReadBytes, 90)}
+	p90 := usage{readBytes: scenario.Percentile(readBytes, 90), diskReadBytes: scenario.Percentile(diskReadBytes, 90)}
 	worst := usage{readBytes: slices.Max(readBytes), diskReadBytes: slices.Max(diskReadBytes)}
 	n.report(subject, fmt.Sprintf("p90 of %d: %s; worst: %s", pointReads, p90.formatReads(), worst.formatReads()),
 		fmt.Sprintf("at most its batch plus 16 KiB (%s)", formatBytes(maxPointReadBytes)),
 		p90.coldBytes() <= maxPointReadBytes)
-}
-
-// percentile returns the smallest sample that is not exceeded by p percent of the samples. It sorts
-// samples, which must not be empty.
-func percentile[T ~int64](samples []T, p int) T {
-	slices.Sort(samples)
-	return samples[(len(samples)*p+99)/100-1]
 }

@@ -57,7 +57,7 @@ func (n *node) createStream(name string, shards, recordBytes int) *stream {
 	config := load.DefaultConfig(load.ScenarioPublish)
 	config.Shards = shards
 	config.Durability = load.SyncPeriodically
-	n.Must(n.process.FelixTarget().CreateStream(n.Context(), name, config))
+	n.Must(n.Process().FelixTarget().CreateStream(n.Context(), name, config))
 	return newStream(name, shards, recordBytes)
 }
 
@@ -263,7 +263,7 @@ func (n *node) buildMixedLog(totalBytes int64, pointData *pointData) *mixedLog {
 		}
 	}
 	w.flush()
-	if stored := n.metrics()["felix_storage_batches_total"]; stored < batches {
+	if stored := n.Metrics()["felix_storage_batches_total"]; stored < batches {
 		n.Fatalf("%d publishes were merged into %d batches", batches, stored)
 	}
 	n.Logf("published %s in %.1f s", formatBytes(payloadBytes(log.all()...)), time.Since(start).Seconds())

@@ -88,8 +88,8 @@ func (n *node) measureRestart(shards int) []*stream {
 	subject := fmt.Sprintf("Restart after kill -9, %d recently written shards with %s",
 		shards, formatBytes(payloadBytes(streams...)))
 
-	n.stop(syscall.SIGKILL)
-	n.evictPageCache()
+	n.Stop(syscall.SIGKILL)
+	n.EvictPageCache()
 	start := time.Now()
 	n.start()
 	readyAfter := time.Since(start)

@@ -45,7 +45,7 @@ func (s spaceSample) target() string {
 // returns the last sample and the time that it waited.
 func (n *node) awaitReclaim(liveBytes int64) (spaceSample, time.Duration) {
 	var sample spaceSample
-	elapsed, _ := n.poll(250*time.Millisecond, reclaimTimeLimit, func() bool {
+	elapsed, _ := n.Poll(250*time.Millisecond, reclaimTimeLimit, func() bool {
 		sample = n.sampleSpace(liveBytes)
 		return sample.excessBytes() <= 0
 	})
@@ -55,7 +55,7 @@ func (n *node) awaitReclaim(liveBytes int64) (spaceSample, time.Duration) {
 
 // describeSpace returns the broker's own account of its disk usage, which helps to explain a miss.
 func (n *node) describeSpace() string {
-	metrics := n.metrics()
+	metrics := n.Metrics()
 	return fmt.Sprintf("the broker reports %s live, %s reclaimable and %s reserved",
 		formatBytes(metrics["felix_storage_live_bytes"]), formatBytes(metrics["felix_storage_reclaimable_bytes"]),
 		formatBytes(metrics["felix_storage_reserved_bytes"]))
@@ -79,9 +79,9 @@ func (n *node) measureDelete(log *mixedLog, others ...*stream) {
 	liveBytes := payloadBytes(log.kept()...) + payloadBytes(others...)
 	sample, elapsed := n.awaitReclaim(liveBytes)
 	// The target can be met before compaction has finished, so also show where the usage ends up.
-	n.sleep(reclaimTimeLimit - elapsed)
+	n.Sleep(reclaimTimeLimit - elapsed)
 	n.Logf("a minute after the deletion: %v; %s", n.sampleSpace(liveBytes), n.describeSpace())
-	n.stop(unix.SIGTERM) // empties the replay rings
+	n.Stop(unix.SIGTERM) // empties the replay rings
 	n.start()
 	n.verify(log.kept()...)
 	n.reportReclaim(subject, sample, elapsed)
@@ -119,7 +119,7 @@ func runRetention(r *run) {
 			worst = sample
 			worstDescription = n.describeSpace()
 		}
-		n.sleep(time.Until(start.Add(time.Duration(step+1) * stepDuration)))
+		n.Sleep(time.Until(start.Add(time.Duration(step+1) * stepDuration)))
 	}
 	n.verifyLastRecord(short)
 	n.Logf("at the worst disk usage: %s", worstDescription)
@@ -129,7 +129,7 @@ func runRetention(r *run) {
 
 	sample, elapsed := n.awaitReclaim(payloadBytes(kept))
 	n.awaitIdle() // the compaction in progress counts towards the write amplification
-	metrics := n.metrics()
+	metrics := n.Metrics()
 	used := n.usage().since(before)
 	n.restartCold()
 	n.verify(kept)
@@ -169,7 +169,7 @@ func runFullDisk(r *run) {
 	large := n.createStream("large", 1, defaultRecordBytes)
 	small := n.createStream("small", 1, defaultRecordBytes)
 	later := n.createStream("later", 1, defaultRecordBytes)
-	c := n.dial(client.Tuning{Attempts: 1})
+	c := n.Dial(client.Tuning{Attempts: 1})
 
 	for lastAccepted := time.Now(); time.Since(lastAccepted) < fullAfter; {
 		largeAccepted := n.tryPublish(c, large, 19)
@@ -177,10 +177,10 @@ func runFullDisk(r *run) {
 		if largeAccepted || smallAccepted {
 			lastAccepted = time.Now()
 		} else {
-			n.sleep(50 * time.Millisecond)
+			n.Sleep(50 * time.Millisecond)
 		}
 	}
-	if n.metrics()["felix_storage_full"] == 0 {
+	if n.Metrics()["felix_storage_full"] == 0 {
 		n.Fatalf("the broker rejects publishes, but does not report a full disk")
 	}
 	subject := fmt.Sprintf("A full 256 MiB disk with %s in a small stream; delete the large one (%s)",
@@ -189,7 +189,7 @@ func runFullDisk(r *run) {
 	n.Must(n.client.DeleteStream(n.Context(), large.name))
 	deleted := time.Now()
 	measured := "no publish accepted"
-	elapsed, met := n.poll(50*time.Millisecond, reclaimTimeLimit, func() bool {
+	elapsed, met := n.Poll(50*time.Millisecond, reclaimTimeLimit, func() bool {
 		for payloadBytes(later) < diskBytes/2 && n.tryPublish(c, later, 16) {
 			if later.ends[0] == 16 {
 				measured = fmt.Sprintf("first publish after %.1f s", time.Since(deleted).Seconds())
@@ -197,7 +197,7 @@ func runFullDisk(r *run) {
 		}
 		return payloadBytes(later) >= diskBytes/2
 	})
-	n.stop(unix.SIGTERM)
+	n.Stop(unix.SIGTERM)
 	n.start()
 	n.verify(small, later)
 	n.report(subject, fmt.Sprintf("%s; %s accepted in %.1f s", measured, formatBytes(payloadBytes(later)), elapsed.Seconds()),

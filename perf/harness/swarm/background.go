@@ -14,6 +14,7 @@ import (
 
 	"felix/broker/api"
 	"felix/client"
+	"felix/perf/harness/internal/scenario"
 )
 
 // This file has the operations that administrators run while the applications are active.
@@ -120,7 +121,7 @@ func compactStorage(a *app) {
 	a.repeat(time.Second, func() {
 		n := a.anyNode()
 		_, err := n.admin.Do(a.ctx, http.MethodPost, "/v1/storage/compact", nil, nil)
-		for a.check(a.ctx, "compact", err) && sleep(a.ctx, retryPause) {
+		for a.check(a.ctx, "compact", err) && scenario.Sleep(a.ctx, retryPause) {
 			var report api.StorageReport
 			_, err = n.admin.Do(a.ctx, http.MethodGet, "/v1/storage", nil, &report)
 			if c := report.Compaction; err == nil && (c == nil || c.Ended()) {
@@ -172,9 +173,9 @@ func (a *app) awaitScrubbers() {
 // restartBroker drains one broker at a random time, and starts it again.
 func restartBroker(a *app) {
 	n := a.anyNode()
-	sleep(a.activity, a.upTo(*activityTime*3/4))
+	scenario.Sleep(a.activity, a.upTo(*activityTime*3/4))
 	a.checkScrubbers() // A restart resets the counters.
-	if a.must("stop broker "+n.name, n.stop(syscall.SIGTERM)) && n.start(a) {
+	if a.must("stop broker "+n.name, n.Stop(syscall.SIGTERM)) && n.start(a) {
 		a.madeProgress()
 		a.brokers.awaitStability(a)
 	}
@@ -182,7 +183,7 @@ func restartBroker(a *app) {
 
 // backUp takes a backup and restores it into a new broker, which must have every record that was known before.
 func backUp(a *app) {
-	sleep(a.activity, a.upTo(*activityTime))
+	scenario.Sleep(a.activity, a.upTo(*activityTime))
 	ends := make(map[*stream]map[uint32]uint64)
 	for _, s := range a.streams {
 		if s.isDurable {
@@ -196,15 +197,15 @@ func backUp(a *app) {
 		return
 	}
 	restored := a.brokers.newNode("restored")
-	if !a.check(a.ctx, "back up", err) || !a.must("restore", a.runCLI("restore", backup, restored.config.DataDir)) {
+	if !a.check(a.ctx, "back up", err) || !a.must("restore", a.runCLI("restore", backup, restored.Config.DataDir)) {
 		return
 	}
 	a.madeProgress()
 	if !restored.start(a) {
 		return
 	}
-	defer func() { a.must("stop the restored broker", restored.stop(syscall.SIGTERM)) }()
-	c := a.dialAddresses([]string{restored.address(clientPort)}, restored.runningProcess().CAFile)
+	defer func() { a.must("stop the restored broker", restored.Stop(syscall.SIGTERM)) }()
+	c := a.dialAddresses([]string{restored.address(clientPort)}, restored.CAFile)
 	if c == nil {
 		return
 	}
@@ -263,14 +264,14 @@ func churnStreams(a *app) {
 				}
 			})
 		}
-		sleep(a.activity, a.upTo(500*time.Millisecond))
+		scenario.Sleep(a.activity, a.upTo(500*time.Millisecond))
 		a.deleteResource(namespacePath + "/streams/" + name)
 		users.Wait()
 	})
 }
 
 func (a *app) publishUntilError(c *client.Client, stream string) error {
-	for sleep(a.ctx, a.upTo(10*time.Millisecond)) {
+	for scenario.Sleep(a.ctx, a.upTo(10*time.Millisecond)) {
 		if _, err := c.Publish(a.ctx, stream, newPayload(a.random, pick(a.random, 100, 70_000))); err != nil {
 			return err
 		}

@@ -24,6 +24,7 @@ import (
 	"felix/broker/rbac"
 	"felix/client"
 	"felix/netio/sockets"
+	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
 )
 
@@ -53,16 +54,13 @@ type deployment struct {
 	caFile, clientKey string
 }
 
-// A node is one broker. Its methods are safe for concurrent use.
+// A node is one broker of a deployment.
 type node struct {
-	name   string
-	host   string
-	config load.ProcessConfig
-	admin  *api.Client
-
-	mu      sync.Mutex
-	process *load.Process // nil while the broker is not supposed to run
-	idle    resources     // see recordIdleState
+	scenario.Broker
+	name  string
+	host  string
+	admin *api.Client
+	idle  resources // see recordIdleState
 }
 
 func (n *node) address(port int) string { return fmt.Sprint(n.host, ":", port) }
@@ -83,7 +81,7 @@ func (t *trial) newDeployment() *deployment {
 		return d
 	}
 	for _, n := range d.nodes {
-		n.config.Args = append(n.config.Args, "--node-name", n.name, "--peer-listen", n.address(peerPort),
+		n.Config.Args = append(n.Config.Args, "--node-name", n.name, "--peer-listen", n.address(peerPort),
 			"--cluster-peers", strings.Join(d.addresses(peerPort), ","), "--cluster-secret-file", d.secretFile())
 	}
 	return d
@@ -111,7 +109,7 @@ func (d *deployment) newNode(name string) *node {
 			maps.Copy(values, f.settings(t.plan.random(f.name)))
 		}
 	}
-	n.config = load.ProcessConfig{
+	n.Config = load.ProcessConfig{
 		Command: []string{t.env.felixd}, DataDir: filepath.Join(t.dir, name),
 		// A race report can be longer than the part of the log that load.Process keeps.
 		Env: []string{raceOptions + " log_path=" + filepath.Join(t.dir, raceFilePrefix+name)},
@@ -121,10 +119,10 @@ func (d *deployment) newNode(name string) *node {
 		cores = min(cores, 2) // Each core adds three lanes, and a new cluster needs seconds for each lane.
 	}
 	if !t.has("pinned") { // An unpinned broker has one core for each of Go's processors.
-		n.config.Env = append(n.config.Env, fmt.Sprint("GOMAXPROCS=", cores))
+		n.Config.Env = append(n.Config.Env, fmt.Sprint("GOMAXPROCS=", cores))
 	}
 	for _, key := range slices.Sorted(maps.Keys(values)) {
-		n.config.Args = append(n.config.Args, fmt.Sprintf("--%s=%v", strings.ReplaceAll(key, "_", "-"), values[key]))
+		n.Config.Args = append(n.Config.Args, fmt.Sprintf("--%s=%v", strings.ReplaceAll(key, "_", "-"), values[key]))
 	}
 	return n
 }
@@ -149,7 +147,7 @@ func (d *deployment) start(a *app) error {
 	if a.ctx.Err() != nil {
 		return a.ctx.Err()
 	}
-	d.caFile = d.nodes[0].process.CAFile
+	d.caFile = d.nodes[0].CAFile
 	d.awaitStability(a)
 	if a.has("api-keys") {
 		d.createClientKey(a)
@@ -185,7 +183,7 @@ func (a *app) await(condition func() error) {
 			lastLog = time.Now()
 			a.logVerbosely("%s is waiting: %v", a.name, err)
 		}
-		sleep(a.ctx, retryPause)
+		scenario.Sleep(a.ctx, retryPause)
 	}
 	a.madeProgress()
 }
@@ -208,40 +206,22 @@ func (d *deployment) createClientKey(a *app) {
 	}
 }
 
-// start starts the broker, and fails the trial if it ever exits without a call to stop.
+// start starts the broker, and fails the trial if it ever exits without a call to Stop.
 func (n *node) start(a *app) bool {
-	process, err := load.StartProcess(a.ctx, n.config)
-	if !a.must("start broker "+n.name, err) {
+	if !a.must("start broker "+n.name, n.Start(a.ctx)) {
 		return false
 	}
-	n.mu.Lock()
-	n.process = process
-	n.mu.Unlock()
+	process := n.Process()
+	if process == nil { // The trial has failed and has killed its brokers in the meantime.
+		return false
+	}
 	go func() {
 		<-process.Exited()
-		if n.runningProcess() == process {
+		if n.Process() == process {
 			a.fail(fmt.Errorf("broker %s has exited", n.name))
 		}
 	}()
 	return true
-}
-
-func (n *node) runningProcess() *load.Process {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	return n.process
-}
-
-// stop sends a signal to a running broker and waits for the exit that the signal should cause.
-func (n *node) stop(signal syscall.Signal) error {
-	n.mu.Lock()
-	process := n.process
-	n.process = nil
-	n.mu.Unlock()
-	if process == nil {
-		return nil
-	}
-	return process.StopWithSignal(signal)
 }
 
 // stopBrokers drains the brokers and verifies their logs.
@@ -250,9 +230,9 @@ func (a *app) stopBrokers() {
 	var stopping sync.WaitGroup
 	for _, n := range a.brokers.nodes {
 		stopping.Go(func() {
-			if a.must("stop broker "+n.name, n.stop(syscall.SIGTERM)) {
+			if a.must("stop broker "+n.name, n.Stop(syscall.SIGTERM)) {
 				a.madeProgress()
-				a.must("verify the log of broker "+n.name, a.runCLI("wal", "verify", n.config.DataDir))
+				a.must("verify the log of broker "+n.name, a.runCLI("wal", "verify", n.Config.DataDir))
 			}
 		})
 	}
@@ -262,7 +242,7 @@ func (a *app) stopBrokers() {
 // kill ends the brokers that are still running after a failure.
 func (d *deployment) kill() {
 	for _, n := range d.nodes {
-		_ = n.stop(syscall.SIGKILL) // collectEvidence has reported a broker that has exited
+		_ = n.Stop(syscall.SIGKILL) // collectEvidence has reported a broker that has exited
 	}
 }
 
@@ -294,8 +274,8 @@ func (d *deployment) collectEvidence(failure error) (dir string, report error) {
 				save(n.name+"."+name, content)
 			}
 		}
-		save(n.name+".command", []byte(strings.Join(slices.Concat(n.config.Env, n.config.Args), "\n")+"\n"))
-		if process := n.runningProcess(); process != nil {
+		save(n.name+".command", []byte(strings.Join(slices.Concat(n.Config.Env, n.Config.Args), "\n")+"\n"))
+		if process := n.Process(); process != nil {
 			log := process.LogTail()
 			save(n.name+".log", []byte(log+"\n"))
 			if at := crashPattern.FindStringIndex(log); at != nil {

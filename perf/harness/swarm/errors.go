@@ -11,6 +11,7 @@ import (
 
 	"felix/broker/api"
 	"felix/client"
+	"felix/perf/harness/internal/scenario"
 )
 
 // temporaryRESTCodes lists the codes after which docs/http-api.md recommends a retry.
@@ -77,7 +78,7 @@ func (a *app) check(ctx context.Context, operation string, err error, expected .
 // retry repeats an operation until it succeeds or the trial fails, and reports whether it has succeeded.
 func (a *app) retry(operation string, try func() error) bool {
 	for !a.check(a.ctx, operation, try()) {
-		if !sleep(a.ctx, retryPause) {
+		if !scenario.Sleep(a.ctx, retryPause) {
 			return false
 		}
 	}

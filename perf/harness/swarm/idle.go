@@ -98,7 +98,7 @@ func (n *node) measure(a *app) (resources, error) {
 		return nil, err
 	}
 	r.addGoroutines(string(goroutines))
-	return r, errors.Join(r.addGauges(string(metrics)), r.addDescriptors(n.runningProcess().PID))
+	return r, errors.Join(r.addGauges(string(metrics)), r.addDescriptors(n.Process().PID))
 }
 
 // addGauges adds the watched series of a response in the Prometheus text format.

@@ -14,6 +14,7 @@ import (
 	"sync"
 
 	"felix/broker/api"
+	"felix/perf/harness/internal/scenario"
 )
 
 // This file has the applications that use the published Python client. They reach the requests that the Go client
@@ -220,7 +221,7 @@ func (q *workQueue) pollWithPython(p *pythonClient, shard uint32) {
 		"consumer": pick[any](q.random, nil, "worker"),
 	}, &jobs)
 	if !q.check(q.ctx, "poll", err) {
-		sleep(q.ctx, retryPause)
+		scenario.Sleep(q.ctx, retryPause)
 	}
 	for _, job := range jobs {
 		at := position{shard, job.Offset}

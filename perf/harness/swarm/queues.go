@@ -11,6 +11,7 @@ import (
 
 	"felix/broker/api"
 	"felix/client"
+	"felix/perf/harness/internal/scenario"
 )
 
 // handoverWindow replaces the broker's 7 s. Go publishers may use the old shard count for longer, but the order of
@@ -210,7 +211,7 @@ func (q *workQueue) run(consume func(context.Context, *client.Group)) {
 			q.runSessions(ctx, func() bool { return false }, func(ctx context.Context) { q.runConsumer(ctx, consume) })
 		})
 	}
-	for seeks := 0; seeks < 2 && q.has("seeks") && sleep(q.activity, q.upTo(*activityTime)); seeks++ {
+	for seeks := 0; seeks < 2 && q.has("seeks") && scenario.Sleep(q.activity, q.upTo(*activityTime)); seeks++ {
 		q.check(q.ctx, "seek", admin.Seek(q.ctx, client.FromEarliest()))
 	}
 	q.awaitSettled(admin)
@@ -260,7 +261,7 @@ func (q *workQueue) checkLoss(loss *client.LossError) {
 
 // awaitSettled waits until the group has settled every record before the end markers, and has no redriven jobs left.
 func (q *workQueue) awaitSettled(g *client.Group) {
-	for !q.stream.isMarked.Load() && sleep(q.ctx, retryPause) {
+	for !q.stream.isMarked.Load() && scenario.Sleep(q.ctx, retryPause) {
 	}
 	q.await(func() error {
 		var group api.Group

@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"sync"
 	"time"
+
+	"felix/perf/harness/internal/scenario"
 )
 
 // This file has the checks and the behaviour that all readers share.
@@ -149,7 +151,7 @@ func (c *coverage) audit(shards []extent) error {
 // lag makes a slow reader pause now and then, during the activity phase.
 func (a *app) lag() {
 	if a.has("slow-readers") && a.chance(0.01) {
-		sleep(a.activity, a.upTo(pick(a.random, 20*time.Millisecond, 200*time.Millisecond, time.Second)))
+		scenario.Sleep(a.activity, a.upTo(pick(a.random, 20*time.Millisecond, 200*time.Millisecond, time.Second)))
 	}
 }
 
@@ -163,6 +165,6 @@ func (a *app) runSessions(ctx context.Context, isComplete func() bool, session f
 		}
 		session(sessionCtx)
 		cancel()
-		sleep(ctx, a.upTo(retryPause))
+		scenario.Sleep(ctx, a.upTo(retryPause))
 	}
 }

@@ -11,6 +11,7 @@ import (
 
 	"felix/broker/api"
 	"felix/client"
+	"felix/perf/harness/internal/scenario"
 )
 
 const (
@@ -244,7 +245,7 @@ func (a *app) readShard(c *client.Client, s *stream, shard uint32) (stored exten
 			continue
 		}
 		if !a.check(a.ctx, "read a page", err) {
-			sleep(a.ctx, retryPause)
+			scenario.Sleep(a.ctx, retryPause)
 			continue
 		}
 		if len(page.Records) == 0 && uint64(page.Next) == stored.end {

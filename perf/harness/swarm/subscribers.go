@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"felix/client"
+	"felix/perf/harness/internal/scenario"
 )
 
 // This file has the readers that use subscriptions and pages of the Go client.
@@ -243,7 +244,7 @@ func (a *app) pollShards(q *sequence, read func(shard uint32) (found bool)) {
 			a.lag()
 		}
 		if !found {
-			sleep(a.ctx, 100*time.Millisecond)
+			scenario.Sleep(a.ctx, 100*time.Millisecond)
 		}
 	}
 }

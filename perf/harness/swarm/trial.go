@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"felix/client"
+	"felix/perf/harness/internal/scenario"
 )
 
 // retryPause is the wait after a temporary error, and between two checks of a condition.
@@ -140,7 +141,7 @@ func (a *app) runApplications() {
 	}
 	t.backlog.Wait()
 	close(t.started)
-	sleep(t.ctx, *activityTime)
+	scenario.Sleep(t.ctx, *activityTime)
 	endActivity()
 	t.wait(&t.writers)
 }
@@ -199,7 +200,7 @@ func (t *trial) startReader(name string, run func(*app)) {
 	t.readers.Go(func() {
 		<-t.started
 		if t.has("late-readers") {
-			sleep(t.activity, t.plan.random("late "+name).upTo(*activityTime))
+			scenario.Sleep(t.activity, t.plan.random("late "+name).upTo(*activityTime))
 		}
 		run(a)
 		t.logVerbosely("%s has finished", name)
@@ -227,7 +228,7 @@ func (t *trial) setRunning(a *app, isRunning bool) {
 
 // watchForStalls fails the trial if a running application makes no progress for -stall.
 func (t *trial) watchForStalls() {
-	for sleep(t.ctx, time.Second) {
+	for scenario.Sleep(t.ctx, time.Second) {
 		var stalled []string
 		t.mu.Lock()
 		for a, isRunning := range t.running {
@@ -308,17 +309,8 @@ func (a *app) observe(s *stream, at position, c content) {
 
 // repeat calls step at random intervals of up to maxPause, until the activity ends.
 func (a *app) repeat(maxPause time.Duration, step func()) {
-	for sleep(a.activity, a.upTo(maxPause)) {
+	for scenario.Sleep(a.activity, a.upTo(maxPause)) {
 		step()
 		a.madeProgress()
 	}
-}
-
-// sleep waits for d, and reports whether ctx is still live.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-time.After(d):
-	case <-ctx.Done():
-	}
-	return ctx.Err() == nil
 }

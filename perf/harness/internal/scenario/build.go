@@ -1,14 +1,15 @@
 package scenario
 
 import (
+	"context"
+	"flag"
 	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
-
-	"felix/perf/load"
 )
 
 // RepoRoot returns the root directory of the felix source tree. The working directory must be
@@ -68,7 +69,7 @@ func (r *Run) Executable(name string) string {
 	}
 	path := filepath.Join(b.dir, name)
 	if _, err := os.Stat(path); err != nil {
-		r.Must(load.BuildProgram(r.ctx, r.RepoRoot(), path, "./cmd/"+name, b.buildFlags...))
+		r.Must(BuildProgram(r.ctx, r.RepoRoot(), path, "./cmd/"+name, b.buildFlags...))
 	}
 	return path
 }
@@ -77,5 +78,39 @@ func (r *Run) Executable(name string) string {
 func (b *executableBuilder) close() {
 	if b.dir != "" {
 		os.RemoveAll(b.dir)
+	}
+}
+
+// BuildProgram runs "go build" with flags in dir to compile pkg into an executable at outputPath.
+// An error includes the output of the go command.
+func BuildProgram(ctx context.Context, dir, outputPath, pkg string, flags ...string) error {
+	cmd := exec.CommandContext(ctx, "go", slices.Concat([]string{"build", "-o", outputPath}, flags, []string{pkg})...)
+	cmd.Dir = dir
+	if text, err := cmd.CombinedOutput(); err != nil {
+		return fmt.Errorf("go build %s in %q: %w\n%s", pkg, dir, err, text)
+	}
+	return nil
+}
+
+// OldFelixdFlags defines the flags -old and -old-felixd, which name an earlier broker. The returned
+// function builds that broker if necessary and returns its path. It skips the scenario if both
+// flags are empty.
+func OldFelixdFlags(defaultRevision string) func(*Run) string {
+	revision := flag.String("old", defaultRevision, "git `revision` of the old broker")
+	prebuilt := flag.String("old-felixd", "", "absolute `path` of a prebuilt old broker, instead of building -old")
+	return func(r *Run) string {
+		if *prebuilt != "" {
+			return *prebuilt
+		}
+		if *revision == "" {
+			r.Skipf("name the old broker in -old or -old-felixd")
+		}
+		dir := r.TempDir()
+		unpack := exec.Command("sh", "-c", `git -C "$0" archive "$1" | tar -xC "$2"`, r.RepoRoot(), *revision, dir)
+		if out, err := unpack.CombinedOutput(); err != nil {
+			r.Fatalf("check out revision %s: %v: %s", *revision, err, out)
+		}
+		r.Must(BuildProgram(r.ctx, dir, "felixd", "./cmd/felixd"))
+		return filepath.Join(dir, "felixd")
 	}
 }

@@ -1,4 +1,8 @@
-// Package scenario is the command-line driver that the programs under perf/harness share.
+// Package scenario is the library that the programs under perf/harness share. It runs their
+// scenarios, builds and starts brokers, and compares measurements.
+//
+// # Scenarios
+//
 // A program lists its scenarios and calls [Program.Main]:
 //
 //	PROGRAM [flags] [SCENARIO...]
@@ -18,4 +22,15 @@
 // Each scenario runs on its own goroutine and reports through a [Run]. The first SIGINT or SIGTERM
 // cancels the running scenarios so that they can stop their brokers and unmount their file
 // systems; a second signal terminates the program immediately.
+//
+// # Brokers
+//
+// Package load starts a single process or a cluster, because the felix command needs that too. A
+// [Broker] adds restarts, and a [Node] ties a Broker to a scenario. Only the faults program starts
+// felixd by other means, because it must use an operator's shell commands and configuration file.
+//
+// # Comparisons
+//
+// [Interleave] runs the sides of a comparison in turns. A program that reports after every round
+// uses [Turns] directly. [Median] and [Differ] use golang.org/x/perf/benchmath, like benchstat.
 package scenario

@@ -56,6 +56,8 @@ type Program struct {
 	CheckGoroutineLeaks bool
 	// BuildFlags are passed to "go build" for felixd and felix, unless -programs is set.
 	BuildFlags []string
+	// TableHeader names the columns of the Markdown table of results. See [Run.AddRow].
+	TableHeader []string
 }
 
 // Main parses the command line, including the flags that the program has registered on
@@ -118,9 +120,10 @@ func (p Program) run(ctx context.Context, flags *flag.FlagSet, args []string, ou
 	}
 	running.Wait()
 
-	var failed []string
+	var failed, rows []string
 	skipped := 0
 	for _, r := range runs {
+		rows = append(rows, r.rows...)
 		for _, note := range r.notes {
 			fmt.Fprintln(out, note)
 		}
@@ -129,6 +132,10 @@ func (p Program) run(ctx context.Context, flags *flag.FlagSet, args []string, ou
 		} else if r.skipped {
 			skipped++
 		}
+	}
+	if len(rows) > 0 {
+		rule := strings.Repeat("|---", len(p.TableHeader)) + "|"
+		fmt.Fprintf(out, "\n%s\n%s\n%s\n\n", formatRow(p.TableHeader), rule, strings.Join(rows, "\n"))
 	}
 	fmt.Fprintf(out, "%s: %d passed, %d skipped, %d failed\n",
 		p.Name, len(runs)-skipped-len(failed), skipped, len(failed))

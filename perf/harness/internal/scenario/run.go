@@ -31,6 +31,7 @@ type Run struct {
 	mu       sync.Mutex
 	cleanups []func() // guarded by mu
 	notes    []string // lines for the program's summary; guarded by mu
+	rows     []string // lines of the program's table; guarded by mu
 }
 
 // execute runs the scenario and its cleanup functions, unless ctx is already cancelled.
@@ -78,13 +79,38 @@ func (r *Run) RunInSubscope(f func(*Run)) {
 	if inner.Failed() {
 		r.failed.Store(true)
 	}
-	r.addNotes(inner.notes...)
-}
-
-func (r *Run) addNotes(notes ...string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.notes = append(r.notes, notes...)
+	r.notes = append(r.notes, inner.notes...)
+	r.rows = append(r.rows, inner.rows...)
+}
+
+func (r *Run) addNote(note string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.notes = append(r.notes, note)
+}
+
+// AddRow adds a row to the table that the program prints at its end.
+func (r *Run) AddRow(cells ...string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.rows = append(r.rows, formatRow(cells))
+}
+
+func formatRow(cells []string) string { return "| " + strings.Join(cells, " | ") + " |" }
+
+// TargetColumns is the [Program.TableHeader] of a program that calls [Run.ReportTarget].
+var TargetColumns = []string{"Scenario", "Case", "Measured", "Target", "Result"}
+
+// ReportTarget logs a figure and adds it to the table. A miss does not fail the scenario.
+func (r *Run) ReportTarget(subject, measured, target string, met bool) {
+	verdict := "met"
+	if !met {
+		verdict = "MISSED"
+	}
+	r.Logf("%s: %s", subject, measured)
+	r.AddRow(r.Name(), subject, measured, target, verdict)
 }
 
 // callAndCleanUp calls f, cancels the context and runs the cleanup functions.
@@ -149,6 +175,35 @@ func (r *Run) TempDir() string {
 	return dir
 }
 
+// Sleep waits for d or until ctx is cancelled. It returns false if ctx is cancelled.
+func Sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-time.After(d):
+	case <-ctx.Done():
+	}
+	return ctx.Err() == nil
+}
+
+// Sleep waits for d, and ends the scenario if it is cancelled.
+func (r *Run) Sleep(d time.Duration) {
+	if !Sleep(r.ctx, d) {
+		r.Must(context.Cause(r.ctx))
+	}
+}
+
+// Poll calls done at the given interval until it returns true or the limit has passed. It returns
+// the elapsed time and the last result of done.
+func (r *Run) Poll(interval, limit time.Duration, done func() bool) (time.Duration, bool) {
+	start := time.Now()
+	for !done() {
+		if time.Since(start) >= limit {
+			return time.Since(start), false
+		}
+		r.Sleep(interval)
+	}
+	return time.Since(start), true
+}
+
 // Logf prints a message with the time and the scenario's name.
 func (r *Run) Logf(format string, args ...any) {
 	text := strings.TrimRight(fmt.Sprintf(format, args...), "\n")
@@ -172,7 +227,7 @@ func (r *Run) MissTarget(target, format string, args ...any) (isKnown bool) {
 		return false
 	}
 	r.Logf("known miss: %s", figure)
-	r.addNotes(fmt.Sprintf("KNOWN MISS: %s: %s (%s)", r.Name(), figure, reason))
+	r.addNote(fmt.Sprintf("KNOWN MISS: %s: %s (%s)", r.Name(), figure, reason))
 	return true
 }
 
@@ -194,7 +249,7 @@ func (r *Run) Must(err error) {
 // goroutine.
 func (r *Run) Skipf(format string, args ...any) {
 	r.Logf(format, args...)
-	r.addNotes(fmt.Sprintf("SKIPPED: %s: %s", r.Name(), fmt.Sprintf(format, args...)))
+	r.addNote(fmt.Sprintf("SKIPPED: %s: %s", r.Name(), fmt.Sprintf(format, args...)))
 	r.skipped = true
 	runtime.Goexit()
 }
