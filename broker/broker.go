@@ -35,6 +35,7 @@ import (
 	"felix/broker/internal/flx"
 	"felix/broker/internal/groups"
 	"felix/broker/internal/kafka"
+	"felix/broker/internal/kv"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/monitor"
 	"felix/broker/internal/mover"
@@ -555,6 +556,7 @@ func (b *Broker) createCores() (err error) {
 			PurgeAfter:   c.Log.purgeStage(),
 			GrowthWindow: c.Groups.HandoverWindow,
 		}))
+		kv.Register(b.shardHosts[loop.ID()])
 		groups.Register(b.shardHosts[loop.ID()], c.Groups)
 	}
 	return nil

@@ -67,18 +67,20 @@ broker/api:            broker/rbac broker/health
 ~route:                core/poison core/pace core wal/record wal fanout replicate ~model ~lane
 ~logread:              core/intrusive core wal/record wal netio/flow fanout ~model ~fair ~quota
 ~changelog:            core/poison core wal/record wal ~model ~clocks ~lane ~logread
-~shard:                core/poison core wal/record wal netio/flow fanout replicate ~model ~quota ~cache ~meter
-                       ~dedup ~clocks ~lane ~route ~logread ~changelog
+~shard:                core/poison core wal/record wal netio/flow fanout replicate ~model ~quota ~meter ~dedup
+                       ~clocks ~lane ~route ~logread ~changelog
 ~shard/disktest:       wal/faultfs
+~kv:                   core/poison core wal/record wal netio/flow fanout ~model ~quota ~cache ~dedup ~route
+                       ~logread ~changelog ~shard
 ~shard/shardtest:      core/await core wal/record wal wal/faultfs netio/flow fanout ~model ~logread ~changelog
                        ~shard ~shard/disktest
 ~groups:               core/poison core wal/record wal netio/flow fanout ~model ~quota ~queue ~meter ~route
                        ~logread ~changelog ~shard
 ~groups/groupstest:    core ~shard ~groups
 ~catalog:              core/intrusive core wal/record wal netio/flow fanout replicate replicate/placement
-                       broker/rbac broker/health ~model ~fair ~quota ~shard
+                       broker/rbac broker/health ~model ~fair ~quota ~shard ~kv
 ~mover:                core/pace netio/flow ~shard ~catalog
-~mover/movetest:       ~catalog
+~mover/movetest:       core ~model ~shard ~shard/shardtest ~catalog
 ~cluster:              core/pace wal/record wal netio/flow replicate replicate/placement replicate/peer
                        broker/health broker/api ~model ~clocks ~route ~shard ~catalog
 ~balancer:             wal/record replicate/placement replicate/balance broker/health ~shard ~catalog ~cluster
@@ -86,31 +88,31 @@ broker/api:            broker/rbac broker/health
                        ~catalog
 ~coordinator/classic:  wal/record
 ~coordinator/consumer: wal/record
-~coordinator:          wal/record netio/flow ~model ~fair ~quota ~cache ~shard ~catalog ~coordinator/classic
+~coordinator:          wal/record netio/flow ~model ~fair ~quota ~cache ~shard ~kv ~catalog ~coordinator/classic
                        ~coordinator/consumer
 ~service:              core/poison core/intrusive core/pace core wal/record wal netio/flow netio fanout
-                       broker/rbac broker/health ~model ~quota ~auth ~queue ~route ~logread ~shard ~groups
+                       broker/rbac broker/health ~model ~quota ~auth ~queue ~route ~logread ~shard ~kv ~groups
                        ~catalog
 ~flx:                  core/poison core/intrusive core wal/record wal netio/wire netio/sockets netio/flow netio
-                       fanout broker/rbac ~model ~quota ~queue ~route ~logread ~shard ~groups ~catalog ~cluster
-                       ~service
+                       fanout broker/rbac ~model ~quota ~queue ~route ~logread ~shard ~kv ~groups ~catalog
+                       ~cluster ~service
 ~kafka:                core/poison core wal/record wal netio/kafkabatch netio/flow netio fanout broker/rbac
                        broker/health ~model ~fair ~quota ~dedup ~route ~logread ~shard ~catalog ~cluster
                        ~coordinator/classic ~coordinator/consumer ~coordinator ~service
 ~admin:                affinity/platform affinity/machine core wal/record wal netio/wire netio/sockets
                        netio/flow fanout replicate replicate/placement broker/rbac broker/health broker/api
-                       ~model ~fair ~quota ~auth ~auth/jwks ~queue ~route ~logread ~shard ~groups ~catalog
+                       ~model ~fair ~quota ~auth ~auth/jwks ~queue ~route ~logread ~shard ~kv ~groups ~catalog
                        ~cluster ~service
 ~monitor:              affinity/platform affinity/machine core wal/record wal netio/udp netio/sockets netio
-                       fanout replicate/placement broker/health ~quota ~meter ~shard ~groups ~catalog ~mover
+                       fanout replicate/placement broker/health ~quota ~meter ~shard ~kv ~groups ~catalog ~mover
                        ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka
 ~requestfuzz:
 ~storage:              affinity/platform wal broker/api ~model ~shard ~catalog ~cluster ~datadir
 broker:                affinity/platform affinity affinity/machine core wal/record wal netio/udp netio/sockets
                        netio/flow netio fanout replicate/placement replicate/peer broker/rbac broker/health
-                       broker/api ~model ~quota ~auth ~auth/jwks ~queue ~clocks ~route ~logread ~shard ~groups
-                       ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator/consumer ~coordinator ~service
-                       ~flx ~kafka ~admin ~monitor ~storage
+                       broker/api ~model ~quota ~auth ~auth/jwks ~queue ~clocks ~route ~logread ~shard ~kv
+                       ~groups ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator/consumer ~coordinator
+                       ~service ~flx ~kafka ~admin ~monitor ~storage
 broker/brokertest:     netio/sockets broker
 client/clienttest:     affinity/platform netio/memnet client broker broker/brokertest
 client/examples:

@@ -81,7 +81,7 @@ func (b *Broker) Stats() Stats {
 		Lanes:       b.store.Stats(),
 	}
 	for _, host := range b.shardHosts {
-		c := host.FanoutCounters()
+		c := &host.Fanout.Counters
 		s.FramesSealed += c.FramesSealed.Load()
 		s.Encodes += c.FramesEncoded.Load()
 		s.EventsQueued += c.EventsDelivered.Load()

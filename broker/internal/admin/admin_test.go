@@ -25,6 +25,7 @@ import (
 	"felix/broker/internal/auth/jwks"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/groups"
+	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
@@ -70,6 +71,7 @@ func startFixture(t *testing.T, durable bool) *fixture {
 	var hosts []*shard.Host
 	for _, loop := range group.Loops() {
 		host := shard.NewHost(loop, shard.HostConfig{Slabs: slabs})
+		kv.Register(host)
 		groups.Register(host, groups.Limits{})
 		if durable {
 			id := uint64(loop.ID())

@@ -6,6 +6,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 )
@@ -103,7 +104,7 @@ func (s *Server) deleteCache(w http.ResponseWriter, r *http.Request) {
 // before ctx ends.
 func (s *Server) cacheWithStatsJSON(ctx context.Context, cache *shard.Stream) api.Cache {
 	response := s.cacheJSON(cache)
-	if c, err := cache.CacheContents(ctx); err == nil {
+	if c, err := kv.CountsOffCore(ctx, cache); err == nil {
 		response.Contents = &api.CacheContents{Values: c.Values, Counters: c.Counters, Bytes: c.Bytes}
 	}
 	return response

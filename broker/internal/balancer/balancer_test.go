@@ -11,6 +11,7 @@ import (
 
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -47,6 +48,7 @@ func newFixture(t *testing.T) *fixture {
 	var hosts []*shard.Host
 	for i, l := range group.Loops() {
 		host := shard.NewHost(l, shard.HostConfig{Slabs: slabs})
+		kv.Register(host)
 		log, recovered, err := wal.Open(filepath.Join(dir, fmt.Sprint(i)), wal.Options{
 			Lane: uint64(i), Now: time.Now, Notify: l.WakeOffCore, SegmentBytes: 1 << 20, ZeroAheadBytes: -1,
 			ReserveBytes: 1, Backend: wal.BackendSync,

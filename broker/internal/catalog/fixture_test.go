@@ -10,6 +10,7 @@ import (
 
 	"go.uber.org/goleak"
 
+	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -70,6 +71,7 @@ func (f *fixture) start(cfg Config) *fixture {
 	var lanes []Lane
 	for _, l := range group.Loops() {
 		host := shard.NewHost(l, shard.HostConfig{Slabs: slabs})
+		kv.Register(host)
 		for range max(f.lanes, 1) {
 			if f.dir == "" {
 				continue

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
@@ -37,7 +38,7 @@ func (c *Catalog) admitGrowth(ctx context.Context, tenant, namespace, name strin
 	}
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
-	state, err := s.CacheContents(ctx)
+	state, err := kv.CountsOffCore(ctx, s)
 	if err != nil {
 		return fmt.Errorf("check %s for keyed state: %w", quotedName(&s.Config), err)
 	}

@@ -45,8 +45,8 @@ func slotOf(kind Kind, partition int) uint8 {
 	return uint8(model.SlotFirstPartition + int(kind)*PartitionsPerMachine + partition)
 }
 
-// checkpointIntervalBytes is the growth of the lane between two checkpoint rounds.
-const checkpointIntervalBytes = 16 << 20
+// CheckpointIntervalBytes is the growth of the lane between two checkpoint rounds.
+const CheckpointIntervalBytes = 16 << 20
 
 // checkpointSpacingFactor paces checkpoint writes. After a partition of n bytes, the lane must grow by
 // this factor times n before the next partition is written.
@@ -102,7 +102,7 @@ func (cl *Log) writeNextPartition() error {
 		if err == nil {
 			c.completeUpTo = c.roundStartOffset
 			c.nextPartition = 0
-			c.nextWriteAtLaneBytes = cl.lane.AppendedBytes + checkpointIntervalBytes
+			c.nextWriteAtLaneBytes = cl.lane.AppendedBytes + CheckpointIntervalBytes
 			cl.trim()
 		}
 		return err

@@ -13,6 +13,7 @@ import (
 
 	"felix/broker/internal/groups"
 	"felix/broker/internal/groups/groupstest"
+	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
@@ -281,17 +282,17 @@ func (b *history) subscriber(shard int) {
 	})
 }
 
-func (p *process) doCache(r *shard.CacheRequest) bool {
+func (p *process) doCache(r *kv.Request) bool {
 	r.Key = []byte("key")
-	return p.shard("cache", 0).DoCacheOffCore(p.ctx, r) == nil && p.ctx.Err() == nil && r.Outcome == model.Succeeded
+	return doCache(p.ctx, p.shard("cache", 0), r) == nil && p.ctx.Err() == nil && r.Outcome == model.Succeeded
 }
 
 // counter increments a counter by one, and retries each increment until it is acknowledged.
 func (b *history) counter() {
 	sum := int64(0)
 	b.runClient(func(p *process, _ *rand.Rand) bool {
-		r := &shard.CacheRequest{
-			Op: shard.AddCounter, Delta: 1, Idempotent: true, ProducerID: 9, Sequence: uint64(sum),
+		r := &kv.Request{
+			Op: kv.AddCounter, Delta: 1, Idempotent: true, ProducerID: 9, Sequence: uint64(sum),
 		}
 		if !p.doCache(r) {
 			return false
@@ -311,20 +312,20 @@ func (b *history) reader() {
 		var sum int64
 		var version record.Offset
 		b.locked(func() { sum, version = b.sum, b.version })
-		r := &shard.CacheRequest{
-			Op: []shard.CacheOp{shard.GetCounter, shard.GetValue, shard.PutValue}[rng.IntN(3)],
+		r := &kv.Request{
+			Op: []kv.Op{kv.GetCounter, kv.GetValue, kv.PutValue}[rng.IntN(3)],
 		}
-		if r.Op == shard.PutValue {
+		if r.Op == kv.PutValue {
 			r.Value, r.TTL = []byte("value"), 24*time.Hour
 		}
 		switch {
 		case !p.doCache(r):
 			return false
-		case r.Op == shard.GetCounter && r.Counter < sum:
+		case r.Op == kv.GetCounter && r.Counter < sum:
 			b.w.t.Errorf("the counter has gone back from %d to %d", sum, r.Counter)
-		case r.Op != shard.GetCounter && r.CurrentVersion < version:
+		case r.Op != kv.GetCounter && r.CurrentVersion < version:
 			b.w.t.Errorf("the version has gone back from %d to %d", version, r.CurrentVersion)
-		case r.Op != shard.GetCounter:
+		case r.Op != kv.GetCounter:
 			b.locked(func() { b.version = max(b.version, r.CurrentVersion) })
 		}
 		return true
@@ -408,5 +409,25 @@ func (b *history) verifyShard(stream string, shard int) {
 			(i >= len(payloads) || payloads[i] != payload) {
 			t.Errorf("%.20q is not at %v", payload, at)
 		}
+	}
+}
+
+// A cacheDone is closed by the response to a cache request.
+type cacheDone chan struct{}
+
+func (c cacheDone) OnCacheResponse(*core.Loop, *kv.Request) { close(c) }
+
+// doCache submits r to s and waits for the response. After an error, the shard may still own r.
+func doCache(ctx context.Context, s *shard.Shard, r *kv.Request) error {
+	done := make(cacheDone)
+	r.Done = done
+	if err := s.Host().Loop().PostOffCore(core.Func(func(l *core.Loop) { kv.Submit(l, s, r) })); err != nil {
+		return err
+	}
+	select {
+	case <-done:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
 	}
 }

@@ -13,6 +13,7 @@ import (
 	"felix/broker/internal/coordinator/consumer"
 	"felix/broker/internal/groups"
 	"felix/broker/internal/groups/groupstest"
+	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/quota"
@@ -46,15 +47,15 @@ func timedFeatures() []timedFeature {
 	const exact, restarted = 200 * time.Millisecond, timedPeriod
 	inCache := func(p *process) *shard.Shard { return p.shard("cache", 0) }
 	inStream := func(p *process) *shard.Shard { return p.shard("short", 0) }
-	write := func(op shard.CacheOp, condition shard.CacheCondition) func(*process) bool {
+	write := func(op kv.Op, condition kv.Condition) func(*process) bool {
 		return func(p *process) bool {
-			r := &shard.CacheRequest{Op: op, Condition: condition, Delta: 1, TTL: timedPeriod}
+			r := &kv.Request{Op: op, Condition: condition, Delta: 1, TTL: timedPeriod}
 			return p.doCache(r) && r.Applied
 		}
 	}
-	isAbsent := func(op shard.CacheOp) func(*process) bool {
+	isAbsent := func(op kv.Op) func(*process) bool {
 		return func(p *process) bool {
-			r := &shard.CacheRequest{Op: op, Delta: 1}
+			r := &kv.Request{Op: op, Delta: 1}
 			return p.doCache(r) && !r.Found
 		}
 	}
@@ -95,10 +96,10 @@ func timedFeatures() []timedFeature {
 		_, err := p.catalog.PatchStream(p.ctx, "t", "n", "short", patch)
 		return err == nil
 	}
-	lock := write(shard.PutValue, shard.IfAbsent)
+	lock := write(kv.PutValue, kv.IfAbsent)
 	return append(timedKafkaFeatures(), []timedFeature{
-		{"value", inCache, write(shard.PutValue, shard.Always), isAbsent(shard.GetValue), exact},
-		{"counter", inCache, write(shard.AddCounter, shard.Always), isAbsent(shard.AddCounter), exact},
+		{"value", inCache, write(kv.PutValue, kv.Always), isAbsent(kv.GetValue), exact},
+		{"counter", inCache, write(kv.AddCounter, kv.Always), isAbsent(kv.AddCounter), exact},
 		{"lock", inCache, lock, lock, exact},
 		{"lease", inStream, lease(queue.Config{}), poll, exact},
 		{"extended lease", inStream, lease(queue.Config{}, groups.Extend), poll, exact},
@@ -309,8 +310,8 @@ func TestInMemoryVersionsIncreaseUnderLeaderWithSlowerClock(t *testing.T) {
 			p := m.process
 			s := p.catalog.Caches().Resolve([]byte("t"), []byte("n"), []byte("locks")).Shards()[0]
 			w.pinLane(s.LaneID(), m)
-			r := &shard.CacheRequest{Op: shard.PutValue, Key: []byte("lock")}
-			w.must(s.DoCacheOffCore(p.ctx, r))
+			r := &kv.Request{Op: kv.PutValue, Key: []byte("lock")}
+			w.must(doCache(p.ctx, s, r))
 			if r.Outcome != model.Succeeded || r.CurrentVersion <= previous {
 				w.t.Errorf("%s: %v with version %d after version %d", m.name, r.Outcome, r.CurrentVersion, previous)
 			}
@@ -324,9 +325,9 @@ func (b *history) locker() {
 	var heldUntil time.Time
 	b.runClient(func(p *process, rng *rand.Rand) bool {
 		ttl := 500 * time.Millisecond << rng.IntN(5)
-		r := &shard.CacheRequest{Op: shard.PutValue, Key: []byte("lock"), Condition: shard.IfAbsent, TTL: ttl}
+		r := &kv.Request{Op: kv.PutValue, Key: []byte("lock"), Condition: kv.IfAbsent, TTL: ttl}
 		sent := time.Now()
-		err := p.shard("cache", 0).DoCacheOffCore(p.ctx, r)
+		err := doCache(p.ctx, p.shard("cache", 0), r)
 		if err != nil || p.ctx.Err() != nil || r.Outcome != model.Succeeded || !r.Applied {
 			return true
 		}
@@ -352,7 +353,7 @@ func TestEachClockAnchorHasANewOffset(t *testing.T) {
 	runScenario(t, 3, func(w *world, _ *history) {
 		p := w.machines[0].process
 		s := p.shard("cache", 0)
-		if !p.doCache(&shard.CacheRequest{Op: shard.PutValue, TTL: time.Hour}) {
+		if !p.doCache(&kv.Request{Op: kv.PutValue, TTL: time.Hour}) {
 			w.t.Fatal("the put has failed")
 		}
 		seen := map[record.Offset]bool{}

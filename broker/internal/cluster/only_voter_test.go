@@ -8,6 +8,7 @@ import (
 
 	"felix/broker/internal/groups"
 	"felix/broker/internal/groups/groupstest"
+	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/wal"
@@ -123,7 +124,7 @@ func TestCachesAndGroupsWorkAfterOnlyVoterSkippedOffsets(t *testing.T) {
 	runScenario(t, 1, func(w *world, b *history) {
 		m := w.machines[0]
 		put := func() record.Offset {
-			r := &shard.CacheRequest{Op: shard.PutValue, Value: []byte("value")}
+			r := &kv.Request{Op: kv.PutValue, Value: []byte("value")}
 			if !m.process.doCache(r) {
 				w.t.Fatalf("the put ended with %v", r.Outcome)
 			}

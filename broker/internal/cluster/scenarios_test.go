@@ -15,6 +15,7 @@ import (
 	"felix/affinity"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/groups"
+	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/route"
@@ -564,7 +565,7 @@ func TestSlowStartDoesNotMarkPeersUnreachable(t *testing.T) {
 func TestLeaderChangesDoNotPostponeOrRepeatPurge(t *testing.T) {
 	runScenario(t, 3, func(w *world, _ *history) {
 		for range 2 {
-			if !w.running()[0].doCache(&shard.CacheRequest{Op: shard.PutValue, Value: []byte("value")}) {
+			if !w.running()[0].doCache(&kv.Request{Op: kv.PutValue, Value: []byte("value")}) {
 				w.t.Fatal("a put failed")
 			}
 		}

@@ -23,6 +23,7 @@ import (
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/coordinator"
 	"felix/broker/internal/groups"
+	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/mover"
 	"felix/broker/internal/shard"
@@ -215,6 +216,7 @@ func (w *world) boot(m *machine) *process {
 			Slabs: slabs, PurgeAfter: 4 * time.Second, NowMicros: func() int64 { return p.now().UnixMicro() },
 			Clocks: p.clocks,
 		})
+		kv.Register(h)
 		groups.Register(h, groups.Limits{})
 		loop.AddPoller(h.LanePoller())
 		loop.AddPoller(h)

@@ -13,6 +13,7 @@ import (
 
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/fair"
+	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
@@ -282,7 +283,7 @@ func (c *Coordinator) lockTable(ctx context.Context, tenant string, s *shard.Sha
 }
 
 // awaitWrite waits for w, which may be nil, and converts its outcome to an error.
-func awaitWrite(ctx context.Context, w *shard.ExclusiveWrite) error {
+func awaitWrite(ctx context.Context, w *kv.ExclusiveWrite) error {
 	if w == nil {
 		return nil
 	}

@@ -24,7 +24,7 @@
 //
 // # Invariants
 //
-//  1. A table equals the stored state plus its submitted writes. It writes through a shard.ExclusiveCache, which
+//  1. A table equals the stored state plus its submitted writes. It writes through a kv.ExclusiveCache, which
 //     fails all further writes after a failure or an interruption of the leadership. The table is then dropped
 //     and loaded again.
 //  2. A commit is validated and submitted under the lock, so no commit of an older generation follows a commit of

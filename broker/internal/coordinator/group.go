@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"felix/broker/internal/coordinator/classic"
+	"felix/broker/internal/kv"
 	"felix/broker/internal/quota"
-	"felix/broker/internal/shard"
 	"felix/netio/flow"
 )
 
@@ -81,11 +81,11 @@ type group struct {
 	namespaceRevision uint64
 
 	members         membership
-	storedEntries   map[string]struct{}   // names of the membership's stored entries
-	obsoleteEntries map[string]struct{}   // stored entries of a replaced membership
-	storedHeader    *header               // nil unless the membership has stored entries
-	membershipWrite *shard.ExclusiveWrite // the latest write of the membership, or nil
-	largeWrite      *shard.ExclusiveWrite // the latest large write of the membership or of offsets, or nil
+	storedEntries   map[string]struct{} // names of the membership's stored entries
+	obsoleteEntries map[string]struct{} // stored entries of a replaced membership
+	storedHeader    *header             // nil unless the membership has stored entries
+	membershipWrite *kv.ExclusiveWrite  // the latest write of the membership, or nil
+	largeWrite      *kv.ExclusiveWrite  // the latest large write of the membership or of offsets, or nil
 	// emptySinceMillis is the Unix time at which the last member left. It is 0 if the group has members or never
 	// had any.
 	emptySinceMillis int64

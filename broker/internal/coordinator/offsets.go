@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"felix/broker/internal/kv"
 	"felix/broker/internal/shard"
 	"felix/wal/record"
 )
@@ -189,7 +190,7 @@ func (c *Coordinator) probeLog(ctx context.Context, key Key) error {
 	if t.acceptsCommits.Load() {
 		return nil
 	}
-	probe := &shard.ExclusiveWrite{IsProbe: true}
+	probe := &kv.ExclusiveWrite{IsProbe: true}
 	t.store.Submit(probe)
 	if err := awaitWrite(ctx, probe); err != nil {
 		return err

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 
+	"felix/broker/internal/kv"
 	"felix/broker/internal/shard"
 	"felix/wal/record"
 )
@@ -69,7 +70,7 @@ type loader struct {
 
 // load reads a shard that this broker serves. It blocks on the disk.
 func (c *Coordinator) load(ctx context.Context, s *shard.Shard) (*table, error) {
-	store, err := s.OpenExclusiveOffCore()
+	store, err := kv.OpenExclusiveOffCore(s)
 	if err != nil {
 		return nil, err
 	}

@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"felix/broker/internal/cache"
+	"felix/broker/internal/kv"
 	"felix/broker/internal/quota"
-	"felix/broker/internal/shard"
 )
 
 const (
@@ -27,7 +27,7 @@ const (
 // holds mu, which also guards the groups.
 type table struct {
 	config   *Config
-	store    *shard.ExclusiveCache
+	store    *kv.ExclusiveCache
 	closed   chan struct{} // closed when the table is dropped
 	loadedAt time.Duration // on the clock Config.Elapsed
 	// acceptsCommits is set once a probe has shown that the log accepts commits. Without the probe, every commit
@@ -151,7 +151,7 @@ func (c *Coordinator) lockAfterLargeWrite(ctx context.Context, key Key) (*table,
 }
 
 // apply is the locked part of withGroup. It returns the write for which the response must wait, or nil.
-func (t *table) apply(caller Caller, a access, operation func(*group) error) (*shard.ExclusiveWrite, error) {
+func (t *table) apply(caller Caller, a access, operation func(*group) error) (*kv.ExclusiveWrite, error) {
 	g := t.findGroup(caller.Key)
 	if g == nil {
 		if a&creating == 0 {
@@ -206,14 +206,14 @@ func (t *table) remove(key []byte) {
 	t.changes = append(t.changes, cache.Change{Op: cache.Delete, Key: key})
 }
 
-func (t *table) submit(changes []cache.Change, mayUseReserve bool) *shard.ExclusiveWrite {
-	w := &shard.ExclusiveWrite{Changes: changes, MayUseReserve: mayUseReserve}
+func (t *table) submit(changes []cache.Change, mayUseReserve bool) *kv.ExclusiveWrite {
+	w := &kv.ExclusiveWrite{Changes: changes, MayUseReserve: mayUseReserve}
 	t.store.Submit(w)
 	return w
 }
 
 // submitChanges submits the recorded changes in writes of limited size, and returns the last write or nil.
-func (t *table) submitChanges() (last *shard.ExclusiveWrite) {
+func (t *table) submitChanges() (last *kv.ExclusiveWrite) {
 	first, bytes, onlyDeletes := 0, 0, true
 	for i, change := range t.changes {
 		bytes += len(change.Key) + len(change.Value)
@@ -237,7 +237,7 @@ func (t *table) changedBytes() (bytes int) {
 
 // flush must follow every operation on g. It submits the changes of the offsets and then, atomically, those of
 // the membership. It also updates the tenant's usage and the group's timer. It returns the last write or nil.
-func (t *table) flush(g *group) *shard.ExclusiveWrite {
+func (t *table) flush(g *group) *kv.ExclusiveWrite {
 	writtenBytes := t.changedBytes()
 	isLargeCommit := writtenBytes >= largeCommitBytes
 	last := t.submitChanges()

@@ -6,6 +6,7 @@ import (
 	"encoding/base64"
 	"time"
 
+	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
@@ -116,34 +117,34 @@ func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message, kind wire.FrameKind
 	var expires bool
 	switch m := m.(type) {
 	case *wire.CacheGet:
-		req.Op, key, req.requestID, req.hasRequestID = shard.GetValue, &m.CacheKey, m.RequestID, m.HasRequestID
+		req.Op, key, req.requestID, req.hasRequestID = kv.GetValue, &m.CacheKey, m.RequestID, m.HasRequestID
 	case *wire.CacheDelete:
-		req.Op, key, req.requestID, req.hasRequestID = shard.DeleteValue, &m.CacheKey, m.RequestID, m.HasRequestID
+		req.Op, key, req.requestID, req.hasRequestID = kv.DeleteValue, &m.CacheKey, m.RequestID, m.HasRequestID
 	case *wire.CachePut:
-		req.Op, key, req.requestID, req.hasRequestID = shard.PutValue, &m.CacheKey, m.RequestID, m.HasRequestID
+		req.Op, key, req.requestID, req.hasRequestID = kv.PutValue, &m.CacheKey, m.RequestID, m.HasRequestID
 		req.Value, ttl, expires = m.Value, m.TTLMillis, m.HasTTL
 	case *wire.CachePutIf:
-		req.Op, key, req.requestID = shard.PutValue, &m.CacheKey, m.RequestID
-		req.Condition, req.Version = shard.IfVersion, m.Version
+		req.Op, key, req.requestID = kv.PutValue, &m.CacheKey, m.RequestID
+		req.Condition, req.Version = kv.IfVersion, m.Version
 		req.Value, ttl, expires = m.Value, m.TTLMillis, m.HasTTL
 		if m.IfAbsent {
-			req.Condition = shard.IfAbsent
+			req.Condition = kv.IfAbsent
 		}
 	case *wire.CacheDeleteIf:
-		req.Op, key, req.requestID = shard.DeleteValue, &m.CacheKey, m.RequestID
-		req.Condition, req.Version = shard.IfVersion, m.Version
+		req.Op, key, req.requestID = kv.DeleteValue, &m.CacheKey, m.RequestID
+		req.Condition, req.Version = kv.IfVersion, m.Version
 	case *wire.CounterGet:
-		req.Op, key, req.requestID = shard.GetCounter, &m.CacheKey, m.RequestID
+		req.Op, key, req.requestID = kv.GetCounter, &m.CacheKey, m.RequestID
 	case *wire.CounterAdd:
-		req.Op, key, req.requestID, req.Delta = shard.AddCounter, &m.CacheKey, m.RequestID, m.Delta
+		req.Op, key, req.requestID, req.Delta = kv.AddCounter, &m.CacheKey, m.RequestID, m.Delta
 		ttl, expires = m.TTLMillis, m.HasTTL
 	case *wire.CounterDelete:
-		req.Op, key, req.requestID = shard.DeleteCounter, &m.CacheKey, m.RequestID
+		req.Op, key, req.requestID = kv.DeleteCounter, &m.CacheKey, m.RequestID
 	case *wire.CounterList:
 		key = &wire.CacheKey{CacheScope: m.CacheScope, Key: m.Prefix}
-		req.Op, req.requestID, req.Cursor = shard.ListCounters, m.RequestID, m.Cursor
+		req.Op, req.requestID, req.Cursor = kv.ListCounters, m.RequestID, m.Cursor
 	case *wire.StateGet:
-		req.Op, key, req.requestID = shard.GetValue, &wire.CacheKey{Key: string(stateKey(m.EntityKey, m.Key))}, m.RequestID
+		req.Op, key, req.requestID = kv.GetValue, &wire.CacheKey{Key: string(stateKey(m.EntityKey, m.Key))}, m.RequestID
 	}
 	if m, ok := m.(idempotentMessage); ok && st.features.Has(wire.FeatureIdempotentWrites) {
 		id := m.Idempotency()
@@ -151,7 +152,7 @@ func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message, kind wire.FrameKind
 	}
 	req.Key = []byte(key.Key)
 	req.TTL = time.Duration(ttl) * time.Millisecond
-	const maxTTLMillis = uint64(shard.MaxTTL / time.Millisecond)
+	const maxTTLMillis = uint64(kv.MaxTTL / time.Millisecond)
 	if expires && (ttl == 0 || ttl > maxTTLMillis) {
 		req.rejection = invalidRequest("ttl_ms is %d; it must be 1 to %d, or omitted for a value that does not expire",
 			ttl, maxTTLMillis)
@@ -200,7 +201,7 @@ func (req *cacheRequest) route(key *wire.CacheKey) *rejection {
 	list, isList := req.request.(*wire.CounterList)
 	s, rejected := st.router.resolve(&st.request.requiredPermissions, service.KeySubresource(key.Key, isList),
 		tenant, namespace, name)
-	writes := req.Op == shard.PutValue || req.Op == shard.AddCounter
+	writes := req.Op == kv.PutValue || req.Op == kv.AddCounter
 	if rejected == nil && writes {
 		rejected = rejectionFor(st.session.AdmitCacheWrite(s, len(req.Key)+len(req.Value)))
 	}
@@ -215,7 +216,7 @@ func (req *cacheRequest) route(key *wire.CacheKey) *rejection {
 		return nil
 	}
 	req.Shard = s.ShardFor(req.Key, true)
-	if req.Op == shard.DeleteValue {
+	if req.Op == kv.DeleteValue {
 		req.omitValueFromResponse = !st.session.Allows(cacheReadRequirement, service.PermissionObject(s).CacheKey(key.Key))
 	}
 	return nil
@@ -422,7 +423,7 @@ func (req *cacheRequest) buildResponse() wire.Message {
 	}
 	exists := req.Found // before the request; an applied put or delete changes it
 	if req.Applied {
-		exists = req.Op == shard.PutValue
+		exists = req.Op == kv.PutValue
 	}
 	return &wire.CacheConditionResult{
 		Applied: req.Applied, Version: req.CurrentVersion, HasVersion: exists, RequestID: req.requestID,
@@ -450,7 +451,7 @@ func (req *cacheRequest) outcomeRejection() *rejection {
 	if rejected := sequenceRejection(req.Outcome, req.ProducerID, req.Sequence, req.ExpectedSequence); rejected != nil {
 		return rejected
 	}
-	return rejectionFor(service.CacheError(&req.CacheRequest))
+	return rejectionFor(service.CacheError(&req.Request))
 }
 
 // release releases the request's chunk and returns the request to the pool. A small result buffer

@@ -1,7 +1,7 @@
 package flx
 
 import (
-	"felix/broker/internal/shard"
+	"felix/broker/internal/kv"
 	"felix/netio/wire"
 )
 
@@ -10,8 +10,8 @@ type cacheEventEncoder struct {
 	useBinaryFrames bool // use the binary frame instead of the JSON message
 }
 
-// AppendEvent implements shard.EventEncoder.
-func (enc cacheEventEncoder) AppendEvent(dst []byte, event shard.CacheEvent) []byte {
+// AppendEvent implements kv.EventEncoder.
+func (enc cacheEventEncoder) AppendEvent(dst []byte, event kv.Event) []byte {
 	e := wire.CacheEvent{
 		Key: string(event.Key), Value: event.Value, HasValue: event.HasValue,
 		Offset: event.Version, ExpiresAtMillis: event.ExpiresAtMillis,

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 
+	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
@@ -48,7 +49,7 @@ func (h *subscribeHandler) tryWatch(m *wire.CacheWatch, attempt int) error {
 	}
 	sub.ID, sub.QueueFrames = id, watchQueueFrames
 	sub.Memory = st.memory
-	sub.watch = &shard.Watch{Queue: &sub.Subscription, Key: m.Key, FromVersion: m.FromOffset, HasFromVersion: m.HasFromOffset,
+	sub.watch = &kv.Watch{Queue: &sub.Subscription, Key: m.Key, FromVersion: m.FromOffset, HasFromVersion: m.HasFromOffset,
 		SendCurrentValues: m.Retained,
 		Encoder:           cacheEventEncoder{useBinaryFrames: st.features.Has(wire.FeatureBinaryCacheEvents)}}
 	if m.HasPrefix {
@@ -129,7 +130,7 @@ func (sub *subscription) startWatch() error {
 	sub.watch.Done = done
 	err := sub.conn.postToCore(sub.shard.Owner(), core.Func(func(l *core.Loop) {
 		sub.registeredAt = l.Now()
-		sub.shard.Watch(l, sub.watch)
+		kv.StartWatch(l, sub.shard, sub.watch)
 	}))
 	if err != nil {
 		return err

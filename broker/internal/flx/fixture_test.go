@@ -28,6 +28,7 @@ import (
 	"felix/broker/internal/auth"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/groups"
+	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/service"
@@ -127,6 +128,7 @@ func startServer(t *testing.T, o fixtureOptions) *fixture {
 		}
 		t.Cleanup(func() { _ = pacer.Close() })
 		hosts = append(hosts, shard.NewHost(l, shard.HostConfig{Slabs: slabs, Pacer: pacer, Tenants: tenants, Limits: o.ring, NowMicros: func() int64 { return time.Now().UnixMicro() }}))
+		kv.Register(hosts[l.ID()])
 		groups.Register(hosts[l.ID()], o.groups)
 		if o.log {
 			f.addLane(hosts[l.ID()], l, o.disk)

@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -33,7 +34,7 @@ type subscription struct {
 	fanout.Subscription
 	conn           *conn
 	shard          *shard.Shard
-	watch          *shard.Watch  // nil unless this is a cache watch
+	watch          *kv.Watch     // nil unless this is a cache watch
 	clientStream   *clientStream // the stream on which the client subscribed
 	eventStream    netio.PushStream
 	refill         refillTask
@@ -245,7 +246,7 @@ func (sub *subscription) unregister() {
 	done := make(chan struct{})
 	err := sub.conn.postToCore(sub.shard.Owner(), core.Func(func(l *core.Loop) {
 		if sub.watch != nil {
-			sub.shard.Unwatch(l, sub.watch)
+			kv.StopWatch(l, sub.shard, sub.watch)
 		} else {
 			sub.shard.Topic().Unsubscribe(l, &sub.Subscription)
 		}
@@ -271,11 +272,11 @@ func (h *subscribeHandler) replyFailure(err error, s *shard.Stream) error {
 		return st.outbox.reject(wire.CodeNotLeader, err.Error())
 	case errors.Is(err, fanout.ErrTooManySubscriptions):
 		return st.outbox.reject(wire.CodeLimitExceeded, err.Error())
-	case errors.Is(err, shard.ErrLogFailed):
+	case errors.Is(err, kv.ErrLogFailed):
 		return st.outbox.rejectWith(&rejection{code: wire.CodeStorage, retryOverride: wire.RetryRetry, message: err.Error()})
-	case errors.Is(err, shard.ErrPossiblyStale):
+	case errors.Is(err, kv.ErrPossiblyStale):
 		return st.outbox.rejectWith(&rejection{code: wire.CodeStorage, retryOverride: wire.RetryFatal, message: err.Error()})
-	case errors.Is(err, shard.ErrTooManyKeys):
+	case errors.Is(err, kv.ErrTooManyKeys):
 		return st.outbox.reject(wire.CodeLimitExceeded, err.Error())
 	case errors.Is(err, context.DeadlineExceeded):
 		return st.outbox.reject(wire.CodeLimitExceeded,

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"testing"
 
+	"felix/broker/internal/kv"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/shardtest"
 	"felix/core"
@@ -33,6 +34,7 @@ func BenchmarkGroup(b *testing.B) {
 			b.Run(fmt.Sprintf("%s/inflight=%d", mode, inFlight), func(b *testing.B) {
 				h, stream, pass := shardtest.IdleDurable(b, shard.HostConfig{Limits: fanout.Limits{RingBytes: 64 << 20}}, mode, 1)
 				s, l := stream.Shards()[0], h.Loop()
+				kv.Register(h)
 				Register(h, Limits{})
 				appended, done := &groupCounter{}, &groupCounter{}
 				payload := bytes.Repeat(record.Append(nil, make([]byte, 256)), inFlight)

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"felix/broker/internal/changelog"
+	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/shardtest"
@@ -134,7 +135,7 @@ func TestDeletedDataLeavesChangelogInTime(t *testing.T) {
 		{"deleted key in a checkpoint", false, func(f *purgeFixture, s *shard.Shard) {
 			f.put(s, marker, marker, 0)
 			f.On(s, func(*core.Loop) { s.Changelog().WriteFullCheckpoint() })
-			f.doCache(s, &shard.CacheRequest{Op: shard.DeleteValue, Key: []byte(marker)})
+			f.doCache(s, &kv.Request{Op: kv.DeleteValue, Key: []byte(marker)})
 		}},
 		{"expired key", false, func(f *purgeFixture, s *shard.Shard) {
 			f.put(s, marker, marker, time.Second)
@@ -145,8 +146,8 @@ func TestDeletedDataLeavesChangelogInTime(t *testing.T) {
 		}},
 		{"overwritten counter", false, func(f *purgeFixture, s *shard.Shard) {
 			const encodedAsMarker = 0x2121544552434553
-			f.doCache(s, &shard.CacheRequest{Op: shard.AddCounter, Key: []byte("n"), Delta: encodedAsMarker})
-			f.doCache(s, &shard.CacheRequest{Op: shard.AddCounter, Key: []byte("n"), Delta: 1})
+			f.doCache(s, &kv.Request{Op: kv.AddCounter, Key: []byte("n"), Delta: encodedAsMarker})
+			f.doCache(s, &kv.Request{Op: kv.AddCounter, Key: []byte("n"), Delta: 1})
 		}},
 		{"discarded dead letter", true, func(f *purgeFixture, s *shard.Shard) {
 			must(f.T, s, &Admin{Op: DiscardDeadLetter, Offset: f.deadLetter(marker)})
@@ -250,7 +251,7 @@ func TestOverwrittenValuesFreeFullDisk(t *testing.T) {
 	s := f.cache("c")
 	f.put(s, "kept", "kept", 0)
 	overwrite := func() model.Outcome {
-		return f.doCache(s, &shard.CacheRequest{Op: shard.PutValue, Key: []byte("k"), Value: make([]byte, 30<<10)}).Outcome
+		return f.doCache(s, &kv.Request{Op: kv.PutValue, Key: []byte("k"), Value: make([]byte, 30<<10)}).Outcome
 	}
 	outcome := overwrite()
 	for outcome == model.Succeeded {

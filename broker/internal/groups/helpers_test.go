@@ -10,6 +10,7 @@ import (
 
 	"go.uber.org/goleak"
 
+	"felix/broker/internal/kv"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
@@ -33,7 +34,10 @@ func openBroker(t testing.TB, o shardtest.Options, d shardtest.Durable) *broker 
 }
 
 func withLimits(limits Limits) shardtest.Options {
-	return shardtest.Options{Setup: func(h *shard.Host) { Register(h, limits) }}
+	return shardtest.Options{Setup: func(h *shard.Host) {
+		kv.Register(h)
+		Register(h, limits)
+	}}
 }
 
 // realTime returns options under which a restarted broker's clock continues from its predecessor's.

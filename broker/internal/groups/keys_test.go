@@ -6,6 +6,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"felix/broker/internal/kv"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
@@ -59,7 +60,7 @@ func TestBlockedReplaysDoNotBlockOtherReads(t *testing.T) {
 		shardtest.Check(t, "reads of two tenants", disk.Hold(func() { b.replay(shards[2], 10) }), limit.Slots)
 		late = b.replay(shards[1], 1)
 		shardtest.Check(t, "cache value", string(b.get(shards[3], "k").Result), "v")
-		shardtest.Check(t, "cache reads from disk", b.Hosts[0].CacheCounters().DiskReads.Load(), 1)
+		shardtest.Check(t, "cache reads from disk", kv.CountersOf(b.Hosts[0]).DiskReads.Load(), 1)
 		must(b.T, shards[0], &Admin{Op: Seek, Start: record.Start{Kind: record.StartEarliest}})
 		shardtest.Check(t, "backlog", b.poll(shards[0], 2), "0/1 1/1")
 		must(b.T, shards[0], &Settle{Op: Nack, Offset: 1})
@@ -72,15 +73,15 @@ func TestBlockedReplaysDoNotBlockOtherReads(t *testing.T) {
 	})
 }
 
-type cacheResponses chan *shard.CacheRequest
+type cacheResponses chan *kv.Request
 
-func (c cacheResponses) OnCacheResponse(_ *core.Loop, r *shard.CacheRequest) { c <- r }
+func (c cacheResponses) OnCacheResponse(_ *core.Loop, r *kv.Request) { c <- r }
 
 // doCache submits r to a cache shard and waits for the response.
-func (b *broker) doCache(s *shard.Shard, r *shard.CacheRequest) *shard.CacheRequest {
+func (b *broker) doCache(s *shard.Shard, r *kv.Request) *kv.Request {
 	done := make(cacheResponses, 1)
 	r.Done = done
-	if err := s.Host().Loop().PostOffCore(core.Func(func(l *core.Loop) { s.SubmitCache(l, r) })); err != nil {
+	if err := s.Host().Loop().PostOffCore(core.Func(func(l *core.Loop) { kv.Submit(l, s, r) })); err != nil {
 		b.T.Error(err)
 		return r
 	}
@@ -88,11 +89,11 @@ func (b *broker) doCache(s *shard.Shard, r *shard.CacheRequest) *shard.CacheRequ
 }
 
 func (b *broker) put(s *shard.Shard, key, value string, ttl time.Duration) record.Offset {
-	r := b.doCache(s, &shard.CacheRequest{Op: shard.PutValue, Key: []byte(key), Value: []byte(value), TTL: ttl})
+	r := b.doCache(s, &kv.Request{Op: kv.PutValue, Key: []byte(key), Value: []byte(value), TTL: ttl})
 	shardtest.Check(b.T, "outcome of a put", r.Outcome, model.Succeeded)
 	return r.CurrentVersion
 }
 
-func (b *broker) get(s *shard.Shard, key string) *shard.CacheRequest {
-	return b.doCache(s, &shard.CacheRequest{Op: shard.GetValue, Key: []byte(key)})
+func (b *broker) get(s *shard.Shard, key string) *kv.Request {
+	return b.doCache(s, &kv.Request{Op: kv.GetValue, Key: []byte(key)})
 }

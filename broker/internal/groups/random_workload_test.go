@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
@@ -46,7 +47,7 @@ type workResult struct {
 
 	key, value string // the key's value with its version; "" if it is absent
 	version    record.Offset
-	write      *shard.CacheRequest // an idempotent write, with its response
+	write      *kv.Request // an idempotent write, with its response
 
 	published bool // record is at offset
 	record    string
@@ -107,13 +108,13 @@ func (m *workload) recordResult(e workResult, n int) {
 // lookup returns the value of a key. Keys that start with s belong to commits, keys with n are
 // counters, and the rest are cache values.
 func (m *workload) lookup(key string) string {
-	r := &shard.CacheRequest{Op: shard.GetValue, Key: []byte(key)}
+	r := &kv.Request{Op: kv.GetValue, Key: []byte(key)}
 	s := m.cache
 	switch key[0] {
 	case 's':
 		s = m.jobs
 	case 'n':
-		r.Op = shard.GetCounter
+		r.Op = kv.GetCounter
 	}
 	if m.b.doCache(s, r); r.Outcome != model.Succeeded {
 		return r.Outcome.String()
@@ -121,13 +122,13 @@ func (m *workload) lookup(key string) string {
 	return storedValue(r)
 }
 
-func storedValue(r *shard.CacheRequest) string {
+func storedValue(r *kv.Request) string {
 	switch {
 	case !r.Found && !r.Applied:
 		return ""
-	case r.Op == shard.GetCounter || r.Op == shard.AddCounter:
+	case r.Op == kv.GetCounter || r.Op == kv.AddCounter:
 		return fmt.Sprintf("%d@%d", r.Counter, r.CurrentVersion)
-	case r.Op == shard.PutValue:
+	case r.Op == kv.PutValue:
 		return fmt.Sprintf("%s@%d", r.Value, r.CurrentVersion)
 	}
 	return fmt.Sprintf("%s@%d", r.Result, r.CurrentVersion)
@@ -141,19 +142,19 @@ func (m *workload) writeKeys(worker int) worker {
 	n, id := 0, rand.Uint64()
 	return func(rng *rand.Rand) workResult {
 		n++
-		r := &shard.CacheRequest{Op: shard.PutValue, Key: fmt.Appendf(nil, "k%d.%d", worker, rng.IntN(8)),
+		r := &kv.Request{Op: kv.PutValue, Key: fmt.Appendf(nil, "k%d.%d", worker, rng.IntN(8)),
 			Value:      fmt.Appendf(nil, "%d%s", n, strings.Repeat("x", rng.IntN(1500))),
 			Idempotent: true, ProducerID: id, Sequence: uint64(n - 1)}
 		switch rng.IntN(4) {
 		case 0:
-			r.Op = shard.DeleteValue
+			r.Op = kv.DeleteValue
 		case 1:
-			r.Op, r.Key, r.Delta = shard.AddCounter, fmt.Appendf(nil, "n%d", worker), rng.Int64N(100)
+			r.Op, r.Key, r.Delta = kv.AddCounter, fmt.Appendf(nil, "n%d", worker), rng.Int64N(100)
 		}
 		e := workResult{key: string(r.Key), write: r}
 		if m.b.doCache(m.cache, r); r.Outcome != model.Succeeded {
 			e.unknown = true
-		} else if r.Op != shard.DeleteValue {
+		} else if r.Op != kv.DeleteValue {
 			e.value, e.version = storedValue(r), r.CurrentVersion
 		}
 		return e
@@ -265,7 +266,7 @@ func (m *workload) consumeRuns(member uint32) worker {
 // maintain returns a worker that advances the clock and trims the logs, paced by the disk.
 func (m *workload) maintain() worker {
 	return func(rng *rand.Rand) workResult {
-		if m.b.doCache(m.cache, &shard.CacheRequest{Op: shard.PutValue, Key: []byte("pace")}).Outcome != model.Succeeded {
+		if m.b.doCache(m.cache, &kv.Request{Op: kv.PutValue, Key: []byte("pace")}).Outcome != model.Succeeded {
 			return workResult{unknown: true}
 		}
 		switch rng.IntN(12) {
@@ -405,7 +406,7 @@ func (m *workload) checkWrites(n int) {
 		if m.b.doCache(m.cache, &r); r.Outcome != model.Succeeded || !e.unknown && (r.Counter != was.Counter || r.Applied != was.Applied) {
 			m.t.Errorf("%s: write %d to %s says %.90s, and said %.90s", m.name, r.Sequence, r.Key, formatResponse(&r), formatResponse(was))
 		}
-		if got := m.lookup(e.key); r.Op == shard.AddCounter && !strings.HasPrefix(got, fmt.Sprint(r.Counter, "@")) {
+		if got := m.lookup(e.key); r.Op == kv.AddCounter && !strings.HasPrefix(got, fmt.Sprint(r.Counter, "@")) {
 			m.t.Errorf("%s: under %s is %s after write %d, which says %s", m.name, r.Key, got, r.Sequence, formatResponse(&r))
 		}
 	}
@@ -621,7 +622,7 @@ func TestPowerCutsUnderMixedWorkload(t *testing.T) {
 }
 
 // formatResponse returns the response fields of r as text.
-func formatResponse(r *shard.CacheRequest) string {
+func formatResponse(r *kv.Request) string {
 	return fmt.Sprintf("%v applied=%v found=%v version=%d value=%q sum=%d", r.Outcome, r.Applied, r.Found, r.CurrentVersion,
 		r.Result, r.Counter)
 }

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
@@ -57,7 +58,7 @@ func TestUsageIsRestoredAndReturnsToZero(t *testing.T) {
 	s := b.TenantStream("t", "cache", model.KindCache, 2).Shards()[0]
 	b.put(s, "kept", "v", 0)
 	b.put(s, "expires", "v", time.Second)
-	b.doCache(s, &shard.CacheRequest{Op: shard.AddCounter, Key: []byte("counter"), Delta: 1})
+	b.doCache(s, &kv.Request{Op: kv.AddCounter, Key: []byte("counter"), Delta: 1})
 	b.Advance(2 * time.Second)
 	b.Eventually(s, "the key expires", func(*core.Loop) bool { return tenant.Used(quota.Keys) == 4 })
 	shardtest.Check(t, "groups, records in flight and keys", counts(tenant), [3]int64{1, 6, 4})
@@ -133,7 +134,7 @@ func TestChargedMemoryMatchesHeap(t *testing.T) {
 		done := make(cacheResponses, len(shards))
 		b.On(s, func(l *core.Loop) {
 			for _, target := range shards {
-				target.SubmitCache(l, &shard.CacheRequest{Op: shard.PutValue, Key: []byte("k"), Done: done})
+				kv.Submit(l, target, &kv.Request{Op: kv.PutValue, Key: []byte("k"), Done: done})
 			}
 		})
 		for range shards {
@@ -171,11 +172,11 @@ func TestKeyQuotaRejectsOnlyNewKeys(t *testing.T) {
 	b.put(cache, "k", "v", 0)
 	shardtest.Check(t, "commit beyond the quota", commit(first, second), model.KeyQuotaReached)
 	shardtest.Check(t, "commit within the quota", commit(first), model.Appended)
-	shardtest.Check(t, "new value", b.doCache(cache, &shard.CacheRequest{Op: shard.PutValue, Key: []byte("new")}).Outcome, model.KeyQuotaReached)
-	shardtest.Check(t, "new counter", b.doCache(cache, &shard.CacheRequest{Op: shard.AddCounter, Key: []byte("k")}).Outcome, model.KeyQuotaReached)
+	shardtest.Check(t, "new value", b.doCache(cache, &kv.Request{Op: kv.PutValue, Key: []byte("new")}).Outcome, model.KeyQuotaReached)
+	shardtest.Check(t, "new counter", b.doCache(cache, &kv.Request{Op: kv.AddCounter, Key: []byte("k")}).Outcome, model.KeyQuotaReached)
 	b.put(cache, "k", "overwritten", 0)
 	shardtest.Check(t, "commit that overwrites", commit(first), model.Appended)
 	b.put(b.TenantStream("other", "other", model.KindCache, 1).Shards()[0], "k", "v", 0)
-	b.doCache(cache, &shard.CacheRequest{Op: shard.DeleteValue, Key: []byte("k")})
+	b.doCache(cache, &kv.Request{Op: kv.DeleteValue, Key: []byte("k")})
 	shardtest.Check(t, "commit after a delete", commit(second), model.Appended)
 }

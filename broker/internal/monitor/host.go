@@ -130,7 +130,7 @@ func (h *hostSampler) brokerMetrics(t *trafficSnapshot, memoryBytes int64) healt
 	stats := h.config.Service.Stats()
 	var eventsDropped uint64
 	for _, host := range h.config.Hosts {
-		eventsDropped += host.FanoutCounters().EventsDropped.Load()
+		eventsDropped += host.Fanout.Counters.EventsDropped.Load()
 	}
 	m := health.Metrics{
 		"in":           t.totalTraffic.InRecordsPerSec,

@@ -17,6 +17,7 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/internal/groups"
+	"felix/broker/internal/kv"
 	"felix/broker/internal/shard"
 )
 
@@ -111,9 +112,9 @@ func (m *Monitor) Collect() SampleSet {
 	config.Catalog.Counts().EmitMetrics(emit)
 	emitQuotaMetrics(config.Service.Tenants(), emit)
 	for _, host := range config.Hosts {
-		host.FanoutCounters().EmitMetrics(emit)
+		host.Fanout.Counters.EmitMetrics(emit)
 		groups.CountersOf(host).EmitMetrics(emit)
-		host.CacheCounters().EmitMetrics(emit)
+		kv.CountersOf(host).EmitMetrics(emit)
 		host.Changelogs.Counters.EmitMetrics(emit)
 	}
 	for _, loop := range config.Loops {

@@ -11,6 +11,7 @@ import (
 	"felix/broker/health"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/groups"
+	"felix/broker/internal/kv"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/wal/record"
@@ -71,7 +72,7 @@ func (m *Monitor) emitStoredDataMetrics(ctx context.Context, emit emitFunc) {
 		groupShardsLeft -= emitKafkaGroupMetrics(kafkaLags[s.ID], labels, groupShardsLeft, emit)
 	}
 	for _, s := range oldestStreams(m.config.Catalog.Caches(), MaxLabeledCaches) {
-		c, err := s.CacheContents(ctx)
+		c, err := kv.CountsOffCore(ctx, s)
 		if err != nil {
 			return
 		}

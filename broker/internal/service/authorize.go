@@ -8,6 +8,7 @@ import (
 	"felix/broker/health"
 	"felix/broker/internal/auth"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
@@ -358,13 +359,13 @@ func (s *Session) authorizeStreamChange(required *rbac.Requirement, tenant, name
 
 // forwardedCacheActions holds the permission that each forwarded cache operation requires.
 var forwardedCacheActions = [...]rbac.Action{
-	shard.GetValue:      rbac.CacheRead,
-	shard.GetCounter:    rbac.CacheRead,
-	shard.PutValue:      rbac.CacheWrite,
-	shard.DeleteValue:   rbac.CacheWrite,
-	shard.AddCounter:    rbac.CacheRead | rbac.CacheWrite,
-	shard.DeleteCounter: rbac.CacheRead | rbac.CacheWrite,
-	shard.ListCounters:  rbac.CacheRead,
+	kv.GetValue:      rbac.CacheRead,
+	kv.GetCounter:    rbac.CacheRead,
+	kv.PutValue:      rbac.CacheWrite,
+	kv.DeleteValue:   rbac.CacheWrite,
+	kv.AddCounter:    rbac.CacheRead | rbac.CacheWrite,
+	kv.DeleteCounter: rbac.CacheRead | rbac.CacheWrite,
+	kv.ListCounters:  rbac.CacheRead,
 }
 
 // AuthorizeForwarded reports whether the client with the encoded identity may make a request that
@@ -374,7 +375,7 @@ func (s *Service) AuthorizeForwarded(identity []byte, target *shard.Stream, acce
 	allows := func(action rbac.Action, kind string, object rbac.Object) bool {
 		return grants.Authorize(rbac.Requirement{Actions: action, ObjectKind: kind}, object) == nil
 	}
-	op := shard.CacheOp(access.Op)
+	op := kv.Op(access.Op)
 	switch {
 	case err != nil || grants.Tenant != target.Config.Tenant:
 		return false
@@ -383,8 +384,8 @@ func (s *Service) AuthorizeForwarded(identity []byte, target *shard.Stream, acce
 	case access.Object == model.AccessRecords:
 		return allows(rbac.StreamPublish, "stream", PermissionObject(target))
 	case target.Config.Kind != model.KindCache: // a read of a stream's keyed state
-		return op == shard.GetValue && allows(rbac.StreamSubscribe, "stream", PermissionObject(target))
+		return op == kv.GetValue && allows(rbac.StreamSubscribe, "stream", PermissionObject(target))
 	}
-	keys := KeySubresource(string(access.Name), op == shard.ListCounters)(PermissionObject(target))
+	keys := KeySubresource(string(access.Name), op == kv.ListCounters)(PermissionObject(target))
 	return int(op) < len(forwardedCacheActions) && allows(forwardedCacheActions[op], "cache", keys)
 }

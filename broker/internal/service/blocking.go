@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"felix/broker/internal/groups"
+	"felix/broker/internal/kv"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -120,24 +121,18 @@ func (s *Service) AdmitRead(tenant string) error {
 }
 
 // DoCache executes a cache request on r.Shard and blocks until r has its Outcome or ctx ends.
-func (s *Service) DoCache(ctx context.Context, r *shard.CacheRequest) error {
-	c := &CacheOperation{CacheRequest: *r}
-	if err := s.dispatchers[r.Shard.Owner()].DoCacheOffCore(ctx, c); err != nil {
-		return err
-	}
-	*r = c.CacheRequest
-	return nil
-}
-
-// DoCacheOffCore submits a cache operation through the dispatcher's core, and blocks until the
-// operation has completed or ctx ends.
-func (d *Dispatcher) DoCacheOffCore(ctx context.Context, c *CacheOperation) error {
-	done := make(completionChan, 1)
+func (s *Service) DoCache(ctx context.Context, r *kv.Request) error {
+	c := &CacheOperation{Request: *r}
+	d, done := s.dispatchers[r.Shard.Owner()], make(completionChan, 1)
 	err := d.loop.PostOffCore(core.Func(func(l *core.Loop) { d.SubmitCacheWithoutTimeout(l, c, done) }))
 	if err != nil {
 		return err
 	}
-	return done.wait(ctx)
+	if err := done.wait(ctx); err != nil {
+		return err
+	}
+	*r = c.Request
+	return nil
 }
 
 // DoGroups executes requests[i] on shards[i] and blocks until all have completed or ctx ends.

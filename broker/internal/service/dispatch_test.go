@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"felix/broker/internal/groups"
+	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
@@ -137,8 +138,8 @@ func TestTimedOutPublishKeepsItsSlotUntilTheShardResponds(t *testing.T) {
 func TestOperationsTimeOutAndThenComplete(t *testing.T) {
 	for name, submit := range map[string]func(*core.Loop, *Dispatcher, *shard.Shard, Handler){
 		"cache": func(l *core.Loop, d *Dispatcher, s *shard.Shard, h Handler) {
-			request := shard.CacheRequest{Shard: s, Op: shard.GetValue, Key: []byte("k")}
-			d.SubmitCache(l, &CacheOperation{CacheRequest: request}, h)
+			request := kv.Request{Shard: s, Op: kv.GetValue, Key: []byte("k")}
+			d.SubmitCache(l, &CacheOperation{Request: request}, h)
 		},
 		"group": func(l *core.Loop, d *Dispatcher, s *shard.Shard, h Handler) {
 			request := groups.Admin{Header: groups.Header{Group: "g"}, Op: groups.Describe}

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"felix/broker/internal/groups"
+	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/route"
@@ -132,7 +133,7 @@ func AppendError(a *shard.Append) error {
 
 // CacheError returns the *Error for the outcome of a completed cache request, or nil if it
 // succeeded. A protocol that offers idempotent writes handles their outcomes itself.
-func CacheError(r *shard.CacheRequest) error {
+func CacheError(r *kv.Request) error {
 	switch r.Outcome {
 	case model.Succeeded:
 		return nil

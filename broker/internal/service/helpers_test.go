@@ -16,6 +16,7 @@ import (
 	"felix/broker/internal/auth"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/groups"
+	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
@@ -90,6 +91,7 @@ func newFixture(t *testing.T, limits Limits) *fixture {
 	var hosts []*shard.Host
 	for _, loop := range group.Loops() {
 		host := shard.NewHost(loop, shard.HostConfig{Slabs: slabs, Tenants: tenants})
+		kv.Register(host)
 		groups.Register(host, groups.Limits{})
 		id := uint64(loop.ID())
 		lane, recovered, err := wal.Open(t.TempDir()+"/lane", wal.Options{

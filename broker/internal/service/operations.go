@@ -2,6 +2,7 @@ package service
 
 import (
 	"felix/broker/internal/groups"
+	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -45,9 +46,9 @@ func (d *Dispatcher) expireOperations(l *core.Loop) {
 }
 
 // A CacheOperation is a request for a cache, a counter or the keyed state of a stream. The caller
-// fills in the CacheRequest, except for Done. It may be submitted again after it has completed.
+// fills in the kv.Request, except for Done. It may be submitted again after it has completed.
 type CacheOperation struct {
-	shard.CacheRequest
+	kv.Request
 	// CommittedOffset is an offset below which the response reflects every commit. It is set only for
 	// reads of a stream's keyed state.
 	CommittedOffset record.Offset
@@ -77,11 +78,11 @@ func (c *CacheOperation) execute(l *core.Loop) {
 		// does not reflect the commits that arrive meanwhile.
 		c.CommittedOffset = c.Shard.Stats().Committed
 	}
-	c.Shard.SubmitCache(l, &c.CacheRequest)
+	kv.Submit(l, c.Shard, &c.Request)
 }
 
-// OnCacheResponse implements shard.CacheCompleter. Only the shard calls it.
-func (c *CacheOperation) OnCacheResponse(l *core.Loop, _ *shard.CacheRequest) {
+// OnCacheResponse implements kv.Completer. Only the shard calls it.
+func (c *CacheOperation) OnCacheResponse(l *core.Loop, _ *kv.Request) {
 	if c.readsStreamState() && c.Found {
 		// The commit that wrote the value may still have been in flight at the lookup.
 		c.CommittedOffset = max(c.CommittedOffset, c.CurrentVersion+1)

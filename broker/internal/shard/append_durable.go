@@ -92,7 +92,7 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 			return s.rejectAppend(l, a, err)
 		}
 	}
-	if a.Commit.offsetMismatch(s.appended) {
+	if a.Commit.OffsetMismatch(s.appended) {
 		a.BaseOffset, a.deferredOutcome = s.appended, model.OffsetMismatch
 		switch {
 		case s.appended <= s.committed:
@@ -189,7 +189,7 @@ func (s *Shard) finishWithoutAppend(l *core.Loop, a *Append, o model.Outcome) {
 		return
 	}
 	a.waitingShard, a.deferredOutcome = s, o
-	s.checkLeadership(l, s.Term(), a)
+	s.CheckLeadership(l, s.Term(), a)
 }
 
 // OnLeadershipChecked implements lane.LeadershipWaiter. If leadership was lost, the append is forwarded

@@ -25,6 +25,8 @@ type Service struct {
 	// changelog, and returns the service's state for the shard, or nil if the shard needs none. The shard
 	// discards the result together with the changelog.
 	Attach func(*Shard) Attachment
+	// Poll, if not nil, is called at the end of each loop pass, after the changelogs have been flushed.
+	Poll func()
 }
 
 // An Attachment is the state that a service keeps with one shard. Its methods run on the shard's loop and

@@ -117,7 +117,7 @@ func (d *idState) handleRPC(ctx context.Context, q *dedup.IDRequest) (resp *dedu
 func (d *idState) find(l *core.Loop, q *dedup.IDRequest) *dedup.IDResponse {
 	s := d.shard
 	history := s.stream.KeyHistory()
-	if s.unavailableErr() != nil || len(history.Growths) == 0 || history.ShardCount() < q.Shards {
+	if s.UnavailableErr() != nil || len(history.Growths) == 0 || history.ShardCount() < q.Shards {
 		return nil // A leader that does not know of the growth would store the IDs without a lookup.
 	}
 	s.growth.Advance(l)

@@ -10,13 +10,11 @@
 //	appending a batch             shard.go, append*.go, backpressure.go
 //	disk completions              lane.go
 //	the work of a loop pass       host.go
-//	idempotence                   producer_state.go, snapshot.go, idempotent_writes.go
+//	idempotence                   producer_state.go, snapshot.go
 //	state derived from the log    derived.go
 //	message IDs                   dedup*.go
 //	reads and retention           read.go (see package logread), retention.go, trim.go
 //	the log of groups and caches  changelog.go
-//	caches, counters and watches  cache_*.go
-//	caches of internal components cache_exclusive.go
 //	key order across growths      grow_marks.go
 //	memory and quotas of tenants  usage.go
 //	leader changes                leader.go (a leader steps down in Lane.stepDown), follower.go
@@ -67,18 +65,6 @@
 // a changelog. A durable stream shard gets a changelog of its own when it first uses a consumer
 // group or a commit. The changelog is a second shard in the same lane, with the top bit of its ID set.
 // Both logs therefore share their fsyncs, and a torn write cannot keep an ack but lose its record.
-//
-// Cache entries and the state written by commits are held in a cache.Store. A commit is a pair of
-// batches in one commit group: first the changes, then the records.
-//
-// Key writes, commits and conditional publishes can be idempotent. The result of such a write is
-// stored in the changelog, in the same batch as its effects, so a retry changes nothing and gets the
-// same response. A writer has one write in flight at a time, so only its last result is kept.
-//
-// A watch is registered at the commit offset of a cache's changelog. A committed change finds its
-// watches in one walk of a radix tree, is encoded once per EventEncoder, and is delivered at the end
-// of the loop pass. A watch's initial values or history are read by the receiving goroutine and do not
-// count against the limit of its queue.
 //
 // # Services
 //

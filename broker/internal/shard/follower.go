@@ -80,7 +80,7 @@ func (s *Shard) unload(l *core.Loop) {
 			s.Attachments[id] = nil
 		}
 	}
-	s.changelog, s.cacheStore = nil, nil
+	s.changelog = nil
 	if s.log != nil {
 		s.log.writer.Changelog = nil
 	}

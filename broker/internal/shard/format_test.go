@@ -5,7 +5,6 @@ import (
 	"reflect"
 	"strings"
 	"testing"
-	"time"
 
 	"felix/broker/internal/changelog"
 	"felix/broker/internal/model"
@@ -28,8 +27,6 @@ func TestEnumNumbersAreStable(t *testing.T) {
 		model.OffsetMismatch, model.Succeeded, model.KeyMemoryFull, model.PossiblyStale, model.CounterOverflow, model.OffsetOutOfRange,
 		model.NotDelivered, model.StaleClaim, model.DeadLetterNotFound, model.TooManyGroups, model.DeadLettersFull, model.NotLeader, model.NoLeader,
 		model.LeaderLost, model.Forbidden, model.GroupNotFound, model.KeyQuotaReached, model.GroupQuotaReached, model.GroupMemoryFull, model.Moved)
-	checkNumbered(t, GetValue, PutValue, DeleteValue, GetCounter, AddCounter)
-	checkNumbered(t, Always, IfAbsent, IfVersion)
 	checkNumbered(t, model.KindStream, model.KindQueue, model.KindCache)
 	checkNumbered(t, model.ConsistencyLeader, model.ConsistencyQuorum)
 	checkNumbered(t, model.AtLeastOnce, model.AtMostOnce)
@@ -70,7 +67,6 @@ func TestJSONFormats(t *testing.T) {
 	addCall(formats, &findIDsCall)
 	addCall(formats, &moveStepCall)
 	addCall(formats, &moveProgressCall)
-	addCall(formats, &keyCountsCall)
 	for name, value := range formats {
 		t.Run(name, func(t *testing.T) {
 			golden.Fields(t, "testdata/"+name, value)
@@ -94,9 +90,9 @@ func (p *recordingPeers) Send(_ NodeID, _ int, head []byte, parts ...[]byte) boo
 	return true
 }
 
-// roundTrip takes two requests of one caller from a follower to the leader, and the response to the second
+// RoundTrip takes the two requests of submit from a follower to the leader, and the response to the second
 // request back. serve checks and completes the decoded second request. The frames must match their golden files.
-func roundTrip(t *testing.T, name string, first, second route.Ordered, serve func(*core.Loop, *Shard, route.Inbound)) {
+func RoundTrip(t *testing.T, name string, submit func(*core.Loop, *Shard), serve func(*core.Loop, *Shard, route.Inbound)) {
 	const laneID, term, leader, follower = 7, 9, 1, 2
 	h, _ := idleStream(t, HostConfig{}, 1)
 	peers := &recordingPeers{}
@@ -106,8 +102,7 @@ func roundTrip(t *testing.T, name string, first, second route.Ordered, serve fun
 	s := &Shard{stream: NewStream(3, model.StreamConfig{Durable: true}), host: h, index: 1}
 	s.raftLane.Store(ln)
 	s.notServing.Store(true)
-	route.Enqueue(h.loop, s.Target(), first, false)
-	route.Enqueue(h.loop, s.Target(), second, false)
+	submit(h.loop, s)
 	ln.link.Dispatch(h.loop)
 
 	fields := record.NewDecoder(golden.Hex(t, "testdata/"+name+"_request_frame.hex", peers.frame))
@@ -136,7 +131,11 @@ func TestForwardedAppendFormat(t *testing.T) {
 	a := outboundAppend(want)
 	a.Done = make(completion, 1)
 	a.CallerIdentity = []byte("caller")
-	roundTrip(t, "append", new(a), &a, func(l *core.Loop, s *Shard, request route.Inbound) {
+	submit := func(l *core.Loop, s *Shard) {
+		route.Enqueue(l, s.Target(), new(a), false)
+		route.Enqueue(l, s.Target(), &a, false)
+	}
+	RoundTrip(t, "append", submit, func(l *core.Loop, s *Shard, request route.Inbound) {
 		in := request.(*inboundAppend)
 		want.Shard, want.Done, want.ForwardState = s, in, in.ForwardState
 		if !reflect.DeepEqual(in.Append, want) {
@@ -146,29 +145,6 @@ func TestForwardedAppendFormat(t *testing.T) {
 		in.finish(l, model.SequenceGap)
 	})
 	check(t, "response", fmt.Sprint(a.Outcome, a.BaseOffset, a.ExpectedSequence), "sequence_gap 31 32")
-}
-
-func TestForwardedCacheRequestFormat(t *testing.T) {
-	want := CacheRequest{
-		Op: AddCounter, Key: []byte("k"), Value: []byte("v"), TTL: time.Second, Condition: IfVersion, Version: 21,
-		Delta: -22, Idempotent: true, ProducerID: 23, Sequence: 24, MaxResultBytes: 25,
-	}
-	r := outboundCacheRequest(want)
-	r.Done = make(cacheResponses, 1)
-	r.CallerIdentity = []byte("caller")
-	roundTrip(t, "cache", new(r), &r, func(l *core.Loop, s *Shard, request route.Inbound) {
-		in := request.(*inboundCacheRequest)
-		want.Shard, want.Done, want.ForwardState = s, in, in.ForwardState
-		if !reflect.DeepEqual(in.CacheRequest, want) {
-			t.Errorf("decoded cache request %+v, want %+v", in.CacheRequest, want)
-		}
-		in.CacheRequest = CacheRequest{
-			Outcome: model.Succeeded, CurrentVersion: 41, ValueBytes: 42, Counter: -43, Found: true, Result: []byte("result"),
-		}
-		in.OnCacheResponse(l, &in.CacheRequest)
-	})
-	got := fmt.Sprintln(r.Outcome, r.CurrentVersion, r.ValueBytes, r.Counter, r.Applied, r.Found, string(r.Result))
-	check(t, "response", got, "succeeded 41 42 -43 false true result\n")
 }
 
 func TestForwardedPayloadLimitCoversClientFrames(t *testing.T) {

@@ -8,7 +8,6 @@ import (
 
 	"github.com/puzpuzpuz/xsync/v3"
 
-	"felix/broker/internal/cache"
 	"felix/broker/internal/changelog"
 	"felix/broker/internal/clocks"
 	"felix/broker/internal/dedup"
@@ -85,12 +84,11 @@ type Host struct {
 	// Changelogs runs the changelogs of the host's shards.
 	Changelogs *changelog.Scheduler
 
-	loop        *core.Loop
-	cfg         HostConfig
-	limits      atomic.Pointer[hostLimits]
-	fanoutState *fanout.CoreState
+	loop   *core.Loop
+	cfg    HostConfig
+	limits atomic.Pointer[hostLimits]
+	Fanout *fanout.CoreState // any goroutine may read its Counters
 
-	pendingWatches   []*watchSet     // watch sets with events to deliver at the end of the pass
 	dirtyShards      []*Shard        // shards with work to do at the end of the pass
 	spareDirtyShards []*Shard        // the previous dirtyShards, kept for reuse
 	frameBuf         []*fanout.Frame // reused for ring reads
@@ -108,10 +106,6 @@ type Host struct {
 	splitter       dedup.Splitter
 	staleSnapshots []*snapshotter // snapshotters whose state is newer than their last snapshot
 
-	cacheCounters  CacheCounters
-	valuePool      *cache.ValuePool // in-memory values of all caches; nil until first use
-	expiredKeysBuf []byte           // reused by expireKeys
-
 	lanes                    []*Lane
 	reads                    *logread.Scheduler
 	flowCore                 flow.Core // selects this core's credit in the counters of tenants
@@ -119,10 +113,6 @@ type Host struct {
 	needsTimersAfterRecovery bool      // recovery has left timers to arm in the first loop pass
 	recoveryInterrupted      bool      // the shards are partly restored, so their state must not be saved
 	snapshotBuf              []byte    // reused to encode snapshots
-	changeBuf                []byte    // reused to encode the changes of a commit
-	cacheChangeBuf           []byte    // reused by cacheStore.encode
-	watchEventBuf            []byte    // reused to encode the events of cache watches
-	watchMatchBuf            []*Watch  // reused to find the watches of a key
 
 	// Cluster state; see cluster.go.
 	peers            Peers                 // nil on a standalone broker
@@ -153,7 +143,7 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 	cfg.MaxBlockedRequests = cmp.Or(cfg.MaxBlockedRequests, 32768)
 	cfg.PurgeAfter = cmp.Or(cfg.PurgeAfter, 12*time.Hour)
 	h := &Host{
-		loop: l, cfg: cfg, fanoutState: fanout.NewCoreState(l, cfg.Slabs, cfg.Limits),
+		loop: l, cfg: cfg, Fanout: fanout.NewCoreState(l, cfg.Slabs, cfg.Limits),
 		Core: lane.NewCore(l, cfg.NowMicros),
 	}
 	h.SetLimitsOffCore(cfg.LogRetention, cfg.GrowthWindow)
@@ -161,10 +151,10 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 		MaxPerTable: cmp.Or(cfg.MaxProducersPerShard, 4096), MaxPerTenant: cmp.Or(cfg.MaxProducers, 65536),
 		Tenants: cfg.Tenants, Cores: cfg.Slabs.Cores(),
 	}
-	h.fanoutState.SetPacer(cfg.Pacer)
+	h.Fanout.SetPacer(cfg.Pacer)
 	h.flowCore = flow.Core{Index: int(l.ID()), Count: l.Cores()}
 	h.reads = logread.NewScheduler(logread.Config{
-		Loop: l, RunTasks: h.RunTasks, Fanout: h.fanoutState, Tenants: cfg.Tenants, Budget: cfg.Reads,
+		Loop: l, RunTasks: h.RunTasks, Fanout: h.Fanout, Tenants: cfg.Tenants, Budget: cfg.Reads,
 	})
 	h.checkRetentionFn = h.checkRetention
 	h.expireBlockedAppendsFn = h.expireBlockedAppends
@@ -172,7 +162,6 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 		MaxBlockedRequests: cfg.MaxBlockedRequests, PurgeAfter: cfg.PurgeAfter,
 		Clocks: cfg.Clocks, ClockUnreliable: &h.clockUnreliable, IsStandalone: func() bool { return h.peers == nil },
 	})
-	h.Services[KeyService].Attach = newCacheStore
 	h.lanesByID = xsync.NewMapOf[uint64, *Lane]()
 	return h
 }
@@ -187,12 +176,6 @@ func (h *Host) SetLimitsOffCore(retention model.Retention, growthWindow time.Dur
 // Config returns the host's configuration with its defaults. Any goroutine may read the result.
 func (h *Host) Config() *HostConfig { return &h.cfg }
 
-// FanoutCounters returns the host's fan-out metrics. Any goroutine may call it and read the result.
-func (h *Host) FanoutCounters() *fanout.Counters { return &h.fanoutState.Counters }
-
-// CacheCounters returns the host's cache metrics. Any goroutine may call it and read the result.
-func (h *Host) CacheCounters() *CacheCounters { return &h.cacheCounters }
-
 // Poll does the host's work at the end of a loop pass. It resumes blocked appends, delivers new
 // records and watch events, compacts and flushes changelogs, evicts frames if the memory budget is
 // exceeded, and commits the lanes.
@@ -205,13 +188,13 @@ func (h *Host) Poll(l *core.Loop) (progress int) {
 		s.processPending(l)
 	}
 	h.Changelogs.Poll(l)
-	for i, ws := range h.pendingWatches {
-		h.pendingWatches[i] = nil
-		ws.deliver()
+	for i := range h.Services {
+		if poll := h.Services[i].Poll; poll != nil {
+			poll()
+		}
 	}
-	h.pendingWatches = h.pendingWatches[:0]
-	if h.fanoutState.OverBudget() {
-		h.fanoutState.EvictToBudget()
+	if h.Fanout.OverBudget() {
+		h.Fanout.EvictToBudget()
 	}
 	progress = len(work) + h.commitLanes(l)
 	if poison.Enabled() {
@@ -223,8 +206,7 @@ func (h *Host) Poll(l *core.Loop) (progress int) {
 // poisonScratchBuffers overwrites the buffers whose content must not outlive a loop pass.
 func (h *Host) poisonScratchBuffers() {
 	for _, buf := range [...]*[]byte{
-		&h.keyedRecordsBuf, &h.expiredKeysBuf, &h.snapshotBuf, &h.changeBuf, &h.cacheChangeBuf,
-		&h.watchEventBuf,
+		&h.keyedRecordsBuf, &h.snapshotBuf,
 	} {
 		poison.Fill(*buf)
 		*buf = (*buf)[:0]

@@ -3,7 +3,6 @@ package shard
 import (
 	"context"
 
-	"felix/broker/internal/cache"
 	"felix/broker/internal/model"
 	"felix/fanout"
 	"felix/wal"
@@ -114,27 +113,4 @@ func (s *Shard) logContents() wal.ShardContents {
 	}
 	c.FirstTimeMicros = first.AppendMicros
 	return c
-}
-
-// keyCounts returns the key statistics of the shard's key-value state.
-func (s *Shard) keyCounts() (c CacheContents) {
-	if s.cacheStore != nil {
-		c = s.cacheStore.Counts()
-	}
-	return c
-}
-
-// CacheContents holds the number of keys in a cache and their size.
-type CacheContents = cache.Counts
-
-// CacheContents returns the key counts and size of a cache, summed over its shards. It must not be
-// called on an event loop. It returns ctx.Err() if ctx ends first.
-func (s *Stream) CacheContents(ctx context.Context) (all CacheContents, err error) {
-	parts, err := Inspect(ctx, s.Shards(), &keyCountsCall, keyCountsOf, struct{}{})
-	for _, part := range parts {
-		all.Values += part.Values
-		all.Counters += part.Counters
-		all.Bytes += part.Bytes
-	}
-	return all, err
 }

@@ -94,19 +94,19 @@ func (s *Shard) startServing(l *core.Loop) {
 		s.notServing.Store(false)
 		return
 	}
-	s.servingPeriod.Add(1)
+	s.ServingPeriod.Add(1)
 	s.notServing.Store(false)
-	s.versionBase = s.stream.versionBase()
+	s.VersionBase = s.stream.versionBase()
 	if s.log == nil {
 		term := s.LeaderEpoch(ln.Term())
 		epoch := record.Offset((term - min(s.creationTerm, term)) % InMemoryTermsBeforeWrap)
 		first := (s.stream.FirstOffset() + epoch*InMemoryOffsetsPerTerm) % (InMemoryTermsBeforeWrap * InMemoryOffsetsPerTerm)
 		s.watermarks = watermarks{first, first, first}
-		s.ring.Init(s.host.fanoutState, &s.topic, first)
+		s.ring.Init(s.host.Fanout, &s.topic, first)
 	} else {
 		if t, _ := ln.Log().ShardSnapshotOffCore(s.log.id); s.stream.Config.Kind != model.KindCache {
 			s.setBounds(t.Start, t.End)
-			s.ring.Init(s.host.fanoutState, nil, s.appended)
+			s.ring.Init(s.host.Fanout, nil, s.appended)
 		}
 		s.log.servedSince = l.Now()
 		for _, d := range s.allDerived() {
@@ -164,7 +164,7 @@ func (s *Shard) stopServing(l *core.Loop, outcome model.Outcome) {
 		}
 		log.blockedByBusyLane = false
 		s.resetWatermarks(s.committed)
-		s.ring.Init(s.host.fanoutState, nil, s.committed)
+		s.ring.Init(s.host.Fanout, nil, s.committed)
 	}
 	for s.blockedAppends.length > 0 {
 		s.blockedAppends.pop().enqueue(l, s, false)
@@ -184,9 +184,9 @@ func (s *Shard) AbandonedOutcome() model.Outcome {
 	return cmp.Or(s.lane().UncommittedOutcome(), model.LeaderLost)
 }
 
-// checkLeadership verifies by ReadIndex that this node still leads the shard's lane in term, and
+// CheckLeadership verifies by ReadIndex that this node still leads the shard's lane in term, and
 // reports the result to c. For in-memory shards and unreplicated lanes it succeeds immediately.
-func (s *Shard) checkLeadership(l *core.Loop, term wal.Term, c lane.LeadershipWaiter) {
+func (s *Shard) CheckLeadership(l *core.Loop, term wal.Term, c lane.LeadershipWaiter) {
 	if s.log == nil {
 		c.OnLeadershipChecked(l, true)
 		return

@@ -7,7 +7,6 @@ import (
 
 	"felix/broker/internal/model"
 	"felix/broker/internal/route"
-	"felix/core"
 	"felix/wal/record"
 )
 
@@ -49,24 +48,4 @@ func TestInvalidForwardedRequestsAreRejected(t *testing.T) {
 			t.Errorf("an append with %s is accepted", name)
 		}
 	}
-	for name, r := range map[string]*outboundCacheRequest{
-		"an unknown operation": {Op: 200},
-		"a long key":           {Key: make([]byte, 1<<16)},
-	} {
-		if parse(r) == nil {
-			t.Errorf("a request with %s is accepted", name)
-		}
-	}
-}
-
-func TestCompactorForgetsDeletedStreamsAtOnce(t *testing.T) {
-	b := openBroker(t, options{}, durable{dir: t.TempDir()})
-	stream := b.stream(model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true})
-	s := stream.Shards()[0]
-	b.put(s, "k", "v", 0)
-	b.on(s, func(l *core.Loop) {
-		check(t, "tracked before", s.Changelog().Stats().IsTracked, true)
-		s.close(l)
-		check(t, "tracked afterwards", s.Changelog().Stats().IsTracked, false)
-	})
 }

@@ -64,11 +64,11 @@ func (s *Shard) durableLoad() Load {
 
 // inMemoryLoad runs on the shard's loop.
 func (s *Shard) inMemoryLoad() Load {
-	records, keys := s.ringContents(), s.keyCounts()
+	records := s.ringContents()
 	load := Load{
 		Stream: s.stream.ID, Shard: s.index, Writes: uint64(records.End),
 		MeanWriteBytes: records.Bytes / int64(max(records.RecordCount, 1)),
-		HasVolatileData: records.RecordCount > 0 || keys.Values+keys.Counters > 0 || s.producers.Len() > 0 ||
+		HasVolatileData: records.RecordCount > 0 || s.measureUsage().Keys > 0 || s.producers.Len() > 0 ||
 			s.ids.table != nil,
 	}
 	if s.changelog != nil {

@@ -173,7 +173,7 @@ func (ln *Lane) setAsideIncompleteCopies(l *core.Loop) {
 			s.awaitsCopy = !isComplete
 		}
 		if s.awaitsCopy && ln.Role() == lane.Leading {
-			s.checkLeadership(l, ln.Term(), (*incompleteCopy)(s))
+			s.CheckLeadership(l, ln.Term(), (*incompleteCopy)(s))
 		}
 		return s.awaitsCopy
 	})

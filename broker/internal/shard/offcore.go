@@ -37,27 +37,9 @@ func (o metricsCompleter) OnAppended(l *core.Loop, a *Append) {
 	o.done <- a.Outcome
 }
 
-// DoCacheOffCore submits r to the shard and waits for the response. If it returns an error,
-// ctx.Err() or core.ErrClosed, the shard may still own r.
-func (s *Shard) DoCacheOffCore(ctx context.Context, r *CacheRequest) error {
-	done := make(outcomeChan, 1)
-	r.Done = done
-	if err := s.host.loop.PostOffCore(core.Func(func(l *core.Loop) { s.SubmitCache(l, r) })); err != nil {
-		return err
-	}
-	select {
-	case <-done:
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
-}
-
 // An outcomeChan receives one outcome. It must have capacity 1 so that a send never blocks the
 // loop.
 type outcomeChan chan model.Outcome
-
-func (c outcomeChan) OnCacheResponse(_ *core.Loop, r *CacheRequest) { c <- r.Outcome }
 
 // ContentsOffCore returns the offset range, size and timestamps of the shard's records, as seen by
 // its leader.

@@ -62,10 +62,10 @@ func (s readSource) RemovalErr() error {
 }
 
 func (s readSource) Watermarks() (committed, appended record.Offset, err error) {
-	return s.VisibleEnd(), s.appended, s.unavailableErr()
+	return s.VisibleEnd(), s.appended, s.UnavailableErr()
 }
 
-// ConfirmLeader also asks the quorum for an in-memory shard, unlike Shard.checkLeadership, because the next leader
+// ConfirmLeader also asks the quorum for an in-memory shard, unlike Shard.CheckLeadership, because the next leader
 // of such a shard has different offsets.
 func (s readSource) ConfirmLeader(l *core.Loop) <-chan bool {
 	var confirmation leadershipChan

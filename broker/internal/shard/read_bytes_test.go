@@ -1,7 +1,6 @@
 package shard
 
 import (
-	"fmt"
 	"strings"
 	"testing"
 
@@ -30,41 +29,6 @@ func (b *broker) publishPipelined(batches int, next func(i int) *Append) {
 	check(b.t, "post", err, nil)
 	for range batches {
 		check(b.t, "outcome", b.wait(done).Outcome, model.Appended)
-	}
-}
-
-func TestPointReadsReadOnlyTheirBatch(t *testing.T) {
-	const jobs, jobBytes, valueBytes = 1200, 4 << 10, 100
-	disk := disktest.NewSlowDisk()
-	b := openSlow(t, disk, nil)
-	queue := b.stream(model.StreamConfig{Name: "jobs", Durable: true}).Shards()[0]
-	kv := b.stream(model.StreamConfig{Name: "kv", Kind: model.KindCache, Durable: true}).Shards()[0]
-	for i := range 20 {
-		b.put(kv, fmt.Sprint("k", i), strings.Repeat("v", valueBytes), 0)
-		b.publishPipelined(jobs/20, func(int) *Append {
-			a := payloads(strings.Repeat("j", jobBytes))
-			a.Shard = queue
-			return a
-		})
-	}
-	b.close()
-	b = openSlow(t, disk, b.catalog)
-	kv = b.stream(model.StreamConfig{Name: "kv"}).Shards()[0]
-
-	for _, c := range []struct {
-		name       string
-		batchBytes int64
-		read       func()
-	}{
-		{"cache value", valueBytes, func() { check(t, "value", len(b.get(kv, "k3").Result), valueBytes) }},
-		{"initial value of a watch", valueBytes, func() {
-			list, err := b.watch(kv, &Watch{Key: "k7", SendCurrentValues: true}).initial(t)
-			check(t, "events", fmt.Sprint(list, err), "[k7=vvvvvvvv] <nil>")
-		}},
-	} {
-		if read := disk.BytesReadBy(c.read); read < c.batchBytes || read > c.batchBytes+pointReadOverheadBytes {
-			t.Errorf("%s: read %d bytes for a batch of %d", c.name, read, c.batchBytes)
-		}
 	}
 }
 
@@ -99,33 +63,6 @@ func TestScansReadALargeBatchOnce(t *testing.T) {
 		if read := disk.BytesReadBy(scan); read > int64(len(batch))+pointReadOverheadBytes {
 			t.Errorf("%s: read %d bytes for a batch of %d", name, read, len(batch))
 		}
-	}
-}
-
-func TestWatchReadsABatchOfValuesOnce(t *testing.T) {
-	const keys, valueBytes = 40, 2 << 10
-	disk := disktest.NewSlowDisk()
-	b := openSlow(t, disk, nil)
-	s := b.stream(model.StreamConfig{Name: "kv", Kind: model.KindCache, Durable: true}).Shards()[0]
-	done := make(cacheResponses, keys)
-	b.on(s, func(l *core.Loop) { // the changes of one loop pass form one batch
-		for i := range keys {
-			s.SubmitCache(l, &CacheRequest{Op: PutValue, Key: fmt.Append(nil, i%2, i), Value: make([]byte, valueBytes), Done: done})
-		}
-	})
-	for range keys {
-		check(t, "outcome", (<-done).Outcome, model.Succeeded)
-	}
-	b.close()
-	b = openSlow(t, disk, b.catalog)
-	s = b.stream(model.StreamConfig{Name: "kv"}).Shards()[0]
-	read := disk.BytesReadBy(func() {
-		list, err := b.watch(s, &Watch{Key: "1", IsPrefix: true, SendCurrentValues: true}).initial(t)
-		check(t, "error", err, nil)
-		check(t, "values", len(list), keys/2)
-	})
-	if read < keys*valueBytes || read > keys*valueBytes+pointReadOverheadBytes {
-		t.Errorf("read %d bytes for %d bytes of values", read, keys*valueBytes)
 	}
 }
 

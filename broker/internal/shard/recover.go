@@ -124,7 +124,7 @@ func (s *Shard) recover(state wal.ShardState, r changelog.Restorer) {
 		s.host.needsTimersAfterRecovery = true
 		return
 	}
-	s.ring.Init(s.host.fanoutState, nil, s.appended)
+	s.ring.Init(s.host.Fanout, nil, s.appended)
 	if s.needsRetentionCheck() {
 		s.retentionTracked = true
 		s.host.retentionShards = append(s.host.retentionShards, s)

@@ -140,7 +140,7 @@ func (s *Shard) LinearizableEndOffCore(ctx context.Context) (end record.Offset, 
 	done := make(leadershipChan, 1)
 	if err := s.host.RunOffCore(func(l *core.Loop) {
 		end = s.committed
-		s.checkLeadership(l, s.Term(), done)
+		s.CheckLeadership(l, s.Term(), done)
 	}); err != nil {
 		return 0, err
 	}

@@ -33,15 +33,13 @@ type Shard struct {
 	log            *shardLog      // nil for an in-memory shard
 	changelog      *changelog.Log // nil until Changelog creates it
 
-	cacheStore      *cacheStore  // key-value state machine of changelog
 	keyedStateBytes atomic.Int64 // a copy of charged.keyedStateBytes for other goroutines
-	// versionBase is added to the offset of a cache change to form its version; see Origin.
-	versionBase record.Offset
+	// VersionBase is added to the offset of a cache change to form its version; see Origin.
+	VersionBase record.Offset
 
 	fetches logread.Fetches
 
 	traffic *meter.Publishes // nil before the first publish
-	watches *watchSet        // only for a cache; nil before the first watch
 
 	// Attachments holds the state that each service keeps with the shard, or nil. It may be accessed only on
 	// the shard's loop. A service that is not in Host.Services sets and clears its own element.
@@ -52,8 +50,8 @@ type Shard struct {
 	raftLane   atomic.Pointer[Lane]
 	notServing atomic.Bool // this broker is not the leader, or is not ready yet
 	loaded     bool        // the shard's state reflects all entries that the lane has applied
-	// servingPeriod changes whenever the shard starts to serve or gets a new ExclusiveCache.
-	servingPeriod atomic.Uint32
+	// ServingPeriod changes whenever the shard starts to serve or gets a new kv.ExclusiveCache.
+	ServingPeriod atomic.Uint32
 	// creationTerm is, for an in-memory shard, the term of raftLane in which its offsets start at
 	// FirstOffset.
 	creationTerm wal.Term
@@ -373,15 +371,11 @@ func (s *Shard) close(l *core.Loop) {
 func (s *Shard) disconnectClients(l *core.Loop, reason fanout.EndReason) {
 	s.topic.EndAll(l, reason)
 	s.fetches.WakeAll()
-	if s.watches != nil {
-		s.watches.close(l, reason)
-		s.watches, s.cacheStore.OnCommitted = nil, nil
-	}
 	s.notify(l, ServingEnded)
 }
 
-// unavailableErr returns the reason why the shard cannot serve requests, or nil if it can.
-func (s *Shard) unavailableErr() error {
+// UnavailableErr returns the reason why the shard cannot serve requests, or nil if it can.
+func (s *Shard) UnavailableErr() error {
 	switch {
 	case s.deleted:
 		return fanout.ErrDeleted

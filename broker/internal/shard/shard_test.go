@@ -153,7 +153,7 @@ func TestHeldAppendsResumeAfterMaxBlock(t *testing.T) {
 	st := sub.Stats()
 	check(t, "dropped", st.DroppedRecords, 2)
 	check(t, "records", drain(sub), 1)
-	check(t, "expired", b.hosts[0].FanoutCounters().BackpressureTimeouts.Load(), 1)
+	check(t, "expired", b.hosts[0].Fanout.Counters.BackpressureTimeouts.Load(), 1)
 }
 
 // Backpressure ends when the slow subscription is unsubscribed or deleted.

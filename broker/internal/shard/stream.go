@@ -99,19 +99,19 @@ func (s *Stream) openShard(i int, h *Host, ln *Lane, placement model.Placement) 
 	shard.setPlacement(placement)
 	first := s.FirstOffset()
 	shard.watermarks = watermarks{first, first, first}
-	shard.versionBase = s.versionBase()
+	shard.VersionBase = s.versionBase()
 	if s.Config.Durable {
 		shard.log = newShardLog(shard, ln, shard.ID())
 		shard.log.producerSnapshotter = snapshotter{batchStateMachine: &shard.producers, shard: shard, slot: model.SlotProducers}
 		shard.setBounds(first, first)
 		// no topic: lagging subscriptions read from the log
-		shard.ring.Init(h.fanoutState, nil, first)
+		shard.ring.Init(h.Fanout, nil, first)
 	} else {
-		shard.ring.Init(h.fanoutState, &shard.topic, first)
+		shard.ring.Init(h.Fanout, &shard.topic, first)
 		retention := s.settings.Load().Retention
 		shard.ring.SetRetention(retention.MaxSizeBytes, retention.MaxAge.Microseconds())
 	}
-	shard.topic.Init(h.fanoutState, shard, shard)
+	shard.topic.Init(h.Fanout, shard, shard)
 	shard.ring.SetOwner(shard.tenant.Memory, &shard.topic)
 	shard.UpdateUsage()
 	return shard

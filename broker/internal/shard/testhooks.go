@@ -29,3 +29,9 @@ func TrimForTest(l *core.Loop, s *Shard, start record.Offset) {
 
 // SkipCheckpointsForTest makes the changelogs of ln close without a final checkpoint.
 func SkipCheckpointsForTest(ln *Lane) { clear(ln.shardsWithChangelog) }
+
+// RestartServingForTest starts a new serving period, as a lost and regained leadership does.
+func RestartServingForTest(l *core.Loop, s *Shard) {
+	s.notServing.Store(true)
+	s.startServing(l)
+}

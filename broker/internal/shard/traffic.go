@@ -89,7 +89,7 @@ func (s *Shard) sampleTraffic(r *TrafficSample, acks *meter.LatencyHistogram) {
 		return
 	}
 	r.Retention = s.logRetention()
-	if s.unavailableErr() != nil {
+	if s.UnavailableErr() != nil {
 		return
 	}
 	r.HasDelays = s.HasDelays()

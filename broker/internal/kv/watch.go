@@ -1,4 +1,4 @@
-package shard
+package kv
 
 import (
 	"cmp"
@@ -16,6 +16,7 @@ import (
 	"felix/broker/internal/changelog"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
+	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/fanout"
 	"felix/netio/flow"
@@ -52,7 +53,7 @@ const (
 	maxWatchesPerScan = 32
 )
 
-// Errors that Shard.Watch reports in addition to the errors of fanout.Topic.Subscribe.
+// Errors that StartWatch reports in addition to the errors of fanout.Topic.Subscribe.
 var (
 	ErrLogFailed     = errors.New("the shard's disk has failed; its contents are unknown until the broker restarts")
 	ErrPossiblyStale = errors.New("watched keys may be stale because the shard's log lost changes; write the keys again")
@@ -65,7 +66,7 @@ var (
 // changes since FromVersion, bypass the queue: the goroutine that drains the queue reads them
 // first.
 //
-//	Shard.Watch                      changes from FirstLiveOffset on are sent to Queue
+//	StartWatch                       changes from FirstLiveOffset on are sent to Queue
 //	OnWatching                       the initial events are determined and committed
 //	Watch.WriteInitialEventsOffCore  writes the initial events
 //	Queue                            delivers live changes; ends with Lagged on overflow
@@ -82,7 +83,7 @@ type Watch struct {
 	FromVersion       record.Offset // a version; 0 stands for the first change of the cache
 	Done              interface {
 		// OnWatching reports whether the watch has started. It is called once, on the shard's loop,
-		// unless Unwatch was called first.
+		// unless StopWatch was called first.
 		OnWatching(l *core.Loop, err error)
 	}
 
@@ -116,7 +117,8 @@ type Watch struct {
 
 // A watchSet holds the watches of a cache shard. It is owned by the shard's loop.
 type watchSet struct {
-	shard     *Shard
+	store     *store
+	shard     *shard.Shard
 	changelog *changelog.Log
 	tree      watchNode
 	count     int
@@ -140,34 +142,36 @@ type watchSet struct {
 	readingInitialValues map[*Watch]struct{} // watches that may still read initial values from the log
 }
 
-// Watch registers w and reports the result to w.Done. If there is no error, w stays registered
-// until Unwatch. It runs on the shard's loop.
+// StartWatch registers w and reports the result to w.Done. If there is no error, w stays registered
+// until StopWatch. It runs on the shard's loop.
 //
 // The errors are fanout.ErrDeleted, fanout.ErrTooManySubscriptions, ErrNotLeader, ErrLogFailed,
 // ErrPossiblyStale, ErrTooManyKeys, and a *fanout.CursorError if FromVersion is in the future.
-func (s *Shard) Watch(l *core.Loop, w *Watch) {
+func StartWatch(l *core.Loop, s *shard.Shard, w *Watch) {
 	l.AssertOwner()
-	if err := s.unavailableErr(); err != nil {
+	if err := s.UnavailableErr(); err != nil {
 		w.Done.OnWatching(l, err)
 		return
 	}
-	if s.watches == nil {
-		s.watches = &watchSet{
+	c := storeOf(s)
+	if c.watches == nil {
+		c.watches = &watchSet{
+			store:                c,
 			shard:                s,
 			changelog:            s.Changelog(),
-			frameBuilder:         fanout.NewFrameBuilder(s.host.fanoutState.SlabPool(), s.tenant.Memory, fanout.Limits{}),
+			frameBuilder:         fanout.NewFrameBuilder(s.Host().Fanout.SlabPool(), s.Tenant().Memory, fanout.Limits{}),
 			readingInitialValues: make(map[*Watch]struct{}),
 		}
 	}
-	ws := s.watches
+	ws := c.watches
 	start, end := ws.changelog.StartOffset(), ws.changelog.CommittedOffset()
-	if s.log == nil {
+	if !s.Stream().Config.Durable {
 		start = end // an in-memory cache keeps no history
 	}
-	w.VersionBase = s.versionBase
+	w.VersionBase = s.VersionBase
 	w.clockOffsetMicros = s.Changelog().ClockOffsetMicros(l)
 	switch {
-	case ws.count >= s.host.fanoutState.Limits().Subscriptions:
+	case ws.count >= s.Host().Fanout.Limits().Subscriptions:
 		w.Done.OnWatching(l, fanout.ErrTooManySubscriptions)
 		return
 	case w.HasFromVersion && w.FromVersion > w.VersionBase+end:
@@ -177,14 +181,14 @@ func (s *Shard) Watch(l *core.Loop, w *Watch) {
 	}
 	w.set, w.FirstLiveOffset = ws, end
 	w.oldestNeededOffset.Store(math.MaxUint64)
-	s.host.fanoutState.OpenSubscription(w.Queue, end)
+	s.Host().Fanout.OpenSubscription(w.Queue, end)
 	ws.tree.add(w)
 	w.Queue.Memory.Add(flow.MemoryConnections, int64(len(w.Key)))
 	ws.count++
 	if !slices.Contains(ws.encoders, w.Encoder) {
 		ws.encoders = append(ws.encoders, w.Encoder)
 	}
-	s.cacheStore.OnCommitted = ws.onCommitted
+	c.OnCommitted = ws.onCommitted
 	w.FromVersion = cmp.Or(w.FromVersion, w.VersionBase)
 	w.HistoryTrimmed = w.HasFromVersion && w.FromVersion < w.VersionBase+start // also if FromVersion is of an earlier incarnation
 	w.FromVersion -= min(w.FromVersion, w.VersionBase)
@@ -202,7 +206,7 @@ func (s *Shard) Watch(l *core.Loop, w *Watch) {
 		}
 		return
 	}
-	if e := s.cacheStore.Lookup(false, []byte(w.Key), s.changelog.NowMicros(l)/1000); e.Found || e.PossiblyStale {
+	if e := c.Lookup(false, []byte(w.Key), ws.changelog.NowMicros(l)/1000); e.Found || e.PossiblyStale {
 		w.addInitialValue([]byte(w.Key), &e)
 	}
 	ws.changelog.WaitForCommit(l, w.requiredCommitOffset, w)
@@ -212,7 +216,7 @@ func (s *Shard) Watch(l *core.Loop, w *Watch) {
 func (w *Watch) finishStart(l *core.Loop, err error) {
 	w.started = true
 	if err != nil {
-		w.set.shard.Unwatch(l, w)
+		StopWatch(l, w.set.shard, w)
 	}
 	w.Done.OnWatching(l, err)
 }
@@ -220,17 +224,17 @@ func (w *Watch) finishStart(l *core.Loop, err error) {
 // OnCommitted implements changelog.CommitWaiter. It starts the watch once its initial values are committed.
 func (w *Watch) OnCommitted(l *core.Loop, ok bool) {
 	if w.node == nil {
-		return // Unwatch was called
+		return // StopWatch was called
 	}
 	if !ok {
-		w.err = cmp.Or(w.set.shard.unavailableErr(), ErrLogFailed)
+		w.err = cmp.Or(w.set.shard.UnavailableErr(), ErrLogFailed)
 	}
 	w.finishStart(l, w.err)
 }
 
-// Unwatch unregisters w and discards its queued events. It is idempotent and runs on the shard's
+// StopWatch unregisters w and discards its queued events. It is idempotent and runs on the shard's
 // loop.
-func (s *Shard) Unwatch(l *core.Loop, w *Watch) {
+func StopWatch(l *core.Loop, s *shard.Shard, w *Watch) {
 	l.AssertOwner()
 	if w.node != nil {
 		w.removeFromTree()
@@ -238,11 +242,11 @@ func (s *Shard) Unwatch(l *core.Loop, w *Watch) {
 		w.releaseInitialValues()
 		delete(w.set.readingInitialValues, w)
 		w.set.count--
-		if w.set.count == 0 && s.watches == w.set {
-			s.cacheStore.OnCommitted = nil
+		if w.set.count == 0 && w.set.store.watches == w.set {
+			w.set.store.OnCommitted = nil
 		}
 	}
-	s.host.fanoutState.Unsubscribe(w.Queue)
+	s.Host().Fanout.Unsubscribe(w.Queue)
 }
 
 // releaseInitialValues frees the copied values. It must not run concurrently with
@@ -263,7 +267,7 @@ func (w *Watch) charge(deltaBytes int64) {
 func (w *Watch) allowsCopy(bytes int) bool {
 	if n := len(w.copiedValues); n > 0 {
 		last := w.copiedValues[n-1]
-		if record.LengthPrefixBytes+cacheChangeOverheadBytes+bytes <= cap(last)-len(last) {
+		if record.LengthPrefixBytes+changeOverheadBytes+bytes <= cap(last)-len(last) {
 			return true
 		}
 	}
@@ -274,7 +278,7 @@ func (w *Watch) allowsCopy(bytes int) bool {
 // memoryLimit returns the memory limit of the process and the meter of the watch's tenant.
 func (w *Watch) memoryLimit() (*flow.MemoryLimit, *flow.Meter) {
 	s := w.set.shard
-	return s.host.cfg.Tenants.MemoryLimit, s.tenant.Memory
+	return s.Host().Config().Tenants.MemoryLimit, s.Tenant().Memory
 }
 
 // growValueOffsets makes space for another element of valueOffsets. It returns false if the tenant
@@ -301,12 +305,12 @@ func (ws *watchSet) continueScan(l *core.Loop) {
 		ws.inCurrentScan = append(ws.inCurrentScan, ws.awaitingScan[:n]...)
 		ws.awaitingScan = slices.Delete(ws.awaitingScan, 0, n)
 	}
-	s, prefix := ws.shard, ws.inCurrentScan[0].Key
+	prefix := ws.inCurrentScan[0].Key
 	for _, w := range ws.inCurrentScan {
 		prefix = prefix[:commonPrefixLength(prefix, w.Key)]
 	}
-	now, keys := s.changelog.NowMicros(l)/1000, scanKeysPerStep/len(ws.inCurrentScan)
-	ws.scanCursor = s.cacheStore.Scan(ws.scanCursor, []byte(prefix), now, keys, func(key []byte, e cache.Entry) {
+	now, keys := ws.changelog.NowMicros(l)/1000, scanKeysPerStep/len(ws.inCurrentScan)
+	ws.scanCursor = ws.store.Scan(ws.scanCursor, []byte(prefix), now, keys, func(key []byte, e cache.Entry) {
 		for _, w := range ws.inCurrentScan {
 			if hasPrefix(key, w.Key) {
 				w.addInitialValue(key, &e)
@@ -332,7 +336,7 @@ func (w *Watch) addInitialValue(key []byte, e *cache.Entry) {
 		return
 	}
 	s := w.set.shard
-	value, inMemory := s.cacheStore.Value(e)
+	value, inMemory := w.set.store.Value(e)
 	switch {
 	case e.PossiblyStale:
 		w.err = ErrPossiblyStale
@@ -340,7 +344,7 @@ func (w *Watch) addInitialValue(key []byte, e *cache.Entry) {
 		w.copyValue(&cache.Change{
 			Op: cache.Put, Key: key, Value: value, ExpiresMillis: e.ExpiresMillis, Version: e.Version, HasVersion: true,
 		})
-	case s.log == nil, !w.growValueOffsets():
+	case !s.Stream().Config.Durable, !w.growValueOffsets():
 		w.err = ErrTooManyKeys
 	default:
 		w.valueOffsets = append(w.valueOffsets, e.Offset)
@@ -355,7 +359,7 @@ func (w *Watch) addInitialValue(key []byte, e *cache.Entry) {
 // copyValue appends c to copiedValues. Each new chunk is sized by the amount copied so far, so
 // small watches stay small.
 func (w *Watch) copyValue(c *cache.Change) {
-	need := record.LengthPrefixBytes + cacheChangeOverheadBytes + len(c.Key) + len(c.Value)
+	need := record.LengthPrefixBytes + changeOverheadBytes + len(c.Key) + len(c.Value)
 	last := len(w.copiedValues) - 1
 	if last < 0 || cap(w.copiedValues[last])-len(w.copiedValues[last]) < need {
 		size := max(need, min(1<<10+w.copiedBytes, watchReadBytes))
@@ -391,12 +395,12 @@ func (ws *watchSet) onCommitted(c *cache.Change) {
 	if c.Op.IsForCounter() {
 		return
 	}
-	h := ws.shard.host
-	h.watchMatchBuf = ws.tree.find(h.watchMatchBuf[:0], c.Key)
-	defer clear(h.watchMatchBuf)
+	h, state := ws.shard.Host(), ws.store.core
+	state.watchMatchBuf = ws.tree.find(state.watchMatchBuf[:0], c.Key)
+	defer clear(state.watchMatchBuf)
 	for _, encoder := range ws.encoders {
 		before := len(ws.recipients)
-		for _, w := range h.watchMatchBuf {
+		for _, w := range state.watchMatchBuf {
 			if w.Encoder == encoder {
 				ws.recipients = append(ws.recipients, w.Queue)
 			}
@@ -404,16 +408,17 @@ func (ws *watchSet) onCommitted(c *cache.Change) {
 		if len(ws.recipients) == before {
 			continue
 		}
-		clockOffsetMicros := ws.shard.changelog.ClockOffsetMicros(h.loop)
-		event := encoder.AppendEvent(h.watchEventBuf[:0], newCacheEvent(c, ws.shard.versionBase, clockOffsetMicros))
+		clockOffsetMicros := ws.changelog.ClockOffsetMicros(h.Loop())
+		event := encoder.AppendEvent(state.watchEventBuf[:0], newEvent(c, ws.shard.VersionBase, clockOffsetMicros))
 		if cap(event) <= model.MaxScratchBytes {
-			h.watchEventBuf = event
+			state.watchEventBuf = event
 		}
 		ws.frameBuilder.AddEncoded(c.Offset, event, ws.bufferedEventBytes)
 		ws.bufferedEventBytes += len(event)
 		ws.recipientEndByEvent = append(ws.recipientEndByEvent, len(ws.recipients))
 		if len(ws.recipientEndByEvent) == 1 {
-			h.scheduleWatchDelivery(ws)
+			state.pendingWatches = append(state.pendingWatches, ws)
+			h.RequestPoll(h.Loop())
 		}
 	}
 	if len(ws.recipients) > maxPendingEvents {
@@ -421,8 +426,8 @@ func (ws *watchSet) onCommitted(c *cache.Change) {
 	}
 }
 
-// A CacheEvent is a change of a key, as reported to a watch.
-type CacheEvent struct {
+// A Event is a change of a key, as reported to a watch.
+type Event struct {
 	Key, Value      []byte        // valid only during the call of AppendEvent
 	HasValue        bool          // false if the key was deleted
 	Version         record.Offset // the version that clients see
@@ -434,21 +439,15 @@ type CacheEvent struct {
 // values. They must be safe for concurrent use.
 type EventEncoder interface {
 	// AppendEvent appends e to dst as a complete frame.
-	AppendEvent(dst []byte, e CacheEvent) []byte
+	AppendEvent(dst []byte, e Event) []byte
 }
 
-// newCacheEvent returns the event for c. base is the shard's version base.
-func newCacheEvent(c *cache.Change, base record.Offset, clockOffsetMicros int64) CacheEvent {
-	return CacheEvent{
+// newEvent returns the event for c. base is the shard's version base.
+func newEvent(c *cache.Change, base record.Offset, clockOffsetMicros int64) Event {
+	return Event{
 		Key: c.Key, Value: c.Value, HasValue: c.Op == cache.Put,
 		Version: base + c.Version, ExpiresAtMillis: uint64(cache.UnixExpiry(c.ExpiresMillis, clockOffsetMicros/1000)),
 	}
-}
-
-// scheduleWatchDelivery makes Host.Poll deliver the buffered events of ws.
-func (h *Host) scheduleWatchDelivery(ws *watchSet) {
-	h.pendingWatches = append(h.pendingWatches, ws)
-	h.RequestPoll(h.loop)
 }
 
 // deliver sends the buffered events to the queues of their watches.
@@ -456,7 +455,7 @@ func (ws *watchSet) deliver() {
 	if len(ws.recipientEndByEvent) == 0 {
 		return
 	}
-	local, frames, from := ws.shard.host.fanoutState, ws.frameBuilder.TakeFrames(), 0
+	local, frames, from := ws.shard.Host().Fanout, ws.frameBuilder.TakeFrames(), 0
 	shedBefore := local.Counters.QueuesShed.Load()
 	for i, f := range frames {
 		local.Deliver(f, ws.recipients[from:ws.recipientEndByEvent[i]])
@@ -474,8 +473,12 @@ func (ws *watchSet) deliver() {
 	}
 }
 
-// close delivers the buffered events and then ends all watches with the given reason.
-func (ws *watchSet) close(l *core.Loop, reason fanout.EndReason) {
+// close delivers the buffered events and then ends all watches.
+func (ws *watchSet) close(l *core.Loop) {
+	reason := fanout.LeaderMoved
+	if ws.shard.Closed() {
+		reason = fanout.Deleted
+	}
 	ws.deliver()
 	l.Disarm(&ws.scanTimer)
 	ws.inCurrentScan, ws.awaitingScan = nil, nil
@@ -483,12 +486,12 @@ func (ws *watchSet) close(l *core.Loop, reason fanout.EndReason) {
 	ws.tree.each(func(w *Watch) { all = append(all, w) })
 	for _, w := range all {
 		if w.started {
-			ws.shard.host.fanoutState.EndSubscription(w.Queue, reason)
+			ws.shard.Host().Fanout.EndSubscription(w.Queue, reason)
 		} else {
-			w.finishStart(l, ws.shard.unavailableErr())
+			w.finishStart(l, ws.shard.UnavailableErr())
 		}
 	}
-	ws.shard.host.fanoutState.WakeWriters()
+	ws.shard.Host().Fanout.WakeWriters()
 }
 
 // WriteInitialEventsOffCore passes the encoded initial events to write, in chunks of about
@@ -514,7 +517,7 @@ func (w *Watch) WriteInitialEventsOffCore(ctx context.Context, write func(events
 			failed = err
 			break
 		}
-		events = w.Encoder.AppendEvent(events, newCacheEvent(c, w.VersionBase, w.clockOffsetMicros))
+		events = w.Encoder.AppendEvent(events, newEvent(c, w.VersionBase, w.clockOffsetMicros))
 		if len(events) >= watchWriteBytes {
 			if err := write(events); err != nil {
 				return err
@@ -554,7 +557,7 @@ func (w *Watch) growEvents(ctx context.Context, events []byte, c *cache.Change) 
 func (w *Watch) readPage(ctx context.Context, read func(maxBytes int) ([]model.Record, error)) ([]model.Record, error) {
 	w.Queue.Memory.Add(flow.MemoryDeliveries, -w.pageBytes)
 	w.pageBytes = 0
-	release, err := w.set.shard.tenant.AcquireWatchRead(ctx)
+	release, err := w.set.shard.Tenant().AcquireWatchRead(ctx)
 	if err != nil {
 		return nil, context.Cause(ctx)
 	}

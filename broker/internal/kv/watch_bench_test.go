@@ -1,4 +1,4 @@
-package shard
+package kv
 
 import (
 	"fmt"
@@ -6,6 +6,7 @@ import (
 
 	"felix/broker/internal/cache"
 	"felix/broker/internal/model"
+	"felix/broker/internal/shard/shardtest"
 	"felix/core"
 	"felix/fanout"
 )
@@ -15,26 +16,26 @@ import (
 func BenchmarkWatchEvent(b *testing.B) {
 	for _, n := range []int{0, 1, 50, 500} {
 		b.Run(fmt.Sprintf("watches=%d", n), func(b *testing.B) {
-			br := newBroker(b, options{skipOwnerChecks: true})
-			s := br.stream(model.StreamConfig{Name: "c", Kind: model.KindCache}).Shards()[0]
+			br := Open(b, shardtest.Options{SkipOwnerChecks: true}, shardtest.Durable{Lanes: -1})
+			s := br.Stream(model.StreamConfig{Name: "c", Kind: model.KindCache}).Shards()[0]
 			var matching []*watcher
-			br.on(s, func(l *core.Loop) {
+			br.On(s, func(l *core.Loop) {
 				for i := range 1000 {
-					s.watchFor(l, &Watch{Key: fmt.Sprint("user/", i*7919), IsPrefix: i%2 == 0})
+					watchFor(l, s, &Watch{Key: fmt.Sprint("user/", i*7919), IsPrefix: i%2 == 0})
 				}
 				for range n {
-					matching = append(matching, s.watchFor(l, &Watch{Key: "order/", IsPrefix: true}))
+					matching = append(matching, watchFor(l, s, &Watch{Key: "order/", IsPrefix: true}))
 				}
 			})
 			value := make([]byte, 256)
 			b.ReportAllocs()
-			br.on(s, func(*core.Loop) {
+			br.On(s, func(*core.Loop) {
 				var frames []*fanout.Frame
 				c := cache.Change{Op: cache.Put, Key: []byte("order/12345"), Value: value}
 				for b.Loop() {
 					c.Offset++
-					s.watches.onCommitted(&c)
-					s.watches.deliver()
+					storeOf(s).watches.onCommitted(&c)
+					storeOf(s).watches.deliver()
 					for _, w := range matching {
 						frames = w.queue.TakeFrames(frames[:0], 1<<20)
 						fanout.ReleaseAll(frames)

@@ -1,10 +1,13 @@
-package shard
+package kv
 
 import (
 	"math/rand/v2"
 	"slices"
 	"strings"
 	"testing"
+
+	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/shardtest"
 )
 
 // checkNode verifies that the subtree has no unnecessary nodes.
@@ -54,7 +57,7 @@ func TestWatchTree(t *testing.T) {
 				}
 			}
 		}
-		check(t, "watches of "+key, len(found), want)
+		shardtest.Check(t, "watches of "+key, len(found), want)
 		hits += want
 		checkNode(t, &root)
 	}
@@ -63,17 +66,17 @@ func TestWatchTree(t *testing.T) {
 	}
 	n := 0
 	root.each(func(*Watch) { n++ })
-	check(t, "watches", n, len(all))
+	shardtest.Check(t, "watches", n, len(all))
 	for _, w := range all {
 		w.removeFromTree()
 	}
-	check(t, "nodes at the end", len(root.children), 0)
+	shardtest.Check(t, "nodes at the end", len(root.children), 0)
 }
 
 func TestCommonPrefixLength(t *testing.T) {
-	for _, want := range []int{0, 1, 255, 256, 257, MaxKeyBytes - 1} {
+	for _, want := range []int{0, 1, 255, 256, 257, shard.MaxKeyBytes - 1} {
 		prefix := strings.Repeat("p", want)
-		check(t, "different endings", commonPrefixLength(prefix+"a"+prefix, prefix+"b"+prefix), want)
-		check(t, "a prefix", commonPrefixLength(prefix, prefix+"b"), want)
+		shardtest.Check(t, "different endings", commonPrefixLength(prefix+"a"+prefix, prefix+"b"+prefix), want)
+		shardtest.Check(t, "a prefix", commonPrefixLength(prefix, prefix+"b"), want)
 	}
 }

@@ -1,4 +1,4 @@
-package shard
+package kv
 
 import (
 	"encoding/binary"
@@ -6,6 +6,7 @@ import (
 
 	"felix/broker/internal/changelog"
 	"felix/broker/internal/dedup"
+	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/wal/record"
 )
@@ -31,14 +32,14 @@ func digestOf(sum uint64, numbers [4]uint64, key, value []byte) uint64 {
 }
 
 // digest returns a checksum of the request's arguments.
-func (r *cacheCall) digest() uint64 {
+func (r *call) digest() uint64 {
 	opAndCondition := uint64(r.Op) | uint64(r.Condition)<<8
 	numbers := [4]uint64{opAndCondition, uint64(r.TTL), uint64(r.Version), uint64(r.Delta)}
 	return digestOf(0, numbers, r.Key, r.Value)
 }
 
-// digest returns a checksum of a commit's condition, records and state changes.
-func (a *Append) digest() uint64 {
+// commitDigest returns a checksum of a commit's condition, records and state changes.
+func commitDigest(a *shard.Append) uint64 {
 	c := a.Commit
 	sum := digestOf(0, [4]uint64{uint64(c.ExpectedOffset), uint64(bitIf(c.HasExpectedOffset, 1))}, nil, a.Records)
 	key := slices.Clip(c.KeyPrefix)

@@ -1,4 +1,4 @@
-package shard
+package kv
 
 import (
 	"bytes"
@@ -13,6 +13,7 @@ import (
 	"felix/broker/internal/changelog"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
+	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
@@ -28,20 +29,20 @@ import (
 // Keys are not subject to quotas, so the owner must limit them. The methods are safe for concurrent use and
 // must not be called on an event loop.
 type ExclusiveCache struct {
-	shard         *Shard
+	shard         *shard.Shard
 	servingPeriod uint32
 	hasEnded      atomic.Bool
 	writtenUpTo   record.Offset // the end of the changes that the owner has seen; owned by the loop
 }
 
 // Shard returns the shard to which x writes.
-func (x *ExclusiveCache) Shard() *Shard { return x.shard }
+func (x *ExclusiveCache) Shard() *shard.Shard { return x.shard }
 
 // OpenExclusiveOffCore returns a new writer of the cache shard, which invalidates all earlier writers. It
 // returns ErrNotLeader if this broker does not serve the shard.
-func (s *Shard) OpenExclusiveOffCore() (*ExclusiveCache, error) {
+func OpenExclusiveOffCore(s *shard.Shard) (*ExclusiveCache, error) {
 	x := &ExclusiveCache{shard: s}
-	if err := s.host.RunOffCore(func(*core.Loop) { x.servingPeriod = s.servingPeriod.Add(1) }); err != nil {
+	if err := s.Host().RunOffCore(func(*core.Loop) { x.servingPeriod = s.ServingPeriod.Add(1) }); err != nil {
 		return nil, err
 	}
 	if !x.IsValid() {
@@ -54,7 +55,7 @@ func (s *Shard) OpenExclusiveOffCore() (*ExclusiveCache, error) {
 // It does not block. Only a completed write proves that no other broker has become the leader.
 func (x *ExclusiveCache) IsValid() bool {
 	s := x.shard
-	return s.ServedLocally() && s.servingPeriod.Load() == x.servingPeriod && s.Current() == s && !x.hasEnded.Load()
+	return s.ServedLocally() && s.ServingPeriod.Load() == x.servingPeriod && s.Current() == s && !x.hasEnded.Load()
 }
 
 // An ExclusiveWrite is an atomic group of puts and deletes. Without changes, it waits for the earlier writes
@@ -77,7 +78,7 @@ type ExclusiveWrite struct {
 func (x *ExclusiveCache) Submit(w *ExclusiveWrite) {
 	w.owner = x
 	w.done = make(chan struct{})
-	if x.shard.host.loop.PostOffCore((*exclusiveCall)(w)) != nil {
+	if x.shard.Host().Loop().PostOffCore((*exclusiveCall)(w)) != nil {
 		(*exclusiveCall)(w).finish(model.NotLeader)
 	}
 }
@@ -119,10 +120,10 @@ func (w *exclusiveCall) Run(l *core.Loop) {
 // SpaceNeeded implements changelog.Request.
 func (w *exclusiveCall) SpaceNeeded() (bytes int, mayUseReserve bool) {
 	if w.IsProbe {
-		bytes = cacheChangeOverheadBytes
+		bytes = changeOverheadBytes
 	}
 	for i := range w.Changes {
-		bytes += len(w.Changes[i].Key) + len(w.Changes[i].Value) + cacheChangeOverheadBytes
+		bytes += len(w.Changes[i].Key) + len(w.Changes[i].Value) + changeOverheadBytes
 	}
 	return bytes, w.MayUseReserve
 }
@@ -137,7 +138,7 @@ func (w *exclusiveCall) Serve(l *core.Loop, o model.Outcome) {
 		w.finish(o)
 		return
 	}
-	store := x.shard.cacheStore
+	store := storeOf(x.shard)
 	w.term = x.shard.Term()
 	for i := range w.Changes {
 		x.writtenUpTo = store.appendChange(l, &w.Changes[i]) + 1
@@ -154,7 +155,7 @@ func (w *exclusiveCall) OnCommitted(l *core.Loop, ok bool) {
 	case len(w.Changes) > 0:
 		w.finish(model.Succeeded)
 	default:
-		s.checkLeadership(l, w.term, w)
+		s.CheckLeadership(l, w.term, w)
 	}
 }
 
@@ -195,13 +196,13 @@ func (x *ExclusiveCache) Scan(ctx context.Context, visit func(key, value []byte)
 	var inMemory, onDisk []scannedEntry
 	var log *changelog.Log
 	for cursor := uint64(0); cursor < cache.EndCursor && x.IsValid(); {
-		err := x.shard.host.RunOffCore(func(*core.Loop) {
+		err := x.shard.Host().RunOffCore(func(*core.Loop) {
 			if !x.IsValid() {
 				return
 			}
 			log = x.shard.Changelog()
 			x.writtenUpTo = log.NextOffset()
-			store := x.shard.cacheStore
+			store := storeOf(x.shard)
 			cursor = store.Scan(cursor, nil, 0, scanPageKeys, func(key []byte, e cache.Entry) {
 				possiblyStale = possiblyStale || e.PossiblyStale
 				if value, ok := store.Value(&e); ok {
@@ -218,7 +219,7 @@ func (x *ExclusiveCache) Scan(ctx context.Context, visit func(key, value []byte)
 	barrier := new(ExclusiveWrite)
 	x.Submit(barrier)
 	if o := barrier.Wait(ctx); o != model.Succeeded {
-		return false, fmt.Errorf("scan %s: %v", x.shard.stream.ShardName(x.shard.index), o)
+		return false, fmt.Errorf("scan %s: %v", x.shard.Stream().ShardName(x.shard.Index()), o)
 	}
 	for _, e := range inMemory {
 		visit(e.key, e.value)
@@ -265,14 +266,13 @@ func readCacheValue(log logread.Log, cursor *logread.Cursor, offset record.Offse
 func (x *ExclusiveCache) isLost(e *scannedEntry, readErr error) (isLost bool) {
 	s := x.shard
 	if _, corrupt := errors.AsType[*wal.CorruptionError](readErr); corrupt {
-		_, inCluster := s.Route()
-		return !inCluster || s.lane().IsUnrecoverable()
+		return !s.Log().RequestRepair()
 	}
 	if _, trimmed := errors.AsType[*wal.TrimmedError](readErr); !trimmed {
 		return false
 	}
-	err := s.host.RunOffCore(func(*core.Loop) {
-		isLost = x.IsValid() && s.cacheStore.Lookup(false, e.key, 0).Offset == e.offset
+	err := s.Host().RunOffCore(func(*core.Loop) {
+		isLost = x.IsValid() && storeOf(s).Lookup(false, e.key, 0).Offset == e.offset
 	})
 	return err == nil && isLost
 }

@@ -1,4 +1,4 @@
-package shard
+package kv
 
 import (
 	"context"
@@ -9,6 +9,8 @@ import (
 	"testing"
 
 	"felix/broker/internal/model"
+	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/shardtest"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/faultfs"
@@ -16,14 +18,14 @@ import (
 )
 
 // commitOf returns a commit that sets a key to a number, or deletes the key if the number is 0.
-func commitOf(key, number int) *Append {
-	a := payloads(fmt.Sprintf("%d=%d", key, number))
-	a.Commit = &Commit{Changes: []StateChange{{Key: fmt.Append(nil, key), Value: fmt.Append(nil, number), Delete: number == 0}}}
+func commitOf(key, number int) *shard.Append {
+	a := shardtest.Payloads(fmt.Sprintf("%d=%d", key, number))
+	a.Commit = &shard.Commit{Changes: []shard.StateChange{{Key: fmt.Append(nil, key), Value: fmt.Append(nil, number), Delete: number == 0}}}
 	return a
 }
 
 // checkCommits compares the key-value state of a shard with a replay of its commits' records.
-func checkCommits(t *testing.T, b *broker, s *Shard, when string) (events int) {
+func checkCommits(t *testing.T, b *Broker, s *shard.Shard, when string) (events int) {
 	t.Helper()
 	last := map[int]model.Record{}
 	for at := record.Offset(0); ; {
@@ -43,9 +45,8 @@ func checkCommits(t *testing.T, b *broker, s *Shard, when string) (events int) {
 		}
 		at = next
 	}
-	b.on(s, func(*core.Loop) {
-		s.Changelog()
-		store := s.cacheStore
+	b.On(s, func(*core.Loop) {
+		store := storeOf(s)
 		for key := range 20 {
 			e := store.Lookup(false, fmt.Append(nil, key), 0)
 			r, ok := last[key]
@@ -68,11 +69,11 @@ func TestCommitsAreAtomic(t *testing.T) {
 	for seed := range cuts {
 		rng := rand.New(rand.NewPCG(seed, 8))
 		disk := faultfs.New(256 << 20)
-		d := durable{dir: "d", streams: &fakeCatalog{},
+		d := shardtest.Durable{Dir: "d", Streams: &shardtest.Catalog{},
 			// smaller than two commits
-			wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 150}}
-		b := openBroker(t, options{skipOwnerChecks: true}, d)
-		s := b.stream(model.StreamConfig{Name: "s", Durable: true, FsyncMode: wal.Mode(seed % 3)}).Shards()[0]
+			WAL: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 150}}
+		b := Open(t, shardtest.Options{SkipOwnerChecks: true}, d)
+		s := b.Stream(model.StreamConfig{Name: "s", Durable: true, FsyncMode: wal.Mode(seed % 3)}).Shards()[0]
 		var cut atomic.Pointer[faultfs.Disk]
 		var left, acked atomic.Int64
 		left.Store(int64(50 + rng.IntN(400)))
@@ -89,10 +90,10 @@ func TestCommitsAreAtomic(t *testing.T) {
 			work.Go(func() {
 				for cut.Load() == nil {
 					if rng.IntN(3) == 0 {
-						b.publish(s, payloads("nothing"))
+						b.Publish(s, shardtest.Payloads("nothing"))
 						continue
 					}
-					if a := b.publish(s, commitOf(rng.IntN(20), rng.IntN(5))); a.Outcome == model.Appended {
+					if a := b.Publish(s, commitOf(rng.IntN(20), rng.IntN(5))); a.Outcome == model.Appended {
 						acked.Add(1)
 					}
 				}
@@ -100,44 +101,44 @@ func TestCommitsAreAtomic(t *testing.T) {
 		}
 		work.Wait()
 		checkCommits(t, b, s, fmt.Sprintf("seed %d, before", seed))
-		b.close()
-		d.wal.FS = cut.Load()
-		b = openBroker(t, options{skipOwnerChecks: true}, d)
-		s = b.stream(model.StreamConfig{Name: "s"}).Shards()[0]
-		check(t, "warnings", fmt.Sprint(b.warnings), "[]")
+		b.Close()
+		d.WAL.FS = cut.Load()
+		b = Open(t, shardtest.Options{SkipOwnerChecks: true}, d)
+		s = b.Stream(model.StreamConfig{Name: "s"}).Shards()[0]
+		shardtest.Check(t, "warnings", fmt.Sprint(b.Warnings), "[]")
 		if n := checkCommits(t, b, s, fmt.Sprintf("seed %d, after", seed)); int64(n) < before {
 			t.Errorf("seed %d: %d commits are left, %d were acknowledged", seed, n, before)
 		}
-		b.close()
+		b.Close()
 	}
 }
 
 // Of several writers that expect the same offset, exactly one succeeds. The others write nothing
 // and learn the next offset once it is committed.
 func TestExpectedOffsetAdmitsOneWriter(t *testing.T) {
-	d := durable{dir: t.TempDir()}
-	gate := stuck(&d.wal)
-	b := openBroker(t, options{}, d)
-	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
-	done := make(completion, 10)
-	b.on(s, func(l *core.Loop) {
+	d := shardtest.Durable{Dir: t.TempDir()}
+	gate := shardtest.Stuck(&d.WAL)
+	b := Open(t, shardtest.Options{}, d)
+	s := b.Stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	done := make(shardtest.Completion, 10)
+	b.On(s, func(l *core.Loop) {
 		for i := range 3 {
 			a := commitOf(1, 1+i)
 			a.Commit.HasExpectedOffset, a.Done = true, done
 			s.Append(l, a)
 		}
 	})
-	b.on(s, func(*core.Loop) { check(t, "responses before anything is durable", len(done), 0) })
+	b.On(s, func(*core.Loop) { shardtest.Check(t, "responses before anything is durable", len(done), 0) })
 	close(gate)
 	for i, want := range []model.Outcome{model.Appended, model.OffsetMismatch, model.OffsetMismatch} {
-		a := b.wait(done)
-		check(t, fmt.Sprint("outcome of ", i), a.Outcome, want)
-		check(t, "offset", a.BaseOffset, record.Offset(min(i, 1)))
+		a := b.Wait(done)
+		shardtest.Check(t, fmt.Sprint("outcome of ", i), a.Outcome, want)
+		shardtest.Check(t, "offset", a.BaseOffset, record.Offset(min(i, 1)))
 	}
-	a := payloads("x", "y")
-	a.Commit = &Commit{HasExpectedOffset: true, ExpectedOffset: 1}
-	check(t, "outcome", b.publish(s, a).Outcome, model.Appended)
-	check(t, "outcome of the same again", b.publish(s, a).Outcome, model.OffsetMismatch)
-	check(t, "next offset", a.BaseOffset, 3)
-	check(t, "events", checkCommits(t, b, s, "after"), 1)
+	a := shardtest.Payloads("x", "y")
+	a.Commit = &shard.Commit{HasExpectedOffset: true, ExpectedOffset: 1}
+	shardtest.Check(t, "outcome", b.Publish(s, a).Outcome, model.Appended)
+	shardtest.Check(t, "outcome of the same again", b.Publish(s, a).Outcome, model.OffsetMismatch)
+	shardtest.Check(t, "next offset", a.BaseOffset, 3)
+	shardtest.Check(t, "events", checkCommits(t, b, s, "after"), 1)
 }

@@ -1,4 +1,4 @@
-package shard
+package kv
 
 import (
 	"fmt"
@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"felix/broker/internal/model"
+	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/shardtest"
 	"felix/core"
 	"felix/wal"
 )
@@ -17,7 +19,7 @@ import (
 // cacheCounter is a CacheCompleter that counts completed and rejected requests.
 type cacheCounter struct{ n, rejected int }
 
-func (c *cacheCounter) OnCacheResponse(_ *core.Loop, r *CacheRequest) {
+func (c *cacheCounter) OnCacheResponse(_ *core.Loop, r *Request) {
 	c.n++
 	if r.Outcome != model.Succeeded {
 		c.rejected++
@@ -28,23 +30,24 @@ func (c *cacheCounter) OnCacheResponse(_ *core.Loop, r *CacheRequest) {
 // responses. Compare BenchmarkDurableAppend.
 func BenchmarkCache(b *testing.B) {
 	for _, mode := range []wal.Mode{wal.OnCommit, wal.Periodic} {
-		for op, name := range map[CacheOp]string{GetValue: "get", PutValue: "put", AddCounter: "add"} {
+		for op, name := range map[Op]string{GetValue: "get", PutValue: "put", AddCounter: "add"} {
 			b.Run(fmt.Sprintf("%s/mode=%v", name, mode), func(b *testing.B) {
-				h, _, pass := idleDurable(b, HostConfig{}, mode, 1)
-				s := NewStream(2, model.StreamConfig{Kind: model.KindCache, Shards: 1, Durable: true, FsyncMode: mode})
-				s.Open([]*Host{h}, []uint64{0})
+				h, _, pass := shardtest.IdleDurable(b, shard.HostConfig{}, mode, 1)
+				Register(h)
+				s := shard.NewStream(2, model.StreamConfig{Kind: model.KindCache, Shards: 1, Durable: true, FsyncMode: mode})
+				s.Open([]*shard.Host{h}, []uint64{0})
 				done := &cacheCounter{}
 				const keys = 10_000
-				asks := make([]CacheRequest, 64)
+				asks := make([]Request, 64)
 				value := make([]byte, 256)
 				n := 0
-				round := func(op CacheOp) {
+				round := func(op Op) {
 					want := done.n + len(asks)
 					for i := range asks {
 						r := &asks[i]
 						r.Op, r.Done, r.Value, r.Delta, n = op, done, value, 1, n+1
 						r.Key = fmt.Appendf(r.Key[:0], "key-%012d", n%keys)
-						s.Shards()[0].SubmitCache(h.loop, r)
+						Submit(h.Loop(), s.Shards()[0], r)
 					}
 					pass(false)
 					for done.n < want {
@@ -75,14 +78,14 @@ func BenchmarkCache(b *testing.B) {
 func BenchmarkCompaction(b *testing.B) {
 	for _, compacts := range []bool{false, true} {
 		b.Run(fmt.Sprintf("compacts=%v", compacts), func(b *testing.B) {
-			broker := openBroker(b, options{skipOwnerChecks: true}, durable{dir: b.TempDir(), wal: wal.Options{SegmentBytes: 16 << 20}})
-			s := broker.stream(model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true, FsyncMode: wal.Periodic}).Shards()[0]
+			broker := Open(b, shardtest.Options{SkipOwnerChecks: true}, shardtest.Durable{Dir: b.TempDir(), WAL: wal.Options{SegmentBytes: 16 << 20}})
+			s := broker.Stream(model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true, FsyncMode: wal.Periodic}).Shards()[0]
 			const keys, clients = 4096, 16
-			broker.on(s, func(*core.Loop) {
+			broker.On(s, func(*core.Loop) {
 				if s.Changelog(); !compacts {
-					s.host.Changelogs.GarbageLimitBytes = math.MaxInt64 / 2
+					s.Host().Changelogs.GarbageLimitBytes = math.MaxInt64 / 2
 				} else {
-					s.host.Changelogs.GarbageLimitBytes = 0
+					s.Host().Changelogs.GarbageLimitBytes = 0
 				}
 			})
 			value := make([]byte, 4096)
@@ -92,7 +95,7 @@ func BenchmarkCompaction(b *testing.B) {
 				rng := rand.New(rand.NewPCG(seed, 0))
 				var mine [2][]time.Duration
 				for i := range n {
-					r := &CacheRequest{Op: CacheOp(i % 2), Key: fmt.Append(nil, rng.IntN(keys)), Value: value}
+					r := &Request{Op: Op(i % 2), Key: fmt.Append(nil, rng.IntN(keys)), Value: value}
 					began := time.Now()
 					if broker.doCache(s, r); r.Outcome != model.Succeeded {
 						b.Error(r.Outcome)
@@ -108,7 +111,7 @@ func BenchmarkCompaction(b *testing.B) {
 			}
 			work(8*keys, 0) // create some garbage in the log
 			took = [2][]time.Duration{}
-			before := s.host.Changelogs.Counters.ValuesCompacted.Load()
+			before := s.Host().Changelogs.Counters.ValuesCompacted.Load()
 			b.ResetTimer()
 			var wg sync.WaitGroup
 			for i := range uint64(clients) {
@@ -120,7 +123,7 @@ func BenchmarkCompaction(b *testing.B) {
 				slices.Sort(took[op])
 				b.ReportMetric(float64(took[op][len(took[op])*99/100].Microseconds()), name+"-p99-us")
 			}
-			b.ReportMetric(float64(s.host.Changelogs.Counters.ValuesCompacted.Load()-before), "copies")
+			b.ReportMetric(float64(s.Host().Changelogs.Counters.ValuesCompacted.Load()-before), "copies")
 		})
 	}
 }

@@ -1,4 +1,4 @@
-package shard
+package kv
 
 import (
 	"errors"
@@ -10,6 +10,7 @@ import (
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/route"
+	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
@@ -17,50 +18,49 @@ import (
 
 // This file executes cache requests.
 
-// A cacheCall is a CacheRequest in progress. The separate type keeps the callback methods out of
+// A call is a Request in progress. The separate type keeps the callback methods out of
 // the exported API.
-type cacheCall CacheRequest
+type call Request
 
-// SubmitCache executes r, or forwards it to the shard's leader, and reports the result to r.Done.
+// Submit executes r, or forwards it to the shard's leader, and reports the result to r.Done.
 // It runs on the shard's loop and does not block. Requests execute in submission order. Each
 // response waits only for the commit of the state that it depends on, so responses may be
 // reordered.
-func (s *Shard) SubmitCache(l *core.Loop, r *CacheRequest) {
+func Submit(l *core.Loop, s *shard.Shard, r *Request) {
 	l.AssertOwner()
 	if s.MustQueue() {
-		route.Enqueue(l, s.Target(), (*outboundCacheRequest)(r), false)
+		route.Enqueue(l, s.Target(), (*outboundRequest)(r), false)
 		return
 	}
-	s.submitCacheLocal(l, r)
+	submitLocal(l, s, r)
 }
 
-// submitCacheLocal resets the response fields of r and executes it on this broker.
-func (s *Shard) submitCacheLocal(l *core.Loop, r *CacheRequest) {
+// submitLocal resets the response fields of r and executes it on this broker.
+func submitLocal(l *core.Loop, s *shard.Shard, r *Request) {
 	r.Outcome = model.Pending
 	r.Applied, r.Found = false, false
 	r.CurrentVersion, r.Counter, r.ValueBytes = 0, 0, 0
 	r.Result = r.Result[:0]
-	cl := s.Changelog()
-	r.store = s.cacheStore
+	r.store = storeOf(s)
 	r.wroteChange, r.needsDiskRead = false, false
 	r.readErr = nil
-	cl.Submit(l, (*cacheCall)(r))
+	r.store.changelog.Submit(l, (*call)(r))
 }
 
 // SpaceNeeded implements changelog.Request.
-func (r *cacheCall) SpaceNeeded() (bytes int, mayUseReserve bool) {
+func (r *call) SpaceNeeded() (bytes int, mayUseReserve bool) {
 	if r.Op.IsRead() {
 		return 0, false
 	}
 	if r.Idempotent {
 		bytes = changelog.HeaderBytes + dedup.WriteResultBytes
 	}
-	return bytes + len(r.Key) + len(r.Value) + cacheChangeOverheadBytes, r.Op.isDelete()
+	return bytes + len(r.Key) + len(r.Value) + changeOverheadBytes, r.Op.isDelete()
 }
 
 // Serve implements changelog.Request. It evaluates the condition, appends the resulting change, and
 // waits for its commit.
-func (r *cacheCall) Serve(l *core.Loop, o model.Outcome) {
+func (r *call) Serve(l *core.Loop, o model.Outcome) {
 	if o != model.Pending {
 		r.finish(l, o)
 		return
@@ -87,7 +87,7 @@ func (r *cacheCall) Serve(l *core.Loop, o model.Outcome) {
 	e := c.Lookup(r.Op.isForCounter(), r.Key, now)
 	r.Outcome = model.Succeeded
 	if e.Found && !e.PossiblyStale {
-		r.Found, r.CurrentVersion, r.ValueBytes = true, e.Version+c.shard.versionBase, e.ValueBytes
+		r.Found, r.CurrentVersion, r.ValueBytes = true, e.Version+c.shard.VersionBase, e.ValueBytes
 	}
 	if !r.Found {
 		e.Counter, e.ExpiresMillis = 0, 0 // an expired counter starts again
@@ -151,7 +151,7 @@ func (r *cacheCall) Serve(l *core.Loop, o model.Outcome) {
 		wait = at + 1
 		if !r.Op.isDelete() {
 			r.Counter = change.Counter
-			r.CurrentVersion = at + c.shard.versionBase
+			r.CurrentVersion = at + c.shard.VersionBase
 		}
 	}
 	if r.Idempotent && (r.Outcome == model.Succeeded || r.Outcome == model.CounterOverflow) {
@@ -179,7 +179,7 @@ func (r *cacheCall) Serve(l *core.Loop, o model.Outcome) {
 const counterPageBytes = 4 << 10
 
 // listCounters serves ListCounters. The next cursor travels in the field Counter; see Page.
-func (r *cacheCall) listCounters(l *core.Loop, nowMillis int64) {
+func (r *call) listCounters(l *core.Loop, nowMillis int64) {
 	clockOffsetMillis := r.store.changelog.ClockOffsetMicros(l) / 1000
 	page := r.store.ListCounters(r.Result, r.Cursor, r.Key, nowMillis, clockOffsetMillis, counterPageBytes)
 	if r.MaxResultBytes > 0 && len(page.Encoded) > r.MaxResultBytes {
@@ -200,7 +200,7 @@ func (r *cacheCall) listCounters(l *core.Loop, nowMillis int64) {
 // respondOutOfSequence completes an idempotent write whose sequence number is not the next expected
 // number. If o is Duplicate, the response is the saved result w. Otherwise the write is rejected
 // with o.
-func (r *cacheCall) respondOutOfSequence(l *core.Loop, w *dedup.WriteResult, expected uint64, o model.Outcome) {
+func (r *call) respondOutOfSequence(l *core.Loop, w *dedup.WriteResult, expected uint64, o model.Outcome) {
 	if o != model.Duplicate {
 		r.ExpectedSequence = expected
 		r.finish(l, o)
@@ -230,13 +230,13 @@ func bitIf(set bool, bit uint8) uint8 {
 }
 
 // returnsValue reports whether the response includes the value that was found.
-func (r *cacheCall) returnsValue() bool {
+func (r *call) returnsValue() bool {
 	return r.Op == GetValue || r.Op == DeleteValue && r.Condition == Always && !r.Idempotent
 }
 
 // fetchValue copies the value of e to Result if it is in memory. Otherwise it protects the value
 // from being trimmed from the log, and OnCommitted later starts the disk read.
-func (r *cacheCall) fetchValue(e *cache.Entry) {
+func (r *call) fetchValue(e *cache.Entry) {
 	if value, ok := r.store.Value(e); ok {
 		r.Result = append(r.Result, value...)
 		return
@@ -248,7 +248,7 @@ func (r *cacheCall) fetchValue(e *cache.Entry) {
 }
 
 // OnCommitted implements changelog.CommitWaiter.
-func (r *cacheCall) OnCommitted(l *core.Loop, ok bool) {
+func (r *call) OnCommitted(l *core.Loop, ok bool) {
 	switch {
 	case !ok && r.wroteChange:
 		r.Outcome = r.store.shard.AbandonedOutcome()
@@ -266,7 +266,7 @@ func (r *cacheCall) OnCommitted(l *core.Loop, ok bool) {
 
 // readValueOffCore reads the value from the log on a goroutine of the read scheduler, and posts r back
 // to the loop.
-func (r *cacheCall) readValueOffCore() {
+func (r *call) readValueOffCore() {
 	change, err := r.store.changelog.ReadOffCore(r.valueOffset)
 	if c := (cache.Change{}); err == nil && c.Parse(r.valueOffset, change) {
 		r.Result = append(r.Result, c.Value...)
@@ -274,12 +274,12 @@ func (r *cacheCall) readValueOffCore() {
 		err = fmt.Errorf("read cache value: change at offset %d is not a valid value", r.valueOffset)
 	}
 	r.readErr = err
-	_ = r.store.shard.host.loop.PostOffCore(r) // fails only if the loop has stopped
+	_ = r.store.shard.Host().Loop().PostOffCore(r) // fails only if the loop has stopped
 }
 
 // Run implements core.Task. It completes the request on the loop after readValueOffCore, and keeps
 // the value in memory.
-func (r *cacheCall) Run(l *core.Loop) {
+func (r *call) Run(l *core.Loop) {
 	r.unpinValue()
 	if r.readErr != nil {
 		r.Outcome = r.store.readErrorOutcome(r.readErr)
@@ -293,7 +293,7 @@ func (r *cacheCall) Run(l *core.Loop) {
 }
 
 // unpinValue allows the log to be trimmed past the value that fetchValue pinned.
-func (r *cacheCall) unpinValue() {
+func (r *call) unpinValue() {
 	if !r.needsDiskRead {
 		return
 	}
@@ -306,29 +306,29 @@ func (r *cacheCall) unpinValue() {
 
 // finish completes the request with o. If leadership was lost, it forwards the request to the new
 // leader instead.
-func (r *cacheCall) finish(l *core.Loop, o model.Outcome) {
+func (r *call) finish(l *core.Loop, o model.Outcome) {
 	s := r.store.shard
 	r.Outcome = o
 	switch {
 	case o == model.NotLeader || o == model.LeaderLost:
-		route.Enqueue(l, s.Target(), (*outboundCacheRequest)(r), o == model.LeaderLost)
+		route.Enqueue(l, s.Target(), (*outboundRequest)(r), o == model.LeaderLost)
 	case !r.wroteChange && (o == model.Succeeded || o == model.CounterOverflow || o == model.SequenceGap || o == model.UnknownProducer):
 		// A read needs a leadership check. For a write, the commit already proves leadership.
-		s.checkLeadership(l, r.servedTerm, r)
+		s.CheckLeadership(l, r.servedTerm, r)
 	default:
 		r.OnLeadershipChecked(l, true)
 	}
 }
 
 // OnLeadershipChecked implements lane.LeadershipWaiter. It updates the metrics and calls Done.
-func (r *cacheCall) OnLeadershipChecked(l *core.Loop, ok bool) {
+func (r *call) OnLeadershipChecked(l *core.Loop, ok bool) {
 	if !ok {
 		r.finish(l, model.NotLeader)
 		return
 	}
 	o := r.FinalOutcome(r.Outcome)
 	r.Outcome = o
-	switch counters := &r.store.shard.host.cacheCounters; {
+	switch counters := &r.store.core.counters; {
 	case o == model.KeyMemoryFull, o == model.KeyQuotaReached:
 		counters.KeysRejected.Add(1)
 	case o == model.Succeeded:
@@ -342,18 +342,18 @@ func (r *cacheCall) OnLeadershipChecked(l *core.Loop, ok bool) {
 			counters.DiskReads.Add(1)
 		}
 	}
-	r.Done.OnCacheResponse(l, (*CacheRequest)(r))
+	r.Done.OnCacheResponse(l, (*Request)(r))
 }
 
 // readErrorOutcome maps the error of a failed value read to an Outcome.
-func (c *cacheStore) readErrorOutcome(err error) model.Outcome {
+func (c *store) readErrorOutcome(err error) model.Outcome {
 	_, corrupt := errors.AsType[*wal.CorruptionError](err)
 	// a live value is trimmed only after corruption
 	_, trimmed := errors.AsType[*wal.TrimmedError](err)
 	switch {
-	case c.shard.stream.Deleted():
+	case c.shard.Stream().Deleted():
 		return model.StreamDeleted
-	case c.shard.successor.Load() != nil: // the lane may have deleted the value during the read
+	case c.shard.Current() != c.shard: // the lane may have deleted the value during the read
 		return model.NotLeader
 	case corrupt || trimmed:
 		return model.PossiblyStale
