@@ -53,7 +53,8 @@ func startWithStreams(t testing.TB, streams int) *Broker {
 		s, err := b.catalog.Stream(DefaultName, DefaultName, name)
 		must(err)
 		must(b.service.DoGroups(ctx, s.Shards(), []*groups.Admin{
-			{Header: groups.Header{Group: "mail"}, Op: groups.Seek}, {Header: groups.Header{Group: "mail"}, Op: groups.Seek},
+			{Header: groups.Header{Group: "mail"}, Op: groups.Seek},
+			{Header: groups.Header{Group: "mail"}, Op: groups.Seek},
 		}))
 	}
 	eventually(t, "a measurement", func() bool { return len(b.monitor.LocalReport().Streams) >= streams })

@@ -85,7 +85,9 @@ func (c *consumer) watchGroup(l *core.Loop, sh *shard.Shard, known groups.WatchS
 	r.Request = w
 	r.onSuccess = func(l *core.Loop) {
 		if w.RevokedBelowSequence > known.RevokedBelowSequence {
-			c.sendNotice(wire.ConsumerHeader{IsNotice: true, Shard: sh.Index(), RevokedBelowSequence: w.RevokedBelowSequence})
+			c.sendNotice(wire.ConsumerHeader{
+				IsNotice: true, Shard: sh.Index(), RevokedBelowSequence: w.RevokedBelowSequence,
+			})
 		}
 		if w.Loss != known.Loss {
 			c.sendNotice(wire.ConsumerHeader{HasLoss: true, Shard: sh.Index(), Loss: wire.ConsumerLoss(w.Loss)})

@@ -290,7 +290,8 @@ func (req *groupRequest) OnComplete(l *core.Loop) {
 		st.conn.goroutines.Go(req.fetchRecords) // safe: the reader does not exit before this response
 		return
 	default:
-		out.encodedResponses = wire.AppendMessage(out.encodedResponses, req.buildPollResponse(req.poll.RecordsInMemory(nil)))
+		records := req.poll.RecordsInMemory(nil)
+		out.encodedResponses = wire.AppendMessage(out.encodedResponses, req.buildPollResponse(records))
 		req.poll.Release()
 	}
 	st.writer.onResponseQueued(reservedBytes)
@@ -332,7 +333,9 @@ func (req *groupRequest) buildResponse() wire.Message {
 	case groups.Delete:
 		return &wire.GroupDeleted{Existed: admin.Applied, RequestID: req.requestID}
 	case groups.ListDeadLetters:
-		list := &wire.GroupDeadLetterList{Offsets: make([]record.Offset, len(admin.DeadLetters)), RequestID: req.requestID}
+		list := &wire.GroupDeadLetterList{
+			Offsets: make([]record.Offset, len(admin.DeadLetters)), RequestID: req.requestID,
+		}
 		for i, letter := range admin.DeadLetters {
 			list.Offsets[i] = letter.Offset
 		}
@@ -375,7 +378,8 @@ func (req *groupRequest) canEncodeOnLoop() bool {
 	for _, run := range req.poll.Claims {
 		bytes += int(run.To-run.From) * recordOverheadBytes
 	}
-	return !req.poll.NeedsDiskRead && bytes <= min(maxOnLoopPollBytes, req.stream.conn.server.service.Limits().FrameBytes/2)
+	frameBytes := req.stream.conn.server.service.Limits().FrameBytes
+	return !req.poll.NeedsDiskRead && bytes <= min(maxOnLoopPollBytes, frameBytes/2)
 }
 
 // fetchRecords reads and encodes the response to a poll whose records are large or only in the log.

@@ -1,6 +1,7 @@
 package flx
 
 import (
+	"math"
 	"testing"
 
 	"felix/broker/internal/groups"
@@ -55,7 +56,11 @@ func TestLongDeadLetterListNeedsMemory(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer poll.Release()
-	for _, r := range poll.RecordsInMemory(nil) {
+	claimed, err := poll.RecordsOffCore(nil, math.MaxInt, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, r := range claimed {
 		poll.RejectOversizedOffCore(&r)
 	}
 	waitFor(t, "the dead letters", func() bool { return p.info().DeadLetters == letters })

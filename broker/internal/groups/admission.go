@@ -66,7 +66,10 @@ func (gs *consumerGroups) admitRecords(l *core.Loop, g *queue.Group) *queue.Grou
 	if capacity <= 0 {
 		return g // a later poll or settlement continues
 	}
-	a := queue.Admission{NowMicros: gs.shard.Host().DeliveryClockMicros(l), RetryOffsetMicros: gs.retryOffsetMicros(l), MaxAdmitted: capacity}
+	a := queue.Admission{
+		NowMicros: gs.shard.Host().DeliveryClockMicros(l), RetryOffsetMicros: gs.retryOffsetMicros(l),
+		MaxAdmitted: capacity,
+	}
 	var scan *groupScan
 	if mustScan {
 		scan = gs.scanOf(g)

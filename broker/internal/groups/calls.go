@@ -25,7 +25,9 @@ var (
 func init() {
 	shard.Handle(&adminCall, serveAdmin)
 	shard.Handle(&setUpCall, serveAdmin)
-	shard.Handle(&deadLetterCall, func(_ context.Context, s *shard.Shard, letter queue.DeadLetter) (*queue.DeadRecord, error) {
+	shard.Handle(&deadLetterCall, func(
+		_ context.Context, s *shard.Shard, letter queue.DeadLetter,
+	) (*queue.DeadRecord, error) {
 		if err := checkHasGroups(s); err != nil {
 			return nil, err
 		}

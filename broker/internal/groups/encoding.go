@@ -167,7 +167,9 @@ func claimsOf(records []Record) (claims []queue.RecordRange) {
 			claims[last].To++
 			continue
 		}
-		claims = append(claims, queue.RecordRange{From: rec.Offset, To: rec.Offset + 1, Attempts: rec.Attempts, LostBefore: rec.LostBefore})
+		claims = append(claims, queue.RecordRange{
+			From: rec.Offset, To: rec.Offset + 1, Attempts: rec.Attempts, LostBefore: rec.LostBefore,
+		})
 	}
 	return claims
 }

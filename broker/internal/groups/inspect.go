@@ -150,6 +150,7 @@ func (gs *consumerGroups) info(g *queue.Group) Info {
 		KeyBlocked:         uint64(counts.KeyBlocked),
 		Admitted:           uint64(counts.Admitted),
 		BacklogFull:        scan != nil && scan.isBacklogFull && scan.from == g.NextOffset,
-		DeadLetters:        uint64(deadLetters), DeadLetterBytes: uint64(bytes), LostRecords: g.LostRecords, Config: *g.Config,
+		DeadLetters:        uint64(deadLetters), DeadLetterBytes: uint64(bytes),
+		LostRecords: g.LostRecords, Config: *g.Config,
 	}
 }

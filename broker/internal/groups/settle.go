@@ -257,7 +257,9 @@ func (gs *consumerGroups) settleRun(l *core.Loop, g *queue.Group, r *Settlement,
 
 // failAttempt ends an attempt as failed. The records are redelivered after delay, or dead-lettered
 // immediately if it was their last attempt. It returns the delay that applies.
-func (gs *consumerGroups) failAttempt(l *core.Loop, g *queue.Group, run queue.RecordRange, delay time.Duration) time.Duration {
+func (gs *consumerGroups) failAttempt(
+	l *core.Loop, g *queue.Group, run queue.RecordRange, delay time.Duration,
+) time.Duration {
 	due := int64(0)
 	switch {
 	case run.Attempts >= g.MaxAttempts():

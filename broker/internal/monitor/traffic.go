@@ -387,7 +387,7 @@ func (s *trafficSampler) addGroupDetails(sample *subscriberSample, g *groups.Sam
 		sample.Ordering = g.Config.Ordering.String()
 	}
 	if sample.readyWait.add(s.config.Now().UnixMicro(), g) {
-		sample.LagRecords = max(sample.LagRecords, 1) // GroupInfo counts a due record as delayed until a poll
+		sample.LagRecords = max(sample.LagRecords, 1) // groups.Info counts a due record as delayed until a poll
 	}
 	sample.recordPosition(s.sampleTime, g)
 	sample.InFlight = g.InFlight

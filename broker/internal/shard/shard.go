@@ -106,11 +106,12 @@ func (s *Shard) Topic() *fanout.Topic { return &s.topic }
 // ShardStats is a snapshot of a shard's watermarks and queue lengths.
 type ShardStats struct {
 	Appended, Committed, Delivered record.Offset
-	RequestedTrim                  record.Offset // the highest start offset that an operator has requested from this broker
-	BlockedAppends                 int           // appends blocked by backpressure
-	AppendsAwaitingDisk            int           // appends that wait for the disk
-	Producers                      int           // tracked idempotent producers
-	Subscriptions                  int
+	// RequestedTrim is the highest start offset that an operator has requested from this broker.
+	RequestedTrim       record.Offset
+	BlockedAppends      int // appends blocked by backpressure
+	AppendsAwaitingDisk int // appends that wait for the disk
+	Producers           int // tracked idempotent producers
+	Subscriptions       int
 }
 
 // Stats returns the shard's current statistics. It runs on the shard's loop.
