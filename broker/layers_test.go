@@ -67,15 +67,16 @@ broker/api:            broker/rbac broker/health
 ~route:                core/poison core/pace core wal/record wal fanout replicate ~model ~lane
 ~logread:              core/intrusive core wal/record wal netio/flow fanout ~model ~fair ~quota
 ~changelog:            core/poison core wal/record wal ~model ~clocks ~lane ~logread
+~derived:              core/poison core wal/record wal ~model ~quota ~dedup ~lane ~logread ~changelog
 ~shard:                core/poison core wal/record wal netio/flow fanout replicate ~model ~quota ~meter ~dedup
-                       ~clocks ~lane ~route ~logread ~changelog
+                       ~clocks ~lane ~route ~logread ~changelog ~derived
 ~shard/disktest:       wal/faultfs
 ~kv:                   core/poison core wal/record wal netio/flow fanout ~model ~quota ~cache ~dedup ~route
                        ~logread ~changelog ~shard
 ~shard/shardtest:      core/await core wal/record wal wal/faultfs netio/flow fanout ~model ~logread ~changelog
                        ~shard ~shard/disktest
 ~groups:               core/poison core wal/record wal netio/flow fanout ~model ~quota ~queue ~meter ~route
-                       ~logread ~changelog ~shard
+                       ~logread ~changelog ~derived ~shard
 ~groups/groupstest:    core ~shard ~groups
 ~catalog:              core/intrusive core wal/record wal netio/flow fanout replicate replicate/placement
                        broker/rbac broker/health ~model ~fair ~quota ~shard ~kv

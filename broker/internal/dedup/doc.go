@@ -5,8 +5,8 @@
 //	IDs        the message IDs of recent records
 //	Remote     the message IDs that were found in other shards after a growth
 //
-// The tables do no I/O, read no clock and never block. Package shard fills them from its logs and stores their
-// snapshots. All tables of a core, and their Pool, belong to that core's event loop.
+// The tables do no I/O, read no clock and never block. Packages derived and shard fill them from the log and store
+// their snapshots. All tables of a core, and their Pool, belong to that core's event loop.
 //
 // # Producers with epochs
 //

@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 
+	"felix/broker/internal/derived"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
@@ -58,7 +59,7 @@ type growthOffsets struct {
 
 // locateGrowthsOffCore derives the growthOffsets from the shard's marks. It blocks on the loop and a quorum.
 func locateGrowthsOffCore(ctx context.Context, s *shard.Shard, growths []model.Growth) (at growthOffsets, err error) {
-	var marks []shard.GrowthMark
+	var marks []derived.GrowthMark
 	if err := s.Host().RunOffCore(func(l *core.Loop) {
 		s.Growth().Advance(l)
 		for _, growth := range growths {
@@ -76,10 +77,10 @@ func locateGrowthsOffCore(ctx context.Context, s *shard.Shard, growths []model.G
 	if err != nil {
 		return at, err
 	}
-	at.windowEnded = marks[len(marks)-1].Phase != shard.PhaseWindow
+	at.windowEnded = marks[len(marks)-1].Phase != derived.PhaseWindow
 	for i, mark := range marks {
 		at.starts = append(at.starts, mark.Grown)
-		if mark.Phase == shard.PhaseFinal && mark.Final <= at.end && len(at.final) == i {
+		if mark.Phase == derived.PhaseFinal && mark.Final <= at.end && len(at.final) == i {
 			at.final = append(at.final, mark.Final)
 		}
 	}

@@ -4,7 +4,7 @@ import (
 	"cmp"
 	"time"
 
-	"felix/broker/internal/shard"
+	"felix/broker/internal/derived"
 )
 
 // Limits limits the resources that consumer groups use. A zero field selects the default.
@@ -51,7 +51,7 @@ func (l Limits) WithDefaults() Limits {
 	l.MaxKeyBacklog = cmp.Or(l.MaxKeyBacklog, 250_000)
 	l.MaxAttempts = cmp.Or(l.MaxAttempts, 5)
 	l.DeadLetterBytes = cmp.Or(l.DeadLetterBytes, 1<<30)
-	l.HandoverWindow = cmp.Or(l.HandoverWindow, shard.DefaultGrowthWindow)
+	l.HandoverWindow = cmp.Or(l.HandoverWindow, derived.DefaultGrowthWindow)
 	l.MaxPerShard = cmp.Or(l.MaxPerShard, 1024)
 	l.MaxPerCore = cmp.Or(l.MaxPerCore, 100_000)
 	return l

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"felix/broker/internal/dedup"
+	"felix/broker/internal/derived"
 	"felix/broker/internal/lane"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
@@ -35,7 +36,7 @@ type shardLog struct {
 	blockedByBusyLane bool // the shard is in lane.blockedShards
 
 	// producerSnapshotter persists the shard's table of idempotent producers.
-	producerSnapshotter snapshotter
+	producerSnapshotter derived.Snapshotter
 
 	readAhead    logread.ReadAhead
 	oldestRecord atomic.Pointer[model.Record] // offset and time of the oldest record, for logContents
@@ -61,7 +62,7 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 	if err := s.writeFirstOffset(); err != nil {
 		return s.rejectAppend(l, a, err)
 	}
-	if err := s.growth.save(l); err != nil {
+	if err := s.growth.Save(l); err != nil {
 		return s.rejectAppend(l, a, err)
 	}
 	records, attributed := s.host.recordsToStore(a)
@@ -88,7 +89,7 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 			s.finishWithoutAppend(l, a, o)
 			return true
 		}
-		if err := log.producerSnapshotter.writeReplayOffset(); err != nil {
+		if err := log.producerSnapshotter.WriteReplayOffset(); err != nil {
 			return s.rejectAppend(l, a, err)
 		}
 	}
@@ -112,7 +113,7 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 	var addedIDs dedup.Span
 	if a.HasIDs {
 		var err error
-		records, addedIDs, err = s.ids.insert(l, a)
+		records, addedIDs, err = s.ids.dropDuplicates(l, a)
 		if err != nil {
 			return s.rejectAppend(l, a, err)
 		}
@@ -147,7 +148,7 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 	}
 	b.Extensions = ln.encodeExtensions(a, attributed)
 	switch {
-	case s.ids.table == nil:
+	case s.ids.Table == nil:
 	case a.FromKafka:
 		b.Extensions = wal.AppendExtension(b.Extensions, wal.ExtIgnoreIDs, "")
 	case fromProducer:
@@ -162,12 +163,13 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 	b.Records = nil
 	if err != nil {
 		if a.HasIDs {
-			s.ids.discard(a)
+			s.ids.Discard(a.Records)
+			a.Duplicates = nil
 		}
 		return s.rejectAppend(l, a, err)
 	}
 	if a.HasIDs {
-		s.ids.keep(addedIDs)
+		s.ids.Keep(addedIDs)
 	}
 	a.BaseOffset = s.ring.Append(records, count, b.Time, a.Publisher, attributed)
 	s.appended = s.ring.Tail()
@@ -175,7 +177,7 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 	s.markDirty(l)
 	if fromProducer {
 		s.producers.Remember(a.sequence(), records, a.BaseOffset)
-		log.producerSnapshotter.saveIfDue()
+		log.producerSnapshotter.SaveIfDue()
 	}
 	log.awaitingDisk.push(a)
 	return true
@@ -295,7 +297,7 @@ func (s *Shard) advanceStartOffset(l *core.Loop, start record.Offset, mode wal.M
 	if !s.ServedLocally() {
 		return model.ErrNotLeader
 	}
-	if !log.producerSnapshotter.saveBeforeTrim(start) {
+	if !log.producerSnapshotter.SaveBeforeTrim(start) {
 		return wal.ErrBusy
 	}
 	if err := s.log.writer.SetStart(log.id, start, mode); err != nil {

@@ -63,7 +63,7 @@ func TestDurableRecordsSurviveRestart(t *testing.T) {
 						check(t, "end", end, each)
 						check(t, "producers", s.Stats().Producers, 1)
 						// a clean shutdown writes a snapshot
-						check(t, "producers were read from batches", s.log.producerSnapshotter.staleListPosition > 0, kill)
+						check(t, "producers were read from batches", !s.log.producerSnapshotter.IsCurrent(), kill)
 					})
 					checkReads(t, s, 0, each)
 					// The producer's sequence 19 was batch 38, with 4 records at offset 146.

@@ -17,7 +17,7 @@ import (
 //	response  base offset, expected sequence, duplicates
 //
 // An append that may have keys has the sender's shard count if the stream has grown, and otherwise 0. The leader
-// waits until it knows that count, so that it stores the records after its GrowthMark.
+// waits until it knows that count, so that it stores the records after its derived.GrowthMark.
 
 const kindAppend route.Kind = 1
 

@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"felix/broker/internal/derived"
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/core"
@@ -101,9 +102,9 @@ func TestMessageIDsExpireWithTheWindow(t *testing.T) {
 			f.wallMicros.Add(-(1000 * time.Hour).Microseconds())
 			f.pass(2 * time.Second)
 			f.expect("a d", "7 5*") // a duplicate does not extend the window
-			f.pass(DefaultDedupWindow + maxResendGrace + time.Second)
+			f.pass(DefaultDedupWindow + derived.MaxResendGrace + time.Second)
 			f.on(f.shard, func(*core.Loop) {
-				check(t, "table", f.shard.ids.table, nil)
+				check(t, "table", f.shard.ids.Table, nil)
 				check(t, "charged memory", f.shard.Charged, f.shard.measureUsage())
 			})
 		})
@@ -124,7 +125,7 @@ func TestMessageIDsSurviveCrashes(t *testing.T) {
 		}
 		f.pass(15 * time.Second)
 		f.expectIdempotent(0, "a old - b b a", "1 0* 2 3 4 1*")
-		f.pass(maxResendGrace)
+		f.pass(derived.MaxResendGrace)
 		f.expectIdempotent(0, "a old - b b a", "sequence_expired")
 		f.expect("old a", "6 1*")
 		f.crash()
@@ -138,7 +139,7 @@ func TestMessageIDsSurviveCrashes(t *testing.T) {
 		f.pass(time.Hour)
 		f.close()
 		f.crash()
-		f.on(f.shard, func(*core.Loop) { check(t, "table of a shard without recent IDs", f.shard.ids.table, nil) })
+		f.on(f.shard, func(*core.Loop) { check(t, "table of a shard without recent IDs", f.shard.ids.Table, nil) })
 	})
 }
 

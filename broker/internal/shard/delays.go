@@ -10,7 +10,7 @@ import (
 	"felix/wal/record"
 )
 
-// A delayMarker is the derivedState that tells whether a shard has stored a record with a delivery time.
+// A delayMarker is the derived.State that tells whether a shard has stored a record with a delivery time.
 type delayMarker struct {
 	isSet     bool // the log may have SlotHasDelays
 	isWritten bool // this broker has written the slot since it began to serve the shard
@@ -29,29 +29,29 @@ func (d *delayMarker) mark(s *Shard, records []byte) error {
 	if latest, err := record.LatestDeliveryMicros(records); latest == 0 && err == nil {
 		return nil
 	}
-	if err := s.writeSlot(model.SlotHasDelays, s.appended, nil, wal.None); err != nil {
+	if err := s.log.writer.WriteSlot(s.log.id, model.SlotHasDelays, s.appended, nil, wal.None); err != nil {
 		return err
 	}
 	d.isSet, d.isWritten = true, true
 	return nil
 }
 
-func (d *delayMarker) load(log wal.ShardState, r changelog.Restorer) {
+func (d *delayMarker) Load(log wal.ShardState, r changelog.Restorer) {
 	if slices.Contains(log.Slots, model.SlotHasDelays) {
 		r.Apply(func() { d.isSet = true })
 	}
 }
 
-func (d *delayMarker) apply(b *wal.Batch) {
+func (d *delayMarker) Apply(b *wal.Batch) {
 	if b.Kind == wal.KindSnapshotSlot && b.Slot == model.SlotHasDelays {
 		d.isSet = true
 	}
 }
 
-func (d *delayMarker) resume()                { d.isWritten = false }
-func (d *delayMarker) rollBack(record.Offset) {} // a needless marker only makes groups scan the records
-func (d *delayMarker) reset()                 { *d = delayMarker{} }
-func (d *delayMarker) memoryBytes() int64     { return 0 }
+func (d *delayMarker) Resume()                { d.isWritten = false }
+func (d *delayMarker) RollBack(record.Offset) {} // a needless marker only makes groups scan the records
+func (d *delayMarker) Reset()                 { *d = delayMarker{} }
+func (d *delayMarker) MemoryBytes() int64     { return 0 }
 
 // DeliveryClockMicros returns the Unix time with which delivery times are compared. Publishers choose those times, so
 // it is the slowest wall clock of the cluster. While the local clock may be wrong, no delayed record is due.

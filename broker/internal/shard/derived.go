@@ -1,54 +1,35 @@
 package shard
 
 import (
-	"fmt"
+	"time"
 
 	"felix/broker/internal/changelog"
+	"felix/broker/internal/derived"
+	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
+	"felix/core"
 	"felix/wal"
-	"felix/wal/record"
 )
 
-// A derivedState is state that every replica derives from the records and snapshot slots of a shard. The leader
-// updates it as it appends, and these methods cover every other event. All except load run on the shard's loop. An
-// in-memory shard calls only reset and memoryBytes. See "Derived state" in the package documentation.
-type derivedState interface {
-	// load fills the empty state from the log: at startup, on a new replica, and after a move. It blocks on the
-	// disk, and may access the state only through r. It skips unreadable data with a warning.
-	load(log wal.ShardState, r changelog.Restorer)
-	// apply applies a committed batch on a follower. The batch holds records or the value of any snapshot slot.
-	apply(b *wal.Batch)
-	// resume is called when this broker takes the shard over. Its own earlier writes to a slot may have been
-	// lost or overwritten by then.
-	resume()
-	// rollBack undoes the effects of the records from the offset committed on, when this broker stops serving the
-	// shard. Their appends are still in shardLog.awaitingDisk. If they commit later, they are passed to apply.
-	rollBack(committed record.Offset)
-	// reset empties the state and frees its memory.
-	reset()
-	// memoryBytes returns, in constant time, the memory that the shard must charge to its tenant for the state.
-	memoryBytes() int64
-}
-
-// derivedStates holds one field for each derivedState of a shard.
+// derivedStates holds one field for each derived.State of a shard.
 type derivedStates struct {
 	producers producerState
 	ids       idState
-	growth    GrowthMarks
+	growth    derived.GrowthMarks
 	delays    delayMarker
 }
 
 func newDerivedStates(s *Shard) derivedStates {
 	return derivedStates{
 		producers: producerState{shard: s, Producers: s.host.Producers.NewProducers(s.tenant)},
-		ids:       idState{shard: s},
-		growth:    GrowthMarks{shard: s},
+		ids:       idState{shard: s, IDs: derived.IDs{Shard: derivedOwner{s}}},
+		growth:    derived.GrowthMarks{Shard: derivedOwner{s}},
 	}
 }
 
 // allDerived lists the fields of d. It returns an array, so that it does not allocate.
-func (d *derivedStates) allDerived() [4]derivedState {
-	return [...]derivedState{&d.producers, &d.ids, &d.growth, &d.delays}
+func (d *derivedStates) allDerived() [4]derived.State {
+	return [...]derived.State{&d.producers, &d.ids, &d.growth, &d.delays}
 }
 
 // loadLog restores the state of one of the shard's two logs, which hold its records and its changelog. It reports
@@ -57,7 +38,7 @@ func (s *Shard) loadLog(log wal.ShardState, r changelog.Restorer) (isChangelog b
 	if log.Shard == s.log.id && s.stream.Config.Kind != model.KindCache {
 		r.Apply(func() { s.setBounds(log.Start, log.End) })
 		for _, d := range s.allDerived() {
-			d.load(log, r)
+			d.Load(log, r)
 		}
 		return false
 	}
@@ -69,12 +50,36 @@ func (s *Shard) loadLog(log wal.ShardState, r changelog.Restorer) (isChangelog b
 	return true
 }
 
-// warnAbout returns a function that passes an error in reading derived state to warn, together with its impact.
-// The function ignores nil.
-func (s *Shard) warnAbout(warn func(string), impact string) func(error) {
-	return func(err error) {
-		if err != nil {
-			warn(fmt.Sprintf("lane %d: %s: %s: %v", s.log.lane.ID(), s.Log().Name(), impact, s.Log().ReadError(err)))
-		}
+// Growth returns the shard's growth marks.
+func (s *Shard) Growth() *derived.GrowthMarks { return &s.growth }
+
+// derivedOwner adapts a Shard to derived.Shard.
+type derivedOwner struct{ *Shard }
+
+func (s derivedOwner) Stream() derived.Stream      { return s.stream }
+func (s derivedOwner) Core() *derived.Core         { return &s.host.derived }
+func (s derivedOwner) GrowthWindow() time.Duration { return s.host.limits.Load().growthWindow }
+func (s derivedOwner) WriteFirstOffset() error     { return s.writeFirstOffset() }
+func (s derivedOwner) ScheduleChecks(l *core.Loop) { s.host.trackRetention(l, s.Shard) }
+func (s derivedOwner) Warn(message string)         { s.host.peers.Warn(message) }
+
+func (s derivedOwner) Writer() *lane.Writer {
+	if s.log == nil {
+		return nil
 	}
+	return &s.log.writer
+}
+
+func (s derivedOwner) Offsets() derived.Offsets {
+	offsets := derived.Offsets{Committed: s.committed, Appended: s.appended}
+	if s.log != nil {
+		offsets.Start = s.log.startOffset
+	}
+	return offsets
+}
+
+func (s derivedOwner) IsOlderThan(maxAge time.Duration, appendMicros int64, heldFor time.Duration) bool {
+	h := s.host
+	return !h.clockUnreliable.Load() &&
+		h.AppendMicros(h.Loop())-appendMicros > (maxAge+s.SkewAllowance(maxAge, heldFor)).Microseconds()
 }

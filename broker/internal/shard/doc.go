@@ -10,12 +10,12 @@
 //	appending a batch             shard.go, append*.go, backpressure.go
 //	disk completions              lane.go
 //	the work of a loop pass       host.go
-//	idempotence                   producer_state.go, snapshot.go
+//	idempotence                   producer_state.go
 //	state derived from the log    derived.go
-//	message IDs                   dedup*.go
+//	message IDs                   message_ids.go
 //	reads and retention           read.go (see package logread), retention.go, trim.go
 //	the log of groups and caches  changelog.go
-//	key order across growths      grow_marks.go
+//	key order across growths      grow.go
 //	memory and quotas of tenants  usage.go
 //	leader changes                leader.go (a leader steps down in Lane.stepDown), follower.go
 //	moves between lanes           move*.go, placement.go, lane_write.go
@@ -81,37 +81,25 @@
 //
 // Every replica derives four kinds of state from a shard's records and snapshot slots: idempotent producers, message
 // IDs, growth marks and the delay marker. Package dedup has the tables and the rules of the first two. Each kind
-// implements derivedState, and each event is one loop over allDerived:
+// implements derived.State, and each event is one loop over allDerived:
 //
-//	startup, restored backup, new replica, move    load
-//	a follower receives a committed batch          apply
-//	this broker takes the shard over               resume
-//	step-down, or the fence of a move              rollBack
-//	Raft snapshot, deletion, the end of a move     reset
+//	startup, restored backup, new replica, move    Load
+//	a follower receives a committed batch          Apply
+//	this broker takes the shard over               Resume
+//	step-down, or the fence of a move              RollBack
+//	Raft snapshot, deletion, the end of a move     Reset
 //
 // To add a kind of derived state:
 //
 //  1. Declare its snapshot slots in model/slots.go. Moves, backups and Raft snapshots copy all slots. They detect a
 //     new value by the slot's offset, so that offset must change with the value.
-//  2. Implement derivedState, and add the type to derivedStates and allDerived in derived.go. delays.go is the
-//     smallest example. State that must outlive the retention of its records can use a snapshotter.
+//  2. Implement derived.State, and add the type to derivedStates and allDerived in derived.go. delays.go is the
+//     smallest example. State that must outlive the retention of its records can use a derived.Snapshotter.
 //  3. Update the state on the leader in appendDurable, and in appendInMemory if it applies there. Write a slot before
 //     the records that depend on it.
 //  4. Add a case to TestDerivedStateConformance in package broker, which fails until there is one.
 //
 // State that changes without a record, such as a consumer's position, belongs in the changelog instead.
-//
-// # Added shards
-//
-// A growth has no timestamp. Each shard locates it in its own log: the leader writes a GrowthMark with its
-// end offset to slot 255 before it appends another record. A request that was routed by the new shard count
-// waits until the leader knows that count, so its records follow the mark. Key-ordered groups compare
-// offsets with the marks (package groups).
-//
-// Publishers may use the old count for a while, so a mark passes through phases. The leader measures each
-// phase on its monotonic clock and writes its end to the slot. A new leader starts the current phase again.
-// A leader change can therefore lengthen a phase, but can never shorten it. The wait after a seek works
-// in the same way.
 //
 // # Memory and quotas
 //
@@ -160,7 +148,7 @@
 // # Formats
 //
 // The directory testdata has a golden file for each format that this package stores or sends:
-// changelog records, checkpoints, growth marks, stream configuration, forwarded frames and
+// changelog records, checkpoints, stream configuration, forwarded frames and
 // RPCs. A change to a golden file requires a new version of the format or of the peer protocol.
 //
 // # Invariants

@@ -42,7 +42,7 @@ func (s *Shard) applyReplicated(l *core.Loop, b *wal.Batch) {
 			s.resetWatermarks(b.End())
 		}
 		for _, d := range s.allDerived() {
-			d.apply(b)
+			d.Apply(b)
 		}
 	}
 }
@@ -86,7 +86,7 @@ func (s *Shard) unload(l *core.Loop) {
 	}
 	s.loaded = false
 	for _, d := range s.allDerived() {
-		d.reset()
+		d.Reset()
 	}
 	s.UpdateUsage()
 }

@@ -11,6 +11,7 @@ import (
 	"felix/broker/internal/changelog"
 	"felix/broker/internal/clocks"
 	"felix/broker/internal/dedup"
+	"felix/broker/internal/derived"
 	"felix/broker/internal/lane"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
@@ -54,7 +55,7 @@ type HostConfig struct {
 	// zero field sets no limit.
 	LogRetention model.Retention
 	// GrowthWindow is how long publishers may keep using the earlier shard count after shards were added.
-	// Zero means DefaultGrowthWindow.
+	// Zero means derived.DefaultGrowthWindow.
 	GrowthWindow time.Duration
 	// PurgeAfter is the time within which a changelog is trimmed past a value, key or dead letter
 	// that was deleted or overwritten. The lane then needs up to wal.Options.PurgeAfter to remove
@@ -102,9 +103,8 @@ type Host struct {
 	deadlineTimer          core.Timer
 	expireBlockedAppendsFn func(*core.Loop)
 
-	Producers      dedup.Pool
-	splitter       dedup.Splitter
-	staleSnapshots []*snapshotter // snapshotters whose state is newer than their last snapshot
+	Producers dedup.Pool
+	derived   derived.Core
 
 	lanes                    []*Lane
 	reads                    *logread.Scheduler
@@ -112,7 +112,6 @@ type Host struct {
 	checkingRetention        bool      // applyLogRetention is in progress
 	needsTimersAfterRecovery bool      // recovery has left timers to arm in the first loop pass
 	recoveryInterrupted      bool      // the shards are partly restored, so their state must not be saved
-	snapshotBuf              []byte    // reused to encode snapshots
 
 	// Cluster state; see cluster.go.
 	peers            Peers                 // nil on a standalone broker
@@ -170,7 +169,7 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 // Idle shards that had no retention limit see the new limit only after
 // Stream.ScheduleRetention.
 func (h *Host) SetLimitsOffCore(retention model.Retention, growthWindow time.Duration) {
-	h.limits.Store(&hostLimits{retention, cmp.Or(growthWindow, DefaultGrowthWindow)})
+	h.limits.Store(&hostLimits{retention, cmp.Or(growthWindow, derived.DefaultGrowthWindow)})
 }
 
 // Config returns the host's configuration with its defaults. Any goroutine may read the result.
@@ -206,7 +205,7 @@ func (h *Host) Poll(l *core.Loop) (progress int) {
 // poisonScratchBuffers overwrites the buffers whose content must not outlive a loop pass.
 func (h *Host) poisonScratchBuffers() {
 	for _, buf := range [...]*[]byte{
-		&h.keyedRecordsBuf, &h.snapshotBuf,
+		&h.keyedRecordsBuf,
 	} {
 		poison.Fill(*buf)
 		*buf = (*buf)[:0]

@@ -232,7 +232,7 @@ func (h *Host) CloseLanes(l *core.Loop) error {
 			continue
 		}
 		ln.processPending(l)
-		h.saveSnapshots(ln)
+		h.derived.SaveSnapshots(ln.Lane)
 		for s := range ln.shardsWithChangelog {
 			if s.ServedLocally() && s.changelog.Flush(l) {
 				s.changelog.WriteFullCheckpoint()

@@ -110,7 +110,7 @@ func (s *Shard) startServing(l *core.Loop) {
 		}
 		s.log.servedSince = l.Now()
 		for _, d := range s.allDerived() {
-			d.resume()
+			d.Resume()
 		}
 	}
 	if s.changelog != nil {
@@ -156,7 +156,7 @@ func (s *Shard) stopServing(l *core.Loop, outcome model.Outcome) {
 		s.loaded = true // an in-memory shard has no state to load
 	} else {
 		for _, d := range s.allDerived() {
-			d.rollBack(s.committed)
+			d.RollBack(s.committed)
 		}
 		for log.awaitingDisk.length > 0 {
 			a := log.awaitingDisk.pop()

@@ -69,7 +69,7 @@ func (s *Shard) inMemoryLoad() Load {
 		Stream: s.stream.ID, Shard: s.index, Writes: uint64(records.End),
 		MeanWriteBytes: records.Bytes / int64(max(records.RecordCount, 1)),
 		HasVolatileData: records.RecordCount > 0 || s.measureUsage().Keys > 0 || s.producers.Len() > 0 ||
-			s.ids.table != nil,
+			s.ids.Table != nil,
 	}
 	if s.changelog != nil {
 		load.Writes += uint64(s.changelog.NextOffset())

@@ -189,8 +189,8 @@ func (s *Shard) beginFence(l *core.Loop, w *lane.Write, generation uint32) error
 			return wal.ErrBusy
 		}
 		// A current snapshot saves the destination a replay.
-		if producers := &s.log.producerSnapshotter; producers.staleListPosition > 0 || producers.fromPreviousLeader {
-			if err := producers.save(wal.None); err != nil {
+		if producers := &s.log.producerSnapshotter; !producers.IsCurrent() {
+			if err := producers.Save(wal.None); err != nil {
 				return err
 			}
 		}

@@ -8,7 +8,7 @@ import (
 	"felix/wal/record"
 )
 
-// A producerState is the derivedState for idempotent producers. shardLog.producerSnapshotter persists it.
+// A producerState is the derived.State for idempotent producers. shardLog.producerSnapshotter persists it.
 type producerState struct {
 	dedup.Producers
 	shard *Shard
@@ -31,8 +31,8 @@ func (d *producerState) checkAppend(a *Append, records []byte) (o model.Outcome)
 	if o != model.SequenceReused || !a.HasIDs {
 		return o
 	}
-	b := s.host.splitter.Split(a.Records, a.Key)
-	a.Duplicates = s.ids.table.EarlierDuplicates(&b, s.ids.remote, a.BaseOffset)
+	b := s.host.derived.Splitter.Split(a.Records, a.Key)
+	a.Duplicates = s.ids.Table.EarlierDuplicates(&b, s.ids.Remote, a.BaseOffset)
 	if o, _ := d.Check(a.sequence(), s.host.withoutDuplicates(a, &b), s.committed); o != model.Duplicate {
 		a.Duplicates = nil
 		return model.SequenceExpired
@@ -40,36 +40,34 @@ func (d *producerState) checkAppend(a *Append, records []byte) (o model.Outcome)
 	return model.Duplicate
 }
 
-func (d *producerState) load(log wal.ShardState, r changelog.Restorer) {
-	d.shard.log.producerSnapshotter.load(log, r)
+func (d *producerState) Load(log wal.ShardState, r changelog.Restorer) {
+	d.shard.log.producerSnapshotter.Load(log, r)
 }
 
-func (d *producerState) apply(b *wal.Batch) {
+func (d *producerState) Apply(b *wal.Batch) {
 	if b.Kind == wal.KindRecords {
-		d.Apply(b)
+		d.Producers.Apply(b)
 	}
 }
 
-func (d *producerState) resume() {
-	sn := &d.shard.log.producerSnapshotter
-	sn.markCurrent()
-	sn.fromPreviousLeader = d.Len() > 0
+func (d *producerState) Resume() {
+	d.shard.log.producerSnapshotter.Reset(d.Len() > 0)
 }
 
-func (d *producerState) rollBack(record.Offset) {
+func (d *producerState) RollBack(record.Offset) {
 	for a := d.shard.log.awaitingDisk.first; a != nil; a = a.next {
 		if a.deferredOutcome == model.Appended && a.Idempotent && a.Commit == nil {
-			d.RollBack(a.sequence(), a.BaseOffset)
+			d.Producers.RollBack(a.sequence(), a.BaseOffset)
 		}
 	}
 }
 
-func (d *producerState) reset() {
-	d.Reset()
+func (d *producerState) Reset() {
+	d.Producers.Reset()
 	if log := d.shard.log; log != nil {
-		log.producerSnapshotter.markCurrent()
+		log.producerSnapshotter.Reset(false)
 	}
 }
 
-// memoryBytes returns 0, because dedup.Pool evicts producers across shards and therefore charges them itself.
-func (d *producerState) memoryBytes() int64 { return 0 }
+// MemoryBytes returns 0, because dedup.Pool evicts producers across shards and therefore charges them itself.
+func (d *producerState) MemoryBytes() int64 { return 0 }

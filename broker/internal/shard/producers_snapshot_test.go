@@ -34,7 +34,7 @@ func TestProducersSurviveCrashes(t *testing.T) {
 			check(t, "outcome of a copy", b.publish(s, a).Outcome, model.Duplicate)
 			if run == 2 && i == 10 {
 				b.on(s, func(*core.Loop) {
-					if err := s.log.producerSnapshotter.save(wal.OnCommit); err != nil {
+					if err := s.log.producerSnapshotter.Save(wal.OnCommit); err != nil {
 						t.Error(err)
 					}
 				})

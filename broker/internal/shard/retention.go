@@ -18,7 +18,7 @@ const retentionInterval = time.Second
 // needs them if it has any retention limit, and a non-empty in-memory shard if it has an age limit.
 // The same checks expire message IDs and advance the marks of growths.
 func (s *Shard) needsRetentionCheck() bool {
-	if s.ids.table != nil || s.growth.needsCheck() {
+	if s.ids.Table != nil || s.growth.NeedsCheck() {
 		return s.ServedLocally()
 	}
 	// false for a cache, whose start and appended stay 0; compaction trims it
@@ -65,7 +65,7 @@ func (h *Host) checkRetention(l *core.Loop) {
 		if s.log == nil {
 			s.ring.Trim(now)
 		}
-		s.ids.expire(l)
+		s.ids.Expire(l)
 		s.growth.Advance(l)
 		if !s.needsRetentionCheck() {
 			s.retentionTracked = false
@@ -74,8 +74,8 @@ func (h *Host) checkRetention(l *core.Loop) {
 		kept = append(kept, s)
 		if s.log != nil && !h.checkingRetention {
 			retention := s.logRetention()
-			if retention.MaxAge > 0 && s.ids.table != nil {
-				retention.MaxAge = max(retention.MaxAge, s.ids.lifetime()) // the IDs are restored from the records
+			if retention.MaxAge > 0 && s.ids.Table != nil {
+				retention.MaxAge = max(retention.MaxAge, s.ids.Lifetime()) // the IDs are restored from the records
 			}
 			if retention.MaxAge > 0 {
 				allowance := s.SkewAllowance(retention.MaxAge, l.Now()-s.log.servedSince)
@@ -119,7 +119,7 @@ func (h *Host) applyLogRetention(list []retentionCheck, nowMicros int64) {
 		_ = h.loop.PostOffCore(core.Func(func(l *core.Loop) {
 			h.checkingRetention = false
 			for _, r := range list {
-				start := max(r.start, min(settledOffset(r.shard), r.shard.ids.table.Floor()))
+				start := max(r.start, min(settledOffset(r.shard), r.shard.ids.Table.Floor()))
 				_ = r.shard.advanceStartOffset(l, start, wal.Periodic) // the next check retries
 			}
 		}))

@@ -187,13 +187,13 @@ func (s *Shard) appendInMemory(l *core.Loop, a *Append) {
 		}
 	}
 	if a.HasIDs {
-		newRecords, added, err := s.ids.insert(l, a)
+		newRecords, added, err := s.ids.dropDuplicates(l, a)
 		if err != nil {
 			a.finish(l, model.OutcomeOfLogError(err))
 			return
 		}
 		records = newRecords
-		s.ids.keep(added)
+		s.ids.Keep(added)
 	}
 	a.BaseOffset = s.appended
 	if count := a.StoredRecordCount(); count > 0 {
@@ -287,11 +287,11 @@ func (s *Shard) processPending(l *core.Loop) {
 // retryBlockedAppends retries the blocked appends in order until backpressure applies again.
 func (s *Shard) retryBlockedAppends(l *core.Loop) {
 	for s.blockedAppends.length > 0 && s.ServedLocally() && !s.topic.BlocksAppends() &&
-		(s.log == nil || !s.log.blockedByBusyLane) && !s.ids.remote.InFlight() {
+		(s.log == nil || !s.log.blockedByBusyLane) && !s.ids.Remote.InFlight() {
 		s.tryAppend(l, s.blockedAppends.pop())
 	}
 	if s.blockedAppends.length == 0 {
-		s.ids.remote.DropResults()
+		s.ids.Remote.DropResults()
 	}
 }
 
@@ -362,7 +362,7 @@ func (s *Shard) close(l *core.Loop) {
 	}
 	s.ring.Free()
 	for _, d := range s.allDerived() {
-		d.reset()
+		d.Reset()
 	}
 	s.notify(l, Unloaded)
 	s.UpdateUsage()

@@ -7,13 +7,14 @@ import (
 	"testing"
 
 	"felix/broker/internal/changelog"
+	"felix/broker/internal/derived"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
 )
 
-// total is a minimal batchStateMachine that counts records and bytes.
+// total is a minimal derived.BatchStateMachine that counts records and bytes.
 type total struct{ records, bytes uint64 }
 
 func (f *total) Apply(b *wal.Batch) {
@@ -39,9 +40,11 @@ func TestSnapshotsSurviveCrashes(t *testing.T) {
 	d := onSimulatedDisk()
 	b := openBroker(t, options{}, d)
 	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
-	attach := func(s *Shard) (one, two *total, kept []*snapshotter) {
+	attach := func(s *Shard) (one, two *total, kept []*derived.Snapshotter) {
 		one, two = &total{}, &total{}
-		return one, two, []*snapshotter{{batchStateMachine: one, shard: s, slot: 11}, {batchStateMachine: two, shard: s, slot: 13}}
+		return one, two, []*derived.Snapshotter{
+			{Machine: one, Shard: derivedOwner{s}, Slot: 11}, {Machine: two, Shard: derivedOwner{s}, Slot: 13},
+		}
 	}
 	one, _, kept := attach(s)
 	for i := range 9 {
@@ -49,7 +52,7 @@ func TestSnapshotsSurviveCrashes(t *testing.T) {
 		batch := wal.Batch{Count: uint32(n), Records: records(record.Offset(one.records), n)}
 		b.on(s, func(*core.Loop) {
 			for _, f := range kept {
-				if err := f.writeReplayOffset(); err != nil {
+				if err := f.WriteReplayOffset(); err != nil {
 					t.Error(err)
 				}
 			}
@@ -57,9 +60,9 @@ func TestSnapshotsSurviveCrashes(t *testing.T) {
 		check(t, "outcome", b.publish(s, &Append{Records: batch.Records, RecordCount: batch.Count}).Outcome, model.Appended)
 		b.on(s, func(*core.Loop) {
 			for k, f := range kept {
-				f.Apply(&batch)
+				f.Machine.Apply(&batch)
 				if i == 2+3*k {
-					if err := f.save(wal.OnCommit); err != nil {
+					if err := f.Save(wal.OnCommit); err != nil {
 						t.Error(err)
 					}
 				}
@@ -68,7 +71,7 @@ func TestSnapshotsSurviveCrashes(t *testing.T) {
 		if i == 2 || i == 5 {
 			b.eventually(s, "the snapshot is written", func(*core.Loop) bool {
 				stored, _ := s.log.lane.Log().ShardSnapshotOffCore(s.log.id)
-				return slices.Contains(stored.Slots, wal.SnapshotSlot{Slot: kept[i/3].slot, Offset: s.appended})
+				return slices.Contains(stored.Slots, wal.SnapshotSlot{Slot: kept[i/3].Slot, Offset: s.appended})
 			})
 		}
 		killed := openBroker(t, options{}, d.crashImage())
@@ -76,7 +79,7 @@ func TestSnapshotsSurviveCrashes(t *testing.T) {
 		gotOne, gotTwo, found := attach(again)
 		killed.on(again, func(*core.Loop) {
 			for _, f := range found {
-				f.load(wal.ShardState{End: again.appended},
+				f.Load(wal.ShardState{End: again.appended},
 					changelog.Restorer{again.log.lane.Log(), func(line string) { t.Error(line) }, func(f func()) { f() }})
 			}
 		})
@@ -127,6 +130,6 @@ func TestDeletedShardLeavesNoSnapshotState(t *testing.T) {
 			continue
 		}
 		b.delete(name)
-		b.on(s, func(*core.Loop) { check(t, "stale snapshots", len(s.host.staleSnapshots), i/2) })
+		b.on(s, func(*core.Loop) { check(t, "stale snapshots", len(s.host.derived.StaleSnapshots), i/2) })
 	}
 }

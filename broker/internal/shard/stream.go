@@ -1,10 +1,13 @@
 package shard
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"sync/atomic"
+	"time"
 
+	"felix/broker/internal/derived"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -102,7 +105,9 @@ func (s *Stream) openShard(i int, h *Host, ln *Lane, placement model.Placement) 
 	shard.VersionBase = s.versionBase()
 	if s.Config.Durable {
 		shard.log = newShardLog(shard, ln, shard.ID())
-		shard.log.producerSnapshotter = snapshotter{batchStateMachine: &shard.producers, shard: shard, slot: model.SlotProducers}
+		shard.log.producerSnapshotter = derived.Snapshotter{
+			Machine: &shard.producers.Producers, Shard: derivedOwner{shard}, Slot: model.SlotProducers,
+		}
 		shard.setBounds(first, first)
 		// no topic: lagging subscriptions read from the log
 		shard.ring.Init(h.Fanout, nil, first)
@@ -252,4 +257,23 @@ func onHostsOf(ctx context.Context, all []*Shard, f func(l *core.Loop, shards []
 		}
 	}
 	return nil
+}
+
+const (
+	// DefaultDedupWindow is how long a shard remembers a message ID if its stream sets no window. NATS
+	// JetStream has the same default.
+	DefaultDedupWindow = 2 * time.Minute
+	// MaxDedupWindow is the longest window. A shard reads the records of one window when it is loaded.
+	MaxDedupWindow = 24 * time.Hour
+)
+
+// DedupWindow returns how long the stream's shards remember a message ID. Any goroutine may call it.
+func (s *Stream) DedupWindow() time.Duration {
+	return cmp.Or(s.settings.Load().DedupWindow, DefaultDedupWindow)
+}
+
+// ShardForID returns the shard for a message that has an ID and no key. Added shards do not change the
+// result, so that a retry finds the original.
+func (s *Stream) ShardForID(id []byte) *Shard {
+	return s.Shards()[record.ShardOf(s.Config.Routing, id, true, s.InitialShardCount())]
 }

@@ -70,7 +70,7 @@ func (s *Shard) measureUsage() (u Usage) {
 	}
 	u.shardBytes = fixedShardBytes(&s.stream.Config)
 	for _, d := range s.allDerived() {
-		u.shardBytes += d.memoryBytes()
+		u.shardBytes += d.MemoryBytes()
 	}
 	if s.index == 0 {
 		u.shardBytes += streamBytes

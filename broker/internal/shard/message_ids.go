@@ -8,12 +8,14 @@ import (
 	"time"
 
 	"felix/broker/internal/dedup"
+	"felix/broker/internal/derived"
 	"felix/broker/internal/model"
 	"felix/broker/internal/route"
 	"felix/core"
 )
 
-// This file sends and serves the requests of dedup.Remote, which finds message IDs in other shards after a growth.
+// This file drops duplicate messages from appends. After a growth, it also sends and serves the requests of
+// dedup.Remote, which finds message IDs in other shards.
 
 const (
 	// idLookupTimeout limits the attempts to get a response from one shard. The batches that need the
@@ -23,6 +25,20 @@ const (
 	idLookupPause = 10 * time.Millisecond
 )
 
+// An idState applies the message IDs of a shard to its appends.
+type idState struct {
+	derived.IDs
+	shard *Shard
+}
+
+// dropDuplicates is like Insert. It sets a.Duplicates and returns the records to store.
+func (d *idState) dropDuplicates(l *core.Loop, a *Append) (records []byte, added dedup.Span, err error) {
+	s := d.shard
+	b := s.host.derived.Splitter.Split(a.Records, a.Key)
+	a.Duplicates, added, err = d.Insert(l, &b, s.tenant)
+	return s.host.withoutDuplicates(a, &b), added, err
+}
+
 // resolveRemote reports whether the shard has the results that a, a batch with IDs, needs from other
 // shards. If not, it fails a or puts it at the head of the blocked appends.
 func (d *idState) resolveRemote(l *core.Loop, a *Append) bool {
@@ -31,19 +47,19 @@ func (d *idState) resolveRemote(l *core.Loop, a *Append) bool {
 	if len(history.Growths) == 0 {
 		return true
 	}
-	if d.remote == nil {
-		d.remote = dedup.NewRemote(s.index)
+	if d.Remote == nil {
+		d.Remote = dedup.NewRemote(s.index)
 	}
-	mark, _ := s.growth.latest()
-	b := s.host.splitter.Split(a.Records, a.Key)
-	isResolved, hasFailed := d.remote.Resolve(&b, history, mark.Phase == PhaseFinal)
+	mark, _ := s.growth.Latest()
+	b := s.host.derived.Splitter.Split(a.Records, a.Key)
+	isResolved, hasFailed := d.Remote.Resolve(&b, history, mark.Phase == derived.PhaseFinal)
 	switch {
 	case hasFailed:
 		a.finish(l, model.NoLeader)
 	case !isResolved:
 		s.blockedAppends.pushFront(a)
 		s.host.trackDeadline(l, s, a)
-		if !d.remote.InFlight() {
+		if !d.Remote.InFlight() {
 			d.startLookup()
 		}
 	}
@@ -53,10 +69,10 @@ func (d *idState) resolveRemote(l *core.Loop, a *Append) bool {
 // startLookup requests the results for the first blocked appends, and then retries them. It does not block.
 func (d *idState) startLookup() {
 	s := d.shard
-	remote := d.remote
+	remote := d.Remote
 	requests := remote.BeginLookup(func(yield func(dedup.Batch) bool) {
 		for a := s.blockedAppends.first; a != nil; a = a.next {
-			if a.HasIDs && !yield(s.host.splitter.Split(a.Records, a.Key)) {
+			if a.HasIDs && !yield(s.host.derived.Splitter.Split(a.Records, a.Key)) {
 				return
 			}
 		}
@@ -71,7 +87,7 @@ func (d *idState) startLookup() {
 			responses[home] = resp
 		}
 		_ = s.host.loop.PostOffCore(core.Func(func(l *core.Loop) {
-			if d.remote != remote {
+			if d.Remote != remote {
 				return
 			}
 			remote.CompleteLookup(requests, responses)
@@ -121,10 +137,10 @@ func (d *idState) find(l *core.Loop, q *dedup.IDRequest) *dedup.IDResponse {
 		return nil // A leader that does not know of the growth would store the IDs without a lookup.
 	}
 	s.growth.Advance(l)
-	from := d.windowStart(l)
+	from := d.WindowStart(l)
 	mark, _ := s.growth.MarkOf(history.Growths[len(history.Growths)-1])
-	isDrained := history.ShardCount() == q.Shards && mark.Phase == PhaseFinal && from >= mark.Final
-	results, ok := d.table.Find(q, d.remote, from, s.committed)
+	isDrained := history.ShardCount() == q.Shards && mark.Phase == derived.PhaseFinal && from >= mark.Final
+	results, ok := d.Table.Find(q, d.Remote, from, s.committed)
 	if !ok {
 		return nil
 	}

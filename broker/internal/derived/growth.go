@@ -1,4 +1,4 @@
-package shard
+package derived
 
 import (
 	"errors"
@@ -42,14 +42,11 @@ type GrowthMark struct {
 	since  time.Duration // the loop time from which this leader measures the phase
 }
 
-// GrowthMarks is the derivedState that locates the growths of a stream in one shard. It is owned by the shard's loop.
+// GrowthMarks is the State that locates the growths of a stream in one shard. It is owned by the shard's loop.
 type GrowthMarks struct {
-	shard *Shard
+	Shard Shard
 	state *growthState // nil unless the stream has grown
 }
-
-// Growth returns the shard's growth marks.
-func (s *Shard) Growth() *GrowthMarks { return &s.growth }
 
 // A growthState is the state of a shard whose stream has grown. It is owned by the shard's loop.
 type growthState struct {
@@ -73,7 +70,7 @@ func (d *GrowthMarks) ensureState() *growthState {
 
 // MarkOf returns the mark of a growth. ok is false if the shard has not marked it yet.
 func (d *GrowthMarks) MarkOf(growth model.Growth) (mark GrowthMark, ok bool) {
-	if d.shard.index >= growth.FromShards {
+	if d.Shard.Index() >= growth.FromShards {
 		return GrowthMark{Phase: PhaseFinal}, true // The shard has no record from before the growth.
 	}
 	if d.state != nil {
@@ -86,29 +83,29 @@ func (d *GrowthMarks) MarkOf(growth model.Growth) (mark GrowthMark, ok bool) {
 	return GrowthMark{}, false
 }
 
-// latest is like MarkOf for the latest growth. Without a growth, the phase is PhaseFinal.
-func (d *GrowthMarks) latest() (mark GrowthMark, ok bool) {
-	growths := d.shard.stream.Growths()
+// Latest is like MarkOf for the latest growth. Without a growth, the phase is PhaseFinal.
+func (d *GrowthMarks) Latest() (mark GrowthMark, ok bool) {
+	growths := d.Shard.Stream().KeyHistory().Growths
 	if len(growths) == 0 {
 		return GrowthMark{Phase: PhaseFinal}, true
 	}
 	return d.MarkOf(growths[len(growths)-1])
 }
 
-// needsCheck reports whether a later call of Advance has work to do.
-func (d *GrowthMarks) needsCheck() bool {
-	mark, _ := d.latest()
+// NeedsCheck reports whether a later call of Advance has work to do.
+func (d *GrowthMarks) NeedsCheck() bool {
+	mark, _ := d.Latest()
 	g := d.state
-	return !d.shard.deleted && (mark.Phase != PhaseFinal || g != nil && (g.isUnsaved || g.hasRecentSeek))
+	return (mark.Phase != PhaseFinal || g != nil && (g.isUnsaved || g.hasRecentSeek)) && !d.Shard.Stream().Deleted()
 }
 
-// save marks the latest growth if necessary, and writes changed marks to the log. No record may be
+// Save marks the latest growth if necessary, and writes changed marks to the log. No record may be
 // appended unless it has succeeded. It returns the lane's error.
-func (d *GrowthMarks) save(l *core.Loop) error {
-	s := d.shard
-	if _, ok := d.latest(); !ok {
+func (d *GrowthMarks) Save(l *core.Loop) error {
+	s := d.Shard
+	if _, ok := d.Latest(); !ok {
 		g := d.ensureState()
-		mark := GrowthMark{shards: s.stream.KeyHistory().ShardCount(), Grown: s.appended, since: l.Now()}
+		mark := GrowthMark{shards: s.Stream().KeyHistory().ShardCount(), Grown: s.Offsets().Appended, since: l.Now()}
 		g.marks = append(g.marks[max(len(g.marks)+1-model.MaxGrowths, 0):], mark)
 		g.isUnsaved = true
 	}
@@ -116,15 +113,15 @@ func (d *GrowthMarks) save(l *core.Loop) error {
 	if g == nil || !g.isUnsaved {
 		return nil
 	}
-	if s.log != nil {
-		if err := s.writeFirstOffset(); err != nil {
+	if s.Writer() != nil {
+		if err := s.WriteFirstOffset(); err != nil {
 			return err
 		}
-		if err := s.writeSlot(model.SlotGrowthMarks, g.version+1, g.encode(), wal.None); err != nil {
+		if err := writeSlot(s, model.SlotGrowthMarks, g.version+1, g.encode(), wal.None); err != nil {
 			return err
 		}
 		g.version++
-		s.host.scheduleCommit(l)
+		l.WakeOffCore() // the next loop pass commits the write
 	}
 	g.isUnsaved = false
 	return nil
@@ -133,13 +130,13 @@ func (d *GrowthMarks) save(l *core.Loop) error {
 // Advance marks the latest growth and ends the phases that have lasted long enough, if this broker
 // serves the shard. The periodic retention check calls it until nothing is left to do.
 func (d *GrowthMarks) Advance(l *core.Loop) {
-	s := d.shard
-	if !d.needsCheck() || !s.ServedLocally() || s.stream.Deleted() {
+	s := d.Shard
+	if !d.NeedsCheck() || !s.ServedLocally() {
 		return
 	}
-	d.ensureState().advance(l.Now(), s.host.limits.Load().growthWindow, s.appended)
-	_ = d.save(l) // the next check retries
-	s.host.trackRetention(l, s)
+	d.ensureState().advance(l.Now(), s.GrowthWindow(), s.Offsets().Appended)
+	_ = d.Save(l) // the next check retries
+	s.ScheduleChecks(l)
 }
 
 // advance ends the phases that are over at the loop time now. end is the shard's end offset.
@@ -170,9 +167,9 @@ func (g *growthState) advance(now, window time.Duration, end record.Offset) {
 
 // MarkSeek records a seek of a key-ordered group in the log, so that a new leader also waits for it.
 func (d *GrowthMarks) MarkSeek(l *core.Loop) {
-	s := d.shard
-	g, window := d.ensureState(), s.host.limits.Load().growthWindow
-	g.advance(l.Now(), window, s.appended)
+	s := d.Shard
+	g, window := d.ensureState(), s.GrowthWindow()
+	g.advance(l.Now(), window, s.Offsets().Appended)
 	g.isUnsaved = g.isUnsaved || !g.hasRecentSeek
 	g.hasRecentSeek = true
 	g.seekEnd = l.Now() + window
@@ -188,8 +185,8 @@ func (d *GrowthMarks) InheritedSeekWait(l *core.Loop) time.Duration {
 	return max(d.state.inheritedSeekEnd-l.Now(), 0)
 }
 
-// rollBack discards the offsets above the commit offset when the broker stops serving the shard.
-func (d *GrowthMarks) rollBack(committed record.Offset) {
+// RollBack discards the offsets above the commit offset when the broker stops serving the shard.
+func (d *GrowthMarks) RollBack(committed record.Offset) {
 	g := d.state
 	if g == nil {
 		return
@@ -218,7 +215,9 @@ func (d *GrowthMarks) decode(value []byte, version record.Offset) error {
 	g, f := &growthState{version: version}, record.NewDecoder(value)
 	f.UnpackFlags(&g.hasRecentSeek)
 	for len(f.Rest()) > 0 && len(g.marks) < model.MaxGrowths {
-		m := GrowthMark{shards: uint32(f.Uvarint()), Phase: GrowthPhase(f.Uvarint()), Grown: f.Offset(), Final: f.Offset()}
+		m := GrowthMark{
+			shards: uint32(f.Uvarint()), Phase: GrowthPhase(f.Uvarint()), Grown: f.Offset(), Final: f.Offset(),
+		}
 		g.marks = append(g.marks, m)
 	}
 	if !f.Done() || slices.ContainsFunc(g.marks, func(m GrowthMark) bool { return m.Phase > PhaseFinal }) {
@@ -228,34 +227,39 @@ func (d *GrowthMarks) decode(value []byte, version record.Offset) error {
 	return nil
 }
 
-// load restores the marks of a durable shard. If they are unreadable, it logs a warning, and the
+// Load restores the marks of a durable shard. If they are unreadable, it logs a warning, and the
 // shard marks the growths again at its end.
-func (d *GrowthMarks) load(state wal.ShardState, r changelog.Restorer) {
-	s := d.shard
+func (d *GrowthMarks) Load(state wal.ShardState, r changelog.Restorer) {
+	s := d.Shard
 	if !slices.Contains(state.Slots, model.SlotGrowthMarks) {
 		return
 	}
-	value, version, found, err := r.Log.ReadSnapshotSlotOffCore(s.log.id, model.SlotGrowthMarks)
+	value, version, found, err := r.Log.ReadSnapshotSlotOffCore(s.Writer().ID, model.SlotGrowthMarks)
 	if found {
 		r.Apply(func() { err = d.decode(value, version) })
 	}
-	s.warnAbout(r.Warn, lostMarksImpact)(err)
+	warnAbout(s, r.Warn, lostMarksImpact)(err)
 }
 
 const lostMarksImpact = "key-ordered groups may reorder records from before and after shards were added"
 
-func (d *GrowthMarks) apply(b *wal.Batch) {
+// Apply implements State.
+func (d *GrowthMarks) Apply(b *wal.Batch) {
 	if b.Kind == wal.KindSnapshotSlot && b.Slot == model.SlotGrowthMarks {
 		err := d.decode(b.Records, b.Base)
-		d.shard.warnAbout(d.shard.host.peers.Warn, lostMarksImpact)(err)
+		warnAbout(d.Shard, d.Shard.Warn, lostMarksImpact)(err)
 	}
 }
 
-func (d *GrowthMarks) resume() {
+// Resume implements State.
+func (d *GrowthMarks) Resume() {
 	if d.state != nil {
 		d.state.isTimed = false
 	}
 }
 
-func (d *GrowthMarks) reset()             { d.state = nil }
-func (d *GrowthMarks) memoryBytes() int64 { return 0 } // MaxGrowths marks are too small to charge
+// Reset implements State.
+func (d *GrowthMarks) Reset() { d.state = nil }
+
+// MemoryBytes implements State.
+func (d *GrowthMarks) MemoryBytes() int64 { return 0 } // MaxGrowths marks are too small to charge

@@ -1,4 +1,4 @@
-package shard
+package derived
 
 import (
 	"slices"
@@ -7,6 +7,13 @@ import (
 
 	"felix/core/golden"
 )
+
+func check[T comparable](t *testing.T, what string, got, want T) {
+	t.Helper()
+	if got != want {
+		t.Errorf("%s: got %v, want %v", what, got, want)
+	}
+}
 
 func TestGrowthMarksFormat(t *testing.T) {
 	g := &growthState{hasRecentSeek: true, marks: []GrowthMark{
@@ -22,8 +29,8 @@ func TestGrowthMarksFormat(t *testing.T) {
 func TestRolledBackGrowthMarkRepeatsItsPhase(t *testing.T) {
 	g := &growthState{isTimed: true, marks: []GrowthMark{{Phase: PhaseFinal, Grown: 5, Final: 9}, {Grown: 9}}}
 	d := &GrowthMarks{state: g}
-	d.rollBack(8)
-	d.resume()
+	d.RollBack(8)
+	d.Resume()
 	check(t, "marks", len(g.marks), 1)
 	g.advance(time.Hour, time.Second, 20)
 	g.advance(time.Hour+8*time.Second, time.Second, 30)
