@@ -68,6 +68,7 @@ broker/api:            broker/rbac broker/health
 ~logread:              core/intrusive core wal/record wal netio/flow fanout ~model ~fair ~quota
 ~changelog:            core/poison core wal/record wal ~model ~clocks ~lane ~logread
 ~derived:              core/poison core wal/record wal ~model ~quota ~dedup ~lane ~logread ~changelog
+~route/routetest:      core/golden ~route
 ~shard:                core/poison core wal/record wal netio/flow fanout replicate ~model ~quota ~meter ~dedup
                        ~clocks ~lane ~route ~logread ~changelog ~derived
 ~shard/disktest:       wal/faultfs
@@ -80,10 +81,10 @@ broker/api:            broker/rbac broker/health
 ~groups/groupstest:    core ~shard ~groups
 ~catalog:              core/intrusive core wal/record wal netio/flow fanout replicate replicate/placement
                        broker/rbac broker/health ~model ~fair ~quota ~shard ~kv
-~mover:                core/pace netio/flow ~shard ~catalog
-~mover/movetest:       core ~model ~shard ~shard/shardtest ~catalog
+~mover:                core/pace core wal netio/flow ~model ~lane ~route ~shard ~catalog
+~mover/movetest:       core ~model ~shard ~shard/shardtest ~catalog ~mover
 ~cluster:              core/pace wal/record wal netio/flow replicate replicate/placement replicate/peer
-                       broker/health broker/api ~model ~clocks ~route ~shard ~catalog
+                       broker/health broker/api ~model ~clocks ~route ~shard ~catalog ~mover
 ~balancer:             wal/record replicate/placement replicate/balance broker/health ~shard ~catalog ~cluster
 ~datadir:              affinity/platform core wal/record wal replicate broker/health ~model ~meter ~shard
                        ~catalog
@@ -103,7 +104,7 @@ broker/api:            broker/rbac broker/health
 ~admin:                affinity/platform affinity/machine core wal/record wal netio/wire netio/sockets
                        netio/flow fanout replicate replicate/placement broker/rbac broker/health broker/api
                        ~model ~fair ~quota ~auth ~auth/jwks ~queue ~route ~logread ~shard ~kv ~groups ~catalog
-                       ~cluster ~service
+                       ~mover ~cluster ~service
 ~monitor:              affinity/platform affinity/machine core wal/record wal netio/udp netio/sockets netio
                        fanout replicate/placement broker/health ~quota ~meter ~shard ~kv ~groups ~catalog ~mover
                        ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka

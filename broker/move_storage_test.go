@@ -12,6 +12,7 @@ import (
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/datadir"
 	"felix/broker/internal/model"
+	"felix/broker/internal/mover"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/storage"
 	"felix/client"
@@ -21,7 +22,7 @@ import (
 // copyWithoutSwitch fences the first shard of s and copies it to the other of two lanes.
 func (f *testCluster) copyWithoutSwitch(b *Broker, s *shard.Stream) {
 	source := s.Shards()[0]
-	f.must(shard.NewCopy(source, shard.FindLane(b.shardHosts, 1-source.LaneID()), 1).Finish(f.ctx))
+	f.must(mover.NewCopy(source, shard.FindLane(b.shardHosts, 1-source.LaneID()), 1).Finish(f.ctx))
 }
 
 func keepObsoleteCopies(b *Broker) {

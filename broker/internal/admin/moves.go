@@ -11,6 +11,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/mover"
 	"felix/broker/internal/shard"
 )
 
@@ -64,7 +65,7 @@ func (s *Server) listMoves(w http.ResponseWriter, r *http.Request) {
 	for i, move := range running {
 		queries.Go(func() {
 			// A move is listed without sizes if its source has no leader.
-			progress, _ := move.Stream.Shards()[move.Shard].MoveProgressOffCore(ctx, move.Generation)
+			progress, _ := mover.Progress(ctx, move.Stream.Shards()[move.Shard], move.Generation)
 			items[i] = moveJSON(move, api.MoveCopying, leaderOf)
 			items[i].CopiedBytes = min(progress.CopiedBytes, progress.TotalBytes)
 			items[i].TotalBytes = progress.TotalBytes
@@ -117,7 +118,7 @@ func (s *Server) startMove(ctx context.Context, source *shard.Shard, m *api.Move
 	}
 	progressCtx, cancel := context.WithTimeout(ctx, moveProgressTimeout)
 	defer cancel()
-	progress, err := source.MoveProgressOffCore(progressCtx, running.Generation)
+	progress, err := mover.Progress(progressCtx, source, running.Generation)
 	if err != nil && !isMoving {
 		return result, fmt.Errorf("%w %s: its size is unknown: %v", catalog.ErrCannotMove, shardName(source), err)
 	}

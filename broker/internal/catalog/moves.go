@@ -95,7 +95,7 @@ func (c *Catalog) StartMove(ctx context.Context, r MoveRequest) (Move, error) {
 	// If the switch fails, the mover on the shard's leader lifts the fence.
 	source := r.Stream.Shards()[r.Shard]
 	leader, _ := source.Route()
-	if err := source.FenceIfEmptyOffCore(ctx, planned.Generation); err != nil {
+	if err := source.Move.FenceIfEmptyOffCore(ctx, planned.Generation); err != nil {
 		return planned, fmt.Errorf("%w %s: %w", ErrCannotMove, planned, err)
 	}
 	return c.recordMove(ctx, r, func(move Move) error {
@@ -231,7 +231,7 @@ func (c *Catalog) newFinishEntry(move Move) *entry {
 	placement := source.Placement()
 	placement.LastMove = move.Generation
 	if move.Error == "" {
-		placement = source.PlacementAfterMove(c.laneByID(move.ToLane), move.Generation, c.state.revision+1)
+		placement = source.Move.PlacementAfter(c.laneByID(move.ToLane), move.Generation, c.state.revision+1)
 	}
 	return &entry{
 		Op: opFinishMove, StreamID: move.Stream.ID, Move: &move,
@@ -339,12 +339,12 @@ func (c *Catalog) announceMoves(e *entry) {
 		source := move.Stream.Shards()[move.Shard]
 		switch {
 		case move.Error == "":
-			source.SwitchLane(c.cfg.Hosts, c.laneByID(move.ToLane), e.Placements[move.Shard])
+			source.Move.SwitchLane(c.cfg.Hosts, c.laneByID(move.ToLane), e.Placements[move.Shard])
 		case move.ToLane == move.FromLane:
-			source.RollBackMove(nil, move.Generation)
-			source.DiscardLostCopy(c.cfg.Hosts, move.Generation)
+			source.Move.RollBack(nil, move.Generation)
+			source.Move.DiscardLostCopy(c.cfg.Hosts, move.Generation)
 		default:
-			source.RollBackMove(c.laneByID(move.ToLane), move.Generation)
+			source.Move.RollBack(c.laneByID(move.ToLane), move.Generation)
 		}
 	}
 	if len(ended) > 0 || e.Op == opStartMove {

@@ -281,7 +281,7 @@ func TestAbandonedFenceOfInMemoryShardIsLifted(t *testing.T) {
 		sleep(time.Second)
 		first := singleRecord("expires")
 		w.expectPublish(p.m, "memory", first, model.Appended)
-		w.eventually("the shard is fenced", func() bool { return p.shard("memory", 0).FenceIfEmptyOffCore(p.ctx, 1) == nil })
+		w.eventually("the shard is fenced", func() bool { return p.shard("memory", 0).Move.FenceIfEmptyOffCore(p.ctx, 1) == nil })
 		w.awaitMovesAtRest()
 		for i, m := range w.machines {
 			a := singleRecord("after")

@@ -8,6 +8,7 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/internal/model"
+	"felix/broker/internal/mover"
 	"felix/broker/internal/shard"
 	"felix/replicate/placement"
 )
@@ -108,7 +109,7 @@ func (n *Node) confirmCopies(r *confirmRequest) (confirmed []uint64) {
 		stream := n.Catalog.StreamByID(streamID)
 		stored, _ := log.ShardSnapshotOffCore(id)
 		isCurrent := stream != nil && int(index) < len(stream.Shards()) && stream.Shards()[index].ID() == id
-		if isCurrent && shard.IsCompleteCopy(stored) {
+		if isCurrent && mover.IsCompleteCopy(stored) {
 			confirmed = append(confirmed, id)
 		}
 	}

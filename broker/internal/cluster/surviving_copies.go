@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"felix/broker/internal/model"
+	"felix/broker/internal/mover"
 	"felix/broker/internal/shard"
 	"felix/core/pace"
 	"felix/replicate/placement"
@@ -226,7 +227,7 @@ func (n *Node) completeCopy(s *shard.Shard) error {
 			logs = append(logs, log)
 		}
 	}
-	return s.CompleteCopyOffCore(n.ctx, logs, func(ranges []wal.MissingRange) ([]byte, error) {
+	return mover.CompleteCopy(n.ctx, s, logs, func(ranges []wal.MissingRange) ([]byte, error) {
 		return n.fetchFromCopy(source, s.ID(), ranges)
 	})
 }
@@ -305,7 +306,7 @@ func (n *Node) IntactOffsets(ctx context.Context, step *placement.Step) (Recover
 func (p RecoveryPreview) addShard(s *shard.Shard, copies []storedCopy, node NodeID) {
 	copies = slices.DeleteFunc(copies, func(c storedCopy) bool { return c.ID > s.ID() })
 	current := currentCopy(s, copies, node)
-	isCutOff := s.ID() != originalID(s.ID()) && !shard.IsCompleteCopy(current.records)
+	isCutOff := s.ID() != originalID(s.ID()) && !mover.IsCompleteCopy(current.records)
 	source := chooseSource(s, current, copies)
 	// A move copies a checkpoint after the records, so only an intact source is certain to have it.
 	losesCheckpoint := isCutOff && (source.ID == 0 || len(source.Missing) > 0)

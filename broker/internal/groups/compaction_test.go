@@ -80,7 +80,7 @@ func (f *purgeFixture) pass(s *shard.Shard, d time.Duration) {
 // contains marker.
 func (f *purgeFixture) changelogHolds(s *shard.Shard, marker string) (found bool) {
 	f.T.Helper()
-	log, id := shardtest.LaneOf(s).Log(), s.ID()
+	log, id := s.Lane().Log(), s.ID()
 	if s.Stream().Config.Kind != model.KindCache {
 		id |= model.ChangelogIDBit
 	}
@@ -233,7 +233,7 @@ func TestGarbageOfSmallChangelogsAddsUp(t *testing.T) {
 		}
 		f.pass(first, changelog.MaxScanInterval)
 		for i := range to {
-			logBytes += shardtest.LaneOf(first).Log().ContentsOffCore(f.cache(fmt.Sprint(i)).ID()).Bytes
+			logBytes += first.Lane().Log().ContentsOffCore(f.cache(fmt.Sprint(i)).ID()).Bytes
 		}
 		return logBytes
 	}
@@ -258,9 +258,9 @@ func TestOverwrittenValuesFreeFullDisk(t *testing.T) {
 		outcome = overwrite()
 	}
 	shardtest.Check(t, "outcome of the last put", outcome, model.DiskFull)
-	f.Eventually(s, "the lane reports a full disk", func(*core.Loop) bool { return shardtest.LaneOf(s).RejectsNewData() })
+	f.Eventually(s, "the lane reports a full disk", func(*core.Loop) bool { return s.Lane().RejectsNewData() })
 	f.pass(s, changelog.MaxScanInterval)
-	f.Eventually(s, "the disk has space", func(*core.Loop) bool { return !shardtest.LaneOf(s).RejectsNewData() })
+	f.Eventually(s, "the disk has space", func(*core.Loop) bool { return !s.Lane().RejectsNewData() })
 	shardtest.Check(t, "outcome after the compaction", overwrite(), model.Succeeded)
 	shardtest.Check(t, "value", string(f.get(s, "kept").Result), "kept")
 }
@@ -275,7 +275,7 @@ func TestForcedCompaction(t *testing.T) {
 
 	// A shutdown ends a compaction that waits for a backup.
 	f.put(s, "k", "newer", 0)
-	shardtest.LaneOf(s).Log().PauseCompactionOffCore()
+	s.Lane().Log().PauseCompactionOffCore()
 	result := make(chan error)
 	go func() { result <- s.Host().CompactChangelogsOffCore(t.Context()) }()
 	f.Eventually(s, "the compaction starts", func(*core.Loop) bool { return s.Changelog().Stats().IsCompacting })

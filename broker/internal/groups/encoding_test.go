@@ -11,6 +11,7 @@ import (
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/route"
+	"felix/broker/internal/route/routetest"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/shardtest"
 	"felix/core/golden"
@@ -80,7 +81,7 @@ func newRequestParser(t testing.TB) func(entries []byte) (*shard.Forwarded, erro
 	s := b.Stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	shard.SetServedForTest(s, true)
 	return func(entries []byte) (*shard.Forwarded, error) {
-		return shardtest.LaneOf(s).ParseRequestsOffCore(&groupNode{shard: s}, 2, append([]byte{0}, entries...))
+		return s.Lane().ParseRequestsOffCore(&groupNode{shard: s}, 2, append([]byte{0}, entries...))
 	}
 }
 
@@ -152,20 +153,12 @@ func FuzzGroupFrames(f *testing.F) {
 	})
 }
 
-// checkCall compares the argument and the result of m with a file, whose name pins the method's name.
-func checkCall[Q, R any](t *testing.T, m *route.Method[Q, R]) {
-	golden.Fields(t, "testdata/call_"+m.Name+".json", new(struct {
-		Argument Q `json:"argument"`
-		Result   R `json:"result"`
-	}))
-}
-
 func TestCallFormats(t *testing.T) {
-	checkCall(t, &adminCall)
-	checkCall(t, &setUpCall)
-	checkCall(t, &deadLetterCall)
-	checkCall(t, &handoverCall)
-	checkCall(t, &listGroupsCall)
+	routetest.CheckCall(t, &adminCall)
+	routetest.CheckCall(t, &setUpCall)
+	routetest.CheckCall(t, &deadLetterCall)
+	routetest.CheckCall(t, &handoverCall)
+	routetest.CheckCall(t, &listGroupsCall)
 }
 
 func TestEnumNumbersAreStable(t *testing.T) {

@@ -38,7 +38,7 @@ func (n *groupNode) Authorize(caller []byte, _ *shard.Stream, _ model.Access) bo
 	return string(caller) != "mallory"
 }
 
-func (n *groupNode) Lane(uint64) *shard.Lane { return shardtest.LaneOf(n.shard) }
+func (n *groupNode) Lane(uint64) *shard.Lane { return n.shard.Lane() }
 func (n *groupNode) Self() shard.NodeID      { return n.id }
 func (n *groupNode) Flush()                  {}
 
@@ -71,7 +71,7 @@ func connectGroupNodes(t *testing.T) (leader, follower *groupNode) {
 		nodes[i] = n
 		s.Host().JoinOffCore(n)
 		b.On(s, func(*core.Loop) {
-			shardtest.LaneOf(s).Link().SetLeader(route.Leader{Node: 1, Term: 1})
+			s.Lane().Link().SetLeader(route.Leader{Node: 1, Term: 1})
 			shard.SetServedForTest(s, n.id == 1)
 		})
 	}
@@ -121,7 +121,7 @@ func TestForwardedPollAndSettlements(t *testing.T) {
 	for leader.lostFrames.Load() > 0 {
 		leader.info(leader.shard)
 	}
-	follower.On(follower.shard, func(l *core.Loop) { shardtest.LaneOf(follower.shard).Link().Abandon(l, leader.id) })
+	follower.On(follower.shard, func(l *core.Loop) { follower.shard.Lane().Link().Abandon(l, leader.id) })
 	for len(done) == 0 {
 		follower.advanceGroups(follower.shard, route.MaxRelayPause)
 	}

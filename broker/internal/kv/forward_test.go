@@ -3,13 +3,12 @@ package kv
 import (
 	"testing"
 
-	"felix/broker/internal/cache"
 	"felix/broker/internal/model"
 	"felix/broker/internal/route"
+	"felix/broker/internal/route/routetest"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/shardtest"
 	"felix/core"
-	"felix/core/golden"
 	"felix/wal/record"
 )
 
@@ -19,10 +18,7 @@ func TestEnumNumbersAreStable(t *testing.T) {
 }
 
 func TestKeyCountsFormat(t *testing.T) {
-	golden.Fields(t, "testdata/call_"+keyCountsCall.Name+".json", new(struct {
-		Argument struct{}     `json:"argument"`
-		Result   cache.Counts `json:"result"`
-	}))
+	routetest.CheckCall(t, &keyCountsCall)
 }
 
 // oneShard is a directory that allows every request for its only shard.

@@ -1,5 +1,5 @@
 // Package mover carries out the shard moves that the catalog lists. A Mover runs on every broker, standalone
-// or in a cluster. Package shard provides the copy and the fence, and package catalog records the outcome.
+// or in a cluster. Package shard provides the fence and the switch, and package catalog records the outcome.
 //
 // # Steps of a move
 //
@@ -11,7 +11,8 @@
 //	delete    source        deletes the old copy
 //
 // "Destination" and "source" are the current leaders of the two lanes. The progress of a move is the
-// content of the destination lane, so a new leader or a restarted broker simply continues.
+// content of the destination lane, so a new leader or a restarted broker simply continues. copy.go has the
+// destination's side, and source.go serves its requests.
 //
 // # Rollback
 //

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/core/pace"
 	"felix/netio/flow"
@@ -74,7 +75,7 @@ type worker struct {
 
 // A watch holds the observations of a move on the leader of its source.
 type watch struct {
-	latestRequest *shard.MoveProgress
+	latestRequest *model.MoveProgress
 	requestedAt   time.Duration
 	fencedAt      time.Duration // 0 until the fence has been seen
 	isCurrent     bool          // the move was seen in the latest check
@@ -137,7 +138,7 @@ func (m *Mover) updateWorkers(ctx context.Context, moves []catalog.Move) {
 		m.workers[idOf(move)] = w
 		m.tasks.Go(func() {
 			defer w.hasLeft.Store(true)
-			m.carryOut(workerCtx, &attempt{Mover: m, move: move, copy: shard.NewCopy(source, target, move.Generation)}, target)
+			m.carryOut(workerCtx, &attempt{Mover: m, move: move, copy: NewCopy(source, target, move.Generation)}, target)
 		})
 	}
 }
@@ -146,7 +147,7 @@ func (m *Mover) updateWorkers(ctx context.Context, moves []catalog.Move) {
 type attempt struct {
 	*Mover
 	move       catalog.Move
-	copy       *shard.Copy
+	copy       *Copy
 	rounds     int // completed rounds of the copy
 	progressAt time.Duration
 }
@@ -160,7 +161,7 @@ func (m *Mover) carryOut(ctx context.Context, a *attempt, target *shard.Lane) {
 		switch {
 		case err == nil || ctx.Err() != nil || errors.Is(err, catalog.ErrCannotMove):
 			return
-		case errors.Is(err, shard.ErrCannotCopy):
+		case errors.Is(err, ErrCannotCopy):
 			m.rollBack(ctx, a.move.Stream, idOf(a.move), err.Error())
 		case m.config.Elapsed()-a.progressAt > stallTimeout:
 			m.rollBack(ctx, a.move.Stream, idOf(a.move), fmt.Sprintf("no progress for %v: %v", stallTimeout, err))
@@ -232,7 +233,7 @@ func (a *attempt) catchUp(ctx context.Context) error {
 			return nil
 		case a.rounds >= maxCatchUpRounds:
 			return fmt.Errorf("%w: it is written faster than it can be copied; try again under less load",
-				shard.ErrCannotCopy)
+				ErrCannotCopy)
 		}
 	}
 }
@@ -246,7 +247,7 @@ func (m *Mover) watchSources(ctx context.Context, moves []catalog.Move) {
 			continue
 		}
 		w := m.watch(idOf(move), now)
-		if latest := source.LatestMoveRequest(); latest != w.latestRequest {
+		if latest := source.Move.Progress.Load(); latest != w.latestRequest {
 			w.latestRequest, w.requestedAt = latest, now
 		}
 		if now-w.requestedAt > stallTimeout {

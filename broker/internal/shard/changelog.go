@@ -66,7 +66,7 @@ type changelogOwner struct{ *Shard }
 
 func (s changelogOwner) FsyncMode() wal.Mode  { return s.stream.settings.Load().FsyncMode }
 func (s changelogOwner) HasMoved() bool       { return s.order.IsRetired }
-func (s changelogOwner) IsSteppingDown() bool { return s.lane().Role() == lane.SteppingDown }
+func (s changelogOwner) IsSteppingDown() bool { return s.Lane().Role() == lane.SteppingDown }
 
 // CompactChangelogsOffCore compacts every changelog of this host that the broker leads and that
 // holds deleted or overwritten data, or much other garbage. It returns when the trims are durable,
@@ -119,7 +119,7 @@ func (h *Host) servedChangelogs() (logs []*changelog.Log, err error) {
 // have been ahead, so that versions also increase across leaders.
 func firstInMemoryVersion(s *Shard) record.Offset {
 	micros := s.host.AppendMicros(s.host.loop)
-	if ln := s.lane(); ln != nil {
+	if ln := s.Lane(); ln != nil {
 		epoch := s.LeaderEpoch(ln.Term())
 		micros += int64(epoch-min(s.creationTerm, epoch)) * clocks.MaxSkew.Microseconds()
 	}

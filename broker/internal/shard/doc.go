@@ -8,7 +8,7 @@
 // # Where to look
 //
 //	appending a batch             shard.go, append*.go, backpressure.go
-//	disk completions              lane.go
+//	the shards of a lane          lane.go
 //	the work of a loop pass       host.go
 //	idempotence                   producer_state.go
 //	state derived from the log    derived.go
@@ -17,8 +17,8 @@
 //	the log of groups and caches  changelog.go
 //	key order across growths      grow.go
 //	memory and quotas of tenants  usage.go
-//	leader changes                leader.go (a leader steps down in Lane.stepDown), follower.go
-//	moves between lanes           move*.go, placement.go, lane_write.go
+//	leader changes                leader.go, follower.go; see package lane
+//	moves between lanes           move*.go, placement.go; see package mover
 //	requests to other nodes       forward.go, append_forward.go, remote.go, cluster.go; see package route
 //	attached services             attachment.go
 //
@@ -121,18 +121,16 @@
 // # Clusters
 //
 // Every node has a Lane and Shards for every lane of the cluster, whether or not it has a replica.
-// The leader serves the shards as a standalone broker does, except that a commit group completes when
-// Raft has committed it. Followers apply the committed entries, so that they can take over at once.
-// Other nodes forward requests to the leader. A response that changes nothing is delayed until a
-// quorum has confirmed the leader (ReadIndex).
+// Package lane decides the node's role, and Lane implements lane.State to start, stop and load the shards
+// accordingly. Other nodes forward requests to the leader.
 //
 // # Moves
 //
 // A Shard stays with one lane and one core for life. A move copies the shard's logs into another lane
-// (move_copy.go), and the catalog then replaces the Shard by a successor on every broker (move.go).
-// Package mover directs the steps. Each attempt has a new generation, which is part of the copy's storage ID.
+// (package mover), and the catalog then replaces the Shard by a successor on every broker (move.go).
+// Each attempt has a new generation, which is part of the copy's storage ID.
 //
-// Before the last part is copied, the source writes a fence into its lane (move_source.go). Every leader of that
+// Before the last part is copied, the source writes a fence into its lane (move_fence.go). Every leader of that
 // lane honours the fence until its catalog shows that the move was rolled back, so two lanes never serve
 // one shard. The successor restores its state from the copy, exactly as after a restart.
 //
@@ -143,7 +141,7 @@
 // of a move until package cluster has found the copy on every replica of the destination (move_retained.go).
 //
 // An in-memory shard is not copied. For a move that must lose nothing, its leader checks that it is empty and
-// fences it in the same loop pass (move_memory.go).
+// fences it in the same loop pass.
 //
 // # Formats
 //

@@ -65,7 +65,7 @@ func (ln *Lane) Unload(l *core.Loop) {
 	for _, s := range ln.sortedShards() {
 		if s.log != nil {
 			s.unload(l)
-			s.awaitsCopy = false
+			s.Move.awaitsCopy = false
 			ln.unloadedShards = append(ln.unloadedShards, s)
 		}
 	}

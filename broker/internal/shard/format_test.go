@@ -9,6 +9,7 @@ import (
 	"felix/broker/internal/changelog"
 	"felix/broker/internal/model"
 	"felix/broker/internal/route"
+	"felix/broker/internal/route/routetest"
 	"felix/core"
 	"felix/core/golden"
 	"felix/netio/wire"
@@ -44,14 +45,6 @@ func checkNumbered[T ~uint8](t *testing.T, values ...T) {
 	}
 }
 
-// addCall adds the argument and the result of m to formats. The file's name pins the method's name.
-func addCall[Q, R any](formats map[string]any, m *route.Method[Q, R]) {
-	formats["call_"+m.Name+".json"] = new(struct {
-		Argument Q `json:"argument"`
-		Result   R `json:"result"`
-	})
-}
-
 func TestJSONFormats(t *testing.T) {
 	formats := map[string]any{
 		"stream_config.json":   new(model.StreamConfig),
@@ -59,14 +52,13 @@ func TestJSONFormats(t *testing.T) {
 		"origin.json":          new(model.Origin),
 		"placement.json":       new(model.Placement),
 	}
-	addCall(formats, &endOffsetCall)
-	addCall(formats, &readCall)
-	addCall(formats, &offsetForTimeCall)
-	addCall(formats, &trimCall)
-	addCall(formats, &contentsCall)
-	addCall(formats, &findIDsCall)
-	addCall(formats, &moveStepCall)
-	addCall(formats, &moveProgressCall)
+	routetest.CheckCall(t, &endOffsetCall)
+	routetest.CheckCall(t, &readCall)
+	routetest.CheckCall(t, &offsetForTimeCall)
+	routetest.CheckCall(t, &trimCall)
+	routetest.CheckCall(t, &contentsCall)
+	routetest.CheckCall(t, &findIDsCall)
+	routetest.CheckCall(t, &fenceIfEmptyCall)
 	for name, value := range formats {
 		t.Run(name, func(t *testing.T) {
 			golden.Fields(t, "testdata/"+name, value)

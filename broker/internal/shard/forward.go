@@ -23,14 +23,14 @@ func Of(t route.Target) *Shard { return (*Shard)(t.(*routeTarget)) }
 
 func (t *routeTarget) ID() uint64          { return model.ShardID(t.stream.ID, t.index) }
 func (t *routeTarget) Name() string        { return t.stream.ShardName(t.index) }
-func (t *routeTarget) Link() *route.Link   { return (*Shard)(t).lane().link }
+func (t *routeTarget) Link() *route.Link   { return (*Shard)(t).Lane().link }
 func (t *routeTarget) ServedLocally() bool { return (*Shard)(t).ServedLocally() }
 func (t *routeTarget) Deleted() bool       { return t.stream.Deleted() }
 func (t *routeTarget) Closed() bool        { return t.deleted }
 func (t *routeTarget) Order() *route.Order { return &t.order }
 
 func (t *routeTarget) Successor() route.Target {
-	if next := t.successor.Load(); next != nil {
+	if next := t.Move.successor.Load(); next != nil {
 		return next.Target()
 	}
 	return nil
@@ -39,7 +39,7 @@ func (t *routeTarget) Successor() route.Target {
 // MustQueue reports whether an ordered request must be passed to route.Enqueue, because this broker cannot
 // serve it directly. A leader also uses the queue while older requests are still in it, to preserve their order.
 func (s *Shard) MustQueue() bool {
-	ln := s.lane()
+	ln := s.Lane()
 	if ln == nil || s.deleted {
 		return false
 	}
@@ -136,9 +136,9 @@ func (f *Forwarded) resolveOrdered(senderShards uint32) (*Shard, model.Outcome) 
 		}
 		s = s.Current()
 	}
-	if s.lastMove.Load() < f.LastMove {
+	if s.Move.lastMove.Load() < f.LastMove {
 		behind := s
-		if !d.AwaitCatalog(func() bool { return behind.hasEndedMove(f.LastMove) }) {
+		if !d.AwaitCatalog(func() bool { return behind.Move.HasEnded(f.LastMove) }) {
 			return nil, model.NoLeader
 		}
 		s = s.Current()

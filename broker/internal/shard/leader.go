@@ -81,16 +81,16 @@ func (ln *Lane) serveShards(l *core.Loop) {
 // startServing opens the shard to requests if its lane leads, its state is loaded, and no move has
 // fenced or replaced it.
 func (s *Shard) startServing(l *core.Loop) {
-	ln := s.lane()
+	ln := s.Lane()
 	if s.ServedLocally() || !s.loaded || s.deleted || s.stream.Deleted() || ln.Role() != lane.Leading && ln.Role() != lane.Standalone {
 		return
 	}
-	if s.successor.Load() != nil || s.isFencing || s.loadFence() {
+	if s.Move.successor.Load() != nil || s.Move.isFencing || s.Move.loadFence() {
 		return
 	}
 	ln.host.RequestPoll(l) // for the parked requests
-	if s.isSuspended {
-		s.isSuspended = false
+	if s.Move.isSuspended {
+		s.Move.isSuspended = false
 		s.notServing.Store(false)
 		return
 	}
@@ -152,7 +152,7 @@ func (s *Shard) stopServing(l *core.Loop, outcome model.Outcome) {
 	s.ring.Free()
 	if log := s.log; log == nil {
 		s.unload(l)
-		s.isSuspended = false
+		s.Move.isSuspended = false
 		s.loaded = true // an in-memory shard has no state to load
 	} else {
 		for _, d := range s.allDerived() {
@@ -181,7 +181,7 @@ func (s *Shard) AbandonedOutcome() model.Outcome {
 	if s.ServedLocally() {
 		return model.OutcomeUnknown
 	}
-	return cmp.Or(s.lane().UncommittedOutcome(), model.LeaderLost)
+	return cmp.Or(s.Lane().UncommittedOutcome(), model.LeaderLost)
 }
 
 // CheckLeadership verifies by ReadIndex that this node still leads the shard's lane in term, and

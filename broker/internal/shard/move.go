@@ -16,28 +16,28 @@ import (
 // This file carries out the end of a move on every broker: it replaces the Shard, passes the waiting
 // requests to the successor in order, and deletes the obsolete copy. See "Moves" in the package documentation.
 
-// moveState holds the fields of a Shard that concern moves.
-type moveState struct {
-	placement    *model.Placement             // nil if the shard has never moved; immutable
-	successor    atomic.Pointer[Shard]        // set when the catalog switches the shard to another lane
-	copyProgress atomic.Pointer[MoveProgress] // the latest report of the destination, on the source's leader
-	lastMove     atomic.Uint32                // the current Placement.LastMove
+// A Move holds the part that one Shard plays in moves between lanes: its fence, and its replacement by a successor.
+type Move struct {
+	// Progress is the latest report of the destination, on the source's leader. Package mover maintains it.
+	Progress atomic.Pointer[model.MoveProgress]
+
+	shard     *Shard
+	successor atomic.Pointer[Shard] // set when the catalog switches the shard to another lane
+	lastMove  atomic.Uint32         // the current Placement.LastMove
 
 	// The loop owns the remaining fields.
 
-	order     route.Order
-	busyCores uint8 // cores that may still have requests in flight to this retired shard
-
-	isFencing   bool // the fence has been appended and has not completed
-	awaitsCopy  bool // the local replica does not have the whole copy yet; see setAsideIncompleteCopies
-	isSuspended bool // an in-memory shard is fenced, and keeps its clients and offsets for a rollback
+	busyCores   uint8 // cores that may still have requests in flight to this retired shard
+	isFencing   bool  // the fence has been appended and has not completed
+	awaitsCopy  bool  // the local replica does not have the whole copy yet; see setAsideIncompleteCopies
+	isSuspended bool  // an in-memory shard is fenced, and keeps its clients and offsets for a rollback
 }
 
 // laneMoveState holds the fields of a Lane that concern moves.
 type laneMoveState struct {
 	obsoleteCopies   []obsoleteCopy
 	retainedCopies   []obsoleteCopy // see retainCopy
-	incompleteShards []*Shard       // shards that wait for CompleteCopyOffCore
+	incompleteShards []*Shard       // shards that wait for Move.LoadCopyOffCore
 	retryDeletionsAt time.Duration  // loop time before which obsoleteCopies are left alone
 	requiredRevision uint64         // see SlotRequiredRevision; valid while the lane leads
 }
@@ -45,15 +45,21 @@ type laneMoveState struct {
 // Current returns the shard that has replaced s through moves, or s itself. Any goroutine may call it.
 // A replaced shard still passes appends and cache requests on, but it serves nothing else.
 func (s *Shard) Current() *Shard {
-	for next := s.successor.Load(); next != nil; next = s.successor.Load() {
+	for next := s.Move.successor.Load(); next != nil; next = s.Move.successor.Load() {
 		s = next
 	}
 	return s
 }
 
-// SwitchLane replaces s, which must be current, by a new shard in target. hosts lists all hosts of the broker.
-// It does not block, and must not run concurrently with other changes to the stream's shards.
-func (s *Shard) SwitchLane(hosts []*Host, target *Lane, placement model.Placement) {
+// HasEnded reports whether this broker knows that a move is over. Any goroutine may call it.
+func (m *Move) HasEnded(generation uint32) bool {
+	return m.shard.Current().Move.lastMove.Load() >= generation || m.shard.stream.Deleted()
+}
+
+// SwitchLane replaces the shard, which must be current, by a new shard in target. hosts lists all hosts of the
+// broker. It does not block, and must not run concurrently with other changes to the stream's shards.
+func (m *Move) SwitchLane(hosts []*Host, target *Lane, placement model.Placement) {
+	s := m.shard
 	next := s.stream.openShard(int(s.index), target.host, target, placement)
 	next.creationTerm = s.creationTerm
 	next.order.AwaitsPredecessor = true
@@ -63,22 +69,23 @@ func (s *Shard) SwitchLane(hosts []*Host, target *Lane, placement model.Placemen
 	}
 	target.host.EnqueueOffCore(func(l *core.Loop) { target.addShard(l, next) })
 
-	s.successor.Store(next)
+	m.successor.Store(next)
 	shards := slices.Clone(s.stream.Shards())
 	shards[s.index] = next
 	s.stream.shards.Store(&shards)
 	if s.log != nil {
 		s.stream.unpurgedShards.Add(1)
 	}
-	s.host.EnqueueOffCore(func(l *core.Loop) { s.retire(l, hosts) })
+	s.host.EnqueueOffCore(func(l *core.Loop) { m.retire(l, hosts) })
 }
 
-// RollBackMove ends the move with the given generation without a switch. The shard serves again, and the
+// RollBack ends the move with the given generation without a switch. The shard serves again, and the
 // copy in target, which may be nil, is deleted. It does not block.
-func (s *Shard) RollBackMove(target *Lane, generation uint32) {
-	s.lastMove.Store(generation)
+func (m *Move) RollBack(target *Lane, generation uint32) {
+	s := m.shard
+	m.lastMove.Store(generation)
 	s.host.EnqueueOffCore(func(l *core.Loop) {
-		route.SettleMove(l, s.Target(), s.settleMove)
+		route.SettleMove(l, s.Target(), m.settle)
 		s.startServing(l)
 	})
 	if target != nil {
@@ -90,7 +97,8 @@ func (s *Shard) RollBackMove(target *Lane, generation uint32) {
 
 // DiscardLostCopy deletes the copy of a rolled-back move whose destination the catalog has lost. hosts lists all
 // hosts of the broker. It does not block.
-func (s *Shard) DiscardLostCopy(hosts []*Host, generation uint32) {
+func (m *Move) DiscardLostCopy(hosts []*Host, generation uint32) {
+	s := m.shard
 	lost := obsoleteCopy{stream: s.stream, id: model.StorageID(s.stream.ID, s.index, generation)}
 	for _, h := range hosts {
 		h.EnqueueOffCore(func(l *core.Loop) {
@@ -107,21 +115,22 @@ func (s *Shard) DiscardLostCopy(hosts []*Host, generation uint32) {
 // retire stops the shard after its successor has been published. A core sends its requests to the successor
 // from then on, but earlier requests may still be in flight. Each core therefore sends a marker
 // behind them, and the handover waits for all markers.
-func (s *Shard) retire(l *core.Loop, hosts []*Host) {
-	ln := s.lane()
+func (m *Move) retire(l *core.Loop, hosts []*Host) {
+	s := m.shard
+	ln := s.Lane()
 	s.order.IsRetired = true
 	// A durable shard is already fenced, unless this broker is a former leader that is about to step down.
-	if s.log == nil && (s.ServedLocally() || s.isSuspended) {
+	if s.log == nil && (s.ServedLocally() || m.isSuspended) {
 		s.notServing.Store(true)
 		ln.link.GiveBack(func() { s.stopServing(l, model.NotLeader) })
 	}
 	marker := core.Func(func(l *core.Loop) {
-		s.busyCores--
-		if s.busyCores == 0 {
-			route.SettleMove(l, s.Target(), s.settleMove)
+		m.busyCores--
+		if m.busyCores == 0 {
+			route.SettleMove(l, s.Target(), m.settle)
 		}
 	})
-	s.busyCores = uint8(len(hosts))
+	m.busyCores = uint8(len(hosts))
 	for _, h := range hosts {
 		// The second task runs in a later pass, after the pollers have sent the requests that they had collected.
 		h.EnqueueOffCore(func(*core.Loop) {
@@ -130,22 +139,23 @@ func (s *Shard) retire(l *core.Loop, hosts []*Host) {
 	}
 }
 
-// settleMove acts on a move that has ended; see route.SettleMove.
-func (s *Shard) settleMove(l *core.Loop) (isSettled bool) {
-	s.order.AnnouncedMove = s.lastMove.Load()
+// settle acts on a move that has ended; see route.SettleMove.
+func (m *Move) settle(l *core.Loop) (isSettled bool) {
+	s := m.shard
+	s.order.AnnouncedMove = m.lastMove.Load()
 	switch {
-	case !s.order.IsRetired || s.busyCores > 0 || s.order.HasHandedOver:
-	case s.order.AwaitsPredecessor || s.isFencing || s.ServedLocally() || s.lane().Role() == lane.SteppingDown:
+	case !s.order.IsRetired || m.busyCores > 0 || s.order.HasHandedOver:
+	case s.order.AwaitsPredecessor || m.isFencing || s.ServedLocally() || s.Lane().Role() == lane.SteppingDown:
 		return false
 	default:
-		s.lane().handOver(l, s)
+		s.Lane().handOver(l, s)
 	}
 	return true
 }
 
 // handOver sends the waiting requests of local clients to the successor of s, and releases the state of s.
 func (ln *Lane) handOver(l *core.Loop, s *Shard) {
-	next, traffic := s.successor.Load(), s.traffic
+	next, traffic := s.Move.successor.Load(), s.traffic
 	s.traffic = nil
 	route.HandOver(l, s.Target(), func() { next.traffic = traffic })
 
@@ -167,15 +177,15 @@ func (ln *Lane) setAsideIncompleteCopies(l *core.Loop) {
 		return
 	}
 	ln.unloadedShards = slices.DeleteFunc(ln.unloadedShards, func(s *Shard) bool {
-		s.awaitsCopy = false
+		s.Move.awaitsCopy = false
 		if s.placement != nil {
 			_, isComplete := ln.StoredSlotOffset(s.log.id, model.SlotCopyComplete)
-			s.awaitsCopy = !isComplete
+			s.Move.awaitsCopy = !isComplete
 		}
-		if s.awaitsCopy && ln.Role() == lane.Leading {
+		if s.Move.awaitsCopy && ln.Role() == lane.Leading {
 			s.CheckLeadership(l, ln.Term(), (*incompleteCopy)(s))
 		}
-		return s.awaitsCopy
+		return s.Move.awaitsCopy
 	})
 }
 
@@ -186,7 +196,7 @@ type incompleteCopy Shard
 // of the copy was therefore lost in a recovery of the lane, and the cluster node must look for the source copy.
 func (c *incompleteCopy) OnLeadershipChecked(_ *core.Loop, ok bool) {
 	s := (*Shard)(c)
-	if ln := s.lane(); ok {
+	if ln := s.Lane(); ok {
 		ln.incompleteShards = append(ln.incompleteShards, s)
 		ln.host.hasPendingCopies.Store(true)
 	}
@@ -194,8 +204,8 @@ func (c *incompleteCopy) OnLeadershipChecked(_ *core.Loop, ok bool) {
 
 // onCopyComplete schedules the load of a shard that has been set aside.
 func (ln *Lane) onCopyComplete(s *Shard) {
-	if s.awaitsCopy {
-		s.awaitsCopy = false
+	if s.Move.awaitsCopy {
+		s.Move.awaitsCopy = false
 		ln.unloadedShards = append(ln.unloadedShards, s)
 	}
 }

@@ -1,13 +1,11 @@
 package shard
 
 import (
-	"context"
 	"slices"
 
 	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
-	"felix/wal"
 )
 
 // This file keeps the source copies of moved shards until the cluster node releases them, and lets the node
@@ -32,7 +30,7 @@ func (c obsoleteCopy) currentShard() *Shard {
 }
 
 // PendingCopiesOffCore returns the current shards for which a lane that this host leads retains an earlier copy,
-// and the shards that wait for CompleteCopyOffCore. It waits for the loop only if there may be any.
+// and the shards that wait for Move.LoadCopyOffCore. It waits for the loop only if there may be any.
 func (h *Host) PendingCopiesOffCore() (moved, incomplete []*Shard) {
 	if !h.hasPendingCopies.Load() {
 		return nil, nil
@@ -43,7 +41,7 @@ func (h *Host) PendingCopiesOffCore() (moved, incomplete []*Shard) {
 				moved = append(moved, c.currentShard())
 			}
 			ln.incompleteShards = slices.DeleteFunc(ln.incompleteShards, func(s *Shard) bool {
-				return !s.awaitsCopy || s.deleted || s.order.IsRetired
+				return !s.Move.awaitsCopy || s.deleted || s.order.IsRetired
 			})
 			incomplete = append(incomplete, ln.incompleteShards...)
 		}
@@ -68,38 +66,11 @@ func (h *Host) ReleaseCopiesOffCore(shards map[*Shard]bool) {
 	})
 }
 
-// CompleteCopyOffCore appends the rest of an earlier copy to a shard that PendingCopiesOffCore has returned as
-// incomplete, and lets the shard serve. logs describes the earlier copy, and is empty if none has survived. fetch
-// reads it like wal.Lane.FetchOffCore. Both use the storage IDs of s. The call blocks until the data is
-// committed, and may be repeated after an error.
-func (s *Shard) CompleteCopyOffCore(
-	ctx context.Context, logs []wal.SnapshotShard, fetch func([]wal.MissingRange) ([]byte, error),
-) error {
-	if len(logs) == 0 {
-		stored, _ := s.log.lane.Log().ShardSnapshotOffCore(s.log.id)
-		first := s.stream.FirstOffset()
-		logs = []wal.SnapshotShard{{ID: s.log.id, Start: max(stored.Start, first), End: max(stored.End, first)}}
-	}
-	c := NewCopy(s, s.log.lane, s.placement.Generation)
-	c.hasEnded = func() bool { return s.stream.Deleted() || s.Current() != s }
-	c.call = func(_ context.Context, method string, ranges []wal.MissingRange) ([]byte, error) {
-		if method == rpcMoveFetch {
-			return fetch(ranges)
-		}
-		return (&wal.Snapshot{Shards: logs}).Append(nil), nil
-	}
-	if err := c.Finish(ctx); err != nil {
-		return err
-	}
-	return s.host.RunOffCore(func(l *core.Loop) {
-		s.log.lane.onCopyComplete(s)
+// LoadCopyOffCore lets a shard that PendingCopiesOffCore has returned as incomplete load its state and serve, after
+// its copy has been completed. It waits for the loop, and the only error is core.ErrClosed.
+func (m *Move) LoadCopyOffCore() error {
+	return m.shard.host.RunOffCore(func(l *core.Loop) {
+		m.shard.log.lane.onCopyComplete(m.shard)
 		l.WakeOffCore()
 	})
-}
-
-// IsCompleteCopy reports whether a log has reached the last batch that its move has copied. A replica may still
-// have to fetch earlier batches.
-func IsCompleteCopy(log wal.SnapshotShard) bool {
-	_, isComplete := model.FindSlot(log, model.SlotCopyComplete)
-	return isComplete
 }

@@ -16,22 +16,15 @@ func (s *Shard) Placement() (p model.Placement) {
 	if s.placement != nil {
 		p = *s.placement
 	}
-	p.LastMove = s.lastMove.Load()
+	p.LastMove = s.Move.lastMove.Load()
 	return p
 }
 
-func (s *Shard) setPlacement(p model.Placement) {
-	if p.Generation != 0 {
-		s.placement = &p
-	}
-	s.lastMove.Store(p.LastMove)
-	s.order.AnnouncedMove = p.LastMove
-}
-
-// PlacementAfterMove returns the placement that the shard has once the move with the given generation
+// PlacementAfter returns the placement that the shard has once the move with the given generation
 // has switched it to target, at the given catalog revision. Any goroutine may call it.
-func (s *Shard) PlacementAfterMove(target *Lane, generation uint32, revision uint64) model.Placement {
-	epoch := max(s.LeaderEpoch(s.lane().link.Leader().Term), s.creationTerm)
+func (m *Move) PlacementAfter(target *Lane, generation uint32, revision uint64) model.Placement {
+	s := m.shard
+	epoch := max(s.LeaderEpoch(s.Lane().link.Leader().Term), s.creationTerm)
 	return model.Placement{
 		Generation: generation, LastMove: generation, Revision: revision, HashSeed: s.hashSeed(),
 		TermBase: int64(epoch) + model.EpochsPerMove - int64(target.link.Leader().Term),
@@ -49,12 +42,12 @@ func (s *Shard) hashSeed() uint64 {
 	if s.placement != nil {
 		return s.placement.HashSeed
 	}
-	return s.lane().LogID()
+	return s.Lane().LogID()
 }
 
-// lane returns the lane that serves the shard, or nil for an in-memory shard of a standalone broker.
+// Lane returns the lane that serves the shard, or nil for an in-memory shard of a standalone broker.
 // Any goroutine may call it.
-func (s *Shard) lane() *Lane {
+func (s *Shard) Lane() *Lane {
 	if ln := s.raftLane.Load(); ln != nil || s.log == nil {
 		return ln
 	}

@@ -55,7 +55,7 @@ func (s readSource) RemovalErr() error {
 	switch {
 	case s.stream.Deleted():
 		return fanout.ErrDeleted
-	case s.successor.Load() != nil:
+	case s.Move.successor.Load() != nil:
 		return model.ErrNotLeader
 	}
 	return nil
@@ -69,7 +69,7 @@ func (s readSource) Watermarks() (committed, appended record.Offset, err error) 
 // of such a shard has different offsets.
 func (s readSource) ConfirmLeader(l *core.Loop) <-chan bool {
 	var confirmation leadershipChan
-	if ln := s.lane(); ln != nil && ln.Role() > lane.Bootstrapping {
+	if ln := s.Lane(); ln != nil && ln.Role() > lane.Bootstrapping {
 		confirmation = make(leadershipChan, 1)
 		ln.CheckLeadership(l, ln.Term(), confirmation)
 	}

@@ -101,10 +101,10 @@ func (h *Host) recover(stream func(id uint64) *Stream, proceed func() bool) (orp
 			case isKnown && s.IsObsolete(index, generation):
 				s.unpurgedShards.Add(1)
 				ln.obsoleteCopies = append(ln.obsoleteCopies, obsoleteCopy{stream: s, id: id})
-			case isKnown && generation > s.Shards()[index].lastMove.Load(): // its move continues
+			case isKnown && generation > s.Shards()[index].Move.lastMove.Load(): // its move continues
 			case isKnown && s.Shards()[index].log != nil && s.Shards()[index].log.lane == ln:
 				shard := s.Shards()[index]
-				if slices.Contains(state.Slots, model.SlotFence) && shard.loadFence() {
+				if slices.Contains(state.Slots, model.SlotFence) && shard.Move.loadFence() {
 					shard.notServing.Store(true)
 				}
 				shard.recover(state, from(ln))

@@ -127,7 +127,7 @@ func (s *Shard) Route() (r route.Leader, ok bool) {
 
 // LaneID returns the ID of the shard's lane. It must not be called for an in-memory shard of a standalone
 // broker, which has no lane.
-func (s *Shard) LaneID() uint64 { return s.lane().ID() }
+func (s *Shard) LaneID() uint64 { return s.Lane().ID() }
 
 // EndOffCore returns the shard's end offset as confirmed by its leader. Every record that any node
 // acknowledged before the call is below that offset.

@@ -10,6 +10,7 @@ import (
 	"felix/broker/internal/meter"
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
+	"felix/broker/internal/route"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal"
@@ -56,7 +57,10 @@ type Shard struct {
 	// FirstOffset.
 	creationTerm wal.Term
 
-	moveState
+	placement *model.Placement // nil if the shard has never moved; immutable
+	order     route.Order
+	// Move is the shard's part in moves between lanes.
+	Move Move
 
 	dirty             bool // listed in host.dirtyShards
 	backpressureEnded bool // subscriber backpressure has ended, so blocked appends can proceed
@@ -350,7 +354,7 @@ func (s *Shard) close(l *core.Loop) {
 	s.flush(l)
 	s.deleted = true
 	s.disconnectClients(l, fanout.Deleted)
-	if ln := s.lane(); ln != nil {
+	if ln := s.Lane(); ln != nil {
 		delete(ln.shards, s.ID())
 	}
 	for s.blockedAppends.length > 0 {

@@ -99,7 +99,12 @@ func (s *Stream) openShard(i int, h *Host, ln *Lane, placement model.Placement) 
 	tenant := h.cfg.Tenants.Tenant(s.Config.Tenant)
 	shard := &Shard{stream: s, host: h, tenant: tenant, index: uint32(i)}
 	shard.derivedStates = newDerivedStates(shard)
-	shard.setPlacement(placement)
+	if placement.Generation != 0 {
+		shard.placement = new(placement)
+	}
+	shard.Move.shard = shard
+	shard.Move.lastMove.Store(placement.LastMove)
+	shard.order.AnnouncedMove = placement.LastMove
 	first := s.FirstOffset()
 	shard.watermarks = watermarks{first, first, first}
 	shard.VersionBase = s.versionBase()

@@ -2,6 +2,7 @@ package movetest
 
 import (
 	"felix/broker/internal/model"
+	"felix/broker/internal/mover"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/shardtest"
 	"felix/core"
@@ -11,14 +12,14 @@ import (
 func MoveToOtherCore(b *shardtest.Broker, s *shard.Shard) {
 	b.T.Helper()
 	target := shard.FindLane(b.Hosts, 1-s.LaneID())
-	c := shard.NewCopy(s, target, 1)
+	c := mover.NewCopy(s, target, 1)
 	if _, err := c.CatchUp(b.T.Context(), func(int) error { return nil }); err != nil {
 		b.T.Fatal(err)
 	}
 	if err := c.Finish(b.T.Context()); err != nil {
 		b.T.Fatal(err)
 	}
-	s.SwitchLane(b.Hosts, target, model.Placement{Generation: 1, LastMove: 1})
+	s.Move.SwitchLane(b.Hosts, target, model.Placement{Generation: 1, LastMove: 1})
 	AwaitLogRemoval(b, s)
 }
 
@@ -26,7 +27,7 @@ func MoveToOtherCore(b *shardtest.Broker, s *shard.Shard) {
 func AwaitLogRemoval(b *shardtest.Broker, s *shard.Shard) {
 	b.T.Helper()
 	b.Eventually(s, "the removal of the log", func(*core.Loop) bool {
-		_, _, isKnown := shardtest.LaneOf(s).Log().RangeOffCore(s.ID())
+		_, _, isKnown := s.Lane().Log().RangeOffCore(s.ID())
 		return !isKnown
 	})
 }

@@ -478,15 +478,12 @@ func IdleDurable(
 	}
 }
 
-// LaneOf returns the lane of a durable shard.
-func LaneOf(s *shard.Shard) *shard.Lane { return shard.FindLane([]*shard.Host{s.Host()}, s.LaneID()) }
-
 // Trim moves the start of the log of s. Like TrimOffCore, it returns once disk reads see the new start.
 func (b *Broker) Trim(s *shard.Shard, start record.Offset) {
 	b.T.Helper()
 	b.Eventually(s, "the start of the log moves", func(l *core.Loop) bool {
 		shard.TrimForTest(l, s, start)
-		visibleStart, _, _ := LaneOf(s).Log().RangeOffCore(s.ID())
+		visibleStart, _, _ := s.Lane().Log().RangeOffCore(s.ID())
 		return visibleStart == start
 	})
 }

@@ -1,4 +1,4 @@
-package shard
+package mover
 
 import (
 	"context"
@@ -8,6 +8,7 @@ import (
 
 	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
+	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/wal"
 )
@@ -22,13 +23,13 @@ const copyWriteBytes = 512 << 10
 // writes of that lane, so the copy is replicated, and any later leader can continue it. A Copy is not safe
 // for concurrent use, and its methods must not be called on an event loop.
 type Copy struct {
-	source     *Shard
-	target     *Lane
+	source     *shard.Shard
+	target     *shard.Lane
 	generation uint32
 	targetID   uint64 // storage ID of the copy
 
 	// call sends a request to the source, and hasEnded reports whether the copy must no longer be written.
-	call     func(ctx context.Context, method string, ranges []wal.MissingRange) ([]byte, error)
+	call     func(ctx context.Context, step string, ranges []wal.MissingRange) ([]byte, error)
 	hasEnded func() bool
 
 	term wal.Term // the term of target in which copied was read
@@ -46,11 +47,11 @@ type copiedBatch struct {
 }
 
 // NewCopy returns the Copy for the move of source with the given generation.
-func NewCopy(source *Shard, target *Lane, generation uint32) *Copy {
-	id := model.StorageID(source.stream.ID, source.index, generation)
+func NewCopy(source *shard.Shard, target *shard.Lane, generation uint32) *Copy {
+	id := model.StorageID(source.Stream().ID, source.Index(), generation)
 	c := &Copy{source: source, target: target, generation: generation, targetID: id}
 	c.call = c.callSourceLeader
-	c.hasEnded = func() bool { return source.hasEndedMove(generation) }
+	c.hasEnded = func() bool { return source.Move.HasEnded(generation) }
 	return c
 }
 
@@ -92,7 +93,7 @@ func (c *Copy) readTarget(ctx context.Context) error {
 // CatchUp copies the data that the source has now, and returns its size in bytes. It calls pace with the
 // size of each piece, and stops if pace returns an error. After any error the Copy can be used again.
 func (c *Copy) CatchUp(ctx context.Context, pace func(bytes int) error) (bytes int64, err error) {
-	err = c.copyRound(ctx, rpcMoveDescribe, func(n int) error {
+	err = c.copyRound(ctx, stepDescribe, func(n int) error {
 		bytes += int64(n)
 		return pace(n)
 	})
@@ -102,10 +103,10 @@ func (c *Copy) CatchUp(ctx context.Context, pace func(bytes int) error) (bytes i
 // Finish fences the source and copies the remaining data. The shard then serves nothing until the catalog
 // switches it or rolls the move back. After an error the source may be fenced too.
 func (c *Copy) Finish(ctx context.Context) error {
-	return c.copyRound(ctx, rpcMoveFence, func(int) error { return nil })
+	return c.copyRound(ctx, stepFence, func(int) error { return nil })
 }
 
-func (c *Copy) copyRound(ctx context.Context, method string, pace func(bytes int) error) (err error) {
+func (c *Copy) copyRound(ctx context.Context, step string, pace func(bytes int) error) (err error) {
 	defer func() {
 		if err != nil {
 			c.copied, c.pending, c.pendingBytes = nil, nil, 0
@@ -115,7 +116,7 @@ func (c *Copy) copyRound(ctx context.Context, method string, pace func(bytes int
 	if isComplete, err := c.IsComplete(ctx); isComplete || err != nil {
 		return err
 	}
-	encoded, err := c.call(ctx, method, nil)
+	encoded, err := c.call(ctx, step, nil)
 	if err != nil {
 		return err
 	}
@@ -123,7 +124,7 @@ func (c *Copy) copyRound(ctx context.Context, method string, pace func(bytes int
 	if err != nil {
 		return err
 	}
-	isFinal := method == rpcMoveFence
+	isFinal := step == stepFence
 	for _, log := range source.Shards {
 		if err := c.copyRecords(ctx, log, pace); err != nil {
 			return err
@@ -133,15 +134,15 @@ func (c *Copy) copyRound(ctx context.Context, method string, pace func(bytes int
 		}
 	}
 	if isFinal {
-		c.add(&wal.Batch{Kind: wal.KindSnapshotSlot, Shard: c.source.log.id, Slot: model.SlotCopyComplete})
+		c.add(&wal.Batch{Kind: wal.KindSnapshotSlot, Shard: c.source.ID(), Slot: model.SlotCopyComplete})
 	}
 	return c.write(ctx)
 }
 
-func (c *Copy) callSourceLeader(ctx context.Context, method string, ranges []wal.MissingRange) ([]byte, error) {
-	return moveStepCall.Call(ctx, c.source.Target(), MoveRequest{
-		Step: method, SourceID: c.source.ID(), Generation: c.generation,
-		CopiedBytes: c.target.storedBytes(c.targetID), Ranges: ranges,
+func (c *Copy) callSourceLeader(ctx context.Context, step string, ranges []wal.MissingRange) ([]byte, error) {
+	return stepCall.Call(ctx, c.source.Target(), sourceRequest{
+		Step: step, SourceID: c.source.ID(), Generation: c.generation,
+		CopiedBytes: storedBytes(c.target.Log(), c.targetID), Ranges: ranges,
 	})
 }
 
@@ -153,7 +154,7 @@ func (c *Copy) fetch(ctx context.Context, ranges []wal.MissingRange, pace func(i
 			return nil, err
 		}
 	}
-	data, err := c.call(ctx, rpcMoveFetch, ranges)
+	data, err := c.call(ctx, stepFetch, ranges)
 	if err != nil {
 		return nil, err
 	}
@@ -201,7 +202,7 @@ func (c *Copy) copyRecords(ctx context.Context, source wal.SnapshotShard, pace f
 // deleted them, which the next round shows. If they are missing again, they are unreadable.
 func (c *Copy) gapError(gap wal.MissingRange) error {
 	gap.To = 0
-	err := fmt.Errorf("offset %d is unreadable in lane %d", gap.From, c.source.log.lane.ID())
+	err := fmt.Errorf("offset %d is unreadable in lane %d", gap.From, c.source.Lane().ID())
 	if gap == c.lastGap {
 		return fmt.Errorf("%w: %w; see `felix doctor` for the corruption and its remedy", ErrCannotCopy, err)
 	}
@@ -241,7 +242,7 @@ func (c *Copy) copySlots(ctx context.Context, source wal.SnapshotShard, isFinal 
 	}
 	if isFinal && len(wanted) > 0 {
 		return fmt.Errorf("snapshot slot %d is unreadable in lane %d; see `felix doctor`",
-			wanted[0].Slot, c.source.log.lane.ID())
+			wanted[0].Slot, c.source.Lane().ID())
 	}
 	return nil
 }
@@ -269,7 +270,7 @@ func (c *Copy) write(ctx context.Context) error {
 			return model.ErrNotLeader
 		}
 		if c.hasEnded() {
-			return errMoveEnded // the copy may already have been deleted
+			return model.ErrMoveEnded // the copy may already have been deleted
 		}
 		for ; len(batches) > 0; batches = batches[1:] {
 			if err := batches[0].appendTo(c.target.Lane, w); err != nil {
@@ -296,4 +297,37 @@ func (b *copiedBatch) appendTo(target *lane.Lane, w *lane.Write) error {
 	}
 	target.AppendedBytes += uint64(len(b.Records)) + lane.BatchOverheadBytes
 	return nil
+}
+
+// CompleteCopy appends the rest of an earlier copy to a shard that Host.PendingCopiesOffCore has returned as
+// incomplete, and lets the shard serve. logs describes the earlier copy, and is empty if none has survived. fetch
+// reads it like wal.Lane.FetchOffCore. Both use the storage IDs of s. The call blocks until the data is
+// committed, and may be repeated after an error.
+func CompleteCopy(
+	ctx context.Context, s *shard.Shard, logs []wal.SnapshotShard, fetch func([]wal.MissingRange) ([]byte, error),
+) error {
+	if len(logs) == 0 {
+		stored, _ := s.Lane().Log().ShardSnapshotOffCore(s.ID())
+		first := s.Stream().FirstOffset()
+		logs = []wal.SnapshotShard{{ID: s.ID(), Start: max(stored.Start, first), End: max(stored.End, first)}}
+	}
+	c := NewCopy(s, s.Lane(), s.Placement().Generation)
+	c.hasEnded = func() bool { return s.Stream().Deleted() || s.Current() != s }
+	c.call = func(_ context.Context, step string, ranges []wal.MissingRange) ([]byte, error) {
+		if step == stepFetch {
+			return fetch(ranges)
+		}
+		return (&wal.Snapshot{Shards: logs}).Append(nil), nil
+	}
+	if err := c.Finish(ctx); err != nil {
+		return err
+	}
+	return s.Move.LoadCopyOffCore()
+}
+
+// IsCompleteCopy reports whether a log has reached the last batch that its move has copied. A replica may still
+// have to fetch earlier batches.
+func IsCompleteCopy(log wal.SnapshotShard) bool {
+	_, isComplete := model.FindSlot(log, model.SlotCopyComplete)
+	return isComplete
 }
