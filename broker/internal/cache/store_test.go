@@ -11,7 +11,7 @@ import (
 	"felix/wal/record"
 )
 
-// A history is a changelog with its store, maintained as package shard does, and a model of the
+// A history is a changelog with its store, maintained as package kv does, and a model of the
 // expected state.
 type history struct {
 	t         *testing.T

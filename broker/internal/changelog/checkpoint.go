@@ -109,7 +109,8 @@ func (cl *Log) writeNextPartition() error {
 	}
 	machine := cl.stateMachines[c.nextPartition/PartitionsPerMachine]
 	sc.snapshotBuf = machine.AppendPartition(sc.snapshotBuf[:0], c.nextPartition%PartitionsPerMachine)
-	err := cl.writer.WriteSlot(cl.id, uint8(model.SlotFirstPartition+c.nextPartition), cl.committedOffset, sc.snapshotBuf, wal.None)
+	slot := uint8(model.SlotFirstPartition + c.nextPartition)
+	err := cl.writer.WriteSlot(cl.id, slot, cl.committedOffset, sc.snapshotBuf, wal.None)
 	if err == nil {
 		c.partitions[c.nextPartition].savedUpTo = cl.committedOffset
 		c.nextPartition++

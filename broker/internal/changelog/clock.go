@@ -87,7 +87,8 @@ func (cl *Log) takeOverClock(l *core.Loop) {
 func (cl *Log) saveClockIfDue(l *core.Loop) error {
 	c, sc := &cl.clock, cl.scheduler
 	uptime := l.Now().Microseconds()
-	if c.isSaved && (uptime-c.anchor.UptimeMicros < clockSaveInterval.Microseconds() || cl.lane.Log().CompactionPaused()) {
+	isRecent := uptime-c.anchor.UptimeMicros < clockSaveInterval.Microseconds()
+	if c.isSaved && (isRecent || cl.lane.Log().CompactionPaused()) {
 		return nil
 	}
 	if !slices.ContainsFunc(cl.stateMachines[:], func(m StateMachine) bool { return m != nil && m.HasDeadlines() }) {

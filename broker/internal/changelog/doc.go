@@ -1,6 +1,6 @@
 // Package changelog implements a log of changes, and keeps the state machines that are derived from it consistent
 // with the log across commits, restarts and leader changes. It treats changes as opaque bytes. To add a kind of state,
-// declare a Kind, implement StateMachine, and pass both to Log.Attach.
+// declare a Kind with slots for its partitions (checkpoint.go), implement StateMachine, and pass both to Log.Attach.
 //
 // # Threading
 //

@@ -64,7 +64,7 @@ type Log struct {
 	failed          bool      // read-only after a failure; the state is that of the last commit
 	closed          bool      // the stream was deleted or the shard was unloaded
 
-	// formatErr is set if restore found data in an unknown format. The state is then incomplete, so
+	// formatErr is set if Restore found data in an unknown format. The state is then incomplete, so
 	// the changelog rejects all requests and writes nothing.
 	formatErr error
 

@@ -24,7 +24,8 @@ type Restorer struct {
 }
 
 // Restore loads the checkpoint and replays the changes after it. Unreadable data is reported to the
-// state machines with MarkPartitionStale, and to the operator as a warning.
+// state machines with MarkPartitionStale, and to the operator as a warning. It blocks on the disk, so it must not
+// run on a loop.
 func (cl *Log) Restore(state wal.ShardState, r Restorer) {
 	warn := func(err error) {
 		r.Warn(fmt.Sprintf("lane %d: %s: recent changes may be lost: %v",
@@ -67,7 +68,8 @@ func (cl *Log) Restore(state wal.ShardState, r Restorer) {
 				var err error
 				r.Apply(func() { err = machine.RestorePartition(partition, value) })
 				if errors.Is(err, model.ErrUnknownFormat) {
-					r.Apply(func() { cl.failOnUnknownFormat(fmt.Errorf("checkpoint partition %d: %w", partition, err)) })
+					err = fmt.Errorf("checkpoint partition %d: %w", partition, err)
+					r.Apply(func() { cl.failOnUnknownFormat(err) })
 				} else if err != nil {
 					warn(err)
 					ok = false

@@ -118,7 +118,7 @@ func (h *subscribeHandler) routeWatch(m *wire.CacheWatch) (*shard.Shard, *reject
 	return s.Shards()[m.Shard], nil
 }
 
-// A watchStartResult is a channel that receives the result of Shard.Watch.
+// A watchStartResult is a channel that receives the result of kv.StartWatch.
 type watchStartResult chan error
 
 func (w watchStartResult) OnWatching(_ *core.Loop, err error) { w <- err }

@@ -312,7 +312,8 @@ func (r *call) finish(l *core.Loop, o model.Outcome) {
 	switch {
 	case o == model.NotLeader || o == model.LeaderLost:
 		route.Enqueue(l, s.Target(), (*outboundRequest)(r), o == model.LeaderLost)
-	case !r.wroteChange && (o == model.Succeeded || o == model.CounterOverflow || o == model.SequenceGap || o == model.UnknownProducer):
+	case !r.wroteChange &&
+		(o == model.Succeeded || o == model.CounterOverflow || o == model.SequenceGap || o == model.UnknownProducer):
 		// A read needs a leadership check. For a write, the commit already proves leadership.
 		s.CheckLeadership(l, r.servedTerm, r)
 	default:

@@ -58,9 +58,10 @@ func newStore(s *shard.Shard) shard.Attachment {
 		state.valuePool = cache.NewValuePool(h.Fanout.Limits().BudgetBytes / 4 / int64(h.Fanout.SlabPool().Cores()))
 		h.Changelogs.BeforeShrink = state.valuePool.EvictToBudget // uncommitted values may have prevented the eviction
 	}
+	values := state.valuePool.CacheFor(s.Tenant().Memory)
 	writers := h.Producers.NewWriters(s.Tenant())
 	c := &store{
-		Store:             cache.New(cl.HashSeed(), state.valuePool.CacheFor(s.Tenant().Memory), !s.Stream().Config.Durable),
+		Store:             cache.New(cl.HashSeed(), values, !s.Stream().Config.Durable),
 		core:              state,
 		shard:             s,
 		changelog:         cl,
@@ -191,8 +192,8 @@ func (c *store) expireKeys(l *core.Loop) {
 	}
 	now := c.changelog.NowMicros(l) / 1000
 	var soonest int64
-	var changes []byte
-	changes, c.expiryCursor, soonest = c.AppendExpiryChanges(c.core.expiredKeysBuf[:0], c.expiryCursor, now, keyExpiryBatch)
+	changes := c.core.expiredKeysBuf[:0]
+	changes, c.expiryCursor, soonest = c.AppendExpiryChanges(changes, c.expiryCursor, now, keyExpiryBatch)
 	if cap(changes) <= model.MaxScratchBytes {
 		c.core.expiredKeysBuf = changes
 	}

@@ -56,9 +56,10 @@ const (
 // Errors that StartWatch reports in addition to the errors of fanout.Topic.Subscribe.
 var (
 	ErrLogFailed     = errors.New("the shard's disk has failed; its contents are unknown until the broker restarts")
-	ErrPossiblyStale = errors.New("watched keys may be stale because the shard's log lost changes; write the keys again")
-	ErrTooManyKeys   = errors.New("too many initial values for a watch on an in-memory cache, or for the tenant's share of memory; " +
-		"use a longer prefix or start fewer watches at a time")
+	ErrPossiblyStale = errors.New("watched keys may be stale because the shard's log lost changes; " +
+		"write the keys again")
+	ErrTooManyKeys = errors.New("too many initial values for a watch on an in-memory cache, " +
+		"or for the tenant's share of memory; use a longer prefix or start fewer watches at a time")
 )
 
 // A Watch subscribes to the changes of one key of a cache shard, or of all keys with a prefix. Live
@@ -112,7 +113,7 @@ type Watch struct {
 	trimProtectionDeadline time.Duration // loop time after which trimming ignores oldestNeededOffset
 	err                    error         // why the watch cannot start
 
-	clockOffsetMicros int64 // changelog.clockOffsetMicros, for the goroutine that reads the history
+	clockOffsetMicros int64 // changelog.Log.ClockOffsetMicros, for the goroutine that reads the history
 }
 
 // A watchSet holds the watches of a cache shard. It is owned by the shard's loop.
@@ -155,11 +156,12 @@ func StartWatch(l *core.Loop, s *shard.Shard, w *Watch) {
 	}
 	c := storeOf(s)
 	if c.watches == nil {
+		slabs := s.Host().Fanout.SlabPool()
 		c.watches = &watchSet{
 			store:                c,
 			shard:                s,
 			changelog:            s.Changelog(),
-			frameBuilder:         fanout.NewFrameBuilder(s.Host().Fanout.SlabPool(), s.Tenant().Memory, fanout.Limits{}),
+			frameBuilder:         fanout.NewFrameBuilder(slabs, s.Tenant().Memory, fanout.Limits{}),
 			readingInitialValues: make(map[*Watch]struct{}),
 		}
 	}
@@ -190,7 +192,8 @@ func StartWatch(l *core.Loop, s *shard.Shard, w *Watch) {
 	}
 	c.OnCommitted = ws.onCommitted
 	w.FromVersion = cmp.Or(w.FromVersion, w.VersionBase)
-	w.HistoryTrimmed = w.HasFromVersion && w.FromVersion < w.VersionBase+start // also if FromVersion is of an earlier incarnation
+	// A version of an earlier incarnation also counts as trimmed.
+	w.HistoryTrimmed = w.HasFromVersion && w.FromVersion < w.VersionBase+start
 	w.FromVersion -= min(w.FromVersion, w.VersionBase)
 	if !w.SendCurrentValues && !w.HistoryTrimmed {
 		w.finishStart(l, nil)
@@ -426,7 +429,7 @@ func (ws *watchSet) onCommitted(c *cache.Change) {
 	}
 }
 
-// A Event is a change of a key, as reported to a watch.
+// An Event is a change of a key, as reported to a watch.
 type Event struct {
 	Key, Value      []byte        // valid only during the call of AppendEvent
 	HasValue        bool          // false if the key was deleted
@@ -597,7 +600,7 @@ func (w *Watch) initialChanges(ctx context.Context, yield func(*cache.Change, er
 		w.oldestNeededOffset.Store(uint64(left[0]))
 		page, err := w.readPage(ctx, func(maxBytes int) ([]model.Record, error) { return w.readValues(left, maxBytes) })
 		if err == nil && (len(page) == 0 || page[0].Offset != left[0]) {
-			err = fmt.Errorf("read initial watch value: %s has no change at offset %d", w.set.shard.Log().Name(), left[0])
+			err = fmt.Errorf("read initial watch value: %s has no change at offset %d", s.Log().Name(), left[0])
 		}
 		if err != nil {
 			yield(nil, err)
@@ -630,7 +633,8 @@ func (w *Watch) initialChanges(ctx context.Context, yield func(*cache.Change, er
 			return
 		}
 		for _, r := range page {
-			isValue := changelog.KindOf(r.Payload[0]) == changelog.KindCache && c.Parse(r.Offset, r.Payload[1:]) && !c.Op.IsForCounter()
+			isValue := changelog.KindOf(r.Payload[0]) == changelog.KindCache &&
+				c.Parse(r.Offset, r.Payload[1:]) && !c.Op.IsForCounter()
 			if isValue && !c.FromCompaction && w.matches(c.Key) && !yield(&c, nil) {
 				return
 			}

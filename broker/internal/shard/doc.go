@@ -1,5 +1,5 @@
 // Package shard implements the shards of streams and caches: offsets, the high watermark, idempotent
-// producers, key-value state, and the forwarding of requests to a shard's leader.
+// producers, and the forwarding of requests to a shard's leader.
 //
 // Package fanout holds records in memory and delivers them to subscribers, and package wal stores
 // them on disk. This package decides when a record is committed, and therefore when it may be
