@@ -310,10 +310,10 @@ func (t *table) findGroup(key Key) *group {
 // cutoffMillis returns the latest stored Unix time that is certainly maxAge old, whichever leader has written it.
 // While the local clock may be wrong, the result precedes all stored times.
 func (t *table) cutoffMillis(nowMillis int64, maxAge time.Duration) int64 {
-	if !t.store.Shard().HasReliableClockOffCore() {
+	if !t.store.Shard().Host().HasReliableClockOffCore() {
 		return math.MinInt64
 	}
-	allowance := t.store.Shard().SkewAllowance(maxAge, t.config.Elapsed()-t.loadedAt)
+	allowance := t.store.Shard().Host().SkewAllowance(maxAge, t.config.Elapsed()-t.loadedAt)
 	return nowMillis - maxAge.Milliseconds() - allowance.Milliseconds()
 }
 

@@ -196,7 +196,7 @@ func TestTopicSettings(t *testing.T) {
 	}
 	wantMaxAge := func(want time.Duration) {
 		t.Helper()
-		if got := stream().Shards()[0].MaxAge(); got != want {
+		if got := stream().Shards()[0].Retention().MaxAge; got != want {
 			t.Fatalf("records are deleted after %v, want %v", got, want)
 		}
 	}

@@ -186,7 +186,7 @@ func (c *store) expireKeys(l *core.Loop) {
 	if !c.shard.ServedLocally() {
 		return // only the leader deletes keys
 	}
-	if !c.shard.HasReliableClockOffCore() {
+	if !c.shard.Host().HasReliableClockOffCore() {
 		c.scheduleExpiry(l, keyExpiryInterval)
 		return
 	}

@@ -30,7 +30,7 @@ func (s *Service) checkDeliveryTimes(p *Publish) error {
 		return errorf(KindInvalid, "the delivery time %s is more than 366 days ahead of the broker's clock; "+
 			"choose an earlier time", latest.Format(time.RFC3339))
 	}
-	if maxAge := p.Shard.MaxAge(); maxAge > 0 && delay >= maxAge {
+	if maxAge := p.Shard.Retention().MaxAge; maxAge > 0 && delay >= maxAge {
 		return errorf(KindInvalid, "the record is due in %v, but stream %s deletes records after %v; "+
 			"shorten the delay or raise the stream's retention", delay.Round(time.Second), config.Name, maxAge)
 	}

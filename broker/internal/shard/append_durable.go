@@ -3,67 +3,33 @@ package shard
 import (
 	"cmp"
 	"errors"
-	"sync/atomic"
-	"time"
 
 	"felix/broker/internal/dedup"
-	"felix/broker/internal/derived"
 	"felix/broker/internal/lane"
-	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
 )
 
-// A shardLog is a durable shard's view of its log in a lane. It is owned by the shard's loop. The
-// fields lane and id never change, so any goroutine may read them.
-type shardLog struct {
-	lane *Lane
-	id   uint64 // the shard's ID in the lane; see StorageID
-
-	writer lane.Writer
-
-	startOffset   record.Offset // oldest retained offset
-	requestedTrim record.Offset // see ShardStats.RequestedTrim
-	durableOffset record.Offset // end of the records that the lane has reported as durable
-	awaitingDisk  appendQueue   // appends that wait for the lane, in response order
-	servedSince   time.Duration // loop time at which this broker last began to serve the shard
-
-	replays logread.Replays
-
-	failed            bool // a write failed; no further record becomes durable before a restart
-	blockedByBusyLane bool // the shard is in lane.blockedShards
-
-	// producerSnapshotter persists the shard's table of idempotent producers.
-	producerSnapshotter derived.Snapshotter
-
-	readAhead    logread.ReadAhead
-	oldestRecord atomic.Pointer[model.Record] // offset and time of the oldest record, for logContents
-}
-
-func newShardLog(s *Shard, ln *Lane, id uint64) *shardLog {
-	return &shardLog{lane: ln, id: id, writer: lane.Writer{Lane: ln.Lane, ID: id, Records: (*recordSink)(s)}}
-}
-
-// markBlocked records that the lane rejected an append to s as busy, and schedules a retry.
-func (log *shardLog) markBlocked(l *core.Loop, s *Shard) {
+// markBlocked records that the lane rejected an append as busy, and schedules a retry.
+func (log *shardLog) markBlocked(l *core.Loop) {
 	log.blockedByBusyLane = true
-	log.lane.blockedShards = append(log.lane.blockedShards, s)
-	s.host.ScheduleRetry(l)
+	log.lane.blockedShards = append(log.lane.blockedShards, log.shard)
+	log.lane.host.ScheduleRetry(l)
 }
 
-// appendDurable writes a batch to the lane and the ring, or completes the request with a rejection.
+// append writes a batch to the lane and the ring, or completes the request with a rejection.
 // If the lane is busy, it changes nothing and returns false.
-func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
-	log := s.log
+func (log *shardLog) append(l *core.Loop, a *Append) (done bool) {
+	s := log.shard
 	ln := log.lane
 	a.deferredOutcome, a.Duplicates = model.Appended, nil
-	if err := s.writeFirstOffset(); err != nil {
-		return s.rejectAppend(l, a, err)
+	if err := log.writeFirstOffset(); err != nil {
+		return a.reject(l, err)
 	}
 	if err := s.growth.Save(l); err != nil {
-		return s.rejectAppend(l, a, err)
+		return a.reject(l, err)
 	}
 	records, attributed := s.host.recordsToStore(a)
 	// Sequence numbers of plain batches are tracked in the producer table. Sequence numbers of
@@ -86,18 +52,18 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 			return true
 		}
 		if o != model.Appended {
-			s.finishWithoutAppend(l, a, o)
+			log.finishWithoutAppend(l, a, o)
 			return true
 		}
 		if err := log.producerSnapshotter.WriteReplayOffset(); err != nil {
-			return s.rejectAppend(l, a, err)
+			return a.reject(l, err)
 		}
 	}
 	if a.Commit.OffsetMismatch(s.appended) {
 		a.BaseOffset, a.deferredOutcome = s.appended, model.OffsetMismatch
 		switch {
 		case s.appended <= s.committed:
-			s.finishWithoutAppend(l, a, model.OffsetMismatch)
+			log.finishWithoutAppend(l, a, model.OffsetMismatch)
 		case log.failed:
 			a.finish(l, model.StorageFailed)
 		default:
@@ -107,7 +73,7 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 	}
 	if a.HasAttributes {
 		if err := s.delays.mark(s, records); err != nil {
-			return s.rejectAppend(l, a, err)
+			return a.reject(l, err)
 		}
 	}
 	var addedIDs dedup.Span
@@ -115,7 +81,7 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 		var err error
 		records, addedIDs, err = s.ids.dropDuplicates(l, a)
 		if err != nil {
-			return s.rejectAppend(l, a, err)
+			return a.reject(l, err)
 		}
 	}
 	count := a.StoredRecordCount()
@@ -158,7 +124,7 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 	if a.Commit != nil && (a.Commit.Changes != nil || a.Idempotent) {
 		err = s.appendCommit(l, a, b)
 	} else {
-		_, err = ln.Log().Append(b, s.stream.settings.Load().FsyncMode, s.log.writer.Token(lane.TokenAppend))
+		_, err = ln.Log().Append(b, s.stream.settings.Load().FsyncMode, log.writer.Token(lane.TokenAppend))
 	}
 	b.Records = nil
 	if err != nil {
@@ -166,7 +132,7 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 			s.ids.Discard(a.Records)
 			a.Duplicates = nil
 		}
-		return s.rejectAppend(l, a, err)
+		return a.reject(l, err)
 	}
 	if a.HasIDs {
 		s.ids.Keep(addedIDs)
@@ -185,7 +151,8 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 
 // finishWithoutAppend completes an append that wrote nothing. A rejection is based on local state,
 // which a newer leader may have superseded, so it is sent only after a leadership check.
-func (s *Shard) finishWithoutAppend(l *core.Loop, a *Append, o model.Outcome) {
+func (log *shardLog) finishWithoutAppend(l *core.Loop, a *Append, o model.Outcome) {
+	s := log.shard
 	if o == model.Duplicate {
 		a.finish(l, o)
 		return
@@ -220,9 +187,9 @@ func (ln *Lane) encodeExtensions(a *Append, attributed bool) []byte {
 	return ln.extensionsBuf
 }
 
-// rejectAppend completes an append that the lane rejected with err. If the lane was only busy, it
+// reject completes an append that the lane rejected with err. If the lane was only busy, it
 // returns false and leaves the append to be retried.
-func (s *Shard) rejectAppend(l *core.Loop, a *Append, err error) (done bool) {
+func (a *Append) reject(l *core.Loop, err error) (done bool) {
 	if errors.Is(err, wal.ErrBusy) {
 		return false
 	}
@@ -230,28 +197,24 @@ func (s *Shard) rejectAppend(l *core.Loop, a *Append, err error) (done bool) {
 	return true
 }
 
-// recordSink adapts a durable Shard to lane.Sink.
-type recordSink Shard
-
-// OnDurable records the completion of an append or of the shard's deletion.
-func (s *recordSink) OnDurable(kind lane.TokenKind, upTo record.Offset, err error) {
+// OnDurable implements lane.Sink. It records the completion of an append or of the shard's deletion.
+func (log *shardLog) OnDurable(kind lane.TokenKind, upTo record.Offset, err error) {
 	switch {
 	case kind == lane.TokenDelete:
 		if err == nil {
-			s.stream.unpurgedShards.Add(-1)
+			log.shard.stream.unpurgedShards.Add(-1)
 		}
 	case err != nil:
-		s.log.failed = true
+		log.failed = true
 	default:
-		s.log.durableOffset = upTo
+		log.durableOffset = upTo
 	}
 }
 
 // ProcessCompletions advances the commit offset and responds to the appends that the lane has
 // completed. Their records are delivered to subscribers at the end of the loop pass.
-func (sink *recordSink) ProcessCompletions(l *core.Loop) {
-	s := (*Shard)(sink)
-	log := s.log
+func (log *shardLog) ProcessCompletions(l *core.Loop) {
+	s := log.shard
 	s.committed = max(s.committed, s.commitOffset())
 	if s.deleted {
 		return
@@ -268,43 +231,6 @@ func (sink *recordSink) ProcessCompletions(l *core.Loop) {
 	}
 }
 
-// close deletes the log of a deleted stream. Appends that wait for the disk fail with
-// StreamDeleted.
-func (log *shardLog) close(l *core.Loop, s *Shard) {
-	for log.awaitingDisk.length > 0 {
-		log.awaitingDisk.pop().finish(l, model.StreamDeleted)
-	}
-	if log.lane.Role() > lane.Leading {
-		return // only the leader writes the deletion
-	}
-	log.lane.pendingDeletes = append(log.lane.pendingDeletes, s)
-	log.lane.deleteShards(l)
-	s.host.scheduleCommit(l)
-}
-
 // scheduleCommit wakes the loop for another pass, so that Host.Poll commits batches that were
 // appended outside Host.Poll, for example by a timer.
 func (h *Host) scheduleCommit(l *core.Loop) { l.WakeOffCore() }
-
-// advanceStartOffset advances the oldest retained offset to start, but not beyond the delivered offset. If it
-// returns an error, such as wal.ErrBusy, nothing has changed.
-func (s *Shard) advanceStartOffset(l *core.Loop, start record.Offset, mode wal.Mode) error {
-	log := s.log
-	start = min(start, s.delivered)
-	if s.deleted || start <= log.startOffset {
-		return nil
-	}
-	if !s.ServedLocally() {
-		return model.ErrNotLeader
-	}
-	if !log.producerSnapshotter.SaveBeforeTrim(start) {
-		return wal.ErrBusy
-	}
-	if err := s.log.writer.SetStart(log.id, start, mode); err != nil {
-		return err
-	}
-	log.startOffset = start
-	s.notify(l, StartAdvanced)
-	s.host.scheduleCommit(l)
-	return nil
-}

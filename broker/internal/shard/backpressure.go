@@ -36,7 +36,7 @@ func (h *Host) expireBlockedAppends(l *core.Loop) {
 	var next time.Duration
 	for _, s := range shards {
 		s.hasDeadlines = false
-		earliest := s.expireBlockedAppends(l)
+		earliest := s.blockedAppends.expire(l)
 		if earliest == 0 {
 			continue
 		}
@@ -53,12 +53,12 @@ func (h *Host) expireBlockedAppends(l *core.Loop) {
 	}
 }
 
-// expireBlockedAppends rejects, in order, the blocked appends whose deadline has passed. It returns the earliest
+// expire rejects, in order, the blocked appends whose deadline has passed. It returns the earliest
 // remaining deadline, or 0 if there is none.
-func (s *Shard) expireBlockedAppends(l *core.Loop) (earliest time.Duration) {
+func (h *appendQueue) expire(l *core.Loop) (earliest time.Duration) {
 	var expired appendQueue
-	held := s.blockedAppends
-	s.blockedAppends = appendQueue{}
+	held := *h
+	*h = appendQueue{}
 	for held.length > 0 {
 		a := held.pop()
 		if a.Deadline != 0 && a.Deadline <= l.Now() {
@@ -68,7 +68,7 @@ func (s *Shard) expireBlockedAppends(l *core.Loop) (earliest time.Duration) {
 		if a.Deadline != 0 && (earliest == 0 || a.Deadline < earliest) {
 			earliest = a.Deadline
 		}
-		s.blockedAppends.push(a)
+		h.push(a)
 	}
 	for expired.length > 0 {
 		// the callback may append again, after the blocked appends

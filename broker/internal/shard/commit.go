@@ -70,7 +70,7 @@ func (s *Shard) checkIdempotentCommit(l *core.Loop, a *Append) (proceed, done bo
 		a.waitingShard = s
 		s.changelog.WaitForCommit(l, upTo, a)
 	case model.UnknownProducer, model.SequenceGap, model.SequenceExpired, model.SequenceReused:
-		s.finishWithoutAppend(l, a, o)
+		s.log.finishWithoutAppend(l, a, o)
 	default:
 		a.finish(l, o)
 	}

@@ -160,7 +160,7 @@ func TestRetentionKeepsRecordsWithMessageIDs(t *testing.T) {
 			}
 			f.pass(time.Minute)
 			f.expect("a", "0*")
-			f.on(f.shard, func(l *core.Loop) { check(t, "trim", f.shard.advanceStartOffset(l, 1, 0), nil) })
+			f.on(f.shard, func(l *core.Loop) { check(t, "trim", f.shard.log.advanceStartOffset(l, 1, 0), nil) })
 			f.expect("a b", "2 1*") // a deleted record has no ID
 			f.pass(time.Hour)
 			f.on(f.shard, func(*core.Loop) { check(t, "is trimmed", f.shard.log.startOffset >= 2, true) })

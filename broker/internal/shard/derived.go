@@ -32,20 +32,21 @@ func (d *derivedStates) allDerived() [4]derived.State {
 	return [...]derived.State{&d.producers, &d.ids, &d.growth, &d.delays}
 }
 
-// loadLog restores the state of one of the shard's two logs, which hold its records and its changelog. It reports
-// which of them log describes. It blocks on the disk.
-func (s *Shard) loadLog(log wal.ShardState, r changelog.Restorer) (isChangelog bool) {
-	if log.Shard == s.log.id && s.stream.Config.Kind != model.KindCache {
-		r.Apply(func() { s.setBounds(log.Start, log.End) })
+// load restores the state of one of the shard's two logs, which hold its records and its changelog. It reports
+// which of them stored describes. It blocks on the disk.
+func (log *shardLog) load(stored wal.ShardState, r changelog.Restorer) (isChangelog bool) {
+	s := log.shard
+	if stored.Shard == log.id && s.stream.Config.Kind != model.KindCache {
+		r.Apply(func() { log.setBounds(stored.Start, stored.End) })
 		for _, d := range s.allDerived() {
-			d.Load(log, r)
+			d.Load(stored, r)
 		}
 		return false
 	}
 	var cl *changelog.Log
 	r.Apply(func() { cl = s.Changelog() })
 	if cl != nil {
-		cl.Restore(log, r)
+		cl.Restore(stored, r)
 	}
 	return true
 }
@@ -59,8 +60,8 @@ type derivedOwner struct{ *Shard }
 func (s derivedOwner) Stream() derived.Stream      { return s.stream }
 func (s derivedOwner) Core() *derived.Core         { return &s.host.derived }
 func (s derivedOwner) GrowthWindow() time.Duration { return s.host.limits.Load().growthWindow }
-func (s derivedOwner) WriteFirstOffset() error     { return s.writeFirstOffset() }
-func (s derivedOwner) ScheduleChecks(l *core.Loop) { s.host.trackRetention(l, s.Shard) }
+func (s derivedOwner) WriteFirstOffset() error     { return s.log.writeFirstOffset() }
+func (s derivedOwner) ScheduleChecks(l *core.Loop) { s.host.retention.track(l, s.Shard) }
 func (s derivedOwner) Warn(message string)         { s.host.peers.Warn(message) }
 
 func (s derivedOwner) Writer() *lane.Writer {
@@ -81,5 +82,5 @@ func (s derivedOwner) Offsets() derived.Offsets {
 func (s derivedOwner) IsOlderThan(maxAge time.Duration, appendMicros int64, heldFor time.Duration) bool {
 	h := s.host
 	return !h.clockUnreliable.Load() &&
-		h.AppendMicros(h.Loop())-appendMicros > (maxAge+s.SkewAllowance(maxAge, heldFor)).Microseconds()
+		h.AppendMicros(h.Loop())-appendMicros > (maxAge+s.host.SkewAllowance(maxAge, heldFor)).Microseconds()
 }

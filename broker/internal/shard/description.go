@@ -49,12 +49,9 @@ func (ln *Lane) writeDescriptions(l *core.Loop) (progress int) {
 	for len(ln.pendingDescriptions) > 0 {
 		d := &ln.pendingDescriptions[0]
 		if !d.shard.deleted && !d.shard.order.IsRetired { // a slot written after the deletion would recreate the shard
-			err := d.shard.writeFirstOffset()
+			err := d.shard.log.writeFirstOffset()
 			if err == nil {
-				ln.batch = wal.Batch{Kind: wal.KindSnapshotSlot, Slot: model.SlotDescription, Shard: d.shard.log.id,
-					Base: d.shard.appended, Records: d.description}
-				_, err = ln.Log().Append(&ln.batch, wal.Periodic, d.shard.log.writer.Token(lane.TokenNoWaiter))
-				ln.batch.Records = nil
+				err = d.shard.log.writeSlot(model.SlotDescription, d.shard.appended, d.description, wal.Periodic)
 			}
 			if errors.Is(err, wal.ErrBusy) || errors.Is(err, wal.ErrDiskFull) {
 				ln.host.ScheduleRetry(l)

@@ -20,7 +20,7 @@ func (ln *Lane) Apply(l *core.Loop, entry []byte) {
 		switch s := ln.shards[b.Shard&^model.ChangelogIDBit]; {
 		case s == nil || s.log == nil:
 		case s.loaded:
-			s.applyReplicated(l, b)
+			s.log.applyReplicated(l, b)
 		case b.Kind == wal.KindSnapshotSlot && b.Slot == model.SlotCopyComplete:
 			ln.onCopyComplete(s)
 		}
@@ -28,18 +28,19 @@ func (ln *Lane) Apply(l *core.Loop, entry []byte) {
 }
 
 // applyReplicated applies a committed batch that another replica appended.
-func (s *Shard) applyReplicated(l *core.Loop, b *wal.Batch) {
+func (log *shardLog) applyReplicated(l *core.Loop, b *wal.Batch) {
+	s := log.shard
 	isChangelog := b.Shard&model.ChangelogIDBit != 0 || s.stream.Config.Kind == model.KindCache
 	switch {
 	case b.IsDelete():
 		s.unload(l) // the catalog's deletion or move will arrive shortly
 	case b.IsSetStart() && !isChangelog:
-		s.log.startOffset = max(s.log.startOffset, b.Base)
+		log.startOffset = max(log.startOffset, b.Base)
 	case isChangelog && changelog.AffectsState(b):
 		s.Changelog().ApplyReplicated(l, b)
 	case !isChangelog && (b.Kind == wal.KindRecords || b.Kind == wal.KindSnapshotSlot):
 		if b.Kind == wal.KindRecords {
-			s.resetWatermarks(b.End())
+			log.resetWatermarks(b.End())
 		}
 		for _, d := range s.allDerived() {
 			d.Apply(b)
@@ -122,7 +123,7 @@ func (ln *Lane) Load() {
 	h.reads.Spawn(func() {
 		var warnings []string
 		for _, s := range shards {
-			s.restoreFrom(changelog.Restorer{
+			s.log.restoreFrom(changelog.Restorer{
 				Log: log, Warn: func(line string) { warnings = append(warnings, line) },
 				Apply: func(f func()) {
 					_ = h.RunOffCore(func(*core.Loop) {
@@ -151,8 +152,8 @@ func (ln *Lane) Load() {
 }
 
 // restoreFrom restores the shard and its changelog from the lane while the loops are running.
-func (s *Shard) restoreFrom(r changelog.Restorer) {
-	for _, id := range []uint64{s.log.id, s.log.id | model.ChangelogIDBit} {
+func (log *shardLog) restoreFrom(r changelog.Restorer) {
+	for _, id := range []uint64{log.id, log.id | model.ChangelogIDBit} {
 		t, known := r.Log.ShardSnapshotOffCore(id)
 		if !known {
 			continue
@@ -161,7 +162,7 @@ func (s *Shard) restoreFrom(r changelog.Restorer) {
 		for _, slot := range t.Slots {
 			state.Slots = append(state.Slots, slot.Slot)
 		}
-		s.loadLog(state, r)
+		log.load(state, r)
 	}
 }
 

@@ -232,7 +232,7 @@ func (b *broker) fill(s *Shard, from, to record.Offset) {
 func (b *broker) trim(s *Shard, start record.Offset) {
 	b.t.Helper()
 	b.eventually(s, "the start of the log moves", func(l *core.Loop) bool {
-		_ = s.advanceStartOffset(l, start, wal.Periodic)
+		_ = s.log.advanceStartOffset(l, start, wal.Periodic)
 		visibleStart, _, _ := s.log.lane.Log().RangeOffCore(s.log.id)
 		return s.log.startOffset == start && visibleStart == start
 	})

@@ -95,9 +95,7 @@ type Host struct {
 	frameBuf         []*fanout.Frame // reused for ring reads
 	keyedRecordsBuf  []byte          // reused by recordsToStore and withoutDuplicates
 
-	retentionShards  []*Shard // shards for which needsRetentionCheck was true
-	retentionTimer   core.Timer
-	checkRetentionFn func(*core.Loop)
+	retention retentionChecker
 
 	shardsWithDeadlines    []*Shard // shards that hold appends with a deadline
 	deadlineTimer          core.Timer
@@ -109,7 +107,6 @@ type Host struct {
 	lanes                    []*Lane
 	reads                    *logread.Scheduler
 	flowCore                 flow.Core // selects this core's credit in the counters of tenants
-	checkingRetention        bool      // applyLogRetention is in progress
 	needsTimersAfterRecovery bool      // recovery has left timers to arm in the first loop pass
 	recoveryInterrupted      bool      // the shards are partly restored, so their state must not be saved
 
@@ -155,7 +152,7 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 	h.reads = logread.NewScheduler(logread.Config{
 		Loop: l, RunTasks: h.RunTasks, Fanout: h.Fanout, Tenants: cfg.Tenants, Budget: cfg.Reads,
 	})
-	h.checkRetentionFn = h.checkRetention
+	h.retention = retentionChecker{host: h, checkFn: h.retention.check}
 	h.expireBlockedAppendsFn = h.expireBlockedAppends
 	h.Changelogs = changelog.NewScheduler(h.Core, changelog.SchedulerConfig{
 		MaxBlockedRequests: cfg.MaxBlockedRequests, PurgeAfter: cfg.PurgeAfter,
@@ -218,5 +215,5 @@ func (h *Host) addDirtyShard(l *core.Loop, s *Shard) {
 		h.RequestPoll(l)
 	}
 	h.dirtyShards = append(h.dirtyShards, s)
-	h.trackRetention(l, s)
+	h.retention.track(l, s)
 }

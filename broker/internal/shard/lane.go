@@ -17,7 +17,14 @@ type Lane struct {
 	*lane.Lane
 	host *Host
 	link *route.Link
-	clusterState
+
+	shards map[uint64]*Shard // by storage ID; on a standalone broker, only the shards that have moved here
+
+	unloadedShards []*Shard // durable shards whose state has yet to be loaded from the log
+	loadWarnings   []string // sorted warnings of the previous load, which are already logged
+	loadingShards  bool
+	loadIsStale    bool // the lane has stopped leading during the load, so the load may miss entries
+
 	laneMoveState
 
 	recoveredShards map[uint64]wal.ShardState // the shards found by wal.Open; cleared by Recover
@@ -27,7 +34,7 @@ type Lane struct {
 	pendingDeletes      []*Shard // shards whose deletion has not been written yet
 	pendingDescriptions []pendingDescription
 	shardsWithChangelog map[*Shard]struct{} // the durable shards whose changelog is open
-	batch               wal.Batch           // reused for record batches and snapshot slots
+	batch               wal.Batch           // reused for record batches
 	extensionsBuf       []byte              // reused by encodeExtensions
 	closed              bool
 }
@@ -92,9 +99,7 @@ func (a *LanePoller) Poll(l *core.Loop) (progress int) {
 	if a.host.needsTimersAfterRecovery {
 		// Timers cannot be armed before the loop runs.
 		a.host.needsTimersAfterRecovery = false
-		if len(a.host.retentionShards) > 0 && !a.host.retentionTimer.Armed() {
-			l.Arm(&a.host.retentionTimer, retentionInterval, a.host.checkRetentionFn)
-		}
+		a.host.retention.schedule(l)
 		for _, ln := range a.host.lanes {
 			for s := range ln.shardsWithChangelog {
 				s.changelog.Resume(l)
@@ -261,4 +266,37 @@ func (h *Host) CloseOffCore() error {
 	err = <-done
 	h.reads.Wait()
 	return err
+}
+
+// RemoveLaneOffCore makes the host forget a lane that has no shards, and closes the log of a
+// standalone lane. A replica must have been detached. It waits for the loop, and reports whether the
+// host is now without the lane. In a cluster the lane stays while requests are queued for its leader,
+// and the caller must try again later.
+func (h *Host) RemoveLaneOffCore(id uint64) (removed bool, err error) {
+	ln, known := h.lanesByID.Load(id)
+	if !known {
+		return true, nil
+	}
+	failed := h.RunOffCore(func(l *core.Loop) {
+		i := slices.Index(h.lanes, ln)
+		if i < 0 || ln.link.HasQueued() {
+			return
+		}
+		if ln.Role() == lane.Standalone && !ln.closed {
+			ln.closed = true
+			err = ln.Log().Close()
+			ln.DrainCompletions(l)
+		}
+		// The loop may be iterating over the old slice.
+		h.lanes = slices.Delete(slices.Clone(h.lanes), i, i+1)
+		h.lanesByID.Delete(id)
+		removed = true
+	})
+	return removed, errors.Join(failed, err)
+}
+
+// FindLaneOffCore returns the host's lane with the given ID, or nil if the host has no such lane.
+func (h *Host) FindLaneOffCore(id uint64) *Lane {
+	ln, _ := h.lanesByID.Load(id)
+	return ln
 }

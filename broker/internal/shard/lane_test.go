@@ -212,7 +212,7 @@ func TestFullDisk(t *testing.T) {
 	check(t, "outcome on a full disk", b.publish(s, a).Outcome, model.DiskFull)
 	check(t, "full", s.log.lane.Log().StatsOffCore().IsDiskFull, true)
 	b.eventually(s, "retention makes room, also without a snapshot of the producers", func(l *core.Loop) bool {
-		_ = s.advanceStartOffset(l, n-1, wal.Periodic)
+		_ = s.log.advanceStartOffset(l, n-1, wal.Periodic)
 		return s.log.startOffset == n-1
 	})
 	disk.ConsumeSpace(-free)

@@ -21,16 +21,6 @@ import (
 // which keeps them below the values that FLX1 reserves.
 const InMemoryOffsetsPerTerm, InMemoryTermsBeforeWrap = 1 << 40, 1<<12 - 1
 
-// clusterState holds the fields of a Lane that are used only in a cluster.
-type clusterState struct {
-	shards map[uint64]*Shard
-
-	unloadedShards []*Shard // durable shards whose state has yet to be loaded from the log
-	loadWarnings   []string // sorted warnings of the previous load, which are already logged
-	loadingShards  bool
-	loadIsStale    bool // the lane has stopped leading during the load, so the load may miss entries
-}
-
 // sortedShards returns the lane's shards in ID order, which makes the order of their writes
 // deterministic.
 func (ln *Lane) sortedShards() []*Shard {
@@ -105,7 +95,7 @@ func (s *Shard) startServing(l *core.Loop) {
 		s.ring.Init(s.host.Fanout, &s.topic, first)
 	} else {
 		if t, _ := ln.Log().ShardSnapshotOffCore(s.log.id); s.stream.Config.Kind != model.KindCache {
-			s.setBounds(t.Start, t.End)
+			s.log.setBounds(t.Start, t.End)
 			s.ring.Init(s.host.Fanout, nil, s.appended)
 		}
 		s.log.servedSince = l.Now()
@@ -163,17 +153,12 @@ func (s *Shard) stopServing(l *core.Loop, outcome model.Outcome) {
 			a.enqueue(l, s, outcome != model.NotLeader)
 		}
 		log.blockedByBusyLane = false
-		s.resetWatermarks(s.committed)
+		s.log.resetWatermarks(s.committed)
 		s.ring.Init(s.host.Fanout, nil, s.committed)
 	}
 	for s.blockedAppends.length > 0 {
 		s.blockedAppends.pop().enqueue(l, s, false)
 	}
-}
-
-// resetWatermarks sets all watermarks of a durable shard to end, which must be committed.
-func (s *Shard) resetWatermarks(end record.Offset) {
-	s.watermarks, s.log.durableOffset = watermarks{end, end, end}, end
 }
 
 // AbandonedOutcome returns the outcome of a change that the shard abandoned before it was committed.

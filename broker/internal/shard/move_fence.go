@@ -31,7 +31,7 @@ func (m *Move) SyncOffCore(ctx context.Context) error {
 }
 
 func (m *Move) writeFenceSlot(w *lane.Write, generation uint32) error {
-	if err := m.shard.writeFirstOffset(); err != nil {
+	if err := m.shard.log.writeFirstOffset(); err != nil {
 		return err
 	}
 	return w.SetSlot(m.shard.log.id, model.SlotFence, uint64(generation))

@@ -4,7 +4,6 @@ import (
 	"cmp"
 
 	"felix/broker/internal/model"
-	"felix/wal"
 	"felix/wal/record"
 )
 
@@ -45,27 +44,4 @@ func (s *Stream) versionBase() record.Offset {
 		return 0
 	}
 	return record.Offset(s.baseOffset.Load())
-}
-
-// writeFirstOffset writes the shard's first offset to the lane. It must precede the shard's first write,
-// because a lane assumes that an unknown shard starts at 0. It returns the errors of
-// wal.Lane.SetStart.
-func (s *Shard) writeFirstOffset() error {
-	first := s.stream.FirstOffset()
-	if first == 0 || s.appended != first {
-		return nil
-	}
-	ln := s.log.lane
-	end, _ := ln.Log().End(s.log.id)
-	if end >= first {
-		return nil
-	}
-	return s.log.writer.SetStart(s.log.id, first, wal.None)
-}
-
-// setBounds sets the offset range of a durable shard to [start, end), as reported by its lane.
-func (s *Shard) setBounds(start, end record.Offset) {
-	first := s.stream.FirstOffset()
-	s.log.startOffset = max(start, first)
-	s.resetWatermarks(max(end, first))
 }

@@ -107,7 +107,7 @@ func (h *Host) recover(stream func(id uint64) *Stream, proceed func() bool) (orp
 				if slices.Contains(state.Slots, model.SlotFence) && shard.Move.loadFence() {
 					shard.notServing.Store(true)
 				}
-				shard.recover(state, from(ln))
+				shard.log.recover(state, from(ln))
 			default:
 				orphans = append(orphans, OrphanShard{Lane: ln.ID(), Stream: streamID, ShardIndex: index, Start: state.Start,
 					End: state.End})
@@ -119,15 +119,14 @@ func (h *Host) recover(stream func(id uint64) *Stream, proceed func() bool) (orp
 }
 
 // recover restores one of the shard's logs and schedules its periodic work. It runs before the loops start.
-func (s *Shard) recover(state wal.ShardState, r changelog.Restorer) {
-	if isChangelog := s.loadLog(state, r); isChangelog {
+func (log *shardLog) recover(state wal.ShardState, r changelog.Restorer) {
+	s := log.shard
+	if isChangelog := log.load(state, r); isChangelog {
 		s.host.needsTimersAfterRecovery = true
 		return
 	}
 	s.ring.Init(s.host.Fanout, nil, s.appended)
-	if s.needsRetentionCheck() {
-		s.retentionTracked = true
-		s.host.retentionShards = append(s.host.retentionShards, s)
+	if s.host.retention.add(s) {
 		s.host.needsTimersAfterRecovery = true
 	}
 }

@@ -24,44 +24,61 @@ func (s *Shard) needsRetentionCheck() bool {
 	// false for a cache, whose start and appended stay 0; compaction trims it
 	if s.log != nil {
 		return !s.deleted && s.ServedLocally() && s.log.startOffset < s.appended &&
-			(s.logRetention() != (wal.Retention{}) || s.settledGroups() != "")
+			(s.Retention() != (wal.Retention{}) || s.stream.settings.Load().Retention.SettledGroups != "")
 	}
-	return s.stream.settings.Load().Retention.Effective(model.Retention{}).MaxAge > 0 && s.ring.MemoryBytes() > 0
+	return s.Retention().MaxAge > 0 && s.ring.MemoryBytes() > 0
 }
-
-// settledGroups returns the stream's current Retention.SettledGroups.
-func (s *Shard) settledGroups() string { return s.stream.settings.Load().Retention.SettledGroups }
-
-// MaxAge returns the age at which retention deletes the records of a durable shard, or 0 if it has no such
-// limit. Any goroutine may call it.
-func (s *Shard) MaxAge() time.Duration { return s.logRetention().MaxAge }
 
 // DefaultRetention returns the broker's current default limits for durable shards. Any goroutine may call it.
 func (h *Host) DefaultRetention() model.Retention { return h.limits.Load().retention }
 
-// logRetention returns the retention limits of a durable shard, with the host's defaults applied.
-func (s *Shard) logRetention() wal.Retention {
-	return s.stream.settings.Load().Retention.Effective(s.host.DefaultRetention())
+// Retention returns the shard's effective limits. The host's defaults apply only to a durable shard. Any goroutine
+// may call it.
+func (s *Shard) Retention() wal.Retention {
+	var defaults model.Retention
+	if s.log != nil {
+		defaults = s.host.DefaultRetention()
+	}
+	return s.stream.settings.Load().Retention.Effective(defaults)
 }
 
-// trackRetention adds s to the periodic retention check if it needs one. It stays there while
-// needsRetentionCheck is true.
-func (h *Host) trackRetention(l *core.Loop, s *Shard) {
+// A retentionChecker periodically applies the retention limits of a host's shards. It is owned by the host's loop.
+type retentionChecker struct {
+	host       *Host
+	shards     []*Shard // shards for which needsRetentionCheck was true
+	timer      core.Timer
+	checkFn    func(*core.Loop)
+	isTrimming bool // trimLogs is in progress
+}
+
+// track adds s to the periodic check if it needs one. It stays there while needsRetentionCheck is true.
+func (c *retentionChecker) track(l *core.Loop, s *Shard) {
+	if c.add(s) {
+		c.schedule(l)
+	}
+}
+
+// add is the part of track that may run before the loop starts. If it returns true, schedule must follow.
+func (c *retentionChecker) add(s *Shard) bool {
 	if s.retentionTracked || !s.needsRetentionCheck() {
-		return
+		return false
 	}
 	s.retentionTracked = true
-	h.retentionShards = append(h.retentionShards, s)
-	if !h.retentionTimer.Armed() {
-		l.Arm(&h.retentionTimer, retentionInterval, h.checkRetentionFn)
+	c.shards = append(c.shards, s)
+	return true
+}
+
+func (c *retentionChecker) schedule(l *core.Loop) {
+	if len(c.shards) > 0 && !c.timer.Armed() {
+		l.Arm(&c.timer, retentionInterval, c.checkFn)
 	}
 }
 
-// checkRetention is the timer callback that applies retention to all tracked shards.
-func (h *Host) checkRetention(l *core.Loop) {
-	now, kept := h.AppendMicros(l), h.retentionShards[:0]
+// check is the timer callback that applies retention to all tracked shards.
+func (c *retentionChecker) check(l *core.Loop) {
+	now, kept := c.host.AppendMicros(l), c.shards[:0]
 	var logs []retentionCheck
-	for _, s := range h.retentionShards {
+	for _, s := range c.shards {
 		if s.log == nil {
 			s.ring.Trim(now)
 		}
@@ -72,55 +89,55 @@ func (h *Host) checkRetention(l *core.Loop) {
 			continue
 		}
 		kept = append(kept, s)
-		if s.log != nil && !h.checkingRetention {
-			retention := s.logRetention()
+		if s.log != nil && !c.isTrimming {
+			retention := s.Retention()
 			if retention.MaxAge > 0 && s.ids.Table != nil {
 				retention.MaxAge = max(retention.MaxAge, s.ids.Lifetime()) // the IDs are restored from the records
 			}
 			if retention.MaxAge > 0 {
-				allowance := s.SkewAllowance(retention.MaxAge, l.Now()-s.log.servedSince)
+				allowance := s.host.SkewAllowance(retention.MaxAge, l.Now()-s.log.servedSince)
 				retention.MaxAge += min(allowance, math.MaxInt64-retention.MaxAge)
 			}
 			logs = append(logs, retentionCheck{shard: s, retention: retention})
-			if h.clockUnreliable.Load() {
+			if c.host.clockUnreliable.Load() {
 				logs[len(logs)-1].retention.MaxAge = 0
 			}
 		}
 	}
 	if len(logs) > 0 {
-		h.applyLogRetention(logs, now)
+		c.trimLogs(logs, now)
 	}
-	clear(h.retentionShards[len(kept):])
-	h.retentionShards = kept
+	clear(c.shards[len(kept):])
+	c.shards = kept
 	if len(kept) > 0 {
-		l.Arm(&h.retentionTimer, retentionInterval, h.checkRetentionFn)
+		l.Arm(&c.timer, retentionInterval, c.checkFn)
 	}
 }
 
-// A retentionCheck is the input and result of applyLogRetention for one shard.
+// A retentionCheck is the input and result of trimLogs for one shard.
 type retentionCheck struct {
 	shard     *Shard
 	retention wal.Retention
 	start     record.Offset // the result: the oldest offset to keep
 }
 
-// applyLogRetention trims durable shards to their retention limits. It computes the new start
+// trimLogs trims durable shards to their retention limits. It computes the new start
 // offsets off the loop, because the lane's index may be on disk. Only one call is in progress at a
 // time.
-func (h *Host) applyLogRetention(list []retentionCheck, nowMicros int64) {
-	h.checkingRetention = true
-	h.reads.Submit(func() {
+func (c *retentionChecker) trimLogs(list []retentionCheck, nowMicros int64) {
+	c.isTrimming = true
+	c.host.reads.Submit(func() {
 		now := time.UnixMicro(nowMicros)
 		for i := range list {
 			r := &list[i]
 			// An error leaves the start at 0, which trims nothing. The next check retries.
 			r.start, _ = r.shard.log.lane.Log().RetentionStartOffCore(r.shard.log.id, r.retention, now)
 		}
-		_ = h.loop.PostOffCore(core.Func(func(l *core.Loop) {
-			h.checkingRetention = false
+		_ = c.host.loop.PostOffCore(core.Func(func(l *core.Loop) {
+			c.isTrimming = false
 			for _, r := range list {
 				start := max(r.start, min(settledOffset(r.shard), r.shard.ids.Table.Floor()))
-				_ = r.shard.advanceStartOffset(l, start, wal.Periodic) // the next check retries
+				_ = r.shard.log.advanceStartOffset(l, start, wal.Periodic) // the next check retries
 			}
 		}))
 	})
@@ -129,12 +146,12 @@ func (h *Host) applyLogRetention(list []retentionCheck, nowMicros int64) {
 // SkewAllowance returns the time that a leader must add to maxAge before it compares the age of a stored wall-clock
 // timestamp with it, because an earlier leader's clock may have been behind. heldFor is how long the caller has
 // had the data of earlier leaders. Once that exceeds maxAge, all such data is old enough. Any goroutine may call it.
-func (s *Shard) SkewAllowance(maxAge, heldFor time.Duration) time.Duration {
-	if heldFor > maxAge || s.host.peersOffCore.Load() == nil {
+func (h *Host) SkewAllowance(maxAge, heldFor time.Duration) time.Duration {
+	if heldFor > maxAge || h.peersOffCore.Load() == nil {
 		return 0
 	}
 	return clocks.MaxSkew
 }
 
 // HasReliableClockOffCore reports whether this broker may delete data because of its age on the wall clock.
-func (s *Shard) HasReliableClockOffCore() bool { return !s.host.clockUnreliable.Load() }
+func (h *Host) HasReliableClockOffCore() bool { return !h.clockUnreliable.Load() }

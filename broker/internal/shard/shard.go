@@ -65,7 +65,7 @@ type Shard struct {
 	dirty             bool // listed in host.dirtyShards
 	backpressureEnded bool // subscriber backpressure has ended, so blocked appends can proceed
 	hasDeadlines      bool // listed in host.shardsWithDeadlines
-	retentionTracked  bool // listed in host.retentionShards
+	retentionTracked  bool // listed in host.retention.shards
 	deleted           bool // the stream was deleted
 }
 
@@ -174,10 +174,10 @@ func (s *Shard) tryAppend(l *core.Loop, a *Append) {
 	}
 	if s.log == nil {
 		s.appendInMemory(l, a)
-	} else if !s.appendDurable(l, a) {
+	} else if !s.log.append(l, a) {
 		s.blockedAppends.pushFront(a)
 		s.host.trackDeadline(l, s, a)
-		s.log.markBlocked(l, s)
+		s.log.markBlocked(l)
 	}
 }
 
@@ -338,13 +338,13 @@ const maxFramesPerFlush = 256
 // any shard.
 func (s *Shard) applyRetention(l *core.Loop, r model.Retention) {
 	if s.log != nil {
-		s.host.trackRetention(l, s)
+		s.host.retention.track(l, s)
 		return
 	}
 	s.ring.SetRetention(r.MaxSizeBytes, r.MaxAge.Microseconds())
 	if s.ring.MemoryBytes() > 0 {
 		s.ring.Trim(s.host.AppendMicros(l))
-		s.host.trackRetention(l, s)
+		s.host.retention.track(l, s)
 	}
 }
 
@@ -362,7 +362,7 @@ func (s *Shard) close(l *core.Loop) {
 	}
 	s.closeChangelog(l)
 	if s.log != nil {
-		s.log.close(l, s)
+		s.log.close(l)
 	}
 	s.ring.Free()
 	for _, d := range s.allDerived() {

@@ -264,7 +264,7 @@ func TestRetentionByAge(t *testing.T) {
 	}
 	check(t, "kept at the end", kept(), 0)
 	check(t, "bytes held", b.slabs.InUseBytes(), 0)
-	check(t, "shards to look at", len(b.hosts[0].retentionShards), 0)
+	check(t, "shards to look at", len(b.hosts[0].retention.shards), 0)
 
 	// A limit that is added later also applies to existing records.
 	other := b.stream(model.StreamConfig{Name: "other"})

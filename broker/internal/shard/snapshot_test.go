@@ -106,7 +106,7 @@ func TestProducerStateOutlivesRetention(t *testing.T) {
 		check(t, "outcome", b.publish(s, idempotentBatch(uint64(run))).Outcome, model.Appended)
 		check(t, "outcome", b.publish(s, &Append{Records: records(0, 9), RecordCount: 9}).Outcome, model.Appended)
 		b.eventually(s, "all but the last batch is trimmed", func(l *core.Loop) bool {
-			_ = s.advanceStartOffset(l, s.appended-9, wal.Periodic)
+			_ = s.log.advanceStartOffset(l, s.appended-9, wal.Periodic)
 			return s.log.startOffset == s.appended-9
 		})
 		// syncs the earlier writes

@@ -113,7 +113,7 @@ func (s *Stream) openShard(i int, h *Host, ln *Lane, placement model.Placement) 
 		shard.log.producerSnapshotter = derived.Snapshotter{
 			Machine: &shard.producers.Producers, Shard: derivedOwner{shard}, Slot: model.SlotProducers,
 		}
-		shard.setBounds(first, first)
+		shard.log.setBounds(first, first)
 		// no topic: lagging subscriptions read from the log
 		shard.ring.Init(h.Fanout, nil, first)
 	} else {
@@ -194,7 +194,7 @@ func (s *Stream) SetSettings(set model.Settings) { s.settings.Store(&set) }
 // shards are trimmed; durable shards are trimmed by the next periodic check. If ctx ends first, it
 // returns ctx.Err() and the work continues.
 func (s *Stream) ApplyRetention(ctx context.Context) error {
-	return s.onEachHost(ctx, func(l *core.Loop, shards []*Shard) {
+	return onHostsOf(ctx, s.Shards(), func(l *core.Loop, shards []*Shard) {
 		for _, shard := range shards {
 			shard.applyRetention(l, s.settings.Load().Retention)
 		}
@@ -205,7 +205,7 @@ func (s *Stream) ApplyRetention(ctx context.Context) error {
 // limits have changed. It does not block.
 func (s *Stream) ScheduleRetention() {
 	for _, shard := range s.Shards() {
-		shard.host.EnqueueOffCore(func(l *core.Loop) { shard.host.trackRetention(l, shard) })
+		shard.host.EnqueueOffCore(func(l *core.Loop) { shard.host.retention.track(l, shard) })
 	}
 }
 
@@ -224,20 +224,15 @@ func (s *Stream) Purged() bool { return s.unpurgedShards.Load() <= 0 }
 // ended with fanout.Deleted, appends fail with StreamDeleted, and the memory is released. If ctx
 // ends first, it returns ctx.Err() and the shutdown continues.
 func (s *Stream) Close(ctx context.Context) error {
-	return s.onEachHost(ctx, func(l *core.Loop, shards []*Shard) {
+	return onHostsOf(ctx, s.Shards(), func(l *core.Loop, shards []*Shard) {
 		for _, shard := range shards {
 			shard.close(l)
 		}
 	})
 }
 
-// onEachHost calls f on the loop of every host that has shards of the stream, and waits for all
-// calls. It skips closed loops. If ctx ends first, it returns ctx.Err() and the calls continue.
-func (s *Stream) onEachHost(ctx context.Context, f func(l *core.Loop, shards []*Shard)) error {
-	return onHostsOf(ctx, s.Shards(), f)
-}
-
-// onHostsOf is like Stream.onEachHost for the given shards.
+// onHostsOf calls f on the loop of every host that has some of the shards, and waits for all calls. It
+// skips closed loops. If ctx ends first, it returns ctx.Err() and the calls continue.
 func onHostsOf(ctx context.Context, all []*Shard, f func(l *core.Loop, shards []*Shard)) error {
 	byHost := make(map[*Host][]*Shard)
 	for _, shard := range all {

@@ -24,7 +24,7 @@ func CloseForTest(l *core.Loop, s *Shard) { s.close(l) }
 
 // TrimForTest advances the start of the log of s, as retention does. It does nothing while the lane is busy.
 func TrimForTest(l *core.Loop, s *Shard, start record.Offset) {
-	_ = s.advanceStartOffset(l, start, wal.Periodic)
+	_ = s.log.advanceStartOffset(l, start, wal.Periodic)
 }
 
 // SkipCheckpointsForTest makes the changelogs of ln close without a final checkpoint.

@@ -88,7 +88,7 @@ func (s *Shard) sampleTraffic(r *TrafficSample, acks *meter.LatencyHistogram) {
 		r.Retention = s.stream.settings.Load().Retention.Effective(model.Retention{})
 		return
 	}
-	r.Retention = s.logRetention()
+	r.Retention = s.Retention()
 	if s.UnavailableErr() != nil {
 		return
 	}

@@ -48,7 +48,7 @@ func (s *Shard) TrimOffCore(ctx context.Context, below record.Offset, micros int
 		// fixed at the first attempt, so that later records are kept
 		below = min(below, s.delivered)
 		s.log.requestedTrim = max(s.log.requestedTrim, below)
-		err := s.advanceStartOffset(l, below, wal.OnCommit)
+		err := s.log.advanceStartOffset(l, below, wal.OnCommit)
 		lane := s.log.lane.Log()
 		if err == nil {
 			err = lane.Err()

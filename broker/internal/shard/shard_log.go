@@ -1,0 +1,117 @@
+package shard
+
+import (
+	"sync/atomic"
+	"time"
+
+	"felix/broker/internal/derived"
+	"felix/broker/internal/lane"
+	"felix/broker/internal/logread"
+	"felix/broker/internal/model"
+	"felix/core"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// A shardLog is a durable shard's view of its log in a lane. It is owned by the shard's loop. The
+// fields shard, lane and id never change, so any goroutine may read them.
+type shardLog struct {
+	shard *Shard
+	lane  *Lane
+	id    uint64 // the shard's ID in the lane; see StorageID
+
+	writer lane.Writer
+
+	startOffset   record.Offset // oldest retained offset
+	requestedTrim record.Offset // see ShardStats.RequestedTrim
+	durableOffset record.Offset // end of the records that the lane has reported as durable
+	awaitingDisk  appendQueue   // appends that wait for the lane, in response order
+	servedSince   time.Duration // loop time at which this broker last began to serve the shard
+
+	replays logread.Replays
+
+	failed            bool // a write failed; no further record becomes durable before a restart
+	blockedByBusyLane bool // the shard is in lane.blockedShards
+
+	// producerSnapshotter persists the shard's table of idempotent producers.
+	producerSnapshotter derived.Snapshotter
+
+	readAhead    logread.ReadAhead
+	oldestRecord atomic.Pointer[model.Record] // offset and time of the oldest record, for logContents
+}
+
+func newShardLog(s *Shard, ln *Lane, id uint64) *shardLog {
+	log := &shardLog{shard: s, lane: ln, id: id}
+	log.writer = lane.Writer{Lane: ln.Lane, ID: id, Records: log}
+	return log
+}
+
+// writeSlot writes value to one of the shard's snapshot slots. See wal.SnapshotSlot for offset.
+func (log *shardLog) writeSlot(slot uint8, offset record.Offset, value []byte, mode wal.Mode) error {
+	return log.writer.WriteSlot(log.id, slot, offset, value, mode)
+}
+
+// writeFirstOffset writes the shard's first offset to the lane. It must precede the shard's first write,
+// because a lane assumes that an unknown shard starts at 0. It returns the errors of
+// wal.Lane.SetStart.
+func (log *shardLog) writeFirstOffset() error {
+	first := log.shard.stream.FirstOffset()
+	if first == 0 || log.shard.appended != first {
+		return nil
+	}
+	ln := log.lane
+	end, _ := ln.Log().End(log.id)
+	if end >= first {
+		return nil
+	}
+	return log.writer.SetStart(log.id, first, wal.None)
+}
+
+// setBounds sets the offset range of a durable shard to [start, end), as reported by its lane.
+func (log *shardLog) setBounds(start, end record.Offset) {
+	first := log.shard.stream.FirstOffset()
+	log.startOffset = max(start, first)
+	log.resetWatermarks(max(end, first))
+}
+
+// resetWatermarks sets all watermarks of a durable shard to end, which must be committed.
+func (log *shardLog) resetWatermarks(end record.Offset) {
+	log.shard.watermarks, log.durableOffset = watermarks{end, end, end}, end
+}
+
+// advanceStartOffset advances the oldest retained offset to start, but not beyond the delivered offset. If it
+// returns an error, such as wal.ErrBusy, nothing has changed.
+func (log *shardLog) advanceStartOffset(l *core.Loop, start record.Offset, mode wal.Mode) error {
+	s := log.shard
+	start = min(start, s.delivered)
+	if s.deleted || start <= log.startOffset {
+		return nil
+	}
+	if !s.ServedLocally() {
+		return model.ErrNotLeader
+	}
+	if !log.producerSnapshotter.SaveBeforeTrim(start) {
+		return wal.ErrBusy
+	}
+	if err := log.writer.SetStart(log.id, start, mode); err != nil {
+		return err
+	}
+	log.startOffset = start
+	s.notify(l, StartAdvanced)
+	s.host.scheduleCommit(l)
+	return nil
+}
+
+// close deletes the log of a deleted stream. Appends that wait for the disk fail with
+// StreamDeleted.
+func (log *shardLog) close(l *core.Loop) {
+	for log.awaitingDisk.length > 0 {
+		log.awaitingDisk.pop().finish(l, model.StreamDeleted)
+	}
+	if log.lane.Role() > lane.Leading {
+		return // only the leader writes the deletion
+	}
+	log.lane.pendingDeletes = append(log.lane.pendingDeletes, log.shard)
+	log.lane.deleteShards(l)
+	log.lane.host.scheduleCommit(l)
+}
