@@ -20,6 +20,7 @@ import (
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/datadir"
 	"felix/core"
+	"felix/core/pace"
 	"felix/replicate/peer"
 	"felix/replicate/placement"
 )
@@ -332,9 +333,7 @@ func (m *membership) retryWhileWaiting(ctx context.Context, try func() (waitReas
 			lastLogged = m.broker.uptime()
 			m.broker.log.Warn("cluster: waiting: " + waitReason)
 		}
-		select {
-		case <-time.After(joinRetryInterval):
-		case <-ctx.Done():
+		if !pace.Sleep(ctx, joinRetryInterval) {
 			return fmt.Errorf("the broker has not joined (%w): %s", context.Cause(ctx), waitReason)
 		}
 	}

@@ -79,8 +79,8 @@ broker/api:            broker/rbac broker/health
 ~groups:               core/poison core wal/record wal netio/flow fanout ~model ~quota ~queue ~meter ~route
                        ~logread ~changelog ~derived ~shard
 ~groups/groupstest:    core ~shard ~groups
-~catalog:              core/intrusive core wal/record wal netio/flow fanout replicate replicate/placement
-                       broker/rbac broker/health ~model ~fair ~quota ~shard ~kv
+~catalog:              core/intrusive core/pace core wal/record wal netio/flow fanout replicate
+                       replicate/placement broker/rbac broker/health ~model ~fair ~quota ~shard ~kv
 ~mover:                core/pace core wal netio/flow ~model ~lane ~route ~shard ~catalog
 ~mover/movetest:       core ~model ~shard ~shard/shardtest ~catalog ~mover
 ~cluster:              core/pace wal/record wal netio/flow replicate replicate/placement replicate/peer
@@ -90,17 +90,17 @@ broker/api:            broker/rbac broker/health
                        ~catalog
 ~coordinator/classic:  wal/record
 ~coordinator/consumer: wal/record
-~coordinator:          wal/record netio/flow ~model ~fair ~quota ~cache ~shard ~kv ~catalog ~coordinator/classic
-                       ~coordinator/consumer
+~coordinator:          core/pace wal/record netio/flow ~model ~fair ~quota ~cache ~shard ~kv ~catalog
+                       ~coordinator/classic ~coordinator/consumer
 ~service:              core/poison core/intrusive core/pace core wal/record wal netio/flow netio fanout
                        broker/rbac broker/health ~model ~quota ~auth ~queue ~route ~logread ~shard ~kv ~groups
                        ~catalog
 ~flx:                  core/poison core/intrusive core wal/record wal netio/wire netio/sockets netio/flow netio
                        fanout broker/rbac ~model ~quota ~queue ~route ~logread ~shard ~kv ~groups ~catalog
                        ~cluster ~service
-~kafka:                core/poison core wal/record wal netio/kafkabatch netio/flow netio fanout broker/rbac
-                       broker/health ~model ~fair ~quota ~dedup ~route ~logread ~shard ~catalog ~cluster
-                       ~coordinator/classic ~coordinator/consumer ~coordinator ~service
+~kafka:                core/poison core/pace core wal/record wal netio/kafkabatch netio/flow netio fanout
+                       broker/rbac broker/health ~model ~fair ~quota ~dedup ~route ~logread ~shard ~catalog
+                       ~cluster ~coordinator/classic ~coordinator/consumer ~coordinator ~service
 ~admin:                affinity/platform affinity/machine core wal/record wal netio/wire netio/sockets
                        netio/flow fanout replicate replicate/placement broker/rbac broker/health broker/api
                        ~model ~fair ~quota ~auth ~auth/jwks ~queue ~route ~logread ~shard ~kv ~groups ~catalog
@@ -109,12 +109,12 @@ broker/api:            broker/rbac broker/health
                        fanout replicate/placement broker/health ~quota ~meter ~shard ~kv ~groups ~catalog ~mover
                        ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka
 ~requestfuzz:
-~storage:              affinity/platform wal broker/api ~model ~shard ~catalog ~cluster ~datadir
-broker:                affinity/platform affinity affinity/machine core wal/record wal netio/udp netio/sockets
-                       netio/flow netio fanout replicate/placement replicate/peer broker/rbac broker/health
-                       broker/api ~model ~quota ~auth ~auth/jwks ~queue ~clocks ~route ~logread ~shard ~kv
-                       ~groups ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator/consumer ~coordinator
-                       ~service ~flx ~kafka ~admin ~monitor ~storage
+~storage:              affinity/platform core/pace wal broker/api ~model ~shard ~catalog ~cluster ~datadir
+broker:                affinity/platform affinity affinity/machine core/pace core wal/record wal netio/udp
+                       netio/sockets netio/flow netio fanout replicate/placement replicate/peer broker/rbac
+                       broker/health broker/api ~model ~quota ~auth ~auth/jwks ~queue ~clocks ~route ~logread
+                       ~shard ~kv ~groups ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator/consumer
+                       ~coordinator ~service ~flx ~kafka ~admin ~monitor ~storage
 broker/brokertest:     netio/sockets broker
 client/clienttest:     affinity/platform netio/memnet client broker broker/brokertest
 client/examples:

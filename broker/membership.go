@@ -27,6 +27,7 @@ import (
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/datadir"
 	"felix/broker/rbac"
+	"felix/core/pace"
 	"felix/replicate/peer"
 	"felix/replicate/placement"
 )
@@ -602,10 +603,7 @@ func (m *membership) transferLeadership(ctx context.Context) {
 		defer cancel()
 		n.TransferLeadership(ctx)
 		if len(n.ClientEndpoints()) > 0 {
-			select {
-			case <-time.After(drainForwardingPeriod):
-			case <-ctx.Done():
-			}
+			pace.Sleep(ctx, drainForwardingPeriod)
 		}
 	}
 }

@@ -115,10 +115,7 @@ func (m *membership) knownPeerAddrs() (own string, others []string) {
 		m.broker.log.Warn("cluster: the saved peer addresses cannot be read", "error", err)
 	}
 	own = saved[m.identity.NodeID]
-	others = m.broker.config.Cluster.peerAddrs()
-	for _, addr := range saved {
-		others = append(others, addr)
-	}
+	others = slices.AppendSeq(m.broker.config.Cluster.peerAddrs(), maps.Values(saved))
 	if token, err := readJoinToken(m.broker.config.Cluster.Join); err == nil {
 		others = append(others, token.Addr)
 	}

@@ -16,6 +16,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/internal/admin"
 	"felix/broker/internal/datadir"
+	"felix/core/pace"
 	"felix/replicate/peer"
 )
 
@@ -165,9 +166,7 @@ func (t *startupTracker) logPeriodically(log *slog.Logger) (stop func()) {
 func (b *Broker) awaitKilledPredecessor(ctx context.Context) error {
 	pid := datadir.LastOwnerPID(b.config.DataDir)
 	for pid > 0 && platform.IsProcessExiting(pid) && b.uptime() < predecessorExitTimeout {
-		select {
-		case <-time.After(predecessorPollInterval):
-		case <-ctx.Done():
+		if !pace.Sleep(ctx, predecessorPollInterval) {
 			return fmt.Errorf("wait for the previous broker (pid %d) to exit: %w", pid, context.Cause(ctx))
 		}
 	}

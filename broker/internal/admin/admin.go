@@ -411,8 +411,7 @@ func limitBody(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if strings.HasPrefix(strings.ToLower(r.Header.Get("Content-Type")), "multipart/") {
 			w.Header().Set("Connection", "close") // so that the body is not read
-			writeError(w, http.StatusBadRequest, api.CodeInvalidRequest,
-				"multipart bodies are not accepted; send JSON, and put parameters in the URL")
+			writeInvalid(w, "multipart bodies are not accepted; send JSON, and put parameters in the URL")
 			return
 		}
 		limited := *r
@@ -503,8 +502,7 @@ func getProfile(w http.ResponseWriter, r *http.Request) {
 	if text := r.FormValue("seconds"); text != "" {
 		seconds, err := strconv.ParseFloat(text, 64)
 		if err != nil || !(seconds > 0 && seconds <= maxProfileDuration.Seconds()) {
-			writeError(w, http.StatusBadRequest, api.CodeInvalidRequest,
-				fmt.Sprintf("seconds is %q; give a number above 0, at most %v", text, maxProfileDuration.Seconds()))
+			writeInvalid(w, "seconds is %q; give a number above 0, at most %v", text, maxProfileDuration.Seconds())
 			return
 		}
 	}

@@ -99,8 +99,7 @@ func (s *Server) registerRoute(pattern string, handle http.HandlerFunc) {
 		}
 		if !utf8.ValidString(r.URL.Path) {
 			// Path values such as principals are stored as JSON, which would change them.
-			writeError(w, http.StatusBadRequest, api.CodeInvalidRequest,
-				fmt.Sprintf("the path %.200q is not valid UTF-8; check its escapes", r.URL.Path))
+			writeInvalid(w, "the path %.200q is not valid UTF-8; check its escapes", r.URL.Path)
 			return
 		}
 		handle(w, r.WithContext(catalog.WithActor(r.Context(), s.auditActor(r))))

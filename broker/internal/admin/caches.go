@@ -37,7 +37,7 @@ func (s *Server) createCache(w http.ResponseWriter, r *http.Request) {
 	}
 	config, err := parseStreamConfig(toStreamRequest(&body))
 	if err != nil {
-		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, err.Error())
+		writeInvalid(w, "%v", err)
 		return
 	}
 	config.Tenant, config.Namespace = r.PathValue("tenant"), r.PathValue("namespace")

@@ -92,7 +92,7 @@ var errStandalone = fmt.Errorf("%w: this is the only broker, so its lanes cannot
 func (s *Server) laneDetail(v *placement.View, id uint64) api.LaneDetail {
 	lane := api.LaneDetail{LaneReport: cluster.ReportLane(v, v.Lane(id)), HostedShards: []api.LaneShard{}}
 	for _, shard := range s.config.Catalog.ShardsIn(id) {
-		lane.HostedShards = append(lane.HostedShards, api.LaneShard{Name: shard.Stream().ShardName(shard.Index())})
+		lane.HostedShards = append(lane.HostedShards, api.LaneShard{Name: shardName(shard)})
 	}
 	return lane
 }
@@ -186,7 +186,7 @@ func (s *Server) recoverCluster(w http.ResponseWriter, r *http.Request) {
 		for _, shard := range s.config.Catalog.ShardsIn(next.ID) {
 			if shard.Stream().Config.Durable {
 				lane.HostedShards = append(lane.HostedShards, api.LaneShard{
-					Name:              shard.Stream().ShardName(shard.Index()),
+					Name:              shardName(shard),
 					IntactBelowOffset: new(uint64(intact[shard.ID()])),
 					LosesGroupState:   intact.LosesGroupState(shard.ID()),
 				})

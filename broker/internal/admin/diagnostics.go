@@ -2,7 +2,6 @@ package admin
 
 import (
 	"errors"
-	"fmt"
 	"io"
 	"net/http"
 	"os"
@@ -49,8 +48,7 @@ func (s *Server) getRecentLog(w http.ResponseWriter, _ *http.Request) {
 func (s *Server) getStallDump(w http.ResponseWriter, r *http.Request) {
 	name := r.FormValue("file")
 	if !slices.Contains(api.StallDumpFiles(), name) {
-		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest,
-			fmt.Sprintf("file is %.40q; give one of %s", name, strings.Join(api.StallDumpFiles(), ", ")))
+		writeInvalid(w, "file is %.40q; give one of %s", name, strings.Join(api.StallDumpFiles(), ", "))
 		return
 	}
 	file, err := os.Open(filepath.Join(s.config.Diagnostics.StallDumpDir, name))

@@ -154,7 +154,7 @@ func (s *Server) abandonShard(w http.ResponseWriter, _ *http.Request, shard *sha
 }
 
 func writeShardConflict(w http.ResponseWriter, shard *shard.Shard, code, why string) {
-	writeError(w, http.StatusConflict, code, shard.Stream().ShardName(shard.Index())+" "+why)
+	writeError(w, http.StatusConflict, code, shardName(shard)+" "+why)
 }
 
 // withShard returns a handler that looks up the shard in the request path and passes it to handle.
@@ -166,8 +166,7 @@ func (s *Server) withShard(handle func(http.ResponseWriter, *http.Request, *shar
 		}
 		index, err := strconv.ParseUint(r.PathValue("shard"), 10, 32)
 		if err != nil {
-			writeError(w, http.StatusBadRequest, api.CodeInvalidRequest,
-				fmt.Sprintf("shard is %q; give a number", r.PathValue("shard")))
+			writeInvalid(w, "shard is %q; give a number", r.PathValue("shard"))
 			return
 		}
 		m.Shard = uint32(index)

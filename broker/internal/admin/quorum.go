@@ -81,9 +81,9 @@ func (s *Server) pathObjectIsMissing(r *http.Request) bool {
 	var err error
 	switch {
 	case r.PathValue("stream") != "":
-		_, err = c.Stream(tenant, namespace, r.PathValue("stream"))
+		_, err = s.findStream(r)
 	case r.PathValue("cache") != "":
-		_, err = c.Caches().Stream(tenant, namespace, r.PathValue("cache"))
+		_, err = s.findCache(r)
 	case namespace != "":
 		_, err = c.Namespace(tenant, namespace)
 	case tenant != "":

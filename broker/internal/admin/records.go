@@ -201,7 +201,7 @@ func (s *Server) publishRecord(w http.ResponseWriter, r *http.Request) {
 	}
 	a, err := newAppend(&body, stream)
 	if err != nil {
-		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, err.Error())
+		writeInvalid(w, "%v", err)
 		return
 	}
 	a.Publisher, a.CallerIdentity = callerOf(r).Principal, callerOf(r).forwardedIdentity

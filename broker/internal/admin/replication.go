@@ -2,6 +2,7 @@ package admin
 
 import (
 	"fmt"
+	"slices"
 
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/shard"
@@ -53,10 +54,5 @@ func (s *Server) checkReplicationFactor(requested *uint32) error {
 
 // hasLaneWithVoters reports whether some data lane has at least the given number of voters.
 func hasLaneWithVoters(layout *placement.Layout, voters int) bool {
-	for _, lane := range layout.DataLanes() {
-		if lane.VoterCount() >= voters {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(layout.DataLanes(), func(l placement.Lane) bool { return l.VoterCount() >= voters })
 }

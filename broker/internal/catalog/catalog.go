@@ -1,6 +1,7 @@
 package catalog
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"hash/maphash"
@@ -142,12 +143,12 @@ func New(cfg Config) *Catalog {
 	if len(cfg.Hosts) == 0 || cfg.AutoCreateShards > model.MaxShards {
 		panic(fmt.Sprintf("BUG: catalog: invalid Config: %d hosts, AutoCreateShards %d", len(cfg.Hosts), cfg.AutoCreateShards))
 	}
-	setDefault(&cfg.AutoCreateShards, 1)
-	setDefault(&cfg.MaxAutoCreatedStreams, 1024)
-	setDefault(&cfg.MaxTenants, 4096)
-	setDefault(&cfg.MaxNamespaces, 16384)
-	setDefault(&cfg.MaxStreams, 65536)
-	setDefault(&cfg.MaxTotalShards, 131072)
+	cfg.AutoCreateShards = cmp.Or(cfg.AutoCreateShards, 1)
+	cfg.MaxAutoCreatedStreams = cmp.Or(cfg.MaxAutoCreatedStreams, 1024)
+	cfg.MaxTenants = cmp.Or(cfg.MaxTenants, 4096)
+	cfg.MaxNamespaces = cmp.Or(cfg.MaxNamespaces, 16384)
+	cfg.MaxStreams = cmp.Or(cfg.MaxStreams, 65536)
+	cfg.MaxTotalShards = cmp.Or(cfg.MaxTotalShards, 131072)
 	// The random seed affects only the in-memory name index, so it does not make the state
 	// nondeterministic.
 	c := &Catalog{sharedState: &sharedState{cfg: cfg, state: cfg.State, nameHashSeed: maphash.MakeSeed()}}
@@ -194,13 +195,6 @@ func New(cfg Config) *Catalog {
 		}
 	}
 	return c
-}
-
-// setDefault sets *field to value if it is zero.
-func setDefault[T int | uint32](field *T, value T) {
-	if *field == 0 {
-		*field = value
-	}
 }
 
 // execute runs a command that changes the catalog.

@@ -292,7 +292,12 @@ func (c *Catalog) checkStreamLimits(cfg *model.StreamConfig) error {
 	if err != nil {
 		return err
 	}
-	err = c.checkCount(cfg.Tenant, int(cfg.Shards), countLimit{
+	return c.checkShardLimits(cfg)
+}
+
+// checkShardLimits returns a *LimitError if cfg.Shards more shards would exceed a limit on their number or memory.
+func (c *Catalog) checkShardLimits(cfg *model.StreamConfig) error {
+	err := c.checkCount(cfg.Tenant, int(cfg.Shards), countLimit{
 		resource: quota.Shards, used: c.state.shardCount, max: c.cfg.MaxTotalShards,
 		totalNoun: "shards of all streams", tenantNoun: "shards", hint: "delete a stream or cache, or request fewer shards",
 	})

@@ -7,7 +7,6 @@ import (
 
 	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
-	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/wal"
 )
@@ -81,14 +80,7 @@ func (c *Catalog) planGrowth(e *entry, s *stream, count uint32) error {
 	}
 	added := s.Config
 	added.Shards = count - s.ShardCount()
-	err := c.checkCount(added.Tenant, int(added.Shards), countLimit{
-		resource: quota.Shards, used: c.state.shardCount, max: c.cfg.MaxTotalShards,
-		totalNoun: "shards of all streams", tenantNoun: "shards", hint: "delete a stream or cache, or request fewer shards",
-	})
-	if err != nil {
-		return err
-	}
-	if err := c.checkShardMemory(&added); err != nil {
+	if err := c.checkShardLimits(&added); err != nil {
 		return err
 	}
 	placed := entry{Config: &added}

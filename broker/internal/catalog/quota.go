@@ -10,6 +10,7 @@ import (
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
+	"felix/core/pace"
 	"felix/netio/flow"
 )
 
@@ -232,12 +233,8 @@ func (c *Catalog) admitChange(ctx context.Context, tenant string, sizeBytes int,
 		return fmt.Errorf("%w: tenant %q has exceeded its quota of %d per second, and nothing was changed; "+
 			"try again later", ErrChangeRate, tenant, perSecond)
 	}
-	timer := time.NewTimer(delay)
-	defer timer.Stop()
-	select {
-	case <-timer.C:
-		return nil
-	case <-ctx.Done():
+	if !pace.Sleep(ctx, delay) {
 		return ctx.Err()
 	}
+	return nil
 }

@@ -54,8 +54,8 @@ func checkNames(kind model.Kind, tenant, namespace, name string) error {
 // normalizeStreamConfig fills in the defaults of cfg and validates it. The returned error lists
 // every problem and wraps ErrInvalid.
 func (c *Catalog) normalizeStreamConfig(cfg *model.StreamConfig) error {
-	setDefault(&cfg.Shards, 1)
-	setDefault(&cfg.ReplicationFactor, 1)
+	cfg.Shards = cmp.Or(cfg.Shards, 1)
+	cfg.ReplicationFactor = cmp.Or(cfg.ReplicationFactor, 1)
 	if cfg.OnSlow == 0 && !cfg.HasOnSlow {
 		cfg.OnSlow = c.cfg.InMemoryOverflowPolicy
 		if cfg.Durable {

@@ -10,6 +10,7 @@ import (
 	"felix/broker/internal/cache"
 	"felix/broker/internal/kv"
 	"felix/broker/internal/quota"
+	"felix/core/pace"
 )
 
 const (
@@ -114,9 +115,7 @@ func (c *Coordinator) lockWithinWriteRate(ctx context.Context, key Key, a access
 		}
 		delay = min(max(delay, minTimerDelay), remaining)
 		remaining -= delay
-		select {
-		case <-time.After(delay):
-		case <-ctx.Done():
+		if !pace.Sleep(ctx, delay) {
 			return nil, ErrNotCoordinator
 		}
 	}

@@ -3,6 +3,7 @@ package flx
 import (
 	"context"
 	"errors"
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -289,10 +290,7 @@ func (c *conn) shutdown(ctx context.Context, linger time.Duration) {
 // blocks until the loop has checked or ctx ends.
 func (c *conn) hasPendingWork(ctx context.Context) bool {
 	c.mu.Lock()
-	streams := make([]*clientStream, 0, len(c.streams))
-	for st := range c.streams {
-		streams = append(streams, st)
-	}
+	streams := slices.Collect(maps.Keys(c.streams))
 	c.mu.Unlock()
 	result := make(chan bool, 1)
 	err := c.loop.PostOffCore(core.Func(func(*core.Loop) {

@@ -1,13 +1,16 @@
 package flx
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"encoding/binary"
 	"fmt"
 	"io"
 	"log/slog"
+	"maps"
 	"net"
+	"slices"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -86,9 +89,7 @@ func New(config Config) *Server {
 	if s.rand == nil {
 		s.rand = rand.Reader
 	}
-	if s.config.DrainLinger == 0 {
-		s.config.DrainLinger = 100 * time.Millisecond
-	}
+	s.config.DrainLinger = cmp.Or(s.config.DrainLinger, 100*time.Millisecond)
 	cores := len(s.coreGroup.Loops())
 
 	s.authFrames.memory = s.service.Tenants().Memory
@@ -163,11 +164,7 @@ func (s *Server) removeConn(c *conn) {
 func (s *Server) connections() []*conn {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	list := make([]*conn, 0, len(s.conns))
-	for c := range s.conns {
-		list = append(list, c)
-	}
-	return list
+	return slices.Collect(maps.Keys(s.conns))
 }
 
 // Drain shuts down gracefully. It rejects new streams with the code draining, completes the

@@ -25,7 +25,6 @@ const (
 	codeCoordinatorNotAvailable            int16 = 15
 	codeNotCoordinator                     int16 = 16
 	codeInvalidTopic                       int16 = 17
-	codeRecordListTooLarge                 int16 = 18
 	codeNotEnoughReplicas                  int16 = 19
 	codeInvalidRequiredAcks                int16 = 21
 	codeIllegalGeneration                  int16 = 22
@@ -37,7 +36,6 @@ const (
 	codeInvalidCommitOffsetSize            int16 = 28
 	codeTopicAuthorizationFailed           int16 = 29
 	codeGroupAuthorizationFailed           int16 = 30
-	codeClusterAuthorizationFailed         int16 = 31
 	codeUnsupportedSASLMechanism           int16 = 33
 	codeIllegalSASLState                   int16 = 34
 	codeUnsupportedVersion                 int16 = 35

@@ -13,6 +13,7 @@ import (
 
 	"felix/broker/internal/service"
 	"felix/core"
+	"felix/core/pace"
 	"felix/netio"
 	"felix/netio/flow"
 )
@@ -202,10 +203,7 @@ func (c *conn) serveRequest() error {
 		return err
 	}
 	if c.closeReason != nil {
-		select {
-		case <-time.After(closeDelay):
-		case <-c.ctx.Done():
-		}
+		pace.Sleep(c.ctx, closeDelay)
 		return c.closeReason
 	}
 	if err := r.discard(r.remaining); err != nil {
@@ -240,9 +238,7 @@ func (c *conn) awaitRequestRate(ctx context.Context) error {
 			break
 		}
 		c.warn(netio.LogRequestRate, "the connection exceeds %d requests per second and is slowed down", limit)
-		select {
-		case <-time.After(wait):
-		case <-ctx.Done():
+		if !pace.Sleep(ctx, wait) {
 			return ctx.Err()
 		}
 	}

@@ -17,6 +17,7 @@ import (
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
+	"felix/core/pace"
 	"felix/fanout"
 	"felix/netio"
 )
@@ -67,7 +68,7 @@ type fetchTopic struct {
 	partitions []*fetchPartition
 }
 
-// A topicKey identifies a topic in a Fetch request. The version determines which of its fields is set.
+// A topicKey identifies a topic in a request. The version determines which of its fields is set.
 type topicKey struct {
 	name string
 	id   [16]byte
@@ -318,8 +319,8 @@ func (f *fetchCall) awaitRecords(ctx context.Context, maxWait time.Duration) err
 	if err := f.collect(ctx); err != nil || f.wantedBytes() > 0 {
 		return err
 	}
-	if err := pauseFor(ctx, min(maxWait, fetchRetryPause)); err != nil {
-		return err
+	if !pace.Sleep(ctx, min(maxWait, fetchRetryPause)) {
+		return ctx.Err()
 	}
 	return f.collect(ctx)
 }
@@ -392,8 +393,8 @@ func (f *fetchCall) respond(ctx context.Context) error {
 func (f *fetchCall) respondOverQuota(ctx context.Context) error {
 	const pause = time.Second
 	f.conn.session.Account.Usage.RecordHit(quota.DeliveryRate)
-	if err := pauseFor(ctx, pause); err != nil {
-		return err
+	if !pace.Sleep(ctx, pause) {
+		return ctx.Err()
 	}
 	return f.conn.respond(f.request, &kmsg.FetchResponse{ThrottleMillis: deliveryThrottleMillis(pause)})
 }
@@ -425,8 +426,8 @@ func (c *conn) awaitDeliveryQuota(ctx context.Context, limit time.Duration) (tim
 			return delay, nil
 		}
 		pause := max(min(delay, limit), time.Millisecond)
-		if err := pauseFor(ctx, pause); err != nil {
-			return 0, err
+		if !pace.Sleep(ctx, pause) {
+			return 0, ctx.Err()
 		}
 		limit -= pause
 	}
@@ -435,14 +436,4 @@ func (c *conn) awaitDeliveryQuota(ctx context.Context, limit time.Duration) (tim
 // deliveryThrottleMillis converts a delay of the delivery quota to throttle_time_ms, rounding up.
 func deliveryThrottleMillis(delay time.Duration) int32 {
 	return int32(min((delay + time.Millisecond - 1).Milliseconds(), math.MaxInt32))
-}
-
-// pauseFor blocks for the given duration, or returns the error of ctx.
-func pauseFor(ctx context.Context, duration time.Duration) error {
-	select {
-	case <-time.After(duration):
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
 }

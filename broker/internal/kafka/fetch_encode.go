@@ -175,11 +175,7 @@ func (e *fetchEncoder) appendTopicKey(key topicKey) {
 		e.frame = append(e.frame, key.id[:]...)
 		return
 	}
-	if r.flexible {
-		e.appendLength(len(key.name))
-	} else {
-		e.appendInt16(int16(len(key.name)))
-	}
+	e.frame = appendLength(e.frame, len(key.name), 2, r.flexible)
 	e.frame = append(e.frame, key.name...)
 }
 
@@ -273,7 +269,7 @@ func (e *fetchEncoder) appendBatch(p *fetchPartition) error {
 	e.batchBytes += len(batch)
 
 	var scratch [binary.MaxVarintLen32]byte
-	length := appendFetchLength(scratch[:0], len(batch), e.call.request.flexible)
+	length := appendLength(scratch[:0], len(batch), 4, e.call.request.flexible)
 	if lengthAt+len(length) != batchAt {
 		e.frame = append(e.frame[:lengthAt+len(length)], batch...)
 	}
@@ -316,18 +312,9 @@ func (e *fetchEncoder) appendInt64(v int64) {
 
 // appendLength appends the length of an array or a byte string. -1 means null.
 func (e *fetchEncoder) appendLength(n int) {
-	e.frame = appendFetchLength(e.frame, n, e.call.request.flexible)
-}
-
-func appendFetchLength(dst []byte, n int, isFlexible bool) []byte {
-	if isFlexible {
-		return binary.AppendUvarint(dst, uint64(n+1))
-	}
-	return binary.BigEndian.AppendUint32(dst, uint32(n))
+	e.frame = appendLength(e.frame, n, 4, e.call.request.flexible)
 }
 
 func (e *fetchEncoder) appendEmptyTags() {
-	if e.call.request.flexible {
-		e.frame = append(e.frame, 0)
-	}
+	e.frame = appendEmptyTags(e.frame, e.call.request.flexible)
 }

@@ -214,15 +214,11 @@ func allOffsets(offsets []coordinator.PartitionOffset) (topics []kmsg.OffsetFetc
 func selectOffsets(
 	caller *groupCaller, requested []kmsg.OffsetFetchRequestGroupTopic, offsets []coordinator.PartitionOffset,
 ) (topics []kmsg.OffsetFetchResponseGroupTopic) {
-	type partition struct {
-		topic string
-		index int32
-	}
-	positions := make(map[partition]coordinator.Position, len(offsets))
+	positions := make(map[topicPartition]coordinator.Position, len(offsets))
 	for _, o := range offsets {
-		positions[partition{o.Stream.Config.Name, o.Index}] = o.Position
+		positions[topicPartition{o.Stream.Config.Name, o.Index}] = o.Position
 	}
-	seen := make(map[partition]bool)
+	seen := make(map[topicPartition]bool)
 	for _, topic := range requested {
 		code := codeNone
 		if !caller.MayUse(topic.Topic) {
@@ -231,7 +227,7 @@ func selectOffsets(
 		}
 		result := kmsg.OffsetFetchResponseGroupTopic{Topic: topic.Topic}
 		for _, index := range topic.Partitions {
-			key := partition{topic.Topic, index}
+			key := topicPartition{topic.Topic, index}
 			if seen[key] {
 				continue
 			}

@@ -114,14 +114,10 @@ func (c *conn) resolveOffsetQueries(
 	if err := checkReadPartitions(kmsg.ListOffsets, count); err != nil {
 		return nil, err
 	}
-	type partitionKey struct {
-		topic string
-		index int32
-	}
-	occurrences := make(map[partitionKey]int)
+	occurrences := make(map[topicPartition]int)
 	for _, topic := range req.Topics {
 		for _, wanted := range topic.Partitions {
-			occurrences[partitionKey{topic.Topic, wanted.Partition}]++
+			occurrences[topicPartition{topic.Topic, wanted.Partition}]++
 		}
 	}
 	resolver := topicResolver{conn: c}
@@ -139,7 +135,7 @@ func (c *conn) resolveOffsetQueries(
 			switch {
 			case topicCode == codeTopicAuthorizationFailed:
 				result.ErrorCode = topicCode
-			case occurrences[partitionKey{topic.Topic, wanted.Partition}] > 1:
+			case occurrences[topicPartition{topic.Topic, wanted.Partition}] > 1:
 				result.ErrorCode = codeInvalidRequest
 			case wanted.Timestamp < 0 && (!isSpecial || req.Version < firstVersion):
 				result.ErrorCode = codeUnsupportedVersion

@@ -94,7 +94,7 @@ func (c *conn) produce(ctx context.Context, r *request) error {
 	if r.version >= produceVersionThrottle {
 		p.run.template = binary.BigEndian.AppendUint32(p.run.template, uint32(throttle.Milliseconds()))
 	}
-	p.run.template = p.format.appendTags(p.run.template)
+	p.run.template = appendEmptyTags(p.run.template, p.format.flexible)
 	p.format.wantsResponse = p.format.wantsResponse && err == nil
 	p.run.endsRequest = true
 	p.run.submit(p.format)
@@ -173,7 +173,7 @@ func (p *produceReader) readEntryCount() (int, error) {
 			maxProduceEntries)
 	}
 	p.entryCount += count
-	p.run.template = p.format.appendLength(p.run.template, count, 4)
+	p.run.template = appendLength(p.run.template, count, 4, p.format.flexible)
 	return count, nil
 }
 
@@ -198,7 +198,7 @@ func (p *produceReader) readTopic(ctx context.Context) error {
 		return err
 	}
 	topic := p.lookupTopic(string(r.scratch[:length]))
-	p.run.template = append(p.format.appendLength(p.run.template, length, 2), topic.name...)
+	p.run.template = append(appendLength(p.run.template, length, 2, p.format.flexible), topic.name...)
 	partitionCount, err := p.readEntryCount()
 	if err != nil {
 		return err
@@ -208,7 +208,7 @@ func (p *produceReader) readTopic(ctx context.Context) error {
 			return err
 		}
 	}
-	p.run.template = p.format.appendTags(p.run.template)
+	p.run.template = appendEmptyTags(p.run.template, p.format.flexible)
 	if p.run.isFull() {
 		p.submitRun()
 	}

@@ -309,31 +309,12 @@ func (f produceFormat) appendPartition(dst []byte, b *produceBatch, failure *pro
 		dst = be.AppendUint64(dst, startOffset)
 	}
 	if f.version >= produceVersionErrorMessage {
-		dst = f.appendLength(dst, 0, 4) // errors of single records
+		dst = appendLength(dst, 0, 4, f.flexible) // errors of single records
 		if message == nil {
-			dst = f.appendLength(dst, -1, 2)
+			dst = appendLength(dst, -1, 2, f.flexible)
 		} else {
-			dst = append(f.appendLength(dst, len(*message), 2), *message...)
+			dst = append(appendLength(dst, len(*message), 2, f.flexible), *message...)
 		}
 	}
-	return f.appendTags(dst)
-}
-
-// appendLength is the inverse of request.readLength.
-func (f produceFormat) appendLength(dst []byte, length, fixedBytes int) []byte {
-	switch {
-	case f.flexible:
-		return binary.AppendUvarint(dst, uint64(length+1))
-	case fixedBytes == 2:
-		return binary.BigEndian.AppendUint16(dst, uint16(length))
-	}
-	return binary.BigEndian.AppendUint32(dst, uint32(length))
-}
-
-// appendTags appends an empty list of tagged fields, if the version has them.
-func (f produceFormat) appendTags(dst []byte) []byte {
-	if f.flexible {
-		return append(dst, 0)
-	}
-	return dst
+	return appendEmptyTags(dst, f.flexible)
 }

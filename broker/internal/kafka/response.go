@@ -27,10 +27,7 @@ type responseHeader struct {
 func (h responseHeader) beginFrame(empty []byte) []byte {
 	frame := append(empty, 0, 0, 0, 0)
 	frame = binary.BigEndian.AppendUint32(frame, uint32(h.correlationID))
-	if h.hasTags {
-		frame = append(frame, 0)
-	}
-	return frame
+	return appendEmptyTags(frame, h.hasTags)
 }
 
 // endFrame fills in the size of a response, and returns frame.
@@ -181,4 +178,23 @@ func (q *responseQueue) writeCompleted(write func([]byte) error) bool {
 		default:
 		}
 	}
+}
+
+// appendLength is the inverse of request.readLength.
+func appendLength(dst []byte, length, fixedBytes int, flexible bool) []byte {
+	switch {
+	case flexible:
+		return binary.AppendUvarint(dst, uint64(length+1))
+	case fixedBytes == 2:
+		return binary.BigEndian.AppendUint16(dst, uint16(length))
+	}
+	return binary.BigEndian.AppendUint32(dst, uint32(length))
+}
+
+// appendEmptyTags appends an empty list of tagged fields, which only flexible versions have.
+func appendEmptyTags(dst []byte, flexible bool) []byte {
+	if flexible {
+		return append(dst, 0)
+	}
+	return dst
 }

@@ -171,12 +171,9 @@ func splitList(text string) (elements []string) {
 		return nil
 	}
 	for element := range strings.SplitSeq(text, ",") {
-		element = strings.TrimSpace(element)
-		if !slices.Contains(elements, element) {
-			elements = append(elements, element)
-		}
+		elements = append(elements, strings.TrimSpace(element))
 	}
-	return elements
+	return distinct(elements)
 }
 
 // topicValues holds the normalized values of the settings that a topic has set, by name.
@@ -214,14 +211,12 @@ func (v topicValues) apply(change settingChange) error {
 		if !isSet {
 			current = setting.defaultValue
 		}
-		operands := splitList(value)
-		elements := slices.DeleteFunc(splitList(current), func(e string) bool {
-			return change.op == kmsg.IncrementalAlterConfigOpSubtract && slices.Contains(operands, e)
-		})
-		for _, operand := range operands {
-			if change.op == kmsg.IncrementalAlterConfigOpAppend && !slices.Contains(elements, operand) {
-				elements = append(elements, operand)
-			}
+		elements, operands := splitList(current), splitList(value)
+		switch change.op {
+		case kmsg.IncrementalAlterConfigOpAppend:
+			elements = distinct(append(elements, operands...))
+		case kmsg.IncrementalAlterConfigOpSubtract:
+			elements = slices.DeleteFunc(elements, func(e string) bool { return slices.Contains(operands, e) })
 		}
 		value = strings.Join(elements, ",")
 	}

@@ -252,10 +252,6 @@ func (c *conn) newTopicConfig(topic *kmsg.CreateTopicsRequestTopic) (config mode
 }
 
 func (c *conn) deleteTopics(ctx context.Context, req *kmsg.DeleteTopicsRequest) (*kmsg.DeleteTopicsResponse, error) {
-	type topicKey struct {
-		name string
-		id   [16]byte
-	}
 	keyOf := func(topic kmsg.DeleteTopicsRequestTopic) topicKey {
 		if topic.Topic == nil {
 			return topicKey{id: topic.TopicID}

@@ -235,7 +235,7 @@ func (m *Monitor) emitHealthMetrics(emit emitFunc) {
 }
 
 // emitHistogramAndProcessMetrics emits the histograms and process metrics of the metrics library.
-// It has to parse them, because the library exposes them only as text. It adds up the series that
+// It has to parse them, because the library exposes them only as text. Collect adds up the series that
 // each core reports separately.
 func (m *Monitor) emitHistogramAndProcessMetrics(emit emitFunc) {
 	var text strings.Builder
@@ -244,21 +244,12 @@ func (m *Monitor) emitHistogramAndProcessMetrics(emit emitFunc) {
 	}
 	metrics.WriteProcessMetrics(&text)
 	metrics.WriteFDMetrics(&text)
-	var names []string
-	sums := make(map[string]float64)
 	for line := range strings.SplitSeq(text.String(), "\n") {
 		space := strings.LastIndexByte(line, ' ')
 		value, err := strconv.ParseFloat(line[space+1:], 64)
 		if space <= 0 || err != nil {
 			continue
 		}
-		name := line[:space]
-		if _, seen := sums[name]; !seen {
-			names = append(names, name)
-		}
-		sums[name] += value
-	}
-	for _, name := range names {
-		emit(name, sums[name])
+		emit(line[:space], value)
 	}
 }

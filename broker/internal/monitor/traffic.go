@@ -3,6 +3,7 @@ package monitor
 import (
 	"cmp"
 	"context"
+	"maps"
 	"math"
 	"slices"
 	"time"
@@ -326,11 +327,9 @@ func (s *trafficSampler) sampleSubscribers(
 			samples = append(samples, s.sampleKafkaGroup(sampled, g))
 		}
 	}
-	for key, history := range s.subscriberHistories {
-		if history.lastSeen != s.sampleTime {
-			delete(s.subscriberHistories, key)
-		}
-	}
+	maps.DeleteFunc(s.subscriberHistories, func(_ subscriberKey, history *subscriberHistory) bool {
+		return history.lastSeen != s.sampleTime
+	})
 	s.readMissingTimestamps(samples)
 	subscribers := make([]health.Subscriber, len(samples))
 	for i := range samples {

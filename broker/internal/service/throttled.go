@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"felix/broker/internal/quota"
+	"felix/core/pace"
 	"felix/netio/flow"
 )
 
@@ -62,9 +63,7 @@ func (s *Session) AwaitPublishQuota(ctx context.Context) {
 	s.Account.counters.quotaWaits.Add(1)
 	s.Account.Usage.RecordHit(quota.PublishRate)
 	for delay := s.largeBatchDelay(); delay > 0; delay = s.largeBatchDelay() {
-		select {
-		case <-time.After(min(delay, time.Second)): // The operator may change the quota meanwhile.
-		case <-ctx.Done():
+		if !pace.Sleep(ctx, min(delay, time.Second)) { // The operator may change the quota meanwhile.
 			return
 		}
 	}

@@ -16,6 +16,7 @@ import (
 	"felix/broker/internal/datadir"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
+	"felix/core/pace"
 	"felix/wal"
 )
 
@@ -232,9 +233,7 @@ func waitUntilApplied(ctx context.Context, log *wal.Lane, index uint64) error {
 // poll waits until isDone returns true, or returns the error of ctx.
 func poll(ctx context.Context, isDone func() bool) error {
 	for !isDone() {
-		select {
-		case <-time.After(catchUpPollInterval):
-		case <-ctx.Done():
+		if !pace.Sleep(ctx, catchUpPollInterval) {
 			return ctx.Err()
 		}
 	}
