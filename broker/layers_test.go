@@ -86,8 +86,8 @@ broker/api:            broker/rbac broker/health
 ~cluster:              core/pace wal/record wal netio/flow replicate replicate/placement replicate/peer
                        broker/health broker/api ~model ~clocks ~route ~shard ~catalog ~mover
 ~balancer:             wal/record replicate/placement replicate/balance broker/health ~shard ~catalog ~cluster
-~datadir:              affinity/platform core wal/record wal replicate broker/health ~model ~meter ~shard
-                       ~catalog
+~datadir:              affinity/platform core/pace core wal/record wal replicate broker/health ~model ~meter
+                       ~shard ~catalog
 ~coordinator/classic:  wal/record
 ~coordinator/consumer: wal/record
 ~coordinator:          core/pace wal/record netio/flow ~model ~fair ~quota ~cache ~shard ~kv ~catalog

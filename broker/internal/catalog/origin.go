@@ -23,9 +23,6 @@ const (
 	// rollbackVersionGap is added to the versions of a cache that may have lost its newest changes. It
 	// exceeds the number of changes that can have been lost.
 	rollbackVersionGap record.Offset = 1 << 40
-	// minVersionWithOrigins is the first version of the peer protocol in which catalog entries
-	// contain a shard.Origin.
-	minVersionWithOrigins = 3
 	// incarnationMask limits an incarnation, the random ID of a stream, to 53 bits, so that JSON
 	// readers that use float64 can represent it exactly.
 	incarnationMask = 1<<53 - 1
@@ -76,12 +73,9 @@ func (e Entropy) epoch(minEpoch uint64) uint64 {
 // newOrigin chooses the incarnation, the epoch and the base offset of a stream or cache that is being created.
 // The caller holds c.mu.
 func (c *Catalog) newOrigin(cfg *model.StreamConfig) model.Origin {
-	if layout := c.state.layout; layout != nil && layout.ProtocolVersion < minVersionWithOrigins {
-		return model.Origin{} // A rolling upgrade is in progress, and older nodes would reject it.
-	}
 	o := model.Origin{Incarnation: c.cfg.Entropy.newIncarnation()}
 	key := tombstoneKey(cfg.Kind, streamPath(cfg))
-	next := c.state.tombstones.nextBaseOffset(key)
+	next := c.state.tombstones.nextBaseOffsets[key]
 	switch {
 	case cfg.Kind != model.KindCache:
 		o.BaseOffset = next

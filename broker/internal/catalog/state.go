@@ -313,8 +313,7 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 	case opDeletedNames:
 		for _, name := range e.DeletedNames {
 			st.tombstones.add(name)
-			st.tombstones.setNextBaseOffset(name, e.NextBaseOffsets[name])
-			st.tombstones.setNextEpoch(name, e.NextEpochs[name])
+			st.tombstones.setSuccessor(name, e.NextBaseOffsets[name], e.NextEpochs[name])
 		}
 	default:
 		err = fmt.Errorf("unknown op %q", e.Op)
@@ -431,8 +430,7 @@ func (st *State) deleteStream(s *stream, deleted []*shard.Stream) []*shard.Strea
 	st.tenants.byName[cfg.Tenant].namespaces.byName[cfg.Namespace].tableFor(cfg.Kind).remove(cfg.Name)
 	name := tombstoneKey(cfg.Kind, streamPath(cfg))
 	st.tombstones.add(name)
-	st.tombstones.setNextBaseOffset(name, s.successorBaseOffset())
-	st.tombstones.setNextEpoch(name, s.Origin().Epoch+1)
+	st.tombstones.setSuccessor(name, s.successorBaseOffset(), s.Origin().Epoch+1)
 	delete(st.streams, s.ID)
 	st.updateCounts(s, -1)
 	if s.Config.Durable {

@@ -61,6 +61,8 @@ func (t *tombstones) add(name string) {
 	if t.byName == nil {
 		t.byName = make(map[string]*tombstone)
 		t.byTenant = make(map[string]*intrusive.List[tombstone])
+		t.nextBaseOffsets = make(map[string]record.Offset)
+		t.nextEpochs = make(map[string]uint64)
 	}
 	tenant := tenantOfTombstone(name)
 	if t.byTenant[tenant] == nil {
@@ -100,29 +102,15 @@ func (t *tombstones) remove(name string) {
 	delete(t.nextEpochs, name)
 }
 
-func (t *tombstones) nextBaseOffset(name string) record.Offset { return t.nextBaseOffsets[name] }
-
-// setNextBaseOffset records the base offset for the next stream or cache that is created under a
-// deleted name. The name must already be in the set.
-func (t *tombstones) setNextBaseOffset(name string, base record.Offset) {
-	if base == 0 {
-		return
+// setSuccessor records the base offset and the lowest epoch for the next stream or cache that is created
+// under a deleted name. The name must already be in the set.
+func (t *tombstones) setSuccessor(name string, base record.Offset, epoch uint64) {
+	if base != 0 {
+		t.nextBaseOffsets[name] = base
 	}
-	if t.nextBaseOffsets == nil {
-		t.nextBaseOffsets = make(map[string]record.Offset)
+	if epoch != 0 {
+		t.nextEpochs[name] = epoch
 	}
-	t.nextBaseOffsets[name] = base
-}
-
-// setNextEpoch is like setNextBaseOffset for the lowest epoch.
-func (t *tombstones) setNextEpoch(name string, epoch uint64) {
-	if epoch == 0 {
-		return
-	}
-	if t.nextEpochs == nil {
-		t.nextEpochs = make(map[string]uint64)
-	}
-	t.nextEpochs[name] = epoch
 }
 
 // names returns the deleted names, oldest first.

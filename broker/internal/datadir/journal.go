@@ -17,6 +17,7 @@ import (
 
 	"felix/affinity/platform"
 	"felix/broker/internal/catalog"
+	"felix/wal"
 )
 
 const (
@@ -346,7 +347,7 @@ func (j *Journal) syncRevisionFile() error {
 	if err == nil {
 		err = j.revisionFile.Sync()
 	}
-	if isOutOfSpace(err) {
+	if wal.IsOutOfSpace(err) {
 		return nil // the next append updates the file
 	}
 	return err
@@ -399,7 +400,7 @@ func (j *Journal) Append(revision uint64, entry []byte) error {
 // rollBackAppend handles a failed write in Append. If the disk is full, it removes the new line so
 // that later appends can succeed. Otherwise it fails the journal.
 func (j *Journal) rollBackAppend(err error) error {
-	if !isOutOfSpace(err) {
+	if !wal.IsOutOfSpace(err) {
 		return j.failPermanently(err)
 	}
 	// The line may be durable already. Without the sync, a power failure could restore the rejected entry.
@@ -408,10 +409,6 @@ func (j *Journal) rollBackAppend(err error) error {
 	}
 	j.allocatedBytes = j.sizeBytes
 	return fmt.Errorf("%s: %w; free space on the disk and try again", j.path, UnwrapPathError(err))
-}
-
-func isOutOfSpace(err error) bool {
-	return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
 }
 
 // failPermanently makes all later appends return an error that wraps the cause of err, and returns

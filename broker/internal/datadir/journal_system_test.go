@@ -12,6 +12,8 @@ import (
 	"testing"
 
 	"golang.org/x/sys/unix"
+
+	"felix/wal"
 )
 
 // Another file fills the disk. The journal accepts entries while its preallocated space lasts, then
@@ -43,7 +45,7 @@ func TestJournalOnAFullDisk(t *testing.T) {
 			break
 		}
 	}
-	if !isOutOfSpace(err) || len(want) < 100 || !strings.Contains(err.Error(), path) || !strings.Contains(err.Error(), "free space") {
+	if !wal.IsOutOfSpace(err) || len(want) < 100 || !strings.Contains(err.Error(), path) || !strings.Contains(err.Error(), "free space") {
 		t.Fatalf("after %d records: %v", len(want), err)
 	}
 	j.Compact(slices.Values([][]byte{[]byte("{}")}), func(work func()) [][]byte {
@@ -55,7 +57,7 @@ func TestJournalOnAFullDisk(t *testing.T) {
 	if err != nil || len(records) != len(want) || string(records[len(want)-1]) != want[len(want)-1] {
 		t.Fatalf("a start with 0 bytes free has %d of %d records: %v", len(records), len(want), err)
 	}
-	if err := j.Append(1, []byte(record())); !isOutOfSpace(err) {
+	if err := j.Append(1, []byte(record())); !wal.IsOutOfSpace(err) {
 		t.Errorf("on a full disk: %v", err)
 	}
 	if err := os.Remove(foreign); err != nil {

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/core/pace"
 	"felix/replicate"
 	"felix/wal"
 )
@@ -18,10 +19,8 @@ const maxMetaScrubInterval = 10 * time.Minute
 // Corruptions reports the files that it cannot restore. It must have returned before Close is called.
 func (s *Store) ScrubMetaFiles(ctx context.Context) {
 	for s.config.ScrubInterval > 0 {
-		select {
-		case <-ctx.Done():
+		if !pace.Sleep(ctx, min(s.config.ScrubInterval, maxMetaScrubInterval)) {
 			return
-		case <-time.After(min(s.config.ScrubInterval, maxMetaScrubInterval)):
 		}
 		var found []corruption
 		for _, err := range append(s.dir.files.scrub(s.log), s.journal.scrub(s.catalog)) {

@@ -480,7 +480,7 @@ func (s *Store) reportRecovery(id uint64, r *wal.Recovered, state *catalog.State
 			"byte", r.DiscardedTail.Position, "bytes", r.DiscardedTail.Bytes)
 	}
 	for _, d := range r.Corruption {
-		text := d.Describe(func(shard uint64) string { return state.LogShardName(shard) })
+		text := d.Describe(state.LogShardName)
 		s.log.Error("log: found corruption; reads of the lost records fail, and all other records are served",
 			"corruption", text)
 		s.corruptions = append(s.corruptions, corruption{text, d.Shards})

@@ -93,8 +93,8 @@ func queryPeers[R any](
 	var mu sync.Mutex
 	var wg sync.WaitGroup
 	view := n.View()
-	for id, status := range view.NodeStatuses {
-		if id == n.Self || status.ProtocolVersion < 2 { // queries were added in peer protocol version 2
+	for id := range view.NodeStatuses {
+		if id == n.Self {
 			continue
 		}
 		wg.Go(func() {

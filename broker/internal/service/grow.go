@@ -41,7 +41,7 @@ func (s *Session) AwaitShards(stream *shard.Stream, count uint32) error {
 	if count <= stream.ShardCount() || count > model.MaxShards || stream.Config.Kind == model.KindCache {
 		return nil
 	}
-	return s.service.streamCatalog.RequireQuorum(s.catalogContext())
+	return s.AwaitCatalog()
 }
 
 // ExtendGroup calls Service.ExtendGroups for a consumer group that the session is about to consume.

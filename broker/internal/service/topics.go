@@ -105,7 +105,7 @@ func (s *Session) TrimShard(
 	if err := s.Authorize(required, object); err != nil {
 		return 0, err
 	}
-	name := target.Stream().ShardName(target.Index())
+	name := shardName(target)
 	end, err := target.EndOffCore(ctx) // confirms the leader with a quorum
 	if err != nil {
 		return 0, errorf(KindNoLeader, "find the end of %s: %v", name, err)
