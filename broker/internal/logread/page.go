@@ -83,6 +83,8 @@ func (log Log) readRing(from, end record.Offset, maxRecords, maxBytes int) ([]mo
 	var start, visible record.Offset
 	err := log.Scheduler.runOnLoop(func() {
 		start, visible = log.Bounds()
+		// A read at the end seals the open frame, whose records may already be acknowledged.
+		fanout.ReleaseAll(log.ReadFrames(nil, visible, 1, 0))
 		frames = log.ReadFrames(nil, from, maxRecords, maxBytes)
 	})
 	defer fanout.ReleaseAll(frames)
