@@ -44,7 +44,7 @@ func (o *outbox) requireDedicatedStream(request string) *rejection {
 	return nil
 }
 
-// writeLargeResponse writes a large response whose memory the caller has reserved from service.Shares.responses. It
+// writeLargeResponse writes a large response whose memory the caller has reserved from service.Shares.Responses. It
 // blocks, and resets the stream if the client stops reading. The caller must have checked
 // requireDedicatedStream.
 func (o *outbox) writeLargeResponse(frame []byte) error {

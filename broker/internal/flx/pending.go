@@ -14,8 +14,8 @@ type pendingRequests struct {
 // A writeReservation records the budgets that encoded frames occupy until they are written.
 type writeReservation struct {
 	responseCount int32 // number of pending requests that the frames complete
-	callBytes     int64 // reserved from service.Shares.calls
-	responseBytes int64 // reserved from service.Shares.responses
+	callBytes     int64 // reserved from service.Shares.Calls
+	responseBytes int64 // reserved from service.Shares.Responses
 }
 
 // release returns a reservation after its frames have been written or dropped.

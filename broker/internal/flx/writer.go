@@ -217,7 +217,7 @@ func (w *responseWriter) releaseSendStream(err error) {
 }
 
 // onResponseQueued accounts for a response that was appended to w.encodedResponses, and schedules
-// its write. reservedBytes is the amount that the response has reserved from service.Shares.responses.
+// its write. reservedBytes is the amount that the response has reserved from service.Shares.Responses.
 func (w *responseWriter) onResponseQueued(reservedBytes int64) {
 	w.reservation.responseCount++
 	w.reservation.responseBytes += reservedBytes

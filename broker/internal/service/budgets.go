@@ -47,7 +47,7 @@ type Budgets struct {
 	SettleRanges *flow.SharedBudget // settle ranges that wait for their shards
 	ShardWaits   *flow.SharedBudget // consumers and polls that wait for records
 	GroupReads   *flow.SharedBudget // running disk reads of claimed records
-	PageReads    *flow.SharedBudget // running disk reads of stream_read
+	PageReads    *flow.SharedBudget // running reads of pages, such as those of stream_read and ListOffsets
 
 	contended     chan struct{} // wakes Run; capacity 1
 	stallHandlers []StallHandler
