@@ -25,7 +25,7 @@ import (
 // depends on the phase that the former home has recorded for the growth in its log (see GrowthMark):
 //
 //	window       Lasts for Limits.HandoverWindow. A report releases no record of the new epoch.
-//	late period  Lasts until latePeriodWindows windows have passed. A publisher may still resend a batch, so
+//	late period  Lasts until ten windows have passed. A publisher may still resend a batch, so
 //	             a report applies only to the records that the new home had stored before it sent the request.
 //	final        A report applies to all records. Once it lists no key, no further request is sent.
 //
