@@ -12,6 +12,8 @@ import (
 
 	iouring_syscall "github.com/iceber/iouring-go/syscall"
 	"golang.org/x/sys/unix"
+
+	"felix/affinity/platform"
 )
 
 // ringBackend writes to the page cache with a system call and syncs through io_uring, so that the
@@ -48,7 +50,8 @@ func newRingBackend() (*ringBackend, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := &ringBackend{ring: ring, wake: make(chan struct{}, 1), idleCPU: idleCPUDetector{cpuTime: processCPUTime}}
+	r := &ringBackend{ring: ring, wake: make(chan struct{}, 1)}
+	r.idleCPU.cpuTime = platform.ProcessCPUTime
 	if err := r.registerEventFD(); err != nil {
 		_ = r.Close()
 		return nil, err

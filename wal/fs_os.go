@@ -39,6 +39,7 @@ func (OSFS) Open(name string, readOnly bool) (File, error) {
 func (OSFS) Rename(from, to string) error { return os.Rename(from, to) }
 func (OSFS) Remove(name string) error     { return os.Remove(name) }
 func (OSFS) MkdirAll(dir string) error    { return os.MkdirAll(dir, 0o750) }
+func (OSFS) SyncDir(dir string) error     { return platform.SyncDir(dir) }
 
 func (OSFS) ReadDir(dir string) ([]string, error) {
 	d, err := os.Open(dir)
@@ -49,15 +50,6 @@ func (OSFS) ReadDir(dir string) ([]string, error) {
 	names, err := d.Readdirnames(-1)
 	sort.Strings(names)
 	return names, err
-}
-
-func (OSFS) SyncDir(dir string) error {
-	d, err := os.Open(dir)
-	if err != nil {
-		return err
-	}
-	defer d.Close()
-	return d.Sync()
 }
 
 func (OSFS) FreeBytes(dir string) (int64, error) {

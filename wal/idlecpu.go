@@ -5,8 +5,6 @@ package wal
 import (
 	"runtime"
 	"time"
-
-	"golang.org/x/sys/unix"
 )
 
 // idleCheckInterval is how long a result is cached. A check costs about 1 us.
@@ -34,13 +32,4 @@ func (d *idleCPUDetector) hasIdleCPU(now time.Time) bool {
 	d.idle = !d.lastCheck.IsZero() && cpu-d.lastCPUTime < threshold
 	d.lastCheck, d.lastCPUTime = now, cpu
 	return d.idle
-}
-
-// processCPUTime returns the user and system CPU time of this process.
-func processCPUTime() time.Duration {
-	var u unix.Rusage
-	if err := unix.Getrusage(unix.RUSAGE_SELF, &u); err != nil {
-		panic("BUG: wal: getrusage: " + err.Error())
-	}
-	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }

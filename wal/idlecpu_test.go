@@ -6,6 +6,8 @@ import (
 	"runtime"
 	"testing"
 	"time"
+
+	"felix/affinity/platform"
 )
 
 // TestIdleCPUDetector checks that a processor counts as idle if CPU use since the last check was
@@ -38,7 +40,7 @@ func TestIdleCPUDetector(t *testing.T) {
 			t.Errorf("step %d: %v after %d looks, want %v after %d", i, got, looks, step.want, step.looks)
 		}
 	}
-	if before := processCPUTime(); before <= 0 {
+	if before := platform.ProcessCPUTime(); before <= 0 {
 		t.Errorf("this process has used %v", before)
 	}
 }

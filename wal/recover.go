@@ -138,7 +138,6 @@ type groupSummary struct {
 	seg               *segment
 	pos, len          int64
 	sequence          uint64
-	durableSequence   uint64
 	prevEntryChecksum uint32
 	hasCorruptBatch   bool
 	entryIndex        uint64 // Raft index of a replicated entry, otherwise 0
@@ -503,8 +502,7 @@ func (r *recovery) replayFromCheckpoint(base int) error {
 				pos = g.pos + g.diskLen()
 				continue
 			}
-			ref := groupSummary{s, g.pos, g.diskLen(), g.sequence, g.durableSequence,
-				g.prevEntryChecksum, g.corruptBatchCount > 0, 0}
+			ref := groupSummary{s, g.pos, g.diskLen(), g.sequence, g.prevEntryChecksum, g.corruptBatchCount > 0, 0}
 			if g.replicated && !g.localOnly {
 				ref.entryIndex = g.entryIndex
 			}
