@@ -205,7 +205,7 @@ func TestArchiveInterleavings(t *testing.T) {
 		}
 		check(t, "holding", g.topic.BlocksAppends(), false)
 		if seed%2 == 0 {
-			g.topic.Close(g.l)
+			g.topic.EndAll(g.l, Deleted)
 		}
 		for len(g.pendingReads) > 0 {
 			g.completeRead(rng)

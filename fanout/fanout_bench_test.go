@@ -163,7 +163,7 @@ func BenchmarkDeliver(b *testing.B) {
 					runtime.Gosched()
 				}
 			}
-			g.topic.Close(g.l)
+			g.topic.EndAll(g.l, Deleted)
 			wg.Wait()
 			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/float64(n), "ns/delivery")
 		})

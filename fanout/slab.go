@@ -1,6 +1,7 @@
 package fanout
 
 import (
+	"cmp"
 	"encoding/binary"
 	"fmt"
 	"sync"
@@ -229,9 +230,7 @@ type SlabPool struct {
 
 // NewSlabPool returns an empty pool.
 func NewSlabPool(cfg SlabPoolConfig) *SlabPool {
-	if cfg.PoolBytes == 0 {
-		cfg.PoolBytes = 32 << 20
-	}
+	cfg.PoolBytes = cmp.Or(cfg.PoolBytes, 32<<20)
 	p := &SlabPool{limit: cfg.Limit, ringsByTenant: make(map[*flow.Meter][]*tenantSlabs)}
 	for c := range p.free {
 		n := max(0, cfg.PoolBytes/numSizeClasses/sizeClassTotalBytes(c))

@@ -50,7 +50,7 @@ func TestWaitReturnsWithTheContext(t *testing.T) {
 	}
 	g.take(s, 1)
 	go func() { done <- s.Wait(t.Context()) }()
-	g.topic.Close(g.l)
+	g.topic.EndAll(g.l, Deleted)
 	if err := <-done; err != nil {
 		t.Fatal(err)
 	}
@@ -113,7 +113,7 @@ func TestWakeUpsAreNeverLost(t *testing.T) {
 				<-feed
 				g.topic.Refill(g.l, s)
 			}
-			g.topic.Close(g.l)
+			g.topic.EndAll(g.l, Deleted)
 			for range feed {
 			}
 			wg.Wait()

@@ -570,7 +570,7 @@ func (s *Subscription) preventsEviction() bool {
 }
 
 // Unsubscribe removes s and counts its queued frames as discarded. It may be called repeatedly and
-// after Close. The totals are exact only if the writer has already stopped.
+// after EndAll. The totals are exact only if the writer has already stopped.
 func (t *Topic) Unsubscribe(l *core.Loop, s *Subscription) {
 	l.AssertOwner()
 	registered := s.topic == t
@@ -596,12 +596,9 @@ func (t *Topic) Unsubscribe(l *core.Loop, s *Subscription) {
 	t.wakeWriter(s)
 }
 
-// Close ends every subscription as Deleted after its queued frames. The topic stops blocking
-// appends without notifying its BackpressureListener.
-func (t *Topic) Close(l *core.Loop) { t.EndAll(l, Deleted) }
-
 // EndAll ends every subscription after its queued frames. New subscriptions are accepted afterwards
-// unless the reason is Deleted.
+// unless the reason is Deleted. The topic stops blocking appends without notifying its
+// BackpressureListener.
 func (t *Topic) EndAll(l *core.Loop, reason EndReason) {
 	l.AssertOwner()
 	for i, s := range t.subs {

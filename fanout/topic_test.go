@@ -291,7 +291,7 @@ func TestBlockHoldsUntilLiveAgain(t *testing.T) {
 	check(t, "frames", g.take(s, 99), "8-10 10-12 12-14")
 	check(t, "dropped", s.Stats().DroppedRecords, 0)
 	g.checkTotals()
-	g.topic.Close(g.l)
+	g.topic.EndAll(g.l, Deleted)
 	g.take(other, 99)
 	g.close()
 }
@@ -387,7 +387,7 @@ func TestClosedTopic(t *testing.T) {
 	}
 	g.publish(3, 1)
 	check(t, "holding", g.topic.BlocksAppends(), true)
-	g.topic.Close(g.l)
+	g.topic.EndAll(g.l, Deleted)
 	check(t, "holding", g.topic.BlocksAppends(), false)
 	check(t, "timer armed", live.blockTimer.Armed(), false)
 	if reason, ended := live.Finished(); reason != Deleted || ended {
@@ -538,7 +538,7 @@ func TestRandomInterleavings(t *testing.T) {
 			}
 		}
 		check(t, "holding", g.topic.BlocksAppends(), false)
-		g.topic.Close(g.l)
+		g.topic.EndAll(g.l, Deleted)
 		g.close()
 	}
 	if lagged == 0 {

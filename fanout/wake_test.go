@@ -57,7 +57,7 @@ func TestWakeUpsOfManyWriters(t *testing.T) {
 		g.publish(1, 1)
 		runtime.Gosched()
 	}
-	g.topic.Close(g.l)
+	g.topic.EndAll(g.l, Deleted)
 	wg.Wait()
 	if cancels.Load() == 0 {
 		t.Error("no wait was cancelled")
