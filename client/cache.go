@@ -332,11 +332,8 @@ func (k *Cache) lookUp(ctx context.Context) (*wire.CacheShardsView, error) {
 	return retry(k.client, ctx, retryIdempotent, op, k.name, func(ctx context.Context) (*wire.CacheShardsView, error) {
 		ctx, cancel := context.WithTimeout(ctx, k.client.config.RetryTimeout)
 		defer cancel()
-		conn, err := k.client.entryBroker.getConn(ctx)
-		if err != nil {
-			return nil, err
-		}
-		m, err := conn.query(ctx, op, k.name, &wire.CacheShards{CacheScope: k.wireScope(), NoCreate: true})
+		request := &wire.CacheShards{CacheScope: k.wireScope(), NoCreate: true}
+		m, err := k.client.entryBroker.query(ctx, op, k.name, request)
 		view, ok := m.(*wire.CacheShardsView)
 		if !ok {
 			return &wire.CacheShardsView{}, err

@@ -159,11 +159,7 @@ func (c *Client) queryOwners(ctx context.Context, broker wire.Broker, request *w
 		return nil
 	}
 	b.advertisedNode.Store(new(nodeNameOf(broker)))
-	conn, err := b.getConn(ctx)
-	if err != nil {
-		return nil
-	}
-	m, _ := conn.query(ctx, "route", request.Name, request)
+	m, _ := b.query(ctx, "route", request.Name, request)
 	if view, ok := m.(*wire.ShardOwnersView); ok {
 		return view.Owners
 	}

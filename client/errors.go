@@ -314,8 +314,7 @@ func (e *Error) withOp(op, stream string) *Error {
 // asError converts err to an *Error for the given operation. An error that does not wrap an *Error
 // becomes ErrUnavailable.
 func asError(op, stream string, err error) *Error {
-	var e *Error
-	if errors.As(err, &e) {
+	if e, ok := errors.AsType[*Error](err); ok {
 		return e.withOp(op, stream)
 	}
 	return unavailableError(op, stream, err)

@@ -227,11 +227,7 @@ func (g *Group) checkExists(ctx context.Context, op string, first wire.GroupScop
 // resolveSeeks returns a request for each shard that options give a position. There is at least one.
 func (g *Group) resolveSeeks(ctx context.Context, op string, options []SubscribeOption) ([]*wire.GroupSeek, error) {
 	var o subscribeOptions
-	var problems []error
-	for _, option := range options {
-		problems = append(problems, option(&o))
-	}
-	if err := errors.Join(problems...); err != nil {
+	if err := o.apply(options); err != nil {
 		return nil, invalidf(op, g.stream, "%v", err)
 	}
 	r, err := g.client.freshRoute(ctx, g.getStreamState(), op)

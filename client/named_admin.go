@@ -63,11 +63,8 @@ func (c *Client) NamedSubscriptions(ctx context.Context, stream string) ([]Named
 func (c *Client) ResetSubscription(ctx context.Context, stream, name string, to ...SubscribeOption) error {
 	const op = "reset subscription"
 	o := subscribeOptions{namespace: c.config.namespace}
-	problems := []error{record.CheckName("stream", stream), record.CheckName("subscription", name)}
-	for _, option := range to {
-		problems = append(problems, option(&o))
-	}
-	if err := errors.Join(problems...); err != nil {
+	err := errors.Join(record.CheckName("stream", stream), record.CheckName("subscription", name), o.apply(to))
+	if err != nil {
 		return invalidf(op, stream, "%v", err)
 	}
 	t := &namedTarget{target: c.getStreamState(o.namespace, stream), name: name, incarnation: o.incarnation}

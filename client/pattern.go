@@ -95,10 +95,7 @@ func (c *Client) SubscribePattern(
 ) (*PatternSubscription, error) {
 	const op = "subscribe"
 	o := subscribeOptions{namespace: c.config.namespace, start: record.Start{Kind: record.StartLatest}}
-	var problems []error
-	for _, option := range opts {
-		problems = append(problems, option(&o))
-	}
+	problems := []error{o.apply(opts)}
 	if o.singleShard || o.offsets != nil || o.start.Kind == record.StartOffset {
 		problems = append(problems, errors.New(
 			"shards and offsets belong to a single stream; use FromPatternCursor to resume a pattern"))

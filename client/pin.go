@@ -103,11 +103,7 @@ func (c *Client) refreshPin() wire.BrokerIdentity {
 	ctx, cancel := c.withDialTimeout(c.callCtx)
 	defer cancel()
 	_, _ = retryLoop(c, ctx, retryIdempotent, "topology", "", func(ctx context.Context) (wire.Message, error) {
-		conn, err := c.entryBroker.getConn(ctx)
-		if err != nil {
-			return nil, err
-		}
-		return conn.query(ctx, "topology", "", &wire.Topology{})
+		return c.entryBroker.query(ctx, "topology", "", &wire.Topology{})
 	})
 	identity, _ := c.pin.get()
 	return identity

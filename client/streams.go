@@ -383,11 +383,7 @@ func (c *Client) DeleteStream(ctx context.Context, stream string) error {
 // must be safe to apply twice.
 func (c *Client) sendStreamChange(ctx context.Context, op, stream string, request wire.Message) error {
 	_, err := retry(c, ctx, retryIdempotent, op, stream, func(ctx context.Context) (*wire.OK, error) {
-		conn, err := c.entryBroker.getConn(ctx)
-		if err != nil {
-			return nil, err
-		}
-		m, err := conn.query(ctx, op, stream, request)
+		m, err := c.entryBroker.query(ctx, op, stream, request)
 		return expectResponse[*wire.OK](op, stream, m, err)
 	})
 	return err
@@ -524,8 +520,7 @@ func cursorError(op, stream string, shard uint32, m *wire.SubscribeCursorError) 
 // isOffsetTooOld reports whether err is a CursorError for an offset that is no longer retained, and
 // returns the oldest available offset.
 func isOffsetTooOld(err error) (available Offset, ok bool) {
-	var cursor *CursorError
-	if errors.As(err, &cursor) && !cursor.InFuture {
+	if cursor, ok := errors.AsType[*CursorError](err); ok && !cursor.InFuture {
 		return cursor.Available, true
 	}
 	return 0, false
