@@ -42,7 +42,7 @@ netio/sockets:         netio/udp
 netio/memnet:          netio/udp netio/sockets
 netio/tcp:             core/poison netio/sockets
 netio/flow:            core/poison core/intrusive core/pace
-netio:                 affinity/platform core netio/udp netio/sockets netio/tcp netio/flow
+netio:                 affinity/platform core/pace core netio/udp netio/sockets netio/tcp netio/flow
 fanout:                core/poison core/intrusive core wal/record netio/wire netio/flow
 replicate:             core wal/record wal
 replicate/placement:   wal replicate
@@ -131,10 +131,10 @@ perf:
 perf/load:             affinity/platform affinity client broker/api broker
 cmd/internal/clidoc:
 cmd/internal/settings: broker
-cmd/felixd:            affinity broker/api broker cmd/internal/settings
+cmd/felixd:            affinity core/pace broker/api broker cmd/internal/settings
 cmd/felix/top:         broker/health
-cmd/felix:             affinity/platform affinity affinity/machine wal/record wal netio/wire client broker/rbac
-                       broker/health broker/api broker perf/load cmd/internal/settings cmd/felix/top
+cmd/felix:             affinity/platform affinity affinity/machine core/pace wal/record wal netio/wire client
+                       broker/rbac broker/health broker/api broker perf/load cmd/internal/settings cmd/felix/top
 docs:
 `
 

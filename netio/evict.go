@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/core/pace"
 	"felix/netio/flow"
 )
 
@@ -48,10 +49,8 @@ func (s *Server) runEvictor() {
 			// Shared frames stay in use if other connections hold them too, so check again.
 			s.memory.config.Limit.Signal()
 		}
-		select {
-		case <-s.ctx.Done():
+		if !pace.Sleep(s.ctx, evictionInterval) {
 			return
-		case <-time.After(evictionInterval):
 		}
 	}
 }

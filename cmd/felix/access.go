@@ -192,7 +192,8 @@ func (a *app) listPermissions(cmd *cobra.Command, _ []string) error {
 		}
 	}
 	slices.SortStableFunc(rules, func(x, y rbac.Rule) int { return cmp.Compare(x.Subject, y.Subject) })
-	return printListOrEmptyMessage(a, cmd, rules, "No rules are visible to you. To add a rule, see `felix access grant --help`",
+	return printSanitizedList(a, cmd, rules,
+		"No rules are visible to you. To add a rule, see `felix access grant --help`",
 		"SUBJECT PERMISSION OBJECT",
 		func(r rbac.Rule) []string { return []string{r.Subject, r.Action, r.Object} })
 }

@@ -66,7 +66,7 @@ func (a *app) resolveAdminEndpoint(cmd *cobra.Command, mode accessMode, c *admin
 	if a.adminAddr == "" && !a.hasCredential() {
 		address = cmp.Or(ready.AdminSocket, address)
 	}
-	switch host, _, _ := net.SplitHostPort(address); {
+	switch {
 	case address == "" && a.contextName != "":
 		return &userError{
 			exitUsage, "this command needs a broker's admin address",
@@ -95,7 +95,7 @@ func (a *app) resolveAdminEndpoint(cmd *cobra.Command, mode accessMode, c *admin
 	// A broker that listens on all interfaces uses TLS.
 	case ready.Admin != dialableAddr(ready.Admin) && sameAddress(address, ready.Admin):
 		c.client.BaseURL = "https://" + dialableAddr(address)
-	case host == "localhost" || net.ParseIP(host).IsLoopback():
+	case isLoopbackAddr(address):
 		c.client.BaseURL = "http://" + address
 	default: // a listener on a non-loopback address uses TLS
 		c.client.BaseURL = "https://" + dialableAddr(address)
@@ -247,16 +247,13 @@ func explainRejection(err error, summary, kind, name string) error {
 	return p
 }
 
-// namespacesPath returns the REST path of the current tenant's namespaces.
-func (a *app) namespacesPath() string { return a.tenantPath("/namespaces") }
-
 // streamsPath returns the REST path of the current namespace's streams, or of the named stream.
 func (a *app) streamsPath(name ...string) string { return a.resourcePath("stream", name...) }
 
 // resourcePath returns the REST path of the current namespace's streams or caches, or of the named
 // stream or cache. kind is "stream" or "cache".
 func (a *app) resourcePath(kind string, name ...string) string {
-	path := a.namespacesPath() + "/" + url.PathEscape(a.namespace) + "/" + kind + "s"
+	path := api.NamespacePath(a.tenant, a.namespace) + "/" + kind + "s"
 	for _, n := range name {
 		path += "/" + url.PathEscape(n)
 	}

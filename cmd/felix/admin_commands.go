@@ -3,7 +3,6 @@ package main
 import (
 	"cmp"
 	"errors"
-	"fmt"
 	"net/http"
 	"net/url"
 	"strings"
@@ -27,27 +26,25 @@ func simpleCommand(use, short string, minArgs int, run func(*cobra.Command, []st
 	}
 }
 
-// listCommand returns an ls command with the --no-headers flag that printListOrEmptyMessage reads.
+// addNoHeadersFlag adds the --no-headers flag, which printList reads.
+func addNoHeadersFlag(cmd *cobra.Command) {
+	cmd.Flags().Bool("no-headers", false, "omit the header row")
+}
+
+// listCommand returns an ls command with the --no-headers flag.
 func listCommand(short string, run func(*cobra.Command, []string) error) *cobra.Command {
 	cmd := simpleCommand("ls", short, 0, run)
 	cmd.Aliases = []string{"list"}
-	cmd.Flags().Bool("no-headers", false, "omit the header row")
+	addNoHeadersFlag(cmd)
 	return cmd
 }
 
-// printListOrEmptyMessage prints list in the selected output format. headers holds the
-// space-separated column names, and row returns the cells of an item. Instead of an empty table, it
-// prints emptyMessage to standard error. Cells are sanitized, because they may contain untrusted
-// text.
-func printListOrEmptyMessage[T any](
+// printSanitizedList is like printList for cells that may contain untrusted text. It replaces control
+// characters, and shows an empty cell as "-". headers holds the space-separated column names.
+func printSanitizedList[T any](
 	a *app, cmd *cobra.Command, list []T, emptyMessage, headers string, row func(T) []string,
 ) error {
-	if len(list) == 0 && !a.isStructuredOutput() {
-		_, err := fmt.Fprintln(a.stderr, emptyMessage)
-		return err
-	}
-	noHeaders, _ := cmd.Flags().GetBool("no-headers")
-	return printList(a, list, strings.Fields(headers), 0, noHeaders, func(one T) []string {
+	return printList(a, cmd, list, emptyMessage, strings.Fields(headers), 0, func(one T) []string {
 		cells := row(one)
 		for i := range cells {
 			cells[i] = cmp.Or(replaceControlChars(cells[i]), "-")
@@ -66,7 +63,7 @@ func (a *app) printUnlessError(err error, value any, format string, args ...any)
 }
 
 // tenantPath returns the REST path for path below the current tenant.
-func (a *app) tenantPath(path string) string { return "/v1/tenants/" + url.PathEscape(a.tenant) + path }
+func (a *app) tenantPath(path string) string { return api.TenantPath(a.tenant) + path }
 
 // callAdmin sends a request to the admin listener and decodes the response into out, unless out is
 // nil.

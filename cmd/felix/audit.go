@@ -24,7 +24,7 @@ func (a *app) auditCommand() *cobra.Command {
 		if err != nil {
 			return err
 		}
-		return printListOrEmptyMessage(a, cmd, events,
+		return printSanitizedList(a, cmd, events,
 			fmt.Sprintf("No events in the last %v. To search further back: `felix audit --since 720h`", since),
 			"TIME TENANT PRINCIPAL FROM ACTION OBJECT DETAIL", func(v api.AuditEvent) []string {
 				detail := cmp.Or(v.Reason, string(v.After), string(v.Before))

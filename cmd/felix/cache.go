@@ -66,29 +66,18 @@ func (a *app) cacheCreateCommand() *cobra.Command {
 }
 
 func (a *app) cacheListCommand() *cobra.Command {
-	var noHeaders bool
-	cmd := &cobra.Command{
-		Use:         "ls",
-		Aliases:     []string{"list"},
-		Short:       "List the caches in the namespace",
-		Args:        requireArgCount(0, 0, "no arguments"),
-		Annotations: map[string]string{outputFormatsAnnotation: listOutputFormats},
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			c := a.newAdminClient(cmd, readAccess)
-			all, err := fetchAllPages[api.Cache](cmd.Context(), c, a.resourcePath("cache"), url.Values{})
-			if err != nil {
-				return explainRejection(err, "cannot list caches", "cache", "")
-			}
-			if len(all) == 0 && !a.isStructuredOutput() {
-				_, err := fmt.Fprintf(a.stderr, "No caches in namespace %s of tenant %s at %s. "+
-					"Create one: `felix cache create sessions`\n", a.namespace, a.tenant, c.brokerAddr)
-				return err
-			}
-			head := []string{"CACHE", "SHARDS", "VALUES", "COUNTERS", "SIZE", "STORAGE", "DISPLAY NAME"}
-			return printList(a, all, head, 1, noHeaders, cacheTableCells)
-		},
-	}
-	cmd.Flags().BoolVar(&noHeaders, "no-headers", false, "omit the header row")
+	cmd := listCommand("List the caches in the namespace", func(cmd *cobra.Command, _ []string) error {
+		c := a.newAdminClient(cmd, readAccess)
+		all, err := fetchAllPages[api.Cache](cmd.Context(), c, a.resourcePath("cache"), url.Values{})
+		if err != nil {
+			return explainRejection(err, "cannot list caches", "cache", "")
+		}
+		emptyMessage := fmt.Sprintf("No caches in namespace %s of tenant %s at %s. "+
+			"Create one: `felix cache create sessions`", a.namespace, a.tenant, c.brokerAddr)
+		head := []string{"CACHE", "SHARDS", "VALUES", "COUNTERS", "SIZE", "STORAGE", "DISPLAY NAME"}
+		return printList(a, cmd, all, emptyMessage, head, 1, cacheTableCells)
+	})
+	cmd.Annotations[outputFormatsAnnotation] = listOutputFormats
 	return cmd
 }
 

@@ -19,6 +19,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"felix/broker/api"
+	"felix/core/pace"
 )
 
 // clusterPollInterval is the time between status requests while a command waits for the cluster.
@@ -44,10 +45,7 @@ func (a *app) fetchClusterReport(cmd *cobra.Command) (r api.ClusterReport, err e
 
 // sleepClusterPollInterval sleeps for clusterPollInterval or until ctx ends, and returns ctx.Err().
 func sleepClusterPollInterval(ctx context.Context) error {
-	select {
-	case <-time.After(clusterPollInterval):
-	case <-ctx.Done():
-	}
+	pace.Sleep(ctx, clusterPollInterval)
 	return ctx.Err()
 }
 
@@ -126,7 +124,7 @@ func (a *app) clusterNodesCommand() *cobra.Command {
 		if err != nil {
 			return err
 		}
-		return printListOrEmptyMessage(a, cmd, r.Nodes, "", "NODE STATE ZONE CLIENTS PEERS LEADERS REPLICAS NOTE",
+		return printSanitizedList(a, cmd, r.Nodes, "", "NODE STATE ZONE CLIENTS PEERS LEADERS REPLICAS NOTE",
 			func(n api.NodeReport) []string {
 				if n.UnreachableMillis > 0 {
 					n.IneligibleReason = fmt.Sprint("unreachable for ",
@@ -155,7 +153,7 @@ func (a *app) clusterLanesCommand() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return printListOrEmptyMessage(a, cmd, r.Lanes, strings.TrimSpace(formatClusterStatus(&r)),
+			return printSanitizedList(a, cmd, r.Lanes, strings.TrimSpace(formatClusterStatus(&r)),
 				"LANE HEALTH LEADER TERM COMMIT SHARDS REPLICAS",
 				func(l api.LaneReport) []string {
 					return []string{
@@ -164,7 +162,7 @@ func (a *app) clusterLanesCommand() *cobra.Command {
 					}
 				})
 		})
-	cmd.Flags().Bool("no-headers", false, "omit the header row")
+	addNoHeadersFlag(cmd)
 	return cmd
 }
 
@@ -343,7 +341,7 @@ func (a *app) clusterInviteCommand() *cobra.Command {
 			}
 			invitation.Token = ""
 			text := formatJoinInstructions(file, invitation.Addr)
-			if err == nil && isLoopbackPeerAddr(invitation.Addr) {
+			if err == nil && isLoopbackAddr(invitation.Addr) {
 				fmt.Fprintf(a.stderr, loopbackInvitationWarning, invitation.Addr, a.fetchClientPort(cmd))
 			}
 			if left := time.Until(invitation.Expires); err == nil && left < 55*time.Minute {
@@ -377,8 +375,8 @@ peer_advertise, and then run this command again. Clients will need an API key (f
 
 `
 
-// isLoopbackPeerAddr reports whether only the broker's own machine can reach addr, a host:port.
-func isLoopbackPeerAddr(addr string) bool {
+// isLoopbackAddr reports whether only the broker's own machine can reach addr, a host:port.
+func isLoopbackAddr(addr string) bool {
 	host, _, _ := net.SplitHostPort(addr)
 	return host == "localhost" || net.ParseIP(host).IsLoopback()
 }
@@ -399,7 +397,7 @@ func (a *app) fetchClientPort(cmd *cobra.Command) string {
 // address that the token names.
 func formatJoinInstructions(file, peerAddr string) string {
 	text := fmt.Sprintf("%s lets one broker join at %s within an hour. ", file, peerAddr)
-	if isLoopbackPeerAddr(peerAddr) {
+	if isLoopbackAddr(peerAddr) {
 		return text + "On this machine, run\n\n" +
 			"    felixd --join " + file + " --data DIR --listen 127.0.0.1:PORT --admin 127.0.0.1:ADMIN_PORT\n\n"
 	}

@@ -23,7 +23,7 @@ func (a *app) clusterInvitationsCommand() *cobra.Command {
 		for _, name := range list.Unreachable {
 			fmt.Fprintf(a.stderr, "warning: %s is unreachable, so its invitations are not listed\n", name)
 		}
-		return printListOrEmptyMessage(a, cmd, list.Items, "no invitations; create one with `felix cluster invite`",
+		return printSanitizedList(a, cmd, list.Items, "no invitations; create one with `felix cluster invite`",
 			"ID STATE BROKER CREATOR TENANT EXPIRES JOINER NOTE", func(v api.Invitation) []string {
 				return []string{
 					v.ID, string(v.State), v.Broker, v.Creator, v.CreatorTenant, v.Expires.Format(time.RFC3339),

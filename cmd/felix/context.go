@@ -252,7 +252,8 @@ func (a *app) listContexts(cmd *cobra.Command, _ []string) error {
 		}
 		rows = append(rows, r)
 	}
-	return printListOrEmptyMessage(a, cmd, rows, "No contexts. Add one: `felix context add prod --server HOST:PORT --ca FILE`",
+	return printSanitizedList(a, cmd, rows,
+		"No contexts. Add one: `felix context add prod --server HOST:PORT --ca FILE`",
 		"NAME SERVER TENANT CREDENTIAL", func(r row) []string {
 			if r.Current {
 				r.Name += " (in use)"

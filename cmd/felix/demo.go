@@ -190,12 +190,11 @@ type demoRun struct {
 	loadPhaseStartTime  time.Time // time of the first publish under load
 	lastReceiveTime     time.Time // time at which the subscriber received the last record
 
-	// ackedPositions, wasReceived and receivedPositions are indexed by record number. The records
+	// ackedPositions and receivedPositions are indexed by record number. The records
 	// that are published one at a time come first, followed by one range per publisher. The
-	// publishers write ackedPositions, and the subscriber writes the other two slices. The slices
+	// publishers write ackedPositions, and the subscriber writes receivedPositions. The slices
 	// are compared after all goroutines have finished.
 	ackedPositions []recordPosition
-	wasReceived    []bool // whether the subscriber received the record
 	// receivedPositions is the position at which the subscriber received the record.
 	receivedPositions []recordPosition
 	nextSequenceByKey []uint64 // next expected sequence number, by key
@@ -215,7 +214,7 @@ func newDemoRun(broker *broker.Broker, perPublisher int) *demoRun {
 	n := demoSerialRecordCount + perPublisher*demoPublisherCount
 	return &demoRun{
 		broker: broker, recordsPerPublisher: perPublisher,
-		ackedPositions: make([]recordPosition, n), wasReceived: make([]bool, n), receivedPositions: make([]recordPosition, n),
+		ackedPositions: make([]recordPosition, n), receivedPositions: make([]recordPosition, n),
 		nextSequenceByKey: make([]uint64, (1+demoPublisherCount)*demoKeysPerPublisher),
 		ackLatencies:      newLatencyHistogram(), endToEndLatencies: newLatencyHistogram(),
 		result: demoResult{
@@ -420,7 +419,7 @@ func (d *demoRun) receiveRecords(ctx context.Context, sub *client.Subscription) 
 	return &userError{
 		exitUnavailable, "the demo timed out",
 		fmt.Sprintf("%d of %d records arrived, and then none for %v",
-			d.result.DeliveredRecords, len(d.wasReceived), demoIdleTimeout),
+			d.result.DeliveredRecords, len(d.receivedPositions), demoIdleTimeout),
 		hintReportBug,
 	}
 }
@@ -428,18 +427,17 @@ func (d *demoRun) receiveRecords(ctx context.Context, sub *client.Subscription) 
 // checkRecord checks a received record for corruption, duplication and order.
 func (d *demoRun) checkRecord(shard uint32, offset uint64, payload []byte) {
 	number, sequence, sentAt, ok := readDemoPayload(payload)
-	if !ok || number >= len(d.wasReceived) {
+	if !ok || number >= len(d.receivedPositions) {
 		d.result.CorruptRecords++
 		return
 	}
 	if number < demoSerialRecordCount {
 		d.endToEndLatencies.RecordValue(int64(time.Since(d.startTime) - sentAt))
 	}
-	if d.wasReceived[number] {
+	if d.receivedPositions[number].isSet {
 		d.result.DuplicatedRecords++
 		return
 	}
-	d.wasReceived[number] = true
 	d.receivedPositions[number] = recordPosition{true, shard, offset}
 	d.result.DeliveredRecords++
 	key, _ := d.keyAndSequence(number)
@@ -457,7 +455,7 @@ func (d *demoRun) compareAckedWithReceived() {
 		switch {
 		case !ack.isSet:
 			r.RejectedRecords++
-		case !d.wasReceived[number]:
+		case !d.receivedPositions[number].isSet:
 			r.AckedRecords++
 			r.LostRecords++
 		default:

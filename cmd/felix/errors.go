@@ -87,8 +87,7 @@ func usageError(cmd *cobra.Command, why string) *userError {
 
 // explainError converts any error to a userError.
 func explainError(ctx context.Context, err error, cmd *cobra.Command) *userError {
-	var p *userError
-	if errors.As(err, &p) {
+	if p, ok := errors.AsType[*userError](err); ok {
 		return p
 	}
 	if ctx.Err() != nil {
@@ -100,8 +99,7 @@ func explainError(ctx context.Context, err error, cmd *cobra.Command) *userError
 	if p := cmp.Or(explainAdminError(err, cmd), explainClientError(err)); p != nil {
 		return p
 	}
-	var pathErr *fs.PathError
-	if errors.As(err, &pathErr) {
+	if pathErr, ok := errors.AsType[*fs.PathError](err); ok {
 		return &userError{
 			exitFailure, "cannot access a file", fmt.Sprintf("%s: %v", pathErr.Path, pathErr.Err),
 			"check the file's path and permissions",
@@ -113,8 +111,7 @@ func explainError(ctx context.Context, err error, cmd *cobra.Command) *userError
 // explainClientError converts an error from package client to a userError. It returns nil for other
 // errors.
 func explainClientError(err error) *userError {
-	var cursor *client.CursorError
-	if errors.As(err, &cursor) {
+	if cursor, ok := errors.AsType[*client.CursorError](err); ok {
 		summary := fmt.Sprintf("%s cannot be read from offset %d", quoteStreamName(cursor.Stream), cursor.Requested)
 		p := &userError{exitFailure, summary, "", ""}
 		if cursor.InFuture {
@@ -143,8 +140,7 @@ func explainClientError(err error) *userError {
 			"recreate it with `felix group create`, or rerun the command to start at the oldest record",
 		}
 	}
-	var handlerErr *client.HandlerError
-	if errors.As(err, &handlerErr) {
+	if handlerErr, ok := errors.AsType[*client.HandlerError](err); ok {
 		return &userError{
 			exitFailure, "no reply from " + quoteStreamName(handlerErr.Stream), handlerErr.Message,
 			"check the request data; this error comes from the program that serves the stream",

@@ -155,17 +155,17 @@ func formatGroupSettings(g api.Group) string {
 	return cmp.Or(strings.Join(parts, "; "), "broker defaults")
 }
 
-// formatOldestAge formats the age of a group's oldest unprocessed record.
-func formatOldestAge(g api.GroupCounts) string {
-	if g.OldestUnprocessedTime.IsZero() {
+// formatOldestAge formats the age of the oldest unprocessed record of a group or a named subscription.
+func formatOldestAge(appended time.Time) string {
+	if appended.IsZero() {
 		return "-"
 	}
-	return formatDuration(time.Since(g.OldestUnprocessedTime))
+	return formatDuration(time.Since(appended))
 }
 
 // groupStatsCells returns the table cells for the columns in groupStatsHeaders.
 func groupStatsCells(g api.GroupCounts) []string {
-	age := formatOldestAge(g)
+	age := formatOldestAge(g.OldestUnprocessedTime)
 	number := func(n uint64) string { return humanize.Comma(int64(n)) }
 	return []string{
 		number(g.Lag), number(g.InFlight), number(g.Delayed), number(g.KeyBlocked), number(g.AwaitingRedelivery), age,
@@ -178,7 +178,6 @@ var groupStatsHeaders = []string{
 }
 
 func (a *app) groupListCommand() *cobra.Command {
-	var noHeaders bool
 	cmd := &cobra.Command{
 		Use:     "ls STREAM",
 		Aliases: []string{"list"},
@@ -207,13 +206,10 @@ records after its committed offsets. Use kafka-consumer-groups.sh to move or del
 			if err != nil {
 				return explainRejection(err, "cannot list groups", "stream", args[0])
 			}
-			if len(all) == 0 && !a.isStructuredOutput() {
-				_, err := fmt.Fprintf(a.stderr,
-					"No groups of stream %s at %s. Create one: `felix group create %[1]s mail`\n", args[0], c.brokerAddr)
-				return err
-			}
+			emptyMessage := fmt.Sprintf("No groups of stream %s at %s. Create one: `felix group create %[1]s mail`",
+				args[0], c.brokerAddr)
 			headers := append([]string{"GROUP", "ORDERING", "MEMBERS"}, groupStatsHeaders...)
-			return printList(a, all, headers, 0, noHeaders, func(g api.Group) []string {
+			return printList(a, cmd, all, emptyMessage, headers, 0, func(g api.Group) []string {
 				if g.KafkaState != "" {
 					return kafkaGroupRow(g)
 				}
@@ -222,7 +218,7 @@ records after its committed offsets. Use kafka-consumer-groups.sh to move or del
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&noHeaders, "no-headers", false, "omit the header row")
+	addNoHeadersFlag(cmd)
 	return cmd
 }
 
@@ -312,10 +308,8 @@ func (a *app) groupRemoveCommand() *cobra.Command {
 		if _, err := c.do(cmd.Context(), http.MethodDelete, path, nil, nil); err != nil {
 			return explainGroupRejection(err, "was not removed", stream, name)
 		}
-		return a.printDataOrText(struct {
-			Removed string `json:"removed"`
-			Broker  string `json:"broker"`
-		}{name, c.brokerAddr}, "removed group %s of stream %s at %s\n", name, stream, c.brokerAddr)
+		return a.printDataOrText(removalResult{name, c.brokerAddr},
+			"removed group %s of stream %s at %s\n", name, stream, c.brokerAddr)
 	}
 	cmd := a.groupSubcommand("rm", "Remove a consumer group and its dead letters", writeAccess, run)
 	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation prompt")
@@ -328,12 +322,9 @@ func (a *app) deadLettersCommand() *cobra.Command {
 		if err != nil {
 			return explainGroupRejection(err, "could not be read", stream, name)
 		}
-		if len(all) == 0 && !a.isStructuredOutput() {
-			_, err := fmt.Fprintf(a.stderr, "No dead letters of group %s of stream %s at %s\n", name, stream, c.brokerAddr)
-			return err
-		}
+		emptyMessage := fmt.Sprintf("No dead letters of group %s of stream %s at %s", name, stream, c.brokerAddr)
 		head := []string{"SHARD", "OFFSET", "ATTEMPTS", "REASON", "TIME", "PAYLOAD"}
-		return printList(a, all, head, 0, false, func(d deadLetter) []string {
+		return printList(a, cmd, all, emptyMessage, head, 0, func(d deadLetter) []string {
 			return []string{
 				strconv.Itoa(int(d.Shard)), strconv.FormatUint(d.Offset, 10), strconv.Itoa(int(d.Attempts)),
 				cmp.Or(d.Reason, "-"), cmp.Or(d.Time, "-"), d.payloadPreview(),

@@ -13,7 +13,7 @@ import (
 func kafkaGroupRow(g api.Group) []string {
 	return []string{
 		g.Group, "partition", strconv.Itoa(g.Members), humanize.Comma(int64(g.Lag)), "-", "-", "-", "-",
-		formatOldestAge(g.GroupCounts), "-", humanize.Comma(int64(g.LostRecords)),
+		formatOldestAge(g.OldestUnprocessedTime), "-", humanize.Comma(int64(g.LostRecords)),
 	}
 }
 
@@ -33,7 +33,7 @@ func (a *app) printKafkaGroup(g api.Group, stream, brokerAddr string) error {
 	}
 	newRow := func(partition, committed, end string, counts api.GroupCounts) []string {
 		return []string{
-			partition, committed, end, humanize.Comma(int64(counts.Lag)), formatOldestAge(counts),
+			partition, committed, end, humanize.Comma(int64(counts.Lag)), formatOldestAge(counts.OldestUnprocessedTime),
 			humanize.Comma(int64(counts.LostRecords)),
 		}
 	}

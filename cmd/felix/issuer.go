@@ -88,7 +88,7 @@ func (a *app) listIssuers(cmd *cobra.Command, _ []string) error {
 	if err != nil {
 		return err
 	}
-	return printListOrEmptyMessage(a, cmd, all, "No issuers in tenant "+a.tenant+". Add one: `felix issuer add --help`",
+	return printSanitizedList(a, cmd, all, "No issuers in tenant "+a.tenant+". Add one: `felix issuer add --help`",
 		"ISSUER AUDIENCES SUBJECT GROUPS", func(i rbac.Issuer) []string {
 			return []string{i.URL, strings.Join(i.Audiences, ","), cmp.Or(i.Claims.Subject, "sub"), i.Claims.Groups}
 		})

@@ -142,7 +142,7 @@ func (a *app) listKeys(cmd *cobra.Command, _ []string) error {
 	if err != nil {
 		return err
 	}
-	return printListOrEmptyMessage(a, cmd, keys,
+	return printSanitizedList(a, cmd, keys,
 		"No keys in tenant "+a.tenant+". Create one: `felix key create shop --role publisher`",
 		"NAME PRINCIPAL EXPIRES", func(k api.Key) []string { return []string{k.Name, k.Principal, formatExpiry(k.ExpiresAt)} })
 }

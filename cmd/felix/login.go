@@ -101,7 +101,7 @@ func (a *app) tokenFor(ctx context.Context, audience string) (string, error) {
 func (a *app) requestTokens(ctx context.Context, tenant, operation, bearer string, body any) (*api.Tokens, error) {
 	c, tokens := a.newAdminClient(a.rootCmd, writeAccess), new(api.Tokens)
 	c.client.Token = api.StaticToken(bearer)
-	_, err := c.do(ctx, http.MethodPost, "/v1/tenants/"+url.PathEscape(tenant)+"/token/"+operation, body, tokens)
+	_, err := c.do(ctx, http.MethodPost, api.TenantPath(tenant)+"/token/"+operation, body, tokens)
 	return tokens, err
 }
 

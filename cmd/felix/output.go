@@ -15,6 +15,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/dustin/go-humanize"
+	"github.com/spf13/cobra"
 	"go.yaml.in/yaml/v3"
 
 	"felix/broker/api"
@@ -91,8 +92,12 @@ func (a *app) printDataOrText(value any, format string, args ...any) error {
 const listOutputFormats = "table wide json yaml csv"
 
 // printList writes list as JSON, YAML, CSV or a table. CSV has the same fields as JSON. The last
-// wideColumns columns of the table appear only with --output wide.
-func printList[T any](a *app, list []T, head []string, wideColumns int, noHeaders bool, row func(T) []string) error {
+// wideColumns columns of the table appear only with --output wide. Instead of an empty table, it prints
+// emptyMessage to standard error.
+func printList[T any](
+	a *app, cmd *cobra.Command, list []T, emptyMessage string, head []string, wideColumns int, row func(T) []string,
+) error {
+	noHeaders, _ := cmd.Flags().GetBool("no-headers") // false if cmd has no such flag
 	if a.outputFormat == "csv" {
 		w := csv.NewWriter(a.stdout)
 		if !noHeaders {
@@ -108,6 +113,10 @@ func printList[T any](a *app, list []T, head []string, wideColumns int, noHeader
 	}
 	if a.isStructuredOutput() {
 		return a.printStructured(list)
+	}
+	if len(list) == 0 {
+		_, err := fmt.Fprintln(a.stderr, emptyMessage)
+		return err
 	}
 	shown := len(head)
 	if a.outputFormat != "wide" {

@@ -17,6 +17,7 @@ import (
 
 	"felix/affinity/platform"
 	"felix/client"
+	"felix/core/pace"
 	"felix/netio/wire"
 	"felix/wal/record"
 )
@@ -165,10 +166,8 @@ func waitForStream(ctx context.Context, c *client.Client, stream string) bool {
 		if !errors.Is(err, client.ErrNotFound) {
 			return err == nil
 		}
-		select {
-		case <-ctx.Done():
+		if !pace.Sleep(ctx, 20*time.Millisecond) {
 			return false
-		case <-time.After(20 * time.Millisecond):
 		}
 	}
 }
@@ -183,8 +182,7 @@ func runHandlerCommand(ctx context.Context, command, environ []string, request [
 	run.Env = environ
 	run.Stdin = bytes.NewReader(request)
 	reply, err := run.Output()
-	var failed *exec.ExitError
-	if errors.As(err, &failed) && len(failed.Stderr) > 0 {
+	if failed, ok := errors.AsType[*exec.ExitError](err); ok && len(failed.Stderr) > 0 {
 		return nil, errors.New(strings.TrimSpace(string(failed.Stderr)))
 	}
 	return reply, err

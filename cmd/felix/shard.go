@@ -35,7 +35,7 @@ func (a *app) shardListCommand() *cobra.Command {
 			all = slices.DeleteFunc(all, func(s api.Assignment) bool {
 				return s.TenantID != a.tenant || s.Namespace != a.namespace || len(args) > 0 && s.Stream != args[0]
 			})
-			return printListOrEmptyMessage(a, cmd, all, "No shards match. List the streams: `felix stream ls`",
+			return printSanitizedList(a, cmd, all, "No shards match. List the streams: `felix stream ls`",
 				"NAME KIND SHARD LANE CORE LEADER REPLICAS STATE", func(s api.Assignment) []string {
 					return []string{
 						s.Stream, s.Kind, fmt.Sprint(s.Shard), formatIfSet(s.Lane), formatIfSet(s.Core),
@@ -44,7 +44,7 @@ func (a *app) shardListCommand() *cobra.Command {
 				})
 		})
 	cmd.Aliases = []string{"list"}
-	cmd.Flags().Bool("no-headers", false, "omit the header row")
+	addNoHeadersFlag(cmd)
 	return cmd
 }
 
@@ -195,7 +195,7 @@ func (a *app) shardMovesCommand() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return printListOrEmptyMessage(a, cmd, moves, "No shard has moved recently.",
+			return printSanitizedList(a, cmd, moves, "No shard has moved recently.",
 				"NAME KIND SHARD FROM TO STATE PROGRESS REASON", func(m api.ShardMove) []string {
 					return []string{
 						m.TenantID + "/" + m.Namespace + "/" + m.Stream, m.Kind, fmt.Sprint(m.Shard),
@@ -204,7 +204,7 @@ func (a *app) shardMovesCommand() *cobra.Command {
 					}
 				})
 		})
-	cmd.Flags().Bool("no-headers", false, "omit the header row")
+	addNoHeadersFlag(cmd)
 	return cmd
 }
 

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"felix/broker/api"
+	"felix/core/pace"
 )
 
 const (
@@ -151,7 +152,8 @@ compaction in its place. The command exits with 1 unless every broker has finish
 // ended. It prints progress to standard error, and returns the last report.
 func (a *app) awaitCompaction(cmd *cobra.Command, first *api.StorageReport) (*api.StorageReport, error) {
 	report := first
-	for delay := firstCompactionPoll; ; delay = min(2*delay, compactionProgressInterval) {
+	backoff := pace.Backoff{Min: firstCompactionPoll, Max: compactionProgressInterval}
+	for delay := backoff.Min; ; delay = backoff.Next(delay) {
 		c := report.Compaction
 		if c == nil || c.Coordinator != first.Compaction.Coordinator {
 			return nil, &userError{
@@ -169,10 +171,7 @@ func (a *app) awaitCompaction(cmd *cobra.Command, first *api.StorageReport) (*ap
 			fmt.Fprintf(a.stderr, "felix: compacting %s: %s rewritten, %s still reclaimable\n",
 				replaceControlChars(c.State), formatBytes(written), formatBytes(report.Total.ReclaimableBytes))
 		}
-		select {
-		case <-time.After(delay):
-		case <-cmd.Context().Done():
-		}
+		pace.Sleep(cmd.Context(), delay)
 		err := a.retryDuringOutage(cmd.Context(), time.Now().Add(maxOutage), func() error {
 			report = new(api.StorageReport)
 			return a.callAdmin(cmd, http.MethodGet, "/v1/storage", nil, report)

@@ -232,7 +232,7 @@ func (a *app) createResource(
 			return "", explainRejection(err, fmt.Sprintf("tenant %q was not created", a.tenant), kind, name)
 		}
 		namespace := map[string]string{"namespace": a.namespace}
-		if _, err := c.do(ctx, http.MethodPost, a.namespacesPath(), namespace, nil); err != nil {
+		if _, err := c.do(ctx, http.MethodPost, a.tenantPath("/namespaces"), namespace, nil); err != nil {
 			return "", explainRejection(err, fmt.Sprintf("namespace %q was not created", a.namespace), kind, name)
 		}
 		fmt.Fprintf(a.stderr, "felix: created namespace %s of tenant %s\n", a.namespace, a.tenant)
@@ -252,36 +252,25 @@ func (a *app) createResource(
 }
 
 func (a *app) streamListCommand() *cobra.Command {
-	var noHeaders bool
-	cmd := &cobra.Command{
-		Use:         "ls",
-		Aliases:     []string{"list"},
-		Short:       "List the streams in the namespace",
-		Args:        requireArgCount(0, 0, "no arguments"),
-		Annotations: map[string]string{outputFormatsAnnotation: listOutputFormats},
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			c := a.newAdminClient(cmd, readAccess)
-			all, err := a.listStreams(cmd.Context(), c)
-			if err != nil {
-				return err
-			}
-			if len(all) == 0 && !a.isStructuredOutput() {
-				_, err := fmt.Fprintf(a.stderr, "No streams in namespace %s of tenant %s at %s. "+
-					"Create one: `felix stream create orders --shards 8`\n", a.namespace, a.tenant, c.brokerAddr)
-				return err
-			}
-			head := []string{"STREAM", "SHARDS", "RECORDS", "SIZE", "STORAGE", "FSYNC", "ON SLOW", "ROUTING", "RETENTION",
-				"FIRST", "LAST", "OLDEST", "NEWEST"}
-			return printList(a, all, head, 4, noHeaders, func(s api.Stream) []string {
-				contents := streamContentsCells(s.Contents)
-				row := append([]string{s.Stream, strconv.Itoa(int(s.Shards))}, contents[:2]...)
-				row = append(row, storageKind(s), cmp.Or(s.FsyncMode, "-"), s.OnSlow,
-					formatRouting(s), formatRetention(s))
-				return append(row, contents[2:]...)
-			})
-		},
-	}
-	cmd.Flags().BoolVar(&noHeaders, "no-headers", false, "omit the header row")
+	cmd := listCommand("List the streams in the namespace", func(cmd *cobra.Command, _ []string) error {
+		c := a.newAdminClient(cmd, readAccess)
+		all, err := a.listStreams(cmd.Context(), c)
+		if err != nil {
+			return err
+		}
+		emptyMessage := fmt.Sprintf("No streams in namespace %s of tenant %s at %s. "+
+			"Create one: `felix stream create orders --shards 8`", a.namespace, a.tenant, c.brokerAddr)
+		head := []string{"STREAM", "SHARDS", "RECORDS", "SIZE", "STORAGE", "FSYNC", "ON SLOW", "ROUTING", "RETENTION",
+			"FIRST", "LAST", "OLDEST", "NEWEST"}
+		return printList(a, cmd, all, emptyMessage, head, 4, func(s api.Stream) []string {
+			contents := streamContentsCells(s.Contents)
+			row := append([]string{s.Stream, strconv.Itoa(int(s.Shards))}, contents[:2]...)
+			row = append(row, storageKind(s), cmp.Or(s.FsyncMode, "-"), s.OnSlow,
+				formatRouting(s), formatRetention(s))
+			return append(row, contents[2:]...)
+		})
+	})
+	cmd.Annotations[outputFormatsAnnotation] = listOutputFormats
 	return cmd
 }
 
@@ -411,6 +400,12 @@ func (a *app) streamSetCommand() *cobra.Command {
 	return cmd
 }
 
+// A removalResult is the JSON output after the removal of a stream, a cache, a group or a subscription.
+type removalResult struct {
+	Removed string `json:"removed"`
+	Broker  string `json:"broker"`
+}
+
 // removeResourceCommand returns the rm command for streams or caches. contents names the data that
 // is deleted with the resource.
 func (a *app) removeResourceCommand(kind, contents string) *cobra.Command {
@@ -425,23 +420,18 @@ func (a *app) removeResourceCommand(kind, contents string) *cobra.Command {
 			}
 			target := fmt.Sprintf("%s %s at %s (%s, %s) with its %s",
 				kind, name, c.brokerAddr, pluralize(int(s.Shards), "shard"), storageKind(s), contents)
-			var err error
 			if dryRun {
-				_, err = fmt.Fprintf(a.stdout, "would remove %s\n", target)
-			} else {
-				err = a.confirmRemoval(cmd, name, target)
+				_, err := fmt.Fprintf(a.stdout, "would remove %s\n", target)
+				return err
 			}
-			if dryRun || err != nil {
+			if err := a.confirmRemoval(cmd, name, target); err != nil {
 				return err
 			}
 		}
 		if _, err := c.do(cmd.Context(), http.MethodDelete, a.resourcePath(kind, name), nil, nil); err != nil {
 			return explainRejection(err, fmt.Sprintf("%s %q was not removed", kind, name), kind, name)
 		}
-		return a.printDataOrText(struct {
-			Removed string `json:"removed"`
-			Broker  string `json:"broker"`
-		}{name, c.brokerAddr}, "removed %s %s at %s\n", kind, name, c.brokerAddr)
+		return a.printDataOrText(removalResult{name, c.brokerAddr}, "removed %s %s at %s\n", kind, name, c.brokerAddr)
 	})
 	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation prompt")
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show what would be removed, without removing it")

@@ -274,6 +274,16 @@ func (o subOptions) openSubscription(
 	}
 }
 
+// scheduleWaitingNotice returns a timer that tells an interactive user that source has sent no record yet.
+func (a *app) scheduleWaitingNotice(source string) *time.Timer {
+	return time.AfterFunc(waitingForRecordsNoticeDelay, func() {
+		if a.interactive {
+			fmt.Fprintf(a.stderr, "felix: waiting for records of %s at %s; press Ctrl-C to stop\n",
+				source, a.serverAddrList)
+		}
+	})
+}
+
 // printRecords prints records until --count is reached, every shard has reached its end offset
 // (with --until-end), or the subscription ends. The map ends holds the end offset of each shard; a
 // shard is deleted from it when it reaches that offset.
@@ -291,13 +301,8 @@ func (a *app) printRecords(
 			return nil
 		}
 	}
-	waitingNotice := time.AfterFunc(waitingForRecordsNoticeDelay, func() {
-		fmt.Fprintf(a.stderr, "felix: waiting for records of %s at %s; press Ctrl-C to stop\n", o.stream, a.serverAddrList)
-	})
+	waitingNotice := a.scheduleWaitingNotice(o.stream)
 	defer waitingNotice.Stop()
-	if !a.interactive {
-		waitingNotice.Stop()
-	}
 	printed := 0
 	asJSON := newJSONEncoder(out)
 	var line []byte // reused
@@ -348,10 +353,9 @@ func (a *app) printRecords(
 // failed, all later writes return the same error. It is safe for concurrent use.
 type autoFlushWriter struct {
 	mu             sync.Mutex
-	buf            *bufio.Writer // guarded by mu
+	buf            *bufio.Writer // keeps the first write error; guarded by mu
 	timer          *time.Timer   // running while buf holds data; guarded by mu
 	flushScheduled bool          // guarded by mu
-	err            error         // first write error; guarded by mu
 	// onError is called when a timed flush fails.
 	onError func()
 }
@@ -367,22 +371,18 @@ func newAutoFlushWriter(w io.Writer, onError func()) *autoFlushWriter {
 func (l *autoFlushWriter) Write(text []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	n, err := l.buf.Write(text)
-	if err != nil && l.err == nil {
-		l.err = err
-	}
 	if !l.flushScheduled {
 		l.flushScheduled = true
 		l.timer.Reset(outputFlushDelay)
 	}
-	return n, l.err
+	return l.buf.Write(text)
 }
 
 // onFlushTimer flushes the buffer when outputFlushDelay has passed.
 func (l *autoFlushWriter) onFlushTimer() {
 	l.mu.Lock()
 	l.flushScheduled = false
-	err := l.flush()
+	err := l.buf.Flush()
 	l.mu.Unlock()
 	if err != nil {
 		l.onError()
@@ -393,14 +393,7 @@ func (l *autoFlushWriter) onFlushTimer() {
 func (l *autoFlushWriter) flushNow() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.flush()
-}
-
-func (l *autoFlushWriter) flush() error {
-	if err := l.buf.Flush(); err != nil && l.err == nil {
-		l.err = err
-	}
-	return l.err
+	return l.buf.Flush()
 }
 
 // close stops the timer and flushes the remaining data.
@@ -408,7 +401,7 @@ func (l *autoFlushWriter) close() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.timer.Stop()
-	return l.flush()
+	return l.buf.Flush()
 }
 
 // watchPipeClose calls onClose when the reader of the pipe w closes it, even if nothing is being

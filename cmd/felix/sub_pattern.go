@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
 
@@ -60,14 +59,8 @@ func (a *app) subscribeToPattern(cmd *cobra.Command, o subOptions) error {
 func (a *app) printPatternRecords(
 	ctx context.Context, sub *client.PatternSubscription, o subOptions, out *autoFlushWriter,
 ) error {
-	waitingNotice := time.AfterFunc(waitingForRecordsNoticeDelay, func() {
-		fmt.Fprintf(a.stderr, "felix: waiting for records of streams that match %s at %s; press Ctrl-C to stop\n",
-			o.stream, a.serverAddrList)
-	})
+	waitingNotice := a.scheduleWaitingNotice("streams that match " + o.stream)
 	defer waitingNotice.Stop()
-	if !a.interactive {
-		waitingNotice.Stop()
-	}
 	printed := 0
 	asJSON := newJSONEncoder(out)
 	for m, err := range sub.All(ctx) {

@@ -22,7 +22,7 @@ func (a *app) subscriptionCommand() *cobra.Command {
 }
 
 func (a *app) subscriptionListCommand() *cobra.Command {
-	var noHeaders, dropping, named bool
+	var dropping, named bool
 	cmd := &cobra.Command{
 		Use:     "ls [STREAM]",
 		Aliases: []string{"list"},
@@ -58,27 +58,24 @@ number of records that retention deleted before they were committed.`,
 				return usageError(cmd, "--named requires a stream, and cannot be combined with --dropping")
 			}
 			if named {
-				return a.listNamedSubscriptions(cmd, c, name, noHeaders)
+				return a.listNamedSubscriptions(cmd, c, name)
 			}
 			all, err := a.listSubscriptions(cmd.Context(), c, name, dropping)
 			if err != nil {
 				return err
 			}
-			if len(all) == 0 && !a.isStructuredOutput() {
-				scope, example := "in namespace "+a.namespace+" of tenant "+a.tenant, "orders"
-				if name != "" {
-					scope, example = "of stream "+name, name
-				}
-				if dropping {
-					scope += " that dropped records"
-				}
-				_, err := fmt.Fprintf(a.stderr, "No subscriptions %s at %s. Start one: `felix sub %s`\n",
-					scope, c.brokerAddr, example)
-				return err
+			scope, example := "in namespace "+a.namespace+" of tenant "+a.tenant, "orders"
+			if name != "" {
+				scope, example = "of stream "+name, name
 			}
+			if dropping {
+				scope += " that dropped records"
+			}
+			emptyMessage := fmt.Sprintf("No subscriptions %s at %s. Start one: `felix sub %s`",
+				scope, c.brokerAddr, example)
 			head := []string{"STREAM", "SHARD", "NAME", "CLIENT", "STATE", "ON SLOW", "LAG TIME", "LAG", "SIZE",
 				"QUEUE", "DROPPED", "AGE", "POSITION", "TAIL"}
-			return printList(a, all, head, 2, noHeaders, func(s api.Subscription) []string {
+			return printList(a, cmd, all, emptyMessage, head, 2, func(s api.Subscription) []string {
 				return []string{
 					s.Stream, strconv.Itoa(int(s.Shard)), s.Name, s.Peer, s.State, s.Policy, s.Lag.String(),
 					humanize.Comma(int64(s.LagRecords)), formatBytes(int64(s.LagBytes)),
@@ -89,7 +86,7 @@ number of records that retention deleted before they were committed.`,
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&noHeaders, "no-headers", false, "omit the header row")
+	addNoHeadersFlag(cmd)
 	cmd.Flags().BoolVar(&named, "named", false, "list the stream's named subscriptions")
 	cmd.Flags().BoolVar(&dropping, "dropping", false, "list only subscriptions that have dropped records")
 	return cmd
@@ -98,7 +95,7 @@ number of records that retention deleted before they were committed.`,
 // listSubscriptions returns the subscriptions of the named stream, or of the whole namespace if
 // name is empty.
 func (a *app) listSubscriptions(ctx context.Context, c *adminClient, name string, onlyDropping bool) ([]api.Subscription, error) {
-	path := a.namespacesPath() + "/" + url.PathEscape(a.namespace) + "/subscriptions"
+	path := api.NamespacePath(a.tenant, a.namespace) + "/subscriptions"
 	if name != "" {
 		path = a.streamsPath(name) + "/subscriptions"
 	}

@@ -7,7 +7,6 @@ import (
 	"net/url"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
@@ -41,24 +40,17 @@ func explainNamedRejection(err error, outcome, stream, name string) error {
 }
 
 // listNamedSubscriptions prints the named subscriptions of a stream.
-func (a *app) listNamedSubscriptions(cmd *cobra.Command, c *adminClient, stream string, noHeaders bool) error {
+func (a *app) listNamedSubscriptions(cmd *cobra.Command, c *adminClient, stream string) error {
 	path := a.streamsPath(stream) + "/named-subscriptions"
 	all, err := fetchAllPages[api.NamedSubscription](cmd.Context(), c, path, url.Values{})
 	if err != nil {
 		return explainRejection(err, "cannot list named subscriptions", "stream", stream)
 	}
-	if len(all) == 0 && !a.isStructuredOutput() {
-		_, err := fmt.Fprintf(a.stderr,
-			"No named subscriptions of stream %s at %s. Start one: `felix sub %[1]s --name report`\n",
-			stream, c.brokerAddr)
-		return err
-	}
+	emptyMessage := fmt.Sprintf("No named subscriptions of stream %s at %s. Start one: `felix sub %[1]s --name report`",
+		stream, c.brokerAddr)
 	head := []string{"NAME", "LAG", "OLDEST", "LOST"}
-	return printList(a, all, head, 0, noHeaders, func(s api.NamedSubscription) []string {
-		age := "-"
-		if !s.OldestUnprocessedTime.IsZero() {
-			age = formatDuration(time.Since(s.OldestUnprocessedTime))
-		}
+	return printList(a, cmd, all, emptyMessage, head, 0, func(s api.NamedSubscription) []string {
+		age := formatOldestAge(s.OldestUnprocessedTime)
 		return []string{s.Name, humanize.Comma(int64(s.Lag)), age, humanize.Comma(int64(s.LostRecords))}
 	})
 }
@@ -127,10 +119,8 @@ func (a *app) subscriptionRemoveCommand() *cobra.Command {
 		if _, err := c.do(cmd.Context(), http.MethodDelete, path, nil, nil); err != nil {
 			return explainNamedRejection(err, "was not removed", stream, name)
 		}
-		return a.printDataOrText(struct {
-			Removed string `json:"removed"`
-			Broker  string `json:"broker"`
-		}{name, c.brokerAddr}, "removed subscription %s of stream %s at %s\n", name, stream, c.brokerAddr)
+		return a.printDataOrText(removalResult{name, c.brokerAddr},
+			"removed subscription %s of stream %s at %s\n", name, stream, c.brokerAddr)
 	}
 	cmd := a.namedSubcommand("rm", "Remove a named subscription and its positions", writeAccess, run)
 	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation prompt")

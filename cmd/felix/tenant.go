@@ -39,7 +39,7 @@ func (a *app) listTenants(cmd *cobra.Command, _ []string) error {
 	if err != nil {
 		return err
 	}
-	return printListOrEmptyMessage(a, cmd, all, "No tenants. Create one: `felix tenant create acme`", "TENANT NAME",
+	return printSanitizedList(a, cmd, all, "No tenants. Create one: `felix tenant create acme`", "TENANT NAME",
 		func(t api.Tenant) []string { return []string{t.TenantID, t.DisplayName} })
 }
 

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -104,11 +105,7 @@ func lockLanes(lanes []laneDir) (release func(), holderPID string) {
 			n, _ := f.Read(pid)
 			f.Close()
 			release()
-			holderPID = strings.TrimSpace(string(pid[:n]))
-			if holderPID == "" {
-				holderPID = "unknown"
-			}
-			return func() {}, holderPID
+			return func() {}, cmp.Or(strings.TrimSpace(string(pid[:n])), "unknown")
 		}
 		held = append(held, lock)
 	}

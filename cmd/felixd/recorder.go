@@ -14,6 +14,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"felix/core/pace"
 )
 
 // Limits of a stallRecorder.
@@ -85,7 +87,7 @@ func (r *stallRecorder) start(dir string, traceAlways bool, log *slog.Logger) (s
 	var running sync.WaitGroup
 	running.Go(func() {
 		defer flight.Stop()
-		for ; ctx.Err() == nil; sleepContext(ctx, stallCaptureCooldown) {
+		for ; ctx.Err() == nil; pace.Sleep(ctx, stallCaptureCooldown) {
 			select {
 			case <-ctx.Done():
 				return
@@ -106,14 +108,6 @@ func (r *stallRecorder) start(dir string, traceAlways bool, log *slog.Logger) (s
 	}
 }
 
-// sleepContext blocks for d or until ctx is done.
-func sleepContext(ctx context.Context, d time.Duration) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
-	}
-}
-
 // captureDiagnostics returns the content of each file in api.StallDumpFiles, by name. It does no
 // disk I/O, because the disk may be the cause of the stall.
 func (r *stallRecorder) captureDiagnostics(ctx context.Context, flight *trace.FlightRecorder) (map[string][]byte, error) {
@@ -123,7 +117,7 @@ func (r *stallRecorder) captureDiagnostics(ctx context.Context, flight *trace.Fl
 	if !flight.Enabled() {
 		err = cmp.Or(err, flight.Start())
 		defer flight.Stop()
-		sleepContext(ctx, traceDurationAfterStall)
+		pace.Sleep(ctx, traceDurationAfterStall)
 	}
 	_, traceErr := flight.WriteTo(&events)
 	files := map[string][]byte{"goroutines.txt": stacks.Bytes(), "log": r.recentLog(), "trace": events.Bytes()}

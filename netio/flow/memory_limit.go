@@ -4,6 +4,8 @@ import (
 	"context"
 	"math"
 	"time"
+
+	"felix/core/pace"
 )
 
 // A MemoryLimit compares a tree of Meters with the memory budget of the process, and decides which
@@ -200,10 +202,7 @@ func (l *MemoryLimit) Pressure() <-chan struct{} {
 func (l *MemoryLimit) Await(ctx context.Context, tenant *Meter) error {
 	for ctx.Err() == nil && l.IsExceeded(tenant) {
 		l.Signal()
-		select {
-		case <-time.After(awaitInterval):
-		case <-ctx.Done():
-		}
+		pace.Sleep(ctx, awaitInterval)
 	}
 	return context.Cause(ctx)
 }

@@ -226,7 +226,7 @@ func (c *Conn) receiveBatch() error {
 			if errors.Is(err, os.ErrDeadlineExceeded) && c.inbox.hasDatagrams() {
 				return nil
 			}
-			return c.wrapReadError(err)
+			return c.opError("read", nil, err)
 		}
 		switch {
 		case r.errno == 0:
@@ -238,7 +238,7 @@ func (c *Conn) receiveBatch() error {
 				c.syscalls.sleep(lowMemoryBackoff)
 			}
 		default:
-			return c.wrapReadError(os.NewSyscallError("recvmmsg", r.errno))
+			return c.opError("read", nil, os.NewSyscallError("recvmmsg", r.errno))
 		}
 	}
 }
@@ -254,14 +254,6 @@ func isTransientReadError(errno syscall.Errno) bool {
 		return true
 	}
 	return false
-}
-
-// wrapReadError wraps err in a *net.OpError, as package net does.
-func (c *Conn) wrapReadError(err error) error {
-	if op, ok := err.(*net.OpError); ok {
-		err = op.Err // Replace the poller's less specific OpError.
-	}
-	return &net.OpError{Op: "read", Net: c.local.Network(), Source: c.local, Err: err}
 }
 
 // ReadMsgUDP reads one datagram. If it does not fit in b, the excess is discarded and flags

@@ -55,12 +55,12 @@ func newSendOp(c *Conn) *sendOp {
 // device rejects a GSO send (EIO). It does not retain b or oob.
 func (c *Conn) WriteMsgUDP(b, oob []byte, addr *net.UDPAddr) (n, oobn int, err error) {
 	if addr == nil {
-		return 0, 0, c.wrapWriteError(nil, errors.New("no address given"))
+		return 0, 0, c.opError("write", nil, errors.New("no address given"))
 	}
 	s := c.sendPool.Get().(*sendOp)
 	defer c.releaseSendOp(s)
 	if err := c.setDestination(s, addr); err != nil {
-		return 0, 0, c.wrapWriteError(addr, err)
+		return 0, 0, c.opError("write", addr, err)
 	}
 	s.iov.Base = unsafe.SliceData(b)
 	s.iov.SetLen(len(b))
@@ -72,7 +72,7 @@ func (c *Conn) WriteMsgUDP(b, oob []byte, addr *net.UDPAddr) (n, oobn int, err e
 
 	// Control keeps the descriptor open without taking its write lock, so sends run in parallel.
 	if err := c.raw.Control(s.trySend); err != nil {
-		return 0, 0, c.wrapWriteError(addr, err)
+		return 0, 0, c.opError("write", addr, err)
 	}
 	sawConnRefused := false
 	for retries := 0; s.errno != 0; {
@@ -80,7 +80,7 @@ func (c *Conn) WriteMsgUDP(b, oob []byte, addr *net.UDPAddr) (n, oobn int, err e
 		case s.errno == unix.EAGAIN:
 			c.sendCounts.bufferFullWaits.Add(1)
 			if err := c.raw.Write(s.pollSend); err != nil {
-				return 0, 0, c.wrapWriteError(addr, err)
+				return 0, 0, c.opError("write", addr, err)
 			}
 			continue
 		case s.errno == unix.ENOBUFS && retries == maxSendRetries:
@@ -98,10 +98,10 @@ func (c *Conn) WriteMsgUDP(b, oob []byte, addr *net.UDPAddr) (n, oobn int, err e
 				c.sendCounts.gsoErrors.Add(1)
 			}
 			// quic-go checks the error's type, system call name and errno.
-			return 0, 0, c.wrapWriteError(addr, os.NewSyscallError("sendmsg", s.errno))
+			return 0, 0, c.opError("write", addr, os.NewSyscallError("sendmsg", s.errno))
 		}
 		if err := c.raw.Control(s.trySend); err != nil {
-			return 0, 0, c.wrapWriteError(addr, err)
+			return 0, 0, c.opError("write", addr, err)
 		}
 	}
 	c.sendCounts.sendCalls.Add(1)
@@ -121,7 +121,7 @@ func (c *Conn) releaseSendOp(s *sendOp) {
 func (c *Conn) WriteTo(b []byte, addr net.Addr) (int, error) {
 	a, ok := addr.(*net.UDPAddr)
 	if !ok {
-		return 0, c.wrapWriteError(addr, fmt.Errorf("the address is a %T, not a *net.UDPAddr", addr))
+		return 0, c.opError("write", addr, fmt.Errorf("the address is a %T, not a *net.UDPAddr", addr))
 	}
 	n, _, err := c.WriteMsgUDP(b, nil, a)
 	return n, err
@@ -187,10 +187,10 @@ func (c *Conn) zoneIndex(name string) (uint32, error) {
 	return uint32(ifi.Index), nil
 }
 
-// wrapWriteError wraps err in a *net.OpError, as package net does.
-func (c *Conn) wrapWriteError(addr net.Addr, err error) error {
-	if op, ok := err.(*net.OpError); ok {
-		err = op.Err // Replace the poller's less specific OpError.
+// opError wraps err in a *net.OpError, as package net does.
+func (c *Conn) opError(op string, addr net.Addr, err error) error {
+	if inner, ok := err.(*net.OpError); ok {
+		err = inner.Err // Replace the poller's less specific OpError.
 	}
-	return &net.OpError{Op: "write", Net: c.local.Network(), Source: c.local, Addr: addr, Err: err}
+	return &net.OpError{Op: op, Net: c.local.Network(), Source: c.local, Addr: addr, Err: err}
 }

@@ -22,9 +22,6 @@ const (
 	// offered FeatureExtendedResponses. It exceeds MaxFrameBytes because base64 makes a record of the
 	// maximum size a third larger.
 	MaxStreamRecordsBytes = 2 * MaxFrameBytes
-	// MaxPreAuthFrameBytes is the default size limit of a frame's payload on a stream that has not
-	// yet authenticated.
-	MaxPreAuthFrameBytes = 64 << 10
 )
 
 var (
