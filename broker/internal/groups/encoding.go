@@ -10,6 +10,7 @@ import (
 	"felix/broker/internal/queue"
 	"felix/broker/internal/route"
 	"felix/broker/internal/shard"
+	"felix/core"
 	"felix/wal/record"
 )
 
@@ -57,7 +58,11 @@ func (in *inbound) decode(f *shard.Forwarded) error {
 	}
 	f.UnpackFlags(&h.MustExist)
 	in.request.parseArguments(&f.Decoder)
-	return f.AcceptUnordered(in, model.Access{Object: model.AccessGroup, Name: name}, waits(in.request))
+	var wait *core.Timer
+	if waits(in.request) {
+		wait = &in.waitTimer
+	}
+	return f.AcceptUnordered(in, model.Access{Object: model.AccessGroup, Name: name}, wait)
 }
 
 func (in *inbound) AppendResponse(dst []byte) []byte {

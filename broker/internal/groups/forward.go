@@ -70,12 +70,13 @@ func registerRelayable[T any, P interface {
 type relayed Header
 
 func (h *relayed) NewAttempt(t route.Target) route.Unordered {
+	if poll, ok := h.request.(*Poll); ok {
+		// Discard the delivery of a leader that could not commit it. A canceled poll must not report it either.
+		poll.PollResult = PollResult{}
+	}
 	a := copiers[h.request.(relayable).kind()].newAttempt(h.request)
 	*a.request.Head() = Header{
 		Group: h.Group, MustExist: h.MustExist, CallerIdentity: h.CallerIdentity, Done: a, shard: shard.Of(t),
-	}
-	if poll, ok := a.request.(*Poll); ok {
-		poll.PollResult = PollResult{} // Discard the delivery of a leader that could not commit it.
 	}
 	return a
 }
@@ -158,7 +159,8 @@ func (a *attempt) Admit(t route.Target) bool {
 // An inbound is a shard.Inbound for a request that another node has relayed.
 type inbound struct {
 	route.Reply
-	request relayable
+	request   relayable
+	waitTimer core.Timer
 }
 
 func (in *inbound) Bind(s *shard.Shard) error {

@@ -173,7 +173,7 @@ func (c *call) send(l *core.Loop) {
 	k, f := c.target.Link(), &c.flight
 	k.startFlight(l, f, CallTimeout)
 	head := record.AppendUvarints(nil, FrameCall, k.lane.ID(), f.id, c.target.ID())
-	if !k.router.send(f.to, replicate.ChannelBulk, record.AppendBytes(head, c.method), c.argument) {
+	if k.isClosed || !k.router.send(f.to, replicate.ChannelBulk, record.AppendBytes(head, c.method), c.argument) {
 		k.endFlight(l, f.id, f.to, model.NotLeader, nil)
 	}
 }

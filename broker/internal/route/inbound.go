@@ -120,12 +120,11 @@ func (f *RequestFrame) AddOrdered(in Inbound, state *ForwardState, order *Order,
 	f.last.order = order
 }
 
-// AddUnordered is like AddOrdered for an unordered request. waits reports that it is a long poll.
-func (f *RequestFrame) AddUnordered(in Inbound, waits bool, rejection model.Outcome) {
+// AddUnordered is like AddOrdered for an unordered request. A long poll supplies the timer with which the link
+// limits its wait. For other requests, wait is nil.
+func (f *RequestFrame) AddUnordered(in Inbound, wait *core.Timer, rejection model.Outcome) {
 	f.add(in.reply(), in, rejection, false)
-	if waits {
-		f.last.wait = new(core.Timer)
-	}
+	f.last.wait = wait
 }
 
 func (f *RequestFrame) add(r *Reply, in Inbound, rejection model.Outcome, isOrdered bool) {

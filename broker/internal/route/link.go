@@ -94,6 +94,7 @@ type Link struct {
 	leader        atomic.Pointer[Leader]
 	lastEndedTerm wal.Term // the newest term whose leader is known to have stopped serving
 	lastID        uint64
+	isClosed      bool
 
 	orderedState
 	flights map[uint64]*flight // the unordered requests in flight, by request ID
@@ -158,9 +159,21 @@ func (k *Link) Abandon(l *core.Loop, nodes ...replicate.NodeID) {
 	if slices.Contains(nodes, k.dispatchedTo.Node) {
 		k.abandonOrdered()
 	}
+	k.abandonFlights(l, func(to replicate.NodeID) bool { return slices.Contains(nodes, to) })
+}
+
+// Close ends the unordered requests of a removed lane, which receives no more responses. Later attempts are
+// not sent. No ordered request may be queued.
+func (k *Link) Close(l *core.Loop) {
+	k.isClosed = true
+	k.abandonFlights(l, func(replicate.NodeID) bool { return true })
+}
+
+// abandonFlights fails the unordered requests to the selected nodes with LeaderLost.
+func (k *Link) abandonFlights(l *core.Loop, isLost func(replicate.NodeID) bool) {
 	var lost []uint64
 	for id, f := range k.flights {
-		if slices.Contains(nodes, f.to) {
+		if isLost(f.to) {
 			lost = append(lost, id)
 		}
 	}

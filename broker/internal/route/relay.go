@@ -93,7 +93,7 @@ func (a *Attempt) Run(l *core.Loop) {
 	switch leader := k.remoteLeader(); {
 	case t.ServedLocally() || t.Closed():
 		a.request.Execute(l, t)
-	case leader == 0:
+	case leader == 0 || k.isClosed:
 		a.request.Finish(l, t, model.NotLeader)
 	case a.request.Admit(t):
 		a.flight = flight{to: leader, waiter: a}

@@ -28,6 +28,7 @@ type follower struct {
 	sent     [][]byte
 	channel  int // of the last frame
 	finished []string
+	downNode replicate.NodeID
 }
 
 func newFollower(t testing.TB) *follower {
@@ -49,8 +50,12 @@ func (n *follower) Link() *Link         { return n.link }
 func (n *follower) Order() *Order       { return &n.order }
 func (n *follower) ServedLocally() bool { return false }
 func (n *follower) Closed() bool        { return false }
+func (n *follower) Flush()              {}
 
-func (n *follower) Send(_ replicate.NodeID, channel int, head []byte, parts ...[]byte) bool {
+func (n *follower) Send(to replicate.NodeID, channel int, head []byte, parts ...[]byte) bool {
+	if to == n.downNode {
+		return false
+	}
 	n.sent = append(n.sent, slices.Concat(head, slices.Concat(parts...)))
 	n.channel = channel
 	return true
@@ -175,11 +180,16 @@ func TestLargeRequestsAndLongQueuesAreSplitIntoFrames(t *testing.T) {
 	}
 }
 
-func TestCallUsesTheBulkChannelAndEndsWithItsPeer(t *testing.T) {
-	n := newFollower(t)
+func (n *follower) startCall() *call {
 	c := &call{target: n, method: "name", argument: []byte("{}"), done: make(chan model.Outcome, 1)}
 	c.flight = flight{to: 1, waiter: c}
 	c.send(n.loop)
+	return c
+}
+
+func TestCallUsesTheBulkChannelAndEndsWithItsPeer(t *testing.T) {
+	n := newFollower(t)
+	c := n.startCall()
 	golden.Hex(t, "testdata/call_frame.hex", n.sent[0])
 	if n.channel != replicate.ChannelBulk {
 		t.Errorf("the call uses channel %d", n.channel)
@@ -187,6 +197,40 @@ func TestCallUsesTheBulkChannelAndEndsWithItsPeer(t *testing.T) {
 	n.link.Abandon(n.loop, 1)
 	if len(c.done) == 0 || <-c.done != model.LeaderLost {
 		t.Error("the call has not failed with its peer")
+	}
+}
+
+func TestCallEndsWithItsLane(t *testing.T) {
+	n := newFollower(t)
+	c := n.startCall()
+	n.link.Close(n.loop)
+	if len(c.done) == 0 || <-c.done != model.LeaderLost {
+		t.Error("the call in flight has not failed")
+	}
+	c = n.startCall()
+	if len(c.done) == 0 || <-c.done != model.NotLeader || len(n.sent) != 1 {
+		t.Error("a later call was not rejected")
+	}
+}
+
+type waiterFunc func()
+
+func (f waiterFunc) onResponse(*core.Loop, model.Outcome, []byte) { f() }
+
+func TestFlushSendsWhatAFailedRequestAdds(t *testing.T) {
+	n := newFollower(t)
+	n.downNode = 1
+	respond := func() {
+		r := Reply{request: new(echo), link: n.link, key: inboundKey{from: 2}}
+		r.Respond(n.loop, model.Succeeded)
+	}
+	respond()
+	failing := flight{to: n.downNode, waiter: waiterFunc(respond)}
+	n.link.startFlight(n.loop, &failing, forwardTimeout)
+	n.link.frameFor(n.loop, FrameRequests, n.downNode).ids = []uint64{failing.id}
+	n.link.router.Flush(n.loop)
+	if len(n.sent) != 2 {
+		t.Errorf("sent %d frames, want 2", len(n.sent))
 	}
 }
 

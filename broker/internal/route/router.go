@@ -87,7 +87,10 @@ func (r *Router) SendRaft(laneID uint64, message *replicate.Message) bool {
 // Flush transmits the frames of this loop pass. The requests of a frame that cannot be sent fail with
 // NotLeader. If a response cannot be sent, the other node times out.
 func (r *Router) Flush(l *core.Loop) {
-	for _, f := range r.frames {
+	// A failed request may add entries. They must go to a frame that this loop has yet to send.
+	for i := 0; i < len(r.frames); i++ {
+		f := r.frames[i]
+		r.frames[i] = frame{}
 		if r.send(f.to, replicate.ChannelForward, nil, f.bytes) {
 			continue
 		}
@@ -95,7 +98,6 @@ func (r *Router) Flush(l *core.Loop) {
 			f.link.endFlight(l, id, f.to, model.NotLeader, nil)
 		}
 	}
-	clear(r.frames)
 	r.frames = r.frames[:0]
 	if !r.hasUnflushed {
 		return

@@ -87,10 +87,10 @@ type LaneDirective struct {
 // clockUnreliable reports that this node's clock may be wrong, which suspends key expiry and retention
 // by age. It waits for the loop, and the only error is core.ErrClosed.
 func (h *Host) ReconcileOffCore(
-	lanes []*Lane, directives []LaneDirective, clockSuspect bool,
+	lanes []*Lane, directives []LaneDirective, clockUnreliable bool,
 ) (statuses []replicate.ReplicaStatus, err error) {
 	err = h.RunOffCore(func(l *core.Loop) {
-		h.clockUnreliable.Store(clockSuspect)
+		h.clockUnreliable.Store(clockUnreliable)
 		for i, ln := range lanes {
 			statuses = append(statuses, ln.reconcile(l, &directives[i]))
 		}

@@ -7,6 +7,7 @@ import (
 
 	"felix/broker/internal/model"
 	"felix/broker/internal/route"
+	"felix/core"
 )
 
 // This file makes shards the targets of package route, and resolves and authorizes the requests that other
@@ -152,8 +153,9 @@ func (f *Forwarded) resolveOrdered(senderShards uint32) (*Shard, model.Outcome) 
 	return s, model.Pending
 }
 
-// AcceptUnordered adds a decoded request that needs access. waits reports that it is a long poll.
-func (f *Forwarded) AcceptUnordered(in Inbound, access model.Access, waits bool) error {
+// AcceptUnordered adds a decoded request that needs access. wait is nil unless it is a long poll; see
+// route.RequestFrame.AddUnordered.
+func (f *Forwarded) AcceptUnordered(in Inbound, access model.Access, wait *core.Timer) error {
 	if f.Failed() {
 		return errBadFields
 	}
@@ -167,7 +169,7 @@ func (f *Forwarded) AcceptUnordered(in Inbound, access model.Access, waits bool)
 			rejection = f.authorize(s.stream, access)
 		}
 	}
-	f.AddUnordered(in, waits, rejection)
+	f.AddUnordered(in, wait, rejection)
 	return nil
 }
 

@@ -290,6 +290,7 @@ func (h *Host) RemoveLaneOffCore(id uint64) (removed bool, err error) {
 		// The loop may be iterating over the old slice.
 		h.lanes = slices.Delete(slices.Clone(h.lanes), i, i+1)
 		h.lanesByID.Delete(id)
+		ln.link.Close(l)
 		removed = true
 	})
 	return removed, errors.Join(failed, err)

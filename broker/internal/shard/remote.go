@@ -163,8 +163,7 @@ func (c leadershipChan) OnLeadershipChecked(_ *core.Loop, ok bool) { c <- ok }
 
 type localOnlyKey struct{}
 
-// LocalOnly returns a context that makes Stream.Contents, Inspect and Stream.CacheContents
-// omit the shards that other nodes serve.
+// LocalOnly returns a context that makes Stream.Contents and Inspect omit the shards that other nodes serve.
 func LocalOnly(ctx context.Context) context.Context {
 	return context.WithValue(ctx, localOnlyKey{}, true)
 }
