@@ -68,7 +68,7 @@ func serveAdmin(ctx context.Context, s *shard.Shard, r Admin) (none adminRespons
 	if err := cmp.Or(checkHasGroups(s), r.Config.Check(), record.CheckStoredGroupName(r.Group)); err != nil {
 		return none, err
 	}
-	done := make(chan struct{})
+	op, done := r.Op, make(chan struct{})
 	r.Done = CompleterFunc(func(*core.Loop) { close(done) })
 	if err := submitOffCore(s, &r); err != nil {
 		return none, err
@@ -76,12 +76,24 @@ func serveAdmin(ctx context.Context, s *shard.Shard, r Admin) (none adminRespons
 	select {
 	case <-done:
 	case <-ctx.Done():
-		return none, ctx.Err()
+		return none, expiryError(ctx, s, op)
 	}
 	if r.Outcome == model.NotLeader {
 		return none, model.ErrNotLeader
 	}
 	return adminResponse{r.Status, r.AdminResult}, nil
+}
+
+// expiryError returns the error for an operation that s may still execute after ctx has ended. The usual causes are
+// that the leader has lost its quorum or is shutting down.
+func expiryError(ctx context.Context, s *shard.Shard, op AdminOp) error {
+	switch {
+	case op.IsQuery():
+		return model.ErrNotLeader // The caller tries the next leader.
+	case op == SetUp:
+		return ctx.Err()
+	}
+	return fmt.Errorf("%s: %w", s.Target().Name(), route.ErrNoLeader) // The change must not be repeated.
 }
 
 // A groupList holds the selected groups of one shard.

@@ -55,7 +55,7 @@ type consumerGroups struct {
 	scannedBytes        int64                 // the memory of the records of scans
 
 	expiryTimer    core.Timer
-	timerDueMicros int64            // when expiryTimer fires, on the changelog's deadlineClock
+	timerDueMicros int64            // when expiryTimer fires, on the clock of nowMicros
 	onTimer        func(*core.Loop) // expireLeases, stored to avoid an allocation
 
 	initialExpiryDone     bool          // expireLeases has run since this broker began serving the shard
@@ -92,7 +92,7 @@ func (sv *service) attach(s *shard.Shard) shard.Attachment {
 	return gs
 }
 
-// groupsOf returns the groups of s, or nil if s has no changelog. It runs on the loop of s.
+// groupsOf returns the groups of s, or nil if s has no changelog or cannot have groups. It runs on the loop of s.
 func groupsOf(s *shard.Shard) *consumerGroups {
 	gs, _ := s.Attachments[shard.GroupService].(*consumerGroups)
 	return gs

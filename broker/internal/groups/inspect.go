@@ -77,18 +77,19 @@ func newGroupInfo(s *shard.Shard) *Info {
 
 // groupViews returns the selected groups of the shard, sorted by name.
 func groupViews(s *shard.Shard, selection Selection) (views []View) {
-	if groupsOf(s) == nil || selection.Limit <= 0 {
+	gs := groupsOf(s)
+	if gs == nil || selection.Limit <= 0 {
 		return nil
 	}
 	var names []string
-	for name := range groupsOf(s).Groups() {
+	for name := range gs.Groups() {
 		if name > selection.After && selection.Kind.includes(name) && (selection.Name == "" || name == selection.Name) {
 			names = append(names, name)
 		}
 	}
 	slices.Sort(names)
 	for _, name := range names[:min(len(names), selection.Limit)] {
-		views = append(views, View{name, s.Index(), groupsOf(s).info(groupsOf(s).Group(name))})
+		views = append(views, View{name, s.Index(), gs.info(gs.Group(name))})
 	}
 	return views
 }
