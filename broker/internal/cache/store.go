@@ -59,6 +59,9 @@ func New(seed uint64, values *ValueCache, memoryOnly bool) *Store {
 
 // Close releases the store's memory. The store must not be used afterwards.
 func (s *Store) Close() {
+	if s.values == nil {
+		return // already closed
+	}
 	for _, u := range s.undoLog[s.firstUncommitted:] {
 		s.unpinValue(u.valueRef)
 	}
