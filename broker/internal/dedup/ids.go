@@ -17,7 +17,7 @@ type IDs struct {
 	spans []Span // oldest first
 	count int    // the sum of Span.count
 	// SavedFloor is the replay offset that this broker has written to SlotMessageIDs. It is valid if
-	// IsFloorSaved is set, which requires that the broker has served the shard ever since.
+	// IsFloorSaved is set. The owner clears IsFloorSaved whenever it begins to serve the shard.
 	SavedFloor   record.Offset
 	IsFloorSaved bool
 	// lastAppliedHash and lastAppliedMicros identify the last message that Apply has seen.

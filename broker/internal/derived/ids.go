@@ -14,7 +14,7 @@ import (
 	"felix/wal/record"
 )
 
-// This file drops the messages of a batch whose IDs the shard has already stored. See "Message IDs" in
+// This file keeps the table of message IDs consistent with the log, and expires its entries. See "Message IDs" in
 // package dedup.
 
 // MaxResendGrace limits how long an ID stays in the table after its window; see IDs.Lifetime.
@@ -187,7 +187,7 @@ func (d *IDs) Resume() {
 	}
 }
 
-// RollBack implements State.
+// RollBack implements State. It also abandons the lookup in flight, and forgets which shards are drained.
 func (d *IDs) RollBack(committed record.Offset) {
 	d.Remote = nil
 	if d.Table != nil {

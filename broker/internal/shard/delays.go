@@ -29,7 +29,7 @@ func (d *delayMarker) mark(s *Shard, records []byte) error {
 	if latest, err := record.LatestDeliveryMicros(records); latest == 0 && err == nil {
 		return nil
 	}
-	if err := s.log.writer.WriteSlot(s.log.id, model.SlotHasDelays, s.appended, nil, wal.None); err != nil {
+	if err := s.log.writeSlot(model.SlotHasDelays, s.appended, nil, wal.None); err != nil {
 		return err
 	}
 	d.isSet, d.isWritten = true, true

@@ -95,8 +95,8 @@
 //     new value by the slot's offset, so that offset must change with the value.
 //  2. Implement derived.State, and add the type to derivedStates and allDerived in derived.go. delays.go is the
 //     smallest example. State that must outlive the retention of its records can use a derived.Snapshotter.
-//  3. Update the state on the leader in appendDurable, and in appendInMemory if it applies there. Write a slot before
-//     the records that depend on it.
+//  3. Update the state on the leader in shardLog.append, and in appendInMemory if it applies there. Write a slot
+//     before the records that depend on it.
 //  4. Add a case to TestDerivedStateConformance in package broker, which fails until there is one.
 //
 // State that changes without a record, such as a consumer's position, belongs in the changelog instead.

@@ -88,7 +88,7 @@ func (d *idState) startLookup() {
 		}
 		_ = s.host.loop.PostOffCore(core.Func(func(l *core.Loop) {
 			if d.Remote != remote {
-				return
+				return // The shard has stopped serving or was deleted.
 			}
 			remote.CompleteLookup(requests, responses)
 			s.OnBackpressureEnded(l)

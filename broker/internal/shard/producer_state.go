@@ -54,6 +54,7 @@ func (d *producerState) Resume() {
 	d.shard.log.producerSnapshotter.Reset(d.Len() > 0)
 }
 
+// RollBack finds the uncommitted batches in awaitingDisk, so it must run before that queue is emptied.
 func (d *producerState) RollBack(record.Offset) {
 	for a := d.shard.log.awaitingDisk.first; a != nil; a = a.next {
 		if a.deferredOutcome == model.Appended && a.Idempotent && a.Commit == nil {
