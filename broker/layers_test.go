@@ -71,43 +71,45 @@ broker/api:            broker/rbac broker/health
 ~route/routetest:      core/golden ~route
 ~shard:                core/poison core wal/record wal netio/flow fanout replicate ~model ~quota ~meter ~dedup
                        ~clocks ~lane ~route ~logread ~changelog ~derived
+~inspect:              core wal/record wal fanout ~model ~meter ~route ~shard
 ~shard/disktest:       wal/faultfs
 ~kv:                   core/poison core wal/record wal netio/flow fanout ~model ~quota ~cache ~dedup ~route
-                       ~logread ~changelog ~shard
+                       ~logread ~changelog ~shard ~inspect
 ~shard/shardtest:      core/await core wal/record wal wal/faultfs netio/flow fanout ~model ~logread ~changelog
                        ~shard ~shard/disktest
 ~groups:               core/poison core wal/record wal netio/flow fanout ~model ~quota ~queue ~meter ~route
-                       ~logread ~changelog ~derived ~shard
+                       ~logread ~changelog ~derived ~shard ~inspect
 ~groups/groupstest:    core ~shard ~groups
 ~catalog:              core/intrusive core/pace core wal/record wal netio/flow fanout replicate
-                       replicate/placement broker/rbac broker/health ~model ~fair ~quota ~shard ~kv
+                       replicate/placement broker/rbac broker/health ~model ~fair ~quota ~shard ~inspect ~kv
 ~mover:                core/pace core wal netio/flow ~model ~lane ~route ~shard ~catalog
 ~mover/movetest:       core ~model ~shard ~shard/shardtest ~catalog ~mover
 ~cluster:              core/pace wal/record wal netio/flow replicate replicate/placement replicate/peer
                        broker/health broker/api ~model ~clocks ~route ~shard ~catalog ~mover
-~balancer:             wal/record replicate/placement replicate/balance broker/health ~shard ~catalog ~cluster
+~balancer:             wal/record replicate/placement replicate/balance broker/health ~shard ~inspect ~catalog
+                       ~cluster
 ~datadir:              affinity/platform core/pace core wal/record wal replicate broker/health ~model ~meter
                        ~shard ~catalog
 ~coordinator/classic:  wal/record
 ~coordinator/consumer: wal/record
-~coordinator:          core/pace wal/record netio/flow ~model ~fair ~quota ~cache ~shard ~kv ~catalog
+~coordinator:          core/pace wal/record netio/flow ~model ~fair ~quota ~cache ~shard ~inspect ~kv ~catalog
                        ~coordinator/classic ~coordinator/consumer
 ~service:              core/poison core/intrusive core/pace core wal/record wal netio/flow netio fanout
-                       broker/rbac broker/health ~model ~quota ~auth ~queue ~route ~logread ~shard ~kv ~groups
-                       ~catalog
+                       broker/rbac broker/health ~model ~quota ~auth ~queue ~route ~logread ~shard ~inspect ~kv
+                       ~groups ~catalog
 ~flx:                  core/poison core/intrusive core wal/record wal netio/wire netio/sockets netio/flow netio
-                       fanout broker/rbac ~model ~quota ~queue ~route ~logread ~shard ~kv ~groups ~catalog
-                       ~cluster ~service
+                       fanout broker/rbac ~model ~quota ~queue ~route ~logread ~shard ~inspect ~kv ~groups
+                       ~catalog ~cluster ~service
 ~kafka:                core/poison core/pace core wal/record wal netio/kafkabatch netio/flow netio fanout
-                       broker/rbac broker/health ~model ~fair ~quota ~dedup ~route ~logread ~shard ~catalog
-                       ~cluster ~coordinator/classic ~coordinator/consumer ~coordinator ~service
+                       broker/rbac broker/health ~model ~fair ~quota ~dedup ~route ~logread ~shard ~inspect
+                       ~catalog ~cluster ~coordinator/classic ~coordinator/consumer ~coordinator ~service
 ~admin:                affinity/platform affinity/machine core wal/record wal netio/wire netio/sockets
                        netio/flow fanout replicate replicate/placement broker/rbac broker/health broker/api
-                       ~model ~fair ~quota ~auth ~auth/jwks ~queue ~route ~logread ~shard ~kv ~groups ~catalog
-                       ~mover ~cluster ~service
+                       ~model ~fair ~quota ~auth ~auth/jwks ~queue ~route ~logread ~shard ~inspect ~kv ~groups
+                       ~catalog ~mover ~cluster ~service
 ~monitor:              affinity/platform affinity/machine core wal/record wal netio/udp netio/sockets netio
-                       fanout replicate/placement broker/health ~quota ~meter ~shard ~kv ~groups ~catalog ~mover
-                       ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka
+                       fanout replicate/placement broker/health ~quota ~meter ~shard ~inspect ~kv ~groups
+                       ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka
 ~requestfuzz:
 ~storage:              affinity/platform core/pace wal broker/api ~model ~shard ~catalog ~cluster ~datadir
 broker:                affinity/platform affinity affinity/machine core/pace core wal/record wal netio/udp

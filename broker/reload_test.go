@@ -13,6 +13,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/health"
 	"felix/broker/internal/groups"
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/shard"
 )
 
@@ -88,7 +89,7 @@ func TestReloadRetention(t *testing.T) {
 		if n := groups.LimitsOf(s.Shards()[0]).MaxInFlight; n != 7 {
 			t.Errorf("%s lets groups have %d records", s.Config.Name, n)
 		}
-		for ; s.Shards()[0].StoredBytesOffCore() > 0; <-time.After(20 * time.Millisecond) {
+		for ; inspect.StoredBytes(s.Shards()[0]) > 0; <-time.After(20 * time.Millisecond) {
 			if ctx.Err() != nil {
 				t.Fatalf("%s keeps its record", s.Config.Name)
 			}

@@ -13,6 +13,7 @@ import (
 	"felix/broker/health"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/groups"
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
@@ -238,7 +239,7 @@ func addGroupShard(ctx context.Context, g *api.Group, shard *shard.Shard, i *gro
 		Lag: i.Lag(), InFlight: i.InFlight, AwaitingRedelivery: i.AwaitingRedelivery,
 		DeadLetters: i.DeadLetters, DeadLetterBytes: i.DeadLetterBytes, LostRecords: i.LostRecords,
 		Delayed: i.Delayed, KeyBlocked: i.KeyBlocked, BacklogFull: i.BacklogFull,
-		OldestUnprocessedTime: shard.FirstAppendTimeOffCore(ctx, i.Position, i.Tail),
+		OldestUnprocessedTime: inspect.FirstAppendTime(ctx, shard, i.Position, i.Tail),
 	}
 	g.Shards = append(g.Shards, api.GroupShard{
 		Shard: shard.Index(), Position: uint64(i.Position), Tail: uint64(i.Tail), GroupCounts: records,
@@ -414,7 +415,7 @@ func (c *groupHandler) resolveStarts(body *api.GroupRequest) (shards []*shard.Sh
 		if body.Time.IsZero() {
 			break
 		}
-		first, _, err := shard.OffsetForTimeOffCore(c.r.Context(), body.Time.UnixMicro())
+		first, _, err := inspect.OffsetForTime(c.r.Context(), shard, body.Time.UnixMicro())
 		if err != nil {
 			c.fail(fmt.Errorf("look up offset by time in shard %d: %w", shard.Index(), err))
 			return nil, nil, false

@@ -11,6 +11,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/health"
 	"felix/broker/internal/groups"
+	"felix/broker/internal/inspect"
 	"felix/broker/rbac"
 	"felix/wal"
 	"felix/wal/record"
@@ -55,7 +56,7 @@ func (c *groupHandler) readKafkaPage(selection groups.Selection) (items []api.Gr
 		found = found[:limit]
 		next = found[limit-1].Name
 	}
-	contents, err := c.stream.Contents(c.r.Context())
+	contents, err := inspect.StreamContents(c.r.Context(), c.stream)
 	if err != nil {
 		return nil, "", err
 	}
@@ -141,7 +142,7 @@ func (c *groupHandler) describeKafkaGroup() {
 			continue
 		}
 		from, end := record.Offset(s.Tail-s.Lag), record.Offset(s.Tail)
-		appended := c.stream.Shards()[s.Shard].FirstAppendTimeOffCore(c.r.Context(), from, end)
+		appended := inspect.FirstAppendTime(c.r.Context(), c.stream.Shards()[s.Shard], from, end)
 		if appended.IsZero() {
 			continue // the record has just been trimmed, or is corrupt
 		}

@@ -10,6 +10,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/groups"
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/service"
 	"felix/wal/record"
 )
@@ -66,7 +67,7 @@ func (c *namedHandler) readSubscriptions(selection groups.Selection) ([]api.Name
 			item.Shards = append(item.Shards, api.NamedSubscriptionShard{
 				Shard: v.Shard, Position: uint64(v.Position), Tail: uint64(v.Tail),
 			})
-			appended := c.stream.Shards()[v.Shard].FirstAppendTimeOffCore(c.r.Context(), v.Position, v.Tail)
+			appended := inspect.FirstAppendTime(c.r.Context(), c.stream.Shards()[v.Shard], v.Position, v.Tail)
 			if appended.IsZero() {
 				continue
 			}

@@ -15,6 +15,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/fair"
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
@@ -167,7 +168,7 @@ func (s *Server) getPayload(w http.ResponseWriter, r *http.Request) {
 		if err := s.config.Service.AdmitRead(stream.Config.Tenant); err != nil {
 			return err
 		}
-		page, _, err := stream.Shards()[shard].ReadOffCore(ctx, offset, offset+1, 1, 1)
+		page, _, err := inspect.Read(ctx, stream.Shards()[shard], offset, offset+1, 1, 1)
 		if errors.As(err, new(*fanout.CursorError)) || err == nil && len(page) == 0 {
 			err = fmt.Errorf("record %w: shard %d has no offset %d; it was deleted or has not been written yet",
 				catalog.ErrNotFound, shard, offset)

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"felix/broker/api"
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
@@ -190,13 +191,13 @@ func (c *recordScan) run(ctx context.Context) error {
 // resolveRange resolves the scan's start time to an offset and clamps the range of p to the records that
 // the shard currently stores.
 func (c *recordScan) resolveRange(ctx context.Context, p *shardScan) error {
-	contents, err := p.ContentsOffCore(ctx)
+	contents, err := inspect.Contents(ctx, p.Shard)
 	if err != nil {
 		return err
 	}
 	if !c.startTime.IsZero() && !p.clientChoseStart {
 		var found bool
-		p.unreadStart, found, err = p.OffsetForTimeOffCore(ctx, c.startTime.UnixMicro())
+		p.unreadStart, found, err = inspect.OffsetForTime(ctx, p.Shard, c.startTime.UnixMicro())
 		if !found {
 			p.unreadStart = contents.End
 		}
@@ -259,7 +260,7 @@ func (c *recordScan) readShard(ctx context.Context, p *shardScan) error {
 	if !c.forward {
 		from = p.unreadEnd - min(record.Offset(p.recordsPerRead), p.unreadEnd-p.unreadStart)
 	}
-	page, next, err := p.ReadOffCore(ctx, from, p.unreadEnd, p.recordsPerRead, 0)
+	page, next, err := inspect.Read(ctx, p.Shard, from, p.unreadEnd, p.recordsPerRead, 0)
 	if trimmed, ok := errors.AsType[*fanout.CursorError](err); ok && trimmed.Available > from {
 		c.skipTrimmed(p, trimmed.Available)
 		return nil

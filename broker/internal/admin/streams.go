@@ -12,6 +12,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/fanout"
@@ -161,7 +162,7 @@ func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
 // checkTrimOffset rejects an offset beyond the end of any of the shards, so that a mistyped offset deletes nothing.
 func checkTrimOffset(ctx context.Context, shards []*shard.Shard, offset record.Offset) error {
 	for _, sh := range shards {
-		end, err := sh.EndOffCore(ctx)
+		end, err := inspect.End(ctx, sh)
 		if err != nil {
 			return err
 		}
@@ -179,7 +180,7 @@ func checkTrimOffset(ctx context.Context, shards []*shard.Shard, offset record.O
 // success while its successor has records.
 func trimShard(ctx context.Context, shard *shard.Shard, beforeOffset record.Offset, beforeMicros int64) error {
 	if _, clustered := shard.Route(); clustered {
-		if _, err := shard.EndOffCore(ctx); err != nil {
+		if _, err := inspect.End(ctx, shard); err != nil {
 			return err
 		}
 	}
@@ -428,7 +429,7 @@ const shardRequestTimeout = 8 * time.Second
 // ctx ends.
 func (s *Server) streamWithStatsJSON(ctx context.Context, stream *shard.Stream) api.Stream {
 	response := s.streamJSON(stream)
-	contents, err := stream.Contents(ctx)
+	contents, err := inspect.StreamContents(ctx, stream)
 	if err != nil {
 		return response
 	}

@@ -11,6 +11,7 @@ import (
 
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
@@ -169,9 +170,9 @@ func TestInMemoryShardIsHeldUnlessItIsEmpty(t *testing.T) {
 	stream := shard.NewStream(99, model.StreamConfig{Shards: 3})
 	for i := range 2 {
 		at := f.now + time.Duration(i)
-		f.historyOf(stream).shard(0).update(shard.Load{}, at)
-		f.historyOf(stream).shard(1).update(shard.Load{HasVolatileData: true}, at)
-		f.historyOf(stream).shard(2).update(shard.Load{Writes: uint64(i)}, at)
+		f.historyOf(stream).shard(0).update(inspect.Load{}, at)
+		f.historyOf(stream).shard(1).update(inspect.Load{HasVolatileData: true}, at)
+		f.historyOf(stream).shard(2).update(inspect.Load{Writes: uint64(i)}, at)
 	}
 	streams := []catalog.StreamLanes{{Stream: stream, LaneIDs: []uint64{0, 0, 0}}}
 	for _, isFresh := range []bool{false, true} {
@@ -186,7 +187,7 @@ func TestInMemoryShardIsHeldUnlessItIsEmpty(t *testing.T) {
 func TestTrafficIsSmoothedAndIgnoresOffsetJumps(t *testing.T) {
 	var s shardHistory
 	const rate = 1000 * (100 + writeOverheadBytes)
-	load := shard.Load{MeanWriteBytes: 100}
+	load := inspect.Load{MeanWriteBytes: 100}
 	for second := range 300 {
 		load.Writes += 1000
 		if second == 290 {

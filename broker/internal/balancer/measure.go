@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/shard"
 	"felix/replicate/balance"
 	"felix/wal/record"
@@ -28,9 +29,9 @@ type Query struct {
 
 // A Measurement describes a broker's disk and the shards that the broker serves.
 type Measurement struct {
-	FreeBytes  int64        `json:"free_bytes"`
-	TotalBytes int64        `json:"total_bytes"`
-	Shards     []shard.Load `json:"shards"`
+	FreeBytes  int64          `json:"free_bytes"`
+	TotalBytes int64          `json:"total_bytes"`
+	Shards     []inspect.Load `json:"shards"`
 }
 
 // Measure measures this broker. It waits for the event loops, but reads no records.
@@ -44,7 +45,7 @@ func (b *Balancer) Measure() (m Measurement, err error) {
 	for _, s := range streams {
 		shards = append(shards, s.Stream.Shards()...)
 	}
-	m.Shards, err = shard.MeasureLoadsOffCore(b.config.Hosts, shards)
+	m.Shards, err = inspect.MeasureLoads(b.config.Hosts, shards)
 	return m, err
 }
 
@@ -57,7 +58,7 @@ type streamHistory struct {
 
 // A shardHistory holds the observations of one shard.
 type shardHistory struct {
-	load       shard.Load
+	load       inspect.Load
 	measuredAt time.Duration // 0 before the first measurement
 	traffic    float64       // smoothed, in bytes per second
 	isIdle     bool          // the two latest measurements show no write between them
@@ -85,7 +86,7 @@ func (h *streamHistory) shard(index uint32) *shardHistory {
 }
 
 // update adds a measurement to the history.
-func (s *shardHistory) update(load shard.Load, now time.Duration) {
+func (s *shardHistory) update(load inspect.Load, now time.Duration) {
 	writes := load.Writes - s.load.Writes
 	s.isIdle = s.measuredAt != 0 && writes == 0
 	// A larger difference means that the offsets have jumped, or that a former leader has responded.

@@ -13,6 +13,7 @@ import (
 	"sync"
 	"time"
 
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
@@ -314,7 +315,7 @@ func (t *auditBuffer) discardFlushed(auditStream *stream, revision uint64) {
 	}
 	var last AuditEvent
 	events := auditStream.Shards()[0]
-	page, _, err := events.ReadOffCore(context.Background(), events.Committed()-1, 0, 1, 0)
+	page, _, err := inspect.Read(context.Background(), events, events.Committed()-1, 0, 1, 0)
 	if err == nil && len(page) == 1 && json.Unmarshal(page[0].Payload, &last) == nil {
 		t.mu.Lock()
 		defer t.mu.Unlock()
@@ -529,11 +530,11 @@ func (c *Catalog) ReadAudit(
 	if s == nil {
 		return nil, "", nil
 	}
-	first, _, err := s.Shards()[0].OffsetForTimeOffCore(ctx, max(startTime.UnixMicro(), 0))
+	first, _, err := inspect.OffsetForTime(ctx, s.Shards()[0], max(startTime.UnixMicro(), 0))
 	if err != nil {
 		return nil, "", err
 	}
-	page, end, err := s.Shards()[0].ReadOffCore(ctx, max(from, first), 0, p.limit(), 0)
+	page, end, err := inspect.Read(ctx, s.Shards()[0], max(from, first), 0, p.limit(), 0)
 	if errors.As(err, new(*fanout.CursorError)) {
 		err = fmt.Errorf("%w cursor %q: outside the retained audit trail; omit the cursor", ErrInvalid, p.After)
 	}

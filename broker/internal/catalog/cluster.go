@@ -9,6 +9,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/replicate"
@@ -260,7 +261,7 @@ func (c *Catalog) CatchUp(ctx context.Context) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
-	end, err := c.StreamByID(0).Shards()[0].EndOffCore(ctx)
+	end, err := inspect.End(ctx, c.StreamByID(0).Shards()[0])
 	if err != nil {
 		return err
 	}

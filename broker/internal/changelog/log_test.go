@@ -20,6 +20,7 @@ import (
 
 	"felix/broker/internal/changelog"
 	"felix/broker/internal/dedup"
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
@@ -653,7 +654,7 @@ func TestChangelogFormat(t *testing.T) {
 	})
 	shardtest.Check(t, "commit", <-committed, true)
 
-	page, _, err := s.ReadOffCore(context.Background(), 0, 0, 0, 0)
+	page, _, err := inspect.Read(context.Background(), s, 0, 0, 0, 0)
 	if err != nil {
 		t.Fatal(err)
 	}

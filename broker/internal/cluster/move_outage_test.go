@@ -9,6 +9,7 @@ import (
 
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/replicate/placement"
@@ -259,7 +260,7 @@ func TestAutomaticMoveLosesNoInMemoryRecord(t *testing.T) {
 			outcomes[err == nil]++
 			sleep(time.Second)
 			leader, _, _ := w.roles(name)
-			loads, err := shard.MeasureLoadsOffCore(leader.process.hosts, leader.process.stream(name).Shards())
+			loads, err := inspect.MeasureLoads(leader.process.hosts, leader.process.stream(name).Shards())
 			w.must(err)
 			if !loads[0].HasVolatileData {
 				w.t.Errorf("%s has lost its record", name)

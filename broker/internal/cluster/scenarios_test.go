@@ -15,6 +15,7 @@ import (
 	"felix/affinity"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/groups"
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
@@ -150,9 +151,9 @@ func TestReadsFromRemoteLeaderEndWithTheirContext(t *testing.T) {
 		w.expectPublish(leader, "other", singleRecord("first"), model.Appended)
 		p := followers[0].process
 		s := p.shard("other", 0)
-		page, _, err := s.ReadOffCore(p.ctx, 0, 1, 1, 1)
+		page, _, err := inspect.Read(p.ctx, s, 0, 1, 1, 1)
 		w.must(err)
-		if got := s.FirstAppendTimeOffCore(p.ctx, 0, 1).UnixMicro(); got != page[0].AppendMicros {
+		if got := inspect.FirstAppendTime(p.ctx, s, 0, 1).UnixMicro(); got != page[0].AppendMicros {
 			w.t.Errorf("the append time is %d, want %d", got, page[0].AppendMicros)
 		}
 		target := leader.process.shard("other", 0).Target()
@@ -170,8 +171,8 @@ func TestReadsFromRemoteLeaderEndWithTheirContext(t *testing.T) {
 		ctx, cancel := context.WithTimeout(p.ctx, limit)
 		defer cancel()
 		start := time.Now()
-		_, _, readErr := s.ReadOffCore(ctx, 0, 1, 1, 1)
-		_, _, searchErr := s.OffsetForTimeOffCore(ctx, 0)
+		_, _, readErr := inspect.Read(ctx, s, 0, 1, 1, 1)
+		_, _, searchErr := inspect.OffsetForTime(ctx, s, 0)
 		_, letterErr := groups.ReadDeadLetterOffCore(ctx, s, queue.DeadLetter{})
 		errs := []error{readErr, searchErr, letterErr}
 		if took := time.Since(start); took > 2*limit || slices.Contains(errs, nil) {

@@ -3,6 +3,8 @@ package coordinator
 import (
 	"context"
 	"fmt"
+
+	"felix/broker/internal/inspect"
 )
 
 // This file prevents consumers from skipping records after a stream has been rolled back.
@@ -45,11 +47,11 @@ func (c earlierCommit) limitToSurvivingRecords(ctx context.Context) error {
 		c.LeaderEpoch = epoch // the lowered offset is valid in the current history
 	}
 	// The end is read first, so that the search covers every record below it.
-	end, err := s.EndOffCore(ctx)
+	end, err := inspect.End(ctx, s)
 	if err != nil {
 		return fmt.Errorf("%w: %v", ErrLoading, err)
 	}
-	firstLater, found, err := s.OffsetForTimeOffCore(ctx, (c.commitMillis+1)*1000)
+	firstLater, found, err := inspect.OffsetForTime(ctx, s, (c.commitMillis+1)*1000)
 	if err != nil {
 		return fmt.Errorf("%w: %v", ErrLoading, err)
 	}

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
@@ -80,7 +81,7 @@ func (s *Server) Subscriptions(
 	// The rest can wait for the disk, which must not delay the lists of other tenants.
 	<-s.subscriptionListSemaphore
 	page = make([]service.SubscriptionInfo, len(subs))
-	err = s.inspectSubscriptions(ctx, subs, func(i int, now time.Duration, v shard.SubscriptionView) {
+	err = s.inspectSubscriptions(ctx, subs, func(i int, now time.Duration, v inspect.SubscriptionView) {
 		page[i] = subs[i].info(now, v)
 	})
 	if err != nil {
@@ -89,7 +90,7 @@ func (s *Server) Subscriptions(
 	for i := range page {
 		sub := &page[i]
 		if sub.LagRecords > 0 && sub.NextRecordAppendMicros == 0 && ctx.Err() == nil {
-			sub.NextRecordAppendMicros = subs[i].shard.AppendMicrosOffCore(sub.NextOffset)
+			sub.NextRecordAppendMicros = inspect.AppendMicros(subs[i].shard, sub.NextOffset)
 		}
 		if sub.NextRecordAppendMicros != 0 {
 			sub.LagDuration = max(s.config.Now().Sub(time.UnixMicro(sub.NextRecordAppendMicros)), 0)
@@ -112,7 +113,7 @@ func (s *Server) EachSubscription(
 	all := s.subscribers.list(func(*subscription) bool { return true })
 	infos := make([]service.SubscriptionInfo, min(len(all), 8*subscriptionsPerInspectTask))
 	for subs := range slices.Chunk(all, 8*subscriptionsPerInspectTask) {
-		if err := s.inspectSubscriptions(ctx, subs, func(i int, now time.Duration, v shard.SubscriptionView) {
+		if err := s.inspectSubscriptions(ctx, subs, func(i int, now time.Duration, v inspect.SubscriptionView) {
 			infos[i] = subs[i].info(now, v)
 		}); err != nil {
 			return err
@@ -168,7 +169,7 @@ func (sub *subscription) cursor() service.SubscriptionCursor {
 }
 
 // info describes the subscription. It must be called on the shard's loop.
-func (sub *subscription) info(now time.Duration, v shard.SubscriptionView) service.SubscriptionInfo {
+func (sub *subscription) info(now time.Duration, v inspect.SubscriptionView) service.SubscriptionInfo {
 	return service.SubscriptionInfo{
 		SubscriptionCursor:     sub.cursor(),
 		SubscriptionID:         sub.ID,
@@ -194,7 +195,7 @@ func (sub *subscription) info(now time.Duration, v shard.SubscriptionView) servi
 // inspectSubscriptions calls visit for each element of subs on the loop of its shard, with its
 // index and the loop's time. If it returns an error, the loops may still be calling visit.
 func (s *Server) inspectSubscriptions(ctx context.Context, subs []*subscription,
-	visit func(i int, now time.Duration, v shard.SubscriptionView)) error {
+	visit func(i int, now time.Duration, v inspect.SubscriptionView)) error {
 	byCore := make([][]int, len(s.coreGroup.Loops()))
 	for i, sub := range subs {
 		owner := sub.shard.Owner()
@@ -206,7 +207,7 @@ func (s *Server) inspectSubscriptions(ctx context.Context, subs []*subscription,
 		for part := range slices.Chunk(indexes, subscriptionsPerInspectTask) {
 			err := s.postWithContext(ctx, core.ID(owner), core.Func(func(l *core.Loop) {
 				for _, i := range part {
-					visit(i, l.Now(), subs[i].shard.InspectSubscription(&subs[i].Subscription))
+					visit(i, l.Now(), inspect.Subscription(subs[i].shard, &subs[i].Subscription))
 				}
 				done <- struct{}{}
 			}))
@@ -253,7 +254,7 @@ func (s *Server) MaxLag(ctx context.Context) (records uint64, err error) {
 	subs := s.subscribers.list(func(*subscription) bool { return true })
 	lags := make([]uint64, len(subs))
 	if err := s.inspectSubscriptions(ctx, subs,
-		func(i int, _ time.Duration, v shard.SubscriptionView) { lags[i] = v.LagRecords }); err != nil {
+		func(i int, _ time.Duration, v inspect.SubscriptionView) { lags[i] = v.LagRecords }); err != nil {
 		return 0, err
 	}
 	for _, lag := range lags {
@@ -377,7 +378,7 @@ func (h *metadataHandler) inspectShard(m *wire.ShardInspect) error {
 	}
 	view := wire.ShardView{NodeID: st.conn.server.config.NodeID, Shards: uint32(len(found.Shards())), Role: "leader",
 		Phase: "active", Serving: true, Tail: tail, HasTail: true}
-	switch err := shard.LogErr(); {
+	switch err := inspect.LogErr(shard); {
 	case found.Deleted():
 		view.Phase, view.Serving, view.NotServingReason = "closed", false, "deleted"
 	case !shard.ServedLocally():

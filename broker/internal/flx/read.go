@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
@@ -72,7 +73,7 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 		readErr error
 	)
 	read := func() int64 {
-		page, next, readErr = sh.ReadOffCore(st.conn.transport.Context(), m.From, m.End, maxRecords, maxBytes)
+		page, next, readErr = inspect.Read(st.conn.transport.Context(), sh, m.From, m.End, maxRecords, maxBytes)
 		if !st.features.Has(wire.FeatureRecordKey) {
 			for i := range page {
 				page[i].Key = nil
@@ -185,7 +186,7 @@ func (h *readHandler) handleOffsetForTime(m *wire.OffsetForTime) error {
 	if rejected != nil {
 		return h.stream.outbox.rejectWith(rejected)
 	}
-	offset, ok, err := shard.OffsetForTimeOffCore(h.stream.conn.transport.Context(), int64(min(m.AtMicros, math.MaxInt64)))
+	offset, ok, err := inspect.OffsetForTime(h.stream.conn.transport.Context(), shard, int64(min(m.AtMicros, math.MaxInt64)))
 	if err != nil || shard.Stream().Deleted() {
 		return h.replyFailure(shard, err)
 	}
@@ -205,7 +206,7 @@ func (h *readHandler) routeRead(request string, s wire.Scope, shardID uint32) (*
 	}
 	// Confirm the leadership first, because only the current leader knows where the log ends.
 	if _, clustered := found.Route(); clustered && found.ServedLocally() {
-		if _, err := found.EndOffCore(st.conn.transport.Context()); err != nil {
+		if _, err := inspect.End(st.conn.transport.Context(), found); err != nil {
 			return nil, shardRejection(model.NoLeader, found)
 		}
 	}

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"felix/broker/internal/changelog"
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
@@ -392,7 +393,7 @@ func TestTrimmedLeaseHasAnAgeButNoDeadLetter(t *testing.T) {
 	poll.Release()
 	a.Trim(a.s, 1)
 	info := a.info(a.s)
-	shardtest.Check(t, "oldest time", a.s.FirstAppendTimeOffCore(t.Context(), info.Position, info.Tail).IsZero(), false)
+	shardtest.Check(t, "oldest time", inspect.FirstAppendTime(t.Context(), a.s, info.Position, info.Tail).IsZero(), false)
 	r := doGroup(a.T, a.s, &Settle{Op: DeadLetter, Offset: 0, DeliveryID: poll.DeliveryID})
 	shardtest.Check(t, "outcome", r.Outcome, model.StaleClaim)
 	a.expect("the next record", "1")

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/route"
@@ -39,7 +40,7 @@ func init() {
 		}
 		return handleHandoverRPC(ctx, s, q)
 	})
-	shard.Handle(&listGroupsCall, shard.OnLoop(listGroups))
+	shard.Handle(&listGroupsCall, inspect.OnLoop(listGroups))
 }
 
 // An adminResponse holds the fields of an Admin request that the leader sets.

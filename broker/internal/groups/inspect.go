@@ -5,6 +5,7 @@ import (
 	"maps"
 	"slices"
 
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
 	"felix/wal/record"
@@ -39,7 +40,7 @@ func List(ctx context.Context, s *shard.Stream, selection Selection) (page []Vie
 	current := s.Shards()
 	limit := max(min(selection.Limit, maxGroupViews/len(current)), 1)
 	selection.Limit = limit + 1 // An extra group shows whether another page follows.
-	all, err := shard.Inspect(ctx, current, &listGroupsCall, listGroups, selection)
+	all, err := inspect.Shards(ctx, current, &listGroupsCall, listGroups, selection)
 	found := make(map[string]bool)
 	for _, resp := range all {
 		for _, v := range resp.Groups {

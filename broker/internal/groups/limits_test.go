@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"testing"
 
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
@@ -130,7 +131,7 @@ func TestPageCountsTheBatchKeyForEachRecord(t *testing.T) {
 		HasAttributes: true, Key: make([]byte, shard.MaxKeyBytes),
 	})
 	for at := record.Offset(0); at < count; {
-		page, next, err := s.ReadOffCore(context.Background(), at, 0, 0, 0)
+		page, next, err := inspect.Read(context.Background(), s, at, 0, 0, 0)
 		if err != nil || len(page) == 0 || page[0].Offset != at || next != at+record.Offset(len(page)) {
 			t.Fatalf("at %d: %d records up to %d, %v", at, len(page), next, err)
 		}

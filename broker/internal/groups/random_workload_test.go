@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
@@ -419,7 +420,7 @@ func (m *workload) checkRecords(n int) (start, tail record.Offset) {
 	m.b.On(m.jobs, func(*core.Loop) { start, tail = oldest, m.jobs.VisibleEnd() })
 	found := map[record.Offset]string{}
 	for at := start; at < tail; {
-		page, next, err := m.jobs.ReadOffCore(context.Background(), at, tail, 0, 0)
+		page, next, err := inspect.Read(context.Background(), m.jobs, at, tail, 0, 0)
 		if err != nil {
 			m.t.Fatalf("%s: %v", m.name, err)
 		}

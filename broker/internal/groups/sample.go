@@ -5,6 +5,7 @@ import (
 	"maps"
 	"time"
 
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/meter"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
@@ -14,7 +15,7 @@ import (
 
 // A TrafficSample holds a shard's traffic and the state of its consumer groups.
 type TrafficSample struct {
-	*shard.TrafficSample
+	*inspect.TrafficSample
 	Groups []Sample
 
 	newGroupInfo *Info // nil unless this broker served the durable shard
@@ -39,10 +40,10 @@ type Sample struct {
 	DeliveryID     uint64
 }
 
-// SampleTrafficOffCore is like shard.SampleTrafficOffCore, but also samples the consumer groups.
+// SampleTrafficOffCore is like inspect.SampleTraffic, but also samples the consumer groups.
 func SampleTrafficOffCore(shards []*shard.Shard, acks *meter.LatencyHistogram) ([]TrafficSample, error) {
 	all := make([]TrafficSample, len(shards))
-	traffic, err := shard.SampleTrafficOffCore(shards, acks, func(l *core.Loop, i int) { all[i].addGroups(l, shards[i]) })
+	traffic, err := inspect.SampleTraffic(shards, acks, func(l *core.Loop, i int) { all[i].addGroups(l, shards[i]) })
 	if err != nil {
 		return nil, err
 	}
@@ -73,7 +74,7 @@ func (t *TrafficSample) addGroups(l *core.Loop, s *shard.Shard) {
 			sample.DeliveryID = claim.DeliveryID
 		}
 		if !s.HasDelays() {
-			sample.NextAppendMicros = s.RingAppendMicros(g.NextOffset)
+			sample.NextAppendMicros = inspect.RingAppendMicros(s, g.NextOffset)
 		}
 		t.Groups = append(t.Groups, sample)
 	}

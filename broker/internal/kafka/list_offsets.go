@@ -8,6 +8,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
@@ -166,7 +167,7 @@ func (s *timeSearch) run(ctx context.Context) {
 	if s.start == s.end {
 		return
 	}
-	contents, err := s.shard.ContentsOffCore(ctx)
+	contents, err := inspect.Contents(ctx, s.shard)
 	if err == nil {
 		isComplete := contents.Bytes <= int64(s.limitBytes)
 		switch {
@@ -196,7 +197,7 @@ func (s *timeSearch) run(ctx context.Context) {
 func (s *timeSearch) findFirst(ctx context.Context, isComplete bool) error {
 	from := s.start
 	if !isComplete {
-		appended, ok, err := s.shard.OffsetForTimeOffCore(ctx, min(s.timestamp, math.MaxInt64/1000)*1000)
+		appended, ok, err := inspect.OffsetForTime(ctx, s.shard, min(s.timestamp, math.MaxInt64/1000)*1000)
 		if err != nil || !ok {
 			return err
 		}
@@ -269,7 +270,7 @@ func (s *timeSearch) withPage(
 		return err
 	}
 	defer reads.Release(1)
-	page, next, err := s.shard.ReadOffCore(ctx, from, s.end, logread.MaxPageRecords, min(scanPageBytes, s.limitBytes))
+	page, next, err := inspect.Read(ctx, s.shard, from, s.end, logread.MaxPageRecords, min(scanPageBytes, s.limitBytes))
 	if err == nil {
 		use(page, next)
 	}

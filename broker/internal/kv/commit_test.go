@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/shardtest"
@@ -29,7 +30,7 @@ func checkCommits(t *testing.T, b *Broker, s *shard.Shard, when string) (events 
 	t.Helper()
 	last := map[int]model.Record{}
 	for at := record.Offset(0); ; {
-		page, next, err := s.ReadOffCore(context.Background(), at, 0, 0, 0)
+		page, next, err := inspect.Read(context.Background(), s, at, 0, 0, 0)
 		if err != nil {
 			t.Fatal(err)
 		}

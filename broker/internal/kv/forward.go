@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"felix/broker/internal/cache"
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/model"
 	"felix/broker/internal/route"
 	"felix/broker/internal/shard"
@@ -26,7 +27,7 @@ var keyCountsCall = route.Method[struct{}, cache.Counts]{Name: "key_counts"}
 
 func init() {
 	shard.HandleForwarded(kindCacheRequest, decodeRequest)
-	shard.Handle(&keyCountsCall, shard.OnLoop(keyCountsOf))
+	shard.Handle(&keyCountsCall, inspect.OnLoop(keyCountsOf))
 }
 
 // keyCountsOf returns the key statistics of a shard. It runs on the shard's loop.
@@ -40,7 +41,7 @@ func keyCountsOf(s *shard.Shard, _ struct{}) cache.Counts {
 // CountsOffCore returns the key counts and size of a cache, summed over its shards. It must not be
 // called on an event loop. It returns ctx.Err() if ctx ends first.
 func CountsOffCore(ctx context.Context, s *shard.Stream) (all cache.Counts, err error) {
-	parts, err := shard.Inspect(ctx, s.Shards(), &keyCountsCall, keyCountsOf, struct{}{})
+	parts, err := inspect.Shards(ctx, s.Shards(), &keyCountsCall, keyCountsOf, struct{}{})
 	for _, part := range parts {
 		all.Values += part.Values
 		all.Counters += part.Counters

@@ -17,8 +17,8 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/internal/groups"
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/kv"
-	"felix/broker/internal/shard"
 )
 
 const (
@@ -177,7 +177,7 @@ func (m *Monitor) emitBrokerMetrics(emit emitFunc) {
 	if records, err := m.config.FLX.MaxLag(ctx); err == nil {
 		emit("felix_sub_lag_records_max", float64(records))
 	}
-	collectWithTimeout(m.logReadSemaphore, func(emit emitFunc) { m.emitStoredDataMetrics(shard.LocalOnly(ctx), emit) }, emit)
+	collectWithTimeout(m.logReadSemaphore, func(emit emitFunc) { m.emitStoredDataMetrics(inspect.LocalOnly(ctx), emit) }, emit)
 }
 
 // collectWithTimeout runs collect in a goroutine and passes its samples to emit. If collect takes

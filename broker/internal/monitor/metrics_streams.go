@@ -11,6 +11,7 @@ import (
 	"felix/broker/health"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/groups"
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/kv"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
@@ -114,7 +115,7 @@ func emitShardMetrics(ctx context.Context, s *shard.Stream, streamLabels string,
 	if len(local) == 0 || len(local) > limit {
 		return 0
 	}
-	contents, err := s.Contents(ctx)
+	contents, err := inspect.StreamContents(ctx, s)
 	if err != nil {
 		return 0
 	}
@@ -152,13 +153,13 @@ func emitGroupMetrics(
 			emitted++
 			if subscription, ok := strings.CutPrefix(name, record.SubscriptionPrefix); ok {
 				labels := fmt.Sprintf(`{%s,subscription=%q,shard="%d"}`, streamLabels, subscription, g.Shard)
-				oldestMicros := s.Shards()[g.Shard].AppendMicrosOffCore(g.Position)
+				oldestMicros := inspect.AppendMicros(s.Shards()[g.Shard], g.Position)
 				emit("felix_named_subscription_lag_records"+labels, float64(g.Lag()))
 				emit("felix_named_subscription_oldest_timestamp_seconds"+labels, float64(oldestMicros)/1e6)
 				continue
 			}
 			labels := fmt.Sprintf(`{%s,group=%q,shard="%d"}`, streamLabels, name, g.Shard)
-			oldestMicros := s.Shards()[g.Shard].AppendMicrosOffCore(g.Position)
+			oldestMicros := inspect.AppendMicros(s.Shards()[g.Shard], g.Position)
 			emit("felix_group_depth"+labels, float64(g.Lag()+g.InFlight+g.AwaitingRedelivery+g.Delayed))
 			emit("felix_group_lag"+labels, float64(g.Lag()))
 			emit("felix_group_delayed"+labels, float64(g.Delayed))

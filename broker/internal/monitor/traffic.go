@@ -12,6 +12,7 @@ import (
 	"felix/broker/internal/datadir"
 	"felix/broker/internal/flx"
 	"felix/broker/internal/groups"
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/meter"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
@@ -277,7 +278,7 @@ func (s *trafficSampler) addDiskUsage(
 func (s *trafficSampler) setOldestRecordAges(usages []health.StreamUsage) {
 	for i, u := range usages {
 		if stream, err := s.config.Catalog.Stream(u.Tenant, u.Namespace, u.Stream); err == nil {
-			usages[i].OldestRecordAge = s.ageOf(stream.OldestAppendMicrosOffCore())
+			usages[i].OldestRecordAge = s.ageOf(inspect.OldestAppendMicros(stream))
 		}
 	}
 }
@@ -442,7 +443,7 @@ func (s *trafficSampler) readMissingTimestamps(samples []subscriberSample) {
 		if sample.mayHaveDelayedRecords() {
 			sample.examineNextPage()
 		} else {
-			sample.firstUnsentAppendMicros = sample.shard.AppendMicrosOffCore(sample.firstUnsentOffset)
+			sample.firstUnsentAppendMicros = inspect.AppendMicros(sample.shard.Shard, sample.firstUnsentOffset)
 		}
 		sample.timestampReadAt = s.sampleTime
 		if s.config.Elapsed()-start > timestampReadBudget {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/netio/flow"
@@ -71,7 +72,7 @@ func isStateCleanup(a *shard.Append) bool {
 	if a.Commit == nil || len(a.Commit.Changes) == 0 || slices.ContainsFunc(a.Commit.Changes, isPut) {
 		return false
 	}
-	return a.Shard.StoredBytesOffCore()+int64(len(a.Records)) < a.Shard.KeyedStateBytesOffCore()
+	return inspect.StoredBytes(a.Shard)+int64(len(a.Records)) < a.Shard.KeyedStateBytesOffCore()
 }
 
 // checkMessageIDs validates the message IDs of a batch and sets a.HasIDs.

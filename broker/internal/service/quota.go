@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
@@ -236,7 +237,7 @@ func (s *Service) addStorageUsage(usage map[string]*Usage) {
 		c.EachStream(func(stream *shard.Stream) bool {
 			if used := usage[stream.Config.Tenant]; used != nil {
 				for _, sh := range stream.Shards() {
-					used.StoredBytes += sh.StoredBytesOffCore() + sh.KeyedStateBytesOffCore()
+					used.StoredBytes += inspect.StoredBytes(sh) + sh.KeyedStateBytesOffCore()
 				}
 			}
 			return true

@@ -6,6 +6,7 @@ import (
 	"fmt"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
@@ -106,7 +107,7 @@ func (s *Session) TrimShard(
 		return 0, err
 	}
 	name := shardName(target)
-	end, err := target.EndOffCore(ctx) // confirms the leader with a quorum
+	end, err := inspect.End(ctx, target) // confirms the leader with a quorum
 	if err != nil {
 		return 0, errorf(KindNoLeader, "find the end of %s: %v", name, err)
 	}
@@ -116,7 +117,7 @@ func (s *Session) TrimShard(
 	if *below > end {
 		return 0, ErrTrimBeyondEnd
 	}
-	contents, err := target.ContentsOffCore(ctx)
+	contents, err := inspect.Contents(ctx, target)
 	if err != nil {
 		return 0, errorf(KindNoLeader, "find the start of %s: %v", name, err)
 	}
@@ -130,7 +131,7 @@ func (s *Session) TrimShard(
 	})
 	err = target.Current().TrimOffCore(ctx, *below, shard.AnyTime)
 	if err == nil {
-		contents, err = target.ContentsOffCore(ctx)
+		contents, err = inspect.Contents(ctx, target)
 	}
 	if err != nil {
 		return 0, errorf(KindTimeout, "trim %s: %v", name, err)

@@ -20,6 +20,7 @@
 //	leader changes                leader.go, follower.go; see package lane
 //	moves between lanes           move*.go, placement.go; see package mover
 //	requests to other nodes       forward.go, append_forward.go, remote.go, cluster.go; see package route
+//	measurements                  stats.go; see package inspect
 //	attached services             attachment.go
 //
 // # Threading

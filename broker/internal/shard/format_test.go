@@ -52,11 +52,7 @@ func TestJSONFormats(t *testing.T) {
 		"origin.json":          new(model.Origin),
 		"placement.json":       new(model.Placement),
 	}
-	routetest.CheckCall(t, &endOffsetCall)
-	routetest.CheckCall(t, &readCall)
-	routetest.CheckCall(t, &offsetForTimeCall)
 	routetest.CheckCall(t, &trimCall)
-	routetest.CheckCall(t, &contentsCall)
 	routetest.CheckCall(t, &findIDsCall)
 	routetest.CheckCall(t, &fenceIfEmptyCall)
 	for name, value := range formats {

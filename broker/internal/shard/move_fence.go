@@ -180,7 +180,7 @@ func (m *Move) fenceInMemory(generation uint32) (err error) {
 			err = model.ErrMoveEnded
 		case !s.ServedLocally():
 			err = model.ErrNotLeader
-		case s.inMemoryLoad().HasVolatileData || hasUnfinishedWrites:
+		case s.HasVolatileData() || hasUnfinishedWrites:
 			err = errors.New("it is in memory and holds data, which the move would lose")
 		default:
 			m.setFence(generation)

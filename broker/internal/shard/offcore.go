@@ -1,15 +1,13 @@
 package shard
 
 import (
-	"context"
 	"time"
 
 	"felix/broker/internal/model"
 	"felix/core"
-	"felix/wal"
 )
 
-// This file lets the broker's own goroutines write to shards and inspect them. Its
+// This file lets the broker's own goroutines write to shards. Its
 // functions must not be called on an event loop.
 
 // AppendOffCore submits a batch to the shard and returns a channel that receives the outcome. The
@@ -22,7 +20,7 @@ func (s *Shard) AppendOffCore(a *Append) (<-chan model.Outcome, error) {
 	}))
 }
 
-// An metricsCompleter adds a batch to its shard's traffic metrics and sends the outcome to a
+// A metricsCompleter adds a batch to its shard's traffic metrics and sends the outcome to a
 // channel.
 type metricsCompleter struct {
 	shard       *Shard
@@ -40,9 +38,3 @@ func (o metricsCompleter) OnAppended(l *core.Loop, a *Append) {
 // An outcomeChan receives one outcome. It must have capacity 1 so that a send never blocks the
 // loop.
 type outcomeChan chan model.Outcome
-
-// ContentsOffCore returns the offset range, size and timestamps of the shard's records, as seen by
-// its leader.
-func (s *Shard) ContentsOffCore(ctx context.Context) (wal.ShardContents, error) {
-	return contentsCall.Call(ctx, s.Target(), struct{}{})
-}

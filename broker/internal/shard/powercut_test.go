@@ -149,7 +149,7 @@ func TestPowerCuts(t *testing.T) {
 			}
 			next := map[int]uint64{} // batch<<8 | record
 			for at := record.Offset(0); ; {
-				page, to, err := s.ReadOffCore(context.Background(), at, 0, 0, 0)
+				page, to, err := s.Log().Read(at, 0, 0, 0)
 				if err != nil {
 					t.Fatalf("seed %d: %v", seed, err)
 				}

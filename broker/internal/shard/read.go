@@ -1,10 +1,7 @@
 package shard
 
 import (
-	"context"
-	"errors"
 	"fmt"
-	"time"
 
 	"felix/broker/internal/lane"
 	"felix/broker/internal/logread"
@@ -102,51 +99,3 @@ func (s *Shard) ReadArchive(
 
 // Committed implements fanout.Archive.
 func (s *Shard) Committed() record.Offset { return s.VisibleEnd() }
-
-// ReadOffCore runs logread.Log.Read on the shard's leader. It blocks on the disk or the leader, and must not be
-// called on an event loop. ctx limits the wait for the leader.
-func (s *Shard) ReadOffCore(
-	ctx context.Context, from, end record.Offset, maxRecords, maxBytes int,
-) (page []model.Record, next record.Offset, err error) {
-	if s.ServedLocally() {
-		page, next, err = s.Log().Read(from, end, maxRecords, maxBytes)
-		if !errors.Is(err, model.ErrNotLeader) {
-			return page, next, err
-		}
-	}
-	q := readRequest{From: from, To: end, MaxRecords: maxRecords, MaxBytes: maxBytes}
-	resp, err := readCall.Call(ctx, s.Target(), q)
-	return resp.Page, resp.Next, err
-}
-
-// FirstAppendTimeOffCore returns the append time of the first retained record in [from, end), in UTC. It returns the
-// zero time if the range is empty or cannot be read. It blocks like ReadOffCore, but a remote leader
-// does not send the record, which may be large.
-func (s *Shard) FirstAppendTimeOffCore(ctx context.Context, from, end record.Offset) time.Time {
-	if from >= end {
-		return time.Time{}
-	}
-	q := readRequest{From: from, To: end, MaxRecords: 1, MaxBytes: 1, TimesOnly: true}
-	resp, err := readCall.Call(ctx, s.Target(), q)
-	if trimmed, ok := errors.AsType[*fanout.CursorError](err); ok && trimmed.Available > from {
-		return s.FirstAppendTimeOffCore(ctx, trimmed.Available, end)
-	}
-	if err != nil || len(resp.Page) == 0 {
-		return time.Time{}
-	}
-	return time.UnixMicro(resp.Page[0].AppendMicros).UTC()
-}
-
-// OffsetForTimeOffCore returns the offset of the first committed record appended at or after
-// micros, a Unix time in microseconds. ok is false if there is no such record yet. It blocks on the
-// disk or the shard's leader, and must not be called on an event loop. ctx limits the wait for the leader.
-func (s *Shard) OffsetForTimeOffCore(ctx context.Context, micros int64) (offset record.Offset, ok bool, err error) {
-	if s.ServedLocally() {
-		offset, ok, err = s.Log().OffsetForTime(micros)
-		if !errors.Is(err, model.ErrNotLeader) {
-			return offset, ok, err
-		}
-	}
-	resp, err := offsetForTimeCall.Call(ctx, s.Target(), micros)
-	return resp.Offset, resp.Found, err
-}

@@ -23,7 +23,7 @@ import (
 func checkReads(t testing.TB, s *Shard, from, end record.Offset) {
 	t.Helper()
 	for at := from; at < end; {
-		page, next, err := s.ReadOffCore(context.Background(), at, 0, 700, 0)
+		page, next, err := s.Log().Read(at, 0, 700, 0)
 		if err != nil || len(page) == 0 || len(page) > 700 {
 			t.Fatalf("read at %d of %d: %d records, %v", at, end, len(page), err)
 		}
@@ -35,10 +35,10 @@ func checkReads(t testing.TB, s *Shard, from, end record.Offset) {
 		}
 		check(t, "next", next, at)
 	}
-	if _, _, err := s.ReadOffCore(context.Background(), end+1, 0, 0, 0); !errors.As(err, new(*fanout.CursorError)) {
+	if _, _, err := s.Log().Read(end+1, 0, 0, 0); !errors.As(err, new(*fanout.CursorError)) {
 		t.Fatalf("read beyond the end: %v", err)
 	}
-	if page, next, err := s.ReadOffCore(context.Background(), end, 0, 0, 0); len(page) != 0 || next != end || err != nil {
+	if page, next, err := s.Log().Read(end, 0, 0, 0); len(page) != 0 || next != end || err != nil {
 		t.Fatalf("read at the end: %d records, %d, %v", len(page), next, err)
 	}
 }
@@ -264,7 +264,7 @@ func TestLogRetention(t *testing.T) {
 				t.Fatalf("start at %d: more than asked for is gone", at)
 			}
 			first := start()
-			if _, _, err := s.ReadOffCore(context.Background(), first-1, 0, 0, 0); err == nil {
+			if _, _, err := s.Log().Read(first-1, 0, 0, 0); err == nil {
 				b.eventually(s, "the log starts there, too", func(*core.Loop) bool {
 					at, _, _ := s.log.lane.Log().RangeOffCore(s.log.id)
 					return at >= first
@@ -369,10 +369,10 @@ func TestOffsetForTime(t *testing.T) {
 	now.Store(1000)
 	b := openBroker(t, options{host: HostConfig{NowMicros: now.Load}}, durable{dir: t.TempDir()})
 	s := b.stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
-	if _, ok, err := s.OffsetForTimeOffCore(context.Background(), 0); ok || err != nil {
+	if _, ok, err := s.Log().OffsetForTime(0); ok || err != nil {
 		t.Fatal(ok, err)
 	}
-	if page, next, err := s.ReadOffCore(context.Background(), 0, 0, 0, 0); len(page) != 0 || next != 0 || err != nil {
+	if page, next, err := s.Log().Read(0, 0, 0, 0); len(page) != 0 || next != 0 || err != nil {
 		t.Fatal(page, next, err)
 	}
 	for i := range record.Offset(10) {
@@ -381,28 +381,28 @@ func TestOffsetForTime(t *testing.T) {
 		b.advance(1) // records get the timestamp of their loop pass
 	}
 	for micros, want := range map[int64]record.Offset{0: 0, 1000: 0, 1001: 2, 1010: 2, 1085: 18} {
-		if o, ok, err := s.OffsetForTimeOffCore(context.Background(), micros); o != want || !ok || err != nil {
+		if o, ok, err := s.Log().OffsetForTime(micros); o != want || !ok || err != nil {
 			t.Errorf("at %d: %d %v %v, want %d", micros, o, ok, err, want)
 		}
 	}
-	if _, ok, err := s.OffsetForTimeOffCore(context.Background(), 2000); ok || err != nil {
+	if _, ok, err := s.Log().OffsetForTime(2000); ok || err != nil {
 		t.Fatal(ok, err)
 	}
-	page, next, err := s.ReadOffCore(context.Background(), 3, 8, 0, 0)
+	page, next, err := s.Log().Read(3, 8, 0, 0)
 	if err != nil || len(page) != 5 || next != 8 || page[1].AppendMicros != 1020 {
 		t.Fatal(page, next, err)
 	}
-	if page, next, _ := s.ReadOffCore(context.Background(), 3, 0, 2, 0); len(page) != 2 || next != 5 {
+	if page, next, _ := s.Log().Read(3, 0, 2, 0); len(page) != 2 || next != 5 {
 		t.Fatal(page, next)
 	}
-	if page, next, _ := s.ReadOffCore(context.Background(), 3, 0, 0, 1); len(page) != 1 || next != 4 {
+	if page, next, _ := s.Log().Read(3, 0, 0, 1); len(page) != 1 || next != 4 {
 		t.Fatal(page, next)
 	}
 	memory := b.stream(model.StreamConfig{Name: "m"}).Shards()[0]
-	if _, _, err := memory.ReadOffCore(context.Background(), 1, 0, 0, 0); !errors.As(err, new(*fanout.CursorError)) {
+	if _, _, err := memory.Log().Read(1, 0, 0, 0); !errors.As(err, new(*fanout.CursorError)) {
 		t.Fatal(err)
 	}
-	if _, found, err := memory.OffsetForTimeOffCore(context.Background(), 0); found || err != nil {
+	if _, found, err := memory.Log().OffsetForTime(0); found || err != nil {
 		t.Fatal(found, err)
 	}
 }

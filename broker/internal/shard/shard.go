@@ -107,31 +107,6 @@ func (s *Shard) Tenant() *quota.Tenant { return s.tenant }
 // Topic returns the shard's subscriptions. The result may be used only on the shard's loop.
 func (s *Shard) Topic() *fanout.Topic { return &s.topic }
 
-// ShardStats is a snapshot of a shard's watermarks and queue lengths.
-type ShardStats struct {
-	Appended, Committed, Delivered record.Offset
-	// RequestedTrim is the highest start offset that an operator has requested from this broker.
-	RequestedTrim       record.Offset
-	BlockedAppends      int // appends blocked by backpressure
-	AppendsAwaitingDisk int // appends that wait for the disk
-	Producers           int // tracked idempotent producers
-	Subscriptions       int
-}
-
-// Stats returns the shard's current statistics. It runs on the shard's loop.
-func (s *Shard) Stats() ShardStats {
-	st := ShardStats{
-		Appended: s.appended, Committed: s.committed, Delivered: s.delivered,
-		BlockedAppends: s.blockedAppends.length, Producers: s.producers.Len(),
-		Subscriptions: len(s.topic.Subscriptions()),
-	}
-	if s.log != nil {
-		st.RequestedTrim = s.log.requestedTrim
-		st.AppendsAwaitingDisk = s.log.awaitingDisk.length
-	}
-	return st
-}
-
 // Append assigns offsets to a batch and adds it to the log, or forwards it to the shard's leader.
 // It reports the outcome to a.Done; for a durable stream, that happens once the batch is as durable
 // as the stream's fsync mode requires. Append runs on the shard's loop and never blocks. While a

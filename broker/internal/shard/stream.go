@@ -194,7 +194,7 @@ func (s *Stream) SetSettings(set model.Settings) { s.settings.Store(&set) }
 // shards are trimmed; durable shards are trimmed by the next periodic check. If ctx ends first, it
 // returns ctx.Err() and the work continues.
 func (s *Stream) ApplyRetention(ctx context.Context) error {
-	return onHostsOf(ctx, s.Shards(), func(l *core.Loop, shards []*Shard) {
+	return RunOnHostsOffCore(ctx, s.Shards(), func(l *core.Loop, shards []*Shard) {
 		for _, shard := range shards {
 			shard.applyRetention(l, s.settings.Load().Retention)
 		}
@@ -224,16 +224,16 @@ func (s *Stream) Purged() bool { return s.unpurgedShards.Load() <= 0 }
 // ended with fanout.Deleted, appends fail with StreamDeleted, and the memory is released. If ctx
 // ends first, it returns ctx.Err() and the shutdown continues.
 func (s *Stream) Close(ctx context.Context) error {
-	return onHostsOf(ctx, s.Shards(), func(l *core.Loop, shards []*Shard) {
+	return RunOnHostsOffCore(ctx, s.Shards(), func(l *core.Loop, shards []*Shard) {
 		for _, shard := range shards {
 			shard.close(l)
 		}
 	})
 }
 
-// onHostsOf calls f on the loop of every host that has some of the shards, and waits for all calls. It
+// RunOnHostsOffCore calls f on the loop of every host that has some of the shards, and waits for all calls. It
 // skips closed loops. If ctx ends first, it returns ctx.Err() and the calls continue.
-func onHostsOf(ctx context.Context, all []*Shard, f func(l *core.Loop, shards []*Shard)) error {
+func RunOnHostsOffCore(ctx context.Context, all []*Shard, f func(l *core.Loop, shards []*Shard)) error {
 	byHost := make(map[*Host][]*Shard)
 	for _, shard := range all {
 		byHost[shard.host] = append(byHost[shard.host], shard)

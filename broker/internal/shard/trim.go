@@ -29,7 +29,7 @@ func (s *Shard) TrimOffCore(ctx context.Context, below record.Offset, micros int
 		return err
 	}
 	if s.log != nil && micros != AnyTime {
-		first, _, err := s.OffsetForTimeOffCore(ctx, micros)
+		first, _, err := s.Log().OffsetForTime(micros)
 		if err != nil {
 			return err
 		}

@@ -1,9 +1,10 @@
-package shard
+package inspect
 
 import (
 	"slices"
 
 	"felix/broker/internal/model"
+	"felix/broker/internal/shard"
 	"felix/core"
 )
 
@@ -23,24 +24,24 @@ type Load struct {
 	HasVolatileData bool `json:"volatile,omitempty"`
 }
 
-// MeasureLoadsOffCore returns the load of each of the shards that this broker serves, in no particular
+// MeasureLoads returns the load of each of the shards that this broker serves, in no particular
 // order. It waits for the loops of in-memory shards, and the only error is core.ErrClosed.
-func MeasureLoadsOffCore(hosts []*Host, shards []*Shard) (loads []Load, err error) {
-	inMemory := map[*Host][]*Shard{}
+func MeasureLoads(hosts []*shard.Host, shards []*shard.Shard) (loads []Load, err error) {
+	inMemory := map[*shard.Host][]*shard.Shard{}
 	for _, s := range shards {
 		switch {
 		case !s.ServedLocally():
-		case s.log != nil:
-			loads = append(loads, s.durableLoad())
+		case s.Stream().Config.Durable:
+			loads = append(loads, durableLoad(s))
 		default:
-			inMemory[s.host] = append(inMemory[s.host], s)
+			inMemory[s.Host()] = append(inMemory[s.Host()], s)
 		}
 	}
 	for _, h := range hosts {
 		for chunk := range slices.Chunk(inMemory[h], shardsPerSampleTask) {
 			err := h.RunOffCore(func(*core.Loop) {
 				for _, s := range chunk {
-					loads = append(loads, s.inMemoryLoad())
+					loads = append(loads, inMemoryLoad(s))
 				}
 			})
 			if err != nil {
@@ -52,27 +53,22 @@ func MeasureLoadsOffCore(hosts []*Host, shards []*Shard) (loads []Load, err erro
 }
 
 // durableLoad may be called from any goroutine.
-func (s *Shard) durableLoad() Load {
+func durableLoad(s *shard.Shard) Load {
 	records := s.Log().Contents()
-	changes := s.log.lane.Log().ContentsOffCore(s.log.id | model.ChangelogIDBit)
+	changes := s.Lane().Log().ContentsOffCore(s.ID() | model.ChangelogIDBit)
 	bytes := records.Bytes + changes.Bytes
 	return Load{
-		Stream: s.stream.ID, Shard: s.index, DiskBytes: bytes, Writes: uint64(records.End + changes.End),
+		Stream: s.Stream().ID, Shard: s.Index(), DiskBytes: bytes, Writes: uint64(records.End + changes.End),
 		MeanWriteBytes: bytes / int64(max(records.RecordCount+changes.RecordCount, 1)),
 	}
 }
 
 // inMemoryLoad runs on the shard's loop.
-func (s *Shard) inMemoryLoad() Load {
-	records := s.ringContents()
-	load := Load{
-		Stream: s.stream.ID, Shard: s.index, Writes: uint64(records.End),
-		MeanWriteBytes: records.Bytes / int64(max(records.RecordCount, 1)),
-		HasVolatileData: records.RecordCount > 0 || s.measureUsage().Keys > 0 || s.producers.Len() > 0 ||
-			s.ids.Table != nil,
+func inMemoryLoad(s *shard.Shard) Load {
+	records := ringContents(s)
+	return Load{
+		Stream: s.Stream().ID, Shard: s.Index(), Writes: uint64(records.End + s.Stats().ChangelogEnd),
+		MeanWriteBytes:  records.Bytes / int64(max(records.RecordCount, 1)),
+		HasVolatileData: s.HasVolatileData(),
 	}
-	if s.changelog != nil {
-		load.Writes += uint64(s.changelog.NextOffset())
-	}
-	return load
 }

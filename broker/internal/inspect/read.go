@@ -1,0 +1,116 @@
+package inspect
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"felix/broker/internal/model"
+	"felix/broker/internal/route"
+	"felix/broker/internal/shard"
+	"felix/fanout"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+var (
+	endOffsetCall     = route.Method[struct{}, record.Offset]{Name: "end"}
+	readCall          = route.Method[readRequest, readResult]{Name: "read"}
+	offsetForTimeCall = route.Method[int64, foundOffset]{Name: "offset_for_time"}
+	contentsCall      = route.Method[struct{}, wal.ShardContents]{Name: "contents"}
+)
+
+func init() {
+	shard.Handle(&endOffsetCall, func(ctx context.Context, s *shard.Shard, _ struct{}) (record.Offset, error) {
+		return s.LinearizableEndOffCore(ctx)
+	})
+	shard.Handle(&readCall, serveRead)
+	shard.Handle(&offsetForTimeCall, func(_ context.Context, s *shard.Shard, micros int64) (r foundOffset, err error) {
+		r.Offset, r.Found, err = s.Log().OffsetForTime(micros)
+		return r, err
+	})
+	shard.Handle(&contentsCall, serveContents)
+}
+
+// A readRequest holds the arguments of Read.
+type readRequest struct {
+	From       record.Offset `json:"from,omitzero"`
+	To         record.Offset `json:"to,omitzero"`
+	MaxRecords int           `json:"max_records,omitzero"`
+	MaxBytes   int           `json:"max_bytes,omitzero"`
+	TimesOnly  bool          `json:"times_only,omitzero"` // return only offsets and append times
+}
+
+type readResult struct {
+	Page []model.Record `json:"page,omitzero"`
+	Next record.Offset  `json:"next,omitzero"`
+}
+
+// Read runs logread.Log.Read on the shard's leader. It blocks on the disk or the leader, and must not be
+// called on an event loop. ctx limits the wait for the leader.
+func Read(
+	ctx context.Context, s *shard.Shard, from, end record.Offset, maxRecords, maxBytes int,
+) (page []model.Record, next record.Offset, err error) {
+	if s.ServedLocally() {
+		page, next, err = s.Log().Read(from, end, maxRecords, maxBytes)
+		if !errors.Is(err, model.ErrNotLeader) {
+			return page, next, err
+		}
+	}
+	q := readRequest{From: from, To: end, MaxRecords: maxRecords, MaxBytes: maxBytes}
+	resp, err := readCall.Call(ctx, s.Target(), q)
+	return resp.Page, resp.Next, err
+}
+
+func serveRead(_ context.Context, s *shard.Shard, q readRequest) (r readResult, err error) {
+	r.Page, r.Next, err = s.Log().Read(q.From, q.To, q.MaxRecords, q.MaxBytes)
+	if q.TimesOnly {
+		for i, found := range r.Page {
+			r.Page[i] = model.Record{Offset: found.Offset, AppendMicros: found.AppendMicros}
+		}
+	}
+	return r, err
+}
+
+// FirstAppendTime returns the append time of the first retained record in [from, end), in UTC. It returns the
+// zero time if the range is empty or cannot be read. It blocks like Read, but a remote leader
+// does not send the record, which may be large.
+func FirstAppendTime(ctx context.Context, s *shard.Shard, from, end record.Offset) time.Time {
+	if from >= end {
+		return time.Time{}
+	}
+	q := readRequest{From: from, To: end, MaxRecords: 1, MaxBytes: 1, TimesOnly: true}
+	resp, err := readCall.Call(ctx, s.Target(), q)
+	if trimmed, ok := errors.AsType[*fanout.CursorError](err); ok && trimmed.Available > from {
+		return FirstAppendTime(ctx, s, trimmed.Available, end)
+	}
+	if err != nil || len(resp.Page) == 0 {
+		return time.Time{}
+	}
+	return time.UnixMicro(resp.Page[0].AppendMicros).UTC()
+}
+
+type foundOffset struct {
+	Offset record.Offset `json:"offset,omitzero"`
+	Found  bool          `json:"found,omitzero"`
+}
+
+// OffsetForTime returns the offset of the first committed record appended at or after
+// micros, a Unix time in microseconds. ok is false if there is no such record yet. It blocks on the
+// disk or the shard's leader, and must not be called on an event loop. ctx limits the wait for the leader.
+func OffsetForTime(ctx context.Context, s *shard.Shard, micros int64) (offset record.Offset, ok bool, err error) {
+	if s.ServedLocally() {
+		offset, ok, err = s.Log().OffsetForTime(micros)
+		if !errors.Is(err, model.ErrNotLeader) {
+			return offset, ok, err
+		}
+	}
+	resp, err := offsetForTimeCall.Call(ctx, s.Target(), micros)
+	return resp.Offset, resp.Found, err
+}
+
+// End returns the shard's end offset as confirmed by its leader. Every record that any node
+// acknowledged before the call is below that offset.
+func End(ctx context.Context, s *shard.Shard) (record.Offset, error) {
+	return endOffsetCall.Call(ctx, s.Target(), struct{}{})
+}

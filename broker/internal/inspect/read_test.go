@@ -1,0 +1,14 @@
+package inspect
+
+import (
+	"testing"
+
+	"felix/broker/internal/route/routetest"
+)
+
+func TestCallFormats(t *testing.T) {
+	routetest.CheckCall(t, &endOffsetCall)
+	routetest.CheckCall(t, &readCall)
+	routetest.CheckCall(t, &offsetForTimeCall)
+	routetest.CheckCall(t, &contentsCall)
+}
