@@ -465,8 +465,6 @@ func (c Config) checkConflictingLimits() error {
 	ordered("max_frame_bytes", "publish_conn_inflight_bytes", int64(l.FrameBytes), l.ConnectionBytes)
 	ordered("publish_conn_inflight_bytes", "publish_inflight_bytes",
 		l.ConnectionBytes, cmp.Or(l.IngressBytes, defaultConfig.Limits.IngressBytes))
-	ordered("subscriber_queue_capacity", "subscriber_queue_capacity_max",
-		int64(l.SubscriberQueue), int64(l.SubscriberQueueMax))
 	ordered("group_visibility_timeout_ms", "group_max_visibility_ms",
 		c.Groups.Visibility.Milliseconds(), c.Groups.MaxVisibility.Milliseconds())
 	window := func(key string, limit, initial int) { // felixd has no setting for the initial windows

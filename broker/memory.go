@@ -24,11 +24,14 @@ const laneBufferBytes = 4 << 20
 // divided.
 const minMemoryBudget = 128 << 20
 
+// ingressBudgetDivisor gives the default of publish_inflight_bytes as a fraction of the memory budget.
+const ingressBudgetDivisor = 4
+
 // defaultIngressBytes returns the default of publish_inflight_bytes. It is a quarter of the memory
 // budget, which leaves room for receive windows. It is raised to connectionBytes if necessary, so
 // that a single connection can use its full limit, but it never exceeds 64 MiB.
 func defaultIngressBytes(budget, connectionBytes int64) int64 {
-	return min(64<<20, max(budget/4, connectionBytes))
+	return min(defaultConfig.Limits.IngressBytes, max(budget/ingressBudgetDivisor, connectionBytes))
 }
 
 // resolveMemoryBudget returns the configured budget, or the default if configured is 0. It returns

@@ -306,6 +306,9 @@ func rootCommand(p processEnv) *cobra.Command {
 	root.CompletionOptions.HiddenDefaultCmd = true
 	root.SetFlagErrorFunc(func(_ *cobra.Command, err error) error {
 		if flag, ok := strings.CutPrefix(err.Error(), "unknown flag: --"); ok {
+			if removed := settings.CheckRemoved(flag); removed != nil {
+				return removed
+			}
 			if near := settings.MostSimilarFlag(flag); near != "" {
 				return fmt.Errorf("%w; did you mean --%s?", err, near)
 			}

@@ -213,7 +213,7 @@ func (a *authenticator) renewSession(auth *wire.Auth) error {
 // from holding the memory of a large frame.
 func (a *authenticator) checkFrameSize(h wire.Header) error {
 	st := a.stream
-	limit := st.conn.server.service.Limits().PreauthFrameBytes
+	limit := service.MaxPreauthBytes
 	if int64(h.Length) <= int64(limit) {
 		return nil
 	}
@@ -287,7 +287,7 @@ func (a *authenticator) readAuthFrame() error {
 		st.reader.reportMalformed(err)
 		return err
 	}
-	if int64(h.Length) > int64(st.conn.server.service.Limits().PreauthFrameBytes) {
+	if int64(h.Length) > service.MaxPreauthBytes {
 		st.reader.reportOversized(h)
 		return errEndStream
 	}

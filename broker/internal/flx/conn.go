@@ -113,6 +113,9 @@ func (c *conn) logReaderTimeout() {
 	}
 }
 
+// maxPreauthStreams limits how many unauthenticated client streams of a connection are read concurrently.
+const maxPreauthStreams = 16
+
 // maxStreamsWaitingUnauthenticated limits the streams that wait for a reader on a connection that has
 // not authenticated. One QUIC packet can open all streams and so allocate more than 1 MiB, which is too
 // fast for the evictor. The limit leaves room for a client that opens many streams at once.
@@ -125,12 +128,12 @@ type waitingStream struct {
 }
 
 // acceptStream starts the reader of a new stream. If the connection already has
-// Limits.PreauthStreams unauthenticated streams, the stream waits without a goroutine. The transport
+// maxPreauthStreams unauthenticated streams, the stream waits without a goroutine. The transport
 // limits the number of such streams, and has already allocated them, so they are charged.
 func (c *conn) acceptStream(recv netio.ReceiveStream, send netio.SendStream) {
 	c.transport.AddFixedBytes(waitingStreamBytes)
 	c.mu.Lock()
-	if c.preauthStreamCount >= c.server.service.Limits().PreauthStreams {
+	if c.preauthStreamCount >= maxPreauthStreams {
 		c.waitingStreams = append(c.waitingStreams, waitingStream{recv, send})
 		waitingCount := len(c.waitingStreams)
 		c.mu.Unlock()

@@ -3,6 +3,7 @@ package flx
 import (
 	"errors"
 
+	"felix/broker/internal/service"
 	"felix/core"
 	"felix/netio"
 	"felix/netio/flow"
@@ -78,7 +79,7 @@ func (fr *frameReader) parseFramesOnLoop(c *flow.Chunk, b []byte) (rest []byte, 
 		switch {
 		case err != nil:
 			return b, 0, errNeedsGoroutine
-		case !isComplete && int64(h.Length) > int64(limits.PreauthFrameBytes) && !st.session.HasCachedPermissions():
+		case !isComplete && int64(h.Length) > service.MaxPreauthBytes && !st.session.HasCachedPermissions():
 			return b, 0, errNeedsGoroutine // see checkFrameSize
 		case !isComplete:
 			return b, wire.HeaderBytes + int(h.Length), nil

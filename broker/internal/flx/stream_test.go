@@ -32,11 +32,11 @@ func TestEndedStreamsReturnStreamCredit(t *testing.T) {
 func TestUnauthenticatedStreamsWait(t *testing.T) { memnet.Test(t, testUnauthenticatedStreamsWait) }
 
 func testUnauthenticatedStreamsWait(t *testing.T) {
-	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.PreauthStreams = 2 }})
+	f := startServer(t, fixtureOptions{})
 	p := f.connect()
 	served := p.openAuthenticated()
 	var silent []*testStream
-	for range 5 {
+	for range maxPreauthStreams + 3 {
 		k := p.open()
 		k.writeRaw([]byte("F"))
 		silent = append(silent, k)
@@ -46,8 +46,8 @@ func testUnauthenticatedStreamsWait(t *testing.T) {
 	memnet.Advance(time.Second)
 	served.send(&wire.Topology{})
 	served.readMessage()
-	if n := f.stats().Streams; n != 3 {
-		t.Errorf("%d streams are read, want the authenticated one and two", n)
+	if n := f.stats().Streams; n != 1+maxPreauthStreams {
+		t.Errorf("%d streams are read, want the authenticated one and %d", n, maxPreauthStreams)
 	}
 	for _, k := range silent {
 		k.s.Close()

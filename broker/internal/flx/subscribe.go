@@ -115,7 +115,7 @@ func (h *subscribeHandler) trySubscribe(m *wire.Subscribe, attempt int) error {
 	sub.Memory = st.memory
 	sub.QueueFrames = server.service.Limits().SubscriberQueue
 	if m.HasQueueCapacity {
-		sub.QueueFrames = int(min(max(m.QueueCapacity, 1), uint64(server.service.Limits().SubscriberQueueMax)))
+		sub.QueueFrames = int(min(max(m.QueueCapacity, 1), fanout.MaxQueueFrames))
 	}
 	sub.Policy = s.Settings().OnSlow
 	sub.EndOnDrop = s.Config.Durable && offsets && st.features.Has(wire.FeatureSubscriptionLagged)

@@ -218,7 +218,7 @@ func (c *conn) admit(r *request) error {
 	case c.sasl.mechanism != "" && !r.api.beforeAuth:
 		return malformedf("the client sent %s instead of completing its SASL authentication", r.api.key.Name())
 	case r.api.beforeAuth:
-		if limit := c.server.service.Limits().PreauthFrameBytes; r.remaining > limit {
+		if limit := service.MaxPreauthBytes; r.remaining > limit {
 			return r.oversizedError(limit)
 		}
 		return nil

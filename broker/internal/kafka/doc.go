@@ -39,7 +39,7 @@
 //
 //  1. Responses are written in request order.
 //  2. A connection has one session and one namespace. Before it has authenticated, it can only negotiate
-//     versions and SASL, and the broker buffers at most Limits.PreauthFrameBytes for it.
+//     versions and SASL, and the broker buffers at most service.MaxPreauthBytes for it.
 //  3. A topic is authorized before it is looked up, so an error does not reveal whether it exists.
 //  4. Memory is reserved before a request is read or decoded, from budgets that all protocols share.
 //  5. The connection of a revoked or expired session is closed within a second.

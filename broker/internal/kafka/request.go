@@ -296,7 +296,7 @@ func (r *request) decodeBeforeAuth(message kmsg.Request) error {
 	return r.decodeBody(message, body)
 }
 
-// readWithoutBudget reads the rest of a request that is within Limits.PreauthFrameBytes. While it
+// readWithoutBudget reads the rest of a request that is within service.MaxPreauthBytes. While it
 // waits, its buffer is charged to the connection itself.
 func (r *request) readWithoutBudget() ([]byte, error) {
 	size := int64(r.remaining)

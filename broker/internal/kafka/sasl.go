@@ -96,7 +96,7 @@ func (c *conn) authenticateWithRawToken() (err error) {
 	if err != nil {
 		return err
 	}
-	if limit := c.server.service.Limits().PreauthFrameBytes; r.remaining > limit {
+	if limit := service.MaxPreauthBytes; r.remaining > limit {
 		return malformedf("the SASL credentials have %d bytes; the limit is %d", r.remaining, limit)
 	}
 	message, err := r.readWithoutBudget()

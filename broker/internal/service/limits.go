@@ -27,12 +27,6 @@ type Limits struct {
 	// QUICIdleTimeout is the time without a packet after which either side closes a QUIC connection.
 	// Zero selects 3 s in a cluster and 6 s otherwise. A change applies to new connections.
 	QUICIdleTimeout time.Duration
-	// PreauthFrameBytes is the largest frame payload on an unauthenticated client stream, and the
-	// largest request on an unauthenticated Kafka connection.
-	PreauthFrameBytes int
-	// PreauthStreams limits how many unauthenticated client streams of a connection are read
-	// concurrently.
-	PreauthStreams int
 	// FrameBytes is the largest frame payload on an authenticated client stream. It also limits the records of
 	// one publish in any protocol, and a Kafka record batch both as it is sent and after decompression.
 	FrameBytes int
@@ -47,9 +41,8 @@ type Limits struct {
 	PendingRequests int
 	// LogLinesPerMinute limits the log lines for each kind of client error.
 	LogLinesPerMinute int
-	// SubscriberQueue is the default capacity of a subscriber's queue in frames, and
-	// SubscriberQueueMax is the largest capacity that a client may request.
-	SubscriberQueue, SubscriberQueueMax int
+	// SubscriberQueue is the default capacity of a subscriber's queue in frames.
+	SubscriberQueue int
 	// ResponseTimeout is how long the broker waits for a client to accept response data before it
 	// resets the client stream. The default is long enough that the published Python and Rust
 	// clients reach their own timeouts first.
@@ -89,6 +82,10 @@ type Limits struct {
 	InitialStreamWindow, InitialConnectionWindow, MaxStreamWindow, MaxConnectionWindow int
 }
 
+// MaxPreauthBytes is the largest frame payload on an unauthenticated client stream, and the largest
+// request on an unauthenticated Kafka connection.
+const MaxPreauthBytes = 64 << 10
+
 // DefaultPublishWindow is the default of Limits.PublishWindow.
 const DefaultPublishWindow = 256
 
@@ -100,15 +97,12 @@ func (l Limits) WithDefaults() Limits {
 	l.UnauthenticatedPerIP = cmp.Or(l.UnauthenticatedPerIP, 256)
 	l.Unauthenticated = cmp.Or(l.Unauthenticated, 512)
 	l.HandshakesPerSecond = cmp.Or(l.HandshakesPerSecond, 256)
-	l.PreauthFrameBytes = cmp.Or(l.PreauthFrameBytes, 64<<10)
-	l.PreauthStreams = cmp.Or(l.PreauthStreams, 16)
 	l.FrameBytes = cmp.Or(l.FrameBytes, 16<<20) // the largest frame of FLX1
 	l.Subscriptions = cmp.Or(l.Subscriptions, 4096)
 	l.RequestsPerSecond = cmp.Or(l.RequestsPerSecond, 5000)
 	l.PendingRequests = cmp.Or(l.PendingRequests, 1024)
 	l.LogLinesPerMinute = cmp.Or(l.LogLinesPerMinute, 10)
 	l.SubscriberQueue = cmp.Or(l.SubscriberQueue, 512)
-	l.SubscriberQueueMax = cmp.Or(l.SubscriberQueueMax, 4096)
 	l.ReadRecords = cmp.Or(l.ReadRecords, logread.MaxPageRecords)
 	l.PublishWindow = cmp.Or(l.PublishWindow, DefaultPublishWindow)
 	l.UnackedWindow = cmp.Or(l.UnackedWindow, 1024)

@@ -108,6 +108,20 @@ var clientEnvNames = []string{
 // publish only after writing it. felix always does, so an attempt to disable this causes a warning.
 const ackOnCommitEnvVar = "FELIX_ACK_ON_COMMIT"
 
+// removedKeys lists the former settings that have become fixed limits.
+var removedKeys = []string{
+	"group_max_wait_ms", "max_streams_per_conn", "preauth_max_frame_bytes", "preauth_max_streams_per_conn",
+	"subscriber_queue_capacity_max",
+}
+
+// CheckRemoved returns an error if name is the key or the flag name of a former setting.
+func CheckRemoved(name string) error {
+	if !slices.Contains(removedKeys, strings.ReplaceAll(name, "-", "_")) {
+		return nil
+	}
+	return fmt.Errorf("%s is no longer a setting, and its former default always applies; remove it", name)
+}
+
 // These patterns detect a secret that was supplied in place of a file path.
 var (
 	// secretPattern matches PEM data (plain or base64-encoded), API keys and invitation tokens.
@@ -166,6 +180,12 @@ func Load(in Input) (*LoadResult, error) {
 		}
 		if err := s.parseAndSet(&result.Config, value.Text); err != nil {
 			errs = append(errs, fmt.Errorf("%s is %q (%s); %w", s.Key, value.Text, value.Origin, err))
+		}
+	}
+	for _, key := range removedKeys {
+		if name := "FELIX_" + strings.ToUpper(key); environ[name] != "" {
+			errs = append(errs, fmt.Errorf("environment variable %s: %w", name, CheckRemoved(key)))
+			delete(environ, name)
 		}
 	}
 	result.Warnings = unusedEnvWarnings(environ)
@@ -270,6 +290,10 @@ func parseSettingsFile(file string, content []byte) (map[string]fileValue, error
 		key, node := root.Content[i], root.Content[i+1]
 		reject := func(n *yaml.Node, format string, args ...any) {
 			errs = append(errs, fmt.Errorf("%s:%d:%d: "+format, append([]any{file, n.Line, n.Column}, args...)...))
+		}
+		if err := CheckRemoved(key.Value); err != nil {
+			reject(key, "%v", err)
+			continue
 		}
 		if !slices.Contains(keys, key.Value) {
 			reject(key, "unknown setting %q%s", key.Value, didYouMean(key.Value, keys))

@@ -106,13 +106,13 @@ func TestSettingsNames(t *testing.T) {
 	for _, name := range []string{
 		"FELIX_QUIC_BIND", "FELIX_QUIC_LISTENERS", "FELIX_CLIENT_ADVERTISE_ADDR", "FELIX_CORE_SHARDS", "FELIX_BROKER_METRICS_BIND",
 		"FELIX_DURABLE_STORAGE_DIR", "FELIX_AUTH", "FELIX_TLS_CERT", "FELIX_TLS_KEY", "FELIX_TLS_CERT_EXPORT", "FELIX_TLS_REQUIRE_ALPN",
-		"FELIX_MAX_CLIENT_CONNECTIONS", "FELIX_MAX_CONNECTIONS_PER_IP", "FELIX_AUTH_TIMEOUT_MS", "FELIX_PREAUTH_MAX_FRAME_BYTES",
-		"FELIX_PREAUTH_MAX_STREAMS_PER_CONN", "FELIX_MAX_FRAME_BYTES", "FELIX_MAX_SUBSCRIPTIONS_PER_CONN", "FELIX_SUBSCRIBER_QUEUE_CAPACITY",
-		"FELIX_SUBSCRIBER_QUEUE_CAPACITY_MAX", "FELIX_SUB_QUEUE_CAPACITY", "FELIX_SUB_QUEUE_POLICY", "FELIX_BROKER_PUBLISH_WINDOW",
+		"FELIX_MAX_CLIENT_CONNECTIONS", "FELIX_MAX_CONNECTIONS_PER_IP", "FELIX_AUTH_TIMEOUT_MS",
+		"FELIX_MAX_FRAME_BYTES", "FELIX_MAX_SUBSCRIPTIONS_PER_CONN", "FELIX_SUBSCRIBER_QUEUE_CAPACITY",
+		"FELIX_SUB_QUEUE_CAPACITY", "FELIX_SUB_QUEUE_POLICY", "FELIX_BROKER_PUBLISH_WINDOW",
 		"FELIX_BROKER_PUBLISH_INFLIGHT_BYTES", "FELIX_BROKER_PUBLISH_CONN_INFLIGHT_BYTES", "FELIX_BROKER_PUB_QUEUE_DEPTH",
 		"FELIX_EVENT_BATCH_MAX_EVENTS", "FELIX_EVENT_BATCH_MAX_BYTES", "FELIX_REPLAY_RING_MAX_BYTES", "FELIX_SHUTDOWN_DRAIN_TIMEOUT_MS",
 		"FELIX_DURABLE_MAX_RECORDS_PER_READ", "FELIX_DURABLE_FSYNC_MODE", "FELIX_DURABLE_FSYNC_INTERVAL_MS", "FELIX_DURABLE_SEGMENT_BYTES",
-		"FELIX_DURABLE_RETENTION_BYTES", "FELIX_DURABLE_RETENTION_SECONDS", "FELIX_STORAGE_IO_URING", "FELIX_GROUP_MAX_WAIT_MS",
+		"FELIX_DURABLE_RETENTION_BYTES", "FELIX_DURABLE_RETENTION_SECONDS", "FELIX_STORAGE_IO_URING",
 		"FELIX_GROUP_VISIBILITY_TIMEOUT_MS", "FELIX_GROUP_MAX_VISIBILITY_MS", "FELIX_GROUP_MAX_IN_FLIGHT", "FELIX_GROUP_MAX_ATTEMPTS",
 	} {
 		if !seen[name] {
@@ -183,15 +183,11 @@ func TestSettingsTakeEffect(t *testing.T) {
 		"max_connections_per_ip":        {"9", func(c broker.Config) bool { return c.Limits.ConnectionsPerIP == 9 }},
 		"auth_timeout_ms":               {"0", func(c broker.Config) bool { return c.Limits.AuthTimeout == -1 }},
 		"quic_idle_timeout_ms":          {"900", func(c broker.Config) bool { return c.Limits.QUICIdleTimeout == 900*time.Millisecond }},
-		"preauth_max_frame_bytes":       {"4096", func(c broker.Config) bool { return c.Limits.PreauthFrameBytes == 4096 }},
-		"preauth_max_streams_per_conn":  {"9", func(c broker.Config) bool { return c.Limits.PreauthStreams == 9 }},
 		"max_frame_bytes":               {"1 MiB", func(c broker.Config) bool { return c.Limits.FrameBytes == 1<<20 }},
-		"max_streams_per_conn":          {"99", func(c broker.Config) bool { return c.Limits.Streams == 99 }},
 		"max_requests_per_conn_per_sec": {"0", func(c broker.Config) bool { return c.Limits.RequestsPerSecond == -1 }},
 		"max_subscriptions_per_conn":    {"9", func(c broker.Config) bool { return c.Limits.Subscriptions == 9 }},
 		"max_records_per_read":          {"9", func(c broker.Config) bool { return c.Limits.ReadRecords == 9 }},
 		"subscriber_queue_capacity":     {"9", func(c broker.Config) bool { return c.Limits.SubscriberQueue == 9 }},
-		"subscriber_queue_capacity_max": {"1000", func(c broker.Config) bool { return c.Limits.SubscriberQueueMax == 1000 }},
 		"sub_queue_policy":              {"block", func(c broker.Config) bool { return c.SubQueuePolicy == broker.Block }},
 		"max_block_ms":                  {"9", func(c broker.Config) bool { return c.Delivery.MaxBlock == 9*time.Millisecond }},
 		"publish_queue_wait_ms":         {"900", func(c broker.Config) bool { return c.Limits.QueueWait == 900*time.Millisecond }},
@@ -227,7 +223,6 @@ func TestSettingsTakeEffect(t *testing.T) {
 		"event_batch_max_events": {"9", func(c broker.Config) bool { return c.Delivery.FrameRecords == 9 }},
 		"event_batch_max_bytes":  {"8 KiB", func(c broker.Config) bool { return c.Delivery.FrameBytes == 8<<10 }},
 		"replay_ring_max_bytes":  {"1 MiB", func(c broker.Config) bool { return c.Delivery.RingBytes == 1<<20 }},
-		"group_max_wait_ms":      {"9", func(c broker.Config) bool { return c.Groups.MaxWait == 9*time.Millisecond }},
 		"group_handover_window_ms": {"9", func(c broker.Config) bool {
 			return c.Groups.HandoverWindow == 9*time.Millisecond
 		}},
@@ -420,6 +415,23 @@ func TestSettingsWarnings(t *testing.T) {
 	}
 	if result.Config.Limits.SubscriberQueue != 4 {
 		t.Errorf("subscriber queue %d", result.Config.Limits.SubscriberQueue)
+	}
+}
+
+func TestRemovedSettingsAreRejected(t *testing.T) {
+	for _, key := range removedKeys {
+		for _, in := range []Input{
+			{ConfigFile: writeFile(t, key+": 100\n")},
+			{Environ: []string{"FELIX_" + strings.ToUpper(key) + "=100"}},
+		} {
+			result, err := Load(in)
+			if err == nil || !strings.Contains(err.Error(), key+" is no longer a setting") || len(result.Warnings) > 0 {
+				t.Errorf("%+v: error %v, warnings %q", in, err, result.Warnings)
+			}
+		}
+		if flag := (Setting{Key: key}).FlagName(); CheckRemoved(flag) == nil {
+			t.Errorf("--%s is not reported as removed", flag)
+		}
 	}
 }
 
