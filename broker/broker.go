@@ -529,11 +529,11 @@ func (b *Broker) createCores() (err error) {
 		return fmt.Errorf("core_shards is %d, core_cpus is %v: %w", c.CoreShards, c.CoreCPUs, err)
 	}
 	delivery := c.Delivery
-	delivery.BudgetBytes = b.memoryBudget / 2
+	delivery.BudgetBytes = b.memoryBudget / ringBudgetDivisor
 	b.slabs = fanout.NewSlabPool(fanout.SlabPoolConfig{
 		PoolBytes: min(b.memoryBudget/8, maxSlabPoolBytes), Limit: b.tenants.MemoryLimit,
 	})
-	reads := logread.NewBudget(b.memoryBudget / 16)
+	reads := logread.NewBudget(b.memoryBudget / readBudgetDivisor)
 	for _, loop := range b.cores.Loops() {
 		pacer, err := fanout.NewPacer(b.cores.NowOffCore)
 		if err != nil {

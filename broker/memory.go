@@ -24,8 +24,12 @@ const laneBufferBytes = 4 << 20
 // divided.
 const minMemoryBudget = 128 << 20
 
-// ingressBudgetDivisor gives the default of publish_inflight_bytes as a fraction of the memory budget.
-const ingressBudgetDivisor = 4
+// Fractions of the memory budget, as divisors.
+const (
+	ringBudgetDivisor    = 2  // replay rings
+	ingressBudgetDivisor = 4  // the default of publish_inflight_bytes
+	readBudgetDivisor    = 16 // buffers of large disk reads
+)
 
 // defaultIngressBytes returns the default of publish_inflight_bytes. It is a quarter of the memory
 // budget, which leaves room for receive windows. It is raised to connectionBytes if necessary, so

@@ -60,6 +60,8 @@ const (
 	// connWindowDivisor limits the growth of one connection's receive window to 1/64 of the budget,
 	// which is 1/8 of the memory for all windows.
 	connWindowDivisor = 64
+	// unauthenticatedDivisor gives the memory of unauthenticated connections as a fraction of the budget.
+	unauthenticatedDivisor = 4
 
 	// unauthenticatedConnBytes is charged for a new connection, and connBytes plus the initial
 	// receive window once it has authenticated. They cover the state of TLS and QUIC, the buffers
@@ -103,7 +105,9 @@ func (m *Memory) Stats() MemoryStats {
 
 // unauthenticatedLimitBytes returns the memory of unauthenticated connections above which the
 // evictor closes the largest of them.
-func (m *Memory) unauthenticatedLimitBytes() int64 { return m.config.Limit.BudgetBytes() / 4 }
+func (m *Memory) unauthenticatedLimitBytes() int64 {
+	return m.config.Limit.BudgetBytes() / unauthenticatedDivisor
+}
 
 // A connMemory holds the meters of one connection, and the charges for the connection itself. These
 // charges go to the first tenant that authenticates on it. It is safe for concurrent use, and never

@@ -35,6 +35,8 @@ const (
 	guaranteedDivisor = 32
 	// A tenant with at most 1/128 of the budget is never held back or closed.
 	smallHolderDivisor = 128
+	// All receive windows together may grow to 1/8 of the budget; see AllowsWindow.
+	windowsDivisor = 8
 )
 
 // awaitInterval is how often Await checks whether memory has been freed.
@@ -133,10 +135,10 @@ func (l *MemoryLimit) AllowsWindow(tenant *Meter, bytes int64) bool {
 	if l == nil {
 		return true
 	}
-	unused := l.budgetBytes/8 - l.process.Bytes(MemoryWindows)
+	unused := l.budgetBytes/windowsDivisor - l.process.Bytes(MemoryWindows)
 	held := tenant.Bytes(MemoryWindows) + bytes
 	if held <= l.budgetBytes/guaranteedDivisor {
-		return bytes <= min(unused+l.budgetBytes/8, l.FreeBytes())
+		return bytes <= min(unused+l.budgetBytes/windowsDivisor, l.FreeBytes())
 	}
 	if bytes > unused || l.isShared() && held > unused {
 		return false

@@ -16,6 +16,9 @@ const penaltyTicks = int64(10 * time.Second / TickInterval)
 // maxResumeTicks limits the time that a sender gets to resume after its connection has waited.
 const maxResumeTicks = int64(30 * time.Second / TickInterval)
 
+// minStallTicks and maxStallTicks are the shortest and the longest window of the stallRules.
+const minStallTicks, maxStallTicks = 5, 40
+
 // A stallRule ends a transfer that has moved less than 1/sizeDivisor of its size in windowTicks, if
 // a request has waited for waitTicks.
 type stallRule struct {
@@ -28,9 +31,9 @@ type stallRule struct {
 // The first two rules keep the wait of a tenant that is within its share below one second. The
 // last rule also applies within a tenant, so it tolerates the pauses of a busy client.
 var stallRules = [...]stallRule{
-	{waitTicks: 2, windowTicks: 5, sizeDivisor: 64, protectsTenants: true},
+	{waitTicks: 2, windowTicks: minStallTicks, sizeDivisor: 64, protectsTenants: true},
 	{waitTicks: 10, windowTicks: 10, sizeDivisor: 2, protectsTenants: true},
-	{waitTicks: 10, windowTicks: 40, sizeDivisor: 256},
+	{waitTicks: 10, windowTicks: maxStallTicks, sizeDivisor: 256},
 }
 
 // A Transfer tracks reserved memory whose release depends on a client: a frame that has not fully

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
-	"math"
 	"slices"
 	"strings"
 
@@ -81,7 +80,7 @@ func (v *View) AdmitNode(n Node) (*Step, error) {
 		return rejectf("the key already belongs to node %s, which is %s; join with an empty data directory",
 			v.Nodes[i].Name, v.Nodes[i].State)
 	}
-	if len(v.CurrentNodes()) >= MaxNodes || len(v.Nodes) == math.MaxUint16 {
+	if len(v.CurrentNodes()) >= MaxNodes || len(v.Nodes) == maxNodesEver {
 		return rejectf("the cluster has reached its limit of %d nodes; remove a node first",
 			len(v.CurrentNodes()))
 	}

@@ -3,6 +3,7 @@ package placement
 import (
 	"cmp"
 	"fmt"
+	"math"
 	"slices"
 	"time"
 
@@ -16,6 +17,8 @@ type NodeID = replicate.NodeID
 const (
 	// MaxNodes is the maximum number of nodes in a cluster, not counting removed nodes.
 	MaxNodes = 64
+	// maxNodesEver limits the nodes of a cluster, including the removed nodes.
+	maxNodesEver = math.MaxUint16
 	// maxLanes is the number of data lanes at which placement stops adding lanes.
 	maxLanes = 256
 )

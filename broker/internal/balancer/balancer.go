@@ -20,9 +20,10 @@ const (
 	// if that is longer: every 30 s with 100,000 shards.
 	minMeasureInterval      = 2 * time.Second
 	measureIntervalPerShard = 300 * time.Microsecond
-	// movesPerLeader and maxRunningMoves limit the running moves. The other half of catalog.MaxMoves
-	// remains for operators.
+	// The limit on running moves is movesPerLeader for each leader, from minRunningMoves to
+	// maxRunningMoves. The other half of catalog.MaxMoves remains for operators.
 	movesPerLeader  = 2
+	minRunningMoves = 2 * movesPerLeader
 	maxRunningMoves = catalog.MaxMoves / 2
 	// coolDown is how long after a move a shard does not move again for bytes or traffic.
 	coolDown = 5 * time.Minute
@@ -173,7 +174,7 @@ func (b *Balancer) buildInput(streams []catalog.StreamLanes, running []catalog.M
 	t, now := b.topology, b.config.Elapsed()
 	in := &balance.Input{
 		Leaders: len(t.leaderNames), Disks: b.disks, Lanes: t.lanes, Streams: make([]balance.Stream, len(streams)),
-		MaxMoves: min(movesPerLeader*max(len(t.leaderNames), 2), maxRunningMoves) - len(running),
+		MaxMoves: min(max(movesPerLeader*len(t.leaderNames), minRunningMoves), maxRunningMoves) - len(running),
 	}
 	movesByStream := map[*shard.Stream][]catalog.Move{}
 	for _, move := range running {

@@ -61,6 +61,9 @@ const (
 	noBlock = ^uint32(0)
 )
 
+// ValueBudgetDivisor gives the memory of all ValuePools as a fraction of the budget of the replay rings.
+const ValueBudgetDivisor = 4
+
 // NewValuePool returns a pool that grows up to budgetBytes. Only uncommitted values, which cannot
 // be evicted, and the newest block make it exceed the budget.
 func NewValuePool(budgetBytes int64) *ValuePool {

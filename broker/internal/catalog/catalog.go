@@ -144,11 +144,11 @@ func New(cfg Config) *Catalog {
 		panic(fmt.Sprintf("BUG: catalog: invalid Config: %d hosts, AutoCreateShards %d", len(cfg.Hosts), cfg.AutoCreateShards))
 	}
 	cfg.AutoCreateShards = cmp.Or(cfg.AutoCreateShards, 1)
-	cfg.MaxAutoCreatedStreams = cmp.Or(cfg.MaxAutoCreatedStreams, 1024)
-	cfg.MaxTenants = cmp.Or(cfg.MaxTenants, 4096)
-	cfg.MaxNamespaces = cmp.Or(cfg.MaxNamespaces, 16384)
-	cfg.MaxStreams = cmp.Or(cfg.MaxStreams, 65536)
-	cfg.MaxTotalShards = cmp.Or(cfg.MaxTotalShards, 131072)
+	cfg.MaxAutoCreatedStreams = cmp.Or(cfg.MaxAutoCreatedStreams, defaultMaxAutoCreatedStreams)
+	cfg.MaxTenants = cmp.Or(cfg.MaxTenants, defaultMaxTenants)
+	cfg.MaxNamespaces = cmp.Or(cfg.MaxNamespaces, defaultMaxNamespaces)
+	cfg.MaxStreams = cmp.Or(cfg.MaxStreams, defaultMaxStreams)
+	cfg.MaxTotalShards = cmp.Or(cfg.MaxTotalShards, defaultMaxTotalShards)
 	// The random seed affects only the in-memory name index, so it does not make the state
 	// nondeterministic.
 	c := &Catalog{sharedState: &sharedState{cfg: cfg, state: cfg.State, nameHashSeed: maphash.MakeSeed()}}

@@ -9,6 +9,15 @@ import (
 	"felix/broker/rbac"
 )
 
+// The defaults of the limits on object counts in Config.
+const (
+	defaultMaxTenants            = 4096
+	defaultMaxNamespaces         = 16384
+	defaultMaxStreams            = 65536
+	defaultMaxAutoCreatedStreams = 1024
+	defaultMaxTotalShards        = 131072
+)
+
 // Limits on individual text fields, in bytes. Longer text is rejected with ErrInvalid.
 const (
 	maxDisplayNameBytes = 256
@@ -28,6 +37,7 @@ const (
 	// even if the catalog is full.
 	maxAccessControlBytesPerTenant  = 8 << 20
 	maxAccessControlBytesAllTenants = 32 << 20
+	revocationReserveDivisor        = 4
 )
 
 // accessChangeOverheadBytes is the most by which an access change can grow a tenant's JSON beyond
@@ -178,8 +188,8 @@ func (st *State) checkAccessStateSize(t *tenant, c *rbac.Change) error {
 	tenantLimit, totalLimit := maxAccessControlBytesPerTenant, maxAccessControlBytesAllTenants
 	replacesKey := c.Key != nil && t.accessOrEmpty().APIKeys[c.Key.Name].Name != ""
 	if c.DenySubject != "" || c.TokenReplay != nil || replacesKey {
-		tenantLimit += tenantLimit / 4
-		totalLimit += totalLimit / 4
+		tenantLimit += tenantLimit / revocationReserveDivisor
+		totalLimit += totalLimit / revocationReserveDivisor
 	}
 	const resource = "bytes of rules, groupings, keys, issuers and denylist entries"
 	const hint = "remove entries that are no longer needed"

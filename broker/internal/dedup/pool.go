@@ -18,6 +18,10 @@ const (
 	// guaranteedProducerBytes is the memory that a tenant's producers may use on each core regardless of
 	// other tenants. It holds 100 producers with a full history, or 680 writers.
 	guaranteedProducerBytes = 128 << 10
+	// producerMemoryDivisor gives the memory of all producers as a fraction of the memory for state.
+	producerMemoryDivisor = 3
+	// DefaultMaxPerTable and DefaultMaxPerTenant are the limits of a broker's Pools.
+	DefaultMaxPerTable, DefaultMaxPerTenant = 4096, 65536
 )
 
 // memoryBytes returns the allocated memory of p.
@@ -76,7 +80,7 @@ func (pool *Pool) budgetBytes() int64 {
 	if limit == 0 {
 		return 0
 	}
-	return limit / 3 / int64(pool.Cores)
+	return limit / producerMemoryDivisor / int64(pool.Cores)
 }
 
 // charge counts allocated memory, or freed memory if deltaBytes is negative.

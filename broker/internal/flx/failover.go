@@ -12,17 +12,17 @@ import (
 
 // This file shortens the time that a QUIC client needs to leave a broker that has crashed.
 
-// clusterQUICIdleTimeout is the default of Limits.QUICIdleTimeout in a cluster. With a keep-alive
+// ClusterQUICIdleTimeout is the default of Limits.QUICIdleTimeout in a cluster. With a keep-alive
 // every second, a connection survives a pause of either side of almost 2 s, which is also the time after
 // which the other brokers consider a silent broker unreachable. The clients of a standalone broker have
 // no other broker to use, so they keep netio.DefaultQUICIdleTimeout, which needs half as many keep-alives.
-const clusterQUICIdleTimeout = 3 * time.Second
+const ClusterQUICIdleTimeout = 3 * time.Second
 
 // QUICIdleTimeout returns the idle timeout for a new QUIC connection.
 func (s *Server) QUICIdleTimeout() time.Duration {
 	fallback := netio.DefaultQUICIdleTimeout
 	if s.cluster.Load() != nil {
-		fallback = clusterQUICIdleTimeout
+		fallback = ClusterQUICIdleTimeout
 	}
 	return cmp.Or(s.service.Limits().QUICIdleTimeout, fallback)
 }

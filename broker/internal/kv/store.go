@@ -55,7 +55,8 @@ func newStore(s *shard.Shard) shard.Attachment {
 	if state.valuePool == nil {
 		// Values may use an eighth of the memory budget, which is a quarter of the budget of the rings.
 		// It is divided evenly among the cores.
-		state.valuePool = cache.NewValuePool(h.Fanout.Limits().BudgetBytes / 4 / int64(h.Fanout.SlabPool().Cores()))
+		valueBytes := h.Fanout.Limits().BudgetBytes / cache.ValueBudgetDivisor
+		state.valuePool = cache.NewValuePool(valueBytes / int64(h.Fanout.SlabPool().Cores()))
 		h.Changelogs.BeforeShrink = state.valuePool.EvictToBudget // uncommitted values may have prevented the eviction
 	}
 	values := state.valuePool.CacheFor(s.Tenant().Memory)

@@ -35,13 +35,20 @@ func ClassFor(records uint64, large Class) Class {
 	return large
 }
 
+// These are the limits of the classes; see concurrency.
+const (
+	maxSmallReads, maxSmallReadsPerTenant     = 16, 12
+	maxBacklogReads, maxBacklogReadsPerTenant = 4, 3
+	maxBulkReads, maxBulkReadsPerTenant       = 6, 4
+)
+
 // concurrency limits the disk reads that a core runs at a time; further reads wait. One tenant
 // cannot reach the total, so its reads never block all others, even if they hang. Each running read
 // holds one page of at most MaxPageBytes, or one batch if that is larger.
 var concurrency = [...]fair.Limits{
-	Small:   {Slots: 16, SlotsPerOwner: 12},
-	Backlog: {Slots: 4, SlotsPerOwner: 3},
-	Bulk:    {Slots: 6, SlotsPerOwner: 4},
+	Small:   {Slots: maxSmallReads, SlotsPerOwner: maxSmallReadsPerTenant},
+	Backlog: {Slots: maxBacklogReads, SlotsPerOwner: maxBacklogReadsPerTenant},
+	Bulk:    {Slots: maxBulkReads, SlotsPerOwner: maxBulkReadsPerTenant},
 }
 
 // Limits returns the number of reads of the class that a core runs at a time, in total and per tenant.

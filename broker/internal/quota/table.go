@@ -14,6 +14,9 @@ import (
 // maxWatchReads is the number of slots of each tenant; see Tenant.AcquireWatchRead.
 const maxWatchReads = 2
 
+// stateEighths is the memory for state, in eighths of the budget.
+const stateEighths = 3
+
 // stateReserveDivisor gives the reserve for small tenants as a fraction of the memory for state.
 const stateReserveDivisor = 16
 
@@ -54,7 +57,7 @@ func NewTable(budgetBytes int64) *Table {
 	t := &Table{
 		Memory:          flow.NewMeter(cmp.Or(budgetBytes/memoryCreditDivisor, unlimitedCreditBytes)),
 		budgetBytes:     budgetBytes,
-		stateLimitBytes: budgetBytes / 8 * 3,
+		stateLimitBytes: budgetBytes / 8 * stateEighths,
 		watchReads:      fair.NewSemaphore(fair.Limits{SlotsPerOwner: maxWatchReads}),
 		tenants:         make(map[string]weak.Pointer[Tenant]),
 	}

@@ -33,6 +33,9 @@ const (
 	maxPendingSettleRanges        = 1 << 15
 	maxPendingSettleRangesPerConn = maxPendingSettleRanges / 2
 
+	// Responses and calls get these parts of the memory budget.
+	responseSixteenths, callSixteenths = 3, 1
+
 	// unlimitedBudgetBytes determines the size of the budgets on a broker without a memory budget.
 	unlimitedBudgetBytes = 512 << 20
 )
@@ -59,8 +62,7 @@ type Shares struct {
 	Requests, SpareChunks, Responses, Calls, SettleRanges, ShardWaits, GroupReads, PageReads *flow.Share
 }
 
-// newBudgets returns the budgets of a broker. Responses get three sixteenths of the memory budget,
-// and calls get one sixteenth.
+// newBudgets returns the budgets of a broker.
 func newBudgets(limits *Limits, tenants *quota.Table) *Budgets {
 	memoryBytes := cmp.Or(tenants.BudgetBytes(), unlimitedBudgetBytes)
 	b := &Budgets{contended: make(chan struct{}, 1)}
@@ -87,8 +89,8 @@ func newBudgets(limits *Limits, tenants *quota.Table) *Budgets {
 	b.SpareChunks = flow.NewSharedBudget(flow.SharedBudgetConfig{
 		Limit: memoryBytes / 2, HasTenants: tenants.IsShared, Kind: flow.MemoryRequests,
 	})
-	b.Responses = bytes(flow.MemoryResponses, memoryBytes/16*3, 0)
-	b.Calls = bytes(flow.MemoryResponses, memoryBytes/16, 0)
+	b.Responses = bytes(flow.MemoryResponses, memoryBytes/16*responseSixteenths, 0)
+	b.Calls = bytes(flow.MemoryResponses, memoryBytes/16*callSixteenths, 0)
 	b.SettleRanges = count(maxPendingSettleRanges, maxPendingSettleRangesPerConn)
 	b.ShardWaits = count(max(minShardWaits, memoryBytes/budgetBytesPerShardWait), MaxShardWaitsPerConn)
 	b.GroupReads = count(reads, 0)

@@ -23,12 +23,15 @@ const MaxBatchRecords = 1 << 16
 // MaxKeyExpansionBytes is the largest result of KeyExpansionLimit.
 const MaxKeyExpansionBytes = 4 << 20
 
+// minKeyExpansionBytes and keyExpansionFactor are explained at KeyExpansionLimit.
+const minKeyExpansionBytes, keyExpansionFactor = 1 << 20, 4
+
 // KeyExpansionLimit returns how much a batch or a commit may grow when its key is copied into each
 // record or change. contentBytes is its size before that. Without a limit, a long key and many empty
 // records would turn a small request into gigabytes. The limit is 1 MiB, which is enough for a thousand
 // copies of a 1 KiB key, or four times contentBytes if that is more.
 func KeyExpansionLimit(contentBytes int) int {
-	return min(max(1<<20, 4*contentBytes), MaxKeyExpansionBytes)
+	return min(max(minKeyExpansionBytes, keyExpansionFactor*contentBytes), MaxKeyExpansionBytes)
 }
 
 // KeyExpansionBytes returns how much the batch grows when the shard copies its key into each record.

@@ -144,8 +144,9 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 	}
 	h.SetLimitsOffCore(cfg.LogRetention, cfg.GrowthWindow)
 	h.Producers = dedup.Pool{
-		MaxPerTable: cmp.Or(cfg.MaxProducersPerShard, 4096), MaxPerTenant: cmp.Or(cfg.MaxProducers, 65536),
-		Tenants: cfg.Tenants, Cores: cfg.Slabs.Cores(),
+		MaxPerTable:  cmp.Or(cfg.MaxProducersPerShard, dedup.DefaultMaxPerTable),
+		MaxPerTenant: cmp.Or(cfg.MaxProducers, dedup.DefaultMaxPerTenant),
+		Tenants:      cfg.Tenants, Cores: cfg.Slabs.Cores(),
 	}
 	h.Fanout.SetPacer(cfg.Pacer)
 	h.flowCore = flow.Core{Index: int(l.ID()), Count: l.Cores()}
