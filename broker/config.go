@@ -372,9 +372,7 @@ func (c Config) check() (checkedConfig, error) {
 	var problems []error
 	addProblem := func(format string, args ...any) { problems = append(problems, fmt.Errorf(format, args...)) }
 	for _, l := range allLimits {
-		if l.Field != "" {
-			problems = append(problems, l.validateOrSetDefault(&checked.Config))
-		}
+		problems = append(problems, l.validateOrSetDefault(&checked.Config))
 	}
 
 	listen, err := parseAddr(cmp.Or(c.Listen, "127.0.0.1:0"))

@@ -26,7 +26,7 @@
 //   - Logger receives the broker's log. By default nothing is logged.
 //
 // [Start] validates the whole Config before it changes anything, and reports all problems at once.
-// [AllLimits] lists every numeric limit with its range and default. [Broker.Reload] applies some
+// [AllLimits] lists every numeric field with its range and default. [Broker.Reload] applies some
 // changes without a restart.
 //
 // # Startup

@@ -11,10 +11,8 @@ import (
 func TestEveryLimitIsInTheTable(t *testing.T) {
 	var rows []string
 	for _, l := range allLimits {
-		if l.Field != "" {
-			rows = append(rows, l.Field)
-		}
-		if l.Description == "" || l.Field == "" && (l.Default == "" || l.Key != "") || l.Field != "" && l.Min > l.Max {
+		rows = append(rows, l.Field)
+		if l.Description == "" || l.Field == "" || l.Min > l.Max {
 			t.Errorf("row %+v lacks something", l)
 		}
 	}
@@ -47,9 +45,6 @@ func TestEveryLimitIsInTheTable(t *testing.T) {
 // default and "off".
 func TestLimitRangesAreEnforced(t *testing.T) {
 	for _, l := range allLimits {
-		if l.Field == "" {
-			continue
-		}
 		for _, test := range []struct {
 			value int64
 			good  bool
@@ -69,7 +64,7 @@ func TestLimitRangesAreEnforced(t *testing.T) {
 		t.Errorf("default %v, %v; the caller's %v", checked.Limits.QueueWait, err, c.Limits.QueueWait)
 	}
 	for _, l := range allLimits {
-		if l.Field == "" || l.Default != "" || l.Min == 0 {
+		if l.Default != "" || l.Min == 0 {
 			continue
 		}
 		if value := l.configField(&checked.Config).Int(); value < l.Min*l.unitMultiplier() || value > l.Max*l.unitMultiplier() {
