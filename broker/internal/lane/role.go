@@ -133,7 +133,8 @@ func (ln *Lane) isLoaded() bool {
 // Generation returns a number that changes with each call of State.Unload, which makes a running load obsolete.
 func (ln *Lane) Generation() uint64 { return ln.generation }
 
-// IsReadable reports whether state may be loaded from the log, because the log is in sync and shows all applied entries.
+// IsReadable reports whether state may be loaded from the log, because the log is in sync and shows all
+// applied entries.
 func (ln *Lane) IsReadable() bool {
 	return ln.role == Standalone || ln.inSync && ln.replica.PollApplied()
 }
@@ -141,5 +142,6 @@ func (ln *Lane) IsReadable() bool {
 // SetInSync records whether a load has found the log complete. If not, loads wait until Reconcile finds it repaired.
 func (ln *Lane) SetInSync(inSync bool) { ln.inSync = inSync }
 
-// IsUnrecoverable reports that no other replica has the records that this replica is missing. Any goroutine may call it.
+// IsUnrecoverable reports that no other replica has the records that this replica is missing. Any goroutine
+// may call it.
 func (ln *Lane) IsUnrecoverable() bool { return ln.unrecoverable.Load() }

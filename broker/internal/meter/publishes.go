@@ -141,7 +141,8 @@ type HotKey struct {
 func (k *keySampler) hotKeys() (keys []HotKey) {
 	for _, slot := range k.counters {
 		if slot.samplesLowerBound >= max(k.samples/10, 5) {
-			keys = append(keys, HotKey{string(slot.key[:slot.keyLength]), float64(slot.samplesLowerBound) / float64(k.samples)})
+			share := float64(slot.samplesLowerBound) / float64(k.samples)
+			keys = append(keys, HotKey{string(slot.key[:slot.keyLength]), share})
 		}
 	}
 	slices.SortFunc(keys, func(a, b HotKey) int { return cmp.Compare(b.Share, a.Share) })

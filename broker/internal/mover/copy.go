@@ -280,7 +280,8 @@ func (c *Copy) write(ctx context.Context) error {
 		return nil
 	}, nil)
 	if errors.Is(err, wal.ErrDiskFull) {
-		return fmt.Errorf("%w: the disk of lane %d is full; free space or choose another lane", ErrCannotCopy, c.target.ID())
+		return fmt.Errorf("%w: the disk of lane %d is full; free space or choose another lane",
+			ErrCannotCopy, c.target.ID())
 	}
 	return err
 }

@@ -138,7 +138,8 @@ func (m *Mover) updateWorkers(ctx context.Context, moves []catalog.Move) {
 		m.workers[idOf(move)] = w
 		m.tasks.Go(func() {
 			defer w.hasLeft.Store(true)
-			m.carryOut(workerCtx, &attempt{Mover: m, move: move, copy: NewCopy(source, target, move.Generation)}, target)
+			a := &attempt{Mover: m, move: move, copy: NewCopy(source, target, move.Generation)}
+			m.carryOut(workerCtx, a, target)
 		})
 	}
 }

@@ -19,9 +19,9 @@ func (log *shardLog) markBlocked(l *core.Loop) {
 	log.lane.host.ScheduleRetry(l)
 }
 
-// append writes a batch to the lane and the ring, or completes the request with a rejection.
+// appendDurable writes a batch to the lane and the ring, or completes the request with a rejection.
 // If the lane is busy, it changes nothing and returns false.
-func (log *shardLog) append(l *core.Loop, a *Append) (done bool) {
+func (log *shardLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 	s := log.shard
 	ln := log.lane
 	a.deferredOutcome, a.Duplicates = model.Appended, nil

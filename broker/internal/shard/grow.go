@@ -43,7 +43,8 @@ func (s *Stream) Grow(hosts []*Host, lanes []uint64, count uint32) {
 			ln := FindLane(hosts, lanes[i])
 			shards = append(shards, s.openShard(i, ln.host, ln, model.Placement{}))
 		} else {
-			shards = append(shards, s.openShard(i, hosts[AssignRoundRobin(s.ID, i, len(hosts))], nil, model.Placement{}))
+			h := hosts[AssignRoundRobin(s.ID, i, len(hosts))]
+			shards = append(shards, s.openShard(i, h, nil, model.Placement{}))
 		}
 		shards[i].loaded = true
 	}

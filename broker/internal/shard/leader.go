@@ -14,7 +14,7 @@ import (
 	"felix/wal/record"
 )
 
-// This file handles a lane's transitions between leader and follower.
+// This file starts and stops the shards of a lane when its role changes.
 
 // InMemoryOffsetsPerTerm is the number of offsets that an in-memory shard can use in one Raft term;
 // each new leader starts at the next multiple. Offsets wrap after InMemoryTermsBeforeWrap terms,
@@ -72,7 +72,8 @@ func (ln *Lane) serveShards(l *core.Loop) {
 // fenced or replaced it.
 func (s *Shard) startServing(l *core.Loop) {
 	ln := s.Lane()
-	if s.ServedLocally() || !s.loaded || s.deleted || s.stream.Deleted() || ln.Role() != lane.Leading && ln.Role() != lane.Standalone {
+	leads := ln.Role() == lane.Leading || ln.Role() == lane.Standalone
+	if s.ServedLocally() || !s.loaded || s.deleted || s.stream.Deleted() || !leads {
 		return
 	}
 	if s.Move.successor.Load() != nil || s.Move.isFencing || s.Move.loadFence() {
@@ -90,7 +91,8 @@ func (s *Shard) startServing(l *core.Loop) {
 	if s.log == nil {
 		term := s.LeaderEpoch(ln.Term())
 		epoch := record.Offset((term - min(s.creationTerm, term)) % InMemoryTermsBeforeWrap)
-		first := (s.stream.FirstOffset() + epoch*InMemoryOffsetsPerTerm) % (InMemoryTermsBeforeWrap * InMemoryOffsetsPerTerm)
+		first := s.stream.FirstOffset() + epoch*InMemoryOffsetsPerTerm
+		first %= InMemoryTermsBeforeWrap * InMemoryOffsetsPerTerm
 		s.watermarks = watermarks{first, first, first}
 		s.ring.Init(s.host.Fanout, &s.topic, first)
 	} else {

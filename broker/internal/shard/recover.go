@@ -109,8 +109,9 @@ func (h *Host) recover(stream func(id uint64) *Stream, proceed func() bool) (orp
 				}
 				shard.log.recover(state, from(ln))
 			default:
-				orphans = append(orphans, OrphanShard{Lane: ln.ID(), Stream: streamID, ShardIndex: index, Start: state.Start,
-					End: state.End})
+				orphans = append(orphans, OrphanShard{
+					Lane: ln.ID(), Stream: streamID, ShardIndex: index, Start: state.Start, End: state.End,
+				})
 			}
 		}
 		ln.recoveredShards = nil

@@ -149,7 +149,7 @@ func (s *Shard) tryAppend(l *core.Loop, a *Append) {
 	}
 	if s.log == nil {
 		s.appendInMemory(l, a)
-	} else if !s.log.append(l, a) {
+	} else if !s.log.appendDurable(l, a) {
 		s.blockedAppends.pushFront(a)
 		s.host.trackDeadline(l, s, a)
 		s.log.markBlocked(l)
@@ -232,7 +232,8 @@ func (s *Shard) ReadFrames(dst []*fanout.Frame, from record.Offset, maxFrames, m
 	return s.ring.ReadFrames(dst, from, maxFrames, maxBytes)
 }
 
-// OnBackpressureEnded implements fanout.BackpressureListener. It resumes the blocked appends when subscriber backpressure ends.
+// OnBackpressureEnded implements fanout.BackpressureListener. It resumes the blocked appends when subscriber
+// backpressure ends.
 func (s *Shard) OnBackpressureEnded(l *core.Loop) {
 	s.backpressureEnded = true
 	s.markDirty(l)

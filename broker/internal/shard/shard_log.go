@@ -37,7 +37,7 @@ type shardLog struct {
 	producerSnapshotter derived.Snapshotter
 
 	readAhead    logread.ReadAhead
-	oldestRecord atomic.Pointer[model.Record] // offset and time of the oldest record, for logContents
+	oldestRecord atomic.Pointer[model.Record] // offset and time of the oldest record, for LogContentsOffCore
 }
 
 func newShardLog(s *Shard, ln *Lane, id uint64) *shardLog {

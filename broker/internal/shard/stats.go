@@ -84,7 +84,7 @@ func (s *Shard) KeyedStateBytesOffCore() int64 {
 }
 
 // LogContentsOffCore summarizes the records of a durable shard. If the index lacks the first record's
-// timestamp, it reads that record and caches the timestamp until the start offset moves.
+// timestamp, it reads that record and caches the timestamp until the start offset moves. It may block on the disk.
 func (s *Shard) LogContentsOffCore() wal.ShardContents {
 	c := s.Log().Contents()
 	if c.FirstTimeMicros != 0 || c.Start == c.End {
