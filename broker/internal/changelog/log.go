@@ -133,6 +133,7 @@ func (sc *Scheduler) NewLog(cfg Config) *Log {
 }
 
 // Attach sets the state machine for a kind of change. It must precede Restore and the first change.
+// Stored state of a kind without a state machine counts as an unknown format; see FormatErr.
 func (cl *Log) Attach(kind Kind, machine StateMachine) { cl.stateMachines[kind] = machine }
 
 // HashSeed returns the seed of the hash that maps a key to its partition. It is random, hidden from clients, and
@@ -148,7 +149,7 @@ func (cl *Log) CommittedOffset() record.Offset { return cl.committedOffset }
 // Failed reports whether a failure has made the changelog read-only.
 func (cl *Log) Failed() bool { return cl.failed }
 
-// Closed reports whether the changelog has released its state.
+// Closed reports whether Close was called, or the owner was closed from the start.
 func (cl *Log) Closed() bool { return cl.closed }
 
 // resetOffsets sets the changelog's range to [start, end), all of it committed.
@@ -529,8 +530,8 @@ func (cl *Log) Resume(l *core.Loop) {
 	cl.scheduler.compactor.track(l, cl)
 }
 
-// Close fails all pending requests and releases the state. It is called when the stream is deleted
-// or the shard is unloaded.
+// Close fails all pending requests. It is called when the stream is deleted or the shard is unloaded.
+// The caller must release the state machines.
 func (cl *Log) Close(l *core.Loop) {
 	cl.closed = true
 	// The changelog's memory is no longer charged, so it must not stay reachable until the next scan.

@@ -730,3 +730,33 @@ func TestFirstDeletionAfterPurgeChangesSlotOffset(t *testing.T) {
 	_, offset := slot()
 	shardtest.Check(t, "offset has changed", offset != withoutDeletions, true)
 }
+
+func TestStateOfUnregisteredServiceIsKept(t *testing.T) {
+	for _, hasCheckpoint := range []bool{false, true} {
+		d, cfg := shardtest.OnSimulatedDisk(), model.StreamConfig{Name: "s", Durable: true}
+		b := shardtest.Open(t, shardtest.Options{Setup: useTally}, d)
+		s, committed := b.Stream(cfg).Shards()[0], make(commitChan, 1)
+		b.On(s, func(l *core.Loop) {
+			cl := s.Changelog()
+			cl.SetNextCheckpoint(math.MaxUint64)
+			shardtest.Check(t, "reservation", cl.ReserveForBackgroundWork(l, 100, false), model.Pending)
+			at := cl.Append(l, changelog.KindCache, tallyPart(1), []byte{1, 0, 0, 0, 0, 0, 0, 0, 7})
+			cl.WaitForCommit(l, at+1, committed)
+		})
+		shardtest.Check(t, "committed", <-committed, true)
+		if !hasCheckpoint {
+			d = d.CrashImage()
+		}
+		b.Close()
+
+		b = shardtest.Open(t, shardtest.Options{}, d)
+		shardtest.Check(t, "warned", strings.Contains(fmt.Sprint(b.Warnings), "no service is registered"), true)
+		b.Close()
+
+		b = shardtest.Open(t, shardtest.Options{Setup: useTally}, d)
+		s = b.Stream(cfg).Shards()[0]
+		b.On(s, func(*core.Loop) {
+			shardtest.Check(t, "number", s.Changelog().Machine(changelog.KindCache).(*tally).entries[1].number, 7)
+		})
+	}
+}

@@ -58,11 +58,19 @@ func (cl *Log) Restore(state wal.ShardState, r Restorer) {
 	first := state.End
 	for i := range c.partitions {
 		p, machine, partition := &c.partitions[i], cl.stateMachines[i/PartitionsPerMachine], i%PartitionsPerMachine
-		if machine == nil {
-			continue
+		slot := uint8(model.SlotFirstPartition + i)
+		if KindOf(slot) == KindGroup && cl.id&model.ChangelogIDBit == 0 {
+			continue // a cache has no groups
 		}
 		p.savedUpTo = c.completeUpTo
-		if slot := uint8(model.SlotFirstPartition + i); slices.Contains(state.Slots, slot) {
+		if machine == nil {
+			if slices.Contains(state.Slots, slot) {
+				r.Apply(func() { cl.failOnMissingMachine(KindOf(slot)) })
+			}
+			first = min(first, p.savedUpTo) // the replay checks for changes after the checkpoint
+			continue
+		}
+		if slices.Contains(state.Slots, slot) {
 			value, upTo, ok := read(slot)
 			if ok {
 				var err error
@@ -114,6 +122,12 @@ func (cl *Log) failOnUnknownFormat(err error) {
 	}
 }
 
+// failOnMissingMachine fails a changelog that stores a kind of state for which Attach was not called. The next
+// checkpoint and trim would otherwise delete that state.
+func (cl *Log) failOnMissingMachine(kind Kind) {
+	cl.failOnUnknownFormat(fmt.Errorf("no service is registered for changes of kind %d", kind))
+}
+
 // replayChange applies a stored change, which starts with its slot byte. It stops the changelog if
 // the change has an unknown format. micros is the time at which the change was written.
 func (cl *Log) replayChange(at record.Offset, change []byte, micros int64) {
@@ -143,7 +157,9 @@ func (cl *Log) replayBatch(b *wal.Batch) {
 			int(change[0])-model.SlotFirstPartition < len(cl.checkpoint.partitions) {
 			i := int(change[0]) - model.SlotFirstPartition
 			p, machine := &cl.checkpoint.partitions[i], cl.stateMachines[i/PartitionsPerMachine]
-			if at >= p.savedUpTo && machine != nil {
+			if machine == nil {
+				cl.failOnMissingMachine(KindOf(change[0]))
+			} else if at >= p.savedUpTo {
 				cl.replayChange(at, change, b.Time)
 				p.changedUpTo = at + 1
 			}

@@ -10,7 +10,6 @@ import (
 	"sync/atomic"
 
 	"felix/broker/internal/cache"
-	"felix/broker/internal/changelog"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
@@ -194,15 +193,13 @@ type scannedEntry struct {
 // be outdated, and sets possiblyStale.
 func (x *ExclusiveCache) Scan(ctx context.Context, visit func(key, value []byte)) (possiblyStale bool, err error) {
 	var inMemory, onDisk []scannedEntry
-	var log *changelog.Log
 	for cursor := uint64(0); cursor < cache.EndCursor && x.IsValid(); {
 		err := x.shard.Host().RunOffCore(func(*core.Loop) {
 			if !x.IsValid() {
 				return
 			}
-			log = x.shard.Changelog()
-			x.writtenUpTo = log.NextOffset()
 			store := storeOf(x.shard)
+			x.writtenUpTo = store.changelog.NextOffset()
 			cursor = store.Scan(cursor, nil, 0, scanPageKeys, func(key []byte, e cache.Entry) {
 				possiblyStale = possiblyStale || e.PossiblyStale
 				if value, ok := store.Value(&e); ok {

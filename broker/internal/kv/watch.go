@@ -160,7 +160,7 @@ func StartWatch(l *core.Loop, s *shard.Shard, w *Watch) {
 		c.watches = &watchSet{
 			store:                c,
 			shard:                s,
-			changelog:            s.Changelog(),
+			changelog:            c.changelog,
 			frameBuilder:         fanout.NewFrameBuilder(slabs, s.Tenant().Memory, fanout.Limits{}),
 			readingInitialValues: make(map[*Watch]struct{}),
 		}
@@ -171,7 +171,7 @@ func StartWatch(l *core.Loop, s *shard.Shard, w *Watch) {
 		start = end // an in-memory cache keeps no history
 	}
 	w.VersionBase = s.VersionBase
-	w.clockOffsetMicros = s.Changelog().ClockOffsetMicros(l)
+	w.clockOffsetMicros = c.changelog.ClockOffsetMicros(l)
 	switch {
 	case ws.count >= s.Host().Fanout.Limits().Subscriptions:
 		w.Done.OnWatching(l, fanout.ErrTooManySubscriptions)
