@@ -142,7 +142,7 @@ docs:
 
 // clockAllowed lists the packages that may read the clock. Other packages receive a clock as an
 // argument. A name that ends in "/..." includes all packages below it.
-const clockAllowed = "core/await netio/memnet broker client/... perf/... cmd/..."
+const clockAllowed = "core/await broker/internal/shard/shardtest netio/memnet broker client/... perf/... cmd/..."
 
 // repositoryRoot is the root of the module, relative to this package.
 const repositoryRoot = ".."

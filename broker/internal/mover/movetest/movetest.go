@@ -1,4 +1,3 @@
-// Package movetest moves shards in tests that run on the wall clock.
 package movetest
 
 import (

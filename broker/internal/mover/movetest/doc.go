@@ -1,0 +1,2 @@
+// Package movetest moves shards in tests that run on the wall clock.
+package movetest
