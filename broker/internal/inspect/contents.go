@@ -117,10 +117,10 @@ func AppendMicros(s *shard.Shard, o record.Offset) int64 {
 // OldestAppendMicros returns the append time, in Unix microseconds, of the stream's oldest record
 // in the local logs, or 0 if there is none. It may block on the disk.
 func OldestAppendMicros(s *shard.Stream) (micros int64) {
+	if !s.Config.Durable {
+		return 0
+	}
 	for _, shard := range s.Shards() {
-		if !shard.Stream().Config.Durable {
-			break
-		}
 		if first := shard.LogContentsOffCore().FirstTimeMicros; first != 0 {
 			micros = min(cmp.Or(micros, first), first)
 		}

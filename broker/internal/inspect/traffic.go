@@ -20,7 +20,6 @@ type TrafficSample struct {
 	Retention      wal.Retention     // the effective limits
 	HasSubscribers bool
 	HasDelays      bool // the shard has stored a record with a delivery time
-
 }
 
 // shardsPerSampleTask is the number of shards that a loop samples in one task, so that publishes

@@ -63,8 +63,7 @@ func (c *Copy) IsComplete(ctx context.Context) (bool, error) {
 			return false, err
 		}
 	}
-	_, isComplete := model.FindSlot(*c.copied[c.targetID], model.SlotCopyComplete)
-	return isComplete, nil
+	return IsCompleteCopy(*c.copied[c.targetID]), nil
 }
 
 // readTarget finds out how far earlier attempts and earlier leaders have got.

@@ -84,6 +84,7 @@ func (s *Shard) unload(l *core.Loop) {
 	s.changelog = nil
 	if s.log != nil {
 		s.log.writer.Changelog = nil
+		s.log.requestedTrim = 0
 	}
 	s.loaded = false
 	for _, d := range s.allDerived() {

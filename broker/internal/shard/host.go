@@ -195,19 +195,10 @@ func (h *Host) Poll(l *core.Loop) (progress int) {
 	}
 	progress = len(work) + h.commitLanes(l)
 	if poison.Enabled() {
-		h.poisonScratchBuffers()
+		poison.Fill(h.keyedRecordsBuf)
+		h.keyedRecordsBuf = h.keyedRecordsBuf[:0]
 	}
 	return progress
-}
-
-// poisonScratchBuffers overwrites the buffers whose content must not outlive a loop pass.
-func (h *Host) poisonScratchBuffers() {
-	for _, buf := range [...]*[]byte{
-		&h.keyedRecordsBuf,
-	} {
-		poison.Fill(*buf)
-		*buf = (*buf)[:0]
-	}
 }
 
 // addDirtyShard schedules s for the next Poll.

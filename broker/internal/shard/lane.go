@@ -56,9 +56,7 @@ func (h *Host) AddLane(id uint64, log *wal.Lane, recovered *wal.Recovered) {
 }
 
 func (h *Host) newLane() *Lane {
-	ln := &Lane{host: h, shardsWithChangelog: make(map[*Shard]struct{})}
-	ln.shards = make(map[uint64]*Shard)
-	return ln
+	return &Lane{host: h, shards: make(map[uint64]*Shard), shardsWithChangelog: make(map[*Shard]struct{})}
 }
 
 // attach completes the result of newLane with the lane.Lane that reports to it.

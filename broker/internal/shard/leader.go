@@ -155,7 +155,7 @@ func (s *Shard) stopServing(l *core.Loop, outcome model.Outcome) {
 			a.enqueue(l, s, outcome != model.NotLeader)
 		}
 		log.blockedByBusyLane = false
-		s.log.resetWatermarks(s.committed)
+		log.resetWatermarks(s.committed)
 		s.ring.Init(s.host.Fanout, nil, s.committed)
 	}
 	for s.blockedAppends.length > 0 {

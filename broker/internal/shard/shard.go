@@ -34,7 +34,7 @@ type Shard struct {
 	log            *shardLog      // nil for an in-memory shard
 	changelog      *changelog.Log // nil until Changelog creates it
 
-	keyedStateBytes atomic.Int64 // a copy of charged.keyedStateBytes for other goroutines
+	keyedStateBytes atomic.Int64 // a copy of Charged.KeyedStateBytes for other goroutines
 	// VersionBase is added to the offset of a cache change to form its version; see Origin.
 	VersionBase record.Offset
 

@@ -14,12 +14,12 @@ import (
 // ShardStats is a snapshot of a shard's watermarks and queue lengths.
 type ShardStats struct {
 	Appended, Committed, Delivered record.Offset
-	// RequestedTrim is the highest start offset that an operator has requested here.
+
 	ChangelogEnd        record.Offset // 0 without a changelog
-	RequestedTrim       record.Offset
-	BlockedAppends      int // appends blocked by backpressure
-	AppendsAwaitingDisk int // appends that wait for the disk
-	Producers           int // tracked idempotent producers
+	RequestedTrim       record.Offset // the highest start offset that an operator has requested here
+	BlockedAppends      int           // appends blocked by backpressure
+	AppendsAwaitingDisk int           // appends that wait for the disk
+	Producers           int           // tracked idempotent producers
 	Subscriptions       int
 }
 
