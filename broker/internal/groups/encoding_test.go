@@ -118,6 +118,7 @@ func TestInvalidGroupFramesAreRejected(t *testing.T) {
 		"an unknown operation":     encodeRequest(&Settle{Header: g, Op: DeadLetter + 1}),
 		"no group":                 encodeRequest(&Poll{}),
 		"a negative lease":         encodeRequest(&Poll{Header: g, Lease: -1}),
+		"a negative delay":         encodeRequest(&Settle{Header: g, Op: Nack, Delay: -1}),
 		"an endless settlement":    encodeRequest(batchOf(Settlement{From: 1})),
 		"a dead letter in a batch": encodeRequest(batchOf(Settlement{Op: DeadLetter})),
 		"a truncated request":      valid[:len(valid)-1],

@@ -9,10 +9,14 @@ import (
 	"testing/synctest"
 	"time"
 
+	"go.uber.org/goleak"
+
 	"felix/broker/internal/fair"
 	"felix/broker/internal/quota"
 	"felix/core"
 )
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 func check[T comparable](t *testing.T, what string, got, want T) {
 	t.Helper()

@@ -5,6 +5,8 @@ import (
 	"strings"
 	"testing"
 
+	"go.uber.org/goleak"
+
 	"felix/broker/internal/model"
 	"felix/broker/internal/mover"
 	"felix/broker/internal/mover/movetest"
@@ -13,6 +15,8 @@ import (
 	"felix/broker/internal/shard/shardtest"
 	"felix/wal/faultfs"
 )
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 func TestCopyOfCorruptShardFailsUntilItIsTrimmed(t *testing.T) {
 	d := shardtest.OnSimulatedDisk()

@@ -9,6 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"go.uber.org/goleak"
+
 	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
@@ -17,6 +19,8 @@ import (
 	"felix/replicate"
 	"felix/wal/record"
 )
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // A follower is a link whose loop the test drives. It is also the link's network and its only target.
 type follower struct {
@@ -134,6 +138,16 @@ func TestNextLeaderGetsNothingWhileRequestsAreInFlight(t *testing.T) {
 	n.dispatch(t)
 	n.respond(1, sent[1], model.NotLeader)
 	n.dispatch(t, "a 2 0", "b 2 0", "c 2 0")
+}
+
+func TestResponseWithUnknownOutcomeIsIgnored(t *testing.T) {
+	n := newFollower(t)
+	n.enqueue("a", Traits{})
+	sent := n.dispatch(t, "a 1 0")
+	n.respond(1, sent[0], model.Outcome(model.NumOutcomes))
+	n.checkFinished(t)
+	n.respond(1, sent[0], model.Succeeded)
+	n.checkFinished(t, "a succeeded")
 }
 
 func TestOnlySafeRequestsAreRepeatedAfterPeerLoss(t *testing.T) {
