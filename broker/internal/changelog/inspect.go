@@ -6,7 +6,7 @@ import (
 	"felix/wal/record"
 )
 
-// This file lets the tests of state machines observe and steer the background work of their changelog.
+// This file lets the tests of state machines observe and control the background work of their changelog.
 
 // Stats describes the background work of a changelog.
 type Stats struct {

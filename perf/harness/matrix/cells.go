@@ -106,11 +106,11 @@ func measureBenchmarkCases(sc *scenario.Run) {
 				c.config.Duration *= 2
 			}
 			broker := load.ProcessConfig{Command: []string{felixd}}
-			figures, err := scenario.RetryLonger(ctx, c.name, c.config, func(config load.Config) (load.Metrics, error) {
+			metrics, err := scenario.RetryLonger(ctx, c.name, c.config, func(config load.Config) (load.Metrics, error) {
 				return scenario.RunIsolated(ctx, broker, c.newTarget, config)
 			})
 			sc.Must(err)
-			v := c.metric.extractValue(&figures)
+			v := c.metric.extractValue(&metrics)
 			if v == nil {
 				sc.Fatalf("%s: the run was too short to measure", c.name)
 			}
