@@ -154,7 +154,12 @@ func TestShardMoveSurvivesLossOfLeaderAtEachStep(t *testing.T) {
 		for _, step := range []string{"copying", "fencing", "switching", "moved"} {
 			for _, fault := range []func(*machine) func(){w.kill, w.isolate} {
 				for _, hitsSource := range []bool{true, false} {
-					source, _, _ := w.roles("long")
+					// The previous fault can still cause an election after the cluster has reported itself stable.
+					var source *machine
+					w.eventually("the shard has a leader", func() bool {
+						source, _, _ = w.roles("long")
+						return source != nil
+					})
 					lane, victim := w.otherLane("long")
 					proceed := w.startMoveUntil(step, source, "long", lane)
 					if hitsSource {
