@@ -46,6 +46,8 @@ var workloads = []workload{
 	{"Pub/on_commit", load.ScenarioPublish, func(c *load.Config) { c.Durability = load.SyncOnCommit }},
 	{"E2E", load.ScenarioEndToEnd, func(*load.Config) {}},
 	{"FanOut", load.ScenarioFanOut, func(*load.Config) {}},
+	{"Queue", load.ScenarioQueue, func(*load.Config) {}},
+	{"Cache", load.ScenarioCache, func(*load.Config) {}},
 	{"Lone/memory", load.ScenarioPublish, func(c *load.Config) { c.Publishers, c.InFlightBatches = 1, 1 }},
 	{"Lone/on_commit", load.ScenarioPublish,
 		func(c *load.Config) { c.Publishers, c.InFlightBatches, c.Durability = 1, 1, load.SyncOnCommit }},
