@@ -6,8 +6,9 @@
 //
 // # Added shards
 //
-// A growth has no timestamp. Each shard locates it in its own log: the leader writes a GrowthMark with its
-// end offset to slot 255 before it appends another record. A request that was routed by the new shard count
+// A growth, which adds shards to a stream, has no timestamp.
+// Each shard locates it in its own log: the leader writes a GrowthMark with its
+// end offset to SlotGrowthMarks before it appends another record. A request that was routed by the new shard count
 // waits until the leader knows that count, so its records follow the mark. Key-ordered groups compare
 // offsets with the marks (package groups).
 //

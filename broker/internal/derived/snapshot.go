@@ -39,6 +39,7 @@ type BatchStateMachine interface {
 // log that recovery reads and the cost of snapshots. A snapshot is also written before retention
 // deletes batches that recovery would need.
 type Snapshotter struct {
+	Name    string // names the state in warnings
 	Machine BatchStateMachine
 	Shard   Shard
 	Slot    uint8 // the snapshot's slot; the replay offset uses Slot+1
@@ -162,7 +163,7 @@ func (c *Core) SaveSnapshots(ln *lane.Lane) {
 // warning.
 func (sn *Snapshotter) Load(state wal.ShardState, r changelog.Restorer) {
 	s := sn.Shard
-	warn := warnAbout(s, r.Warn, "the state of idempotent producers may be incomplete")
+	warn := warnAbout(s, r.Warn, "the state of "+sn.Name+" may be incomplete")
 	value, end, saved, failed := r.Log.ReadSnapshotSlotOffCore(s.Writer().ID, sn.Slot)
 	if failed == nil && saved {
 		r.Apply(func() { failed = sn.Machine.Restore(value) })

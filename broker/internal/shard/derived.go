@@ -32,6 +32,24 @@ func (d *derivedStates) allDerived() [4]derived.State {
 	return [...]derived.State{&d.producers, &d.ids, &d.growth, &d.delays}
 }
 
+// snapshotters holds one field for each derived.State of a durable shard that must outlive its records.
+type snapshotters struct {
+	producerSnapshotter derived.Snapshotter
+}
+
+func newSnapshotters(s *Shard) snapshotters {
+	return snapshotters{
+		producerSnapshotter: derived.Snapshotter{
+			Name: "idempotent producers", Machine: &s.producers.Producers, Shard: derivedOwner{s}, Slot: model.SlotProducers,
+		},
+	}
+}
+
+// allSnapshotters lists the fields of sn. Each saves its state before a trim and before a move.
+func (sn *snapshotters) allSnapshotters() [1]*derived.Snapshotter {
+	return [...]*derived.Snapshotter{&sn.producerSnapshotter}
+}
+
 // load restores the state of one of the shard's two logs, which hold its records and its changelog. It reports
 // which of them stored describes. It blocks on the disk.
 func (log *shardLog) load(stored wal.ShardState, r changelog.Restorer) (isChangelog bool) {

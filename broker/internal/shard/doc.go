@@ -36,7 +36,7 @@
 // # The path of an append
 //
 //	Shard.Append   reject (deleted), hold (backpressure), or check the sequence (idempotent)
-//	  lane.Append  durable only: copy into the commit group, reject, or hold (busy)
+//	  Log().Append durable only: copy into the commit group, reject, or hold (busy)
 //	  ring.Append  copy into the ring and assign offsets                      => appended
 //	  commitOffset in memory: immediately; durable: in LanePoller.Poll        => committed
 //	  mayAck       call Append.Done
@@ -69,7 +69,7 @@
 //
 // # Services
 //
-// A service, such as package groups, keeps state with a shard without being known to this package. It registers
+// A service, such as package groups, keeps state with a shard under a ServiceID, and is not imported here. It registers
 // its per-core state in Host.Services, and its per-shard state implements Attachment.
 //
 // # Time
@@ -94,10 +94,12 @@
 //
 //  1. Declare its snapshot slots in model/slots.go. Moves, backups and Raft snapshots copy all slots. They detect a
 //     new value by the slot's offset, so that offset must change with the value.
-//  2. Implement derived.State, and add the type to derivedStates and allDerived in derived.go. delays.go is the
-//     smallest example. State that must outlive the retention of its records can use a derived.Snapshotter.
-//  3. Update the state on the leader in shardLog.append, and in appendInMemory if it applies there. Write a slot
-//     before the records that depend on it.
+//  2. Implement derived.State, and add the type to derivedStates, newDerivedStates and allDerived in derived.go.
+//     delays.go is the smallest example. producer_state.go shows a rollback, and state that outlives the retention of
+//     its records. Such state needs two consecutive slots, and a derived.Snapshotter in the other list of derived.go.
+//  3. Update the state on the leader in appendDurable, and in appendInMemory if it applies there. Write a slot
+//     before the records that depend on it. With a Snapshotter, call WriteReplayOffset before the records and
+//     SaveIfDue after them.
 //  4. Add a case to TestDerivedStateConformance in package broker, which fails until there is one.
 //
 // State that changes without a record, such as a consumer's position, belongs in the changelog instead.
@@ -147,14 +149,14 @@
 // # Formats
 //
 // The directory testdata has a golden file for each format that this package stores or sends:
-// changelog records, checkpoints, stream configuration, forwarded frames and
-// RPCs. A change to a golden file requires a new version of the format or of the peer protocol.
+// stream configuration, origins, placements, outcomes, forwarded frames and
+// calls. A change to a golden file requires a new version of the format or of the peer protocol.
 //
 // # Invariants
 //
 //  1. The offsets of a shard start at 0 and have no gaps, and a batch is never split. A shard whose
 //     log was lost continues at the next multiple of record.OffsetsPerGeneration. A stream that replaces
-//     a deleted stream adds Origin.BaseOffset to both.
+//     a deleted stream adds Origin.BaseOffset to its first offset and to these multiples.
 //  2. ring start <= delivered <= committed <= appended. For an in-memory shard, the last three are
 //     equal at the end of each loop pass.
 //  3. Append.Done is called exactly once, on the owning loop. Accepted appends complete in order. A

@@ -72,8 +72,11 @@ func (m *Move) beginFence(l *core.Loop, w *lane.Write, generation uint32) error 
 			return wal.ErrBusy
 		}
 		// A current snapshot saves the destination a replay.
-		if producers := &s.log.producerSnapshotter; !producers.IsCurrent() {
-			if err := producers.Save(wal.None); err != nil {
+		for _, snapshotter := range s.log.allSnapshotters() {
+			if snapshotter.IsCurrent() {
+				continue
+			}
+			if err := snapshotter.Save(wal.None); err != nil {
 				return err
 			}
 		}

@@ -4,7 +4,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"felix/broker/internal/derived"
 	"felix/broker/internal/lane"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
@@ -33,8 +32,7 @@ type shardLog struct {
 	failed            bool // a write failed; no further record becomes durable before a restart
 	blockedByBusyLane bool // the shard is in lane.blockedShards
 
-	// producerSnapshotter persists the shard's table of idempotent producers.
-	producerSnapshotter derived.Snapshotter
+	snapshotters
 
 	readAhead    logread.ReadAhead
 	oldestRecord atomic.Pointer[model.Record] // offset and time of the oldest record, for LogContentsOffCore
@@ -90,8 +88,10 @@ func (log *shardLog) advanceStartOffset(l *core.Loop, start record.Offset, mode 
 	if !s.ServedLocally() {
 		return model.ErrNotLeader
 	}
-	if !log.producerSnapshotter.SaveBeforeTrim(start) {
-		return wal.ErrBusy
+	for _, snapshotter := range log.allSnapshotters() {
+		if !snapshotter.SaveBeforeTrim(start) {
+			return wal.ErrBusy
+		}
 	}
 	if err := log.writer.SetStart(log.id, start, mode); err != nil {
 		return err

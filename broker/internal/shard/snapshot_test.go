@@ -80,7 +80,9 @@ func TestSnapshotsSurviveCrashes(t *testing.T) {
 		killed.on(again, func(*core.Loop) {
 			for _, f := range found {
 				f.Load(wal.ShardState{End: again.appended},
-					changelog.Restorer{again.log.lane.Log(), func(line string) { t.Error(line) }, func(f func()) { f() }})
+					changelog.Restorer{
+						Log: again.log.lane.Log(), Warn: func(line string) { t.Error(line) }, Apply: func(f func()) { f() },
+					})
 			}
 		})
 		check(t, "first state machine", *gotOne, *one)

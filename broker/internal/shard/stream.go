@@ -7,7 +7,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"felix/broker/internal/derived"
 	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
@@ -110,9 +109,7 @@ func (s *Stream) openShard(i int, h *Host, ln *Lane, placement model.Placement) 
 	shard.VersionBase = s.versionBase()
 	if s.Config.Durable {
 		shard.log = newShardLog(shard, ln, shard.ID())
-		shard.log.producerSnapshotter = derived.Snapshotter{
-			Machine: &shard.producers.Producers, Shard: derivedOwner{shard}, Slot: model.SlotProducers,
-		}
+		shard.log.snapshotters = newSnapshotters(shard)
 		shard.log.setBounds(first, first)
 		// no topic: lagging subscriptions read from the log
 		shard.ring.Init(h.Fanout, nil, first)
