@@ -67,6 +67,7 @@ type workload struct {
 // newWorkload connects the clients and runs each activity once, without measuring it.
 func newWorkload(b *testBroker, attackers []*attacker) *workload {
 	w := &workload{broker: b, tenant: b.createTenant("alice"), firstErrors: map[string]error{}}
+	w.createLargeStreams()
 	for _, transport := range []client.Transport{client.TCP, client.QUIC} {
 		w.addStreamActivities(transport)
 		w.addQueueActivities(transport)
@@ -198,12 +199,40 @@ func newPayload(iteration, size int) []byte {
 	return payload
 }
 
+// createLargeStreams creates the two streams for large records in different lanes. In one lane, their own traffic
+// would make the balancer move one of them, which interrupts its subscription without any attack. A manual move would
+// exempt the stream from the balancer, so the second stream is recreated instead.
+func (w *workload) createLargeStreams() {
+	const maxAttempts = 20 // a broker with one core has only one lane
+	b := w.broker
+	b.createStream(w.tenant, "tcp-large", 1, true)
+	b.createStream(w.tenant, "quic-large", 1, true)
+	for i := 0; i < maxAttempts && w.laneOf("tcp-large") == w.laneOf("quic-large"); i++ {
+		_, err := b.root.Do(b.Context(), http.MethodDelete, w.tenant.namespacePath()+"/streams/quic-large", nil, nil)
+		b.Must(err)
+		b.createStream(w.tenant, "quic-large", 1, true)
+	}
+}
+
+// laneOf returns the lane of a stream's first shard, from the dry run of a move to lane 0.
+func (w *workload) laneOf(stream string) uint64 {
+	request := api.MoveRequest{TenantID: w.tenant.name, Namespace: namespace, Stream: stream, Lane: new(uint64), DryRun: true}
+	var result api.MoveResult
+	w.broker.post("/v1/shard-moves", request, &result)
+	if result.Move == nil {
+		return 0
+	}
+	return result.Move.FromLane
+}
+
 func (w *workload) addStreamActivities(transport client.Transport) {
 	c := w.newClient(transport)
 	prefix := transport.String()
-	w.add(prefix+" in-memory record", frequently, w.newRoundTrip(c, prefix+"-memory", false, 100))
-	w.add(prefix+" durable record", frequently, w.newRoundTrip(c, prefix+"-durable", true, 100))
-	w.add(prefix+" 2 MiB record", occasionally, w.newRoundTrip(c, prefix+"-large", true, largeRecordBytes))
+	w.broker.createStream(w.tenant, prefix+"-memory", 1, false)
+	w.broker.createStream(w.tenant, prefix+"-durable", 1, true)
+	w.add(prefix+" in-memory record", frequently, w.newRoundTrip(c, prefix+"-memory", 100))
+	w.add(prefix+" durable record", frequently, w.newRoundTrip(c, prefix+"-durable", 100))
+	w.add(prefix+" 2 MiB record", occasionally, w.newRoundTrip(c, prefix+"-large", largeRecordBytes))
 	w.add(prefix+" read page", 2*frequently, func(ctx context.Context, _ int) error {
 		page, err := c.ReadPage(ctx, prefix+"-durable", 0, 0, client.ReadOptions{MaxRecords: 100})
 		if err == nil && len(page.Records) == 0 {
@@ -213,10 +242,9 @@ func (w *workload) addStreamActivities(transport client.Transport) {
 	})
 }
 
-// newRoundTrip creates a stream and subscribes to it. It returns an activity that publishes a record
+// newRoundTrip subscribes to a stream. It returns an activity that publishes a record
 // and waits until the subscription has delivered it without a gap.
-func (w *workload) newRoundTrip(c *client.Client, stream string, durable bool, size int) func(context.Context, int) error {
-	w.broker.createStream(w.tenant, stream, 1, durable)
+func (w *workload) newRoundTrip(c *client.Client, stream string, size int) func(context.Context, int) error {
 	subscription, err := c.Subscribe(w.broker.Context(), stream)
 	w.broker.Must(err)
 	var next client.Offset
