@@ -114,9 +114,9 @@ broker/api:            broker/rbac broker/health
 ~storage:              affinity/platform core/pace wal broker/api ~model ~shard ~catalog ~cluster ~datadir
 broker:                affinity/platform affinity affinity/machine core/pace core wal/record wal netio/udp
                        netio/sockets netio/flow netio fanout replicate/placement replicate/peer broker/rbac
-                       broker/health broker/api ~model ~quota ~auth ~auth/jwks ~queue ~clocks ~route ~logread
-                       ~shard ~kv ~groups ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator/consumer
-                       ~coordinator ~service ~flx ~kafka ~admin ~monitor ~storage
+                       broker/health broker/api ~model ~quota ~auth ~auth/jwks ~clocks ~route ~logread ~shard
+                       ~kv ~groups ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka
+                       ~admin ~monitor ~storage
 broker/brokertest:     netio/sockets broker
 client/clienttest:     affinity/platform netio/memnet client broker broker/brokertest
 client/examples:

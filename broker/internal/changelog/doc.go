@@ -1,6 +1,8 @@
 // Package changelog implements a log of changes, and keeps the state machines that are derived from it consistent
-// with the log across commits, restarts and leader changes. It treats changes as opaque bytes. To add a kind of state,
-// declare a Kind with slots for its partitions (checkpoint.go), implement StateMachine, and pass both to Log.Attach.
+// with the log across commits, restarts and leader changes. It treats changes as opaque bytes.
+//
+// A state machine implements StateMachine, and is passed to Log.Attach with its Kind (machine.go). The three kinds
+// occupy slots 10 to 250, so another kind requires a new layout of the slots (checkpoint.go).
 //
 // # Threading
 //

@@ -5,8 +5,8 @@
 //	IDs        the message IDs of recent records
 //	Remote     the message IDs that were found in other shards after a growth
 //
-// The tables do no I/O, read no clock and never block. Packages derived and shard fill them from the log and store
-// their snapshots. All tables of a core, and their Pool, belong to that core's event loop.
+// The tables do no I/O, read no clock and never block. Package kv maintains Writers, and packages derived and shard
+// maintain the others. All tables of a core, and their Pool, belong to that core's event loop.
 //
 // # Producers with epochs
 //
@@ -30,7 +30,7 @@
 // resent idempotent batch gets the same response, which the shard reconstructs from the table and verifies
 // against the digest of the stored records.
 //
-// The table has no snapshot, because the records contain the IDs. Slot 9 holds the offset from which they
+// The table has no snapshot, because the records contain the IDs. SlotMessageIDs holds the offset from which they
 // must be read. The leader writes it before the first ID, advances it as IDs expire, and clears it after the
 // last ID. Followers expire IDs when they apply that slot, so their tables do not depend on their clocks. A
 // shard without recent IDs has no table and is not read at startup.
@@ -40,7 +40,7 @@
 // The original of a keyed message with an ID may be in another shard that the key maps to or has mapped to.
 // The batch therefore waits among the blocked appends while the leader looks up its IDs in those shards
 // (remote.go). A shard has one lookup in flight, which covers several batches. If two shards look up
-// the same ID in each other, the lower index stores it. The lookups in a former home end when its growth mark is
+// the same ID in each other, the lower index stores it. The lookups in a key's former shard end when its growth mark is
 // final and its IDs below the mark have expired. That result is not stored, so a new leader requests it again.
 //
 // # Decisions

@@ -96,7 +96,7 @@
 //
 // # Limits
 //
-// [Limits] lists the configurable limits. These limits are fixed:
+// [service.Limits] lists the configurable limits. These limits are fixed:
 //
 //   - Chunks have 4 to 64 KiB, and are larger only for a frame that needs it.
 //   - A reader carries up to 4 KiB of an incomplete frame between reads, or up to one chunk while it

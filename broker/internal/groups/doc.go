@@ -19,10 +19,13 @@
 //
 // # Adding an operation
 //
-// An administrative operation needs an AdminOp and a case in administer, and a case in Admin.spaceNeeded unless it
-// writes one small change. All are in admin.go, and the JSON tags of Admin take the operation to the leader. An
-// operation of consumers is a SettleOp or a MemberOp in the same way, but encoding.go must list new fields and the
-// highest valid operation. Package queue defines new kinds of stored changes.
+// An administrative operation needs an AdminOp, a higher numAdminOps and a case in administer. A query belongs in
+// AdminOp.IsQuery, and more than one small change needs a case in Admin.spaceNeeded. All are in admin.go, and the JSON
+// tags of Admin take the operation to the leader. An operation of consumers is a SettleOp or a MemberOp in the same
+// way, but encoding.go must list new fields and the highest valid operation.
+//
+// A request affects one shard. Package queue defines new kinds of stored changes. A lasting setting belongs in
+// queue.Config, which added shards inherit.
 //
 // # Threading
 //

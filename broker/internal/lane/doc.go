@@ -10,8 +10,8 @@
 //
 // # Writing
 //
-// The data path appends directly to Lane.Log, with a token from a Writer (writer.go). The token leads the
-// completion to a Sink without an allocation or a map lookup. Background work, such as a move, uses a Write
+// The data path appends directly to Lane.Log, with a token from a Writer (writer.go). The token identifies the Sink of
+// the completion without an allocation or a map lookup. Background work, such as a move, uses a Write
 // (write.go), which is retried while the log is busy and ends with a callback.
 //
 // # Clusters

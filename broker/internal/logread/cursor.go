@@ -37,8 +37,8 @@ func (b *Batch) All(yield func(record.Offset, []byte) bool) {
 	}
 }
 
-// key returns the batch's routing key. The ring does not store it.
-func (b *Batch) key() (key []byte) {
+// Key returns the batch's borrowed routing key. It is nil for a frame, because the ring does not store it.
+func (b *Batch) Key() (key []byte) {
 	if b.stored != nil {
 		key, _ = b.stored.Extension(wal.ExtKey)
 	}
@@ -56,7 +56,7 @@ func (b *Batch) publisher() string {
 
 // AppendTo appends the batch's records to page. Their payloads point into b.Records.
 func (b *Batch) AppendTo(page []model.Record) []model.Record {
-	key, publisher := slices.Clone(b.key()), b.publisher()
+	key, publisher := slices.Clone(b.Key()), b.publisher()
 	for offset, payload := range b.All {
 		page = append(page, model.Record{
 			Offset: offset, Payload: payload, HasAttributes: b.HasAttributes, AppendMicros: b.AppendMicros,

@@ -6,8 +6,8 @@
 //	Scheduler  gives out the turns of one core, and keeps suspended cursors
 //
 // The readers in this package are pages of copied records (page.go), frames for lagging subscriptions (replay.go),
-// backlogs of consumer groups (readahead.go) and long polls of many shards (fetch.go). Cache watches and
-// compaction have their own.
+// backlogs of consumer groups (readahead.go) and long polls of many shards (fetch.go). Packages kv, groups and
+// changelog have their own.
 //
 // # Adding a reader
 //
@@ -24,7 +24,9 @@
 //		// Post the result or err to the loop. Call c.Suspend if a step at c.Offset will follow.
 //	})
 //
-// For recent records, it borrows frames on the loop with Source.ReadFrames and passes them to OpenFrames. A new
+// Log.Open requires a durable shard, whose bounds Log.Contents returns.
+//
+// For recent records, a reader borrows frames on the loop with Source.ReadFrames and passes them to OpenFrames. A new
 // place to read from, besides the ring and the lane, belongs in Cursor.Load.
 //
 // # Admission

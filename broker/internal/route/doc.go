@@ -37,7 +37,7 @@
 //  1. Ordered requests wait in the link's queue on the broker that received them from the client. They are parked
 //     there, which lets the requests of other targets pass. A fenced leader rejects forwarded requests with Moved.
 //  2. A forwarded request carries the latest move whose outcome its sender knows. The leader compares that with
-//     its fence, so once it has rejected a request, it rejects all later requests with the same knowledge,
+//     its fence, so once it has rejected a request, it rejects all later requests that carry the same move,
 //     even after a rollback.
 //  3. After the switch, each core sends a marker behind its last request to the old target. The old target then
 //     hands its waiting requests over, and the successor serves nothing before it has them.

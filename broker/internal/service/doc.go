@@ -10,7 +10,7 @@
 //	validate       client's goroutine       Session.AdmitPublish (admit.go)
 //	reserve quota  client's goroutine       Session.AdmitPublish, Session.AdmitCacheWrite (admit.go)
 //	reserve slot   origin core              Batch.Add (publish.go)
-//	dispatch       origin to owner core     Dispatcher.SubmitCache, SubmitGroup (dispatch.go)
+//	dispatch       origin to owner core     Dispatcher.SubmitCache, SubmitGroup (operations.go)
 //	execute        owner core               the shard
 //	complete       owner to origin core     Completer.OnComplete
 //
@@ -22,7 +22,7 @@
 // blocking methods in blocking.go. They validate, reserve and dispatch with the same code. Such a
 // handler authenticates and authorizes each request by itself, against the same auth.Sessions.
 //
-// A result is the shard.Outcome in the request, or an error. [AppendError], [CacheError] and
+// A result is the model.Outcome in the request, or an error. [AppendError], [CacheError] and
 // [GroupError] convert an outcome to an [*Error], and each protocol maps its [ErrorKind] to its own codes.
 // Errors of the catalog are returned unchanged.
 //

@@ -1,7 +1,7 @@
 // Compare benchmarks the broker of another commit against the broker of the working tree, and
 // compares the results with benchstat.
 //
-//	go run -C perf/harness ./compare -old HEAD~1     # all workloads, about 12 minutes
+//	go run -C perf/harness ./compare -old HEAD~1     # all workloads, about 15 minutes
 //	go run -C perf/harness ./compare -old v0.1.0 -only Lone -runs 20
 //
 // Both brokers are driven by the load generator of the working tree. Each run uses a new felixd
