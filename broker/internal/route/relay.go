@@ -38,8 +38,10 @@ type Unordered interface {
 	Admit(t Target) bool
 	// Cancel ends the wait of an attempt that has not been sent to another node.
 	Cancel(l *core.Loop, t Target)
-	attempt() *Attempt
+	embedsAttempt
 }
+
+type embedsAttempt interface{ attempt() *Attempt }
 
 // A Relay repeats a request until the leader has executed it. It gives up with NoLeader once the attempts
 // have failed for LeaderWaitTimeout. The submitting loop owns it.

@@ -2,7 +2,6 @@ package shard
 
 import (
 	"encoding/binary"
-	"os"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -14,7 +13,6 @@ import (
 	"felix/core"
 	"felix/fanout"
 	"felix/netio/flow"
-	"felix/wal"
 	"felix/wal/record"
 )
 
@@ -204,18 +202,6 @@ func check[T comparable](t testing.TB, what string, got, want T) {
 	}
 }
 
-// iterations returns the number of iterations for a randomized test: short with the -short flag,
-// long with FELIX_TEST_LONG=1, and normal otherwise.
-func iterations(short, normal, long uint64) uint64 {
-	switch {
-	case testing.Short():
-		return short
-	case os.Getenv("FELIX_TEST_LONG") == "1":
-		return long
-	}
-	return normal
-}
-
 // fill publishes records up to an offset.
 func (b *broker) fill(s *Shard, from, to record.Offset) {
 	b.t.Helper()
@@ -226,14 +212,4 @@ func (b *broker) fill(s *Shard, from, to record.Offset) {
 		}
 		from += record.Offset(n)
 	}
-}
-
-// trim moves the start of the log. Like TrimOffCore, it returns once disk reads see the new start.
-func (b *broker) trim(s *Shard, start record.Offset) {
-	b.t.Helper()
-	b.eventually(s, "the start of the log moves", func(l *core.Loop) bool {
-		_ = s.log.advanceStartOffset(l, start, wal.Periodic)
-		visibleStart, _, _ := s.log.lane.Log().RangeOffCore(s.log.id)
-		return s.log.startOffset == start && visibleStart == start
-	})
 }
