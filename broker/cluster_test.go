@@ -539,6 +539,11 @@ func TestRecoveryKeepsTheLongestLog(t *testing.T) {
 		}
 		f.restart(names...)
 		f.awaitLog("replica lost acknowledged log entries")
+		f.await("b knows that the replica of a is not running", func() bool {
+			v := f.brokers["b"].membership.Node().View()
+			status := v.ReplicaStatus(v.Lane(0), v.Lane(0).ReplicaOn(1).ID)
+			return status.Opening || status.Failure != ""
+		})
 		f.recover("b")
 		f.publishRange(f.dial("a"), 30, 31)
 		f.wantRecords(f.dial("a"), 31)

@@ -21,6 +21,9 @@ var (
 	// ErrRetryLater wraps ErrRejected. It means that the command may succeed after another node has
 	// started or stopped.
 	ErrRetryLater = fmt.Errorf("%w", ErrRejected)
+	// ErrReplicaOpening wraps ErrRejected. It means that the length of a log is unknown until its node
+	// has opened it.
+	ErrReplicaOpening = fmt.Errorf("%w", ErrRejected)
 )
 
 // rejectf returns a nil step and an error that wraps ErrRejected.
@@ -297,7 +300,8 @@ func (v *View) Recover(lost []string, coordinator NodeID) (*Step, error) {
 		isOpening := func(c Replica) bool { return v.ReplicaStatus(&lane, c.ID).Opening }
 		switch {
 		case lane.ID != replicate.CatalogLane && slices.ContainsFunc(lane.Replicas, isOpening):
-			return rejectf("a replica of %s is being opened; try again in a moment", lane.Name())
+			return nil, fmt.Errorf("%w: a replica of %s is being opened; try again in a moment",
+				ErrReplicaOpening, lane.Name())
 		case v.hasQuorum(&lane, lostIDs):
 			continue
 		case lane.ID == replicate.CatalogLane || !v.bootstrapFromLongestLog(&lane):

@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -25,6 +26,9 @@ const (
 	// those. Revisions must not be reused, because they serve as stream IDs and lanes may hold
 	// records under those IDs.
 	recoveryRevisionGap = 1 << 12
+	// replicaOpenTimeout limits how long a recovery waits for logs to be opened. It leaves time for the recovery
+	// within the call to the coordinator.
+	replicaOpenTimeout = route.CallTimeout / 2
 )
 
 // runPlacement commits placement steps until none is left, and then trims the catalog's lane. It
@@ -72,7 +76,8 @@ func (n *Node) ExecuteCommand(ctx context.Context, dryRun bool, command Command)
 
 // Recover declares nodes permanently lost and restores the lanes that have no quorum without them;
 // see placement.View.Recover. It works even if the catalog's lane has no quorum. It returns the
-// step and the view from which the step was computed. With dryRun it changes nothing.
+// step and the view from which the step was computed. With dryRun it changes nothing. It waits up to
+// replicaOpenTimeout for replicas that are being opened.
 func (n *Node) Recover(ctx context.Context, lost []string, dryRun bool) (*placement.Step, *placement.View, error) {
 	n.mu.Lock()
 	start := n.startedAt
@@ -81,6 +86,18 @@ func (n *Node) Recover(ctx context.Context, lost []string, dryRun bool) (*placem
 	if n.Elapsed()-start < unreachableAfter && !pace.Sleep(ctx, unreachableAfter) {
 		return nil, nil, ctx.Err()
 	}
+	deadline := n.Elapsed() + replicaOpenTimeout
+	for {
+		step, v, err := n.tryRecover(ctx, lost, dryRun)
+		mayRetry := errors.Is(err, placement.ErrReplicaOpening) && n.Elapsed() < deadline
+		if !mayRetry || !pace.Sleep(ctx, heartbeatInterval) {
+			return step, v, err
+		}
+	}
+}
+
+// tryRecover makes one attempt of Recover.
+func (n *Node) tryRecover(ctx context.Context, lost []string, dryRun bool) (*placement.Step, *placement.View, error) {
 	v := n.View()
 	// Only the reachable node with the lowest ID recovers. Two recoveries would fork the catalog.
 	coordinator := slices.Min(append(slices.Collect(maps.Keys(v.NodeStatuses)), n.Self))

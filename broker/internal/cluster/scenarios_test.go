@@ -2,6 +2,7 @@ package cluster_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
@@ -450,6 +451,27 @@ func TestRecoverAfterLosingThreeOfFiveNodes(t *testing.T) {
 				w.t.Errorf("shard %d goes on at %d with %v, want %d", i, a.BaseOffset, a.Outcome, next[i])
 			}
 		}
+	})
+}
+
+// A node opens a log after a start, and also to measure it after its replica has failed.
+func TestRecoverWaitsForReplicaThatIsOpening(t *testing.T) {
+	runScenario(t, 3, func(w *world, _ *history) {
+		leader, followers, _ := w.roles("short")
+		p, lost := leader.process, []string{followers[0].name, followers[1].name}
+		w.powerCut(followers[0])
+		w.powerCut(followers[1])
+		reopen, err := p.node.HoldReplicaClosed(p.shard("short", 0).LaneID())
+		w.must(err)
+		sleep(5 * time.Second)
+		if _, _, err := p.node.Recover(p.ctx, lost, true); !errors.Is(err, placement.ErrReplicaOpening) {
+			w.t.Errorf("recovery with a replica that stays closed: got %v, want ErrReplicaOpening", err)
+		}
+
+		time.AfterFunc(time.Second, reopen)
+		_, _, err = p.node.Recover(p.ctx, lost, false)
+		w.must(err)
+		w.awaitStable()
 	})
 }
 
