@@ -137,13 +137,15 @@ func (p *connTable) removeLocked(c *connInfo) {
 
 // chooseVictim returns the connection to evict, or nil if all connections are active on the Unix
 // socket. If more than reservedAnonymousConns are unauthenticated, the victim is the oldest of these from
-// the host that has the most connections. Otherwise it belongs to the owner with the most connections, and
+// the host that has the most of them. Otherwise it belongs to the owner with the most connections, and
 // is that owner's oldest idle connection or, if none is idle, its oldest connection.
 func (p *connTable) chooseVictim() *connInfo {
 	var anonymous, authenticated []*connInfo
 	byHost, byOwner := make(map[string]int), make(map[string]int)
 	for _, c := range p.byConn {
-		byHost[c.host]++
+		if c.owner == anonymousOwner {
+			byHost[c.host]++
+		}
 		switch {
 		case c.silent != nil:
 		case c.owner == anonymousOwner:

@@ -85,6 +85,24 @@ func TestTenantWithTheMostConnectionsIsEvicted(t *testing.T) {
 	}
 }
 
+// A monitoring system has several authenticated connections, and opens another during a flood from many hosts.
+func TestAuthenticatedConnectionsDoNotCountAgainstTheirHost(t *testing.T) {
+	table := connTable{byConn: map[net.Conn]*connInfo{}}
+	for i := range maxConnections {
+		c := &connInfo{conn: new(closeRecorder), acceptOrder: uint64(i), host: fmt.Sprint("10.0.0.", i/2)}
+		if i <= 8 {
+			c.host = "10.1.1.1"
+		}
+		if i < 8 {
+			c.owner = operatorOwner
+		}
+		table.byConn[c.conn] = c
+	}
+	if victim := table.chooseVictim(); victim.acceptOrder != 10 {
+		t.Errorf("the victim is %+v", victim)
+	}
+}
+
 func TestEvictionCancelsTheRequest(t *testing.T) {
 	table := connTable{byConn: map[net.Conn]*connInfo{}}
 	table.silent.OnEvict = func(netip.Addr) {}
