@@ -158,6 +158,22 @@ func TestForwardedWaitIsCanceledAndItsOfferDeclined(t *testing.T) {
 	shardtest.Check(t, "after the offer was declined", leaderState(), "0 waiting, 0 offered")
 }
 
+// A local leader has stepped down before it could commit a delivery, so the poll is relayed with that result.
+func TestCanceledRelayedPollReportsNoUncommittedClaims(t *testing.T) {
+	_, follower := connectGroupNodes(t)
+	poll, done := &Poll{Wait: true}, make(chan struct{})
+	poll.Done = CompleterFunc(func(*core.Loop) { close(done) })
+	poll.request = poll
+	poll.Claims = slices.Grow(poll.Claims, 1)[:1]
+	follower.On(follower.shard, func(l *core.Loop) {
+		follower.shard.Lane().Link().Close(l) // makes the attempt fail
+		route.StartRelay(l, follower.shard.Target(), (*relayed)(&poll.Header), true).Cancel(l)
+	})
+	<-done
+	shardtest.Check(t, "outcome", poll.Outcome, model.Succeeded)
+	shardtest.Check(t, "claims", len(poll.Claims), 0)
+}
+
 func TestForwardedPollHasAByteLimit(t *testing.T) {
 	leader, follower := connectGroupNodes(t)
 	const size = logread.MaxPageBytes / 8

@@ -4,7 +4,9 @@ import (
 	"testing"
 
 	"felix/broker/internal/model"
+	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/shardtest"
+	"felix/core"
 )
 
 // A consumer that starts to watch its group late must still learn of an earlier seek.
@@ -36,4 +38,18 @@ func TestReclaimSkipsTrimmedRecords(t *testing.T) {
 	if len(poll.Claims) != 1 || poll.Claims[0].From != 1 {
 		t.Errorf("reclaimed %+v, want only offset 1", poll.Claims)
 	}
+}
+
+// A watch attributes lost records to a requested trim. That request may not be in the log that is loaded next.
+func TestUnloadForgetsRequestedTrim(t *testing.T) {
+	b := openBroker(t, shardtest.Options{}, shardtest.Durable{Dir: t.TempDir()})
+	s := b.Stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	b.FillBatch(s, 3)
+	b.Trim(s, 2) // TrimOffCore then needs no timer
+	shardtest.Check(t, "trim", s.TrimOffCore(t.Context(), 2, shard.AnyTime), nil)
+	b.On(s, func(l *core.Loop) {
+		shardtest.Check(t, "before the unload", s.Stats().RequestedTrim, 2)
+		shard.UnloadForTest(l, s)
+		shardtest.Check(t, "after the unload", s.Stats().RequestedTrim, 0)
+	})
 }

@@ -129,7 +129,7 @@ type watchSet struct {
 	// Events of the changes committed in this loop pass. Event i goes to
 	// recipients[recipientEndByEvent[i-1]:recipientEndByEvent[i]].
 	frameBuilder        *fanout.FrameBuilder
-	bufferedEventBytes  int // size of the events in packer
+	bufferedEventBytes  int // size of the events in frameBuilder
 	recipients          []*fanout.Subscription
 	recipientEndByEvent []int
 
