@@ -15,6 +15,7 @@ import (
 
 	"felix/broker"
 	"felix/broker/api"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/client/clienttest"
 	"felix/wal/record"
@@ -126,7 +127,7 @@ func (s *testBroker) fill(name string, n int, payload string) {
 	check(s.t, err)
 	batch := &shard.Append{RecordCount: uint32(n), Records: bytes.Repeat(record.Append(nil, []byte(payload)), n)}
 	done, err := stream.Shards()[0].AppendOffCore(batch)
-	if check(s.t, err); <-done != shard.Appended {
+	if check(s.t, err); <-done != model.Appended {
 		s.t.Fatal(batch.Outcome)
 	}
 }
