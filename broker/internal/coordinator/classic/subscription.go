@@ -1,12 +1,18 @@
 package classic
 
-import "encoding/binary"
+import (
+	"encoding/binary"
+	"slices"
+)
 
 // ConsumerProtocolType is the protocol type of consumers, including Kafka Streams.
 const ConsumerProtocolType = "consumer"
 
 // maxTopics limits the topics that SubscribedTopics returns, and thereby its memory.
 const maxTopics = 1 << 16
+
+// minTopicBytes is the encoded size of the shortest valid topic name.
+const minTopicBytes = 3
 
 // SubscribedTopics returns the distinct topics in the subscriptions of a member. isComplete is false if the
 // member is not a consumer, or if a subscription is malformed or has too many topics.
@@ -18,13 +24,20 @@ func SubscribedTopics(protocolType string, protocols []Protocol) (topics []strin
 	if protocolType != ConsumerProtocolType {
 		return nil, false
 	}
-	seen := make(map[string]bool)
+	var seen map[string]bool
 	for _, p := range protocols {
 		if len(p.Metadata) < 6 {
 			return nil, false
 		}
 		rest := p.Metadata[6:]
-		for range binary.BigEndian.Uint32(p.Metadata[2:]) {
+		count := binary.BigEndian.Uint32(p.Metadata[2:])
+		if seen == nil {
+			// Growing the map would take half of the time. The other protocols normally have the same topics.
+			expected := min(int(min(count, maxTopics)), len(rest)/minTopicBytes)
+			seen = make(map[string]bool, expected)
+			topics = slices.Grow(topics, expected)
+		}
+		for range count {
 			if len(rest) < 2 || len(topics) == maxTopics {
 				return nil, false
 			}
