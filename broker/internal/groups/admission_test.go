@@ -398,3 +398,27 @@ func TestTrimmedLeaseHasAnAgeButNoDeadLetter(t *testing.T) {
 	shardtest.Check(t, "outcome", r.Outcome, model.StaleClaim)
 	a.expect("the next record", "1")
 }
+
+// A redriven dead letter that waits for its key is neither in flight nor a dead letter, but it is not settled.
+func TestLateSettlementOfWaitingRedriveIsStale(t *testing.T) {
+	a := newAdmissionTest(t, Limits{}, byKey)
+	a.add(0, "a", "a")
+	first := must(t, a.s, &Poll{MaxRecords: 1})
+	deliveryID := first.DeliveryID
+	first.Release()
+	a.settle(DeadLetter, 0)
+	a.expect("the key's next record", "1")
+	a.administer(Redrive, 0)
+	for op := Ack; op <= DeadLetter; op++ {
+		for name, late := range map[string]*Settle{
+			"first try":           {Op: op, DeliveryID: deliveryID},
+			"resent":              {Op: op, DeliveryID: deliveryID, Resent: true},
+			"by attempt":          {Op: op, Attempts: 1},
+			"without delivery ID": {Op: op},
+		} {
+			shardtest.Check(t, fmt.Sprintf("operation %d, %s", op, name), doGroup(t, a.s, late).Outcome, model.StaleClaim)
+		}
+	}
+	a.settle(Ack, 1)
+	a.expect("the redriven record", "0")
+}

@@ -155,8 +155,8 @@ func (gs *consumerGroups) validateClaim(
 		return c, model.StaleClaim // The record belongs to an earlier incarnation of the stream.
 	case o >= s.VisibleEnd():
 		return c, model.OffsetOutOfRange
-	case c.IsAdmitted, !ok && g.IsDeferred(o):
-		return c, model.StaleClaim // The record has never been delivered, or waits for a retry without a delivery ID.
+	case c.IsAdmitted, !ok && g.IsWaiting(o):
+		return c, model.StaleClaim // The record waits for its next delivery, and has no delivery ID.
 	case !ok && o < g.NextOffset && (r.DeliveryID == 0 || r.Resent) &&
 		(r.Op == Ack && !dead || r.Op == DeadLetter && dead):
 		return c, model.Succeeded // already done, probably by an attempt whose response was lost

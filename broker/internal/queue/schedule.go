@@ -168,9 +168,9 @@ func (g *Group) waitingCount() int {
 // HasWaitingRecords reports whether the group has records that only Admit can make available.
 func (g *Group) HasWaitingRecords() bool { return g.waitingCount() > 0 }
 
-// IsDeferred reports whether the record at o is deferred.
-func (g *Group) IsDeferred(o record.Offset) bool {
-	_, ok := g.deferred().get(o)
+// IsWaiting reports whether the record at o is deferred, or is a redriven dead letter that waits for its key.
+func (g *Group) IsWaiting(o record.Offset) bool {
+	_, _, ok := g.waitingRecord(o)
 	return ok
 }
 
