@@ -45,7 +45,7 @@ type connInfo struct {
 	// cancel ends the connection's request. Closing conn is not enough, because net/http stops
 	// watching a connection once the client has sent the start of its next request.
 	cancel context.CancelFunc
-	host   string // the client's IP address; empty for the Unix socket
+	source netip.Addr // see sourceOf
 	// acceptOrder numbers the connections in the order in which they were accepted.
 	acceptOrder   uint64
 	viaUnixSocket bool // root or the broker's user connected through the Unix socket
@@ -77,7 +77,7 @@ func (p *connTable) add(ctx context.Context, c net.Conn) context.Context {
 	p.acceptedCount++
 	ctx, cancel := context.WithCancel(ctx)
 	added := &connInfo{conn: c, cancel: cancel, acceptOrder: p.acceptedCount}
-	added.host, _, _ = net.SplitHostPort(c.RemoteAddr().String())
+	added.source = sourceOf(c.RemoteAddr().String())
 	if socket, ok := c.(*net.UnixConn); ok {
 		added.viaUnixSocket = isOwnerOrRoot(socket)
 		if !added.viaUnixSocket {
@@ -85,19 +85,19 @@ func (p *connTable) add(ctx context.Context, c net.Conn) context.Context {
 		}
 		added.owner = operatorOwner
 	}
-	added.silent, _ = p.silent.Add(added.source(), 0, 0, maxSilentConns, maxSilentConns)
+	added.silent, _ = p.silent.Add(added.source, 0, 0, maxSilentConns, maxSilentConns)
 	added.silent.SetCloser(func() { abortConn(c) })
 	p.byConn[c] = added
 	return context.WithValue(ctx, connInfoContextKey{}, added)
 }
 
-// source returns the key of the client's address for limits, or the zero Addr for the Unix socket.
-func (c *connInfo) source() netip.Addr {
-	addr, err := netip.ParseAddr(c.host)
+// sourceOf returns the key under which limits count the client at remoteAddr, or the zero Addr for the Unix socket.
+func sourceOf(remoteAddr string) netip.Addr {
+	addr, err := netip.ParseAddrPort(remoteAddr)
 	if err != nil {
 		return netip.Addr{}
 	}
-	return flow.SourceKey(addr)
+	return flow.SourceKey(addr.Addr())
 }
 
 // admit is called for each request. It makes the first request of a connection count towards
@@ -122,7 +122,7 @@ func (p *connTable) admit(c *connInfo) {
 	victim.cancel()
 	p.removeLocked(victim)
 	if victim.owner == anonymousOwner {
-		p.silent.OnEvict(victim.source())
+		p.silent.OnEvict(victim.source)
 	}
 }
 
@@ -137,14 +137,14 @@ func (p *connTable) removeLocked(c *connInfo) {
 
 // chooseVictim returns the connection to evict, or nil if all connections are active on the Unix
 // socket. If more than reservedAnonymousConns are unauthenticated, the victim is the oldest of these from
-// the host that has the most of them. Otherwise it belongs to the owner with the most connections, and
+// the source that has the most of them. Otherwise it belongs to the owner with the most connections, and
 // is that owner's oldest idle connection or, if none is idle, its oldest connection.
 func (p *connTable) chooseVictim() *connInfo {
 	var anonymous, authenticated []*connInfo
-	byHost, byOwner := make(map[string]int), make(map[string]int)
+	bySource, byOwner := make(map[netip.Addr]int), make(map[string]int)
 	for _, c := range p.byConn {
 		if c.owner == anonymousOwner {
-			byHost[c.host]++
+			bySource[c.source]++
 		}
 		switch {
 		case c.silent != nil:
@@ -162,7 +162,7 @@ func (p *connTable) chooseVictim() *connInfo {
 		})
 	case len(anonymous) > 0:
 		return slices.MinFunc(anonymous, func(a, b *connInfo) int {
-			return cmp.Or(byHost[b.host]-byHost[a.host], cmp.Compare(a.acceptOrder, b.acceptOrder))
+			return cmp.Or(bySource[b.source]-bySource[a.source], cmp.Compare(a.acceptOrder, b.acceptOrder))
 		})
 	}
 	return nil

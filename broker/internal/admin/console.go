@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io/fs"
 	"net/http"
+	"net/netip"
 	"slices"
 	"strings"
 	"sync"
@@ -106,7 +107,10 @@ type eventStreamLimiter struct {
 }
 
 // An eventStreamClient identifies the receiver of an event stream; see callerInfo.owner.
-type eventStreamClient struct{ owner, host string }
+type eventStreamClient struct {
+	owner  string
+	source netip.Addr
+}
 
 // tryAcquire admits an event stream if it is within the limits. A tenant may open a stream only while
 // it has fewer streams than are still free, so that some remain for others. The limit per host does
@@ -119,7 +123,7 @@ func (f *eventStreamLimiter) tryAcquire(client eventStreamClient) bool {
 		if other.owner == client.owner && client.owner != operatorOwner {
 			ofOwner++
 		}
-		if other.host == client.host {
+		if other.source == client.source {
 			ofHost++
 		}
 	}
@@ -152,7 +156,7 @@ func (s *Server) serveEvents(interval time.Duration, next nextEventFunc) http.Ha
 			writeResult(w, body, err)
 			return
 		}
-		client := eventStreamClient{callerOf(r).owner(), connOf(r).host}
+		client := eventStreamClient{callerOf(r).owner(), connOf(r).source}
 		keepOpen := s.eventStreams.tryAcquire(client)
 		if keepOpen {
 			defer s.eventStreams.release(client)

@@ -89,9 +89,9 @@ func TestTenantWithTheMostConnectionsIsEvicted(t *testing.T) {
 func TestAuthenticatedConnectionsDoNotCountAgainstTheirHost(t *testing.T) {
 	table := connTable{byConn: map[net.Conn]*connInfo{}}
 	for i := range maxConnections {
-		c := &connInfo{conn: new(closeRecorder), acceptOrder: uint64(i), host: fmt.Sprint("10.0.0.", i/2)}
+		c := &connInfo{conn: new(closeRecorder), acceptOrder: uint64(i), source: testHost(1 + i/2)}
 		if i <= 8 {
-			c.host = "10.1.1.1"
+			c.source = testHost(0)
 		}
 		if i < 8 {
 			c.owner = operatorOwner
@@ -99,6 +99,22 @@ func TestAuthenticatedConnectionsDoNotCountAgainstTheirHost(t *testing.T) {
 		table.byConn[c.conn] = c
 	}
 	if victim := table.chooseVictim(); victim.acceptOrder != 10 {
+		t.Errorf("the victim is %+v", victim)
+	}
+}
+
+// testHost returns the source of the host with a number below 65,536.
+func testHost(number int) netip.Addr {
+	return sourceOf(fmt.Sprintf("10.0.%d.%d:1000", number/256, number%256))
+}
+
+func TestAddressesOfOneIPv6NetworkCountTogether(t *testing.T) {
+	table := connTable{byConn: map[net.Conn]*connInfo{}}
+	for i, addr := range []string{"10.0.0.1:1", "10.0.0.1:2", "[2001:db8::1]:1", "[2001:db8::2]:1", "[2001:db8::3]:1"} {
+		c := &connInfo{conn: new(closeRecorder), acceptOrder: uint64(i), source: sourceOf(addr)}
+		table.byConn[c.conn] = c
+	}
+	if victim := table.chooseVictim(); victim.acceptOrder != 2 {
 		t.Errorf("the victim is %+v", victim)
 	}
 }
@@ -153,9 +169,9 @@ func TestDeadLettersAreEncodedInParts(t *testing.T) {
 func TestOneTenantCannotTakeAllEventStreams(t *testing.T) {
 	var limiter eventStreamLimiter
 	for host := range maxEventStreams {
-		limiter.tryAcquire(eventStreamClient{"greedy", fmt.Sprint(host / maxEventStreamsPerHost)})
+		limiter.tryAcquire(eventStreamClient{"greedy", testHost(host / maxEventStreamsPerHost)})
 	}
-	if !limiter.tryAcquire(eventStreamClient{"quiet", "0"}) || !limiter.tryAcquire(eventStreamClient{operatorOwner, "0"}) {
+	if !limiter.tryAcquire(eventStreamClient{"quiet", testHost(0)}) || !limiter.tryAcquire(eventStreamClient{operatorOwner, testHost(0)}) {
 		t.Errorf("others were rejected while these streams are open: %v", limiter.open)
 	}
 }
