@@ -69,6 +69,9 @@ func (c *Client) commit(ctx context.Context, stream string, m *wire.Commit) (Ack
 // If ok is true, offset is the offset of the first record. Otherwise nothing was written, and
 // offset is the shard's actual next offset. A mismatch is not an error. PublishIf copies batch and
 // blocks until the broker responds or the context ends.
+//
+// The protocol sends batch as Base64, so a batch of more than three quarters of the broker's
+// max_frame_bytes is rejected.
 func (c *Client) PublishIf(ctx context.Context, stream string, next Offset, batch [][]byte, opts ...PublishOption) (
 	offset Offset, ok bool, err error,
 ) {

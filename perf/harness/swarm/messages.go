@@ -2,6 +2,7 @@ package main
 
 import (
 	"cmp"
+	"encoding/base64"
 	"encoding/binary"
 	"fmt"
 	"maps"
@@ -98,6 +99,7 @@ type message struct {
 	delay     time.Duration
 	bytes     int // size of the payloads, with the attributes of each record
 	contents  []content
+	isBase64  bool // the records and the routing key travel as Base64 in a JSON request
 }
 
 // abilities describes what a kind of publisher can send.
@@ -182,7 +184,11 @@ func (a *app) addHeaders(m *message) (bytes int) {
 
 // isNearLimit reports whether the broker may reject m for its size.
 func (t *trial) isNearLimit(m *message) bool {
-	return m.bytes > min(t.frameBytes, maxDurableRecordBytes)-maxFramingBytes
+	sentBytes := m.bytes
+	if m.isBase64 {
+		sentBytes = base64.StdEncoding.EncodedLen(m.bytes + len(m.key))
+	}
+	return sentBytes > t.frameBytes-maxFramingBytes || m.bytes > maxDurableRecordBytes-maxFramingBytes
 }
 
 // publish calls send for random messages. It publishes the backlog at once, and spreads the rest of the stream's

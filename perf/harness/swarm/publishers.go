@@ -161,6 +161,7 @@ func publishConditionally(a *app) {
 	defer a.release(c)
 	next := make(map[uint32]client.Offset)
 	a.publish(s, abilities{batches: true, keys: true, headers: true}, func(m *message) {
+		m.isBase64 = true
 		shard := uint32(a.IntN(s.shardCount()))
 		options := append(m.options(), client.ToShard(shard))
 		for range 2 { // The first attempt often only learns the next offset.
