@@ -8,12 +8,13 @@ import (
 	"slices"
 	"time"
 
+	"felix/netio/flow"
 	"felix/netio/wire"
 )
 
 // This file implements the direct mode of a consumer, for a stream whose shards have several
 // leaders. The consumer then has a link, which is a transport stream, to each leader. The leaders offer
-// records, and the consumer claims them in the order of the offers, so Prefetch and PrefetchBytes
+// records, and the consumer claims them from one shard after another, so Prefetch and PrefetchBytes
 // apply to all links together.
 //
 // The links share one member ID, and are opened and closed together. To the rest of the consumer they
@@ -33,9 +34,9 @@ const (
 type directConsumer struct {
 	links       []*consumerStream
 	shards      []directShard
-	readyShards []uint32 // shards that have offered records, oldest offer first
-	started     bool     // the frame that starts delivery was sent
-	notices     int      // links that have confirmed that the group exists
+	readyShards flow.Turns[uint32] // shards that have offered records
+	started     bool               // the frame that starts delivery was sent
+	notices     int                // links that have confirmed that the group exists
 
 	claimsInFlight   int
 	requestedRecords int   // the total of the claims in flight
@@ -51,7 +52,8 @@ type directConsumer struct {
 // A directShard is the consumer's view of one shard in direct mode.
 type directShard struct {
 	link             *consumerStream
-	ready            bool // the shard is in readyShards
+	ready            bool              // the shard is in readyShards
+	turn             flow.Turn[uint32] // of the claim in flight
 	offeredRecords   int
 	requestedRecords int   // 0 unless a claim is in flight
 	claimedBytes     int64 // size of the records that the claim in flight has delivered
@@ -252,6 +254,7 @@ func (g *Group) handleShardStatus(link *consumerStream, h *wire.ConsumerHeader) 
 	if s.link != link || s.ready || ended != (s.requestedRecords > 0) {
 		return errUnexpectedResponse
 	}
+	claimedRecords := s.requestedRecords
 	if ended {
 		d.claimsInFlight--
 		d.requestedRecords -= s.requestedRecords
@@ -267,7 +270,11 @@ func (g *Group) handleShardStatus(link *consumerStream, h *wire.ConsumerHeader) 
 		s.offeredRecords = max(int(min(h.OfferedRecords, maxPrefetch)), 1)
 		s.hasReservation = !ended
 		d.hasReservation = d.hasReservation || s.hasReservation
-		d.readyShards = append(d.readyShards, h.Shard)
+		if ended {
+			d.readyShards.Resume(s.turn, claimedRecords)
+		} else {
+			d.readyShards.Add(h.Shard)
+		}
 	}
 	return nil
 }
@@ -284,7 +291,7 @@ func (g *Group) claimOffers(d *directConsumer) {
 			g.declineOffers(d, func(s *directShard) *bool { return &s.skipsSoloRecords })
 		}
 	}
-	for len(d.readyShards) > 0 && !d.exclusiveClaim {
+	for d.readyShards.Len() > 0 && !d.exclusiveClaim {
 		free := g.prefetchRecords - held - d.requestedRecords
 		expectedBytes := g.queuedBytes + int64(d.claimsInFlight)*max(d.lastClaimBytes, claimBytesEstimate)
 		if free <= 0 || expectedBytes >= g.prefetchBytes || d.soloDelivery || g.prefetchPaused {
@@ -294,12 +301,12 @@ func (g *Group) claimOffers(d *directConsumer) {
 			}
 			return
 		}
-		index := d.readyShards[0]
+		index := d.readyShards.Next(g.client.elapsed())
 		s := &d.shards[index]
 		if d.claimsInFlight > 0 && free < min(s.offeredRecords, g.prefetchRecords/4) {
 			return // Fewer, larger claims are cheaper. The end of a claim calls claimOffers again.
 		}
-		d.readyShards = slices.Delete(d.readyShards, 0, 1)
+		s.turn = d.readyShards.Take()
 		s.ready, s.hasReservation = false, false
 		s.requestedRecords = min(free, s.offeredRecords)
 		d.exclusiveClaim = held == 0 && d.claimsInFlight == 0

@@ -489,3 +489,32 @@ func testGroupIsolatesLastAttempt(t *testing.T, transport client.Option) {
 		t.Errorf("at the end %+v", got)
 	}
 }
+
+// A fast consumer stays with a shard that has a backlog, but serves the other shards before that backlog ends.
+func TestShardsTakeTurns(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		const shards, recordsPerShard, prefetch = 3, 2500, 50
+		b := clienttest.Run(t, cores(2))
+		durable(t, b, "jobs", shards)
+		ctx := within(t)
+		c := b.Client()
+		for shard := range uint32(shards) {
+			_, err := c.PublishBatch(ctx, "jobs", slices.Repeat([][]byte{[]byte("job")}, recordsPerShard), client.ToShard(shard))
+			check(t, err)
+		}
+		g := group(t, c, client.Prefetch(prefetch))
+		var order []uint32
+		for len(order) < shards*recordsPerShard {
+			claims := claim(t, ctx, g, prefetch)
+			for _, m := range claims {
+				order = append(order, m.Shard)
+			}
+			check(t, g.Ack(ctx, claims...))
+		}
+		turns := slices.Compact(order)
+		if len(turns) < 2*shards || len(turns) > 6*shards {
+			t.Errorf("the turns went to the shards %v, want about three turns for each shard", turns)
+		}
+	})
+}

@@ -11,6 +11,7 @@ import (
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/core"
+	"felix/netio/flow"
 	"felix/netio/wire"
 	"felix/wal/record"
 )
@@ -54,12 +55,12 @@ type consumer struct {
 	unpostedSettles *settleBatch // settles of the current read; owned by the stream's reader
 	readerDone      atomic.Bool  // the consumer is no longer a member of its group
 
-	shardWaits       []shardWait  // one for each shard
-	readyShards      []*shardWait // shards that have records, in round-robin order
-	claim            groupClaim   // at most one claim is in flight
-	deliveredRecords uint64       // includes records that the client held before it reconnected
-	finishedRecords  uint64       // delivered records that the client has finished
-	started          bool         // delivery has started
+	shardWaits       []shardWait            // one for each shard
+	readyShards      flow.Turns[*shardWait] // shards that have records
+	claim            groupClaim             // at most one claim is in flight
+	deliveredRecords uint64                 // includes records that the client held before it reconnected
+	finishedRecords  uint64                 // delivered records that the client has finished
+	started          bool                   // delivery has started
 	// the client holds a record that must be delivered alone, so delivery pauses until it finishes
 	soloDeliveryInProgress bool
 	stopped                bool // delivery has ended permanently
@@ -88,10 +89,10 @@ type shardWait struct {
 	consumer           *consumer
 	ignoresSoloRecords bool // the wait ignores records that must be delivered alone
 	offerEnded         bool // the shard's offer was claimed or declined, so no records are set aside
+	unclaimedRecords   int  // the part of the shard's offer that has not been claimed yet
 
 	// The remaining fields are for direct consumers.
 	offered           bool // the client may send a claim
-	unclaimedRecords  int  // the part of the shard's offer that the client has not claimed yet
 	requestedRecords  int  // the size of the client's claim
 	holdsOtherRecords bool // the client's claim must not receive a record that is delivered alone
 }
@@ -201,16 +202,16 @@ func (w *shardWait) submit(l *core.Loop, ignoreSoloRecords bool) {
 // OnComplete implements service.Completer. The shard has records, or the wait was canceled.
 func (w *shardWait) OnComplete(l *core.Loop) {
 	c := w.consumer
+	w.unclaimedRecords = w.OfferedRecords
 	switch {
 	case c.stopped:
 		w.declineOffer(l)
 	case w.Outcome != model.Succeeded:
 		c.fail(groupRejection(w.Shard, &w.Header))
 	case c.isDirect():
-		w.unclaimedRecords = w.OfferedRecords
 		w.offer(0)
 	default:
-		c.readyShards = append(c.readyShards, w)
+		c.readyShards.Add(w)
 		c.claimNext(l)
 	}
 }
@@ -255,24 +256,25 @@ func (c *consumer) claimNext(l *core.Loop) {
 	switch {
 	case !c.canClaim():
 	case c.soloDeliveryInProgress || heldRecords >= c.maxHeldRecords || c.sentBytes >= c.sendLimitBytes:
-		for _, w := range c.readyShards {
-			w.declineOffer(l)
+		for i := range c.readyShards.Len() {
+			c.readyShards.At(i).declineOffer(l)
 		}
 	default:
-		c.startClaim(l, min(c.maxHeldRecords-heldRecords, max(c.readyShards[0].OfferedRecords, 1)), heldRecords > 0)
+		w := c.readyShards.Next(l.Now())
+		c.startClaim(l, min(c.maxHeldRecords-heldRecords, max(w.unclaimedRecords, 1)), heldRecords > 0)
 	}
 }
 
 // canClaim reports whether a shard is ready and the client stream can take its records.
 func (c *consumer) canClaim() bool {
-	return !c.stopped && !c.claim.inFlight && len(c.readyShards) > 0 && !c.stream.writer.writeBlocked
+	return !c.stopped && !c.claim.inFlight && c.readyShards.Len() > 0 && !c.stream.writer.writeBlocked
 }
 
 // startClaim claims up to maxRecords records from the first ready shard.
 func (c *consumer) startClaim(l *core.Loop, maxRecords int, holdsOtherRecords bool) {
-	w := c.readyShards[0]
-	c.readyShards = append(c.readyShards[:0], c.readyShards[1:]...)
 	claim := &c.claim
+	claim.turn = c.readyShards.Take()
+	w := claim.turn.Shard
 	claim.shardWait, claim.inFlight = w, true
 	claim.Poll = groups.Poll{
 		Header: c.header(), MemberID: c.memberID, HoldsOtherRecords: holdsOtherRecords, Prefetch: true,
@@ -296,6 +298,7 @@ type groupClaim struct {
 	service.GroupOperation
 	groups.Poll  // the operation's Request
 	shardWait    *shardWait
+	turn         flow.Turn[*shardWait]
 	inFlight     bool // owned by the connection's loop
 	records      []groups.Record
 	scratch      []byte // reused buffer for records with timestamps
@@ -348,7 +351,7 @@ func (claim *groupClaim) reserveOnLoop(sizeBytes int) bool {
 }
 
 // finishClaim is called after n claimed records have been encoded for the client. It updates the
-// consumer's counters, resubmits the shard's wait and starts the next claim.
+// consumer's counters, resumes the shard's turn or resubmits its wait, and starts the next claim.
 func (claim *groupClaim) finishClaim(l *core.Loop, n int) {
 	c := claim.shardWait.consumer
 	claim.inFlight = false
@@ -366,12 +369,23 @@ func (claim *groupClaim) finishClaim(l *core.Loop, n int) {
 		c.leaveIfIdle(l)
 		return
 	}
-	if c.isDirect() {
+	claim.shardWait.unclaimedRecords -= n
+	switch {
+	case c.isDirect():
 		claim.endRequestedClaim(l, n)
-	} else {
+	case claim.leavesOfferedRecords(n):
+		c.readyShards.Resume(claim.turn, n)
+	default:
 		claim.shardWait.submit(l, claim.SoloDeliveryPending)
 	}
 	c.claimNext(l)
+}
+
+// leavesOfferedRecords reports whether the shard probably has more records after a claim that has delivered n.
+// The next claim then needs no wait. The rest of the offer is not reserved, so that claim may find nothing.
+func (claim *groupClaim) leavesOfferedRecords(n int) bool {
+	return n == claim.MaxRecords && claim.shardWait.unclaimedRecords > 0 &&
+		!claim.SoloDeliveryPending && !claim.SoloDeliveryReserved
 }
 
 // appendFrames encodes claimed records and appends them to dst. Consecutive records with the same

@@ -77,7 +77,7 @@ func (c *consumer) applyShardControls(l *core.Loop, controls []wire.Settle) {
 			w.ignoresSoloRecords = false
 			w.requestedRecords = int(min(s.RecordCount, uint32(c.maxHeldRecords)))
 			w.holdsOtherRecords = s.From != 0
-			c.readyShards = append(c.readyShards, w)
+			c.readyShards.Add(w)
 		case w.offered:
 			w.declineOffer(l)
 		case w.ignoresSoloRecords:
@@ -90,7 +90,7 @@ func (c *consumer) applyShardControls(l *core.Loop, controls []wire.Settle) {
 // claimRequested starts the oldest claim that the client has asked for.
 func (c *consumer) claimRequested(l *core.Loop) {
 	if c.canClaim() {
-		w := c.readyShards[0]
+		w := c.readyShards.Next(l.Now())
 		c.startClaim(l, w.requestedRecords, w.holdsOtherRecords)
 	}
 }
@@ -109,8 +109,7 @@ func (claim *groupClaim) endRequestedClaim(l *core.Loop, n int) {
 	if claim.SoloDeliveryPending {
 		status |= wire.ShardSkipsSoloRecords
 	}
-	if status == wire.ShardClaimEnded && n == w.requestedRecords && w.unclaimedRecords > n {
-		w.unclaimedRecords -= n
+	if claim.leavesOfferedRecords(n) {
 		w.offer(status)
 		return
 	}
