@@ -56,6 +56,7 @@ const (
 	codeNonEmptyGroup                      int16 = 68
 	codeGroupIDNotFound                    int16 = 69
 	codeFetchSessionIDNotFound             int16 = 70
+	codeInvalidFetchSessionEpoch           int16 = 71
 	codeFencedLeaderEpoch                  int16 = 74
 	codeUnknownLeaderEpoch                 int16 = 75
 	codeUnsupportedCompressionType         int16 = 76
@@ -66,6 +67,7 @@ const (
 	codeInvalidRecord                      int16 = 87
 	codeThrottlingQuotaExceeded            int16 = 89
 	codeUnknownTopicID                     int16 = 100
+	codeFetchSessionTopicIDError           int16 = 106
 	codeMismatchedEndpointType             int16 = 114
 	codeUnsupportedEndpointType            int16 = 115
 )

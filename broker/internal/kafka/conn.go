@@ -59,6 +59,7 @@ type conn struct {
 	namespaceBytes []byte // namespace, for lookups
 	topicScratch   []byte // the name of the topic that was looked up last
 	lastRegexMatch regexMatch
+	fetchSession   *fetchSession // nil unless the client has opened one
 
 	reading, writing timedTransfer
 	// handlerStart is the time at which the current request was dispatched. It is 0 between requests
@@ -150,6 +151,7 @@ func (c *conn) serve() {
 	c.server.removeConn(c)
 	if c.session != nil {
 		c.rememberRegexMatch(regexMatch{})
+		c.closeFetchSession()
 		c.session.Release()
 	}
 	close(c.done)

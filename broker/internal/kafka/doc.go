@@ -45,6 +45,17 @@
 //  5. The connection of a revoked or expired session is closed within a second.
 //  6. Expensive work is limited per tenant, so that further connections give a tenant no larger share of it.
 //
+// # Fetch sessions
+//
+// A connection has at most one fetch session (KIP-227), which is charged to it and ends with it. Clients fetch from a
+// broker over one connection, and send a full request after they reconnect. A cache for the whole broker would
+// therefore add only an eviction policy and a way for tenants to displace each other's sessions.
+//
+// A partition of a session is active or idle. Each request authorizes, looks up and collects the active partitions, as
+// a full request does. A partition becomes idle when it has no error, its position is the end of its shard, and the
+// client knows its bounds. It becomes active when a request names it, when its shard commits, is trimmed or stops
+// serving, or when the client's permissions or the tenant's streams change. Requests do no work for idle partitions.
+//
 // # Reused offsets
 //
 // A topic that is recreated, restored or recovered from one replica starts a new history, which may reuse offsets.

@@ -46,25 +46,30 @@ type fetchCall struct {
 	request *request
 	message *kmsg.FetchRequest
 
-	topics []*fetchTopic // in the order of the request, without duplicates
-	// shuffledTopics replaces topics if the broker's own limit cuts the response short. Clients rotate their
-	// partitions only for their own limit, if at all, so the last partitions would otherwise starve. It is nil
-	// if the client's limits are within the broker's limit.
-	shuffledTopics []*fetchTopic
-	partitionCount int
-	hasErrors      bool   // a partition was rejected before its shard was read
-	epoch          uint64 // the permission epoch in which the topics were authorized
+	session *fetchSession
+	// shuffled replaces the order of a full request if the broker's own limit cuts the response short. Clients
+	// rotate their partitions only for their own limit, if at all, so the last partitions would otherwise starve.
+	// It is nil if the client's limits are within the broker's limit.
+	shuffled  []*fetchPartition
+	hasErrors bool // a partition was rejected before its shard was read
 
 	shards       *logread.Fetch
 	framingBytes int // upper bound of the response without its record batches
 	limitBytes   int // limit of all record batches together
 }
 
-// A fetchTopic is a topic of a Fetch request.
+// A fetchTopic is a topic of a fetchSession.
 type fetchTopic struct {
+	key            topicKey
+	stream         *shard.Stream // nil if the lookup has failed
+	code           int16         // the result of the lookup
+	isResolved     bool          // used by fetchSession.resolve
+	partitionCount int
+}
+
+// A responseTopic is a topic with the partitions that a Fetch response includes.
+type responseTopic struct {
 	key        topicKey
-	stream     *shard.Stream // nil if the lookup has failed
-	code       int16         // the result of the lookup
 	partitions []*fetchPartition
 }
 
@@ -74,16 +79,30 @@ type topicKey struct {
 	id   [16]byte
 }
 
-// A fetchPartition is a partition of a Fetch request.
+// A fetchPartition is a partition of a fetchSession.
 type fetchPartition struct {
-	logread.FetchPart
+	*logread.FetchPart
+	fetchPartitionKey
+	clientOffset int64 // the position that the client has sent last
+	clientEpoch  int32 // the leader epoch that the client has sent last
+
 	shard       *shard.Shard // nil if the lookup has failed
-	index       int32
 	leaderEpoch int32
 	code        int16 // takes precedence over the shard's result
+
+	isActive bool            // the partition is in fetchSession.active
+	isServed bool            // the current response has records of the partition
+	encoded  partitionBounds // in the current response, which may still be discarded
+	reported partitionBounds // in the last response that included the partition
 }
 
-// fetch handles a Fetch request. It declines fetch sessions, and ignores replica IDs.
+// partitionBounds holds the log start offset and the high watermark of a partition.
+type partitionBounds struct{ start, end int64 }
+
+// unknownBounds is reported with an error.
+var unknownBounds = partitionBounds{-1, -1}
+
+// fetch handles a Fetch request. It ignores replica IDs.
 func (c *conn) fetch(ctx context.Context, r *request) error {
 	if err := c.responses.awaitIdle(ctx); err != nil {
 		return err
@@ -92,8 +111,22 @@ func (c *conn) fetch(ctx context.Context, r *request) error {
 	if err := r.decode(ctx, message); err != nil {
 		return err
 	}
-	if isIncremental := message.SessionEpoch != 0 && message.SessionEpoch != -1; isIncremental {
-		return c.respond(r, &kmsg.FetchResponse{ErrorCode: codeFetchSessionIDNotFound})
+	count := len(message.Topics)
+	for i := range message.Topics {
+		count += len(message.Topics[i].Partitions)
+	}
+	if err := checkReadPartitions(kmsg.Fetch, count); err != nil {
+		return err
+	}
+	f := &fetchCall{conn: c, request: r, message: message}
+	if isIncrementalFetch(message) {
+		session, code := c.continueFetchSession(message)
+		if code != codeNone {
+			return c.respond(r, &kmsg.FetchResponse{ErrorCode: code})
+		}
+		f.session = session
+	} else {
+		f.session = c.openFetchSession(message)
 	}
 
 	maxWait := min(time.Duration(message.MaxWaitMillis)*time.Millisecond, maxFetchWait)
@@ -103,17 +136,14 @@ func (c *conn) fetch(ctx context.Context, r *request) error {
 			return err
 		}
 		if delay > 0 {
-			return c.respond(r, &kmsg.FetchResponse{ThrottleMillis: deliveryThrottleMillis(delay)})
+			return f.respondThrottled(delay)
 		}
 		maxWait = 0
 	}
 
-	f := &fetchCall{conn: c, request: r, message: message, epoch: c.session.PermissionEpoch()}
-	if err := f.resolveTopics(); err != nil {
-		return err
-	}
+	f.hasErrors = f.session.resolve(c)
 	f.prepare()
-	defer f.shards.CloseOffCore()
+	defer f.session.endRequest()
 	if err := f.awaitRecords(ctx, maxWait); err != nil {
 		return err
 	}
@@ -128,66 +158,6 @@ func checkReadPartitions(key kmsg.Key, count int) error {
 	message := fmt.Sprintf("a %s request names %d topics and partitions; the limit is %d, so use more clients",
 		key.Name(), count, maxReadPartitions)
 	return &protocolError{netio.LogOversizedFrame, message}
-}
-
-// resolveTopics authorizes and finds the partitions. As in Kafka, a repeated partition keeps its first position
-// and its last offset and limit.
-func (f *fetchCall) resolveTopics() error {
-	count := 0
-	for i := range f.message.Topics {
-		count += len(f.message.Topics[i].Partitions)
-	}
-	if err := checkReadPartitions(kmsg.Fetch, count+len(f.message.Topics)); err != nil {
-		return err
-	}
-	type partitionKey struct {
-		topic *fetchTopic
-		index int32
-	}
-	topics := make(map[topicKey]*fetchTopic)
-	partitions := make(map[partitionKey]*fetchPartition, count)
-	storage := make([]fetchPartition, count)
-	resolver := topicResolver{conn: f.conn}
-	for _, requested := range f.message.Topics {
-		if len(requested.Partitions) == 0 {
-			continue
-		}
-		requestedKey := topicKey{requested.Topic, requested.TopicID}
-		topic := topics[requestedKey]
-		if topic == nil {
-			topic = &fetchTopic{key: requestedKey}
-			if f.request.version >= fetchVersionTopicIDs {
-				topic.stream, topic.code = resolver.streamToReadByID(requested.TopicID)
-			} else {
-				topic.stream, topic.code = resolver.streamToRead(requested.Topic)
-			}
-			topics[requestedKey] = topic
-			f.topics = append(f.topics, topic)
-			f.framingBytes += fetchTopicFramingBytes + max(len(requested.Topic), len(requested.TopicID))
-		}
-		for i := range requested.Partitions {
-			wanted := &requested.Partitions[i]
-			key := partitionKey{topic, wanted.Partition}
-			p := partitions[key]
-			if p == nil {
-				p = &storage[len(partitions)]
-				p.index, p.code = wanted.Partition, topic.code
-				if topic.stream != nil {
-					p.shard, p.leaderEpoch, p.code = resolver.shardToRead(topic.stream, p.index, wanted.CurrentLeaderEpoch)
-				}
-				partitions[key] = p
-				topic.partitions = append(topic.partitions, p)
-				f.hasErrors = f.hasErrors || p.shard == nil
-			}
-			if topic.stream != nil {
-				p.From = resolveOffset(topic.stream, wanted.FetchOffset)
-			}
-			p.MaxBytes = max(int(wanted.PartitionMaxBytes), 0)
-		}
-	}
-	f.partitionCount = len(partitions)
-	f.framingBytes += fetchHeaderBytes + f.partitionCount*fetchPartitionFramingBytes
-	return nil
 }
 
 // streamToRead authorizes a request to read a topic, and returns its stream or an error code.
@@ -253,9 +223,10 @@ func (r *topicResolver) shardToRead(
 	return shards[partition].Current(), epoch, codeNone
 }
 
-// prepare chooses the limit of the response and the priority of the partitions, and creates f.shards.
+// prepare chooses the limit of the response and the priority of the partitions, and selects their shards.
 func (f *fetchCall) prepare() {
 	c := f.conn
+	f.framingBytes = f.session.framingBytes()
 	brokerLimit, quotaBytes := int64(maxFetchBytes), c.session.DeliveryBytesPerSec()
 	isTooLarge := func(bytes int64) bool {
 		return !c.shares.Responses.Fits(bytes) || quotaBytes > 0 && bytes > quotaBytes
@@ -265,34 +236,28 @@ func (f *fetchCall) prepare() {
 	}
 	brokerLimit = max(brokerLimit-int64(f.framingBytes), brokerLimit/2)
 	brokerLimit = min(brokerLimit, c.session.DeliveryAllowanceBytes()/2) // leaves space for the batch headers
-	var clientLimit int64
-	for _, topic := range f.topics {
-		for _, p := range topic.partitions {
-			clientLimit += int64(p.MaxBytes)
+	clientLimit, byPriority := int64(f.message.MaxBytes), f.session.active
+	if !isIncrementalFetch(f.message) {
+		var partitionLimits int64
+		for _, p := range byPriority {
+			partitionLimits += int64(p.MaxBytes)
+		}
+		clientLimit = min(clientLimit, partitionLimits)
+		if clientLimit > brokerLimit {
+			f.shuffled = shuffled(byPriority)
+			byPriority = f.shuffled
 		}
 	}
-	clientLimit = min(clientLimit, int64(f.message.MaxBytes))
 	f.limitBytes = int(max(min(clientLimit, brokerLimit), 1))
 
-	byPriority := f.topics
-	if clientLimit > brokerLimit {
-		for _, topic := range shuffled(f.topics) {
-			reordered := *topic
-			reordered.partitions = shuffled(topic.partitions)
-			f.shuffledTopics = append(f.shuffledTopics, &reordered)
-		}
-		byPriority = f.shuffledTopics
-	}
-	parts := make([]*logread.FetchPart, 0, f.partitionCount)
-	for _, topic := range byPriority {
-		for _, p := range topic.partitions {
-			if p.shard != nil {
-				p.Source = p.shard.FetchSource()
-				parts = append(parts, &p.FetchPart)
-			}
+	parts := make([]*logread.FetchPart, 0, len(byPriority))
+	for _, p := range byPriority {
+		if p.shard != nil {
+			parts = append(parts, p.FetchPart)
 		}
 	}
-	f.shards = logread.NewFetch(parts)
+	f.shards = f.session.shards
+	f.shards.Select(parts)
 }
 
 // shuffled returns a copy of list in random order. A fixed rotation could cancel out the rotation of the client.
@@ -306,12 +271,16 @@ func shuffled[T any](list []T) []T {
 // minimum. As in Kafka, it does not wait if a partition has an error.
 func (f *fetchCall) awaitRecords(ctx context.Context, maxWait time.Duration) error {
 	minBytes := min(int(f.message.MinBytes), f.limitBytes)
-	if f.hasErrors || f.partitionCount == 0 || minBytes <= 0 || maxWait <= 0 {
+	partitionCount := int64(len(f.session.partitions))
+	if f.hasErrors || partitionCount == 0 || minBytes <= 0 || maxWait <= 0 {
 		return f.collect(ctx)
 	}
+	if f.session.reservedWaits > 0 {
+		return f.shards.CollectOffCore(ctx, minBytes, f.limitBytes, maxWait)
+	}
 	waits := f.conn.shares.ShardWaits
-	if waits.TryReserve(int64(f.partitionCount)) {
-		defer waits.Release(int64(f.partitionCount))
+	if waits.TryReserve(partitionCount) {
+		defer waits.Release(partitionCount)
 		return f.shards.CollectOffCore(ctx, minBytes, f.limitBytes, maxWait)
 	}
 	// Kafka has no error for an overloaded consumer, so the request polls instead.
@@ -332,22 +301,49 @@ func (f *fetchCall) collect(ctx context.Context) error {
 
 // reauthorize rejects the partitions for which the client has lost its permission since the request began.
 func (f *fetchCall) reauthorize() {
-	epoch := f.conn.session.PermissionEpoch()
-	if epoch == f.epoch {
+	if f.conn.session.PermissionEpoch() == f.session.permissionEpoch {
 		return
 	}
-	f.epoch = epoch
-	for _, topic := range f.topics {
-		if topic.stream == nil {
+	codes := make(map[*fetchTopic]int16)
+	for _, p := range f.session.active {
+		if p.code != codeNone {
 			continue
 		}
-		_, err := f.conn.lookupTopic(&consumeRequirement, topic.stream.Config.Name)
-		for _, p := range topic.partitions {
-			if p.code == codeNone {
-				p.code = errorCode(err)
-			}
+		if _, isChecked := codes[p.topic]; !isChecked {
+			_, err := f.conn.lookupTopic(&consumeRequirement, p.shard.Stream().Config.Name)
+			codes[p.topic] = errorCode(err)
 		}
+		p.code = codes[p.topic]
 	}
+}
+
+// responseTopics returns the collected partitions that have records, an error, or bounds that the client does not
+// know. The partition with the highest priority comes first.
+func (f *fetchCall) responseTopics() (topics []responseTopic) {
+	for _, part := range f.shards.Selected() {
+		f.session.activatePart(part)
+	}
+	f.reauthorize()
+	byPriority := f.session.active
+	if f.shuffled != nil && f.wantedBytes() > f.limitBytes {
+		byPriority = f.shuffled
+	}
+	positions := make(map[*fetchTopic]int)
+	for _, p := range byPriority {
+		p.isServed = false
+		bounds := partitionBounds{int64(p.Start), int64(p.End)}
+		if p.code == codeNone && p.Err == nil && !p.HasRecords() && bounds == p.reported {
+			continue
+		}
+		i, isListed := positions[p.topic]
+		if !isListed {
+			i = len(topics)
+			positions[p.topic] = i
+			topics = append(topics, responseTopic{key: p.topic.key})
+		}
+		topics[i].partitions = append(topics[i].partitions, p)
+	}
+	return topics
 }
 
 // respond reserves memory for the collected records, and encodes and writes the response.
@@ -365,11 +361,7 @@ func (f *fetchCall) respond(ctx context.Context) error {
 				return err
 			}
 		}
-		f.reauthorize()
-		topics := f.topics
-		if f.shuffledTopics != nil && f.wantedBytes() > f.limitBytes {
-			topics = f.shuffledTopics
-		}
+		topics := f.responseTopics()
 		encoder := newFetchEncoder(f, buffer.bytes())
 		if err := encoder.encode(ctx, topics); err != nil {
 			return err
@@ -383,6 +375,7 @@ func (f *fetchCall) respond(ctx context.Context) error {
 			continue
 		}
 		f.shards.ReleaseFrames()
+		f.session.recordResponse(topics)
 		delay := f.conn.session.ChargeDelivery(encoder.batchBytes)
 		return f.conn.writeResponse(encoder.finish(deliveryThrottleMillis(delay)))
 	}
@@ -396,15 +389,25 @@ func (f *fetchCall) respondOverQuota(ctx context.Context) error {
 	if !pace.Sleep(ctx, pause) {
 		return ctx.Err()
 	}
-	return f.conn.respond(f.request, &kmsg.FetchResponse{ThrottleMillis: deliveryThrottleMillis(pause)})
+	return f.respondThrottled(pause)
+}
+
+// respondThrottled sends a response without partitions. It cannot open a session, because clients expect all
+// partitions in a session's first response.
+func (f *fetchCall) respondThrottled(delay time.Duration) error {
+	response := &kmsg.FetchResponse{ThrottleMillis: deliveryThrottleMillis(delay)}
+	if isIncrementalFetch(f.message) {
+		response.SessionID = f.session.id
+	} else if f.session == f.conn.fetchSession {
+		f.conn.closeFetchSession()
+	}
+	return f.conn.respond(f.request, response)
 }
 
 // wantedBytes returns the size that the batches can have without the limit of the whole response.
 func (f *fetchCall) wantedBytes() (bytes int) {
-	for _, topic := range f.topics {
-		for _, p := range topic.partitions {
-			bytes += p.wantedBytes()
-		}
+	for _, part := range f.shards.Selected() {
+		bytes += part.Owner.(*fetchPartition).wantedBytes()
 	}
 	return bytes
 }

@@ -144,23 +144,25 @@ func newFetchEncoder(f *fetchCall, buffer []byte) *fetchEncoder {
 
 // encode reads the records of the topics and encodes the response. It blocks on the disk. The only error is that
 // of ctx.
-func (e *fetchEncoder) encode(ctx context.Context, topics []*fetchTopic) error {
+func (e *fetchEncoder) encode(ctx context.Context, topics []responseTopic) error {
 	r := e.call.request
 	e.frame = r.beginFrame(e.frame)
 	e.throttleAt = len(e.frame)
 	e.appendInt32(0)
 	if r.version >= fetchVersionSessions {
 		e.appendInt16(codeNone)
-		e.appendInt32(0) // the session ID that declines a session
+		e.appendInt32(e.call.session.id)
 	}
 	e.appendLength(len(topics))
 	for _, topic := range topics {
 		e.appendTopicKey(topic.key)
 		e.appendLength(len(topic.partitions))
 		for _, p := range topic.partitions {
+			earlierBytes := e.batchBytes
 			if err := e.appendPartition(ctx, p); err != nil || e.oversizedBytes > 0 {
 				return err
 			}
+			p.isServed = e.batchBytes > earlierBytes
 		}
 		e.appendEmptyTags()
 	}
@@ -237,6 +239,7 @@ func (e *fetchEncoder) appendPartitionHeader(p *fetchPartition, code int16) {
 	if code != codeNone {
 		start, end = -1, -1
 	}
+	p.encoded = partitionBounds{start, end}
 	e.appendInt32(p.index)
 	e.appendInt16(code)
 	e.appendInt64(end)

@@ -48,6 +48,9 @@
 // each shard's Fetches. The shard reports new frames to them, and a deletion, a step-down or a move wakes
 // them. For a shard without waiters, this costs one comparison per flush.
 //
+// The parts of a session (fetch_session.go) stay in their shards' Fetches between requests. A shard adds its part to
+// the session's set of changed parts, so a round visits neither idle shards nor cores that have only idle shards.
+//
 // The fetching goroutine reads older records from the log. These reads end with a whole batch and use pooled
 // buffers, so catching up on many shards loads each batch once. Only a batch that exceeds the client's limit
 // leaves a suspended cursor.

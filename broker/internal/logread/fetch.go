@@ -19,8 +19,9 @@ import (
 // it leaves no state in the shards after it is closed. It belongs to one goroutine, which must not be an event
 // loop. That goroutine calls CollectOffCore, reads the parts, and finally calls CloseOffCore.
 type Fetch struct {
-	parts []*FetchPart
-	cores []*fetchCore
+	parts   []*FetchPart
+	cores   []*fetchCore
+	changed *changedParts // nil unless the fetch is a session; see NewSessionFetch
 
 	// lendBytes and mayWait are the arguments of the current round of tasks.
 	lendBytes int
@@ -53,6 +54,7 @@ type FetchPart struct {
 	Source   FetchSource
 	From     record.Offset
 	MaxBytes int // approximate limit of the records in their stored encoding
+	Owner    any // for the use of the caller
 
 	// Err is fanout.ErrDeleted, model.ErrNotLeader or a *fanout.CursorError. A CursorError is reported only after a
 	// quorum has confirmed the leader, because readers react to it by giving up their position.
@@ -63,6 +65,9 @@ type FetchPart struct {
 	frames       []*fanout.Frame // lent by the ring; the first frame contains From
 	logEnd       record.Offset   // if not 0, the records in [From, logEnd) must be read from the log
 	confirmation <-chan bool     // set with a CursorError until the leader is confirmed
+
+	isSelected, isRemoved bool
+	isChanged             bool // the part is in Fetch.changed
 
 	// The shard's loop owns the remaining fields.
 	waitingFetch *Fetch // valid while the part is in Fetches.waiters
@@ -80,17 +85,25 @@ type fetchCore struct {
 // NewFetch returns a fetch of the parts. If the limit of CollectOffCore does not suffice for all parts, the
 // earlier parts have priority.
 func NewFetch(parts []*FetchPart) *Fetch {
-	f := &Fetch{parts: parts, woken: make(chan struct{}, 1)}
-	for _, p := range parts {
-		scheduler := p.Source.Log().Scheduler
-		i := slices.IndexFunc(f.cores, func(c *fetchCore) bool { return c.scheduler == scheduler })
-		if i < 0 {
-			i = len(f.cores)
-			f.cores = append(f.cores, &fetchCore{fetch: f, scheduler: scheduler})
-		}
-		f.cores[i].parts = append(f.cores[i].parts, p)
-	}
+	f := &Fetch{woken: make(chan struct{}, 1)}
+	f.Select(parts)
 	return f
+}
+
+// selectPart adds p to the parts that each round collects, unless it is already there.
+func (f *Fetch) selectPart(p *FetchPart) {
+	if p.isSelected {
+		return
+	}
+	p.isSelected = true
+	f.parts = append(f.parts, p)
+	scheduler := p.Source.Log().Scheduler
+	i := slices.IndexFunc(f.cores, func(c *fetchCore) bool { return c.scheduler == scheduler })
+	if i < 0 {
+		i = len(f.cores)
+		f.cores = append(f.cores, &fetchCore{fetch: f, scheduler: scheduler})
+	}
+	f.cores[i].parts = append(f.cores[i].parts, p)
 }
 
 // CollectOffCore sets the results of the parts. It blocks until the parts have about minBytes of records, a
@@ -135,6 +148,7 @@ func (f *Fetch) runRound(minBytes int) (err error) {
 	}
 	f.foundBytes.Store(0)
 	f.missingBytes.Store(int64(minBytes))
+	f.TakeChanged(f.selectPart) // after the reset, so that later changes count towards the next round
 	f.running.Add(len(f.cores))
 	for i, c := range f.cores {
 		post := c.scheduler.cfg.Loop.PostOffCore
@@ -156,7 +170,7 @@ func (f *Fetch) runRound(minBytes int) (err error) {
 }
 
 // Run implements core.Task. It collects the results of the core's parts, and leaves the parts waiting at their
-// shards if the fetch still lacks records.
+// shards if the fetch is a session or still lacks records.
 func (c *fetchCore) Run(l *core.Loop) {
 	f := c.fetch
 	c.scheduler.cfg.RunTasks(l)
@@ -168,7 +182,7 @@ func (c *fetchCore) Run(l *core.Loop) {
 		}
 	}
 	f.countFoundBytes(foundBytes)
-	c.hasWaiters = f.mayWait && f.missingBytes.Load() > 0
+	c.hasWaiters = f.isSession() || f.mayWait && f.missingBytes.Load() > 0
 	for _, p := range c.parts {
 		if c.hasWaiters {
 			p.startWaiting(f)
@@ -319,14 +333,17 @@ func (fs *Fetches) Notify(frames []*fanout.Frame) {
 	for _, frame := range frames {
 		bytes += frame.Size()
 	}
-	for p := fs.waiters.Front(); p != nil; p = p.waiterLink.Next() {
-		p.waitingFetch.countBytes(bytes)
+	for p := fs.waiters.Front(); p != nil; {
+		next := p.waiterLink.Next()
+		p.notify(bytes)
+		p = next
 	}
 }
 
 // WakeAll ends the wait of all fetches, because the shard has stopped serving.
 func (fs *Fetches) WakeAll() {
 	for p := fs.waiters.Front(); p != nil; p = fs.waiters.Front() {
+		p.markChanged()
 		p.waitingFetch.wake()
 		p.stopWaiting()
 	}

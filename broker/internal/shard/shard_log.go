@@ -97,6 +97,7 @@ func (log *shardLog) advanceStartOffset(l *core.Loop, start record.Offset, mode 
 		return err
 	}
 	log.startOffset = start
+	s.fetches.NotifyTrimmed()
 	s.notify(l, StartAdvanced)
 	s.host.scheduleCommit(l)
 	return nil

@@ -42,6 +42,7 @@ func (s *Shard) TrimOffCore(ctx context.Context, below record.Offset, micros int
 		if s.log == nil {
 			s.flush(l)
 			s.ring.EvictBefore(below, micros)
+			s.fetches.NotifyTrimmed()
 			done <- nil
 			return
 		}

@@ -89,7 +89,6 @@ var expectedDifferences = []expectedDifference{
 	// Consuming.
 	{"fetch/limit within a batch", "Fetch.Records[*]", "key*", "absent",
 		"only the first record may exceed a limit, not the first batch"},
-	{"fetch/new session", "Fetch.SessionID", "1", "0", "felix declines fetch sessions"},
 
 	// Groups.
 	{"offsets/long group name", "*.ErrorCode", "NONE", "INVALID_GROUP_ID", "a name has at most 512 bytes"},
