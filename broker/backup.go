@@ -48,7 +48,8 @@ const (
 	// Version 4 added moved and added shards. Version 5 added key order, delays and message IDs.
 	// Version 6 added the records, producers, topic settings and groups of Kafka clients.
 	// Version 7 added the clocks of changelogs, growth marks, leader epochs and the owners of subscriptions.
-	backupFormatVersion, oldestBackupFormatVersion = 7, 2
+	// Version 8 added compressed batches, the largest timestamp of a batch, and long keys and headers.
+	backupFormatVersion, oldestBackupFormatVersion = 8, 2
 	// maxBackupAttempts limits how often the backup of a lane is restarted; then the backup fails.
 	maxBackupAttempts = 10
 )

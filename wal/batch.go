@@ -34,14 +34,21 @@ func (k Kind) hasOffsets() bool { return k == KindRecords }
 
 // Flags in a batch header and in its directory entry. The values are stored on disk.
 const (
-	flagHasProducer = 1 // the producer ID and sequence are present
-	flagBackfilled  = 2 // see Batch.backfilled
+	flagHasProducer   = 1 // the producer ID and sequence are present
+	flagBackfilled    = 2 // see Batch.backfilled
+	flagOpaque        = 4 // see Batch.IsOpaque; Batch.Skip is present
+	flagTransactional = 8
+	flagControl       = 16
+
+	recordsOnlyFlags = flagOpaque | flagTransactional | flagControl
+	knownBatchFlags  = flagHasProducer | flagBackfilled | recordsOnlyFlags
 )
 
-// Encoded sizes, in bytes, of the fixed batch header and of the optional producer fields.
+// Encoded sizes, in bytes, of the fixed batch header and of the optional fields.
 const (
 	batchHeaderSize    = 32
 	producerFieldsSize = 16
+	skipFieldSize      = 4
 )
 
 // A Batch is the unit of appending: the records of one publish to one shard, or a snapshot slot
@@ -51,11 +58,18 @@ type Batch struct {
 	Kind       Kind
 	backfilled bool  // fetched from another replica or a backup, and not appended
 	Slot       uint8 // slot number of a KindSnapshotSlot batch
-	Shard      uint64
+	// IsOpaque means that Records is a body in the encoding that ExtEncoding names. The lane never examines or
+	// cuts such a body. The batch consists of the Count records that follow the body's first Skip records.
+	IsOpaque bool
+	// IsTransactional and IsControl are reserved for the records and the markers of transactions. The lane
+	// only stores them.
+	IsTransactional, IsControl bool
+	Shard                      uint64
 	// Base is the offset of the first record. On append it must equal the shard's end. For a
 	// snapshot slot, it is SnapshotSlot.Offset.
 	Base  record.Offset
 	Count uint32 // number of records; 0 unless Kind is KindRecords
+	Skip  uint32 // number of records in an opaque body that precede Base
 	// Time is the append time in Unix microseconds. Append raises it to the time of the shard's
 	// previous batch, so that time never decreases within a shard.
 	Time     int64
@@ -64,8 +78,8 @@ type Batch struct {
 	// Extensions holds metadata encoded by AppendExtension, as a sequence of (u8 type, u16
 	// little-endian length, value). It is limited to 65,535 bytes. Unknown types are preserved.
 	Extensions []byte
-	// Records holds Count records, each a u32 big-endian length and a payload, or the value of a
-	// snapshot slot.
+	// Records holds Count records, each a u32 big-endian length and a payload, or an opaque body, or
+	// the value of a snapshot slot.
 	Records []byte
 	// ReservedBytes is the disk space that the caller has already obtained for this batch from
 	// Lane.Reserve.
@@ -99,6 +113,43 @@ const (
 	// no value, and is needed only while the shard remembers other IDs.
 	ExtIgnoreIDs uint8 = 7
 )
+
+// The extension types of opaque batches. They describe the whole body, regardless of Batch.Skip and Batch.Count.
+const (
+	// ExtEncoding holds a u8 encoding, such as EncodingKafkaBatch, and the u8 codec within that encoding.
+	ExtEncoding uint8 = 9
+	// ExtDecodedBytes holds the size of the records in the encoding of package record, as a little-endian u32.
+	ExtDecodedBytes uint8 = 10
+	// ExtOffsetsPresent is reserved for bodies from which compaction by key has removed records.
+	ExtOffsetsPresent uint8 = 11
+	// ExtDigest holds the digest by which a resent batch is recognized, as a little-endian u64.
+	ExtDigest uint8 = 12
+)
+
+// EncodingKafkaBatch is the encoding of a body that is one Kafka record batch of version 2. Its codecs have
+// Kafka's numbers.
+const EncodingKafkaBatch uint8 = 1
+
+// SetOpaqueBody replaces the records of b with a body that encodes them. It appends ExtEncoding and
+// ExtDecodedBytes to b.Extensions.
+func (b *Batch) SetOpaqueBody(body []byte, encoding, codec uint8) {
+	var size [4]byte
+	le.PutUint32(size[:], uint32(len(b.Records)))
+	b.Extensions = AppendExtension(b.Extensions, ExtEncoding, []byte{encoding, codec})
+	b.Extensions = AppendExtension(b.Extensions, ExtDecodedBytes, size[:])
+	b.IsOpaque = true
+	b.Records = body
+}
+
+// DecodedBytes returns the size that b.Records has in the encoding of package record.
+func (b *Batch) DecodedBytes() int {
+	if b.IsOpaque {
+		if size, _ := b.Extension(ExtDecodedBytes); len(size) == 4 {
+			return int(le.Uint32(size))
+		}
+	}
+	return len(b.Records)
+}
 
 // AppendExtension appends an encoded extension to dst. It panics if value is longer than 65,535
 // bytes.
@@ -143,6 +194,9 @@ func (b *Batch) encodedSize() int {
 	if b.Producer != 0 || b.Sequence != 0 {
 		n += producerFieldsSize
 	}
+	if b.IsOpaque {
+		n += skipFieldSize
+	}
 	return n
 }
 
@@ -152,6 +206,15 @@ func (b *Batch) diskFlags() (f uint8) {
 	}
 	if b.backfilled {
 		f |= flagBackfilled
+	}
+	if b.IsOpaque {
+		f |= flagOpaque
+	}
+	if b.IsTransactional {
+		f |= flagTransactional
+	}
+	if b.IsControl {
+		f |= flagControl
 	}
 	return f
 }
@@ -173,6 +236,9 @@ func appendBatch(dst []byte, b *Batch) []byte {
 		dst = le.AppendUint64(dst, b.Producer)
 		dst = le.AppendUint64(dst, b.Sequence)
 	}
+	if b.IsOpaque {
+		dst = le.AppendUint32(dst, b.Skip)
+	}
 	dst = append(dst, b.Extensions...)
 	return append(dst, b.Records...)
 }
@@ -191,8 +257,8 @@ func parseBatch(p []byte, b *Batch) error {
 	if b.Kind == KindSnapshotSlot {
 		b.Slot, b.Count = uint8(b.Count>>24), b.Count&(1<<24-1)
 	}
-	if b.Kind == 0 || f&^(flagHasProducer|flagBackfilled) != 0 || b.Kind.hasOffsets() != (b.Count > 0) ||
-		b.End() < b.Base {
+	if b.Kind == 0 || f&^knownBatchFlags != 0 || b.Kind.hasOffsets() != (b.Count > 0) ||
+		b.End() < b.Base || f&recordsOnlyFlags != 0 && b.Kind != KindRecords {
 		return errBadBatch
 	}
 	p = p[batchHeaderSize:]
@@ -206,6 +272,16 @@ func parseBatch(p []byte, b *Batch) error {
 			return errBadBatch
 		}
 	}
+	b.IsOpaque = f&flagOpaque != 0
+	b.IsTransactional = f&flagTransactional != 0
+	b.IsControl = f&flagControl != 0
+	if b.IsOpaque {
+		if len(p) < skipFieldSize {
+			return errBadBatch
+		}
+		b.Skip = le.Uint32(p)
+		p = p[skipFieldSize:]
+	}
 	if len(p) < ext || !validExtensions(p[:ext]) {
 		return errBadBatch
 	}
@@ -215,6 +291,13 @@ func parseBatch(p []byte, b *Batch) error {
 
 // clipToOffsets reduces b to the records with offsets in [from, to). The range must overlap b.
 func (b *Batch) clipToOffsets(from, to record.Offset) error {
+	if b.IsOpaque {
+		from, to = max(from, b.Base), min(to, b.End())
+		b.Skip += uint32(from - b.Base)
+		b.Base = from
+		b.Count = uint32(to - from)
+		return nil
+	}
 	rec, n := b.Records, b.Count
 	for b.Base < from {
 		size, err := recordSize(rec)

@@ -106,11 +106,11 @@
 //	      previous ends, 16 bytes per shard of the previous group: shard, its end after that group
 //	      body: the batches, followed by zeros up to the next multiple of 4,096
 //	batch
-//	  0 u8 kind  1 u8 flags (1 has producer fields, 2 backfilled)  2 u16 extension bytes
+//	  0 u8 kind  1 u8 flags  2 u16 extension bytes
 //	  4 u32 count (for a snapshot slot: slot << 24)  8 shard  16 base  24 i64 append time in us
-//	  [producer, sequence]
+//	  [producer, sequence]  [u32 skipped records, if opaque]
 //	  extensions: (u8 type, u16 bytes, value)*
-//	  records:    count x (u32 big-endian bytes, payload)
+//	  records:    count x (u32 big-endian bytes, payload), or an opaque body
 //	seal
 //	  0 "FXE1"  4 u32 crc of 8-47  8 epoch  16 salt  24 footer position  32 footer sequence  40 0
 //	END file
@@ -121,11 +121,13 @@
 //	  24 i64 end of the last complete pass in us  32 last epoch of the current pass, or 0
 //	  40 last checked segment  48 up to 58 suspect segments, followed by zeros (see segment.logOrder)
 //
+//	batch flags  1 has producer fields  2 backfilled  4 opaque  8 transactional  16 control
 //	batch kinds  1 records  64 snapshot slot  128 set start  130 delete
 //	             131 release segment  132 checkpoint  133 footer
 //	             replicas only: 135 members  136 become replica  137 install snapshot
 //	extensions   1 publisher  2 trace  3 expiry (i64 ms)  4 key  5 attributes
 //	             6 empty batches  7 ignore IDs
+//	             9 encoding and codec  10 decoded bytes  11 offsets present (reserved)  12 digest
 //
 //	checkpoint   u32 shards, u32 segments, u32 slots, u32 bytes of replica state
 //	             shards x (id, start, end, last time); segments x epoch
@@ -137,7 +139,15 @@
 // The overhead is 4 bytes per record, 80 bytes per batch (header, directory entry and previous
 // end), about 13 bytes per batch in the index file, and 112 bytes plus padding per group.
 //
-// The format version is 5. Other versions are rejected.
+// The format version is 6. Other versions are rejected. The batches of versions 4 and 5 are still valid, so
+// older backups can be restored.
+//
+// # Opaque batches
+//
+// The body of an opaque batch, such as compressed records, has an encoding that only the caller knows. Where a read,
+// a compaction or a backfill would cut a plain batch, it keeps the whole body, and changes only the base, the count
+// and the number of skipped records. The offsets in a batch's header are therefore always exact, and no code that
+// indexes or copies batches has to tell the two kinds apart.
 //
 // # The index
 //
@@ -203,7 +213,8 @@
 // purged like a segment with dead data.
 //
 // Purging removes files; it does not overwrite the device's blocks. It waits while the disk is too
-// full to copy the live data, and it cannot free a segment that holds corrupt live data.
+// full to copy the live data, and it cannot free a segment that holds corrupt live data. Trimmed records
+// in an opaque body stay on the disk until the last record of that body is trimmed.
 //
 // # Torn writes and corruption
 //

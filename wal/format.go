@@ -15,7 +15,7 @@ import (
 // version.
 const (
 	// formatVersion is the version in the segment headers. Open accepts no other version.
-	formatVersion = 5
+	formatVersion = 6
 
 	// blockSize is the alignment of groups, in bytes. It is the page size and the largest unit that
 	// a torn write is assumed to affect, so writing a group cannot corrupt an acknowledged group.

@@ -46,7 +46,7 @@ func TestGoldenSeal(t *testing.T) {
 	checkDecoded(t, got, want, err)
 }
 
-// goldenBatches returns a batch of every kind, and uses every flag and extension type.
+// goldenBatches returns a batch of every kind, and uses the flags and extensions of plain batches.
 func goldenBatches() []Batch {
 	ext := AppendExtension(nil, ExtPublisher, "alice")
 	ext = AppendExtension(ext, ExtTrace, "trace")
@@ -65,6 +65,21 @@ func goldenBatches() []Batch {
 		batches = append(batches, Batch{Kind: kind, Shard: 12, Base: 13, Extensions: []byte{}, Records: []byte{}})
 	}
 	return batches
+}
+
+func TestGoldenOpaqueBatch(t *testing.T) {
+	want := Batch{Kind: KindRecords, IsTransactional: true, IsControl: true, Shard: 1, Base: 9, Count: 3, Skip: 4,
+		Time: 5, Producer: 6, Sequence: 7, Records: make([]byte, 300)}
+	want.SetOpaqueBody([]byte("body"), EncodingKafkaBatch, 4)
+	want.Extensions = AppendExtension(want.Extensions, ExtOffsetsPresent, "")
+	want.Extensions = AppendExtension(want.Extensions, ExtDigest, le.AppendUint64(nil, 8))
+	stored := checkFormat(t, "batch_opaque", appendBatch(nil, &want))
+	var got Batch
+	err := parseBatch(stored, &got)
+	checkDecoded(t, got, want, err)
+	if got.DecodedBytes() != 300 || got.encodedSize() != len(stored) {
+		t.Errorf("%d decoded and %d encoded bytes, want 300 and %d", got.DecodedBytes(), got.encodedSize(), len(stored))
+	}
 }
 
 func assembleGroup(batches []Batch) *groupBuffer {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"math"
 	"time"
 
 	"felix/wal/record"
@@ -180,7 +181,7 @@ func (v *Verification) verifySegment(r *recovery, s *segment) error {
 		v.GroupCount++
 		_ = g.forEachBatch(func(_ int, b *Batch, _ batchLocation) error {
 			v.BatchCount++
-			if b.Kind.hasOffsets() {
+			if b.Kind.hasOffsets() && !b.IsOpaque {
 				if _, err := record.Check(b.Records, b.Count); err != nil {
 					v.addCorruption(Corruption{Lane: r.lane, Segment: s.name, Position: g.pos,
 						Reason: "malformed records in a batch",
@@ -236,6 +237,22 @@ type DumpOptions struct {
 	From, To        record.Offset // offset range within Shard; To 0 means no limit
 	JSON            bool          // print one JSON object per line
 	IncludePayloads bool          // include the record bytes (base64 in JSON)
+	// Decode, if not nil, converts the whole body of an opaque batch to records. Otherwise the body is printed.
+	Decode func(*Batch) ([]byte, error)
+}
+
+// recordsOf returns the payloads that Dump prints for b.
+func (o *DumpOptions) recordsOf(b *Batch) ([]byte, error) {
+	if !b.IsOpaque || o.Decode == nil {
+		return b.Records, nil
+	}
+	records, err := o.Decode(b)
+	if err != nil {
+		return nil, err
+	}
+	whole := Batch{Count: math.MaxUint32, Records: records}
+	err = whole.clipToOffsets(record.Offset(b.Skip), record.Offset(b.Skip)+record.Offset(b.Count))
+	return whole.Records, err
 }
 
 // dumpLine is one batch as Dump prints it in JSON.
@@ -255,6 +272,7 @@ type dumpLine struct {
 	Producer         uint64 `json:"producer,omitempty"`
 	ProducerSequence uint64 `json:"producer_sequence,omitempty"`
 	Backfilled       bool   `json:"backfilled,omitempty"`
+	DecodedBytes     int    `json:"decoded_bytes,omitempty"` // omitted unless the batch is opaque
 	Corruption       string `json:"bad,omitempty"`
 	Records          []byte `json:"records,omitempty"`
 }
@@ -325,8 +343,15 @@ func Dump(fsys FS, dir string, w io.Writer, o DumpOptions) error {
 					b.Kind.String(), b.Shard, uint64(b.Base), b.Count, int(at.size)
 				d.Time = time.UnixMicro(b.Time).UTC().Format(time.RFC3339Nano)
 				d.Producer, d.ProducerSequence, d.Backfilled = b.Producer, b.Sequence, b.backfilled
+				if b.IsOpaque {
+					d.DecodedBytes = b.DecodedBytes()
+				}
 				if o.IncludePayloads {
-					d.Records = b.Records
+					records, err := o.recordsOf(b)
+					if err != nil {
+						d.Corruption = err.Error()
+					}
+					d.Records = records
 				}
 				return put(d)
 			}, func(i int) error {

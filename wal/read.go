@@ -9,9 +9,12 @@ import (
 	"felix/wal/record"
 )
 
+// DefaultReadBytes is the default of ReadLimits.Bytes.
+const DefaultReadBytes = 1 << 20
+
 // ReadLimits limits the result of a call to Reader.Read. A zero field selects its default.
 type ReadLimits struct {
-	Bytes   int // record bytes, default 1 MiB; a larger record is returned alone
+	Bytes   int // record bytes, default 1 MiB; a larger record or opaque body is returned alone
 	Records int // default 10,000
 	// To is the exclusive upper offset, such as a high watermark. Zero means the shard's visible
 	// end.
@@ -141,7 +144,7 @@ func (r *Reader) readWholeBatches(maxBytes, maxBatches int, to record.Offset) ([
 func (r *Reader) read(lim ReadLimits) ([]Batch, error) {
 	r.guard.CheckInUse()
 	if lim.Bytes <= 0 {
-		lim.Bytes = 1 << 20
+		lim.Bytes = DefaultReadBytes
 	}
 	if lim.Records <= 0 {
 		lim.Records = 10000
@@ -354,10 +357,17 @@ func (r *Reader) decodeBatches(end record.Offset, lim ReadLimits) ([]Batch, erro
 }
 
 // limitTo shortens b to at most the given numbers of bytes and records, and reports whether it
-// removed any record. If keepOne is true, the first record is kept even if it exceeds the limits.
+// exceeded them. If keepOne is true, the first record or an opaque body is kept even if it is too large.
 func (b *Batch) limitTo(bytes, records int, keepOne bool) (shortened bool, err error) {
 	if len(b.Records) <= bytes && int(b.Count) <= records {
 		return false, nil
+	}
+	if b.IsOpaque {
+		if len(b.Records) > bytes && !keepOne {
+			records = 0
+		}
+		b.Count = uint32(min(int(b.Count), records))
+		return true, nil
 	}
 	used, n := 0, 0
 	for n < int(b.Count) {
@@ -386,7 +396,7 @@ var pooledReaders = sync.Pool{New: func() any { return new(Reader) }}
 // nil; see ReadLimits.BeforeLoad.
 //
 // It returns a *TrimmedError for an offset below the shard's start, a *CorruptionError,
-// ErrUnknownShard, or an I/O error.
+// ErrUnknownShard, or an I/O error. It also fails for a record of an opaque batch.
 func (l *Lane) ReadRecordOffCore(shard uint64, at record.Offset, beforeLoad func(bytes int)) ([]byte, error) {
 	r := l.BorrowReaderOffCore(shard, at)
 	defer r.Recycle()
@@ -397,6 +407,9 @@ func (l *Lane) ReadRecordOffCore(shard uint64, at record.Offset, beforeLoad func
 	}
 	if len(batches) == 0 {
 		return nil, fmt.Errorf("wal: shard %d has no record at offset %d yet", shard, at)
+	}
+	if batches[0].IsOpaque {
+		return nil, fmt.Errorf("wal: offset %d of shard %d is in an opaque batch; use a Reader", at, shard)
 	}
 	payload, _ := record.Next(batches[0].Records)
 	return append([]byte{}, payload...), nil

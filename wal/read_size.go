@@ -124,3 +124,30 @@ func (l *Lane) startWithinExtent(shard uint64, e extent, excessBytes int64) (rec
 	})
 	return start, err
 }
+
+// RangeBytesOffCore returns the size of the batches that hold the offsets [from, to) of a shard, or limit if that is
+// less. It does not access the disk, so it counts all of the shard's batches in a segment whose index is not in memory.
+func (l *Lane) RangeBytesOffCore(shard uint64, from, to record.Offset, limit int) (bytes int) {
+	l.idx.mu.RLock()
+	defer l.idx.mu.RUnlock()
+	s := l.idx.shards[shard]
+	if s == nil {
+		return 0
+	}
+	for _, e := range s.overlappingExtents(from, to) {
+		if refs := e.seg.batchRefs[shard]; refs != nil {
+			for _, ref := range (*refs)[searchRefs(*refs, shard, max(from, e.from)):] {
+				if ref.from >= min(to, e.to()) || bytes >= limit {
+					break
+				}
+				bytes += int(ref.size)
+			}
+		} else {
+			bytes += int(e.bytes)
+		}
+		if bytes >= limit {
+			return limit
+		}
+	}
+	return bytes
+}

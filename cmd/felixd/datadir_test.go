@@ -108,12 +108,12 @@ func TestStartOnCorruptDataDirectory(t *testing.T) {
 		{"a newer format of a segment", func(data string) {
 			change(filepath.Join(lane(data), second), func(c []byte) []byte {
 				for _, at := range []int{0, 4096} {
-					le.LittleEndian.PutUint16(c[at+8:], 6)
+					le.LittleEndian.PutUint16(c[at+8:], 7)
 					le.LittleEndian.PutUint32(c[at+4:], crc32.Checksum(c[at+8:at+64], crc32.MakeTable(crc32.Castagnoli)))
 				}
 				return c
 			})
-		}, "lanes/lane-0/" + second, []string{"format version 6", "reads version 5",
+		}, "lanes/lane-0/" + second, []string{"format version 7", "reads version 6",
 			"start the version of felix that wrote it"}},
 		{"a newer catalog", func(data string) {
 			change(filepath.Join(data, "meta", "catalog.journal"), func(c []byte) []byte {

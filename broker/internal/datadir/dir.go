@@ -25,7 +25,8 @@ import (
 //	8  key order, delayed records, message IDs, named subscriptions, and the history of shard counts
 //	9  producer timestamps, null values, and the producers, topic settings and groups of Kafka clients
 //	10 clocks of changelogs, growth marks, leader epochs, owners of subscriptions, separate entries for Kafka members
-const FormatVersion = 10
+//	11 compressed batches, the index of producer timestamps, long keys and headers
+const FormatVersion = 11
 
 // oldestRestorableFormat is the oldest directory format whose brokers write backups that this version
 // can restore.

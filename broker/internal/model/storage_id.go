@@ -1,16 +1,19 @@
 package model
 
-// A storage ID has the shard's index in its low 10 bits, followed by 33 bits for the stream's ID, 20 bits
-// for the generation, and ChangelogIDBit.
+// A storage ID has the shard's index in its low 10 bits, followed by 33 bits for the stream's ID, 19 bits
+// for the generation, CleanedLogIDBit and ChangelogIDBit.
 const (
 	generationShift = 43
 	// MaxGeneration limits the attempts to move one shard.
-	MaxGeneration = 1<<20 - 1
+	MaxGeneration = 1<<19 - 1
 )
 
 // ChangelogIDBit is set in a stream shard's ID to form the ID under which the lane stores that
 // shard's changelog.
 const ChangelogIDBit = 1 << 63
+
+// CleanedLogIDBit is reserved for the log that holds the records of a shard after compaction by key.
+const CleanedLogIDBit = 1 << 62
 
 // LaneStateID is the storage ID of a lane's own state. No shard has it.
 const LaneStateID = 1
@@ -25,7 +28,8 @@ func StorageID(stream uint64, index, generation uint32) uint64 {
 	return ShardID(stream, index) | uint64(generation)<<generationShift
 }
 
-// ParseStorageID reverses StorageID. It ignores ChangelogIDBit. Stream 0 stands for the lane's own state.
+// ParseStorageID reverses StorageID. It ignores ChangelogIDBit and CleanedLogIDBit.
+// Stream 0 stands for the lane's own state.
 func ParseStorageID(id uint64) (stream uint64, index, generation uint32) {
 	shard := id & (1<<generationShift - 1)
 	return shard / MaxShards, uint32(shard % MaxShards), uint32(id >> generationShift & MaxGeneration)
