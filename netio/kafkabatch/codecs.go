@@ -26,6 +26,8 @@ const (
 	bufferGrowthFactor = 4
 	// maxPooledBufferBytes limits the buffer that an idle decompressor keeps.
 	maxPooledBufferBytes = 8 << 20
+	// maxZstdWindowBytes is the largest window that the reference decoder, and so most consumers, accept.
+	maxZstdWindowBytes = 128 << 20
 )
 
 // A decompressor holds the reusable state of the codecs. Each codec decompresses into an empty slice without
@@ -114,7 +116,8 @@ func (d *decompressor) decompressGzip(dst, src []byte) ([]byte, error) {
 func (d *decompressor) decompressZstd(dst, src []byte) ([]byte, error) {
 	if d.zstd == nil {
 		// A decoder without a stream has no goroutines, so it does not have to be closed.
-		decoder, err := zstd.NewReader(nil, zstd.WithDecoderConcurrency(1), zstd.WithDecodeAllCapLimit(true))
+		decoder, err := zstd.NewReader(nil, zstd.WithDecoderConcurrency(1), zstd.WithDecodeAllCapLimit(true),
+			zstd.WithDecoderMaxWindow(maxZstdWindowBytes))
 		if err != nil {
 			panic("BUG: kafkabatch: invalid zstd options: " + err.Error())
 		}
@@ -169,7 +172,7 @@ func appendSnappyBlock(dst, block []byte) ([]byte, error) {
 	if size > cap(dst)-len(dst) {
 		return nil, errOutputLimit
 	}
-	_, err = snappy.Decode(dst[len(dst):], block)
+	_, err = snappy.DecodeStrict(dst[len(dst):len(dst)+size], block) // Decode also accepts S2, unlike consumers
 	return dst[:len(dst)+size], err
 }
 
@@ -183,6 +186,7 @@ const (
 	lz4ContentSizeFlag       = 0x08
 	lz4BlockChecksumFlag     = 0x10
 	lz4IndependentBlocksFlag = 0x20
+	lz4Version1Flag          = 0x40
 
 	lz4UncompressedBlockFlag = 1 << 31
 )
@@ -190,8 +194,8 @@ const (
 var errTruncatedLZ4 = errors.New("lz4: truncated frame")
 
 // decompressLZ4 decompresses one LZ4 frame. It does not use lz4.Reader, which takes two buffers of the
-// frame's declared block size, up to 8 MiB each, even for a few bytes of input. It skips the checksums of
-// the blocks and the content, because the batch's checksum covers the frame.
+// frame's declared block size, up to 8 MiB each, even for a few bytes of input. It verifies the frame's checksums
+// and content size, because consumers do.
 func decompressLZ4(dst, src []byte) ([]byte, error) {
 	if len(src) < lz4MinHeaderBytes || string(src[:len(lz4Magic)]) != lz4Magic {
 		return nil, errors.New("lz4: missing frame header")
@@ -217,14 +221,20 @@ func decompressLZ4(dst, src []byte) ([]byte, error) {
 		}
 		blockHeader := binary.LittleEndian.Uint32(src[at:])
 		at += 4
-		if blockHeader == 0 {
+		if blockHeader&^lz4UncompressedBlockFlag == 0 { // as in the Java client
 			break
 		}
 		size := int(blockHeader &^ lz4UncompressedBlockFlag)
-		if size > len(src)-at {
+		if size+optionalBytes(lz4BlockChecksumFlag, 4) > len(src)-at {
 			return nil, errTruncatedLZ4
 		}
+		if size > maxBlockBytes {
+			return nil, fmt.Errorf("lz4: a block has %d bytes, but the frame allows %d", size, maxBlockBytes)
+		}
 		block := src[at : at+size]
+		if flags&lz4BlockChecksumFlag != 0 && binary.LittleEndian.Uint32(src[at+size:]) != xxh32(block) {
+			return nil, errors.New("lz4: block checksum mismatch")
+		}
 		at += size + optionalBytes(lz4BlockChecksumFlag, 4)
 		free := dst[len(dst):cap(dst)]
 		if blockHeader&lz4UncompressedBlockFlag != 0 {
@@ -250,5 +260,30 @@ func decompressLZ4(dst, src []byte) ([]byte, error) {
 	if end := at + optionalBytes(lz4ContentChecksumFlag, 4); end != len(src) {
 		return nil, fmt.Errorf("lz4: the frame has %d bytes, but the data has %d", end, len(src))
 	}
+	if flags&lz4ContentChecksumFlag != 0 && binary.LittleEndian.Uint32(src[at:]) != xxh32(dst) {
+		return nil, errors.New("lz4: content checksum mismatch")
+	}
+	if flags&lz4ContentSizeFlag != 0 && binary.LittleEndian.Uint64(src[len(lz4Magic)+2:]) != uint64(len(dst)) {
+		return nil, errors.New("lz4: content size mismatch")
+	}
 	return dst, nil
+}
+
+// isPortable reports whether all common clients can decompress src, which has decompressed to size bytes here.
+func isPortable(codec Codec, src []byte, size int) bool {
+	switch codec {
+	case CodecGzip:
+		// Some clients read only the first member of a stream. The trailer has the size of the last member.
+		return binary.LittleEndian.Uint32(src[len(src)-4:]) == uint32(size)
+	case CodecSnappy:
+		// Only the Java client reads concatenated streams, and it requires a positive version.
+		return !hasXerialHeader(src) ||
+			int32(binary.BigEndian.Uint32(src[len(xerialMagic):])) > 0 && !bytes.Contains(src[1:], []byte(xerialMagic))
+	case CodecLZ4:
+		// The Java client rejects linked blocks, other versions and reserved bits.
+		const optionalFlags = lz4ContentChecksumFlag | lz4ContentSizeFlag | lz4BlockChecksumFlag
+		flags, blockSize := src[len(lz4Magic)], src[len(lz4Magic)+1]
+		return flags&^optionalFlags == lz4Version1Flag|lz4IndependentBlocksFlag && blockSize&0xcf == 0x40
+	}
+	return true
 }

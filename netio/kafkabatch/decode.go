@@ -47,6 +47,12 @@ func Decode(dst, batch []byte, maxBytes int) ([]byte, error) {
 	if err := checkFraming(batch); err != nil {
 		return dst, err
 	}
+	return decode(dst, batch, formComplete, maxBytes, maxBytes, nil)
+}
+
+// decode converts a batch that has passed checkFraming into records of form f. scratchBytes limits the decompressed
+// size. If found is not nil, it receives the survey of a valid compressed batch.
+func decode(dst, batch []byte, f form, maxBytes, scratchBytes int, found *survey) ([]byte, error) {
 	h, err := parseFields(batch)
 	if err != nil {
 		return dst, err
@@ -56,7 +62,10 @@ func Decode(dst, batch []byte, maxBytes int) ([]byte, error) {
 	if h.Codec != CodecNone {
 		d := decompressors.Get().(*decompressor)
 		defer d.release()
-		records, err = d.decompress(h.Codec, records, maxBytes)
+		records, err = d.decompress(h.Codec, records, scratchBytes)
+		if errors.Is(err, ErrTooLarge) {
+			return dst, tooLarge(maxBytes)
+		}
 		if err != nil {
 			return dst, err
 		}
@@ -64,6 +73,7 @@ func Decode(dst, batch []byte, maxBytes int) ([]byte, error) {
 		count := min(int(h.RecordCount), len(records)/minRecordBytes)
 		out = slices.Grow(out, min(len(records)+count*maxRecordGrowthBytes, maxBytes))
 	}
+	all := records
 	baseMillis := int64(binary.BigEndian.Uint64(batch[baseTimestampAt:]))
 	for i := range int64(h.RecordCount) {
 		length, at := readVarint(records, 0)
@@ -71,7 +81,7 @@ func Decode(dst, batch []byte, maxBytes int) ([]byte, error) {
 			return dst, fmt.Errorf("%w: record %d of %d is missing or truncated", ErrInvalidRecord, i, h.RecordCount)
 		}
 		end := at + int(length)
-		out, err = appendRecord(out, records[at:end], baseMillis, maxBytes-(len(out)-len(dst)))
+		out, err = appendRecord(out, records[at:end], f, baseMillis, maxBytes-(len(out)-len(dst)))
 		if err == errOutputLimit {
 			return dst, tooLarge(maxBytes)
 		}
@@ -84,6 +94,9 @@ func Decode(dst, batch []byte, maxBytes int) ([]byte, error) {
 		return dst, fmt.Errorf("%w: %d bytes follow the last of %d records",
 			ErrInvalidRecord, len(records), h.RecordCount)
 	}
+	if found != nil && h.Codec != CodecNone {
+		*found = surveyRecords(batch, all)
+	}
 	return out, nil
 }
 
@@ -93,12 +106,12 @@ func tooLarge(maxBytes int) error {
 
 // appendRecord converts the Kafka record b, without its length. It returns errOutputLimit instead of appending
 // more than maxBytes.
-func appendRecord(dst, b []byte, baseMillis int64, maxBytes int) ([]byte, error) {
+func appendRecord(dst, b []byte, f form, baseMillis int64, maxBytes int) ([]byte, error) {
 	deltaMillis, at := readVarint(b, 1) // the first byte holds attributes, which Kafka does not use
 	_, at = readVarint(b, at)           // the offset delta; records get consecutive offsets, whatever the producer sends
 	keyBytes, at := readVarint(b, at)
-	flags := byte(record.FlagHasTimestamp)
-	size := fixedRecordBytes
+	var flags byte
+	size := f.fixedBytes()
 	var key, value []byte
 	if keyBytes >= 0 {
 		if keyBytes > int64(len(b)-at) {
@@ -137,8 +150,17 @@ func appendRecord(dst, b []byte, baseMillis int64, maxBytes int) ([]byte, error)
 	}
 
 	start := len(dst)
-	dst = append(dst, 0, 0, 0, 0, flags)
-	dst = binary.BigEndian.AppendUint64(dst, uint64(baseMillis+deltaMillis))
+	switch {
+	case f == formComplete:
+		dst = append(dst, 0, 0, 0, 0, flags|record.FlagHasTimestamp)
+		dst = binary.BigEndian.AppendUint64(dst, uint64(baseMillis+deltaMillis))
+	case f == formNoTimestamps:
+		dst = append(dst, 0, 0, 0, 0, flags)
+	case f == formNoAttributes && flags == 0:
+		dst = append(dst, 0, 0, 0, 0)
+	default:
+		return nil, fmt.Errorf("it does not match the batch's attributes %#x", f)
+	}
 	if keyBytes >= 0 {
 		dst = binary.BigEndian.AppendUint16(dst, uint16(len(key)))
 		dst = append(dst, key...)

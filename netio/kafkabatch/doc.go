@@ -11,6 +11,18 @@
 // The numbers in a record are zigzag varints. A key, a value or a name is a length and its bytes, and a
 // negative length means null.
 //
+// # Bodies
+//
+// A body is a compressed batch that felix stores, replicates and delivers as it is. It is the only compressed encoding
+// of records, whether a Kafka producer, the Go client or the broker has compressed them. Validate admits a body once.
+// Besides invalid records, it looks for anything that a consumer would reject, because one such batch would block its
+// partition.
+//
+// Native records may lack timestamps, or all attributes. A body marks that in bits 13 and 14 of its attributes, so
+// Expand restores the records exactly. AppendForFetch clears these bits.
+//
+// # Rules
+//
 // The functions may be called from any goroutine. They start no goroutines and do not block.
 //
 // Invariants:
