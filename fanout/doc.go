@@ -49,7 +49,7 @@
 // subscription becomes live in the same pass, so the transition cannot lose or duplicate a record.
 // Only a frame that a subscription enters in the middle is encoded again.
 //
-// Records that the ring has evicted are read from the Archive, with one read in flight per
+// Records that the ring has evicted or skipped are read from the Archive, with one read in flight per
 // subscription. If a read fails, the subscription ends as Failed after its queued frames. A
 // subscription with EndOnDrop ends as Lagged instead of losing a record, and its client can resume
 // at that offset.

@@ -307,6 +307,14 @@ func (r *Ring) EvictBefore(upTo record.Offset, micros int64) {
 	}
 }
 
+// EvictSlabBefore evicts the oldest slab if its frames end at or before upTo and may be evicted. It keeps the
+// newest slab, so that the next slab does not start again at the smallest size.
+func (r *Ring) EvictSlabBefore(upTo record.Offset) {
+	if len(r.slabs) > 1 && r.slabs[1].frames[0].BaseOffset <= upTo && r.canEvictOldestSlab() {
+		r.evictOldestSlab()
+	}
+}
+
 // evictFrame evicts the oldest frame f, and also its slab if f is the slab's last frame.
 func (r *Ring) evictFrame(f *Frame) {
 	r.start = f.End()
@@ -363,4 +371,11 @@ func (r *Ring) Free() {
 	for len(r.slabs) > 0 {
 		r.evictOldestSlab()
 	}
+}
+
+// SkipTo evicts all frames, even those that have not been offered, and makes next the offset of the next record.
+// The earlier records must be available from an Archive; see Topic.OfferArchived.
+func (r *Ring) SkipTo(next record.Offset) {
+	r.Free()
+	r.start, r.offeredEnd, r.sealedEnd, r.tail = next, next, next, next
 }

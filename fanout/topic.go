@@ -108,6 +108,29 @@ func (t *Topic) Init(local *CoreState, log Log, listener BackpressureListener) {
 // slice, which is valid only until the next call on the topic.
 func (t *Topic) Subscriptions() []*Subscription { return t.subs }
 
+// HasLiveSubscriptions reports whether any subscription waits for the next offered frame.
+func (t *Topic) HasLiveSubscriptions() bool { return len(t.subs) > t.notLiveCount }
+
+// NoReader stands for the position of a reader that does not exist. It is greater than every offset.
+const NoReader record.Offset = math.MaxUint64
+
+// OldestWantedOffset returns the lowest offset that the writer of a subscription has yet to take, or NoReader. It
+// ignores subscriptions that have ended or have not reached the offset from.
+func (t *Topic) OldestWantedOffset(from record.Offset) record.Offset {
+	oldest := NoReader
+	for _, s := range t.subs {
+		next := s.loadNextOffset()
+		if next < from || s.hasEnded() {
+			continue
+		}
+		if s.queue.depth() > 0 {
+			next = record.Offset(s.takenEndOffset.Load())
+		}
+		oldest = min(oldest, next)
+	}
+	return oldest
+}
+
 // BlocksAppends reports whether any subscription is blocking appends.
 func (t *Topic) BlocksAppends() bool { return t.blockingCount > 0 }
 
@@ -371,6 +394,21 @@ func (t *Topic) OfferAll(l *core.Loop, frames []*Frame) {
 		}
 	}
 	t.coreState.wakeups.wake()
+}
+
+// OfferArchived takes the place of OfferAll for new records that only the Archive has. Every live subscription
+// catches up to the end of the log without losing a record, whatever its policy, and then becomes live again.
+func (t *Topic) OfferArchived(l *core.Loop) {
+	if !t.HasLiveSubscriptions() {
+		return
+	}
+	for _, s := range t.subs {
+		if s.isLive() {
+			s.state.Store(uint32(CatchingUp))
+			t.notLiveCount++
+			t.refill(l, s)
+		}
+	}
 }
 
 // wakeWriter wakes the writer of s if it is parked.

@@ -138,6 +138,7 @@ func TestKeyOrderSurvivesRestarts(t *testing.T) {
 // only after a success.
 func TestFailedPollHoldsNoFrames(t *testing.T) {
 	a := newAdmissionTest(t, Limits{}, byKey)
+	a.expect("a poll that makes the shard fill its ring", "")
 	a.add(0, "a")
 	done := make(groupDone[*Poll], 1)
 	a.On(a.s, func(l *core.Loop) {

@@ -97,6 +97,7 @@ func (r *Poll) spaceNeeded() (int, bool) {
 }
 
 func (r *Poll) serve(l *core.Loop, gs *consumerGroups, g *queue.Group) {
+	gs.shard.OnPull(l, gs.nextOffsetOf(g))
 	switch {
 	case g == nil && !r.hasInherited && isAddedShard(r.shard):
 		r.hasInherited = true
@@ -108,6 +109,33 @@ func (r *Poll) serve(l *core.Loop, gs *consumerGroups, g *queue.Group) {
 	case !gs.tryClaim(l, gs.admitRecords(l, gs.orNew(g, r.Group)), r, MaxPollRecords):
 		gs.waitOrRespond(l, r)
 	}
+}
+
+// nextOffsetOf returns the offset of the next new record for g, which is nil if the group does not exist yet.
+func (gs *consumerGroups) nextOffsetOf(g *queue.Group) record.Offset {
+	if g == nil {
+		return gs.startOffset()
+	}
+	return g.NextOffset
+}
+
+var _ shard.TailReader = (*consumerGroups)(nil) // the shard detects this interface at run time
+
+// OldestWantedOffset implements shard.TailReader. Unsettled records are wanted, because they may be redelivered.
+func (gs *consumerGroups) OldestWantedOffset(from record.Offset) record.Offset {
+	oldest := fanout.NoReader
+	for name := range gs.waitingPolls {
+		if next := gs.nextOffsetOf(gs.Group(name)); next >= from {
+			oldest = min(oldest, next)
+		}
+	}
+	for name, g := range gs.Groups() {
+		isActive := g.InFlight() > 0 || gs.offeredRecordCounts[name] > 0
+		if isActive && g.NextOffset >= from {
+			oldest = min(oldest, g.Position())
+		}
+	}
+	return oldest
 }
 
 func (r *Poll) onFinished(_ *core.Loop, o model.Outcome) {
@@ -138,7 +166,7 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *Poll, limit 
 	if !r.HoldsOtherRecords && gs.soloDeliveryMembers[r.Group] == r.MemberID {
 		delete(gs.soloDeliveryMembers, r.Group)
 	}
-	if mean := int(s.Ring().MeanRecordBytes()); mean > 0 {
+	if mean := int(s.MeanRecordBytes()); mean > 0 {
 		limit = min(limit, r.byteLimit()/mean+1)
 	}
 	p := queue.Poll{MaxRecords: min(limit, r.MaxRecords, MaxPollRecords), EndOffset: gs.deliverableEnd(g),

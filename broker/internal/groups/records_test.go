@@ -3,6 +3,7 @@ package groups
 import (
 	"strings"
 	"testing"
+	"time"
 
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
@@ -10,6 +11,7 @@ import (
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/disktest"
 	"felix/broker/internal/shard/shardtest"
+	"felix/core"
 	"felix/wal/record"
 )
 
@@ -62,5 +64,32 @@ func TestPointReadsReadOnlyTheirBatch(t *testing.T) {
 		if read := disk.BytesReadBy(c.read); read < c.batchBytes || read > c.batchBytes+pointReadOverheadBytes {
 			t.Errorf("%s: read %d bytes for a batch of %d", c.name, read, c.batchBytes)
 		}
+	}
+}
+
+func TestGroupThatKeepsUpReadsFromMemory(t *testing.T) {
+	b := openBroker(t, withLimits(Limits{}), shardtest.Durable{Dir: t.TempDir()})
+	s := b.Stream(model.StreamConfig{Name: "jobs", Durable: true}).Shards()[0]
+	checkInMemory := func(what string, r *Poll) {
+		t.Helper()
+		shardtest.Check(t, what+": claims", len(r.Claims), 1)
+		shardtest.Check(t, what+": needs the disk", r.NeedsDiskRead, false)
+		r.Release()
+	}
+	for next := record.Offset(0); next < 6; next += 2 {
+		waiting := submitGroup(t, s, &Poll{MaxRecords: 1, Wait: true})
+		b.Eventually(s, "a waiting poll", func(*core.Loop) bool { return len(groupsOf(s).waitingPolls) > 0 })
+		b.advanceGroups(s, 10*time.Second)
+		b.Eventually(s, "an empty ring", func(*core.Loop) bool { return s.Ring().MemoryBytes() == 0 })
+		b.Publish(s, shardtest.Payloads("small"))
+		checkInMemory("after a long wait", waitGroup(t, waiting))
+		b.advanceGroups(s, 10*time.Second)
+		b.Publish(s, shardtest.Payloads(strings.Repeat("x", 300<<10)))
+		b.advanceGroups(s, 10*time.Second)
+		must(t, s, &Settle{Op: Nack, Offset: next})
+		checkInMemory("redelivery", must(t, s, &Poll{MaxRecords: 1}))
+		checkInMemory("after a slow job", must(t, s, &Poll{MaxRecords: 1}))
+		must(t, s, &Settle{Op: Ack, Offset: next})
+		must(t, s, &Settle{Op: Ack, Offset: next + 1})
 	}
 }

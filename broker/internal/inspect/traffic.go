@@ -85,7 +85,7 @@ func Subscription(s *shard.Shard, sub *fanout.Subscription) SubscriptionView {
 	}
 	v.LagBytes = uint64(max(sub.QueuedBytes(), 0))
 	if v.Next < v.Tail {
-		v.LagBytes += uint64(v.Tail-v.Next) * uint64(s.Ring().MeanRecordBytes())
+		v.LagBytes += uint64(v.Tail-v.Next) * uint64(s.MeanRecordBytes())
 	}
 	return v
 }

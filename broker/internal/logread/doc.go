@@ -43,8 +43,8 @@
 // # Fetches
 //
 // A Fetch reads many shards for a client that pulls records, such as a Kafka consumer. It posts one task to
-// each core that owns some of them. The task borrows frames from the rings, which keep recent records up to
-// their limits whether or not a shard has subscriptions. If there are too few records, the task adds the fetch to
+// each core that owns some of them. The task borrows frames from the rings, which keep recent records while
+// fetches read near the end of their shards. If there are too few records, the task adds the fetch to
 // each shard's Fetches. The shard reports new frames to them, and a deletion, a step-down or a move wakes
 // them. For a shard without waiters, this costs one comparison per flush.
 //

@@ -44,6 +44,8 @@ type FetchSource interface {
 	Fetches() *Fetches
 	// Watermarks returns the shard's end offsets, or the reason why this broker does not serve the shard.
 	Watermarks() (committed, appended record.Offset, err error)
+	// OnPull reports a request for the records from an offset on, so that the shard keeps later records in memory.
+	OnPull(l *core.Loop, from record.Offset)
 	// ConfirmLeader returns a channel that receives whether a quorum has confirmed this broker as the leader. It
 	// returns nil if the shard is not replicated.
 	ConfirmLeader(*core.Loop) <-chan bool
@@ -70,7 +72,8 @@ type FetchPart struct {
 	isChanged             bool // the part is in Fetch.changed
 
 	// The shard's loop owns the remaining fields.
-	waitingFetch *Fetch // valid while the part is in Fetches.waiters
+	waitingFetch *Fetch        // valid while the part is in Fetches.waiters
+	waitingFrom  record.Offset // the loop's copy of From
 	waiterLink   intrusive.Link[FetchPart]
 }
 
@@ -209,9 +212,11 @@ func (p *FetchPart) collect(l *core.Loop, lendBytes int) (foundBytes int) {
 		p.rejectOffset(l, record.CursorTooOld, start)
 	case p.From > appended:
 		p.rejectOffset(l, record.CursorInFuture, p.End)
-	case p.From >= readableEnd || lendBytes <= 0:
 	default:
-		return p.borrowFrames(min(max(p.MaxBytes, 1), lendBytes), readableEnd)
+		p.Source.OnPull(l, p.From)
+		if p.From < readableEnd && lendBytes > 0 {
+			return p.borrowFrames(min(max(p.MaxBytes, 1), lendBytes), readableEnd)
+		}
 	}
 	return 0
 }
@@ -308,6 +313,7 @@ func (c *fetchCore) stopWaiting(*core.Loop) {
 
 // startWaiting adds p to the waiters of its shard, unless it is already there.
 func (p *FetchPart) startWaiting(f *Fetch) {
+	p.waitingFrom = p.From
 	if !p.waiterLink.Linked() {
 		p.waitingFetch = f
 		p.Source.Fetches().waiters.PushBack(p, &p.waiterLink)
@@ -327,12 +333,19 @@ type Fetches struct {
 // HasWaiters reports whether a fetch waits for records of the shard.
 func (fs *Fetches) HasWaiters() bool { return fs.waiters.Len() > 0 }
 
-// Notify reports frames that have become readable to the waiting fetches.
-func (fs *Fetches) Notify(frames []*fanout.Frame) {
-	bytes := 0
-	for _, frame := range frames {
-		bytes += frame.Size()
+// OldestWantedOffset returns the lowest offset at or after from at which a fetch waits, or fanout.NoReader.
+func (fs *Fetches) OldestWantedOffset(from record.Offset) record.Offset {
+	oldest := fanout.NoReader
+	for p := fs.waiters.Front(); p != nil; p = p.waiterLink.Next() {
+		if p.waitingFrom >= from {
+			oldest = min(oldest, p.waitingFrom)
+		}
 	}
+	return oldest
+}
+
+// Notify reports the size of the records that have become readable to the waiting fetches.
+func (fs *Fetches) Notify(bytes int) {
 	for p := fs.waiters.Front(); p != nil; {
 		next := p.waiterLink.Next()
 		p.notify(bytes)

@@ -59,6 +59,9 @@ func TestFetchWaitsForMinBytesAndReadsTheTailFromMemory(t *testing.T) {
 	for _, isDurable := range []bool{false, true} {
 		b := shardtest.Open(t, shardtest.Options{Cores: 2}, shardtest.Durable{Dir: t.TempDir()})
 		shards := b.Stream(model.StreamConfig{Name: "s", Shards: 2, Durable: isDurable}).Shards()
+		earlier := logread.NewFetch([]*logread.FetchPart{{Source: shards[0].FetchSource()}})
+		shardtest.Check(t, "earlier fetch", earlier.CollectOffCore(t.Context(), 0, 0, 0), nil)
+		earlier.CloseOffCore()
 		b.Publish(shards[0], &shard.Append{Records: shardtest.Records(0, 5), RecordCount: 5})
 		parts := []*logread.FetchPart{
 			{Source: shards[0].FetchSource(), From: 3, MaxBytes: 1 << 20},

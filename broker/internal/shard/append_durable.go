@@ -19,7 +19,7 @@ func (log *shardLog) markBlocked(l *core.Loop) {
 	log.lane.host.ScheduleRetry(l)
 }
 
-// appendDurable writes a batch to the lane and the ring, or completes the request with a rejection.
+// appendDurable writes a batch to the lane, or completes the request with a rejection.
 // If the lane is busy, it changes nothing and returns false.
 func (log *shardLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 	s := log.shard
@@ -101,9 +101,6 @@ func (log *shardLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 		a.finish(l, model.Appended)
 		return true
 	}
-	if s.ring.NeedsNewSlab(records, count, a.Publisher, attributed) {
-		s.flush(l)
-	}
 	b := &ln.batch
 	*b = wal.Batch{
 		Kind: wal.KindRecords, Shard: log.id, Base: s.appended, Count: count,
@@ -137,8 +134,8 @@ func (log *shardLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 	if a.HasIDs {
 		s.ids.Keep(addedIDs)
 	}
-	a.BaseOffset = s.ring.Append(records, count, b.Time, a.Publisher, attributed)
-	s.appended = s.ring.Tail()
+	a.BaseOffset = s.appended
+	s.tail().add(l, records, count, b.Time, a.Publisher, attributed)
 	ln.AppendedBytes += uint64(len(records)+len(b.Extensions)) + lane.BatchOverheadBytes
 	s.markDirty(l)
 	if fromProducer {

@@ -8,6 +8,7 @@
 // # Where to look
 //
 //	appending a batch             shard.go, append*.go, backpressure.go
+//	the ring of a durable shard   tail.go
 //	the shards of a lane          lane.go
 //	the work of a loop pass       host.go
 //	idempotence                   producer_state.go
@@ -37,7 +38,7 @@
 //
 //	Shard.Append   reject (deleted), hold (backpressure), or check the sequence (idempotent)
 //	  Log().Append durable only: copy into the commit group, reject, or hold (busy)
-//	  ring.Append  copy into the ring and assign offsets                      => appended
+//	  ring.Append  copy into the ring; durable: only for readers near the end => appended
 //	  commitOffset in memory: immediately; durable: in LanePoller.Poll        => committed
 //	  mayAck       call Append.Done
 //	Host.Poll      at the end of the loop pass: seal the frame, commit the lanes
@@ -54,11 +55,24 @@
 // order in Shard.blockedAppends and keep the slots and bytes that their sessions reserved. They resume in the
 // loop pass in which the backpressure ends. An append whose deadline passes first is rejected.
 //
-// The ring of a durable shard is an in-memory copy of the log's tail. It drops delivered records, and
-// lagging subscriptions read older records through ReadArchive.
-//
 // Startup has this order: open the lanes, Host.AddLane, Stream.Open, Recover, and start the loops.
 // Recover takes offsets from the lanes, and restores state machines from snapshots and later batches.
+//
+// # The ring of a durable shard
+//
+// The ring of a durable shard is a cache of the end of its log. The shard fills it only while a reader is near that
+// end, which means within the ring's capacity. Other batches bypass the ring, which then starts again after them.
+//
+//	subscription    counts until it ends, from its oldest queued record
+//	consumer group  counts while it has waiting polls or records in flight, from its oldest unsettled record
+//	fetch or poll   counts while it waits, and for pullTimeout afterwards, from the requested offset
+//
+// A reader that catches up starts the filling before it arrives, and reads the log until it reaches the start of the
+// ring. When bypassed records commit, live subscriptions read them through ReadArchive and then become live again.
+// No reader depends on the ring for correctness. Page reads, such as those of the HTTP API, always use the log.
+//
+// The shard reviews its readers for each new slab and once per second, and frees the records that all have passed.
+// An idle shard therefore has an empty ring, but its next batch still reaches waiting readers from memory.
 //
 // # Changelogs
 //
@@ -157,8 +171,8 @@
 //  1. The offsets of a shard start at 0 and have no gaps, and a batch is never split. A shard whose
 //     log was lost continues at the next multiple of record.OffsetsPerGeneration. A stream that replaces
 //     a deleted stream adds Origin.BaseOffset to its first offset and to these multiples.
-//  2. ring start <= delivered <= committed <= appended. For an in-memory shard, the last three are
-//     equal at the end of each loop pass.
+//  2. delivered <= committed <= appended, and a leader's ring ends at appended. For an in-memory shard, all three
+//     are equal at the end of each loop pass. Only the ring of a durable shard may start after delivered.
 //  3. Append.Done is called exactly once, on the owning loop. Accepted appends complete in order. A
 //     Duplicate keeps its position in that order and waits until the original batch is committed.
 //  4. A rejected append consumes neither an offset nor a sequence number. OutcomeUnknown and

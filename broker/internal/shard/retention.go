@@ -14,6 +14,11 @@ import (
 // retentionInterval is how often a host applies the retention limits of its shards.
 const retentionInterval = time.Second
 
+// needsPeriodicCheck reports whether the retentionChecker has work for s. It also frees the rings of durable shards.
+func (s *Shard) needsPeriodicCheck() bool {
+	return s.log != nil && s.ring.MemoryBytes() > 0 || s.needsRetentionCheck()
+}
+
 // needsRetentionCheck reports whether s needs periodic retention checks. A non-empty durable shard
 // needs them if it has any retention limit, and a non-empty in-memory shard if it has an age limit.
 // The same checks expire message IDs and advance the marks of growths.
@@ -45,13 +50,13 @@ func (s *Shard) Retention() wal.Retention {
 // A retentionChecker periodically applies the retention limits of a host's shards. It is owned by the host's loop.
 type retentionChecker struct {
 	host       *Host
-	shards     []*Shard // shards for which needsRetentionCheck was true
+	shards     []*Shard // shards for which needsPeriodicCheck was true
 	timer      core.Timer
 	checkFn    func(*core.Loop)
 	isTrimming bool // trimLogs is in progress
 }
 
-// track adds s to the periodic check if it needs one. It stays there while needsRetentionCheck is true.
+// track adds s to the periodic check if it needs one. It stays there while needsPeriodicCheck is true.
 func (c *retentionChecker) track(l *core.Loop, s *Shard) {
 	if c.add(s) {
 		c.schedule(l)
@@ -60,7 +65,7 @@ func (c *retentionChecker) track(l *core.Loop, s *Shard) {
 
 // add is the part of track that may run before the loop starts. If it returns true, schedule must follow.
 func (c *retentionChecker) add(s *Shard) bool {
-	if s.retentionTracked || !s.needsRetentionCheck() {
+	if s.retentionTracked || !s.needsPeriodicCheck() {
 		return false
 	}
 	s.retentionTracked = true
@@ -81,15 +86,17 @@ func (c *retentionChecker) check(l *core.Loop) {
 	for _, s := range c.shards {
 		if s.log == nil {
 			s.ring.Trim(now)
+		} else {
+			s.tail().trim(l)
 		}
 		s.ids.Expire(l)
 		s.growth.Advance(l)
-		if !s.needsRetentionCheck() {
+		if !s.needsPeriodicCheck() {
 			s.retentionTracked = false
 			continue
 		}
 		kept = append(kept, s)
-		if s.log != nil && !c.isTrimming {
+		if s.log != nil && !c.isTrimming && s.needsRetentionCheck() {
 			retention := s.Retention()
 			if retention.MaxAge > 0 && s.ids.Table != nil {
 				retention.MaxAge = max(retention.MaxAge, s.ids.Lifetime()) // the IDs are restored from the records

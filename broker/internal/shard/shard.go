@@ -73,7 +73,7 @@ var _ fanout.Archive = (*Shard)(nil) // fanout.Topic detects this interface at r
 
 // watermarks holds the end offset of each stage that a record passes through.
 //
-// Invariant: ring start <= delivered <= committed <= appended, and delivered is the end of a frame.
+// Invariant: delivered <= committed <= appended, and delivered is not inside a frame of the ring.
 type watermarks struct {
 	appended  record.Offset // assigned an offset
 	committed record.Offset // as durable as the fsync mode requires; the high watermark
@@ -220,10 +220,11 @@ func (s *Shard) Bounds() (start, end record.Offset) {
 	return s.ring.Start(), s.VisibleEnd()
 }
 
-// ReadFrames implements fanout.Log. For a durable shard, it returns no frames for records that have
-// left the ring; ReadArchive reads them.
+// ReadFrames implements fanout.Log. For a durable shard, it returns no frames for records that are
+// not in the ring; ReadArchive reads them.
 func (s *Shard) ReadFrames(dst []*fanout.Frame, from record.Offset, maxFrames, maxBytes int) []*fanout.Frame {
 	if s.log != nil {
+		s.tail().onRead(from)
 		return s.ring.ReadFramesTo(dst, from, s.delivered, maxFrames, maxBytes)
 	}
 	if from >= s.ring.SealedEnd() {
@@ -282,10 +283,20 @@ func (s *Shard) flush(l *core.Loop) {
 		return // on a follower the watermarks advance, but the ring does not
 	}
 	s.ring.Seal()
+	if s.log != nil {
+		s.tail().deliverBypassed(l)
+		if s.delivered < s.ring.Start() || s.ring.MemoryBytes() == 0 {
+			return
+		}
+	}
 	to := s.ring.RoundDownToFrame(s.VisibleEnd())
 	if s.fetches.HasWaiters() {
 		s.host.frameBuf = s.ring.ReadFramesTo(s.host.frameBuf[:0], s.delivered, to, math.MaxInt, math.MaxInt)
-		s.fetches.Notify(s.host.frameBuf)
+		bytes := 0
+		for _, frame := range s.host.frameBuf {
+			bytes += frame.Size()
+		}
+		s.fetches.Notify(bytes)
 		fanout.ReleaseAll(s.host.frameBuf)
 	}
 	if len(s.topic.Subscriptions()) == 0 {

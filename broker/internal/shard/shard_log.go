@@ -27,6 +27,7 @@ type shardLog struct {
 	awaitingDisk  appendQueue   // appends that wait for the lane, in response order
 	servedSince   time.Duration // loop time at which this broker last began to serve the shard
 
+	tail    logTail
 	replays logread.Replays
 
 	failed            bool // a write failed; no further record becomes durable before a restart
@@ -39,7 +40,7 @@ type shardLog struct {
 }
 
 func newShardLog(s *Shard, ln *Lane, id uint64) *shardLog {
-	log := &shardLog{shard: s, lane: ln, id: id}
+	log := &shardLog{shard: s, lane: ln, id: id, tail: logTail{shard: s}}
 	log.writer = lane.Writer{Lane: ln.Lane, ID: id, Records: log}
 	return log
 }
