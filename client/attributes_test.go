@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -203,16 +204,10 @@ func TestAttributesOfCommits(t *testing.T) {
 // limit.
 func TestOversizedAttributesAreRejected(t *testing.T) {
 	c := clienttest.Run(t).Client()
-	var many []client.PublishOption
-	for range 65 {
-		many = append(many, client.Header("h", ""))
-	}
 	for want, opts := range map[string][]client.PublishOption{
-		"the key has 32769 bytes; the maximum is 32768":           {client.Key(strings.Repeat("k", 32769))},
-		"too many headers; the limit is 64":                       many,
-		"headers have 20008 bytes; the limit is 16384":            {client.Header("a", strings.Repeat("v", 10000)), client.Header("b", strings.Repeat("v", 10000))},
-		`header "trace" has a 5-byte name and a 16385-byte value`: {client.Header("trace", strings.Repeat("v", 16385))},
-		`header name is empty`:                                    {client.Header("", "v")},
+		"publish smaller records": {client.Key(strings.Repeat("k", 9<<20)), client.Header("a", strings.Repeat("v", 8<<20))},
+		"names must be UTF-8":     {client.Header("\xff", "v")},
+		`header name is empty`:    {client.Header("", "v")},
 	} {
 		_, err := c.Publish(within(t), "orders", nil, opts...)
 		if !errors.Is(err, client.ErrInvalid) || !strings.Contains(err.Error(), want) {
@@ -243,6 +238,43 @@ func TestPublisherHeadersAreIndependent(t *testing.T) {
 		check(t, err)
 		if want := fmt.Sprintf("%s a=1 b=2 c=3 by=%[1]s", m.Data); formatRecord(m.Key, m.Headers, m.Data) != want {
 			t.Fatalf("%q, want %q", formatRecord(m.Key, m.Headers, m.Data), want)
+		}
+	}
+}
+
+func TestLargeKeysAndHeaders(t *testing.T) {
+	c, ctx := clienttest.Run(t).Client(), within(t)
+	var want []string
+	for i, size := range []int{32<<10 + 1, 65_520, 2 << 20, 65_533, 65_534, 65_535, 65_536} {
+		text, id := strings.Repeat("x", size), fmt.Sprint(i)
+		_, err := c.Publish(ctx, "orders", []byte("p"), client.Key(text), client.Header("h", text), client.ID(id))
+		check(t, err)
+		want = append(want, fmt.Sprintf("p key=%s h=%s felix-id=%s", text, text, id))
+	}
+	name, key := strings.Repeat("n", 300), strings.Repeat("k", 100_000)
+	opts := append(slices.Repeat([]client.PublishOption{client.Header(name, "")}, 300), client.Key(key))
+	_, _, err := c.PublishIf(ctx, "orders", client.Offset(len(want)), [][]byte{nil}, opts...)
+	check(t, err)
+	testReadAttributes(t, c, append(want, " key="+key+strings.Repeat(" "+name+"=", 300)))
+}
+
+func TestBatchOfManyRecords(t *testing.T) {
+	c, ctx := clienttest.Run(t).Client(), within(t)
+	batch := make([][]byte, 200_000)
+	for i := range batch {
+		batch[i] = fmt.Append(nil, i)
+	}
+	_, err := c.Publish(ctx, "orders", batch[0])
+	check(t, err)
+	sub, err := c.Subscribe(ctx, "orders", client.FromEarliest())
+	check(t, err)
+	defer sub.Close()
+	_, err = c.PublishBatch(ctx, "orders", batch[1:])
+	check(t, err)
+	for i, want := range batch {
+		m, err := sub.Next(ctx)
+		if err != nil || m.Offset != client.Offset(i) || string(m.Data) != string(want) {
+			t.Fatalf("record %d: %+v, %v", i, m, err)
 		}
 	}
 }

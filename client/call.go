@@ -58,10 +58,14 @@ type Envelope struct {
 	Data    []byte // at most 1 MiB, not counting the headers
 }
 
-// AddHeader adds a header. The limits are those of [Header]. If the name is invalid or a limit is
-// exceeded, the error is ErrInvalid and e is unchanged. Copies of e are not affected.
+// AddHeader adds a header. All headers together may have 16 KiB, counting 3 extra bytes for each. If
+// the name is empty or not UTF-8, or the limit is exceeded,
+// the error is ErrInvalid and e is unchanged. Copies of e are not affected.
 func (e *Envelope) AddHeader(name, value string) error {
 	headers, err := record.AddHeader(e.Headers, name, value)
+	if err == nil {
+		err = wire.CheckCallHeaders(headers)
+	}
 	if err != nil {
 		return invalidf("add header", "", "%v", err)
 	}
@@ -77,7 +81,7 @@ func (c *Client) RequestWithHeaders(ctx context.Context, stream string, request 
 	if n := len(request.Data); n > wire.MaxCallBytes {
 		return Envelope{}, invalidf(op, stream, "request has %d bytes; the maximum is %d", n, wire.MaxCallBytes)
 	}
-	if err := request.Headers.Validate(); err != nil {
+	if err := wire.CheckCallHeaders(request.Headers); err != nil {
 		return Envelope{}, invalidf(op, stream, "%v", err)
 	}
 	t := c.getStreamState(c.config.namespace, stream)
@@ -289,7 +293,7 @@ func (s *requestStream) checkReplyHeaders(headers Headers) error {
 	if !s.conn.features.Has(wire.FeatureCallHeaders) {
 		return unsupportedError("serve", "", "headers on replies")
 	}
-	if err := headers.Validate(); err != nil {
+	if err := wire.CheckCallHeaders(headers); err != nil {
 		return fmt.Errorf("invalid reply: %w", err)
 	}
 	return nil

@@ -11,7 +11,6 @@ import (
 	"felix/client"
 	"felix/client/clienttest"
 	"felix/netio/wire"
-	"felix/wal/record"
 )
 
 func TestRequestWithHeaders(t *testing.T) {
@@ -48,7 +47,7 @@ func TestRequestWithHeaders(t *testing.T) {
 	}
 
 	largest := client.Envelope{Data: make([]byte, wire.MaxCallBytes)}
-	check(t, largest.AddHeader("a", strings.Repeat("v", record.MaxHeadersBytes-4)))
+	check(t, largest.AddHeader("a", strings.Repeat("v", wire.MaxCallHeadersBytes-4)))
 	if err := largest.AddHeader("b", ""); !errors.Is(err, client.ErrInvalid) {
 		t.Errorf("a header beyond the limit: %v", err)
 	}

@@ -34,14 +34,14 @@ func (o *publishOptions) setID(stream, id string) error {
 
 // idBytes returns how much the message ID adds to the attributes of each record.
 func (o *publishOptions) idBytes() int {
-	const headersLengthBytes = 2
+	withID := record.FieldBytes(len(o.headers) + record.IDOverheadBytes + len(o.id))
 	switch {
 	case o.id == "":
 		return 0
 	case len(o.headers) == 0:
-		return headersLengthBytes + record.IDOverheadBytes + len(o.id)
+		return withID
 	}
-	return record.IDOverheadBytes + len(o.id)
+	return withID - record.FieldBytes(len(o.headers))
 }
 
 // appendRecordsWithID appends the records of m, which has a message ID, to dst.

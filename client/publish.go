@@ -75,7 +75,7 @@ const (
 	optionNullHeader
 )
 
-// Key sets the key of the records, at most 32 KiB. Consumers receive it as Msg.Key. Records with
+// Key sets the key of the records. Consumers receive it as Msg.Key. Records with
 // the same key go to the same shard and keep their order. An empty key is a valid key. Records
 // without a key are distributed over all shards, one batch at a time, unless [Ordered] or [ID] is given.
 //
@@ -93,8 +93,8 @@ func Key[K ~string | ~[]byte](key K) PublishOption {
 	return o
 }
 
-// Header adds a header to the records. Consumers receive it in Msg.Headers. A record may have up to
-// 64 headers with a total of 16 KiB. The name must be 1 to 255 bytes of UTF-8, and the value may
+// Header adds a header to the records. Consumers receive it in Msg.Headers. Only the size of a
+// record limits its key and headers. The name must be UTF-8 and not empty, and the value may
 // hold any bytes. If a name is repeated, Headers.Get returns the last value.
 func Header(name, value string) PublishOption {
 	return PublishOption{kind: optionHeader, text: name, value: value}
@@ -172,9 +172,6 @@ func (o *publishOptions) apply(stream string, opts []PublishOption) error {
 	for i := range opts {
 		switch p := &opts[i]; p.kind {
 		case optionKey:
-			if len(p.text) > record.MaxKeyBytes {
-				return invalidf("publish", stream, "the key has %d bytes; the maximum is %d", len(p.text), record.MaxKeyBytes)
-			}
 			o.key, o.hasKey = p.text, true
 		case optionHeader:
 			if p.text == record.IDHeader {
@@ -228,12 +225,6 @@ func (o *publishOptions) apply(stream string, opts []PublishOption) error {
 	if o.hasDelay || o.hasDeliveryTime {
 		if err := o.applyDelay(stream); err != nil {
 			return err
-		}
-	}
-	if o.id != "" && len(o.headers) > 0 {
-		// The ID counts towards the limits of the headers.
-		if _, err := record.AddHeader(o.headers, record.IDHeader, o.id); err != nil {
-			return invalidf("publish", stream, "%v", err)
 		}
 	}
 	return nil

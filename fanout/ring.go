@@ -135,12 +135,22 @@ func (r *Ring) slabWithSpace(size int) *slab {
 	return s
 }
 
-// Append copies a batch of count records, at least one, into a single frame and returns the offset
+// maxFrameRecords limits the records of a frame. A reader walks a frame from its start to find a record, for
+// example for each claim of a consumer group. That takes about 0.2 ms at this limit, but would take over 10 ms
+// for the four million empty records that fit a batch.
+const maxFrameRecords = 1 << 16
+
+// Append copies a batch of count records, at least one, into one frame per maxFrameRecords and returns the offset
 // of its first record. It does not retain the records slice. publisher may be empty and has at most
 // wire.MaxPublisherBytes bytes. attributed means that every record starts with its attributes.
 // Batches share a frame only if they agree in publisher and attributed.
 func (r *Ring) Append(records []byte, count uint32, nowMicros int64, publisher string, attributed bool) record.Offset {
 	base := r.tail
+	for ; count > maxFrameRecords; count -= maxFrameRecords {
+		size, _ := record.Check(records, maxFrameRecords) // the caller has validated the records
+		r.Append(records[:size], maxFrameRecords, nowMicros, publisher, attributed)
+		records = records[size:]
+	}
 	f := r.extendableFrame(len(records), count, publisher, attributed)
 	if f == nil {
 		r.Seal()
@@ -149,7 +159,7 @@ func (r *Ring) Append(records []byte, count uint32, nowMicros int64, publisher s
 		if s == nil {
 			s = r.startSlab(size, nowMicros)
 		}
-		f = s.beginFrame(base, nowMicros, publisher, attributed)
+		f = s.beginFrame(r.tail, nowMicros, publisher, attributed)
 		r.openFrame = f
 	}
 	f.slab.extendFrame(f, records, count)

@@ -24,6 +24,9 @@ type RecordContent struct {
 	NullHeaders []string `json:"null_headers,omitempty"`
 	// TimestampMillis is the producer's timestamp in Unix milliseconds, if the record has a timestamp.
 	TimestampMillis *int64 `json:"timestamp_ms,omitempty"`
+	// AttributesTruncated is true if a response omits the part of the key or of the headers beyond 256 KiB.
+	// A publish must not set it.
+	AttributesTruncated bool `json:"attributes_truncated,omitempty"`
 }
 
 // NewRecordContent copies a record's key, headers and payload into the text or Base64 fields. A nil

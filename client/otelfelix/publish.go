@@ -38,7 +38,7 @@ func endPublish(span trace.Span, ack client.Ack, err error) {
 }
 
 // Publish calls [client.Client.Publish] in a publish span. The headers that propagate the span count
-// against the limits of the record's headers.
+// towards the size of the record.
 func (c *Client) Publish(
 	ctx context.Context, stream string, data []byte, opts ...client.PublishOption,
 ) (client.Ack, error) {

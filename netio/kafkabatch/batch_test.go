@@ -68,16 +68,17 @@ func encodeAll(dst, records []byte) []byte {
 	return e.Finish()
 }
 
-// variedRecords returns records with null, empty and longest fields.
+// variedRecords returns records with null, empty and wide fields.
 func variedRecords() []kmsg.Record {
 	return []kmsg.Record{
 		{Key: []byte("key"), Value: []byte("value"), Headers: []kmsg.Header{{Key: "a", Value: []byte("1")}}},
 		{},
 		{Key: []byte{}, Value: []byte{}, TimestampDelta64: -5},
 		{TimestampDelta64: -testMillis - 1, Headers: []kmsg.Header{{Key: "null"}, {Value: []byte{}}, {Key: "null"}}},
-		{Key: []byte{}, Headers: make([]kmsg.Header, record.MaxHeaders)},
-		{Key: make([]byte, record.MaxKeyBytes), Value: make([]byte, 70_000), Headers: []kmsg.Header{
-			{Key: strings.Repeat("n", 255), Value: make([]byte, record.MaxHeadersBytes-258)},
+		{Key: []byte{}, Headers: make([]kmsg.Header, 22_000)},
+		{Key: make([]byte, 65_534), Value: make([]byte, 70_000), Headers: []kmsg.Header{
+			{Key: strings.Repeat("n", 255), Value: make([]byte, 65_533)},
+			{Key: strings.Repeat("n", 256), Value: make([]byte, 65_535)},
 		}},
 	}
 }
@@ -238,10 +239,6 @@ func TestInvalidBatches(t *testing.T) {
 		{raw("\x00\x00\x00\x01\x01\x00\x00"), ErrInvalidRecord, "lengths"},         // extra byte
 		{raw("\x00\x00\x00\x01\x01\x02\x01\x01"), ErrInvalidRecord, "lengths"},     // null header name
 		{raw("\x00\x00\x00\x01\x01\x02\x00\x01\x00"), ErrInvalidRecord, "lengths"}, // extra byte after a header
-		{batchOf(kmsg.Record{Key: make([]byte, 32769)}), ErrInvalidRecord, "limit is 32768"},
-		{withHeaders(make([]kmsg.Header, 65)...), ErrInvalidRecord, "limit is 64"},
-		{withHeaders(kmsg.Header{Key: strings.Repeat("n", 256)}), ErrInvalidRecord, "limit is 255"},
-		{withHeaders(kmsg.Header{Value: make([]byte, 16382)}), ErrInvalidRecord, "limit is 16384"},
 		{withHeaders(kmsg.Header{Key: "\xff"}), ErrInvalidRecord, "UTF-8"},
 	}
 	for i, test := range tests {

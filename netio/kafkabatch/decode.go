@@ -13,8 +13,8 @@ import (
 const (
 	// fixedRecordBytes is the size of the length, the flags and the timestamp of a decoded record.
 	fixedRecordBytes = record.LengthPrefixBytes + 1 + record.TimestampBytes
-	// maxRecordGrowthBytes is the most that a record grows when it is decoded, apart from one byte per header.
-	// The key and the headers each have a length of two bytes.
+	// maxRecordGrowthBytes is the most that a record grows when it is decoded, if the key and the headers
+	// each have a length of two bytes. It excludes the growth of each header.
 	maxRecordGrowthBytes = fixedRecordBytes + 2 + 2 - minRecordBytes
 )
 
@@ -31,9 +31,9 @@ func DecodedBytesBound(batch []byte) (n int, known bool) {
 	}
 	size := len(batch) - headerBytes
 	count := int(min(binary.BigEndian.Uint32(batch[recordCountAt:]), uint32(size/minRecordBytes)))
-	// A header has at least two bytes in Kafka's encoding, and grows by at most one byte.
-	maxHeaderCount := min(count*record.MaxHeaders, (size-count*minRecordBytes)/2)
-	return size + count*maxRecordGrowthBytes + maxHeaderCount, true
+	// A header has at least two bytes in Kafka's encoding, and grows by one byte. Wide lengths add far less
+	// than that in proportion, so a record grows by at most half of its headers and its key.
+	return size + count*maxRecordGrowthBytes + (size-count*minRecordBytes)/2, true
 }
 
 // Decode validates the records of a batch and appends them to dst as felix records with attributes, each
@@ -120,7 +120,7 @@ func appendRecord(dst, b []byte, f form, baseMillis int64, maxBytes int) ([]byte
 		key = b[at : at+int(keyBytes)]
 		at += len(key)
 		flags |= record.FlagHasKey
-		size += 2 + len(key)
+		size += record.FieldBytes(len(key))
 	}
 	valueBytes, at := readVarint(b, at)
 	if valueBytes >= 0 {
@@ -135,12 +135,8 @@ func appendRecord(dst, b []byte, f form, baseMillis int64, maxBytes int) ([]byte
 	}
 	headerCount, at := readVarint(b, at)
 	switch {
-	case at > len(b) || headerCount < 0 || headerCount == 0 && at < len(b):
+	case at > len(b) || headerCount < 0 || headerCount > int64(len(b)) || headerCount == 0 && at < len(b):
 		return nil, errFieldLengths
-	case len(key) > record.MaxKeyBytes:
-		return nil, fmt.Errorf("its key has %d bytes; the limit is %d", len(key), record.MaxKeyBytes)
-	case headerCount > record.MaxHeaders:
-		return nil, fmt.Errorf("it has %d headers; the limit is %d", headerCount, record.MaxHeaders)
 	case headerCount > 0:
 		flags |= record.FlagHasHeaders
 		size += 2
@@ -162,7 +158,7 @@ func appendRecord(dst, b []byte, f form, baseMillis int64, maxBytes int) ([]byte
 		return nil, fmt.Errorf("it does not match the batch's attributes %#x", f)
 	}
 	if keyBytes >= 0 {
-		dst = binary.BigEndian.AppendUint16(dst, uint16(len(key)))
+		dst = record.AppendLength(dst, len(key))
 		dst = append(dst, key...)
 	}
 	if headerCount > 0 {
@@ -178,7 +174,7 @@ func appendRecord(dst, b []byte, f form, baseMillis int64, maxBytes int) ([]byte
 }
 
 // appendHeaders converts the count Kafka headers that make up b, and appends them with their total length. It
-// returns errOutputLimit if the headers, without that length, exceed maxBytes.
+// returns errOutputLimit if the headers, without the first two bytes of that length, exceed maxBytes.
 func appendHeaders(dst, b []byte, count, maxBytes int) ([]byte, error) {
 	start := len(dst)
 	dst = append(dst, 0, 0)
@@ -195,32 +191,22 @@ func appendHeaders(dst, b []byte, count, maxBytes int) ([]byte, error) {
 		}
 		value := b[at : at+int(max(valueBytes, 0))]
 		b = b[at+len(value):]
-		size += 1 + len(name) + 2 + len(value)
+		size += record.HeaderBytes(len(name), len(value))
 		switch {
-		case len(name) > record.MaxHeaderNameBytes:
-			return nil, fmt.Errorf("the name of header %d has %d bytes; the limit is %d",
-				i, len(name), record.MaxHeaderNameBytes)
 		case !utf8.Valid(name):
-			return nil, fmt.Errorf("header %d has the name %q; names must be UTF-8", i, name)
-		case size > record.MaxHeadersBytes:
-			return nil, fmt.Errorf("its headers have %d bytes up to header %q; the limit is %d",
-				size, name, record.MaxHeadersBytes)
-		case size > maxBytes:
+			return nil, fmt.Errorf("header %d has the name %.64q; names must be UTF-8", i, name)
+		case record.FieldBytes(size)-2 > maxBytes:
 			return nil, errOutputLimit
 		}
-		encodedLength := uint16(len(value))
-		if valueBytes < 0 {
-			encodedLength = record.NullHeaderLength
-		}
-		dst = append(dst, byte(len(name)))
-		dst = append(dst, name...)
-		dst = binary.BigEndian.AppendUint16(dst, encodedLength)
-		dst = append(dst, value...)
+		dst = record.AppendHeader(dst, name, value, valueBytes < 0)
 	}
 	if len(b) > 0 {
 		return nil, errFieldLengths
 	}
-	binary.BigEndian.PutUint16(dst[start:], uint16(size))
+	if record.FieldBytes(size) > 2+size {
+		dst = slices.Insert(dst, start, make([]byte, record.WideLengthBytes-2)...)
+	}
+	record.AppendLength(dst[:start], size) // overwrites the placeholder
 	return dst, nil
 }
 

@@ -27,7 +27,7 @@
 //
 // Invariants:
 //
-//  1. No part of a record is dropped. A record that exceeds a limit of package record fails its batch.
+//  1. No part of a record is dropped. A header name that is not UTF-8 fails its batch.
 //  2. The output of Decode passes record.Check and record.CheckAttributes.
 //  3. A size that the input declares never causes an allocation beyond the caller's limit. Every codec
 //     decompresses into one buffer, which also serves as its window, so the zstd window size and the LZ4

@@ -11,7 +11,7 @@ import (
 
 // maxRecordOverheadBytes is the size of the longest encodings of a Kafka record's length, attributes,
 // timestamp delta, offset delta, key length, value length and header count.
-const maxRecordOverheadBytes = 5 + 1 + 10 + 5 + 3 + 5 + 2
+const maxRecordOverheadBytes = 5 + 1 + 10 + 5 + 4 + 5 + 4
 
 // EncodedBytesBound returns an upper bound of the size of a batch with the given number of records.
 // recordBytes is the total length of the slices that are passed to Encoder.Add.
@@ -129,14 +129,11 @@ func (e *Encoder) Finish() []byte {
 
 // cutHeader splits the first header off a valid record.Headers. valueBytes is -1 for a null value.
 func cutHeader(h []byte) (name, value []byte, valueBytes int64, rest []byte) {
-	at := 1 + int(h[0])
-	name = h[1:at]
-	length := int(binary.BigEndian.Uint16(h[at:]))
-	rest = h[at+2:]
-	if length == record.NullHeaderLength {
+	name, value, rest = record.NextHeader(h)
+	if value == nil {
 		return name, nil, -1, rest
 	}
-	return name, rest[:length], int64(length), rest[length:]
+	return name, value, int64(len(value)), rest
 }
 
 // varintBytes returns the size of v as a zigzag varint. Multiplying by 9/64 divides by 7 for up to 64 bits.

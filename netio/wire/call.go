@@ -11,6 +11,17 @@ import (
 // MaxCallBytes is the maximum size of Call.Payload in a request, a reply or a failure.
 const MaxCallBytes = 1 << 20
 
+// MaxCallHeadersBytes is the maximum encoded size of Call.Headers.
+const MaxCallHeadersBytes = 16 << 10
+
+// CheckCallHeaders returns an error if h is invalid or exceeds MaxCallHeadersBytes.
+func CheckCallHeaders(h record.Headers) error {
+	if len(h) > MaxCallHeadersBytes {
+		return fmt.Errorf("headers have %d bytes; the limit is %d", len(h), MaxCallHeadersBytes)
+	}
+	return h.Validate()
+}
+
 // CallKind is the type of a request-reply frame.
 type CallKind uint8
 
@@ -58,7 +69,7 @@ type Call struct {
 	RetryAfterMillis uint32
 	Reason           []byte // UTF-8
 
-	// Headers belong to a request or reply, and have the limits of a record's headers. AppendCall
+	// Headers belong to a request or reply, and must pass CheckCallHeaders. AppendCall
 	// ignores them in other kinds of frames.
 	Headers record.Headers
 	Payload []byte // request or reply data, or the human-readable message of a failure
@@ -108,7 +119,7 @@ func (c *Call) Parse(body []byte) error {
 	case !utf8.Valid(c.Tenant) || !utf8.Valid(c.Namespace) || !utf8.Valid(c.Stream) || !utf8.Valid(c.Reason):
 		return fmt.Errorf("%w: call tenant, namespace, stream or reason is not valid UTF-8", ErrMalformed)
 	}
-	if err := c.Headers.Validate(); err != nil {
+	if err := CheckCallHeaders(c.Headers); err != nil {
 		return fmt.Errorf("%w: call: %w", ErrMalformed, err)
 	}
 	return nil

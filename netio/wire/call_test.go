@@ -56,7 +56,6 @@ func TestCallWithInvalidHeaders(t *testing.T) {
 		"no headers":       "\x82" + id + "\x00\x00",
 		"truncated header": "\x82" + id + "\x00\x02\x01a",
 		"name not UTF-8":   "\x82" + id + "\x00\x04\x01\xff\x00\x00",
-		"65 headers":       "\x82" + id + "\x01\x04" + strings.Repeat("\x01a\x00\x00", 65),
 		"16 KiB and more":  "\x82" + id + "\x40\x04\x01a\x40\x00" + strings.Repeat("v", 0x4000),
 		"on a failure":     "\x83" + id + strings.Repeat("\x00", 9) + "\x00\x04\x01a\x00\x00",
 	} {

@@ -68,16 +68,10 @@ func TestPublishAttributes(t *testing.T) {
 		t.Fatal(err)
 	}
 	checkEqual(t, got, *p)
-	headers := strings.Repeat("\x01h\x00\x00", record.MaxHeaders+1)
 	for want, r := range map[string][]byte{
-		"attributes are truncated": record.Append(nil, nil),
-		"unknown flags":            record.Append(nil, []byte{4}),
-		"header 1 is truncated":    record.AppendWithAttributes(nil, "", false, record.Headers("\x02h"), nil),
-		"key has 32769 bytes; the limit is 32768": record.AppendWithAttributes(nil,
-			strings.Repeat("k", record.MaxKeyBytes+1), true, nil, nil),
-		"too many headers; the limit is 64": record.AppendWithAttributes(nil, "", false, record.Headers(headers), nil),
-		"headers have 16385 bytes; the limit is 16384": record.AppendWithAttributes(nil, "", false,
-			make([]byte, record.MaxHeadersBytes+1), nil),
+		"attributes are truncated":  record.Append(nil, nil),
+		"unknown flags":             record.Append(nil, []byte{4}),
+		"header 1 is truncated":     record.AppendWithAttributes(nil, "", false, record.Headers("\x02h"), nil),
 		`header 1 has invalid name`: record.AppendWithAttributes(nil, "", false, []byte{1, 0xff, 0, 0}, nil),
 	} {
 		p.Records = append(record.AppendWithAttributes(nil, "fine", true, nil, nil), r...)

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"iter"
+	"math"
 	"unicode/utf8"
 )
 
@@ -12,8 +13,13 @@ import (
 // headers and a flag for a null value. Either all records of a batch have an attribute prefix or none
 // do, and the enclosing frame or batch indicates which:
 //
-//	attributes  u8 flags  [i64 timestamp]  [u16 bytes, key]  [u16 bytes, headers]
-//	headers     (u8 bytes, name, u16 bytes, value)+
+//	attributes   u8 flags  [i64 timestamp]  [length, key]  [length, headers]
+//	headers      (name length, name, length, value)+
+//	length       u16 below 0xFFFE, or 0xFFFE and a u32; 0xFFFF marks a null header value
+//	name length  u8, or 0xFFFF and a u32
+//
+// A length must have its shortest form. The two forms of a name length are distinct because a name is
+// UTF-8, which never contains the byte 0xFF. Only the size of a record limits its key and headers.
 //
 // A record without attributes costs one extra byte, and only in a batch in which other records have
 // attributes. Numbers are big-endian.
@@ -27,8 +33,12 @@ const (
 
 	// TimestampBytes is the encoded size of a producer timestamp.
 	TimestampBytes = 8
-	// NullHeaderLength is the value length that marks a null header value. No bytes follow it.
-	NullHeaderLength = 0xFFFF
+
+	nullLength     = 0xFFFF // marks a null header value; no bytes follow it
+	wideLength     = 0xFFFE // precedes the u32 length of a key, a header value or all headers
+	wideNameLength = 0xFFFF // precedes the u32 length of a header name
+	// WideLengthBytes is the size of the longer form of a length.
+	WideLengthBytes = 2 + 4
 )
 
 // Meta holds the attributes of a record other than its key and headers. The broker stores and delivers
@@ -63,17 +73,6 @@ func (m Meta) EncodedBytes() int {
 	return 0
 }
 
-const (
-	// MaxKeyBytes is the maximum length of a record's key.
-	MaxKeyBytes = 32 << 10
-	// MaxHeaders is the maximum number of headers in a record. MaxHeadersBytes is their maximum
-	// total size, which includes 3 bytes of overhead per header.
-	MaxHeaders      = 64
-	MaxHeadersBytes = 16 << 10
-	// MaxHeaderNameBytes is the maximum length of a header name in bytes. Names must be UTF-8.
-	MaxHeaderNameBytes = 255
-)
-
 // Headers is the encoded list of a record's name-value pairs. It usually points into the record's
 // memory.
 type Headers []byte
@@ -84,7 +83,7 @@ func (h Headers) All() iter.Seq2[string, string] {
 	return func(yield func(name, value string) bool) {
 		for len(h) > 0 {
 			var name, value []byte
-			name, value, h = h.next()
+			name, value, h = NextHeader(h)
 			if name == nil || !yield(string(name), string(value)) {
 				return
 			}
@@ -97,7 +96,7 @@ func (h Headers) AllBytes() iter.Seq2[string, []byte] {
 	return func(yield func(name string, value []byte) bool) {
 		for len(h) > 0 {
 			var name, value []byte
-			name, value, h = h.next()
+			name, value, h = NextHeader(h)
 			if name == nil || !yield(string(name), value) {
 				return
 			}
@@ -112,68 +111,103 @@ func (h Headers) Get(name string) string {
 	return string(value)
 }
 
-// next decodes the first header of h, which must not be empty. name is nil if the header is
-// truncated, and value is nil if it is null.
-func (h Headers) next() (name, value []byte, rest Headers) {
-	value, ok := cutBytes(h[1:], int(h[0]))
-	if !ok {
+// NextHeader decodes the first header of h. name is nil if the header is truncated or malformed, and
+// value is nil if it is null. The results point into h.
+func NextHeader(h Headers) (name, value []byte, rest Headers) {
+	if len(h) < 2 {
 		return nil, nil, nil
 	}
-	name, rest = value, h[1+len(value):]
-	if len(rest) >= 2 && binary.BigEndian.Uint16(rest) == NullHeaderLength {
+	if binary.BigEndian.Uint16(h) == wideNameLength {
+		name, rest = cutWide(h, math.MaxUint8+1)
+	} else {
+		name, rest = cutBytes(h[1:], uint32(h[0]))
+	}
+	if len(rest) >= 2 && binary.BigEndian.Uint16(rest) == nullLength {
 		return name, nil, rest[2:]
 	}
-	value, ok = cutLengthPrefixed(rest)
-	if !ok {
+	value, rest = cutLengthPrefixed(rest)
+	if value == nil {
 		return nil, nil, nil
 	}
-	return name, value, rest[2+len(value):]
+	return name, value, rest
 }
 
 // AddHeader returns a copy of h with another header appended. It returns an error if the name is
-// empty or invalid, or the headers exceed a limit.
+// empty or not UTF-8.
 func AddHeader(h Headers, name, value string) (Headers, error) {
-	return addHeader(h, name, value, uint16(len(value)))
+	return addHeader(h, name, value, false)
 }
 
 // AddNullHeader is like AddHeader for a header with a null value.
 func AddNullHeader(h Headers, name string) (Headers, error) {
-	return addHeader(h, name, "", NullHeaderLength)
+	return addHeader(h, name, "", true)
 }
 
-func addHeader(h Headers, name, value string, encodedLength uint16) (Headers, error) {
+func addHeader(h Headers, name, value string, isNull bool) (Headers, error) {
 	if name == "" {
-		return nil, errors.New("header name is empty; use 1 to 255 bytes of UTF-8")
+		return nil, errors.New("header name is empty; use at least 1 byte of UTF-8")
 	}
-	if len(name) > MaxHeaderNameBytes || len(value) > MaxHeadersBytes {
-		return nil, fmt.Errorf("header %.64q has a %d-byte name and a %d-byte value; the limits are %d and %d bytes",
-			name, len(name), len(value), MaxHeaderNameBytes, MaxHeadersBytes)
+	if !utf8.ValidString(name) {
+		return nil, fmt.Errorf("header name %.64q is invalid; names must be UTF-8", name)
 	}
 	// Assigning the result to h would make h escape to the heap, along with the records of the
 	// caller's message.
-	more := append(make(Headers, 0, len(h)+1+len(name)+2+len(value)), h...)
-	more = append(append(more, byte(len(name))), name...)
-	more = append(binary.BigEndian.AppendUint16(more, encodedLength), value...)
-	return more, more.Validate()
+	more := append(make(Headers, 0, len(h)+HeaderBytes(len(name), len(value))), h...)
+	return AppendHeader(more, name, value, isNull), nil
 }
 
-// Validate returns an error if h is malformed, has an invalid name or exceeds a limit. An empty name is
+// HeaderBytes returns the encoded size of a header whose name and value have the given lengths.
+func HeaderBytes(nameBytes, valueBytes int) int {
+	if nameBytes > math.MaxUint8 {
+		return WideLengthBytes + nameBytes + FieldBytes(valueBytes)
+	}
+	return 1 + nameBytes + FieldBytes(valueBytes)
+}
+
+// AppendHeader appends an encoded header to dst. The name must be UTF-8. The value is ignored if isNull
+// is set.
+func AppendHeader[T string | []byte](dst []byte, name, value T, isNull bool) []byte {
+	if len(name) > math.MaxUint8 {
+		dst = binary.BigEndian.AppendUint16(dst, wideNameLength)
+		dst = binary.BigEndian.AppendUint32(dst, uint32(len(name)))
+	} else {
+		dst = append(dst, byte(len(name)))
+	}
+	dst = append(dst, name...)
+	if isNull {
+		return binary.BigEndian.AppendUint16(dst, nullLength)
+	}
+	return append(AppendLength(dst, len(value)), value...)
+}
+
+// FieldBytes returns the encoded size of a key, a header value or a list of headers of n bytes,
+// including its length.
+func FieldBytes(n int) int {
+	if n >= wideLength {
+		return WideLengthBytes + n
+	}
+	return 2 + n
+}
+
+// AppendLength appends the length of a key, a header value or a list of headers to dst.
+func AppendLength(dst []byte, n int) []byte {
+	if n >= wideLength {
+		return binary.BigEndian.AppendUint32(append(dst, wideLength>>8, wideLength&0xFF), uint32(n))
+	}
+	return binary.BigEndian.AppendUint16(dst, uint16(n))
+}
+
+// Validate returns an error if h is malformed or has a name that is not UTF-8. An empty name is
 // valid, because Kafka producers may send it.
 func (h Headers) Validate() error {
-	if len(h) > MaxHeadersBytes {
-		return fmt.Errorf("headers have %d bytes; the limit is %d", len(h), MaxHeadersBytes)
-	}
 	for n := 1; len(h) > 0; n++ {
 		var name []byte
-		name, _, h = h.next()
+		name, _, h = NextHeader(h)
 		if name == nil {
 			return fmt.Errorf("header %d is truncated", n)
 		}
 		if !utf8.Valid(name) {
-			return fmt.Errorf("header %d has invalid name %q; names must be UTF-8", n, name)
-		}
-		if n > MaxHeaders {
-			return fmt.Errorf("too many headers; the limit is %d", MaxHeaders)
+			return fmt.Errorf("header %d has invalid name %.64q; names must be UTF-8", n, name)
 		}
 	}
 	return nil
@@ -184,16 +218,16 @@ func (h Headers) Validate() error {
 func AttributesBytes(key string, keyed bool, headers Headers) int {
 	n := 1
 	if keyed {
-		n += 2 + len(key)
+		n += FieldBytes(len(key))
 	}
 	if len(headers) > 0 {
-		n += 2 + len(headers)
+		n += FieldBytes(len(headers))
 	}
 	return n
 }
 
 // AppendWithAttributes appends a record with an attribute prefix to dst. The key is included only
-// if keyed is true. The caller must have checked the key and headers against their limits.
+// if keyed is true. The headers must be valid.
 func AppendWithAttributes(dst []byte, key string, keyed bool, headers Headers, payload []byte) []byte {
 	return AppendWithMeta(dst, Meta{}, key, keyed, headers, payload)
 }
@@ -213,11 +247,11 @@ func AppendWithMeta(dst []byte, m Meta, key string, keyed bool, headers Headers,
 	}
 	if keyed {
 		dst[at] |= FlagHasKey
-		dst = append(binary.BigEndian.AppendUint16(dst, uint16(len(key))), key...)
+		dst = append(AppendLength(dst, len(key)), key...)
 	}
 	if len(headers) > 0 {
 		dst[at] |= FlagHasHeaders
-		dst = append(binary.BigEndian.AppendUint16(dst, uint16(len(headers))), headers...)
+		dst = append(AppendLength(dst, len(headers)), headers...)
 	}
 	return append(dst, payload...)
 }
@@ -229,7 +263,7 @@ func SplitAttributes(b []byte) (key []byte, headers Headers, payload []byte) {
 	if len(b) == 0 || b[0] > knownFlags {
 		return nil, nil, nil
 	}
-	parts, ok := b[0], true
+	parts := b[0]
 	b = b[1:]
 	if parts&FlagHasTimestamp != 0 {
 		if len(b) < TimestampBytes {
@@ -238,18 +272,16 @@ func SplitAttributes(b []byte) (key []byte, headers Headers, payload []byte) {
 		b = b[TimestampBytes:]
 	}
 	if parts&FlagHasKey != 0 {
-		key, ok = cutLengthPrefixed(b)
-		if !ok {
+		key, b = cutLengthPrefixed(b)
+		if key == nil {
 			return nil, nil, nil
 		}
-		b = b[2+len(key):]
 	}
 	if parts&FlagHasHeaders != 0 {
-		headers, ok = cutLengthPrefixed(b)
-		if !ok || len(headers) == 0 {
+		headers, b = cutLengthPrefixed(b)
+		if len(headers) == 0 {
 			return nil, nil, nil
 		}
-		b = b[2+len(headers):]
 	}
 	return key, headers, b[:len(b):len(b)]
 }
@@ -260,15 +292,13 @@ func CheckAttributes(records []byte, prefixBytes uint64) error {
 	for i := 0; len(records) > 0; i++ {
 		var b []byte
 		b, records = Next(records[prefixBytes:])
-		key, headers, payload := SplitAttributes(b)
+		_, headers, payload := SplitAttributes(b)
 		err := headers.Validate()
 		switch {
 		case payload == nil:
 			err = errors.New("attributes are truncated or have unknown flags")
 		case len(payload) > 0 && b[0]&FlagNullValue != 0:
 			err = fmt.Errorf("null value has a payload of %d bytes", len(payload))
-		case len(key) > MaxKeyBytes:
-			err = fmt.Errorf("key has %d bytes; the limit is %d", len(key), MaxKeyBytes)
 		}
 		if err != nil {
 			return fmt.Errorf("%w: record %d: %w", ErrMalformed, i, err)
@@ -277,20 +307,37 @@ func CheckAttributes(records []byte, prefixBytes uint64) error {
 	return nil
 }
 
-// cutLengthPrefixed returns the value at the start of b that is prefixed by a 16-bit length. The
-// result has no spare capacity. It returns false if b is too short.
-func cutLengthPrefixed(b []byte) ([]byte, bool) {
+// cutLengthPrefixed splits b after the field that starts with a length; see AppendLength. Both results
+// are nil if the field is truncated or its length is malformed.
+func cutLengthPrefixed(b []byte) (field, rest []byte) {
 	if len(b) < 2 {
-		return nil, false
+		return nil, nil
 	}
-	return cutBytes(b[2:], int(binary.BigEndian.Uint16(b)))
+	switch n := binary.BigEndian.Uint16(b); {
+	case n < wideLength:
+		return cutBytes(b[2:], uint32(n))
+	case n == wideLength:
+		return cutWide(b, wideLength)
+	}
+	return nil, nil
 }
 
-// cutBytes returns the first n bytes of b without spare capacity. It returns false if b is too
-// short.
-func cutBytes(b []byte, n int) ([]byte, bool) {
-	if len(b) < n {
-		return nil, false
+// cutWide is like cutLengthPrefixed for the longer form of a length, which must be at least minBytes.
+func cutWide(b []byte, minBytes uint32) (field, rest []byte) {
+	if len(b) < WideLengthBytes {
+		return nil, nil
 	}
-	return b[:n:n], true
+	n := binary.BigEndian.Uint32(b[2:])
+	if n < minBytes {
+		return nil, nil
+	}
+	return cutBytes(b[WideLengthBytes:], n)
+}
+
+// cutBytes splits b after n bytes. field has no spare capacity. Both results are nil if b is too short.
+func cutBytes(b []byte, n uint32) (field, rest []byte) {
+	if uint64(len(b)) < uint64(n) {
+		return nil, nil
+	}
+	return b[:n:n], b[n:]
 }

@@ -23,14 +23,40 @@ func TestHeaders(t *testing.T) {
 		t.Errorf("headers %q, a is %q", got, h.Get("a"))
 	}
 	for want, header := range map[string][2]string{
-		`header "` + strings.Repeat("n", 64) + `" has a 256-byte name`: {strings.Repeat("n", 256), ""},
-		`a 16385-byte value; the limits are 255 and 16384`:             {"n", strings.Repeat("v", MaxHeadersBytes+1)},
-		`headers have 16388 bytes`:                                     {"n", strings.Repeat("v", MaxHeadersBytes)},
-		`header name is empty`:                                         {"", "v"},
-		`header 1 has invalid name "\xff"`:                             {"\xff", "v"},
+		`header name is empty`:          {"", "v"},
+		`header name "\xff" is invalid`: {"\xff", "v"},
 	} {
 		if _, err := AddHeader(nil, header[0], header[1]); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%v, want %s", err, want)
+		}
+	}
+}
+
+func TestLengthsOnBothSidesOfTheWideForm(t *testing.T) {
+	sizes := []int{1, 254, 255, 256, 65529, 65530, 65533, 65534, 65535, 65536, 200_000}
+	for _, nameBytes := range sizes {
+		for _, valueBytes := range sizes {
+			name, value := strings.Repeat("n", nameBytes), strings.Repeat("\xff", valueBytes)
+			h, _ := AddHeader(nil, name, value)
+			records := AppendWithAttributes(nil, value, true, h, []byte("p"))
+			b, rest := Next(records)
+			key, headers, payload := SplitAttributes(b)
+			err := CheckAttributes(records, 0)
+			if err != nil || len(rest) > 0 || len(h) != HeaderBytes(nameBytes, valueBytes) ||
+				string(key) != value || headers.Get(name) != value || string(payload) != "p" {
+				t.Errorf("a name of %d bytes and a value of %d bytes have changed: %v", nameBytes, valueBytes, err)
+			}
+		}
+	}
+	for name, invalid := range map[string]string{
+		"short key in the wide form":  "\x01\xff\xfe\x00\x00\x00\x01k",
+		"short name in the wide form": "\x02\x00\x09\xff\xff\x00\x00\x00\x01n\x00\x00",
+		"truncated length":            "\x01\xff\xfe\x00",
+		"truncated key":               "\x01\xff\xfe\xff\xff\xff\xffk",
+		"null key":                    "\x01\xff\xff" + strings.Repeat("k", 0xFFFF),
+	} {
+		if CheckAttributes(Append(nil, []byte(invalid)), 0) == nil {
+			t.Errorf("%s: accepted", name)
 		}
 	}
 }

@@ -28,8 +28,7 @@ func CheckID(idBytes int) error {
 	return nil
 }
 
-// AppendID appends IDHeader with the given value to h. The caller must have checked the limits of
-// the ID and of the headers.
+// AppendID appends IDHeader with the given value to h. The caller must have checked the ID.
 func AppendID(h Headers, id string) Headers {
 	h = append(h, byte(len(IDHeader)))
 	h = append(h, IDHeader...)
@@ -90,8 +89,9 @@ type Duplicate struct {
 // of the batch have consecutive offsets.
 type Duplicates []Duplicate
 
-// duplicateBytes is the encoded size of a Duplicate: u16 other shard plus 1 or else 0, u16 index, u32 count
-// and u64 offset, big-endian. A batch has at most 65,536 records.
+// duplicateBytes is the encoded size of a Duplicate: u16 other shard plus 1 or else 0, u16 low bits of the
+// index, u8 high bits of the index, u24 count and u64 offset, big-endian. A frame of 16 MiB has fewer than
+// 2^22 records.
 const duplicateBytes = 16
 
 // Add returns ds with d added at the end. It extends the last range if d continues it.
@@ -155,7 +155,7 @@ func (ds Duplicates) AppendEncoded(dst []byte) []byte {
 		}
 		dst = binary.BigEndian.AppendUint16(dst, shard)
 		dst = binary.BigEndian.AppendUint16(dst, uint16(d.Index))
-		dst = binary.BigEndian.AppendUint32(dst, d.Count)
+		dst = binary.BigEndian.AppendUint32(dst, d.Index>>16<<24|d.Count)
 		dst = binary.BigEndian.AppendUint64(dst, uint64(d.Offset))
 	}
 	return dst
@@ -170,7 +170,11 @@ func ParseDuplicates(b []byte, maxRecords uint32) (Duplicates, error) {
 	var ds Duplicates
 	for end := uint64(0); len(b) > 0; b = b[duplicateBytes:] {
 		be := binary.BigEndian
-		d := Duplicate{Index: uint32(be.Uint16(b[2:])), Count: be.Uint32(b[4:]), Offset: Offset(be.Uint64(b[8:]))}
+		d := Duplicate{
+			Index:  uint32(b[4])<<16 | uint32(be.Uint16(b[2:])),
+			Count:  be.Uint32(b[4:]) & (1<<24 - 1),
+			Offset: Offset(be.Uint64(b[8:])),
+		}
 		if shard := be.Uint16(b); shard != 0 {
 			d.InOtherShard, d.Shard = true, uint32(shard-1)
 		}

@@ -44,3 +44,11 @@ func FuzzParseDuplicates(f *testing.F) {
 		}
 	})
 }
+
+func TestDuplicatesLateInLargeBatch(t *testing.T) {
+	want := Duplicate{Index: 3_000_001, Count: 70_000, Offset: 5, InOtherShard: true, Shard: 2}
+	got, err := ParseDuplicates(Duplicates{want}.AppendEncoded(nil), 1<<22)
+	if err != nil || len(got) != 1 || got[0] != want {
+		t.Errorf("got %+v, %v", got, err)
+	}
+}

@@ -26,7 +26,7 @@ const maxDeliveryTimeDigits = 15
 func (h Headers) Lookup(name string) (value []byte, ok bool) {
 	for len(h) > 0 {
 		var n, v []byte
-		n, v, h = h.next()
+		n, v, h = NextHeader(h)
 		if n != nil && string(n) == name {
 			value, ok = v, true
 		}
@@ -47,9 +47,10 @@ func (h Headers) DeliveryMicros() (int64, error) {
 	if !ok {
 		return 0, nil
 	}
+	value = value[:min(len(value), 32)] // enough for the error; avoids copying a long value
 	millis, err := strconv.ParseUint(string(value), 10, 64)
 	if err != nil || len(value) > maxDeliveryTimeDigits {
-		return 0, fmt.Errorf("header %s is %.32q; it must be a time in Unix milliseconds",
+		return 0, fmt.Errorf("header %s is %q; it must be a time in Unix milliseconds",
 			DeliverAtHeader, string(value))
 	}
 	return int64(millis) * 1000, nil

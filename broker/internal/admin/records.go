@@ -136,10 +136,28 @@ func recordJSON(shard uint32, r *model.Record, maxPayloadBytes int) api.Record {
 	return item
 }
 
+// maxShownAttributeBytes limits the key, and separately the headers, of a record in a response. The API form
+// of many short headers needs about 20 times their stored size in memory.
+const maxShownAttributeBytes = 256 << 10
+
+// leadingHeaders returns the first headers of h that fit maxShownAttributeBytes.
+func leadingHeaders(h record.Headers) record.Headers {
+	end := 0
+	for rest := h; len(rest) > 0; end = len(h) - len(rest) {
+		_, _, rest = record.NextHeader(rest)
+		if len(h)-len(rest) > maxShownAttributeBytes {
+			break
+		}
+	}
+	return h[:end]
+}
+
 // newRecordContent copies the parts of a record into their API form. It omits the timestamp -1, which Kafka
 // producers send for no timestamp.
 func newRecordContent(meta record.Meta, key []byte, headers record.Headers, payload []byte) api.RecordContent {
-	content := api.NewRecordContent(key, headers.AllBytes(), payload)
+	shownKey, shownHeaders := key[:min(len(key), maxShownAttributeBytes)], leadingHeaders(headers)
+	content := api.NewRecordContent(shownKey, shownHeaders.AllBytes(), payload)
+	content.AttributesTruncated = len(shownKey) < len(key) || len(shownHeaders) < len(headers)
 	content.NullPayload = meta.IsNull
 	if meta.HasTimestamp && meta.TimestampMillis != -1 {
 		content.TimestampMillis = new(meta.TimestampMillis)
@@ -237,8 +255,8 @@ func newAppend(b *api.PublishRequest, stream *shard.Stream) (a *shard.Append, er
 	if b.Key != nil {
 		key = []byte(*b.Key)
 	}
-	if len(key) > shard.MaxKeyBytes {
-		return nil, fmt.Errorf("the key has %d bytes; give at most %d", len(key), shard.MaxKeyBytes)
+	if b.AttributesTruncated {
+		return nil, errors.New("attributes_truncated is set; publish the complete key and headers without it")
 	}
 	meta := record.Meta{IsNull: b.NullPayload}
 	if meta.IsNull && len(payload) > 0 {

@@ -18,12 +18,17 @@ import (
 //	bit 63  set      bits 62-47  record count - 1      bits 46-31  epoch      bits 30-0  first record
 //
 // The sequence numbers of other producers count their batches from 0, and so never reach bit 63.
+//
+// A RecordSequence covers at most maxSequenceRecords. A larger batch arrives with the sequence of its first
+// records, which must follow the previous batch. It is stored with the sequence of its last records, which the
+// next batch must follow; see Stored.
 type RecordSequence uint64
 
 const (
 	recordSequenceFlag = 1 << 63
 	recordCountShift   = 47
 	epochShift         = 31
+	maxSequenceRecords = 1 << 16
 	// recordNumberMask wraps record numbers at 2^31.
 	recordNumberMask = 1<<epochShift - 1
 	// maxRecordDistance is half of the range of record numbers. A number that is further behind
@@ -35,11 +40,21 @@ const (
 	epochWindowBatches = 16
 )
 
-// NewRecordSequence returns the sequence of a batch of 1 to 65,536 records. epoch and
+// NewRecordSequence returns the sequence of a batch of at least one record. epoch and
 // firstRecord must not be negative.
 func NewRecordSequence(epoch int16, firstRecord int32, recordCount uint32) RecordSequence {
-	return recordSequenceFlag | RecordSequence(recordCount-1)<<recordCountShift |
+	return recordSequenceFlag | RecordSequence(min(recordCount, maxSequenceRecords)-1)<<recordCountShift |
 		RecordSequence(epoch)<<epochShift | RecordSequence(firstRecord)
+}
+
+// Stored returns the sequence with which a batch of recordCount records that starts with q is stored. It
+// returns zero if q is zero.
+func (q RecordSequence) Stored(recordCount uint32) RecordSequence {
+	if q == 0 || recordCount <= maxSequenceRecords {
+		return q
+	}
+	first := (q.firstRecord() + recordCount - maxSequenceRecords) & recordNumberMask
+	return q&^recordNumberMask | RecordSequence(first)
 }
 
 func (q RecordSequence) epoch() uint16       { return uint16(q >> epochShift) }
@@ -127,13 +142,14 @@ func (ps *Producers) checkRecordSequence(batch Sequence, committed record.Offset
 	case q.epoch() < newest.epoch():
 		return model.StaleEpoch, 0
 	}
+	stored := q.Stored(batch.RecordCount)
 	for _, b := range slices.Backward(h.batches[:h.length]) {
-		if b.sequence == q {
+		if b.sequence == stored {
 			return model.Duplicate, b.baseOffset
 		}
 	}
 	switch {
-	case !h.storedEarlier(q):
+	case !h.storedEarlier(q) || !h.storedEarlier(stored):
 		return model.SequenceGap, 0
 	case h.batches[0].baseOffset > committed:
 		return model.Overloaded, 0 // the original may not be committed yet

@@ -68,9 +68,10 @@ type Producers struct {
 
 // A Sequence identifies one batch of an idempotent producer.
 type Sequence struct {
-	Producer uint64
-	Number   uint64         // counts the producer's batches from 0
-	Records  RecordSequence // replaces Number unless it is zero
+	Producer    uint64
+	Number      uint64         // counts the producer's batches from 0
+	Records     RecordSequence // replaces Number unless it is zero
+	RecordCount uint32         // size of the batch; used only with Records
 	// MayResume lets an unknown producer start at any value of Records.
 	MayResume bool
 }
@@ -114,7 +115,7 @@ func (ps *Producers) Check(q Sequence, stored []byte, committed record.Offset) (
 // Remember records a batch that Check has accepted and that the shard has stored at the offset base.
 func (ps *Producers) Remember(q Sequence, stored []byte, base record.Offset) {
 	if q.Records != 0 {
-		ps.recordEpochBatch(q.Producer, epochBatch{sequence: q.Records, baseOffset: base})
+		ps.recordEpochBatch(q.Producer, epochBatch{sequence: q.Records.Stored(q.RecordCount), baseOffset: base})
 		return
 	}
 	ps.recordBatch(q.Producer, q.Number, batchEntry{digest: digest(stored), baseOffset: base})

@@ -59,7 +59,7 @@ func TestBatchKeyReachesSubscribers(t *testing.T) {
 	expect("history", subscribe("durable"))
 }
 
-func TestRecordCountAndKeyCopiesAreLimited(t *testing.T) {
+func TestKeyCopiesAreLimited(t *testing.T) {
 	f := startServer(t, fixtureOptions{})
 	f.createStream("s", 1, fanout.Block)
 	k := f.connect().openAuthenticated()
@@ -67,12 +67,12 @@ func TestRecordCountAndKeyCopiesAreLimited(t *testing.T) {
 		keyBytes, records, payloadBytes int
 		wantRejected                    bool
 	}{
-		{record.MaxKeyBytes, 1000, 0, true},
+		{shard.MaxKeyBytes, 1000, 0, true},
 		{1024, 1000, 0, false},
 		{1024, 2000, 0, true},
 		{1024, 2000, 300, false},
-		{0, shard.MaxBatchRecords, 0, false},
-		{0, shard.MaxBatchRecords + 1, 0, true},
+		{wire.MaxKeyBytes, 2, 0, false},
+		{0, 200_000, 0, false},
 	} {
 		payloads := slices.Repeat([]string{strings.Repeat("p", test.payloadBytes)}, test.records)
 		k.publish(batch(1, "s", strings.Repeat("k", test.keyBytes), payloads...))

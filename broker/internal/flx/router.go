@@ -158,9 +158,6 @@ func (sr *shardRouter) selectShard(s *shard.Stream, to *routeTarget) (*shard.Sha
 		stale, routedShards = false, w.shardCount
 	}
 	switch {
-	case len(to.key) > shard.MaxKeyBytes:
-		return nil, rejectf(wire.CodeInvalidRequest, "the key has %d bytes; the limit is %d", len(to.key),
-			shard.MaxKeyBytes)
 	case stale && (to.hasShard || to.hasKey):
 		return nil, rejectf(wire.CodeStaleWidth,
 			"stream %s has %d shards (%s), but the client routed by %d (%s); refresh the shard count",

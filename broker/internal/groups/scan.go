@@ -108,12 +108,16 @@ func scanRecord(stored []byte, hasAttributes, needsKey bool) (r queue.ScannedRec
 	return r
 }
 
-// readRing fills scan.records from the ring. It returns false if the ring lacks the first record.
+// readRing fills scan.records from the ring. It returns false if the ring lacks the first record, or
+// if that record is in a frame that is too large to scan on the loop.
 func (scan *groupScan) readRing() bool {
 	const maxFrames, maxBytes = 256, 1 << 20
 	s := scan.groups.shard
 	frames := s.Ring().ReadFramesTo(nil, scan.from, scan.groups.endOffset(), maxFrames, maxBytes)
 	defer fanout.ReleaseAll(frames)
+	if len(frames) > 0 && frames[0].Size() > maxBytes {
+		return false
+	}
 	var records []queue.ScannedRecord
 	cursor := logread.OpenFrames(frames, scan.from, scan.groups.endOffset())
 	for batch := range cursor.Batches {

@@ -349,9 +349,6 @@ func (p *produceReader) checkHeader(header kafkabatch.Header) *produceError {
 			header.ProducerID, header.ProducerEpoch)
 	case header.Codec == kafkabatch.CodecZstd && p.format.version < produceVersionZstd:
 		return produceErrorf(codeUnsupportedCompressionType, "zstd requires version %d of Produce", produceVersionZstd)
-	case header.RecordCount > shard.MaxBatchRecords:
-		return produceErrorf(codeMessageTooLarge, "the batch has %d records, and the limit is %d; send smaller batches",
-			header.RecordCount, shard.MaxBatchRecords)
 	}
 	return nil
 }

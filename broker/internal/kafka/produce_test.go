@@ -179,7 +179,7 @@ func TestProduceRejectsInvalidBatches(t *testing.T) {
 	c.expectBatches("INVALID_RECORD", batchSpec{headers: badTime}.encode("x"))
 	c.expectBatches("MESSAGE_TOO_LARGE", bomb)
 	c.expectBatches("MESSAGE_TOO_LARGE", batchSpec{}.encode(strings.Repeat("x", 1<<20)))
-	c.expectBatches("MESSAGE_TOO_LARGE", batchSpec{}.encode(make([]string, shard.MaxBatchRecords+1)...))
+	c.expectBatches("MESSAGE_TOO_LARGE", batchSpec{}.encode(make([]string, 90_000)...)) // too large once decoded
 	c.expectProduced("0 MESSAGE_TOO_LARGE",
 		produceRequestFor("small", valid, batchSpec{}.encode(strings.Repeat("x", 50))))
 	c.expectBatches("TRANSACTIONAL_ID_AUTHORIZATION_FAILED",

@@ -6,6 +6,7 @@ import (
 	"math"
 	"strings"
 
+	"felix/broker/internal/shard"
 	"felix/wal/record"
 )
 
@@ -107,8 +108,8 @@ var extremeTexts = []struct {
 	count, escapedBytes int
 }{
 	{"a", math.MaxInt, 2},
-	{"k", record.MaxKeyBytes - 64, 2},
-	{"\x7f", record.MaxKeyBytes - 64, 3}, // one byte in JSON, but four when Go quotes it
+	{"k", shard.MaxKeyBytes - 64, 2},
+	{"\x7f", shard.MaxKeyBytes - 64, 3}, // one byte in JSON, but four when Go quotes it
 	{"\n", math.MaxInt, 3},
 	{"\x01", math.MaxInt, 6},
 	{"a,", math.MaxInt, 4},
@@ -148,7 +149,7 @@ func (g *generator) records(hasAttributes bool) (records []byte, count uint32) {
 	encoded := record.Append(nil, payload)
 	if hasAttributes {
 		var headers record.Headers
-		for range g.pick("Headers", switchField, 2) * record.MaxHeaders {
+		for range g.pick("Headers", switchField, 2) * 1000 {
 			headers, _ = record.AddHeader(headers, "h", "")
 		}
 		encoded = record.AppendWithAttributes(nil, "", true, headers, payload)

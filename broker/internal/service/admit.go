@@ -41,10 +41,6 @@ func (s *Service) checkPublish(account *Account, p *Publish) error {
 		return errorf(KindInvalid, "the batch has %d bytes, with %d for the length of each record, and "+
 			"max_frame_bytes is %d; publish smaller batches", len(p.Records), record.LengthPrefixBytes, limit)
 	}
-	if p.RecordCount > shard.MaxBatchRecords {
-		return errorf(KindInvalid, "the batch has %d records, and the limit is %d; publish smaller batches",
-			p.RecordCount, shard.MaxBatchRecords)
-	}
 	if err := s.checkDeliveryTimes(p); err != nil {
 		return err
 	}
@@ -56,7 +52,7 @@ func (s *Service) checkPublish(account *Account, p *Publish) error {
 			return err
 		}
 	}
-	keyBytes := p.KeyExpansionBytes()
+	keyBytes := p.RepeatedKeyBytes()
 	if limit := shard.KeyExpansionLimit(len(p.Records)); keyBytes > int64(limit) {
 		return errorf(KindInvalid, "a key of %d bytes for each of %d records exceeds %d bytes; "+
 			"publish smaller batches", len(p.Key), p.RecordCount, limit)

@@ -11,14 +11,10 @@ import (
 	"felix/wal/record"
 )
 
-// MaxKeyBytes is the maximum length of a routing key or cache key. It is half of the metadata that
-// the log can store with a batch.
-const MaxKeyBytes = record.MaxKeyBytes
-
-// MaxBatchRecords limits the records of a batch that a client publishes. An event loop walks a batch
-// from its start to find a record, for example for each claim of a consumer group. That takes about
-// 0.2 ms at this limit, but would take over 10 ms for the four million empty records that fit a frame.
-const MaxBatchRecords = 1 << 16
+// MaxKeyBytes is the maximum length of the key of a cache value, a counter or keyed state. It also limits
+// the routing key in the metadata of a stored batch, of which it is half. A longer routing key is stored
+// only in the records.
+const MaxKeyBytes = 32 << 10
 
 // MaxKeyExpansionBytes is the largest result of KeyExpansionLimit.
 const MaxKeyExpansionBytes = 4 << 20
@@ -39,8 +35,11 @@ func (a *Append) KeyExpansionBytes() int64 {
 	if a.Key == nil || a.HasAttributes {
 		return 0
 	}
-	return int64(a.RecordCount) * int64(len(a.Key)+record.AttributesBytes("", true, nil))
+	return int64(a.RecordCount) * int64(1+record.FieldBytes(len(a.Key)))
 }
+
+// RepeatedKeyBytes is KeyExpansionBytes without the one copy of the key that the request itself contains.
+func (a *Append) RepeatedKeyBytes() int64 { return max(a.KeyExpansionBytes()-int64(len(a.Key)), 0) }
 
 // recordsToStore returns the batch's records in the form that the shard stores, and whether they
 // have attributes. The Python and Rust clients send one key per batch. That key is copied into each
@@ -97,8 +96,8 @@ type Append struct {
 	// offsets from BaseOffset. The batch fails with NotLeader instead of being forwarded, and its message
 	// IDs have no effect. It excludes HasIDs and Commit.
 	FromKafka bool
-	// Key is the routing key of the batch, or nil. It has at most MaxKeyBytes. Unless HasAttributes
-	// is set, the shard stores the key with each record, and KeyExpansionBytes must not exceed
+	// Key is the routing key of the batch, or nil. Unless HasAttributes
+	// is set, the shard stores the key with each record, and RepeatedKeyBytes must not exceed
 	// MaxKeyExpansionBytes.
 	Key []byte
 	// Publisher is the name of the publishing principal, or empty. It has at most

@@ -107,7 +107,7 @@ func (log *shardLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 		Time: s.host.AppendMicros(l), Records: records,
 	}
 	if fromProducer {
-		b.Producer, b.Sequence = a.ProducerID, cmp.Or(uint64(a.RecordSequence), a.Sequence)
+		b.Producer, b.Sequence = a.ProducerID, cmp.Or(uint64(a.RecordSequence.Stored(count)), a.Sequence)
 	}
 	b.Extensions = ln.encodeExtensions(a, attributed)
 	switch {
@@ -172,7 +172,7 @@ func (a *Append) OnLeadershipChecked(l *core.Loop, ok bool) {
 // valid until the next call.
 func (ln *Lane) encodeExtensions(a *Append, attributed bool) []byte {
 	ln.extensionsBuf = ln.extensionsBuf[:0]
-	if a.Key != nil {
+	if a.Key != nil && len(a.Key) <= MaxKeyBytes {
 		ln.extensionsBuf = wal.AppendExtension(ln.extensionsBuf, wal.ExtKey, a.Key)
 	}
 	if a.Publisher != "" {

@@ -120,9 +120,9 @@ func (a *inboundAppend) Bind(s *Shard) error {
 		return fmt.Errorf("cannot append records to cache %s", config.Name)
 	case a.Commit != nil && !config.Durable:
 		return fmt.Errorf("conditional append to in-memory stream %s is not supported", config.Name)
-	case len(a.Key) > MaxKeyBytes:
+	case len(a.Key) > MaxForwardedPayloadBytes:
 		return fmt.Errorf("key of %d bytes is too long", len(a.Key))
-	case a.KeyExpansionBytes() > MaxKeyExpansionBytes:
+	case a.RepeatedKeyBytes() > MaxKeyExpansionBytes:
 		return fmt.Errorf("key of %d bytes is too long to copy into %d records", len(a.Key), a.RecordCount)
 	case len(a.Publisher) > record.MaxPublisherBytes:
 		return fmt.Errorf("publisher name of %d bytes is too long", len(a.Publisher))

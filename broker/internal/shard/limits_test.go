@@ -41,7 +41,7 @@ func TestInvalidForwardedRequestsAreRejected(t *testing.T) {
 		"too few records":  {Records: one, RecordCount: 2},
 		"too many records": {Records: one},
 		"bad attributes":   {Records: one, RecordCount: 1, HasAttributes: true},
-		"long key":         {Records: one, RecordCount: 1, Key: make([]byte, 1<<16)},
+		"long key":         {Records: one, RecordCount: 1, Key: make([]byte, MaxForwardedPayloadBytes+1)},
 		"long publisher":   {Records: one, RecordCount: 1, Publisher: strings.Repeat("p", 256)},
 	} {
 		if parse(a) == nil {

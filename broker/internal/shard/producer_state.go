@@ -16,7 +16,10 @@ type producerState struct {
 
 // sequence identifies an idempotent batch.
 func (a *Append) sequence() dedup.Sequence {
-	return dedup.Sequence{Producer: a.ProducerID, Number: a.Sequence, Records: a.RecordSequence, MayResume: a.MayResume}
+	return dedup.Sequence{
+		Producer: a.ProducerID, Number: a.Sequence,
+		Records: a.RecordSequence, RecordCount: a.RecordCount, MayResume: a.MayResume,
+	}
 }
 
 // checkAppend is like Check, and sets the response fields of a. It also recognizes a resent batch from which

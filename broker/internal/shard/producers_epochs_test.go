@@ -45,6 +45,11 @@ func TestProducerWithEpochs(t *testing.T) {
 		{"resumed", 2, 0, math.MaxInt32, 2, true, model.Appended, 8},
 		{"wrapped", 2, 0, 1, 1, false, model.Appended, 10},
 		{"before the resumption", 2, 0, math.MaxInt32 - 1, 1, true, model.SequenceGap, 0},
+		{"large", 3, math.MaxInt16, 0, 200_000, false, model.Appended, 11},
+		{"retry of a large batch", 3, math.MaxInt16, 0, 200_000, false, model.Duplicate, 11},
+		{"retry with another large count", 3, math.MaxInt16, 0, 200_001, false, model.SequenceGap, 0},
+		{"inside a large batch", 3, math.MaxInt16, 1 << 16, 1, false, model.SequenceGap, 0},
+		{"after a large batch", 3, math.MaxInt16, 200_000, 1<<16 + 1, false, model.Appended, 200_011},
 	} {
 		a := epochAppend(step.id, step.epoch, step.first, step.count)
 		a.MayResume = step.mayResume
