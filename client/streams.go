@@ -354,6 +354,9 @@ type StreamOptions struct {
 	MaxBytes int64         // retention size per shard; 0 means the broker's setting
 	// DedupWindow is how long the stream remembers each [ID], in whole seconds from 1 s to 24 h. 0 means 2 min.
 	DedupWindow time.Duration
+	// LogAppendTime makes Kafka clients see and search the append time of each record instead of its [Timestamp].
+	// This client still receives both times.
+	LogAppendTime bool
 }
 
 // CreateStream creates a stream in the client's namespace, and blocks until the broker responds or
@@ -364,7 +367,7 @@ type StreamOptions struct {
 // broker does not support the request.
 func (c *Client) CreateStream(ctx context.Context, stream string, o StreamOptions) error {
 	return c.sendStreamChange(ctx, "create", stream, &wire.StreamCreate{
-		Scope: c.wireScope(stream), Shards: o.Shards, InMemory: o.InMemory,
+		Scope: c.wireScope(stream), Shards: o.Shards, InMemory: o.InMemory, LogAppendTime: o.LogAppendTime,
 		MaxAgeNanos: uint64(o.MaxAge), MaxBytes: uint64(o.MaxBytes), DedupWindowNanos: uint64(o.DedupWindow),
 	})
 }

@@ -29,6 +29,7 @@ type Ring struct {
 	firstFrameIndex int    // index in slabs[0] of the oldest retained frame
 	openFrame       *Frame // receives the next batch; sealed at the end of the pass
 	nextSizeClass   int    // size class of the next slab
+	isLogAppendTime bool   // see SetLogAppendTime
 
 	start, offeredEnd, sealedEnd, tail record.Offset
 
@@ -40,12 +41,12 @@ type Ring struct {
 }
 
 // Init prepares an empty ring whose first record will have the offset next. topic is the shard's
-// topic and may be nil. The ring keeps the arguments of SetOwner.
+// topic and may be nil. The ring keeps the arguments of SetOwner and SetLogAppendTime.
 func (r *Ring) Init(local *CoreState, topic *Topic, next record.Offset) {
 	*r = Ring{
 		coreState: local, topic: topic, tenant: r.tenant, subscribers: r.subscribers,
 		start: next, offeredEnd: next, sealedEnd: next, tail: next,
-		maxEncodedBytes: math.MaxInt64, maxAgeMicros: math.MaxInt64,
+		maxEncodedBytes: math.MaxInt64, maxAgeMicros: math.MaxInt64, isLogAppendTime: r.isLogAppendTime,
 	}
 }
 
@@ -129,7 +130,7 @@ func (r *Ring) slabWithSpace(size int) *slab {
 		return nil
 	}
 	s := r.slabs[len(r.slabs)-1]
-	if s.frameCount == len(s.frames) || s.freeBytes() < size {
+	if s.frameCount == len(s.frames) || s.freeBytes() < size || s.isLogAppendTime != r.isLogAppendTime {
 		return nil
 	}
 	return s
@@ -152,7 +153,7 @@ func (r *Ring) Append(records []byte, count uint32, nowMicros int64, publisher s
 		records = records[size:]
 	}
 	f := r.extendableFrame(len(records), count, publisher, attributed)
-	if f == nil {
+	if f == nil || r.isLogAppendTime && f.AppendMicros != nowMicros {
 		r.Seal()
 		size := frameSize(len(records), publisher)
 		s := r.slabWithSpace(size)
@@ -176,6 +177,8 @@ func (r *Ring) startSlab(needBytes int, nowMicros int64) *slab {
 		r.nextSizeClass = min(int(s.sizeClass)+1, maxGrowthSizeClass)
 	}
 	s.ring, s.createdMicros = r, nowMicros
+	s.isLogAppendTime = r.isLogAppendTime
+	s.maxTimestampMillis = math.MinInt64
 	r.slabs = append(r.slabs, s)
 	r.memoryBytes += s.memoryBytes()
 	c.slabs.ringBytes.Add(s.memoryBytes())

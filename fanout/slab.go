@@ -133,6 +133,8 @@ type slab struct {
 	usedBytes          uint32  // bytes of buf used by frames; equals the last frame's bufEnd
 	publisherNameBytes uint32  // bytes of buf used by publisher names
 
+	isLogAppendTime bool // see Ring.SetLogAppendTime
+
 	sizeClass uint8
 	pool      *SlabPool
 	home      *CoreState // the core whose ring has filled the slab, or nil
@@ -150,6 +152,8 @@ type slab struct {
 	createdMicros int64
 	evictionList  *intrusive.List[slab]
 	evictionLink  intrusive.Link[slab]
+
+	maxTimestampMillis int64 // see Ring.IndexTimestamp
 }
 
 // freeBytes returns the unused space in buf.

@@ -29,8 +29,15 @@ type batchRef struct {
 	shard      uint64
 	from       record.Offset
 	timeMicros int64 // append time of the batch
-	count      uint32
+	// maxTimestampMillis is an upper bound of the records' timestamps; see record.Timestamps.
+	maxTimestampMillis int64
+	count              uint32
 	batchLocation
+}
+
+// newBatchRef returns the reference to all records of b.
+func newBatchRef(b *Batch, at batchLocation) batchRef {
+	return batchRef{b.Shard, b.Base, b.Time, b.maxTimestampMillis(), b.Count, at}
 }
 
 func (r *batchRef) to() record.Offset { return r.from + record.Offset(r.count) }
@@ -262,7 +269,7 @@ func scanBatches(seg *segment) (*scannedBatches, error) {
 			dropUncommitted()
 		}
 		uncommitted = slices.DeleteFunc(uncommitted, func(u uncommittedRef) bool { return u.entryIndex <= g.commitIndex })
-		addRef := func(i int, timeMicros int64, at batchLocation) {
+		addRef := func(i int, timeMicros, maxTimestampMillis int64, at batchLocation) {
 			e := &g.directory[i]
 			if e.kind < kindSetStart {
 				out.dataBytes += int64(e.size)
@@ -271,21 +278,21 @@ func scanBatches(seg *segment) (*scannedBatches, error) {
 			if !e.kind.hasOffsets() || e.recordCount == 0 {
 				return
 			}
-			ref := batchRef{e.shard, e.baseOffset, timeMicros, e.recordCount, at}
+			ref := batchRef{e.shard, e.baseOffset, timeMicros, maxTimestampMillis, e.recordCount, at}
 			out.refs.add(ref)
 			if g.replicated && !g.localOnly {
 				uncommitted = append(uncommitted, uncommittedRef{g.entryIndex, ref})
 			}
 		}
 		_ = g.forEachBatch(func(i int, b *Batch, at batchLocation) error {
-			addRef(i, b.Time, at)
+			addRef(i, b.Time, b.maxTimestampMillis(), at)
 			if b.Kind == KindSnapshotSlot {
 				out.slots = append(out.slots, storedSlot{shard: b.Shard, slot: b.Slot, offset: b.Base, batchLocation: at})
 			}
 			return nil
 		}, func(i int) error {
 			e := &g.directory[i]
-			addRef(i, unknownTime, batchLocation{uint32(g.pos + g.batchPosition(i)), e.size, e.crc})
+			addRef(i, unknownTime, unknownTimestamp, batchLocation{uint32(g.pos + g.batchPosition(i)), e.size, e.crc})
 			return nil
 		})
 		if g.isFooter() {

@@ -138,16 +138,19 @@ type footer struct {
 
 // An offsetRun is an extent in a footer.
 type offsetRun struct {
-	shard        uint64
-	from         record.Offset
-	count, bytes uint32
+	shard              uint64
+	from               record.Offset
+	count, bytes       uint32
+	maxTimestampMillis int64
 }
 
-func (r *offsetRun) extent(seg *segment) extent { return extent{r.from, r.count, r.bytes, seg} }
+func (r *offsetRun) extent(seg *segment) extent {
+	return extent{r.from, r.count, r.bytes, seg, r.maxTimestampMillis}
+}
 
 const (
 	footerHeaderSize = 24
-	offsetRunSize    = 24
+	offsetRunSize    = 32
 )
 
 // footerGroupBytes returns the size of a footer's group, without the shard ends in its header.
@@ -167,6 +170,7 @@ func appendFooter(dst []byte, f *footer) []byte {
 		dst = le.AppendUint64(dst, uint64(r.from))
 		dst = le.AppendUint32(dst, r.count)
 		dst = le.AppendUint32(dst, r.bytes)
+		dst = le.AppendUint64(dst, uint64(r.maxTimestampMillis))
 	}
 	return appendStoredSlots(dst, f.slots)
 }
@@ -184,7 +188,8 @@ func parseFooter(p []byte) (*footer, error) {
 	}
 	f.runs = make([]offsetRun, 0, runs)
 	for b := range slices.Chunk(p[:runs*offsetRunSize], offsetRunSize) {
-		r := offsetRun{le.Uint64(b), record.Offset(le.Uint64(b[8:])), le.Uint32(b[16:]), le.Uint32(b[20:])}
+		r := offsetRun{le.Uint64(b), record.Offset(le.Uint64(b[8:])), le.Uint32(b[16:]), le.Uint32(b[20:]),
+			int64(le.Uint64(b[24:]))}
 		if r.from+record.Offset(r.count) <= r.from || r.bytes == 0 {
 			return nil, errBadMetadata
 		}

@@ -241,7 +241,7 @@ func (w *compactedWriter) indexBatch(b *Batch, at batchLocation) {
 		w.footer.slots = append(w.footer.slots, storedSlot{shard: b.Shard, slot: b.Slot, offset: b.Base, batchLocation: at})
 		return
 	}
-	ref := batchRef{b.Shard, b.Base, b.Time, b.Count, at}
+	ref := newBatchRef(b, at)
 	w.refs.add(ref)
 	w.footer.addToRuns(ref)
 }
@@ -253,8 +253,9 @@ func (f *footer) addToRuns(ref batchRef) {
 		if e := last.extent(nil); last.shard == ref.shard && e.to() == ref.from {
 			last.count += ref.count
 			last.bytes += ref.size
+			last.maxTimestampMillis = max(last.maxTimestampMillis, ref.maxTimestampMillis)
 			return
 		}
 	}
-	f.runs = append(f.runs, offsetRun{ref.shard, ref.from, ref.count, ref.size})
+	f.runs = append(f.runs, offsetRun{ref.shard, ref.from, ref.count, ref.size, ref.maxTimestampMillis})
 }

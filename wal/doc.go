@@ -16,6 +16,7 @@
 //	index.go            the in-memory index from shards and offsets to segments, with extent.go
 //	batch_index.go      the index from offsets to batches; index_file.go is its format on disk
 //	read*.go            reads by offset and by time, and the limits of retention
+//	timestamps.go       the search by producer timestamp
 //	recover*.go         recovery; open.go applies its result to the files
 //	segment_manager.go  segment creation; reclaim.go and recycle.go free segments
 //	remove.go           the gradual removal of large files
@@ -126,18 +127,19 @@
 //	             131 release segment  132 checkpoint  133 footer
 //	             replicas only: 135 members  136 become replica  137 install snapshot
 //	extensions   1 publisher  2 trace  3 expiry (i64 ms)  4 key  5 attributes
-//	             6 empty batches  7 ignore IDs
+//	             6 empty batches  7 ignore IDs  8 timestamps (u8 flags, [i64 largest in ms])
 //	             9 encoding and codec  10 decoded bytes  11 offsets present (reserved)  12 digest
 //
 //	checkpoint   u32 shards, u32 segments, u32 slots, u32 bytes of replica state
 //	             shards x (id, start, end, last time); segments x epoch
 //	             slots x slot; replica state (see index.appendReplicaState)
 //	footer       u32 runs, u32 slots, bytes and number of the data batches that were written
-//	             runs x (shard, first offset, u32 records, u32 bytes); slots x slot
+//	             runs x (shard, first offset, u32 records, u32 bytes, i64 largest timestamp in ms)
+//	             slots x slot
 //	slot         shard, epoch, offset, u32 position, u32 bytes, u32 crc, u8 slot, 3 x u8 0
 //
 // The overhead is 4 bytes per record, 80 bytes per batch (header, directory entry and previous
-// end), about 13 bytes per batch in the index file, and 112 bytes plus padding per group.
+// end), about 14 bytes per batch in the index file, and 112 bytes plus padding per group.
 //
 // The format version is 6. Other versions are rejected. The batches of versions 4 and 5 are still valid, so
 // older backups can be restored.
@@ -155,7 +157,7 @@
 // commit log and consume queues, a lane therefore indexes every batch, and a read touches only the
 // batches that it returns. The index has two levels.
 //
-// The first level is in memory: each shard has a sorted list of extents, at 24 bytes each. Every
+// The first level is in memory: each shard has a sorted list of extents, at 32 bytes each. Every
 // change to the list also updates the live bytes of the shard and of the segment, so no operation
 // has to walk all extents. Recovery rebuilds this level from the footers.
 //
@@ -164,6 +166,11 @@
 // writes it to an index file, which is a static B-tree that is read through a bounded page cache.
 // An index file is derived data and is never synced. If it is missing or a page fails its
 // checksum, the reader scans the segment once, and the file is written again.
+//
+// Both levels also hold the largest timestamp of their records, which the appender supplies in ExtTimestamps.
+// Producers choose timestamps in any order, so a search cannot bisect. It skips extents, and then batches, whose
+// largest timestamp is too small. The values are upper bounds, because a trim or a rollback does not lower them.
+// The caller therefore reads the candidate batch, and continues the search if no record matches.
 //
 // # Compaction
 //
@@ -340,7 +347,7 @@
 // Options.MaxBatchBytes, gets a group of its own. When all Options.GroupBuffers are in use, Append
 // returns ErrBusy. A new segment takes at most an eighth of the free disk space. The numbers of
 // spare segments, cached index pages and open files are also limited. The index of the active
-// segment takes 40 bytes of memory per batch.
+// segment takes 48 bytes of memory per batch.
 //
 // When the disk is full, appends fail with ErrDiskFull before anything is written, starting with
 // batches that are too large for any available segment. Once no next segment can be created, the

@@ -18,6 +18,8 @@ type extent struct {
 	count uint32 // number of records; never 0
 	bytes uint32 // encoded size of the batches; never 0; see shardIndex.isEstimated
 	seg   *segment
+	// maxTimestampMillis is an upper bound of the records' timestamps. Removing records does not lower it.
+	maxTimestampMillis int64
 }
 
 // to returns the offset after the extent's last record.
@@ -29,7 +31,7 @@ func (e extent) clip(from, to record.Offset) extent {
 	from = max(from, e.from)
 	count := uint32(min(to, e.to()) - from)
 	bytes := uint32(uint64(e.bytes) * uint64(count) / uint64(e.count))
-	return extent{from: from, count: count, bytes: max(bytes, 1), seg: e.seg}
+	return extent{from: from, count: count, bytes: max(bytes, 1), seg: e.seg, maxTimestampMillis: e.maxTimestampMillis}
 }
 
 // searchExtents returns the position of the first extent that ends after offset.
@@ -72,6 +74,7 @@ func (s *shardIndex) putExtent(e extent) {
 		if prev := &s.extents[i-1]; prev.seg == e.seg && prev.to() == e.from {
 			prev.count += e.count
 			prev.bytes += e.bytes
+			prev.maxTimestampMillis = max(prev.maxTimestampMillis, e.maxTimestampMillis)
 			return
 		}
 	}

@@ -175,7 +175,10 @@ func TestGoldenReplicaState(t *testing.T) {
 func goldenFooter() *footer {
 	return &footer{
 		dataBytes: 1, dataBatches: 2,
-		runs:  []offsetRun{{shard: 3, from: 4, count: 5, bytes: 6}, {shard: 7, from: 8, count: 9, bytes: 10}},
+		runs: []offsetRun{
+			{shard: 3, from: 4, count: 5, bytes: 6, maxTimestampMillis: 17},
+			{shard: 7, from: 8, count: 9, bytes: 10, maxTimestampMillis: -1},
+		},
 		slots: []storedSlot{{shard: 11, slot: 12, offset: 13, batchLocation: batchLocation{14, 15, 16}}},
 	}
 }
@@ -187,7 +190,7 @@ func TestGoldenFooter(t *testing.T) {
 
 func goldenRefs() []batchRef {
 	return []batchRef{
-		{shard: 1, from: 2, timeMicros: 300, count: 4, batchLocation: batchLocation{9000, 60, 7}},
+		{shard: 1, from: 2, timeMicros: 300, maxTimestampMillis: 20, count: 4, batchLocation: batchLocation{9000, 60, 7}},
 		{shard: 1, from: 6, timeMicros: 301, count: 1, batchLocation: batchLocation{9100, 50, 8}},
 		{shard: 9, from: 1 << 40, timeMicros: 200, count: 2, batchLocation: batchLocation{8400, 70, 9}},
 	}

@@ -112,8 +112,9 @@ func (x *index) apply(b *Batch, seg *segment, at batchLocation) {
 // applyRecords adds a batch of records. An appended batch extends the shard, and a backfilled batch
 // replaces missing or corrupt records.
 func (s *shardIndex) applyRecords(b *Batch, seg *segment, at batchLocation) {
-	seg.addBatchRef(batchRef{b.Shard, b.Base, b.Time, b.Count, at})
-	e := extent{from: b.Base, count: b.Count, bytes: at.size, seg: seg}
+	ref := newBatchRef(b, at)
+	seg.addBatchRef(ref)
+	e := extent{from: b.Base, count: b.Count, bytes: at.size, seg: seg, maxTimestampMillis: ref.maxTimestampMillis}
 	if b.backfilled {
 		if max(b.Base, s.start) < min(b.End(), s.end) {
 			s.putClippedExtent(e, s.start, s.end)
@@ -142,7 +143,7 @@ func (x *index) buildFooter(seg *segment) *footer {
 			if s.isEstimated(e) {
 				e.bytes = uint32(seg.batchRefs.batchBytes(id, e.from, e.to()))
 			}
-			f.runs = append(f.runs, offsetRun{id, e.from, e.count, e.bytes})
+			f.runs = append(f.runs, offsetRun{id, e.from, e.count, e.bytes, e.maxTimestampMillis})
 		}
 	}
 	return f

@@ -14,14 +14,14 @@ import (
 
 // An index file is a static B-tree of a sealed segment's batch references, in pages of blockSize
 // bytes. Page 0 is the root, which is always an inner page. The leaves follow in key order, and then
-// any other inner pages. A leaf holds about 300 references, so a lookup reads two pages in a segment
-// of up to 60,000 batches, and three pages in a segment of up to 12 million.
+// any other inner pages. A leaf holds about 280 references, so a lookup reads two pages in a segment
+// of up to 57,000 batches, and three pages in a segment of up to 11 million.
 //
 //	page         0 u32 crc  4 u8 level (0 for a leaf)  5 u8 flags (1 last leaf)  6 u16 entries
 //	inner entry  shard, first offset, u32 page number of the child
-//	leaf entry   varints: shard, first offset, records, time, position, bytes; u32 crc of the batch
+//	leaf entry   varints: shard, first offset, records, time, position, bytes, largest timestamp; u32 crc of the batch
 //
-// In a leaf entry, the shard, the time and the position are differences from the previous entry of
+// In a leaf entry, the shard, both times and the position are differences from the previous entry of
 // the page; the position is relative to the end of that entry's batch. The offset is relative to that
 // entry's end if the shard is the same. Differences of times and positions are signed.
 //
@@ -68,7 +68,7 @@ func indexPageChecksum(h *segmentHeader, number uint32, page []byte) uint32 {
 // encodeIndexFile returns the index file of the segment with header h. refs must be sorted by shard
 // and offset.
 func encodeIndexFile(h *segmentHeader, refs []batchRef) []byte {
-	const typicalLeafEntryBytes = 14
+	const typicalLeafEntryBytes = 15
 	file := make([]byte, blockSize, 2*blockSize+len(refs)*typicalLeafEntryBytes)
 	fillPage := func(number uint32, level, flags uint8, count int, entries []byte) {
 		page := file[int(number)*blockSize:][:blockSize]
@@ -132,6 +132,7 @@ func appendLeafEntries(dst []byte, refs []batchRef) ([]byte, int) {
 		dst = binary.AppendVarint(dst, ref.timeMicros-prev.timeMicros)
 		dst = binary.AppendVarint(dst, int64(ref.pos)-prev.end())
 		dst = binary.AppendUvarint(dst, uint64(ref.size))
+		dst = binary.AppendVarint(dst, ref.maxTimestampMillis-prev.maxTimestampMillis)
 		dst = le.AppendUint32(dst, ref.crc)
 		if len(dst) > blockSize-indexPageHeaderSize {
 			return dst[:before], i
@@ -165,14 +166,14 @@ func parseIndexPage(h *segmentHeader, number uint32, b []byte) (*indexPage, erro
 }
 
 func parseLeafEntries(b []byte, count int) ([]batchRef, error) {
-	const minEntryBytes = 6 + 4
+	const minEntryBytes = 7 + 4
 	if count > len(b)/minEntryBytes {
 		return nil, errBadIndexPage
 	}
 	refs := make([]batchRef, count)
 	var prev batchRef
 	for i := range refs {
-		var fields [6]uint64
+		var fields [7]uint64
 		for k := range fields {
 			value, n := binary.Uvarint(b)
 			if n <= 0 {
@@ -189,7 +190,8 @@ func parseLeafEntries(b []byte, count int) ([]batchRef, error) {
 			pos < 0 || pos > math.MaxUint32 {
 			return nil, errBadIndexPage
 		}
-		prev = batchRef{prev.shard + shardStep, from, prev.timeMicros + unzigzag(fields[3]), uint32(records),
+		prev = batchRef{prev.shard + shardStep, from, prev.timeMicros + unzigzag(fields[3]),
+			prev.maxTimestampMillis + unzigzag(fields[6]), uint32(records),
 			batchLocation{uint32(pos), uint32(size), le.Uint32(b)}}
 		refs[i] = prev
 		b = b[4:]

@@ -198,6 +198,7 @@ func randomRefs(rng *rand.Rand, n int) []batchRef {
 		}
 		ref.count = 1 + rng.Uint32N(300)
 		ref.timeMicros = rng.Int64N(1<<51) - 1
+		ref.maxTimestampMillis = int64(rng.Uint64())
 		ref.batchLocation = batchLocation{rng.Uint32(), rng.Uint32N(1 << 20), rng.Uint32()}
 		refs[i] = ref
 	}

@@ -15,14 +15,14 @@ import (
 var largeGiB = flag.Int64("large.gib", 16, "GiB of log in sparse files for TestIndexOfLargeLane; 1024 for the nightly run")
 
 // TestIndexOfLargeLane opens a lane in which every segment holds records of 256 shards. The index and a
-// full page cache must fit into 128 MiB per TiB of log. The files are sparse: they contain headers,
+// full page cache must fit into 160 MiB per TiB of log. The files are sparse: they contain headers,
 // checkpoints, seals and footers, but no records. The test also logs the duration of the slowest
 // operation that holds the index lock.
 func TestIndexOfLargeLane(t *testing.T) {
 	if raceEnabled {
 		t.Skip("the race detector changes the heap")
 	}
-	const shards, segmentBytes, maxHeapBytes = 256, 64 << 20, 128 << 20
+	const shards, segmentBytes, maxHeapBytes = 256, 64 << 20, 160 << 20
 	segments := *largeGiB << 30 / segmentBytes
 	dir := t.TempDir()
 	writeSparseLog(t, dir, segments, segmentBytes, shards)
@@ -142,7 +142,7 @@ func writeSparseLog(t *testing.T, dir string, segments, segmentBytes int64, shar
 		if epoch <= uint64(segments) {
 			content := footer{dataBytes: segmentBytes, dataBatches: int64(shards)}
 			for shard := range uint64(shards) {
-				content.runs = append(content.runs, offsetRun{shard + 1, base, recordsPerRun, runBytes})
+				content.runs = append(content.runs, offsetRun{shard + 1, base, recordsPerRun, runBytes, now / 1000})
 			}
 			footer := group(&h, &Batch{Kind: kindFooter, Time: now, Records: appendFooter(nil, &content)})
 			at := segmentBytes - blockSize - int64(len(footer))

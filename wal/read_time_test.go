@@ -132,7 +132,8 @@ func TestRetentionBySizeIsExactAfterTrimsAndRollbacks(t *testing.T) {
 				var batches []timedBatch
 				s := m.last().shards[1]
 				for at := s.start; at < s.end(); at++ {
-					bytes := batchHeaderBytes + recordHeaderBytes + len(s.records[at].payload)
+					const timestampsBytes = 3 + 1 + 8
+					bytes := batchHeaderBytes + timestampsBytes + recordHeaderBytes + len(s.records[at].payload)
 					batches = append(batches, timedBatch{from: at, bytes: int64(bytes)})
 				}
 				checkRetentionBySize(t, m.lane, batches)

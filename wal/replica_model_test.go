@@ -5,6 +5,7 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"hash/crc32"
 	"maps"
 	"math/rand/v2"
 	"runtime"
@@ -26,6 +27,18 @@ var replicaSeeds = flag.Uint64("replica-seeds", 6, "number of seeds of TestRepli
 type modelValue struct {
 	payload  []byte
 	isStored bool // the replica has stored the value, so it must not be missing
+}
+
+// millis returns the producer timestamp of a record. The timestamps of a shard are unordered.
+func (v *modelValue) millis() int64 { return int64(crc32.ChecksumIEEE(v.payload)) }
+
+// setTimestamps gives a batch of s the extension with its largest timestamp.
+func (s modelShard) setTimestamps(b *wal.Batch) {
+	t := record.Timestamps{UsesProducerTime: true}
+	for _, v := range s.records[b.Base:b.End()] {
+		t.MaxProducerMillis = max(t.MaxProducerMillis, v.millis())
+	}
+	b.Extensions = wal.AppendTimestamps(nil, t)
 }
 
 type modelShard struct {
@@ -137,6 +150,7 @@ func (m *replicaModel) appendRecords(shards map[uint64]modelShard, id uint64, co
 		s.records = append(slices.Clip(s.records), v)
 		b.Records = record.Append(b.Records, v.payload)
 	}
+	s.setTimestamps(&b)
 	shards[id] = s
 	return b
 }
@@ -235,6 +249,7 @@ func (m *replicaModel) backfill(k wal.MissingRange) {
 			b.Count++
 			v.isStored = v.isStored || b.End() > s.start
 		}
+		s.setTimestamps(&b)
 	}
 	m.retry(func() error { return m.lane.BackfillOffCore(wal.EntryData(b)) })
 }
@@ -307,12 +322,29 @@ func (m *replicaModel) verify() error {
 			if want := s.records[at]; !bytes.Equal(got, want.payload) && (want.isStored || err == nil) {
 				return fmt.Errorf("shard %d has %.14q at %d, want %.14q: %v", id, got, at, want.payload, err)
 			}
+			if err := m.verifyTimestampIndex(id, at, s.records[at]); err != nil {
+				return err
+			}
 		}
 		got, _, ok, err := m.lane.ReadSnapshotSlotOffCore(id, modelSlot)
 		mustExist := s.slot != nil && s.slot.isStored
 		if err != nil || !ok && mustExist || ok && (s.slot == nil || !bytes.Equal(got, s.slot.payload)) {
 			return fmt.Errorf("shard %d has the wrong snapshot slot %.14q: %v", id, got, err)
 		}
+	}
+	return nil
+}
+
+// verifyTimestampIndex checks that a search does not skip a matching record, even if that record is missing, and
+// that it skips a stored record whose batch cannot match.
+func (m *replicaModel) verifyTimestampIndex(shard uint64, at record.Offset, v *modelValue) error {
+	p := record.NewTimestampProbe(v.millis(), at, at+1)
+	if err := m.lane.ProbeTimestampsOffCore(shard, &p); err != nil || p.From != at || p.To != at+1 {
+		return fmt.Errorf("the search in shard %d skips offset %d: %+v, %v", shard, at, p, err)
+	}
+	p = record.NewTimestampProbe(1<<32, at, at+1)
+	if err := m.lane.ProbeTimestampsOffCore(shard, &p); err != nil || v.isStored && p.From != at+1 {
+		return fmt.Errorf("the search in shard %d does not skip offset %d: %+v, %v", shard, at, p, err)
 	}
 	return nil
 }

@@ -28,6 +28,8 @@ type Stream struct {
 	DedupWindowSeconds uint32 `json:"dedup_window_seconds,omitempty"`
 	// MaxMessageBytes is the Kafka topic setting max.message.bytes. It does not limit native publishes.
 	MaxMessageBytes int `json:"max_message_bytes,omitempty"`
+	// LogAppendTime is true if Kafka clients see the append time of new records as their timestamp.
+	LogAppendTime bool `json:"log_append_time,omitempty"`
 	// TopicConfig has the other settings that Kafka clients have stored with the topic, as NAME=VALUE.
 	TopicConfig []string `json:"topic_config,omitempty"`
 
@@ -103,6 +105,9 @@ type StreamRequest struct {
 	FsyncMode *string `json:"fsync_mode,omitempty"`
 	// MaxLagSeconds is the consumer lag above which the broker reports a problem. The default is 60.
 	MaxLagSeconds *uint32 `json:"max_lag_seconds,omitempty"`
+	// LogAppendTime selects whether Kafka clients see the append time of new records instead of the producer's
+	// timestamp. The default is false.
+	LogAppendTime *bool `json:"log_append_time,omitempty"`
 	// DedupWindowSeconds is how long the stream remembers message IDs, at most 86,400. Zero selects the
 	// default of 120.
 	DedupWindowSeconds *uint32 `json:"dedup_window_seconds,omitempty"`

@@ -29,6 +29,17 @@ func TestPubLargeRecord(t *testing.T) {
 	}
 }
 
+func TestStreamTimestampType(t *testing.T) {
+	f := newFixture(t, broker.Config{})
+	for _, step := range [][2]string{{"create", "LogAppendTime"}, {"set", "CreateTime"}, {"set", "LogAppendTime"}} {
+		f.mustRun("", "stream", step[0], "orders", "--timestamp-type", step[1])
+		got := f.mustRun("", "stream", "info", "orders")
+		if strings.Contains(got, "LogAppendTime") != (step[1] == "LogAppendTime") {
+			t.Errorf("after %v:\n%s", step, got)
+		}
+	}
+}
+
 func TestPubWithID(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	f.mustRun("", "stream", "create", "orders", "--dedup-window", "1h")

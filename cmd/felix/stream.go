@@ -57,6 +57,7 @@ func (a *app) resourceSubcommand(kind, use, short string, run func(cmd *cobra.Co
 type streamSettingFlags struct {
 	fsyncMode, slowSubscriberPolicy, maxLag, dedupWindow string
 	retentionBytes, retentionAge, retainUntilSettledBy   string
+	timestampType                                        string
 }
 
 func (p *streamSettingFlags) addFlags(cmd *cobra.Command) {
@@ -75,6 +76,8 @@ func (p *streamSettingFlags) addFlags(cmd *cobra.Command) {
 		"how long a message ID is remembered to drop duplicates, at most 24h; 0 uses the default of 2m")
 	flags.StringVar(&p.retentionBytes, "retention-bytes", "",
 		"maximum size of each shard, such as 10GiB or unlimited; 0 uses the broker's setting")
+	flags.StringVar(&p.timestampType, "timestamp-type", "",
+		"timestamp that Kafka clients see for new records: CreateTime (the default) or LogAppendTime")
 }
 
 // addToRequest validates the flags that were set and adds them to a request body. The API replaces
@@ -99,6 +102,13 @@ func (p *streamSettingFlags) addToRequest(
 		body["max_lag_seconds"] = int64(lag.Seconds())
 	} else if p.maxLag != "" {
 		return usageError(cmd, fmt.Sprintf("invalid --max-lag %q; use a duration in whole seconds, such as 30s or 25h", p.maxLag))
+	}
+	switch p.timestampType {
+	case "":
+	case "CreateTime", "LogAppendTime":
+		body["log_append_time"] = p.timestampType == "LogAppendTime"
+	default:
+		return usageError(cmd, fmt.Sprintf("invalid --timestamp-type %q; use CreateTime or LogAppendTime", p.timestampType))
 	}
 	if window, ok := parseAge(p.dedupWindow); ok {
 		body["dedup_window_seconds"] = int64(window.Seconds())
@@ -316,6 +326,9 @@ func (a *app) streamInfoCommand() *cobra.Command {
 
 // topicSettingRows returns a table row for each setting that a Kafka client has stored with the stream.
 func topicSettingRows(s api.Stream) (rows [][]string) {
+	if s.LogAppendTime {
+		rows = append(rows, []string{"kafka", "message.timestamp.type=LogAppendTime"})
+	}
 	if s.MaxMessageBytes > 0 {
 		rows = append(rows, []string{"kafka", "max.message.bytes=" + strconv.Itoa(s.MaxMessageBytes)})
 	}
@@ -365,7 +378,7 @@ func (a *app) streamSetCommand() *cobra.Command {
 		setsShards := cmd.Flags().Changed("shards")
 		if p == (streamSettingFlags{}) && !setsShards {
 			return usageError(cmd, "no setting to change; specify --fsync, --on-slow, --max-lag, --retention, "+
-				"--retention-bytes, --retention-settled, --dedup-window or --shards")
+				"--retention-bytes, --retention-settled, --dedup-window, --timestamp-type or --shards")
 		}
 		c := a.newAdminClient(cmd, writeAccess)
 		body := map[string]any{}

@@ -21,8 +21,8 @@ func EncodedBytesBound(recordBytes, records int) int {
 	return headerBytes + recordBytes + recordBytes/64 + records*maxRecordOverheadBytes
 }
 
-// An Encoder builds an uncompressed batch of records with consecutive offsets. The batch has the timestamp
-// type CreateTime and no producer ID. Call Begin, Add for each record, and Finish. The
+// An Encoder builds an uncompressed batch of records with consecutive offsets. The batch has no producer ID,
+// and SetTimestampType may split it. Call Begin, Add for each record, and Finish. The
 // Encoder can then be used again.
 type Encoder struct {
 	buffer     []byte
@@ -30,6 +30,9 @@ type Encoder struct {
 	count      int64
 	baseMillis int64
 	maxMillis  int64
+
+	finishedBytes                    int           // size of the batches before start that have been split off since Begin
+	timestampType, nextTimestampType timestampType // of the batch at start, and of the next record
 }
 
 // Begin starts a batch at the end of dst. baseOffset is the offset of its first record. A leaderEpoch of -1 means none.
@@ -44,6 +47,9 @@ func (e *Encoder) Begin(dst []byte, baseOffset int64, leaderEpoch int32) {
 // passed record.CheckAttributes. appendMicros is its append time in Unix microseconds, which becomes the
 // timestamp of a record without a producer timestamp.
 func (e *Encoder) Add(rec []byte, hasAttributes bool, appendMicros int64) {
+	if e.timestampType != e.nextTimestampType {
+		e.switchTimestampType()
+	}
 	millis := appendMicros / 1000
 	value := rec
 	keyBytes, valueBytes := int64(-1), int64(len(rec))
@@ -55,7 +61,7 @@ func (e *Encoder) Add(rec []byte, hasAttributes bool, appendMicros int64) {
 			keyBytes = int64(len(key))
 		}
 		meta := record.MetaOf(rec)
-		if meta.HasTimestamp {
+		if meta.HasTimestamp && !e.timestampType.isLogAppendTime {
 			millis = meta.TimestampMillis
 		}
 		if meta.IsNull {
@@ -101,8 +107,14 @@ func (e *Encoder) Add(rec []byte, hasAttributes bool, appendMicros int64) {
 }
 
 // Len returns the current size of the batch in bytes. It includes the header, and excludes the bytes that dst
-// had before Begin.
-func (e *Encoder) Len() int { return len(e.buffer) - e.start }
+// had before Begin. If the next Add will split the batch, it also includes the new header.
+func (e *Encoder) Len() int {
+	n := e.finishedBytes + len(e.buffer) - e.start
+	if e.count > 0 && e.timestampType != e.nextTimestampType {
+		n += headerBytes
+	}
+	return n
+}
 
 // Finish completes the batch, and returns dst with the batch appended. A batch without records is omitted.
 func (e *Encoder) Finish() []byte {
@@ -115,6 +127,9 @@ func (e *Encoder) Finish() []byte {
 	batch := dst[e.start:]
 	be.PutUint32(batch[lengthAt:], uint32(len(batch)-leaderEpochAt))
 	batch[magicAt] = currentMagic
+	if e.timestampType.isLogAppendTime {
+		batch[attributesAt+1] |= logAppendTimeBit
+	}
 	be.PutUint32(batch[lastOffsetDeltaAt:], uint32(e.count-1))
 	be.PutUint64(batch[baseTimestampAt:], uint64(e.baseMillis))
 	be.PutUint64(batch[maxTimestampAt:], uint64(e.maxMillis))

@@ -12,6 +12,8 @@ type StreamCreate struct {
 	MaxBytes    uint64 // retention size per shard; 0 selects the broker's default
 	// DedupWindowNanos is how long the stream remembers message IDs; 0 selects the default.
 	DedupWindowNanos uint64
+	// LogAppendTime makes Kafka clients see append times instead of producer timestamps.
+	LogAppendTime bool
 }
 
 func (m *StreamCreate) MessageType() string { return TypeStreamCreate }
@@ -23,6 +25,7 @@ func (m *StreamCreate) encodeOrDecode(f *fieldCodec) {
 	omitZeroUintField(f, "max_age_nanos", &m.MaxAgeNanos)
 	omitZeroUintField(f, "max_bytes", &m.MaxBytes)
 	omitZeroUintField(f, "dedup_window_nanos", &m.DedupWindowNanos)
+	f.optionalBoolField("log_append_time", &m.LogAppendTime)
 }
 
 // StreamGrow raises the shard count of a stream. It is a felix extension.

@@ -60,18 +60,25 @@ func (h Headers) DeliveryMicros() (int64, error) {
 // record has a delivery time. A record with a malformed attribute prefix has no delivery time. The error is
 // that of DeliveryMicros.
 func LatestDeliveryMicros(records []byte) (latest int64, err error) {
+	_, latest, err = ScanTimes(records)
+	return latest, err
+}
+
+// ScanTimes returns the results of TimestampsOf and LatestDeliveryMicros from a single walk of the records.
+func ScanTimes(records []byte) (t Timestamps, latest int64, err error) {
 	for len(records) > 0 {
 		var b []byte
 		b, records = Next(records)
+		t.add(b)
 		if len(b) == 0 || b[0]&FlagHasHeaders == 0 {
 			continue
 		}
 		_, headers, _ := SplitAttributes(b)
 		micros, err := headers.DeliveryMicros()
 		if err != nil {
-			return 0, err
+			return Timestamps{}, 0, err
 		}
 		latest = max(latest, micros)
 	}
-	return latest, nil
+	return t, latest, nil
 }

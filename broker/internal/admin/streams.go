@@ -208,6 +208,7 @@ func parseStreamConfig(b *api.StreamRequest) (model.StreamConfig, error) {
 	if b.DedupWindowSeconds != nil {
 		c.DedupWindow = time.Duration(*b.DedupWindowSeconds) * time.Second
 	}
+	c.LogAppendTime = b.LogAppendTime != nil && *b.LogAppendTime
 	if b.Region != nil {
 		c.Region = *b.Region
 	}
@@ -250,6 +251,7 @@ func parseStreamPatch(b *api.StreamRequest, current *shard.Stream) (catalog.Patc
 		return patch, err
 	}
 	patch.Shards = b.Shards
+	patch.LogAppendTime = b.LogAppendTime
 	if b.MaxLagSeconds != nil {
 		patch.MaxLag = new(time.Duration(*b.MaxLagSeconds) * time.Second)
 	}
@@ -397,6 +399,7 @@ func (s *Server) streamJSON(stream *shard.Stream) api.Stream {
 	}
 	response.DedupWindowSeconds = uint32(settings.DedupWindow / time.Second)
 	response.MaxMessageBytes = settings.MaxMessageBytes
+	response.LogAppendTime = settings.LogAppendTime
 	response.TopicConfig = strings.Fields(string(settings.TopicConfig))
 	response.ShedFrames, response.ShedRecords = stream.ShedTotals()
 	if c.Durable {

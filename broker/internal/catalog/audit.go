@@ -166,6 +166,9 @@ func auditSettings(cfg *model.StreamConfig, s model.Settings) map[string]any {
 	if s.Retention.MaxSizeBytes == model.UnlimitedSize {
 		all["max_size_bytes"] = "unlimited"
 	}
+	if s.LogAppendTime {
+		all["log_append_time"] = true
+	}
 	if s.TopicConfig != "" {
 		all["topic_config"] = s.TopicConfig.Map()
 	}

@@ -340,6 +340,8 @@ type Patch struct {
 	// Consistency and Delivery are stored and reported, but do not affect the broker's behavior.
 	Consistency *model.Consistency
 	Delivery    *model.Delivery
+	// LogAppendTime affects only later appends.
+	LogAppendTime *bool
 	// Update, if not nil, changes the current settings after the other fields, atomically. It runs under the
 	// catalog's mutex, possibly several times. Its error rejects the patch.
 	Update func(*model.Settings) error
@@ -378,6 +380,9 @@ func (c *Catalog) PatchStream(ctx context.Context, tenant, namespace, name strin
 		}
 		if p.MaxLag != nil {
 			settings.MaxLag = *p.MaxLag
+		}
+		if p.LogAppendTime != nil {
+			settings.LogAppendTime = *p.LogAppendTime
 		}
 		if p.DedupWindow != nil {
 			settings.DedupWindow = *p.DedupWindow

@@ -138,6 +138,7 @@ func (s *stream) currentConfig() model.StreamConfig {
 	cfg.DedupWindow = settings.DedupWindow
 	cfg.MaxMessageBytes = settings.MaxMessageBytes
 	cfg.TopicConfig = settings.TopicConfig
+	cfg.LogAppendTime = settings.LogAppendTime
 	if settings.Consistency != "" {
 		cfg.Consistency, _ = model.ParseConsistency(settings.Consistency)
 	}

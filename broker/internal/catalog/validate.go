@@ -160,7 +160,7 @@ func checkSettings(cfg *model.StreamConfig, settings model.Settings) error {
 
 // checkConfigConflict compares the configuration of an existing stream with a requested
 // configuration. It returns a *ConflictError for the first field that differs, or nil if they
-// match. A zero MaxLag or DedupWindow or an empty DisplayName in the request matches any value.
+// match. A zero MaxLag, DedupWindow, LogAppendTime or DisplayName in the request matches any value.
 func checkConfigConflict(object string, existing, requested model.StreamConfig) error {
 	window := cmp.Or(existing.DedupWindow, shard.DefaultDedupWindow)
 	for _, f := range []struct {
@@ -179,6 +179,7 @@ func checkConfigConflict(object string, existing, requested model.StreamConfig) 
 		{"consistency", existing.Consistency, requested.Consistency},
 		{"delivery", existing.Delivery, requested.Delivery},
 		{"region", existing.Region, requested.Region},
+		{"log_append_time", existing.LogAppendTime, requested.LogAppendTime || existing.LogAppendTime},
 		{"max_lag", existing.MaxLag, cmp.Or(requested.MaxLag, existing.MaxLag)},
 		{"dedup_window", window, cmp.Or(requested.DedupWindow, window)},
 		{"display name", existing.DisplayName, cmp.Or(requested.DisplayName, existing.DisplayName)},

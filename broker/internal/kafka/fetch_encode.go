@@ -284,6 +284,7 @@ func (e *fetchEncoder) appendBatch(p *fetchPartition) error {
 // exceed all limits, so that the client makes progress.
 func (e *fetchEncoder) addRecords(b logread.Batch) (added int, wantsMore bool) {
 	emptyBatchBytes := kafkabatch.EncodedBytesBound(0, 0)
+	e.batch.SetTimestampType(b.IsLogAppendTime(), b.AppendMicros)
 	for rest := b.Records; len(rest) > 0; added++ {
 		var stored []byte
 		stored, rest = record.Next(rest)

@@ -345,6 +345,9 @@ func TestFetchNeverSkipsCorruptRecords(t *testing.T) {
 	wantFetched(t, c.do(fetchFrom("orders", 0)), "[0=before]")
 	wantFetched(t, c.do(fetchFrom("orders", 1)), "KAFKA_STORAGE_ERROR")
 	wantFetched(t, c.do(fetchFrom("orders", 2)), "[2=after]")
+	if p := c.offsetAt("orders", -3); p.ErrorCode != kerr.KafkaStorageError.Code {
+		t.Errorf("the search for the largest timestamp gets %+v", p)
+	}
 }
 
 // The responses together exceed the response budget, so some requests wait for memory and collect again.

@@ -1,18 +1,15 @@
 package kafka
 
 import (
+	"cmp"
 	"context"
 	"errors"
-	"math"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"felix/broker/internal/inspect"
 	"felix/broker/internal/logread"
-	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
-	"felix/fanout"
 	"felix/wal/record"
 )
 
@@ -31,12 +28,9 @@ var listOffsetsVersionOf = map[int64]int16{
 }
 
 const (
-	// The log has an index of append times, but not of the timestamps of producers, so a search by time scans
-	// records. It scans up to maxTimeScanBytes of a partition. The searches of a request share
-	// maxRequestScanBytes evenly. A scan reads pages of up to scanPageBytes.
-	maxTimeScanBytes    = 16 << 20
+	// maxRequestScanBytes limits the records and index entries that the searches of one request examine. A search
+	// normally reads one batch. At the limit, the remaining searches fail with REQUEST_TIMED_OUT, which clients retry.
 	maxRequestScanBytes = 256 << 20
-	scanPageBytes       = 1 << 20
 	// maxScanQuotaWait is how long a request with searches waits for the tenant's delivery quota. The searches
 	// then fail with REQUEST_TIMED_OUT.
 	maxScanQuotaWait = 5 * time.Second
@@ -78,6 +72,7 @@ func (c *conn) listOffsets(ctx context.Context, req *kmsg.ListOffsetsRequest) (*
 	if err != nil {
 		return nil, err
 	}
+	searcher := timeSearcher{conn: c}
 	for i, q := range queries {
 		switch {
 		case bounds[i].Err != nil:
@@ -87,12 +82,10 @@ func (c *conn) listOffsets(ctx context.Context, req *kmsg.ListOffsetsRequest) (*
 		case q.timestamp == earliestTimestamp, q.timestamp == earliestLocalTimestamp:
 			q.result.Offset = int64(bounds[i].Start)
 		case q.timestamp == latestTieredTimestamp: // there is no tiered storage
-		case delay > 0:
+		case delay > 0, searcher.isExhausted():
 			q.result.ErrorCode = codeRequestTimedOut
 		default:
-			search := timeSearch{conn: c, offsetQuery: q, start: bounds[i].Start, end: bounds[i].End}
-			search.limitBytes = min(maxTimeScanBytes, maxRequestScanBytes/scans)
-			search.run(ctx)
+			searcher.search(ctx, q, bounds[i].Start, bounds[i].End)
 		}
 		if q.result.Offset >= 0 {
 			q.result.LeaderEpoch = q.leaderEpoch
@@ -153,136 +146,52 @@ func (c *conn) resolveOffsetQueries(
 	return queries, nil
 }
 
-// A timeSearch finds a record of one partition by its timestamp. The result is exact if the partition has at most
-// limitBytes.
-type timeSearch struct {
-	conn *conn
-	offsetQuery
-	start, end record.Offset
-	limitBytes int
+var errScanLimit = errors.New("the request has reached the limit for searches by time")
+
+// A timeSearcher runs the searches by timestamp of one request.
+type timeSearcher struct {
+	conn         *conn
+	scannedBytes int
 }
 
-// run sets the query's result.
-func (s *timeSearch) run(ctx context.Context) {
-	if s.start == s.end {
-		return
-	}
-	contents, err := inspect.Contents(ctx, s.shard)
-	if err == nil {
-		isComplete := contents.Bytes <= int64(s.limitBytes)
-		switch {
-		case s.timestamp != maxTimestamp:
-			err = s.findFirst(ctx, isComplete)
-		case isComplete:
-			err = s.findLargest(ctx, s.start, true)
-		default:
-			// Half of the limit leaves a margin for records that are larger than the mean.
-			newest := float64(contents.RecordCount) * float64(s.limitBytes/2) / float64(contents.Bytes)
-			err = s.findLargest(ctx, s.end-min(record.Offset(newest)+1, s.end-s.start), false)
-		}
-	}
-	if err != nil {
-		s.result.Timestamp, s.result.Offset = -1, -1
-		s.result.ErrorCode = readErrorCode(s.shard, err)
-		if s.result.ErrorCode == codeOffsetOutOfRange {
-			s.result.ErrorCode = codeNotLeaderOrFollower // the next leader of an in-memory shard has other offsets
-		}
+func (s *timeSearcher) isExhausted() bool { return s.scannedBytes >= maxRequestScanBytes }
+
+// search sets the result of q from the records in [start, end). It blocks on the disk.
+func (s *timeSearcher) search(ctx context.Context, q offsetQuery, start, end record.Offset) {
+	match, err := s.find(ctx, q, start, end)
+	switch {
+	case errors.Is(err, errScanLimit):
+		q.result.ErrorCode = codeRequestTimedOut
+	case err != nil:
+		q.result.ErrorCode = readErrorCode(q.shard, err)
+	case match != nil:
+		q.result.Offset, q.result.Timestamp = int64(match.Offset), match.Millis
 	}
 }
 
-// findFirst finds the first record whose timestamp is at least s.timestamp. In a large partition, it starts with
-// the first record that was appended at that time, which skips only records whose timestamp is later than their
-// append time.
-// If it reaches the limit, the result is the last scanned record, so that a consumer misses no later match.
-func (s *timeSearch) findFirst(ctx context.Context, isComplete bool) error {
-	from := s.start
-	if !isComplete {
-		appended, ok, err := inspect.OffsetForTime(ctx, s.shard, min(s.timestamp, math.MaxInt64/1000)*1000)
-		if err != nil || !ok {
-			return err
-		}
-		from = max(from, appended)
-	}
-	reachedEnd, err := s.scan(ctx, from, isComplete, func(offset record.Offset, millis int64) bool {
-		s.result.Offset, s.result.Timestamp = int64(offset), millis
-		return millis < s.timestamp
-	})
-	if reachedEnd {
-		s.result.Offset, s.result.Timestamp = -1, -1
-	}
-	return err
-}
-
-// findLargest finds the first record with the largest timestamp, at or after from.
-func (s *timeSearch) findLargest(ctx context.Context, from record.Offset, isComplete bool) error {
-	_, err := s.scan(ctx, from, isComplete, func(offset record.Offset, millis int64) bool {
-		if millis > s.result.Timestamp {
-			s.result.Offset, s.result.Timestamp = int64(offset), millis
-		}
-		return true
-	})
-	return err
-}
-
-// scan passes the offset and timestamp of each record in [from, s.end) to visit, until visit returns false. Unless
-// isComplete is set, it also stops after s.limitBytes. It charges the records to the tenant's delivery quota.
-func (s *timeSearch) scan(
-	ctx context.Context, from record.Offset, isComplete bool, visit func(offset record.Offset, millis int64) bool,
-) (reachedEnd bool, err error) {
-	for scannedBytes := 0; from < s.end; {
-		if !isComplete && scannedBytes >= s.limitBytes {
-			return false, nil
-		}
-		pageBytes, loadedBytes, wantsMore := 0, 0, true
-		err := s.withPage(ctx, from, func(page []model.Record, next record.Offset) {
-			from = next
-			for i := range page {
-				pageBytes += record.LengthPrefixBytes + len(page[i].Payload)
-				loadedBytes += page[i].LoadedBytes
-				wantsMore = wantsMore && visit(page[i].Offset, recordMillis(&page[i]))
-			}
-		})
-		if cursor, ok := errors.AsType[*fanout.CursorError](err); ok && cursor.Available > from {
-			from = cursor.Available // retention has deleted the records during the scan
-			continue
-		}
-		// ChargeRead limits how far a scan can exceed the quota, so that one search cannot stop all of the tenant's
-		// consumers for long.
-		s.conn.server.service.ChargeRead(s.conn.session.Tenant, max(pageBytes, loadedBytes))
-		if err == nil && pageBytes == 0 {
-			err = model.ErrNotLeader // this replica has rolled back since the end was confirmed
-		}
-		if err != nil || !wantsMore {
-			return false, err
-		}
-		scannedBytes += pageBytes
-	}
-	return true, nil
-}
-
-// withPage reads the page of records at from and passes it to use. The budget for disk reads limits the pages in
-// memory.
-func (s *timeSearch) withPage(
-	ctx context.Context, from record.Offset, use func(page []model.Record, next record.Offset),
-) error {
+func (s *timeSearcher) find(
+	ctx context.Context, q offsetQuery, start, end record.Offset,
+) (*logread.TimestampMatch, error) {
 	reads := s.conn.shares.PageReads
 	if err := reads.Reserve(ctx, 1); err != nil {
-		return err
+		return nil, err
 	}
 	defer reads.Release(1)
-	page, next, err := inspect.Read(ctx, s.shard, from, s.end, logread.MaxPageRecords, min(scanPageBytes, s.limitBytes))
-	if err == nil {
-		use(page, next)
+	search := logread.TimestampSearch{Log: q.shard.Log(), Start: start, End: end}
+	search.Charge = func(bytes int) error { return cmp.Or(s.charge(bytes), ctx.Err()) }
+	if q.timestamp == maxTimestamp {
+		return search.Largest()
 	}
-	return err
+	return search.First(q.timestamp)
 }
 
-// recordMillis returns the timestamp that Kafka consumers see for r, in Unix milliseconds.
-func recordMillis(r *model.Record) int64 {
-	if r.HasAttributes {
-		if meta := record.MetaOf(r.Payload); meta.HasTimestamp {
-			return meta.TimestampMillis
-		}
+// charge counts bytes against the request's limit and the tenant's delivery quota. ChargeRead limits the debt, so
+// that one request cannot stop all of the tenant's consumers for long.
+func (s *timeSearcher) charge(bytes int) error {
+	s.conn.server.service.ChargeRead(s.conn.session.Tenant, bytes)
+	s.scannedBytes += bytes
+	if s.isExhausted() {
+		return errScanLimit
 	}
-	return r.AppendMicros / 1000
+	return nil
 }

@@ -1,6 +1,10 @@
 package kafka_test
 
 import (
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -8,7 +12,11 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	felixbroker "felix/broker"
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/logread"
+	"felix/broker/internal/mover/movetest"
 	"felix/broker/internal/shard"
+	"felix/client"
 	"felix/netio/memnet"
 	"felix/wal/record"
 )
@@ -82,24 +90,174 @@ func TestListOffsetsIsExactInSmallPartitions(t *testing.T) {
 	}
 }
 
-func TestListOffsetsLimitsItsScanOfLargePartitions(t *testing.T) {
-	t.Parallel()
-	memnet.Test(t, testListOffsetsLimitsItsScanOfLargePartitions)
+// produceTimestamps produces one batch to partition 0, with a record of valueBytes for each timestamp.
+func (c *rawConn) produceTimestamps(
+	topic string, attributes int16, valueBytes int, timestamps ...int64,
+) kmsg.ProduceResponseTopicPartition {
+	c.t.Helper()
+	values := slices.Repeat([]string{strings.Repeat("v", valueBytes)}, len(timestamps))
+	batch := batchSpec{attributes: attributes, timestamps: timestamps}.encode(values...)
+	p := c.do(produceRequestFor(topic, batch)).(*kmsg.ProduceResponse).Topics[0].Partitions[0]
+	must(c.t, kerr.ErrorForCode(p.ErrorCode))
+	return p
 }
 
-func testListOffsetsLimitsItsScanOfLargePartitions(t *testing.T) {
-	b := startBroker(t)
-	b.createTopic("orders", 1)
-	for i := range int64(5) {
-		b.storeTimestamps("orders", 4<<20, 100+i)
+// wantSearches checks all distinct searches in a partition that has the given timestamps from offset start on.
+func (c *rawConn) wantSearches(topic string, start int, timestamps []int64) {
+	c.t.Helper()
+	largest := slices.Max(timestamps)
+	c.wantOffsetAt(topic, -3, int64(start+slices.Index(timestamps, largest)), largest)
+	c.wantOffsetAt(topic, largest+1, -1, -1)
+	earlier := int64(-1)
+	for i, millis := range timestamps {
+		if millis > earlier {
+			c.wantOffsetAt(topic, earlier+1, int64(start+i), millis)
+			c.wantOffsetAt(topic, millis, int64(start+i), millis)
+			earlier = millis
+		}
 	}
-	memnet.Advance(time.Millisecond)
-	now := time.Now().UnixMilli()
-	b.storeTimestamps("orders", 1, now-1, now)
+}
+
+func TestListOffsetsReadsLittleOfALargePartitionWithOldTimestamps(t *testing.T) {
+	t.Parallel()
+	b := startBroker(t)
+	b.createTopic("durable", 1)
+	must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "memory"}))
 	c := b.dialRaw()
-	c.wantOffsetAt("orders", 101, 1, 101)
-	c.wantOffsetAt("orders", 104, 3, 103) // the scan ends after 16 MiB, before the match
-	c.wantOffsetAt("orders", now, 6, now)
-	c.wantOffsetAt("orders", now+time.Hour.Milliseconds(), -1, -1)
-	c.wantOffsetAt("orders", -3, 6, now)
+	yesterday := time.Now().Add(-24 * time.Hour).UnixMilli()
+	for topic, count := range map[string]int64{"durable": 40_000, "memory": 8000} {
+		var timestamps []int64
+		for i := range count {
+			timestamps = append(timestamps, yesterday+i)
+		}
+		for batch := range slices.Chunk(timestamps, 300) {
+			c.produceTimestamps(topic, 0, 1000, batch...)
+		}
+		c.wantOffsetAt(topic, yesterday+count/2, count/2, yesterday+count/2)
+		c.wantOffsetAt(topic, -3, count-1, yesterday+count-1)
+
+		examinedBytes := 0
+		search := logread.TimestampSearch{Log: b.shardOfTopic(topic, 0).Log(), End: record.Offset(count)}
+		search.Charge = func(bytes int) error {
+			examinedBytes += bytes
+			return nil
+		}
+		_, err := search.Largest()
+		must(t, err)
+		if examinedBytes < 100_000 || examinedBytes > 1<<20 {
+			t.Errorf("%s: the search examined %d bytes, want one batch or slab", topic, examinedBytes)
+		}
+	}
+}
+
+// The batches are plain or compressed, and their headers lack the maximum timestamp. The largest timestamps
+// are in the middle of a compressed batch (KAFKA-16342), and a trim then removes one of them.
+func TestListOffsetsIsExactForUnorderedTimestamps(t *testing.T) {
+	t.Parallel()
+	b := startBroker(t)
+	b.createTopic("t", 1)
+	must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "memory"}))
+	c := b.dialRaw()
+	var all []int64
+	produce := func(attributes int16, valueBytes int, timestamps ...int64) {
+		c.produceTimestamps("t", attributes, valueBytes, timestamps...)
+		c.produceTimestamps("memory", attributes, valueBytes, timestamps...)
+		all = append(all, timestamps...)
+	}
+	produce(zstdAttribute, 100, 5, 9001, -1, 9000, 7, 3)
+	rng := rand.New(rand.NewPCG(1, 2))
+	for i := range int64(40) {
+		produce(int16(i%2*zstdAttribute), rng.IntN(100_000), 10*i+rng.Int64N(90), 10*i+rng.Int64N(90), 10*i)
+	}
+	c.wantSearches("memory", 0, all)
+	c.wantSearches("t", 0, all)
+	for _, start := range []int{2, 4} {
+		must(t, b.shardOfTopic("t", 0).TrimOffCore(testContext(t), record.Offset(start), shard.AnyTime))
+		c.wantSearches("t", start, all[start:])
+	}
+	b.restart()
+	c = b.dialRaw()
+	c.wantSearches("t", 4, all[4:])
+	stream := b.producedStream("t")
+	move := catalog.MoveRequest{Stream: stream, ToLane: 1 - stream.Shards()[0].LaneID()}
+	must(t, movetest.Complete(testContext(t), b.Catalog(), move))
+	c.wantSearches("t", 4, all[4:])
+}
+
+func TestListOffsetsUsesTheAppendTimeOfRecordsWithoutTimestamp(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		b := startBroker(t)
+		b.createTopic("t", 1)
+		c := b.dialRaw()
+		mixed := record.AppendWithMeta(nil, record.Meta{TimestampMillis: 7, HasTimestamp: true}, "", false, nil, nil)
+		mixed = record.AppendWithAttributes(mixed, "key", true, nil, nil)
+		b.storeBatch("t", 0, &shard.Append{Records: mixed, RecordCount: 2, HasAttributes: true})
+		first := time.Now().UnixMilli()
+		memnet.Advance(time.Second)
+		b.storeValues("t", 0, "plain")
+		c.wantSearches("t", 0, []int64{7, first, first + 1000})
+	})
+}
+
+func TestLogAppendTimeAppliesToLaterRecords(t *testing.T) {
+	t.Parallel()
+	for name, inMemory := range map[string]bool{"durable": false, "memory": true} {
+		memnet.Run(t, name, func(t *testing.T) { testLogAppendTime(t, inMemory) })
+	}
+}
+
+func testLogAppendTime(t *testing.T, inMemory bool) {
+	b := startBroker(t)
+	options := client.StreamOptions{InMemory: inMemory, LogAppendTime: true}
+	must(t, b.dialNative().CreateStream(testContext(t), "t", options))
+	c := b.dialRaw()
+	admin := topicAdmin{rawConn: c}
+	const setting = "message.timestamp.type="
+	admin.wantSettings("t", setting+"LogAppendTime")
+	admin.want("create", admin.create("other", 1, setting+"LogAppendTime").ErrorCode, nil)
+	admin.wantSettings("other", setting+"LogAppendTime")
+
+	var timestamps []int64
+	var want []string // the offset, timestamp type and timestamp of each record
+	check := func() {
+		t.Helper()
+		var got []string
+		for len(got) < len(want) {
+			response := c.do(fetchFrom("t", int64(len(got)))).(*kmsg.FetchResponse)
+			for _, r := range fetchedRecords(t, &response.Topics[0].Partitions[0]) {
+				got = append(got, fmt.Sprint(r.Offset, r.Attrs.TimestampType(), r.Timestamp.UnixMilli()))
+			}
+		}
+		if !slices.Equal(got, want) {
+			t.Fatalf("fetched %q, want %q", got, want)
+		}
+		c.wantSearches("t", 0, timestamps)
+	}
+	for _, timestampType := range []int{1, 0, 1} {
+		value := []string{"CreateTime", "LogAppendTime"}[timestampType]
+		admin.want("alter", admin.alter("t", kmsg.IncrementalAlterConfigOpSet, setting+value), nil)
+		for _, attributes := range []int16{0, 0, zstdAttribute, 0} {
+			memnet.Advance(5 * time.Millisecond)
+			now := time.Now().UnixMilli()
+			visible, wantReported := []int64{now + 2, 1}, int64(-1)
+			reported := c.produceTimestamps("t", attributes, 100, visible...).LogAppendTime
+			if timestampType == 1 {
+				visible, wantReported = []int64{now, now}, now
+			}
+			if reported != wantReported {
+				t.Errorf("%s: the response has the append time %d, want %d", value, reported, wantReported)
+			}
+			for _, millis := range visible {
+				want = append(want, fmt.Sprint(len(want), timestampType, millis))
+			}
+			timestamps = append(timestamps, visible...)
+			check()
+		}
+	}
+	if !inMemory {
+		b.restart()
+		c = b.dialRaw()
+		check()
+	}
 }

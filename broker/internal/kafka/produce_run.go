@@ -289,9 +289,13 @@ func (b *produceBatch) result() *produceError {
 func (f produceFormat) appendPartition(dst []byte, b *produceBatch, failure *produceError) []byte {
 	const none = math.MaxUint64 // -1
 	code, baseOffset, startOffset := codeNone, uint64(none), uint64(none)
+	appendMillis := uint64(none)
 	var message *string
 	if failure == nil {
 		baseOffset, startOffset = uint64(b.BaseOffset), uint64(b.StartOffset)
+		if b.LogAppendMillis != 0 {
+			appendMillis = uint64(b.LogAppendMillis)
+		}
 	} else {
 		code = failure.code
 		if len(dst) < maxBytesWithMessages {
@@ -303,7 +307,7 @@ func (f produceFormat) appendPartition(dst []byte, b *produceBatch, failure *pro
 	dst = be.AppendUint16(dst, uint16(code))
 	dst = be.AppendUint64(dst, baseOffset)
 	if f.version >= produceVersionAppendTime {
-		dst = be.AppendUint64(dst, none) // records keep the producer's timestamps
+		dst = be.AppendUint64(dst, appendMillis)
 	}
 	if f.version >= produceVersionStartOffset {
 		dst = be.AppendUint64(dst, startOffset)

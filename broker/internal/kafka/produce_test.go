@@ -33,6 +33,7 @@ type batchSpec struct {
 	sequence   int32
 	attributes int16
 	headers    []kmsg.Header
+	timestamps []int64 // of each record, or nil for the current time; the maximum timestamp stays unset
 }
 
 const zstdAttribute, transactionalAttribute, controlAttribute = 4, 0x10, 0x20
@@ -49,6 +50,9 @@ func (s batchSpec) encode(values ...string) []byte {
 	}
 	for i, value := range values {
 		r := kmsg.Record{OffsetDelta: int32(i), Value: []byte(value), Headers: s.headers}
+		if s.timestamps != nil {
+			r.TimestampDelta64 = s.timestamps[i] - batch.FirstTimestamp
+		}
 		body := r.AppendTo(nil)[1:] // without the length
 		batch.Records = append(binary.AppendVarint(batch.Records, int64(len(body))), body...)
 	}

@@ -30,7 +30,11 @@ const (
 	settingMinInSyncReplicas = "min.insync.replicas"
 	settingRetentionBytes    = "retention.bytes"
 	settingRetentionMillis   = "retention.ms"
+	settingTimestampType     = "message.timestamp.type"
 )
+
+// logAppendTime is the value of settingTimestampType that sets model.Settings.LogAppendTime.
+const logAppendTime = "LogAppendTime"
 
 // errInvalidConfig is wrapped by the errors that report an unknown setting or a rejected value.
 var errInvalidConfig = errors.New("invalid topic setting")
@@ -95,8 +99,7 @@ var topicSettings = []topicSetting{
 	longSetting("message.timestamp.after.max.ms", maxLongText, 0),
 	longSetting("message.timestamp.before.max.ms", maxLongText, 0).
 		fixedBecause("felix does not reject records because of their timestamps"),
-	textSetting("message.timestamp.type", kmsg.ConfigTypeString, "CreateTime", "CreateTime|LogAppendTime").
-		fixedBecause("felix always keeps the producer's timestamp"),
+	textSetting(settingTimestampType, kmsg.ConfigTypeString, "CreateTime", "CreateTime|LogAppendTime"),
 	{name: "min.cleanable.dirty.ratio", kind: kmsg.ConfigTypeDouble, defaultValue: "0.5", max: 1},
 	longSetting("min.compaction.lag.ms", "0", 0),
 	intSetting(settingMinInSyncReplicas, "", 1, math.MaxInt32),
@@ -283,6 +286,10 @@ func (v topicValues) storeIn(settings *model.Settings) error {
 		settings.MaxMessageBytes = int(max(size, 1))
 		delete(stored, settingMaxMessageBytes)
 	}
+	settings.LogAppendTime = v[settingTimestampType] == logAppendTime
+	if settings.LogAppendTime {
+		delete(stored, settingTimestampType)
+	}
 	if v.requestsFsync() {
 		settings.FsyncMode = wal.OnCommit
 	}
@@ -300,6 +307,9 @@ func topicValuesOf(settings model.Settings) topicValues {
 	v, retention := topicValues(settings.TopicConfig.Map()), settings.Retention
 	if settings.MaxMessageBytes > 0 {
 		v[settingMaxMessageBytes] = strconv.Itoa(settings.MaxMessageBytes)
+	}
+	if settings.LogAppendTime {
+		v[settingTimestampType] = logAppendTime
 	}
 	if v.requestsFsync() && settings.FsyncMode != wal.OnCommit {
 		delete(v, settingFlushMessages)

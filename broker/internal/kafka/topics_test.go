@@ -220,7 +220,7 @@ func TestTopicSettings(t *testing.T) {
 
 	for _, setting := range []string{
 		"unknown=1", "retention.ms=-2", "retention.ms=soon", "cleanup.policy=shred", "min.cleanable.dirty.ratio=NaN",
-		"message.timestamp.type=LogAppendTime", "max.compaction.lag.ms=1000", "min.insync.replicas=3",
+		"message.timestamp.type=Now", "max.compaction.lag.ms=1000", "min.insync.replicas=3",
 	} {
 		a.want(setting, a.create("state", 1, setting).ErrorCode, kerr.InvalidConfig)
 	}

@@ -6,8 +6,8 @@
 //	Scheduler  gives out the turns of one core, and keeps suspended cursors
 //
 // The readers in this package are pages of copied records (page.go), frames for lagging subscriptions (replay.go),
-// backlogs of consumer groups (readahead.go) and long polls of many shards (fetch.go). Packages kv, groups and
-// changelog have their own.
+// backlogs of consumer groups (readahead.go), long polls of many shards (fetch.go) and searches by timestamp
+// (timestamps.go). Packages kv, groups and changelog have their own.
 //
 // # Adding a reader
 //

@@ -28,6 +28,8 @@ type Source interface {
 	RemovalErr() error
 	// RequestRepair starts the repair of corruption. It returns false if no other replica can have the records.
 	RequestRepair() bool
+	// ProbeRing calls fanout.Ring.ProbeTimestamps for an in-memory shard. It runs on the shard's loop.
+	ProbeRing(*record.TimestampProbe)
 }
 
 // A Log reads the local replica of a shard's records or of its changelog. It is an immutable value that any

@@ -154,6 +154,7 @@ type StreamConfig struct {
 
 	MaxMessageBytes int         `json:"max_message_bytes,omitempty"` // see Settings
 	TopicConfig     TopicConfig `json:"topic_config,omitempty"`
+	LogAppendTime   bool        `json:"log_append_time,omitempty"`
 }
 
 // Settings holds the fields of a StreamConfig that can be changed after creation. The catalog
@@ -177,6 +178,9 @@ type Settings struct {
 	MaxMessageBytes int `json:"max_message_bytes,omitempty"`
 	// TopicConfig holds the Kafka topic settings that have no field of their own.
 	TopicConfig TopicConfig `json:"topic_config,omitempty"`
+	// LogAppendTime makes Kafka clients see and search the append time of a record instead of its producer
+	// timestamp. A change affects only later appends.
+	LogAppendTime bool `json:"log_append_time,omitempty"`
 }
 
 // Settings returns the initial settings of a stream created with c.
@@ -184,5 +188,6 @@ func (c *StreamConfig) Settings() Settings {
 	return Settings{
 		OnSlow: c.OnSlow, FsyncMode: c.FsyncMode, Retention: c.Retention, MaxLag: c.MaxLag, DisplayName: c.DisplayName,
 		DedupWindow: c.DedupWindow, MaxMessageBytes: c.MaxMessageBytes, TopicConfig: c.TopicConfig,
+		LogAppendTime: c.LogAppendTime,
 	}
 }

@@ -7,15 +7,16 @@ import (
 )
 
 // checkDeliveryTimes rejects a publish with a delivery time that is malformed or that cannot be honored. A
-// time in the past is valid and has no effect.
+// time in the past is valid and has no effect. The same walk of the records sets p.Timestamps.
 func (s *Service) checkDeliveryTimes(p *Publish) error {
 	if !p.HasAttributes {
 		return nil
 	}
-	latestMicros, err := record.LatestDeliveryMicros(p.Records)
+	timestamps, latestMicros, err := record.ScanTimes(p.Records)
 	if err != nil {
 		return errorf(KindInvalid, "%v", err)
 	}
+	p.Timestamps = timestamps
 	if latestMicros == 0 {
 		return nil
 	}

@@ -80,6 +80,9 @@ type Append struct {
 	RecordCount uint32 // number of records; 0 appends nothing and returns the end offset in BaseOffset
 	// HasAttributes reports whether each record starts with validated attributes. See record.SplitAttributes.
 	HasAttributes bool
+	// Timestamps summarizes records with attributes. The caller sets it while it validates them. If it is zero,
+	// the shard has to walk the records on its loop.
+	Timestamps record.Timestamps
 	// HasIDs makes the shard drop the messages whose IDs it has stored within the stream's window. It must be
 	// the result of record.CheckIDs for a batch with attributes, and cannot be combined with Commit.
 	HasIDs bool
@@ -120,6 +123,9 @@ type Append struct {
 	ExpectedSequence uint64 // the producer's next sequence number; set with SequenceGap
 	// StartOffset is the shard's oldest offset when the batch arrived. It is set only for FromKafka.
 	StartOffset record.Offset
+	// LogAppendMillis is the append time in Unix milliseconds if this broker has stored the batch with
+	// model.Settings.LogAppendTime. It is not set for a Duplicate.
+	LogAppendMillis int64
 	// Duplicates lists the records that were dropped because of their message IDs. It is set with the
 	// outcomes Appended and Duplicate. BaseOffset then refers to the first of the other records.
 	Duplicates record.Duplicates

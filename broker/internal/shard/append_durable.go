@@ -101,6 +101,7 @@ func (log *shardLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 		a.finish(l, model.Appended)
 		return true
 	}
+	timestamps := s.prepareTimestamps(a, records)
 	b := &ln.batch
 	*b = wal.Batch{
 		Kind: wal.KindRecords, Shard: log.id, Base: s.appended, Count: count,
@@ -109,7 +110,7 @@ func (log *shardLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 	if fromProducer {
 		b.Producer, b.Sequence = a.ProducerID, cmp.Or(uint64(a.RecordSequence.Stored(count)), a.Sequence)
 	}
-	b.Extensions = ln.encodeExtensions(a, attributed)
+	b.Extensions = ln.encodeExtensions(a, attributed, timestamps)
 	switch {
 	case s.ids.Table == nil:
 	case a.FromKafka:
@@ -136,6 +137,7 @@ func (log *shardLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 	}
 	a.BaseOffset = s.appended
 	s.tail().add(l, records, count, b.Time, a.Publisher, attributed)
+	a.reportAppendTime(timestamps, b.Time)
 	ln.AppendedBytes += uint64(len(records)+len(b.Extensions)) + lane.BatchOverheadBytes
 	s.markDirty(l)
 	if fromProducer {
@@ -170,7 +172,7 @@ func (a *Append) OnLeadershipChecked(l *core.Loop, ok bool) {
 
 // encodeExtensions encodes the metadata that the log stores with the records of a. The result is
 // valid until the next call.
-func (ln *Lane) encodeExtensions(a *Append, attributed bool) []byte {
+func (ln *Lane) encodeExtensions(a *Append, attributed bool, timestamps record.Timestamps) []byte {
 	ln.extensionsBuf = ln.extensionsBuf[:0]
 	if a.Key != nil && len(a.Key) <= MaxKeyBytes {
 		ln.extensionsBuf = wal.AppendExtension(ln.extensionsBuf, wal.ExtKey, a.Key)
@@ -180,6 +182,9 @@ func (ln *Lane) encodeExtensions(a *Append, attributed bool) []byte {
 	}
 	if attributed {
 		ln.extensionsBuf = wal.AppendExtension(ln.extensionsBuf, wal.ExtAttributes, "")
+	}
+	if attributed || timestamps.IsLogAppendTime {
+		ln.extensionsBuf = wal.AppendTimestamps(ln.extensionsBuf, timestamps)
 	}
 	return ln.extensionsBuf
 }

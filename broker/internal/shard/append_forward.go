@@ -145,6 +145,7 @@ func (a *inboundAppend) Bind(s *Shard) error {
 		}
 	}
 	if a.HasAttributes {
+		a.Timestamps = record.TimestampsOf(a.Records)
 		return record.CheckAttributes(a.Records, 0)
 	}
 	return nil

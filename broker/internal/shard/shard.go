@@ -176,11 +176,15 @@ func (s *Shard) appendInMemory(l *core.Loop, a *Append) {
 	}
 	a.BaseOffset = s.appended
 	if count := a.StoredRecordCount(); count > 0 {
+		timestamps := s.prepareTimestamps(a, records)
 		if s.ring.NeedsNewSlab(records, count, a.Publisher, attributed) {
 			// Deliver first, so that the ring can release its oldest slab.
 			s.flush(l)
 		}
-		s.ring.Append(records, count, s.host.AppendMicros(l), a.Publisher, attributed)
+		micros := s.host.AppendMicros(l)
+		s.ring.Append(records, count, micros, a.Publisher, attributed)
+		s.ring.IndexTimestamp(timestamps.MaxMillis(micros))
+		a.reportAppendTime(timestamps, micros)
 		s.appended = s.ring.Tail()
 		s.markDirty(l)
 	}

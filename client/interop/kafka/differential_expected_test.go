@@ -54,7 +54,7 @@ var expectedDifferences = []expectedDifference{
 	{"configs/synonyms", "*.ConfigSynonyms[*", "*", "*", "a default has the name of the topic setting"},
 	{"configs/documentation", "*.Documentation", "*", "null", "Kafka's texts would not describe felix"},
 	{"configs/group", "*.ErrorCode|*.Configs[*]", "NONE|map*", "INVALID_REQUEST|absent", "groups have no settings"},
-	{"configs/max.compaction.lag.ms=*|message.timestamp.*|min.insync.replicas=3", "*.ErrorCode", "NONE",
+	{"configs/max.compaction.lag.ms=*|message.timestamp.before.*|min.insync.replicas=3", "*.ErrorCode", "NONE",
 		"INVALID_CONFIG", "felix rejects a value whose promise it would break"},
 	{"configs/compression.gzip.level=0", "*.ErrorCode", "INVALID_CONFIG", "NONE",
 		"felix checks only the range of this setting, which has no effect"},

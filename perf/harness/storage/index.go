@@ -13,7 +13,7 @@ var indexResultPattern = regexp.MustCompile(`heap_bytes=(\d+) longest_lock_hold_
 // is held can be had from the outside. It always measures the source tree, whatever -programs says.
 func runIndex(r *run) {
 	const (
-		maxHeapBytes = 128 * miB
+		maxHeapBytes = 160 * miB
 		maxLockHold  = time.Millisecond
 	)
 	gib := scaled(1024)
@@ -29,7 +29,7 @@ func runIndex(r *run) {
 	lockHold := time.Duration(r.parseInt(match[2])) * time.Microsecond
 	r.report(fmt.Sprintf("Index of a %d GiB lane with 256 shards (synthetic segments)", gib),
 		fmt.Sprintf("%.1f MiB of heap; longest hold of the lane's lock %v", ratio(heapBytes, miB), lockHold),
-		"at most 128 MiB and 1 ms", heapBytes <= maxHeapBytes && lockHold <= maxLockHold)
+		"at most 160 MiB and 1 ms", heapBytes <= maxHeapBytes && lockHold <= maxLockHold)
 	if err != nil {
 		r.Fatalf("%v: %v:\n%s", cmd, err, output)
 	}

@@ -1,0 +1,34 @@
+package kafkabatch
+
+import "encoding/binary"
+
+// logAppendTimeBit is the attribute of a batch whose maximum timestamp is the timestamp of all its records.
+const logAppendTimeBit = 0x08
+
+// A timestampType is the timestamp type of a batch. The zero value is CreateTime.
+type timestampType struct {
+	isLogAppendTime bool
+	appendMillis    int64
+}
+
+// SetTimestampType selects LogAppendTime or CreateTime for the following records, whose append time is appendMicros.
+// Begin selects CreateTime. A batch has a single type and append time, so the first Add after a change starts another
+// batch. Len accounts for its header, but EncodedBytesBound does not.
+func (e *Encoder) SetTimestampType(isLogAppendTime bool, appendMicros int64) {
+	e.nextTimestampType = timestampType{}
+	if isLogAppendTime {
+		e.nextTimestampType = timestampType{true, appendMicros / 1000}
+	}
+}
+
+// switchTimestampType finishes the current batch, and begins a batch of the type that SetTimestampType has selected.
+func (e *Encoder) switchTimestampType() {
+	header := e.buffer[e.start:]
+	nextOffset := int64(binary.BigEndian.Uint64(header[baseOffsetAt:])) + e.count
+	leaderEpoch := int32(binary.BigEndian.Uint32(header[leaderEpochAt:]))
+	firstStart := e.start - e.finishedBytes
+	next := e.nextTimestampType
+	e.Begin(e.Finish(), nextOffset, leaderEpoch)
+	e.finishedBytes = e.start - firstStart
+	e.timestampType, e.nextTimestampType = next, next
+}
