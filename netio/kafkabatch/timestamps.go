@@ -32,3 +32,11 @@ func (e *Encoder) switchTimestampType() {
 	e.finishedBytes = e.start - firstStart
 	e.timestampType, e.nextTimestampType = next, next
 }
+
+// SetLogAppendTime changes a complete batch in place, so that consumers see appendMillis, a Unix time, as the
+// timestamp of all its records. As in Kafka, the records themselves stay as they are, so they may be compressed.
+func SetLogAppendTime(batch []byte, appendMillis int64) {
+	batch[attributesAt+1] |= logAppendTimeBit
+	binary.BigEndian.PutUint64(batch[maxTimestampAt:], uint64(appendMillis))
+	updateChecksum(batch)
+}
