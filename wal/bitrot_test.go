@@ -48,6 +48,7 @@ func bitRotInLog(t *testing.T, trials int) {
 	opts := diskOptions(d)
 	opts.CheckpointBytes = 32 << 10
 	o := openOwner(t, "l", opts)
+	o.opaqueEvery = 3
 	for i := range 120 {
 		o.mustPublish(uint64(i%4+1), 1+i%5, 700)
 		if i%20 == 0 {
@@ -136,6 +137,7 @@ func checkCorruptImage(t *testing.T, image *faultfs.Disk, opts wal.Options, plac
 // its slot are only in compacted segments, and shard 3 is in all kinds. All batches have two records.
 func runOnCompactedLane(t *testing.T, fn func(t *testing.T, s *scenario)) {
 	runScenario(t, 1<<30, wal.Options{SegmentBytes: 64 << 10}, func(t *testing.T, s *scenario) {
+		s.opaqueEvery = 2
 		s.setSlot(1, "slot of the quiet shard")
 		for i := range uint64(90) {
 			s.add(i%3+1, 2, 600)

@@ -21,6 +21,17 @@ type owner struct {
 	done   map[uint64]error
 	token  uint64
 	log    chan string
+
+	opaqueEvery, batchCount int // see mixOpaque
+}
+
+// mixOpaque makes every opaqueEvery-th batch opaque, unless that field is 0. It returns b.
+func (o *owner) mixOpaque(b *wal.Batch) *wal.Batch {
+	o.batchCount++
+	if o.opaqueEvery > 0 && o.batchCount%o.opaqueEvery == 0 {
+		makeOpaque(b)
+	}
+	return b
 }
 
 func (o *owner) OnDurable(_ uint64, _ record.Offset, token uint64, err error) { o.done[token] = err }
@@ -115,9 +126,10 @@ func records(shard uint64, base record.Offset, n, size int) []byte {
 func (o *owner) publish(shard uint64, n, size int, mode wal.Mode) error {
 	o.t.Helper()
 	base, _ := o.lane.End(shard)
+	b := o.mixOpaque(&wal.Batch{Kind: wal.KindRecords, Shard: shard, Base: base, Count: uint32(n),
+		Records: records(shard, base, n, size)})
 	return o.do(func(token uint64) error {
-		_, err := o.lane.Append(&wal.Batch{Kind: wal.KindRecords, Shard: shard, Base: base, Count: uint32(n),
-			Records: records(shard, base, n, size)}, mode, token)
+		_, err := o.lane.Append(b, mode, token)
 		return err
 	})
 }
@@ -162,7 +174,7 @@ func readAll(t testing.TB, l *wal.Lane, shard uint64, size int, lim wal.ReadLimi
 		}
 		for _, b := range batches {
 			off := b.Base
-			for p := range record.All(b.Records) {
+			for p := range record.All(recordsOf(&b)) {
 				if want := records(shard, off, 1, len(p))[4:]; len(p) != size && size >= 0 ||
 					string(p) != string(want) && !sameTail(p, shard, off) {
 					t.Fatalf("shard %d offset %d holds another payload", shard, off)

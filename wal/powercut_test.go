@@ -120,7 +120,7 @@ func readBack(l *wal.Lane, id uint64, start, end record.Offset, runs []uint32) e
 		}
 		for _, b := range batches {
 			off := b.Base
-			for p := range record.All(b.Records) {
+			for p := range record.All(recordsOf(&b)) {
 				if len(p) < 20 || !bytes.Equal(p, cutPayload(id, off, runs[off], len(p)-20)[4:]) {
 					return fmt.Errorf("shard %d: offset %d holds another record", id, off)
 				}
@@ -279,6 +279,9 @@ func (o *cutOwner) publish(id uint64, s *cutShard) {
 			size = 9000
 		}
 		b.Records = append(b.Records, cutPayload(id, off, o.run, size)...)
+	}
+	if n%2 == 0 {
+		makeOpaque(b)
 	}
 	s.issued = max(s.issued, b.End())
 	o.mu.Unlock()

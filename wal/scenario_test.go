@@ -131,7 +131,7 @@ func (s *scenario) tryAdd(shard uint64, count, size int) error {
 	for offset := b.Base; offset < b.End(); offset++ {
 		b.Records = record.Append(b.Records, markedPayload(shard, offset, size))
 	}
-	_, err := s.lane.Append(b, wal.OnCommit, 0)
+	_, err := s.lane.Append(s.mixOpaque(b), wal.OnCommit, 0)
 	for tries := 0; errors.Is(err, wal.ErrBusy) && tries < 1000; tries++ {
 		s.flush()
 		advance(time.Millisecond)
@@ -208,7 +208,7 @@ func (s *scenario) compact() {
 func (s *scenario) checkRecords(b *wal.Batch) (payloadBytes int64) {
 	s.t.Helper()
 	offset := b.Base
-	for p := range record.All(b.Records) {
+	for p := range record.All(recordsOf(b)) {
 		if !bytes.Equal(p, markedPayload(b.Shard, offset, s.shards[b.Shard].sizes[offset])) {
 			s.t.Fatalf("shard %d offset %d holds %.20q", b.Shard, offset, p)
 		}
