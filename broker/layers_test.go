@@ -65,12 +65,12 @@ broker/api:            broker/rbac broker/health
 ~clocks:               wal/record
 ~lane:                 core wal/record wal replicate ~model
 ~route:                core/poison core/pace core wal/record wal fanout replicate ~model ~lane
-~logread:              core/intrusive core wal/record wal netio/flow fanout ~model ~fair ~quota
+~logread:              core/intrusive core wal/record wal netio/kafkabatch netio/flow fanout ~model ~fair ~quota
 ~changelog:            core/poison core wal/record wal ~model ~clocks ~lane ~logread
 ~derived:              core/poison core wal/record wal ~model ~quota ~dedup ~lane ~logread ~changelog
 ~route/routetest:      core/golden ~route
 ~shard:                core/poison core wal/record wal netio/flow fanout replicate ~model ~quota ~meter ~dedup
-                       ~clocks ~lane ~route ~logread ~changelog ~derived
+                       ~clocks ~lane ~route ~logread ~changelog ~derived netio/kafkabatch
 ~inspect:              core wal/record wal fanout ~model ~meter ~route ~shard
 ~shard/disktest:       wal/faultfs
 ~kv:                   core/poison core wal/record wal netio/flow fanout ~model ~quota ~cache ~dedup ~route
@@ -137,6 +137,7 @@ cmd/felixd:            affinity core/pace broker/api broker cmd/internal/setting
 cmd/felix/top:         broker/health
 cmd/felix:             affinity/platform affinity affinity/machine core/pace wal/record wal netio/wire client
                        broker/rbac broker/health broker/api broker perf/load cmd/internal/settings cmd/felix/top
+                       netio/kafkabatch
 docs:
 `
 

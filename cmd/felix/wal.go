@@ -18,6 +18,7 @@ import (
 	"felix/affinity/platform"
 	"felix/broker"
 	"felix/broker/api"
+	"felix/netio/kafkabatch"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -320,7 +321,9 @@ locks the directory while it runs. It exits with 1 if it finds corruption.`,
 }
 
 func (a *app) walDumpCommand() *cobra.Command {
-	var o wal.DumpOptions
+	o := wal.DumpOptions{Decode: func(b *wal.Batch) ([]byte, error) {
+		return kafkabatch.Expand(nil, b.Records, b.DecodedBytes())
+	}}
 	var from, to uint64
 	cmd := &cobra.Command{
 		Use:         "dump DIR",

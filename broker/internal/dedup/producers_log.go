@@ -20,12 +20,20 @@ func (ps *Producers) Apply(b *wal.Batch) {
 	}
 	ps.applyEmptyBatches(b)
 	if p := ps.byID[b.Producer]; p != nil && p.nextSequence == b.Sequence+1 {
-		if last := &p.batches[b.Sequence%windowBatches]; last.baseOffset < b.Base {
+		if last := &p.batches[b.Sequence%windowBatches]; last.baseOffset < b.Base && !b.IsOpaque {
 			last.digest = ExtendDigest(last.digest, b.Records)
 		}
 		return
 	}
-	ps.recordBatch(b.Producer, b.Sequence, batchEntry{digest: digest(b.Records), baseOffset: b.Base})
+	ps.recordBatch(b.Producer, b.Sequence, batchEntry{digest: storedDigest(b), baseOffset: b.Base - record.Offset(b.Skip)})
+}
+
+// storedDigest returns the digest of a batch from the log. That of a compressed batch covers its decoded records.
+func storedDigest(b *wal.Batch) uint64 {
+	if value, _ := b.Extension(wal.ExtDigest); len(value) == 8 {
+		return binary.LittleEndian.Uint64(value)
+	}
+	return digest(b.Records)
 }
 
 // A batch that consists of duplicates consumes a sequence number of its producer, but is not in the log. The

@@ -28,6 +28,7 @@ const (
 	fetchVersionLogStart     = 5
 	fetchVersionStorageError = 6
 	fetchVersionSessions     = 7
+	fetchVersionZstd         = 10
 	fetchVersionReadReplica  = 11
 	fetchVersionTopicIDs     = 13
 )
@@ -134,8 +135,9 @@ type fetchEncoder struct {
 	oversizedBytes int
 
 	batch           kafkabatch.Encoder
-	batchLimitBytes int  // limit of the current batch
-	hasRecords      bool // the response has at least one record
+	batchLimitBytes int   // limit of the current batch, and of any further batches of its partition
+	leaderEpoch     int32 // of the current partition
+	hasRecords      bool  // the response has at least one record
 }
 
 func newFetchEncoder(f *fetchCall, buffer []byte) *fetchEncoder {
@@ -258,15 +260,16 @@ func (e *fetchEncoder) appendPartitionHeader(p *fetchPartition, code int16) {
 	}
 }
 
-// appendBatch appends the records of p as one batch, with its length. The offsets of a batch are consecutive and
-// its size is limited, so their differences fit into 32 bits.
+// appendBatch appends the records of p with their length. Compressed batches are copied, and each run of other records
+// becomes one batch. Its offsets are consecutive and its size is limited, so their differences fit into 32 bits.
 func (e *fetchEncoder) appendBatch(p *fetchPartition) error {
 	e.batchLimitBytes = min(p.MaxBytes, e.remainingBytes())
 	lengthAt := len(e.frame)
 	e.appendLength(min(p.wantedBytes(), max(e.batchLimitBytes, 0))) // an estimate, corrected below
 	batchAt := len(e.frame)
 	e.batch.Begin(e.frame, int64(p.From), p.leaderEpoch)
-	err := p.ReadOffCore(e.batchLimitBytes, e.addRecords)
+	e.leaderEpoch = p.leaderEpoch
+	err := p.ReadOffCore(e.batchLimitBytes, e.acceptsCompressed, e.addRecords)
 	e.frame = e.batch.Finish()
 	batch := e.frame[batchAt:]
 	e.batchBytes += len(batch)
@@ -283,25 +286,62 @@ func (e *fetchEncoder) appendBatch(p *fetchPartition) error {
 // addRecords adds records to the current batch until it reaches its limit. The first record of a response may
 // exceed all limits, so that the client makes progress.
 func (e *fetchEncoder) addRecords(b logread.Batch) (added int, wantsMore bool) {
+	if b.Compressed != nil {
+		return e.addCompressed(b)
+	}
 	emptyBatchBytes := kafkabatch.EncodedBytesBound(0, 0)
 	e.batch.SetTimestampType(b.IsLogAppendTime(), b.AppendMicros)
 	for rest := b.Records; len(rest) > 0; added++ {
 		var stored []byte
 		stored, rest = record.Next(rest)
 		size := e.batch.Len() + kafkabatch.EncodedBytesBound(len(stored), 1) - emptyBatchBytes
-		if size > e.batchLimitBytes {
-			if e.hasRecords {
-				return added, false
-			}
-			if size > e.capacityBytes {
-				e.oversizedBytes = size
-				return added, false
-			}
+		if !e.admit(size) {
+			return added, false
 		}
 		e.batch.Add(stored, b.HasAttributes, b.AppendMicros)
-		e.hasRecords = true
 	}
 	return added, true
+}
+
+// acceptsCompressed reports whether the client receives a stored body as it is. Otherwise it receives the records
+// uncompressed: an old client does not know zstd (KIP-110), and a body may exceed the limit of the whole response.
+func (e *fetchEncoder) acceptsCompressed(body []byte) bool {
+	knowsCodec := kafkabatch.CodecOf(body) != kafkabatch.CodecZstd || e.call.request.version >= fetchVersionZstd
+	return knowsCodec && len(body) <= max(e.call.limitBytes, minFetchBytes)
+}
+
+// addCompressed is like addRecords for a compressed batch, which it adds as a whole or not at all. It finishes the
+// current batch and begins another.
+func (e *fetchEncoder) addCompressed(b logread.Batch) (added int, wantsMore bool) {
+	size := len(b.Compressed)
+	if e.batch.Len() > kafkabatch.EncodedBytesBound(0, 0) {
+		size += e.batch.Len()
+	}
+	if !e.admit(size) {
+		return 0, false
+	}
+	frame := kafkabatch.AppendForFetch(e.batch.Finish(), b.Compressed, int64(b.Base), e.leaderEpoch, b.AppendMicros/1000)
+	if b.IsLogAppendTime() {
+		kafkabatch.SetLogAppendTime(frame[len(frame)-len(b.Compressed):], b.AppendMicros/1000)
+	}
+	e.batchLimitBytes -= size
+	e.batch.Begin(frame, int64(b.Base)+int64(b.Count), e.leaderEpoch)
+	return int(b.Count), true
+}
+
+// admit reports whether the current batch may grow to size bytes. If so, the response counts as having records.
+func (e *fetchEncoder) admit(size int) bool {
+	if size > e.batchLimitBytes {
+		if e.hasRecords {
+			return false
+		}
+		if size > e.capacityBytes {
+			e.oversizedBytes = size
+			return false
+		}
+	}
+	e.hasRecords = true
+	return true
 }
 
 func (e *fetchEncoder) appendInt16(v int16) {

@@ -67,6 +67,7 @@ type produceReader struct {
 	request *request
 	run     *produceRun // collects the batches that have not been submitted
 	format  produceFormat
+	input   *flow.Chunk // holds the batch that is being prepared
 
 	rejection  *produceError // applies to all batches
 	entryCount int           // topics and partitions so far
@@ -131,6 +132,7 @@ func (p *produceReader) readRequest(ctx context.Context) error {
 			return err
 		}
 		defer r.releaseBody(chunk)
+		p.input = chunk
 	}
 	if r.version >= produceVersionRecordBatches {
 		length, err := r.readLength(2)
@@ -256,6 +258,7 @@ func (p *produceReader) readPartition(ctx context.Context, topic *produceTopic) 
 		var chunk *flow.Chunk
 		chunk, err = r.readChunk(ctx, size)
 		if err == nil {
+			p.input = chunk
 			err = p.prepare(ctx, &b, chunk.Buf[:size])
 			chunk.Release()
 		}
@@ -302,7 +305,7 @@ func (p *produceReader) checkTarget(b *produceBatch, topic *produceTopic, size i
 	return nil
 }
 
-// prepare validates, converts and admits a batch, or sets b.rejection. b does not refer to batch afterwards. It
+// prepare validates, converts and admits a batch, or sets b.rejection. The run retains p.input if b refers to it. It
 // returns an error if ctx ends while it waits for memory.
 func (p *produceReader) prepare(ctx context.Context, b *produceBatch, batch []byte) error {
 	header, err := kafkabatch.ParseHeader(batch)
@@ -334,6 +337,7 @@ func (p *produceReader) prepare(ctx context.Context, b *produceBatch, batch []by
 		}
 		return nil
 	}
+	p.run.holdCompressed(b.Compressed, batch, p.input)
 	p.conn.session.ChargeAccepted(flow.Volume{Records: int64(b.RecordCount)})
 	return nil
 }

@@ -9,7 +9,8 @@ import (
 	"felix/netio/kafkabatch"
 )
 
-// This file converts batches into chunks that are charged to the connection's request budget.
+// This file converts batches into chunks that are charged to the connection's request budget. A compressed batch
+// is converted too, to validate it and for the readers at the end of its shard, but it is stored as it has arrived.
 //
 // The reader needs such a chunk while it holds the chunk with the client's batch. If it waited for the budget
 // then, the readers could fill the budget and deadlock. It therefore waits only for events that need no memory: first
@@ -59,7 +60,7 @@ func (p *produceReader) convert(ctx context.Context, b *produceBatch, batch []by
 			return err
 		}
 		size = min(len(p.run.free), limit)
-		records, err := c.decodeBatch(p.run.free[:0:size], batch, isUncompressed)
+		records, body, err := c.decodeBatch(p.run.free[:0:size], batch, b)
 		needsMoreSpace := size < limit && errors.Is(err, kafkabatch.ErrTooLarge)
 		bytes := size
 		if err == nil {
@@ -70,6 +71,7 @@ func (p *produceReader) convert(ctx context.Context, b *produceBatch, batch []by
 			return nil
 		case err == nil:
 			b.Records, p.run.free = records, p.run.free[len(records):]
+			b.Compressed = body
 			p.chargeUnpacked(bytes)
 			c.producer.lastConvertedBytes = len(records)
 			if !isUncompressed {
@@ -105,14 +107,34 @@ func (p *produceReader) chargeUnpacked(bytes int) {
 	p.conn.session.ChargeAccepted(flow.Volume{Bytes: int64(bytes)})
 }
 
-// decodeBatch converts a batch into the capacity of the empty slice dst.
-func (c *conn) decodeBatch(dst, batch []byte, isUncompressed bool) ([]byte, error) {
-	if !isUncompressed {
-		// The decompressor uses a buffer of the same size, but only during the call.
-		c.memory.Add(flow.MemoryRequests, int64(cap(dst)))
-		defer c.memory.Add(flow.MemoryRequests, -int64(cap(dst)))
+// decodeBatch converts a batch for b into the capacity of the empty slice dst. body is nil unless the batch is to be
+// stored compressed.
+func (c *conn) decodeBatch(dst, batch []byte, b *produceBatch) (records, body []byte, err error) {
+	if kafkabatch.CodecOf(batch) != kafkabatch.CodecNone {
+		// The decompressor uses a buffer of a similar size, but only during the call.
+		scratchBytes := int64(kafkabatch.ScratchBytes(batch, cap(dst)))
+		c.memory.Add(flow.MemoryRequests, scratchBytes)
+		defer c.memory.Add(flow.MemoryRequests, -scratchBytes)
+		// Like Kafka, Decode ignores the attribute bits with which felix marks its own bodies.
+		if b.MayStoreCompressed() && kafkabatch.HasTimestamps(batch) {
+			return kafkabatch.Validate(dst, batch, cap(dst))
+		}
 	}
-	return kafkabatch.Decode(dst, batch, cap(dst))
+	records, err = kafkabatch.Decode(dst, batch, cap(dst))
+	return records, nil, err
+}
+
+// holdCompressed keeps the compressed body of a batch valid and charged until the run ends. The body is nil, or the
+// received batch within input, or a separate allocation. All batches of a run have the same input.
+func (r *produceRun) holdCompressed(body, received []byte, input *flow.Chunk) {
+	switch {
+	case body == nil:
+	case &body[0] != &received[0]:
+		r.reservedBytes += int64(len(body))
+	case r.input == nil:
+		input.Retain()
+		r.input = input
+	}
 }
 
 // estimateConvertedBytes returns the space in which a batch probably fits after its conversion.

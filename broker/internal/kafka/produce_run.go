@@ -96,6 +96,7 @@ type produceRun struct {
 	endsRequest bool
 
 	chunk         *flow.Chunk // holds the converted records; may be nil
+	input         *flow.Chunk // the part of the request that holds compressed batches; may be nil
 	free          []byte      // the unused end of chunk
 	reservedBytes int64       // reserved from the request budget in addition to the chunk's own reservation
 	endOverdraft  func()      // releases Server.conversionOverdraft; nil unless the run holds it
@@ -124,7 +125,7 @@ func (r *produceRun) isFull() bool {
 func (r *produceRun) submit(format produceFormat) {
 	c := r.conn
 	r.format = format
-	r.reservedBytes = int64(len(r.batches)*int(unsafe.Sizeof(produceBatch{})) + len(r.template))
+	r.reservedBytes += int64(len(r.batches)*int(unsafe.Sizeof(produceBatch{})) + len(r.template))
 	c.shares.Requests.ForceReserve(r.reservedBytes)
 	post := c.loop.PostOffCore
 	if inFlight := c.producer.runCount.Add(1); inFlight == 1 && r.endsRequest {
@@ -210,6 +211,9 @@ func (r *produceRun) release() {
 	}
 	if r.chunk != nil {
 		r.chunk.Release()
+	}
+	if r.input != nil {
+		r.input.Release()
 	}
 	c.shares.Requests.Release(r.reservedBytes)
 	if r.endOverdraft != nil {

@@ -19,6 +19,8 @@ type Batch struct {
 	Records       []byte // each a 32-bit length and a payload; see record.Next
 	HasAttributes bool
 	AppendMicros  int64
+	// Compressed replaces Records for a batch that Cursor.KeepCompressed has accepted; see package kafkabatch.
+	Compressed []byte
 
 	// Exactly one of these fields is set.
 	frame  *fanout.Frame
@@ -69,6 +71,10 @@ func (b *Batch) AppendTo(page []model.Record) []model.Record {
 // A Cursor yields consecutive batches, either from frames of the ring or from the log. It belongs to one
 // goroutine at a time and must not be copied after its first use.
 type Cursor struct {
+	// KeepCompressed, if not nil, selects the compressed batches that Load leaves as they are. It has no effect on a
+	// batch that is read in part, so a reader never receives trimmed records.
+	KeepCompressed func(body []byte) bool
+
 	// A cursor over the ring yields the records of frames that are in [from, to).
 	frames   []*fanout.Frame
 	from, to record.Offset
@@ -79,7 +85,9 @@ type Cursor struct {
 	reader        *wal.Reader // nil after Close or Suspend
 	isPooled      bool        // Close recycles the reader
 	loaded        []wal.Batch
-	loadedBytes   int    // the largest size of the reader's buffer since ReleaseBudget
+	loadedBytes   int    // the largest size of the reader's buffer since ReleaseBudget, plus its growth by decoding
+	reservedBytes int    // the size of the reservation in the Budget
+	decodedBytes  int    // the decoded bodies that the last Load refers to, which are charged to the tenant
 	releaseBudget func() // nil without a reservation
 }
 
@@ -115,6 +123,9 @@ func (log Log) open(from record.Offset, isPooled bool) Cursor {
 func (c *Cursor) Load(limits wal.ReadLimits) (err error) {
 	limits.BeforeLoad = c.reserve
 	c.loaded, err = c.reader.Read(limits)
+	if err == nil {
+		err = c.decodeLoaded(limits.Bytes)
+	}
 	if len(c.loaded) > 0 {
 		return nil
 	}
@@ -155,6 +166,9 @@ func (c *Cursor) Batches(yield func(Batch) bool) {
 			Base: stored.Base, Count: stored.Count, Records: stored.Records, AppendMicros: stored.Time, stored: stored,
 		}
 		_, b.HasAttributes = stored.Extension(wal.ExtAttributes)
+		if stored.IsOpaque {
+			b.Records, b.Compressed = nil, stored.Records
+		}
 		if !yield(b) {
 			return
 		}
@@ -188,11 +202,21 @@ func (c *Cursor) Seek(offset record.Offset) { c.reader.Seek(offset) }
 
 // reserve blocks until the cursor may use a buffer of the given size. It is a wal.ReadLimits.BeforeLoad.
 func (c *Cursor) reserve(bytes int) {
-	if budget := c.log.Scheduler.cfg.Budget; budget != nil && bytes > max(c.loadedBytes, unbudgetedReadBytes) {
-		c.ReleaseBudget() // reads that waited while they held a reservation could deadlock
-		c.releaseBudget = budget.reserve(c.log.Tenant, int64(bytes))
-	}
+	c.reserveBudget(bytes)
 	c.loadedBytes = max(c.loadedBytes, bytes)
+}
+
+// reserveBudget blocks until the cursor's reservation covers the given size.
+func (c *Cursor) reserveBudget(bytes int) {
+	budget := c.log.Scheduler.cfg.Budget
+	if budget == nil || bytes <= max(c.reservedBytes, unbudgetedReadBytes) {
+		return
+	}
+	if c.releaseBudget != nil {
+		c.releaseBudget() // reads that waited while they held a reservation could deadlock
+	}
+	c.releaseBudget = budget.reserve(c.log.Tenant, int64(bytes))
+	c.reservedBytes = bytes
 }
 
 // ReleaseBudget ends the cursor's reservation, but leaves its batches valid. A caller that keeps the cursor
@@ -201,7 +225,9 @@ func (c *Cursor) ReleaseBudget() {
 	if c.releaseBudget != nil {
 		c.releaseBudget()
 	}
-	c.releaseBudget, c.loadedBytes = nil, 0
+	c.releaseBudget = nil
+	c.loadedBytes, c.reservedBytes = 0, 0
+	c.chargeDecoded(0)
 }
 
 // Suspend ends the cursor, but keeps its buffer for a short time. An Open at the cursor's offset then does not

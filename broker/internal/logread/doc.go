@@ -35,6 +35,12 @@
 // size of a read is known only after the index has been read, so Cursor.Load itself reserves large buffers in the
 // broker's Budget.
 //
+// # Compressed batches
+//
+// Cursor.Load decodes compressed batches, so readers see plain records unless they set Cursor.KeepCompressed. The limits
+// of a read and its reservation in the Budget apply to the decoded size. The readers of a core share the result through
+// a cache (decode_cache.go), so a batch is decompressed once although many readers take it in small pieces.
+//
 // # Threading
 //
 // Log, Scheduler and Budget are safe for concurrent use. A Cursor or a Fetch belongs to one goroutine. Replays and

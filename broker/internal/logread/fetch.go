@@ -66,6 +66,7 @@ type FetchPart struct {
 
 	frames       []*fanout.Frame // lent by the ring; the first frame contains From
 	logEnd       record.Offset   // if not 0, the records in [From, logEnd) must be read from the log
+	logBytes     int             // their approximate stored size, up to MaxBytes
 	confirmation <-chan bool     // set with a CursorError until the leader is confirmed
 
 	isSelected, isRemoved bool
@@ -166,7 +167,7 @@ func (f *Fetch) runRound(minBytes int) (err error) {
 	f.running.Wait()
 	for _, p := range f.parts {
 		if p.logEnd != 0 {
-			f.countFoundBytes(p.estimateLogBytes())
+			f.countFoundBytes(p.measureLogBytes())
 		}
 	}
 	return err
@@ -213,7 +214,9 @@ func (p *FetchPart) collect(l *core.Loop, lendBytes int) (foundBytes int) {
 	case p.From > appended:
 		p.rejectOffset(l, record.CursorInFuture, p.End)
 	default:
-		p.Source.OnPull(l, p.From)
+		if p.Source.Fetches().wantsRing(p.From) {
+			p.Source.OnPull(l, p.From)
+		}
 		if p.From < readableEnd && lendBytes > 0 {
 			return p.borrowFrames(min(max(p.MaxBytes, 1), lendBytes), readableEnd)
 		}
@@ -224,7 +227,9 @@ func (p *FetchPart) collect(l *core.Loop, lendBytes int) (foundBytes int) {
 // borrowFrames borrows frames, and returns the size of their records from p.From on, or maxBytes if
 // the shard has more records. If the records have left the ring, it sets p.logEnd instead.
 func (p *FetchPart) borrowFrames(maxBytes int, readableEnd record.Offset) (foundBytes int) {
-	p.frames = p.Source.ReadFrames(p.frames, p.From, math.MaxInt, maxBytes)
+	if p.From >= p.Source.Fetches().CompressedEnd {
+		p.frames = p.Source.ReadFrames(p.frames, p.From, math.MaxInt, maxBytes)
+	}
 	if len(p.frames) == 0 {
 		p.logEnd = readableEnd
 		return 0
@@ -325,9 +330,18 @@ func (p *FetchPart) stopWaiting() { p.Source.Fetches().waiters.Remove(&p.waiterL
 
 // Fetches is the state that a shard keeps for fetches. Its methods run on the shard's loop.
 type Fetches struct {
+	// CompressedEnd is the end of the last compressed batch that the shard has appended. Fetches read the earlier
+	// records from the log, because the ring has them in decoded form.
+	CompressedEnd record.Offset
 	// RecordCount counts the records that fetches have read. Any goroutine may read and reset it.
 	RecordCount atomic.Uint64
 	waiters     intrusive.List[FetchPart]
+}
+
+// wantsRing reports whether the ring should keep records for a fetch at the given offset. Directly after a compressed
+// batch, the next batch is probably compressed too.
+func (fs *Fetches) wantsRing(from record.Offset) bool {
+	return fs.CompressedEnd == 0 || from > fs.CompressedEnd
 }
 
 // HasWaiters reports whether a fetch waits for records of the shard.
@@ -337,7 +351,7 @@ func (fs *Fetches) HasWaiters() bool { return fs.waiters.Len() > 0 }
 func (fs *Fetches) OldestWantedOffset(from record.Offset) record.Offset {
 	oldest := fanout.NoReader
 	for p := fs.waiters.Front(); p != nil; p = p.waiterLink.Next() {
-		if p.waitingFrom >= from {
+		if p.waitingFrom >= from && fs.wantsRing(p.waitingFrom) {
 			oldest = min(oldest, p.waitingFrom)
 		}
 	}

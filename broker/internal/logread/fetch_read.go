@@ -20,10 +20,10 @@ func (p *FetchPart) HasRecords() bool { return len(p.frames) > 0 || p.NeedsDiskR
 func (p *FetchPart) NeedsDiskRead() bool { return p.logEnd != 0 }
 
 // SizeBound returns limits for the bytes and the number of the records that ReadOffCore can provide. For records
-// on disk, the bytes are the approximate size of the whole shard.
+// on disk, the bytes are their approximate stored size, up to MaxBytes.
 func (p *FetchPart) SizeBound() (bytes, records int) {
 	if p.NeedsDiskRead() {
-		return int(p.Source.Log().Contents().Bytes), int(min(p.logEnd-p.From, math.MaxInt32))
+		return p.logBytes, int(min(p.logEnd-p.From, math.MaxInt32))
 	}
 	for _, frame := range p.frames {
 		bytes += frame.Size()
@@ -32,23 +32,25 @@ func (p *FetchPart) SizeBound() (bytes, records int) {
 	return bytes, records
 }
 
-// estimateLogBytes estimates the size of the part's records on disk, from the shard's mean record size.
-func (p *FetchPart) estimateLogBytes() int {
-	stored := p.Source.Log().Contents()
-	meanBytes := float64(stored.Bytes) / float64(max(stored.RecordCount, 1))
-	return max(int(min(meanBytes*float64(p.logEnd-p.From), float64(p.MaxBytes))), 1)
+// measureLogBytes sets and returns p.logBytes.
+func (p *FetchPart) measureLogBytes() int {
+	log := p.Source.Log()
+	p.logBytes = max(log.WAL().RangeBytesOffCore(log.ID, p.From, p.logEnd, p.MaxBytes), 1)
+	return p.logBytes
 }
 
 // ReadOffCore passes the part's records to take, in order and without a gap, starting at From. take returns the
 // number of records that it has used and whether it wants more, and must not retain the batch. If NeedsDiskRead is
 // true, ReadOffCore blocks on the disk and provides about maxBytes, but at least one record. It provides no records
-// if retention has deleted them since they were collected.
+// if retention has deleted them since they were collected. keepCompressed may be nil; see Cursor.KeepCompressed.
 //
 // The error is fanout.ErrDeleted, model.ErrNotLeader, a *wal.CorruptionError or a read error. take has then not been
 // called.
-func (p *FetchPart) ReadOffCore(maxBytes int, take func(Batch) (records int, wantsMore bool)) error {
+func (p *FetchPart) ReadOffCore(
+	maxBytes int, keepCompressed func(body []byte) bool, take func(Batch) (records int, wantsMore bool),
+) error {
 	if p.NeedsDiskRead() {
-		return p.readLog(maxBytes, take)
+		return p.readLog(maxBytes, keepCompressed, take)
 	}
 	c := OpenFrames(p.frames, p.From, math.MaxUint64)
 	p.offer(&c, take)
@@ -61,7 +63,7 @@ func (p *FetchPart) offer(c *Cursor, take func(Batch) (int, bool)) (records, byt
 		var taken int
 		taken, wantsMore = take(b)
 		records += taken
-		bytes += len(b.Records)
+		bytes += len(b.Records) + len(b.Compressed)
 		if !wantsMore {
 			break
 		}
@@ -72,12 +74,13 @@ func (p *FetchPart) offer(c *Cursor, take func(Batch) (int, bool)) (records, byt
 
 // readLog implements ReadOffCore for records on disk. The read ends with a whole batch if it can. The next
 // fetch then loads nothing again, however many shards are being read, and no reader has to be kept for it.
-func (p *FetchPart) readLog(maxBytes int, take func(Batch) (int, bool)) error {
+func (p *FetchPart) readLog(maxBytes int, keepCompressed func([]byte) bool, take func(Batch) (int, bool)) error {
 	log := p.Source.Log()
 	release := log.Acquire(ClassFor(uint64(p.logEnd-p.From), Bulk))
 	defer release()
 	c := log.open(p.From, true)
 	defer c.Close()
+	c.KeepCompressed = keepCompressed
 	limits := wal.ReadLimits{Records: math.MaxInt32, To: p.logEnd, WholeBatches: true}
 	next := p.From
 	for {

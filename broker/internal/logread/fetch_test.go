@@ -25,7 +25,7 @@ import (
 // readPart returns the encoded records of a collected part, at most maxRecords of them.
 func readPart(t *testing.T, p *logread.FetchPart, maxRecords int) (encoded []byte, count int) {
 	t.Helper()
-	err := p.ReadOffCore(p.MaxBytes, func(b logread.Batch) (taken int, wantsMore bool) {
+	err := p.ReadOffCore(p.MaxBytes, nil, func(b logread.Batch) (taken int, wantsMore bool) {
 		for payload := range record.All(b.Records) {
 			if count == maxRecords {
 				return taken, false

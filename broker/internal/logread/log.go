@@ -101,7 +101,7 @@ func trimmedToCursorError(from record.Offset, err error) error {
 	return err
 }
 
-// ReadRecord returns a copy of the committed record at the given offset of a durable log. The caller must have a
+// ReadRecord returns a copy of the committed record at the given offset of a changelog. The caller must have a
 // turn. It blocks on the disk, and its errors are those of ReadError.
 func (log Log) ReadRecord(at record.Offset) ([]byte, error) {
 	c := Cursor{log: log}

@@ -74,6 +74,7 @@ type Scheduler struct {
 	cfg         Config
 	goroutines  sync.WaitGroup
 	idleReaders readerCache
+	decoded     decodeCache
 	corruptions corruptionList
 
 	mu    sync.Mutex // held during all calls of the semaphores, and therefore during their callbacks
@@ -102,6 +103,10 @@ type read struct {
 func NewScheduler(cfg Config) *Scheduler {
 	s := &Scheduler{cfg: cfg, waiting: make(map[queueKey][]*read)}
 	s.idleReaders = readerCache{loop: cfg.Loop, memory: cfg.Tenants.Memory, limit: cfg.Tenants.MemoryLimit}
+	s.decoded = decodeCache{
+		loop: cfg.Loop, memory: cfg.Tenants.Memory, limit: cfg.Tenants.MemoryLimit,
+		entries: make(map[decodeKey]*decodeEntry),
+	}
 	for class, limits := range concurrency {
 		s.turns[class] = fair.NewSemaphore(limits)
 	}

@@ -47,8 +47,11 @@ func (s *Service) checkPublish(account *Account, p *Publish) error {
 	if err := checkMessageIDs(&p.Append); err != nil {
 		return err
 	}
+	if p.Compressed != nil && !p.MayStoreCompressed() {
+		p.Compressed = nil
+	}
 	if !isStateCleanup(&p.Append) {
-		if err := s.admitStorage(account, p.Shard.Stream(), len(p.Records)); err != nil {
+		if err := s.admitStorage(account, p.Shard.Stream(), p.BodyBytes()); err != nil {
 			return err
 		}
 	}

@@ -83,6 +83,9 @@ type Append struct {
 	// Timestamps summarizes records with attributes. The caller sets it while it validates them. If it is zero,
 	// the shard has to walk the records on its loop.
 	Timestamps record.Timestamps
+	// Compressed, if not nil, is forwarded and stored instead of Records. It is the body that kafkabatch.Validate or
+	// kafkabatch.Compress has returned for them. It requires MayStoreCompressed, and records without delivery times.
+	Compressed []byte
 	// HasIDs makes the shard drop the messages whose IDs it has stored within the stream's window. It must be
 	// the result of record.CheckIDs for a batch with attributes, and cannot be combined with Commit.
 	HasIDs bool

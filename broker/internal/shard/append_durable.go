@@ -71,7 +71,7 @@ func (log *shardLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 		}
 		return true
 	}
-	if a.HasAttributes {
+	if a.HasAttributes && a.Compressed == nil {
 		if err := s.delays.mark(s, records); err != nil {
 			return a.reject(l, err)
 		}
@@ -118,6 +118,10 @@ func (log *shardLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 	case fromProducer:
 		b.Extensions = s.producers.AppendEmptyBatches(b.Extensions, a.ProducerID)
 	}
+	if a.Compressed != nil {
+		ln.useCompressedBody(b, a)
+	}
+	storedBytes := len(b.Records) + len(b.Extensions)
 	var err error
 	if a.Commit != nil && (a.Commit.Changes != nil || a.Idempotent) {
 		err = s.appendCommit(l, a, b)
@@ -132,13 +136,16 @@ func (log *shardLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 		}
 		return a.reject(l, err)
 	}
+	if a.Compressed != nil {
+		s.fetches.CompressedEnd = b.End()
+	}
 	if a.HasIDs {
 		s.ids.Keep(addedIDs)
 	}
 	a.BaseOffset = s.appended
 	s.tail().add(l, records, count, b.Time, a.Publisher, attributed)
 	a.reportAppendTime(timestamps, b.Time)
-	ln.AppendedBytes += uint64(len(records)+len(b.Extensions)) + lane.BatchOverheadBytes
+	ln.AppendedBytes += uint64(storedBytes) + lane.BatchOverheadBytes
 	s.markDirty(l)
 	if fromProducer {
 		s.producers.Remember(a.sequence(), records, a.BaseOffset)

@@ -13,8 +13,10 @@ import (
 // This file forwards appends to the leader of their shard.
 //
 //	request   flags(attributed, idempotent, has key, has deadline, conditional, has IDs), shard count, count,
-//	          producer, sequence, [expected offset], key, publisher, records
+//	          producer, sequence, [expected offset], key, publisher, decoded bytes, records or compressed body
 //	response  base offset, expected sequence, duplicates
+//
+// The decoded size is 0 unless the records are compressed.
 //
 // An append that may have keys has the sender's shard count if the stream has grown, and otherwise 0. The leader
 // waits until it knows that count, so that it stores the records after its derived.GrowthMark.
@@ -65,7 +67,11 @@ func (a *outboundAppend) AppendRequest(dst []byte, t route.Target) []byte {
 	if a.Commit != nil {
 		dst = record.AppendUvarints(dst, uint64(a.Commit.ExpectedOffset))
 	}
-	return record.AppendBytes(record.AppendBytes(record.AppendBytes(dst, a.Key), a.Publisher), a.Records)
+	dst = record.AppendBytes(record.AppendBytes(dst, a.Key), a.Publisher)
+	if a.Compressed != nil {
+		return record.AppendBytes(record.AppendUvarints(dst, uint64(len(a.Records))), a.Compressed)
+	}
+	return record.AppendBytes(record.AppendUvarints(dst, 0), a.Records)
 }
 
 func (a *outboundAppend) ParseResponse(body []byte) bool {
@@ -84,6 +90,8 @@ func (a *outboundAppend) ParseResponse(body []byte) bool {
 type inboundAppend struct {
 	route.Reply
 	Append // Deadline is a duration until Submit
+	// decodedBytes is the size of Records if they arrived compressed. The tenant is charged for them during the append.
+	decodedBytes int
 }
 
 func decodeAppend(f *Forwarded) error {
@@ -105,7 +113,12 @@ func decodeAppend(f *Forwarded) error {
 	if name := f.Bytes(); string(name) != a.Publisher {
 		a.Publisher = string(name)
 	}
-	a.Records = f.Bytes()
+	a.decodedBytes = int(f.UpTo(MaxForwardedPayloadBytes))
+	if a.decodedBytes > 0 {
+		a.Compressed = f.Bytes()
+	} else {
+		a.Records = f.Bytes()
+	}
 	if timed {
 		a.Deadline = route.LeaderWaitTimeout
 	}
@@ -128,6 +141,11 @@ func (a *inboundAppend) Bind(s *Shard) error {
 		return fmt.Errorf("publisher name of %d bytes is too long", len(a.Publisher))
 	case len(a.Records) > MaxForwardedPayloadBytes:
 		return fmt.Errorf("batch of %d bytes is too large", len(a.Records))
+	}
+	if a.decodedBytes > 0 {
+		if err := a.expand(); err != nil {
+			return err
+		}
 	}
 	size, err := record.Check(a.Records, a.RecordCount)
 	if err != nil {
@@ -155,11 +173,15 @@ func (a *inboundAppend) Submit(l *core.Loop) {
 	if a.Deadline != 0 {
 		a.Deadline += l.Now()
 	}
+	a.chargeDecoded(1)
 	a.Shard.Append(l, &a.Append)
 }
 
 // OnAppended implements AppendCompleter.
-func (a *inboundAppend) OnAppended(l *core.Loop, _ *Append) { a.Respond(l, a.Outcome) }
+func (a *inboundAppend) OnAppended(l *core.Loop, _ *Append) {
+	a.chargeDecoded(-1)
+	a.Respond(l, a.Outcome)
+}
 
 func (a *inboundAppend) AppendResponse(dst []byte) []byte {
 	return a.Duplicates.AppendEncoded(record.AppendUvarints(dst, uint64(a.BaseOffset), a.ExpectedSequence))

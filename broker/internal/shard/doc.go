@@ -74,6 +74,13 @@
 // The shard reviews its readers for each new slab and once per second, and frees the records that all have passed.
 // An idle shard therefore has an empty ring, but its next batch still reaches waiting readers from memory.
 //
+// # Compressed batches
+//
+// An Append may carry a compressed body besides its records. The log stores the body as an opaque batch, which
+// followers, moves and backups copy without decoding it. The records serve admission, the digest of an idempotent
+// producer and the ring. A forwarded append sends only the body, and the leader validates and expands it off the loop.
+// Batches with message IDs, delivery times or a Commit stay plain, so no derived state needs the records of a body.
+//
 // # Changelogs
 //
 // A changelog is a log of changes together with the state machines derived from it. A cache shard is

@@ -7,6 +7,7 @@ import (
 
 	"felix/broker/internal/model"
 	"felix/broker/internal/route"
+	"felix/netio/kafkabatch"
 	"felix/wal/record"
 )
 
@@ -37,12 +38,21 @@ func TestInvalidForwardedRequestsAreRejected(t *testing.T) {
 	if err := parse(&outboundAppend{Records: one, RecordCount: 1}); err != nil {
 		t.Fatalf("a valid append: %v", err)
 	}
+	large := record.Append(nil, make([]byte, 10_000))
+	body, _ := kafkabatch.Compress(nil, kafkabatch.CodecZstd, large, false)
+	compressed := &outboundAppend{Records: large, RecordCount: 1, Compressed: body}
+	check(t, "a valid compressed append", parse(compressed), nil)
+	check(t, "only the body is sent", len(compressed.AppendRequest(nil, s.Target())) < len(body)+20, true)
 	for name, a := range map[string]*outboundAppend{
-		"too few records":  {Records: one, RecordCount: 2},
-		"too many records": {Records: one},
-		"bad attributes":   {Records: one, RecordCount: 1, HasAttributes: true},
-		"long key":         {Records: one, RecordCount: 1, Key: make([]byte, MaxForwardedPayloadBytes+1)},
-		"long publisher":   {Records: one, RecordCount: 1, Publisher: strings.Repeat("p", 256)},
+		"a truncated body":  {Records: large, RecordCount: 1, Compressed: body[:30]},
+		"a larger body":     {Records: one, RecordCount: 1, Compressed: body},
+		"a miscounted body": {Records: large, RecordCount: 2, Compressed: body},
+		"a key and a body":  {Records: large, RecordCount: 1, Compressed: body, Key: one},
+		"too few records":   {Records: one, RecordCount: 2},
+		"too many records":  {Records: one},
+		"bad attributes":    {Records: one, RecordCount: 1, HasAttributes: true},
+		"long key":          {Records: one, RecordCount: 1, Key: make([]byte, MaxForwardedPayloadBytes+1)},
+		"long publisher":    {Records: one, RecordCount: 1, Publisher: strings.Repeat("p", 256)},
 	} {
 		if parse(a) == nil {
 			t.Errorf("an append with %s is accepted", name)
