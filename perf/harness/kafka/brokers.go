@@ -1,20 +1,8 @@
 package main
 
 import (
-	"context"
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
 	"crypto/tls"
-	"crypto/x509"
-	"encoding/pem"
 	"fmt"
-	"math/big"
-	"net"
-	"os"
-	"os/exec"
-	"path/filepath"
-	"slices"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -22,6 +10,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 	"golang.org/x/sys/unix"
 
+	"felix/perf/harness/internal/kafkaproc"
 	"felix/perf/load"
 )
 
@@ -35,94 +24,17 @@ type broker struct {
 	topicCount int
 }
 
-// writeCertificate writes a self-signed certificate and its key to one PEM file.
-func (r run) writeCertificate() (file string, config *tls.Config) {
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	r.Must(err)
-	template := &x509.Certificate{
-		SerialNumber: big.NewInt(1), DNSNames: []string{"localhost"}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
-		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().AddDate(1, 0, 0),
-	}
-	template.Subject.CommonName = "localhost"
-	certificateDER, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
-	r.Must(err)
-	keyDER, err := x509.MarshalPKCS8PrivateKey(key)
-	r.Must(err)
-	certificatePEM := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: certificateDER})
-	keyPEM := pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER})
-	file = filepath.Join(r.TempDir(), "broker.pem")
-	r.Must(os.WriteFile(file, slices.Concat(certificatePEM, keyPEM), 0o600))
-	config = &tls.Config{RootCAs: x509.NewCertPool()}
-	config.RootCAs.AppendCertsFromPEM(certificatePEM)
-	return file, config
-}
-
 func (r run) startFelix() *broker {
-	file, config := r.writeCertificate()
+	file, config := kafkaproc.WriteCertificate(r.Run)
 	args := []string{"--kafka-listen", "127.0.0.1:0", "--tls-cert", file, "--tls-key", file}
 	process := r.StartNode(load.ProcessConfig{Args: args}).Process()
 	r.Logf("felix has the admin listener %s", process.Admin)
 	return &broker{run: r, addr: process.Kafka, pid: process.PID, tls: config, felix: process}
 }
 
-// kafkaSettings configures one node with both KRaft roles. Socket buffers of -1 let the kernel tune them,
-// which is faster than Kafka's default of 100 KiB. Deleted topics free their disk space at once.
-const kafkaSettings = `process.roles=broker,controller
-node.id=1
-listeners=SSL://%[1]s,CONTROLLER://%[2]s
-controller.quorum.voters=1@%[2]s
-controller.listener.names=CONTROLLER
-inter.broker.listener.name=SSL
-listener.security.protocol.map=SSL:SSL,CONTROLLER:PLAINTEXT
-ssl.keystore.type=PEM
-ssl.keystore.location=%[3]s
-ssl.truststore.type=PEM
-ssl.truststore.location=%[3]s
-log.dirs=%[4]s
-socket.send.buffer.bytes=-1
-socket.receive.buffer.bytes=-1
-log.segment.delete.delay.ms=0
-`
-
-// kafkaJVMOptions are the options of Kafka's start script, with a larger heap.
-var kafkaJVMOptions = []string{
-	"-server", "-Xms2g", "-Xmx2g", "-XX:+UseG1GC", "-XX:MaxGCPauseMillis=20", "-XX:InitiatingHeapOccupancyPercent=35",
-	"-XX:+ExplicitGCInvokesConcurrent", "-XX:MaxInlineLevel=15",
-}
-
 func (r run) startKafka() *broker {
-	if *kafkaLib == "" {
-		r.Skipf("name the directory with Kafka's jars in -kafka-lib")
-	}
-	file, config := r.writeCertificate()
-	b := &broker{run: r, addr: r.FreeAddr(), tls: config}
-	dir := r.TempDir()
-	settings := filepath.Join(dir, "server.properties")
-	text := fmt.Sprintf(kafkaSettings, b.addr, r.FreeAddr(), file, filepath.Join(dir, "data"))
-	r.Must(os.WriteFile(settings, []byte(text), 0o600))
-	java := func(args ...string) *exec.Cmd {
-		classPath := []string{"-cp", filepath.Join(*kafkaLib, "*")}
-		return exec.CommandContext(r.Context(), "java", slices.Concat(kafkaJVMOptions, classPath, args)...)
-	}
-	format := java("kafka.tools.StorageTool", "format", "--cluster-id", "ZmVsaXgtYmVuY2htYXJrcw", "--config", settings)
-	if output, err := format.CombinedOutput(); err != nil {
-		r.Fatalf("format Kafka's directory: %v\n%s", err, output)
-	}
-	server := java("kafka.Kafka", settings)
-	r.Must(server.Start())
-	r.Cleanup(func() { server.Wait() }) // the end of the scenario's context has killed it
-	b.pid = server.Process.Pid
-	ctx, cancel := context.WithTimeout(r.Context(), 2*time.Minute)
-	defer cancel()
-	client := b.newClient()
-	defer client.Close()
-	for client.Ping(ctx) != nil {
-		if ctx.Err() != nil {
-			r.Fatalf("Kafka did not start with these settings:\n%s", text)
-		}
-		<-time.After(200 * time.Millisecond)
-	}
-	return b
+	cluster := kafkaproc.Start(r.Run, *kafkaLib, 1)
+	return &broker{run: r, addr: cluster.Addrs[0], pid: cluster.PIDs[0], tls: cluster.TLS}
 }
 
 func (b *broker) newClient(options ...kgo.Opt) *kgo.Client {

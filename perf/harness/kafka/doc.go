@@ -14,5 +14,7 @@
 // default and the fsync mode none. Consumers read a topic that was written just before, without a group.
 // Broker CPU is the user and system time of the broker's process during the run.
 //
+// With -results, the scenarios kafka and felix save their medians for "matrix report".
+//
 // The exit code is 1 if a measurement could not be made or a consumer missed a record.
 package main

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"felix/perf/harness/internal/results"
 	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
 )
@@ -21,20 +22,30 @@ var (
 	rounds     = flag.Int("rounds", 5, "number of measured rounds")
 	warmups    = flag.Int("warmups", 3, "number of times that Kafka writes and reads -bytes before the first workload")
 	only       = flag.String("only", "", "run only the workloads whose description contains this `text`")
+	recorder   = results.DefineFlags()
 )
 
 // A run is one execution of a scenario.
 type run struct{ *scenario.Run }
 
-// compare alternates between two measurements, and adds a row with their medians to the table.
-func (r run) compare(subject string, candidate, baseline func() result) {
+// compare alternates between two measurements, adds a row with their medians to the table, and returns
+// the medians. It does nothing unless -only selects the subject.
+func (r run) compare(subject string, candidate, baseline func() result) (got, base result) {
 	if !strings.Contains(subject, *only) {
-		return
+		return got, base
 	}
-	results := scenario.Interleave(*rounds, candidate, baseline)
-	r.Logf("%s: all rounds: %.2f", subject, results)
-	got, base := medians(results[0]), medians(results[1])
+	sides := scenario.Interleave(*rounds, candidate, baseline)
+	r.Logf("%s: all rounds: %.2f", subject, sides)
+	got, base = medians(sides[0]), medians(sides[1])
 	r.AddRow(subject, got.String(), base.String(), fmt.Sprintf("%.2f×", got.recordsPerSec/base.recordsPerSec))
+	return got, base
+}
+
+// save appends a result to the file of -results.
+func (r run) save(subject, system string, measured result) {
+	recorder.Append(r.Run, results.Result{Row: subject, System: system, Values: results.Values{
+		results.RecordsPerSec: measured.recordsPerSec, results.CPUMicros: measured.cpuMicros,
+	}})
 }
 
 // medians returns the median of each field.
@@ -79,6 +90,8 @@ func main() {
 			measure(run{sc})
 		}}
 	}
+	felixOnly := define("felix", "felix's side of the scenario kafka", measureFelixOnly)
+	felixOnly.OnlyIfNamed = true
 	os.Exit(scenario.Program{
 		Name:            "kafka",
 		Description:     "Kafka compares felix's Kafka listener with Apache Kafka and with native publishing.",
@@ -88,6 +101,7 @@ func main() {
 			define("kafka", "producing and consuming against Apache Kafka", compareWithKafka),
 			define("native", "the Kafka protocol against felix's own protocol", compareWithNative),
 			define("idle", "native publishing with an idle listener against the old broker", compareIdleListener),
+			felixOnly,
 		},
 	}.Main())
 }
@@ -98,8 +112,32 @@ func compareWithKafka(r run) {
 	for range *warmups {
 		kafka.measureConsuming(recordSizes[0].bytes)
 	}
+	r.forEachWorkload(felix, func(subject string, measure func(*broker) result) {
+		got, base := r.compare(subject, func() result { return measure(felix) }, func() result { return measure(kafka) })
+		r.save(subject, "felix", got)
+		r.save(subject, "kafka", base)
+	})
+}
+
+// measureFelixOnly repeats felix's side of compareWithKafka.
+func measureFelixOnly(r run) {
+	felix := r.startFelix()
+	r.forEachWorkload(felix, func(subject string, measure func(*broker) result) {
+		got := medians(scenario.Interleave(*rounds, func() result { return measure(felix) })[0])
+		r.save(subject, "felix", got)
+	})
+}
+
+// forEachWorkload calls visit for each workload that -only selects, and then profiles felix under it.
+func (r run) forEachWorkload(felix *broker, visit func(subject string, measure func(*broker) result)) {
 	compare := func(subject string, measure func(*broker) result) {
-		r.compare(subject, func() result { return measure(felix) }, func() result { return measure(kafka) })
+		if !strings.Contains(subject, *only) {
+			return
+		}
+		r.RunInSubscope(func(sc *scenario.Run) {
+			visit(subject, measure)
+			recorder.ProfileRepeated(sc, subject, []*load.Process{felix.felix}, func() { measure(felix) })
+		})
 	}
 	for _, size := range recordSizes {
 		compare("Produce with fsync, "+size.text, func(b *broker) result { return b.measureProducing(size.bytes, true) })

@@ -132,14 +132,17 @@ func (n *Node) Get(path string) string {
 }
 
 // Metrics returns the broker's metrics by name, summed over their labels.
-func (n *Node) Metrics() map[string]int64 {
+func (n *Node) Metrics() map[string]int64 { return n.run.SumMetrics(n.Get("/metrics")) }
+
+// SumMetrics parses metrics in the Prometheus text format, and sums them by name.
+func (r *Run) SumMetrics(text string) map[string]int64 {
 	sums := map[string]int64{}
-	for line := range strings.SplitSeq(n.Get("/metrics"), "\n") {
+	for line := range strings.SplitSeq(text, "\n") {
 		if line == "" || line[0] == '#' {
 			continue
 		}
 		value, err := strconv.ParseFloat(line[strings.LastIndexByte(line, ' ')+1:], 64)
-		n.run.Must(err)
+		r.Must(err)
 		sums[line[:strings.IndexAny(line, "{ ")]] += int64(value)
 	}
 	return sums
@@ -147,8 +150,11 @@ func (n *Node) Metrics() map[string]int64 {
 
 // ForEachFile calls visit for each regular file of the data directory. It ignores files that the
 // broker removes in the meantime.
-func (n *Node) ForEachFile(visit func(path string) error) {
-	n.run.Must(filepath.WalkDir(n.Config.DataDir, func(path string, entry fs.DirEntry, err error) error {
+func (n *Node) ForEachFile(visit func(path string) error) { n.run.ForEachFile(n.Config.DataDir, visit) }
+
+// ForEachFile is like [Node.ForEachFile] for any directory.
+func (r *Run) ForEachFile(dir string, visit func(path string) error) {
+	r.Must(filepath.WalkDir(dir, func(path string, entry fs.DirEntry, err error) error {
 		if err == nil && entry.Type().IsRegular() {
 			err = visit(path)
 		}
@@ -161,8 +167,11 @@ func (n *Node) ForEachFile(visit func(path string) error) {
 
 // EvictPageCache removes the broker's files from the page cache. It syncs them first, because the
 // kernel does not evict dirty pages.
-func (n *Node) EvictPageCache() {
-	n.ForEachFile(func(path string) error {
+func (n *Node) EvictPageCache() { n.run.EvictPageCache(n.Config.DataDir) }
+
+// EvictPageCache is like [Node.EvictPageCache] for any directory.
+func (r *Run) EvictPageCache(dir string) {
+	r.ForEachFile(dir, func(path string) error {
 		file, err := os.Open(path)
 		if err != nil {
 			return err

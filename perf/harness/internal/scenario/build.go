@@ -105,12 +105,17 @@ func OldFelixdFlags(defaultRevision string) func(*Run) string {
 		if *revision == "" {
 			r.Skipf("name the old broker in -old or -old-felixd")
 		}
-		dir := r.TempDir()
-		unpack := exec.Command("sh", "-c", `git -C "$0" archive "$1" | tar -xC "$2"`, r.RepoRoot(), *revision, dir)
-		if out, err := unpack.CombinedOutput(); err != nil {
-			r.Fatalf("check out revision %s: %v: %s", *revision, err, out)
-		}
-		r.Must(BuildProgram(r.ctx, dir, "felixd", "./cmd/felixd"))
-		return filepath.Join(dir, "felixd")
+		return r.BuildRevision(*revision, "felixd")
 	}
+}
+
+// BuildRevision builds felixd or felix from a git revision, and returns the path of the executable.
+func (r *Run) BuildRevision(revision, name string) string {
+	dir := r.TempDir()
+	unpack := exec.Command("sh", "-c", `git -C "$0" archive "$1" | tar -xC "$2"`, r.RepoRoot(), revision, dir)
+	if out, err := unpack.CombinedOutput(); err != nil {
+		r.Fatalf("check out revision %s: %v: %s", revision, err, out)
+	}
+	r.Must(BuildProgram(r.ctx, dir, name, "./cmd/"+name))
+	return filepath.Join(dir, name)
 }

@@ -1,0 +1,103 @@
+package results
+
+import (
+	"encoding/json"
+	"errors"
+	"flag"
+	"fmt"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"sync"
+	"time"
+
+	"felix/perf/harness/internal/scenario"
+	"felix/perf/load"
+)
+
+// A Recorder saves results and CPU profiles.
+type Recorder struct {
+	File       string // if empty, results are only logged
+	ProfileDir string // if empty, no profiles are taken
+}
+
+// DefineFlags defines the flags -results, -profiles and -data. The last of them sets TMPDIR, because
+// every broker of a benchmark keeps its data in a temporary directory.
+func DefineFlags() *Recorder {
+	rec := new(Recorder)
+	flag.StringVar(&rec.File, "results", "", "`file` to which results are appended, for \"matrix report\"")
+	flag.StringVar(&rec.ProfileDir, "profiles", "", "`directory` for felix's CPU profile of each of those results")
+	flag.Func("data", "`directory` below which the brokers keep their data (default: $TMPDIR)", func(dir string) error {
+		dir, err := filepath.Abs(dir)
+		if err != nil {
+			return err
+		}
+		return errors.Join(os.MkdirAll(dir, 0o755), os.Setenv("TMPDIR", dir))
+	})
+	return rec
+}
+
+// Append logs a result and saves it, with the machine and the commit of the working directory.
+func (rec *Recorder) Append(r *scenario.Run, result Result) {
+	r.Logf("%s", result.summary())
+	if rec.File == "" {
+		return
+	}
+	result.Commit = "unknown"
+	if commit, err := exec.Command("git", "describe", "--always", "--dirty", "--abbrev=12").Output(); err == nil {
+		result.Commit = strings.TrimSpace(string(commit))
+	}
+	result.Machine = load.ThisMachine()
+	file, err := os.OpenFile(rec.File, os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o644)
+	r.Must(err)
+	r.Must(errors.Join(json.NewEncoder(file).Encode(result), file.Close()))
+}
+
+// ProfilePath returns the common prefix of the paths of a row's profiles, or "" without -profiles.
+func (rec *Recorder) ProfilePath(row string) string {
+	if rec.ProfileDir == "" {
+		return ""
+	}
+	return filepath.Join(rec.ProfileDir, strings.NewReplacer("/", "-", " ", "-", ",", "").Replace(row))
+}
+
+// StartProfiles starts a CPU profile of each felix broker, which lasts d but at least one second. The
+// returned channel is closed when all profiles are saved, and at once without -profiles.
+func (rec *Recorder) StartProfiles(r *scenario.Run, row string, brokers []*load.Process, d time.Duration) <-chan struct{} {
+	done := make(chan struct{})
+	if rec.ProfileDir == "" {
+		close(done)
+		return done
+	}
+	r.Must(os.MkdirAll(rec.ProfileDir, 0o755))
+	path := fmt.Sprint("/debug/pprof/profile?seconds=", max(int(d.Seconds()), 1))
+	var running sync.WaitGroup
+	for i, broker := range brokers {
+		running.Go(func() {
+			profile, err := broker.FelixTarget().AdminRequest(r.Context(), http.MethodGet, path, nil)
+			r.Must(err)
+			r.Must(os.WriteFile(rec.ProfilePath(row)+"-"+load.NodeName(i)+".pprof", profile, 0o644))
+		})
+	}
+	go func() {
+		running.Wait()
+		close(done)
+	}()
+	return done
+}
+
+// ProfileRepeated profiles the brokers for three seconds, and calls work repeatedly in the meantime.
+// It does nothing without -profiles.
+func (rec *Recorder) ProfileRepeated(r *scenario.Run, row string, brokers []*load.Process, work func()) {
+	done := rec.StartProfiles(r, row, brokers, 3*time.Second)
+	for {
+		select {
+		case <-done:
+			return
+		default:
+			work()
+		}
+	}
+}
