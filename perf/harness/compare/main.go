@@ -11,6 +11,14 @@
 // The command fails if a run is void three times in a row, because the speed of a broker that loses
 // records is meaningless. The results are written to old.txt and new.txt in the Go benchmark format
 // after each workload, so an interrupted comparison is still usable.
+//
+// Small regressions add up unnoticed if each commit is compared only with its parent. The scenario
+// baseline therefore compares the working tree with a fixed commit:
+//
+//	go run -C perf/harness ./compare baseline
+//
+// The current client cannot connect to that commit's broker, so each side runs its own "felix bench".
+// The scenario fails if a figure is more than 10 % worse and the difference is significant.
 package main
 
 import (
@@ -65,7 +73,11 @@ func main() {
 	os.Exit(scenario.Program{
 		Name:        "compare",
 		Description: "Compare benchmarks the broker of the working tree against the broker of another commit.",
-		Scenarios:   []scenario.Scenario{{Name: "workloads", Summary: "those that -only selects", Run: compareBrokers}},
+		Scenarios: []scenario.Scenario{
+			{Name: "workloads", Summary: "those that -only selects", Run: compareBrokers},
+			{Name: "baseline", Summary: "four figures against a fixed commit", Run: compareWithBaseline, OnlyIfNamed: true},
+		},
+		TableHeader: []string{"Figure", "Working tree", "Baseline", "Ratio"},
 	}.Main())
 }
 

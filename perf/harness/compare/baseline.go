@@ -1,0 +1,109 @@
+package main
+
+import (
+	"encoding/json"
+	"flag"
+	"fmt"
+	"os"
+	"os/exec"
+	"regexp"
+	"strings"
+
+	"felix/perf/harness/internal/results"
+	"felix/perf/harness/internal/scenario"
+	"felix/perf/load"
+)
+
+const (
+	// baselineRevision is the fixed commit. Replace it only with a commit that is at least as fast.
+	baselineRevision = "1fe6e8129687"
+	// maxSlowdown is the factor by which a figure may be worse than the baseline's.
+	maxSlowdown = 1.1
+)
+
+var (
+	baselineFelix = flag.String("baseline-felix", "", "baseline: `path` of a prebuilt felix of "+baselineRevision)
+	recorder      = results.DefineFlags()
+)
+
+// A baselineFigure is one number in the report of a felix bench command.
+type baselineFigure struct {
+	name, label    string
+	args           string // valid for both commits
+	higherIsBetter bool
+	extract        func(load.Metrics) float64
+}
+
+var baselineFigures = []baselineFigure{
+	{"Pub/on_commit", "Broker CPU per durable publish, µs", "pub --durability on_commit", false,
+		func(m load.Metrics) float64 { return *m.BrokerCPUMicrosPerRecord }},
+	{"Lone/on_commit", "Median latency of a lone publish with fsync, µs",
+		"pub --publishers 1 --in-flight 1 --durability on_commit", false, medianAckMicros},
+	{"Lone/none", "Median latency of a lone publish without fsync, µs",
+		"pub --publishers 1 --in-flight 1 --durability none", false, medianAckMicros},
+	{"FanOut", "Deliveries to 10 subscribers, millions per second", "fanout --subscribers 10", true,
+		func(m load.Metrics) float64 { return *m.DeliveredPerSec / 1e6 }},
+}
+
+func medianAckMicros(m load.Metrics) float64 { return m.AckLatency.P50 }
+
+func compareWithBaseline(r *scenario.Run) {
+	pattern, err := regexp.Compile(*only)
+	r.Must(err)
+	old := *baselineFelix
+	if old == "" {
+		old = r.BuildRevision(baselineRevision, "felix")
+	}
+	matched := false
+	for _, figure := range baselineFigures {
+		if pattern.MatchString(figure.name) {
+			matched = true
+			r.RunInSubscope(func(r *scenario.Run) { figure.compare(r, r.Executable("felix"), old) })
+		}
+	}
+	if !matched {
+		r.Fatalf("no figure matches -only %q", *only)
+	}
+}
+
+func (f baselineFigure) compare(r *scenario.Run, current, old string) {
+	sides := scenario.Interleave(*runs,
+		func() float64 { return f.measure(r, current) },
+		func() float64 { return f.measure(r, old) })
+	r.Logf("%s: all rounds: %.3g", f.name, sides)
+	got, base := scenario.Median(sides[0]), scenario.Median(sides[1])
+	r.AddRow(f.label, fmt.Sprintf("%.4g", got), fmt.Sprintf("%.4g", base), fmt.Sprintf("%.2f", got/base))
+	result := results.Result{Row: "baseline/" + f.name, Label: f.label, System: "felix",
+		Values: results.Values{results.Current: got, results.Baseline: base}}
+	slowdown := got / base
+	if f.higherIsBetter {
+		slowdown = base / got
+	}
+	if !scenario.Differ(sides[0], sides[1]) {
+		result.Note = "no clear difference"
+	} else if slowdown > maxSlowdown {
+		r.MissTarget(f.name, "%s: %.4g, against %.4g at %s", f.label, got, base, baselineRevision)
+	}
+	recorder.Append(r, result)
+	if dir := recorder.ProfilePath(result.Row); dir != "" {
+		f.measure(r, current, "--profile", dir)
+	}
+}
+
+// measure runs felix bench once. The command starts its own broker.
+func (f baselineFigure) measure(r *scenario.Run, felix string, extraArgs ...string) float64 {
+	args := strings.Fields(fmt.Sprintf("bench %s --duration %v --warmup %v -o json", f.args, *duration, *duration/3))
+	cmd := exec.CommandContext(r.Context(), felix, append(args, extraArgs...)...)
+	cmd.Env = scenario.MinimalEnviron("HOME="+r.TempDir(), "TMPDIR="+os.TempDir())
+	var stderr strings.Builder
+	cmd.Stderr = &stderr
+	output, err := cmd.Output()
+	var metrics load.Metrics
+	if err == nil {
+		err = json.Unmarshal(output, &metrics)
+	}
+	if err != nil || metrics.Invalid {
+		r.Fatalf("%v failed or its run is void: %v\n%s%s", cmd, err, &stderr, output)
+	}
+	return f.extract(metrics)
+}
