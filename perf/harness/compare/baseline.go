@@ -17,7 +17,7 @@ import (
 const (
 	// baselineRevision is the fixed commit. Replace it only with a commit that is at least as fast.
 	baselineRevision = "1fe6e8129687"
-	// maxSlowdown is the factor by which a figure may be worse than the baseline's.
+	// maxSlowdown is the factor by which a metric may be worse than the baseline's.
 	maxSlowdown = 1.1
 )
 
@@ -26,15 +26,15 @@ var (
 	recorder      = results.DefineFlags()
 )
 
-// A baselineFigure is one number in the report of a felix bench command.
-type baselineFigure struct {
+// A baselineMetric is one number in the report of a felix bench command.
+type baselineMetric struct {
 	name, label    string
 	args           string // valid for both commits
 	higherIsBetter bool
 	extract        func(load.Metrics) float64
 }
 
-var baselineFigures = []baselineFigure{
+var baselineMetrics = []baselineMetric{
 	{"Pub/on_commit", "Broker CPU per durable publish, µs", "pub --durability on_commit", false,
 		func(m load.Metrics) float64 { return *m.BrokerCPUMicrosPerRecord }},
 	{"Lone/on_commit", "Median latency of a lone publish with fsync, µs",
@@ -55,18 +55,18 @@ func compareWithBaseline(r *scenario.Run) {
 		old = r.BuildRevision(baselineRevision, "felix")
 	}
 	matched := false
-	for _, figure := range baselineFigures {
-		if pattern.MatchString(figure.name) {
+	for _, metric := range baselineMetrics {
+		if pattern.MatchString(metric.name) {
 			matched = true
-			r.RunInSubscope(func(r *scenario.Run) { figure.compare(r, r.Executable("felix"), old) })
+			r.RunInSubscope(func(r *scenario.Run) { metric.compare(r, r.Executable("felix"), old) })
 		}
 	}
 	if !matched {
-		r.Fatalf("no figure matches -only %q", *only)
+		r.Fatalf("no metric matches -only %q", *only)
 	}
 }
 
-func (f baselineFigure) compare(r *scenario.Run, current, old string) {
+func (f baselineMetric) compare(r *scenario.Run, current, old string) {
 	sides := scenario.Interleave(*runs,
 		func() float64 { return f.measure(r, current) },
 		func() float64 { return f.measure(r, old) })
@@ -91,7 +91,7 @@ func (f baselineFigure) compare(r *scenario.Run, current, old string) {
 }
 
 // measure runs felix bench once. The command starts its own broker.
-func (f baselineFigure) measure(r *scenario.Run, felix string, extraArgs ...string) float64 {
+func (f baselineMetric) measure(r *scenario.Run, felix string, extraArgs ...string) float64 {
 	args := strings.Fields(fmt.Sprintf("bench %s --duration %v --warmup %v -o json", f.args, *duration, *duration/3))
 	cmd := exec.CommandContext(r.Context(), felix, append(args, extraArgs...)...)
 	cmd.Env = scenario.MinimalEnviron("HOME="+r.TempDir(), "TMPDIR="+os.TempDir())

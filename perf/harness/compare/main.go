@@ -18,7 +18,7 @@
 //	go run -C perf/harness ./compare baseline
 //
 // The current client cannot connect to that commit's broker, so each side runs its own "felix bench".
-// The scenario fails if a figure is more than 10 % worse and the difference is significant.
+// The scenario fails if a metric is more than 10 % worse and the difference is significant.
 package main
 
 import (
@@ -40,12 +40,12 @@ import (
 // first use.
 const benchstatPackage = "golang.org/x/perf/cmd/benchstat@v0.0.0-20260908200009-22c9c6c9d4da"
 
-// A workload is a named benchmark: the defaults of a scenario, modified by configure. The "Lone"
+// A workload is a named benchmark: the defaults of a scenario, modified by conmetric. The "Lone"
 // workloads have a single publisher with one record in flight.
 type workload struct {
 	name      string
 	scenario  load.Scenario
-	configure func(c *load.Config)
+	conmetric func(c *load.Config)
 }
 
 var workloads = []workload{
@@ -75,9 +75,9 @@ func main() {
 		Description: "Compare benchmarks the broker of the working tree against the broker of another commit.",
 		Scenarios: []scenario.Scenario{
 			{Name: "workloads", Summary: "those that -only selects", Run: compareBrokers},
-			{Name: "baseline", Summary: "four figures against a fixed commit", Run: compareWithBaseline, OnlyIfNamed: true},
+			{Name: "baseline", Summary: "four metrics against a fixed commit", Run: compareWithBaseline, OnlyIfNamed: true},
 		},
-		TableHeader: []string{"Figure", "Working tree", "Baseline", "Ratio"},
+		TableHeader: []string{"Metric", "Working tree", "Baseline", "Ratio"},
 	}.Main())
 }
 
@@ -112,7 +112,7 @@ func compareBrokers(r *scenario.Run) {
 func (w workload) measure(r *scenario.Run, side, felixd string) string {
 	c := load.DefaultConfig(w.scenario)
 	c.Duration, c.Warmup = *duration, time.Second
-	w.configure(&c)
+	w.conmetric(&c)
 	broker := load.ProcessConfig{Command: []string{felixd}}
 	metrics, err := scenario.RetryLonger(r.Context(), w.name+", "+side, c, func(c load.Config) (load.Metrics, error) {
 		return scenario.RunIsolated(r.Context(), broker, (*load.Process).FelixTarget, c)

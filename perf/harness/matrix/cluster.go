@@ -195,14 +195,19 @@ func forwardDelayed(front net.Conn, addr string) {
 	}
 }
 
-// startNATSCluster starts three NATS servers with TLS between them. The server that clients connect to
-// leads the streams.
-func startNATSCluster(ctx context.Context, k *load.Cluster) error {
+// startNATSCluster starts one NATS server, or three with TLS between them. The server that clients
+// connect to leads the streams.
+func startNATSCluster(ctx context.Context, k *load.Cluster, syncAlways bool) error {
 	var starts sync.WaitGroup
 	errs := make([]error, len(k.PeerAddrs))
 	for i := range k.PeerAddrs {
 		routes := strings.Join(append(k.PeerAddrs[i:len(k.PeerAddrs):len(k.PeerAddrs)], k.PeerAddrs[:i]...), ",")
-		k.NodeConfigs[i] = serverProcessConfig("serve-nats", "--sync-always", "--routes", routes)
+		config := serverProcessConfig("serve-nats", fmt.Sprint("--sync-always=", syncAlways))
+		if len(k.PeerAddrs) > 1 {
+			config.Args = append(config.Args, "--routes", routes)
+		}
+		config.DataDir = k.NodeConfigs[i].DataDir
+		k.NodeConfigs[i] = config
 		starts.Go(func() { errs[i] = k.StartNode(ctx, i) })
 	}
 	starts.Wait()

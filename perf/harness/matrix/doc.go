@@ -8,6 +8,10 @@
 //	go run -C perf/harness ./matrix access                the cost of tokens and rules
 //	go run -C perf/harness ./matrix cluster               three brokers in several conditions
 //
+// The scenarios sustained, empty, fio, large-batches and queue-scaling append to the file of -results,
+// from which the scenario report writes tables and a chart. "Sustained load" in docs/comparison.md
+// gives their commands and their method. Start reading at measureSustained.
+//
 // The rest of this comment describes the default scenario, nats. docs/comparison.md explains its
 // method and the differences between the guarantees of the two brokers. The scenario rewrites three
 // files after each round, so an interrupted session still leaves results:

@@ -24,7 +24,7 @@ var opts = options{workloadFilter: regexp.MustCompile("")}
 func main() {
 	runServerIfRequested()
 
-	flag.Func("only", "nats, cells, cluster: select workloads by `regexp`", func(text string) (err error) {
+	flag.Func("only", "nats, cells, cluster, sustained: select workloads by `regexp`", func(text string) (err error) {
 		opts.workloadFilter, err = regexp.Compile(text)
 		return err
 	})
@@ -39,7 +39,7 @@ func main() {
 	flag.DurationVar(&opts.runDuration, "duration", time.Second,
 		"measured time of a run; nats shortens it for in-memory and latency workloads")
 	flag.StringVar(&opts.outDir, "o", "",
-		"nats: `directory` below which perf/results/ and docs/nats.svg are written (default: the source tree)")
+		"nats, report: `directory` below which perf/results/ and docs/ are written (default: the source tree)")
 	os.Exit(scenario.Program{
 		Name: "matrix",
 		Description: "Matrix benchmarks felix against NATS and against the limits of the machine. Run it on an idle\n" +
@@ -47,6 +47,18 @@ func main() {
 		CheckGoroutineLeaks: true,
 		Scenarios: []scenario.Scenario{
 			{Name: "nats", Summary: "felix over TCP and QUIC against NATS; 12 minutes", Run: compareWithNATS},
+			{Name: "empty", Summary: "disk space of an empty broker with 32 cores",
+				Run: measureEmptyBroker, OnlyIfNamed: true},
+			{Name: "fio", Summary: "what fio writes with syncs",
+				Run: measureFio, OnlyIfNamed: true},
+			{Name: "large-batches", Summary: "4 KiB records, synced later, against NATS",
+				Run: measureLargeBatches, OnlyIfNamed: true},
+			{Name: "queue-scaling", Summary: "a work queue on three brokers against one",
+				Run: measureQueueScaling, OnlyIfNamed: true},
+			{Name: "sustained", Summary: "felix, Kafka and NATS at fixed rates; 45 minutes",
+				Run: measureSustained, OnlyIfNamed: true},
+			{Name: "report", Summary: "write the tables and the chart of -results",
+				Run: writeSavedResults, OnlyIfNamed: true},
 			{Name: "cluster", Summary: "three brokers in several conditions against one",
 				Run: measureClusters, OnlyIfNamed: true},
 			{Name: "limits", Summary: "the machine's network and disk without a broker",

@@ -80,6 +80,8 @@ type natsStream struct {
 	natsTarget
 	config         load.Config
 	name           string
+	maxAge         time.Duration // of a record in a JetStream stream; 0 means no limit
+	compression    jetstream.StoreCompression
 	publisherConns []*nats.Conn // shared by the publishers, round robin
 
 	mu              sync.Mutex
@@ -117,6 +119,7 @@ func (s *natsStream) open(ctx context.Context) error {
 		c := jetstream.StreamConfig{
 			Name: s.streamName(shard), Subjects: []string{s.subject(shard)}, Storage: jetstream.FileStorage,
 			AllowBatchPublish: s.variant.method == fastPublish, AllowAtomicPublish: s.variant.method == atomicBatch,
+			MaxAge: s.maxAge, Compression: s.compression,
 		}
 		if s.mode == modeMemoryStream {
 			c.Storage, c.Discard = jetstream.MemoryStorage, jetstream.DiscardOld

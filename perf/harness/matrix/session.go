@@ -235,7 +235,7 @@ func (s *benchmarkSession) startCluster(ctx context.Context, isNATS bool) (err e
 	}
 	s.clusterIsNATS = isNATS
 	if isNATS {
-		return startNATSCluster(ctx, s.cluster)
+		return startNATSCluster(ctx, s.cluster, true)
 	}
 	return s.cluster.Start(ctx)
 }

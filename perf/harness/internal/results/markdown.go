@@ -142,7 +142,7 @@ func (s Set) Markdown() string {
 	for _, r := range s {
 		m := r.Machine
 		date, _, _ := strings.Cut(m.BenchmarkStartTime, "T")
-		origins[fmt.Sprintf("on %s at commit %s, with %d CPUs (%s) and Linux %s",
+		origins[fmt.Sprintf("on %s at commit %s, with %d CPUs (%s) and %s",
 			date, r.Commit, m.CPUs, m.CPUModel, m.KernelVersion)] = true
 	}
 	return text + "The values were measured " + strings.Join(slices.Sorted(maps.Keys(origins)), ";\nand ") + ".\n"

@@ -29,8 +29,8 @@ func (f figure) String() string {
 }
 
 // verdict says whether a target is met. A missing figure or a figure with a problem decides nothing.
-func verdict(met bool, figures ...figure) string {
-	for _, f := range figures {
+func verdict(met bool, values ...figure) string {
+	for _, f := range values {
 		if math.IsNaN(f.value) || f.problem != "" {
 			return "**no valid result**"
 		}
