@@ -352,6 +352,7 @@ func (m *membership) newNode() *cluster.Node {
 		Network:            m.mesh,
 		Dir:                b.dir.LanesPath(),
 		LogOptions:         b.store.ReplicaOptions,
+		OnLogAttached:      b.store.WriteOnLoop,
 		RecoveryProgress:   b.startup.reportLane,
 		RepairBytesPerSec:  func() int64 { return b.currentConfig().Cluster.RepairBytesPerSec },
 		Rejoin:             c.Cluster.Rejoin,

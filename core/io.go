@@ -52,6 +52,7 @@ type Watch struct {
 type watchTable struct {
 	bySlot       []*Watch // nil for a free slot
 	freeSlots    []int32
+	passOnly     *Watch   // shared by all descriptors of WakeOnEvents
 	again, spare []*Watch // watches that the next pass calls, and a buffer for that list
 	hasMore      bool     // the kernel may have more events than the last pass took
 	expectsInput bool     // see ExpectInput
@@ -85,9 +86,13 @@ func (l *Loop) Watch(fd int, watcher Watcher) (*Watch, error) {
 }
 
 // WakeOnEvents makes the loop run a pass whenever a non-blocking descriptor has an event, so that a
-// Poller can handle the event. The registration lasts as long as the loop. The errors are those of Watch.
-func (l *Loop) WakeOnEvents(fd int) error {
-	_, err := l.Watch(fd, passOnlyWatcher{})
+// Poller can handle the event. The registration ends when the descriptor is closed. The errors are those
+// of Watch.
+func (l *Loop) WakeOnEvents(fd int) (err error) {
+	if w := l.watches.passOnly; w != nil {
+		return l.epoll.add(fd, w.slot)
+	}
+	l.watches.passOnly, err = l.Watch(fd, passOnlyWatcher{})
 	return err
 }
 

@@ -68,7 +68,7 @@
 // channel and gets it back on another. Each channel can hold all groups, so no send
 // blocks. Options.Notify or Options.RunOwnerInline is called when Drain has completions to deliver.
 //
-// After [Lane.OpenOwnerRing], the owner of a standalone lane submits a group's write and sync to
+// After [Lane.OpenOwnerRing], the owner of a standalone lane or a replica submits a group's write and sync to
 // io_uring itself, and applies the result in Drain. Its ownerWriter borrows the writer's state for that
 // time, and leaves every group to the writer whose handling could block.
 //

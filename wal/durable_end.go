@@ -86,7 +86,7 @@ func readEndFile(fsys FS, dir string) (*endFileRecord, error) {
 	}, nil
 }
 
-// An endFile is the open END file of a lane. On a replica, the writer goroutine writes it
+// An endFile is the open END file of a lane. On a replica, the holder of writer.mu writes it
 // after every sync of the log, and the END goroutine syncs it later. On a standalone lane, the END
 // goroutine does both, so that a publish costs no additional system call.
 type endFile struct {
@@ -97,7 +97,7 @@ type endFile struct {
 
 	syncedEntrySequence atomic.Uint64 // sequence of a standalone lane's newest synced entry
 
-	mu     sync.Mutex // held for a write, never for a sync
+	mu     sync.Mutex // held for a write, never for a sync of this file
 	file   File       // nil if a standalone lane found no space for the file
 	record endFileRecord
 	buf    [endFileSize]byte
@@ -130,6 +130,11 @@ func (f *endFile) writeIfStandalone() (standalone bool, err error) {
 // write writes the record to the page cache. The caller holds f.mu.
 func (f *endFile) write() error {
 	f.record.encode(&f.buf)
+	return f.writeBuffer()
+}
+
+// writeBuffer writes f.buf to the page cache. The caller holds f.mu.
+func (f *endFile) writeBuffer() error {
 	f.bufs[0] = f.buf[:]
 	return f.file.Writev(f.bufs[:], 0)
 }
@@ -194,13 +199,7 @@ func (w *writer) writeReplicaEndFile() error {
 	}
 	mustSync := false
 	err := l.endFile.update(func(e *endFileRecord) {
-		flags := e.flags &^ endFlagStandalone
-		if w.bootstrappedRaftGroup {
-			flags &^= endFlagOffsetsSkipped
-		}
-		mustSync = e.flags != flags || e.term != w.term || e.vote != w.vote
-		e.flags = flags
-		e.syncedSequence, e.term, e.vote = w.durableSequence, w.term, w.vote
+		mustSync = w.advanceEndRecord(e, w.durableSequence)
 	})
 	if err == nil && mustSync {
 		err = l.endFile.file.Datasync()
@@ -212,6 +211,35 @@ func (w *writer) writeReplicaEndFile() error {
 		trySignal(l.endFile.dirtySignal)
 	}
 	return nil
+}
+
+// advanceEndRecord makes e describe a replica whose log is synced up to sequence. It reports whether
+// the change must be synced before the log's data is acknowledged.
+func (w *writer) advanceEndRecord(e *endFileRecord, sequence uint64) (mustSync bool) {
+	flags := e.flags &^ endFlagStandalone
+	if w.bootstrappedRaftGroup {
+		flags &^= endFlagOffsetsSkipped
+	}
+	mustSync = e.flags != flags || e.term != w.term || e.vote != w.vote
+	e.flags = flags
+	e.syncedSequence, e.term, e.vote = sequence, w.term, w.vote
+	return mustSync
+}
+
+// tryLockEndFile locks endFile.mu and returns the content that a replica's END file must get after the
+// sync of the given sequence. It returns nil, without the lock, if the update could block.
+func (w *writer) tryLockEndFile(sequence uint64) []byte {
+	f := &w.lane.endFile
+	if f.file == nil || !f.mu.TryLock() {
+		return nil
+	}
+	next := f.record
+	if mustSync := w.advanceEndRecord(&next, sequence); mustSync {
+		f.mu.Unlock()
+		return nil
+	}
+	next.encode(&f.buf)
+	return f.buf[:]
 }
 
 // run syncs the END file at most endFileMaxSyncDelay after it was written, and writes the file

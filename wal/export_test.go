@@ -91,8 +91,10 @@ const (
 	RingCancelsAll
 	RingCancelsSync
 	RingWritesShort
+	RingCancelsEndFile
 	RingFaultCount // the number of the faults above, from which the lane recovers
 	RingFailsSync
+	RingFailsEndFile
 )
 
 // A simulatedRing is a writeQueue that works on any File, so that faultfs sees the owner's writes.
@@ -109,7 +111,7 @@ type simulatedCompletion struct {
 
 // UseSimulatedRing is like OpenOwnerRing. It calls nextFault for each write, and Notify after it.
 func (l *Lane) UseSimulatedRing(nextFault func() RingFault) {
-	ring := &simulatedRing{nextFault, l.opts.Notify, make(chan simulatedCompletion, 2)}
+	ring := &simulatedRing{nextFault, l.opts.Notify, make(chan simulatedCompletion, tagCount)}
 	l.ownerWriter = &ownerWriter{lane: l, ring: ring}
 }
 
@@ -119,36 +121,65 @@ func (l *Lane) LockIndex() (unlock func()) {
 	return l.idx.mu.RUnlock
 }
 
-func (r *simulatedRing) startWrite(f File, bufs [][]byte, off int64, sync bool) int {
+func (r *simulatedRing) startWrite(request writeRequest) (operations int) {
 	fault := r.nextFault()
-	if fault == RingRejectsAll {
+	switch {
+	case fault == RingRejectsAll:
 		return 0
+	case fault == RingRejectsSync || !request.sync:
+		operations = 1
+	case request.endRecord == nil:
+		operations = 2
+	default:
+		operations = 3
 	}
-	sync = sync && fault != RingRejectsSync
 	go func() {
-		defer r.notify()
-		written, synced := resultCanceled, resultCanceled
-		if fault == RingWritesShort {
-			bufs = bufs[:1]
+		results := simulateRequest(request, fault)
+		for tag, result := range results[:operations] {
+			r.completions <- simulatedCompletion{uint64(tag), result}
 		}
-		if fault != RingCancelsAll {
-			written = simulatedResult(f.Writev(bufs, off), bufs)
-		}
-		if sync && written > 0 && fault == RingWorks {
-			synced = simulatedResult(f.Datasync(), nil)
-		}
-		if fault == RingFailsSync {
-			synced = -int32(syscall.EIO)
-		}
-		r.completions <- simulatedCompletion{tagWrite, written}
-		if sync {
-			r.completions <- simulatedCompletion{tagSync, synced}
-		}
+		r.notify()
 	}()
-	if sync {
-		return 2
+	return operations
+}
+
+func simulateRequest(request writeRequest, fault RingFault) [tagCount]int32 {
+	results := [tagCount]int32{resultCanceled, resultCanceled, resultCanceled}
+	if fault == RingCancelsAll {
+		return results
 	}
-	return 1
+	if fault == RingWritesShort {
+		request.bufs = request.bufs[:1]
+	}
+	results[tagWrite] = simulatedResult(request.file.Writev(request.bufs, request.pos), request.bufs)
+	switch {
+	case !request.sync, results[tagWrite] < 0, fault == RingWritesShort, fault == RingRejectsSync,
+		fault == RingCancelsSync:
+		return results
+	case fault == RingFailsSync: // as in Linux, the chain continues
+		results[tagSync] = -int32(syscall.EIO)
+	default:
+		results[tagSync] = simulatedResult(request.file.Datasync(), nil)
+	}
+	if fault == RingFailsEndFile {
+		results[tagEndFile] = -int32(syscall.EIO)
+	} else if request.endRecord != nil && fault != RingCancelsEndFile {
+		bufs := [][]byte{request.endRecord}
+		results[tagEndFile] = simulatedResult(request.endFile.Writev(bufs, 0), bufs)
+	}
+	return results
+}
+
+// EndFileLag returns the number of synced groups that the END file does not cover. It is negative if the
+// file names a group that is not synced. No write of the owner may be in flight.
+func (l *Lane) EndFileLag() (groups int, err error) {
+	l.writer.mu.Lock()
+	defer l.writer.mu.Unlock()
+	stored, err := readEndFile(l.fs, l.dir)
+	if stored == nil {
+		return 0, errors.Join(errors.New("the END file is unreadable"), err)
+	}
+	return int(l.writer.durableSequence) - int(stored.syncedSequence), nil
 }
 
 func simulatedResult(err error, written [][]byte) (result int32) {

@@ -26,7 +26,7 @@ type Lane struct {
 	shardTails     map[uint64]*shardTail
 	openGroup      *groupBuffer   // group that collects appends; nil until the next append
 	freeGroups     []*groupBuffer // empty group buffers
-	groupsInFlight int            // groups sent to the writer and not yet drained
+	groupsInFlight int            // groups submitted or stored, and not yet drained
 	closed         bool
 	ownerWriter    *ownerWriter // nil unless OpenOwnerRing has succeeded
 
@@ -426,14 +426,22 @@ func (l *Lane) controlBatchBytes() int64 {
 
 // Commit starts the write of the open group if no other group is in flight. Otherwise the
 // group keeps collecting appends, and the caller must call Commit again after Drain. Commit does
-// not block. It does nothing on a replicated lane, which uses TakeProposal instead.
+// not block. A replicated lane closes its groups with TakeProposal, and Commit starts the writes that
+// Store has queued.
 func (l *Lane) Commit() {
+	o := l.ownerWriter
+	if o != nil {
+		o.startWaiting()
+	}
 	if l.openGroup == nil || len(l.openGroup.directory) == 0 || l.groupsInFlight > 0 || l.replicated.Load() {
 		return
 	}
-	if !l.tryStartOwnerWrite() {
+	if o == nil || !o.tryStart(l.openGroup, true) {
 		l.submitOpenGroup()
+		return
 	}
+	l.openGroup = nil
+	l.groupsInFlight++
 }
 
 // submitOpenGroup closes the open group. A standalone lane sends it to the writer goroutine, and a
@@ -477,6 +485,9 @@ func (l *Lane) Drain(s CompletionSink) int {
 			}
 			continue
 		default:
+		}
+		if l.ownerWriter != nil {
+			l.ownerWriter.startWaiting()
 		}
 		return n
 	}

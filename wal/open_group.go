@@ -17,7 +17,8 @@ type groupBuffer struct {
 	hasPeriodicBatch bool       // holds a Periodic batch
 	reservedBytes    int64      // disk space reserved for the group, in bytes
 	err              error      // result of the write, set by the writer goroutine
-	raftWrite        *RaftWrite // argument of Store, whose Entry.Data is in body; nil for appends
+	raftWrite        *RaftWrite // argument of Store, whose batches are in body; nil for appends
+	ownerHasRing     bool       // the owner has passed raftWrite on because it could not use its ring
 }
 
 func (g *groupBuffer) reset(maxBody int) {

@@ -15,8 +15,7 @@ import (
 //	follower: ReserveEntry           -> Raft -> Store -> TakeStoredWriteCount -> SetCommitIndex
 
 const (
-	// maxQueuedWrites limits the RaftWrites in flight to the writer goroutine. At the limit, Store
-	// returns ErrBusy.
+	// maxQueuedWrites limits the RaftWrites in flight. At the limit, Store returns ErrBusy.
 	maxQueuedWrites = 64
 	// MaxProposedGroups is the maximum number of groups that are proposed to Raft and not yet committed.
 	MaxProposedGroups = 4
@@ -48,7 +47,8 @@ func NewPlaceholder() *Lane {
 }
 
 // Store queues w to be written and synced after all earlier RaftWrites. It does not block. Disk
-// space for an entry's batches must have been reserved by TakeProposal or ReserveEntry.
+// space for an entry's batches must have been reserved by TakeProposal or ReserveEntry. After
+// OpenOwnerRing, the write starts with the next Commit or Drain, so that several writes share a sync.
 //
 // Store returns ErrBusy or ErrDiskFull if the caller should retry later, and ErrClosed or
 // ErrPoisoned if the lane has stopped.
@@ -76,8 +76,24 @@ func (l *Lane) Store(w *RaftWrite) error {
 		l.becomeReplica()
 	}
 	l.groupsInFlight++
-	l.toWriter <- &groupBuffer{raftWrite: w, body: data, reservedBytes: EntryDiskBytes(data)}
+	g := newRaftGroup(w, data)
+	if l.ownerWriter != nil {
+		l.ownerWriter.waiting = append(l.ownerWriter.waiting, g)
+	} else {
+		l.toWriter <- g
+	}
 	return nil
+}
+
+// newRaftGroup returns the group that stores w. data holds the group's batches as Entry.Data does.
+func newRaftGroup(w *RaftWrite, data []byte) *groupBuffer {
+	dir, body := splitBatches(data)
+	g := &groupBuffer{raftWrite: w, body: body, reservedBytes: EntryDiskBytes(data)}
+	g.directory = make([]dirEntry, len(dir)/dirEntrySize)
+	for i := range g.directory {
+		g.directory[i], _ = parseDirEntry(dir[i*dirEntrySize:])
+	}
+	return g
 }
 
 // becomeReplica puts the lane into replicated mode, in which commit groups are proposed to Raft
@@ -101,28 +117,38 @@ func (l *Lane) TakeStoredWriteCount() (n int) {
 func (w *writer) persistWrite(g *groupBuffer) {
 	l := w.lane
 	w.applyCommitIndex()
-	w.awaitingSync = append(w.awaitingSync, g)
-	last := len(l.toWriter) == 0
-	dir, body := splitBatches(g.body)
-	w.jobDirectory = w.jobDirectory[:0]
-	for raw := range slices.Chunk(dir, dirEntrySize) {
-		e, _ := parseDirEntry(raw)
-		w.jobDirectory = append(w.jobDirectory, e)
-	}
-	if l.Err() == nil && w.rollIfNeeded(w.jobDirectory, body) == nil {
+	isLast := len(l.toWriter) == 0
+	if l.Err() == nil && w.rollIfNeeded(g.directory, g.body) == nil {
 		w.term, w.vote, w.currentEntry = g.raftWrite.Term, g.raftWrite.Vote, &g.raftWrite.Entry
 		if g.raftWrite.ReplicaID != 0 && g.raftWrite.Members != nil {
 			w.bootstrappedRaftGroup = true
 		}
-		if w.writeAndSyncGroup(w.jobDirectory, body, last, w.currentEntry.Index == 0) == nil {
-			l.stats.batches.Add(uint64(len(w.jobDirectory)))
-			l.stats.batchBytes.Add(uint64(len(body)))
-		}
+		_ = w.writeAndSyncGroup(g.directory, g.body, isLast, w.currentEntry.Index == 0) // an error poisons the lane
 		w.currentEntry = nil
+	}
+	wakeOwner := l.opts.RunOwnerInline
+	if g.ownerHasRing { // on this goroutine, the owner would find w.mu locked and never return to its ring
+		wakeOwner = l.opts.Notify
+	}
+	w.returnRaftWrite(g, isLast)
+	if isLast {
+		w.armIdleTimer()
+		wakeOwner()
+	}
+}
+
+// returnRaftWrite records that the write of g has ended. If isSynced is true, it passes g and the
+// RaftWrites that have shared its sync to Drain. It does not block.
+func (w *writer) returnRaftWrite(g *groupBuffer, isSynced bool) {
+	l := w.lane
+	if l.Err() == nil {
+		l.stats.batches.Add(uint64(len(g.directory)))
+		l.stats.batchBytes.Add(uint64(len(g.body)))
 		w.needsSyncMarker = true
 	}
 	l.reservedBytes.Add(-g.reservedBytes)
-	if !last {
+	w.awaitingSync = append(w.awaitingSync, g)
+	if !isSynced {
 		return
 	}
 	for _, g := range w.awaitingSync {
@@ -130,8 +156,6 @@ func (w *writer) persistWrite(g *groupBuffer) {
 		l.fromWriter <- g
 	}
 	w.awaitingSync = slices.Delete(w.awaitingSync, 0, len(w.awaitingSync))
-	l.opts.RunOwnerInline()
-	w.armIdleTimer()
 }
 
 // ReserveEntry reserves EntryDiskBytes(data) bytes of disk space for an entry received from the leader.
@@ -307,12 +331,27 @@ func IsLaneFile(name string) bool {
 // the index. It runs on the writer goroutine. The next commit group persists the commit index
 // before any disk space is freed.
 func (w *writer) applyCommitIndex() {
+	if x := w.lane.idx; x.commitIndex.Load() > w.commitIndex {
+		x.mu.Lock()
+		w.applyCommitIndexAndUnlock()
+	}
+}
+
+// tryApplyCommitIndex is like applyCommitIndex for the owner. It returns false if index.mu is in use.
+func (w *writer) tryApplyCommitIndex() bool {
+	if x := w.lane.idx; x.commitIndex.Load() > w.commitIndex {
+		if !x.mu.TryLock() {
+			return false
+		}
+		w.applyCommitIndexAndUnlock()
+	}
+	return true
+}
+
+// applyCommitIndexAndUnlock applies a commit index that has advanced, and releases index.mu.
+func (w *writer) applyCommitIndexAndUnlock() {
 	x := w.lane.idx
 	commitIndex := x.commitIndex.Load()
-	if commitIndex <= w.commitIndex {
-		return
-	}
-	x.mu.Lock()
 	freed := x.commit(commitIndex)
 	x.mu.Unlock()
 	w.commitIndex = commitIndex

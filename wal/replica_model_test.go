@@ -71,6 +71,8 @@ type replicaModel struct {
 	commitIndex uint64
 	lastID      uint64 // of shards and payloads
 	compactions uint64
+
+	nextRingFault func() wal.RingFault // nil unless the owner has a ring
 }
 
 func newReplicaModel(t *testing.T, seed uint64) *replicaModel {
@@ -87,6 +89,9 @@ func newReplicaModel(t *testing.T, seed uint64) *replicaModel {
 func (m *replicaModel) open(disk *faultfs.Disk) {
 	m.disk, m.opts.FS = disk, disk
 	m.owner = openOwner(m.t, "lane", m.opts)
+	if m.nextRingFault != nil {
+		m.lane.UseSimulatedRing(m.nextRingFault)
+	}
 	synctest.Wait()
 }
 
@@ -122,16 +127,45 @@ func (m *replicaModel) retry(try func() error) {
 	synctest.Wait()
 }
 
-func (m *replicaModel) store(w *wal.RaftWrite) {
+// queue passes w to the lane, but does not wait for its completion.
+func (m *replicaModel) queue(w *wal.RaftWrite) {
 	m.t.Helper()
 	w.Term = m.term
 	if len(w.Entry.Data) > 0 {
 		m.retry(func() error { return m.lane.ReserveEntry(w.Entry.Data) })
 	}
 	m.retry(func() error { return m.lane.Store(w) })
-	m.lane.Drain(m)
-	if m.lane.TakeStoredWriteCount() != 1 {
-		m.t.Fatalf("the write was not stored: %v", m.lane.Err())
+}
+
+// awaitStored drains the lane until count writes are durable or the lane has failed. It returns the
+// number of durable writes.
+func (m *replicaModel) awaitStored(count int) (stored int) {
+	for {
+		m.lane.Drain(m)
+		stored += m.lane.TakeStoredWriteCount()
+		if stored >= count || m.lane.Err() != nil {
+			synctest.Wait()
+			m.lane.Drain(m)
+			return stored + m.lane.TakeStoredWriteCount()
+		}
+		m.wait()
+	}
+}
+
+func (m *replicaModel) store(writes ...*wal.RaftWrite) {
+	m.t.Helper()
+	for _, w := range writes {
+		m.queue(w)
+	}
+	if stored := m.awaitStored(len(writes)); stored != len(writes) {
+		m.t.Fatalf("%d of %d writes were stored: %v", stored, len(writes), m.lane.Err())
+	}
+}
+
+func (m *replicaModel) checkEndFile() {
+	m.t.Helper()
+	if lag, err := m.lane.EndFileLag(); lag != 0 || err != nil {
+		m.t.Fatalf("the END file lags by %d groups: %v", lag, err)
 	}
 }
 

@@ -13,7 +13,7 @@ import (
 )
 
 const (
-	// ringEntries is the size of the submission queue. A lane has at most a write and a sync in flight.
+	// ringEntries is the size of the submission queue. A lane has at most one writeRequest in flight.
 	ringEntries = 4
 	// maxSubmitAttempts limits the retries of a submission while the kernel is temporarily short of
 	// resources.
@@ -39,8 +39,8 @@ type ring struct {
 	cqMask     uint32
 	cqes       []iouring_syscall.CompletionQueueEvent16
 
-	queued uint32 // requests that submit has not passed to the kernel yet
-	iovecs [maxGroupBuffers]unix.Iovec
+	queued uint32                          // requests that submit has not passed to the kernel yet
+	iovecs [maxGroupBuffers + 1]unix.Iovec // the last is for the END file
 }
 
 func openRing() (*ring, error) {
@@ -122,31 +122,45 @@ func (r *ring) queueSync(fd int) {
 	sqe.SetUserData(tagSync)
 }
 
+// queueWrite queues a pwritev of bufs, which it describes in iovecs.
+func (r *ring) queueWrite(tag uint64, fd int, pos int64, iovecs []unix.Iovec, bufs ...[]byte) {
+	for i, b := range bufs {
+		iovecs[i].Base = &b[0]
+		iovecs[i].SetLen(len(b))
+	}
+	sqe := r.queue()
+	sqe.PrepOperation(iouring_syscall.IORING_OP_WRITEV, int32(fd), uint64(uintptr(unsafe.Pointer(&iovecs[0]))),
+		uint32(len(bufs)), uint64(pos))
+	sqe.SetUserData(tag)
+	// A file system may block even a write that asks it not to, so a kernel worker must do the write.
+	sqe.SetFlags(iouring_syscall.IOSQE_FLAGS_ASYNC)
+}
+
+// linkNext makes the next request wait for the request that was queued last.
+func (r *ring) linkNext() {
+	last := &r.sqes[(*r.sqTail+r.queued-1)&r.sqMask]
+	last.SetFlags(iouring_syscall.IOSQE_FLAGS_ASYNC | iouring_syscall.IOSQE_FLAGS_IO_LINK)
+}
+
 // startWrite implements writeQueue.
-func (r *ring) startWrite(f File, bufs [][]byte, off int64, sync bool) (requests int) {
-	fd, ok := f.Fd()
+func (r *ring) startWrite(request writeRequest) (operations int) {
+	fd, ok := request.file.Fd()
 	if !ok {
 		return 0
 	}
-	for i, b := range bufs {
-		r.iovecs[i].Base = &b[0]
-		r.iovecs[i].SetLen(len(b))
-	}
-	sqe := r.queue()
-	sqe.PrepOperation(iouring_syscall.IORING_OP_WRITEV, int32(fd), uint64(uintptr(unsafe.Pointer(&r.iovecs[0]))),
-		uint32(len(bufs)), uint64(off))
-	sqe.SetUserData(tagWrite)
-	// A file system may block even a write that asks it not to, so a kernel worker must do the write.
-	flags := iouring_syscall.IOSQE_FLAGS_ASYNC
-	if sync {
-		flags |= iouring_syscall.IOSQE_FLAGS_IO_LINK
-	}
-	sqe.SetFlags(flags)
-	if sync {
+	r.queueWrite(tagWrite, fd, request.pos, r.iovecs[:], request.bufs...)
+	if request.sync {
+		r.linkNext()
 		r.queueSync(fd)
 	}
-	requests, _ = r.submit() // the caller makes up for missing requests with system calls
-	return requests
+	if request.endRecord != nil {
+		if endFD, ok := request.endFile.Fd(); ok {
+			r.linkNext()
+			r.queueWrite(tagEndFile, endFD, 0, r.iovecs[maxGroupBuffers:], request.endRecord)
+		}
+	}
+	operations, _ = r.submit() // the caller makes up for missing operations with system calls
+	return operations
 }
 
 // submit passes the queued requests to the kernel and returns how many of them it accepted. Each

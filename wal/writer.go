@@ -26,7 +26,7 @@ type writer struct {
 	writtenCommitIndex uint64 // commit index that a replay of the written groups yields
 	replicated         bool   // see groupHeader
 	vote               uint64
-	currentEntry       *Entry         // Raft entry being written; nil outside persistWrite
+	currentEntry       *Entry         // Raft entry being encoded or written, or nil
 	awaitingSync       []*groupBuffer // RaftWrites that are written but not yet synced
 	commitSignal       chan struct{}  // signals that the commit index should be applied; capacity 1
 	prevShardEnds      []shardEnd
@@ -40,7 +40,6 @@ type writer struct {
 	syncTimerArmed       bool
 	idleTimer            *time.Timer
 	jobs                 chan *writeJob
-	jobDirectory         []dirEntry
 	scratchBatch         Batch
 	lastWriteMicros      int64 // write time of the last group; never decreases
 

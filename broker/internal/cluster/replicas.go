@@ -291,6 +291,9 @@ func (n *Node) attachReplica(lane *placement.Lane, log *wal.Lane, recovered *wal
 	if err := n.Catalog.Lane(lane).AttachReplicaOffCore(log, recovered); err != nil {
 		return errors.Join(err, log.Close())
 	}
+	if n.OnLogAttached != nil {
+		n.OnLogAttached(lane.ID, log, n.Catalog.Lane(lane).Core().Loop())
+	}
 	return nil
 }
 

@@ -55,7 +55,7 @@ type StoreConfig struct {
 	ScrubInterval         time.Duration
 	ScrubPause            func(bytes int) time.Duration
 
-	// WritesOnLoop lets the event loops write the standalone lanes; see wal.Lane.OpenOwnerRing.
+	// WritesOnLoop lets the event loops write their lanes; see wal.Lane.OpenOwnerRing.
 	WritesOnLoop bool
 
 	// AcceptLostLane is a comma-separated list of lost lanes whose records the operator gives up.
@@ -303,7 +303,7 @@ func (s *Store) openLanes(root string, lanes []catalog.Lane, state *catalog.Stat
 		lanes[i].LogID = r.LogID
 		r.LogID = lanes[i].HashSeed()
 		host(i).AddLane(id, lane.Lane, r)
-		s.writeOnLoop(id, lane.Lane, host(i).Loop())
+		s.WriteOnLoop(id, lane.Lane, host(i).Loop())
 		if r.DiscardedTail != nil {
 			lane.startupStats.TruncatedBytes = r.DiscardedTail.Bytes
 		}
@@ -313,9 +313,9 @@ func (s *Store) openLanes(root string, lanes []catalog.Lane, state *catalog.Stat
 	return errors.Join(errs...)
 }
 
-// writeOnLoop makes the loop submit the lane's writes to its own io_uring instance as soon as it has
+// WriteOnLoop makes the loop submit the lane's writes to its own io_uring instance as soon as it has
 // started, if StoreConfig.WritesOnLoop is set.
-func (s *Store) writeOnLoop(id uint64, lane *wal.Lane, loop *core.Loop) {
+func (s *Store) WriteOnLoop(id uint64, lane *wal.Lane, loop *core.Loop) {
 	if !s.config.WritesOnLoop || !loop.CanWatch() {
 		return
 	}

@@ -123,7 +123,6 @@ func (ln *Lane) RejectsNewData() bool {
 func (ln *Lane) Commit() {
 	if ln.role == Leading {
 		ln.replica.Propose(ln.term)
-	} else if ln.role == Standalone {
-		ln.Log().Commit()
 	}
+	ln.Log().Commit()
 }
