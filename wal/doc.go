@@ -12,7 +12,7 @@
 //	owner_write.go      the same for an owner that submits groups to its own io_uring instance
 //	writer.go           the writer goroutine: segment rolls, checkpoints, sync markers
 //	backend*.go         the write and fdatasync calls, with or without io_uring
-//	replica.go          the interface to Raft
+//	replica.go          the interface to Raft; entry_arena.go holds a leader's entries
 //	index.go            the in-memory index from shards and offsets to segments, with extent.go
 //	batch_index.go      the index from offsets to batches; index_file.go is its format on disk
 //	read*.go            reads by offset and by time, and the limits of retention

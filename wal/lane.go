@@ -31,6 +31,7 @@ type Lane struct {
 	ownerWriter    *ownerWriter // nil unless OpenOwnerRing has succeeded
 
 	// Fields that belong to the owner of a replicated lane.
+	entryArena            entryArena
 	uncommittedGroups     []*groupBuffer // closed groups awaiting CompleteProposal, oldest first
 	proposedGroupCount    int            // leading uncommittedGroups that TakeProposal has returned
 	storedWriteCount      int            // see TakeStoredWriteCount
@@ -357,6 +358,9 @@ func (l *Lane) prepareGroup(n, size int, reservedBytes int64, priority spacePrio
 		return err
 	}
 	l.openGroup.reservedBytes += cost
+	if l.replicated.Load() {
+		l.entryArena.makeSpace(l.openGroup, size, l.opts.MaxGroupBytes)
+	}
 	return nil
 }
 
@@ -448,6 +452,7 @@ func (l *Lane) Commit() {
 // replica queues it for TakeProposal.
 func (l *Lane) submitOpenGroup() {
 	if l.replicated.Load() {
+		l.entryArena.closeGroup(l.openGroup)
 		l.uncommittedGroups = append(l.uncommittedGroups, l.openGroup)
 	} else {
 		l.groupsInFlight++

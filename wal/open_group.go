@@ -10,6 +10,7 @@ import (
 // the two goroutines accesses it at a time. It is reused once its completions have been delivered.
 type groupBuffer struct {
 	body             []byte
+	entryHead        []byte // the space that precedes body in an entryArena, or nil
 	directory        []dirEntry
 	completionTokens []uint64 // parallel to directory
 	endOffsets       []record.Offset
@@ -22,6 +23,9 @@ type groupBuffer struct {
 }
 
 func (g *groupBuffer) reset(maxBody int) {
+	if g.entryHead != nil {
+		g.entryHead, g.body = nil, nil // the memory now belongs to a Raft entry
+	}
 	poison.Fill(g.body)
 	if cap(g.body) > 2*maxBody {
 		g.body = nil // do not keep the memory of an oversized batch

@@ -238,7 +238,7 @@ func (l *Lane) TakeProposal(idle bool) []byte {
 	}
 	g := l.uncommittedGroups[l.proposedGroupCount]
 	l.proposedGroupCount++
-	return packBatches(g.directory, g.body)
+	return g.entryData()
 }
 
 // CompleteProposal calls s.OnDurable for each batch of the oldest proposed group. It must be called
