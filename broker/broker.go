@@ -556,6 +556,7 @@ func (b *Broker) createCores() (err error) {
 			PurgeAfter:   c.Log.purgeStage(),
 			GrowthWindow: c.Groups.HandoverWindow,
 		}))
+		b.shardHosts[loop.ID()].SetCommitDelay(c.Log.CommitDelay)
 		kv.Register(b.shardHosts[loop.ID()])
 		groups.Register(b.shardHosts[loop.ID()], c.Groups)
 	}

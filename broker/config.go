@@ -144,6 +144,10 @@ type LogConfig struct {
 	// SyncInterval is the longest time that a record stays unsynced in mode Periodic, from 1 ms to
 	// 1 minute [fsync_interval_ms]. The default is 250 ms. Setting it does not select that mode.
 	SyncInterval time.Duration
+	// CommitDelay is the minimum time between two commit groups of a lane, up to 100 ms
+	// [commit_delay_ms]. It trades latency for fewer syncs and less padding. It delays neither a full
+	// group nor a publish to an idle lane. The default is 0.
+	CommitDelay time.Duration
 	// SegmentBytes is the size of a log file, a multiple of 4 KiB from 1 MiB to 4 GiB
 	// [segment_bytes]. The default is 64 MiB, or 8 MiB in a temporary directory.
 	SegmentBytes int64

@@ -25,7 +25,8 @@
 //	                          +---> Send                                     +-> committed -> OnEntry
 //	follower                        Step -> Lane.Store -> synced -> Send ----+
 //
-// The leader proposes the next commit group when its own disk is idle, and has at most
+// The leader proposes the next commit group when its own disk is idle, unless the caller is still
+// gathering batches. Entries that wait for a replica's disk share one sync. The leader has at most
 // wal.MaxProposedGroups groups in flight. Raft sees only the entries in memory. A follower that
 // needs older entries receives a wal.Snapshot, which describes the shards but holds no records. The
 // follower resumes replication from the snapshot at once, while broker/internal/cluster backfills

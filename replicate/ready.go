@@ -23,21 +23,24 @@ type pendingWrite struct {
 
 // Propose proposes the commit groups that were appended to the lane, each as one Raft entry. It
 // does nothing unless this replica is the leader of the given non-zero term and no leadership
-// transfer is in progress.
-func (r *Replica) Propose(term wal.Term) {
+// transfer is in progress. A group that is not full stays open while the disk is busy or onlyFull
+// is true. Propose returns the number of new entries. Call wal.Lane.Commit afterwards.
+func (r *Replica) Propose(term wal.Term, onlyFull bool) (proposed int) {
 	for !r.lane.AllCompleted() && r.LeaderTerm() == term &&
 		r.raft.BasicStatus().LeadTransferee == raft.None {
 		diskIdle := len(r.pendingWrites) == 0
-		data := r.lane.TakeProposal(diskIdle)
+		data := r.lane.TakeProposal(diskIdle && !onlyFull)
 		if data == nil {
-			return
+			break
 		}
+		proposed++
 		r.reservedBytes += wal.EntryDiskBytes(data)
 		if err := r.raft.Propose(data); err != nil {
 			panic(fmt.Sprintf("BUG: replicate: propose on leader %x in term %d: %v", r.id, term, err))
 		}
 		r.processReady()
 	}
+	return proposed
 }
 
 // Work sends the responses for writes that have become durable, processes Raft's output and applies

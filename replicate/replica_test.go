@@ -64,7 +64,7 @@ func (n *testNode) propose(payload string) {
 	_, err := n.lane.Append(b, wal.OnCommit, 0)
 	n.group.must(err)
 	n.proposedTerm = n.LeaderTerm()
-	n.Propose(n.proposedTerm)
+	n.Propose(n.proposedTerm, false)
 	n.group.run()
 }
 

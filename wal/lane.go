@@ -448,6 +448,14 @@ func (l *Lane) Commit() {
 	l.groupsInFlight++
 }
 
+// OpenGroupBytes returns the encoded size of the batches in the commit group that is collecting appends.
+func (l *Lane) OpenGroupBytes() int {
+	if l.openGroup == nil {
+		return 0
+	}
+	return len(l.openGroup.body)
+}
+
 // submitOpenGroup closes the open group. A standalone lane sends it to the writer goroutine, and a
 // replica queues it for TakeProposal.
 func (l *Lane) submitOpenGroup() {

@@ -72,7 +72,7 @@ func simulate(t *testing.T, seed uint64, scenario func(*world, *history), option
 
 func TestSimulation(t *testing.T) {
 	for seed := *firstSeed; seed < *firstSeed+*seeds; seed++ {
-		t.Run(fmt.Sprint(seed), func(t *testing.T) { simulate(t, seed, randomFaults, withScrubber) })
+		t.Run(fmt.Sprint(seed), func(t *testing.T) { simulate(t, seed, randomFaults, withScrubber, withCommitDelayBySeed) })
 	}
 }
 

@@ -58,6 +58,7 @@ type world struct {
 	corrupted  *machine
 
 	scrubInterval time.Duration // see withScrubber
+	commitDelay   time.Duration // see lane.Core.SetCommitDelay
 
 	compactions atomic.Int64 // compacted segments that the machines have indexed
 	switches    atomic.Int64 // moves that a mover has completed
@@ -216,6 +217,7 @@ func (w *world) boot(m *machine) *process {
 			Slabs: slabs, PurgeAfter: 4 * time.Second, NowMicros: func() int64 { return p.now().UnixMicro() },
 			Clocks: p.clocks,
 		})
+		h.SetCommitDelay(w.commitDelay)
 		kv.Register(h)
 		groups.Register(h, groups.Limits{})
 		loop.AddPoller(h.LanePoller())

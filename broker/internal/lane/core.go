@@ -15,8 +15,9 @@ const RetryInterval = 100 * time.Millisecond
 // A Core holds the state that the lanes of one core share with the code that writes to them: the queue of
 // tasks, the retry timer and the time of the current loop pass. It is owned by the core's loop.
 type Core struct {
-	loop      *core.Loop
-	nowMicros func() int64
+	loop        *core.Loop
+	nowMicros   func() int64
+	commitDelay time.Duration // see SetCommitDelay
 
 	// cachedAppendMicros caches the record timestamp for the loop pass that started at appendMicrosCachedAt.
 	cachedAppendMicros   int64
@@ -36,6 +37,10 @@ type Core struct {
 func NewCore(l *core.Loop, nowMicros func() int64) *Core {
 	return &Core{loop: l, nowMicros: nowMicros, appendMicrosCachedAt: -1, lastPollTime: -1}
 }
+
+// SetCommitDelay sets the minimum time between two commit groups of a lane, except for full groups. It must be
+// called before the loop starts.
+func (c *Core) SetCommitDelay(delay time.Duration) { c.commitDelay = delay }
 
 // BeginPoll records that the poller that commits the lanes is running in this loop pass.
 func (c *Core) BeginPoll(l *core.Loop) { c.lastPollTime = l.Now() }

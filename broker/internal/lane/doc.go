@@ -21,6 +21,22 @@
 // apply the committed entries, so that they can take over at once (role.go). A response that changes nothing is
 // delayed until a quorum has confirmed the leader (read_index.go).
 //
+// # Gathering
+//
+// A commit group normally closes as soon as the local disk is idle. In a cluster, each group costs a sync on every
+// replica and two messages per follower, so an overloaded cluster would spend its CPUs and disks on small groups. A
+// leader therefore measures its queueing delay, as TCP Vegas does: the average time by which commits exceed the
+// fastest recent commit. That delay reveals overload anywhere in the quorum, but ignores distance and a uniformly
+// slow disk, for which waiting gains nothing.
+//
+// From a delay of 1 ms, a small group stays open until the groups in flight have committed, and then for 1.5 times
+// the delay, so that the clients that have just received responses can join it (gather.go). No batch is held for
+// more than four times the delay, or 16 ms. The leader gathers only if recent groups have opened while others were
+// in flight, which a lone sequential publisher never causes. In a work queue on three brokers that share two CPUs,
+// gathering raised the jobs per sync from 7 to 13, and the throughput by more than a third.
+//
+// An operator can also set a minimum time between groups, for standalone lanes too; see Core.SetCommitDelay.
+//
 // # Invariants
 //
 //  1. A follower becomes the leader only after its state is loaded and all entries of earlier terms are applied.

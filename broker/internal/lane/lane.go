@@ -39,6 +39,9 @@ type Lane struct {
 	writes              []*Write
 	slotBatch           wal.Batch // reused by Writer.WriteSlot
 
+	gatherer    gatherer
+	gatherTimer core.Timer // wakes the loop when the open commit group must close
+
 	// The remaining fields are used only in a cluster.
 
 	replica            *replicate.Replica // nil if this node has no replica
@@ -119,10 +122,26 @@ func (ln *Lane) RejectsNewData() bool {
 	return errors.Is(err, wal.ErrDiskFull)
 }
 
-// Commit starts the write of the appended batches. In a cluster, it proposes them to Raft.
+// Commit starts the write of the appended batches. In a cluster, it proposes them to Raft. If the open
+// commit group should collect more batches first, Commit schedules a loop pass for the end of that time.
 func (ln *Lane) Commit() {
-	if ln.role == Leading {
-		ln.replica.Propose(ln.term)
+	l, log := ln.core.loop, ln.Log()
+	if ln.role != Standalone && ln.role != Leading {
+		log.Commit()
+		return
 	}
-	ln.Log().Commit()
+	hold := ln.gatherer.holdTime(l.Now(), log.OpenGroupBytes())
+	if ln.role == Leading {
+		proposed := ln.replica.Propose(ln.term, hold > 0)
+		ln.gatherer.onProposed(l.Now(), proposed)
+	}
+	if ln.role == Leading || hold == 0 {
+		log.Commit()
+	}
+	if hold > 0 {
+		l.Arm(&ln.gatherTimer, hold, func(*core.Loop) {})
+	} else if ln.gatherer.isOpen && log.OpenGroupBytes() == 0 {
+		ln.gatherer.onClosed(l.Now(), ln.core.commitDelay)
+		l.Disarm(&ln.gatherTimer)
+	}
 }

@@ -175,6 +175,7 @@ func (m *raftStateMachine) OnEntry(term wal.Term, data []byte) {
 	}
 	if ln.role == Bootstrapping || ln.role != Following && term == ln.term {
 		if len(data) > 0 {
+			ln.gatherer.onCommitted(l.Now())
 			ln.Log().CompleteProposal(ln)
 		}
 		return

@@ -228,6 +228,7 @@ func buildSettings() []Setting {
 			newEnumOption("on_commit", broker.OnCommit), newEnumOption("periodic", broker.Periodic),
 			newEnumOption("none", broker.NoSync)),
 		number("fsync_interval_ms"),
+		number("commit_delay_ms"),
 		segment,
 		number("purge_after"),
 		number("compaction_bytes_per_sec"),

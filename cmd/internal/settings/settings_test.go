@@ -155,6 +155,7 @@ func TestSettingsTakeEffect(t *testing.T) {
 		"fsync_interval_ms": {"9", func(c broker.Config) bool {
 			return c.Log.SyncInterval == 9*time.Millisecond && c.Log.FsyncMode == broker.OnCommit
 		}},
+		"commit_delay_ms":               {"9", func(c broker.Config) bool { return c.Log.CommitDelay == 9*time.Millisecond }},
 		"segment_bytes":                 {"16 MiB", func(c broker.Config) bool { return c.Log.SegmentBytes == 16<<20 }},
 		"purge_after":                   {"9", func(c broker.Config) bool { return c.Log.PurgeAfter == 9*time.Second }},
 		"compaction_bytes_per_sec":      {"9 MiB", func(c broker.Config) bool { return c.Log.CompactionBytesPerSec == 9<<20 }},

@@ -48,6 +48,9 @@ var deploymentFeatures = []feature{
 	{name: "late-fsync", summary: "acks do not wait for the disk", settings: func(r random) settings {
 		return settings{"fsync_mode": pick(r, "periodic", "none")}
 	}},
+	{name: "commit-delay", summary: "commit groups stay open longer", chance: 0.15, settings: func(r random) settings {
+		return settings{"commit_delay_ms": pick(r, 1, 3)}
+	}},
 	{name: "small-rings", summary: "most reads come from the log", settings: func(r random) settings {
 		return settings{"replay_ring_max_bytes": pick(r, "64KiB", "256KiB", "1MiB")}
 	}},
