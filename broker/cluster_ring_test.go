@@ -1,0 +1,35 @@
+package broker
+
+import "testing"
+
+func TestPinnedCoresWriteTheirReplicas(t *testing.T) {
+	t.Parallel()
+	f := newTestCluster(t)
+	names := []string{"a", "b", "c"}
+	for _, name := range names {
+		f.config(name).Cores = 0
+		f.config(name).CoreShards = 1
+	}
+	f.addNodes(names...)
+	c := f.dial("a")
+	f.publishRange(c, 0, 20)
+	f.stop("b")
+	f.must(f.start("b"))
+	f.awaitStable()
+	f.moveLeadersTo("b")
+
+	published := 20
+	for name, b := range f.brokers {
+		log := b.catalog.Resolve([]byte("default"), []byte("default"), []byte("orders")).Shards()[0].Lane().Log()
+		before := log.StatsOffCore()
+		if before.Backend != "io_uring" {
+			t.Skip("the test needs io_uring")
+		}
+		f.await("the core of "+name+" submits writes", func() bool {
+			f.publishRange(c, published, published+1)
+			published++
+			return log.StatsOffCore().OwnerWrites >= before.OwnerWrites+5
+		})
+	}
+	f.wantRecords(c, published)
+}
