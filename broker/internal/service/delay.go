@@ -7,7 +7,7 @@ import (
 )
 
 // checkDeliveryTimes rejects a publish with a delivery time that is malformed or that cannot be honored. A
-// time in the past is valid and has no effect. The same walk of the records sets p.Timestamps.
+// time in the past is valid and has no effect. The same walk of the records sets p.Timestamps and p.HasNoDelays.
 func (s *Service) checkDeliveryTimes(p *Publish) error {
 	if !p.HasAttributes {
 		return nil
@@ -17,6 +17,7 @@ func (s *Service) checkDeliveryTimes(p *Publish) error {
 		return errorf(KindInvalid, "%v", err)
 	}
 	p.Timestamps = timestamps
+	p.HasNoDelays = latestMicros == 0
 	if latestMicros == 0 {
 		return nil
 	}

@@ -86,6 +86,9 @@ type Append struct {
 	// Compressed, if not nil, is forwarded and stored instead of Records. It is the body that kafkabatch.Validate or
 	// kafkabatch.Compress has returned for them. It requires MayStoreCompressed, and records without delivery times.
 	Compressed []byte
+	// HasNoDelays reports that the caller has found no record with a delivery time, which saves the shard a walk of
+	// the records on its loop.
+	HasNoDelays bool
 	// HasIDs makes the shard drop the messages whose IDs it has stored within the stream's window. It must be
 	// the result of record.CheckIDs for a batch with attributes, and cannot be combined with Commit.
 	HasIDs bool

@@ -71,7 +71,7 @@ func (log *shardLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 		}
 		return true
 	}
-	if a.HasAttributes && a.Compressed == nil {
+	if a.HasAttributes && !a.HasNoDelays && a.Compressed == nil {
 		if err := s.delays.mark(s, records); err != nil {
 			return a.reject(l, err)
 		}
