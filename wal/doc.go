@@ -367,6 +367,9 @@
 //     the next header after corruption. A publisher could guess the epoch alone.
 //   - Writes are buffered and synced with fdatasync, because readers share the page cache.
 //     O_DIRECT was no faster.
+//   - The writer starts the writeback of unsynced groups every 2 MiB, so that the device works while the lane
+//     does, and a periodic sync or a segment roll stops the lane only briefly. Throughput with periodic syncs and
+//     4 KiB records rose by 15 and 35 % in two pairs of runs (2 busy vCPUs, 2026-12-29).
 //   - io_uring is the default where it is available, because it frees the processor during a sync.
 //     Broker throughput with 4 KiB records is 1.7 times as high, although a single group takes 2 to
 //     15 % longer than with plain system calls (BenchmarkGroup, 2026-11-30).

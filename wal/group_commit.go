@@ -49,6 +49,9 @@ func (w *writer) writeAndSyncGroup(dir []dirEntry, body []byte, sync, localOnly 
 	w.lane.idx.mu.Lock()
 	w.recordWrittenGroup(&g)
 	w.lane.idx.mu.Unlock()
+	if !g.sync && !w.replicated {
+		w.writeBehind(g.size)
+	}
 	if g.sync && w.replicated {
 		return w.writeReplicaEndFile()
 	}

@@ -64,6 +64,8 @@ type Options struct {
 	OnDiskWrite func(DiskWrite)
 	// openBackend replaces newBackend in tests.
 	openBackend func(kind BackendKind, log func(string)) Backend
+	// startWriteback replaces the function of that name in tests.
+	startWriteback func(f File, n int64)
 	// Notify is called on one of the lane's goroutines when Drain may have completions or a
 	// rejected append may now succeed. It must not block or call the lane. If it is nil, the owner
 	// must poll Drain.
@@ -158,6 +160,9 @@ func (o Options) withDefaults() (Options, error) {
 	o.CompactionBytesPerSec = cmp.Or(o.CompactionBytesPerSec, 64<<20)
 	o.CompactionDelay = cmp.Or(o.CompactionDelay, 15*time.Second)
 	o.IndexCacheBytes = cmp.Or(o.IndexCacheBytes, 8<<20)
+	if o.startWriteback == nil {
+		o.startWriteback = startWriteback
+	}
 	if o.openBackend == nil {
 		o.openBackend = newBackend
 	}

@@ -34,6 +34,7 @@ type writer struct {
 	// committed. The lane then writes a sync marker when it becomes idle.
 	needsSyncMarker      bool
 	bytesSinceCheckpoint int64 // log bytes since the last checkpoint
+	dirtyBytes           int64 // log bytes since the last sync or writeback; see writeBehind
 	headerBuf            []byte
 	bufs                 [maxGroupBuffers][]byte
 	syncTimer            *time.Timer
@@ -50,6 +51,7 @@ type writer struct {
 
 // markAllDurable records that every written group has been synced.
 func (w *writer) markAllDurable() {
+	w.dirtyBytes = 0
 	w.durableSequence = w.lastSequence
 	if !w.replicated {
 		w.commitIndex = w.lastEntry.Index

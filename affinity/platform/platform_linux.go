@@ -33,6 +33,12 @@ func Prefetch(fd int, offset, length int64) error {
 	return unix.Fadvise(fd, offset, length, unix.FADV_WILLNEED)
 }
 
+// StartWriteback starts to write the dirty pages in length bytes of a file, from offset on, to the device. It does
+// not wait for the result, so it leaves any write error to be reported by the next sync.
+func StartWriteback(fd int, offset, length int64) error {
+	return unix.SyncFileRange(fd, offset, length, unix.SYNC_FILE_RANGE_WRITE)
+}
+
 // EvictFromPageCache drops the clean pages of a file, so that the next read comes from the device.
 func EvictFromPageCache(f *os.File) error {
 	return unix.Fadvise(int(f.Fd()), 0, 0, unix.FADV_DONTNEED)

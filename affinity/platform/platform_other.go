@@ -25,6 +25,9 @@ func ReserveBlocks(f *os.File, offset, length int64) error { return Unsupported(
 // Prefetch is supported only on Linux.
 func Prefetch(fd int, offset, length int64) error { return Unsupported("fadvise") }
 
+// StartWriteback is supported only on Linux.
+func StartWriteback(fd int, offset, length int64) error { return Unsupported("sync_file_range") }
+
 // EvictFromPageCache is supported only on Linux.
 func EvictFromPageCache(f *os.File) error { return Unsupported("fadvise") }
 
