@@ -37,6 +37,7 @@
 //  8. Memory counters, goroutines and descriptors return to their idle values.
 //  9. The scrubber finds no corruption.
 //  10. A consumer skips no record of a recreated topic, and stops processing purged records.
+//  11. A Kafka search by time returns the first matching record that has not been deleted.
 //
 // Swarm does not notice a stall or a leak that ends within -stall, nor a needless temporary error. It checks key
 // order only within a shard. It kills no broker and cuts no connection; the programs crash and faults do that.

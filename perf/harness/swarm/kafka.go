@@ -1,12 +1,14 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
 	"os"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -40,13 +42,40 @@ func (a *app) newKafkaClient(options ...kgo.Opt) *kgo.Client {
 	return c
 }
 
+// A rotatingCompressor uses the next codec for each batch, so that one shard mixes all codecs with plain batches.
+type rotatingCompressor struct {
+	codecs  []kgo.Compressor
+	batches atomic.Uint32
+}
+
+func (a *app) newRotatingCompressor() *rotatingCompressor {
+	r := new(rotatingCompressor)
+	for _, codec := range []kgo.CompressionCodec{
+		kgo.GzipCompression(), kgo.SnappyCompression(), kgo.Lz4Compression(), kgo.ZstdCompression(),
+	} {
+		compressor, err := kgo.DefaultCompressor(codec)
+		a.must("create a compressor", err)
+		r.codecs = append(r.codecs, compressor)
+	}
+	return r
+}
+
+// Compress implements kgo.Compressor.
+func (r *rotatingCompressor) Compress(
+	dst *bytes.Buffer, src []byte, flags ...kgo.CompressFlag,
+) ([]byte, kgo.CompressionCodecType) {
+	i := int(r.batches.Add(1)) % (len(r.codecs) + 1)
+	if i == len(r.codecs) {
+		return src, kgo.CodecNone
+	}
+	return r.codecs[i].Compress(dst, src, flags...)
+}
+
 // produceWithKafka publishes with an idempotent producer, which forms its own batches.
 func produceWithKafka(a *app) {
 	s := a.durableStream()
-	codec := pick(a.random,
-		kgo.NoCompression(), kgo.GzipCompression(), kgo.SnappyCompression(), kgo.Lz4Compression(), kgo.ZstdCompression())
 	c := a.newKafkaClient(
-		kgo.DefaultProduceTopic(s.name), kgo.ProducerBatchCompression(codec), kgo.StopProducerOnDataLossDetected(),
+		kgo.DefaultProduceTopic(s.name), kgo.WithCompressor(a.newRotatingCompressor()), kgo.StopProducerOnDataLossDetected(),
 		kgo.ProducerLinger(pick(a.random, 0, 10*time.Millisecond)), kgo.MaxBufferedRecords(500),
 		// felix limits a batch after it has added its own framing, which is larger than Kafka's.
 		kgo.ProducerBatchMaxBytes(int32(a.frameBytes/2)))
@@ -84,8 +113,8 @@ func (a *app) fetchOptions(s *stream) []kgo.Opt {
 	}
 }
 
-// poll passes the next records of a consumer to receive.
-func (a *app) poll(ctx context.Context, c *kgo.Client, receive func(position, content)) {
+// poll passes the next records of a consumer to receive, and returns them.
+func (a *app) poll(ctx context.Context, c *kgo.Client, receive func(position, content)) kgo.Fetches {
 	fetches := c.PollFetches(ctx)
 	fetches.EachError(func(_ string, _ int32, err error) {
 		// franz-go reports the end of a group session, and then joins again.
@@ -106,6 +135,7 @@ func (a *app) poll(ctx context.Context, c *kgo.Client, receive func(position, co
 		receive(position{uint32(r.Partition), uint64(r.Offset)}, contentOf(r.Value, r.Value == nil, r.Key, headers))
 		a.lag()
 	}
+	return fetches
 }
 
 // consumeWithKafka reads all partitions of a topic without a group.

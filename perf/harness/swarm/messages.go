@@ -67,12 +67,15 @@ func (b *budget) take(size int, streams int) bool {
 	return true
 }
 
-// payloadSource provides the bytes of all payloads. Its first half is text, which compresses well.
+// payloadSource provides the bytes of all payloads. Its first half repeats a few words, so that every
+// codec can compress it.
 var payloadSource = sync.OnceValue(func() []byte {
 	source := make([]byte, 2*(defaultFrameBytes+1<<20))
 	rand.NewChaCha8([32]byte{}).Read(source)
-	for i := range source[:len(source)/2] {
-		source[i] = "felix   "[source[i]%8]
+	words := []string{"felix stores ", "a batch ", "as it arrives ", "in the log, "}
+	for text := source[:len(source)/2]; len(text) > 0; {
+		n := copy(text, words[int(text[0])%len(words)])
+		text = text[n:]
 	}
 	return source
 })
@@ -164,7 +167,7 @@ func (a *app) newKey() []byte {
 
 // addHeaders gives m a timestamp and headers, and returns the size of the headers.
 func (a *app) addHeaders(m *message) (bytes int) {
-	m.timestamp = time.Now().Add(-a.upTo(24 * time.Hour))
+	m.timestamp = time.Now().Add(time.Second - a.upTo(pick(a.random, 2*time.Second, 24*time.Hour)))
 	count, valueBytes := a.between(1, 4), 40
 	if a.chance(0.03) { // The limits are 64 headers and 16 KiB, including an ID and a delivery time.
 		count = pick(a.random, 1, 62)
@@ -223,7 +226,11 @@ func (a *app) publish(s *stream, can abilities, send func(*message)) {
 func (a *app) stored(s *stream, m *message, first position) {
 	s.history.acknowledged(m.contents)
 	for i, c := range m.contents {
-		a.observe(s, position{first.shard, first.offset + uint64(i)}, c)
+		at := position{first.shard, first.offset + uint64(i)}
+		a.observe(s, at, c)
+		if !m.timestamp.IsZero() {
+			s.producerMillis.Store(at, m.timestamp.UnixMilli())
+		}
 	}
 	a.madeProgress()
 }

@@ -28,6 +28,9 @@ func publishWithREST(a *app) {
 			request.Payload = nil
 			request.NullPayload = true
 		}
+		if !m.timestamp.IsZero() {
+			request.TimestampMillis = new(m.timestamp.UnixMilli())
+		}
 		if m.id != "" {
 			request.ID = &m.id
 		}

@@ -35,6 +35,8 @@ type stream struct {
 	// firstMarkers holds the offset of the first acknowledged end marker of each shard. It is set when isMarked is.
 	firstMarkers []uint64
 	isMarked     atomic.Bool
+	// producerMillis maps the position of an acknowledged record to its producer timestamp, if it has any.
+	producerMillis sync.Map
 
 	mu           sync.Mutex
 	trimmedBelow map[uint32]uint64      // by shard: the highest offset that a trim has named

@@ -98,6 +98,18 @@ func TestChecksDetectViolations(t *testing.T) {
 	}
 }
 
+func TestTimeSearchCheckAcceptsOnlyTheExactResult(t *testing.T) {
+	stored := []timedRecord{{0, 90}, {1, 10}, {2, 30}, {3, 20}, {4, 30}}
+	for millis, want := range map[int64]timedRecord{10: {1, 10}, 20: {2, 30}, 31: {-1, -1}, largestTimestamp: {2, 30}} {
+		for _, result := range append([]timedRecord{{-1, -1}, {2, 31}}, stored...) {
+			search := timeSearch{millis: millis, result: result, startBefore: 1, startAfter: 1, knownEnd: 5}
+			if err := search.check(stored); (err == nil) != (result == want) {
+				t.Errorf("%+v: the result is %v", search, err)
+			}
+		}
+	}
+}
+
 func TestSeedsUseAndOmitEveryFeature(t *testing.T) {
 	const seeds = 200
 	uses := make(map[string]int)
