@@ -182,6 +182,38 @@ func TestListOffsetsIsExactForUnorderedTimestamps(t *testing.T) {
 	move := catalog.MoveRequest{Stream: stream, ToLane: 1 - stream.Shards()[0].LaneID()}
 	must(t, movetest.Complete(testContext(t), b.Catalog(), move))
 	c.wantSearches("t", 4, all[4:])
+	b.restartFromBackup()
+	b.dialRaw().wantSearches("t", 4, all[4:])
+}
+
+// Each search decompresses 15 MiB, so the eighteenth reaches the limit of 256 MiB.
+func TestListOffsetsLimitsTheWorkOfARequest(t *testing.T) {
+	t.Parallel()
+	const partitions, withinLimit = 20, 18
+	b := startBroker(t)
+	b.createTopic("t", partitions)
+	c := b.dialRaw()
+	value := strings.Repeat("v", 5<<20)
+	spec := batchSpec{attributes: zstdAttribute, timestamps: []int64{1, 2, 3}}
+	produce, search := produceRequestFor("t", spec.encode(value, value, value)), offsetRequestAt("t", 0)
+	var queries []kmsg.ListOffsetsRequestTopicPartition
+	for i := range int32(partitions) {
+		produce.Topics[0].Partitions[0].Partition = i
+		c.expectProduced("0", produce)
+		queries = append(queries, kmsg.ListOffsetsRequestTopicPartition{Partition: i, CurrentLeaderEpoch: -1, Timestamp: 2})
+	}
+	for _, first := range []int{0, withinLimit} {
+		search.Topics[0].Partitions = queries[first:]
+		for i, p := range c.do(search).(*kmsg.ListOffsetsResponse).Topics[0].Partitions {
+			wantCode, wantOffset := int16(0), int64(1)
+			if i >= withinLimit {
+				wantCode, wantOffset = kerr.RequestTimedOut.Code, -1
+			}
+			if p.ErrorCode != wantCode || p.Offset != wantOffset {
+				t.Errorf("search %d has the result %+v, want code %d and offset %d", i, p, wantCode, wantOffset)
+			}
+		}
+	}
 }
 
 func TestListOffsetsUsesTheAppendTimeOfRecordsWithoutTimestamp(t *testing.T) {
