@@ -49,6 +49,7 @@ replicate/placement:   wal replicate
 replicate/balance:
 replicate/peer:        core/poison core/pace netio/sockets netio/tcp netio/flow replicate
 client:                core/poison wal/record netio/wire netio/udp netio/sockets netio/tcp netio/flow
+                       netio/kafkabatch
 client/interop:
 broker/rbac:           wal/record
 broker/health:         wal/record broker/rbac
@@ -99,7 +100,7 @@ broker/api:            broker/rbac broker/health
                        ~groups ~catalog
 ~flx:                  core/poison core/intrusive core wal/record wal netio/wire netio/sockets netio/flow netio
                        fanout broker/rbac ~model ~quota ~queue ~route ~logread ~shard ~inspect ~kv ~groups
-                       ~catalog ~cluster ~service
+                       ~catalog ~cluster ~service netio/kafkabatch
 ~kafka:                core/poison core/pace core wal/record wal netio/kafkabatch netio/flow netio fanout
                        broker/rbac broker/health ~model ~fair ~quota ~dedup ~route ~logread ~shard ~inspect
                        ~catalog ~cluster ~coordinator/classic ~coordinator/consumer ~coordinator ~service

@@ -53,7 +53,7 @@ func (q *shardQueue) splitFrame(f *publishFrame) {
 	half := len(f.publishes) / 2
 	second := &publishFrame{
 		queue: q, guarantee: f.guarantee, shardCount: f.shardCount, routing: f.routing, hasAttributes: true,
-		publishes: slices.Clone(f.publishes[half:]), recordsPos: f.recordsPos,
+		publishes: slices.Clone(f.publishes[half:]), recordsPos: f.recordsPos, codec: f.codec,
 		precedingNoAckFrames: f.precedingNoAckFrames,
 		reservedBytes:        f.reservedBytes, // held until both frames have completed
 	}

@@ -527,3 +527,30 @@ func TestExamplesUseAll(t *testing.T) {
 		t.Errorf("%d functions were found", found)
 	}
 }
+
+func ExampleCompression() {
+	ctx, c, stop := connect()
+	defer stop()
+	var batch [][]byte
+	for i := range 100 {
+		batch = append(batch, fmt.Appendf(nil, `{"level":"info","request":%d}`, i))
+	}
+	// The batches of one stream may have different codecs.
+	for _, codec := range []client.Codec{client.Zstd, client.LZ4, client.Snappy, client.Gzip, client.NoCompression} {
+		if _, err := c.PublishBatch(ctx, "logs", batch, client.Compression(codec)); err != nil {
+			log.Fatal(err)
+		}
+	}
+
+	sub, err := c.Subscribe(ctx, "logs", client.FromEarliest())
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer sub.Close()
+	m, err := sub.Next(ctx)
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println(string(m.Data))
+	// Output: {"level":"info","request":0}
+}

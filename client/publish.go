@@ -8,6 +8,7 @@ import (
 	"unsafe"
 
 	"felix/core/poison"
+	"felix/netio/kafkabatch"
 	"felix/netio/wire"
 	"felix/wal/record"
 )
@@ -48,7 +49,7 @@ type Ack struct {
 // the last takes effect.
 type PublishOption struct {
 	kind      publishOptionKind
-	text      string // key, header name or namespace
+	text      string // key, header name, namespace or codec
 	value     string
 	shard     uint32
 	guarantee deliveryGuarantee
@@ -73,6 +74,7 @@ const (
 	optionNoTimestamp
 	optionNullValue
 	optionNullHeader
+	optionCompression
 )
 
 // Key sets the key of the records. Consumers receive it as Msg.Key. Records with
@@ -146,6 +148,7 @@ const (
 // publishOptions holds the result of applying PublishOption values.
 type publishOptions struct {
 	guarantee       deliveryGuarantee
+	codec           kafkabatch.Codec
 	hasKey, ordered bool
 	hasShard        bool // shard was set explicitly
 	shard           uint32
@@ -194,6 +197,10 @@ func (o *publishOptions) apply(stream string, opts []PublishOption) error {
 			}
 		case optionTimestamp:
 			if err := o.setTimestamp(stream, p.millis); err != nil {
+				return err
+			}
+		case optionCompression:
+			if err := o.setCodec(stream, Codec(p.text)); err != nil {
 				return err
 			}
 		case optionNoTimestamp:

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"felix/core/poison"
+	"felix/netio/kafkabatch"
 	"felix/netio/wire"
 	"felix/wal/record"
 )
@@ -43,6 +44,7 @@ const (
 type publishFrame struct {
 	queue      *shardQueue
 	guarantee  deliveryGuarantee
+	codec      kafkabatch.Codec
 	shardCount uint32 // shard count that was used to route the records
 	routing    record.Routing
 	// hasAttributes is set if every record is encoded with a key and headers. A record that has
@@ -96,6 +98,7 @@ func (c *Client) newFrame(q *shardQueue, m *publishInput, r *route, bytes int) *
 	poison.Acquire(f, &f.guard)
 	f.queue = q
 	f.guarantee = m.guarantee
+	f.codec = m.codec
 	f.shardCount = r.shardCount
 	f.routing = r.routing
 	f.hasAttributes = m.hasAttributes()
@@ -127,7 +130,7 @@ func (f *publishFrame) release() {
 // into it.
 func (f *publishFrame) canAppend(m *publishInput, r *route, bytes int) bool {
 	maxBytes := min(maxFrameBytes, r.maxRecordBytes-len(m.records)) // Each record may need a byte for its attributes.
-	return f.guarantee == m.guarantee && (f.hasAttributes || !m.hasAttributes()) &&
+	return f.guarantee == m.guarantee && f.codec == m.codec && (f.hasAttributes || !m.hasAttributes()) &&
 		f.shardCount == r.shardCount && f.routing == r.routing && (m.idHash == 0 || m.idHash != f.lastIDHash) &&
 		int(f.recordCount)+len(m.records) <= maxFrameRecords && len(f.buf)-f.recordsPos+bytes <= maxBytes
 }
@@ -170,9 +173,8 @@ func (f *publishFrame) removePublish(i int) {
 	}
 }
 
-// encode writes the head with the given request ID and returns the encoded frame, which points into
-// f.buf.
-func (f *publishFrame) encode(requestID uint64) []byte {
+// head returns the fields that precede the records of f.
+func (f *publishFrame) head(requestID uint64) wire.Publish {
 	t := f.queue.target
 	w := wire.Publish{
 		Flags:  wire.FlagPublishBatch | wire.FlagPublishShard,
@@ -187,6 +189,13 @@ func (f *publishFrame) encode(requestID uint64) []byte {
 		w.Flags |= wire.FlagPublishIdempotent
 		w.ProducerID, w.Sequence = f.producerID, f.sequence
 	}
+	return w
+}
+
+// encode writes the head with the given request ID and returns the encoded frame, which points into
+// f.buf.
+func (f *publishFrame) encode(requestID uint64) []byte {
+	w := f.head(requestID)
 	start := f.recordsPos - w.FrameBytes()
 	wire.AppendPublish(f.buf[start:start:f.recordsPos], &w) // the records are already in place
 	wire.PutHeader(f.buf[start:], wire.Header{Flags: w.Flags, Length: uint32(len(f.buf) - start - wire.HeaderBytes)})
@@ -238,7 +247,8 @@ type publishStream struct {
 	// done is closed when both goroutines have exited and all frames are back in their queues.
 	done chan struct{}
 
-	writeBuf []byte // frames collected for the next write; see writing
+	writeBuf    []byte // frames collected for the next write; see writing
+	compressBuf []byte // the last compressed frame, at most maxWriteBytes; owned like writeBuf
 
 	parsedResults []publishResult // results of the current read; owned by the goroutine that reads
 
@@ -379,7 +389,7 @@ func (s *publishStream) writeReadyFrames(q *shardQueue) (ok bool) {
 		if f == nil {
 			continue
 		}
-		b := f.encode(s.nextRequestID)
+		b := s.encodeFrame(f)
 		direct, needsAck := len(b) > zeroCopyThresholdBytes, f.guarantee != noAck
 		if direct || len(s.writeBuf)+len(b) > maxWriteBytes {
 			ok = s.write(s.writeBuf)

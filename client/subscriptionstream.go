@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"sync"
+	"time"
 
 	"felix/core/poison"
 	"felix/netio/flow"
@@ -31,7 +32,9 @@ type eventFrame struct {
 	shardIndex    int // index into Subscription.shards
 	baseOffset    Offset
 	hasTimestamps bool
-	hasAttributes bool // each record starts with its key and headers
+	hasAttributes bool      // each record starts with its key and headers
+	isCompressed  bool      // the frame arrived compressed; see decompress
+	appendTime    time.Time // of all records; set by decompress
 	recordCount   uint32
 	records       []byte
 	publisher     string // principal that published the records
@@ -54,6 +57,7 @@ func (ss *shardSubscription) appendEvents(d *eventBatch, flags wire.Flags, body 
 		shardIndex: ss.index, baseOffset: e.BaseOffset, hasTimestamps: flags.Has(wire.FlagEventTimestamps),
 		recordCount: e.Count, records: e.Records, followed: ss.followed,
 		publisher: ss.publisher, hasAttributes: flags.Has(wire.FlagEventAttributes),
+		isCompressed: flags.Has(wire.FlagEventCompressed),
 	}
 	// The offsets in [first, base) hold no events, so they are not a gap.
 	if first := f.baseOffset - min(f.baseOffset, Offset(e.SkippedOffsets)); first > ss.nextOffset {

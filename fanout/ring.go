@@ -154,18 +154,22 @@ func (r *Ring) Append(records []byte, count uint32, nowMicros int64, publisher s
 	}
 	f := r.extendableFrame(len(records), count, publisher, attributed)
 	if f == nil || r.isLogAppendTime && f.AppendMicros != nowMicros {
-		r.Seal()
-		size := frameSize(len(records), publisher)
-		s := r.slabWithSpace(size)
-		if s == nil {
-			s = r.startSlab(size, nowMicros)
-		}
-		f = s.beginFrame(r.tail, nowMicros, publisher, attributed)
-		r.openFrame = f
+		f = r.beginFrame(frameSize(len(records), publisher), nowMicros, publisher, attributed)
 	}
 	f.slab.extendFrame(f, records, count)
 	r.tail += record.Offset(count)
 	return base
+}
+
+// beginFrame seals the open frame, and opens a new frame in a slab that has size free bytes.
+func (r *Ring) beginFrame(size int, nowMicros int64, publisher string, attributed bool) *Frame {
+	r.Seal()
+	s := r.slabWithSpace(size)
+	if s == nil {
+		s = r.startSlab(size, nowMicros)
+	}
+	r.openFrame = s.beginFrame(r.tail, nowMicros, publisher, attributed)
+	return r.openFrame
 }
 
 // startSlab starts a new slab.

@@ -48,7 +48,7 @@ type Frame struct {
 	BaseOffset       record.Offset // offset of the first record
 	RecordCount      uint32        // number of records
 	bufStart, bufEnd uint32        // the frame is slab.buf[bufStart:bufEnd]
-	publisherPos     uint32        // position in slab.buf of the length-prefixed name, or 0
+	publisherPos     uint32        // position in slab.buf of the length-prefixed name, or 0; see also hasCompressedCopy
 	AppendMicros     int64         // append time of the first record, in Unix microseconds
 	slab             *slab
 }
@@ -72,10 +72,11 @@ func (f *Frame) Records() []byte {
 // Publisher returns the name of the records' publisher, or nil if it is unknown. The slice is valid
 // until Release.
 func (f *Frame) Publisher() []byte {
-	if f.publisherPos == 0 {
+	pos := f.publisherPos &^ hasCompressedCopy
+	if pos == 0 {
 		return nil
 	}
-	text := f.slab.buf[f.publisherPos:]
+	text := f.slab.buf[pos:]
 	return text[1 : 1+int(text[0])]
 }
 
@@ -130,7 +131,7 @@ type slab struct {
 	buf                []byte  // frames grow from the start, publisher names from the end
 	frames             []Frame // fixed-size table; frames[:frameCount] are in use
 	frameCount         int     // written only by the goroutine that fills the slab
-	usedBytes          uint32  // bytes of buf used by frames; equals the last frame's bufEnd
+	usedBytes          uint32  // bytes of buf used by frames and their compressed copies
 	publisherNameBytes uint32  // bytes of buf used by publisher names
 
 	isLogAppendTime bool // see Ring.SetLogAppendTime
@@ -380,7 +381,7 @@ func (s *slab) beginFrame(base record.Offset, micros int64, publisher string, at
 	switch {
 	case publisher == "":
 	case s.frameCount > 0 && string(s.frames[s.frameCount-1].Publisher()) == publisher:
-		f.publisherPos = s.frames[s.frameCount-1].publisherPos
+		f.publisherPos = s.frames[s.frameCount-1].publisherPos &^ hasCompressedCopy
 	default:
 		s.publisherNameBytes += 1 + uint32(len(publisher))
 		f.publisherPos = uint32(len(s.buf)) - s.publisherNameBytes

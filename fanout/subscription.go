@@ -97,9 +97,8 @@ type Subscription struct {
 	// EndOnTrailingGap ends the subscription as Lagged if all of its unread records were removed from the log.
 	// No frame would reveal that gap until the next append, so the client finds it by resubscribing.
 	EndOnTrailingGap bool
-	// OneBatchPerFrame prevents batches that are read from an archive from being merged into one frame,
-	// so that Frame.AppendMicros and Frame.Publisher are correct for every record.
-	OneBatchPerFrame bool
+	// Format applies to the frames that are read from the Archive.
+	Format
 	// Memory is charged for memory that only this subscription uses, such as the slots of a long
 	// queue. It may be nil.
 	Memory *flow.Meter

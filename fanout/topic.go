@@ -35,10 +35,10 @@ type Archive interface {
 	// exactly once, unless the loop closes first. done receives one reference to each frame and
 	// must not retain the slice. If records are missing, the first frame may start after the
 	// requested offset. If that offset is no longer retained, err is a *CursorError; any other
-	// error ends the subscription. If wholeBatches is set, each frame holds a single batch. If done
+	// error ends the subscription. The frames have the given format. If done
 	// receives neither frames nor an error, the topic repeats the read when there is memory for it.
 	ReadArchive(
-		l *core.Loop, from record.Offset, wholeBatches bool, maxFrames, maxBytes int,
+		l *core.Loop, from record.Offset, format Format, maxFrames, maxBytes int,
 		done func(l *core.Loop, frames []*Frame, err error),
 	)
 }
@@ -273,7 +273,7 @@ func (t *Topic) readArchive(l *core.Loop, s *Subscription) bool {
 		s.onArchiveRead = func(l *core.Loop, frames []*Frame, err error) { t.onArchiveRead(l, s, frames, err) }
 	}
 	s.archiveReadInFlight = true
-	t.archive.ReadArchive(l, s.loadNextOffset(), s.OneBatchPerFrame,
+	t.archive.ReadArchive(l, s.loadNextOffset(), s.Format,
 		max(frames, 1), min(max(bytes, 1), archiveReadBytes), s.onArchiveRead)
 	return true
 }
@@ -336,6 +336,11 @@ func (t *Topic) endSubscription(l *core.Loop, s *Subscription, reason EndReason)
 // queue. It returns the size of the first frame that did not fit, or 0 if all fit.
 func (t *Topic) pushFrames(s *Subscription, frames []*Frame) (size int) {
 	for i, f := range frames {
+		if next := s.loadNextOffset(); f.BaseOffset < next && next < f.End() && f.IsCompressedOnly() {
+			// The subscription has advanced during the read. The next read decodes the rest of this batch.
+			ReleaseAll(frames[i:])
+			break
+		}
 		frames[i] = nil
 		if size == 0 && f.End() > s.loadNextOffset() {
 			f = t.sliceFrameFrom(f, s.loadNextOffset())

@@ -22,6 +22,8 @@ type ReadLimits struct {
 	// WholeBatches makes Read stop before a batch that would exceed Bytes, without loading that batch. The first
 	// batch is still returned in part if it is too large.
 	WholeBatches bool
+	// WholeOpaque exempts the first batch from Records if it is opaque.
+	WholeOpaque bool
 	// BeforeLoad, if not nil, is called before each disk read with the size to which that read fills
 	// the Reader's buffer. Batches are read whole, so the size can far exceed Bytes. It may block.
 	BeforeLoad func(bytes int)
@@ -334,6 +336,9 @@ func (r *Reader) decodeBatches(end record.Offset, lim ReadLimits) ([]Batch, erro
 		var b Batch
 		shortened := false
 		err := r.buf.decode(&at, &b)
+		if lim.WholeOpaque && b.IsOpaque && len(r.batches) == 0 {
+			lim.Records = max(lim.Records, int(b.Count))
+		}
 		if err == nil && r.maxBatches == 0 {
 			shortened, err = b.limitTo(lim.Bytes, lim.Records, len(r.batches) == 0)
 		}

@@ -43,6 +43,9 @@ const (
 	acksBatch ackMode = "batch"
 )
 
+// codecs lists the values of --compression.
+var codecs = []client.Codec{client.Zstd, client.LZ4, client.Snappy, client.Gzip, client.NoCompression}
+
 // pubOptions holds the flags and arguments of `felix pub`.
 type pubOptions struct {
 	stream       string
@@ -52,6 +55,7 @@ type pubOptions struct {
 	hasID        bool
 	headers      []string // name=value
 	delay        time.Duration
+	codec        client.Codec
 	messageCount int
 	batchSize    int
 	acks         ackMode
@@ -102,6 +106,8 @@ A missing stream is created, unless the broker's auto_create setting is off.
 				return usageError(cmd, fmt.Sprintf("invalid --delay %q; use a duration such as 90s, 10m or 7d", delay))
 			case o.acks != acksNone && o.acks != acksEach && o.acks != acksBatch:
 				return usageError(cmd, fmt.Sprintf("invalid --acks %q; use none, each or batch", acks))
+			case !slices.Contains(codecs, o.codec):
+				return usageError(cmd, fmt.Sprintf("invalid --compression %q; use zstd, lz4, snappy, gzip or none", o.codec))
 			case o.batchSize < 1 || o.batchSize > 65536:
 				return usageError(cmd, fmt.Sprintf("--batch is %d; it must be between 1 and 65536", o.batchSize))
 			case o.acks == acksEach && o.batchSize > 1:
@@ -136,6 +142,8 @@ A missing stream is created, unless the broker's auto_create setting is off.
 	flags.IntVar(&o.messageCount, "count", 0,
 		"publish the messages this many times, or at most this many lines of standard input")
 	flags.IntVar(&o.batchSize, "batch", 1, "number of records per batch")
+	flags.StringVar((*string)(&o.codec), "compression", string(client.NoCompression),
+		"compress batches of 512 bytes or more: zstd, lz4, snappy, gzip or none")
 	flags.StringVar(&acks, "acks", string(acksBatch), "acknowledgement mode: none, each or batch")
 	return cmd
 }
@@ -233,7 +241,8 @@ func (a *app) publish(cmd *cobra.Command, o pubOptions) (err error) {
 	if err != nil {
 		return err
 	}
-	var options, batchOptions []client.PublishOption
+	options := []client.PublishOption{client.Compression(o.codec)}
+	var batchOptions []client.PublishOption
 	for _, header := range o.headers {
 		if name, value, _ := strings.Cut(header, "="); name != record.IDHeader {
 			options = append(options, client.Header(name, value))

@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"math"
+	"slices"
 	"unicode/utf8"
 
 	"felix/wal/record"
@@ -25,6 +26,9 @@ type Events struct {
 	// Records holds Count events, each encoded as a u32 length and a payload. With
 	// FlagEventTimestamps, a u64 append time in Unix microseconds precedes each event. After Parse,
 	// Records holds exactly Count complete events and has no spare capacity.
+	//
+	// With FlagEventCompressed, Records is a compressed section instead. With FlagEventTimestamps too, one
+	// append time for all events precedes that section.
 	Count   uint32
 	Records []byte
 }
@@ -45,7 +49,7 @@ const (
 // PutEventsHead turns stored records into an event frame without copying them. It writes the frame
 // header, base offset and count into the first EventsHeadBytes bytes of b, which the caller has
 // reserved in front of recordBytes bytes of records. flags must be EventsHeadFlags, optionally with
-// FlagEventAttributes. It panics if b is too short.
+// FlagEventAttributes and FlagEventCompressed. It panics if b is too short.
 func PutEventsHead(b []byte, flags Flags, base record.Offset, count uint32, recordBytes int) {
 	_ = b[EventsHeadBytes-1]
 	PutHeader(b, Header{Flags: flags, Length: frameLength(EventsHeadBytes + recordBytes)})
@@ -144,6 +148,10 @@ func (e *Events) Parse(flags Flags, body []byte) error {
 	}
 	if uint64(e.BaseOffset) > math.MaxUint64-uint64(e.Count) {
 		return fmt.Errorf("%w: %d events at base offset %d overflow the 64-bit offset", ErrMalformed, e.Count, e.BaseOffset)
+	}
+	if flags&FlagEventCompressed != 0 {
+		e.Records = slices.Clip(r.unread)
+		return checkCompressed(e.Records, e.Count, e.recordPrefixBytes())
 	}
 	n, err := record.CheckWithPrefix(r.unread, e.Count, e.recordPrefixBytes())
 	if err != nil {

@@ -115,6 +115,10 @@ const (
 	// FeatureDuplicateShards lets Ack.Duplicates refer to originals in other shards.
 	FeatureDuplicateShards Features = 0x0000_0010 << 32
 
+	// FeatureCompression lets a client publish compressed batches (Publish.IsCompressed). Together with
+	// FeatureRecordAttributes, it lets subscriptions receive them as they are stored (FlagEventCompressed).
+	FeatureCompression Features = 0x0000_0020 << 32
+
 	// FeatureInlineEvents makes the broker send a subscription's events on the QUIC stream that
 	// carried the Subscribe request, as it always does over TCP, instead of opening a new stream
 	// (see Deliver).

@@ -40,6 +40,11 @@ const (
 	// FeatureRecordAttributes. It shares its bit with FlagPublishShard.
 	FlagEventAttributes Flags = 0x8000
 
+	// FlagEventCompressed marks an event frame with a compressed section in place of its records (see
+	// SplitCompressed). It is a felix extension, sent only to clients that offered FeatureCompression. It
+	// shares its bit with FlagPublishIdempotent.
+	FlagEventCompressed Flags = 0x0100
+
 	// FlagCall, with no other flag set, marks a request-reply frame (see Call). It is a felix
 	// extension and requires FeatureRequestReply. It shares its bit with FlagPublishShard.
 	FlagCall Flags = 0x8000
@@ -70,7 +75,7 @@ const (
 	PublishFlags = FlagPublishBatch | FlagPublishAcked | FlagPublishKeyed | FlagPublishIdempotent | FlagPublishShard
 	AckFlags     = FlagPublishAck | FlagAckOwner | FlagAckCode | FlagAckDetail | FlagAckOffset
 	EventFlags   = FlagEventBatch | FlagEventBatchShared | FlagEventOffsets | FlagEventSkipped |
-		FlagEventPublisher | FlagEventTimestamps | FlagEventAttributes
+		FlagEventPublisher | FlagEventTimestamps | FlagEventAttributes | FlagEventCompressed
 )
 
 // FrameKind is the type of a frame's payload, as determined by the flags in its header.

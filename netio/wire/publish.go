@@ -3,6 +3,7 @@ package wire
 import (
 	"encoding/binary"
 	"fmt"
+	"slices"
 	"unicode/utf8"
 
 	"felix/wal/record"
@@ -31,8 +32,8 @@ func ParseAckMode(name string) (AckMode, bool) { return record.ParseEnum[AckMode
 // MaxKeyBytes is the maximum length of the routing key in a binary publish.
 const MaxKeyBytes = 1<<16 - 1
 
-// hasAttributesBit is the bit of the encoded routing byte that carries Publish.HasAttributes.
-const hasAttributesBit = 0x80
+// These bits of the encoded routing byte carry Publish.HasAttributes and Publish.IsCompressed.
+const hasAttributesBit, isCompressedBit = 0x80, 0x40
 
 // Publish is the body of a binary publish frame: a batch of records for a single shard. After
 // Parse, its slices alias the parsed body.
@@ -52,6 +53,7 @@ type Publish struct {
 	Shard, Shards uint32
 	Routing       record.Routing
 	HasAttributes bool // every record starts with its key and headers (see record.SplitAttributes)
+	IsCompressed  bool // Records is a compressed section (see SplitCompressed), whose batch Parse does not validate
 
 	Tenant, Namespace, Stream []byte // UTF-8
 
@@ -104,6 +106,10 @@ func (p *Publish) Parse(flags Flags, body []byte) error {
 		return fmt.Errorf("%w: stream name %q/%q/%q is not valid UTF-8", ErrMalformed,
 			truncateForError(p.Tenant), truncateForError(p.Namespace), truncateForError(p.Stream))
 	}
+	if p.IsCompressed {
+		p.Records = slices.Clip(r.unread)
+		return checkCompressed(p.Records, p.Count, 0)
+	}
 	n, err := record.CheckWithPrefix(r.unread, p.Count, 0)
 	if err != nil {
 		return err
@@ -142,7 +148,8 @@ func (r *binaryReader) readPublishPrefix(p *Publish) {
 		p.Shard = r.readUint32("shard")
 		p.Shards = r.readUint32("shards")
 		routing := r.readUint8("routing")
-		p.Routing = record.Routing(routing &^ hasAttributesBit)
+		p.Routing = record.Routing(routing &^ (hasAttributesBit | isCompressedBit))
+		p.IsCompressed = routing&isCompressedBit != 0
 		p.HasAttributes = routing&hasAttributesBit != 0
 	}
 	p.Tenant = r.readBytes16("tenant_id")
@@ -198,6 +205,9 @@ func AppendPublish(dst []byte, p *Publish) []byte {
 		dst = append(dst, byte(p.Routing))
 		if p.HasAttributes {
 			dst[len(dst)-1] |= hasAttributesBit
+		}
+		if p.IsCompressed {
+			dst[len(dst)-1] |= isCompressedBit
 		}
 	}
 	dst = appendBytes16(dst, "tenant", p.Tenant)

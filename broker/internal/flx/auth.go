@@ -40,7 +40,7 @@ const (
 		wire.FeatureMultiplexedRequests | wire.FeatureIdempotentWrites | wire.FeaturePushConsumers |
 		wire.FeatureNamedSubscriptions |
 		wire.FeatureRecordAttributes | wire.FeatureInlineEvents | wire.FeatureTokenRenewal | wire.FeaturePatterns |
-		wire.FeatureDeduplication | wire.FeatureDuplicateShards |
+		wire.FeatureDeduplication | wire.FeatureDuplicateShards | wire.FeatureCompression |
 		wire.FeatureHeartbeat | wire.FeatureBrokerIdentity | wire.FeatureIncarnations | wire.FeatureGroupSettings |
 		wire.FeatureExactResults | wire.FeatureCounterLifecycle | wire.FeatureBinaryCacheRequests |
 		wire.FeatureDirectConsumers | wire.FeatureGroupLoss

@@ -134,12 +134,15 @@
 //   - stream_read and offset_for_time wait for the disk on the reader goroutine of a stream that the
 //     client has opened for them. stream_read is rejected on a stream that publishes, because its
 //     pages would wait in a queue that is limited only by count.
-//   - Keys of up to 32 KiB are stored in the log, and stream_records returns them to clients that
+//   - Batch keys of up to 32 KiB are stored as such, and stream_records returns them to clients that
 //     offer wire.FeatureRecordKey. The publisher's principal and the append time are returned there
 //     too, and in event frames if the client offers those layouts. Such frames are encoded for each
 //     subscription. All other subscriptions share the stored frames.
 //   - Attributes are stored with their records. Clients that offer wire.FeatureRecordAttributes receive
 //     the stored frames, and other clients receive frames that are encoded again with only the payloads.
+//   - With wire.FeatureCompression, the reader goroutine validates compressed publishes (see
+//     publish_compressed.go), and subscriptions receive compressed batches as they are stored. Such
+//     batches are not adjacent in the ring, so the writer copies several into one write.
 //   - The loop writes responses itself. Waking a goroutine costs more than TryWriteAll, which copies
 //     at most one packet of data into the next QUIC frame, or makes one system call over TCP.
 //   - A subscription's event stream is opened after the subscription is registered and before the

@@ -28,6 +28,9 @@ type publish struct {
 	// publish.
 	encodedResponse []byte
 
+	// expansion holds the Records of a compressed publish until OnComplete. It is nil for other publishes.
+	expansion *flow.Chunk
+
 	next *publish // next in the stream's queue of pending responses
 }
 
@@ -114,6 +117,10 @@ func (p *publish) OnComplete(l *core.Loop) {
 	}
 	if p.Idempotent && p.Commit == nil && p.Outcome != model.Appended {
 		st.writer.propagateRejection(l, p)
+	}
+	if p.expansion != nil {
+		p.expansion.Release()
+		p.expansion, p.Records = nil, nil
 	}
 	if p.TimedOut() {
 		// OnTimeout has provided the response, but it may still be waiting for its turn.

@@ -23,6 +23,9 @@ func (h *publishHandler) handleFrame(c *flow.Chunk, flags wire.Flags, body []byt
 	if st.send == nil && f.Acked() {
 		return errEndStream // a unidirectional stream cannot carry the ack
 	}
+	if f.IsCompressed {
+		return h.handleCompressed(c, &f, body)
+	}
 	if !f.Acked() && !st.session.ChargeUnacked(len(body), f.Count) {
 		h.countShedPublish(f.Tenant, f.Namespace, f.Stream, f.Count)
 		return nil
@@ -37,11 +40,11 @@ func (h *publishHandler) handleFrame(c *flow.Chunk, flags wire.Flags, body []byt
 }
 
 // tryHandleFrame is like handleFrame, but never blocks. It returns false, and has no effect, if the frame
-// is invalid, its stream or permissions are not at hand, or the publish window is full.
+// is invalid or compressed, its stream or permissions are not at hand, or the publish window is full.
 func (h *publishHandler) tryHandleFrame(c *flow.Chunk, flags wire.Flags, body []byte) bool {
 	st := h.stream
 	var f wire.Publish
-	if f.Parse(flags, body) != nil || f.HasShard() && !st.features.Has(wire.FeatureBinaryPublishShard) {
+	if f.Parse(flags, body) != nil || f.IsCompressed || f.HasShard() && !st.features.Has(wire.FeatureBinaryPublishShard) {
 		return false
 	}
 	target := st.session.TryLookupStream(&publishRequirement, f.Tenant, f.Namespace, f.Stream)

@@ -41,9 +41,10 @@ type sharedEncodings struct {
 // An encodingKey identifies a stored frame and the layout into which it is re-encoded. The frame
 // pointer is a stable key, because every user of the encoding holds a reference to the frame.
 type encodingKey struct {
-	frame          *fanout.Frame
-	layout         wire.Flags
-	withAttributes bool
+	frame           *fanout.Frame
+	layout          wire.Flags
+	withAttributes  bool
+	keepsCompressed bool
 }
 
 type sharedEncoding struct {
@@ -122,7 +123,7 @@ func (sub *subscription) writeReencoded(ctx context.Context, frames []*fanout.Fr
 		defer poison.Fill(encoded)
 		return n, sub.write(encoded)
 	}
-	key := encodingKey{frames[0], sub.frameLayout, sub.supportsAttributes}
+	key := encodingKey{frames[0], sub.frameLayout, sub.supportsAttributes, sub.KeepsCompressed}
 	shared, err := server.sharedEncodings.acquire(ctx, key, sub.maxEncodedBytes(frames[0]), tenant, limit)
 	if err != nil {
 		return 0, err
@@ -135,6 +136,9 @@ func (sub *subscription) writeReencoded(ctx context.Context, frames []*fanout.Fr
 // maxEncodedBytes returns an upper bound on the size of f in the client's layout.
 func (sub *subscription) maxEncodedBytes(f *fanout.Frame) int {
 	size, headBytes := len(f.Records()), wire.EventsHeadBytes+1+len(f.Publisher())
+	if sub.KeepsCompressed && f.Compressed() != nil {
+		return headBytes + eventTimestampBytes + len(f.Compressed())
+	}
 	if sub.frameLayout.Has(wire.FlagEventTimestamps) {
 		size += eventTimestampBytes * int(f.RecordCount)
 	}
@@ -152,6 +156,10 @@ func (sub *subscription) encode(b []byte, frames []*fanout.Frame) []byte {
 		if f.HasAttributes() && sub.supportsAttributes {
 			e.Flags |= wire.FlagEventAttributes
 		}
+		if sub.KeepsCompressed && f.Compressed() != nil {
+			b = appendCompressedEvents(b, e, f)
+			continue
+		}
 		stripsAttributes := f.HasAttributes() && !sub.supportsAttributes
 		if stripsAttributes || e.Flags.Has(wire.FlagEventTimestamps) {
 			b = appendConvertedEvents(b, e, f, stripsAttributes)
@@ -160,6 +168,21 @@ func (sub *subscription) encode(b []byte, frames []*fanout.Frame) []byte {
 		e.Count, e.Records = f.RecordCount, f.Records()
 		b = wire.AppendEvents(b, &e)
 	}
+	return b
+}
+
+// appendCompressedEvents appends the compressed section of f to b, in a frame with the head of e, which has no
+// records.
+func appendCompressedEvents(b []byte, e wire.Events, f *fanout.Frame) []byte {
+	e.Flags |= wire.FlagEventCompressed
+	e.Count = f.RecordCount
+	start := len(b)
+	b = wire.AppendEvents(b, &e)
+	if e.Flags.Has(wire.FlagEventTimestamps) {
+		b = binary.BigEndian.AppendUint64(b, uint64(max(f.AppendMicros, 0)))
+	}
+	b = append(b, f.Compressed()...)
+	wire.PutHeader(b[start:], wire.Header{Flags: e.Flags, Length: uint32(len(b) - start - wire.HeaderBytes)})
 	return b
 }
 

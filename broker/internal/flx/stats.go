@@ -35,7 +35,7 @@ func (s *Server) countDelivered(session core.ID, f *fanout.Frame) {
 	c := &s.counters.deliveredPerCore[session]
 	c.frames.Add(1)
 	c.records.Add(uint64(f.RecordCount))
-	c.bytes.Add(uint64(len(f.Records()) - 4*int(f.RecordCount)))
+	c.bytes.Add(uint64(f.PayloadBytes()))
 }
 
 // Stats is a snapshot of a server's gauges (int64) and counters (uint64); see broker.ServerStats.

@@ -126,6 +126,7 @@ func (h *subscribeHandler) trySubscribe(m *wire.Subscribe, attempt int) error {
 	const exact = wire.FlagEventPublisher | wire.FlagEventTimestamps
 	sub.frameLayout = wire.FlagEventBatchShared | st.supportedFrameFlags&(wire.FlagEventOffsets|exact)
 	sub.supportsAttributes = st.features.Has(wire.FeatureRecordAttributes)
+	sub.KeepsCompressed = sub.supportsAttributes && st.features.Has(wire.FeatureCompression)
 	sub.OneBatchPerFrame = sub.frameLayout&exact != 0
 
 	from, tail, err := sub.register(start)
@@ -374,13 +375,16 @@ func (sub *subscription) write(b []byte) error {
 // countPassthroughFrames returns how many leading frames can be sent as they are stored, without
 // encoding them again.
 func (sub *subscription) countPassthroughFrames(frames []*fanout.Frame) int {
+	needsEncoding := (*fanout.Frame).HasAttributes
 	switch {
 	case sub.frameLayout != wire.EventsHeadFlags:
 		return 0
+	case sub.KeepsCompressed:
+		needsEncoding = (*fanout.Frame).HasCompressedCopy
 	case sub.supportsAttributes:
 		return len(frames)
 	}
-	if i := slices.IndexFunc(frames, (*fanout.Frame).HasAttributes); i >= 0 {
+	if i := slices.IndexFunc(frames, needsEncoding); i >= 0 {
 		return i
 	}
 	return len(frames)

@@ -66,7 +66,7 @@ func TestReadsOfRemovedLogReportTheCause(t *testing.T) {
 			expect("a later page", err)
 			_, _, err = stream.Log().OffsetForTime(0)
 			expect("the offset for a time", err)
-			_, err = stream.Log().EncodeFrames(5, 10, false, 1, 1)
+			_, err = stream.Log().EncodeFrames(5, 10, fanout.Format{}, 1, 1)
 			expect("a subscriber's frames", err)
 			_, err = w.Initial(t)
 			expect("a watch's history", err)

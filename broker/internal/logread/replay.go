@@ -15,32 +15,32 @@ type Replays []*replay
 
 // A replay is a log read in flight. Subscriptions at the same offset share the read and its frames.
 type replay struct {
-	from         record.Offset
-	wholeBatches bool
-	done         []func(*core.Loop, []*fanout.Frame, error)
+	from   record.Offset
+	format fanout.Format
+	done   []func(*core.Loop, []*fanout.Frame, error)
 }
 
 // Read runs log.EncodeFrames off the loop, and passes the result to done on the loop. The result is empty if the
 // tenant exceeds its memory limit.
 func (rs *Replays) Read(
-	log Log, from, to record.Offset, wholeBatches bool, maxFrames, maxBytes int,
+	log Log, from, to record.Offset, format fanout.Format, maxFrames, maxBytes int,
 	done func(*core.Loop, []*fanout.Frame, error),
 ) {
 	for _, r := range *rs {
-		if r.from == from && r.wholeBatches == wholeBatches {
+		if r.from == from && r.format == format {
 			r.done = append(r.done, done)
 			return
 		}
 	}
 	cfg := &log.Scheduler.cfg
-	r := &replay{from: from, wholeBatches: wholeBatches, done: []func(*core.Loop, []*fanout.Frame, error){done}}
+	r := &replay{from: from, format: format, done: []func(*core.Loop, []*fanout.Frame, error){done}}
 	*rs = append(*rs, r)
 	log.Submit(Bulk, func() {
 		var frames []*fanout.Frame
 		var err error
 		// Thousands of reads may have been queued before the tenant reached the limit.
 		if !cfg.Tenants.MemoryLimit.IsExceeded(log.Tenant.Memory) {
-			frames, err = log.EncodeFrames(from, to, wholeBatches, maxFrames, maxBytes)
+			frames, err = log.EncodeFrames(from, to, format, maxFrames, maxBytes)
 		}
 		if cfg.Loop.PostOffCore(core.Func(func(l *core.Loop) { rs.onRead(l, r, frames, err) })) != nil {
 			fanout.ReleaseAll(frames)
@@ -63,31 +63,43 @@ func (rs *Replays) onRead(l *core.Loop, r *replay, frames []*fanout.Frame, err e
 // EncodeFrames reads records in [from, to) from a durable log, at least one, and encodes them as frames. The caller
 // must have a turn. It blocks on the disk, and has the errors of Read.
 func (log Log) EncodeFrames(
-	from, to record.Offset, wholeBatches bool, maxFrames, maxBytes int,
+	from, to record.Offset, format fanout.Format, maxFrames, maxBytes int,
 ) ([]*fanout.Frame, error) {
 	state := log.Scheduler.cfg.Fanout
 	limits := state.Limits()
 	c := log.Open(from)
 	defer c.Close()
-	if err := c.Load(wal.ReadLimits{Bytes: maxBytes, Records: maxFrames * limits.FrameRecords, To: to}); err != nil {
+	readLimits := wal.ReadLimits{Bytes: maxBytes, Records: maxFrames * limits.FrameRecords, To: to}
+	if format.KeepsCompressed {
+		c.KeepCompressed = fanout.FitsFrame
+		readLimits.WholeOpaque = true
+	}
+	if err := c.Load(readLimits); err != nil {
 		return nil, trimmedToCursorError(from, err)
 	}
 	left := 0
 	for i := range c.loaded {
 		left += len(c.loaded[i].Records)
 	}
-	if wholeBatches {
+	if format.OneBatchPerFrame {
 		limits.FrameRecords = 1 // gives each batch its own frame
 	}
 	p := fanout.NewFrameBuilder(state.SlabPool(), log.Tenant.Memory, limits)
 	for b := range c.Batches {
-		if p.FrameCount() >= maxFrames && !p.CanExtendFrame(b.Base, len(b.Records), b.Count, b.HasAttributes) {
+		extendsFrame := b.Compressed == nil && p.CanExtendFrame(b.Base, len(b.Records), b.Count, b.HasAttributes)
+		if p.FrameCount() >= maxFrames && !extendsFrame {
 			c.Seek(b.Base)
 			break
 		}
 		publisher := ""
-		if wholeBatches {
+		if format.OneBatchPerFrame {
 			publisher = b.publisher()
+		}
+		if b.Compressed != nil {
+			p.AddCompressed(b.Base, b.Compressed, b.stored.DecodedBytes(), b.Count,
+				b.AppendMicros, publisher, b.HasAttributes, left)
+			left -= len(b.Compressed)
+			continue
 		}
 		p.Add(b.Base, b.Records, b.Count, b.AppendMicros, publisher, b.HasAttributes, left)
 		left -= len(b.Records)

@@ -33,8 +33,8 @@ const (
 	maxPendingSettleRanges        = 1 << 15
 	maxPendingSettleRangesPerConn = maxPendingSettleRanges / 2
 
-	// Responses and calls get these parts of the memory budget.
-	responseSixteenths, callSixteenths = 3, 1
+	// Responses, calls and decompressed publishes get these parts of the memory budget.
+	responseSixteenths, callSixteenths, expansionSixteenths = 3, 1, 1
 
 	// unlimitedBudgetBytes determines the size of the budgets on a broker without a memory budget.
 	unlimitedBudgetBytes = 512 << 20
@@ -45,6 +45,7 @@ const (
 type Budgets struct {
 	Requests     *flow.SharedBudget // bytes of requests that are being read or executed
 	SpareChunks  *flow.SharedBudget // bytes of the extra chunks that let stalled frames proceed
+	Expansions   *flow.SharedBudget // bytes of the decompressed records of FLX1 publishes
 	Responses    *flow.SharedBudget // bytes of responses that are being built or are not yet written
 	Calls        *flow.SharedBudget // bytes of call payloads that are not yet written
 	SettleRanges *flow.SharedBudget // settle ranges that wait for their shards
@@ -59,7 +60,7 @@ type Budgets struct {
 // Shares holds the shares of one connection in each field of Budgets. A connection that carries
 // the streams of several tenants has separate shares for each tenant.
 type Shares struct {
-	Requests, SpareChunks, Responses, Calls, SettleRanges, ShardWaits, GroupReads, PageReads *flow.Share
+	Requests, SpareChunks, Expansions, Responses, Calls, SettleRanges, ShardWaits, GroupReads, PageReads *flow.Share
 }
 
 // newBudgets returns the budgets of a broker.
@@ -89,6 +90,7 @@ func newBudgets(limits *Limits, tenants *quota.Table) *Budgets {
 	b.SpareChunks = flow.NewSharedBudget(flow.SharedBudgetConfig{
 		Limit: memoryBytes / 2, HasTenants: tenants.IsShared, Kind: flow.MemoryRequests,
 	})
+	b.Expansions = bytes(flow.MemoryRequests, memoryBytes/16*expansionSixteenths, 0)
 	b.Responses = bytes(flow.MemoryResponses, memoryBytes/16*responseSixteenths, 0)
 	b.Calls = bytes(flow.MemoryResponses, memoryBytes/16*callSixteenths, 0)
 	b.SettleRanges = count(maxPendingSettleRanges, maxPendingSettleRangesPerConn)
@@ -103,6 +105,7 @@ func (b *Budgets) NewShares(core flow.Core, tenant, meter *flow.Meter) *Shares {
 	return &Shares{
 		Requests:     b.Requests.NewShareOnCore(core, tenant, meter),
 		SpareChunks:  b.SpareChunks.NewShareOnCore(core, tenant, meter),
+		Expansions:   b.Expansions.NewShareOnCore(core, tenant, meter),
 		Responses:    b.Responses.NewShareOnCore(core, tenant, meter),
 		Calls:        b.Calls.NewShareOnCore(core, tenant, meter),
 		SettleRanges: b.SettleRanges.NewShareOnCore(core, tenant, nil),
@@ -116,7 +119,9 @@ func (b *Budgets) NewShares(core flow.Core, tenant, meter *flow.Meter) *Shares {
 func (s *Service) Budgets() *Budgets { return s.budgets }
 
 // IngressBytes returns the memory that received requests hold.
-func (b *Budgets) IngressBytes() int64 { return b.Requests.Held() + b.SpareChunks.Held() }
+func (b *Budgets) IngressBytes() int64 {
+	return b.Requests.Held() + b.SpareChunks.Held() + b.Expansions.Held()
+}
 
 // A StallHandler ends the transfers of one protocol that hold memory for which other clients wait, and that
 // make too little progress. An argument is nil if its budget is not contended. Calls do not overlap.

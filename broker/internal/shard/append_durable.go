@@ -143,7 +143,7 @@ func (log *shardLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 		s.ids.Keep(addedIDs)
 	}
 	a.BaseOffset = s.appended
-	s.tail().add(l, records, count, b.Time, a.Publisher, attributed)
+	s.tail().add(l, records, a.Compressed, count, b.Time, a.Publisher, attributed)
 	a.reportAppendTime(timestamps, b.Time)
 	ln.AppendedBytes += uint64(storedBytes) + lane.BatchOverheadBytes
 	s.markDirty(l)

@@ -87,14 +87,14 @@ func (ln *Lane) RequestRepair() bool {
 // ReadArchive implements fanout.Archive. It reads committed records that are no longer in the ring
 // from the log, off the loop, and passes them to done on the loop.
 func (s *Shard) ReadArchive(
-	l *core.Loop, from record.Offset, wholeBatches bool, maxFrames, maxBytes int,
+	l *core.Loop, from record.Offset, format fanout.Format, maxFrames, maxBytes int,
 	done func(*core.Loop, []*fanout.Frame, error),
 ) {
 	if s.log == nil {
 		panic(fmt.Sprintf("BUG: shard: log read at offset %d of an in-memory shard that starts at %d",
 			from, s.ring.Start()))
 	}
-	s.log.replays.Read(s.Log(), from, s.delivered, wholeBatches, maxFrames, maxBytes, done)
+	s.log.replays.Read(s.Log(), from, s.delivered, format, maxFrames, maxBytes, done)
 }
 
 // Committed implements fanout.Archive.

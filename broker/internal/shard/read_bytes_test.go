@@ -46,7 +46,7 @@ func TestScansReadALargeBatchOnce(t *testing.T) {
 		"pages": func() { checkReads(t, s, 0, count) },
 		"replay": func() {
 			for at := record.Offset(0); at < count; {
-				frames, err := s.Log().EncodeFrames(at, count, false, 4, 16<<10)
+				frames, err := s.Log().EncodeFrames(at, count, fanout.Format{}, 4, 16<<10)
 				check(t, "error", err, nil)
 				at = frames[len(frames)-1].End()
 				fanout.ReleaseAll(frames)

@@ -40,11 +40,13 @@ type logTail struct {
 func (s *Shard) tail() *logTail { return &s.log.tail }
 
 // add advances the shard's appended offset past a batch that the lane has accepted. It copies the batch into the
-// ring if a reader is near the end of the log. The arguments are those of fanout.Ring.Append.
-func (t *logTail) add(l *core.Loop, records []byte, count uint32, micros int64, publisher string, attributed bool) {
+// ring if a reader is near the end of the log. The arguments are those of fanout.Ring.AppendCompressed.
+func (t *logTail) add(
+	l *core.Loop, records, compressed []byte, count uint32, micros int64, publisher string, attributed bool,
+) {
 	s := t.shard
 	t.isFilling = t.isFilling || s.topic.HasLiveSubscriptions()
-	if t.isFilling && s.ring.NeedsNewSlab(records, count, publisher, attributed) {
+	if t.isFilling && s.ring.NeedsNewSlabForCompressed(records, compressed, count, publisher, attributed) {
 		s.flush(l)
 		// Exchanging one slab for another keeps the pool from overflowing. trim frees any others.
 		s.ring.EvictSlabBefore(t.review(l))
@@ -53,7 +55,7 @@ func (t *logTail) add(l *core.Loop, records []byte, count uint32, micros int64, 
 		t.bypass(count, len(records))
 		return
 	}
-	s.ring.Append(records, count, micros, publisher, attributed)
+	s.ring.AppendCompressed(records, compressed, count, micros, publisher, attributed)
 	t.advance(count, len(records))
 }
 

@@ -102,6 +102,8 @@ var recordFeatures = []feature{
 	{name: "batches", summary: "publishes have up to 500 records"},
 	{name: "keys", summary: "records have keys of up to 32 KiB", chance: 0.5},
 	{name: "headers", summary: "records have headers of up to 16 KiB, and timestamps"},
+	{name: "large-attributes", summary: "a few keys and headers from Go and Kafka clients exceed 64 KiB"},
+	{name: "go-compression", summary: "Go publishers switch between all codecs and none", chance: 0.5},
 	{name: "nulls", summary: "some values and header values are null"},
 	{name: "message-ids", summary: "messages have IDs, and some are published twice"},
 	{name: "delays", summary: "some records are delayed for groups"},

@@ -83,7 +83,7 @@ func produceWithKafka(a *app) {
 		return
 	}
 	defer c.Close()
-	a.publish(s, abilities{keys: true, headers: true, maxBytes: a.frameBytes/2 - 64<<10}, func(m *message) {
+	a.publish(s, abilities{keys: true, headers: true, largeAttributes: true, maxBytes: a.frameBytes/2 - 64<<10}, func(m *message) {
 		record := &kgo.Record{Key: m.key, Value: m.payloads[0], Timestamp: m.timestamp}
 		if m.isNull {
 			record.Value = nil

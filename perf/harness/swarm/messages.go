@@ -11,6 +11,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"felix/client"
 )
 
 // This file generates the messages of all publishers, and reports their results to the history.
@@ -96,6 +98,7 @@ type message struct {
 	payloads  [][]byte
 	key       []byte            // nil for none
 	headers   map[string][]byte // a nil value is null
+	codec     client.Codec      // used only by Go publishers; may be empty
 	isNull    bool
 	id        string
 	timestamp time.Time
@@ -111,6 +114,7 @@ type abilities struct {
 	batches            bool
 	keys, headers      bool // headers includes timestamps and nulls
 	messageIDs, delays bool
+	largeAttributes    bool
 	needsKey           bool
 	mayStoreRepeatedly bool // the publisher resends without deduplication
 }
@@ -124,6 +128,10 @@ func (a *app) newMessage(s *stream, can abilities) *message {
 	attributeBytes := len(m.key)
 	if can.headers && a.has("headers") && a.chance(0.5) {
 		attributeBytes += a.addHeaders(m)
+	}
+	if can.largeAttributes && a.has("large-attributes") && a.frameBytes >= 1<<20 && a.chance(0.01) {
+		attributeBytes = a.setLargeAttributes(m)
+		can.maxBytes = a.frameBytes / 8
 	}
 	if can.messageIDs && a.has("message-ids") && a.chance(0.5) {
 		m.id = fmt.Sprintf("%0*d", pick(a.random, 1, 36, 256), lastPayloadID.Add(1))
@@ -169,7 +177,7 @@ func (a *app) newKey() []byte {
 func (a *app) addHeaders(m *message) (bytes int) {
 	m.timestamp = time.Now().Add(time.Second - a.upTo(pick(a.random, 2*time.Second, 24*time.Hour)))
 	count, valueBytes := a.between(1, 4), 40
-	if a.chance(0.03) { // The limits are 64 headers and 16 KiB, including an ID and a delivery time.
+	if a.chance(0.03) {
 		count = pick(a.random, 1, 62)
 		valueBytes = 15_000 / count
 	}
@@ -185,6 +193,19 @@ func (a *app) addHeaders(m *message) (bytes int) {
 	return bytes
 }
 
+// setLargeAttributes replaces the key and the headers of m by long ones, and returns their size. The lengths lie
+// on both sides of the limits of their short encodings.
+func (a *app) setLargeAttributes(m *message) (bytes int) {
+	m.key = []byte(strings.Repeat("k", pick(a.random, 32<<10+1, 65_533, 65_534, 65_536)))
+	name := strings.Repeat("n", pick(a.random, 255, 256, 1000))
+	m.headers = map[string][]byte{name: newPayload(a.random, pick(a.random, 20_000, 65_533, 65_534, 65_535))}
+	count := pick(a.random, 0, 300)
+	for i := range count {
+		m.headers[fmt.Sprintf("h%03d", i)] = []byte{}
+	}
+	return len(m.key) + len(name) + len(m.headers[name]) + count*len("h000")
+}
+
 // isNearLimit reports whether the broker may reject m for its size.
 func (t *trial) isNearLimit(m *message) bool {
 	sentBytes := m.bytes
@@ -198,8 +219,13 @@ func (t *trial) isNearLimit(m *message) bool {
 // budget over the activity phase, in bursts. send must report each message to the history, through a call of
 // stored or failed, unless it never learns the result.
 func (a *app) publish(s *stream, can abilities, send func(*message)) {
+	var codec client.Codec
 	next := func() {
 		m := a.newMessage(s, can)
+		if a.has("go-compression") && (codec == "" || a.chance(0.05)) { // Only messages with one codec share a batch.
+			codec = pick(a.random, client.Zstd, client.LZ4, client.Snappy, client.Gzip, client.NoCompression)
+		}
+		m.codec = codec
 		if a.ctx.Err() == nil {
 			s.history.sending(m.contents, can.mayStoreRepeatedly)
 			send(m)

@@ -11,11 +11,14 @@ import (
 
 // This file has the publishers that use the Go client.
 
-var goAbilities = abilities{batches: true, keys: true, headers: true, messageIDs: true, delays: true}
+var goAbilities = abilities{batches: true, keys: true, headers: true, messageIDs: true, delays: true, largeAttributes: true}
 
 // options returns the attributes of m as options of the Go client.
 func (m *message) options() []client.PublishOption {
 	options := []client.PublishOption{client.Timestamp(m.timestamp)}
+	if m.codec != "" {
+		options = append(options, client.Compression(m.codec))
+	}
 	if m.key != nil {
 		options = append(options, client.Key(m.key))
 	}
