@@ -172,6 +172,7 @@ func (o *publishOptions) hasAttributes() bool {
 
 // apply validates opts and applies them to o. stream is used only in errors.
 func (o *publishOptions) apply(stream string, opts []PublishOption) error {
+	var owned Headers // see addHeader
 	for i := range opts {
 		switch p := &opts[i]; p.kind {
 		case optionKey:
@@ -183,18 +184,18 @@ func (o *publishOptions) apply(stream string, opts []PublishOption) error {
 				}
 				continue
 			}
-			var err error
-			o.headers, err = record.AddHeader(o.headers, p.text, p.value)
-			if err != nil {
+			if err := record.CheckHeaderName(p.text); err != nil {
 				return invalidf("publish", stream, "%v", err)
 			}
+			owned = o.addHeader(owned, p)
 			if p.text == record.DeliverAtHeader {
 				o.hasDelay, o.hasDeliveryTime = false, true
 			}
 		case optionNullHeader:
-			if err := o.addNullHeader(stream, p.text); err != nil {
+			if err := checkNullHeader(stream, p.text); err != nil {
 				return err
 			}
+			owned = o.addHeader(owned, p)
 		case optionTimestamp:
 			if err := o.setTimestamp(stream, p.millis); err != nil {
 				return err
@@ -235,6 +236,18 @@ func (o *publishOptions) apply(stream string, opts []PublishOption) error {
 		}
 	}
 	return nil
+}
+
+// addHeader adds the valid header of p to o.headers, and returns the result. owned is the result of the previous
+// call, or nil. Only the first call copies the headers, which a Publisher shares between its publishes.
+func (o *publishOptions) addHeader(owned Headers, p *PublishOption) Headers {
+	if owned == nil {
+		size := len(o.headers) + record.HeaderBytes(len(p.text), len(p.value))
+		owned = append(make(Headers, 0, size), o.headers...)
+	}
+	owned = record.AppendHeader(owned, p.text, p.value, p.kind == optionNullHeader)
+	o.headers = owned
+	return owned
 }
 
 // A publishInput holds the arguments of one publish call. It lives on the caller's stack and refers

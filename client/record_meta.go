@@ -39,16 +39,14 @@ func (o *publishOptions) setTimestamp(stream string, millis int64) error {
 	return nil
 }
 
-// addNullHeader validates and adds a header with a null value. stream is used only in errors.
-func (o *publishOptions) addNullHeader(stream, name string) error {
+// checkNullHeader validates the name of a header with a null value. stream is used only in errors.
+func checkNullHeader(stream, name string) error {
 	if name == record.IDHeader || name == record.DeliverAtHeader {
 		return invalidf("publish", stream, "the header %s needs a value", name)
 	}
-	headers, err := record.AddNullHeader(o.headers, name)
-	if err != nil {
+	if err := record.CheckHeaderName(name); err != nil {
 		return invalidf("publish", stream, "%v", err)
 	}
-	o.headers = headers
 	return nil
 }
 

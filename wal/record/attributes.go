@@ -143,12 +143,20 @@ func AddNullHeader(h Headers, name string) (Headers, error) {
 	return addHeader(h, name, "", true)
 }
 
-func addHeader(h Headers, name, value string, isNull bool) (Headers, error) {
+// CheckHeaderName returns an error if name is empty or not UTF-8.
+func CheckHeaderName(name string) error {
 	if name == "" {
-		return nil, errors.New("header name is empty; use at least 1 byte of UTF-8")
+		return errors.New("header name is empty; use at least 1 byte of UTF-8")
 	}
 	if !utf8.ValidString(name) {
-		return nil, fmt.Errorf("header name %.64q is invalid; names must be UTF-8", name)
+		return fmt.Errorf("header name %.64q is invalid; names must be UTF-8", name)
+	}
+	return nil
+}
+
+func addHeader(h Headers, name, value string, isNull bool) (Headers, error) {
+	if err := CheckHeaderName(name); err != nil {
+		return nil, err
 	}
 	// Assigning the result to h would make h escape to the heap, along with the records of the
 	// caller's message.

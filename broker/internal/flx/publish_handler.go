@@ -39,10 +39,17 @@ func (h *publishHandler) handleFrame(c *flow.Chunk, flags wire.Flags, body []byt
 	return nil
 }
 
+// maxLoopPublishBytes limits a publish that the loop validates itself. A frame of 16 MiB can hold millions of
+// records or headers, and validation visits each of them several times.
+const maxLoopPublishBytes = flow.MaxPooledBytes
+
 // tryHandleFrame is like handleFrame, but never blocks. It returns false, and has no effect, if the frame
-// is invalid or compressed, its stream or permissions are not at hand, or the publish window is full.
+// is invalid, large or compressed, its stream or permissions are not at hand, or the publish window is full.
 func (h *publishHandler) tryHandleFrame(c *flow.Chunk, flags wire.Flags, body []byte) bool {
 	st := h.stream
+	if len(body) > maxLoopPublishBytes {
+		return false
+	}
 	var f wire.Publish
 	if f.Parse(flags, body) != nil || f.IsCompressed || f.HasShard() && !st.features.Has(wire.FeatureBinaryPublishShard) {
 		return false
