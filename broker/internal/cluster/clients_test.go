@@ -19,6 +19,7 @@ import (
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/fanout"
+	"felix/netio/kafkabatch"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -121,11 +122,18 @@ func singleRecord(payload string) *shard.Append {
 	return &shard.Append{Records: record.Append(nil, []byte(payload)), RecordCount: 1}
 }
 
-// producer publishes idempotent batches, and retries each until it is acknowledged.
+// compress makes a compressed if that saves space. Snappy leaves the start of a payload legible for verifyPurged.
+func compress(a *shard.Append) {
+	a.Compressed, _ = kafkabatch.Compress(nil, kafkabatch.CodecSnappy, a.Records, a.HasAttributes)
+}
+
+// producer publishes idempotent batches, and retries each until it is acknowledged. Every other attempt is compressed.
 func (b *history) producer(shardID int) {
 	next := uint64(0)
-	payload := func(sequence uint64) string { return fmt.Sprintf("idempotent %d %d", shardID, sequence) }
+	payload := func(sequence uint64) string { return fmt.Sprintf("idempotent %d %-120d", shardID, sequence) }
+	compresses := false
 	b.runClient(func(p *process, rng *rand.Rand) bool {
+		compresses = !compresses
 		if shardID >= len(p.stream("long").Shards()) {
 			return true
 		}
@@ -133,6 +141,9 @@ func (b *history) producer(shardID int) {
 		for i := range batches {
 			a := singleRecord(payload(next + uint64(i)))
 			a.Idempotent, a.ProducerID, a.Sequence, batches[i] = true, 7, next+uint64(i), a
+			if compresses {
+				compress(a)
+			}
 		}
 		for i, o := range p.publish(p.shard("long", shardID), batches...) {
 			switch o {
@@ -163,6 +174,9 @@ func (b *history) publisher(stream string, shardID int) {
 			count++
 			padding := strings.Repeat(".", rng.IntN(1<<rng.IntN(15)))
 			batches[i] = singleRecord(fmt.Sprintf("%s %d %d%s", stream, shardID, count, padding))
+			if count%4 == 0 {
+				compress(batches[i])
+			}
 		}
 		end := record.Offset(0)
 		for i, o := range p.publish(p.shard(stream, shardID), batches...) {
@@ -368,8 +382,14 @@ func (p *process) contents(s *shard.Shard) (start record.Offset, payloads []stri
 		if err != nil {
 			return 0, nil, false
 		}
-		for i := range batches {
-			for payload := range record.All(batches[i].Records) {
+		for _, b := range batches {
+			if b.IsOpaque { // with a single record, so it is never read in part
+				b.Records, err = kafkabatch.Expand(nil, b.Records, b.DecodedBytes())
+				if err != nil {
+					return 0, nil, false
+				}
+			}
+			for payload := range record.All(b.Records) {
 				payloads = append(payloads, string(payload))
 			}
 		}
