@@ -1,6 +1,7 @@
 package fanout
 
 import (
+	"slices"
 	"sort"
 
 	"felix/wal/record"
@@ -19,10 +20,15 @@ func (r *Ring) SetLogAppendTime(isSet bool) {
 // only for a frame from a Ring.
 func (f *Frame) IsLogAppendTime() bool { return f.slab.isLogAppendTime }
 
-// IndexTimestamp records the largest timestamp of the batch that was just appended, in Unix milliseconds.
-func (r *Ring) IndexTimestamp(maxMillis int64) {
-	s := r.slabs[len(r.slabs)-1]
-	s.maxTimestampMillis = max(s.maxTimestampMillis, maxMillis)
+// IndexTimestamp records the largest timestamp of the batch that was just appended at base, in Unix milliseconds.
+// A batch with many records can span several slabs.
+func (r *Ring) IndexTimestamp(base record.Offset, maxMillis int64) {
+	for _, s := range slices.Backward(r.slabs) {
+		s.maxTimestampMillis = max(s.maxTimestampMillis, maxMillis)
+		if s.frames[0].BaseOffset <= base {
+			return
+		}
+	}
 }
 
 // ProbeTimestamps runs one step of a search by timestamp, whose candidate is a part of one slab. p.From must be

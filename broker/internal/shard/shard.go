@@ -183,7 +183,7 @@ func (s *Shard) appendInMemory(l *core.Loop, a *Append) {
 		}
 		micros := s.host.AppendMicros(l)
 		s.ring.Append(records, count, micros, a.Publisher, attributed)
-		s.ring.IndexTimestamp(timestamps.MaxMillis(micros))
+		s.ring.IndexTimestamp(a.BaseOffset, timestamps.MaxMillis(micros))
 		a.reportAppendTime(timestamps, micros)
 		s.appended = s.ring.Tail()
 		s.markDirty(l)
