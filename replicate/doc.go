@@ -81,6 +81,7 @@
 //     up to 32 MiB or 16,384 entries; beyond that the follower receives a snapshot.
 //   - At most 32 messages or 8 MiB are in flight to one follower; then the leader waits.
 //   - While the state machine is paused, a replica holds up to 128 MiB of entries and drops the rest.
+//   - While its lane prepares a segment, a follower queues appends until it has 32 or 8 MiB of them.
 //
 // # Decisions
 //

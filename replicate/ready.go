@@ -47,6 +47,7 @@ func (r *Replica) Propose(term wal.Term, onlyFull bool) (proposed int) {
 // committed entries. It returns the number of completed writes and applied batches of entries, so 0
 // means that the replica is idle. Call it after wal.Lane.Drain.
 func (r *Replica) Work() (workDone int) {
+	r.stepWaitingAppends()
 	if r.Err() != nil {
 		return 0
 	}

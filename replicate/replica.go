@@ -40,6 +40,10 @@ const (
 	// with a full disk to accept entries again. It is high enough that a merely slow disk does not
 	// trigger the request.
 	stalledCommitTicks = 10
+
+	// A leader stops sending entries to a follower at this many unacknowledged appends or bytes.
+	maxInflightMessages = 32
+	maxInflightBytes    = 8 << 20
 )
 
 // ErrStateLost stops a replica that no longer has log entries or votes which it acknowledged. The
@@ -88,6 +92,7 @@ type Replica struct {
 	pendingSnapshots    int              // number of snapshots in writes
 	reservedBytes       int64            // disk space reserved for entries that are not yet in writes
 	pendingApplies      []raftpb.Message // committed entries that are not yet applied
+	waitingAppends      []Message        // see keepAppend
 	scratchMessage      Message          // reused by send to avoid an allocation
 
 	// mustSendEmptyAppend is set after a heartbeat response or a rejected append. Raft's next
@@ -158,8 +163,8 @@ func New(lane *wal.Lane, recovered *wal.Recovered, machine StateMachine) (*Repli
 		StepDownOnRemoval:         true, // see stepdown.go
 		DisableProposalForwarding: true,
 		MaxSizePerMsg:             1 << 20,
-		MaxInflightMsgs:           32,
-		MaxInflightBytes:          8 << 20,
+		MaxInflightMsgs:           maxInflightMessages,
+		MaxInflightBytes:          maxInflightBytes,
 		MaxCommittedSizePerReady:  64 << 20,
 		Logger:                    discardLogger,
 	})

@@ -180,6 +180,34 @@ func TestEntryIsAppliedOnAllReplicas(t *testing.T) {
 	})
 }
 
+// Each large entry needs a larger segment. No replica ticks, so the leader would not resend a dropped entry.
+func TestFollowerKeepsAppendsUntilItsSegmentIsReady(t *testing.T) {
+	withThreeVoters(t, func(t *testing.T, a, b, c *testNode) {
+		for i, size := range []int{300 << 10, 10, 600 << 10} {
+			payload := strings.Repeat("xyz"[i:i+1], size)
+			batch := &wal.Batch{
+				Kind: wal.KindRecords, Shard: uint64(i), Count: 1, Records: record.Append(nil, []byte(payload)),
+			}
+			_, err := a.lane.Append(batch, wal.OnCommit, 0)
+			if errors.Is(err, wal.ErrBusy) {
+				synctest.Wait()
+				_, err = a.lane.Append(batch, wal.OnCommit, 0)
+			}
+			a.group.must(err)
+			a.proposedTerm = a.LeaderTerm()
+			a.Propose(a.proposedTerm, false)
+			synctest.Wait()
+			a.lane.Drain(a)
+			a.Work()
+		}
+		a.group.run()
+		if last := a.log.lastIndex(); !a.hasApplied("zzzzzzzz") || b.storedIndex != last || c.storedIndex != last {
+			t.Errorf("of %d entries, the leader applied %d, and the followers stored %d and %d",
+				last, a.appliedIndex, b.storedIndex, c.storedIndex)
+		}
+	})
+}
+
 func TestCommitNeedsQuorum(t *testing.T) {
 	withThreeVoters(t, func(t *testing.T, a, b, c *testNode) {
 		b.isolated, c.isolated = true, true

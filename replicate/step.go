@@ -1,6 +1,7 @@
 package replicate
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 
@@ -12,9 +13,46 @@ import (
 
 // This file checks incoming messages before it passes them to Raft.
 
-// Step processes a message from another replica, and may modify m. If the message proves that this
-// replica has lost entries or has diverged, the replica stops; see Err. Call Work afterwards.
+// Step processes a message from another replica, and may modify m and retain its slices. If the message
+// proves that this replica has lost entries or has diverged, the replica stops; see Err.
+// Call Work afterwards.
 func (r *Replica) Step(m *Message) {
+	mustWait := m.Type == raftpb.MsgApp && len(r.waitingAppends) > 0 // keeps the appends in order
+	if !mustWait {
+		mustWait = r.step(m)
+	}
+	if mustWait {
+		r.keepAppend(m)
+	}
+}
+
+// keepAppend queues an append until the lane has a segment with space for it. If the append were dropped,
+// the leader might resend it only after its next heartbeat. Appends beyond the leader's limits for
+// messages in flight are dropped.
+func (r *Replica) keepAppend(m *Message) {
+	bytes := 0
+	for i := range r.waitingAppends {
+		bytes += r.waitingAppends[i].Size()
+	}
+	if len(r.waitingAppends) < maxInflightMessages && bytes < maxInflightBytes {
+		r.waitingAppends = append(r.waitingAppends, *m)
+	}
+}
+
+// stepWaitingAppends processes the queued appends until the lane is busy. It drops those of earlier terms.
+func (r *Replica) stepWaitingAppends() {
+	for len(r.waitingAppends) > 0 {
+		if m := &r.waitingAppends[0]; m.Term >= r.hardState.Term {
+			if isLaneBusy := r.step(m); isLaneBusy {
+				return
+			}
+		}
+		r.waitingAppends = slices.Delete(r.waitingAppends, 0, 1)
+	}
+}
+
+// step checks m and passes it to Raft, unless the lane is too busy for its first entry.
+func (r *Replica) step(m *Message) (isLaneBusy bool) {
 	// A learner that acknowledges an entry beyond the end of the leader's log has committed that
 	// entry. An entry commits only after the sole voter has synced it, so the voter has lost it.
 	if m.To == r.id && m.Type == raftpb.MsgAppResp && !r.shouldStep(m) &&
@@ -23,15 +61,15 @@ func (r *Replica) Step(m *Message) {
 			ErrStateLost, r.log.lastIndex(), m.Index)
 	}
 	if r.Err() != nil || m.To != r.id || !r.shouldStep(m) {
-		return
+		return false
 	}
 	switch m.Type {
 	case msgLogEndRequest:
 		r.onLogEndRequest(m)
-		return
+		return false
 	case msgLogEndResponse:
 		r.onLogEndResponse(m)
-		return
+		return false
 	}
 	if m.Term >= r.hardState.Term {
 		r.err = r.checkDivergence(m)
@@ -39,7 +77,7 @@ func (r *Replica) Step(m *Message) {
 			r.err = r.checkLostEntries(m)
 		}
 		if r.err != nil {
-			return
+			return false
 		}
 	}
 	if m.Type == raftpb.MsgHeartbeat {
@@ -53,7 +91,7 @@ func (r *Replica) Step(m *Message) {
 	}
 	if m.Type == raftpb.MsgSnap && !r.lane.AcceptsSnapshot(m.Snapshot.Data) {
 		r.snapshotDeclined = true
-		return // to the leader, this looks like a lost message
+		return false // to the leader, this looks like a lost message
 	}
 
 	// After it has declined a snapshot, a replica with a full disk receives appends that leave a
@@ -61,9 +99,12 @@ func (r *Replica) Step(m *Message) {
 	// offers a newer snapshot. That happens at most once per tick.
 	leavesGap := m.Type == raftpb.MsgApp && m.Index > r.log.lastIndex()
 	if leavesGap && r.snapshotDeclined {
-		return
+		return false
 	}
-	reserved := r.reserveEntries(m.Entries)
+	reserved, err := r.reserveEntries(m.Entries)
+	if reserved == 0 && errors.Is(err, wal.ErrBusy) {
+		return true
+	}
 	if reserved > 0 || len(m.Entries) == 0 || leavesGap && r.lane.DiskFullOffCore() {
 		m.Entries = m.Entries[:reserved]
 		_ = r.raft.Step(m.Message) // fails for a response from a non-member, which can be ignored
@@ -71,6 +112,7 @@ func (r *Replica) Step(m *Message) {
 	if !raft.IsResponseMsg(m.Type) {
 		r.processReady() // the checks of the next message must see this message's entries
 	}
+	return false
 }
 
 // shouldStep reports whether m may be passed to Raft.
@@ -119,22 +161,22 @@ func (r *Replica) checkLostEntries(m *Message) error {
 }
 
 // reserveEntries reserves disk space for as many leading entries as possible and returns their
-// number. The caller drops the other entries, and the leader resends them.
-func (r *Replica) reserveEntries(entries []raftpb.Entry) int {
+// number, with the lane's error for the next entry. The leader resends entries that the caller drops.
+func (r *Replica) reserveEntries(entries []raftpb.Entry) (int, error) {
 	for i := range entries {
 		e := &entries[i]
 		if !hasBatches(e) {
 			continue
 		}
 		if r.log.dataBytes > maxUnappliedBytes && r.stateMachine.Paused() {
-			return i
+			return i, nil
 		}
 		if err := r.lane.ReserveEntry(e.Data); err != nil {
-			return i
+			return i, err
 		}
 		r.reservedBytes += wal.EntryDiskBytes(e.Data)
 	}
-	return len(entries)
+	return len(entries), nil
 }
 
 // hasBatches reports whether e holds a commit group, as opposed to a membership change or no data.
