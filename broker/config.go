@@ -148,7 +148,7 @@ type LogConfig struct {
 	// [commit_delay_ms]. It trades latency for fewer syncs and less padding. It delays neither a full
 	// group nor a publish to an idle lane. The default is 0.
 	CommitDelay time.Duration
-	// SegmentBytes is the size of a log file, a multiple of 4 KiB from 1 MiB to 4 GiB
+	// SegmentBytes is the size to which log files grow, a multiple of 4 KiB from 1 MiB to 4 GiB
 	// [segment_bytes]. The default is 64 MiB, or 8 MiB in a temporary directory.
 	SegmentBytes int64
 	// PurgeAfter is the longest time that deleted data stays in the log's files, from 5 s to a year

@@ -78,7 +78,7 @@ var allLimits = []Limit{
 			"for fewer syncs and less padding"},
 	{Field: "Log.SegmentBytes", Key: "segment_bytes", Unit: unitBytes, Min: 1 << 20, Max: 4 << 30,
 		Default:     formatSize(wal.DefaultSegmentBytes),
-		Description: "size of a log segment, a multiple of 4 KiB"},
+		Description: "full size of a log segment, a multiple of 4 KiB"},
 	{Field: "Log.PurgeAfter", Key: "purge_after", Unit: "s", Min: 5, Max: 365 * 24 * 3600,
 		Description: "longest time that deleted data stays in the log's files",
 		AtLimit:     "compaction rewrites the files that hold the data, however little space that frees"},

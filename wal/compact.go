@@ -98,6 +98,7 @@ func (c *compactor) compactUntilDone() (time.Duration, error) {
 		}
 		plan := c.planCompaction(free)
 		c.isUrgent = plan.isUrgent
+		c.lane.manager.setSpareBudget(plan.spareBudgetBytes)
 		switch {
 		case len(plan.sources) > 0:
 			err = c.compact(plan.sources, free)

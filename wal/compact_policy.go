@@ -21,6 +21,10 @@ const (
 	minGainPercent = 10
 	// sparseGainPercent is the gain at which an unchanging segment is compacted in any case.
 	sparseGainPercent = 75
+	// paddingDelayFactor multiplies Options.CompactionDelay for a segment whose only gain is its padding.
+	// Removing the padding writes every record again, which is wasted if retention soon frees the segment.
+	// The default of ten minutes also limits the padding that waits to what the lane writes in that time.
+	paddingDelayFactor = 40
 
 	// Compacted segments below 1/mergeFanIn of the segment size are grouped into size classes, which grow
 	// by a factor of mergeFanIn. The segments of a class are merged when there are mergeFanIn of them.
@@ -56,7 +60,10 @@ type compactionPlan struct {
 	needsRoll bool
 	// isUrgent is set if the disk is so full that compaction must not be paced.
 	isUrgent bool
-	wait     time.Duration // time until the next survey if nothing changes, or 0 for never
+	// spareBudgetBytes is the part of the tolerated reclaimable bytes that the lane does not use, up to a
+	// third of its live bytes.
+	spareBudgetBytes int64
+	wait             time.Duration // time until the next survey if nothing changes, or 0 for never
 }
 
 // A survey holds the state of planCompaction.
@@ -152,15 +159,25 @@ func (v *survey) chooseWasteful(candidates []*segment, freeBytes int64) {
 	}
 	var choices []choice
 	var keptBytes, reclaimableBytes int64
+	var unneededBytes int64
+	for _, s := range candidates {
+		unneededBytes += s.size - s.neededBytes()
+	}
+	hasSpaceForPadding := unneededBytes <= freeBytes/freeBytesDivisor
 	for _, s := range candidates {
 		c := choice{segment: s, gainBytes: s.size - s.neededBytes()}
-		unchangingAt := s.changedMicros + v.opts.CompactionDelay.Microseconds()
+		delayMicros := v.opts.CompactionDelay.Microseconds()
+		isOnlyPadded := s.liveShare()*100 > 100-minGainPercent && c.gainBytes*100 < s.size*sparseGainPercent
+		if isOnlyPadded && hasSpaceForPadding {
+			delayMicros *= paddingDelayFactor
+		}
+		unchangingAt := s.changedMicros + delayMicros
 		c.isUnchanging = unchangingAt <= v.nowMicros
 		if !c.isUnchanging && c.gainBytes*100 >= s.size*minGainPercent {
 			// While the segment changes, only its dead data counts as gain, and not its padding. Retention
 			// may be about to empty the segment, which would make the copy unnecessary.
 			c.gainBytes = int64(float64(s.size) * (1 - s.liveShare()))
-			v.checkAgainAt(unchangingAt)
+			v.checkAgainAt(min(unchangingAt, v.nowMicros+freeSpaceCheckInterval.Microseconds()))
 		}
 		c.gainPercent = c.gainBytes * 100 / s.size
 		keptBytes += s.size - c.gainBytes
@@ -169,6 +186,8 @@ func (v *survey) chooseWasteful(candidates []*segment, freeBytes int64) {
 			choices = append(choices, c)
 		}
 	}
+	toleratedBytes := min(v.opts.SegmentBytes+keptBytes/liveBytesDivisor, freeBytes/freeBytesDivisor)
+	v.plan.spareBudgetBytes = min(max(toleratedBytes-reclaimableBytes, 0), keptBytes/liveBytesDivisor)
 	if len(choices) == 0 {
 		return
 	}
@@ -176,7 +195,6 @@ func (v *survey) chooseWasteful(candidates []*segment, freeBytes int64) {
 
 	// Segments with a similar gain stay in log order, so that their extents merge in the output.
 	slices.SortStableFunc(choices, func(a, b choice) int { return cmp.Compare(b.gainPercent/10, a.gainPercent/10) })
-	toleratedBytes := min(v.opts.SegmentBytes+keptBytes/liveBytesDivisor, freeBytes/freeBytesDivisor)
 	for _, c := range choices {
 		if reclaimableBytes > toleratedBytes || c.isUnchanging && c.gainPercent >= sparseGainPercent {
 			v.plan.sources = append(v.plan.sources, c.segment)

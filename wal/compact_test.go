@@ -152,3 +152,32 @@ func TestFullDiskRecoversAfterDeletion(t *testing.T) {
 		})
 	}
 }
+
+func TestPaddingIsCompactedLate(t *testing.T) {
+	for _, tc := range []struct {
+		name        string
+		recordBytes int
+		freeBytes   int64
+		after       time.Duration
+		isCompacted bool
+	}{
+		{"young", 2000, 1 << 29, 8 * time.Minute, false},
+		{"old", 2000, 1 << 29, 10 * time.Minute, true},
+		{"filling disk", 2000, 2 << 20, 15 * time.Second, true},
+		{"mostly padding", 500, 1 << 29, 0, true},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			runScenario(t, 1<<30, wal.Options{}, func(t *testing.T, s *scenario) {
+				s.addGroups(500, tc.recordBytes)
+				advance(time.Minute)
+				takeFreeSpace(s.disk)
+				s.disk.ConsumeSpace(-tc.freeBytes)
+				advance(tc.after)
+				if n := s.checkStats().Compactions; (n > 0) != tc.isCompacted {
+					t.Errorf("the lane made %d compactions", n)
+				}
+				s.check()
+			})
+		})
+	}
+}

@@ -172,6 +172,39 @@
 // largest timestamp is too small. The values are upper bounds, because a trim or a rollback does not lower them.
 // The caller therefore reads the candidate batch, and continues the search if no record matches.
 //
+// # Segment sizes
+//
+// A new lane has a segment of Options.FirstSegmentBytes, 1 MiB, and a next segment of 1.5 MiB. Each later
+// segment is larger than the second by four times the bytes that were written to sealed segments, up to
+// Options.SegmentBytes. That gives about 5, 11, 33 and then 64 MiB. Sealing a nearly empty segment for a
+// purge therefore causes hardly any growth. After a restart, only the remaining segments count. The RESERVE
+// file is as large as the largest segment with data.
+//
+// A batch that fits into neither the active nor the next segment gets ErrBusy, while the segment manager
+// replaces the next segment with a larger file.
+//
+// # Device writes
+//
+// A sync of blocks that were never written also commits the file system's journal, which costs 12 KiB on
+// ext4 and 1 KiB on XFS, and delays the sync (BenchmarkZeroing). A lane avoids that cost in two ways:
+//
+//   - It reuses freed segments of the full size (recycle.go). Once retention frees segments as fast as
+//     they fill, each block is written once.
+//   - It fills new segments with zeros, but only while its syncs average at most 12 KiB (zero.go). Above
+//     that size, the zeros cost more than ext4's journal. XFS gets the same limit for the sake of latency.
+//
+// BenchmarkDeviceBytes measured these device bytes per payload byte (2026-12-29):
+//
+//	payload per sync          5 KiB  10 KiB  18 KiB  24 KiB  64 KiB
+//	groups and their padding   1.44    1.22    1.13    1.09    1.04
+//	with retention, ext4       1.47    1.25    1.15    1.12    1.07
+//	with retention, XFS        1.46    1.24    1.14    1.11    1.05
+//	growing log, ext4          2.92    2.47    1.83    1.63    1.26
+//	growing log, XFS           2.87    1.34    1.19    1.15    1.06
+//
+// The END file costs one block per second, and a sync marker one block per pause. A replica's commit index
+// is part of the next group. Only larger groups can lower these ratios much further.
+//
 // # Compaction
 //
 // A segment without live data is freed at once. Otherwise the compactor copies the live batches
@@ -203,6 +236,10 @@
 //   - A segment is less than a quarter live and has not changed for Options.CompactionDelay.
 //   - Eight small compacted segments of similar size can be merged, which limits the file count.
 //   - A segment holds dead data that is due to be purged.
+//
+// Padding counts as reclaimable once a segment has stopped changing. If the segment has hardly any dead
+// data, that takes ten minutes, so that records with a short retention are not written twice. The longer
+// delay does not apply if three quarters of the segment are padding, or if the disk is filling.
 //
 // Compaction is paced by Options.CompactionBytesPerSec, unless the disk is nearly full. If there is
 // no free space for the output, the compactor writes it into the RESERVE file.

@@ -119,7 +119,7 @@ func (w *writer) claimFromZeroing(size int64) bool {
 	if zeroed {
 		w.lane.stats.prezeroedGroups.Add(1)
 	}
-	if needsZeroing {
+	if needsZeroing && w.lane.manager.zeroSavings.isWorthwhile() {
 		w.lane.manager.wakeUp()
 	}
 	return ok
@@ -148,6 +148,7 @@ func (w *writer) recordWrittenGroup(g *encodedGroup) {
 		l.stats.syncs.Add(1)
 		w.markAllDurable()
 	}
+	l.manager.zeroSavings.addGroup(g.size, g.sync)
 	w.bytesSinceCheckpoint += g.size
 	seg.lastWriteMicros = w.lastWriteMicros
 	w.writtenCommitIndex = h.commitIndex

@@ -17,17 +17,31 @@ func BenchmarkGroup(b *testing.B) {
 			for _, reader := range []bool{false, true} {
 				name := map[BackendKind]string{BackendSync: "sync", BackendURing: "io_uring"}[kind]
 				b.Run(fmt.Sprintf("%dKiB/%s/reader=%v", size>>10, name, reader),
-					func(b *testing.B) { benchGroup(b, kind, size, reader) })
+					func(b *testing.B) { benchGroup(b, Options{Backend: kind}, size, reader) })
 			}
 		}
 	}
 }
 
-func benchGroup(b *testing.B, kind BackendKind, size int, follow bool) {
-	opts := Options{Lane: 1, Now: time.Now, Backend: kind, MaxGroupBytes: 2 << 20}
+// BenchmarkZeroing reports the latency of synced groups in new segments, with and without zeroing. Use
+// -benchtime 500x, so that all groups fit into the 32 MiB that are zeroed in advance.
+func BenchmarkZeroing(b *testing.B) {
+	for _, kib := range []int{4, 12, 24, 60} {
+		for _, aheadBytes := range []int64{32 << 20, -1} {
+			b.Run(fmt.Sprintf("%dKiB/zeroed=%v", kib, aheadBytes > 0), func(b *testing.B) {
+				benchGroup(b, Options{ZeroAheadBytes: aheadBytes, SpareSegments: -1}, kib<<10, false)
+			})
+		}
+	}
+}
+
+func benchGroup(b *testing.B, opts Options, size int, follow bool) {
+	opts.Now = time.Now
+	opts.MaxGroupBytes = 2 << 20
+	opts.FirstSegmentBytes = DefaultSegmentBytes
 	r := openTestOwner(b, b.TempDir(), opts)
 	// Let the zeros get ahead, as they would on a broker that has been up for a while.
-	for r.lane.StatsOffCore().ZeroedBytes < 32<<20 {
+	for opts.ZeroAheadBytes >= 0 && r.lane.StatsOffCore().ZeroedBytes < 32<<20 {
 		select {
 		case <-r.notify:
 		case <-time.After(10 * time.Millisecond):
@@ -125,6 +139,7 @@ func BenchmarkAppend(b *testing.B) {
 func BenchmarkScan(b *testing.B) {
 	dir := b.TempDir()
 	opts := Options{Lane: 1, Now: time.Now, ZeroAheadBytes: -1, SegmentBytes: 256 << 20, SyncMarkerDelay: time.Hour}
+	opts.FirstSegmentBytes = opts.SegmentBytes
 	r := openTestOwner(b, dir, opts)
 	for range 200 {
 		r.publish(1, 64, 8<<10, None)

@@ -205,7 +205,7 @@ func (l *Lane) initIndexFiles(r *recovery) error {
 }
 
 // initDiskReserve sets the amount of disk space that segments must leave free (see Options.ReserveBytes)
-// and the size of the RESERVE file. Both depend on the lane's own segmentBytes too, so that they do not
+// and the limit of the RESERVE file. Both depend on the lane's own segmentBytes too, so that they do not
 // vanish after a restart on a full disk.
 func (l *Lane) initDiskReserve(segmentBytes int64) error {
 	free, err := l.fs.FreeBytes(l.dir)
@@ -217,7 +217,7 @@ func (l *Lane) initDiskReserve(segmentBytes int64) error {
 	if l.opts.DisableCompaction {
 		return nil
 	}
-	l.reserve.wantBytes = min(l.opts.SegmentBytes, usable/reserveDivisor&^(blockSize-1))
+	l.reserve.maxBytes = min(l.opts.SegmentBytes, usable/reserveDivisor&^(blockSize-1))
 	if f, err := l.fs.Open(l.dir+"/"+reserveFileName, true); err == nil {
 		size, _ := f.Size() // after an error, the file is allocated again
 		f.Close()
@@ -249,6 +249,11 @@ func (l *Lane) initSegments(r *recovery) error {
 			s.sealed = s != r.lastSegment || r.lastGroupIsFooter
 			live = append(live, s)
 			w.lastWriteMicros = max(w.lastWriteMicros, s.lastWriteMicros)
+		}
+	}
+	for _, s := range slices.Concat(k.compactedSegments, live) {
+		if s.sealed {
+			k.usedBytes.Add(s.writePos)
 		}
 	}
 	if r.lastSegment != nil && !r.lastGroupIsFooter {

@@ -79,10 +79,13 @@ type Options struct {
 	// them.
 	Log func(line string)
 
-	// SegmentBytes is the size of a segment: a multiple of 4 KiB between 64 KiB and 4 GiB. Zero
+	// SegmentBytes is the size to which segments grow: a multiple of 4 KiB between 64 KiB and 4 GiB. Zero
 	// means 64 MiB. A new segment is limited to 1/8 of the free disk space, but is enlarged if a
 	// single batch requires it.
 	SegmentBytes int64
+	// FirstSegmentBytes is the size of a new lane's first segment: a multiple of 4 KiB of at least 64 KiB.
+	// Zero means 1 MiB. A value of SegmentBytes or more gives all segments the size SegmentBytes.
+	FirstSegmentBytes int64
 	// MaxGroupBytes limits the total encoded size of the batches in a commit group. Further appends
 	// start the next group, and a larger batch gets a group of its own. Zero means 1 MiB. The
 	// maximum is a quarter of SegmentBytes.
@@ -103,13 +106,14 @@ type Options struct {
 	// Zero means 16 MiB.
 	CheckpointBytes int64
 	// ZeroAheadBytes is the minimum distance ahead of the write position up to which a new segment
-	// is filled with zeros, which makes small syncs faster. Zero means 32 MiB, and a negative value
-	// disables zeroing.
+	// is filled with zeros while syncs are small, which makes them faster. Zero means 32 MiB, and a
+	// negative value disables zeroing.
 	ZeroAheadBytes int64
 	// ZeroBytesPerSec limits the rate at which zeros are written. Zero means 256 MiB per second.
 	ZeroBytesPerSec int64
-	// SpareSegments limits the released segment files that are kept for reuse. Further files are
-	// removed, and so are files that stay unused for 30 seconds. Zero means 1, and a negative value keeps none.
+	// SpareSegments is the number of released segment files that are kept for reuse, for at most an hour.
+	// Up to three more are kept in place of dead data that compaction would tolerate. Zero means 1, and a
+	// negative value keeps none.
 	SpareSegments int
 	// ReserveBytes is the disk space that segments leave free, so that deletions and catalog writes
 	// still work on a full disk. Zero means 1/64 of the space that the lane can use, up to 64 MiB.
@@ -122,7 +126,8 @@ type Options struct {
 	// rate is added to it, and it does not apply while the disk is nearly full. Zero means 64 MiB.
 	CompactionBytesPerSec int64
 	// CompactionDelay is the time for which a segment must be unchanged before it is compacted only
-	// because it is sparse or holds much padding. Zero means 15 seconds.
+	// because it is sparse or holds much padding. Zero means 15 seconds. A segment with hardly any dead
+	// data waits 40 times as long, unless three quarters of it are padding or the disk is filling.
 	CompactionDelay time.Duration
 	// DisableCompaction turns off compaction and purging, for tests that inspect particular files.
 	// Segments without live data are still freed.
@@ -147,6 +152,7 @@ type Options struct {
 // field.
 func (o Options) withDefaults() (Options, error) {
 	o.SegmentBytes = cmp.Or(o.SegmentBytes, DefaultSegmentBytes)
+	o.FirstSegmentBytes = cmp.Or(o.FirstSegmentBytes, 1<<20)
 	o.MaxGroupBytes = cmp.Or(o.MaxGroupBytes, int(min(1<<20, o.SegmentBytes/4)))
 	o.MaxBatchBytes = cmp.Or(o.MaxBatchBytes, 65<<20)
 	o.GroupBuffers = cmp.Or(o.GroupBuffers, 4)
@@ -197,6 +203,8 @@ func (o Options) withDefaults() (Options, error) {
 	check(o.Now != nil, "Now is required")
 	check(o.SegmentBytes >= 64<<10 && o.SegmentBytes <= 4<<30 && o.SegmentBytes%blockSize == 0,
 		"SegmentBytes is %d; must be a multiple of 4096 between 65536 and 4294967296", o.SegmentBytes)
+	check(o.FirstSegmentBytes >= 64<<10 && o.FirstSegmentBytes%blockSize == 0,
+		"FirstSegmentBytes is %d; must be a multiple of 4096 of at least 65536", o.FirstSegmentBytes)
 	check(o.MaxGroupBytes > 0 && int64(o.MaxGroupBytes) <= o.SegmentBytes/4,
 		"MaxGroupBytes is %d; must be between 1 and a quarter of SegmentBytes (%d)", o.MaxGroupBytes, o.SegmentBytes)
 	check(o.MaxBatchBytes > 0 && o.MaxBatchBytes <= 255<<20,

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"path"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -267,17 +268,24 @@ func (o *cutOwner) add(id uint64, mode wal.Mode) {
 }
 
 func (o *cutOwner) publish(id uint64, s *cutShard) {
+	o.publishSized(id, s, 1+o.rng.IntN(6), func() int {
+		size := o.rng.IntN(400)
+		if o.rng.IntN(40) == 0 {
+			return 9000
+		}
+		return size
+	})
+}
+
+// publishSized appends a batch of n records, and calls nextSize for the size of each.
+func (o *cutOwner) publishSized(id uint64, s *cutShard, n int, nextSize func() int) {
 	base, _ := o.lane.End(id)
-	n := 1 + o.rng.IntN(6)
 	b := &wal.Batch{Kind: wal.KindRecords, Shard: id, Base: base, Count: uint32(n), Time: 1}
 	o.mu.Lock()
 	for k := range n {
 		off := base + record.Offset(k)
 		s.runs = append(s.runs, o.run)
-		size := o.rng.IntN(400)
-		if o.rng.IntN(40) == 0 {
-			size = 9000
-		}
+		size := nextSize()
 		b.Records = append(b.Records, cutPayload(id, off, o.run, size)...)
 	}
 	if n%2 == 0 {
@@ -398,13 +406,36 @@ func TestPowerCut(t *testing.T) {
 	for _, zero := range []int64{-1, 32 << 10} {
 		t.Run(fmt.Sprintf("zero-ahead=%d", zero), func(t *testing.T) {
 			t.Parallel()
-			powerCut(t, zero, nil, func(o *cutOwner, _ *faultfs.Disk) { randomCutWorkload(o, ops) })
+			powerCut(t, 64<<10, zero, nil, func(o *cutOwner, _ *faultfs.Disk) { randomCutWorkload(o, ops) })
 		})
 	}
 	t.Run("compaction", func(t *testing.T) {
 		t.Parallel()
-		powerCut(t, -1, compactionSteps, compactionCutWorkload)
+		powerCut(t, 64<<10, -1, compactionSteps, compactionCutWorkload)
 	})
+	t.Run("growth", func(t *testing.T) {
+		t.Parallel()
+		powerCut(t, 768<<10, 32<<10, []string{"allocate RESERVE", "remove .seg"}, growthCutWorkload)
+	})
+}
+
+// growthCutWorkload grows the segments to their full size. One batch does not fit into the second segment,
+// which must therefore be replaced.
+func growthCutWorkload(o *cutOwner, disk *faultfs.Disk) {
+	publish := func(size int) {
+		o.publishSized(1, o.shards[1], 1, func() int { return size })
+		o.settle()
+		synctest.Wait()
+	}
+	publish(100)
+	publish(100 << 10)
+	for o.lane.StatsOffCore().SegmentRolls < 2 {
+		publish(100)
+		publish(40 << 10)
+	}
+	if sizes := segmentSizes(disk); len(slices.Compact(slices.Clone(sizes))) < 3 {
+		o.t.Errorf("the segments have %v bytes, want at least three sizes", sizes)
+	}
 }
 
 func randomCutWorkload(o *cutOwner, ops int) {
@@ -468,7 +499,9 @@ func compactionCutWorkload(o *cutOwner, disk *faultfs.Disk) {
 
 // powerCut runs a workload and cuts the power after each of its disk operations, which must include
 // wantSteps.
-func powerCut(t *testing.T, zeroAheadBytes int64, wantSteps []string, workload func(*cutOwner, *faultfs.Disk)) {
+func powerCut(
+	t *testing.T, segmentBytes, zeroAheadBytes int64, wantSteps []string, workload func(*cutOwner, *faultfs.Disk),
+) {
 	synctest.Test(t, func(t *testing.T) {
 		seed := uint64(*powerCutOps)
 		model := &cutModel{shards: map[uint64]*cutShard{}, nextID: 6}
@@ -476,6 +509,7 @@ func powerCut(t *testing.T, zeroAheadBytes int64, wantSteps []string, workload f
 		notify := make(chan struct{}, 1)
 		opts := cutOptions(disk, notify)
 		opts.ZeroAheadBytes = zeroAheadBytes
+		opts.FirstSegmentBytes, opts.SegmentBytes = 64<<10, segmentBytes
 		c := &crashChecker{model: model, opts: opts, rng: rand.New(rand.NewPCG(seed, uint64(zeroAheadBytes))),
 			failures: make(chan error, 1)}
 		var steps sync.Map

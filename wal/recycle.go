@@ -8,22 +8,47 @@ import (
 	"time"
 )
 
-// maxSpareAge is the time after which a spare file that was not reused is removed. A lane that fills a
-// segment less often than that gains little from recycling.
-const maxSpareAge = 30 * time.Second
+const (
+	// maxSpareAge is the time after which a spare file that was not reused is removed. A lane that writes
+	// 20 kB/s fills a segment of the default size in that time.
+	maxSpareAge = time.Hour
+	// maxSpareAgeIfShortOfSpace replaces maxSpareAge on a nearly full disk, where other lanes need the space.
+	maxSpareAgeIfShortOfSpace = 30 * time.Second
+	// maxExtraSpares limits the spares beyond Options.SpareSegments. They cover retention that frees
+	// several segments at once.
+	maxExtraSpares = 3
+)
+
+// maxSpares returns the number of spare files that the lane may have now. Any goroutine may call it.
+func (k *segmentManager) maxSpares() int {
+	opts := &k.lane.opts
+	if opts.SpareSegments < 0 {
+		return 0
+	}
+	return opts.SpareSegments + int(min(k.spareBudgetBytes.Load()/opts.SegmentBytes, maxExtraSpares))
+}
+
+// setSpareBudget sets the space for extra spares, and has the segment manager remove those beyond it.
+func (k *segmentManager) setSpareBudget(bytes int64) {
+	before := k.maxSpares()
+	k.spareBudgetBytes.Store(bytes)
+	if k.maxSpares() < before {
+		k.wakeUp()
+	}
+}
 
 // A spareFile is a released segment file that is kept so that its blocks can be reused.
 type spareFile struct {
 	name          string
 	bytes         int64 // 0 for a file that Open has found
+	createdMicros int64 // time at which it became a spare
 	expiresMicros int64 // time at which it is removed
 }
 
 // isSpareUsable reports whether a spare file may still be reused. After the clock was set back, its
 // age is unknown.
 func (k *segmentManager) isSpareUsable(f spareFile, nowMicros int64) bool {
-	left := f.expiresMicros - nowMicros
-	return left > 0 && left <= maxSpareAge.Microseconds() && k.lane.compactor.requests.Load() == 0
+	return f.createdMicros <= nowMicros && nowMicros < f.expiresMicros && k.lane.compactor.requests.Load() == 0
 }
 
 // openSpare opens a spare segment file of size h.size for reuse, sets h.recycled, and returns the
@@ -45,16 +70,19 @@ func (k *segmentManager) openSpare(h *segmentHeader) (File, string) {
 	return f, path
 }
 
-// removeExpiredSpares removes the spare files that may no longer be reused. It returns the time until
-// the next one expires, or 0 if none is left.
+// removeExpiredSpares removes the spare files that may no longer be reused, and the oldest ones beyond
+// maxSpares. It returns the time until the next check, or 0 if none is left.
 func (k *segmentManager) removeExpiredSpares() (wait time.Duration) {
 	if len(k.spareFiles) > 0 {
 		now := k.lane.now().UnixMicro()
+		surplus := len(k.spareFiles) - k.maxSpares()
 		k.spareFiles = slices.DeleteFunc(k.spareFiles, func(f spareFile) bool {
-			if k.isSpareUsable(f, now) {
-				wait = earlier(wait, time.Duration(f.expiresMicros-now)*time.Microsecond)
+			isInTheWay := now-f.createdMicros >= maxSpareAgeIfShortOfSpace.Microseconds() && k.lane.isShortOfSpace()
+			if surplus <= 0 && !isInTheWay && k.isSpareUsable(f, now) {
+				wait = earlier(wait, min(time.Duration(f.expiresMicros-now)*time.Microsecond, freeSpaceCheckInterval))
 				return false
 			}
+			surplus--
 			_, err := k.removeOrDefer(removal{name: f.name, bytes: f.bytes})
 			k.logFailureOnce("retire", err)
 			return true
@@ -146,13 +174,14 @@ func (k *segmentManager) recycleSegment(s *segment) (deferred bool, err error) {
 	spare := spareFile{
 		name:          fmt.Sprintf("%016x%s", s.epoch, spareSuffix),
 		bytes:         s.size,
+		createdMicros: now,
 		expiresMicros: min(now+maxSpareAge.Microseconds(), oldest+l.maxReuseDelayMicros()),
 	}
 	isReusable := !s.compacted && s.size == l.opts.SegmentBytes && !k.cannotPreallocate && s.fullyWritten()
 	// Purging a recycled file seals segments without data. If they were recycled in turn, an idle lane
 	// would roll forever.
 	isReusable = isReusable && s.dataBytes.Load() > 0 && !s.purgeRequested.Load()
-	if !isReusable || len(k.spareFiles) >= l.opts.SpareSegments || !k.isSpareUsable(spare, now) {
+	if !isReusable || len(k.spareFiles) >= k.maxSpares() || !k.isSpareUsable(spare, now) {
 		deferred, err = k.removeOrDefer(removal{s.name, s.size, s})
 		return deferred, errors.Join(indexErr, err)
 	}

@@ -14,7 +14,7 @@ import (
 // leave a truncated segment.
 func TestLargeSegmentIsShrunkAfterItsRemoval(t *testing.T) {
 	const segmentBytes = 2 << 20
-	opts := wal.Options{SegmentBytes: segmentBytes, SpareSegments: -1}
+	opts := wal.Options{SegmentBytes: segmentBytes, FirstSegmentBytes: segmentBytes, SpareSegments: -1}
 	runScenario(t, 1<<30, opts, func(t *testing.T, s *scenario) {
 		s.addRounds(600, 1, 4000)
 		for rolls := s.lane.StatsOffCore().SegmentRolls; rolls == 0; rolls = s.lane.StatsOffCore().SegmentRolls {

@@ -2,7 +2,9 @@ package wal
 
 import (
 	"errors"
+	"fmt"
 	"slices"
+	"time"
 
 	"felix/wal/record"
 )
@@ -382,16 +384,31 @@ func (l *Lane) ShardSnapshotOffCore(id uint64) (t SnapshotShard, ok bool) {
 	return l.idx.shardSnapshot(s, l.idx.commitIndex.Load()), true
 }
 
+// offlineStoreTimeout is how long StoreOffline waits for a busy lane before it fails.
+const offlineStoreTimeout = time.Minute
+
 // StoreOffline opens the lane in dir, stores the given RaftWrites, and closes the lane. It blocks
 // on disk I/O.
 func StoreOffline(dir string, opts Options, writes ...*RaftWrite) error {
-	opts.Notify, opts.RunOwnerInline = nil, nil
+	notified := make(chan struct{}, 1)
+	opts.Notify = func() { trySignal(notified) }
+	opts.RunOwnerInline = nil
 	l, _, err := Open(dir, opts)
 	if err != nil {
 		return err
 	}
 	for i := 0; i < len(writes) && err == nil; i++ {
 		err = l.Store(writes[i])
+		for errors.Is(err, ErrBusy) { // a large snapshot waits for a segment of its size
+			select {
+			case <-notified:
+			case <-time.After(offlineStoreTimeout):
+				err = fmt.Errorf("wal: no segment was created in %s within %v; check the disk", dir, offlineStoreTimeout)
+				return errors.Join(err, l.Close())
+			}
+			l.Drain(nil) // RaftWrites have no completions
+			err = l.Store(writes[i])
+		}
 	}
 	return errors.Join(err, l.Close())
 }

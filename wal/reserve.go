@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"slices"
 	"sync"
 	"sync/atomic"
 )
@@ -19,26 +20,32 @@ const (
 // its output when the disk is full. A file protects that space from other lanes and other programs,
 // which a margin of free space cannot.
 type spaceReserve struct {
-	wantBytes int64 // set by Open
-	bytes     atomic.Int64
+	maxBytes int64 // set by Open
+	bytes    atomic.Int64
+	// takenBytes is the largest size that the compactor has taken since the file was last complete, or 0.
+	takenBytes atomic.Int64
 	// mu is held while the file is grown or renamed. It is locked only with TryLock, so that neither the
 	// segment manager nor the compactor waits for the other's disk I/O.
 	mu sync.Mutex
 }
 
-// refillReserve creates or grows the RESERVE file as far as the free space allows. A lane needs none
-// until it has a sealed segment. The segment manager calls it before it creates a segment, so space that
-// compaction has freed restores the reserve first.
+// refillReserve creates the RESERVE file, or grows it to the size of the largest segment with data, as far
+// as the free space allows. A lane needs none until it has a sealed segment. The segment manager calls it
+// before it creates a segment, so space that compaction has freed restores the reserve first.
 func (k *segmentManager) refillReserve() error {
 	l := k.lane
 	r := &l.reserve
-	if r.bytes.Load() >= r.wantBytes {
+	if r.bytes.Load() >= r.maxBytes {
 		return nil
 	}
 	k.mu.Lock()
-	hasSealed := len(k.segments)+len(k.compactedSegments) > 1
+	segments := slices.Concat(k.compactedSegments, k.segments)
 	k.mu.Unlock()
-	if !hasSealed || !r.mu.TryLock() {
+	var want int64
+	for _, s := range segments {
+		want = max(want, min(s.size, r.maxBytes))
+	}
+	if len(segments) < 2 || r.bytes.Load() >= want || !r.mu.TryLock() {
 		return nil
 	}
 	defer r.mu.Unlock()
@@ -48,7 +55,7 @@ func (k *segmentManager) refillReserve() error {
 		return err
 	}
 	have := r.bytes.Load()
-	size := min(r.wantBytes, have+free&^(blockSize-1))
+	size := min(want, have+free&^(blockSize-1))
 	if size <= have {
 		return nil
 	}
@@ -64,8 +71,11 @@ func (k *segmentManager) refillReserve() error {
 	switch {
 	case err == nil:
 		r.bytes.Store(size)
+		if size == want {
+			r.takenBytes.Store(0)
+		}
 	case errors.Is(err, ErrPreallocateUnsupported):
-		r.wantBytes = 0 // the lane has already logged that the file system cannot preallocate
+		r.maxBytes = 0 // the lane has already logged that the file system cannot preallocate
 	case !IsOutOfSpace(err):
 		return fmt.Errorf("allocate %s: %w", path, err)
 	}
@@ -79,7 +89,12 @@ func (l *Lane) compactionFreeBytes() (int64, error) {
 	if err != nil {
 		return 0, fmt.Errorf("get free space of %s: %w", l.dir, err)
 	}
-	return max(free-l.manager.minFreeDiskBytes/2, 0), nil
+	margin := l.manager.minFreeDiskBytes
+	if taken := l.reserve.takenBytes.Load(); taken > 0 {
+		// Otherwise the margin would absorb all space that a small lane frees, and its compaction would stop.
+		margin = min(margin, taken)
+	}
+	return max(free-margin/2, 0), nil
 }
 
 // takeReserve renames the RESERVE file to path and opens it. It returns ErrBusy if the file is being
@@ -91,6 +106,7 @@ func (c *compactor) takeReserve(path string) (File, error) {
 		return nil, ErrBusy
 	}
 	defer r.mu.Unlock()
+	r.takenBytes.Store(max(r.takenBytes.Load(), r.bytes.Load()))
 	defer r.bytes.Store(0) // also after an error, so that the file is created again
 	if err := l.fs.Rename(l.dir+"/"+reserveFileName, path); err != nil {
 		return nil, err

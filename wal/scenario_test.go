@@ -2,6 +2,7 @@ package wal_test
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"maps"
@@ -58,7 +59,8 @@ func runScenario(t *testing.T, diskBytes int64, opts wal.Options, fn func(t *tes
 		if opts.SegmentBytes == 0 {
 			opts.SegmentBytes = 256 << 10
 		}
-		opts.Backend, opts.ZeroAheadBytes, opts.Now = wal.BackendSync, -1, time.Now
+		opts.ZeroAheadBytes = cmp.Or(opts.ZeroAheadBytes, -1)
+		opts.Backend, opts.Now = wal.BackendSync, time.Now
 		s := &scenario{owner: &owner{t: t}, opts: opts, shards: map[uint64]*scenarioShard{}}
 		s.open(faultfs.New(diskBytes))
 		defer func() { _ = s.lane.Close() }() // fn may have closed it

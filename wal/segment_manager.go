@@ -34,6 +34,12 @@ type segmentManager struct {
 
 	wake          chan struct{} // signals that there is work; capacity 1
 	reclaimNeeded atomic.Bool   // data was trimmed or deleted, so segments may be freeable
+	// usedBytes determines the size of new segments. It counts the bytes written to sealed segments,
+	// including those that Open has found, and the batches that have needed a larger segment.
+	usedBytes atomic.Int64
+	// spareBudgetBytes is the space for spares beyond Options.SpareSegments. The compactor sets it.
+	spareBudgetBytes atomic.Int64
+	zeroSavings      zeroSavings
 
 	// The remaining fields belong to the manager goroutine, or to Open before it starts.
 	pool              *filePool
@@ -45,10 +51,7 @@ type segmentManager struct {
 	cannotPreallocate bool
 	diskErrors        int             // see countDiskError
 	failingTasks      map[string]bool // tasks whose ongoing failure has been logged
-	zeroBuf           []byte
-	lastGroupCount    uint64 // groups written at the last check, to detect idleness
-	syncSize          syncSizeEstimator
-	zeroPausedUntil   time.Time // end of the pause in zeroing caused by large syncs
+	lastGroupCount    uint64          // groups written at the last check, to detect idleness
 }
 
 // wakeUp wakes the manager goroutine. It does not block.
@@ -204,6 +207,7 @@ func (k *segmentManager) run() {
 
 const (
 	managerRetryInterval = 200 * time.Millisecond // delay before failed maintenance is retried
+	replaceRetryInterval = 5 * time.Millisecond   // the same while a batch waits for a larger segment
 	zeroChunkBytes       = 1 << 20                // bytes zeroed per sync; limits how long a group can wait
 )
 
@@ -261,7 +265,7 @@ func (k *segmentManager) maintainSegments() time.Duration {
 		}
 	}
 	if l.neededSegmentBytes.Load() > 0 {
-		retryAfter(managerRetryInterval)
+		retryAfter(replaceRetryInterval)
 	}
 	if l.minRejectedBytes.Load() > 0 && !k.recheckFreeSpace() {
 		retryAfter(managerRetryInterval)
@@ -308,7 +312,8 @@ func (k *segmentManager) needsNextSegment() bool {
 		return false
 	}
 	capacity := k.nextSegment.capacityBytes
-	if want := l.neededSegmentBytes.Load(); want > capacity {
+	want := l.neededSegmentBytes.Load()
+	if want > capacity {
 		// reserveSpace adds to reservedBytes and then reads nextSegmentFreeBytes. This code clears
 		// nextSegmentFreeBytes and then reads reservedBytes. Either the append sees that the capacity is
 		// gone, or this code sees the reservation.
@@ -318,13 +323,14 @@ func (k *segmentManager) needsNextSegment() bool {
 		if reserved := l.reservedBytes.Load(); reserved <= max(0, l.activeSegmentFreeBytes.Load()) {
 			k.recycleQueue = append(k.recycleQueue, k.nextSegment)
 			k.nextSegment = nil
+			k.usedBytes.Add(want) // more batches of this size are likely
 			return true
 		}
 		l.nextSegmentFreeBytes.Store(capacity)
 		l.opts.Notify()
 		return false
 	}
-	l.neededSegmentBytes.Store(0)
+	l.neededSegmentBytes.CompareAndSwap(want, 0) // keeps a request that has just arrived
 	return false
 }
 
@@ -351,6 +357,22 @@ func (k *segmentManager) countDiskError(err error) {
 	}
 }
 
+// segmentGrowthFactor is the growth of a new segment for each byte that the lane has used. With the default
+// options, the sixth segment has the full size, so a burst on a new lane meets only four additional rolls.
+const segmentGrowthFactor = 4
+
+// grownSegmentBytes returns the size of a new segment according to the lane's use. The active segment's
+// content does not count, so the result does not depend on when the segment manager runs.
+func (k *segmentManager) grownSegmentBytes() int64 {
+	opts := &k.lane.opts
+	size := min(opts.FirstSegmentBytes, opts.SegmentBytes)
+	if k.lastEpoch > 0 {
+		// The additional half lets the second segment hold a full commit group, with the default options.
+		size += size/2 + segmentGrowthFactor*k.usedBytes.Load()
+	}
+	return min(alignToBlock(size), opts.SegmentBytes)
+}
+
 // createSegment creates the next segment and makes its header and name durable. It reuses a spare
 // of the right size if possible. A new file takes at most an eighth of the free space, unless a
 // single batch needs more, and never uses the disk reserve.
@@ -358,7 +380,7 @@ func (k *segmentManager) createSegment() (*segment, error) {
 	l := k.lane
 	minBytes := max(64<<10, k.segmentSizeFor(minSegmentCapacity))
 	// With very many shards, the checkpoint must not take most of each segment.
-	size := max(l.opts.SegmentBytes, alignToBlock(2*l.checkpointBytes.Load()))
+	size := max(k.grownSegmentBytes(), alignToBlock(2*l.checkpointBytes.Load()))
 	if want := l.neededSegmentBytes.Load(); want > 0 {
 		minBytes = k.segmentSizeFor(want)
 		size = max(size, minBytes)

@@ -86,6 +86,7 @@ func TestSegmentsFitASmallDisk(t *testing.T) {
 	d := faultfs.New(64 << 20)
 	opts := diskOptions(d)
 	opts.SegmentBytes, opts.MaxGroupBytes = 256<<20, 0
+	opts.FirstSegmentBytes = opts.SegmentBytes
 	o := openOwner(t, "l", opts)
 	defer o.mustClose()
 	o.mustPublish(1, 10, 1000)

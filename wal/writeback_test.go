@@ -10,6 +10,7 @@ func TestWritebackStartsOnlyForUnsyncedData(t *testing.T) {
 	var calls atomic.Int32
 	opts := testOptions()
 	opts.SegmentBytes = 16 * writebackBytes
+	opts.FirstSegmentBytes = opts.SegmentBytes
 	opts.SyncInterval, opts.SyncMarkerDelay = time.Hour, time.Hour
 	opts.startWriteback = func(f File, n int64) {
 		calls.Add(1)

@@ -261,6 +261,7 @@ func (w *writer) rollSegment() error {
 		l.manager.setNextSegment(next) // so that Close closes its file
 		return err
 	}
+	l.manager.usedBytes.Add(w.activeSegment.writePos)
 	w.activeSegment = next
 	l.manager.addActiveSegment(next)
 	w.publishFreeBytes()

@@ -301,6 +301,7 @@ func TestNoAllocationOnTheOwnersPath(t *testing.T) {
 	}
 	opts := testOptions()
 	opts.SegmentBytes = 64 << 20
+	opts.FirstSegmentBytes = opts.SegmentBytes
 	r := openTestOwner(t, t.TempDir(), opts)
 	defer r.close()
 	batch := testBatch(1, 0, 4, 256)

@@ -3,6 +3,7 @@ package wal
 import (
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"felix/core/pace"
@@ -93,42 +94,40 @@ func (z *zeroFillState) bytesAhead() int64 {
 }
 
 const (
-	// maxSyncBytesForZeroing is the average number of bytes per sync above which the lane stops
-	// filling segments with zeros in advance. Zeroing saves a file system metadata update of about
-	// 100 us per sync, which matters for small commit groups. Large groups are limited by disk
-	// bandwidth, and zeroing doubles the bytes written.
-	maxSyncBytesForZeroing = 128 << 10
-	// zeroResumeDelay is the idle time after which paused zeroing resumes.
-	zeroResumeDelay = time.Second
-	// syncSizeWindow is the number of syncs over which a syncSizeEstimator averages. A window also
-	// ends after syncSizeWindow*maxSyncBytesForZeroing bytes.
-	syncSizeWindow = 8
+	// journalBytesPerSync is what ext4 writes to its journal when a sync covers blocks that were never
+	// written: a descriptor block, the inode's block and a commit block. XFS writes less, but its syncs
+	// wait for the journal too.
+	journalBytesPerSync = 3 * blockSize
+	// maxZeroSavingsBytes limits a zeroSavings in both directions, and thus how long an earlier load has an
+	// effect. After large groups, zeroing resumes within 256 syncs of one block.
+	maxZeroSavingsBytes = 2 << 20
 )
 
-// A syncSizeEstimator tracks the average number of log bytes per sync.
-type syncSizeEstimator struct {
-	bytesPerSync                          int64 // current estimate; 0 until the first window ends
-	windowStartSyncs, windowStartLogBytes uint64
+// A zeroSavings decides whether zeroing is worthwhile. It is the running sum of the journal bytes that
+// zeroing saves the lane's groups, less the zeros that those groups need. Unlike an average over the last
+// few syncs, it does not let a short lull in a heavy load start megabytes of zeroing.
+type zeroSavings struct{ bytes atomic.Int64 }
+
+// addGroup accounts for a written group of size bytes. The caller holds writer.mu.
+func (z *zeroSavings) addGroup(size int64, synced bool) {
+	sum := z.bytes.Load() - size
+	if synced {
+		sum += journalBytesPerSync
+	}
+	z.bytes.Store(min(max(sum, -maxZeroSavingsBytes), maxZeroSavingsBytes))
 }
 
-// update refreshes the estimate from the lane's cumulative counts of syncs and log bytes.
-func (s *syncSizeEstimator) update(syncs, bytes uint64) {
-	n, grown := syncs-s.windowStartSyncs, bytes-s.windowStartLogBytes
-	if n >= syncSizeWindow || grown >= syncSizeWindow*maxSyncBytesForZeroing {
-		s.bytesPerSync = int64(grown / max(n, 1))
-		s.windowStartSyncs, s.windowStartLogBytes = syncs, bytes
-	}
-}
+// isWorthwhile reports whether the lane should zero ahead. Any goroutine may call it.
+func (z *zeroSavings) isWorthwhile() bool { return z.bytes.Load() >= 0 }
 
 // zeroAhead zeroes a chunk ahead of the log's write position. It returns the delay until the next
-// call, or 0 if the zeros are far enough ahead.
+// call, or 0 if the zeros are far enough ahead or not worthwhile.
 //
 // A group's sync also waits for zeros in the same file, so the active segment is zeroed only when
-// the lane is idle or the groups are about to catch up. While syncs exceed maxSyncBytesForZeroing,
-// zeroing pauses until the lane is idle.
+// the lane is idle or the groups are about to catch up.
 func (k *segmentManager) zeroAhead() time.Duration {
 	l := k.lane
-	if l.opts.ZeroAheadBytes < 0 || k.cannotPreallocate {
+	if l.opts.ZeroAheadBytes < 0 || k.cannotPreallocate || !k.zeroSavings.isWorthwhile() {
 		return 0
 	}
 	k.mu.Lock()
@@ -138,17 +137,6 @@ func (k *segmentManager) zeroAhead() time.Duration {
 	groups := l.stats.groups.Load()
 	busy := groups != k.lastGroupCount
 	k.lastGroupCount = groups
-	k.syncSize.update(l.stats.syncs.Load(), l.stats.logBytes.Load())
-	if k.syncSize.bytesPerSync > maxSyncBytesForZeroing {
-		now := l.now()
-		if busy {
-			k.zeroPausedUntil = now.Add(zeroResumeDelay)
-		}
-		// If the clock was set back, left exceeds zeroResumeDelay and the pause ends.
-		if left := k.zeroPausedUntil.Sub(now); left > 0 && left <= zeroResumeDelay {
-			return max(left/8, pause)
-		}
-	}
 	distance := max(l.opts.ZeroAheadBytes, l.stats.recentLogBytes(l.now(), l.opts.ZeroAheadBytes))
 	target := active
 	if busy && active.zeroFill.bytesAhead() >= distance/4 {
@@ -172,10 +160,7 @@ func (k *segmentManager) zeroAhead() time.Duration {
 			return 0
 		}
 	}
-	if len(k.zeroBuf) < int(to-from) {
-		k.zeroBuf = make([]byte, to-from)
-	}
-	err := k.writeZeros(target.name, k.zeroBuf[:to-from], from)
+	err := k.writeZeros(target.name, zeros[:to-from], from)
 	target.zeroFill.finishChunk(err == nil)
 	if err != nil {
 		k.logFailureOnce("zero", fmt.Errorf("zero %s at byte %d: %w; the segment is used without zeroing",

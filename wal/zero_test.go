@@ -1,30 +1,45 @@
-package wal
+package wal_test
 
-import "testing"
+import (
+	"testing"
+	"time"
 
-func TestSyncSizeEstimator(t *testing.T) {
-	var s syncSizeEstimator
-	var syncs, bytes uint64
-	step := func(n, each uint64) int64 {
-		syncs, bytes = syncs+n, bytes+n*each
-		s.update(syncs, bytes)
-		return s.bytesPerSync
+	"felix/wal"
+)
+
+// addGroups writes n groups to shard 1, each with one record of size bytes, a millisecond apart.
+func (s *scenario) addGroups(n, size int) {
+	s.t.Helper()
+	for range n {
+		s.add(1, 1, size)
+		s.flush()
+		advance(time.Millisecond)
 	}
-	if got := step(syncSizeWindow-1, 1000); got != 0 {
-		t.Fatalf("known after %d syncs: %d", syncSizeWindow-1, got)
-	}
-	if got := step(1, 1000); got != 1000 {
-		t.Fatalf("%d bytes a sync, want 1000", got)
-	}
-	if got := step(syncSizeWindow, 300<<10); got != 300<<10 {
-		t.Fatalf("%d bytes a sync, want 300 KiB", got)
-	}
-	// Without syncs, as in Periodic mode, the estimate is the accumulated byte count.
-	bytes += syncSizeWindow * maxSyncBytesForZeroing
-	if s.update(syncs, bytes); s.bytesPerSync != syncSizeWindow*maxSyncBytesForZeroing {
-		t.Fatalf("%d bytes without a sync, want %d", s.bytesPerSync, syncSizeWindow*maxSyncBytesForZeroing)
-	}
-	if got := step(syncSizeWindow, 100); got != 100 {
-		t.Fatalf("%d bytes a sync, want 100", got)
-	}
+}
+
+func TestZeroingFollowsTheSizeOfSyncs(t *testing.T) {
+	opts := wal.Options{SegmentBytes: 4 << 20, ZeroAheadBytes: 128 << 10}
+	runScenario(t, 1<<30, opts, func(t *testing.T, s *scenario) {
+		for _, phase := range []struct {
+			name         string
+			groups, size int
+			wantsZeros   bool
+		}{
+			{"groups of three blocks", 50, 11 << 10, true},
+			{"groups of four blocks", 50, 13 << 10, false},
+			{"large groups", 10, 300 << 10, false},
+			{"a short lull", 50, 100, false},
+			{"small groups again", 200, 100, true},
+			{"large groups again", 10, 300 << 10, false},
+		} {
+			s.addGroups(phase.groups, phase.size) // lets the lane adapt
+			before := s.lane.StatsOffCore().ZeroedBytes
+			s.addGroups(phase.groups, phase.size)
+			advance(time.Minute) // idleness must not resume the zeroing
+			if zeroed := s.lane.StatsOffCore().ZeroedBytes - before; (zeroed > 0) != phase.wantsZeros {
+				t.Errorf("%s: %d bytes were zeroed", phase.name, zeroed)
+			}
+		}
+		s.check()
+	})
 }

@@ -14,7 +14,7 @@ import (
 // stopped standalone machine.
 func (w *world) storeUnreadableProducers(m *machine, lane, shard uint64) {
 	const producersSlot = 1
-	options := wal.Options{Lane: lane, FS: m.disk, Now: time.Now}
+	options := wal.Options{Lane: lane, FS: m.disk, Now: time.Now, SegmentBytes: 256 << 10}
 	log, _, err := wal.Open(cluster.LaneDir("lanes", lane), options)
 	w.must(err)
 	batch := wal.Batch{Kind: wal.KindSnapshotSlot, Slot: producersSlot, Shard: shard, Records: []byte{0xff}}

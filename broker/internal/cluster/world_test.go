@@ -277,7 +277,7 @@ func (p *process) options(disk *faultfs.Disk) func(uint64, *shard.Host) wal.Opti
 			SegmentBytes:   256 << 10, ZeroAheadBytes: -1, SpareSegments: 1, ReserveBytes: 1, CheckpointBytes: 64 << 10,
 			SyncMarkerDelay: 250*time.Millisecond + time.Duration(lane+1),
 			CompactionDelay: simPurgeAfter / 8, PurgeAfter: simPurgeAfter,
-			ScrubInterval: p.w.scrubInterval,
+			ScrubInterval: p.w.scrubInterval, FirstSegmentBytes: 64 << 10,
 		}
 	}
 }

@@ -45,7 +45,9 @@ func newAdmissionTest(t *testing.T, limits Limits, config queue.Config) *admissi
 func (a *admissionTest) open(t *testing.T) {
 	o := shardtest.Options{SkipOwnerChecks: true, Host: shard.HostConfig{NowMicros: a.wallMicros.Load}}
 	o.Setup = withLimits(a.limits).Setup
-	a.broker = openBroker(t, o, shardtest.Durable{Dir: "d", Streams: a.streams, WAL: wal.Options{FS: a.disk, SegmentBytes: 8 << 20}})
+	// The first segment must hold all writes of a test that stalls the disk.
+	log := wal.Options{FS: a.disk, SegmentBytes: 8 << 20, FirstSegmentBytes: 8 << 20}
+	a.broker = openBroker(t, o, shardtest.Durable{Dir: "d", Streams: a.streams, WAL: log})
 	a.s = a.Stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 }
 

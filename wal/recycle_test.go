@@ -1,0 +1,60 @@
+package wal_test
+
+import (
+	"testing"
+	"time"
+
+	"felix/wal"
+)
+
+// A slow lane with padded groups, whose retention frees three segments at a time, needs neither zeros nor
+// compaction.
+func TestSteadyRetentionWritesEachByteOnce(t *testing.T) {
+	runScenario(t, 1<<30, wal.Options{ZeroAheadBytes: 128 << 10}, func(t *testing.T, s *scenario) {
+		const groupsPerRound, retainedRounds = 90, 5
+		var before wal.Stats
+		for round := range 14 {
+			s.addGroups(groupsPerRound, 5000)
+			if round >= retainedRounds {
+				s.trim(1, s.shard(1).end()-retainedRounds*groupsPerRound)
+			}
+			advance(time.Minute)
+			if round == retainedRounds+2 {
+				before = s.checkStats()
+			}
+		}
+		after := s.checkStats()
+		written := int64(after.LogBytes - before.LogBytes)
+		s.atMost("bytes zeroed", int64(after.ZeroedBytes-before.ZeroedBytes), written/10)
+		s.atMost("bytes copied", int64(after.CompactionWrittenBytes-before.CompactionWrittenBytes), written/10)
+		s.check()
+	})
+}
+
+func TestSparesAreRemoved(t *testing.T) {
+	for _, tc := range []struct {
+		name      string
+		change    func(s *scenario)
+		maxSpares int64
+	}{
+		{"after an hour", func(*scenario) { advance(time.Hour) }, 0},
+		{"on a full disk", func(s *scenario) { takeFreeSpace(s.disk) }, 0},
+		{"with the live data", func(s *scenario) { s.delete(1) }, 1},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			runScenario(t, 1<<30, wal.Options{}, func(t *testing.T, s *scenario) {
+				s.addGroups(300, 20000)
+				advance(time.Second)
+				s.trim(1, 80)
+				advance(10 * time.Minute)
+				if spares := s.files(".spare"); len(spares) != 4 {
+					t.Fatalf("the spares are %v, want four", spares)
+				}
+				tc.change(s)
+				advance(time.Minute) // a compaction may leave a new spare, which stays for 30 s
+				s.atMost("spares", int64(len(s.files(".spare"))), tc.maxSpares)
+				s.checkStats()
+			})
+		})
+	}
+}
