@@ -406,6 +406,7 @@ func (b *history) verifyShard(stream string, shard int) {
 		for _, p := range b.w.running() {
 			if s := p.shard(stream, shard); p.catalog.Layout().Lane(s.LaneID()).ReplicaOn(p.m.id) != nil {
 				from, have, ok := p.contents(s)
+				ok = ok && b.w.verifyLargestTimestamp(s)
 				if replicas++; !ok || replicas > 1 && (from != start || !slices.Equal(have, payloads)) {
 					return false
 				}

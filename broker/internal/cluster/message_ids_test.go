@@ -85,7 +85,8 @@ func batchWithIDs(rng *rand.Rand, next *int) (records []byte) {
 	id := max(*next-rng.IntN(8), 0)
 	for range 1 + rng.IntN(3) {
 		headers := record.AppendID(nil, fmt.Sprint(id))
-		records = record.AppendWithAttributes(records, "", false, headers, nil)
+		meta := record.Meta{HasTimestamp: true, TimestampMillis: 1<<50 + int64(id*37%101)} // unordered, in the future
+		records = record.AppendWithMeta(records, meta, "", false, headers, nil)
 		id += 1 + rng.IntN(2)
 	}
 	*next = max(*next, id)
