@@ -112,6 +112,7 @@ func (w *writer) run() {
 				return
 			}
 			w.handleGroup(g)
+			w.runOverdueWork()
 			continue
 		default:
 		}
@@ -133,22 +134,48 @@ func (w *writer) run() {
 			w.handleGroup(g)
 		case j := <-w.jobs:
 			w.mu.Lock()
-			j.reply <- w.runJob(j)
-			w.armIdleTimer()
-			l.opts.Notify() // the job's reservation may have caused an ErrBusy
+			w.handleJob(j)
 		case <-w.commitSignal:
 			w.mu.Lock()
 			w.onCommit()
 		case <-w.syncTimer.C:
 			w.mu.Lock()
-			w.syncTimerArmed = false
-			w.syncActiveSegment()
+			w.onSyncTimer()
 		case <-w.idleTimer.C:
 			w.mu.Lock()
 			w.writeSyncMarker()
 			l.opts.Notify()
 		}
 	}
+}
+
+// runOverdueWork performs a periodic sync and a job that are due, because the queue of a saturated standalone lane
+// never empties. A replica's queue empties before each sync.
+func (w *writer) runOverdueWork() {
+	if w.replicated {
+		return
+	}
+	select {
+	case <-w.syncTimer.C:
+		w.onSyncTimer()
+	default:
+	}
+	select {
+	case j := <-w.jobs:
+		w.handleJob(j)
+	default:
+	}
+}
+
+func (w *writer) onSyncTimer() {
+	w.syncTimerArmed = false
+	w.syncActiveSegment()
+}
+
+func (w *writer) handleJob(j *writeJob) {
+	j.reply <- w.runJob(j)
+	w.armIdleTimer()
+	w.lane.opts.Notify() // the job's reservation may have caused an ErrBusy
 }
 
 // onCommit applies a new commit index and notifies the owner.
