@@ -9,7 +9,7 @@
 //	recreation_test.go  a librdkafka group whose topic is deleted and created again
 //	kcat_test.go        kcat
 //	tools_test.go       Apache Kafka's command-line tools
-//	frameworks_test.go  Kafka Connect and Kafka Streams
+//	frameworks_test.go  Kafka Connect, Kafka Streams and Spring Kafka
 //	quickstart_test.go  the programs of docs/kafka.md, as they are printed
 //	differential*       the same raw requests to felixd and to Apache Kafka's broker
 //

@@ -131,3 +131,22 @@ func TestStreamsRestoresItsState(t *testing.T) {
 		changelogRecords += int64(len(records))
 	}
 }
+
+// Spring Kafka's @RetryableTopic copies the exception and its stack trace into the headers of a failed record.
+// If the broker rejects those headers, the partition never gets past the record.
+func TestSpringDeadLettersALargeRecord(t *testing.T) {
+	skipIfShort(t)
+	t.Parallel()
+	endpoint := startDevelopmentBroker(t)
+	printed := output(t, 3*time.Minute, java(t, "SpringRetry", endpoint.Brokers))
+	_, result, _ := strings.Cut(printed, "result: ") // Libraries print to the same stream.
+	var attempts, valueBytes, headerBytes, next int
+	_, err := fmt.Sscan(result, &attempts, &valueBytes, &headerBytes, &next)
+	if err != nil {
+		t.Fatalf("%v in the output:\n%s", err, printed)
+	}
+	t.Logf("the dead letter has %d bytes of headers", headerBytes)
+	if attempts < 3 || valueBytes != 7000 || headerBytes <= 16<<10 || next != 42 {
+		t.Errorf("got %q, want 3 attempts, 7000 bytes of value, over 16 KiB of headers and the next value 42", result)
+	}
+}
