@@ -2,6 +2,7 @@ package wal
 
 import (
 	"errors"
+	"math"
 	"slices"
 
 	"felix/wal/record"
@@ -142,15 +143,16 @@ type offsetRun struct {
 	from               record.Offset
 	count, bytes       uint32
 	maxTimestampMillis int64
+	saving             savingRate
 }
 
-func (r *offsetRun) extent(seg *segment) extent {
-	return extent{r.from, r.count, r.bytes, seg, r.maxTimestampMillis}
+func (r *offsetRun) extent(seg *segment) ratedExtent {
+	return ratedExtent{extent{r.from, r.count, r.bytes, seg, r.maxTimestampMillis}, r.saving}
 }
 
 const (
 	footerHeaderSize = 24
-	offsetRunSize    = 32
+	offsetRunSize    = 36
 )
 
 // footerGroupBytes returns the size of a footer's group, without the shard ends in its header.
@@ -171,6 +173,7 @@ func appendFooter(dst []byte, f *footer) []byte {
 		dst = le.AppendUint32(dst, r.count)
 		dst = le.AppendUint32(dst, r.bytes)
 		dst = le.AppendUint64(dst, uint64(r.maxTimestampMillis))
+		dst = le.AppendUint32(dst, math.Float32bits(float32(r.saving)))
 	}
 	return appendStoredSlots(dst, f.slots)
 }
@@ -189,8 +192,9 @@ func parseFooter(p []byte) (*footer, error) {
 	f.runs = make([]offsetRun, 0, runs)
 	for b := range slices.Chunk(p[:runs*offsetRunSize], offsetRunSize) {
 		r := offsetRun{le.Uint64(b), record.Offset(le.Uint64(b[8:])), le.Uint32(b[16:]), le.Uint32(b[20:]),
-			int64(le.Uint64(b[24:]))}
-		if r.from+record.Offset(r.count) <= r.from || r.bytes == 0 {
+			int64(le.Uint64(b[24:])), savingRate(math.Float32frombits(le.Uint32(b[32:])))}
+		isRateValid := r.saving >= 0 && r.saving <= math.MaxUint32 // false for NaN
+		if r.from+record.Offset(r.count) <= r.from || r.bytes == 0 || !isRateValid {
 			return nil, errBadMetadata
 		}
 		f.runs = append(f.runs, r)

@@ -243,19 +243,20 @@ func (w *compactedWriter) indexBatch(b *Batch, at batchLocation) {
 	}
 	ref := newBatchRef(b, at)
 	w.refs.add(ref)
-	w.footer.addToRuns(ref)
+	w.footer.addToRuns(ref, savingRateOf(b, at.size))
 }
 
 // addToRuns adds a batch to the footer's runs. Batches must be added by shard and offset.
-func (f *footer) addToRuns(ref batchRef) {
+func (f *footer) addToRuns(ref batchRef, saving savingRate) {
 	if n := len(f.runs); n > 0 {
 		last := &f.runs[n-1]
 		if e := last.extent(nil); last.shard == ref.shard && e.to() == ref.from {
+			last.saving = last.saving.mixedWith(last.bytes, saving, ref.size)
 			last.count += ref.count
 			last.bytes += ref.size
 			last.maxTimestampMillis = max(last.maxTimestampMillis, ref.maxTimestampMillis)
 			return
 		}
 	}
-	f.runs = append(f.runs, offsetRun{ref.shard, ref.from, ref.count, ref.size, ref.maxTimestampMillis})
+	f.runs = append(f.runs, offsetRun{ref.shard, ref.from, ref.count, ref.size, ref.maxTimestampMillis, saving})
 }

@@ -106,6 +106,33 @@ func TestSmallCompactedSegmentsAreMerged(t *testing.T) {
 	})
 }
 
+func TestSavedBytesSurviveCompactionAndRestart(t *testing.T) {
+	runScenario(t, 1<<30, wal.Options{SegmentBytes: 64 << 10}, func(t *testing.T, s *scenario) {
+		var want int64
+		add := func() {
+			for i := range 60 {
+				base, _ := s.lane.End(1)
+				b := &wal.Batch{Kind: wal.KindRecords, Shard: 1, Base: base, Count: 1, Records: records(1, base, 1, 3000)}
+				if i%3 > 0 {
+					want += int64(len(b.Records) - 500)
+					b.SetOpaqueBody(make([]byte, 500), 255, 0)
+				}
+				_, err := s.lane.Append(b, wal.OnCommit, 0)
+				s.must(err)
+				s.flush()
+				s.add(2, 1, 100)
+				s.flush()
+			}
+		}
+		for i, step := range []func(){add, s.restart, func() { s.delete(2) }, s.compact, add, s.restart} {
+			step()
+			if got := s.lane.ContentsOffCore(1).SavedBytes; got < want-100 || got > want+100 {
+				t.Fatalf("step %d: %d bytes are saved, want about %d", i, got, want)
+			}
+		}
+	})
+}
+
 func TestCompactionIsPaced(t *testing.T) {
 	const rate = 64 << 10
 	runScenario(t, 1<<30, wal.Options{CompactionBytesPerSec: rate}, func(t *testing.T, s *scenario) {

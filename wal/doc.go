@@ -17,6 +17,7 @@
 //	batch_index.go      the index from offsets to batches; index_file.go is its format on disk
 //	read*.go            reads by offset and by time, and the limits of retention
 //	timestamps.go       the search by producer timestamp
+//	saving.go           the bytes that compression saves, at 4 bytes of memory per compressed extent
 //	recover*.go         recovery; open.go applies its result to the files
 //	segment_manager.go  segment creation; reclaim.go and recycle.go free segments
 //	remove.go           the gradual removal of large files
@@ -134,7 +135,8 @@
 //	             shards x (id, start, end, last time); segments x epoch
 //	             slots x slot; replica state (see index.appendReplicaState)
 //	footer       u32 runs, u32 slots, bytes and number of the data batches that were written
-//	             runs x (shard, first offset, u32 records, u32 bytes, i64 largest timestamp in ms)
+//	             runs x (shard, first offset, u32 records, u32 bytes, i64 largest timestamp in ms,
+//	                     f32 bytes that compression has saved per stored byte)
 //	             slots x slot
 //	slot         shard, epoch, offset, u32 position, u32 bytes, u32 crc, u8 slot, 3 x u8 0
 //

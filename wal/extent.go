@@ -54,24 +54,36 @@ func (s *shardIndex) overlappingExtents(from, to record.Offset) []extent {
 	return rest[:sort.Search(len(rest), func(i int) bool { return rest[i].from >= to })]
 }
 
-// account adds e to the totals of the shard and of e's segment if sign is 1, or subtracts it if sign
-// is -1.
-func (s *shardIndex) account(e *extent, sign int64) {
+// account adds the extent at position i to the totals of the shard and of its segment if sign is 1, or
+// subtracts it if sign is -1.
+func (s *shardIndex) account(i int, sign int64) {
+	e := &s.extents[i]
+	s.savedBytes += sign * s.savings.at(i).savedBytes(e.bytes)
+	s.accountStored(e, sign)
+}
+
+// accountStored is like account, but omits the saved bytes.
+func (s *shardIndex) accountStored(e *extent, sign int64) {
 	s.storedRecords += sign * int64(e.count)
 	s.storedBytes += sign * int64(e.bytes)
 	e.seg.liveBytes.Add(sign * int64(e.bytes))
 }
 
 // putExtent makes e the location of its offsets, replacing any other location.
-func (s *shardIndex) putExtent(e extent) {
+func (s *shardIndex) putExtent(e ratedExtent) {
 	i := len(s.extents)
 	if i > 0 && s.extents[i-1].to() > e.from {
 		s.removeRange(e.from, e.to())
 		i = s.searchExtents(e.from)
 	}
-	s.account(&e, 1)
 	if i > 0 {
 		if prev := &s.extents[i-1]; prev.seg == e.seg && prev.to() == e.from {
+			s.accountStored(&e.extent, 1)
+			if old := s.savings.at(i - 1); old != 0 || e.saving != 0 {
+				mixed := old.mixedWith(prev.bytes, e.saving, e.bytes)
+				s.savings.set(i-1, mixed)
+				s.savedBytes += mixed.savedBytes(prev.bytes+e.bytes) - old.savedBytes(prev.bytes)
+			}
 			prev.count += e.count
 			prev.bytes += e.bytes
 			prev.maxTimestampMillis = max(prev.maxTimestampMillis, e.maxTimestampMillis)
@@ -82,9 +94,9 @@ func (s *shardIndex) putExtent(e extent) {
 }
 
 // putClippedExtent is like putExtent for the part of e within [from, to), which must overlap e.
-func (s *shardIndex) putClippedExtent(e extent, from, to record.Offset) {
+func (s *shardIndex) putClippedExtent(e ratedExtent, from, to record.Offset) {
 	part := e.clip(from, to)
-	s.putExtent(part)
+	s.putExtent(ratedExtent{part, e.saving})
 	if part.count < e.count {
 		s.markEstimated(part.from)
 	}
@@ -104,13 +116,15 @@ func (s *shardIndex) isEstimated(e extent) bool {
 	return i < len(s.estimatedAt) && s.estimatedAt[i] < e.to()
 }
 
-// insertExtent inserts e at position i. A long list grows by a sixteenth, because append would leave
+// insertExtent inserts and accounts e at position i. A long list grows by a sixteenth, because append would leave
 // up to a quarter of the lane's largest data structure unused.
-func (s *shardIndex) insertExtent(i int, e extent) {
+func (s *shardIndex) insertExtent(i int, e ratedExtent) {
 	if n := len(s.extents); n == cap(s.extents) && n >= 256 {
 		s.extents = append(make([]extent, 0, n+n/16), s.extents...)
 	}
-	s.extents = slices.Insert(s.extents, i, e)
+	s.extents = slices.Insert(s.extents, i, e.extent)
+	s.savings.insert(i, e.saving)
+	s.account(i, 1)
 	e.seg.extentCount.Add(1)
 }
 
@@ -126,27 +140,28 @@ func (s *shardIndex) removeRange(from, to record.Offset) {
 	}
 	first, last := s.extents[i], s.extents[j-1]
 	for k := i; k < j; k++ {
-		s.account(&s.extents[k], -1)
+		s.account(k, -1)
 	}
 	isAffected := func(at record.Offset) bool { return first.from <= at && at < last.to() }
 	s.estimatedAt = slices.DeleteFunc(s.estimatedAt, isAffected)
 	if first.from < from {
 		s.markEstimated(first.from)
 		s.extents[i] = first.clip(first.from, from)
-		s.account(&s.extents[i], 1)
+		s.account(i, 1)
 		i++
 	}
 	if last.to() > to {
 		s.markEstimated(to)
 		rest := last.clip(to, last.to())
-		s.account(&rest, 1)
 		if i == j { // the range was inside a single extent
-			s.insertExtent(i, rest)
+			s.insertExtent(i, ratedExtent{rest, s.savings.at(i - 1)})
 			return
 		}
 		j--
 		s.extents[j] = rest
+		s.account(j, 1)
 	}
+	s.savings.remove(i, j)
 	switch {
 	case i == 0 && j == len(s.extents):
 		s.extents = nil
@@ -174,7 +189,7 @@ func (s *shardIndex) setStart(start record.Offset) {
 
 // putCompactedExtent makes e, which is in a compacted segment, the location of its retained offsets.
 // Offsets that were backfilled after the compaction began keep their location.
-func (s *shardIndex) putCompactedExtent(e extent) {
+func (s *shardIndex) putCompactedExtent(e ratedExtent) {
 	end := min(e.to(), s.end)
 	for from := max(e.from, s.start); from < end; {
 		to, next := end, end

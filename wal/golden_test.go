@@ -162,12 +162,12 @@ func TestGoldenReplicaState(t *testing.T) {
 	}}
 	seg := &segment{}
 	want.shards[8] = &shardIndex{id: 8, start: 2, end: 9}
-	want.shards[8].putClippedExtent(extent{from: 2, count: 7, bytes: 70, seg: seg}, 5, 9)
+	want.shards[8].putClippedExtent(ratedExtent{extent: extent{from: 2, count: 7, bytes: 70, seg: seg}}, 5, 9)
 
 	// The decoder must remove the hole [2, 5) from an extent that covers the whole shard.
 	r := recovery{idx: newIndex(), checkpoint: &checkpoint{segmentEpochs: []uint64{15}}}
 	r.idx.shards[8] = &shardIndex{id: 8, start: 2, end: 9}
-	r.idx.shards[8].putExtent(extent{from: 2, count: 7, bytes: 70, seg: seg})
+	r.idx.shards[8].putExtent(ratedExtent{extent: extent{from: 2, count: 7, bytes: 70, seg: seg}})
 	r.restoreReplicaState(checkFormat(t, "replica_state", want.appendReplicaState(nil)))
 	checkDecoded(t, r.idx, want, nil)
 }
@@ -176,7 +176,7 @@ func goldenFooter() *footer {
 	return &footer{
 		dataBytes: 1, dataBatches: 2,
 		runs: []offsetRun{
-			{shard: 3, from: 4, count: 5, bytes: 6, maxTimestampMillis: 17},
+			{shard: 3, from: 4, count: 5, bytes: 6, maxTimestampMillis: 17, saving: 2.5},
 			{shard: 7, from: 8, count: 9, bytes: 10, maxTimestampMillis: -1},
 		},
 		slots: []storedSlot{{shard: 11, slot: 12, offset: 13, batchLocation: batchLocation{14, 15, 16}}},

@@ -44,6 +44,8 @@ type shardIndex struct {
 	extents           []extent
 	storedRecords     int64 // sum over the extents
 	storedBytes       int64 // sum over the extents
+	savedBytes        int64 // sum over the extents
+	savings           savingRates
 	slots             []slotLocation
 	lastListedInGroup uint64 // sequence of the last group whose shard ends list this shard
 	lastPendingGroup  uint64 // sequence of the last group whose pendingEntry lists this shard
@@ -114,7 +116,8 @@ func (x *index) apply(b *Batch, seg *segment, at batchLocation) {
 func (s *shardIndex) applyRecords(b *Batch, seg *segment, at batchLocation) {
 	ref := newBatchRef(b, at)
 	seg.addBatchRef(ref)
-	e := extent{from: b.Base, count: b.Count, bytes: at.size, seg: seg, maxTimestampMillis: ref.maxTimestampMillis}
+	e := ratedExtent{saving: savingRateOf(b, at.size)}
+	e.extent = extent{from: b.Base, count: b.Count, bytes: at.size, seg: seg, maxTimestampMillis: ref.maxTimestampMillis}
 	if b.backfilled {
 		if max(b.Base, s.start) < min(b.End(), s.end) {
 			s.putClippedExtent(e, s.start, s.end)
@@ -143,7 +146,8 @@ func (x *index) buildFooter(seg *segment) *footer {
 			if s.isEstimated(e) {
 				e.bytes = uint32(seg.batchRefs.batchBytes(id, e.from, e.to()))
 			}
-			f.runs = append(f.runs, offsetRun{id, e.from, e.count, e.bytes, e.maxTimestampMillis})
+			saving := s.savings.at(s.searchExtents(e.from))
+			f.runs = append(f.runs, offsetRun{id, e.from, e.count, e.bytes, e.maxTimestampMillis, saving})
 		}
 	}
 	return f

@@ -142,7 +142,7 @@ func writeSparseLog(t *testing.T, dir string, segments, segmentBytes int64, shar
 		if epoch <= uint64(segments) {
 			content := footer{dataBytes: segmentBytes, dataBatches: int64(shards)}
 			for shard := range uint64(shards) {
-				content.runs = append(content.runs, offsetRun{shard + 1, base, recordsPerRun, runBytes, now / 1000})
+				content.runs = append(content.runs, offsetRun{shard + 1, base, recordsPerRun, runBytes, now / 1000, 0})
 			}
 			footer := group(&h, &Batch{Kind: kindFooter, Time: now, Records: appendFooter(nil, &content)})
 			at := segmentBytes - blockSize - int64(len(footer))

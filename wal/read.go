@@ -98,6 +98,8 @@ type ShardContents struct {
 	RecordCount uint64 `json:"records"`
 	// Bytes is the approximate encoded size of the records, including batch headers.
 	Bytes int64 `json:"bytes"`
+	// SavedBytes estimates how much larger Bytes would be if the opaque batches were decoded.
+	SavedBytes int64 `json:"saved_bytes,omitempty"`
 	// FirstTimeMicros and LastTimeMicros are the append times of the first and the last record, in
 	// Unix microseconds. They are 0 if the shard is empty.
 	FirstTimeMicros int64 `json:"first_time_micros"`
@@ -120,6 +122,7 @@ func (l *Lane) ContentsOffCore(shard uint64) (c ShardContents) {
 	c.LastTimeMicros = s.lastAppendMicros
 	c.RecordCount = uint64(s.storedRecords) - uint64(s.end-c.End)
 	c.Bytes = s.storedBytes
+	c.SavedBytes = s.savedBytes
 	c.FirstTimeMicros, _ = s.firstTimeInMemory()
 	return c
 }

@@ -10,7 +10,7 @@ import (
 // applyCompactedSegments points the index at the data in the compacted segments, after the log has been
 // replayed. doc.go explains why that is correct after a crash at any step of a compaction.
 func (r *recovery) applyCompactedSegments() error {
-	extents := map[uint64][]extent{} // by shard, oldest segment first
+	extents := map[uint64][]ratedExtent{} // by shard, oldest segment first
 	for _, seg := range r.compactedSegments {
 		content, err := r.readCompactedFooter(seg)
 		if err != nil {
@@ -49,7 +49,7 @@ func (r *recovery) readCompactedFooter(seg *segment) (*footer, error) {
 	seg.dataBatches.Store(scanned.dataBatches)
 	content = &footer{slots: scanned.slots}
 	for _, ref := range scanned.refs.sorted() {
-		content.addToRuns(ref)
+		content.addToRuns(ref, 0) // the references have no saving rates, so the shard reports too few saved bytes
 	}
 	return content, nil
 }
@@ -70,7 +70,7 @@ func (r *recovery) applyCompactedSlot(seg *segment, slot storedSlot) {
 
 // applyCompactedExtents adds a shard's extents in the compacted segments to the index. list is sorted by
 // segment, oldest first.
-func (r *recovery) applyCompactedExtents(id uint64, list []extent) {
+func (r *recovery) applyCompactedExtents(id uint64, list []ratedExtent) {
 	from, to := list[0].from, record.Offset(0)
 	minEnd := record.Offset(0)
 	for _, e := range list {
@@ -105,8 +105,12 @@ func (r *recovery) applyCompactedExtents(id uint64, list []extent) {
 	i := len(s.overlappingExtents(0, to))
 	later := slices.Clone(s.extents[i:])
 	s.extents = s.extents[:i]
+	laterSavings := s.savings.cut(i)
 	for _, e := range list {
 		s.putCompactedExtent(e)
+	}
+	for k, rate := range laterSavings {
+		s.savings.set(len(s.extents)+k, rate)
 	}
 	s.extents = slices.Concat(s.extents, later)
 }
