@@ -18,8 +18,9 @@ import (
 // zstdWindowBytes is the window that the reference implementation uses at level 1.
 const zstdWindowBytes = 512 << 10
 
-// A bodyWriter holds the reusable buffers and encoders of Compress. Each encoder is created on first use.
-type bodyWriter struct {
+// A Compressor holds the reusable buffers and encoders of Compress. Each encoder is created on first use.
+// The zero value is ready to use. It is not safe for concurrent use.
+type Compressor struct {
 	plain  []byte
 	output bytes.Buffer
 	gzip   *gzip.Writer
@@ -27,7 +28,7 @@ type bodyWriter struct {
 	zstd   *zstd.Encoder
 }
 
-var bodyWriters = sync.Pool{New: func() any { return new(bodyWriter) }}
+var compressorPool = sync.Pool{New: func() any { return new(Compressor) }}
 
 // Compress appends a body with the given records to dst. The records must have passed record.Check and, if
 // hasAttributes is set, record.CheckAttributes. It returns dst and false if codec is CodecNone or unknown, if the body
@@ -35,11 +36,17 @@ var bodyWriters = sync.Pool{New: func() any { return new(bodyWriter) }}
 //
 // During the call, it occupies two pooled buffers of about the size of the records, and an encoder of up to 2 MiB.
 func Compress(dst []byte, codec Codec, records []byte, hasAttributes bool) (body []byte, ok bool) {
+	w := compressorPool.Get().(*Compressor)
+	defer compressorPool.Put(w)
+	return w.Compress(dst, codec, records, hasAttributes)
+}
+
+// Compress is like the function Compress, for a caller that accounts for the memory of its compressors.
+func (w *Compressor) Compress(dst []byte, codec Codec, records []byte, hasAttributes bool) (body []byte, ok bool) {
 	if codec == CodecNone || codec > CodecZstd || len(records) <= headerBytes {
 		return dst, false
 	}
-	w := bodyWriters.Get().(*bodyWriter)
-	defer w.release()
+	defer w.trimBuffers()
 	first, _ := record.Next(records)
 	f := formOfRecord(first, hasAttributes)
 	var e Encoder
@@ -77,15 +84,30 @@ func formOfRecord(rec []byte, hasAttributes bool) form {
 	return formComplete
 }
 
-// release returns w to the pool, unless its buffers have become too large.
-func (w *bodyWriter) release() {
-	if cap(w.plain)+w.output.Cap() <= maxPooledBufferBytes {
-		bodyWriters.Put(w)
+// maxKeptBufferBytes limits the buffers of an idle Compressor. It suffices for Kafka's default batch limit of 1 MiB.
+const maxKeptBufferBytes = 4 << 20
+
+// trimBuffers frees the buffers if they have become too large.
+func (w *Compressor) trimBuffers() {
+	if cap(w.plain)+w.output.Cap() > maxKeptBufferBytes {
+		w.plain, w.output = nil, bytes.Buffer{}
 	}
 }
 
-// compress returns the compressed form of src, which is valid until release.
-func (w *bodyWriter) compress(codec Codec, src []byte) (compressed []byte, err error) {
+// MemoryBytes returns an upper estimate of the memory that w keeps between calls.
+func (w *Compressor) MemoryBytes() int {
+	const encoderBytes = 2 << 20
+	size := cap(w.plain) + w.output.Cap()
+	for _, exists := range [...]bool{w.gzip != nil, w.lz4 != nil, w.zstd != nil} {
+		if exists {
+			size += encoderBytes
+		}
+	}
+	return size
+}
+
+// compress returns the compressed form of src, which is valid until the next call.
+func (w *Compressor) compress(codec Codec, src []byte) (compressed []byte, err error) {
 	w.output.Reset()
 	w.output.Grow(snappy.MaxEncodedLen(len(src))) // no other codec expands its input more
 	switch codec {
@@ -118,7 +140,7 @@ func (w *bodyWriter) compress(codec Codec, src []byte) (compressed []byte, err e
 }
 
 // writeStream compresses src with an encoder that writes to w.output.
-func (w *bodyWriter) writeStream(encoder io.WriteCloser, src []byte) ([]byte, error) {
+func (w *Compressor) writeStream(encoder io.WriteCloser, src []byte) ([]byte, error) {
 	_, err := encoder.Write(src)
 	err = errors.Join(err, encoder.Close())
 	return w.output.Bytes(), err
