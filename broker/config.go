@@ -72,6 +72,9 @@ type (
 	Consistency = model.Consistency
 	// DeliveryGuarantee is the delivery guarantee of a stream: at least once or at most once.
 	DeliveryGuarantee = model.Delivery
+	// Compression is the form in which a durable stream stores new records: "producer" (the default),
+	// "uncompressed", "zstd", "lz4", "snappy" or "gzip".
+	Compression = model.Compression
 	// StreamPatch lists the settings that Catalog.PatchStream changes.
 	StreamPatch = catalog.Patch
 	// An OverflowPolicy determines how a record is handled when a subscriber's queue is full.

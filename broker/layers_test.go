@@ -97,7 +97,7 @@ broker/api:            broker/rbac broker/health
                        ~coordinator/classic ~coordinator/consumer
 ~service:              core/poison core/intrusive core/pace core wal/record wal netio/flow netio fanout
                        broker/rbac broker/health ~model ~quota ~auth ~queue ~route ~logread ~shard ~inspect ~kv
-                       ~groups ~catalog
+                       ~groups ~catalog ~fair netio/kafkabatch
 ~flx:                  core/poison core/intrusive core wal/record wal netio/wire netio/sockets netio/flow netio
                        fanout broker/rbac ~model ~quota ~queue ~route ~logread ~shard ~inspect ~kv ~groups
                        ~catalog ~cluster ~service netio/kafkabatch

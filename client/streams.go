@@ -357,6 +357,9 @@ type StreamOptions struct {
 	// LogAppendTime makes Kafka clients see and search the append time of each record instead of its [Timestamp].
 	// This client still receives both times.
 	LogAppendTime bool
+	// Compression makes the broker store the records of all publishers as "zstd", "lz4", "snappy", "gzip" or
+	// "uncompressed". A codec needs a durable stream. "" and "producer" keep each batch as it was sent.
+	Compression string
 }
 
 // CreateStream creates a stream in the client's namespace, and blocks until the broker responds or
@@ -369,6 +372,7 @@ func (c *Client) CreateStream(ctx context.Context, stream string, o StreamOption
 	return c.sendStreamChange(ctx, "create", stream, &wire.StreamCreate{
 		Scope: c.wireScope(stream), Shards: o.Shards, InMemory: o.InMemory, LogAppendTime: o.LogAppendTime,
 		MaxAgeNanos: uint64(o.MaxAge), MaxBytes: uint64(o.MaxBytes), DedupWindowNanos: uint64(o.DedupWindow),
+		Compression: o.Compression,
 	})
 }
 

@@ -26,6 +26,8 @@ type Stream struct {
 	MaxLagSeconds     uint32     `json:"max_lag_seconds,omitempty"` // zero means 60
 	// DedupWindowSeconds is how long the stream remembers message IDs. Zero means 120.
 	DedupWindowSeconds uint32 `json:"dedup_window_seconds,omitempty"`
+	// Compression is the form in which new records are stored. Empty means "producer".
+	Compression string `json:"compression,omitempty"`
 	// MaxMessageBytes is the Kafka topic setting max.message.bytes. It does not limit native publishes.
 	MaxMessageBytes int `json:"max_message_bytes,omitempty"`
 	// LogAppendTime is true if Kafka clients see the append time of new records as their timestamp.
@@ -50,6 +52,8 @@ type StreamContents struct {
 	Records uint64 `json:"records"`
 	// Bytes is the approximate size of the records, including per-batch overhead.
 	Bytes int64 `json:"bytes"`
+	// SavedBytes is about how much larger the records would be without compression.
+	SavedBytes int64 `json:"saved_bytes,omitempty"`
 	// FirstOffset is the offset of the oldest record. For a whole stream, it is the minimum over the
 	// non-empty shards.
 	FirstOffset uint64 `json:"first_offset"`
@@ -111,6 +115,9 @@ type StreamRequest struct {
 	// DedupWindowSeconds is how long the stream remembers message IDs, at most 86,400. Zero selects the
 	// default of 120.
 	DedupWindowSeconds *uint32 `json:"dedup_window_seconds,omitempty"`
+	// Compression is the form in which a durable stream stores new records. With "producer", the default, a batch
+	// stays as its producer sent it. The other values are "uncompressed", "zstd", "lz4", "snappy" and "gzip".
+	Compression *string `json:"compression,omitempty"`
 }
 
 // A RetentionRequest sets the [Retention] of a stream. A nil limit selects the broker's default. Zero

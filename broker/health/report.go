@@ -52,6 +52,13 @@ type Traffic struct {
 	AckP99      Seconds `json:"ack_p99_seconds"`
 	Lag         Seconds `json:"lag_seconds"`  // lag of the slowest subscriber
 	StoredBytes int64   `json:"stored_bytes"` // size of a single replica
+	// SavedBytes is about how much larger StoredBytes would be without compression.
+	SavedBytes int64 `json:"saved_bytes,omitempty"`
+}
+
+// CompressionRatio returns the uncompressed size of records divided by their stored size. It is 1 without records.
+func CompressionRatio(storedBytes, savedBytes int64) float64 {
+	return 1 + float64(savedBytes)/float64(max(storedBytes, 1))
 }
 
 // Add merges o into t. Rates and sizes are summed, and latency and lag take the maximum.
@@ -60,6 +67,7 @@ func (t *Traffic) Add(o Traffic) {
 	t.InBytesPerSec += o.InBytesPerSec
 	t.OutRecordsPerSec += o.OutRecordsPerSec
 	t.StoredBytes += o.StoredBytes
+	t.SavedBytes += o.SavedBytes
 	t.AckP99 = max(t.AckP99, o.AckP99)
 	t.Lag = max(t.Lag, o.Lag)
 }
@@ -71,6 +79,8 @@ type Stream struct {
 	Durable        bool    `json:"durable"`
 	Retention      Seconds `json:"retention_seconds,omitempty"` // 0 means unlimited
 	RetentionBytes int64   `json:"retention_bytes,omitempty"`   // per shard; 0 means unlimited
+	// Compression is the stream's compression setting. Empty means "producer".
+	Compression string `json:"compression,omitempty"`
 	// Uncompacted is set for a Kafka topic that asks for compaction and keeps every record instead.
 	Uncompacted bool `json:"uncompacted,omitempty"`
 	// RetentionPin is set if a group keeps the retention by settled groups from deleting finished records.

@@ -29,6 +29,17 @@ func TestPubLargeRecord(t *testing.T) {
 	}
 }
 
+func TestStreamCompression(t *testing.T) {
+	f := newFixture(t, broker.Config{})
+	for _, step := range [][2]string{{"create", "zstd"}, {"set", "uncompressed"}} {
+		f.mustRun("", "stream", step[0], "logs", "--compression", step[1])
+		f.mustRun("", "pub", "logs", strings.Repeat("x", 1000))
+		if got := f.mustRun("", "stream", "info", "logs"); !strings.Contains(got, step[1]+"; compression ratio") {
+			t.Errorf("after %v:\n%s", step, got)
+		}
+	}
+}
+
 func TestStreamTimestampType(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	for _, step := range [][2]string{{"create", "LogAppendTime"}, {"set", "CreateTime"}, {"set", "LogAppendTime"}} {

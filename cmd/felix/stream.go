@@ -58,6 +58,7 @@ type streamSettingFlags struct {
 	fsyncMode, slowSubscriberPolicy, maxLag, dedupWindow string
 	retentionBytes, retentionAge, retainUntilSettledBy   string
 	timestampType                                        string
+	compression                                          string
 }
 
 func (p *streamSettingFlags) addFlags(cmd *cobra.Command) {
@@ -74,6 +75,8 @@ func (p *streamSettingFlags) addFlags(cmd *cobra.Command) {
 	flags.StringVar(&p.maxLag, "max-lag", "", "subscriber lag above which a problem is reported; 0 uses the default of 1m")
 	flags.StringVar(&p.dedupWindow, "dedup-window", "",
 		"how long a message ID is remembered to drop duplicates, at most 24h; 0 uses the default of 2m")
+	flags.StringVar(&p.compression, "compression", "",
+		"how new records are stored: zstd, lz4, snappy, gzip, uncompressed or producer (default for a new stream: producer)")
 	flags.StringVar(&p.retentionBytes, "retention-bytes", "",
 		"maximum size of each shard, such as 10GiB or unlimited; 0 uses the broker's setting")
 	flags.StringVar(&p.timestampType, "timestamp-type", "",
@@ -115,6 +118,14 @@ func (p *streamSettingFlags) addToRequest(
 	} else if p.dedupWindow != "" {
 		return usageError(cmd,
 			fmt.Sprintf("invalid --dedup-window %q; use a duration in whole seconds, such as 30s or 1h", p.dedupWindow))
+	}
+	switch p.compression {
+	case "":
+	case "zstd", "lz4", "snappy", "gzip", "uncompressed", "producer":
+		body["compression"] = p.compression
+	default:
+		return usageError(cmd,
+			fmt.Sprintf("invalid --compression %q; use zstd, lz4, snappy, gzip, uncompressed or producer", p.compression))
 	}
 	unlimitedAge, unlimitedSize := p.retentionAge == "forever", p.retentionBytes == "unlimited"
 	size, err := humanize.ParseBytes(p.retentionBytes)
@@ -308,6 +319,7 @@ func (a *app) streamInfoCommand() *cobra.Command {
 			{"retention", formatRetention(s)},
 			{"max lag", effectiveMaxLag(s).String()},
 			{"dedup", cmp.Or(health.Seconds(s.DedupWindowSeconds), defaultDedupWindow).String()},
+			{"codec", formatCompression(s)},
 		}, topicSettingRows(s)...))
 		if err != nil || s.Contents == nil {
 			return err
@@ -322,6 +334,19 @@ func (a *app) streamInfoCommand() *cobra.Command {
 		fmt.Fprintln(a.stdout)
 		return printTable(a.stdout, []string{"SHARD", "RECORDS", "SIZE", "FIRST", "LAST", "OLDEST", "NEWEST"}, rows)
 	})
+}
+
+// formatCompression returns a stream's compression setting, and its ratio if it has compressed records.
+func formatCompression(s api.Stream) string {
+	if !s.Durable {
+		return "-"
+	}
+	setting := cmp.Or(s.Compression, "producer")
+	if c := s.Contents; c != nil && c.SavedBytes > 0 {
+		return fmt.Sprintf("%s; compression ratio %.1f (%s uncompressed)", setting,
+			health.CompressionRatio(c.Bytes, c.SavedBytes), formatBytes(c.Bytes+c.SavedBytes))
+	}
+	return setting
 }
 
 // topicSettingRows returns a table row for each setting that a Kafka client has stored with the stream.
@@ -378,7 +403,7 @@ func (a *app) streamSetCommand() *cobra.Command {
 		setsShards := cmd.Flags().Changed("shards")
 		if p == (streamSettingFlags{}) && !setsShards {
 			return usageError(cmd, "no setting to change; specify --fsync, --on-slow, --max-lag, --retention, "+
-				"--retention-bytes, --retention-settled, --dedup-window, --timestamp-type or --shards")
+				"--retention-bytes, --retention-settled, --dedup-window, --compression, --timestamp-type or --shards")
 		}
 		c := a.newAdminClient(cmd, writeAccess)
 		body := map[string]any{}

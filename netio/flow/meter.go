@@ -19,6 +19,10 @@ const (
 	MemoryReplayRings // recent records of shards
 	MemoryCacheValues // values of caches
 
+	// MemoryCompressors is the pooled encoders for streams with a compression setting. It belongs to no class and to
+	// no tenant, and the size of the pool limits it.
+	MemoryCompressors
+
 	// These kinds are state, which only its tenant can delete.
 
 	MemoryShards // fixed costs of shards, and the state of idempotent producers
@@ -31,7 +35,7 @@ const (
 
 var memoryKindNames = [MemoryKinds]string{
 	"connections", "credentials", "windows", "requests", "responses", "deliveries",
-	"replay_rings", "cache_values", "shards", "groups", "keys",
+	"replay_rings", "cache_values", "compressors", "shards", "groups", "keys",
 }
 
 // String returns the name of the kind in metrics and logs.

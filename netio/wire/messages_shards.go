@@ -14,6 +14,8 @@ type StreamCreate struct {
 	DedupWindowNanos uint64
 	// LogAppendTime makes Kafka clients see append times instead of producer timestamps.
 	LogAppendTime bool
+	// Compression is the stream's compression setting; "" selects the default.
+	Compression string
 }
 
 func (m *StreamCreate) MessageType() string { return TypeStreamCreate }
@@ -26,6 +28,7 @@ func (m *StreamCreate) encodeOrDecode(f *fieldCodec) {
 	omitZeroUintField(f, "max_bytes", &m.MaxBytes)
 	omitZeroUintField(f, "dedup_window_nanos", &m.DedupWindowNanos)
 	f.optionalBoolField("log_append_time", &m.LogAppendTime)
+	f.optionalStringField("compression", &m.Compression)
 }
 
 // StreamGrow raises the shard count of a stream. It is a felix extension.

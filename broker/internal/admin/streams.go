@@ -209,6 +209,9 @@ func parseStreamConfig(b *api.StreamRequest) (model.StreamConfig, error) {
 		c.DedupWindow = time.Duration(*b.DedupWindowSeconds) * time.Second
 	}
 	c.LogAppendTime = b.LogAppendTime != nil && *b.LogAppendTime
+	if b.Compression != nil {
+		c.Compression = model.Compression(*b.Compression)
+	}
 	if b.Region != nil {
 		c.Region = *b.Region
 	}
@@ -258,6 +261,7 @@ func parseStreamPatch(b *api.StreamRequest, current *shard.Stream) (catalog.Patc
 	if b.DedupWindowSeconds != nil {
 		patch.DedupWindow = new(time.Duration(*b.DedupWindowSeconds) * time.Second)
 	}
+	patch.Compression = (*model.Compression)(b.Compression)
 	if b.Consistency != nil {
 		patch.Consistency = new(model.Consistency)
 		parseEnum(reject, "consistency", b.Consistency, model.ParseConsistency, patch.Consistency, validConsistencies)
@@ -398,6 +402,7 @@ func (s *Server) streamJSON(stream *shard.Stream) api.Stream {
 		response.Routing = c.Routing.String()
 	}
 	response.DedupWindowSeconds = uint32(settings.DedupWindow / time.Second)
+	response.Compression = string(settings.Compression)
 	response.MaxMessageBytes = settings.MaxMessageBytes
 	response.LogAppendTime = settings.LogAppendTime
 	response.TopicConfig = strings.Fields(string(settings.TopicConfig))
@@ -438,6 +443,7 @@ func (s *Server) streamWithStatsJSON(ctx context.Context, stream *shard.Stream) 
 	}
 	for _, c := range contents {
 		h := api.StreamContents{Records: c.RecordCount, Bytes: c.Bytes, FirstOffset: uint64(c.Start), NextOffset: uint64(c.End)}
+		h.SavedBytes = c.SavedBytes
 		if c.FirstTimeMicros != 0 {
 			h.FirstTime = time.UnixMicro(c.FirstTimeMicros).UTC()
 		}
@@ -456,6 +462,7 @@ func (s *Server) streamWithStatsJSON(ctx context.Context, stream *shard.Stream) 
 		}
 		all.Records += h.Records
 		all.Bytes += h.Bytes
+		all.SavedBytes += h.SavedBytes
 		all.FirstOffset = min(all.FirstOffset, h.FirstOffset)
 		all.NextOffset = max(all.NextOffset, h.NextOffset)
 		if h.FirstTime.Before(all.FirstTime) {

@@ -158,7 +158,7 @@ func auditSettings(cfg *model.StreamConfig, s model.Settings) map[string]any {
 		"max_age_seconds": int64(s.Retention.MaxAge.Seconds()), "max_size_bytes": s.Retention.MaxSizeBytes,
 		"settled": s.Retention.SettledGroups, "consistency": s.Consistency, "delivery": s.Delivery,
 		"max_lag_seconds": int64(s.MaxLag.Seconds()), "dedup_window_seconds": int64(s.DedupWindow.Seconds()),
-		"max_message_bytes": int64(s.MaxMessageBytes),
+		"max_message_bytes": int64(s.MaxMessageBytes), "compression": string(s.Compression),
 	}
 	if s.Retention.MaxAge == model.UnlimitedAge {
 		all["max_age_seconds"] = "unlimited"

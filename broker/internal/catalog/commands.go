@@ -336,6 +336,7 @@ type Patch struct {
 	Retention   *model.Retention
 	MaxLag      *time.Duration
 	DedupWindow *time.Duration
+	Compression *model.Compression
 	DisplayName *string // only for caches
 	// Consistency and Delivery are stored and reported, but do not affect the broker's behavior.
 	Consistency *model.Consistency
@@ -386,6 +387,9 @@ func (c *Catalog) PatchStream(ctx context.Context, tenant, namespace, name strin
 		}
 		if p.DedupWindow != nil {
 			settings.DedupWindow = *p.DedupWindow
+		}
+		if p.Compression != nil {
+			settings.Compression = *p.Compression
 		}
 		if p.DisplayName != nil {
 			settings.DisplayName = *p.DisplayName

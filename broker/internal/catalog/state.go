@@ -137,6 +137,7 @@ func (s *stream) currentConfig() model.StreamConfig {
 	cfg.MaxLag = settings.MaxLag
 	cfg.DedupWindow = settings.DedupWindow
 	cfg.MaxMessageBytes = settings.MaxMessageBytes
+	cfg.Compression = settings.Compression
 	cfg.TopicConfig = settings.TopicConfig
 	cfg.LogAppendTime = settings.LogAppendTime
 	if settings.Consistency != "" {

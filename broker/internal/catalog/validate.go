@@ -134,6 +134,12 @@ func checkSettings(cfg *model.StreamConfig, settings model.Settings) error {
 	if w := settings.DedupWindow; w != 0 && (w < time.Second || w > shard.MaxDedupWindow || w%time.Second != 0) {
 		reject("the deduplication window is %v; use whole seconds from 1s to %v, or omit it", w, shard.MaxDedupWindow)
 	}
+	switch c := settings.Compression; {
+	case !c.IsValid():
+		reject("compression is %.40q; use producer, uncompressed, zstd, lz4, snappy or gzip", c)
+	case c.IsCodec() && (!durable || cfg.Kind == model.KindCache):
+		reject("compression is %s, but only durable streams are compressed; omit it, or create a durable stream", c)
+	}
 	if r.MaxSizeBytes < 0 {
 		reject("retention max size is %d bytes; use at least 1, or omit it", r.MaxSizeBytes)
 	}
@@ -160,7 +166,7 @@ func checkSettings(cfg *model.StreamConfig, settings model.Settings) error {
 
 // checkConfigConflict compares the configuration of an existing stream with a requested
 // configuration. It returns a *ConflictError for the first field that differs, or nil if they
-// match. A zero MaxLag, DedupWindow, LogAppendTime or DisplayName in the request matches any value.
+// match. A zero MaxLag, DedupWindow, Compression, LogAppendTime or DisplayName in the request matches any value.
 func checkConfigConflict(object string, existing, requested model.StreamConfig) error {
 	window := cmp.Or(existing.DedupWindow, shard.DefaultDedupWindow)
 	for _, f := range []struct {
@@ -182,6 +188,7 @@ func checkConfigConflict(object string, existing, requested model.StreamConfig) 
 		{"log_append_time", existing.LogAppendTime, requested.LogAppendTime || existing.LogAppendTime},
 		{"max_lag", existing.MaxLag, cmp.Or(requested.MaxLag, existing.MaxLag)},
 		{"dedup_window", window, cmp.Or(requested.DedupWindow, window)},
+		{"compression", existing.Compression.Effective(), cmp.Or(requested.Compression, existing.Compression).Effective()},
 		{"display name", existing.DisplayName, cmp.Or(requested.DisplayName, existing.DisplayName)},
 	} {
 		if f.existing != f.requested {

@@ -20,7 +20,7 @@ func (h *metadataHandler) createStream(m *wire.StreamCreate) error {
 	st := h.stream
 	return st.outbox.replyStatus(st.session.CreateStream(&st.request.requiredPermissions, model.StreamConfig{
 		Tenant: m.TenantID, Namespace: m.Namespace, Name: m.Stream, Shards: m.Shards, Durable: !m.InMemory,
-		LogAppendTime: m.LogAppendTime,
+		LogAppendTime: m.LogAppendTime, Compression: model.Compression(m.Compression),
 		// A value above the range of int64 becomes negative here, and the catalog rejects it.
 		Retention:   model.Retention{MaxAge: time.Duration(m.MaxAgeNanos), MaxSizeBytes: int64(m.MaxBytes)},
 		DedupWindow: time.Duration(m.DedupWindowNanos),

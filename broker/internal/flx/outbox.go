@@ -107,13 +107,22 @@ func (o *outbox) awaitWindowCredit(window *flow.Window) error {
 // or the current run is full.
 func (o *outbox) currentPublishRun() *publishRun {
 	if r := o.unpostedRun; r != nil && len(r.publishes) >= maxPublishesPerRun {
-		o.unpostedRun = nil
-		o.enqueue(r)
+		o.enqueueRun()
 	}
 	if o.unpostedRun == nil {
 		o.unpostedRun = o.stream.conn.server.publishRunPool.get(o.stream)
 	}
 	return o.unpostedRun
+}
+
+// enqueueRun ends the current run. It blocks while it compresses the publishes whose streams ask for that.
+func (o *outbox) enqueueRun() {
+	r := o.unpostedRun
+	o.unpostedRun = nil
+	if r.needsCompression {
+		r.compressedBytes = o.stream.session.CompressRun(o.stream.shares.Requests, r.admitted)
+	}
+	o.enqueue(r)
 }
 
 // flush posts all queued work to the connection's loop. If at most one request is in flight and the
@@ -130,9 +139,8 @@ func (o *outbox) flush() {
 		c.unpostedSettles = nil
 		o.enqueue(s)
 	}
-	if r := o.unpostedRun; r != nil {
-		o.unpostedRun = nil
-		o.enqueue(r)
+	if o.unpostedRun != nil {
+		o.enqueueRun()
 	}
 	if t := o.unpostedTask; t != nil {
 		o.unpostedTask = nil

@@ -43,6 +43,9 @@ type publishRun struct {
 	publishes []publish
 	refs      int // publishes that are incomplete or await encoding; owned by the connection's loop
 
+	needsCompression bool  // set only by the reader's goroutine, never while the loop reads
+	compressedBytes  int64 // reserved from the request budget for the results of the compression
+
 	batch service.Batch
 	guard poison.Guard
 }
@@ -74,6 +77,15 @@ func (r *publishRun) add() *publish {
 		r.publishes = append(r.publishes, publish{})
 	}
 	return &r.publishes[len(r.publishes)-1]
+}
+
+// admitted yields the publishes that Run will submit.
+func (r *publishRun) admitted(yield func(*service.Publish) bool) {
+	for i := range r.publishes {
+		if p := &r.publishes[i]; p.encodedResponse == nil && p.rejection == nil && !yield(&p.Publish) {
+			return
+		}
+	}
 }
 
 // Run implements core.Task. It submits the run's publishes in order, on the connection's loop.
@@ -156,6 +168,10 @@ func (r *publishRun) unref() {
 		return
 	}
 	server := r.stream.conn.server
+	if r.compressedBytes > 0 {
+		r.stream.shares.Requests.Release(r.compressedBytes)
+	}
+	r.needsCompression, r.compressedBytes = false, 0
 	if r.chunk != nil {
 		r.chunk.Release()
 	}

@@ -58,6 +58,9 @@ func (h *publishHandler) tryHandleFrame(c *flow.Chunk, flags wire.Flags, body []
 	if target == nil || h.windowFor(f.Acked()).Full() {
 		return false
 	}
+	if target.Compression().IsCodec() {
+		return false // The loop must not compress.
+	}
 	to := frameTarget(&f)
 	if st.router.assumedShards(target, &to) > target.ShardCount() {
 		return false // The catalog may have to catch up.
@@ -105,6 +108,10 @@ func (h *publishHandler) admit(p *publish, need *rbac.Requirement, to routeTarge
 	p.Shard, p.rejection = h.stream.router.route(need, nil, to)
 	if p.rejection == nil {
 		p.rejection = rejectionFor(h.stream.session.AdmitPublish(&p.Publish, bytes))
+	}
+	if p.rejection == nil && p.NeedsCompression() {
+		h.stream.outbox.unpostedRun.needsCompression = true
+		h.stream.reader.suitsLoop = false
 	}
 }
 

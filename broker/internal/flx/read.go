@@ -111,7 +111,10 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 		key, headers, payload := r.Split()
 		meta := r.Meta()
 		if !st.features.Has(wire.FeatureRecordAttributes) {
-			key, headers, meta = nil, nil, record.Meta{}
+			headers, meta = nil, record.Meta{}
+			if !st.features.Has(wire.FeatureRecordKey) {
+				key = nil
+			}
 		}
 		if key == nil {
 			key = r.Key

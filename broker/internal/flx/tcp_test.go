@@ -26,6 +26,7 @@ func TestOverTCP(t *testing.T) {
 		"BadInput":                                TestBadInput,
 		"ClientCertificateAuthentication":         TestClientCertificateAuthentication,
 		"PublishAndSubscribe":                     TestPublishAndSubscribe,
+		"StreamCompressesPipelinedRecords":        TestStreamCompressesPipelinedRecords,
 		"LargeFrames":                             TestLargeFrames,
 		"PartialFrames":                           TestPartialFrames,
 		"IncompleteFrameTimesOut":                 TestIncompleteFrameTimesOut,

@@ -268,6 +268,10 @@ func (p *produceReader) readPartition(ctx context.Context, topic *produceTopic) 
 	}
 	b.templateOffset = len(p.run.template)
 	p.run.batches = append(p.run.batches, b)
+	if b.rejection == nil {
+		added := &p.run.batches[len(p.run.batches)-1]
+		p.run.compressedBytes += p.conn.session.Compress(p.conn.shares.Requests, &added.Publish)
+	}
 	// A run must not hold memory while the reader waits for the client.
 	if r.body == nil || p.run.isFull() {
 		// Batches without records need no chunk, so the memory budget alone would not stop them from flooding the

@@ -101,6 +101,8 @@ type produceRun struct {
 	reservedBytes int64       // reserved from the request budget in addition to the chunk's own reservation
 	endOverdraft  func()      // releases Server.conversionOverdraft; nil unless the run holds it
 
+	compressedBytes int64 // reserved from the request budget by Session.Compress
+
 	publishes      service.Batch
 	pendingBatches int // batches that have no result yet
 	refs           int // batches that the service has not completed, plus one until the run is encoded
@@ -215,7 +217,7 @@ func (r *produceRun) release() {
 	if r.input != nil {
 		r.input.Release()
 	}
-	c.shares.Requests.Release(r.reservedBytes)
+	c.shares.Requests.Release(r.reservedBytes + r.compressedBytes)
 	if r.endOverdraft != nil {
 		r.endOverdraft()
 	}

@@ -18,12 +18,13 @@ import (
 	"felix/wal"
 )
 
-// This file translates between Kafka's topic settings and shard.Settings. Retention and the message size have
+// This file translates between Kafka's topic settings and shard.Settings. Some, such as retention, have
 // fields of their own, which native clients may change too. All other settings are stored in TopicConfig.
 
 // The topic settings that felix acts on.
 const (
 	settingCleanupPolicy     = "cleanup.policy"
+	settingCompressionType   = "compression.type"
 	settingFlushMessages     = "flush.messages"
 	settingFlushMillis       = "flush.ms"
 	settingMaxMessageBytes   = "max.message.bytes"
@@ -80,7 +81,7 @@ var topicSettings = []topicSetting{
 	textSetting(settingCleanupPolicy, kmsg.ConfigTypeList, "delete", "compact|delete"),
 	intSetting("compression.gzip.level", "-1", -1, 9),
 	intSetting("compression.lz4.level", "9", 1, 17),
-	textSetting("compression.type", kmsg.ConfigTypeString, "producer", "uncompressed|zstd|lz4|snappy|gzip|producer"),
+	textSetting(settingCompressionType, kmsg.ConfigTypeString, "producer", "uncompressed|zstd|lz4|snappy|gzip|producer"),
 	intSetting("compression.zstd.level", "3", -131072, 22),
 	longSetting("delete.retention.ms", "86400000", 0),
 	boolSetting("errors.deadletterqueue.group.enable"),
@@ -290,6 +291,8 @@ func (v topicValues) storeIn(settings *model.Settings) error {
 	if settings.LogAppendTime {
 		delete(stored, settingTimestampType)
 	}
+	settings.Compression = model.Compression(v[settingCompressionType])
+	delete(stored, settingCompressionType)
 	if v.requestsFsync() {
 		settings.FsyncMode = wal.OnCommit
 	}
@@ -310,6 +313,10 @@ func topicValuesOf(settings model.Settings) topicValues {
 	}
 	if settings.LogAppendTime {
 		v[settingTimestampType] = logAppendTime
+	}
+	delete(v, settingCompressionType) // an old backup can have a value that never had an effect
+	if settings.Compression != "" {
+		v[settingCompressionType] = string(settings.Compression)
 	}
 	if v.requestsFsync() && settings.FsyncMode != wal.OnCommit {
 		delete(v, settingFlushMessages)

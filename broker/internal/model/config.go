@@ -155,6 +155,7 @@ type StreamConfig struct {
 	MaxMessageBytes int         `json:"max_message_bytes,omitempty"` // see Settings
 	TopicConfig     TopicConfig `json:"topic_config,omitempty"`
 	LogAppendTime   bool        `json:"log_append_time,omitempty"`
+	Compression     Compression `json:"compression,omitempty"`
 }
 
 // Settings holds the fields of a StreamConfig that can be changed after creation. The catalog
@@ -166,6 +167,7 @@ type Settings struct {
 	MaxLag    time.Duration `json:"max_lag_ns,omitempty"`
 
 	DedupWindow time.Duration `json:"dedup_window_ns,omitempty"`
+	Compression Compression   `json:"compression,omitempty"` // a change affects only later publishes
 
 	DisplayName string `json:"display_name,omitempty"`
 	// Consistency and Delivery hold the names of the values. Empty means the value in StreamConfig.
@@ -189,5 +191,6 @@ func (c *StreamConfig) Settings() Settings {
 		OnSlow: c.OnSlow, FsyncMode: c.FsyncMode, Retention: c.Retention, MaxLag: c.MaxLag, DisplayName: c.DisplayName,
 		DedupWindow: c.DedupWindow, MaxMessageBytes: c.MaxMessageBytes, TopicConfig: c.TopicConfig,
 		LogAppendTime: c.LogAppendTime,
+		Compression:   c.Compression,
 	}
 }

@@ -44,6 +44,7 @@ func emitTrafficMetrics(streams []health.Stream, emit emitFunc) {
 		emit("felix_stream_ack_p99_seconds"+labels, float64(t.AckP99))
 		emit("felix_stream_lag_seconds"+labels, float64(t.Lag))
 		emit("felix_stream_stored_bytes"+labels, float64(t.StoredBytes))
+		emit("felix_stream_uncompressed_bytes"+labels, float64(t.StoredBytes+t.SavedBytes))
 	}
 	var overflow health.Traffic
 	for i := range streams {

@@ -72,6 +72,8 @@ var MetricSections = []MetricSection{
 			"records of the stream sent to its subscribers"},
 		{"felix_stream_records", gauge, "records", "records that the shard holds"},
 		{"felix_stream_stored_bytes", gauge, "bytes", "size of the stream's shards that this broker leads"},
+		{"felix_stream_uncompressed_bytes", gauge, "bytes",
+			"size of the same shards without compression; divide it by their stored size for the compression ratio"},
 		{"felix_streams", gauge, "count", "number of streams"},
 		{"felix_tenants", gauge, "count", "number of tenants"},
 	}},

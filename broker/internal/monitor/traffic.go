@@ -204,6 +204,7 @@ func (s *trafficSampler) describeStream(
 		Shards:         make([]health.Shard, len(samples)),
 		Retention:      health.SecondsOf(samples[0].Retention.MaxAge),
 		RetentionBytes: samples[0].Retention.MaxBytes,
+		Compression:    string(stream.Compression()),
 	}
 	keepsEveryRecord := result.Retention == 0 && result.RetentionBytes == 0 &&
 		stream.Settings().Retention.SettledGroups == ""
@@ -218,6 +219,7 @@ func (s *trafficSampler) describeStream(
 			entry.Broker = s.config.NodeName
 			entry.Core = int(shard.Owner())
 			entry.StoredBytes = sample.Contents.Bytes
+			entry.SavedBytes = sample.Contents.SavedBytes
 			result.RetentionPin.Add(s.findRetentionPin(shard, &samples[i]))
 		}
 		if _, clustered := shard.Route(); clustered {

@@ -50,6 +50,7 @@ func (s *Service) checkPublish(account *Account, p *Publish) error {
 	if p.Compressed != nil && !p.MayStoreCompressed() {
 		p.Compressed = nil
 	}
+	p.selectCodec()
 	if !isStateCleanup(&p.Append) {
 		if err := s.admitStorage(account, p.Shard.Stream(), p.BodyBytes()); err != nil {
 			return err

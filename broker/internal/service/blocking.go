@@ -72,6 +72,12 @@ func (s *Service) Publish(ctx context.Context, a *shard.Append) (record.Offset, 
 	if err := s.admitPublish(flow.Core{}, account, &p.Publish, len(p.Records)); err != nil {
 		return 0, err
 	}
+	if p.NeedsCompression() {
+		memory := account.Usage.Memory
+		requests := s.budgets.Requests.NewShareOnCore(flow.Core{}, memory, memory)
+		reservedBytes := s.compress(account, requests, mergeGroup{[]*Publish{&p.Publish}, p.keyedBytes()})
+		defer requests.Release(reservedBytes)
+	}
 	d := s.dispatchers[a.Shard.Owner()]
 	err := d.loop.PostOffCore(core.Func(func(l *core.Loop) {
 		p.batch.begin(l, d, account, record.KeyHash([]byte(tenant)))

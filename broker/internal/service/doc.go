@@ -1,6 +1,6 @@
 // Package service is the protocol-neutral request path of the broker. A protocol handler, such as
 // package flx or the REST API in package admin, decodes a request, passes it through this package,
-// and encodes the result. The package imports no codec and no handler.
+// and encodes the result. The package imports no handler, and no codec for requests.
 //
 // # The path of a request
 //
@@ -9,6 +9,7 @@
 //	authorize      client's goroutine       Session.Resolve, Session.Authorize (authorize.go)
 //	validate       client's goroutine       Session.AdmitPublish (admit.go)
 //	reserve quota  client's goroutine       Session.AdmitPublish, Session.AdmitCacheWrite (admit.go)
+//	compress       client's goroutine       Session.Compress, Session.CompressRun (compress.go)
 //	reserve slot   origin core              Batch.Add (publish.go)
 //	dispatch       origin to owner core     Dispatcher.SubmitCache, SubmitGroup (operations.go)
 //	execute        owner core               the shard
@@ -51,6 +52,17 @@
 //  6. Requests of one kind from one core reach their shard in the order in which they were
 //     dispatched, and CancelPoll never overtakes its poll. A poll does not complete while its
 //     cancellation is in flight.
+//
+// # Compression
+//
+// Admission compares a batch with its stream's compression setting, and discards a body that has another codec. The
+// client's goroutine then compresses the records before it submits them, which keeps their order and applies
+// backpressure. The tenants take turns with a few compressors, whose encoders are charged to the broker. Temporary
+// buffers are charged to the tenant, and the result to the connection's request budget.
+//
+// A single small record does not shrink. CompressRun therefore merges the consecutive publishes to a shard that one
+// read has returned; it never waits for more. The last of them carries all records through the slot and the shard.
+// The others share its outcome and its timeout, and each gets its own offset and its own calls of the Handler.
 //
 // # Quotas
 //

@@ -8,6 +8,7 @@ import (
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/core/intrusive"
+	"felix/netio/kafkabatch"
 )
 
 // A Publish is a request to append records to a shard. The caller starts with a zero value and fills
@@ -25,6 +26,11 @@ type Publish struct {
 	handler     Handler
 	batch       *Batch
 	nextInBatch *Publish
+
+	merge     *merge           // set if the broker has compressed the records
+	codec     kafkabatch.Codec // the codec that the broker must apply, if any
+	hasDelays bool             // a record has a delivery time
+	isCarried bool             // a later publish of the batch has the records
 
 	// The following fields belong to the origin core.
 	heldBackLink intrusive.Link[Publish] // in slotShare.heldBack
@@ -88,6 +94,9 @@ func (b *Batch) Add(l *core.Loop, p *Publish, h Handler) {
 	p.slotWaiter.Bytes = len(p.Records)
 	p.slotWaiter.Handler = (*publishCallbacks)(p)
 	b.incompleteCount++
+	if p.isCarried {
+		return
+	}
 	if p.WantsAck {
 		p.Deadline = b.queueDeadline
 		if b.last == nil {
@@ -151,9 +160,13 @@ func (p *Publish) dispatch(l *core.Loop) {
 // shed drops a fire-and-forget publish that found no free slot.
 func (p *Publish) shed(l *core.Loop) {
 	p.Err = errShed
-	p.batch.dispatcher.counters.shed++
-	p.batch.account.counters.queueShed.Add(1)
+	count := uint64(1 + len(p.carried()))
+	p.batch.dispatcher.counters.shed += count
+	p.batch.account.counters.queueShed.Add(count)
 	p.Shard.Stream().CountShedPublish(p.RecordCount)
+	for range p.carried() {
+		p.Shard.Stream().CountShedPublish(0) // p.RecordCount includes their records
+	}
 	p.complete(l)
 }
 
@@ -163,6 +176,9 @@ func (p *Publish) complete(l *core.Loop) {
 		panic("BUG: service: publish completed twice")
 	}
 	p.completed = true
+	if p.merge != nil {
+		p.completeCarried(l)
+	}
 	b := p.batch
 	d, share, hadSlot := b.dispatcher, b.slotShare, p.hasSlot
 	d.countersDirty = true
@@ -223,14 +239,23 @@ func (d *Dispatcher) expirePublishes(l *core.Loop) {
 		}
 		for p := b.first; p != nil; p = p.nextInBatch {
 			if p.hasSlot && !p.completed && !p.timedOut {
-				p.timedOut = true
-				d.counters.countFailure(true)
-				d.countersDirty = true
-				p.handler.OnTimeout(l, TimeoutError(p.Shard, timeout))
+				p.timeOut(l, TimeoutError(p.Shard, timeout))
 			}
 		}
 	}
 	d.inFlightBatches.armTimer(l, timeout)
+}
+
+// timeOut reports the unknown outcome of p and of the publishes that it carries.
+func (p *Publish) timeOut(l *core.Loop, err error) {
+	for _, earlier := range p.carried() {
+		earlier.timeOut(l, err)
+	}
+	d := p.batch.dispatcher
+	p.timedOut = true
+	d.counters.countFailure(true)
+	d.countersDirty = true
+	p.handler.OnTimeout(l, err)
 }
 
 // rejectQueuedPublishes rejects the publishes that request an ack and have waited Limits.QueueWait
@@ -251,7 +276,7 @@ func (d *Dispatcher) rejectQueuedPublishes(l *core.Loop) {
 			if d.cancelSlotWait(share, p) {
 				remaining--
 				b.awaitingSlotCount--
-				b.account.counters.queueRejected.Add(1)
+				b.account.counters.queueRejected.Add(uint64(1 + len(p.carried())))
 				p.Err = err
 				p.complete(l)
 			}

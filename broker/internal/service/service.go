@@ -43,6 +43,7 @@ type Service struct {
 	config             Config
 	limits             atomic.Pointer[Limits]
 	budgets            *Budgets
+	compressors        *compressorPool
 	streamCatalog      *catalog.Catalog
 	cacheCatalog       *catalog.Catalog
 	dispatchers        []*Dispatcher // indexed by core
@@ -65,6 +66,7 @@ func New(config Config) (*Service, error) {
 	s := &Service{config: config, streamCatalog: config.Catalog, cacheCatalog: config.Catalog.Caches()}
 	s.limits.Store(new(config.Limits.WithDefaults()))
 	s.budgets = newBudgets(s.Limits(), config.Tenants)
+	s.compressors = newCompressorPool(len(config.Cores.Loops()), config.Tenants)
 	s.accounts.init(config.Quotas, config.Tenants, config.Cores.NowOffCore, config.Catalog.ViewAccess)
 	for _, loop := range config.Cores.Loops() {
 		s.dispatchers = append(s.dispatchers, newDispatcher(s, loop))

@@ -50,15 +50,20 @@ func (h *Host) recordsToStore(a *Append) (records []byte, attributed bool) {
 	if growth == 0 {
 		return a.Records, a.HasAttributes
 	}
-	records = slices.Grow(h.keyedRecordsBuf[:0], len(a.Records)+growth)
-	key := string(a.Key)
-	for payload := range record.All(a.Records) {
-		records = record.AppendWithAttributes(records, key, true, nil, payload)
-	}
+	records = a.AppendKeyedRecords(slices.Grow(h.keyedRecordsBuf[:0], len(a.Records)+growth))
 	if cap(records) <= maxKeyedRecordsBufferBytes {
 		h.keyedRecordsBuf = records
 	}
 	return records, true
+}
+
+// AppendKeyedRecords appends the records of a batch without attributes to dst, each with the batch's key.
+func (a *Append) AppendKeyedRecords(dst []byte) []byte {
+	key := string(a.Key)
+	for payload := range record.All(a.Records) {
+		dst = record.AppendWithAttributes(dst, key, true, nil, payload)
+	}
+	return dst
 }
 
 // maxKeyedRecordsBufferBytes limits the buffer that recordsToStore reuses. Larger batches allocate.

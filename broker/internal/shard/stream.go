@@ -179,6 +179,9 @@ func (s *Stream) ShardName(index uint32) string {
 // Settings returns the stream's current settings.
 func (s *Stream) Settings() model.Settings { return *s.settings.Load() }
 
+// Compression returns the current compression setting. Any goroutine may call it.
+func (s *Stream) Compression() model.Compression { return s.settings.Load().Compression }
+
 // Deleted reports whether the stream was deleted. Its shards are closed shortly afterwards, each on
 // its loop.
 func (s *Stream) Deleted() bool { return s.deleted.Load() }

@@ -209,6 +209,14 @@ export const storedSize = (status, s) =>
     ? '?'
     : formatBytes(s.stored_bytes)
 
+// compressionLabel formats a stream's compression setting, and its ratio if it has compressed records.
+export function compressionLabel(s) {
+  const setting = s.durable ? (s.compression ?? 'producer') : 'none'
+  if (!s.saved_bytes) return setting
+  const bytes = s.stored_bytes + s.saved_bytes
+  return `${setting}, ratio ${(bytes / s.stored_bytes).toFixed(1)} (${formatBytes(bytes)} uncompressed)`
+}
+
 export const shardTable = (status, stream) =>
   table(
     'shards',

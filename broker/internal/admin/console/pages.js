@@ -3,6 +3,7 @@
 import {fetchJSON, queryString} from './api.js'
 import {
   brokerTable,
+  compressionLabel,
   plots,
   retentionLabel,
   shardTable,
@@ -147,6 +148,7 @@ export const stream = {
         ['Published', `${formatNumber(s.in)} records/s, ${formatBytes(s.in_bytes)}/s`],
         ['Delivered', `${formatNumber(s.out)} records/s`],
         ['Stored', storedSize(status, s)],
+        ['Compression', compressionLabel(s)],
         ['Retention', retentionLabel(s)],
       ]),
       h('p.row', link('messages', {stream}, 'Messages'), link('messages', {stream, live: 1}, 'Live tail')),
