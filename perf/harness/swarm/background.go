@@ -57,6 +57,16 @@ func growStreams(a *app) {
 	})
 }
 
+var compressionSettings = []string{"producer", "uncompressed", "zstd", "lz4", "snappy", "gzip"}
+
+// changeCompression gives random streams a random compression setting, so that their shards mix all forms of batches.
+func changeCompression(a *app) {
+	a.repeat(300*time.Millisecond, func() {
+		request := api.StreamRequest{Compression: new(pick(a.random, compressionSettings...))}
+		a.mustRequest(http.MethodPatch, a.durableStream().path(), request, nil)
+	})
+}
+
 // dataLanes returns the IDs of the lanes that hold shards.
 func (a *app) dataLanes() (lanes []uint64) {
 	var report api.StorageReport

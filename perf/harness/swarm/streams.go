@@ -97,6 +97,9 @@ func (a *app) createStream(name string, isDurable bool) {
 	if a.has("retention-by-group") && isDurable {
 		request.Retention.SettledByGroups = []string{"worker-pool"}
 	}
+	if setting := pick(r, compressionSettings...); a.has("stream-compression") && isDurable {
+		request.Compression = &setting
+	}
 	a.mustRequest(http.MethodPost, namespacePath+"/streams", request, nil)
 	s := &stream{
 		name: name, isDurable: isDurable, sizes: a.newSizeMix(name), history: newHistory(),
