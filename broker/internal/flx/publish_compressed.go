@@ -77,6 +77,7 @@ func (h *publishHandler) handleCompressed(c *flow.Chunk, f *wire.Publish, body [
 		return nil
 	}
 	p.rejection = rejectionFor(st.session.AdmitUncharged(&p.Publish))
+	h.scheduleCompression(p)
 	return nil
 }
 

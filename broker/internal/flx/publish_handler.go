@@ -109,6 +109,11 @@ func (h *publishHandler) admit(p *publish, need *rbac.Requirement, to routeTarge
 	if p.rejection == nil {
 		p.rejection = rejectionFor(h.stream.session.AdmitPublish(&p.Publish, bytes))
 	}
+	h.scheduleCompression(p)
+}
+
+// scheduleCompression marks the current run if the broker must compress p, its last publish.
+func (h *publishHandler) scheduleCompression(p *publish) {
 	if p.rejection == nil && p.NeedsCompression() {
 		h.stream.outbox.unpostedRun.needsCompression = true
 		h.stream.reader.suitsLoop = false

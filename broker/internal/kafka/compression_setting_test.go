@@ -30,8 +30,12 @@ func TestCompressionTypeAppliesToEveryProducer(t *testing.T) {
 	native, rest := b.dialNative(), http.Client{Transport: b.httpTransport()}
 	var offset, compressedBytes int64
 	for _, test := range []struct{ setting, want string }{
-		{"gzip", "gzip gzip gzip gzip"}, {"uncompressed", "none none none none"}, {"zstd", "zstd zstd zstd zstd"},
-		{"producer", "zstd none none none"}, {"lz4", "lz4 lz4 lz4 lz4"}, {"snappy", "snappy snappy snappy snappy"},
+		{"gzip", "gzip gzip gzip gzip gzip"},
+		{"uncompressed", "none none none none none"},
+		{"zstd", "zstd zstd zstd zstd zstd"},
+		{"producer", "zstd none none lz4 none"},
+		{"lz4", "lz4 lz4 lz4 lz4 lz4"},
+		{"snappy", "snappy snappy snappy snappy snappy"},
 	} {
 		a.want("alter", a.alter("logs", kmsg.IncrementalAlterConfigOpSet, "compression.type="+test.setting), nil)
 		a.wantSettings("logs", "compression.type="+test.setting)
@@ -39,6 +43,8 @@ func TestCompressionTypeAppliesToEveryProducer(t *testing.T) {
 			must(t, producer.ProduceSync(ctx, &kgo.Record{Topic: "logs", Value: []byte(value)}).FirstErr())
 		}
 		_, err := native.Publish(ctx, "logs", []byte(value))
+		must(t, err)
+		_, err = native.Publish(ctx, "logs", []byte(value), client.Compression(client.LZ4))
 		must(t, err)
 		response, err := rest.Post("http://"+b.AdminAddr().String()+path+"/records", "application/json",
 			strings.NewReader(`{"key": "k", "payload": "`+value+`"}`))
