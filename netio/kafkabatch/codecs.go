@@ -37,6 +37,8 @@ type decompressor struct {
 	source bytes.Reader
 	gzip   gzip.Reader
 	zstd   *zstd.Decoder // created on first use
+
+	gzipMembers int // in the last gzip stream
 }
 
 var decompressors = sync.Pool{New: func() any { return new(decompressor) }}
@@ -89,19 +91,29 @@ func (d *decompressor) decompressInto(dst []byte, codec Codec, src []byte) ([]by
 	}
 }
 
-func (d *decompressor) decompressGzip(dst, src []byte) ([]byte, error) {
+func (d *decompressor) decompressGzip(dst, src []byte) (out []byte, err error) {
 	d.source.Reset(src)
+	for d.gzipMembers = 1; ; d.gzipMembers++ {
+		dst, err = d.appendGzipMember(dst)
+		if err != nil || d.source.Len() == 0 {
+			return dst, err
+		}
+	}
+}
+
+func (d *decompressor) appendGzipMember(dst []byte) ([]byte, error) {
 	err := d.gzip.Reset(&d.source)
 	if err != nil {
 		return nil, err
 	}
+	d.gzip.Multistream(false)
 	for err == nil && len(dst) < cap(dst) {
 		var n int
 		n, err = d.gzip.Read(dst[len(dst):cap(dst)])
 		dst = dst[:len(dst)+n]
 	}
 	if err == nil {
-		// The buffer is full, which is correct only if the stream ends here.
+		// The buffer is full, which is correct only if the member ends here.
 		_, err = io.ReadFull(&d.gzip, make([]byte, 1))
 		if err == nil {
 			return nil, errOutputLimit
@@ -267,23 +279,4 @@ func decompressLZ4(dst, src []byte) ([]byte, error) {
 		return nil, errors.New("lz4: content size mismatch")
 	}
 	return dst, nil
-}
-
-// isPortable reports whether all common clients can decompress src, which has decompressed to size bytes here.
-func isPortable(codec Codec, src []byte, size int) bool {
-	switch codec {
-	case CodecGzip:
-		// Some clients read only the first member of a stream. The trailer has the size of the last member.
-		return binary.LittleEndian.Uint32(src[len(src)-4:]) == uint32(size)
-	case CodecSnappy:
-		// Only the Java client reads concatenated streams, and it requires a positive version.
-		return !hasXerialHeader(src) ||
-			int32(binary.BigEndian.Uint32(src[len(xerialMagic):])) > 0 && !bytes.Contains(src[1:], []byte(xerialMagic))
-	case CodecLZ4:
-		// The Java client rejects linked blocks, other versions and reserved bits.
-		const optionalFlags = lz4ContentChecksumFlag | lz4ContentSizeFlag | lz4BlockChecksumFlag
-		flags, blockSize := src[len(lz4Magic)], src[len(lz4Magic)+1]
-		return flags&^optionalFlags == lz4Version1Flag|lz4IndependentBlocksFlag && blockSize&0xcf == 0x40
-	}
-	return true
 }

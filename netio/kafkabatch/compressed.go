@@ -120,8 +120,7 @@ type survey struct {
 
 // surveyRecords examines the decompressed records b of a batch that decode has accepted.
 func surveyRecords(batch, b []byte) survey {
-	s := survey{bytes: len(b), maxMillis: math.MinInt64}
-	s.isRegular = isPortable(CodecOf(batch), batch[headerBytes:], len(b))
+	s := survey{isRegular: true, bytes: len(b), maxMillis: math.MinInt64}
 	baseMillis := int64(binary.BigEndian.Uint64(batch[baseTimestampAt:]))
 	hasTimestamps := HasTimestamps(batch)
 	at := 0

@@ -94,6 +94,25 @@ func TestValidateCorrectsOnlyTheHeaderOfARegularBatch(t *testing.T) {
 	}
 }
 
+// lz4BatchEndingWith returns a batch whose block has a long match and then the given sequences, which must yield
+// zeroCount zeros.
+func lz4BatchEndingWith(zeroCount int, sequences string) []byte {
+	const literalBytes = 14
+	plain := encodeRecords(kmsg.Record{Value: make([]byte, 200)})
+	matchBytes := len(plain) - literalBytes - zeroCount
+	block := slices.Concat([]byte{literalBytes<<4 | 15}, plain[:literalBytes],
+		[]byte{1, 0, byte(matchBytes - 15 - lz4MinMatchBytes)}, []byte(sequences))
+	header := binary.LittleEndian.AppendUint32([]byte(lz4Magic+"\x60\x40\x82"), uint32(len(block)))
+	return buildBatch(CodecLZ4, 1, slices.Concat(header, block, make([]byte, 4)))
+}
+
+func TestValidateKeepsTheShortestValidEndOfAnLZ4Block(t *testing.T) {
+	batch := lz4BatchEndingWith(12, "\x03\x01\x00\x50\x00\x00\x00\x00\x00")
+	if _, body, err := Validate(nil, slices.Clone(batch), 1<<20); !bytes.Equal(body, batch) {
+		t.Errorf("got %x, want %x: %v", body, batch, err)
+	}
+}
+
 func irregularBatches() map[string][]byte {
 	gzip := compressors[0].compress
 	one := encodeRecords(kmsg.Record{Value: compressibleValue})
@@ -101,7 +120,14 @@ func irregularBatches() map[string][]byte {
 		return buildBatch(CodecGzip, 2, gzip(slices.Concat(one, []byte{byte(2 * len(rec))}, []byte(rec))))
 	}
 	blocks := lz4Compressor(lz4.ChecksumOption(false))(one)[lz4MinHeaderBytes+8:]
+	flaggedEnd := lz4Compressor(lz4.ChecksumOption(false))(one)
+	flaggedEnd[len(flaggedEnd)-1] = 0x80
 	return map[string][]byte{
+		"empty gzip member": buildBatch(CodecGzip, 1, slices.Concat(gzip(nil), gzip(one))),
+		"LZ4 end with flag": buildBatch(CodecLZ4, 1, flaggedEnd),
+		"LZ4 final match":   lz4BatchEndingWith(0, ""),
+		"LZ4 four literals": lz4BatchEndingWith(4, "\x40\x00\x00\x00\x00"),
+		"LZ4 late match":    lz4BatchEndingWith(11, "\x02\x01\x00\x50\x00\x00\x00\x00\x00"),
 		"offset delta":      withSecond("\x00\x00\x08\x01\x01\x00"),
 		"record attributes": withSecond("\x80\x00\x02\x01\x01\x00"),
 		"key length of -2":  withSecond("\x00\x00\x02\x03\x01\x00"),

@@ -51,7 +51,7 @@ func Decode(dst, batch []byte, maxBytes int) ([]byte, error) {
 }
 
 // decode converts a batch that has passed checkFraming into records of form f. scratchBytes limits the decompressed
-// size. If found is not nil, it receives the survey of a valid compressed batch.
+// size. If found is not nil, it receives the survey of a valid compressed batch that is portable.
 func decode(dst, batch []byte, f form, maxBytes, scratchBytes int, found *survey) ([]byte, error) {
 	h, err := parseFields(batch)
 	if err != nil {
@@ -59,8 +59,9 @@ func decode(dst, batch []byte, f form, maxBytes, scratchBytes int, found *survey
 	}
 	records := batch[headerBytes:]
 	out := dst
+	var d *decompressor
 	if h.Codec != CodecNone {
-		d := decompressors.Get().(*decompressor)
+		d = decompressors.Get().(*decompressor)
 		defer d.release()
 		records, err = d.decompress(h.Codec, records, scratchBytes)
 		if errors.Is(err, ErrTooLarge) {
@@ -94,7 +95,7 @@ func decode(dst, batch []byte, f form, maxBytes, scratchBytes int, found *survey
 		return dst, fmt.Errorf("%w: %d bytes follow the last of %d records",
 			ErrInvalidRecord, len(records), h.RecordCount)
 	}
-	if found != nil && h.Codec != CodecNone {
+	if found != nil && d != nil && d.isPortable(h.Codec, batch[headerBytes:]) {
 		*found = surveyRecords(batch, all)
 	}
 	return out, nil
