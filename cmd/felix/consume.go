@@ -78,7 +78,8 @@ A record is acknowledged only after its output has been written. If that fails, 
 
 COMMAND gets FELIX_STREAM, FELIX_GROUP, FELIX_SHARD, FELIX_OFFSET and FELIX_ATTEMPT in its
 environment, the key in FELIX_KEY and FELIX_KEY_BASE64, each header in FELIX_HEADER_<NAME>, and all
-headers URL-encoded in FELIX_HEADERS.`,
+headers URL-encoded in FELIX_HEADERS. If the variables for the key or for the headers would exceed
+128 KiB, COMMAND gets FELIX_KEY_OMITTED=1 or FELIX_HEADERS_OMITTED=1 instead.`,
 		Example: "  felix consume orders --group mail -- ./send-mail\n" +
 			"  felix consume orders --group audit >> audit.log",
 		Args:              requireArgCount(1, -1, "a stream and a command"),

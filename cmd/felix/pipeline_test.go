@@ -13,6 +13,7 @@ import (
 
 	"felix/broker"
 	"felix/client"
+	"felix/wal/record"
 )
 
 func TestServerFlagTriesEveryAddress(t *testing.T) {
@@ -122,6 +123,31 @@ func TestHandlerEnvironmentHasNoNULAndNoInheritedMetadata(t *testing.T) {
 	}
 	if !slices.Equal(got, want) {
 		t.Errorf("%q", got)
+	}
+}
+
+func TestHandlerRunsWithKeysAndHeadersOfAnySize(t *testing.T) {
+	const script = `echo "${#FELIX_KEY},$FELIX_KEY_OMITTED,${#FELIX_HEADER_H},${#FELIX_HEADERS},$FELIX_HEADERS_OMITTED"`
+	for _, c := range []struct {
+		keyBytes, headers, valueBytes int
+		want                          string
+	}{
+		{54 << 10, 1, 16 << 10, "55296,,16384,49154,\n"},
+		{1, 4096, 0, "1,,0,12287,\n"},
+		{1 << 20, 1, 1, "0,1,1,5,\n"},
+		{1, 1, 50 << 10, "1,,0,0,1\n"},
+		{1, 100_000, 1, "1,,0,0,1\n"},
+	} {
+		var claim client.Claim
+		claim.Key = []byte(strings.Repeat("k", c.keyBytes))
+		for range c.headers {
+			claim.Headers = record.AppendHeader(claim.Headers, "h", strings.Repeat("%", c.valueBytes), false)
+		}
+		inherited := []string{"FELIX_KEY_OMITTED=1", "FELIX_HEADERS_OMITTED=1", "FELIX_HEADERS=old"}
+		got, err := runHandlerCommand(t.Context(), []string{"sh", "-c", script}, handlerEnviron(inherited, "g", &claim), nil)
+		if err != nil || string(got) != c.want {
+			t.Errorf("%+v: got %q, %v", c, got, err)
+		}
 	}
 }
 
