@@ -32,7 +32,10 @@ func TestPubLargeRecord(t *testing.T) {
 func TestStreamCompression(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	for _, step := range [][2]string{{"create", "zstd"}, {"set", "uncompressed"}} {
-		f.mustRun("", "stream", step[0], "logs", "--compression", step[1])
+		confirmation := f.mustRun("", "stream", step[0], "logs", "--compression", step[1])
+		if strings.Contains(confirmation, step[1]) == (step[1] == "producer") {
+			t.Errorf("--compression %s printed %q", step[1], confirmation)
+		}
 		f.mustRun("", "pub", "logs", strings.Repeat("x", 1000))
 		if got := f.mustRun("", "stream", "info", "logs"); !strings.Contains(got, step[1]+"; compression ratio") {
 			t.Errorf("after %v:\n%s", step, got)
