@@ -5,12 +5,16 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"math/rand/v2"
 	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/netio/wire"
+	"felix/wal/record"
 )
 
 const (
@@ -46,6 +50,13 @@ var kafkaAttacks = overKafka([]*attack{
 			request := a.newProduce(1, bomb, oversized)
 			a.repeatKafka(16, "requests", func(c kafkaConn, _ int) error { return c.produce(request) })
 		},
+	},
+	{
+		name:    "kafka/stored-bombs",
+		summary: "searches, fetches, reads and subscriptions make the broker expand stored batches to 15 MiB",
+		goal:    counts{"searches": 4, "fetches": 4, "reads": 4, "subscriptions": 4},
+		prepare: func(a *attacker) { a.storeBatches(4, 16, newBatch(-1, 15, miB, true)) },
+		start:   startStoredBombReads,
 	},
 	{
 		name:    "kafka/unread-produce",
@@ -100,10 +111,10 @@ var kafkaAttacks = overKafka([]*attack{
 	},
 	{
 		name:    "kafka/time-scans",
-		summary: "32 connections search 4 partitions of 4 MiB for the largest timestamp",
+		summary: "32 connections search 4 partitions by time, and each search loads a batch of 4 MB",
 		goal:    counts{"searches": 16},
-		prepare: func(a *attacker) { a.fillTopic(4, 16) },
-		start:   startTimeScans,
+		prepare: func(a *attacker) { a.storeBatches(4, 4, newBatch(-1, 4000, 1000, false)) },
+		start:   func(a *attacker) { a.startTimeScans(32) },
 	},
 	{
 		name:    "kafka/commits",
@@ -221,8 +232,13 @@ func (a *attacker) createWideTopic() { a.createStream(manyPartitions) }
 
 // fillTopic creates the attack's first stream, and spreads batches of about 1 MiB over its partitions.
 func (a *attacker) fillTopic(partitions, batches int) {
+	a.storeBatches(partitions, batches, newBatch(-1, 1000, 1000, false))
+}
+
+// storeBatches creates the attack's first stream, and spreads count copies of batch over its partitions.
+func (a *attacker) storeBatches(partitions, count int, batch []byte) {
 	a.createStream(uint32(partitions))
-	request := a.newProduce(partitions, slices.Repeat([][]byte{newBatch(-1, 1000, 1000, false)}, batches)...)
+	request := a.newProduce(partitions, slices.Repeat([][]byte{batch}, count)...)
 	a.prepareKafka(func(c kafkaConn) error { return c.produce(request) })
 }
 
@@ -306,20 +322,50 @@ func startTinyEntries(a *attacker) {
 	})
 }
 
-func startTimeScans(a *attacker) {
+func (a *attacker) startTimeScans(connections int) {
 	const largestTimestamp = -3
 	topic := kmsg.ListOffsetsRequestTopic{Topic: a.streamName(0)}
 	for i := range int32(4) {
 		topic.Partitions = append(topic.Partitions,
-			kmsg.ListOffsetsRequestTopicPartition{Partition: i, Timestamp: largestTimestamp})
+			kmsg.ListOffsetsRequestTopicPartition{Partition: i, CurrentLeaderEpoch: -1, Timestamp: largestTimestamp})
 	}
 	request := &kmsg.ListOffsetsRequest{Version: 7, Topics: []kmsg.ListOffsetsRequestTopic{topic}}
-	a.repeatKafka(32, "searches", func(c kafkaConn, _ int) error {
+	a.repeatKafka(connections, "searches", func(c kafkaConn, _ int) error {
 		response, err := c.do(request)
 		if err != nil {
 			return err
 		}
 		return kafkaError(response.(*kmsg.ListOffsetsResponse).Topics[0].Partitions[0].ErrorCode)
+	})
+}
+
+// startStoredBombReads requests single records of compressed batches, which together exceed any cache.
+func startStoredBombReads(a *attacker) {
+	const recordsPerPartition = 60
+	a.startTimeScans(2) // the reads wait in the same queue, and would time out after many searches
+	a.repeatKafka(8, "fetches", func(c kafkaConn, _ int) error {
+		request := a.newFetch(4)
+		for i := range request.Topics[0].Partitions {
+			p := &request.Topics[0].Partitions[i]
+			p.CurrentLeaderEpoch = -1
+			p.FetchOffset = rand.Int64N(recordsPerPartition)
+		}
+		response, err := c.do(request)
+		if err != nil {
+			return err
+		}
+		return kafkaError(response.(*kmsg.FetchResponse).Topics[0].Partitions[0].ErrorCode)
+	})
+	a.repeatRequests(2, a.transport, func(s *clientStream) error {
+		from := rand.N[record.Offset](recordsPerPartition)
+		err := s.request(encode(&wire.StreamRead{Scope: a.streamScope(0), From: from, MaxRecords: 1}))
+		if err == nil {
+			a.count("reads", 1)
+		}
+		return err
+	})
+	a.repeat(4, func(ctx context.Context, _ int) error {
+		return a.subscribeWithoutReading(ctx, 0, record.StartEarliest, 0)
 	})
 }
 
