@@ -86,7 +86,8 @@ func (p *Publish) selectCodec() {
 	if setting == model.CompressionUncompressed {
 		p.Compressed = nil
 	}
-	if !setting.IsCodec() || p.HasIDs || p.Commit != nil || p.hasDelays || p.RecordCount == 0 {
+	hasDelays := p.HasAttributes && !p.HasNoDelays
+	if !setting.IsCodec() || p.HasIDs || p.Commit != nil || hasDelays || p.RecordCount == 0 {
 		return
 	}
 	codec, err := kafkabatch.ParseCodec(string(setting))

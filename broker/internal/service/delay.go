@@ -22,7 +22,6 @@ func (s *Service) checkDeliveryTimes(p *Publish) error {
 		return nil
 	}
 	p.Compressed = nil // the shard looks for delivery times only in plain batches
-	p.hasDelays = true
 	config := &p.Shard.Stream().Config
 	if !config.Durable {
 		return errorf(KindInvalid, "stream %s is in memory and has no consumer groups, so it cannot delay a "+

@@ -29,7 +29,6 @@ type Publish struct {
 
 	merge     *merge           // set if the broker has compressed the records
 	codec     kafkabatch.Codec // the codec that the broker must apply, if any
-	hasDelays bool             // a record has a delivery time
 	isCarried bool             // a later publish of the batch has the records
 
 	// The following fields belong to the origin core.
