@@ -74,7 +74,7 @@ var allLimits = []Limit{
 		Description: "longest time that a record stays unsynced when fsync_mode is periodic; it has no effect " +
 			"in the other modes"},
 	{Field: "Log.CommitDelay", Key: "commit_delay_ms", Unit: "ms", Max: 100,
-		Description: "minimum time between two commit groups of a lane, unless a group is full; trades latency " +
+		Description: "minimum time between commit groups of a lane, unless a group is full; trades latency " +
 			"for fewer syncs and less padding"},
 	{Field: "Log.SegmentBytes", Key: "segment_bytes", Unit: unitBytes, Min: 1 << 20, Max: 4 << 30,
 		Default:     formatSize(wal.DefaultSegmentBytes),

@@ -15,7 +15,6 @@ type steppedBackend struct {
 
 func (b *steppedBackend) Write(f File, bufs [][]byte, off int64, sync bool) error {
 	<-b.steps
-	time.Sleep(5 * time.Millisecond) // outlasts the test's sync interval
 	return b.Backend.Write(f, bufs, off, sync)
 }
 
@@ -28,7 +27,7 @@ func TestPeriodicSyncDoesNotWaitForAnEmptyQueue(t *testing.T) {
 	backend := &steppedBackend{steps: make(chan struct{})}
 	opts := testOptions()
 	opts.SegmentBytes, opts.MaxGroupBytes, opts.GroupBuffers = 1<<20, 4096, 8
-	opts.SyncInterval, opts.SyncMarkerDelay = time.Millisecond, time.Hour
+	opts.SyncInterval, opts.SyncMarkerDelay = time.Nanosecond, time.Hour
 	opts.WrapBackend = func(b Backend) Backend {
 		backend.Backend = b
 		return backend
@@ -43,10 +42,10 @@ func TestPeriodicSyncDoesNotWaitForAnEmptyQueue(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	for range 3 {
+	for range 4 {
 		backend.steps <- struct{}{}
 	}
 	if backend.syncs.Load() == 0 {
-		t.Error("the writer has started a third group, but has not synced the first after its interval")
+		t.Error("the writer has started a fourth group, but has not synced the first after its interval")
 	}
 }

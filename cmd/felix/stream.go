@@ -649,7 +649,7 @@ func storageKind(s api.Stream) string {
 // formatStorage returns "memory" for an in-memory stream, and "disk" with the fsync mode for a
 // durable stream. It adds a compression setting other than the default.
 func formatStorage(s api.Stream) string {
-	if s.Compression != "" && s.Compression != "producer" {
+	if s.Durable && s.Compression != "" && s.Compression != "producer" {
 		return "disk, " + s.Compression + ", fsync " + s.FsyncMode
 	}
 	if s.Durable {

@@ -17,7 +17,6 @@ import (
 	"felix/broker/internal/model"
 	"felix/broker/internal/route"
 	"felix/broker/internal/shard"
-	"felix/core"
 	"felix/core/pace"
 	"felix/replicate"
 	"felix/replicate/peer"
@@ -78,8 +77,8 @@ type Config struct {
 	Dir string
 	// LogOptions returns the options for a lane's log. Their FS must be set.
 	LogOptions func(lane uint64, host *shard.Host) wal.Options
-	// OnLogAttached, if set, is called off the loop after loop has become the owner of a replica's log.
-	OnLogAttached func(lane uint64, log *wal.Lane, loop *core.Loop)
+	// OnLogAttached, if set, is called off the loop after host has become the owner of a replica's log.
+	OnLogAttached func(lane uint64, log *wal.Lane, host *shard.Host)
 	// RecoveryProgress receives the wal.Options.Progress calls of each replica that is opened. An error
 	// stops the node, which must then be closed. It is optional.
 	RecoveryProgress func(lane uint64, done, total int) error

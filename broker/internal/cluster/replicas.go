@@ -292,7 +292,7 @@ func (n *Node) attachReplica(lane *placement.Lane, log *wal.Lane, recovered *wal
 		return errors.Join(err, log.Close())
 	}
 	if n.OnLogAttached != nil {
-		n.OnLogAttached(lane.ID, log, n.Catalog.Lane(lane).Core().Loop())
+		n.OnLogAttached(lane.ID, log, n.Catalog.Lane(lane).Host())
 	}
 	return nil
 }

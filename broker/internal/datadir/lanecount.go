@@ -105,7 +105,7 @@ func (s *Store) matchLanesToCores() {
 	for i, lane := range added {
 		host := s.config.Hosts[len(s.lanesAtStart)+i]
 		host.AddLane(lane.startupStats.ID, lane.Lane, found[i])
-		s.WriteOnLoop(lane.startupStats.ID, lane.Lane, host.Loop())
+		s.WriteOnLoop(lane.startupStats.ID, lane.Lane, host)
 	}
 	s.setStandaloneLanes(slices.Concat(s.standaloneLanes(), added))
 	s.log.Info("log: adjusted the lanes to the number of cores",

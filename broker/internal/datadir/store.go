@@ -303,7 +303,7 @@ func (s *Store) openLanes(root string, lanes []catalog.Lane, state *catalog.Stat
 		lanes[i].LogID = r.LogID
 		r.LogID = lanes[i].HashSeed()
 		host(i).AddLane(id, lane.Lane, r)
-		s.WriteOnLoop(id, lane.Lane, host(i).Loop())
+		s.WriteOnLoop(id, lane.Lane, host(i))
 		if r.DiscardedTail != nil {
 			lane.startupStats.TruncatedBytes = r.DiscardedTail.Bytes
 		}
@@ -313,9 +313,10 @@ func (s *Store) openLanes(root string, lanes []catalog.Lane, state *catalog.Stat
 	return errors.Join(errs...)
 }
 
-// WriteOnLoop makes the loop submit the lane's writes to its own io_uring instance as soon as it has
+// WriteOnLoop makes the loop of host submit the lane's writes to its own io_uring instance as soon as it has
 // started, if StoreConfig.WritesOnLoop is set.
-func (s *Store) WriteOnLoop(id uint64, lane *wal.Lane, loop *core.Loop) {
+func (s *Store) WriteOnLoop(id uint64, lane *wal.Lane, host *shard.Host) {
+	loop := host.Loop()
 	if !s.config.WritesOnLoop || !loop.CanWatch() {
 		return
 	}

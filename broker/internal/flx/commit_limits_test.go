@@ -30,7 +30,7 @@ func TestCommitDoesNotMultiplyItsEntityKey(t *testing.T) {
 		text              string
 	}{
 		{"other", 256 << 10, 1000, wire.CodeForbidden, "other"},
-		{"t1", 256 << 10, 1000, wire.CodeInvalidRequest, "the key has 262144 bytes"},
+		{"t1", 256 << 10, 1000, wire.CodeInvalidRequest, "its entity_key have 262147 bytes"},
 		{"t1", 30_000, 5000, wire.CodeInvalidRequest, "counted once per change"},
 		{"t1", 30_000, 100, wire.CodeInvalidRequest, "the limit is 1048576"},
 		{"t1", 1, 10_001, wire.CodeInvalidRequest, "10001 changes"},

@@ -182,8 +182,8 @@ var validValues = map[string]any{
 	"Shards": streamShards, "Routing": 0, "VisibilityMillis": 1000, "ExtendMillis": 1000, "TTLMillis": 60_000,
 	"HasEnd": false, "HasPrefix": false, "HasFromOffset": false, "HasSequence": false, "HasExpectedOffset": false,
 	"HasAttributes": false, "MustExist": false, "InMemory": false, "Delete": false, "Resent": false,
-	"DedupWindowNanos": 0,
-	"MaxAgeNanos":      0, "MaxBytes": 0, "HeldRecords": 0, "Attempts": 0, "ClusterID": "", "InstanceID": "",
+	"DedupWindowNanos": 0, "Compression": "zstd",
+	"MaxAgeNanos": 0, "MaxBytes": 0, "HeldRecords": 0, "Attempts": 0, "ClusterID": "", "InstanceID": "",
 	"SessionSecret": "", "HasHeartbeatMillis": false,
 
 	"namespace": namespace, "stream": streamName, "cache": cacheName, "group": groupName, "shard": 0, "offset": 0,
