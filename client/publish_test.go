@@ -178,7 +178,7 @@ func TestInvalidPublishOptions(t *testing.T) {
 	c := b.dial()
 	ctx := within(t)
 	for name, opts := range map[string][]PublishOption{
-		"long key":        {Key(make([]byte, 1<<16))},
+		"long key":        {Key(make([]byte, wire.MaxFrameBytes))},
 		"empty namespace": {InNamespace("")},
 		"zero option":     {{}},
 	} {
