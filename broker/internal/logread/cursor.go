@@ -121,6 +121,7 @@ func (log Log) open(from record.Offset, isPooled bool) Cursor {
 // caller must have a turn. Load blocks on the Budget and on the disk. The error wraps ErrNoRecord or is a
 // result of Log.ReadError.
 func (c *Cursor) Load(limits wal.ReadLimits) (err error) {
+	c.dropDecoded()
 	limits.BeforeLoad = c.reserve
 	c.loaded, err = c.reader.Read(limits)
 	if err == nil {
@@ -227,12 +228,12 @@ func (c *Cursor) ReleaseBudget() {
 	}
 	c.releaseBudget = nil
 	c.loadedBytes, c.reservedBytes = 0, 0
-	c.chargeDecoded(0)
 }
 
 // Suspend ends the cursor, but keeps its buffer for a short time. An Open at the cursor's offset then does not
 // read the rest of the current batch again.
 func (c *Cursor) Suspend() {
+	c.dropDecoded()
 	c.log.Scheduler.idleReaders.putOffCore(c.lane, c.log.ID, c.reader)
 	c.reader = nil
 	c.Close()
@@ -240,6 +241,7 @@ func (c *Cursor) Suspend() {
 
 // Close ends the cursor, unless it has already ended. It does not block.
 func (c *Cursor) Close() {
+	c.dropDecoded()
 	if c.reader != nil && c.isPooled {
 		c.reader.Recycle()
 	}

@@ -65,7 +65,7 @@ func (d decodedBody) slice(index, maxCount uint32, maxBytes int, keepOne bool) (
 // excess to the next Load. It also leaves an error to the next Load, unless no batch precedes it.
 func (c *Cursor) decodeLoaded(maxBytes int) (err error) {
 	maxBytes = cmp.Or(max(maxBytes, 0), wal.DefaultReadBytes)
-	c.chargeDecoded(0)
+	maxHeldBytes := max(maxBytes, wal.DefaultReadBytes)
 	for i := range c.loaded {
 		b := &c.loaded[i]
 		end := b.End()
@@ -76,6 +76,8 @@ func (c *Cursor) decodeLoaded(maxBytes int) (err error) {
 			b.Count = 0
 		case i > 0 && isWanted && needsDecoding:
 			b.Count = 0 // a limit has cut the batch, which may be whole in the next Load
+		case i > 0 && needsDecoding && c.decodedBytes+b.DecodedBytes() > maxHeldBytes:
+			b.Count = 0 // the cursor would hold large bodies while it waits for the Budget
 		case needsDecoding:
 			err = c.decode(b, maxBytes, i == 0)
 		}
@@ -114,6 +116,15 @@ func (c *Cursor) decode(b *wal.Batch, maxBytes int, keepOne bool) error {
 	b.Records, b.Count = body.slice(b.Skip, b.Count, maxBytes, keepOne)
 	b.IsOpaque = false
 	return nil
+}
+
+// dropDecoded ends the use of the decoded bodies. The array of c.loaded belongs to the reader, which would otherwise
+// keep them in memory while it is pooled or idle.
+func (c *Cursor) dropDecoded() {
+	if c.decodedBytes > 0 {
+		clear(c.loaded[:cap(c.loaded)])
+		c.chargeDecoded(0)
+	}
 }
 
 // chargeDecoded sets c.decodedBytes, and adjusts the tenant's memory.

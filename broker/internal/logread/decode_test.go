@@ -2,9 +2,11 @@ package logread_test
 
 import (
 	"bytes"
+	"runtime"
 	"sync"
 	"testing"
 	"time"
+	"weak"
 
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
@@ -109,4 +111,30 @@ func TestResentBatchIsRecognizedWithAnyCodecAfterACrash(t *testing.T) {
 	shardtest.Check(t, "plain", publish(kafkabatch.CodecNone, 100), model.Duplicate)
 	shardtest.Check(t, "another codec", publish(kafkabatch.CodecLZ4, 100), model.Duplicate)
 	shardtest.Check(t, "other records", publish(kafkabatch.CodecZstd, 101), model.SequenceReused)
+}
+
+func TestIdleReadersKeepNoDecodedRecords(t *testing.T) {
+	b := shardtest.Open(t, shardtest.Options{}, shardtest.OnSimulatedDisk())
+	s := b.Stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	const batches = 3
+	records := record.Append(nil, make([]byte, 9<<20)) // The cache has space for one such batch.
+	body, _ := kafkabatch.Compress(nil, kafkabatch.CodecZstd, records, false)
+	for range batches {
+		b.Publish(s, &shard.Append{Records: records, RecordCount: 1, Compressed: body})
+	}
+	var decoded []weak.Pointer[byte]
+	for i := range record.Offset(batches) {
+		c := s.Log().Open(batches - 1 - i) // Reading backward takes a new reader each time.
+		shardtest.Check(t, "error", c.Load(wal.ReadLimits{}), nil)
+		for batch := range c.Batches {
+			decoded = append(decoded, weak.Make(&batch.Records[0]))
+		}
+		c.Suspend()
+	}
+	runtime.GC()
+	for i, p := range decoded[:batches-1] {
+		if p.Value() != nil {
+			t.Errorf("the records of read %d are still in memory", i)
+		}
+	}
 }
