@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/klauspost/compress/s2"
+	"github.com/klauspost/compress/snappy"
 	"github.com/pierrec/lz4/v4"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -158,11 +158,17 @@ func TestValidateRejectsPoisonBatches(t *testing.T) {
 	size := lz4Compressor()(plain)
 	binary.LittleEndian.PutUint64(size[6:], 5)
 	size[14] = byte(xxh32(size[4:14]) >> 8)
+	// The block has a literal, a copy, a copy with the offset 0, which only S2 defines, and another literal.
+	short := encodeRecords(kmsg.Record{Value: []byte("aaaaaaaaa")})
+	s2Block := slices.Concat([]byte{byte(len(short)), 6 << 2}, short[:7], []byte{1, 1, 1, 0, 0, 0})
+	if got, err := snappy.Decode(nil, s2Block); !bytes.Equal(got, short) {
+		t.Fatalf("the S2 block decodes to %x, want %x: %v", got, short, err)
+	}
 	for name, batch := range map[string][]byte{
 		"LZ4 content checksum": buildBatch(CodecLZ4, 1, content),
 		"LZ4 block checksum":   buildBatch(CodecLZ4, 1, block),
 		"LZ4 content size":     buildBatch(CodecLZ4, 1, size),
-		"S2 instead of snappy": buildBatch(CodecSnappy, 1, s2.Encode(nil, plain)),
+		"S2 instead of snappy": buildBatch(CodecSnappy, 1, s2Block),
 	} {
 		if _, _, err := Validate(nil, batch, 1<<20); !errors.Is(err, ErrCorrupt) {
 			t.Errorf("%s: got %v, want ErrCorrupt", name, err)
@@ -189,7 +195,7 @@ func FuzzValidate(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, attributes int16, count uint8, plain []byte) {
 		Validate(nil, slices.Clone(plain), 1<<16)
-		batch := buildBatch(CodecSnappy, int(count), s2.EncodeSnappy(nil, plain),
+		batch := buildBatch(CodecSnappy, int(count), snappy.Encode(nil, plain),
 			func(b *kmsg.RecordBatch) { b.Attributes |= attributes &^ codecMask })
 		records, body, _ := Validate(nil, batch, 1<<16)
 		if body == nil {
