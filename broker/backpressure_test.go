@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"felix/client"
+	"felix/netio/memnet"
 )
 
 // Batches are rejected for lack of a slot while many are in flight. The client resends them, and
@@ -111,8 +112,13 @@ func TestClientWaitsForItsQuota(t *testing.T) {
 	}
 }
 
-// Most batches are rejected by the quota, some while later batches are in flight.
+// Most batches are rejected by the quota, some while later batches are in flight. The clock is simulated,
+// because a slow machine would stay within the quota.
 func TestIdempotentPublisherKeepsItsOrderUnderAQuota(t *testing.T) {
+	memnet.Test(t, testIdempotentPublisherKeepsItsOrderUnderAQuota)
+}
+
+func testIdempotentPublisherKeepsItsOrderUnderAQuota(t *testing.T) {
 	b := mustStart(t, Config{Quotas: QuotaConfig{Tenants: map[string]Quota{DefaultName: {MsgsPerSec: 500}}, Burst: time.Millisecond}})
 	ctx := testContext(t)
 	if err := b.CreateStream(ctx, StreamConfig{Name: "orders"}); err != nil {
