@@ -181,6 +181,7 @@ func TestListOffsetsIsExactForUnorderedTimestamps(t *testing.T) {
 	stream := b.producedStream("t")
 	move := catalog.MoveRequest{Stream: stream, ToLane: 1 - stream.Shards()[0].LaneID()}
 	must(t, movetest.Complete(testContext(t), b.Catalog(), move))
+	waitFor(t, "the new lane to serve", func() bool { return stream.Shards()[0].Current().ServedLocally() })
 	c.wantSearches("t", 4, all[4:])
 	b.restartFromBackup()
 	b.dialRaw().wantSearches("t", 4, all[4:])
