@@ -14,6 +14,7 @@ import (
 
 	felixbroker "felix/broker"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/mover/movetest"
 	"felix/broker/internal/shard"
 	"felix/client"
 	"felix/netio/kafkabatch"
@@ -104,8 +105,7 @@ func TestTrimInsideCompressedBatchSurvivesMoveAndBackup(t *testing.T) {
 	source := b.shardOfTopic("t", 0)
 	trim := func() { must(t, source.TrimOffCore(ctx, 4, shard.AnyTime)) }
 	move := func() {
-		_, err := b.Catalog().StartMove(ctx, catalog.MoveRequest{Stream: source.Stream(), ToLane: 1 - source.LaneID()})
-		must(t, err)
+		must(t, movetest.Complete(ctx, b.Catalog(), catalog.MoveRequest{Stream: source.Stream(), ToLane: 1 - source.LaneID()}))
 		waitFor(t, "the move", func() bool { return source.Current() != source && source.Current().ServedLocally() })
 	}
 	for _, step := range []func(){trim, move, b.restart, b.restartFromBackup} {
