@@ -205,9 +205,10 @@ func TestAttributesOfCommits(t *testing.T) {
 func TestOversizedAttributesAreRejected(t *testing.T) {
 	c := clienttest.Run(t).Client()
 	for want, opts := range map[string][]client.PublishOption{
-		"publish smaller records": {client.Key(strings.Repeat("k", 9<<20)), client.Header("a", strings.Repeat("v", 8<<20))},
-		"names must be UTF-8":     {client.Header("\xff", "v")},
-		`header name is empty`:    {client.Header("", "v")},
+		"publish smaller records": {client.Key(strings.Repeat("k", 9<<20)),
+			client.Header("a", strings.Repeat("v", 8<<20))},
+		"names must be UTF-8":  {client.Header("\xff", "v")},
+		`header name is empty`: {client.Header("", "v")},
 	} {
 		_, err := c.Publish(within(t), "orders", nil, opts...)
 		if !errors.Is(err, client.ErrInvalid) || !strings.Contains(err.Error(), want) {

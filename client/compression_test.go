@@ -17,7 +17,8 @@ func TestCompressedAndPlainBatchesReachAllReaders(t *testing.T) {
 	check(t, err)
 	var want []string
 	publish := func() {
-		for _, codec := range []client.Codec{client.Zstd, client.LZ4, client.NoCompression, client.Snappy, client.Gzip} {
+		for _, codec := range []client.Codec{client.Zstd, client.LZ4, client.NoCompression, client.Snappy,
+			client.Gzip} {
 			for _, size := range []int{300, 1, 40_000} {
 				id := fmt.Sprint(len(want))
 				for _, variant := range []struct {

@@ -500,7 +500,8 @@ func TestShardsTakeTurns(t *testing.T) {
 		ctx := within(t)
 		c := b.Client()
 		for shard := range uint32(shards) {
-			_, err := c.PublishBatch(ctx, "jobs", slices.Repeat([][]byte{[]byte("job")}, recordsPerShard), client.ToShard(shard))
+			_, err := c.PublishBatch(ctx, "jobs", slices.Repeat([][]byte{[]byte("job")}, recordsPerShard),
+				client.ToShard(shard))
 			check(t, err)
 		}
 		g := group(t, c, client.Prefetch(prefetch))

@@ -42,7 +42,8 @@ func (g *archiveLog) ReadFrames(dst []*Frame, from record.Offset, maxFrames, max
 	return g.ReadFramesTo(dst, from, g.delivered, maxFrames, maxBytes)
 }
 
-func (g *archiveLog) ReadArchive(_ *core.Loop, from record.Offset, _ Format, maxFrames, maxBytes int, done func(*core.Loop, []*Frame, error)) {
+func (g *archiveLog) ReadArchive(_ *core.Loop, from record.Offset, _ Format, maxFrames, maxBytes int,
+	done func(*core.Loop, []*Frame, error)) {
 	if from < g.start || from >= g.Start() || maxFrames < 1 || maxBytes < 1 {
 		g.t.Errorf("archive asked for %d frames, %d bytes from %d; the log has [%d, ..), the ring [%d, ..)", maxFrames, maxBytes, from, g.start, g.Start())
 	}

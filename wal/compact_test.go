@@ -112,7 +112,8 @@ func TestSavedBytesSurviveCompactionAndRestart(t *testing.T) {
 		add := func() {
 			for i := range 60 {
 				base, _ := s.lane.End(1)
-				b := &wal.Batch{Kind: wal.KindRecords, Shard: 1, Base: base, Count: 1, Records: records(1, base, 1, 3000)}
+				b := &wal.Batch{Kind: wal.KindRecords, Shard: 1, Base: base, Count: 1,
+					Records: records(1, base, 1, 3000)}
 				if i%3 > 0 {
 					want += int64(len(b.Records) - 500)
 					b.SetOpaqueBody(make([]byte, 500), 255, 0)

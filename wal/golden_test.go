@@ -190,7 +190,8 @@ func TestGoldenFooter(t *testing.T) {
 
 func goldenRefs() []batchRef {
 	return []batchRef{
-		{shard: 1, from: 2, timeMicros: 300, maxTimestampMillis: 20, count: 4, batchLocation: batchLocation{9000, 60, 7}},
+		{shard: 1, from: 2, timeMicros: 300, maxTimestampMillis: 20, count: 4,
+			batchLocation: batchLocation{9000, 60, 7}},
 		{shard: 1, from: 6, timeMicros: 301, count: 1, batchLocation: batchLocation{9100, 50, 8}},
 		{shard: 9, from: 1 << 40, timeMicros: 200, count: 2, batchLocation: batchLocation{8400, 70, 9}},
 	}

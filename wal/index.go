@@ -117,7 +117,8 @@ func (s *shardIndex) applyRecords(b *Batch, seg *segment, at batchLocation) {
 	ref := newBatchRef(b, at)
 	seg.addBatchRef(ref)
 	e := ratedExtent{saving: savingRateOf(b, at.size)}
-	e.extent = extent{from: b.Base, count: b.Count, bytes: at.size, seg: seg, maxTimestampMillis: ref.maxTimestampMillis}
+	e.extent = extent{from: b.Base, count: b.Count, bytes: at.size, seg: seg,
+		maxTimestampMillis: ref.maxTimestampMillis}
 	if b.backfilled {
 		if max(b.Base, s.start) < min(b.End(), s.end) {
 			s.putClippedExtent(e, s.start, s.end)

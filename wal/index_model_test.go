@@ -76,7 +76,8 @@ func changeShardAtRandom(rng *rand.Rand, s *shardIndex, m *shardModel, segments 
 		}
 	case 5, 6:
 		if from < to {
-			s.putCompactedExtent(ratedExtent{extent: extent{from: from, count: uint32(to - from), bytes: at.size, seg: compacted}})
+			s.putCompactedExtent(ratedExtent{extent: extent{from: from, count: uint32(to - from),
+				bytes: at.size, seg: compacted}})
 		}
 		for offset := max(from, m.start); offset < to; offset++ {
 			if !isLater(m.segments[offset]) {

@@ -93,7 +93,8 @@ func TestOwnerRingOfReplica(t *testing.T) {
 	}
 	store(&wal.RaftWrite{Term: 1, ReplicaID: 1})
 	for at := range record.Offset(entries) {
-		data := wal.EntryData(wal.Batch{Kind: wal.KindRecords, Shard: 1, Base: at, Count: 1, Records: records(1, at, 1, 100)})
+		data := wal.EntryData(wal.Batch{Kind: wal.KindRecords, Shard: 1, Base: at, Count: 1,
+			Records: records(1, at, 1, 100)})
 		o.drainWhile(func() bool { return o.lane.ReserveEntry(data) != nil })
 		store(&wal.RaftWrite{Term: 1, Entry: wal.Entry{Index: uint64(at) + 1, Term: 1, Data: data}})
 		o.lane.SetCommitIndex(uint64(at) + 1)

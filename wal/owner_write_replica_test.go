@@ -98,7 +98,8 @@ func TestFailedOwnerWriteStopsReplica(t *testing.T) {
 				m.queue(w)
 			}
 			if stored := m.awaitStored(2); stored != 0 || !errors.Is(m.lane.Err(), syscall.EIO) {
-				m.t.Errorf("fault %d: %d writes were stored and the error is %v, want 0 and EIO", fault, stored, m.lane.Err())
+				m.t.Errorf("fault %d: %d writes were stored and the error is %v, want 0 and EIO", fault, stored,
+					m.lane.Err())
 			}
 			m.checkEndFile()
 		})

@@ -403,7 +403,8 @@ func StoreOffline(dir string, opts Options, writes ...*RaftWrite) error {
 			select {
 			case <-notified:
 			case <-time.After(offlineStoreTimeout):
-				err = fmt.Errorf("wal: no segment was created in %s within %v; check the disk", dir, offlineStoreTimeout)
+				err = fmt.Errorf("wal: no segment was created in %s within %v; check the disk", dir,
+					offlineStoreTimeout)
 				return errors.Join(err, l.Close())
 			}
 			l.Drain(nil) // RaftWrites have no completions

@@ -2,7 +2,7 @@ package wal
 
 import "slices"
 
-// This file estimates how many bytes compression saves in each shard. The figure is only reported, and affects no limit.
+// This file estimates how many bytes compression saves in each shard. The estimate affects no limit.
 
 // A savingRate is the number of bytes that compression has saved per stored byte. Unlike a number of bytes, it needs
 // no adjustment when an extent is clipped.

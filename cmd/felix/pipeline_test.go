@@ -144,7 +144,8 @@ func TestHandlerRunsWithKeysAndHeadersOfAnySize(t *testing.T) {
 			claim.Headers = record.AppendHeader(claim.Headers, "h", strings.Repeat("%", c.valueBytes), false)
 		}
 		inherited := []string{"FELIX_KEY_OMITTED=1", "FELIX_HEADERS_OMITTED=1", "FELIX_HEADERS=old"}
-		got, err := runHandlerCommand(t.Context(), []string{"sh", "-c", script}, handlerEnviron(inherited, "g", &claim), nil)
+		got, err := runHandlerCommand(t.Context(), []string{"sh", "-c", script},
+			handlerEnviron(inherited, "g", &claim), nil)
 		if err != nil || string(got) != c.want {
 			t.Errorf("%+v: got %q, %v", c, got, err)
 		}

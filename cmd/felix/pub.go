@@ -107,7 +107,8 @@ A missing stream is created, unless the broker's auto_create setting is off.
 			case o.acks != acksNone && o.acks != acksEach && o.acks != acksBatch:
 				return usageError(cmd, fmt.Sprintf("invalid --acks %q; use none, each or batch", acks))
 			case !slices.Contains(codecs, o.codec):
-				return usageError(cmd, fmt.Sprintf("invalid --compression %q; use zstd, lz4, snappy, gzip or none", o.codec))
+				return usageError(cmd,
+					fmt.Sprintf("invalid --compression %q; use zstd, lz4, snappy, gzip or none", o.codec))
 			case o.batchSize < 1 || o.batchSize > 65536:
 				return usageError(cmd, fmt.Sprintf("--batch is %d; it must be between 1 and 65536", o.batchSize))
 			case o.acks == acksEach && o.batchSize > 1:

@@ -111,7 +111,8 @@ func (p *streamSettingFlags) addToRequest(
 	case "CreateTime", "LogAppendTime":
 		body["log_append_time"] = p.timestampType == "LogAppendTime"
 	default:
-		return usageError(cmd, fmt.Sprintf("invalid --timestamp-type %q; use CreateTime or LogAppendTime", p.timestampType))
+		return usageError(cmd,
+			fmt.Sprintf("invalid --timestamp-type %q; use CreateTime or LogAppendTime", p.timestampType))
 	}
 	if window, ok := parseAge(p.dedupWindow); ok {
 		body["dedup_window_seconds"] = int64(window.Seconds())
@@ -125,7 +126,8 @@ func (p *streamSettingFlags) addToRequest(
 		body["compression"] = p.compression
 	default:
 		return usageError(cmd,
-			fmt.Sprintf("invalid --compression %q; use zstd, lz4, snappy, gzip, uncompressed or producer", p.compression))
+			fmt.Sprintf("invalid --compression %q; use zstd, lz4, snappy, gzip, uncompressed or producer",
+				p.compression))
 	}
 	unlimitedAge, unlimitedSize := p.retentionAge == "forever", p.retentionBytes == "unlimited"
 	size, err := humanize.ParseBytes(p.retentionBytes)

@@ -177,7 +177,8 @@ func TestValidateRejectsPoisonBatches(t *testing.T) {
 }
 
 func TestLZ4ChecksumsOfAllLengths(t *testing.T) {
-	compress := lz4Compressor(lz4.BlockSizeOption(lz4.Block64Kb), lz4.ChecksumOption(true), lz4.BlockChecksumOption(true))
+	compress := lz4Compressor(lz4.BlockSizeOption(lz4.Block64Kb), lz4.ChecksumOption(true),
+		lz4.BlockChecksumOption(true))
 	for n := 1; n < 70; n++ {
 		if _, err := decompressLZ4(make([]byte, 0, 100), compress(compressibleValue[:n])); err != nil {
 			t.Errorf("%d bytes: %v", n, err)
@@ -207,7 +208,8 @@ func FuzzValidate(f *testing.F) {
 		}
 		_, headerErr := ParseHeader(body)
 		again, same, againErr := Validate(nil, slices.Clone(body), len(records))
-		if err := errors.Join(err, headerErr, againErr); err != nil || !bytes.Equal(again, records) || !bytes.Equal(same, body) {
+		if err := errors.Join(err, headerErr, againErr); err != nil || !bytes.Equal(again, records) ||
+			!bytes.Equal(same, body) {
 			t.Fatalf("%x became %x: %v", body, same, err)
 		}
 	})

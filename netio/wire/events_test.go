@@ -13,7 +13,8 @@ import (
 
 // sampleEvents returns events with every optional part that can be encoded, except attributes.
 func sampleEvents() *Events {
-	e := &Events{Flags: EventFlags &^ (FlagEventBatch | FlagEventAttributes | FlagEventCompressed), BaseOffset: 100, SkippedOffsets: 2,
+	e := &Events{Flags: EventFlags &^ (FlagEventBatch | FlagEventAttributes | FlagEventCompressed),
+		BaseOffset: 100, SkippedOffsets: 2,
 		Publisher: []byte("user:ann"), Count: 2}
 	e.Records = AppendTimedRecord(e.Records, 1700000000000001, []byte("hello"))
 	e.Records = AppendTimedRecord(e.Records, 1700000000000002, nil)

@@ -124,11 +124,12 @@ func summarizeHistogram(h *hdrhistogram.Histogram) *Latency {
 	}
 	// A histogram bucket covers a range of values, so a percentile can fall outside the minimum and
 	// maximum. Clamp it to that range.
+	lowest, highest := h.Min(), h.Max() // each call scans the histogram
 	at := func(percentile float64) float64 {
-		return float64(min(max(h.ValueAtPercentile(percentile), h.Min()), h.Max())) / 1e3
+		return float64(min(max(h.ValueAtPercentile(percentile), lowest), highest)) / 1e3
 	}
 	return &Latency{
-		Min: float64(h.Min()) / 1e3, Max: float64(h.Max()) / 1e3,
+		Min: float64(lowest) / 1e3, Max: float64(highest) / 1e3,
 		P50: at(50), P90: at(90), P99: at(99), P999: at(99.9), P9999: at(99.99),
 	}
 }

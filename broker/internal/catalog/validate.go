@@ -188,7 +188,8 @@ func checkConfigConflict(object string, existing, requested model.StreamConfig) 
 		{"log_append_time", existing.LogAppendTime, requested.LogAppendTime || existing.LogAppendTime},
 		{"max_lag", existing.MaxLag, cmp.Or(requested.MaxLag, existing.MaxLag)},
 		{"dedup_window", window, cmp.Or(requested.DedupWindow, window)},
-		{"compression", existing.Compression.Effective(), cmp.Or(requested.Compression, existing.Compression).Effective()},
+		{"compression", existing.Compression.Effective(),
+			cmp.Or(requested.Compression, existing.Compression).Effective()},
 		{"display name", existing.DisplayName, cmp.Or(requested.DisplayName, existing.DisplayName)},
 	} {
 		if f.existing != f.requested {

@@ -25,7 +25,8 @@ func (ps *Producers) Apply(b *wal.Batch) {
 		}
 		return
 	}
-	ps.recordBatch(b.Producer, b.Sequence, batchEntry{digest: storedDigest(b), baseOffset: b.Base - record.Offset(b.Skip)})
+	ps.recordBatch(b.Producer, b.Sequence,
+		batchEntry{digest: storedDigest(b), baseOffset: b.Base - record.Offset(b.Skip)})
 }
 
 // storedDigest returns the digest of a batch from the log. That of a compressed batch covers its decoded records.

@@ -58,7 +58,8 @@ func TestSubscribersReceiveStoredBatchesOnlyIfNegotiated(t *testing.T) {
 		expectCompressed := func(e *events, base record.Offset) {
 			t.Helper()
 			got := e.next()
-			if !got.Flags.Has(wire.FlagEventCompressed) || got.BaseOffset != base || !bytes.Equal(got.Records, sent.Records) {
+			if !got.Flags.Has(wire.FlagEventCompressed) || got.BaseOffset != base ||
+				!bytes.Equal(got.Records, sent.Records) {
 				t.Fatalf("%s: got %d records at %d with the flags %v", stream, got.Count, got.BaseOffset, got.Flags)
 			}
 		}

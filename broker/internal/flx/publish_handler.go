@@ -51,7 +51,8 @@ func (h *publishHandler) tryHandleFrame(c *flow.Chunk, flags wire.Flags, body []
 		return false
 	}
 	var f wire.Publish
-	if f.Parse(flags, body) != nil || f.IsCompressed || f.HasShard() && !st.features.Has(wire.FeatureBinaryPublishShard) {
+	if f.Parse(flags, body) != nil || f.IsCompressed || f.HasShard() &&
+		!st.features.Has(wire.FeatureBinaryPublishShard) {
 		return false
 	}
 	target := st.session.TryLookupStream(&publishRequirement, f.Tenant, f.Namespace, f.Stream)

@@ -105,7 +105,8 @@ func TestTrimInsideCompressedBatchSurvivesMoveAndBackup(t *testing.T) {
 	source := b.shardOfTopic("t", 0)
 	trim := func() { must(t, source.TrimOffCore(ctx, 4, shard.AnyTime)) }
 	move := func() {
-		must(t, movetest.Complete(ctx, b.Catalog(), catalog.MoveRequest{Stream: source.Stream(), ToLane: 1 - source.LaneID()}))
+		must(t, movetest.Complete(ctx, b.Catalog(),
+			catalog.MoveRequest{Stream: source.Stream(), ToLane: 1 - source.LaneID()}))
 		waitFor(t, "the move", func() bool { return source.Current() != source && source.Current().ServedLocally() })
 	}
 	for _, step := range []func(){trim, move, b.restart, b.restartFromBackup} {

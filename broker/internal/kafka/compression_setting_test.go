@@ -52,7 +52,8 @@ func TestCompressionTypeAppliesToEveryProducer(t *testing.T) {
 		must(t, response.Body.Close())
 
 		var codecs []string
-		for _, r := range fetchedRecords(t, &a.do(fetchFrom("logs", offset)).(*kmsg.FetchResponse).Topics[0].Partitions[0]) {
+		for _, r := range fetchedRecords(t,
+			&a.do(fetchFrom("logs", offset)).(*kmsg.FetchResponse).Topics[0].Partitions[0]) {
 			if string(r.Value) != value || r.Offset != offset {
 				t.Fatalf("%s: record %d has offset %d and value %.20q", test.setting, offset, r.Offset, r.Value)
 			}
@@ -71,8 +72,10 @@ func TestCompressionTypeAppliesToEveryProducer(t *testing.T) {
 	b.restart()
 	var stream api.Stream
 	waitFor(t, "the contents", func() bool { return b.readAdminRoute(path, &stream) && stream.Contents != nil })
-	if saved := stream.Contents.SavedBytes; stream.Compression != "snappy" || saved < compressedBytes*9/10 || saved > compressedBytes {
-		t.Errorf("after a restart, the setting is %q, and %d of %d bytes are saved", stream.Compression, saved, compressedBytes)
+	if saved := stream.Contents.SavedBytes; stream.Compression != "snappy" || saved < compressedBytes*9/10 ||
+		saved > compressedBytes {
+		t.Errorf("after a restart, the setting is %q, and %d of %d bytes are saved", stream.Compression, saved,
+			compressedBytes)
 	}
 	native = b.dialNative()
 	for _, options := range []client.StreamOptions{{InMemory: true, Compression: "zstd"}, {Compression: "brotli"}} {

@@ -320,7 +320,8 @@ func (e *fetchEncoder) addCompressed(b logread.Batch) (added int, wantsMore bool
 	if !e.admit(size) {
 		return 0, false
 	}
-	frame := kafkabatch.AppendForFetch(e.batch.Finish(), b.Compressed, int64(b.Base), e.leaderEpoch, b.AppendMicros/1000)
+	frame := kafkabatch.AppendForFetch(e.batch.Finish(), b.Compressed, int64(b.Base), e.leaderEpoch,
+		b.AppendMicros/1000)
 	if b.IsLogAppendTime() {
 		kafkabatch.SetLogAppendTime(frame[len(frame)-len(b.Compressed):], b.AppendMicros/1000)
 	}

@@ -201,7 +201,8 @@ func TestListOffsetsLimitsTheWorkOfARequest(t *testing.T) {
 	for i := range int32(partitions) {
 		produce.Topics[0].Partitions[0].Partition = i
 		c.expectProduced("0", produce)
-		queries = append(queries, kmsg.ListOffsetsRequestTopicPartition{Partition: i, CurrentLeaderEpoch: -1, Timestamp: 2})
+		queries = append(queries,
+			kmsg.ListOffsetsRequestTopicPartition{Partition: i, CurrentLeaderEpoch: -1, Timestamp: 2})
 	}
 	for _, first := range []int{0, withinLimit} {
 		search.Topics[0].Partitions = queries[first:]

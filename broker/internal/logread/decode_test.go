@@ -33,7 +33,8 @@ func TestReadersShareOneDecompression(t *testing.T) {
 	}
 	b.Trim(s, start)
 	var readers sync.WaitGroup
-	for _, limits := range []wal.ReadLimits{{Records: 37, Bytes: 1 << 20}, {Bytes: 3000}, {Bytes: 40_000}, {Bytes: 1 << 20}} {
+	for _, limits := range []wal.ReadLimits{{Records: 37, Bytes: 1 << 20}, {Bytes: 3000}, {Bytes: 40_000},
+		{Bytes: 1 << 20}} {
 		readers.Go(func() {
 			for from := record.Offset(start); from < batches*batchRecords; {
 				page, next, err := s.Log().Read(from, 0, limits.Records, limits.Bytes)
@@ -41,7 +42,8 @@ func TestReadersShareOneDecompression(t *testing.T) {
 				for _, r := range page {
 					got = record.Append(got, r.Payload)
 				}
-				if len(got) == 0 || len(got) > limits.Bytes || !bytes.Equal(got, shardtest.Records(from, int(next-from))) {
+				if len(got) == 0 || len(got) > limits.Bytes ||
+					!bytes.Equal(got, shardtest.Records(from, int(next-from))) {
 					t.Errorf("%+v: a wrong page of %d bytes at %d: %v", limits, len(got), from, err)
 					return
 				}

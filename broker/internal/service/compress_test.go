@@ -24,7 +24,8 @@ type compressedRun struct {
 
 func newCompressedRun(t *testing.T, limits Limits) *compressedRun {
 	f := newFixture(t, limits)
-	_, err := f.catalog.PatchStream(t.Context(), "t1", "ns", "orders", catalog.Patch{Compression: new(model.CompressionZstd)})
+	_, err := f.catalog.PatchStream(t.Context(), "t1", "ns", "orders",
+		catalog.Patch{Compression: new(model.CompressionZstd)})
 	must(t, err)
 	requests := f.service.budgets.NewShares(flow.Core{}, nil, nil).Requests
 	return &compressedRun{fixture: f, requests: requests, events: make(chan string, 100)}

@@ -75,7 +75,8 @@ func main() {
 		Description: "Compare benchmarks the broker of the working tree against the broker of another commit.",
 		Scenarios: []scenario.Scenario{
 			{Name: "workloads", Summary: "those that -only selects", Run: compareBrokers},
-			{Name: "baseline", Summary: "four metrics against a fixed commit", Run: compareWithBaseline, OnlyIfNamed: true},
+			{Name: "baseline", Summary: "four metrics against a fixed commit", Run: compareWithBaseline,
+				OnlyIfNamed: true},
 		},
 		TableHeader: []string{"Metric", "Working tree", "Baseline", "Ratio"},
 	}.Main())

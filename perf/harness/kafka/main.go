@@ -113,7 +113,9 @@ func compareWithKafka(r run) {
 		kafka.measureConsuming(recordSizes[0].bytes)
 	}
 	r.forEachWorkload(felix, func(subject string, measure func(*broker) result) {
-		got, base := r.compare(subject, func() result { return measure(felix) }, func() result { return measure(kafka) })
+		got, base := r.compare(subject,
+			func() result { return measure(felix) },
+			func() result { return measure(kafka) })
 		r.save(subject, "felix", got)
 		r.save(subject, "kafka", base)
 	})

@@ -148,7 +148,8 @@ func recordRow(sc *scenario.Run, row sustainedRow, system string, deploy func(*s
 }
 
 // startBrokers starts processes with the given function, and kills them when the scenario ends.
-func startBrokers(sc *scenario.Run, config load.ProcessConfig, brokers int, start func(*load.Cluster) error) (*load.Cluster, deployment) {
+func startBrokers(sc *scenario.Run, config load.ProcessConfig, brokers int,
+	start func(*load.Cluster) error) (*load.Cluster, deployment) {
 	d := deployment{dataDir: sc.TempDir()}
 	config.DataDir = d.dataDir
 	cluster, err := load.NewCluster(config, brokers)
@@ -209,7 +210,8 @@ func sustainKafka(sc *scenario.Run, brokers int) (selected int) {
 		}
 		sc.RunInSubscope(func(sc *scenario.Run) {
 			deploy(false).measure(sc, sustainedRow{brokers: brokers, partitions: 12, compressible: rows[0].compressible,
-				recordsPerSec: 20_000 * *loadScale / float64(brokers), duration: *jvmWarmup * time.Duration(brokers)}, "")
+				recordsPerSec: 20_000 * *loadScale / float64(brokers),
+				duration:      *jvmWarmup * time.Duration(brokers)}, "")
 		})
 		for _, row := range sustainedRows() {
 			for _, system := range []string{"kafka", "kafka-fsync"} {

@@ -52,9 +52,11 @@ func (e kafkaEndpoint) newClient(sc *scenario.Run, dialer *countingDialer, optio
 
 func (e kafkaEndpoint) createTopic(sc *scenario.Run, row sustainedRow) *benchTopic {
 	name := shortID()
-	topic := kmsg.CreateTopicsRequestTopic{Topic: name, NumPartitions: int32(row.partitions), ReplicationFactor: int16(row.brokers)}
+	topic := kmsg.CreateTopicsRequestTopic{Topic: name, NumPartitions: int32(row.partitions),
+		ReplicationFactor: int16(row.brokers)}
 	set := func(name string, value int64) {
-		topic.Configs = append(topic.Configs, kmsg.CreateTopicsRequestTopicConfig{Name: name, Value: new(fmt.Sprint(value))})
+		topic.Configs = append(topic.Configs,
+			kmsg.CreateTopicsRequestTopicConfig{Name: name, Value: new(fmt.Sprint(value))})
 	}
 	if e.fsync {
 		set("flush.messages", 1)
@@ -119,14 +121,16 @@ func (s *kafkaStream) Subscribe(context.Context, int, bool) (load.ReceiveFunc, e
 		fetches := s.consumer.PollFetches(ctx)
 		fetches.EachRecord(func(r *kgo.Record) {
 			if len(r.Value) > 0 { // not a probe of createTopic
-				handle(load.Record{Shard: uint32(r.Partition), Offset: uint64(r.Offset), HasOffset: true, Payload: r.Value})
+				handle(load.Record{Shard: uint32(r.Partition), Offset: uint64(r.Offset), HasOffset: true,
+					Payload: r.Value})
 			}
 		})
 		return fetches.Err()
 	}, nil
 }
 
-func (s *kafkaStream) NewPublisher(_ context.Context, _ int, _ []string, report load.OutcomeFunc) (load.Publisher, error) {
+func (s *kafkaStream) NewPublisher(_ context.Context, _ int, _ []string,
+	report load.OutcomeFunc) (load.Publisher, error) {
 	return &kafkaPublisher{kafkaStream: s, report: report}, nil
 }
 

@@ -26,7 +26,8 @@ import (
 const minRateShare = 0.97
 
 // measure runs a row on a new topic. valid is false if records were lost, duplicated or rejected.
-func (d deployment) measure(sc *scenario.Run, row sustainedRow, profileName string) (result results.Result, valid bool) {
+func (d deployment) measure(sc *scenario.Run, row sustainedRow, profileName string) (result results.Result,
+	valid bool) {
 	defer debug.SetGCPercent(debug.SetGCPercent(400)) // the generator's collections add to every latency
 	var backlog *benchTopic
 	if row.backlogBatches > 0 {
@@ -84,7 +85,8 @@ func (d deployment) measure(sc *scenario.Run, row sustainedRow, profileName stri
 func describeProblems(run load.RunReport, offeredPerSec float64) (text string, valid bool) {
 	var problems []string
 	if run.AckedPerSec < minRateShare*offeredPerSec {
-		problems = append(problems, fmt.Sprintf("rate not reached: %.0f of %.0f records/s", run.AckedPerSec, offeredPerSec))
+		problems = append(problems,
+			fmt.Sprintf("rate not reached: %.0f of %.0f records/s", run.AckedPerSec, offeredPerSec))
 	}
 	failed := run.RejectedRecords + run.UnknownOutcomeRecords
 	if failed > 0 {
@@ -219,7 +221,8 @@ func (m *meter) addUsage(values results.Values) {
 		values[results.RecycledSegments] = float64(count)
 	}
 	for quantity, name := range map[results.Quantity]string{
-		results.StoredPerByte: "felix_storage_batch_bytes_total", results.PaddedPerByte: "felix_storage_log_bytes_total",
+		results.StoredPerByte: "felix_storage_batch_bytes_total",
+		results.PaddedPerByte: "felix_storage_log_bytes_total",
 	} {
 		if total, ok := metrics[name]; ok {
 			values[quantity] = float64(total-m.metricsBefore[name]) / records / replicatedRecordBytes

@@ -30,7 +30,8 @@ var jsonCorpus = sync.OnceValue(func() (data []byte) {
 		`"agent":"Mozilla/5.0 (X11; Linux x86_64)"}`
 	r := rand.New(rand.NewPCG(0, 0))
 	for len(data) < corpusBytes {
-		data = fmt.Appendf(data, line, r.IntN(60), r.IntN(60), r.IntN(1000), r.IntN(20), r.IntN(100_000), r.IntN(300), r.Uint32())
+		data = fmt.Appendf(data, line, r.IntN(60), r.IntN(60), r.IntN(1000), r.IntN(20), r.IntN(100_000),
+			r.IntN(300), r.Uint32())
 	}
 	return data
 })
@@ -55,7 +56,8 @@ func (t *benchTopic) FetchCounters(context.Context) (load.Counters, error)   { r
 // Close keeps the topic, so that its size can be measured after the run.
 func (t *benchTopic) Close(context.Context) error { return nil }
 
-func (t *benchTopic) NewPublisher(ctx context.Context, index int, keys []string, report load.OutcomeFunc) (load.Publisher, error) {
+func (t *benchTopic) NewPublisher(ctx context.Context, index int, keys []string,
+	report load.OutcomeFunc) (load.Publisher, error) {
 	p, err := t.Stream.NewPublisher(ctx, index, keys, func(batchID int, outcome load.PublishOutcome, at time.Time) {
 		if outcome.Status == load.Acked {
 			t.ackedRecords.Add(sustainedBatchRecords)

@@ -64,8 +64,9 @@ func measureFio(sc *scenario.Run) {
 		func() float64 { return write("--direct=0") },
 		func() float64 { return write("--direct=1") })
 	buffered, direct := scenario.Median(rates[0]), scenario.Median(rates[1])
-	recorder.Append(sc, results.Result{Row: "fio", System: "fio", Values: results.Values{results.MBPerSec: max(buffered, direct)},
-		Note: fmt.Sprintf("buffered %.0f MB/s, direct %.0f MB/s", buffered, direct)})
+	recorder.Append(sc, results.Result{Row: "fio", System: "fio",
+		Values: results.Values{results.MBPerSec: max(buffered, direct)},
+		Note:   fmt.Sprintf("buffered %.0f MB/s, direct %.0f MB/s", buffered, direct)})
 }
 
 func comparisonNamed(name string) comparison {
@@ -112,7 +113,8 @@ func measureQueueScaling(sc *scenario.Run) {
 	config.Warmup = warmupDuration
 	config.MeasureTotals = true
 	measure := func(cluster *load.Cluster) load.Metrics {
-		metrics, err := queue.runValidated(sc.Context(), clusterTarget{cluster.Brokers[0].FelixTarget(), cluster}, config)
+		metrics, err := queue.runValidated(sc.Context(),
+			clusterTarget{cluster.Brokers[0].FelixTarget(), cluster}, config)
 		sc.Must(err)
 		return metrics
 	}

@@ -75,7 +75,8 @@ func (r *rotatingCompressor) Compress(
 func produceWithKafka(a *app) {
 	s := a.durableStream()
 	c := a.newKafkaClient(
-		kgo.DefaultProduceTopic(s.name), kgo.WithCompressor(a.newRotatingCompressor()), kgo.StopProducerOnDataLossDetected(),
+		kgo.DefaultProduceTopic(s.name), kgo.WithCompressor(a.newRotatingCompressor()),
+		kgo.StopProducerOnDataLossDetected(),
 		kgo.ProducerLinger(pick(a.random, 0, 10*time.Millisecond)), kgo.MaxBufferedRecords(500),
 		// felix limits a batch after it has added its own framing, which is larger than Kafka's.
 		kgo.ProducerBatchMaxBytes(int32(a.frameBytes/2)))
@@ -83,22 +84,23 @@ func produceWithKafka(a *app) {
 		return
 	}
 	defer c.Close()
-	a.publish(s, abilities{keys: true, headers: true, largeAttributes: true, maxBytes: a.frameBytes/2 - 64<<10}, func(m *message) {
-		record := &kgo.Record{Key: m.key, Value: m.payloads[0], Timestamp: m.timestamp}
-		if m.isNull {
-			record.Value = nil
-		}
-		for name, value := range m.headers {
-			record.Headers = append(record.Headers, kgo.RecordHeader{Key: name, Value: value})
-		}
-		c.Produce(a.ctx, record, func(r *kgo.Record, err error) {
-			if err != nil {
-				a.failed(s, m, err, false, kerr.MessageTooLarge)
-				return
+	a.publish(s, abilities{keys: true, headers: true, largeAttributes: true, maxBytes: a.frameBytes/2 - 64<<10},
+		func(m *message) {
+			record := &kgo.Record{Key: m.key, Value: m.payloads[0], Timestamp: m.timestamp}
+			if m.isNull {
+				record.Value = nil
 			}
-			a.stored(s, m, position{uint32(r.Partition), uint64(r.Offset)})
+			for name, value := range m.headers {
+				record.Headers = append(record.Headers, kgo.RecordHeader{Key: name, Value: value})
+			}
+			c.Produce(a.ctx, record, func(r *kgo.Record, err error) {
+				if err != nil {
+					a.failed(s, m, err, false, kerr.MessageTooLarge)
+					return
+				}
+				a.stored(s, m, position{uint32(r.Partition), uint64(r.Offset)})
+			})
 		})
-	})
 	a.check(a.ctx, "flush the producer", c.Flush(a.ctx))
 }
 

@@ -11,7 +11,8 @@ import (
 
 // This file has the publishers that use the Go client.
 
-var goAbilities = abilities{batches: true, keys: true, headers: true, messageIDs: true, delays: true, largeAttributes: true}
+var goAbilities = abilities{batches: true, keys: true, headers: true, messageIDs: true, delays: true,
+	largeAttributes: true}
 
 // options returns the attributes of m as options of the Go client.
 func (m *message) options() []client.PublishOption {

@@ -73,7 +73,8 @@ func (s Set) Chart() string {
 				points += fmt.Sprintf("%.0f,%.0f ", cx, cy)
 				circles += fmt.Sprintf(`<circle cx="%.0f" cy="%.0f" r="4" fill="%s"/>`, cx, cy, fill)
 			}
-			add(`<g stroke="%s" stroke-width="2"><polyline points="%s" fill="none"/>%s</g>`, lineColours[system], points, circles)
+			add(`<g stroke="%s" stroke-width="2"><polyline points="%s" fill="none"/>%s</g>`,
+				lineColours[system], points, circles)
 		}
 		add(`</g>`)
 	}

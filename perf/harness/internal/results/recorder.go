@@ -65,7 +65,8 @@ func (rec *Recorder) ProfilePath(row string) string {
 
 // StartProfiles starts a CPU profile of each felix broker, which lasts d but at least one second. The
 // returned channel is closed when all profiles are saved, and at once without -profiles.
-func (rec *Recorder) StartProfiles(r *scenario.Run, row string, brokers []*load.Process, d time.Duration) <-chan struct{} {
+func (rec *Recorder) StartProfiles(r *scenario.Run, row string, brokers []*load.Process,
+	d time.Duration) <-chan struct{} {
 	done := make(chan struct{})
 	if rec.ProfileDir == "" {
 		close(done)
