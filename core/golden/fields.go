@@ -65,6 +65,8 @@ func fillFields(t *testing.T, v reflect.Value, key string, enclosing map[reflect
 			}
 			fillFields(t, v.Field(i), key, enclosing)
 		}
+	case v.CanFloat():
+		v.SetFloat(0.5)
 	default:
 		t.Fatalf("field %q has the unsupported type %v", key, v.Type())
 	}

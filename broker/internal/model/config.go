@@ -156,6 +156,7 @@ type StreamConfig struct {
 	TopicConfig     TopicConfig `json:"topic_config,omitempty"`
 	LogAppendTime   bool        `json:"log_append_time,omitempty"`
 	Compression     Compression `json:"compression,omitempty"`
+	Compaction      Compaction  `json:"compaction,omitzero"`
 }
 
 // Settings holds the fields of a StreamConfig that can be changed after creation. The catalog
@@ -182,7 +183,8 @@ type Settings struct {
 	TopicConfig TopicConfig `json:"topic_config,omitempty"`
 	// LogAppendTime makes Kafka clients see and search the append time of a record instead of its producer
 	// timestamp. A change affects only later appends.
-	LogAppendTime bool `json:"log_append_time,omitempty"`
+	LogAppendTime bool       `json:"log_append_time,omitempty"`
+	Compaction    Compaction `json:"compaction,omitzero"`
 }
 
 // Settings returns the initial settings of a stream created with c.
@@ -192,5 +194,6 @@ func (c *StreamConfig) Settings() Settings {
 		DedupWindow: c.DedupWindow, MaxMessageBytes: c.MaxMessageBytes, TopicConfig: c.TopicConfig,
 		LogAppendTime: c.LogAppendTime,
 		Compression:   c.Compression,
+		Compaction:    c.Compaction,
 	}
 }

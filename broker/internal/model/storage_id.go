@@ -12,8 +12,14 @@ const (
 // shard's changelog.
 const ChangelogIDBit = 1 << 63
 
-// CleanedLogIDBit is reserved for the log that holds the records of a shard after compaction by key.
+// CleanedLogIDBit likewise selects the log that holds the records of a shard after compaction by key.
 const CleanedLogIDBit = 1 << 62
+
+// LogIDBits are the bits that distinguish the logs of one shard.
+const LogIDBits = ChangelogIDBit | CleanedLogIDBit
+
+// LogIDs returns the IDs of all logs that the shard with the given storage ID can have, starting with id itself.
+func LogIDs(id uint64) [3]uint64 { return [...]uint64{id, id | CleanedLogIDBit, id | ChangelogIDBit} }
 
 // LaneStateID is the storage ID of a lane's own state. No shard has it.
 const LaneStateID = 1

@@ -1,0 +1,34 @@
+package history
+
+import (
+	"felix/broker/internal/model"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// Bounds locates the history of a shard. Without a history, Start and End equal LiveStart.
+type Bounds struct {
+	Exists     bool
+	Start, End record.Offset // Start is also the shard's oldest retained offset
+	LiveStart  record.Offset // at most End
+	Revision   uint64        // of the latest directory, even if that is void; 0 if there has never been one
+}
+
+// BoundsOf returns the bounds that a live log describes.
+func BoundsOf(live wal.SnapshotShard) Bounds {
+	b := Bounds{Start: live.Start, End: live.Start, LiveStart: live.Start}
+	b.Revision, _ = model.FindSlot(live, model.SlotHistoryDirectory)
+	start, _ := model.FindSlot(live, model.SlotHistoryStart)
+	end, hasEnd := model.FindSlot(live, model.SlotHistoryEnd)
+	if hasEnd && live.Start <= record.Offset(end) {
+		b.Exists = true
+		b.Start, b.End = record.Offset(start), record.Offset(end)
+	}
+	return b
+}
+
+// ReadBounds returns the bounds of the shard with the given storage ID. It does not access the disk.
+func ReadBounds(lane *wal.Lane, id uint64) Bounds {
+	live, _ := lane.ShardSnapshotOffCore(id)
+	return BoundsOf(live)
+}

@@ -1,0 +1,72 @@
+package history
+
+import (
+	"errors"
+	"sync/atomic"
+
+	"felix/broker/internal/model"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// MaxAttempts limits how often a reader starts again because a pass has replaced the data that it was about to read.
+const MaxAttempts = 16
+
+// ErrChanging is returned after MaxAttempts.
+var ErrChanging = errors.New("compaction keeps replacing the records that are being read; retry")
+
+// A Cache holds the decoded directory of one shard. It is safe for concurrent use, and the zero value is empty.
+type Cache struct {
+	latest atomic.Pointer[cachedDirectory]
+}
+
+type cachedDirectory struct {
+	*Directory
+	lane     *wal.Lane
+	revision uint64
+}
+
+// Load returns the current bounds and directory of a shard. Without a history, the directory is empty. It blocks on
+// the disk if the directory has changed. The error is a *wal.CorruptionError for the whole history, an I/O error or
+// ErrChanging. The bounds are valid even then.
+func (c *Cache) Load(lane *wal.Lane, id uint64) (b Bounds, _ *Directory, _ error) {
+	for range MaxAttempts {
+		b = ReadBounds(lane, id)
+		if !b.Exists {
+			c.Clear()
+			return b, NewDirectory(nil, b.End, 0), nil
+		}
+		if cached := c.latest.Load(); cached != nil && cached.lane == lane && cached.revision == b.Revision {
+			return b, cached.Directory, nil
+		}
+		value, revision, ok, err := lane.ReadSnapshotSlotOffCore(id, model.SlotHistoryDirectory)
+		if ok && revision != record.Offset(b.Revision) {
+			continue
+		}
+		if _, isCorrupt := errors.AsType[*wal.CorruptionError](err); err != nil && !isCorrupt {
+			return b, nil, err
+		}
+		d, err := ParseDirectory(value)
+		if b.Start == b.End && err != nil { // a trim has discarded the unreadable history
+			d = NewDirectory(nil, b.End, 0)
+		} else if err != nil || d.End < b.End {
+			return b, nil, &wal.CorruptionError{Shard: id, From: b.Start, To: b.End,
+				Reason: "the directory of the compacted records is unreadable"}
+		}
+		c.latest.Store(&cachedDirectory{d, lane, b.Revision})
+		return b, d, nil
+	}
+	return b, nil, ErrChanging
+}
+
+// Peek returns the directory of the last Load, or nil. It does not block. The result may be out of date, so it is
+// suitable only for statistics. A shard's leader loads the directory about once a second and after each commit.
+func (c *Cache) Peek() *Directory {
+	if cached := c.latest.Load(); cached != nil {
+		return cached.Directory
+	}
+	return nil
+}
+
+// Clear frees the directory.
+func (c *Cache) Clear() { c.latest.Store(nil) }
