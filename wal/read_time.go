@@ -109,6 +109,11 @@ const (
 	maxRetentionSlack     = time.Minute
 )
 
+// Slack returns the time by which records may exceed MaxAge.
+func (r Retention) Slack() time.Duration {
+	return min(r.MaxAge/retentionSlackDivisor, maxRetentionSlack)
+}
+
 // RetentionStartOffCore returns the first offset that the shard must keep to satisfy the retention
 // limits r at the given time. The caller trims the shard by passing the result to SetStart. Only
 // whole batches are dropped, so the shard may keep one batch more than r.MaxBytes. The call blocks on
@@ -152,7 +157,7 @@ func (l *Lane) startForAge(
 		s.firstRecord.Store(first)
 	}
 	cutoff := now.Add(-maxAge)
-	slack := min(maxAge/retentionSlackDivisor, maxRetentionSlack)
+	slack := Retention{MaxAge: maxAge}.Slack()
 	if first.micros >= cutoff.Add(-slack).UnixMicro() {
 		return start, nil
 	}

@@ -89,7 +89,7 @@ func summarizeCopies(logs []StoredLog) map[shardKey]map[uint32]copySummary {
 		c := copies[key][generation]
 		c.lane = log.Lane
 		c.progress += log.Start + log.End
-		if log.Shard&model.ChangelogIDBit == 0 {
+		if log.Shard&model.LogIDBits == 0 {
 			c.isComplete = slices.Contains(log.Slots, model.SlotCopyComplete)
 		}
 		copies[key][generation] = c

@@ -117,7 +117,7 @@ func (n *Node) confirmCopies(r *confirmRequest) (confirmed []uint64) {
 	isMissing := map[uint64]bool{}
 	for _, missing := range log.MissingRangesOffCore() {
 		if missing.Slot == 0 || !replica.unrecoverable {
-			isMissing[missing.Shard&^model.ChangelogIDBit] = true
+			isMissing[missing.Shard&^model.LogIDBits] = true
 		}
 	}
 	return slices.DeleteFunc(confirmed, func(id uint64) bool { return isMissing[id] })

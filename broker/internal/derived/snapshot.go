@@ -120,10 +120,15 @@ func (sn *Snapshotter) markCurrent() {
 // returns false if the lane is busy. On a full disk the trim proceeds without a snapshot, because
 // it frees space.
 func (sn *Snapshotter) SaveBeforeTrim(start record.Offset) bool {
+	return !errors.Is(sn.SaveIfNeeded(start), wal.ErrBusy)
+}
+
+// SaveIfNeeded is like SaveBeforeTrim, but returns every error of the lane.
+func (sn *Snapshotter) SaveIfNeeded(start record.Offset) error {
 	if !sn.fromPreviousLeader && (sn.staleListPosition == 0 || start <= sn.replayFrom) {
-		return true
+		return nil
 	}
-	return !errors.Is(sn.Save(wal.None), wal.ErrBusy)
+	return sn.Save(wal.None)
 }
 
 // SaveIfDue writes a snapshot if the lane has grown enough since the last snapshot became stale.

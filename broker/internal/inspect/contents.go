@@ -73,7 +73,7 @@ func StoredBytes(s *shard.Shard) int64 {
 	if !s.Stream().Config.Durable || !s.ServedLocally() {
 		return 0
 	}
-	return s.Lane().Log().ContentsOffCore(s.ID()).Bytes
+	return s.Log().Contents().Bytes
 }
 
 // LogErr returns the error that stopped the shard's log. It returns nil for a healthy log and for
@@ -107,7 +107,7 @@ func AppendMicros(s *shard.Shard, o record.Offset) int64 {
 	if !s.Stream().Config.Durable {
 		return 0
 	}
-	start, _, _ := s.Lane().Log().RangeOffCore(s.ID())
+	start := s.Log().Contents().Start
 	if page, _, err := s.Log().Read(max(o, start), 0, 1, 1); err == nil && len(page) > 0 {
 		return page[0].AppendMicros
 	}

@@ -39,7 +39,7 @@ type Sink interface {
 // their completions to the sinks. It is owned by the lane's loop, and must not be copied after its first use.
 type Writer struct {
 	Lane      *Lane  // never changes
-	ID        uint64 // the storage ID without model.ChangelogIDBit; never changes
+	ID        uint64 // the storage ID without model.LogIDBits; never changes
 	Records   Sink   // receives TokenAppend and TokenDelete
 	Changelog Sink   // receives TokenChangelog, TokenUnsyncedChangelog and TokenCompaction
 
@@ -125,7 +125,7 @@ func (ln *Lane) OnDurable(id uint64, upTo record.Offset, token uint64, err error
 	}
 	slot := token >> tokenKindBits
 	w := ln.writers[slot]
-	if w == nil || w.ID != id&^model.ChangelogIDBit {
+	if w == nil || w.ID != id&^model.LogIDBits {
 		panic(fmt.Sprintf("BUG: lane: completion for shard %d in lane %d does not match slot %d", id, ln.id, slot))
 	}
 	switch kind {

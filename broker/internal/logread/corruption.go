@@ -4,6 +4,7 @@ import (
 	"slices"
 	"sync"
 
+	"felix/broker/internal/history"
 	"felix/wal"
 )
 
@@ -45,8 +46,8 @@ func (s *Scheduler) Corruptions() (list []*wal.CorruptionError) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.ranges = slices.DeleteFunc(r.ranges, func(d corruption) bool {
-		start, _, known := d.lane.RangeOffCore(d.Shard)
-		return !known || start >= d.To
+		stored, known := d.lane.ShardSnapshotOffCore(d.Shard)
+		return !known || history.BoundsOf(stored).Start >= d.To
 	})
 	for _, d := range r.ranges {
 		list = append(list, d.CorruptionError)

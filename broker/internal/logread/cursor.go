@@ -1,12 +1,15 @@
 package logread
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
 
+	"felix/broker/internal/history"
 	"felix/broker/internal/model"
 	"felix/fanout"
+	"felix/netio/kafkabatch"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -21,6 +24,8 @@ type Batch struct {
 	AppendMicros  int64
 	// Compressed replaces Records for a batch that Cursor.KeepCompressed has accepted; see package kafkabatch.
 	Compressed []byte
+	// Codec is the codec with which the log stores the records, also if they have been decoded.
+	Codec kafkabatch.Codec
 
 	// Exactly one of these fields is set.
 	frame  *fanout.Frame
@@ -68,8 +73,8 @@ func (b *Batch) AppendTo(page []model.Record) []model.Record {
 	return page
 }
 
-// A Cursor yields consecutive batches, either from frames of the ring or from the log. It belongs to one
-// goroutine at a time and must not be copied after its first use.
+// A Cursor yields batches in order, either from frames of the ring or from the log. It omits only the offsets that
+// compaction by key has removed. It belongs to one goroutine at a time and must not be copied after its first use.
 type Cursor struct {
 	// KeepCompressed, if not nil, selects the compressed batches that Load leaves as they are. It has no effect on a
 	// batch that is read in part, so a reader never receives trimmed records.
@@ -89,6 +94,9 @@ type Cursor struct {
 	reservedBytes int    // the size of the reservation in the Budget
 	decodedBytes  int    // the decoded bodies that the last Load refers to, which are charged to the tenant
 	releaseBudget func() // nil without a reservation
+
+	chunks     *chunkReader     // nil until the cursor reads the history
+	chunkCodec kafkabatch.Codec // of the chunk that loaded comes from
 }
 
 // OpenFrames returns a cursor over the records of frames that are in [from, to). The frames must be
@@ -117,19 +125,19 @@ func (log Log) open(from record.Offset, isPooled bool) Cursor {
 	return Cursor{log: log, lane: lane, reader: reader, isPooled: isPooled}
 }
 
-// Load reads the next batches within limits, at least one record, and advances the cursor past them. The
-// caller must have a turn. Load blocks on the Budget and on the disk. The error wraps ErrNoRecord or is a
-// result of Log.ReadError.
-func (c *Cursor) Load(limits wal.ReadLimits) (err error) {
+// Load reads the next batches within limits, and advances the cursor past them. It reads at least one record,
+// unless compaction by key has removed all records up to limits.To or the end of the log; it then only advances the
+// cursor to that offset. The caller must have a turn. Load blocks on the Budget and on the disk. The error wraps
+// ErrNoRecord or is a result of Log.ReadError.
+func (c *Cursor) Load(limits wal.ReadLimits) error {
 	c.dropDecoded()
 	limits.BeforeLoad = c.reserve
-	c.loaded, err = c.reader.Read(limits)
-	if err == nil {
-		err = c.decodeLoaded(limits.Bytes)
-	}
-	if len(c.loaded) > 0 {
+	from := c.Offset()
+	err := c.loadFromEitherLog(limits)
+	if len(c.loaded) > 0 || err == nil && c.Offset() > from {
 		return nil
 	}
+	c.Seek(from)
 	if err == nil {
 		err = fmt.Errorf("read %s at offset %d: %w", c.log.Name(), c.Offset(), ErrNoRecord)
 		if laneErr := c.lane.Err(); laneErr != nil {
@@ -139,10 +147,29 @@ func (c *Cursor) Load(limits wal.ReadLimits) (err error) {
 	return c.log.ReadError(err)
 }
 
+// loadFromEitherLog reads the live log or, below its start, the history.
+func (c *Cursor) loadFromEitherLog(limits wal.ReadLimits) (err error) {
+	for range history.MaxAttempts {
+		c.chunkCodec = kafkabatch.CodecNone
+		c.loaded, err = c.reader.Read(limits)
+		if err == nil {
+			return c.decodeLoaded(limits.Bytes)
+		}
+		if _, isTrimmed := errors.AsType[*wal.TrimmedError](err); !isTrimmed || c.log.History == nil {
+			return err
+		}
+		err = c.loadHistory(limits)
+		if err != nil || len(c.loaded) > 0 || limits.To > 0 && c.Offset() >= limits.To {
+			return err
+		}
+	}
+	return history.ErrChanging
+}
+
 // ErrNoRecord reports a Load at the end of the records that the lane shows to its readers.
 var ErrNoRecord = errors.New("the log has no such record")
 
-// ReadRecord is like Load for the single record at the given offset. It returns the borrowed payload.
+// ReadRecord is like Load for the record at an offset of a changelog. It returns the borrowed payload.
 // Ascending offsets in the same batch share one disk read. Nothing is prefetched beyond end, unless it is 0.
 func (c *Cursor) ReadRecord(at, end record.Offset) ([]byte, error) {
 	c.Seek(at)
@@ -167,6 +194,7 @@ func (c *Cursor) Batches(yield func(Batch) bool) {
 			Base: stored.Base, Count: stored.Count, Records: stored.Records, AppendMicros: stored.Time, stored: stored,
 		}
 		_, b.HasAttributes = stored.Extension(wal.ExtAttributes)
+		b.Codec = cmp.Or(c.chunkCodec, codecOf(stored))
 		if stored.IsOpaque {
 			b.Records, b.Compressed = nil, stored.Records
 		}
@@ -234,8 +262,13 @@ func (c *Cursor) ReleaseBudget() {
 // read the rest of the current batch again.
 func (c *Cursor) Suspend() {
 	c.dropDecoded()
-	c.log.Scheduler.idleReaders.putOffCore(c.lane, c.log.ID, c.reader)
-	c.reader = nil
+	if c.chunks != nil {
+		c.log.Scheduler.idleReaders.putOffCore(c.lane, c.log.CleanedID(), c.chunks.reader)
+		c.chunks = nil
+	} else {
+		c.log.Scheduler.idleReaders.putOffCore(c.lane, c.log.ID, c.reader)
+		c.reader = nil
+	}
 	c.Close()
 }
 
@@ -245,6 +278,9 @@ func (c *Cursor) Close() {
 	if c.reader != nil && c.isPooled {
 		c.reader.Recycle()
 	}
-	c.reader, c.loaded = nil, nil
+	if c.chunks != nil {
+		c.chunks.reader.Recycle()
+	}
+	c.reader, c.chunks, c.loaded = nil, nil, nil
 	c.ReleaseBudget()
 }

@@ -41,6 +41,11 @@
 // of a read and its reservation in the Budget apply to the decoded size. The readers of a core share the result through
 // a cache (decode_cache.go), so a batch is decompressed once although many readers take it in small pieces.
 //
+// # Compacted shards
+//
+// Below the start of the live log, Cursor.Load reads the shard's history (history.go). Every offset that a successful
+// Load passes without a record was removed by compaction. Trimmed and corrupt offsets are always errors.
+//
 // # Threading
 //
 // Log, Scheduler and Budget are safe for concurrent use. A Cursor or a Fetch belongs to one goroutine. Replays and

@@ -41,6 +41,7 @@ type Log struct {
 	ID        uint64 // the log's ID in the lane; see model.StorageID
 	// IsChangelog is true if the log holds changes, so that a trim is no remedy for its corruption.
 	IsChangelog bool
+	History     *HistoryCache // nil for a changelog and for an in-memory shard
 }
 
 // Changelog returns the changelog of the shard. A cache is its own changelog. That of a stream has other offsets
@@ -49,6 +50,7 @@ func (log Log) Changelog() Log {
 	if !log.IsChangelog {
 		log.ID |= model.ChangelogIDBit
 		log.IsChangelog = true
+		log.History = nil
 	}
 	return log
 }
@@ -65,6 +67,9 @@ func (log Log) Name() string {
 // written yet is empty at its first offset, which the lane learns only with the first write.
 func (log Log) Contents() wal.ShardContents {
 	c := log.WAL().ContentsOffCore(log.ID)
+	if log.History != nil && c.Start > 0 {
+		log.addHistory(&c)
+	}
 	first := log.FirstOffset()
 	c.Start = max(c.Start, first)
 	c.End = max(c.End, first)
@@ -132,6 +137,14 @@ func (log Log) OffsetForTime(micros int64) (offset record.Offset, ok bool, err e
 	}
 	if err != nil {
 		return 0, false, err
+	}
+	// The history is searched afterwards, because records may have moved there meanwhile.
+	if bounds := log.HistoryBounds(); bounds.Exists && offset <= bounds.End {
+		first, err := log.firstInHistory(micros)
+		if err != nil {
+			return 0, false, err
+		}
+		offset = first.Offset
 	}
 	return offset, offset < end, nil
 }

@@ -19,7 +19,8 @@ const (
 
 // Read copies a page of committed records in [from, end), where an end of 0 means no limit. next is the offset at
 // which the following page starts. The page has at most maxRecords and maxBytes, which default to and are capped
-// at MaxPageRecords and MaxPageBytes. It has at least one record if the range is not empty. Read does not wait for
+// at MaxPageRecords and MaxPageBytes. It has at least one record if the range has any. Compaction by key has removed
+// the offsets in [from, next) that the page lacks. Read does not wait for
 // new records, but it blocks on a turn and the disk, or on the loop.
 //
 // It returns a *fanout.CursorError if from is below the shard's start or beyond its high watermark. The other
@@ -66,9 +67,12 @@ func (log Log) ReadPage(
 	if err != nil {
 		return nil, from, trimmedToCursorError(from, err)
 	}
-	page = c.copyRecords(make([]model.Record, 0, c.Offset()-from))
+	page = c.copyRecords(make([]model.Record, 0, min(c.Offset()-from, record.Offset(maxRecords))))
+	if len(page) == 0 {
+		return nil, c.Offset(), nil
+	}
 	page[0].LoadedBytes = c.loadedBytes
-	next = from + record.Offset(len(page))
+	next = page[len(page)-1].Offset + 1
 	// A lookup of one record is rarely continued, and must not evict the readers of scans.
 	if maxRecords > 1 && end > from+1 && next < stored.End {
 		c.Suspend()

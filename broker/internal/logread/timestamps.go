@@ -93,7 +93,7 @@ func (p *searchPass) stepInLog(log Log) (bytes int, err error) {
 	release := log.Acquire(Bulk)
 	defer release()
 	probe := record.NewTimestampProbe(p.minMillis, p.next, p.end)
-	if err := log.WAL().ProbeTimestampsOffCore(log.ID, &probe); err != nil {
+	if err := log.probeTimestamps(&probe); err != nil {
 		return 0, log.ReadError(err)
 	}
 	bytes = p.skip(&probe)
@@ -104,6 +104,7 @@ func (p *searchPass) stepInLog(log Log) (bytes int, err error) {
 	defer c.Close()
 	err = c.Load(wal.ReadLimits{Bytes: searchLogBytes, Records: math.MaxInt32, To: probe.To})
 	bytes += max(p.examine(&c), c.loadedBytes)
+	p.next = c.Offset()
 	if trimmed, ok := errors.AsType[*wal.TrimmedError](err); ok {
 		p.next = trimmed.Start
 		return bytes, nil

@@ -81,7 +81,7 @@ func (c *Copy) readTarget(ctx context.Context) error {
 	}
 	c.term = <-term
 	c.copied = make(map[uint64]*wal.SnapshotShard)
-	for _, id := range []uint64{c.targetID, c.targetID | model.ChangelogIDBit} {
+	for _, id := range model.LogIDs(c.targetID) {
 		log, _ := c.target.Log().ShardSnapshotOffCore(id)
 		log.ID = id
 		c.copied[id] = &log
@@ -165,7 +165,7 @@ func (c *Copy) fetch(ctx context.Context, ranges []wal.MissingRange, pace func(i
 
 // copyOf returns the state of the copy of one of the source's logs.
 func (c *Copy) copyOf(sourceID uint64) *wal.SnapshotShard {
-	return c.copied[c.targetID|sourceID&model.ChangelogIDBit]
+	return c.copied[c.targetID|sourceID&model.LogIDBits]
 }
 
 func (c *Copy) copyRecords(ctx context.Context, source wal.SnapshotShard, pace func(int) error) error {

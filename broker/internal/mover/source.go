@@ -86,7 +86,7 @@ func serveStep(ctx context.Context, s *shard.Shard, move sourceRequest) ([]byte,
 		}
 		return describeLogs(s), nil
 	case stepFetch:
-		isForeign := func(r wal.MissingRange) bool { return r.Shard&^model.ChangelogIDBit != s.ID() }
+		isForeign := func(r wal.MissingRange) bool { return r.Shard&^model.LogIDBits != s.ID() }
 		if slices.ContainsFunc(move.Ranges, isForeign) {
 			return nil, errors.New("a move has asked for the data of another shard")
 		}
@@ -95,15 +95,18 @@ func serveStep(ctx context.Context, s *shard.Shard, move sourceRequest) ([]byte,
 	return nil, fmt.Errorf("unknown step %q of a move; upgrade this broker", move.Step)
 }
 
-// storedBytes returns the size of a shard and its changelog in the local log.
-func storedBytes(log *wal.Lane, id uint64) int64 {
-	return log.ContentsOffCore(id).Bytes + log.ContentsOffCore(id|model.ChangelogIDBit).Bytes
+// storedBytes returns the size of a shard's logs in the local lane.
+func storedBytes(log *wal.Lane, id uint64) (bytes int64) {
+	for _, id := range model.LogIDs(id) {
+		bytes += log.ContentsOffCore(id).Bytes
+	}
+	return bytes
 }
 
-// describeLogs encodes the offsets and slots of the shard and its changelog.
+// describeLogs encodes the offsets and slots of the shard's logs.
 func describeLogs(s *shard.Shard) []byte {
 	var logs wal.Snapshot
-	for _, id := range []uint64{s.ID(), s.ID() | model.ChangelogIDBit} {
+	for _, id := range model.LogIDs(s.ID()) {
 		if log, exists := s.Lane().Log().ShardSnapshotOffCore(id); exists {
 			logs.Shards = append(logs.Shards, log)
 		}

@@ -61,6 +61,9 @@ func (log *shardLog) load(stored wal.ShardState, r changelog.Restorer) (isChange
 		}
 		return false
 	}
+	if stored.Shard&model.CleanedLogIDBit != 0 {
+		return false
+	}
 	var cl *changelog.Log
 	r.Apply(func() { cl = s.Changelog() })
 	if cl != nil {

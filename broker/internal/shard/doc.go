@@ -15,6 +15,7 @@
 //	state derived from the log    derived.go
 //	message IDs                   message_ids.go
 //	reads and retention           read.go (see package logread), retention.go, trim.go
+//	compaction by key             history.go; see packages history and cleaner
 //	the log of groups and caches  changelog.go
 //	key order across growths      grow.go
 //	memory and quotas of tenants  usage.go
@@ -175,8 +176,8 @@
 //
 // # Invariants
 //
-//  1. The offsets of a shard start at 0 and have no gaps, and a batch is never split. A shard whose
-//     log was lost continues at the next multiple of record.OffsetsPerGeneration. A stream that replaces
+//  1. The offsets of a shard start at 0, and only compaction by key leaves gaps or splits a batch.
+//     A shard whose log was lost continues at the next multiple of record.OffsetsPerGeneration. A stream that replaces
 //     a deleted stream adds Origin.BaseOffset to its first offset and to these multiples.
 //  2. delivered <= committed <= appended, and a leader's ring ends at appended. For an in-memory shard, all three
 //     are equal at the end of each loop pass. Only the ring of a durable shard may start after delivered.

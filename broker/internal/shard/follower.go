@@ -18,7 +18,7 @@ import (
 func (ln *Lane) Apply(l *core.Loop, entry []byte) {
 	for b := range wal.Batches(entry) {
 		switch s := ln.shards[b.Shard&^model.ChangelogIDBit]; {
-		case s == nil || s.log == nil:
+		case s == nil || s.log == nil: // this includes cleaned logs, from which no state is derived
 		case s.loaded:
 			s.log.applyReplicated(l, b)
 		case b.Kind == wal.KindSnapshotSlot && b.Slot == model.SlotCopyComplete:
@@ -35,13 +35,14 @@ func (log *shardLog) applyReplicated(l *core.Loop, b *wal.Batch) {
 	case b.IsDelete():
 		s.unload(l) // the catalog's deletion or move will arrive shortly
 	case b.IsSetStart() && !isChangelog:
-		log.startOffset = max(log.startOffset, b.Base)
+		log.applyStart(b)
 	case isChangelog && changelog.AffectsState(b):
 		s.Changelog().ApplyReplicated(l, b)
 	case !isChangelog && (b.Kind == wal.KindRecords || b.Kind == wal.KindSnapshotSlot):
 		if b.Kind == wal.KindRecords {
 			log.resetWatermarks(b.End())
 		}
+		log.applyStart(b)
 		for _, d := range s.allDerived() {
 			d.Apply(b)
 		}
@@ -85,6 +86,7 @@ func (s *Shard) unload(l *core.Loop) {
 	if s.log != nil {
 		s.log.writer.Changelog = nil
 		s.log.requestedTrim = 0
+		s.log.history.Clear()
 	}
 	s.loaded = false
 	for _, d := range s.allDerived() {

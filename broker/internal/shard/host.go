@@ -84,6 +84,8 @@ type Host struct {
 	Services [numServices]Service
 	// Changelogs runs the changelogs of the host's shards.
 	Changelogs *changelog.Scheduler
+	// Cleaner compacts the host's shards by key. Any goroutine may set it.
+	Cleaner atomic.Pointer[Cleaner]
 
 	loop   *core.Loop
 	cfg    HostConfig

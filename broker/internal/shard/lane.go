@@ -172,24 +172,25 @@ func (ln *Lane) queueDeletion(stream *Stream, id uint64) {
 	ln.pendingDeletes = append(ln.pendingDeletes, s)
 }
 
-// deleteShards writes the pending shard deletions to the lane, including the shards' changelogs.
+// deleteShards writes the pending shard deletions to the lane, for all logs of each shard.
 func (ln *Lane) deleteShards(l *core.Loop) (progress int) {
 	for len(ln.pendingDeletes) > 0 && ln.Role() <= lane.Leading {
 		s := ln.pendingDeletes[0]
-		err := error(nil)
-		_, known := ln.Log().End(s.log.id)
-		_, side := ln.Log().End(s.log.id | model.ChangelogIDBit)
-		if side {
-			kind := lane.TokenDelete
-			if known {
-				kind = lane.TokenNoWaiter // the shard's own deletion follows and completes the purge
+		var stored []uint64
+		for _, id := range model.LogIDs(s.log.id) {
+			if _, exists := ln.Log().End(id); exists {
+				stored = append(stored, id)
 			}
-			err = ln.Log().Delete(s.log.id|model.ChangelogIDBit, wal.OnCommit, s.log.writer.Token(kind))
 		}
-		if known && err == nil {
-			err = ln.Log().Delete(s.log.id, wal.OnCommit, s.log.writer.Token(lane.TokenDelete))
+		var err error
+		for i := len(stored) - 1; i >= 0 && err == nil; i-- {
+			kind := lane.TokenNoWaiter
+			if i == 0 {
+				kind = lane.TokenDelete // the last deletion completes the purge
+			}
+			err = ln.Log().Delete(stored[i], wal.OnCommit, s.log.writer.Token(kind))
 		}
-		if !known && !side {
+		if len(stored) == 0 {
 			s.stream.unpurgedShards.Add(-1)
 			s.log.writer.Release()
 		}

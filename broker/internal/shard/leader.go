@@ -54,7 +54,7 @@ func (ln *Lane) serveShards(l *core.Loop) {
 	// The previous leader may have failed before it deleted the shards of a deleted stream, or a copy that
 	// a move has left behind.
 	for _, t := range ln.Log().SnapshotOffCore().Shards {
-		id := t.ID &^ model.ChangelogIDBit
+		id := t.ID &^ model.LogIDBits
 		streamID, index, generation := model.ParseStorageID(id)
 		switch stream := ln.host.peers.Stream(streamID); {
 		case stream == nil:
@@ -155,6 +155,7 @@ func (s *Shard) stopServing(l *core.Loop, outcome model.Outcome) {
 			a.enqueue(l, s, outcome != model.NotLeader)
 		}
 		log.blockedByBusyLane = false
+		log.history.Clear()
 		log.resetWatermarks(s.committed)
 		s.ring.Init(s.host.Fanout, nil, s.committed)
 	}

@@ -214,7 +214,7 @@ func (ln *Lane) onCopyComplete(s *Shard) {
 // Stream.unpurgedShards.
 type obsoleteCopy struct {
 	stream *Stream
-	id     uint64 // storage ID without ChangelogIDBit
+	id     uint64 // storage ID without model.LogIDBits
 	source *Shard // the retired shard that has served the copy, or nil
 }
 
@@ -249,10 +249,13 @@ func (ln *Lane) deleteCopy(w *lane.Write, c obsoleteCopy) error {
 		}
 		ln.requiredRevision = revision
 	}
-	if err := w.Delete(c.id | model.ChangelogIDBit); err != nil {
-		return err
+	ids := model.LogIDs(c.id)
+	for _, id := range slices.Backward(ids[:]) {
+		if err := w.Delete(id); err != nil {
+			return err
+		}
 	}
-	return w.Delete(c.id)
+	return nil
 }
 
 // onCopyDeleted handles the result of a deletion. After any error but a full disk the lane has stopped

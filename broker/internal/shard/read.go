@@ -21,6 +21,9 @@ func (s *Shard) Log() logread.Log {
 	if s.log != nil {
 		log.ID = s.log.id
 	}
+	if s.log != nil && !log.IsChangelog {
+		log.History = &s.log.history
+	}
 	return log
 }
 

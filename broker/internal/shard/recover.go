@@ -86,7 +86,7 @@ func (h *Host) recover(stream func(id uint64) *Stream, proceed func() bool) (orp
 			if !proceed() {
 				return nil, nil
 			}
-			state, id := ln.recoveredShards[number], number&^model.ChangelogIDBit
+			state, id := ln.recoveredShards[number], number&^model.LogIDBits
 			streamID, index, generation := model.ParseStorageID(id)
 			s := stream(streamID)
 			isKnown := s != nil && int(index) < len(s.Shards())

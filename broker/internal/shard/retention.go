@@ -16,7 +16,7 @@ const retentionInterval = time.Second
 
 // needsPeriodicCheck reports whether the retentionChecker has work for s. It also frees the rings of durable shards.
 func (s *Shard) needsPeriodicCheck() bool {
-	return s.log != nil && s.ring.MemoryBytes() > 0 || s.needsRetentionCheck()
+	return s.log != nil && s.ring.MemoryBytes() > 0 || s.needsRetentionCheck() || s.needsCleaner()
 }
 
 // needsRetentionCheck reports whether s needs periodic retention checks. A non-empty durable shard
@@ -40,11 +40,15 @@ func (h *Host) DefaultRetention() model.Retention { return h.limits.Load().reten
 // Retention returns the shard's effective limits. The host's defaults apply only to a durable shard. Any goroutine
 // may call it.
 func (s *Shard) Retention() wal.Retention {
+	settings := s.stream.settings.Load()
+	if settings.Compaction.Policy == model.CleanupCompact {
+		return wal.Retention{}
+	}
 	var defaults model.Retention
 	if s.log != nil {
 		defaults = s.host.DefaultRetention()
 	}
-	return s.stream.settings.Load().Retention.Effective(defaults)
+	return settings.Retention.Effective(defaults)
 }
 
 // A retentionChecker periodically applies the retention limits of a host's shards. It is owned by the host's loop.
@@ -83,6 +87,7 @@ func (c *retentionChecker) schedule(l *core.Loop) {
 func (c *retentionChecker) check(l *core.Loop) {
 	now, kept := c.host.AppendMicros(l), c.shards[:0]
 	var logs []retentionCheck
+	var compacted []HistoryWriter
 	for _, s := range c.shards {
 		if s.log == nil {
 			s.ring.Trim(now)
@@ -96,6 +101,9 @@ func (c *retentionChecker) check(l *core.Loop) {
 			continue
 		}
 		kept = append(kept, s)
+		if s.needsCleaner() {
+			compacted = append(compacted, s.HistoryWriter(l))
+		}
 		if s.log != nil && !c.isTrimming && s.needsRetentionCheck() {
 			retention := s.Retention()
 			if retention.MaxAge > 0 && s.ids.Table != nil {
@@ -113,6 +121,9 @@ func (c *retentionChecker) check(l *core.Loop) {
 	}
 	if len(logs) > 0 {
 		c.trimLogs(logs, now)
+	}
+	if cleaner := c.host.Cleaner.Load(); cleaner != nil && len(compacted) > 0 {
+		(*cleaner).Offer(c.host, compacted)
 	}
 	clear(c.shards[len(kept):])
 	c.shards = kept
@@ -138,11 +149,14 @@ func (c *retentionChecker) trimLogs(list []retentionCheck, nowMicros int64) {
 		for i := range list {
 			r := &list[i]
 			// An error leaves the start at 0, which trims nothing. The next check retries.
-			r.start, _ = r.shard.log.lane.Log().RetentionStartOffCore(r.shard.log.id, r.retention, now)
+			r.start, _ = r.shard.Log().RetentionStart(r.retention, now)
 		}
 		_ = c.host.loop.PostOffCore(core.Func(func(l *core.Loop) {
 			c.isTrimming = false
 			for _, r := range list {
+				if r.shard.stream.Compaction().Policy == model.CleanupCompact {
+					continue
+				}
 				start := max(r.start, min(settledOffset(r.shard), r.shard.ids.Table.Floor()))
 				_ = r.shard.log.advanceStartOffset(l, start, wal.Periodic) // the next check retries
 			}

@@ -4,6 +4,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/history"
 	"felix/broker/internal/lane"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
@@ -22,6 +23,7 @@ type shardLog struct {
 	writer lane.Writer
 
 	startOffset   record.Offset // oldest retained offset
+	historyEnd    record.Offset // see Shard.HistoryEnd
 	requestedTrim record.Offset // see ShardStats.RequestedTrim
 	durableOffset record.Offset // end of the records that the lane has reported as durable
 	awaitingDisk  appendQueue   // appends that wait for the lane, in response order
@@ -31,10 +33,12 @@ type shardLog struct {
 	replays logread.Replays
 
 	failed            bool // a write failed; no further record becomes durable before a restart
+	hasCleanedLog     bool
 	blockedByBusyLane bool // the shard is in lane.blockedShards
 
 	snapshotters
 
+	history      logread.HistoryCache
 	readAhead    logread.ReadAhead
 	oldestRecord atomic.Pointer[model.Record] // offset and time of the oldest record, for LogContentsOffCore
 }
@@ -66,8 +70,14 @@ func (log *shardLog) writeFirstOffset() error {
 	return log.writer.SetStart(log.id, first, wal.None)
 }
 
-// setBounds sets the offset range of a durable shard to [start, end), as reported by its lane.
+// setBounds sets the offset range of a durable shard to that of its live log, [start, end), and its history.
 func (log *shardLog) setBounds(start, end record.Offset) {
+	stored := log.lane.Log()
+	_, _, log.hasCleanedLog = stored.RangeOffCore(log.id | model.CleanedLogIDBit)
+	log.historyEnd = 0
+	if bounds := history.ReadBounds(stored, log.id); bounds.Exists {
+		start, log.historyEnd = bounds.Start, bounds.End
+	}
 	first := log.shard.stream.FirstOffset()
 	log.startOffset = max(start, first)
 	log.resetWatermarks(max(end, first))
@@ -94,7 +104,7 @@ func (log *shardLog) advanceStartOffset(l *core.Loop, start record.Offset, mode 
 			return wal.ErrBusy
 		}
 	}
-	if err := log.writer.SetStart(log.id, start, mode); err != nil {
+	if err := log.writeStart(start, mode); err != nil {
 		return err
 	}
 	log.startOffset = start

@@ -182,6 +182,9 @@ func (s *Stream) Settings() model.Settings { return *s.settings.Load() }
 // Compression returns the current compression setting. Any goroutine may call it.
 func (s *Stream) Compression() model.Compression { return s.settings.Load().Compression }
 
+// Compaction returns the current settings of compaction by key. Any goroutine may call it.
+func (s *Stream) Compaction() model.Compaction { return s.settings.Load().Compaction }
+
 // Deleted reports whether the stream was deleted. Its shards are closed shortly afterwards, each on
 // its loop.
 func (s *Stream) Deleted() bool { return s.deleted.Load() }

@@ -57,7 +57,8 @@ func (s *Shard) TrimOffCore(ctx context.Context, below record.Offset, micros int
 		if !s.ServedLocally() {
 			err = model.ErrNotLeader
 		}
-		start, _, known := lane.RangeOffCore(s.log.id)
+		_, _, known := lane.RangeOffCore(s.log.id)
+		start := s.Log().HistoryBounds().Start
 		if errors.Is(err, wal.ErrBusy) || err == nil && known && start < below {
 			err = ctx.Err()
 			if err == nil {

@@ -483,7 +483,7 @@ func (b *Broker) Trim(s *shard.Shard, start record.Offset) {
 	b.T.Helper()
 	b.Eventually(s, "the start of the log moves", func(l *core.Loop) bool {
 		shard.TrimForTest(l, s, start)
-		visibleStart, _, _ := s.Lane().Log().RangeOffCore(s.ID())
+		visibleStart := s.Log().HistoryBounds().Start
 		return visibleStart == start
 	})
 }

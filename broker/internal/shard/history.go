@@ -1,0 +1,212 @@
+package shard
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"felix/broker/internal/history"
+	"felix/broker/internal/lane"
+	"felix/broker/internal/model"
+	"felix/core"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// This file lets package cleaner replace the start of the live log with a history; see package history.
+
+// ErrHistoryPaused is returned by a HistoryWriter while the shard's logs must keep their data.
+var ErrHistoryPaused = errors.New("a backup, a move or another replica is copying the shard")
+
+// ErrHistoryTrimmed is returned for a directory whose offsets a trim has deleted.
+var ErrHistoryTrimmed = errors.New("the records were trimmed during their compaction")
+
+// A Cleaner compacts shards by key.
+type Cleaner interface {
+	// Offer is called on the host's loop about once a second, if the host serves shards that are compacted or have
+	// chunks. It takes ownership of the slice, and must not block.
+	Offer(*Host, []HistoryWriter)
+}
+
+// A HistoryWriter changes the history of a durable shard for as long as this broker serves it without interruption.
+// Only one goroutine at a time may write to a shard. The methods block until their writes are committed and visible.
+// They return ErrHistoryPaused, the errors of Shard.UnavailableErr, and those of the log.
+//
+// The fields are a snapshot, which RefreshOffCore renews.
+type HistoryWriter struct {
+	Shard *Shard
+	// Start is the oldest retained offset. The records from Limit on must stay in the live log, because they are
+	// uncommitted or because their message IDs are restored from there.
+	Start, Limit record.Offset
+	NowMicros    int64
+	ServedFor    time.Duration
+
+	period uint32 // see Shard.ServingPeriod
+}
+
+// HistoryWriter returns a writer for a durable shard of a stream. It runs on the shard's loop.
+func (s *Shard) HistoryWriter(l *core.Loop) HistoryWriter {
+	return HistoryWriter{
+		Shard: s, Start: s.log.startOffset, Limit: min(s.delivered, s.ids.Table.Floor()),
+		NowMicros: s.host.AppendMicros(l), ServedFor: l.Now() - s.log.servedSince, period: s.ServingPeriod.Load(),
+	}
+}
+
+// HistoryEnd returns the offset below which compaction by key may have removed records, or 0. It runs on the
+// shard's loop.
+func (s *Shard) HistoryEnd() record.Offset {
+	if s.log == nil {
+		return 0
+	}
+	return s.log.historyEnd
+}
+
+// needsCleaner reports whether s must be offered to the host's Cleaner.
+func (s *Shard) needsCleaner() bool {
+	if s.log == nil || s.UnavailableErr() != nil || s.appended == 0 {
+		return false
+	}
+	return s.log.hasCleanedLog || s.stream.Compaction().IsEnabled()
+}
+
+// write runs step as a lane.Write, unless the shard must not be changed.
+func (w *HistoryWriter) write(ctx context.Context, step func(*core.Loop, *lane.Write) error) error {
+	s, period := w.Shard, w.period
+	ln := s.log.lane
+	err := ln.WriteOffCore(ctx, func(l *core.Loop, write *lane.Write) error {
+		move := s.Move.Progress.Load()
+		switch {
+		case s.UnavailableErr() != nil:
+			return s.UnavailableErr()
+		case s.ServingPeriod.Load() != period:
+			return model.ErrNotLeader
+		case ln.Log().CompactionPaused() || move != nil && !s.Move.HasEnded(move.Generation):
+			return ErrHistoryPaused
+		}
+		return step(l, write)
+	}, nil)
+	if err != nil {
+		return err
+	}
+	return ln.AwaitAppliedOffCore(ctx)
+}
+
+// RefreshOffCore waits for all earlier writes to the history, and renews the fields.
+func (w *HistoryWriter) RefreshOffCore(ctx context.Context) error {
+	s := w.Shard
+	var current HistoryWriter
+	err := w.write(ctx, func(l *core.Loop, _ *lane.Write) error {
+		current = s.HistoryWriter(l)
+		return nil
+	})
+	if err == nil {
+		*w = current
+	}
+	return err
+}
+
+// AppendOffCore appends a batch with one chunk to the cleaned log, and returns the chunk's position. It may use the
+// space that a full disk keeps for maintenance. After an error, the caller must not reuse the batch's memory.
+func (w *HistoryWriter) AppendOffCore(ctx context.Context, b wal.Batch) (position record.Offset, err error) {
+	log := w.Shard.log
+	b.Shard = log.id | model.CleanedLogIDBit
+	bytes := len(b.Records) + len(b.Extensions) + wal.MaxBatchOverheadBytes
+	b.ReservedBytes = int64(bytes)
+	err = w.write(ctx, func(l *core.Loop, write *lane.Write) error {
+		ln := log.lane
+		b.Base, _ = ln.Log().End(b.Shard)
+		b.Time = ln.host.AppendMicros(l)
+		if err := ln.Log().Reserve(bytes, true); err != nil {
+			return err
+		}
+		if err := write.Append(&b); err != nil {
+			ln.Log().Unreserve(int64(bytes))
+			return err
+		}
+		log.hasCleanedLog = true
+		ln.AppendedBytes += uint64(len(b.Records)) + lane.BatchOverheadBytes
+		return nil
+	})
+	if err != nil {
+		return 0, err
+	}
+	return b.Base, nil
+}
+
+// CommitOffCore makes d the shard's directory, and frees the data that it replaces. It returns the directory's
+// encoded size. After an error, d may still take effect.
+func (w *HistoryWriter) CommitOffCore(ctx context.Context, d *history.Directory) (bytes int, err error) {
+	log := w.Shard.log
+	revision := history.ReadBounds(log.lane.Log(), log.id).Revision + 1
+	slot := wal.Batch{
+		Kind: wal.KindSnapshotSlot, Shard: log.id, Slot: model.SlotHistoryDirectory, Base: record.Offset(revision),
+		Records: d.Append(nil),
+	}
+	hasDirectory := false // a step that is repeated for a busy log must not write the large slot again
+	return len(slot.Records), w.write(ctx, func(l *core.Loop, write *lane.Write) error {
+		if log.startOffset > d.End {
+			return ErrHistoryTrimmed
+		}
+		if err := write.SetSlot(log.id, model.SlotHistoryStart, uint64(log.startOffset)); err != nil {
+			return err
+		}
+		if !hasDirectory {
+			if err := write.Append(&slot); err != nil {
+				return err
+			}
+			hasDirectory = true
+		}
+		if err := write.SetSlot(log.id, model.SlotHistoryEnd, uint64(d.End)); err != nil {
+			return err
+		}
+		log.historyEnd = d.End
+		return log.releaseReplaced(write, d)
+	})
+}
+
+// ReleaseOffCore frees the data that a trim or an interrupted commit has left behind. d is the current directory.
+func (w *HistoryWriter) ReleaseOffCore(ctx context.Context, d *history.Directory) error {
+	log := w.Shard.log
+	return w.write(ctx, func(_ *core.Loop, write *lane.Write) error { return log.releaseReplaced(write, d) })
+}
+
+// releaseReplaced trims the live log to the end of the history, and the cleaned log to the chunks of d.
+func (log *shardLog) releaseReplaced(write *lane.Write, d *history.Directory) error {
+	stored := log.lane.Log()
+	if start, _, _ := stored.RangeOffCore(log.id); start < log.historyEnd {
+		for _, snapshotter := range log.allSnapshotters() {
+			if err := snapshotter.SaveIfNeeded(log.historyEnd); err != nil {
+				return err
+			}
+		}
+		if err := write.SetStart(log.id, log.historyEnd); err != nil {
+			return err
+		}
+		log.shard.ring.EvictBefore(log.historyEnd, AnyTime)
+	}
+	cleanedID := log.id | model.CleanedLogIDBit
+	start, end, _ := stored.RangeOffCore(cleanedID)
+	if needed := min(d.FirstPosition(log.startOffset), end); start < needed {
+		return write.SetStart(cleanedID, needed)
+	}
+	return nil
+}
+
+// writeStart writes a new oldest retained offset to the lane. It may be repeated after an error.
+func (log *shardLog) writeStart(start record.Offset, mode wal.Mode) error {
+	if start <= log.historyEnd {
+		return log.writeSlot(model.SlotHistoryStart, start, nil, mode)
+	}
+	return log.writer.SetStart(log.id, start, mode)
+}
+
+// applyStart updates the bounds for a committed batch of the live log on a follower.
+func (log *shardLog) applyStart(b *wal.Batch) {
+	isSlot := b.Kind == wal.KindSnapshotSlot
+	switch {
+	case isSlot && b.Slot == model.SlotHistoryEnd:
+		log.historyEnd = b.Base
+	case isSlot && b.Slot == model.SlotHistoryStart, b.IsSetStart() && b.Base > log.historyEnd:
+		log.startOffset = max(log.startOffset, b.Base)
+	}
+}
