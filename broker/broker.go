@@ -28,6 +28,7 @@ import (
 	"felix/broker/internal/auth/jwks"
 	"felix/broker/internal/balancer"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/cleaner"
 	"felix/broker/internal/clocks"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/coordinator"
@@ -102,6 +103,7 @@ type Broker struct {
 	balancer     *balancer.Balancer
 	monitor      *monitor.Monitor
 	mover        *mover.Mover
+	cleaner      *cleaner.Cleaner
 	storage      *storage.Manager
 
 	authDisabled    atomic.Bool // any token is accepted until the first identity is created
@@ -302,6 +304,12 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		Elapsed:     b.uptime,
 		Log:         b.log,
 	})
+	b.cleaner = cleaner.New(cleaner.Config{
+		Hosts:       b.shardHosts,
+		MemoryBytes: func() int64 { return b.currentConfig().Log.CleanerMemoryBytes },
+		BytesPerSec: func() int64 { return b.currentConfig().Log.CleanerBytesPerSec },
+		Elapsed:     b.uptime,
+	})
 	b.monitor = b.newMonitor()
 	b.storage = b.newStorageManager()
 
@@ -324,6 +332,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	b.backgroundTasks.Go(b.laneRemovalLoop)
 	b.runUntilQuit(b.store.ScrubMetaFiles)
 	b.runUntilQuit(b.mover.Run)
+	b.runUntilQuit(b.cleaner.Run)
 	b.runUntilQuit(b.kafkaGroups.Run)
 	b.monitor.Start()
 	b.runUntilQuit(b.service.Budgets().Run)

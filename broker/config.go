@@ -169,6 +169,11 @@ type LogConfig struct {
 	// MoveBytesPerSec limits the rate at which the broker copies the shards that move to its lanes
 	// [move_bytes_per_sec]. The default is 64 MiB.
 	MoveBytesPerSec int64
+	// CleanerMemoryBytes limits the memory for the keys of compaction by key (cleaner_memory_bytes). The default is 64 MiB.
+	CleanerMemoryBytes int64
+	// CleanerBytesPerSec limits the rate at which compaction by key reads and writes (cleaner_bytes_per_sec).
+	// The default is 256 MiB.
+	CleanerBytesPerSec int64
 	// IndexCacheBytes limits the memory in which each lane caches the index of its sealed segments
 	// [index_cache_bytes]. It is not part of MemoryBudget. The default is 8 MiB.
 	IndexCacheBytes int64

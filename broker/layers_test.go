@@ -66,18 +66,23 @@ broker/api:            broker/rbac broker/health
 ~clocks:               wal/record
 ~lane:                 core wal/record wal replicate ~model
 ~route:                core/poison core/pace core wal/record wal fanout replicate ~model ~lane
+~history:              wal/record wal ~model
 ~logread:              core/intrusive core wal/record wal netio/kafkabatch netio/flow fanout ~model ~fair ~quota
+                       ~history
 ~changelog:            core/poison core wal/record wal ~model ~clocks ~lane ~logread
 ~derived:              core/poison core wal/record wal ~model ~quota ~dedup ~lane ~logread ~changelog
 ~route/routetest:      core/golden ~route
 ~shard:                core/poison core wal/record wal netio/flow fanout replicate ~model ~quota ~meter ~dedup
-                       ~clocks ~lane ~route ~logread ~changelog ~derived netio/kafkabatch
+                       ~clocks ~lane ~route ~logread ~changelog ~derived netio/kafkabatch ~history
+~cleaner:              core/pace core wal/record wal netio/kafkabatch netio/flow ~model ~fair ~history ~logread
+                       ~shard
 ~inspect:              core wal/record wal fanout ~model ~meter ~route ~shard
 ~shard/disktest:       wal/faultfs
 ~kv:                   core/poison core wal/record wal netio/flow fanout ~model ~quota ~cache ~dedup ~route
                        ~logread ~changelog ~shard ~inspect
 ~shard/shardtest:      core/await core wal/record wal wal/faultfs netio/flow fanout ~model ~logread ~changelog
                        ~shard ~shard/disktest
+~cleaner/cleanertest:  wal/record ~shard ~shard/shardtest ~cleaner
 ~groups:               core/poison core wal/record wal netio/flow fanout ~model ~quota ~queue ~meter ~route
                        ~logread ~changelog ~derived ~shard ~inspect
 ~groups/groupstest:    core ~shard ~groups
@@ -117,7 +122,7 @@ broker:                affinity/platform affinity affinity/machine core/pace cor
                        netio/sockets netio/flow netio fanout replicate/placement replicate/peer broker/rbac
                        broker/health broker/api ~model ~quota ~auth ~auth/jwks ~clocks ~route ~logread ~shard
                        ~kv ~groups ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka
-                       ~admin ~monitor ~storage
+                       ~admin ~monitor ~storage ~cleaner
 broker/brokertest:     netio/sockets broker
 client/clienttest:     affinity/platform netio/memnet client broker broker/brokertest
 client/examples:
