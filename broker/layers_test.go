@@ -75,7 +75,7 @@ broker/api:            broker/rbac broker/health
 ~shard:                core/poison core wal/record wal netio/flow fanout replicate ~model ~quota ~meter ~dedup
                        ~clocks ~lane ~route ~logread ~changelog ~derived netio/kafkabatch ~history
 ~cleaner:              core/pace core wal/record wal netio/kafkabatch netio/flow ~model ~fair ~history ~logread
-                       ~shard
+                       ~route ~shard
 ~inspect:              core wal/record wal fanout ~model ~meter ~route ~shard
 ~shard/disktest:       wal/faultfs
 ~kv:                   core/poison core wal/record wal netio/flow fanout ~model ~quota ~cache ~dedup ~route

@@ -9,6 +9,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/puzpuzpuz/xsync/v3"
+
 	"felix/broker/internal/fair"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -53,6 +55,7 @@ type Cleaner struct {
 	wake                   chan struct{}
 	granted                chan *task // has space for the tasks of both turns
 	stopped                chan struct{}
+	comparisons            *xsync.MapOf[*shard.Shard, comparisonTime]
 
 	mu     sync.Mutex
 	offers map[*shard.Host][]shard.HistoryWriter
@@ -82,6 +85,7 @@ func New(config Config) *Cleaner {
 		config: config, wake: make(chan struct{}, 1), granted: make(chan *task, 2), stopped: make(chan struct{}),
 		smallTurns: fair.NewSemaphore(fair.Limits{Slots: 1}), largeTurns: fair.NewSemaphore(fair.Limits{Slots: 1}),
 		offers: make(map[*shard.Host][]shard.HistoryWriter), tasks: make(map[*shard.Shard]*task),
+		comparisons: xsync.NewMapOf[*shard.Shard, comparisonTime](),
 	}
 	for _, h := range config.Hosts {
 		h.Cleaner.Store(new(shard.Cleaner(c)))
@@ -125,10 +129,12 @@ func (c *Cleaner) scheduleDueShards() {
 		return t.hasEnded() && (!s.ServedLocally() || s.Stream().Deleted())
 	})
 	c.mu.Unlock()
+	c.forgetComparisons()
 	for _, h := range c.config.Hosts {
 		for _, w := range offers[h] {
 			// A task examines the shard again, and records or clears the error.
-			if p, err := newPlan(w); err != nil || p.dueJob(false) != jobNone || c.Status(w.Shard).Err != nil {
+			p, err := newPlan(w)
+			if err != nil || p.dueJob(false) != jobNone || c.isComparisonDue(&p, false) || c.Status(w.Shard).Err != nil {
 				c.schedule(w, false)
 			}
 		}
@@ -162,7 +168,6 @@ func (c *Cleaner) schedule(w shard.HistoryWriter, isForced bool) (t *task, isNew
 	return t, true
 }
 
-// runTask runs the job that is due. A forced task continues until it has reached the records that existed at its start.
 func (c *Cleaner) runTask(ctx context.Context, t *task) error {
 	c.mu.Lock()
 	t.isRunning = true
@@ -171,6 +176,14 @@ func (c *Cleaner) runTask(ctx context.Context, t *task) error {
 	if !t.isSmall {
 		memoryBytes *= 3
 	}
+	if err := c.runJobs(ctx, t, memoryBytes); err != nil {
+		return err
+	}
+	return c.compareIfDue(ctx, t.writer, t.isForced, memoryBytes)
+}
+
+// runJobs runs the job that is due. A forced task continues until it has covered the records that preceded it.
+func (c *Cleaner) runJobs(ctx context.Context, t *task, memoryBytes int64) error {
 	w := t.writer
 	for isFirst := true; ; isFirst = false {
 		if err := w.RefreshOffCore(ctx); err != nil {

@@ -27,6 +27,20 @@
 // small shards and one for large shards, so that a large table does not delay the deadlines of small ones. Tenants
 // take turns at both. The two passes divide Config.MemoryBytes and share Config.BytesPerSec.
 //
+// # Added shards
+//
+// After a stream has gained shards, a key can have records in several of them. If its tombstone expired in one shard,
+// its value in another would make it reappear. Each shard of such a stream therefore compares its history with the
+// keys of the other shards from time to time (growth.go), and then removes two kinds of records:
+//
+//   - A record whose key has moved, if the key's later shard has a record of it that is not older. Routing and append
+//     times must agree, so neither a wrong clock nor a publisher with the old shard count loses an update. Records of
+//     Kafka producers are exempt, because a Kafka application may use one key in several partitions.
+//   - An expired tombstone, if no other shard has a value of its key.
+//
+// A comparison stores nothing, and reads each shard to which its keys were ever routed. That is one shard after a
+// doubling, but can be all shards, so the pause between comparisons grows with their duration.
+//
 // # Failures
 //
 // A failure concerns only its shard, which is tried again after a pause; Cleaner.Status reports the error. Corruption

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"testing"
 
+	"felix/broker/internal/route/routetest"
 	"felix/wal/record"
 )
 
@@ -25,3 +26,5 @@ func TestKeysWithTheSameHashStayApart(t *testing.T) {
 		}
 	}
 }
+
+func TestCallFormat(t *testing.T) { routetest.CheckCall(t, &listKeysCall) }

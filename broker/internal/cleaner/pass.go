@@ -36,8 +36,9 @@ type pass struct {
 	plan
 	cleaner *Cleaner
 
-	keys       *keyTable // of the last round; nil for jobCopy
-	superseded []uint64  // a bit for each entry.index that an earlier round has superseded
+	keys       *keyTable       // of the last round; nil for jobCopy
+	superseded []uint64        // a bit for each entry.index that an earlier round has superseded
+	obsolete   []record.Offset // the sorted result of a comparison with other shards
 
 	builder    history.Builder
 	codec      kafkabatch.Codec // for the chunk in builder
@@ -115,7 +116,8 @@ func (p *pass) markSuperseded(b *block) error {
 
 func (p *pass) isRemovable(e *entry) bool {
 	isMarked := e.index/64 < uint64(len(p.superseded)) && p.superseded[e.index/64]&(1<<(e.index%64)) != 0
-	return isMarked || e.offset < p.Start || p.keys.supersedes(e.key, e.offset) ||
+	_, isObsolete := slices.BinarySearch(p.obsolete, e.offset)
+	return isMarked || isObsolete || e.offset < p.Start || p.keys.supersedes(e.key, e.offset) ||
 		e.isTombstone && p.isExpired(e.run.KeptMicros)
 }
 

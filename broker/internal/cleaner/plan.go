@@ -126,10 +126,14 @@ func (p *plan) hasDirtyRecordOlderThan(age time.Duration) bool {
 	return err != nil || young > p.dirtyFrom || isClockBehind && p.ServedFor > age
 }
 
-// isExpired reports whether a tombstone with the given history.Run.KeptMicros may be removed. A stream that has
-// gained shards keeps its tombstones, because another shard may still have a value of the key.
+// isExpired reports whether a tombstone with the given history.Run.KeptMicros may be removed. In a stream that has
+// gained shards, only a comparison with the other shards can tell.
 func (p *plan) isExpired(keptMicros int64) bool {
-	return keptMicros != 0 && p.settings.IsEnabled() && len(p.Shard.Stream().KeyHistory().Growths) == 0 &&
+	return len(p.Shard.Stream().Growths()) == 0 && p.isPastRetention(keptMicros)
+}
+
+func (p *plan) isPastRetention(keptMicros int64) bool {
+	return keptMicros != 0 && p.settings.IsEnabled() &&
 		keptMicros <= p.cutoffMicros(p.settings.EffectiveDeleteRetention())
 }
 

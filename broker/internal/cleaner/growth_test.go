@@ -1,0 +1,92 @@
+package cleaner_test
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"felix/broker/internal/model"
+	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/shardtest"
+	"felix/core"
+	"felix/wal/record"
+)
+
+func (tb *table) grow(count uint32) {
+	s := tb.shard.Stream()
+	s.SetGrowths(append(s.Growths(), model.Growth{FromShards: uint32(len(s.Shards())), ToShards: count}))
+	s.Grow(tb.Hosts, slices.Repeat([]uint64{tb.shard.LaneID()}, int(count)), count)
+}
+
+// route publishes a record to the shard that its key has in a stream of shardCount shards.
+func (tb *table) route(shardCount uint32, meta record.Meta, key, value string) {
+	meta.IsNull = value == ""
+	s := tb.shard.Stream().Shards()[record.ShardOf(record.RoutingModulo, []byte(key), true, shardCount)]
+	records := record.AppendWithMeta(nil, meta, key, true, nil, []byte(value))
+	tb.Advance(time.Millisecond)
+	tb.Publish(s, &shard.Append{HasAttributes: true, RecordCount: 1, Records: records})
+	tb.On(s, func(*core.Loop) {})
+}
+
+// compactAll compacts all shards for several days, and returns the remaining records as sorted "key=value" strings.
+func (tb *table) compactAll() (records []string) {
+	shards := tb.shard.Stream().Shards()
+	for range 6 {
+		tb.Advance(48 * time.Hour)
+		for _, tb.shard = range slices.Backward(shards) {
+			tb.compact()
+		}
+	}
+	for _, tb.shard = range shards {
+		for _, u := range tb.read(0, tb.shard.Log().Contents().End, 0, 0) {
+			records = append(records, u.key+"="+u.value)
+		}
+	}
+	slices.Sort(records)
+	return records
+}
+
+func TestGrowthLeavesOneRecordPerKey(t *testing.T) {
+	tb := newTable(t, model.Compaction{Policy: model.CleanupCompact}, 1<<13)
+	var want []string
+	for i := range 60 {
+		tb.route(1, record.Meta{}, fmt.Sprint(i), "old")
+	}
+	tb.grow(2)
+	for i := range 30 {
+		tb.route(2, record.Meta{}, fmt.Sprint(i), "old")
+	}
+	tb.grow(3)
+	for i := range 60 {
+		value := []string{"", "new", "old"}[i%3]
+		if value != "old" || i < 30 {
+			tb.route(3, record.Meta{}, fmt.Sprint(i), value)
+		}
+		if value != "" {
+			want = append(want, fmt.Sprint(i, "=", value))
+		}
+	}
+	slices.Sort(want)
+	got := tb.compactAll()
+	shardtest.Check(t, "records", fmt.Sprint(got), fmt.Sprint(want))
+}
+
+func TestTombstoneStaysWhileAnotherShardHasAValue(t *testing.T) {
+	var moved []string
+	for i := 10; len(moved) < 3; i++ {
+		if record.ShardOf(record.RoutingModulo, fmt.Append(nil, i), true, 2) == 1 {
+			moved = append(moved, fmt.Sprint(i))
+		}
+	}
+	fromKafka := record.Meta{HasTimestamp: true}
+	tb := newTable(t, model.Compaction{Policy: model.CleanupCompact}, 1<<20)
+	tb.route(1, fromKafka, moved[0], "old")
+	tb.grow(2)
+	tb.route(2, fromKafka, moved[0], "")
+	tb.route(2, record.Meta{}, moved[1], "old")
+	tb.route(1, record.Meta{}, moved[1], "") // from a publisher that still uses the old count
+	tb.route(2, fromKafka, moved[2], "")     // no shard needs this tombstone
+	want := []string{moved[0] + "=", moved[0] + "=old", moved[1] + "=", moved[1] + "=old"}
+	shardtest.Check(t, "records", fmt.Sprint(tb.compactAll()), fmt.Sprint(want))
+}
