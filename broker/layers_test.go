@@ -118,6 +118,7 @@ broker/api:            broker/rbac broker/health
                        ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka
 ~requestfuzz:
 ~storage:              affinity/platform core/pace wal broker/api ~model ~shard ~catalog ~cluster ~datadir
+                       ~cleaner
 broker:                affinity/platform affinity affinity/machine core/pace core wal/record wal netio/udp
                        netio/sockets netio/flow netio fanout replicate/placement replicate/peer broker/rbac
                        broker/health broker/api ~model ~quota ~auth ~auth/jwks ~clocks ~route ~logread ~shard

@@ -8,7 +8,7 @@ import (
 	"felix/broker/internal/storage"
 )
 
-// newStorageManager returns the manager behind `felix storage`. The store and the catalog must exist.
+// newStorageManager returns the manager behind `felix storage`. The store, catalog and cleaner must exist.
 func (b *Broker) newStorageManager() *storage.Manager {
 	local := &storage.Local{
 		Name:    b.identity.Name,
@@ -16,6 +16,7 @@ func (b *Broker) newStorageManager() *storage.Manager {
 		Store:   b.store,
 		Hosts:   b.shardHosts,
 		Catalog: b.catalog,
+		Cleaner: b.cleaner,
 		Node:    b.membership.Node,
 	}
 	return storage.New(storage.Config{Name: b.identity.Name, Broker: local, Now: b.config.Now, Logger: b.log})

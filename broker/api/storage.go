@@ -66,6 +66,7 @@ func (u *StorageUsage) Add(other StorageUsage) {
 
 // Values of [Compaction.State], in the order in which a compaction passes through them.
 const (
+	CompactionKeys       = "keys"       // compacted streams discard superseded records
 	CompactionChangelogs = "changelogs" // shards discard overwritten cache values and old group state
 	CompactionLanes      = "lanes"      // lanes remove deleted data from their files
 	CompactionDone       = "done"       // every broker has finished
@@ -77,7 +78,7 @@ type Compaction struct {
 	Coordinator string `json:"coordinator"` // the broker that received the request
 	// Started is the time of the request. The compaction removes the data that was deleted before.
 	Started time.Time `json:"started"`
-	// State is "changelogs" or "lanes" while the compaction runs. It ends as "done", or as
+	// State is "keys", "changelogs" or "lanes" while the compaction runs. It ends as "done", or as
 	// "incomplete" if any broker has an error.
 	State   string             `json:"state"`
 	Brokers []BrokerCompaction `json:"brokers"` // the members at the time of the request, sorted by name

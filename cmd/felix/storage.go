@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"net/http"
+	"net/url"
 	"strconv"
 	"strings"
 	"time"
@@ -121,10 +122,14 @@ func describeCompactionFailures(c *api.Compaction) (texts []string) {
 
 func (a *app) storageCompactCommand() *cobra.Command {
 	var noWait bool
-	cmd := simpleCommand("compact", "Remove all deleted data from the disks of all brokers now", 0,
-		func(cmd *cobra.Command, _ []string) error {
+	cmd := simpleCommand("compact [STREAM]", "Remove all deleted data from the disks of all brokers now", 0,
+		func(cmd *cobra.Command, args []string) error {
+			path := "/v1/storage/compact"
+			if len(args) > 0 {
+				path += "?" + url.Values{"tenant_id": {a.tenant}, "namespace": {a.namespace}, "stream": args}.Encode()
+			}
 			var report api.StorageReport
-			if err := a.callAdmin(cmd, http.MethodPost, "/v1/storage/compact", nil, &report); err != nil {
+			if err := a.callAdmin(cmd, http.MethodPost, path, nil, &report); err != nil {
 				return err
 			}
 			if noWait {
@@ -141,6 +146,10 @@ func (a *app) storageCompactCommand() *cobra.Command {
 Brokers compact by themselves, so you need this command only to free space or to erase data sooner.
 It covers deleted streams, trimmed records, discarded dead letters, and overwritten, deleted or
 expired cache values. It may rewrite all live data, at the rate of compaction_bytes_per_sec.
+
+It first forces a pass by key over all compacted streams, or only over STREAM. The pass ignores the
+dirty ratio, but respects the minimum lag and the retention of tombstones. The other steps always
+cover all streams, because streams share their files.
 
 The compaction continues if you interrupt the command. Running the command again starts a new
 compaction in its place. The command exits with 1 unless every broker has finished.`
@@ -165,7 +174,9 @@ func (a *app) awaitCompaction(cmd *cobra.Command, first *api.StorageReport) (*ap
 		if c.Ended() {
 			return report, nil
 		}
-		if delay == compactionProgressInterval {
+		if delay == compactionProgressInterval && c.State == api.CompactionKeys {
+			fmt.Fprintf(a.stderr, "felix: compacting by key: %s live\n", formatBytes(report.Total.LiveBytes))
+		} else if delay == compactionProgressInterval {
 			// The counter restarts with a broker, so it can be below its first value.
 			written := max(int64(report.Total.CompactionWrittenBytes-first.Total.CompactionWrittenBytes), 0)
 			fmt.Fprintf(a.stderr, "felix: compacting %s: %s rewritten, %s still reclaimable\n",

@@ -752,7 +752,12 @@ var operationGroups = []operationGroup{{
 		description: `Starts removing all deleted data from the disks of all brokers, and responds
 			without waiting. Poll ~GET /v1/storage~ on the same broker until ~compaction.state~ is
 			~done~ or ~incomplete~. If ~compaction~ is absent, that broker has restarted; repeat
-			the request.`,
+			the request. The compaction begins with a pass by key over the compacted streams.`,
+		query: []parameter{
+			{"stream", "string", "Restricts the pass by key to this stream, which must be a compacted stream."},
+			{"tenant_id", "string", "The tenant of that stream. The default is ~default~."},
+			{"namespace", "string", "The namespace of that stream. The default is ~default~."},
+		},
 		idempotence: "A repeated request replaces a compaction that is still running.",
 		response:    api.StorageReport{},
 		statuses:    []int{202},

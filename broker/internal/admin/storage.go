@@ -1,6 +1,7 @@
 package admin
 
 import (
+	"cmp"
 	"context"
 	"net/http"
 
@@ -11,8 +12,8 @@ import (
 type Storage interface {
 	// Report returns the disk use of all brokers and the state of the latest forced compaction.
 	Report(context.Context) api.StorageReport
-	// Compact starts a forced compaction and does not wait for it.
-	Compact() error
+	// Compact starts a forced compaction and does not wait for it. A streamID of 0 selects all streams.
+	Compact(streamID uint64) error
 }
 
 func (s *Server) registerStorageRoutes() {
@@ -23,7 +24,27 @@ func (s *Server) registerStorageRoutes() {
 }
 
 func (s *Server) compactStorage(w http.ResponseWriter, r *http.Request) {
-	if err := s.config.Storage.Compact(); err != nil {
+	var streamID uint64
+	if query := r.URL.Query(); query.Has("tenant_id") || query.Has("namespace") || query.Has("stream") {
+		tenant, namespace := cmp.Or(query.Get("tenant_id"), "default"), cmp.Or(query.Get("namespace"), "default")
+		name := query.Get("stream")
+		if name == "" {
+			writeInvalid(w, "the parameter stream is missing or empty; name a stream, or omit all parameters")
+			return
+		}
+		stream, err := s.config.Catalog.Stream(tenant, namespace, name)
+		if err != nil {
+			writeFailure(w, err)
+			return
+		}
+		if !stream.Compaction().IsEnabled() {
+			writeInvalid(w, "stream %q is not compacted by key; change its policy, or compact without a stream", name)
+			return
+		}
+		streamID = stream.ID
+		w.(*auditWriter).auditBody = map[string]string{"tenant_id": tenant, "namespace": namespace, "stream": name}
+	}
+	if err := s.config.Storage.Compact(streamID); err != nil {
 		writeError(w, http.StatusServiceUnavailable, api.CodeUnavailable, "start compaction: "+err.Error())
 		return
 	}

@@ -3,13 +3,17 @@
 //
 // # Forced compaction
 //
-// The broker that receives the request is the coordinator. It runs two steps, each on all brokers
-// in parallel, and begins the second after the first has ended everywhere:
+// The broker that receives the request is the coordinator. It runs three steps, each on all brokers
+// in parallel, and begins a step after the previous step has ended everywhere:
 //
-//  1. Changelogs. A broker waits until it has the coordinator's catalog revision, so that it knows
-//     of every deleted stream. Its shards then trim their changelogs. Once its lanes have also
-//     deleted the shards of those streams, it returns the commit index of each lane.
-//  2. Lanes. A broker waits until each lane has applied the highest commit index from step 1, and
+//  1. Keys. A broker waits until it has the coordinator's catalog revision, so that it knows every
+//     stream and its policy. It then forces a pass of package cleaner over the shards that it serves,
+//     and reports their lanes. The coordinator thereby notices a lane that was between two leaders.
+//     A second round covers the streams that have gained shards, because a key's earlier shard can
+//     discard it only after its later shard has been compacted.
+//  2. Changelogs. The broker's shards trim their changelogs. Once its lanes have also deleted the
+//     shards of deleted streams, it returns the commit index of each lane.
+//  3. Lanes. A broker waits until each lane has applied the highest commit index from step 2, and
 //     then compacts the lane. Without that wait, a follower could compact before the leader's trims
 //     arrive, and would keep the trimmed data.
 //
@@ -19,10 +23,11 @@
 //
 // # Invariants
 //
-//  1. A compaction is reported as done only if both steps succeeded on every member. A broker that
-//     fails step 1 still runs step 2, because that frees space on a full disk.
+//  1. A compaction is reported as done only if all steps succeeded on every member. A broker that
+//     fails a step still runs the others, because that frees space on a full disk.
 //  2. A new request cancels the coordinator's running compaction and starts again from step 1,
 //     because the running compaction does not cover the data that was deleted since it began.
+//     If the two select different streams, the new compaction covers all streams.
 //  3. A broker runs at most one step for each coordinator.
 //  4. Nothing is stored. A restart of the coordinator forgets the compaction, and the other brokers
 //     finish their current step.

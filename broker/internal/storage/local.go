@@ -12,6 +12,7 @@ import (
 	"felix/affinity/platform"
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/cleaner"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/datadir"
 	"felix/broker/internal/model"
@@ -34,6 +35,7 @@ type Local struct {
 	Store   *datadir.Store
 	Hosts   []*shard.Host
 	Catalog *catalog.Catalog
+	Cleaner *cleaner.Cleaner
 	// Node returns the broker's cluster node, or nil while the broker is standalone.
 	Node func() *cluster.Node
 }
@@ -112,13 +114,10 @@ func (l *Local) scrubStatus() (status api.ScrubStatus) {
 
 // CompactChangelogs implements [Broker].
 func (l *Local) CompactChangelogs(ctx context.Context, catalogRevision uint64) (LaneIndexes, error) {
-	if l.Node() != nil {
-		waitCtx, cancel := context.WithTimeout(ctx, catchUpTimeout)
-		defer cancel()
-		if err := l.Catalog.WaitForRevision(waitCtx, catalogRevision); err != nil {
-			return nil, fmt.Errorf("wait for catalog revision %d: %w", catalogRevision, err)
-		}
-	} else {
+	if err := l.waitForCatalog(ctx, catalogRevision); err != nil {
+		return nil, err
+	}
+	if l.Node() == nil {
 		catalogRevision = l.Catalog.LatestSwitch()
 	}
 	errs := make([]error, len(l.Hosts))
@@ -142,6 +141,19 @@ func (l *Local) CompactChangelogs(ctx context.Context, catalogRevision uint64) (
 		}
 	}
 	return committed, err
+}
+
+// waitForCatalog waits up to catchUpTimeout until a member of a cluster has the given catalog revision.
+func (l *Local) waitForCatalog(ctx context.Context, revision uint64) error {
+	if l.Node() == nil {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)
+	defer cancel()
+	if err := l.Catalog.WaitForRevision(ctx, revision); err != nil {
+		return fmt.Errorf("wait for catalog revision %d: %w", revision, err)
+	}
+	return nil
 }
 
 // checkMoves returns an error if a shard is moving, or has moved after the given catalog revision. Its copy

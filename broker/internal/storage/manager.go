@@ -34,14 +34,23 @@ type Broker interface {
 	CatalogRevision() uint64
 	// Usage returns the local disk use. It leaves Name empty.
 	Usage() (api.BrokerStorage, error)
-	// CompactChangelogs runs step 1, and returns the commit indexes even if it fails.
+	// CompactKeys runs one round of step 1.
+	CompactKeys(ctx context.Context, step Step) (LaneCoverage, error)
+	// CompactChangelogs runs step 2, and returns the commit indexes even if it fails.
 	CompactChangelogs(ctx context.Context, catalogRevision uint64) (LaneIndexes, error)
-	// CompactLanes runs step 2.
+	// CompactLanes runs step 3.
 	CompactLanes(ctx context.Context, committed LaneIndexes) error
 }
 
 // LaneIndexes maps lane IDs to Raft indexes.
 type LaneIndexes map[uint64]uint64
+
+// LaneCoverage has an entry for each lane with shards that must be compacted by key. The entry is true if the
+// reporting broker served all of those shards.
+type LaneCoverage map[uint64]bool
+
+// AllStreams selects all streams in place of a stream's ID.
+const AllStreams = 0
 
 // A Manager coordinates the forced compactions that this broker is asked for, and runs the steps
 // of every coordinator.
@@ -55,6 +64,7 @@ type Manager struct {
 	latest       *api.Compaction         // nil before the first call of Compact
 	cancelLatest context.CancelFunc      // stops coordinating latest
 	lastID       int64                   // Step.CompactionID of latest
+	lastStreamID uint64                  // Step.StreamID of latest
 	steps        map[string]*runningStep // the latest step of each coordinator
 }
 
@@ -117,9 +127,10 @@ func (m *Manager) latestCompaction() *api.Compaction {
 }
 
 // Compact starts a forced compaction of all brokers and returns without waiting for it. It replaces
-// a compaction that is still running. It fails only after Close.
-func (m *Manager) Compact() error {
-	c := &api.Compaction{Coordinator: m.config.Name, Started: m.config.Now().UTC(), State: api.CompactionChangelogs}
+// a compaction that is still running. streamID restricts only the compaction by key, because all streams
+// share the lanes' files. It fails only after Close.
+func (m *Manager) Compact(streamID uint64) error {
+	c := &api.Compaction{Coordinator: m.config.Name, Started: m.config.Now().UTC(), State: api.CompactionKeys}
 	for _, member := range m.config.Broker.Members() {
 		c.Brokers = append(c.Brokers, api.BrokerCompaction{Name: member})
 	}
@@ -131,24 +142,35 @@ func (m *Manager) Compact() error {
 	if m.cancelLatest != nil {
 		m.cancelLatest()
 	}
+	if m.latest != nil && !m.latest.Ended() && m.lastStreamID != streamID {
+		streamID = AllStreams
+	}
+	m.lastStreamID = streamID
 	ctx, cancel := context.WithCancel(m.ctx)
 	m.latest = c
 	m.cancelLatest = cancel
 	// The time keeps the ID apart from those that this broker used before a restart.
 	m.lastID = max(m.lastID+1, c.Started.UnixNano())
 	id := m.lastID
-	m.goroutines.Go(func() { m.coordinate(ctx, c, id) })
+	m.goroutines.Go(func() { m.coordinate(ctx, c, id, streamID) })
 	return nil
 }
 
-// coordinate runs both steps on all brokers of c, and records the outcome in c.
-func (m *Manager) coordinate(ctx context.Context, c *api.Compaction, id int64) {
-	committed := m.runEverywhere(ctx, c, Step{
+// coordinate runs all steps on all brokers of c, and records the outcome in c.
+func (m *Manager) coordinate(ctx context.Context, c *api.Compaction, id int64, streamID uint64) {
+	for _, isSecondRound := range []bool{false, true} {
+		keys := m.runEverywhere(ctx, c, Step{
+			Coordinator: m.config.Name, CompactionID: id, Name: api.CompactionKeys, IsSecondRound: isSecondRound,
+			CatalogRevision: m.config.Broker.CatalogRevision(), StreamID: streamID,
+		})
+		m.checkCoverage(c, keys.Coverage)
+	}
+	changelogs := m.runEverywhere(ctx, c, Step{
 		Coordinator: m.config.Name, CompactionID: id, Name: api.CompactionChangelogs,
 		CatalogRevision: m.config.Broker.CatalogRevision(),
 	})
 	m.runEverywhere(ctx, c, Step{
-		Coordinator: m.config.Name, CompactionID: id, Name: api.CompactionLanes, Committed: committed,
+		Coordinator: m.config.Name, CompactionID: id, Name: api.CompactionLanes, Committed: changelogs.Committed,
 	})
 	state := api.CompactionDone
 	for _, broker := range c.Brokers {
@@ -166,22 +188,41 @@ func (m *Manager) coordinate(ctx context.Context, c *api.Compaction, id int64) {
 	c.State = state
 }
 
+// checkCoverage records a failure of the coordinator if all brokers have succeeded, but have skipped a lane.
+func (m *Manager) checkCoverage(c *api.Compaction, coverage LaneCoverage) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if slices.ContainsFunc(c.Brokers, func(b api.BrokerCompaction) bool { return b.Error != "" }) {
+		return
+	}
+	self := slices.IndexFunc(c.Brokers, func(b api.BrokerCompaction) bool { return b.Name == c.Coordinator })
+	for lane, isCovered := range coverage {
+		if !isCovered {
+			c.Brokers[self].Error = fmt.Sprintf("compact keys: no broker served a shard of lane %d; "+
+				"the shard has moved or had no leader, so compact again", lane)
+		}
+	}
+}
+
 // runEverywhere runs a step on all brokers of c and waits for them. It returns the highest commit
-// index that the brokers report for each lane.
-func (m *Manager) runEverywhere(ctx context.Context, c *api.Compaction, step Step) LaneIndexes {
+// index that the brokers report for each lane, and the lanes that any of them has covered.
+func (m *Manager) runEverywhere(ctx context.Context, c *api.Compaction, step Step) StepResult {
 	m.mu.Lock()
 	c.State = step.Name
 	m.mu.Unlock()
-	highest := LaneIndexes{}
+	merged := StepResult{Committed: LaneIndexes{}, Coverage: LaneCoverage{}}
 	var wg sync.WaitGroup
 	for i := range c.Brokers {
 		broker := &c.Brokers[i]
 		wg.Go(func() {
-			committed, err := m.runOn(ctx, broker.Name, step)
+			result, err := m.runOn(ctx, broker.Name, step)
 			m.mu.Lock()
 			defer m.mu.Unlock()
-			for lane, index := range committed {
-				highest[lane] = max(highest[lane], index)
+			for lane, index := range result.Committed {
+				merged.Committed[lane] = max(merged.Committed[lane], index)
+			}
+			for lane, isCovered := range result.Coverage {
+				merged.Coverage[lane] = merged.Coverage[lane] || isCovered
 			}
 			if err != nil && broker.Error == "" {
 				broker.Error = fmt.Sprintf("compact %s: %v", step.Name, err)
@@ -190,25 +231,25 @@ func (m *Manager) runEverywhere(ctx context.Context, c *api.Compaction, step Ste
 		})
 	}
 	wg.Wait()
-	return highest
+	return merged
 }
 
 // runOn runs a step on one broker and waits for it.
-func (m *Manager) runOn(ctx context.Context, member string, step Step) (LaneIndexes, error) {
+func (m *Manager) runOn(ctx context.Context, member string, step Step) (StepResult, error) {
 	for ctx.Err() == nil {
 		response, err := m.send(ctx, member, Request{Step: &step})
 		switch result := response.Step; {
 		case err != nil:
-			return nil, err
+			return StepResult{}, err
 		case result == nil:
-			return nil, errUnsupported
+			return StepResult{}, errUnsupported
 		case result.Error != "":
-			return result.Committed, errors.New(result.Error)
+			return *result, errors.New(result.Error)
 		case result.Ended:
-			return result.Committed, nil
+			return *result, nil
 		}
 	}
-	return nil, ctx.Err()
+	return StepResult{}, ctx.Err()
 }
 
 func (m *Manager) send(ctx context.Context, member string, request Request) (Response, error) {

@@ -21,11 +21,13 @@ type fakeBroker struct {
 	*Manager
 	cluster       map[string]*fakeBroker
 	committed     LaneIndexes
+	coverage      LaneCoverage
 	changelogsErr error
 	unreachable   bool
-	gate          chan struct{} // if not nil, step 1 waits until it is closed
+	gate          chan struct{} // if not nil, step 2 waits until it is closed
 
 	mu             sync.Mutex
+	keyCalls       []uint64
 	changelogCalls int
 	laneCalls      []LaneIndexes
 }
@@ -55,6 +57,13 @@ func (f *fakeBroker) Usage() (api.BrokerStorage, error) {
 	return api.BrokerStorage{Total: api.StorageUsage{DiskBytes: 10}}, nil
 }
 
+func (f *fakeBroker) CompactKeys(_ context.Context, step Step) (LaneCoverage, error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.keyCalls = append(f.keyCalls, step.StreamID)
+	return f.coverage, nil
+}
+
 func (f *fakeBroker) CompactChangelogs(ctx context.Context, _ uint64) (LaneIndexes, error) {
 	f.mu.Lock()
 	f.changelogCalls++
@@ -79,7 +88,12 @@ func (f *fakeBroker) CompactLanes(_ context.Context, committed LaneIndexes) erro
 // compact starts a compaction, and returns when nothing can proceed any further.
 func (f *fakeBroker) compact(t *testing.T) {
 	t.Helper()
-	if err := f.Compact(); err != nil {
+	f.compactStream(t, AllStreams)
+}
+
+func (f *fakeBroker) compactStream(t *testing.T, streamID uint64) {
+	t.Helper()
+	if err := f.Compact(streamID); err != nil {
 		t.Fatal(err)
 	}
 	synctest.Wait()
@@ -106,7 +120,7 @@ func TestLanesAreCompactedAfterTheChangelogsOfAllBrokers(t *testing.T) {
 		a.wantState(t, api.CompactionDone)
 		for _, f := range []*fakeBroker{a, b, c} {
 			if f.changelogCalls != 1 || !reflect.DeepEqual(f.laneCalls, []LaneIndexes{{0: 9, 1: 7}}) {
-				t.Errorf("%s ran step 1 %d times, and step 2 with %v", f.config.Name, f.changelogCalls, f.laneCalls)
+				t.Errorf("%s ran step 2 %d times, and step 3 with %v", f.config.Name, f.changelogCalls, f.laneCalls)
 			}
 		}
 	})
@@ -123,7 +137,7 @@ func TestFailedBrokersAreReported(t *testing.T) {
 		want := []api.BrokerCompaction{
 			{Name: "a", Done: true},
 			{Name: "b", Error: "compact changelogs: disk full"},
-			{Name: "c", Error: "compact changelogs: not connected"},
+			{Name: "c", Error: "compact keys: not connected"},
 		}
 		if !slices.Equal(report.Compaction.Brokers, want) {
 			t.Errorf("got %+v, want %+v", report.Compaction.Brokers, want)
@@ -148,7 +162,7 @@ func TestRepeatedRequestStartsAgain(t *testing.T) {
 		a.wantState(t, api.CompactionDone)
 		c.wantState(t, api.CompactionDone)
 		if b.changelogCalls != 3 || len(b.laneCalls) != 2 {
-			t.Errorf("b ran step 1 %d times and step 2 %d times, want 3 and 2", b.changelogCalls, len(b.laneCalls))
+			t.Errorf("b ran step 2 %d times and step 3 %d times, want 3 and 2", b.changelogCalls, len(b.laneCalls))
 		}
 	})
 }
@@ -160,7 +174,7 @@ func TestStoppingBrokerFailsItsStep(t *testing.T) {
 		a.compact(t)
 		b.Close()
 		a.wantState(t, api.CompactionIncomplete)
-		if err := b.Compact(); !errors.Is(err, errStopping) {
+		if err := b.Compact(AllStreams); !errors.Is(err, errStopping) {
 			t.Errorf("Compact after Close: %v", err)
 		}
 	})
@@ -168,9 +182,12 @@ func TestStoppingBrokerFailsItsStep(t *testing.T) {
 
 func TestPeerMessageFormat(t *testing.T) {
 	step := Step{Coordinator: "a", CompactionID: 1, Name: "lanes", CatalogRevision: 2, Committed: LaneIndexes{3: 4}}
-	result := StepResult{Ended: true, Error: "e", Committed: LaneIndexes{5: 6}}
-	const want = `[{"storage":{"step":{"coordinator":"a","compaction_id":1,"name":"lanes","catalog_revision":2,` +
-		`"committed":{"3":4}}}},{"step":{"ended":true,"error":"e","committed":{"5":6}}}]`
+	step.StreamID = 7
+	step.IsSecondRound = true
+	result := StepResult{Ended: true, Error: "e", Committed: LaneIndexes{5: 6}, Coverage: LaneCoverage{8: true}}
+	const want = `[{"storage":{"step":{"coordinator":"a","compaction_id":1,"name":"lanes","second_round":true,` +
+		`"catalog_revision":2,"stream_id":7,"committed":{"3":4}}}},` +
+		`{"step":{"ended":true,"error":"e","committed":{"5":6},"coverage":{"8":true}}}]`
 	got, err := json.Marshal([]any{Query{&Request{&step}}, Response{Step: &result}})
 	if err != nil || string(got) != want {
 		t.Errorf("encoded %s (%v), want %s", got, err, want)

@@ -27,14 +27,16 @@ type Request struct {
 	Step *Step `json:"step,omitempty"`
 }
 
-// A Step is one of the two steps of a forced compaction. Its first three fields identify it.
+// A Step is one of the three steps of a forced compaction. Its first four fields identify it.
 type Step struct {
-	Coordinator  string `json:"coordinator"`
-	CompactionID int64  `json:"compaction_id"`
-	Name         string `json:"name"` // api.CompactionChangelogs or api.CompactionLanes
+	Coordinator   string `json:"coordinator"`
+	CompactionID  int64  `json:"compaction_id"`
+	Name          string `json:"name"`                   // api.CompactionKeys, CompactionChangelogs or CompactionLanes
+	IsSecondRound bool   `json:"second_round,omitempty"` // restricts step 1 to streams that have gained shards
 
-	CatalogRevision uint64      `json:"catalog_revision,omitempty"` // the input of step 1
-	Committed       LaneIndexes `json:"committed,omitempty"`        // the input of step 2
+	CatalogRevision uint64      `json:"catalog_revision,omitempty"` // the input of steps 1 and 2
+	StreamID        uint64      `json:"stream_id,omitempty"`        // restricts step 1, unless it is AllStreams
+	Committed       LaneIndexes `json:"committed,omitempty"`        // the input of step 3
 }
 
 // A Response has the one field that the Request asked for.
@@ -45,9 +47,10 @@ type Response struct {
 
 // A StepResult is the state of a step on one broker.
 type StepResult struct {
-	Ended     bool        `json:"ended"`
-	Error     string      `json:"error,omitempty"`
-	Committed LaneIndexes `json:"committed,omitempty"` // the output of step 1
+	Ended     bool         `json:"ended"`
+	Error     string       `json:"error,omitempty"`
+	Committed LaneIndexes  `json:"committed,omitempty"` // the output of step 2
+	Coverage  LaneCoverage `json:"coverage,omitempty"`  // the output of step 1
 }
 
 // A runningStep is a step that this broker is running or has finished.
@@ -87,7 +90,8 @@ func (m *Manager) startStep(step Step) (*runningStep, error) {
 		return nil, errStopping
 	}
 	if previous := m.steps[step.Coordinator]; previous != nil {
-		if previous.CompactionID == step.CompactionID && previous.Name == step.Name {
+		if previous.CompactionID == step.CompactionID && previous.Name == step.Name &&
+			previous.IsSecondRound == step.IsSecondRound {
 			return previous, nil
 		}
 		previous.cancel()
@@ -97,14 +101,15 @@ func (m *Manager) startStep(step Step) (*runningStep, error) {
 	m.steps[step.Coordinator] = running
 	m.goroutines.Go(func() {
 		defer close(running.ended)
-		committed, err := m.runStep(ctx, step)
+		result, err := m.runStep(ctx, step)
 		switch {
 		case err == nil:
-			running.result = StepResult{Ended: true, Committed: committed}
+			running.result = result
 		case m.ctx.Err() != nil:
 			running.result = StepResult{Ended: true, Error: errStopping.Error()}
 		case ctx.Err() == nil:
-			running.result = StepResult{Ended: true, Committed: committed, Error: err.Error()}
+			result.Error = err.Error()
+			running.result = result
 		}
 		// Otherwise the step was replaced, possibly by a delayed request for an older step. Its
 		// result says that it has not ended, so a coordinator that still wants it asks again.
@@ -112,12 +117,17 @@ func (m *Manager) startStep(step Step) (*runningStep, error) {
 	return running, nil
 }
 
-func (m *Manager) runStep(ctx context.Context, step Step) (LaneIndexes, error) {
+func (m *Manager) runStep(ctx context.Context, step Step) (result StepResult, err error) {
+	result.Ended = true
 	switch step.Name {
+	case api.CompactionKeys:
+		result.Coverage, err = m.config.Broker.CompactKeys(ctx, step)
 	case api.CompactionChangelogs:
-		return m.config.Broker.CompactChangelogs(ctx, step.CatalogRevision)
+		result.Committed, err = m.config.Broker.CompactChangelogs(ctx, step.CatalogRevision)
 	case api.CompactionLanes:
-		return nil, m.config.Broker.CompactLanes(ctx, step.Committed)
+		err = m.config.Broker.CompactLanes(ctx, step.Committed)
+	default:
+		err = fmt.Errorf("unknown step %q; upgrade this broker", step.Name)
 	}
-	return nil, fmt.Errorf("unknown step %q; upgrade this broker", step.Name)
+	return result, err
 }
