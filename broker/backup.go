@@ -49,7 +49,8 @@ const (
 	// Version 6 added the records, producers, topic settings and groups of Kafka clients.
 	// Version 7 added the clocks of changelogs, growth marks, leader epochs and the owners of subscriptions.
 	// Version 8 added compressed batches, the largest timestamp of a batch, and long keys and headers.
-	backupFormatVersion, oldestBackupFormatVersion = 8, 2
+	// Version 9 added compaction by key.
+	backupFormatVersion, oldestBackupFormatVersion = 9, 2
 	// maxBackupAttempts limits how often the backup of a lane is restarted; then the backup fails.
 	maxBackupAttempts = 10
 )

@@ -11,7 +11,7 @@ import (
 	"felix/broker/internal/catalog"
 )
 
-const journalHeader = "felix catalog 11\n"
+const journalHeader = "felix catalog 12\n"
 
 func TestJournalIsCompactedWhileTheBrokerRuns(t *testing.T) {
 	config := Config{DataDir: t.TempDir(), Cores: 1}

@@ -66,7 +66,7 @@ func TestOlderDataDirectoryIsRejectedAndLeftUntouched(t *testing.T) {
 			}
 			_, rebuildErr := RebuildCatalog(dir, false)
 			for _, err := range []error{startErr, rebuildErr} {
-				for _, want := range []string{dir, test.want, "reads only format 11", "nothing was changed"} {
+				for _, want := range []string{dir, test.want, "reads only format 12", "nothing was changed"} {
 					if err == nil || !strings.Contains(err.Error(), want) {
 						t.Errorf("got %v, want an error with %q", err, want)
 					}

@@ -42,7 +42,7 @@
 // # Formats
 //
 // A Step is stored as JSON in the catalog journal (format 4), and a NodeStatus is sent as JSON in
-// heartbeats (peer protocol version 13). The files in testdata pin both.
+// heartbeats (peer protocol version 14). The files in testdata pin both.
 //
 // # Invariants
 //

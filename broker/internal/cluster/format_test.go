@@ -78,7 +78,7 @@ func TestCheckVersion(t *testing.T) {
 	for _, test := range []struct {
 		cluster, binary int
 		ok              bool
-	}{{13, 13, true}, {13, 14, true}, {13, 15, false}, {14, 13, false}, {13, 12, false}, {12, 13, false}} {
+	}{{14, 14, true}, {14, 15, true}, {14, 16, false}, {15, 14, false}, {14, 13, false}, {13, 14, false}} {
 		if err := CheckVersion(&placement.Layout{ProtocolVersion: test.cluster}, test.binary); (err == nil) != test.ok {
 			t.Errorf("%+v: %v", test, err)
 		}

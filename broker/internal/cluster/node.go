@@ -47,10 +47,11 @@ const CatalogLane = replicate.CatalogLane
 //	11 clock readings, growth marks, source copies, leader epochs, losses of groups; not compatible with version 10
 //	12 one format for forwarded requests, typed calls to leaders, error codes; not compatible with version 11
 //	13 compressed batches, the largest timestamp of a batch, long keys and headers; not compatible with version 12
-const ProtocolVersion = 13
+//	14 compaction by key; not compatible with version 13
+const ProtocolVersion = 14
 
 // minProtocolVersion is the oldest version whose peers and data this binary can work with.
-const minProtocolVersion = 13
+const minProtocolVersion = 14
 
 // A Network sends frames to other nodes; peer.Mesh implements it and documents the methods.
 // Incoming frames reach the Node through the methods of peer.Host.

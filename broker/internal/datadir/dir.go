@@ -26,7 +26,8 @@ import (
 //	9  producer timestamps, null values, and the producers, topic settings and groups of Kafka clients
 //	10 clocks of changelogs, growth marks, leader epochs, owners of subscriptions, separate entries for Kafka members
 //	11 compressed batches, the index of producer timestamps, long keys and headers
-const FormatVersion = 11
+//	12 compaction by key
+const FormatVersion = 12
 
 // oldestRestorableFormat is the oldest directory format whose brokers write backups that this version
 // can restore.

@@ -22,7 +22,7 @@ import (
 
 const (
 	// journalHeader is the first line of the journal: journalMagic and FormatVersion.
-	journalHeader = journalMagic + "11\n"
+	journalHeader = journalMagic + "12\n"
 	journalMagic  = "felix catalog "
 
 	// journalReserveBytes is the space that is preallocated after the last line, enough for a few
