@@ -20,8 +20,8 @@ func Timestamp(t time.Time) PublishOption {
 }
 
 // NullValue publishes records with a null value, which Kafka applications call tombstones and distinguish
-// from empty values. Consumers receive Msg.IsNull. The broker does not delete earlier records with the same
-// key. The publish fails with ErrInvalid unless the data is empty.
+// from empty values. Consumers receive Msg.IsNull. In a stream with StreamOptions.Compact, a tombstone deletes
+// its key. The publish fails with ErrInvalid unless the data is empty.
 func NullValue() PublishOption { return PublishOption{kind: optionNullValue} }
 
 // NullHeader is like [Header] for a header with a null value. Headers.Lookup and Headers.AllBytes return

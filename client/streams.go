@@ -360,6 +360,19 @@ type StreamOptions struct {
 	// Compression makes the broker store the records of all publishers as "zstd", "lz4", "snappy", "gzip" or
 	// "uncompressed". A codec needs a durable stream. "" and "producer" keep each batch as it was sent.
 	Compression string
+
+	// Compact makes a durable stream remove each record that a later record with the same [Key] supersedes.
+	// A publish without a key then fails with ErrInvalid, and [NullValue] deletes a key. If MaxAge and MaxBytes
+	// are both 0, no retention applies, not even the broker's. Otherwise retention also deletes current values.
+	Compact bool
+	// MinCompactionLag is the age below which a record is not compacted.
+	MinCompactionLag time.Duration
+	// MaxCompactionLag is the age by which a record is compacted. With 0, a shard is compacted only when half
+	// of its bytes are uncompacted.
+	MaxCompactionLag time.Duration
+	// DeleteRetention is how long a tombstone stays after it was first compacted. A reader that lags by more can
+	// miss the deletion. 0 means 24 h.
+	DeleteRetention time.Duration
 }
 
 // CreateStream creates a stream in the client's namespace, and blocks until the broker responds or
@@ -372,7 +385,8 @@ func (c *Client) CreateStream(ctx context.Context, stream string, o StreamOption
 	return c.sendStreamChange(ctx, "create", stream, &wire.StreamCreate{
 		Scope: c.wireScope(stream), Shards: o.Shards, InMemory: o.InMemory, LogAppendTime: o.LogAppendTime,
 		MaxAgeNanos: uint64(o.MaxAge), MaxBytes: uint64(o.MaxBytes), DedupWindowNanos: uint64(o.DedupWindow),
-		Compression: o.Compression,
+		Compression: o.Compression, Compact: o.Compact, DeleteRetentionNanos: uint64(o.DeleteRetention),
+		MinCompactionLagNanos: uint64(o.MinCompactionLag), MaxCompactionLagNanos: uint64(o.MaxCompactionLag),
 	})
 }
 

@@ -28,6 +28,8 @@ type Stream struct {
 	DedupWindowSeconds uint32 `json:"dedup_window_seconds,omitempty"`
 	// Compression is the form in which new records are stored. Empty means "producer".
 	Compression string `json:"compression,omitempty"`
+	// Compaction has the effective settings of compaction by key. It is omitted if the stream has set none.
+	Compaction *KeyCompaction `json:"compaction,omitempty"`
 	// MaxMessageBytes is the Kafka topic setting max.message.bytes. It does not limit native publishes.
 	MaxMessageBytes int `json:"max_message_bytes,omitempty"`
 	// LogAppendTime is true if Kafka clients see the append time of new records as their timestamp.
@@ -118,6 +120,24 @@ type StreamRequest struct {
 	// Compression is the form in which a durable stream stores new records. With "producer", the default, a batch
 	// stays as its producer sent it. The other values are "uncompressed", "zstd", "lz4", "snappy" and "gzip".
 	Compression *string `json:"compression,omitempty"`
+	// Compaction configures compaction by key. A PATCH changes only the fields that it includes.
+	Compaction *KeyCompaction `json:"compaction,omitempty"`
+}
+
+// KeyCompaction holds the settings with which a durable stream keeps only the latest record of each key. They
+// have the meaning of Kafka's topic settings. A response has all fields. A duration is at most 100 years.
+type KeyCompaction struct {
+	// Policy is "delete" (the default: only retention applies), "compact" (only compaction applies, and the
+	// stream must have no retention limit of its own) or "compact,delete" (both apply).
+	Policy *string `json:"policy,omitempty"`
+	// MinLagMillis is the age below which a record is not compacted. The default is 0.
+	MinLagMillis *uint64 `json:"min_lag_ms,omitempty"`
+	// MaxLagMillis is the age by which a record is compacted. Zero, the default, means no deadline.
+	MaxLagMillis *uint64 `json:"max_lag_ms,omitempty"`
+	// DeleteRetentionMillis is how long a tombstone stays after it was first compacted. The default is 24 hours.
+	DeleteRetentionMillis *uint64 `json:"delete_retention_ms,omitempty"`
+	// MinDirtyRatio is the share of uncompacted bytes, from 0 to 1, at which a shard is compacted. The default is 0.5.
+	MinDirtyRatio *float64 `json:"min_dirty_ratio,omitempty"`
 }
 
 // A RetentionRequest sets the [Retention] of a stream. A nil limit selects the broker's default. Zero

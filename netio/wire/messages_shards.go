@@ -16,6 +16,10 @@ type StreamCreate struct {
 	LogAppendTime bool
 	// Compression is the stream's compression setting; "" selects the default.
 	Compression string
+	// Compact turns on compaction by key. Retention then applies only if MaxAgeNanos or MaxBytes is set.
+	Compact bool
+	// The following durations configure compaction; 0 selects the default.
+	MinCompactionLagNanos, MaxCompactionLagNanos, DeleteRetentionNanos uint64
 }
 
 func (m *StreamCreate) MessageType() string { return TypeStreamCreate }
@@ -29,6 +33,10 @@ func (m *StreamCreate) encodeOrDecode(f *fieldCodec) {
 	omitZeroUintField(f, "dedup_window_nanos", &m.DedupWindowNanos)
 	f.optionalBoolField("log_append_time", &m.LogAppendTime)
 	f.optionalStringField("compression", &m.Compression)
+	f.optionalBoolField("compact", &m.Compact)
+	omitZeroUintField(f, "min_compaction_lag_nanos", &m.MinCompactionLagNanos)
+	omitZeroUintField(f, "max_compaction_lag_nanos", &m.MaxCompactionLagNanos)
+	omitZeroUintField(f, "delete_retention_nanos", &m.DeleteRetentionNanos)
 }
 
 // StreamGrow raises the shard count of a stream. It is a felix extension.

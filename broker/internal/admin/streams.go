@@ -212,6 +212,10 @@ func parseStreamConfig(b *api.StreamRequest) (model.StreamConfig, error) {
 	if b.Compression != nil {
 		c.Compression = model.Compression(*b.Compression)
 	}
+	if b.Compaction != nil {
+		checkCompaction(b.Compaction, reject)
+		mergeCompaction(&c.Compaction, b.Compaction)
+	}
 	if b.Region != nil {
 		c.Region = *b.Region
 	}
@@ -262,6 +266,13 @@ func parseStreamPatch(b *api.StreamRequest, current *shard.Stream) (catalog.Patc
 		patch.DedupWindow = new(time.Duration(*b.DedupWindowSeconds) * time.Second)
 	}
 	patch.Compression = (*model.Compression)(b.Compression)
+	if b.Compaction != nil {
+		checkCompaction(b.Compaction, reject)
+		patch.Update = func(settings *model.Settings) error {
+			mergeCompaction(&settings.Compaction, b.Compaction)
+			return nil
+		}
+	}
 	if b.Consistency != nil {
 		patch.Consistency = new(model.Consistency)
 		parseEnum(reject, "consistency", b.Consistency, model.ParseConsistency, patch.Consistency, validConsistencies)
@@ -403,6 +414,7 @@ func (s *Server) streamJSON(stream *shard.Stream) api.Stream {
 	}
 	response.DedupWindowSeconds = uint32(settings.DedupWindow / time.Second)
 	response.Compression = string(settings.Compression)
+	response.Compaction = compactionJSON(settings.Compaction)
 	response.MaxMessageBytes = settings.MaxMessageBytes
 	response.LogAppendTime = settings.LogAppendTime
 	response.TopicConfig = strings.Fields(string(settings.TopicConfig))

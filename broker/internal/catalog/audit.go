@@ -169,6 +169,15 @@ func auditSettings(cfg *model.StreamConfig, s model.Settings) map[string]any {
 	if s.LogAppendTime {
 		all["log_append_time"] = true
 	}
+	if c := s.Compaction; c != (model.Compaction{}) {
+		all["compaction"] = map[string]any{
+			"policy":              cmp.Or(c.Policy, model.CleanupDelete),
+			"min_lag_ms":          CeilMillis(c.MinLag),
+			"max_lag_ms":          CeilMillis(c.MaxLag),
+			"delete_retention_ms": CeilMillis(c.EffectiveDeleteRetention()),
+			"min_dirty_ratio":     c.EffectiveMinDirtyRatio(),
+		}
+	}
 	if s.TopicConfig != "" {
 		all["topic_config"] = s.TopicConfig.Map()
 	}

@@ -405,6 +405,9 @@ func (c *Catalog) PatchStream(ctx context.Context, tenant, namespace, name strin
 				return nil, err
 			}
 		}
+		if settings.Compaction != s.Compaction() {
+			settings.TopicConfig = withoutStaleValues(settings.TopicConfig, settings.Compaction)
+		}
 		changesShards := p.Shards != nil && *p.Shards != s.ShardCount()
 		if settings == s.Settings() && !changesShards {
 			return nil, nil

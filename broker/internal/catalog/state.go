@@ -138,6 +138,7 @@ func (s *stream) currentConfig() model.StreamConfig {
 	cfg.DedupWindow = settings.DedupWindow
 	cfg.MaxMessageBytes = settings.MaxMessageBytes
 	cfg.Compression = settings.Compression
+	cfg.Compaction = settings.Compaction
 	cfg.TopicConfig = settings.TopicConfig
 	cfg.LogAppendTime = settings.LogAppendTime
 	if settings.Consistency != "" {
@@ -391,6 +392,7 @@ func (st *State) createStream(e *entry) (created *stream, deleted []*shard.Strea
 		// was never used, so replace it.
 		deleted = st.deleteStream(existing, nil)
 	}
+	upgradeCompaction(cfg)
 	created = &stream{
 		Stream: shard.NewStream(id, *cfg), autoCreated: e.AutoCreated,
 		shardLaneIDs: e.ShardLanes, laneTermsAtCreation: e.CreationTerms, placements: e.Placements,

@@ -17,13 +17,14 @@ func TestTopicSettingsSurviveRestartCompactionAndRebuild(t *testing.T) {
 	ctx := WithActor(t.Context(), Actor{Principal: "ann"})
 	_, err := f.PatchStream(ctx, "t", "n", name, Patch{Update: func(settings *model.Settings) error {
 		settings.Retention = model.Retention{MaxAge: model.UnlimitedAge, MaxSizeBytes: model.UnlimitedSize}
+		settings.Compaction = model.Compaction{Policy: model.CleanupCompact, MaxLag: time.Hour, DeleteRetention: -1}
 		settings.MaxMessageBytes = 7
 		settings.TopicConfig = model.NewTopicConfig(map[string]string{"cleanup.policy": "compact"})
 		return nil
 	}})
 	check(t, "patch", err, nil)
 	want := s.Settings()
-	check(t, "compaction", want.TopicConfig.RequestsCompaction(), true)
+	check(t, "compaction", want.Compaction.IsEnabled(), true)
 
 	check(t, "flush", f.FlushAudit(t.Context()), nil)
 	events, _, err := f.ReadAudit(context.Background(), "t", time.Time{}, Page{})

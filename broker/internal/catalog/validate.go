@@ -140,6 +140,7 @@ func checkSettings(cfg *model.StreamConfig, settings model.Settings) error {
 	case c.IsCodec() && (!durable || cfg.Kind == model.KindCache):
 		reject("compression is %s, but only durable streams are compressed; omit it, or create a durable stream", c)
 	}
+	checkCompaction(cfg, settings, reject)
 	if r.MaxSizeBytes < 0 {
 		reject("retention max size is %d bytes; use at least 1, or omit it", r.MaxSizeBytes)
 	}
@@ -167,8 +168,15 @@ func checkSettings(cfg *model.StreamConfig, settings model.Settings) error {
 // checkConfigConflict compares the configuration of an existing stream with a requested
 // configuration. It returns a *ConflictError for the first field that differs, or nil if they
 // match. A zero MaxLag, DedupWindow, Compression, LogAppendTime or DisplayName in the request matches any value.
+// So does a zero field of Compaction, except for the policy, which decides whether records are deleted.
 func checkConfigConflict(object string, existing, requested model.StreamConfig) error {
 	window := cmp.Or(existing.DedupWindow, shard.DefaultDedupWindow)
+	has, wants := existing.Compaction, requested.Compaction
+	wants.DeleteRetention = cmp.Or(wants.DeleteRetention, has.DeleteRetention)
+	wants.MinDirtyRatio = cmp.Or(wants.MinDirtyRatio, has.MinDirtyRatio)
+	if has.Policy == model.CleanupCompact {
+		requested.Retention = existing.Retention // "unlimited" and "the broker's default" have the same effect
+	}
 	for _, f := range []struct {
 		name                string
 		existing, requested any
@@ -179,6 +187,11 @@ func checkConfigConflict(object string, existing, requested model.StreamConfig) 
 		{"durable", existing.Durable, requested.Durable},
 		{"on_slow", existing.OnSlow, requested.OnSlow},
 		{"fsync mode", existing.FsyncMode, requested.FsyncMode},
+		{"cleanup policy", cmp.Or(has.Policy, model.CleanupDelete), cmp.Or(wants.Policy, model.CleanupDelete)},
+		{"minimum compaction lag", has.MinLag, cmp.Or(wants.MinLag, has.MinLag)},
+		{"maximum compaction lag", has.MaxLag, cmp.Or(wants.MaxLag, has.MaxLag)},
+		{"delete retention", has.EffectiveDeleteRetention(), wants.EffectiveDeleteRetention()},
+		{"minimum dirty ratio", has.EffectiveMinDirtyRatio(), wants.EffectiveMinDirtyRatio()},
 		{"max age", existing.Retention.MaxAge, requested.Retention.MaxAge},
 		{"max size", existing.Retention.MaxSizeBytes, requested.Retention.MaxSizeBytes},
 		{"retention settled", existing.Retention.SettledGroups, requested.Retention.SettledGroups},

@@ -1,6 +1,7 @@
 package flx
 
 import (
+	"math"
 	"time"
 
 	"felix/broker/internal/model"
@@ -24,7 +25,25 @@ func (h *metadataHandler) createStream(m *wire.StreamCreate) error {
 		// A value above the range of int64 becomes negative here, and the catalog rejects it.
 		Retention:   model.Retention{MaxAge: time.Duration(m.MaxAgeNanos), MaxSizeBytes: int64(m.MaxBytes)},
 		DedupWindow: time.Duration(m.DedupWindowNanos),
+		Compaction:  compactionOf(m),
 	}))
+}
+
+// compactionOf returns the compaction settings of a stream_create request. The catalog validates them.
+func compactionOf(m *wire.StreamCreate) model.Compaction {
+	c := model.Compaction{
+		MinLag: time.Duration(m.MinCompactionLagNanos),
+		MaxLag: time.Duration(m.MaxCompactionLagNanos),
+		// An overflow would be valid here, and would mean no time.
+		DeleteRetention: time.Duration(min(m.DeleteRetentionNanos, math.MaxInt64)),
+	}
+	switch {
+	case m.Compact && (m.MaxAgeNanos != 0 || m.MaxBytes != 0):
+		c.Policy = model.CleanupCompactDelete
+	case m.Compact:
+		c.Policy = model.CleanupCompact
+	}
+	return c
 }
 
 // growStream serves a stream_grow request.

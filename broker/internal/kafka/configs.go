@@ -82,7 +82,7 @@ func (c *conn) describeBrokerSettings() (configs []describedConfig) {
 	add("broker.id", kmsg.ConfigTypeInt, id)
 	add("default.replication.factor", kmsg.ConfigTypeInt, streams.Replicas)
 	add("delete.topic.enable", kmsg.ConfigTypeBoolean, true)
-	add("log.cleaner.enable", kmsg.ConfigTypeBoolean, false)
+	add("log.cleaner.enable", kmsg.ConfigTypeBoolean, true)
 	add("log.cleanup.policy", kmsg.ConfigTypeList, "delete")
 	add("log.message.timestamp.type", kmsg.ConfigTypeString, "CreateTime")
 	add("log.retention.bytes", kmsg.ConfigTypeLong, topics[settingRetentionBytes])
@@ -249,8 +249,8 @@ func (a *adminRequest) alterResource(
 		if err := values.applyAll(changes, settings); err != nil {
 			return err
 		}
-		if values.keepsEveryRecord() && !stream.Config.Durable {
-			return fmt.Errorf("%w %s: topic %s is in memory and cannot keep every record; create it again",
+		if (values.ignoresRetention() || settings.Compaction.IsEnabled()) && !stream.Config.Durable {
+			return fmt.Errorf("%w %s: topic %s is in memory and supports only the policy delete; create it again",
 				errInvalidConfig, settingCleanupPolicy, resource.name)
 		}
 		return nil

@@ -180,6 +180,7 @@ func TestCompactPolicyAndRetentionBySettledGroups(t *testing.T) {
 	stream, err := b.Catalog().PatchStream(testContext(t), "default", "default", "state", catalog.Patch{
 		Update: func(settings *model.Settings) error {
 			settings.Retention.SettledGroups = "workers"
+			settings.Compaction.Policy = model.CleanupCompactDelete
 			return nil
 		},
 	})

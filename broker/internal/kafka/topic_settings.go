@@ -14,6 +14,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"felix/broker/internal/catalog"
 	"felix/broker/internal/model"
 	"felix/wal"
 )
@@ -23,7 +24,7 @@ import (
 
 // The topic settings that felix acts on.
 const (
-	settingCleanupPolicy     = "cleanup.policy"
+	settingCleanupPolicy     = catalog.SettingCleanupPolicy
 	settingCompressionType   = "compression.type"
 	settingFlushMessages     = "flush.messages"
 	settingFlushMillis       = "flush.ms"
@@ -84,7 +85,7 @@ var topicSettings = []topicSetting{
 	textSetting(settingCompressionType, kmsg.ConfigTypeString, "producer",
 		"uncompressed|zstd|lz4|snappy|gzip|producer"),
 	intSetting("compression.zstd.level", "3", -131072, 22),
-	longSetting("delete.retention.ms", "86400000", 0),
+	longSetting(catalog.SettingDeleteRetention, "86400000", 0),
 	boolSetting("errors.deadletterqueue.group.enable"),
 	longSetting("file.delete.delay.ms", "60000", 0),
 	longSetting(settingFlushMessages, maxLongText, 1),
@@ -94,16 +95,15 @@ var topicSettings = []topicSetting{
 	textSetting("leader.replication.throttled.replicas", kmsg.ConfigTypeList, "", `\*|\d+:\d+`),
 	longSetting("local.retention.bytes", "-2", -2),
 	longSetting("local.retention.ms", "-2", -2),
-	longSetting("max.compaction.lag.ms", maxLongText, 1).
-		fixedBecause("felix does not compact topics, so it cannot promise that old values are removed"),
+	longSetting(catalog.SettingMaxCompactionLag, maxLongText, 1),
 	intSetting("max.decompressed.message.bytes", "2147483639", 1, 2147483639),
 	intSetting(settingMaxMessageBytes, "", 0, math.MaxInt32),
 	longSetting("message.timestamp.after.max.ms", maxLongText, 0),
 	longSetting("message.timestamp.before.max.ms", maxLongText, 0).
 		fixedBecause("felix does not reject records because of their timestamps"),
 	textSetting(settingTimestampType, kmsg.ConfigTypeString, "CreateTime", "CreateTime|LogAppendTime"),
-	{name: "min.cleanable.dirty.ratio", kind: kmsg.ConfigTypeDouble, defaultValue: "0.5", max: 1},
-	longSetting("min.compaction.lag.ms", "0", 0),
+	{name: catalog.SettingMinDirtyRatio, kind: kmsg.ConfigTypeDouble, defaultValue: "0.5", max: 1},
+	longSetting(catalog.SettingMinCompactionLag, "0", 0),
 	intSetting(settingMinInSyncReplicas, "", 1, math.MaxInt32),
 	boolSetting("preallocate"),
 	longSetting("remote.copy.lag.bytes", "-1", -1),
@@ -239,8 +239,8 @@ func (v topicValues) applyAll(changes []settingChange, settings *model.Settings)
 	return v.storeIn(settings)
 }
 
-// keepsEveryRecord reports whether the cleanup policy lacks delete, so that no retention limit applies.
-func (v topicValues) keepsEveryRecord() bool {
+// ignoresRetention reports whether the cleanup policy lacks delete, so that no retention limit applies.
+func (v topicValues) ignoresRetention() bool {
 	policy, isSet := v[settingCleanupPolicy]
 	return isSet && !strings.Contains(policy, "delete")
 }
@@ -259,13 +259,24 @@ func (v topicValues) requestsFsync() bool {
 // maxRetentionAge is the longest age limit, as in the REST API. A longer retention.ms sets no limit.
 const maxRetentionAge = 100 * 365 * 24 * time.Hour
 
-// storeIn writes the values to the settings of a stream. While the topic keeps every record, retention.ms and
+// storeIn writes the values to the settings of a stream. While the policy lacks delete, retention.ms and
 // retention.bytes have no effect, and stay in TopicConfig until its cleanup policy changes.
 func (v topicValues) storeIn(settings *model.Settings) error {
 	stored := maps.Clone(v)
+	minLag, _ := v.integer(catalog.SettingMinCompactionLag)
+	if maxLag, isSet := v.integer(catalog.SettingMaxCompactionLag); isSet && maxLag < minLag {
+		return fmt.Errorf("%w %s=%d: use at least %s, which is %d",
+			errInvalidConfig, catalog.SettingMaxCompactionLag, maxLag, catalog.SettingMinCompactionLag, minLag)
+	}
+	settings.Compaction = catalog.ParseCompaction(v)
+	for name, value := range catalog.FormatCompaction(settings.Compaction) {
+		if value != "" && value == stored[name] {
+			delete(stored, name)
+		}
+	}
 	retention := &settings.Retention
 	retention.MaxAge, retention.MaxSizeBytes = model.UnlimitedAge, model.UnlimitedSize
-	if v.keepsEveryRecord() {
+	if v.ignoresRetention() {
 		retention.SettledGroups = ""
 	} else {
 		switch millis, isSet := v.integer(settingRetentionMillis); {
@@ -309,6 +320,11 @@ func (v topicValues) storeIn(settings *model.Settings) error {
 // fsync mode since, the result describes the change and not the values that were stored.
 func topicValuesOf(settings model.Settings) topicValues {
 	v, retention := topicValues(settings.TopicConfig.Map()), settings.Retention
+	for name, value := range catalog.FormatCompaction(settings.Compaction) {
+		if value != "" {
+			v[name] = cmp.Or(v[name], value)
+		}
+	}
 	if settings.MaxMessageBytes > 0 {
 		v[settingMaxMessageBytes] = strconv.Itoa(settings.MaxMessageBytes)
 	}
@@ -323,11 +339,14 @@ func topicValuesOf(settings model.Settings) topicValues {
 		delete(v, settingFlushMessages)
 		delete(v, settingFlushMillis)
 	}
-	if v.keepsEveryRecord() {
+	if settings.Compaction.Policy == model.CleanupCompact {
+		return v
+	}
+	if v.ignoresRetention() { // the policy is the empty list
 		if retention == (model.Retention{MaxAge: model.UnlimitedAge, MaxSizeBytes: model.UnlimitedSize}) {
 			return v
 		}
-		v[settingCleanupPolicy] = strings.TrimPrefix(v[settingCleanupPolicy]+",delete", ",")
+		v[settingCleanupPolicy] = string(model.CleanupDelete)
 		delete(v, settingRetentionMillis)
 		delete(v, settingRetentionBytes)
 	}

@@ -248,7 +248,7 @@ func (c *conn) newTopicConfig(topic *kmsg.CreateTopicsRequestTopic) (config mode
 		Namespace: c.namespace, Name: topic.Topic, Shards: uint32(partitions), Durable: true,
 		Retention: settings.Retention, MaxMessageBytes: settings.MaxMessageBytes, TopicConfig: settings.TopicConfig,
 		FsyncMode: settings.FsyncMode, HasFsyncMode: values.requestsFsync(), LogAppendTime: settings.LogAppendTime,
-		Compression: settings.Compression,
+		Compression: settings.Compression, Compaction: settings.Compaction,
 	}, nil
 }
 
@@ -375,7 +375,7 @@ func (a *adminRequest) trimPartition(topic string, partition int32, offset int64
 	switch {
 	case partition < 0 || int(partition) >= len(shards):
 		return 0, adminErrorf(codeUnknownTopicOrPartition, "topic %s has no partition %d", topic, partition)
-	case topicValuesOf(stream.Settings())[settingCleanupPolicy] == "compact":
+	case stream.Compaction().Policy == model.CleanupCompact:
 		return 0, adminErrorf(codePolicyViolation, "topic %s has cleanup.policy=compact", topic)
 	case offset < highWatermark:
 		return 0, adminErrorf(codeOffsetOutOfRange, "the offset %d is negative", offset)

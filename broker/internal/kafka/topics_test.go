@@ -220,7 +220,7 @@ func TestTopicSettings(t *testing.T) {
 
 	for _, setting := range []string{
 		"unknown=1", "retention.ms=-2", "retention.ms=soon", "cleanup.policy=shred", "min.cleanable.dirty.ratio=NaN",
-		"message.timestamp.type=Now", "max.compaction.lag.ms=1000", "min.insync.replicas=3",
+		"message.timestamp.type=Now", "max.compaction.lag.ms=0", "min.insync.replicas=3",
 	} {
 		a.want(setting, a.create("state", 1, setting).ErrorCode, kerr.InvalidConfig)
 	}
@@ -246,8 +246,8 @@ func TestTopicSettings(t *testing.T) {
 	a.want("subtract", a.alter("state", kmsg.IncrementalAlterConfigOpSubtract, "cleanup.policy=delete"), nil)
 	wantMaxAge(0)
 
-	// A limit that an operator sets is reported, because the topic no longer keeps every record.
-	patch(`{"retention": {"max_age_seconds": 7, "unlimited_size": true}}`)
+	// A limit that an operator sets replaces the limit that the policy has ignored.
+	patch(`{"retention": {"max_age_seconds": 7, "unlimited_size": true}, "compaction": {"policy": "compact,delete"}}`)
 	a.wantSettings("state", "cleanup.policy=compact,delete", "retention.bytes=-1", "retention.ms=7000")
 	a.want("for ever", a.alter("state", set, "retention.ms=-1", "flush.messages=1"), nil)
 	wantMaxAge(0)
