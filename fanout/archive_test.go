@@ -16,6 +16,7 @@ type archiveLog struct {
 	start        record.Offset // oldest offset kept
 	delivered    record.Offset
 	committed    record.Offset // may be in the middle of a frame
+	historyEnd   record.Offset
 	pendingReads []archiveRead
 	fail         error
 }
@@ -37,6 +38,8 @@ func newArchiveLog(t testing.TB, limits Limits) *archiveLog {
 func (g *archiveLog) Bounds() (start, end record.Offset) { return g.start, g.delivered }
 
 func (g *archiveLog) Committed() record.Offset { return g.committed }
+
+func (g *archiveLog) HistoryEnd() record.Offset { return g.historyEnd }
 
 func (g *archiveLog) ReadFrames(dst []*Frame, from record.Offset, maxFrames, maxBytes int) []*Frame {
 	return g.ReadFramesTo(dst, from, g.delivered, maxFrames, maxBytes)

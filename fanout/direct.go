@@ -28,7 +28,7 @@ func (c *CoreState) Deliver(f *Frame, subs []*Subscription) {
 			unused++
 		case isLagging && s.hasLongQueue():
 			unused++
-			next, frames, _ := s.removeQueuedFrames()
+			next, frames, _, _ := s.removeQueuedFrames()
 			if frames == 0 {
 				next = f.BaseOffset
 			}

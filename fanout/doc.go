@@ -57,11 +57,21 @@
 // Cache watches use subscriptions without a topic or a log. Their owner selects the frames (see
 // direct.go), and they end as Lagged when their queue is full.
 //
+// # Compacted shards
+//
+// Below Archive.HistoryEnd, compaction by key may have removed records. A frame from the Archive counts the
+// removed offsets before its first record in its head (removed.go), so they cost 8 bytes however many they are. If
+// no record follows them, a frame without records reports them. Offsets that no frame accounts for are lost.
+//
+// A history often needs a frame for each record. A read there is therefore limited by the frame table of one
+// slab, which has up to 1,024 entries, instead of by the free slots of the queue. The subscription neither reads on
+// nor becomes live while its queue exceeds QueueFrames.
+//
 // # Invariants
 //
 //  1. A sealed frame is immutable. A slab is reused only after the ring and all holders of its frames
 //     have released it.
-//  2. For each subscription, counted in records: next - from = taken + dropped + discarded + queued.
+//  2. For each subscription, counted in records: next - from = taken + dropped + discarded + queued + removed.
 //     Every drop is counted and is visible to the client as a gap in the offsets.
 //  3. For a live subscription, next is the end of the last offered frame, or a later offset that the
 //     subscription reached by reading the Log.

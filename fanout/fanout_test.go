@@ -195,7 +195,7 @@ func (g *testLog) checkTotals() {
 	}
 	for _, s := range g.topic.Subscriptions() {
 		st := s.Stats()
-		if queued := s.pushedRecords - s.unsentRecords - st.TakenRecords; uint64(st.Next-st.StartOffset) != st.TakenRecords+st.DroppedRecords+queued {
+		if queued := s.pushedRecords - s.unsentRecords - st.TakenRecords; uint64(st.Next-st.StartOffset) != st.TakenRecords+st.DroppedRecords+queued+s.removedOffsets {
 			g.t.Fatalf("books of %d do not balance: %+v, queued %d", s.ID, st, queued)
 		}
 	}

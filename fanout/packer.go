@@ -4,7 +4,6 @@ import (
 	"fmt"
 
 	"felix/netio/flow"
-	"felix/netio/wire"
 	"felix/wal/record"
 )
 
@@ -18,6 +17,8 @@ type FrameBuilder struct {
 	currentSlab  *slab
 	openFrame    *Frame // the last frame, while more records may be added to it
 	framesInSlab int32  // number of frames that are stored in currentSlab
+
+	removedFrom, removedTo record.Offset // the removed offsets that the next frame reports
 }
 
 // NewFrameBuilder returns a FrameBuilder that merges batches into frames of up to limits.FrameRecords and
@@ -50,15 +51,23 @@ func (p *FrameBuilder) CanExtendFrame(base record.Offset, sizeBytes int, count u
 	f := p.openFrame
 	return f != nil && f.End() == base && f.HasAttributes() == attributed &&
 		uint64(f.RecordCount)+uint64(count) <= uint64(p.limits.FrameRecords) &&
-		f.Size()-wire.EventsHeadBytes+sizeBytes <= p.limits.FrameBytes &&
+		len(f.Records())+sizeBytes <= p.limits.FrameBytes &&
 		p.currentSlab.freeBytes() >= sizeBytes
 }
 
 func (p *FrameBuilder) beginFrame(
 	base record.Offset, size int, micros int64, publisher string, attributed bool, hintBytes int,
 ) *Frame {
+	removed := uint64(p.removedTo - p.removedFrom)
+	if removed > 0 {
+		size += removedCountBytes
+	}
 	p.ensureSpace(frameSize(size, publisher), hintBytes)
 	p.openFrame = p.currentSlab.beginFrame(base, micros, publisher, attributed)
+	if removed > 0 {
+		p.openFrame.setRemovedBefore(removed)
+		p.removedFrom = p.removedTo
+	}
 	p.appendFrame(p.openFrame)
 	return p.openFrame
 }
@@ -116,6 +125,9 @@ func (p *FrameBuilder) FrameCount() int { return len(p.frames) }
 
 // TakeFrames returns the frames and resets the FrameBuilder. The caller must release each frame.
 func (p *FrameBuilder) TakeFrames() []*Frame {
+	if p.removedFrom < p.removedTo {
+		p.beginFrame(p.removedTo, 0, 0, "", false, 0)
+	}
 	p.sealOpenFrame()
 	p.finishSlab()
 	frames := p.frames

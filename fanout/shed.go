@@ -42,7 +42,7 @@ func (t *Topic) shedQueues(l *core.Loop, ringStart record.Offset) {
 
 // shedQueue empties the queue of s.
 func (t *Topic) shedQueue(l *core.Loop, s *Subscription) {
-	first, frames, records := s.removeQueuedFrames()
+	first, frames, records, removedOffsets := s.removeQueuedFrames()
 	if frames == 0 {
 		return
 	}
@@ -56,7 +56,8 @@ func (t *Topic) shedQueue(l *core.Loop, s *Subscription) {
 			t.notLiveCount++
 		}
 		// Gaps between the removed frames are counted as dropped when s reaches them again.
-		gaps := uint64(s.loadNextOffset()-first) - records
+		gaps := uint64(s.loadNextOffset()-first) - records - removedOffsets
+		s.removedOffsets -= removedOffsets
 		s.droppedRecords.Add(-gaps)
 		s.nextOffset.Store(uint64(first))
 		s.state.Store(uint32(CatchingUp))
@@ -85,18 +86,19 @@ func (s *Subscription) hasLongQueue() bool {
 }
 
 // removeQueuedFrames releases all queued frames, although the writer may be running. It returns the
-// offset of the first frame and the number of frames and records.
-func (s *Subscription) removeQueuedFrames() (first record.Offset, frames, records uint64) {
+// start of the first frame, the number of frames and records, and the sum of Frame.RemovedBefore.
+func (s *Subscription) removeQueuedFrames() (first record.Offset, frames, records, removedOffsets uint64) {
 	s.queue.popAll(func(f *Frame) {
 		if frames == 0 {
-			first = f.BaseOffset
+			first = f.Start()
 		}
 		frames++
 		records += uint64(f.RecordCount)
+		removedOffsets += f.RemovedBefore()
 		s.countUnsent(f)
 		f.Release()
 	})
-	return first, frames, records
+	return first, frames, records, removedOffsets
 }
 
 // HeldBytesEstimate estimates the memory that s keeps in use: the slabs of the frames that its

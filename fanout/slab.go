@@ -38,6 +38,9 @@ const (
 // headerFlagsOffset is the position of the flags in a frame header.
 const headerFlagsOffset = 6
 
+// frameMarks are the bits of Frame.publisherPos that are not part of the position.
+const frameMarks = hasCompressedCopy | hasRemovedCount
+
 // frameStructBytes is the size of one entry of a slab's frame table.
 const frameStructBytes = int64(unsafe.Sizeof(Frame{}))
 
@@ -48,7 +51,7 @@ type Frame struct {
 	BaseOffset       record.Offset // offset of the first record
 	RecordCount      uint32        // number of records
 	bufStart, bufEnd uint32        // the frame is slab.buf[bufStart:bufEnd]
-	publisherPos     uint32        // position in slab.buf of the length-prefixed name, or 0; see also hasCompressedCopy
+	publisherPos     uint32        // position in slab.buf of the length-prefixed name, or 0; see also frameMarks
 	AppendMicros     int64         // append time of the first record, in Unix microseconds
 	slab             *slab
 }
@@ -66,13 +69,13 @@ func (f *Frame) flags() wire.Flags {
 // Records returns the frame without its header: RecordCount records, each a 32-bit length and a payload.
 // The slice is valid until Release.
 func (f *Frame) Records() []byte {
-	return f.slab.buf[f.bufStart+wire.EventsHeadBytes : f.bufEnd : f.bufEnd]
+	return f.slab.buf[f.bufStart+f.headBytes() : f.bufEnd : f.bufEnd]
 }
 
 // Publisher returns the name of the records' publisher, or nil if it is unknown. The slice is valid
 // until Release.
 func (f *Frame) Publisher() []byte {
-	pos := f.publisherPos &^ hasCompressedCopy
+	pos := f.publisherPos &^ frameMarks
 	if pos == 0 {
 		return nil
 	}
@@ -381,7 +384,7 @@ func (s *slab) beginFrame(base record.Offset, micros int64, publisher string, at
 	switch {
 	case publisher == "":
 	case s.frameCount > 0 && string(s.frames[s.frameCount-1].Publisher()) == publisher:
-		f.publisherPos = s.frames[s.frameCount-1].publisherPos &^ hasCompressedCopy
+		f.publisherPos = s.frames[s.frameCount-1].publisherPos &^ frameMarks
 	default:
 		s.publisherNameBytes += 1 + uint32(len(publisher))
 		f.publisherPos = uint32(len(s.buf)) - s.publisherNameBytes
@@ -402,5 +405,9 @@ func (s *slab) extendFrame(f *Frame, records []byte, count uint32) {
 
 // seal writes the frame's header. The frame is immutable afterwards.
 func (f *Frame) seal() {
+	if f.publisherPos&hasRemovedCount != 0 {
+		f.sealWithRemovedCount()
+		return
+	}
 	wire.PutEventsHead(f.slab.buf[f.bufStart:f.bufEnd], f.flags(), f.BaseOffset, f.RecordCount, f.Size()-wire.EventsHeadBytes)
 }

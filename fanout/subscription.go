@@ -82,7 +82,8 @@ type Subscription struct {
 	// ID is an identifier that the caller chooses.
 	ID uint64
 	// QueueFrames limits the number of queued frames. Zero means DefaultQueueFrames, and larger values
-	// than MaxQueueFrames are clamped. Policy applies when the queue is full.
+	// than MaxQueueFrames are clamped. Policy applies when the queue is full. One read of a compacted
+	// history may exceed the limit.
 	QueueFrames int
 	// QueueBytes limits the queued bytes, except that an empty queue accepts a frame of any size.
 	// Zero means DefaultQueueBytes, or BlockPolicyQueueBytes for the policy Block.
@@ -114,6 +115,7 @@ type Subscription struct {
 	// unsentRecords count the frames that the loop removed again before the writer took them.
 	pushedBytes, pushedRecords uint64
 	unsentBytes, unsentRecords uint64
+	removedOffsets             uint64 // offsets below nextOffset that frames have reported as removed
 	started                    bool
 	blocksAppends              bool // the subscription is blocking appends; implies that it is not Live
 	wasLive                    bool // it was live before and then lagged
@@ -126,7 +128,7 @@ type Subscription struct {
 	failure             error                             // written before endReason becomes Failed
 
 	// The loop writes the following fields, and any goroutine may read them. Invariant, in records:
-	// nextOffset - startOffset = taken + dropped + discarded + queued.
+	// nextOffset - startOffset = taken + dropped + discarded + queued + removedOffsets.
 	nextOffset             atomic.Uint64 // next offset to offer
 	droppedRecords         atomic.Uint64
 	discardedAtUnsubscribe atomic.Uint64

@@ -31,9 +31,12 @@ type Archive interface {
 	// "latest" starts. It may exceed the end that Bounds returns, which advances by whole frames.
 	// Offsets between the two are valid start offsets.
 	Committed() record.Offset
+	// HistoryEnd returns the offset below which compaction by key may have removed records, or 0. Frames
+	// report the removed offsets; see Frame.RemovedBefore.
+	HistoryEnd() record.Offset
 	// ReadArchive is an asynchronous ReadFrames that reads from disk. It calls done on the loop
 	// exactly once, unless the loop closes first. done receives one reference to each frame and
-	// must not retain the slice. If records are missing, the first frame may start after the
+	// must not retain the slice. If records are lost, the first frame may start after the
 	// requested offset. If that offset is no longer retained, err is a *CursorError; any other
 	// error ends the subscription. The frames have the given format. If done
 	// receives neither frames nor an error, the topic repeats the read when there is memory for it.
@@ -206,6 +209,10 @@ func (t *Topic) refill(l *core.Loop, s *Subscription) {
 		if s.loadNextOffset() < start {
 			t.coreState.Counters.EventsDropped.Add(s.skipTo(start))
 		}
+		// A read of the history may have overfilled the queue, which the policy must not treat as lag.
+		if s.queue.depth() > s.QueueFrames && !s.pauseRefill(1) {
+			break
+		}
 		if s.loadNextOffset() >= end {
 			if s.EndOnTrailingGap && s.hasTrailingGap(start) {
 				t.endSubscription(l, s, Lagged)
@@ -272,9 +279,12 @@ func (t *Topic) readArchive(l *core.Loop, s *Subscription) bool {
 	if s.onArchiveRead == nil {
 		s.onArchiveRead = func(l *core.Loop, frames []*Frame, err error) { t.onArchiveRead(l, s, frames, err) }
 	}
+	bytes = min(max(bytes, 1), archiveReadBytes)
+	if t.readsHistory(s) {
+		frames = bytes / slabBytesPerFrame
+	}
 	s.archiveReadInFlight = true
-	t.archive.ReadArchive(l, s.loadNextOffset(), s.Format,
-		max(frames, 1), min(max(bytes, 1), archiveReadBytes), s.onArchiveRead)
+	t.archive.ReadArchive(l, s.loadNextOffset(), s.Format, max(frames, 1), bytes, s.onArchiveRead)
 	return true
 }
 
@@ -288,8 +298,8 @@ func (t *Topic) onArchiveRead(l *core.Loop, s *Subscription, frames []*Frame, er
 		return
 	}
 	t.coreState.Counters.FramesEncoded.Add(uint64(len(frames)))
-	if len(frames) > 0 && frames[0].BaseOffset > s.loadNextOffset() {
-		t.coreState.Counters.EventsDropped.Add(s.skipTo(frames[0].BaseOffset))
+	if len(frames) > 0 && frames[0].Start() > s.loadNextOffset() {
+		t.coreState.Counters.EventsDropped.Add(s.skipTo(frames[0].Start()))
 	}
 	size := t.pushFrames(s, frames)
 	if cursorErr := (*CursorError)(nil); errors.As(err, &cursorErr) {
@@ -335,16 +345,18 @@ func (t *Topic) endSubscription(l *core.Loop, s *Subscription, reason EndReason)
 // pushFrames queues frames that were read from the log and releases the frames that it does not
 // queue. It returns the size of the first frame that did not fit, or 0 if all fit.
 func (t *Topic) pushFrames(s *Subscription, frames []*Frame) (size int) {
+	mayOverfill := t.readsHistory(s)
 	for i, f := range frames {
-		if next := s.loadNextOffset(); f.BaseOffset < next && next < f.End() && f.IsCompressedOnly() {
-			// The subscription has advanced during the read. The next read decodes the rest of this batch.
+		next := s.loadNextOffset()
+		if f.Start() < next && next < f.End() && (next <= f.BaseOffset || f.IsCompressedOnly()) {
+			// The subscription has advanced during the read, to where f cannot be cut. The next read starts there.
 			ReleaseAll(frames[i:])
 			break
 		}
 		frames[i] = nil
-		if size == 0 && f.End() > s.loadNextOffset() {
-			f = t.sliceFrameFrom(f, s.loadNextOffset())
-			if s.hasSpaceFor(f.Size()) {
+		if size == 0 && f.End() > next {
+			f = t.sliceFrameFrom(f, next)
+			if s.hasSpaceFor(f.Size()) || mayOverfill && s.queuedBytes()+f.Size() <= s.QueueBytes {
 				t.push(s, f)
 				continue
 			}
@@ -358,7 +370,7 @@ func (t *Topic) pushFrames(s *Subscription, frames []*Frame) (size int) {
 // sliceFrameFrom returns a frame with the records of f that are at or after the given offset. It
 // consumes the reference to f and returns a reference to the result.
 func (t *Topic) sliceFrameFrom(f *Frame, next record.Offset) *Frame {
-	if f.BaseOffset == next {
+	if f.Start() == next {
 		return f
 	}
 	if f.BaseOffset > next {
@@ -374,6 +386,7 @@ func (t *Topic) sliceFrameFrom(f *Frame, next record.Offset) *Frame {
 func (t *Topic) push(s *Subscription, f *Frame) {
 	t.coreState.Counters.FramesDelivered.Add(1)
 	t.coreState.Counters.EventsDelivered.Add(uint64(f.RecordCount))
+	s.removedOffsets += f.RemovedBefore()
 	s.push(f)
 }
 
@@ -634,7 +647,7 @@ func (t *Topic) Unsubscribe(l *core.Loop, s *Subscription) {
 	s.state.Store(uint32(Ended))
 	s.discardQueuedFrames()
 	if registered {
-		t.unsubscribedTotals.add(s.Stats())
+		t.unsubscribedTotals.add(s.Stats(), s.removedOffsets)
 	}
 	t.wakeWriter(s)
 }
@@ -665,14 +678,14 @@ func (t *Topic) Totals() RecordTotals {
 	sum := t.unsubscribedTotals
 	for _, s := range t.subs {
 		st := s.Stats()
-		sum.add(st)
+		sum.add(st, s.removedOffsets)
 		sum.Queued += s.pushedRecords - s.unsentRecords - st.TakenRecords
 	}
 	return sum
 }
 
-func (b *RecordTotals) add(s Stats) {
-	b.Offered += uint64(s.Next - s.StartOffset)
+func (b *RecordTotals) add(s Stats, removedOffsets uint64) {
+	b.Offered += uint64(s.Next-s.StartOffset) - removedOffsets
 	b.TakenByWriters += s.TakenRecords
 	b.Dropped += s.DroppedRecords
 	b.DiscardedAtUnsubscribe += s.DiscardedAtUnsubscribe
