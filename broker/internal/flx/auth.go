@@ -17,7 +17,7 @@ const (
 	serverFlags = wire.FlagPublishBatch | wire.FlagEventBatch | wire.FlagEventBatchShared |
 		wire.FlagPublishAcked | wire.FlagPublishAck | wire.FlagEventOffsets | wire.FlagPublishKeyed |
 		wire.FlagPublishIdempotent | wire.FlagAckCode | wire.FlagAckDetail | wire.FlagAckOffset |
-		wire.FlagAckOwner | wire.FlagEventPublisher | wire.FlagEventTimestamps
+		wire.FlagAckOwner | wire.FlagEventSkipped | wire.FlagEventPublisher | wire.FlagEventTimestamps
 
 	// serverFeatures are the protocol features that this broker supports.
 	serverFeatures = wire.FeatureTopology | wire.FeatureStreamShards | wire.FeatureIdempotentProducer |

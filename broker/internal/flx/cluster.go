@@ -111,6 +111,6 @@ func (sub *subscription) finishAfterLeaderMoved() {
 	owner, _ := sub.conn.server.leaderOf(sub.shard)
 	sub.close(&wire.ShardMoved{
 		SubscriptionID: sub.ID, NodeID: owner.NodeID, Addr: owner.Addr, Generation: owner.Generation,
-		ResumeFrom: sub.Stats().Next, HasResumeFrom: sub.watch == nil && sub.Policy == fanout.CatchUp,
+		ResumeFrom: sub.resumeOffset(), HasResumeFrom: sub.watch == nil && sub.Policy == fanout.CatchUp,
 	})
 }

@@ -155,5 +155,6 @@
 //   - If a durable stream's policy would drop a record for a subscriber that supports
 //     subscription_lagged, the subscription ends with that message after its queued events. The
 //     client loses nothing, because it can resume from the log. Other clients see a gap in the
-//     offsets. Records that retention has deleted are a gap for all clients.
+//     offsets. Records that retention has deleted are a gap for all clients. Offsets that compaction by key
+//     has removed are reported as skipped instead (skipped.go).
 package flx

@@ -30,9 +30,9 @@ func TestAuthOK(t *testing.T) {
 		features wire.Features
 		ok       bool // plain ok instead of auth_ok
 	}{
-		{"published client 0.6.2", authMessage(), 0x17FF, 0xF_FFFFFFFF, false},
+		{"published client 0.6.2", authMessage(), 0x1FFF, 0xF_FFFFFFFF, false},
 		{"without the second word", &wire.Auth{TenantID: "t1", ClientFlags: 0x1FFF, HasClientFlags: true,
-			ClientFeatures: 0x7B77FFFF, HasClientFeatures: true}, 0x17FF, 0x7FFFFFFF, false},
+			ClientFeatures: 0x7B77FFFF, HasClientFeatures: true}, 0x1FFF, 0x7FFFFFFF, false},
 		{"only flags", &wire.Auth{TenantID: "t1", ClientFlags: 0x003F, HasClientFlags: true}, 0x003F, 0, false},
 		{"nothing offered", &wire.Auth{TenantID: "t1"}, 0, 0, true},
 	} {

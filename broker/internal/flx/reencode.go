@@ -26,6 +26,8 @@ const (
 
 	// eventTimestampBytes is the size of the timestamp before a record.
 	eventTimestampBytes = 8
+	// skippedCountBytes is the size of the field of wire.FlagEventSkipped.
+	skippedCountBytes = 8
 )
 
 // privateEncodingPool holds the buffers that a subscription's writer borrows for one write.
@@ -45,6 +47,7 @@ type encodingKey struct {
 	layout          wire.Flags
 	withAttributes  bool
 	keepsCompressed bool
+	skippedOffsets  uint64
 }
 
 type sharedEncoding struct {
@@ -123,7 +126,9 @@ func (sub *subscription) writeReencoded(ctx context.Context, frames []*fanout.Fr
 		defer poison.Fill(encoded)
 		return n, sub.write(encoded)
 	}
-	key := encodingKey{frames[0], sub.frameLayout, sub.supportsAttributes, sub.KeepsCompressed}
+	key := encodingKey{
+		frames[0], sub.frameLayout, sub.supportsAttributes, sub.KeepsCompressed, sub.skips.countFor(frames[0]),
+	}
 	shared, err := server.sharedEncodings.acquire(ctx, key, sub.maxEncodedBytes(frames[0]), tenant, limit)
 	if err != nil {
 		return 0, err
@@ -135,7 +140,7 @@ func (sub *subscription) writeReencoded(ctx context.Context, frames []*fanout.Fr
 
 // maxEncodedBytes returns an upper bound on the size of f in the client's layout.
 func (sub *subscription) maxEncodedBytes(f *fanout.Frame) int {
-	size, headBytes := len(f.Records()), wire.EventsHeadBytes+1+len(f.Publisher())
+	size, headBytes := len(f.Records()), wire.EventsHeadBytes+skippedCountBytes+1+len(f.Publisher())
 	if sub.KeepsCompressed && f.Compressed() != nil {
 		return headBytes + eventTimestampBytes + len(f.Compressed())
 	}
@@ -150,6 +155,10 @@ func (sub *subscription) maxEncodedBytes(f *fanout.Frame) int {
 func (sub *subscription) encode(b []byte, frames []*fanout.Frame) []byte {
 	for _, f := range frames {
 		e := wire.Events{Flags: sub.frameLayout, BaseOffset: f.BaseOffset, Publisher: f.Publisher()}
+		e.SkippedOffsets = sub.skips.countFor(f)
+		if e.SkippedOffsets > 0 {
+			e.Flags |= wire.FlagEventSkipped
+		}
 		if len(e.Publisher) == 0 {
 			e.Flags &^= wire.FlagEventPublisher
 		}
@@ -161,7 +170,7 @@ func (sub *subscription) encode(b []byte, frames []*fanout.Frame) []byte {
 			continue
 		}
 		stripsAttributes := f.HasAttributes() && !sub.supportsAttributes
-		if stripsAttributes || e.Flags.Has(wire.FlagEventTimestamps) {
+		if stripsAttributes || e.Flags.Has(wire.FlagEventTimestamps) && f.RecordCount > 0 {
 			b = appendConvertedEvents(b, e, f, stripsAttributes)
 			continue
 		}
@@ -215,6 +224,7 @@ func appendConvertedEvents(b []byte, e wire.Events, f *fanout.Frame, stripsAttri
 		binary.BigEndian.PutUint32(b[recordsStart-countBytes:], count)
 		wire.PutHeader(b[start:], wire.Header{Flags: e.Flags, Length: uint32(len(b) - start - wire.HeaderBytes)})
 		e.BaseOffset += record.Offset(count)
+		e.Flags &^= wire.FlagEventSkipped
 	}
 	return b
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"sync/atomic"
 	"time"
 
@@ -43,6 +42,7 @@ type subscription struct {
 	frameLayout    wire.Flags      // the event frame layout that the client reads
 	// supportsAttributes is true if the client supports record attributes.
 	supportsAttributes bool
+	skips              skipReporter
 
 	// authorizedEpoch is the session's permission epoch at the last permission check.
 	// Server.reauthorizeLoop owns it.
@@ -122,6 +122,8 @@ func (h *subscribeHandler) trySubscribe(m *wire.Subscribe, attempt int) error {
 	// Incarnations make it safe to resubscribe even to an in-memory stream.
 	sub.EndOnTrailingGap = offsets && st.features.Has(wire.FeatureSubscriptionLagged) &&
 		st.features.Has(wire.FeatureIncarnations)
+	sub.skips.supportsCounts = offsets && st.supportedFrameFlags.Has(wire.FlagEventSkipped)
+	sub.skips.supportsEmptyFrames = sub.skips.supportsCounts && st.features.Has(wire.FeatureIncarnations)
 	sub.refill.sub = sub
 	const exact = wire.FlagEventPublisher | wire.FlagEventTimestamps
 	sub.frameLayout = wire.FlagEventBatchShared | st.supportedFrameFlags&(wire.FlagEventOffsets|exact)
@@ -339,14 +341,21 @@ func (sub *subscription) writeLoop() {
 func (sub *subscription) writeFrames(ctx context.Context) error {
 	frames := sub.dequeuedFrames
 	for len(frames) > 0 {
+		sendable := sub.skips.sendable(frames)
+		if len(sendable) == 0 {
+			sub.skips.withhold(frames[0])
+			fanout.ReleaseAll(frames[:1])
+			frames = frames[1:]
+			continue
+		}
 		var n int
 		var err error
-		if stored := sub.countPassthroughFrames(frames); stored > 0 {
+		if stored := sub.countPassthroughFrames(sendable); stored > 0 {
 			var b []byte
 			b, n = fanout.Coalesce(frames[:stored])
 			err = sub.write(b)
 		} else {
-			n, err = sub.writeReencoded(ctx, frames)
+			n, err = sub.writeReencoded(ctx, sendable)
 		}
 		if err != nil {
 			sub.dequeuedFrames = frames
@@ -375,17 +384,16 @@ func (sub *subscription) write(b []byte) error {
 // countPassthroughFrames returns how many leading frames can be sent as they are stored, without
 // encoding them again.
 func (sub *subscription) countPassthroughFrames(frames []*fanout.Frame) int {
-	needsEncoding := (*fanout.Frame).HasAttributes
-	switch {
-	case sub.frameLayout != wire.EventsHeadFlags:
+	if sub.frameLayout != wire.EventsHeadFlags {
 		return 0
-	case sub.KeepsCompressed:
-		needsEncoding = (*fanout.Frame).HasCompressedCopy
-	case sub.supportsAttributes:
-		return len(frames)
 	}
-	if i := slices.IndexFunc(frames, needsEncoding); i >= 0 {
-		return i
+	for i, f := range frames {
+		switch {
+		case sub.KeepsCompressed && f.HasCompressedCopy(),
+			!sub.supportsAttributes && f.HasAttributes(),
+			sub.skips.countFor(f) != f.RemovedBefore():
+			return i
+		}
 	}
 	return len(frames)
 }
@@ -400,7 +408,7 @@ func (sub *subscription) finish(reason fanout.EndReason) {
 	case reason == fanout.Deleted && sub.clientStream.features.Has(wire.FeatureStreamDeleted):
 		sub.close(&wire.StreamDeleted{SubscriptionID: sub.ID})
 	case reason == fanout.Lagged:
-		sub.close(&wire.SubscriptionLagged{SubscriptionID: sub.ID, ResumeFrom: sub.Stats().Next})
+		sub.close(&wire.SubscriptionLagged{SubscriptionID: sub.ID, ResumeFrom: sub.resumeOffset()})
 	case reason == fanout.Failed:
 		sub.close(sub.clientStream.toWireError(logReadRejection(sub.Err())))
 	default:

@@ -71,7 +71,7 @@ func sampleShard(s *shard.Shard, r *TrafficSample, acks *meter.LatencyHistogram)
 type SubscriptionView struct {
 	fanout.Stats
 	Tail               record.Offset // end of the records that readers may see
-	LagRecords         uint64        // records between Position and Tail
+	LagRecords         uint64        // records between Position and Tail; see logread.Log.RecordsBetween
 	LagBytes           uint64        // queued bytes, plus an estimate for the records not yet queued
 	OldestUnreadMicros int64         // append time of the record at Position; 0 if it is not in memory
 }
@@ -81,11 +81,12 @@ type SubscriptionView struct {
 func Subscription(s *shard.Shard, sub *fanout.Subscription) SubscriptionView {
 	v := SubscriptionView{Stats: sub.Stats(), Tail: s.VisibleEnd()}
 	if v.Position < v.Tail {
-		v.LagRecords, v.OldestUnreadMicros = uint64(v.Tail-v.Position), RingAppendMicros(s, v.Position)
+		v.LagRecords = s.Log().RecordsBetween(v.Position, v.Tail)
+		v.OldestUnreadMicros = RingAppendMicros(s, v.Position)
 	}
 	v.LagBytes = uint64(max(sub.QueuedBytes(), 0))
 	if v.Next < v.Tail {
-		v.LagBytes += uint64(v.Tail-v.Next) * uint64(s.MeanRecordBytes())
+		v.LagBytes += s.Log().RecordsBetween(v.Next, v.Tail) * uint64(s.MeanRecordBytes())
 	}
 	return v
 }

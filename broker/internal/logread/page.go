@@ -4,7 +4,9 @@ import (
 	"cmp"
 	"errors"
 	"slices"
+	"sort"
 
+	"felix/broker/internal/history"
 	"felix/broker/internal/model"
 	"felix/fanout"
 	"felix/wal"
@@ -78,6 +80,61 @@ func (log Log) ReadPage(
 		c.Suspend()
 	}
 	return page, next, nil
+}
+
+// NewestRange selects the next page for a reader that goes backward through [from, end). The range [start, stop) has
+// at most maxRecords records, which must be positive, and compaction by key has removed the offsets in [stop, end).
+// The cost does not depend on the number of removed offsets. It blocks like Read and has the errors of ReadError.
+// It leaves trimmed offsets to the following Read.
+func (log Log) NewestRange(from, end record.Offset, maxRecords int) (start, stop record.Offset, err error) {
+	start = end - min(record.Offset(maxRecords), end-from)
+	if log.History == nil {
+		return start, end, nil
+	}
+	bounds := log.HistoryBounds()
+	if !bounds.Exists || end <= bounds.Start {
+		return start, end, nil
+	}
+	if end > bounds.End {
+		return max(start, bounds.End), end, nil
+	}
+	release := log.Acquire(Small)
+	defer release()
+	bounds, d, err := log.Directory()
+	if err != nil {
+		return 0, 0, err
+	}
+	from = min(max(from, bounds.Start), end)
+	i := sort.Search(len(d.Chunks), func(i int) bool { return d.Chunks[i].From >= end }) - 1
+	if i < 0 || d.Chunks[i].To <= from {
+		return from, from, nil
+	}
+	c := log.Open(from)
+	defer c.Close()
+	runs, _, err := c.LoadChunk(d.Chunks[i])
+	if _, isReplaced := errors.AsType[*wal.TrimmedError](err); isReplaced {
+		return start, end, nil
+	}
+	if err != nil {
+		return 0, 0, err
+	}
+	start, stop = newestOfRuns(runs, end, record.Offset(maxRecords))
+	c.Suspend()
+	return max(start, from), max(stop, from), nil
+}
+
+// newestOfRuns returns the shortest range with the last count records of runs that are below end.
+func newestOfRuns(runs []history.Run, end, count record.Offset) (start, stop record.Offset) {
+	for _, r := range slices.Backward(runs) {
+		if r.Base >= end || count == 0 {
+			continue
+		}
+		to := min(r.End(), end)
+		start = to - min(count, to-r.Base)
+		stop = max(stop, to)
+		count -= to - start
+	}
+	return start, stop
 }
 
 // readRing implements Read for an in-memory shard. It only retains the frames on the loop, and copies the records

@@ -60,8 +60,9 @@ func (rs *Replays) onRead(l *core.Loop, r *replay, frames []*fanout.Frame, err e
 	r.done[0](l, frames, err)
 }
 
-// EncodeFrames reads records in [from, to) from a durable log, at least one, and encodes them as frames. The caller
-// must have a turn. It blocks on the disk, and has the errors of Read.
+// EncodeFrames reads records in [from, to) from a durable log, at least one, and encodes them as frames. The frames
+// report the offsets that compaction by key has removed. If it has removed the whole range, the result is one frame
+// without records. The caller must have a turn. It blocks on the disk, and has the errors of Read.
 func (log Log) EncodeFrames(
 	from, to record.Offset, format fanout.Format, maxFrames, maxBytes int,
 ) ([]*fanout.Frame, error) {
@@ -70,6 +71,10 @@ func (log Log) EncodeFrames(
 	c := log.Open(from)
 	defer c.Close()
 	readLimits := wal.ReadLimits{Bytes: maxBytes, Records: maxFrames * limits.FrameRecords, To: to}
+	isHistory := log.History != nil && from < log.HistoryBounds().End
+	if isHistory {
+		readLimits.Records = maxFrames // each record may need its own frame
+	}
 	if format.KeepsCompressed {
 		c.KeepCompressed = fanout.FitsFrame
 		readLimits.WholeOpaque = true
@@ -85,11 +90,21 @@ func (log Log) EncodeFrames(
 		limits.FrameRecords = 1 // gives each batch its own frame
 	}
 	p := fanout.NewFrameBuilder(state.SlabPool(), log.Tenant.Memory, limits)
+	if len(c.loaded) == 0 {
+		p.AddRemoved(from, c.Offset())
+	}
+	next := from
 	for b := range c.Batches {
 		extendsFrame := b.Compressed == nil && p.CanExtendFrame(b.Base, len(b.Records), b.Count, b.HasAttributes)
 		if p.FrameCount() >= maxFrames && !extendsFrame {
 			c.Seek(b.Base)
 			break
+		}
+		p.AddRemoved(next, b.Base)
+		next = b.Base + record.Offset(b.Count)
+		hintBytes := left
+		if isHistory {
+			hintBytes = max(left, fanout.SlabBytesForFrames(len(c.loaded)-p.FrameCount()))
 		}
 		publisher := ""
 		if format.OneBatchPerFrame {
@@ -97,11 +112,11 @@ func (log Log) EncodeFrames(
 		}
 		if b.Compressed != nil {
 			p.AddCompressed(b.Base, b.Compressed, b.stored.DecodedBytes(), b.Count,
-				b.AppendMicros, publisher, b.HasAttributes, left)
+				b.AppendMicros, publisher, b.HasAttributes, hintBytes)
 			left -= len(b.Compressed)
 			continue
 		}
-		p.Add(b.Base, b.Records, b.Count, b.AppendMicros, publisher, b.HasAttributes, left)
+		p.Add(b.Base, b.Records, b.Count, b.AppendMicros, publisher, b.HasAttributes, hintBytes)
 		left -= len(b.Records)
 	}
 	c.Suspend()

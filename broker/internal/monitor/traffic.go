@@ -306,7 +306,7 @@ func (s *trafficSampler) sampleSubscribers(
 		}
 		sample := s.recordProgress(subscriberKey{shard, "", sub.SubscriberID}, sampled, subscriberProgress{
 			deliveredRecords: sub.DequeuedRecords, lostRecords: sub.DroppedRecords,
-			lagRecords:        uint64(max(sub.TailOffset, sub.NextOffset) - sub.NextOffset),
+			lagRecords:        sub.LagRecords,
 			firstUnsentOffset: sub.NextOffset, tailOffset: sub.TailOffset, firstUnsentAppendMicros: sub.NextRecordAppendMicros,
 		})
 		sample.DisplayName = sub.ClientName

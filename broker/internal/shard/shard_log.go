@@ -40,7 +40,7 @@ type shardLog struct {
 
 	history      logread.HistoryCache
 	readAhead    logread.ReadAhead
-	oldestRecord atomic.Pointer[model.Record] // offset and time of the oldest record, for LogContentsOffCore
+	oldestRecord atomic.Pointer[oldestRecord] // for LogContentsOffCore
 }
 
 func newShardLog(s *Shard, ln *Lane, id uint64) *shardLog {

@@ -4,7 +4,6 @@ import (
 	"time"
 
 	"felix/broker/internal/meter"
-	"felix/broker/internal/model"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -83,22 +82,30 @@ func (s *Shard) KeyedStateBytesOffCore() int64 {
 	return s.keyedStateBytes.Load()
 }
 
+// An oldestRecord caches the append time of a shard's first record for one start offset and one state of its history.
+type oldestRecord struct {
+	start           record.Offset
+	historyRevision uint64
+	appendMicros    int64
+}
+
 // LogContentsOffCore summarizes the records of a durable shard. If the index lacks the first record's
-// timestamp, it reads that record and caches the timestamp until the start offset moves. It may block on the disk.
+// timestamp, it reads that record and caches the timestamp until a trim or a compaction. It may block on the disk.
 func (s *Shard) LogContentsOffCore() wal.ShardContents {
 	c := s.Log().Contents()
 	if c.FirstTimeMicros != 0 || c.Start == c.End {
 		return c
 	}
 	first := s.log.oldestRecord.Load()
-	if first == nil || first.Offset != c.Start {
+	revision := s.Log().HistoryBounds().Revision
+	if first == nil || first.start != c.Start || first.historyRevision != revision {
 		page, _, err := s.Log().Read(c.Start, 0, 1, 1)
 		if err != nil || len(page) == 0 {
 			return c // the record is corrupt or has just been trimmed
 		}
-		first = &model.Record{Offset: c.Start, AppendMicros: page[0].AppendMicros}
+		first = &oldestRecord{start: c.Start, historyRevision: revision, appendMicros: page[0].AppendMicros}
 		s.log.oldestRecord.Store(first)
 	}
-	c.FirstTimeMicros = first.AppendMicros
+	c.FirstTimeMicros = first.appendMicros
 	return c
 }
