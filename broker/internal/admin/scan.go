@@ -64,6 +64,7 @@ type shardScan struct {
 	endOffset              record.Offset  // end offset of the shard when the scan began
 	unreadStart, unreadEnd record.Offset  // range of unread offsets; unreadEnd is exclusive
 	clientChoseStart       bool           // if set, requested records that were already deleted are counted
+	hasGaps                bool           // compaction by key is known to have removed records
 	pendingMatches         []model.Record // matching records not yet in the page, in scan order
 	lastSortKey            int64          // sort key of the last record read
 	recordsPerRead         int            // records in the next read; starts at 1, as a record can be 16 MiB
@@ -158,7 +159,10 @@ func (c *recordScan) run(ctx context.Context) error {
 	}
 	scanCtx, cancel := context.WithTimeout(ctx, maxScanTime)
 	defer cancel()
-	before := c.countUnread()
+	before, err := c.countUnread(ctx)
+	if err != nil {
+		return err
+	}
 	maxPayloadBytes := pagePayloadBudgetBytes / c.maxRecords
 	c.page.Items = []api.Record{}
 	for len(c.page.Items) < c.maxRecords && c.pageBytes < maxPageBytes {
@@ -180,12 +184,12 @@ func (c *recordScan) run(ctx context.Context) error {
 	if c.forward {
 		cursor = forwardCursorPrefix + cursor
 	}
-	c.page.RemainingRecords = c.countUnread()
-	if c.page.RemainingRecords > 0 {
+	if slices.ContainsFunc(c.shards, func(p *shardScan) bool { return p.unreadStart < p.unreadEnd }) {
 		c.page.NextCursor = cursor
 	}
-	c.page.ScannedRecords = before - c.page.RemainingRecords
-	return nil
+	c.page.RemainingRecords, err = c.countUnread(ctx)
+	c.page.ScannedRecords = max(before-min(before, c.page.RemainingRecords), uint64(len(c.page.Items)))
+	return err
 }
 
 // resolveRange resolves the scan's start time to an offset and clamps the range of p to the records that
@@ -203,6 +207,7 @@ func (c *recordScan) resolveRange(ctx context.Context, p *shardScan) error {
 		}
 	}
 	p.endOffset = contents.End
+	p.hasGaps = contents.RecordCount < uint64(contents.End-contents.Start)
 	p.unreadEnd = min(p.unreadEnd, contents.End)
 	c.skipTrimmed(p, contents.Start)
 	return err
@@ -217,12 +222,19 @@ func (c *recordScan) skipTrimmed(p *shardScan, start record.Offset) {
 	p.unreadStart = min(max(p.unreadStart, start), p.unreadEnd)
 }
 
-// countUnread returns the number of unread records in all shards.
-func (c *recordScan) countUnread() (records uint64) {
+// countUnread returns the number of unread records in all shards. It is an estimate for a compacted shard.
+func (c *recordScan) countUnread(ctx context.Context) (total uint64, err error) {
 	for _, p := range c.shards {
-		records += uint64(p.unreadEnd - p.unreadStart)
+		records := uint64(p.unreadEnd - p.unreadStart)
+		if p.hasGaps && records > 0 {
+			records, err = inspect.CountRecords(ctx, p.Shard, p.unreadStart, p.unreadEnd)
+			if err != nil {
+				return 0, err
+			}
+		}
+		total += records
 	}
-	return records
+	return total, nil
 }
 
 // sortKey returns a sort key for r that increases in scan order.
@@ -252,13 +264,26 @@ func (c *recordScan) nextShard(mayRead bool) (first *shardScan) {
 	return first
 }
 
+// prepareRead returns the offset at which the next read of p starts. In a backward scan, it also moves p.unreadEnd
+// past the offsets that compaction by key has removed.
+func (c *recordScan) prepareRead(ctx context.Context, p *shardScan) (from record.Offset, err error) {
+	switch {
+	case c.forward:
+		return p.unreadStart, nil
+	case p.hasGaps:
+		from, p.unreadEnd, err = inspect.NewestRange(ctx, p.Shard, p.unreadStart, p.unreadEnd, p.recordsPerRead)
+		return from, err
+	}
+	return p.unreadEnd - min(record.Offset(p.recordsPerRead), p.unreadEnd-p.unreadStart), nil
+}
+
 // readShard reads the next batch of records from a shard and keeps those that match the filters.
 // The log can only be read forward. If a backward scan gets a batch that ends before p.unreadEnd,
 // it therefore discards the batch, and the next call reads the newer records first.
 func (c *recordScan) readShard(ctx context.Context, p *shardScan) error {
-	from := p.unreadStart
-	if !c.forward {
-		from = p.unreadEnd - min(record.Offset(p.recordsPerRead), p.unreadEnd-p.unreadStart)
+	from, err := c.prepareRead(ctx, p)
+	if err != nil || from == p.unreadEnd {
+		return err
 	}
 	page, next, err := inspect.Read(ctx, p.Shard, from, p.unreadEnd, p.recordsPerRead, 0)
 	if trimmed, ok := errors.AsType[*fanout.CursorError](err); ok && trimmed.Available > from {
@@ -266,8 +291,17 @@ func (c *recordScan) readShard(ctx context.Context, p *shardScan) error {
 		return nil
 	} else if err != nil {
 		return err
-	} else if len(page) == 0 {
+	} else if next == from {
 		return fmt.Errorf("%s: offset %d is not readable yet: %w", p.Stream().ShardName(p.Index()), from, errBusy)
+	}
+	if len(page) == 0 { // compaction by key has removed the whole range
+		p.hasGaps = true
+		if c.forward {
+			p.unreadStart = next
+		} else {
+			p.unreadEnd = from
+		}
+		return nil
 	}
 	size := 0
 	for i := range page {
@@ -282,7 +316,7 @@ func (c *recordScan) readShard(ctx context.Context, p *shardScan) error {
 	case c.forward:
 		p.unreadStart = next
 	case next < p.unreadEnd:
-		p.recordsPerRead = int(p.unreadEnd - next)
+		p.recordsPerRead = max(min(int(p.unreadEnd-next), p.recordsPerRead-len(page)), 1)
 		return nil
 	default:
 		p.unreadEnd = from

@@ -17,6 +17,8 @@ var (
 	endOffsetCall     = route.Method[struct{}, record.Offset]{Name: "end"}
 	readCall          = route.Method[readRequest, readResult]{Name: "read"}
 	offsetForTimeCall = route.Method[int64, foundOffset]{Name: "offset_for_time"}
+	newestRangeCall   = route.Method[readRequest, offsetRange]{Name: "newest_range"}
+	countCall         = route.Method[offsetRange, uint64]{Name: "count"}
 	contentsCall      = route.Method[struct{}, wal.ShardContents]{Name: "contents"}
 )
 
@@ -30,6 +32,13 @@ func init() {
 		return r, err
 	})
 	shard.Handle(&contentsCall, serveContents)
+	shard.Handle(&newestRangeCall, func(_ context.Context, s *shard.Shard, q readRequest) (r offsetRange, err error) {
+		r.From, r.To, err = s.Log().NewestRange(q.From, q.To, q.MaxRecords)
+		return r, err
+	})
+	shard.Handle(&countCall, func(_ context.Context, s *shard.Shard, q offsetRange) (uint64, error) {
+		return s.Log().RecordsBetween(q.From, q.To), nil
+	})
 }
 
 // A readRequest holds the arguments of Read.
@@ -70,6 +79,24 @@ func serveRead(_ context.Context, s *shard.Shard, q readRequest) (r readResult, 
 		}
 	}
 	return r, err
+}
+
+type offsetRange struct {
+	From record.Offset `json:"from,omitzero"`
+	To   record.Offset `json:"to,omitzero"`
+}
+
+// NewestRange runs logread.Log.NewestRange on the shard's leader. It blocks like Read.
+func NewestRange(
+	ctx context.Context, s *shard.Shard, from, end record.Offset, maxRecords int,
+) (start, stop record.Offset, err error) {
+	resp, err := newestRangeCall.Call(ctx, s.Target(), readRequest{From: from, To: end, MaxRecords: maxRecords})
+	return resp.From, resp.To, err
+}
+
+// CountRecords runs logread.Log.RecordsBetween on the shard's leader. ctx limits the wait for the leader.
+func CountRecords(ctx context.Context, s *shard.Shard, from, end record.Offset) (uint64, error) {
+	return countCall.Call(ctx, s.Target(), offsetRange{from, end})
 }
 
 // FirstAppendTime returns the append time of the first retained record in [from, end), in UTC. It returns the
