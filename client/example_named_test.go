@@ -87,3 +87,31 @@ func ExampleClient_NamedSubscriptions() {
 		log.Fatal(err)
 	}
 }
+
+// A program loads the existing records before it starts to serve. Calling All again would follow the changes.
+func ExampleUntilEnd() {
+	ctx := context.Background()
+	c, err := client.Dial(ctx, "localhost:5000")
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer c.Close()
+
+	sub, err := c.Subscribe(ctx, "users", client.FromEarliest(), client.UntilEnd())
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer sub.Close()
+	users := map[string]string{}
+	for m, err := range sub.All(ctx) {
+		switch {
+		case err != nil:
+			log.Fatal(err)
+		case m.IsNull:
+			delete(users, string(m.Key))
+		default:
+			users[string(m.Key)] = string(m.Data)
+		}
+	}
+	fmt.Println("loaded", len(users), "users")
+}

@@ -100,6 +100,9 @@ func (c *Client) SubscribePattern(
 		problems = append(problems, errors.New(
 			"shards and offsets belong to a single stream; use FromPatternCursor to resume a pattern"))
 	}
+	if o.untilEnd {
+		problems = append(problems, errors.New("UntilEnd needs a single stream; use Subscribe"))
+	}
 	if o.name != "" || o.manualCommit {
 		problems = append(problems, errors.New(
 			"a named subscription belongs to a single stream; use FromPatternCursor to resume a pattern"))

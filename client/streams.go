@@ -437,8 +437,8 @@ type Record struct {
 	IsNull    bool
 }
 
-// A Page holds records of one shard in offset order. Offsets may skip records that are no longer
-// retained.
+// A Page holds records of one shard in offset order. Compaction by key has removed the offsets
+// below Next that the page lacks, so Next can advance even in an empty page.
 type Page struct {
 	Records []Record // empty if the range has no records yet
 	Next    Offset   // offset at which to read the next page

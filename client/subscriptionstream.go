@@ -27,7 +27,7 @@ type eventBatch struct {
 }
 
 // An eventFrame holds consecutive records of one shard that the program has not read yet, and the
-// gap that precedes them, if any.
+// gap that precedes them, if any. A frame without records advances the position to baseOffset, unless that is 0.
 type eventFrame struct {
 	shardIndex    int // index into Subscription.shards
 	baseOffset    Offset
@@ -65,7 +65,7 @@ func (ss *shardSubscription) appendEvents(d *eventBatch, flags wire.Flags, body 
 	}
 	ss.nextOffset = f.baseOffset + Offset(f.recordCount)
 	ss.idleSinceResume = false
-	if f.recordCount > 0 || f.gapTo > 0 {
+	if f.recordCount > 0 || f.gapTo > 0 || e.SkippedOffsets > 0 {
 		d.frames = append(d.frames, f)
 	}
 	return nil
@@ -235,6 +235,7 @@ func (f *subscriptionStream) completeSubscribe(m wire.Message) bool {
 				f.sub.pushBatch(newAddedShardBatch(x, m.StartOffset))
 			default:
 				f.sub.positions[x.index] = m.StartOffset
+				x.initialEnd = m.LiveOffset - wire.LiveOffsetBias
 			}
 		}
 	}
