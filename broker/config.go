@@ -75,8 +75,13 @@ type (
 	// Compression is the form in which a durable stream stores new records: "producer" (the default),
 	// "uncompressed", "zstd", "lz4", "snappy" or "gzip".
 	Compression = model.Compression
+	// Compaction configures the compaction by key of a durable stream. Its Policy is "delete" (the default),
+	// "compact" or "compact,delete".
+	Compaction = model.Compaction
 	// StreamPatch lists the settings that Catalog.PatchStream changes.
 	StreamPatch = catalog.Patch
+	// StreamSettings holds the changeable settings of a stream, for StreamPatch.Update.
+	StreamSettings = model.Settings
 	// An OverflowPolicy determines how a record is handled when a subscriber's queue is full.
 	OverflowPolicy = fanout.Policy
 	// DeliveryLimits restricts event frames and the in-memory replay rings. A zero field selects
@@ -169,9 +174,10 @@ type LogConfig struct {
 	// MoveBytesPerSec limits the rate at which the broker copies the shards that move to its lanes
 	// [move_bytes_per_sec]. The default is 64 MiB.
 	MoveBytesPerSec int64
-	// CleanerMemoryBytes limits the memory for the keys of compaction by key (cleaner_memory_bytes). The default is 64 MiB.
+	// CleanerMemoryBytes limits the memory for the keys of compaction by key [cleaner_memory_bytes].
+	// The default is 64 MiB.
 	CleanerMemoryBytes int64
-	// CleanerBytesPerSec limits the rate at which compaction by key reads and writes (cleaner_bytes_per_sec).
+	// CleanerBytesPerSec limits the rate at which compaction by key reads and writes [cleaner_bytes_per_sec].
 	// The default is 256 MiB.
 	CleanerBytesPerSec int64
 	// IndexCacheBytes limits the memory in which each lane caches the index of its sealed segments

@@ -47,13 +47,12 @@ func (f *publishFrame) mayFailForOneDelay(e *Error) bool {
 	return latest != 0 || err != nil
 }
 
-// splitFrame replaces f, which the broker has rejected, by two frames with half of its publishes each. The
-// repeated splitting isolates the invalid publishes. The caller must hold q.mu, and the queue must be inactive.
-func (q *shardQueue) splitFrame(f *publishFrame) {
-	half := len(f.publishes) / 2
+// splitFrame moves the publishes of f, which the broker has rejected, from index at onwards into a new frame.
+// Repeated splitting isolates the invalid publishes. The caller must hold q.mu, and the queue must be inactive.
+func (q *shardQueue) splitFrame(f *publishFrame, at int) {
 	second := &publishFrame{
 		queue: q, guarantee: f.guarantee, shardCount: f.shardCount, routing: f.routing, hasAttributes: true,
-		publishes: slices.Clone(f.publishes[half:]), recordsPos: f.recordsPos, codec: f.codec,
+		publishes: slices.Clone(f.publishes[at:]), recordsPos: f.recordsPos, codec: f.codec,
 		precedingNoAckFrames: f.precedingNoAckFrames,
 		reservedBytes:        f.reservedBytes, // held until both frames have completed
 	}
@@ -66,7 +65,7 @@ func (q *shardQueue) splitFrame(f *publishFrame) {
 	second.buf = slices.Concat(f.buf[:f.recordsPos], f.buf[end:])
 
 	f.buf = f.buf[:end]
-	f.publishes = slices.Delete(f.publishes, half, len(f.publishes))
+	f.publishes = slices.Delete(f.publishes, at, len(f.publishes))
 	f.recordCount -= second.recordCount
 	f.reservedBytes = 0
 	f.producerID, f.sequence = 0, 0

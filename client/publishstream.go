@@ -50,6 +50,8 @@ type publishFrame struct {
 	// hasAttributes is set if every record is encoded with a key and headers. A record that has
 	// neither can join such a frame at a cost of one byte.
 	hasAttributes bool
+	hasKeyed      bool // a publish with a key was added
+	hasKeyless    bool // a publish without a key was added
 	recordCount   uint32
 	lastIDHash    uint32          // of the last publish, or 0 if it has no message ID; see hashID
 	publishes     []framedPublish // in record order; empty for NoAck frames
@@ -81,6 +83,7 @@ type framedPublish struct {
 	pending                  *pendingPublish
 	recordCount, recordBytes uint32 // number and encoded size of its records
 	idHash                   uint32 // see hashID; 0 without a message ID
+	hasKey                   bool
 }
 
 // newFrame returns an empty, pooled frame that is configured for m and has space for bytes of
@@ -102,6 +105,7 @@ func (c *Client) newFrame(q *shardQueue, m *publishInput, r *route, bytes int) *
 	f.shardCount = r.shardCount
 	f.routing = r.routing
 	f.hasAttributes = m.hasAttributes()
+	f.hasKeyed, f.hasKeyless = false, false
 	f.buf = slices.Grow(f.buf[:0], head+bytes)[:head]
 	f.recordsPos = head
 	f.refs.Store(1)
@@ -129,6 +133,9 @@ func (f *publishFrame) release() {
 // canAppend reports whether m, whose encoded size is bytes, is compatible with the frame and fits
 // into it.
 func (f *publishFrame) canAppend(m *publishInput, r *route, bytes int) bool {
+	if r.requiresKeys && (m.hasKey && f.hasKeyless || !m.hasKey && f.hasKeyed) {
+		return false // The broker would reject the whole frame.
+	}
 	maxBytes := min(maxFrameBytes, r.maxRecordBytes-len(m.records)) // Each record may need a byte for its attributes.
 	return f.guarantee == m.guarantee && f.codec == m.codec && (f.hasAttributes || !m.hasAttributes()) &&
 		f.shardCount == r.shardCount && f.routing == r.routing && (m.idHash == 0 || m.idHash != f.lastIDHash) &&
@@ -151,9 +158,11 @@ func (f *publishFrame) addPublish(m *publishInput, p *pendingPublish, reservedBy
 		}
 	}
 	f.lastIDHash = m.idHash
+	f.hasKeyed = f.hasKeyed || m.hasKey
+	f.hasKeyless = f.hasKeyless || !m.hasKey
 	count := uint32(len(m.records))
 	if m.guarantee != noAck {
-		f.publishes = append(f.publishes, framedPublish{p, count, uint32(len(f.buf) - before), m.idHash})
+		f.publishes = append(f.publishes, framedPublish{p, count, uint32(len(f.buf) - before), m.idHash, m.hasKey})
 	}
 	f.recordCount += count
 	f.reservedBytes += reservedBytes

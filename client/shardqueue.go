@@ -363,8 +363,10 @@ func (q *shardQueue) handleResult(f *publishFrame, a *publishResult) {
 	}
 	if q.needsNewProducer && f.guarantee == exactlyOnce && f.retries.maybeApplied {
 		q.failFrame(f, outcomeUnknownError("publish", "", errProducerStateLost))
+	} else if f.mayFailForMissingKeys(a.err) {
+		q.separateKeyless(f)
 	} else if f.mayFailForOneDelay(a.err) {
-		q.splitFrame(f)
+		q.splitFrame(f, len(f.publishes)/2)
 	} else {
 		q.retryOrFail(f, a.err)
 	}

@@ -85,6 +85,8 @@ type route struct {
 	maxRecordBytes int
 	// maxSingleRecordBytes is wire.StreamShardsView.MaxRecordBytes, or 0 if the broker did not report it.
 	maxSingleRecordBytes int
+	// requiresKeys is set for a compacted stream. It may be stale, so only the broker rejects records.
+	requiresKeys bool
 }
 
 // getStreamState returns the client's state for a stream, creating it if necessary.
@@ -249,6 +251,7 @@ func (t *streamOrCache) fetchRoute() (*route, error) {
 		r.shardCount, r.routing = m.Shards, m.Routing
 		r.idShardCount = min(m.IDShards, m.Shards)
 		r.maxSingleRecordBytes = int(m.MaxRecordBytes)
+		r.requiresKeys = m.RequiresKeys
 	case *wire.CacheShardsView:
 		if m.Rejection.HasCode {
 			return nil, brokerError(op, name, &m.Rejection)

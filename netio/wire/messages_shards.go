@@ -95,6 +95,8 @@ type StreamShardsView struct {
 	// MaxRecordBytes limits each record that this client publishes, including its attributes. It needs
 	// FeatureExtendedResponses.
 	MaxRecordBytes uint32
+	// RequiresKeys reports that the stream rejects records without a key. It needs FeatureExtendedResponses.
+	RequiresKeys bool
 }
 
 func (m *StreamShardsView) MessageType() string { return TypeStreamShardsView }
@@ -105,6 +107,7 @@ func (m *StreamShardsView) encodeOrDecode(f *fieldCodec) {
 	f.routingField("routing", &m.Routing)
 	omitZeroUintField(f, "id_shards", &m.IDShards)
 	omitZeroUintField(f, "max_record_bytes", &m.MaxRecordBytes)
+	f.optionalBoolField("requires_keys", &m.RequiresKeys)
 	f.optionalStringField("message", &m.Rejection.Message)
 	m.Rejection.encodeOrDecodeErrorFields(f)
 }

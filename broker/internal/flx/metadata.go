@@ -84,6 +84,7 @@ func (h *metadataHandler) handleStreamShards(m *wire.StreamShards) error {
 		}
 		if st.features.Has(wire.FeatureExtendedResponses) {
 			view.MaxRecordBytes = uint32(st.session.MaxRecordBytes(s))
+			view.RequiresKeys = s.Compaction().IsEnabled()
 		}
 	case rejected.isAccessDenied():
 		return st.outbox.reject(rejected.code, rejected.message)

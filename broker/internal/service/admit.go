@@ -41,6 +41,9 @@ func (s *Service) checkPublish(account *Account, p *Publish) error {
 		return errorf(KindInvalid, "the batch has %d bytes, with %d for the length of each record, and "+
 			"max_frame_bytes is %d; publish smaller batches", len(p.Records), record.LengthPrefixBytes, limit)
 	}
+	if err := checkKeys(&p.Append); err != nil {
+		return err
+	}
 	if err := s.checkDeliveryTimes(p); err != nil {
 		return err
 	}
@@ -73,6 +76,23 @@ func isStateCleanup(a *shard.Append) bool {
 		return false
 	}
 	return inspect.StoredBytes(a.Shard)+int64(len(a.Records)) < a.Shard.KeyedStateBytesOffCore()
+}
+
+// checkKeys returns an error if a's stream is compacted and a record would be stored without a key. It does not
+// visit the records of other streams. A batch can pass while the policy is changing; compaction keeps its records.
+func checkKeys(a *shard.Append) error {
+	stream := a.Shard.Stream()
+	getsRoutingKey := a.Key != nil && !a.HasAttributes
+	if getsRoutingKey || !stream.Compaction().IsEnabled() {
+		return nil
+	}
+	for r := range record.All(a.Records) {
+		if !a.HasAttributes || r[0]&record.FlagHasKey == 0 {
+			return errorf(KindInvalid, "stream %s is compacted by key, but a record has no key; "+
+				"nothing was stored, give every record a key", stream.Config.Name)
+		}
+	}
+	return nil
 }
 
 // checkMessageIDs validates the message IDs of a batch and sets a.HasIDs.
