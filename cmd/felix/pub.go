@@ -51,6 +51,7 @@ type pubOptions struct {
 	stream       string
 	key          string
 	hasKey       bool
+	isTombstone  bool
 	id           string
 	hasID        bool
 	headers      []string // name=value
@@ -82,6 +83,7 @@ A missing stream is created, unless the broker's auto_create setting is off.
 		Example: `  felix pub orders hello
   felix pub orders --key customer-1 --header source=shop --batch 64 < orders.jsonl
   felix pub orders paid --id payment-42
+  felix pub users --key ann --tombstone
   felix pub photos --file cat.jpg`,
 		Args:              requireArgCount(1, -1, "a stream and messages"),
 		Annotations:       map[string]string{outputFormatsAnnotation: "table json"},
@@ -116,6 +118,12 @@ A missing stream is created, unless the broker's auto_create setting is off.
 			case cmd.Flags().Changed("count") && o.messageCount < 1:
 				return usageError(cmd, fmt.Sprintf("--count is %d; it must be at least 1", o.messageCount))
 			}
+			if o.isTombstone {
+				if !o.hasKey || len(args) > 1 || cmd.Flags().Changed("file") {
+					return usageError(cmd, "--tombstone needs --key, and cannot be combined with a message or --file")
+				}
+				o.messages = []string{""}
+			}
 			if cmd.Flags().Changed("file") {
 				if len(args) > 1 {
 					return usageError(cmd, "--file cannot be combined with message arguments")
@@ -134,6 +142,8 @@ A missing stream is created, unless the broker's auto_create setting is off.
 	}
 	flags := cmd.Flags()
 	flags.StringVar(&o.key, "key", "", "record key; records with the same key go to the same shard, in order")
+	flags.BoolVar(&o.isTombstone, "tombstone", false,
+		"publish a null value, which deletes the --key from a compacted stream")
 	flags.StringVar(&o.id, "id", "",
 		"message ID; the message is not stored again if the ID was published within the stream's --dedup-window")
 	flags.StringArrayVar(&o.headers, "header", nil, "record header as name=value; may be repeated")
@@ -256,6 +266,9 @@ func (a *app) publish(cmd *cobra.Command, o pubOptions) (err error) {
 	}
 	if o.hasKey {
 		options = append(options, client.Key(o.key))
+	}
+	if o.isTombstone {
+		options = append(options, client.NullValue())
 	}
 	if o.delay > 0 {
 		options = append(options, client.Delay(o.delay))

@@ -59,6 +59,7 @@ type streamSettingFlags struct {
 	retentionBytes, retentionAge, retainUntilSettledBy   string
 	timestampType                                        string
 	compression                                          string
+	compaction                                           compactionFlags
 }
 
 func (p *streamSettingFlags) addFlags(cmd *cobra.Command) {
@@ -81,6 +82,7 @@ func (p *streamSettingFlags) addFlags(cmd *cobra.Command) {
 		"maximum size of each shard, such as 10GiB or unlimited; 0 uses the broker's setting")
 	flags.StringVar(&p.timestampType, "timestamp-type", "",
 		"timestamp that Kafka clients see for new records: CreateTime (the default) or LogAppendTime")
+	p.compaction.addFlags(cmd)
 }
 
 // addToRequest validates the flags that were set and adds them to a request body. The API replaces
@@ -140,6 +142,10 @@ func (p *streamSettingFlags) addToRequest(
 		return usageError(cmd, fmt.Sprintf("invalid --retention %q; use a duration in whole seconds, such as 90m, 12h or 7d",
 			p.retentionAge))
 	}
+	setsLimit := size > 0 || age > 0 || p.retainUntilSettledBy != "" && p.retainUntilSettledBy != "0"
+	if err := p.compaction.addToRequest(cmd, body, setsLimit); err != nil {
+		return err
+	}
 	if p.retentionBytes == "" && p.retentionAge == "" && p.retainUntilSettledBy == "" {
 		return nil
 	}
@@ -198,6 +204,7 @@ In all three modes, acknowledged records survive a crash of the broker process. 
 An in-memory stream keeps only the most recent records of each shard. The broker's setting
 replay_ring_max_bytes limits their memory.`,
 		Example: "  felix stream create orders --shards 8 --retention 7d\n" +
+			"  felix stream create users --compact\n" +
 			"  felix stream create prices --shards 8 --memory --on-slow drop_old",
 		Args:        requireArgCount(1, 1, "the name of a stream"),
 		Annotations: map[string]string{outputFormatsAnnotation: "table json yaml"},
@@ -322,7 +329,7 @@ func (a *app) streamInfoCommand() *cobra.Command {
 			{"max lag", effectiveMaxLag(s).String()},
 			{"dedup", cmp.Or(health.Seconds(s.DedupWindowSeconds), defaultDedupWindow).String()},
 			{"codec", formatCompression(s)},
-		}, topicSettingRows(s)...))
+		}, append(cleanupRows(s), topicSettingRows(s)...)...))
 		if err != nil || s.Contents == nil {
 			return err
 		}
@@ -403,9 +410,10 @@ func (a *app) streamSetCommand() *cobra.Command {
 	var shards uint32
 	cmd := a.streamSubcommand("set NAME", "Change a stream's settings", func(cmd *cobra.Command, name string) error {
 		setsShards := cmd.Flags().Changed("shards")
-		if p == (streamSettingFlags{}) && !setsShards {
+		if p == (streamSettingFlags{}) && !setsShards && !cmd.Flags().Changed("compact") {
 			return usageError(cmd, "no setting to change; specify --fsync, --on-slow, --max-lag, --retention, "+
-				"--retention-bytes, --retention-settled, --dedup-window, --compression, --timestamp-type or --shards")
+				"--retention-bytes, --retention-settled, --dedup-window, --compression, --compact, "+
+				"--timestamp-type or --shards")
 		}
 		c := a.newAdminClient(cmd, writeAccess)
 		body := map[string]any{}
@@ -431,6 +439,7 @@ func (a *app) streamSetCommand() *cobra.Command {
 	})
 	cmd.Long = "Change a stream's settings. --fsync applies to new records and --on-slow to new subscriptions.\n" +
 		"Retention applies immediately: records beyond the new limits are deleted.\n" +
+		"--compact=false ends compaction by key. The stream's retention, or the broker's, then applies.\n" +
 		"--shards adds shards. Keys then map to other shards, so the records of a key are not ordered\n" +
 		"across the change. The shard count cannot shrink."
 	cmd.Example = "  felix stream set orders --retention 7d --retention-bytes 10GiB\n  felix stream set orders --fsync periodic\n" +
@@ -649,15 +658,19 @@ func storageKind(s api.Stream) string {
 }
 
 // formatStorage returns "memory" for an in-memory stream, and "disk" with the fsync mode for a
-// durable stream. It adds a compression setting other than the default.
+// durable stream. It adds a compression setting and a cleanup policy other than the default.
 func formatStorage(s api.Stream) string {
-	if s.Durable && s.Compression != "" && s.Compression != "producer" {
-		return "disk, " + s.Compression + ", fsync " + s.FsyncMode
+	if !s.Durable {
+		return "memory"
 	}
-	if s.Durable {
-		return "disk, fsync " + s.FsyncMode
+	text := "disk"
+	if s.Compression != "" && s.Compression != "producer" {
+		text += ", " + s.Compression
 	}
-	return "memory"
+	if policy := cleanupPolicy(s); policy != policyDelete {
+		text += ", policy " + policy
+	}
+	return text + ", fsync " + s.FsyncMode
 }
 
 // formatAckRule says when a publish to the stream is acknowledged. The stream's consistency field is
@@ -676,6 +689,16 @@ func formatAckRule(s api.Stream) string {
 func formatRouting(s api.Stream) string { return cmp.Or(s.Routing, "modulo") }
 
 func formatRetention(s api.Stream) string {
+	switch cleanupPolicy(s) {
+	case policyCompact:
+		return "latest per key"
+	case policyCompactDelete:
+		return "latest per key, " + formatRetentionLimits(s)
+	}
+	return formatRetentionLimits(s)
+}
+
+func formatRetentionLimits(s api.Stream) string {
 	if s.Retention == nil {
 		return "broker default"
 	}
