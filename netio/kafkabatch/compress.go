@@ -74,6 +74,43 @@ func (w *Compressor) Compress(dst []byte, codec Codec, records []byte, hasAttrib
 	return body, true
 }
 
+// minCompressibleBytes is the size of the smallest batch that CompressBatches tries to compress. A smaller batch rarely
+// recovers the framing of a codec.
+const minCompressibleBytes = headerBytes + 128
+
+// CompressBatches compresses a sequence of complete, trusted batches in place, and returns the shortened sequence. It
+// leaves a batch unchanged if it is already compressed or would not shrink. codec must be a known codec other than
+// CodecNone. The call occupies a buffer of about the size of the largest batch.
+func (w *Compressor) CompressBatches(batches []byte, codec Codec) []byte {
+	defer w.trimBuffers()
+	result := batches[:0]
+	for len(batches) > 0 {
+		size := leaderEpochAt + int(binary.BigEndian.Uint32(batches[lengthAt:]))
+		result = append(result, w.compressInPlace(batches[:size], codec)...)
+		batches = batches[size:]
+	}
+	return result
+}
+
+// compressInPlace implements CompressBatches for one batch.
+func (w *Compressor) compressInPlace(batch []byte, codec Codec) []byte {
+	if len(batch) < minCompressibleBytes || CodecOf(batch) != CodecNone {
+		return batch
+	}
+	compressed, err := w.compress(codec, batch[headerBytes:])
+	if err != nil {
+		panic("BUG: kafkabatch: compress into memory: " + err.Error())
+	}
+	if headerBytes+len(compressed) >= len(batch) {
+		return batch
+	}
+	batch = append(batch[:headerBytes], compressed...)
+	binary.BigEndian.PutUint32(batch[lengthAt:], uint32(len(batch)-leaderEpochAt))
+	batch[attributesAt+1] |= byte(codec)
+	updateChecksum(batch)
+	return batch
+}
+
 func formOfRecord(rec []byte, hasAttributes bool) form {
 	switch {
 	case !hasAttributes:

@@ -35,5 +35,6 @@
 //  4. Decoding an uncompressed batch and encoding do not allocate if the destination is large enough.
 //
 // Encoder does not compress. For each consumer, compressing a record of 256 bytes would cost 0.25 to 1.5 us, whereas
-// converting it costs about 40 ns.
+// converting it costs about 40 ns. Compressor.CompressBatches exists for records that have survived compaction by key,
+// whose original bodies are gone.
 package kafkabatch

@@ -21,8 +21,11 @@ func EncodedBytesBound(recordBytes, records int) int {
 	return headerBytes + recordBytes + recordBytes/64 + records*maxRecordOverheadBytes
 }
 
-// An Encoder builds an uncompressed batch of records with consecutive offsets. The batch has no producer ID,
-// and SetTimestampType may split it. Call Begin, Add for each record, and Finish. The
+// maxBatchOffsets limits the offsets that a batch spans. Clients compute that number in 32 bits.
+const maxBatchOffsets = math.MaxInt32
+
+// An Encoder builds an uncompressed batch of records with ascending offsets. The batch has no producer ID,
+// and SetTimestampType and SkipTo may split it. Call Begin, Add for each record, and Finish. The
 // Encoder can then be used again.
 type Encoder struct {
 	buffer     []byte
@@ -31,6 +34,9 @@ type Encoder struct {
 	baseMillis int64
 	maxMillis  int64
 
+	baseOffset, endOffset int64 // the batch at start spans [baseOffset, endOffset)
+	nextOffset            int64 // of the next record
+
 	finishedBytes                    int           // size of the batches before start that have been split off since Begin
 	timestampType, nextTimestampType timestampType // of the batch at start, and of the next record
 }
@@ -38,17 +44,50 @@ type Encoder struct {
 // Begin starts a batch at the end of dst. baseOffset is the offset of its first record. A leaderEpoch of -1 means none.
 func (e *Encoder) Begin(dst []byte, baseOffset int64, leaderEpoch int32) {
 	var header [headerBytes]byte
-	binary.BigEndian.PutUint64(header[baseOffsetAt:], uint64(baseOffset))
 	binary.BigEndian.PutUint32(header[leaderEpochAt:], uint32(leaderEpoch))
-	*e = Encoder{buffer: append(dst, header[:]...), start: len(dst)}
+	*e = Encoder{
+		buffer: append(dst, header[:]...), start: len(dst),
+		baseOffset: baseOffset, endOffset: baseOffset, nextOffset: baseOffset,
+	}
+}
+
+// SkipTo sets the offset of the next record, which must be above those of the earlier records. If its distance from
+// the first record does not fit into 31 bits, the next Add starts another batch. Len accounts for that batch's header,
+// but EncodedBytesBound does not.
+func (e *Encoder) SkipTo(offset int64) { e.nextOffset = offset }
+
+// ExtendTo makes the batch span the offsets up to end, which have no records, so that a consumer continues at end. Only
+// Finish may follow. A batch without records then consists of its header. A batch with records keeps its size, and
+// ends earlier if it would span more than 2^31-1 offsets.
+func (e *Encoder) ExtendTo(end int64) {
+	if e.count == 0 {
+		e.baseOffset = max(e.baseOffset, end-maxBatchOffsets)
+		e.baseMillis, e.maxMillis = -1, -1
+	}
+	e.endOffset = e.baseOffset + min(end-e.baseOffset, maxBatchOffsets)
+}
+
+// needsSplit reports whether the next record cannot join the current batch.
+func (e *Encoder) needsSplit() bool {
+	return e.timestampType != e.nextTimestampType || e.nextOffset-e.baseOffset >= maxBatchOffsets
+}
+
+// split finishes the current batch, and begins a batch for the next record.
+func (e *Encoder) split() {
+	leaderEpoch := int32(binary.BigEndian.Uint32(e.buffer[e.start+leaderEpochAt:]))
+	firstStart := e.start - e.finishedBytes
+	next := e.nextTimestampType
+	e.Begin(e.Finish(), e.nextOffset, leaderEpoch)
+	e.finishedBytes = e.start - firstStart
+	e.timestampType, e.nextTimestampType = next, next
 }
 
 // Add appends a stored record, without its length prefix. If hasAttributes is set, the record must have
 // passed record.CheckAttributes. appendMicros is its append time in Unix microseconds, which becomes the
 // timestamp of a record without a producer timestamp.
 func (e *Encoder) Add(rec []byte, hasAttributes bool, appendMicros int64) {
-	if e.timestampType != e.nextTimestampType {
-		e.switchTimestampType()
+	if e.needsSplit() {
+		e.split()
 	}
 	millis := appendMicros / 1000
 	value := rec
@@ -69,14 +108,16 @@ func (e *Encoder) Add(rec []byte, hasAttributes bool, appendMicros int64) {
 		}
 	}
 	if e.count == 0 {
+		e.baseOffset = e.nextOffset
 		e.baseMillis = millis
 		e.maxMillis = millis
 	}
 	e.maxMillis = max(e.maxMillis, millis)
 	deltaMillis := millis - e.baseMillis
+	deltaOffset := e.nextOffset - e.baseOffset
 
 	var headerCount int64
-	size := 1 + varintBytes(deltaMillis) + varintBytes(e.count) +
+	size := 1 + varintBytes(deltaMillis) + varintBytes(deltaOffset) +
 		varintBytes(keyBytes) + len(key) + varintBytes(valueBytes) + len(value)
 	for rest := headers; len(rest) > 0; headerCount++ {
 		name, headerValue, length, next := cutHeader(rest)
@@ -88,7 +129,7 @@ func (e *Encoder) Add(rec []byte, hasAttributes bool, appendMicros int64) {
 	b := binary.AppendVarint(e.buffer, int64(size))
 	b = append(b, 0)
 	b = binary.AppendVarint(b, deltaMillis)
-	b = binary.AppendVarint(b, e.count)
+	b = binary.AppendVarint(b, deltaOffset)
 	b = binary.AppendVarint(b, keyBytes)
 	b = append(b, key...)
 	b = binary.AppendVarint(b, valueBytes)
@@ -104,33 +145,36 @@ func (e *Encoder) Add(rec []byte, hasAttributes bool, appendMicros int64) {
 	}
 	e.buffer = b
 	e.count++
+	e.nextOffset++
+	e.endOffset = e.nextOffset
 }
 
 // Len returns the current size of the batch in bytes. It includes the header, and excludes the bytes that dst
 // had before Begin. If the next Add will split the batch, it also includes the new header.
 func (e *Encoder) Len() int {
 	n := e.finishedBytes + len(e.buffer) - e.start
-	if e.count > 0 && e.timestampType != e.nextTimestampType {
+	if e.count > 0 && e.needsSplit() {
 		n += headerBytes
 	}
 	return n
 }
 
-// Finish completes the batch, and returns dst with the batch appended. A batch without records is omitted.
+// Finish completes the batch, and returns dst with the batch appended. A batch that spans no offset is omitted.
 func (e *Encoder) Finish() []byte {
 	dst := e.buffer
 	e.buffer = nil
-	if e.count == 0 {
+	if e.endOffset == e.baseOffset {
 		return dst[:e.start]
 	}
 	be := binary.BigEndian
 	batch := dst[e.start:]
+	be.PutUint64(batch[baseOffsetAt:], uint64(e.baseOffset))
 	be.PutUint32(batch[lengthAt:], uint32(len(batch)-leaderEpochAt))
 	batch[magicAt] = currentMagic
 	if e.timestampType.isLogAppendTime {
 		batch[attributesAt+1] |= logAppendTimeBit
 	}
-	be.PutUint32(batch[lastOffsetDeltaAt:], uint32(e.count-1))
+	be.PutUint32(batch[lastOffsetDeltaAt:], uint32(e.endOffset-e.baseOffset-1))
 	be.PutUint64(batch[baseTimestampAt:], uint64(e.baseMillis))
 	be.PutUint64(batch[maxTimestampAt:], uint64(e.maxMillis))
 	be.PutUint32(batch[recordCountAt:], uint32(e.count))

@@ -21,18 +21,6 @@ func (e *Encoder) SetTimestampType(isLogAppendTime bool, appendMicros int64) {
 	}
 }
 
-// switchTimestampType finishes the current batch, and begins a batch of the type that SetTimestampType has selected.
-func (e *Encoder) switchTimestampType() {
-	header := e.buffer[e.start:]
-	nextOffset := int64(binary.BigEndian.Uint64(header[baseOffsetAt:])) + e.count
-	leaderEpoch := int32(binary.BigEndian.Uint32(header[leaderEpochAt:]))
-	firstStart := e.start - e.finishedBytes
-	next := e.nextTimestampType
-	e.Begin(e.Finish(), nextOffset, leaderEpoch)
-	e.finishedBytes = e.start - firstStart
-	e.timestampType, e.nextTimestampType = next, next
-}
-
 // SetLogAppendTime changes a complete batch in place, so that consumers see appendMillis, a Unix time, as the
 // timestamp of all its records. As in Kafka, the records themselves stay as they are, so they may be compressed.
 func SetLogAppendTime(batch []byte, appendMillis int64) {
