@@ -56,6 +56,16 @@
 // client knows its bounds. It becomes active when a request names it, when its shard commits, is trimmed or stops
 // serving, or when the client's permissions or the tenant's streams change. Requests do no work for idle partitions.
 //
+// # Compacted topics
+//
+// The records that have survived compaction by key are merged into batches with gaps in their offset deltas. A fetch
+// inside a gap gets the next records, however far away they are, because some clients advance only with records. If no
+// record follows, the last offset delta reaches the end of the partition, in an empty batch if necessary. Such a batch
+// does not count towards min_bytes: KafkaJS ignores it, and would repeat its request in a busy loop.
+//
+// If the records were stored compressed, the batches are compressed in place after the read has given up its turn. The
+// limits of a request apply to the size before that, so they also limit the work and the memory of the compression.
+//
 // # Reused offsets
 //
 // A topic that is recreated, restored or recovered from one replica starts a new history, which may reuse offsets.

@@ -285,7 +285,7 @@ func (f *fetchCall) awaitRecords(ctx context.Context, maxWait time.Duration) err
 	}
 	// Kafka has no error for an overloaded consumer, so the request polls instead.
 	f.conn.session.Account.Usage.RecordHit(quota.Memory)
-	if err := f.collect(ctx); err != nil || f.wantedBytes() > 0 {
+	if err := f.collect(ctx); err != nil || f.shards.FoundRecords() {
 		return err
 	}
 	if !pace.Sleep(ctx, min(maxWait, fetchRetryPause)) {
@@ -366,7 +366,7 @@ func (f *fetchCall) respond(ctx context.Context) error {
 		if err := encoder.encode(ctx, topics); err != nil {
 			return err
 		}
-		if int64(max(encoder.batchBytes, encoder.oversizedBytes)) > f.conn.session.DeliveryAllowanceBytes() {
+		if int64(max(encoder.sentBytes, encoder.oversizedBytes)) > f.conn.session.DeliveryAllowanceBytes() {
 			f.shards.ReleaseFrames()
 			buffer.release()
 			return f.respondOverQuota(ctx)
@@ -376,7 +376,7 @@ func (f *fetchCall) respond(ctx context.Context) error {
 		}
 		f.shards.ReleaseFrames()
 		f.session.recordResponse(topics)
-		delay := f.conn.session.ChargeDelivery(encoder.batchBytes)
+		delay := f.conn.session.ChargeDelivery(encoder.sentBytes)
 		return f.conn.writeResponse(encoder.finish(deliveryThrottleMillis(delay)))
 	}
 }

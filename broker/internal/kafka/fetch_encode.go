@@ -129,7 +129,8 @@ type fetchEncoder struct {
 	throttleAt int // position of throttle_time_ms in frame
 
 	capacityBytes int // the part of the buffer that the record batches may use
-	batchBytes    int // the size of the finished record batches
+	batchBytes    int // the size of the finished record batches before the encoder has compressed them
+	sentBytes     int // their size in frame
 	// oversizedBytes is set if the first record does not fit into the buffer. It is the capacity that the record
 	// needs. The response is then incomplete.
 	oversizedBytes int
@@ -138,6 +139,8 @@ type fetchEncoder struct {
 	batchLimitBytes int   // limit of the current batch, and of any further batches of its partition
 	leaderEpoch     int32 // of the current partition
 	hasRecords      bool  // the response has at least one record
+	// historyCodec is the codec of the current partition's last compressed record that has survived compaction by key.
+	historyCodec kafkabatch.Codec
 }
 
 func newFetchEncoder(f *fetchCall, buffer []byte) *fetchEncoder {
@@ -261,7 +264,7 @@ func (e *fetchEncoder) appendPartitionHeader(p *fetchPartition, code int16) {
 }
 
 // appendBatch appends the records of p with their length. Compressed batches are copied, and each run of other records
-// becomes one batch. Its offsets are consecutive and its size is limited, so their differences fit into 32 bits.
+// becomes one batch. See the package documentation for compacted topics.
 func (e *fetchEncoder) appendBatch(p *fetchPartition) error {
 	e.batchLimitBytes = min(p.MaxBytes, e.remainingBytes())
 	lengthAt := len(e.frame)
@@ -269,10 +272,16 @@ func (e *fetchEncoder) appendBatch(p *fetchPartition) error {
 	batchAt := len(e.frame)
 	e.batch.Begin(e.frame, int64(p.From), p.leaderEpoch)
 	e.leaderEpoch = p.leaderEpoch
+	e.historyCodec = kafkabatch.CodecNone
 	err := p.ReadOffCore(e.batchLimitBytes, e.acceptsCompressed, e.addRecords)
 	e.frame = e.batch.Finish()
 	batch := e.frame[batchAt:]
 	e.batchBytes += len(batch)
+	if e.historyCodec != kafkabatch.CodecNone {
+		batch = e.call.conn.session.CompressFetched(p.shard.Stream(), batch, e.historyCodec, e.allowsZstd())
+		e.frame = e.frame[:batchAt+len(batch)]
+	}
+	e.sentBytes += len(batch)
 
 	var scratch [binary.MaxVarintLen32]byte
 	length := appendLength(scratch[:0], len(batch), 4, e.call.request.flexible)
@@ -286,10 +295,15 @@ func (e *fetchEncoder) appendBatch(p *fetchPartition) error {
 // addRecords adds records to the current batch until it reaches its limit. The first record of a response may
 // exceed all limits, so that the client makes progress.
 func (e *fetchEncoder) addRecords(b logread.Batch) (added int, wantsMore bool) {
+	if b.Count == 0 {
+		e.addRemovedTail(b.Base)
+		return 0, false
+	}
 	if b.Compressed != nil {
 		return e.addCompressed(b)
 	}
 	emptyBatchBytes := kafkabatch.EncodedBytesBound(0, 0)
+	e.batch.SkipTo(int64(b.Base))
 	e.batch.SetTimestampType(b.IsLogAppendTime(), b.AppendMicros)
 	for rest := b.Records; len(rest) > 0; added++ {
 		var stored []byte
@@ -299,14 +313,33 @@ func (e *fetchEncoder) addRecords(b logread.Batch) (added int, wantsMore bool) {
 			return added, false
 		}
 		e.batch.Add(stored, b.HasAttributes, b.AppendMicros)
+		if b.Codec != kafkabatch.CodecNone {
+			e.historyCodec = b.Codec
+		}
 	}
 	return added, true
 }
 
+// addRemovedTail moves the client's position to end, past offsets that compaction by key has removed. An empty batch
+// does not count as the response's first record. A client that ignores it would otherwise never receive a large
+// record of a later partition.
+func (e *fetchEncoder) addRemovedTail(end record.Offset) {
+	if size := e.batch.Len(); size == kafkabatch.EncodedBytesBound(0, 0) {
+		isFull := e.batchBytes > 0 && size > e.remainingBytes()
+		if isFull || !e.fits(size) {
+			return
+		}
+	}
+	e.batch.ExtendTo(int64(end))
+}
+
+// allowsZstd reports whether the client can decompress zstd.
+func (e *fetchEncoder) allowsZstd() bool { return e.call.request.version >= fetchVersionZstd }
+
 // acceptsCompressed reports whether the client receives a stored body as it is. Otherwise it receives the records
 // uncompressed: an old client does not know zstd (KIP-110), and a body may exceed the limit of the whole response.
 func (e *fetchEncoder) acceptsCompressed(body []byte) bool {
-	knowsCodec := kafkabatch.CodecOf(body) != kafkabatch.CodecZstd || e.call.request.version >= fetchVersionZstd
+	knowsCodec := kafkabatch.CodecOf(body) != kafkabatch.CodecZstd || e.allowsZstd()
 	return knowsCodec && len(body) <= max(e.call.limitBytes, minFetchBytes)
 }
 
@@ -332,16 +365,24 @@ func (e *fetchEncoder) addCompressed(b logread.Batch) (added int, wantsMore bool
 
 // admit reports whether the current batch may grow to size bytes. If so, the response counts as having records.
 func (e *fetchEncoder) admit(size int) bool {
-	if size > e.batchLimitBytes {
-		if e.hasRecords {
-			return false
-		}
-		if size > e.capacityBytes {
-			e.oversizedBytes = size
-			return false
-		}
+	if !e.fits(size) {
+		return false
 	}
 	e.hasRecords = true
+	return true
+}
+
+// fits implements the decision of admit. It sets e.oversizedBytes if only the buffer is too small.
+func (e *fetchEncoder) fits(size int) bool {
+	switch {
+	case size <= e.batchLimitBytes:
+		return true
+	case e.hasRecords:
+		return false
+	case e.batchBytes+size > e.capacityBytes:
+		e.oversizedBytes = e.batchBytes + size
+		return false
+	}
 	return true
 }
 

@@ -67,6 +67,7 @@ type FetchPart struct {
 	frames       []*fanout.Frame // lent by the ring; the first frame contains From
 	logEnd       record.Offset   // if not 0, the records in [From, logEnd) must be read from the log
 	logBytes     int             // their approximate stored size, up to MaxBytes
+	logRecords   int             // their approximate number
 	confirmation <-chan bool     // set with a CursorError until the leader is confirmed
 
 	isSelected, isRemoved bool
@@ -138,6 +139,9 @@ func (f *Fetch) CollectOffCore(ctx context.Context, minBytes, maxBytes int, maxW
 		}
 	}
 }
+
+// FoundRecords reports whether the last CollectOffCore has found a record, and not only removed offsets.
+func (f *Fetch) FoundRecords() bool { return f.foundBytes.Load() > 0 }
 
 func (f *Fetch) hasError() bool {
 	return slices.ContainsFunc(f.parts, func(p *FetchPart) bool { return p.Err != nil })

@@ -90,13 +90,19 @@ func (p *Publish) selectCodec() {
 	if !setting.IsCodec() || p.HasIDs || p.Commit != nil || hasDelays || p.RecordCount == 0 {
 		return
 	}
+	codec := codecOfSetting(setting)
+	if kafkabatch.CodecOf(p.Compressed) != codec {
+		p.Compressed, p.codec = nil, codec
+	}
+}
+
+// codecOfSetting returns the codec of a setting that names one.
+func codecOfSetting(setting model.Compression) kafkabatch.Codec {
 	codec, err := kafkabatch.ParseCodec(string(setting))
 	if err != nil {
 		panic("BUG: service: " + err.Error())
 	}
-	if kafkabatch.CodecOf(p.Compressed) != codec {
-		p.Compressed, p.codec = nil, codec
-	}
+	return codec
 }
 
 // NeedsCompression reports whether the stream of an admitted publish wants the broker to compress it.
@@ -164,6 +170,28 @@ func (s *Session) CompressRun(requests *flow.Share, publishes iter.Seq[*Publish]
 		reservedBytes += s.service.compress(s.Account, requests, g)
 	}
 	return reservedBytes
+}
+
+// CompressFetched calls kafkabatch.Compressor.CompressBatches for records of stream that were stored with codec. The
+// stream's current setting takes precedence over codec. Without allowsZstd, batches that would use zstd stay as they
+// are. It blocks until it is the tenant's turn, and must not be called on an event loop.
+func (s *Session) CompressFetched(
+	stream *shard.Stream, batches []byte, codec kafkabatch.Codec, allowsZstd bool,
+) []byte {
+	setting := stream.Compression()
+	if setting.IsCodec() {
+		codec = codecOfSetting(setting)
+	}
+	if setting == model.CompressionUncompressed || codec == kafkabatch.CodecZstd && !allowsZstd {
+		return batches
+	}
+	s.service.compressors.use(s.Account.tenant, func(c *kafkabatch.Compressor) {
+		workspaceBytes := int64(len(batches))
+		s.Account.Usage.Memory.Add(flow.MemoryResponses, workspaceBytes)
+		defer s.Account.Usage.Memory.Add(flow.MemoryResponses, -workspaceBytes)
+		batches = c.CompressBatches(batches, codec)
+	})
+	return batches
 }
 
 // compress gives the last publish of g the records of all its publishes and their compressed body, and returns the
