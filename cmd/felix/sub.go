@@ -63,7 +63,8 @@ If STREAM contains *, which stands for any characters, it is a pattern. The comm
 streams that you may read, including streams that are created later. Quote the pattern for the shell, and
 use -o json to see the stream of each record.
 
-If a slow subscriber misses records, the gap is reported on standard error.
+If a slow subscriber misses records, the gap is reported on standard error. Records that compaction by key
+has removed are not a gap. A tombstone is an empty line; -o json shows its key and "null_payload":true.
 
 With --name, the broker stores the position after the printed records, and the next run with that name
 continues there. --from and --last apply only to a new name, which starts at the oldest record by default.`,
@@ -152,14 +153,7 @@ func (a *app) subscribe(cmd *cobra.Command, o subOptions) error {
 	if err != nil {
 		return err
 	}
-	var ends map[uint32]client.Offset
-	if o.lastRecordsPerShard > 0 || o.stopAtEnd {
-		ends, err = o.fetchEndOffsets(ctx, c)
-		if err != nil {
-			return err
-		}
-	}
-	sub, err := o.openSubscription(ctx, c, options, ends)
+	sub, err := o.openSubscription(ctx, c, options)
 	if err != nil {
 		if !o.startTime.IsZero() && errors.Is(err, client.ErrInvalid) {
 			if p := explainClientError(err); p != nil {
@@ -172,7 +166,7 @@ func (a *app) subscribe(cmd *cobra.Command, o subOptions) error {
 	defer sub.Close()
 
 	err = a.runWithBufferedOutput(ctx, func(ctx context.Context, out *autoFlushWriter) error {
-		err := a.printRecords(ctx, sub, o, ends, out)
+		err := a.printRecords(ctx, sub, o, out)
 		if err != nil || o.name == "" || ctx.Err() != nil {
 			return err // after an interruption, the last record may not have been printed
 		}
@@ -237,6 +231,9 @@ func (o subOptions) subscribeOptions(ctx context.Context, c *client.Client) ([]c
 	if o.name != "" {
 		options = append(options, client.Named(o.name))
 	}
+	if o.stopAtEnd {
+		options = append(options, client.UntilEnd())
+	}
 	return options, nil
 }
 
@@ -256,13 +253,11 @@ func (o subOptions) fetchEndOffsets(ctx context.Context, c *client.Client) (map[
 // openSubscription subscribes to the stream. With --last, each shard starts that many records
 // before its end, or at its oldest retained record if it has fewer.
 func (o subOptions) openSubscription(
-	ctx context.Context, c *client.Client, options []client.SubscribeOption, ends map[uint32]client.Offset,
+	ctx context.Context, c *client.Client, options []client.SubscribeOption,
 ) (*client.Subscription, error) {
-	starts := map[uint32]client.Offset{}
-	if o.lastRecordsPerShard > 0 {
-		for shard, end := range ends {
-			starts[shard] = end - min(end, client.Offset(o.lastRecordsPerShard))
-		}
+	starts, err := o.findLastRecords(ctx, c)
+	if err != nil {
+		return nil, err
 	}
 	for {
 		sub, err := c.Subscribe(ctx, o.stream, append(options, client.FromOffsets(starts))...)
@@ -285,22 +280,8 @@ func (a *app) scheduleWaitingNotice(source string) *time.Timer {
 }
 
 // printRecords prints records until --count is reached, every shard has reached its end offset
-// (with --until-end), or the subscription ends. The map ends holds the end offset of each shard; a
-// shard is deleted from it when it reaches that offset.
-func (a *app) printRecords(
-	ctx context.Context, sub *client.Subscription, o subOptions, ends map[uint32]client.Offset, out *autoFlushWriter,
-) error {
-	reached := func(shard uint32, next client.Offset) (all bool) {
-		if next >= ends[shard] {
-			delete(ends, shard)
-		}
-		return o.stopAtEnd && len(ends) == 0
-	}
-	for shard, next := range sub.Positions() {
-		if reached(shard, next) {
-			return nil
-		}
-	}
+// (with --until-end), or the subscription ends.
+func (a *app) printRecords(ctx context.Context, sub *client.Subscription, o subOptions, out *autoFlushWriter) error {
 	waitingNotice := a.scheduleWaitingNotice(o.stream)
 	defer waitingNotice.Stop()
 	printed := 0
@@ -314,9 +295,6 @@ func (a *app) printRecords(
 			} else {
 				fmt.Fprintf(a.stderr, "felix: missed %s of shard %d, offsets %d to %d\n",
 					pluralize(int(gap.To-gap.From), "record"), gap.Shard, gap.From, gap.To-1)
-			}
-			if reached(gap.Shard, gap.To) {
-				return nil
 			}
 			continue
 		}
@@ -342,7 +320,7 @@ func (a *app) printRecords(
 			waitingNotice.Stop()
 		}
 		printed++
-		if printed == o.maxRecords || reached(m.Shard, m.Offset+1) {
+		if printed == o.maxRecords {
 			return nil
 		}
 	}

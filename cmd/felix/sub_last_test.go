@@ -1,0 +1,36 @@
+package main
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"felix/broker"
+	"felix/core/await"
+)
+
+func TestSubReadsACompactedStream(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, broker.Config{})
+	f.mustRun("", "stream", "create", "users", "--shards", "1", "--compact", "--max-compaction-lag", "1ms",
+		"--delete-retention", "1ms")
+	for _, key := range []string{"a", "b", "c", "d"} {
+		f.mustRun("", "pub", "users", "--key", key, key)
+		if key != "b" {
+			f.mustRun(strings.Repeat("old\n", 1000), "pub", "users", "--key", "deleted")
+		}
+	}
+	f.mustRun("", "pub", "users", "--key", "deleted", "--tombstone")
+	poller := await.Poller{Interval: 50 * time.Millisecond, Timeout: testTimeout}
+	poller.Until(t, "the tombstone to be removed", func() bool {
+		return f.mustRun("", "sub", "users", "--until-end") == "a\nb\nc\nd\n" || t.Failed()
+	})
+	for flag, want := range map[string]string{
+		"--last=1": "d\n", "--last=2": "c\nd\n", "--last=3": "b\nc\nd\n", "--last=9": "a\nb\nc\nd\n",
+		"--from=1": "b\nc\nd\n", "--from=3000": "", "--name=report": "a\nb\nc\nd\n",
+	} {
+		if got := f.mustRun("", "sub", "users", "--until-end", flag); got != want {
+			t.Errorf("%s printed %q, want %q", flag, got, want)
+		}
+	}
+}
