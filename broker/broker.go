@@ -170,7 +170,7 @@ func Start(ctx context.Context, config Config) (*Broker, error) {
 // components that exist.
 func (b *Broker) start(ctx context.Context) (err error) {
 	c := b.config
-	b.memoryBudget, err = resolveMemoryBudget(c.MemoryBudget, c.Limits.IngressBytes)
+	b.memoryBudget, err = resolveMemoryBudget(c.MemoryBudget, c.Limits.IngressBytes, c.Log.CleanerMemoryBytes)
 	if err != nil {
 		return err
 	}
@@ -305,8 +305,11 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		Log:         b.log,
 	})
 	b.cleaner = cleaner.New(cleaner.Config{
-		Hosts:       b.shardHosts,
-		MemoryBytes: func() int64 { return b.currentConfig().Log.CleanerMemoryBytes },
+		Hosts: b.shardHosts,
+		MemoryBytes: func() int64 {
+			return cmp.Or(b.currentConfig().Log.CleanerMemoryBytes, defaultCleanerBytes(b.memoryBudget))
+		},
+		Log:         b.log,
 		BytesPerSec: func() int64 { return b.currentConfig().Log.CleanerBytesPerSec },
 		Elapsed:     b.uptime,
 	})

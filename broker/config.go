@@ -174,8 +174,8 @@ type LogConfig struct {
 	// MoveBytesPerSec limits the rate at which the broker copies the shards that move to its lanes
 	// [move_bytes_per_sec]. The default is 64 MiB.
 	MoveBytesPerSec int64
-	// CleanerMemoryBytes limits the memory for the keys of compaction by key [cleaner_memory_bytes].
-	// The default is 64 MiB.
+	// CleanerMemoryBytes limits the memory for the keys of compaction by key [cleaner_memory_bytes]. It may be a
+	// quarter of MemoryBudget. The default is an eighth of MemoryBudget, and at most 64 MiB.
 	CleanerMemoryBytes int64
 	// CleanerBytesPerSec limits the rate at which compaction by key reads and writes [cleaner_bytes_per_sec].
 	// The default is 256 MiB.

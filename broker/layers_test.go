@@ -115,7 +115,7 @@ broker/api:            broker/rbac broker/health
                        ~catalog ~mover ~cluster ~service
 ~monitor:              affinity/platform affinity/machine core wal/record wal netio/udp netio/sockets netio
                        fanout replicate/placement broker/health ~quota ~meter ~shard ~inspect ~kv ~groups
-                       ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka
+                       ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka ~cleaner
 ~requestfuzz:
 ~storage:              affinity/platform core/pace wal broker/api ~model ~shard ~catalog ~cluster ~datadir
                        ~cleaner

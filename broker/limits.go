@@ -99,8 +99,11 @@ var allLimits = []Limit{
 		AtLimit: "the moves take longer"},
 	{Field: "Log.CleanerMemoryBytes", Key: "cleaner_memory_bytes", Reloadable: true,
 		Unit: unitBytes, Min: 1 << 20, Max: 16 << 30,
-		Description: "memory for the keys of the streams that a broker is compacting by key",
-		AtLimit:     "compaction reads the shard several times"},
+		Default: fmt.Sprintf("1/%d of memory_budget, at most %s",
+			cleanerBudgetDivisor, formatSize(defaultConfig.Log.CleanerMemoryBytes)),
+		Description: "memory for the keys of the streams that a broker is compacting by key; it is part of " +
+			fmt.Sprintf("memory_budget, and may be at most 1/%d of it", maxCleanerDivisor),
+		AtLimit: "compaction reads the shard several times"},
 	{Field: "Log.CleanerBytesPerSec", Key: "cleaner_bytes_per_sec", Reloadable: true,
 		Unit: unitBytes, Min: 1 << 20, Max: 1 << 40,
 		Description: "bytes per second that a broker reads, after decompression, and writes for compaction by key",

@@ -28,6 +28,8 @@ const minMemoryBudget = 128 << 20
 const (
 	ringBudgetDivisor    = 2  // replay rings
 	ingressBudgetDivisor = 4  // the default of publish_inflight_bytes
+	cleanerBudgetDivisor = 8  // the default of cleaner_memory_bytes
+	maxCleanerDivisor    = 4  // its largest value
 	readBudgetDivisor    = 16 // buffers of large disk reads
 )
 
@@ -38,9 +40,14 @@ func defaultIngressBytes(budget, connectionBytes int64) int64 {
 	return min(defaultConfig.Limits.IngressBytes, max(budget/ingressBudgetDivisor, connectionBytes))
 }
 
+// defaultCleanerBytes returns the default of cleaner_memory_bytes.
+func defaultCleanerBytes(budget int64) int64 {
+	return min(defaultConfig.Log.CleanerMemoryBytes, budget/cleanerBudgetDivisor)
+}
+
 // resolveMemoryBudget returns the configured budget, or the default if configured is 0. It returns
-// an error if ingressBytes exceeds half of the budget.
-func resolveMemoryBudget(configured, ingressBytes int64) (int64, error) {
+// an error if ingressBytes exceeds half of the budget, or cleanerBytes a quarter.
+func resolveMemoryBudget(configured, ingressBytes, cleanerBytes int64) (int64, error) {
 	budget := configured
 	if budget == 0 {
 		budget = max(machine.AvailableMemory()/100*defaultMemoryPercent, minMemoryBudget)
@@ -48,6 +55,10 @@ func resolveMemoryBudget(configured, ingressBytes int64) (int64, error) {
 	if ingressBytes > budget/2 {
 		return 0, fmt.Errorf("publish_inflight_bytes is %s, more than half of the memory budget of %s; "+
 			"lower it, or raise memory_budget", formatSize(ingressBytes), formatSize(budget))
+	}
+	if cleanerBytes > budget/maxCleanerDivisor {
+		return 0, fmt.Errorf("cleaner_memory_bytes is %s, more than a quarter of the memory budget of %s; "+
+			"lower it, or raise memory_budget", formatSize(cleanerBytes), formatSize(budget))
 	}
 	return budget, nil
 }

@@ -8,13 +8,13 @@ import (
 )
 
 func TestMemoryBudget(t *testing.T) {
-	if got, err := resolveMemoryBudget(0, 0); err != nil || got < minMemoryBudget {
+	if got, err := resolveMemoryBudget(0, 0, 0); err != nil || got < minMemoryBudget {
 		t.Errorf("default: %d, %v", got, err)
 	}
-	if got, err := resolveMemoryBudget(1<<30, 64<<20); err != nil || got != 1<<30 {
+	if got, err := resolveMemoryBudget(1<<30, 64<<20, 256<<20); err != nil || got != 1<<30 {
 		t.Errorf("1 GiB: %d, %v", got, err)
 	}
-	_, err := resolveMemoryBudget(128<<20, 65<<20)
+	_, err := resolveMemoryBudget(128<<20, 65<<20, 0)
 	if err == nil || !strings.Contains(err.Error(), "publish_inflight_bytes is 65 MiB, more than half of the memory budget of 128 MiB") {
 		t.Errorf("more in flight than fits: %v", err)
 	}
@@ -61,5 +61,17 @@ func TestBrokerReportsItsEffectiveMemoryBudget(t *testing.T) {
 	}
 	if got := mustStart(t, Config{Cores: 1}).MemoryBudget(); got < minMemoryBudget {
 		t.Errorf("the default budget is reported as %d bytes", got)
+	}
+}
+
+func TestCleanerMemoryFitsTheBudget(t *testing.T) {
+	for budget, want := range map[int64]int64{minMemoryBudget: 16 << 20, 8 << 30: 64 << 20} {
+		if got := defaultCleanerBytes(budget); got != want {
+			t.Errorf("the default for a budget of %d is %d, want %d", budget, got, want)
+		}
+	}
+	mustStart(t, Config{Cores: 1, MemoryBudget: minMemoryBudget})
+	if _, err := resolveMemoryBudget(minMemoryBudget, 0, 33<<20); err == nil {
+		t.Error("more than a quarter of the budget was accepted")
 	}
 }

@@ -99,6 +99,10 @@ func collectAllSamples(t *testing.T) (set monitor.SampleSet) {
 	f.stop("b")
 	b := startWithStreams(t, 1)
 	f.must(mustDial(t, b).ResetSubscription(f.ctx, "s00000", "report", client.FromEarliest()))
+	f.must(b.CreateStream(f.ctx, StreamConfig{
+		Name: "table", Durable: true, Compaction: model.Compaction{Policy: model.CleanupCompact},
+	}))
+	eventually(t, "a measurement", func() bool { return b.monitor.Collect()["felix_stream_uncompacted_bytes"] != nil })
 	f.must(b.Drain(f.ctx))
 	eventually(t, "an unhealthy stream and a complete scrape", func() bool {
 		set = f.brokers["a"].monitor.Collect()

@@ -32,6 +32,10 @@ func LogShard(number uint64) (stream uint64, index uint32, isState bool) {
 	return datadir.DecodeLogShardID(number)
 }
 
+// LogShardIsCompacted reports whether the number refers to the records of a shard that have survived compaction
+// by key. The offsets under such a number count chunks of many records, and are not the shard's offsets.
+func LogShardIsCompacted(number uint64) bool { return number&model.CleanedLogIDBit != 0 }
+
 // LogShardMove returns the number of the move that has created the copy of a shard which the log stores
 // under the given number, or 0 for the original. While a shard moves, two lanes have a copy of it.
 func LogShardMove(number uint64) uint32 {

@@ -143,7 +143,7 @@ func (b *Broker) planReload() (_ reloadPlan, err error) {
 		plan.mergeSettings(&wanted)
 	}
 	checked, invalid := plan.config.check()
-	_, tooLarge := resolveMemoryBudget(b.memoryBudget, checked.Limits.IngressBytes)
+	_, tooLarge := resolveMemoryBudget(b.memoryBudget, checked.Limits.IngressBytes, checked.Log.CleanerMemoryBytes)
 	plan.config = checked.Config
 	plan.credentialFiles, err = readCredentials(&plan.config, now)
 	err = errors.Join(invalid, tooLarge, err)
@@ -162,7 +162,7 @@ func (b *Broker) planReload() (_ reloadPlan, err error) {
 // mistake in a setting that needs a restart is thus reported by the reload and not by the next
 // start.
 func (b *Broker) checkStartable(c *Config, now time.Time) error {
-	_, tooLarge := resolveMemoryBudget(c.MemoryBudget, c.Limits.IngressBytes)
+	_, tooLarge := resolveMemoryBudget(c.MemoryBudget, c.Limits.IngressBytes, c.Log.CleanerMemoryBytes)
 	_, unusable := readCredentials(c, now)
 	problems := []error{
 		c.Validate(), tooLarge, unusable, c.checkWritable("admin_socket", c.AdminSocket, b.config.AdminSocket),

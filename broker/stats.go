@@ -164,6 +164,7 @@ func (b *Broker) newMonitor() *monitor.Monitor {
 		Catalog:           b.catalog,
 		Service:           b.service,
 		Mover:             b.mover,
+		Cleaner:           b.cleaner,
 		Listener:          b.listener,
 		FLX:               b.flx,
 		Network:           b.network,

@@ -56,6 +56,10 @@ type StreamContents struct {
 	Bytes int64 `json:"bytes"`
 	// SavedBytes is about how much larger the records would be without compression.
 	SavedBytes int64 `json:"saved_bytes,omitempty"`
+	// UncompactedBytes is the size of the records of a compacted stream that no pass has covered yet.
+	UncompactedBytes int64 `json:"uncompacted_bytes,omitempty"`
+	// LastCompaction is the end of the last pass of compaction by key. For several shards it is the latest.
+	LastCompaction time.Time `json:"last_compaction,omitzero"`
 	// FirstOffset is the offset of the oldest record. For a whole stream, it is the minimum over the
 	// non-empty shards.
 	FirstOffset uint64 `json:"first_offset"`

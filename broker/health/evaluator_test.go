@@ -134,8 +134,8 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 		RetentionPinned: {1025, 800, "group mail has not settled offset 7", func(s *Status, _ *Broker, x float64) {
 			s.Streams[0].RetentionPin = RetentionPin{Bytes: int64(x) << 10, Group: "mail", Offset: 7}
 		}},
-		TopicUncompacted: {1025, 800, "topic orders asks for compaction", func(s *Status, _ *Broker, x float64) {
-			s.Streams[0].Uncompacted, s.Streams[0].StoredBytes = true, int64(x)<<20
+		CompactionStalled: {1, 0, "storage compact orders", func(s *Status, _ *Broker, _ float64) {
+			s.Streams[0].CompactionStall = CompactionStall{ShardCount: 1, Cause: StallFailing}
 		}},
 		UpgradeIncomplete: {3600, 3500, "install 2 on a",
 			func(_ *Status, b *Broker, x float64) { b.Version, b.Uptime = "2", Seconds(x) }},
@@ -241,7 +241,7 @@ func TestRemediationDeletesNoMoreThanAdvertised(t *testing.T) {
 		undated, burst := &s.Brokers[0].Disk, &s.Brokers[1].Disk
 		undated.Full, undated.LargestStreams = true, []StreamUsage{{StreamName: orders, Bytes: 90 << 30, NewestRecordAge: hour}}
 		undated.FreeBytes = 0
-		burst.LargestStreams = []StreamUsage{{orders, 2 << 30, 100 << 20, math.Inf(1), 365 * day, 0, 2, 1 << 30}}
+		burst.LargestStreams = []StreamUsage{{orders, 2 << 30, 100 << 20, math.Inf(1), 365 * day, 0, 2, 1 << 30, false}}
 		burst.ForecastUsage(burst.LargestStreams, 0)
 		s.Streams[0].Lag, s.Streams[0].SlowestSubscriber = hour, "billing"
 	})

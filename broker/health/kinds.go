@@ -40,7 +40,7 @@ const (
 	SubscriberLag     Code = "subscriber-lag"
 	RetentionOverrun  Code = "retention-overrun"
 	RetentionPinned   Code = "retention-pinned"
-	TopicUncompacted  Code = "topic-uncompacted"
+	CompactionStalled Code = "compaction-stalled"
 	ScrubFailing      Code = "scrub-failing"
 	AuditBacklog      Code = "audit-backlog"
 	AuthDisabled      Code = "auth-disabled"
@@ -179,7 +179,8 @@ full disk, and publishes then resume.
 
 If little is reclaimable, enlarge the disk, delete other files, or trim or
 delete a stream. Trimming deletes the stream's oldest records on every replica.
-Afterwards, set a retention limit on the stream.`,
+Afterwards, set a retention limit on the stream. Do neither to a compacted
+stream, whose oldest records may be current values; run "felix storage compact".`,
 	check: perBrokerRule(checkDiskFull),
 }, {
 	Code:                    DiskSlow,
@@ -212,7 +213,10 @@ Latency that the broker's own load explains is not counted.`,
 its retention limit. Reclaimable bytes count as free space, because compaction
 frees them as the disk fills. The suggested retention lets the stream use half
 of the remaining space. It deletes nothing now, but will delete older records
-later.`,
+later.
+
+A compacted stream is expected to stay near its earlier peak size until it grows
+beyond it. Retention would delete its current values, so it is not suggested.`,
 	check: perBrokerRule(checkDiskFilling),
 }, {
 	Code:               ClockSkew,
@@ -590,24 +594,31 @@ or belong to a deleted group or to a Kafka group. A limit on age or size still
 applies, but it also deletes the unsettled record.`,
 	check: checkRetentionPinned,
 }, {
-	Code:               TopicUncompacted,
-	Title:              "A Kafka topic that asks for compaction keeps every record",
-	Severity:           SeveritySoon,
-	RaiseConditionText: "a topic with cleanup.policy=compact and no retention limit holds more than 1 GiB",
-	ClearConditionText: "it holds less than 768 MiB, or has a retention limit",
+	Code:     CompactionStalled,
+	Title:    "Compaction by key has stalled",
+	Severity: SeveritySoon,
+	RaiseConditionText: "a shard's passes fail for 30 s or are paused for 1 h, or a pass has been due for 1 min " +
+		"and the maximum compaction lag is exceeded",
+	ClearConditionText: "a pass completes",
+	RaiseAfter:         debouncePeriod,
 	ClearAfter:         debouncePeriod,
-	Remediation:        "plan disk space for the topic, or give it a retention limit if old records may be lost",
-	Help: `felix does not compact topics. A topic with cleanup.policy=compact keeps every
-record instead, so that readers still arrive at the correct state. Its size, and
-the time that Kafka Streams or Kafka Connect needs to restore from it, grow
-without limit.
+	PossibleCauses:     []Code{DiskCorrupt, DiskFull, ClockSkew, NoQuorum},
+	Remediation:        "fix the reported error, let a backup or move finish, or raise cleaner_bytes_per_sec",
+	Help: `A shard's leader compacts it in passes. Until a pass completes, superseded and
+deleted values stay on disk and can be read. The problem names one of three causes.
 
-A trim or a retention limit deletes the oldest records even if they hold the
-latest value of a key. Use them only if the application rewrites all its keys
-more often, or can lose them. To accept the growth and end this problem, replace
-the policy with cleanup.policy=delete, retention.ms=-1 and retention.bytes=-1,
-which also keeps every record. Kafka Connect does not allow that for its topics.`,
-	check: checkTopicUncompacted,
+A pass fails if it meets corrupt records, if the disk has no space at all, or if
+the broker's clock is wrong. It is retried at least once a minute, and the other
+shards are still compacted.
+
+A pass is paused while a backup, a move or a replica copies the shard.
+
+A pass is too slow if it misses the stream's maximum compaction lag. It rewrites
+the whole shard and takes turns with other shards. Raise cleaner_bytes_per_sec,
+or cleaner_memory_bytes for a shard with millions of keys, or allow a longer lag.
+
+The times start again when the shard gets a new leader.`,
+	check: checkCompactionStalled,
 }, {
 	Code:               ScrubFailing,
 	Title:              "The scrubber cannot check a file",

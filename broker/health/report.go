@@ -54,6 +54,10 @@ type Traffic struct {
 	StoredBytes int64   `json:"stored_bytes"` // size of a single replica
 	// SavedBytes is about how much larger StoredBytes would be without compression.
 	SavedBytes int64 `json:"saved_bytes,omitempty"`
+	// UncompactedBytes is the size of the records of a compacted stream that no pass has covered yet.
+	UncompactedBytes int64 `json:"uncompacted_bytes,omitempty"`
+	// LastCompaction is the end of the last pass of compaction by key. For several shards it is the latest.
+	LastCompaction time.Time `json:"last_compaction,omitzero"`
 }
 
 // CompressionRatio returns the uncompressed size of records divided by their stored size. It is 1 without records.
@@ -61,13 +65,17 @@ func CompressionRatio(storedBytes, savedBytes int64) float64 {
 	return 1 + float64(savedBytes)/float64(max(storedBytes, 1))
 }
 
-// Add merges o into t. Rates and sizes are summed, and latency and lag take the maximum.
+// Add merges o into t. Rates and sizes are summed, and latency, lag and times take the maximum.
 func (t *Traffic) Add(o Traffic) {
 	t.InRecordsPerSec += o.InRecordsPerSec
 	t.InBytesPerSec += o.InBytesPerSec
 	t.OutRecordsPerSec += o.OutRecordsPerSec
 	t.StoredBytes += o.StoredBytes
 	t.SavedBytes += o.SavedBytes
+	t.UncompactedBytes += o.UncompactedBytes
+	if o.LastCompaction.After(t.LastCompaction) {
+		t.LastCompaction = o.LastCompaction
+	}
 	t.AckP99 = max(t.AckP99, o.AckP99)
 	t.Lag = max(t.Lag, o.Lag)
 }
@@ -81,8 +89,10 @@ type Stream struct {
 	RetentionBytes int64   `json:"retention_bytes,omitempty"`   // per shard; 0 means unlimited
 	// Compression is the stream's compression setting. Empty means "producer".
 	Compression string `json:"compression,omitempty"`
-	// Uncompacted is set for a Kafka topic that asks for compaction and keeps every record instead.
-	Uncompacted bool `json:"uncompacted,omitempty"`
+	// CleanupPolicy is "compact" or "compact,delete" for a stream that is compacted by key, and otherwise empty.
+	CleanupPolicy string `json:"cleanup_policy,omitempty"`
+	// CompactionStall is set if the compaction of a shard has stalled.
+	CompactionStall CompactionStall `json:"compaction_stall,omitzero"`
 	// RetentionPin is set if a group keeps the retention by settled groups from deleting finished records.
 	RetentionPin RetentionPin `json:"retention_pin,omitzero"`
 	// SlowestSubscriber is the name of the subscriber with the largest lag.
@@ -246,6 +256,7 @@ type StreamUsage struct {
 
 	ShardCount        int   `json:"shards"`
 	LargestShardBytes int64 `json:"shard_bytes"`
+	IsCompacted       bool  `json:"compacted,omitempty"` // the stream is compacted by key
 }
 
 // Memory describes the memory that a broker holds on behalf of clients.

@@ -101,9 +101,10 @@ func checkDiskFull(c *ruleEvaluation, b *Broker) {
 		p.Advice = fmt.Sprintf("Compaction is freeing %s of deleted data, and publishes resume by themselves. "+
 			"To free all of it now and follow the progress, run:", formatBytes(d.ReclaimableBytes))
 		p.SuggestedCommand = "felix storage compact"
+	case streamsAreLarge && d.LargestStreams[0].IsCompacted:
+		p.adviseCompaction(d.LargestStreams[0])
 	case streamsAreLarge:
 		c.adviseTrim(&p, d.LargestStreams[0])
-		p.Advice += c.uncompactedWarning(d.LargestStreams[0].StreamName)
 	case d.otherBytes() > d.logBytes():
 		p.adviseFindOtherFiles(b, "use most of the space")
 	case d.ReservedBytes > d.LiveBytes:
@@ -245,12 +246,16 @@ func checkDiskFilling(c *ruleEvaluation, b *Broker) {
 	isLargest := func(u StreamUsage) bool { return u.StreamName == d.LargestStreams[0].StreamName }
 	if len(d.LargestStreams) > 0 && !slices.ContainsFunc(d.FastestGrowingStreams, isLargest) {
 		u := d.LargestStreams[0]
-		p.Evidence = append(p.Evidence,
-			fmt.Sprintf("the largest stream is %s, %s; trimming it also frees space", u, formatBytes(u.Bytes)))
+		text := fmt.Sprintf("the largest stream is %s, %s", u, formatBytes(u.Bytes))
+		if !u.IsCompacted {
+			text += "; trimming it also frees space"
+		}
+		p.Evidence = append(p.Evidence, text)
 	}
-	if len(d.FastestGrowingStreams) > 0 {
+	if len(d.FastestGrowingStreams) > 0 && d.FastestGrowingStreams[0].IsCompacted {
+		p.adviseCompaction(d.FastestGrowingStreams[0])
+	} else if len(d.FastestGrowingStreams) > 0 {
 		c.adviseRetention(&p, d, d.FastestGrowingStreams[0])
-		p.Advice += c.uncompactedWarning(d.FastestGrowingStreams[0].StreamName)
 	}
 	c.raise(p)
 }

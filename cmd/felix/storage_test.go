@@ -64,3 +64,24 @@ func TestStorageCompactErasesDeletedData(t *testing.T) {
 	wantAll(t, f.mustRun("", "cache", "get", "sessions", "alice"), "kept-value")
 	wantAll(t, f.mustRun("", "storage", "status"), "RECLAIMABLE", "total", ": done", "no complete pass yet")
 }
+
+func TestStorageCompactForcesAPassByKey(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	f := newFixture(t, broker.Config{DataDir: dir, Cores: 1, Log: broker.LogConfig{SegmentBytes: 1 << 20}})
+	config := broker.StreamConfig{Name: "users", Durable: true}
+	config.Compaction.Policy = "compact"
+	must(t, f.broker.CreateStream(t.Context(), config))
+	f.mustRun("", "pub", "users", "--key", "alice", "erased-value")
+	f.mustRun("", "pub", "users", "--key", "alice", "kept-value")
+	if code, stdout, stderr := runCommand(t.Context(), f.environ, "", "storage", "compact", "users"); code != exitOK {
+		t.Fatalf("exit code %d\n%s%s", code, stdout, stderr)
+	}
+	if names := filesContaining(t, dir, "erased-"); names != nil {
+		t.Errorf("a superseded value remains in %q", names)
+	}
+	wantAll(t, f.mustRun("", "stream", "info", "users"), "UNCOMPACTED", "LAST PASS", " 0 B")
+	f.broker.Close()
+	wantAll(t, f.mustRun("", "wal", "inspect", dir), "0 compacted chunks")
+	f.mustRun("", "wal", "verify", dir)
+}

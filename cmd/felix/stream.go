@@ -333,16 +333,30 @@ func (a *app) streamInfoCommand() *cobra.Command {
 		if err != nil || s.Contents == nil {
 			return err
 		}
-		var rows [][]string
-		for i, h := range s.ShardContents {
-			rows = append(rows, append([]string{strconv.Itoa(i)}, streamContentsCells(&h)...))
-		}
-		if len(rows) > 1 {
-			rows = append(rows, append([]string{"all"}, streamContentsCells(s.Contents)...))
-		}
 		fmt.Fprintln(a.stdout)
-		return printTable(a.stdout, []string{"SHARD", "RECORDS", "SIZE", "FIRST", "LAST", "OLDEST", "NEWEST"}, rows)
+		return a.printShardContents(s)
 	})
+}
+
+// printShardContents prints a table of the stream's shards, with a total if there are several.
+func (a *app) printShardContents(s api.Stream) error {
+	head := []string{"SHARD", "RECORDS", "SIZE", "FIRST", "LAST", "OLDEST", "NEWEST"}
+	if s.Contents.UncompactedBytes > 0 || !s.Contents.LastCompaction.IsZero() {
+		head = append(head, "UNCOMPACTED", "LAST PASS")
+	}
+	row := func(name string, c *api.StreamContents) []string {
+		cells := append([]string{name}, streamContentsCells(c)...)
+		cells = append(cells, formatBytes(c.UncompactedBytes), formatAppendTime(c.LastCompaction.Truncate(time.Second)))
+		return cells[:len(head)]
+	}
+	var rows [][]string
+	for i := range s.ShardContents {
+		rows = append(rows, row(strconv.Itoa(i), &s.ShardContents[i]))
+	}
+	if len(rows) > 1 {
+		rows = append(rows, row("all", s.Contents))
+	}
+	return printTable(a.stdout, head, rows)
 }
 
 // formatCompression returns a stream's compression setting, and its ratio if it has compressed records.

@@ -219,6 +219,9 @@ func (a *app) printLaneInspections(lanes []*wal.Inspection) error {
 			if side {
 				index += " groups, keys"
 			}
+			if broker.LogShardIsCompacted(s.Shard) {
+				index += " compacted chunks"
+			}
 			if move := broker.LogShardMove(s.Shard); move > 0 {
 				index += fmt.Sprintf(" (move %d)", move)
 			}

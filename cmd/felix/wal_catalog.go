@@ -50,9 +50,12 @@ in-memory streams, empty tenants and namespaces, and display names. Create them 
 				case s.IsCache:
 					name += " (cache)"
 				}
+				records := strconv.FormatUint(s.RecordCount, 10)
+				if s.HasCompactedRecords {
+					records += " + compacted"
+				}
 				rows = append(rows, []string{
-					name, strconv.FormatUint(s.ID, 10), strconv.Itoa(int(s.ShardCount)),
-					strconv.FormatUint(uint64(s.RecordCount), 10),
+					name, strconv.FormatUint(s.ID, 10), strconv.Itoa(int(s.ShardCount)), records,
 				})
 			}
 			if len(rows) > 0 {

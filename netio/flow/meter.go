@@ -22,6 +22,8 @@ const (
 	// MemoryCompressors is the pooled encoders for streams with a compression setting. It belongs to no class and to
 	// no tenant, and the size of the pool limits it.
 	MemoryCompressors
+	// MemoryCleaner is the key tables and buffers of compaction by key. It likewise belongs to no class or tenant.
+	MemoryCleaner
 
 	// These kinds are state, which only its tenant can delete.
 
@@ -35,7 +37,7 @@ const (
 
 var memoryKindNames = [MemoryKinds]string{
 	"connections", "credentials", "windows", "requests", "responses", "deliveries",
-	"replay_rings", "cache_values", "compressors", "shards", "groups", "keys",
+	"replay_rings", "cache_values", "compressors", "cleaner", "shards", "groups", "keys",
 }
 
 // String returns the name of the kind in metrics and logs.

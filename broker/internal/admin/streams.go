@@ -484,5 +484,27 @@ func (s *Server) streamWithStatsJSON(ctx context.Context, stream *shard.Stream) 
 			all.LastTime = h.LastTime
 		}
 	}
+	if stream.Compaction().IsEnabled() {
+		if err := addCompactionProgress(ctx, stream, &response); err != nil {
+			return s.streamJSON(stream)
+		}
+	}
 	return response
+}
+
+// addCompactionProgress completes the contents of a compacted stream.
+func addCompactionProgress(ctx context.Context, stream *shard.Stream, response *api.Stream) error {
+	for i := range response.ShardContents {
+		progress, err := inspect.Compaction(ctx, stream.Shards()[i])
+		if err != nil {
+			return err
+		}
+		for _, c := range []*api.StreamContents{&response.ShardContents[i], response.Contents} {
+			c.UncompactedBytes += progress.UncompactedBytes
+			if progress.LastPass().After(c.LastCompaction) {
+				c.LastCompaction = progress.LastPass()
+			}
+		}
+	}
+	return nil
 }

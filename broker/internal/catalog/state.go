@@ -206,6 +206,9 @@ func (st *State) LogShardName(shardID uint64) string {
 	if shardID&model.ChangelogIDBit != 0 {
 		return "groups and keys of " + st.ShardName(stream, index)
 	}
+	if shardID&model.CleanedLogIDBit != 0 {
+		return "compacted chunks of " + st.ShardName(stream, index)
+	}
 	return st.ShardName(stream, index)
 }
 

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"log/slog"
 	"maps"
 	"sync"
 	"sync/atomic"
@@ -34,6 +35,9 @@ type Config struct {
 	// BytesPerSec returns the limit for the bytes that all passes read, after decompression, and write.
 	BytesPerSec func() int64
 	Elapsed     func() time.Duration // a monotonic clock
+	Log         *slog.Logger         // optional
+	// Sleep replaces pace.Sleep in tests, unless it is nil.
+	Sleep func(context.Context, time.Duration) bool
 	// ChunkBytes and StepBytes replace minChunkBytes and minStepBytes in tests, unless they are zero.
 	ChunkBytes, StepBytes int
 }
@@ -50,7 +54,7 @@ type Cleaner struct {
 	Counters Counters
 
 	config                 Config
-	rate                   flow.TokenBucket
+	rate, logRate          flow.TokenBucket
 	smallTurns, largeTurns *fair.Semaphore
 	wake                   chan struct{}
 	granted                chan *task // has space for the tasks of both turns
@@ -69,11 +73,13 @@ type task struct {
 	isSmall  bool
 	turn     fair.Ticket
 	done     chan struct{}
+	err      error // valid once done is closed
 
-	// Cleaner.mu guards the remaining fields until done is closed. Times are readings of Config.Elapsed.
+	// Cleaner.mu guards the remaining fields. Times are readings of Config.Elapsed.
 	dueAt          time.Duration
 	isRunning      bool
-	err            error // of this attempt or, until it ends, of the previous attempt
+	isOverdue      bool
+	streak         errorStreak
 	pause, retryAt time.Duration
 }
 
@@ -81,6 +87,10 @@ type task struct {
 func New(config Config) *Cleaner {
 	config.ChunkBytes = cmp.Or(config.ChunkBytes, minChunkBytes)
 	config.StepBytes = cmp.Or(config.StepBytes, minStepBytes)
+	config.Log = cmp.Or(config.Log, slog.New(slog.DiscardHandler))
+	if config.Sleep == nil {
+		config.Sleep = pace.Sleep
+	}
 	c := &Cleaner{
 		config: config, wake: make(chan struct{}, 1), granted: make(chan *task, 2), stopped: make(chan struct{}),
 		smallTurns: fair.NewSemaphore(fair.Limits{Slots: 1}), largeTurns: fair.NewSemaphore(fair.Limits{Slots: 1}),
@@ -116,7 +126,7 @@ func (c *Cleaner) Run(ctx context.Context) {
 		case <-c.wake:
 			c.scheduleDueShards()
 		case t := <-c.granted:
-			passes.Go(func() { c.finish(t, c.runTask(ctx, t)) })
+			passes.Go(func() { c.finish(ctx, t, c.runTask(ctx, t)) })
 		}
 	}
 }
@@ -135,7 +145,8 @@ func (c *Cleaner) scheduleDueShards() {
 			// A task examines the shard again, and records or clears the error.
 			p, err := newPlan(w)
 			if err != nil || p.dueJob(false) != jobNone || c.isComparisonDue(&p, false) || c.Status(w.Shard).Err != nil {
-				c.schedule(w, false)
+				t, _ := c.schedule(w, false)
+				c.updateOverdue(t, &p)
 			}
 		}
 	}
@@ -156,7 +167,8 @@ func (c *Cleaner) schedule(w shard.HistoryWriter, isForced bool) (t *task, isNew
 	t = &task{writer: w, isForced: isForced, dueAt: now, done: make(chan struct{})}
 	t.isSmall = contents.Bytes+contents.SavedBytes <= smallShardBytes
 	if previous != nil {
-		t.dueAt, t.err, t.pause = previous.dueAt, previous.err, previous.pause
+		t.dueAt, t.isOverdue = previous.dueAt, previous.isOverdue
+		t.streak, t.pause = previous.streak, previous.pause
 	}
 	c.tasks[w.Shard] = t
 	t.turn.OnGranted = func() { c.granted <- t }
@@ -203,31 +215,48 @@ func (c *Cleaner) runJobs(ctx context.Context, t *task, memoryBytes int64) error
 	}
 }
 
-func (c *Cleaner) finish(t *task, err error) {
+func (c *Cleaner) finish(ctx context.Context, t *task, err error) {
 	defer t.turn.Release()
-	c.mu.Lock()
-	defer c.mu.Unlock()
 	defer close(t.done)
 	t.err = err
-	t.isRunning = false
+	s := t.writer.Shard
 	_, isTrimmed := errors.AsType[*wal.TrimmedError](err)
-	if err == nil || isTrimmed || errors.Is(err, errOutdated) || errors.Is(err, shard.ErrHistoryTrimmed) {
-		delete(c.tasks, t.writer.Shard)
+	isInterrupted := isTrimmed || errors.Is(err, errOutdated) || errors.Is(err, shard.ErrHistoryTrimmed)
+	if err == nil || isInterrupted || ctx.Err() != nil || !s.ServedLocally() || s.Stream().Deleted() {
+		c.mu.Lock()
+		delete(c.tasks, s)
+		c.mu.Unlock()
 		return
 	}
-	if errors.Is(err, shard.ErrHistoryPaused) {
+	if mustLog := c.scheduleRetry(t); mustLog {
+		c.logFailure(s, err)
+	}
+}
+
+// scheduleRetry ends a task that has failed or was paused. Each series of failures is logged once.
+func (c *Cleaner) scheduleRetry(t *task) (mustLog bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	now := c.config.Elapsed()
+	t.isRunning = false
+	t.streak.add(now, t.err)
+	if isPause(t.err) {
 		t.pause = retryBackoff.Min
 	} else {
 		c.Counters.Failures.Add(1)
 		t.pause = retryBackoff.Next(t.pause)
+		const cost = time.Minute / failureLogsPerMinute
+		mustLog = !t.streak.isLogged && c.logRate.Take(now, cost, time.Minute-cost, time.Minute) == 0
+		t.streak.isLogged = t.streak.isLogged || mustLog
 	}
-	t.retryAt = c.config.Elapsed() + t.pause
+	t.retryAt = now + t.pause
+	return mustLog
 }
 
 // pace sleeps for as long as the rate limit requires after some work that began at the given time.
 func (c *Cleaner) pace(ctx context.Context, began time.Duration, bytes int) error {
 	due := c.rate.Charge(began, bytes, c.config.BytesPerSec())
-	pace.Sleep(ctx, due-c.config.Elapsed())
+	c.config.Sleep(ctx, due-c.config.Elapsed())
 	return ctx.Err()
 }
 
@@ -252,22 +281,4 @@ func (c *Cleaner) Compact(ctx context.Context, s *shard.Shard) error {
 			return ctx.Err()
 		}
 	}
-}
-
-// A Status describes the outstanding work of a shard. It is zero if there is none.
-type Status struct {
-	DueFor    time.Duration // since the work became due
-	IsRunning bool
-	Err       error // of the last attempt
-}
-
-// Status returns the status of a shard that this broker serves. It does not block.
-func (c *Cleaner) Status(s *shard.Shard) Status {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	t := c.tasks[s]
-	if t == nil {
-		return Status{}
-	}
-	return Status{DueFor: c.config.Elapsed() - t.dueAt, IsRunning: t.isRunning, Err: t.err}
 }

@@ -25,7 +25,8 @@
 //
 // Each host offers its shards once a second, and plan.go decides which are due. Two passes run at a time, one for
 // small shards and one for large shards, so that a large table does not delay the deadlines of small ones. Tenants
-// take turns at both. The two passes divide Config.MemoryBytes and share Config.BytesPerSec.
+// take turns at both. The two passes divide Config.MemoryBytes and share Config.BytesPerSec. Their tables and
+// buffers are charged to the process, because a pass must not make its tenant lose connections.
 //
 // # Added shards
 //

@@ -74,6 +74,7 @@ func (c *Cleaner) compareIfDue(ctx context.Context, w shard.HistoryWriter, isFor
 	}
 	began := c.config.Elapsed()
 	p := pass{plan: plan, cleaner: c}
+	defer p.setCharge(0)
 	isComplete, err := p.findObsolete(ctx, memoryBytes)
 	now := c.config.Elapsed()
 	if err == nil && len(p.obsolete) > 0 {
@@ -104,6 +105,7 @@ func (p *pass) findObsolete(ctx context.Context, memoryBytes int64) (isComplete 
 		keys:          newKeyTable(memoryBytes/2, size.Records, size.DecodedBytes),
 		maxCandidates: int(memoryBytes/2/candidateBytes) + 1,
 	}
+	p.comparisonBytes = c.keys.memoryBytes() + candidateBytes*min(c.maxCandidates, int(size.Records))
 	from := p.Start
 	for from < p.directory.End && len(p.obsolete) < c.maxCandidates {
 		from, err = p.collectCandidates(ctx, &c, from)

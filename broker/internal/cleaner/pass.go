@@ -48,10 +48,13 @@ type pass struct {
 	output     []history.Chunk // the start of the next directory
 
 	stepReadBytes, stepWrittenBytes, stepRemovedRecords int
+
+	chargedBytes, comparisonBytes int // see chargeMemory
 }
 
 // run performs a job with about memoryBytes for keys.
 func (p *pass) run(ctx context.Context, j job, memoryBytes int64) error {
+	defer p.setCharge(0)
 	if p.hasUnreleasedData() {
 		if err := p.ReleaseOffCore(ctx, p.directory); err != nil {
 			return err

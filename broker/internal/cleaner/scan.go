@@ -78,6 +78,7 @@ func (p *pass) scan(ctx context.Context, from, to record.Offset, visit func(*blo
 		if err := p.readNext(&cursor, &b, to); err != nil {
 			return err
 		}
+		p.chargeMemory(&b)
 		if err := visit(&b); errors.Is(err, errStopScan) {
 			break
 		} else if err != nil {

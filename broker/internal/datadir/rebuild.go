@@ -34,6 +34,8 @@ type RebuiltStream struct {
 	IsCache     bool   `json:"cache,omitempty"`
 	ShardCount  uint32 `json:"shards"` // for an unnamed stream, the number of shards found
 	RecordCount uint64 `json:"records"`
+	// HasCompactedRecords is set if the stream also has records that are compacted by key, which are not counted.
+	HasCompactedRecords bool `json:"has_compacted_records,omitempty"`
 }
 
 // RebuildCatalog reconstructs the catalog of a standalone broker from the lanes in the data
@@ -88,7 +90,9 @@ func RebuildCatalog(path string, dryRun bool) (*RebuildResult, error) {
 			if found[stream] == nil {
 				found[stream] = &RebuiltStream{ID: stream}
 			}
-			if !isState {
+			if shard.Shard&model.CleanedLogIDBit != 0 {
+				found[stream].HasCompactedRecords = found[stream].HasCompactedRecords || shard.RecordCount > 0
+			} else if !isState {
 				found[stream].ShardCount++
 				found[stream].RecordCount += shard.RecordCount
 				recordCounts[shard.Shard] = shard.RecordCount
@@ -125,6 +129,8 @@ func RebuildCatalog(path string, dryRun bool) (*RebuildResult, error) {
 			IsCache:     c.Kind == model.KindCache,
 			ShardCount:  c.Shards,
 			RecordCount: records,
+
+			HasCompactedRecords: found[s.ID] != nil && found[s.ID].HasCompactedRecords,
 		})
 	}
 	for _, id := range slices.Sorted(maps.Keys(found)) {

@@ -11,4 +11,5 @@ func TestCallFormats(t *testing.T) {
 	routetest.CheckCall(t, &readCall)
 	routetest.CheckCall(t, &offsetForTimeCall)
 	routetest.CheckCall(t, &contentsCall)
+	routetest.CheckCall(t, &compactionCall)
 }

@@ -31,14 +31,3 @@ func (c TopicConfig) Map() map[string]string {
 	}
 	return settings
 }
-
-// RequestsCompaction reports whether cleanup.policy is compact, without delete. felix does not compact
-// streams, so such a topic keeps every record.
-func (c TopicConfig) RequestsCompaction() bool {
-	for line := range strings.Lines(string(c)) {
-		if line == "cleanup.policy=compact\n" {
-			return true
-		}
-	}
-	return false
-}

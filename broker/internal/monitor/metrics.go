@@ -108,6 +108,7 @@ func (m *Monitor) Collect() SampleSet {
 	if config.Mover != nil {
 		config.Mover.EmitMetrics(emit)
 	}
+	config.Cleaner.Counters.EmitMetrics(emit)
 	config.Balancer.EmitMetrics(emit)
 	config.Catalog.Counts().EmitMetrics(emit)
 	emitQuotaMetrics(config.Service.Tenants(), emit)
@@ -232,6 +233,7 @@ func (m *Monitor) emitHealthMetrics(emit emitFunc) {
 		withLabel(emit, "core", uint64(core))("felix_core_load_ratio", load)
 	}
 	emitTrafficMetrics(report.Streams, emit)
+	emitCompactionMetrics(report.Streams, emit)
 }
 
 // emitHistogramAndProcessMetrics emits the histograms and process metrics of the metrics library.

@@ -19,7 +19,7 @@ import (
 )
 
 // This file emits the series whose labels contain names that clients choose. There are at most
-// 2,600 such series.
+// 2,800 such series.
 
 // These constants limit the shards, consumer groups and caches that have their own series. A stream
 // or a group is included with all of its local shards or not at all, so sums over shards are correct.
@@ -56,6 +56,27 @@ func emitTrafficMetrics(streams []health.Stream, emit emitFunc) {
 	}
 	if len(streams) > health.MaxBusiestStreams {
 		emitTraffic(streamLabels(service.OverflowTenant, service.OverflowTenant, service.OverflowTenant), overflow)
+	}
+}
+
+// emitCompactionMetrics emits the progress of the first health.MaxBusiestStreams compacted streams, and sums the
+// uncompacted bytes of the others under the overflow label.
+func emitCompactionMetrics(streams []health.Stream, emit emitFunc) {
+	const other = service.OverflowTenant
+	remaining := health.MaxBusiestStreams
+	for i := range streams {
+		s := &streams[i]
+		if s.CleanupPolicy == "" {
+			continue
+		}
+		labels := streamLabels(other, other, other)
+		if remaining > 0 {
+			remaining--
+			labels = streamLabels(s.Tenant, s.Namespace, s.Stream)
+			emit("felix_stream_last_compaction_timestamp_seconds{"+labels+"}", float64(max(s.LastCompaction.Unix(), 0)))
+		}
+		policy := strings.ReplaceAll(s.CleanupPolicy, ",", "_")
+		emit(fmt.Sprintf("felix_stream_uncompacted_bytes{%s,policy=%q}", labels, policy), float64(s.UncompactedBytes))
 	}
 }
 

@@ -77,6 +77,18 @@ var MetricSections = []MetricSection{
 		{"felix_streams", gauge, "count", "number of streams"},
 		{"felix_tenants", gauge, "count", "number of tenants"},
 	}},
+	{"Compaction by key", []MetricFamily{
+		{"felix_cleaner_failures_total", counter, "count", "passes that ended with an error and will be retried"},
+		{"felix_cleaner_passes_total", counter, "count", "passes that this broker has completed as a shard's leader"},
+		{"felix_cleaner_read_bytes_total", counter, "bytes", "bytes that passes have read, after decompression"},
+		{"felix_cleaner_removed_records_total", counter, "records", "records that passes have removed"},
+		{"felix_cleaner_written_bytes_total", counter, "bytes",
+			"bytes that this broker's passes have appended to the log; every replica writes them"},
+		{"felix_stream_last_compaction_timestamp_seconds", gauge, "Unix time",
+			"end of the latest pass over any of the compacted stream's shards that this broker leads; 0 if there was none"},
+		{"felix_stream_uncompacted_bytes", gauge, "bytes",
+			"size of the records in those shards that no pass has covered; the policy is compact or compact_delete"},
+	}},
 	{"Publishes", []MetricFamily{
 		{"felix_broker_admissions_per_freed_slot", gauge, "ratio",
 			"publishes admitted per slot freed while publishes were queued; any value but 1 indicates a bug"},

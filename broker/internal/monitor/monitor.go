@@ -15,6 +15,7 @@ import (
 	"felix/broker/health"
 	"felix/broker/internal/balancer"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/cleaner"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/coordinator"
 	"felix/broker/internal/datadir"
@@ -62,6 +63,7 @@ type Config struct {
 	Logger   *slog.Logger
 
 	Balancer    *balancer.Balancer
+	Cleaner     *cleaner.Cleaner
 	Coordinator *coordinator.Coordinator
 
 	// Node returns the broker's cluster node, or nil while the broker is standalone.

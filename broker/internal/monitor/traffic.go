@@ -49,8 +49,8 @@ type trafficSnapshot struct {
 // A trafficSampler produces trafficSnapshots. It keeps the earlier samples that rates need.
 type trafficSampler struct {
 	config              *Config
-	sampleTime          time.Duration     // time of the current sample
-	streamSizeTrends    map[uint64]*trend // of non-empty durable streams, by stream ID
+	sampleTime          time.Duration           // time of the current sample
+	streamSizeTrends    map[uint64]*sizeHistory // of non-empty durable streams, by stream ID
 	subscriberHistories map[subscriberKey]*subscriberHistory
 	disconnections      disconnectionTracker
 }
@@ -166,7 +166,7 @@ func (s *trafficSampler) sample() (*trafficSnapshot, error) {
 
 	subscribed := map[*shard.Shard]*sampledShard{}
 	prevStoredBytes := s.streamSizeTrends
-	s.streamSizeTrends = map[uint64]*trend{}
+	s.streamSizeTrends = map[uint64]*sizeHistory{}
 	for i, stream := range streams {
 		samples := remaining[:len(shardsByStream[i])]
 		remaining = remaining[len(samples):]
@@ -206,9 +206,9 @@ func (s *trafficSampler) describeStream(
 		RetentionBytes: samples[0].Retention.MaxBytes,
 		Compression:    string(stream.Compression()),
 	}
-	keepsEveryRecord := result.Retention == 0 && result.RetentionBytes == 0 &&
-		stream.Settings().Retention.SettledGroups == ""
-	result.Uncompacted = keepsEveryRecord && stream.Settings().TopicConfig.RequestsCompaction()
+	if c := stream.Compaction(); c.IsEnabled() {
+		result.CleanupPolicy = string(c.Policy)
+	}
 	for i, sample := range samples {
 		shard, entry := stream.Shards()[i], &result.Shards[i]
 		entry.InRecordsPerSec = float64(sample.Records) / intervalSeconds
@@ -221,6 +221,9 @@ func (s *trafficSampler) describeStream(
 			entry.StoredBytes = sample.Contents.Bytes
 			entry.SavedBytes = sample.Contents.SavedBytes
 			result.RetentionPin.Add(s.findRetentionPin(shard, &samples[i]))
+			if result.CleanupPolicy != "" {
+				s.addCompaction(&result, shard)
+			}
 		}
 		if _, clustered := shard.Route(); clustered {
 			entry.Lane = shard.LaneID()
@@ -237,12 +240,13 @@ func (s *trafficSampler) describeStream(
 // lets it grow. It adds the stream to the snapshot's lists of growing and of largest streams if it
 // qualifies. sizes holds the stream's earlier sizes and may be nil.
 func (s *trafficSampler) addDiskUsage(
-	t *trafficSnapshot, stream *shard.Stream, samples []groups.TrafficSample, sizes *trend,
+	t *trafficSnapshot, stream *shard.Stream, samples []groups.TrafficSample, sizes *sizeHistory,
 ) {
 	u := health.StreamUsage{
 		StreamName:             datadir.StreamName(stream),
 		ShardCount:             len(samples),
 		RetentionHeadroomBytes: math.Inf(1),
+		IsCompacted:            stream.Compaction().IsEnabled(),
 	}
 	var newestMicros int64
 	for _, sample := range samples {
@@ -254,7 +258,7 @@ func (s *trafficSampler) addDiskUsage(
 		return
 	}
 	if sizes == nil {
-		sizes = new(trend)
+		sizes = new(sizeHistory)
 	}
 	s.streamSizeTrends[stream.ID] = sizes
 	u.GrowthBytesPerSec = sizes.add(s.sampleTime, float64(u.Bytes))
@@ -266,6 +270,9 @@ func (s *trafficSampler) addDiskUsage(
 	if retention.MaxBytes > 0 {
 		maxBytes := float64(retention.MaxBytes) * float64(len(samples))
 		u.RetentionHeadroomBytes = min(u.RetentionHeadroomBytes, maxBytes-float64(u.Bytes))
+	}
+	if u.IsCompacted {
+		u.RetentionHeadroomBytes = min(u.RetentionHeadroomBytes, sizes.compactionHeadroom(u.Bytes))
 	}
 	if u.GrowthBytesPerSec > 0 && u.RetentionHeadroomBytes > 0 {
 		t.growingStreams = append(t.growingStreams, u)

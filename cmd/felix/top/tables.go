@@ -156,6 +156,8 @@ func (m *model) streamRows() (rows []row) {
 		switch {
 		case !s.Durable:
 			retention = "in memory"
+		case s.CleanupPolicy == "compact":
+			retention = "compacted"
 		case s.Retention > 0:
 			retention = s.Retention.String()
 		case s.RetentionBytes > 0:

@@ -152,6 +152,7 @@ const scope = ({tenant_id, namespace, stream}) => ({tenant_id, namespace, stream
 
 export function retentionLabel(s) {
   if (!s.durable) return 'in memory'
+  if (s.cleanup_policy === 'compact') return 'compacted'
   if (s.retention_seconds) return withUnit(formatDuration(s.retention_seconds))
   return s.retention_bytes ? withUnit(formatBytes(s.retention_bytes * s.shards.length)) : 'unlimited'
 }
@@ -217,6 +218,27 @@ export function compressionLabel(s) {
   return `${setting}, ratio ${(bytes / s.stored_bytes).toFixed(1)} (${formatBytes(bytes)} uncompressed)`
 }
 
+// lastPass formats the time since a stream or shard was last compacted by key.
+const lastPass = (status, s) =>
+  s.last_compaction
+    ? `${formatDuration(Math.max((new Date(status.time) - new Date(s.last_compaction)) / 1000, 1))} ago`
+    : 'none'
+
+// compactionFacts returns the entries of a definition list for a compacted stream.
+export const compactionFacts = (status, s) =>
+  s.cleanup_policy
+    ? [
+        ['Policy', s.cleanup_policy],
+        ['Uncompacted', formatBytes(s.uncompacted_bytes ?? 0)],
+        ['Last pass', lastPass(status, s)],
+      ]
+    : []
+
+const compactionColumns = status => [
+  ['Uncompacted', 'medium', s => (s.broker ? withUnit(formatBytes(s.uncompacted_bytes ?? 0)) : emptyCell())],
+  ['Last pass', 'medium', s => (s.broker ? lastPass(status, s) : emptyCell())],
+]
+
 export const shardTable = (status, stream) =>
   table(
     'shards',
@@ -242,6 +264,7 @@ export const shardTable = (status, stream) =>
         (s, shard) => durationCell(s.lag_seconds, severityOf(status, lagCodes, {...scope(stream), shard})),
       ],
       ['Stored', 'medium', s => withUnit(storedSize(status, s))],
+      ...(stream.cleanup_policy ? compactionColumns(status) : []),
     ],
     stream.shards,
     (_, shard) => shard,

@@ -3,6 +3,7 @@
 import {fetchJSON, queryString} from './api.js'
 import {
   brokerTable,
+  compactionFacts,
   compressionLabel,
   plots,
   retentionLabel,
@@ -150,6 +151,7 @@ export const stream = {
         ['Stored', storedSize(status, s)],
         ['Compression', compressionLabel(s)],
         ['Retention', retentionLabel(s)],
+        ...compactionFacts(status, s),
       ]),
       h('p.row', link('messages', {stream}, 'Messages'), link('messages', {stream, live: 1}, 'Live tail')),
       heading('h2', 'Subscribers', formatNumber(status.subscriber_count)),
