@@ -19,11 +19,11 @@
 //  2. Before a cold read, the broker is restarted to empty its replay rings, and its files are
 //     evicted from the page cache. A cold read that does not reach the disk fails the scenario.
 //  3. The payload of a record is a function of its stream, shard and offset. Every scenario reads
-//     its surviving records back and compares all their bytes, and needs no memory to do so.
+//     its surviving records back and compares all their bytes, and keeps only one offset per key.
 //  4. Live data is the size of the payloads that can still be read. Disk usage is the size of the
 //     blocks of the whole data directory, as du reports it. The fixed reserve is six segments.
 //  5. -scale multiplies the amount of data. Below 1 it also shrinks the segments, and so the fixed
-//     reserve, which would otherwise hide a miss.
+//     reserve, which would otherwise hide a miss. It scales the compactor's memory in keys/distinct.
 //
 // The brokers keep their data in $TMPDIR, which must be on a disk and have 4 GB free, or 30 GB for
 // the large scenario. The scenarios full-disk and large need root. -programs selects other

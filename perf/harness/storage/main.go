@@ -52,6 +52,10 @@ func main() {
 			row("full-disk", "publishes resume after deleting a stream on a full disk", runFullDisk),
 			row("point-read", "cold read of one cache value and of one retried job", runPointReads),
 			row("index", "heap and lock hold time of the index of a 1 TiB lane", runIndex),
+			row("keys/updates", "size of a compacted stream after 10 million updates of 100,000 keys", runKeyUpdates),
+			row("keys/distinct", "compaction of 20 million distinct keys with 64 MiB", runDistinctKeys),
+			row("keys/writes", "bytes that compaction by key writes on each of three replicas", runKeyWrites),
+			row("keys/latency", "effect of compaction by key on another stream", runKeyLatency),
 			large,
 		},
 	}.Main())

@@ -89,14 +89,16 @@ func (n *node) cli(args ...string) {
 }
 
 // storedRecords returns the number of records that a stream retains.
-func (n *node) storedRecords(s *stream) int64 {
+func (n *node) storedRecords(s *stream) int64 { return int64(n.contents(s).Records) }
+
+func (n *node) contents(s *stream) *api.StreamContents {
 	var info api.Stream
 	path := api.NamespacePath("default", "default") + "/streams/" + s.name
 	n.Must(json.Unmarshal([]byte(n.Get(path)), &info))
 	if info.Contents == nil {
 		n.Fatalf("the broker did not report the contents of stream %s", s.name)
 	}
-	return int64(info.Contents.Records)
+	return info.Contents
 }
 
 // A usage holds the resources that a process has used.
