@@ -38,7 +38,8 @@ type compactedTopic struct {
 func newCompactedTopic(t *testing.T) *compactedTopic {
 	b := startBroker(t)
 	c := &compactedTopic{topicAdmin: topicAdmin{rawConn: b.dialRaw()}, broker: b, random: rand.New(rand.NewPCG(1, 2))}
-	created := c.create("orders", 2, "cleanup.policy=compact,delete", "max.compaction.lag.ms=1000", "delete.retention.ms=0")
+	created := c.create("orders", 2,
+		"cleanup.policy=compact,delete", "max.compaction.lag.ms=1000", "delete.retention.ms=0")
 	c.want("create", created.ErrorCode, nil)
 	return c
 }

@@ -20,7 +20,7 @@ import (
 //
 //	differential_expected_test.go   the intended differences, with their reasons
 //	differential_session_test.go    connections, and the normalization of responses
-//	differential_*_test.go          the scenarios for topics, records and groups
+//	differential_*_test.go          the scenarios for topics, records, compaction and groups
 
 var runningKafka = flag.String("kafka", "",
 	"plaintext and SASL addresses of a running Kafka with kafkaSettings, separated by a comma")
@@ -46,6 +46,7 @@ var scenarios = []scenario{
 	{"epochs", 4, epochsScenario},
 	{"list-offsets", 10, listOffsetsScenario},
 	{"delete-records", 2, deleteRecordsScenario},
+	{"compaction", 0, compactionScenario},
 	{"classic", 9, classicScenario},
 	{"static", 9, staticScenario},
 	{"rebalance", 9, rebalanceScenario},

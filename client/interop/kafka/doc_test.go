@@ -7,6 +7,7 @@
 //	clients_test.go     the same scenarios for the Java client, confluent-kafka, franz-go, sarama,
 //	                    KafkaJS and kafka-python, each through a driver (package drivers)
 //	recreation_test.go  a librdkafka group whose topic is deleted and created again
+//	compaction_test.go  all clients and MirrorMaker on compacted topics
 //	kcat_test.go        kcat
 //	tools_test.go       Apache Kafka's command-line tools
 //	frameworks_test.go  Kafka Connect, Kafka Streams and Spring Kafka

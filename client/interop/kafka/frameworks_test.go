@@ -1,12 +1,14 @@
 package kafka
 
 import (
+	"errors"
 	"fmt"
 	"maps"
 	"net"
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -15,7 +17,8 @@ import (
 )
 
 // A distributed Connect worker copies a file through a topic. After a restart it must find its
-// connectors and their offsets in felix, and copy only the new lines.
+// connectors and their offsets in compacted topics, and copy only the new lines. A deleted connector
+// must not return, on this worker or on a second one.
 func TestConnectCopiesAFile(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
@@ -35,7 +38,20 @@ func TestConnectCopiesAFile(t *testing.T) {
 		})
 	}
 
-	worker, url := startConnectWorker(t, endpoint)
+	addLines := func(first, end int) {
+		file, err := os.OpenFile(source, os.O_WRONLY|os.O_APPEND, 0)
+		check(t, err)
+		defer file.Close()
+		_, err = file.WriteString(numberedLines(first, end))
+		check(t, err)
+		content += numberedLines(first, end)
+	}
+
+	worker := startConnectWorker(t, endpoint)
+	worker.configure("deleted", map[string]string{
+		"connector.class": "FileStreamSource", "file": writeFile(t, dir, "empty.txt", ""), "topic": "unused",
+	})
+	worker.request(http.MethodDelete, "deleted", nil, nil)
 	for name, config := range map[string]map[string]string{
 		"source": {
 			"connector.class": "FileStreamSource", "file": source, "topic": "lines",
@@ -46,21 +62,43 @@ func TestConnectCopiesAFile(t *testing.T) {
 			"consumer.override.metadata.max.age.ms": "1000", // The sink may start before the topic exists.
 		},
 	} {
-		// The worker rejects requests while it starts or rebalances.
-		eventually(t, func() error {
-			if worker.hasExited() {
-				t.Fatal("the worker has exited")
-			}
-			return requestJSON(&http.Client{Timeout: waitTimeout}, http.MethodPut, url+name+"/config", config, nil)
-		})
+		worker.configure(name, config)
 	}
+	awaitCopy()
+	// A second offset of the source supersedes the first one.
+	eventually(t, func() error {
+		var stored struct{ Offsets []any }
+		worker.request(http.MethodGet, "source/offsets", nil, &stored)
+		if len(stored.Offsets) == 0 {
+			return errors.New("the source has not stored an offset")
+		}
+		return nil
+	})
+	addLines(100, 150)
 	awaitCopy()
 	_ = worker.terminate(t) // A JVM exits with status 143 after SIGTERM.
 
-	content += numberedLines(100, 200)
-	writeFile(t, dir, "source.txt", content)
-	startConnectWorker(t, endpoint)
-	awaitCopy()
+	table := newTableClient(t, endpoint)
+	topics := []string{"connect-configs", "connect-offsets", "connect-status"}
+	table.compact(topics...)
+	// A worker starts only after its position has reached the end of each topic.
+	for _, topic := range topics {
+		table.putTombstones(topic, 0, 10)
+	}
+	table.compact(topics...)
+
+	addLines(150, 200)
+	for range 2 {
+		var connectors []string
+		worker := startConnectWorker(t, endpoint)
+		worker.request(http.MethodGet, "source", nil, nil) // It succeeds once the worker has read the topics.
+		worker.request(http.MethodGet, "", nil, &connectors)
+		slices.Sort(connectors)
+		if !slices.Equal(connectors, []string{"sink", "source"}) {
+			t.Fatalf("a worker has restored the connectors %q", connectors)
+		}
+		awaitCopy()
+	}
 }
 
 func numberedLines(first, end int) string {
@@ -71,8 +109,31 @@ func numberedLines(first, end int) string {
 	return lines.String()
 }
 
-// startConnectWorker starts a distributed worker and returns the URL prefix of its connectors.
-func startConnectWorker(t *testing.T, endpoint drivers.Endpoint) (*process, string) {
+// A connectWorker is a distributed worker of Kafka Connect.
+type connectWorker struct {
+	*process
+	t   *testing.T
+	url string // the prefix of its connectors
+}
+
+// request repeats a request until it succeeds. The worker rejects requests while it starts or rebalances.
+func (w connectWorker) request(method, path string, body, response any) {
+	w.t.Helper()
+	eventually(w.t, func() error {
+		if w.hasExited() {
+			w.t.Fatal("the worker has exited")
+		}
+		return requestJSON(&http.Client{Timeout: waitTimeout}, method, w.url+path, body, response)
+	})
+}
+
+// configure creates or changes a connector.
+func (w connectWorker) configure(name string, config map[string]string) {
+	w.t.Helper()
+	w.request(http.MethodPut, name+"/config", config, nil)
+}
+
+func startConnectWorker(t *testing.T, endpoint drivers.Endpoint) connectWorker {
 	// The worker does not report its port, so the test selects a free port.
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	check(t, err)
@@ -86,6 +147,7 @@ offset.storage.topic=connect-offsets
 status.storage.topic=connect-status
 key.converter=org.apache.kafka.connect.storage.StringConverter
 value.converter=org.apache.kafka.connect.storage.StringConverter
+offset.flush.interval.ms=1000
 plugin.discovery=service_load
 `, endpoint.Brokers, url)
 	for _, prefix := range []string{"", "producer.", "consumer.", "admin."} {
@@ -93,11 +155,11 @@ plugin.discovery=service_load
 	}
 	file := writeFile(t, t.TempDir(), "worker.properties", properties)
 	worker := start(t, "the Connect worker", java(t, "org.apache.kafka.connect.cli.ConnectDistributed", file))
-	return worker, url + "/connectors/"
+	return connectWorker{worker, t, url + "/connectors/"}
 }
 
 // A Streams application counts words. After a restart without its state directory, it must restore
-// the counts from its changelog and continue at its committed offsets.
+// the counts from its compacted changelog, which ends with a gap, and continue at its committed offsets.
 func TestStreamsRestoresItsState(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
@@ -108,8 +170,16 @@ func TestStreamsRestoresItsState(t *testing.T) {
 	producer.createTopic(t, topic, partitions)
 
 	counts := map[string]int64{}
-	var changelogRecords int64
 	for _, text := range []string{"to be or not to be", "to see or to do"} {
+		changelogRecords := int64(len(counts)) // one for each word
+		if changelogRecords > 0 {
+			const changelog = "word-count-counts-changelog"
+			table := newTableClient(t, endpoint)
+			for partition := range int32(partitions) {
+				table.putTombstones(changelog, partition, 10)
+			}
+			table.compact(changelog)
+		}
 		var records []drivers.Record
 		for i, word := range strings.Fields(text) {
 			records = append(records, drivers.Record{
@@ -128,7 +198,6 @@ func TestStreamsRestoresItsState(t *testing.T) {
 			t.Fatalf("got the counts %v after restoring %d records, want %v and %d",
 				result.Counts, result.Restored, counts, changelogRecords)
 		}
-		changelogRecords += int64(len(records))
 	}
 }
 
