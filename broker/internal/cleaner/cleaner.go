@@ -201,6 +201,9 @@ func (c *Cleaner) runJobs(ctx context.Context, t *task, memoryBytes int64) error
 		if err := w.RefreshOffCore(ctx); err != nil {
 			return err
 		}
+		if err := c.repairDirectory(ctx, w, memoryBytes); err != nil {
+			return err
+		}
 		plan, err := newPlan(w)
 		if err != nil {
 			return err

@@ -26,6 +26,8 @@ const (
 	stepBytesPerChunk = 1 << 10
 	// A step also ends when it has read stepReadFactor times as much, so that it frees space early.
 	stepReadFactor = 16
+	// Steps are shorter on a full disk, where each must fit into the rest of the lane's active segment.
+	fullDiskStepDivisor = 16
 )
 
 // errOutdated ends a pass whose shard has got other settings or another leader.
@@ -134,17 +136,27 @@ func (p *pass) rewrite(ctx context.Context, end record.Offset) error {
 		p.output = slices.Clone(d.Chunks[first:d.FirstWritten])
 		from = d.Chunks[d.FirstWritten].From
 	}
+	var uncommittedEnd record.Offset // of the step's blocks, or 0 if the step cannot be committed
 	err := p.scan(ctx, from, end, func(b *block) error {
+		uncommittedEnd = 0
 		if err := p.copySurvivors(ctx, b); err != nil {
 			return err
 		}
 		p.stepReadBytes += b.bytes()
 		stepBytes := max(p.cleaner.config.StepBytes, stepBytesPerChunk*max(len(p.output), len(d.Chunks)))
+		if p.log.WAL().DiskFullOffCore() {
+			stepBytes /= fullDiskStepDivisor
+		}
 		if b.end < end && (p.stepWrittenBytes >= stepBytes || p.stepReadBytes >= stepReadFactor*stepBytes) {
 			return p.commit(ctx, b.end, d.PassMicros)
 		}
+		uncommittedEnd = b.end
 		return nil
 	})
+	if err != nil && uncommittedEnd > 0 && ctx.Err() == nil && !errors.Is(err, errOutdated) {
+		// Otherwise every retry would write the chunks before an unreadable chunk again, and never free them.
+		_ = p.commit(ctx, uncommittedEnd, d.PassMicros) // err is the cause to report
+	}
 	if err == nil {
 		err = p.commit(ctx, end, p.NowMicros)
 	}

@@ -6,6 +6,10 @@ import (
 	"felix/wal/record"
 )
 
+// BoundWrites is how often a new end of a history is written. Recovery skips a corrupt batch in the active segment, so
+// with a single write, one flipped bit would make the whole history look trimmed.
+const BoundWrites = 2
+
 // Bounds locates the history of a shard. Without a history, Start and End equal LiveStart.
 type Bounds struct {
 	Exists     bool
@@ -31,4 +35,15 @@ func BoundsOf(live wal.SnapshotShard) Bounds {
 func ReadBounds(lane *wal.Lane, id uint64) Bounds {
 	live, _ := lane.ShardSnapshotOffCore(id)
 	return BoundsOf(live)
+}
+
+// IsSlot reports whether a snapshot slot describes a history.
+func IsSlot(slot wal.SnapshotSlot) bool {
+	return IsBoundSlot(slot) || slot.Slot == model.SlotHistoryDirectory
+}
+
+// IsBoundSlot reports whether a snapshot slot holds a bound of a history. Such a slot has no value, so it can be
+// copied from a wal.Snapshot even after retention has replaced it.
+func IsBoundSlot(slot wal.SnapshotSlot) bool {
+	return slot.Slot == model.SlotHistoryStart || slot.Slot == model.SlotHistoryEnd
 }

@@ -15,6 +15,9 @@ const MaxAttempts = 16
 // ErrChanging is returned after MaxAttempts.
 var ErrChanging = errors.New("compaction keeps replacing the records that are being read; retry")
 
+// UnreadableDirectory is the reason in the *wal.CorruptionError for a directory.
+const UnreadableDirectory = "the directory of the compacted records is unreadable"
+
 // A Cache holds the decoded directory of one shard. It is safe for concurrent use, and the zero value is empty.
 type Cache struct {
 	latest atomic.Pointer[cachedDirectory]
@@ -39,19 +42,21 @@ func (c *Cache) Load(lane *wal.Lane, id uint64) (b Bounds, _ *Directory, _ error
 		if cached := c.latest.Load(); cached != nil && cached.lane == lane && cached.revision == b.Revision {
 			return b, cached.Directory, nil
 		}
+		firstPosition, _, _ := lane.RangeOffCore(id | model.CleanedLogIDBit)
 		value, revision, ok, err := lane.ReadSnapshotSlotOffCore(id, model.SlotHistoryDirectory)
-		if ok && revision != record.Offset(b.Revision) {
+		if ok && revision != record.Offset(b.Revision) || ReadBounds(lane, id) != b {
 			continue
 		}
 		if _, isCorrupt := errors.AsType[*wal.CorruptionError](err); err != nil && !isCorrupt {
 			return b, nil, err
 		}
 		d, err := ParseDirectory(value)
-		if b.Start == b.End && err != nil { // a trim has discarded the unreadable history
+		// Recovery skips a corrupt slot in the active segment, which leaves the previous directory.
+		isUsable := err == nil && d.End >= b.End && d.FirstPosition(b.Start) >= firstPosition
+		if b.Start == b.End && !isUsable { // a trim has discarded the unreadable history
 			d = NewDirectory(nil, b.End, 0)
-		} else if err != nil || d.End < b.End {
-			return b, nil, &wal.CorruptionError{Shard: id, From: b.Start, To: b.End,
-				Reason: "the directory of the compacted records is unreadable"}
+		} else if !isUsable {
+			return b, nil, &wal.CorruptionError{Shard: id, From: b.Start, To: b.End, Reason: UnreadableDirectory}
 		}
 		c.latest.Store(&cachedDirectory{d, lane, b.Revision})
 		return b, d, nil

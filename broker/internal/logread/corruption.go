@@ -16,6 +16,7 @@ const maxTrackedCorruptions = 100
 type corruption struct {
 	lane *wal.Lane
 	*wal.CorruptionError
+	revision uint64 // of the shard's directory at that time
 }
 
 // A corruptionList holds the corrupt ranges that a core's reads have found. It is safe for
@@ -35,7 +36,7 @@ func (r *corruptionList) add(lane *wal.Lane, found *wal.CorruptionError, name st
 		return d.Shard == found.Shard && d.From < found.To && found.From < d.To
 	})
 	if !known && found.From < found.To && len(r.ranges) < maxTrackedCorruptions {
-		r.ranges = append(r.ranges, corruption{lane, found})
+		r.ranges = append(r.ranges, corruption{lane, found, history.ReadBounds(lane, found.Shard).Revision})
 	}
 }
 
@@ -47,7 +48,9 @@ func (s *Scheduler) Corruptions() (list []*wal.CorruptionError) {
 	defer r.mu.Unlock()
 	r.ranges = slices.DeleteFunc(r.ranges, func(d corruption) bool {
 		stored, known := d.lane.ShardSnapshotOffCore(d.Shard)
-		return !known || history.BoundsOf(stored).Start >= d.To
+		bounds := history.BoundsOf(stored)
+		isRebuilt := d.Reason == history.UnreadableDirectory && bounds.Revision != d.revision
+		return !known || bounds.Start >= d.To || isRebuilt
 	})
 	for _, d := range r.ranges {
 		list = append(list, d.CorruptionError)

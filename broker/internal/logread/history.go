@@ -168,6 +168,16 @@ func (c *Cursor) readChunk(chunk history.Chunk) ([]history.Run, error) {
 	return nil, corrupt
 }
 
+// LoadChunkAt is like LoadChunk without a directory. It returns the errors of the cleaned log unchanged.
+func (c *Cursor) LoadChunkAt(position record.Offset) ([]history.Run, error) {
+	c.dropDecoded()
+	data, err := c.readCleanedRecord(position)
+	if err != nil {
+		return nil, err
+	}
+	return history.ParseChunk(nil, data)
+}
+
 // readCleanedRecord returns the decoded record at a position of the cleaned log.
 func (c *Cursor) readCleanedRecord(position record.Offset) ([]byte, error) {
 	if c.chunks == nil {

@@ -16,7 +16,7 @@ import (
 // This file lets package cleaner replace the start of the live log with a history; see package history.
 
 // ErrHistoryPaused is returned by a HistoryWriter while the shard's logs must keep their data.
-var ErrHistoryPaused = errors.New("a backup, a move or another replica is copying the shard")
+var ErrHistoryPaused = errors.New("a backup or a move is copying the shard")
 
 // ErrHistoryTrimmed is returned for a directory whose offsets a trim has deleted.
 var ErrHistoryTrimmed = errors.New("the records were trimmed during their compaction")
@@ -156,8 +156,10 @@ func (w *HistoryWriter) CommitOffCore(ctx context.Context, d *history.Directory)
 			}
 			hasDirectory = true
 		}
-		if err := write.SetSlot(log.id, model.SlotHistoryEnd, uint64(d.End)); err != nil {
-			return err
+		for range history.BoundWrites {
+			if err := write.SetSlot(log.id, model.SlotHistoryEnd, uint64(d.End)); err != nil {
+				return err
+			}
 		}
 		log.historyEnd = d.End
 		return log.releaseReplaced(write, d)
