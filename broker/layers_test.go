@@ -88,14 +88,14 @@ broker/api:            broker/rbac broker/health
 ~groups/groupstest:    core ~shard ~groups
 ~catalog:              core/intrusive core/pace core wal/record wal netio/flow fanout replicate
                        replicate/placement broker/rbac broker/health ~model ~fair ~quota ~shard ~inspect ~kv
-~mover:                core/pace core wal netio/flow ~model ~lane ~route ~shard ~catalog
+~mover:                core/pace core wal netio/flow ~model ~lane ~route ~shard ~catalog ~history
 ~mover/movetest:       core ~model ~shard ~shard/shardtest ~catalog ~mover
 ~cluster:              core/pace wal/record wal netio/flow replicate replicate/placement replicate/peer
-                       broker/health broker/api ~model ~clocks ~route ~shard ~catalog ~mover
+                       broker/health broker/api ~model ~clocks ~route ~shard ~catalog ~mover ~history
 ~balancer:             wal/record replicate/placement replicate/balance broker/health ~shard ~inspect ~catalog
                        ~cluster
 ~datadir:              affinity/platform core/pace core wal/record wal replicate broker/health ~model ~meter
-                       ~shard ~catalog
+                       ~shard ~catalog ~history
 ~coordinator/classic:  wal/record
 ~coordinator/consumer: wal/record
 ~coordinator:          core/pace wal/record netio/flow ~model ~fair ~quota ~cache ~shard ~inspect ~kv ~catalog
@@ -123,7 +123,7 @@ broker:                affinity/platform affinity affinity/machine core/pace cor
                        netio/sockets netio/flow netio fanout replicate/placement replicate/peer broker/rbac
                        broker/health broker/api ~model ~quota ~auth ~auth/jwks ~clocks ~route ~logread ~shard
                        ~kv ~groups ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka
-                       ~admin ~monitor ~storage ~cleaner
+                       ~admin ~monitor ~storage ~cleaner ~history
 broker/brokertest:     netio/sockets broker
 client/clienttest:     affinity/platform netio/memnet client broker broker/brokertest
 client/examples:

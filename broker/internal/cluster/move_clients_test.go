@@ -77,7 +77,9 @@ func (b *history) shardMover() {
 
 // moveRandomShard starts the move of a random shard to a random lane, and sometimes cancels it. Either may fail.
 func (p *process) moveRandomShard(rng *rand.Rand) {
-	names := []string{"long", "long", "long", "short", "cache", "doomed", "memory", jobStream, jobStream}
+	names := []string{
+		"long", "long", "long", "short", "cache", "doomed", "memory", jobStream, jobStream, tableStream, tableStream,
+	}
 	stream := p.stream(names[rng.IntN(len(names))])
 	if stream == nil {
 		return
@@ -206,7 +208,7 @@ func (p *process) unfinishedMove() string {
 		}
 		for _, stored := range lane.Log().SnapshotOffCore().Shards {
 			stream, index, generation := model.ParseStorageID(stored.ID)
-			if stream != 0 && !current[stored.ID&^model.ChangelogIDBit] {
+			if stream != 0 && !current[stored.ID&^model.LogIDBits] {
 				return fmt.Sprintf("lane %d stores generation %d of shard %d of stream %d: %+v",
 					placed.ID, generation, index, stream, stored)
 			}

@@ -39,6 +39,10 @@ func (w *world) restartOthers(m *machine) {
 // recoverAlone loses all other machines, and recovers the cluster on survivor. It returns the offset below
 // which the preview calls the first shard of the stream "long" intact.
 func (w *world) recoverAlone(survivor *machine) record.Offset {
+	return w.recoverStreamAlone(survivor, "long")
+}
+
+func (w *world) recoverStreamAlone(survivor *machine, stream string) record.Offset {
 	var lost []string
 	for _, m := range w.machines {
 		w.powerCut(m)
@@ -54,10 +58,10 @@ func (w *world) recoverAlone(survivor *machine) record.Offset {
 	w.must(err)
 	intact, err := p.node.IntactOffsets(p.ctx, step)
 	w.must(err)
-	promised := intact[p.shard("long", 0).ID()]
+	promised := intact[p.shard(stream, 0).ID()]
 	_, _, err = p.node.Recover(p.ctx, lost, false)
 	w.must(err)
-	w.eventually("the shard is served", func() bool { return p.shard("long", 0).ServedLocally() })
+	w.eventually("the shard is served", func() bool { return p.shard(stream, 0).ServedLocally() })
 	return promised
 }
 

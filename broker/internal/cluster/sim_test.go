@@ -82,6 +82,7 @@ func randomFaults(w *world, b *history) {
 	b.startClients()
 	b.locker()
 	jobs := b.startJobs()
+	table := b.startTable()
 	b.startShardChanges()
 	w.waitUpTo(time.Second)
 	b.pickMachineDuringMove()
@@ -122,7 +123,9 @@ func randomFaults(w *world, b *history) {
 	}
 	b.stopClientsAndVerify()
 	jobs.verify()
+	table.awaitCompacted()
 	b.verifyPurged()
+	table.verifyPurged()
 	b.verifyShardsChanged()
 }
 

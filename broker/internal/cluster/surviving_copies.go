@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/history"
 	"felix/broker/internal/model"
 	"felix/broker/internal/mover"
 	"felix/broker/internal/shard"
@@ -31,12 +32,14 @@ type listRequest struct {
 type storedCopy struct {
 	Lane     uint64             `json:"lane"`
 	ID       uint64             `json:"id"`       // storage ID
-	Snapshot []byte             `json:"snapshot"` // the shard and its changelog, as an encoded wal.Snapshot
+	Snapshot []byte             `json:"snapshot"` // the shard's logs, as an encoded wal.Snapshot
 	Missing  []wal.MissingRange `json:"missing,omitempty"`
 
 	// findCopies sets the remaining fields.
-	node               NodeID
-	records, changelog wal.SnapshotShard
+	node                        NodeID
+	records, cleaned, changelog wal.SnapshotShard
+
+	losesHistory bool // set by chooseSource if the shard would lose the records that were compacted by key
 }
 
 // originalID returns the storage ID that a shard had before its first move. Later generations have higher IDs.
@@ -64,7 +67,7 @@ func (n *Node) listCopies(ctx context.Context, r *listRequest) (copies []storedC
 		logs := map[uint64][]wal.SnapshotShard{}
 		for _, stored := range log.SnapshotOffCore().Shards {
 			if _, isWanted := slices.BinarySearch(r.Shards, originalID(stored.ID)); isWanted {
-				id := stored.ID &^ model.ChangelogIDBit
+				id := stored.ID &^ model.LogIDBits
 				logs[id] = append(logs[id], stored)
 			}
 		}
@@ -84,11 +87,11 @@ func (n *Node) isAboutToOpen(lane *placement.Lane) bool {
 	return want != nil && want.Role == placement.RoleVoter && (c.id != want.ID || c.bootstrapRevision < lane.BootstrapRevision)
 }
 
-// groupByShard groups ranges by storage ID. The ranges of a changelog count as those of its shard.
+// groupByShard groups ranges by storage ID. All logs of a shard form one group.
 func groupByShard(ranges []wal.MissingRange) map[uint64][]wal.MissingRange {
 	groups := map[uint64][]wal.MissingRange{}
 	for _, r := range ranges {
-		id := r.Shard &^ model.ChangelogIDBit
+		id := r.Shard &^ model.LogIDBits
 		groups[id] = append(groups[id], r)
 	}
 	return groups
@@ -127,9 +130,12 @@ func (c *storedCopy) parseSnapshot() error {
 		return fmt.Errorf("parse the copy of a shard in lane %d: %w", c.Lane, err)
 	}
 	for _, log := range snapshot.Shards {
-		if log.ID == c.ID {
+		switch log.ID {
+		case c.ID:
 			c.records = log
-		} else {
+		case c.ID | model.CleanedLogIDBit:
+			c.cleaned = log
+		default:
 			c.changelog = log
 		}
 	}
@@ -177,14 +183,18 @@ func chooseSource(s *shard.Shard, incomplete storedCopy, copies []storedCopy) (b
 		if len(c.Missing) > 0 || c.changelog.End < incomplete.changelog.End {
 			c.changelog = wal.SnapshotShard{}
 		}
+		c.fitHistory(incomplete)
 		if len(c.Missing) > 0 {
 			c.records.End = c.intactEnd(max(c.records.Start, incomplete.records.End))
 			c.records.Slots = slices.DeleteFunc(slices.Clone(c.records.Slots), func(slot wal.SnapshotSlot) bool {
-				return slot.Offset > c.records.End || !c.hasSlot(slot)
+				return !history.IsSlot(slot) && (slot.Offset > c.records.End || !c.hasSlot(slot))
 			})
 		}
 		isBetter := c.records.End > best.records.End || c.records.End == best.records.End && c.changelog.End >= best.changelog.End
-		if isBetter && c.records.End >= incomplete.records.End {
+		if best.ID != 0 && c.losesHistory != best.losesHistory {
+			isBetter = best.losesHistory // the history holds keys of any age
+		}
+		if isBetter && c.records.End >= incomplete.end() {
 			best = c
 		}
 	}
@@ -195,7 +205,7 @@ func chooseSource(s *shard.Shard, incomplete storedCopy, copies []storedCopy) (b
 func (n *Node) fetchFromCopy(c storedCopy, id uint64, ranges []wal.MissingRange) ([]byte, error) {
 	ranges = slices.Clone(ranges[:min(len(ranges), MaxRangesPerFetch)])
 	for i := range ranges {
-		ranges[i].Shard = c.ID | ranges[i].Shard&model.ChangelogIDBit
+		ranges[i].Shard = c.ID | ranges[i].Shard&model.LogIDBits
 	}
 	chunk, err := n.call(n.ctx, c.node, rpcRequest{FetchRecords: &fetchRequest{Lane: c.Lane, Ranges: ranges}}, nil)
 	if len(chunk) == 0 {
@@ -206,7 +216,7 @@ func (n *Node) fetchFromCopy(c storedCopy, id uint64, ranges []wal.MissingRange)
 	}
 	var batches []wal.Batch
 	for b := range wal.Batches(chunk) {
-		b.Shard = id | b.Shard&model.ChangelogIDBit
+		b.Shard = id | b.Shard&model.LogIDBits
 		batches = append(batches, *b)
 	}
 	return wal.EntryData(batches...), nil
@@ -221,9 +231,9 @@ func (n *Node) completeCopy(s *shard.Shard) error {
 	copies := found[originalID(s.ID())]
 	source := chooseSource(s, currentCopy(s, copies, n.Self), copies)
 	var logs []wal.SnapshotShard
-	for _, log := range []wal.SnapshotShard{source.records, source.changelog} {
+	for _, log := range []wal.SnapshotShard{source.records, source.cleaned, source.changelog} {
 		if log.ID != 0 {
-			log.ID = s.ID() | log.ID&model.ChangelogIDBit
+			log.ID = s.ID() | log.ID&model.LogIDBits
 			logs = append(logs, log)
 		}
 	}
@@ -313,7 +323,10 @@ func (p RecoveryPreview) addShard(s *shard.Shard, copies []storedCopy, node Node
 
 	end, hasSlots := survivingPart(current.records, copies)
 	if isCutOff && end == current.records.End {
-		end = max(end, source.records.End)
+		end = max(current.end(), source.records.End)
+	}
+	if isCutOff && source.losesHistory || !current.historySurvives(copies...) {
+		end = 0 // the history holds keys of any age
 	}
 	p[s.ID()] = end
 	if s.Stream().Config.Kind == model.KindCache {

@@ -19,6 +19,7 @@ import (
 
 	"felix/broker/internal/balancer"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/cleaner"
 	"felix/broker/internal/clocks"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/coordinator"
@@ -108,6 +109,7 @@ type process struct {
 	catalog  *catalog.Catalog
 	node     *cluster.Node
 	balancer *balancer.Balancer
+	cleaner  *cleaner.Cleaner
 	started  chan struct{}
 	readers  sync.WaitGroup
 	movers   sync.WaitGroup
@@ -247,7 +249,7 @@ func (w *world) boot(m *machine) *process {
 	return p
 }
 
-// startMover runs the balancer and a mover. The mover copies at the lowest permitted rate, which makes the
+// startMover runs the balancer, a cleaner and a mover. The mover copies at the lowest permitted rate, which makes the
 // copies long enough to be interrupted.
 func (p *process) startMover() {
 	start, isStandalone := time.Now(), p.node == nil
@@ -255,7 +257,13 @@ func (p *process) startMover() {
 		Catalog: p.catalog, Hosts: p.hosts, BytesPerSec: func() int64 { return 4 << 20 },
 		Elapsed: func() time.Duration { return time.Since(start) + 1 }, Log: slog.New(moveObserver{slog.DiscardHandler, p}),
 	})
-	for _, run := range []func(context.Context){m.Run, p.balancer.Run} {
+	p.cleaner = cleaner.New(cleaner.Config{
+		Hosts: p.hosts, ChunkBytes: 1 << 10, StepBytes: 2 << 10,
+		MemoryBytes: func() int64 { return 4 << 10 },
+		BytesPerSec: func() int64 { return 200 << 10 },
+		Elapsed:     func() time.Duration { return time.Since(start) + 1 },
+	})
+	for _, run := range []func(context.Context){m.Run, p.balancer.Run, p.cleaner.Run} {
 		p.movers.Go(func() {
 			if !isStandalone {
 				<-p.started

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"felix/broker/internal/history"
 	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
@@ -124,6 +125,9 @@ func (c *Copy) copyRound(ctx context.Context, step string, pace func(bytes int) 
 		return err
 	}
 	isFinal := step == stepFence
+	if err := c.copyHistory(ctx, source.Shards, pace); err != nil {
+		return err
+	}
 	for _, log := range source.Shards {
 		if err := c.copyRecords(ctx, log, pace); err != nil {
 			return err
@@ -136,6 +140,41 @@ func (c *Copy) copyRound(ctx context.Context, step string, pace func(bytes int) 
 		c.add(&wal.Batch{Kind: wal.KindSnapshotSlot, Shard: c.source.ID(), Slot: model.SlotCopyComplete})
 	}
 	return c.write(ctx)
+}
+
+// copyHistory copies the records that were compacted by key, in the order in which the cleaner commits them. A copy that
+// a recovery cuts off then never has a live log without its history, or a directory without its chunks.
+func (c *Copy) copyHistory(ctx context.Context, logs []wal.SnapshotShard, pace func(int) error) error {
+	var live wal.SnapshotShard
+	for _, log := range logs {
+		switch log.ID & model.LogIDBits {
+		case 0:
+			live = log
+		case model.CleanedLogIDBit:
+			if err := c.copyRecords(ctx, log, pace); err != nil {
+				return err
+			}
+		}
+	}
+	for _, number := range []uint8{model.SlotHistoryStart, model.SlotHistoryDirectory, model.SlotHistoryEnd} {
+		i := slices.IndexFunc(live.Slots, func(slot wal.SnapshotSlot) bool { return slot.Slot == number })
+		if i < 0 || slices.Contains(c.copyOf(live.ID).Slots, live.Slots[i]) {
+			continue
+		}
+		slot := live.Slots[i]
+		wanted := wal.SnapshotShard{ID: live.ID, Slots: []wal.SnapshotSlot{slot}}
+		if history.IsBoundSlot(slot) {
+			for range history.BoundWrites {
+				c.add(&wal.Batch{Kind: wal.KindSnapshotSlot, Shard: live.ID, Slot: number, Base: slot.Offset})
+			}
+		} else if err := c.copySlots(ctx, wanted, false, pace); err != nil {
+			return err
+		}
+		if !slices.Contains(c.copyOf(live.ID).Slots, slot) {
+			return c.gapError(wal.MissingRange{Shard: live.ID, From: slot.Offset, Slot: number})
+		}
+	}
+	return nil
 }
 
 func (c *Copy) callSourceLeader(ctx context.Context, step string, ranges []wal.MissingRange) ([]byte, error) {
@@ -202,6 +241,9 @@ func (c *Copy) copyRecords(ctx context.Context, source wal.SnapshotShard, pace f
 func (c *Copy) gapError(gap wal.MissingRange) error {
 	gap.To = 0
 	err := fmt.Errorf("offset %d is unreadable in lane %d", gap.From, c.source.Lane().ID())
+	if gap.Shard&model.CleanedLogIDBit != 0 || gap.Slot == model.SlotHistoryDirectory {
+		err = fmt.Errorf("compacted records are unreadable in lane %d", c.source.Lane().ID())
+	}
 	if gap == c.lastGap {
 		return fmt.Errorf("%w: %w; see `felix doctor` for the corruption and its remedy", ErrCannotCopy, err)
 	}
@@ -308,7 +350,7 @@ func CompleteCopy(
 ) error {
 	if len(logs) == 0 {
 		stored, _ := s.Lane().Log().ShardSnapshotOffCore(s.ID())
-		first := s.Stream().FirstOffset()
+		first := max(s.Stream().FirstOffset(), history.BoundsOf(stored).End)
 		logs = []wal.SnapshotShard{{ID: s.ID(), Start: max(stored.Start, first), End: max(stored.End, first)}}
 	}
 	c := NewCopy(s, s.Lane(), s.Placement().Generation)
