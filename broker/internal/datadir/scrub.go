@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/core/pace"
 	"felix/replicate"
 	"felix/wal"
@@ -71,12 +72,20 @@ func (s *Store) appendScrubFindings(known []corruption) []corruption {
 			affected := []wal.ShardRange{{Shard: f.Shard, To: f.To}}
 			isSame := func(c corruption) bool { return slices.Equal(c.affectedRanges, affected) }
 			switch {
+			case f.Slot == model.SlotHistoryDirectory:
+				text := fmt.Sprintf("%s: the directory of the compacted records is corrupt %s, "+
+					"or run `felix storage compact` to write it again", name, where)
+				known = append(known, corruption{description: text})
+			case f.Shard&model.CleanedLogIDBit != 0:
+				affected[0].From = f.From
+				text := fmt.Sprintf("%s are corrupt %s", name, where)
+				known = append(known, corruption{description: text, affectedRanges: affected})
 			case f.Slot != 0:
 				text := fmt.Sprintf("%s: snapshot slot %d is corrupt %s", name, f.Slot, where)
 				known = append(known, corruption{description: text})
 			case !slices.ContainsFunc(known, isSame):
 				text := fmt.Sprintf("%s: offsets [%d, %d) are corrupt %s", name, f.From, f.To, where)
-				known = append(known, corruption{text, affected})
+				known = append(known, corruption{description: text, affectedRanges: affected})
 			}
 		}
 	}

@@ -19,6 +19,7 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/history"
 	"felix/broker/internal/meter"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
@@ -114,6 +115,7 @@ type LaneStats struct {
 
 // A corruption is an unreadable part of the log, with the affected records if they are known.
 type corruption struct {
+	isFromRead     bool // see rangeLocator.retainedEnd
 	description    string
 	affectedRanges []wal.ShardRange
 }
@@ -484,7 +486,7 @@ func (s *Store) reportRecovery(id uint64, r *wal.Recovered, state *catalog.State
 		text := d.Describe(state.LogShardName)
 		s.log.Error("log: found corruption; reads of the lost records fail, and all other records are served",
 			"corruption", text)
-		s.corruptions = append(s.corruptions, corruption{text, d.Shards})
+		s.corruptions = append(s.corruptions, corruption{description: text, affectedRanges: d.Shards})
 	}
 	s.reportLostLane(id, r.Shards, state)
 }
@@ -537,7 +539,8 @@ func (s *Store) Corruptions() (texts []string) {
 	for _, host := range s.config.Hosts {
 		for _, d := range host.Reads().Corruptions() {
 			text := strings.TrimPrefix(d.Error(), "wal: ")
-			found = append(found, corruption{text, []wal.ShardRange{{Shard: d.Shard, To: d.To}}})
+			affected := []wal.ShardRange{{Shard: d.Shard, To: d.To}}
+			found = append(found, corruption{description: text, affectedRanges: affected, isFromRead: true})
 		}
 	}
 	found = s.appendScrubFindings(found)
@@ -547,7 +550,7 @@ func (s *Store) Corruptions() (texts []string) {
 	if found == nil {
 		return nil
 	}
-	lanes := s.localLanes()
+	locator := rangeLocator{s.localLanes(), map[uint64]*history.Cache{}}
 	streams := map[uint64]*shard.Stream{}
 	for stream := range s.catalog.EachStream {
 		streams[stream.ID] = stream
@@ -555,17 +558,15 @@ func (s *Store) Corruptions() (texts []string) {
 	for _, c := range found {
 		retained := len(c.affectedRanges) == 0
 		for _, r := range c.affectedRanges {
-			if !slices.ContainsFunc(lanes, func(lane openLane) bool {
-				start, _, known := lane.RangeOffCore(r.Shard)
-				return known && start < r.To
-			}) {
+			end := locator.retainedEnd(r, c.isFromRead)
+			if end == 0 {
 				continue
 			}
 			retained = true
 			id, index, isState := DecodeLogShardID(r.Shard)
 			if streams[id] != nil && !isState {
 				name := StreamName(streams[id])
-				flags := fmt.Sprintf(" --shard %d --before %d", index, r.To)
+				flags := fmt.Sprintf(" --shard %d --before %d", index, end)
 				c.description += "; to delete these and all earlier records, run `" +
 					name.FormatCLICommand("stream trim", flags, name.Stream) + "`"
 			}
