@@ -21,6 +21,8 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/datadir"
+	"felix/broker/internal/history"
+	"felix/broker/internal/model"
 	"felix/broker/internal/route"
 	"felix/wal"
 	"felix/wal/record"
@@ -119,11 +121,13 @@ func (b *Broker) Backup(ctx context.Context, w io.Writer) error {
 // snapshot of the catalog that names only lanes and copies of shards that were written.
 func (b *Broker) backUpLanes(ctx context.Context, w io.Writer) (snapshot []byte, err error) {
 	written := backedUpLanes{}
+	guard := newHistoryGuard(b)
 	pending := b.dataLaneIDs()
+	var cause error
 	for range maxBackupAttempts {
 		for _, id := range pending {
 			moved := movedShards(b.catalog.MovedShards())
-			if err := b.backUpLaneWithRetries(ctx, w, id, moved); err != nil {
+			if err := b.backUpLaneWithRetries(ctx, w, id, moved, guard); err != nil {
 				return nil, err
 			}
 			written.add(id, moved)
@@ -134,11 +138,16 @@ func (b *Broker) backUpLanes(ctx context.Context, w io.Writer) (snapshot []byte,
 		// The lanes and the moves are read after the snapshot, so they include all changes that it has.
 		snapshot = b.catalog.Snapshot()
 		pending = written.pending(b.dataLaneIDs(), b.catalog.MovedShards())
+		cause = errShardsKeepMoving
+		if len(pending) == 0 {
+			pending = guard.changedLanes(ctx)
+			cause = history.ErrChanging
+		}
 		if len(pending) == 0 {
 			return snapshot, nil
 		}
 	}
-	return nil, errShardsKeepMoving
+	return nil, cause
 }
 
 // dataLaneIDs returns the lanes of the cluster, or of the standalone broker.
@@ -155,9 +164,11 @@ func (b *Broker) dataLaneIDs() (ids []uint64) {
 // backUpLaneWithRetries calls backUpLane, and retries if the lane has no leader or has deleted data
 // before the backup could read it. The pauses between the attempts add up to more than the duration
 // of an election.
-func (b *Broker) backUpLaneWithRetries(ctx context.Context, w io.Writer, id uint64, moved movedShards) error {
+func (b *Broker) backUpLaneWithRetries(
+	ctx context.Context, w io.Writer, id uint64, moved movedShards, guard *historyGuard,
+) error {
 	for attempt := 1; ; attempt++ {
-		err := b.backUpLane(ctx, w, id, moved)
+		err := b.backUpLane(ctx, w, id, moved, guard)
 		retryable := errors.Is(err, errBackupDataUnavailable) || errors.Is(err, route.ErrNoLeader)
 		if !retryable || attempt == maxBackupAttempts {
 			return err
@@ -189,14 +200,15 @@ func (b *Broker) snapshotLane(ctx context.Context, id uint64) (*wal.Snapshot, cl
 }
 
 // backUpLane writes the frames of a lane's file. Of each shard, it includes only the generation in moved.
-func (b *Broker) backUpLane(ctx context.Context, w io.Writer, id uint64, moved movedShards) error {
-	snapshot, fetch, err := b.snapshotLane(ctx, id)
+func (b *Broker) backUpLane(ctx context.Context, w io.Writer, id uint64, moved movedShards, guard *historyGuard) error {
+	snapshot, fetch, err := guard.snapshotLane(ctx, id)
 	if err := cmp.Or(err, writeBackupFrame(w, backupFrameFileStart, []byte(datadir.LaneName(id)))); err != nil {
 		return err
 	}
 	snapshot.Shards = slices.DeleteFunc(snapshot.Shards, moved.isOtherGeneration)
 	backup := laneBackup{
 		w: w, id: id, fetch: fetch, shardName: b.catalog.LogShardName, starts: make(map[uint64]record.Offset),
+		compacted: b.compactedShards(snapshot),
 	}
 	if err := backup.writeData(ctx, snapshot, b.catalog.IsChangelog); err != nil {
 		return err
@@ -220,22 +232,30 @@ type laneBackup struct {
 	id        uint64
 	fetch     cluster.RangeFetcher
 	shardName func(shardID uint64) string
+	compacted map[uint64]bool // see Broker.compactedShards
 	// starts has an entry for each stream shard of which the lane no longer had some records. The
 	// value is the offset after the last such record.
 	starts map[uint64]record.Offset
 }
 
 // writeData writes the data that snapshot lists. It sends the shortest-lived data first: snapshot
-// slots, then the changelogs of caches and consumer groups, and then the records of streams. Each of
-// these is read in log order.
+// slots, then the changelogs of caches and consumer groups, then the streams that are compacted by key,
+// and then the other streams. Each of these is read in log order.
 func (lb *laneBackup) writeData(ctx context.Context, snapshot *wal.Snapshot, isChangelog func(uint64) bool) error {
-	var streamSlots, changelogSlots, changelogs, streams []wal.MissingRange
+	var streamSlots, changelogSlots, changelogs, compacted, streams []wal.MissingRange
+	var bounds []wal.Batch
 	for _, s := range snapshot.Shards {
 		slots, records := &streamSlots, &streams
 		if isChangelog(s.ID) {
 			slots, records = &changelogSlots, &changelogs
+		} else if lb.compacted[s.ID&^model.LogIDBits] {
+			records = &compacted
 		}
 		for _, slot := range s.Slots {
+			if history.IsBoundSlot(slot) {
+				bounds = append(bounds, wal.Batch{Kind: wal.KindSnapshotSlot, Shard: s.ID, Slot: slot.Slot, Base: slot.Offset})
+				continue
+			}
 			*slots = append(*slots, wal.MissingRange{Shard: s.ID, From: slot.Offset, Slot: slot.Slot})
 		}
 		if s.Start < s.End {
@@ -244,19 +264,34 @@ func (lb *laneBackup) writeData(ctx context.Context, snapshot *wal.Snapshot, isC
 	}
 	// The slots of streams go first, because pausing compaction protects only those of changelogs.
 	for _, ranges := range [][]wal.MissingRange{streamSlots, changelogSlots, changelogs} {
-		if err := lb.writeRanges(ctx, ranges, false); err != nil {
+		if err := lb.writeRanges(ctx, ranges, lostToCompaction); err != nil {
 			return err
 		}
 	}
-	return lb.writeRanges(ctx, streams, true)
+	if err := lb.writeRanges(ctx, compacted, lostToCompaction|lostToTrims); err != nil {
+		return err
+	}
+	for batches := range slices.Chunk(bounds, cluster.MaxRangesPerFetch) {
+		if err := writeBackupFrame(lb.w, backupFrameData, wal.EntryData(batches...)); err != nil {
+			return err
+		}
+	}
+	return lb.writeRanges(ctx, streams, lostToTrims)
 }
 
-// writeRanges fetches and writes ranges. If mayBeTrimmed is true, it records unavailable data in
-// lb.starts. Otherwise it pauses compaction, and unavailable data is an error.
-func (lb *laneBackup) writeRanges(ctx context.Context, ranges []wal.MissingRange, mayBeTrimmed bool) error {
+// lossCauses is the set of reasons for which data can disappear before the backup reads it.
+type lossCauses uint8
+
+const (
+	lostToCompaction lossCauses = 1 << iota // the backup pauses compaction
+	lostToTrims                             // the backup records unavailable data for acceptTrims instead of failing
+)
+
+// writeRanges fetches and writes ranges.
+func (lb *laneBackup) writeRanges(ctx context.Context, ranges []wal.MissingRange, causes lossCauses) error {
 	for remaining := range slices.Chunk(ranges, cluster.MaxRangesPerFetch) {
 		for len(remaining) > 0 {
-			data, err := lb.fetch(remaining, !mayBeTrimmed)
+			data, err := lb.fetch(remaining, causes&lostToCompaction != 0)
 			if err := cmp.Or(err, ctx.Err(), wal.CheckBatches(data)); err != nil {
 				return err
 			}
@@ -274,7 +309,7 @@ func (lb *laneBackup) writeRanges(ctx context.Context, ranges []wal.MissingRange
 				}
 			}
 			for _, gap := range gaps {
-				if !mayBeTrimmed {
+				if causes&lostToTrims == 0 {
 					return lb.unavailable(gap.Shard)
 				}
 				lb.starts[gap.Shard] = gap.To
@@ -285,10 +320,12 @@ func (lb *laneBackup) writeRanges(ctx context.Context, ranges []wal.MissingRange
 }
 
 // acceptTrims advances the shards of snapshot past their unavailable records. It fails unless
-// current, a later snapshot of the lane, shows that those records were trimmed or deleted.
+// current, a later snapshot of the lane, shows that those records were trimmed or deleted. Records that
+// have moved into a history were not trimmed, and neither were the chunks that a pass has replaced.
 func (lb *laneBackup) acceptTrims(snapshot, current *wal.Snapshot) error {
 	for _, s := range current.Shards {
-		if s.Start < lb.starts[s.ID] {
+		start, hasGap := lb.starts[s.ID]
+		if hasGap && (s.ID&model.CleanedLogIDBit != 0 || history.BoundsOf(s).Start < start) {
 			return lb.unavailable(s.ID)
 		}
 	}
