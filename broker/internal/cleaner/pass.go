@@ -229,7 +229,7 @@ func (p *pass) writeChunk(ctx context.Context) (err error) {
 	}
 	p.codec = kafkabatch.CodecNone
 	chunk.StoredBytes = int64(len(batch.Records))
-	chunk.Position, err = p.AppendOffCore(ctx, batch)
+	chunk.Position, err = awaitSpace(ctx, func() (record.Offset, error) { return p.AppendOffCore(ctx, batch) })
 	if err != nil {
 		return err
 	}
@@ -246,7 +246,7 @@ func (p *pass) commit(ctx context.Context, end record.Offset, passMicros int64) 
 	}
 	old := p.directory
 	next := history.NewDirectory(slices.Concat(p.output, old.Chunks[old.Find(end):]), max(end, old.End), passMicros)
-	bytes, err := p.CommitOffCore(ctx, next)
+	bytes, err := awaitSpace(ctx, func() (int, error) { return p.CommitOffCore(ctx, next) })
 	if err != nil {
 		return err
 	}
