@@ -74,6 +74,9 @@ func (w *world) corruptOldRecord(b *history, m *machine) {
 		return
 	}
 	text := record.Append(nil, []byte(payload))
+	if !slices.ContainsFunc(w.machines, func(m *machine) bool { return m.storesText(text) }) {
+		return // the record is compressed; verifyShard would notice its loss
+	}
 	w.awaitIntact(text)
 	lane := m.process.shard(at.stream, at.shard).LaneID()
 	victims := 0
