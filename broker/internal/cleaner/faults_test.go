@@ -13,8 +13,10 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/cleaner/cleanertest"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard/shardtest"
+	"felix/core/await"
 	"felix/netio/kafkabatch"
 	"felix/wal"
 	"felix/wal/faultfs"
@@ -242,4 +244,48 @@ func TestDirectoryOfInterruptedPassIsNotGuessed(t *testing.T) {
 	tb.Trim(tb.shard, end)
 	tb.want = tb.want[end:]
 	tb.checkCompactsFully()
+}
+
+// The free space is half of the history. Without any, a pass may fail, but must lose nothing.
+func TestCompactionFreesANearlyFullDisk(t *testing.T) {
+	const freeBytes = 600 << 10
+	for name, startsWhenFull := range map[string]bool{"nearly full": false, "full at first": true} {
+		t.Run(name, func(t *testing.T) {
+			tb := newDirtyTable(t)
+			for i := range 40 {
+				tb.put(kafkabatch.CodecNone, fmt.Sprint("cold ", i), strings.Repeat("c", 30<<10))
+			}
+			tb.compact()
+			publish := func() bool {
+				value := strings.Repeat("h", 30<<10)
+				a := tb.Publish(tb.shard, cleanertest.Updates("hot", value))
+				if a.Outcome == model.Appended {
+					tb.want = append(tb.want, update{a.BaseOffset, "hot", value})
+				}
+				return a.Outcome == model.Appended
+			}
+			tb.files().ConsumeSpace(freeBytes)
+			for publish() {
+			}
+			if startsWhenFull {
+				if err := tb.cleaner.Compact(t.Context(), tb.shard); err != nil && !errors.Is(err, wal.ErrDiskFull) {
+					t.Fatal(err)
+				}
+				tb.checkReplay()
+			}
+			tb.files().ConsumeSpace(-freeBytes)
+			poller := await.Poller{Timeout: 30 * time.Second, Interval: time.Millisecond}
+			var err error
+			if !poller.Poll(func() bool {
+				err = tb.cleaner.Compact(t.Context(), tb.shard)
+				return err == nil
+			}) {
+				t.Fatalf("no pass completes: %v; %+v", err, tb.shard.Log().WAL().StatsOffCore())
+			}
+			for range 60 {
+				poller.Until(t, "publishes resume", publish)
+			}
+			tb.checkReplay()
+		})
+	}
 }
