@@ -309,9 +309,10 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		MemoryBytes: func() int64 {
 			return cmp.Or(b.currentConfig().Log.CleanerMemoryBytes, defaultCleanerBytes(b.memoryBudget))
 		},
-		Log:         b.log,
-		BytesPerSec: func() int64 { return b.currentConfig().Log.CleanerBytesPerSec },
-		Elapsed:     b.uptime,
+		Log:              b.log,
+		BytesPerSec:      func() int64 { return b.currentConfig().Log.CleanerBytesPerSec },
+		IsAtStorageLimit: b.service.IsAtStorageLimit,
+		Elapsed:          b.uptime,
 	})
 	b.monitor = b.newMonitor()
 	b.storage = b.newStorageManager()

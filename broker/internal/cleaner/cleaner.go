@@ -36,6 +36,8 @@ type Config struct {
 	BytesPerSec func() int64
 	Elapsed     func() time.Duration // a monotonic clock
 	Log         *slog.Logger         // optional
+	// IsAtStorageLimit reports whether a tenant cannot publish until it stores less. It may be nil.
+	IsAtStorageLimit func(tenant string) bool
 	// Sleep replaces pace.Sleep in tests, unless it is nil.
 	Sleep func(context.Context, time.Duration) bool
 	// ChunkBytes and StepBytes replace minChunkBytes and minStepBytes in tests, unless they are zero.
@@ -143,7 +145,7 @@ func (c *Cleaner) scheduleDueShards() {
 	for _, h := range c.config.Hosts {
 		for _, w := range offers[h] {
 			// A task examines the shard again, and records or clears the error.
-			p, err := newPlan(w)
+			p, err := c.newPlan(w)
 			if err != nil || p.dueJob(false) != jobNone || c.isComparisonDue(&p, false) || c.Status(w.Shard).Err != nil {
 				t, _ := c.schedule(w, false)
 				c.updateOverdue(t, &p)
@@ -204,7 +206,7 @@ func (c *Cleaner) runJobs(ctx context.Context, t *task, memoryBytes int64) error
 		if err := c.repairDirectory(ctx, w, memoryBytes); err != nil {
 			return err
 		}
-		plan, err := newPlan(w)
+		plan, err := c.newPlan(w)
 		if err != nil {
 			return err
 		}

@@ -68,7 +68,7 @@ func (c *Cleaner) compareIfDue(ctx context.Context, w shard.HistoryWriter, isFor
 	if err := w.RefreshOffCore(ctx); err != nil {
 		return err
 	}
-	plan, err := newPlan(w)
+	plan, err := c.newPlan(w)
 	if err != nil || !c.isComparisonDue(&plan, isForced) {
 		return err
 	}

@@ -19,6 +19,10 @@ const (
 	smallPassDelay = 15 * time.Second
 )
 
+// dirtyRatioAtLimit applies to a tenant at its storage limit, which could never publish enough to reach a higher
+// ratio. It limits the cost to ten bytes written per byte published.
+const dirtyRatioAtLimit = 0.1
+
 var errClockUnreliable = errors.New("this broker's clock differs from the clocks of the cluster; correct it")
 
 // A job is the kind of work that a shard needs. Each job includes the previous ones.
@@ -41,10 +45,11 @@ type plan struct {
 	live      wal.ShardContents
 	// [dirtyFrom, dirtyTo) are the records of the live log that may be compacted now.
 	dirtyFrom, dirtyTo record.Offset
+	isAtStorageLimit   bool // see Config.IsAtStorageLimit
 }
 
 // newPlan examines a shard. It may block on reads of the directory and of the lane's index.
-func newPlan(w shard.HistoryWriter) (p plan, err error) {
+func (c *Cleaner) newPlan(w shard.HistoryWriter) (p plan, err error) {
 	p = plan{HistoryWriter: w, log: w.Shard.Log(), settings: w.Shard.Stream().Compaction()}
 	p.bounds, p.directory, err = p.log.Directory()
 	if err != nil {
@@ -59,6 +64,7 @@ func newPlan(w shard.HistoryWriter) (p plan, err error) {
 	if !p.settings.IsEnabled() || w.Limit <= p.dirtyFrom {
 		return p, nil
 	}
+	p.isAtStorageLimit = c.config.IsAtStorageLimit != nil && c.config.IsAtStorageLimit(p.log.Tenant.Name)
 	oldEnd := w.Limit
 	if p.settings.MinLag > 0 {
 		oldEnd, err = p.log.WAL().OffsetForTimeOffCore(p.log.ID, p.cutoffMicros(p.settings.MinLag))
@@ -113,7 +119,11 @@ func (p *plan) isDirtyEnough() bool {
 		return true
 	}
 	dirtyBytes := float64(p.live.Bytes) * float64(p.dirtyTo-p.dirtyFrom) / float64(max(p.live.End-p.live.Start, 1))
-	if dirtyBytes < p.settings.EffectiveMinDirtyRatio()*(dirtyBytes+float64(p.cleanSize().StoredBytes)) {
+	ratio := dirtyBytes / max(dirtyBytes+float64(p.cleanSize().StoredBytes), 1)
+	if p.isAtStorageLimit && ratio >= dirtyRatioAtLimit {
+		return true
+	}
+	if ratio < p.settings.EffectiveMinDirtyRatio() {
 		return false
 	}
 	return dirtyBytes >= minDirtyBytes || p.hasDirtyRecordOlderThan(p.settings.MinLag+smallPassDelay)

@@ -245,6 +245,12 @@ func (a *Account) checkStorageQuota(target *shard.Stream) error {
 		return nil
 	}
 	a.Usage.RecordHit(quota.StoredBytes)
+	if target.Compaction().IsEnabled() { // a trim would delete current values
+		return errorf(KindQuotaExceeded, "tenant %q has reached its storage quota or its fair share of the disk, and "+
+			"nothing was stored; wait for the compaction of stream %s, free other data, or raise the quota",
+			a.tenant, target.Config.Name,
+		).retryAfter(StorageRetryDelay)
+	}
 	if atShare {
 		return errorf(KindQuotaExceeded, "tenant %q uses as much disk space as is still free, which is its fair "+
 			"share, and nothing was stored; delete or trim streams, or set a storage quota", a.tenant,

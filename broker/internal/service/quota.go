@@ -369,3 +369,12 @@ func (s *Service) ExchangeUsageWithPeers(exchange func(report []byte) [][]byte) 
 		}
 	}
 }
+
+// IsAtStorageLimit reports whether a tenant's publishes are rejected because of its storage quota or its fair share of
+// the disk. It is safe for concurrent use.
+func (s *Service) IsAtStorageLimit(tenant string) bool {
+	s.accounts.mu.Lock()
+	defer s.accounts.mu.Unlock()
+	a := s.accounts.byTenant[tenant]
+	return a != nil && (a.storageQuotaReached.Load() || a.diskShareReached.Load())
+}
