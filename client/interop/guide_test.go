@@ -158,6 +158,7 @@ func TestRustGuide(t *testing.T) {
 		t.Fatalf("cargo build: %v\n%s", err, printed)
 	}
 	testGuide(t, rustGuide)
+	t.Run("compacted stream", testRustClientPassesCompactedOffsets)
 }
 
 func testGuide(t *testing.T, l guideLanguage) {
