@@ -11,6 +11,7 @@ import (
 
 	"felix/broker/internal/cleaner"
 	"felix/broker/internal/cleaner/cleanertest"
+	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/shardtest"
@@ -45,7 +46,7 @@ func newTable(t *testing.T, settings model.Compaction, memoryBytes int64) *table
 }
 
 func (tb *table) open(t testing.TB) {
-	tb.Broker = shardtest.Open(t, shardtest.Options{Cores: 1}, tb.disk)
+	tb.Broker = shardtest.Open(t, shardtest.Options{Cores: 1, Setup: kv.Register}, tb.disk)
 	tb.shard = tb.Stream(model.StreamConfig{Name: "table", Durable: true, Compaction: tb.settings}).Shards()[0]
 	tb.cleaner = cleanertest.Start(tb.Broker, tb.memoryBytes)
 }
