@@ -162,6 +162,7 @@ func (p *pass) rewrite(ctx context.Context, end record.Offset) error {
 	}
 	if err == nil {
 		p.cleaner.Counters.Passes.Add(1)
+		err = p.EndPassOffCore()
 	}
 	return err
 }

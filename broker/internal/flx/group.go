@@ -51,6 +51,7 @@ type groupRequest struct {
 	maxWait         time.Duration // how long a poll may wait for records
 	authorizedEpoch uint64        // session epoch in which the request was authorized
 	pollTimer       core.Timer    // cancels a poll after maxWait
+	waitDeadline    time.Duration // the loop time at which maxWait ends
 	rejection       *rejection
 
 	holdsShardWait bool // see clientStream.reserveShardWaits
@@ -233,11 +234,31 @@ func (req *groupRequest) Run(l *core.Loop) {
 			st.groupHandler.waitingPolls = make(map[*groupRequest]struct{})
 		}
 		st.groupHandler.waitingPolls[req] = struct{}{}
+		req.waitDeadline = l.Now() + req.maxWait
 		l.Arm(&req.pollTimer, req.maxWait, req.cancelPoll)
 		// The stream may have drained or lost the permission before the poll was registered.
 		req.poll.Wait = !st.draining.Load() && req.authorizedEpoch == st.session.PermissionEpoch()
 	}
 	st.conn.coreState.dispatcher.SubmitGroup(l, &req.GroupOperation, req)
+}
+
+// pollAgain resubmits a poll whose claimed records compaction by key has removed, with the rest of its waiting time.
+// It runs on the connection's loop.
+func (req *groupRequest) pollAgain(l *core.Loop) {
+	st := req.stream
+	req.poll.PollResult = groups.PollResult{}
+	req.poll.Wait = false
+	req.holdsShardWait = false
+	if st.writer.sendFailed || req.authorizedEpoch != st.session.PermissionEpoch() {
+		req.OnComplete(l)
+		return
+	}
+	req.maxWait = req.waitDeadline - l.Now()
+	if req.maxWait > 0 {
+		req.rejection = st.reserveShardWaits(1)
+		req.holdsShardWait = req.rejection == nil
+	}
+	req.Run(l)
 }
 
 // cancelPoll makes a waiting poll complete.
@@ -395,6 +416,12 @@ func (req *groupRequest) fetchRecords() {
 	}
 	records, reservedBytes, err := st.fetchClaimedRecords(req.poll,
 		min(logread.MaxPageBytes, maxFrameBytes/4*3), recordOverheadBytes, memoryFor)
+	if len(records) == 0 && err == nil && req.poll.HasRemovedRecords {
+		req.poll.Release()
+		st.shares.Responses.Release(reservedBytes)
+		_ = st.conn.loop.PostOffCore(core.Func(req.pollAgain))
+		return
+	}
 	// A single record may exceed max_frame_bytes. It can exceed the client's limit only if a broker without
 	// service.MaxDurableRecordBytes has stored it.
 	maxFrameBytes = wire.MaxFrameBytes

@@ -11,8 +11,9 @@ import (
 	"felix/wal/record"
 )
 
-// This file runs the admission of package queue for key-ordered groups, delayed records and long retries.
-// scan.go supplies the keys and delivery times. Other groups deliver straight from the log.
+// This file runs the admission of package queue for key-ordered groups, delayed records, long retries and
+// compacted records. scan.go supplies the offsets, keys and delivery times. Other groups deliver
+// straight from the log.
 
 const (
 	// admitAheadRecords is the number of ready records up to which a group admits. It starts when half of
@@ -31,15 +32,29 @@ const (
 
 // scansLog reports whether g must examine each record before it may deliver it.
 func (gs *consumerGroups) scansLog(g *queue.Group) bool {
+	return gs.needsAttributes(g) || g.NextOffset < gs.shard.HistoryEnd()
+}
+
+// needsAttributes reports whether the keys or the delivery times of records matter to g.
+func (gs *consumerGroups) needsAttributes(g *queue.Group) bool {
 	return g.Config.Ordering == queue.OrderingKey || gs.shard.HasDelays()
+}
+
+// bypassesAdmission reports whether g must deliver its next scanned record straight from the log, because only such
+// a delivery reports the preceding loss.
+func (gs *consumerGroups) bypassesAdmission(g *queue.Group) bool {
+	return g.LostBeforeNext > 0 && !gs.needsAttributes(g)
 }
 
 // deliverableEnd returns the offset up to which polls may take new records of g straight from the log.
 func (gs *consumerGroups) deliverableEnd(g *queue.Group) record.Offset {
-	if gs.scansLog(g) {
-		return g.NextOffset
+	switch {
+	case !gs.scansLog(g):
+		return gs.endOffset()
+	case gs.bypassesAdmission(g) && gs.scans[g.Name].startsWith(g.NextOffset):
+		return g.NextOffset + 1
 	}
-	return gs.endOffset()
+	return g.NextOffset
 }
 
 // admitRecords makes the records of g available whose time and turn have come. It returns g, or the group
@@ -73,11 +88,14 @@ func (gs *consumerGroups) admitRecords(l *core.Loop, g *queue.Group) *queue.Grou
 	var scan *groupScan
 	if mustScan {
 		scan = gs.scanOf(g)
-		a.Scanned = scan.next(l, g)
+		a.Scanned, a.ScannedTo = scan.next(l, g)
 	}
 	counts := g.Counts()
 	if !gs.reserveForAdmission(l, g, len(a.Scanned)+min(capacity, counts.Delayed+counts.KeyBlocked)) {
 		return g
+	}
+	if gs.bypassesAdmission(g) {
+		gs.skipToFirstScanned(l, g, &a)
 	}
 	a.MaxDeferred = gs.deferralCapacity(counts, len(a.Scanned))
 	a.MaxKeyBlocked = gs.service.limits.Load().MaxKeyBacklog - counts.KeyBlocked
@@ -93,6 +111,18 @@ func (gs *consumerGroups) admitRecords(l *core.Loop, g *queue.Group) *queue.Grou
 		scan.onAdmitted(l, g, isBacklogFull)
 	}
 	return g
+}
+
+// skipToFirstScanned advances g to the first scanned record, and removes all scanned records from a.
+func (gs *consumerGroups) skipToFirstScanned(l *core.Loop, g *queue.Group, a *queue.Admission) {
+	next := a.ScannedTo
+	if len(a.Scanned) > 0 {
+		next = a.Scanned[0].Offset
+	}
+	if next > g.NextOffset {
+		gs.appendChange(l, g, g.AppendSkipRemoved(gs.service.changeBuf[:0], next))
+	}
+	a.Scanned, a.ScannedTo = nil, 0
 }
 
 // admissionCapacity returns how many records g should admit now. The tenant's quota of records in flight applies

@@ -39,6 +39,8 @@ const (
 	maxBlockedDeadLetterBytes = 8 << 20
 )
 
+var errRemoved = errors.New("compaction by key has removed the record")
+
 // ReadDeadLetterOffCore reads the record of a dead letter. It blocks on the disk or the shard's leader,
 // and must not be called on an event loop. ctx limits the wait for the leader.
 func ReadDeadLetterOffCore(ctx context.Context, s *shard.Shard, letter queue.DeadLetter) (*queue.DeadRecord, error) {
@@ -66,9 +68,12 @@ func readDeadRecord(s *shard.Shard, o, copied record.Offset) (*queue.DeadRecord,
 		}
 	}
 	// the stream may still have the original if the copy is corrupt
-	page, _, err := s.Log().ReadPage(o, o+1, 1, 1)
+	page, next, err := s.Log().ReadPage(o, o+1, 1, 1)
 	if err != nil {
 		return nil, err
+	}
+	if len(page) == 0 && next > o && copied == 0 {
+		return nil, errRemoved
 	}
 	if len(page) == 0 {
 		return nil, &wal.TrimmedError{Start: o + 1}
@@ -225,6 +230,9 @@ func (gs *consumerGroups) deadLetterChange(l *core.Loop, g *queue.Group, r *Sett
 	case d == nil && copyWasMoved(g, r.Offset, r.readCopyOffset):
 		r.Outcome = model.Overloaded
 		return nil
+	// a later record has superseded this record, so nothing is left to process
+	case errors.Is(r.readErr, errRemoved):
+		return g.AppendSettle(buf, r.Offset, r.Offset+1)
 	case d == nil && isRecordLost(r.readErr):
 		gs.service.counters.Lost.Add(1)
 		if r.DeliveryID != 0 {

@@ -13,6 +13,7 @@
 //	the end of leases and delays    lease_expiry.go
 //	key order and delayed records   admission.go, scan.go
 //	key order across added shards   handover.go, handover_source.go
+//	records removed by compaction   sweep.go
 //	limits, quotas and retention    limits.go, quota.go, retention.go
 //	listings and monitoring         inspect.go, sample.go
 //	requests to the leader          forward.go, encoding.go, calls.go
@@ -49,6 +50,20 @@
 // A key-ordered group, and every group of a shard that has stored a delayed record, examines the records before
 // it delivers them (admission.go, scan.go). The scan advances only while consumers poll. A snapshot
 // slot marks the shards with delayed records, so other shards pay nothing.
+//
+// # Compaction by key
+//
+// Below Shard.HistoryEnd every group scans the log, so it admits only the surviving records and a gap costs nothing.
+// A record can also be removed after a group has reached it. It is then settled, without being counted, by the first
+// of these events:
+//
+//   - A sweep finds it. A sweep follows each pass and each change of the leader. Without it, a removed record would
+//     hold back its key until its delivery time.
+//   - A poll claims it and cannot read it; see PollResult.HasRemovedRecords.
+//   - It is about to become a dead letter.
+//
+// A record that a consumer has received keeps its lease, because the key's next record must wait for that consumer.
+// Existing dead letters have their own copies, which compaction does not affect.
 //
 // # Formats
 //

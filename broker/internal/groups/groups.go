@@ -53,6 +53,8 @@ type consumerGroups struct {
 	handovers           map[string]*handover  // by group
 	handoverBytes       int64                 // the sum of handover.bytes
 	scannedBytes        int64                 // the memory of the records of scans
+	sweep               *sweep                // nil unless a sweep is running
+	compactions         uint32                // counts the events shard.Compacted
 
 	expiryTimer    core.Timer
 	timerDueMicros int64            // when expiryTimer fires, on the clock of nowMicros
@@ -88,6 +90,7 @@ func (sv *service) attach(s *shard.Shard) shard.Attachment {
 	}
 	gs.onTimer = gs.expireLeases
 	gs.OnGroupCountChanged = gs.countGroup
+	gs.CountRecords = func(from, to record.Offset) uint64 { return s.Log().LostRecordsBetween(from, to) }
 	gs.changelog.Attach(changelog.KindGroup, gs)
 	return gs
 }
@@ -117,6 +120,8 @@ func (gs *consumerGroups) OnShardEvent(l *core.Loop, e shard.Event) {
 		gs.serveAllPolls(l)
 	case shard.StartAdvanced:
 		gs.skipTrimmed(l)
+	case shard.Compacted:
+		gs.onCompacted(l)
 	case shard.ServingEnded:
 		gs.close(l)
 	case shard.Unloaded:
@@ -172,6 +177,7 @@ func (gs *consumerGroups) close(l *core.Loop) {
 	clear(gs.soloDeliveryMembers)
 	gs.handovers, gs.handoverBytes = nil, 0
 	gs.scans, gs.scannedBytes = nil, 0
+	gs.sweep = nil
 	gs.watches.close(l, outcome)
 	l.Disarm(&gs.expiryTimer)
 	for name := range gs.waitingPolls {

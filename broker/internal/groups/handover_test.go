@@ -39,7 +39,10 @@ func TestReportOmitsTheHighestEpochsAboveItsLimit(t *testing.T) {
 	g := state.Group("g")
 	// From shard 0, hash 2 arrives in shard 2 in epoch 1, and the hashes 6 and 18 arrive in epoch 2.
 	scanned := []queue.ScannedRecord{{KeyHash: 6}, {KeyHash: 18}, {KeyHash: 2}, {KeyHash: 12}}
-	g.Admit(new(queue.Plan), queue.Admission{Scanned: scanned, MaxAdmitted: 10}, write)
+	for i := range scanned {
+		scanned[i].Offset = g.NextOffset + record.Offset(i)
+	}
+	g.Admit(new(queue.Plan), queue.Admission{Scanned: scanned, ScannedTo: 4, MaxAdmitted: 10}, write)
 
 	gs := &consumerGroups{shard: new(shard.Shard)}
 	for maxKeys, want := range []struct{ keys, epoch int }{{0, 0}, {1, 1}, {1, 1}, {3, 2}} {

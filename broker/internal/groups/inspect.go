@@ -73,7 +73,18 @@ func newGroupInfo(s *shard.Shard) *Info {
 		return nil
 	}
 	start, _ := s.Bounds()
-	return &Info{Position: start, NextOffset: start, Tail: max(s.VisibleEnd(), start)}
+	return &Info{
+		Position: start, NextOffset: start, Tail: max(s.VisibleEnd(), start), RemovedOffsets: removedFrom(s, start),
+	}
+}
+
+// removedFrom estimates how many offsets compaction by key has removed at and after from.
+func removedFrom(s *shard.Shard, from record.Offset) uint64 {
+	end := s.HistoryEnd()
+	if from >= end {
+		return 0
+	}
+	return uint64(end-from) - min(s.Log().RecordsBetween(from, end), uint64(end-from))
 }
 
 // groupViews returns the selected groups of the shard, sorted by name.
@@ -129,12 +140,14 @@ type Info struct {
 	// BacklogFull reports that the group cannot pass the record at NextOffset, because it may hold back no
 	// more delayed or blocked records.
 	BacklogFull bool `json:"backlog_full,omitzero"`
+	// RemovedOffsets estimates the offsets in [NextOffset, Tail) that compaction by key has removed.
+	RemovedOffsets uint64 `json:"removed,omitzero"`
 }
 
 // Lag returns the number of records that have never been delivered, excluding the delayed records that the
 // group has passed.
 func (i *Info) Lag() uint64 {
-	return uint64(max(i.Tail, i.NextOffset)-i.NextOffset) + i.Admitted + i.KeyBlocked
+	return uint64(max(i.Tail, i.NextOffset)-i.NextOffset) - i.RemovedOffsets + i.Admitted + i.KeyBlocked
 }
 
 // HasUnsettled reports whether the group has passed a record that it has not settled. A dead letter is settled.
@@ -151,6 +164,7 @@ func (gs *consumerGroups) info(g *queue.Group) Info {
 		Delayed:            uint64(counts.Retrying + counts.Delayed),
 		KeyBlocked:         uint64(counts.KeyBlocked),
 		Admitted:           uint64(counts.Admitted),
+		RemovedOffsets:     removedFrom(gs.shard, g.NextOffset),
 		BacklogFull:        scan != nil && scan.isBacklogFull && scan.from == g.NextOffset,
 		DeadLetters:        uint64(deadLetters), DeadLetterBytes: uint64(bytes),
 		LostRecords: g.LostRecords, Config: *g.Config,

@@ -20,6 +20,10 @@ func (gs *consumerGroups) expireLeases(l *core.Loop) {
 	now, next := gs.nowMicros(l), int64(0)
 	isFirstRun := !gs.initialExpiryDone
 	gs.initialExpiryDone = true
+	if isFirstRun && gs.shard.HistoryEnd() > 0 { // An earlier leader may have compacted the shard.
+		gs.shard.ReadAhead().Invalidate()
+		gs.startSweep(l)
+	}
 	for _, g := range gs.Groups() {
 		if isFirstRun {
 			g.RestartLeases(now)

@@ -24,6 +24,7 @@ const (
 	ReturnClaims MemberOp = 4
 	declineOffer MemberOp = 5 // makes offeredRecords available to other polls
 	skipLost     MemberOp = 6 // settles Claims whose records cannot be read; rejected from peers
+	skipRemoved  MemberOp = 7 // settles Claims that compaction by key has removed; rejected from peers
 )
 
 // A Member is a Request by which a consumer joins or leaves its group, or gives up records. Its only result is the
@@ -32,7 +33,7 @@ type Member struct {
 	Header
 	Op       MemberOp
 	MemberID uint32
-	// DeliveryID and Claims are a part of a PollResult, for ReturnClaims and skipLost.
+	// DeliveryID and Claims are a part of a PollResult, for ReturnClaims, skipLost and skipRemoved.
 	DeliveryID uint64
 	Claims     []queue.RecordRange
 
@@ -89,6 +90,8 @@ func (r *Member) serve(l *core.Loop, gs *consumerGroups, g *queue.Group) {
 		gs.endMemberLeases(l, g, r)
 	case ReturnClaims:
 		gs.returnClaims(l, g, r)
+	case skipRemoved:
+		gs.skipRemovedClaims(l, g, r)
 	case skipLost:
 		if !isNew { // A change would recreate the deleted group.
 			gs.skipLostClaims(l, g, r)

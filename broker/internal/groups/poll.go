@@ -80,6 +80,12 @@ type PollResult struct {
 	// not in memory. MemoryBytes is an upper bound on the size of the records that are in memory.
 	NeedsDiskRead bool
 	MemoryBytes   int
+	// HasRemovedRecords is set by RecordsOffCore if compaction by key has removed claimed records. An empty
+	// result then does not mean that the group has no records, so the caller should poll again.
+	HasRemovedRecords bool
+
+	historyEnd  record.Offset // Shard.HistoryEnd at the time of the claim
+	isUncounted bool          // RecordsOffCore must count the deliveries, because the records may have been removed
 
 	// The remaining fields are held until Release.
 	frames           []*fanout.Frame // contain the records of Claims
@@ -189,13 +195,16 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *Poll, limit 
 		}
 		return false
 	}
+	r.historyEnd = s.HistoryEnd()
 	for _, run := range r.Claims {
 		gs.retainFrames(r, run)
-		gs.service.counters.Delivered.Add(uint64(run.To - run.From))
 		if run.Attempts > 1 {
-			gs.service.counters.Redelivered.Add(uint64(run.To - run.From))
 			r.SoloDeliveryReserved = run.Attempts >= g.MaxAttempts()
 		}
+	}
+	r.isUncounted = r.NeedsDiskRead && (r.historyEnd > 0 || s.Stream().Compaction().IsEnabled())
+	if !r.isUncounted {
+		gs.service.countDeliveries(r.Claims)
 	}
 	leaseTime := min(cmp.Or(r.Lease, g.Config.Lease, limits.Visibility), limits.MaxVisibility)
 	due := gs.nowMicros(l) + leaseTime.Microseconds()
@@ -221,6 +230,16 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *Poll, limit 
 	}
 	r.finish(l, model.Succeeded)
 	return true
+}
+
+// countDeliveries adds claims to the metrics. Any goroutine may call it.
+func (sv *service) countDeliveries(claims []queue.RecordRange) {
+	for _, run := range claims {
+		sv.counters.Delivered.Add(uint64(run.To - run.From))
+		if run.Attempts > 1 {
+			sv.counters.Redelivered.Add(uint64(run.To - run.From))
+		}
+	}
 }
 
 // restartableLeaseMillis returns queue.Claim.LeaseMillis for a lease of g with the given duration.
@@ -249,8 +268,11 @@ func (gs *consumerGroups) maxInFlight(g *queue.Group) int {
 // run is not in the ring.
 func (gs *consumerGroups) retainFrames(r *Poll, run queue.RecordRange) {
 	ring, to := gs.shard.Ring(), gs.endOffset()
-	r.NeedsDiskRead = r.NeedsDiskRead || run.ChangelogCopyOffset != 0
-	for at := run.From; at < run.To && run.ChangelogCopyOffset == 0; {
+	if run.ChangelogCopyOffset != 0 || run.From < r.historyEnd { // The ring may still have removed records.
+		r.NeedsDiskRead = true
+		return
+	}
+	for at := run.From; at < run.To; {
 		if n := len(r.frames); n > 0 && r.frames[n-1].BaseOffset <= at && at < r.frames[n-1].End() {
 			at = r.frames[n-1].End()
 			continue

@@ -33,32 +33,41 @@ type Record struct {
 // Each record counts its payload, its key and recordBytes towards maxBytes, but the first record is
 // always included. Records beyond the limit, or after a failed read, are returned to the group. The
 // read error is reported only if dst is empty. Records lost to retention or corruption are skipped
-// and settled.
+// and settled, as are the records that compaction by key has removed.
 func (r *Poll) RecordsOffCore(dst []Record, maxBytes, recordBytes int) (records []Record, err error) {
 	if r.forwardedRecords != nil {
 		return append(dst, r.forwardedRecords...), nil
 	}
 	var page []model.Record
-	var unsent, lost []queue.RecordRange
+	var unsent, lost, removed []queue.RecordRange
+	first := len(dst)
 	left, frames := maxBytes, r.frames
 	for _, run := range r.Claims {
 		at, skipped := run.From, run.LostBefore
 		for at < run.To && left > 0 && err == nil {
-			page, frames = recordsFromFrames(page[:0], frames, at, run)
+			var next record.Offset
+			page = page[:0]
+			if at >= r.historyEnd {
+				page, frames = recordsFromFrames(page, frames, at, run)
+			}
 			if len(page) == 0 {
-				page, err = r.readClaimOffCore(page, at, run, left)
+				page, next, err = r.readClaimOffCore(page, at, run, left)
 			}
 			for i := range page {
-				if n := len(page[i].Payload) + len(page[i].Key) + recordBytes; len(dst) == 0 || n <= left {
-					dst = append(dst, Record{page[i], run.Attempts, skipped, run.ChangelogCopyOffset != 0})
-					at = page[i].Offset + 1
-					left -= n
-					skipped = 0
-				} else {
+				n := len(page[i].Payload) + len(page[i].Key) + recordBytes
+				if len(dst) > 0 && n > left {
 					left = 0
+					next = page[i].Offset
 					break
 				}
+				removed = appendRange(removed, at, page[i].Offset)
+				dst = append(dst, Record{page[i], run.Attempts, skipped, run.ChangelogCopyOffset != 0})
+				at = page[i].Offset + 1
+				left -= n
+				skipped = 0
 			}
+			removed = appendRange(removed, at, next)
+			at = max(at, next)
 			if cursor, ok := errors.AsType[*fanout.CursorError](err); ok && cursor.Available > at {
 				// The trimmed records are reported as lost, because an ordered group keeps their leases.
 				lost = append(lost, queue.RecordRange{From: at, To: min(cursor.Available, run.To)})
@@ -80,11 +89,34 @@ func (r *Poll) RecordsOffCore(dst []Record, maxBytes, recordBytes int) (records 
 	if len(lost) > 0 {
 		_ = submitOffCore(r.shard, r.newFollowUp(skipLost, lost))
 	}
+	if len(removed) > 0 {
+		r.skipRemovedOffCore(removed)
+	}
+	if r.isUncounted {
+		r.isUncounted = false
+		serviceOf(r.shard.Host()).countDeliveries(claimsOf(dst[first:]))
+	}
 	r.returnOffCore(unsent)
 	if len(dst) > 0 || r.shard.Log().RemovalErr() != nil {
 		err = nil // the next poll reports the cause
 	}
 	return dst, err
+}
+
+// appendRange appends [from, to) to ranges, unless it is empty.
+func appendRange(ranges []queue.RecordRange, from, to record.Offset) []queue.RecordRange {
+	if from >= to {
+		return ranges
+	}
+	return append(ranges, queue.RecordRange{From: from, To: to})
+}
+
+// skipRemovedOffCore settles the claims that compaction by key has removed. It waits until the shard has the request,
+// so that the caller's next poll cannot overtake it. If the request fails, the next delivery repeats it.
+func (r *Poll) skipRemovedOffCore(claims []queue.RecordRange) {
+	r.HasRemovedRecords = true
+	s, followUp := r.shard, r.newFollowUp(skipRemoved, claims)
+	_ = s.Host().RunOffCore(func(l *core.Loop) { Submit(l, s, followUp) })
 }
 
 // KeepClaims reduces the poll's claims to records, which RecordsOffCore has returned. The caller may
@@ -127,35 +159,40 @@ func recordsFromFrames(
 }
 
 // readClaimOffCore reads the claim's records from the log, starting at the given offset, and
-// appends them to page. It appends at least one record or returns an error.
+// appends them to page. It covers the offsets [at, next), which are at least one, or returns an error.
 func (r *Poll) readClaimOffCore(
 	page []model.Record, at record.Offset, run queue.RecordRange, maxBytes int,
-) ([]model.Record, error) {
+) (_ []model.Record, next record.Offset, _ error) {
 	s := r.shard
 	if run.ChangelogCopyOffset == 0 {
 		var read []model.Record
 		var err error
-		if at >= r.FirstNewOffset {
-			read, err = s.ReadAhead().Read(s.Log(), at, run.To)
-		} else {
+		switch {
+		case at < r.historyEnd:
+			// A chunk is read as a whole, and usually has the records of the following claims too.
+			read, next, err = s.ReadAhead().Read(s.Log(), at, min(r.historyEnd, at+logread.MaxPageRecords))
+			read = logread.SliceRecords(read, at, run.To)
+		case at >= r.FirstNewOffset:
+			read, next, err = s.ReadAhead().Read(s.Log(), at, run.To)
+		default:
 			// The neighbours of a redelivered record are usually settled, so nothing is read ahead.
 			release := s.Log().Acquire(logread.ClassFor(uint64(run.To-at), logread.Backlog))
-			read, _, err = s.Log().ReadPage(at, run.To, int(run.To-at), min(maxBytes, logread.MaxPageBytes))
+			read, next, err = s.Log().ReadPage(at, run.To, int(run.To-at), min(maxBytes, logread.MaxPageBytes))
 			release()
 		}
-		if err == nil && len(read) == 0 {
+		if err == nil && next == at {
 			err = &wal.CorruptionError{Shard: s.ID(), From: at, To: run.To}
 		}
-		return append(page, read...), err
+		return append(page, read...), min(next, run.To), err
 	}
 	d, err := readDeadRecordOffCore(s, at, run.ChangelogCopyOffset)
 	if err != nil {
-		return page, err
+		return page, at, err
 	}
 	return append(page, model.Record{
 		Offset: at, Payload: d.Payload, HasAttributes: d.HasAttributes, AppendMicros: d.AppendedMicros,
 		Key: d.Key, Publisher: d.Publisher,
-	}), nil
+	}), at + 1, nil
 }
 
 // RecordsInMemory appends the poll's records to records, without a size limit. It requires that
@@ -229,7 +266,7 @@ func (r *Poll) RejectOversizedOffCore(rec *Record) {
 // poll, because the poll's owner may reuse the poll at once.
 func (r *Poll) newFollowUp(op MemberOp, claims []queue.RecordRange) *Member {
 	return &Member{
-		Header: Header{Group: r.Group, ForwardToLeader: r.ForwardToLeader && op != skipLost},
+		Header: Header{Group: r.Group, ForwardToLeader: r.ForwardToLeader && op == ReturnClaims},
 		Op:     op, DeliveryID: r.DeliveryID, Claims: slices.Clone(claims),
 	}
 }

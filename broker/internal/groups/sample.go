@@ -116,17 +116,17 @@ func addGroupsOfOtherShards(shards []*shard.Shard, readings []TrafficSample) {
 
 // ReadyMicrosOffCore reads one page of the records in [from, to) from the local log. It returns the earliest
 // time at which a group may receive one of them, in Unix microseconds, and the offset after the page. It
-// returns 0 and from if no record can be read. It blocks on the disk.
+// returns 0 and from if the read fails. The time is also 0 if the range has no record. It blocks on the disk.
 func ReadyMicrosOffCore(s *shard.Shard, from, to record.Offset) (earliest int64, next record.Offset) {
 	const maxPageBytes = 256 << 10
-	page, _, err := s.Log().Read(from, to, MaxPollRecords, maxPageBytes)
-	if err != nil || len(page) == 0 {
+	page, next, err := s.Log().Read(from, to, MaxPollRecords, maxPageBytes)
+	if err != nil {
 		return 0, from
 	}
 	for i := range page {
 		r := &page[i]
-		ready := max(r.AppendMicros, scanRecord(r.Payload, r.HasAttributes, false).DueMicros)
+		ready := max(r.AppendMicros, scanRecord(r.Offset, r.Payload, r.HasAttributes, false).DueMicros)
 		earliest = min(cmp.Or(earliest, ready), ready)
 	}
-	return earliest, page[len(page)-1].Offset + 1
+	return earliest, next
 }

@@ -15,14 +15,14 @@ import (
 	"felix/wal/record"
 )
 
-// A groupScan reads the keys and delivery times of the records that a group is about to reach. Recent records
-// come from the ring, and older records are read from the log off the loop. A scan is not persisted, and is
+// A groupScan reads the offsets, keys and delivery times of the records that a group is about to reach. Recent
+// records come from the ring, and older records are read from the log off the loop. A scan is not persisted, and is
 // owned by the shard's loop.
 type groupScan struct {
 	groups *consumerGroups
 	name   string
 
-	from         record.Offset         // the offset of records[0]
+	from, to     record.Offset         // the offsets that records covers
 	records      []queue.ScannedRecord // about maxAdmissionRecords, or one page of the log
 	hasKeys      bool                  // records was read for a key-ordered group
 	recordsBytes int64                 // the allocation of records, which is part of consumerGroups.scannedBytes
@@ -51,9 +51,9 @@ func (gs *consumerGroups) isScanning(name string) bool {
 	return scan != nil && scan.isPending
 }
 
-// next returns the records from g.NextOffset on, as far as they are known. If it returns none, the scan
+// next returns the records in [g.NextOffset, to), as far as they are known. If that range is empty, the scan
 // resumes later.
-func (scan *groupScan) next(l *core.Loop, g *queue.Group) []queue.ScannedRecord {
+func (scan *groupScan) next(l *core.Loop, g *queue.Group) (records []queue.ScannedRecord, to record.Offset) {
 	gs := scan.groups
 	scan.discardPassed(g)
 	if gs.UncommittedDeferrals() >= maxUncommittedDeferrals {
@@ -62,24 +62,36 @@ func (scan *groupScan) next(l *core.Loop, g *queue.Group) []queue.ScannedRecord 
 			cl := gs.changelog
 			cl.WaitForCommit(l, cl.NextOffset(), scan)
 		}
-		return nil
+		return nil, scan.from
 	}
-	if len(scan.records) == 0 && !scan.readRing() {
-		scan.startRead()
+	if scan.from == scan.to && !scan.readRing() {
+		scan.startRead(g)
 	}
-	return scan.records[:min(len(scan.records), maxAdmissionRecords)]
+	if len(scan.records) > maxAdmissionRecords {
+		return scan.records[:maxAdmissionRecords], scan.records[maxAdmissionRecords].Offset
+	}
+	return scan.records, scan.to
 }
 
 // discardPassed makes scan.records start at g.NextOffset.
 func (scan *groupScan) discardPassed(g *queue.Group) {
 	needsKeys := g.Config.Ordering == queue.OrderingKey
-	passed := g.NextOffset - scan.from
-	if g.NextOffset >= scan.from && passed < record.Offset(len(scan.records)) && needsKeys == scan.hasKeys {
-		scan.records = scan.records[passed:]
-	} else {
-		scan.setRecords(nil)
-	}
+	isValid := scan.from <= g.NextOffset && g.NextOffset < scan.to && needsKeys == scan.hasKeys
 	scan.from, scan.hasKeys = g.NextOffset, needsKeys
+	if !isValid {
+		scan.discardAll()
+	}
+	for len(scan.records) > 0 && scan.records[0].Offset < scan.from {
+		scan.records = scan.records[1:]
+	}
+}
+
+// discardAll frees the scanned records, which are read again if necessary.
+func (scan *groupScan) discardAll() { scan.setRecords(nil, scan.from) }
+
+// startsWith reports whether the first scanned record has the given offset. scan may be nil.
+func (scan *groupScan) startsWith(offset record.Offset) bool {
+	return scan != nil && len(scan.records) > 0 && scan.records[0].Offset == offset
 }
 
 // onAdmitted continues the scan in the next loop pass if an admission has only deferred records.
@@ -90,13 +102,15 @@ func (scan *groupScan) onAdmitted(l *core.Loop, g *queue.Group, isBacklogFull bo
 	switch {
 	case isBacklogFull:
 		gs.scheduleExpiry(l, gs.nowMicros(l)+quotaRetryInterval.Microseconds())
+	case gs.deliverableEnd(g) > g.NextOffset: // Polls take the next record straight from the log.
 	case !scan.isPending && gs.readyCount(g) == 0 && g.NextOffset < gs.endOffset():
 		scan.resumeInNextPass(l)
 	}
 }
 
 // scanRecord returns the attributes of a stored record.
-func scanRecord(stored []byte, hasAttributes, needsKey bool) (r queue.ScannedRecord) {
+func scanRecord(offset record.Offset, stored []byte, hasAttributes, needsKey bool) queue.ScannedRecord {
+	r := queue.ScannedRecord{Offset: offset}
 	if !hasAttributes {
 		return r
 	}
@@ -113,6 +127,9 @@ func scanRecord(stored []byte, hasAttributes, needsKey bool) (r queue.ScannedRec
 func (scan *groupScan) readRing() bool {
 	const maxFrames, maxBytes = 256, 1 << 20
 	s := scan.groups.shard
+	if scan.from < s.HistoryEnd() {
+		return false // The ring may still have removed records.
+	}
 	frames := s.Ring().ReadFramesTo(nil, scan.from, scan.groups.endOffset(), maxFrames, maxBytes)
 	defer fanout.ReleaseAll(frames)
 	if len(frames) > 0 && frames[0].Size() > maxBytes {
@@ -125,31 +142,36 @@ func (scan *groupScan) readRing() bool {
 			break
 		}
 		records = slices.Grow(records, int(batch.Count))
-		for _, stored := range batch.All {
-			records = append(records, scanRecord(stored, batch.HasAttributes, scan.hasKeys))
+		for offset, stored := range batch.All {
+			records = append(records, scanRecord(offset, stored, batch.HasAttributes, scan.hasKeys))
 		}
 	}
-	scan.setRecords(records)
+	scan.setRecords(records, scan.from+record.Offset(len(records)))
 	return len(records) > 0
 }
 
-// setRecords replaces scan.records by a newly allocated slice, or by nil.
-func (scan *groupScan) setRecords(records []queue.ScannedRecord) {
+// setRecords replaces scan.records by a newly allocated slice, or by nil, and sets scan.to.
+func (scan *groupScan) setRecords(records []queue.ScannedRecord, to record.Offset) {
+	scan.to = to
 	bytes := int64(cap(records)) * int64(unsafe.Sizeof(queue.ScannedRecord{}))
 	scan.groups.scannedBytes += bytes - scan.recordsBytes
 	scan.records, scan.recordsBytes = records, bytes
 }
 
 // startRead reads the next page of the log off the loop, unless the scan is already waiting.
-func (scan *groupScan) startRead() {
+func (scan *groupScan) startRead(g *queue.Group) {
 	if scan.isPending {
 		return
 	}
 	scan.isPending = true
 	s := scan.groups.shard
 	from, end, needsKeys := scan.from, scan.groups.endOffset(), scan.hasKeys
+	if !scan.groups.needsAttributes(g) {
+		end = s.HistoryEnd()
+	}
+	compactions := scan.groups.compactions
 	s.Log().Submit(logread.Backlog, func() {
-		records, err := scanPage(s, from, end, needsKeys)
+		records, next, err := scanPage(s, from, end, needsKeys)
 		_ = s.Host().Loop().PostOffCore(core.Func(func(l *core.Loop) {
 			switch {
 			case !scan.isCurrent():
@@ -157,25 +179,31 @@ func (scan *groupScan) startRead() {
 				scan.onReadError(l, from, err)
 			default:
 				scan.from, scan.hasKeys = from, needsKeys
-				scan.setRecords(records)
+				scan.setRecords(records, next)
 				scan.resume(l)
+				if scan.groups.compactions != compactions { // The page may include removed records.
+					scan.discardAll()
+					scan.groups.startSweep(l)
+				}
 			}
 		}))
 	})
 }
 
-// scanPage reads the attributes of at least one record in [from, end). It leaves the page in the read-ahead
-// cache for the deliveries. The caller has a turn to read.
-func scanPage(s *shard.Shard, from, end record.Offset, needsKeys bool) ([]queue.ScannedRecord, error) {
-	page, err := s.ReadAhead().Scan(s.Log(), from, end, maxAdmissionRecords)
+// scanPage reads the attributes of the records in [from, next), where from < next <= end. It leaves the page in
+// the read-ahead cache for the deliveries. The caller has a turn to read.
+func scanPage(
+	s *shard.Shard, from, end record.Offset, needsKeys bool,
+) (_ []queue.ScannedRecord, next record.Offset, _ error) {
+	page, next, err := s.ReadAhead().Scan(s.Log(), from, end, maxAdmissionRecords)
 	if err != nil {
-		return nil, err
+		return nil, from, err
 	}
 	records := make([]queue.ScannedRecord, len(page))
 	for i := range page {
-		records[i] = scanRecord(page[i].Payload, page[i].HasAttributes, needsKeys)
+		records[i] = scanRecord(page[i].Offset, page[i].Payload, page[i].HasAttributes, needsKeys)
 	}
-	return records, nil
+	return records, next, nil
 }
 
 // onReadError skips the records from the given offset on if they are lost, and otherwise retries later.
@@ -245,7 +273,7 @@ func (gs *consumerGroups) scanBytes() int64 {
 func (gs *consumerGroups) dropIdleScans() {
 	for name, scan := range gs.scans {
 		if !scan.isPending && (gs.Group(name) == nil || !scan.isBacklogFull && len(scan.records) == 0) {
-			scan.setRecords(nil)
+			scan.discardAll()
 			delete(gs.scans, name)
 		}
 	}

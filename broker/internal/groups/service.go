@@ -48,8 +48,7 @@ func LimitsOf(s *shard.Shard) Limits { return *serviceOf(s.Host()).limits.Load()
 // CountersOf returns the metrics of h. Any goroutine may call it and read the result.
 func CountersOf(h *shard.Host) *Counters { return &serviceOf(h).counters }
 
-// Counters holds the consumer group metrics of one core. Only that core's loop writes them,
-// and any goroutine may read them.
+// Counters holds the consumer group metrics of one core. Any goroutine may read them.
 type Counters struct {
 	Delivered            atomic.Uint64 // record deliveries, including redeliveries
 	Redelivered          atomic.Uint64 // deliveries after the first attempt

@@ -56,6 +56,24 @@ func (log Log) RecordsBetween(from, to record.Offset) uint64 {
 	return uint64(d.SizeFrom(from).Records-d.SizeFrom(to).Records) + uint64(max(to, d.End)-d.End)
 }
 
+// LostRecordsBetween is like RecordsBetween for a range that is corrupt or is about to be trimmed. It returns 0 only
+// if the range certainly has no record. Offsets whose trim is already visible all count, because the directory may
+// no longer list their chunks.
+func (log Log) LostRecordsBetween(from, to record.Offset) uint64 {
+	d := log.peekDirectory()
+	if d == nil || from >= min(to, d.End) {
+		return uint64(max(to, from) - from)
+	}
+	// The bounds are read after the directory, which therefore lists all chunks from their start on.
+	end := min(to, d.End)
+	start := min(max(from, log.HistoryBounds().Start), end)
+	count := uint64(start-from) + uint64(to-end)
+	if i := d.Find(start); start < end && i < len(d.Chunks) && d.Chunks[i].From < end {
+		count += uint64(max(d.SizeFrom(start).Records-d.SizeFrom(end).Records, 1))
+	}
+	return count
+}
+
 func (log Log) peekDirectory() *history.Directory {
 	if log.History == nil {
 		return nil

@@ -4,7 +4,9 @@ import (
 	"cmp"
 	"errors"
 	"slices"
+	"sort"
 	"sync"
+	"sync/atomic"
 	"weak"
 
 	"felix/broker/internal/model"
@@ -22,104 +24,123 @@ const (
 )
 
 // A ReadAhead caches the pages most recently read for a shard's consumer groups. It holds them by
-// weak pointers, so an idle backlog uses no memory. It is safe for concurrent use, but must not be
-// used on an event loop.
+// weak pointers, so an idle backlog uses no memory. It is safe for concurrent use, but an event loop
+// may call only Invalidate.
 type ReadAhead struct {
+	generation atomic.Uint64 // the number of calls of Invalidate
+
 	mu            sync.Mutex
-	pages         [readAheadPages]weak.Pointer[[]model.Record]
+	pages         [readAheadPages]weak.Pointer[pageRead]
 	nextPageIndex int
 	reads         []*pageRead // reads in flight; at most one per poll
 }
 
-// A pageRead is a disk read of at most the records [from, to). Polls for these records wait for it
+// A pageRead is a disk read of at most to-from records. Polls for the offsets [from, to) wait for it
 // instead of reading them again. Polls for other records do not wait.
 type pageRead struct {
-	from, to record.Offset
-	done     chan struct{} // closed after page is set
-	page     []model.Record
+	from, to   record.Offset
+	generation uint64         // ReadAhead.generation before the read
+	done       chan struct{}  // closed after page and next are set
+	page       []model.Record // all records in [from, next)
+	next       record.Offset
 }
 
-// Read reads records in [from, to) for their first delivery, through the read-ahead
-// cache. The result is shared and must not be modified. It blocks and fails like Log.Read.
-func (a *ReadAhead) Read(log Log, from, to record.Offset) ([]model.Record, error) {
+// covers reports whether the finished read shows if there is a record at offset.
+func (read *pageRead) covers(offset record.Offset) bool {
+	return read.from <= offset && offset < read.next
+}
+
+// Invalidate hides the cached pages and the reads in flight from later calls, because compaction by key may have
+// removed some of their records. It does not block.
+func (a *ReadAhead) Invalidate() { a.generation.Add(1) }
+
+// Read reads records in [from, to) through the read-ahead cache. The page is shared and must not be modified.
+// Otherwise the results are those of Log.Read, and it blocks in the same way.
+func (a *ReadAhead) Read(log Log, from, to record.Offset) (page []model.Record, next record.Offset, err error) {
 	for {
-		cached, read, started := a.find(from, to)
-		if len(cached) > 0 {
-			return cached, nil
-		}
+		read, started := a.find(from, to)
 		if started {
-			page, err := log.readBacklog(from, to, read.to)
-			a.finish(read, page)
-			return slicePage(page, from, to), err
+			read.page, read.next, err = log.readBacklog(from, to, int(read.to-from))
+			a.finish(read)
 		}
 		<-read.done
-		if records := slicePage(read.page, from, to); len(records) > 0 {
-			return records, nil
+		if started || read.covers(from) {
+			return SliceRecords(read.page, from, to), min(read.next, to), err
 		}
 	}
 }
 
-// readBacklog reads a page that starts with the records [from, to) and ends before limit.
-func (log Log) readBacklog(from, to, limit record.Offset) ([]model.Record, error) {
+// readBacklog reads a page that starts with the records [from, to).
+func (log Log) readBacklog(from, to record.Offset, maxRecords int) ([]model.Record, record.Offset, error) {
 	release := log.Acquire(Backlog)
 	defer release()
-	page, _, err := log.ReadPage(from, 0, int(limit-from), readAheadBytes)
+	page, next, err := log.ReadPage(from, 0, maxRecords, readAheadBytes)
 	if err != nil { // the error may concern only records beyond the requested range
-		page, _, err = log.ReadPage(from, to, int(to-from), readAheadBytes)
+		return log.readIntact(from, to, maxRecords)
 	}
-	return page, err
+	return page, next, nil
+}
+
+// readIntact reads a page of [from, end) that ends before any corruption.
+func (log Log) readIntact(from, end record.Offset, maxRecords int) ([]model.Record, record.Offset, error) {
+	page, next, err := log.ReadPage(from, end, maxRecords, readAheadBytes)
+	if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok && corrupt.From > from {
+		return log.ReadPage(from, corrupt.From, maxRecords, readAheadBytes)
+	}
+	return page, next, err
 }
 
 // Scan reads a page of [from, end) that ends before any corruption, and caches it for the deliveries that will
-// follow. The caller must have a turn. Otherwise it is like Read.
-func (a *ReadAhead) Scan(log Log, from, end record.Offset, maxRecords int) ([]model.Record, error) {
-	page, _, err := log.ReadPage(from, end, maxRecords, readAheadBytes)
-	if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok && corrupt.From > from {
-		page, _, err = log.ReadPage(from, corrupt.From, maxRecords, readAheadBytes)
+// follow. It fails unless it advances. The caller must have a turn. Otherwise it is like Read.
+func (a *ReadAhead) Scan(
+	log Log, from, end record.Offset, maxRecords int,
+) (page []model.Record, next record.Offset, err error) {
+	read := a.newRead(from, end)
+	read.page, read.next, err = log.readIntact(from, end, maxRecords)
+	if !read.covers(from) {
+		return nil, from, cmp.Or(err, ErrNoRecord)
 	}
-	if len(page) == 0 {
-		return nil, cmp.Or(err, ErrNoRecord)
-	}
-	a.finish(&pageRead{done: make(chan struct{})}, page)
-	return page, nil
+	a.finish(read)
+	return read.page, read.next, nil
 }
 
-// find returns the cached records of [from, to), or else a read that covers from. If started is
+func (a *ReadAhead) newRead(from, to record.Offset) *pageRead {
+	return &pageRead{from: from, to: to, generation: a.generation.Load(), done: make(chan struct{})}
+}
+
+// find returns a cached read that covers from, or else a read that is expected to cover it. If started is
 // true, the read is new, and the caller must perform it and call finish.
-func (a *ReadAhead) find(from, to record.Offset) (cached []model.Record, read *pageRead, started bool) {
+func (a *ReadAhead) find(from, to record.Offset) (read *pageRead, started bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+	generation := a.generation.Load()
 	for _, held := range a.pages {
-		if page := held.Value(); page != nil && len(slicePage(*page, from, to)) > 0 {
-			return slicePage(*page, from, to), nil, false
+		if read := held.Value(); read != nil && read.generation == generation && read.covers(from) {
+			return read, false
 		}
 	}
 	for _, read := range a.reads {
-		if read.from <= from && from < read.to {
-			return nil, read, false
+		if read.generation == generation && read.from <= from && from < read.to {
+			return read, false
 		}
 	}
-	read = &pageRead{from: from, to: from + min(readAheadFactor*(to-from), MaxPageRecords), done: make(chan struct{})}
+	read = a.newRead(from, from+min(readAheadFactor*(to-from), MaxPageRecords))
 	a.reads = append(a.reads, read)
-	return nil, read, true
+	return read, true
 }
 
 // finish caches the result of read and wakes the polls that wait for it.
-func (a *ReadAhead) finish(read *pageRead, page []model.Record) {
+func (a *ReadAhead) finish(read *pageRead) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.reads = slices.DeleteFunc(a.reads, func(other *pageRead) bool { return other == read })
-	a.pages[a.nextPageIndex] = weak.Make(&page)
+	a.pages[a.nextPageIndex] = weak.Make(read)
 	a.nextPageIndex = (a.nextPageIndex + 1) % readAheadPages
-	read.page = page
 	close(read.done)
 }
 
-// slicePage returns the records of page in [from, to), or nil if page does not contain from.
-func slicePage(page []model.Record, from, to record.Offset) []model.Record {
-	if len(page) == 0 || from < page[0].Offset || from-page[0].Offset >= record.Offset(len(page)) {
-		return nil
-	}
-	page = page[from-page[0].Offset:]
-	return page[:min(record.Offset(len(page)), to-from)]
+// SliceRecords returns the part of a page that is in [from, to).
+func SliceRecords(page []model.Record, from, to record.Offset) []model.Record {
+	page = page[sort.Search(len(page), func(i int) bool { return page[i].Offset >= from }):]
+	return page[:sort.Search(len(page), func(i int) bool { return page[i].Offset >= to })]
 }

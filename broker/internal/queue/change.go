@@ -162,7 +162,7 @@ func (g *Group) AppendSeek(dst []byte, next record.Offset) []byte {
 // if includeCopied is set.
 func (g *Group) CountLost(from, to record.Offset, includeCopied bool) (lost uint64) {
 	if from <= g.NextOffset {
-		lost = recordsBetween(g.NextOffset, to)
+		lost = g.countUnreached(to)
 	}
 	lost += uint64(g.deferred().countIn(from, to))
 	i, _ := g.inFlight.find(from)
@@ -185,7 +185,7 @@ func (g *Group) AppendMarkLost(dst []byte, from, to record.Offset, includeCopied
 		next = max(next, to)
 	}
 	lost := g.LostRecords + g.CountLost(from, to, includeCopied)
-	skipped := g.LostBeforeNext + recordsBetween(g.NextOffset, next)
+	skipped := g.lostBefore(next)
 	return g.appendChange(dst, opMarkLost, uint64(from), uint64(to), copies, uint64(next), lost, skipped)
 }
 

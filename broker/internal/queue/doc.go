@@ -48,6 +48,9 @@
 // Deferred records are stored in blocks (deferred.go), which are spread over all checkpoint partitions, so that
 // no checkpoint write is large. An index (index.go) finds the next records to admit without a search.
 //
+// Compaction by key leaves gaps in the offsets. A scan omits them, so [Group.Admit] passes a gap of any size with one
+// change. [Group.SettleRemoved] settles the records that were removed after the group had reached them.
+//
 // # Threading
 //
 // A State and its groups belong to one event loop.

@@ -71,7 +71,12 @@ func TestStoredFormat(t *testing.T) {
 		Ordering: OrderingKey, BlockOnDeadLetter: true, MaxAttempts: 9, Lease: time.Second, SubscriberID: 6, OwnerID: 7,
 	}))
 	scanned := []ScannedRecord{{KeyHash: 1}, {KeyHash: 2}, {KeyHash: 3}, {KeyHash: 1}, {DueMicros: 7}, {DueMicros: 9}}
-	g.Admit(new(Plan), Admission{Scanned: scanned, MaxAdmitted: 9, MaxDeferred: 9, MaxKeyBlocked: 9}, write)
+	for i := range scanned {
+		scanned[i].Offset = g.NextOffset + record.Offset(i)
+	}
+	g.Admit(new(Plan), Admission{
+		Scanned: scanned, ScannedTo: g.NextOffset + 6, MaxAdmitted: 9, MaxDeferred: 9, MaxKeyBlocked: 9,
+	}, write)
 	g.Admit(new(Plan), Admission{NowMicros: 8, MaxAdmitted: 9}, write)
 	lease.LeaseMillis = 30_000
 	apply("timed lease", g.AppendLease(nil, []RecordRange{{From: 0, To: 1, Attempts: 1}}, lease))

@@ -390,6 +390,9 @@ type State struct {
 	// OnGroupCountChanged, if not nil, is called with delta 1 after a group was added and with delta -1
 	// after a group was removed, also by Rollback and RestorePartition.
 	OnGroupCountChanged func(name string, delta int)
+	// CountRecords, if not nil, returns how many records a group loses with the offsets [from, to), which may have
+	// gaps. It is used only to encode changes.
+	CountRecords func(from, to record.Offset) uint64
 
 	groups               map[string]*Group
 	deferredSets         map[string]*deferredSet // by group; Shrink removes empty sets

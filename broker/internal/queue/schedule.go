@@ -11,6 +11,7 @@ import (
 
 // A ScannedRecord holds the attributes of a record that determine when it may be delivered.
 type ScannedRecord struct {
+	Offset    record.Offset
 	KeyHash   uint64 // from KeyHashOf; 0 if the record is not ordered
 	DueMicros int64  // the delivery time in Unix microseconds, or 0
 }
@@ -27,7 +28,9 @@ func KeyHashOf(key []byte) uint64 {
 // Admission holds the input of Group.Admit.
 type Admission struct {
 	NowMicros int64           // wall-clock time in Unix microseconds
-	Scanned   []ScannedRecord // consecutive records, starting at the group's NextOffset
+	Scanned   []ScannedRecord // the records that follow the group's NextOffset, in order
+	// ScannedTo is the end of the offsets that Scanned covers. The group passes those that Scanned lacks.
+	ScannedTo record.Offset
 	// RetryOffsetMicros is the time on the clock of leases and retry delays minus NowMicros.
 	RetryOffsetMicros int64
 	// MaxAdmitted and MaxDeferred limit the records that the call admits and defers. MaxKeyBlocked limits
@@ -64,10 +67,14 @@ func (g *Group) Admit(p *Plan, a Admission, write WriteFunc) (isBacklogFull bool
 	p.planWaitingRecords(x, &a)
 	handled := p.planScannedRecords(x, &a)
 	isBacklogFull = handled < len(a.Scanned) && a.MaxAdmitted > 0
+	next := max(g.NextOffset, a.ScannedTo)
+	if handled < len(a.Scanned) {
+		next = a.Scanned[handled].Offset
+	}
 
 	// Records are added before they are removed, so that their keys never appear to be free.
-	if handled > 0 || len(p.admitted) > 0 {
-		p.buf = g.appendChange(p.buf[:0], opAdmit, uint64(g.NextOffset)+uint64(handled))
+	if next > g.NextOffset || len(p.admitted) > 0 {
+		p.buf = g.appendChange(p.buf[:0], opAdmit, uint64(next))
 		p.buf = appendRecordList(p.buf, p.admitted)
 		write(g.Partition, p.buf)
 	}
@@ -103,7 +110,7 @@ func (p *Plan) planWaitingRecords(x *index, a *Admission) {
 // lowers the limits in a.
 func (p *Plan) planScannedRecords(x *index, a *Admission) (handled int) {
 	for i, scanned := range a.Scanned {
-		r := deferredRecord{offset: x.group.NextOffset + record.Offset(i), keyHash: scanned.KeyHash}
+		r := deferredRecord{offset: scanned.Offset, keyHash: scanned.KeyHash}
 		_, isKeyBusy := x.keys[r.keyHash]
 		switch isDelayed := scanned.DueMicros > a.NowMicros; {
 		case a.MaxAdmitted <= 0:
@@ -140,7 +147,12 @@ func (g *Group) DeferRetries(p *Plan, max int, write WriteFunc) {
 		}
 	}
 	g.writeByBlock(p, opDefer, p.deferred, write)
-	for rest := p.deferred; len(rest) > 0; {
+	g.writeSettles(p, p.deferred, write)
+}
+
+// writeSettles removes sorted records from the records in flight, with one change for each consecutive range.
+func (g *Group) writeSettles(p *Plan, records []deferredRecord, write WriteFunc) {
+	for rest := records; len(rest) > 0; {
 		n := 1
 		for n < len(rest) && rest[n].offset == rest[n-1].offset+1 {
 			n++

@@ -51,7 +51,7 @@ func (r *orderedRun) apply(change []byte) { r.write(PartitionOf("g"), change) }
 func (r *orderedRun) admit(limit int) {
 	g := r.group()
 	g.Admit(&r.plan, Admission{
-		NowMicros: r.now, Scanned: r.records[g.NextOffset-r.base:],
+		NowMicros: r.now, Scanned: r.records[g.NextOffset-r.base:], ScannedTo: r.base + record.Offset(len(r.records)),
 		MaxAdmitted: limit, MaxDeferred: limit, MaxKeyBlocked: limit,
 	}, r.write)
 }
@@ -74,7 +74,7 @@ func (r *orderedRun) step() {
 	switch choice := rng.IntN(24); {
 	case choice < 3:
 		for range rng.IntN(6) {
-			scanned := ScannedRecord{KeyHash: rng.Uint64N(5)}
+			scanned := ScannedRecord{Offset: r.base + record.Offset(len(r.records)), KeyHash: rng.Uint64N(5)}
 			if rng.IntN(5) == 0 {
 				scanned.DueMicros = r.now + rng.Int64N(200)
 			}
@@ -245,9 +245,11 @@ func TestMemoryOfDelayedRecords(t *testing.T) {
 	g, before := state.Group("g"), heap()
 	for int(g.NextOffset) < count {
 		for i := range scanned {
+			scanned[i].Offset = g.NextOffset + record.Offset(i)
 			scanned[i].DueMicros = 1e15 + rand.Int64N(1e13)
 		}
-		g.Admit(plan, Admission{NowMicros: 1, Scanned: scanned, MaxAdmitted: 1, MaxDeferred: count}, write)
+		to := g.NextOffset + record.Offset(len(scanned))
+		g.Admit(plan, Admission{NowMicros: 1, Scanned: scanned, ScannedTo: to, MaxAdmitted: 1, MaxDeferred: count}, write)
 	}
 	state.Shrink()
 	used, charged := heap()-before, state.MemoryBytes()

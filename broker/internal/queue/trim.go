@@ -23,7 +23,7 @@ func (t Trim) Changes() int { return len(t.ranges) }
 // start, and at most one block of deferred records.
 func (g *Group) PlanTrim(start record.Offset, keepsLeases bool) Trim {
 	t := Trim{start: start}
-	t.LostRecords = recordsBetween(g.NextOffset, start) + uint64(g.deferred().countIn(0, start))
+	t.LostRecords = g.countUnreached(start) + uint64(g.deferred().countIn(0, start))
 	needsNewRange := true
 	end, _ := g.inFlight.find(start)
 	for _, e := range g.inFlight.entries[:end] {
@@ -52,7 +52,7 @@ func (g *Group) PlanTrim(start record.Offset, keepsLeases bool) Trim {
 func (g *Group) WriteTrim(t Trim, write WriteFunc) {
 	next := max(g.NextOffset, t.start)
 	lost := g.LostRecords + t.LostRecords
-	skipped := g.LostBeforeNext + recordsBetween(g.NextOffset, next)
+	skipped := g.lostBefore(next)
 	for _, r := range t.ranges {
 		write(g.Partition, g.appendChange(nil, opMarkLost, uint64(r.From), uint64(r.To), 0, uint64(next), lost, skipped))
 	}

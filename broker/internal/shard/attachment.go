@@ -49,6 +49,8 @@ const (
 	RecordsDelivered Event = iota
 	// StartAdvanced reports that the leader has deleted the oldest records of a durable shard.
 	StartAdvanced
+	// Compacted reports that a pass of compaction by key has ended on the leader, and that readers see its result.
+	Compacted
 	// ServingStarted reports that the changelog was restored or replicated, and that the service may arm its timers.
 	ServingStarted
 	// ServingEnded reports that the stream was deleted or that this broker no longer serves the shard. The

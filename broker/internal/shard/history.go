@@ -137,6 +137,7 @@ func (w *HistoryWriter) AppendOffCore(ctx context.Context, b wal.Batch) (positio
 // encoded size. After an error, d may still take effect.
 func (w *HistoryWriter) CommitOffCore(ctx context.Context, d *history.Directory) (bytes int, err error) {
 	log := w.Shard.log
+	defer log.readAhead.Invalidate()
 	revision := history.ReadBounds(log.lane.Log(), log.id).Revision + 1
 	slot := wal.Batch{
 		Kind: wal.KindSnapshotSlot, Shard: log.id, Slot: model.SlotHistoryDirectory, Base: record.Offset(revision),
@@ -163,6 +164,17 @@ func (w *HistoryWriter) CommitOffCore(ctx context.Context, d *history.Directory)
 		}
 		log.historyEnd = d.End
 		return log.releaseReplaced(write, d)
+	})
+}
+
+// EndPassOffCore sends the event Compacted to the shard's attachments, after the last commit of a pass. The only
+// error is core.ErrClosed.
+func (w *HistoryWriter) EndPassOffCore() error {
+	s := w.Shard
+	return s.host.RunOffCore(func(l *core.Loop) {
+		if s.UnavailableErr() == nil {
+			s.notify(l, Compacted)
+		}
 	})
 }
 
