@@ -20,6 +20,7 @@ type NamedSubscriptionShard struct {
 	Shard    uint32 `json:"shard"`
 	Position uint64 `json:"position"` // offset at which the next subscriber starts
 	Tail     uint64 `json:"tail"`     // offset that the next published record will get
+	Lag      uint64 `json:"lag"`      // retained records that have not been committed
 }
 
 // A ResetRequest moves a named subscription (POST .../named-subscriptions/{name}/reset).

@@ -69,7 +69,7 @@ func (a *app) subscriptionDescribeCommand() *cobra.Command {
 			rows = append(rows, []string{
 				strconv.Itoa(int(shard.Shard)), strconv.FormatUint(shard.Position, 10),
 				strconv.FormatUint(shard.Tail, 10),
-				humanize.Comma(int64(max(shard.Tail, shard.Position) - shard.Position)),
+				humanize.Comma(int64(shard.Lag)),
 			})
 		}
 		return printTable(a.stdout, []string{"SHARD", "POSITION", "TAIL", "LAG"}, rows)

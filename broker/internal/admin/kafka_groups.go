@@ -63,7 +63,43 @@ func (c *groupHandler) readKafkaPage(selection groups.Selection) (items []api.Gr
 	for i := range found {
 		items = append(items, c.convertKafkaGroup(&found[i], contents))
 	}
+	if err := c.excludeRemovedOffsets(items, contents); err != nil {
+		return nil, "", err
+	}
+	for i := range items {
+		for _, s := range items[i].Shards {
+			items[i].Lag += s.Lag
+		}
+	}
 	return items, next, nil
+}
+
+// excludeRemovedOffsets lowers the lag of Kafka groups by the offsets that compaction by key has removed. It sends at
+// most one request for each shard that has such offsets.
+func (c *groupHandler) excludeRemovedOffsets(items []api.Group, contents []wal.ShardContents) error {
+	lagging := make([][]*api.GroupShard, len(contents))
+	positions := make([][]record.Offset, len(contents))
+	for _, g := range items {
+		for i, s := range g.Shards {
+			if stored := &contents[s.Shard]; s.Lag > 0 && stored.RecordCount < uint64(stored.End-stored.Start) {
+				lagging[s.Shard] = append(lagging[s.Shard], &g.Shards[i])
+				positions[s.Shard] = append(positions[s.Shard], record.Offset(s.Tail-s.Lag))
+			}
+		}
+	}
+	for index, entries := range lagging {
+		if len(entries) == 0 {
+			continue
+		}
+		counts, err := inspect.CountRecordsFrom(c.r.Context(), c.stream.Shards()[index], positions[index], contents[index].End)
+		if err != nil {
+			return err
+		}
+		for i, s := range entries {
+			s.Lag = counts[i]
+		}
+	}
+	return nil
 }
 
 // convertKafkaGroup computes a group's lag in each shard for which the group has committed an offset.
@@ -81,7 +117,6 @@ func (c *groupHandler) convertKafkaGroup(group *health.KafkaGroup, contents []wa
 			s.LostRecords = start - min(max(committed, uint64(c.stream.FirstOffset())), start)
 		}
 		g.Shards = append(g.Shards, s)
-		g.Lag += s.Lag
 		g.LostRecords += s.LostRecords
 	}
 	return g
@@ -141,7 +176,7 @@ func (c *groupHandler) describeKafkaGroup() {
 		if s.Lag == 0 || c.r.Context().Err() != nil {
 			continue
 		}
-		from, end := record.Offset(s.Tail-s.Lag), record.Offset(s.Tail)
+		from, end := record.Offset(s.Position), record.Offset(s.Tail)
 		appended := inspect.FirstAppendTime(c.r.Context(), c.stream.Shards()[s.Shard], from, end)
 		if appended.IsZero() {
 			continue // the record has just been trimmed, or is corrupt

@@ -65,7 +65,7 @@ func (c *namedHandler) readSubscriptions(selection groups.Selection) ([]api.Name
 				return nil, "", err
 			}
 			item.Shards = append(item.Shards, api.NamedSubscriptionShard{
-				Shard: v.Shard, Position: uint64(v.Position), Tail: uint64(v.Tail),
+				Shard: v.Shard, Position: uint64(v.Position), Tail: uint64(v.Tail), Lag: v.Lag(),
 			})
 			appended := inspect.FirstAppendTime(c.r.Context(), c.stream.Shards()[v.Shard], v.Position, v.Tail)
 			if appended.IsZero() {

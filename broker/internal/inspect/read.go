@@ -3,6 +3,7 @@ package inspect
 import (
 	"context"
 	"errors"
+	"fmt"
 	"time"
 
 	"felix/broker/internal/model"
@@ -18,7 +19,7 @@ var (
 	readCall          = route.Method[readRequest, readResult]{Name: "read"}
 	offsetForTimeCall = route.Method[int64, foundOffset]{Name: "offset_for_time"}
 	newestRangeCall   = route.Method[readRequest, offsetRange]{Name: "newest_range"}
-	countCall         = route.Method[offsetRange, uint64]{Name: "count"}
+	countCall         = route.Method[countRequest, []uint64]{Name: "count"}
 	contentsCall      = route.Method[struct{}, wal.ShardContents]{Name: "contents"}
 )
 
@@ -36,8 +37,11 @@ func init() {
 		r.From, r.To, err = s.Log().NewestRange(q.From, q.To, q.MaxRecords)
 		return r, err
 	})
-	shard.Handle(&countCall, func(_ context.Context, s *shard.Shard, q offsetRange) (uint64, error) {
-		return s.Log().RecordsBetween(q.From, q.To), nil
+	shard.Handle(&countCall, func(_ context.Context, s *shard.Shard, q countRequest) (counts []uint64, _ error) {
+		for _, from := range q.Starts {
+			counts = append(counts, s.Log().RecordsBetween(from, q.End))
+		}
+		return counts, nil
 	})
 }
 
@@ -96,7 +100,26 @@ func NewestRange(
 
 // CountRecords runs logread.Log.RecordsBetween on the shard's leader. ctx limits the wait for the leader.
 func CountRecords(ctx context.Context, s *shard.Shard, from, end record.Offset) (uint64, error) {
-	return countCall.Call(ctx, s.Target(), offsetRange{from, end})
+	counts, err := CountRecordsFrom(ctx, s, []record.Offset{from}, end)
+	if err != nil {
+		return 0, err
+	}
+	return counts[0], nil
+}
+
+// A countRequest holds the arguments of CountRecordsFrom.
+type countRequest struct {
+	Starts []record.Offset `json:"starts,omitzero"`
+	End    record.Offset   `json:"end,omitzero"`
+}
+
+// CountRecordsFrom is like CountRecords for each of the starts, but sends only one request.
+func CountRecordsFrom(ctx context.Context, s *shard.Shard, starts []record.Offset, end record.Offset) ([]uint64, error) {
+	counts, err := countCall.Call(ctx, s.Target(), countRequest{starts, end})
+	if err == nil && len(counts) != len(starts) {
+		err = fmt.Errorf("count records of %s: got %d results for %d ranges", s.Log().Name(), len(counts), len(starts))
+	}
+	return counts, err
 }
 
 // FirstAppendTime returns the append time of the first retained record in [from, end), in UTC. It returns the

@@ -10,6 +10,7 @@ func TestCallFormats(t *testing.T) {
 	routetest.CheckCall(t, &endOffsetCall)
 	routetest.CheckCall(t, &readCall)
 	routetest.CheckCall(t, &offsetForTimeCall)
+	routetest.CheckCall(t, &countCall)
 	routetest.CheckCall(t, &contentsCall)
 	routetest.CheckCall(t, &compactionCall)
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	felixbroker "felix/broker"
 	"felix/broker/internal/cleaner/cleanertest"
 	"felix/broker/internal/shard"
 	"felix/netio/kafkabatch"
@@ -36,7 +37,7 @@ type compactedTopic struct {
 }
 
 func newCompactedTopic(t *testing.T) *compactedTopic {
-	b := startBroker(t)
+	b := startBroker(t, func(c *felixbroker.Config) { c.Admin = "127.0.0.1:0" })
 	c := &compactedTopic{topicAdmin: topicAdmin{rawConn: b.dialRaw()}, broker: b, random: rand.New(rand.NewPCG(1, 2))}
 	created := c.create("orders", 2,
 		"cleanup.policy=compact,delete", "max.compaction.lag.ms=1000", "delete.retention.ms=0")

@@ -71,8 +71,8 @@ func (s *subscriberSample) examineNextPage() {
 	ready, next := groups.ReadyMicrosOffCore(s.shard.Shard, s.examinedTo, s.sampledTail)
 	if ready != 0 {
 		s.firstUnsentAppendMicros = min(cmp.Or(s.firstUnsentAppendMicros, ready), ready)
-		s.examinedTo = next
 	}
+	s.examinedTo = next
 }
 
 // hasOnlyDelayedRecords reports whether records have been examined, and none of them is due.
@@ -103,9 +103,9 @@ func (w *readyWait) add(nowMicros int64, g *groups.Sample) (hasDueRecord bool) {
 	return hasDueRecord
 }
 
-// deliveredRecords returns the number of the shard's records that are neither waiting for g nor lost.
+// deliveredRecords returns the number of offsets that g has passed and that are neither waiting nor lost.
 func deliveredRecords(g *groups.Sample) uint64 {
-	return uint64(g.Tail) - min(g.Lag()+g.Delayed+g.LostRecords, uint64(g.Tail))
+	return uint64(g.Tail) - min(g.Lag()+g.RemovedOffsets+g.Delayed+g.LostRecords, uint64(g.Tail))
 }
 
 // A lossHistory follows the counter of the records that a group has lost in a shard.

@@ -197,7 +197,8 @@ func (s *trafficSampler) sampleKafkaGroup(sampled *sampledShard, g *health.Kafka
 	}
 	key := subscriberKey{sampled.Shard, g.Name, 0}
 	sample := s.recordProgress(key, sampled, subscriberProgress{
-		deliveredRecords: min(committed, uint64(contents.End)), lagRecords: uint64(contents.End - position),
+		deliveredRecords: min(committed, uint64(contents.End)), countsOffsets: true,
+		lagRecords:        sampled.Log().RecordsBetween(position, contents.End),
 		firstUnsentOffset: position, tailOffset: contents.End,
 	})
 	if !hasOffset {

@@ -31,7 +31,7 @@ func (s *trafficSampler) findRetentionPin(sh *shard.Shard, sample *groups.Traffi
 		}
 		g := &sample.Groups[i]
 		unsettled := g.InFlight + g.AwaitingRedelivery + g.Delayed + g.KeyBlocked + g.Admitted
-		finished := int64(g.NextOffset) - int64(max(g.Position, contents.Start)) - int64(unsettled)
+		finished := int64(sh.Log().RecordsBetween(max(g.Position, contents.Start), g.NextOffset)) - int64(unsettled)
 		fraction := min(float64(finished)/float64(contents.RecordCount), 1)
 		pin.Bytes = int64(fraction * float64(contents.Bytes))
 		pin.Offset = uint64(g.Position)

@@ -70,6 +70,7 @@ type subscriberHistory struct {
 	tailOffset       trend // the shard's next offset
 	lostRecords      trend // records
 	lagSeconds       trend
+	gaps             gapHistory
 
 	firstUnsentOffset record.Offset
 	sampledTail       record.Offset
@@ -115,6 +116,7 @@ type subscriberProgress struct {
 	lagRecords                    uint64
 	firstUnsentOffset, tailOffset record.Offset
 	firstUnsentAppendMicros       int64 // 0 if unknown
+	countsOffsets                 bool  // deliveredRecords includes the removed offsets that the subscriber has passed
 }
 
 // trafficLoop takes a new snapshot for each request if one is due, and then closes the request's
@@ -326,7 +328,7 @@ func (s *trafficSampler) sampleSubscribers(
 	for shard, sampled := range shards {
 		for _, g := range sampled.sample.Groups {
 			sample := s.recordProgress(subscriberKey{shard, g.Name, 0}, sampled, subscriberProgress{
-				deliveredRecords: deliveredRecords(&g), lostRecords: g.LostRecords,
+				deliveredRecords: deliveredRecords(&g), lostRecords: g.LostRecords, countsOffsets: true,
 				lagRecords:        g.Lag() + g.AwaitingRedelivery,
 				firstUnsentOffset: g.NextOffset, tailOffset: g.Tail, firstUnsentAppendMicros: g.NextAppendMicros,
 			})
@@ -363,6 +365,9 @@ func (s *trafficSampler) recordProgress(
 		s.subscriberHistories[key] = h
 	}
 	h.lastSeen = s.sampleTime
+	if h.gaps.adjust(&p, shard.Log().RecordsBetween) {
+		h.firstUnsentAppendMicros = 0
+	}
 	if p.firstUnsentOffset != h.firstUnsentOffset || h.firstUnsentAppendMicros == 0 {
 		h.firstUnsentOffset, h.firstUnsentAppendMicros = p.firstUnsentOffset, p.firstUnsentAppendMicros
 		h.examinedTo = p.firstUnsentOffset
@@ -465,7 +470,7 @@ func (s *trafficSampler) readMissingTimestamps(samples []subscriberSample) {
 func (s *trafficSampler) addLag(sample *subscriberSample) {
 	lags := &sample.lagSeconds
 	if s.hasOnlyDelayedRecords(sample) {
-		delayed := min(uint64(sample.examinedTo-sample.firstUnsentOffset), sample.LagRecords)
+		delayed := min(sample.shard.Log().RecordsBetween(sample.firstUnsentOffset, sample.examinedTo), sample.LagRecords)
 		sample.LagRecords -= delayed
 		sample.Delayed += delayed
 	}
