@@ -132,6 +132,7 @@ client/examples/orderservice:  client
 client/examples/workqueue:     client
 client/examples/projection:    client
 client/examples/pattern:       client
+client/examples/table:         client
 client/examples/lock:          client
 client/examples/eventsourcing: client
 client/examples/requestreply:  client
