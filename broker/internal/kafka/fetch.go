@@ -350,8 +350,8 @@ func (f *fetchCall) responseTopics() (topics []responseTopic) {
 func (f *fetchCall) respond(ctx context.Context) error {
 	buffer := fetchBuffer{share: f.conn.shares.Responses}
 	defer buffer.release()
-	for firstRecordBytes := 0; ; {
-		size := f.framingBytes + max(min(f.wantedBytes(), f.limitBytes), firstRecordBytes)
+	for minCapacityBytes := 0; ; {
+		size := f.framingBytes + max(min(f.wantedBytes(), f.limitBytes), minCapacityBytes)
 		if !buffer.tryAcquire(size) {
 			f.shards.ReleaseFrames() // they would stay in memory for as long as the wait lasts
 			if err := buffer.acquire(ctx, size); err != nil {
@@ -371,7 +371,12 @@ func (f *fetchCall) respond(ctx context.Context) error {
 			buffer.release()
 			return f.respondOverQuota(ctx)
 		}
-		if firstRecordBytes = encoder.oversizedBytes; firstRecordBytes > 0 {
+		minCapacityBytes = encoder.oversizedBytes
+		if encoder.isCutShort {
+			const growthFactor = 16 // above the usual ratios of compression
+			minCapacityBytes = max(minCapacityBytes, min(growthFactor*encoder.capacityBytes, f.limitBytes))
+		}
+		if minCapacityBytes > 0 {
 			continue
 		}
 		f.shards.ReleaseFrames()

@@ -13,6 +13,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	felixbroker "felix/broker"
+	"felix/broker/api"
+	"felix/broker/health"
 	"felix/broker/internal/cleaner/cleanertest"
 	"felix/broker/internal/shard"
 	"felix/netio/kafkabatch"
@@ -267,6 +269,30 @@ func TestListOffsetsAndDeleteRecordsInCompactedTopic(t *testing.T) {
 			wantFetched(t, c.do(fetchFrom("orders", start-1)), "OFFSET_OUT_OF_RANGE")
 			c.consume(12, 1<<20, start)
 			c.checkOffsets(start)
+		}
+	})
+}
+
+func TestLagOfGroupOmitsCompactedOffsets(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		c := newCompactedTopic(t)
+		c.fill(kafkabatch.CodecNone)
+		// Many clients commit the offset after the last record, which is below the end.
+		for offset, want := range map[int64]uint64{0: uint64(len(c.rows)), c.rows[len(c.rows)-1].offset + 1: 0} {
+			waitFor(t, "the commit", func() bool { return c.commitInEpoch(offset, -1) == 0 })
+			var group api.Group
+			found := c.broker.readAdminRoute("/v1/tenants/default/namespaces/default/streams/orders/groups/kafka:g", &group)
+			if !found || group.Lag != want || group.LostRecords != 0 || group.OldestUnprocessedTime.IsZero() != (want == 0) {
+				t.Errorf("offset %d: got %+v, want a lag of %d", offset, group, want)
+			}
+			waitFor(t, "the lag in the status", func() bool {
+				var status health.Status
+				memnet.Advance(time.Second)
+				c.broker.readAdminRoute("/v1/status?groups=true", &status)
+				groups := status.Subscribers
+				return len(groups) == 1 && groups[0].LagRecords == want && (groups[0].Lag == 0) == (want == 0)
+			})
 		}
 	})
 }

@@ -134,6 +134,8 @@ type fetchEncoder struct {
 	// oversizedBytes is set if the first record does not fit into the buffer. It is the capacity that the record
 	// needs. The response is then incomplete.
 	oversizedBytes int
+	// isCutShort is set if decompressed records did not fit into the buffer, although the limits allow more.
+	isCutShort bool
 
 	batch           kafkabatch.Encoder
 	batchLimitBytes int   // limit of the current batch, and of any further batches of its partition
@@ -274,6 +276,9 @@ func (e *fetchEncoder) appendBatch(p *fetchPartition) error {
 	e.leaderEpoch = p.leaderEpoch
 	e.historyCodec = kafkabatch.CodecNone
 	err := p.ReadOffCore(e.batchLimitBytes, e.acceptsCompressed, e.addRecords)
+	if p.ExceedsSizeBound() && e.batchLimitBytes < min(p.MaxBytes, e.call.limitBytes-e.batchBytes) {
+		e.isCutShort = true
+	}
 	e.frame = e.batch.Finish()
 	batch := e.frame[batchAt:]
 	e.batchBytes += len(batch)

@@ -70,6 +70,8 @@ type FetchPart struct {
 	logRecords   int             // their approximate number
 	confirmation <-chan bool     // set with a CursorError until the leader is confirmed
 
+	exceedsSizeBound bool
+
 	isSelected, isRemoved bool
 	isChanged             bool // the part is in Fetch.changed
 

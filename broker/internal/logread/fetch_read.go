@@ -32,6 +32,10 @@ func (p *FetchPart) SizeBound() (bytes, records int) {
 	return bytes, records
 }
 
+// ExceedsSizeBound reports whether the last ReadOffCore has decompressed a batch, which SizeBound does not foresee,
+// and has left records unread.
+func (p *FetchPart) ExceedsSizeBound() bool { return p.exceedsSizeBound }
+
 // measureLogBytes sets p.logBytes and p.logRecords without accessing the disk, and returns p.logBytes. The result is 0
 // only if compaction by key has removed all the records.
 func (p *FetchPart) measureLogBytes() int {
@@ -74,6 +78,7 @@ func (p *FetchPart) measureLogBytes() int {
 func (p *FetchPart) ReadOffCore(
 	maxBytes int, keepCompressed func(body []byte) bool, take func(Batch) (records int, wantsMore bool),
 ) error {
+	p.exceedsSizeBound = false
 	if p.NeedsDiskRead() {
 		return p.readLog(maxBytes, keepCompressed, take)
 	}
@@ -113,7 +118,7 @@ func (p *FetchPart) readLog(maxBytes int, keepCompressed func([]byte) bool, take
 	c.KeepCompressed = keepCompressed
 	limits := wal.ReadLimits{Records: math.MaxInt32, To: p.logEnd, WholeBatches: true}
 	next := p.From
-	isInHistory := false
+	isInHistory, hasExpanded := false, false
 	for {
 		limits.Bytes = min(max(maxBytes, 1), fetchStepBytes)
 		if err := c.Load(limits); err != nil {
@@ -128,6 +133,7 @@ func (p *FetchPart) readLog(maxBytes int, keepCompressed func([]byte) bool, take
 		}
 		unused, bytes, wantsMore := p.offer(&c, take)
 		next = unused
+		hasExpanded = hasExpanded || c.decodedBytes > 0 && c.chunks == nil
 		maxBytes -= bytes
 		isInHistory = c.chunks != nil && c.loaded[0].Base < log.HistoryBounds().LiveStart
 		hasSpace := maxBytes >= fetchStepBytes || isInHistory && maxBytes > 0
@@ -135,6 +141,7 @@ func (p *FetchPart) readLog(maxBytes int, keepCompressed func([]byte) bool, take
 			break
 		}
 	}
+	p.exceedsSizeBound = hasExpanded && next < p.logEnd
 	c.Seek(next)
 	if isInHistory && next < p.logEnd || c.reader.HasBufferedRecords() {
 		c.Suspend()

@@ -488,9 +488,7 @@ func randomScenario(s *session) {
 			ends[partition] += int64(b.NumRecords)
 			s.step(step, s.produce("t", partition, b.encode()))
 		case 3, 4:
-			// A response for which felix decompresses a batch may end before the partition does.
-			response, _ := s.fetchToEnd("t", partition, offset)
-			s.record(step, s.fetch("t", partition, offset), response)
+			s.step(step, s.fetch("t", partition, offset))
 		case 5:
 			timestamps := []int64{latestOffset, earliestOffset, s.startMillis + offset}
 			s.step(step, s.listOffsets("t", partition, timestamps[i%len(timestamps)]))
