@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net/http"
 	"path/filepath"
 	"slices"
@@ -41,6 +42,9 @@ func growStreams(a *app) {
 		shards := uint32(pick(a.random, s.shardCount()+1, 2*s.shardCount()))
 		if s.name == entityStream || shards > maxShards {
 			return
+		}
+		if s.history.table != nil {
+			s.history.table.growing(shards)
 		}
 		a.mustRequest(http.MethodPatch, s.path(), api.StreamRequest{Shards: &shards}, nil)
 		for _, n := range a.brokers.nodes {
@@ -117,31 +121,37 @@ func moveLeaders(a *app) {
 		return
 	}
 	lanes := a.dataLanes()
-	a.repeat(time.Second, func() {
-		command := api.ClusterCommand{Verb: "move", Lane: pick(a.random, lanes...), Node: a.anyNode().name}
-		// The command is rejected if the broker is restarting or its replica is not in sync.
-		if err := a.request(http.MethodPost, "/v1/cluster/commands", command, nil); !hasCode(err, api.CodeConflict) {
-			a.check(a.ctx, "move a leader", err)
-		}
-	})
+	a.repeat(time.Second, func() { a.moveLeader(pick(a.random, lanes...), a.anyNode()) })
+}
+
+// moveLeader asks the cluster to make n the leader of a lane, and does not wait for the transfer.
+func (a *app) moveLeader(lane uint64, n *node) {
+	command := api.ClusterCommand{Verb: "move", Lane: lane, Node: n.name}
+	// The command is rejected if the broker is restarting or its replica is not in sync.
+	if err := a.request(http.MethodPost, "/v1/cluster/commands", command, nil); !hasCode(err, api.CodeConflict) {
+		a.check(a.ctx, "move a leader", err)
+	}
 }
 
 // compactStorage forces compactions, one after the other.
 func compactStorage(a *app) {
-	a.repeat(time.Second, func() {
-		n := a.anyNode()
-		_, err := n.admin.Do(a.ctx, http.MethodPost, "/v1/storage/compact", nil, nil)
-		for a.check(a.ctx, "compact", err) && scenario.Sleep(a.ctx, retryPause) {
-			var report api.StorageReport
-			_, err = n.admin.Do(a.ctx, http.MethodGet, "/v1/storage", nil, &report)
-			if c := report.Compaction; err == nil && (c == nil || c.Ended()) {
-				if !a.isExpectedEnd(c) {
-					a.failf("a compaction has ended as %+v", c)
-				}
-				return
+	a.repeat(time.Second, func() { a.forceCompaction("") })
+}
+
+// forceCompaction starts a compaction with the given query string, and waits for its end.
+func (a *app) forceCompaction(query string) {
+	n := a.anyNode()
+	_, err := n.admin.Do(a.ctx, http.MethodPost, "/v1/storage/compact"+query, nil, nil)
+	for a.check(a.ctx, "compact", err) && scenario.Sleep(a.ctx, retryPause) {
+		var report api.StorageReport
+		_, err = n.admin.Do(a.ctx, http.MethodGet, "/v1/storage", nil, &report)
+		if c := report.Compaction; err == nil && (c == nil || c.Ended()) {
+			if !a.isExpectedEnd(c) {
+				a.failf("a compaction has ended as %+v", c)
 			}
+			return
 		}
-	})
+	}
 }
 
 // isExpectedEnd reports whether docs/storage.md allows a compaction to end as c, which is nil after a restart.
@@ -180,12 +190,16 @@ func (a *app) awaitScrubbers() {
 	})
 }
 
-// restartBroker drains one broker at a random time, and starts it again.
+// restartBroker drains or kills one broker at a random time, and starts it again.
 func restartBroker(a *app) {
 	n := a.anyNode()
 	scenario.Sleep(a.activity, a.upTo(*activityTime*3/4))
 	a.checkScrubbers() // A restart resets the counters.
-	if a.must("stop broker "+n.name, n.Stop(syscall.SIGTERM)) && n.start(a) {
+	signal := syscall.SIGTERM
+	if a.has("kills") {
+		signal = syscall.SIGKILL
+	}
+	if a.must("stop broker "+n.name, n.Stop(signal)) && n.start(a) {
 		a.madeProgress()
 		a.brokers.awaitStability(a)
 	}
@@ -221,8 +235,16 @@ func backUp(a *app) {
 	}
 	defer c.Close()
 	for s, shards := range ends {
+		var current api.Stream
+		_, err := restored.admin.Do(a.ctx, http.MethodGet, s.path(), nil, &current)
+		a.must("describe the restored stream "+s.name, err)
+		read := a.readStream
+		if s.history.table != nil {
+			read = a.replayTable
+		}
+		extents := maps.Collect(slices.All(read(c, s, int(current.Shards)).shards))
 		for shard, end := range shards {
-			stored := a.readShard(c, s, shard)
+			stored := extents[int(shard)]
 			if stored.end < end || stored.first > 0 && !a.deletesRecords() {
 				a.failf("shard %d of %s had %d records before the backup, which has %+v", shard, s.name, end, stored)
 			}

@@ -38,9 +38,14 @@
 //  9. The scrubber finds no corruption.
 //  10. A consumer skips no record of a recreated topic, and stops processing purged records.
 //  11. A Kafka search by time returns the first matching record that has not been deleted.
+//  12. In a compacted stream, readers may also miss superseded records and expired tombstones, but none that is
+//     younger than the minimum lag, and they are not told about them. table.go has the model.
+//  13. A replay of a compacted stream loses no key and resurrects no value, on any replica or after a restore.
+//     Superseded records disappear, also from the shard that a key has left in a growth.
 //
 // Swarm does not notice a stall or a leak that ends within -stall, nor a needless temporary error. It checks key
-// order only within a shard. It kills no broker and cuts no connection; the programs crash and faults do that.
+// order only within a shard. After a backup, it does not wait for superseded records to disappear. It kills at most
+// one broker and cuts no connection; the programs crash and faults do more.
 //
 // # Failures
 //

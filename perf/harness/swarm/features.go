@@ -82,6 +82,12 @@ var deploymentFeatures = []feature{
 			"group_max_key_backlog": pick(r, 16, 256),
 		}
 	}},
+	{name: "small-cleaner", summary: "the keys of a compacted stream exceed the memory", settings: func(random) settings {
+		return settings{"cleaner_memory_bytes": "1MiB"}
+	}},
+	{name: "slow-cleaner", summary: "passes over compacted streams last longer", settings: func(random) settings {
+		return settings{"cleaner_bytes_per_sec": "32MiB"}
+	}},
 	{name: "quotas", summary: "the tenant's publish rate is limited", chance: 0.15, settings: func(r random) settings {
 		return settings{
 			"tenant_publish_bytes_per_sec": pick(r, "8MiB", "32MiB"), "tenant_publish_burst_ms": pick(r, 50, 1000),
@@ -95,6 +101,7 @@ var recordFeatures = []feature{
 	{name: "many-shards", summary: "streams have up to 16 shards instead of 1 or 2", chance: 0.5},
 	{name: "in-memory", summary: "a further stream is in memory"},
 	{name: "stream-compression", summary: "durable streams have a compression setting", chance: 0.4},
+	{name: "compacted-streams", summary: "up to two durable streams are compacted by key", chance: 0.3},
 	{name: "backlog", summary: "much of the data is published before the readers start", chance: 0.5},
 	{name: "tiny-records", summary: "some records have 0 to 16 bytes"},
 	{name: "mixed-sizes", summary: "some records have between 1 and 256 KiB", chance: 0.6},
@@ -161,12 +168,14 @@ var backgroundFeatures = []feature{
 	{name: "trims", summary: "old records are deleted on request", writer: trimStreams, chance: 0.15},
 	{name: "log-append-time", summary: "streams change their timestamp type", writer: switchTimestampTypes},
 	{name: "compression-changes", summary: "streams change their compression setting", writer: changeCompression},
+	{name: "policy-changes", summary: "a stream's compaction by key is turned off and on", writer: switchPolicies},
 	{name: "growth", summary: "streams get more shards", writer: growStreams},
 	{name: "moves", summary: "shards move between lanes", writer: moveShards},
 	{name: "leader-changes", summary: "lanes of a cluster change their leader", writer: moveLeaders},
-	{name: "compaction", summary: "logs and changelogs are compacted", writer: compactStorage},
+	{name: "compaction", summary: "passes over logs, changelogs and keys are forced", writer: compactStorage},
 	{name: "backups", summary: "a backup is taken, restored and audited", writer: backUp, chance: 0.15},
 	{name: "restarts", summary: "a broker is drained and started again", writer: restartBroker, chance: 0.2},
+	{name: "kills", summary: "a restart kills the broker instead of draining it"},
 	{name: "monitoring", summary: "status, metrics and lists are requested", writer: monitor},
 	{name: "short-lived-streams", summary: "streams are deleted while they are in use", writer: churnStreams},
 	{name: "recreated-topics", summary: "topics are replaced under franz-go", writer: withPrivateStreams(recreateTopic)},

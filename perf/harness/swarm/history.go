@@ -7,6 +7,7 @@ import (
 	"iter"
 	"strings"
 	"sync"
+	"time"
 )
 
 // A position identifies a record in a stream.
@@ -36,6 +37,8 @@ type content struct {
 	payload digest
 	// attributes is a checksum of the key, the headers and the null flag. It is 0 if the client cannot see them.
 	attributes uint64
+	key        recordKey
+	isNull     bool
 }
 
 // contentOf returns the content of a record. A nil key or header value differs from an empty key or value. The
@@ -51,7 +54,7 @@ func contentOf(payload []byte, isNull bool, key []byte, headers iter.Seq2[string
 			sum += checksum("header "+name, value)
 		}
 	}
-	return content{digestOf(payload), sum}
+	return content{digestOf(payload), sum, keyOf(key), isNull}
 }
 
 // An observation is the first report of the record at a position.
@@ -66,6 +69,8 @@ type observation struct {
 // Payloads need not be unique, since they can be empty. The history therefore counts how often each payload may be
 // stored and how often it must be stored.
 type history struct {
+	table *table // nil unless the stream is compacted by key
+
 	mu           sync.Mutex
 	records      map[position]observation
 	copies       map[digest]*copyLimits
@@ -108,11 +113,29 @@ func (h *history) sending(records []content, mayRepeat bool) {
 		l.atMost++
 		l.isUnlimited = l.isUnlimited || mayRepeat
 	})
+	if h.table == nil {
+		return
+	}
+	h.table.addUnlocated(records, 1)
+	if mayRepeat { // An ack locates only one copy.
+		h.table.addUnlocated(records, 1)
+	}
 }
 
 // rejected reports that the broker has certainly not stored records that were sent.
 func (h *history) rejected(records []content) {
 	h.updateLimits(records, func(l *copyLimits) { l.atMost-- })
+	if h.table != nil {
+		h.table.addUnlocated(records, -1)
+	}
+}
+
+// located reports the position of an acknowledged record.
+func (h *history) located(at position, c content, p *publication) {
+	if h.table != nil {
+		h.table.observe(at, c, p)
+		h.table.addUnlocated([]content{c}, -1)
+	}
 }
 
 // acknowledged reports that records were stored. If their position is known, they must also be observed.
@@ -122,6 +145,9 @@ func (h *history) acknowledged(records []content) {
 
 // observe reports that an application has found a record at a position, in an ack or in a delivery.
 func (h *history) observe(by string, at position, c content) error {
+	if h.table != nil && c.attributes != 0 {
+		h.table.observe(at, c, nil)
+	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	first, isKnown := h.records[at]
@@ -145,6 +171,15 @@ func (h *history) skipped(by string, below position) {
 	if below.offset > h.skippedBelow[below.shard].offset {
 		h.skippedBelow[below.shard] = skip{below.offset, by}
 	}
+}
+
+// passed reports that a reader has found no records in [from, below.offset). They must have been deleted or compacted.
+func (h *history) passed(by string, from uint64, below position) {
+	if h.table == nil {
+		h.skipped(by, below)
+		return
+	}
+	h.table.addGap(gap{extent{from, below.offset}, below.shard, by, time.Now()})
 }
 
 // ends returns the offset after the newest known record of each shard that has one.
@@ -184,7 +219,10 @@ func (h *history) checkLosses(shards []extent) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	var errs []error
-	isComplete := true
+	if h.table != nil {
+		errs = append(errs, h.table.checkGaps(shards))
+	}
+	isComplete := h.table == nil
 	for shard, stored := range shards {
 		isComplete = isComplete && stored.first == 0
 		if s := h.skippedBelow[uint32(shard)]; s.offset > stored.first {

@@ -15,6 +15,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 	"github.com/twmb/franz-go/pkg/sasl/plain"
+
+	"felix/wal/record"
 )
 
 // This file has the applications that use the Kafka listener.
@@ -74,9 +76,14 @@ func (r *rotatingCompressor) Compress(
 // produceWithKafka publishes with an idempotent producer, which forms its own batches.
 func produceWithKafka(a *app) {
 	s := a.durableStream()
+	var hasher kgo.PartitionerHasher                             // nil means murmur2
+	if model := s.history.table; model != nil && a.chance(0.5) { // All publishers then update the same records.
+		hasher = func(key []byte, shards int) int { return int(record.ShardOf(model.routing, key, true, uint32(shards))) }
+	}
 	c := a.newKafkaClient(
 		kgo.DefaultProduceTopic(s.name), kgo.WithCompressor(a.newRotatingCompressor()),
 		kgo.StopProducerOnDataLossDetected(),
+		kgo.RecordPartitioner(kgo.UniformBytesPartitioner(64<<10, true, true, hasher)), // the default, but for hasher
 		kgo.ProducerLinger(pick(a.random, 0, 10*time.Millisecond)), kgo.MaxBufferedRecords(500),
 		// felix limits a batch after it has added its own framing, which is larger than Kafka's.
 		kgo.ProducerBatchMaxBytes(int32(a.frameBytes/2)))
@@ -86,6 +93,8 @@ func produceWithKafka(a *app) {
 	defer c.Close()
 	a.publish(s, abilities{keys: true, headers: true, largeAttributes: true, maxBytes: a.frameBytes/2 - 64<<10},
 		func(m *message) {
+			m.choosesShard = hasher == nil
+			m.hasTimestamp = true
 			record := &kgo.Record{Key: m.key, Value: m.payloads[0], Timestamp: m.timestamp}
 			if m.isNull {
 				record.Value = nil

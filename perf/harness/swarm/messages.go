@@ -105,7 +105,11 @@ type message struct {
 	delay     time.Duration
 	bytes     int // size of the payloads, with the attributes of each record
 	contents  []content
+	createdAt time.Time
 	isBase64  bool // the records and the routing key travel as Base64 in a JSON request
+
+	choosesShard bool // the publisher does not use the stream's routing
+	hasTimestamp bool // also set if the client library adds the timestamp
 }
 
 // abilities describes what a kind of publisher can send.
@@ -121,9 +125,13 @@ type abilities struct {
 
 // newMessage returns a random message for s, and charges it to the stream's budget.
 func (a *app) newMessage(s *stream, can abilities) *message {
-	m := new(message)
-	if can.needsKey || can.keys && a.has("keys") && a.chance(0.9) {
+	m := &message{createdAt: time.Now()}
+	isCompacted := s.history.table != nil
+	if isCompacted || can.needsKey || can.keys && a.has("keys") && a.chance(0.9) {
 		m.key = a.newKey()
+	}
+	if isCompacted && a.has("small-cleaner") && a.chance(0.3) {
+		m.key = a.newLongKey()
 	}
 	attributeBytes := len(m.key)
 	if can.headers && a.has("headers") && a.chance(0.5) {
@@ -139,7 +147,7 @@ func (a *app) newMessage(s *stream, can abilities) *message {
 	if can.delays && a.has("delays") && s.isDurable && !a.has("retention-by-age") && a.chance(0.1) {
 		m.delay = time.Millisecond + a.upTo(time.Second)
 	}
-	m.isNull = can.headers && a.has("nulls") && a.chance(0.05)
+	m.isNull = can.headers && (a.has("nulls") && a.chance(0.05) || isCompacted && a.chance(0.2))
 	count := 1
 	if can.batches && a.has("batches") && a.chance(0.3) {
 		count = a.between(2, pick(a.random, 4, 20, 500))
@@ -176,6 +184,7 @@ func (a *app) newKey() []byte {
 // addHeaders gives m a timestamp and headers, and returns the size of the headers.
 func (a *app) addHeaders(m *message) (bytes int) {
 	m.timestamp = time.Now().Add(time.Second - a.upTo(pick(a.random, 2*time.Second, 24*time.Hour)))
+	m.hasTimestamp = true
 	count, valueBytes := a.between(1, 4), 40
 	if a.chance(0.03) {
 		count = pick(a.random, 1, 62)
@@ -254,6 +263,7 @@ func (a *app) stored(s *stream, m *message, first position) {
 	for i, c := range m.contents {
 		at := position{first.shard, first.offset + uint64(i)}
 		a.observe(s, at, c)
+		s.history.located(at, c, &publication{m.createdAt, time.Now(), !m.choosesShard, m.hasTimestamp})
 		if !m.timestamp.IsZero() {
 			s.producerMillis.Store(at, m.timestamp.UnixMilli())
 		}

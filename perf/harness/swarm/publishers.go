@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"time"
 
 	"felix/client"
 )
@@ -65,14 +66,18 @@ func publishBlocking(a *app) {
 		if !a.report(s, m, ack, err) || m.id == "" || !s.isDurable || a.chance(0.5) {
 			return
 		}
+		s.history.sending(m.contents, false)
 		again, err := c.PublishBatch(a.ctx, s.name, m.payloads, m.options()...)
 		isOriginal := again.Duplicate && again.Shard == ack.Shard && again.Offset == ack.Offset
+		mayHaveExpired := s.history.table != nil && time.Since(m.createdAt) >= tableDedupWindow
 		switch {
+		case mayHaveExpired && !isOriginal:
+			a.report(s, m, again, err)
 		case !a.check(a.ctx, "repeat a message", err), isOriginal:
+			s.history.rejected(m.contents)
 		case !again.Duplicate && a.has("retention-by-size", "trims"):
 			// A shard forgets the IDs of deleted records. The audit checks that the original was deleted.
 			s.history.skipped(a.name, position{ack.Shard, uint64(ack.Offset) + 1})
-			s.history.sending(m.contents, false)
 			a.report(s, m, again, nil)
 		default:
 			a.failf("the message with the ID %s got the ack %+v, and its repeat got %+v", m.id, ack, again)
@@ -166,6 +171,7 @@ func publishConditionally(a *app) {
 	next := make(map[uint32]client.Offset)
 	a.publish(s, abilities{batches: true, keys: true, headers: true}, func(m *message) {
 		m.isBase64 = true
+		m.choosesShard = true
 		shard := uint32(a.IntN(s.shardCount()))
 		options := append(m.options(), client.ToShard(shard))
 		for range 2 { // The first attempt often only learns the next offset.

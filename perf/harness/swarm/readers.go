@@ -39,10 +39,10 @@ func (q *sequence) receive(at position, c content) {
 	switch {
 	case at.offset < next && !q.mayRepeat[at.shard]:
 		q.app.failf("stream %s: received %v after offset %d", q.stream.name, at, next-1)
-	case at.offset > next && hasStarted && !q.skipsSilently:
+	case at.offset > next && hasStarted && !q.skipsSilently && q.stream.history.table == nil:
 		q.app.failf("stream %s: received %v instead of offset %d, and no gap was reported", q.stream.name, at, next)
 	case at.offset > next:
-		q.stream.history.skipped(q.app.name, at)
+		q.stream.history.passed(q.app.name, next, at)
 	}
 	q.next[at.shard] = at.offset + 1
 	delete(q.mayRepeat, at.shard)
@@ -58,6 +58,14 @@ func (q *sequence) receive(at position, c content) {
 func (q *sequence) skipTo(at position) {
 	q.stream.history.skipped(q.app.name, at)
 	q.next[at.shard] = at.offset
+}
+
+// passTo accepts that the reader has found no further records before a position.
+func (q *sequence) passTo(at position) {
+	if next := q.next[at.shard]; at.offset > next {
+		q.stream.history.passed(q.app.name, next, at)
+		q.next[at.shard] = at.offset
+	}
 }
 
 // allowRepeats lets each shard continue at an earlier offset once.
@@ -133,14 +141,17 @@ func (c *coverage) hasEndMarkers() bool {
 	return len(c.ended) == c.stream.shardCount()
 }
 
-// audit returns an error unless every stored record before the end markers was received.
+// audit returns an error unless every stored record before the end markers was received or may have been
+// compacted.
 func (c *coverage) audit(shards []extent) error {
+	model := c.stream.history.table
 	for shard, stored := range shards {
 		if c.missesNothing {
 			stored.first = 0
 		}
 		for offset := stored.first; offset < c.stream.firstMarkers[shard]; offset++ {
-			if at := (position{uint32(shard), offset}); c.deliveries(at) == 0 {
+			at := position{uint32(shard), offset}
+			if c.deliveries(at) == 0 && (model == nil || !model.mayHaveRemoved(at, shards)) {
 				return fmt.Errorf("%s has never received %v", c.app.name, at)
 			}
 		}

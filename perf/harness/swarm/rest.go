@@ -82,7 +82,7 @@ func readWithREST(a *app) {
 				var payload []byte
 				err := a.request(http.MethodGet, fmt.Sprintf("%s/%d/%d/payload", path, shard, r.Offset), nil, &payload)
 				if hasCode(err, api.CodeNotFound) {
-					q.skipTo(position{shard, r.Offset + 1})
+					q.passTo(position{shard, r.Offset + 1})
 					continue
 				}
 				if !a.check(a.ctx, "download a payload", err) {
@@ -118,6 +118,9 @@ func publishWithCLI(a *app) {
 	<-a.started
 	a.publish(s, abilities{maxBytes: a.frameBytes / 2}, func(m *message) {
 		command := a.cliCommand(a.ctx, "pub", s.name, "--file", "-")
+		if m.key != nil {
+			command.Args = append(command.Args, "--key", string(m.key))
+		}
 		command.Stdin = bytes.NewReader(m.payloads[0])
 		output, err := command.CombinedOutput()
 		if a.check(a.ctx, "felix pub", cliError(err, output)) {

@@ -105,6 +105,14 @@ func (t *trial) newSizeMix(stream string) sizeMix {
 			add(r, func(r random) int { return sizeNear(r, threshold) })
 		}
 	}
+	if t.has("mixed-sizes") && t.isCompacted(stream) {
+		mix.classes = append(mix.classes, func(r random) int {
+			if r.chance(0.9) { // Otherwise a few records would use up the budget.
+				return r.between(17, 300)
+			}
+			return sizeNear(r, pick(r, chunkBytes/2, chunkBytes))
+		})
+	}
 	if t.has("maximum-size") {
 		mix.hasLargeRecords = true
 		mix.classes = append(mix.classes, func(r random) int {

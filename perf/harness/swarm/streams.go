@@ -100,11 +100,14 @@ func (a *app) createStream(name string, isDurable bool) {
 	if setting := pick(r, compressionSettings...); a.has("stream-compression") && isDurable {
 		request.Compression = &setting
 	}
-	a.mustRequest(http.MethodPost, namespacePath+"/streams", request, nil)
 	s := &stream{
 		name: name, isDurable: isDurable, sizes: a.newSizeMix(name), history: newHistory(),
 		trimmedBelow: make(map[uint32]uint64),
 	}
+	if a.isCompacted(name) {
+		s.history.table = a.enableCompaction(&request)
+	}
+	a.mustRequest(http.MethodPost, namespacePath+"/streams", request, nil)
 	s.shards.Store(int32(shards))
 	a.trial.streams = append(a.trial.streams, s)
 }
@@ -179,13 +182,19 @@ func (a *app) publishMarkers(c *client.Client, s *stream) []uint64 {
 	var publishing sync.WaitGroup
 	for shard := range offsets {
 		publishing.Go(func() {
+			options := []client.PublishOption{client.ToShard(uint32(shard))}
+			var key []byte
+			if s.history.table != nil {
+				key = fmt.Append(nil, "end-", lastPayloadID.Add(1))
+				options = append(options, client.Key(key))
+			}
 			a.retry("publish an end marker", func() error {
-				ack, err := c.Publish(a.ctx, s.name, endMarker, client.ToShard(uint32(shard)))
+				ack, err := c.Publish(a.ctx, s.name, endMarker, options...)
 				offsets[shard] = uint64(ack.Offset)
 				return err
 			})
 			if a.ctx.Err() == nil {
-				a.observe(s, position{uint32(shard), offsets[shard]}, content{payload: endMarkerDigest})
+				a.observe(s, position{uint32(shard), offsets[shard]}, contentOf(endMarker, false, key, noHeaders))
 			}
 		})
 	}
@@ -212,9 +221,11 @@ func (a *app) audit() {
 }
 
 func (a *app) auditDurableStream(c *client.Client, s *stream) {
-	shards := make([]extent, s.shardCount())
-	for shard := range shards {
-		shards[shard] = a.readShard(c, s, uint32(shard))
+	var shards []extent
+	if s.history.table != nil {
+		shards = a.auditTable(c, s)
+	} else {
+		shards = a.readStream(c, s, s.shardCount()).shards
 	}
 	if a.ctx.Err() != nil {
 		return
@@ -241,8 +252,19 @@ func (t *trial) checkDeletions(s *stream, shards []extent) error {
 	return nil
 }
 
-// readShard observes all records of a durable shard, and returns their extent.
-func (a *app) readShard(c *client.Client, s *stream, shard uint32) (stored extent) {
+// readStream observes all records of a durable stream that has the given number of shards.
+func (a *app) readStream(c *client.Client, s *stream, shards int) replay {
+	p := replay{found: make(map[position]bool)}
+	for shard := range uint32(shards) {
+		p.shards = append(p.shards, a.readShard(c, s, shard, p.found))
+	}
+	p.endedAt = time.Now()
+	return p
+}
+
+// readShard observes all records of a durable shard, adds their positions to found, and returns their extent.
+func (a *app) readShard(c *client.Client, s *stream, shard uint32, found map[position]bool) (stored extent) {
+	isDense := s.history.table == nil
 	for a.ctx.Err() == nil {
 		page, err := c.ReadPage(a.ctx, s.name, shard, client.Offset(stored.end), client.ReadOptions{})
 		if cursor, ok := errors.AsType[*client.CursorError](err); ok && !cursor.InFuture {
@@ -257,15 +279,21 @@ func (a *app) readShard(c *client.Client, s *stream, shard uint32) (stored exten
 			break
 		}
 		for _, r := range page.Records {
-			if uint64(r.Offset) != stored.end { // The records in between must have been deleted.
-				stored.first = uint64(r.Offset)
+			at := position{shard, uint64(r.Offset)}
+			if at.offset < stored.end {
+				a.failf("stream %s: read %v after offset %d", s.name, at, stored.end-1)
 			}
-			stored.end = uint64(r.Offset) + 1
-			a.observe(s, position{shard, uint64(r.Offset)}, recordContent(&r))
+			if isDense && at.offset != stored.end { // The records in between must have been deleted.
+				stored.first = at.offset
+			}
+			stored.end = at.offset + 1
+			found[at] = true
+			a.observe(s, at, recordContent(&r))
 		}
-		if uint64(page.Next) != stored.end {
-			stored = extent{uint64(page.Next), uint64(page.Next)}
+		if isDense && uint64(page.Next) != stored.end {
+			stored.first = uint64(page.Next)
 		}
+		stored.end = uint64(page.Next)
 		a.madeProgress()
 	}
 	return stored

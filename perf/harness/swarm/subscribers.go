@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"errors"
-	"fmt"
 	"sync"
 	"time"
 
@@ -66,6 +65,9 @@ func (a *app) followStream(c *client.Client, q *sequence, options ...client.Subs
 			a.must("close a subscription", sub.Close())
 		}
 		_, isTooOld := errors.AsType[*client.CursorError](err)
+		if isTooOld && s.isDurable && !a.deletesRecords() {
+			a.failf("stream %s: %v", s.name, err)
+		}
 		if isTooOld || !s.isDurable && errors.Is(err, client.ErrIncarnationChanged) {
 			// The reader starts again. The audit checks that the records that it skips were deleted.
 			a.setState("subscribe: %v", err)
@@ -110,6 +112,9 @@ func (a *app) readSubscription(ctx context.Context, sub *client.Subscription, q 
 
 // acceptGap checks that a reported gap begins where the reader is, and skips it.
 func (q *sequence) acceptGap(gap *client.GapError) {
+	if q.stream.history.table != nil {
+		q.passTo(position{gap.Shard, uint64(gap.From)})
+	}
 	if next, hasStarted := q.next[gap.Shard]; hasStarted && uint64(gap.From) > next {
 		q.app.failf("stream %s: %v, but the next offset was %d", q.stream.name, gap, next)
 	}
@@ -209,7 +214,11 @@ func readPages(a *app) {
 			q.skipTo(position{shard, uint64(cursor.Available)})
 			return true
 		}
-		if !a.check(a.ctx, "read a page", err) || len(page.Records) == 0 {
+		if !a.check(a.ctx, "read a page", err) {
+			return false
+		}
+		if len(page.Records) == 0 {
+			q.passTo(position{shard, uint64(page.Next)})
 			return false
 		}
 		for _, r := range page.Records {
@@ -229,7 +238,7 @@ func (a *app) checkOffsetForTime(c *client.Client, s *stream, shard uint32, r cl
 		return
 	}
 	if !ok || offset > r.Offset {
-		s.history.skipped(fmt.Sprint(a.name, " in a search by time"), position{shard, uint64(r.Offset) + 1})
+		s.history.passed(a.name+" in a search by time", uint64(r.Offset), position{shard, uint64(r.Offset) + 1})
 	}
 }
 

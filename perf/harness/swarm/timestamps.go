@@ -82,9 +82,27 @@ func searchByTime(a *app) {
 		}
 	}
 	for _, search := range searches {
-		a.must("stream "+s.name, search.check(received[search.partition]))
+		records := received[search.partition]
+		if s.history.table != nil {
+			records = a.withoutMissedRecords(s, search, records)
+		}
+		a.must("stream "+s.name, search.check(records))
 	}
 	a.logVerbosely("%s has checked %d searches in %s", a.name, len(searches), s.name)
+}
+
+// withoutMissedRecords omits the records that a search in a compacted stream would have found if they had still
+// existed. The audit checks that they were removable.
+func (a *app) withoutMissedRecords(s *stream, search timeSearch, records []timedRecord) (others []timedRecord) {
+	for _, r := range records {
+		if r.offset == search.result.offset || search.check([]timedRecord{r}) == nil {
+			others = append(others, r)
+			continue
+		}
+		by := fmt.Sprintf("the search %+v", search)
+		s.history.passed(by, uint64(r.offset), position{uint32(search.partition), uint64(r.offset) + 1})
+	}
+	return others
 }
 
 // checkTimestamp compares the timestamp of a record with the timestamp that its publisher has sent, if that is known.

@@ -47,6 +47,8 @@ type trial struct {
 	temporaryErrors map[string]int // by kind
 	receivedRecords atomic.Int64
 	receivedBytes   atomic.Int64
+	// compactedRecords counts the offsets that the audit has found empty.
+	compactedRecords atomic.Int64
 }
 
 // A result is the outcome of a trial.
@@ -250,6 +252,9 @@ func (t *trial) summarize(elapsed time.Duration) string {
 	}
 	summary := fmt.Sprintf("%.1f s, %s, %d features, %d records and %d MiB checked",
 		elapsed.Seconds(), brokers, len(t.features), t.receivedRecords.Load(), t.receivedBytes.Load()>>20)
+	if t.has("compacted-streams") {
+		summary += fmt.Sprintf(", %d records compacted away", t.compactedRecords.Load())
+	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, kind := range slices.Sorted(maps.Keys(t.temporaryErrors)) {
