@@ -37,6 +37,7 @@ const (
 	streamName       = "orders" // has the same records for the whole run
 	writeStreamName  = "inbox"  // receives the fuzzer's publishes
 	memoryStreamName = "updates"
+	tableName        = "users" // is compacted by key
 	cacheName        = "sessions"
 	groupName        = "workers"
 	newName          = "new" // a stream or cache that requests may create and delete
@@ -142,6 +143,7 @@ func (f *fixture) createObjects(tenant string) error {
 		{Name: streamName, Durable: true},
 		{Name: writeStreamName, Durable: true},
 		{Name: memoryStreamName},
+		{Name: tableName, Durable: true, Compaction: broker.Compaction{Policy: "compact"}},
 		{Name: cacheName, Durable: true, Kind: broker.KindCache},
 	} {
 		config.Tenant, config.Namespace, config.Shards = tenant, namespace, streamShards

@@ -91,6 +91,9 @@ func (g *generator) restRequest(method, path string, o *operation) restRequest {
 		tenant = dataTenant
 	}
 	g.overrides = map[string]any{"tenant": tenant, "tenant_id": tenant}
+	if path == "/v1/storage/compact" {
+		g.overrides["stream"] = tableName
+	}
 	g.spareBytes = maxURLBytes
 	r := restRequest{method: method, url: g.path(path) + "?" + g.query(o.Parameters)}
 	r.headers = strings.Repeat("A:\r\n", g.take(g.pick("headers", paddingField, 2)*maxURLBytes, len("A:\r\n")))

@@ -80,8 +80,9 @@ func TestRecoveryOfManyShardsReadsTheTailOnce(t *testing.T) {
 		return a
 	})
 	// Opening the log reads its tail once, and searches the rest of the segment for torn writes.
-	logOnly := disktest.NewSlowDiskFrom(disk.CrashProcess())
-	crashed := disktest.NewSlowDiskFrom(disk.CrashProcess())
+	image := disk.CrashProcess() // The broker still writes, so a second image of its disk could differ.
+	logOnly := disktest.NewSlowDiskFrom(image.CrashProcess())
+	crashed := disktest.NewSlowDiskFrom(image.CrashProcess())
 	openSlow(t, logOnly, nil)
 	b = openSlow(t, crashed, b.catalog)
 	check(t, "warnings", len(b.warnings), 0)
