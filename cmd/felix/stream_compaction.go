@@ -77,9 +77,13 @@ func (f *compactionFlags) addToRequest(cmd *cobra.Command, body map[string]any, 
 	} else if f.minDirtyRatio != "" {
 		return usageError(cmd, fmt.Sprintf("invalid --min-dirty-ratio %q; use a number from 0 to 1", f.minDirtyRatio))
 	}
-	if c != (api.KeyCompaction{}) {
-		body["compaction"] = c
+	if c == (api.KeyCompaction{}) {
+		return nil
 	}
+	if c.Policy == nil && cmd.Name() == "create" {
+		return usageError(cmd, "the settings of compaction have no effect without a policy; add --compact")
+	}
+	body["compaction"] = c
 	return nil
 }
 
@@ -103,8 +107,8 @@ func cleanupRows(s api.Stream) [][]string {
 			text += fmt.Sprintf("; %s %v", name, time.Duration(*millis)*time.Millisecond)
 		}
 	}
-	addDuration("min lag", c.MinLagMillis, false)
-	addDuration("max lag", c.MaxLagMillis, false)
+	addDuration("min compaction lag", c.MinLagMillis, false)
+	addDuration("max compaction lag", c.MaxLagMillis, false)
 	addDuration("delete retention", c.DeleteRetentionMillis, true)
 	if c.MinDirtyRatio != nil {
 		text += fmt.Sprintf("; min dirty ratio %v", *c.MinDirtyRatio)

@@ -11,7 +11,8 @@ func TestStreamCompactionFlags(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	for _, step := range [][2]string{
 		{"create users --compact", "compact; delete retention 24h0m0s; min dirty ratio 0.5"},
-		{"set users --min-compaction-lag 5ms --max-compaction-lag 1d", "compact; min lag 5ms; max lag 24h0m0s;"},
+		{"set users --min-compaction-lag 5ms --max-compaction-lag 1d",
+			"compact; min compaction lag 5ms; max compaction lag 24h0m0s;"},
 		{"set users --delete-retention 0 --min-dirty-ratio 0", "24h0m0s; delete retention 0s; min dirty ratio 0\n"},
 		{"set users --compact --retention 1h", "latest per key, 1h0m0s"},
 		{"set users --compact=false", " delete;"},

@@ -61,7 +61,7 @@ type Cleaner struct {
 	wake                   chan struct{}
 	granted                chan *task // has space for the tasks of both turns
 	stopped                chan struct{}
-	comparisons            *xsync.MapOf[*shard.Shard, comparisonTime]
+	comparisons            *xsync.MapOf[*shard.Shard, comparisonResult]
 
 	mu     sync.Mutex
 	offers map[*shard.Host][]shard.HistoryWriter
@@ -97,7 +97,7 @@ func New(config Config) *Cleaner {
 		config: config, wake: make(chan struct{}, 1), granted: make(chan *task, 2), stopped: make(chan struct{}),
 		smallTurns: fair.NewSemaphore(fair.Limits{Slots: 1}), largeTurns: fair.NewSemaphore(fair.Limits{Slots: 1}),
 		offers: make(map[*shard.Host][]shard.HistoryWriter), tasks: make(map[*shard.Shard]*task),
-		comparisons: xsync.NewMapOf[*shard.Shard, comparisonTime](),
+		comparisons: xsync.NewMapOf[*shard.Shard, comparisonResult](),
 	}
 	for _, h := range config.Hosts {
 		h.Cleaner.Store(new(shard.Cleaner(c)))
@@ -113,6 +113,13 @@ func (c *Cleaner) Offer(h *shard.Host, shards []shard.HistoryWriter) {
 	select {
 	case c.wake <- struct{}{}:
 	default:
+	}
+}
+
+// RequestPass implements shard.Cleaner.
+func (c *Cleaner) RequestPass(w shard.HistoryWriter) {
+	if c.Status(w.Shard).Err == nil {
+		c.schedule(w, true)
 	}
 }
 
@@ -146,7 +153,8 @@ func (c *Cleaner) scheduleDueShards() {
 		for _, w := range offers[h] {
 			// A task examines the shard again, and records or clears the error.
 			p, err := c.newPlan(w)
-			if err != nil || p.dueJob(false) != jobNone || c.isComparisonDue(&p, false) || c.Status(w.Shard).Err != nil {
+			if err != nil || p.dueJob(false) != jobNone || c.isComparisonDue(&p, false) ||
+				c.Status(w.Shard).Err != nil {
 				t, _ := c.schedule(w, false)
 				c.updateOverdue(t, &p)
 			}

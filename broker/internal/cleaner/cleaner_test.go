@@ -88,7 +88,8 @@ func (tb *table) read(from, to record.Offset, maxRecords, maxBytes int) (all []u
 	tb.T.Helper()
 	for from < to {
 		page, next, err := tb.shard.Log().Read(from, to, maxRecords, maxBytes)
-		if trimmed, ok := errors.AsType[*fanout.CursorError](err); ok && tb.settings.Policy == model.CleanupCompactDelete {
+		if trimmed, ok := errors.AsType[*fanout.CursorError](err); ok &&
+			tb.settings.Policy == model.CleanupCompactDelete {
 			return tb.read(trimmed.Available, to, maxRecords, maxBytes)
 		}
 		if err != nil || next <= from || next > to {
@@ -115,10 +116,11 @@ func (tb *table) offsets() string {
 // awaitOffsets lets time pass in steps of a second until the shard has the given offsets.
 func (tb *table) awaitOffsets(want string) {
 	tb.T.Helper()
-	await.Poller{Timeout: 20 * time.Second, Interval: time.Millisecond}.Until(tb.T, "the offsets are "+want, func() bool {
-		tb.Advance(time.Second)
-		return tb.offsets() == want
-	})
+	await.Poller{Timeout: 20 * time.Second, Interval: time.Millisecond}.Until(tb.T, "the offsets are "+want,
+		func() bool {
+			tb.Advance(time.Second)
+			return tb.offsets() == want
+		})
 }
 
 func TestRandomUpdatesLeaveTheLatestRecords(t *testing.T) {

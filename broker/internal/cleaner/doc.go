@@ -32,15 +32,19 @@
 //
 // After a stream has gained shards, a key can have records in several of them. If its tombstone expired in one shard,
 // its value in another would make it reappear. Each shard of such a stream therefore compares its history with the
-// keys of the other shards from time to time (growth.go), and then removes two kinds of records:
+// keys of the other shards from time to time (comparison.go), and then removes two kinds of records:
 //
 //   - A record whose key has moved, if the key's later shard has a record of it that is not older. Routing and append
 //     times must agree, so neither a wrong clock nor a publisher with the old shard count loses an update. Records of
 //     Kafka producers are exempt, because a Kafka application may use one key in several partitions.
 //   - An expired tombstone, if no other shard has a value of its key.
 //
+// Retention could also uncover an old value. With the policy "compact,delete" it therefore passes only records that a
+// comparison has examined. If one of them supersedes a value in another shard, that shard is asked to remove it first.
+//
 // A comparison stores nothing, and reads each shard to which its keys were ever routed. That is one shard after a
-// doubling, but can be all shards, so the pause between comparisons grows with their duration.
+// doubling, but can be all shards, so the pause between comparisons grows with their duration. A comparison is
+// skipped if none of those shards has been compacted or trimmed since the last one (growth.go).
 //
 // # Failures
 //

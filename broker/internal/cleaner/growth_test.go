@@ -3,6 +3,7 @@ package cleaner_test
 import (
 	"fmt"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -10,6 +11,7 @@ import (
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/shardtest"
 	"felix/core"
+	"felix/core/await"
 	"felix/wal/record"
 )
 
@@ -29,8 +31,8 @@ func (tb *table) route(shardCount uint32, meta record.Meta, key, value string) {
 	tb.On(s, func(*core.Loop) {})
 }
 
-// compactAll compacts all shards for several days, and returns the remaining records as sorted "key=value" strings.
-func (tb *table) compactAll() (records []string) {
+// compactAll compacts all shards for several days, and returns allRecords.
+func (tb *table) compactAll() []string {
 	shards := tb.shard.Stream().Shards()
 	for range 6 {
 		tb.Advance(48 * time.Hour)
@@ -38,7 +40,12 @@ func (tb *table) compactAll() (records []string) {
 			tb.compact()
 		}
 	}
-	for _, tb.shard = range shards {
+	return tb.allRecords()
+}
+
+// allRecords returns the records of all shards as sorted "key=value" strings. It reads the newest shard first.
+func (tb *table) allRecords() (records []string) {
+	for _, tb.shard = range slices.Backward(tb.shard.Stream().Shards()) {
 		for _, u := range tb.read(0, tb.shard.Log().Contents().End, 0, 0) {
 			records = append(records, u.key+"="+u.value)
 		}
@@ -73,12 +80,7 @@ func TestGrowthLeavesOneRecordPerKey(t *testing.T) {
 }
 
 func TestTombstoneStaysWhileAnotherShardHasAValue(t *testing.T) {
-	var moved []string
-	for i := 10; len(moved) < 3; i++ {
-		if record.ShardOf(record.RoutingModulo, fmt.Append(nil, i), true, 2) == 1 {
-			moved = append(moved, fmt.Sprint(i))
-		}
-	}
+	moved := movedKeys(3)
 	fromKafka := record.Meta{HasTimestamp: true}
 	tb := newTable(t, model.Compaction{Policy: model.CleanupCompact}, 1<<20)
 	tb.route(1, fromKafka, moved[0], "old")
@@ -89,4 +91,69 @@ func TestTombstoneStaysWhileAnotherShardHasAValue(t *testing.T) {
 	tb.route(2, fromKafka, moved[2], "")     // no shard needs this tombstone
 	want := []string{moved[0] + "=", moved[0] + "=old", moved[1] + "=", moved[1] + "=old"}
 	shardtest.Check(t, "records", fmt.Sprint(tb.compactAll()), fmt.Sprint(want))
+}
+
+// movedKeys returns keys that a growth from one shard to two moves.
+func movedKeys(count int) (moved []string) {
+	for i := 10; len(moved) < count; i++ {
+		if record.ShardOf(record.RoutingModulo, fmt.Append(nil, i), true, 2) == 1 {
+			moved = append(moved, fmt.Sprint(i))
+		}
+	}
+	return moved
+}
+
+func TestDeletedKeyIsErasedAfterItReturnsToItsFirstShard(t *testing.T) {
+	tb := newTable(t, model.Compaction{Policy: model.CleanupCompact}, 1<<20)
+	for _, key := range movedKeys(20) {
+		tb.route(1, record.Meta{}, key, "old")
+	}
+	tb.grow(2)
+	for _, key := range movedKeys(20) {
+		tb.route(2, record.Meta{}, key, "")
+	}
+	tb.grow(3)
+	shardtest.Check(t, "records", fmt.Sprint(tb.compactAll()), "[]")
+}
+
+func TestRetentionUncoversNoValueOfAnEarlierShard(t *testing.T) {
+	keys := movedKeys(40)
+	// With these settings, only retention can start a pass.
+	tb := newTable(t, model.Compaction{Policy: model.CleanupCompactDelete, MinDirtyRatio: 1}, 1<<20)
+	tb.route(1, record.Meta{}, keys[0], "untouched")
+	tb.compact()
+	tb.route(1, record.Meta{}, keys[1], "old")
+	tb.route(1, record.Meta{}, keys[2], "old")
+	tb.grow(2)
+	tb.route(2, record.Meta{}, keys[1], "")
+	tb.route(2, record.Meta{}, keys[2], "new")
+	for _, key := range keys[3:] {
+		tb.route(2, record.Meta{}, key, strings.Repeat("x", 8<<10))
+	}
+	stream := tb.shard.Stream()
+	stream.SetSettings(model.Settings{Compaction: tb.settings, Retention: model.Retention{MaxSizeBytes: 16 << 10}})
+	await.Poller{Timeout: 20 * time.Second, Interval: time.Millisecond}.Until(t, "retention has run", func() bool {
+		tb.Advance(time.Second)
+		return stream.Shards()[1].Log().Contents().Start > 0
+	})
+	shardtest.Check(t, "offsets of the first shard", tb.offsets(), "[0]")
+}
+
+func TestUnchangedShardsAreNotReadAgain(t *testing.T) {
+	key := movedKeys(1)[0]
+	tb := newTable(t, model.Compaction{Policy: model.CleanupCompact}, 1<<20)
+	tb.route(1, record.Meta{}, key, "old")
+	tb.grow(2)
+	tb.compactAll()
+	before := tb.cleaner.Counters.ReadBytes.Load()
+	for range 200 {
+		tb.Advance(24 * time.Hour)
+		tb.On(tb.shard, func(*core.Loop) {})
+	}
+	shardtest.Check(t, "bytes read", tb.cleaner.Counters.ReadBytes.Load(), before)
+	tb.route(2, record.Meta{}, key, "")
+	await.Poller{Timeout: 20 * time.Second, Interval: time.Millisecond}.Until(t, "the key is erased", func() bool {
+		tb.Advance(time.Hour)
+		return len(tb.allRecords()) == 0
+	})
 }

@@ -27,4 +27,8 @@ func TestKeysWithTheSameHashStayApart(t *testing.T) {
 	}
 }
 
-func TestCallFormat(t *testing.T) { routetest.CheckCall(t, &listKeysCall) }
+func TestCallFormat(t *testing.T) {
+	routetest.CheckCall(t, &listKeysCall)
+	routetest.CheckCall(t, &versionCall)
+	routetest.CheckCall(t, &requestPassCall)
+}

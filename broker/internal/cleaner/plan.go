@@ -114,6 +114,9 @@ func (p *plan) isInterrupted() bool {
 }
 
 func (p *plan) isDirtyEnough() bool {
+	if p.IsRetentionHeld && p.cleanSize().Records == 0 {
+		return true // only the records of the history are compared with other shards
+	}
 	// Starting at half of the maximum lag leaves the other half for the pass.
 	if p.settings.MaxLag > 0 && p.hasDirtyRecordOlderThan(p.settings.MaxLag/2) {
 		return true

@@ -26,6 +26,8 @@ type Cleaner interface {
 	// Offer is called on the host's loop about once a second, if the host serves shards that are compacted or have
 	// chunks. It takes ownership of the slice, and must not block.
 	Offer(*Host, []HistoryWriter)
+	// RequestPass starts a forced pass, unless the shard has a pass in progress or is failing. It does not wait.
+	RequestPass(HistoryWriter)
 }
 
 // A HistoryWriter changes the history of a durable shard for as long as this broker serves it without interruption.
@@ -40,6 +42,8 @@ type HistoryWriter struct {
 	Start, Limit record.Offset
 	NowMicros    int64
 	ServedFor    time.Duration
+	// IsRetentionHeld reports that retention is waiting for AllowRetentionOffCore.
+	IsRetentionHeld bool
 
 	period uint32 // see Shard.ServingPeriod
 }
@@ -49,6 +53,7 @@ func (s *Shard) HistoryWriter(l *core.Loop) HistoryWriter {
 	return HistoryWriter{
 		Shard: s, Start: s.log.startOffset, Limit: min(s.delivered, s.ids.Table.Floor()),
 		NowMicros: s.host.AppendMicros(l), ServedFor: l.Now() - s.log.servedSince, period: s.ServingPeriod.Load(),
+		IsRetentionHeld: s.log.isRetentionHeld && s.needsRetentionCheck(),
 	}
 }
 
@@ -176,6 +181,31 @@ func (w *HistoryWriter) EndPassOffCore() error {
 			s.notify(l, Compacted)
 		}
 	})
+}
+
+// AllowRetentionOffCore lets retention delete the records below end, in a compacted stream that has gained shards.
+// None of them may supersede a value that another shard still has. The permission is not stored.
+func (w *HistoryWriter) AllowRetentionOffCore(ctx context.Context, end record.Offset) error {
+	log := w.Shard.log
+	return w.write(ctx, func(*core.Loop, *lane.Write) error {
+		log.comparedEnd = end
+		log.isRetentionHeld = false
+		return nil
+	})
+}
+
+// limitRetention returns how far the stream's cleanup policy lets retention advance towards start.
+func (log *shardLog) limitRetention(start record.Offset) record.Offset {
+	stream := log.shard.stream
+	log.isRetentionHeld = false
+	switch policy := stream.Compaction().Policy; {
+	case policy == model.CleanupCompact:
+		return 0
+	case policy == model.CleanupCompactDelete && len(stream.Growths()) > 0:
+		log.isRetentionHeld = start > max(log.comparedEnd, log.startOffset)
+		return min(start, log.comparedEnd)
+	}
+	return start
 }
 
 // ReleaseOffCore frees the data that a trim or an interrupted commit has left behind. d is the current directory.

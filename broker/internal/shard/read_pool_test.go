@@ -32,7 +32,8 @@ func TestBlockedBacklogReadDoesNotBlockOtherGroups(t *testing.T) {
 		for from := range record.Offset(3) {
 			held := disk.Hold(func() {
 				polls.Go(func() {
-					if page, _, err := s.ReadAhead().Read(s.Log(), from, from+1); len(page) != 1 || page[0].Offset != from {
+					if page, _, err := s.ReadAhead().Read(s.Log(), from, from+1); len(page) != 1 ||
+						page[0].Offset != from {
 						t.Errorf("read offset %d: %v, %v", from, page, err)
 					}
 				})

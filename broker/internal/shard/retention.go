@@ -154,10 +154,8 @@ func (c *retentionChecker) trimLogs(list []retentionCheck, nowMicros int64) {
 		_ = c.host.loop.PostOffCore(core.Func(func(l *core.Loop) {
 			c.isTrimming = false
 			for _, r := range list {
-				if r.shard.stream.Compaction().Policy == model.CleanupCompact {
-					continue
-				}
 				start := max(r.start, min(settledOffset(r.shard), r.shard.ids.Table.Floor()))
+				start = r.shard.log.limitRetention(start)
 				_ = r.shard.log.advanceStartOffset(l, start, wal.Periodic) // the next check retries
 			}
 		}))

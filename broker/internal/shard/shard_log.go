@@ -24,6 +24,7 @@ type shardLog struct {
 
 	startOffset   record.Offset // oldest retained offset
 	historyEnd    record.Offset // see Shard.HistoryEnd
+	comparedEnd   record.Offset // see HistoryWriter.AllowRetentionOffCore
 	requestedTrim record.Offset // see ShardStats.RequestedTrim
 	durableOffset record.Offset // end of the records that the lane has reported as durable
 	awaitingDisk  appendQueue   // appends that wait for the lane, in response order
@@ -34,6 +35,7 @@ type shardLog struct {
 
 	failed            bool // a write failed; no further record becomes durable before a restart
 	hasCleanedLog     bool
+	isRetentionHeld   bool // the last retention check stopped at comparedEnd
 	blockedByBusyLane bool // the shard is in lane.blockedShards
 
 	snapshotters
@@ -74,7 +76,7 @@ func (log *shardLog) writeFirstOffset() error {
 func (log *shardLog) setBounds(start, end record.Offset) {
 	stored := log.lane.Log()
 	_, _, log.hasCleanedLog = stored.RangeOffCore(log.id | model.CleanedLogIDBit)
-	log.historyEnd = 0
+	log.historyEnd, log.comparedEnd = 0, 0
 	if bounds := history.ReadBounds(stored, log.id); bounds.Exists {
 		start, log.historyEnd = bounds.Start, bounds.End
 	}
