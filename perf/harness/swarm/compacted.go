@@ -70,7 +70,8 @@ func switchPolicies(a *app) {
 	}
 	defer a.release(c)
 	setPolicy := func(policy string) {
-		a.mustRequest(http.MethodPatch, s.path(), api.StreamRequest{Compaction: &api.KeyCompaction{Policy: &policy}}, nil)
+		a.mustRequest(http.MethodPatch, s.path(),
+			api.StreamRequest{Compaction: &api.KeyCompaction{Policy: &policy}}, nil)
 	}
 	a.repeat(500*time.Millisecond, func() {
 		policy := pick(a.random, "delete", a.compactionPolicy(), "compact,delete")
@@ -182,14 +183,4 @@ func (a *app) transferLeadership(s *stream, n *node) {
 		}
 		return err
 	})
-}
-
-// purgeTables deletes all records of the compacted streams. Even without clients, a broker keeps reading their chunks
-// to measure the lag of groups and to compare shards, so its read caches would never become empty.
-func (a *app) purgeTables() {
-	for _, s := range a.streams {
-		if s.history.table != nil {
-			a.mustRequest(http.MethodPost, s.path()+"/trim", api.TrimRequest{All: true}, nil)
-		}
-	}
 }

@@ -82,9 +82,10 @@ var deploymentFeatures = []feature{
 			"group_max_key_backlog": pick(r, 16, 256),
 		}
 	}},
-	{name: "small-cleaner", summary: "the keys of a compacted stream exceed the memory", settings: func(random) settings {
-		return settings{"cleaner_memory_bytes": "1MiB"}
-	}},
+	{name: "small-cleaner", summary: "the keys of a compacted stream exceed the memory",
+		settings: func(random) settings {
+			return settings{"cleaner_memory_bytes": "1MiB"}
+		}},
 	{name: "slow-cleaner", summary: "passes over compacted streams last longer", settings: func(random) settings {
 		return settings{"cleaner_bytes_per_sec": "32MiB"}
 	}},

@@ -54,7 +54,6 @@ func (n *node) recordIdleState(a *app) {
 // and waits until the brokers hold no more than they did at their start.
 func (a *app) checkIdle() {
 	a.closeSharedClient()
-	a.purgeTables()
 	a.awaitIdle(func(name string) bool { return name != userState })
 	a.deleteKafkaGroups()
 	a.deleteAll("streams", "stream")

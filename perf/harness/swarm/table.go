@@ -13,7 +13,7 @@ import (
 // for concurrent use.
 //
 // Keys have several writers, so the order of a key's records comes from their offsets. A record whose position
-// nobody has learned, for example after an unknown outcome, may supersede any record of its key.
+// no client has learned, for example after an unknown outcome, may supersede any record of its key.
 type table struct {
 	routing                 record.Routing
 	minLag, deleteRetention time.Duration

@@ -18,7 +18,8 @@ func newTestTable(sentAt time.Time) *table {
 	model.minLag = time.Second
 	model.deleteRetention = time.Hour
 	for offset, key := range [][]byte{[]byte("a"), []byte("a"), []byte("b"), []byte("b"), nil} {
-		model.observe(position{0, uint64(offset)}, contentOf(nil, offset == 3, key, noHeaders), &publication{sentAt: sentAt})
+		model.observe(position{0, uint64(offset)}, contentOf(nil, offset == 3, key, noHeaders),
+			&publication{sentAt: sentAt})
 	}
 	return model
 }
