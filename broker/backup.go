@@ -253,7 +253,8 @@ func (lb *laneBackup) writeData(ctx context.Context, snapshot *wal.Snapshot, isC
 		}
 		for _, slot := range s.Slots {
 			if history.IsBoundSlot(slot) {
-				bounds = append(bounds, wal.Batch{Kind: wal.KindSnapshotSlot, Shard: s.ID, Slot: slot.Slot, Base: slot.Offset})
+				bounds = append(bounds,
+					wal.Batch{Kind: wal.KindSnapshotSlot, Shard: s.ID, Slot: slot.Slot, Base: slot.Offset})
 				continue
 			}
 			*slots = append(*slots, wal.MissingRange{Shard: s.ID, From: slot.Offset, Slot: slot.Slot})

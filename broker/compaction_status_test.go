@@ -18,7 +18,8 @@ import (
 // createOverwrittenTable creates a compacted stream in which every key has the values "old-NAME" and "new-NAME".
 func (f *testCluster) createOverwrittenTable(name string, maxLag time.Duration) {
 	f.must(f.brokers["a"].CreateStream(f.ctx, StreamConfig{
-		Name: name, Durable: true, Shards: 3, Compaction: model.Compaction{Policy: model.CleanupCompact, MaxLag: maxLag},
+		Name: name, Durable: true, Shards: 3, Compaction: model.Compaction{Policy: model.CleanupCompact,
+			MaxLag: maxLag},
 	}))
 	c := f.dial("a")
 	for key := range 20 {
@@ -54,7 +55,8 @@ func testForcedPassIsVisibleOnAllBrokers(t *testing.T) {
 	for broker, b := range f.brokers {
 		for name, isClean := range map[string]bool{"users": true, "carts": false} {
 			var info api.Stream
-			f.must(f.call(broker, "", http.MethodGet, api.NamespacePath(DefaultName, DefaultName)+"/streams/"+name, nil, &info))
+			f.must(f.call(broker, "", http.MethodGet,
+				api.NamespacePath(DefaultName, DefaultName)+"/streams/"+name, nil, &info))
 			for _, c := range append(info.ShardContents, *info.Contents) {
 				if c.Bytes == 0 || (c.UncompactedBytes == 0) != isClean || c.LastCompaction.IsZero() == isClean {
 					t.Errorf("%s on %s: %+v", name, broker, c)
@@ -63,7 +65,8 @@ func testForcedPassIsVisibleOnAllBrokers(t *testing.T) {
 			f.await("the status agrees", func() bool {
 				return slices.ContainsFunc(b.monitor.Status(f.ctx).Streams, func(s health.Stream) bool {
 					return s.Stream == name && s.CleanupPolicy == "compact" && s.StoredBytes == info.Contents.Bytes &&
-						s.UncompactedBytes == info.Contents.UncompactedBytes && s.LastCompaction.Equal(info.Contents.LastCompaction)
+						s.UncompactedBytes == info.Contents.UncompactedBytes &&
+						s.LastCompaction.Equal(info.Contents.LastCompaction)
 				})
 			})
 		}

@@ -15,7 +15,8 @@ func TestStallOfAnIdleStreamReachesOtherBrokers(t *testing.T) {
 		StallFailing: "bad checksum", StallPaused: "felix shard moves", StallSlow: "cleaner_memory_bytes on b",
 	} {
 		merged := Merge(report(CompactionStall{ShardCount: 1, Broker: "a", DueFor: minute}),
-			report(CompactionStall{ShardCount: 2, Broker: "b", DueFor: hour, Cause: cause, Error: "bad checksum"}).Summary())
+			report(CompactionStall{ShardCount: 2, Broker: "b", DueFor: hour, Cause: cause,
+				Error: "bad checksum"}).Summary())
 		p := new(testEvaluator).run(time.Minute, func(s *Status) { s.Streams = merged.Streams }).Problems[0]
 		text := strings.Join(p.Evidence, "\n") + p.Advice + p.SuggestedCommand
 		if !strings.Contains(text, want) || !strings.Contains(text, "3 of 4") {

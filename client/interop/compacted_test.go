@@ -187,7 +187,8 @@ func TestGoClientAndHTTPPassCompactedOffsets(t *testing.T) {
 func (b *brokerProcess) checkScansOfSparseTable(kept []uint64) {
 	t := b.t
 	get := func(query string) (page api.RecordPage) {
-		check(t, json.Unmarshal(b.rest(http.MethodGet, tablePath+"/records?limit=199"+query, nil, http.StatusOK), &page))
+		check(t, json.Unmarshal(b.rest(http.MethodGet, tablePath+"/records?limit=199"+query, nil,
+			http.StatusOK), &page))
 		return page
 	}
 	newestFirst := slices.Clone(kept)

@@ -91,7 +91,8 @@ func (c *groupHandler) excludeRemovedOffsets(items []api.Group, contents []wal.S
 		if len(entries) == 0 {
 			continue
 		}
-		counts, err := inspect.CountRecordsFrom(c.r.Context(), c.stream.Shards()[index], positions[index], contents[index].End)
+		counts, err := inspect.CountRecordsFrom(c.r.Context(), c.stream.Shards()[index], positions[index],
+			contents[index].End)
 		if err != nil {
 			return err
 		}

@@ -32,11 +32,12 @@ func TestCleanupPolicyChangesInBothDirections(t *testing.T) {
 	s.want(400, publish, `{"payload":"x"}`)
 	s.want(400, publish, `{"null_payload":true}`)
 	c := s.Client()
-	await.Poller{Timeout: time.Minute, Interval: 20 * time.Millisecond}.Until(t, "compaction without another publish", func() bool {
-		page, err := c.ReadPage(t.Context(), "users", 0, 0, client.ReadOptions{})
-		check(t, err)
-		return len(page.Records) == 2 && page.Records[0].Key == nil && page.Records[1].IsNull
-	})
+	await.Poller{Timeout: time.Minute, Interval: 20 * time.Millisecond}.Until(t,
+		"compaction without another publish", func() bool {
+			page, err := c.ReadPage(t.Context(), "users", 0, 0, client.ReadOptions{})
+			check(t, err)
+			return len(page.Records) == 2 && page.Records[0].Key == nil && page.Records[1].IsNull
+		})
 
 	s.want(200, patch, `{"compaction":{"policy":"delete"}}`)
 	s.want(201, publish, `{"payload":"x"}`)

@@ -291,7 +291,8 @@ func TestTableSurvivesLeaderFailureAtEachStepOfPass(t *testing.T) {
 			var writes atomic.Int64
 			dir := cluster.LaneDir("lanes", p.shard(tableStream, 0).LaneID())
 			leader.disk.OnOp(func(op faultfs.Op) {
-				isEntry := op.Kind == faultfs.OpWrite && strings.HasPrefix(op.Path, dir) && !strings.HasSuffix(op.Path, "END")
+				isEntry := op.Kind == faultfs.OpWrite && strings.HasPrefix(op.Path, dir) &&
+					!strings.HasSuffix(op.Path, "END")
 				if isEntry && writes.Add(1) == step {
 					ended <- false
 				}
@@ -391,7 +392,8 @@ func TestRecoveryPreviewReportsMissingChunks(t *testing.T) {
 		if intact := w.recoverStreamAlone(survivor, tableStream); intact != 0 {
 			w.t.Errorf("the preview promises %d offsets", intact)
 		}
-		if _, err := readReplica(survivor.process.shard(tableStream, 0), 24); !errors.As(err, new(*wal.CorruptionError)) {
+		if _, err := readReplica(survivor.process.shard(tableStream, 0), 24); !errors.As(err,
+			new(*wal.CorruptionError)) {
 			w.t.Errorf("a read of the lost records returns %v", err)
 		}
 	})

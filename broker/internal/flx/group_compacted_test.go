@@ -22,7 +22,8 @@ func testPollContinuesAfterRemovedClaims(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{})
 	s := f.createDurable("updates", 1).Shards()[0]
 	plenty := func() int64 { return 1 << 30 }
-	c := cleaner.New(cleaner.Config{Hosts: f.hosts, MemoryBytes: plenty, BytesPerSec: plenty, Elapsed: f.group.NowOffCore})
+	c := cleaner.New(cleaner.Config{Hosts: f.hosts, MemoryBytes: plenty, BytesPerSec: plenty,
+		Elapsed: f.group.NowOffCore})
 	ctx, stop := context.WithCancel(t.Context())
 	var running sync.WaitGroup
 	running.Go(func() { c.Run(ctx) })

@@ -42,7 +42,8 @@ func TestSkippedOffsetsInEveryLayout(t *testing.T) {
 		{published, 0, "5/5/2 5/12/1 2/32/1 "},
 		{published, wire.FlagEventTimestamps, "5/5/1 0/6/1 5/12/1 2/32/1 "},
 		{extended, 0, "5/5/2 3/10/0 2/12/0 0/12/1 7/20/0 2/32/1 "},
-		{extended, wire.FlagEventTimestamps | wire.FlagEventPublisher, "5/5/1 0/6/1 3/10/0 2/12/0 0/12/1 7/20/0 2/32/1 "},
+		{extended, wire.FlagEventTimestamps | wire.FlagEventPublisher,
+			"5/5/1 0/6/1 3/10/0 2/12/0 0/12/1 7/20/0 2/32/1 "},
 	} {
 		sub := &subscription{skips: tt.skips, frameLayout: wire.EventsHeadFlags | tt.flags}
 		var sent []byte

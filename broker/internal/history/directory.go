@@ -46,7 +46,8 @@ func NewDirectory(chunks []Chunk, end record.Offset, passMicros int64) *Director
 	d := &Directory{Chunks: chunks, End: end, PassMicros: passMicros, sizeFrom: make([]Size, len(chunks)+1)}
 	for i := len(chunks) - 1; i >= 0; i-- {
 		c, rest := &chunks[i], d.sizeFrom[i+1]
-		d.sizeFrom[i] = Size{rest.Records + c.Records, rest.StoredBytes + c.StoredBytes, rest.DecodedBytes + c.DecodedBytes}
+		d.sizeFrom[i] = Size{rest.Records + c.Records, rest.StoredBytes + c.StoredBytes,
+			rest.DecodedBytes + c.DecodedBytes}
 		d.OldestKeptMicros = olderTime(d.OldestKeptMicros, c.OldestKeptMicros)
 		if c.Position < chunks[d.FirstWritten].Position {
 			d.FirstWritten = i

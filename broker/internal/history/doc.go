@@ -1,7 +1,7 @@
 // Package history defines how a shard stores the records that have survived compaction by key. Package cleaner
 // writes a history, and package logread reads it.
 //
-// A log in package wal has no gaps and never changes, so a missing offset there always means damage. A compacted
+// A log in package wal has no gaps and never changes, so a missing offset there always means corruption. A compacted
 // shard therefore consists of two such logs:
 //
 //	Bounds.Start               Bounds.End               the shard's end

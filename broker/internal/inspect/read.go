@@ -114,7 +114,8 @@ type countRequest struct {
 }
 
 // CountRecordsFrom is like CountRecords for each of the starts, but sends only one request.
-func CountRecordsFrom(ctx context.Context, s *shard.Shard, starts []record.Offset, end record.Offset) ([]uint64, error) {
+func CountRecordsFrom(ctx context.Context, s *shard.Shard, starts []record.Offset, end record.Offset) ([]uint64,
+	error) {
 	counts, err := countCall.Call(ctx, s.Target(), countRequest{starts, end})
 	if err == nil && len(counts) != len(starts) {
 		err = fmt.Errorf("count records of %s: got %d results for %d ranges", s.Log().Name(), len(counts), len(starts))

@@ -227,7 +227,8 @@ func TestEmptyBatchOfCompactedTopicDoesNotDisplaceLargeRecord(t *testing.T) {
 			request := fetchFrom("orders", 0, 0)
 			request.MaxBytes = maxBytes
 			partitions := c.do(request).(*kmsg.FetchResponse).Topics[0].Partitions
-			if first, second := positionAfter(&partitions[0]), positionAfter(&partitions[1]); first != 2 || second != 1 {
+			if first, second := positionAfter(&partitions[0]), positionAfter(&partitions[1]); first != 2 ||
+				second != 1 {
 				t.Errorf("limit %d: the positions are %d and %d, want 2 and 1", maxBytes, first, second)
 			}
 		}
@@ -283,7 +284,8 @@ func TestLagOfGroupOmitsCompactedOffsets(t *testing.T) {
 			waitFor(t, "the commit", func() bool { return c.commitInEpoch(offset, -1) == 0 })
 			var group api.Group
 			found := c.broker.readAdminRoute("/v1/tenants/default/namespaces/default/streams/orders/groups/kafka:g", &group)
-			if !found || group.Lag != want || group.LostRecords != 0 || group.OldestUnprocessedTime.IsZero() != (want == 0) {
+			if !found || group.Lag != want || group.LostRecords != 0 ||
+				group.OldestUnprocessedTime.IsZero() != (want == 0) {
 				t.Errorf("offset %d: got %+v, want a lag of %d", offset, group, want)
 			}
 			waitFor(t, "the lag in the status", func() bool {

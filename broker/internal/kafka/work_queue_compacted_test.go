@@ -28,7 +28,8 @@ func testWorkQueueOnCompactedTopicSurvivesGrowthAndFailover(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	defer cancel()
 	admin := topicAdmin{rawConn: brokers[0].dialRaw()}
-	created := admin.create("orders", 1, "cleanup.policy=compact", "max.compaction.lag.ms=1000", "delete.retention.ms=0")
+	created := admin.create("orders", 1, "cleanup.policy=compact", "max.compaction.lag.ms=1000",
+		"delete.retention.ms=0")
 	admin.want("create", created.ErrorCode, nil)
 	memnet.Advance(time.Second)
 	leader := slices.IndexFunc(brokers, func(b *testBroker) bool { return b.shardOfTopic("orders", 0).ServedLocally() })
@@ -108,7 +109,8 @@ func testLagOfGroupExcludesCompactedOffsets(t *testing.T) {
 			c.broker.readAdminRoute("/v1/status?groups=true", &status)
 			c.broker.readAdminRoute("/v1/tenants/default/namespaces/default/streams/orders/groups/kafka:g", &group)
 			all := status.Subscribers
-			return group.Lag == step.lag && len(all) == 1 && all[0].LagRecords == step.lag && (all[0].Lag > 0) == (step.lag > 0)
+			return group.Lag == step.lag && len(all) == 1 && all[0].LagRecords == step.lag &&
+				(all[0].Lag > 0) == (step.lag > 0)
 		})
 	}
 }

@@ -63,7 +63,8 @@ func TestReplayOfAHistoryWithOneRecordRuns(t *testing.T) {
 	}
 	slabs := 1
 	for i, f := range frames {
-		shardtest.Check(t, "frame", fmt.Sprint(f.Start(), f.BaseOffset, f.RecordCount), fmt.Sprint(2*i, 2*i+1, min(keys-i, 1)))
+		shardtest.Check(t, "frame", fmt.Sprint(f.Start(), f.BaseOffset, f.RecordCount),
+			fmt.Sprint(2*i, 2*i+1, min(keys-i, 1)))
 		if i > 0 && !fanout.AdjacentInMemory(frames[i-1], f) {
 			slabs++
 		}

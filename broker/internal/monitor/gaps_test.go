@@ -26,7 +26,8 @@ func TestRemovedOffsetsAreNeitherReadNorLag(t *testing.T) {
 		isChanged := h.adjust(&p, func(from, to record.Offset) uint64 {
 			return uint64((to+step.spacing-1)/step.spacing - (from+step.spacing-1)/step.spacing)
 		})
-		if p.deliveredRecords != step.wantDelivered || p.firstUnsentOffset != step.wantUnsent || isChanged != step.wantChange {
+		if p.deliveredRecords != step.wantDelivered || p.firstUnsentOffset != step.wantUnsent ||
+			isChanged != step.wantChange {
 			t.Errorf("step %d: got %+v and %v, want %+v", i, p, isChanged, step)
 		}
 	}

@@ -470,7 +470,8 @@ func (s *trafficSampler) readMissingTimestamps(samples []subscriberSample) {
 func (s *trafficSampler) addLag(sample *subscriberSample) {
 	lags := &sample.lagSeconds
 	if s.hasOnlyDelayedRecords(sample) {
-		delayed := min(sample.shard.Log().RecordsBetween(sample.firstUnsentOffset, sample.examinedTo), sample.LagRecords)
+		delayed := min(sample.shard.Log().RecordsBetween(sample.firstUnsentOffset, sample.examinedTo),
+			sample.LagRecords)
 		sample.LagRecords -= delayed
 		sample.Delayed += delayed
 	}

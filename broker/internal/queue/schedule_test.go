@@ -249,7 +249,8 @@ func TestMemoryOfDelayedRecords(t *testing.T) {
 			scanned[i].DueMicros = 1e15 + rand.Int64N(1e13)
 		}
 		to := g.NextOffset + record.Offset(len(scanned))
-		g.Admit(plan, Admission{NowMicros: 1, Scanned: scanned, ScannedTo: to, MaxAdmitted: 1, MaxDeferred: count}, write)
+		g.Admit(plan, Admission{NowMicros: 1, Scanned: scanned, ScannedTo: to, MaxAdmitted: 1,
+			MaxDeferred: count}, write)
 	}
 	state.Shrink()
 	used, charged := heap()-before, state.MemoryBytes()

@@ -182,7 +182,8 @@ func TestClientsPassCompactedOffsets(t *testing.T) {
 	consume("starts", first, last)
 	t.Run("kcat reaches the end", func(t *testing.T) {
 		requirePrograms(t, "kcat")
-		got := output(t, waitTimeout, exec.Command("kcat", "-b", endpoint.Brokers, "-C", "-t", topic, "-e", "-f", "%k;"))
+		got := output(t, waitTimeout,
+			exec.Command("kcat", "-b", endpoint.Brokers, "-C", "-t", topic, "-e", "-f", "%k;"))
 		expectLines(t, got, "first;last;")
 	})
 	consume("resumes", table.put(topic, 0, "next"), table.put(topic, 1, "other"))
@@ -213,7 +214,8 @@ func TestMirrorMakerKeepsCompaction(t *testing.T) {
 		eventually(t, func() error {
 			records, offsets, err := target.inspect(mirrored)
 			if err == nil && (records != 2 || offsets != wantOffsets) {
-				return fmt.Errorf("the mirror has %d records at %d offsets, want 2 at %d", records, offsets, wantOffsets)
+				return fmt.Errorf("the mirror has %d records at %d offsets, want 2 at %d", records, offsets,
+					wantOffsets)
 			}
 			return err
 		})
