@@ -107,11 +107,7 @@ func AppendMicros(s *shard.Shard, o record.Offset) int64 {
 	if !s.Stream().Config.Durable {
 		return 0
 	}
-	start := s.Log().Contents().Start
-	if page, _, err := s.Log().Read(max(o, start), 0, 1, 1); err == nil && len(page) > 0 {
-		return page[0].AppendMicros
-	}
-	return 0
+	return s.Log().AppendMicros(o)
 }
 
 // OldestAppendMicros returns the append time, in Unix microseconds, of the stream's oldest record

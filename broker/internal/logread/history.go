@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"math"
+	"slices"
 	"sort"
 	"sync/atomic"
 	"time"
@@ -22,6 +23,52 @@ type HistoryCache struct {
 	history.Cache
 	// firstRecord is a lower bound of the append times from an offset on, which spares retention a disk read.
 	firstRecord atomic.Pointer[model.Record]
+	// appendTimes holds the latest results of Log.AppendMicros, oldest first. A stored slice is never modified.
+	appendTimes atomic.Pointer[[]appendTime]
+}
+
+// maxAppendTimes limits HistoryCache.appendTimes. At the limit, the oldest result is dropped.
+const maxAppendTimes = 32
+
+// An appendTime is the append time of the first record from an offset on, in one revision of a history.
+type appendTime struct {
+	revision uint64
+	from     record.Offset
+	micros   int64
+}
+
+// AppendMicros returns the append time, in Unix microseconds, of a durable shard's first record from an offset on.
+// It returns 0 if there is no such record or it is unreadable, and may block on the disk. Results from the history are
+// cached, because monitoring repeats its requests, and each would read a whole chunk.
+func (log Log) AppendMicros(from record.Offset) int64 {
+	from = max(from, log.Contents().Start)
+	bounds := log.HistoryBounds()
+	if log.History == nil || !bounds.Exists || from >= bounds.End {
+		return log.readAppendMicros(from)
+	}
+	var known []appendTime
+	if stored := log.History.appendTimes.Load(); stored != nil {
+		known = *stored
+	}
+	for _, t := range known {
+		if t.revision == bounds.Revision && t.from == from {
+			return t.micros
+		}
+	}
+	micros := log.readAppendMicros(from)
+	if micros != 0 {
+		kept := known[max(len(known)+1-maxAppendTimes, 0):]
+		log.History.appendTimes.Store(new(slices.Concat(kept, []appendTime{{bounds.Revision, from, micros}})))
+	}
+	return micros
+}
+
+func (log Log) readAppendMicros(from record.Offset) int64 {
+	page, _, err := log.Read(from, 0, 1, 1)
+	if err != nil || len(page) == 0 {
+		return 0
+	}
+	return page[0].AppendMicros
 }
 
 // A chunkReader is the part of a Cursor that reads the cleaned log.
