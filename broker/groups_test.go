@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"felix/client"
+	"felix/netio/memnet"
 	"felix/replicate/placement"
 )
 
@@ -68,8 +69,13 @@ func TestGroupChangesReachConsumersInACluster(t *testing.T) {
 	}
 }
 
+// The test needs simulated time, because a client falls back to its entry broker if a handshake takes a second.
 func TestConsumerClaimsFromEveryLeaderAndFollowsChanges(t *testing.T) {
 	t.Parallel()
+	memnet.Test(t, testConsumerClaimsFromEveryLeaderAndFollowsChanges)
+}
+
+func testConsumerClaimsFromEveryLeaderAndFollowsChanges(t *testing.T) {
 	f := newTestCluster(t, "a", "b", "c")
 	publisher := f.dial("a")
 	f.publishRange(publisher, 0, 4)

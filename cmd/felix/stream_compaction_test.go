@@ -26,6 +26,14 @@ func TestStreamCompactionFlags(t *testing.T) {
 	}
 }
 
+func TestCompactionSettingsNeedAPolicy(t *testing.T) {
+	f := newFixture(t, broker.Config{})
+	code, _, stderr := runCommand(t.Context(), f.environ, "", "stream", "create", "users", "--delete-retention", "1h")
+	if code != exitUsage || !strings.Contains(stderr, "add --compact") {
+		t.Errorf("got exit code %d and %q, want a usage error", code, stderr)
+	}
+}
+
 func TestPubTombstone(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	f.mustRun("", "stream", "create", "users", "--compact")

@@ -229,3 +229,19 @@ func TestRetentionAndSearchesIncludeTheHistory(t *testing.T) {
 	tb.compact()
 	shardtest.Check(t, "stored bytes", tb.shard.Log().Contents().Bytes, 0)
 }
+
+func TestCachedAppendTimeFollowsCompaction(t *testing.T) {
+	tb := newTable(t, model.Compaction{Policy: model.CleanupCompact}, 1<<20)
+	var previous int64
+	for round := range 3 {
+		tb.Advance(time.Minute)
+		tb.route(1, record.Meta{}, "key", "value")
+		tb.compact()
+		micros := tb.shard.Log().AppendMicros(0)
+		if micros <= previous {
+			t.Errorf("round %d: the oldest record has the time %d, want more than %d", round, micros, previous)
+		}
+		shardtest.Check(t, "cached time", tb.shard.Log().AppendMicros(0), micros)
+		previous = micros
+	}
+}

@@ -105,15 +105,15 @@ func movedKeys(count int) (moved []string) {
 
 func TestDeletedKeyIsErasedAfterItReturnsToItsFirstShard(t *testing.T) {
 	tb := newTable(t, model.Compaction{Policy: model.CleanupCompact}, 1<<20)
-	for _, key := range movedKeys(20) {
-		tb.route(1, record.Meta{}, key, "old")
+	for i, key := range movedKeys(20) {
+		tb.route(1, record.Meta{}, key, strings.Repeat("x", 1<<i))
 	}
 	tb.grow(2)
 	for _, key := range movedKeys(20) {
 		tb.route(2, record.Meta{}, key, "")
 	}
 	tb.grow(3)
-	shardtest.Check(t, "records", fmt.Sprint(tb.compactAll()), "[]")
+	shardtest.Check(t, "records", len(tb.compactAll()), 0)
 }
 
 func TestRetentionUncoversNoValueOfAnEarlierShard(t *testing.T) {

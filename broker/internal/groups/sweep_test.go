@@ -198,8 +198,8 @@ func TestRandomGroupsOnCompactedShard(t *testing.T) {
 			config := []queue.Config{{}, byKey, {MaxInFlight: 1}, {MaxInFlight: 5}}[seed%4]
 			config.MaxAttempts, config.Lease = 1000, time.Minute
 			m := &tableModel{
-				tableTest: newTableTest(t,
-					config), rng: rand.New(rand.NewPCG(seed, 0)), config: config, hasWaits: seed%8 >= 4,
+				tableTest: newTableTest(t, config), rng: rand.New(rand.NewPCG(seed, 0)),
+				config: config, hasWaits: seed%8 >= 4,
 				removed: map[record.Offset]bool{}, pending: map[record.Offset]uint16{}, held: map[record.Offset]bool{},
 			}
 			for range 150 {
