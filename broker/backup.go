@@ -497,7 +497,7 @@ func Restore(backupDir, dataDir string) (*BackupManifest, error) {
 	if err := ensureEmptyDir(dataDir); err != nil {
 		return nil, err
 	}
-	dir, err := datadir.Open(dataDir)
+	dir, err := datadir.Open(dataDir, thisBuild.Versions)
 	if err != nil {
 		return nil, err
 	}

@@ -184,7 +184,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	if err := b.checkPortsAvailable(); err != nil {
 		return err
 	}
-	b.dir, err = datadir.Open(c.DataDir)
+	b.dir, err = datadir.Open(c.DataDir, c.effectiveBuild().Versions)
 	if err != nil {
 		return err
 	}
@@ -612,6 +612,8 @@ func (b *Broker) openCatalog(state *catalog.State) error {
 		Entropy:                catalogEntropy(b.clusterNow),
 		State:                  state,
 		Journal:                b.store.Journal(),
+		Build:                  c.effectiveBuild(),
+		RequireVersion:         b.dir.RequireVersion,
 		RecoveryProgress:       b.startup.reportShards,
 		AutoCreate:             c.autoCreate,
 		AutoCreateShards:       uint32(c.DevShards),

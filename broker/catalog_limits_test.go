@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/cluster"
 	"felix/broker/internal/datadir"
 	"felix/replicate/placement"
 )
@@ -38,7 +37,7 @@ func TestJoinRejectsOversizedNodeFields(t *testing.T) {
 		"zone":    {Name: "b", Cores: 1, Addr: "127.0.0.1:1", Zone: long},
 		"address": {Name: "c", Cores: 1, Addr: "[fe80::1%" + long + "]:1"},
 	} {
-		body, err := json.Marshal(joinRequest{Node: &node, Version: cluster.ProtocolVersion})
+		body, err := json.Marshal(joinRequest{Node: &node, senderVersions: senderVersions(thisBuild.Versions)})
 		f.must(err)
 		response := (*joinHandler)(&f.brokers["a"].membership).HandleJoin(f.ctx, "", name, "127.0.0.1:2", body)
 		if response.(*joinResponse).RejectionReason == "" {

@@ -364,6 +364,8 @@ type Config struct {
 	// Now replaces the system's wall clock, for tests. The broker's clock starts at this time, and
 	// follows later jumps only gradually.
 	Now func() time.Time
+
+	build *catalog.Build // replaces thisBuild in tests
 }
 
 // A checkedConfig is a validated Config with defaults filled in and text fields parsed.

@@ -46,8 +46,8 @@ func TestOlderDataDirectoryIsRejectedAndLeftUntouched(t *testing.T) {
 	}{
 		"cluster member":             {nil, "has format 3 (meta/catalog.journal)"},
 		"standalone":                 {[]string{"cluster", "signing"}, "has format 3 (meta/catalog.journal)"},
-		"member without journal":     {[]string{"catalog.journal"}, "has an older format (meta/cluster)"},
-		"standalone without journal": {[]string{"catalog.journal", "cluster"}, "has an older format (meta/signing)"},
+		"member without journal":     {[]string{"catalog.journal"}, "has format 0 (meta/cluster)"},
+		"standalone without journal": {[]string{"catalog.journal", "cluster"}, "has format 0 (meta/signing)"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			dir := t.TempDir()
@@ -79,37 +79,15 @@ func TestOlderDataDirectoryIsRejectedAndLeftUntouched(t *testing.T) {
 	}
 }
 
-func TestPreviousFormatIsRejectedWithAWayToMigrate(t *testing.T) {
-	dir := t.TempDir()
-	err := errors.Join(os.Mkdir(filepath.Join(dir, "meta"), 0o700),
-		os.WriteFile(filepath.Join(dir, "meta", datadir.JournalFile), []byte("felix catalog 4\n"), 0o600))
-	if err != nil {
-		t.Fatal(err)
-	}
-	before := describeTree(t, dir)
-	b, err := startInTestMode(t.Context(), Config{DataDir: dir, Admin: "127.0.0.1:0"})
-	if err == nil {
-		b.Close()
-	}
-	for _, want := range []string{"has format 4", "felix backup", "felix restore"} {
-		if err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("got %v, want an error with %q", err, want)
-		}
-	}
-	if !maps.Equal(describeTree(t, dir), before) {
-		t.Error("the data directory was modified")
-	}
-}
-
 func TestJSONFormatsMatchGoldenFiles(t *testing.T) {
 	snapshot := json.RawMessage(`"snapshot"`)
 	for name, value := range map[string]any{
-		"join_request.json": &joinRequest{Version: 4, Node: &placement.Node{Name: "b", Addr: "b:5100", Cores: 2}},
+		"join_request.json": &joinRequest{senderVersions: senderVersions{Max: 4}, Node: &placement.Node{Name: "b", Addr: "b:5100", Cores: 2}},
 		"join_response.json": &joinResponse{
 			IsMember: true, HasData: true, RetryReason: "retry", RejectionReason: "rejection", Catalog: snapshot,
 			Identity: &datadir.ClusterIdentity{ClusterID: "id", NodeID: 2, Secret: []byte("secret")},
 		},
-		"catalog_request.json":  &catalogRequest{NodeID: 2, Version: 4, MinRevision: 7},
+		"catalog_request.json":  &catalogRequest{NodeID: 2, senderVersions: senderVersions{Max: 4}, MinRevision: 7},
 		"catalog_response.json": &catalogResponse{Catalog: snapshot, Error: "error", ErrorIsPermanent: true},
 		"backup_manifest.json": &BackupManifest{
 			Format: backupFormatVersion, CreatedAt: time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC),

@@ -20,6 +20,7 @@ import (
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/datadir"
 	"felix/core"
+	"felix/core/compat"
 	"felix/core/pace"
 	"felix/replicate/peer"
 	"felix/replicate/placement"
@@ -56,8 +57,23 @@ const (
 // A joinRequest asks a member to add a node to its cluster. Without a Node, it only queries the
 // peer's state.
 type joinRequest struct {
-	Node    *placement.Node `json:"node,omitempty"`
-	Version int             `json:"version"` // the sender's cluster.ProtocolVersion
+	Node *placement.Node `json:"node,omitempty"`
+	senderVersions
+}
+
+// senderVersions holds the cluster versions that the sender of a request supports.
+type senderVersions struct {
+	Min compat.Version `json:"min_version,omitempty"`
+	Max compat.Version `json:"version"`
+}
+
+func (m *membership) ownVersions() senderVersions {
+	return senderVersions(m.broker.config.effectiveBuild().Versions)
+}
+
+// check returns an error for the sender's operator unless the sender can be a member of the cluster.
+func (s senderVersions) check(layout *placement.Layout) error {
+	return compat.Range{Min: cmp.Or(s.Min, min(s.Max, compat.First)), Max: s.Max}.Check(layout.Version())
 }
 
 // A joinResponse is the response to a joinRequest. Identity and Catalog are set if the node was
@@ -130,6 +146,14 @@ func (h *joinHandler) HandleJoin(ctx context.Context, ticket, key, remoteAddr st
 	var request joinRequest
 	if json.Unmarshal(body, &request) != nil || request.Node == nil {
 		return response
+	}
+	if n != nil {
+		// This check comes first, so that an incompatible broker does not even use up its invitation.
+		if err := request.check(n.Catalog.Layout()); err != nil {
+			response.RejectionReason = err.Error()
+			h.auditRejectedJoin(ticket, remoteAddr, response.RejectionReason)
+			return response
+		}
 	}
 	request.Node.KeyFingerprint = key
 	v := (*membership)(h).findInvitation(ticket)
@@ -224,9 +248,6 @@ func (h *joinHandler) admitNode(
 	ctx context.Context, n *cluster.Node, invited *invitation, request *joinRequest, remoteAddr string,
 	response *joinResponse,
 ) error {
-	if err := cluster.CheckVersion(h.broker.catalog.Layout(), request.Version); err != nil {
-		return fmt.Errorf("%w: the new broker: %w", placement.ErrRejected, err)
-	}
 	actor := catalog.Actor{Time: h.broker.config.Now().UTC(), RemoteAddr: remoteAddr}
 	if invited != nil {
 		actor.Principal, actor.PrincipalTenant = invited.Creator, invited.CreatorTenant
@@ -234,7 +255,10 @@ func (h *joinHandler) admitNode(
 	ctx = catalog.WithActor(ctx, actor)
 	if _, err := n.ExecuteCommand(ctx, false, func(v *placement.View) (*placement.Step, error) {
 		// A quorum has confirmed the catalog, and the step commits only if no other change precedes
-		// it, so no revocation can be missed here.
+		// it, so no revocation or finalization can be missed here.
+		if err := request.check(v.Layout); err != nil {
+			return nil, fmt.Errorf("%w: %w", placement.ErrRejected, err)
+		}
 		if !v.IsMember(n.Self) {
 			return nil, fmt.Errorf("%w: the inviting broker was removed from the cluster; join through another broker",
 				placement.ErrRejected)
@@ -310,6 +334,9 @@ func (m *membership) joinIfNeeded(ctx context.Context) (outcome joinOutcome, err
 	state, err = catalog.Replay([][]byte{response.Catalog})
 	if err != nil {
 		return membershipUnchanged, fmt.Errorf("read the catalog of the cluster: %w", err)
+	}
+	if err := m.broker.dir.ResetVersion(state.Version().Required); err != nil {
+		return membershipUnchanged, err
 	}
 	m.identity = *response.Identity
 	if err := m.broker.dir.WriteClusterIdentity(m.identity); err != nil {
@@ -413,7 +440,7 @@ func (m *membership) requestJoin(
 			"to start a cluster with its data", token.Addr, m.broker.dir.Path())
 	}
 	response = new(joinResponse)
-	_, err = m.mesh.Join(ctx, token, joinRequest{new(m.nodeRecord()), cluster.ProtocolVersion}, response)
+	_, err = m.mesh.Join(ctx, token, joinRequest{new(m.nodeRecord()), m.ownVersions()}, response)
 	switch {
 	case errors.Is(err, peer.ErrJoinRejected):
 		return nil, "", fmt.Errorf("join the cluster at %s: %w", token.Addr, err)

@@ -31,6 +31,7 @@ core/golden:
 core/await:
 core/intrusive:
 core/pace:
+core/compat:
 core:                  affinity core/intrusive
 wal/record:
 wal:                   affinity/platform core/poison core/intrusive core/pace wal/record
@@ -45,9 +46,9 @@ netio/flow:            core/poison core/intrusive core/pace
 netio:                 affinity/platform core/pace core netio/udp netio/sockets netio/tcp netio/flow
 fanout:                core/poison core/intrusive core wal/record netio/wire netio/flow
 replicate:             core wal/record wal
-replicate/placement:   wal replicate
+replicate/placement:   core/compat wal replicate
 replicate/balance:
-replicate/peer:        core/poison core/pace netio/sockets netio/tcp netio/flow replicate
+replicate/peer:        core/compat core/poison core/pace netio/sockets netio/tcp netio/flow replicate
 client:                core/poison wal/record netio/wire netio/udp netio/sockets netio/tcp netio/flow
                        netio/kafkabatch
 client/interop:
@@ -86,7 +87,7 @@ broker/api:            broker/rbac broker/health
 ~groups:               core/poison core wal/record wal netio/flow fanout ~model ~quota ~queue ~meter ~route
                        ~logread ~changelog ~derived ~shard ~inspect
 ~groups/groupstest:    core ~shard ~groups
-~catalog:              core/intrusive core/pace core wal/record wal netio/flow fanout replicate
+~catalog:              core/compat core/intrusive core/pace core wal/record wal netio/flow fanout replicate
                        replicate/placement broker/rbac broker/health ~model ~fair ~quota ~shard ~inspect ~kv
 ~mover:                core/pace core wal netio/flow ~model ~lane ~route ~shard ~catalog ~history
 ~mover/movetest:       core ~model ~shard ~shard/shardtest ~catalog ~mover
@@ -94,7 +95,7 @@ broker/api:            broker/rbac broker/health
                        broker/health broker/api ~model ~clocks ~route ~shard ~catalog ~mover ~history
 ~balancer:             wal/record replicate/placement replicate/balance broker/health ~shard ~inspect ~catalog
                        ~cluster
-~datadir:              affinity/platform core/pace core wal/record wal replicate broker/health ~model ~meter
+~datadir:              core/compat affinity/platform core/pace core wal/record wal replicate broker/health ~model ~meter
                        ~shard ~catalog ~history
 ~coordinator/classic:  wal/record
 ~coordinator/consumer: wal/record
@@ -119,7 +120,7 @@ broker/api:            broker/rbac broker/health
 ~requestfuzz:
 ~storage:              affinity/platform core/pace wal broker/api ~model ~shard ~catalog ~cluster ~datadir
                        ~cleaner
-broker:                affinity/platform affinity affinity/machine core/pace core wal/record wal netio/udp
+broker:                core/compat affinity/platform affinity affinity/machine core/pace core wal/record wal netio/udp
                        netio/sockets netio/flow netio fanout replicate/placement replicate/peer broker/rbac
                        broker/health broker/api ~model ~quota ~auth ~auth/jwks ~clocks ~route ~logread ~shard
                        ~kv ~groups ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka

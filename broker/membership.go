@@ -281,9 +281,6 @@ func (m *membership) resumeAfterRestart(layout *placement.Layout) error {
 	if b.dir.IsNodeRemoved() {
 		return fmt.Errorf("%s records that node %s %w", b.dir.MetaPath(datadir.RemovedMarkerFile), self.Name, peer.ErrRemoved)
 	}
-	if err := cluster.CheckVersion(layout, cluster.ProtocolVersion); err != nil {
-		return fmt.Errorf("this felix cannot use %s: %w", b.dir.Path(), err)
-	}
 	if name := b.config.Cluster.Name; name != "" && name != self.Name {
 		return fmt.Errorf("node_name is %q, but %s belongs to node %s; use that name, or an empty data directory",
 			name, b.dir.Path(), self.Name)
@@ -328,7 +325,7 @@ func (m *membership) bootstrap() (err error) {
 	}
 	n := m.newNode()
 	if err := b.keyring.BootstrapCluster(m.identity.Secret, func(sealed []byte) error {
-		return b.catalog.BootstrapCluster(m.identity.ClusterID, cluster.ProtocolVersion, m.nodeRecord(), sealed)
+		return b.catalog.BootstrapCluster(m.identity.ClusterID, m.nodeRecord(), sealed)
 	}); err != nil {
 		return err
 	}
@@ -343,7 +340,6 @@ func (m *membership) newNode() *cluster.Node {
 		Self:               m.identity.NodeID,
 		ProcessID:          newProcessID(),
 		Clocks:             b.clocks,
-		ProtocolVersion:    cluster.ProtocolVersion,
 		Addr:               m.advertisedPeerAddr,
 		SeedAddrs:          c.Cluster.peerAddrs(),
 		Zone:               c.Cluster.Zone,

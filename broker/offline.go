@@ -22,7 +22,7 @@ func RebuildCatalog(dataDir string, dryRun bool) (*RebuildResult, error) {
 	if err := platform.CheckBrokerSupport(); err != nil {
 		return nil, err
 	}
-	return datadir.RebuildCatalog(dataDir, dryRun)
+	return datadir.RebuildCatalog(dataDir, thisBuild.Versions, dryRun)
 }
 
 // LogShard decodes the number under which the write-ahead log stores a shard into the stream's ID

@@ -41,9 +41,9 @@ const (
 
 // A catalogRequest asks a peer for a snapshot of its catalog.
 type catalogRequest struct {
-	NodeID      cluster.NodeID `json:"member"`
-	Version     int            `json:"version"`      // the member's cluster.ProtocolVersion
-	MinRevision uint64         `json:"min_revision"` // 0 if the member does not know its last revision
+	NodeID cluster.NodeID `json:"member"`
+	senderVersions
+	MinRevision uint64 `json:"min_revision"` // 0 if the member does not know its last revision
 }
 
 // A catalogResponse holds either a snapshot or the reason why there is none.
@@ -79,8 +79,8 @@ func (m *membership) serveCatalog(ctx context.Context, key string, body []byte) 
 	if node == nil || node.State == placement.Removed || node.KeyFingerprint != key {
 		return catalogResponse{Error: "this node is unknown or " + peer.ErrRemoved.Error(), ErrorIsPermanent: true}
 	}
-	if err := cluster.CheckVersion(layout, request.Version); err != nil {
-		return catalogResponse{Error: "incompatible felix version: " + err.Error(), ErrorIsPermanent: true}
+	if err := request.check(layout); err != nil {
+		return catalogResponse{Error: err.Error(), ErrorIsPermanent: true}
 	}
 	return catalogResponse{Catalog: c.Snapshot()}
 }
@@ -194,7 +194,7 @@ func (m *membership) refetchCatalog(ctx context.Context, corruption error) error
 func (m *membership) fetchCatalogFromAnyPeer(
 	ctx context.Context, addrs []string, minRevision uint64,
 ) (state *catalog.State, waitReason string, err error) {
-	request := catalogRequest{NodeID: m.identity.NodeID, Version: cluster.ProtocolVersion, MinRevision: minRevision}
+	request := catalogRequest{NodeID: m.identity.NodeID, senderVersions: m.ownVersions(), MinRevision: minRevision}
 	token := peer.JoinToken{
 		InvitationID: catalogRefetchTicket,
 		Secret:       m.identity.CatalogRefetchSecret(),

@@ -4,10 +4,15 @@ import (
 	"runtime"
 	"runtime/debug"
 	"sync"
+
+	"felix/broker/internal/catalog"
 )
 
 // release is the felix version. cmd/release overrides it with a linker flag.
 var release = "0.1.0"
+
+// thisBuild holds the cluster versions of this program.
+var thisBuild = catalog.ThisBuild()
 
 // Version returns the felix version, the commit if the build recorded it, and the Go version.
 func Version() string { return version() }
@@ -30,3 +35,11 @@ var version = sync.OnceValue(func() string {
 	}
 	return text + " (" + runtime.Version() + ")"
 })
+
+// effectiveBuild returns the build that the broker acts as.
+func (c *Config) effectiveBuild() catalog.Build {
+	if c.build != nil {
+		return *c.build
+	}
+	return thisBuild
+}

@@ -3,16 +3,17 @@ package peer
 import (
 	"errors"
 
+	"felix/core/compat"
 	"felix/replicate"
 )
 
 // A Hello identifies a node's process to a peer when they connect.
 type Hello struct {
-	ClusterID       string           `json:"cluster_id"`
-	Node            replicate.NodeID `json:"node"`
-	ProcessID       uint64           `json:"process_id"` // random, and different after every restart
-	ProtocolVersion int              `json:"version"`    // peer protocol version of the node's binary
-	Addr            string           `json:"addr"`       // host:port of the node's peer port
+	ClusterID  string           `json:"cluster_id"`
+	Node       replicate.NodeID `json:"node"`
+	ProcessID  uint64           `json:"process_id"` // random, and different after every restart
+	MaxVersion compat.Version   `json:"version"`    // newest cluster version of the node's build
+	Addr       string           `json:"addr"`       // host:port of the node's peer port
 }
 
 // A handshake is the first frame in each direction of a connection between cluster members. A

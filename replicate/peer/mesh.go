@@ -28,7 +28,7 @@ const (
 	// alpnPeer and alpnJoin are the TLS ALPN protocol names for connections between members and for
 	// join requests. The number in them is the oldest peer protocol version with the current
 	// handshake format. It must stay the same across a rolling upgrade, during which
-	// Hello.ProtocolVersion identifies the protocol version.
+	// The cluster version selects the messages; see package compat.
 	alpnPeer = "felix-peer/4"
 	alpnJoin = "felix-join/4"
 

@@ -55,7 +55,7 @@ func newHost(t *testing.T, id replicate.NodeID, ca Authority, admitErr error) *t
 	config := Config{Key: must(NewKey()), JoinHandler: h, Now: time.Now, Log: slog.New(slog.DiscardHandler)}
 	h.Mesh = must(Listen(netip.MustParseAddrPort("127.0.0.1:0"), config))
 	t.Cleanup(h.Close)
-	h.hello = Hello{Node: id, ProcessID: rand.Uint64() | 1, ProtocolVersion: 4, Addr: fmt.Sprint("127.0.0.1:", h.Port())}
+	h.hello = Hello{Node: id, ProcessID: rand.Uint64() | 1, MaxVersion: 4, Addr: fmt.Sprint("127.0.0.1:", h.Port())}
 	if err := h.SetHost(h, ca); err != nil {
 		t.Fatal(err)
 	}
@@ -320,7 +320,7 @@ func TestJoinAuthenticatesBothSides(t *testing.T) {
 }
 
 func TestFormats(t *testing.T) {
-	hello := Hello{ClusterID: "cluster", Node: 1, ProcessID: 7, ProtocolVersion: 4, Addr: "host:5100"}
+	hello := Hello{ClusterID: "cluster", Node: 1, ProcessID: 7, MaxVersion: 4, Addr: "host:5100"}
 	golden.JSON(t, "testdata/handshakes.json", []handshake{
 		{Hello: hello, To: 2, Channel: replicate.ChannelBulk},
 		{Hello: hello, RejectionReason: "removed", NodeRemoved: true},

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"felix/core/compat"
 	"felix/replicate"
 )
 
@@ -58,8 +59,8 @@ func (l *Layout) NodeByName(name string) (Node, error) {
 
 // Bootstrap returns the step that creates the cluster with the given ID. The cluster has n as its
 // only node, and the given data lanes plus the catalog's lane. revision is the catalog revision of
-// the step, and version is the peer protocol version. Bootstrap takes ownership of lanes.
-func Bootstrap(id string, revision uint64, version int, n Node, lanes []Lane) *Step {
+// the step, and version is the cluster version. Bootstrap takes ownership of lanes.
+func Bootstrap(id string, revision uint64, version compat.Version, n Node, lanes []Lane) *Step {
 	n.ID, n.State = 1, Active
 	v := View{NextRevision: revision}
 	lanes = append(lanes, Lane{ID: replicate.CatalogLane, BootstrapEmpty: true})
@@ -68,7 +69,7 @@ func Bootstrap(id string, revision uint64, version int, n Node, lanes []Lane) *S
 		lanes[i].CoreOrdinal = i
 		lanes[i].AcceptsShards = true
 	}
-	layout := Layout{ClusterID: id, Nodes: []Node{n}, Lanes: lanes, ProtocolVersion: version}
+	layout := Layout{ClusterID: id, Nodes: []Node{n}, Lanes: lanes, ActiveVersion: version}
 	return &Step{layout, n.Name + " bootstraps the cluster"}
 }
 

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/core/compat"
 	"felix/replicate"
 	"felix/wal"
 )
@@ -159,8 +160,9 @@ type Layout struct {
 	Paused *bool `json:"paused,omitempty"`
 	// Factor is the replication factor, or 0 for the default. Read it with ReplicationFactor.
 	Factor int `json:"replication_factor,omitempty"`
-	// ProtocolVersion is the highest peer protocol version that every node supports.
-	ProtocolVersion int `json:"version,omitempty"`
+	// ActiveVersion and RequiredVersion hold the cluster version. Read them with Version.
+	ActiveVersion   compat.Version `json:"version,omitempty"`
+	RequiredVersion compat.Version `json:"required_version,omitempty"`
 	// TokenSecrets holds the encrypted secrets with which access tokens are signed.
 	TokenSecrets []byte `json:"secrets,omitempty"`
 	// AuditedRevision is the catalog revision up to which changes have been published to the audit
@@ -172,7 +174,7 @@ type Layout struct {
 
 // A Step is one atomic change to a Layout, and is stored as one catalog entry. Its nodes and lanes
 // replace those with the same ID, and its other non-zero fields replace those of the layout.
-// ProtocolVersion, AuditedRevision and RemovedLanes never decrease.
+// The versions, AuditedRevision and RemovedLanes never decrease.
 type Step struct {
 	Layout
 	Reason string `json:"reason,omitempty"` // describes the change to operators
@@ -185,7 +187,8 @@ func (l *Layout) Apply(s *Step) *Layout {
 	next.CARotation = cmp.Or(s.CARotation, next.CARotation)
 	next.Paused = cmp.Or(s.Paused, next.Paused)
 	next.Factor = cmp.Or(s.Factor, next.Factor)
-	next.ProtocolVersion = max(s.ProtocolVersion, next.ProtocolVersion)
+	next.ActiveVersion = max(s.ActiveVersion, next.ActiveVersion)
+	next.RequiredVersion = max(s.RequiredVersion, next.RequiredVersion)
 	next.AuditedRevision = max(s.AuditedRevision, next.AuditedRevision)
 	if s.TokenSecrets != nil {
 		next.TokenSecrets = s.TokenSecrets
@@ -274,10 +277,15 @@ func (l *Layout) AssignShards(shards int, shardCounts map[uint64]int) []uint64 {
 // A NodeStatus is the state that a node reports about itself in its heartbeats.
 type NodeStatus struct {
 	CatalogRevision uint64 `json:"revision"` // latest catalog revision that the node has applied
-	ProtocolVersion int    `json:"version"`  // peer protocol version of the node's binary
-	Addr            string `json:"addr"`     // host:port of the peer port
-	Zone            string `json:"zone,omitempty"`
-	Cores           int    `json:"cores,omitempty"` // number of event loops
+	// MinVersion and MaxVersion describe the node's build. Read them with Versions.
+	MinVersion compat.Version `json:"min_version,omitempty"`
+	MaxVersion compat.Version `json:"version"`
+	// RequiredVersion is the Layout.RequiredVersion that the node has stored.
+	RequiredVersion compat.Version `json:"required_version,omitempty"`
+
+	Addr  string `json:"addr"` // host:port of the peer port
+	Zone  string `json:"zone,omitempty"`
+	Cores int    `json:"cores,omitempty"` // number of event loops
 	// ClientAddrs holds the client addresses: first the shared port, then the port of each core.
 	ClientAddrs []string `json:"client_addrs,omitempty"`
 	// KafkaAddr is the host:port of the Kafka listener, or empty if the node has no such listener.

@@ -24,7 +24,7 @@ const (
 // NextStep returns the most urgent step towards a healthy and balanced cluster. It returns nil if no
 // step is needed, or if an earlier step has to take effect first. It does not modify v.
 func NextStep(v *View) *Step {
-	if s := v.updateNodes(); s != nil {
+	if s := cmp.Or(v.updateNodes(), v.activateVersion()); s != nil {
 		return s
 	}
 	rules := []func(*Lane) string{
@@ -62,10 +62,9 @@ func nodeStep(n Node, reason string) *Step {
 	return &Step{Layout{Nodes: []Node{n}}, n.Name + " " + reason}
 }
 
-// updateNodes returns a step that completes a node's join or removal, records its new address, zone or
-// core count, or raises the cluster's protocol version. It returns nil if none of these is due.
+// updateNodes returns a step that completes a node's join or removal, or records its new address, zone or
+// core count. It returns nil if none of these is due.
 func (v *View) updateNodes() *Step {
-	version := 1 << 30
 	for _, n := range v.CurrentNodes() {
 		status := v.NodeStatuses[n.ID]
 		switch {
@@ -83,10 +82,6 @@ func (v *View) updateNodes() *Step {
 			n.Cores = status.Cores
 			return nodeStep(n, fmt.Sprintf("now has a core count of %d", n.Cores))
 		}
-		version = min(version, cmp.Or(status, new(NodeStatus)).ProtocolVersion)
-	}
-	if version > v.ProtocolVersion {
-		return &Step{Layout{ProtocolVersion: version}, fmt.Sprintf("every node supports protocol version %d", version)}
 	}
 	return nil
 }

@@ -42,7 +42,7 @@ func (m *model) view() *View {
 	v := &View{Layout: m.layout, NextRevision: m.revision, NodeStatuses: map[NodeID]*NodeStatus{}, UnreachableFor: m.down}
 	for _, n := range m.layout.CurrentNodes() {
 		if m.down[n.ID] == 0 {
-			v.NodeStatuses[n.ID] = &NodeStatus{ProtocolVersion: 4, Zone: n.Zone, Replicas: map[uint64]ReplicaStatus{}}
+			v.NodeStatuses[n.ID] = &NodeStatus{MaxVersion: 4, Zone: n.Zone, Replicas: map[uint64]ReplicaStatus{}}
 		}
 	}
 	for _, lane := range m.layout.Lanes {
@@ -216,7 +216,7 @@ func TestRecoverMakesSurvivorTheOnlyVoter(t *testing.T) {
 
 func TestFormats(t *testing.T) {
 	step := Step{Reason: "reason", Layout: Layout{
-		ClusterID: "cluster", Paused: new(true), Factor: 5, ProtocolVersion: 4, TokenSecrets: []byte("sealed"), AuditedRevision: 9,
+		ClusterID: "cluster", Paused: new(true), Factor: 5, ActiveVersion: 4, TokenSecrets: []byte("sealed"), AuditedRevision: 9,
 		CARotation: &CARotation{
 			Phase: CATrust, Cert: []byte("cert"), CrossCert: []byte("cross"), SealedKeys: map[NodeID][]byte{1: []byte("key")},
 			Confirmed: []NodeID{1}, Excluded: []NodeID{5},
@@ -239,7 +239,7 @@ func TestFormats(t *testing.T) {
 		SlowDisk: true, ElectedByFailover: true, TailUncertain: true, LagEntries: map[uint64]uint64{2: 1},
 	}
 	golden.JSON(t, "testdata/node_status.json", NodeStatus{
-		CatalogRevision: 9, ProtocolVersion: 4, Addr: "host:5100", Zone: "zone", ClientAddrs: []string{"host:5000"},
+		CatalogRevision: 9, MaxVersion: 4, Addr: "host:5100", Zone: "zone", ClientAddrs: []string{"host:5000"},
 		CannotLeadReason: "no lead", NoNewReplicaReason: "no replica", ClockTrusted: true,
 		Replicas: map[uint64]ReplicaStatus{1: {
 			ReplicaStatus: replicate.ReplicaStatus{

@@ -123,6 +123,8 @@ func (st *State) newAuditEvent(e *entry, actor Actor) *AuditEvent {
 		v.Action, v.Object, before, after = st.tenantAccess(e.Tenant).DescribeForAudit(e.AccessChange)
 	case opChangeLayout:
 		v.Action, v.Object = "change_cluster", e.LayoutStep.Reason
+	case opSetVersion:
+		v.Action, v.Object = "change_cluster", fmt.Sprintf("cluster version %d is active", e.Version)
 	case opCreateStream:
 		after = auditSettings(cfg, cfg.Settings())
 	case opPatchStream:

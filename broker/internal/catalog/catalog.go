@@ -17,6 +17,7 @@ import (
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
+	"felix/core/compat"
 	"felix/fanout"
 	"felix/replicate/placement"
 	"felix/wal"
@@ -35,6 +36,11 @@ type Config struct {
 	State *State
 	// Journal stores changes durably. If it is nil, the catalog exists only in memory.
 	Journal Journal
+	// Build holds the supported cluster versions, which must include that of State. The zero value means ThisBuild.
+	Build Build
+	// RequireVersion, if not nil, is called before the journal receives an entry that raises compat.State.Required.
+	// It may block on the disk. Its error rejects the entry.
+	RequireVersion func(compat.Version) error
 	// RecoveryProgress is passed to shard.Recover, and may be nil. If it returns an error, New stops
 	// early and sets RecoveryErr.
 	RecoveryProgress func(done, total int) error
@@ -92,6 +98,7 @@ type sharedState struct {
 
 	cfg          Config
 	nameHashSeed maphash.Seed
+	version      atomic.Pointer[compat.State] // a copy of state.version
 
 	// streamsByNameHash is the lock-free index for Resolve. It maps the hash of a stream's full
 	// name to all streams with that hash. A stored slice is never modified, only replaced. Writers
@@ -158,6 +165,10 @@ func New(cfg Config) *Catalog {
 	if c.state == nil {
 		c.state = newState()
 	}
+	if cfg.Build.Versions == (compat.Range{}) {
+		c.cfg.Build = ThisBuild()
+	}
+	c.version.Store(new(c.state.version))
 	c.state.accessIsShared = true
 	c.state.moves.unannounced = nil // the shards are opened with the results of these moves
 	c.movesChanged = make(chan struct{}, 1)
@@ -265,9 +276,8 @@ func (c *Catalog) prepareEntry(ctx context.Context, plan func() (*entry, error))
 	if e == nil || err != nil {
 		return nil, err
 	}
-	if layout, feature := c.state.layout, e.featureRequiringVersion2(); layout != nil && layout.ProtocolVersion < 2 && feature != "" {
-		return nil, fmt.Errorf("%w: not all brokers support %s yet; finish upgrading the cluster first",
-			placement.ErrRejected, feature)
+	if err := c.checkGates(e); err != nil {
+		return nil, err
 	}
 	if err := c.checkSizeLimits(e); err != nil {
 		return nil, err
@@ -285,6 +295,9 @@ func (c *Catalog) prepareEntry(ctx context.Context, plan func() (*entry, error))
 // writeAndApply writes e to the journal, applies it, updates the name index, and returns the
 // streams that e deleted. The caller holds c.mu.
 func (c *Catalog) writeAndApply(e *entry) (deleted []*shard.Stream, err error) {
+	if err := c.prepareVersion(e); err != nil {
+		return nil, err
+	}
 	if err := c.appendToJournal(e); err != nil {
 		if c.state.layout == nil {
 			// The entry may have reached the disk, so its revision must not be reused.
@@ -296,6 +309,7 @@ func (c *Catalog) writeAndApply(e *entry) (deleted []*shard.Stream, err error) {
 	c.stateMu.Lock()
 	wasShared := c.state.isShared()
 	created, deleted, err := c.state.apply(e)
+	c.version.Store(new(c.state.version))
 	c.applyToQuotas(e, deleted, wasShared)
 	c.stateMu.Unlock()
 	if err != nil {

@@ -12,6 +12,7 @@ import (
 	"felix/broker/internal/inspect"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
+	"felix/core/compat"
 	"felix/replicate"
 	"felix/replicate/placement"
 	"felix/wal/record"
@@ -176,9 +177,9 @@ func (c *Catalog) startClusterMode() {
 }
 
 // BootstrapCluster turns the catalog of a running standalone broker into the catalog of a new
-// cluster, with firstNode as its only node. version is the peer protocol version, and secrets holds
+// cluster, with firstNode as its only node. The cluster version stays the same. secrets holds
 // the encrypted signing secrets. The hosts must already have joined the cluster.
-func (c *Catalog) BootstrapCluster(clusterID string, version int, firstNode placement.Node, secrets []byte) error {
+func (c *Catalog) BootstrapCluster(clusterID string, firstNode placement.Node, secrets []byte) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	st := c.state
@@ -195,7 +196,7 @@ func (c *Catalog) BootstrapCluster(clusterID string, version int, firstNode plac
 		lanes = append(lanes, placement.Lane{ID: next, HashSeed: lanes[0].HashSeed + next, BootstrapEmpty: true})
 	}
 	e := &entry{Revision: st.revision + 1, Op: opChangeLayout}
-	e.LayoutStep = placement.Bootstrap(clusterID, e.Revision, version, firstNode, lanes)
+	e.LayoutStep = placement.Bootstrap(clusterID, e.Revision, st.version.Active, firstNode, lanes)
 	keepLanesOnTheirCores(e.LayoutStep.Lanes, c.cfg.Hosts)
 	e.LayoutStep.RemovedLanes = st.removedLanes
 	e.LayoutStep.TokenSecrets = secrets
@@ -443,6 +444,7 @@ func RestoreStandalone(
 		}
 	}
 	st.layout = nil
+	st.version = compat.Finalized(st.version.Required) // other nodes may already have used that version
 	st.renewRestoredOrigins(entropy)
 	return st, nil
 }

@@ -19,7 +19,9 @@ import (
 // SetLanes records the lanes of a standalone broker. Every later startup requires exactly these
 // lanes.
 func (c *Catalog) SetLanes(ctx context.Context, lanes []Lane) error {
-	_, err := c.execute(ctx, func() (*entry, error) { return &entry{Op: opSetLanes, LaneSet: lanes}, nil }, nil)
+	_, err := c.execute(ctx, func() (*entry, error) {
+		return &entry{Op: opSetLanes, LaneSet: lanes, Version: c.state.storedVersion()}, nil
+	}, nil)
 	return err
 }
 

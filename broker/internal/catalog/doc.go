@@ -46,9 +46,8 @@
 //
 // An entry is a JSON object with explicit snake_case keys (see the type entry). The same encoding
 // is used in the journal, in backups, in the catalog lane, and in the stream descriptions from which
-// Rebuild recovers a lost journal. Decoding rejects unknown keys and ops. The encoding dates from format 4,
-// and testdata has a golden file for every op. A change to those files requires a new
-// datadir.FormatVersion, peer protocol version and backup format.
+// Rebuild recovers a lost journal. Decoding rejects unknown keys and ops, but skips the contents of the key "optional".
+// testdata has a golden file for every op. A new op, key or value needs a new cluster version and a gate (version.go).
 //
 // # Invariants
 //

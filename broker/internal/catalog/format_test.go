@@ -64,7 +64,7 @@ func goldenEntries() []entry {
 		{Op: opDeleteTenant, Tenant: "u"},
 		{Op: opChangeAccess, Tenant: "t", AccessChange: &rbac.Change{DenySubject: "key:b"}},
 		{Op: opChangeLayout, LayoutStep: &placement.Step{Reason: "bootstrap", Layout: placement.Layout{
-			ClusterID: "cluster", ProtocolVersion: 4, TokenSecrets: []byte("sealed"), AuditedRevision: 4,
+			ClusterID: "cluster", ActiveVersion: 4, TokenSecrets: []byte("sealed"), AuditedRevision: 4,
 			Nodes: []placement.Node{{ID: 1, Name: "a", Addr: "192.0.2.2:5100", Cores: 1, State: placement.Active}},
 			Lanes: []placement.Lane{{ID: 1, HashSeed: 4, PreferredLeader: 1, AcceptsShards: true, MembersRevision: 11}},
 		}}},

@@ -11,6 +11,7 @@ import (
 
 	"felix/broker/internal/model"
 	"felix/broker/rbac"
+	"felix/core/compat"
 	"felix/replicate/placement"
 	"felix/wal"
 	"felix/wal/record"
@@ -52,6 +53,7 @@ var ErrJournalWrite = errors.New("catalog journal write failed")
 // Values of entry.Op. They are part of the stored format. The three stream ops also apply to
 // caches.
 const (
+	opSetVersion      = "set_version" // finalizes the version of a standalone broker
 	opSetLanes        = "set_lanes"
 	opCreateTenant    = "create_tenant"
 	opDeleteTenant    = "delete_tenant"
@@ -118,22 +120,15 @@ type entry struct {
 	NextBaseOffsets map[string]record.Offset `json:"next_bases,omitempty"`
 	NextEpochs      map[string]uint64        `json:"next_epochs,omitempty"`
 
+	// Version is the active cluster version in set_version and set_lanes. It is omitted for compat.First.
+	Version compat.Version `json:"version,omitempty"`
+	// Optional holds additions of later builds that do not affect the State. The journal keeps them until its next snapshot.
+	Optional json.RawMessage `json:"optional,omitempty"`
+
 	// Audit is the audit event for this change, or nil if the change is not audited.
 	Audit *AuditEvent `json:"audit,omitempty"`
 
 	skipJournal bool // the entry concerns a volatile stream and is not written to the journal
-}
-
-// featureRequiringVersion2 returns the name of a feature in e that requires cluster version 2, or
-// "" if e uses no such feature.
-func (e *entry) featureRequiringVersion2() string {
-	switch {
-	case e.Config != nil && e.Config.MaxLag != 0, e.Settings != nil && e.Settings.MaxLag != 0:
-		return "max_lag"
-	case e.AccessChange != nil && e.AccessChange.Issuer != nil && e.AccessChange.Issuer.ConsoleOAuthClient != (rbac.ConsoleClient{}):
-		return "console clients for issuers"
-	}
-	return ""
 }
 
 func (e *entry) encode() []byte { return mustMarshalJSON(e) }
@@ -150,8 +145,8 @@ func mustMarshalJSON(v any) []byte {
 	return b
 }
 
-// parseEntry decodes an entry. It rejects unknown keys, so that an entry in another format version
-// is never decoded partially.
+// parseEntry decodes an entry. It rejects unknown keys, except inside entry.Optional, because brokers that
+// skipped different keys would reach different states.
 func parseEntry(b []byte) (*entry, error) {
 	e := new(entry)
 	d := json.NewDecoder(bytes.NewReader(b))
@@ -340,7 +335,7 @@ func (st *State) SnapshotEntries() iter.Seq[[]byte] {
 // snapshot returns a snapshot entry that recreates st, except for its volatile streams. Later changes
 // to st do not affect the entry.
 func (st *State) snapshot() *entry {
-	all := []entry{{Op: opSetLanes, LaneSet: st.lanes, RemovedLanes: st.removedLanes}}
+	all := []entry{{Op: opSetLanes, LaneSet: st.lanes, RemovedLanes: st.removedLanes, Version: st.storedVersion()}}
 	if st.layout != nil {
 		all = append(all, entry{Op: opChangeLayout, LayoutStep: &placement.Step{Layout: *st.layout}})
 	}

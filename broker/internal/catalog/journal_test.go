@@ -11,11 +11,9 @@ import (
 
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
-	"felix/broker/rbac"
 	"felix/core"
 	"felix/core/await"
 	"felix/fanout"
-	"felix/replicate/placement"
 	"felix/wal"
 	"felix/wal/faultfs"
 	"felix/wal/record"
@@ -327,25 +325,5 @@ func TestDeletedNamespaceIsNotAutoCreatedAgain(t *testing.T) {
 		}
 		f.stop()
 		f.start(Config{AutoCreate: true})
-	}
-}
-
-// A version 1 broker rejects entries with unknown fields and would stop applying the catalog, so
-// new fields must wait for the upgrade.
-func TestNewFieldsWaitForVersion2(t *testing.T) {
-	for i, e := range []entry{
-		{Settings: &model.Settings{}, AccessChange: &rbac.Change{Issuer: &rbac.Issuer{}}},
-		{Config: &model.StreamConfig{MaxLag: time.Second}},
-		{Settings: &model.Settings{MaxLag: time.Second}},
-		{AccessChange: &rbac.Change{Issuer: &rbac.Issuer{ConsoleOAuthClient: rbac.ConsoleClient{ClientID: "console"}}}},
-	} {
-		for _, version := range []int{1, 2} {
-			c := &Catalog{sharedState: &sharedState{state: new(State)}}
-			c.state.layout = &placement.Layout{ProtocolVersion: version}
-			_, err := c.prepareEntry(t.Context(), func() (*entry, error) { return &e, nil })
-			if errors.Is(err, placement.ErrRejected) != (i > 0 && version == 1) {
-				t.Errorf("entry %d in version %d: %v", i, version, err)
-			}
-		}
 	}
 }

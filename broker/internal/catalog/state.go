@@ -10,6 +10,7 @@ import (
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
+	"felix/core/compat"
 	"felix/replicate/placement"
 	"felix/wal"
 	"felix/wal/record"
@@ -53,6 +54,7 @@ func (l Lane) HashSeed() uint64 { return cmp.Or(l.HashSeedOverride, l.LogID) }
 // same State. It is not safe for concurrent use; a Catalog guards its State with locks.
 type State struct {
 	revision uint64
+	version  compat.State
 	lanes    []Lane            // standalone lanes, in the order of their assignment to cores
 	layout   *placement.Layout // supersedes lanes in a cluster; nil if standalone
 	tenants  sortedMap[*tenant]
@@ -153,7 +155,7 @@ func (s *stream) currentConfig() model.StreamConfig {
 func newState() *State {
 	return &State{streams: make(map[uint64]*stream), deletedStreams: make(map[uint64]*shard.Stream),
 		internalStreams: make(map[string]*stream), shardCountByLane: make(map[uint64]int),
-		audit: newAuditBuffer()}
+		audit: newAuditBuffer(), version: compat.Finalized(compat.First)}
 }
 
 // Lanes returns the lanes that a standalone broker must open at startup, in the order of their
@@ -229,8 +231,9 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 	if e.Audit != nil {
 		st.audit.add(*e.Audit, !e.skipJournal)
 	}
+	st.version = e.raiseVersion(st.version)
 	switch e.Op {
-	case opAudit:
+	case opAudit, opSetVersion:
 	case opChangeLayout:
 		st.renewRolledBackOrigins(e.LayoutStep)
 		st.rollBackMovesOfRecoveredLanes(e.LayoutStep)

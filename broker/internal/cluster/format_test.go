@@ -19,7 +19,7 @@ import (
 
 func TestHeartbeatFormat(t *testing.T) {
 	now := time.UnixMicro(1_700_000_000_000_000)
-	status := &placement.NodeStatus{CatalogRevision: 9, ProtocolVersion: 4, Addr: "b:5100", CannotLeadReason: ReasonStopping}
+	status := &placement.NodeStatus{CatalogRevision: 9, MaxVersion: 4, Addr: "b:5100", CannotLeadReason: ReasonStopping}
 	reading := clocks.Reading{ProcessID: 7, UptimeMicros: 8, WallMicros: now.UnixMicro()}
 	frame := encodeHeartbeat(reading, mustEncodeJSON(status), []byte("gossip"), map[NodeID]string{3: "c:5100"})
 	reasons := []string{ReasonStopping, reasonIsolated, reasonSlowDisk}
@@ -71,17 +71,6 @@ func TestRPCFormat(t *testing.T) {
 	stored = golden.Check(t, "testdata/rpc_error.bin", slices.Concat(head, body))
 	if _, err := route.ParseResult(stored[len(head):], nil); err == nil || err.Error() != "failure" {
 		t.Errorf("the error decodes to %v", err)
-	}
-}
-
-func TestCheckVersion(t *testing.T) {
-	for _, test := range []struct {
-		cluster, binary int
-		ok              bool
-	}{{14, 14, true}, {14, 15, true}, {14, 16, false}, {15, 14, false}, {14, 13, false}, {13, 14, false}} {
-		if err := CheckVersion(&placement.Layout{ProtocolVersion: test.cluster}, test.binary); (err == nil) != test.ok {
-			t.Errorf("%+v: %v", test, err)
-		}
 	}
 }
 

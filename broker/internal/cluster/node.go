@@ -30,29 +30,6 @@ type NodeID = replicate.NodeID
 // CatalogLane is the ID of the lane that replicates the catalog.
 const CatalogLane = replicate.CatalogLane
 
-// ProtocolVersion is the version of the peer protocol and of the contents of replicated logs.
-// During a rolling upgrade a node also supports the previous version, and uses new features only
-// once the layout shows that every node supports them.
-//
-//	2  max_lag for streams, console clients for issuers, Node.Query
-//	3  tail requests of uncertain replicas, origins of streams and caches
-//	4  explicit snake_case JSON keys; not compatible with earlier versions
-//	5  expiring counters, more quotas, invitation queries, CA rotation; not compatible with version 4
-//	6  shard moves, shard growth, the replication factor, retiring lanes, forwarded group requests,
-//	   peer connections per core; not compatible with version 5
-//	7  key order, delayed records, message IDs, named subscriptions; not compatible with version 6
-//	8  the records, producers, topic settings and groups of Kafka clients; not compatible with version 7
-//	9  reads that return only append times; a peer of version 8 returns the records too
-//	10 the reason of a forwarded dead letter; an older peer stores the reason "consumer"
-//	11 clock readings, growth marks, source copies, leader epochs, losses of groups; not compatible with version 10
-//	12 one format for forwarded requests, typed calls to leaders, error codes; not compatible with version 11
-//	13 compressed batches, the largest timestamp of a batch, long keys and headers; not compatible with version 12
-//	14 compaction by key; not compatible with version 13
-const ProtocolVersion = 14
-
-// minProtocolVersion is the oldest version whose peers and data this binary can work with.
-const minProtocolVersion = 14
-
 // A Network sends frames to other nodes; peer.Mesh implements it and documents the methods.
 // Incoming frames reach the Node through the methods of peer.Host.
 type Network interface {
@@ -63,12 +40,11 @@ type Network interface {
 
 // Config configures a Node. Every field is required unless it is marked optional.
 type Config struct {
-	Self            NodeID
-	ProcessID       uint64   // random, and different at each start
-	ProtocolVersion int      // protocol version to announce; only tests override the constant
-	Addr            string   // host:port at which peers reach this node
-	SeedAddrs       []string // peer addresses to try besides those in the catalog; optional
-	Zone            string   // failure domain; optional
+	Self      NodeID
+	ProcessID uint64   // random, and different at each start
+	Addr      string   // host:port at which peers reach this node
+	SeedAddrs []string // peer addresses to try besides those in the catalog; optional
+	Zone      string   // failure domain; optional
 
 	Hosts   []*shard.Host // one per core
 	Catalog *catalog.Catalog
@@ -276,7 +252,7 @@ func (n *Node) Close() error {
 func (n *Node) Hello() peer.Hello {
 	return peer.Hello{
 		ClusterID: n.Catalog.Layout().ClusterID, Node: n.Self, ProcessID: n.ProcessID,
-		ProtocolVersion: n.ProtocolVersion, Addr: n.Addr,
+		MaxVersion: n.Catalog.SupportedVersions().Max, Addr: n.Addr,
 	}
 }
 
@@ -298,8 +274,10 @@ func (n *Node) Admit(h peer.Hello, key string) error {
 	case isRemoved(known) || known.KeyFingerprint != key:
 		return fmt.Errorf("node %s at %s %w", known.Name, h.Addr, peer.ErrRemoved)
 	}
-	if err := CheckVersion(layout, h.ProtocolVersion); err != nil {
-		return fmt.Errorf("node at %s: %w", h.Addr, err)
+	// The peer has compared its oldest version with its own catalog, which may be ahead of this one.
+	if required := layout.Version().Required; h.MaxVersion < required {
+		return fmt.Errorf("node %s at %s supports cluster versions up to %d, but the cluster requires %d; "+
+			"install a newer release of felix there", known.Name, h.Addr, h.MaxVersion, required)
 	}
 	p := n.peerLocked(h.Node)
 	isClone := p.processID != h.ProcessID && n.isReachable(p)
@@ -318,23 +296,6 @@ func (n *Node) Admit(h peer.Hello, key string) error {
 // another member. A removed node runs no replica, because several removed nodes could otherwise
 // form a quorum and acknowledge writes that the cluster never receives.
 func (n *Node) Removed() bool { return n.removed.Load() || isRemoved(n.Catalog.Layout().Node(n.Self)) }
-
-// CheckVersion returns an error unless a binary with the given protocol version can be a member of the
-// cluster with the given layout. The version must equal the cluster's or be one higher.
-func CheckVersion(layout *placement.Layout, version int) error {
-	switch {
-	case layout.ProtocolVersion < minProtocolVersion:
-		return fmt.Errorf("the cluster uses protocol version %d, and versions before %d are not supported; "+
-			"run the felix release that created it", layout.ProtocolVersion, minProtocolVersion)
-	case version < layout.ProtocolVersion:
-		return fmt.Errorf("protocol version %d would misread the logs, which the cluster has upgraded to "+
-			"version %d; start a newer felix", version, layout.ProtocolVersion)
-	case version > layout.ProtocolVersion+1:
-		return fmt.Errorf("protocol version %d is too new for the cluster's version %d; "+
-			"upgrade all nodes one version at a time", version, layout.ProtocolVersion)
-	}
-	return nil
-}
 
 // peerLocked returns the state of a node, and creates it on first use. The caller holds n.mu.
 func (n *Node) peerLocked(id NodeID) *peerState {

@@ -173,8 +173,10 @@ func (n *Node) checkClock(v *placement.View) (clock clockCheckResult) {
 
 // buildOwnStatus returns the status that this node reports about itself. The caller adds the replicas.
 func (n *Node) buildOwnStatus(v *placement.View, clock clockCheckResult) *placement.NodeStatus {
+	supported := n.Catalog.SupportedVersions()
 	s := &placement.NodeStatus{
-		CatalogRevision: v.NextRevision - 1, ProtocolVersion: n.ProtocolVersion, Addr: n.Addr,
+		MinVersion: supported.Min, MaxVersion: supported.Max, RequiredVersion: v.RequiredVersion,
+		CatalogRevision: v.NextRevision - 1, Addr: n.Addr,
 		Zone: n.Zone, Cores: len(n.Hosts), ClockTrusted: clock.trusted,
 		KafkaAddr:   *cmp.Or(n.kafkaAddr.Load(), new("")),
 		ClientAddrs: *cmp.Or(n.clientAddrs.Load(), new([]string)), Replicas: map[uint64]placement.ReplicaStatus{},

@@ -28,7 +28,7 @@ func (n *Node) Report() *api.ClusterReport {
 	v := n.View()
 	r := &api.ClusterReport{
 		Cluster: v.ClusterID, Self: v.NodeName(n.Self), Revision: v.NextRevision - 1,
-		Version: v.ProtocolVersion, PlacementPaused: v.IsPaused(), ReplicationFactor: v.ReplicationFactor(),
+		Version: int(v.ActiveVersion), PlacementPaused: v.IsPaused(), ReplicationFactor: v.ReplicationFactor(),
 		NextPlacementChange: cmp.Or(placement.NextStep(v), new(placement.Step)).Reason,
 	}
 	r.Stable = r.NextPlacementChange == "" && len(v.UnreachableFor) == 0
@@ -76,7 +76,7 @@ func reportNode(v *placement.View, node placement.Node) api.NodeReport {
 	if status := v.NodeStatuses[node.ID]; status == nil {
 		r.UnreachableMillis = max(v.UnreachableFor[node.ID].Milliseconds(), 1)
 	} else {
-		r.Version = status.ProtocolVersion
+		r.Version = int(status.MaxVersion)
 		r.IneligibleReason = cmp.Or(status.NoNewReplicaReason, status.CannotLeadReason)
 		if len(status.ClientAddrs) > 0 {
 			r.ClientAddr = status.ClientAddrs[0]

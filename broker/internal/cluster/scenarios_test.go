@@ -393,28 +393,6 @@ func TestFullFollowerCompletesQuorum(t *testing.T) {
 	})
 }
 
-func TestRollingUpgrade(t *testing.T) {
-	runScenario(t, 3, func(w *world, b *history) {
-		b.startClients()
-		for _, m := range w.machines {
-			if v := w.layout().ProtocolVersion; v != cluster.ProtocolVersion {
-				w.t.Errorf("the cluster speaks version %d, and %s does not", v, m.name)
-			}
-			start := w.plannedStop(m)
-			m.version++
-			start()
-			w.awaitStable()
-		}
-		old := w.machines[1].process.node.Hello()
-		old.ProtocolVersion--
-		if err := w.machines[0].process.node.Admit(old, "key2"); !strings.Contains(fmt.Sprint(err),
-			"would misread the logs") {
-			w.t.Errorf("admitting an older node returned: %v", err)
-		}
-		b.stopClientsAndVerify()
-	})
-}
-
 // After three of five nodes are lost, each lane continues from a surviving log, or at offsets that
 // were never used.
 func TestRecoverAfterLosingThreeOfFiveNodes(t *testing.T) {

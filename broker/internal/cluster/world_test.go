@@ -82,7 +82,8 @@ type world struct {
 type machine struct {
 	name, zone, addr  string
 	id                cluster.NodeID
-	cores, version    int
+	cores             int
+	build             catalog.Build
 	disk              *faultfs.Disk
 	journal           [][]byte
 	process           *process
@@ -162,8 +163,8 @@ func (w *world) newAddr() string {
 func (w *world) newMachine(name string) *machine {
 	m := &machine{
 		name: name, zone: fmt.Sprint("zone", name[0]%3), addr: w.newAddr(), cores: 1 + w.rng.IntN(5)/4,
-		version: cluster.ProtocolVersion,
-		disk:    faultfs.New(diskBytes),
+		build: catalog.ThisBuild(),
+		disk:  faultfs.New(diskBytes),
 	}
 	m.drift.Store(w.rng.Int64N(5) - 2)
 	m.skew.Store(w.randomSkew(m))
@@ -235,7 +236,7 @@ func (w *world) boot(m *machine) *process {
 		p.hosts[i].AddLane(uint64(i), log, recovered)
 		lanes = append(lanes, catalog.Lane{ID: uint64(i), LogID: recovered.LogID})
 	}
-	p.catalog = catalog.New(catalog.Config{Hosts: p.hosts, State: state, Journal: p})
+	p.catalog = catalog.New(catalog.Config{Hosts: p.hosts, State: state, Journal: p, Build: m.build})
 	p.balancer = p.newBalancer(m.disk)
 	w.locked(func() { w.balancers = append(w.balancers, p.balancer) })
 	p.group.Start()
@@ -304,7 +305,7 @@ func (p *process) startNode(first func()) {
 		return a
 	}
 	node := cluster.New(cluster.Config{
-		Self: m.id, ProcessID: w.rng.Uint64(), ProtocolVersion: m.version, Addr: m.addr,
+		Self: m.id, ProcessID: w.rng.Uint64(), Addr: m.addr,
 		SeedAddrs: seeds, Zone: m.zone, Hosts: p.hosts, Clocks: p.clocks,
 		Catalog: p.catalog, Network: p, Dir: "lanes", LogOptions: p.options(m.disk), LowOnDisk: func() bool { return false },
 		RepairBytesPerSec: func() int64 { return cmp.Or(m.repairBytesPerSec.Load(), 64<<20) },
@@ -328,7 +329,7 @@ func (p *process) startNode(first func()) {
 func (w *world) bootstrap(m *machine) {
 	p := m.process
 	m.id, p.key = 1, "key1"
-	p.startNode(func() { w.must(p.catalog.BootstrapCluster("sim", m.version, m.layoutNode(), nil)) })
+	p.startNode(func() { w.must(p.catalog.BootstrapCluster("sim", m.layoutNode(), nil)) })
 }
 
 func (m *machine) layoutNode() placement.Node {

@@ -2,7 +2,6 @@ package datadir
 
 import (
 	"cmp"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -11,27 +10,9 @@ import (
 	"strconv"
 	"strings"
 
+	"felix/core/compat"
 	"felix/wal"
 )
-
-// FormatVersion is the version of the data directory's format. It is stored in the header of the
-// catalog journal and in the JSON files under meta/. It also changes with the format of the
-// lanes, so that an incompatible directory is rejected before a lane is opened.
-//
-//	4  explicit snake_case JSON keys
-//	5  lanes with index files and compacted files
-//	6  expiring counters, more quotas, and the rotation of the cluster's CA
-//	7  shard moves, shard growth, the replication factor, and retiring lanes
-//	8  key order, delayed records, message IDs, named subscriptions, and the history of shard counts
-//	9  producer timestamps, null values, and the producers, topic settings and groups of Kafka clients
-//	10 clocks of changelogs, growth marks, leader epochs, owners of subscriptions, separate entries for Kafka members
-//	11 compressed batches, the index of producer timestamps, long keys and headers
-//	12 compaction by key
-const FormatVersion = 12
-
-// oldestRestorableFormat is the oldest directory format whose brokers write backups that this version
-// can restore.
-const oldestRestorableFormat = 4
 
 // Names of the files under meta/. The package comment describes their contents.
 const (
@@ -47,21 +28,23 @@ const (
 	nodeIDFile         = "node-id"
 	secretFile         = "secret"
 	signingSecretsFile = "signing"
+	versionFile        = "version"
 )
 
 // A Dir is an open data directory. It is locked against other brokers until Close.
 type Dir struct {
 	path      string // absolute
 	temporary bool   // created by Open and removed by Close
+	supported compat.Range
 	lock      io.Closer
 	files     metaFiles
 }
 
 // Open locks the data directory at path, creating it if necessary. If path is empty, Open creates
-// a temporary directory that Close removes. A directory in another format version is rejected and
+// a temporary directory that Close removes. A directory whose version is not supported is rejected and
 // left untouched.
-func Open(path string) (*Dir, error) {
-	d := &Dir{path: path}
+func Open(path string, supported compat.Range) (*Dir, error) {
+	d := &Dir{path: path, supported: supported}
 	if path == "" {
 		tempPath, err := os.MkdirTemp("", "felix-")
 		if err != nil {
@@ -77,7 +60,7 @@ func Open(path string) (*Dir, error) {
 	}
 	d.path = absolute
 	// The check comes first, because taking the lock writes to the lock file.
-	if err := d.checkFormat(); err != nil {
+	if err := CheckVersion(d.path, supported); err != nil {
 		return nil, err
 	}
 	if err := os.MkdirAll(d.MetaPath(""), 0o700); err != nil {
@@ -103,52 +86,6 @@ func LastOwnerPID(path string) int {
 	content, _ := os.ReadFile((&Dir{path: path}).MetaPath(lockFile))
 	pid, _ := strconv.Atoi(strings.TrimSpace(string(content)))
 	return pid
-}
-
-// checkFormat returns an error if a file under meta/ has a format version other than
-// FormatVersion. It ignores missing and corrupt files, which their own readers report.
-func (d *Dir) checkFormat() error {
-	mismatch := func(name string, version int) error {
-		format := fmt.Sprintf("format %d", version)
-		if version == 0 { // the JSON files have had a version since format 4
-			format = "an older format"
-		}
-		remedy := "run the felix version that wrote the directory, or start with an empty data directory"
-		if oldestRestorableFormat <= version && version < FormatVersion {
-			remedy = "to keep the data, start the felix version that wrote the directory and run " +
-				"`felix backup BACKUP`, then run `felix restore BACKUP NEW-DIRECTORY` with this version"
-		}
-		return fmt.Errorf("data directory %q has %s (meta/%s), but this felix reads only format %d; "+
-			"nothing was changed; %s", d.path, format, name, FormatVersion, remedy)
-	}
-	if version, ok := journalVersion(d.MetaPath(JournalFile)); ok && version != FormatVersion {
-		return mismatch(JournalFile, version)
-	}
-	for _, name := range []string{ClusterIdentityFile, signingSecretsFile} {
-		var header struct {
-			Format int `json:"format"`
-		}
-		payload, err := readChecksummed(d.MetaPath(name))
-		if err == nil && json.Unmarshal(payload, &header) == nil && header.Format != FormatVersion {
-			return mismatch(name, header.Format)
-		}
-	}
-	return nil
-}
-
-// journalVersion returns the format version in the header of the journal at path. ok is false if
-// the file does not begin with a well-formed header.
-func journalVersion(path string) (version int, ok bool) {
-	file, err := os.Open(path)
-	if err != nil {
-		return 0, false
-	}
-	defer file.Close()
-	start, _ := io.ReadAll(io.LimitReader(file, 64)) // openJournal reports read errors
-	header, _, complete := strings.Cut(string(start), "\n")
-	digits, found := strings.CutPrefix(header, journalMagic)
-	version, err = strconv.Atoi(digits)
-	return version, complete && found && err == nil
 }
 
 // Path returns the absolute path of the directory.

@@ -7,11 +7,13 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"felix/core/compat"
 )
 
 func mustOpenDataDir(t *testing.T, path string) *Dir {
 	t.Helper()
-	d, err := Open(path)
+	d, err := Open(path, compat.Supported())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -67,7 +69,7 @@ func TestCorruptIdentityIsRejected(t *testing.T) {
 func TestDataDirIsLocked(t *testing.T) {
 	path := t.TempDir()
 	d := mustOpenDataDir(t, path)
-	if _, err := Open(path); err == nil || !strings.Contains(err.Error(), "in use by another broker") {
+	if _, err := Open(path, compat.Supported()); err == nil || !strings.Contains(err.Error(), "in use by another broker") {
 		t.Errorf("a second broker: %v", err)
 	}
 	d.Close()
@@ -92,7 +94,7 @@ func TestUnusableDataDir(t *testing.T) {
 	if err := os.WriteFile(file, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	_, err := Open(file)
+	_, err := Open(file, compat.Supported())
 	if err == nil || err.Error() != `access data directory "`+file+`": not a directory; make it readable and writable for this user, or use a different directory` {
 		t.Errorf("a file: %v", err)
 	}
@@ -103,7 +105,7 @@ func TestUnusableDataDir(t *testing.T) {
 	if err := os.Mkdir(locked, 0o500); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := Open(locked); err == nil || !strings.Contains(err.Error(), "permission denied") {
+	if _, err := Open(locked, compat.Supported()); err == nil || !strings.Contains(err.Error(), "permission denied") {
 		t.Errorf("a read-only directory: %v", err)
 	}
 }

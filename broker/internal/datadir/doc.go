@@ -16,6 +16,7 @@
 //	meta/signing           token signing secrets; created with the first identity; mode 0600
 //	meta/catalog.journal   catalog entries (see Journal)
 //	meta/catalog.end       revision of the last journal entry, to detect truncation
+//	meta/version           cluster version that a build must support; absent for the first version
 //	meta/history           a day of metrics and a month of problems (see package health)
 //	meta/cluster           cluster only: the ClusterIdentity; mode 0600
 //	meta/node-key          cluster only: this node's private key; mode 0600
@@ -37,11 +38,12 @@
 //	node-id       8 hexadecimal digits
 //	node-key      EC private key in SEC 1 DER form
 //	catalog.end   revision as 20 decimal digits
+//	version       JSON, see versionMarker
 //	signing       JSON, see secretSet
 //	cluster       JSON, see ClusterIdentity
 //	peers         JSON, see peerList
 //
-// The journal header and the JSON files carry FormatVersion. testdata has a golden file for each
+// The journal header and the last three files carry FormatVersion. testdata has a golden file for each
 // format.
 //
 // # Missing and corrupt files
@@ -91,6 +93,6 @@
 //  1. At most one broker uses a directory at a time.
 //  2. Identity files are replaced atomically and survive a power failure.
 //  3. An identity file that exists but cannot be parsed is overwritten only with its former content.
-//  4. A directory in another format version is rejected before any file in it is written.
+//  4. A directory with an unsupported format or cluster version is rejected before any file in it is written.
 //  5. A journal entry is synced before it takes effect, and a failed sync is never retried.
 package datadir

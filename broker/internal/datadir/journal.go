@@ -107,6 +107,9 @@ func (d *Dir) LoadJournal() (*Journal, *catalog.State, error) {
 		return nil, nil, err
 	}
 	state, err := replayer.State()
+	if err == nil && state.Revision() > 0 {
+		err = d.checkSupported(state.Version())
+	}
 	if err == nil {
 		return j, state, nil
 	}
@@ -147,6 +150,9 @@ func (d *Dir) LastCatalogRevision() uint64 {
 
 // CreateCatalog writes state as the journal of a directory that has no catalog yet.
 func (d *Dir) CreateCatalog(state *catalog.State) error {
+	if err := d.RequireVersion(state.Version().Required); err != nil {
+		return err
+	}
 	_, err := writeJournal(d.MetaPath(JournalFile), state.SnapshotEntries())
 	return err
 }

@@ -10,6 +10,7 @@ import (
 
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/model"
+	"felix/core/compat"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -41,7 +42,7 @@ type RebuiltStream struct {
 // RebuildCatalog reconstructs the catalog of a standalone broker from the lanes in the data
 // directory at path, and keeps the previous journal under another name. It fails if a broker is
 // using the directory or if the catalog is intact. If dryRun is true, the catalog is not changed.
-func RebuildCatalog(path string, dryRun bool) (*RebuildResult, error) {
+func RebuildCatalog(path string, supported compat.Range, dryRun bool) (*RebuildResult, error) {
 	root := filepath.Join(path, "lanes")
 	ids, err := listLaneIDs(root)
 	if err != nil {
@@ -50,7 +51,7 @@ func RebuildCatalog(path string, dryRun bool) (*RebuildResult, error) {
 	if len(ids) == 0 {
 		return nil, fmt.Errorf("no lanes in %s; specify the data directory of a broker", root)
 	}
-	dir, err := Open(path)
+	dir, err := Open(path, supported)
 	if err != nil {
 		return nil, err
 	}
@@ -117,6 +118,7 @@ func RebuildCatalog(path string, dryRun bool) (*RebuildResult, error) {
 	if err != nil {
 		return nil, fmt.Errorf("the lanes in %s are not complete: %w", root, err)
 	}
+	state.StartAt(max(dir.markedVersion(), supported.Min))
 	for _, s := range streams {
 		c := &s.Config
 		records := uint64(0) // without the obsolete and unfinished copies of moves

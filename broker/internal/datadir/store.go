@@ -138,6 +138,9 @@ func (s *Store) Open() (state *catalog.State, err error) {
 		return nil, err
 	}
 	s.journal.log = s.log
+	if err := s.dir.RequireVersion(state.Version().Required); err != nil { // replaces a lost marker
+		return nil, err
+	}
 	root := s.dir.LanesPath()
 	if err := os.MkdirAll(root, 0o700); err != nil {
 		return nil, s.dir.accessError(err)
@@ -167,6 +170,12 @@ func (s *Store) Open() (state *catalog.State, err error) {
 	}
 	if err != nil {
 		return nil, err
+	}
+	if state.Revision() == 0 {
+		state.StartAt(s.dir.supported.Max)
+		if err := s.dir.RequireVersion(s.dir.supported.Max); err != nil {
+			return nil, err
+		}
 	}
 	generation := state.MaxOffsetGeneration() + 1
 	s.nextLaneID = state.RemovedLanes().NextID
