@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"felix/broker/health"
+	"felix/core/compat"
 	"felix/replicate"
 	"felix/replicate/placement"
 	"felix/wal"
@@ -74,7 +75,11 @@ func (n *Node) applyCatalogEntries(entries []byte) (err error) {
 			n.recoveryEntry.Store(&recoveryEntry{before, entry})
 		}
 	}
-	n.SetFault(health.DiskCorrupt, "the catalog", err)
+	code := health.DiskCorrupt
+	if errors.As(err, new(*compat.IncompatibleError)) {
+		code = health.PeerRejected // the peers reject this build for the same reason
+	}
+	n.SetFault(code, "the catalog", err)
 	if err == nil { // after an error the next tick retries, because an immediate retry would spin
 		n.wakeAll()
 	}

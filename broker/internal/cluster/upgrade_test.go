@@ -3,6 +3,7 @@ package cluster_test
 import (
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"strings"
 	"testing"
 	"time"
@@ -103,4 +104,82 @@ func TestRollbackDuringFinalizationEnablesNoFeature(t *testing.T) {
 		w.install(catalog.NextBuild(), last)
 		w.expectVersion(last, compat.Finalized(nextVersion))
 	})
+}
+
+// The rejection of a finalization advises the operator to remove a broker that will not return.
+func TestFinalizationAfterRemovingALostNode(t *testing.T) {
+	runScenario(t, 3, func(w *world, b *history) {
+		first, lost := w.machines[0], w.machines[2]
+		w.install(catalog.NextBuild(), w.machines[:2]...)
+		w.kill(lost)
+		sleep(5 * time.Second)
+		p := first.process
+		remove := func(v *placement.View) (*placement.Step, error) { return v.RemoveNode(lost.name) }
+		_, err := p.node.ExecuteCommand(p.ctx, false, remove)
+		w.must(err)
+		w.eventually("the finalization is accepted", func() bool { return p.finalizeUpgrade() == nil })
+		w.expectVersion(first, compat.Finalized(nextVersion))
+	})
+}
+
+// An impatient operator keeps trying to finalize, while machines fail and change their builds in both directions.
+func TestSimulationOfUpgrades(t *testing.T) {
+	for seed := *firstSeed; seed < *firstSeed+max(*seeds/2, 1); seed++ {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) { simulate(t, seed, faultsDuringUpgrade) })
+	}
+}
+
+func faultsDuringUpgrade(w *world, b *history) {
+	b.publisher("short", 0)
+	w.bootstrap(w.machines[0])
+	w.join(w.newMachine("b"))
+	w.join(w.newMachine("c"))
+	w.awaitStable()
+	b.runClient(func(p *process, _ *rand.Rand) (mayEnd bool) {
+		_ = p.finalizeUpgrade() // most attempts are rejected
+		return p.catalog.Version().Active == nextVersion
+	})
+	faults := []func(*machine) func(){w.powerCut, w.isolate, w.partitionRandomly, w.makeNetworkFlaky, w.stallCatalog}
+	for round := range 7 {
+		undo := faults[w.rng.IntN(len(faults))](w.pickMachine())
+		m := w.machines[round%len(w.machines)]
+		start := w.kill(m)
+		m.build = catalog.NextBuild()
+		if w.rng.IntN(3) == 0 && w.storedVersion(m).Required == thisVersion {
+			m.build = catalog.ThisBuild()
+		}
+		start()
+		w.waitUpTo(2 * time.Second)
+		w.checkActiveVersionIsStored()
+		undo()
+	}
+	for _, m := range w.machines {
+		start := w.kill(m)
+		m.build = catalog.NextBuild()
+		start()
+	}
+	b.stopClients()
+	w.expectVersion(w.pickMachine(), compat.Finalized(nextVersion))
+	b.verifyShard("short", 0)
+}
+
+// storedVersion returns the cluster version in a machine's journal.
+func (w *world) storedVersion(m *machine) compat.State {
+	var journal [][]byte
+	w.locked(func() { journal = m.journal })
+	state, err := catalog.Replay(journal)
+	w.must(err)
+	return state.Version()
+}
+
+// checkActiveVersionIsStored fails if a version is in use while some machine could still start an older build.
+func (w *world) checkActiveVersionIsStored() {
+	for _, p := range w.running() {
+		active := p.catalog.Version().Active
+		for _, m := range w.machines {
+			if required := w.storedVersion(m).Required; required < active {
+				w.t.Errorf("%s uses version %d, but the disk of %s requires only %d", p.m.name, active, m.name, required)
+			}
+		}
+	}
 }
