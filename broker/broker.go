@@ -423,6 +423,8 @@ func (b *Broker) adminConfig() admin.Config {
 		OnAuthRejected:      b.service.RecordRejection,
 		Readiness:           b.readiness,
 		WriteMetrics:        b.WriteMetrics,
+		UpgradeStatus:       b.UpgradeStatus,
+		BeginFinalization:   b.beginFinalization,
 		RotateSigningSecret: b.rotateSigningSecret,
 		Quota:               b.service.Quota,
 		Cluster:             &b.membership,

@@ -106,17 +106,19 @@ broker/api:            broker/rbac broker/health
                        ~groups ~catalog ~fair netio/kafkabatch
 ~flx:                  core/poison core/intrusive core wal/record wal netio/wire netio/sockets netio/flow netio
                        fanout broker/rbac ~model ~quota ~queue ~route ~logread ~shard ~inspect ~kv ~groups
-                       ~catalog ~cluster ~service netio/kafkabatch
+                       ~catalog ~cluster ~service netio/kafkabatch core/compat
 ~kafka:                core/poison core/pace core wal/record wal netio/kafkabatch netio/flow netio fanout
                        broker/rbac broker/health ~model ~fair ~quota ~dedup ~route ~logread ~shard ~inspect
-                       ~catalog ~cluster ~coordinator/classic ~coordinator/consumer ~coordinator ~service
+                       ~catalog ~cluster ~coordinator/classic ~coordinator/consumer ~coordinator ~service core/compat
 ~admin:                affinity/platform affinity/machine core wal/record wal netio/wire netio/sockets
                        netio/flow fanout replicate replicate/placement broker/rbac broker/health broker/api
                        ~model ~fair ~quota ~auth ~auth/jwks ~queue ~route ~logread ~shard ~inspect ~kv ~groups
-                       ~catalog ~mover ~cluster ~service
+                       ~catalog ~mover ~cluster ~service core/compat
+~upgrade:              core/compat replicate/placement broker/api
 ~monitor:              affinity/platform affinity/machine core wal/record wal netio/udp netio/sockets netio
                        fanout replicate/placement broker/health ~quota ~meter ~shard ~inspect ~kv ~groups
                        ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka ~cleaner
+                       broker/api ~upgrade
 ~requestfuzz:
 ~storage:              affinity/platform core/pace wal broker/api ~model ~shard ~catalog ~cluster ~datadir
                        ~cleaner
@@ -144,7 +146,7 @@ cmd/internal/clidoc:
 cmd/internal/settings: broker
 cmd/felixd:            affinity core/pace broker/api broker cmd/internal/settings
 cmd/felix/top:         broker/health
-cmd/felix:             affinity/platform affinity affinity/machine core/pace wal/record wal netio/wire client
+cmd/felix:             core/compat affinity/platform affinity affinity/machine core/pace wal/record wal netio/wire client
                        broker/rbac broker/health broker/api broker perf/load cmd/internal/settings cmd/felix/top
                        netio/kafkabatch
 docs:

@@ -24,6 +24,9 @@ const (
 	// CodeLimitExceeded (409) means that the request would exceed a limit on the number or size of
 	// objects.
 	CodeLimitExceeded = "limit_exceeded"
+	// CodeUpgradeRequired (409) means that the request uses a feature whose cluster version has not been
+	// finalized. The broker has changed nothing.
+	CodeUpgradeRequired = "upgrade_required"
 	// CodeConfigRejected (409) means that a reload found an invalid configuration and changed nothing.
 	CodeConfigRejected = "config_rejected"
 	// CodeNotMoving (409) means that a shard has no move in progress that could be canceled.

@@ -113,6 +113,7 @@ var RouteRequirements = map[string]Requirement{
 	"GET /v1/storage":          {Actions: NodeView, ObjectKind: "cluster"},
 	"POST /v1/storage/compact": {Actions: NodeManage, ObjectKind: "cluster"},
 
+	"POST /v1/cluster/upgrade":       {Actions: ClusterManage, ObjectKind: "cluster"},
 	"POST /v1/cluster/rotate-secret": {Actions: ClusterManage, ObjectKind: "cluster"},
 
 	// A caller that can add a broker or take a backup can read every record.
@@ -128,6 +129,7 @@ var RouteRequirements = map[string]Requirement{
 
 	"GET /v1/cluster":                  {Actions: NodeView, ObjectKind: "cluster"},
 	"GET /v1/cluster/lanes/{lane}":     {Actions: NodeView, ObjectKind: "cluster"},
+	"GET /v1/cluster/upgrade":          {Actions: NodeView, ObjectKind: "cluster"},
 	"GET /v1/cluster/ca":               {Actions: NodeView, ObjectKind: "cluster"},
 	"POST /v1/cluster/commands":        {Actions: NodeManage, ObjectKind: "cluster"},
 	"GET /v1/nodes":                    {Actions: NodeView, ObjectKind: "cluster"},

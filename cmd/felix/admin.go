@@ -139,6 +139,9 @@ func rejectionError(r *api.Error, summary string) *userError {
 			"check the current state, then repeat the command to finish the change",
 		}
 	}
+	if r.Code == api.CodeUpgradeRequired {
+		return &userError{exitConflict, summary, r.Message, hintShowUpgrade}
+	}
 	p := &userError{exitFailure, summary, r.Message, ""}
 	switch r.Status {
 	case http.StatusBadRequest:

@@ -35,7 +35,7 @@ func (a *app) clusterCommand() *cobra.Command {
 		a.placementCommand("pause", "Pause automatic replica and leader moves; moves in progress still complete"),
 		a.placementCommand("resume", "Resume automatic replica and leader moves after a pause"),
 		a.replicationFactorCommand(), a.clusterRecoverCommand(), a.clusterDenyCommand(), a.rotateSecretCommand(),
-		a.clusterInvitationsCommand(), a.clusterCACommand(), a.rotateCACommand())
+		a.clusterInvitationsCommand(), a.clusterCACommand(), a.rotateCACommand(), a.clusterUpgradeCommand())
 }
 
 func (a *app) fetchClusterReport(cmd *cobra.Command) (r api.ClusterReport, err error) {

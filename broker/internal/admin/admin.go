@@ -87,6 +87,10 @@ type Config struct {
 	// RotateSigningSecret replaces the secret from which token signing keys are derived. If leaked is set,
 	// all tokens signed with the previous secret are revoked immediately.
 	RotateSigningSecret func(ctx context.Context, leaked bool) error
+	// UpgradeStatus returns the progress of an upgrade. It waits at most 1 s for other brokers.
+	UpgradeStatus func(context.Context) api.UpgradeStatus
+	// BeginFinalization raises the required cluster version. A cluster activates it in the background.
+	BeginFinalization func(ctx context.Context, version int) error
 	// Quota returns a tenant's limits, the source of those limits, and the tenant's current usage.
 	Quota func(tenant string) service.QuotaReport
 	// StandaloneNode describes this broker. It is used only while the broker is standalone.

@@ -57,6 +57,8 @@ func (s *Server) registerClusterRoutes() {
 	s.registerRoute("PATCH /v1/cluster/invitations/{invitation}", s.withAudit("decide_invitation", s.getOrPatchInvitation))
 	s.registerRoute("GET /v1/cluster/invitations", s.listInvitations)
 	s.registerRoute("DELETE /v1/cluster/invitations/{invitation}", s.withAudit("revoke_invitation", s.revokeInvitation))
+	s.registerRoute("GET /v1/cluster/upgrade", s.getUpgrade)
+	s.registerRoute("POST /v1/cluster/upgrade", s.finalizeUpgrade)
 	s.registerRoute("GET /v1/cluster/ca", s.getCA)
 	s.registerRoute("POST /v1/cluster/rotate-ca", s.withAudit("rotate_ca", s.rotateCA))
 	s.registerRoute("POST /v1/cluster/local-denylist", s.withAudit("deny_locally", s.changeLocalDenylist))

@@ -43,6 +43,7 @@
 //	/v1/backup                    GET; streams a backup
 //	/v1/cluster[/lanes/L]         GET; the cluster as this broker sees it
 //	/v1/cluster/invitations[/I]   GET, POST; GET, PATCH and DELETE for one invitation
+//	/v1/cluster/upgrade           GET; POST finalizes a cluster version
 //	/v1/cluster/ca                GET; POST /v1/cluster/rotate-ca starts a rotation
 //	/v1/cluster/commands, /recover, /local-denylist, /rotate-secret     POST
 //	/v1/shard-moves               GET, POST; DELETE .../T/N/S/SHARD cancels a move

@@ -852,6 +852,22 @@ var operationGroups = []operationGroup{{
 		idempotence: idempotent,
 		response:    api.Invitation{},
 	}, {
+		route:   "GET /v1/cluster/upgrade",
+		summary: "Get the status of an upgrade",
+		description: `Returns the cluster version, the release and the supported versions of each broker,
+			and the next step. It needs no quorum, and also works on a standalone broker.`,
+		response: api.UpgradeStatus{},
+	}, {
+		route:   "POST /v1/cluster/upgrade",
+		summary: "Finalize an upgrade",
+		description: `Raises the cluster version, after which no broker can return to a release without
+			that version. It fails with ~conflict~ unless every broker is reachable and supports the
+			version. A cluster completes the finalization in the background, so poll the status until
+			~active_version~ has reached the requested version.`,
+		idempotence: "It changes nothing if the version has been reached or is being finalized.",
+		request:     api.FinalizeRequest{},
+		response:    api.UpgradeStatus{},
+	}, {
 		route:   "GET /v1/cluster/ca",
 		summary: "Get the status of the cluster's CA",
 		description: `Returns the fingerprint and expiry of the certificate authority. During a

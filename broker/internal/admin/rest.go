@@ -18,6 +18,7 @@ import (
 	"felix/broker/internal/service"
 	"felix/broker/rbac"
 	"felix/core"
+	"felix/core/compat"
 	"felix/fanout"
 	"felix/replicate/placement"
 )
@@ -144,6 +145,8 @@ func writeFailure(w http.ResponseWriter, err error) {
 		writeServiceError(w, rejection)
 	case errors.As(err, &conflict), errors.Is(err, catalog.ErrCannotMove):
 		writeError(w, http.StatusConflict, api.CodeConflict, err.Error())
+	case errors.As(err, new(*compat.FeatureError)):
+		writeError(w, http.StatusConflict, api.CodeUpgradeRequired, err.Error())
 	case errors.As(err, &limit):
 		writeError(w, http.StatusConflict, api.CodeLimitExceeded, err.Error())
 	case errors.Is(err, catalog.ErrChangeRate):

@@ -10,6 +10,7 @@ import (
 	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
+	"felix/core/compat"
 	"felix/netio/wire"
 )
 
@@ -127,7 +128,8 @@ func catalogRejection(err error) *rejection {
 		return &rejection{code: wire.CodeOverloaded, reason: wire.ReasonTenantQuota, message: err.Error()}
 	case errors.Is(err, catalog.ErrNotFound):
 		return &rejection{code: wire.CodeNotFound, message: err.Error()}
-	case errors.Is(err, catalog.ErrInvalid), errors.As(err, new(*catalog.ConflictError)):
+	case errors.Is(err, catalog.ErrInvalid), errors.As(err, new(*catalog.ConflictError)),
+		errors.As(err, new(*compat.FeatureError)):
 		return &rejection{code: wire.CodeInvalidRequest, message: err.Error()}
 	case errors.Is(err, catalog.ErrNoQuorum):
 		return &rejection{code: wire.CodeShardUnavailable, reason: wire.ReasonNotAssigned, message: err.Error()}

@@ -7,6 +7,7 @@ import (
 
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/service"
+	"felix/core/compat"
 )
 
 // The error codes of the Kafka protocol (https://kafka.apache.org/protocol#protocol_error_codes).
@@ -115,7 +116,7 @@ func errorCode(err error) int16 {
 		return codeInvalidTopic
 	case errors.Is(err, catalog.ErrNotFound):
 		return codeUnknownTopicOrPartition
-	case errors.As(err, new(*catalog.LimitError)):
+	case errors.As(err, new(*catalog.LimitError)), errors.As(err, new(*compat.FeatureError)):
 		return codePolicyViolation
 	case errors.Is(err, catalog.ErrChangeRate):
 		return codeThrottlingQuotaExceeded

@@ -1,0 +1,34 @@
+package monitor
+
+import (
+	"context"
+
+	"felix/broker/api"
+	"felix/broker/internal/upgrade"
+)
+
+// UpgradeStatus returns the progress of an upgrade. It waits up to peerQueryTimeout for the releases of the
+// other brokers, because the latest evaluation may predate a restart.
+func (m *Monitor) UpgradeStatus(ctx context.Context) api.UpgradeStatus {
+	releases := map[string]string{m.config.NodeName: m.config.Version}
+	if n := m.config.Node(); n != nil {
+		ctx, cancel := context.WithTimeout(ctx, peerQueryTimeout)
+		defer cancel()
+		// The status shows no release for a peer that does not respond.
+		_ = queryPeers(ctx, n, peerQuery{}, func(nodeName string, r peerReport) {
+			if r.Report != nil {
+				releases[nodeName] = r.Report.Broker.Version
+			}
+		})
+	}
+	return m.describeUpgrade(releases)
+}
+
+// describeUpgrade is like UpgradeStatus, but takes the releases by broker name, and does not block.
+func (m *Monitor) describeUpgrade(releases map[string]string) api.UpgradeStatus {
+	c := m.config
+	if n := c.Node(); n != nil {
+		return upgrade.ClusterStatus(n.View(), releases)
+	}
+	return upgrade.StandaloneStatus(c.NodeName, c.Version, c.Catalog.SupportedVersions(), c.Catalog.Version())
+}
