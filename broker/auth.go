@@ -229,8 +229,8 @@ func (b *Broker) authWarnings() []string {
 	return nil
 }
 
-// AuthSummary returns a short, human-readable statement of whether clients need a token.
-func (b *Broker) AuthSummary() string {
+// authSummary returns a short, human-readable statement of whether clients need a token.
+func (b *Broker) authSummary() string {
 	switch {
 	case b.authDisabled.Load():
 		return "any token is accepted"

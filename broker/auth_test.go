@@ -13,10 +13,10 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/api"
 	"felix/broker/health"
 	"felix/broker/internal/auth"
 	"felix/broker/rbac"
+	"felix/broker/unstable"
 	"felix/client"
 )
 
@@ -26,11 +26,11 @@ var root = rbac.Identity{Root: true, Principal: "root"}
 // newKey creates an API key for an administrator of the default tenant.
 func newKey(t *testing.T, b *Broker) string {
 	t.Helper()
-	text := api.FormatKey(DefaultName, "ann", [32]byte{1})
+	text := rbac.FormatKey(DefaultName, "ann", [32]byte{1})
 	hash := sha256.Sum256([]byte(text))
 	for _, change := range []rbac.Change{{Key: &rbac.APIKey{Name: "ann", Hash: hash[:]}},
 		{RoleBinding: &rbac.RoleBinding{User: "key:ann", Role: "role:admin"}}} {
-		if _, err := b.Catalog().ChangeAccess(testContext(t), root, DefaultName, change); err != nil {
+		if _, err := b.catalog.ChangeAccess(testContext(t), root, DefaultName, change); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -65,14 +65,14 @@ func TestAuthModeAtStartup(t *testing.T) {
 	if err := os.Remove(filepath.Join(rebuilt, "meta", "catalog.journal")); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := RebuildCatalog(rebuilt, false); err != nil {
+	if _, err := unstable.RebuildCatalog(rebuilt, false); err != nil {
 		t.Fatal(err)
 	}
 	const anywhere = "0.0.0.0:0"
 	for name, tt := range map[string]struct {
 		config   Config
 		asks     bool
-		tokens   string // expected AuthSummary
+		tokens   string // expected authSummary
 		rejected string
 	}{
 		"on loopback":                  {Config{}, false, "any token is accepted", ""},
@@ -95,8 +95,8 @@ func TestAuthModeAtStartup(t *testing.T) {
 			}
 			continue
 		}
-		if got := requiresAuth(t, b); got != tt.asks || tt.rejected != "" || !strings.HasSuffix(b.AuthSummary(), tt.tokens) {
-			t.Errorf("%s: asks for a token: %v; %s", name, got, b.AuthSummary())
+		if got := requiresAuth(t, b); got != tt.asks || tt.rejected != "" || !strings.HasSuffix(b.authSummary(), tt.tokens) {
+			t.Errorf("%s: asks for a token: %v; %s", name, got, b.authSummary())
 		}
 		if err := b.Close(); err != nil {
 			t.Error(err)
@@ -164,7 +164,7 @@ func TestFirstIdentityEnablesAuthentication(t *testing.T) {
 	// Rotating the signing secret invalidates existing tokens only if it has leaked.
 	token := func() (text string) {
 		t.Helper()
-		b.Catalog().ViewAccess(DefaultName, func(tenant *rbac.Tenant) {
+		b.catalog.ViewAccess(DefaultName, func(tenant *rbac.Tenant) {
 			now := b.config.Now()
 			var err error
 			text, err = b.sessions.Config().MintToken(tenant, rbac.Identity{Principal: "key:ann", AuthenticatedBy: "key:ann"},

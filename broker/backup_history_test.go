@@ -14,6 +14,7 @@ import (
 	"felix/broker/internal/cleaner/cleanertest"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
+	"felix/broker/unstable"
 	"felix/core/await"
 	"felix/wal"
 )
@@ -168,7 +169,7 @@ func TestRebuiltCatalogKeepsCompactedRecords(t *testing.T) {
 	r.must(r.compact())
 	r.must(r.Close())
 	r.must(os.Remove(r.dir.MetaPath("catalog.journal")))
-	result, err := RebuildCatalog(r.next.DataDir, false)
+	result, err := unstable.RebuildCatalog(r.next.DataDir, false)
 	r.must(err)
 	r.restart(1)
 	if s := result.Streams[0]; s.ShardCount != 1 || r.replay() != "map[a:2 b:1]" {

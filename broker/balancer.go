@@ -3,6 +3,7 @@ package broker
 import (
 	"felix/affinity/platform"
 	"felix/broker/internal/balancer"
+	"felix/broker/internal/datadir"
 )
 
 // newBalancer returns the broker's balancer. The catalog must exist.
@@ -34,7 +35,7 @@ const maxOtherFileBytes = 1 << 30
 
 // withoutOtherFiles returns the usage of a disk without the files of other programs. If those files counted,
 // a new cluster could not replicate on shared disks that have hundreds of gigabytes free.
-func withoutOtherFiles(disk platform.DiskUsage, lanes []LaneStats) platform.DiskUsage {
+func withoutOtherFiles(disk platform.DiskUsage, lanes []datadir.LaneStats) platform.DiskUsage {
 	countedBytes := int64(maxOtherFileBytes)
 	for _, lane := range lanes {
 		countedBytes += lane.DiskBytes

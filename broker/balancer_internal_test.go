@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	"felix/affinity/platform"
+	"felix/broker/internal/datadir"
 	"felix/wal"
 )
 
@@ -19,9 +20,9 @@ func TestOtherFilesDoNotFillTheDiskForPlacement(t *testing.T) {
 		{"few other files", gib / 2, 0, gib / 2},
 	}
 	for _, test := range tests {
-		lane := LaneStats{Stats: wal.Stats{DiskBytes: test.bytesPerLane}}
+		lane := datadir.LaneStats{Stats: wal.Stats{DiskBytes: test.bytesPerLane}}
 		disk := platform.DiskUsage{UsedBytes: test.usedBytes, FreeBytes: 100 * gib}
-		got := withoutOtherFiles(disk, []LaneStats{lane, lane})
+		got := withoutOtherFiles(disk, []datadir.LaneStats{lane, lane})
 		if got.UsedBytes != test.want || got.FreeBytes != disk.FreeBytes {
 			t.Errorf("%s: got %+v, want %d bytes used and the same free space", test.name, got, test.want)
 		}

@@ -23,6 +23,7 @@ import (
 	"felix/affinity/machine"
 	"felix/affinity/platform"
 	"felix/broker/api"
+	"felix/broker/health"
 	"felix/broker/internal/admin"
 	"felix/broker/internal/auth"
 	"felix/broker/internal/auth/jwks"
@@ -38,6 +39,7 @@ import (
 	"felix/broker/internal/kafka"
 	"felix/broker/internal/kv"
 	"felix/broker/internal/logread"
+	"felix/broker/internal/model"
 	"felix/broker/internal/monitor"
 	"felix/broker/internal/mover"
 	"felix/broker/internal/quota"
@@ -71,6 +73,8 @@ const (
 
 // A Broker is a running broker. Its methods may be called from any goroutine.
 type Broker struct {
+	unstableHandle
+
 	config    checkedConfig // the configuration at startup; see currentConfig
 	reloads   reloadState
 	log       *slog.Logger
@@ -135,6 +139,7 @@ func Start(ctx context.Context, config Config) (*Broker, error) {
 		return nil, err
 	}
 	b := &Broker{config: checked, log: config.Logger, network: sockets.FromContext(ctx), quit: make(chan struct{})}
+	b.unstableHandle = b.newUnstableHandle()
 	if b.log == nil {
 		b.log = slog.New(slog.DiscardHandler)
 	}
@@ -452,10 +457,6 @@ func (b *Broker) describeNode() (n api.Node) {
 	return n
 }
 
-// StallDir is the subdirectory of the data directory in which felixd saves diagnostics about the
-// most recent stall.
-const StallDir = "stall"
-
 // cpuLayout describes the broker's use of the CPUs. It is empty on systems without CPU affinity.
 func (b *Broker) cpuLayout() machine.CPULayout {
 	allowed, err := affinity.AllowedCPUs()
@@ -483,7 +484,7 @@ func (b *Broker) newDoctorConfig() admin.Diagnostics {
 	return admin.Diagnostics{
 		CheckMachine: inspect,
 		RecentLog:    b.config.RecentLog,
-		StallDumpDir: filepath.Join(b.dir.Path(), StallDir),
+		StallDumpDir: filepath.Join(b.dir.Path(), health.StallDumpDir),
 	}
 }
 
@@ -543,8 +544,7 @@ func (b *Broker) createCores() (err error) {
 	if err != nil {
 		return fmt.Errorf("core_shards is %d, core_cpus is %v: %w", c.CoreShards, c.CoreCPUs, err)
 	}
-	delivery := c.Delivery
-	delivery.BudgetBytes = b.memoryBudget / ringBudgetDivisor
+	delivery := c.Delivery.withBudget(b.memoryBudget / ringBudgetDivisor)
 	b.slabs = fanout.NewSlabPool(fanout.SlabPoolConfig{
 		PoolBytes: min(b.memoryBudget/8, maxSlabPoolBytes), Limit: b.tenants.MemoryLimit,
 	})
@@ -567,13 +567,13 @@ func (b *Broker) createCores() (err error) {
 			Pacer:        pacer,
 			NowMicros:    func() int64 { return c.Now().UnixMicro() },
 			Clocks:       b.clocks,
-			LogRetention: c.Log.Retention,
+			LogRetention: model.Retention(c.Log.Retention),
 			PurgeAfter:   c.Log.purgeStage(),
 			GrowthWindow: c.Groups.HandoverWindow,
 		}))
 		b.shardHosts[loop.ID()].SetCommitDelay(c.Log.CommitDelay)
 		kv.Register(b.shardHosts[loop.ID()])
-		groups.Register(b.shardHosts[loop.ID()], c.Groups)
+		groups.Register(b.shardHosts[loop.ID()], groups.Limits(c.Groups))
 	}
 	return nil
 }
@@ -820,10 +820,10 @@ func (b *Broker) MemoryBudget() int64 { return b.memoryBudget }
 // Cores returns the number of cores, and whether they are pinned to CPUs.
 func (b *Broker) Cores() (n int, pinned bool) { return len(b.shardHosts), b.config.CoreShards > 0 }
 
-// DurabilitySummary returns a short, human-readable statement of what an acknowledgement guarantees
+// durabilitySummary returns a short, human-readable statement of what an acknowledgement guarantees
 // for durable streams with the default fsync mode. It also mentions if auto-created streams are in
 // memory.
-func (b *Broker) DurabilitySummary() string {
+func (b *Broker) durabilitySummary() string {
 	if b.membership.Node() != nil && len(b.catalog.Layout().CurrentNodes()) >= placement.MinReplicationFactor {
 		return "an ack means on disk on a quorum of replicas"
 	}
@@ -841,36 +841,4 @@ func (b *Broker) DurabilitySummary() string {
 		text += "; auto-created streams are in memory"
 	}
 	return text
-}
-
-// CertificateSummary returns a short, human-readable description of the broker's certificate.
-func (b *Broker) CertificateSummary() string { return b.credentials.cert.Load().summary }
-
-// Catalog returns the broker's metadata store. It exists for felix's own tests and is not part of
-// the stable API; use CreateStream, package client or package api instead.
-func (b *Broker) Catalog() *Catalog { return b.catalog }
-
-// CreateStream creates a stream, and its tenant and namespace if they do not exist. An empty tenant
-// or namespace means DefaultName. It succeeds if the stream already exists with the same
-// configuration.
-func (b *Broker) CreateStream(ctx context.Context, config StreamConfig) error {
-	config.Tenant = cmp.Or(config.Tenant, DefaultName)
-	config.Namespace = cmp.Or(config.Namespace, DefaultName)
-	return b.catalog.CreateStreamWithParents(ctx, config)
-}
-
-// ReadyInfo returns the addresses and files that clients and tools need to connect to the broker.
-func (b *Broker) ReadyInfo() ReadyInfo {
-	r := ReadyInfo{Listen: b.Addr().String(), Ports: b.Ports(), CAFile: b.CAFile(), PID: os.Getpid()}
-	if r.Ports == nil {
-		r.Ports = []uint16{}
-	}
-	if addr := b.AdminAddr(); addr.IsValid() {
-		r.Admin = addr.String()
-	}
-	if addr := b.KafkaAddr(); addr.IsValid() {
-		r.Kafka = addr.String()
-	}
-	r.AdminSocket, _ = b.adminSocketPath()
-	return r
 }

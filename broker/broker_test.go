@@ -130,7 +130,7 @@ func TestZeroConfigBroker(t *testing.T) {
 		t.Errorf("the CA file does not hold the certificate: %v", err)
 	}
 	roundTrip(t, b, "orders", "hello")
-	if s := b.Stats(); s.PublishRecords != 1 || s.EventsQueued != 1 || s.Subscribes != 1 {
+	if s := b.stats(); s.PublishRecords != 1 || s.EventsQueued != 1 || s.Subscribes != 1 {
 		t.Errorf("stats %+v", s)
 	}
 	ready := b.ReadyInfo()
@@ -181,7 +181,7 @@ func TestTwoBrokers(t *testing.T) {
 	roundTrip(t, one, "orders", "another")
 	roundTrip(t, two, "orders", "two")
 	for b, want := range map[*Broker]uint64{one: 2, two: 1} {
-		if got := b.Stats().PublishRecords; got != want {
+		if got := b.stats().PublishRecords; got != want {
 			t.Errorf("%d records published, want %d", got, want)
 		}
 		if _, text := get(t, b, "/metrics"); !strings.Contains(text, fmt.Sprintf("\nfelix_publish_records_total %d\n", want)) {
@@ -337,13 +337,13 @@ func TestDrain(t *testing.T) {
 		t.Errorf("drain: %v", err)
 	}
 	// The client reconnects immediately, so connections are counted only after Close.
-	if s := b.Stats(); s.SlotsInUse != 0 || s.PublishRecords != uint64(ack.Offset)+1 {
+	if s := b.stats(); s.SlotsInUse != 0 || s.PublishRecords != uint64(ack.Offset)+1 {
 		t.Errorf("after the drain %+v", s)
 	}
 	// Wait until the requests of the reconnected client have been rejected.
 	poller := await.Poller{Interval: time.Millisecond, Timeout: testTimeout}
-	if !poller.Poll(func() bool { return b.Stats().IngressBytes == 0 }) {
-		t.Fatalf("after the drain %+v", b.Stats())
+	if !poller.Poll(func() bool { return b.stats().IngressBytes == 0 }) {
+		t.Fatalf("after the drain %+v", b.stats())
 	}
 	if status, r := readReady(t, b); status != http.StatusServiceUnavailable || r.Ready || len(r.Reasons) != 1 || !strings.HasPrefix(r.Reasons[0], "draining") {
 		t.Errorf("after: %d %+v", status, r)
@@ -357,7 +357,7 @@ func TestDrain(t *testing.T) {
 	if err := b.Close(); err != nil {
 		t.Error(err)
 	}
-	if s := b.Stats(); s.Connections != 0 || s.Streams != 0 || s.Subscriptions != 0 {
+	if s := b.stats(); s.Connections != 0 || s.Streams != 0 || s.Subscriptions != 0 {
 		t.Errorf("after the end %+v", s)
 	}
 }
@@ -389,7 +389,7 @@ func TestAutoCreate(t *testing.T) {
 	if info, err := c.StreamInfo(ctx, "fresh"); err != nil || info.Shards != 3 {
 		t.Errorf("auto_create on: %+v, %v", info, err)
 	}
-	if err := on.Catalog().DeleteStream(ctx, "t1", "n1", "fresh"); err != nil {
+	if err := on.catalog.DeleteStream(ctx, "t1", "n1", "fresh"); err != nil {
 		t.Fatal(err)
 	}
 	if info, err := c.StreamInfo(ctx, "fresh"); err == nil {
@@ -425,7 +425,7 @@ func TestReadsDoNotAutoCreate(t *testing.T) {
 		}
 		break
 	}
-	if n := b.Catalog().Counts().AutoCreatedStreams; n != 0 {
+	if n := b.catalog.Counts().AutoCreatedStreams; n != 0 {
 		t.Errorf("%d streams were created", n)
 	}
 
@@ -443,7 +443,7 @@ func TestRejectedNamesReportTheReason(t *testing.T) {
 	b := mustStart(t, Config{AutoCreateMemory: true})
 	c := mustDial(t, b)
 	for i := range 1024 {
-		if _, err := b.Catalog().EnsureStream(ctx, DefaultName, DefaultName, fmt.Sprint("s", i)); err != nil {
+		if _, err := b.catalog.EnsureStream(ctx, DefaultName, DefaultName, fmt.Sprint("s", i)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -459,7 +459,7 @@ func TestRejectedNamesReportTheReason(t *testing.T) {
 		}
 	}
 	check("more", wire.CodeLimitExceeded, "limit of 1024 streams created on first use")
-	if err := b.Catalog().DeleteStream(ctx, DefaultName, DefaultName, "s0"); err != nil {
+	if err := b.catalog.DeleteStream(ctx, DefaultName, DefaultName, "s0"); err != nil {
 		t.Fatal(err)
 	}
 	check("s0", wire.CodeNotFound, "was deleted")

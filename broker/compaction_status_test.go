@@ -22,7 +22,7 @@ import (
 // createOverwrittenTable creates a compacted stream in which every key has the values "old-NAME" and "new-NAME".
 func (f *testCluster) createOverwrittenTable(name string, maxLag time.Duration) {
 	f.must(f.brokers["a"].CreateStream(f.ctx, StreamConfig{
-		Name: name, Durable: true, Shards: 3, Compaction: model.Compaction{Policy: model.CleanupCompact,
+		Name: name, Durable: true, Shards: 3, Compaction: Compaction{Policy: "compact",
 			MaxLag: maxLag},
 	}))
 	c := f.dial("a")
@@ -116,7 +116,7 @@ func testRetentionRequestsAPassFromAnotherBroker(t *testing.T) {
 	f := newTestCluster(t, "a", "b", "c")
 	f.awaitStable()
 	// With these settings, only retention can start a second pass.
-	settings := model.Compaction{Policy: model.CleanupCompactDelete, MinDirtyRatio: 1}
+	settings := Compaction{Policy: "compact,delete", MinDirtyRatio: 1}
 	f.must(f.brokers["a"].CreateStream(f.ctx, StreamConfig{Name: "users", Durable: true, Shards: 1, Compaction: settings}))
 	c := f.dial("a")
 	const keyCount = 40

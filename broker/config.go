@@ -8,7 +8,6 @@ import (
 	"net"
 	"net/netip"
 	"strconv"
-	"strings"
 	"time"
 
 	"github.com/go-jose/go-jose/v4"
@@ -17,11 +16,9 @@ import (
 	"felix/broker/internal/auth"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/groups"
-	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/fanout"
 	"felix/wal"
-	"felix/wal/record"
 )
 
 // AuthMode selects how clients are authenticated.
@@ -47,7 +44,7 @@ const (
 
 // Limits restricts the connections, requests and memory that clients can use. A zero field selects
 // its default. docs/limits.md lists the fields.
-type Limits = service.Limits
+type Limits service.Limits
 
 type (
 	// A Quota limits the rate at which a tenant can publish.
@@ -58,68 +55,52 @@ type (
 	SharedQuota = service.SharedQuota
 )
 
+// GroupLimits restricts consumer groups: their number, leases, attempts and dead letters. A zero field
+// selects its default. docs/limits.md lists the fields.
+type GroupLimits groups.Limits
+
+// DeliveryLimits restricts event frames and the in-memory replay rings. A zero field selects its
+// default. docs/limits.md lists the defaults and ranges.
+type DeliveryLimits struct {
+	// FrameRecords and FrameBytes limit an event frame into which several batches are merged. A larger
+	// batch gets its own frame.
+	FrameRecords, FrameBytes int
+	// RingRecords and RingBytes limit the records that a shard keeps in memory. The oldest records are
+	// evicted at the limit, but the newest batch is always kept.
+	RingRecords int
+	RingBytes   int64
+	// MinRecords is the number of records that a shard keeps while memory is over budget.
+	MinRecords int
+	// Subscriptions is the largest number of subscriptions on one shard.
+	Subscriptions int
+	// MaxBlock is the longest time for which a lagging subscription with the policy Block delays publishes.
+	MaxBlock time.Duration
+}
+
+func defaultDeliveryLimits() DeliveryLimits {
+	l := fanout.Limits{}.WithDefaults()
+	return DeliveryLimits{
+		FrameRecords: l.FrameRecords, FrameBytes: l.FrameBytes, RingRecords: l.RingRecords, RingBytes: l.RingBytes,
+		MinRecords: l.MinRecords, Subscriptions: l.Subscriptions, MaxBlock: l.MaxBlock,
+	}
+}
+
+// withBudget returns the limits for package fanout, given the memory for all replay rings.
+func (l DeliveryLimits) withBudget(budgetBytes int64) fanout.Limits {
+	return fanout.Limits{
+		FrameRecords: l.FrameRecords, FrameBytes: l.FrameBytes, RingRecords: l.RingRecords, RingBytes: l.RingBytes,
+		MinRecords: l.MinRecords, Subscriptions: l.Subscriptions, MaxBlock: l.MaxBlock, BudgetBytes: budgetBytes,
+	}
+}
+
 // These aliases let a program configure a broker and its streams with this package alone.
 type (
-	// Catalog is a broker's metadata store. It is not part of the stable API; see Broker.Catalog.
-	Catalog = catalog.Catalog
-	// StreamConfig is the configuration with which Broker.CreateStream creates a stream or a cache.
-	StreamConfig = model.StreamConfig
-	// StreamKind distinguishes streams, work queues and caches.
-	StreamKind = model.Kind
-	// Routing selects how a record's key is mapped to a shard.
-	Routing = record.Routing
-	// Consistency is the consistency level of a stream: leader or quorum.
-	Consistency = model.Consistency
-	// DeliveryGuarantee is the delivery guarantee of a stream: at least once or at most once.
-	DeliveryGuarantee = model.Delivery
-	// Compression is the form in which a durable stream stores new records: "producer" (the default),
-	// "uncompressed", "zstd", "lz4", "snappy" or "gzip".
-	Compression = model.Compression
-	// Compaction configures the compaction by key of a durable stream. Its Policy is "delete" (the default),
-	// "compact" or "compact,delete".
-	Compaction = model.Compaction
-	// StreamPatch lists the settings that Catalog.PatchStream changes.
-	StreamPatch = catalog.Patch
-	// StreamSettings holds the changeable settings of a stream, for StreamPatch.Update.
-	StreamSettings = model.Settings
 	// An OverflowPolicy determines how a record is handled when a subscriber's queue is full.
 	OverflowPolicy = fanout.Policy
-	// DeliveryLimits restricts event frames and the in-memory replay rings. A zero field selects
-	// its default. BudgetBytes must be zero, because the broker derives it from MemoryBudget.
-	DeliveryLimits = fanout.Limits
-	// Retention limits the age and size of the records that a stream keeps.
-	Retention = model.Retention
-	// GroupLimits restricts consumer groups: their number, leases, attempts and dead letters.
-	GroupLimits = groups.Limits
 	// An FsyncMode determines when a record of a durable stream is acknowledged and delivered.
 	FsyncMode = wal.Mode
 	// A StorageBackend selects the system interface through which the log is written.
 	StorageBackend = wal.BackendKind
-)
-
-// The values of StreamKind.
-const (
-	KindStream = model.KindStream
-	KindQueue  = model.KindQueue
-	KindCache  = model.KindCache
-)
-
-// The values of Routing.
-const (
-	RoutingModulo   = record.RoutingModulo   // the default
-	RoutingJumpHash = record.RoutingJumpHash // moves few keys when the shard count grows
-)
-
-// The values of Consistency.
-const (
-	ConsistencyLeader = model.ConsistencyLeader
-	ConsistencyQuorum = model.ConsistencyQuorum
-)
-
-// The values of DeliveryGuarantee.
-const (
-	AtLeastOnce = model.AtLeastOnce
-	AtMostOnce  = model.AtMostOnce
 )
 
 // The values of FsyncMode.
@@ -493,9 +474,6 @@ func (c Config) checkConflictingLimits() error {
 	}
 	window("max_stream_window", l.MaxStreamWindow, l.InitialStreamWindow)
 	window("max_conn_window", l.MaxConnectionWindow, l.InitialConnectionWindow)
-	if c.Delivery.BudgetBytes != 0 {
-		problems = append(problems, errors.New("Delivery.BudgetBytes must be zero; it is always half of MemoryBudget"))
-	}
 	if n := c.Log.SegmentBytes; n%4096 != 0 {
 		problems = append(problems, fmt.Errorf("segment_bytes is %d; give a multiple of 4 KiB", n))
 	}
@@ -544,37 +522,4 @@ func stripPort(text string) string {
 		return host
 	}
 	return text
-}
-
-// sizeUnits are the suffixes of a size, the largest first.
-var sizeUnits = [...]struct {
-	suffix string
-	bytes  int64
-}{{"TiB", 1 << 40}, {"GiB", 1 << 30}, {"MiB", 1 << 20}, {"KiB", 1 << 10}, {"B", 1}}
-
-// ParseSize parses a number of bytes with an optional suffix B, KiB, MiB, GiB or TiB, such as "64
-// MiB".
-func ParseSize(value string) (int64, error) {
-	unit := int64(1)
-	for _, u := range sizeUnits {
-		if digits, ok := strings.CutSuffix(value, u.suffix); ok {
-			value, unit = strings.TrimSpace(digits), u.bytes
-			break
-		}
-	}
-	n, err := strconv.ParseInt(value, 10, 64)
-	if err != nil || n < 0 || n > (1<<62)/unit {
-		return 0, errors.New("not a valid size in bytes")
-	}
-	return n * unit, nil
-}
-
-// formatSize formats a number of bytes with the largest unit that divides it evenly.
-func formatSize(n int64) string {
-	for _, u := range sizeUnits {
-		if n >= u.bytes && n%u.bytes == 0 && u.bytes > 1 {
-			return fmt.Sprintf("%d %s", n/u.bytes, u.suffix)
-		}
-	}
-	return strconv.FormatInt(n, 10)
 }

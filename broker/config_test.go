@@ -4,6 +4,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"felix/broker/unstable"
 )
 
 func TestZeroConfigIsValid(t *testing.T) {
@@ -61,7 +63,6 @@ func TestInvalidConfigIsRejected(t *testing.T) {
 		{"ring records", Config{Delivery: DeliveryLimits{RingRecords: -1}}, "Delivery.RingRecords is -1"},
 		{"ring bytes", Config{Delivery: DeliveryLimits{RingBytes: 1}}, "[replay_ring_max_bytes] is 1"},
 		{"block", Config{Delivery: DeliveryLimits{MaxBlock: time.Hour}}, "[max_block_ms] is 1h0m0s"},
-		{"budget of rings", Config{Delivery: DeliveryLimits{BudgetBytes: 1}}, "half of MemoryBudget"},
 	}
 	for _, test := range tests {
 		err := test.config.Validate()
@@ -112,13 +113,13 @@ func TestParseSize(t *testing.T) {
 		"0": 0, "17": 17, "17B": 17, "1KiB": 1 << 10, "3 MiB": 3 << 20, "2GiB": 2 << 30, "1TiB": 1 << 40,
 		"": -1, "KiB": -1, "-1": -1, "1.5MiB": -1, "9999999999999TiB": -1, "1 kb": -1,
 	} {
-		n, err := ParseSize(text)
+		n, err := unstable.ParseSize(text)
 		if (err != nil) != (want < 0) || err == nil && n != want {
 			t.Errorf("%q: %d, %v, want %d", text, n, err, want)
 		}
 	}
 	for _, n := range []int64{0, 1, 1023, 1024, 1536, 64 << 20, 5 << 30} {
-		if back, err := ParseSize(formatSize(n)); err != nil || back != n {
+		if back, err := unstable.ParseSize(formatSize(n)); err != nil || back != n {
 			t.Errorf("%d is written as %q and read as %d, %v", n, formatSize(n), back, err)
 		}
 	}

@@ -37,7 +37,7 @@ type certificate struct {
 	keyPair  tls.Certificate
 	trustPEM []byte // the chain in PEM, without the key
 	file     string // absolute path of a file that contains pem
-	summary  string // see Broker.CertificateSummary
+	summary  string // see unstable.Summary
 	// caExpires is the expiry of the cluster's CA. It is zero unless that CA has issued keyPair.
 	caExpires time.Time
 	// preClusterCert is the certificate that the cluster's first node used while it was

@@ -26,7 +26,7 @@
 //   - Logger receives the broker's log. By default nothing is logged.
 //
 // [Start] validates the whole Config before it changes anything, and reports all problems at once.
-// [AllLimits] lists every numeric field with its range and default. [Broker.Reload] applies some
+// docs/limits.md lists every numeric field with its range and default. [Broker.Reload] applies some
 // changes without a restart.
 //
 // # Startup
@@ -49,7 +49,7 @@
 //
 // # Monitoring and backups
 //
-// [Broker.Live], [Broker.Problems], [Broker.Stats] and [Broker.WriteMetrics] report the broker's
+// [Broker.Live], [Broker.Problems] and [Broker.WriteMetrics] report the broker's
 // state. [Broker.Backup] and [SaveBackup] take an online backup, and [Restore] turns a backup into a
 // new data directory.
 //

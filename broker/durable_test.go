@@ -55,7 +55,7 @@ func TestRestart(t *testing.T) {
 				acked[shard] = append(acked[shard], text)
 			}
 		}
-		s, err := b.Catalog().Stream(DefaultName, DefaultName, "orders")
+		s, err := b.catalog.Stream(DefaultName, DefaultName, "orders")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -87,7 +87,7 @@ func TestRestart(t *testing.T) {
 			if _, err := c.Publish(ctx, "deleted", []byte("x")); err != nil {
 				t.Fatal(err)
 			}
-			if err := b.Catalog().DeleteStream(ctx, DefaultName, DefaultName, "deleted"); err != nil {
+			if err := b.catalog.DeleteStream(ctx, DefaultName, DefaultName, "deleted"); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -98,7 +98,7 @@ func TestRestart(t *testing.T) {
 			t.Errorf("round %d: in memory %+v, %v", round, ack, err)
 		}
 		if round == 1 {
-			if _, err := b.Catalog().Stream(DefaultName, DefaultName, "deleted"); err == nil {
+			if _, err := b.catalog.Stream(DefaultName, DefaultName, "deleted"); err == nil {
 				t.Error("the deleted stream is back")
 			}
 			// Its successor is empty and does not reuse its offsets.
@@ -220,7 +220,7 @@ func TestStorageStats(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	s := b.Stats()
+	s := b.stats()
 	if len(s.Lanes) != 2 {
 		t.Fatalf("%d lanes", len(s.Lanes))
 	}
@@ -266,7 +266,7 @@ func TestDurabilitySummary(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if got := (&Broker{config: checked}).DurabilitySummary(); got != want {
+		if got := (&Broker{config: checked}).durabilitySummary(); got != want {
 			t.Errorf("%q, want %q", got, want)
 		}
 	}
@@ -347,7 +347,7 @@ func TestCoreCounts(t *testing.T) {
 			}
 		}
 		// Every lane takes part.
-		for i, lane := range b.Stats().Lanes {
+		for i, lane := range b.stats().Lanes {
 			if lane.Batches == 0 || lane.Failure != nil {
 				t.Errorf("round %d: lane %d: %+v", round, i, lane)
 			}
@@ -379,14 +379,14 @@ func TestDeletedStreamFreesDiskSpace(t *testing.T) {
 	b := mustStart(t, config)
 	c := mustDial(t, b)
 	settled := func() bool { // only the open segments and the spares remain
-		s := b.Stats().Lanes[0]
+		s := b.stats().Lanes[0]
 		return s.Segments <= 3 && s.DiskBytes <= 8<<20
 	}
 	waitReason := func(what string) {
 		t.Helper()
 		for again := time.NewTicker(20 * time.Millisecond); !settled(); <-again.C {
 			if ctx.Err() != nil {
-				t.Fatalf("%s: %+v", what, b.Stats().Lanes[0])
+				t.Fatalf("%s: %+v", what, b.stats().Lanes[0])
 			}
 		}
 	}
@@ -406,7 +406,7 @@ func TestDeletedStreamFreesDiskSpace(t *testing.T) {
 			}
 		}
 		if settled() {
-			t.Fatalf("10 MiB take %+v", b.Stats().Lanes[0])
+			t.Fatalf("10 MiB take %+v", b.stats().Lanes[0])
 		}
 		check := func(what string) {
 			t.Helper()
@@ -438,7 +438,7 @@ func TestDeletedStreamFreesDiskSpace(t *testing.T) {
 		}
 		restart()
 		check("after a restart")
-		if err := b.Catalog().DeleteStream(ctx, DefaultName, DefaultName, "big"); err != nil {
+		if err := b.catalog.DeleteStream(ctx, DefaultName, DefaultName, "big"); err != nil {
 			t.Fatal(err)
 		}
 		if generation == 1 {

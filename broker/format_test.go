@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"felix/broker/internal/datadir"
+	"felix/broker/unstable"
 	"felix/core/golden"
 	"felix/replicate/peer"
 	"felix/replicate/placement"
@@ -64,7 +65,7 @@ func TestOlderDataDirectoryIsRejectedAndLeftUntouched(t *testing.T) {
 			if startErr == nil {
 				b.Close()
 			}
-			_, rebuildErr := RebuildCatalog(dir, false)
+			_, rebuildErr := unstable.RebuildCatalog(dir, false)
 			for _, err := range []error{startErr, rebuildErr} {
 				for _, want := range []string{dir, test.want, "reads only format 12", "nothing was changed"} {
 					if err == nil || !strings.Contains(err.Error(), want) {

@@ -122,11 +122,12 @@ broker/api:            broker/rbac broker/health
 ~requestfuzz:
 ~storage:              affinity/platform core/pace wal broker/api ~model ~shard ~catalog ~cluster ~datadir
                        ~cleaner
+broker/unstable:       affinity/platform netio ~model ~catalog ~datadir ~service
 broker:                core/compat affinity/platform affinity affinity/machine core/pace core wal/record wal netio/udp
                        netio/sockets netio/flow netio fanout replicate/placement replicate/peer broker/rbac
                        broker/health broker/api ~model ~quota ~auth ~auth/jwks ~clocks ~route ~logread ~shard
                        ~kv ~groups ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka
-                       ~admin ~monitor ~storage ~cleaner ~history
+                       ~admin ~monitor ~storage ~cleaner ~history broker/unstable
 broker/brokertest:     netio/sockets broker
 client/clienttest:     affinity/platform netio/memnet client broker broker/brokertest
 client/examples:
@@ -143,12 +144,14 @@ client/examples/embedded:      client broker
 perf:
 perf/load:             affinity/platform affinity client broker/api broker
 cmd/internal/clidoc:
-cmd/internal/settings: broker
+cmd/internal/contexts: affinity/platform broker
+cmd/internal/settings: broker/unstable broker
 cmd/felixd:            affinity core/pace broker/api broker cmd/internal/settings
+                       broker/health broker/unstable cmd/internal/contexts
 cmd/felix/top:         broker/health
 cmd/felix:             core/compat affinity/platform affinity affinity/machine core/pace wal/record wal netio/wire client
                        broker/rbac broker/health broker/api broker perf/load cmd/internal/settings cmd/felix/top
-                       netio/kafkabatch
+                       netio/kafkabatch broker/unstable cmd/internal/contexts
 docs:
 `
 

@@ -3,7 +3,6 @@ package broker
 import (
 	"fmt"
 	"reflect"
-	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -11,8 +10,10 @@ import (
 	"felix/broker/internal/auth"
 	"felix/broker/internal/coordinator"
 	"felix/broker/internal/flx"
+	"felix/broker/internal/groups"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/service"
+	"felix/broker/unstable"
 	"felix/core"
 	"felix/fanout"
 	"felix/netio"
@@ -20,10 +21,10 @@ import (
 	"felix/wal"
 )
 
-// A Limit describes a numeric field of Config: its range, its default, and the behaviour when it is
+// A configLimit describes a numeric field of Config: its range, its default, and the behaviour when it is
 // reached. Start's validation, felixd's settings and their documentation are all generated from
-// AllLimits. docs/limits.md also lists the fixed limits.
-type Limit struct {
+// allLimits. docs/limits.md also lists the fixed limits.
+type configLimit struct {
 	// Field is the path of the Config field, such as "Limits.QueueWait".
 	Field      string
 	Key        string // name of felixd's setting; empty if only Config can set the limit
@@ -46,7 +47,7 @@ const unitBytes = "bytes"
 // allLimits lists the limits, grouped by topic. To add a setting, add
 // a Config field with its default, and a row here that has a Key. Fixed limits belong in
 // testdata/limits.md.
-var allLimits = []Limit{
+var allLimits = []configLimit{
 	{Field: "Listeners", Key: "listeners", Min: 1, Max: core.MaxCores, Default: "one per core",
 		Description: "number of cores that also accept clients on a port of their own; with 1, only the listen " +
 			"port is used"},
@@ -421,8 +422,26 @@ var allLimits = []Limit{
 		AtLimit:     "further lines are suppressed and reported as a count"},
 }
 
-// AllLimits returns a copy of the table of limits, grouped by topic.
-func AllLimits() []Limit { return slices.Clone(allLimits) }
+// init passes the table to package unstable, from which felixd builds its settings.
+func init() {
+	unstable.IsReloadable = isReloadable
+	for _, l := range allLimits {
+		if l.Key == "" {
+			continue
+		}
+		unstable.NumericSettings = append(unstable.NumericSettings, unstable.NumericSetting{
+			Key:         l.Key,
+			Default:     l.DefaultText(),
+			Range:       l.RangeText(),
+			Description: l.Description,
+			Set:         func(config any, text string) error { return l.Set(config.(*Config), text) },
+			Format:      func(config any) string { return l.ValueText(config.(*Config)) },
+		})
+	}
+}
+
+// formatSize formats a number of bytes in the syntax of the settings.
+func formatSize(n int64) string { return unstable.FormatSize(n) }
 
 // defaultConfig holds the default values of the numeric Config fields.
 var defaultConfig = Config{
@@ -443,9 +462,9 @@ var defaultConfig = Config{
 		CleanerBytesPerSec:    256 << 20,
 		IndexCacheBytes:       8 << 20,
 	},
-	Limits:   Limits{}.WithDefaults(),
-	Delivery: DeliveryLimits{}.WithDefaults(),
-	Groups:   GroupLimits{}.WithDefaults(),
+	Limits:   Limits(service.Limits{}.WithDefaults()),
+	Delivery: defaultDeliveryLimits(),
+	Groups:   GroupLimits(groups.Limits{}.WithDefaults()),
 	Kafka:    KafkaConfig{Groups: coordinator.DefaultSettings()},
 	Quotas: QuotaConfig{Burst: time.Second, Shared: SharedQuota{
 		Connections:          8192,
@@ -465,7 +484,7 @@ var defaultConfig = Config{
 var durationUnits = map[string]time.Duration{"us": time.Microsecond, "ms": time.Millisecond, "s": time.Second}
 
 // configField returns the field of c that l describes.
-func (l Limit) configField(c *Config) reflect.Value { return c.fieldByPath(l.Field) }
+func (l configLimit) configField(c *Config) reflect.Value { return c.fieldByPath(l.Field) }
 
 // fieldByPath returns the field at a path such as Limits.QueueWait.
 func (c *Config) fieldByPath(path string) reflect.Value {
@@ -477,11 +496,11 @@ func (c *Config) fieldByPath(path string) reflect.Value {
 }
 
 // unitMultiplier returns the factor that converts a value in l.Unit to the value of the Config field.
-func (l Limit) unitMultiplier() int64 { return max(int64(durationUnits[l.Unit]), 1) }
+func (l configLimit) unitMultiplier() int64 { return max(int64(durationUnits[l.Unit]), 1) }
 
 // validateOrSetDefault returns an error if l's field in c is out of range. It sets a zero field to its
 // default, unless that default is computed elsewhere.
-func (l Limit) validateOrSetDefault(c *Config) error {
+func (l configLimit) validateOrSetDefault(c *Config) error {
 	v := l.configField(c)
 	switch n := v.Int(); {
 	case n == 0:
@@ -503,10 +522,10 @@ func (l Limit) validateOrSetDefault(c *Config) error {
 }
 
 // Set parses text as a value of the setting and stores it in c. The error states the valid range.
-func (l Limit) Set(c *Config, text string) error {
+func (l configLimit) Set(c *Config, text string) error {
 	parse := func(text string) (int64, error) { return strconv.ParseInt(text, 10, 64) }
 	if l.Unit == unitBytes {
-		parse = ParseSize
+		parse = unstable.ParseSize
 	}
 	n, err := parse(text)
 	switch {
@@ -521,7 +540,7 @@ func (l Limit) Set(c *Config, text string) error {
 }
 
 // RangeText returns the range of valid values as text.
-func (l Limit) RangeText() string {
+func (l configLimit) RangeText() string {
 	text := ""
 	switch {
 	case l.Unit == unitBytes:
@@ -538,7 +557,7 @@ func (l Limit) RangeText() string {
 }
 
 // DefaultText returns the default in the setting's syntax, or a description if it is computed.
-func (l Limit) DefaultText() string {
+func (l configLimit) DefaultText() string {
 	if l.Default != "" {
 		return l.Default
 	}
@@ -546,7 +565,7 @@ func (l Limit) DefaultText() string {
 }
 
 // ValueText returns the value in c in the setting's syntax.
-func (l Limit) ValueText(c *Config) string {
+func (l configLimit) ValueText(c *Config) string {
 	n := max(l.configField(c).Int(), 0) / l.unitMultiplier()
 	if l.Unit == unitBytes {
 		return formatSize(n)

@@ -32,7 +32,7 @@ func TestEveryLimitIsInTheTable(t *testing.T) {
 	walk("", reflect.TypeFor[Config]())
 	numbers = slices.DeleteFunc(numbers, func(name string) bool {
 		// derived from MemoryBudget; not a limit
-		return name == "Delivery.BudgetBytes" || name == "LogLevel"
+		return name == "LogLevel"
 	})
 	slices.Sort(rows)
 	slices.Sort(numbers)

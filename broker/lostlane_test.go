@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"felix/broker/internal/datadir"
+	"felix/broker/unstable"
 	"felix/client"
 	"felix/netio/sockets"
 	"felix/wal"
@@ -82,7 +83,7 @@ func TestLostLane(t *testing.T) {
 		t.Fatal(err)
 	}
 	c := mustDial(t, b)
-	orders, err := b.Catalog().Stream(DefaultName, DefaultName, "orders")
+	orders, err := b.catalog.Stream(DefaultName, DefaultName, "orders")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -115,7 +116,7 @@ func TestLostLane(t *testing.T) {
 	if err != nil || len(log.Shards) != 1 {
 		t.Fatalf("%+v, %v", log, err)
 	}
-	_, gone, _ := LogShard(log.Shards[0].Shard)
+	_, gone, _ := unstable.LogShard(log.Shards[0].Shard)
 
 	complete := rejected("0:0", "no such lane")
 	remove(lane)
@@ -191,7 +192,7 @@ func TestLostLane(t *testing.T) {
 	if warnings := faultTexts(b); len(warnings) > 0 {
 		t.Errorf("/ready warns of %q", warnings)
 	}
-	if lost := b.Stats().Lanes[0].TimesLost; lost != 1 {
+	if lost := b.stats().Lanes[0].TimesLost; lost != 1 {
 		t.Errorf("lane 0 was lost %d times", lost)
 	}
 	publish(b)
@@ -209,7 +210,7 @@ func TestLostLane(t *testing.T) {
 
 	// A rebuilt catalog still knows how often a lane was lost.
 	remove(journal)
-	if _, err := RebuildCatalog(config.DataDir, false); err != nil {
+	if _, err := unstable.RebuildCatalog(config.DataDir, false); err != nil {
 		t.Fatal(err)
 	}
 	b = start("")

@@ -12,7 +12,6 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/internal/groups"
-	"felix/broker/internal/model"
 	"felix/broker/internal/monitor"
 	"felix/client"
 	"felix/core/await"
@@ -49,7 +48,7 @@ func startWithStreams(t testing.TB, streams int) *Broker {
 			continue
 		}
 		must(b.CreateStream(ctx, StreamConfig{Name: name, Durable: true, Shards: 2}))
-		must(b.CreateStream(ctx, StreamConfig{Name: "of-" + name, Kind: model.KindCache}))
+		must(b.CreateStream(ctx, StreamConfig{Name: "of-" + name, Kind: KindCache}))
 		s, err := b.catalog.Stream(DefaultName, DefaultName, name)
 		must(err)
 		must(b.service.DoGroups(ctx, s.Shards(), []*groups.Admin{
@@ -100,7 +99,7 @@ func collectAllSamples(t *testing.T) (set monitor.SampleSet) {
 	b := startWithStreams(t, 1)
 	f.must(mustDial(t, b).ResetSubscription(f.ctx, "s00000", "report", client.FromEarliest()))
 	f.must(b.CreateStream(f.ctx, StreamConfig{
-		Name: "table", Durable: true, Compaction: model.Compaction{Policy: model.CleanupCompact},
+		Name: "table", Durable: true, Compaction: Compaction{Policy: "compact"},
 	}))
 	eventually(t, "a measurement", func() bool { return b.monitor.Collect()["felix_stream_uncompacted_bytes"] != nil })
 	f.must(b.Drain(f.ctx))

@@ -15,6 +15,7 @@ import (
 	"felix/broker/internal/mover"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/storage"
+	"felix/broker/unstable"
 	"felix/client"
 	"felix/netio/memnet"
 )
@@ -70,7 +71,7 @@ func TestRebuildFindsMovesThatTheDescriptionLacks(t *testing.T) {
 
 			dataDir := f.config("a").DataDir
 			f.must(os.Remove(filepath.Join(dataDir, "meta", datadir.JournalFile)))
-			f.must(errorOf(RebuildCatalog(dataDir, false)))
+			f.must(errorOf(unstable.RebuildCatalog(dataDir, false)))
 			f.restart("a")
 			ack, err := f.dial("a").Publish(f.ctx, "numbers", []byte("rebuilt"))
 			f.must(err)

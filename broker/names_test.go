@@ -124,7 +124,7 @@ func TestNames(t *testing.T) {
 			t.Errorf("%q: DELETE %d", name[:min(len(name), 20)], status)
 		}
 	}
-	if n := b.Catalog().Counts().Streams; n != 0 {
+	if n := b.catalog.Counts().Streams; n != 0 {
 		t.Errorf("%d streams are left", n)
 	}
 }

@@ -12,7 +12,6 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/api"
 	"felix/broker/rbac"
 	"felix/client"
 )
@@ -154,9 +153,9 @@ func TestPatternFollowsPermissions(t *testing.T) {
 	config := Config{DataDir: t.TempDir(), Cores: 1, Log: LogConfig{SegmentBytes: 1 << 20}}
 	b := mustStart(t, config)
 	p := newPatternTest(t, mustDial(t, b, client.WithToken(newKey(t, b))))
-	key := api.FormatKey(DefaultName, "bob", [32]byte{2})
+	key := rbac.FormatKey(DefaultName, "bob", [32]byte{2})
 	hash := sha256.Sum256([]byte(key))
-	change := func(c rbac.Change) { p.must(errorOf(b.Catalog().ChangeAccess(p.ctx, root, DefaultName, c))) }
+	change := func(c rbac.Change) { p.must(errorOf(b.catalog.ChangeAccess(p.ctx, root, DefaultName, c))) }
 	rule := func(action, stream string) *rbac.Rule {
 		return &rbac.Rule{Subject: "key:bob", Action: action, Object: "stream:default/default/" + stream}
 	}

@@ -10,6 +10,7 @@ import (
 
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/model"
+	"felix/broker/unstable"
 	"felix/client"
 )
 
@@ -21,13 +22,13 @@ func TestRebuildCatalog(t *testing.T) {
 	config := Config{DataDir: dir, Cores: 2}
 	b := mustStart(t, config)
 	for _, s := range []StreamConfig{{Name: "orders", Tenant: "shop", Shards: 3, Durable: true}, {Name: "empty", Durable: true},
-		{Name: "empty", Kind: model.KindCache, Shards: 2, Durable: true}, {Name: "deleted", Durable: true}} {
+		{Name: "empty", Kind: KindCache, Shards: 2, Durable: true}, {Name: "deleted", Durable: true}} {
 		if err := b.CreateStream(ctx, s); err != nil {
 			t.Fatal(err)
 		}
 	}
-	retention := Retention{MaxAge: time.Hour}
-	if _, err := b.Catalog().PatchStream(ctx, "shop", DefaultName, "orders", catalog.Patch{Retention: &retention}); err != nil {
+	retention := model.Retention{MaxAge: time.Hour}
+	if _, err := b.catalog.PatchStream(ctx, "shop", DefaultName, "orders", catalog.Patch{Retention: &retention}); err != nil {
 		t.Fatal(err)
 	}
 	c := mustDial(t, b)
@@ -56,21 +57,21 @@ func TestRebuildCatalog(t *testing.T) {
 	if err := c.Cache("empty").Put(ctx, "k", []byte("cached"), 0); err != nil {
 		t.Fatal(err)
 	}
-	gone, err := b.Catalog().Stream(DefaultName, DefaultName, "deleted")
+	gone, err := b.catalog.Stream(DefaultName, DefaultName, "deleted")
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := b.Catalog().DeleteStream(ctx, DefaultName, DefaultName, "deleted"); err != nil {
+	if err := b.catalog.DeleteStream(ctx, DefaultName, DefaultName, "deleted"); err != nil {
 		t.Fatal(err)
 	}
 	c.Close()
-	if _, err := RebuildCatalog(dir, true); err == nil || !strings.Contains(err.Error(), "in use by another broker") {
+	if _, err := unstable.RebuildCatalog(dir, true); err == nil || !strings.Contains(err.Error(), "in use by another broker") {
 		t.Errorf("beside a broker: %v", err)
 	}
 	if err := b.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := RebuildCatalog(dir, false); err == nil || !strings.Contains(err.Error(), "is intact") {
+	if _, err := unstable.RebuildCatalog(dir, false); err == nil || !strings.Contains(err.Error(), "is intact") {
 		t.Errorf("a whole catalog: %v", err)
 	}
 
@@ -96,7 +97,7 @@ func TestRebuildCatalog(t *testing.T) {
 			t.Errorf("round %d: %q lacks %q", round, err, want)
 		}
 		for _, dryRun := range []bool{true, false} {
-			r, err := RebuildCatalog(dir, dryRun)
+			r, err := unstable.RebuildCatalog(dir, dryRun)
 			if err != nil {
 				t.Fatalf("round %d: %v", round, err)
 			}
@@ -122,15 +123,15 @@ func TestRebuildCatalog(t *testing.T) {
 		}
 
 		b := mustStart(t, config)
-		s, err := b.Catalog().Stream("shop", DefaultName, "orders")
+		s, err := b.catalog.Stream("shop", DefaultName, "orders")
 		if err != nil || s.Settings().Retention != retention || len(s.Shards()) != 3 {
 			t.Fatalf("round %d: %+v, %v", round, s, err)
 		}
-		if _, err := b.Catalog().Stream(DefaultName, DefaultName, "deleted"); err == nil {
+		if _, err := b.catalog.Stream(DefaultName, DefaultName, "deleted"); err == nil {
 			t.Errorf("round %d: the deleted stream is back", round)
 		}
 		c := mustDial(t, b)
-		if _, err := b.Catalog().Caches().Stream(DefaultName, DefaultName, "empty"); err != nil {
+		if _, err := b.catalog.Caches().Stream(DefaultName, DefaultName, "empty"); err != nil {
 			t.Errorf("round %d: %v", round, err)
 		}
 		if state, err := c.StateGet(ctx, "committed", "e", "k"); err != nil || string(state.Value) != "v" {
@@ -149,13 +150,13 @@ func TestRebuildCatalog(t *testing.T) {
 		if err := b.CreateStream(ctx, StreamConfig{Name: name, Durable: true}); err != nil {
 			t.Fatal(err)
 		}
-		made, err := b.Catalog().Stream(DefaultName, DefaultName, name)
+		made, err := b.catalog.Stream(DefaultName, DefaultName, name)
 		if err != nil || made.ID <= newest {
 			t.Errorf("round %d: id %d after %d, %v", round, made.ID, newest, err)
 		}
 		newest = made.ID
-		if len(b.Catalog().OrphanShards) > 0 {
-			t.Errorf("round %d: %+v", round, b.Catalog().OrphanShards)
+		if len(b.catalog.OrphanShards) > 0 {
+			t.Errorf("round %d: %+v", round, b.catalog.OrphanShards)
 		}
 		c.Close()
 		if err := b.Close(); err != nil {

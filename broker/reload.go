@@ -15,6 +15,8 @@ import (
 	"felix/affinity/platform"
 	"felix/broker/api"
 	"felix/broker/internal/groups"
+	"felix/broker/internal/model"
+	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 )
 
@@ -58,8 +60,8 @@ var reloadableFields = func() map[string]string {
 	return fields
 }()
 
-// Reloadable reports whether Broker.Reload can change the named setting without a restart.
-func Reloadable(key string) bool { return reloadableFields[key] != "" }
+// isReloadable reports whether Broker.Reload can change the named setting without a restart.
+func isReloadable(key string) bool { return reloadableFields[key] != "" }
 
 // reloadState holds the results of reloads. Broker.config always keeps the configuration from
 // startup.
@@ -115,7 +117,7 @@ func (b *Broker) CheckReload() (ReloadResult, error) {
 func (b *Broker) Settings() []Setting {
 	settings := append([]Setting{}, b.currentConfig().Source.Settings...)
 	for i := range settings {
-		settings[i].Reloadable = Reloadable(settings[i].Key)
+		settings[i].Reloadable = isReloadable(settings[i].Key)
 	}
 	return settings
 }
@@ -226,8 +228,8 @@ func (b *Broker) applyReload(plan *reloadPlan) {
 	b.listener.SetLimits(b.service.ListenerLimits())
 	b.service.SetQuotas(c.Quotas)
 	for _, host := range b.shardHosts {
-		host.SetLimitsOffCore(c.Log.Retention, c.Groups.HandoverWindow)
-		groups.SetLimitsOffCore(host, c.Groups)
+		host.SetLimitsOffCore(model.Retention(c.Log.Retention), c.Groups.HandoverWindow)
+		groups.SetLimitsOffCore(host, groups.Limits(c.Groups))
 	}
 	if c.Log.Retention != before.Log.Retention {
 		b.catalog.EachStream(func(s *shard.Stream) bool {
@@ -243,8 +245,8 @@ func (b *Broker) applyReload(plan *reloadPlan) {
 
 // currentLimits returns the limits that are in effect, including the default of IngressBytes, which
 // depends on the memory budget.
-func (b *Broker) currentLimits() Limits {
-	l := b.currentConfig().Limits
+func (b *Broker) currentLimits() service.Limits {
+	l := service.Limits(b.currentConfig().Limits)
 	l.IngressBytes = cmp.Or(l.IngressBytes, defaultIngressBytes(b.memoryBudget, l.ConnectionBytes))
 	return l
 }

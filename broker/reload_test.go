@@ -55,7 +55,7 @@ func TestReloadQuotas(t *testing.T) {
 	}
 	config.Quotas.Default.BytesPerSec = 1
 	mustReload(t, b, "tenant_publish_bytes_per_sec")
-	for ctx.Err() == nil && len(b.Stats().Tenants) == 0 {
+	for ctx.Err() == nil && len(b.stats().Tenants) == 0 {
 		brief, cancel := context.WithTimeout(ctx, 100*time.Millisecond)
 		c.Publish(brief, "orders", nil)
 		cancel()

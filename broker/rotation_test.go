@@ -134,7 +134,7 @@ func TestInvitationsAreRecheckedListedAndRevoked(t *testing.T) {
 		return &rbac.Rule{Subject: "key:" + name, Object: "cluster:*", Action: "cluster.manage"}
 	}
 	newOperator := func(name string) string {
-		key := api.FormatKey(DefaultName, name, [32]byte{1})
+		key := rbac.FormatKey(DefaultName, name, [32]byte{1})
 		hash := sha256.Sum256([]byte(key))
 		change(rbac.Change{Key: &rbac.APIKey{Name: name, Hash: hash[:]}})
 		change(rbac.Change{Rule: mayInvite(name)})

@@ -4,77 +4,35 @@ import (
 	"io"
 	"slices"
 
+	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/internal/datadir"
+	"felix/broker/internal/catalog"
 	"felix/broker/internal/monitor"
-	"felix/broker/internal/service"
-	"felix/netio"
+	"felix/broker/unstable"
 )
 
-// Stats is a snapshot of a broker's main counters. The fields are read one after another, so they
-// may be slightly inconsistent with each other. Broker.WriteMetrics reports many more values.
-type Stats struct {
-	ServerStats
+// unstableHandle lets Broker embed the handle without exporting a field.
+type unstableHandle = unstable.Handle
 
-	FramesSealed  uint64 // event frames built from appended batches
-	Encodes       uint64 // event frames encoded, including partial frames for new subscriptions
-	EventsQueued  uint64 // records queued for subscribers, counted once per subscription
-	EventsDropped uint64 // records dropped for slow subscribers
-	Lagged        uint64 // subscriptions to durable streams that were ended instead of dropping records
-	HeldBytes     int64  // memory used by event frames
-	RingBytes     int64  // part of HeldBytes that is in replay rings
-
-	Lanes []LaneStats // the write-ahead logs on this broker
+// newUnstableHandle returns the handle through which package unstable reads b.
+func (b *Broker) newUnstableHandle() unstable.Handle {
+	return unstable.NewHandle(unstable.Internals{
+		Catalog:            func() *catalog.Catalog { return b.catalog },
+		Stats:              b.stats,
+		SubscriptionStates: func() map[string]int64 { return b.flx.SubscriptionStates() },
+		Summary: func() unstable.Summary {
+			return unstable.Summary{
+				Auth:        b.authSummary(),
+				Certificate: b.credentials.cert.Load().summary,
+				Durability:  b.durabilitySummary(),
+			}
+		},
+	})
 }
 
-// ServerStats counts connections, client streams and publishes. The int64 fields are gauges, and the
-// uint64 fields are counters that only increase.
-type ServerStats struct {
-	Connections, Unauthenticated, Streams, Subscriptions int64
-	IngressBytes, SlotsInUse, SlotsWaiting               int64
-
-	ConnectionsAccepted     uint64
-	ConnectionsPerCore      []uint64 // accepted connections, by core
-	RejectedTotalLimit      uint64   // connections rejected by Limits.Connections
-	RejectedPerIPLimit      uint64   // connections rejected by Limits.ConnectionsPerIP
-	RejectedUnauthenticated uint64   // connections rejected by a limit on unauthenticated connections
-	EvictedUnauthenticated  uint64   // unauthenticated connections closed in favour of newer connections
-	RetriesSent             uint64   // QUIC Retry packets
-	AuthTimeouts            uint64
-
-	PublishFrames, PublishRecords, PublishBytes uint64 // appended to a shard
-	PublishDuplicates                           uint64 // records dropped because of their message IDs
-
-	PublishAcked    uint64 // frames that were acknowledged as successful
-	PublishRejected uint64 // frames that got an error response
-	PublishDropped  uint64 // fire-and-forget frames that were not appended
-	PublishShed     uint64 // the part of PublishDropped caused by Limits.ShedUnacked
-
-	MalformedFrames, UnknownFlags, OversizedFrames, SlowFrames uint64
-	WaitersAdmitted, SlotsFreedWhileWaiting                    uint64
-
-	Subscribes         uint64
-	StreamsAbandoned   uint64 // streams with requests still in flight Limits.AckWait after Close
-	SubscriberStalls   uint64 // subscriptions that the watchdog found stalled
-	RequestsRejected   uint64 // requests rejected by Limits.RequestsPerSecond
-	LogLinesSuppressed uint64 // log lines suppressed by Limits.LogLinesPerMinute
-
-	Memory  netio.MemoryStats
-	Tenants []TenantStats // tenants with a nonzero counter, sorted by name
-}
-
-type (
-	// TenantStats holds the counters of a tenant in ServerStats.
-	TenantStats = service.TenantStats
-	// LaneStats holds the statistics of a lane, which is a write-ahead log that many shards share.
-	LaneStats = datadir.LaneStats
-	// A Problem is a current fault of a broker or its cluster. docs/problems.md lists the kinds.
-	Problem = health.Problem
-)
-
-// Stats returns a snapshot of the broker's counters.
-func (b *Broker) Stats() Stats {
-	s := Stats{
+// stats returns a snapshot of the broker's counters.
+func (b *Broker) stats() unstable.Stats {
+	s := unstable.Stats{
 		ServerStats: b.serverStats(),
 		HeldBytes:   b.slabs.InUseBytes(),
 		RingBytes:   b.slabs.RingBytes(),
@@ -92,9 +50,9 @@ func (b *Broker) Stats() Stats {
 }
 
 // serverStats combines the statistics of the listener, the service and the FLX1 server.
-func (b *Broker) serverStats() ServerStats {
+func (b *Broker) serverStats() unstable.ServerStats {
 	conns, publishes, flx := b.listener.Stats(), b.service.Stats(), b.flx.Stats()
-	s := ServerStats{
+	s := unstable.ServerStats{
 		Connections:             conns.Clients,
 		Unauthenticated:         conns.Unauthenticated,
 		ConnectionsPerCore:      conns.AcceptedPerCore,
@@ -137,14 +95,13 @@ func (b *Broker) serverStats() ServerStats {
 	return s
 }
 
-// SubscriptionStates returns the number of open subscriptions in each of the states joining, live,
-// catching_up, blocked, blocked_by_peer and ended.
-func (b *Broker) SubscriptionStates() map[string]int64 { return b.flx.SubscriptionStates() }
-
 // WriteMetrics writes the metrics of the broker and its process in the Prometheus text format;
 // docs/metrics.md lists them. It blocks for a few seconds at most if a core or a disk hangs. Names
 // that other FLX1 brokers also export have the same meaning there.
 func (b *Broker) WriteMetrics(w io.Writer) { b.monitor.WriteMetrics(w) }
+
+// A Problem is a current fault of a broker or its cluster. docs/problems.md lists the kinds.
+type Problem = api.Problem
 
 // Problems returns the current problems of the whole cluster, the most urgent first. It does not
 // block, and the result is up to 2 s old.

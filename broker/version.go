@@ -6,13 +6,14 @@ import (
 	"sync"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/unstable"
 )
 
 // release is the felix version. cmd/release overrides it with a linker flag.
 var release = "0.1.0"
 
 // thisBuild holds the cluster versions of this program.
-var thisBuild = catalog.ThisBuild()
+var thisBuild = unstable.Build()
 
 // Version returns the felix version, the commit if the build recorded it, and the Go version.
 func Version() string { return version() }

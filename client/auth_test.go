@@ -14,9 +14,9 @@ import (
 	"time"
 
 	"felix/broker"
-	"felix/broker/api"
 	"felix/broker/brokertest"
 	"felix/broker/rbac"
+	"felix/broker/unstable"
 	"felix/netio/memnet"
 )
 
@@ -35,7 +35,7 @@ func withTokens(t *testing.T, config broker.Config, test func(*testing.T, authBr
 			b, err := brokertest.Start(within(t), config)
 			check(t, err)
 			t.Cleanup(func() { b.Close() })
-			_, _, err = b.Catalog().CreateTenant(within(t), "acme", "")
+			_, _, err = unstable.Catalog(b).CreateTenant(within(t), "acme", "")
 			check(t, err)
 			test(t, authBroker{b, t, transport})
 		})
@@ -44,14 +44,14 @@ func withTokens(t *testing.T, config broker.Config, test func(*testing.T, authBr
 
 func (b authBroker) change(c rbac.Change) {
 	b.t.Helper()
-	_, err := b.Catalog().ChangeAccess(within(b.t), rbac.Identity{Root: true}, "acme", c)
+	_, err := unstable.Catalog(b).ChangeAccess(within(b.t), rbac.Identity{Root: true}, "acme", c)
 	check(b.t, err)
 }
 
 // key creates an API key with a role, or rotates its secret. After a rotation only the previous
 // secret remains valid too.
 func (b authBroker) key(name, role string) string {
-	text := api.FormatKey("acme", name, sha256.Sum256([]byte(rand.Text())))
+	text := rbac.FormatKey("acme", name, sha256.Sum256([]byte(rand.Text())))
 	hash := sha256.Sum256([]byte(text))
 	b.change(rbac.Change{Key: &rbac.APIKey{Name: name, Hash: hash[:], PreviousExpiresUnix: time.Now().Add(time.Hour).Unix()}})
 	b.change(rbac.Change{RoleBinding: &rbac.RoleBinding{User: "key:" + name, Role: "role:" + role}})
@@ -147,7 +147,7 @@ func TestAsAuthenticatesEachUser(t *testing.T) {
 			t.Errorf("a user without a token: %v", err)
 		}
 		publish(gateway, nil)
-		before := b.Stats().Connections
+		before := unstable.ReadStats(b).Connections
 		ann, bob := as("ann", "publisher"), as("bob", "subscriber")
 		publish(ann, nil)
 		publish(bob, ErrForbidden)
@@ -156,7 +156,7 @@ func TestAsAuthenticatesEachUser(t *testing.T) {
 		if r := page.Records; len(r) != 2 || r[0].Publisher != "cert:gateway" || r[1].Publisher != "key:ann" {
 			t.Errorf("%+v", r)
 		}
-		if now := b.Stats().Connections; b.over == QUIC && now != before {
+		if now := unstable.ReadStats(b).Connections; b.over == QUIC && now != before {
 			t.Errorf("%d connections, and %d before", now, before)
 		}
 		check(t, bob.Close())

@@ -12,6 +12,7 @@ import (
 
 	"felix/broker"
 	"felix/broker/brokertest"
+	"felix/broker/unstable"
 	"felix/client"
 	"felix/client/clienttest"
 	"felix/netio/memnet"
@@ -120,7 +121,7 @@ func testBrokerDeliversEverythingOnce(t *testing.T, transport client.Option) {
 					}
 					last[key]++
 				}
-				stats := b.Stats()
+				stats := unstable.ReadStats(b)
 				if stats.PublishRecords != keys*each {
 					t.Fatalf("the broker counts %d records, %d were acknowledged", stats.PublishRecords, keys*each)
 				}
@@ -233,7 +234,7 @@ func TestBatchedRecordsKeepOrder(t *testing.T) {
 			if n := int(unacked.Load()); n == 0 || len(placed) != total-n {
 				t.Errorf("%d publishes have an ack, want %d without %d", len(placed), total, n)
 			}
-			stats := b.Stats()
+			stats := unstable.ReadStats(b)
 			if stats.PublishRecords != total {
 				t.Errorf("the broker counts %d records, %d were published", stats.PublishRecords, total)
 			}
@@ -258,13 +259,13 @@ func TestBrokerHasReadUnackedAfterFlush(t *testing.T) {
 		p.PublishAsync(ctx, data, nil, client.Key(fmt.Sprint(i%100)))
 		if i == n/2 {
 			check(t, p.Flush(ctx))
-			if got := b.Stats().PublishRecords; got != n/2+1 {
+			if got := unstable.ReadStats(b).PublishRecords; got != n/2+1 {
 				t.Fatalf("%d of %d records after Flush", got, n/2+1)
 			}
 		}
 	}
 	check(t, c.Close())
-	if got := b.Stats().PublishRecords; got != n {
+	if got := unstable.ReadStats(b).PublishRecords; got != n {
 		t.Fatalf("%d of %d records after Close", got, n)
 	}
 }
@@ -335,11 +336,11 @@ func testCreateAndDeleteStream(t *testing.T, transport client.Option) {
 		for range 2 {
 			check(t, c.CreateStream(ctx, name, tt.options))
 		}
-		s, err := b.Catalog().Stream(broker.DefaultName, "new", name)
+		s, err := unstable.Catalog(b).Stream(broker.DefaultName, "new", name)
 		check(t, err)
 		got := s.Config
 		if got.Shards != tt.want.Shards || got.Durable != tt.want.Durable || got.OnSlow != tt.want.OnSlow ||
-			got.Retention != tt.want.Retention {
+			broker.Retention(got.Retention) != tt.want.Retention {
 			t.Errorf("%+v became %+v", tt.options, got)
 		}
 	}

@@ -23,6 +23,7 @@ import (
 
 	"felix/broker"
 	"felix/broker/brokertest"
+	"felix/broker/unstable"
 	"felix/netio/memnet"
 	"felix/netio/sockets"
 	"felix/netio/wire"
@@ -247,7 +248,7 @@ func TestTunnelNeverReachesTheBrokerAtAnAdvertisedAddress(t *testing.T) {
 			publishOne(t, c, "orders")
 			_, err = sub.Next(within(t))
 			check(t, err)
-			if n := local.Stats().PublishRecords; n != 0 {
+			if n := unstable.ReadStats(local).PublishRecords; n != 0 {
 				t.Errorf("the local broker has received %d records", n)
 			}
 		})
@@ -348,11 +349,11 @@ func testBrokerClosesTheConnectionsOfASilentClient(t *testing.T) {
 	check(t, err)
 	p.freezeForever()
 	memnet.Advance(time.Second - time.Millisecond)
-	if b.Stats().Subscriptions != 1 {
+	if unstable.ReadStats(b).Subscriptions != 1 {
 		t.Error("the subscription was released before the heartbeat timeout")
 	}
 	memnet.Advance(time.Second/4 + time.Millisecond)
-	if b.Stats().Subscriptions != 0 {
+	if unstable.ReadStats(b).Subscriptions != 0 {
 		t.Error("the subscription has outlived the heartbeat timeout by more than a quarter")
 	}
 }

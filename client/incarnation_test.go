@@ -12,6 +12,7 @@ import (
 
 	"felix/broker"
 	"felix/broker/brokertest"
+	"felix/broker/unstable"
 	"felix/client"
 	"felix/client/clienttest"
 	"felix/netio/memnet"
@@ -103,8 +104,8 @@ func (s *testDeployment) replaceDataDir(prepare func(dir string)) {
 
 func deleteBoth(s *testDeployment) {
 	const name = broker.DefaultName
-	check(s.t, s.broker.Catalog().DeleteStream(within(s.t), name, name, "orders"))
-	check(s.t, s.broker.Catalog().Caches().DeleteStream(within(s.t), name, name, "locks"))
+	check(s.t, unstable.Catalog(s.broker).DeleteStream(within(s.t), name, name, "orders"))
+	check(s.t, unstable.Catalog(s.broker).Caches().DeleteStream(within(s.t), name, name, "locks"))
 }
 
 var resets = []reset{
@@ -116,10 +117,10 @@ var resets = []reset{
 		s.start("")
 	}},
 	{name: "delete namespace", online: func(s *testDeployment) {
-		check(s.t, s.broker.Catalog().DeleteNamespace(within(s.t), broker.DefaultName, broker.DefaultName))
+		check(s.t, unstable.Catalog(s.broker).DeleteNamespace(within(s.t), broker.DefaultName, broker.DefaultName))
 	}},
 	{name: "delete tenant", online: func(s *testDeployment) {
-		check(s.t, s.broker.Catalog().DeleteTenant(within(s.t), broker.DefaultName))
+		check(s.t, unstable.Catalog(s.broker).DeleteTenant(within(s.t), broker.DefaultName))
 	}},
 	{name: "restart in memory", inMemory: true},
 	{name: "restore", reusesOffsets: true, offline: func(s *testDeployment) {

@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker"
+	"felix/broker/unstable"
 	"felix/client"
 	"felix/client/clienttest"
 )
@@ -58,9 +58,10 @@ func TestMissingKeyFailsOnlyItsOwnPublish(t *testing.T) {
 			ctx, c := t.Context(), b.Client()
 			must(nil, c.CreateStream(ctx, stream, client.StreamOptions{Compact: stream != "stale-route"}))
 			must(c.Publish(ctx, stream, nil, client.Key("")))
-			must(b.Catalog().PatchStream(ctx, "default", "default", stream,
-				broker.StreamPatch{Update: func(s *broker.StreamSettings) error {
-					s.Compaction = broker.Compaction{Policy: "compact", MinLag: time.Hour}
+			must(unstable.Catalog(b).PatchStream(ctx, "default", "default", stream,
+				unstable.StreamPatch{Update: func(s *unstable.StreamSettings) error {
+					s.Compaction.Policy = "compact"
+					s.Compaction.MinLag = time.Hour
 					return nil
 				}}))
 			p, err := c.Publisher(stream, option)

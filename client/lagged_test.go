@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"felix/broker"
+	"felix/broker/unstable"
 	"felix/client"
 	"felix/client/clienttest"
 )
@@ -25,7 +26,7 @@ func lag(t *testing.T, b *clienttest.Broker, transport client.Option) (sub *clie
 	p, err := b.Client().Publisher("orders")
 	check(t, err)
 	data := make([]byte, 64<<10)
-	for b.Stats().Lagged == 0 {
+	for unstable.ReadStats(b).Lagged == 0 {
 		for range 32 {
 			p.PublishAsync(ctx, data, nil)
 			n++
@@ -57,7 +58,7 @@ func testLaggedSubscriptionMissesNothing(t *testing.T, transport client.Option) 
 			t.Fatalf("offset %d where %d comes next", m.Offset, next)
 		}
 	}
-	if s := b.Stats(); s.EventsDropped != 0 {
+	if s := unstable.ReadStats(b); s.EventsDropped != 0 {
 		t.Errorf("%d records dropped", s.EventsDropped)
 	}
 }
@@ -72,8 +73,9 @@ func testLaggedSubscriptionReportsRetentionGap(t *testing.T, transport client.Op
 	sub, n := lag(t, b, transport)
 	ctx := within(t)
 	prober := b.Client()
-	retention := broker.Retention{MaxSizeBytes: 1 << 20}
-	_, err := b.Catalog().PatchStream(ctx, broker.DefaultName, broker.DefaultName, "orders", broker.StreamPatch{Retention: &retention})
+	retention := unstable.Retention{MaxSizeBytes: 1 << 20}
+	_, err := unstable.Catalog(b).PatchStream(ctx, broker.DefaultName, broker.DefaultName, "orders",
+		unstable.StreamPatch{Retention: &retention})
 	check(t, err)
 	for tooOld := false; !tooOld; { // retention runs once a second
 		probe, err := prober.Subscribe(ctx, "orders", client.FromOffset(n-lagTail/2))

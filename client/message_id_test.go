@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/unstable"
 	"felix/client"
 	"felix/client/clienttest"
 )
@@ -53,7 +54,7 @@ func TestMessageIDs(t *testing.T) {
 			t.Errorf("ID %d: %+v is at %+v", id, r, ack)
 		}
 	}
-	if stats := b.Stats(); stats.PublishRecords != 150 || stats.PublishDuplicates == 0 {
+	if stats := unstable.ReadStats(b); stats.PublishRecords != 150 || stats.PublishDuplicates == 0 {
 		t.Errorf("%d records and %d duplicates", stats.PublishRecords, stats.PublishDuplicates)
 	}
 

@@ -3,8 +3,13 @@ package api
 import (
 	"encoding/json"
 	"time"
+)
 
-	"felix/broker/rbac"
+// Audiences of a felix token. A token is valid only for the audience that it was issued for. API keys,
+// client certificates and identity providers' tokens are valid for both.
+const (
+	AudienceBroker       = "felix-broker"       // publishing and consuming over FLX1
+	AudienceControlPlane = "felix-controlplane" // the REST API
 )
 
 // A Key describes an API key. It is the response of /v1/tenants/{tenant}/keys.
@@ -64,10 +69,10 @@ type RotateSecretRequest struct {
 // Permissions restrict the new token to a subset of the caller's permissions. An empty, non-nil
 // Permissions requests a connection-only token, with which a gateway can connect but do nothing else.
 type ExchangeRequest struct {
-	Actions     []string          `json:"requested,omitzero"` // actions, such as "stream.publish"
-	Resources   []string          `json:"resources,omitzero"` // objects, such as "stream:acme/default/orders"
-	Permissions []rbac.Permission `json:"permissions,omitzero"`
-	Audience    string            `json:"audience,omitempty"` // the default is [AudienceBroker]
+	Actions     []string     `json:"requested,omitzero"` // actions, such as "stream.publish"
+	Resources   []string     `json:"resources,omitzero"` // objects, such as "stream:acme/default/orders"
+	Permissions []Permission `json:"permissions,omitzero"`
+	Audience    string       `json:"audience,omitempty"` // the default is [AudienceBroker]
 }
 
 // A RefreshRequest exchanges a refresh token for new [Tokens] (POST /v1/tenants/{tenant}/token/refresh).
@@ -98,9 +103,9 @@ type Caller struct {
 	// ExpiresAt is when the caller's credential expires. It is zero if it never expires.
 	ExpiresAt time.Time `json:"expires_at,omitzero"`
 	// LimitedTo lists the permissions to which the token is restricted. It is nil if it is unrestricted.
-	LimitedTo []rbac.Permission `json:"limited_to,omitzero"`
+	LimitedTo []Permission `json:"limited_to,omitzero"`
 	// Rules are the rules that apply to the caller, directly or through a group or role.
-	Rules []rbac.Rule `json:"rules"`
+	Rules []Rule `json:"rules"`
 }
 
 // An AccessCheck explains whether a subject may perform an action on an object. It is the response of
@@ -108,7 +113,7 @@ type Caller struct {
 type AccessCheck struct {
 	Allowed bool `json:"allowed"`
 	// Rule is the rule that allows the action or, if it is not allowed, a rule that would allow it.
-	Rule rbac.Rule `json:"rule"`
+	Rule Rule `json:"rule"`
 	// DeniedSubject is the principal or group that is on the tenant's denylist, which overrides every rule.
 	DeniedSubject string `json:"denied,omitempty"`
 	// LocallyDeniedSubject is the principal or group that is on the responding broker's local denylist. Other

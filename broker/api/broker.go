@@ -3,8 +3,6 @@ package api
 import (
 	"fmt"
 	"time"
-
-	"felix/broker/health"
 )
 
 // Readiness is the response of GET /ready. The HTTP status is 503 if Ready is false.
@@ -14,7 +12,7 @@ type Readiness struct {
 	// contain file names and addresses.
 	Reasons []string `json:"reasons"`
 	// Problems lists the cluster's current problems, as far as the caller may see them.
-	Problems []health.Problem `json:"problems"`
+	Problems []Problem `json:"problems"`
 	// Startup is set only while the broker is starting.
 	Startup *StartupProgress `json:"startup,omitempty"`
 }
@@ -101,7 +99,7 @@ type SettingChange struct {
 
 // A ProblemKind documents one problem code. It is an item of GET /v1/problem-kinds.
 type ProblemKind struct {
-	Code     health.Code `json:"code"`
+	Code     ProblemCode `json:"code"`
 	Title    string      `json:"title"`
 	HelpPage string      `json:"page"` // help page in Markdown
 }
@@ -111,7 +109,3 @@ type ProblemKind struct {
 type UDPProbe struct {
 	Reachable bool `json:"reachable"`
 }
-
-// StallDumpFiles returns the names of the diagnostic files that felixd saves when a watchdog detects a
-// stall. GET /debug/stall?file=NAME returns one of the files.
-func StallDumpFiles() []string { return []string{"goroutines.txt", "log", "trace"} }

@@ -9,7 +9,6 @@ import (
 	"net/http/httptest"
 	"net/url"
 	"slices"
-	"strings"
 	"testing"
 
 	"felix/broker/api"
@@ -93,19 +92,6 @@ func TestUnreadyBrokerIsNotAnError(t *testing.T) {
 	c := newClient(t, respond(http.StatusServiceUnavailable, `{"ready":false,"reasons":["draining"]}`))
 	if got, err := c.Readiness(t.Context()); err != nil || got.Ready || len(got.Reasons) != 1 {
 		t.Errorf("got %+v, %v", got, err)
-	}
-}
-
-func TestKeyRoundTrip(t *testing.T) {
-	key := api.FormatKey("acme", "ci_job", [32]byte{1})
-	tenant, name, _, err := api.ParseKey(key)
-	if tenant != "acme" || name != "ci_job" || err != nil || api.TenantOf(key) != "acme" {
-		t.Errorf("got %q, %q, %v", tenant, name, err)
-	}
-	for _, wrong := range []string{"", key[:len(key)-1], strings.Replace(key, "acme", "acmf", 1)} {
-		if _, _, _, err := api.ParseKey(wrong); err != api.ErrMalformedKey || api.TenantOf(wrong) != "" {
-			t.Errorf("%q: got %v, want ErrMalformedKey and no tenant", wrong, err)
-		}
 	}
 }
 

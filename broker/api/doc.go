@@ -24,6 +24,6 @@
 // In a request type, a nil pointer leaves the field out. The broker then uses the default for a new
 // object and keeps the current value for an existing object.
 //
-// The types for roles, rules and identity providers are in package rbac. The types for status and
-// history are in package health.
+// A few routes, such as those for identity providers, status and history, have no types in this package.
+// Their JSON is stable too. Decode it into a struct with the fields that your program needs.
 package api

@@ -5,26 +5,35 @@ package api
 // A Node describes a broker. It is the response of POST /v1/nodes/{node}/drain and
 // POST /v1/nodes/{node}/deregister.
 type Node struct {
-	NodeID string `json:"node_id"`
-	Spec   struct {
-		ClientAddr string `json:"client_addr"`
-		Zone       string `json:"zone,omitempty"`
-		Region     string `json:"region"`
-	} `json:"spec"`
-	Status struct {
-		// Lifecycle is a value of [NodeReport.State], "down" or "removed".
-		Lifecycle string `json:"lifecycle"`
-	} `json:"status"`
+	NodeID string     `json:"node_id"`
+	Spec   NodeSpec   `json:"spec"`
+	Status NodeStatus `json:"status"`
 }
 
 // A NodeView describes a broker and whether it can be assigned shards. It is the response of
 // GET /v1/nodes.
 type NodeView struct {
-	Node      Node `json:"node"`
-	Placement struct {
-		Eligible           bool  `json:"eligible"`         // the node is active and reachable
-		HeartbeatAgeMillis int64 `json:"heartbeat_age_ms"` // zero while the node is reachable
-	} `json:"placement"`
+	Node      Node          `json:"node"`
+	Placement NodePlacement `json:"placement"`
+}
+
+// A NodeSpec holds the address and location of a [Node].
+type NodeSpec struct {
+	ClientAddr string `json:"client_addr"`
+	Zone       string `json:"zone,omitempty"`
+	Region     string `json:"region"`
+}
+
+// A NodeStatus holds the state of a [Node].
+type NodeStatus struct {
+	// Lifecycle is a value of [NodeReport.State], "down" or "removed".
+	Lifecycle string `json:"lifecycle"`
+}
+
+// A NodePlacement reports whether a [Node] can be assigned shards.
+type NodePlacement struct {
+	Eligible           bool  `json:"eligible"`         // the node is active and reachable
+	HeartbeatAgeMillis int64 `json:"heartbeat_age_ms"` // zero while the node is reachable
 }
 
 // An Assignment lists the leader and the replicas of a shard. It is an item of

@@ -2,8 +2,6 @@ package api
 
 import (
 	"time"
-
-	"felix/broker/health"
 )
 
 // A Stream describes the settings and contents of a stream. It is the response of
@@ -189,5 +187,5 @@ type Subscription struct {
 	// Name is the name that the client gave itself, or else its principal and host.
 	Name string `json:"name"`
 	// Lag is the age of the record at Position.
-	Lag health.Seconds `json:"lag_seconds"`
+	Lag Seconds `json:"lag_seconds"`
 }

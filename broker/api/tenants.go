@@ -1,7 +1,5 @@
 package api
 
-import "felix/broker/rbac"
-
 // A Tenant owns namespaces and has its own credentials, permissions and quota. It is the request and
 // response body of /v1/tenants.
 type Tenant struct {
@@ -17,16 +15,16 @@ type Namespace struct {
 }
 
 // A Quota describes a tenant's resource limits and its current usage. A limit that is zero or
-// omitted means unlimited. It is the response of /v1/tenants/{tenant}/quota; a PUT there takes an [rbac.Quota].
+// omitted means unlimited. It is the response of /v1/tenants/{tenant}/quota; a PUT there takes a [QuotaLimits].
 type Quota struct {
 	TenantID string `json:"tenant_id"`
-	rbac.Quota
+	QuotaLimits
 	// Sources holds the origin of each limit, keyed by the limit's name: "default", "configured" (the
 	// setting tenant_publish_quotas), "set" (a PUT request), or "fair_share" (the free disk space).
 	Sources map[string]string `json:"sources"`
 	// Set is the quota of the last PUT request. To change one limit, change it here and PUT the result.
-	Set  rbac.Quota `json:"set"`
-	Used Usage      `json:"used"`
+	Set  QuotaLimits `json:"set"`
+	Used Usage       `json:"used"`
 }
 
 // Usage is a tenant's current use of the resources that a [Quota] limits.

@@ -280,7 +280,7 @@ func TestCausesAreListedBeforeEffects(t *testing.T) {
 
 func TestNamesAreQuotedAndSanitized(t *testing.T) {
 	const name = "a'; echo $(id) \"`x`\" <b>"
-	out, err := exec.Command("sh", "-c", `felix() { printf %s "$2"; }; `+orders.FormatCLICommand("x", "", name)).Output()
+	out, err := exec.Command("sh", "-c", `felix() { printf %s "$2"; }; `+orders.formatCLICommand("x", "", name)).Output()
 	if string(out) != name {
 		t.Errorf("the shell received %q (%v)", out, err)
 	}

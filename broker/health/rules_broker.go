@@ -262,7 +262,7 @@ func checkClientRejected(c *ruleEvaluation, b *Broker) {
 			Description:      fmt.Sprintf("%s was rejected %s times in a minute", r.Client, formatNumber(r.Count)),
 			Impact:           "Its requests fail: " + r.Reason + ".",
 			Advice:           "Give the client a valid key, or stop it. The command lists the keys and their expiry.",
-			SuggestedCommand: tenant.FormatCLICommand("key ls", ""),
+			SuggestedCommand: tenant.formatCLICommand("key ls", ""),
 		}
 		if !strings.Contains(r.Client, r.Principal) {
 			p.Description += ", as " + r.Principal
@@ -275,7 +275,7 @@ func checkClientRejected(c *ruleEvaluation, b *Broker) {
 			p.SuggestedCommand = "felix audit --all"
 		} else if r.Action != "" {
 			p.Advice = "If the client should have the permission, this command shows how to grant it."
-			p.SuggestedCommand = tenant.FormatCLICommand("access why", "", r.Principal, r.Action, r.Object)
+			p.SuggestedCommand = tenant.formatCLICommand("access why", "", r.Principal, r.Action, r.Object)
 		}
 		c.raise(p)
 	}

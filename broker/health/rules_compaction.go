@@ -56,7 +56,7 @@ func checkCompactionStalled(c *ruleEvaluation) {
 			p.Description = fmt.Sprintf("compaction of %s keeps failing", s.StreamName)
 			p.Evidence = append(p.Evidence, stall.Error)
 			p.Advice = "Fix the cause of the error in the details. The broker retries every minute. To retry now, run:"
-			p.SuggestedCommand = s.FormatCLICommand("storage compact", "", s.Stream)
+			p.SuggestedCommand = s.formatCLICommand("storage compact", "", s.Stream)
 		case StallPaused:
 			p.Description = fmt.Sprintf("compaction of %s waits for a backup or a move", s.StreamName)
 			p.Advice = "Let the copy finish, or stop it. `felix cluster lanes` shows the replicas. To list the moves, run:"
@@ -65,7 +65,7 @@ func checkCompactionStalled(c *ruleEvaluation) {
 			p.Description = fmt.Sprintf("compaction of %s is too slow for its maximum lag", s.StreamName)
 			p.Advice = "Raise cleaner_bytes_per_sec or cleaner_memory_bytes on " + stall.Broker +
 				", or raise the stream's maximum compaction lag."
-			p.SuggestedCommand = s.FormatCLICommand("stream info", "", s.Stream)
+			p.SuggestedCommand = s.formatCLICommand("stream info", "", s.Stream)
 		}
 		c.raise(p)
 	}
@@ -75,5 +75,5 @@ func checkCompactionStalled(c *ruleEvaluation) {
 func (p *Problem) adviseCompaction(u StreamUsage) {
 	p.Advice = fmt.Sprintf("Enlarge the disk, or delete keys of %s with tombstones. It is compacted by key, so its "+
 		"oldest records may be current values. To remove its superseded records now, run:", u)
-	p.SuggestedCommand = u.FormatCLICommand("storage compact", "", u.Stream)
+	p.SuggestedCommand = u.formatCLICommand("storage compact", "", u.Stream)
 }

@@ -122,14 +122,14 @@ func checkDiskFull(c *ruleEvaluation, b *Broker) {
 func (c *ruleEvaluation) adviseTrim(p *Problem, u StreamUsage) {
 	if u.OldestRecordAge <= u.NewestRecordAge { // the first record is unreadable or is the only record
 		p.Advice = "Enlarge the disk, or trim this stream."
-		p.SuggestedCommand = u.FormatCLICommand("stream info", "", u.Stream)
+		p.SuggestedCommand = u.formatCLICommand("stream info", "", u.Stream)
 		return
 	}
 	p.Advice = fmt.Sprintf("Enlarge the disk, or permanently delete the older half of the time range of %s, "+
 		"which may be most of its records. Then set a retention limit on it.", u)
 	// Use an absolute time. A relative age would delete more the later the command is run.
 	before := c.timeAgo((u.OldestRecordAge + u.NewestRecordAge) / 2).UTC().Format("2006-01-02T15:04:05.0Z")
-	p.SuggestedCommand = u.FormatCLICommand("stream trim", " --before "+before, u.Stream)
+	p.SuggestedCommand = u.formatCLICommand("stream trim", " --before "+before, u.Stream)
 }
 
 // adviseFindOtherFiles sets the problem's advice and command. They tell the operator to look for
@@ -266,7 +266,7 @@ func checkDiskFilling(c *ruleEvaluation, b *Broker) {
 func (c *ruleEvaluation) adviseRetention(p *Problem, d *Disk, u StreamUsage) {
 	maxAge := Seconds(float64(u.Bytes)/u.GrowthBytesPerSec + float64(d.availableBytes())/2/d.GrowthBytesPerSec)
 	p.Advice = fmt.Sprintf("Enlarge the disk, or delete records of %s once they are older than %s.", u, maxAge.formatAsFlag())
-	p.SuggestedCommand = u.FormatCLICommand("stream set", " --retention "+maxAge.formatAsFlag(), u.Stream)
+	p.SuggestedCommand = u.formatCLICommand("stream set", " --retention "+maxAge.formatAsFlag(), u.Stream)
 
 	// After a quiet year, an age limit that suits a burst would delete that year immediately.
 	// Unless all records are known to be recent, suggest a size limit instead.
@@ -279,7 +279,7 @@ func (c *ruleEvaluation) adviseRetention(p *Problem, d *Disk, u StreamUsage) {
 		mib := shardBytes>>20 + 1
 		p.Advice = fmt.Sprintf("Enlarge the disk, or delete the oldest records of %s once a shard exceeds %s.",
 			u, formatBytes(mib<<20))
-		p.SuggestedCommand = u.FormatCLICommand("stream set", fmt.Sprintf(" --retention-bytes %dMiB", mib), u.Stream)
+		p.SuggestedCommand = u.formatCLICommand("stream set", fmt.Sprintf(" --retention-bytes %dMiB", mib), u.Stream)
 	}
 
 	isLagging := func(s Stream) bool { return s.StreamName == u.StreamName && s.Lag >= minute }

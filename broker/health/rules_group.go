@@ -38,7 +38,7 @@ func (s *Subscriber) newLossProblem() Problem {
 	p.Severity = SeverityActNow
 	p.Impact = "Retention, a trim or corruption removed these records. They may include delayed records."
 	p.Advice = "Publish the records again, and make the retention longer than the group's lag and the longest delay."
-	p.SuggestedCommand = s.FormatCLICommand("stream info", "", s.Stream)
+	p.SuggestedCommand = s.formatCLICommand("stream info", "", s.Stream)
 	return p
 }
 
@@ -52,8 +52,8 @@ func checkKeyBlocked(c *ruleEvaluation, s *Subscriber) {
 	}
 	p.Impact = "No later record of these keys is delivered until their dead letters are redriven or discarded."
 	p.Advice = "Fix the worker, then run `" +
-		s.FormatCLICommand("group dead-letters redrive", " --all", s.Stream, s.DisplayName) + "`."
-	p.SuggestedCommand = s.FormatCLICommand("group dead-letters ls", "", s.Stream, s.DisplayName)
+		s.formatCLICommand("group dead-letters redrive", " --all", s.Stream, s.DisplayName) + "`."
+	p.SuggestedCommand = s.formatCLICommand("group dead-letters ls", "", s.Stream, s.DisplayName)
 	c.raise(p)
 }
 
@@ -65,6 +65,6 @@ func checkBacklogFull(c *ruleEvaluation, s *Subscriber) {
 	p.Impact = fmt.Sprintf("It has %s and %s blocked by key. Later records wait, even if they are due.",
 		formatCount(s.Delayed, "delayed record"), formatCount(s.KeyBlocked, "record"))
 	p.Advice = "Unblock the keys, or move the delayed records to a stream of their own."
-	p.SuggestedCommand = s.FormatCLICommand("group describe", "", s.Stream, s.DisplayName)
+	p.SuggestedCommand = s.formatCLICommand("group describe", "", s.Stream, s.DisplayName)
 	c.raise(p)
 }

@@ -72,7 +72,7 @@ func checkQuotaExceeded(c *ruleEvaluation, b *Broker) {
 			Impact: fmt.Sprintf("%s of its requests per second were delayed or rejected. %s",
 				formatNumber(q.ThrottledRequestsPerSec), q.effectOnOthers()),
 			Advice:           "The command shows its usage and limits. " + text.remedy,
-			SuggestedCommand: StreamName{Tenant: "default"}.FormatCLICommand("tenant quota", "", q.Tenant),
+			SuggestedCommand: StreamName{Tenant: "default"}.formatCLICommand("tenant quota", "", q.Tenant),
 		}
 		if q.Limit > 0 {
 			p.Evidence = []string{fmt.Sprintf("the quota %s is %d", q.Quota, q.Limit)}

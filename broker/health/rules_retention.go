@@ -47,7 +47,7 @@ func checkRetentionPinned(c *ruleEvaluation) {
 			StreamName:       s.StreamName,
 			Impact:           "--retention-settled deletes no later record of the shard, so its disk use keeps growing.",
 			Advice:           "Make a consumer settle the record.",
-			SuggestedCommand: s.FormatCLICommand("group ls", "", s.Stream),
+			SuggestedCommand: s.formatCLICommand("group ls", "", s.Stream),
 		}
 		cause := fmt.Sprintf("has not settled offset %d", pin.Offset)
 		switch {

@@ -50,7 +50,7 @@ func checkShardHot(c *ruleEvaluation) {
 				Impact: fmt.Sprintf("It gets %s records/s, and core %d of %s is %s busy. Adding shards does not help.",
 					formatNumber(rate), shard.Core, shard.Broker, formatPercent(load)),
 				Advice:           "Publish with more varied keys.",
-				SuggestedCommand: s.FormatCLICommand("stream info", "", s.Stream),
+				SuggestedCommand: s.formatCLICommand("stream info", "", s.Stream),
 			})
 		}
 	}
@@ -85,7 +85,7 @@ func checkCoreHot(c *ruleEvaluation, b *Broker) {
 			laneRates[shard.Lane] += rate
 			if rate > highestRate {
 				highestRate = rate
-				p.SuggestedCommand = s.FormatCLICommand("stream info", "", s.Stream)
+				p.SuggestedCommand = s.formatCLICommand("stream info", "", s.Stream)
 				p.Evidence = []string{fmt.Sprintf("shard %d of %s handles %s records/s", i, s.StreamName, formatNumber(rate))}
 			}
 		}
@@ -154,7 +154,7 @@ func (s *Subscriber) newDisconnectionProblem(severity Severity) Problem {
 	p.Severity = severity
 	p.Impact = "It has not caught up, and receives no records until it subscribes again."
 	p.Advice = "Resume or restart the program at " + s.ClientAddr + ". The log of " + s.Broker + " has the reason for the disconnection."
-	p.SuggestedCommand = s.FormatCLICommand("subscription ls", "", s.Stream)
+	p.SuggestedCommand = s.formatCLICommand("subscription ls", "", s.Stream)
 	p.isDisconnection = true
 	return p
 }
@@ -171,12 +171,12 @@ func checkSubscriberLag(c *ruleEvaluation, s *Subscriber) {
 	p := s.newProblem("is %v behind on", s.Lag)
 	p.Severity = severity
 	p.Impact = s.describeImpact(c)
-	p.SuggestedCommand = s.FormatCLICommand("subscription ls", "", s.Stream)
+	p.SuggestedCommand = s.formatCLICommand("subscription ls", "", s.Stream)
 	name, isNamed := s.SubscriptionName()
 	switch {
 	case isNamed:
 		p.Advice = "Start or speed up the subscriber " + name + ", or remove the subscription if it is no longer needed."
-		p.SuggestedCommand = s.FormatCLICommand("subscription describe", "", s.Stream, name)
+		p.SuggestedCommand = s.formatCLICommand("subscription describe", "", s.Stream, name)
 	case s.IsKafkaGroup():
 		p.Advice = "Add Kafka consumers, up to the number of partitions, or restart any that are hung or do not commit."
 		if s.Members == 0 {
@@ -187,7 +187,7 @@ func checkSubscriberLag(c *ruleEvaluation, s *Subscriber) {
 		p.Shard = new(s.Shard)
 		p.Evidence = append(p.Evidence,
 			fmt.Sprintf("the oldest uncommitted record is in shard %d on %s", s.Shard, s.Broker))
-		p.SuggestedCommand = s.FormatCLICommand("group describe", "", s.Stream, s.DisplayName)
+		p.SuggestedCommand = s.formatCLICommand("group describe", "", s.Stream, s.DisplayName)
 	case s.IsGroup:
 		p.Advice = "Start more workers for " + s.DisplayName + ", or restart any that are hung."
 		if s.Members == 0 {
@@ -196,7 +196,7 @@ func checkSubscriberLag(c *ruleEvaluation, s *Subscriber) {
 		}
 		p.Shard = new(s.Shard)
 		p.Evidence = append(p.Evidence, fmt.Sprintf("the oldest waiting record is in shard %d on %s", s.Shard, s.Broker))
-		p.SuggestedCommand = s.FormatCLICommand("group describe", "", s.Stream, s.DisplayName)
+		p.SuggestedCommand = s.formatCLICommand("group describe", "", s.Stream, s.DisplayName)
 	case s.ReadRecordsPerSec == 0:
 		p.Advice = "The program at " + s.ClientAddr + " is hung or suspended. Resume or restart it."
 	default:
@@ -226,7 +226,7 @@ func checkRetentionOverrun(c *ruleEvaluation, s *Subscriber) {
 	}
 	p.Impact = s.describeImpact(c)
 	p.Advice = "If the disk has space, increase the retention. That gives you hours to fix the subscriber."
-	p.SuggestedCommand = s.FormatCLICommand("stream set", flag, s.Stream)
+	p.SuggestedCommand = s.formatCLICommand("stream set", flag, s.Stream)
 	if s.State == SubscriptionDisconnected {
 		p.Description = s.newProblem("was disconnected and risks losing records of").Description
 		p.Impact = "It has not caught up, and retention does not wait for it to subscribe again."
@@ -241,14 +241,14 @@ func checkGroupStuck(c *ruleEvaluation, s *Subscriber) {
 		p := s.newProblem("has dead-lettered %s in a minute on", formatCount(s.RecentDeadLetters, "record"))
 		p.Impact = fmt.Sprintf("These records were not processed. The group has %s.", formatCount(s.DeadLetters, "dead letter"))
 		p.Advice = "Find out why they fail, fix the worker, then run `" +
-			s.FormatCLICommand("group dead-letters redrive", " --all", s.Stream, s.DisplayName) + "`."
-		p.SuggestedCommand = s.FormatCLICommand("group dead-letters ls", "", s.Stream, s.DisplayName)
+			s.formatCLICommand("group dead-letters redrive", " --all", s.Stream, s.DisplayName) + "`."
+		p.SuggestedCommand = s.formatCLICommand("group dead-letters ls", "", s.Stream, s.DisplayName)
 		c.raise(p)
 	case s.OldestClaimAge > 10*s.LeaseDuration:
 		p := s.newProblem("has held one record for %v on", s.OldestClaimAge)
 		p.Impact = fmt.Sprintf("A worker keeps extending its lease of %v, so the record is not redelivered.", s.LeaseDuration)
 		p.Advice = "Restart the hung worker."
-		p.SuggestedCommand = s.FormatCLICommand("group describe", "", s.Stream, s.DisplayName)
+		p.SuggestedCommand = s.formatCLICommand("group describe", "", s.Stream, s.DisplayName)
 		c.raise(p)
 	}
 }

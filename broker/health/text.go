@@ -95,10 +95,16 @@ func shellQuote(text string) string {
 	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
 }
 
-// FormatCLICommand returns a felix command line that acts on the tenant and namespace of n. The
+// FormatCLICommand returns the felix command line "verb NAME flags" for the stream n. It is not a method, because
+// the methods of StreamName are part of the stable API.
+func FormatCLICommand(n StreamName, verb, flags string) string {
+	return n.formatCLICommand(verb, flags, n.Stream)
+}
+
+// formatCLICommand returns a felix command line that acts on the tenant and namespace of n. The
 // strings in names become shell-quoted positional arguments. The flags string is appended verbatim
 // and must be empty or begin with a space.
-func (n StreamName) FormatCLICommand(verb, flags string, names ...string) string {
+func (n StreamName) formatCLICommand(verb, flags string, names ...string) string {
 	// Commands that delete records always name the tenant and namespace, because the user may
 	// have configured other defaults.
 	deletes := verb == "stream trim" || verb == "stream set"

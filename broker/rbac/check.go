@@ -150,7 +150,7 @@ func (t *Tenant) CheckChange(caller *Grants, c *Change, nowUnix int64) (alreadyA
 		}
 	case c.Quota != nil:
 		q := c.Quota
-		for name, limit := range q.Fields() {
+		for name, limit := range QuotaFields(q) {
 			if *limit < Unlimited {
 				return false, fmt.Errorf("%w quota: %s is %d; give a limit, 0 for the default, or -1 for unlimited",
 					ErrInvalid, name, *limit)

@@ -29,7 +29,7 @@ func TestIndexMatchesScan(t *testing.T) {
 		subject := w.subjects[rand.IntN(len(w.subjects))]
 		g := w.Grants(Identity{Principal: subject})
 		for _, p := range all[rand.IntN(len(all)-30):][:30] {
-			_, object, _ := p.Parse()
+			_, object, _ := ParsePermission(p)
 			var on, within Action
 			for _, held := range w.effectivePermissions(subject) {
 				parsed, _ := held.parse()

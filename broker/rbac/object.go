@@ -223,9 +223,9 @@ type grant struct {
 	object         Object
 }
 
-// Parse returns the permission's action, without the actions that it implies, and its object. The
+// ParsePermission returns the permission's action, without the actions that it implies, and its object. The
 // error wraps ErrInvalid.
-func (p Permission) Parse() (do Action, on Object, err error) {
+func ParsePermission(p Permission) (do Action, on Object, err error) {
 	g, err := p.parse()
 	return g.action, g.object, err
 }

@@ -143,8 +143,8 @@ type Quota struct {
 	CatalogChangesPerSec int64 `json:"catalog_changes_per_sec,omitempty"` // applies to each broker
 }
 
-// Fields returns a pointer to each field of q, keyed by the field's name in JSON.
-func (q *Quota) Fields() map[string]*int64 {
+// QuotaFields returns a pointer to each field of q, keyed by the field's name in JSON.
+func QuotaFields(q *Quota) map[string]*int64 {
 	return map[string]*int64{
 		"bytes_per_sec":           &q.PublishBytesPerSec,
 		"msgs_per_sec":            &q.PublishRecordsPerSec,

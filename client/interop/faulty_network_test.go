@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"felix/broker"
+	"felix/broker/unstable"
 	"felix/client"
 	"felix/client/clienttest"
 )
@@ -148,7 +149,7 @@ func TestPathFaults(t *testing.T) {
 				}
 				acks.read(sub, 0, publishers*each)
 				wg.Wait()
-				if got := path.broker.Stats().PublishRecords; got != uint64(i+1)*publishers*each {
+				if got := unstable.ReadStats(path.broker).PublishRecords; got != uint64(i+1)*publishers*each {
 					t.Errorf("%s: the broker holds %d records, %d were published", stream, got, (i+1)*publishers*each)
 				}
 				again, err := subscriber.Subscribe(stepContext(t), stream, client.FromEarliest())
@@ -190,7 +191,7 @@ func TestPathBlockedOneWay(t *testing.T) {
 				acks := newAckLog(t)
 				acks.publish(p, "before", 10)
 				acks.read(sub, 0, 10)
-				accepted := path.broker.Stats().ConnectionsAccepted
+				accepted := unstable.ReadStats(path.broker).ConnectionsAccepted
 
 				before := tt.blocked(path.Stats())
 				over := make(chan struct{})
@@ -206,7 +207,7 @@ func TestPathBlockedOneWay(t *testing.T) {
 				<-over
 				acks.publish(p, "after", 10)
 				acks.read(sub, 10, 30)
-				if now := path.broker.Stats().ConnectionsAccepted; now != accepted {
+				if now := unstable.ReadStats(path.broker).ConnectionsAccepted; now != accepted {
 					t.Errorf("%d connections were accepted during the block", now-accepted)
 				}
 			}
@@ -238,7 +239,7 @@ func TestPathDead(t *testing.T) {
 			ack, err := plain.Publish(stepContext(t), []byte("plain before"))
 			acks.recordAck("plain before", ack, err)
 			acks.read(sub, 0, 11)
-			stats := path.broker.Stats()
+			stats := unstable.ReadStats(path.broker)
 
 			path.Block()
 			var wg sync.WaitGroup
@@ -255,12 +256,12 @@ func TestPathDead(t *testing.T) {
 			}
 			dials := path.Stats().Up.Initials
 			eventually(t, "the client to dial anew", func() bool { return path.Stats().Up.Initials > dials })
-			eventually(t, "the broker to give the connections up", func() bool { return path.broker.Stats().Connections == 0 })
+			eventually(t, "the broker to give the connections up", func() bool { return unstable.ReadStats(path.broker).Connections == 0 })
 			path.Unblock()
 			wg.Wait()
 			acks.publish(once, "after", 10)
 			acks.read(sub, 11, 31)
-			now := path.broker.Stats()
+			now := unstable.ReadStats(path.broker)
 			if now.ConnectionsAccepted < stats.ConnectionsAccepted+2 {
 				t.Errorf("%d connections were accepted by now, %d before", now.ConnectionsAccepted, stats.ConnectionsAccepted)
 			}
@@ -350,7 +351,7 @@ func TestPathRebinds(t *testing.T) {
 			next += 10 * clients
 		}
 		round("before")
-		accepted := fmt.Sprint(path.broker.Stats().ConnectionsPerCore)
+		accepted := fmt.Sprint(unstable.ReadStats(path.broker).ConnectionsPerCore)
 		for i := range 3 {
 			sockets := path.Stats().Sockets
 			n, err := path.Rebind()
@@ -360,7 +361,7 @@ func TestPathRebinds(t *testing.T) {
 			}
 			round(fmt.Sprint("rebound ", i))
 		}
-		if now := fmt.Sprint(path.broker.Stats().ConnectionsPerCore); now != accepted {
+		if now := fmt.Sprint(unstable.ReadStats(path.broker).ConnectionsPerCore); now != accepted {
 			t.Errorf("connections accepted per core: %s before the rebinds, %s after them", accepted, now)
 		}
 	}

@@ -103,7 +103,7 @@ func (a *app) resolveGrants(cmd *cobra.Command, subject, permission string, o *p
 	}
 	for _, p := range permissions {
 		action, _, _ := strings.Cut(string(p), ":")
-		_, _, err = rbac.Permission(action + ":" + object).Parse()
+		_, _, err = rbac.ParsePermission(rbac.Permission(action + ":" + object))
 		if err == nil {
 			rule := rbac.Rule{Subject: subject, Object: object, Action: action}
 			list = append(list, grant{"/rbac/policies", action + " on " + object, rule})

@@ -11,6 +11,7 @@ import (
 
 	"felix/broker"
 	"felix/broker/brokertest"
+	"felix/cmd/internal/contexts"
 	"felix/core/golden"
 )
 
@@ -47,7 +48,7 @@ func TestAccessScenario(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer b.Close()
-	if _, err := broker.WriteContext(b.ReadyInfo()); err != nil {
+	if _, err := contexts.Write(b.ReadyInfo()); err != nil {
 		t.Fatal(err)
 	}
 	script, err := os.ReadFile(filepath.Join("testdata", "access.txt"))

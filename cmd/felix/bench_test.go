@@ -17,6 +17,7 @@ import (
 
 	"felix/affinity"
 	"felix/broker"
+	"felix/broker/unstable"
 	"felix/core/golden"
 	"felix/perf/load"
 )
@@ -68,7 +69,7 @@ func TestBench(t *testing.T) {
 		if r.ExpectedDeliveries != 3*r.AckedRecords || r.Config.BatchRecords != 64 {
 			t.Errorf("%+v", r)
 		}
-		if n := f.broker.Catalog().Counts().Streams; n != 0 {
+		if n := unstable.Catalog(f.broker).Counts().Streams; n != 0 {
 			t.Errorf("%d streams were left", n)
 		}
 	})
@@ -96,7 +97,7 @@ func TestBench(t *testing.T) {
 				t.Errorf("%s: %+v", line, r)
 			}
 		}
-		if n := f.broker.Catalog().Counts(); n.Streams+n.Caches != 0 {
+		if n := unstable.Catalog(f.broker).Counts(); n.Streams+n.Caches != 0 {
 			t.Errorf("%+v was left", n)
 		}
 		// On a busy machine no job may finish within a short run, and the report then has no latency for acks.
@@ -180,7 +181,7 @@ func TestBenchErrors(t *testing.T) {
 			t.Errorf("felix %s: exit code %d, want %d with %q\n%s%s", tt.args, code, tt.code, tt.text, stdout, stderr)
 		}
 	}
-	if n := f.broker.Catalog().Counts().Streams; n != 0 {
+	if n := unstable.Catalog(f.broker).Counts().Streams; n != 0 {
 		t.Errorf("%d streams were left", n)
 	}
 }
@@ -192,7 +193,7 @@ func (f *fixture) afterPublished(records uint64, then func()) (done <-chan struc
 		defer close(ended)
 		tick := time.NewTicker(5 * time.Millisecond)
 		defer tick.Stop()
-		for f.broker.Stats().PublishRecords < records {
+		for unstable.ReadStats(f.broker).PublishRecords < records {
 			select {
 			case <-tick.C:
 			case <-f.t.Context().Done():
@@ -224,7 +225,7 @@ func TestBenchInterrupted(t *testing.T) {
 				t.Errorf("%v\n%s", err, stdout)
 			}
 		}
-		if n := f.broker.Catalog().Counts().Streams; n != 0 {
+		if n := unstable.Catalog(f.broker).Counts().Streams; n != 0 {
 			t.Errorf("%d streams were left", n)
 		}
 		cancel()

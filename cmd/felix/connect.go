@@ -16,6 +16,7 @@ import (
 	"felix/broker"
 	"felix/broker/api"
 	"felix/client"
+	"felix/cmd/internal/contexts"
 )
 
 // dialTimeout limits how long a command tries to connect to its broker.
@@ -35,7 +36,7 @@ const (
 // read-only command uses the most recently started broker and prints a notice, and a writing
 // command gets an error.
 func (a *app) findLocalBroker(mode accessMode) (ready broker.ReadyInfo, ok bool, err error) {
-	localBrokers, _ := broker.FindContexts() // treat an unreadable directory as empty
+	localBrokers, _ := contexts.Find() // treat an unreadable directory as empty
 	for i := range localBrokers {
 		localBrokers[i].Listen = dialableAddr(localBrokers[i].Listen)
 	}

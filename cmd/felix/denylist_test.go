@@ -7,11 +7,11 @@ import (
 	"time"
 
 	"felix/broker"
-	"felix/broker/api"
 	"felix/broker/rbac"
+	"felix/broker/unstable"
 )
 
-var operatorKey = api.FormatKey("default", "operator", [32]byte{1})
+var operatorKey = rbac.FormatKey("default", "operator", [32]byte{1})
 
 // accessFixture is a broker whose keys are changed directly in its catalog.
 type accessFixture struct {
@@ -33,7 +33,7 @@ func newAccessFixture(t *testing.T) accessFixture {
 func (f accessFixture) changeAccess(change rbac.Change) {
 	f.t.Helper()
 	root := rbac.Identity{Root: true, Principal: "root"}
-	_, err := f.broker.Catalog().ChangeAccess(f.t.Context(), root, "default", change)
+	_, err := unstable.Catalog(f.broker).ChangeAccess(f.t.Context(), root, "default", change)
 	if err != nil {
 		f.t.Fatal(err)
 	}

@@ -29,7 +29,7 @@
 // flag overrides its variable, and both override the current context (context.go).
 //
 // Without --server and --admin, commands use the user's local broker, which they find through the
-// discovery file that felixd writes (broker.FindContexts). If several local brokers are running,
+// discovery file that felixd writes (contexts.Find). If several local brokers are running,
 // commands that write must select a broker explicitly. A user without a credential connects to the
 // admin listener of a local broker through its Unix socket.
 //

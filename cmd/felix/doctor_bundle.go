@@ -16,7 +16,6 @@ import (
 	"time"
 
 	"felix/broker"
-	"felix/broker/api"
 	"felix/broker/health"
 	"felix/cmd/felix/top"
 )
@@ -117,7 +116,7 @@ func (b *supportBundle) collectFromBroker(ctx context.Context, c *adminClient) {
 	if status.Cluster != "" {
 		parts = append(parts, [2]string{"cluster.json", "/v1/cluster"})
 	}
-	for _, name := range api.StallDumpFiles() {
+	for _, name := range health.StallDumpFiles() {
 		parts = append(parts, [2]string{"stall/" + name, "/debug/stall?file=" + name})
 	}
 	for _, part := range parts {
@@ -138,8 +137,8 @@ func (b *supportBundle) collectFromDataDir(dir string) {
 	if dir == "" {
 		return
 	}
-	for _, name := range api.StallDumpFiles() {
-		if content, err := os.ReadFile(filepath.Join(dir, broker.StallDir, name)); !errors.Is(err, os.ErrNotExist) {
+	for _, name := range health.StallDumpFiles() {
+		if content, err := os.ReadFile(filepath.Join(dir, health.StallDumpDir, name)); !errors.Is(err, os.ErrNotExist) {
 			b.addFile("stall/"+name, content, err)
 		}
 	}

@@ -138,7 +138,7 @@ func TestDoctorWithoutABroker(t *testing.T) {
 	wantNone(t, text, "no problems")
 	u.run(exitUnavailable, "doctor --only subscriber-lag --admin 127.0.0.1:1")
 
-	putFile(t, filepath.Join(data, broker.StallDir, "trace"), "of the stall")
+	putFile(t, filepath.Join(data, health.StallDumpDir, "trace"), "of the stall")
 	wantAll(t, u.run(exitOK, "doctor --admin 127.0.0.1:1 --data %s --bundle %[1]s/b", data), "missing data from the running broker")
 	files := readBundle(t, data+"/b")
 	wantAll(t, files["stall/trace"]+files["problems.json"], "of the stall", "last words")
@@ -233,7 +233,7 @@ func TestBundle(t *testing.T) {
 	apiKey := strings.TrimSpace(u.run(exitOK, "key create shop --role admin"))
 	u.run(exitOK, "pub orders card-5555 --key %s --count 1000 --token %s", hotKey, apiKey)
 	u.run(exitDenied, "pub orders card-5555 --token mistyped-password")
-	putFile(t, filepath.Join(data, broker.StallDir, "trace"), "of the stall")
+	putFile(t, filepath.Join(data, health.StallDumpDir, "trace"), "of the stall")
 	logged.Write([]byte("a line\n"))
 
 	u.run(exitOK, "doctor --bundle %s/b", dir)

@@ -14,6 +14,7 @@ import (
 	"testing"
 
 	"felix/broker"
+	"felix/cmd/internal/contexts"
 	"felix/core/golden"
 )
 
@@ -217,7 +218,7 @@ func TestErrorMessagesAndHints(t *testing.T) {
 			ready := b.ReadyInfo()
 			// Discovery files are per running process.
 			ready.PID = []int{os.Getpid(), os.Getppid()}[i]
-			remove, err := broker.WriteContext(ready)
+			remove, err := contexts.Write(ready)
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"felix/broker/api"
+	"felix/broker/rbac"
 )
 
 func (a *app) keyCommand() *cobra.Command {
@@ -55,7 +56,7 @@ func (a *app) issueAPIKey(cmd *cobra.Command, o *apiKeyOptions, body map[string]
 		return usageError(cmd, fmt.Sprintf("--out %q is not a regular file", o.outputFile))
 	}
 	if old, _ := os.ReadFile(o.outputFile); len(old) > 0 {
-		if tenant, name, _, _ := api.ParseKey(strings.TrimSpace(string(old))); tenant != a.tenant || name != body["name"] {
+		if tenant, name, _, _ := rbac.ParseKey(strings.TrimSpace(string(old))); tenant != a.tenant || name != body["name"] {
 			return usageError(cmd,
 				fmt.Sprintf("--out %q exists and does not contain this key; choose another file", o.outputFile))
 		}

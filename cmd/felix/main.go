@@ -20,6 +20,7 @@ import (
 	"felix/affinity"
 	"felix/broker"
 	"felix/broker/api"
+	"felix/broker/rbac"
 	"felix/client"
 )
 
@@ -184,7 +185,7 @@ func (a *app) resolveConnectionSettings(cmd *cobra.Command) error {
 	if err != nil {
 		return err
 	}
-	a.tenant = cmp.Or(a.tenant, api.TenantOf(token))
+	a.tenant = cmp.Or(a.tenant, rbac.TenantOf(token))
 	// These commands need no broker or start their own. They ignore the current context, so that a
 	// benchmark never loads a production broker by accident.
 	contextFree := []string{

@@ -20,7 +20,9 @@ import (
 
 	"felix/broker"
 	"felix/broker/brokertest"
+	"felix/broker/unstable"
 	"felix/client"
+	"felix/cmd/internal/contexts"
 	"felix/core/golden"
 	"felix/wal/record"
 )
@@ -233,12 +235,12 @@ func TestPublishToMissingNamespaceSuggestsCheckingFlags(t *testing.T) {
 func TestFindsLocalBroker(t *testing.T) {
 	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
 	local, other := newFixture(t, broker.Config{}), newFixture(t, broker.Config{})
-	remove, err := broker.WriteContext(local.broker.ReadyInfo())
+	remove, err := contexts.Write(local.broker.ReadyInfo())
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer remove()
-	published := func(f *fixture) uint64 { return f.broker.Stats().PublishRecords }
+	published := func(f *fixture) uint64 { return unstable.ReadStats(f.broker).PublishRecords }
 	for i, test := range []struct {
 		environ, args []string
 		local, other  uint64 // published by then
@@ -271,7 +273,7 @@ func TestSeveralLocalBrokers(t *testing.T) {
 		ready := f.broker.ReadyInfo()
 		// Discovery files are per running process.
 		ready.PID = []int{os.Getpid(), os.Getppid()}[i]
-		remove, err := broker.WriteContext(ready)
+		remove, err := contexts.Write(ready)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -13,6 +13,7 @@ import (
 
 	"felix/broker"
 	"felix/broker/api"
+	"felix/cmd/internal/contexts"
 )
 
 func TestCommandsReportARecoveringBroker(t *testing.T) {
@@ -28,7 +29,7 @@ func TestCommandsReportARecoveringBroker(t *testing.T) {
 	}))
 	defer admin.Close()
 	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
-	_, err := broker.WriteContext(broker.ReadyInfo{
+	_, err := contexts.Write(broker.ReadyInfo{
 		Starting: true, Listen: "127.0.0.1:0", Admin: admin.Listener.Addr().String(), PID: os.Getpid(),
 	})
 	if err != nil {

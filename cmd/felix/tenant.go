@@ -107,7 +107,7 @@ func (a *app) updateAndShowQuota(cmd *cobra.Command, args []string) error {
 				return usageError(cmd, fmt.Sprintf(
 					"invalid --%s %q; use a number such as 100, 50k or 10MiB, default or unlimited", r.flagName, f.Value))
 			}
-			*q.Set.Fields()[r.field] = limit
+			*rbac.QuotaFields(&q.Set)[r.field] = limit
 			changed = true
 		}
 	}
@@ -124,7 +124,7 @@ func (a *app) updateAndShowQuota(cmd *cobra.Command, args []string) error {
 	var rows [][]string
 	for _, r := range quotaRows(&q) {
 		used, limitText, source := r.formatAmount(r.used), "none", q.Sources[r.field]
-		limit := *q.Fields()[r.field]
+		limit := *rbac.QuotaFields(&q.QuotaLimits)[r.field]
 		switch {
 		case limit > 0:
 			limitText = r.formatAmount(limit)

@@ -16,8 +16,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"felix/affinity/platform"
-	"felix/broker"
 	"felix/broker/api"
+	"felix/broker/unstable"
 	"felix/netio/kafkabatch"
 	"felix/wal"
 	"felix/wal/record"
@@ -214,15 +214,15 @@ func (a *app) printLaneInspections(lanes []*wal.Inspection) error {
 		}
 		rows = nil
 		for _, s := range i.Shards {
-			stream, number, side := broker.LogShard(s.Shard)
+			stream, number, side := unstable.LogShard(s.Shard)
 			index := strconv.Itoa(int(number))
 			if side {
 				index += " groups, keys"
 			}
-			if broker.LogShardIsCompacted(s.Shard) {
+			if unstable.LogShardIsCompacted(s.Shard) {
 				index += " compacted chunks"
 			}
-			if move := broker.LogShardMove(s.Shard); move > 0 {
+			if move := unstable.LogShardMove(s.Shard); move > 0 {
 				index += fmt.Sprintf(" (move %d)", move)
 			}
 			if stream == 0 && number > 0 {

@@ -7,7 +7,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"felix/broker"
+	"felix/broker/unstable"
 )
 
 func (a *app) walCatalogRebuildCommand() *cobra.Command {
@@ -34,7 +34,7 @@ in-memory streams, empty tenants and namespaces, and display names. Create them 
 			if holder != "" {
 				return dataDirInUseError("the catalog was not rebuilt", holder, args[0])
 			}
-			r, err := broker.RebuildCatalog(args[0], dryRun)
+			r, err := unstable.RebuildCatalog(args[0], dryRun)
 			if err != nil {
 				return &userError{exitFailure, "the catalog was not rebuilt", err.Error(), "fix the cause and retry"}
 			}

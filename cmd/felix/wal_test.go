@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"felix/broker"
+	"felix/broker/unstable"
 	"felix/client"
 	"felix/wal"
 )
@@ -128,7 +129,7 @@ func TestWalReadsALog(t *testing.T) {
 	if found == 0 {
 		t.Errorf("dump of a range: %q", lines)
 	}
-	if stream, index, _ := broker.LogShard(inspected.Lanes[0].Shards[0].Shard); stream == 0 || index > 3 {
+	if stream, index, _ := unstable.LogShard(inspected.Lanes[0].Shards[0].Shard); stream == 0 || index > 3 {
 		t.Errorf("stream %d, index %d", stream, index)
 	}
 }

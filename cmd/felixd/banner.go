@@ -6,6 +6,8 @@ import (
 	"strings"
 
 	"felix/broker"
+	"felix/broker/unstable"
+	"felix/cmd/internal/contexts"
 )
 
 // printBanner prints the broker's addresses and example commands, in at most 12 lines. discoverable
@@ -25,6 +27,7 @@ func printBanner(w io.Writer, server *broker.Broker, discoverable bool) {
 		}
 		admin += "\n  console      " + admin + "/console/"
 	}
+	summary := unstable.Summarize(server)
 	cores, pinned := server.Cores()
 	kind := "core"
 	if pinned {
@@ -39,7 +42,7 @@ func printBanner(w io.Writer, server *broker.Broker, discoverable bool) {
 	target := ""
 	if !discoverable {
 		target = fmt.Sprintf(" --server %s --ca %s", ready.Listen, ready.CAFile)
-	} else if running, _ := broker.FindContexts(); len(running) > 1 {
+	} else if running, _ := contexts.Find(); len(running) > 1 {
 		target = " --server " + ready.Listen // with several brokers, the CLI requires a choice
 	}
 	if server.RequiresAuth() {
@@ -55,6 +58,6 @@ func printBanner(w io.Writer, server *broker.Broker, discoverable bool) {
   tokens       %s
   publish      felix pub orders hello%s
   subscribe    felix sub orders --from earliest%s
-`, broker.Version(), listen, cores, kind, admin, server.DurabilitySummary(), server.DataDir(), server.CertificateSummary(),
-		ready.CAFile, server.AuthSummary(), target, target)
+`, broker.Version(), listen, cores, kind, admin, summary.Durability, server.DataDir(), summary.Certificate,
+		ready.CAFile, summary.Auth, target, target)
 }

@@ -23,6 +23,8 @@ import (
 
 	"felix/affinity"
 	"felix/broker"
+	"felix/broker/health"
+	"felix/cmd/internal/contexts"
 	"felix/cmd/internal/settings"
 )
 
@@ -52,7 +54,7 @@ func main() {
 		stderrIsTerminal:      isTerminal(os.Stderr),
 		stopSignals:           signals,
 		hangupSignals:         hangups,
-		findLocalBrokers:      broker.FindContexts,
+		findLocalBrokers:      contexts.Find,
 		exit:                  os.Exit,
 		restartWithTimerSlack: restart,
 	}))
@@ -66,7 +68,7 @@ type processEnv struct {
 	stderrIsTerminal      bool
 	stopSignals           <-chan os.Signal                     // SIGTERM and SIGINT
 	hangupSignals         <-chan os.Signal                     // SIGHUP
-	findLocalBrokers      func() ([]broker.ReadyInfo, error)   // see broker.FindContexts
+	findLocalBrokers      func() ([]broker.ReadyInfo, error)   // see contexts.Find
 	exit                  func(code int)                       // terminates the process immediately
 	restartWithTimerSlack func(timerSlack time.Duration) error // see affinity.RestartWithTimerSlack
 }
@@ -164,7 +166,7 @@ func serve(p processEnv, loaded *settings.LoadResult, readyFile string) error {
 	if err != nil {
 		return nonUsageError{err}
 	}
-	stopRecorder := recorder.start(filepath.Join(server.DataDir(), broker.StallDir), config.FlightRecorder, log)
+	stopRecorder := recorder.start(filepath.Join(server.DataDir(), health.StallDumpDir), config.FlightRecorder, log)
 	defer stopRecorder()
 	setsMemoryLimit := func(entry string) bool { return strings.HasPrefix(entry, "GOMEMLIMIT=") }
 	if !slices.ContainsFunc(p.environ, setsMemoryLimit) {
@@ -257,7 +259,7 @@ type contextFile struct{ removeFile atomic.Pointer[func()] }
 
 // write creates or replaces the file.
 func (f *contextFile) write(info broker.ReadyInfo) error {
-	remove, err := broker.WriteContext(info)
+	remove, err := contexts.Write(info)
 	if err == nil {
 		f.removeFile.Store(&remove)
 	}

@@ -26,6 +26,7 @@ import (
 
 	"felix/broker"
 	"felix/client"
+	"felix/cmd/internal/contexts"
 	"felix/cmd/internal/settings"
 )
 
@@ -327,7 +328,7 @@ func TestSecondSignalExitsImmediately(t *testing.T) {
 func TestBannerNamesServerIfSeveralBrokersRun(t *testing.T) {
 	home := t.TempDir()
 	t.Setenv("XDG_CONFIG_HOME", home)
-	remove, err := broker.WriteContext(broker.ReadyInfo{Listen: "127.0.0.1:1", PID: os.Getpid()})
+	remove, err := contexts.Write(broker.ReadyInfo{Listen: "127.0.0.1:1", PID: os.Getpid()})
 	if err != nil {
 		t.Fatal(err)
 	}

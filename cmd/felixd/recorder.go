@@ -108,7 +108,7 @@ func (r *stallRecorder) start(dir string, traceAlways bool, log *slog.Logger) (s
 	}
 }
 
-// captureDiagnostics returns the content of each file in api.StallDumpFiles, by name. It does no
+// captureDiagnostics returns the content of each file in health.StallDumpFiles, by name. It does no
 // disk I/O, because the disk may be the cause of the stall.
 func (r *stallRecorder) captureDiagnostics(ctx context.Context, flight *trace.FlightRecorder) (map[string][]byte, error) {
 	var stacks, events bytes.Buffer

@@ -10,8 +10,7 @@ import (
 	"strings"
 	"testing"
 
-	"felix/broker"
-	"felix/broker/api"
+	"felix/broker/health"
 )
 
 func TestRecentLogIsBounded(t *testing.T) {
@@ -36,7 +35,7 @@ func TestStallDiagnosticsAreSaved(t *testing.T) {
 	for _, always := range []bool{false, true} {
 		r, data := newStallRecorder(), t.TempDir()
 		fmt.Fprintln(r, "core 0 is stalled")
-		stop := r.start(filepath.Join(data, broker.StallDir), always, slog.New(slog.DiscardHandler))
+		stop := r.start(filepath.Join(data, health.StallDumpDir), always, slog.New(slog.DiscardHandler))
 		trace.Log(t.Context(), "", "before the stall")
 		r.stallDetected <- struct{}{}
 		r.onStall() // must not block during the first capture
@@ -57,7 +56,7 @@ func TestStallDiagnosticsAreSaved(t *testing.T) {
 			return strings.Contains(string(body), text)
 		}
 		want := map[string]string{"goroutines.txt": "TestStallDiagnosticsAreSaved", "log": "core 0 is stalled", "trace": " trace\x00"}
-		for _, name := range api.StallDumpFiles() {
+		for _, name := range health.StallDumpFiles() {
 			if !has("/debug/stall?file="+name, want[name]) {
 				t.Errorf("%s does not contain %q", name, want[name])
 			}

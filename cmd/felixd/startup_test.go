@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker"
+	"felix/cmd/internal/contexts"
 )
 
 func TestSignalStopsTheStartup(t *testing.T) {
@@ -31,14 +31,14 @@ func TestSignalStopsTheStartup(t *testing.T) {
 		})
 	}()
 	eventually(t, "the CLI can find the starting broker", func() bool {
-		found, _ := broker.FindContexts()
+		found, _ := contexts.Find()
 		return len(found) == 1 && found[0].Starting
 	})
 	signals <- syscall.SIGTERM
 	if code := <-exitCode; code != exitOK || !strings.Contains(output.String(), "has not joined (terminated)") {
 		t.Errorf("exit code %d:\n%s", code, output.String())
 	}
-	if found, _ := broker.FindContexts(); len(found) > 0 {
+	if found, _ := contexts.Find(); len(found) > 0 {
 		t.Errorf("the context file remains: %+v", found)
 	}
 }

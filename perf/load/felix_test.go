@@ -11,6 +11,7 @@ import (
 
 	"felix/broker"
 	"felix/broker/brokertest"
+	"felix/broker/unstable"
 	"felix/client"
 )
 
@@ -122,7 +123,7 @@ func TestScenariosAgainstRealBroker(t *testing.T) {
 			}
 		})
 	}
-	if n := server.Catalog().Counts(); n.Streams+n.Caches != 0 {
+	if n := unstable.Catalog(server).Counts(); n.Streams+n.Caches != 0 {
 		t.Errorf("%d streams and %d caches were left", n.Streams, n.Caches)
 	}
 	t.Run("existing stream", func(t *testing.T) {

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"felix/broker"
+	"felix/broker/unstable"
 )
 
 // dyingSubscriberArg marks the test binary as the child of TestSubscriberProcessDies.
@@ -47,7 +48,7 @@ func TestSubscriberProcessDies(t *testing.T) {
 	c.RecordsPerSec, c.BatchRecords, c.Warmup, c.Duration = 1000, 1, 0, 50*time.Millisecond
 	c.SubscriberCommand = []string{os.Args[0], "-test.run=^TestSubscriberProcessDies$", dyingSubscriberArg}
 	connections := 0
-	c.OnProgress = func(Progress) { connections = int(server.Stats().Connections) }
+	c.OnProgress = func(Progress) { connections = int(unstable.ReadStats(server).Connections) }
 	report, err := Run(t.Context(), target, c)
 	if err != nil {
 		t.Fatal(err)

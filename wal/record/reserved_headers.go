@@ -42,7 +42,7 @@ func FormatDeliveryTime(t time.Time) string {
 
 // DeliveryMicros returns the time in DeliverAtHeader as Unix microseconds, or 0 if there is no such
 // header. It returns 0 and an error if the value is not a decimal number of at most 15 digits.
-func (h Headers) DeliveryMicros() (int64, error) {
+func DeliveryMicros(h Headers) (int64, error) {
 	value, ok := h.Lookup(DeliverAtHeader)
 	if !ok {
 		return 0, nil
@@ -74,7 +74,7 @@ func ScanTimes(records []byte) (t Timestamps, latest int64, err error) {
 			continue
 		}
 		_, headers, _ := SplitAttributes(b)
-		micros, err := headers.DeliveryMicros()
+		micros, err := DeliveryMicros(headers)
 		if err != nil {
 			return Timestamps{}, 0, err
 		}

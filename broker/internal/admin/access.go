@@ -107,7 +107,7 @@ func visibleRoleBindings(t *rbac.Tenant, g *rbac.Grants) []rbac.RoleBinding {
 func (s *Server) explainAccess(w http.ResponseWriter, r *http.Request) {
 	subjects := r.URL.Query()["subject"]
 	action, object := r.FormValue("action"), r.FormValue("object")
-	parsedAction, parsedObject, err := rbac.Permission(action + ":" + object).Parse()
+	parsedAction, parsedObject, err := rbac.ParsePermission(rbac.Permission(action + ":" + object))
 	if err != nil || len(subjects) == 0 {
 		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, "give subject, action and object, as in "+
 			"?subject=key:ci&action=stream.publish&object=stream:t1/default/orders"+errorSuffix(err))

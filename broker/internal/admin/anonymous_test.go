@@ -29,7 +29,7 @@ func TestUnauthenticatedResponsesDoNotRevealTenants(t *testing.T) {
 		path = wildcard.ReplaceAllString(path, "0") + "?tenant=" + tenant
 		forgedToken := encode(`{"alg":"EdDSA","typ":"JWT","kid":%q}`, signingKey.KID) + "." +
 			encode(`{"iss":"felix-auth","tid":%q}`, tenant) + ".AAAA"
-		for _, token := range []string{"", api.FormatKey(tenant, "ann", [32]byte{}), forgedToken} {
+		for _, token := range []string{"", rbac.FormatKey(tenant, "ann", [32]byte{}), forgedToken} {
 			status, body := f.do(method, path, "{}", "Authorization", "Bearer "+token)
 			responses += fmt.Sprintln(status, requestID.ReplaceAllString(body, ""))
 		}

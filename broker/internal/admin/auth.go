@@ -150,7 +150,7 @@ func (s *Server) authenticate(r *http.Request, caller *callerInfo) error {
 func presentedCredentials(r *http.Request) auth.Request {
 	token := bearerToken(r)
 	credentials := auth.Request{
-		Tenant:     cmp.Or(api.TenantOf(token), r.PathValue("tenant"), r.URL.Query().Get("tenant"), "default"),
+		Tenant:     cmp.Or(rbac.TenantOf(token), r.PathValue("tenant"), r.URL.Query().Get("tenant"), "default"),
 		Token:      token,
 		Audience:   auth.AudienceControlPlane,
 		RemoteAddr: r.RemoteAddr,

@@ -38,7 +38,7 @@ func (f *fixture) key(name string, grant ...rbac.Rule) string {
 	if _, _, err := f.catalog.CreateTenant(ctx, "default", ""); err != nil {
 		f.t.Fatal(err)
 	}
-	text := api.FormatKey("default", name, [32]byte{1})
+	text := rbac.FormatKey("default", name, [32]byte{1})
 	hash := sha256.Sum256([]byte(text))
 	changes := []rbac.Change{{Key: &rbac.APIKey{Name: name, Hash: hash[:]}}}
 	for _, r := range grant {

@@ -11,6 +11,7 @@ import (
 
 	"felix/affinity/machine"
 	"felix/broker/api"
+	"felix/broker/health"
 )
 
 // Diagnostics provides the diagnostics that `felix doctor` collects in addition to the status.
@@ -20,7 +21,7 @@ type Diagnostics struct {
 	// RecentLog returns the most recent lines of the broker's log. It is nil if the log is not
 	// retained.
 	RecentLog func() []byte
-	// StallDumpDir is the directory in which the files named by api.StallDumpFiles are saved when a
+	// StallDumpDir is the directory in which the files named by health.StallDumpFiles are saved when a
 	// watchdog fires.
 	StallDumpDir string
 }
@@ -47,8 +48,8 @@ func (s *Server) getRecentLog(w http.ResponseWriter, _ *http.Request) {
 // occurred.
 func (s *Server) getStallDump(w http.ResponseWriter, r *http.Request) {
 	name := r.FormValue("file")
-	if !slices.Contains(api.StallDumpFiles(), name) {
-		writeInvalid(w, "file is %.40q; give one of %s", name, strings.Join(api.StallDumpFiles(), ", "))
+	if !slices.Contains(health.StallDumpFiles(), name) {
+		writeInvalid(w, "file is %.40q; give one of %s", name, strings.Join(health.StallDumpFiles(), ", "))
 		return
 	}
 	file, err := os.Open(filepath.Join(s.config.Diagnostics.StallDumpDir, name))

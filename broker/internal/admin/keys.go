@@ -44,7 +44,7 @@ func (s *Server) createKey(w http.ResponseWriter, r *http.Request) {
 	}
 	var secret [32]byte
 	rand.Read(secret[:])
-	text := api.FormatKey(r.PathValue("tenant"), body.Name, secret)
+	text := rbac.FormatKey(r.PathValue("tenant"), body.Name, secret)
 	hash := sha256.Sum256([]byte(text))
 	now := s.config.Now().Unix()
 	k := rbac.APIKey{Name: body.Name, Hash: hash[:]}

@@ -16,7 +16,7 @@ func (s *Server) getQuota(w http.ResponseWriter, r *http.Request) {
 	report := s.config.Quota(t.Name)
 	used := &report.Used
 	writeJSON(w, http.StatusOK, api.Quota{
-		TenantID: t.Name, Quota: report.Effective, Sources: report.Sources, Set: report.Stored,
+		TenantID: t.Name, QuotaLimits: report.Effective, Sources: report.Sources, Set: report.Stored,
 		Used: api.Usage{
 			PublishBytesPerSec:   used.PublishBytesPerSec,
 			PublishRecordsPerSec: used.PublishRecordsPerSec,

@@ -23,6 +23,7 @@ import (
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
+	"felix/broker/unstable"
 	"felix/client"
 	"felix/client/clienttest"
 	"felix/core/await"
@@ -136,7 +137,7 @@ func (s *testBroker) create(name string, shards uint32, durable bool) {
 
 // fill appends one batch of n equal records to the first shard.
 func (s *testBroker) fill(name string, n int, payload string) {
-	stream, err := s.Catalog().Stream("default", "default", name)
+	stream, err := unstable.Catalog(s).Stream("default", "default", name)
 	check(s.t, err)
 	batch := &shard.Append{RecordCount: uint32(n), Records: bytes.Repeat(record.Append(nil, []byte(payload)), n)}
 	done, err := stream.Shards()[0].AppendOffCore(batch)
@@ -186,7 +187,7 @@ func TestRecords(t *testing.T) {
 	brokers[0].create("memory", 3, false)
 	awaitNoComplaint(t, func() string {
 		for _, s := range brokers {
-			if _, err := s.Catalog().Stream("default", "default", "memory"); err != nil || !s.ClusterReport().Stable {
+			if _, err := unstable.Catalog(s).Stream("default", "default", "memory"); err != nil || !s.ClusterReport().Stable {
 				return "the cluster is not stable"
 			}
 		}
@@ -384,13 +385,13 @@ func TestSecondTenantActivatesDefaultQuotas(t *testing.T) {
 	s := newTestBroker(t, func(c *broker.Config) { c.Quotas.Shared.Keys = 7 })
 	s.create("orders", 1, false)
 	get := func() api.Quota { return decode[api.Quota](t, s.want(200, "GET "+tenant+"/quota", "")) }
-	if q := get(); q.Quota != (rbac.Quota{}) {
+	if q := get(); q.QuotaLimits != (rbac.Quota{}) {
 		t.Errorf("with one tenant: %+v", q)
 	}
 	s.want(201, "POST /v1/tenants", `{"tenant_id":"other"}`)
 	s.want(200, "PUT "+tenant+"/quota", `{"streams":-1}`)
 	q := get()
-	for name, limit := range q.Fields() {
+	for name, limit := range rbac.QuotaFields(&q.QuotaLimits) {
 		isUnlimited := strings.HasSuffix(name, "bytes_per_sec") || name == "msgs_per_sec" || name == "stored_bytes" || name == "streams"
 		if isUnlimited != (*limit == 0) {
 			t.Errorf("%s is %d", name, *limit)

@@ -39,7 +39,7 @@ const (
 )
 
 const (
-	maxTokenBytes = api.MaxTokenBytes
+	maxTokenBytes = rbac.MaxTokenBytes
 	// maxGroupsBytes limits the subject names of a provider token's groups. Each name repeats the
 	// issuer's URL, so together they can be far longer than the token.
 	maxGroupsBytes           = 512 << 10
@@ -138,7 +138,7 @@ func (c *Config) Verify(t *rbac.Tenant, p Request, now time.Time) (cred *Credent
 		hash := sha256.Sum256([]byte(token))
 		cred = &Credential{Identity: rbac.Identity{Root: true, Principal: "root"},
 			stillValid: func(*rbac.Tenant) bool { return c.isAdminKey(hash) }}
-	case strings.HasPrefix(token, api.KeyPrefix):
+	case strings.HasPrefix(token, rbac.KeyPrefix):
 		cred, err = verifyAPIKey(t, token)
 	default:
 		cred, err = c.verifyJWT(t, p, now)

@@ -22,7 +22,6 @@ import (
 
 	"github.com/go-jose/go-jose/v4"
 
-	"felix/broker/api"
 	"felix/broker/rbac"
 )
 
@@ -76,8 +75,8 @@ func (b *fixture) mint(t testing.TB, id rbac.Identity) string {
 // newKey creates an API key in the tenant and returns its text.
 func (b *fixture) newKey(t testing.TB, name string, secret byte, key rbac.APIKey) string {
 	t.Helper()
-	text := api.FormatKey("t", name, [32]byte{secret})
-	_, _, hash, err := api.ParseKey(text)
+	text := rbac.FormatKey("t", name, [32]byte{secret})
+	_, _, hash, err := rbac.ParseKey(text)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -201,8 +200,8 @@ func TestForgedTokensAreRejected(t *testing.T) {
 		"cut signature":          good[:len(good)-2],
 		"unknown issuer":         sign(`{"alg":"EdDSA"}`, `{"iss":"https://evil.example"}`),
 		"issuer twice":           sign(`{"alg":"EdDSA","kid":"2.1"}`, `{"iss":"felix-auth","iss":"x","tid":"t"}`),
-		"unknown key":            api.FormatKey("t", "missing", [32]byte{}),
-		"half a key":             api.FormatKey("t", "missing", [32]byte{})[:40], "key head": "fxk_", "key dots": "fxk_a/b_________________",
+		"unknown key":            rbac.FormatKey("t", "missing", [32]byte{}),
+		"half a key":             rbac.FormatKey("t", "missing", [32]byte{})[:40], "key head": "fxk_", "key dots": "fxk_a/b_________________",
 	} {
 		cred, err := b.verify(token, start)
 		if err == nil || !errors.Is(err, ErrUnauthenticated) || len(err.Error()) > 500 {
@@ -318,7 +317,7 @@ func TestAPIKeys(t *testing.T) {
 		if text[i] == 'x' {
 			continue
 		}
-		if _, _, _, err := api.ParseKey(wrong); err == nil {
+		if _, _, _, err := rbac.ParseKey(wrong); err == nil {
 			t.Errorf("%s was accepted as a key", wrong)
 		}
 	}

@@ -5,12 +5,11 @@ import (
 	"fmt"
 	"strings"
 
-	"felix/broker/api"
 	"felix/broker/rbac"
 )
 
 func verifyAPIKey(t *rbac.Tenant, text string) (*Credential, error) {
-	tenant, name, hash, err := api.ParseKey(text)
+	tenant, name, hash, err := rbac.ParseKey(text)
 	if err != nil {
 		return nil, unauthenticatedf("%v", err)
 	}

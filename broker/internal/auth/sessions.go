@@ -11,7 +11,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"felix/broker/api"
 	"felix/broker/internal/quota"
 	"felix/broker/rbac"
 	"felix/core/intrusive"
@@ -207,7 +206,7 @@ func (a *Sessions) needsSignatureCheck(p Request) bool {
 	if p.Token == "" {
 		return len(p.Certificates) > 0
 	}
-	return !strings.HasPrefix(p.Token, api.KeyPrefix) && !a.config.isAdminKey(sha256.Sum256([]byte(p.Token)))
+	return !strings.HasPrefix(p.Token, rbac.KeyPrefix) && !a.config.isAdminKey(sha256.Sum256([]byte(p.Token)))
 }
 
 // verifyQueueOf returns the name of the queue in which a request waits for verification: its source

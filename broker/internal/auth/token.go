@@ -14,11 +14,10 @@ import (
 	"github.com/go-jose/go-jose/v4"
 	"github.com/go-jose/go-jose/v4/jwt"
 
-	"felix/broker/api"
 	"felix/broker/rbac"
 )
 
-const felixIssuer = api.TokenIssuer // the iss claim of felix tokens
+const felixIssuer = rbac.TokenIssuer // the iss claim of felix tokens
 
 // TokenLifetime is the maximum lifetime of a felix token. A replaced secret must keep verifying for
 // this long after it last signed.

@@ -291,7 +291,7 @@ func (h *jobHistory) verify() {
 			h.w.t.Fatalf("record %d is finished, but no worker has acknowledged it", o)
 		}
 		key, headers, _ := record.SplitAttributes([]byte(stored[o]))
-		dueMicros, _ := headers.DeliveryMicros()
+		dueMicros, _ := record.DeliveryMicros(headers)
 		h.verifyJob(j, time.UnixMicro(dueMicros))
 		if key != nil {
 			for _, earlier := range offsetsByKey[string(key)] {

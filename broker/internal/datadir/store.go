@@ -577,7 +577,7 @@ func (s *Store) Corruptions() (texts []string) {
 				name := StreamName(streams[id])
 				flags := fmt.Sprintf(" --shard %d --before %d", index, end)
 				c.description += "; to delete these and all earlier records, run `" +
-					name.FormatCLICommand("stream trim", flags, name.Stream) + "`"
+					health.FormatCLICommand(name, "stream trim", flags) + "`"
 			}
 		}
 		if retained {

@@ -118,7 +118,7 @@ func scanRecord(offset record.Offset, stored []byte, hasAttributes, needsKey boo
 	if needsKey {
 		r.KeyHash = queue.KeyHashOf(key)
 	}
-	r.DueMicros, _ = headers.DeliveryMicros() // a malformed time does not delay the record
+	r.DueMicros, _ = record.DeliveryMicros(headers) // a malformed time does not delay the record
 	return r
 }
 

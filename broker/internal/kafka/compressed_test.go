@@ -16,6 +16,7 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/mover/movetest"
 	"felix/broker/internal/shard"
+	"felix/broker/unstable"
 	"felix/client"
 	"felix/netio/kafkabatch"
 	"felix/wal/record"
@@ -105,7 +106,7 @@ func TestTrimInsideCompressedBatchSurvivesMoveAndBackup(t *testing.T) {
 	source := b.shardOfTopic("t", 0)
 	trim := func() { must(t, source.TrimOffCore(ctx, 4, shard.AnyTime)) }
 	move := func() {
-		must(t, movetest.Complete(ctx, b.Catalog(),
+		must(t, movetest.Complete(ctx, unstable.Catalog(b),
 			catalog.MoveRequest{Stream: source.Stream(), ToLane: 1 - source.LaneID()}))
 		waitFor(t, "the move", func() bool { return source.Current() != source && source.Current().ServedLocally() })
 	}

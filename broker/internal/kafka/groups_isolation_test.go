@@ -15,6 +15,7 @@ import (
 	felixbroker "felix/broker"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/model"
+	"felix/broker/unstable"
 	"felix/netio/memnet"
 )
 
@@ -62,7 +63,7 @@ func testRecreatedTenantHasNoGroups(t *testing.T) {
 			wantGroupError(t, "join", m.join("connect"), nil)
 			wantGroupError(t, "commit", m.commit("orders", 1, ""), nil)
 		}
-		must(t, b.Catalog().DeleteTenant(ctx, "shop"))
+		must(t, unstable.Catalog(b).DeleteTenant(ctx, "shop"))
 		createTenant()
 		if restarts {
 			b.restart()
@@ -88,10 +89,10 @@ func TestDeletionsOfGroupsAndOffsetsAreAudited(t *testing.T) {
 	wantGroupError(t, "commit", m.commit("orders", 1, ""), nil)
 	wantGroupError(t, "delete", m.deleteGroup(), nil)
 
-	must(t, b.Catalog().FlushAudit(testContext(t)))
+	must(t, unstable.Catalog(b).FlushAudit(testContext(t)))
 	var got []string
 	for cursor := "0"; cursor != ""; {
-		events, next, err := b.Catalog().ReadAudit(context.Background(), "", time.Time{}, catalog.Page{After: cursor})
+		events, next, err := unstable.Catalog(b).ReadAudit(context.Background(), "", time.Time{}, catalog.Page{After: cursor})
 		must(t, err)
 		for _, event := range events {
 			if event.Principal == "key:admin" && event.Tenant == "default" {
@@ -177,7 +178,7 @@ func TestCompactPolicyAndRetentionBySettledGroups(t *testing.T) {
 	b := startBroker(t)
 	a := topicAdmin{rawConn: b.dialRaw()}
 	a.want("create", a.create("state", 1, "cleanup.policy=compact").ErrorCode, nil)
-	stream, err := b.Catalog().PatchStream(testContext(t), "default", "default", "state", catalog.Patch{
+	stream, err := unstable.Catalog(b).PatchStream(testContext(t), "default", "default", "state", catalog.Patch{
 		Update: func(settings *model.Settings) error {
 			settings.Retention.SettledGroups = "workers"
 			settings.Compaction.Policy = model.CleanupCompactDelete

@@ -11,6 +11,7 @@ import (
 	felixbroker "felix/broker"
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
+	"felix/broker/unstable"
 	"felix/netio/memnet"
 )
 
@@ -55,8 +56,8 @@ func testGroupsSurviveMovesBetweenBrokersAndNodeRemoval(t *testing.T) {
 	}
 
 	// Every shard visits every lane and returns, so a coordinator also meets a shard that it has served before.
-	lanes := brokers[0].Catalog().Layout().DataLanes()
-	store := brokers[0].Catalog().InternalStream("kafka-groups")
+	lanes := unstable.Catalog(brokers[0]).Layout().DataLanes()
+	store := unstable.Catalog(brokers[0]).InternalStream("kafka-groups")
 	for range lanes {
 		for _, s := range store.Shards() {
 			i := 0
@@ -65,11 +66,11 @@ func testGroupsSurviveMovesBetweenBrokersAndNodeRemoval(t *testing.T) {
 			}
 			next := lanes[(i+1)%len(lanes)].ID
 			move := catalog.MoveRequest{Stream: store, Shard: s.Index(), ToLane: next}
-			_, err := brokers[0].Catalog().StartMove(testContext(t), move)
+			_, err := unstable.Catalog(brokers[0]).StartMove(testContext(t), move)
 			must(t, err)
 			waitFor(t, "the move", func() bool {
 				return !slices.ContainsFunc(brokers, func(b *testBroker) bool {
-					return b.Catalog().InternalStream("kafka-groups").Shards()[s.Index()].LaneID() != next
+					return unstable.Catalog(b).InternalStream("kafka-groups").Shards()[s.Index()].LaneID() != next
 				})
 			})
 		}

@@ -20,6 +20,7 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/coordinator"
 	"felix/broker/rbac"
+	"felix/broker/unstable"
 	"felix/netio/memnet"
 )
 
@@ -267,13 +268,13 @@ func testGroupsSurviveRestartsMovesAndBackups(t *testing.T) {
 	b.restart()
 	checkAndCommit(b)
 
-	store := b.Catalog().InternalStream("kafka-groups")
+	store := unstable.Catalog(b).InternalStream("kafka-groups")
 	for _, s := range store.Shards() {
 		move := catalog.MoveRequest{Stream: store, Shard: s.Index(), ToLane: 1 - s.LaneID()}
-		_, err := b.Catalog().StartMove(ctx, move)
+		_, err := unstable.Catalog(b).StartMove(ctx, move)
 		must(t, err)
 	}
-	waitFor(t, "the moves", func() bool { return len(b.Catalog().MovedShards()) == len(store.Shards()) })
+	waitFor(t, "the moves", func() bool { return len(unstable.Catalog(b).MovedShards()) == len(store.Shards()) })
 	checkAndCommit(b)
 
 	var backup bytes.Buffer
@@ -339,7 +340,7 @@ func testCoordinatorFailoverKeepsOffsetsAndMembers(t *testing.T) {
 	m.onCoordinator(others, func() int16 { return m.commit("orders", 2, "") })
 
 	lanes := make(map[uint64]bool)
-	for _, s := range others[0].Catalog().InternalStream("kafka-groups").Shards() {
+	for _, s := range unstable.Catalog(others[0]).InternalStream("kafka-groups").Shards() {
 		lanes[s.LaneID()] = true
 	}
 	if len(lanes) < 2 {
@@ -408,7 +409,7 @@ func testObsoleteOffsetsAreRemoved(t *testing.T) {
 	wantGroupError(t, "commit", active.commit("orders", 1, ""), nil)
 	wantGroupError(t, "commit", active.commit("recreated", 1, ""), nil)
 	wantGroupError(t, "commit", simple.commit("orders", 1, ""), nil)
-	must(t, b.Catalog().DeleteStream(testContext(t), "default", "default", "recreated"))
+	must(t, unstable.Catalog(b).DeleteStream(testContext(t), "default", "default", "recreated"))
 	b.createTopic("recreated", 1)
 	active.wantOffsets("orders/0=1")
 
@@ -417,7 +418,7 @@ func testObsoleteOffsetsAreRemoved(t *testing.T) {
 	waitFor(t, "the expiry", func() bool { return simple.describe().State == "Dead" })
 	active.wantOffsets("orders/0=1")
 
-	must(t, b.Catalog().DeleteNamespace(testContext(t), "default", "default"))
+	must(t, unstable.Catalog(b).DeleteNamespace(testContext(t), "default", "default"))
 	waitFor(t, "the removal of all entries", func() bool {
 		var metrics strings.Builder
 		b.WriteMetrics(&metrics)

@@ -22,9 +22,9 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	felixbroker "felix/broker"
-	"felix/broker/api"
 	"felix/broker/brokertest"
 	"felix/broker/rbac"
+	"felix/broker/unstable"
 	"felix/client"
 	"felix/core/await"
 	"felix/netio/memnet"
@@ -159,7 +159,7 @@ func (b *testBroker) changeAccess(changes ...rbac.Change) {
 	b.t.Helper()
 	root := rbac.Identity{Root: true, Principal: "root"}
 	for _, change := range changes {
-		_, err := b.Catalog().ChangeAccess(testContext(b.t), root, felixbroker.DefaultName, change)
+		_, err := unstable.Catalog(b).ChangeAccess(testContext(b.t), root, felixbroker.DefaultName, change)
 		must(b.t, err)
 	}
 }
@@ -168,7 +168,7 @@ func (b *testBroker) changeAccess(changes ...rbac.Change) {
 // form "stream.publish stream:default/default/orders".
 func (b *testBroker) createKey(name string, permissions ...string) string {
 	b.t.Helper()
-	text := api.FormatKey(felixbroker.DefaultName, name, sha256.Sum256([]byte(name)))
+	text := rbac.FormatKey(felixbroker.DefaultName, name, sha256.Sum256([]byte(name)))
 	hash := sha256.Sum256([]byte(text))
 	b.changeAccess(rbac.Change{Key: &rbac.APIKey{Name: name, Hash: hash[:]}})
 	for _, permission := range permissions {

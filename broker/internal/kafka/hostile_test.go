@@ -18,6 +18,7 @@ import (
 
 	felixbroker "felix/broker"
 	"felix/broker/internal/kafka"
+	"felix/broker/unstable"
 )
 
 // This file sends generated requests of every offered API, so that it also covers the APIs that are added later.
@@ -237,7 +238,7 @@ func startHostileBroker(t testing.TB) *testBroker {
 
 // restoreSampleTopic creates the topic "t" if a request has deleted it.
 func (b *testBroker) restoreSampleTopic() {
-	if b.Catalog().Resolve([]byte("default"), []byte("default"), []byte("t")) == nil {
+	if unstable.Catalog(b).Resolve([]byte("default"), []byte("default"), []byte("t")) == nil {
 		must(b.t, b.CreateStream(testContext(b.t), felixbroker.StreamConfig{Name: "t", Shards: 2}))
 	}
 }
@@ -321,7 +322,7 @@ func FuzzRequestStream(f *testing.F) {
 		if _, err := io.Copy(io.Discard, c); os.IsTimeout(err) {
 			t.Fatal("the broker keeps the connection of a client that has left")
 		}
-		waitFor(t, "the release of the request memory", func() bool { return b.Stats().IngressBytes == 0 })
+		waitFor(t, "the release of the request memory", func() bool { return unstable.ReadStats(b).IngressBytes == 0 })
 	})
 }
 

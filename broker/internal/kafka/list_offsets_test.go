@@ -16,6 +16,7 @@ import (
 	"felix/broker/internal/logread"
 	"felix/broker/internal/mover/movetest"
 	"felix/broker/internal/shard"
+	"felix/broker/unstable"
 	"felix/client"
 	"felix/netio/memnet"
 	"felix/wal/record"
@@ -180,7 +181,7 @@ func TestListOffsetsIsExactForUnorderedTimestamps(t *testing.T) {
 	c.wantSearches("t", 4, all[4:])
 	stream := b.producedStream("t")
 	move := catalog.MoveRequest{Stream: stream, ToLane: 1 - stream.Shards()[0].LaneID()}
-	must(t, movetest.Complete(testContext(t), b.Catalog(), move))
+	must(t, movetest.Complete(testContext(t), unstable.Catalog(b), move))
 	waitFor(t, "the new lane to serve", func() bool { return stream.Shards()[0].Current().ServedLocally() })
 	c.wantSearches("t", 4, all[4:])
 	b.restartFromBackup()

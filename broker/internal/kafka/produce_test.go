@@ -21,6 +21,7 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/mover/movetest"
 	"felix/broker/internal/shard"
+	"felix/broker/unstable"
 	"felix/client"
 	"felix/netio/memnet"
 	"felix/wal/record"
@@ -119,7 +120,7 @@ func (c *rawConn) expectBatches(want string, batches ...[]byte) {
 func (b *testBroker) producedStream(name string) *shard.Stream {
 	var stream *shard.Stream
 	waitFor(b.t, "the stream "+name, func() bool {
-		stream = b.Catalog().Resolve([]byte("default"), []byte("default"), []byte(name))
+		stream = unstable.Catalog(b).Resolve([]byte("default"), []byte("default"), []byte(name))
 		return stream != nil
 	})
 	return stream
@@ -202,7 +203,7 @@ func TestProduceRejectsInvalidBatches(t *testing.T) {
 	want := strings.Repeat("MESSAGE_TOO_LARGE ", 256) + "NOT_ENOUGH_REPLICAS"
 	c.expectProduced(want, produceRequestFor("t", append(slices.Repeat([][]byte{bomb}, 256), valid)...))
 	c.expectBatches("0", valid)
-	waitFor(t, "the release of the request memory", func() bool { return b.Stats().IngressBytes == 0 })
+	waitFor(t, "the release of the request memory", func() bool { return unstable.ReadStats(b).IngressBytes == 0 })
 }
 
 func TestProduceRejectsARecordThatPollsCannotReturn(t *testing.T) {
@@ -227,7 +228,7 @@ func TestTruncatedProduceClosesTheConnection(t *testing.T) {
 			c.awaitClose()
 		}
 	}
-	waitFor(t, "the release of the request memory", func() bool { return b.Stats().IngressBytes == 0 })
+	waitFor(t, "the release of the request memory", func() bool { return unstable.ReadStats(b).IngressBytes == 0 })
 }
 
 func TestProduceWithoutAcks(t *testing.T) {
@@ -406,7 +407,7 @@ func testProduceIsThrottledAtItsRateQuota(t *testing.T) {
 	}
 	b.dialRaw().send(request) // a new connection must wait too
 	waitFor(t, "a paused connection", func() bool {
-		tenants := b.Stats().Tenants
+		tenants := unstable.ReadStats(b).Tenants
 		return len(tenants) > 0 && tenants[0].QuotaWaits > 0
 	})
 }
@@ -445,7 +446,7 @@ func TestProduceMakesProgressWithLittleMemory(t *testing.T) {
 		})
 	}
 	clients.Wait()
-	waitFor(t, "the release of the request memory", func() bool { return b.Stats().IngressBytes == 0 })
+	waitFor(t, "the release of the request memory", func() bool { return unstable.ReadStats(b).IngressBytes == 0 })
 }
 
 func TestClientProducesWithEveryCodec(t *testing.T) {
@@ -516,7 +517,7 @@ func TestIdempotentProduceSurvivesMoves(t *testing.T) {
 	values := b.produceNumbersDuring(1, func() {
 		for range 2 {
 			request := catalog.MoveRequest{Stream: stream, ToLane: 1 - stream.Shards()[0].LaneID()}
-			must(t, movetest.Complete(testContext(t), b.Catalog(), request))
+			must(t, movetest.Complete(testContext(t), unstable.Catalog(b), request))
 		}
 	})
 	c.expectBatches("0", first)

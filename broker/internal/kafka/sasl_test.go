@@ -24,7 +24,6 @@ import (
 	"github.com/twmb/franz-go/pkg/sasl/plain"
 
 	felixbroker "felix/broker"
-	"felix/broker/api"
 	"felix/broker/rbac"
 	"felix/netio/memnet"
 )
@@ -217,7 +216,7 @@ func TestConnectionClosesWhenItsKeyExpires(t *testing.T) {
 
 func testConnectionClosesWhenItsKeyExpires(t *testing.T) {
 	b := startBroker(t)
-	key := api.FormatKey(felixbroker.DefaultName, "shop", [32]byte{1})
+	key := rbac.FormatKey(felixbroker.DefaultName, "shop", [32]byte{1})
 	hash := sha256.Sum256([]byte(key))
 	expiry := time.Now().Add(20 * time.Second).Truncate(time.Second)
 	b.changeAccess(

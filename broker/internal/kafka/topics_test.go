@@ -16,6 +16,7 @@ import (
 	felixbroker "felix/broker"
 	"felix/broker/api"
 	"felix/broker/internal/shard"
+	"felix/broker/unstable"
 	"felix/netio/memnet"
 	"felix/wal"
 )
@@ -190,7 +191,7 @@ func TestTopicSettings(t *testing.T) {
 	})
 	a := topicAdmin{rawConn: b.dialRaw()}
 	stream := func() *shard.Stream {
-		s, err := b.Catalog().Stream("default", "default", "state")
+		s, err := unstable.Catalog(b).Stream("default", "default", "state")
 		must(t, err)
 		return s
 	}
@@ -289,7 +290,7 @@ func TestTopicAdministrationRequiresPermission(t *testing.T) {
 	user := topicAdmin{rawConn: b.dialRawWithKey(b.createKey("user", "stream.publish stream:default/default/_own"))}
 	denied := kerr.TopicAuthorizationFailed
 
-	must(t, b.Catalog().DeleteNamespace(testContext(t), "default", "default"))
+	must(t, unstable.Catalog(b).DeleteNamespace(testContext(t), "default", "default"))
 	owner.want("create without a namespace", owner.create("_own", 1).ErrorCode, denied)
 	b.createTopic("other", 1)
 	created := owner.create("_own", 1)

@@ -17,6 +17,7 @@ import (
 	"felix/broker/brokertest"
 	"felix/broker/internal/monitor"
 	"felix/broker/internal/shard"
+	"felix/broker/unstable"
 	"felix/client"
 	"felix/core/await"
 )
@@ -127,7 +128,7 @@ func TestCorruptionIsReportedUntilTrimmed(t *testing.T) {
 		}
 		wantListed(1)
 	}
-	s, err := b.Catalog().Stream(broker.DefaultName, broker.DefaultName, "orders")
+	s, err := unstable.Catalog(b).Stream(broker.DefaultName, broker.DefaultName, "orders")
 	must(err)
 	must(s.Shards()[0].TrimOffCore(ctx, 2, shard.AnyTime))
 	wantListed(0)

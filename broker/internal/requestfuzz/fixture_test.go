@@ -19,10 +19,10 @@ import (
 	"time"
 
 	"felix/broker"
-	"felix/broker/api"
 	"felix/broker/brokertest"
 	"felix/broker/internal/catalog"
 	"felix/broker/rbac"
+	"felix/broker/unstable"
 	"felix/netio/wire"
 	"felix/wal/record"
 )
@@ -116,7 +116,7 @@ func (f *fixture) populate() error {
 		{Rule: &rbac.Rule{Subject: "key:guest", Object: "stream:default/default/other", Action: "stream.publish"}},
 	}
 	for _, change := range changes {
-		if _, err := f.broker.Catalog().ChangeAccess(context.Background(), root, dataTenant, change); err != nil {
+		if _, err := unstable.Catalog(f.broker).ChangeAccess(context.Background(), root, dataTenant, change); err != nil {
 			return err
 		}
 	}
@@ -132,7 +132,7 @@ func (f *fixture) populate() error {
 }
 
 func (f *fixture) newKey(c caller, name string) rbac.Change {
-	f.tokens[c] = api.FormatKey(dataTenant, name, [32]byte{byte(c)})
+	f.tokens[c] = rbac.FormatKey(dataTenant, name, [32]byte{byte(c)})
 	hash := sha256.Sum256([]byte(f.tokens[c]))
 	return rbac.Change{Key: &rbac.APIKey{Name: name, Hash: hash[:]}}
 }
@@ -164,7 +164,7 @@ func (f *fixture) resetScratchTenant() error {
 
 // deleteNewStream deletes the stream that stream_create has created, so that it can be created again.
 func (f *fixture) deleteNewStream() error {
-	err := f.broker.Catalog().DeleteStream(context.Background(), dataTenant, namespace, newName)
+	err := unstable.Catalog(f.broker).DeleteStream(context.Background(), dataTenant, namespace, newName)
 	if errors.Is(err, catalog.ErrNotFound) {
 		return nil // the request was rejected, or has chosen another name
 	}

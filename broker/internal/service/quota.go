@@ -200,7 +200,7 @@ func (s *Service) Quota(tenant string) QuotaReport {
 	for r, limit := range catalog.QuotaFields(&report.Effective) {
 		*limit = a.Usage.Limit(r)
 	}
-	for name, limit := range report.Stored.Fields() {
+	for name, limit := range rbac.QuotaFields(&report.Stored) {
 		isPublishRate := limit == &report.Stored.PublishBytesPerSec || limit == &report.Stored.PublishRecordsPerSec
 		switch {
 		case *limit != 0:

@@ -1,6 +1,6 @@
 // Package settings builds a broker.Config from flags, environment variables and a YAML file.
 //
-// A single table defines all settings, and takes the numeric ones from broker.AllLimits. felixd and
+// A single table defines all settings, and takes the numeric ones from broker/limits.go. felixd and
 // the broker that felix bench starts use this package. A program that embeds a broker fills in a
 // broker.Config directly instead.
 //

@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"felix/broker"
+	"felix/broker/unstable"
 )
 
 // A Setting describes one configuration option. felixd's flags, environment variables, file keys
@@ -76,23 +77,21 @@ func All() []Setting { return slices.Clone(allSettings) }
 
 var allSettings = buildSettings()
 
-// buildSettings returns the table of all settings. The numeric settings come from broker.AllLimits.
+// buildSettings returns the table of all settings. The numeric settings come from broker/limits.go.
 // Those that the table does not list at a specific position are appended at its end.
 func buildSettings() []Setting {
 	numbers := map[string]Setting{}
 	var keys []string
-	for _, l := range broker.AllLimits() {
-		if l.Key != "" {
-			numbers[l.Key] = Setting{
-				Key:           l.Key,
-				Default:       l.DefaultText(),
-				AllowedValues: l.RangeText(),
-				Help:          l.Description,
-				parseAndSet:   l.Set,
-				formatValue:   l.ValueText,
-			}
-			keys = append(keys, l.Key)
+	for _, s := range unstable.NumericSettings {
+		numbers[s.Key] = Setting{
+			Key:           s.Key,
+			Default:       s.Default,
+			AllowedValues: s.Range,
+			Help:          s.Description,
+			parseAndSet:   func(c *broker.Config, text string) error { return s.Set(c, text) },
+			formatValue:   func(c *broker.Config) string { return s.Format(c) },
 		}
+		keys = append(keys, s.Key)
 	}
 	number := func(key string) Setting {
 		s := numbers[key]
@@ -415,7 +414,7 @@ func setTenantQuotas(c *broker.Config, value string) error {
 	for word := range strings.SplitSeq(value, ",") {
 		tenant, quota, _ := strings.Cut(strings.TrimSpace(word), "=")
 		size, records, ok := strings.Cut(quota, "/")
-		n, err := broker.ParseSize(size)
+		n, err := unstable.ParseSize(size)
 		m, err2 := strconv.ParseInt(records, 10, 64)
 		if !ok || tenant == "" || err != nil || err2 != nil {
 			return fmt.Errorf("invalid quota %q; give comma-separated tenant=bytes/records entries, "+

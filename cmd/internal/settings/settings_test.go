@@ -14,6 +14,7 @@ import (
 	"go.uber.org/goleak"
 
 	"felix/broker"
+	"felix/broker/unstable"
 	"felix/core/golden"
 )
 
@@ -513,7 +514,7 @@ func TestSettingsDocumentIsCurrent(t *testing.T) {
 	b.WriteString(settingsPreface)
 	for _, s := range allSettings {
 		by := "restart"
-		if broker.Reloadable(s.Key) {
+		if unstable.IsReloadable(s.Key) {
 			by = "reload"
 		}
 		fmt.Fprintf(&b, "| `%s` | `%s` | %s | %s | %s | %s |\n",

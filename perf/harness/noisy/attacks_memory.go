@@ -243,7 +243,7 @@ func (a *attacker) prepareLargeTokens(isForged bool) {
 		}
 		claims := map[string]any{"iss": issuer, "aud": "felix", "sub": fmt.Sprint(n), "exp": expiry.Unix(), "groups": &groups}
 		token, err := jwt.Signed(signer).Claims(claims).Serialize()
-		if err != nil || len(token) > api.MaxTokenBytes {
+		if err != nil || len(token) > rbac.MaxTokenBytes {
 			a.broker.Errorf("sign a token: got %d bytes and error %v", len(token), err)
 		}
 		return token

@@ -19,6 +19,7 @@ import (
 	"github.com/quic-go/quic-go"
 
 	"felix/broker"
+	"felix/broker/unstable"
 	"felix/netio/udp"
 	"felix/netio/wire"
 	"felix/wal/record"
@@ -51,7 +52,7 @@ type resourceUsage struct {
 }
 
 func (b embeddedBroker) resourceUsage() resourceUsage {
-	s := b.Stats()
+	s := unstable.ReadStats(b)
 	return resourceUsage{
 		Goroutines: runtime.NumGoroutine(), Files: countOpenFiles(b.DataDir()),
 		Connections: s.Connections, Unauthenticated: s.Unauthenticated, Streams: s.Streams,
@@ -116,7 +117,7 @@ func runConnectionChurn(ctx context.Context, logf logFunc, n int) (err error) {
 		return fmt.Errorf("%w\n have %+v\n want %+v", err, now, baseline)
 	}
 	logf("%d clients at %.0f/s; resource usage is back at %+v", n, float64(n)/took.Seconds(), baseline)
-	if s := b.Stats(); s.Subscribes < uint64(n) {
+	if s := unstable.ReadStats(b); s.Subscribes < uint64(n) {
 		return fmt.Errorf("broker counted %d subscriptions for %d clients", s.Subscribes, n)
 	}
 	return nil

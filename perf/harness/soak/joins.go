@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"felix/broker"
+	"felix/broker/unstable"
 	"felix/client"
 )
 
@@ -79,7 +80,7 @@ func runCatchUpOnStream(ctx context.Context, logf logFunc, stream broker.StreamC
 		return err
 	}
 	took := time.Since(start).Seconds()
-	s := b.Stats()
+	s := unstable.ReadStats(b)
 	logf("%s: %d joins at %.0f/s, %d start offsets already evicted, %.0f records/s published",
 		stream.Name, n, float64(n)/took, tooOld.Load(), float64(published)/took)
 	if s.EventsDropped != 0 || s.PublishRecords != published {

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"felix/broker"
+	"felix/broker/unstable"
 	"felix/client"
 )
 
@@ -131,8 +132,8 @@ func runStalledSubscribersOnStream(ctx context.Context, logf logFunc, stream bro
 	// Keep publishing until the stalled subscribers have lost records or fallen back to reading the
 	// log.
 	affected := func() bool {
-		states := b.SubscriptionStates()
-		return b.Stats().EventsDropped > 0 || states["catching_up"]+states["blocked_by_peer"] >= stalledSubscribers
+		states := unstable.SubscriptionStates(b)
+		return unstable.ReadStats(b).EventsDropped > 0 || states["catching_up"]+states["blocked_by_peer"] >= stalledSubscribers
 	}
 	for published < n || !affected() {
 		if err := publish(publishBurstRecords); err != nil {
@@ -156,7 +157,7 @@ func runStalledSubscribersOnStream(ctx context.Context, logf logFunc, stream bro
 	if err := group.wait(); err != nil {
 		return err
 	}
-	missed, dropped := uint64(0), b.Stats().EventsDropped
+	missed, dropped := uint64(0), unstable.ReadStats(b).EventsDropped
 	for i := range readers {
 		missed += readers[i].missedRecords.Load()
 		if i >= stalledSubscribers && readers[i].missedRecords.Load() > 0 {

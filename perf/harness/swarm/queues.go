@@ -12,6 +12,7 @@ import (
 	"felix/broker/api"
 	"felix/client"
 	"felix/perf/harness/internal/scenario"
+	"felix/wal/record"
 )
 
 // handoverWindow replaces the broker's 7 s. Go publishers may use the old shard count for longer, but the order of
@@ -74,7 +75,7 @@ func (q *workQueue) decide(at position, attempt int) verdict {
 func (q *workQueue) process(job *client.Claim) verdict {
 	at := position{job.Shard, uint64(job.Offset)}
 	q.receive(at, messageContent(&job.Msg))
-	due, err := job.Headers.DeliveryMicros()
+	due, err := record.DeliveryMicros(job.Headers)
 	if early := time.Until(time.UnixMicro(due)); q.must("parse a delivery time", err) && early > 0 {
 		q.failf("%v was delivered %v before its time", at, early)
 	}

@@ -1,4 +1,4 @@
-package broker
+package contexts
 
 import (
 	"errors"
@@ -11,19 +11,20 @@ import (
 	"time"
 
 	"felix/affinity/platform"
+	"felix/broker"
 )
 
 func TestWriteAndFindContext(t *testing.T) {
 	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
-	if got, err := FindContexts(); err != nil || len(got) != 0 {
+	if got, err := Find(); err != nil || len(got) != 0 {
 		t.Errorf("in an empty home: %v, %v", got, err)
 	}
-	want := ReadyInfo{Listen: "127.0.0.1:5000", Ports: []uint16{5001, 5002}, Admin: "127.0.0.1:8080", CAFile: "/ca.pem", PID: os.Getpid()}
-	remove, err := WriteContext(want)
+	want := broker.ReadyInfo{Listen: "127.0.0.1:5000", Ports: []uint16{5001, 5002}, Admin: "127.0.0.1:8080", CAFile: "/ca.pem", PID: os.Getpid()}
+	remove, err := Write(want)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got, err := FindContexts(); err != nil || !reflect.DeepEqual(got, []ReadyInfo{want}) {
+	if got, err := Find(); err != nil || !reflect.DeepEqual(got, []broker.ReadyInfo{want}) {
 		t.Errorf("found %+v, %v, want %+v", got, err, want)
 	}
 	dir, _ := contextFilesDir()
@@ -33,12 +34,12 @@ func TestWriteAndFindContext(t *testing.T) {
 		t.Errorf("the file holds %s, %v", content, err)
 	}
 	remove()
-	if got, err := FindContexts(); err != nil || len(got) != 0 {
+	if got, err := Find(); err != nil || len(got) != 0 {
 		t.Errorf("after it was removed: %v, %v", got, err)
 	}
 }
 
-// moveService makes FindContexts look for the service in a temporary directory instead of /run.
+// moveService makes Find look for the service in a temporary directory instead of /run.
 func moveService(t *testing.T) (run string) {
 	before, run := serviceRuntimeDir, t.TempDir()
 	t.Cleanup(func() { serviceRuntimeDir = before })
@@ -47,24 +48,24 @@ func moveService(t *testing.T) (run string) {
 }
 
 func TestFindContextOfService(t *testing.T) {
-	expect := func(want ...ReadyInfo) {
+	expect := func(want ...broker.ReadyInfo) {
 		t.Helper()
-		if got, err := FindContexts(); err != nil || !reflect.DeepEqual(got, want) {
+		if got, err := Find(); err != nil || !reflect.DeepEqual(got, want) {
 			t.Errorf("found %+v, %v, want %+v", got, err, want)
 		}
 	}
 	t.Setenv("HOME", t.TempDir())
 	t.Setenv("XDG_CONFIG_HOME", moveService(t))
-	WriteContext(ReadyInfo{Listen: "service", AdminSocket: "/closed/admin.sock", CAFile: "/closed/cert.pem", PID: 1})
+	Write(broker.ReadyInfo{Listen: "service", AdminSocket: "/closed/admin.sock", CAFile: "/closed/cert.pem", PID: 1})
 	exported := filepath.Join(serviceRuntimeDir, "cert.pem")
 	os.WriteFile(exported, nil, 0o644)
 
 	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
 	expect()
 	t.Setenv("XDG_CONFIG_HOME", "")
-	expect(ReadyInfo{Listen: "service", CAFile: exported, PID: 1})
-	own := ReadyInfo{Listen: "own", PID: os.Getpid()}
-	WriteContext(own)
+	expect(broker.ReadyInfo{Listen: "service", CAFile: exported, PID: 1})
+	own := broker.ReadyInfo{Listen: "own", PID: os.Getpid()}
+	Write(own)
 	expect(own)
 }
 
@@ -72,10 +73,10 @@ func TestNoHomeIsAnError(t *testing.T) {
 	moveService(t)
 	t.Setenv("XDG_CONFIG_HOME", "")
 	t.Setenv("HOME", "")
-	if _, err := WriteContext(ReadyInfo{Listen: "x", PID: 1}); err == nil {
+	if _, err := Write(broker.ReadyInfo{Listen: "x", PID: 1}); err == nil {
 		t.Error("a context was written nowhere")
 	}
-	if got, err := FindContexts(); err == nil {
+	if got, err := Find(); err == nil {
 		t.Errorf("found without a home: %v", got)
 	}
 }
@@ -88,7 +89,7 @@ func TestFindContextsNewestFirst(t *testing.T) {
 		if err := os.WriteFile(file, []byte(content), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		at := certTime.Add(-age)
+		at := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC).Add(-age)
 		if err := os.Chtimes(file, at, at); err != nil {
 			t.Fatal(err)
 		}
@@ -102,7 +103,7 @@ func TestFindContextsNewestFirst(t *testing.T) {
 	write("remote.json", `{"listen":"a:6"}`, 0)
 	alive := func(pid int) bool { return pid != 3 }
 	got, err := readContextFiles(dir, alive)
-	if want := []ReadyInfo{{Listen: "a:2", PID: 2}, {Listen: "a:1", PID: 1}}; err != nil || !reflect.DeepEqual(got, want) {
+	if want := []broker.ReadyInfo{{Listen: "a:2", PID: 2}, {Listen: "a:1", PID: 1}}; err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("found %+v, %v, want %+v", got, err, want)
 	}
 	if _, err := os.Stat(filepath.Join(dir, "local-3.json")); !os.IsNotExist(err) {
@@ -130,7 +131,9 @@ func TestIsProcessAlive(t *testing.T) {
 func TestContextErrorsNameTheDirectoryOnce(t *testing.T) {
 	t.Setenv("XDG_CONFIG_HOME", os.DevNull)
 	const want = os.DevNull + "/felix/contexts: not a directory"
-	for _, err := range []error{errorOf(WriteContext(ReadyInfo{})), errorOf(FindContexts())} {
+	_, writeErr := Write(broker.ReadyInfo{})
+	_, findErr := Find()
+	for _, err := range []error{writeErr, findErr} {
 		if !errors.Is(err, syscall.ENOTDIR) || err.Error() != want {
 			t.Errorf("got %v, want %s", err, want)
 		}

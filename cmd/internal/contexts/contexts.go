@@ -1,4 +1,5 @@
-package broker
+// Package contexts lets the CLI find the felixd processes on its machine, through a file that each process writes.
+package contexts
 
 import (
 	"encoding/json"
@@ -13,41 +14,11 @@ import (
 	"time"
 
 	"felix/affinity/platform"
-	"felix/broker/internal/datadir"
+	"felix/broker"
 )
 
-// ReadyInfo tells clients and tools how to connect to a running broker. felixd writes it to its
-// ready file and to its context file.
-type ReadyInfo struct {
-	Listen string   `json:"listen"` // host:port of the shared port
-	Ports  []uint16 `json:"ports"`  // dedicated ports of the listening cores; may be empty
-	// Kafka is the host:port of the Kafka listener, or "" if it is disabled.
-	Kafka string `json:"kafka,omitempty"`
-	// Admin is the host:port of the admin listener, or "" if it is disabled. The listener uses TLS
-	// unless it is on a loopback address.
-	Admin string `json:"admin"`
-	// AdminSocket is the path of the admin API's Unix socket, or "" if there is no socket.
-	AdminSocket string `json:"admin_socket,omitempty"`
-	CAFile      string `json:"ca_file"`
-	PID         int    `json:"pid"`
-	// ConfigFile is the absolute path of felixd's configuration file.
-	ConfigFile string `json:"config_file,omitempty"`
-	// Starting means that only the admin listener responds so far. Listen is then the configured
-	// address, whose port may be 0, and CAFile may not exist yet. A ready file never has this key.
-	Starting bool `json:"starting,omitempty"`
-}
-
-// WriteFile atomically writes r to file as JSON.
-func (r ReadyInfo) WriteFile(file string) error {
-	content, err := json.Marshal(r)
-	if err != nil {
-		return err
-	}
-	return datadir.WriteFileAtomic(file, append(content, '\n'), 0o644)
-}
-
 // contextFilesDir returns the directory of this user's context files. A context file holds the
-// ReadyInfo of a running felixd, so that the CLI can find that broker.
+// broker.ReadyInfo of a running felixd, so that the CLI can find that broker.
 func contextFilesDir() (string, error) {
 	base, err := os.UserConfigDir()
 	if err != nil {
@@ -56,9 +27,9 @@ func contextFilesDir() (string, error) {
 	return filepath.Join(base, "felix", "contexts"), nil
 }
 
-// WriteContext writes r to a context file that FindContexts will find, and returns a function that
-// deletes the file. felixd calls it. Start does not, so the CLI does not discover embedded brokers.
-func WriteContext(r ReadyInfo) (remove func(), err error) {
+// Write writes r to a context file that Find will find, and returns a function that
+// deletes the file. felixd calls it. broker.Start does not, so the CLI does not discover embedded brokers.
+func Write(r broker.ReadyInfo) (remove func(), err error) {
 	dir, err := contextFilesDir()
 	if err != nil {
 		return nil, err
@@ -73,17 +44,23 @@ func WriteContext(r ReadyInfo) (remove func(), err error) {
 	return func() { os.Remove(file) }, nil
 }
 
+// pathError returns an error that names path, and no other file.
 func pathError(path string, err error) error {
-	return fmt.Errorf("%s: %w", path, datadir.UnwrapPathError(err))
+	if pathErr, ok := errors.AsType[*fs.PathError](err); ok {
+		err = pathErr.Err
+	} else if linkErr, ok := errors.AsType[*os.LinkError](err); ok {
+		err = linkErr.Err
+	}
+	return fmt.Errorf("%s: %w", path, err)
 }
 
-// FindContexts returns this user's running felixd processes, the most recently started first. It
+// Find returns this user's running felixd processes, the most recently started first. It
 // deletes the context files of processes that have exited.
 //
 // If the user has no broker, it returns the machine's felixd service instead, unless
 // XDG_CONFIG_HOME is set. Tests and scripts set that variable to avoid brokers that they did not
 // start.
-func FindContexts() (found []ReadyInfo, err error) {
+func Find() (found []broker.ReadyInfo, err error) {
 	dir, err := contextFilesDir()
 	if err == nil {
 		found, err = readContextFiles(dir, platform.IsProcessAlive)
@@ -99,10 +76,10 @@ func FindContexts() (found []ReadyInfo, err error) {
 // serviceRuntimeDir is the RuntimeDirectory of felixd.service. Tests change it.
 var serviceRuntimeDir = "/run/felix"
 
-// findSystemService returns the ReadyInfo of the system-wide felixd service, without the paths that
+// findSystemService returns the broker.ReadyInfo of the system-wide felixd service, without the paths that
 // this user cannot access. A user who cannot read the service's data directory gets the exported
 // certificate and no admin socket.
-func findSystemService() []ReadyInfo {
+func findSystemService() []broker.ReadyInfo {
 	// An unreadable context means that this user may not use the service.
 	found, _ := readContextFiles(filepath.Join(serviceRuntimeDir, "contexts"), platform.IsProcessAlive)
 	exported := filepath.Join(serviceRuntimeDir, "cert.pem")
@@ -119,7 +96,7 @@ func findSystemService() []ReadyInfo {
 
 // readContextFiles reads the context files in dir, newest first. It deletes the files of processes
 // that have exited.
-func readContextFiles(dir string, alive func(pid int) bool) ([]ReadyInfo, error) {
+func readContextFiles(dir string, alive func(pid int) bool) ([]broker.ReadyInfo, error) {
 	entries, err := os.ReadDir(dir)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, pathError(dir, err)
@@ -144,16 +121,16 @@ func readContextFiles(dir string, alive func(pid int) bool) ([]ReadyInfo, error)
 		}
 	}
 	slices.SortFunc(files, func(a, b contextFile) int { return b.written.Compare(a.written) })
-	var found []ReadyInfo
+	var found []broker.ReadyInfo
 	for _, n := range files {
-		var r ReadyInfo
+		var r broker.ReadyInfo
 		content, err := os.ReadFile(n.file)
 		if err != nil || json.Unmarshal(content, &r) != nil || r.Listen == "" {
 			continue
 		}
 		// Only one broker can listen on an address. An older file with the same address was left by
 		// a killed broker whose process ID has been reused.
-		if !slices.ContainsFunc(found, func(newer ReadyInfo) bool { return newer.Listen == r.Listen }) {
+		if !slices.ContainsFunc(found, func(newer broker.ReadyInfo) bool { return newer.Listen == r.Listen }) {
 			found = append(found, r)
 		}
 	}

@@ -1,4 +1,4 @@
-package broker
+package unstable
 
 import (
 	"felix/affinity/platform"

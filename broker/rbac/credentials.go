@@ -1,4 +1,4 @@
-package api
+package rbac
 
 import (
 	"crypto/sha256"
@@ -9,13 +9,6 @@ import (
 	"fmt"
 	"hash/crc32"
 	"strings"
-)
-
-// Audiences of a felix token. A token is valid only for the audience that it was issued for. API keys,
-// client certificates and identity providers' tokens are valid for both.
-const (
-	AudienceBroker       = "felix-broker"       // publishing and consuming over FLX1
-	AudienceControlPlane = "felix-controlplane" // the REST API
 )
 
 // TokenIssuer is the value of the "iss" claim in the tokens that felix issues.
