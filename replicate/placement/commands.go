@@ -256,7 +256,7 @@ func (v *View) PinLeader(id uint64, name string) (*Step, error) {
 }
 
 // SetPaused pauses or resumes automatic placement. While placement is paused no automatic move
-// starts, but moves in progress finish.
+// starts, but moves in progress finish, and a lane with one voter still grows to three.
 func (v *View) SetPaused(paused bool) (*Step, error) {
 	switch {
 	case paused == v.IsPaused():

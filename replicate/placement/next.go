@@ -30,7 +30,9 @@ func NextStep(v *View) *Step {
 	rules := []func(*Lane) string{
 		v.finishMembershipChange, v.revertStuckReduction, v.openCompleteLane, v.promoteLearners, v.placePinnedLeader,
 	}
-	if !v.IsPaused() {
+	if v.IsPaused() {
+		rules = append(rules, v.replicateSoleVoter)
+	} else {
 		rules = append(rules, v.removeSurplusReplicas)
 		rules = append(rules, v.replaceFailedVoter, v.addMissingReplica, v.balanceReplicas, v.chooseLeader)
 	}
@@ -284,6 +286,15 @@ func (v *View) addMissingReplica(lane *Lane) string {
 		return ""
 	}
 	return v.addLearner(lane, 0, v.chooseNode(lane, 0), "because the lane is under-replicated")
+}
+
+// replicateSoleVoter is addMissingReplica for a lane with one voter. It runs in spite of a pause, because a cluster
+// that has inherited a pause from a backup would otherwise keep all its records on one disk.
+func (v *View) replicateSoleVoter(lane *Lane) string {
+	if lane.VoterCount() > 1 || len(lane.Replicas) >= MinReplicationFactor {
+		return ""
+	}
+	return v.addMissingReplica(lane)
 }
 
 // chooseNode returns the best node for a new replica of a lane. replacedID is the replica that the
