@@ -24,6 +24,7 @@ import (
 	"felix/broker/internal/history"
 	"felix/broker/internal/model"
 	"felix/broker/internal/route"
+	"felix/core/compat"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -32,6 +33,9 @@ import (
 // is written last. A broker sends a backup as a sequence of frames. Each frame is a kind byte, the
 // length of the body as a little-endian uint32, and the body. The backup's files store the same
 // frames, except for backupFrameFileStart and backupFrameFailure.
+//
+// A reader skips unknown keys of the manifest, and unknown frames from firstOptionalBackupFrame upwards, which
+// may also form files of their own. SaveBackup preserves those frames. Any other unknown frame is an error.
 const (
 	backupFrameFileStart = 1 // starts the named file, and discards any earlier frames of that file
 	backupFrameData      = 2 // records or snapshot slots, as wal.Lane.FetchOffCore returns them
@@ -39,20 +43,19 @@ const (
 	backupFrameCatalog   = 4 // a snapshot of the catalog; ends the backup
 	backupFrameFailure   = 5 // an error message; aborts the backup
 
+	firstOptionalBackupFrame = 128
+	backupFrameCA            = 128 // a datadir.PortableCA as JSON
+
 	backupFrameHeaderBytes = 5
 )
 
 const (
 	backupManifestFile = "manifest.json"
 	backupCatalogFile  = "catalog"
-	// backupFormatVersion is the version of the backup format. Restore accepts the versions from
-	// oldestBackupFormatVersion to backupFormatVersion. Version 3 added expiring counters and quotas.
-	// Version 4 added moved and added shards. Version 5 added key order, delays and message IDs.
-	// Version 6 added the records, producers, topic settings and groups of Kafka clients.
-	// Version 7 added the clocks of changelogs, growth marks, leader epochs and the owners of subscriptions.
-	// Version 8 added compressed batches, the largest timestamp of a batch, and long keys and headers.
-	// Version 9 added compaction by key.
-	backupFormatVersion, oldestBackupFormatVersion = 9, 2
+	backupCAFile       = "ca-key"
+	// backupFormatVersion identifies the layout of the manifest and of the frames. Later changes depend on the cluster
+	// version instead; see package compat.
+	backupFormatVersion = 9
 	// maxBackupAttempts limits how often the backup of a lane is restarted; then the backup fails.
 	maxBackupAttempts = 10
 )
@@ -62,6 +65,11 @@ type BackupManifest struct {
 	Format    int          `json:"format"`
 	CreatedAt time.Time    `json:"created_at"`
 	Files     []BackupFile `json:"files"`
+	// ClusterVersion is the cluster version that was active at the end of the backup. Only a build that
+	// supports it can restore the backup.
+	ClusterVersion int `json:"cluster_version,omitempty"`
+	// HasCA is set if the backup contains the private key of the certificate authority; see [WithCA].
+	HasCA bool `json:"has_ca,omitempty"`
 }
 
 // A BackupFile describes one file of a backup.
@@ -81,6 +89,14 @@ func writeBackupFrame(w io.Writer, kind byte, body []byte) error {
 		_, err = w.Write(body)
 	}
 	return err
+}
+
+// checkUnknownFrame returns an error unless a reader may skip the frames of a kind.
+func checkUnknownFrame(kind byte) error {
+	if kind >= firstOptionalBackupFrame {
+		return nil
+	}
+	return fmt.Errorf("the backup has a required frame of the unknown kind %d; install a newer release of felix", kind)
 }
 
 // forEachBackupFrame calls handle for each frame in r until EOF. body is valid only during the call.
@@ -104,17 +120,44 @@ func forEachBackupFrame(r io.Reader, handle func(kind byte, body []byte) error) 
 
 // Backup streams a backup of the broker, or of its whole cluster, to w. Pass the stream to
 // SaveBackup to store it. Each lane is captured at a single committed entry, and clients are served
-// throughout. A backup contains no signing keys and no records of in-memory streams.
-func (b *Broker) Backup(ctx context.Context, w io.Writer) error {
+// throughout. A backup contains no token signing secrets and no records of in-memory streams. It contains
+// the certificate authority only with [WithCA].
+func (b *Broker) Backup(ctx context.Context, w io.Writer, options ...BackupOption) error {
+	return b.writeBackup(ctx, w, applyBackupOptions(options).withCA)
+}
+
+func (b *Broker) writeBackup(ctx context.Context, w io.Writer, withCA bool) (err error) {
+	defer func() {
+		if err != nil { // if this write fails too, the backup is rejected because it has no catalog
+			_ = writeBackupFrame(w, backupFrameFailure, []byte(err.Error()))
+		}
+	}()
+	if withCA { // fail before the lanes are copied
+		if _, err := b.membership.exportCA(); err != nil {
+			return err
+		}
+	}
 	snapshot, err := b.backUpLanes(ctx, w)
 	if err != nil {
-		_ = writeBackupFrame(w, backupFrameFailure, []byte(err.Error())) // without a catalog the backup is rejected anyway
 		return err
 	}
-	return cmp.Or(
-		writeBackupFrame(w, backupFrameFileStart, []byte(backupCatalogFile)),
-		writeBackupFrame(w, backupFrameCatalog, snapshot),
-	)
+	if withCA {
+		ca, err := b.membership.exportCA() // the CA may have been rotated meanwhile
+		if err != nil {
+			return err
+		}
+		if err := writeSingleFrameFile(w, backupCAFile, backupFrameCA, ca); err != nil {
+			return err
+		}
+	}
+	return writeSingleFrameFile(w, backupCatalogFile, backupFrameCatalog, snapshot)
+}
+
+func writeSingleFrameFile(w io.Writer, name string, kind byte, body []byte) error {
+	if err := writeBackupFrame(w, backupFrameFileStart, []byte(name)); err != nil {
+		return err
+	}
+	return writeBackupFrame(w, kind, body)
 }
 
 // backUpLanes writes every data lane, including lanes that the cluster adds meanwhile. It returns a
@@ -378,6 +421,7 @@ func SaveBackup(dir string, r io.Reader) (_ *BackupManifest, err error) {
 	}()
 	complete := false
 	err = forEachBackupFrame(r, func(kind byte, body []byte) (err error) {
+		complete = kind == backupFrameCatalog
 		switch {
 		case kind == backupFrameFailure:
 			return errors.New(string(body))
@@ -398,9 +442,17 @@ func SaveBackup(dir string, r io.Reader) (_ *BackupManifest, err error) {
 			return err
 		}
 		f.SHA256 = hex.EncodeToString(sum.Sum(nil))
-		complete = kind == backupFrameCatalog
-		if !complete {
+		switch kind {
+		case backupFrameSnapshot:
 			err = f.setCountsFromSnapshot(body)
+		case backupFrameCA:
+			m.HasCA = true
+		case backupFrameCatalog:
+			var version compat.Version
+			version, err = catalog.SnapshotVersion(body)
+			m.ClusterVersion = int(version)
+		default:
+			err = checkUnknownFrame(kind)
 		}
 		return cmp.Or(err, file.Sync())
 	})
@@ -422,131 +474,4 @@ func (f *BackupFile) setCountsFromSnapshot(snapshot []byte) error {
 		f.Records += uint64(t.End - t.Start)
 	}
 	return nil
-}
-
-// checkBackup verifies a backup's files against its manifest. lastFrames maps each file name to the
-// body of the file's last frame.
-func checkBackup(dir string) (m *BackupManifest, lastFrames map[string][]byte, err error) {
-	m, lastFrames = new(BackupManifest), map[string][]byte{}
-	text, err := os.ReadFile(filepath.Join(dir, backupManifestFile))
-	if err := cmp.Or(datadir.UnwrapPathError(err), json.Unmarshal(text, m)); err != nil {
-		return nil, nil, fmt.Errorf("read %s in %s: %w; use a directory that `felix backup` has completed",
-			backupManifestFile, dir, err)
-	}
-	if m.Format < oldestBackupFormatVersion || m.Format > backupFormatVersion {
-		return nil, nil, fmt.Errorf("backup %s has format %d, but this felix reads only formats %d to %d; "+
-			"restore it with the felix version that created it", dir, m.Format, oldestBackupFormatVersion, backupFormatVersion)
-	}
-	for _, f := range m.Files {
-		sum := sha256.New()
-		err := readBackupFile(filepath.Join(dir, filepath.Base(f.Name)), func(kind byte, body []byte) error {
-			lastFrames[f.Name] = append(lastFrames[f.Name][:0], body...)
-			return writeBackupFrame(sum, kind, body)
-		})
-		if err != nil || hex.EncodeToString(sum.Sum(nil)) != f.SHA256 {
-			return nil, nil, fmt.Errorf("%s in %s does not match the manifest (%w); copy it again, or take another backup",
-				f.Name, dir, cmp.Or(datadir.UnwrapPathError(err), errors.New("wrong checksum")))
-		}
-	}
-	return m, lastFrames, nil
-}
-
-// checkRestorable checks that a backup contains a readable catalog, and a file for every lane to
-// which that catalog assigns shards. lastFrames maps each file name to the body of the file's last
-// frame.
-func checkRestorable(dir string, lastFrames map[string][]byte) error {
-	if lastFrames[backupCatalogFile] == nil {
-		return fmt.Errorf("the manifest of %s lacks %s; take another backup", dir, backupCatalogFile)
-	}
-	checkLane := func(id uint64, used bool) (uint64, error) {
-		if name := datadir.LaneName(id); used && lastFrames[name] == nil {
-			return 0, fmt.Errorf("the manifest of %s lacks %s, which has shards; take another backup", dir, name)
-		}
-		return 0, nil
-	}
-	_, err := catalog.RestoreStandalone(lastFrames[backupCatalogFile], catalog.Entropy{}, checkLane)
-	return err
-}
-
-func readBackupFile(path string, handle func(kind byte, body []byte) error) error {
-	file, err := os.Open(path)
-	if err != nil {
-		return err
-	}
-	defer file.Close()
-	return forEachBackupFrame(file, handle)
-}
-
-// Restore verifies the backup in backupDir and restores it into dataDir, which must be empty or not
-// exist. The result is the data directory of a standalone broker, which other brokers can then
-// join. If dataDir is "", Restore only verifies the backup.
-func Restore(backupDir, dataDir string) (*BackupManifest, error) {
-	if err := platform.CheckBrokerSupport(); err != nil {
-		return nil, err
-	}
-	m, lastFrames, err := checkBackup(backupDir)
-	if err == nil {
-		err = checkRestorable(backupDir, lastFrames)
-	}
-	if err != nil {
-		return nil, err
-	}
-	if dataDir == "" {
-		return m, nil
-	}
-	if err := ensureEmptyDir(dataDir); err != nil {
-		return nil, err
-	}
-	dir, err := datadir.Open(dataDir, thisBuild.Versions)
-	if err != nil {
-		return nil, err
-	}
-	restoreLog := func(id uint64, _ bool) (uint64, error) {
-		name := datadir.LaneName(id)
-		return restoreLane(filepath.Join(backupDir, name), lastFrames[name], datadir.LanePath(dir.LanesPath(), id), id)
-	}
-	standalone, err := catalog.RestoreStandalone(lastFrames[backupCatalogFile], catalogEntropy(time.Now), restoreLog)
-	// the catalog is written last, so that no broker can start on partly restored lanes
-	if err == nil {
-		err = dir.CreateCatalog(standalone)
-	}
-	if err := errors.Join(err, dir.Close()); err != nil {
-		return nil, errors.Join(err, os.RemoveAll(filepath.Join(dataDir, "lanes")), os.RemoveAll(dir.MetaPath("")))
-	}
-	return m, nil
-}
-
-// restoreLane creates a lane in dir from a backup file that ends with snapshot, and returns the ID
-// of its log. If snapshot is nil, the lane is empty.
-func restoreLane(file string, snapshot []byte, dir string, id uint64) (logID uint64, err error) {
-	opts := wal.Options{Lane: id, Now: time.Now, ZeroAheadBytes: -1}
-	if snapshot != nil {
-		all, err := wal.ParseSnapshot(snapshot)
-		if err == nil {
-			err = wal.StoreOffline(dir, opts, &wal.RaftWrite{Term: all.LastEntry().Term, Snapshot: snapshot})
-		}
-		if err != nil {
-			return 0, err
-		}
-	}
-	lane, found, err := wal.Open(dir, opts)
-	if err != nil {
-		return 0, err
-	}
-	if snapshot != nil {
-		err = readBackupFile(file, func(kind byte, data []byte) error {
-			// ErrBusy means that the next segment is not ready yet
-			for ; kind == backupFrameData; time.Sleep(time.Millisecond) {
-				if err := lane.BackfillOffCore(data); !errors.Is(err, wal.ErrBusy) {
-					return err
-				}
-			}
-			return nil
-		})
-	}
-	if missing := lane.MissingRangesOffCore(); err == nil && len(missing) > 0 {
-		err = fmt.Errorf("%s is missing the data of shard %d at offset %d; take another backup",
-			file, missing[0].Shard, missing[0].From)
-	}
-	return found.LogID, errors.Join(err, lane.Close())
 }

@@ -435,7 +435,7 @@ func (b *Broker) adminConfig() admin.Config {
 		Cluster:             &b.membership,
 		Configuration:       b,
 		Storage:             b.storage,
-		WriteBackup:         b.Backup,
+		WriteBackup:         b.writeBackup,
 		StandaloneNode:      b.describeNode,
 		Diagnostics:         b.newDoctorConfig(),
 		Logger:              c.Logger,

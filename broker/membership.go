@@ -132,6 +132,8 @@ type membership struct {
 	hasStandaloneData  bool                    // the broker had its own streams or identities; immutable once mesh is set
 	invitations        map[string]*invitation
 
+	restoredCA *datadir.PortableCA // set at startup if a restore has kept the CA; see backup_ca.go
+
 	stopTrust context.CancelFunc // stops maintainTrust; nil until node is set
 	trustTask sync.WaitGroup
 
@@ -268,7 +270,7 @@ func (m *membership) resumeAfterRestart(layout *placement.Layout) error {
 		return fmt.Errorf("%s does not belong to a cluster, and %s; set join or cluster_peers, or remove "+
 			"must_join to run standalone", b.dir.Path(), mustJoinMessage)
 	case layout == nil:
-		return nil
+		return m.loadRestoredCA()
 	}
 	err := m.loadIdentity()
 	if err == nil && m.identity.ClusterID != layout.ClusterID {
@@ -306,20 +308,17 @@ func (m *membership) resumeAfterRestart(layout *placement.Layout) error {
 // bootstrap creates a new cluster with this running broker as its first node. The caller holds mu.
 func (m *membership) bootstrap() (err error) {
 	b := m.broker
-	ca, err := peer.NewAuthority(b.identity.ClusterID, b.config.Now())
+	ca, err := m.standaloneCA()
 	if err != nil {
 		return err
 	}
-	m.identity = datadir.ClusterIdentity{
-		ClusterID: b.identity.ClusterID,
-		NodeID:    1,
-		CACert:    ca.Cert,
-		CAKey:     ca.Key,
-		Secret:    []byte(rand.Text() + rand.Text()),
+	if err := ensureAuthority(&ca, b.identity.ClusterID, b.config.Now()); err != nil {
+		return err
 	}
-	if key, err := os.ReadFile(filepath.Join(b.dir.Path(), "tls", "key.pem")); err == nil && b.config.TLSCert == "" {
-		m.identity.PreClusterCertPEM = append(b.CertificatePEM(), key...)
-	}
+	m.identity = ca.Identity()
+	m.identity.ClusterID = b.identity.ClusterID
+	m.identity.NodeID = 1
+	m.identity.Secret = []byte(rand.Text() + rand.Text())
 	if err := errors.Join(m.openPeerPort(""), m.broker.dir.WriteClusterIdentity(m.identity)); err != nil {
 		return err
 	}
@@ -330,6 +329,9 @@ func (m *membership) bootstrap() (err error) {
 		return err
 	}
 	b.log.Info("cluster: bootstrapped a new cluster", "cluster", m.identity.ClusterID, "peer_addr", m.advertisedPeerAddr)
+	if b.catalog.Layout().IsPaused() {
+		b.log.Warn("cluster: placement is paused, as it was in the restored backup; run `felix cluster resume`")
+	}
 	return errors.Join(m.startNode(n), m.issueCertificate())
 }
 
@@ -368,6 +370,9 @@ func (m *membership) newNode() *cluster.Node {
 // caller holds mu.
 func (m *membership) startNode(n *cluster.Node) error {
 	m.savePeers()
+	if err := m.broker.dir.RemoveRestoredCA(); err != nil {
+		m.broker.log.Warn("cluster: cannot delete the restored CA, which is no longer needed", "error", err)
+	}
 	if err := n.Start(); err != nil {
 		return errors.Join(err, n.Close())
 	}
@@ -399,8 +404,14 @@ func (m *membership) issueCertificate() error {
 	if err != nil {
 		return m.metaFileError(datadir.ClusterIdentityFile, err)
 	}
+	return b.useIssuedCertificate(cert)
+}
+
+// useIssuedCertificate presents a result of newClusterCertificate to clients, and writes the roots that they must trust.
+func (b *Broker) useIssuedCertificate(cert *certificate) error {
+	c := &b.config
 	b.credentials.cert.Store(cert)
-	err = os.MkdirAll(filepath.Dir(cert.file), 0o755)
+	err := os.MkdirAll(filepath.Dir(cert.file), 0o755)
 	if err == nil && !fileHasContent(cert.file, cert.trustPEM) {
 		err = datadir.WriteFileAtomic(cert.file, cert.trustPEM, 0o644)
 	}

@@ -244,6 +244,9 @@ func (b *Broker) startupCertificate() (*certificate, error) {
 			return cert, nil
 		}
 	}
+	if ca, _ := b.dir.ReadRestoredCA(); ca != nil {
+		return b.newRestoredCertificate(ca)
+	}
 	dir := filepath.Join(b.dir.Path(), "tls")
 	if pair, err := tls.LoadX509KeyPair(filepath.Join(dir, "cert.pem"), filepath.Join(dir, "key.pem")); err == nil {
 		return &certificate{keyPair: pair}, nil

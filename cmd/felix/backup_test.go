@@ -15,7 +15,7 @@ func TestBackupSummaryCountsRecords(t *testing.T) {
 		"1200": "1,200 records and changes in 1 lane,",
 	} {
 		var manifest broker.BackupManifest
-		if err := json.Unmarshal([]byte(`{"files":[{},{"records":`+records+`}]}`), &manifest); err != nil {
+		if err := json.Unmarshal([]byte(`{"files":[{},{"name":"lane-0","records":`+records+`}]}`), &manifest); err != nil {
 			t.Fatal(err)
 		}
 		if got := formatBackupManifest(&manifest); !strings.HasPrefix(got, want) {
@@ -34,4 +34,22 @@ func TestBackupAndRestoreRejectADirectoryWithFiles(t *testing.T) {
 	const cause, hint = "is not empty (it contains notes)\n", "use a new directory"
 	wantAll(t, u.run(exitFailure, "backup %s", used), "the backup failed", cause, hint)
 	wantAll(t, u.run(exitFailure, "restore %s %s", backup, used), "nothing was restored", cause, hint)
+}
+
+func TestCAIsBackedUpAndRestoredOnlyOnRequest(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, broker.Config{DataDir: t.TempDir(), Cores: 1, Log: broker.LogConfig{SegmentBytes: 1 << 20}})
+	u := newUser(t, "FELIX_ADMIN="+f.broker.ReadyInfo().AdminSocket)
+	plain, secret, keyFile := t.TempDir(), t.TempDir(), filepath.Join(t.TempDir(), "key")
+	u.run(exitOK, "key create ann --role admin,operator --out %s", keyFile)
+	_, _, denial := runCommand(t.Context(), f.environ, "", "backup", secret, "--include-ca", "--key-file", keyFile)
+	wantAll(t, denial, "cluster.manage")
+	u.run(exitOK, "backup %s", plain)
+	wantAll(t, u.run(exitFailure, "restore %s --keep-ca", plain), "has no CA", "--include-ca")
+	wantAll(t, u.run(exitOK, "backup %s --include-ca", secret), "in 1 lane,", "private key")
+	wantAll(t, u.run(exitOK, "restore %s", secret), "without --keep-ca")
+	wantAll(t, u.run(exitOK, "restore %s %s --keep-ca", secret, t.TempDir()), "The CA is kept")
+	if events := u.run(exitOK, "audit --all"); strings.Count(events, "request_ca_key") != 1 {
+		t.Errorf("want one request for the key in the audit log:\n%s", events)
+	}
 }

@@ -101,7 +101,7 @@ type Config struct {
 	Storage        Storage
 	// WriteBackup writes a backup to the writer. If the backup fails, it also writes the error
 	// there.
-	WriteBackup func(context.Context, io.Writer) error
+	WriteBackup func(ctx context.Context, w io.Writer, withCA bool) error
 	// Logger receives the errors of net/http. Nil discards them.
 	Logger *slog.Logger
 }

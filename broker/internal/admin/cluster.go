@@ -252,11 +252,20 @@ func (s *Server) validateLocalDeny(tenant, subject string) (unknownKey bool, err
 }
 
 func (s *Server) streamBackup(w http.ResponseWriter, r *http.Request) {
+	text := cmp.Or(r.FormValue("include_ca"), "false")
+	withCA, err := strconv.ParseBool(text)
+	if err != nil {
+		writeFailure(w, fmt.Errorf("%w include_ca %.40q: give true or false", catalog.ErrInvalid, text))
+		return
+	}
+	if withCA { // recorded before the key leaves the broker
+		s.config.Catalog.Audit(s.newAuditEvent(r, "request_ca_key"))
+	}
 	w.Header().Set("Content-Type", "application/octet-stream")
 	// Clear the read deadline, because its expiry would cancel the request and truncate the backup.
 	_ = http.NewResponseController(w).SetReadDeadline(time.Time{})
 	// WriteBackup reports any error in the response stream.
-	_ = s.config.WriteBackup(r.Context(), perWriteTimeoutWriter{w})
+	_ = s.config.WriteBackup(r.Context(), perWriteTimeoutWriter{w}, withCA)
 }
 
 // A perWriteTimeoutWriter applies responseTimeout to each write instead of the whole response.

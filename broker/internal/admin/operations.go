@@ -767,6 +767,9 @@ var operationGroups = []operationGroup{{
 		description: `Streams a backup in the format that ~felix backup~ unpacks into a
 			directory. A failure is reported inside the stream, after the status 200 has been
 			sent, so use that command instead of saving the response.`,
+		query: []parameter{
+			{"include_ca", "boolean", "If true, includes the certificate authority with its private key."},
+		},
 		response: binaryBody{},
 	}, {
 		route:       "GET /v1/openapi.json",

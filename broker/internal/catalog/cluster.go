@@ -12,7 +12,6 @@ import (
 	"felix/broker/internal/inspect"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
-	"felix/core/compat"
 	"felix/replicate"
 	"felix/replicate/placement"
 	"felix/wal/record"
@@ -198,6 +197,7 @@ func (c *Catalog) BootstrapCluster(clusterID string, firstNode placement.Node, s
 	e := &entry{Revision: st.revision + 1, Op: opChangeLayout}
 	e.LayoutStep = placement.Bootstrap(clusterID, e.Revision, st.version.Active, firstNode, lanes)
 	keepLanesOnTheirCores(e.LayoutStep.Lanes, c.cfg.Hosts)
+	st.clusterSettings.applyTo(&e.LayoutStep.Layout)
 	e.LayoutStep.RemovedLanes = st.removedLanes
 	e.LayoutStep.TokenSecrets = secrets
 	e.LayoutStep.AuditedRevision = st.revision
@@ -407,44 +407,4 @@ func (c *Catalog) pruneOldestDeletedStreams() {
 		delete(c.state.deletedStreams, id)
 		c.streamsByID.Delete(id)
 	}
-}
-
-// RestoreStandalone converts a catalog snapshot from a backup into the State of a standalone
-// broker. The backup may come from a standalone broker or a cluster. It calls restoreLog for each
-// lane to create the lane's log and obtain its log ID; used is true if any shard is assigned to the
-// lane. Every stream and cache gets a new shard.Origin, so that clients can detect the restore.
-func RestoreStandalone(
-	snapshot []byte, entropy Entropy, restoreLog func(lane uint64, used bool) (uint64, error),
-) (*State, error) {
-	st, err := Replay([][]byte{snapshot})
-	if err != nil {
-		return nil, err
-	}
-	st.rollBackMoves("the broker was restored from a backup", func(Move) bool { return true })
-	if st.layout != nil {
-		st.lanes = nil
-		st.removedLanes = st.layout.RemovedLanes
-		for _, l := range st.layout.DataLanes() {
-			st.lanes = append(st.lanes, Lane{
-				ID: l.ID, HashSeedOverride: l.HashSeed, LostLogIDs: make([]uint64, l.OffsetGeneration),
-			})
-		}
-	}
-	for i := range st.lanes {
-		l := &st.lanes[i]
-		l.HashSeedOverride = l.HashSeed()
-		l.LogID, err = restoreLog(l.ID, st.shardCountByLane[l.ID] > 0)
-		if err != nil {
-			return nil, err
-		}
-	}
-	for _, s := range st.streams {
-		if !s.Config.Durable {
-			s.shardLaneIDs, s.laneTermsAtCreation, s.placements = nil, nil, nil
-		}
-	}
-	st.layout = nil
-	st.version = compat.Finalized(st.version.Required) // other nodes may already have used that version
-	st.renewRestoredOrigins(entropy)
-	return st, nil
 }

@@ -113,6 +113,8 @@ type entry struct {
 
 	// RemovedLanes is set in a set_lanes entry that removes a lane or is part of a snapshot.
 	RemovedLanes placement.RemovedLanes `json:"removed_lanes,omitzero"`
+	// ClusterSettings is set only in the set_lanes entry of a snapshot.
+	ClusterSettings clusterSettings `json:"cluster_settings,omitzero"`
 
 	// DeletedNames lists deleted names, oldest first. NextBaseOffsets and NextEpochs hold the base offset and
 	// the lowest epoch for the next object with each name. Only deleted_names entries use them.
@@ -335,7 +337,10 @@ func (st *State) SnapshotEntries() iter.Seq[[]byte] {
 // snapshot returns a snapshot entry that recreates st, except for its volatile streams. Later changes
 // to st do not affect the entry.
 func (st *State) snapshot() *entry {
-	all := []entry{{Op: opSetLanes, LaneSet: st.lanes, RemovedLanes: st.removedLanes, Version: st.storedVersion()}}
+	all := []entry{{
+		Op: opSetLanes, LaneSet: st.lanes, RemovedLanes: st.removedLanes,
+		ClusterSettings: st.clusterSettings, Version: st.storedVersion(),
+	}}
 	if st.layout != nil {
 		all = append(all, entry{Op: opChangeLayout, LayoutStep: &placement.Step{Layout: *st.layout}})
 	}

@@ -61,6 +61,8 @@ type State struct {
 	streams  map[uint64]*stream // by ID, including caches and internal streams
 	// removedLanes summarizes the standalone lanes that are no longer in lanes.
 	removedLanes placement.RemovedLanes
+	// clusterSettings is zero unless the broker is standalone and was restored from a backup.
+	clusterSettings clusterSettings
 	// deletedStreams holds the deleted durable streams that may still have data in a lane, by ID.
 	deletedStreams  map[uint64]*shard.Stream
 	internalStreams map[string]*stream // internal streams, by name
@@ -238,6 +240,7 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 		st.renewRolledBackOrigins(e.LayoutStep)
 		st.rollBackMovesOfRecoveredLanes(e.LayoutStep)
 		st.layout = st.layout.Apply(e.LayoutStep)
+		st.clusterSettings = clusterSettings{}
 		st.audit.discardThroughRevision(st.layout.AuditedRevision)
 		fallthrough
 	case opSnapshot, opSnapshotPart:
@@ -252,6 +255,7 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 	case opSetLanes:
 		st.rollBackMovesOfLostLanes(e.LaneSet)
 		st.lanes = e.LaneSet
+		st.clusterSettings = cmp.Or(e.ClusterSettings, st.clusterSettings)
 		st.removedLanes = cmp.Or(e.RemovedLanes, st.removedLanes)
 	case opCreateTenant:
 		t := st.ensureTenant(e.Tenant, e.Revision)

@@ -26,6 +26,7 @@
 //	lanes/catalog/         cluster only: replica of the lane that holds the catalog entries
 //	stall/                 felixd's diagnostics of the last stall
 //	tls/                   development certificate and its key
+//	tls/restored-ca        standalone only: a PortableCA from a backup, as a checksummed line; mode 0600
 //	admin.sock             admin API for the owner of the process, while a broker runs
 //
 // # Formats

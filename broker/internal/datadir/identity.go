@@ -80,7 +80,7 @@ func deriveKey(secret []byte, purpose string) (key [32]byte) {
 }
 
 // A ClusterIdentity holds the secrets that all nodes of a cluster share, and this node's ID. It is
-// stored in meta/cluster and sent to a joining node. Backups never include it.
+// stored in meta/cluster and sent to a joining node. A backup includes at most its PortableCA.
 type ClusterIdentity struct {
 	ClusterID string `json:"cluster_id"`
 	NodeID    uint16 `json:"node_id"`

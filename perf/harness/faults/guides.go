@@ -51,7 +51,16 @@ func runOperationsGuide(sc *scenario.Run) {
 func runBackupGuide(sc *scenario.Run) {
 	t := newTestbed(sc)
 	t.installCluster()
+	first := t.machines["fx-1"]
+	first.mustRun("felix cluster pause && felix cluster replication-factor 5")
+	first.mustRun("seq 1000 | felix pub orders --key-file ann.key")
 	t.runGuide("backup.md")
+	t.runCommands("the state after both restores", "```console"+`
+fx-2$ felix cluster status -o yaml | sort
+paused: true
+replication_factor: 5
+fx-1$ felix sub orders --until-end --key-file ann.key | wc -l
+1001`)
 }
 
 // checkLoopbackRemedy invites a broker while the first broker listens on loopback, and then follows

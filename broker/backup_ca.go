@@ -1,0 +1,132 @@
+package broker
+
+import (
+	"cmp"
+	"crypto/x509"
+	"encoding/json"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"time"
+
+	"felix/broker/internal/datadir"
+	"felix/replicate/peer"
+)
+
+// This file carries the certificate authority (CA) through a backup. Restore writes it to tls/restored-ca. The standalone
+// broker issues its certificate from that file as a member would, and moves the CA to meta/cluster when it bootstraps a cluster.
+
+// A BackupOption changes the behaviour of [Broker.Backup] and [Restore].
+type BackupOption func(*backupOptions)
+
+type backupOptions struct{ withCA bool }
+
+// WithCA makes [Broker.Backup] include the cluster's certificate authority, or the generated certificate of a standalone
+// broker, and makes [Restore] keep it. Clients then need no new CA file. The backup contains the private key, with which
+// any reader can impersonate the brokers to those clients.
+//
+// Backup fails during a rotation of the CA, and on a standalone broker that has only [Config.TLSCert]. Restore fails if
+// the backup has no CA, or if the CA has expired.
+func WithCA() BackupOption { return func(o *backupOptions) { o.withCA = true } }
+
+func applyBackupOptions(options []BackupOption) (o backupOptions) {
+	for _, option := range options {
+		option(&o)
+	}
+	return o
+}
+
+// exportCA returns the body of a backupFrameCA.
+func (m *membership) exportCA() ([]byte, error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if layout := m.broker.catalog.Layout(); layout != nil {
+		if layout.CARotation.InProgress() { // a restore could revive the CA that the operator is replacing
+			return nil, errors.New("the CA is being rotated; " +
+				"wait until `felix cluster ca` shows that the rotation is done, or omit --include-ca")
+		}
+		return json.Marshal(m.identity.PortableCA())
+	}
+	ca, err := m.standaloneCA()
+	if err != nil {
+		return nil, err
+	}
+	if ca.CACert == nil && ca.PreClusterCertPEM == nil {
+		return nil, errors.New("this standalone broker uses tls_cert and has no CA of its own; " +
+			"omit --include-ca, and give the restored broker the same tls_cert and tls_key")
+	}
+	return json.Marshal(ca)
+}
+
+// standaloneCA returns the restored CA of a standalone broker, or else its development certificate if it has one.
+func (m *membership) standaloneCA() (datadir.PortableCA, error) {
+	if m.restoredCA != nil {
+		return *m.restoredCA, nil
+	}
+	if m.broker.config.TLSCert != "" {
+		return datadir.PortableCA{}, nil
+	}
+	pair := m.broker.credentials.cert.Load().keyPair
+	key, err := x509.MarshalPKCS8PrivateKey(pair.PrivateKey)
+	keyPEM := pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})
+	return datadir.PortableCA{PreClusterCertPEM: append(chainPEM(pair), keyPEM...)}, err
+}
+
+// ensureAuthority adds a new authority with the given name to ca, unless ca has one.
+func ensureAuthority(ca *datadir.PortableCA, name string, now time.Time) error {
+	if ca.CACert != nil {
+		return nil
+	}
+	authority, err := peer.NewAuthority(name, now)
+	ca.CACert, ca.CAKey = authority.Cert, authority.Key
+	return err
+}
+
+// importCA decodes and checks a result of exportCA. A development certificate gets a new authority for the host names
+// that it does not cover.
+func importCA(encoded []byte, now time.Time) (*datadir.PortableCA, error) {
+	if encoded == nil {
+		return nil, errors.New("the backup has no CA; take it with `felix backup --include-ca`, or omit --keep-ca")
+	}
+	ca := new(datadir.PortableCA)
+	if err := json.Unmarshal(encoded, ca); err != nil {
+		return nil, fmt.Errorf("read the CA of the backup: %w; omit --keep-ca", err)
+	}
+	if err := ensureAuthority(ca, "restored", now); err != nil {
+		return nil, err
+	}
+	cert, err := x509.ParseCertificate(ca.CACert)
+	if err != nil {
+		return nil, fmt.Errorf("read the CA of the backup: %w; omit --keep-ca", err)
+	}
+	if now.After(cert.NotAfter) {
+		return nil, fmt.Errorf("the CA of the backup expired on %s; omit --keep-ca, and give the clients the new certificate",
+			cert.NotAfter.Format(time.DateOnly))
+	}
+	return ca, nil
+}
+
+// loadRestoredCA issues the certificate of a standalone broker from the CA that a restore has kept, if there is one.
+func (m *membership) loadRestoredCA() (err error) {
+	b := m.broker
+	m.restoredCA, err = b.dir.ReadRestoredCA()
+	if m.restoredCA == nil || b.config.TLSCert != "" {
+		return err
+	}
+	cert, err := b.newRestoredCertificate(m.restoredCA)
+	if err != nil {
+		return err
+	}
+	return b.useIssuedCertificate(cert)
+}
+
+func (b *Broker) newRestoredCertificate(ca *datadir.PortableCA) (*certificate, error) {
+	peerHost := stripPort(cmp.Or(b.config.Cluster.Advertise, b.config.Cluster.Listen))
+	cert, err := b.newClusterCertificate(ca.Identity(), peerHost)
+	if err != nil {
+		return nil, fmt.Errorf("issue a certificate from the restored CA: %w; delete tls/ in the data directory, "+
+			"and give the clients the new certificate", err)
+	}
+	cert.summary = "issued by the restored CA"
+	return cert, nil
+}
