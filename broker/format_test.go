@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"io/fs"
 	"maps"
 	"os"
@@ -39,27 +40,21 @@ func describeTree(t *testing.T, root string) map[string]string {
 	return tree
 }
 
-// testdata/format3 holds the meta/ directory of a secured cluster member in format 3.
-func TestOlderDataDirectoryIsRejectedAndLeftUntouched(t *testing.T) {
-	for name, test := range map[string]struct {
-		remove []string
-		want   string
-	}{
-		"cluster member":             {nil, "has format 3 (meta/catalog.journal)"},
-		"standalone":                 {[]string{"cluster", "signing"}, "has format 3 (meta/catalog.journal)"},
-		"member without journal":     {[]string{"catalog.journal"}, "has format 0 (meta/cluster)"},
-		"standalone without journal": {[]string{"catalog.journal", "cluster"}, "has format 0 (meta/signing)"},
+func TestDataDirectoryInAnotherFormatIsRejectedAndLeftUntouched(t *testing.T) {
+	const payload = `{"format":13}`
+	line := fmt.Sprintf("%08x %s\n", crc32.Checksum([]byte(payload), crc32.MakeTable(crc32.Castagnoli)), payload)
+	for name, content := range map[string]string{
+		"catalog.journal": "felix catalog 13\nan entry without a checksum", "cluster": line, "signing": line,
 	} {
 		t.Run(name, func(t *testing.T) {
 			dir := t.TempDir()
-			err := errors.Join(os.CopyFS(dir, os.DirFS("testdata/format3")),
-				os.MkdirAll(filepath.Join(dir, "lanes", "lane-0"), 0o700))
-			for _, file := range test.remove {
-				err = errors.Join(err, os.Remove(filepath.Join(dir, "meta", file)))
-			}
+			err := errors.Join(os.MkdirAll(filepath.Join(dir, "lanes", "lane-0"), 0o700),
+				os.Mkdir(filepath.Join(dir, "meta"), 0o700),
+				os.WriteFile(filepath.Join(dir, "meta", name), []byte(content), 0o600))
 			if err != nil {
 				t.Fatal(err)
 			}
+			found := "has format 13 (meta/" + name + ")"
 			before := describeTree(t, dir)
 			b, startErr := startInTestMode(t.Context(), Config{DataDir: dir})
 			if startErr == nil {
@@ -67,7 +62,7 @@ func TestOlderDataDirectoryIsRejectedAndLeftUntouched(t *testing.T) {
 			}
 			_, rebuildErr := unstable.RebuildCatalog(dir, false)
 			for _, err := range []error{startErr, rebuildErr} {
-				for _, want := range []string{dir, test.want, "reads only format 12", "nothing was changed"} {
+				for _, want := range []string{dir, found, "reads only format 12", "nothing was changed"} {
 					if err == nil || !strings.Contains(err.Error(), want) {
 						t.Errorf("got %v, want an error with %q", err, want)
 					}

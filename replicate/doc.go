@@ -58,7 +58,7 @@
 //
 // The types are those of raftpb.MessageType, plus 64 and 65 (log end request and response). A
 // membership entry is a protobuf raftpb.ConfChangeV2 whose Context is the resulting Members as JSON.
-// The files in testdata pin both formats, which belong to peer protocol version 14.
+// The files in testdata pin both formats.
 //
 // # Invariants
 //

@@ -143,8 +143,7 @@
 // The overhead is 4 bytes per record, 80 bytes per batch (header, directory entry and previous
 // end), about 14 bytes per batch in the index file, and 112 bytes plus padding per group.
 //
-// The format version is 6. Other versions are rejected. The batches of versions 4 and 5 are still valid, so
-// older backups can be restored.
+// The format version is 6. Other versions are rejected.
 //
 // # Opaque batches
 //

@@ -282,7 +282,7 @@ func TestForeignFilesAndNames(t *testing.T) {
 		return func() error { return os.WriteFile(first, content, 0o600) }
 	}
 	rejected("newer version", "format version 9", write(wal.WithVersion(content, 9)), write(content))
-	rejected("older version", "restore that backup", write(wal.WithVersion(content, 1)), write(content))
+	rejected("older version", "format version 1", write(wal.WithVersion(content, 1)), write(content))
 	opts.Lane = 2
 	rejected("another lane", "belongs to lane 1", func() error { return nil }, func() error { return nil })
 	opts.Lane = 1

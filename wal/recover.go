@@ -307,10 +307,7 @@ func (r *recovery) openSegment(name, path string, epoch uint64) error {
 		return nil
 	case err != nil:
 		return reject("read segment %s: %w", path, err)
-	case hdr.version < formatVersion:
-		return reject("segment %s has format version %d, which this program does not read; run `felix backup` with "+
-			"the version of felix that wrote it, and restore that backup with this version", path, hdr.version)
-	case hdr.version > formatVersion:
+	case hdr.version != formatVersion:
 		return reject("segment %s has format version %d and this program reads version %d; "+
 			"start the version of felix that wrote it", path, hdr.version, formatVersion)
 	case hdr.fileName() != name:

@@ -31,8 +31,7 @@
 // An empty frame ends an idle connection. The acceptor responds with one byte after it has handled all
 // earlier frames, and neither side calls OnDisconnect.
 //
-// The files in testdata pin the JSON messages. Brokers with an older peer protocol fail ALPN
-// negotiation, so neither side ever parses the other's messages.
+// The files in testdata pin the JSON messages. The cluster version does not change the two ALPN names.
 //
 // # Invariants
 //

@@ -88,8 +88,7 @@ func (m *Mesh) Join(ctx context.Context, token JoinToken, request, response any)
 	defer cancel()
 	c, err := tcp.Dial(dialCtx, m.Network, token.Addr, m.identity.Load().tlsConfig(alpnJoin))
 	if err != nil && strings.Contains(err.Error(), "no application protocol") { // crypto/tls has no sentinel
-		return "", fmt.Errorf("%w; the address is not a peer port, or its broker uses a peer protocol "+
-			"older than version 4", err)
+		return "", fmt.Errorf("%w; the address is not a peer port of felix", err)
 	}
 	if err != nil {
 		return "", err

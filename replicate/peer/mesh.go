@@ -241,7 +241,7 @@ func (m *Mesh) serve(raw sockets.TCPConn, pending *flow.PendingConn) error {
 		return nil // a port scan or health check, or a connection that was evicted or has timed out
 	}
 	if err != nil {
-		return fmt.Errorf("%w; this port is only for brokers with peer protocol version 4 or later: "+
+		return fmt.Errorf("%w; this port is only for brokers: "+
 			"clients must connect to the `listen` port, and a firewall should block them from this port", err)
 	}
 	defer c.Close()

@@ -240,7 +240,7 @@ func TestRevokedConnectionsAreClosed(t *testing.T) {
 	}
 }
 
-func TestOlderProtocolIsRejected(t *testing.T) {
+func TestOtherProtocolIsRejected(t *testing.T) {
 	a := newHost(t, 1, newCA("test"), nil)
 	for _, protocol := range []string{"felix-peer/1", "felix-join/1"} {
 		if c, err := tcp.Dial(t.Context(), a.Network, a.hello.Addr, a.identity.Load().tlsConfig(protocol)); err == nil {

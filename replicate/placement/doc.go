@@ -41,8 +41,8 @@
 //
 // # Formats
 //
-// A Step is stored as JSON in the catalog journal (format 4), and a NodeStatus is sent as JSON in
-// heartbeats (peer protocol version 14). The files in testdata pin both.
+// A Step is stored as JSON in the catalog journal, and a NodeStatus is sent as JSON in
+// heartbeats. The files in testdata pin both.
 //
 // # Invariants
 //

@@ -87,15 +87,3 @@ func TestExpiryDeletesACounterAndKeepsTheValueWithItsKey(t *testing.T) {
 		t.Errorf("after the expiry, the store has %+v", counts)
 	}
 }
-
-func TestCountersAreRestoredFromSnapshotVersion1(t *testing.T) {
-	s := New(42, NewValueCache(0), false)
-	key := []byte("counter")
-	partition := s.PartitionOf(&Change{Op: SetCounter, Key: key})
-	if err := s.RestorePartition(partition, []byte("\x01\x00\x07counter\x01\x03\x03\x0d")); err != nil {
-		t.Fatal(err)
-	}
-	if e := s.Lookup(true, key, 2000); !e.Found || e.Counter != -7 || e.ExpiresMillis != 0 {
-		t.Errorf("got %+v, want -7 without an expiry", e)
-	}
-}

@@ -12,8 +12,7 @@ import (
 // hashes. The number is part of the on-disk format.
 const Partitions = 120
 
-// snapshotVersion is the version of the snapshots that a store writes. Counters have no expiry in
-// version 1, which restored backups may contain.
+// snapshotVersion is the version of the snapshots that a store writes and reads.
 const snapshotVersion = 2
 
 func partitionOfHash(keyHash uint32) int { return int(uint64(keyHash) * Partitions >> 32) }
@@ -89,7 +88,7 @@ func (s *Store) RestorePartition(number int, snapshot []byte) error {
 	if len(snapshot) == 0 {
 		return nil
 	}
-	if len(snapshot) < 2 || snapshot[0] < 1 || snapshot[0] > snapshotVersion {
+	if len(snapshot) < 2 || snapshot[0] != snapshotVersion {
 		return errMalformedSnapshot
 	}
 	if !s.parseEntries(snapshot, number, func(uint32, []byte, entryMetadata) {}) {
@@ -106,7 +105,7 @@ func (s *Store) RestorePartition(number int, snapshot []byte) error {
 // parseEntries calls visit for each entry of a snapshot. It returns false when it reaches a
 // malformed entry.
 func (s *Store) parseEntries(snapshot []byte, number int, visit func(keyHash uint32, key []byte, e entryMetadata)) bool {
-	version, b := snapshot[0], snapshot[2:]
+	b := snapshot[2:]
 	bad := false
 	uvarint := func() uint64 {
 		v, n := binary.Uvarint(b)
@@ -126,9 +125,7 @@ func (s *Store) parseEntries(snapshot []byte, number int, visit func(keyHash uin
 		e := entryMetadata{flags: b[n]}
 		b = b[n+1:]
 		e.offset, e.version = record.Offset(uvarint()), record.Offset(uvarint())
-		if version > 1 || e.flags&flagCounter == 0 {
-			e.expiresMillis = int64(uvarint())
-		}
+		e.expiresMillis = int64(uvarint())
 		// The expiry second must be nonzero and fit into a slot.
 		bad = bad || e.expiresMillis != 0 && (e.expiresMillis < 1000 || e.expiresMillis/1000 > math.MaxUint32)
 		if e.flags&flagCounter != 0 {

@@ -126,21 +126,3 @@ func withoutStaleValues(config model.TopicConfig, c model.Compaction) model.Topi
 	}
 	return model.NewTopicConfig(stored)
 }
-
-// upgradeCompaction converts a stream from a backup of format 8 or older, which has its compaction settings only
-// in TopicConfig. It leaves other streams unchanged.
-func upgradeCompaction(cfg *model.StreamConfig) {
-	if cfg.TopicConfig == "" || cfg.Compaction != (model.Compaction{}) {
-		return
-	}
-	c := ParseCompaction(cfg.TopicConfig.Map())
-	unlimited := model.Retention{MaxAge: model.UnlimitedAge, MaxSizeBytes: model.UnlimitedSize}
-	switch {
-	case c.IsEnabled() && !cfg.Durable:
-		c.Policy = model.CleanupDelete
-	case c.IsEnabled() && cfg.Retention != unlimited: // a native client could add a limit
-		c.Policy = model.CleanupCompactDelete
-	}
-	cfg.Compaction = c
-	cfg.TopicConfig = withoutStaleValues(cfg.TopicConfig, c)
-}

@@ -146,13 +146,8 @@ func TestEveryStoredFieldHasASnakeCaseTag(t *testing.T) {
 	visit(reflect.TypeFor[entry]())
 }
 
-// encoding/json matches keys case-insensitively, so a lenient decoder would accept a format 3
-// description and silently reset its retention and fsync mode.
 func TestRebuildRejectsDescriptionsInOtherFormats(t *testing.T) {
 	for _, description := range []string{
-		`{"Revision":4,"Op":"create_stream","Config":{"Tenant":"t","Namespace":"n","Name":"s","Shards":1,` +
-			`"Routing":0,"Kind":0,"Durable":true,"OnSlow":3,"OnSlowGiven":true,"FsyncMode":1,` +
-			`"Retention":{"MaxAge":1000000000,"MaxSizeBytes":5}},"Lanes":[0]}`,
 		`{"revision":4,"op":"create_stream","config":{"shards":1,"retention":{"MaxAge":1}},"shard_lanes":[0]}`,
 		`{"revision":4,"op":"create_stream"}`,
 		`{"revision":4,"op":"create_tenant","config":{}}`,

@@ -131,7 +131,7 @@ func TestCatalogSurvivesRestart(t *testing.T) {
 
 func ptr[T any](v T) *T { return &v }
 
-// Handwritten format 4 entries decode to the expected values, including the enum numbers.
+// Handwritten entries decode to the expected values, including the enum numbers.
 func TestJournalFormat(t *testing.T) {
 	st, err := Replay([][]byte{
 		[]byte(`{"revision":1,"op":"set_lanes","lane_set":[{"id":0,"log_id":18446744073709551615,"lost_log_ids":[7,8]}]}`),

@@ -130,9 +130,7 @@ func countEndedMoves(description *entry) (count uint64) {
 	return count
 }
 
-// parseStreamDescription decodes a stream description. It must reject unknown keys: encoding/json
-// matches keys case-insensitively, so a description from before format 4 would otherwise decode
-// partially, with zero values for its retention, fsync mode and other renamed keys.
+// parseStreamDescription decodes a stream description.
 func parseStreamDescription(text []byte) (*entry, error) {
 	e, err := parseEntry(text)
 	if err != nil {

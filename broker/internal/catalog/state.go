@@ -402,7 +402,6 @@ func (st *State) createStream(e *entry) (created *stream, deleted []*shard.Strea
 		// was never used, so replace it.
 		deleted = st.deleteStream(existing, nil)
 	}
-	upgradeCompaction(cfg)
 	created = &stream{
 		Stream: shard.NewStream(id, *cfg), autoCreated: e.AutoCreated,
 		shardLaneIDs: e.ShardLanes, laneTermsAtCreation: e.CreationTerms, placements: e.Placements,

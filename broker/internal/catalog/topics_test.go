@@ -43,18 +43,3 @@ func TestTopicSettingsSurviveRestartCompactionAndRebuild(t *testing.T) {
 	check(t, "rebuild", err, nil)
 	check(t, "rebuilt settings", rebuilt[0].Settings(), want)
 }
-
-func TestTopicFromOlderBackupBecomesCompacted(t *testing.T) {
-	f, _ := startAuditedFixture(t)
-	s := f.createStream(model.StreamConfig{Tenant: "t", Namespace: "n", Name: "s", Durable: true})
-	for maxAge, policy := range map[time.Duration]model.CleanupPolicy{
-		model.UnlimitedAge: model.CleanupCompact, time.Hour: model.CleanupCompactDelete,
-	} {
-		old := f.state.streams[s.ID].toCreateEntry()
-		old.Config.TopicConfig = "cleanup.policy=compact\nmin.compaction.lag.ms=1000\n"
-		old.Config.Retention = model.Retention{MaxAge: maxAge, MaxSizeBytes: model.UnlimitedSize}
-		_, rebuilt, err := Rebuild(f.state.Lanes(), [][]byte{old.encode()}, 0)
-		check(t, "rebuild", err, nil)
-		check(t, "compaction", rebuilt[0].Compaction(), model.Compaction{Policy: policy, MinLag: time.Second})
-	}
-}

@@ -35,7 +35,7 @@
 // # Formats
 //
 // A frame starts with its kind. Numbers are unsigned varints, and "bytes" is a length followed by data.
-// Other kinds belong to package route. The files in testdata pin these frames of protocol version 14:
+// Other kinds belong to package route. The files in testdata pin these frames:
 //
 //	3 heartbeat     a clocks.Reading; bytes: NodeStatus as JSON, empty if unchanged;
 //	                bytes: gossip; rest: changed peer addresses as JSON, or nothing

@@ -18,8 +18,7 @@ import (
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 // errChecksum is returned for a file that is not a valid checksummed line.
-var errChecksum = errors.New("wrong or missing checksum (the file is corrupt, or an older, " +
-	"incompatible felix wrote it)")
+var errChecksum = errors.New("wrong or missing checksum (the file is corrupt)")
 
 // appendChecksummedLine appends the CRC-32C of payload as 8 hexadecimal digits, a space, payload
 // and a newline.

@@ -331,7 +331,6 @@ func topicValuesOf(settings model.Settings) topicValues {
 	if settings.LogAppendTime {
 		v[settingTimestampType] = logAppendTime
 	}
-	delete(v, settingCompressionType) // an old backup can have a value that never had an effect
 	if settings.Compression != "" {
 		v[settingCompressionType] = string(settings.Compression)
 	}

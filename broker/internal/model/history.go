@@ -30,8 +30,6 @@ const MaxGrowths = 32
 type Growth struct {
 	FromShards uint32 `json:"from_shards"`
 	ToShards   uint32 `json:"to_shards"`
-	// UnusedTimeMicros lets the catalogs in backups of formats 5 and 6 be decoded.
-	UnusedTimeMicros int64 `json:"time_micros,omitzero"`
 }
 
 // A Placement holds the results of a shard's moves. It is zero for a shard that no move has concerned.

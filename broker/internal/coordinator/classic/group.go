@@ -131,7 +131,6 @@ type Group struct {
 	nextDeadline       time.Duration // lower bound of all deadlines
 
 	needsSnapshot  bool     // the group has reached a state that TakeChanges must report
-	hasLegacyEntry bool     // TakeChanges must delete the entry legacyEntryName
 	lastNumber     uint64   // of the newest member
 	removedNumbers []uint64 // of the removed members whose entries are still stored
 }

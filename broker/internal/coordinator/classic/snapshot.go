@@ -36,10 +36,6 @@ func (g *Group) TakeChanges(write func(name string, value []byte)) {
 		return
 	}
 	g.needsSnapshot = false
-	if g.hasLegacyEntry {
-		write(legacyEntryName, nil)
-		g.hasLegacyEntry = false
-	}
 	write(headerName, g.encodeHeader())
 	for _, number := range g.removedNumbers {
 		write(entryName(profilePrefix, number), nil)
@@ -120,9 +116,6 @@ var errMalformedSnapshot = errors.New("restore classic group: the entries are ma
 // Restore returns the group that the entries of TakeChanges describe. All sessions start again at now. It ignores
 // the limits of config. Only corruption can make it fail.
 func Restore(config Config, now time.Duration, entries map[string][]byte) (*Group, error) {
-	if value, isLegacy := entries[legacyEntryName]; isLegacy && len(entries) == 1 {
-		return restoreLegacy(config, now, value)
-	}
 	g := New(config)
 	d := record.NewDecoder(entries[headerName])
 	state := d.Uvarint()
