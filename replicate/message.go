@@ -44,7 +44,7 @@ func (m *Message) Append(head []byte, parts [][]byte) ([]byte, [][]byte) {
 	return head, parts
 }
 
-var errMalformedMessage = errors.New("replicate: Raft message is malformed or fails its checksum")
+var errMalformedMessage = errors.New("replicate: Raft message is malformed, has unknown flags or fails its checksum")
 
 // ParseMessage decodes b into m and verifies the checksums of all entries. m refers to b
 // afterwards, so the caller must not reuse b. It may be called from any goroutine.
@@ -62,7 +62,9 @@ func ParseMessage(b []byte, m *Message) error {
 	n := f.ListLen()
 	// The payloads follow the entry headers, so skip the headers now and read them again below.
 	entryHeaders := f
-	for range 3 * n {
+	for range n {
+		f.Uvarint()
+		f.UnpackFlags(new(bool))
 		f.Uvarint()
 	}
 	if m.Term == 0 || m.Type < 0 || raft.IsLocalMsg(m.Type) || !f.Done() && len(f.Rest()) == 0 {

@@ -2,6 +2,7 @@ package replicate
 
 import (
 	"bytes"
+	"errors"
 	"slices"
 	"testing"
 	"time"
@@ -121,5 +122,25 @@ func TestParseMessageRejectsMalformedInput(t *testing.T) {
 		if ParseMessage(valid[:n], new(Message)) == nil {
 			t.Errorf("the first %d of %d bytes are accepted", n, len(valid))
 		}
+	}
+}
+
+func TestLaterMessageFormats(t *testing.T) {
+	m := newAppendMessage(t)
+	head, _ := m.Append(nil, nil)
+	optional := record.AppendBytes(record.AppendUvarints(nil, record.FlagOptionalFields), "later")
+	for name, at := range map[string]int{"message": 8, "entry": len(head) - 2} { // the positions of the flags
+		var got Message
+		err := ParseMessage(slices.Replace(encode(m), at, at+1, optional...), &got)
+		if err != nil || !slices.Equal(encode(&got), encode(m)) {
+			t.Errorf("an optional field of the %s gives %+v, %v", name, got, err)
+		}
+		if ParseMessage(slices.Replace(encode(m), at, at+1, 64), &got) == nil {
+			t.Errorf("an unknown flag of the %s is accepted", name)
+		}
+	}
+	m.Entries[0].Data = wal.EntryData(wal.Batch{Kind: 2})
+	if err := ParseMessage(encode(m), new(Message)); !errors.Is(err, record.ErrUnknownFormat) {
+		t.Errorf("an unknown kind of batch gives %v", err)
 	}
 }

@@ -34,15 +34,24 @@ func (k Kind) hasOffsets() bool { return k == KindRecords }
 
 // Flags in a batch header and in its directory entry. The values are stored on disk.
 const (
-	flagHasProducer   = 1 // the producer ID and sequence are present
-	flagBackfilled    = 2 // see Batch.backfilled
-	flagOpaque        = 4 // see Batch.IsOpaque; Batch.Skip is present
-	flagTransactional = 8
-	flagControl       = 16
+	flagHasProducer = 1 // the producer ID and sequence are present
+	flagBackfilled  = 2 // see Batch.backfilled
+	flagOpaque      = 4 // see Batch.IsOpaque; Batch.Skip is present
 
-	recordsOnlyFlags = flagOpaque | flagTransactional | flagControl
-	knownBatchFlags  = flagHasProducer | flagBackfilled | recordsOnlyFlags
+	knownBatchFlags = flagHasProducer | flagBackfilled | flagOpaque
 )
+
+// checkBatchFormat returns an error that wraps record.ErrUnknownFormat unless this build knows a batch's kind and flags.
+func checkBatchFormat(kind Kind, flags uint8) error {
+	switch kind {
+	case KindRecords, KindSnapshotSlot, kindSetStart, kindDelete, kindReleaseSegment, kindCheckpoint, kindFooter,
+		kindMembers, kindBecomeReplica, kindInstallSnapshot:
+		if flags&^knownBatchFlags == 0 {
+			return nil
+		}
+	}
+	return unknownFormatf("a batch has kind %d and flags %#x", uint8(kind), flags)
+}
 
 // Encoded sizes, in bytes, of the fixed batch header and of the optional fields.
 const (
@@ -61,10 +70,7 @@ type Batch struct {
 	// IsOpaque means that Records is a body in the encoding that ExtEncoding names. The lane never examines or
 	// cuts such a body. The batch consists of the Count records that follow the body's first Skip records.
 	IsOpaque bool
-	// IsTransactional and IsControl are reserved for the records and the markers of transactions. The lane
-	// only stores them.
-	IsTransactional, IsControl bool
-	Shard                      uint64
+	Shard    uint64
 	// Base is the offset of the first record. On append it must equal the shard's end. For a
 	// snapshot slot, it is SnapshotSlot.Offset.
 	Base  record.Offset
@@ -120,7 +126,8 @@ const (
 	ExtEncoding uint8 = 9
 	// ExtDecodedBytes holds the size of the records in the encoding of package record, as a little-endian u32.
 	ExtDecodedBytes uint8 = 10
-	// ExtOffsetsPresent is reserved for bodies from which compaction by key has removed records.
+	// ExtOffsetsPresent is reserved for bodies from which compaction by key has removed records. Such a body
+	// also needs a new encoding, because readers ignore the extensions that they do not know.
 	ExtOffsetsPresent uint8 = 11
 	// ExtDigest holds the digest by which a resent batch is recognized, as a little-endian u64.
 	ExtDigest uint8 = 12
@@ -210,12 +217,6 @@ func (b *Batch) diskFlags() (f uint8) {
 	if b.IsOpaque {
 		f |= flagOpaque
 	}
-	if b.IsTransactional {
-		f |= flagTransactional
-	}
-	if b.IsControl {
-		f |= flagControl
-	}
 	return f
 }
 
@@ -246,19 +247,22 @@ func appendBatch(dst []byte, b *Batch) []byte {
 var errBadBatch = errors.New("wal: malformed batch")
 
 // parseBatch decodes p, which must contain exactly one batch, into b. The slices of b point into p.
+// The caller must have verified the checksum, or corruption could be reported as record.ErrUnknownFormat.
 func parseBatch(p []byte, b *Batch) error {
 	if len(p) < batchHeaderSize {
 		return errBadBatch
 	}
 	f := p[1]
+	if err := checkBatchFormat(Kind(p[0]), f); err != nil {
+		return err
+	}
 	*b = Batch{Kind: Kind(p[0]), backfilled: f&flagBackfilled != 0, Count: le.Uint32(p[4:]), Shard: le.Uint64(p[8:]),
 		Base: record.Offset(le.Uint64(p[16:])), Time: int64(le.Uint64(p[24:]))}
 	ext := int(le.Uint16(p[2:]))
 	if b.Kind == KindSnapshotSlot {
 		b.Slot, b.Count = uint8(b.Count>>24), b.Count&(1<<24-1)
 	}
-	if b.Kind == 0 || f&^knownBatchFlags != 0 || b.Kind.hasOffsets() != (b.Count > 0) ||
-		b.End() < b.Base || f&recordsOnlyFlags != 0 && b.Kind != KindRecords {
+	if b.Kind.hasOffsets() != (b.Count > 0) || b.End() < b.Base || f&flagOpaque != 0 && b.Kind != KindRecords {
 		return errBadBatch
 	}
 	p = p[batchHeaderSize:]
@@ -273,8 +277,6 @@ func parseBatch(p []byte, b *Batch) error {
 		}
 	}
 	b.IsOpaque = f&flagOpaque != 0
-	b.IsTransactional = f&flagTransactional != 0
-	b.IsControl = f&flagControl != 0
 	if b.IsOpaque {
 		if len(p) < skipFieldSize {
 			return errBadBatch

@@ -164,7 +164,11 @@ func (w *compactedWriter) copyGroup(batches []liveBatch) error {
 	for i := range w.input.batches {
 		at := &w.input.batches[i]
 		var b Batch
-		if !w.input.isIntact(at) || w.input.decode(at, &b) != nil {
+		ok, err := w.input.decodeIfIntact(at, &b)
+		if err != nil {
+			return err
+		}
+		if !ok {
 			continue // Lane.reportUncopiedData requests the repair of this batch.
 		}
 		w.group.add(&b, None, 0)

@@ -123,7 +123,7 @@
 //	  24 i64 end of the last complete pass in us  32 last epoch of the current pass, or 0
 //	  40 last checked segment  48 up to 58 suspect segments, followed by zeros (see segment.logOrder)
 //
-//	batch flags  1 has producer fields  2 backfilled  4 opaque  8 transactional  16 control
+//	batch flags  1 has producer fields  2 backfilled  4 opaque  (8 and 16 are reserved for transactions)
 //	batch kinds  1 records  64 snapshot slot  128 set start  130 delete
 //	             131 release segment  132 checkpoint  133 footer
 //	             replicas only: 135 members  136 become replica  137 install snapshot
@@ -143,7 +143,9 @@
 // The overhead is 4 bytes per record, 80 bytes per batch (header, directory entry and previous
 // end), about 14 bytes per batch in the index file, and 112 bytes plus padding per group.
 //
-// The format version is 6. Other versions are rejected.
+// The format version is 6. Unknown extensions and snapshot slots are preserved. Another version, or an unknown kind or
+// flag under a valid checksum, is neither a torn write nor corruption: Open, a read or a compaction fails with
+// record.ErrUnknownFormat and changes nothing. docs/formats.md says how each structure can grow.
 //
 // # Opaque batches
 //

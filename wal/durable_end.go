@@ -57,7 +57,7 @@ func (e *endFileRecord) encode(b *[endFileSize]byte) {
 }
 
 // readEndFile reads the END file in dir. It returns nil if the file is missing or corrupt, and
-// an error only if the file system fails.
+// an error only if the file system fails or the file has unknown flags.
 func readEndFile(fsys FS, dir string) (*endFileRecord, error) {
 	path := dir + "/" + endFileName
 	f, err := fsys.Open(path, true)
@@ -75,6 +75,9 @@ func readEndFile(fsys FS, dir string) (*endFileRecord, error) {
 	}
 	if n < len(b) || le.Uint32(b[0:]) != endFileMagic || le.Uint32(b[4:]) != checksum(b[8:]) {
 		return nil, nil
+	}
+	if flags := le.Uint32(b[56:]); flags&^(endFlagStandalone|endFlagOffsetsSkipped) != 0 {
+		return nil, fmt.Errorf("wal: read %s: %w", path, unknownFormatf("the file has flags %#x", flags))
 	}
 	return &endFileRecord{
 		logID:          le.Uint64(b[8:]),

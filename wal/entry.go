@@ -2,6 +2,7 @@ package wal
 
 import (
 	"errors"
+	"fmt"
 	"iter"
 	"slices"
 
@@ -49,7 +50,8 @@ func splitBatches(data []byte) (dir, body []byte) {
 }
 
 // CheckBatches validates the structure of Entry.Data and the checksum of every batch. It must be
-// called on data received from a peer or read from a backup.
+// called on data received from a peer or read from a backup. For a batch of a later build, the error wraps
+// record.ErrUnknownFormat.
 func CheckBatches(data []byte) error {
 	if len(data) == 0 {
 		return nil
@@ -60,8 +62,16 @@ func CheckBatches(data []byte) error {
 	var b Batch
 	dir, body := splitBatches(data)
 	for raw := range slices.Chunk(dir, dirEntrySize) {
-		e, ok := parseDirEntry(raw)
-		if !ok || int(e.size) > len(body) || checksum(body[:e.size]) != e.crc || parseBatch(body[:e.size], &b) != nil ||
+		e, dirErr := parseDirEntry(raw)
+		if int(e.size) > len(body) || checksum(body[:e.size]) != e.crc {
+			return errBadEntry
+		}
+		// No checksum covers the directory here, so only the batch itself can prove an unknown format.
+		err := parseBatch(body[:e.size], &b)
+		if errors.Is(err, record.ErrUnknownFormat) {
+			return fmt.Errorf("wal: check entry: %w", err)
+		}
+		if err != nil || dirErr != nil ||
 			b.Kind > kindDelete || b.Kind != e.kind || b.Shard != e.shard || b.Base != e.baseOffset ||
 			b.Count != e.recordCount {
 			return errBadEntry

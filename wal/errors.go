@@ -31,6 +31,12 @@ var (
 	ErrTooLarge = errors.New("wal: batch too large")
 )
 
+// unknownFormatf returns an error that wraps record.ErrUnknownFormat. The arguments describe the unknown part.
+func unknownFormatf(format string, args ...any) error {
+	return fmt.Errorf("%w: %s; start the version of felix that wrote it",
+		record.ErrUnknownFormat, fmt.Sprintf(format, args...))
+}
+
 // A TrimmedError is returned by a read of an offset below the shard's first retained offset.
 type TrimmedError struct {
 	Shard            uint64

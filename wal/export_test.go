@@ -1,6 +1,7 @@
 package wal
 
 import (
+	"bytes"
 	"errors"
 	"syscall"
 )
@@ -205,3 +206,30 @@ func (r *simulatedRing) takeCompletion() (uint64, int32, bool) {
 
 func (r *simulatedRing) awaitCompletion() { r.completions <- <-r.completions }
 func (r *simulatedRing) close() error     { return nil }
+
+// EditLastRecords passes the header and the body of a segment's last group with one batch of records to edit, and
+// corrects their checksums. It changes content in place, and returns the matching index file.
+func EditLastRecords(content []byte, edit func(head, batch []byte)) (indexFile []byte) {
+	h, _, _ := readSegmentHeader(bytes.NewReader(content))
+	sc := newScanner(bytes.NewReader(content), &h, h.size)
+	var head, batch []byte
+	var refs []batchRef
+	for g, _ := sc.next(segmentDataStart); g != nil; g, _ = sc.next(g.pos + g.diskLen()) {
+		if len(g.directory) == 1 && g.directory[0].kind == KindRecords {
+			e, pos := g.directory[0], g.pos+int64(g.encodedLen())
+			head, batch = content[g.pos:pos], content[pos:][:e.size]
+			refs = append(refs, batchRef{shard: e.shard, from: e.baseOffset, count: e.recordCount,
+				batchLocation: batchLocation{uint32(pos), e.size, e.crc}})
+		}
+	}
+	edit(head, batch)
+	refs[len(refs)-1].crc = checksum(batch)
+	le.PutUint32(head[groupHeaderSize+24:], checksum(batch))
+	copy(head[groupHeaderSize+28:], batch[:2]) // the kind and the flags
+	_, crc := groupChecksums(head, groupHeaderLen(1, 0))
+	le.PutUint32(head[4:], crc)
+	return encodeIndexFile(&h, refs)
+}
+
+// SetChecksum corrects the checksum of a segment header or of an END file.
+func SetChecksum(b []byte) { le.PutUint32(b[4:], checksum(b[8:])) }

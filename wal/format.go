@@ -213,12 +213,19 @@ func appendDirectory(dst []byte, dir []dirEntry) []byte {
 	return dst
 }
 
-func parseDirEntry(b []byte) (e dirEntry, ok bool) {
+func parseDirEntry(b []byte) (e dirEntry, err error) {
 	e = dirEntry{
 		shard: le.Uint64(b), baseOffset: record.Offset(le.Uint64(b[8:])), recordCount: le.Uint32(b[16:]),
 		size: le.Uint32(b[20:]), crc: le.Uint32(b[24:]), kind: Kind(b[28]), flags: b[29],
 	}
-	return e, b[30] == 0 && b[31] == 0 && e.end() >= e.baseOffset
+	if reserved := le.Uint16(b[30:]); reserved != 0 {
+		return e, unknownFormatf("a batch has %#x in its reserved field", reserved)
+	}
+	err = checkBatchFormat(e.kind, e.flags)
+	if err == nil && e.end() < e.baseOffset {
+		err = errBadGroupHeader
+	}
+	return e, err
 }
 
 // Errors from parsing a group header. A scan treats them alike.
@@ -246,7 +253,8 @@ func peekGroupHeader(b []byte) (headLen int, bodyLen uint32, err error) {
 }
 
 // parseGroupHeader decodes the header at the start of b into h, reusing h's slices. Encoding an
-// accepted header reproduces the same bytes.
+// accepted header reproduces the same bytes. If the error wraps record.ErrUnknownFormat, the header is intact,
+// and h identifies its segment.
 func parseGroupHeader(b []byte, h *groupHeader) error {
 	n, bodyLen, err := peekGroupHeader(b)
 	if err != nil {
@@ -259,10 +267,13 @@ func parseGroupHeader(b []byte, h *groupHeader) error {
 	entries, prevEnds := int(le.Uint16(b[60:])), int(le.Uint16(b[62:]))
 	sum, crc := groupChecksums(b, groupHeaderLen(entries, 0))
 	flags := le.Uint32(b[108:])
-	if le.Uint32(b[4:]) != crc || flags&^(groupFlagLocalOnly|groupFlagReplicated) != 0 {
+	if le.Uint32(b[4:]) != crc {
 		return errBadGroupHeader
 	}
 	h.lane, h.segmentEpoch, h.salt = le.Uint64(b[8:]), le.Uint64(b[16:]), le.Uint64(b[24:])
+	if flags&^(groupFlagLocalOnly|groupFlagReplicated) != 0 {
+		return unknownFormatf("a commit group has flags %#x", flags)
+	}
 	h.sequence, h.durableSequence = le.Uint64(b[32:]), le.Uint64(b[40:])
 	h.writtenMicros, h.bodyLen = int64(le.Uint64(b[48:])), bodyLen
 	h.term, h.vote, h.commitIndex = Term(le.Uint64(b[64:])), le.Uint64(b[72:]), le.Uint64(b[80:])
@@ -272,9 +283,9 @@ func parseGroupHeader(b []byte, h *groupHeader) error {
 	b = b[groupHeaderSize:]
 	var total uint64
 	for range entries {
-		e, ok := parseDirEntry(b)
-		if !ok {
-			return errBadGroupHeader
+		e, err := parseDirEntry(b)
+		if err != nil {
+			return err
 		}
 		total += uint64(e.size)
 		h.directory = append(h.directory, e)
@@ -345,6 +356,17 @@ func appendSegmentHeader(dst []byte, h *segmentHeader) []byte {
 	return dst
 }
 
+// checkFormat returns an error that wraps record.ErrUnknownFormat unless this build knows the version and the flags.
+func (h *segmentHeader) checkFormat() error {
+	switch {
+	case h.version != formatVersion:
+		return unknownFormatf("it has format version %d and this program reads version %d", h.version, formatVersion)
+	case h.flags&^(segmentFlagRecycled|segmentFlagCompacted) != 0:
+		return unknownFormatf("its header has flags %#x", h.flags)
+	}
+	return nil
+}
+
 var errBadSegmentHeader = errors.New("wal: invalid segment header")
 
 func parseSegmentHeader(b []byte, h *segmentHeader) error {
@@ -360,8 +382,8 @@ func parseSegmentHeader(b []byte, h *segmentHeader) error {
 	h.lane, h.epoch, h.salt = le.Uint64(b[16:]), le.Uint64(b[24:]), le.Uint64(b[32:])
 	h.size, h.createdMicros = int64(le.Uint64(b[40:])), int64(le.Uint64(b[48:]))
 	h.recycled = h.flags&segmentFlagRecycled != 0
-	if h.version != formatVersion {
-		return nil // the caller rejects the version; other fields may differ in meaning
+	if h.checkFormat() != nil {
+		return nil // the caller rejects the segment; other fields may differ in meaning
 	}
 	if h.size < segmentDataStart+2*blockSize || h.size%blockSize != 0 || le.Uint32(b[12:]) != 0 {
 		return errBadSegmentHeader

@@ -2,6 +2,7 @@ package wal
 
 import (
 	"bytes"
+	"os"
 	"slices"
 	"testing"
 
@@ -58,7 +59,7 @@ func FuzzSegmentHeader(f *testing.F) {
 			le.PutUint32(b[4:], checksum(b[8:segmentHeaderSize]))
 		}
 		var h segmentHeader
-		if parseSegmentHeader(b, &h) != nil || h.version != formatVersion {
+		if parseSegmentHeader(b, &h) != nil || h.checkFormat() != nil {
 			return
 		}
 		if got := appendSegmentHeader(nil, &h); !bytes.Equal(got, b[:segmentHeaderSize]) {
@@ -272,4 +273,28 @@ func FuzzScan(f *testing.F) {
 			pos = g.pos + g.diskLen()
 		}
 	})
+}
+
+func TestLaterIndexPage(t *testing.T) {
+	for position, want := range map[int]error{blockSize - 1: nil, 5: errBadIndexPage} {
+		h := new(segmentHeader)
+		page := encodeIndexFile(h, nil)
+		page[position] |= 2
+		le.PutUint32(page, indexPageChecksum(h, 0, page))
+		if _, err := parseIndexPage(h, 0, page); err != want {
+			t.Errorf("an addition at byte %d gives %v, want %v", position, err, want)
+		}
+	}
+}
+
+func TestLaterFieldsOfEndFileAreSkipped(t *testing.T) {
+	dir, want := t.TempDir(), endFileRecord{logID: 1, term: 2}
+	var b [endFileSize]byte
+	want.encode(&b)
+	if err := os.WriteFile(dir+"/"+endFileName, append(b[:], "later"...), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if got, err := readEndFile(OSFS{}, dir); got == nil || *got != want {
+		t.Errorf("got %+v, %v", got, err)
+	}
 }

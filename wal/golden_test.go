@@ -68,7 +68,7 @@ func goldenBatches() []Batch {
 }
 
 func TestGoldenOpaqueBatch(t *testing.T) {
-	want := Batch{Kind: KindRecords, IsTransactional: true, IsControl: true, Shard: 1, Base: 9, Count: 3, Skip: 4,
+	want := Batch{Kind: KindRecords, Shard: 1, Base: 9, Count: 3, Skip: 4,
 		Time: 5, Producer: 6, Sequence: 7, Records: make([]byte, 300)}
 	want.SetOpaqueBody([]byte("body"), EncodingKafkaBatch, 4)
 	want.Extensions = AppendExtension(want.Extensions, ExtOffsetsPresent, "")

@@ -142,9 +142,10 @@ func appendLeafEntries(dst []byte, refs []batchRef) ([]byte, int) {
 	return dst, len(refs)
 }
 
-// parseIndexPage verifies and decodes a page of blockSize bytes.
+// parseIndexPage verifies and decodes a page of blockSize bytes. It treats unknown flags like corruption, so that
+// the file is rebuilt from its segment.
 func parseIndexPage(h *segmentHeader, number uint32, b []byte) (*indexPage, error) {
-	if le.Uint32(b) != indexPageChecksum(h, number, b) {
+	if le.Uint32(b) != indexPageChecksum(h, number, b) || b[5]&^indexFlagLastLeaf != 0 {
 		return nil, errBadIndexPage
 	}
 	page := &indexPage{level: b[4], isLastLeaf: b[5]&indexFlagLastLeaf != 0}

@@ -242,7 +242,7 @@ func (l *Lane) validateBatch(b *Batch) (*shardTail, int, error) {
 	if b.Kind != KindRecords && b.Kind != KindSnapshotSlot {
 		panic(fmt.Sprintf("BUG: wal: append of kind %d", b.Kind))
 	}
-	if b.Kind.hasOffsets() != (b.Count > 0) || b.Count == 0 && b.diskFlags()&recordsOnlyFlags != 0 {
+	if b.Kind.hasOffsets() != (b.Count > 0) || b.Count == 0 && b.IsOpaque {
 		panic(fmt.Sprintf("BUG: wal: append of kind %d with %d records", b.Kind, b.Count))
 	}
 	t := l.ensureTail(b.Shard)

@@ -1,6 +1,7 @@
 package wal
 
 import (
+	"errors"
 	"fmt"
 	"math"
 	"sync"
@@ -346,6 +347,9 @@ func (r *Reader) decodeBatches(end record.Offset, lim ReadLimits) ([]Batch, erro
 			shortened, err = b.limitTo(lim.Bytes, lim.Records, len(r.batches) == 0)
 		}
 		if err != nil && len(r.batches) == 0 {
+			if errors.Is(err, record.ErrUnknownFormat) {
+				return nil, fmt.Errorf("wal: read shard %d at offset %d: %w", at.shard, at.from, err)
+			}
 			return nil, at.corruptionError("malformed batch")
 		}
 		if err != nil || b.Count == 0 {

@@ -8,6 +8,7 @@ import (
 
 	"felix/affinity/platform"
 	"felix/core/poison"
+	"felix/wal/record"
 )
 
 // A batchBuffer holds encoded batches that were read from segments. Readers and the compactor use it.
@@ -118,4 +119,17 @@ func prefetch(f File, pos, n int64) {
 	if fd, ok := f.Fd(); ok {
 		_ = platform.Prefetch(fd, pos, n)
 	}
+}
+
+// decodeIfIntact verifies and decodes a batch. ok is false if the batch is corrupt. The only error is
+// record.ErrUnknownFormat.
+func (b *batchBuffer) decodeIfIntact(at *bufferedBatch, out *Batch) (ok bool, err error) {
+	if !b.isIntact(at) {
+		return false, nil
+	}
+	err = b.decode(at, out)
+	if errors.Is(err, record.ErrUnknownFormat) {
+		return false, fmt.Errorf("wal: read shard %d at offset %d: %w", at.shard, at.from, err)
+	}
+	return err == nil, nil
 }

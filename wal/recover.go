@@ -307,9 +307,8 @@ func (r *recovery) openSegment(name, path string, epoch uint64) error {
 		return nil
 	case err != nil:
 		return reject("read segment %s: %w", path, err)
-	case hdr.version != formatVersion:
-		return reject("segment %s has format version %d and this program reads version %d; "+
-			"start the version of felix that wrote it", path, hdr.version, formatVersion)
+	case hdr.checkFormat() != nil:
+		return reject("segment %s: %w", path, hdr.checkFormat())
 	case hdr.fileName() != name:
 		return reject("segment %s has the header of segment %s; restore its original name", path, hdr.fileName())
 	case !r.acceptAnyLaneID && hdr.lane != r.lane:

@@ -4,6 +4,8 @@ import (
 	"errors"
 	"fmt"
 	"io"
+
+	"felix/wal/record"
 )
 
 // A scanner iterates over the commit groups of a segment, reading the file through a buffer. After
@@ -79,7 +81,7 @@ func (s *scanner) readBytes(pos int64, n int) ([]byte, error) {
 }
 
 // readGroup reads the group at pos and counts its corrupt batches. ok is false if no valid group
-// header is there. err reports only I/O errors.
+// header is there. err reports only I/O errors and record.ErrUnknownFormat.
 func (s *scanner) readGroup(pos int64) (g *scannedGroup, ok bool, err error) {
 	g = &s.group
 	b, err := s.readBytes(pos, blockSize)
@@ -100,8 +102,13 @@ func (s *scanner) readGroup(pos int64) (g *scannedGroup, ok bool, err error) {
 			return nil, false, err
 		}
 	}
-	if parseGroupHeader(b, &g.groupHeader) != nil ||
-		g.lane != s.header.lane || g.segmentEpoch != s.header.epoch || g.salt != s.header.salt {
+	err = parseGroupHeader(b, &g.groupHeader)
+	// Without the salt, a payload that imitates a header could keep the lane from opening.
+	isOwnGroup := g.lane == s.header.lane && g.segmentEpoch == s.header.epoch && g.salt == s.header.salt
+	if isOwnGroup && errors.Is(err, record.ErrUnknownFormat) {
+		return nil, false, fmt.Errorf("byte %d: %w", pos, err)
+	}
+	if err != nil || !isOwnGroup {
 		return nil, false, nil
 	}
 	g.pos, g.body = pos, nil

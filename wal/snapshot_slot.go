@@ -53,9 +53,8 @@ func (r *slotLocation) read(shard uint64) (value []byte, valid bool, err error) 
 		return nil, false, err
 	}
 	var b Batch
-	at := &buf.batches[0]
-	if !buf.isIntact(at) || buf.decode(at, &b) != nil || b.Kind != KindSnapshotSlot || b.Slot != r.slot {
-		return nil, false, nil
+	if ok, err := buf.decodeIfIntact(&buf.batches[0], &b); !ok || b.Kind != KindSnapshotSlot || b.Slot != r.slot {
+		return nil, false, err
 	}
 	return b.Records, true, nil
 }

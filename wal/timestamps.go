@@ -55,15 +55,11 @@ func (b *Batch) Timestamps() (t record.Timestamps) {
 	return t
 }
 
-// maxTimestampMillis returns an upper bound of the timestamps of b's records. It walks the records only if they
-// have attributes but no ExtTimestamps, as in a backup that is older than the extension.
+// maxTimestampMillis returns an upper bound of the timestamps of b's records.
 func (b *Batch) maxTimestampMillis() int64 {
 	t := b.Timestamps()
 	if _, hasAttributes := b.Extension(ExtAttributes); hasAttributes && t == (record.Timestamps{}) {
-		if b.IsOpaque {
-			return unknownTimestamp
-		}
-		t = record.TimestampsOf(b.Records)
+		return unknownTimestamp
 	}
 	return t.MaxMillis(b.Time)
 }

@@ -19,14 +19,10 @@ func TestTimestampsFormat(t *testing.T) {
 	}
 }
 
-func TestBatchOfOldBackupIsIndexedByItsRecords(t *testing.T) {
+func TestSearchSkipsNoBatchThatLacksItsTimestamps(t *testing.T) {
 	b := Batch{Time: 1_000_000, Extensions: AppendExtension(nil, ExtAttributes, "")}
-	for _, millis := range []int64{3, 9, 4} {
-		meta := record.Meta{TimestampMillis: millis, HasTimestamp: true}
-		b.Records = record.AppendWithMeta(b.Records, meta, "", false, nil, nil)
-	}
-	if got := b.maxTimestampMillis(); got != 9 {
-		t.Errorf("the largest timestamp is %d, want 9", got)
+	if got := b.maxTimestampMillis(); got != unknownTimestamp {
+		t.Errorf("the largest timestamp is %d", got)
 	}
 }
 

@@ -1,6 +1,17 @@
 package record
 
-import "encoding/binary"
+import (
+	"encoding/binary"
+	"errors"
+)
+
+// ErrUnknownFormat is wrapped by the errors for intact data with a version, kind, flag or value that this build does
+// not know. Such data must not be skipped, truncated or repaired; see docs/formats.md.
+var ErrUnknownFormat = errors.New("unknown format")
+
+// FlagOptionalFields is a bit that a later build may add to any result of PackFlags. A length-prefixed byte string
+// then follows the mask, and holds fields that a reader may ignore. It is the highest bit of a two-byte varint.
+const FlagOptionalFields = 1 << 13
 
 // AppendUvarints appends each number to dst as an unsigned varint. Decoder.Uvarint decodes a
 // number.
@@ -17,7 +28,7 @@ func AppendBytes[T ~string | ~[]byte](dst []byte, b T) []byte {
 }
 
 // PackFlags packs booleans into a bit mask, with the first argument in the lowest bit.
-// Decoder.UnpackFlags decodes it.
+// Decoder.UnpackFlags decodes it. At most 13 flags fit below FlagOptionalFields.
 func PackFlags(flags ...bool) (n uint64) {
 	for i, on := range flags {
 		if on {
@@ -52,10 +63,18 @@ func (f *Decoder) Uvarint() uint64 {
 func (f *Decoder) Offset() Offset { return Offset(f.Uvarint()) }
 
 // UnpackFlags reads a bit mask created by PackFlags and stores its bits in flags, lowest bit first.
+// It skips the fields that FlagOptionalFields announces. Any other unknown bit fails the decoder.
 func (f *Decoder) UnpackFlags(flags ...*bool) {
 	n := f.Uvarint()
 	for i, on := range flags {
 		*on = n&(1<<i) != 0
+	}
+	switch unknown := n >> len(flags) << len(flags); unknown {
+	case 0:
+	case FlagOptionalFields:
+		f.Bytes()
+	default:
+		*f = Decoder{failed: true}
 	}
 }
 
