@@ -1,7 +1,11 @@
 package auth
 
 import (
+	"crypto/ed25519"
+	"encoding/json"
 	"reflect"
+	"slices"
+	"strings"
 	"testing"
 
 	"felix/broker/rbac"
@@ -53,4 +57,26 @@ func TestForwardedIdentityFormat(t *testing.T) {
 		// An empty scope allows nothing, so it must not decode as nil, which is unrestricted.
 		{Identity: rbac.Identity{Tenant: "t", Principal: "p", Scope: []rbac.Permission{}}},
 	})
+}
+
+func TestLaterTokenFormats(t *testing.T) {
+	f := newFixture(t)
+	parts := strings.Split(f.mint(t, sampleIdentity()), ".")
+	var head struct{ Kid string }
+	text, _ := base64URL.DecodeString(parts[0])
+	_ = json.Unmarshal(text, &head) // parseKeyID rejects an empty ID
+	key, err := parseKeyID(head.Kid)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for i, isOptional := range []bool{false, true} { // a key in the header, and then in the claims
+		later := slices.Clone(parts[:2])
+		text, _ := base64URL.DecodeString(later[i])
+		later[i] = base64URL.EncodeToString(append([]byte(`{"later":1,`), text[1:]...))
+		signed := strings.Join(later, ".")
+		signature := ed25519.Sign(f.derivePrivateKey(f.Tenant, key), []byte(signed))
+		if _, err := f.verify(signed+"."+base64URL.EncodeToString(signature), start); (err == nil) != isOptional {
+			t.Errorf("an unknown key in part %d gives %v", i, err)
+		}
+	}
 }

@@ -2,6 +2,7 @@ package cache
 
 import (
 	"encoding/binary"
+	"fmt"
 
 	"felix/wal/record"
 )
@@ -61,6 +62,7 @@ const MaxKeyBytes = 1<<16 - 1
 // Bits in the first byte of an encoded change.
 const (
 	changeOpMask            = 0x07
+	changeFlagReserved      = 0x08
 	changeFlagExpires       = 0x10
 	changeFlagVersion       = 0x20
 	changeFlagRewritten     = 0x40
@@ -94,6 +96,14 @@ func (c *Change) Append(dst []byte) []byte {
 		return littleEndian.AppendUint64(dst, uint64(c.Counter))
 	}
 	return append(dst, c.Value...)
+}
+
+// CheckChange returns an error that wraps record.ErrUnknownFormat if an encoded change has an unknown op or flag.
+func CheckChange(b []byte) error {
+	if len(b) > 0 && Op(b[0]&(changeOpMask|changeFlagReserved)) > DeleteCounter {
+		return fmt.Errorf("%w of a cache change: op and flags %#x", record.ErrUnknownFormat, b[0])
+	}
+	return nil
 }
 
 // Parse decodes into c the change at the given changelog offset. It returns false if b is

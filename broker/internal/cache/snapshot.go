@@ -3,6 +3,7 @@ package cache
 import (
 	"encoding/binary"
 	"errors"
+	"fmt"
 	"math"
 
 	"felix/wal/record"
@@ -83,12 +84,15 @@ var errMalformedSnapshot = errors.New("malformed cache snapshot")
 
 // RestorePartition loads a snapshot that AppendPartition encoded. It must be called before any
 // change to that partition is applied. If the snapshot is malformed, it returns an error and loads
-// nothing.
+// nothing. The error for another version wraps record.ErrUnknownFormat.
 func (s *Store) RestorePartition(number int, snapshot []byte) error {
 	if len(snapshot) == 0 {
 		return nil
 	}
-	if len(snapshot) < 2 || snapshot[0] != snapshotVersion {
+	if snapshot[0] != snapshotVersion {
+		return fmt.Errorf("%w of a cache snapshot: version %d", record.ErrUnknownFormat, snapshot[0])
+	}
+	if len(snapshot) < 2 {
 		return errMalformedSnapshot
 	}
 	if !s.parseEntries(snapshot, number, func(uint32, []byte, entryMetadata) {}) {

@@ -229,8 +229,11 @@ func (c *Catalog) BootstrapCluster(clusterID string, firstNode placement.Node, s
 // overlap. After an error, the caller may retry the same entry.
 func (c *Catalog) Apply(encoded []byte) error {
 	e, err := parseEntry(encoded)
-	if err != nil || e.Revision <= c.Revision() {
-		return err
+	if err != nil {
+		return fmt.Errorf("apply the catalog entry after revision %d: %w; upgrade this broker", c.Revision(), err)
+	}
+	if e.Revision <= c.Revision() {
+		return nil
 	}
 	c.mu.Lock()
 	deleted, err := c.writeAndApply(e)

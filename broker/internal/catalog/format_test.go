@@ -3,6 +3,7 @@ package catalog
 import (
 	"bytes"
 	"encoding/json"
+	"errors"
 	"reflect"
 	"regexp"
 	"strings"
@@ -157,4 +158,35 @@ func TestRebuildRejectsDescriptionsInOtherFormats(t *testing.T) {
 			t.Errorf("%s: got %v, want a format error", description, err)
 		}
 	}
+}
+
+func TestLaterEntriesAreRejectedBeforeTheyAreWritten(t *testing.T) {
+	f, _ := startAuditedFixture(t)
+	f.setAppliedRevision(1) // as in a cluster
+	written := len(f.journal.entries)
+	for _, fields := range []string{
+		`"op":"later"`,
+		`"op":"create_tenant","later":1`,
+		`"op":"snapshot","entries":[{"op":"later"}]`,
+		`"op":"create_stream","config":{"kind":3}`,
+		`"op":"create_stream","config":{"routing":2}`,
+		`"op":"create_stream","config":{"on_slow":4}`,
+		`"op":"patch_stream","settings":{"fsync_mode":3}`,
+		`"op":"patch_stream","settings":{"compression":"later"}`,
+		`"op":"patch_stream","settings":{"compaction":{"policy":"later"}}`,
+		`"op":"layout","layout_step":{"nodes":[{"state":"later"}]}`,
+		`"op":"layout","layout_step":{"lanes":[{"replicas":[{"role":"later"}]}]}`,
+		`"op":"layout","layout_step":{"ca_rotation":{"phase":"later"}}`,
+	} {
+		err := f.Apply([]byte(`{"revision":1000,` + fields + `}`))
+		hasUnknownKey := strings.Contains(fields, `"later":`)
+		if !errors.Is(err, record.ErrUnknownFormat) || strings.Contains(err.Error(), "unknown field") != hasUnknownKey {
+			t.Errorf("%s: got %v", fields, err)
+		}
+	}
+	check(t, "journal entries", len(f.journal.entries), written)
+
+	const optional = `{"revision":1000,"op":"create_tenant","tenant":"u","optional":{"later":1}}`
+	check(t, "error of an optional field", f.Apply([]byte(optional)), nil)
+	check(t, "journal entry", string(f.journal.entries[written]), optional)
 }

@@ -147,13 +147,20 @@ func mustMarshalJSON(v any) []byte {
 	return b
 }
 
-// parseEntry decodes an entry. It rejects unknown keys, except inside entry.Optional, because brokers that
-// skipped different keys would reach different states.
+// parseEntry decodes an entry. It rejects unknown ops, keys and enum values, except inside entry.Optional, because
+// brokers that skipped them would reach different states. The error wraps record.ErrUnknownFormat.
 func parseEntry(b []byte) (*entry, error) {
 	e := new(entry)
 	d := json.NewDecoder(bytes.NewReader(b))
 	d.DisallowUnknownFields()
-	return e, d.Decode(e)
+	err := d.Decode(e)
+	if err == nil {
+		err = e.checkEnums()
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", record.ErrUnknownFormat, err)
+	}
+	return e, nil
 }
 
 // appendToJournal writes e to the journal, unless e is volatile or the catalog has no journal.

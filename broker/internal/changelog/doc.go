@@ -2,7 +2,7 @@
 // with the log across commits, restarts and leader changes. It treats changes as opaque bytes.
 //
 // A state machine implements StateMachine, and is passed to Log.Attach with its Kind (machine.go). The three kinds
-// occupy slots 10 to 250, so another kind requires a new layout of the slots (checkpoint.go).
+// occupy slots 10 to 250, which leaves five partitions for later kinds (model.SlotFirstReserved).
 //
 // # Threading
 //
@@ -52,6 +52,8 @@
 // # Formats
 //
 // The directory testdata has golden files for the framing of changes, for checkpoints and for the clock's anchor.
+// A change with model.SlotNoOp is skipped, whatever it holds. Any other unknown change stops the changelog, which
+// then writes and trims nothing; see docs/formats.md.
 //
 // # Decisions
 //

@@ -30,7 +30,7 @@ type StateMachine interface {
 	// nothing for an empty partition.
 	AppendPartition(dst []byte, partition int) []byte
 	// RestorePartition loads a snapshot into an empty partition. After an error the partition is still
-	// empty. An error that wraps model.ErrUnknownFormat stops the changelog.
+	// empty. An error that wraps record.ErrUnknownFormat stops the changelog.
 	RestorePartition(partition int, snapshot []byte) error
 	// MarkPartitionStale reports that corruption has destroyed changes of a partition below the
 	// given offset. Entries that have not changed since then are possibly stale, and

@@ -28,6 +28,10 @@ type Restorer struct {
 // run on a loop.
 func (cl *Log) Restore(state wal.ShardState, r Restorer) {
 	warn := func(err error) {
+		if errors.Is(err, record.ErrUnknownFormat) {
+			r.Apply(func() { cl.failOnUnknownFormat(err) })
+			return
+		}
 		r.Warn(fmt.Sprintf("lane %d: %s: recent changes may be lost: %v",
 			cl.lane.ID(), cl.reader.Name(), cl.reader.ReadError(err)))
 	}
@@ -46,6 +50,11 @@ func (cl *Log) Restore(state wal.ShardState, r Restorer) {
 	}
 	var c checkpoint // the loop may read cl.checkpoint meanwhile
 	r.Apply(func() { cl.resetOffsets(state.Start, state.End) })
+	for _, slot := range state.Slots {
+		if slot >= model.SlotFirstReserved {
+			warn(fmt.Errorf("%w: snapshot slot %d", record.ErrUnknownFormat, slot))
+		}
+	}
 	_, c.completeUpTo, _ = read(model.SlotCheckpoint)
 	if slices.Contains(state.Slots, model.SlotOldestDeletion) {
 		value, _, _ := read(model.SlotOldestDeletion)
@@ -75,7 +84,7 @@ func (cl *Log) Restore(state wal.ShardState, r Restorer) {
 			if ok {
 				var err error
 				r.Apply(func() { err = machine.RestorePartition(partition, value) })
-				if errors.Is(err, model.ErrUnknownFormat) {
+				if errors.Is(err, record.ErrUnknownFormat) {
 					err = fmt.Errorf("checkpoint partition %d: %w", partition, err)
 					r.Apply(func() { cl.failOnUnknownFormat(err) })
 				} else if err != nil {
@@ -163,6 +172,8 @@ func (cl *Log) replayBatch(b *wal.Batch) {
 				cl.replayChange(at, change, b.Time)
 				p.changedUpTo = at + 1
 			}
+		} else if len(change) > 0 && change[0] != model.SlotNoOp {
+			cl.failOnUnknownFormat(fmt.Errorf("change %d: %w: slot %d", at, record.ErrUnknownFormat, change[0]))
 		}
 		at++
 	}

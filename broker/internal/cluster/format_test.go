@@ -6,6 +6,7 @@ import (
 	"errors"
 	"reflect"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -79,4 +80,20 @@ func TestFormatOfRPCsAboutCopies(t *testing.T) {
 		rpcRequest{ConfirmCopies: &confirmRequest{1, 2, []uint64{3}}, ListCopies: &listRequest{[]uint64{4}, 5}},
 		storedCopy{Lane: 1, ID: 2, Snapshot: []byte{3}, Missing: []wal.MissingRange{{Shard: 2, From: 4, To: 5}}},
 	}))
+}
+
+func TestLaterHeartbeatsAndRPCs(t *testing.T) {
+	elapsed := func() time.Duration { return 1 }
+	n := New(Config{Now: func() time.Time { return time.Unix(1, 0) }, Elapsed: elapsed, Clocks: clocks.NewTable(1, elapsed)})
+	f := record.NewDecoder(encodeHeartbeat(clocks.Reading{}, []byte(`{"later":{},"addr":"b:1"}`), nil, nil)[1:])
+	if err := n.onHeartbeat(2, &f); err != nil || n.peers[2].status.Addr != "b:1" {
+		t.Errorf("an optional key gives %v", err)
+	}
+	var request rpcRequest
+	if err := json.Unmarshal([]byte(`{"later":{}}`), &request); err != nil {
+		t.Fatal(err)
+	}
+	if _, _, err := n.handleRPC(t.Context(), &request); err == nil || !strings.Contains(err.Error(), "upgrade") {
+		t.Errorf("an unknown method gives %v", err)
+	}
 }

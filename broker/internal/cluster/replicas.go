@@ -216,7 +216,7 @@ func (n *Node) openReplica(v *placement.View, lane *placement.Lane, want placeme
 	}
 
 	log, recovered, err := n.openLog(lane)
-	if errors.Is(err, context.Canceled) {
+	if errors.Is(err, context.Canceled) || errors.Is(err, record.ErrUnknownFormat) {
 		return err // the log is intact, so it must not be replaced below
 	}
 	var members replicate.Members

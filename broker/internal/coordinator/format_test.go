@@ -1,6 +1,7 @@
 package coordinator
 
 import (
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -10,6 +11,7 @@ import (
 
 	"felix/broker/internal/coordinator/classic"
 	"felix/core/golden"
+	"felix/wal/record"
 )
 
 // classicSnapshot returns the snapshot of a stable group with a static leader and a dynamic follower.
@@ -65,4 +67,20 @@ func TestStoredFormat(t *testing.T) {
 	}
 	fmt.Fprintf(&got, "offset: %x %x\n", key.offsetKey(topicID{"orders", 300, 5}, 1023), offset.encode())
 	golden.Check(t, path, got.String())
+}
+
+func TestLaterEntries(t *testing.T) {
+	key, g := Key{"t", "n", "g"}, new(group)
+	l := loader{table: &table{config: new(Config), groups: map[Key]*group{key: g}}, hasCaughtUp: true}
+	want := header{Consumer, 5, 7}
+	if err := l.addEntry(t.Context(), key.headerKey(), append(want.encode(), "later"...)); err != nil ||
+		*g.storedHeader != want {
+		t.Errorf("an optional field gives %+v, %v", g.storedHeader, err)
+	}
+	for _, entryType := range []byte{entryHeader, entryOffset + 1} {
+		err := l.addEntry(t.Context(), append(key.appendPrefix(nil), entryType), header{protocol: 100}.encode())
+		if !errors.Is(err, record.ErrUnknownFormat) {
+			t.Errorf("type %d: got %v", entryType, err)
+		}
+	}
 }

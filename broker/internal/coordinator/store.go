@@ -18,6 +18,9 @@ import (
 //	1, name of the entry                        defined by the membership
 //	2, topic, stream ID, incarnation, partition offset, leader epoch, commit time in Unix ms,
 //	                                            incarnation at the commit, metadata
+//
+// Further bytes in the values of types 0 and 2 are optional fields of a later build. An unknown type or protocol
+// keeps the shard from loading.
 const (
 	entryHeader     = 0
 	entryMembership = 1
@@ -110,7 +113,7 @@ func (l *loader) addEntry(ctx context.Context, key, value []byte) error {
 		protocol := v.Uvarint()
 		g.storedHeader = &header{Protocol(protocol), int64(v.Uvarint()), v.Uvarint()}
 		g.namespaceRevision = g.storedHeader.namespaceRevision
-		if v.Done() && k.Done() && protocol < uint64(len(protocols)) {
+		if !v.Failed() && k.Done() && protocol < uint64(len(protocols)) {
 			return l.awaitRevision(ctx, g.namespaceRevision)
 		}
 	case entryMembership:
@@ -128,12 +131,12 @@ func (l *loader) addEntry(ctx context.Context, key, value []byte) error {
 		o.commitMillis = int64(v.Uvarint())
 		o.incarnation = record.Incarnation(v.Uvarint())
 		o.Metadata = string(v.Bytes())
-		if v.Done() && k.Done() {
+		if !v.Failed() && k.Done() {
 			return l.addOffset(ctx, g, topic, partition, o)
 		}
 	}
 	if !isValid || !k.Done() {
-		return fmt.Errorf("entry %q has an unknown format; upgrade this broker", key)
+		return fmt.Errorf("entry %q has an %w; upgrade this broker", key, record.ErrUnknownFormat)
 	}
 	return nil
 }

@@ -3,6 +3,7 @@ package dedup
 import (
 	"encoding/binary"
 	"errors"
+	"fmt"
 
 	"felix/wal"
 	"felix/wal/record"
@@ -119,8 +120,12 @@ func (ps *Producers) AppendSnapshot(dst []byte) []byte {
 	return dst
 }
 
-// Restore loads a snapshot into the empty table. After an error the table is empty.
+// Restore loads a snapshot into the empty table. After an error the table is empty. The error for another version
+// wraps record.ErrUnknownFormat.
 func (ps *Producers) Restore(table []byte) error {
+	if len(table) > 0 && table[0] != producerSnapshotVersion {
+		return fmt.Errorf("%w of a producer snapshot: version %d", record.ErrUnknownFormat, table[0])
+	}
 	if !ps.parseSnapshot(table) {
 		ps.Reset()
 		return errors.New("restore idempotent producers: malformed snapshot")
@@ -132,7 +137,7 @@ func (ps *Producers) Restore(table []byte) error {
 // valid.
 func (ps *Producers) parseSnapshot(b []byte) bool {
 	le := binary.LittleEndian
-	if len(b) == 0 || b[0] != producerSnapshotVersion {
+	if len(b) == 0 {
 		return false
 	}
 	for b = b[1:]; len(b) > 0; {

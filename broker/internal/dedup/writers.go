@@ -2,7 +2,7 @@ package dedup
 
 import (
 	"encoding/binary"
-	"errors"
+	"fmt"
 	"math"
 
 	"felix/broker/internal/model"
@@ -85,6 +85,14 @@ func AppendWriteResult(dst []byte, id, sequence uint64, w *WriteResult) []byte {
 	return le.AppendUint64(append(dst, w.Flags), w.Value)
 }
 
+// CheckChange implements changelog.StateMachine.
+func (*Writers) CheckChange(b []byte) error {
+	if len(b) != WriteResultBytes {
+		return fmt.Errorf("%w of idempotent writes: a change of %d bytes", record.ErrUnknownFormat, len(b))
+	}
+	return nil
+}
+
 // Apply implements changelog.StateMachine.
 func (ws *Writers) Apply(at record.Offset, b []byte) (deletesData bool) {
 	if len(b) != WriteResultBytes {
@@ -134,7 +142,7 @@ func (ws *Writers) AppendPartition(dst []byte, _ int) []byte {
 // RestorePartition implements changelog.StateMachine.
 func (ws *Writers) RestorePartition(_ int, b []byte) error {
 	if len(b)%WriteResultBytes != 0 {
-		return errors.New("restore idempotent writers: malformed snapshot")
+		return fmt.Errorf("%w of idempotent writes: a snapshot of %d bytes", record.ErrUnknownFormat, len(b))
 	}
 	for ; len(b) > 0; b = b[WriteResultBytes:] {
 		ws.Apply(0, b[:WriteResultBytes])
@@ -156,6 +164,5 @@ func (ws *Writers) LiveSize() (logBytes int64, entries int) {
 func (*Writers) OldestNeededOffset() record.Offset          { return math.MaxUint64 }
 func (*Writers) OldestLiveOffset() record.Offset            { return math.MaxUint64 }
 func (*Writers) RewriteIfLive(record.Offset, []byte) []byte { return nil }
-func (*Writers) CheckChange([]byte) error                   { return nil }
 func (*Writers) HasDeadlines() bool                         { return false }
 func (*Writers) Shrink()                                    {}

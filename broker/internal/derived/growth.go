@@ -221,7 +221,7 @@ func (d *GrowthMarks) decode(value []byte, version record.Offset) error {
 		g.marks = append(g.marks, m)
 	}
 	if !f.Done() || slices.ContainsFunc(g.marks, func(m GrowthMark) bool { return m.Phase > PhaseFinal }) {
-		return errors.New("the stored offsets are malformed")
+		return errors.New("the stored offsets are malformed or have an unknown format")
 	}
 	d.state = g
 	return nil

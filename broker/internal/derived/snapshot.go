@@ -50,6 +50,8 @@ type Snapshotter struct {
 	nextSaveAtLaneBytes uint64
 	replayFrom          record.Offset // offset of the first batch that the snapshot does not include
 	fromPreviousLeader  bool          // taken over from another leader, so the snapshot's age is unknown
+	// formatErr is set if the stored snapshot has an unknown format. All writes then fail, so that it is kept.
+	formatErr error
 }
 
 const (
@@ -65,8 +67,8 @@ const (
 // offset on. It does nothing if the snapshot is already stale. It must be called before appending a
 // batch that changes the state.
 func (sn *Snapshotter) WriteReplayOffset() error {
-	if sn.staleListPosition > 0 {
-		return nil
+	if sn.formatErr != nil || sn.staleListPosition > 0 {
+		return sn.formatErr
 	}
 	if sn.fromPreviousLeader {
 		if err := sn.Save(wal.None); err != nil {
@@ -140,6 +142,9 @@ func (sn *Snapshotter) SaveIfDue() {
 
 // Save writes a snapshot of the current state.
 func (sn *Snapshotter) Save(mode wal.Mode) error {
+	if sn.formatErr != nil {
+		return sn.formatErr
+	}
 	c := sn.Shard.Core()
 	c.snapshotBuf = sn.Machine.AppendSnapshot(c.snapshotBuf[:0])
 	err := writeSlot(sn.Shard, sn.Slot, sn.Shard.Offsets().Appended, c.snapshotBuf, mode)
@@ -172,6 +177,11 @@ func (sn *Snapshotter) Load(state wal.ShardState, r changelog.Restorer) {
 	value, end, saved, failed := r.Log.ReadSnapshotSlotOffCore(s.Writer().ID, sn.Slot)
 	if failed == nil && saved {
 		r.Apply(func() { failed = sn.Machine.Restore(value) })
+	}
+	if errors.Is(failed, record.ErrUnknownFormat) {
+		r.Apply(func() { sn.formatErr = failed })
+		warnAbout(s, r.Warn, sn.Name+" are unavailable; start the version of felix that wrote their state")(failed)
+		return
 	}
 	saved = saved && failed == nil
 	_, mark, marked, err := r.Log.ReadSnapshotSlotOffCore(s.Writer().ID, sn.Slot+1)

@@ -2,6 +2,7 @@ package groups
 
 import (
 	"encoding/json"
+	"errors"
 	"reflect"
 	"slices"
 	"strings"
@@ -199,6 +200,22 @@ func checkNumbered[T ~uint8](t *testing.T, values ...T) {
 	for i, v := range values {
 		if int(v) != i {
 			t.Errorf("value %d of %T has the number %d", i, v, uint8(v))
+		}
+	}
+}
+
+func TestLaterRequestFormats(t *testing.T) {
+	const kindAt, flagsAt = 1, 4
+	parse, valid := newRequestParser(t), encodeRequest(&Poll{Header: Header{Group: "g"}})
+	with := func(at int, field ...byte) []byte { return slices.Concat(valid[:at], field, valid[at+1:]) }
+	optional := record.AppendBytes(record.AppendUvarints(nil, record.FlagOptionalFields|1), "later")
+	frame, err := parse(with(flagsAt, optional...))
+	if err != nil || frame.Previous().(*inbound).request.Head().Group != "g" {
+		t.Errorf("an optional field gives %v", err)
+	}
+	for _, at := range []int{kindAt, flagsAt} {
+		if _, err := parse(with(at, valid[at]|64)); !errors.Is(err, route.ErrBadFrame) {
+			t.Errorf("an unknown value at byte %d gives %v", at, err)
 		}
 	}
 }

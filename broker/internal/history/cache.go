@@ -30,8 +30,8 @@ type cachedDirectory struct {
 }
 
 // Load returns the current bounds and directory of a shard. Without a history, the directory is empty. It blocks on
-// the disk if the directory has changed. The error is a *wal.CorruptionError for the whole history, an I/O error or
-// ErrChanging. The bounds are valid even then.
+// the disk if the directory has changed. The error is a *wal.CorruptionError for the whole history, an I/O error,
+// record.ErrUnknownFormat or ErrChanging. The bounds are valid even then.
 func (c *Cache) Load(lane *wal.Lane, id uint64) (b Bounds, _ *Directory, _ error) {
 	for range MaxAttempts {
 		b = ReadBounds(lane, id)
@@ -51,6 +51,9 @@ func (c *Cache) Load(lane *wal.Lane, id uint64) (b Bounds, _ *Directory, _ error
 			return b, nil, err
 		}
 		d, err := ParseDirectory(value)
+		if errors.Is(err, record.ErrUnknownFormat) {
+			return b, nil, err
+		}
 		// Recovery skips a corrupt slot in the active segment, which leaves the previous directory.
 		isUsable := err == nil && d.End >= b.End && d.FirstPosition(b.Start) >= firstPosition
 		if b.Start == b.End && !isUsable { // a trim has discarded the unreadable history

@@ -86,8 +86,8 @@ func (b *Builder) Finish() ([]byte, Chunk) {
 // ParseChunk appends the runs of a chunk to dst. They point into data. It accepts untrusted input.
 func ParseChunk(dst []Run, data []byte) ([]Run, error) {
 	f := record.NewDecoder(data)
-	if f.Uvarint() != formatVersion || f.Done() {
-		return nil, errMalformed
+	if err := readVersion(&f); err != nil {
+		return nil, err
 	}
 	var previous Run
 	for !f.Done() {

@@ -3,6 +3,7 @@ package history
 import (
 	"cmp"
 	"errors"
+	"fmt"
 	"math"
 	"sort"
 
@@ -12,7 +13,20 @@ import (
 // formatVersion is the first byte of a chunk and of a directory.
 const formatVersion = 1
 
-var errMalformed = errors.New("the compacted data is malformed or has an unknown version")
+var errMalformed = errors.New("the compacted data is malformed")
+
+// readVersion reads the first field of a chunk or directory. The error for a later version wraps
+// record.ErrUnknownFormat.
+func readVersion(f *record.Decoder) error {
+	switch version := f.Uvarint(); {
+	case version > formatVersion:
+		return fmt.Errorf("%w of compacted records: version %d; start the version of felix that wrote them",
+			record.ErrUnknownFormat, version)
+	case version < formatVersion || f.Done():
+		return errMalformed
+	}
+	return nil
+}
 
 // A Chunk describes one chunk. Times are Unix times.
 type Chunk struct {
@@ -105,7 +119,10 @@ func (d *Directory) Append(dst []byte) []byte {
 func ParseDirectory(data []byte) (*Directory, error) {
 	f := record.NewDecoder(data)
 	number := func() int64 { return int64(f.Uvarint()) }
-	version, end, passMicros := f.Uvarint(), f.Offset(), number()
+	if err := readVersion(&f); err != nil {
+		return nil, err
+	}
+	end, passMicros := f.Offset(), number()
 	var chunks []Chunk
 	var previous record.Offset
 	for range f.ListLen() {
@@ -120,7 +137,7 @@ func ParseDirectory(data []byte) (*Directory, error) {
 		chunks = append(chunks, c)
 		previous = c.To
 	}
-	if version != formatVersion || !f.Done() {
+	if !f.Done() {
 		return nil, errMalformed
 	}
 	return NewDirectory(chunks, end, passMicros), nil

@@ -1,6 +1,7 @@
 package history
 
 import (
+	"errors"
 	"reflect"
 	"testing"
 
@@ -52,4 +53,16 @@ func FuzzParse(f *testing.F) {
 			t.Error("a chunk beyond the directory's end was accepted")
 		}
 	})
+}
+
+func TestLaterVersionIsNotCorruption(t *testing.T) {
+	for data, isLater := range map[string]bool{"": false, "\x01": false, "\x02later": true} {
+		_, chunkErr := ParseChunk(nil, []byte(data))
+		_, directoryErr := ParseDirectory([]byte(data))
+		for _, err := range []error{chunkErr, directoryErr} {
+			if err == nil || errors.Is(err, record.ErrUnknownFormat) != isLater {
+				t.Errorf("%q: got %v", data, err)
+			}
+		}
+	}
 }

@@ -262,7 +262,7 @@ func (c *store) LiveSize() (logBytes int64, entries int) {
 }
 
 // CheckChange implements changelog.StateMachine. Apply handles malformed changes.
-func (c *store) CheckChange([]byte) error { return nil }
+func (c *store) CheckChange(change []byte) error { return cache.CheckChange(change) }
 
 // HasDeadlines implements changelog.StateMachine.
 func (c *store) HasDeadlines() bool { return c.Counts().ExpiringKeys > 0 }

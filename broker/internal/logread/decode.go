@@ -2,6 +2,7 @@ package logread
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 
 	"felix/netio/flow"
@@ -19,10 +20,18 @@ type decodedBody struct {
 	positions []uint32
 }
 
+// hasKnownEncoding reports whether this build knows the encoding and the codec of the opaque batch b.
+func hasKnownEncoding(b *wal.Batch) bool {
+	value, _ := b.Extension(wal.ExtEncoding)
+	return len(value) >= 2 && value[0] == wal.EncodingKafkaBatch && value[1] <= uint8(kafkabatch.CodecZstd)
+}
+
 // checkOpaque returns an error unless the header of the opaque batch b matches its body.
 func checkOpaque(b *wal.Batch) error {
-	if encoding, _ := b.Extension(wal.ExtEncoding); len(encoding) == 0 || encoding[0] != wal.EncodingKafkaBatch {
-		return fmt.Errorf("unknown batch encoding %x", encoding)
+	if !hasKnownEncoding(b) {
+		encoding, _ := b.Extension(wal.ExtEncoding)
+		return fmt.Errorf("%w: the batch at offset %d has the encoding %x; start the version of felix that wrote it",
+			record.ErrUnknownFormat, b.Base, encoding)
 	}
 	size, count := b.DecodedBytes(), kafkabatch.RecordCount(b.Records)
 	if size > maxDecodedBytes || uint64(b.Skip)+uint64(b.Count) > uint64(count) {
@@ -69,7 +78,8 @@ func (c *Cursor) decodeLoaded(maxBytes int) (err error) {
 	for i := range c.loaded {
 		b := &c.loaded[i]
 		end := b.End()
-		isWanted := b.IsOpaque && b.Skip == 0 && c.KeepCompressed != nil && c.KeepCompressed(b.Records)
+		isWanted := b.IsOpaque && b.Skip == 0 && c.KeepCompressed != nil && hasKnownEncoding(b) &&
+			c.KeepCompressed(b.Records)
 		needsDecoding := b.IsOpaque && (!isWanted || b.Count != kafkabatch.RecordCount(b.Records))
 		switch {
 		case i > 0 && len(b.Records) > maxBytes:
@@ -82,7 +92,9 @@ func (c *Cursor) decodeLoaded(maxBytes int) (err error) {
 			err = c.decode(b, maxBytes, i == 0)
 		}
 		if err != nil {
-			err = &wal.CorruptionError{Shard: b.Shard, From: b.Base, To: end, Reason: err.Error()}
+			if !errors.Is(err, record.ErrUnknownFormat) { // readers skip corrupt records
+				err = &wal.CorruptionError{Shard: b.Shard, From: b.Base, To: end, Reason: err.Error()}
+			}
 			b.Count = 0
 		}
 		if b.End() < end {

@@ -222,6 +222,9 @@ func (c *Cursor) readChunk(chunk history.Chunk) ([]history.Run, error) {
 	}
 	if !isCorrupt {
 		runs, err := history.ParseChunk(c.chunks.runs[:0], data)
+		if errors.Is(err, record.ErrUnknownFormat) {
+			return nil, err
+		}
 		if err == nil && runs[0].Base == chunk.From && runs[len(runs)-1].End() == chunk.To {
 			c.chunks.runs = runs
 			return runs, nil

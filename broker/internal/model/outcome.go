@@ -128,9 +128,6 @@ func (o Outcome) String() string { return record.EnumName(outcomeNames[:], o) }
 // lane or the lane has no leader.
 var ErrNotLeader = errors.New("this broker is not the shard's leader")
 
-// ErrUnknownFormat reports stored data that this version of felix does not write.
-var ErrUnknownFormat = errors.New("unknown format")
-
 // A RejectedError carries the Outcome of a write that was rejected before it reached the log.
 type RejectedError struct{ Outcome Outcome }
 

@@ -39,6 +39,9 @@ const (
 	SlotOldestDeletion = 5  // i64 little-endian Unix microseconds, or 0 for none
 	SlotClock          = 8  // the anchor of the clock for deadlines
 	SlotFirstPartition = 10 // slots 10 to 250 hold the partitions of the checkpoint
+	// SlotFirstReserved and the higher slots are for the state machines of later builds. A changelog that has such a
+	// slot is not served. Other unknown slots are preserved and ignored.
+	SlotFirstReserved = 251
 )
 
 // SlotRequiredRevision is the only slot of LaneStateID. Its offset is the catalog revision that a replica must have

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"time"
 
-	"felix/broker/internal/model"
 	"felix/wal/record"
 )
 
@@ -325,6 +324,7 @@ type reader struct {
 	rest           []byte
 	truncated      bool
 	seenLeaseModes uint64 // the union of the lease modes that readEntries has read
+	optionsErr     error  // set if options has read an unknown ordering or flag
 }
 
 func (r *reader) bytes(n uint64) []byte {
@@ -396,6 +396,9 @@ func (r *reader) options() *Config {
 	const blockFlag, ownerFlag = 1, 2
 	ordering := Ordering(r.uvarint())
 	flags := r.uvarint()
+	if ordering > OrderingKey || flags&^(blockFlag|ownerFlag) != 0 {
+		r.optionsErr = fmt.Errorf("%w: ordering %d with flags %#x", ErrUnknownFormat, ordering, flags)
+	}
 	c := &Config{
 		Ordering: ordering, BlockOnDeadLetter: flags&blockFlag != 0, MaxAttempts: uint16(r.uvarint()),
 		Lease: time.Duration(r.uvarint()) * time.Microsecond, SubscriberID: uint32(r.uvarint()),
@@ -420,10 +423,10 @@ func (r *reader) config(o op) *Config {
 }
 
 // ErrUnknownFormat reports stored data that this version of felix does not write.
-var ErrUnknownFormat = fmt.Errorf("%w of consumer group data", model.ErrUnknownFormat)
+var ErrUnknownFormat = fmt.Errorf("%w of consumer group data", record.ErrUnknownFormat)
 
 // CheckChange returns an error that wraps ErrUnknownFormat if a stored change has an unknown
-// operation or lease mode, or lacks a field. Apply accepts every change that passes this check.
+// operation, option or lease mode, or lacks a field. Apply accepts every change that passes this check.
 func CheckChange(change []byte) error {
 	r := reader{rest: change}
 	o := op(r.byte())
@@ -463,8 +466,9 @@ func CheckChange(change []byte) error {
 	case opDeadLetter, opRelocateDeadLetter:
 		r.deadRecord()
 	case opConfig, opFullConfig:
-		if c := r.config(o); c.Ordering > OrderingKey {
-			return fmt.Errorf("%w: ordering %d", ErrUnknownFormat, c.Ordering)
+		r.config(o)
+		if r.optionsErr != nil {
+			return r.optionsErr
 		}
 	case opDelete:
 	default:

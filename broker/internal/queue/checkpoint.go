@@ -1,6 +1,7 @@
 package queue
 
 import (
+	"cmp"
 	"encoding/binary"
 	"fmt"
 	"slices"
@@ -157,11 +158,12 @@ func (s *State) RestorePartition(partition int, snapshot []byte) error {
 			return fmt.Errorf("%w: checkpoint section %d", ErrUnknownFormat, section)
 		}
 		g := s.readGroup(&r, config)
+		// An unknown flag may announce a field, which makes the rest look malformed.
+		if err := cmp.Or(r.optionsErr, checkLeaseMode(r.seenLeaseModes)); err != nil {
+			return err
+		}
 		if r.truncated || g.Name == "" || g.Partition != partition {
 			return errMalformed
-		}
-		if err := checkLeaseMode(r.seenLeaseModes); err != nil {
-			return err
 		}
 		groups = append(groups, g)
 	}

@@ -190,8 +190,9 @@ func (k *Link) OnResponses(l *core.Loop, from replicate.NodeID, responses []byte
 	for f := record.NewDecoder(responses); len(f.Rest()) > 0; {
 		id, outcome, body := f.Uvarint(), f.Uvarint(), f.Bytes()
 		switch {
-		case f.Failed() || id == 0 || outcome >= uint64(model.NumOutcomes):
+		case f.Failed() || id == 0:
 			return
+		case outcome >= uint64(model.NumOutcomes): // Only this request times out, as after a lost response.
 		case id&unorderedBit != 0:
 			k.endFlight(l, id, from, model.Outcome(outcome), body)
 		case from == k.dispatchedTo.Node && k.dispatchedCount > 0:

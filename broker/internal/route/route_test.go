@@ -284,3 +284,29 @@ func FuzzResponses(f *testing.F) {
 		n.link.OnResponses(n.loop, 1, b)
 	})
 }
+
+func TestLaterOutcomeDoesNotHideOtherResponses(t *testing.T) {
+	n := newFollower(t)
+	n.enqueue("a", Traits{})
+	n.enqueue("b", Traits{})
+	sent := n.dispatch(t, "a 1 0", "b 1 0")
+	var f frame
+	f.addResponse(&sent[1].Reply, model.Outcome(model.NumOutcomes))
+	f.addResponse(&sent[0].Reply, model.Succeeded)
+	n.link.OnResponses(n.loop, 1, f.bytes)
+	n.checkFinished(t, "a succeeded")
+}
+
+func TestLaterCallFormats(t *testing.T) {
+	var value struct{ Known int }
+	_, err := ParseResult(record.AppendBytes([]byte{codeSucceeded}, `{"later":1,"known":2}`), &value)
+	if err != nil || value.Known != 2 {
+		t.Errorf("an optional key gives %+v, %v", value, err)
+	}
+	if _, err := ParseResult(record.AppendBytes([]byte{100}, "message"), nil); fmt.Sprint(err) != "message" {
+		t.Errorf("an unknown code gives %v", err)
+	}
+	if _, _, err := ServeCall(t.Context(), nil, "later", nil); !strings.Contains(fmt.Sprint(err), "upgrade") {
+		t.Errorf("an unknown method gives %v", err)
+	}
+}

@@ -31,7 +31,7 @@ const (
 )
 
 // ErrBadFrame reports a frame that no correct peer sends.
-var ErrBadFrame = errors.New("malformed frame from peer")
+var ErrBadFrame = errors.New("malformed frame from peer, or a frame of a later cluster version")
 
 // Peers sends the frames of one core. Send and Flush must be called on the core's loop, and the other
 // methods may be called from any goroutine. No method blocks.

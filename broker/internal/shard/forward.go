@@ -100,7 +100,7 @@ func (ln *Lane) ParseRequestsOffCore(d Directory, from NodeID, requests []byte) 
 	return f, nil
 }
 
-var errBadFields = errors.New("a field is truncated or out of range")
+var errBadFields = errors.New("a field is truncated or out of range, or a flag is unknown")
 
 // AcceptOrdered adds a decoded request, which has the given forwarding state and needs access. It first waits
 // until this broker knows that the stream has senderShards shards, which may be 0.
