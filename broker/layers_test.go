@@ -91,7 +91,7 @@ broker/api:            broker/rbac broker/health
                        replicate/placement broker/rbac broker/health ~model ~fair ~quota ~shard ~inspect ~kv
 ~mover:                core/pace core wal netio/flow ~model ~lane ~route ~shard ~catalog ~history
 ~mover/movetest:       core ~model ~shard ~shard/shardtest ~catalog ~mover
-~cluster:              core/pace wal/record wal netio/flow replicate replicate/placement replicate/peer
+~cluster:              core/compat core/pace wal/record wal netio/flow replicate replicate/placement replicate/peer
                        broker/health broker/api ~model ~clocks ~route ~shard ~catalog ~mover ~history
 ~balancer:             wal/record replicate/placement replicate/balance broker/health ~shard ~inspect ~catalog
                        ~cluster
