@@ -476,6 +476,17 @@ func (s *Server) getLive(w http.ResponseWriter, r *http.Request) {
 // see them.
 func (s *Server) getReady(w http.ResponseWriter, r *http.Request) {
 	response, caller := s.config.Readiness(), callerOf(r)
+	switch inSync := r.URL.Query().Get("in_sync"); inSync {
+	case "", "false":
+	case "true":
+		if reason := outOfSyncReason(s.clusterReport()); reason != "" {
+			response.Ready = false
+			response.Reasons = append(response.Reasons, reason)
+		}
+	default:
+		writeInvalid(w, "in_sync is %q; give true or false", inSync)
+		return
+	}
 	if s.authenticate(r, caller) != nil {
 		caller.grants = nil
 	}

@@ -213,6 +213,8 @@ func TestProbesAndUnknownRoutes(t *testing.T) {
 	f.want("GET", "/live", "", 200, `{"live":true}`)
 	f.want("HEAD", "/live", "", 200, "")
 	f.want("GET", "/ready", "", 200, `{"ready":true,"reasons":[],"problems":[]}`)
+	f.want("GET", "/ready?in_sync=true", "", 200, `{"ready":true,"reasons":[],"problems":[]}`)
+	f.wantError("GET", "/ready?in_sync=yes", "", 400, api.CodeInvalidRequest, `in_sync is "yes"`)
 	f.ready = api.Readiness{Reasons: []string{"draining"}}
 	f.want("GET", "/ready", "", 503, `{"ready":false,"reasons":["draining"],"problems":[]}`)
 	f.want("GET", "/live", "", 200, `{"live":true}`)
@@ -223,6 +225,26 @@ func TestProbesAndUnknownRoutes(t *testing.T) {
 	f.wantError("GET", "/nothing", "", 404, "not_found", "/nothing", "GET /")
 	f.wantError("POST", "/live", "", 405, "method_not_allowed", "/live accepts GET, not POST")
 	f.wantError("PUT", "/v1/tenants", "", 405, "method_not_allowed", "accepts GET, POST, not PUT")
+}
+
+func TestReadinessDependsOnlyOnOwnReplicas(t *testing.T) {
+	report := &api.ClusterReport{Lanes: []api.LaneReport{
+		{Name: "0", Leader: "in sync", Replicas: []api.ReplicaReport{
+			{Node: "in sync", State: api.ReplicaInSync, LagEntries: 1000},
+			{Node: "lagging", State: api.ReplicaInSync, LagEntries: 1001},
+			{Node: "leaderless", State: api.ReplicaInSync},
+			{Node: "catching up", State: api.ReplicaCatchingUp},
+		}},
+		{Name: "1", Replicas: []api.ReplicaReport{{Node: "leaderless", State: api.ReplicaInSync}}},
+	}}
+	for self, ready := range map[string]bool{
+		"in sync": true, "empty": true, "lagging": false, "leaderless": false, "catching up": false,
+	} {
+		report.Self = self
+		if reason := outOfSyncReason(report); (reason == "") != ready {
+			t.Errorf("%s: reason %q, want ready = %v", self, reason, ready)
+		}
+	}
 }
 
 func TestProfiles(t *testing.T) {

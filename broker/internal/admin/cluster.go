@@ -88,6 +88,22 @@ func (s *Server) clusterReport() *api.ClusterReport {
 	}
 }
 
+// outOfSyncReason describes the first replica on the reporting broker that is not in sync with a
+// leader, or returns "". It ignores the replicas of other brokers, so that one stopped broker does
+// not make all brokers unready.
+func outOfSyncReason(report *api.ClusterReport) string {
+	for _, lane := range report.Lanes {
+		for _, replica := range lane.Replicas {
+			inSync := lane.Leader != "" && replica.State == api.ReplicaInSync &&
+				replica.LagEntries <= cluster.LagThresholdEntries
+			if replica.Node == report.Self && !inSync {
+				return "this broker's replica of lane " + lane.Name + " is not in sync; run `felix cluster lanes`"
+			}
+		}
+	}
+	return ""
+}
+
 var errStandalone = fmt.Errorf("%w: this is the only broker, so its lanes cannot be moved; add brokers with "+
 	"`felix cluster invite`, or stop this broker gracefully with SIGTERM", placement.ErrRejected)
 

@@ -21,6 +21,7 @@
 //	GET /                     list of the main routes; a browser is redirected to the console
 //	GET /live                 503 only if a restart would help, because an event loop is stalled
 //	GET /ready                503 if clients should use another broker
+//	GET /ready?in_sync=true   also 503 while a replica on this broker is not in sync
 //	GET /metrics              metrics in the Prometheus text format
 //	GET /debug/pprof/         profiles
 //	GET /debug/log            recent log lines

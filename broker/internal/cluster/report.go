@@ -19,8 +19,8 @@ import (
 // The public API repeats the ID of the catalog lane. This fails to compile if the two differ.
 var _ = [1]struct{}{}[api.CatalogLane-CatalogLane]
 
-// lagThresholdEntries is the replica lag, in log entries, above which a lane is reported as lagging.
-const lagThresholdEntries = 1000
+// LagThresholdEntries is the replica lag, in log entries, above which a lane is reported as lagging.
+const LagThresholdEntries = 1000
 
 // Report returns the state of the cluster as this node sees it. It uses only local knowledge and
 // sends no requests.
@@ -131,7 +131,7 @@ func ReportLane(v *placement.View, lane *placement.Lane) api.LaneReport {
 			replica.State = api.ReplicaCatchingUp
 		default:
 			inSync++
-			lagging = lagging || replica.LagEntries > lagThresholdEntries
+			lagging = lagging || replica.LagEntries > LagThresholdEntries
 		}
 		r.Replicas = append(r.Replicas, replica)
 	}
