@@ -146,7 +146,7 @@ perf/load:             affinity/platform affinity client broker/api broker
 cmd/internal/clidoc:
 cmd/internal/contexts: affinity/platform broker
 cmd/internal/settings: broker/unstable broker
-cmd/felixd:            affinity core/pace broker/api broker cmd/internal/settings
+cmd/felixd:            core/compat affinity core/pace broker/api broker cmd/internal/settings
                        broker/health broker/unstable cmd/internal/contexts
 cmd/felix/top:         broker/health
 cmd/felix:             core/compat affinity/platform affinity affinity/machine core/pace wal/record wal netio/wire client

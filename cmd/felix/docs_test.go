@@ -26,7 +26,8 @@ does not send the saved key to a different broker. The flags that are listed und
 **Output.** Results go to standard output, and all other messages go to standard error. Tables round
 their numbers, so use ~-o json~ in scripts.
 
-**Exit codes.** ~felix~ uses the following codes. ~felixd~ uses only 0, 1 and 2.
+**Exit codes.** ~felix~ uses the following codes. ~felixd~ uses 0, 1 and 2, and 78 if it does not
+support the cluster version of its data directory.
 
 | Code | Meaning |
 |---|---|

@@ -240,6 +240,29 @@ func TestStartOnCorruptDataDirectory(t *testing.T) {
 	})
 }
 
+func TestUnsupportedVersionEndsRestarts(t *testing.T) {
+	t.Parallel()
+	data := makeLog(t, 1)
+	marker := []byte(`{"required_version":9999}`)
+	line := fmt.Appendf(nil, "%08x %s\n", crc32.Checksum(marker, crc32.MakeTable(crc32.Castagnoli)), marker)
+	if err := os.WriteFile(filepath.Join(data, "meta", "version"), line, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
+	defer cancel()
+	cmd := exec.CommandContext(ctx, binary, "--listen", "127.0.0.1:0", "--admin", "off", "--data", data)
+	cmd.Env = testEnviron(t.TempDir())
+	out, _ := cmd.CombinedOutput()
+	code := cmd.ProcessState.ExitCode()
+	if code != exitIncompatible || !bytes.Contains(out, []byte("install a newer release")) {
+		t.Errorf("exit code %d, want %d and a remedy:\n%s", code, exitIncompatible, out)
+	}
+	unit, err := os.ReadFile("../release/linux/felixd.service")
+	if want := fmt.Appendf(nil, "\nRestartPreventExitStatus=%d\n", code); !bytes.Contains(unit, want) {
+		t.Errorf("the systemd unit lacks %q (%v)", want, err)
+	}
+}
+
 // startFiller starts felixd on a data directory that has records. It returns a filler, and a
 // function that returns the log so far. The most recent lines may appear with a delay.
 func startFiller(t *testing.T, data string, records client.Offset) (*filler, func() string) {

@@ -43,4 +43,5 @@
 //	0  graceful shutdown, also during startup; all accepted requests were completed
 //	1  startup or shutdown failed; standard error has one line per error
 //	2  invalid command line
+//	78 this build does not support the cluster version of the data directory
 package main

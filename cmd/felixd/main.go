@@ -26,6 +26,7 @@ import (
 	"felix/broker/health"
 	"felix/cmd/internal/contexts"
 	"felix/cmd/internal/settings"
+	"felix/core/compat"
 )
 
 // Exit codes.
@@ -33,6 +34,9 @@ const (
 	exitOK      = 0
 	exitFailure = 1
 	exitUsage   = 2
+	// exitIncompatible means that this build does not support the cluster version of its data, so a
+	// restart cannot help. It is EX_CONFIG of sysexits.h, and the systemd unit repeats the number.
+	exitIncompatible = 78
 )
 
 func main() {
@@ -92,7 +96,10 @@ func run(p processEnv) int {
 		// Package prefixes mean nothing to an operator.
 		fmt.Fprintf(p.stderr, "felixd: %s\n", strings.NewReplacer("udp: ", "", "wal: ", "").Replace(line))
 	}
-	if errors.As(err, new(nonUsageError)) {
+	if failure, ok := errors.AsType[nonUsageError](err); ok {
+		if errors.As(failure.error, new(*compat.IncompatibleError)) {
+			return exitIncompatible
+		}
 		return exitFailure
 	}
 	fmt.Fprintf(p.stderr, "felixd: run `felixd --help` for usage\n")
@@ -164,6 +171,7 @@ func serve(p processEnv, loaded *settings.LoadResult, readyFile string) error {
 		return nil
 	}
 	if err != nil {
+		systemd.notifyFailed(err)
 		return nonUsageError{err}
 	}
 	stopRecorder := recorder.start(filepath.Join(server.DataDir(), health.StallDumpDir), config.FlightRecorder, log)

@@ -98,6 +98,12 @@ func (n *systemdNotifier) notifyStopping() {
 	n.send("STOPPING=1\nSTATUS=draining")
 }
 
+// notifyFailed makes "systemctl status" show why the broker did not start.
+func (n *systemdNotifier) notifyFailed(err error) {
+	n.stopHeartbeat()
+	n.send("STATUS=" + strings.ReplaceAll(err.Error(), "\n", " "))
+}
+
 func (n *systemdNotifier) close() { n.stopHeartbeat() }
 
 // startHeartbeat starts a goroutine that calls the beat function immediately and then periodically,

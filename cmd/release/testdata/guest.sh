@@ -66,6 +66,15 @@ package() {
   await logged 'Watchdog timeout'
   has_records 3
 
+  echo "== too old for its data: no restart, and the status says why"
+  systemctl stop felixd
+  echo '750c27a0 {"required_version":9999}' >/var/lib/felix/data/meta/version
+  systemctl start felixd 2>&1 | grep failed
+  is SubState failed
+  property StatusText | grep 'install a newer release'
+  rm /var/lib/felix/data/meta/version
+  systemctl start felixd
+
   echo "== purged: the records stay"
   dpkg --purge felix
   is ActiveState inactive
