@@ -2,7 +2,7 @@
 // compares the results with benchstat.
 //
 //	go run -C perf/harness ./compare -old HEAD~1     # all workloads, about 15 minutes
-//	go run -C perf/harness ./compare -old v0.1.0 -only Lone -runs 20
+//	go run -C perf/harness ./compare -old v0.1.0-rc.1 -only Lone -runs 20
 //
 // Both brokers are driven by the load generator of the working tree. Each run uses a new felixd
 // process with an empty data directory. The two brokers take turns on each workload, after a
