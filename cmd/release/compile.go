@@ -61,7 +61,10 @@ func (r *release) compile(arch, dir string) (fileTree, error) {
 	if err != nil {
 		return nil, err
 	}
-	build := []string{"build", "-trimpath", "-buildvcs=true", "-ldflags=-s -w -X " + modulePath + "/broker.release=" + r.version}
+	build := []string{
+		"build", "-trimpath", "-buildvcs=true", "-tags=" + r.buildTags,
+		"-ldflags=-s -w -X " + modulePath + "/broker.release=" + r.version,
+	}
 	for _, args := range [][]string{
 		{"-o", dir + "/bin/", "./cmd/felix", "./cmd/felixd"},
 		{"-o", dir + "/" + multiCallBinaryPath, "-overlay", overlay, "./cmd"},

@@ -28,7 +28,8 @@
 //
 // To test a built release, add "-timeout 0 -dist $PWD/dist" to the first command. That rebuilds the
 // release, compares it, and runs its image under runc. Adding "-debian DIR" as well runs the
-// package under systemd and the cloud-init file under QEMU.
+// package under systemd and the cloud-init file under QEMU. Adding "-kubernetes" upgrades the chart
+// in a temporary Kubernetes cluster; ".ci/nightly kubernetes" installs the programs for that.
 //
 // The entry point is release.write in main.go.
 package main

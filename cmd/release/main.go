@@ -57,6 +57,7 @@ type release struct {
 	version    string
 	archs      []string
 	commitTime time.Time // commit time, used for every timestamp in the artifacts
+	buildTags  string    // set by tests, to imitate the next release
 }
 
 // newRelease validates the version and the architectures, and returns the release of the clone that
@@ -79,7 +80,7 @@ func newRelease(dir, version string, archs []string) (*release, error) {
 		return nil, err
 	}
 	committed, err := time.Parse(time.RFC3339, date)
-	return &release{root, version, archs, committed.UTC()}, err
+	return &release{root: root, version: version, archs: archs, commitTime: committed.UTC()}, err
 }
 
 // write builds the release into the directory out. It writes SHA256SUMS last, so that file marks a

@@ -22,7 +22,8 @@ import (
 )
 
 const (
-	configFilePath = "etc/felix/felix.yaml"
+	configFilePath  = "etc/felix/felix.yaml"
+	needrestartPath = "etc/needrestart/conf.d/felix.conf"
 	// imageUserID is the user and group ID of the image. It is numeric so that Kubernetes can
 	// verify that it is not root.
 	imageUserID = 65532
@@ -54,11 +55,18 @@ net.core.rmem_max = 16777216
 net.core.wmem_max = 16777216
 `
 
+// needrestartConfig exempts the broker from needrestart, which Ubuntu runs after every upgrade to
+// restart the services whose executables were replaced.
+const needrestartConfig = `# Automatic restarts could stop all brokers of a cluster at once. Restart them one at a time.
+$nrconf{override_rc}{qr(^felixd\.service$)} = 0;
+`
+
 // buildLinuxPackage builds a package in the format "deb" or "rpm". usr holds the files below /usr,
 // and sources holds the files of this directory.
 func (r *release) buildLinuxPackage(format, arch string, usr, sources fileTree) ([]byte, error) {
 	root := fileTree{
 		configFilePath:                   []byte(packageConfigYAML),
+		needrestartPath:                  []byte(needrestartConfig),
 		"usr/lib/sysctl.d/60-felix.conf": []byte(sysctlConfig),
 		"usr/sbin/felix-disk":            sources["linux/felix-disk"],
 	}
@@ -93,7 +101,7 @@ func (r *release) buildLinuxPackage(format, arch string, usr, sources fileTree) 
 			Source: filepath.Join(dir, file), Destination: "/" + file,
 			FileInfo: &files.ContentFileInfo{Mode: fileModeOf(file), MTime: r.commitTime},
 		}
-		if file == configFilePath {
+		if file == configFilePath || file == needrestartPath {
 			content.Type = files.TypeConfigNoReplace
 		}
 		info.Contents = append(info.Contents, content)

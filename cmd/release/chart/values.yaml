@@ -7,6 +7,7 @@ image:
 # Afterwards delete their volume claims: a removed broker does not start again.
 replicas: 3
 
+# Kubernetes rejects an upgrade that changes these values. To grow a volume, edit its claim.
 storage:
   size: 100Gi
   className: "" # empty: the default. Every ack waits for an fsync on this disk.

@@ -13,7 +13,11 @@ installed() {
   fi
   case "$1:$2" in
   configure: | 1:) start ;;
-  *) echo "felix: 'systemctl restart felixd' runs this version; in a cluster, take one broker at a time" ;;
+  *)
+    # An upgrade or downgrade restarts nothing, because it may run on all brokers of a cluster at once.
+    echo "felix: 'systemctl restart felixd' runs this version; in a cluster, take one broker at a time"
+    echo "felix: afterwards, 'felix cluster upgrade' shows whether there is an upgrade to finalize"
+    ;;
   esac
 }
 

@@ -98,6 +98,32 @@ func TestChartWithEveryValue(t *testing.T) {
 	}
 }
 
+// Kubernetes rejects an update of these fields, so a change would break "helm upgrade" from 0.1.0-rc.1.
+func TestChartKeepsImmutableFields(t *testing.T) {
+	var want apps.StatefulSetSpec
+	check(t, yaml.UnmarshalStrict([]byte(`{serviceName: mq, podManagementPolicy: Parallel,
+		selector: {matchLabels: {app.kubernetes.io/name: felix, app.kubernetes.io/instance: mq}},
+		volumeClaimTemplates: [{metadata: {name: data},
+			spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 100Gi}}}}]}`), &want))
+	set := render(t, "{image: {repository: r}}")["StatefulSet"].(*apps.StatefulSet)
+	got := apps.StatefulSetSpec{
+		ServiceName: set.Spec.ServiceName, PodManagementPolicy: set.Spec.PodManagementPolicy,
+		Selector: set.Spec.Selector, VolumeClaimTemplates: set.Spec.VolumeClaimTemplates,
+	}
+	if set.Name != "mq" || got.String() != want.String() {
+		t.Errorf("StatefulSet %s has\n%v\nwant\n%v", set.Name, &got, &want)
+	}
+}
+
+func TestChartGracePeriodCoversTheDrain(t *testing.T) {
+	for settings, want := range map[string]int64{"{}": 340, "{shutdown_drain_timeout_ms: 600000}": 915} {
+		set := render(t, "{image: {repository: r}, settings: "+settings+"}")["StatefulSet"].(*apps.StatefulSet)
+		if got := *set.Spec.Template.Spec.TerminationGracePeriodSeconds; got != want {
+			t.Errorf("%s: the grace period is %d s, want %d s", settings, got, want)
+		}
+	}
+}
+
 func TestChartHasNoKafkaPortByDefault(t *testing.T) {
 	if out, err := helm(t, "{image: {repository: r}}"); err != nil || strings.Contains(out, ":9092") ||
 		strings.Contains(out, "name: kafka") {

@@ -28,6 +28,10 @@
   {{- if hasKey $settings $key }}{{ fail (printf "settings.%s is set by the chart; leave it out" $key) }}{{ end }}
   {{- $settings = set $settings $key $value }}
 {{- end }}
+{{- $drain := dig "shutdown_drain_timeout_ms" 25000 $settings }}
+{{- if lt (int $drain) 1 }}
+  {{- fail (printf "settings.shutdown_drain_timeout_ms is %v; give a number of milliseconds" $drain) }}
+{{- end }}
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: {{ $name }}, labels: {{ $labels }}}
@@ -88,7 +92,8 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false # they would add FELIX_ variables that are not settings
-      terminationGracePeriodSeconds: 340 # the wait of preStop, and 40 s to drain
+      # The wait of preStop, the drain, and 15 s to close the log.
+      terminationGracePeriodSeconds: {{ add 300 (div (int $drain) 1000) 15 }}
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
       nodeSelector: {{ toJson .Values.nodeSelector }}
       tolerations: {{ toJson .Values.tolerations }}
@@ -146,14 +151,16 @@ spec:
             timeoutSeconds: 5
             terminationGracePeriodSeconds: 10 # a hung broker cannot transfer leadership
           readinessProbe:
-            httpGet: {path: /ready, port: admin, scheme: HTTPS}
+            # A rollout and the disruption budget wait for this probe. The Service ignores it.
+            httpGet: {path: "/ready?in_sync=true", port: admin, scheme: HTTPS}
             periodSeconds: 2
             timeoutSeconds: 2
           lifecycle:
-            # The previously restarted broker is ready before its replicas have caught up. Keep serving
-            # until they have; the SIGTERM that follows transfers leadership. On a broker that is still
+            # A rollout does not wait for unready pods with lower numbers. Keep serving until all replicas
+            # are in sync; the SIGTERM that follows transfers leadership. On a broker that is still
             # starting, the command fails at once, and the SIGTERM stops the recovery.
             preStop: {exec: {command: [felix, cluster, status, --wait, 5m, --fail-fast]}}
+          terminationMessagePolicy: FallbackToLogsOnError # "kubectl describe pod" shows why a start failed
           resources: {{ toJson .Values.resources }}
           securityContext:
             allowPrivilegeEscalation: false
