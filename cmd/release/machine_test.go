@@ -120,7 +120,7 @@ func debianWith(t *testing.T, deb string) (root string) {
 	need(t, "root", "mmdebstrap")
 	if _, err := os.Stat(*debian); err != nil {
 		run(t, "mmdebstrap", "--variant=apt",
-			"--include=linux-image-cloud-"+runtime.GOARCH+",systemd-sysv,udev,dbus,cloud-init,curl,mdadm,xfsprogs",
+			"--include=linux-image-cloud-"+runtime.GOARCH+",systemd-sysv,udev,dbus,cloud-init,curl,mdadm,xfsprogs,needrestart",
 			"bookworm", *debian)
 	}
 	root = filepath.Join(t.TempDir(), "root")
@@ -135,7 +135,7 @@ func TestPackage(t *testing.T) {
 	need(t, "runc")
 	check(t, fileTree{"etc/cloud/cloud-init.disabled": nil}.save(root))
 	may := strings.Fields("CAP_CHOWN CAP_DAC_OVERRIDE CAP_FOWNER CAP_KILL CAP_MKNOD CAP_SETGID CAP_SETPCAP CAP_SETUID " +
-		"CAP_SYS_ADMIN CAP_SYS_CHROOT")
+		"CAP_SYS_ADMIN CAP_SYS_CHROOT CAP_SYS_PTRACE")
 	c := startContainer(t, object{"path": root}, object{
 		"args": []string{"/sbin/init"}, "env": []string{"container=runc", "PATH=/usr/sbin:/usr/bin"}, "cwd": "/",
 		"capabilities": object{"bounding": may, "effective": may, "permitted": may},

@@ -41,7 +41,7 @@ package() {
   pid=$(property MainPID)
   systemctl start felixd
   felixd --config /etc/felix/felix.yaml 2>&1 | grep 'already in use'
-  felixd --config /etc/felix/felix.yaml --listen 127.0.0.1:0 --admin off 2>&1 | grep "broker uses (pid $pid)"
+  felixd --config /etc/felix/felix.yaml --listen 127.0.0.1:0 --admin off 2>&1 | grep "another broker (pid $pid)"
   felix pub orders 3
 
   echo "== reloaded, with a broken file and a good one"
@@ -54,6 +54,7 @@ package() {
 
   echo "== upgraded: no restart, and the settings stay"
   dpkg --install /opt/*.deb
+  needrestart -l -r a 2>&1 | grep -A 5 deferred | grep felixd.service
   grep retention_seconds /etc/felix/felix.yaml
   is MainPID "$pid"
 
@@ -97,7 +98,7 @@ with_key() { FELIX_AUTH_TOKEN_FILE=/root/key "$@"; }
 
 first_boot() {
   grep '"errors": \[\]' /run/cloud-init/result.json
-  await logged 'this broker waits'
+  await logged 'cluster: waiting'
   is ActiveState activating
   logged "holds somebody's data"
   grep raid0 /proc/mdstat
@@ -131,13 +132,13 @@ second_boot() {
 
 moved() {
   local pid
-  await logged 'is of no cluster, and must_join is set'
+  await logged 'does not belong to a cluster, and must_join is set'
   logged 'come back empty'
-  logged 'is of no cluster'
+  logged 'does not belong to a cluster'
 
   echo "== with peers it waits for them, beyond TimeoutStartSec"
   sed -i 's/^#cluster_peers/cluster_peers/' /etc/felix/felix.yaml
-  await logged 'none of cluster_peers answers'
+  await logged 'no broker in cluster_peers belongs to a cluster'
   pid=$(property MainPID)
   sleep 25
   is ActiveState activating
