@@ -712,6 +712,7 @@ func (b *Broker) Drain(ctx context.Context) error {
 	defer cancel()
 	start := b.uptime()
 	b.membership.transferLeadership(ctx)
+	b.forwardKafkaBatches(ctx, limit/2-(b.uptime()-start))
 	err := b.drainClients(ctx)
 	b.drainDurationMillis.Store(max(1, (b.uptime() - start).Milliseconds()))
 	if errors.Is(err, context.DeadlineExceeded) {

@@ -11,9 +11,11 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"time"
 
 	"felix/broker/internal/coordinator"
 	"felix/broker/internal/kafka"
+	"felix/core/pace"
 	"felix/wal/record"
 )
 
@@ -133,6 +135,21 @@ func (b *Broker) advertisedKafkaAddr(fallbackHost string) string {
 		host = bound.Addr().String()
 	}
 	return net.JoinHostPort(cmp.Or(stripPort(c.Kafka.Advertise), host), strconv.Itoa(int(bound.Port())))
+}
+
+// forwardKafkaBatches keeps a draining broker up until its Kafka producers can find the new leaders without a pause,
+// but no longer than limit. It returns early if the producers have left or all other brokers are stopping.
+func (b *Broker) forwardKafkaBatches(ctx context.Context, limit time.Duration) {
+	const pollInterval = 50 * time.Millisecond
+	node := b.membership.Node()
+	if b.kafka == nil || node == nil {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, min(limit, kafka.ForwardingPeriod-drainForwardingPeriod))
+	defer cancel()
+	for ctx.Err() == nil && b.kafka.NeedsForwarding() && len(node.ClientEndpoints()) > 0 {
+		pace.Sleep(ctx, pollInterval)
+	}
 }
 
 // drainClients drains the connections of all client protocols at the same time. It returns the error of

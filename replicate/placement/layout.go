@@ -290,6 +290,9 @@ type NodeStatus struct {
 	ClientAddrs []string `json:"client_addrs,omitempty"`
 	// KafkaAddr is the host:port of the Kafka listener, or empty if the node has no such listener.
 	KafkaAddr string `json:"kafka_addr,omitempty"`
+	// AcceptsKafkaBatches is set if other nodes may forward the batches of Kafka producers to the node. The first builds
+	// of compat.First cannot decode them.
+	AcceptsKafkaBatches bool `json:"accepts_kafka_batches,omitempty"`
 	// CannotLeadReason explains why the node should not lead any lane. It is empty if the node may lead.
 	CannotLeadReason string `json:"no_lead_reason,omitempty"`
 	// NoNewReplicaReason explains why the node accepts no new replica. It is empty if the node does.

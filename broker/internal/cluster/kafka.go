@@ -58,3 +58,17 @@ func (n *Node) VotersOf(laneID uint64) (nodes []NodeID) {
 	}
 	return nodes
 }
+
+// MayForwardKafkaBatches reports whether every reachable node accepts forwarded batches of Kafka producers. It does not
+// block.
+func (n *Node) MayForwardKafkaBatches() bool { return n.mayForwardKafka.Load() }
+
+func (n *Node) updateKafkaForwardingLocked() {
+	isAccepted := true
+	for _, p := range n.peers {
+		if n.isReachable(p) && !p.status.AcceptsKafkaBatches {
+			isAccepted = false
+		}
+	}
+	n.mayForwardKafka.Store(isAccepted)
+}

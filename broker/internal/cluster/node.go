@@ -110,6 +110,7 @@ type Node struct {
 	recoveryEntry        atomic.Pointer[recoveryEntry] // the latest, for peers that lack it
 	clientAddrs          atomic.Pointer[[]string]      // see SetClientAddrs
 	kafkaAddr            atomic.Pointer[string]        // see SetKafkaAddr
+	mayForwardKafka      atomic.Bool                   // see MayForwardKafkaBatches
 	gossip               atomic.Pointer[[]byte]        // see ExchangeGossip
 
 	mu                sync.Mutex

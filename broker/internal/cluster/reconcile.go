@@ -177,7 +177,7 @@ func (n *Node) buildOwnStatus(v *placement.View, clock clockCheckResult) *placem
 	s := &placement.NodeStatus{
 		MinVersion: supported.Min, MaxVersion: supported.Max, RequiredVersion: v.RequiredVersion,
 		CatalogRevision: v.NextRevision - 1, Addr: n.Addr,
-		Zone: n.Zone, Cores: len(n.Hosts), ClockTrusted: clock.trusted,
+		Zone: n.Zone, Cores: len(n.Hosts), ClockTrusted: clock.trusted, AcceptsKafkaBatches: true,
 		KafkaAddr:   *cmp.Or(n.kafkaAddr.Load(), new("")),
 		ClientAddrs: *cmp.Or(n.clientAddrs.Load(), new([]string)), Replicas: map[uint64]placement.ReplicaStatus{},
 	}
@@ -418,6 +418,9 @@ func (n *Node) onHeartbeat(from NodeID, f *record.Decoder) error {
 	p.status = cmp.Or(status, p.status)
 	p.gossip = gossip
 	p.lastHeartbeatAt = n.Elapsed()
+	if status != nil {
+		n.updateKafkaForwardingLocked()
+	}
 	p.announcedShutdown = p.status.CannotLeadReason == ReasonStopping
 	if len(p.status.ClientAddrs) > 0 {
 		p.clientAddr = p.status.ClientAddrs[0]

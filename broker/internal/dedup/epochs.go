@@ -47,6 +47,12 @@ func NewRecordSequence(epoch int16, firstRecord int32, recordCount uint32) Recor
 		RecordSequence(epoch)<<epochShift | RecordSequence(firstRecord)
 }
 
+// IsValidFor reports whether q is a result of NewRecordSequence for a batch of recordCount records.
+func (q RecordSequence) IsValidFor(recordCount uint32) bool {
+	epoch := int16(q.epoch())
+	return recordCount > 0 && epoch >= 0 && q == NewRecordSequence(epoch, int32(q.firstRecord()), recordCount)
+}
+
 // Stored returns the sequence with which a batch of recordCount records that starts with q is stored. It
 // returns zero if q is zero.
 func (q RecordSequence) Stored(recordCount uint32) RecordSequence {

@@ -17,10 +17,17 @@ type Cluster interface {
 	KafkaEndpoints() []cluster.KafkaEndpoint
 	// VotersOf returns the brokers that have a voting replica of a lane.
 	VotersOf(laneID uint64) []shard.NodeID
+	// MayForwardKafkaBatches reports whether the other brokers accept forwarded batches.
+	MayForwardKafkaBatches() bool
 }
 
 // SetCluster switches the server from standalone to cluster mode.
 func (s *Server) SetCluster(c Cluster) { s.cluster.Store(&c) }
+
+func (s *Server) mayForward() bool {
+	c := s.cluster.Load()
+	return c != nil && (*c).MayForwardKafkaBatches()
+}
 
 const (
 	// standaloneBrokerID is the ID of a broker that does not belong to a cluster. The broker keeps that ID if it

@@ -74,6 +74,17 @@
 // epoch of another history are rejected. OffsetForLeaderEpoch reports that such an epoch ended at the start of the
 // partition. After a rollback, that repeats the surviving records, because the broker does not store their end.
 //
+// # Leader changes
+//
+// After NOT_LEADER_OR_FOLLOWER or a failed dial, franz-go holds a partition's batches until its next Metadata request,
+// which by default comes no sooner than 5 s after the previous request. A rolling restart changes leaders more often
+// than that. A former leader therefore forwards batches for route.RedirectDelay, and stays up for that time if it is
+// draining. A client that still uses it afterwards has metadata of at least that age, and refreshes it at once.
+//
+// Only idempotent batches for durable streams are forwarded. A client that finds the new leader early could otherwise
+// overtake its own batches. The leader hints of KIP-951 are no alternative, because clients follow a hint only if the
+// leader epoch has increased.
+//
 // # Errors
 //
 // The protocol has no response that fits every request. A request that is malformed, too large, or of an
@@ -82,7 +93,7 @@
 //
 // # Decisions
 //
-//   - Requests are not forwarded. Kafka clients find a shard's leader with Metadata.
+//   - Other requests are not forwarded. Kafka clients find a shard's leader with Metadata.
 //   - A failover does not change the leader epoch. Consumers see only committed records, so it leaves no
 //     truncation for them to detect.
 //   - A Kafka client sees each node as one broker, although the node has several cores. Tools assume that

@@ -327,6 +327,10 @@ func (p *produceReader) prepare(ctx context.Context, b *produceBatch, batch []by
 	if header.ProducerID >= 0 {
 		b.Idempotent, b.ProducerID = true, uint64(header.ProducerID)
 		b.RecordSequence = dedup.NewRecordSequence(header.ProducerEpoch, header.BaseSequence, b.RecordCount)
+		b.DelaysRedirect = b.Shard.Stream().Config.Durable && p.conn.server.mayForward()
+	}
+	if b.DelaysRedirect {
+		p.conn.producer.needsForwarding.Store(true)
 	}
 	if err := p.convert(ctx, b, batch); err != nil || b.rejection != nil {
 		return err

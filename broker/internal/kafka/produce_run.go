@@ -37,6 +37,8 @@ type producerState struct {
 	// when it has decreased, and only the reader receives from it.
 	runCount    atomic.Int32
 	runFinished chan struct{}
+	// needsForwarding is set once the connection has sent a batch that a former leader would forward.
+	needsForwarding atomic.Bool
 
 	// The reader owns these fields.
 	lastConvertedBytes int     // the size of the latest converted batch

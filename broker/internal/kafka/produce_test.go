@@ -544,7 +544,8 @@ func TestIdempotentProduceSurvivesFailover(t *testing.T) {
 	leader := awaitLeader()
 	first := batchSpec{producer: 7}.encode("first")
 	brokers[0].producedStream("t")
-	brokers[0].dialRaw().expectBatches("NOT_LEADER_FOR_PARTITION", first)
+	// This follower may have led the lane a moment ago, and would then forward an idempotent batch.
+	brokers[0].dialRaw().expectBatches("NOT_LEADER_FOR_PARTITION", batchSpec{}.encode("misdirected"))
 	leader.dialRaw().expectBatches("0", first)
 	values := brokers[0].produceNumbersDuring(1, func() {
 		must(t, leader.Close())

@@ -15,6 +15,7 @@ import (
 	"felix/broker/internal/coordinator"
 	"felix/broker/internal/fair"
 	"felix/broker/internal/quota"
+	"felix/broker/internal/route"
 	"felix/broker/internal/service"
 	"felix/core"
 	"felix/netio"
@@ -108,6 +109,15 @@ func (s *Server) connections() []*conn {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.Collect(maps.Keys(s.conns))
+}
+
+// ForwardingPeriod is how long a broker should keep serving after it has transferred its leadership, while
+// NeedsForwarding is true. In the time beyond route.RedirectDelay, producers are sent to the new leaders.
+const ForwardingPeriod = route.RedirectDelay + 500*time.Millisecond
+
+// NeedsForwarding reports whether a producer is connected whose batches a former leader forwards.
+func (s *Server) NeedsForwarding() bool {
+	return slices.ContainsFunc(s.connections(), func(c *conn) bool { return c.producer.needsForwarding.Load() })
 }
 
 // Drain stops reading requests, ends all waits, and closes each connection once it has written the

@@ -19,6 +19,12 @@ const (
 	// forwardTimeout is how long a forwarded request waits for the leader's response, including its
 	// time in the ordered queue.
 	forwardTimeout = 5500 * time.Millisecond
+	// RedirectDelay is how long a former leader forwards the requests that have Traits.DelaysRedirect. It covers the 5 s
+	// that franz-go leaves between two Metadata requests, and the time until every node knows the new leader.
+	RedirectDelay = 5500 * time.Millisecond
+	// redirectLeaderWait is how long such a request waits for its lane to have a leader. That suffices for a transfer
+	// of the leadership. LeaderWaitTimeout would keep clients on an isolated node for too long.
+	redirectLeaderWait = time.Second
 	// leaderPollInterval is the shortest pause before an unordered request looks for a leader again.
 	leaderPollInterval = 2 * time.Millisecond
 )
@@ -92,7 +98,8 @@ type Link struct {
 	router        *Router
 	lane          *lane.Lane
 	leader        atomic.Pointer[Leader]
-	lastEndedTerm wal.Term // the newest term whose leader is known to have stopped serving
+	lastEndedTerm wal.Term      // the newest term whose leader is known to have stopped serving
+	redirectsFrom time.Duration // the loop time of the latest step-down, plus RedirectDelay
 	lastID        uint64
 	isClosed      bool
 
@@ -143,6 +150,7 @@ func (k *Link) SetLeader(leader Leader) {
 
 // StepDown records that this node has stopped serving in the lane's current term.
 func (k *Link) StepDown() {
+	k.redirectsFrom = k.lane.Core().Loop().Now() + RedirectDelay
 	k.lastEndedTerm = k.lane.Term()
 	k.leader.Store(&Leader{Term: k.lastEndedTerm})
 }

@@ -26,6 +26,9 @@ type Traits struct {
 	IsRead       bool // it changes nothing
 	IsIdempotent bool // it is safe to repeat even if it has already been applied
 	IsLocalOnly  bool // a follower fails it with NotLeader instead of forwarding it
+	// DelaysRedirect suspends IsLocalOnly for RedirectDelay after this node has stepped down, and briefly while the
+	// lane has no leader. It is for clients that cannot look up the new leader at once.
+	DelaysRedirect bool
 }
 
 // ForwardState holds the forwarding state of an ordered request.
@@ -192,12 +195,20 @@ func (k *Link) check(l *core.Loop, e *entry) model.Outcome {
 		return model.NotLeader
 	case p.leaderTerm != 0 && e.target.Order().rejects(p.senderLastMove):
 		return model.Moved
-	case traits.IsLocalOnly && k.lane.Role() == lane.Following:
+	case traits.IsLocalOnly && k.lane.Role() == lane.Following && !(traits.DelaysRedirect && k.delaysRedirect(l, e)):
 		return model.NotLeader
 	case l.Now()-e.queuedAt > LeaderWaitTimeout:
 		return model.NoLeader
 	}
 	return model.Pending
+}
+
+// delaysRedirect reports whether it is too early to send the client of e to another node.
+func (k *Link) delaysRedirect(l *core.Loop, e *entry) bool {
+	if k.remoteLeader() == 0 {
+		return l.Now()-e.queuedAt < redirectLeaderWait
+	}
+	return l.Now() < k.redirectsFrom
 }
 
 func (k *Link) leadsIn(term wal.Term) bool {

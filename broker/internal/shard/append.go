@@ -110,6 +110,8 @@ type Append struct {
 	// offsets from BaseOffset. The batch fails with NotLeader instead of being forwarded, and its message
 	// IDs have no effect. It excludes HasIDs and Commit.
 	FromKafka bool
+	// DelaysRedirect lets a former leader forward a batch that has a RecordSequence; see route.Traits.
+	DelaysRedirect bool
 	// Key is the routing key of the batch, or nil. Unless HasAttributes
 	// is set, the shard stores the key with each record, and RepeatedKeyBytes must not exceed
 	// MaxKeyExpansionBytes.
@@ -134,8 +136,8 @@ type Append struct {
 	ExpectedSequence uint64 // the producer's next sequence number; set with SequenceGap
 	// StartOffset is the shard's oldest offset when the batch arrived. It is set only for FromKafka.
 	StartOffset record.Offset
-	// LogAppendMillis is the append time in Unix milliseconds if this broker has stored the batch with
-	// model.Settings.LogAppendTime. It is not set for a Duplicate.
+	// LogAppendMillis is the append time in Unix milliseconds if the batch was stored with
+	// model.Settings.LogAppendTime. It is not set for a Duplicate, or for a forwarded batch without FromKafka.
 	LogAppendMillis int64
 	// Duplicates lists the records that were dropped because of their message IDs. It is set with the
 	// outcomes Appended and Duplicate. BaseOffset then refers to the first of the other records.

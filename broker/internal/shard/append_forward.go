@@ -34,6 +34,10 @@ type outboundAppend Append
 
 // enqueue passes a to the leader of s; see route.Enqueue.
 func (a *Append) enqueue(l *core.Loop, s *Shard, maybeApplied bool) {
+	if a.DelaysRedirect {
+		route.Enqueue(l, s.Target(), outboundKafkaAppend{(*outboundAppend)(a)}, maybeApplied)
+		return
+	}
 	route.Enqueue(l, s.Target(), (*outboundAppend)(a), maybeApplied)
 }
 
@@ -96,6 +100,11 @@ type inboundAppend struct {
 
 func decodeAppend(f *Forwarded) error {
 	a := new(inboundAppend)
+	return a.decode(f, a)
+}
+
+// decode reads the fields of a and accepts the request in, which is a or embeds it.
+func (a *inboundAppend) decode(f *Forwarded, in Inbound) error {
 	a.Done = a
 	var keyed, timed, conditional bool
 	f.UnpackFlags(&a.HasAttributes, &a.Idempotent, &keyed, &timed, &conditional, &a.HasIDs)
@@ -122,7 +131,7 @@ func decodeAppend(f *Forwarded) error {
 	if timed {
 		a.Deadline = route.LeaderWaitTimeout
 	}
-	return f.AcceptOrdered(a, &a.ForwardState, model.Access{Object: model.AccessRecords}, senderShards)
+	return f.AcceptOrdered(in, &a.ForwardState, model.Access{Object: model.AccessRecords}, senderShards)
 }
 
 func (a *inboundAppend) Bind(s *Shard) error {

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"felix/broker/internal/changelog"
+	"felix/broker/internal/dedup"
 	"felix/broker/internal/model"
 	"felix/broker/internal/route"
 	"felix/broker/internal/route/routetest"
@@ -69,6 +70,8 @@ type recordingPeers struct {
 }
 
 func (p *recordingPeers) Flush() {}
+
+func (p *recordingPeers) Self() NodeID { return 2 }
 
 func (p *recordingPeers) Send(_ NodeID, _ int, head []byte, parts ...[]byte) bool {
 	p.frame = append([]byte(nil), head...)
@@ -133,6 +136,41 @@ func TestForwardedAppendFormat(t *testing.T) {
 		in.finish(l, model.SequenceGap)
 	})
 	check(t, "response", fmt.Sprint(a.Outcome, a.BaseOffset, a.ExpectedSequence), "sequence_gap 31 32")
+}
+
+func TestForwardedKafkaAppendFormat(t *testing.T) {
+	want := Append{
+		Records: record.AppendWithAttributes(nil, "key", true, nil, []byte("payload")), RecordCount: 1,
+		HasAttributes: true, FromKafka: true, Publisher: "ann",
+		Idempotent: true, ProducerID: 11, RecordSequence: dedup.NewRecordSequence(2, 12, 1), MayResume: true,
+	}
+	a := want
+	a.DelaysRedirect = true
+	a.Done = make(completion, 1)
+	a.CallerIdentity = []byte("caller")
+	submit := func(l *core.Loop, s *Shard) {
+		link := s.Lane().link
+		leader := link.Leader()
+		link.StepDown()
+		link.SetLeader(leader)
+		a.enqueue(l, s, false)
+	}
+	RoundTrip(t, "kafka_append", submit, func(l *core.Loop, s *Shard, request route.Inbound) {
+		in := request.(*inboundKafkaAppend)
+		want.Shard, want.Done, want.ForwardState = s, &in.inboundAppend, in.ForwardState
+		want.Timestamps = record.TimestampsOf(want.Records)
+		if !reflect.DeepEqual(in.Append, want) {
+			t.Errorf("decoded append %+v, want %+v", in.Append, want)
+		}
+		in.RecordSequence = dedup.NewRecordSequence(2, 12, 2)
+		if in.Bind(s) == nil {
+			t.Error("the sequence of two records was accepted for one record")
+		}
+		in.BaseOffset, in.StartOffset, in.LogAppendMillis = 31, 30, 33
+		in.finish(l, model.Appended)
+	})
+	check(t, "outcome", a.Outcome, model.Appended)
+	check(t, "response", fmt.Sprint(a.BaseOffset, a.StartOffset, a.LogAppendMillis), "31 30 33")
 }
 
 func TestForwardedPayloadLimitCoversClientFrames(t *testing.T) {
