@@ -50,7 +50,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-          fetch-depth: 0 # the step "baseline" builds an old commit
+          fetch-depth: 0 # several steps build an old commit
       - uses: actions/setup-go@v6
         with:
           go-version: "1.26"

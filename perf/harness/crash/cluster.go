@@ -270,18 +270,11 @@ func clusterScenarios() []scenario.Scenario {
 					})
 				}
 			}},
-		{Name: "cluster/upgrade", Summary: "rolling upgrade from -old; formats must be compatible", OnlyIfNamed: true,
-			Run: func(sc *scenario.Run) { runOnCluster(sc, useOldRevision, rollingUpgrade) }},
+		{Name: "cluster/upgrade", Summary: "measure the pauses of an upgrade to the next version and a rollback",
+			OnlyIfNamed: true, Run: upgradeToNextVersion},
+		{Name: "cluster/upgrade-from-old", Summary: "the same for an upgrade from -old to the working tree",
+			OnlyIfNamed: true, Run: upgradeFromOldRelease, KnownMisses: knownMissesOfOldRelease()},
 	}
-}
-
-// rollingUpgrade restarts each broker in turn with the current build.
-func rollingUpgrade(k *cluster) {
-	k.injectIntoEachBroker(func(_, i int) func() {
-		k.must(k.StopNode(i, syscall.SIGTERM))
-		k.NodeConfigs[i].Command = []string{k.scenarioRun.Executable("felixd")}
-		return nil
-	})
 }
 
 // killRandomBrokers kills one to three brokers at a time, usually without waiting for the cluster to
@@ -397,14 +390,6 @@ func fillDisk(k *cluster) {
 	}))
 	k.publishStalls = append(k.publishStalls, k.awaitProgress())
 	k.must(ballast.Truncate(0))
-}
-
-// useOldRevision builds felixd from the revision given by -old and starts the brokers with it.
-func useOldRevision(k *cluster) {
-	felixd := oldFelixd(k.scenarioRun)
-	for i := range k.NodeConfigs {
-		k.NodeConfigs[i].Command = []string{felixd}
-	}
 }
 
 // A peerProxy is a TCP proxy in front of each broker's peer port. A partition blocks traffic

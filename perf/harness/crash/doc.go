@@ -52,6 +52,10 @@
 //
 // The scenarios in moves.go move the shards of these workloads, and interrupt the moves.
 //
+// The scenarios in upgrade.go inject no fault. They replace the build of one broker at a time, without a rest between
+// two brokers. A Go client and a franz-go client with default options publish records of mixed sizes meanwhile.
+// No publish may fail or take more than a second, and all records must read back once and in order.
+//
 // # The Kafka clients
 //
 // franz-go clients use one topic in the kill scenario and in all cluster scenarios (kafka_clients.go). The

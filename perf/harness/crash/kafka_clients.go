@@ -118,12 +118,18 @@ func startKafkaLoad(ctx context.Context, addrs []string) *kafkaLoad {
 	return w
 }
 
+// kafkaLogOptions returns the options that -kafka-log adds to the client with the given name.
+func kafkaLogOptions(name string) []kgo.Opt {
+	if !*logKafkaClients {
+		return nil
+	}
+	prefix := func() string { return time.Now().Format("15:04:05.000 ") + name + " " }
+	return []kgo.Opt{kgo.WithLogger(kgo.BasicLogger(os.Stderr, kgo.LogLevelInfo, prefix))}
+}
+
 // newClient returns a client that detects failures and retries much sooner than by default.
 func (w *kafkaLoad) newClient(name string, options ...kgo.Opt) *kgo.Client {
-	if *logKafkaClients {
-		prefix := func() string { return time.Now().Format("15:04:05.000 ") + name + " " }
-		options = append(options, kgo.WithLogger(kgo.BasicLogger(os.Stderr, kgo.LogLevelInfo, prefix)))
-	}
+	options = append(options, kafkaLogOptions(name)...)
 	c, err := kgo.NewClient(append(options,
 		kgo.WithContext(w.ctx), kgo.SeedBrokers(w.addrs...), kgo.ClientID(name), kgo.AlwaysRetryEOF(),
 		kgo.MetadataMinAge(100*time.Millisecond), kgo.MetadataMaxAge(2*time.Second),

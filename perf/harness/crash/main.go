@@ -18,7 +18,8 @@ var (
 	faultRounds         = flag.Int("rounds", 3, "cluster: number of times that a scenario injects its fault")
 	outageDuration      = flag.Duration("outage", 3*time.Second, "cluster: duration of a quorum loss or of CPU starvation")
 	mixedFaultsDuration = flag.Duration("mixed", mixedFaultTimePerCluster, "cluster/mixed: how long to inject random faults")
-	oldFelixd           = scenario.OldFelixdFlags("HEAD^")
+	backlogMiB          = flag.Int("backlog", 256, "cluster/upgrade: MiB of records to store before the first restart")
+	releases            = scenario.ReleaseFlags()
 	logKafkaClients     = flag.Bool("kafka-log", false, "print the logs of the Kafka clients")
 
 	transport = client.Auto // set by -transport
@@ -37,6 +38,7 @@ func main() {
 		Description: "Crash kills, freezes and partitions brokers under load, and verifies that no acknowledged\n" +
 			"record is lost, duplicated or reordered.",
 		ScenarioTimeout:     10 * time.Minute,
+		TableHeader:         scenario.TargetColumns,
 		CheckGoroutineLeaks: true,
 		Scenarios: append([]scenario.Scenario{
 			{Name: "kill", Summary: "kill a standalone broker under load and verify its data", Run: killAndRecover},

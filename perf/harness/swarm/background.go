@@ -190,16 +190,26 @@ func (a *app) awaitScrubbers() {
 	})
 }
 
-// restartBroker drains or kills one broker at a random time, and starts it again.
+// restartBroker drains or kills one broker at a random time, and starts it again. In a trial with an upgrade, it
+// performs the upgrade instead.
 func restartBroker(a *app) {
+	if a.hasUpgrade() {
+		upgradeBrokers(a)
+		return
+	}
 	n := a.anyNode()
 	scenario.Sleep(a.activity, a.upTo(*activityTime*3/4))
-	a.checkScrubbers() // A restart resets the counters.
 	signal := syscall.SIGTERM
 	if a.has("kills") {
 		signal = syscall.SIGKILL
 	}
-	if a.must("stop broker "+n.name, n.Stop(signal)) && n.start(a) {
+	n.restart(a, signal)
+}
+
+// restart stops the broker with the signal, starts it again, and waits until the brokers are stable.
+func (n *node) restart(a *app, signal syscall.Signal) {
+	a.checkScrubbers() // A restart resets the counters.
+	if a.ctx.Err() == nil && a.must("stop broker "+n.name, n.Stop(signal)) && n.start(a) {
 		a.madeProgress()
 		a.brokers.awaitStability(a)
 	}
@@ -207,7 +217,7 @@ func restartBroker(a *app) {
 
 // backUp takes a backup and restores it into a new broker, which must have every record that was known before.
 func backUp(a *app) {
-	scenario.Sleep(a.activity, a.upTo(*activityTime))
+	scenario.Sleep(a.activity, a.upTo(a.budgetPeriod()))
 	ends := make(map[*stream]map[uint32]uint64)
 	for _, s := range a.streams {
 		if s.isDurable {

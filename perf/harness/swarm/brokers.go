@@ -139,16 +139,16 @@ func (d *deployment) start(a *app) error {
 	if err := os.WriteFile(d.secretFile(), []byte(d.adminKey), 0o600); err != nil {
 		return err
 	}
-	var starting sync.WaitGroup
-	for _, n := range d.nodes {
-		starting.Go(func() { n.start(a) })
+	if a.hasUpgrade() {
+		// The oldest build must create the data, but the idle state must be that of the final build.
+		d.restartAll(a, a.env.upgrade.old)
+		defer d.restartAll(a, a.env.upgrade.old)
 	}
-	starting.Wait()
+	d.restartAll(a, a.env.felixd)
 	if a.ctx.Err() != nil {
 		return a.ctx.Err()
 	}
 	d.caFile = d.nodes[0].CAFile
-	d.awaitStability(a)
 	if a.has("api-keys") {
 		d.createClientKey(a)
 	}
@@ -156,6 +156,21 @@ func (d *deployment) start(a *app) error {
 		n.recordIdleState(a)
 	}
 	return nil
+}
+
+// restartAll stops the brokers that are running, starts all brokers with a program, and waits until they are stable.
+func (d *deployment) restartAll(a *app, felixd string) {
+	var tasks sync.WaitGroup
+	for _, n := range d.nodes {
+		tasks.Go(func() { a.must("stop broker "+n.name, n.Stop(syscall.SIGTERM)) })
+	}
+	tasks.Wait()
+	for _, n := range d.nodes {
+		n.Config.Command = []string{felixd}
+		tasks.Go(func() { n.start(a) })
+	}
+	tasks.Wait()
+	d.awaitStability(a)
 }
 
 // awaitStability waits until every broker of a cluster reports it as stable.

@@ -47,6 +47,20 @@
 // order only within a shard. After a backup, it does not wait for superseded records to disappear. It kills at most
 // one broker and cuts no connection; the programs crash and faults do more.
 //
+// # Other builds
+//
+// Three scenarios run the same trials with scenario.PinnedRevision. They run only if named, because of their builds.
+//
+//	upgrade       the brokers change their build during the activity, one at a time
+//	old-brokers   the clients of the working tree use the old brokers
+//	old-clients   the old swarm program, with its Go client and CLI, uses the brokers of the working tree
+//
+// An upgrade goes from the old build to the working tree, back, forward again, and on to the build with the tag
+// nextversion. The plan's background operations continue, and the feature kills also kills brokers while their builds
+// differ. Finalization must fail until every broker has the last build, and the gated feature until finalization.
+// Afterwards the previous build must reject the data directory without changing it. Use -without for features that the
+// old brokers do not have.
+//
 // # Failures
 //
 // A seed determines the features, the settings and the random choices of each application, but not the

@@ -30,6 +30,7 @@ var (
 	keepGoing      = flag.Bool("keep-going", false, "continue with the next seed after a failure")
 	parallelTrials = flag.Int("parallel", 2, "number of seeds that run at a time")
 	verbose        = flag.Bool("v", false, "log the phases and the temporary errors of each trial")
+	releases       = scenario.ReleaseFlags()
 )
 
 const defaultSeedCount = 20
@@ -38,15 +39,23 @@ func main() {
 	os.Exit(scenario.Program{
 		Name:        "swarm",
 		Description: "Runs random subsets of all features against brokers that are built with the race detector.",
-		Scenarios:   []scenario.Scenario{{Name: "seeds", Summary: "one trial for each seed", Run: runSeeds}},
-		BuildFlags:  []string{"-race"},
+		Scenarios: []scenario.Scenario{
+			{Name: "seeds", Summary: "one trial for each seed", Run: runSeeds},
+			{Name: "upgrade", Summary: "each trial upgrades from -old, rolls back, and finalizes the next version",
+				Run: runUpgrades, OnlyIfNamed: true},
+			{Name: "old-brokers", Summary: "the brokers are those of -old", Run: runOldBrokers, OnlyIfNamed: true},
+			{Name: "old-clients", Summary: "the Go client and the CLI are those of -old",
+				Run: runOldClients, OnlyIfNamed: true},
+		},
+		BuildFlags: []string{"-race"},
 	}.Main())
 }
 
 // An environment holds the resources that all trials share.
 type environment struct {
-	felixd, felix string // paths of the programs
-	thresholds    []int  // see findThresholds
+	felixd, felix string       // paths of the programs
+	upgrade       *upgradePath // nil unless the trials upgrade their brokers to felixd
+	thresholds    []int        // see findThresholds
 	logf          func(format string, args ...any)
 	// python returns the path of an interpreter that has the published client. The first call installs it.
 	python func() (string, error)
@@ -59,9 +68,16 @@ func runSeeds(r *scenario.Run) {
 		}
 		return
 	}
+	runTrials(r, newEnvironment(r, r.Executable("felixd"), r.Executable("felix")))
+}
+
+// runTrials runs the seeds that the flags select.
+func runTrials(r *scenario.Run, env *environment) {
 	choice, err := parseChoice()
 	r.Must(err)
-	env := newEnvironment(r)
+	if env.upgrade != nil {
+		choice.required = append(choice.required, "restarts")
+	}
 	start := time.Now()
 	var (
 		trials            sync.WaitGroup
@@ -102,8 +118,8 @@ func runSeeds(r *scenario.Run) {
 	trials.Wait()
 	r.Logf("%d seeds passed, %d of them on three brokers, and %d failed", passed, onCluster, len(failed))
 	for _, p := range failed {
-		r.Logf("the smallest set of features that has failed:\ngo run -C perf/harness ./swarm -seed %d -features %s",
-			p.seed, shrinkFailure(r.Context(), env, p))
+		r.Logf("the smallest set of features that has failed:\ngo run -C perf/harness ./swarm -seed %d -features %s %s",
+			p.seed, shrinkFailure(r.Context(), env, p), r.Name())
 	}
 }
 
@@ -146,8 +162,8 @@ func parseChoice() (choice, error) {
 	return c, nil
 }
 
-func newEnvironment(r *scenario.Run) *environment {
-	env := &environment{felixd: r.Executable("felixd"), felix: r.Executable("felix"), logf: r.Logf}
+func newEnvironment(r *scenario.Run, felixd, felix string) *environment {
+	env := &environment{felixd: felixd, felix: felix, logf: r.Logf}
 	info, err := buildinfo.ReadFile(env.felixd)
 	r.Must(err)
 	if !slices.Contains(info.Settings, debug.BuildSetting{Key: "-race", Value: "true"}) {

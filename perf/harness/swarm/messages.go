@@ -249,7 +249,7 @@ func (a *app) publish(s *stream, can abilities, send func(*message)) {
 	start := time.Now()
 	next() // Even a slow publisher gets a turn.
 	a.repeat(pick(a.random, 5*time.Millisecond, 100*time.Millisecond), func() {
-		elapsed := float64(time.Since(start)) / float64(*activityTime)
+		elapsed := float64(time.Since(start)) / float64(a.budgetPeriod())
 		allowedShare := s.budget.backlogShare + (1-s.budget.backlogShare)*elapsed
 		for s.budget.usedShare() < allowedShare && a.activity.Err() == nil {
 			next()

@@ -37,6 +37,8 @@ type trial struct {
 	activity context.Context
 	// backlog counts the publishers that have not published their part of the backlog yet.
 	backlog sync.WaitGroup
+	// upgraded is closed when the upgrade has ended. The activity lasts until then if the trial has an upgrade.
+	upgraded chan struct{}
 	// started is closed when the backlog is complete and the activity begins.
 	started          chan struct{}
 	writers, readers sync.WaitGroup
@@ -62,7 +64,7 @@ type result struct {
 func runTrial(ctx context.Context, env *environment, p plan) (r result) {
 	start := time.Now()
 	t := &trial{
-		plan: p, env: env, frameBytes: defaultFrameBytes,
+		plan: p, env: env, frameBytes: defaultFrameBytes, upgraded: make(chan struct{}),
 		started: make(chan struct{}), running: make(map[*app]bool), temporaryErrors: make(map[string]int),
 	}
 	if p.has("small-frames") {
@@ -143,6 +145,9 @@ func (a *app) runApplications() {
 	}
 	t.backlog.Wait()
 	close(t.started)
+	if t.hasUpgrade() {
+		<-t.upgraded
+	}
 	scenario.Sleep(t.ctx, *activityTime)
 	endActivity()
 	t.wait(&t.writers)

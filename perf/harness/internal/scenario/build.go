@@ -56,9 +56,7 @@ type executableBuilder struct {
 func (r *Run) Executable(name string) string {
 	b := r.executables
 	if b.prebuiltDir != "" {
-		path, err := filepath.Abs(filepath.Join(b.prebuiltDir, name))
-		r.Must(err)
-		return path
+		return r.prebuilt(b.prebuiltDir, name)
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -111,11 +109,17 @@ func OldFelixdFlags(defaultRevision string) func(*Run) string {
 
 // BuildRevision builds felixd or felix from a git revision, and returns the path of the executable.
 func (r *Run) BuildRevision(revision, name string) string {
+	dir := r.CheckOut(revision)
+	r.Must(BuildProgram(r.ctx, dir, name, "./cmd/"+name))
+	return filepath.Join(dir, name)
+}
+
+// CheckOut returns a temporary directory with the source tree of a git revision.
+func (r *Run) CheckOut(revision string) string {
 	dir := r.TempDir()
 	unpack := exec.Command("sh", "-c", `git -C "$0" archive "$1" | tar -xC "$2"`, r.RepoRoot(), revision, dir)
 	if out, err := unpack.CombinedOutput(); err != nil {
-		r.Fatalf("check out revision %s: %v: %s", revision, err, out)
+		r.Fatalf("check out revision %s: %v: %s\nin a shallow clone, run `git fetch --unshallow`", revision, err, out)
 	}
-	r.Must(BuildProgram(r.ctx, dir, name, "./cmd/"+name))
-	return filepath.Join(dir, name)
+	return dir
 }

@@ -1,0 +1,231 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"os/exec"
+	"strconv"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	"felix/client"
+	"felix/perf/harness/internal/scenario"
+	"felix/perf/load"
+)
+
+const (
+	// maxUpgradePause is the longest time that a publish may take during an upgrade.
+	maxUpgradePause = time.Second
+	// redirectWait exceeds the time after which a former leader sends Kafka producers to its successor.
+	redirectWait = 7 * time.Second
+
+	probeShards = 6
+	// probeKeys is the number of a probe's concurrent publishers, each of which has its own key.
+	probeKeys = 24
+
+	// These are the names of the probes, of their streams and of their speed targets.
+	nativeProbe = "go-client"
+	kafkaProbe  = "franz-go"
+)
+
+// knownMissesOfOldRelease returns the targets that the brokers of scenario.PinnedRevision cannot meet.
+func knownMissesOfOldRelease() map[string]string {
+	if scenario.PinnedRevision != "f1ac6cde" {
+		return nil
+	}
+	return map[string]string{kafkaProbe: "brokers of f1ac6cde neither forward Kafka batches nor accept them"}
+}
+
+func upgradeToNextVersion(sc *scenario.Run) {
+	measureUpgrade(sc, sc.Executable("felixd"), releases.Next(sc, "cmd/felixd"))
+}
+
+func upgradeFromOldRelease(sc *scenario.Run) {
+	measureUpgrade(sc, releases.Old(sc, "cmd/felixd"), sc.Executable("felixd"))
+}
+
+// measureUpgrade upgrades a cluster, rolls it back, upgrades it again and finalizes the upgrade.
+func measureUpgrade(sc *scenario.Run, oldFelixd, newFelixd string) {
+	felix := sc.Executable("felix")
+	useOldBuild := func(k *cluster) {
+		for i := range k.NodeConfigs {
+			k.NodeConfigs[i].Command = []string{oldFelixd}
+		}
+	}
+	runOnCluster(sc, useOldBuild, func(k *cluster) {
+		k.storeBacklog()
+		probes := []*probe{k.startNativeProbe(), k.startKafkaProbe()}
+		endStep := func(step string) {
+			for _, p := range probes {
+				p.reportPause(step)
+			}
+		}
+		endStep("before the upgrade")
+		for _, round := range []struct{ name, felixd string }{
+			{"upgrade", newFelixd}, {"rollback", oldFelixd}, {"second upgrade", newFelixd},
+		} {
+			for i := range k.Brokers {
+				k.must(k.StopNode(i, syscall.SIGTERM))
+				k.NodeConfigs[i].Command = []string{round.felixd}
+				k.must(k.Start(k.ctx))
+				endStep(round.name + " of " + load.NodeName(i))
+			}
+		}
+		finalize := exec.CommandContext(k.ctx, felix, "cluster", "upgrade", "--finalize", "--yes")
+		finalize.Env = scenario.MinimalEnviron("HOME="+sc.TempDir(), "FELIX_ADMIN="+k.Brokers[0].Admin)
+		output, err := finalize.CombinedOutput()
+		sc.Logf("%s", output)
+		k.must(err)
+		sc.Sleep(redirectWait)
+		endStep("finalization")
+		for _, p := range probes {
+			p.finish()
+		}
+	})
+}
+
+// storeBacklog publishes the records that -backlog asks for, so that the brokers restart with many segments.
+func (k *cluster) storeBacklog() {
+	c := k.dial(0)
+	k.must(c.CreateStream(k.ctx, "backlog", client.StreamOptions{Shards: probeShards}))
+	for number, left := uint64(0), *backlogMiB<<20; left > 0; {
+		var batch [][]byte
+		for range 100 {
+			value := probeValue(0, number)
+			batch = append(batch, value)
+			left -= len(value)
+			number++
+		}
+		_, err := c.PublishBatch(k.ctx, "backlog", batch, client.ToShard(rand.Uint32N(probeShards)))
+		k.must(err)
+	}
+}
+
+// probeValue returns the value with the given number of a key. Most values are small, and a few have up to 900 kB.
+func probeValue(key int, number uint64) []byte {
+	var seed [32]byte
+	name := fmt.Appendf(nil, "%d %d ", key, number)
+	copy(seed[:], name)
+	source := rand.NewChaCha8(seed)
+	random := rand.New(source)
+	maxBytes := 600
+	switch draw := random.IntN(200); {
+	case draw == 0:
+		maxBytes = 900_000
+	case draw < 10:
+		maxBytes = 100_000
+	}
+	padding := make([]byte, random.IntN(maxBytes))
+	source.Read(padding[:len(padding)/2]) // The other half can be compressed.
+	return append(name, padding...)
+}
+
+// A probe publishes to its own stream with one client, and measures how long each publish takes.
+type probe struct {
+	cluster    *cluster
+	name       string
+	stop       context.CancelFunc
+	publishers sync.WaitGroup
+	acked      [probeKeys]atomic.Uint64 // records, by key
+
+	mu           sync.Mutex
+	longestPause time.Duration // since the latest reportPause
+}
+
+func (k *cluster) startNativeProbe() *probe {
+	c, err := client.Dial(k.ctx, k.Brokers[0].Listen,
+		client.WithCAFile(k.Brokers[0].CAFile), client.WithTransport(transport))
+	k.must(err)
+	k.scenarioRun.Cleanup(func() { c.Close() })
+	return k.startProbe(nativeProbe, func(key, value []byte) error {
+		_, err := c.Publish(k.ctx, nativeProbe, value, client.Key(key))
+		return err
+	})
+}
+
+func (k *cluster) startKafkaProbe() *probe {
+	c, err := kgo.NewClient(append(kafkaLogOptions(kafkaProbe), kgo.SeedBrokers(k.kafka.addrs...))...)
+	k.must(err)
+	context.AfterFunc(k.ctx, c.Close)
+	return k.startProbe(kafkaProbe, func(key, value []byte) error {
+		return c.ProduceSync(k.ctx, &kgo.Record{Topic: kafkaProbe, Key: key, Value: value}).FirstErr()
+	})
+}
+
+func (k *cluster) startProbe(name string, publish func(key, value []byte) error) *probe {
+	k.must(k.dial(0).CreateStream(k.ctx, name, client.StreamOptions{Shards: probeShards}))
+	ctx, stop := context.WithCancel(k.ctx)
+	p := &probe{cluster: k, name: name, stop: stop}
+	for key := range probeKeys {
+		p.publishers.Go(func() {
+			for scenario.Sleep(ctx, rand.N(100*time.Millisecond)) {
+				value := probeValue(key, p.acked[key].Load())
+				start := time.Now()
+				if err := publish([]byte(strconv.Itoa(key)), value); err != nil && k.ctx.Err() == nil {
+					k.scenarioRun.Errorf("%s: publish: %v", name, err)
+				}
+				p.mu.Lock()
+				p.longestPause = max(p.longestPause, time.Since(start))
+				p.mu.Unlock()
+				p.acked[key].Add(1)
+			}
+		})
+	}
+	return p
+}
+
+// reportPause waits for the publishes in flight, and reports the longest publish since its previous call.
+func (p *probe) reportPause(step string) {
+	sc := p.cluster.scenarioRun
+	var before [probeKeys]uint64
+	for key := range before {
+		before[key] = p.acked[key].Load()
+	}
+	for key := range before {
+		for p.acked[key].Load() == before[key] && scenario.Sleep(p.cluster.ctx, pollInterval) {
+		}
+	}
+	sc.Must(p.cluster.ctx.Err())
+	p.mu.Lock()
+	pause := p.longestPause.Round(time.Millisecond)
+	p.longestPause = 0
+	p.mu.Unlock()
+	sc.ReportTarget(p.name+", "+step, pause.String(), "at most "+maxUpgradePause.String(), pause <= maxUpgradePause)
+	if pause > maxUpgradePause {
+		sc.MissTarget(p.name, "%s, %s: a publish took %v", p.name, step, pause)
+	}
+}
+
+// finish stops the publishers, and checks that the stream has the records of each key once and in order.
+func (p *probe) finish() {
+	k := p.cluster
+	p.stop()
+	p.publishers.Wait()
+	var total uint64
+	for key := range probeKeys {
+		total += p.acked[key].Load()
+	}
+	sub, err := k.dial(0).Subscribe(k.ctx, p.name, client.FromEarliest())
+	k.must(err)
+	defer sub.Close()
+	var next [probeKeys]uint64
+	for range total {
+		m, err := sub.Next(k.ctx)
+		k.must(err)
+		keyText, _, _ := bytes.Cut(m.Data, []byte(" "))
+		key, err := strconv.Atoi(string(keyText))
+		k.must(err)
+		if !bytes.Equal(m.Data, probeValue(key, next[key])) {
+			k.scenarioRun.Fatalf("%s: offset %d of shard %d has %.20q instead of record %d of key %d",
+				p.name, m.Offset, m.Shard, m.Data, next[key], key)
+		}
+		next[key]++
+	}
+	k.scenarioRun.Logf("%s: %d records acknowledged and read back", p.name, total)
+}

@@ -1,0 +1,57 @@
+package scenario
+
+import (
+	"flag"
+	"path/filepath"
+	"slices"
+)
+
+// PinnedRevision is the commit with which the working tree must share clusters, data directories and clients. After a
+// release, replace it with the commit of that release.
+const PinnedRevision = "f1ac6cde"
+
+// Releases provides the programs that precede and follow the working tree in a test of upgrades. Its methods return
+// absolute paths. Unless the programs are prebuilt, each call builds a program, which can take minutes.
+type Releases struct {
+	revision, oldDir, nextDir *string
+}
+
+// ReleaseFlags defines the flags -old, -old-programs and -next-programs.
+func ReleaseFlags() Releases {
+	return Releases{
+		revision: flag.String("old", PinnedRevision, "git `revision` of the previous release"),
+		oldDir:   flag.String("old-programs", "", "`directory` with prebuilt programs of the previous release"),
+		nextDir:  flag.String("next-programs", "", "`directory` with programs that were built with -tags nextversion"),
+	}
+}
+
+// Old returns a program of the previous release. pkg is its directory in the repository, such as "cmd/felixd".
+func (s Releases) Old(r *Run, pkg string) string {
+	name := filepath.Base(pkg)
+	if *s.oldDir != "" {
+		return r.prebuilt(*s.oldDir, name)
+	}
+	path := filepath.Join(r.TempDir(), name)
+	// With -trimpath, the build cache serves all checkouts of the revision.
+	r.Must(BuildProgram(r.ctx, filepath.Join(r.CheckOut(*s.revision), pkg), path, ".", "-trimpath"))
+	return path
+}
+
+// Next is like Old for the working tree with the build tag nextversion, which imitates the next release.
+func (s Releases) Next(r *Run, pkg string) string {
+	name := filepath.Base(pkg)
+	if *s.nextDir != "" {
+		return r.prebuilt(*s.nextDir, name)
+	}
+	path := filepath.Join(r.TempDir(), name)
+	flags := append(slices.Clip(r.executables.buildFlags), "-tags", "nextversion")
+	r.Must(BuildProgram(r.ctx, r.RepoRoot(), path, "./"+pkg, flags...))
+	return path
+}
+
+// prebuilt returns the absolute path of a program in dir.
+func (r *Run) prebuilt(dir, name string) string {
+	path, err := filepath.Abs(filepath.Join(dir, name))
+	r.Must(err)
+	return path
+}
