@@ -16,7 +16,14 @@ in_pod() { kubectl exec felix-0 -- felix "$@"; }
 client() { bin/felix --server felix-0.felix.default.svc:5000 --ca cert.pem --key-file ann.key "$@"; }
 secret() { kubectl get secret felix -o 'jsonpath={.data}'; }
 pod_ids() { kubectl get pods "$@" -o 'jsonpath={.items[*].metadata.uid}'; }
-prints() { [[ $("${@:2}" 2>&1) == *"$1"* ]]; }
+# prints TEXT COMMAND... checks the output of a command, which may fail.
+prints() {
+  local output
+  output=$("${@:2}" 2>&1 || true)
+  [[ $output == *"$1"* ]] && return
+  echo "'$1' is missing in: $output"
+  return 1
+}
 version_of() { helm show chart "$1"/*-chart.tgz | sed -n 's/^appVersion: //p'; }
 evict() {
   echo '{"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "'"$1"'"}}' |
@@ -28,7 +35,7 @@ await_release() {
   local n
   kubectl rollout status statefulset/felix --timeout 10m >/dev/null
   for n in 0 1 2; do
-    prints "felixd $(version_of "$1")+" kubectl exec felix-$n -- felixd version
+    prints "felixd $(version_of "$1")" kubectl exec felix-$n -- felixd version
   done
   in_pod cluster status --brokers 3 --wait 5m
 }
@@ -53,6 +60,7 @@ report_pauses() {
   while read -r; do
     now=${EPOCHREALTIME/[.,]/}
     ((now - last < 1000000)) || echo "${SECONDS}s: no ack for $(((now - last) / 1000)) ms"
+    ((count > 0)) || echo "${SECONDS}s: first ack"
     last=$now
     ((++count))
   done
@@ -90,6 +98,7 @@ cp volume-0/data/tls/cert.pem .
 in_pod stream create orders --shards 1
 (numbers | tee sent | client pub orders --acks each | report_pauses) >publisher.log 2>&1 &
 publisher=$!
+await grep 'first ack' publisher.log
 kubectl get statefulset felix --watch -o 'jsonpath={.status.readyReplicas}{"\n"}' >ready &
 watcher=$!
 

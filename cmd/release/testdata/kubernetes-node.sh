@@ -72,9 +72,8 @@ EOF
 . {
   kubernetes cluster.local {
     kubeconfig $KUBECONFIG test
-    ttl 30
   }
-  cache 30 # as in many clusters, so the name of a restarted pod resolves to its old address at first
+  cache 5 # the name of a restarted pod resolves to its old address at first
 }
 EOF
   daemon coredns
