@@ -120,6 +120,7 @@ broker/api:            broker/rbac broker/health
                        ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka ~cleaner
                        broker/api ~upgrade
 ~requestfuzz:
+~frozen:
 ~storage:              affinity/platform core/pace wal broker/api ~model ~shard ~catalog ~cluster ~datadir
                        ~cleaner
 broker/unstable:       affinity/platform netio ~model ~catalog ~datadir ~service

@@ -1,0 +1,193 @@
+package frozen
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"testing"
+	"time"
+
+	"felix/broker"
+	"felix/core/compat"
+	"felix/netio/memnet"
+	"felix/wal"
+)
+
+// A feature is something that a broker stores.
+type feature struct {
+	since compat.Version // the first version whose archives contain the feature
+	// write uses the feature in a new tenant.
+	write func(*tenant)
+	// check runs once in each round. It is nil if the notes of write cover the feature.
+	check func(*tenant)
+}
+
+// features lists everything in the archives. A check must keep accepting the data of earlier
+// versions, so add an entry instead of extending an existing entry.
+var features = []feature{
+	{14, writeQuota, nil},
+	{14, writeRecords, nil},
+	{14, writeCodecs, nil},
+	{14, writeStreamSettings, nil},
+	{14, writeRetention, checkRetention},
+	{14, writeCompactedStream, nil},
+	{14, writeGrowth, nil},
+	{14, writeMove, nil},
+	{14, writeDeletions, checkDeletions},
+	{14, writeMessageIDs, checkMessageIDs},
+	{14, writeNativeProducer, checkNativeProducer},
+	{14, writeCommits, checkCommits},
+	{14, writeCache, checkCache},
+	{14, writeWorkQueue, checkWorkQueue},
+	{14, writePolledLease, checkPolledLease},
+	{14, writeDelays, checkDelays},
+	{14, writeKeyOrder, checkKeyOrder},
+	{14, writeLostJobs, checkLostJobs},
+	{14, writeNamedSubscription, checkNamedSubscription},
+	{14, writeKafkaTopic, checkKafkaTopic},
+	{14, writeKafkaProducer, checkKafkaProducer},
+	{14, writeKafkaGroups, checkKafkaGroups},
+	{14, writeKeys, checkKeys},
+	{14, writeTokens, checkTokens},
+	{14, writeAudit, checkAudit},
+	{14, writeListings, nil},
+}
+
+const (
+	// betweenRounds is a TTL, delay or lease that ends after the first round and before the second.
+	betweenRounds = time.Hour
+	// afterRounds is a duration that outlasts both rounds.
+	afterRounds = 24 * time.Hour
+)
+
+func TestEveryVersionHasUnchangedData(t *testing.T) {
+	for v := compat.First; v <= compat.Supported().Max; v++ {
+		if _, err := os.Stat(versionDir(v)); err != nil {
+			t.Fatalf(`cluster version %d has no frozen data: %v; see "Frozen data" in CONTRIBUTING.md`, v, err)
+		}
+		files := readTree(t, versionDir(v))
+		if !bytes.Equal(checksums(files), files[checksumsFile]) {
+			t.Errorf("the archives in %s differ from their checksums; restore them with git", versionDir(v))
+		}
+	}
+}
+
+func TestFrozenData(t *testing.T) {
+	for v := compat.First; v <= compat.Supported().Max; v++ {
+		t.Run(fmt.Sprint("v", v), func(t *testing.T) {
+			for _, archive := range archiveNames {
+				runFixture(t, archive, func(f *fixture) { f.checkArchive(v) })
+			}
+		})
+	}
+}
+
+func (f *fixture) checkArchive(v compat.Version) {
+	unpack(f.t, v, f.archive, func(name string, content []byte) {
+		if name == notesFile {
+			f.must(json.Unmarshal(content, &f.notes))
+		} else {
+			writeSparse(f.t, filepath.Join(f.root, name), content)
+		}
+	})
+	if f.notes.Version != v || len(f.notes.Tenants) == 0 {
+		f.t.Fatalf("the notes have version %d and %d tenants", f.notes.Version, len(f.notes.Tenants))
+	}
+	memnet.Advance(time.Until(f.notes.Time) + time.Second)
+	names := []string{"a"}
+	switch f.archive {
+	case standalone:
+		if torn := f.verifyLanes(); torn != 1 {
+			f.t.Errorf("%d lanes have a torn write, want 1", torn)
+		}
+	case cluster:
+		names = []string{"a", "b", "c"}
+		f.verifyLanes()
+	case backup:
+		f.must(errorOf(broker.Restore(filepath.Join(f.root, backup), filepath.Join(f.root, "a"), broker.WithCA())))
+	}
+
+	f.start(names...)
+	f.checkRound()
+	f.request("POST /v1/tenants", `{"tenant_id": "added"}`)
+	f.compactStorage()
+	f.stopAll()
+
+	memnet.Advance(2 * betweenRounds)
+	f.round++
+	f.cores++
+	f.start(names...)
+	f.checkRound()
+	f.request("GET /v1/tenants/added", "")
+	if f.archive == backup {
+		f.must(errorOf(f.brokers["a"].Invite()))
+		eventually(f.t, "the new cluster has the settings of the old cluster", func() bool {
+			report := f.request("GET /v1/cluster", "")
+			return report["paused"] == true && report["replication_factor"] == 5.0
+		})
+	}
+	f.stopAll()
+	f.verifyLanes()
+}
+
+func (f *fixture) checkRound() {
+	for name := range f.notes.Tenants {
+		s := f.connect(name)
+		s.checkNotes()
+		for _, feature := range features {
+			if feature.since <= f.notes.Version && feature.check != nil {
+				feature.check(s)
+			}
+		}
+		f.must(s.client.Close())
+	}
+	f.awaitMoves()
+	// A broker silently replaces an index file that it cannot decode.
+	for name, b := range f.brokers {
+		var metrics bytes.Buffer
+		b.WriteMetrics(&metrics)
+		samples := indexRebuilds.FindAllStringSubmatch(metrics.String(), -1)
+		if len(samples) == 0 {
+			f.t.Errorf("broker %s has no metric that matches %v", name, indexRebuilds)
+		}
+		for _, sample := range samples {
+			if f.round == 0 && f.archive != backup && sample[1] != "0" {
+				f.t.Errorf("broker %s has rejected an index file: %s", name, sample[0])
+			}
+		}
+	}
+}
+
+var indexRebuilds = regexp.MustCompile(`(?m)^felix_storage_index_rebuilds_total\S* (\S+)$`)
+
+// verifyLanes reads all lanes offline, and returns the number of lanes that end in a torn write.
+func (f *fixture) verifyLanes() (torn int) {
+	dirs, err := filepath.Glob(filepath.Join(f.root, "*", "lanes", "*"))
+	f.must(err)
+	for _, dir := range dirs {
+		result, err := wal.Verify(nil, dir)
+		f.must(err)
+		if len(result.Corruption) > 0 {
+			f.t.Errorf("%s is corrupt: %+v", dir, result.Corruption)
+		}
+		if result.DiscardedTail != nil {
+			torn++
+		}
+	}
+	return torn
+}
+
+func (f *fixture) compactStorage() {
+	f.t.Helper()
+	eventually(f.t, "a forced compaction succeeds", func() bool {
+		compaction, _ := f.request("GET /v1/storage", "")["compaction"].(object)
+		// A compaction is incomplete while the source of a move still exists.
+		if compaction == nil || compaction["state"] == "incomplete" {
+			f.request("POST /v1/storage/compact", "")
+		}
+		return compaction["state"] == "done"
+	})
+}
