@@ -1,6 +1,9 @@
 package unstable
 
 import (
+	"os"
+	"path/filepath"
+
 	"felix/affinity/platform"
 	"felix/broker/internal/datadir"
 	"felix/broker/internal/model"
@@ -23,6 +26,39 @@ func RebuildCatalog(dataDir string, dryRun bool) (*RebuildResult, error) {
 		return nil, err
 	}
 	return datadir.RebuildCatalog(dataDir, thisBuild.Versions, dryRun)
+}
+
+// CheckDataVersion returns an error if path belongs to a data directory that this build must not use. path may be the
+// data directory, its lanes directory or one lane. A lane outside a data directory passes. Nothing is written.
+func CheckDataVersion(path string) error {
+	absolute, err := filepath.Abs(path)
+	if err != nil {
+		return err
+	}
+	// A symbolic link can lead into a data directory, or out of it to another disk.
+	candidates := []string{absolute}
+	if resolved, err := filepath.EvalSymlinks(absolute); err == nil {
+		candidates = append(candidates, resolved)
+	}
+	for _, dir := range candidates {
+		if err := datadir.CheckVersion(enclosingDataDir(dir), thisBuild.Versions); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// enclosingDataDir returns the data directory of a lane or of a lanes directory, and any other path unchanged.
+func enclosingDataDir(path string) string {
+	if _, err := os.Stat(filepath.Join(path, "meta")); err == nil {
+		return path
+	}
+	for _, dir := range []string{path, filepath.Dir(path)} {
+		if filepath.Base(dir) == "lanes" {
+			return filepath.Dir(dir)
+		}
+	}
+	return path
 }
 
 // LogShard decodes the number under which the write-ahead log stores a shard into the stream's ID

@@ -31,7 +31,7 @@ func (a *app) backupCommand() *cobra.Command {
 			defer body.Close()
 			m, err := broker.SaveBackup(args[0], body)
 			if err != nil {
-				return backupError("the backup failed", err)
+				return errorWithHint("the backup failed", err)
 			}
 			if includeCA && !m.HasCA {
 				return &userError{exitFailure, args[0] + " has all data, but not the CA",
@@ -56,7 +56,7 @@ func (a *app) restoreCommand() *cobra.Command {
 			}
 			r, err := broker.Restore(args[0], data, options...)
 			if err != nil {
-				return backupError("nothing was restored", err)
+				return errorWithHint("nothing was restored", err)
 			}
 			contents := formatBackupManifest(&r.BackupManifest)
 			notes := strings.Join(append(r.Notes, describeRestoredCA(r.HasCA, keepCA)), "\n")
@@ -85,8 +85,8 @@ func describeRestoredCA(isIncluded, isKept bool) string {
 	return "The backup has no CA, so clients need the new tls/cert.pem unless you set tls_cert."
 }
 
-// backupError converts an error of the form "cause; hint" to a *userError.
-func backupError(summary string, err error) error {
+// errorWithHint converts an error of the form "cause; hint" to a *userError.
+func errorWithHint(summary string, err error) error {
 	why, next, _ := strings.Cut(err.Error(), "; ")
 	return &userError{exitFailure, summary, why, cmp.Or(next, "retry the command")}
 }

@@ -17,6 +17,7 @@ import (
 	"felix/affinity/machine"
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/unstable"
 	"felix/cmd/felix/top"
 	"felix/cmd/internal/settings"
 )
@@ -201,6 +202,13 @@ func (d *doctor) recordSkippedCheck(check string, err error) {
 // inspectLocalMachine runs the host checks on this machine. dataDir is the broker's data directory,
 // or "" if it is unknown.
 func (d *doctor) inspectLocalMachine(dataDir string) *machine.Report {
+	if dataDir != "" {
+		// The disk checks write a temporary file.
+		if err := unstable.CheckDataVersion(dataDir); err != nil {
+			d.recordSkippedCheck("the disk", err)
+			dataDir = ""
+		}
+	}
 	return machine.NewInspector(d.systemPathPrefix, dataDir, time.Now).Inspect("", machine.CPULayout{})
 }
 

@@ -50,10 +50,13 @@ type laneDir struct {
 }
 
 // findLanes returns the lane directories in dir, sorted by ID. dir may be a data directory, its
-// lanes directory, or a single lane.
+// lanes directory, or a single lane. It rejects a data directory whose version this build does not support.
 func findLanes(dir string) ([]laneDir, error) {
 	if err := platform.CheckBrokerSupport(); err != nil {
 		return nil, err
+	}
+	if err := unstable.CheckDataVersion(dir); err != nil {
+		return nil, errorWithHint("cannot read the log", err)
 	}
 	entries, err := os.ReadDir(filepath.Join(dir, lanesDir))
 	root := filepath.Join(dir, lanesDir)

@@ -1,6 +1,7 @@
 package datadir
 
 import (
+	"errors"
 	"fmt"
 	"iter"
 	"maps"
@@ -56,6 +57,12 @@ func RebuildCatalog(path string, supported compat.Range, dryRun bool) (*RebuildR
 		return nil, err
 	}
 	defer dir.Close()
+	// If meta/version is lost, only the catalog shows that it is unsupported rather than corrupt.
+	if j, _, err := dir.LoadJournal(); err == nil {
+		j.Close()
+	} else if errors.As(err, new(*compat.IncompatibleError)) {
+		return nil, err
+	}
 	if _, err := os.Stat(filepath.Join(root, "catalog")); err == nil {
 		return nil, fmt.Errorf("%s belongs to a cluster, whose other brokers have the catalog; move it "+
 			"elsewhere, and rejoin under the same node name with an empty data directory", path)

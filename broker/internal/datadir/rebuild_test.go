@@ -1,0 +1,24 @@
+package datadir
+
+import (
+	"errors"
+	"os"
+	"slices"
+	"testing"
+
+	"felix/core/compat"
+)
+
+func TestRebuildRejectsNewerCatalogWithoutVersionMarker(t *testing.T) {
+	d := &Dir{path: t.TempDir()}
+	if err := errors.Join(os.Mkdir(d.MetaPath(""), 0o700), os.MkdirAll(LanePath(d.LanesPath(), 0), 0o700)); err != nil {
+		t.Fatal(err)
+	}
+	entries := [][]byte{[]byte(`{"revision":1,"op":"set_version","version":999}`)}
+	if _, err := writeJournal(d.MetaPath(JournalFile), slices.Values(entries)); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := RebuildCatalog(d.path, compat.Supported(), false); !errors.As(err, new(*compat.IncompatibleError)) {
+		t.Errorf("got %v, want an error about the version", err)
+	}
+}
