@@ -165,6 +165,7 @@ func Start(ctx context.Context, config Config) (*Broker, error) {
 		return nil, err
 	}
 	b.state.Store(int32(stateServing))
+	b.logUnfinalizedUpgrade()
 	if b.admin != nil {
 		b.admin.Activate(b.adminConfig())
 	}

@@ -77,3 +77,12 @@ func (b *Broker) beginFinalization(ctx context.Context, version int) error {
 	b.log.Info("the upgrade is finalized", "cluster_version", version)
 	return nil
 }
+
+// logUnfinalizedUpgrade logs a reminder if this build supports a newer version than the active version.
+func (b *Broker) logUnfinalizedUpgrade() {
+	active, supported := b.catalog.Version().Active, b.catalog.SupportedVersions()
+	if active < supported.Max {
+		b.log.Info("the upgrade has not been finalized, so new features are disabled; see `felix cluster upgrade`",
+			"cluster_version", int(active), "supported", supported.String())
+	}
+}

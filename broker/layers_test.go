@@ -147,12 +147,13 @@ perf/load:             affinity/platform affinity client broker/api broker
 cmd/internal/clidoc:
 cmd/internal/contexts: affinity/platform broker
 cmd/internal/settings: broker/unstable broker
+cmd/internal/version:  core/compat broker
 cmd/felixd:            core/compat affinity core/pace broker/api broker cmd/internal/settings
-                       broker/health broker/unstable cmd/internal/contexts
+                       broker/health broker/unstable cmd/internal/contexts cmd/internal/version
 cmd/felix/top:         broker/health
-cmd/felix:             core/compat affinity/platform affinity affinity/machine core/pace wal/record wal netio/wire client
+cmd/felix:             affinity/platform affinity affinity/machine core/pace wal/record wal netio/wire client
                        broker/rbac broker/health broker/api broker perf/load cmd/internal/settings cmd/felix/top
-                       netio/kafkabatch broker/unstable cmd/internal/contexts
+                       netio/kafkabatch broker/unstable cmd/internal/contexts cmd/internal/version
 docs:
 `
 

@@ -27,6 +27,7 @@ const (
 	LogRequestRate                     // a connection exceeded its request rate
 	LogEvicted                         // a connection was closed to free memory
 	LogLostHistory                     // a client has read a history of a stream that the broker has lost
+	LogUpgradeRequired                 // a client used a feature too early, and its protocol cannot carry the explanation
 	numLogCauses
 )
 
@@ -43,6 +44,7 @@ var logMessages = [numLogCauses]string{
 	LogUnresponsive:    "netio: disconnected a client that stopped responding",
 	LogRequestRate:     "netio: client exceeded the request rate limit",
 	LogEvicted:         "netio: closed a connection to free memory",
+	LogUpgradeRequired: "netio: client needs a feature of an upgrade that is not finalized",
 	LogLostHistory:     "netio: client expects a history of a stream that the broker does not have",
 }
 

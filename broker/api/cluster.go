@@ -10,7 +10,7 @@ type ClusterReport struct {
 	Cluster         string `json:"cluster"`  // cluster ID; empty for a standalone broker
 	Self            string `json:"self"`     // name of the responding node
 	Revision        uint64 `json:"revision"` // catalog revision that the node has applied
-	Version         int    `json:"version"`  // protocol version in effect in the cluster
+	Version         int    `json:"version"`  // active cluster version
 	PlacementPaused bool   `json:"paused"`   // automatic placement of replicas and leaders is paused
 	// ReplicationFactor is the configured number of replicas of each lane: 3 or 5, or 1 for a standalone
 	// broker. A lane has fewer replicas while the cluster has fewer nodes.
@@ -34,7 +34,7 @@ type NodeReport struct {
 	Zone       string `json:"zone,omitempty"`
 	PeerAddr   string `json:"peer_addr"`         // address for other nodes
 	ClientAddr string `json:"client_addr"`       // address for clients
-	Version    int    `json:"version,omitempty"` // protocol version that the node supports
+	Version    int    `json:"version,omitempty"` // newest cluster version that the node supports
 	// UnreachableMillis is how long the node has been unreachable, or zero if it is reachable.
 	UnreachableMillis int64 `json:"unreachable_ms"`
 	LeaderCount       int   `json:"leader_count"`  // number of data lanes that the node leads

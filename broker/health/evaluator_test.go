@@ -137,6 +137,13 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 		CompactionStalled: {1, 0, "storage compact orders", func(s *Status, _ *Broker, _ float64) {
 			s.Streams[0].CompactionStall = CompactionStall{ShardCount: 1, Cause: StallFailing}
 		}},
+		UpgradeUnfinalized: {7, 6, "upgrade --finalize", func(s *Status, b *Broker, x float64) {
+			s.Upgrade.CanFinalize = true
+			b.Uptime = Seconds(x) * day
+		}},
+		UpgradeStalled: {1, 0, "version 15 waits for b", func(s *Status, _ *Broker, _ float64) {
+			s.Upgrade = Upgrade{TargetVersion: 15, IsFinalizing: true, WaitingFor: []string{"b"}}
+		}},
 		UpgradeIncomplete: {3600, 3500, "install 2 on a",
 			func(_ *Status, b *Broker, x float64) { b.Version, b.Uptime = "2", Seconds(x) }},
 

@@ -10,42 +10,44 @@ type Code string
 
 // Problem codes. ProblemKinds describes each of them.
 const (
-	CPUStarved        Code = "cpu-starved"
-	CoreStalled       Code = "core-stalled"
-	DiskLost          Code = "disk-lost"
-	DiskCorrupt       Code = "disk-corrupt"
-	DiskFull          Code = "disk-full"
-	DiskSlow          Code = "disk-slow"
-	DiskFilling       Code = "disk-filling"
-	ClockSkew         Code = "clock-skew"
-	PeerRejected      Code = "peer-rejected"
-	NodeDown          Code = "node-down"
-	NoQuorum          Code = "no-quorum"
-	UnderReplicated   Code = "under-replicated"
-	LeaderFlapping    Code = "leader-flapping"
-	CertExpiring      Code = "cert-expiring"
-	IssuerDown        Code = "issuer-down"
-	UDPBlocked        Code = "udp-blocked"
-	UDPDrops          Code = "udp-drops"
-	NearLimit         Code = "near-limit"
-	ShardHot          Code = "shard-hot"
-	CoreHot           Code = "core-hot"
-	Imbalance         Code = "imbalance"
-	MemoryFull        Code = "memory-full"
-	QuotaExceeded     Code = "quota-exceeded"
-	ClientRejected    Code = "client-rejected"
-	GroupStuck        Code = "group-stuck"
-	KeyBlocked        Code = "key-blocked"
-	BacklogFull       Code = "backlog-full"
-	SubscriberLag     Code = "subscriber-lag"
-	RetentionOverrun  Code = "retention-overrun"
-	RetentionPinned   Code = "retention-pinned"
-	CompactionStalled Code = "compaction-stalled"
-	ScrubFailing      Code = "scrub-failing"
-	AuditBacklog      Code = "audit-backlog"
-	AuthDisabled      Code = "auth-disabled"
-	UpgradeIncomplete Code = "upgrade-incomplete"
-	ConfigNotApplied  Code = "config-not-applied"
+	CPUStarved         Code = "cpu-starved"
+	CoreStalled        Code = "core-stalled"
+	DiskLost           Code = "disk-lost"
+	DiskCorrupt        Code = "disk-corrupt"
+	DiskFull           Code = "disk-full"
+	DiskSlow           Code = "disk-slow"
+	DiskFilling        Code = "disk-filling"
+	ClockSkew          Code = "clock-skew"
+	PeerRejected       Code = "peer-rejected"
+	NodeDown           Code = "node-down"
+	NoQuorum           Code = "no-quorum"
+	UnderReplicated    Code = "under-replicated"
+	LeaderFlapping     Code = "leader-flapping"
+	CertExpiring       Code = "cert-expiring"
+	IssuerDown         Code = "issuer-down"
+	UDPBlocked         Code = "udp-blocked"
+	UDPDrops           Code = "udp-drops"
+	NearLimit          Code = "near-limit"
+	ShardHot           Code = "shard-hot"
+	CoreHot            Code = "core-hot"
+	Imbalance          Code = "imbalance"
+	MemoryFull         Code = "memory-full"
+	QuotaExceeded      Code = "quota-exceeded"
+	ClientRejected     Code = "client-rejected"
+	GroupStuck         Code = "group-stuck"
+	KeyBlocked         Code = "key-blocked"
+	BacklogFull        Code = "backlog-full"
+	SubscriberLag      Code = "subscriber-lag"
+	RetentionOverrun   Code = "retention-overrun"
+	RetentionPinned    Code = "retention-pinned"
+	CompactionStalled  Code = "compaction-stalled"
+	ScrubFailing       Code = "scrub-failing"
+	AuditBacklog       Code = "audit-backlog"
+	AuthDisabled       Code = "auth-disabled"
+	UpgradeIncomplete  Code = "upgrade-incomplete"
+	UpgradeUnfinalized Code = "upgrade-unfinalized"
+	UpgradeStalled     Code = "upgrade-stalled"
+	ConfigNotApplied   Code = "config-not-applied"
 )
 
 // A ProblemKind is the alert rule and documentation for one problem code.
@@ -669,9 +671,35 @@ before the next start.`,
 	ClearConditionText: "all brokers run the same version",
 	Remediation:        "upgrade the broker that the problem names",
 	Help: `Brokers of two versions can work together, but new features stay disabled until
-the last broker is upgraded. Upgrade one broker at a time, and run
-"felix cluster status --wait 10m" in between.`,
+the upgrade is finalized. Upgrade or roll back one broker at a time, and run
+"felix cluster status --wait 10m" in between. "felix cluster upgrade" shows the
+release of each broker.`,
 	check: checkUpgradeIncomplete,
+}, {
+	Code:               UpgradeUnfinalized,
+	Title:              "An upgrade has not been finalized",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "all brokers are upgraded, and one has run for 7 days",
+	ClearConditionText: "the upgrade is finalized or rolled back",
+	Remediation:        "`felix cluster upgrade --finalize`",
+	Help: `The brokers still use the formats of the previous release, so that you can
+return to it. Finalize the upgrade to enable the new features, and before you
+install the next release. A finalization cannot be undone.`,
+	check: checkUpgradeUnfinalized,
+}, {
+	Code:               UpgradeStalled,
+	Title:              "The finalization of an upgrade is stalled",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "a finalization has lasted for 1 min",
+	ClearConditionText: "the new cluster version is active",
+	RaiseAfter:         time.Minute,
+	PossibleCauses:     []Code{NodeDown},
+	Remediation:        "start the named brokers with the new release",
+	Help: `A new cluster version becomes active after every broker has recorded it on its
+disk. The cluster serves clients in the meantime, but rejects brokers that run
+the previous release. The finalization continues automatically when the missing
+brokers have returned or have been removed.`,
+	check: checkUpgradeStalled,
 }, {
 	Code:               ConfigNotApplied,
 	Title:              "A configuration change has not been applied",

@@ -1,7 +1,6 @@
 package health
 
 import (
-	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -217,26 +216,4 @@ func checkClockSkew(c *ruleEvaluation, b *Broker) {
 		p.Description = fmt.Sprintf("clock of %s is %v behind the others", b.Name, -b.ClockSkew)
 	}
 	c.raise(p)
-}
-
-// checkUpgradeIncomplete raises a problem if brokers still run different versions an hour after the
-// last restart. It assumes that the most recently restarted broker runs the target version.
-func checkUpgradeIncomplete(c *ruleEvaluation) {
-	known := slices.DeleteFunc(slices.Clone(c.Brokers), func(b Broker) bool { return b.Version == "" })
-	slices.SortFunc(known, func(a, b Broker) int { return cmp.Compare(a.Uptime, b.Uptime) })
-	i := slices.IndexFunc(known, func(b Broker) bool { return b.Version != known[0].Version })
-	if i < 0 || !c.meetsThreshold("versions", known[0].Uptime >= hour, true) {
-		return
-	}
-	upgraded, next := known[0], known[i]
-	c.raise(Problem{
-		Subject:     "versions",
-		Broker:      next.Name,
-		Since:       c.timeAgo(upgraded.Uptime),
-		Description: fmt.Sprintf("%s runs %s, and %s runs %s", next.Name, next.Version, upgraded.Name, upgraded.Version),
-		Impact:      "The versions are compatible, but new features stay disabled until the last broker is upgraded.",
-		Advice: fmt.Sprintf("After this command returns, install %s on %s and restart it.",
-			upgraded.Version, next.Name),
-		SuggestedCommand: waitForStableCommand,
-	})
 }

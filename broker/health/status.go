@@ -30,8 +30,9 @@ type Status struct {
 	StreamCount     int `json:"stream_count"`
 	SubscriberCount int `json:"subscriber_count"`
 
-	Lanes           []Lane `json:"-"`
-	PlacementPaused bool   `json:"-"` // replicas and leaders are not being moved
+	Upgrade         Upgrade `json:"-"`
+	Lanes           []Lane  `json:"-"`
+	PlacementPaused bool    `json:"-"` // replicas and leaders are not being moved
 }
 
 // MaxBusiestStreams is the number of streams whose traffic is listed individually in a report

@@ -83,14 +83,14 @@ func (a *app) clusterStatusCommand() *cobra.Command {
 	})
 	cmd.Flags().IntVar(&brokers, "brokers", 0, "fail unless the cluster has at least this many brokers")
 	cmd.Flags().DurationVar(&wait, "wait", 0,
-		"wait until the cluster is healthy and nothing is moving; fail if that takes longer than this")
+		"wait until the cluster is healthy and nothing is moving, as needed between restarts; fail after this time")
 	cmd.Flags().BoolVar(&failFast, "fail-fast", false, "with --wait: fail at once if the broker is starting or cannot be reached")
 	return cmd
 }
 
 func formatClusterStatus(r *api.ClusterReport) string {
 	if r.Cluster == "" {
-		return r.Self + " is standalone; add a broker with `felix cluster invite`\n"
+		return r.Self + " is standalone; add a broker with `felix cluster invite`\n" + formatPendingUpgrade(r)
 	}
 	up, state := 0, "replicas or leaders are moving"
 	for _, n := range r.Nodes {
@@ -115,7 +115,7 @@ func formatClusterStatus(r *api.ClusterReport) string {
 	if r.PlacementPaused {
 		text += "  placement is paused, so lost replicas are not replaced; run `felix cluster resume`\n"
 	}
-	return text + formatReplicationFactor(r)
+	return text + formatReplicationFactor(r) + formatPendingUpgrade(r)
 }
 
 func (a *app) clusterNodesCommand() *cobra.Command {

@@ -12,7 +12,7 @@ import (
 
 	"felix/broker"
 	"felix/broker/api"
-	"felix/core/compat"
+	"felix/cmd/internal/version"
 )
 
 const (
@@ -151,7 +151,7 @@ func formatBrokerVersions(brokers []api.BrokerVersion) string {
 	for _, b := range brokers {
 		supported, release := "-", "unreachable"
 		if b.Reachable {
-			supported = compat.Range{Min: compat.Version(b.MinVersion), Max: compat.Version(b.MaxVersion)}.String()
+			supported = version.FormatRange(b.MinVersion, b.MaxVersion)
 			release = cmp.Or(b.Release, "unknown")
 		}
 		rows = append(rows, []string{replaceControlChars(b.Name), supported, replaceControlChars(release)})
@@ -159,4 +159,14 @@ func formatBrokerVersions(brokers []api.BrokerVersion) string {
 	var table strings.Builder
 	_ = printTable(&table, []string{"BROKER", "SUPPORTS", "RELEASE"}, rows) // a Builder cannot fail
 	return table.String()
+}
+
+// formatPendingUpgrade returns a line for the cluster status, or "" if no broker supports a newer version.
+func formatPendingUpgrade(r *api.ClusterReport) string {
+	for _, n := range r.Nodes {
+		if n.Version > r.Version {
+			return fmt.Sprintf("  the upgrade to cluster version %d is not finalized; see %s\n", n.Version, hintShowUpgrade)
+		}
+	}
+	return ""
 }

@@ -173,6 +173,9 @@ func explainClientError(err error) *userError {
 	case describeCertificateError(err) != "":
 		p.exitCode = exitUnavailable
 		p.hint = hintSetCA
+	case clientErr.Reason == wire.ReasonUpgradeRequired:
+		p.exitCode = exitConflict
+		p.hint = hintShowUpgrade
 	case clientErr.Reason == wire.ReasonTenantQuota:
 		p.hint = "`felix tenant describe`"
 	case clientErr.Code == wire.CodeLimitExceeded:

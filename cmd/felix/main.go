@@ -22,6 +22,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/rbac"
 	"felix/client"
+	"felix/cmd/internal/version"
 )
 
 func main() {
@@ -126,7 +127,7 @@ func (a *app) rootCommand() *cobra.Command {
 		Short: "Command-line client for the felix message broker",
 		Long: "Publish, subscribe, and manage felix brokers. Without --server or a saved context, commands use\n" +
 			"the broker that runs on this machine. To try felix without a broker, run felix demo.",
-		Version:       broker.Version(),
+		Version:       version.Text(),
 		SilenceErrors: true,
 		SilenceUsage:  true,
 		Args:          rejectUnknownSubcommand,
@@ -274,9 +275,12 @@ func (a *app) versionCommand() *cobra.Command {
 		Args:        requireArgCount(0, 0, "no arguments"),
 		Annotations: map[string]string{outputFormatsAnnotation: "table json yaml"},
 		RunE: func(*cobra.Command, []string) error {
+			oldest, newest := broker.ClusterVersions()
 			return a.printDataOrText(struct {
 				Version string `json:"version"`
-			}{broker.Version()}, "felix %s\n", broker.Version())
+				Oldest  int    `json:"min_cluster_version"`
+				Newest  int    `json:"max_cluster_version"`
+			}{broker.Version(), oldest, newest}, "felix %s\n", version.Text())
 		},
 	}
 }

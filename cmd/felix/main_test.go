@@ -23,6 +23,7 @@ import (
 	"felix/broker/unstable"
 	"felix/client"
 	"felix/cmd/internal/contexts"
+	"felix/core/compat"
 	"felix/core/golden"
 	"felix/wal/record"
 )
@@ -347,11 +348,11 @@ func TestExplainHidesRawGoErrors(t *testing.T) {
 func TestVersion(t *testing.T) {
 	f := &fixture{t: t}
 	for _, word := range []string{"version", "--version"} {
-		if got := f.mustRun("", word); got != "felix "+broker.Version()+"\n" {
+		if got := f.mustRun("", word); got != "felix "+broker.Version()+"\nsupported cluster versions: "+compat.Supported().String()+"\n" {
 			t.Errorf("%s: %q", word, got)
 		}
 	}
-	var response map[string]string
+	var response map[string]any
 	if err := json.Unmarshal([]byte(f.mustRun("", "version", "-o", "json")), &response); err != nil || response["version"] != broker.Version() {
 		t.Errorf("%v, %v", response, err)
 	}

@@ -19,6 +19,7 @@ import (
 	"felix/broker"
 	"felix/broker/brokertest"
 	"felix/broker/health"
+	"felix/core/compat"
 	"felix/core/golden"
 )
 
@@ -293,7 +294,8 @@ func TestTopSurvivesBrokerRestart(t *testing.T) {
 // Version 1 of bubbletea asked the terminal for its colours in every program that imported it.
 func TestOtherCommandsDoNotQueryTheTerminal(t *testing.T) {
 	term := openTerminal(t, 80, 24, nil, "version")
-	if code := term.wait(); code != exitOK || term.raw.String() != "felix "+broker.Version()+"\r\n" {
+	want := "felix " + broker.Version() + "\r\nsupported cluster versions: " + compat.Supported().String() + "\r\n"
+	if code := term.wait(); code != exitOK || term.raw.String() != want {
 		t.Errorf("exit code %d, %q", code, term.raw.String())
 	}
 }

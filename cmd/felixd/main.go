@@ -26,6 +26,7 @@ import (
 	"felix/broker/health"
 	"felix/cmd/internal/contexts"
 	"felix/cmd/internal/settings"
+	"felix/cmd/internal/version"
 	"felix/core/compat"
 )
 
@@ -310,7 +311,7 @@ func rootCommand(p processEnv) *cobra.Command {
 		Args:          cobra.NoArgs,
 		SilenceErrors: true,
 		SilenceUsage:  true,
-		Version:       broker.Version(),
+		Version:       version.Text(),
 	}
 	root.SetVersionTemplate("felixd {{.Version}}\n")
 	root.CompletionOptions.HiddenDefaultCmd = true
@@ -361,7 +362,7 @@ func rootCommand(p processEnv) *cobra.Command {
 	}
 	root.AddCommand(configCommand(p, load), reloadCommand(p, load), &cobra.Command{
 		Use: "version", Short: "Print the version", Args: cobra.NoArgs,
-		Run: func(*cobra.Command, []string) { fmt.Fprintln(p.stdout, "felixd", broker.Version()) },
+		Run: func(*cobra.Command, []string) { fmt.Fprintln(p.stdout, "felixd", version.Text()) },
 	})
 	return root
 }

@@ -28,6 +28,7 @@ import (
 	"felix/client"
 	"felix/cmd/internal/contexts"
 	"felix/cmd/internal/settings"
+	"felix/cmd/internal/version"
 )
 
 // testTimeout limits every wait in these tests. It allows for a machine that is many times slower than usual.
@@ -602,7 +603,7 @@ func TestHelp(t *testing.T) {
 			t.Errorf("%s: exit code %d, %d settings, want %d", flag, code, got, want)
 		}
 	}
-	if code, stdout, _ := runInProcess(nil, "version"); code != exitOK || stdout != "felixd "+broker.Version()+"\n" {
+	if code, stdout, _ := runInProcess(nil, "version"); code != exitOK || stdout != "felixd "+version.Text()+"\n" {
 		t.Errorf("version: exit code %d, %q", code, stdout)
 	}
 }

@@ -56,6 +56,10 @@ const (
 	ReasonTenantQuota       = "tenant_quota"
 )
 
+// ReasonUpgradeRequired accompanies CodeInvalidRequest when a request uses a feature whose cluster
+// version has not been finalized. It is a felix extension.
+const ReasonUpgradeRequired = "upgrade_required"
+
 // ReasonIncarnationMismatch accompanies CodeInvalidRequest when Scope.Incarnation is not the
 // stream's current incarnation. It is a felix extension.
 const ReasonIncarnationMismatch = "incarnation_mismatch"

@@ -87,7 +87,7 @@
 //     SubscriptionEnded and Goodbye.
 //   - The messages NamedRequest, NamedPosition, NamedList and NamedPage.
 //   - The TCP transport, and the SessionSecret and ClientName fields of the handshake.
-//   - ReasonNoServer, ReasonWrongBroker, ReasonGroupDeleted and ReasonIncarnationMismatch.
+//   - ReasonNoServer, ReasonWrongBroker, ReasonGroupDeleted, ReasonUpgradeRequired and ReasonIncarnationMismatch.
 //   - Record attributes.
 //
 // # Record attributes

@@ -83,8 +83,9 @@ func (s *Server) clusterReport() *api.ClusterReport {
 	own := s.config.StandaloneNode()
 	return &api.ClusterReport{
 		Self: own.NodeID, ReplicationFactor: 1, Stable: true, Lanes: []api.LaneReport{}, Faults: []string{},
+		Version: int(s.config.Catalog.Version().Active),
 		Nodes: []api.NodeReport{{Name: own.NodeID, State: own.Status.Lifecycle,
-			ClientAddr: own.Spec.ClientAddr}},
+			ClientAddr: own.Spec.ClientAddr, Version: int(s.config.Catalog.SupportedVersions().Max)}},
 	}
 }
 

@@ -420,10 +420,13 @@ func (c *Catalog) PatchStream(ctx context.Context, tenant, namespace, name strin
 				return nil, err
 			}
 		}
-		if p.ValidateOnly {
-			e = nil
+		if err := checkSettings(&s.Config, settings); err != nil {
+			return nil, err
 		}
-		return e, checkSettings(&s.Config, settings)
+		if p.ValidateOnly {
+			return nil, c.checkGates(e)
+		}
+		return e, nil
 	}, nil)
 	switch {
 	case err != nil:

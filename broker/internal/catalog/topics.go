@@ -35,11 +35,14 @@ func (c *Catalog) CreateTopic(
 		if n.streams.byName[cfg.Name] != nil {
 			return nil, fmt.Errorf("%s %w", quotedName(&cfg), ErrExists)
 		}
-		if err := c.checkStreamLimits(&cfg); err != nil || validateOnly {
+		if err := c.checkStreamLimits(&cfg); err != nil {
 			return nil, err
 		}
 		e := c.newCreateStreamEntry(&cfg)
 		e.Origin.BaseOffset = 0
+		if validateOnly {
+			return nil, c.checkGates(e)
+		}
 		return e, nil
 	}, func() {
 		if !validateOnly {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"strings"
+	"time"
 
 	"felix/core/compat"
 	"felix/replicate/placement"
@@ -29,13 +30,19 @@ func ThisBuild() Build { return Build{Versions: compat.Supported()} }
 // TestFeaturePrefix begins the names of the streams that only the newest version of NextBuild allows.
 const TestFeaturePrefix = "next-version-"
 
-// NextBuild imitates the next release in tests. It supports one more version than ThisBuild, with one gated feature.
+// TestFeatureRetention is a retention that only the newest version of NextBuild allows in a change of settings.
+const TestFeatureRetention = 12345 * time.Hour
+
+// NextBuild imitates the next release in tests. It supports one more version than ThisBuild, with two gated features.
 func NextBuild() Build {
 	b := ThisBuild()
 	b.Versions.Max++
 	b.gates = append(b.gates, gate{
 		feature:  compat.Feature{Name: "test streams", Since: b.Versions.Max},
 		isUsedBy: func(e *entry) bool { return e.Config != nil && strings.HasPrefix(e.Config.Name, TestFeaturePrefix) },
+	}, gate{
+		feature:  compat.Feature{Name: "test retention", Since: b.Versions.Max},
+		isUsedBy: func(e *entry) bool { return e.Settings != nil && e.Settings.Retention.MaxAge == TestFeatureRetention },
 	})
 	return b
 }

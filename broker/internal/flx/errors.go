@@ -128,9 +128,10 @@ func catalogRejection(err error) *rejection {
 		return &rejection{code: wire.CodeOverloaded, reason: wire.ReasonTenantQuota, message: err.Error()}
 	case errors.Is(err, catalog.ErrNotFound):
 		return &rejection{code: wire.CodeNotFound, message: err.Error()}
-	case errors.Is(err, catalog.ErrInvalid), errors.As(err, new(*catalog.ConflictError)),
-		errors.As(err, new(*compat.FeatureError)):
+	case errors.Is(err, catalog.ErrInvalid), errors.As(err, new(*catalog.ConflictError)):
 		return &rejection{code: wire.CodeInvalidRequest, message: err.Error()}
+	case errors.As(err, new(*compat.FeatureError)):
+		return &rejection{code: wire.CodeInvalidRequest, reason: wire.ReasonUpgradeRequired, message: err.Error()}
 	case errors.Is(err, catalog.ErrNoQuorum):
 		return &rejection{code: wire.CodeShardUnavailable, reason: wire.ReasonNotAssigned, message: err.Error()}
 	case errors.Is(err, catalog.ErrJournalWrite):

@@ -3,6 +3,7 @@ package kafka
 import (
 	"context"
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"slices"
 	"unsafe"
@@ -13,6 +14,8 @@ import (
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
+	"felix/core/compat"
+	"felix/netio"
 	"felix/wal/record"
 )
 
@@ -211,6 +214,9 @@ func (r *topicResolver) byName(name string) selectedTopic {
 		} else {
 			stream, err = c.lookupTopic(&describeRequirement, name)
 		}
+	}
+	if _, isGated := errors.AsType[*compat.FeatureError](err); isGated {
+		c.warn(netio.LogUpgradeRequired, "create topic %s: %v", name, err) // the response has no field for the text
 	}
 	switch code := errorCode(err); code {
 	case codeNone:

@@ -169,6 +169,7 @@ func (m *Monitor) emitBrokerMetrics(emit emitFunc) {
 	emit("felix_audit_lost_total", float64(lost))
 	emit("felix_certificate_expires_timestamp_seconds", float64(state.Certificate.Expires.Unix()))
 	emit(fmt.Sprintf("felix_build_info{version=%q}", m.config.Version), 1)
+	m.emitVersionMetrics(emit)
 	if state.DrainDurationMillis > 0 {
 		emit("felix_drain_duration_ms", float64(state.DrainDurationMillis))
 	}

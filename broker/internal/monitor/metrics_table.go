@@ -46,6 +46,8 @@ var MetricSections = []MetricSection{
 		{"felix_problem", gauge, "count",
 			"open problems in the whole cluster, as seen by this broker; `felix explain CODE` describes a code"},
 		{"felix_ready_state", gauge, "flag", "1 while the broker accepts new work"},
+		{"felix_version", gauge, "version",
+			"the `active` and `required` cluster versions, and this broker's `min_supported` and `max_supported`"},
 	}},
 	{"Streams and shards", []MetricFamily{
 		{"felix_namespaces", gauge, "count", "number of namespaces"},

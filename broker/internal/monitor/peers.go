@@ -198,6 +198,7 @@ func (m *Monitor) mergeReports(local *health.Report) *health.Status {
 	if n := m.config.Node(); n != nil {
 		n.FillHealthStatus(s)
 	}
+	s.Upgrade = m.sampleUpgrade()
 	var reachable, leaderless, missingRecords float64
 	for i, b := range s.Brokers {
 		s.Brokers[i].DataLost = b.UnreachableFor > 0 && m.hasLostData(b.Name)

@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"felix/broker/api"
+	"felix/broker/health"
 	"felix/broker/internal/upgrade"
 )
 
@@ -31,4 +32,21 @@ func (m *Monitor) describeUpgrade(releases map[string]string) api.UpgradeStatus 
 		return upgrade.ClusterStatus(n.View(), releases)
 	}
 	return upgrade.StandaloneStatus(c.NodeName, c.Version, c.Catalog.SupportedVersions(), c.Catalog.Version())
+}
+
+// sampleUpgrade returns the input of the health rules about upgrades.
+func (m *Monitor) sampleUpgrade() health.Upgrade {
+	s := m.describeUpgrade(nil)
+	return health.Upgrade{
+		TargetVersion: s.TargetVersion, WaitingFor: s.WaitingFor,
+		CanFinalize: s.Phase == api.UpgradeReady, IsFinalizing: s.Phase == api.UpgradeFinalizing,
+	}
+}
+
+func (m *Monitor) emitVersionMetrics(emit emitFunc) {
+	version, supported := m.config.Catalog.Version(), m.config.Catalog.SupportedVersions()
+	emit(`felix_version{kind="active"}`, float64(version.Active))
+	emit(`felix_version{kind="required"}`, float64(version.Required))
+	emit(`felix_version{kind="min_supported"}`, float64(supported.Min))
+	emit(`felix_version{kind="max_supported"}`, float64(supported.Max))
 }

@@ -1,0 +1,2 @@
+// Package version formats the version of felix and felixd.
+package version
