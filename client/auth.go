@@ -263,7 +263,7 @@ func (c *Client) renewTokenLoop() {
 			continue
 		}
 		for _, s := range streams {
-			if s.conn.features.Has(wire.FeatureTokenRenewal) && !s.renewalPending.Swap(true) {
+			if !s.renewalPending.Swap(true) {
 				c.spawn(func() { s.renewToken(token) })
 			}
 		}

@@ -74,8 +74,7 @@ func (e *Envelope) AddHeader(name, value string) error {
 }
 
 // RequestWithHeaders is like [Client.Request], but sends the headers of the request and returns the
-// headers of the reply. A [*HandlerError] has no headers. The error is ErrUnsupported if the request
-// has headers and the broker is too old to relay them.
+// headers of the reply. A [*HandlerError] has no headers.
 func (c *Client) RequestWithHeaders(ctx context.Context, stream string, request Envelope) (Envelope, error) {
 	const op = "request"
 	if n := len(request.Data); n > wire.MaxCallBytes {
@@ -278,7 +277,7 @@ func (srv *callServer) handleRequest(s *requestStream, f *wire.Call) {
 		srv.runningHandlers.Add(-1)
 	}
 	if err == nil && len(result.Headers) > 0 {
-		err = s.checkReplyHeaders(result.Headers)
+		err = checkReplyHeaders(result.Headers)
 	}
 	response := wire.Call{Kind: wire.CallReply, ID: f.ID, Headers: result.Headers, Payload: result.Data}
 	if err != nil {
@@ -289,10 +288,7 @@ func (srv *callServer) handleRequest(s *requestStream, f *wire.Call) {
 
 // checkReplyHeaders returns an error if the broker would reject a reply with these headers. That
 // rejection would end the stream and fail the server's other requests too.
-func (s *requestStream) checkReplyHeaders(headers Headers) error {
-	if !s.conn.features.Has(wire.FeatureCallHeaders) {
-		return unsupportedError("serve", "", "headers on replies")
-	}
+func checkReplyHeaders(headers Headers) error {
 	if err := wire.CheckCallHeaders(headers); err != nil {
 		return fmt.Errorf("invalid reply: %w", err)
 	}
@@ -321,9 +317,6 @@ func (t *streamOrCache) callOnce(ctx context.Context, request Envelope) (Envelop
 	s, err := b.getRequestStream(ctx)
 	if err != nil {
 		return Envelope{}, err
-	}
-	if len(request.Headers) > 0 && !s.conn.features.Has(wire.FeatureCallHeaders) {
-		return Envelope{}, unsupportedError(op, t.scope.Stream, "headers on requests")
 	}
 	f := wire.Call{
 		Kind: wire.CallRequest, Tenant: t.tenant, Namespace: t.namespace, Stream: t.stream,

@@ -62,11 +62,10 @@ type directShard struct {
 }
 
 // leadersOf returns the node that the consumer should ask for each shard. That is the shard's leader,
-// or the entry broker if the leader is unknown or unreachable. It returns nil for a standalone broker,
-// and for brokers without wire.FeatureDirectConsumers.
+// or the entry broker if the leader is unknown or unreachable. It returns nil for a standalone broker.
 func (g *Group) leadersOf(r *route) []string {
 	entry := g.client.entryBroker.conn.Load()
-	if entry == nil || len(r.owners) == 0 || !entry.features.Has(wire.FeatureDirectConsumers) || !g.client.inCluster() {
+	if entry == nil || len(r.owners) == 0 || !g.client.inCluster() {
 		return nil
 	}
 	nodes := make([]string, r.shardCount)
@@ -114,9 +113,6 @@ func (g *Group) openLinks(op string, cs *consumerStream, r *route, leaders []str
 			conn, err := brokers[rand.N(len(brokers))].getConn(g.ctx)
 			if err != nil {
 				return err
-			}
-			if !conn.features.Has(wire.FeatureDirectConsumers) {
-				return unsupportedError(op, g.stream, "direct consumers")
 			}
 			link.transport, err = g.requestConsume(op, conn, &request)
 			return err

@@ -226,7 +226,8 @@ func invalidf(op, stream, format string, args ...any) *Error {
 // unsupportedError returns an ErrUnsupported error for a feature that the broker lacks.
 func unsupportedError(op, stream, feature string) *Error {
 	return &Error{
-		Op: op, Stream: stream, Retry: RetryFatal, Message: "the broker does not support " + feature, Err: ErrUnsupported,
+		Op: op, Stream: stream, Retry: RetryFatal, Err: ErrUnsupported,
+		Message: "upgrade the broker to use " + feature,
 	}
 }
 
@@ -287,7 +288,7 @@ func contextError(op, stream string, ctx context.Context) *Error {
 	return &Error{Op: op, Stream: stream, Retry: RetryFatal, Message: "nothing was sent", Err: context.Cause(ctx)}
 }
 
-// brokerError converts an error response to an *Error. Old brokers send no code; such errors are
+// brokerError converts an error response to an *Error. An error without a code is
 // classified as RetryOutcomeUnknown, like a failed connection.
 func brokerError(op, stream string, m *wire.Error) *Error {
 	e := &Error{Op: op, Stream: stream, Retry: RetryOutcomeUnknown, Message: m.Message}

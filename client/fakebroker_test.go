@@ -481,7 +481,7 @@ func (l *fakeListener) serveStream(peer *fakePeer, st transportStream) {
 			return
 		}
 	}
-	if _, err := st.Write(wire.AppendMessage(nil, response)); err != nil {
+	if _, err := st.Write(withUnknownFields(response)); err != nil {
 		return
 	}
 	defer st.Close()
@@ -512,6 +512,9 @@ func (l *fakeListener) serveStream(peer *fakePeer, st transportStream) {
 			b.t.Errorf("fake broker: %v", err)
 			return
 		}
+		if _, isRenewal := m.(*wire.Auth); isRenewal {
+			continue
+		}
 		if _, ok := m.(*wire.Deliver); ok {
 			close(feed.deliver)
 			continue
@@ -533,7 +536,7 @@ func (l *fakeListener) writeResponse(f *fakeFeed, m wire.Message) bool {
 	if response == nil {
 		return false
 	}
-	_, err := f.st.Write(wire.AppendMessage(nil, response))
+	_, err := f.st.Write(withUnknownFields(response))
 	return err == nil
 }
 

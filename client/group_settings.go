@@ -141,12 +141,10 @@ func (g *Group) startLeaseLoop(op string) error {
 		if err != nil {
 			return err
 		}
-		if info.HasDetails { // The groups of an older broker have no lease time.
-			leaseTime := time.Duration(info.Details.EffectiveLeaseMillis) * time.Millisecond
-			g.mu.Lock()
-			g.visibilityTimeout = max(leaseTime, minVisibilityTimeout)
-			g.mu.Unlock()
-		}
+		leaseTime := time.Duration(info.Details.EffectiveLeaseMillis) * time.Millisecond
+		g.mu.Lock()
+		g.visibilityTimeout = max(leaseTime, minVisibilityTimeout)
+		g.mu.Unlock()
 	}
 	g.leaseLoopStarted = true
 	g.spawn(g.leaseLoop)

@@ -46,9 +46,6 @@ func (c *Client) listStreams(
 				if err != nil {
 					return nil, err
 				}
-				if !conn.features.Has(wire.FeaturePatterns) {
-					return nil, unsupportedError(op, pattern, "patterns")
-				}
 				m, err := conn.query(ctx, op, pattern, request)
 				return expectResponse[*wire.StreamPage](op, pattern, m, err)
 			})

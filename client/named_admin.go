@@ -34,9 +34,6 @@ func (c *Client) NamedSubscriptions(ctx context.Context, stream string) ([]Named
 			if err != nil {
 				return nil, err
 			}
-			if !conn.features.Has(wire.FeatureNamedSubscriptions) {
-				return nil, unsupportedError(op, stream, "named subscriptions")
-			}
 			m, err := conn.query(ctx, op, stream, request)
 			return expectResponse[*wire.NamedPage](op, stream, m, err)
 		})

@@ -207,6 +207,16 @@ func TestBadInput(t *testing.T) {
 			k.writeRaw(withFlags(0, "{nope"))
 			k.wantError(wire.CodeInvalidRequest)
 		}, false},
+		{"handshake of a newer client", func(k *testStream) {
+			const unknownFeature = 0x0080_0000 << 32
+			auth := authMessage()
+			auth.ClientFeatures |= wire.FeatureSecondWord | unknownFeature
+			fields := wire.AppendMessage(nil, auth)[wire.HeaderBytes+len("{"):]
+			k.writeRaw(withFlags(0, `{"felix_features":["later"],"later":{"a":[1.5]},`+string(fields)))
+			if ok, _ := k.readMessage().(*wire.AuthOK); ok == nil || ok.ServerFeatures.Has(unknownFeature) {
+				t.Errorf("response %#v", ok)
+			}
+		}, false},
 		{"unknown type", func(k *testStream) {
 			k.login()
 			k.writeRaw(withFlags(0, `{"type":"widget_get","request_id":5}`))

@@ -1,0 +1,91 @@
+package client
+
+import (
+	"encoding/binary"
+	"errors"
+	"regexp"
+	"strings"
+	"testing"
+
+	"felix/netio/wire"
+)
+
+// objectStart matches the start of a JSON object, and captures its first key.
+var objectStart = regexp.MustCompile(`\{("\w+":)`)
+
+// withUnknownFields encodes m as a newer broker might: every object has a field that this client does not know, and the
+// handshake has named features. The fake broker encodes all its responses in this way.
+func withUnknownFields(m wire.Message) []byte {
+	frame := wire.AppendMessage(nil, m)
+	if _, hasEnumObject := m.(*wire.PublishRefused); hasEnumObject {
+		return frame
+	}
+	unknown := `{"later":{"a":[1.5,null,"}"]},`
+	if m.MessageType() == wire.TypeAuthOK {
+		unknown += `"felix_features":["later"],`
+	}
+	body := objectStart.ReplaceAll(frame[wire.HeaderBytes:], []byte(unknown+"$1"))
+	binary.BigEndian.PutUint32(frame[wire.HeaderBytes-4:], uint32(len(body)))
+	return append(frame[:wire.HeaderBytes], body...)
+}
+
+func TestNewerBrokerErrorsFollowTheirRetryClass(t *testing.T) {
+	const unknownCode, unknownFeature = 999, 0x0080_0000 << 32
+	b := newFakeBroker(t)
+	b.stream("orders", 1)
+	b.set(func() { b.features |= unknownFeature })
+	verdicts := make(chan fakeVerdict, 3)
+	verdicts <- fakeVerdict{code: unknownCode, retry: wire.RetryRetry}
+	verdicts <- fakeVerdict{}
+	verdicts <- fakeVerdict{code: unknownCode, retry: wire.RetryFatal, reason: "later_reason"}
+	close(verdicts)
+	b.setPublishHook(func(*fakePublish) fakeVerdict { return <-verdicts })
+	c, ctx := b.dial(), within(t)
+
+	_, err := c.Publish(ctx, "orders", []byte("retried"))
+	check(t, err)
+	_, err = c.Publish(ctx, "orders", []byte("rejected"))
+	e, ok := errors.AsType[*Error](err)
+	if !ok || e.Code != unknownCode || e.Retry != RetryFatal || e.Reason != "later_reason" {
+		t.Errorf("publish: got %v, want the broker's code, class and reason", err)
+	}
+
+	respondTo(b, wire.TypeStreamDelete, &wire.Error{
+		Message: "try tomorrow", HasCode: true, CodeName: "later_code", Retry: wire.RetryFatal,
+	})
+	if err := c.DeleteStream(ctx, "orders"); err == nil || !strings.Contains(err.Error(), "later_code: try tomorrow") {
+		t.Errorf("delete: got %v, want the broker's code and message", err)
+	}
+}
+
+func TestOlderBrokerRejectsUnknownRequest(t *testing.T) {
+	b := newFakeBroker(t)
+	respondTo(b, wire.TypeStreamGrow, &wire.Unsupported{RequestType: wire.TypeStreamGrow})
+	err := b.dial().GrowStream(within(t), "orders", 2)
+	if !errors.Is(err, ErrUnsupported) || !strings.Contains(err.Error(), "upgrade the broker to use stream_grow") {
+		t.Errorf("got %v, want ErrUnsupported with the remedy", err)
+	}
+}
+
+func TestFeaturesAreNegotiatedAgainAfterRollback(t *testing.T) {
+	b := newFakeBroker(t)
+	count, _ := serveRequests(b)
+	c := b.dial(WithTransport(TCP))
+	b.set(func() { b.features &^= wire.FeatureCounters })
+	_, err := c.Cache("values").Add(within(t), "k", 1)
+	if sent := count(wire.TypeCounterAdd); !errors.Is(err, ErrUnsupported) || sent > 0 {
+		t.Errorf("got %v after %d requests, want ErrUnsupported and no request", err, sent)
+	}
+}
+
+// respondTo makes b send response to every request of the given type.
+func respondTo(b *fakeBroker, requestType string, response wire.Message) {
+	b.set(func() {
+		b.onRequest = func(m wire.Message) wire.Message {
+			if m.MessageType() == requestType {
+				return response
+			}
+			return nil
+		}
+	})
+}
