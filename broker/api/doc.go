@@ -11,7 +11,8 @@
 //	streams, err := api.ListAll[api.Stream](ctx, c, path, nil)
 //
 // The Go names and the JSON keys in this package are stable. A later broker may add keys to a
-// response, so clients must ignore unknown keys. The broker rejects unknown keys in a request.
+// response, and values to a set such as the error codes, problem codes or states. Programs must
+// tolerate both. A broker rejects unknown keys in a request with [ReasonUnsupported].
 // A running broker describes all its routes at GET /v1/openapi.json.
 //
 // # Conventions

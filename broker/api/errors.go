@@ -62,15 +62,19 @@ const (
 	ReasonNamespaceNotFound = "namespace_not_found"
 )
 
+// ReasonUnsupported is the [Error.Reason] for a route, method, query parameter or body field that the broker does
+// not know. Unless the request has a spelling mistake, it needs a newer broker. Nothing was changed.
+const ReasonUnsupported = "unsupported"
+
 // An Error is the broker's response to a failed request.
 type Error struct {
 	// Status is the HTTP status code. It is set by [Client] and is not part of the JSON body.
 	Status int `json:"-"`
-	// Code classifies the failure. It is one of the Code constants.
+	// Code classifies the failure. A newer broker may send a code that has no constant here.
 	Code string `json:"code"`
 	// Message explains the failure to a person. Its wording may change between versions.
 	Message string `json:"message"`
-	// Reason refines Code. If it is set, it is one of the Reason constants.
+	// Reason refines Code. It is usually empty, and a newer broker may send other values than the Reason constants.
 	Reason string `json:"reason,omitempty"`
 }
 

@@ -142,6 +142,13 @@ func rejectionError(r *api.Error, summary string) *userError {
 	if r.Code == api.CodeUpgradeRequired {
 		return &userError{exitConflict, summary, r.Message, hintShowUpgrade}
 	}
+	if r.Reason == api.ReasonUnsupported {
+		// The status may be 404, but a script must not conclude that an object is missing.
+		return &userError{
+			exitFailure, "the broker is too old for this command", r.Message,
+			"upgrade the broker, or use the felix program of the broker's release",
+		}
+	}
 	p := &userError{exitFailure, summary, r.Message, ""}
 	switch r.Status {
 	case http.StatusBadRequest:

@@ -425,6 +425,8 @@ func unknownProblemCodeError(code string) error {
 	why := fmt.Sprintf("%q is not among the %d problem codes", code, len(health.ProblemKinds))
 	if near := settings.MostSimilar(code, problemCodes()); near != "" {
 		why += "; did you mean " + near + "?"
+	} else {
+		why += "; if a newer broker reported it, upgrade this program"
 	}
 	return &userError{exitUsage, "unknown problem code", why, "list the codes with `felix explain`"}
 }

@@ -270,7 +270,7 @@ func (a *app) createResource(
 	}
 	if err != nil {
 		err = explainRejection(err, fmt.Sprintf("%s %q was not created", kind, name), kind, name)
-		if p, ok := errors.AsType[*userError](err); ok && status == http.StatusBadRequest {
+		if p, ok := errors.AsType[*userError](err); ok && status == http.StatusBadRequest && p.exitCode == exitUsage {
 			p.hint = "`felix " + kind + " create --help`"
 		}
 		return "", err

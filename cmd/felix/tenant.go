@@ -1,6 +1,7 @@
 package main
 
 import (
+	"encoding/json"
 	"fmt"
 	"math"
 	"net/http"
@@ -91,6 +92,26 @@ func (r quotaRow) formatAmount(n int64) string {
 	return humanize.Comma(n)
 }
 
+// changeQuota sets the limits in changes, which are keyed by their names in JSON, and stores the new quota in result.
+// A PUT replaces the whole quota, so the other limits are sent back undecoded: a newer broker may have limits that
+// this program does not know.
+func (a *app) changeQuota(cmd *cobra.Command, changes map[string]int64, result *api.Quota) error {
+	var current struct {
+		Set map[string]json.RawMessage `json:"set"`
+	}
+	if err := a.callAdmin(cmd, http.MethodGet, a.tenantPath("/quota"), nil, &current); err != nil {
+		return err
+	}
+	request := map[string]any{}
+	for name, value := range current.Set {
+		request[name] = value
+	}
+	for name, limit := range changes {
+		request[name] = limit
+	}
+	return a.callAdmin(cmd, http.MethodPut, a.tenantPath("/quota"), request, result)
+}
+
 func (a *app) updateAndShowQuota(cmd *cobra.Command, args []string) error {
 	if len(args) > 0 {
 		a.tenant = args[0]
@@ -99,7 +120,7 @@ func (a *app) updateAndShowQuota(cmd *cobra.Command, args []string) error {
 	if err := a.callAdmin(cmd, http.MethodGet, a.tenantPath("/quota"), nil, &q); err != nil {
 		return err
 	}
-	changed := false
+	changes := map[string]int64{}
 	for _, r := range quotaRows(&q) {
 		if f := cmd.Flags().Lookup(r.flagName); f != nil && f.Changed {
 			limit, ok := parseQuotaLimit(f.Value.String())
@@ -107,14 +128,12 @@ func (a *app) updateAndShowQuota(cmd *cobra.Command, args []string) error {
 				return usageError(cmd, fmt.Sprintf(
 					"invalid --%s %q; use a number such as 100, 50k or 10MiB, default or unlimited", r.flagName, f.Value))
 			}
-			*rbac.QuotaFields(&q.Set)[r.field] = limit
-			changed = true
+			changes[r.field] = limit
 		}
 	}
-	if changed {
-		request := q.Set
+	if len(changes) > 0 {
 		q = api.Quota{} // the response omits some fields that are zero
-		if err := a.callAdmin(cmd, http.MethodPut, a.tenantPath("/quota"), request, &q); err != nil {
+		if err := a.changeQuota(cmd, changes, &q); err != nil {
 			return err
 		}
 	}

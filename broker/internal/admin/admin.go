@@ -296,7 +296,7 @@ func (s *Server) Close() error {
 // registerRoutes registers all routes of the server.
 func (s *Server) registerRoutes() {
 	s.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
-		writeError(w, http.StatusNotFound, api.CodeNotFound,
+		writeUnsupported(w, http.StatusNotFound, api.CodeNotFound,
 			fmt.Sprintf("no route matches %s; GET / lists the main routes", r.URL.Path))
 	})
 	s.registerRoute("GET /{$}", s.getIndex)
@@ -456,7 +456,7 @@ func (m methodHandlers) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		}
 	}
 	w.Header().Set("Allow", strings.Join(allowed, ", "))
-	writeError(w, http.StatusMethodNotAllowed, api.CodeMethodNotAllowed,
+	writeUnsupported(w, http.StatusMethodNotAllowed, api.CodeMethodNotAllowed,
 		fmt.Sprintf("%s accepts %s, not %s", r.URL.Path, strings.Join(allowed, ", "), r.Method))
 }
 
@@ -552,9 +552,13 @@ func writeJSON(w http.ResponseWriter, status int, body any) {
 
 // writeError sends an error response and records it for the audit log.
 func writeError(w http.ResponseWriter, status int, code, message string) {
-	body := api.Error{Code: code, Message: message}
+	writeErrorBody(w, status, api.Error{Code: code, Message: message})
+}
+
+// writeErrorBody is like writeError, but takes the whole body.
+func writeErrorBody(w http.ResponseWriter, status int, body api.Error) {
 	if o, ok := w.(*auditWriter); ok {
-		if code == api.CodeNotFound && o.notFoundReason != nil {
+		if body.Code == api.CodeNotFound && o.notFoundReason != nil {
 			body.Reason = o.notFoundReason()
 		}
 		o.errorStatus, o.errorBody = status, body

@@ -63,7 +63,7 @@ func (s *Server) registerRoute(pattern string, handle http.HandlerFunc) {
 	if !ok {
 		panic(fmt.Sprintf("BUG: admin: %q has no entry in rbac.RouteRequirements", pattern))
 	}
-	handle = s.withCurrentCatalog(pattern, need, handle)
+	handle = withKnownParameters(pattern, s.withCurrentCatalog(pattern, need, handle))
 	method, path, _ := strings.Cut(pattern, " ")
 	if method == http.MethodGet && !need.Public {
 		handle = s.withResponseGuard(need, handle)

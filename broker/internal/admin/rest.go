@@ -52,6 +52,11 @@ func readBody(w http.ResponseWriter, r *http.Request, body any) bool {
 			fmt.Sprintf("request body is larger than %d bytes", maxBodyBytes))
 		return false
 	}
+	if field, ok := strings.CutPrefix(err.Error(), "json: unknown field "); ok {
+		writeUnsupported(w, http.StatusBadRequest, api.CodeInvalidRequest,
+			fmt.Sprintf("invalid request body: unknown field %s; %s", field, unsupportedRemedy))
+		return false
+	}
 	writeInvalid(w, "invalid request body: %s", describeBodyError(err))
 	return false
 }
@@ -71,9 +76,6 @@ func describeBodyError(err error) string {
 		return fmt.Sprintf("it is a JSON %s; send an object", kind.Value)
 	case errors.As(err, &kind):
 		return fmt.Sprintf("%s is a JSON %s, which is not valid for this field", kind.Field, kind.Value)
-	}
-	if field, ok := strings.CutPrefix(err.Error(), "json: unknown field "); ok {
-		return fmt.Sprintf("unknown field %s; check its spelling", field)
 	}
 	return strings.TrimPrefix(err.Error(), "json: ")
 }
