@@ -119,6 +119,7 @@ broker/api:            broker/rbac broker/health
                        fanout replicate/placement broker/health ~quota ~meter ~shard ~inspect ~kv ~groups
                        ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka ~cleaner
                        broker/api ~upgrade
+~admin/printopenapi:   ~admin
 ~requestfuzz:
 ~frozen:
 ~storage:              affinity/platform core/pace wal broker/api ~model ~shard ~catalog ~cluster ~datadir

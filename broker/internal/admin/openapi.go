@@ -36,8 +36,12 @@ func markdown(text string) string {
 	return strings.ReplaceAll(strings.Join(strings.Fields(text), " "), "~", "`")
 }
 
-// getOpenAPI returns an OpenAPI document that is generated from operationGroups.
 func (s *Server) getOpenAPI(w http.ResponseWriter, _ *http.Request) {
+	writeJSON(w, http.StatusOK, OpenAPI())
+}
+
+// OpenAPI returns the OpenAPI document, which is generated from operationGroups.
+func OpenAPI() map[string]any {
 	paths := map[string]jsonObject{}
 	var tags []jsonObject
 	for _, group := range operationGroups {
@@ -50,7 +54,7 @@ func (s *Server) getOpenAPI(w http.ResponseWriter, _ *http.Request) {
 			paths[path][strings.ToLower(method)] = o.openAPI(group.title)
 		}
 	}
-	writeJSON(w, http.StatusOK, jsonObject{
+	return jsonObject{
 		"openapi": "3.1.0",
 		"info": jsonObject{
 			"title": "felix", "version": "1", "description": "The administration API of a felix broker.",
@@ -59,7 +63,7 @@ func (s *Server) getOpenAPI(w http.ResponseWriter, _ *http.Request) {
 		"paths":      paths,
 		"security":   []jsonObject{{"token": []string{}}},
 		"components": jsonObject{"securitySchemes": jsonObject{"token": jsonObject{"type": "http", "scheme": "bearer"}}},
-	})
+	}
 }
 
 // describePathParameters returns the OpenAPI parameters for the wildcards in path.
