@@ -60,7 +60,7 @@ func RebuildCatalog(path string, supported compat.Range, dryRun bool) (*RebuildR
 	// If meta/version is lost, only the catalog shows that it is unsupported rather than corrupt.
 	if j, _, err := dir.LoadJournal(); err == nil {
 		j.Close()
-	} else if errors.As(err, new(*compat.IncompatibleError)) {
+	} else if errors.As(err, new(*compat.IncompatibleError)) || errors.Is(err, record.ErrUnknownFormat) {
 		return nil, err
 	}
 	if _, err := os.Stat(filepath.Join(root, "catalog")); err == nil {

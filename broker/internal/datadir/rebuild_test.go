@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"felix/core/compat"
+	"felix/wal/record"
 )
 
 func TestRebuildRejectsNewerCatalogWithoutVersionMarker(t *testing.T) {
@@ -20,5 +21,12 @@ func TestRebuildRejectsNewerCatalogWithoutVersionMarker(t *testing.T) {
 	}
 	if _, err := RebuildCatalog(d.path, compat.Supported(), false); !errors.As(err, new(*compat.IncompatibleError)) {
 		t.Errorf("got %v, want an error about the version", err)
+	}
+	entries = append(entries, []byte(`{"revision":2,"op":"later"}`))
+	if _, err := writeJournal(d.MetaPath(JournalFile), slices.Values(entries)); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := RebuildCatalog(d.path, compat.Supported(), false); !errors.Is(err, record.ErrUnknownFormat) {
+		t.Errorf("got %v, want an error about the format", err)
 	}
 }
