@@ -225,13 +225,16 @@ func backUp(a *app) {
 		}
 	}
 	backup := filepath.Join(a.dir, "backup")
-	err := a.runCLI("backup", backup, "--token", a.brokers.adminKey)
+	// The certificate of a standalone broker does not cover the host of the restored broker.
+	keepsCA := a.env.canBackUpCA && a.has("cluster")
+	err := a.runCLI("backup", backup, fmt.Sprint("--include-ca=", keepsCA), "--token", a.brokers.adminKey)
 	if err != nil && a.has("moves", "restarts", "leader-changes") {
 		a.logVerbosely("%v", err) // A backup may fail if a shard moves or a broker stops.
 		return
 	}
 	restored := a.brokers.newNode("restored")
-	if !a.check(a.ctx, "back up", err) || !a.must("restore", a.runCLI("restore", backup, restored.Config.DataDir)) {
+	if !a.check(a.ctx, "back up", err) ||
+		!a.must("restore", a.runCLI("restore", backup, restored.Config.DataDir, fmt.Sprint("--keep-ca=", keepsCA))) {
 		return
 	}
 	a.madeProgress()
@@ -239,7 +242,11 @@ func backUp(a *app) {
 		return
 	}
 	defer func() { a.must("stop the restored broker", restored.Stop(syscall.SIGTERM)) }()
-	c := a.dialAddresses([]string{restored.address(clientPort)}, restored.CAFile)
+	caFile := restored.CAFile
+	if keepsCA {
+		caFile = a.brokers.caFile
+	}
+	c := a.dialAddresses([]string{restored.address(clientPort)}, caFile)
 	if c == nil {
 		return
 	}

@@ -55,6 +55,7 @@ func main() {
 type environment struct {
 	felixd, felix string       // paths of the programs
 	upgrade       *upgradePath // nil unless the trials upgrade their brokers to felixd
+	canBackUpCA   bool         // false if a broker may run the pinned old build
 	thresholds    []int        // see findThresholds
 	logf          func(format string, args ...any)
 	// python returns the path of an interpreter that has the published client. The first call installs it.
@@ -68,7 +69,9 @@ func runSeeds(r *scenario.Run) {
 		}
 		return
 	}
-	runTrials(r, newEnvironment(r, r.Executable("felixd"), r.Executable("felix")))
+	env := newEnvironment(r, r.Executable("felixd"), r.Executable("felix"))
+	env.canBackUpCA = true
+	runTrials(r, env)
 }
 
 // runTrials runs the seeds that the flags select.
