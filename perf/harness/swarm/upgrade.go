@@ -1,9 +1,10 @@
 package main
 
 import (
-	"crypto/sha256"
 	"flag"
 	"fmt"
+	"hash/crc32"
+	"io"
 	"io/fs"
 	"net/http"
 	"os"
@@ -106,7 +107,7 @@ func upgradeBrokers(a *app) {
 // install restarts the brokers in turn with a program. With the feature kills, it also kills random brokers in between.
 func (a *app) install(felixd string, nodes []*node) {
 	for _, n := range nodes {
-		scenario.Sleep(a.ctx, a.upTo(*activityTime/2))
+		scenario.Sleep(a.ctx, *activityTime/2+a.upTo(*activityTime/2)) // The applications must get to use each build.
 		a.logVerbosely("broker %s gets %s", n.name, felixd)
 		signal := syscall.SIGTERM
 		if a.has("kills") && a.chance(0.5) {
@@ -176,6 +177,7 @@ func (a *app) checkDowngradeIsRejected(n *node, felixd string) {
 		a.failf("an outdated build has changed the data directory from\n%s\nto\n%s", before, after)
 	}
 	if n.start(a) {
+		a.madeProgress()
 		a.brokers.awaitStability(a)
 	}
 }
@@ -184,14 +186,26 @@ func (a *app) checkDowngradeIsRejected(n *node, felixd string) {
 func (a *app) describeFiles(dir string) string {
 	var list strings.Builder
 	a.must("read "+dir, filepath.Walk(dir, func(path string, info fs.FileInfo, err error) error {
-		var content []byte
+		var checksum uint32
 		if err == nil && info.Mode().IsRegular() {
-			content, err = os.ReadFile(path)
+			checksum, err = checksumFile(path)
+			a.madeProgress()
 		}
 		if err == nil {
-			fmt.Fprintf(&list, "%s %v %d %x\n", path, info.Mode(), info.ModTime().UnixNano(), sha256.Sum256(content))
+			fmt.Fprintf(&list, "%s %v %d %x\n", path, info.Mode(), info.ModTime().UnixNano(), checksum)
 		}
 		return err
 	}))
 	return list.String()
+}
+
+func checksumFile(path string) (uint32, error) {
+	file, err := os.Open(path)
+	if err != nil {
+		return 0, err
+	}
+	defer file.Close()
+	hash := crc32.NewIEEE()
+	_, err = io.Copy(hash, file)
+	return hash.Sum32(), err
 }
