@@ -99,6 +99,9 @@ func (s privateStream) fill(phase, count byte) {
 			_, err := s.client.Publish(s.ctx, s.streamName, []byte{phase, sequence})
 			return err
 		})
+		if count > 1 { // A caller that repeats a single record is waiting for other progress.
+			s.madeProgress()
+		}
 	}
 }
 
