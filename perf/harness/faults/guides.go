@@ -63,6 +63,36 @@ fx-1$ felix sub orders --until-end --key-file ann.key | wc -l
 1001`)
 }
 
+// runUpgradeGuide upgrades a cluster to the next cluster version, with a rollback on the way.
+func runUpgradeGuide(sc *scenario.Run) {
+	current := []string{sc.Executable("felix"), sc.Executable("felixd")}
+	next := []string{releases.Next(sc, "cmd/felix"), releases.Next(sc, "cmd/felixd")}
+	page, err := os.ReadFile(filepath.Join(sc.RepoRoot(), "docs", "upgrades.md"))
+	sc.Must(err)
+	t := newTestbed(sc)
+	t.installCluster()
+	verify := t.startPublisher()
+	runSection := func(heading string, programs []string) {
+		for _, program := range programs { // The publisher must never find a partial program.
+			installed := filepath.Join(t.dir, "bin", filepath.Base(program))
+			t.runOnHost("install", program, installed+".new")
+			t.Must(os.Rename(installed+".new", installed))
+		}
+		_, section, _ := strings.Cut(string(page), "\n## "+heading+"\n")
+		section, _, _ = strings.Cut(section, "\n## ")
+		t.runCommands(heading, section)
+	}
+	const useFeature = "```console\nfx-1$ felix stream create next-version-stream"
+	runSection("Before you begin", current)
+	runSection("Upgrade a cluster", next)
+	t.runCommands("the closed gate", useFeature+" # fails\n...felix cluster upgrade --finalize...")
+	runSection("Roll back", current)
+	runSection("Upgrade a cluster", next)
+	runSection("Finalize", next)
+	t.runCommands("the open gate", useFeature)
+	verify()
+}
+
 // checkLoopbackRemedy invites a broker while the first broker listens on loopback, and then follows
 // the advice of the warning.
 func checkLoopbackRemedy(sc *scenario.Run) {

@@ -10,6 +10,8 @@ import (
 
 var noFalseAlarmsDuration = flag.Duration("duration", time.Hour, "no-false-alarms: how long to run")
 
+var releases = scenario.ReleaseFlags()
+
 var printTranscript = flag.Bool("transcript", false, "operations: print every command with its output")
 
 // faultScenarioPrefix is the name prefix of the scenarios that inject a fault. They need root.
@@ -31,6 +33,7 @@ func main() {
 			{Name: "operations/security", Summary: "run the commands of docs/security.md", Run: runSecurityGuide},
 			{Name: "operations/routine", Summary: "run the commands of docs/operations.md", Run: runOperationsGuide},
 			{Name: "operations/backup", Summary: "run the commands of docs/backup.md", Run: runBackupGuide},
+			{Name: "operations/upgrade", Summary: "run the commands of docs/upgrades.md", Run: runUpgradeGuide},
 			{Name: "operations/loopback", Summary: "follow the advice of the loopback warning", Run: checkLoopbackRemedy},
 
 			{Name: "no-false-alarms", Summary: "full load, 20 restarts and an upgrade", Run: checkNoFalseAlarms,
