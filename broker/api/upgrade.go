@@ -2,7 +2,8 @@ package api
 
 // Values of [UpgradeStatus.Phase].
 const (
-	UpgradeFinalized  = "finalized"  // no reachable broker supports a newer cluster version
+	UpgradeFinalized  = "finalized"  // no broker supports a newer cluster version
+	UpgradeUnknown    = "unknown"    // no reachable broker supports a newer cluster version, but some are unreachable
 	UpgradeRolling    = "rolling"    // some brokers support the target version, and others are older or unreachable
 	UpgradeReady      = "ready"      // every broker supports the target version, which can be finalized
 	UpgradeFinalizing = "finalizing" // the finalization has begun, and cannot be canceled
@@ -11,7 +12,7 @@ const (
 // An UpgradeStatus describes the cluster version, which determines the formats and features that brokers
 // use. A standalone broker also has a cluster version. It is the response of /v1/cluster/upgrade.
 type UpgradeStatus struct {
-	// Phase is "rolling", "ready", "finalizing" or "finalized".
+	// Phase is "rolling", "ready", "finalizing", "finalized" or "unknown".
 	Phase string `json:"phase"`
 	// ActiveVersion is the cluster version whose features can be used.
 	ActiveVersion int `json:"active_version"`

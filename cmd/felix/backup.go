@@ -78,7 +78,7 @@ func (a *app) restoreCommand() *cobra.Command {
 func describeRestoredCA(isIncluded, isKept bool) string {
 	switch {
 	case isKept:
-		return "The CA is kept. The backup and the disks of the old brokers also have its private key."
+		return "The restore keeps the CA. The backup and the disks of the old brokers also have its private key."
 	case isIncluded:
 		return "The backup includes the CA, but without --keep-ca clients need the new tls/cert.pem."
 	}

@@ -48,7 +48,7 @@ func TestCAIsBackedUpAndRestoredOnlyOnRequest(t *testing.T) {
 	wantAll(t, u.run(exitFailure, "restore %s --keep-ca", plain), "has no CA", "--include-ca")
 	wantAll(t, u.run(exitOK, "backup %s --include-ca", secret), "in 1 lane,", "private key")
 	wantAll(t, u.run(exitOK, "restore %s", secret), "without --keep-ca")
-	wantAll(t, u.run(exitOK, "restore %s %s --keep-ca", secret, t.TempDir()), "The CA is kept")
+	wantAll(t, u.run(exitOK, "restore %s %s --keep-ca", secret, t.TempDir()), "The restore keeps the CA")
 	if events := u.run(exitOK, "audit --all"); strings.Count(events, "request_ca_key") != 1 {
 		t.Errorf("want one request for the key in the audit log:\n%s", events)
 	}

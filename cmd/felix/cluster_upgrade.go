@@ -69,6 +69,11 @@ func (a *app) fetchUpgradeStatus(cmd *cobra.Command) (status api.UpgradeStatus, 
 // confirmFinalization returns an error if the finalization cannot begin, or if the user does not confirm it.
 func (a *app) confirmFinalization(cmd *cobra.Command, s *api.UpgradeStatus, yes bool) error {
 	switch {
+	case s.Phase == api.UpgradeUnknown:
+		return &userError{
+			exitConflict, "the upgrade cannot be finalized yet",
+			formatAwaitedBrokers(s) + " cannot be reached", replaceControlChars(s.NextStep),
+		}
 	case s.Phase == api.UpgradeRolling:
 		return &userError{
 			exitConflict, fmt.Sprintf("cluster version %d cannot be finalized yet", s.TargetVersion),
@@ -127,6 +132,8 @@ func formatUpgradeStatus(s *api.UpgradeStatus) string {
 	switch s.Phase {
 	case api.UpgradeFinalized:
 		text += "; there is no newer version to finalize"
+	case api.UpgradeUnknown:
+		text += "; the release of " + formatAwaitedBrokers(s) + " is unknown"
 	case api.UpgradeRolling:
 		text += fmt.Sprintf("; version %d needs the new release on %s", s.TargetVersion, formatAwaitedBrokers(s))
 	case api.UpgradeReady:

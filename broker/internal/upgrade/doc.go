@@ -5,6 +5,8 @@
 //
 //	finalized <-> rolling <-> ready -> finalizing -> finalized
 //
+// The phase is unknown instead of finalized while a broker is unreachable, because it may have a newer release.
+//
 // No phase is stored. Each is derived from the cluster version in the catalog and from the versions that the
 // brokers announce in their heartbeats, so a rollback needs no command, and the status needs no quorum.
 //

@@ -53,14 +53,16 @@ func describe(version compat.State, brokers []api.BrokerVersion) api.UpgradeStat
 		}
 		remaining := names(brokers, func(b api.BrokerVersion) bool { return b.MaxVersion < s.TargetVersion })
 		switch {
-		case s.TargetVersion == s.ActiveVersion:
+		case s.TargetVersion == s.ActiveVersion && len(remaining) == 0:
 			s.Phase = api.UpgradeFinalized
+		case s.TargetVersion == s.ActiveVersion:
+			s.Phase = api.UpgradeUnknown
 		case len(remaining) == 0:
 			s.Phase = api.UpgradeReady
 		default:
 			s.Phase = api.UpgradeRolling
-			s.WaitingFor = remaining
 		}
+		s.WaitingFor = remaining
 	}
 	s.RollbackPossible = s.RequiredVersion < s.TargetVersion
 	s.NextStep = nextStep(&s)
@@ -79,7 +81,8 @@ func nextStep(s *api.UpgradeStatus) string {
 	case s.Phase == api.UpgradeFinalizing:
 		return "wait for the finalization; if it takes more than a few seconds, run `felix doctor`"
 	case s.Phase == api.UpgradeRolling:
-		return "run `felix cluster status --wait 10m`, and then restart " + s.WaitingFor[0] + " with the new release"
+		return "unless you are rolling back, run `felix cluster status --wait 10m`, and then restart " +
+			s.WaitingFor[0] + " with the new release"
 	case s.Phase == api.UpgradeReady:
 		return "when you no longer need a rollback, run `felix cluster upgrade --finalize`"
 	case releasesDiffer(s.Brokers):

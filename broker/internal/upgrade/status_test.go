@@ -25,7 +25,7 @@ func TestClusterStatus(t *testing.T) {
 		next     string
 	}{
 		"patch release":   {0, nodes{older, older, older}, api.UpgradeFinalized, 14, "", false, "same release"},
-		"first is down":   {0, nodes{older, nil, older}, api.UpgradeFinalized, 14, "", false, "replace b before"},
+		"first is down":   {0, nodes{older, nil, older}, api.UpgradeUnknown, 14, "b", false, "replace b before"},
 		"one is upgraded": {0, nodes{older, newer, older}, api.UpgradeRolling, 15, "a c", true, "restart a with"},
 		"second is down":  {0, nodes{older, newer, nil}, api.UpgradeRolling, 15, "a c", true, "replace c before"},
 		"all upgraded":    {0, nodes{newer, newer, newer}, api.UpgradeReady, 15, "", true, "--finalize"},
