@@ -95,6 +95,8 @@ type Cursor struct {
 	decodedBytes  int    // the decoded bodies that the last Load refers to, which are charged to the tenant
 	releaseBudget func() // nil without a reservation
 
+	needsOnlyTimes bool // Load does not decode the batches of the live log
+
 	chunks     *chunkReader     // nil until the cursor reads the history
 	chunkCodec kafkabatch.Codec // of the chunk that loaded comes from
 }
@@ -152,7 +154,7 @@ func (c *Cursor) loadFromEitherLog(limits wal.ReadLimits) (err error) {
 	for range history.MaxAttempts {
 		c.chunkCodec = kafkabatch.CodecNone
 		c.loaded, err = c.reader.Read(limits)
-		if err == nil {
+		if err == nil && !c.needsOnlyTimes {
 			return c.decodeLoaded(limits.Bytes)
 		}
 		if _, isTrimmed := errors.AsType[*wal.TrimmedError](err); !isTrimmed || c.log.History == nil {

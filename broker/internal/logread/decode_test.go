@@ -62,6 +62,20 @@ func TestReadersShareOneDecompression(t *testing.T) {
 	b.Eventually(s, "the cache is empty", func(*core.Loop) bool { return scheduler.DecodeCacheBytes() == 0 })
 }
 
+// Monitoring asks for the time at each group's position at every scrape.
+func TestAppendTimeNeedsNoDecompression(t *testing.T) {
+	b := shardtest.Open(t, shardtest.Options{}, shardtest.OnSimulatedDisk())
+	s := b.Stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	b.Advance(time.Second)
+	b.Publish(s, compressedAppend(kafkabatch.CodecZstd, 0, 700))
+	micros := s.Log().AppendMicros(300)
+	shardtest.Check(t, "time at the end", s.Log().AppendMicros(700), 0)
+	shardtest.Check(t, "decompressions", s.Log().Scheduler.DecodedBatches(), 0)
+	page, _, err := s.Log().Read(300, 0, 1, 1)
+	shardtest.Check(t, "error", err, nil)
+	shardtest.Check(t, "time", micros, page[0].AppendMicros)
+}
+
 func TestDecodedRecordsAreChargedAndLimited(t *testing.T) {
 	options := shardtest.Options{Host: shard.HostConfig{Reads: logread.NewBudget(64 << 20)}}
 	b := shardtest.Open(t, options, shardtest.OnSimulatedDisk())

@@ -63,12 +63,20 @@ func (log Log) AppendMicros(from record.Offset) int64 {
 	return micros
 }
 
+// readAppendMicros implements AppendMicros without its cache. It leaves no batch of the live log in memory.
 func (log Log) readAppendMicros(from record.Offset) int64 {
-	page, _, err := log.Read(from, 0, 1, 1)
-	if err != nil || len(page) == 0 {
+	if log.WAL() == nil || log.RemovalErr() != nil || from >= log.Contents().End {
 		return 0
 	}
-	return page[0].AppendMicros
+	release := log.Acquire(ClassFor(1, Bulk))
+	defer release()
+	c := log.Open(from)
+	defer c.Close()
+	c.needsOnlyTimes = true
+	if c.Load(wal.ReadLimits{Records: 1, Bytes: 1}) != nil || len(c.loaded) == 0 {
+		return 0
+	}
+	return c.loaded[0].Time
 }
 
 // A chunkReader is the part of a Cursor that reads the cleaned log.
