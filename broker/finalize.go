@@ -10,7 +10,6 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/core/compat"
 	"felix/core/pace"
-	"felix/replicate/placement"
 )
 
 const (
@@ -66,10 +65,7 @@ func (b *Broker) beginFinalization(ctx context.Context, version int) error {
 		return nil
 	}
 	if n := b.membership.Node(); n != nil {
-		_, err := n.ExecuteCommand(ctx, false, func(v *placement.View) (*placement.Step, error) {
-			return v.FinalizeUpgrade(target)
-		})
-		return err
+		return n.FinalizeUpgrade(ctx, target)
 	}
 	if err := b.catalog.FinalizeStandalone(ctx, target); err != nil {
 		return err

@@ -81,6 +81,7 @@ func (s senderVersions) check(layout *placement.Layout) error {
 type joinResponse struct {
 	IsMember        bool                     `json:"is_member"`              // the responder belongs to a cluster
 	HasData         bool                     `json:"has_data"`               // the responder has streams or identities
+	MaxVersion      compat.Version           `json:"max_version,omitempty"`  // the newest version of the responder's build
 	RetryReason     string                   `json:"retry_reason,omitempty"` // why the request must be repeated later
 	RejectionReason string                   `json:"rejection,omitempty"`    // why the request has failed permanently
 	Identity        *datadir.ClusterIdentity `json:"identity,omitempty"`
@@ -143,6 +144,7 @@ func (h *joinHandler) HandleJoin(ctx context.Context, ticket, key, remoteAddr st
 	}
 	n := h.node.Load()
 	response := &joinResponse{IsMember: n != nil || h.isMember.Load(), HasData: h.hasStandaloneData}
+	response.MaxVersion = (*membership)(h).ownVersions().Max
 	var request joinRequest
 	if json.Unmarshal(body, &request) != nil || request.Node == nil {
 		return response
@@ -368,8 +370,8 @@ func (m *membership) retryWhileWaiting(ctx context.Context, try func() (waitReas
 
 // findJoinTarget returns a token that names the broker to send the join request to, or else a
 // reason to wait. If it returns neither, this broker must bootstrap the cluster. That happens when
-// all peers have responded, none is in a cluster, and this broker either has data or has the lowest
-// key fingerprint.
+// all peers have responded, none is in a cluster, and this broker either has data or has the oldest
+// build, whose cluster version the others support. A tie goes to the lowest key fingerprint.
 func (m *membership) findJoinTarget(ctx context.Context) (_ *peer.JoinToken, waitReason string, err error) {
 	c := &m.broker.config.Cluster
 	if c.Join != "" {
@@ -380,12 +382,14 @@ func (m *membership) findJoinTarget(ctx context.Context) (_ *peer.JoinToken, wai
 		return nil, "", errors.New("cluster_peers is set, but cluster_secret_file is not; give all brokers a " +
 			"file with the same secret, for example from `openssl rand -hex 32`")
 	}
-	ownKey := m.mesh.Fingerprint()
+	ownKey, ownVersion := m.mesh.Fingerprint(), m.ownVersions().Max
 	listed := false // this broker is among the peers
 	for _, addr := range c.peerAddrs() {
 		var response joinResponse
 		token := peer.JoinToken{Addr: addr, Secret: m.joinSecret}
 		key, err := m.mesh.Join(ctx, token, joinRequest{}, &response)
+		version := cmp.Or(response.MaxVersion, ownVersion)
+		hasPriority := cmp.Or(cmp.Compare(version, ownVersion), cmp.Compare(key, ownKey)) < 0
 		switch {
 		case errors.Is(err, peer.ErrJoinRejected):
 			return nil, "", fmt.Errorf("contact peer %s: %w", addr, err)
@@ -398,7 +402,7 @@ func (m *membership) findJoinTarget(ctx context.Context) (_ *peer.JoinToken, wai
 		case response.HasData && m.hasStandaloneData:
 			return nil, "", fmt.Errorf("peer %s and this broker (%s) both have data; a cluster can grow from "+
 				"only one broker, so start the others with empty data directories", addr, m.broker.dir.Path())
-		case response.HasData || !m.hasStandaloneData && key < ownKey:
+		case response.HasData || !m.hasStandaloneData && hasPriority:
 			waitReason = cmp.Or(waitReason, "peer "+addr+" has to bootstrap the cluster")
 		}
 	}

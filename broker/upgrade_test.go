@@ -5,6 +5,8 @@ import (
 	"os"
 	"path/filepath"
 	"reflect"
+	"strings"
+	"sync"
 	"testing"
 
 	"felix/broker/internal/catalog"
@@ -129,4 +131,61 @@ func testIncompatibleBrokerDisplacesNoMember(t *testing.T) {
 	f.must(joinEmpty(next))
 	f.stop("c")
 	f.wantUntouchedBy(old, "c", "install a newer release")
+}
+
+func TestOutdatedMemberCannotStartASecondCluster(t *testing.T) {
+	memnet.Test(t, testOutdatedMemberCannotStartASecondCluster)
+}
+
+func testOutdatedMemberCannotStartASecondCluster(t *testing.T) {
+	next := catalog.NextBuild()
+	f := newTestCluster(t, "a", "b", "c")
+	f.restartAs(next, "a", "b")
+	f.stop("c")
+	// Broker c was rolled back just after the finalization had checked it.
+	f.must(f.runCommand(func(*placement.View, string) (*placement.Step, error) {
+		return &placement.Step{Layout: placement.Layout{RequiredVersion: next.Versions.Max}}, nil
+	}, ""))
+	f.must(f.brokers["b"].catalog.CatchUp(f.ctx))
+	f.must(f.start("c"))
+	_, _, err := f.brokers["c"].membership.Node().Recover(f.ctx, []string{"a", "b"}, false)
+	f.wantError(err, "install a newer release")
+	for name, b := range f.brokers {
+		advice := b.UpgradeStatus(f.ctx).NextStep
+		if strings.Contains(advice, "install a newer release on") != (name == "c") {
+			t.Errorf("%s advises: %s", name, advice)
+		}
+	}
+	f.restartAs(next, "c")
+	f.await("the feature is enabled", func() bool { return f.useTestFeature("c") == nil })
+}
+
+func TestOldestBuildBootstrapsANewCluster(t *testing.T) {
+	memnet.Test(t, testOldestBuildBootstrapsANewCluster)
+}
+
+func testOldestBuildBootstrapsANewCluster(t *testing.T) {
+	f := newTestCluster(t)
+	secret := f.writeTempFile(strings.Repeat("s", 32))
+	addrs := []string{"127.0.7.1:5100", "127.0.7.2:5100", "127.0.7.3:5100"}
+	var starts sync.WaitGroup
+	var mu sync.Mutex
+	for i, name := range []string{"a", "b", "c"} {
+		c := f.config(name)
+		c.Cluster = ClusterConfig{Name: name, Listen: addrs[i], SecretFile: secret, Peers: strings.Join(addrs, ",")}
+		if name != "c" {
+			c.build = new(catalog.NextBuild())
+		}
+		starts.Go(func() {
+			b, err := startInTestMode(f.ctx, *c)
+			if err != nil {
+				t.Error(err)
+				return
+			}
+			mu.Lock()
+			defer mu.Unlock()
+			f.brokers[name] = b
+		})
+	}
+	starts.Wait()
 }

@@ -77,7 +77,7 @@ func (a *app) confirmFinalization(cmd *cobra.Command, s *api.UpgradeStatus, yes 
 	case s.Phase == api.UpgradeRolling:
 		return &userError{
 			exitConflict, fmt.Sprintf("cluster version %d cannot be finalized yet", s.TargetVersion),
-			"the new release is not running on " + formatAwaitedBrokers(s), replaceControlChars(s.NextStep),
+			"these brokers are older or unreachable: " + formatAwaitedBrokers(s), replaceControlChars(s.NextStep),
 		}
 	case yes, s.Phase == api.UpgradeFinalizing:
 		return nil

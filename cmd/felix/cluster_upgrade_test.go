@@ -41,7 +41,7 @@ func TestUpgradeCommand(t *testing.T) {
 		{"", "", []any{ready}, exitOK, 0, "version 15 can be finalized"},
 		{"", "", []any{noRoute}, exitFailure, 0, "older than this command"},
 		{"--wait 1m", "", []any{ready}, exitUsage, 0, "felix cluster status --wait"},
-		{"--finalize --yes", "", []any{rolling}, exitConflict, 0, "not running on b, c"},
+		{"--finalize --yes", "", []any{rolling}, exitConflict, 0, "unreachable: b, c"},
 		{"--finalize --yes", "", []any{status(api.UpgradeUnknown, 15, "b")}, exitConflict, 0, "b cannot be reached"},
 		{"--finalize", "", []any{ready}, exitUsage, 0, "pass --yes"},
 		{"--finalize", "n\n", []any{ready}, exitFailure, 0, "nothing was changed"},

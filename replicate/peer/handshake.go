@@ -18,7 +18,7 @@ type Hello struct {
 
 // A handshake is the first frame in each direction of a connection between cluster members. A
 // response that rejects the connection has an empty Hello, unless the reason is that the dialling
-// node was removed.
+// node was removed or is outdated.
 type handshake struct {
 	Hello
 
@@ -29,6 +29,7 @@ type handshake struct {
 	// These fields are set only in a response that rejects the dialler.
 	RejectionReason string `json:"rejection,omitempty"` // text of the error
 	NodeRemoved     bool   `json:"removed,omitempty"`   // the error is ErrRemoved
+	NodeOutdated    bool   `json:"outdated,omitempty"`  // the error is ErrOutdated
 	Retryable       bool   `json:"transient,omitempty"` // the error is ErrUnknownPeer, so a retry may succeed
 }
 
@@ -40,3 +41,6 @@ var ErrUnknownPeer = errors.New("not a known member of this cluster")
 // continues a sentence that starts with the node's name.
 var ErrRemoved = errors.New(
 	"was removed from the cluster; start it with an empty data directory to join again")
+
+// ErrOutdated rejects a node whose build is too old. Its text continues a sentence that starts with the node's name.
+var ErrOutdated = errors.New("does not support the version that the cluster requires; install a newer release of felix on it")

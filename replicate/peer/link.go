@@ -318,11 +318,12 @@ func (m *Mesh) connect(self *localIdentity, k *link, lastProcessID *uint64) *tcp
 			self.OnRejected(k.node, fmt.Errorf("the peer reports that this node %w", ErrRemoved))
 			c.Close()
 			return nil
+		case remote.NodeOutdated && err == nil:
+			err = fmt.Errorf("the peer reports that this node %w", ErrOutdated)
 		case remote.RejectionReason != "":
 			err = fmt.Errorf("the peer rejected this node: %.512s", remote.RejectionReason)
-		case errors.Is(err, ErrRemoved):
-			// The remote node was removed. Unwrap the error, because to OnRejected ErrRemoved means
-			// that the local node was removed.
+		case errors.Is(err, ErrRemoved), errors.Is(err, ErrOutdated):
+			// The error concerns the remote node. Unwrap it, because OnRejected would apply it to the local node.
 			err = errors.New(err.Error())
 		}
 		if err == nil && remote.Node == k.node {

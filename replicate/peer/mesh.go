@@ -73,7 +73,7 @@ type Host interface {
 	// the same connection. An error closes the connection.
 	Receive(from replicate.NodeID, frame []byte, more bool) error
 	// OnRejected reports that either side rejected the handshake of an outbound connection. cause
-	// wraps ErrRemoved if an authenticated member reports that the local node was removed.
+	// wraps ErrRemoved or ErrOutdated if an authenticated member reports that about the local node.
 	OnRejected(node replicate.NodeID, cause error)
 }
 
@@ -261,9 +261,10 @@ func (m *Mesh) serve(raw sockets.TCPConn, pending *flow.PendingConn) error {
 		transient := errors.Is(err, ErrUnknownPeer)
 		rejection := handshake{
 			RejectionReason: err.Error(), Retryable: transient, NodeRemoved: errors.Is(err, ErrRemoved),
+			NodeOutdated: errors.Is(err, ErrOutdated),
 		}
-		if rejection.NodeRemoved {
-			// The peer believes that it was removed only if it can authenticate this node.
+		if rejection.NodeRemoved || rejection.NodeOutdated {
+			// The peer believes these reasons only if it can authenticate this node.
 			rejection.Hello = self.Hello()
 		}
 		_ = writeJSON(c, rejection) // the connection is closed in any case

@@ -104,6 +104,7 @@ type Node struct {
 	stopping             atomic.Bool                   // TransferLeadership was called
 	lowOnDisk            atomic.Bool                   // latest result of Config.LowOnDisk
 	removed              atomic.Bool                   // a peer has reported that this node was removed
+	outdated             atomic.Bool                   // see IsOutdated
 	recovering           atomic.Bool                   // Recover is running
 	skipCatalogWaitUntil atomic.Int64                  // see awaitCatalog
 	lastRepairAt         atomic.Int64                  // when corruption was last repaired
@@ -277,8 +278,7 @@ func (n *Node) Admit(h peer.Hello, key string) error {
 	}
 	// The peer has compared its oldest version with its own catalog, which may be ahead of this one.
 	if required := layout.Version().Required; h.MaxVersion < required {
-		return fmt.Errorf("node %s at %s supports cluster versions up to %d, but the cluster requires %d; "+
-			"install a newer release of felix there", known.Name, h.Addr, h.MaxVersion, required)
+		return fmt.Errorf("cluster version %d: node %s at %s %w", required, known.Name, h.Addr, peer.ErrOutdated)
 	}
 	p := n.peerLocked(h.Node)
 	isClone := p.processID != h.ProcessID && n.isReachable(p)
@@ -349,6 +349,9 @@ func (n *Node) OnConnect(id NodeID) {
 // nil. If cause wraps peer.ErrRemoved, the local node stops its replicas.
 func (n *Node) OnRejected(id NodeID, cause error) {
 	n.SetFault(health.PeerRejected, "the node "+n.Catalog.Layout().NodeName(id), cause)
+	if errors.Is(cause, peer.ErrOutdated) {
+		n.outdated.Store(true)
+	}
 	if errors.Is(cause, peer.ErrRemoved) {
 		n.removed.Store(true)
 		n.wakeReplicas.notify()

@@ -13,6 +13,7 @@ import (
 	"felix/broker/internal/shard"
 	"felix/core/pace"
 	"felix/replicate"
+	"felix/replicate/peer"
 	"felix/replicate/placement"
 	"felix/wal/record"
 )
@@ -99,6 +100,9 @@ func (n *Node) Recover(ctx context.Context, lost []string, dryRun bool) (*placem
 // tryRecover makes one attempt of Recover.
 func (n *Node) tryRecover(ctx context.Context, lost []string, dryRun bool) (*placement.Step, *placement.View, error) {
 	v := n.View()
+	if n.IsOutdated() { // The other nodes only seem lost, so a recovery would create a second cluster.
+		return nil, v, fmt.Errorf("%w: this node %w", placement.ErrRejected, peer.ErrOutdated)
+	}
 	// Only the reachable node with the lowest ID recovers. Two recoveries would fork the catalog.
 	coordinator := slices.Min(append(slices.Collect(maps.Keys(v.NodeStatuses)), n.Self))
 	command := func(v *placement.View) (*placement.Step, error) { return v.Recover(lost, coordinator) }

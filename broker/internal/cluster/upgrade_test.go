@@ -26,12 +26,7 @@ func (w *world) install(build catalog.Build, machines ...*machine) {
 	}
 }
 
-func (p *process) finalizeUpgrade() error {
-	_, err := p.node.ExecuteCommand(p.ctx, false, func(v *placement.View) (*placement.Step, error) {
-		return v.FinalizeUpgrade(nextVersion)
-	})
-	return err
-}
+func (p *process) finalizeUpgrade() error { return p.node.FinalizeUpgrade(p.ctx, nextVersion) }
 
 // expectVersion checks the version that a machine with the next build has after a while, and the gate of its feature.
 func (w *world) expectVersion(m *machine, want compat.State) {
@@ -103,6 +98,16 @@ func TestRollbackDuringFinalizationEnablesNoFeature(t *testing.T) {
 
 		w.install(catalog.NextBuild(), last)
 		w.expectVersion(last, compat.Finalized(nextVersion))
+	})
+}
+
+func TestFinalizationNoticesANodeThatHasJustFailed(t *testing.T) {
+	runScenario(t, 3, func(w *world, b *history) {
+		first, last := w.machines[0], w.machines[2]
+		w.install(catalog.NextBuild(), w.machines...)
+		w.powerCut(last)
+		w.expectErrorText(first.process.finalizeUpgrade(), last.name+" cannot be reached")
+		w.expectVersion(first, compat.Finalized(thisVersion))
 	})
 }
 

@@ -35,7 +35,7 @@ func CheckVersion(path string, supported compat.Range) error {
 
 func (d *Dir) checkSupported(v compat.State) error {
 	if err := d.supported.Check(v); err != nil {
-		return fmt.Errorf("data directory %q was not opened or changed: %w", d.path, err)
+		return fmt.Errorf("data directory %q was not opened: %w", d.path, err)
 	}
 	return nil
 }

@@ -29,7 +29,11 @@ func (m *Monitor) UpgradeStatus(ctx context.Context) api.UpgradeStatus {
 func (m *Monitor) describeUpgrade(releases map[string]string) api.UpgradeStatus {
 	c := m.config
 	if n := c.Node(); n != nil {
-		return upgrade.ClusterStatus(n.View(), releases)
+		status := upgrade.ClusterStatus(n.View(), releases)
+		if n.IsOutdated() {
+			status.NextStep = "install a newer release on " + c.NodeName + ", because the other brokers require a later cluster version"
+		}
+		return status
 	}
 	return upgrade.StandaloneStatus(c.NodeName, c.Version, c.Catalog.SupportedVersions(), c.Catalog.Version())
 }
