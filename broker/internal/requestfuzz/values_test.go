@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"felix/broker/internal/shard"
+	"felix/core/compat"
 	"felix/wal/record"
 )
 
@@ -187,7 +188,7 @@ var validValues = map[string]any{
 	"SessionSecret": "", "HasHeartbeatMillis": false,
 
 	"namespace": namespace, "stream": streamName, "cache": cacheName, "group": groupName, "shard": 0, "offset": 0,
-	"core": 0, "policy": "delete",
+	"core": 0, "policy": "delete", "version": int(compat.First),
 	"start": "earliest", "retry_delays": "1s", "kind": "Stream", "action": "stream.publish",
 	"object": "stream:" + scratchTenant + "/*/*", "subject": "role:x", "role": "role:x", "user": "key:x",
 	"issuer": "https://idp.invalid", "time": "2020-01-01T00:00:00Z", "since": "2020-01-01T00:00:00Z",

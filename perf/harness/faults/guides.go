@@ -84,6 +84,7 @@ func runUpgradeGuide(sc *scenario.Run) {
 	}
 	const useFeature = "```console\nfx-1$ felix stream create next-version-stream"
 	runSection("Before you begin", current)
+	runSection("Upgrade a standalone broker", next) // These commands also work on a member.
 	runSection("Upgrade a cluster", next)
 	t.runCommands("the closed gate", useFeature+" # fails\n...felix cluster upgrade --finalize...")
 	runSection("Roll back", current)
