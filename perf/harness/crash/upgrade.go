@@ -34,14 +34,6 @@ const (
 	kafkaProbe  = "franz-go"
 )
 
-// knownMissesOfOldRelease returns the targets that the brokers of scenario.PinnedRevision cannot meet.
-func knownMissesOfOldRelease() map[string]string {
-	if scenario.PinnedRevision != "f1ac6cde" {
-		return nil
-	}
-	return map[string]string{kafkaProbe: "brokers of f1ac6cde neither forward Kafka batches nor accept them"}
-}
-
 func upgradeToNextVersion(sc *scenario.Run) {
 	measureUpgrade(sc, sc.Executable("felixd"), releases.Next(sc, "cmd/felixd"))
 }

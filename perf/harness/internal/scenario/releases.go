@@ -8,7 +8,7 @@ import (
 
 // PinnedRevision is the commit with which the working tree must share clusters, data directories and clients. After a
 // release, replace it with the commit of that release.
-const PinnedRevision = "f1ac6cde"
+const PinnedRevision = "7e4419652125" // 0.1.0-rc.1
 
 // Releases provides the programs that precede and follow the working tree in a test of upgrades. Its methods return
 // absolute paths. Unless the programs are prebuilt, each call builds a program, which can take minutes.
