@@ -83,7 +83,7 @@ const undocumentedOperation = `{
 // requiredFields lists the fields and parameters that a valid request has. All others are omitted
 // unless a choice selects an extreme for them.
 var requiredFields = strings.Fields(`tenant_id namespace stream cache group name payload subject object action
-	user role issuer audiences principal_id start all refresh_token series core`)
+	user role issuer audiences principal_id start all refresh_token series core version`)
 
 func (g *generator) restRequest(method, path string, o *operation) restRequest {
 	tenant := scratchTenant
