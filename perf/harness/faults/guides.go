@@ -43,7 +43,7 @@ func runSecurityGuide(sc *scenario.Run) { newTestbed(sc).runGuide("security.md")
 func runOperationsGuide(sc *scenario.Run) {
 	t := newTestbed(sc)
 	t.installCluster()
-	verify := t.startPublisher()
+	verify := t.startPublisher("")
 	t.runGuide("operations.md")
 	verify()
 }
@@ -71,7 +71,7 @@ func runUpgradeGuide(sc *scenario.Run) {
 	sc.Must(err)
 	t := newTestbed(sc)
 	t.installCluster()
-	verify := t.startPublisher()
+	verify := t.startPublisher("--server fx-1:5000,fx-2:5000,fx-3:5000 --ca /var/lib/felix/data/tls/cert.pem")
 	runSection := func(heading string, programs []string) {
 		for _, program := range programs { // The publisher must never find a partial program.
 			installed := filepath.Join(t.dir, "bin", filepath.Base(program))
@@ -237,8 +237,8 @@ func (t *testbed) installCluster() {
 }
 
 // startPublisher publishes to orders in the background. The returned function stops it, and checks
-// that no publish failed and that every record is stored.
-func (t *testbed) startPublisher() (verify func()) {
+// that no publish failed and that every record is stored. Without flags, it needs the broker of fx-1.
+func (t *testbed) startPublisher(flags string) (verify func()) {
 	m := t.machines["fx-1"]
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan struct{})
@@ -247,7 +247,7 @@ func (t *testbed) startPublisher() (verify func()) {
 		defer close(done)
 		for i := 0; ctx.Err() == nil; i++ {
 			record := fmt.Sprint("record-", i)
-			output, err := m.run("felix pub orders --key-file ann.key " + record + " --key " + record)
+			output, err := m.run("felix pub orders --key-file ann.key " + record + " --key " + record + " " + flags)
 			if err == nil {
 				acked = append(acked, record)
 			} else if ctx.Err() == nil {
