@@ -34,11 +34,13 @@ func (k Kind) hasOffsets() bool { return k == KindRecords }
 
 // Flags in a batch header and in its directory entry. The values are stored on disk.
 const (
-	flagHasProducer = 1 // the producer ID and sequence are present
-	flagBackfilled  = 2 // see Batch.backfilled
-	flagOpaque      = 4 // see Batch.IsOpaque; Batch.Skip is present
+	flagHasProducer   = 1  // the producer ID and sequence are present
+	flagBackfilled    = 2  // see Batch.backfilled
+	flagOpaque        = 4  // see Batch.IsOpaque; Batch.Skip is present
+	flagTransactional = 8  // see Batch.IsTransactional
+	flagMarker        = 16 // see Batch.IsMarker
 
-	knownBatchFlags = flagHasProducer | flagBackfilled | flagOpaque
+	knownBatchFlags = flagHasProducer | flagBackfilled | flagOpaque | flagTransactional | flagMarker
 )
 
 // checkBatchFormat returns an error that wraps record.ErrUnknownFormat unless this build knows a batch's kind and flags.
@@ -70,7 +72,10 @@ type Batch struct {
 	// IsOpaque means that Records is a body in the encoding that ExtEncoding names. The lane never examines or
 	// cuts such a body. The batch consists of the Count records that follow the body's first Skip records.
 	IsOpaque bool
-	Shard    uint64
+	// IsTransactional means that the batch belongs to the transaction that ExtTransaction names. IsMarker means in
+	// addition that it ends that transaction. The lane only stores both flags.
+	IsTransactional, IsMarker bool
+	Shard                     uint64
 	// Base is the offset of the first record. On append it must equal the shard's end. For a
 	// snapshot slot, it is SnapshotSlot.Offset.
 	Base  record.Offset
@@ -118,6 +123,8 @@ const (
 	// ExtIgnoreIDs indicates that the message IDs of the records are not used for deduplication. It has
 	// no value, and is needed only while the shard remembers other IDs.
 	ExtIgnoreIDs uint8 = 7
+	// ExtTransaction identifies the transaction of a batch that has IsTransactional. The broker defines its value.
+	ExtTransaction uint8 = 13
 )
 
 // The extension types of opaque batches. They describe the whole body, regardless of Batch.Skip and Batch.Count.
@@ -217,6 +224,12 @@ func (b *Batch) diskFlags() (f uint8) {
 	if b.IsOpaque {
 		f |= flagOpaque
 	}
+	if b.IsTransactional {
+		f |= flagTransactional
+	}
+	if b.IsMarker {
+		f |= flagMarker
+	}
 	return f
 }
 
@@ -276,6 +289,8 @@ func parseBatch(p []byte, b *Batch) error {
 			return errBadBatch
 		}
 	}
+	b.IsTransactional = f&flagTransactional != 0
+	b.IsMarker = f&flagMarker != 0
 	b.IsOpaque = f&flagOpaque != 0
 	if b.IsOpaque {
 		if len(p) < skipFieldSize {

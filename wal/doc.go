@@ -123,13 +123,14 @@
 //	  24 i64 end of the last complete pass in us  32 last epoch of the current pass, or 0
 //	  40 last checked segment  48 up to 58 suspect segments, followed by zeros (see segment.logOrder)
 //
-//	batch flags  1 has producer fields  2 backfilled  4 opaque  (8 and 16 are reserved for transactions)
+//	batch flags  1 has producer fields  2 backfilled  4 opaque  8 transactional  16 marker
 //	batch kinds  1 records  64 snapshot slot  128 set start  130 delete
 //	             131 release segment  132 checkpoint  133 footer
 //	             replicas only: 135 members  136 become replica  137 install snapshot
 //	extensions   1 publisher  2 trace  3 expiry (i64 ms)  4 key  5 attributes
 //	             6 empty batches  7 ignore IDs  8 timestamps (u8 flags, [i64 largest in ms])
 //	             9 encoding and codec  10 decoded bytes  11 offsets present (reserved)  12 digest
+//	             13 transaction
 //
 //	checkpoint   u32 shards, u32 segments, u32 slots, u32 bytes of replica state
 //	             shards x (id, start, end, last time); segments x epoch

@@ -64,7 +64,7 @@ func TestLaterFormatIsNeitherTornNorCorrupt(t *testing.T) {
 		"group flag":      inLastGroup(func(head, _ []byte) { head[108] |= 4 }),
 		"directory field": inLastGroup(func(head, _ []byte) { head[112+30] = 1 }),
 		"batch kind":      inLastGroup(func(_, batch []byte) { batch[0] = 2 }),
-		"batch flag":      inLastGroup(func(_, batch []byte) { batch[1] |= 16 }),
+		"batch flag":      inLastGroup(func(_, batch []byte) { batch[1] |= 64 }),
 		"segment flag": func(files map[string][]byte) {
 			files[firstSegmentName][10] |= 4
 			wal.SetChecksum(files[firstSegmentName][:64])
@@ -100,7 +100,7 @@ func TestLaterFormatWithAnotherSaltDoesNotStopRecovery(t *testing.T) {
 func TestLaterFormatInSealedSegmentIsNeitherSkippedNorDropped(t *testing.T) {
 	dir := newClosedLane(t, 40)
 	editLaneFiles(t, dir, func(files map[string][]byte) {
-		setFlag := func(_, batch []byte) { batch[1] |= 8 }
+		setFlag := func(_, batch []byte) { batch[1] |= 32 }
 		files[firstSegmentName+".index"] = wal.EditLastRecords(files[firstSegmentName], setFlag)
 	})
 	o := openOwner(t, dir, smallSegments)
