@@ -56,6 +56,7 @@ broker/rbac:           wal/record
 broker/health:         wal/record broker/rbac
 broker/api:            broker/rbac broker/health
 ~model:                wal/record wal fanout
+~txn:                  wal/record wal
 ~fair:
 ~quota:                core/pace netio/flow ~fair
 ~auth:                 core/intrusive netio/flow broker/rbac broker/api ~fair ~quota

@@ -11,8 +11,14 @@ type Version int
 // First is the version of felix 0.1.0-rc.1. No release has used a lower number. Data that names no version has this one.
 const First Version = 14
 
+// WithTransactions is the version that adds Transactions.
+const WithTransactions Version = 15
+
+// Transactions covers transactional batches, markers, the state of their coordinator, and the related peer messages.
+var Transactions = Feature{Name: "transactions", Since: WithTransactions}
+
 // Supported returns the versions of this build.
-func Supported() Range { return Range{Min: First, Max: First} }
+func Supported() Range { return Range{Min: First, Max: WithTransactions} }
 
 // A Range holds the versions that a build supports. It includes both limits.
 type Range struct{ Min, Max Version }

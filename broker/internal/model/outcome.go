@@ -106,6 +106,9 @@ const (
 	IDMemoryFull Outcome = 34
 	// StaleEpoch means that the shard has a batch from a later epoch of the producer. Nothing was appended.
 	StaleEpoch Outcome = 35
+	// NotInTransaction means that the shard has not joined the batch's transaction under its current leader, or that the
+	// transaction has ended. Nothing was appended.
+	NotInTransaction Outcome = 36
 )
 
 // NumOutcomes is the number of outcomes. Every lower value is valid.
@@ -118,7 +121,7 @@ var outcomeNames = [...]string{
 	"offset_out_of_range", "not_delivered", "stale_claim", "dead_letter_not_found", "too_many_groups",
 	"dead_letters_full", "not_leader", "no_leader", "leader_lost", "forbidden", "group_not_found",
 	"key_quota_reached", "group_quota_reached", "group_memory_full", "moved", "group_busy",
-	"id_memory_full", "stale_epoch",
+	"id_memory_full", "stale_epoch", "not_in_transaction",
 }
 
 // String returns the outcome's name for log lines.

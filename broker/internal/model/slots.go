@@ -26,6 +26,8 @@ const (
 	// little-endian u64. It is absent or empty if the shard has no IDs. The slot's offset is the value plus 1, which
 	// distinguishes it from the preceding empty value, whose offset is the shard's end.
 	SlotMessageIDs = 9
+	// SlotTransactions holds a snapshot of the open and the aborted transactions. Slot 11 holds its replay offset.
+	SlotTransactions = 10
 	// These slots describe the records that were compacted by key; see package history.
 	SlotHistoryStart, SlotHistoryDirectory, SlotHistoryEnd = 252, 253, 254
 	// SlotGrowthMarks locates the growths of the stream in the shard's log. Its offset is a version number.

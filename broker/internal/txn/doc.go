@@ -1,0 +1,50 @@
+// Package txn declares the types that all parts of a transaction share, and describes the protocol between these parts.
+// Kafka clients and the Go client use the same protocol. docs/guarantees.md states what users may rely on.
+//
+// # Parts
+//
+//	txncoord   the coordinator, which stores and decides transactions, and resolves those that it has forgotten
+//	txnindex   the open and the aborted transactions of one shard, derived from its log
+//	txnshard   the records of a shard as a participant
+//	coordinator, groups   the offsets of a Kafka group and the claims of a work queue as participants
+//	transact   the execution of a transaction of the Go client, which arrives in one request
+//
+// # Protocol
+//
+// The protocol is two-phase commit with presumed abort (Mohan, Lindsay and Obermarck, 1986).
+//
+//  1. The coordinator stores each Participant before that participant stores anything for the transaction.
+//  2. A participant syncs each write before it acknowledges it, whatever the stream's fsync mode. The acknowledgement is
+//     its vote: from then on it can apply either decision, and it never decides by itself.
+//  3. The coordinator stores the decision, and then answers the client.
+//  4. The coordinator sends a Marker to every participant until all have stored it. A new coordinator repeats this step.
+//  5. Only then may the coordinator forget the transaction, or begin the next one with the same Key.
+//
+// # Late and repeated messages
+//
+// Older Kafka clients use one epoch for many transactions, so an epoch cannot tell them apart. The coordinator therefore
+// numbers the transactions, and every write and marker carries that ID. A marker ends only the transaction that it names.
+// It always reports a stored decision, so even the marker of a deposed coordinator is harmless and needs no fencing.
+//
+// Before its first write, a participant joins the transaction as KIP-890 describes. It sets a guard for the producer in
+// memory, calls Coordinator.Enlist, and accepts writes only if the guard is still set. The transaction's marker and a change
+// of the leader remove the guard. A write that arrives after the marker thus has to join again, which the coordinator rejects.
+//
+// As a second defence, each broker asks Coordinator.Resolve about the transactions that its participants have kept open
+// for a while. By step 5, a transaction that the coordinator does not know has not committed with that participant.
+//
+// # Readers
+//
+// A marker takes one offset. The last stable offset of a shard is the first offset of its oldest transaction without a
+// committed marker, or else the high watermark. Native readers stop there. For them, markers and aborted records are
+// hidden offsets, which they pass like the offsets that compaction by key has removed. Kafka clients receive the markers
+// and a list of the aborted transactions, and filter the records themselves.
+//
+// Transactional batches and markers bypass the ring of their shard, so the ring never holds a hidden offset. Retention and
+// compaction stay below the last stable offset. Compaction drops hidden offsets and stores committed records as plain ones.
+//
+// # Backups
+//
+// A backup holds new decisions to commit, waits for the markers of the earlier ones, and then takes the snapshots of all
+// lanes. Each transaction is thus either complete in the backup or undecided. A restore aborts the undecided transactions.
+package txn
