@@ -98,9 +98,10 @@ broker/api:            broker/rbac broker/health
                        ~cluster
 ~datadir:              core/compat affinity/platform core/pace core wal/record wal replicate broker/health ~model ~meter
                        ~shard ~catalog ~history
+~tableset:             ~model ~fair ~shard ~catalog
 ~coordinator/classic:  wal/record
 ~coordinator/consumer: wal/record
-~coordinator:          core/pace wal/record netio/flow ~model ~fair ~quota ~cache ~shard ~inspect ~kv ~catalog
+~coordinator:          core/pace wal/record netio/flow ~model ~quota ~cache ~shard ~inspect ~kv ~catalog ~tableset
                        ~coordinator/classic ~coordinator/consumer
 ~service:              core/poison core/intrusive core/pace core wal/record wal netio/flow netio fanout
                        broker/rbac broker/health ~model ~quota ~auth ~queue ~route ~logread ~shard ~inspect ~kv

@@ -45,15 +45,14 @@ func sortSummaries(list []Summary) {
 
 // HasStorage reports whether this broker's catalog has the internal cache that stores the groups. The first request
 // for a Kafka group creates that cache, so there are no groups without it.
-func (c *Coordinator) HasStorage() bool { return c.knownStore() != nil }
+func (c *Coordinator) HasStorage() bool { return c.tables.Store() != nil }
 
 // Groups returns the loaded groups that this broker coordinates and for which matches returns true, sorted by key. If
 // matches is nil, it returns all groups. It is for monitoring: it waits neither for a load nor for a quorum, and
 // includes commits that are in flight.
 func (c *Coordinator) Groups(matches func(Key) bool) (list []Summary) {
-	for i := range c.slots {
-		t := c.slots[i].table.Load()
-		if t == nil || !t.lockIfValid() {
+	for t := range c.tables.Loaded() {
+		if !t.LockIfValid() {
 			continue
 		}
 		for key := range t.groups {
@@ -82,12 +81,12 @@ func (c *Coordinator) Groups(matches func(Key) bool) (list []Summary) {
 func (c *Coordinator) List(
 	ctx context.Context, tenant, namespace string, callerFor func(group string) Caller,
 ) (list []Summary, err error) {
-	store := c.knownStore()
+	store := c.tables.Store()
 	if store == nil {
 		return nil, nil
 	}
 	for _, s := range store.Shards() {
-		t, err := c.lockTable(ctx, tenant, s)
+		t, err := c.tables.Lock(ctx, tenant, s)
 		if err == ErrNotCoordinator {
 			continue
 		}

@@ -7,16 +7,14 @@ import (
 	"fmt"
 	"hash/crc32"
 	"log/slog"
-	"sync"
-	"sync/atomic"
 	"time"
 
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/fair"
 	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/tableset"
 )
 
 // The errors of requests, in addition to those of the rebalance protocols.
@@ -55,12 +53,8 @@ const (
 
 	// shardCount is part of the stored format, because it determines the shard of each group.
 	shardCount = 8
-	// refreshInterval is how often a broker checks which shards it serves. Requests do not wait for that check.
-	refreshInterval = 250 * time.Millisecond
 	// sweepInterval is how often expired offsets and the state of deleted streams are removed.
 	sweepInterval = 5 * time.Second
-	// loadWait is how long a request waits for a load before it fails with ErrLoading.
-	loadWait = 2 * time.Second
 	// writeRateWait is how long a request waits for its tenant's rate of group writes.
 	writeRateWait = 2 * time.Second
 	// writeWait is how long a request waits for the log. It corresponds to Kafka's offsets.commit.timeout.ms.
@@ -104,108 +98,26 @@ type Config struct {
 
 // A Coordinator serves the groups of the shards that this broker leads.
 type Coordinator struct {
-	config     Config
-	store      atomic.Pointer[shard.Stream] // nil until this broker knows the cache
-	storeFound chan struct{}                // closed when store is set
-	slots      [shardCount]slot
-}
-
-// A slot holds the table of one shard.
-type slot struct {
-	table atomic.Pointer[table] // nil unless loaded
-	// refreshRequests is unbuffered. Its receiver updates table after each receive, so a sender knows that an update
-	// has finished once its second send completes.
-	refreshRequests chan struct{}
-	// lockQueue lets one request of each tenant wait for the table's lock. A request then waits for at most two
-	// operations of each other tenant, however many connections that tenant has.
-	lockQueue *fair.Semaphore
+	config Config
+	tables *tableset.Set[*table]
 }
 
 // New returns a Coordinator. It serves no group until Run is called.
 func New(config Config) *Coordinator {
-	c := &Coordinator{config: config, storeFound: make(chan struct{})}
-	for i := range c.slots {
-		c.slots[i].refreshRequests = make(chan struct{})
-		c.slots[i].lockQueue = fair.NewSemaphore(fair.Limits{SlotsPerOwner: 1})
-	}
+	c := &Coordinator{config: config}
+	c.tables = tableset.New(tableset.Config[*table]{
+		Catalog: config.Catalog, Store: storeConfig, Load: c.load,
+		ErrNotServed: ErrNotCoordinator, ErrLoading: ErrLoading,
+		OnLoadFailed: func(shard int, err error) {
+			config.Log.Warn("cannot load Kafka consumer groups; retrying", "shard", shard, "error", err)
+		},
+	})
 	return c
 }
 
 // Run loads the groups of each shard that this broker starts to serve, and drops them when it stops. It returns
 // when ctx ends.
-func (c *Coordinator) Run(ctx context.Context) {
-	ticker := time.NewTicker(time.Second)
-	for c.knownStore() == nil && ctx.Err() == nil {
-		select {
-		case <-ticker.C:
-		case <-c.storeFound:
-		case <-ctx.Done():
-		}
-	}
-	ticker.Stop()
-	var wg sync.WaitGroup
-	for i := range c.slots {
-		wg.Go(func() { c.maintain(ctx, i) })
-	}
-	wg.Wait()
-}
-
-// knownStore returns the cache, or nil if this broker's catalog does not have it.
-func (c *Coordinator) knownStore() *shard.Stream {
-	if c.store.Load() == nil {
-		found := c.config.Catalog.InternalStream(storeConfig.Name)
-		if found != nil && c.store.CompareAndSwap(nil, found) {
-			close(c.storeFound)
-		}
-	}
-	return c.store.Load()
-}
-
-// maintain keeps the table of one shard up to date until ctx ends.
-func (c *Coordinator) maintain(ctx context.Context, index int) {
-	slot := &c.slots[index]
-	ticker := time.NewTicker(refreshInterval)
-	defer ticker.Stop()
-	lastWarning := ""
-	for ctx.Err() == nil {
-		if err := c.refresh(ctx, index); err != nil && err.Error() != lastWarning {
-			lastWarning = err.Error()
-			c.config.Log.Warn("cannot load Kafka consumer groups; retrying", "shard", index, "error", err)
-		}
-		select {
-		case <-ticker.C:
-		case <-slot.refreshRequests:
-		case <-ctx.Done():
-		}
-	}
-	if t := slot.table.Swap(nil); t != nil {
-		t.close()
-	}
-}
-
-// refresh drops a table that is no longer valid, and loads the shard if this broker serves it.
-func (c *Coordinator) refresh(ctx context.Context, index int) error {
-	slot := &c.slots[index]
-	if t := slot.table.Load(); t != nil {
-		if t.store.IsValid() {
-			t.sweepIfDue()
-			return nil
-		}
-		slot.table.Store(nil)
-		t.close()
-	}
-	s := c.store.Load().Shards()[index]
-	if !s.ServedLocally() {
-		return nil
-	}
-	t, err := c.load(ctx, s)
-	if err == nil {
-		slot.table.Store(t)
-	} else if ctx.Err() == nil && s.ServedLocally() {
-		return err
-	}
-	return nil
-}
+func (c *Coordinator) Run(ctx context.Context) { c.tables.Run(ctx) }
 
 // A Key identifies a group. Name may contain any bytes.
 type Key struct{ Tenant, Namespace, Name string }
@@ -227,15 +139,14 @@ type Caller struct {
 // Locate returns the shard whose leader coordinates the group. If the cache does not exist yet, Locate creates it and
 // blocks until that is done. The error wraps ErrUnavailable.
 func (c *Coordinator) Locate(ctx context.Context, key Key) (*shard.Shard, error) {
-	if c.knownStore() == nil {
-		if _, err := c.config.Catalog.EnsureInternalStream(ctx, storeConfig); err != nil {
-			return nil, fmt.Errorf("%w: create the storage of groups: %v", ErrUnavailable, err)
-		}
+	store, err := c.tables.EnsureStore(ctx)
+	if err != nil {
+		return nil, fmt.Errorf("%w: create the storage of groups: %v", ErrUnavailable, err)
 	}
-	return c.knownStore().Shards()[key.shardIndex()], nil
+	return store.Shards()[key.shardIndex()], nil
 }
 
-// lockTableOf is like lockTable for the shard of a group.
+// lockTableOf returns the table of a group with its lock held; see tableset.Set.Lock.
 func (c *Coordinator) lockTableOf(ctx context.Context, key Key) (*table, error) {
 	if len(key.Name) > MaxNameBytes {
 		return nil, ErrInvalidName
@@ -244,42 +155,7 @@ func (c *Coordinator) lockTableOf(ctx context.Context, key Key) (*table, error) 
 	if err != nil {
 		return nil, err
 	}
-	return c.lockTable(ctx, key.Tenant, s)
-}
-
-// lockTable returns the valid table of a shard with its lock held. It waits up to loadWait for a load. The error
-// is ErrNotCoordinator or ErrLoading.
-func (c *Coordinator) lockTable(ctx context.Context, tenant string, s *shard.Shard) (*table, error) {
-	slot := &c.slots[s.Index()]
-	var timeout <-chan time.Time
-	for requests := 0; ; requests++ {
-		if t := slot.table.Load(); t != nil {
-			release, err := slot.lockQueue.Acquire(ctx, fair.Owner{Name: tenant})
-			if err != nil {
-				return nil, ErrNotCoordinator
-			}
-			isLocked := t.lockIfValid()
-			release()
-			if isLocked {
-				return t, nil
-			}
-		}
-		switch {
-		case !s.Current().ServedLocally():
-			return nil, ErrNotCoordinator
-		case requests == 2: // a whole refresh has run since the first request
-			return nil, ErrLoading
-		case requests == 0:
-			timeout = time.After(loadWait)
-		}
-		select {
-		case slot.refreshRequests <- struct{}{}:
-		case <-timeout:
-			return nil, ErrLoading
-		case <-ctx.Done():
-			return nil, ErrNotCoordinator
-		}
-	}
+	return c.tables.Lock(ctx, key.Tenant, s)
 }
 
 // awaitWrite waits for w, which may be nil, and converts its outcome to an error.

@@ -20,7 +20,7 @@
 //	lock, authorize, validate, change the memory, submit the write, unlock, wait for the commit, respond
 //
 // Only one request of each tenant waits for a lock at a time, so tenants take turns.
-// One goroutine per shard loads and drops the table, and removes obsolete state. Each group has a timer.
+// Package tableset loads and drops the tables, and has them remove obsolete state. Each group has a timer.
 //
 // # Invariants
 //

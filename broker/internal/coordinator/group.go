@@ -270,7 +270,7 @@ func (g *group) armTimer() {
 // onTimer locks the table and expires the members that have timed out.
 func (g *group) onTimer() {
 	t := g.table
-	if !t.lockIfValid() {
+	if !t.LockIfValid() {
 		return
 	}
 	defer t.mu.Unlock()

@@ -88,7 +88,7 @@ func (c *Coordinator) load(ctx context.Context, s *shard.Shard) (*table, error) 
 	})
 	err = errors.Join(err, entryErr)
 	if err != nil {
-		t.close()
+		t.Close()
 		return nil, err
 	}
 	l.finish()

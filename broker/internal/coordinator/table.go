@@ -41,8 +41,8 @@ type table struct {
 	nextSweep time.Duration
 }
 
-// lockIfValid locks the table, unless it is closed or its writer is no longer valid.
-func (t *table) lockIfValid() bool {
+// LockIfValid locks the table, unless it is closed or its writer is no longer valid.
+func (t *table) LockIfValid() bool {
 	t.mu.Lock()
 	if t.groups != nil && t.store.IsValid() {
 		return true
@@ -51,8 +51,14 @@ func (t *table) lockIfValid() bool {
 	return false
 }
 
-// close releases the groups and wakes the requests that wait for a rebalance. It locks the table.
-func (t *table) close() {
+// Maintain implements tableset.Table.
+func (t *table) Maintain() bool {
+	t.sweepIfDue()
+	return t.store.IsValid()
+}
+
+// Close releases the groups and wakes the requests that wait for a rebalance. It locks the table.
+func (t *table) Close() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, g := range t.groups {
@@ -319,7 +325,7 @@ func (t *table) cutoffMillis(nowMillis int64, maxAge time.Duration) int64 {
 // sweepIfDue removes expired offsets, idle groups, and the state of deleted streams and namespaces. It locks the
 // table.
 func (t *table) sweepIfDue() {
-	if !t.lockIfValid() {
+	if !t.LockIfValid() {
 		return
 	}
 	defer t.mu.Unlock()
