@@ -19,6 +19,7 @@
 //
 //	tenant:T  namespace:T/N  stream:T/N/S  group:T/N/S/G
 //	cache:T/N/C  cache:T/N/C/KEY  cache:T/N/C/PREFIX*
+//	transaction:T/N/ID  transaction:T/N/PREFIX*
 //	node:ID  cluster:*
 //
 // The wildcard * replaces a whole name, and only further wildcards may follow it: stream:T/N/*,
@@ -41,6 +42,7 @@
 //	    cache.manage
 //	      cache.read
 //	      cache.write
+//	    transaction.write  use of a transactional ID, which fences its previous user
 //	node.manage
 //	  node.view
 //	cluster.manage         implies every action on every object

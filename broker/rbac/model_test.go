@@ -10,7 +10,7 @@ import (
 
 // includes maps an action to the other actions that it directly implies.
 var includes = map[string]string{
-	"tenant.manage": "ns.manage", "ns.manage": "ns.view stream.manage cache.manage",
+	"tenant.manage": "ns.manage", "ns.manage": "ns.view stream.manage cache.manage transaction.write",
 	"stream.manage": "stream.publish stream.subscribe group.manage", "stream.subscribe": "group.consume",
 	"cache.manage": "cache.read cache.write", "node.manage": "node.view",
 }
@@ -23,6 +23,7 @@ var actionObjectKinds = map[string]string{
 	"group.manage": "group", "cache.read": "key", "cache.write": "key", "cache.manage": "cache", "ns.view": "namespace",
 	"ns.manage": "namespace", "tenant.manage": "tenant cluster", "node.view": "node cluster", "node.manage": "node cluster",
 	"rbac.view": rbacObjectKinds, "rbac.policy.manage": rbacObjectKinds, "rbac.assignment.manage": rbacObjectKinds, "cluster.manage": "cluster",
+	"transaction.write": "transaction",
 }
 
 // A request is a single action on a single object.
@@ -37,6 +38,8 @@ func (r request) object() Object {
 		return ClusterObject
 	case "node":
 		return NodeObject(r.names[0])
+	case "transaction":
+		return TransactionObject(r.names[0], r.names[1], r.names[2])
 	case "key":
 		return ObjectAt(r.names[:3]...).CacheKey(r.names[3])
 	}
@@ -61,7 +64,7 @@ func allows(p Permission, r request) bool {
 	if kind == "cluster" {
 		return true
 	}
-	for i, name := range strings.SplitN(path, "/", 4) {
+	for i, name := range splitPath(kind, path) {
 		prefix, open := strings.CutSuffix(name, "*")
 		switch {
 		case i == len(r.names):
@@ -76,15 +79,23 @@ func allows(p Permission, r request) bool {
 	return true
 }
 
+// splitPath returns the names in the path of an object. The last name may contain slashes.
+func splitPath(kind, path string) []string {
+	if kind == "transaction" {
+		return strings.SplitN(path, "/", 3)
+	}
+	return strings.SplitN(path, "/", 4)
+}
+
 // possibleRequests returns every request on objects whose names occur in texts or are "other".
 func possibleRequests(texts ...Permission) (all []request) {
 	names, keys := []string{"other"}, []string{"other"}
 	for _, text := range texts {
 		_, object, _ := strings.Cut(string(text), ":")
-		_, path, _ := strings.Cut(object, ":")
-		for i, name := range strings.SplitN(path, "/", 4) {
+		kind, path, _ := strings.Cut(object, ":")
+		for i, name := range splitPath(kind, path) {
 			name = strings.TrimSuffix(name, "*")
-			if i == 3 {
+			if i == 3 || i == 2 && kind == "transaction" {
 				keys = append(keys, name, name+"x")
 			}
 			if ObjectAt(name) != rootObject {
@@ -97,12 +108,13 @@ func possibleRequests(texts ...Permission) (all []request) {
 	names, keys = slices.Compact(names), slices.Compact(keys)
 	for action, kinds := range actionObjectKinds {
 		for _, kind := range strings.Fields(kinds) {
-			depth := map[string]int{"cluster": 0, "node": 1, "tenant": 1, "namespace": 2, "stream": 3, "cache": 3, "group": 4, "key": 3}
+			depth := map[string]int{"cluster": 0, "node": 1, "tenant": 1, "namespace": 2, "stream": 3, "cache": 3, "group": 4, "key": 3,
+				"transaction": 2}
 			paths := [][]string{nil}
 			for range depth[kind] {
 				paths = extendPaths(paths, names)
 			}
-			if kind == "key" {
+			if kind == "key" || kind == "transaction" {
 				paths = extendPaths(paths, keys)
 			}
 			for _, path := range paths {
@@ -130,6 +142,7 @@ func actionBit(action string) Action { return actionsByName[action].action }
 func samplePermissions() (all []Permission) {
 	for action, a := range actionsByName {
 		for _, object := range strings.Fields("cluster:* node:a tenant:t namespace:t/a namespace:t/* stream:t/a/a stream:t/a/b " +
+			"transaction:t/a/a transaction:t/a/a* transaction:t/a/a/b transaction:t/a/* " +
 			"stream:t/a/* stream:t/*/* cache:t/a/a cache:t/a/* cache:t/a/a/a cache:t/a/a/a* cache:t/a/a/ab* group:t/a/a/a group:t/a/a/* group:t/*/*/*") {
 			p := Permission(fmt.Sprintf("%s:%s", action, object))
 			if _, err := p.parse(); err == nil && a.on != "" {

@@ -22,8 +22,8 @@ var (
 // actions. Only their names are stored or sent, never the bits.
 type Action uint32
 
-// All actions. Their names follow the published API, except for ns.view and cluster.manage, which
-// felix adds.
+// All actions. Their names follow the published API, except for ns.view, transaction.write and
+// cluster.manage, which felix adds.
 const (
 	StreamPublish Action = 1 << iota
 	StreamSubscribe
@@ -33,6 +33,7 @@ const (
 	CacheRead
 	CacheWrite
 	CacheManage
+	TransactionWrite
 	NamespaceView
 	NamespaceManage
 	TenantManage
@@ -48,7 +49,11 @@ const (
 	AllStreamActions = StreamPublish | StreamSubscribe | StreamManage | GroupConsume | GroupManage
 	AllCacheActions  = CacheRead | CacheWrite | CacheManage
 
-	namespaceContentActions = AllStreamActions | AllCacheActions | NamespaceView
+	// ViewTransactionActions holds the actions that allow a caller to list and describe a transactional
+	// ID. Any one of them suffices.
+	ViewTransactionActions = TransactionWrite | NamespaceView
+
+	namespaceContentActions = AllStreamActions | AllCacheActions | TransactionWrite | NamespaceView
 	allActions              = ClusterManage<<1 - 1
 )
 
@@ -66,6 +71,7 @@ var actionsByName = map[string]struct {
 	"cache.read":             {CacheRead, CacheRead, "key cache namespace tenant"},
 	"cache.write":            {CacheWrite, CacheWrite, "key cache namespace tenant"},
 	"cache.manage":           {CacheManage, AllCacheActions, "cache namespace tenant"},
+	"transaction.write":      {TransactionWrite, TransactionWrite, "transaction namespace tenant"},
 	"ns.view":                {NamespaceView, NamespaceView, "namespace tenant"},
 	"ns.manage":              {NamespaceManage, NamespaceManage | namespaceContentActions, "namespace tenant"},
 	"tenant.manage":          {TenantManage, TenantManage | NamespaceManage | namespaceContentActions, "tenant cluster"},
@@ -101,8 +107,12 @@ const (
 	// rootObject contains every object. Only cluster.manage is granted on it.
 	rootObject Object = ""
 
-	// cacheKeyTerminator ends a complete cache key, so that a key does not contain longer keys.
-	cacheKeyTerminator = "\xff"
+	// keyTerminator ends a complete cache key or transactional ID, so that it does not contain longer ones.
+	keyTerminator = "\xff"
+
+	// transactionPrefix precedes a transactional ID in a path. No stream or cache has a colon in its
+	// name, so their objects do not contain an ID such as "orders/1".
+	transactionPrefix = "transaction:"
 )
 
 // String formats the object for error messages.
@@ -113,7 +123,7 @@ func (o Object) String() string {
 	case ClusterObject:
 		return "cluster:*"
 	}
-	return strings.TrimSuffix(strings.TrimSuffix(string(o), cacheKeyTerminator), "/")
+	return strings.TrimSuffix(strings.TrimSuffix(string(o), keyTerminator), "/")
 }
 
 // ObjectAt returns the object with the given path: a tenant, optionally followed by a namespace, a
@@ -139,11 +149,21 @@ func ObjectAt[S ~string | ~[]byte](names ...S) Object {
 func NodeObject(id string) Object { return ClusterObject + ObjectAt(id) }
 
 // CacheKey returns the object for an entry of the cache o. Keys are UTF-8, so they cannot contain
-// cacheKeyTerminator.
-func (o Object) CacheKey(key string) Object { return o + Object(key) + cacheKeyTerminator }
+// keyTerminator.
+func (o Object) CacheKey(key string) Object { return o + Object(key) + keyTerminator }
 
 // CacheKeyPrefix returns the object for all entries of the cache o whose keys begin with prefix.
 func (o Object) CacheKeyPrefix(prefix string) Object { return o + Object(prefix) }
+
+// TransactionObject returns the object for a transactional ID, which may be any UTF-8 text. If an
+// argument is invalid, it returns an object that only cluster.manage can access.
+func TransactionObject(tenant, namespace, id string) Object {
+	parent := ObjectAt(tenant, namespace)
+	if parent == rootObject || strings.Contains(id, keyTerminator) {
+		return rootObject
+	}
+	return parent + transactionPrefix + Object(id) + keyTerminator
+}
 
 // contains reports whether the given object is equal to o or lies below o in the object hierarchy.
 func (o Object) contains(other Object) bool { return strings.HasPrefix(string(other), string(o)) }
@@ -152,7 +172,7 @@ func (o Object) contains(other Object) bool { return strings.HasPrefix(string(ot
 var objectPathParts = map[string][]string{
 	"tenant": {"tenant"}, "namespace": {"tenant", "namespace"}, "stream": {"tenant", "namespace", "stream"},
 	"group": {"tenant", "namespace", "stream", "group"}, "cache": {"tenant", "namespace", "cache", "key"},
-	"node": {"node"},
+	"transaction": {"tenant", "namespace", "transaction"}, "node": {"node"},
 }
 
 // parseObject parses an object in rule syntax, such as stream:T/N/*. For a cache entry or key
@@ -168,13 +188,15 @@ func parseObject(text string) (at Object, kind string, err error) {
 	parts := objectPathParts[kind]
 	names := 0
 	fixed := len(path) // length of the path before the first wildcard
+	isText := false    // the last name is a cache key or a transactional ID
 	for rest, more := path, true; more; names++ {
 		from, name := len(path)-len(rest), rest
 		switch {
 		case names == len(parts):
 			return bad(objectSyntaxHint)
-		case parts[names] == "key":
-			kind, more = "key", false
+		case parts[names] == "key", parts[names] == "transaction":
+			kind = parts[names]
+			isText, more = true, false
 		default:
 			name, rest, more = strings.Cut(rest, "/")
 		}
@@ -183,12 +205,15 @@ func parseObject(text string) (at Object, kind string, err error) {
 			fixed = min(fixed, from)
 		case fixed < len(path):
 			return bad("%q follows a *; only another * may", name)
-		case kind != "key":
+		case !isText:
 			if err := record.CheckName(parts[names], name); err != nil {
 				return bad("%v", err)
 			}
-		case name == "" || strings.Contains(name[:len(name)-1], "*") || strings.Contains(name, cacheKeyTerminator):
-			return bad("a key must not be empty and may contain * only as its last character")
+		case name == "" || strings.Contains(name[:len(name)-1], "*") || strings.Contains(name, keyTerminator):
+			return bad("a %s must not be empty and may contain * only as its last character", kind)
+		case kind == "transaction":
+			path = path[:from] + transactionPrefix + name
+			fixed = len(path)
 		}
 	}
 	open, prefix := strings.CutSuffix(path, "*")
@@ -197,10 +222,10 @@ func parseObject(text string) (at Object, kind string, err error) {
 		return bad(objectSyntaxHint)
 	case fixed < len(path):
 		at = Object(path[:fixed])
-	case kind == "key" && prefix:
+	case isText && prefix:
 		at = Object(open)
-	case kind == "key":
-		at = Object(path) + cacheKeyTerminator
+	case isText:
+		at = Object(path) + keyTerminator
 	default:
 		at = Object(path) + "/"
 	}
@@ -211,7 +236,7 @@ func parseObject(text string) (at Object, kind string, err error) {
 }
 
 const objectSyntaxHint = "use tenant:T, namespace:T/N, stream:T/N/S, group:T/N/S/G, cache:T/N/C, cache:T/N/C/KEY, " +
-	"node:ID or cluster:*"
+	"transaction:T/N/ID, node:ID or cluster:*"
 
 // A Permission is an action on an object, written action:object.
 type Permission string

@@ -214,6 +214,9 @@ func (n Requirement) ResolveObject(pathValue func(string) string) Object {
 	if n.ObjectKind == "node" {
 		return NodeObject(names[0])
 	}
+	if n.ObjectKind == "transaction" {
+		return TransactionObject(names[0], names[1], names[2])
+	}
 	if n.ObjectKind == "group" {
 		return GroupObject(names[0], names[1], names[2], names[3])
 	}
@@ -257,6 +260,9 @@ func (n Requirement) FormatActionAndObject(target Object) (action, object string
 	object = target.String()
 	if names := strings.SplitN(object, "/", 4); n.ObjectKind == "cache" && len(names) == 4 {
 		object = strings.Join(names[:3], "/")
+	}
+	if n.ObjectKind == "transaction" {
+		object = strings.Replace(object, transactionPrefix, "", 1)
 	}
 	if n.ObjectKind == "group" && strings.Count(object, "/") == 2 { // a Kafka group; see GroupObject
 		object = "stream:" + object

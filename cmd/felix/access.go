@@ -50,16 +50,17 @@ func parseSubject(arg string) string {
 }
 
 // permissionScopeFlags holds the flags that restrict a permission to a single object.
-type permissionScopeFlags struct{ stream, cache, object string }
+type permissionScopeFlags struct{ stream, cache, transaction, object string }
 
 func (o *permissionScopeFlags) addFlags(cmd *cobra.Command) {
 	cmd.Flags().StringVar(&o.stream, "stream", "", "restrict the permission to this stream")
 	cmd.Flags().StringVar(&o.cache, "cache", "", "restrict the permission to this cache, or to CACHE/KEY or CACHE/PREFIX*")
+	cmd.Flags().StringVar(&o.transaction, "transaction", "", "restrict the permission to this transactional ID, or to PREFIX*")
 	cmd.Flags().StringVar(&o.object, "object", "", "restrict the permission to this object, such as namespace:TENANT/NAME")
-	cmd.MarkFlagsMutuallyExclusive("stream", "cache", "object")
+	cmd.MarkFlagsMutuallyExclusive("stream", "cache", "transaction", "object")
 }
 
-// rbacObjectName returns the RBAC object name of a stream, cache or group in the current namespace.
+// rbacObjectName returns the RBAC object name of an object in the current namespace.
 func (a *app) rbacObjectName(kind, name string) string {
 	return kind + ":" + a.tenant + "/" + a.namespace + "/" + name
 }
@@ -81,6 +82,8 @@ func (a *app) resolveGrants(cmd *cobra.Command, subject, permission string, o *p
 		object = a.rbacObjectName("stream", o.stream)
 	case o.cache != "":
 		object = a.rbacObjectName("cache", o.cache)
+	case o.transaction != "":
+		object = a.rbacObjectName("transaction", o.transaction)
 	case object == "" && cmd.Flags().Changed("namespace"):
 		object = "namespace:" + a.tenant + "/" + a.namespace
 	}
@@ -155,6 +158,7 @@ func (a *app) grantOrRevokeCommand(name, short, method, successFormat string) *c
 	})
 	cmd.Example = strings.ReplaceAll("  felix access % shop publisher --stream orders\n"+
 		"  felix access % 'group:https://id.example.org#payments' developer --namespace payments\n"+
+		"  felix access % shop transaction.write --transaction 'shop-*'\n"+
 		"  felix access % web cache.write --cache 'sessions/eu-*'", "%", name)
 	on.addFlags(cmd)
 	return cmd
@@ -204,12 +208,17 @@ var actionAliases = map[string]string{
 	"read": "cache.read", "write": "cache.write",
 }
 
+// transactionObjectPattern tells an object from a transactional ID, which may also contain a colon.
+var transactionObjectPattern = regexp.MustCompile(`^(transaction|namespace|tenant):`)
+
 func (a *app) accessWhyCommand() *cobra.Command {
 	var groups []string
 	cmd := simpleCommand("why SUBJECT ACTION NAME", "Explain why an action is allowed or denied", 3,
 		func(cmd *cobra.Command, args []string) error {
 			who, action, object := parseSubject(args[0]), cmp.Or(actionAliases[args[1]], args[1]), args[2]
 			switch kind, _, _ := strings.Cut(action, "."); {
+			case kind == "transaction" && !transactionObjectPattern.MatchString(object):
+				object = a.rbacObjectName(kind, object)
 			case strings.Contains(strings.Split(object, "/")[0], ":"):
 			case kind == "cache" || kind == "group" && strings.Contains(object, "/"):
 				object = a.rbacObjectName(kind, object)

@@ -82,7 +82,7 @@ func (a *app) keyCreateCommand() *cobra.Command {
 				all = append(all, more...)
 			}
 			if len(roles) == 0 && on != (permissionScopeFlags{}) {
-				return usageError(cmd, "--stream, --cache and --object require --role")
+				return usageError(cmd, "--stream, --cache, --transaction and --object require --role")
 			}
 			if err := a.checkCallerNotLockedOut(cmd); err != nil {
 				return err

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"time"
 
+	"felix/broker/rbac"
 	"felix/core/compat"
 	"felix/replicate/placement"
 )
@@ -25,7 +26,18 @@ type gate struct {
 }
 
 // ThisBuild describes this program. It needs a gate for every op, key and value that was added after compat.First.
-func ThisBuild() Build { return Build{Versions: compat.Supported()} }
+func ThisBuild() Build {
+	return Build{Versions: compat.Supported(), gates: []gate{
+		{feature: compat.Transactions, isUsedBy: (*entry).grantsTransactions},
+	}}
+}
+
+// grantsTransactions reports whether e changes a rule with the action transaction.write. An older broker would ignore
+// such a rule when it checks that a caller holds all permissions of a role or key that the caller passes on.
+func (e *entry) grantsTransactions() bool {
+	change := e.AccessChange
+	return change != nil && change.Rule != nil && change.Rule.Action == rbac.TransactionWrite.String()
+}
 
 // TestFeaturePrefix begins the names of the streams that only the newest version of NextBuild allows.
 const TestFeaturePrefix = "next-version-"
