@@ -67,6 +67,12 @@
 // slab, which has up to 1,024 entries, instead of by the free slots of the queue. The subscription neither reads on
 // nor becomes live while its queue exceeds QueueFrames.
 //
+// # Transactions
+//
+// Frames report hidden offsets like removed ones (hidden.go). The end of a transaction can release any number of
+// records at once, which says nothing about a subscriber's speed. Subscriptions therefore read them from the Archive,
+// whatever their policy, and become live again only when half of their queue is free.
+//
 // # Invariants
 //
 //  1. A sealed frame is immutable. A slab is reused only after the ring and all holders of its frames

@@ -57,8 +57,9 @@ func (t *Topic) shedQueue(l *core.Loop, s *Subscription) {
 		}
 		// Gaps between the removed frames are counted as dropped when s reaches them again.
 		gaps := uint64(s.loadNextOffset()-first) - records - removedOffsets
-		s.removedOffsets -= removedOffsets
-		s.droppedRecords.Add(-gaps)
+		dropped := min(gaps, s.droppedRecords.Load()) // hidden offsets in the gaps were counted as removed
+		s.removedOffsets -= removedOffsets + gaps - dropped
+		s.droppedRecords.Add(-dropped)
 		s.nextOffset.Store(uint64(first))
 		s.state.Store(uint32(CatchingUp))
 	} else {

@@ -119,6 +119,7 @@ type Subscription struct {
 	started                    bool
 	blocksAppends              bool // the subscription is blocking appends; implies that it is not Live
 	wasLive                    bool // it was live before and then lagged
+	drainsBeforeLive           bool // it reads a transaction, and becomes live only with a half-empty queue
 	// MaxBlock has expired; s does not block again until it catches up
 	blockTimedOut       bool
 	blockTimer          core.Timer

@@ -157,10 +157,10 @@ func (t *Topic) Subscribe(l *core.Loop, s *Subscription, start record.Start) (fr
 		from = first
 	case record.StartOffset:
 		from = start.Offset
-		if from < first {
+		if t.hasLostRecords(from, first) {
 			return 0, 0, &CursorError{Reason: record.CursorTooOld, Requested: from, Available: first}
 		}
-		if from > tail {
+		if t.isInFuture(from, tail) {
 			return 0, 0, &CursorError{Reason: record.CursorInFuture, Requested: from, Available: tail}
 		}
 	default:
@@ -206,8 +206,8 @@ func (t *Topic) refill(l *core.Loop, s *Subscription) {
 	}
 	for {
 		start, end := t.log.Bounds()
-		if s.loadNextOffset() < start {
-			t.coreState.Counters.EventsDropped.Add(s.skipTo(start))
+		if t.hasLostRecords(s.loadNextOffset(), start) {
+			t.dropUpTo(s, start)
 		}
 		// A read of the history may have overfilled the queue, which the policy must not treat as lag.
 		if s.queue.depth() > s.QueueFrames && !s.pauseRefill(1) {
@@ -216,7 +216,7 @@ func (t *Topic) refill(l *core.Loop, s *Subscription) {
 		if s.loadNextOffset() >= end {
 			if s.EndOnTrailingGap && s.hasTrailingGap(start) {
 				t.endSubscription(l, s, Lagged)
-			} else {
+			} else if !s.drainsBeforeLive || s.pauseRefill(1) {
 				t.switchToLive(l, s)
 			}
 			break
@@ -299,12 +299,12 @@ func (t *Topic) onArchiveRead(l *core.Loop, s *Subscription, frames []*Frame, er
 	}
 	t.coreState.Counters.FramesEncoded.Add(uint64(len(frames)))
 	if len(frames) > 0 && frames[0].Start() > s.loadNextOffset() {
-		t.coreState.Counters.EventsDropped.Add(s.skipTo(frames[0].Start()))
+		t.dropUpTo(s, frames[0].Start())
 	}
 	size := t.pushFrames(s, frames)
 	if cursorErr := (*CursorError)(nil); errors.As(err, &cursorErr) {
 		if cursorErr.Available > s.loadNextOffset() {
-			t.coreState.Counters.EventsDropped.Add(s.skipTo(cursorErr.Available))
+			t.dropUpTo(s, cursorErr.Available)
 		}
 		err = nil
 	}
@@ -394,6 +394,7 @@ func (t *Topic) push(s *Subscription, f *Frame) {
 func (t *Topic) switchToLive(l *core.Loop, s *Subscription) {
 	s.state.Store(uint32(Live))
 	s.wasLive, s.blockTimedOut = false, false
+	s.drainsBeforeLive = false
 	s.wantsRefill.Store(false)
 	t.notLiveCount--
 	t.stopBlocking(l, s)
@@ -423,6 +424,7 @@ func (t *Topic) OfferArchived(l *core.Loop) {
 	for _, s := range t.subs {
 		if s.isLive() {
 			s.state.Store(uint32(CatchingUp))
+			s.drainsBeforeLive = t.countHidden(s.loadNextOffset(), math.MaxUint64) > 0
 			t.notLiveCount++
 			t.refill(l, s)
 		}
@@ -581,7 +583,7 @@ func (t *Topic) onBlockTimeout(l *core.Loop, s *Subscription) {
 		t.coreState.wakeups.wake()
 	case s.wasLive:
 		if s.loadNextOffset() < end {
-			t.coreState.Counters.EventsDropped.Add(s.skipTo(end))
+			t.dropUpTo(s, end)
 		}
 		t.switchToLive(l, s)
 	default:
