@@ -21,6 +21,9 @@
 // Native records may lack timestamps, or all attributes. A body marks that in bits 13 and 14 of its attributes, so
 // Expand restores the records exactly. AppendForFetch clears these bits.
 //
+// ParseHeader reports the transactional and the control attribute, and Validate clears both in a body. Only
+// SetTransaction sets them again, so no client can forge them for a consumer.
+//
 // # Rules
 //
 // The functions may be called from any goroutine. They start no goroutines and do not block.

@@ -24,8 +24,8 @@ func EncodedBytesBound(recordBytes, records int) int {
 // maxBatchOffsets limits the offsets that a batch spans. Clients compute that number in 32 bits.
 const maxBatchOffsets = math.MaxInt32
 
-// An Encoder builds an uncompressed batch of records with ascending offsets. The batch has no producer ID,
-// and SetTimestampType and SkipTo may split it. Call Begin, Add for each record, and Finish. The
+// An Encoder builds an uncompressed batch of records with ascending offsets. SetTransaction,
+// SetTimestampType and SkipTo may split it. Call Begin, Add for each record, and Finish. The
 // Encoder can then be used again.
 type Encoder struct {
 	buffer     []byte
@@ -39,6 +39,8 @@ type Encoder struct {
 
 	finishedBytes                    int           // size of the batches before start that have been split off since Begin
 	timestampType, nextTimestampType timestampType // of the batch at start, and of the next record
+	transaction, nextTransaction     Transaction   // likewise
+	changesTransaction               bool
 }
 
 // Begin starts a batch at the end of dst. baseOffset is the offset of its first record. A leaderEpoch of -1 means none.
@@ -69,17 +71,19 @@ func (e *Encoder) ExtendTo(end int64) {
 
 // needsSplit reports whether the next record cannot join the current batch.
 func (e *Encoder) needsSplit() bool {
-	return e.timestampType != e.nextTimestampType || e.nextOffset-e.baseOffset >= maxBatchOffsets
+	return e.timestampType != e.nextTimestampType || e.nextOffset-e.baseOffset >= maxBatchOffsets ||
+		e.changesTransaction
 }
 
 // split finishes the current batch, and begins a batch for the next record.
 func (e *Encoder) split() {
 	leaderEpoch := int32(binary.BigEndian.Uint32(e.buffer[e.start+leaderEpochAt:]))
 	firstStart := e.start - e.finishedBytes
-	next := e.nextTimestampType
+	next, transaction := e.nextTimestampType, e.nextTransaction
 	e.Begin(e.Finish(), e.nextOffset, leaderEpoch)
 	e.finishedBytes = e.start - firstStart
 	e.timestampType, e.nextTimestampType = next, next
+	e.transaction, e.nextTransaction = transaction, transaction
 }
 
 // Add appends a stored record, without its length prefix. If hasAttributes is set, the record must have
@@ -182,6 +186,9 @@ func (e *Encoder) Finish() []byte {
 	be.PutUint64(batch[producerIDAt:], math.MaxUint64)
 	be.PutUint16(batch[producerEpochAt:], math.MaxUint16)
 	be.PutUint32(batch[baseSequenceAt:], math.MaxUint32)
+	if e.transaction != (Transaction{}) {
+		e.transaction.putFields(batch)
+	}
 	be.PutUint32(batch[checksumAt:], crc32.Checksum(batch[attributesAt:], castagnoli))
 	return dst
 }
