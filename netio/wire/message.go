@@ -100,6 +100,9 @@ const (
 	TypeStateGet   = "state_get"
 	TypeStateValue = "state_value"
 
+	TypeTransact       = "transact"
+	TypeTransactResult = "transact_result"
+
 	TypeGroupPoll           = "group_poll"
 	TypeGroupRecords        = "group_records"
 	TypeGroupAck            = "group_ack"
@@ -214,6 +217,7 @@ var messageConstructors = indexByType(
 	newMessageOf[CacheWatch], newMessageOf[CacheWatchStarted], newMessageOf[CacheEvent], newMessageOf[CacheWatchLagged],
 
 	newMessageOf[PublishIf], newMessageOf[Commit], newMessageOf[CommitOK], newMessageOf[StateGet], newMessageOf[StateValue],
+	newMessageOf[Transact], newMessageOf[TransactResult],
 
 	newNamedRequest(TypeNamedOpen), newNamedRequest(TypeNamedCommit), newNamedRequest(TypeNamedReset),
 	newNamedRequest(TypeNamedDelete), newMessageOf[NamedPosition], newMessageOf[NamedList], newMessageOf[NamedPage],

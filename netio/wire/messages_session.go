@@ -23,6 +23,8 @@ type Auth struct {
 	// ClusterID and InstanceID are the values from an earlier AuthOK that the client expects again
 	// (FeatureBrokerIdentity). An empty value is omitted and matches every broker.
 	ClusterID, InstanceID string
+
+	NamedFeatures NamedFeatures // named features that the client understands
 }
 
 func (m *Auth) MessageType() string { return TypeAuth }
@@ -37,6 +39,7 @@ func (m *Auth) encodeOrDecode(f *fieldCodec) {
 	optionalUintField(f, "heartbeat_ms", &m.HeartbeatMillis, &m.HasHeartbeatMillis)
 	f.optionalStringField("cluster_id", &m.ClusterID)
 	f.optionalStringField("instance_id", &m.InstanceID)
+	f.namedFeaturesField("felix_features", &m.NamedFeatures)
 }
 
 // OfferedFlags returns the frame layouts that the client understands, which are OriginalV1Flags if
@@ -60,6 +63,8 @@ type AuthOK struct {
 	SessionSecret     string   // secret for Auth.SessionSecret of the client's other connections; TCP only
 
 	Identity BrokerIdentity // set only if the client offered FeatureBrokerIdentity
+
+	NamedFeatures NamedFeatures // named features that the client offered and the broker serves
 }
 
 // A BrokerIdentity identifies the broker that a client has reached. Empty fields are omitted.
@@ -97,6 +102,7 @@ func (m *AuthOK) encodeOrDecode(f *fieldCodec) {
 	f.optionalStringField("cluster_id", &m.Identity.ClusterID)
 	f.optionalStringField("node_id", &m.Identity.NodeID)
 	f.optionalStringField("instance_id", &m.Identity.InstanceID)
+	f.namedFeaturesField("felix_features", &m.NamedFeatures)
 }
 
 // OK is a success response without data. The broker sends it for StreamCreate, StreamDelete,

@@ -502,7 +502,7 @@ func TestEveryMessageHasVector(t *testing.T) {
 	extensions := []string{
 		TypeStreamList, TypeStreamPage, TypeStreamListWait,
 		TypeGoodbye, TypeDeliver, TypeSubscriptionEnded, TypeStreamCreate, TypeStreamDelete, TypeGroupConsume,
-		TypeCounterDelete, TypeCounterList, TypeCounterPage, TypeStreamGrow,
+		TypeCounterDelete, TypeCounterList, TypeCounterPage, TypeStreamGrow, TypeTransact, TypeTransactResult,
 		TypeGroupConfigure, TypeGroupDeadRead, TypeGroupDeadRecords,
 		TypeNamedOpen, TypeNamedCommit, TypeNamedReset, TypeNamedDelete, TypeNamedPosition, TypeNamedList, TypeNamedPage,
 	}
@@ -530,6 +530,16 @@ func TestExtensionMessages(t *testing.T) {
 		`{"type":"stream_create","tenant_id":"t1","namespace":"default","stream":"updates","shards":8,"in_memory":true,` +
 			`"max_age_nanos":3,"max_bytes":4}`: &StreamCreate{Scope: updates, Shards: 8, InMemory: true,
 			MaxAgeNanos: 3, MaxBytes: 4},
+		`{"type":"auth","tenant_id":"t1","token":"","felix_features":["transactions"]}`: &Auth{
+			TenantID: "t1", NamedFeatures: NamedTransactions,
+		},
+		`{"type":"transact","producer":"p","sequence":2,"batches":[{"tenant_id":"t1","namespace":"default",` +
+			`"stream":"updates","shard":1,"shards":4,"payloads":["AGE="]}],"acks":[{"tenant_id":"t1","namespace":"default",` +
+			`"stream":"updates","shard":3,"group":"g","ranges":[{"delivery_id":9,"from":5,"count":2}]}],"request_id":1}`: &Transact{
+			Producer: "p", Sequence: 2, RequestID: 1,
+			Batches: []TransactBatch{{Scope: updates, Shard: 1, Shards: 4, Count: 1, Records: []byte("\x00\x00\x00\x02\x00a")}},
+			Acks:    []TransactAck{{GroupScope{Scope: updates, Shard: 3, Group: "g"}, []ClaimRange{{9, 5, 2}}}},
+		},
 		`{"type":"stream_grow","tenant_id":"t1","namespace":"default","stream":"updates","shards":8}`: &StreamGrow{
 			Scope: updates, Shards: 8},
 		`{"type":"stream_list","tenant_id":"t","namespace":"n","pattern":"a*","after":"ab","request_id":1}`: &StreamList{
