@@ -54,6 +54,8 @@ type Client struct {
 	subscriptions      map[*Subscription]struct{}  // open subscriptions
 	trackedStreamSet   map[*trackedStream]struct{} // streams to renew tokens on, or to abort on close
 
+	txProducers txProducerPool
+
 	pendingPublishPool        sync.Pool // of *pendingPublish
 	framePool, largeFramePool sync.Pool // of *frame
 	chunkPool                 flow.ChunkPool
@@ -115,6 +117,7 @@ func newClient(config config) *Client {
 	c.callCtx, c.cancelCalls = context.WithCancel(c.ctx)
 	c.closing = c.callCtx.Done()
 	c.pin = new(clusterPin)
+	c.txProducers.slots = make(chan struct{}, maxTxProducers)
 	c.streamsAndCaches.Store(&map[streamOrCacheKey]*streamOrCache{})
 	c.entryBroker = newRemoteBroker(c, "")
 	return c

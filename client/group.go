@@ -38,6 +38,7 @@ type Group struct {
 	visibilityTimeout time.Duration    // startLeaseLoop may change it, under mu, before the first delivery
 	hasOwnPrefetch    bool             // the consumer has the option Prefetch
 	hasOwnVisibility  bool             // the consumer has the option Visibility
+	hasWorkerPool     bool             // Run has started the consumer
 	onLoss            func(*LossError) // nil selects the log
 
 	ctx              context.Context // canceled by Close or by a fatal error; the cause is an *Error
@@ -71,6 +72,8 @@ type Group struct {
 	previousMemberID   uint32 // member ID of an earlier stream until wire.SettleLeave is sent; 0 if none
 
 	unreportedLosses map[uint32]uint64 // by shard: lost records that onLoss has not received; nil if none
+	// transactedLeases holds the leases that a transaction has settled and whose handlers are still running.
+	transactedLeases map[*lease]struct{}
 }
 
 // A Claim is a record that is leased to this consumer. Settle it with [Group.Ack], [Group.Nack] or

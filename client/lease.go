@@ -30,6 +30,10 @@ type lease struct {
 	finalSettleSent      bool // an ack or a dead letter was sent
 	finalSettleConfirmed bool // an ack or a dead letter has succeeded
 
+	isTransacted     bool  // a transaction has acknowledged the record
+	hasPostponedLoss bool  // the lease ended while runningCommits was positive
+	runningCommits   uint8 // transactions that are committing the record; at most maxTxProducers
+
 	ctx         context.Context // nil until Claim.Context is called
 	cancel      context.CancelCauseFunc
 	cancelCause error // the cause of ctx; nil while the context is live
@@ -69,6 +73,9 @@ func (l *lease) cancelContext(cause error) {
 		return
 	}
 	l.cancelCause = cause
+	if l.isTransacted {
+		delete(l.delivery.group.transactedLeases, l)
+	}
 	if l.cancel != nil {
 		l.cancel(cause)
 	}
@@ -92,7 +99,8 @@ func (g *Group) closeLease(l *lease) {
 func (g *Group) markLeaseLost(l *lease, reason string) {
 	g.closeLease(l)
 	l.expiresAt = 0
-	if l.passedToApplication {
+	l.hasPostponedLoss = l.runningCommits > 0
+	if l.passedToApplication && !l.hasPostponedLoss && !l.isTransacted {
 		l.cancelContext(&Error{
 			Op: "group consume", Stream: g.stream, Code: wire.CodeStaleClaim, Retry: RetryFatal,
 			Message: fmt.Sprintf("lost the lease on offset %d of shard %d: %s", l.offset, l.delivery.shard, reason),

@@ -82,16 +82,16 @@ func (q *request) sendOnce(ctx context.Context) (wire.Message, error) {
 	if err := q.assignProducer(); err != nil {
 		return nil, err
 	}
-	m, err := q.roundTrip(ctx, s)
+	m, err := q.roundTrip(ctx, s, t.scope.Stream)
 	if err != nil {
 		t.invalidateRoute() // the shard may have moved
 	}
 	return m, err
 }
 
-// roundTrip sends q on s and waits for the response. An error response is returned as an *Error.
-func (q *request) roundTrip(ctx context.Context, s *requestStream) (wire.Message, error) {
-	name := q.target.scope.Stream
+// roundTrip sends q on s and waits for the response. An error response is returned as an *Error. name is
+// the stream or cache name for errors.
+func (q *request) roundTrip(ctx context.Context, s *requestStream, name string) (wire.Message, error) {
 	response, err := s.startRequest(ctx, func(b []byte, id uint64) ([]byte, error) {
 		*q.requestID = id
 		if s.conn.features.Has(wire.FeatureBinaryCacheRequests) {

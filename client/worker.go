@@ -122,7 +122,7 @@ type handlerResult struct {
 // ctx ends or the consumer fails. It closes g before it returns. Run can be called once, and not after
 // Messages. Unless g has the option [Prefetch], it holds up to 4 records per handler, and at least 64.
 //
-// Run settles each record by the handler's result, so the handler must not settle it:
+// Run settles each record by the handler's result, so the handler must not settle it, except with [Tx.Ack]:
 //
 //   - nil acknowledges the record. The ack is sent in the background, so a crash can repeat records whose
 //     handlers have just returned.
@@ -159,6 +159,7 @@ func (g *Group) Run(ctx context.Context, handler func(context.Context, Claim) er
 		if g.onLoss == nil {
 			g.onLoss = func(loss *LossError) { p.report(loss) }
 		}
+		g.hasWorkerPool = true
 		g.spawn(g.consumeLoop)
 		started = true
 	})
@@ -291,7 +292,7 @@ func (p *workerPool) settleLoop(handlersDone <-chan struct{}) {
 		if len(batch) == 0 {
 			return
 		}
-		p.settleBatch(batch)
+		p.settleBatch(p.group.dropTransacted(batch))
 		clear(batch) // The claims keep read buffers in memory.
 		batch = batch[:0]
 	}
@@ -343,6 +344,9 @@ func (g *Group) stopPrefetching() {
 func (g *Group) cancelRunningClaims(cause error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
+	for l := range g.transactedLeases {
+		l.cancelContext(cause)
+	}
 	for h := range g.heldDeliveries {
 		for i := range h.leases {
 			if l := &h.leases[i]; l.open && l.passedToApplication {

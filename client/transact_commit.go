@@ -1,0 +1,228 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"sync"
+
+	"felix/netio/wire"
+	"felix/wal/record"
+)
+
+// maxTxProducers limits the transactions that a client commits at a time, because the brokers store each producer.
+const maxTxProducers = 64
+
+// A txProducer numbers a series of transactions, so that the brokers recognize a resent transaction.
+type txProducer struct {
+	name     string // issued by a broker; empty before the first transaction
+	sequence uint64 // of the latest transaction
+}
+
+// A txProducerPool lends a producer to each transaction. It is safe for concurrent use.
+type txProducerPool struct {
+	slots chan struct{} // semaphore with the capacity maxTxProducers
+	mu    sync.Mutex
+	idle  []*txProducer // a stack, so that surplus producers expire; guarded by mu
+}
+
+// acquire blocks until a producer is available, ctx ends or c closes.
+func (p *txProducerPool) acquire(ctx context.Context, c *Client) (*txProducer, error) {
+	select {
+	case p.slots <- struct{}{}:
+	case <-ctx.Done():
+		return nil, contextError(transactOp, "", ctx)
+	case <-c.closing:
+		return nil, closedError(transactOp, "")
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if len(p.idle) == 0 {
+		return new(txProducer), nil
+	}
+	producer := p.idle[len(p.idle)-1]
+	p.idle = p.idle[:len(p.idle)-1]
+	return producer, nil
+}
+
+func (p *txProducerPool) release(producer *txProducer) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.idle = append(p.idle, producer)
+	<-p.slots
+}
+
+// A txCommit sends one transaction until its outcome is known or the retry policy gives up.
+type txCommit struct {
+	client   *Client
+	producer *txProducer
+	records  []txRecord
+	acks     []wire.TransactAck
+
+	routes         map[*streamOrCache]*txRoute // of the current attempt
+	maybeCommitted bool                        // an attempt has an unknown outcome
+}
+
+// A txRoute is the route by which one attempt distributes the records of a stream.
+type txRoute struct {
+	*route
+	keylessShard uint32
+	batchOfShard map[uint32]int // indexes into wire.Transact.Batches
+}
+
+// run returns the result of Client.Transact.
+func (x *txCommit) run(ctx context.Context) error {
+	x.producer.sequence++
+	err := x.sendWithRetry(ctx)
+	if err == nil {
+		return nil
+	}
+	e := *asError(transactOp, "", err)
+	if e.Reason == wire.ReasonUpgradeRequired {
+		e.Err = ErrUnsupported
+	}
+	if !x.maybeCommitted {
+		return &e
+	}
+	// An earlier attempt may have committed, or may still be in flight. An empty request makes the outcome final.
+	result, err := x.send(ctx, x.client.entryBroker, &wire.Transact{})
+	switch {
+	case err != nil && ctx.Err() != nil:
+		return outcomeUnknownError(transactOp, "", context.Cause(ctx))
+	case err != nil && e.Retry == RetryOutcomeUnknown:
+		return &e
+	case err != nil:
+		// The result does not wrap e, whose sentinels would imply that nothing was applied.
+		return &Error{Op: transactOp, Retry: RetryOutcomeUnknown, Message: "last attempt: " + e.Error()}
+	case result.IsCommitted:
+		return nil
+	case errors.Is(&e, ErrOutcomeUnknown):
+		return unavailableError(transactOp, "", errors.New("the commit was interrupted, and the transaction was aborted"))
+	}
+	return &e
+}
+
+func (x *txCommit) sendWithRetry(ctx context.Context) error {
+	var retries retryState
+	for {
+		err := x.attempt(ctx)
+		if err == nil {
+			return nil
+		}
+		if !errors.Is(err, ErrStaleClaim) {
+			for t := range x.routes {
+				t.invalidateRoute() // A shard may have moved, or its stream may have been recreated.
+			}
+		}
+		// One failover can interrupt a transaction once for each of its shards, so only overload counts
+		// towards Tuning.Attempts.
+		mode := retryAtLeastOnce
+		if errors.Is(err, ErrOverloaded) {
+			mode = retryIdempotent
+		}
+		if err := x.client.waitForRetry(ctx, &retries, mode, transactOp, "", err); err != nil {
+			return err
+		}
+	}
+}
+
+// attempt routes and sends the transaction, and returns nil if it has committed.
+func (x *txCommit) attempt(ctx context.Context) error {
+	x.routes = make(map[*streamOrCache]*txRoute)
+	m := &wire.Transact{Acks: x.acks}
+	for i := range x.records {
+		if err := x.addRecord(ctx, m, &x.records[i]); err != nil {
+			return err
+		}
+	}
+	b := x.selectBroker(m)
+	result, err := x.send(ctx, b, m)
+	if err == nil && result.NewProducer != "" {
+		if x.maybeCommitted {
+			return &Error{Retry: RetryFatal, Err: errProducerStateLost}
+		}
+		x.producer.name = result.NewProducer
+		result, err = x.send(ctx, b, m)
+	}
+	if err == nil && !result.IsCommitted {
+		return unavailableError(transactOp, "", errProducerStateLost)
+	}
+	return err
+}
+
+// addRecord appends a record to the batch of its shard.
+func (x *txCommit) addRecord(ctx context.Context, m *wire.Transact, rec *txRecord) error {
+	r, err := x.routeOf(ctx, rec.target)
+	if err != nil {
+		return err
+	}
+	key, _, _ := record.SplitAttributes(rec.encoded[record.LengthPrefixBytes:])
+	shard := r.keylessShard
+	if rec.hasShard {
+		shard = rec.shard
+	} else if key != nil || rec.ordered {
+		shard = record.ShardOf(r.routing, key, key != nil, r.shardCount)
+	}
+	index, exists := r.batchOfShard[shard]
+	if !exists {
+		index = len(m.Batches)
+		r.batchOfShard[shard] = index
+		m.Batches = append(m.Batches, wire.TransactBatch{
+			Scope: rec.target.scope, Shard: shard, Shards: r.shardCount, Routing: r.routing,
+		})
+	}
+	batch := &m.Batches[index]
+	batch.Records = append(batch.Records, rec.encoded...)
+	batch.Count++
+	return nil
+}
+
+// routeOf returns the same route for a stream throughout an attempt. Like a publish, it waits for the records
+// that the client has routed by an earlier shard count.
+func (x *txCommit) routeOf(ctx context.Context, t *streamOrCache) (*txRoute, error) {
+	if r := x.routes[t]; r != nil {
+		return r, nil
+	}
+	r, err := t.getRoute(ctx, transactOp)
+	if err != nil {
+		return nil, err
+	}
+	x.routes[t] = &txRoute{
+		route: r, keylessShard: t.roundRobinCounter.Add(1) % r.shardCount, batchOfShard: make(map[uint32]int),
+	}
+	return x.routes[t], t.awaitEarlierLayouts(ctx, r.shardCount)
+}
+
+// selectBroker returns the leader of the first batch, which saves forwarding it. Any broker can serve m.
+func (x *txCommit) selectBroker(m *wire.Transact) *remoteBroker {
+	if len(m.Batches) == 0 {
+		return x.client.entryBroker
+	}
+	return x.routes[x.records[0].target].holderForShard(x.client, m.Batches[0].Shard).broker
+}
+
+// send sends m with the transaction's producer and sequence number, and waits for the response.
+func (x *txCommit) send(ctx context.Context, b *remoteBroker, m *wire.Transact) (*wire.TransactResult, error) {
+	if ctx.Err() != nil || x.client.callCtx.Err() != nil {
+		return nil, x.client.canceledError(ctx, transactOp, "")
+	}
+	s, err := b.getRequestStream(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if !s.transport.namedFeatures.Has(wire.NamedTransactions) {
+		return nil, unsupportedError(transactOp, "", "transactions")
+	}
+	m.Producer, m.Sequence = x.producer.name, x.producer.sequence
+	q := request{message: m, requestID: &m.RequestID, op: transactOp}
+	response, err := q.roundTrip(ctx, s, "")
+	result, isResult := response.(*wire.TransactResult)
+	if err == nil && !isResult {
+		err = outcomeUnknownError(transactOp, "", errUnexpectedResponse)
+	}
+	// A proxy can end a stream in a way that looks like a broker that has not read the request.
+	isUnanswered := errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, errNoResponse)
+	if isUnanswered && m.Producer != "" {
+		x.maybeCommitted = true
+	}
+	return result, err
+}
