@@ -61,7 +61,7 @@ broker/api:            broker/rbac broker/health
 ~quota:                core/pace netio/flow ~fair
 ~auth:                 core/intrusive netio/flow broker/rbac broker/api ~fair ~quota
 ~auth/jwks:            broker/rbac ~fair
-~queue:                wal/record ~model
+~queue:                wal/record ~model ~txn
 ~cache:                core/poison wal/record netio/flow
 ~meter:                wal/record
 ~dedup:                core/intrusive wal/record wal netio/flow ~model ~quota
@@ -86,7 +86,7 @@ broker/api:            broker/rbac broker/health
                        ~shard ~shard/disktest
 ~cleaner/cleanertest:  wal/record ~shard ~shard/shardtest ~cleaner
 ~groups:               core/poison core wal/record wal netio/flow fanout ~model ~quota ~queue ~meter ~route
-                       ~logread ~changelog ~derived ~shard ~inspect
+                       ~logread ~changelog ~derived ~shard ~inspect ~txn
 ~groups/groupstest:    core ~shard ~groups
 ~catalog:              core/compat core/intrusive core/pace core wal/record wal netio/flow fanout replicate
                        replicate/placement broker/rbac broker/health ~model ~fair ~quota ~shard ~inspect ~kv

@@ -51,6 +51,7 @@ type Log struct {
 	bufferedChanges uint32        // number of changes in buffer
 	reservedBytes   int64         // space reserved in the lane for buffer
 	needsSync       bool          // buffer contains a change that requires a sync
+	needsFsync      bool          // see RequireFsync
 	batchesInFlight int           // batches passed to the lane and not yet completed
 	durableOffset   record.Offset // end of the last completed batch that was synced
 	completedOffset record.Offset // end of the last completed batch, synced or not
@@ -225,6 +226,10 @@ func (cl *Log) Append(l *core.Loop, kind Kind, partition int, change []byte) rec
 	cl.needsSync = true
 	return cl.AppendWithoutSync(l, kind, partition, change)
 }
+
+// RequireFsync makes the next batch commit only once it is on disk, whatever the owner's fsync mode. It applies to the
+// calls of Append under the current reservation.
+func (cl *Log) RequireFsync() { cl.needsFsync = true }
 
 // AppendWithoutSync is like Append, but does not request a sync. It suits changes for which
 // normally no request waits, such as deliveries and compaction copies. The change is synced with
@@ -412,7 +417,9 @@ func (cl *Log) Flush(l *core.Loop) bool {
 		return true
 	}
 	mode, token := cl.owner.FsyncMode(), lane.TokenChangelog
-	if !cl.needsSync && cl.appendedOffset-cl.committingUpTo < maxUnsyncedChanges {
+	if cl.needsFsync {
+		mode = wal.OnCommit
+	} else if !cl.needsSync && cl.appendedOffset-cl.committingUpTo < maxUnsyncedChanges {
 		mode, token = max(mode, wal.Periodic), lane.TokenUnsyncedChangelog
 	}
 	b, err := cl.buildBatch(l)
@@ -468,7 +475,7 @@ func (cl *Log) onBatchWritten(commits bool) {
 	cl.scheduler.buffers.put(cl.buffer)
 	cl.buffer, cl.scheduler.batch.Records = nil, nil
 	cl.bufferedChanges, cl.reservedBytes = 0, 0
-	cl.needsSync = false
+	cl.needsSync, cl.needsFsync = false, false
 }
 
 // OnDurable implements lane.Sink.

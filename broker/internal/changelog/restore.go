@@ -278,7 +278,7 @@ func (cl *Log) DiscardUncommitted(l *core.Loop) {
 	cl.rollback()
 	cl.durableOffset = cl.committedOffset
 	cl.batchesInFlight = 0
-	cl.needsSync = false
+	cl.needsSync, cl.needsFsync = false, false
 	cl.abortPending(l, model.NotLeader)
 	cl.onUsed(l)
 }

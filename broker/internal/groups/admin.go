@@ -145,6 +145,7 @@ func (gs *consumerGroups) administer(l *core.Loop, g *queue.Group, exists bool, 
 		gs.dropHandover(g.Name)
 		if exists {
 			gs.dropAllDeferred(l, g)
+			gs.syncDroppedPins(g)
 			gs.appendChange(l, g, g.AppendDelete(gs.service.changeBuf[:0]))
 		}
 	}
@@ -166,6 +167,7 @@ func (gs *consumerGroups) seek(l *core.Loop, g *queue.Group, r *Admin) bool {
 func (gs *consumerGroups) moveGroup(l *core.Loop, g *queue.Group, to record.Offset) (revokedBelowSequence uint64) {
 	gs.restartHandover(l, g)
 	gs.dropAllDeferred(l, g)
+	gs.syncDroppedPins(g)
 	return uint64(gs.appendChange(l, g, g.AppendSeek(gs.service.changeBuf[:0], to)))
 }
 

@@ -10,6 +10,7 @@ import (
 	"felix/broker/internal/queue"
 	"felix/broker/internal/route"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/txn"
 	"felix/core"
 	"felix/wal/record"
 )
@@ -21,6 +22,8 @@ var (
 	deadLetterCall = route.Method[queue.DeadLetter, *queue.DeadRecord]{Name: "dead_letter"}
 	handoverCall   = route.Method[*handoverRequest, *handoverResponse]{Name: "handover"}
 	listGroupsCall = route.Method[Selection, groupList]{Name: "list_groups"}
+	prepareCall    = route.Method[prepareRequest, prepareResponse]{Name: "prepare_claims"}
+	endClaimsCall  = route.Method[txn.Marker, struct{}]{Name: "end_claims"}
 )
 
 func init() {
@@ -41,6 +44,8 @@ func init() {
 		return handleHandoverRPC(ctx, s, q)
 	})
 	shard.Handle(&listGroupsCall, inspect.OnLoop(listGroups))
+	shard.Handle(&prepareCall, servePrepare)
+	shard.Handle(&endClaimsCall, serveMarker)
 }
 
 // An adminResponse holds the fields of an Admin request that the leader sets.

@@ -14,6 +14,7 @@
 //	key order and delayed records   admission.go, scan.go
 //	key order across added shards   handover.go, handover_source.go
 //	records removed by compaction   sweep.go
+//	claims in transactions          prepare.go, claims.go
 //	limits, quotas and retention    limits.go, quota.go, retention.go
 //	listings and monitoring         inspect.go, sample.go
 //	requests to the leader          forward.go, encoding.go, calls.go
@@ -64,6 +65,20 @@
 //
 // A record that a consumer has received keeps its lease, because the key's next record must wait for that consumer.
 // Existing dead letters have their own copies, which compaction does not affect.
+//
+// # Transactions
+//
+// The claims of a shard are a participant of package txn. PrepareOffCore pins claims whose leases have not expired, and the
+// marker acknowledges or releases them. Both changes are synced in every fsync mode. Other events affect a pinned claim
+// as follows:
+//
+//	Extend                          moves the deadline that applies after an abort
+//	Ack, Nack, DeadLetter, release  fail with StaleClaim
+//	expiry, Leave, a reclaim        have no effect; after an abort, the lease runs until its deadline
+//	trim, corruption, compaction    have no effect; the record can be lost only after an abort
+//	Seek, Delete                    drop the pin, with the same result as if they had followed the marker
+//	restart, failover, move         keep the pin, which is in the changelog and its checkpoints
+//	a full disk                     rejects new pins, and lets markers use the reserve
 //
 // # Formats
 //

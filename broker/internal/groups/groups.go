@@ -122,10 +122,13 @@ func (gs *consumerGroups) OnShardEvent(l *core.Loop, e shard.Event) {
 		gs.skipTrimmed(l)
 	case shard.Compacted:
 		gs.onCompacted(l)
+	case shard.ServingStarted:
+		gs.trackStoredTransactions(l)
 	case shard.ServingEnded:
 		gs.close(l)
 	case shard.Unloaded:
 		gs.releaseGroupCount()
+		delete(gs.service.pinnedSince, gs)
 	}
 }
 
@@ -178,6 +181,9 @@ func (gs *consumerGroups) close(l *core.Loop) {
 	gs.handovers, gs.handoverBytes = nil, 0
 	gs.scans, gs.scannedBytes = nil, 0
 	gs.sweep = nil
+	for _, guarded := range gs.service.guards[gs.shard] {
+		guarded.guardOutcome = outcome
+	}
 	gs.watches.close(l, outcome)
 	l.Disarm(&gs.expiryTimer)
 	for name := range gs.waitingPolls {

@@ -113,7 +113,8 @@ func (gs *consumerGroups) returnClaims(l *core.Loop, g *queue.Group, r *Member) 
 	for _, run := range r.Claims {
 		for o := run.From; o < run.To; o++ {
 			c, ok := g.Claim(o)
-			if ok && c.Leased && c.Attempts == run.Attempts && (r.DeliveryID == 0 || c.DeliveryID == r.DeliveryID) {
+			isSameDelivery := c.Attempts == run.Attempts && (r.DeliveryID == 0 || c.DeliveryID == r.DeliveryID)
+			if ok && c.Leased && !c.IsPinned && isSameDelivery {
 				gs.appendChange(l, g, g.AppendReleaseWithoutAttempt(gs.service.changeBuf[:0], o, 0))
 			}
 		}

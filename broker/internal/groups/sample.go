@@ -35,7 +35,7 @@ type Sample struct {
 	// while no consumer takes the record.
 	DueMicros int64
 	// LeaseRemaining and DeliveryID describe the lease with the lowest offset. They are 0 if no record
-	// is leased.
+	// is leased, or if a transaction has pinned that record.
 	LeaseRemaining time.Duration
 	DeliveryID     uint64
 }
@@ -69,7 +69,7 @@ func (t *TrafficSample) addGroups(l *core.Loop, s *shard.Shard) {
 		if due, ok := g.NextDueMicros(gs.nowMicros(l) - s.Host().AppendMicros(l)); ok && sample.Delayed > 0 {
 			sample.DueMicros = due
 		}
-		if claim, ok := g.FirstLease(); ok {
+		if claim, ok := g.FirstLease(); ok && !claim.IsPinned {
 			sample.LeaseRemaining = time.Duration(claim.DeadlineMicros-gs.nowMicros(l)) * time.Microsecond
 			sample.DeliveryID = claim.DeliveryID
 		}

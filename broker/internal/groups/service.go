@@ -2,10 +2,12 @@ package groups
 
 import (
 	"sync/atomic"
+	"time"
 
 	"felix/broker/internal/queue"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/txn"
 	"felix/netio/flow"
 )
 
@@ -20,6 +22,11 @@ type service struct {
 	deadLetterQueues map[*quota.Tenant]*deadLetterQueue // tenants that are dead-lettering records
 	handoverRequests int                                // requests in flight; see maxHandoverRequests
 
+	claims atomic.Pointer[Claims]      // nil until NewClaims is called
+	guards map[*shard.Shard][]*prepare // one for each running call of servePrepare
+	// pinnedSince has the loop time from which on each transaction with pins has been known here.
+	pinnedSince map[*consumerGroups]map[txn.ID]time.Duration
+
 	plan      queue.Plan // reused by the admissions of all groups
 	changeBuf []byte     // reused to encode a change, which is valid until it has been appended
 }
@@ -30,6 +37,8 @@ func Register(h *shard.Host, limits Limits) {
 	sv := &service{
 		forwardedPolls:   flow.NewSharedBudget(budget),
 		deadLetterQueues: make(map[*quota.Tenant]*deadLetterQueue),
+		guards:           make(map[*shard.Shard][]*prepare),
+		pinnedSince:      make(map[*consumerGroups]map[txn.ID]time.Duration),
 	}
 	h.Services[shard.GroupService] = shard.Service{State: sv, Attach: sv.attach}
 	SetLimitsOffCore(h, limits)

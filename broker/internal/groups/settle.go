@@ -172,6 +172,8 @@ func (gs *consumerGroups) validateClaim(
 		// The holder of this lease sends delivery IDs, so r refers to an earlier delivery. Applying r would
 		// release the next record while the holder is still working.
 		return c, model.StaleClaim
+	case c.IsPinned && r.Op != Extend && r.Op != StartAttempt:
+		return c, model.StaleClaim // Only the marker of its transaction may end the lease.
 	case ok:
 		return c, model.Pending
 	case o >= g.NextOffset:
@@ -299,12 +301,12 @@ func (gs *consumerGroups) settleAll(l *core.Loop, g *queue.Group, r *SettleBatch
 	}
 }
 
-// isCurrentDelivery reports whether every record in [from, to) is unsettled and was last delivered
-// by the given delivery.
+// isCurrentDelivery reports whether every record in [from, to) is unsettled, is not pinned, and was last
+// delivered by the given delivery.
 func isCurrentDelivery(g *queue.Group, delivery uint64, from, to record.Offset) bool {
 	for o := from; o < to; o++ {
 		c, ok := g.Claim(o)
-		if !ok || c.DeliveryID != delivery {
+		if !ok || c.IsPinned || c.DeliveryID != delivery {
 			return false
 		}
 	}

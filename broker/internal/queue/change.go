@@ -34,6 +34,7 @@ import (
 //	drop         partition, from, to
 //	wait for key offset
 //	report loss  reported lost records
+//	pin, unpin   see pin.go
 //
 //	options      ordering, flags(block on dead letter, has owner), max attempts, lease time in microseconds,
 //	             subscriber, [owner]
@@ -63,6 +64,8 @@ const (
 	opDropDeferred       op = 18 // removes a range of deferred records from the blocks of one partition
 	opRedriveInOrder     op = 19 // makes a dead letter wait until its key is free
 	opReportLoss         op = 20 // sets Group.ReportedLostRecords
+	opPin                op = 21 // pins leased records to a transaction
+	opUnpin              op = 22 // settles or releases the records of a pin
 )
 
 // appendUvarints appends each number to dst as an unsigned varint.
@@ -166,11 +169,16 @@ func (g *Group) CountLost(from, to record.Offset, includeCopied bool) (lost uint
 	lost += uint64(g.deferred().countIn(from, to))
 	i, _ := g.inFlight.find(from)
 	for ; i < len(g.inFlight.entries) && g.inFlight.entries[i].offset < to; i++ {
-		if e := g.inFlight.entries[i]; e.state != stateRemoved && (includeCopied || e.changelogCopyOffset == 0) {
+		if e := g.inFlight.entries[i]; e.canBeLost(includeCopied) {
 			lost++
 		}
 	}
 	return lost
+}
+
+// canBeLost reports whether the group must give up e if its record is deleted. See CountLost for includeCopied.
+func (e entry) canBeLost(includeCopied bool) bool {
+	return e.state != stateRemoved && !e.isPinned && (includeCopied || e.changelogCopyOffset == 0)
 }
 
 // AppendMarkLost appends a change that makes the group skip its unsettled records in [from, to) and
@@ -470,6 +478,9 @@ func CheckChange(change []byte) error {
 		if r.optionsErr != nil {
 			return r.optionsErr
 		}
+	case opPin, opUnpin:
+		_, _, err := parsePin(o, r.rest)
+		return err
 	case opDelete:
 	default:
 		return fmt.Errorf("%w: operation %d", ErrUnknownFormat, o)
@@ -547,6 +558,7 @@ func (s *State) Apply(changeOffset record.Offset, change []byte) (deletesData bo
 			from, n := r.offset(), r.offset()
 			e.attempts, e.changelogCopyOffset = uint16(r.uvarint()), r.offset()
 			for e.offset = from; e.offset < from+n; e.offset++ {
+				e.isPinned = g.HasPins() && g.inFlight.get(e.offset).isPinned // an extension keeps the pin
 				if e.offset >= g.NextOffset {
 					g.inFlight.put(e) // undoing the update of NextOffset also removes this entry
 				} else {
@@ -618,20 +630,25 @@ func (s *State) Apply(changeOffset record.Offset, change []byte) (deletesData bo
 				s.putEntry(changeOffset, g, undoDeadLetter, entry{offset: e.offset})
 			}
 		}
-		s.removeInFlightRange(changeOffset, g, 0, ^record.Offset(0), true)
+		s.removeInFlightRange(changeOffset, g, 0, ^record.Offset(0), func(e entry) bool { return e.state != stateRemoved })
+		s.removeAllPins(changeOffset, g)
 		s.setCounters(changeOffset, g, r.offset(), g.LostRecords, 0)
+	case opPin, opUnpin:
+		s.applyPin(changeOffset, g, o, &r)
 	case opReportLoss:
 		s.setCounters(changeOffset, g, g.NextOffset, g.LostRecords, g.LostBeforeNext) // records the undo
 		g.ReportedLostRecords = r.uvarint()
 	case opMarkLost:
-		s.removeInFlightRange(changeOffset, g, r.offset(), r.offset(), r.uvarint() != 0)
+		from, to := r.offset(), r.offset()
+		includeCopied := r.uvarint() != 0
+		s.removeInFlightRange(changeOffset, g, from, to, func(e entry) bool { return e.canBeLost(includeCopied) })
 		s.setCounters(changeOffset, g, r.offset(), r.uvarint(), r.uvarint())
 	case opDelete:
 		s.lastUsedGroup = nil
 		s.undoLog = append(s.undoLog, undoRecord{changeOffset: changeOffset, group: g, kind: undoDelete})
 		s.remove(g.Name)
 	case opConfig, opFullConfig:
-		s.undoLog = append(s.undoLog, undoRecord{changeOffset: changeOffset, group: g, kind: undoConfig, config: g.Config})
+		s.undoLog = append(s.undoLog, undoRecord{changeOffset: changeOffset, group: g, kind: undoConfig, value: g.Config})
 		g.setConfig(r.config(o))
 	default:
 		r.truncated = true
@@ -674,12 +691,13 @@ func (s *State) setCounters(changeOffset record.Offset, g *Group, next record.Of
 	g.NextOffset, g.LostRecords, g.LostBeforeNext = next, lost, skipped
 }
 
-// removeInFlightRange removes the records in flight in [from, to). It keeps records that have a copy in the
-// changelog unless includeCopied is set.
-func (s *State) removeInFlightRange(changeOffset record.Offset, g *Group, from, to record.Offset, includeCopied bool) {
+// removeInFlightRange removes the records in flight in [from, to) for which selects returns true.
+func (s *State) removeInFlightRange(
+	changeOffset record.Offset, g *Group, from, to record.Offset, selects func(entry) bool,
+) {
 	i, _ := g.inFlight.find(from)
 	for ; i < len(g.inFlight.entries) && g.inFlight.entries[i].offset < to; i++ {
-		if e := g.inFlight.entries[i]; e.state != stateRemoved && (includeCopied || e.changelogCopyOffset == 0) {
+		if e := g.inFlight.entries[i]; selects(e) {
 			s.putEntry(changeOffset, g, undoInFlight, entry{offset: e.offset})
 		}
 	}

@@ -23,6 +23,7 @@ const (
 	sectionOptions      = 1
 	sectionBlock        = 2
 	sectionReportedLoss = 3
+	sectionPin          = 4
 )
 
 // The flags of an entry in a checkpoint. The bits 1 to 8 hold the LeaseMode of a leased entry.
@@ -41,7 +42,8 @@ const (
 //
 //	partition  (group | 0, sectionOptions, options, group | 0, sectionBlock, block)*
 //	group      name length, name, next, lost, skipped, max in flight, delay count, delays,
-//	           in-flight entries, dead-letter entries, [0, sectionReportedLoss, reported lost records]
+//	           in-flight entries, dead-letter entries, [0, sectionReportedLoss, reported lost records],
+//	           (0, sectionPin, length, pin)*
 //	entries    count, then for each entry: offset delta, due, copy offset, member, attempts, delivery,
 //	           flags, [key hash (8 bytes)], [lease duration in milliseconds]
 //	block      name length, name, record list
@@ -67,6 +69,9 @@ func (s *State) AppendPartition(dst []byte, partition int) []byte {
 		dst = g.deadLetters.appendEncoded(dst)
 		if g.ReportedLostRecords != 0 {
 			dst = appendUvarints(dst, 0, sectionReportedLoss, g.ReportedLostRecords)
+		}
+		for _, p := range g.Pins() {
+			dst = record.AppendBytes(appendUvarints(dst, 0, sectionPin), p.appendTo(nil))
 		}
 	}
 	for _, g := range s.groups {
@@ -150,6 +155,15 @@ func (s *State) RestorePartition(partition int, snapshot []byte) error {
 				return errMalformed
 			}
 			groups[len(groups)-1].ReportedLostRecords = reported
+			continue
+		case sectionPin:
+			stored := r.bytes(r.uvarint())
+			if len(groups) == 0 || r.truncated {
+				return errMalformed
+			}
+			if err := groups[len(groups)-1].restorePin(stored); err != nil {
+				return err
+			}
 			continue
 		case sectionOptions:
 			config = r.options()

@@ -185,7 +185,7 @@ func (c *deferredChange) removeFromIndex(r deferredRecord) {
 
 func (c *deferredChange) recordUndo(kind undoKind, r deferredRecord, b *deferredBlock) {
 	e := entry{offset: r.offset, deadlineMicros: r.dueMicros, keyHash: r.keyHash, attempts: r.attempts}
-	u := undoRecord{changeOffset: c.offset, kind: kind, entry: e, set: c.set, block: b}
+	u := undoRecord{changeOffset: c.offset, kind: kind, entry: e, set: c.set, value: b}
 	c.state.undoLog = append(c.state.undoLog, u)
 }
 
@@ -197,7 +197,7 @@ func (u *undoRecord) revertDeferred(d *deferredSet) {
 	case undoUndefer:
 		d.add(deferredRecord{e.offset, e.deadlineMicros, e.keyHash, e.attempts})
 	case undoDropBlock:
-		d.addBlock(u.block.clone())
+		d.addBlock(u.value.(*deferredBlock).clone())
 	}
 }
 

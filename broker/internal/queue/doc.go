@@ -51,6 +51,13 @@
 // Compaction by key leaves gaps in the offsets. A scan omits them, so [Group.Admit] passes a gap of any size with one
 // change. [Group.SettleRemoved] settles the records that were removed after the group had reached them.
 //
+// # Transactions
+//
+// A [Pin] ties leased records to a transaction (pin.go). A pinned record stays leased, and so holds its key, but its lease
+// does not expire and the record is never counted as lost. Pinning starts the attempt. [Group.AppendUnpin] settles the
+// records or makes their deadlines apply again. A seek drops the pins together with their records. The caller must not
+// settle, release or dead-letter a pinned record in any other way.
+//
 // # Threading
 //
 // A State and its groups belong to one event loop.

@@ -44,6 +44,7 @@ type Group struct {
 	deadLetters      entryList     // dead letters
 	totals           groupTotals   // the group's part of State.totals
 	index            *index        // nil until Admit needs it
+	pins             *pinSet       // nil unless records are pinned
 }
 
 // MaxAttempts returns the number of deliveries after which a record becomes a dead letter.
@@ -132,6 +133,7 @@ type Claim struct {
 	Mode                LeaseMode     // mode of the lease, if Leased is set
 	LeaseMillis         uint32        // if not 0, the duration with which RestartLeases restarts the lease
 	IsAdmitted          bool          // the record has never been delivered
+	IsPinned            bool          // the lease lasts at least until a transaction has ended
 }
 
 // Claim returns the delivery state of the record at o. ok is false if the record is settled,
@@ -141,7 +143,7 @@ func (g *Group) Claim(o record.Offset) (c Claim, ok bool) {
 	c = Claim{
 		Attempts: e.attempts, Leased: e.state == stateLeased, DeadlineMicros: e.deadlineMicros,
 		ChangelogCopyOffset: e.changelogCopyOffset, MemberID: e.member, DeliveryID: e.deliveryID, Mode: e.mode,
-		LeaseMillis: e.leaseMillis, IsAdmitted: e.isAdmitted,
+		LeaseMillis: e.leaseMillis, IsAdmitted: e.isAdmitted, IsPinned: e.isPinned,
 	}
 	return c, e.state != stateRemoved
 }
@@ -198,7 +200,9 @@ func (g *Group) ExpireLeases(now int64) int64 {
 }
 
 // hasDeadline reports whether e has a lease or retry delay that ends at e.deadlineMicros.
-func (e *entry) hasDeadline() bool { return e.state == stateLeased || e.state == stateRetryDelay }
+func (e *entry) hasDeadline() bool { return e.hasUnpinnedLease() || e.state == stateRetryDelay }
+
+func (e *entry) hasUnpinnedLease() bool { return e.state == stateLeased && !e.isPinned }
 
 // expireEntry ends the lease or the retry delay of e, which is due. A retry delay starts at the lease's deadline, not at
 // now, so that every replica computes the same time.
@@ -283,14 +287,14 @@ func (g *Group) SoloDeliveryCount() int { return g.inFlight.countsByState[stateR
 
 // LeasedBy appends to dst the record ranges that a member has leased, up to max records. If
 // unstarted is true, it selects only prefetched records that the application has not received;
-// otherwise it selects only the other records.
+// otherwise it selects only the other records. It omits pinned records.
 func (g *Group) LeasedBy(dst []RecordRange, member uint32, unstarted bool, max int) []RecordRange {
 	if g.inFlight.countsByState[stateLeased] == 0 {
 		return dst
 	}
 	for _, e := range g.inFlight.entries {
 		switch n := len(dst) - 1; {
-		case e.state != stateLeased || e.member != member || (e.mode&LeaseUnstarted != 0) != unstarted:
+		case !e.hasUnpinnedLease() || e.member != member || (e.mode&LeaseUnstarted != 0) != unstarted:
 			continue
 		case max == 0:
 			return dst
@@ -353,7 +357,7 @@ func (g *Group) SelectRecords(dst []RecordRange, p Poll) []RecordRange {
 			if e.offset < p.StartOffset && e.changelogCopyOffset == 0 {
 				continue
 			}
-			if e.state == stateLeased && e.member == p.ReclaimMemberID && e.attempts < g.MaxAttempts() && !add(e) {
+			if e.hasUnpinnedLease() && e.member == p.ReclaimMemberID && e.attempts < g.MaxAttempts() && !add(e) {
 				return dst
 			}
 		}
@@ -412,10 +416,9 @@ type undoRecord struct {
 	changeOffset record.Offset // changelog offset of the change
 	group        *Group        // nil if set is not nil
 	set          *deferredSet
-	block        *deferredBlock // for undoDropBlock
 	kind         undoKind
 	entry        entry // the previous entry, or the previous counters
-	config       *Config
+	value        any   // the *Config, *deferredBlock or *Pin of the kinds that need one
 }
 
 // An undoKind identifies which part of a group an undo restores.
@@ -431,6 +434,8 @@ const (
 	undoDefer     // the change added a deferred record
 	undoUndefer   // the change removed a deferred record
 	undoDropBlock // the change removed a block of deferred records
+	undoPin       // the change added a pin
+	undoUnpin     // the change removed a pin
 )
 
 // New returns a State without groups.
@@ -496,7 +501,7 @@ func (g *Group) setConfig(c *Config) {
 	g.Config = c
 	g.index = nil
 	for _, e := range g.inFlight.entries {
-		if e.state != stateRemoved && !e.hasDeadline() {
+		if e.state != stateRemoved && !e.hasDeadline() && !e.isPinned {
 			e.state = g.stateAfterLease(e.attempts)
 			g.inFlight.put(e)
 		}
@@ -530,7 +535,11 @@ func (u *undoRecord) revert(g *Group) {
 			g.inFlight.put(entry{offset: g.inFlight.entries[i].offset})
 		}
 	case undoConfig:
-		g.setConfig(u.config)
+		g.setConfig(u.value.(*Config))
+	case undoPin:
+		g.deletePin(u.value.(*Pin))
+	case undoUnpin:
+		g.addPin(u.value.(*Pin))
 	}
 }
 
@@ -597,6 +606,7 @@ func (s *State) committedView(g *Group) *Group {
 	}
 	clone := *g
 	clone.inFlight, clone.deadLetters = g.inFlight.clone(), g.deadLetters.clone()
+	clone.pins = g.pins.clone()
 	for i := len(pending) - 1; i >= 0; i-- {
 		if u := &pending[i]; u.group == g {
 			if u.kind == undoCreate {

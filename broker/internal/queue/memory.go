@@ -46,8 +46,9 @@ type groupTotals struct{ bytes, recordsInFlight, deadLetterBytes int64 }
 func (s *State) updateTotals(g *Group) {
 	entries := int64(cap(g.inFlight.entries) + cap(g.deadLetters.entries))
 	delayBytes := 8 * int64(cap(g.Config.RetryDelays))
+	otherBytes := delayBytes + g.index.memoryBytes() + g.pins.memoryBytes()
 	s.setTotals(g, groupTotals{
-		bytes:           NewGroupBytes(g.Name) + entries*EntryBytes + delayBytes + g.index.memoryBytes(),
+		bytes:           NewGroupBytes(g.Name) + entries*EntryBytes + otherBytes,
 		recordsInFlight: int64(g.Delivered() - g.inFlight.countsByState[stateRetryDelay]),
 		deadLetterBytes: g.deadLetters.deadLetterBytes,
 	})
@@ -82,6 +83,7 @@ func (s *State) Shrink() {
 	for _, g := range s.groups {
 		g.inFlight.shrink()
 		g.deadLetters.shrink()
+		g.pins = g.pins.clone()
 		if g.index != nil {
 			g.index = g.index.shrink()
 		}

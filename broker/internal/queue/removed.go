@@ -40,7 +40,7 @@ func (g *Group) SettleRemoved(p *Plan, offsets []record.Offset, unsentID uint64,
 	var inFlight []deferredRecord
 	for _, o := range offsets {
 		e := g.inFlight.get(o)
-		isHeld := e.state == stateLeased && e.deliveryID != unsentID
+		isHeld := e.isPinned || e.state == stateLeased && e.deliveryID != unsentID
 		if r, ok := g.deferred().get(o); ok {
 			p.undeferred = append(p.undeferred, r)
 		} else if e.state != stateRemoved && e.changelogCopyOffset == 0 && !isHeld {

@@ -19,8 +19,8 @@ type Trim struct {
 func (t Trim) Changes() int { return len(t.ranges) }
 
 // PlanTrim returns what the group loses if its shard starts at the given offset. If keepsLeases is true, leased records
-// stay in flight, so that they continue to hold back their successors. PlanTrim visits each record in flight below
-// start, and at most one block of deferred records.
+// stay in flight, so that they continue to hold back their successors. Pinned records always stay. PlanTrim visits
+// each record in flight below start, and at most one block of deferred records.
 func (g *Group) PlanTrim(start record.Offset, keepsLeases bool) Trim {
 	t := Trim{start: start}
 	t.LostRecords = g.countUnreached(start) + uint64(g.deferred().countIn(0, start))
@@ -30,7 +30,7 @@ func (g *Group) PlanTrim(start record.Offset, keepsLeases bool) Trim {
 		if e.state == stateRemoved || e.changelogCopyOffset != 0 {
 			continue
 		}
-		if keepsLeases && e.state == stateLeased {
+		if e.isPinned || keepsLeases && e.state == stateLeased {
 			t.HasKeptLeases = true
 			needsNewRange = true
 			continue
