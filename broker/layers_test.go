@@ -57,6 +57,7 @@ broker/health:         wal/record broker/rbac
 broker/api:            broker/rbac broker/health
 ~model:                wal/record wal fanout
 ~txn:                  wal/record wal
+~txnindex:             core/intrusive wal/record wal ~model ~txn
 ~fair:
 ~quota:                core/pace netio/flow ~fair
 ~auth:                 core/intrusive netio/flow broker/rbac broker/api ~fair ~quota
@@ -72,10 +73,10 @@ broker/api:            broker/rbac broker/health
 ~logread:              core/intrusive core wal/record wal netio/kafkabatch netio/flow fanout ~model ~fair ~quota
                        ~history
 ~changelog:            core/poison core wal/record wal ~model ~clocks ~lane ~logread
-~derived:              core/poison core wal/record wal ~model ~quota ~dedup ~lane ~logread ~changelog
+~derived:              core/poison core wal/record wal ~model ~quota ~dedup ~lane ~logread ~changelog ~txnindex
 ~route/routetest:      core/golden ~route
 ~shard:                core/poison core wal/record wal netio/flow fanout replicate ~model ~quota ~meter ~dedup
-                       ~clocks ~lane ~route ~logread ~changelog ~derived netio/kafkabatch ~history
+                       ~clocks ~lane ~route ~logread ~changelog ~derived netio/kafkabatch ~history ~txn ~txnindex
 ~cleaner:              core/pace core wal/record wal netio/kafkabatch netio/flow ~model ~fair ~history ~logread
                        ~route ~shard
 ~inspect:              core wal/record wal fanout ~model ~meter ~route ~shard
@@ -90,6 +91,7 @@ broker/api:            broker/rbac broker/health
 ~groups/groupstest:    core ~shard ~groups
 ~catalog:              core/compat core/intrusive core/pace core wal/record wal netio/flow fanout replicate
                        replicate/placement broker/rbac broker/health ~model ~fair ~quota ~shard ~inspect ~kv
+~txnshard:             core wal/record fanout ~model ~txn ~txnindex ~lane ~route ~shard ~catalog
 ~mover:                core/pace core wal netio/flow ~model ~lane ~route ~shard ~catalog ~history
 ~mover/movetest:       core ~model ~shard ~shard/shardtest ~catalog ~mover
 ~cluster:              core/compat core/pace wal/record wal netio/flow replicate replicate/placement replicate/peer

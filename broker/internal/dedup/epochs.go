@@ -131,6 +131,16 @@ func (ps *Producers) historyOf(id uint64) *epochHistory {
 	return nil
 }
 
+// EachWithEpochs calls f for each producer that has epochs, with the epoch and the number of its latest record.
+func (ps *Producers) EachWithEpochs(f func(id uint64, epoch int16, lastRecord int32)) {
+	for id, p := range ps.byID {
+		if p.epochs != nil {
+			q := p.epochs.newest().sequence
+			f(id, int16(q.epoch()), int32((q.firstRecord()+q.recordCount()-1)&recordNumberMask))
+		}
+	}
+}
+
 // checkRecordSequence implements Check for a batch that has a RecordSequence.
 func (ps *Producers) checkRecordSequence(batch Sequence, committed record.Offset) (model.Outcome, record.Offset) {
 	q, h := batch.Records, ps.historyOf(batch.Producer)
@@ -174,7 +184,7 @@ func (ps *Producers) recordEpochBatch(id uint64, b epochBatch) *epochHistory {
 	p.epochs = new(epochHistory)
 	p.epochs.add(b)
 	ps.owner.charge(p.memoryBytes() - bytesBefore)
-	ps.owner.evictToLimits()
+	ps.owner.evictToLimits(p)
 	return p.epochs
 }
 

@@ -184,7 +184,7 @@ func (t *IDs) Apply(sp *Splitter, b *wal.Batch, start record.Offset, now time.Du
 	if _, attributed := b.Extension(wal.ExtAttributes); !attributed {
 		return
 	}
-	if _, ignored := b.Extension(wal.ExtIgnoreIDs); ignored || b.IsOpaque {
+	if _, ignored := b.Extension(wal.ExtIgnoreIDs); ignored || b.IsOpaque || b.IsTransactional {
 		return // a batch whose IDs count is never compressed
 	}
 	messages := sp.Split(b.Records, nil).messages

@@ -20,6 +20,8 @@ const (
 	guaranteedProducerBytes = 128 << 10
 	// producerMemoryDivisor gives the memory of all producers as a fraction of the memory for state.
 	producerMemoryDivisor = 3
+	// maxPinnedSkips limits the pinned producers that one eviction passes. The next eviction continues after them.
+	maxPinnedSkips = 64
 	// DefaultMaxPerTable and DefaultMaxPerTenant are the limits of a broker's Pools.
 	DefaultMaxPerTable, DefaultMaxPerTenant = 4096, 65536
 )
@@ -100,10 +102,16 @@ func (t *tenantProducers) remove(p *producer) {
 }
 
 // evictToLimits evicts the tenant's least recently active producers until the tenant is within its
-// limits. It never evicts the most recently active producer.
-func (t *tenantProducers) evictToLimits() {
-	for t.lru.Len() > t.pool.MaxPerTenant || t.exceedsShare() {
-		t.lru.Front().remove()
+// limits. It never evicts current, which the caller is using.
+func (t *tenantProducers) evictToLimits(current *producer) {
+	for skips := 0; skips < maxPinnedSkips && (t.lru.Len() > t.pool.MaxPerTenant || t.exceedsShare()); {
+		p := t.lru.Front()
+		if p == current {
+			return
+		}
+		if !p.evict() {
+			skips++
+		}
 	}
 }
 

@@ -58,6 +58,9 @@ type batchEntry struct {
 // Producers tracks the sequence numbers of a shard's idempotent producers, to detect
 // duplicate batches. It must not be copied after its first use.
 type Producers struct {
+	// IsPinned, if not nil, selects producers that must not be evicted. The caller limits their number.
+	IsPinned func(id uint64) bool
+
 	pool       *Pool
 	tenant     *quota.Tenant
 	owner      *tenantProducers         // nil while the table is empty
@@ -158,7 +161,7 @@ func (ps *Producers) recordBatch(id, sequence uint64, b batchEntry) {
 	p.nextSequence = sequence + 1
 	if grown := p.memoryBytes() - bytesBefore; grown > 0 {
 		ps.owner.charge(grown)
-		ps.owner.evictToLimits()
+		ps.owner.evictToLimits(p)
 	}
 }
 
@@ -167,12 +170,13 @@ func (ps *Producers) recordBatch(id, sequence uint64, b batchEntry) {
 // tenant.
 func (ps *Producers) touch(id uint64) *producer {
 	if p := ps.byID[id]; p != nil {
-		ps.shardLRU.MoveToBack(&p.shardLink)
-		ps.owner.lru.MoveToBack(&p.tenantLink)
+		p.markActive()
 		return p
 	}
-	if ps.shardLRU.Len() >= ps.pool.MaxPerTable {
-		ps.shardLRU.Front().remove()
+	for skips := 0; ps.shardLRU.Len() >= ps.pool.MaxPerTable && skips < maxPinnedSkips; {
+		if !ps.shardLRU.Front().evict() {
+			skips++
+		}
 	}
 	if ps.byID == nil {
 		ps.byID = make(map[uint64]*producer)
@@ -184,13 +188,29 @@ func (ps *Producers) touch(id uint64) *producer {
 	ps.shardLRU.PushBack(p, &p.shardLink)
 	ps.owner.lru.PushBack(p, &p.tenantLink)
 	ps.owner.charge(p.memoryBytes())
-	ps.owner.evictToLimits()
+	ps.owner.evictToLimits(p)
 	return p
 }
 
 // oldestSequence returns the lowest sequence number that is still remembered.
 func (p *producer) oldestSequence() uint64 {
 	return max(p.firstSequence, p.nextSequence-min(p.nextSequence, windowBatches))
+}
+
+// markActive makes p the most recently active producer.
+func (p *producer) markActive() {
+	p.table.shardLRU.MoveToBack(&p.shardLink)
+	p.table.owner.lru.MoveToBack(&p.tenantLink)
+}
+
+// evict removes p and returns true, unless p is pinned. A pinned producer counts as active instead.
+func (p *producer) evict() bool {
+	if isPinned := p.table.IsPinned; isPinned != nil && isPinned(p.id) {
+		p.markActive()
+		return false
+	}
+	p.remove()
+	return true
 }
 
 // remove deletes p from its table and from both lists.

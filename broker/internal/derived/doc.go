@@ -1,6 +1,7 @@
 // Package derived keeps state consistent with the shard's log from which it is derived. It declares the interface
-// State and implements it for message IDs and growth marks. A Snapshotter persists state that must outlive its records,
-// such as the table of idempotent producers. "Derived state" in package shard explains how to add a kind of state.
+// State and implements it for message IDs, growth marks and transactions. A Snapshotter persists state that must outlive
+// its records, such as the table of idempotent producers. "Derived state" in package shard explains
+// how to add a kind of state.
 //
 // All state belongs to the event loop of its shard. Only the Load methods block.
 //

@@ -51,10 +51,12 @@ type Shard interface {
 	IsOlderThan(maxAge time.Duration, appendMicros int64, heldFor time.Duration) bool
 	// WriteFirstOffset must precede the first write to a durable shard. It returns the lane's error.
 	WriteFirstOffset() error
-	// ScheduleChecks starts the periodic calls of IDs.Expire and GrowthMarks.Advance.
+	// ScheduleChecks starts the periodic calls of IDs.Expire, Transactions.Check and GrowthMarks.Advance.
 	ScheduleChecks(l *core.Loop)
 	// UpdateUsage charges the tenant after State.MemoryBytes has changed.
 	UpdateUsage()
+	// PinProducers sets dedup.Producers.IsPinned.
+	PinProducers(isPinned func(id uint64) bool)
 	// Warn reports a problem of a follower to the operator.
 	Warn(message string)
 }
@@ -75,7 +77,9 @@ type Core struct {
 	// StaleSnapshots lists the snapshotters whose state is newer than their last snapshot. It is read-only for
 	// other packages.
 	StaleSnapshots []*Snapshotter
-	snapshotBuf    []byte // reused to encode snapshots
+	// WithTransactions holds the states that have an open transaction or are unreadable. It is read-only likewise.
+	WithTransactions map[*Transactions]struct{}
+	snapshotBuf      []byte // reused to encode snapshots
 }
 
 // writeSlot writes value to one of a durable shard's snapshot slots. See wal.SnapshotSlot for offset.

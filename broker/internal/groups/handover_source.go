@@ -73,7 +73,7 @@ func locateGrowthsOffCore(ctx context.Context, s *shard.Shard, growths []model.G
 	if len(marks) < len(growths) {
 		return at, model.ErrNotLeader
 	}
-	at.end, err = s.LinearizableEndOffCore(ctx)
+	at.end, err = s.LinearizableHighWatermarkOffCore(ctx)
 	if err != nil {
 		return at, err
 	}

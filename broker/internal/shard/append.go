@@ -7,6 +7,7 @@ import (
 	"felix/broker/internal/dedup"
 	"felix/broker/internal/model"
 	"felix/broker/internal/route"
+	"felix/broker/internal/txn"
 	"felix/core"
 	"felix/wal/record"
 )
@@ -122,7 +123,10 @@ type Append struct {
 	// Commit optionally adds a condition or state changes to the batch. It requires a durable
 	// stream.
 	Commit *Commit
-	Done   AppendCompleter
+	// Transaction, if not zero, makes the batch part of a transaction that the shard has joined; see package txnshard.
+	// The batch is then synced in every fsync mode. It excludes HasIDs and Commit.
+	Transaction txn.ID
+	Done        AppendCompleter
 	// Deadline is the loop time at which the batch fails with Overloaded if backpressure from a
 	// subscriber or a busy log still blocks it. Zero means no deadline.
 	Deadline time.Duration

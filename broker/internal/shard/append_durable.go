@@ -7,6 +7,7 @@ import (
 	"felix/broker/internal/dedup"
 	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
+	"felix/broker/internal/txn"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
@@ -25,6 +26,10 @@ func (log *shardLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 	s := log.shard
 	ln := log.lane
 	a.deferredOutcome, a.Duplicates = model.Appended, nil
+	if !s.transactionAllows(a) {
+		log.finishWithoutAppend(l, a, model.NotInTransaction)
+		return true
+	}
 	if err := log.writeFirstOffset(); err != nil {
 		return a.reject(l, err)
 	}
@@ -123,9 +128,12 @@ func (log *shardLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 	}
 	storedBytes := len(b.Records) + len(b.Extensions)
 	var err error
-	if a.Commit != nil && (a.Commit.Changes != nil || a.Idempotent) {
+	switch {
+	case a.isTransactional():
+		_, err = log.appendTransactional(b, a.Transaction, txn.Undecided)
+	case a.Commit != nil && (a.Commit.Changes != nil || a.Idempotent):
 		err = s.appendCommit(l, a, b)
-	} else {
+	default:
 		_, err = ln.Log().Append(b, s.stream.settings.Load().FsyncMode, log.writer.Token(lane.TokenAppend))
 	}
 	b.Records = nil
@@ -228,6 +236,7 @@ func (log *shardLog) ProcessCompletions(l *core.Loop) {
 	if s.deleted {
 		return
 	}
+	s.transactions.Commit(s.committed)
 	s.markDirty(l)
 	for a := log.awaitingDisk.first; a != nil && (s.mayAck(a.endOffset()) || log.failed); a = log.awaitingDisk.first {
 		log.awaitingDisk.pop()

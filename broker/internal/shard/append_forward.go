@@ -6,14 +6,16 @@ import (
 
 	"felix/broker/internal/model"
 	"felix/broker/internal/route"
+	"felix/broker/internal/txn"
 	"felix/core"
 	"felix/wal/record"
 )
 
 // This file forwards appends to the leader of their shard.
 //
-//	request   flags(attributed, idempotent, has key, has deadline, conditional, has IDs), shard count, count,
-//	          producer, sequence, [expected offset], key, publisher, decoded bytes, records or compressed body
+//	request   flags(attributed, idempotent, has key, has deadline, conditional, has IDs, transactional), shard count,
+//	          count, producer, sequence, [expected offset], [txn.ID], key, publisher, decoded bytes,
+//	          records or compressed body
 //	response  base offset, expected sequence, duplicates
 //
 // The decoded size is 0 unless the records are compressed.
@@ -61,15 +63,20 @@ func (a *outboundAppend) Finish(l *core.Loop, t route.Target, o model.Outcome) {
 }
 
 func (a *outboundAppend) AppendRequest(dst []byte, t route.Target) []byte {
+	isTransactional := (*Append)(a).isTransactional()
 	var shardCount uint32
 	if stream := Of(t).stream; (a.Key != nil || a.HasAttributes) && len(stream.Growths()) > 0 {
 		shardCount = stream.ShardCount()
 	}
 	dst = record.AppendUvarints(dst,
-		record.PackFlags(a.HasAttributes, a.Idempotent, a.Key != nil, a.Deadline != 0, a.Commit != nil, a.HasIDs),
+		record.PackFlags(a.HasAttributes, a.Idempotent, a.Key != nil, a.Deadline != 0, a.Commit != nil, a.HasIDs,
+			isTransactional),
 		uint64(shardCount), uint64(a.RecordCount), a.ProducerID, a.Sequence)
 	if a.Commit != nil {
 		dst = record.AppendUvarints(dst, uint64(a.Commit.ExpectedOffset))
+	}
+	if isTransactional {
+		dst = a.Transaction.AppendTo(dst)
 	}
 	dst = record.AppendBytes(record.AppendBytes(dst, a.Key), a.Publisher)
 	if a.Compressed != nil {
@@ -106,12 +113,15 @@ func decodeAppend(f *Forwarded) error {
 // decode reads the fields of a and accepts the request in, which is a or embeds it.
 func (a *inboundAppend) decode(f *Forwarded, in Inbound) error {
 	a.Done = a
-	var keyed, timed, conditional bool
-	f.UnpackFlags(&a.HasAttributes, &a.Idempotent, &keyed, &timed, &conditional, &a.HasIDs)
+	var keyed, timed, conditional, transactional bool
+	f.UnpackFlags(&a.HasAttributes, &a.Idempotent, &keyed, &timed, &conditional, &a.HasIDs, &transactional)
 	senderShards := uint32(f.Uvarint())
 	a.RecordCount, a.ProducerID, a.Sequence = uint32(f.Uvarint()), f.Uvarint(), f.Uvarint()
 	if conditional {
 		a.Commit = &Commit{ExpectedOffset: f.Offset(), HasExpectedOffset: true}
+	}
+	if transactional {
+		a.Transaction = txn.DecodeID(&f.Decoder.Decoder)
 	}
 	if key := f.Bytes(); keyed {
 		a.Key = key

@@ -13,23 +13,25 @@ import (
 
 // derivedStates holds one field for each derived.State of a shard.
 type derivedStates struct {
-	producers producerState
-	ids       idState
-	growth    derived.GrowthMarks
-	delays    delayMarker
+	transactions derived.Transactions // comes first, because it protects producers from eviction
+	producers    producerState
+	ids          idState
+	growth       derived.GrowthMarks
+	delays       delayMarker
 }
 
 func newDerivedStates(s *Shard) derivedStates {
 	return derivedStates{
-		producers: producerState{shard: s, Producers: s.host.Producers.NewProducers(s.tenant)},
-		ids:       idState{shard: s, IDs: derived.IDs{Shard: derivedOwner{s}}},
-		growth:    derived.GrowthMarks{Shard: derivedOwner{s}},
+		transactions: derived.Transactions{Shard: derivedOwner{s}},
+		producers:    producerState{shard: s, Producers: s.host.Producers.NewProducers(s.tenant)},
+		ids:          idState{shard: s, IDs: derived.IDs{Shard: derivedOwner{s}}},
+		growth:       derived.GrowthMarks{Shard: derivedOwner{s}},
 	}
 }
 
 // allDerived lists the fields of d. It returns an array, so that it does not allocate.
-func (d *derivedStates) allDerived() [4]derived.State {
-	return [...]derived.State{&d.producers, &d.ids, &d.growth, &d.delays}
+func (d *derivedStates) allDerived() [5]derived.State {
+	return [...]derived.State{&d.transactions, &d.producers, &d.ids, &d.growth, &d.delays}
 }
 
 // snapshotters holds one field for each derived.State of a durable shard that must outlive its records.
@@ -45,9 +47,12 @@ func newSnapshotters(s *Shard) snapshotters {
 	}
 }
 
-// allSnapshotters lists the fields of sn. Each saves its state before a trim and before a move.
-func (sn *snapshotters) allSnapshotters() [1]*derived.Snapshotter {
-	return [...]*derived.Snapshotter{&sn.producerSnapshotter}
+// allSnapshotters lists the snapshotters that are in use. Each saves its state before a trim and before a move.
+func (log *shardLog) allSnapshotters() []*derived.Snapshotter {
+	if sn := log.shard.transactions.Snapshotter(); sn != nil {
+		return []*derived.Snapshotter{&log.producerSnapshotter, sn}
+	}
+	return []*derived.Snapshotter{&log.producerSnapshotter}
 }
 
 // load restores the state of one of the shard's two logs, which hold its records and its changelog. It reports
@@ -58,6 +63,9 @@ func (log *shardLog) load(stored wal.ShardState, r changelog.Restorer) (isChange
 		r.Apply(func() { log.setBounds(stored.Start, stored.End) })
 		for _, d := range s.allDerived() {
 			d.Load(stored, r)
+		}
+		if s.Transactions().HasOpen() {
+			r.Apply(func() { s.delivered = s.VisibleEnd() })
 		}
 		return false
 	}
@@ -84,6 +92,8 @@ func (s derivedOwner) GrowthWindow() time.Duration { return s.host.limits.Load()
 func (s derivedOwner) WriteFirstOffset() error     { return s.log.writeFirstOffset() }
 func (s derivedOwner) ScheduleChecks(l *core.Loop) { s.host.retention.track(l, s.Shard) }
 func (s derivedOwner) Warn(message string)         { s.host.peers.Warn(message) }
+
+func (s derivedOwner) PinProducers(isPinned func(uint64) bool) { s.producers.IsPinned = isPinned }
 
 func (s derivedOwner) Writer() *lane.Writer {
 	if s.log == nil {

@@ -13,6 +13,7 @@
 //	the work of a loop pass       host.go
 //	idempotence                   producer_state.go
 //	state derived from the log    derived.go
+//	transactions                  transactions.go; see packages txnindex and txnshard
 //	message IDs                   message_ids.go
 //	reads and retention           read.go (see package logread), retention.go, trim.go
 //	compaction by key             history.go; see packages history and cleaner
@@ -82,6 +83,11 @@
 // producer and the ring. A forwarded append sends only the body, and the leader validates and expands it off the loop.
 // Batches with message IDs, delivery times or a Commit stay plain, so no derived state needs the records of a body.
 //
+// # Transactions
+//
+// VisibleEnd is the last stable offset. Delivery, trims and compaction stop there. Acknowledgements, conditions on the
+// next offset, keyed state and growth marks do not wait for it. While a transaction is open, all batches bypass the ring.
+//
 // # Changelogs
 //
 // A changelog is a log of changes together with the state machines derived from it. A cache shard is
@@ -102,9 +108,9 @@
 //
 // # Derived state
 //
-// Every replica derives four kinds of state from a shard's records and snapshot slots: idempotent producers, message
-// IDs, growth marks and the delay marker. Package dedup has the tables and the rules of the first two. Each kind
-// implements derived.State, and each event is one loop over allDerived:
+// Every replica derives five kinds of state from a shard's records and snapshot slots: idempotent producers, message
+// IDs, growth marks, the delay marker and transactions. Package dedup has the tables and the rules of the first two.
+// Each kind implements derived.State, and each event is one loop over allDerived:
 //
 //	startup, restored backup, new replica, move    Load
 //	a follower receives a committed batch          Apply

@@ -36,6 +36,7 @@ func (log *shardLog) applyReplicated(l *core.Loop, b *wal.Batch) {
 		s.unload(l) // the catalog's deletion or move will arrive shortly
 	case b.IsSetStart() && !isChangelog:
 		log.applyStart(b)
+		s.transactions.Apply(b)
 	case isChangelog && changelog.AffectsState(b):
 		s.Changelog().ApplyReplicated(l, b)
 	case !isChangelog && (b.Kind == wal.KindRecords || b.Kind == wal.KindSnapshotSlot):
@@ -46,6 +47,7 @@ func (log *shardLog) applyReplicated(l *core.Loop, b *wal.Batch) {
 		for _, d := range s.allDerived() {
 			d.Apply(b)
 		}
+		s.delivered = s.VisibleEnd()
 	}
 }
 

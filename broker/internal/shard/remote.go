@@ -57,11 +57,20 @@ func (s *Shard) Route() (r route.Leader, ok bool) {
 // broker, which has no lane.
 func (s *Shard) LaneID() uint64 { return s.Lane().ID() }
 
-// LinearizableEndOffCore returns the commit offset after confirming that this node is still the leader.
-func (s *Shard) LinearizableEndOffCore(ctx context.Context) (end record.Offset, err error) {
+// LinearizableEndOffCore returns VisibleEnd after confirming that this node is still the leader.
+func (s *Shard) LinearizableEndOffCore(ctx context.Context) (record.Offset, error) {
+	return s.readLinearizable(ctx, s.VisibleEnd)
+}
+
+// LinearizableHighWatermarkOffCore is like LinearizableEndOffCore, but returns HighWatermark.
+func (s *Shard) LinearizableHighWatermarkOffCore(ctx context.Context) (record.Offset, error) {
+	return s.readLinearizable(ctx, s.HighWatermark)
+}
+
+func (s *Shard) readLinearizable(ctx context.Context, read func() record.Offset) (end record.Offset, err error) {
 	done := make(leadershipChan, 1)
 	if err := s.host.RunOffCore(func(l *core.Loop) {
-		end = s.committed
+		end = read()
 		s.CheckLeadership(l, s.Term(), done)
 	}); err != nil {
 		return 0, err

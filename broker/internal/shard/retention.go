@@ -16,6 +16,9 @@ const retentionInterval = time.Second
 
 // needsPeriodicCheck reports whether the retentionChecker has work for s. It also frees the rings of durable shards.
 func (s *Shard) needsPeriodicCheck() bool {
+	if s.log != nil && s.transactions.NeedsCheck(max(s.log.startOffset, s.log.historyEnd)) {
+		return true
+	}
 	return s.log != nil && s.ring.MemoryBytes() > 0 || s.needsRetentionCheck() || s.needsCleaner()
 }
 
@@ -96,6 +99,7 @@ func (c *retentionChecker) check(l *core.Loop) {
 		}
 		s.ids.Expire(l)
 		s.growth.Advance(l)
+		s.transactions.Check(l)
 		if !s.needsPeriodicCheck() {
 			s.retentionTracked = false
 			continue

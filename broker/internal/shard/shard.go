@@ -73,7 +73,7 @@ var _ fanout.Archive = (*Shard)(nil) // fanout.Topic detects this interface at r
 
 // watermarks holds the end offset of each stage that a record passes through.
 //
-// Invariant: delivered <= committed <= appended, and delivered is not inside a frame of the ring.
+// Invariant: delivered <= VisibleEnd <= committed <= appended, and delivered is not inside a frame of the ring.
 type watermarks struct {
 	appended  record.Offset // assigned an offset
 	committed record.Offset // as durable as the fsync mode requires; the high watermark
@@ -158,6 +158,10 @@ func (s *Shard) tryAppend(l *core.Loop, a *Append) {
 
 // appendInMemory appends a to an in-memory shard and completes it immediately.
 func (s *Shard) appendInMemory(l *core.Loop, a *Append) {
+	if a.isTransactional() {
+		a.finish(l, model.NotInTransaction)
+		return
+	}
 	records, attributed := s.host.recordsToStore(a)
 	if a.Idempotent {
 		if o := s.producers.checkAppend(a, records); o != model.Appended {
@@ -211,8 +215,11 @@ func (s *Shard) commitOffset() record.Offset {
 // mayAck reports whether a batch with the given end offset may be acknowledged.
 func (s *Shard) mayAck(end record.Offset) bool { return end <= s.committed }
 
-// VisibleEnd returns the end of the records that readers may see.
-func (s *Shard) VisibleEnd() record.Offset { return s.committed }
+// VisibleEnd returns the end of the records that readers may see, which is the last stable offset.
+func (s *Shard) VisibleEnd() record.Offset { return s.Transactions().StableEnd(s.committed) }
+
+// HighWatermark returns the end of the records that are committed to the log, including those of open transactions.
+func (s *Shard) HighWatermark() record.Offset { return s.committed }
 
 // Bounds implements fanout.Log. For an in-memory shard the end is the commit offset, because
 // ReadFrames seals the open frame on demand. A durable shard's last frame may contain uncommitted

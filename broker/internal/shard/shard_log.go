@@ -85,9 +85,11 @@ func (log *shardLog) setBounds(start, end record.Offset) {
 	log.resetWatermarks(max(end, first))
 }
 
-// resetWatermarks sets all watermarks of a durable shard to end, which must be committed.
+// resetWatermarks sets all watermarks of a durable shard to end, which must be committed. Delivery stays at the
+// last stable offset.
 func (log *shardLog) resetWatermarks(end record.Offset) {
 	log.shard.watermarks, log.durableOffset = watermarks{end, end, end}, end
+	log.shard.delivered = log.shard.VisibleEnd()
 }
 
 // advanceStartOffset advances the oldest retained offset to start, but not beyond the delivered offset. If it
@@ -110,6 +112,7 @@ func (log *shardLog) advanceStartOffset(l *core.Loop, start record.Offset, mode 
 		return err
 	}
 	log.startOffset = start
+	s.host.retention.track(l, s)
 	s.fetches.NotifyTrimmed()
 	s.notify(l, StartAdvanced)
 	s.host.scheduleCommit(l)

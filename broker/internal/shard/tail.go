@@ -45,6 +45,11 @@ func (t *logTail) add(
 	l *core.Loop, records, compressed []byte, count uint32, micros int64, publisher string, attributed bool,
 ) {
 	s := t.shard
+	if s.Transactions().HasOpen() {
+		// The batch may be aborted. Even if it is not, the ring could not evict it before the transaction ends.
+		t.bypass(count, len(records))
+		return
+	}
 	t.isFilling = t.isFilling || s.topic.HasLiveSubscriptions()
 	if t.isFilling && s.ring.NeedsNewSlabForCompressed(records, compressed, count, publisher, attributed) {
 		s.flush(l)

@@ -21,7 +21,8 @@ const AnyTime = math.MaxInt64
 
 // TrimOffCore deletes the records that are below the given offset and were appended before micros,
 // a Unix time in microseconds. An in-memory shard deletes only whole frames, and keeps the frames
-// for which a blocking subscription applies backpressure. TrimOffCore returns once the trim is
+// for which a blocking subscription applies backpressure. A durable shard keeps the records from
+// its last stable offset on. TrimOffCore returns once the trim is
 // durable and visible to readers. It must not be called on an event loop.
 func (s *Shard) TrimOffCore(ctx context.Context, below record.Offset, micros int64) error {
 	if !s.ServedLocally() {
@@ -66,6 +67,7 @@ func (s *Shard) TrimOffCore(ctx context.Context, below record.Offset, micros int
 				return
 			}
 		}
+		s.transactions.Check(l)
 		done <- err
 	}
 	if err := s.host.loop.PostOffCore(core.Func(try)); err != nil {

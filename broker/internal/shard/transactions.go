@@ -1,0 +1,90 @@
+package shard
+
+import (
+	"iter"
+
+	"felix/broker/internal/dedup"
+	"felix/broker/internal/derived"
+	"felix/broker/internal/lane"
+	"felix/broker/internal/txn"
+	"felix/broker/internal/txnindex"
+	"felix/core"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// Transactions returns the current view of the shard's transactions, which may be nil. Any goroutine may call it.
+func (s *Shard) Transactions() *txnindex.View { return s.transactions.View() }
+
+// TransactionState returns the state that package txnshard changes. Any goroutine may call it.
+func (s *Shard) TransactionState() *derived.Transactions { return &s.transactions }
+
+// Producers returns the shard's idempotent producers. The result may only be read, and only on the shard's loop.
+func (s *Shard) Producers() *dedup.Producers { return &s.producers.Producers }
+
+// ShardsWithTransactions yields the shards that the host serves and whose transactions are open or unreadable. It runs
+// on the host's loop.
+func (h *Host) ShardsWithTransactions() iter.Seq[*Shard] {
+	return func(yield func(*Shard) bool) {
+		for d := range h.derived.WithTransactions {
+			if s := d.Shard.(derivedOwner).Shard; s.UnavailableErr() == nil && !yield(s) {
+				return
+			}
+		}
+	}
+}
+
+func (a *Append) isTransactional() bool { return a.Transaction.Producer.ID != 0 }
+
+// transactionAllows reports whether a belongs to a joined transaction, or else has a producer without an open one.
+func (s *Shard) transactionAllows(a *Append) bool {
+	x := s.transactions.Index()
+	if a.isTransactional() {
+		return x != nil && x.Accepts(a.Transaction) && !a.HasIDs && a.Commit == nil
+	}
+	return x == nil || !a.Idempotent || !x.IsOpen(a.ProducerID)
+}
+
+// appendTransactional writes b to the lane as part of a transaction that the index accepts; see txnindex.Index.Add.
+func (log *shardLog) appendTransactional(b *wal.Batch, id txn.ID, d txn.Decision) (*txnindex.Ending, error) {
+	state := &log.shard.transactions
+	if err := state.Snapshotter().WriteReplayOffset(); err != nil {
+		return nil, err
+	}
+	state.Index().Mark(b, id, d)
+	log.lane.extensionsBuf = b.Extensions // keeps the capacity
+	if _, err := log.lane.Log().Append(b, wal.OnCommit, log.writer.Token(lane.TokenAppend)); err != nil {
+		return nil, err
+	}
+	return state.Index().Add(b, id, d), nil
+}
+
+// markerRecords holds the one empty record of a marker.
+var markerRecords [record.LengthPrefixBytes]byte
+
+// markerReserveBytes covers a marker with its extension, which has at most five uvarints.
+const markerReserveBytes = wal.MaxBatchOverheadBytes + 64
+
+// AppendMarker appends the marker of an open transaction that the index accepts. It runs on the leader's loop, and
+// returns the errors of wal.Lane.Append. The marker overtakes blocked appends, and may use the space that a full disk
+// keeps for maintenance, because readers and retention cannot advance without it.
+func (s *Shard) AppendMarker(l *core.Loop, m txn.Marker) (*txnindex.Ending, error) {
+	ln := s.log.lane
+	if err := ln.Log().Reserve(markerReserveBytes, true); err != nil {
+		return nil, err
+	}
+	b := &ln.batch
+	*b = wal.Batch{
+		Kind: wal.KindRecords, Shard: s.log.id, Base: s.appended, Count: 1, Time: s.host.AppendMicros(l),
+		Records: markerRecords[:], Extensions: ln.extensionsBuf[:0], ReservedBytes: markerReserveBytes,
+	}
+	ending, err := s.log.appendTransactional(b, m.ID, m.Decision)
+	if err != nil {
+		ln.Log().Unreserve(markerReserveBytes)
+		return nil, err
+	}
+	s.tail().bypass(1, int(s.MeanRecordBytes())) // leaves the mean unchanged
+	ln.AppendedBytes += uint64(len(b.Extensions)) + lane.BatchOverheadBytes
+	s.markDirty(l)
+	return ending, nil
+}
