@@ -7,12 +7,13 @@ import (
 	"felix/broker/internal/changelog"
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
+	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/wal/record"
 )
 
 // This file runs the admission of package queue for key-ordered groups, delayed records, long retries and
-// compacted records. scan.go supplies the offsets, keys and delivery times. Other groups deliver
+// gaps in the offsets. scan.go supplies the offsets, keys and delivery times. Other groups deliver
 // straight from the log.
 
 const (
@@ -32,7 +33,18 @@ const (
 
 // scansLog reports whether g must examine each record before it may deliver it.
 func (gs *consumerGroups) scansLog(g *queue.Group) bool {
-	return gs.needsAttributes(g) || g.NextOffset < gs.shard.HistoryEnd()
+	return gs.needsAttributes(g) || g.NextOffset < gapsEnd(gs.shard)
+}
+
+// gapsEnd returns an offset from which on every offset of s has a record that groups may receive. Below it, compaction
+// by key may have removed records, and transactions may have left hidden offsets.
+func gapsEnd(s *shard.Shard) record.Offset {
+	return max(s.HistoryEnd(), min(s.Transactions().HiddenEnd(), s.VisibleEnd()))
+}
+
+// skipHidden returns the end of the stable offsets at from that are known to be hidden, or from if there are none.
+func (gs *consumerGroups) skipHidden(from record.Offset) record.Offset {
+	return max(from, min(gs.shard.Transactions().SkipHidden(from), gs.endOffset()))
 }
 
 // needsAttributes reports whether the keys or the delivery times of records matter to g.

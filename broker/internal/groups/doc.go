@@ -68,6 +68,10 @@
 //
 // # Transactions
 //
+// Groups stop at the last stable offset. They scan the log up to its last marker, as they do below Shard.HistoryEnd, and
+// so never admit a hidden offset. No sweep is needed, because a stable record never becomes hidden. A key handover waits
+// for the transactions that are open in the key's former shard.
+//
 // The claims of a shard are a participant of package txn. PrepareOffCore pins claims whose leases have not expired, and the
 // marker acknowledges or releases them. Both changes are synced in every fsync mode. Other events affect a pinned claim
 // as follows:

@@ -125,7 +125,7 @@ func (gs *consumerGroups) reportHandover(
 	if g.Config.Ordering == queue.OrderingKey {
 		scanned = g.NextOffset
 	}
-	scanned = max(scanned, gs.startOffset())
+	scanned = gs.skipHidden(max(scanned, gs.startOffset()))
 	// Two shards that exchange keys could fill their backlogs with records that wait for each other's scan.
 	// To avoid that deadlock, a stalled shard only has to scan the records from before the growth.
 	isStalled := history.ExchangesKeys() && gs.awaitsHandover(g) && gs.info(g).BacklogFull

@@ -78,9 +78,9 @@ func newGroupInfo(s *shard.Shard) *Info {
 	}
 }
 
-// removedFrom estimates how many offsets compaction by key has removed at and after from.
+// removedFrom estimates how many stable offsets at and after from are hidden, or were removed by compaction by key.
 func removedFrom(s *shard.Shard, from record.Offset) uint64 {
-	end := s.HistoryEnd()
+	end := gapsEnd(s)
 	if from >= end {
 		return 0
 	}
@@ -122,7 +122,7 @@ type Info struct {
 	// Position is the offset below which all records are settled.
 	Position   record.Offset `json:"position,omitzero"`
 	NextOffset record.Offset `json:"next,omitzero"`      // the first offset that the group has not reached
-	Tail       record.Offset `json:"tail,omitzero"`      // the shard's commit offset
+	Tail       record.Offset `json:"tail,omitzero"`      // the shard's last stable offset
 	InFlight   uint64        `json:"in_flight,omitzero"` // records that are leased
 	// AwaitingRedelivery counts the records that are ready for redelivery or dead-lettering.
 	AwaitingRedelivery uint64       `json:"awaiting_redelivery,omitzero"`
@@ -140,7 +140,8 @@ type Info struct {
 	// BacklogFull reports that the group cannot pass the record at NextOffset, because it may hold back no
 	// more delayed or blocked records.
 	BacklogFull bool `json:"backlog_full,omitzero"`
-	// RemovedOffsets estimates the offsets in [NextOffset, Tail) that compaction by key has removed.
+	// RemovedOffsets estimates the offsets in [NextOffset, Tail) that compaction by key has removed, or that hold
+	// markers or aborted records.
 	RemovedOffsets uint64 `json:"removed,omitzero"`
 }
 

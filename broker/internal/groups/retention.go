@@ -68,8 +68,11 @@ func (gs *consumerGroups) SettledOffset() record.Offset {
 	}
 	least := record.Offset(math.MaxUint64)
 	for name := range strings.SplitSeq(names, ",") {
-		o, _ := gs.CommittedPosition(name)
-		least = min(least, o)
+		o, exists := gs.CommittedPosition(name)
+		if !exists {
+			return 0
+		}
+		least = min(least, gs.skipHidden(o))
 	}
 	return least
 }

@@ -64,6 +64,9 @@ func (scan *groupScan) next(l *core.Loop, g *queue.Group) (records []queue.Scann
 		}
 		return nil, scan.from
 	}
+	if scan.from == scan.to {
+		scan.to = gs.skipHidden(scan.from) // saves the read of an aborted transaction
+	}
 	if scan.from == scan.to && !scan.readRing() {
 		scan.startRead(g)
 	}
@@ -167,7 +170,7 @@ func (scan *groupScan) startRead(g *queue.Group) {
 	s := scan.groups.shard
 	from, end, needsKeys := scan.from, scan.groups.endOffset(), scan.hasKeys
 	if !scan.groups.needsAttributes(g) {
-		end = s.HistoryEnd()
+		end = min(end, gapsEnd(s))
 	}
 	compactions := scan.groups.compactions
 	s.Log().Submit(logread.Backlog, func() {
