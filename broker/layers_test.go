@@ -104,7 +104,7 @@ broker/api:            broker/rbac broker/health
 ~coordinator/classic:  wal/record
 ~coordinator/consumer: wal/record
 ~coordinator:          core/pace wal/record netio/flow ~model ~quota ~cache ~shard ~inspect ~kv ~catalog ~tableset
-                       ~coordinator/classic ~coordinator/consumer
+                       ~coordinator/classic ~coordinator/consumer ~route ~txn
 ~service:              core/poison core/intrusive core/pace core wal/record wal netio/flow netio fanout
                        broker/rbac broker/health ~model ~quota ~auth ~queue ~route ~logread ~shard ~inspect ~kv
                        ~groups ~catalog ~fair netio/kafkabatch

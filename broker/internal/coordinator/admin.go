@@ -107,7 +107,7 @@ func (c *Coordinator) List(
 	return list, nil
 }
 
-// Delete deletes a group with its offsets. It fails with ErrNotEmpty if the group has members.
+// Delete deletes a group with its committed and pending offsets. It fails with ErrNotEmpty if the group has members.
 func (c *Coordinator) Delete(ctx context.Context, caller Caller) error {
 	return c.withGroup(ctx, caller, confirmed, func(g *group) error {
 		if g.members.MemberCount() > 0 {
@@ -115,6 +115,9 @@ func (c *Coordinator) Delete(ctx context.Context, caller Caller) error {
 		}
 		for _, topic := range g.topics {
 			g.removeTopic(topic)
+		}
+		for topic := range g.pending.byTopic {
+			g.removePendingOfTopic(topic)
 		}
 		g.setMembership(g.newClassicMembership())
 		return nil

@@ -15,6 +15,7 @@ import (
 	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/tableset"
+	"felix/broker/internal/txn"
 )
 
 // The errors of requests, in addition to those of the rebalance protocols.
@@ -86,7 +87,7 @@ func DefaultSettings() Settings {
 	}
 }
 
-// Config configures a Coordinator. All fields are required.
+// Config configures a Coordinator. All fields are required, unless their comment says otherwise.
 type Config struct {
 	Settings
 	Catalog *catalog.Catalog
@@ -94,6 +95,8 @@ type Config struct {
 	Now     func() time.Time     // the wall clock, for the retention of offsets
 	Elapsed func() time.Duration // a monotonic clock, for sessions
 	Log     *slog.Logger
+	// Transactions is needed only by CommitInTransaction.
+	Transactions txn.Coordinator
 }
 
 // A Coordinator serves the groups of the shards that this broker leads.

@@ -12,6 +12,17 @@
 // A group has offsets and a membership, which is the state machine of one rebalance protocol. An empty group may
 // change its protocol. Each offset is a separate cache entry, so a commit writes only the offsets that it names.
 //
+// # Transactions
+//
+// The offsets of a group are a participant of package txn. A transaction's offsets are stored as pending entries
+// (pending.go), and its marker turns them into committed offsets or deletes them. As in Kafka, the order of the writes
+// decides between two offsets for a partition, not the order of the markers. A committed offset therefore marks the
+// earlier pending offsets of its partition as superseded.
+//
+// A marker for more than 1 MiB of offsets takes several writes. After an interruption, the remaining partitions stay
+// unstable until the marker is repeated. Deleting a group, an offset or a topic also deletes the pending offsets, as if the
+// deletion had followed the marker. Pending offsets count like committed ones for permissions and quotas, and never expire.
+//
 // # Threading
 //
 // No code of this package runs on an event loop, and all exported methods are safe for concurrent use. Each table
@@ -48,5 +59,5 @@
 // see package quota. Joins, changes of subscriptions and commits must keep to that rate. Other requests need not,
 // because they only complete or undo the work of such a request.
 //
-// On a full disk, commits fail. Rebalances and deletions may use the rest of the active segment.
+// On a full disk, commits fail. Rebalances, deletions and markers may use the rest of the active segment.
 package coordinator

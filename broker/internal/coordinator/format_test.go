@@ -77,7 +77,7 @@ func TestLaterEntries(t *testing.T) {
 		*g.storedHeader != want {
 		t.Errorf("an optional field gives %+v, %v", g.storedHeader, err)
 	}
-	for _, entryType := range []byte{entryHeader, entryOffset + 1} {
+	for _, entryType := range []byte{entryHeader, entryPending, entryPending + 1} {
 		err := l.addEntry(t.Context(), append(key.appendPrefix(nil), entryType), header{protocol: 100}.encode())
 		if !errors.Is(err, record.ErrUnknownFormat) {
 			t.Errorf("type %d: got %v", entryType, err)

@@ -92,7 +92,8 @@ type group struct {
 	hadMembers       bool // at the previous flush
 
 	topics      map[string]*topicOffsets // by name
-	offsetBytes int64
+	pending     pendingOffsets
+	offsetBytes int64 // the memory of topics and pending
 	// oldestCommitMillis is a lower bound of the commit times, which spares most sweeps a look at the offsets.
 	oldestCommitMillis int64
 
@@ -143,6 +144,7 @@ func (g *group) shrinkIfSparse() {
 	}
 	g.peakBytes = g.chargedBytes
 	g.members.Shrink()
+	g.pending.shrink()
 	g.storedEntries = maps.Collect(maps.All(g.storedEntries))
 	g.topics = maps.Collect(maps.All(g.topics))
 	for _, topic := range g.topics {
@@ -171,8 +173,11 @@ func (g *group) isIdle() bool {
 	return g.members.MemberCount() == 0 && g.members.NextDeadline() == never
 }
 
+// hasOffsets reports whether the group has committed or pending offsets.
+func (g *group) hasOffsets() bool { return len(g.topics) > 0 || !g.pending.isEmpty() }
+
 // isUnused reports whether the group has no state at all.
-func (g *group) isUnused() bool { return len(g.topics) == 0 && len(g.storedEntries) == 0 && g.isIdle() }
+func (g *group) isUnused() bool { return !g.hasOffsets() && len(g.storedEntries) == 0 && g.isIdle() }
 
 // authorize returns a *ForbiddenError unless the caller may use every topic of the group. For a group without
 // topics, the caller needs the permission for any topic. It could otherwise occupy a group of any name.
@@ -196,6 +201,13 @@ func (g *group) authorize(caller Caller) error {
 			hasAllowedTopic = true
 		} else if g.streamOf(topic.id) != nil {
 			return &ForbiddenError{name}
+		}
+	}
+	for topic := range g.pending.byTopic {
+		if caller.MayUse(topic.name) {
+			hasAllowedTopic = true
+		} else if g.streamOf(topic) != nil {
+			return &ForbiddenError{topic.name}
 		}
 	}
 	if !hasAllowedTopic && !caller.MayUseAnyTopic() {

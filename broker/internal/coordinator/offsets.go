@@ -128,11 +128,17 @@ func (g *group) removeTopic(topic *topicOffsets) {
 	}
 }
 
-// removeObsoleteOffsets deletes the offsets of deleted streams, and the offsets that have expired.
+// removeObsoleteOffsets deletes the offsets of deleted streams, and the offsets that have expired. An offset does not
+// expire while its partition has a pending offset.
 func (g *group) removeObsoleteOffsets(nowMillis int64) {
 	for _, topic := range g.topics {
 		if g.streamOf(topic.id) == nil {
 			g.removeTopic(topic)
+		}
+	}
+	for topic := range g.pending.byTopic {
+		if g.streamOf(topic) == nil {
+			g.removePendingOfTopic(topic)
 		}
 	}
 	cutoff := g.table.cutoffMillis(nowMillis, g.table.config.OffsetRetention)
@@ -142,7 +148,7 @@ func (g *group) removeObsoleteOffsets(nowMillis int64) {
 	g.oldestCommitMillis = math.MaxInt64
 	for _, topic := range g.topics {
 		for partition, o := range topic.partitions {
-			if o.commitMillis <= cutoff {
+			if o.commitMillis <= cutoff && g.pending.byTopic[topic.id][partition] == nil {
 				g.removeOffset(topic, partition)
 			} else {
 				g.oldestCommitMillis = min(g.oldestCommitMillis, o.commitMillis)
@@ -158,25 +164,34 @@ func (c *Coordinator) Commit(ctx context.Context, caller Caller, sender Sender, 
 	if err := c.probeLog(ctx, caller.Key); err != nil {
 		return err
 	}
-	a := existing
-	if sender.Generation < 0 {
-		a = creating
-	}
-	return c.withGroup(ctx, caller, a|paced, func(g *group) error {
+	return c.withGroup(ctx, caller, sender.commitAccess(), func(g *group) error {
 		if err := g.members.validateCommit(g.now(), sender, commits); err != nil {
 			return err
 		}
 		nowMillis := c.config.Now().UnixMilli()
-		// Only the last position of a partition is written, which limits the size of the write.
-		written := make(map[Partition]bool, len(commits))
-		for i := range slices.Backward(commits) {
-			if commit := &commits[i]; !written[commit.Partition] {
-				commit.Err = g.commit(&commit.PartitionOffset, nowMillis)
-				written[commit.Partition] = commit.Err == nil
-			}
-		}
+		writeLastPositions(commits, func(o *PartitionOffset) error { return g.commit(o, nowMillis) })
 		return nil
 	})
+}
+
+// commitAccess returns the access of a commit by s.
+func (s Sender) commitAccess() access {
+	if s.Generation < 0 {
+		return creating | paced
+	}
+	return existing | paced
+}
+
+// writeLastPositions calls write and sets Commit.Err. Only the last position of a partition is written, which limits the
+// size of the write.
+func writeLastPositions(commits []Commit, write func(*PartitionOffset) error) {
+	written := make(map[Partition]bool, len(commits))
+	for i := range slices.Backward(commits) {
+		if commit := &commits[i]; !written[commit.Partition] {
+			commit.Err = write(&commit.PartitionOffset)
+			written[commit.Partition] = commit.Err == nil
+		}
+	}
 }
 
 // probeLog returns an error if the log of the group's shard would reject a commit. After one successful probe, it
@@ -204,19 +219,33 @@ func (g *group) commit(p *PartitionOffset, nowMillis int64) error {
 		return ErrLargeMetadata
 	}
 	id := topicIDOf(p.Stream)
-	if other := g.topics[id.name]; other != nil && other.id != id {
-		if g.streamOf(id) == nil {
-			return nil // the stream was deleted after the lookup, and the offset with it
-		}
-		g.removeTopic(other)
+	if !g.adoptTopic(id) {
+		return nil // the stream was deleted after the lookup, and the offset with it
 	}
 	if growth := g.growthOf(id, p.Index, p.Metadata); growth > 0 && !g.allowsGrowth(growth) {
 		return ErrQuotaReached
 	}
-	o := storedOffset{p.Position, nowMillis, p.Stream.Incarnation()}
-	g.setOffset(id, p.Index, o)
-	g.table.put(g.key.offsetKey(id, p.Index), o.encode())
+	g.storeOffset(id, p.Index, storedOffset{p.Position, nowMillis, p.Stream.Incarnation()})
+	g.supersedePending(id, p.Index, math.MaxUint64)
 	return nil
+}
+
+// adoptTopic deletes the offsets for an earlier stream with the topic's name. It returns false if the group has offsets
+// for another stream of that name, and the topic's own stream was deleted.
+func (g *group) adoptTopic(id topicID) bool {
+	if other := g.topics[id.name]; other != nil && other.id != id {
+		if g.streamOf(id) == nil {
+			return false
+		}
+		g.removeTopic(other)
+	}
+	return true
+}
+
+// storeOffset calls setOffset and records the change.
+func (g *group) storeOffset(id topicID, partition int32, o storedOffset) {
+	g.setOffset(id, partition, o)
+	g.table.put(g.key.offsetKey(id, partition), o.encode())
 }
 
 // Fetch returns the committed offsets for the named topics, or for all topics if topics is nil, sorted by topic
@@ -224,23 +253,33 @@ func (g *group) commit(p *PartitionOffset, nowMillis int64) error {
 // offsets of records that a restore has removed, for which it waits for the leaders of their partitions.
 func (c *Coordinator) Fetch(
 	ctx context.Context, caller Caller, sender Sender, topics map[string]bool,
-) (offsets []PartitionOffset, err error) {
+) ([]PartitionOffset, error) {
+	offsets, _, err := c.FetchStable(ctx, caller, sender, topics)
+	return offsets, err
+}
+
+// FetchStable is like Fetch, and also returns the partitions for which a transaction has a pending offset. A consumer
+// that started at the committed offset of such a partition could repeat the work of that transaction.
+func (c *Coordinator) FetchStable(
+	ctx context.Context, caller Caller, sender Sender, topics map[string]bool,
+) (offsets []PartitionOffset, unstable []Partition, err error) {
 	var earlier []earlierCommit
 	err = c.withGroup(ctx, caller, confirmed, func(g *group) error {
 		offsets = g.offsets(topics)
+		unstable = g.unstablePartitions(topics)
 		earlier = g.findEarlierCommits(offsets)
 		return g.members.validateFetch(sender)
 	})
 	if err != nil && err != ErrNotFound {
-		return nil, err
+		return nil, nil, err
 	}
 	for _, commit := range earlier {
 		if err := commit.limitToSurvivingRecords(ctx); err != nil {
-			return nil, err
+			return nil, nil, err
 		}
 	}
 	sortOffsets(offsets)
-	return offsets, nil
+	return offsets, unstable, nil
 }
 
 // offsets returns the offsets for the named topics, or for all topics if topics is nil, in no particular order.
@@ -264,8 +303,8 @@ func sortOffsets(offsets []PartitionOffset) {
 	})
 }
 
-// DeleteOffsets deletes offsets, and returns ErrSubscribed or nil for each partition. It fails with ErrNotEmpty
-// if the group has members whose topics are unknown.
+// DeleteOffsets deletes committed and pending offsets, and returns ErrSubscribed or nil for each partition. It fails
+// with ErrNotEmpty if the group has members whose topics are unknown.
 func (c *Coordinator) DeleteOffsets(ctx context.Context, caller Caller, partitions []Partition) ([]error, error) {
 	errs := make([]error, len(partitions))
 	return errs, c.withGroup(ctx, caller, confirmed, func(g *group) error {
@@ -281,7 +320,10 @@ func (c *Coordinator) DeleteOffsets(ctx context.Context, caller Caller, partitio
 			name := p.Stream.Config.Name
 			if subscribed[name] {
 				errs[i] = ErrSubscribed
-			} else if topic := g.topics[name]; topic != nil && topic.id == topicIDOf(p.Stream) {
+				continue
+			}
+			g.removePendingOfPartition(topicIDOf(p.Stream), p.Index)
+			if topic := g.topics[name]; topic != nil && topic.id == topicIDOf(p.Stream) {
 				g.removeOffset(topic, p.Index)
 			}
 		}

@@ -16,6 +16,9 @@ import (
 // A consumer can only have read records that were appended before its commit. An offset from an earlier
 // incarnation is therefore limited to the first record that was appended after the commit. That result does not
 // change when further records arrive, so it is not stored. Clock skew can only cause records to be read again.
+//
+// An offset of a transaction has the time and the incarnation of its write, not those of its marker. A restored offset that
+// is still pending is discarded by the marker that aborts its transaction.
 
 // An earlierCommit is an offset that was committed in an earlier incarnation of its stream.
 type earlierCommit struct {

@@ -7,6 +7,7 @@ import (
 
 	"felix/broker/internal/kv"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/txn"
 	"felix/wal/record"
 )
 
@@ -18,13 +19,15 @@ import (
 //	1, name of the entry                        defined by the membership
 //	2, topic, stream ID, incarnation, partition offset, leader epoch, commit time in Unix ms,
 //	                                            incarnation at the commit, metadata
+//	3, the fields of type 2, txn.ID             the fields of type 2, sequence, transactional ID
 //
-// Further bytes in the values of types 0 and 2 are optional fields of a later build. An unknown type or protocol
+// Further bytes in the values of types 0, 2 and 3 are optional fields of a later build. An unknown type or protocol
 // keeps the shard from loading.
 const (
 	entryHeader     = 0
 	entryMembership = 1
 	entryOffset     = 2
+	entryPending    = 3 // since compat.Transactions
 )
 
 func (k Key) appendPrefix(dst []byte) []byte {
@@ -41,8 +44,16 @@ func (k Key) membershipKey(name string) []byte {
 }
 
 func (k Key) offsetKey(topic topicID, partition int32) []byte {
+	return k.partitionKey(entryOffset, topic, partition)
+}
+
+func (k Key) pendingKey(p *pendingOffset) []byte {
+	return p.transaction.id.AppendTo(k.partitionKey(entryPending, p.topic, p.partition))
+}
+
+func (k Key) partitionKey(entryType byte, topic topicID, partition int32) []byte {
 	b := k.appendPrefix(make([]byte, 0, int(k.prefixBytes())+len(topic.name)+16))
-	b = record.AppendBytes(append(b, entryOffset), topic.name)
+	b = record.AppendBytes(append(b, entryType), topic.name)
 	return record.AppendUvarints(b, topic.streamID, topic.incarnation, uint64(partition))
 }
 
@@ -64,6 +75,24 @@ func (o *storedOffset) encode() []byte {
 	return record.AppendBytes(b, o.Metadata)
 }
 
+func decodeOffset(v *record.Decoder) (o storedOffset) {
+	o.Offset = int64(v.Uvarint())
+	o.LeaderEpoch = int32(v.Uvarint())
+	o.commitMillis = int64(v.Uvarint())
+	o.incarnation = record.Incarnation(v.Uvarint())
+	o.Metadata = string(v.Bytes())
+	return o
+}
+
+// decodePartition reads the fields that partitionKey appends after the type.
+func decodePartition(k *record.Decoder) (topicID, int32) {
+	return topicID{string(k.Bytes()), k.Uvarint(), k.Uvarint()}, int32(k.Uvarint())
+}
+
+func (p *pendingOffset) encode() []byte {
+	return record.AppendBytes(record.AppendUvarints(p.storedOffset.encode(), p.sequence), p.transaction.name)
+}
+
 // A loader builds a table from the entries of a shard.
 type loader struct {
 	table       *table
@@ -73,11 +102,14 @@ type loader struct {
 
 // load reads a shard that this broker serves. It blocks on the disk.
 func (c *Coordinator) load(ctx context.Context, s *shard.Shard) (*table, error) {
+	s.Host().GroupCoordinator.Store(c)
 	store, err := kv.OpenExclusiveOffCore(s)
 	if err != nil {
 		return nil, err
 	}
 	t := &table{config: &c.config, store: store, closed: make(chan struct{}), groups: map[Key]*group{}}
+	t.groupsWithPending = make(map[*group]struct{})
+	t.guards = make(map[guardKey]*guard)
 	t.loadedAt = c.config.Elapsed()
 	l := loader{table: t, memberships: make(map[*group]map[string][]byte)}
 	var entryErr error
@@ -123,16 +155,19 @@ func (l *loader) addEntry(ctx context.Context, key, value []byte) error {
 		l.memberships[g][string(k.Bytes())] = value
 		isValid = true
 	case entryOffset:
-		topic := topicID{string(k.Bytes()), k.Uvarint(), k.Uvarint()}
-		partition := int32(k.Uvarint())
-		var o storedOffset
-		o.Offset = int64(v.Uvarint())
-		o.LeaderEpoch = int32(v.Uvarint())
-		o.commitMillis = int64(v.Uvarint())
-		o.incarnation = record.Incarnation(v.Uvarint())
-		o.Metadata = string(v.Bytes())
+		topic, partition := decodePartition(&k)
+		o := decodeOffset(&v)
 		if !v.Failed() && k.Done() {
 			return l.addOffset(ctx, g, topic, partition, o)
+		}
+	case entryPending:
+		p := &pendingOffset{storedOffset: decodeOffset(&v), sequence: v.Uvarint()}
+		name := string(v.Bytes())
+		p.topic, p.partition = decodePartition(&k)
+		id := txn.DecodeID(&k)
+		if !v.Failed() && k.Done() {
+			g.setPending(id, name, p) // If the stream was deleted, the next sweep removes the offset.
+			return l.awaitRevision(ctx, p.topic.streamID)
 		}
 	}
 	if !isValid || !k.Done() {

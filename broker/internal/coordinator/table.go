@@ -39,6 +39,10 @@ type table struct {
 	groups    map[Key]*group // nil after close
 	changes   []cache.Change // changes of the current operation that flush has yet to submit
 	nextSweep time.Duration
+
+	changesMayUseReserve bool                // changes must be written even if the disk is full
+	groupsWithPending    map[*group]struct{} // the groups that have pending offsets
+	guards               map[guardKey]*guard // at most one for each running call of CommitInTransaction
 }
 
 // LockIfValid locks the table, unless it is closed or its writer is no longer valid.
@@ -224,11 +228,12 @@ func (t *table) submitChanges() (last *kv.ExclusiveWrite) {
 		bytes += len(change.Key) + len(change.Value)
 		onlyDeletes = onlyDeletes && change.Op == cache.Delete
 		if bytes >= maxWriteBytes || i == len(t.changes)-1 {
-			last = t.submit(t.changes[first:i+1], onlyDeletes)
+			last = t.submit(t.changes[first:i+1], onlyDeletes || t.changesMayUseReserve)
 			first, bytes, onlyDeletes = i+1, 0, true
 		}
 	}
 	t.changes = nil
+	t.changesMayUseReserve = false
 	return last
 }
 
@@ -342,7 +347,7 @@ func (t *table) sweepIfDue() {
 			continue
 		}
 		g.removeObsoleteOffsets(nowMillis)
-		isIdle := len(g.topics) == 0 && g.isIdle() && g.emptySinceMillis <= idleCutoff
+		isIdle := !g.hasOffsets() && g.isIdle() && g.emptySinceMillis <= idleCutoff
 		if isIdle {
 			g.setMembership(g.newClassicMembership())
 		}

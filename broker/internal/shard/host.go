@@ -82,6 +82,8 @@ type Host struct {
 	// Services holds the services of the host's shards. They register before Recover and before the loop
 	// starts. Afterwards any goroutine may read the array.
 	Services [numServices]Service
+	// GroupCoordinator holds the coordinator of Kafka groups, for the calls of other brokers. Any goroutine may set it.
+	GroupCoordinator atomic.Value
 	// Changelogs runs the changelogs of the host's shards.
 	Changelogs *changelog.Scheduler
 	// Cleaner compacts the host's shards by key. Any goroutine may set it.
