@@ -77,19 +77,36 @@ func (r *partitionResolver) resolveCommit(p *kmsg.OffsetCommitRequestTopicPartit
 
 func (c *conn) offsetCommit(ctx context.Context, req *kmsg.OffsetCommitRequest) (*kmsg.OffsetCommitResponse, error) {
 	caller, err := c.groupCaller(req.Group, rbac.GroupConsume)
-	groupCode := caller.code(err)
-	resolver := partitionResolver{caller: &caller}
+	sender := coordinator.Sender{
+		MemberID: req.MemberID, InstanceID: emptyIfNull(req.InstanceID), Generation: req.Generation,
+		PredatesEpochs: req.Version < 9,
+	}
+	store := func(commits []coordinator.Commit) error {
+		return c.server.config.Groups.Commit(ctx, caller.Caller, sender, commits)
+	}
+	codeOf := func(err error) int16 { return caller.commitCode(err, req.Version) }
 	response := kmsg.NewPtrOffsetCommitResponse()
+	response.Topics = caller.commitOffsets(req.Topics, caller.code(err), store, codeOf)
+	return response, nil
+}
+
+// commitOffsets passes the offsets of the valid partitions to store, and returns a result for each partition. codeOf
+// converts the errors of store. Unless groupCode is codeNone, it stores nothing and rejects all partitions with that code.
+func (g *groupCaller) commitOffsets(
+	requested []kmsg.OffsetCommitRequestTopic, groupCode int16,
+	store func([]coordinator.Commit) error, codeOf func(error) int16,
+) (topics []kmsg.OffsetCommitResponseTopic) {
+	resolver := partitionResolver{caller: g}
 	var commits []coordinator.Commit
 	var codes []*int16 // in the response, for each element of commits
-	for _, topic := range req.Topics {
-		if err == nil {
+	for _, topic := range requested {
+		if groupCode == codeNone {
 			resolver.selectTopic(topic.Topic)
 		}
 		results := make([]kmsg.OffsetCommitResponseTopicPartition, len(topic.Partitions))
 		for i, p := range topic.Partitions {
 			results[i].Partition, results[i].ErrorCode = p.Partition, groupCode
-			if err != nil {
+			if groupCode != codeNone {
 				continue
 			}
 			var commit coordinator.Commit
@@ -100,25 +117,20 @@ func (c *conn) offsetCommit(ctx context.Context, req *kmsg.OffsetCommitRequest) 
 				codes = append(codes, &results[i].ErrorCode)
 			}
 		}
-		response.Topics = append(response.Topics,
-			kmsg.OffsetCommitResponseTopic{Topic: topic.Topic, Partitions: results})
+		topics = append(topics, kmsg.OffsetCommitResponseTopic{Topic: topic.Topic, Partitions: results})
 	}
 	if len(commits) == 0 {
-		return response, nil
+		return topics
 	}
-	sender := coordinator.Sender{
-		MemberID: req.MemberID, InstanceID: emptyIfNull(req.InstanceID), Generation: req.Generation,
-		PredatesEpochs: req.Version < 9,
-	}
-	err = c.server.config.Groups.Commit(ctx, caller.Caller, sender, commits)
-	groupCode = caller.commitCode(err, req.Version)
+	err := store(commits)
+	groupCode = codeOf(err)
 	for i, code := range codes {
 		*code = groupCode
 		if err == nil {
-			*code = caller.commitCode(commits[i].Err, req.Version)
+			*code = codeOf(commits[i].Err)
 		}
 	}
-	return response, nil
+	return topics
 }
 
 // commitCode is like code for the given version of OffsetCommit.
@@ -149,19 +161,24 @@ func (c *conn) offsetFetch(ctx context.Context, req *kmsg.OffsetFetchRequest) (*
 		seen[requested.Group] = true
 		group := kmsg.OffsetFetchResponseGroup{Group: requested.Group}
 		var offsets []coordinator.PartitionOffset
+		var unstable []coordinator.Partition
 		caller, err := c.groupCaller(requested.Group, observeGroupActions)
 		if err == nil && !isCurrent {
 			err = coordinator.ErrLoading
 		}
 		if err == nil {
 			sender := coordinator.Sender{MemberID: emptyIfNull(requested.MemberID), Generation: requested.MemberEpoch}
-			offsets, err = c.server.config.Groups.Fetch(ctx, caller.Caller, sender, requestedTopics(requested))
+			topics := requestedTopics(requested)
+			offsets, unstable, err = c.server.config.Groups.FetchStable(ctx, caller.Caller, sender, topics)
 		}
 		group.ErrorCode = caller.code(err)
 		if err == nil && requested.Topics == nil {
 			group.Topics = allOffsets(offsets)
 		} else if err == nil {
 			group.Topics = selectOffsets(&caller, requested.Topics, offsets)
+		}
+		if req.RequireStable && len(unstable) > 0 {
+			withholdUnstable(group.Topics, unstable)
 		}
 		for _, o := range offsets {
 			responseBytes += fetchedOffsetBytes + len(o.Metadata)
@@ -243,6 +260,22 @@ func selectOffsets(
 		topics = append(topics, result)
 	}
 	return topics
+}
+
+// withholdUnstable replaces the results for partitions with pending offsets by an error, after which clients retry.
+func withholdUnstable(topics []kmsg.OffsetFetchResponseGroupTopic, unstable []coordinator.Partition) {
+	isUnstable := make(map[topicPartition]bool, len(unstable))
+	for _, p := range unstable {
+		isUnstable[topicPartition{p.Stream.Config.Name, p.Index}] = true
+	}
+	for _, topic := range topics {
+		for i, p := range topic.Partitions {
+			if p.ErrorCode == codeNone && isUnstable[topicPartition{topic.Topic, p.Partition}] {
+				topic.Partitions[i] = fetchedOffset(p.Partition, noPosition)
+				topic.Partitions[i].ErrorCode = codeUnstableOffsetCommit
+			}
+		}
+	}
 }
 
 // upgradeOffsetFetch converts a request below version 8, which names one group.
