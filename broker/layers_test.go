@@ -71,7 +71,7 @@ broker/api:            broker/rbac broker/health
 ~route:                core/poison core/pace core wal/record wal fanout replicate ~model ~lane
 ~history:              wal/record wal ~model
 ~logread:              core/intrusive core wal/record wal netio/kafkabatch netio/flow fanout ~model ~fair ~quota
-                       ~history
+                       ~history ~txn ~txnindex
 ~changelog:            core/poison core wal/record wal ~model ~clocks ~lane ~logread
 ~derived:              core/poison core wal/record wal ~model ~quota ~dedup ~lane ~logread ~changelog ~txnindex
 ~route/routetest:      core/golden ~route

@@ -440,10 +440,10 @@ type Record struct {
 	IsNull    bool
 }
 
-// A Page holds records of one shard in offset order. Compaction by key has removed the offsets
-// below Next that the page lacks, so Next can advance even in an empty page.
+// A Page holds records of one shard in offset order. Compaction by key and transactions leave offsets
+// without records, so Next can advance even in an empty page. A reader is at the end when Next does not advance.
 type Page struct {
-	Records []Record // empty if the range has no records yet
+	Records []Record // may be empty
 	Next    Offset   // offset at which to read the next page
 	// Incarnation is the incarnation of the stream that the offsets belong to.
 	// Pass it in the ReadOptions of the next page.

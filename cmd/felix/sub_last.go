@@ -26,7 +26,7 @@ func (o subOptions) findLastRecords(ctx context.Context, c *client.Client) (map[
 	return offsets, nil
 }
 
-// findLastRecordsOfShard counts records backward from end, because compaction by key may have removed any offset.
+// findLastRecordsOfShard counts records backward from end, because compaction and transactions leave gaps.
 // The counted range doubles after too few records and halves after too many, so a long gap takes few requests.
 func (o subOptions) findLastRecordsOfShard(
 	ctx context.Context, c *client.Client, shard uint32, end client.Offset,
@@ -61,7 +61,7 @@ func (o subOptions) countRecords(
 ) (count int, err error) {
 	for from < to && count <= limit {
 		page, err := c.ReadPage(ctx, o.stream, shard, from, client.ReadOptions{To: to, MaxRecords: limit - count + 1})
-		if err != nil || len(page.Records) == 0 {
+		if err != nil || page.Next <= from {
 			return count, err
 		}
 		count += len(page.Records)

@@ -74,7 +74,7 @@ func (c *groupHandler) readKafkaPage(selection groups.Selection) (items []api.Gr
 	return items, next, nil
 }
 
-// excludeRemovedOffsets lowers the lag of Kafka groups by the offsets that compaction by key has removed. It sends at
+// excludeRemovedOffsets lowers the lag of Kafka groups by the offsets that have no readable record. It sends at
 // most one request for each shard that has such offsets.
 func (c *groupHandler) excludeRemovedOffsets(items []api.Group, contents []wal.ShardContents) error {
 	lagging := make([][]*api.GroupShard, len(contents))

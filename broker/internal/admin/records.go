@@ -188,8 +188,8 @@ func (s *Server) getPayload(w http.ResponseWriter, r *http.Request) {
 		}
 		page, _, err := inspect.Read(ctx, stream.Shards()[shard], offset, offset+1, 1, 1)
 		if errors.As(err, new(*fanout.CursorError)) || err == nil && len(page) == 0 {
-			err = fmt.Errorf("record %w: shard %d has no offset %d; it was deleted or has not been written yet",
-				catalog.ErrNotFound, shard, offset)
+			err = fmt.Errorf("record %w: shard %d has no offset %d; it was deleted or has not been written yet, "+
+				"or it belongs to a transaction and has no committed record", catalog.ErrNotFound, shard, offset)
 		}
 		if err != nil {
 			return err

@@ -64,7 +64,7 @@ type shardScan struct {
 	endOffset              record.Offset  // end offset of the shard when the scan began
 	unreadStart, unreadEnd record.Offset  // range of unread offsets; unreadEnd is exclusive
 	clientChoseStart       bool           // if set, requested records that were already deleted are counted
-	hasGaps                bool           // compaction by key is known to have removed records
+	hasGaps                bool           // some offsets are known to have no readable record
 	pendingMatches         []model.Record // matching records not yet in the page, in scan order
 	lastSortKey            int64          // sort key of the last record read
 	recordsPerRead         int            // records in the next read; starts at 1, as a record can be 16 MiB
@@ -199,6 +199,13 @@ func (c *recordScan) resolveRange(ctx context.Context, p *shardScan) error {
 	if err != nil {
 		return err
 	}
+	p.hasGaps = contents.RecordCount < uint64(contents.End-contents.Start)
+	if p.hasGaps {
+		contents.End, err = inspect.StableEnd(ctx, p.Shard, contents.End)
+		if err != nil {
+			return err
+		}
+	}
 	if !c.startTime.IsZero() && !p.clientChoseStart {
 		var found bool
 		p.unreadStart, found, err = inspect.OffsetForTime(ctx, p.Shard, c.startTime.UnixMicro())
@@ -207,7 +214,6 @@ func (c *recordScan) resolveRange(ctx context.Context, p *shardScan) error {
 		}
 	}
 	p.endOffset = contents.End
-	p.hasGaps = contents.RecordCount < uint64(contents.End-contents.Start)
 	p.unreadEnd = min(p.unreadEnd, contents.End)
 	c.skipTrimmed(p, contents.Start)
 	return err
@@ -265,7 +271,7 @@ func (c *recordScan) nextShard(mayRead bool) (first *shardScan) {
 }
 
 // prepareRead returns the offset at which the next read of p starts. In a backward scan, it also moves p.unreadEnd
-// past the offsets that compaction by key has removed.
+// past offsets without records.
 func (c *recordScan) prepareRead(ctx context.Context, p *shardScan) (from record.Offset, err error) {
 	switch {
 	case c.forward:
@@ -294,13 +300,8 @@ func (c *recordScan) readShard(ctx context.Context, p *shardScan) error {
 	} else if next == from {
 		return fmt.Errorf("%s: offset %d is not readable yet: %w", p.Stream().ShardName(p.Index()), from, errBusy)
 	}
-	if len(page) == 0 { // compaction by key has removed the whole range
-		p.hasGaps = true
-		if c.forward {
-			p.unreadStart = next
-		} else {
-			p.unreadEnd = from
-		}
+	if len(page) == 0 {
+		c.passGap(p, from, next)
 		return nil
 	}
 	size := 0
@@ -337,6 +338,20 @@ func (c *recordScan) readShard(ctx context.Context, p *shardScan) error {
 		return !bytes.Contains(payload, text) && !bytes.Contains(key, text) && !bytes.Contains(headers, text)
 	})
 	return nil
+}
+
+// passGap continues after a read of p that has found only removed or hidden offsets in [from, next).
+func (c *recordScan) passGap(p *shardScan, from, next record.Offset) {
+	p.hasGaps = true
+	switch {
+	case c.forward:
+		p.unreadStart = next
+	case next < p.unreadEnd:
+		p.recordsPerRead = min(int(p.unreadEnd-next), p.recordsPerRead)
+	default:
+		p.unreadEnd = from
+		p.recordsPerRead = min(2*p.recordsPerRead, logread.MaxPageRecords/len(c.shards))
+	}
 }
 
 // rewindUnsentMatches marks the matches that did not fit in the page as unread. It returns the offset at which

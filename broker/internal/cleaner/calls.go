@@ -3,6 +3,7 @@ package cleaner
 import (
 	"context"
 	"errors"
+	"math"
 
 	"felix/broker/internal/route"
 	"felix/broker/internal/shard"
@@ -28,6 +29,9 @@ var (
 )
 
 var errNotCompactable = errors.New("the shard cannot be compacted")
+
+// errUnstableKeys keeps the tombstones of other shards while an older value may still become visible.
+var errUnstableKeys = errors.New("a transaction from before the stream's last growth is still open; wait for its end")
 
 func init() {
 	shard.Handle(&listKeysCall, serveListKeys)
@@ -72,6 +76,7 @@ func serveListKeys(ctx context.Context, s *shard.Shard, q listKeysRequest) ([]by
 	if err := s.Host().RunOffCore(func(l *core.Loop) { w = s.HistoryWriter(l) }); err != nil {
 		return nil, err
 	}
+	firstOpen := s.Transactions().StableEnd(math.MaxUint64) // read first, because the transaction may end meanwhile
 	end, err := s.LinearizableEndOffCore(ctx)
 	if err != nil {
 		return nil, err
@@ -87,6 +92,9 @@ func serveListKeys(ctx context.Context, s *shard.Shard, q listKeysRequest) ([]by
 	}
 	if len(routes.Growths) == 0 || routes.ShardCount() != q.ShardCount {
 		return nil, errOutdated
+	}
+	if firstOpen < routes.starts[len(routes.starts)-1] {
+		return nil, errUnstableKeys
 	}
 	var keys []byte
 	bytes := 0

@@ -21,6 +21,12 @@
 // The cleaned log can be trimmed only at its start. After an interruption, the next pass therefore first copies the
 // remaining old chunks. Starting again would leave garbage behind them with every interruption.
 //
+// # Transactions
+//
+// A pass stays below the last stable offset, and its cursor omits markers and aborted records. These therefore
+// supersede nothing and never enter the history, whose records belong to no transaction. A pass may end between a
+// transaction's records and its marker.
+//
 // # Scheduling
 //
 // Each host offers its shards once a second, and plan.go decides which are due. Two passes run at a time, one for

@@ -142,7 +142,7 @@ func (p *pass) rewrite(ctx context.Context, end record.Offset) error {
 		if err := p.copySurvivors(ctx, b); err != nil {
 			return err
 		}
-		p.stepReadBytes += b.bytes()
+		p.stepReadBytes += b.bytes() + b.hiddenBytes
 		stepBytes := max(p.cleaner.config.StepBytes, stepBytesPerChunk*max(len(p.output), len(d.Chunks)))
 		if p.log.WAL().DiskFullOffCore() {
 			stepBytes /= fullDiskStepDivisor

@@ -22,6 +22,10 @@ type block struct {
 	end   record.Offset
 	// firstIndex is the index of the first record among all records of the pass.
 	firstIndex uint64
+	// isLive is set for batches of the live log. Hidden offsets have indexes there, so that the index of a record does
+	// not depend on where its block begins.
+	isLive      bool
+	hiddenBytes int // see logread.Cursor.HiddenBytes
 }
 
 func (b *block) bytes() (total int) {
@@ -46,6 +50,9 @@ func (b *block) entries(yield func(*entry) bool) {
 	e := entry{index: b.firstIndex}
 	for i := range b.runs {
 		e = entry{run: &b.runs[i], offset: b.runs[i].Base, index: e.index}
+		if b.isLive {
+			e.index = b.firstIndex + uint64(e.offset-b.runs[0].Base)
+		}
 		batch := e.run.Batch()
 		_, hasAttributes := batch.Extension(wal.ExtAttributes)
 		for payload := range record.All(batch.Records) {
@@ -84,8 +91,8 @@ func (p *pass) scan(ctx context.Context, from, to record.Offset, visit func(*blo
 		} else if err != nil {
 			return err
 		}
-		p.cleaner.Counters.ReadBytes.Add(uint64(b.bytes()))
-		if err := p.cleaner.pace(ctx, began, b.bytes()); err != nil {
+		p.cleaner.Counters.ReadBytes.Add(uint64(b.bytes() + b.hiddenBytes))
+		if err := p.cleaner.pace(ctx, began, b.bytes()+b.hiddenBytes); err != nil {
 			return err
 		}
 	}
@@ -105,13 +112,13 @@ func (p *pass) readNext(cursor *logread.Cursor, b *block, to record.Offset) erro
 	if i := p.directory.Find(from); i < len(p.directory.Chunks) {
 		chunk := p.directory.Chunks[i]
 		runs, codec, err := cursor.LoadChunk(chunk)
-		*b = block{append(b.runs, runs...), codec, chunk.To, p.indexOf(chunk.From)}
+		*b = block{runs: append(b.runs, runs...), codec: codec, end: chunk.To, firstIndex: p.indexOf(chunk.From)}
 		return err
 	}
 	if from < p.dirtyFrom {
 		return nil
 	}
-	b.firstIndex = p.indexOf(from)
+	b.isLive = true
 	err := cursor.Load(wal.ReadLimits{Bytes: readBytes, Records: math.MaxInt32, To: to})
 	if trimmed, ok := errors.AsType[*wal.TrimmedError](err); ok {
 		cursor.Seek(min(trimmed.Start, to))
@@ -123,6 +130,10 @@ func (p *pass) readNext(cursor *logread.Cursor, b *block, to record.Offset) erro
 			b.codec = batch.Codec
 		}
 	}
+	if len(b.runs) > 0 {
+		b.firstIndex = p.indexOf(b.runs[0].Base)
+	}
+	b.hiddenBytes = cursor.HiddenBytes()
 	b.end = cursor.Offset()
 	return err
 }

@@ -7,8 +7,8 @@ import (
 	"felix/wal/record"
 )
 
-// A skipReporter decides how a subscription reports the offsets that compaction by key has removed. It belongs to
-// the subscription's writer.
+// A skipReporter decides how a subscription reports hidden offsets and those that compaction has removed.
+// It belongs to the subscription's writer.
 //
 // The published clients attach the count of wire.FlagEventSkipped to the first record of a frame, so they would lose
 // the count of a frame without records. Such a frame is withheld from them, and the next frame includes its count.

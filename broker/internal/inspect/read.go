@@ -165,3 +165,14 @@ func OffsetForTime(ctx context.Context, s *shard.Shard, micros int64) (offset re
 func End(ctx context.Context, s *shard.Shard) (record.Offset, error) {
 	return endOffsetCall.Call(ctx, s.Target(), struct{}{})
 }
+
+// StableEnd lowers a positive high watermark of a durable shard to the last stable offset. Unlike End, it needs no
+// quorum if the last offset has a readable record.
+func StableEnd(ctx context.Context, s *shard.Shard, highWatermark record.Offset) (record.Offset, error) {
+	count, err := CountRecords(ctx, s, highWatermark-1, highWatermark)
+	if err != nil || count > 0 {
+		return highWatermark, err
+	}
+	end, err := End(ctx, s)
+	return min(end, highWatermark), err
+}

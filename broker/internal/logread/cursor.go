@@ -8,6 +8,7 @@ import (
 
 	"felix/broker/internal/history"
 	"felix/broker/internal/model"
+	"felix/broker/internal/txnindex"
 	"felix/fanout"
 	"felix/netio/kafkabatch"
 	"felix/wal"
@@ -30,6 +31,8 @@ type Batch struct {
 	// Exactly one of these fields is set.
 	frame  *fanout.Frame
 	stored *wal.Batch
+
+	view *txnindex.View // has classified stored
 }
 
 // All yields the offset and the payload of each record.
@@ -73,8 +76,9 @@ func (b *Batch) AppendTo(page []model.Record) []model.Record {
 	return page
 }
 
-// A Cursor yields batches in order, either from frames of the ring or from the log. It omits only the offsets that
-// compaction by key has removed. It belongs to one goroutine at a time and must not be copied after its first use.
+// A Cursor yields batches in order, either from frames of the ring or from the log. It omits only hidden offsets and
+// those that compaction by key has removed. It belongs to one goroutine at a time and must not be copied after its
+// first use.
 type Cursor struct {
 	// KeepCompressed, if not nil, selects the compressed batches that Load leaves as they are. It has no effect on a
 	// batch that is read in part, so a reader never receives trimmed records.
@@ -95,10 +99,15 @@ type Cursor struct {
 	decodedBytes  int    // the decoded bodies that the last Load refers to, which are charged to the tenant
 	releaseBudget func() // nil without a reservation
 
-	needsOnlyTimes bool // Load does not decode the batches of the live log
+	needsOnlyTimes    bool // Load does not decode the batches of the live log
+	showsTransactions bool // Load also returns markers, and the records of aborted and open transactions
 
-	chunks     *chunkReader     // nil until the cursor reads the history
-	chunkCodec kafkabatch.Codec // of the chunk that loaded comes from
+	view                       *txnindex.View // of the last Load
+	hiddenBytes, hiddenBatches int            // read and omitted by the last Load
+
+	chunks         *chunkReader     // nil until the cursor reads the history
+	chunkCodec     kafkabatch.Codec // of the chunk that loaded comes from
+	hasReadHistory bool             // the last Load has consulted the history
 }
 
 // OpenFrames returns a cursor over the records of frames that are in [from, to). The frames must be
@@ -129,10 +138,14 @@ func (log Log) open(from record.Offset, isPooled bool) Cursor {
 
 // Load reads the next batches within limits, and advances the cursor past them. It reads at least one record,
 // unless compaction by key has removed all records up to limits.To or the end of the log; it then only advances the
-// cursor to that offset. The caller must have a turn. Load blocks on the Budget and on the disk. The error wraps
+// cursor to that offset. It stops at the last stable offset. Among hidden offsets, it may also advance without a record
+// and stop before limits.To.
+//
+// The caller must have a turn. Load blocks on the Budget and on the disk. The error wraps
 // ErrNoRecord or is a result of Log.ReadError.
 func (c *Cursor) Load(limits wal.ReadLimits) error {
 	c.dropDecoded()
+	c.hiddenBytes, c.hiddenBatches = 0, 0
 	limits.BeforeLoad = c.reserve
 	from := c.Offset()
 	err := c.loadFromEitherLog(limits)
@@ -151,15 +164,17 @@ func (c *Cursor) Load(limits wal.ReadLimits) error {
 
 // loadFromEitherLog reads the live log or, below its start, the history.
 func (c *Cursor) loadFromEitherLog(limits wal.ReadLimits) (err error) {
+	c.hasReadHistory = false
 	for range history.MaxAttempts {
 		c.chunkCodec = kafkabatch.CodecNone
-		c.loaded, err = c.reader.Read(limits)
+		err = c.loadLive(limits)
 		if err == nil && !c.needsOnlyTimes {
 			return c.decodeLoaded(limits.Bytes)
 		}
 		if _, isTrimmed := errors.AsType[*wal.TrimmedError](err); !isTrimmed || c.log.History == nil {
 			return err
 		}
+		c.hasReadHistory = true
 		err = c.loadHistory(limits)
 		if err != nil || len(c.loaded) > 0 || limits.To > 0 && c.Offset() >= limits.To {
 			return err
@@ -194,6 +209,7 @@ func (c *Cursor) Batches(yield func(Batch) bool) {
 		stored := &c.loaded[i]
 		b := Batch{
 			Base: stored.Base, Count: stored.Count, Records: stored.Records, AppendMicros: stored.Time, stored: stored,
+			view: c.view,
 		}
 		_, b.HasAttributes = stored.Extension(wal.ExtAttributes)
 		b.Codec = cmp.Or(c.chunkCodec, codecOf(stored))

@@ -44,7 +44,14 @@
 // # Compacted shards
 //
 // Below the start of the live log, Cursor.Load reads the shard's history (history.go). Every offset that a successful
-// Load passes without a record was removed by compaction. Trimmed and corrupt offsets are always errors.
+// Load passes without a record was removed by compaction or is hidden. Trimmed and corrupt records are always errors.
+//
+// # Transactions
+//
+// Cursor.Load stops at the last stable offset, and omits markers and aborted batches before it decodes anything
+// (transactions.go). It passes recent hidden offsets without a read, even if they have been trimmed. For older ones, it
+// reads a limited number of batches, and may then return without a record. Only a Fetch and a TimestampSearch, which
+// serve Kafka clients, see all batches.
 //
 // # Threading
 //

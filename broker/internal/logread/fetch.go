@@ -23,6 +23,8 @@ type Fetch struct {
 	cores   []*fetchCore
 	changed *changedParts // nil unless the fetch is a session; see NewSessionFetch
 
+	readsUncommitted atomic.Bool // see SetReadsUncommitted
+
 	// lendBytes and mayWait are the arguments of the current round of tasks.
 	lendBytes int
 	mayWait   bool
@@ -43,7 +45,7 @@ type FetchSource interface {
 	ServedLocally() bool
 	Fetches() *Fetches
 	// Watermarks returns the shard's end offsets, or the reason why this broker does not serve the shard.
-	Watermarks() (committed, appended record.Offset, err error)
+	Watermarks() (stable, committed, appended record.Offset, err error)
 	// OnPull reports a request for the records from an offset on, so that the shard keeps later records in memory.
 	OnPull(l *core.Loop, from record.Offset)
 	// ConfirmLeader returns a channel that receives whether a quorum has confirmed this broker as the leader. It
@@ -63,6 +65,8 @@ type FetchPart struct {
 	Err error
 	// Start is the oldest retained offset and End the high watermark. They are also set with a CursorError.
 	Start, End record.Offset
+	// StableEnd is the last stable offset. It is set together with End.
+	StableEnd record.Offset
 
 	frames       []*fanout.Frame // lent by the ring; the first frame contains From
 	logEnd       record.Offset   // if not 0, the records in [From, logEnd) must be read from the log
@@ -96,6 +100,9 @@ func NewFetch(parts []*FetchPart) *Fetch {
 	f.Select(parts)
 	return f
 }
+
+// SetReadsUncommitted selects whether the fetch reads up to the high watermark instead of the last stable offset.
+func (f *Fetch) SetReadsUncommitted(on bool) { f.readsUncommitted.Store(on) }
 
 // selectPart adds p to the parts that each round collects, unless it is already there.
 func (f *Fetch) selectPart(p *FetchPart) {
@@ -186,7 +193,7 @@ func (c *fetchCore) Run(l *core.Loop) {
 	c.scheduler.cfg.RunTasks(l)
 	foundBytes := 0
 	for _, p := range c.parts {
-		foundBytes += p.collect(l, f.lendBytes-foundBytes)
+		foundBytes += p.collect(l, f.lendBytes-foundBytes, f.readsUncommitted.Load())
 		if p.Err != nil {
 			f.wake()
 		}
@@ -205,15 +212,19 @@ func (c *fetchCore) Run(l *core.Loop) {
 
 // collect sets the part's results and borrows up to about lendBytes of frames. It returns the approximate size
 // of the requested records in these frames.
-func (p *FetchPart) collect(l *core.Loop, lendBytes int) (foundBytes int) {
+func (p *FetchPart) collect(l *core.Loop, lendBytes int, readsUncommitted bool) (foundBytes int) {
 	p.logEnd, p.confirmation = 0, nil
-	committed, appended, err := p.Source.Watermarks()
+	stable, committed, appended, err := p.Source.Watermarks()
 	p.Err = err
 	if p.Err != nil {
 		return 0
 	}
 	start, readableEnd := p.Source.Bounds()
 	p.Start, p.End = start, committed
+	p.StableEnd = stable
+	if readsUncommitted && stable < committed {
+		readableEnd = committed
+	}
 	switch {
 	case p.From < start:
 		p.rejectOffset(l, record.CursorTooOld, start)
@@ -373,6 +384,20 @@ func (fs *Fetches) Notify(bytes int) {
 	}
 }
 
+// NotifyUnstable is like Notify for records that have been committed beyond the last stable offset. For a session
+// that does not read them, only the high watermark has changed.
+func (fs *Fetches) NotifyUnstable(bytes int) {
+	for p := fs.waiters.Front(); p != nil; {
+		next := p.waiterLink.Next()
+		if p.waitingFetch.readsUncommitted.Load() {
+			p.notify(bytes)
+		} else {
+			p.markChanged()
+		}
+		p = next
+	}
+}
+
 // WakeAll ends the wait of all fetches, because the shard has stopped serving.
 func (fs *Fetches) WakeAll() {
 	for p := fs.waiters.Front(); p != nil; p = fs.waiters.Front() {
@@ -382,7 +407,7 @@ func (fs *Fetches) WakeAll() {
 	}
 }
 
-// ConfirmedBoundsOffCore returns a part with Start and End for each shard, after a quorum has confirmed that this
+// ConfirmedBoundsOffCore returns a part with the bounds of each shard, after a quorum has confirmed that this
 // broker leads the shard. Otherwise the part's Err is model.ErrNotLeader or fanout.ErrDeleted. The error is that of
 // ctx, or core.ErrClosed.
 func ConfirmedBoundsOffCore(ctx context.Context, shards []FetchSource) ([]*FetchPart, error) {

@@ -3,6 +3,7 @@ package logread
 import (
 	"errors"
 	"math"
+	"slices"
 
 	"felix/broker/internal/model"
 	"felix/fanout"
@@ -72,6 +73,7 @@ func (p *FetchPart) measureLogBytes() int {
 //
 // It omits only the offsets that compaction by key has removed. If no record follows such offsets, the last batch has a
 // Count of 0, and its Base is the offset after them. Batch.Codec is set only for records of the history.
+// Markers and aborted records are included, and no offset is omitted after a transactional batch.
 //
 // The error is fanout.ErrDeleted, model.ErrNotLeader, a *wal.CorruptionError or a read error. take has then not been
 // called.
@@ -116,9 +118,10 @@ func (p *FetchPart) readLog(maxBytes int, keepCompressed func([]byte) bool, take
 	c := log.open(p.From, true)
 	defer c.Close()
 	c.KeepCompressed = keepCompressed
+	c.showsTransactions = true
 	limits := wal.ReadLimits{Records: math.MaxInt32, To: p.logEnd, WholeBatches: true}
 	next := p.From
-	isInHistory, hasExpanded := false, false
+	var isInHistory, hasExpanded, hasTransactions bool
 	for {
 		limits.Bytes = min(max(maxBytes, 1), fetchStepBytes)
 		if err := c.Load(limits); err != nil {
@@ -126,6 +129,14 @@ func (p *FetchPart) readLog(maxBytes int, keepCompressed func([]byte) bool, take
 				return p.logError(err)
 			}
 			break // the next fetch reports an error that follows some records
+		}
+		if hasTransactions && c.hasReadHistory {
+			// Compaction has overtaken the read. A client that missed an abort marker would discard the producer's
+			// later transactions in the same response.
+			break
+		}
+		if c.view != nil && !hasTransactions {
+			hasTransactions = slices.ContainsFunc(c.loaded, func(b wal.Batch) bool { return b.IsTransactional })
 		}
 		if len(c.loaded) == 0 {
 			take(Batch{Base: c.Offset()})

@@ -98,17 +98,19 @@ func (log Log) Directory() (history.Bounds, *history.Directory, error) {
 	return bounds, d, log.ReadError(err)
 }
 
-// RecordsBetween returns the number of offsets in [from, to) that compaction by key has not removed. It is an
-// estimate if a bound lies inside a chunk. It does not block, so an event loop may call it.
+// RecordsBetween returns the number of records in [from, to) that native readers can see now. It is an estimate if a
+// bound lies inside a chunk or among old hidden offsets. It does not block, so an event loop may call it.
 func (log Log) RecordsBetween(from, to record.Offset) uint64 {
+	view := log.transactions()
+	to = view.StableEnd(to)
 	if from >= to {
 		return 0
 	}
 	d := log.peekDirectory()
 	if d == nil || from >= d.End {
-		return uint64(to - from)
+		return view.CountVisible(from, to)
 	}
-	return uint64(d.SizeFrom(from).Records-d.SizeFrom(to).Records) + uint64(max(to, d.End)-d.End)
+	return uint64(d.SizeFrom(from).Records-d.SizeFrom(to).Records) + view.CountVisible(d.End, to)
 }
 
 // LostRecordsBetween is like RecordsBetween for a range that is corrupt or is about to be trimmed. It returns 0 only
@@ -117,16 +119,25 @@ func (log Log) RecordsBetween(from, to record.Offset) uint64 {
 func (log Log) LostRecordsBetween(from, to record.Offset) uint64 {
 	d := log.peekDirectory()
 	if d == nil || from >= min(to, d.End) {
-		return uint64(max(to, from) - from)
+		return log.countUnlessHidden(from, to)
 	}
 	// The bounds are read after the directory, which therefore lists all chunks from their start on.
 	end := min(to, d.End)
 	start := min(max(from, log.HistoryBounds().Start), end)
-	count := uint64(start-from) + uint64(to-end)
+	count := log.countUnlessHidden(from, start) + log.countUnlessHidden(end, to)
 	if i := d.Find(start); start < end && i < len(d.Chunks) && d.Chunks[i].From < end {
 		count += uint64(max(d.SizeFrom(start).Records-d.SizeFrom(end).Records, 1))
 	}
 	return count
+}
+
+// countUnlessHidden estimates the offsets in [from, to) that are not hidden. It returns 0 only if there are none.
+func (log Log) countUnlessHidden(from, to record.Offset) uint64 {
+	view := log.transactions()
+	if view.SkipHidden(from) >= to {
+		return 0
+	}
+	return max(view.CountVisible(from, to), 1)
 }
 
 func (log Log) peekDirectory() *history.Directory {

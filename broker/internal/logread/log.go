@@ -7,6 +7,7 @@ import (
 
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
+	"felix/broker/internal/txnindex"
 	"felix/fanout"
 	"felix/wal"
 	"felix/wal/record"
@@ -28,6 +29,8 @@ type Source interface {
 	RemovalErr() error
 	// RequestRepair starts the repair of corruption. It returns false if no other replica can have the records.
 	RequestRepair() bool
+	// Transactions returns the current view of the shard's transactions, or nil if it has never had any.
+	Transactions() *txnindex.View
 	// ProbeRing calls fanout.Ring.ProbeTimestamps for an in-memory shard. It runs on the shard's loop.
 	ProbeRing(*record.TimestampProbe)
 }
@@ -64,9 +67,14 @@ func (log Log) Name() string {
 }
 
 // Contents returns the lane's summary of a durable shard, without accessing the disk. A shard that has not been
-// written yet is empty at its first offset, which the lane learns only with the first write.
+// written yet is empty at its first offset, which the lane learns only with the first write. End is the high watermark,
+// whereas RecordCount counts only the records that native readers can see.
 func (log Log) Contents() wal.ShardContents {
 	c := log.WAL().ContentsOffCore(log.ID)
+	if view := log.transactions(); view != nil {
+		unreadable := uint64(c.End-c.Start) - view.CountVisible(c.Start, view.StableEnd(c.End))
+		c.RecordCount -= min(unreadable, c.RecordCount)
+	}
 	if log.History != nil && c.Start > 0 {
 		log.addHistory(&c)
 	}
@@ -145,6 +153,10 @@ func (log Log) OffsetForTime(micros int64) (offset record.Offset, ok bool, err e
 			return 0, false, err
 		}
 		offset = first.Offset
+	}
+	if log.transactions() != nil {
+		offset, ok = log.firstVisible(offset)
+		return offset, ok, nil
 	}
 	return offset, offset < end, nil
 }

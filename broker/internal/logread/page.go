@@ -21,9 +21,9 @@ const (
 
 // Read copies a page of committed records in [from, end), where an end of 0 means no limit. next is the offset at
 // which the following page starts. The page has at most maxRecords and maxBytes, which default to and are capped
-// at MaxPageRecords and MaxPageBytes. It has at least one record if the range has any. Compaction by key has removed
-// the offsets in [from, next) that the page lacks. Read does not wait for
-// new records, but it blocks on a turn and the disk, or on the loop.
+// at MaxPageRecords and MaxPageBytes. The offsets in [from, next) that the page lacks are hidden, or compaction by key
+// has removed them. A page can be empty although records follow, so only next == from marks the end. Read stops at the
+// last stable offset. It does not wait for new records, but it blocks on a turn and the disk, or on the loop.
 //
 // It returns a *fanout.CursorError if from is below the shard's start or beyond its high watermark. The other
 // errors are those of ReadError.
@@ -53,10 +53,14 @@ func (log Log) ReadPage(
 	from, end record.Offset, maxRecords, maxBytes int,
 ) (page []model.Record, next record.Offset, err error) {
 	stored := log.Contents()
-	if err := cmp.Or(log.RemovalErr(), checkOffset(from, stored.Start, stored.End)); err != nil {
+	view := log.transactions()
+	if from < stored.Start && view.SkipHidden(from) >= stored.Start {
+		stored.Start = from // the reader has missed no record
+	}
+	if err := cmp.Or(log.RemovalErr(), view.Err(), checkOffset(from, stored.Start, stored.End)); err != nil {
 		return nil, from, err
 	}
-	end = min(cmp.Or(end, stored.End), stored.End)
+	end = min(cmp.Or(end, stored.End), view.StableEnd(stored.End))
 	if from >= end {
 		return nil, from, nil
 	}
@@ -73,8 +77,12 @@ func (log Log) ReadPage(
 	if len(page) == 0 {
 		return nil, c.Offset(), nil
 	}
-	page[0].LoadedBytes = c.loadedBytes
+	page[0].LoadedBytes = max(c.loadedBytes, c.hiddenBytes)
 	next = page[len(page)-1].Offset + 1
+	if next == c.loaded[len(c.loaded)-1].End() {
+		c.skipKnownHidden(end)
+		next = c.Offset()
+	}
 	// A lookup of one record is rarely continued, and must not evict the readers of scans.
 	if maxRecords > 1 && end > from+1 && next < stored.End {
 		c.Suspend()
@@ -83,10 +91,14 @@ func (log Log) ReadPage(
 }
 
 // NewestRange selects the next page for a reader that goes backward through [from, end). The range [start, stop) has
-// at most maxRecords records, which must be positive, and compaction by key has removed the offsets in [stop, end).
+// at most maxRecords records, which must be positive, and [stop, end) has none.
 // The cost does not depend on the number of removed offsets. It blocks like Read and has the errors of ReadError.
 // It leaves trimmed offsets to the following Read.
 func (log Log) NewestRange(from, end record.Offset, maxRecords int) (start, stop record.Offset, err error) {
+	if view := log.transactions(); view != nil {
+		reachesEnd := func(i int) bool { return view.SkipHidden(from+record.Offset(i)) >= end }
+		end = from + record.Offset(sort.Search(int(end-from), reachesEnd))
+	}
 	start = end - min(record.Offset(maxRecords), end-from)
 	if log.History == nil {
 		return start, end, nil

@@ -60,9 +60,9 @@ func (rs *Replays) onRead(l *core.Loop, r *replay, frames []*fanout.Frame, err e
 	r.done[0](l, frames, err)
 }
 
-// EncodeFrames reads records in [from, to) from a durable log, at least one, and encodes them as frames. The frames
-// report the offsets that compaction by key has removed. If it has removed the whole range, the result is one frame
-// without records. The caller must have a turn. It blocks on the disk, and has the errors of Read.
+// EncodeFrames reads records in [from, to) from a durable log, and encodes them as at least one frame. The frames
+// report hidden offsets and those that compaction by key has removed. If the read ends with such offsets, the last frame
+// has no records. The caller must have a turn. It blocks on the disk, and has the errors of Read.
 func (log Log) EncodeFrames(
 	from, to record.Offset, format fanout.Format, maxFrames, maxBytes int,
 ) ([]*fanout.Frame, error) {
@@ -90,21 +90,17 @@ func (log Log) EncodeFrames(
 		limits.FrameRecords = 1 // gives each batch its own frame
 	}
 	p := fanout.NewFrameBuilder(state.SlabPool(), log.Tenant.Memory, limits)
-	if len(c.loaded) == 0 {
-		p.AddRemoved(from, c.Offset())
-	}
 	next := from
 	for b := range c.Batches {
 		extendsFrame := b.Compressed == nil && p.CanExtendFrame(b.Base, len(b.Records), b.Count, b.HasAttributes)
 		if p.FrameCount() >= maxFrames && !extendsFrame {
-			c.Seek(b.Base)
 			break
 		}
 		p.AddRemoved(next, b.Base)
 		next = b.Base + record.Offset(b.Count)
 		hintBytes := left
-		if isHistory {
-			hintBytes = max(left, fanout.SlabBytesForFrames(len(c.loaded)-p.FrameCount()))
+		if isHistory || c.hiddenBatches > 0 {
+			hintBytes = max(left, fanout.SlabBytesForFrames(min(len(c.loaded)+1, maxFrames)-p.FrameCount()))
 		}
 		publisher := ""
 		if format.OneBatchPerFrame {
@@ -118,6 +114,11 @@ func (log Log) EncodeFrames(
 		}
 		p.Add(b.Base, b.Records, b.Count, b.AppendMicros, publisher, b.HasAttributes, hintBytes)
 		left -= len(b.Records)
+	}
+	if p.FrameCount() < maxFrames {
+		p.AddRemoved(next, c.Offset())
+	} else {
+		c.Seek(next)
 	}
 	c.Suspend()
 	return p.TakeFrames(), nil

@@ -28,7 +28,8 @@ type TimestampMatch struct {
 }
 
 // A TimestampSearch finds a record in [Start, End) by its timestamp, as record.Timestamps defines it. The records
-// must be committed. Records that are trimmed during the search may be skipped.
+// must be committed. Records that are trimmed during the search may be skipped. As in Kafka, markers and aborted
+// records can match.
 //
 // Its methods block on turns and the disk, or on the loop. Their errors are model.ErrNotLeader and those of
 // Log.ReadError and Charge.
@@ -102,6 +103,7 @@ func (p *searchPass) stepInLog(log Log) (bytes int, err error) {
 	}
 	c := log.open(probe.From, true)
 	defer c.Close()
+	c.showsTransactions = true
 	err = c.Load(wal.ReadLimits{Bytes: searchLogBytes, Records: math.MaxInt32, To: probe.To})
 	bytes += max(p.examine(&c), c.loadedBytes)
 	p.next = c.Offset()

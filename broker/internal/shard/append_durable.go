@@ -232,11 +232,13 @@ func (log *shardLog) OnDurable(kind lane.TokenKind, upTo record.Offset, err erro
 // completed. Their records are delivered to subscribers at the end of the loop pass.
 func (log *shardLog) ProcessCompletions(l *core.Loop) {
 	s := log.shard
+	previous := s.committed
 	s.committed = max(s.committed, s.commitOffset())
 	if s.deleted {
 		return
 	}
 	s.transactions.Commit(s.committed)
+	s.notifyUnstable(previous)
 	s.markDirty(l)
 	for a := log.awaitingDisk.first; a != nil && (s.mayAck(a.endOffset()) || log.failed); a = log.awaitingDisk.first {
 		log.awaitingDisk.pop()

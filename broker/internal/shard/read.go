@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"cmp"
 	"fmt"
 
 	"felix/broker/internal/lane"
@@ -61,8 +62,16 @@ func (s readSource) RemovalErr() error {
 	return nil
 }
 
-func (s readSource) Watermarks() (committed, appended record.Offset, err error) {
-	return s.VisibleEnd(), s.appended, s.UnavailableErr()
+func (s readSource) Watermarks() (stable, committed, appended record.Offset, err error) {
+	return s.VisibleEnd(), s.committed, s.appended, cmp.Or(s.UnavailableErr(), s.Transactions().Err())
+}
+
+// notifyUnstable reports the records from the previous high watermark on to the fetches, if an open transaction
+// prevents their delivery.
+func (s *Shard) notifyUnstable(previous record.Offset) {
+	if s.fetches.HasWaiters() && max(previous, s.VisibleEnd()) < s.committed {
+		s.fetches.NotifyUnstable(int(s.committed-previous) * int(max(s.MeanRecordBytes(), 1)))
+	}
 }
 
 // ConfirmLeader also asks the quorum for an in-memory shard, unlike Shard.CheckLeadership, because the next leader
@@ -102,3 +111,13 @@ func (s *Shard) ReadArchive(
 
 // Committed implements fanout.Archive.
 func (s *Shard) Committed() record.Offset { return s.VisibleEnd() }
+
+// CountHidden implements fanout.TransactionalArchive.
+func (s *Shard) CountHidden(from, to record.Offset) uint64 {
+	return s.Transactions().CountHidden(from, to)
+}
+
+// SkipHidden implements fanout.TransactionalArchive.
+func (s *Shard) SkipHidden(from record.Offset) record.Offset {
+	return s.Transactions().SkipHidden(from)
+}

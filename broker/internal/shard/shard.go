@@ -69,7 +69,7 @@ type Shard struct {
 	deleted           bool // the stream was deleted
 }
 
-var _ fanout.Archive = (*Shard)(nil) // fanout.Topic detects this interface at run time
+var _ fanout.TransactionalArchive = (*Shard)(nil) // fanout.Topic detects this interface at run time
 
 // watermarks holds the end offset of each stage that a record passes through.
 //
