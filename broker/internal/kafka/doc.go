@@ -66,6 +66,12 @@
 // If the records were stored compressed, the batches are compressed in place after the read has given up its turn. The
 // limits of a request apply to the size before that, so they also limit the work and the memory of the compression.
 //
+// # Fetching transactions
+//
+// Consumers receive markers as control batches, and discard aborted records themselves. Records of different
+// transactions never share a batch. The list of aborted transactions names those that have a batch in the response, and
+// counts towards its limits. Committed records that have survived compaction by key are plain records.
+//
 // # Reused offsets
 //
 // A topic that is recreated, restored or recovered from one replica starts a new history, which may reuse offsets.

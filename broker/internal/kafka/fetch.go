@@ -96,11 +96,15 @@ type fetchPartition struct {
 	reported partitionBounds // in the last response that included the partition
 }
 
-// partitionBounds holds the log start offset and the high watermark of a partition.
-type partitionBounds struct{ start, end int64 }
+// partitionBounds holds the log start offset, the last stable offset and the high watermark of a partition.
+type partitionBounds struct{ start, stableEnd, end int64 }
+
+func (p *fetchPartition) bounds() partitionBounds {
+	return partitionBounds{int64(p.Start), int64(p.StableEnd), int64(p.End)}
+}
 
 // unknownBounds is reported with an error.
-var unknownBounds = partitionBounds{-1, -1}
+var unknownBounds = partitionBounds{-1, -1, -1}
 
 // fetch handles a Fetch request. It ignores replica IDs.
 func (c *conn) fetch(ctx context.Context, r *request) error {
@@ -257,6 +261,7 @@ func (f *fetchCall) prepare() {
 		}
 	}
 	f.shards = f.session.shards
+	f.shards.SetReadsUncommitted(f.message.IsolationLevel != readCommitted)
 	f.shards.Select(parts)
 }
 
@@ -331,8 +336,7 @@ func (f *fetchCall) responseTopics() (topics []responseTopic) {
 	positions := make(map[*fetchTopic]int)
 	for _, p := range byPriority {
 		p.isServed = false
-		bounds := partitionBounds{int64(p.Start), int64(p.End)}
-		if p.code == codeNone && p.Err == nil && !p.HasRecords() && bounds == p.reported {
+		if p.code == codeNone && p.Err == nil && !p.HasRecords() && p.bounds() == p.reported {
 			continue
 		}
 		i, isListed := positions[p.topic]

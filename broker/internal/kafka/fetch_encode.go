@@ -119,6 +119,10 @@ func (p *fetchPartition) wantedBytes() int {
 	if bytes >= p.MaxBytes || records >= p.MaxBytes {
 		return max(p.MaxBytes, 1)
 	}
+	if p.shard.Transactions() != nil {
+		// Transactions prevent the merging of batches. A stored batch is about as large as the header that it needs.
+		bytes += min(bytes, records*(kafkabatch.EncodedBytesBound(0, 0)+abortedEntryBytes))
+	}
 	return min(kafkabatch.EncodedBytesBound(bytes, records), p.MaxBytes)
 }
 
@@ -143,6 +147,7 @@ type fetchEncoder struct {
 	hasRecords      bool  // the response has at least one record
 	// historyCodec is the codec of the current partition's last compressed record that has survived compaction by key.
 	historyCodec kafkabatch.Codec
+	aborted      abortedList // of the current partition
 }
 
 func newFetchEncoder(f *fetchCall, buffer []byte) *fetchEncoder {
@@ -242,18 +247,18 @@ func (e *fetchEncoder) appendPartitionHeader(p *fetchPartition, code int16) {
 	if code == codeKafkaStorageError && version < fetchVersionStorageError {
 		code = codeNotLeaderOrFollower
 	}
-	start, end := int64(p.Start), int64(p.End)
+	p.encoded = p.bounds()
 	if code != codeNone {
-		start, end = -1, -1
+		p.encoded = unknownBounds
 	}
-	p.encoded = partitionBounds{start, end}
 	e.appendInt32(p.index)
 	e.appendInt16(code)
-	e.appendInt64(end)
-	e.appendInt64(end) // the last stable offset, because there are no transactions
+	e.appendInt64(p.encoded.end)
+	e.appendInt64(p.encoded.stableEnd)
 	if version >= fetchVersionLogStart {
-		e.appendInt64(start)
+		e.appendInt64(p.encoded.start)
 	}
+	e.aborted = abortedList{position: len(e.frame)}
 	// The list of aborted transactions is null for read_uncommitted, and if Kafka could not read the partition.
 	if p.code != codeNone || code == codeNone && e.call.message.IsolationLevel == readCommitted {
 		e.appendLength(0)
@@ -275,7 +280,7 @@ func (e *fetchEncoder) appendBatch(p *fetchPartition) error {
 	e.batch.Begin(e.frame, int64(p.From), p.leaderEpoch)
 	e.leaderEpoch = p.leaderEpoch
 	e.historyCodec = kafkabatch.CodecNone
-	err := p.ReadOffCore(e.batchLimitBytes, e.acceptsCompressed, e.addRecords)
+	err := p.ReadOffCore(e.batchLimitBytes, e.acceptsCompressed, e.addBatch)
 	if p.ExceedsSizeBound() && e.batchLimitBytes < min(p.MaxBytes, e.call.limitBytes-e.batchBytes) {
 		e.isCutShort = true
 	}
@@ -294,21 +299,31 @@ func (e *fetchEncoder) appendBatch(p *fetchPartition) error {
 		e.frame = append(e.frame[:lengthAt+len(length)], batch...)
 	}
 	copy(e.frame[lengthAt:], length)
+	e.insertAborted()
 	return err
 }
 
-// addRecords adds records to the current batch until it reaches its limit. The first record of a response may
+// addBatch adds records to the current batch until it reaches its limit. The first record of a response may
 // exceed all limits, so that the client makes progress.
-func (e *fetchEncoder) addRecords(b logread.Batch) (added int, wantsMore bool) {
+func (e *fetchEncoder) addBatch(b logread.Batch) (added int, wantsMore bool) {
 	if b.Count == 0 {
 		e.addRemovedTail(b.Base)
 		return 0, false
 	}
+	if b.IsTransactional() {
+		return e.addTransactional(b)
+	}
+	return e.addRecords(b, kafkabatch.Transaction{})
+}
+
+// addRecords implements addBatch for records that belong to t.
+func (e *fetchEncoder) addRecords(b logread.Batch, t kafkabatch.Transaction) (added int, wantsMore bool) {
 	if b.Compressed != nil {
-		return e.addCompressed(b)
+		return e.addCompressed(b, t)
 	}
 	emptyBatchBytes := kafkabatch.EncodedBytesBound(0, 0)
 	e.batch.SkipTo(int64(b.Base))
+	e.batch.SetTransaction(t)
 	e.batch.SetTimestampType(b.IsLogAppendTime(), b.AppendMicros)
 	for rest := b.Records; len(rest) > 0; added++ {
 		var stored []byte
@@ -350,7 +365,7 @@ func (e *fetchEncoder) acceptsCompressed(body []byte) bool {
 
 // addCompressed is like addRecords for a compressed batch, which it adds as a whole or not at all. It finishes the
 // current batch and begins another.
-func (e *fetchEncoder) addCompressed(b logread.Batch) (added int, wantsMore bool) {
+func (e *fetchEncoder) addCompressed(b logread.Batch, t kafkabatch.Transaction) (added int, wantsMore bool) {
 	size := len(b.Compressed)
 	if e.batch.Len() > kafkabatch.EncodedBytesBound(0, 0) {
 		size += e.batch.Len()
@@ -362,6 +377,9 @@ func (e *fetchEncoder) addCompressed(b logread.Batch) (added int, wantsMore bool
 		b.AppendMicros/1000)
 	if b.IsLogAppendTime() {
 		kafkabatch.SetLogAppendTime(frame[len(frame)-len(b.Compressed):], b.AppendMicros/1000)
+	}
+	if b.IsTransactional() {
+		kafkabatch.SetTransaction(frame[len(frame)-len(b.Compressed):], t)
 	}
 	e.batchLimitBytes -= size
 	e.batch.Begin(frame, int64(b.Base)+int64(b.Count), e.leaderEpoch)
@@ -379,6 +397,7 @@ func (e *fetchEncoder) admit(size int) bool {
 
 // fits implements the decision of admit. It sets e.oversizedBytes if only the buffer is too small.
 func (e *fetchEncoder) fits(size int) bool {
+	size += e.aborted.sizeBound()
 	switch {
 	case size <= e.batchLimitBytes:
 		return true

@@ -74,18 +74,22 @@ func (c *conn) listOffsets(ctx context.Context, req *kmsg.ListOffsetsRequest) (*
 	}
 	searcher := timeSearcher{conn: c}
 	for i, q := range queries {
+		end := bounds[i].End
+		if req.IsolationLevel == readCommitted {
+			end = bounds[i].StableEnd
+		}
 		switch {
 		case bounds[i].Err != nil:
 			q.result.ErrorCode = readErrorCode(q.shard, bounds[i].Err)
 		case q.timestamp == latestTimestamp:
-			q.result.Offset = int64(bounds[i].End)
+			q.result.Offset = int64(end)
 		case q.timestamp == earliestTimestamp, q.timestamp == earliestLocalTimestamp:
 			q.result.Offset = int64(bounds[i].Start)
 		case q.timestamp == latestTieredTimestamp: // there is no tiered storage
 		case delay > 0, searcher.isExhausted():
 			q.result.ErrorCode = codeRequestTimedOut
 		default:
-			searcher.search(ctx, q, bounds[i].Start, bounds[i].End)
+			searcher.search(ctx, q, bounds[i].Start, end)
 		}
 		if q.result.Offset >= 0 {
 			q.result.LeaderEpoch = q.leaderEpoch
