@@ -46,6 +46,7 @@ import (
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/storage"
+	"felix/broker/internal/txncoord"
 	"felix/core"
 	"felix/fanout"
 	"felix/netio"
@@ -103,6 +104,7 @@ type Broker struct {
 	flx          *flx.Server
 	kafka        *kafka.Server // nil if the Kafka listener is disabled
 	kafkaGroups  *coordinator.Coordinator
+	transactions *txncoord.Coordinator
 	admin        *admin.Server
 	balancer     *balancer.Balancer
 	monitor      *monitor.Monitor
@@ -282,6 +284,8 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+	b.transactions = b.newTransactionCoordinator()
+	b.service.Transactions = b.transactions
 	b.flx = flx.New(flx.Config{
 		Group:       b.cores,
 		Service:     b.service,
@@ -344,6 +348,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	b.runUntilQuit(b.mover.Run)
 	b.runUntilQuit(b.cleaner.Run)
 	b.runUntilQuit(b.kafkaGroups.Run)
+	b.runUntilQuit(b.transactions.Run)
 	b.monitor.Start()
 	b.runUntilQuit(b.service.Budgets().Run)
 	b.flx.Start()

@@ -199,6 +199,8 @@ type Config struct {
 	Advertise string
 	// Kafka configures the listener for Kafka clients, which is disabled by default.
 	Kafka KafkaConfig
+	// Transactions holds the time limits of transactions [transaction_*].
+	Transactions TransactionSettings
 
 	// Cores is the number of event loops that run as ordinary goroutines, from 1 to 64. It is meant
 	// for tests, and the default is min(CPUs, 64). It cannot be combined with CoreShards.

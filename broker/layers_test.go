@@ -101,13 +101,15 @@ broker/api:            broker/rbac broker/health
 ~datadir:              core/compat affinity/platform core/pace core wal/record wal replicate broker/health ~model ~meter
                        ~shard ~catalog ~history
 ~tableset:             ~model ~fair ~shard ~catalog
+~txncoord:             core/compat core/pace wal/record netio/flow ~model ~txn ~quota ~cache ~route ~shard ~kv
+                       ~catalog ~tableset
 ~coordinator/classic:  wal/record
 ~coordinator/consumer: wal/record
 ~coordinator:          core/pace wal/record netio/flow ~model ~quota ~cache ~shard ~inspect ~kv ~catalog ~tableset
                        ~coordinator/classic ~coordinator/consumer ~route ~txn
 ~service:              core/poison core/intrusive core/pace core wal/record wal netio/flow netio fanout
                        broker/rbac broker/health ~model ~quota ~auth ~queue ~route ~logread ~shard ~inspect ~kv
-                       ~groups ~catalog ~fair netio/kafkabatch
+                       ~groups ~catalog ~fair netio/kafkabatch ~txncoord
 ~flx:                  core/poison core/intrusive core wal/record wal netio/wire netio/sockets netio/flow netio
                        fanout broker/rbac ~model ~quota ~queue ~route ~logread ~shard ~inspect ~kv ~groups
                        ~catalog ~cluster ~service netio/kafkabatch core/compat
@@ -133,7 +135,7 @@ broker:                core/compat affinity/platform affinity affinity/machine c
                        netio/sockets netio/flow netio fanout replicate/placement replicate/peer broker/rbac
                        broker/health broker/api ~model ~quota ~auth ~auth/jwks ~clocks ~route ~logread ~shard
                        ~kv ~groups ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka
-                       ~admin ~monitor ~storage ~cleaner ~history broker/unstable
+                       ~admin ~monitor ~storage ~cleaner ~history broker/unstable ~txn ~txnshard ~txncoord
 broker/brokertest:     netio/sockets broker
 client/clienttest:     affinity/platform netio/memnet client broker broker/brokertest
 client/examples:

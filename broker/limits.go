@@ -13,6 +13,7 @@ import (
 	"felix/broker/internal/groups"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/service"
+	"felix/broker/internal/txncoord"
 	"felix/broker/unstable"
 	"felix/core"
 	"felix/fanout"
@@ -368,6 +369,15 @@ var allLimits = []configLimit{
 		Description: "how long a Kafka group keeps an offset after its commit and after the group's last member has left",
 		AtLimit:     "the offset is deleted"},
 
+	{section: "Transactions",
+		Field: "Transactions.MaxTimeout", Key: "transaction_max_timeout_ms", Unit: "ms", Min: 1000, Max: 1<<31 - 1,
+		Description: "longest timeout that the producer of a transaction may request",
+		AtLimit:     "INVALID_TRANSACTION_TIMEOUT"},
+	{Field: "Transactions.IDRetention", Key: "transaction_id_retention_seconds", Unit: "s", Min: 1,
+		Max:         100 * 365 * 24 * 3600,
+		Description: "how long the transactional ID of a Kafka client is kept after its last transaction",
+		AtLimit:     "its producer gets INVALID_PRODUCER_ID_MAPPING and must initialize the ID again"},
+
 	{section: "Default quotas with more than one tenant",
 		Field: "Quotas.Shared.Connections", Key: "tenant_max_connections", Reloadable: true,
 		Unit: "connections", Min: 1, Max: 1 << 30, CanDisable: true,
@@ -406,6 +416,10 @@ var allLimits = []configLimit{
 		Unit: "records", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: claimed and unsettled records of a tenant on one broker",
 		AtLimit:     "consumers get no new records until some are settled"},
+	{Field: "Quotas.Shared.TransactionalIDs", Key: "tenant_max_transactional_ids", Reloadable: true,
+		Unit: "IDs", Min: 1, Max: 1 << 30, CanDisable: true,
+		Description: "default quota: transactional IDs, and thus open transactions, of a tenant on one broker",
+		AtLimit:     "no further ID is created"},
 	{Field: "Quotas.Shared.CatalogChangesPerSec", Key: "tenant_catalog_changes_per_sec", Reloadable: true,
 		Unit: "changes/s", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: requests of a tenant to change the catalog, per second on one broker; " +
@@ -476,8 +490,10 @@ var defaultConfig = Config{
 		Groups:               8192,
 		Keys:                 4_000_000,
 		RecordsInFlight:      500_000,
+		TransactionalIDs:     65536,
 		CatalogChangesPerSec: 100,
 	}},
+	Transactions: txncoord.DefaultSettings(),
 }
 
 // durationUnits maps the Unit of a time.Duration field to its length.

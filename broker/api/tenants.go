@@ -45,4 +45,6 @@ type Usage struct {
 	Groups          int64 `json:"groups"`            // consumer groups on the broker that responds
 	Keys            int64 `json:"keys"`              // keys on the broker that responds
 	RecordsInFlight int64 `json:"records_in_flight"` // claimed and unsettled records on the broker that responds
+
+	TransactionalIDs int64 `json:"transactional_ids,omitzero"` // transactional IDs on the broker that responds
 }

@@ -20,6 +20,8 @@ var quotaTexts = map[string]quotaText{
 	"groups": {"quota of consumer groups", "Delete its unused groups, or add --groups with a value."},
 	"records_in_flight": {"quota of records in flight",
 		"Make its consumers settle their records, or add --records-in-flight with a value."},
+	"transactional_ids": {"quota of transactional IDs",
+		"Make its producers reuse their IDs and clients, or add --transactional-ids with a value."},
 	"keys": {"quota of keys", "Delete its unused keys and counters, give them a TTL, or add --keys with a value."},
 	"state_memory": {"share of the memory for shards, groups and keys",
 		"Delete unused streams, groups and keys of this tenant or of a larger tenant, or raise memory_budget and " +
@@ -40,7 +42,7 @@ var quotaTexts = map[string]quotaText{
 	"publish_rate": {"quota for publishing",
 		"Slow down its publishers, or add --publish-records or --publish-bytes with a value."},
 	"delivery_rate": {"quota for delivery", "Reduce its subscribers and searches, or add --deliver-bytes with a value."},
-	"group_write_rate": {"limit on the disk writes of Kafka groups",
+	"group_write_rate": {"limit on the disk writes of Kafka groups and transactions",
 		"Make its consumers commit and rebalance less often, or raise --publish-bytes and --stored-bytes."},
 	"dead_letter_bytes": {"quota or fair share of storage for dead letters",
 		"Discard or redrive its dead letters, or add --stored-bytes with a value."},

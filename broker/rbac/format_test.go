@@ -26,10 +26,11 @@ func TestJournalFormat(t *testing.T) {
 		{DenySubject: "cert:b", Remove: true},
 		{SigningKeyGeneration: new(uint64(0))},
 		{SigningKeyGeneration: new(uint64(9))},
-		{Quota: &Quota{1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14}},
+		{Quota: &Quota{1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 0}},
 		{TokenReplay: &RefreshTokenReplay{ChainID: "chain", DetectedUnix: 10, RevokedUntilUnix: 20}},
 	}
 	golden.JSON(t, "testdata/changes.json", changes)
+	golden.JSON(t, "testdata/quota_of_transactions.json", Quota{TransactionalIDs: 15})
 
 	tenant := NewTenant("t")
 	for i := range changes {

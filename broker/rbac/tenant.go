@@ -141,6 +141,7 @@ type Quota struct {
 	Keys                 int64 `json:"keys,omitempty"`                    // keys of caches, counters and keyed state on each broker
 	RecordsInFlight      int64 `json:"records_in_flight,omitempty"`       // claimed and unsettled records on each broker
 	CatalogChangesPerSec int64 `json:"catalog_changes_per_sec,omitempty"` // applies to each broker
+	TransactionalIDs     int64 `json:"transactional_ids,omitempty"`       // transactional IDs on each broker
 }
 
 // QuotaFields returns a pointer to each field of q, keyed by the field's name in JSON.
@@ -160,6 +161,7 @@ func QuotaFields(q *Quota) map[string]*int64 {
 		"keys":                    &q.Keys,
 		"records_in_flight":       &q.RecordsInFlight,
 		"catalog_changes_per_sec": &q.CatalogChangesPerSec,
+		"transactional_ids":       &q.TransactionalIDs,
 	}
 }
 

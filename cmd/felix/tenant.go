@@ -66,6 +66,7 @@ func quotaRows(q *api.Quota) []quotaRow {
 		{"groups", "groups per broker", "groups", q.Used.Groups},
 		{"keys", "keys per broker", "keys", q.Used.Keys},
 		{"records-in-flight", "records in flight per broker", "records_in_flight", q.Used.RecordsInFlight},
+		{"transactional-ids", "transactional IDs per broker", "transactional_ids", q.Used.TransactionalIDs},
 		{"catalog-changes", "catalog changes per second", "catalog_changes_per_sec", notMeasured},
 	}
 }

@@ -31,6 +31,7 @@ func (s *Server) getQuota(w http.ResponseWriter, r *http.Request) {
 			Groups:               used.Groups,
 			Keys:                 used.Keys,
 			RecordsInFlight:      used.RecordsInFlight,
+			TransactionalIDs:     used.TransactionalIDs,
 		},
 	})
 }

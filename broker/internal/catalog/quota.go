@@ -60,6 +60,7 @@ func QuotaFields(q *rbac.Quota) map[quota.Resource]*int64 {
 		quota.AutoCreatedStreams: &q.AutoCreatedStreams,
 		quota.CatalogChanges:     &q.CatalogChangesPerSec,
 		quota.StoredBytes:        &q.StoredBytes,
+		quota.TransactionalIDs:   &q.TransactionalIDs,
 	}
 }
 

@@ -29,7 +29,14 @@ type gate struct {
 func ThisBuild() Build {
 	return Build{Versions: compat.Supported(), gates: []gate{
 		{feature: compat.Transactions, isUsedBy: (*entry).grantsTransactions},
+		{feature: compat.Transactions, isUsedBy: (*entry).limitsTransactions},
 	}}
+}
+
+// limitsTransactions reports whether e sets a quota of transactional IDs.
+func (e *entry) limitsTransactions() bool {
+	change := e.AccessChange
+	return change != nil && change.Quota != nil && change.Quota.TransactionalIDs != 0
 }
 
 // grantsTransactions reports whether e changes a rule with the action transaction.write. An older broker would ignore

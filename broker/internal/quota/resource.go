@@ -30,6 +30,8 @@ const (
 	GroupWriteRate  // bytes that Kafka groups write per second; see Tenant.GroupWriteDelay
 	DeadLetterBytes // dead letters of all local replicas; see Tenant.AllowsGroupStorage
 
+	TransactionalIDs // the IDs that this broker coordinates, each of which has at most one open transaction
+
 	// ResourceCount is the number of resources.
 	ResourceCount
 )
@@ -59,6 +61,8 @@ var resourceNames = [ResourceCount]string{
 
 	GroupWriteRate:  "group_write_rate",
 	DeadLetterBytes: "dead_letter_bytes",
+
+	TransactionalIDs: "transactional_ids",
 }
 
 // String returns the name of the resource in errors, problems and metrics.

@@ -40,7 +40,7 @@ const (
 type SharedQuota struct {
 	Connections, Subscriptions                      int64
 	Namespaces, Streams, Shards, AutoCreatedStreams int64
-	Groups, Keys, RecordsInFlight                   int64
+	Groups, Keys, RecordsInFlight, TransactionalIDs int64
 	CatalogChangesPerSec                            int64
 	// StoredBytes has no default. Without it, a tenant may use as much disk space as is still free.
 	StoredBytes int64
@@ -57,6 +57,7 @@ func (q SharedQuota) applyTo(table *quota.Table) {
 	table.SetDefaultLimit(quota.Groups, q.Groups)
 	table.SetDefaultLimit(quota.Keys, q.Keys)
 	table.SetDefaultLimit(quota.RecordsInFlight, q.RecordsInFlight)
+	table.SetDefaultLimit(quota.TransactionalIDs, q.TransactionalIDs)
 	table.SetDefaultLimit(quota.CatalogChanges, q.CatalogChangesPerSec)
 	table.SetDefaultLimit(quota.StoredBytes, q.StoredBytes)
 }

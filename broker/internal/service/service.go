@@ -7,6 +7,7 @@ import (
 	"felix/broker/internal/auth"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/quota"
+	"felix/broker/internal/txncoord"
 	"felix/core"
 )
 
@@ -40,6 +41,9 @@ type Config struct {
 // A Service admits the requests of all client protocols and dispatches them to their shards. It is
 // safe for concurrent use.
 type Service struct {
+	// Transactions coordinates transactions. It is set before the listeners start.
+	Transactions *txncoord.Coordinator
+
 	config             Config
 	limits             atomic.Pointer[Limits]
 	budgets            *Budgets

@@ -17,6 +17,7 @@ import (
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/route"
+	"felix/broker/internal/txn"
 	"felix/core"
 	"felix/core/poison"
 	"felix/fanout"
@@ -88,6 +89,8 @@ type Host struct {
 	Changelogs *changelog.Scheduler
 	// Cleaner compacts the host's shards by key. Any goroutine may set it.
 	Cleaner atomic.Pointer[Cleaner]
+	// Coordinator lets the handlers of package txncoord find their broker's state. It is set before the loop starts.
+	Coordinator txn.Coordinator
 
 	loop   *core.Loop
 	cfg    HostConfig

@@ -211,9 +211,14 @@ func TestSettingsTakeEffect(t *testing.T) {
 		"tenant_max_auto_created_streams": {"9", func(c broker.Config) bool { return c.Quotas.Shared.AutoCreatedStreams == 9 }},
 		"tenant_max_groups":               {"9", func(c broker.Config) bool { return c.Quotas.Shared.Groups == 9 }},
 		"tenant_max_keys":                 {"9", func(c broker.Config) bool { return c.Quotas.Shared.Keys == 9 }},
-		"tenant_max_records_in_flight":    {"9", func(c broker.Config) bool { return c.Quotas.Shared.RecordsInFlight == 9 }},
-		"tenant_catalog_changes_per_sec":  {"9", func(c broker.Config) bool { return c.Quotas.Shared.CatalogChangesPerSec == 9 }},
-		"tenant_max_stored_bytes":         {"9", func(c broker.Config) bool { return c.Quotas.Shared.StoredBytes == 9 }},
+		"transaction_max_timeout_ms":      {"9000", func(c broker.Config) bool { return c.Transactions.MaxTimeout == 9*time.Second }},
+		"transaction_id_retention_seconds": {"9", func(c broker.Config) bool {
+			return c.Transactions.IDRetention == 9*time.Second
+		}},
+		"tenant_max_transactional_ids":   {"9", func(c broker.Config) bool { return c.Quotas.Shared.TransactionalIDs == 9 }},
+		"tenant_max_records_in_flight":   {"9", func(c broker.Config) bool { return c.Quotas.Shared.RecordsInFlight == 9 }},
+		"tenant_catalog_changes_per_sec": {"9", func(c broker.Config) bool { return c.Quotas.Shared.CatalogChangesPerSec == 9 }},
+		"tenant_max_stored_bytes":        {"9", func(c broker.Config) bool { return c.Quotas.Shared.StoredBytes == 9 }},
 
 		"tenant_publish_burst_ms": {"9", func(c broker.Config) bool { return c.Quotas.Burst == 9*time.Millisecond }},
 		"pub_queue_depth":         {"9", func(c broker.Config) bool { return c.Limits.Slots == 9 }},
