@@ -110,9 +110,10 @@ broker/api:            broker/rbac broker/health
 ~service:              core/poison core/intrusive core/pace core wal/record wal netio/flow netio fanout
                        broker/rbac broker/health ~model ~quota ~auth ~queue ~route ~logread ~shard ~inspect ~kv
                        ~groups ~catalog ~fair netio/kafkabatch ~txncoord
+~transact:             core/compat wal/record ~txn ~txnindex ~shard ~groups ~txnshard ~txncoord ~service
 ~flx:                  core/poison core/intrusive core wal/record wal netio/wire netio/sockets netio/flow netio
                        fanout broker/rbac ~model ~quota ~queue ~route ~logread ~shard ~inspect ~kv ~groups
-                       ~catalog ~cluster ~service netio/kafkabatch core/compat
+                       ~catalog ~cluster ~service netio/kafkabatch core/compat ~transact
 ~kafka:                core/poison core/pace core wal/record wal netio/kafkabatch netio/flow netio fanout
                        broker/rbac broker/health ~model ~fair ~quota ~dedup ~route ~logread ~shard ~inspect
                        ~catalog ~cluster ~coordinator/classic ~coordinator/consumer ~coordinator ~service core/compat
@@ -144,6 +145,7 @@ client/examples/orderservice:  client
 client/examples/workqueue:     client
 client/examples/projection:    client
 client/examples/pattern:       client
+client/examples/transfer:      client
 client/examples/table:         client
 client/examples/lock:          client
 client/examples/eventsourcing: client

@@ -120,7 +120,8 @@
 //     [Ack] describes how durable an acknowledged record is.
 //   - A subscription resumes at the next offset after a lost connection. It never skips records
 //     silently: missed records are reported as a [GapError].
-//   - A consumer group delivers each record at least once.
+//   - A consumer group delivers each record at least once. [Client.Transact] publishes the results of a record
+//     and acknowledges it atomically, so that the results are stored exactly once.
 //   - Cache writes, counter updates, commits and conditional publishes are applied once, even if
 //     the client has to resend them.
 //   - A request-reply call is never resent if a server may have received it.

@@ -73,3 +73,38 @@ func ExampleGroup_Run() {
 	// unknown recipient
 	// dead letter welcome after 2 attempts
 }
+
+// Transact publishes the result of a job and acknowledges the job, all or nothing.
+func ExampleClient_Transact() {
+	ctx, c, stop := connect()
+	defer stop()
+	if _, err := c.Publish(ctx, "mails", []byte("welcome")); err != nil {
+		log.Fatal(err)
+	}
+	g, err := c.Group("mails", "senders")
+	if err != nil {
+		log.Fatal(err)
+	}
+	running, shutDown := context.WithCancel(ctx)
+	defer shutDown()
+	err = g.Run(running, func(ctx context.Context, m client.Claim) error {
+		defer shutDown()
+		return c.Transact(ctx, func(tx *client.Tx) error {
+			if err := tx.Publish("archive", m.Data, client.Ordered()); err != nil {
+				return err
+			}
+			return tx.Ack(m)
+		})
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+	page, err := c.ReadPage(ctx, "archive", 0, 0, client.ReadOptions{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	for _, r := range page.Records {
+		fmt.Printf("archived %s\n", r.Data)
+	}
+	// Output: archived welcome
+}

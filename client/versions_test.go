@@ -89,3 +89,12 @@ func respondTo(b *fakeBroker, requestType string, response wire.Message) {
 		}
 	})
 }
+
+func TestTransactionNeedsItsNamedFeature(t *testing.T) {
+	b := newFakeBroker(t)
+	b.stream("results", 1)
+	err := b.dial().Transact(within(t), withResult("x"))
+	if !errors.Is(err, ErrUnsupported) || !strings.Contains(err.Error(), "upgrade the broker to use transactions") {
+		t.Errorf("got %v, want ErrUnsupported with the remedy", err)
+	}
+}

@@ -324,3 +324,21 @@ func TestGuideShowsExample(t *testing.T) {
 		t.Errorf("example_test.go does not contain the code of docs/tracing.md:\n%s", block)
 	}
 }
+
+func TestTransactionPropagatesItsSpansAndReportsItsOutcome(t *testing.T) {
+	f := newFixture(t)
+	publish := func(tx *otelfelix.Tx) error { return tx.Publish("orders", []byte("tea")) }
+	f.must(f.c.Transact(f.ctx, publish))
+	published := f.last("publish orders")
+	f.wantSpan(published, trace.SpanKindProducer)
+	g := f.group()
+	m := f.claim(g)
+	f.must(g.Ack(f.ctx, m))
+	f.wantRelations(f.last("ack orders"), published, published)
+
+	err := f.c.Transact(f.ctx, func(tx *otelfelix.Tx) error { return errors.Join(publish(tx), tx.Ack(m)) })
+	if !errors.Is(err, client.ErrStaleClaim) {
+		t.Fatalf("a transaction with a settled claim returned %v", err)
+	}
+	f.wantSpan(f.last("publish orders"), trace.SpanKindProducer, "error.type=stale_claim")
+}

@@ -47,6 +47,7 @@ func requestsByType(tenant string) map[string]wire.Message {
 		&wire.GroupSeek{GroupScope: group, Start: latest},
 		&wire.GroupConfigure{Scope: scope, Group: "g"}, &wire.GroupDeadRead{GroupScope: group},
 		&wire.NamedList{Scope: scope},
+		&wire.Transact{Sequence: 1, Batches: []wire.TransactBatch{{Scope: scope, Count: 1, Records: record}}},
 		&wire.ShardInspect{TenantID: tenant, Namespace: "default", Name: "orders", Kind: wire.ShardKindStream},
 		&wire.SubscriptionsList{Filter: wire.SubscriptionFilter{TenantID: tenant}},
 	} {

@@ -14,7 +14,7 @@
 //	frameReader        reader.go            reads bytes and splits them into frames
 //	messageHandler     messages.go          parses JSON messages and selects their handler
 //	shardRouter        router.go            selects the shard of a request
-//	publishHandler     publish_handler.go   publishes and commits
+//	publishHandler     publish_handler.go   publishes and commits; transact.go has transactions
 //	cacheHandler       cache.go             caches, counters and keyed state
 //	groupHandler       group.go             consumer groups; consume.go has streaming consumers
 //	callHandler        call.go              request-reply calls between clients

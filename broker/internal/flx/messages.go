@@ -45,6 +45,8 @@ func (h *messageHandler) handle(c *flow.Chunk, body []byte) error {
 		return st.publishHandler.handlePublishIf(c, m)
 	case *wire.Commit:
 		return st.publishHandler.handleCommit(c, m)
+	case *wire.Transact:
+		return st.publishHandler.handleTransact(c, m)
 	case *wire.PublishWidth:
 		st.router.setShardLayout(m)
 		return nil

@@ -28,6 +28,9 @@ var requestRequirements = map[string]rbac.Requirement{
 	wire.TypeStreamGrow:        {Actions: rbac.StreamManage, ObjectKind: "stream"},
 	wire.TypeStreamDelete:      {Actions: rbac.StreamManage, ObjectKind: "stream"},
 
+	// This requirement applies to each batch. Each ack has the requirement of group_ack.
+	wire.TypeTransact: {Actions: rbac.StreamPublish, ObjectKind: "stream"},
+
 	wire.TypeStreamShards: {Actions: rbac.AllStreamActions | rbac.NamespaceView, ObjectKind: "stream", AnyActionSuffices: true},
 	wire.TypeCacheShards:  {Actions: rbac.AllCacheActions | rbac.NamespaceView, ObjectKind: "cache", AnyActionSuffices: true},
 	wire.TypeShardOwners: { // the handler selects the requirement for a stream or for a cache
@@ -86,4 +89,6 @@ var (
 	serveRequirement   = requestRequirements["serve"]
 	// to see the value that cache_delete returns
 	cacheReadRequirement = requestRequirements[wire.TypeCacheGet]
+	// to acknowledge claims in a transaction
+	ackRequirement = requestRequirements[wire.TypeGroupAck]
 )

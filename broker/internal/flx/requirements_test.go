@@ -17,7 +17,7 @@ const exemptMessageTypes = "auth auth_ok ok error unsupported topology_view publ
 	"stream_page stream_shards_view shard_owners_view not_leader stream_records offset_value shard_inspect_info subscriptions_list_info " +
 	"goodbye subscription_ended cache_ok cache_value cache_condition_result counter_value counter_page cache_shards_view cache_watch_started " +
 	"cache_event cache_watch_lagged commit_ok state_value group_records group_extended group_dead_letter_list group_position " +
-	"named_position named_page " +
+	"named_position named_page transact_result " +
 	"group_info group_deleted group_dead_records"
 
 // TestEveryRequestTypeHasRequirement fails for a new message type until it has been classified.

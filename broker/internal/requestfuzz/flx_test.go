@@ -51,7 +51,7 @@ func (g *generator) fillStruct(v reflect.Value) {
 	}
 	if count.IsValid() {
 		attributes := v.FieldByName("HasAttributes")
-		records, n := g.records(attributes.IsValid() && attributes.Bool())
+		records, n := g.records(attributes.IsValid() && attributes.Bool() || v.Type() == reflect.TypeFor[wire.TransactBatch]())
 		v.FieldByName("Records").SetBytes(records)
 		count.SetUint(uint64(n))
 	}
@@ -114,7 +114,7 @@ func streamFor(messageType string) string {
 	switch {
 	case messageType == wire.TypeStreamCreate || messageType == wire.TypeStreamDelete || messageType == wire.TypeStreamGrow:
 		return newName
-	case messageType == wire.TypeCommit || strings.HasPrefix(messageType, wire.TypePublish):
+	case messageType == wire.TypeCommit, messageType == wire.TypeTransact, strings.HasPrefix(messageType, wire.TypePublish):
 		return writeStreamName
 	}
 	return streamName
@@ -130,6 +130,9 @@ func messageTarget(index int) target {
 		}
 		if messageType == wire.TypeGroupConsume {
 			g.overrides["Shards"] = "" // a string here, and a number in other messages
+		}
+		if messageType == wire.TypeTransact {
+			g.overrides["Sequence"], g.overrides["Shards"] = 1, 0
 		}
 		if strings.HasPrefix(messageType, "named_") {
 			g.overrides["Subscriber"], g.overrides["Cursor"] = wire.MinSubscriberID, ""

@@ -72,30 +72,35 @@ func (s *Service) Publish(ctx context.Context, a *shard.Append) (record.Offset, 
 	if err := s.admitPublish(flow.Core{}, account, &p.Publish, len(p.Records)); err != nil {
 		return 0, err
 	}
+	if err := s.publishAndWait(ctx, account, p); err != nil {
+		return 0, err
+	}
+	a.Duplicates = p.Duplicates
+	offset, _ := p.Duplicates.Locate(p.BaseOffset, 0)
+	return offset, nil
+}
+
+// publishAndWait compresses and submits an admitted publish, and blocks until it has a result or ctx ends.
+func (s *Service) publishAndWait(ctx context.Context, account *Account, p *blockingPublish) error {
 	if p.NeedsCompression() {
 		memory := account.Usage.Memory
 		requests := s.budgets.Requests.NewShareOnCore(flow.Core{}, memory, memory)
 		reservedBytes := s.compress(account, requests, mergeGroup{[]*Publish{&p.Publish}, p.keyedBytes()})
 		defer requests.Release(reservedBytes)
 	}
-	d := s.dispatchers[a.Shard.Owner()]
+	d := s.dispatchers[p.Shard.Owner()]
 	err := d.loop.PostOffCore(core.Func(func(l *core.Loop) {
-		p.batch.begin(l, d, account, record.KeyHash([]byte(tenant)))
+		p.batch.begin(l, d, account, record.KeyHash([]byte(account.tenant)))
 		p.batch.Add(l, &p.Publish, p)
 		p.batch.End(l)
 	}))
 	if err != nil {
-		return 0, err
+		return err
 	}
 	if err := p.done.wait(ctx); err != nil {
-		return 0, err
+		return err
 	}
-	if p.err != nil {
-		return 0, p.err
-	}
-	a.Duplicates = p.Duplicates
-	offset, _ := p.Duplicates.Locate(p.BaseOffset, 0)
-	return offset, nil
+	return p.err
 }
 
 // ChargeRead charges bytes that a request has read to the tenant's delivery rate, whether or not
