@@ -51,6 +51,15 @@ func init() {
 	offer(kmsg.Produce, 0, 12, (*conn).produce) // librdkafka compresses only if version 0 is offered
 	offer(kmsg.InitProducerID, 0, 5, ordinary((*conn).initProducerID))
 
+	// Transactions. They are also offered before their cluster version, because clients cache this table.
+	offer(kmsg.AddPartitionsToTxn, 0, 3, ordinary((*conn).addPartitionsToTxn)) // only brokers send later versions
+	offer(kmsg.AddOffsetsToTxn, 0, 4, ordinary((*conn).addOffsetsToTxn))
+	offer(kmsg.EndTxn, 0, 5, ordinary((*conn).endTxn))
+	offer(kmsg.ListTransactions, 0, 1, ordinary((*conn).listTransactions)).isExpensive = true
+	offer(kmsg.DescribeTransactions, 0, 0, ordinary((*conn).describeTransactions)).isExpensive = true
+	offer(kmsg.DescribeProducers, 0, 0, ordinary((*conn).describeProducers)).isExpensive = true
+	offer(kmsg.WriteTxnMarkers, 1, 1, ordinary((*conn).writeTxnMarkers)).isExpensive = true
+
 	// Consumers
 	offer(kmsg.Fetch, 4, 13, (*conn).fetch)
 	offer(kmsg.ListOffsets, 1, 10, ordinary((*conn).listOffsets))
@@ -133,8 +142,19 @@ func (c *conn) apiVersions(context.Context, *kmsg.ApiVersionsRequest) (*kmsg.Api
 	slices.SortFunc(response.ApiKeys, func(a, b kmsg.ApiVersionsResponseApiKey) int {
 		return cmp.Compare(a.ApiKey, b.ApiKey)
 	})
-	announceGroupVersion(response)
+	announceFeature(response, "group.version", 1) // enables the consumer protocol
+	c.server.announceTransactionVersion(response)
 	return response, nil
+}
+
+// announceFeature adds a feature to an ApiVersions response. Clients use the features with the highest epoch among
+// all brokers. A cluster only gains features, so their number can serve as the epoch.
+func announceFeature(response *kmsg.ApiVersionsResponse, name string, level int16) {
+	response.FinalizedFeaturesEpoch = int64(len(response.FinalizedFeatures))
+	response.SupportedFeatures = append(response.SupportedFeatures,
+		kmsg.ApiVersionsResponseSupportedFeature{Name: name, MinVersion: level, MaxVersion: level})
+	response.FinalizedFeatures = append(response.FinalizedFeatures,
+		kmsg.ApiVersionsResponseFinalizedFeature{Name: name, MinVersionLevel: level, MaxVersionLevel: level})
 }
 
 func (a *api) versions() kmsg.ApiVersionsResponseApiKey {

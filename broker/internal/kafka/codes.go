@@ -51,7 +51,12 @@ const (
 	codeOutOfOrderSequenceNumber           int16 = 45
 	codeDuplicateSequenceNumber            int16 = 46
 	codeInvalidProducerEpoch               int16 = 47
+	codeInvalidTxnState                    int16 = 48
+	codeInvalidProducerIDMapping           int16 = 49
+	codeInvalidTransactionTimeout          int16 = 50
+	codeConcurrentTransactions             int16 = 51
 	codeTransactionalIDAuthorizationFailed int16 = 53
+	codeOperationNotAttempted              int16 = 55
 	codeKafkaStorageError                  int16 = 56
 	codeSASLAuthenticationFailed           int16 = 58
 	codeNonEmptyGroup                      int16 = 68
@@ -68,10 +73,13 @@ const (
 	codeGroupSubscribedToTopic             int16 = 86
 	codeInvalidRecord                      int16 = 87
 	codeThrottlingQuotaExceeded            int16 = 89
+	codeProducerFenced                     int16 = 90
 	codeUnknownTopicID                     int16 = 100
+	codeTransactionalIDNotFound            int16 = 105
 	codeFetchSessionTopicIDError           int16 = 106
 	codeMismatchedEndpointType             int16 = 114
 	codeUnsupportedEndpointType            int16 = 115
+	codeTransactionAbortable               int16 = 120
 )
 
 // codesByKind maps each kind of service error to the code for a topic or partition. The codes distinguish a request

@@ -29,6 +29,7 @@ const (
 // comments name no other owner.
 type conn struct {
 	server    *Server
+	number    uint64 // higher than that of all earlier connections of the server
 	transport *netio.Conn
 	loop      *core.Loop // the event loop of the connection's core
 	input     countingReader

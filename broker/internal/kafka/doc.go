@@ -25,6 +25,7 @@
 //	fetch*.go     Fetch
 //	epochs.go     checking leader epochs, and OffsetForLeaderEpoch
 //	groups*.go    the APIs of consumer groups, whose state is in package coordinator
+//	transactions*.go  the APIs of transactions, whose state is in package txncoord
 //
 // list_offsets.go and describe_partitions.go implement ListOffsets and DescribeTopicPartitions.
 //
@@ -90,6 +91,18 @@
 // Only idempotent batches for durable streams are forwarded. A client that finds the new leader early could otherwise
 // overtake its own batches. The leader hints of KIP-951 are no alternative, because clients follow a hint only if the
 // leader epoch has increased.
+//
+// # Transactions
+//
+// Package txn describes the protocol. Before the first batch of a transaction for a shard, the reader lets that shard
+// join, and blocks on the coordinator meanwhile. This keeps the batches of the connection in order. Later batches
+// find the join without blocking, and are pipelined like all others. A failed join counts as a failed batch in
+// produce_sequences.go. If a shard has lost a join, the client gets a retriable error. The broker does not join
+// again by itself, because the batch could then enter the next transaction of a client that keeps its epoch.
+//
+// Every request that names a transactional ID is authorized for it, and the coordinator verifies that the producer ID
+// belongs to it. Consumers can read that producer ID, so the sequence numbers of transactional batches are kept under
+// an ID with txnindex.SequenceIDBit, which no other Kafka batch can have.
 //
 // # Errors
 //

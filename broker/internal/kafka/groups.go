@@ -11,6 +11,7 @@ import (
 	"felix/broker/internal/coordinator"
 	"felix/broker/internal/coordinator/classic"
 	"felix/broker/internal/coordinator/consumer"
+	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/wal/record"
 )
@@ -187,25 +188,28 @@ func (c *conn) coordinatorOf(
 			Key: key, NodeID: noBrokerID, Port: -1, ErrorCode: code, ErrorMessage: errorMessage(err),
 		}
 	}
+	var store *shard.Shard
 	switch keyType {
 	case keyTypeGroup:
+		caller, err := c.groupCaller(key, observeGroupActions)
+		if err == nil {
+			store, err = c.server.config.Groups.Locate(ctx, caller.Key)
+		}
+		if err != nil {
+			return failure(caller.code(err), err)
+		}
 	case keyTypeTransaction:
-		return failure(codeTransactionalIDAuthorizationFailed,
-			errors.New("felix does not support transactions; remove transactional.id from the client's settings"))
+		var err error
+		store, err = c.locateTransaction(ctx, key)
+		if err != nil {
+			return failure(transactionCode(err, &kmsg.FindCoordinatorRequest{}), err)
+		}
 	default:
 		return failure(codeInvalidRequest, errors.New("felix does not support share groups or this key type"))
 	}
-	caller, err := c.groupCaller(key, observeGroupActions)
-	if err != nil {
-		return failure(caller.code(err), err)
-	}
-	groupShard, err := c.server.config.Groups.Locate(ctx, caller.Key)
-	if err != nil {
-		return failure(caller.code(err), err)
-	}
-	leader, ok := brokers.leaderOf(groupShard)
+	leader, ok := brokers.leaderOf(store)
 	if !ok {
-		return failure(codeCoordinatorNotAvailable, coordinator.ErrUnavailable)
+		return failure(codeCoordinatorNotAvailable, errors.New("the coordinator is unavailable; retry"))
 	}
 	return kmsg.FindCoordinatorResponseCoordinator{Key: key, NodeID: leader.id, Host: leader.host, Port: leader.port}
 }

@@ -19,16 +19,6 @@ import (
 
 // This file has the requests of the consumer rebalance protocol (KIP-848), and the rejection of share groups.
 
-// announceGroupVersion adds the feature that enables the consumer protocol in Kafka to an ApiVersions response.
-func announceGroupVersion(response *kmsg.ApiVersionsResponse) {
-	const name, level = "group.version", 1
-	response.SupportedFeatures = append(response.SupportedFeatures,
-		kmsg.ApiVersionsResponseSupportedFeature{Name: name, MinVersion: level, MaxVersion: level})
-	response.FinalizedFeatures = append(response.FinalizedFeatures,
-		kmsg.ApiVersionsResponseFinalizedFeature{Name: name, MinVersionLevel: level, MaxVersionLevel: level})
-	response.FinalizedFeaturesEpoch = 0 // the features never change, and -1 would mean that they are unknown
-}
-
 // Approximate sizes in responses, without the strings.
 const (
 	assignedPartitionBytes = 24 // includes a topic ID, for a topic with one partition

@@ -44,6 +44,7 @@ const (
 	produceVersionStartOffset   = 5
 	produceVersionZstd          = 7
 	produceVersionErrorMessage  = 8
+	produceVersionImplicitAdd   = 12 // a batch adds its partition to the transaction (KIP-890)
 )
 
 var produceRequirement = rbac.Requirement{Actions: rbac.StreamPublish, ObjectKind: "stream"}
@@ -58,9 +59,6 @@ func produceErrorf(code int16, format string, args ...any) *produceError {
 	return &produceError{code, fmt.Errorf(format, args...)}
 }
 
-var errProduceTransaction = produceErrorf(codeTransactionalIDAuthorizationFailed,
-	"felix does not support transactions; remove transactional.id and use an idempotent producer")
-
 // A produceReader holds the state of the Produce request that a connection is reading.
 type produceReader struct {
 	conn    *conn
@@ -68,6 +66,8 @@ type produceReader struct {
 	run     *produceRun // collects the batches that have not been submitted
 	format  produceFormat
 	input   *flow.Chunk // holds the batch that is being prepared
+
+	transaction produceTransaction
 
 	rejection  *produceError // applies to all batches
 	entryCount int           // topics and partitions so far
@@ -135,14 +135,7 @@ func (p *produceReader) readRequest(ctx context.Context) error {
 		p.input = chunk
 	}
 	if r.version >= produceVersionRecordBatches {
-		length, err := r.readLength(2)
-		if err != nil {
-			return err
-		}
-		if length >= 0 {
-			p.rejection = errProduceTransaction
-		}
-		if err := r.discard(max(length, 0)); err != nil {
+		if err := p.readTransactionalID(); err != nil {
 			return err
 		}
 	}
@@ -152,6 +145,7 @@ func (p *produceReader) readRequest(ctx context.Context) error {
 	}
 	p.format.acks = int16(binary.BigEndian.Uint16(r.scratch[:]))
 	p.format.wantsResponse = p.format.acks != 0
+	p.transaction.topicsRemaining = r.remaining
 	topicCount, err := p.readEntryCount()
 	if err != nil {
 		return err
@@ -329,6 +323,12 @@ func (p *produceReader) prepare(ctx context.Context, b *produceBatch, batch []by
 		b.RecordSequence = dedup.NewRecordSequence(header.ProducerEpoch, header.BaseSequence, b.RecordCount)
 		b.DelaysRedirect = b.Shard.Stream().Config.Durable && p.conn.server.mayForward()
 	}
+	if header.IsTransactional {
+		b.rejection = p.assignTransaction(ctx, b, header)
+		if b.rejection != nil {
+			return nil
+		}
+	}
 	if b.DelaysRedirect {
 		p.conn.producer.needsForwarding.Store(true)
 	}
@@ -352,8 +352,6 @@ func (p *produceReader) prepare(ctx context.Context, b *produceBatch, batch []by
 
 func (p *produceReader) checkHeader(header kafkabatch.Header) *produceError {
 	switch {
-	case header.IsTransactional:
-		return errProduceTransaction
 	case header.IsControl:
 		return produceErrorf(codeInvalidRecord, "a producer must not send a control batch")
 	case header.ProducerID >= 0 && header.ProducerEpoch < 0:
@@ -381,18 +379,22 @@ func conversionError(err error) *produceError {
 	return &produceError{code, err}
 }
 
-// initProducerID returns a random producer ID, which needs no state and no coordination between brokers. As in
-// Kafka, a producer without transactions that asks for the next epoch gets a new ID instead.
+// initProducerID gives a producer without transactions a random ID, which needs no state and no coordination between
+// brokers. As in Kafka, such a producer gets a new ID if it asks for the next epoch.
 func (c *conn) initProducerID(
-	_ context.Context, req *kmsg.InitProducerIDRequest,
+	ctx context.Context, req *kmsg.InitProducerIDRequest,
 ) (*kmsg.InitProducerIDResponse, error) {
 	response := kmsg.NewPtrInitProducerIDResponse()
 	response.ProducerID, response.ProducerEpoch = -1, -1
 	switch {
-	case req.TransactionalID != nil && *req.TransactionalID != "":
-		response.ErrorCode = errProduceTransaction.code
-	case req.TransactionalID != nil, (req.ProducerID == -1) != (req.ProducerEpoch == -1):
+	case (req.ProducerID == -1) != (req.ProducerEpoch == -1):
 		response.ErrorCode = codeInvalidRequest
+	case req.TransactionalID != nil:
+		producer, err := c.initTransactions(ctx, req)
+		response.ErrorCode = transactionCode(err, req)
+		if err == nil {
+			response.ProducerID, response.ProducerEpoch = int64(producer.ID), producer.Epoch
+		}
 	default:
 		var random [8]byte
 		rand.Read(random[:])

@@ -284,6 +284,8 @@ func (b *produceBatch) result() *produceError {
 		return errUnknownProducer
 	case model.StaleEpoch:
 		return errStaleEpoch
+	case model.NotInTransaction:
+		return errJoinLost
 	case model.DiskFull:
 		return &produceError{codeKafkaStorageError, service.AppendError(&b.Append)}
 	case model.TooLarge:

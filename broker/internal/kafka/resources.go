@@ -26,6 +26,10 @@ type requestResources struct {
 	reservedBytes int64  // reserved from the response budget
 	frameBytes    int    // the expected size of the response, or 0
 	releaseSlot   func() // nil unless the request holds a slot of Server.expensiveRequests
+
+	// A request waits for the current cluster version at most once, with the result versionErr.
+	hasAwaitedVersion bool
+	versionErr        error
 }
 
 // awaitMemory blocks while the tenant exceeds its share of the broker's memory, or until ctx ends.

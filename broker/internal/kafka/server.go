@@ -17,7 +17,9 @@ import (
 	"felix/broker/internal/quota"
 	"felix/broker/internal/route"
 	"felix/broker/internal/service"
+	"felix/broker/internal/txncoord"
 	"felix/core"
+	"felix/core/compat"
 	"felix/netio"
 	"felix/netio/flow"
 )
@@ -30,6 +32,12 @@ type Config struct {
 	Service *service.Service
 	// Groups coordinates the consumer groups.
 	Groups *coordinator.Coordinator
+	// Transactions coordinates the transactions.
+	Transactions *txncoord.Coordinator
+	// Version returns the cluster version without blocking.
+	Version func() compat.State
+	// Now returns the time of day.
+	Now func() time.Time
 	// Listener accepts and limits the connections. It must not have been started. Starting and closing it
 	// starts and closes the Server's port.
 	Listener *netio.Server
@@ -58,9 +66,10 @@ type Server struct {
 	standalone atomic.Pointer[brokerList] // this broker, until it joins a cluster
 	cluster    atomic.Pointer[Cluster]    // nil on a standalone broker
 
-	mu       sync.Mutex
-	conns    map[*conn]struct{} // guarded by mu
-	draining bool               // guarded by mu
+	mu             sync.Mutex
+	conns          map[*conn]struct{} // guarded by mu
+	lastConnNumber uint64             // guarded by mu
+	draining       bool               // guarded by mu
 
 	requestCounts  [kmsg.MaxKey + 1]atomic.Uint64 // indexed by API key
 	protocolErrors atomic.Uint64                  // connections closed because of an invalid request
@@ -95,6 +104,8 @@ func (s *Server) addConn(c *conn) bool {
 	if s.draining {
 		return false
 	}
+	s.lastConnNumber++
+	c.number = s.lastConnNumber
 	s.conns[c] = struct{}{}
 	return true
 }

@@ -170,6 +170,8 @@ type ProducerState struct {
 	Epoch        int16
 	LastSequence int32     // -1 for a producer that does not number its records
 	Open         *txn.Open // nil without an open transaction
+	// IsTransactional is set if the producer has written in a transaction.
+	IsTransactional bool
 }
 
 // DescribeProducers returns the Kafka producers that s remembers and all producers with an open transaction, sorted by
@@ -179,7 +181,8 @@ func DescribeProducers(_ context.Context, s *shard.Shard) ([]ProducerState, erro
 	if err := onLeader(s, func(l *core.Loop) error {
 		s.Producers().EachWithEpochs(func(id uint64, epoch int16, lastRecord int32) {
 			p := ProducerState{ID: id &^ txnindex.SequenceIDBit, Epoch: epoch, LastSequence: lastRecord}
-			if _, exists := byID[p.ID]; !exists || id != p.ID { // transactional batches take precedence
+			p.IsTransactional = id != p.ID
+			if _, exists := byID[p.ID]; !exists || p.IsTransactional { // transactional batches take precedence
 				byID[p.ID] = p
 			}
 		})
@@ -189,6 +192,7 @@ func DescribeProducers(_ context.Context, s *shard.Shard) ([]ProducerState, erro
 				p = ProducerState{ID: open.ID.Producer.ID, Epoch: open.ID.Producer.Epoch, LastSequence: -1}
 			}
 			p.Open = &open
+			p.IsTransactional = true
 			byID[p.ID] = p
 		}
 		return nil

@@ -1,0 +1,335 @@
+package kafka
+
+import (
+	"context"
+	"errors"
+	"math"
+	"slices"
+	"time"
+	"unicode/utf8"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/broker/internal/coordinator"
+	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
+	"felix/broker/internal/txn"
+	"felix/broker/internal/txncoord"
+	"felix/broker/internal/txnshard"
+	"felix/broker/rbac"
+	"felix/core/compat"
+	"felix/netio"
+)
+
+// This file has the permissions and error codes of transactions, and a producer's requests to its coordinator.
+
+const (
+	// initVersionCurrentProducer is the first version of InitProducerId that names the current epoch (KIP-360).
+	initVersionCurrentProducer = 3
+	// endVersionBumpsEpoch is the first version of EndTxn that starts a new epoch (KIP-890).
+	endVersionBumpsEpoch = 5
+)
+
+// The first versions whose clients expect PRODUCER_FENCED (KIP-588) and TRANSACTION_ABORTABLE (KIP-890).
+var (
+	producerFencedSince = map[kmsg.Key]int16{
+		kmsg.InitProducerID: 4, kmsg.AddPartitionsToTxn: 2, kmsg.AddOffsetsToTxn: 2, kmsg.EndTxn: 2,
+	}
+	abortableSince = map[kmsg.Key]int16{kmsg.Produce: 11, kmsg.TxnOffsetCommit: 4}
+)
+
+// announceTransactionVersion adds the feature that enables KIP-890 to an ApiVersions response. A client that has read
+// the response before the finalization uses the older protocol, which stays available.
+func (s *Server) announceTransactionVersion(response *kmsg.ApiVersionsResponse) {
+	if s.config.Version().Allow(compat.Transactions) == nil {
+		announceFeature(response, "transaction.version", 2)
+	}
+}
+
+// checkTransactionsActive returns a *compat.FeatureError until the cluster version allows transactions. Clients do
+// not retry that error, so it first waits for the catalog.
+func (c *conn) checkTransactionsActive() error {
+	version := c.server.config.Version
+	if version().Allow(compat.Transactions) == nil {
+		return nil
+	}
+	if !c.resources.hasAwaitedVersion {
+		c.resources.hasAwaitedVersion = true
+		c.resources.versionErr = c.session.AwaitCatalog()
+	}
+	if c.resources.versionErr != nil {
+		return txn.ErrUnavailable
+	}
+	err := version().Allow(compat.Transactions)
+	if err != nil {
+		c.warn(netio.LogUpgradeRequired, "%v", err) // most responses have no field for the text
+	}
+	return err
+}
+
+// transactionKey returns the key of a transactional ID for which the client has any of actions. It checks the cluster
+// version first, because the permission cannot be granted earlier. transactionCode converts its errors.
+func (c *conn) transactionKey(id string, actions rbac.Action) (txn.Key, error) {
+	key := txn.Key{Tenant: c.session.Tenant, Namespace: c.namespace, Name: id}
+	if id == "" || len(id) > txn.MaxNameBytes || !utf8.ValidString(id) {
+		return key, txncoord.ErrInvalidName
+	}
+	if err := c.checkTransactionsActive(); err != nil {
+		return key, err
+	}
+	return key, c.authorizeTransaction(key, actions)
+}
+
+// authorizeTransaction returns an error, and audits it, unless the client has any of actions for key.
+func (c *conn) authorizeTransaction(key txn.Key, actions rbac.Action) error {
+	if key.IsNative { // no rule can name it
+		required := rbac.Requirement{Actions: actions, ObjectKind: "namespace"}
+		return c.session.Authorize(&required, rbac.ObjectAt(key.Tenant, key.Namespace))
+	}
+	required := rbac.Requirement{Actions: actions, ObjectKind: "transaction", AnyActionSuffices: true}
+	return c.session.Authorize(&required, rbac.TransactionObject(key.Tenant, key.Namespace, key.Name))
+}
+
+// transactionCode returns the code for an error of transactionKey or of the transaction coordinator in the API and
+// version of req. It returns codeNone for nil.
+func transactionCode(err error, req kmsg.Request) int16 {
+	key := kmsg.Key(req.Key())
+	choose := func(since map[kmsg.Key]int16, newer, older int16) int16 {
+		if first, ok := since[key]; ok && req.GetVersion() >= first {
+			return newer
+		}
+		return older
+	}
+	switch {
+	case err == nil:
+		return codeNone
+	case errors.Is(err, txn.ErrFenced):
+		return choose(producerFencedSince, codeProducerFenced, codeInvalidProducerEpoch)
+	case errors.Is(err, txn.ErrNotOpen):
+		return choose(abortableSince, codeTransactionAbortable, codeInvalidTxnState)
+	case errors.Is(err, txncoord.ErrInvalidState), errors.Is(err, txncoord.ErrCommitted):
+		return codeInvalidTxnState
+	case errors.Is(err, txn.ErrUnknownProducer):
+		return codeInvalidProducerIDMapping
+	case errors.Is(err, txncoord.ErrNotFound):
+		return codeTransactionalIDNotFound
+	case errors.Is(err, txncoord.ErrInvalidName):
+		return codeInvalidRequest
+	case errors.Is(err, txncoord.ErrInvalidTimeout):
+		return codeInvalidTransactionTimeout
+	case errors.Is(err, txn.ErrQuotaReached), errors.Is(err, txn.ErrInMemory):
+		return codePolicyViolation
+	case errors.As(err, new(*compat.FeatureError)):
+		return codeUnsupportedVersion
+	case errorCode(err) == codeTopicAuthorizationFailed:
+		return codeTransactionalIDAuthorizationFailed
+	case isTransient(err):
+		return retriableTransactionCode(err, key)
+	}
+	return codeUnknownServerError
+}
+
+// isTransient reports whether a request to the transaction coordinator can be repeated after err.
+func isTransient(err error) bool {
+	causes := []error{
+		txn.ErrUnavailable, txn.ErrStillEnding, service.ErrSessionExpired, context.Canceled, context.DeadlineExceeded,
+	}
+	return slices.ContainsFunc(causes, func(cause error) bool { return errors.Is(err, cause) })
+}
+
+// retriableTransactionCode returns the code for a transient error after which the clients of an API retry.
+func retriableTransactionCode(err error, key kmsg.Key) int16 {
+	switch {
+	case key == kmsg.Produce:
+		return codeNotEnoughReplicas
+	case key == kmsg.WriteTxnMarkers:
+		return codeNotLeaderOrFollower
+	case key == kmsg.FindCoordinator:
+		return codeCoordinatorNotAvailable
+	case key == kmsg.TxnOffsetCommit, errors.Is(err, txncoord.ErrLoading):
+		return codeCoordinatorLoadInProgress
+	case key == kmsg.ListTransactions:
+		return codeCoordinatorNotAvailable
+	case errors.Is(err, txn.ErrStillEnding):
+		return codeConcurrentTransactions
+	case errors.Is(err, txncoord.ErrNotCoordinator):
+		return codeNotCoordinator
+	}
+	return codeCoordinatorNotAvailable
+}
+
+// closingError returns err if the connection must close instead of responding, and otherwise nil.
+func closingError(err error) error {
+	if errors.Is(err, txncoord.ErrOldConnection) {
+		return err
+	}
+	return nil
+}
+
+// producerOf converts the producer fields of a request. An impossible ID becomes an ID that no key has.
+func producerOf(id int64, epoch int16) txn.Producer {
+	if id <= 0 {
+		return txn.Producer{ID: math.MaxUint64, Epoch: epoch}
+	}
+	return txn.Producer{ID: uint64(id), Epoch: epoch}
+}
+
+// locateTransaction returns the shard whose leader coordinates a transactional ID.
+func (c *conn) locateTransaction(ctx context.Context, id string) (*shard.Shard, error) {
+	key, err := c.transactionKey(id, rbac.ViewTransactionActions)
+	if err != nil {
+		return nil, err
+	}
+	return c.server.config.Transactions.Locate(ctx, key)
+}
+
+// initTransactions executes an InitProducerId request that has a transactional ID.
+func (c *conn) initTransactions(ctx context.Context, req *kmsg.InitProducerIDRequest) (txn.Producer, error) {
+	key, err := c.transactionKey(*req.TransactionalID, rbac.TransactionWrite)
+	if err != nil {
+		return txn.Producer{}, err
+	}
+	request := txncoord.InitRequest{
+		Key:       key,
+		Principal: c.session.Principal,
+		Timeout:   time.Duration(req.TransactionTimeoutMillis) * time.Millisecond,
+	}
+	if req.Version >= initVersionCurrentProducer && req.ProducerID != -1 {
+		request.Current = producerOf(req.ProducerID, req.ProducerEpoch)
+	}
+	return c.server.config.Transactions.Init(ctx, request)
+}
+
+// addParticipants adds participants to a producer's transaction, and begins the transaction if necessary.
+func (c *conn) addParticipants(ctx context.Context, key txn.Key, p txn.Producer, added ...txn.Participant) error {
+	enlistment := txn.Enlistment{Key: key, Producer: p, Participants: distinct(added), MayAdd: true}
+	_, err := c.server.config.Transactions.Add(ctx, enlistment, c.number)
+	return err
+}
+
+// addPartitionsToTxn adds all partitions of the request, or none.
+func (c *conn) addPartitionsToTxn(
+	ctx context.Context, req *kmsg.AddPartitionsToTxnRequest,
+) (*kmsg.AddPartitionsToTxnResponse, error) {
+	response := kmsg.NewPtrAddPartitionsToTxnResponse()
+	key, err := c.transactionKey(req.TransactionalID, rbac.TransactionWrite)
+	code := transactionCode(err, req) // of the partitions without an error of their own
+	resolver := topicResolver{conn: c}
+	var participants []txn.Participant
+	for _, topic := range req.Topics {
+		result := kmsg.AddPartitionsToTxnResponseTopic{Topic: topic.Topic}
+		shards := topicShards{code: code}
+		if err == nil {
+			shards = resolver.shardsOf(&produceRequirement, topic.Topic)
+		}
+		for _, index := range topic.Partitions {
+			s, partitionCode := shards.at(index)
+			if s != nil && !s.Stream().Config.Durable {
+				partitionCode = transactionCode(txn.ErrInMemory, req)
+			}
+			if partitionCode == codeNone {
+				participants = append(participants, txnshard.Participant(s))
+			} else if err == nil {
+				code = codeOperationNotAttempted
+			}
+			result.Partitions = append(result.Partitions,
+				kmsg.AddPartitionsToTxnResponseTopicPartition{Partition: index, ErrorCode: partitionCode})
+		}
+		response.Topics = append(response.Topics, result)
+	}
+	if code == codeNone && len(participants) > 0 {
+		err = c.addParticipants(ctx, key, producerOf(req.ProducerID, req.ProducerEpoch), participants...)
+		code = transactionCode(err, req)
+	}
+	for _, topic := range response.Topics {
+		for i := range topic.Partitions {
+			if p := &topic.Partitions[i]; p.ErrorCode == codeNone {
+				p.ErrorCode = code
+			}
+		}
+	}
+	return response, closingError(err)
+}
+
+// topicShards holds the shards of a topic, or the code of the error that its lookup has returned.
+type topicShards struct {
+	shards []*shard.Shard
+	code   int16
+}
+
+// shardsOf authorizes and looks up a topic. It waits for the catalog before it reports that the topic is unknown.
+func (r *topicResolver) shardsOf(required *rbac.Requirement, name string) topicShards {
+	stream, err := r.conn.lookupTopic(required, name)
+	if errorCode(err) == codeUnknownTopicOrPartition && !r.hasAwaitedCatalog && r.awaitCatalog() {
+		stream, err = r.conn.lookupTopic(required, name)
+	}
+	switch {
+	case err == nil:
+		return topicShards{shards: stream.Shards()}
+	case errorCode(err) == codeTopicAuthorizationFailed:
+		return topicShards{code: codeTopicAuthorizationFailed}
+	}
+	return topicShards{code: codeUnknownTopicOrPartition}
+}
+
+// at returns the shard of a partition, or nil and the code of an error.
+func (t topicShards) at(index int32) (*shard.Shard, int16) {
+	switch {
+	case t.code != codeNone:
+		return nil, t.code
+	case index < 0 || int(index) >= len(t.shards):
+		return nil, codeUnknownTopicOrPartition
+	}
+	return t.shards[index], codeNone
+}
+
+func (c *conn) addOffsetsToTxn(
+	ctx context.Context, req *kmsg.AddOffsetsToTxnRequest,
+) (*kmsg.AddOffsetsToTxnResponse, error) {
+	response := kmsg.NewPtrAddOffsetsToTxnResponse()
+	key, err := c.transactionKey(req.TransactionalID, rbac.TransactionWrite)
+	if err != nil {
+		response.ErrorCode = transactionCode(err, req)
+		return response, nil
+	}
+	// TxnOffsetCommit authorizes the topics.
+	caller, err := c.groupCaller(req.Group, rbac.GroupConsume)
+	switch {
+	case err != nil:
+		response.ErrorCode = caller.code(err)
+	case len(req.Group) > coordinator.MaxNameBytes, !utf8.ValidString(req.Group):
+		response.ErrorCode = codeInvalidGroupID
+	case !caller.MayUseAnyTopic():
+		response.ErrorCode = caller.code(&coordinator.ForbiddenError{})
+	default:
+		offsets := txn.Participant{Kind: txn.Offsets, Group: req.Group}
+		err = c.addParticipants(ctx, key, producerOf(req.ProducerID, req.ProducerEpoch), offsets)
+		response.ErrorCode = transactionCode(err, req)
+	}
+	return response, closingError(err)
+}
+
+func (c *conn) endTxn(ctx context.Context, req *kmsg.EndTxnRequest) (*kmsg.EndTxnResponse, error) {
+	response := kmsg.NewPtrEndTxnResponse()
+	key, err := c.transactionKey(req.TransactionalID, rbac.TransactionWrite)
+	if err != nil {
+		response.ErrorCode = transactionCode(err, req)
+		return response, nil
+	}
+	request := txncoord.EndRequest{
+		Key:        key,
+		Producer:   producerOf(req.ProducerID, req.ProducerEpoch),
+		Decision:   txn.Abort,
+		BumpsEpoch: req.Version >= endVersionBumpsEpoch,
+		Connection: c.number,
+	}
+	if req.Commit {
+		request.Decision = txn.Commit
+	}
+	next, err := c.server.config.Transactions.End(ctx, request)
+	response.ErrorCode = transactionCode(err, req)
+	if err == nil {
+		response.ProducerID, response.ProducerEpoch = int64(next.ID), next.Epoch
+	}
+	return response, closingError(err)
+}

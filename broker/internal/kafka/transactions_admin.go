@@ -1,0 +1,274 @@
+package kafka
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"maps"
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
+	"felix/broker/internal/txn"
+	"felix/broker/internal/txncoord"
+	"felix/broker/internal/txnshard"
+	"felix/broker/rbac"
+)
+
+// This file has the requests with which tools list, describe and abort transactions.
+
+// Approximate sizes in responses, without the names.
+const (
+	listedTransactionBytes = 32
+	describedProducerBytes = 40
+	participantBytes       = 8
+)
+
+// transactionStates holds the names of all states in Kafka. felix never reports the last two.
+var transactionStates = []string{
+	"Empty", "Ongoing", "PrepareCommit", "PrepareAbort", "CompleteCommit", "CompleteAbort", "Dead", "PrepareEpochFence",
+}
+
+// listTransactions lists the transactional IDs that this broker coordinates. Clients ask every broker.
+func (c *conn) listTransactions(
+	ctx context.Context, req *kmsg.ListTransactionsRequest,
+) (*kmsg.ListTransactionsResponse, error) {
+	grants, _, err := c.session.Grants()
+	if err != nil {
+		return nil, err
+	}
+	response := kmsg.NewPtrListTransactionsResponse()
+	for _, state := range distinct(req.StateFilters) {
+		if !slices.Contains(transactionStates, state) {
+			response.UnknownStateFilters = append(response.UnknownStateFilters, state)
+		}
+	}
+	tenant := c.session.Tenant
+	if grants.AllowedActionsWithin(rbac.ObjectAt(tenant, c.namespace))&rbac.ViewTransactionActions == 0 {
+		return response, nil
+	}
+	all, err := c.server.config.Transactions.ListLocal(ctx, txncoord.Filter{Tenant: tenant, Namespace: c.namespace})
+	response.ErrorCode = transactionCode(err, req)
+	matchesState, matchesProducer := newSetFilter(req.StateFilters), newSetFilter(req.ProducerIDFilters)
+	responseBytes := 0
+	for _, d := range all {
+		switch {
+		case d.Key.IsNative, !matchesState(d.State.String()), !matchesProducer(int64(d.Producer.ID)):
+		case req.DurationFilterMillis >= 0 && d.Age.Milliseconds() <= req.DurationFilterMillis:
+		case grants.AllowedActions(rbac.TransactionObject(tenant, c.namespace, d.Key.Name))&rbac.ViewTransactionActions != 0:
+			responseBytes += listedTransactionBytes + len(d.Key.Name)
+			response.TransactionStates = append(response.TransactionStates, kmsg.ListTransactionsResponseTransactionState{
+				TransactionalID: d.Key.Name, ProducerID: int64(d.Producer.ID), TransactionState: d.State.String(),
+			})
+		}
+	}
+	return response, c.awaitResponseBudget(ctx, responseBytes)
+}
+
+// newSetFilter returns a function that reports whether a value is in values. An empty list matches all values.
+func newSetFilter[T comparable](values []T) func(T) bool {
+	set := make(map[T]bool)
+	for _, value := range values {
+		set[value] = true
+	}
+	return func(value T) bool { return len(set) == 0 || set[value] }
+}
+
+// chargeDescription charges the memory of a part of a response whose size the request does not show. It returns an
+// error once the connection has been closed, which happens if the tenant exceeds its share.
+func (c *conn) chargeDescription(ctx context.Context, bytes int) error {
+	c.chargeMemory(bytes)
+	return c.awaitMemory(ctx)
+}
+
+func (c *conn) describeTransactions(
+	ctx context.Context, req *kmsg.DescribeTransactionsRequest,
+) (*kmsg.DescribeTransactionsResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, adminRequestTimeout)
+	defer cancel()
+	response := kmsg.NewPtrDescribeTransactionsResponse()
+	responseBytes := 0
+	for _, id := range distinct(req.TransactionalIDs) {
+		state, err := c.describeTransaction(ctx, id)
+		state.TransactionalID = id
+		state.ErrorCode = transactionCode(err, req)
+		response.TransactionStates = append(response.TransactionStates, state)
+		bytes := listedTransactionBytes + len(id)
+		for _, topic := range state.Topics {
+			bytes += len(topic.Topic) + len(topic.Partitions)*participantBytes
+		}
+		if err := c.chargeDescription(c.ctx, bytes); err != nil {
+			return nil, err
+		}
+		responseBytes += bytes
+	}
+	return response, c.awaitResponseBudget(c.ctx, responseBytes)
+}
+
+// describeTransaction omits the topics that have been deleted or that the client may not see.
+func (c *conn) describeTransaction(
+	ctx context.Context, id string,
+) (state kmsg.DescribeTransactionsResponseTransactionState, err error) {
+	key, err := c.transactionKey(id, rbac.ViewTransactionActions)
+	if err != nil {
+		return state, err
+	}
+	d, err := c.server.config.Transactions.Describe(ctx, key)
+	if err != nil {
+		return state, err
+	}
+	state.State = d.State.String()
+	state.TimeoutMillis = int32(d.Timeout.Milliseconds())
+	state.ProducerID, state.ProducerEpoch = int64(d.Producer.ID), d.Producer.Epoch
+	state.StartTimestamp = cmp.Or(d.StartMillis, -1)
+	partitions := make(map[uint64][]int32)
+	for _, p := range d.Participants {
+		if p.Kind == txn.Records {
+			partitions[p.Stream] = append(partitions[p.Stream], int32(p.Shard))
+		}
+	}
+	for _, streamID := range slices.Sorted(maps.Keys(partitions)) {
+		if stream := c.session.StreamByID(c.namespace, streamID); stream != nil && c.mayDescribe(stream) {
+			state.Topics = append(state.Topics, kmsg.DescribeTransactionsResponseTransactionStateTopic{
+				Topic: stream.Config.Name, Partitions: partitions[streamID],
+			})
+		}
+	}
+	return state, nil
+}
+
+func (c *conn) describeProducers(
+	ctx context.Context, req *kmsg.DescribeProducersRequest,
+) (*kmsg.DescribeProducersResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, adminRequestTimeout)
+	defer cancel()
+	response := kmsg.NewPtrDescribeProducersResponse()
+	resolver := topicResolver{conn: c}
+	seen := make(map[*shard.Shard]bool)
+	responseBytes := 0
+	for _, topic := range req.Topics {
+		result := kmsg.DescribeProducersResponseTopic{Topic: topic.Topic}
+		shards := resolver.shardsOf(&describeRequirement, topic.Topic)
+		for _, index := range topic.Partitions {
+			s, code := shards.at(index)
+			if seen[s] {
+				continue
+			}
+			partition := kmsg.DescribeProducersResponseTopicPartition{Partition: index, ErrorCode: code}
+			if s != nil {
+				seen[s] = true
+				c.addActiveProducers(ctx, &partition, s)
+			}
+			result.Partitions = append(result.Partitions, partition)
+			bytes := len(partition.ActiveProducers) * describedProducerBytes
+			if err := c.chargeDescription(c.ctx, bytes); err != nil {
+				return nil, err
+			}
+			responseBytes += bytes
+		}
+		response.Topics = append(response.Topics, result)
+	}
+	return response, c.awaitResponseBudget(c.ctx, responseBytes)
+}
+
+// addActiveProducers adds the producers of s, or an error, to the response for its partition. Only its secret ID protects
+// a producer without transactions from other publishers, so a client must manage the topic to see such producers.
+func (c *conn) addActiveProducers(ctx context.Context, to *kmsg.DescribeProducersResponseTopicPartition, s *shard.Shard) {
+	producers, err := txnshard.DescribeProducers(ctx, s)
+	to.ErrorCode, to.ErrorMessage = describeProducersCode(err), errorMessage(err)
+	seesAll := c.session.Allows(manageRequirement, service.PermissionObject(s.Stream()))
+	for _, p := range producers {
+		if !p.IsTransactional && !seesAll {
+			continue
+		}
+		active := kmsg.DescribeProducersResponseTopicPartitionActiveProducer{
+			ProducerID: int64(p.ID), ProducerEpoch: int32(p.Epoch), LastSequence: p.LastSequence,
+			LastTimestamp: -1, CoordinatorEpoch: -1, CurrentTxnStartOffset: -1,
+		}
+		if p.Open != nil {
+			active.CurrentTxnStartOffset = int64(p.Open.FirstOffset)
+			// Tools search for hanging transactions by this time.
+			active.LastTimestamp = c.server.config.Now().Add(-p.Open.Age).UnixMilli()
+		}
+		to.ActiveProducers = append(to.ActiveProducers, active)
+	}
+}
+
+// describeProducersCode returns the code for an error of txnshard.DescribeProducers, or codeNone for nil.
+func describeProducersCode(err error) int16 {
+	if code, ok := participantCode(err); ok {
+		return code
+	}
+	return errorCode(err)
+}
+
+// writeTxnMarkers lets a tool abort the transaction that a producer has open in a partition. Kafka writes the marker to
+// that partition alone. Here the coordinator aborts the whole transaction, unless it has decided to commit it.
+func (c *conn) writeTxnMarkers(
+	ctx context.Context, req *kmsg.WriteTxnMarkersRequest,
+) (*kmsg.WriteTxnMarkersResponse, error) {
+	admin := c.newAdminRequest(ctx)
+	response := kmsg.NewPtrWriteTxnMarkersResponse()
+	for _, marker := range req.Markers {
+		result := kmsg.WriteTxnMarkersResponseMarker{ProducerID: marker.ProducerID}
+		isAborted := false
+		for _, topic := range marker.Topics {
+			topicResult := kmsg.WriteTxnMarkersResponseMarkerTopic{Topic: topic.Topic}
+			shards := admin.shardsOf(&describeRequirement, topic.Topic)
+			for _, index := range topic.Partitions {
+				s, code := shards.at(index)
+				if marker.Committed {
+					code = codeInvalidRequest
+				} else if s != nil && !isAborted {
+					code = admin.abortOpenTransaction(s, producerOf(marker.ProducerID, marker.ProducerEpoch))
+					isAborted = code == codeNone
+				}
+				topicResult.Partitions = append(topicResult.Partitions,
+					kmsg.WriteTxnMarkersResponseMarkerTopicPartition{Partition: index, ErrorCode: code})
+			}
+			result.Topics = append(result.Topics, topicResult)
+		}
+		response.Markers = append(response.Markers, result)
+	}
+	return response, nil
+}
+
+// abortOpenTransaction aborts the transaction that a producer has open in s, and returns the code for the response.
+func (a *adminRequest) abortOpenTransaction(s *shard.Shard, producer txn.Producer) int16 {
+	if err := a.beginItem(); err != nil {
+		return adminErrorCode(err)
+	}
+	producers, err := txnshard.DescribeProducers(a.ctx, s)
+	if err != nil {
+		return describeProducersCode(err)
+	}
+	i := slices.IndexFunc(producers, func(p txnshard.ProducerState) bool { return p.ID == producer.ID && p.Open != nil })
+	if i < 0 {
+		return codeInvalidTxnState
+	}
+	err = a.conn.abortTransaction(a.ctx, producers[i].Open.Transaction, producer)
+	return transactionCode(err, &kmsg.WriteTxnMarkersRequest{})
+}
+
+// abortTransaction authorizes, executes and audits the abort of t, which must have the given producer and epoch.
+func (c *conn) abortTransaction(ctx context.Context, t txn.Transaction, producer txn.Producer) error {
+	if err := c.authorizeTransaction(t.Key, rbac.TransactionWrite); err != nil {
+		return err
+	}
+	if t.ID.Producer != producer {
+		return txn.ErrFenced
+	}
+	err := c.server.config.Transactions.Abort(ctx, t.Key, t.ID)
+	event := catalog.AuditEvent{Tenant: t.Key.Tenant, Action: "abort_transaction", Object: t.Key.String()}
+	switch {
+	case errors.Is(err, txn.ErrUnavailable):
+		event.Reason = "the outcome is unknown: " + err.Error()
+	case err != nil:
+		return err
+	}
+	c.session.Audit(event)
+	return err
+}
