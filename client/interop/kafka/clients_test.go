@@ -30,6 +30,8 @@ type client struct {
 	rebalances bool
 	// shareGroups is set if the client has a share consumer.
 	shareGroups bool
+	// sendsOffsets is set if the driver commits an offset in each transaction.
+	sendsOffsets bool
 }
 
 var (
@@ -45,14 +47,14 @@ var clients = []client{
 	},
 	{
 		name: "confluent-kafka", driver: confluentDriver, codecs: allCodecs, protocols: bothProtocols,
-		nullHeaders: true, rebalances: true, shareGroups: true,
+		nullHeaders: true, rebalances: true, shareGroups: true, sendsOffsets: true,
 	},
 	{
 		name: "franz-go", driver: franzDriver, codecs: allCodecs, protocols: bothProtocols,
 		nullHeaders: true, shareGroups: true,
 	},
-	{name: "sarama", driver: saramaDriver, codecs: allCodecs, protocols: classicOnly, nullHeaders: true},
-	{name: "KafkaJS", driver: kafkaJSDriver, codecs: []string{"none", "gzip"}, protocols: classicOnly},
+	{name: "sarama", driver: saramaDriver, codecs: allCodecs, protocols: classicOnly, nullHeaders: true, sendsOffsets: true},
+	{name: "KafkaJS", driver: kafkaJSDriver, codecs: []string{"none", "gzip"}, protocols: classicOnly, sendsOffsets: true},
 	{name: "kafka-python", driver: kafkaPythonDriver, codecs: allCodecs, protocols: classicOnly},
 }
 
@@ -75,12 +77,10 @@ func (c client) test(t *testing.T, endpoint drivers.Endpoint) {
 			t.Run(protocol+" rebalance", func(t *testing.T) { testRebalance(t, d, protocol) })
 		}
 	}
+	t.Run("transactions", func(t *testing.T) { c.testTransactions(t, d) })
 
 	const topic = "refusals"
 	d.createTopic(t, topic, 1)
-	t.Run("transactions are refused", func(t *testing.T) {
-		expectRefusal(t, d, drivers.Command{Op: drivers.Transact, Topic: topic}, `transaction.*(authoriz|support)`)
-	})
 	if c.shareGroups {
 		t.Run("share groups are refused", func(t *testing.T) {
 			expectRefusal(t, d, drivers.Command{Op: drivers.Share, Topic: topic, Group: "shared"}, `support`)
@@ -206,6 +206,27 @@ func (c client) testRecords(t *testing.T, d *driver, protocol string) {
 		committed := d.do(t, drivers.Command{Op: drivers.Committed, Topic: topic, Group: group, Partitions: partitions})
 		if !slices.Equal(committed.Offsets, ends) {
 			t.Fatalf("the committed offsets are %v, want %v", committed.Offsets, ends)
+		}
+	}
+}
+
+// testTransactions commits and aborts transactions in turn.
+func (c client) testTransactions(t *testing.T, d *driver) {
+	const topic, group = "transactions", "transformers"
+	d.createTopic(t, topic, 1)
+	d.do(t, drivers.Command{Op: drivers.Transact, Topic: topic, Group: group, Count: 6})
+	var got []string
+	consume := drivers.Command{Op: drivers.Consume, Topic: topic, Group: "results", Protocol: "classic", Count: 3}
+	for _, r := range d.do(t, consume).Records {
+		got = append(got, fmt.Sprintf("%s@%d", *r.Value, r.Offset))
+	}
+	if want := []string{"0@0", "2@4", "4@8"}; !slices.Equal(got, want) {
+		t.Errorf("got the records %q, want %q", got, want)
+	}
+	if c.sendsOffsets {
+		offsets := d.do(t, drivers.Command{Op: drivers.Committed, Topic: topic, Group: group, Partitions: 1}).Offsets
+		if !slices.Equal(offsets, []int64{4}) {
+			t.Errorf("the committed offsets are %v, want 4", offsets)
 		}
 	}
 }

@@ -278,9 +278,6 @@ func idempotenceScenario(s *session) {
 	id := s.step("init", newInit()).(*kmsg.InitProducerIDResponse).ProducerID
 	s.step("next epoch", with(newInit(), func(r *initRequest) { r.ProducerID, r.ProducerEpoch = id, 0 }))
 	s.step("ID without an epoch", with(newInit(), func(r *initRequest) { r.ProducerID = id }))
-	s.step("transactional ID", with(newInit(), func(r *initRequest) {
-		r.TransactionalID, r.TransactionTimeoutMillis = new(s.name("x")), requestTimeoutMillis
-	}))
 	s.step("empty transactional ID", with(newInit(), func(r *initRequest) { r.TransactionalID = new("") }))
 
 	produce := func(step string, partition int32, epoch int16, sequence int32, values ...string) {

@@ -293,7 +293,7 @@ func (s *session) normalizeField(name string, v reflect.Value) any {
 			return err.Message
 		}
 		return "NONE"
-	case "NodeID", "ControllerID", "Leader", "LeaderID", "Port", "ProducerID":
+	case "NodeID", "ControllerID", "Leader", "LeaderID", "Port", "ProducerID", "StartTimestamp", "LastTimestamp":
 		if v.CanInt() && (v.Int() > 0 || v.Int() == 0 && name == "ProducerID") {
 			return "valid"
 		}

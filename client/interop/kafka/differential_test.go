@@ -20,7 +20,7 @@ import (
 //
 //	differential_expected_test.go   the intended differences, with their reasons
 //	differential_session_test.go    connections, and the normalization of responses
-//	differential_*_test.go          the scenarios for topics, records, compaction and groups
+//	differential_*_test.go          the scenarios for topics, records, compaction, groups and transactions
 
 var runningKafka = flag.String("kafka", "",
 	"plaintext and SASL addresses of a running Kafka with kafkaSettings, separated by a comma")
@@ -52,6 +52,7 @@ var scenarios = []scenario{
 	{"rebalance", 9, rebalanceScenario},
 	{"offsets", 9, offsetsScenario},
 	{"consumer", 1, consumerScenario},
+	{"transactions", kip890Version, transactionsScenario},
 	{"random", 12, randomScenario},
 }
 
@@ -69,6 +70,9 @@ listener.name.sasl_plaintext.plain.sasl.jaas.config=\
   org.apache.kafka.common.security.plain.PlainLoginModule required user_kafka="secret";
 offsets.topic.num.partitions=1
 offsets.topic.replication.factor=1
+transaction.state.log.num.partitions=1
+transaction.state.log.replication.factor=1
+transaction.state.log.min.isr=1
 group.initial.rebalance.delay.ms=0
 group.consumer.assignment.interval.ms=0
 group.consumer.assignor.offload.enable=false

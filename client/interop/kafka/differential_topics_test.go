@@ -115,6 +115,7 @@ func clusterScenario(s *session) {
 	s.step("group coordinator", s.findCoordinator(0, s.name("g"), s.name("h")))
 	s.step("coordinator of the empty name", s.findCoordinator(0, ""))
 	s.step("repeated coordinator", s.findCoordinator(0, s.name("g"), s.name("g")))
+	s.awaitTransactionCoordinator()
 	s.step("transaction coordinator", atLeast(1, s.findCoordinator(1, s.name("x"))))
 	s.step("share coordinator", atLeast(1, s.findCoordinator(2, s.name("x"))))
 	s.step("unknown coordinator type", atLeast(1, s.findCoordinator(9, s.name("x"))))

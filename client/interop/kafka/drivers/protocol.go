@@ -33,12 +33,13 @@ const (
 	Delete Op = "delete"
 	// Produce writes Records to Topic with Codec and returns their Offsets.
 	Produce Op = "produce"
-	// Consume joins Group with Protocol, reads Count records of Topic, commits, leaves the group
-	// and returns the Records. Without a committed offset, it starts at the earliest record.
+	// Consume joins Group with Protocol, reads Count committed records of Topic, commits, leaves the
+	// group and returns the Records. Without a committed offset, it starts at the earliest record.
 	Consume Op = "consume"
 	// Committed returns the Offsets of Group for the first Partitions partitions of Topic.
 	Committed Op = "committed"
-	// Transact writes a record to Topic in a transaction.
+	// Transact runs Count transactions, and aborts those with an odd index. Each writes its index to
+	// partition 0 of Topic. Some drivers also commit the index as the offset of Group.
 	Transact Op = "transact"
 )
 

@@ -68,6 +68,7 @@ func options(c drivers.Command) ([]kgo.Opt, error) {
 		opts = append(opts, kgo.ProducerBatchCompression(codecs[c.Codec]))
 	case drivers.Consume:
 		opts = append(opts, kgo.ConsumerGroup(c.Group), kgo.ConsumeTopics(c.Topic), kgo.DisableAutoCommit())
+		opts = append(opts, kgo.FetchIsolationLevel(kgo.ReadCommitted()))
 		if c.Protocol == "consumer" {
 			opts = append(opts, kgo.ServerSideBalancer())
 		}
@@ -142,13 +143,18 @@ func consume(ctx context.Context, client *kgo.Client, c drivers.Command) (result
 }
 
 func transact(ctx context.Context, client *kgo.Client, c drivers.Command) error {
-	if err := client.BeginTransaction(); err != nil {
-		return err
+	for i := range c.Count {
+		if err := client.BeginTransaction(); err != nil {
+			return err
+		}
+		if err := client.ProduceSync(ctx, &kgo.Record{Topic: c.Topic, Value: fmt.Append(nil, i)}).FirstErr(); err != nil {
+			return err
+		}
+		if err := client.EndTransaction(ctx, i%2 == 0); err != nil {
+			return err
+		}
 	}
-	if err := client.ProduceSync(ctx, &kgo.Record{Topic: c.Topic}).FirstErr(); err != nil {
-		return err
-	}
-	return client.EndTransaction(ctx, kgo.TryCommit)
+	return nil
 }
 
 func administer(ctx context.Context, admin *kadm.Client, c drivers.Command) (result drivers.Result, err error) {

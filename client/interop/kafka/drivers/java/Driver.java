@@ -176,6 +176,7 @@ public class Driver {
                 "group.id", c.group,
                 "group.protocol", c.protocol,
                 "auto.offset.reset", "earliest",
+                "isolation.level", "read_committed",
                 "enable.auto.commit", "false");
         var consumer = new KafkaConsumer<>(config, new StringDeserializer(), new StringDeserializer());
         consumer.subscribe(List.of(c.topic));
@@ -225,9 +226,16 @@ public class Driver {
     static Map<String, ?> transact(Command c) {
         try (var producer = producer(c.config("transactional.id", "transaction"))) {
             producer.initTransactions();
-            producer.beginTransaction();
-            producer.send(new ProducerRecord<>(c.topic, ""));
-            producer.commitTransaction();
+            for (int i = 0; i < c.count; i++) {
+                producer.beginTransaction();
+                producer.send(new ProducerRecord<>(c.topic, String.valueOf(i)));
+                producer.flush();
+                if (i % 2 == 0) {
+                    producer.commitTransaction();
+                } else {
+                    producer.abortTransaction();
+                }
+            }
         }
         return Map.of();
     }

@@ -124,9 +124,15 @@ const operations = {
 
   transact: command =>
     withProducer(command, { transactionalId: 'transaction', idempotent: true }, async producer => {
-      const transaction = await producer.transaction()
-      await transaction.send({ topic: command.topic, messages: [{ value: '' }] })
-      await transaction.commit()
+      for (let i = 0; i < command.count; i++) {
+        const transaction = await producer.transaction()
+        await transaction.send({ topic: command.topic, messages: [{ value: String(i) }] })
+        await transaction.sendOffsets({
+          consumerGroupId: command.group,
+          topics: [{ topic: command.topic, partitions: [{ partition: 0, offset: String(i) }] }],
+        })
+        await (i % 2 === 0 ? transaction.commit() : transaction.abort())
+      }
     }),
 }
 

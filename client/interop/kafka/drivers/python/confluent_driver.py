@@ -170,9 +170,18 @@ def rebalance(command):
 def transact(command):
     producer = Producer(config(command, {"transactional.id": "transaction"}))
     producer.init_transactions()
-    producer.begin_transaction()
-    producer.produce(command["topic"], b"")
-    producer.commit_transaction()
+    consumer = Consumer(config(command, {"group.id": command["group"]}))
+    for i in range(command["count"]):
+        producer.begin_transaction()
+        producer.produce(command["topic"], str(i))
+        producer.flush()
+        offsets = [TopicPartition(command["topic"], 0, i)]
+        producer.send_offsets_to_transaction(offsets, consumer.consumer_group_metadata())
+        if i % 2 == 0:
+            producer.commit_transaction()
+        else:
+            producer.abort_transaction()
+    consumer.close()
 
 
 def share(command):

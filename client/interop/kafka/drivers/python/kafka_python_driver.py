@@ -107,6 +107,7 @@ def produce(command):
 def consume(command):
     records = []
     settings = {"group_id": command["group"], "auto_offset_reset": "earliest", "enable_auto_commit": False}
+    settings["isolation_level"] = "read_committed"
     with connect(KafkaConsumer, command, **settings) as consumer:
         consumer.subscribe([command["topic"]])
         while len(records) < command["count"]:
@@ -119,9 +120,13 @@ def consume(command):
 def transact(command):
     with connect(KafkaProducer, command, transactional_id="transaction") as producer:
         producer.init_transactions()
-        producer.begin_transaction()
-        producer.send(command["topic"], b"")
-        producer.commit_transaction()
+        for i in range(command["count"]):
+            producer.begin_transaction()
+            producer.send(command["topic"], str(i).encode()).get()
+            if i % 2 == 0:
+                producer.commit_transaction()
+            else:
+                producer.abort_transaction()
 
 
 logging.basicConfig(level=logging.WARNING)

@@ -77,6 +77,7 @@ func newConfig(c drivers.Command) (config *sarama.Config, err error) {
 	config.Producer.RequiredAcks = sarama.WaitForAll
 	config.Net.MaxOpenRequests = 1 // sarama requires this value for an idempotent producer.
 	config.Consumer.Offsets.Initial = sarama.OffsetOldest
+	config.Consumer.IsolationLevel = sarama.ReadCommitted
 	switch c.Op {
 	case drivers.Produce:
 		if err := config.Producer.Compression.UnmarshalText([]byte(c.Codec)); err != nil {
@@ -205,13 +206,27 @@ func transact(client sarama.Client, c drivers.Command) error {
 		return err
 	}
 	defer producer.Close()
-	if err := producer.BeginTxn(); err != nil {
-		return err
+	for i := range int64(c.Count) {
+		if err := producer.BeginTxn(); err != nil {
+			return err
+		}
+		message := &sarama.ProducerMessage{Topic: c.Topic, Value: sarama.StringEncoder(fmt.Sprint(i))}
+		if _, _, err := producer.SendMessage(message); err != nil {
+			return err
+		}
+		offsets := map[string][]*sarama.PartitionOffsetMetadata{c.Topic: {{Offset: i}}}
+		if err := producer.AddOffsetsToTxn(offsets, c.Group); err != nil {
+			return err
+		}
+		end := producer.CommitTxn
+		if i%2 == 1 {
+			end = producer.AbortTxn
+		}
+		if err := end(); err != nil {
+			return err
+		}
 	}
-	if _, _, err := producer.SendMessage(&sarama.ProducerMessage{Topic: c.Topic}); err != nil {
-		return err
-	}
-	return producer.CommitTxn()
+	return nil
 }
 
 func administer(admin sarama.ClusterAdmin, c drivers.Command) (result drivers.Result, err error) {
