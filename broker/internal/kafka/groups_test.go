@@ -387,7 +387,7 @@ func TestGroupAdministration(t *testing.T) {
 		t.Errorf("the deleted group is %s", state)
 	}
 
-	for keyType, want := range map[int8]*kerr.Error{1: kerr.TransactionalIDAuthorizationFailed, 2: kerr.InvalidRequest} {
+	for keyType, want := range map[int8]*kerr.Error{1: nil, 2: kerr.InvalidRequest} {
 		request := &kmsg.FindCoordinatorRequest{Version: 3, CoordinatorType: keyType, CoordinatorKey: "k"}
 		wantGroupError(t, "another coordinator", m.do(request).(*kmsg.FindCoordinatorResponse).ErrorCode, want)
 	}

@@ -18,6 +18,7 @@ import (
 
 	felixbroker "felix/broker"
 	"felix/broker/internal/kafka"
+	"felix/broker/internal/txn"
 	"felix/broker/unstable"
 )
 
@@ -25,7 +26,7 @@ import (
 
 // sampleFields holds the fields for which the values of fillSample would be rejected early. nil is the zero value.
 var sampleFields = map[string]any{
-	"TransactionalID": nil, "InstanceID": nil, "ServerAssignor": nil, "MemberID": nil, "MemberEpoch": nil,
+	"InstanceID": nil, "ServerAssignor": nil, "MemberID": nil, "MemberEpoch": nil,
 	"SessionEpoch": nil, "CoordinatorType": nil, "ReplicaAssignment": nil, "Assignment": nil, "FetchOffset": nil,
 	"Generation": int32(-1), "Count": int32(3), "Mechanism": "PLAIN", "ResourceType": kmsg.ConfigResourceTypeTopic,
 	"Records": batchSpec{}.encode("value"),
@@ -310,6 +311,10 @@ func FuzzRequestStream(f *testing.F) {
 	f.Add(bytes.Join(groupRequests, nil))
 	compressed := produceRequestFor("t", batchSpec{producer: 1, attributes: zstdAttribute}.encode("a", "b"))
 	f.Add(bytes.Join([][]byte{frameOf(compressed), frameOf(compressed), frameOf(fetchFrom("t", 0, 0))}, nil))
+	for _, d := range []dialect{oldestDialect, kip890Dialect} {
+		p := transactor{dialect: d, name: "t", id: 1}
+		f.Add(bytes.Join([][]byte{frameOf(p.add(0)), frameOf(p.produce(0, "a", "b")), frameOf(p.end(txn.Commit))}, nil))
+	}
 	b := startHostileBroker(f)
 	f.Fuzz(func(t *testing.T, stream []byte) {
 		b := &testBroker{Broker: b.Broker, t: t, network: b.network, config: b.config}

@@ -193,8 +193,8 @@ func TestProduceRejectsInvalidBatches(t *testing.T) {
 	request := produceRequestFor("t", valid)
 	request.Acks = 2
 	c.expectProduced("INVALID_REQUIRED_ACKS", request)
-	request.Acks, request.TransactionID = 1, new("id")
-	c.expectProduced("TRANSACTIONAL_ID_AUTHORIZATION_FAILED", request)
+	request.Acks, request.TransactionID = 1, new("\xff")
+	c.expectProduced("INVALID_REQUEST", request)
 	request = produceRequestFor("t", bomb)
 	request.Version = 6
 	c.expectProduced("UNSUPPORTED_COMPRESSION_TYPE", request)
@@ -291,8 +291,8 @@ func TestInitProducerID(t *testing.T) {
 		second.ProducerEpoch != 0 {
 		t.Errorf("got %+v and then %+v, want two IDs with epoch 0", first, second)
 	}
-	if code := initialize(new("id"), -1, -1).ErrorCode; code != kerr.TransactionalIDAuthorizationFailed.Code {
-		t.Errorf("a transactional ID got the code %d", code)
+	if code := initialize(new("id"), -1, -1).ErrorCode; code != kerr.InvalidTransactionTimeout.Code {
+		t.Errorf("a transactional ID without a timeout got the code %d", code)
 	}
 	if code := initialize(nil, 5, -1).ErrorCode; code != kerr.InvalidRequest.Code {
 		t.Errorf("an ID without an epoch got the code %d", code)
