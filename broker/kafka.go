@@ -15,6 +15,7 @@ import (
 
 	"felix/broker/internal/coordinator"
 	"felix/broker/internal/kafka"
+	"felix/broker/internal/txn"
 	"felix/core/pace"
 	"felix/wal/record"
 )
@@ -43,14 +44,17 @@ type KafkaGroupSettings = coordinator.Settings
 // newKafkaCoordinator returns the coordinator of Kafka's consumer groups. It also runs without the listener, so
 // that stored groups stay visible and expire.
 func (b *Broker) newKafkaCoordinator() *coordinator.Coordinator {
-	return coordinator.New(coordinator.Config{
-		Settings: b.config.Kafka.Groups,
-		Catalog:  b.catalog,
-		Tenants:  b.tenants,
-		Now:      b.config.Now,
-		Elapsed:  b.uptime,
-		Log:      b.log,
+	c := coordinator.New(coordinator.Config{
+		Settings:     b.config.Kafka.Groups,
+		Catalog:      b.catalog,
+		Tenants:      b.tenants,
+		Now:          b.config.Now,
+		Elapsed:      b.uptime,
+		Log:          b.log,
+		Transactions: b.transactions,
 	})
+	b.transactions.Register(txn.Offsets, c)
+	return c
 }
 
 // A checkedKafkaConfig holds the parsed fields of a KafkaConfig.

@@ -54,6 +54,7 @@ func init() {
 	// Transactions. They are also offered before their cluster version, because clients cache this table.
 	offer(kmsg.AddPartitionsToTxn, 0, 3, ordinary((*conn).addPartitionsToTxn)) // only brokers send later versions
 	offer(kmsg.AddOffsetsToTxn, 0, 4, ordinary((*conn).addOffsetsToTxn))
+	offer(kmsg.TxnOffsetCommit, 0, 5, ordinary((*conn).txnOffsetCommit))
 	offer(kmsg.EndTxn, 0, 5, ordinary((*conn).endTxn))
 	offer(kmsg.ListTransactions, 0, 1, ordinary((*conn).listTransactions)).isExpensive = true
 	offer(kmsg.DescribeTransactions, 0, 0, ordinary((*conn).describeTransactions)).isExpensive = true

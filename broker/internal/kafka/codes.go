@@ -69,9 +69,9 @@ const (
 	codeMemberIDRequired                   int16 = 79
 	codeGroupMaxSizeReached                int16 = 81
 	codeFencedInstanceID                   int16 = 82
-	codeUnstableOffsetCommit               int16 = 88
 	codeGroupSubscribedToTopic             int16 = 86
 	codeInvalidRecord                      int16 = 87
+	codeUnstableOffsetCommit               int16 = 88
 	codeThrottlingQuotaExceeded            int16 = 89
 	codeProducerFenced                     int16 = 90
 	codeUnknownTopicID                     int16 = 100

@@ -1,0 +1,79 @@
+package kafka
+
+import (
+	"context"
+	"errors"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/broker/internal/coordinator"
+	"felix/broker/internal/coordinator/consumer"
+	"felix/broker/rbac"
+)
+
+// txnOffsetCommitVersionAddsGroup is the first version of TxnOffsetCommit that needs no AddOffsetsToTxn (KIP-890).
+const txnOffsetCommitVersionAddsGroup = 5
+
+func (c *conn) txnOffsetCommit(
+	ctx context.Context, req *kmsg.TxnOffsetCommitRequest,
+) (*kmsg.TxnOffsetCommitResponse, error) {
+	key, keyErr := c.transactionKey(req.TransactionalID, rbac.TransactionWrite)
+	caller, groupErr := c.groupCaller(req.Group, rbac.GroupConsume)
+	groupCode := transactionCode(keyErr, req)
+	if groupCode == codeNone {
+		groupCode = caller.code(groupErr)
+	}
+	// Below version 3, these fields have the values of a client that is not a member.
+	sender := coordinator.Sender{
+		MemberID: req.MemberID, InstanceID: emptyIfNull(req.InstanceID), Generation: req.Generation,
+	}
+	producer := coordinator.Producer{
+		Key: key, Producer: producerOf(req.ProducerID, req.ProducerEpoch),
+		MayAdd: req.Version >= txnOffsetCommitVersionAddsGroup,
+	}
+	store := func(commits []coordinator.Commit) error {
+		return c.server.config.Groups.CommitInTransaction(ctx, caller.Caller, sender, producer, commits)
+	}
+	codeOf := func(err error) int16 { return caller.transactionalCommitCode(err, req) }
+	response := kmsg.NewPtrTxnOffsetCommitResponse()
+	for _, topic := range caller.commitOffsets(toCommitTopics(req.Topics), groupCode, store, codeOf) {
+		results := make([]kmsg.TxnOffsetCommitResponseTopicPartition, len(topic.Partitions))
+		for i, p := range topic.Partitions {
+			results[i] = kmsg.TxnOffsetCommitResponseTopicPartition(p)
+		}
+		response.Topics = append(response.Topics,
+			kmsg.TxnOffsetCommitResponseTopic{Topic: topic.Topic, Partitions: results})
+	}
+	return response, nil
+}
+
+// toCommitTopics converts the offsets of a TxnOffsetCommit request to those of an OffsetCommit request.
+func toCommitTopics(requested []kmsg.TxnOffsetCommitRequestTopic) []kmsg.OffsetCommitRequestTopic {
+	topics := make([]kmsg.OffsetCommitRequestTopic, len(requested))
+	for i, topic := range requested {
+		partitions := make([]kmsg.OffsetCommitRequestTopicPartition, len(topic.Partitions))
+		for j, p := range topic.Partitions {
+			partitions[j] = kmsg.OffsetCommitRequestTopicPartition{
+				Partition: p.Partition, Offset: p.Offset, LeaderEpoch: p.LeaderEpoch, Metadata: p.Metadata,
+			}
+		}
+		topics[i] = kmsg.OffsetCommitRequestTopic{Topic: topic.Topic, Partitions: partitions}
+	}
+	return topics
+}
+
+// transactionalCommitCode is like commitCode for an error of either coordinator. Producers do not know the codes of the
+// consumer protocol, so they learn of a stale epoch as an illegal generation.
+func (g *groupCaller) transactionalCommitCode(err error, req kmsg.Request) int16 {
+	if errors.Is(err, coordinator.ErrQuotaReached) {
+		return codeInvalidCommitOffsetSize
+	}
+	switch code := g.code(err); code {
+	case codeGroupIDNotFound, int16(consumer.StaleMemberEpoch):
+		return codeIllegalGeneration
+	case codeUnknownServerError:
+		return transactionCode(err, req)
+	default:
+		return code
+	}
+}
