@@ -99,8 +99,9 @@ type entry struct {
 	chunks         uint64         // the number of stored chunks of the transaction id
 	ended          chan struct{}  // closed when all participants have the marker; nil unless the state is ending
 	connection     uint64         // the newest connection that has called Add for the open transaction
-	startedAt      time.Duration
-	savedAt        time.Duration // the last write of the header, or else the load
+	startedAt      time.Duration  // like all instants, on the clock Config.Elapsed
+	savedAt        time.Duration  // the last write of the header, or else the load
+	wasSavedHere   bool           // this table has written the header
 	chargedBytes   int64
 }
 

@@ -83,7 +83,7 @@ func (e *entry) isIdleFor(d time.Duration) bool {
 	t := e.table
 	idle := t.config.Elapsed() - e.savedAt
 	host := t.store.Shard().Host()
-	if e.savedAt > t.loadedAt || idle < expiryGrace || !host.HasReliableClockOffCore() {
+	if e.wasSavedHere || idle < expiryGrace || !host.HasReliableClockOffCore() {
 		return idle >= d
 	}
 	// Only the wall clock covers the time before the load.

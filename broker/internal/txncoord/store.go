@@ -102,6 +102,7 @@ func (set participantSet) decode(value []byte) (ok bool) {
 // putHeader returns the change that stores the header as of now.
 func (e *entry) putHeader() cache.Change {
 	e.savedAt = e.table.config.Elapsed()
+	e.wasSavedHere = true
 	e.savedMillis = e.table.config.Now().UnixMilli()
 	if !e.state.isIdle() {
 		e.savedAge = e.age()
@@ -233,7 +234,6 @@ func (c *Coordinator) load(ctx context.Context, s *shard.Shard) (*table, error) 
 	for id, count := range stored.chunks { // Their deletion was interrupted.
 		t.submit(chunkDeletions(id, count), true)
 	}
-	t.loadedAt = c.config.Elapsed()
 	return t, nil
 }
 

@@ -28,7 +28,6 @@ type table struct {
 	store       *kv.ExclusiveCache
 	ctx         context.Context // ends when the table is dropped
 	cancel      context.CancelFunc
-	loadedAt    time.Duration // like all instants, on the clock Config.Elapsed
 	// hasSpace is set once a probe has shown that the disk is not full. Without the probe, each new transaction on a
 	// full disk would invalidate the table.
 	hasSpace atomic.Bool
