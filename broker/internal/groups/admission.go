@@ -44,7 +44,7 @@ func gapsEnd(s *shard.Shard) record.Offset {
 
 // skipHidden returns the end of the stable offsets at from that are known to be hidden, or from if there are none.
 func (gs *consumerGroups) skipHidden(from record.Offset) record.Offset {
-	return max(from, min(gs.shard.Transactions().SkipHidden(from), gs.endOffset()))
+	return max(from, min(gs.shard.SkipHidden(from), gs.endOffset()))
 }
 
 // needsAttributes reports whether the keys or the delivery times of records matter to g.

@@ -71,8 +71,8 @@ func (a *admissionTest) pass(d time.Duration) {
 	a.advanceGroups(a.s, d)
 }
 
-// add publishes one batch with a record for each key. An empty string is no key.
-func (a *admissionTest) add(delay time.Duration, keys ...string) {
+// newBatch returns a batch with a record for each key. An empty string is no key.
+func (a *admissionTest) newBatch(delay time.Duration, keys []string) *shard.Append {
 	var headers record.Headers
 	if delay != 0 {
 		due := time.UnixMicro(a.wallMicros.Load()).Add(delay)
@@ -82,7 +82,12 @@ func (a *admissionTest) add(delay time.Duration, keys ...string) {
 	for _, key := range keys {
 		batch = record.AppendWithAttributes(batch, key, key != "", headers, nil)
 	}
-	done := a.Publish(a.s, &shard.Append{Records: batch, RecordCount: uint32(len(keys)), HasAttributes: true})
+	return &shard.Append{Records: batch, RecordCount: uint32(len(keys)), HasAttributes: true}
+}
+
+// add publishes the result of newBatch.
+func (a *admissionTest) add(delay time.Duration, keys ...string) {
+	done := a.Publish(a.s, a.newBatch(delay, keys))
 	shardtest.Check(a.T, "outcome", done.Outcome, model.Appended)
 	a.Eventually(a.s, "the records are delivered", func(*core.Loop) bool { return a.s.Stats().Delivered == a.s.Stats().Appended })
 }

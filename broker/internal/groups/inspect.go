@@ -158,14 +158,18 @@ func (i *Info) HasUnsettled() bool { return i.Position < i.NextOffset }
 func (gs *consumerGroups) info(g *queue.Group) Info {
 	counts, scan := g.Counts(), gs.scans[g.Name]
 	deadLetters, bytes := g.DeadLetterTotals()
+	position, next := g.Position(), g.NextOffset
+	if gs.Group(g.Name) == g { // An idle group has not passed the latest markers, but must appear to be at the tail.
+		position, next = gs.skipHidden(position), gs.skipHidden(next)
+	}
 	return Info{
-		Exists: true, Position: g.Position(), NextOffset: g.NextOffset, Tail: gs.shard.VisibleEnd(),
+		Exists: true, Position: position, NextOffset: next, Tail: gs.shard.VisibleEnd(),
 		InFlight:           uint64(counts.Leased),
 		AwaitingRedelivery: uint64(counts.AwaitingRedelivery),
 		Delayed:            uint64(counts.Retrying + counts.Delayed),
 		KeyBlocked:         uint64(counts.KeyBlocked),
 		Admitted:           uint64(counts.Admitted),
-		RemovedOffsets:     removedFrom(gs.shard, g.NextOffset),
+		RemovedOffsets:     removedFrom(gs.shard, next),
 		BacklogFull:        scan != nil && scan.isBacklogFull && scan.from == g.NextOffset,
 		DeadLetters:        uint64(deadLetters), DeadLetterBytes: uint64(bytes),
 		LostRecords: g.LostRecords, Config: *g.Config,

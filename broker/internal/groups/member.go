@@ -131,6 +131,7 @@ func (gs *consumerGroups) skipLostClaims(l *core.Loop, g *queue.Group, r *Member
 			// A corrupt range can include records that other consumers are still processing.
 			run.To = g.NextLeaseOfOtherDelivery(run.From, run.To, r.DeliveryID)
 		}
+		run.To = g.NextPinned(run.From, run.To)
 		gs.skipLost(l, g, run.From, run.To, run.ChangelogCopyOffset != 0)
 	}
 }

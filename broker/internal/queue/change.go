@@ -169,20 +169,15 @@ func (g *Group) CountLost(from, to record.Offset, includeCopied bool) (lost uint
 	lost += uint64(g.deferred().countIn(from, to))
 	i, _ := g.inFlight.find(from)
 	for ; i < len(g.inFlight.entries) && g.inFlight.entries[i].offset < to; i++ {
-		if e := g.inFlight.entries[i]; e.canBeLost(includeCopied) {
+		if e := g.inFlight.entries[i]; e.state != stateRemoved && (includeCopied || e.changelogCopyOffset == 0) {
 			lost++
 		}
 	}
 	return lost
 }
 
-// canBeLost reports whether the group must give up e if its record is deleted. See CountLost for includeCopied.
-func (e entry) canBeLost(includeCopied bool) bool {
-	return e.state != stateRemoved && !e.isPinned && (includeCopied || e.changelogCopyOffset == 0)
-}
-
 // AppendMarkLost appends a change that makes the group skip its unsettled records in [from, to) and
-// count them as lost. See CountLost for includeCopied.
+// count them as lost. The range must not have a pinned record. See CountLost for includeCopied.
 func (g *Group) AppendMarkLost(dst []byte, from, to record.Offset, includeCopied bool) []byte {
 	next, copies := g.NextOffset, uint64(0)
 	if includeCopied {
@@ -630,7 +625,7 @@ func (s *State) Apply(changeOffset record.Offset, change []byte) (deletesData bo
 				s.putEntry(changeOffset, g, undoDeadLetter, entry{offset: e.offset})
 			}
 		}
-		s.removeInFlightRange(changeOffset, g, 0, ^record.Offset(0), func(e entry) bool { return e.state != stateRemoved })
+		s.removeInFlightRange(changeOffset, g, 0, ^record.Offset(0), true)
 		s.removeAllPins(changeOffset, g)
 		s.setCounters(changeOffset, g, r.offset(), g.LostRecords, 0)
 	case opPin, opUnpin:
@@ -639,9 +634,7 @@ func (s *State) Apply(changeOffset record.Offset, change []byte) (deletesData bo
 		s.setCounters(changeOffset, g, g.NextOffset, g.LostRecords, g.LostBeforeNext) // records the undo
 		g.ReportedLostRecords = r.uvarint()
 	case opMarkLost:
-		from, to := r.offset(), r.offset()
-		includeCopied := r.uvarint() != 0
-		s.removeInFlightRange(changeOffset, g, from, to, func(e entry) bool { return e.canBeLost(includeCopied) })
+		s.removeInFlightRange(changeOffset, g, r.offset(), r.offset(), r.uvarint() != 0)
 		s.setCounters(changeOffset, g, r.offset(), r.uvarint(), r.uvarint())
 	case opDelete:
 		s.lastUsedGroup = nil
@@ -691,13 +684,12 @@ func (s *State) setCounters(changeOffset record.Offset, g *Group, next record.Of
 	g.NextOffset, g.LostRecords, g.LostBeforeNext = next, lost, skipped
 }
 
-// removeInFlightRange removes the records in flight in [from, to) for which selects returns true.
-func (s *State) removeInFlightRange(
-	changeOffset record.Offset, g *Group, from, to record.Offset, selects func(entry) bool,
-) {
+// removeInFlightRange removes the records in flight in [from, to). It keeps records that have a copy in the
+// changelog unless includeCopied is set.
+func (s *State) removeInFlightRange(changeOffset record.Offset, g *Group, from, to record.Offset, includeCopied bool) {
 	i, _ := g.inFlight.find(from)
 	for ; i < len(g.inFlight.entries) && g.inFlight.entries[i].offset < to; i++ {
-		if e := g.inFlight.entries[i]; selects(e) {
+		if e := g.inFlight.entries[i]; e.state != stateRemoved && (includeCopied || e.changelogCopyOffset == 0) {
 			s.putEntry(changeOffset, g, undoInFlight, entry{offset: e.offset})
 		}
 	}

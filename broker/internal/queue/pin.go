@@ -116,6 +116,17 @@ func (g *Group) Pins() map[txn.ID]*Pin {
 	return g.pins.byID
 }
 
+// NextPinned returns the offset of the first pinned record in [from, to), or to if there is none.
+func (g *Group) NextPinned(from, to record.Offset) record.Offset {
+	l := &g.inFlight
+	for i, _ := l.find(from); i < len(l.entries) && l.entries[i].offset < to; i++ {
+		if l.entries[i].isPinned {
+			return l.entries[i].offset
+		}
+	}
+	return to
+}
+
 // AppendPin appends a change that adds p. None of its records may be pinned yet.
 func (g *Group) AppendPin(dst []byte, p *Pin) []byte { return p.appendTo(g.appendChange(dst, opPin)) }
 
