@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"felix/broker/internal/model"
+	"felix/broker/internal/mover/movetest"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/shardtest"
@@ -266,6 +267,19 @@ func TestPinsAreSyncedInEveryFsyncMode(t *testing.T) {
 		info := a.info(a.s)
 		shardtest.Check(t, "position and existence", fmt.Sprint(info.Position, info.Exists), fmt.Sprint(0, op == Seek))
 	}
+}
+
+func TestPinsMoveWithTheirShard(t *testing.T) {
+	b := openBroker(t, shardtest.Options{Cores: 2}, shardtest.OnSimulatedDisk())
+	s := b.Stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
+	b.Fill(s, 0, 1)
+	source := newParticipant(t, s)
+	source.pin(1, source.claim("g"))
+	movetest.MoveToOtherCore(b.Broker, s)
+	source.wantOpen("")
+	newParticipant(t, s.Current()).wantOpen("worker-1")
+	source.end(1, txn.Commit)
+	shardtest.Check(t, "position", b.info(s.Current()).Position, 1)
 }
 
 func TestTrimmedRecordIsLostOnlyAfterAnAbort(t *testing.T) {

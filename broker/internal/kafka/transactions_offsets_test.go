@@ -94,9 +94,11 @@ func TestPermissionsAndLimitsOfTransactionalOffsets(t *testing.T) {
 	b := startBroker(t)
 	b.createTopic("t", 1)
 	b.changeAccess(rbac.Change{Quota: &rbac.Quota{Groups: 1}})
-	p := newTransactor(b.dialRaw(), kip890Dialect, "app")
+	const owner = "transaction.write transaction:default/default/app"
+	const otherTopic = "group.consume group:default/default/u/g"
+	key := b.createKey("app", owner, "group.consume namespace:default/default")
+	p := newTransactor(b.dialRawWithKey(key), kip890Dialect, "app")
 	request := p.offsetOf(newRawMember(nil, "g"), 5, 1)
-	const owner, otherTopic = "transaction.write transaction:default/default/app", "group.consume group:default/default/u/g"
 	consumer := b.dialRawWithKey(b.createKey("consumer", otherTopic))
 	consumer.wantCodes("TRANSACTIONAL_ID_AUTHORIZATION_FAILED", request)
 	b.dialRawWithKey(b.createKey("owner", owner)).wantCodes("GROUP_AUTHORIZATION_FAILED", request)
