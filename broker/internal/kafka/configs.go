@@ -4,9 +4,11 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"math"
 	"net"
 	"slices"
 	"strconv"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -91,6 +93,12 @@ func (c *conn) describeBrokerSettings() (configs []describedConfig) {
 	add("min.insync.replicas", kmsg.ConfigTypeInt, topics[settingMinInSyncReplicas])
 	add("node.id", kmsg.ConfigTypeInt, id)
 	add("num.partitions", kmsg.ConfigTypeInt, streams.Shards)
+	transactions := c.server.config.Transactions.Settings()
+	millis := func(d time.Duration) int64 { return min(d.Milliseconds(), math.MaxInt32) }
+	add("transaction.max.timeout.ms", kmsg.ConfigTypeInt, millis(transactions.MaxTimeout))
+	add("transaction.partition.verification.enable", kmsg.ConfigTypeBoolean, true)
+	add("transaction.two.phase.commit.enable", kmsg.ConfigTypeBoolean, false)
+	add("transactional.id.expiration.ms", kmsg.ConfigTypeInt, millis(transactions.IDRetention))
 	return configs
 }
 

@@ -114,6 +114,9 @@ func (c *Coordinator) Run(ctx context.Context) {
 	c.tasks.Wait()
 }
 
+// Settings returns the settings of all transactions.
+func (c *Coordinator) Settings() Settings { return c.config.Settings }
+
 // IsInUse reports whether this broker's catalog has the internal cache, which the first transactional ID creates.
 func (c *Coordinator) IsInUse() bool { return c.tables.Store() != nil }
 
