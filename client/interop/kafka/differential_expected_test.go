@@ -61,7 +61,7 @@ var expectedDifferences = []expectedDifference{
 	{"configs/unknown operation", "*.ErrorCode", "UNKNOWN_SERVER_ERROR", "INVALID_REQUEST", "felix names the cause"},
 
 	// Producing.
-	{"produce|idempotence/*", "Produce*.LogStartOffset", "0", "-1",
+	{"produce|idempotence|transactions/*", "Produce*.LogStartOffset", "0", "-1",
 		"clients use the start offset of an error only with UNKNOWN_PRODUCER_ID, which felix never sends"},
 	{"produce/old version", "Produce", "closed", "*UNSUPPORTED_FOR_MESSAGE_FORMAT*", "felix names the cause"},
 	{"produce/old magic", "*.ErrorCode", "INVALID_RECORD", "UNSUPPORTED_FOR_MESSAGE_FORMAT", "felix names the cause"},
@@ -78,7 +78,7 @@ var expectedDifferences = []expectedDifference{
 		"felix accepts any timestamp, because retention uses the append time"},
 	{"produce/compacted topic without a key", "*.ErrorRecords[*]", "map*", "absent",
 		"felix rejects the batch without listing its invalid records"},
-	{"idempotence/*", "Produce*.LogAppendTime", "1*", "-1",
+	{"idempotence|transactions/*", "Produce*.LogAppendTime", "1*", "-1",
 		"for a duplicate, Kafka reports the producer's timestamp as an append time"},
 	{"idempotence/negative epoch", "*", "NONE|0", "INVALID_RECORD|-1", "no broker hands out a negative epoch"},
 	{"idempotence/sixth last batch", "*", "OUT_OF_ORDER_SEQUENCE_NUMBER|-1", "NONE|14", "felix remembers 16 batches"},
@@ -86,6 +86,15 @@ var expectedDifferences = []expectedDifference{
 		"felix knows that the batch is stored"},
 	{"idempotence/unknown producer*", "*", "NONE|0|1", "NOT_ENOUGH_REPLICAS|-1",
 		"only a retry shows that no earlier batch of the producer is outstanding"},
+
+	// Transactions.
+	{"transactions/after *", "*.ActiveProducers[].CoordinatorEpoch|*.LastTimestamp", "0|valid", "-1",
+		"felix has no coordinator epochs, and knows a time only for an open transaction"},
+	{"transactions/after *", "*.ActiveProducers[].ProducerEpoch|*.LastSequence", "1|2|-1", "0|1",
+		"felix describes the producer's last batch, and Kafka its last marker"},
+	{"transactions/open", "*.Topics[__consumer_offsets]", "map*", "absent", "felix does not keep offsets in a topic"},
+	{"transactions/commit after a tool's abort", "EndTxn.*", "NONE|valid|6", "INVALID_PRODUCER_EPOCH|PRODUCER_FENCED|-1",
+		"felix aborts the whole transaction, where Kafka commits its other partitions"},
 
 	// Consuming.
 	{"fetch/limit within a batch", "Fetch.Records[*]", "key*", "absent",

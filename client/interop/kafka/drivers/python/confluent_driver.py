@@ -10,6 +10,7 @@ from confluent_kafka import (
     KafkaException,
     Producer,
     ShareConsumer,
+    TopicPartition,
 )
 from confluent_kafka.admin import (
     AdminClient,
