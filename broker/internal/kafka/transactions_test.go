@@ -1,6 +1,7 @@
 package kafka_test
 
 import (
+	"encoding/binary"
 	"fmt"
 	"math"
 	"reflect"
@@ -394,4 +395,24 @@ func testTransactionsThroughRestarts(t *testing.T, versions *kversion.Versions) 
 			t.Errorf("partition %d has %q, want %q", partition, values, want)
 		}
 	}
+}
+
+// The broker reads ahead in a request to find the partitions that must join the transaction.
+func TestTruncatedTransactionalProduceClosesTheConnection(t *testing.T) {
+	forEachDialect(t, func(t *testing.T, b *testBroker, p *transactor) {
+		p.epoch++ // no join succeeds, so every request is read ahead
+		request := p.produce(0, "a")
+		firstBytes := len(frameOf(request))
+		request.Topics = append(request.Topics, request.Topics[0])
+		frame := frameOf(request)
+		for size := firstBytes; size < len(frame); size++ {
+			binary.BigEndian.PutUint32(frame, uint32(size-4))
+			c := b.dialRaw()
+			_, err := c.Write(frame[:size])
+			must(t, err)
+			c.awaitClose()
+			c.Close()
+		}
+		p.wantSettled("[[] [] []]")
+	})
 }
