@@ -137,15 +137,19 @@ func ordinary[Request kmsg.Request, Response kmsg.Response](
 
 func (c *conn) apiVersions(context.Context, *kmsg.ApiVersionsRequest) (*kmsg.ApiVersionsResponse, error) {
 	response := kmsg.NewPtrApiVersionsResponse()
-	for _, entry := range apisByKey {
-		response.ApiKeys = append(response.ApiKeys, entry.versions())
-	}
-	slices.SortFunc(response.ApiKeys, func(a, b kmsg.ApiVersionsResponseApiKey) int {
-		return cmp.Compare(a.ApiKey, b.ApiKey)
-	})
+	response.ApiKeys = offeredAPIs()
 	announceFeature(response, "group.version", 1) // enables the consumer protocol
 	c.server.announceTransactionVersion(response)
 	return response, nil
+}
+
+// offeredAPIs returns the versions of all APIs, sorted by key.
+func offeredAPIs() (list []kmsg.ApiVersionsResponseApiKey) {
+	for _, entry := range apisByKey {
+		list = append(list, entry.versions())
+	}
+	slices.SortFunc(list, func(a, b kmsg.ApiVersionsResponseApiKey) int { return cmp.Compare(a.ApiKey, b.ApiKey) })
+	return list
 }
 
 // announceFeature adds a feature to an ApiVersions response. Clients use the features with the highest epoch among

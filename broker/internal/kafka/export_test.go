@@ -1,10 +1,6 @@
 package kafka
 
-import (
-	"context"
-
-	"github.com/twmb/franz-go/pkg/kmsg"
-)
+import "github.com/twmb/franz-go/pkg/kmsg"
 
 // Constants for the tests of hostile requests.
 const (
@@ -14,10 +10,7 @@ const (
 )
 
 // OfferedAPIs returns the table of APIs, sorted by key.
-func OfferedAPIs() []kmsg.ApiVersionsResponseApiKey {
-	response, _ := new(conn).apiVersions(context.Background(), kmsg.NewPtrApiVersionsRequest())
-	return response.ApiKeys
-}
+var OfferedAPIs = offeredAPIs
 
 // CountEntries returns the result of request.countEntries for a body.
 func CountEntries(key, version int16, body []byte) (int, error) {
