@@ -326,3 +326,15 @@ func TestCompactedRecordsKeepLogAppendTime(t *testing.T) {
 		}
 	})
 }
+
+// The response has decoded records and a stored body, and the client's limit ends it. A larger buffer would not help.
+func TestLimitedFetchFromInsideCompressedBatch(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		c := newCompactedTopic(t)
+		for range 20 {
+			c.put(kafkabatch.CodecZstd, "a", strings.Repeat("a", 500), "b", "b")
+		}
+		c.consume(12, 1000, 1)
+	})
+}

@@ -274,6 +274,7 @@ func (e *fetchEncoder) appendPartitionHeader(p *fetchPartition, code int16) {
 // becomes one batch. See the package documentation for compacted topics.
 func (e *fetchEncoder) appendBatch(p *fetchPartition) error {
 	e.batchLimitBytes = min(p.MaxBytes, e.remainingBytes())
+	isLimitedByBuffer := e.batchLimitBytes < min(p.MaxBytes, e.call.limitBytes-e.batchBytes)
 	lengthAt := len(e.frame)
 	e.appendLength(min(p.wantedBytes(), max(e.batchLimitBytes, 0))) // an estimate, corrected below
 	batchAt := len(e.frame)
@@ -281,7 +282,7 @@ func (e *fetchEncoder) appendBatch(p *fetchPartition) error {
 	e.leaderEpoch = p.leaderEpoch
 	e.historyCodec = kafkabatch.CodecNone
 	err := p.ReadOffCore(e.batchLimitBytes, e.acceptsCompressed, e.addBatch)
-	if p.ExceedsSizeBound() && e.batchLimitBytes < min(p.MaxBytes, e.call.limitBytes-e.batchBytes) {
+	if p.ExceedsSizeBound() && isLimitedByBuffer {
 		e.isCutShort = true
 	}
 	e.frame = e.batch.Finish()
