@@ -27,6 +27,7 @@ var zeroUnitTrimmer = strings.NewReplacer("h0m0s", "h", "m0s", "m")
 // A groupHandler serves one request about the consumer groups of a stream. A method that reports
 // failure has already written the error response.
 type groupHandler struct {
+	catalog        *catalog.Catalog
 	service        *service.Service
 	health         Health
 	readLimiter    *readLimiter
@@ -81,6 +82,7 @@ func (s *Server) withAnyGroupHandler(serve func(c *groupHandler)) http.HandlerFu
 		ctx, cancel := context.WithTimeout(r.Context(), shardRequestTimeout)
 		defer cancel()
 		serve(&groupHandler{
+			catalog: s.config.Catalog,
 			service: s.config.Service, health: s.config.Health, readLimiter: s.scanLimiter, w: w, r: r.WithContext(ctx),
 			stream: stream, group: r.PathValue("group"),
 		})

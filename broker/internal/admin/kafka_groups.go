@@ -13,6 +13,7 @@ import (
 	"felix/broker/internal/groups"
 	"felix/broker/internal/inspect"
 	"felix/broker/rbac"
+	"felix/core/compat"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -66,9 +67,13 @@ func (c *groupHandler) readKafkaPage(selection groups.Selection) (items []api.Gr
 	if err := c.excludeRemovedOffsets(items, contents); err != nil {
 		return nil, "", err
 	}
+	if err := c.excludeHiddenLosses(items, contents); err != nil {
+		return nil, "", err
+	}
 	for i := range items {
 		for _, s := range items[i].Shards {
 			items[i].Lag += s.Lag
+			items[i].LostRecords += s.LostRecords
 		}
 	}
 	return items, next, nil
@@ -103,6 +108,35 @@ func (c *groupHandler) excludeRemovedOffsets(items []api.Group, contents []wal.S
 	return nil
 }
 
+// excludeHiddenLosses lowers the losses of Kafka groups by the markers and aborted records among the trimmed offsets.
+// It sends at most one request for each shard that has losses.
+func (c *groupHandler) excludeHiddenLosses(items []api.Group, contents []wal.ShardContents) error {
+	if c.catalog.Version().Allow(compat.Transactions) != nil {
+		return nil // no offset is hidden, and a peer may not know the request
+	}
+	losing := make(map[uint32][]*api.GroupShard)
+	positions := make(map[uint32][]record.Offset)
+	for _, g := range items {
+		for i, s := range g.Shards {
+			if s.LostRecords > 0 {
+				losing[s.Shard] = append(losing[s.Shard], &g.Shards[i])
+				positions[s.Shard] = append(positions[s.Shard], contents[s.Shard].Start-record.Offset(s.LostRecords))
+			}
+		}
+	}
+	for index, entries := range losing {
+		counts, err := inspect.CountLostFrom(c.r.Context(), c.stream.Shards()[index], positions[index],
+			contents[index].Start)
+		if err != nil {
+			return err
+		}
+		for i, s := range entries {
+			s.LostRecords = counts[i]
+		}
+	}
+	return nil
+}
+
 // convertKafkaGroup computes a group's lag in each shard for which the group has committed an offset.
 func (c *groupHandler) convertKafkaGroup(group *health.KafkaGroup, contents []wal.ShardContents) api.Group {
 	g := api.Group{Group: group.Name, Members: group.Members, KafkaState: group.State}
@@ -118,7 +152,6 @@ func (c *groupHandler) convertKafkaGroup(group *health.KafkaGroup, contents []wa
 			s.LostRecords = start - min(max(committed, uint64(c.stream.FirstOffset())), start)
 		}
 		g.Shards = append(g.Shards, s)
-		g.LostRecords += s.LostRecords
 	}
 	return g
 }

@@ -44,6 +44,7 @@ func (s *Server) withNamedHandler(serve func(c *namedHandler)) http.HandlerFunc 
 		ctx, cancel := context.WithTimeout(r.Context(), shardRequestTimeout)
 		defer cancel()
 		serve(&namedHandler{name: name, groupHandler: groupHandler{
+			catalog: s.config.Catalog,
 			service: s.config.Service, w: w, r: r.WithContext(ctx), stream: stream,
 			group: record.SubscriptionPrefix + name,
 		}})

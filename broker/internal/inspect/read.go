@@ -20,6 +20,7 @@ var (
 	offsetForTimeCall = route.Method[int64, foundOffset]{Name: "offset_for_time"}
 	newestRangeCall   = route.Method[readRequest, offsetRange]{Name: "newest_range"}
 	countCall         = route.Method[countRequest, []uint64]{Name: "count"}
+	countLostCall     = route.Method[countRequest, []uint64]{Name: "count_lost"}
 	contentsCall      = route.Method[struct{}, wal.ShardContents]{Name: "contents"}
 )
 
@@ -40,6 +41,12 @@ func init() {
 	shard.Handle(&countCall, func(_ context.Context, s *shard.Shard, q countRequest) (counts []uint64, _ error) {
 		for _, from := range q.Starts {
 			counts = append(counts, s.Log().RecordsBetween(from, q.End))
+		}
+		return counts, nil
+	})
+	shard.Handle(&countLostCall, func(_ context.Context, s *shard.Shard, q countRequest) (counts []uint64, _ error) {
+		for _, from := range q.Starts {
+			counts = append(counts, s.Log().LostRecordsBetween(from, q.End))
 		}
 		return counts, nil
 	})
@@ -116,7 +123,19 @@ type countRequest struct {
 // CountRecordsFrom is like CountRecords for each of the starts, but sends only one request.
 func CountRecordsFrom(ctx context.Context, s *shard.Shard, starts []record.Offset, end record.Offset) ([]uint64,
 	error) {
-	counts, err := countCall.Call(ctx, s.Target(), countRequest{starts, end})
+	return count(ctx, &countCall, s, starts, end)
+}
+
+// CountLostFrom is like CountRecordsFrom for logread.Log.LostRecordsBetween. It requires compat.Transactions.
+func CountLostFrom(ctx context.Context, s *shard.Shard, starts []record.Offset, end record.Offset) ([]uint64, error) {
+	return count(ctx, &countLostCall, s, starts, end)
+}
+
+func count(
+	ctx context.Context, method *route.Method[countRequest, []uint64], s *shard.Shard,
+	starts []record.Offset, end record.Offset,
+) ([]uint64, error) {
+	counts, err := method.Call(ctx, s.Target(), countRequest{starts, end})
 	if err == nil && len(counts) != len(starts) {
 		err = fmt.Errorf("count records of %s: got %d results for %d ranges", s.Log().Name(), len(counts), len(starts))
 	}

@@ -12,5 +12,6 @@ func TestCallFormats(t *testing.T) {
 	routetest.CheckCall(t, &offsetForTimeCall)
 	routetest.CheckCall(t, &countCall)
 	routetest.CheckCall(t, &contentsCall)
+	routetest.CheckCall(t, &countLostCall)
 	routetest.CheckCall(t, &compactionCall)
 }
