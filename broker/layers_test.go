@@ -85,13 +85,13 @@ broker/api:            broker/rbac broker/health
                        ~logread ~changelog ~shard ~inspect
 ~shard/shardtest:      core/await core wal/record wal wal/faultfs netio/flow fanout ~model ~logread ~changelog
                        ~shard ~shard/disktest
-~cleaner/cleanertest:  wal/record ~shard ~shard/shardtest ~cleaner
 ~groups:               core/poison core wal/record wal netio/flow fanout ~model ~quota ~queue ~meter ~route
                        ~logread ~changelog ~derived ~shard ~inspect ~txn
 ~groups/groupstest:    core ~shard ~groups
 ~catalog:              core/compat core/intrusive core/pace core wal/record wal netio/flow fanout replicate
                        replicate/placement broker/rbac broker/health ~model ~fair ~quota ~shard ~inspect ~kv
 ~txnshard:             core wal/record fanout ~model ~txn ~txnindex ~lane ~route ~shard ~catalog
+~cleaner/cleanertest:  wal/record ~txn ~shard ~shard/shardtest ~cleaner ~txnshard
 ~mover:                core/pace core wal netio/flow ~model ~lane ~route ~shard ~catalog ~history
 ~mover/movetest:       core ~model ~shard ~shard/shardtest ~catalog ~mover
 ~cluster:              core/compat core/pace wal/record wal netio/flow replicate replicate/placement replicate/peer
