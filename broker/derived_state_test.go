@@ -2,6 +2,8 @@ package broker
 
 import (
 	"bytes"
+	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"reflect"
@@ -12,6 +14,8 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/txn"
+	"felix/broker/internal/txnshard"
 	"felix/core"
 	"felix/netio/memnet"
 	"felix/netio/sockets"
@@ -69,6 +73,22 @@ var derivedCases = map[string]derivedCase{
 			})
 		}
 	},
+	"transactions": func(f *derivedFixture, n int) (*shard.Append, func()) {
+		batch := batchWithHeaders(nil)
+		id := txn.ID{Producer: txn.Producer{ID: uint64(100 + n)}, Number: 1}
+		batch.Transaction = id
+		e := txn.Enlistment{Key: txn.Key{Tenant: "default", Namespace: "default", Name: "t"}, Producer: id.Producer}
+		_, errs := txnshard.Join(f.ctx, fixedCoordinator{id: id}, e, []*shard.Shard{f.shard()})
+		f.must(errors.Join(errs...))
+		return batch, func() {
+			// The first call finds the transaction open, and later calls find it aborted.
+			f.must(txnshard.End(f.ctx, f.shard(), txn.Marker{ID: id, Decision: txn.Abort}))
+			aborted := slices.Collect(f.shard().Transactions().Aborted(batch.BaseOffset, batch.BaseOffset+1))
+			if len(aborted) != 1 || aborted[0].ProducerID != id.Producer.ID || aborted[0].First != batch.BaseOffset {
+				f.t.Errorf("transaction %d: got %+v, want an abort from offset %d", n, aborted, batch.BaseOffset)
+			}
+		}
+	},
 	"delays": func(f *derivedFixture, _ int) (*shard.Append, func()) {
 		due := record.FormatDeliveryTime(time.Now().Add(time.Hour))
 		headers, err := record.AddHeader(nil, record.DeliverAtHeader, due)
@@ -83,6 +103,14 @@ var derivedCases = map[string]derivedCase{
 		}
 	},
 }
+
+// A fixedCoordinator enlists all participants in the same transaction.
+type fixedCoordinator struct {
+	txn.Coordinator
+	id txn.ID
+}
+
+func (c fixedCoordinator) Enlist(context.Context, txn.Enlistment) (txn.ID, error) { return c.id, nil }
 
 // derivedEvents lists the events that derived state must survive. Each starts with an empty shard on the standalone
 // broker a.
@@ -129,7 +157,16 @@ var derivedEvents = map[string]func(f *derivedFixture){
 		f.formCluster()
 		source := f.shard()
 		var empty string
-		f.onLoop(source, func() { empty = fmt.Sprint(derivedStatesOf(source)) })
+		f.onLoop(source, func() {
+			// A discarded index of transactions leaves a constant behind, which makes reads fail.
+			source.TransactionState().EnsureIndex()
+			source.TransactionState().Reset()
+			if source.TransactionState().Index() != nil {
+				f.t.Error("the index of transactions has survived a reset")
+			}
+			empty = fmt.Sprint(derivedStatesOf(source))
+			source.TransactionState().Resume()
+		})
 		f.change()
 		f.moveToNextLane(f.brokers["b"], "s", 2)
 		f.await("the source has reset its state", func() (isEmpty bool) {

@@ -31,6 +31,26 @@ func outcomeOf(ps *Producers, id, sequence uint64) model.Outcome {
 	return o
 }
 
+func TestPinnedProducersOutlastTheLimits(t *testing.T) {
+	const pinned = 3 * maxPinnedSkips
+	for _, limits := range [][2]int{{4, 1000}, {1000, 4}} {
+		ps := newProducerTable()
+		ps.pool.MaxPerTable, ps.pool.MaxPerTenant = limits[0], limits[1]
+		ps.IsPinned = func(id uint64) bool { return id < pinned }
+		for id := range uint64(3 * pinned) {
+			ps.Remember(Sequence{Producer: id}, nil, 0)
+			check(t, "retry of the newest producer", outcomeOf(ps, id, 0), model.Duplicate)
+		}
+		for id := range uint64(pinned) {
+			check(t, "retry of a pinned producer", outcomeOf(ps, id, 0), model.Duplicate)
+		}
+		check(t, "other producers are evicted", ps.Len() <= pinned+4, true)
+		ps.IsPinned = nil
+		ps.Remember(Sequence{Producer: 3 * pinned}, nil, 0)
+		check(t, "producers without pins", ps.Len(), 4)
+	}
+}
+
 func TestPoolEvictsAcrossTables(t *testing.T) {
 	first := newProducerTable()
 	pool := first.pool

@@ -11,6 +11,7 @@ import (
 	"felix/broker/internal/model"
 	"felix/broker/internal/route"
 	"felix/broker/internal/route/routetest"
+	"felix/broker/internal/txn"
 	"felix/core"
 	"felix/core/golden"
 	"felix/netio/wire"
@@ -136,6 +137,20 @@ func TestForwardedAppendFormat(t *testing.T) {
 		in.finish(l, model.SequenceGap)
 	})
 	check(t, "response", fmt.Sprint(a.Outcome, a.BaseOffset, a.ExpectedSequence), "sequence_gap 31 32")
+}
+
+func TestForwardedTransactionalAppendFormat(t *testing.T) {
+	a := payloads("payload")
+	a.Transaction = txn.ID{Producer: txn.Producer{ID: 11, Epoch: 12}, Number: 13}
+	a.Done = make(completion, 1)
+	a.CallerIdentity = []byte("caller")
+	submit := func(l *core.Loop, s *Shard) { a.enqueue(l, s, false) }
+	RoundTrip(t, "transactional_append", submit, func(l *core.Loop, _ *Shard, request route.Inbound) {
+		in := request.(*inboundAppend)
+		check(t, "transaction", in.Transaction, a.Transaction)
+		in.finish(l, model.NotInTransaction)
+	})
+	check(t, "outcome", a.Outcome, model.NotInTransaction)
 }
 
 func TestForwardedKafkaAppendFormat(t *testing.T) {

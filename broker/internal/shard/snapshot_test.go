@@ -43,7 +43,7 @@ func TestSnapshotsSurviveCrashes(t *testing.T) {
 	attach := func(s *Shard) (one, two *total, kept []*derived.Snapshotter) {
 		one, two = &total{}, &total{}
 		return one, two, []*derived.Snapshotter{
-			{Machine: one, Shard: derivedOwner{s}, Slot: 11}, {Machine: two, Shard: derivedOwner{s}, Slot: 13},
+			{Machine: one, Shard: derivedOwner{s}, Slot: 15}, {Machine: two, Shard: derivedOwner{s}, Slot: 13},
 		}
 	}
 	one, _, kept := attach(s)
