@@ -121,12 +121,12 @@ broker/api:            broker/rbac broker/health
 ~admin:                affinity/platform affinity/machine core wal/record wal netio/wire netio/sockets
                        netio/flow fanout replicate replicate/placement broker/rbac broker/health broker/api
                        ~model ~fair ~quota ~auth ~auth/jwks ~queue ~route ~logread ~shard ~inspect ~kv ~groups
-                       ~catalog ~mover ~cluster ~service core/compat
+                       ~catalog ~mover ~cluster ~service core/compat ~txn ~txncoord
 ~upgrade:              core/compat replicate/placement broker/api
 ~monitor:              affinity/platform affinity/machine core wal/record wal netio/udp netio/sockets netio
                        fanout replicate/placement broker/health ~quota ~meter ~shard ~inspect ~kv ~groups
                        ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka ~cleaner
-                       broker/api ~upgrade
+                       broker/api ~upgrade ~txn ~txnshard ~txncoord
 ~admin/printopenapi:   ~admin
 ~requestfuzz:
 ~frozen:

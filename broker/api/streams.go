@@ -64,6 +64,9 @@ type StreamContents struct {
 	// NextOffset is one past the offset of the newest record. For a whole stream, it is the maximum
 	// over the non-empty shards.
 	NextOffset uint64 `json:"next_offset"`
+	// LastStableOffset is the offset at which an open transaction holds readers back. It is omitted if there is no
+	// such transaction, and for a whole stream.
+	LastStableOffset *uint64 `json:"last_stable_offset,omitempty"`
 	// FirstTime and LastTime are the append times of the oldest and the newest record.
 	FirstTime time.Time `json:"first_time,omitzero"`
 	LastTime  time.Time `json:"last_time,omitzero"`

@@ -134,6 +134,9 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 		RetentionPinned: {1025, 800, "group mail has not settled offset 7", func(s *Status, _ *Broker, x float64) {
 			s.Streams[0].RetentionPin = RetentionPin{Bytes: int64(x) << 10, Group: "mail", Offset: 7}
 		}},
+		TransactionOpen: {60, 0, "abort 'a b' --native --number 7", func(s *Status, _ *Broker, x float64) {
+			s.Streams[0].OpenTransaction = OpenTransaction{ID: "a b", IsNative: true, Number: 7, Age: Seconds(x)}
+		}},
 		CompactionStalled: {1, 0, "storage compact orders", func(s *Status, _ *Broker, _ float64) {
 			s.Streams[0].CompactionStall = CompactionStall{ShardCount: 1, Cause: StallFailing}
 		}},

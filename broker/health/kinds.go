@@ -34,6 +34,7 @@ const (
 	MemoryFull         Code = "memory-full"
 	QuotaExceeded      Code = "quota-exceeded"
 	ClientRejected     Code = "client-rejected"
+	TransactionOpen    Code = "transaction-open"
 	GroupStuck         Code = "group-stuck"
 	KeyBlocked         Code = "key-blocked"
 	BacklogFull        Code = "backlog-full"
@@ -481,6 +482,29 @@ The problem also names an address that opens many connections without
 authenticating.`,
 	check: perBrokerRule(checkClientRejected),
 }, {
+	Code:               TransactionOpen,
+	Title:              "An open transaction holds readers back",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "a transaction has been open in a shard for 1 min",
+	ClearConditionText: "the transaction ends",
+	RaiseAfter:         debouncePeriod,
+	ClearAfter:         debouncePeriod,
+	PossibleCauses:     []Code{DiskFull, NoQuorum},
+	Remediation:        "restart the application that owns the transaction, or abort the transaction",
+	Help: `Readers of committed records stop at the first record of a shard's oldest open
+transaction. They also wait for the later records of all other publishers.
+
+The transaction ends when its application commits it, when that application starts
+again with the same transactional ID, or at its timeout. The problem names the ID,
+its owner, and the command that aborts it at once.
+
+Flink keeps a transaction open from one checkpoint to the next, and does not write
+the records of a completed checkpoint again. Restart such a job or shorten its
+checkpoint interval instead of aborting the transaction.
+
+The time starts again when the shard gets a new leader.`,
+	check: checkTransactionOpen,
+}, {
 	Code:               GroupStuck,
 	Title:              "A consumer group fails to process records",
 	Severity:           SeveritySoon,
@@ -534,7 +558,7 @@ of their own.`,
 		"100 waiting records) and it is not catching up",
 	ClearConditionText: "it is catching up, or its lag is under half the threshold",
 	ClearAfter:         debouncePeriod,
-	PossibleCauses:     []Code{CPUStarved, CoreStalled, DiskCorrupt, GroupStuck, KeyBlocked, BacklogFull},
+	PossibleCauses:     []Code{CPUStarved, CoreStalled, DiskCorrupt, TransactionOpen, GroupStuck, KeyBlocked, BacklogFull},
 	Remediation:        "restart the subscriber, or add workers",
 	Help: `Lag is the age of the oldest record that has not been sent to the subscriber. It
 does not include records in the client's own buffers. A subscriber that reads

@@ -91,6 +91,8 @@ type Stream struct {
 	Compression string `json:"compression,omitempty"`
 	// CleanupPolicy is "compact" or "compact,delete" for a stream that is compacted by key, and otherwise empty.
 	CleanupPolicy string `json:"cleanup_policy,omitempty"`
+	// OpenTransaction is set if a transaction has held back the readers of a shard for a minute.
+	OpenTransaction OpenTransaction `json:"open_transaction,omitzero"`
 	// CompactionStall is set if the compaction of a shard has stalled.
 	CompactionStall CompactionStall `json:"compaction_stall,omitzero"`
 	// RetentionPin is set if a group keeps the retention by settled groups from deleting finished records.

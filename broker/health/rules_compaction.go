@@ -10,6 +10,7 @@ const (
 )
 
 // maxSummarizedStalls limits the streams that a broker adds to its summary because their compaction has stalled.
+// It applies separately to the streams with an old transaction.
 const maxSummarizedStalls = 100
 
 // A CompactionStall describes the shards of a stream whose compaction by key has stalled. All fields except

@@ -40,7 +40,7 @@ type Status struct {
 const MaxBusiestStreams = 100
 
 // Summary returns the part of r that other brokers need to evaluate the rules: the subscribers that
-// are close to a threshold, their streams, the streams with stalled compaction or pinned
+// are close to a threshold, their streams, the streams with stalled compaction, old transactions or pinned
 // retention, and the busiest streams. r.Streams must be sorted with CompareByTraffic.
 func (r *Report) Summary() *Report {
 	summary := &Report{Broker: r.Broker, GroupMembers: r.GroupMembers[:min(len(r.GroupMembers), maxSummarizedGroups)]}
@@ -51,12 +51,16 @@ func (r *Report) Summary() *Report {
 			needed[sub.StreamName] = true
 		}
 	}
-	stalls := 0
+	stalls, transactions := 0, 0
 	for i, s := range r.Streams {
 		isPinned := s.RetentionPin.Bytes > minSummarizedPinnedBytes
 		isStalled := s.CompactionStall.ShardCount > 0 && stalls < maxSummarizedStalls
 		if isStalled {
 			stalls++
+		}
+		if s.OpenTransaction.Age > 0 && transactions < maxSummarizedStalls {
+			transactions++
+			isStalled = true
 		}
 		if i < MaxBusiestStreams && s.InRecordsPerSec > 0 || needed[s.StreamName] || isStalled || isPinned {
 			summary.Streams = append(summary.Streams, s)
@@ -120,6 +124,9 @@ func (s *Stream) merge(other *Stream) {
 	s.Add(other.Traffic)
 	s.RetentionPin.Add(other.RetentionPin)
 	s.CompactionStall.Add(other.CompactionStall)
+	if other.OpenTransaction.Age > s.OpenTransaction.Age {
+		s.OpenTransaction = other.OpenTransaction
+	}
 	s.Shards = slices.Clone(s.Shards)
 	for i, theirs := range other.Shards {
 		ours := &s.Shards[i]
@@ -196,12 +203,14 @@ func canConsume(g *rbac.Grants, n StreamName, group string) bool {
 	return g.AllowedActions(rbac.GroupObject(n.Tenant, n.Namespace, n.Stream, group))&rbac.GroupConsume != 0
 }
 
-// redact removes the hot keys, the slowest subscriber and any error from s, unless the caller's
+// redact removes the hot keys, the slowest subscriber, the owner of a transaction and any error from s, unless the caller's
 // grants g permit viewing them.
 func (s *Stream) redact(g *rbac.Grants) {
 	if !CanViewCluster(g) && !canManage(g, s.StreamName) {
 		s.SlowestSubscriber = ""
 		s.CompactionStall.Error = ""
+		s.OpenTransaction.ID = ""
+		s.OpenTransaction.Principal = ""
 	}
 	if !canRead(g, s.StreamName) {
 		s.Shards = slices.Clone(s.Shards)

@@ -107,7 +107,7 @@ func FormatCLICommand(n StreamName, verb, flags string) string {
 func (n StreamName) formatCLICommand(verb, flags string, names ...string) string {
 	// Commands that delete records always name the tenant and namespace, because the user may
 	// have configured other defaults.
-	deletes := verb == "stream trim" || verb == "stream set"
+	deletes := verb == "stream trim" || verb == "stream set" || verb == "transaction abort"
 	if deletes || n.Tenant != "default" {
 		flags += " --tenant " + shellQuote(n.Tenant)
 	}

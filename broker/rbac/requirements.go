@@ -99,6 +99,14 @@ var RouteRequirements = map[string]Requirement{
 	"DELETE" + streamPath + "/named-subscriptions/{name}":     {Actions: GroupManage, ObjectKind: "stream"},
 	"POST" + streamPath + "/named-subscriptions/{name}/reset": {Actions: GroupManage, ObjectKind: "stream"},
 
+	"GET" + namespacePath + "/transactions": {
+		Actions: ViewTransactionActions, ObjectKind: "namespace", AnyActionSuffices: true,
+	},
+	"GET" + namespacePath + "/transactions/{transaction}": {
+		Actions: ViewTransactionActions, ObjectKind: "transaction", AnyActionSuffices: true,
+	},
+	"POST" + namespacePath + "/transactions/{transaction}/abort": {Actions: TransactionWrite, ObjectKind: "transaction"},
+
 	"GET" + namespacePath + "/caches":  {Actions: NamespaceView, ObjectKind: "namespace"},
 	"POST" + namespacePath + "/caches": {Actions: CacheManage, ObjectKind: "namespace"},
 	"GET" + cachePath:                  {Actions: AllCacheActions | NamespaceView, ObjectKind: "cache", AnyActionSuffices: true},

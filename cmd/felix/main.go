@@ -171,6 +171,7 @@ func (a *app) rootCommand() *cobra.Command {
 		a.loginCommand(), a.whoamiCommand(), a.keyCommand(), a.accessCommand(), a.tenantCommand(),
 		a.issuerCommand(), a.auditCommand(), a.clusterCommand(), a.backupCommand(), a.restoreCommand(),
 		a.shardCommand(), a.storageCommand(), a.topCommand(), a.doctorCommand(), a.explainCommand(),
+		a.transactionCommand(),
 	)
 	a.rootCmd = root
 	return root

@@ -356,7 +356,16 @@ func (a *app) printShardContents(s api.Stream) error {
 	if len(rows) > 1 {
 		rows = append(rows, row("all", s.Contents))
 	}
-	return printTable(a.stdout, head, rows)
+	if err := printTable(a.stdout, head, rows); err != nil {
+		return err
+	}
+	for i, c := range s.ShardContents {
+		if c.LastStableOffset != nil {
+			fmt.Fprintf(a.stdout, "Shard %d has an open transaction from offset %d on; see `felix transaction ls`.\n",
+				i, *c.LastStableOffset)
+		}
+	}
+	return nil
 }
 
 // formatCompression returns a stream's compression setting, and its ratio if it has compressed records.

@@ -332,6 +332,10 @@ func (s *Server) registerRoutes() {
 	s.registerRoute("GET"+namespace, s.getNamespace)
 	s.registerRoute("DELETE"+namespace, s.deleteNamespace)
 	s.registerRoute("GET"+namespace+"/subscriptions", s.listSubscriptions)
+	const transactions = namespace + "/transactions"
+	s.registerRoute("GET"+transactions, s.listTransactions)
+	s.registerRoute("GET"+transactions+"/{transaction}", s.getTransaction)
+	s.registerRoute("POST"+transactions+"/{transaction}/abort", s.withAudit("abort_transaction", s.abortTransaction))
 	s.registerRoute("GET"+namespace+"/streams", s.listStreams)
 	s.registerRoute("POST"+namespace+"/streams", s.createStream)
 	const stream = namespace + "/streams/{stream}"

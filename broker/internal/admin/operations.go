@@ -65,6 +65,8 @@ var pathParameters = map[string]string{
 	"node":       "The name of the node.",
 	"lane":       "The ID of the lane.",
 	"invitation": "The ID of the invitation.",
+
+	"transaction": "The transactional ID, percent-encoded as one path segment.",
 }
 
 // Query parameters that several operations share.
@@ -285,6 +287,34 @@ var operationGroups = []operationGroup{{
 		description: `Returns the complete payload of one record. It fails with ~not_found~ if
 			the record was deleted or has not been written yet.`,
 		response: binaryBody{},
+	}},
+}, {
+	title: "Transactions",
+	introduction: `Any broker answers for the whole cluster. An ID of the Go client needs the permission on the
+		whole namespace.`,
+	operations: []operation{{
+		route:   "GET " + namespacePath + "/transactions",
+		summary: "List transactions",
+		description: `Returns the unfinished transactions that the caller may view. The IDs of Kafka clients
+			come first, and each kind is sorted by ID.`,
+		query: []parameter{
+			{"all", "boolean", "Also list the IDs whose last transaction has ended."}, limitParameter, cursorParameter,
+		},
+		response: api.List[api.Transaction]{},
+	}, {
+		route:   "GET " + namespacePath + "/transactions/{transaction}",
+		summary: "Get a transaction",
+		description: `Returns the open or last transaction of the ID. The list of participants omits deleted
+			streams, and the streams and groups for which the caller has no permission.`,
+		query:    []parameter{{"native", "boolean", "The ID belongs to the Go client."}},
+		response: api.Transaction{},
+	}, {
+		route:   "POST " + namespacePath + "/transactions/{transaction}/abort",
+		summary: "Abort a transaction",
+		description: `Aborts the open transaction in all its participants, and fences its producer. It fails
+			with ~conflict~ if the transaction has ended or its commit is decided.`,
+		idempotence: "Without ~number~, a repeated request may abort a later transaction.",
+		request:     api.AbortRequest{},
 	}},
 }, {
 	title: "Named subscriptions",

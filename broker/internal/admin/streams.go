@@ -484,12 +484,36 @@ func (s *Server) streamWithStatsJSON(ctx context.Context, stream *shard.Stream) 
 			all.LastTime = h.LastTime
 		}
 	}
+	if err := s.addLastStableOffsets(ctx, stream, response.ShardContents); err != nil {
+		return s.streamJSON(stream)
+	}
 	if stream.Compaction().IsEnabled() {
 		if err := addCompactionProgress(ctx, stream, &response); err != nil {
 			return s.streamJSON(stream)
 		}
 	}
 	return response
+}
+
+// addLastStableOffsets completes the contents of the shards that have an open transaction.
+func (s *Server) addLastStableOffsets(ctx context.Context, stream *shard.Stream, contents []api.StreamContents) error {
+	if c := s.config.Service.Transactions; c == nil || !c.IsInUse() {
+		return nil
+	}
+	for i := range contents {
+		c := &contents[i]
+		if c.Records == c.NextOffset-c.FirstOffset { // the count omits the offsets that readers have to wait for
+			continue
+		}
+		end, err := inspect.StableEnd(ctx, stream.Shards()[i], record.Offset(c.NextOffset))
+		if err != nil {
+			return err
+		}
+		if uint64(end) < c.NextOffset {
+			c.LastStableOffset = new(uint64(end))
+		}
+	}
+	return nil
 }
 
 // addCompactionProgress completes the contents of a compacted stream.

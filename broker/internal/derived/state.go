@@ -77,7 +77,7 @@ type Core struct {
 	// StaleSnapshots lists the snapshotters whose state is newer than their last snapshot. It is read-only for
 	// other packages.
 	StaleSnapshots []*Snapshotter
-	// WithTransactions holds the states that have an open transaction or are unreadable. It is read-only likewise.
+	// WithTransactions holds the states that have an open transaction. It is read-only likewise.
 	WithTransactions map[*Transactions]struct{}
 	snapshotBuf      []byte // reused to encode snapshots
 }

@@ -78,7 +78,7 @@ func (d *Transactions) OnChanged() {
 	if c.WithTransactions == nil {
 		c.WithTransactions = make(map[*Transactions]struct{})
 	}
-	if v := d.View(); v.HasOpen() || v.Err() != nil {
+	if d.View().HasOpen() {
 		c.WithTransactions[d] = struct{}{}
 	} else {
 		delete(c.WithTransactions, d)

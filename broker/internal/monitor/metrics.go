@@ -109,6 +109,7 @@ func (m *Monitor) Collect() SampleSet {
 		config.Mover.EmitMetrics(emit)
 	}
 	config.Cleaner.Counters.EmitMetrics(emit)
+	emitTransactionMetrics(config.Service.Transactions.Stats(), m.latestTraffic.Load().oldestTransactionAge, emit)
 	config.Balancer.EmitMetrics(emit)
 	config.Catalog.Counts().EmitMetrics(emit)
 	emitQuotaMetrics(config.Service.Tenants(), emit)

@@ -79,6 +79,17 @@ var MetricSections = []MetricSection{
 		{"felix_streams", gauge, "count", "number of streams"},
 		{"felix_tenants", gauge, "count", "number of tenants"},
 	}},
+	{"Transactions", []MetricFamily{
+		{"felix_transactions_aborted_total", counter, "count", "transactions that this broker has aborted as coordinator"},
+		{"felix_transactions_committed_total", counter, "count",
+			"transactions that this broker has committed as coordinator"},
+		{"felix_transactions_oldest_open_seconds", gauge, "seconds",
+			"age of the oldest transaction that holds back the readers of a shard that this broker leads"},
+		{"felix_transactions_open", gauge, "count", "unfinished transactions that this broker coordinates"},
+		{"felix_transactions_resolved_total", counter, "count",
+			"decisions that local shards and groups have fetched because no marker had arrived"},
+		{"felix_transactions_timed_out_total", counter, "count", "aborted transactions that had exceeded their timeout"},
+	}},
 	{"Compaction by key", []MetricFamily{
 		{"felix_cleaner_failures_total", counter, "count", "passes that ended with an error and will be retried"},
 		{"felix_cleaner_passes_total", counter, "count", "passes that this broker has completed as a shard's leader"},

@@ -44,6 +44,8 @@ type trafficSnapshot struct {
 	growingStreams []health.StreamUsage // durable streams that will take more disk space
 	largestStreams []health.StreamUsage // in descending order of size
 	catalogLimits  []health.ResourceLimit
+
+	oldestTransactionAge time.Duration // among the open transactions of the local shards
 }
 
 // A trafficSampler produces trafficSnapshots. It keeps the earlier samples that rates need.
@@ -183,6 +185,9 @@ func (s *trafficSampler) sample() (*trafficSnapshot, error) {
 				subscribed[shard] = new(sampled)
 			}
 		}
+	}
+	if err := s.addOpenTransactions(t, streams); err != nil {
+		return nil, err
 	}
 	t.subscribers, err = s.sampleSubscribers(subscribed, t.kafkaLags)
 	if err != nil {

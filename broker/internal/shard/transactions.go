@@ -22,7 +22,7 @@ func (s *Shard) TransactionState() *derived.Transactions { return &s.transaction
 // Producers returns the shard's idempotent producers. The result may only be read, and only on the shard's loop.
 func (s *Shard) Producers() *dedup.Producers { return &s.producers.Producers }
 
-// ShardsWithTransactions yields the shards that the host serves and whose transactions are open or unreadable. It runs
+// ShardsWithTransactions yields the shards that the host serves and that have an open transaction. It runs
 // on the host's loop.
 func (h *Host) ShardsWithTransactions() iter.Seq[*Shard] {
 	return func(yield func(*Shard) bool) {

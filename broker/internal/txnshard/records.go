@@ -131,11 +131,28 @@ func appendMarker(l *core.Loop, s *shard.Shard, m txn.Marker) (*txnindex.Ending,
 
 // ListOpen implements txn.Resource.
 func (r *Records) ListOpen(context.Context) ([]txn.Open, error) {
+	return listLocal(r.hosts, math.MaxInt)
+}
+
+// OldestByStream returns, by stream ID, the oldest open transaction of the shards that the hosts serve. It waits for
+// their loops.
+func OldestByStream(hosts []*shard.Host) (map[uint64]txn.Open, error) {
+	list, err := listLocal(hosts, 1)
+	oldest := make(map[uint64]txn.Open)
+	for _, open := range list {
+		if stream := open.Participant.Stream; open.Age >= oldest[stream].Age {
+			oldest[stream] = open
+		}
+	}
+	return oldest, err
+}
+
+func listLocal(hosts []*shard.Host, limitPerShard int) ([]txn.Open, error) {
 	var list []txn.Open
-	for _, h := range r.hosts {
+	for _, h := range hosts {
 		if err := h.RunOffCore(func(l *core.Loop) {
 			for s := range h.ShardsWithTransactions() {
-				list = append(list, listOpen(l, s, math.MaxInt)...)
+				list = append(list, listOpen(l, s, limitPerShard)...)
 			}
 		}); err != nil {
 			return nil, err

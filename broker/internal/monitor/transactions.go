@@ -1,0 +1,59 @@
+package monitor
+
+import (
+	"context"
+	"time"
+
+	"felix/broker/health"
+	"felix/broker/internal/shard"
+	"felix/broker/internal/txn"
+	"felix/broker/internal/txncoord"
+	"felix/broker/internal/txnshard"
+)
+
+// maxDescribedTransactions limits the requests to coordinators per sample. Further transactions have no owner.
+const maxDescribedTransactions = 100
+
+// addOpenTransactions reports the transactions that hold back readers of the local shards. streams is parallel to
+// t.streams. It waits at most peerQueryTimeout for the coordinators.
+func (s *trafficSampler) addOpenTransactions(t *trafficSnapshot, streams []*shard.Stream) error {
+	coordinator := s.config.Service.Transactions
+	if !coordinator.IsInUse() {
+		return nil
+	}
+	oldest, err := txnshard.OldestByStream(s.config.Hosts)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), peerQueryTimeout)
+	defer cancel()
+	descriptions := map[txn.Key]txncoord.Description{}
+	for i, stream := range streams {
+		open := oldest[stream.ID]
+		t.oldestTransactionAge = max(t.oldestTransactionAge, open.Age)
+		if open.Age < health.MaxTransactionAge.Duration() {
+			continue
+		}
+		d, isKnown := descriptions[open.Key]
+		if !isKnown && len(descriptions) < maxDescribedTransactions && ctx.Err() == nil {
+			d, _ = coordinator.Describe(ctx, open.Key) // the problem matters most if the coordinator is unavailable
+			descriptions[open.Key] = d
+		}
+		t.streams[i].OpenTransaction = health.OpenTransaction{
+			ID: health.Sanitize(open.Key.Name), IsNative: open.Key.IsNative, Number: open.ID.Number,
+			Principal: health.Sanitize(d.Principal), IsDecided: d.ID == open.ID && d.State != txncoord.Ongoing,
+			Age: health.SecondsOf(open.Age), Shard: open.Participant.Shard, Broker: s.config.NodeName,
+			FirstOffset: uint64(open.FirstOffset),
+		}
+	}
+	return nil
+}
+
+func emitTransactionMetrics(stats txncoord.Stats, oldestAge time.Duration, emit emitFunc) {
+	emit("felix_transactions_committed_total", float64(stats.Committed))
+	emit("felix_transactions_aborted_total", float64(stats.Aborted))
+	emit("felix_transactions_timed_out_total", float64(stats.TimedOut))
+	emit("felix_transactions_resolved_total", float64(stats.Resolved))
+	emit("felix_transactions_open", float64(stats.Open))
+	emit("felix_transactions_oldest_open_seconds", oldestAge.Seconds())
+}
