@@ -187,6 +187,9 @@ func chooseSource(s *shard.Shard, incomplete storedCopy, copies []storedCopy) (b
 		if len(c.Missing) > 0 {
 			c.records.End = c.intactEnd(max(c.records.Start, incomplete.records.End))
 			c.records.Slots = slices.DeleteFunc(slices.Clone(c.records.Slots), func(slot wal.SnapshotSlot) bool {
+				if slot.Slot == model.SlotTransactions+1 {
+					return true // this replay offset is valid only with its own snapshot
+				}
 				return !history.IsSlot(slot) && (slot.Offset > c.records.End || !c.hasSlot(slot))
 			})
 		}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 
 	"felix/broker/internal/history"
@@ -260,6 +261,9 @@ func (c *Copy) copySlots(ctx context.Context, source wal.SnapshotShard, isFinal 
 		if slot.Slot >= model.SlotFirstPartition {
 			isWanted = !slices.Contains(c.copyOf(source.ID).Slots, slot)
 		}
+		if !isFinal && slot.Slot == replaySlot && c.holdsRecords(source.ID) {
+			continue // it would not cover the records of the next round
+		}
 		if isWanted {
 			wanted = append(wanted, wal.MissingRange{Shard: source.ID, From: slot.Offset, Slot: slot.Slot})
 		}
@@ -288,9 +292,23 @@ func (c *Copy) copySlots(ctx context.Context, source wal.SnapshotShard, isFinal 
 	return nil
 }
 
+// replaySlot holds the replay offset of a shard's transactions. Until the final round, a copy has an offset beyond its
+// end there. If a recovery cuts the copy off, it therefore replays all records that its snapshot does not cover.
+const replaySlot = model.SlotTransactions + 1
+
+// holdsRecords reports whether one of the source's logs is the live log of a stream.
+func (c *Copy) holdsRecords(sourceID uint64) bool {
+	return sourceID&model.LogIDBits == 0 && c.source.Stream().Config.Kind != model.KindCache
+}
+
 // add queues a batch of the source for the copy.
 func (c *Copy) add(b *wal.Batch) {
 	copied := c.copyOf(b.Shard)
+	if b.IsTransactional {
+		if _, exists := model.FindSlot(*copied, replaySlot); !exists {
+			c.add(&wal.Batch{Kind: wal.KindSnapshotSlot, Shard: b.Shard, Slot: replaySlot, Base: math.MaxInt64})
+		}
+	}
 	c.pending = append(c.pending, copiedBatch{Batch: *b})
 	c.pending[len(c.pending)-1].Shard = copied.ID
 	c.pendingBytes += len(b.Records) + len(b.Extensions) + lane.BatchOverheadBytes

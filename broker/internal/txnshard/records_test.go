@@ -9,8 +9,11 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/changelog"
 	"felix/broker/internal/dedup"
+	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
+	"felix/broker/internal/mover"
 	"felix/broker/internal/route/routetest"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/disktest"
@@ -300,4 +303,32 @@ func TestDeletionEndsTransactions(t *testing.T) {
 	f.want(f.s.Transactions().Err(), model.ErrNotLeader)
 	list, _ := New(nil, f.Hosts).ListOpen(t.Context())
 	shardtest.Check(t, "open transactions", len(list), 0)
+}
+
+// A recovery may cut the copy of a move off after any batch, and so leave records that its slots do not describe.
+func TestIncompleteCopyReplaysItsRecords(t *testing.T) {
+	d := shardtest.OnSimulatedDisk()
+	d.Lanes = 2
+	f := open(t, d)
+	f.end(f.begin(1, 1), txn.Abort)
+	f.want(f.Close(), nil) // the slots now state that no replay is needed
+	f = open(t, d)
+	lanes := slices.DeleteFunc(f.Hosts[0].LaneIDs(), func(id uint64) bool { return id == f.s.LaneID() })
+	target := shard.FindLane(f.Hosts, lanes[0])
+	_, err := mover.NewCopy(f.s, target, 1).CatchUp(t.Context(), func(int) error { return nil })
+	f.want(err, nil)
+	id := model.StorageID(f.s.Stream().ID, 0, 1)
+	f.want(target.WriteOffCore(t.Context(), func(_ *core.Loop, w *lane.Write) error {
+		next := wal.Batch{Kind: wal.KindRecords, Shard: id, Base: 2, Count: 1, Records: record.Append(nil, []byte("x"))}
+		txn.BatchInfo{ID: idOf(1, 2)}.Mark(&next)
+		return w.Append(&next)
+	}, nil), nil)
+
+	f.s.TransactionState().Load(wal.ShardState{Shard: id, End: 3, Slots: []uint8{model.SlotTransactions}},
+		changelog.Restorer{
+			Log: target.Log(), Warn: func(line string) { t.Error(line) },
+			Apply: func(apply func()) { f.On(f.s, func(*core.Loop) { apply() }) },
+		})
+	shardtest.Check(t, "hidden offsets", f.s.Transactions().CountHidden(0, 3), 2)
+	shardtest.Check(t, "last stable offset", f.s.Transactions().StableEnd(3), 2)
 }
