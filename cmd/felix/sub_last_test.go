@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"felix/broker"
+	"felix/client"
 	"felix/core/await"
 )
 
@@ -30,6 +31,31 @@ func TestSubReadsACompactedStream(t *testing.T) {
 		"--from=1": "b\nc\nd\n", "--from=3000": "", "--name=report": "a\nb\nc\nd\n",
 	} {
 		if got := f.mustRun("", "sub", "users", "--until-end", flag); got != want {
+			t.Errorf("%s printed %q, want %q", flag, got, want)
+		}
+	}
+}
+
+func TestSubEndsOnAMarker(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, broker.Config{})
+	f.mustRun("", "stream", "create", "orders", "--shards", "1")
+	c, err := client.Dial(t.Context(), f.broker.Addr().String(), client.WithCAFile(f.broker.CAFile()))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close()
+	for _, value := range []string{"a", "b", "c"} {
+		err := c.Transact(t.Context(), func(tx *client.Tx) error { return tx.Publish("orders", []byte(value)) })
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	await.Poller{Interval: 50 * time.Millisecond, Timeout: testTimeout}.Until(t, "the last marker", func() bool {
+		return f.mustRun("", "sub", "orders", "--until-end") == "a\nb\nc\n" || t.Failed()
+	})
+	for flag, want := range map[string]string{"--last=1": "c\n", "--last=2": "b\nc\n", "--from=5": ""} {
+		if got := f.mustRun("", "sub", "orders", "--until-end", flag); got != want {
 			t.Errorf("%s printed %q, want %q", flag, got, want)
 		}
 	}

@@ -313,14 +313,22 @@ func TestReadersOfTransactionsMatchModel(t *testing.T) {
 	}
 }
 
-// runRound writes under a live subscriber, disturbs the shard, and checks all readers.
+// runRound writes under live subscribers, disturbs the shard, and checks all readers.
 func (c *transactionalTopic) runRound() {
 	native := c.broker.dialNative()
 	live, from := c.subscribe(native), c.stableEnd()
+	ctx := testContext(c.t)
+	pattern, err := native.SubscribePattern(ctx, "ord*", client.FromEarliest())
+	must(c.t, err)
 	for range 30 {
 		c.writeRandomly()
 	}
 	c.checkDelivery(live, from)
+	for want := c.committed(0); len(want) > 0; {
+		m, err := pattern.Next(ctx)
+		must(c.t, err)
+		c.takeRow(&want, int64(m.Offset), m.Key, m.Data)
+	}
 	native.Close()
 	if c.random.IntN(3) == 0 {
 		c.compact()
