@@ -218,10 +218,15 @@ func (n *node) restart(a *app, signal syscall.Signal) {
 // backUp takes a backup and restores it into a new broker, which must have every record that was known before.
 func backUp(a *app) {
 	scenario.Sleep(a.activity, a.upTo(a.budgetPeriod()))
+	state := &snapshot{name: "the restored backup", startedAt: time.Now(), replays: make(map[*stream]replay)}
+	required := make(map[*stream]map[position]bool)
 	ends := make(map[*stream]map[uint32]uint64)
 	for _, s := range a.streams {
 		if s.isDurable {
 			ends[s] = s.history.ends()
+		}
+		if s.history.hasTransactions {
+			required[s] = s.history.positions()
 		}
 	}
 	backup := filepath.Join(a.dir, "backup")
@@ -251,15 +256,19 @@ func backUp(a *app) {
 		return
 	}
 	defer c.Close()
+	a.awaitTransactions(restored)
+	defer a.restored.Store(state) // The audit knows the outcomes of all transactions.
 	for s, shards := range ends {
 		var current api.Stream
 		_, err := restored.admin.Do(a.ctx, http.MethodGet, s.path(), nil, &current)
 		a.must("describe the restored stream "+s.name, err)
-		read := a.readStream
 		if s.history.table != nil {
-			read = a.replayTable
+			state.replays[s] = a.replayTable(c, s, int(current.Shards), required[s])
+		} else {
+			state.replays[s] = a.readStream(c, s, int(current.Shards))
+			a.must("restored stream "+s.name, state.replays[s].checkContains(required[s]))
 		}
-		extents := maps.Collect(slices.All(read(c, s, int(current.Shards)).shards))
+		extents := maps.Collect(slices.All(state.replays[s].shards))
 		for shard, end := range shards {
 			stored := extents[int(shard)]
 			if stored.end < end || stored.first > 0 && !a.deletesRecords() {

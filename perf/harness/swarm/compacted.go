@@ -95,9 +95,11 @@ func switchPolicies(a *app) {
 }
 
 // replayTable reads a compacted stream, and checks that it gives the table of the acknowledged records.
-func (a *app) replayTable(c *client.Client, s *stream, shards int) replay {
+// required is the value for replay.required.
+func (a *app) replayTable(c *client.Client, s *stream, shards int, required map[position]bool) replay {
 	model := s.history.table
 	p := a.readStream(c, s, shards)
+	p.required = required
 	a.must("stream "+s.name, model.checkLostKeys(p))
 	// A replay can read a value and then miss its tombstone, which expires meanwhile. The value is gone by then.
 	if model.checkResurrectedKeys(p, p) != nil {
@@ -106,11 +108,11 @@ func (a *app) replayTable(c *client.Client, s *stream, shards int) replay {
 	return p
 }
 
-// auditTable waits until a stream has been compacted, and then replays each of its replicas. It returns the extents
-// of the shards.
-func (a *app) auditTable(c *client.Client, s *stream) []extent {
+// auditTable waits until a stream has been compacted, and then replays each of its replicas. It returns the last
+// replay.
+func (a *app) auditTable(c *client.Client, s *stream) replay {
 	model := s.history.table
-	p := a.replayTable(c, s, s.shardCount())
+	p := a.replayTable(c, s, s.shardCount(), nil)
 	isPaused := a.has("backups") // A backup pauses compaction for several times the length of a trial.
 	for left := model.removable(p); len(left) > 0 && !isPaused && a.ctx.Err() == nil; left = model.removable(p) {
 		if a.has("growth") { // The pause between two comparisons of shards can be longer than a trial.
@@ -129,12 +131,12 @@ func (a *app) auditTable(c *client.Client, s *stream) []extent {
 		a.compactedRecords.Add(int64(stored.end - stored.first))
 	}
 	a.compactedRecords.Add(-int64(len(p.found)))
-	return p.shards
+	return p
 }
 
 // replayTableAgain is like replayTable, and checks that no shard has become shorter and no record has returned.
 func (a *app) replayTableAgain(c *client.Client, s *stream, previous replay) replay {
-	p := a.replayTable(c, s, s.shardCount())
+	p := a.replayTable(c, s, s.shardCount(), nil)
 	for shard, stored := range p.shards {
 		if before := previous.shards[shard]; stored.end < before.end {
 			a.failf("stream %s: shard %d has changed from %+v to %+v", s.name, shard, before, stored)

@@ -42,6 +42,8 @@
 //     younger than the minimum lag, and they are not told about them. table.go has the model.
 //  13. A replay of a compacted stream loses no key and resurrects no value, on any replica or after a restore.
 //     Superseded records disappear, also from the shard that a key has left in a growth.
+//  14. No reader receives an aborted record, or passes a committed record as if it were a transaction marker. The final
+//     state and a restored backup have all or none of each transaction, as far as its streams have deleted no records.
 //
 // Swarm does not notice a stall or a leak that ends within -stall, nor a needless temporary error. It checks key
 // order only within a shard. After a backup, it does not wait for superseded records to disappear. It kills at most
@@ -59,7 +61,7 @@
 // nextversion. The plan's background operations continue, and the feature kills also kills brokers while their builds
 // differ. Finalization must fail until every broker has the last build, and the gated feature until finalization.
 // Afterwards the previous build must reject the data directory without changing it. Use -without for features that the
-// old brokers do not have.
+// old brokers do not have. Transactions begin after the first finalization, and old-brokers omits them.
 //
 // # Failures
 //

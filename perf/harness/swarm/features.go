@@ -125,6 +125,8 @@ var applicationFeatures = []feature{
 	{name: "publish-if", summary: "Go: conditional publishes", publisher: publishConditionally},
 	{name: "commits", summary: "Go: events with keyed state", publisher: commitEvents},
 	{name: "kafka-producer", summary: "franz-go with all codecs in turn", publisher: produceWithKafka, chance: 0.6},
+	{name: "go-transactions", summary: "Go: transactions over all durable streams", publisher: transactWithGo, chance: 0.25},
+	{name: "kafka-transactions", summary: "franz-go: commits and aborts", publisher: transactWithKafka, chance: 0.25},
 	{name: "rest-publish", summary: "publishes over HTTP", publisher: publishWithREST},
 	{name: "cli-publish", summary: "felix pub", publisher: publishWithCLI, chance: 0.1},
 	{name: "python-publish", summary: "the published Python client", publisher: publishWithPython, chance: 0.2},
@@ -156,6 +158,8 @@ var applicationFeatures = []feature{
 	{name: "interruptions", summary: "readers are cancelled or closed, and start again", chance: 0.5},
 	{name: "key-order", summary: "Go groups are ordered by key"},
 	{name: "failing-jobs", summary: "attempts fail, and dead letters are redriven or discarded", chance: 0.5},
+	{name: "transactional-acks", summary: "Go groups finish some jobs in transactions", chance: 0.25},
+	{name: "abandoned-transactions", summary: "producers leave transactions unfinished", chance: 0.5},
 	{name: "seeks", summary: "Go groups return to their first record", chance: 0.15},
 }
 

@@ -70,11 +70,14 @@ type observation struct {
 // stored and how often it must be stored.
 type history struct {
 	table *table // nil unless the stream is compacted by key
+	// hasTransactions means that some offsets hold transaction markers or aborted records.
+	hasTransactions bool
 
 	mu           sync.Mutex
 	records      map[position]observation
 	copies       map[digest]*copyLimits
 	skippedBelow map[uint32]skip // by shard: the highest offset to which a reader has skipped
+	hidden       []hiddenRange
 }
 
 type copyLimits struct {
@@ -173,14 +176,20 @@ func (h *history) skipped(by string, below position) {
 	}
 }
 
-// passed reports that a reader has found no records in [from, below.offset). They must have been deleted or compacted.
+// passed reports that a reader has found no records in [from, below.offset). They must be deleted, compacted or hidden.
 func (h *history) passed(by string, from uint64, below position) {
-	if h.table == nil {
+	switch {
+	case h.table != nil:
+		h.table.addGap(gap{extent{from, below.offset}, below.shard, by, time.Now()})
+	case h.hasTransactions:
+		h.passedHidden(by, from, below, true)
+	default:
 		h.skipped(by, below)
-		return
 	}
-	h.table.addGap(gap{extent{from, below.offset}, below.shard, by, time.Now()})
 }
+
+// isDense reports whether every offset within the extent of a shard has a record.
+func (h *history) isDense() bool { return h.table == nil && !h.hasTransactions }
 
 // ends returns the offset after the newest known record of each shard that has one.
 func (h *history) ends() map[uint32]uint64 {
@@ -218,7 +227,7 @@ func (h *history) checkDuplicates() error {
 func (h *history) checkLosses(shards []extent) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	var errs []error
+	errs := []error{h.checkHiddenRanges(shards)}
 	if h.table != nil {
 		errs = append(errs, h.table.checkGaps(shards))
 	}

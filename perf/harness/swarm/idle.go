@@ -58,6 +58,9 @@ func (a *app) checkIdle() {
 	a.deleteKafkaGroups()
 	a.deleteAll("streams", "stream")
 	a.deleteAll("caches", "cache")
+	if a.has(transactionFeatures...) {
+		a.deleteResource(namespacePath) // Transactional IDs stay until they expire or their namespace is deleted.
+	}
 	a.awaitIdle(func(string) bool { return true })
 }
 
@@ -148,8 +151,8 @@ var (
 )
 
 // permanentGoroutines matches the goroutines that start on first use and then stay: the connections between brokers,
-// and the coordinator's goroutine for each of its shards.
-var permanentGoroutines = regexp.MustCompile(`/replicate/peer\.|/coordinator\.\(\*Coordinator\)\.Run\.`)
+// the goroutine for each shard of a coordinator, and the resolvers of transactions.
+var permanentGoroutines = regexp.MustCompile(`/replicate/peer\.|/tableset\.\(\*Set\[.*\]\)\.Run\.|\.runResolver\.`)
 
 // addGoroutines counts the goroutines of a profile by their outermost function. It omits permanentGoroutines and the
 // goroutines that serve the measurement.

@@ -81,7 +81,7 @@ func produceWithKafka(a *app) {
 		hasher = func(key []byte, shards int) int { return int(record.ShardOf(model.routing, key, true, uint32(shards))) }
 	}
 	c := a.newKafkaClient(
-		kgo.DefaultProduceTopic(s.name), kgo.WithCompressor(a.newRotatingCompressor()),
+		kgo.WithCompressor(a.newRotatingCompressor()),
 		kgo.StopProducerOnDataLossDetected(),
 		kgo.RecordPartitioner(kgo.UniformBytesPartitioner(64<<10, true, true, hasher)), // the default, but for hasher
 		kgo.ProducerLinger(pick(a.random, 0, 10*time.Millisecond)), kgo.MaxBufferedRecords(500),
@@ -95,14 +95,7 @@ func produceWithKafka(a *app) {
 		func(m *message) {
 			m.choosesShard = hasher == nil
 			m.hasTimestamp = true
-			record := &kgo.Record{Key: m.key, Value: m.payloads[0], Timestamp: m.timestamp}
-			if m.isNull {
-				record.Value = nil
-			}
-			for name, value := range m.headers {
-				record.Headers = append(record.Headers, kgo.RecordHeader{Key: name, Value: value})
-			}
-			c.Produce(a.ctx, record, func(r *kgo.Record, err error) {
+			c.Produce(a.ctx, m.kafkaRecord(s), func(r *kgo.Record, err error) {
 				if err != nil {
 					a.failed(s, m, err, false, kerr.MessageTooLarge)
 					return
@@ -113,9 +106,26 @@ func produceWithKafka(a *app) {
 	a.check(a.ctx, "flush the producer", c.Flush(a.ctx))
 }
 
+// kafkaRecord returns the only record of m.
+func (m *message) kafkaRecord(s *stream) *kgo.Record {
+	record := &kgo.Record{Topic: s.name, Key: m.key, Value: m.payloads[0], Timestamp: m.timestamp}
+	if m.isNull {
+		record.Value = nil
+	}
+	for name, value := range m.headers {
+		record.Headers = append(record.Headers, kgo.RecordHeader{Key: name, Value: value})
+	}
+	return record
+}
+
 // fetchOptions returns the options of a consumer with random limits.
 func (a *app) fetchOptions(s *stream) []kgo.Opt {
+	isolation := kgo.ReadUncommitted()
+	if s.history.hasTransactions {
+		isolation = kgo.ReadCommitted()
+	}
 	return []kgo.Opt{
+		kgo.FetchIsolationLevel(isolation),
 		kgo.ConsumeTopics(s.name), kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()),
 		kgo.FetchMaxWait(pick(a.random, 20*time.Millisecond, 300*time.Millisecond)),
 		kgo.FetchMinBytes(pick[int32](a.random, 1, 1, 50_000)),

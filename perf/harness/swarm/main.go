@@ -53,11 +53,12 @@ func main() {
 
 // An environment holds the resources that all trials share.
 type environment struct {
-	felixd, felix string       // paths of the programs
-	upgrade       *upgradePath // nil unless the trials upgrade their brokers to felixd
-	canBackUpCA   bool         // false if a broker may run the pinned old build
-	thresholds    []int        // see findThresholds
-	logf          func(format string, args ...any)
+	felixd, felix   string       // paths of the programs
+	upgrade         *upgradePath // nil unless the trials upgrade their brokers to felixd
+	canBackUpCA     bool         // false if a broker may run the pinned old build
+	missingFeatures []string     // features that the brokers do not support
+	thresholds      []int        // see findThresholds
+	logf            func(format string, args ...any)
 	// python returns the path of an interpreter that has the published client. The first call installs it.
 	python func() (string, error)
 }
@@ -65,7 +66,7 @@ type environment struct {
 func runSeeds(r *scenario.Run) {
 	if *listFeatures {
 		for _, f := range features {
-			fmt.Printf("%-20s %s\n", f.name, f.summary)
+			fmt.Printf("%-22s %s\n", f.name, f.summary)
 		}
 		return
 	}
@@ -78,6 +79,7 @@ func runSeeds(r *scenario.Run) {
 func runTrials(r *scenario.Run, env *environment) {
 	choice, err := parseChoice()
 	r.Must(err)
+	choice.omitted = append(choice.omitted, env.missingFeatures...)
 	if env.upgrade != nil {
 		choice.required = append(choice.required, "restarts")
 	}

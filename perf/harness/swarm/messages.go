@@ -84,7 +84,10 @@ var payloadSource = sync.OnceValue(func() []byte {
 
 var lastPayloadID atomic.Uint64
 
-// newPayload returns size random bytes. Payloads of 8 bytes or more are unique.
+// uniquePayloadBytes is the size from which payloads are unique.
+const uniquePayloadBytes = 8
+
+// newPayload returns size random bytes.
 func newPayload(r random, size int) []byte {
 	source := payloadSource()
 	payload := make([]byte, size)

@@ -38,11 +38,15 @@ type workQueue struct {
 	isOrdered bool
 	// isRedriving makes all jobs succeed, and ends the checks of their order.
 	isRedriving atomic.Bool
+	transacted  sync.Map // has the positions of the jobs that transactions have acknowledged
 
 	mu           sync.Mutex
 	acknowledged map[position]bool   // the broker has confirmed an ack
 	newestOfKey  map[shardKey]uint64 // offset of the newest delivered record
 }
+
+// A consumeFunc runs one session of a consumer, which belongs to the given client.
+type consumeFunc func(context.Context, *client.Client, *client.Group)
 
 type shardKey struct {
 	shard uint32
@@ -116,13 +120,16 @@ func (q *workQueue) confirmAcks(jobs []client.Claim) {
 func runWorkerPools(a *app) {
 	q := a.newWorkQueue()
 	q.missesNothing = !a.has("retention-by-size", "retention-by-age", "trims")
-	q.run(func(ctx context.Context, g *client.Group) {
-		handler := func(_ context.Context, job client.Claim) error {
+	q.run(func(ctx context.Context, c *client.Client, g *client.Group) {
+		handler := func(leaseCtx context.Context, job client.Claim) error {
 			switch q.process(&job) {
 			case retryLater:
 				return pick(a.random, errJobFailed, client.RedeliverAfter(time.Millisecond, errJobFailed))
 			case giveUp:
 				return client.Permanent(errJobFailed)
+			}
+			if q.wantsTransaction() {
+				return q.ackInTransaction(leaseCtx, c, job)
 			}
 			return nil
 		}
@@ -137,13 +144,13 @@ func runWorkerPools(a *app) {
 // runConsumers processes a stream with Group.Messages, and settles the jobs itself.
 func runConsumers(a *app) {
 	q := a.newWorkQueue()
-	q.run(func(ctx context.Context, g *client.Group) {
+	q.run(func(ctx context.Context, c *client.Client, g *client.Group) {
 		var workers sync.WaitGroup
 		for range pick(a.random, 1, 4, 16) {
 			workers.Go(func() {
 				for job, err := range g.Messages(ctx) {
 					if q.checkConsumerError(ctx, "receive a job", err) {
-						q.checkConsumerError(ctx, "settle a job", q.settle(ctx, g, job))
+						q.checkConsumerError(ctx, "settle a job", q.settle(ctx, c, g, job))
 					}
 				}
 			})
@@ -153,7 +160,7 @@ func runConsumers(a *app) {
 }
 
 // settle processes a job, and reports its result to the broker.
-func (q *workQueue) settle(ctx context.Context, g *client.Group, job client.Claim) error {
+func (q *workQueue) settle(ctx context.Context, c *client.Client, g *client.Group, job client.Claim) error {
 	result := q.process(&job)
 	if q.chance(0.02) {
 		if err := g.Extend(ctx, job, time.Second); err != nil {
@@ -165,6 +172,13 @@ func (q *workQueue) settle(ctx context.Context, g *client.Group, job client.Clai
 		return g.Nack(ctx, job, pick(q.random, 0, time.Millisecond))
 	case giveUp:
 		return g.DeadLetter(ctx, job)
+	}
+	if q.wantsTransaction() {
+		err := q.ackInTransaction(ctx, c, job)
+		if q.checkConsumerError(ctx, "commit a job", err) {
+			return nil
+		}
+		return g.Nack(ctx, job, 0)
 	}
 	err := g.Ack(ctx, job)
 	if err == nil {
@@ -182,7 +196,7 @@ func (q *workQueue) checkConsumerError(ctx context.Context, operation string, er
 }
 
 // run configures the group, and calls consume for each session of each of its consumers until all jobs are done.
-func (q *workQueue) run(consume func(context.Context, *client.Group)) {
+func (q *workQueue) run(consume consumeFunc) {
 	c := q.dial()
 	if c == nil {
 		return
@@ -230,7 +244,7 @@ func (q *workQueue) lease() time.Duration {
 
 // runConsumer runs one session. Some interrupted sessions that have their own client close it without
 // closing the consumer, as a killed program would, so that their leases must expire.
-func (q *workQueue) runConsumer(ctx context.Context, consume func(context.Context, *client.Group)) {
+func (q *workQueue) runConsumer(ctx context.Context, consume consumeFunc) {
 	c := q.dial()
 	if c == nil {
 		return
@@ -248,7 +262,7 @@ func (q *workQueue) runConsumer(ctx context.Context, consume func(context.Contex
 	}
 	g, err := c.Group(q.stream.name, q.group, options...)
 	if q.must("create a consumer", err) {
-		consume(ctx, g)
+		consume(ctx, c, g)
 		g.Close()
 	}
 }

@@ -36,10 +36,13 @@ func (a *app) newSequence(s *stream) *sequence {
 func (q *sequence) receive(at position, c content) {
 	q.app.observe(q.stream, at, c)
 	next, hasStarted := q.next[at.shard]
+	isUnreported := at.offset > next && hasStarted && !q.skipsSilently && q.stream.history.table == nil
 	switch {
 	case at.offset < next && !q.mayRepeat[at.shard]:
 		q.app.failf("stream %s: received %v after offset %d", q.stream.name, at, next-1)
-	case at.offset > next && hasStarted && !q.skipsSilently && q.stream.history.table == nil:
+	case isUnreported && q.stream.history.hasTransactions:
+		q.stream.history.passedHidden(q.app.name, next, at, false)
+	case isUnreported:
 		q.app.failf("stream %s: received %v instead of offset %d, and no gap was reported", q.stream.name, at, next)
 	case at.offset > next:
 		q.stream.history.passed(q.app.name, next, at)
@@ -145,12 +148,16 @@ func (c *coverage) hasEndMarkers() bool {
 // compacted.
 func (c *coverage) audit(shards []extent) error {
 	model := c.stream.history.table
+	known := c.stream.history.positions()
 	for shard, stored := range shards {
 		if c.missesNothing {
 			stored.first = 0
 		}
 		for offset := stored.first; offset < c.stream.firstMarkers[shard]; offset++ {
 			at := position{uint32(shard), offset}
+			if c.stream.history.hasTransactions && !known[at] {
+				continue
+			}
 			if c.deliveries(at) == 0 && (model == nil || !model.mayHaveRemoved(at, shards)) {
 				return fmt.Errorf("%s has never received %v", c.app.name, at)
 			}

@@ -104,6 +104,7 @@ func (a *app) createStream(name string, isDurable bool) {
 		name: name, isDurable: isDurable, sizes: a.newSizeMix(name), history: newHistory(),
 		trimmedBelow: make(map[uint32]uint64),
 	}
+	s.history.hasTransactions = isDurable && a.has(transactionFeatures...)
 	if a.isCompacted(name) {
 		s.history.table = a.enableCompaction(&request)
 	}
@@ -209,32 +210,40 @@ func (a *app) audit() {
 		return
 	}
 	defer a.release(c)
+	a.awaitTransactions(a.anyNode())
+	final := snapshot{name: "the final state", startedAt: time.Now(), replays: make(map[*stream]replay)}
 	for _, s := range a.streams {
 		if s.isDurable {
-			a.auditDurableStream(c, s)
+			final.replays[s] = a.auditDurableStream(c, s)
 		}
 		a.must("stream "+s.name, s.history.checkDuplicates())
+	}
+	a.checkTransactions(final)
+	if restored := a.restored.Load(); restored != nil {
+		a.checkTransactions(*restored)
 	}
 	if a.has("fast-scrub") {
 		a.awaitScrubbers()
 	}
 }
 
-func (a *app) auditDurableStream(c *client.Client, s *stream) {
-	var shards []extent
+func (a *app) auditDurableStream(c *client.Client, s *stream) (p replay) {
 	if s.history.table != nil {
-		shards = a.auditTable(c, s)
+		p = a.auditTable(c, s)
 	} else {
-		shards = a.readStream(c, s, s.shardCount()).shards
+		p = a.readStream(c, s, s.shardCount())
+		a.must("stream "+s.name, p.checkContains(s.history.positions()))
 	}
 	if a.ctx.Err() != nil {
-		return
+		return p
 	}
+	shards := p.shards
 	errs := []error{s.history.checkLosses(shards), a.checkDeletions(s, shards)}
 	for _, check := range s.audits {
 		errs = append(errs, check(shards))
 	}
 	a.must("stream "+s.name, errors.Join(errs...))
+	return p
 }
 
 // checkDeletions returns an error if a stream without retention has lost more records than trims have asked for.
@@ -254,17 +263,17 @@ func (t *trial) checkDeletions(s *stream, shards []extent) error {
 
 // readStream observes all records of a durable stream that has the given number of shards.
 func (a *app) readStream(c *client.Client, s *stream, shards int) replay {
-	p := replay{found: make(map[position]bool)}
+	p := replay{found: make(map[position]bool), payloads: make(map[digest]bool)}
 	for shard := range uint32(shards) {
-		p.shards = append(p.shards, a.readShard(c, s, shard, p.found))
+		p.shards = append(p.shards, a.readShard(c, s, shard, &p))
 	}
 	p.endedAt = time.Now()
 	return p
 }
 
-// readShard observes all records of a durable shard, adds their positions to found, and returns their extent.
-func (a *app) readShard(c *client.Client, s *stream, shard uint32, found map[position]bool) (stored extent) {
-	isDense := s.history.table == nil
+// readShard observes all records of a durable shard, adds them to p, and returns their extent.
+func (a *app) readShard(c *client.Client, s *stream, shard uint32, p *replay) (stored extent) {
+	isDense := s.history.isDense()
 	for a.ctx.Err() == nil {
 		page, err := c.ReadPage(a.ctx, s.name, shard, client.Offset(stored.end), client.ReadOptions{})
 		if cursor, ok := errors.AsType[*client.CursorError](err); ok && !cursor.InFuture {
@@ -287,8 +296,10 @@ func (a *app) readShard(c *client.Client, s *stream, shard uint32, found map[pos
 				stored.first = at.offset
 			}
 			stored.end = at.offset + 1
-			found[at] = true
-			a.observe(s, at, recordContent(&r))
+			found := recordContent(&r)
+			p.found[at] = true
+			p.payloads[found.payload] = true
+			a.observe(s, at, found)
 		}
 		if isDense && uint64(page.Next) != stored.end {
 			stored.first = uint64(page.Next)

@@ -112,7 +112,7 @@ func (a *app) readSubscription(ctx context.Context, sub *client.Subscription, q 
 
 // acceptGap checks that a reported gap begins where the reader is, and skips it.
 func (q *sequence) acceptGap(gap *client.GapError) {
-	if q.stream.history.table != nil {
+	if !q.stream.history.isDense() {
 		q.passTo(position{gap.Shard, uint64(gap.From)})
 	}
 	if next, hasStarted := q.next[gap.Shard]; hasStarted && uint64(gap.From) > next {

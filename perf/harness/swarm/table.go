@@ -66,13 +66,20 @@ type gap struct {
 
 // A replay is the result of reading every shard from its start to its end.
 type replay struct {
-	shards  []extent
-	found   map[position]bool
-	endedAt time.Time
+	shards   []extent
+	found    map[position]bool
+	endedAt  time.Time
+	payloads map[digest]bool // of the records that were found
+	// required limits the records that the replay can lack, unless it is nil. A restore aborts transactions that the
+	// original brokers commit, and its markers take the offsets of their later records.
+	required map[position]bool
 }
 
 // lacks reports whether the replay has passed a position without finding a record.
 func (r replay) lacks(at position) bool {
+	if r.required != nil && !r.required[at] {
+		return false
+	}
 	return isBeforeEnd(at, r.shards) && at.offset >= r.shards[at.shard].first && !r.found[at]
 }
 

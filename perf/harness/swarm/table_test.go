@@ -55,7 +55,7 @@ func TestTableDetectsLostAndResurrectedKeys(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			model := newTestTable(sentAt)
-			p := replay{[]extent{test.stored}, make(map[position]bool), sentAt.Add(test.age)}
+			p := replay{shards: []extent{test.stored}, found: make(map[position]bool), endedAt: sentAt.Add(test.age)}
 			for offset := range test.stored.end {
 				if slices.Contains(test.offsets, offset) {
 					p.found[position{0, offset}] = true
@@ -79,7 +79,7 @@ func TestTableDetectsLostAndResurrectedKeys(t *testing.T) {
 func TestTableAllowsForUnknownOutcomes(t *testing.T) {
 	h := newHistory()
 	h.table = newTestTable(time.Time{})
-	withoutKeyA := replay{[]extent{{0, 6}}, map[position]bool{{0, 4}: true}, time.Unix(1000, 0)}
+	withoutKeyA := replay{shards: []extent{{0, 6}}, found: map[position]bool{{0, 4}: true}, endedAt: time.Unix(1000, 0)}
 	tombstone := []content{contentOf(nil, true, []byte("a"), noHeaders)}
 	h.sending(tombstone, false)
 	checkReplay(t, h.table, withoutKeyA, "")
@@ -109,7 +109,7 @@ func TestTablePrefersTheLaterHomeOfAKey(t *testing.T) {
 			model.growing(2)
 			model.observe(older, content{key: key}, publishedAt(1))
 			model.observe(newer, content{key: key, isNull: test.isDeleted}, publishedAt(2))
-			checkReplay(t, model, replay{[]extent{{0, 1}, {0, 1}}, test.found, time.Unix(1000, 0)}, test.wantError)
+			checkReplay(t, model, replay{shards: []extent{{0, 1}, {0, 1}}, found: test.found, endedAt: time.Unix(1000, 0)}, test.wantError)
 		})
 	}
 }

@@ -51,6 +51,10 @@ type trial struct {
 	receivedBytes   atomic.Int64
 	// compactedRecords counts the offsets that the audit has found empty.
 	compactedRecords atomic.Int64
+
+	transactions transactionLog
+	isFinalized  atomic.Bool              // an upgrade has activated the cluster version of the working tree
+	restored     atomic.Pointer[snapshot] // nil unless a backup was restored
 }
 
 // A result is the outcome of a trial.
@@ -257,6 +261,14 @@ func (t *trial) summarize(elapsed time.Duration) string {
 	}
 	summary := fmt.Sprintf("%.1f s, %s, %d features, %d records and %d MiB checked",
 		elapsed.Seconds(), brokers, len(t.features), t.receivedRecords.Load(), t.receivedBytes.Load()>>20)
+	if t.has(transactionFeatures...) {
+		counts := make(map[outcome]int)
+		for _, x := range t.transactions.list() {
+			counts[x.outcome]++
+		}
+		summary += fmt.Sprintf(", %d transactions committed, %d aborted and %d unknown",
+			counts[committed], counts[aborted], counts[unknown])
+	}
 	if t.has("compacted-streams") {
 		summary += fmt.Sprintf(", %d records compacted away", t.compactedRecords.Load())
 	}

@@ -35,7 +35,9 @@ func runUpgrades(r *scenario.Run) {
 }
 
 func runOldBrokers(r *scenario.Run) {
-	runTrials(r, newEnvironment(r, releases.Old(r, "cmd/felixd"), r.Executable("felix")))
+	env := newEnvironment(r, releases.Old(r, "cmd/felixd"), r.Executable("felix"))
+	env.missingFeatures = transactionFeatures
+	runTrials(r, env)
 }
 
 // oldCLIScript runs the old CLI, except for the commands that read a broker's files, which need the broker's release.
@@ -85,6 +87,7 @@ func upgradeBrokers(a *app) {
 	a.install(old, rolledBack)
 	a.install(current, nodes)
 	a.finalize()
+	a.isFinalized.Store(true)
 
 	a.install(next, nodes[:1])
 	if len(nodes) > 1 {
