@@ -27,8 +27,7 @@ func testTransactValidatesEveryPart(t *testing.T) {
 	f.token = issueToken(t, "ann", now(), time.Hour)
 	k := f.connect().openWithFeatures(wire.FeaturePushConsumers)
 	scope := wire.Scope{TenantID: "t1", Namespace: "default", Stream: "orders"}
-	k.send(&wire.Commit{Scope: scope}) // creates the stream
-	k.readMessage()
+	f.createDurable(scope.Stream, 1)
 	encode := func(headers record.Headers, size int) []byte {
 		return record.AppendWithAttributes(nil, "", false, headers, make([]byte, size))
 	}
