@@ -167,8 +167,8 @@ func checkTrimOffset(ctx context.Context, shards []*shard.Shard, offset record.O
 			return err
 		}
 		if offset > end {
-			return fmt.Errorf("%w: offset %d is beyond the end of shard %d, whose next offset is %d; "+
-				"give a lower offset, select another shard, or purge the stream",
+			return fmt.Errorf("%w: offset %d is beyond the end of shard %d, whose next offset "+
+				"or oldest open transaction is at %d; give a lower offset, select another shard, or purge the stream",
 				catalog.ErrInvalid, offset, sh.Index(), end)
 		}
 	}

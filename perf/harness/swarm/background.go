@@ -30,7 +30,15 @@ func trimStreams(a *app) {
 		s.trimmedBelow[shard] = max(s.trimmedBelow[shard], below)
 		s.mu.Unlock()
 		request := api.TrimRequest{Shard: &shard, BeforeOffset: &below}
-		a.check(a.ctx, "trim", a.request(http.MethodPost, s.path()+"/trim", request, nil))
+		// An acknowledged record can follow an open transaction, and can be trimmed only once that has ended.
+		a.await(func() error {
+			err := a.request(http.MethodPost, s.path()+"/trim", request, nil)
+			if err != nil && s.history.hasTransactions && strings.Contains(err.Error(), "oldest open transaction") {
+				return err
+			}
+			a.check(a.ctx, "trim", err)
+			return nil
+		})
 	})
 }
 
