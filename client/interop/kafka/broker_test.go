@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math/rand/v2"
 	"net"
 	"net/http"
 	"os"
@@ -23,6 +24,10 @@ type broker struct {
 	Kafka       string `json:"kafka"`
 	AdminSocket string `json:"admin_socket"`
 	CAFile      string `json:"ca_file"`
+
+	dir     string
+	args    []string
+	process *process // nil after kill
 }
 
 // startBroker starts felixd on free loopback ports. At the end of the test, the broker must drain
@@ -34,19 +39,33 @@ func startBroker(t *testing.T, args ...string) *broker {
 	check(t, err)
 	t.Cleanup(func() { os.RemoveAll(dir) })
 	const anyPort = "127.0.0.1:0"
-	readyFile := filepath.Join(dir, "ready.json")
-	cmd := exec.Command(felixd(t), "--listen", anyPort, "--admin", anyPort, "--kafka-listen", anyPort,
-		"--data", filepath.Join(dir, "data"), "--ready-file", readyFile, "--segment-bytes", "4 MiB")
-	cmd.Args = append(cmd.Args, args...)
+	b := &broker{dir: dir, args: []string{
+		"--listen", anyPort, "--admin", anyPort, "--kafka-listen", anyPort,
+		"--data", filepath.Join(dir, "data"), "--segment-bytes", "4 MiB",
+	}}
+	b.args = append(b.args, args...)
+	b.start(t)
+	return b
+}
+
+// start starts the broker's process and waits until it is ready.
+func (b *broker) start(t *testing.T) {
+	t.Helper()
+	readyFile := filepath.Join(b.dir, "ready.json")
+	check(t, os.RemoveAll(readyFile))
+	cmd := exec.Command(felixd(t), append(b.args, "--ready-file", readyFile)...)
 	// Keep felixd's context file out of the user's configuration directory.
-	cmd.Env = environ("HOME="+dir, "XDG_CONFIG_HOME="+dir)
+	cmd.Env = environ("HOME="+b.dir, "XDG_CONFIG_HOME="+b.dir)
 	p := start(t, "felixd", cmd)
+	b.process = p
 	t.Cleanup(func() {
+		if b.process != p {
+			return
+		}
 		if err := p.terminate(t); err != nil {
 			t.Errorf("felixd: %v", err)
 		}
 	})
-	b := new(broker)
 	eventually(t, func() error {
 		if p.hasExited() {
 			t.Fatal("felixd exited before it was ready")
@@ -57,7 +76,16 @@ func startBroker(t *testing.T, args ...string) *broker {
 		}
 		return json.Unmarshal(content, b)
 	})
-	return b
+}
+
+// kill sends SIGKILL to the broker, which must be running.
+func (b *broker) kill(t *testing.T) {
+	t.Helper()
+	if b.process.hasExited() {
+		t.Fatalf("felixd has exited: %v", b.process.err)
+	}
+	b.process.kill()
+	b.process = nil
 }
 
 // admin sends a request to the admin socket, which needs no credential.
@@ -105,23 +133,45 @@ const clusterSize = 3
 // startCluster starts clusterSize brokers and waits until the cluster is stable.
 func startCluster(t *testing.T, args ...string) []*broker {
 	t.Helper()
-	brokers := []*broker{startBroker(t, args...)}
+	return startClusterWith(t, func() []string { return args })
+}
+
+// startRestartableCluster starts a cluster without TLS and authentication whose brokers keep their addresses
+// across restarts. Each broker has a random loopback host, on which no other test takes its ports.
+func startRestartableCluster(t *testing.T) []*broker {
+	return startClusterWith(t, func() []string {
+		host := fmt.Sprintf("127.%d.%d.%d", 1+rand.N(254), rand.N(256), 1+rand.N(254))
+		return []string{
+			"--listen", host + ":7300", "--advertise", host, "--kafka-listen", host + ":7292", "--kafka-tls=false",
+		}
+	})
+}
+
+// startClusterWith is like startCluster, and calls args once for each broker.
+func startClusterWith(t *testing.T, args func() []string) []*broker {
+	t.Helper()
+	brokers := []*broker{startBroker(t, args()...)}
 	for len(brokers) < clusterSize {
 		var invitation struct{ Token string }
 		request := map[string]any{"auto": true}
 		check(t, brokers[0].admin(http.MethodPost, "/v1/cluster/invitations", request, &invitation))
 		tokenFile := writeFile(t, t.TempDir(), "token", invitation.Token)
-		brokers = append(brokers, startBroker(t, append([]string{"--join", tokenFile}, args...)...))
+		brokers = append(brokers, startBroker(t, append([]string{"--join", tokenFile}, args()...)...))
 	}
+	brokers[clusterSize-1].awaitStableCluster(t)
+	return brokers
+}
+
+func (b *broker) awaitStableCluster(t *testing.T) {
+	t.Helper()
 	eventually(t, func() error {
 		var report struct{ Stable bool }
-		err := brokers[clusterSize-1].admin(http.MethodGet, "/v1/cluster", nil, &report)
+		err := b.admin(http.MethodGet, "/v1/cluster", nil, &report)
 		if err == nil && !report.Stable {
 			return errors.New("the cluster is not stable")
 		}
 		return err
 	})
-	return brokers
 }
 
 // endpointOf returns an endpoint without TLS and credentials.

@@ -28,7 +28,7 @@ type tableClient struct {
 	admin  *kadm.Client
 }
 
-func newTableClient(t *testing.T, endpoint drivers.Endpoint) tableClient {
+func newTableClient(t *testing.T, endpoint drivers.Endpoint, extra ...kgo.Opt) tableClient {
 	options := []kgo.Opt{
 		kgo.SeedBrokers(strings.Split(endpoint.Brokers, ",")...),
 		kgo.MetadataMinAge(100 * time.Millisecond),
@@ -41,7 +41,7 @@ func newTableClient(t *testing.T, endpoint drivers.Endpoint) tableClient {
 		login := plain.Auth{User: endpoint.User, Pass: endpoint.Password}
 		options = append(options, kgo.DialTLSConfig(config), kgo.SASL(login.AsMechanism()))
 	}
-	client, err := kgo.NewClient(options...)
+	client, err := kgo.NewClient(append(options, extra...)...)
 	check(t, err)
 	t.Cleanup(client.Close)
 	return tableClient{t, client, kadm.NewClient(client)}

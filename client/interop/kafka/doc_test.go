@@ -11,6 +11,7 @@
 //	kcat_test.go        kcat
 //	tools_test.go       Apache Kafka's command-line tools
 //	frameworks_test.go  Kafka Connect, Kafka Streams and Spring Kafka
+//	exactly_once*       Kafka Streams, Flink, Connect and Quix Streams while brokers and workers are killed
 //	quickstart_test.go  the programs of docs/kafka.md, as they are printed
 //	differential*       the same raw requests to felixd and to Apache Kafka's broker
 //

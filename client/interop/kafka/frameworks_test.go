@@ -133,7 +133,8 @@ func (w connectWorker) configure(name string, config map[string]string) {
 	w.request(http.MethodPut, name+"/config", config, nil)
 }
 
-func startConnectWorker(t *testing.T, endpoint drivers.Endpoint) connectWorker {
+// startConnectWorker starts a worker. Each of the additional settings has the form "key=value".
+func startConnectWorker(t *testing.T, endpoint drivers.Endpoint, settings ...string) connectWorker {
 	// The worker does not report its port, so the test selects a free port.
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	check(t, err)
@@ -153,6 +154,7 @@ plugin.discovery=service_load
 	for _, prefix := range []string{"", "producer.", "consumer.", "admin."} {
 		properties += javaProperties(endpoint, prefix)
 	}
+	properties += strings.Join(settings, "\n")
 	file := writeFile(t, t.TempDir(), "worker.properties", properties)
 	worker := start(t, "the Connect worker", java(t, "org.apache.kafka.connect.cli.ConnectDistributed", file))
 	return connectWorker{worker, t, url + "/connectors/"}

@@ -21,6 +21,8 @@ const (
 	pythonRequirements = "drivers/python/requirements.txt"
 	nodePackage        = "drivers/node/package.json"
 	mavenProject       = "drivers/java/pom.xml"
+	flinkProject       = "drivers/flink/pom.xml"
+	quixRequirements   = "drivers/quix/requirements.txt"
 )
 
 var programsDir = flag.String("programs", "", "directory with the felixd to test; by default, the tests build it")
@@ -150,17 +152,29 @@ var kgoTests = installOnce(func() (string, error) {
 	return path, runStep(".", "go", "test", "-c", "-vet=off", "-o", path, kgoPackage)
 })
 
+// createVirtualEnv creates the virtual environment "venv" in dir, with the packages of its requirements.txt.
+func createVirtualEnv(dir string) error {
+	if err := runStep(dir, "python3", "-m", "venv", "venv"); err != nil {
+		return err
+	}
+	pip := filepath.Join(dir, "venv/bin/pip")
+	return runStep(dir, pip, "install", "--only-binary", ":all:", "-r", "requirements.txt")
+}
+
+// quixPython returns the interpreter that has Quix Streams.
+var quixPython = installOnce(func() (string, error) {
+	dir, err := cached(quixRequirements, createVirtualEnv)
+	return filepath.Join(dir, "venv/bin/python"), err
+}, "python3")
+
 // pythonDir returns a directory with the virtual environment "venv" and with kafka-python's source
 // distribution.
 var pythonDir = installOnce(func() (string, error) {
 	return cached(pythonRequirements, func(dir string) error {
-		if err := runStep(dir, "python3", "-m", "venv", "venv"); err != nil {
+		if err := createVirtualEnv(dir); err != nil {
 			return err
 		}
 		pip := filepath.Join(dir, "venv/bin/pip")
-		if err := runStep(dir, pip, "install", "--only-binary", ":all:", "-r", "requirements.txt"); err != nil {
-			return err
-		}
 		return runStep(dir, pip, "download", "--no-deps", "--no-binary", ":all:", "--no-build-isolation",
 			"--constraint", "requirements.txt", "kafka-python")
 	})
@@ -179,28 +193,40 @@ var nodeDir = installOnce(func() (string, error) {
 }, "node", "npm")
 
 // classPath returns a class path with Apache Kafka's jars and the Java driver.
-var classPath = installOnce(func() (string, error) {
-	dir, err := cached(mavenProject, func(dir string) error {
+var classPath = installOnce(func() (string, error) { return buildJava(mavenProject) }, "java", "javac", "mvn")
+
+// flinkClassPath returns a class path with Flink's jars and the Flink job.
+var flinkClassPath = installOnce(func() (string, error) { return buildJava(flinkProject) }, "java", "javac", "mvn")
+
+// buildJava downloads the jars of a Maven project, compiles the sources beside it, and returns the class path.
+func buildJava(project string) (string, error) {
+	dir, err := cached(project, func(dir string) error {
 		return runStep(dir, "mvn", "--batch-mode", "--quiet", "dependency:copy-dependencies", "-DoutputDirectory=lib")
 	})
 	if err != nil {
 		return "", err
 	}
 	jars := filepath.Join(dir, "lib", "*")
-	classes := filepath.Join(buildDir, "classes")
-	sources, err := filepath.Glob("drivers/java/*.java")
+	classes := filepath.Join(buildDir, filepath.Dir(project))
+	sources, err := filepath.Glob(filepath.Join(filepath.Dir(project), "*.java"))
 	if err != nil {
 		return "", err
 	}
 	options := []string{"-J-XX:TieredStopAtLevel=1", "-proc:none", "-cp", jars, "-d", classes}
 	err = runStep(".", "javac", append(options, sources...)...)
 	return jars + string(filepath.ListSeparator) + classes, err
-}, "java", "javac", "mvn")
+}
 
 // java returns the command for a Java program, with options that make a short run cheap.
 func java(t *testing.T, mainClass string, args ...string) *exec.Cmd {
+	return javaWith(t, classPath(t), mainClass, args...)
+}
+
+// javaWith is like java for any class path.
+func javaWith(t *testing.T, classPath, mainClass string, args ...string) *exec.Cmd {
 	options := []string{
-		"-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx384m", "-cp", classPath(t),
+		"-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx384m", "-cp", classPath,
+		"-Djava.io.tmpdir=" + t.TempDir(), // A killed JVM leaves its temporary files behind.
 		"-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
 		// Keep the log out of the output of the tools, for which the driver replaces System.err.
 		"-Dorg.slf4j.simpleLogger.cacheOutputStream=true",

@@ -6,6 +6,9 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
 
 	"felix/client/interop/kafka/drivers"
 )
@@ -23,6 +26,7 @@ const (
 	producerTool       = "ConsoleProducer"
 	consumerTool       = "consumer.ConsoleConsumer"
 	apiVersionsTool    = "BrokerApiVersionsCommand"
+	transactionsTool   = "TransactionsCommand"
 )
 
 // missingLine returns an error unless every pattern matches a whole line of text. Runs of blanks
@@ -109,6 +113,7 @@ func TestCommandLineTools(t *testing.T) {
 		configFile := writeFile(t, t.TempDir(), "client.properties", javaProperties(endpoint, ""))
 		t.Run("topics", func(t *testing.T) { testTopicTools(toolRunner{t, d, configFile}) })
 		t.Run("records", func(t *testing.T) { testRecordTools(toolRunner{t, d, configFile}) })
+		t.Run("transactions", func(t *testing.T) { testTransactionsTool(toolRunner{t, d, configFile}) })
 		for _, protocol := range bothProtocols {
 			t.Run(protocol+" group", func(t *testing.T) { testGroupTools(toolRunner{t, d, configFile}, protocol) })
 		}
@@ -182,5 +187,49 @@ func testGroupTools(r toolRunner, protocol string) {
 	r.run(consumerGroupsTool, group+"--delete", "Deletion of requested consumer groups .* was successful.")
 	if listed := r.pipe("", consumerGroupsTool, "--list"); missingLine(listed, name) == nil {
 		r.t.Fatalf("the deleted group is still listed:\n%s", listed)
+	}
+}
+
+func testTransactionsTool(r toolRunner) {
+	t := r.t
+	for id, abort := range map[string]string{
+		"by-offset": "abort --topic by-offset --partition 0 --start-offset 1",
+		"by-id":     "forceTerminateTransaction --transactionalId by-id",
+	} {
+		// The topic has the name of the transactional ID.
+		topic := " --topic " + id
+		r.driver.createTopic(t, id, 2)
+		plain := newTableClient(t, r.driver.endpoint)
+		owner := newTableClient(t, r.driver.endpoint, kgo.TransactionalID(id), kgo.TransactionTimeout(10*time.Minute))
+		plain.put(id, 0, "a")
+		check(t, owner.client.BeginTransaction())
+		for partition := range int32(2) {
+			owner.put(id, partition, "x")
+		}
+		plain.put(id, 0, "b")
+		plain.put(id, 1, "c")
+		producer, epoch, err := owner.client.ProducerID(t.Context())
+		check(t, err)
+
+		describe := "describe --transactional-id " + id
+		r.run(transactionsTool, "list", fmt.Sprintf(`%s \d+ %d Ongoing`, id, producer))
+		r.run(transactionsTool, describe,
+			fmt.Sprintf(`\d+ %s %d %d Ongoing 600000 \d+ \d+ %[1]s-[01],%[1]s-[01]`, id, producer, epoch))
+		r.run(transactionsTool, "describe-producers --partition 0"+topic,
+			fmt.Sprintf(`%d %d -?\d+ 0 -?\d+ 1`, producer, epoch))
+		// A transaction that its coordinator knows is not hanging, however old it is.
+		hanging := r.pipe("", transactionsTool, "find-hanging --max-transaction-timeout 0"+topic)
+		expectLines(t, hanging, "Topic Partition ProducerId .*")
+		if strings.Contains(hanging, id) {
+			t.Fatalf("an open transaction is reported as hanging:\n%s", hanging)
+		}
+
+		// Both commands abort the transaction in all of its partitions.
+		r.run(transactionsTool, abort)
+		r.await(transactionsTool, describe, `\d+ `+id+` \d+ \d+ (CompleteAbort|Empty) .*`)
+		if err := owner.client.EndTransaction(t.Context(), kgo.TryCommit); err == nil {
+			t.Fatalf("the producer has committed after %q", abort)
+		}
+		r.run(consumerTool, "--from-beginning --isolation-level read_committed --max-messages 3"+topic, "a+", "b+", "c+")
 	}
 }
