@@ -54,7 +54,8 @@
 //
 // The scenarios in upgrade.go inject no fault. They replace the build of one broker at a time, without a rest between
 // two brokers. A Go client and a franz-go client with default options publish records of mixed sizes meanwhile.
-// No publish may fail or take more than a second, and all records must read back once and in order.
+// No publish may fail or take more than a second, and all records must read back once and in order. After each
+// step, both clients also try a transaction, which must be rejected until its cluster version is active.
 //
 // # The Kafka clients
 //

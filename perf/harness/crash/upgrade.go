@@ -53,6 +53,7 @@ func measureUpgrade(sc *scenario.Run, oldFelixd, newFelixd string) {
 	runOnCluster(sc, useOldBuild, func(k *cluster) {
 		k.storeBacklog()
 		probes := []*probe{k.startNativeProbe(), k.startKafkaProbe()}
+		transactions := k.newTransactionGate()
 		endStep := func(step string) {
 			for _, p := range probes {
 				p.reportPause(step)
@@ -67,6 +68,7 @@ func measureUpgrade(sc *scenario.Run, oldFelixd, newFelixd string) {
 				k.NodeConfigs[i].Command = []string{round.felixd}
 				k.must(k.Start(k.ctx))
 				endStep(round.name + " of " + load.NodeName(i))
+				transactions.check(i)
 			}
 		}
 		finalize := exec.CommandContext(k.ctx, felix, "cluster", "upgrade", "--finalize", "--yes")
@@ -76,6 +78,7 @@ func measureUpgrade(sc *scenario.Run, oldFelixd, newFelixd string) {
 		k.must(err)
 		sc.Sleep(redirectWait)
 		endStep("finalization")
+		transactions.finish()
 		for _, p := range probes {
 			p.finish()
 		}
