@@ -15,6 +15,10 @@ import (
 var (
 	kafkaLib   = flag.String("kafka-lib", "", "`directory` with the jars of Apache Kafka")
 	oldFelixd  = scenario.OldFelixdFlags("")
+	brokers    = flag.Int("brokers", 1, "transactions: number of brokers of each system, 1 or 3")
+	duration   = flag.Duration("duration", 3*time.Second, "transactions: length of each run")
+	pause      = flag.Duration("pause", 0, "transactions: time between two small transactions")
+	jvmWarmup  = flag.Duration("jvm-warmup", time.Minute, "transactions: time for which Kafka is warmed up")
 	partitions = flag.Int("partitions", 48, "number of partitions of each topic")
 	clients    = flag.Int("clients", 4, "number of producers")
 	totalBytes = flag.Int("bytes", 512<<20, "bytes of values in each run")
@@ -62,6 +66,8 @@ func medians(results []result) result {
 		cpuMicros:     median(func(r result) float64 { return r.cpuMicros }),
 		p50Micros:     median(func(r result) float64 { return r.p50Micros }),
 		p99Micros:     median(func(r result) float64 { return r.p99Micros }),
+
+		transactionMicros: median(func(r result) float64 { return r.transactionMicros }),
 	}
 }
 
@@ -87,6 +93,9 @@ func main() {
 			if min(*partitions, *clients, *samples, *rounds, *warmups+1) < 1 || *totalBytes < *clients<<12 {
 				sc.Fatalf("every count must be at least 1, and -bytes must be at least 4096 for each client")
 			}
+			if *brokers != 1 && (*brokers != 3 || name != "transactions") {
+				sc.Fatalf("-brokers is %d; use 1, or 3 with the scenario transactions", *brokers)
+			}
 			measure(run{sc})
 		}}
 	}
@@ -101,6 +110,8 @@ func main() {
 			define("kafka", "producing and consuming against Apache Kafka", compareWithKafka),
 			define("native", "the Kafka protocol against felix's own protocol", compareWithNative),
 			define("idle", "native publishing with an idle listener against the old broker", compareIdleListener),
+			define("old", "the workloads of the scenario kafka against the old broker", compareWithOld),
+			define("transactions", "commit latency and transactional throughput against Apache Kafka", compareTransactions),
 			felixOnly,
 		},
 	}.Main())
@@ -118,6 +129,15 @@ func compareWithKafka(r run) {
 			func() result { return measure(kafka) })
 		r.save(subject, "felix", got)
 		r.save(subject, "kafka", base)
+	})
+}
+
+func compareWithOld(r run) {
+	old, current := r.startBuild(oldFelixd(r.Run)), r.startFelix()
+	r.forEachWorkload(current, func(subject string, measure func(*broker) result) {
+		r.compare(subject+", against the old broker",
+			func() result { return measure(current) },
+			func() result { return measure(old) })
 	})
 }
 

@@ -16,26 +16,55 @@ type result struct {
 	recordsPerSec        float64
 	cpuMicros            float64 // broker CPU per record
 	p50Micros, p99Micros float64
+	// transactionMicros is the median time from the start of a transaction to the end of its commit.
+	// If it is set, p50Micros and p99Micros describe the commit alone.
+	transactionMicros float64
 }
 
 // measure runs work, which handles the given number of records.
 func (b *broker) measure(records int, work func()) result {
-	cpuBefore, start := b.CPUTime(b.pid), time.Now()
-	work()
+	return b.measureCounted(func() int {
+		work()
+		return records
+	})
+}
+
+// measureCounted runs work, which returns the number of records that it has handled.
+func (b *broker) measureCounted(work func() int) result {
+	cpuBefore, start := b.cpuTime(), time.Now()
+	records := work()
 	return result{
 		recordsPerSec: float64(records) / time.Since(start).Seconds(),
-		cpuMicros:     float64((b.CPUTime(b.pid) - cpuBefore).Microseconds()) / float64(records),
+		cpuMicros:     float64((b.cpuTime() - cpuBefore).Microseconds()) / float64(records),
 	}
 }
 
 // bufferBytesPerProducer is the data that a producer may have waiting for acknowledgements.
 const bufferBytesPerProducer = 16 << 20
 
+// newSender returns a function that passes one record to a producer. It blocks only while the producer's
+// buffer is full, and is safe for concurrent use.
+func (b *broker) newSender(topic string, recordBytes int) func(*kgo.Client) {
+	value := make([]byte, recordBytes)
+	rand.Read(value)
+	records := sync.Pool{New: func() any { return new(kgo.Record) }}
+	onAck := func(record *kgo.Record, err error) {
+		if err != nil && !b.Failed() {
+			b.Errorf("produce to %s: %v", topic, err)
+		}
+		records.Put(record)
+	}
+	return func(producer *kgo.Client) {
+		record := records.Get().(*kgo.Record)
+		*record = kgo.Record{Topic: topic, Value: value}
+		producer.Produce(b.Context(), record, onAck)
+	}
+}
+
 // produce writes -bytes to a topic with -clients producers, and returns the result and the number of records.
 func (b *broker) produce(topic string, recordBytes int) (result, int) {
 	perClient := *totalBytes / recordBytes / *clients
-	value := make([]byte, recordBytes)
-	rand.Read(value)
+	send := b.newSender(topic, recordBytes)
 	var producers []*kgo.Client
 	for range *clients {
 		producer := b.newClient(kgo.ProducerBatchCompression(kgo.NoCompression()),
@@ -44,22 +73,13 @@ func (b *broker) produce(topic string, recordBytes int) (result, int) {
 		b.Must(producer.Ping(b.Context()))
 		producers = append(producers, producer)
 	}
-	records := sync.Pool{New: func() any { return new(kgo.Record) }}
-	onAck := func(record *kgo.Record, err error) {
-		if err != nil && !b.Failed() {
-			b.Errorf("produce to %s: %v", topic, err)
-		}
-		records.Put(record)
-	}
 	total := perClient * *clients
 	return b.measure(total, func() {
 		var running sync.WaitGroup
 		for _, producer := range producers {
 			running.Go(func() {
 				for range perClient {
-					record := records.Get().(*kgo.Record)
-					*record = kgo.Record{Topic: topic, Value: value}
-					producer.Produce(b.Context(), record, onAck)
+					send(producer)
 				}
 				b.Must(producer.Flush(b.Context()))
 			})
@@ -69,7 +89,7 @@ func (b *broker) produce(topic string, recordBytes int) (result, int) {
 }
 
 func (b *broker) measureProducing(recordBytes int, fsync bool) result {
-	topic := b.createTopic(fsync)
+	topic := b.createTopic(*partitions, fsync)
 	defer b.deleteTopic(topic)
 	measured, _ := b.produce(topic, recordBytes)
 	return measured
@@ -77,7 +97,7 @@ func (b *broker) measureProducing(recordBytes int, fsync bool) result {
 
 // measureConsuming fills a topic and reads it with one consumer.
 func (b *broker) measureConsuming(recordBytes int) result {
-	topic := b.createTopic(false)
+	topic := b.createTopic(*partitions, false)
 	defer b.deleteTopic(topic)
 	_, total := b.produce(topic, recordBytes)
 	total += *partitions // the records of createTopic
@@ -102,7 +122,7 @@ func (b *broker) measureConsuming(recordBytes int) result {
 
 // measureLatency produces -samples records of 256 bytes one at a time, with fsync.
 func (b *broker) measureLatency() result {
-	topic := b.createTopic(true)
+	topic := b.createTopic(*partitions, true)
 	defer b.deleteTopic(topic)
 	producer := b.newClient(kgo.ProducerBatchCompression(kgo.NoCompression()), kgo.ProducerLinger(0))
 	defer producer.Close()
@@ -132,6 +152,6 @@ func (r run) measureNative(process *load.Process, recordBytes int) result {
 	config.Duration, config.Warmup, config.Runs, config.MeasureTotals = time.Second, 0, 1, true
 	report, err := scenario.RunLoad(r.Context(), process.FelixTarget(), config)
 	r.Must(err)
-	(&broker{run: r, pid: process.PID}).awaitIdle()
+	(&broker{run: r, pids: []int{process.PID}}).awaitIdle()
 	return result{recordsPerSec: report.AckedPerSec, cpuMicros: *report.BrokerCPUMicrosPerRecord}
 }

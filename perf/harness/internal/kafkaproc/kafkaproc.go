@@ -65,6 +65,8 @@ ssl.truststore.type=PEM
 ssl.truststore.location=%[5]s
 log.dirs=%[6]s
 min.insync.replicas=%[7]d
+transaction.state.log.min.isr=%[7]d
+transaction.state.log.replication.factor=%[8]d
 socket.send.buffer.bytes=-1
 socket.receive.buffer.bytes=-1
 replica.socket.receive.buffer.bytes=-1
@@ -127,7 +129,7 @@ func Start(r *scenario.Run, libDir string, brokers int) Cluster {
 	for id, addr := range c.Addrs {
 		settings := filepath.Join(configDir, fmt.Sprint(id, ".properties"))
 		text := fmt.Sprintf(settingsFormat, id, addr, controllers[id], strings.Join(voters, ","),
-			certificate, filepath.Join(c.DataDir, fmt.Sprint(id)), brokers/2+1)
+			certificate, filepath.Join(c.DataDir, fmt.Sprint(id)), brokers/2+1, brokers)
 		r.Must(os.WriteFile(settings, []byte(text), 0o600))
 		format := java([]string{"-XX:TieredStopAtLevel=1"}, "kafka.tools.StorageTool", "format",
 			"--cluster-id", "ZmVsaXgtYmVuY2htYXJrcw", "--config", settings)
