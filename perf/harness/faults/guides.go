@@ -63,26 +63,42 @@ fx-1$ felix sub orders --until-end --key-file ann.key | wc -l
 1001`)
 }
 
-// runUpgradeGuide upgrades a cluster to the next cluster version, with a rollback on the way.
-func runUpgradeGuide(sc *scenario.Run) {
+func upgradeToNextVersion(sc *scenario.Run) {
 	current := []string{sc.Executable("felix"), sc.Executable("felixd")}
 	next := []string{releases.Next(sc, "cmd/felix"), releases.Next(sc, "cmd/felixd")}
+	runUpgradeGuide(sc, current, next, "felix stream create next-version-stream", "")
+}
+
+// upgradeFromOldRelease needs a command for a feature that scenario.PinnedRevision does not have.
+func upgradeFromOldRelease(sc *scenario.Run) {
+	old := []string{releases.Old(sc, "cmd/felix"), releases.Old(sc, "cmd/felixd")}
+	current := []string{sc.Executable("felix"), sc.Executable("felixd")}
+	runUpgradeGuide(sc, old, current, "felix transaction show unused", " # fails\n...the transactional ID does not exist...")
+}
+
+// runUpgradeGuide upgrades a cluster from the programs current to next, with a rollback on the way. gatedCommand
+// must be rejected until the finalization. After that it must have the result, in the syntax of a guide.
+func runUpgradeGuide(sc *scenario.Run, current, next []string, gatedCommand, result string) {
 	page, err := os.ReadFile(filepath.Join(sc.RepoRoot(), "docs", "upgrades.md"))
 	sc.Must(err)
 	t := newTestbed(sc)
-	t.installCluster()
-	verify := t.startPublisher("--server fx-1:5000,fx-2:5000,fx-3:5000 --ca /var/lib/felix/data/tls/cert.pem")
-	runSection := func(heading string, programs []string) {
+	install := func(programs []string) {
 		for _, program := range programs { // The publisher must never find a partial program.
 			installed := filepath.Join(t.dir, "bin", filepath.Base(program))
 			t.runOnHost("install", program, installed+".new")
 			t.Must(os.Rename(installed+".new", installed))
 		}
+	}
+	install(current)
+	t.installCluster()
+	verify := t.startPublisher("--server fx-1:5000,fx-2:5000,fx-3:5000 --ca /var/lib/felix/data/tls/cert.pem")
+	runSection := func(heading string, programs []string) {
+		install(programs)
 		_, section, _ := strings.Cut(string(page), "\n## "+heading+"\n")
 		section, _, _ = strings.Cut(section, "\n## ")
 		t.runCommands(heading, section)
 	}
-	const useFeature = "```console\nfx-1$ felix stream create next-version-stream"
+	useFeature := "```console\nfx-1$ " + gatedCommand
 	runSection("Before you begin", current)
 	runSection("Upgrade a standalone broker", next) // These commands also work on a member.
 	runSection("Upgrade a cluster", next)
@@ -90,7 +106,7 @@ func runUpgradeGuide(sc *scenario.Run) {
 	runSection("Roll back", current)
 	runSection("Upgrade a cluster", next)
 	runSection("Finalize", next)
-	t.runCommands("the open gate", useFeature)
+	t.runCommands("the open gate", useFeature+result)
 	verify()
 }
 

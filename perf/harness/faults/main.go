@@ -33,7 +33,8 @@ func main() {
 			{Name: "operations/security", Summary: "run the commands of docs/security.md", Run: runSecurityGuide},
 			{Name: "operations/routine", Summary: "run the commands of docs/operations.md", Run: runOperationsGuide},
 			{Name: "operations/backup", Summary: "run the commands of docs/backup.md", Run: runBackupGuide},
-			{Name: "operations/upgrade", Summary: "run the commands of docs/upgrades.md", Run: runUpgradeGuide},
+			{Name: "operations/upgrade", Summary: "run the commands of docs/upgrades.md", Run: upgradeToNextVersion},
+			{Name: "operations/upgrade-from-old", Summary: "the same from -old to the working tree", Run: upgradeFromOldRelease},
 			{Name: "operations/loopback", Summary: "follow the advice of the loopback warning", Run: checkLoopbackRemedy},
 
 			{Name: "no-false-alarms", Summary: "full load, 20 restarts and an upgrade", Run: checkNoFalseAlarms,
