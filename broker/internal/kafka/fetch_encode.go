@@ -148,6 +148,8 @@ type fetchEncoder struct {
 	// historyCodec is the codec of the current partition's last compressed record that has survived compaction by key.
 	historyCodec kafkabatch.Codec
 	aborted      abortedList // of the current partition
+	// hasTransactions is set if the current partition has ever had a transaction.
+	hasTransactions bool
 }
 
 func newFetchEncoder(f *fetchCall, buffer []byte) *fetchEncoder {
@@ -280,6 +282,7 @@ func (e *fetchEncoder) appendBatch(p *fetchPartition) error {
 	batchAt := len(e.frame)
 	e.batch.Begin(e.frame, int64(p.From), p.leaderEpoch)
 	e.leaderEpoch = p.leaderEpoch
+	e.hasTransactions = p.shard.Transactions() != nil
 	e.historyCodec = kafkabatch.CodecNone
 	err := p.ReadOffCore(e.batchLimitBytes, e.acceptsCompressed, e.addBatch)
 	if p.ExceedsSizeBound() && isLimitedByBuffer {
@@ -307,6 +310,10 @@ func (e *fetchEncoder) appendBatch(p *fetchPartition) error {
 // addBatch adds records to the current batch until it reaches its limit. The first record of a response may
 // exceed all limits, so that the client makes progress.
 func (e *fetchEncoder) addBatch(b logread.Batch) (added int, wantsMore bool) {
+	if b.Count == 0 && e.hasTransactions {
+		e.addTailMarker(b.Base)
+		return 0, false
+	}
 	if b.Count == 0 {
 		e.addRemovedTail(b.Base)
 		return 0, false

@@ -58,6 +58,23 @@ func (e *fetchEncoder) addTransactional(b logread.Batch) (added int, wantsMore b
 	return added, wantsMore
 }
 
+// tailProducerID is the producer of the markers of addTailMarker. Any ID would do, because a commit marker changes
+// nothing in a consumer except its position.
+const tailProducerID = 1
+
+// addTailMarker is like addRemovedTail, but adds a commit marker at the last removed offset, if it fits. Transactional
+// partitions end with a marker, which compaction removes. The position that librdkafka reports passes only records and
+// markers, so an application that restores a table would never reach the end.
+func (e *fetchEncoder) addTailMarker(end record.Offset) {
+	marker, _ := record.Next(kafkabatch.ControlRecord(false))
+	e.batch.SkipTo(int64(end) - 1)
+	e.batch.SetTransaction(kafkabatch.Transaction{ProducerID: tailProducerID, IsControl: true})
+	e.batch.SetTimestampType(false, 0)
+	if e.admit(e.batch.Len() + kafkabatch.EncodedBytesBound(len(marker), 1) - kafkabatch.EncodedBytesBound(0, 0)) {
+		e.batch.Add(marker, true, 0)
+	}
+}
+
 // insertAborted replaces the empty list in the header of the current partition, which moves the partition's records.
 func (e *fetchEncoder) insertAborted() {
 	list := &e.aborted

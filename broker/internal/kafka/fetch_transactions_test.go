@@ -199,6 +199,9 @@ func (c *transactionalTopic) checkFetch(from int64, isolation int8) {
 			c.t.Fatalf("fetched [%d, %d) with the ends %d and %d", from, next, p.LastStableOffset, p.HighWatermark)
 		}
 		for _, r := range decoded.Records {
+			if len(want) == 0 && r.Offset == end-1 && r.Attrs.IsControl() && r.ProducerEpoch == 0 {
+				continue // See TestCompactedTransactionsEndWithMarker.
+			}
 			row := c.takeRow(&want, r.Offset, r.Key, r.Value)
 			id, epoch := int64(-1), int16(-1)
 			if row.transaction != nil {
@@ -348,6 +351,50 @@ func (c *transactionalTopic) runRound() {
 		c.checkNative(native, from)
 	}
 	c.checkScans()
+}
+
+func TestCompactedTransactionsEndWithMarker(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		c := newTransactionalTopic(t, 0)
+		wantOffsets := func(want string) {
+			t.Helper()
+			for _, maxBytes := range []int32{1, 1100, 1 << 20} {
+				var got []string
+				options := kgo.ProcessFetchPartitionOpts{KeepControlRecords: true}
+				for tries := 0; tries < 5 && options.Offset < c.stableEnd(); tries++ {
+					request := fetchFrom("orders", options.Offset)
+					request.IsolationLevel = 1
+					request.MaxBytes = maxBytes
+					p := firstPartition(c.do(request))
+					decoded, next := kgo.ProcessFetchPartition(options, p, kgo.DefaultDecompressor(), nil)
+					for _, r := range decoded.Records {
+						got = append(got, fmt.Sprint(r.Offset, map[bool]string{true: "m"}[r.Attrs.IsControl()]))
+					}
+					options.Offset = next
+				}
+				if strings.Join(got, " ") != want {
+					t.Errorf("limit %d: got the offsets %v, want %s", maxBytes, got, want)
+				}
+			}
+		}
+		for _, decision := range []txn.Decision{txn.Commit, txn.Abort} {
+			c.put(2, kafkabatch.CodecZstd, "k", strings.Repeat("v", 1000))
+			c.decide(2, decision)
+		}
+		c.compact()
+		wantOffsets("0 3m")
+		c.broker.restart()
+		c.rawConn = c.broker.dialRaw()
+		wantOffsets("0 3m")
+		c.put(2, kafkabatch.CodecNone, "open", "v")
+		wantOffsets("0 3m")
+		c.decide(2, txn.Commit)
+		wantOffsets("0 4 5m")
+		c.put(0, kafkabatch.CodecNone, "plain", "v")
+		c.compact()
+		wantOffsets("0 4 6")
+	})
 }
 
 func TestFetchWakesAccordingToIsolationLevel(t *testing.T) {

@@ -62,10 +62,18 @@ func TestExactlyOnceInFlink(t *testing.T) {
 
 func TestExactlyOnceInQuixStreams(t *testing.T) {
 	p := newPipeline(t, pipelinePartitions)
-	p.run(p.produceInput, func() *process {
+	startWorker := func() *process {
 		application := exec.Command(quixPython(t), "drivers/quix/exact_count.py", p.endpoint.Brokers, t.TempDir())
 		return start(t, "Quix Streams", application)
-	})
+	}
+	p.run(p.produceInput, startWorker)
+
+	// A recovery must reach the end of a changelog whose last marker has been compacted away.
+	p.worker.kill()
+	p.topics.compact("changelog__exact-count--repartition.input.word--default")
+	p.worker = startWorker()
+	check(t, p.produceInput(t.Context(), p.fed.Add(1)))
+	p.awaitOutput(p.startChecker(kgo.ReadCommitted()), p.fed.Load())
 }
 
 // The file source does not count, so its file has the expected output. Its records have no keys, so only a
