@@ -154,6 +154,7 @@ client/examples/requestreply:  client
 client/examples/embedded:      client broker
 perf:
 perf/load:             affinity/platform affinity client broker/api broker
+perf/txncheck:         core/pace netio/sockets client
 cmd/internal/clidoc:
 cmd/internal/contexts: affinity/platform broker
 cmd/internal/settings: broker/unstable broker
