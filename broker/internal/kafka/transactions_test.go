@@ -242,6 +242,9 @@ func TestTransactionContinuesAfterRestartUntilItsTimeout(t *testing.T) {
 		b.restart()
 		p.rawConn = b.dialRaw()
 		p.expectProduced("0 1", p.produce(0, large), p.produce(1, "a"))
+		if p.dialect != kip890Dialect { // the new coordinator checks that the connection is not abandoned
+			p.wantCodes("CONCURRENT_TRANSACTIONS", p.end(txn.Commit))
+		}
 		p.finish(txn.Commit)
 		p.begin(0)
 		p.expectProduced("3", p.produce(p.firstSequence(2), "expired"))

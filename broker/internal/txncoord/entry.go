@@ -99,6 +99,8 @@ type entry struct {
 	chunks         uint64         // the number of stored chunks of the transaction id
 	ended          chan struct{}  // closed when all participants have the marker; nil unless the state is ending
 	connection     uint64         // the newest connection that has called Add for the open transaction
+	isResumed      bool           // the transaction began before the table was loaded
+	challenged     uint64         // the connection that checkConnection has last asked for a retry
 	startedAt      time.Duration  // like all instants, on the clock Config.Elapsed
 	savedAt        time.Duration  // the last write of the header, or else the load
 	wasSavedHere   bool           // this table has written the header
@@ -250,6 +252,7 @@ func (e *entry) begin(participants participantSet) {
 	e.previous = txn.Producer{}
 	e.wasForced = false
 	e.connection = 0
+	e.isResumed = false
 	e.startedAt = e.table.config.Elapsed()
 	e.startMillis = e.table.config.Now().UnixMilli()
 	e.activate()

@@ -219,8 +219,10 @@ func (e *entry) checkRepeated(d txn.Decision) error {
 }
 
 func (e *entry) endOpen(r EndRequest) error {
-	if !r.BumpsEpoch && r.Connection != 0 && r.Connection < e.connection {
-		return ErrOldConnection
+	if !r.BumpsEpoch && r.Connection != 0 {
+		if err := e.checkConnection(r.Connection); err != nil {
+			return err
+		}
 	}
 	if r.Decision == txn.Commit {
 		if err := e.mayCommit(); err != nil {
@@ -231,6 +233,20 @@ func (e *entry) endOpen(r EndRequest) error {
 		e.bumpEpoch(true)
 	}
 	e.decide(r.Decision)
+	return nil
+}
+
+// checkConnection returns an error if a request to end the open transaction may come from an abandoned connection. After a
+// load, the transaction's connections are unknown. The client must then repeat the request on the same connection, which
+// shows that it still reads the responses there.
+func (e *entry) checkConnection(connection uint64) error {
+	switch {
+	case connection < e.connection:
+		return ErrOldConnection
+	case e.isResumed && e.connection == 0 && connection != e.challenged:
+		e.challenged = connection
+		return txn.ErrStillEnding
+	}
 	return nil
 }
 

@@ -175,6 +175,22 @@ func TestExhaustedEpochChangesTheProducerID(t *testing.T) {
 	})
 }
 
+func TestNewCoordinatorRejectsDelayedEnd(t *testing.T) {
+	withFixture(t, func(f *fixture) {
+		c := f.newClient(testKey)
+		id := c.add(1)
+		f.failOver()
+		endOn := func(connection uint64, d txn.Decision) error {
+			return errorOf(f.End(f.ctx, EndRequest{Key: testKey, Producer: c.producer, Decision: d, Connection: connection}))
+		}
+		f.wantErr(endOn(1, txn.Abort), txn.ErrStillEnding)
+		f.wantErr(endOn(2, txn.Abort), txn.ErrStillEnding)
+		f.wantErr(endOn(3, txn.Commit), txn.ErrStillEnding)
+		f.must(endOn(3, txn.Commit))
+		f.wantMarkers(id, txn.Commit, 1)
+	})
+}
+
 func TestDelayedEndCannotEndTheNextTransaction(t *testing.T) {
 	withFixture(t, func(f *fixture) {
 		for bumps, want := range map[bool]error{false: ErrOldConnection, true: txn.ErrFenced} {

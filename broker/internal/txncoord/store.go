@@ -253,6 +253,7 @@ func (c *Coordinator) contradictsCatalog(stored *contents, store *shard.Stream) 
 func (e *entry) resume(participants participantSet, chunks uint64) {
 	e.include(participants)
 	e.chunks = chunks
+	e.isResumed = true
 	sinceWrite := e.table.config.Now().Sub(time.UnixMilli(e.savedMillis))
 	e.startedAt = e.savedAt - e.savedAge - min(max(sinceWrite, 0), e.ageInterval())
 	if e.state.isEnding() {
