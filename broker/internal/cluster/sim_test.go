@@ -41,6 +41,7 @@ func simulate(t *testing.T, seed uint64, scenario func(*world, *history), option
 		w := &world{t: t, seed: seed, rng: rand.New(rand.NewPCG(seed, 0)), startedAt: time.Now(),
 			partitioned: map[[2]*machine]bool{}}
 		w.publishing = make(chan struct{})
+		w.sendingMarker = make(chan struct{})
 		w.moveSteps = make(chan moveStep)
 		for _, apply := range options {
 			apply(w)

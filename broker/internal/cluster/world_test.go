@@ -27,6 +27,7 @@ import (
 	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/mover"
+	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/fanout"
@@ -54,12 +55,14 @@ type world struct {
 	startedAt time.Time
 	tasks     sync.WaitGroup
 
-	publishing chan struct{} // signals a waiting scenario that a client is about to publish
-	moveSteps  chan moveStep // signals a waiting scenario that a mover is about to take a step
-	corrupted  *machine
+	publishing    chan struct{} // signals a waiting scenario that a client is about to publish
+	moveSteps     chan moveStep // signals a waiting scenario that a mover is about to take a step
+	sendingMarker chan struct{} // signals a waiting scenario that a coordinator is about to send a marker
+	corrupted     *machine
 
-	scrubInterval time.Duration // see withScrubber
-	commitDelay   time.Duration // see lane.Core.SetCommitDelay
+	scrubInterval time.Duration  // see withScrubber
+	clientNetwork *clientNetwork // see withListeners
+	commitDelay   time.Duration  // see lane.Core.SetCommitDelay
 
 	compactions atomic.Int64 // compacted segments that the machines have indexed
 	switches    atomic.Int64 // moves that a mover has completed
@@ -94,6 +97,7 @@ type machine struct {
 	skew         atomic.Int64 // offset of the wall clock, in nanoseconds
 	drift        atomic.Int64 // drift of the wall clock, in parts per thousand
 	syncDelay    atomic.Int64 // added to each sync, in nanoseconds
+	requestDelay atomic.Int64 // added to each frame outside the consensus channel, in nanoseconds
 	syncFails    atomic.Bool  // syncs fail with EIO
 	journalFails atomic.Bool  // the catalog cannot apply entries
 }
@@ -116,6 +120,7 @@ type process struct {
 	movers   sync.WaitGroup
 
 	coordinator *coordinator.Coordinator // see kafkaGroups
+	listeners   *listeners               // see withListeners
 
 	links map[cluster.NodeID]*link // guarded by world.mu
 }
@@ -215,16 +220,19 @@ func (w *world) boot(m *machine) *process {
 	})
 	p.clocks = clocks.NewTable(uint64(w.jitter("process of "+m.name, math.MaxInt64)), p.group.NowOffCore)
 	slabs := fanout.NewSlabPool(fanout.SlabPoolConfig{})
+	var tenants *quota.Table
+	if w.clientNetwork != nil {
+		tenants = quota.NewTable(0)
+	}
 	for _, loop := range p.group.Loops() {
 		h := shard.NewHost(loop, shard.HostConfig{
 			Slabs: slabs, PurgeAfter: 4 * time.Second, NowMicros: func() int64 { return p.now().UnixMicro() },
-			Clocks: p.clocks,
+			Clocks: p.clocks, Tenants: tenants,
 		})
 		h.SetCommitDelay(w.commitDelay)
 		kv.Register(h)
 		groups.Register(h, groups.Limits{})
 		loop.AddPoller(h.LanePoller())
-		loop.AddPoller(h)
 		p.hosts = append(p.hosts, h)
 	}
 	state, err := catalog.Replay(m.journal)
@@ -236,7 +244,15 @@ func (w *world) boot(m *machine) *process {
 		p.hosts[i].AddLane(uint64(i), log, recovered)
 		lanes = append(lanes, catalog.Lane{ID: uint64(i), LogID: recovered.LogID})
 	}
-	p.catalog = catalog.New(catalog.Config{Hosts: p.hosts, State: state, Journal: p, Build: m.build})
+	p.catalog = catalog.New(catalog.Config{
+		Hosts: p.hosts, State: state, Journal: p, Build: m.build, Tenants: tenants, AutoCreate: w.clientNetwork != nil,
+	})
+	if w.clientNetwork != nil {
+		p.listen(tenants)
+	}
+	for _, h := range p.hosts {
+		h.Loop().AddPoller(h)
+	}
 	p.balancer = p.newBalancer(m.disk)
 	w.locked(func() { w.balancers = append(w.balancers, p.balancer) })
 	p.group.Start()
@@ -320,7 +336,11 @@ func (p *process) startNode(first func()) {
 	w.locked(func() { p.node, m.rejoin = node, false })
 	w.tasks.Go(func() {
 		node.Start()
-		node.SetClientAddrs([]string{"clients"})
+		if p.listeners != nil {
+			p.listeners.announce(node)
+		} else {
+			node.SetClientAddrs([]string{"clients"})
+		}
 		close(p.started)
 	})
 }
@@ -433,6 +453,9 @@ func (p *process) Send(to cluster.NodeID, channel int, head []byte, parts ...[]b
 	}
 	way := p.m.name + k.to.m.name + string(rune('0'+channel))
 	due := time.Now().Add(20*time.Microsecond + w.jitter(way, 300*time.Microsecond))
+	if channel != replicate.ChannelConsensus {
+		due = due.Add(time.Duration(p.m.requestDelay.Load()))
+	}
 	w.trace += uint32(due.UnixNano()) ^ uint32(len(frame))
 	if luck := w.jitter(way+string(head), 100); w.flaky && frame[0] == 0 && luck < 30 {
 		if peer := k.to; luck >= 10 && peer.ctx.Err() == nil {
