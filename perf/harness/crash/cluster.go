@@ -27,6 +27,7 @@ import (
 	"felix/client"
 	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
+	"felix/perf/txncheck"
 )
 
 // A cluster is three brokers under continuous load.
@@ -36,6 +37,7 @@ type cluster struct {
 	ctx           context.Context
 	verifier      *load.DeliveryVerifier
 	kafka         *kafkaLoad
+	transactions  *txncheck.Workload // nil unless the scenario starts it
 	publishStalls []time.Duration
 }
 
@@ -46,7 +48,7 @@ func (k *cluster) must(err error) { k.scenarioRun.Must(err) }
 // start and may change their configuration.
 func runOnCluster(sc *scenario.Run, prepare, inject func(*cluster)) {
 	felixd := sc.Executable("felixd")
-	timeout := 3*time.Minute + *outageDuration + time.Duration(*faultRounds)*10*time.Second +
+	timeout := 3*time.Minute + *outageDuration + time.Duration(*faultRounds)*time.Minute +
 		min(*mixedFaultsDuration, mixedFaultTimePerCluster)
 	ctx, cancel := context.WithTimeout(sc.Context(), timeout)
 	defer cancel()
@@ -87,6 +89,9 @@ func runOnCluster(sc *scenario.Run, prepare, inject func(*cluster)) {
 
 	k.must(k.Start(ctx))
 	k.awaitProgress()
+	if k.transactions != nil {
+		k.finishTransactions()
+	}
 	calls := check()
 	jobs := queue.check()
 	ordered.check()
@@ -126,6 +131,9 @@ func (k *cluster) awaitProgress() time.Duration {
 	gap, err := k.verifier.MeasureMaxAckWait(k.ctx, 20)
 	k.must(err)
 	k.must(k.kafka.awaitProgress(k.ctx))
+	if k.transactions != nil {
+		k.must(k.transactions.AwaitProgress())
+	}
 	return gap
 }
 
@@ -261,6 +269,8 @@ func clusterScenarios() []scenario.Scenario {
 			}, proxy.partitionDuringMove),
 		define("move-full-disk", "fill the disks during a move; skipped unless run as root",
 			mountSmallDisks, fillDisksDuringMove),
+		define("transactions", "run transactions through kills, freezes, partitions, moves and growth",
+			proxy.start, proxy.disturbTransactions),
 		{Name: "cluster/mixed", Summary: "inject random faults for the time given by -mixed", OnlyIfNamed: true,
 			Run: func(sc *scenario.Run) {
 				for left := *mixedFaultsDuration; left > 0 && !sc.Failed(); left -= mixedFaultTimePerCluster {

@@ -26,6 +26,7 @@ const mixedFaultTimePerCluster = 3 * time.Minute
 
 // injectMixedFaults injects randomly chosen faults, one at a time, until duration has passed.
 func (n *peerProxy) injectMixedFaults(k *cluster, duration time.Duration) {
+	k.transactions = k.startTransactions(0)
 	faults := []struct {
 		name   string
 		inject func(broker int)
@@ -35,6 +36,7 @@ func (n *peerProxy) injectMixedFaults(k *cluster, duration time.Duration) {
 		{"random kills", func(int) { killRandomBrokers(k) }},
 		{"connection resets", func(int) { resetConnections(k) }},
 		{"move of a Kafka partition", func(int) { k.moveShard(kafkaTopic, mathrand.Uint32N(kafkaPartitions)) }},
+		{"move of a shard with transactions", func(int) { k.moveTransactionalShard() }},
 		{"quorum loss", func(i int) { loseQuorum(k, i) }},
 		{"catalog commands in a partition", func(i int) { n.checkCatalogDuringPartition(k, i) }},
 		{"stream recreated during a freeze", func(i int) { recreateStreamWhileBrokerFrozen(k, i) }},

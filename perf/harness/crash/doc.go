@@ -52,6 +52,9 @@
 //
 // The scenarios in moves.go move the shards of these workloads, and interrupt the moves.
 //
+// The scenarios cluster/transactions and cluster/mixed also run the workload of package txncheck (transactions.go).
+// The scenarios in transaction_bugs.go add deliberate bugs to the broker, and fail unless that package finds each one.
+//
 // The scenarios in upgrade.go inject no fault. They replace the build of one broker at a time, without a rest between
 // two brokers. A Go client and a franz-go client with default options publish records of mixed sizes meanwhile.
 // No publish may fail or take more than a second, and all records must read back once and in order. After each

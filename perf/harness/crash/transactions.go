@@ -1,0 +1,88 @@
+package main
+
+import (
+	"math/rand/v2"
+	"syscall"
+	"time"
+
+	"felix/client"
+	"felix/perf/load"
+	"felix/perf/txncheck"
+)
+
+// startTransactions starts the workload of package txncheck. Zero patience selects its default.
+func (k *cluster) startTransactions(patience time.Duration) *txncheck.Workload {
+	config := txncheck.Config{
+		Clients: []*client.Client{k.dial(0), k.dial(1)}, Seed: rand.Uint64(),
+		MaxPause: 200 * time.Millisecond, MaxRecordBytes: 300 << 10, Patience: patience,
+	}
+	for _, b := range k.Brokers {
+		config.KafkaAddrs = append(config.KafkaAddrs, b.Kafka)
+	}
+	if *logKafkaClients {
+		config.Logf = k.scenarioRun.Logf
+	}
+	workload, err := txncheck.Start(k.ctx, config)
+	k.must(err)
+	k.scenarioRun.Cleanup(workload.Close)
+	return workload
+}
+
+// finishTransactions stops and checks the transactional workload.
+func (k *cluster) finishTransactions() {
+	defer k.transactions.Close()
+	err := k.transactions.Finish()
+	k.scenarioRun.Logf("%s", k.transactions.Summary())
+	k.must(err)
+}
+
+func (k *cluster) moveTransactionalShard() {
+	k.moveShard(txncheck.Streams[rand.N(len(txncheck.Streams))], rand.Uint32N(txncheck.InitialShards))
+}
+
+// disturbTransactions injects each of its faults once per round, in random order. Transactions must commit while one
+// broker is down, frozen or isolated. The end of a freeze or a partition delivers the delayed requests and markers.
+func (n *peerProxy) disturbTransactions(k *cluster) {
+	k.transactions = k.startTransactions(0)
+	faults := []struct {
+		name   string
+		inject func(broker int)
+	}{
+		{"kill", func(i int) {
+			k.must(k.StopNode(i, syscall.SIGKILL))
+			k.awaitProgress()
+		}},
+		{"kill of all brokers", func(int) {
+			for i := range k.Brokers {
+				k.must(k.StopNode(i, syscall.SIGKILL))
+			}
+		}},
+		{"restart", func(i int) { k.must(k.StopNode(i, syscall.SIGTERM)) }},
+		{"freeze", func(i int) {
+			k.must(syscall.Kill(k.Brokers[i].PID, syscall.SIGSTOP))
+			defer syscall.Kill(k.Brokers[i].PID, syscall.SIGCONT)
+			k.awaitProgress()
+		}},
+		{"partition", func(i int) {
+			isolation := &networkPartition{i, k.Brokers[i].PID, true, true, make(chan struct{})}
+			n.activePartition.Store(isolation)
+			defer close(isolation.healed)
+			k.awaitProgress()
+		}},
+		{"moves", func(int) {
+			for range 4 {
+				k.moveTransactionalShard()
+			}
+		}},
+		{"growth", func(int) { k.must(k.transactions.Grow()) }},
+	}
+	for range *faultRounds {
+		for _, i := range rand.Perm(len(faults)) {
+			k.must(k.transactions.AwaitProgress())
+			broker := rand.N(len(k.Brokers))
+			k.scenarioRun.Logf("fault: %s, broker %s", faults[i].name, load.NodeName(broker))
+			faults[i].inject(broker)
+			k.must(k.Start(k.ctx))
+		}
+	}
+}
