@@ -84,6 +84,7 @@ type fullCompaction struct {
 	trimmed           bool  // the trim has been passed to the lane
 	durable           bool  // the trim is durable
 	err               error // the failure of a copy step or of the last write
+	blockedBytes      int   // the size of the copy for which the lane was busy, or 0
 	requests          []*compactionRequest
 }
 
@@ -273,6 +274,9 @@ func (cl *Log) copyIfLive(l *core.Loop, at record.Offset, stored []byte, mayUseR
 	outcome, busy := cl.Reserve(l, bytes, mayUseReserve)
 	switch {
 	case busy:
+		if full := cl.compaction.running; full != nil {
+			full.blockedBytes = bytes + wal.MaxBatchOverheadBytes
+		}
 		return errCompactionBlocked
 	case outcome == model.DiskFull:
 		return wal.ErrDiskFull
@@ -363,7 +367,7 @@ func (f *fullCompaction) advance(l *core.Loop) (done bool, err error) {
 		return false, err
 	case f.trimmed || cl.compaction.copying || cl.committedOffset < f.upTo:
 		return false, nil // a completion wakes the loop
-	case cl.lane.Log().CompactionPaused():
+	case cl.lane.Log().CompactionPaused() || f.isStillBlocked():
 		return false, errCompactionBlocked
 	case cl.checkpoint.completeUpTo < f.upTo:
 		return false, f.writePartitions(l)
@@ -383,6 +387,24 @@ func (f *fullCompaction) advance(l *core.Loop) (done bool, err error) {
 	err = cl.writeOldestDeletion(cl.compaction.oldestDeletionMicros, wal.OnCommit, lane.TokenCompaction)
 	f.trimmed = err == nil
 	return false, err
+}
+
+// isStillBlocked reports whether the lane is still too busy for the last copy. Repeating the step to find that out would
+// wake the loop, so that two blocked compactions would keep restarting each other.
+func (f *fullCompaction) isStillBlocked() bool {
+	if f.blockedBytes == 0 {
+		return false
+	}
+	log := f.changelog.lane.Log()
+	err := log.Reserve(f.blockedBytes, f.mayUseReserve)
+	if errors.Is(err, wal.ErrBusy) {
+		return true
+	}
+	if err == nil {
+		log.Unreserve(int64(f.blockedBytes))
+	}
+	f.blockedBytes = 0 // The next step reports any other error.
+	return false
 }
 
 // writePartitions continues the checkpoint, which recovery needs in place of the trimmed changes. It
