@@ -158,7 +158,7 @@ func (w *Workload) AwaitProgress() error {
 			return nil
 		})
 		if err != nil {
-			return errors.Join(w.history.err(), err)
+			return errors.Join(w.history.err(), cmp.Or(w.ctx.Err(), err))
 		}
 	}
 	return nil

@@ -36,6 +36,7 @@ type cluster struct {
 	scenarioRun   *scenario.Run
 	ctx           context.Context
 	verifier      *load.DeliveryVerifier
+	kafkaAddrs    []string
 	kafka         *kafkaLoad
 	transactions  *txncheck.Workload // nil unless the scenario starts it
 	publishStalls []time.Duration
@@ -43,12 +44,10 @@ type cluster struct {
 
 func (k *cluster) must(err error) { k.scenarioRun.Must(err) }
 
-// runOnCluster starts a cluster and its workloads, calls inject, and then verifies the streams, the
-// cache, the work queues and the Kafka topic. If prepare is not nil, it is called before the brokers
-// start and may change their configuration.
-func runOnCluster(sc *scenario.Run, prepare, inject func(*cluster)) {
-	felixd := sc.Executable("felixd")
-	timeout := 3*time.Minute + *outageDuration + time.Duration(*faultRounds)*time.Minute +
+// runOnIdleCluster starts a cluster without workloads and calls run. If prepare is not nil, it is called before the
+// brokers start and may change their configuration.
+func runOnIdleCluster(sc *scenario.Run, felixd string, prepare, run func(*cluster)) {
+	timeout := 3*time.Minute + *outageDuration + time.Duration(*faultRounds)*2*time.Minute +
 		min(*mixedFaultsDuration, mixedFaultTimePerCluster)
 	ctx, cancel := context.WithTimeout(sc.Context(), timeout)
 	defer cancel()
@@ -69,19 +68,31 @@ func runOnCluster(sc *scenario.Run, prepare, inject func(*cluster)) {
 	if prepare != nil {
 		prepare(k)
 	}
-	kafkaAddrs, err := chooseKafkaAddrs(len(k.Brokers), k.PeerAddrs)
+	k.kafkaAddrs, err = chooseKafkaAddrs(len(k.Brokers), k.PeerAddrs)
 	k.must(err)
-	for i, addr := range kafkaAddrs {
+	for i, addr := range k.kafkaAddrs {
 		k.NodeConfigs[i].Env = slices.Concat(k.NodeConfigs[i].Env, kafkaEnv(addr))
 	}
 	k.must(k.Start(ctx))
+	run(k)
+}
+
+// runOnCluster starts a cluster and its workloads, calls inject, and then verifies the streams, the
+// cache, the work queues and the Kafka topic. prepare is as for runOnIdleCluster.
+func runOnCluster(sc *scenario.Run, prepare, inject func(*cluster)) {
+	runOnIdleCluster(sc, sc.Executable("felixd"), prepare, func(k *cluster) { k.runUnderLoad(inject) })
+}
+
+func (k *cluster) runUnderLoad(inject func(*cluster)) {
+	sc, ctx := k.scenarioRun, k.ctx
+	var err error
 	k.verifier, err = load.StartDeliveryVerifier(ctx, k.dial(0), "orders", 6)
 	k.must(err)
 	check := k.startCacheLoad()
 	queue := k.startQueueLoad()
 	ordered := k.startOrderedLoad()
-	k.must(createKafkaTopic(ctx, kafkaAddrs[0]))
-	k.kafka = startKafkaLoad(ctx, kafkaAddrs)
+	k.must(createKafkaTopic(ctx, k.kafkaAddrs[0]))
+	k.kafka = startKafkaLoad(ctx, k.kafkaAddrs)
 	defer k.kafka.close()
 	k.awaitProgress()
 
@@ -269,8 +280,10 @@ func clusterScenarios() []scenario.Scenario {
 			}, proxy.partitionDuringMove),
 		define("move-full-disk", "fill the disks during a move; skipped unless run as root",
 			mountSmallDisks, fillDisksDuringMove),
-		define("transactions", "run transactions through kills, freezes, partitions, moves and growth",
-			proxy.start, proxy.disturbTransactions),
+		{Name: "cluster/transactions", Summary: "run transactions through kills, freezes, partitions, moves and growth",
+			Run: func(sc *scenario.Run) {
+				runOnIdleCluster(sc, sc.Executable("felixd"), proxy.start, proxy.disturbTransactions)
+			}},
 		{Name: "cluster/mixed", Summary: "inject random faults for the time given by -mixed", OnlyIfNamed: true,
 			Run: func(sc *scenario.Run) {
 				for left := *mixedFaultsDuration; left > 0 && !sc.Failed(); left -= mixedFaultTimePerCluster {

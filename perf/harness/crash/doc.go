@@ -52,7 +52,7 @@
 //
 // The scenarios in moves.go move the shards of these workloads, and interrupt the moves.
 //
-// The scenarios cluster/transactions and cluster/mixed also run the workload of package txncheck (transactions.go).
+// The scenario cluster/transactions runs only the workload of package txncheck, and cluster/mixed adds it to the others.
 // The scenarios in transaction_bugs.go add deliberate bugs to the broker, and fail unless that package finds each one.
 //
 // The scenarios in upgrade.go inject no fault. They replace the build of one broker at a time, without a rest between

@@ -147,12 +147,11 @@ func findBugsInCluster(sc *scenario.Run) {
 		var violations error
 		prepare := func(k *cluster) {
 			for i := range k.NodeConfigs {
-				k.NodeConfigs[i].Command = []string{felixd}
 				k.NodeConfigs[i].Env = append(slices.Clip(k.NodeConfigs[i].Env), environmentEntry)
 			}
 		}
 		sc.RunInSubscope(func(sc *scenario.Run) {
-			runOnCluster(sc, prepare, func(k *cluster) {
+			runOnIdleCluster(sc, felixd, prepare, func(k *cluster) {
 				workload := k.startTransactions(20 * time.Second)
 				defer workload.Close()
 				for round := 0; round < 10 && violations == nil; round++ {

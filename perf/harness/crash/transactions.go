@@ -13,11 +13,8 @@ import (
 // startTransactions starts the workload of package txncheck. Zero patience selects its default.
 func (k *cluster) startTransactions(patience time.Duration) *txncheck.Workload {
 	config := txncheck.Config{
-		Clients: []*client.Client{k.dial(0), k.dial(1)}, Seed: rand.Uint64(),
+		KafkaAddrs: k.kafkaAddrs, Clients: []*client.Client{k.dial(0), k.dial(1)}, Seed: rand.Uint64(),
 		MaxPause: 200 * time.Millisecond, MaxRecordBytes: 300 << 10, Patience: patience,
-	}
-	for _, b := range k.Brokers {
-		config.KafkaAddrs = append(config.KafkaAddrs, b.Kafka)
 	}
 	if *logKafkaClients {
 		config.Logf = k.scenarioRun.Logf
@@ -50,7 +47,7 @@ func (n *peerProxy) disturbTransactions(k *cluster) {
 	}{
 		{"kill", func(i int) {
 			k.must(k.StopNode(i, syscall.SIGKILL))
-			k.awaitProgress()
+			k.must(k.transactions.AwaitProgress())
 		}},
 		{"kill of all brokers", func(int) {
 			for i := range k.Brokers {
@@ -61,13 +58,13 @@ func (n *peerProxy) disturbTransactions(k *cluster) {
 		{"freeze", func(i int) {
 			k.must(syscall.Kill(k.Brokers[i].PID, syscall.SIGSTOP))
 			defer syscall.Kill(k.Brokers[i].PID, syscall.SIGCONT)
-			k.awaitProgress()
+			k.must(k.transactions.AwaitProgress())
 		}},
 		{"partition", func(i int) {
 			isolation := &networkPartition{i, k.Brokers[i].PID, true, true, make(chan struct{})}
 			n.activePartition.Store(isolation)
 			defer close(isolation.healed)
-			k.awaitProgress()
+			k.must(k.transactions.AwaitProgress())
 		}},
 		{"moves", func(int) {
 			for range 4 {
@@ -85,4 +82,5 @@ func (n *peerProxy) disturbTransactions(k *cluster) {
 			k.must(k.Start(k.ctx))
 		}
 	}
+	k.finishTransactions()
 }
