@@ -1,4 +1,3 @@
-// Package cleanertest compacts the shards of a shardtest.Broker by key.
 package cleanertest
 
 import (

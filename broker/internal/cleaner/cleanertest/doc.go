@@ -1,0 +1,2 @@
+// Package cleanertest compacts the shards of a shardtest.Broker by key.
+package cleanertest
