@@ -11,6 +11,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"hash"
 	"io"
 	"os"
 	"path/filepath"
@@ -25,6 +26,7 @@ import (
 	"felix/broker/internal/model"
 	"felix/broker/internal/route"
 	"felix/core/compat"
+	"felix/core/pace"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -32,16 +34,18 @@ import (
 // A backup is a directory with a file for each lane, a file for the catalog, and a manifest, which
 // is written last. A broker sends a backup as a sequence of frames. Each frame is a kind byte, the
 // length of the body as a little-endian uint32, and the body. The backup's files store the same
-// frames, except for backupFrameFileStart and backupFrameFailure.
+// frames, except for backupFrameFileStart, backupFrameFileResume and backupFrameFailure. A lane's file can have several
+// snapshots. The last one applies, and a restore ignores the data that it does not list.
 //
 // A reader skips unknown keys of the manifest, and unknown frames from firstOptionalBackupFrame upwards, which
 // may also form files of their own. SaveBackup preserves those frames. Any other unknown frame is an error.
 const (
-	backupFrameFileStart = 1 // starts the named file, and discards any earlier frames of that file
-	backupFrameData      = 2 // records or snapshot slots, as wal.Lane.FetchOffCore returns them
-	backupFrameSnapshot  = 3 // the lane's wal.Snapshot at a committed entry; ends the lane's file
-	backupFrameCatalog   = 4 // a snapshot of the catalog; ends the backup
-	backupFrameFailure   = 5 // an error message; aborts the backup
+	backupFrameFileStart  = 1 // starts the named file, and discards any earlier frames of that file
+	backupFrameData       = 2 // records or snapshot slots, as wal.Lane.FetchOffCore returns them
+	backupFrameSnapshot   = 3 // the lane's wal.Snapshot at a committed entry; ends the lane's file
+	backupFrameCatalog    = 4 // a snapshot of the catalog; ends the backup
+	backupFrameFailure    = 5 // an error message; aborts the backup
+	backupFrameFileResume = 6 // continues the named file; requires compat.Transactions
 
 	firstOptionalBackupFrame = 128
 	backupFrameCA            = 128 // a datadir.PortableCA as JSON
@@ -58,6 +62,8 @@ const (
 	backupFormatVersion = 9
 	// maxBackupAttempts limits how often the backup of a lane is restarted; then the backup fails.
 	maxBackupAttempts = 10
+	// backupRetryStep is by how much the pause grows with each attempt. The pauses add up to more than an election takes.
+	backupRetryStep = 100 * time.Millisecond
 )
 
 // A BackupManifest lists the contents of a backup.
@@ -120,7 +126,8 @@ func forEachBackupFrame(r io.Reader, handle func(kind byte, body []byte) error) 
 
 // Backup streams a backup of the broker, or of its whole cluster, to w. Pass the stream to
 // SaveBackup to store it. Each lane is captured at a single committed entry, and clients are served
-// throughout. A backup contains no token signing secrets and no records of in-memory streams. It contains
+// throughout, although transactions wait briefly before they commit.
+// A backup contains no token signing secrets and no records of in-memory streams. It contains
 // the certificate authority only with [WithCA].
 func (b *Broker) Backup(ctx context.Context, w io.Writer, options ...BackupOption) error {
 	return b.writeBackup(ctx, w, applyBackupOptions(options).withCA)
@@ -160,30 +167,52 @@ func writeSingleFrameFile(w io.Writer, name string, kind byte, body []byte) erro
 	return writeBackupFrame(w, kind, body)
 }
 
+// A backupRun is a backup that is being sent.
+type backupRun struct {
+	broker  *Broker
+	w       io.Writer
+	guard   *historyGuard
+	written backedUpLanes
+	// snapshots holds the last snapshot in each lane's file. The file has all data that it lists.
+	snapshots map[uint64]*wal.Snapshot
+	mayResume bool // backupFrameFileResume may be sent
+}
+
+func (b *Broker) newBackupRun(w io.Writer) *backupRun {
+	return &backupRun{
+		broker: b, w: w, guard: newHistoryGuard(b), written: backedUpLanes{}, snapshots: map[uint64]*wal.Snapshot{},
+	}
+}
+
 // backUpLanes writes every data lane, including lanes that the cluster adds meanwhile. It returns a
 // snapshot of the catalog that names only lanes and copies of shards that were written.
 func (b *Broker) backUpLanes(ctx context.Context, w io.Writer) (snapshot []byte, err error) {
-	written := backedUpLanes{}
-	guard := newHistoryGuard(b)
+	run := b.newBackupRun(w)
 	pending := b.dataLaneIDs()
 	var cause error
-	for range maxBackupAttempts {
+	for attempt := 1; attempt <= maxBackupAttempts; attempt++ {
 		for _, id := range pending {
-			moved := movedShards(b.catalog.MovedShards())
-			if err := b.backUpLaneWithRetries(ctx, w, id, moved, guard); err != nil {
+			if err := retryBackupStep(ctx, func() error { return run.backUpLane(ctx, id) }); err != nil {
 				return nil, err
 			}
-			written.add(id, moved)
 		}
 		if err := b.catalog.CatchUp(ctx); err != nil {
 			return nil, err
 		}
+		cause = run.advanceToCut(ctx)
+		if isTemporaryBackupError(cause) && pace.Sleep(ctx, time.Duration(attempt)*backupRetryStep) {
+			pending = b.dataLaneIDs() // leaves less to copy after the next cut
+			continue
+		}
+		if cause != nil {
+			return nil, cause
+		}
 		// The lanes and the moves are read after the snapshot, so they include all changes that it has.
 		snapshot = b.catalog.Snapshot()
-		pending = written.pending(b.dataLaneIDs(), b.catalog.MovedShards())
+		pending = run.written.pending(b.dataLaneIDs(), b.catalog.MovedShards())
 		cause = errShardsKeepMoving
 		if len(pending) == 0 {
-			pending = guard.changedLanes(ctx)
+			pending = run.guard.changedLanes(ctx)
 			cause = history.ErrChanging
 		}
 		if len(pending) == 0 {
@@ -204,23 +233,21 @@ func (b *Broker) dataLaneIDs() (ids []uint64) {
 	return b.store.StandaloneLaneIDs()
 }
 
-// backUpLaneWithRetries calls backUpLane, and retries if the lane has no leader or has deleted data
-// before the backup could read it. The pauses between the attempts add up to more than the duration
-// of an election.
-func (b *Broker) backUpLaneWithRetries(
-	ctx context.Context, w io.Writer, id uint64, moved movedShards, guard *historyGuard,
-) error {
+// retryBackupStep calls step until its error is not temporary, at most maxBackupAttempts times.
+func retryBackupStep(ctx context.Context, step func() error) error {
 	for attempt := 1; ; attempt++ {
-		err := b.backUpLane(ctx, w, id, moved, guard)
-		retryable := errors.Is(err, errBackupDataUnavailable) || errors.Is(err, route.ErrNoLeader)
-		if !retryable || attempt == maxBackupAttempts {
+		err := step()
+		if !isTemporaryBackupError(err) || attempt == maxBackupAttempts {
 			return err
 		}
-		time.Sleep(time.Duration(attempt) * 100 * time.Millisecond)
-		if err := ctx.Err(); err != nil {
-			return err
+		if !pace.Sleep(ctx, time.Duration(attempt)*backupRetryStep) {
+			return ctx.Err()
 		}
 	}
+}
+
+func isTemporaryBackupError(err error) bool {
+	return errors.Is(err, errBackupDataUnavailable) || errors.Is(err, route.ErrNoLeader) || errors.Is(err, errNoCut)
 }
 
 // errBackupDataUnavailable reports that data of a shard became unavailable before the backup had
@@ -231,7 +258,7 @@ var errBackupDataUnavailable = errors.New("is corrupt, or is compacted faster th
 // snapshotLane returns a snapshot of a local or remote lane, and a function that fetches its data.
 func (b *Broker) snapshotLane(ctx context.Context, id uint64) (*wal.Snapshot, cluster.RangeFetcher, error) {
 	if n := b.membership.Node(); n != nil {
-		return n.FetchSnapshot(ctx, id)
+		return n.FetchSnapshot(ctx, id, false)
 	}
 	lane := b.store.StandaloneLane(id)
 	return lane.SnapshotOffCore(), func(missing []wal.MissingRange, pauseCompaction bool) ([]byte, error) {
@@ -242,31 +269,86 @@ func (b *Broker) snapshotLane(ctx context.Context, id uint64) (*wal.Snapshot, cl
 	}, nil
 }
 
-// backUpLane writes the frames of a lane's file. Of each shard, it includes only the generation in moved.
-func (b *Broker) backUpLane(ctx context.Context, w io.Writer, id uint64, moved movedShards, guard *historyGuard) error {
-	snapshot, fetch, err := guard.snapshotLane(ctx, id)
-	if err := cmp.Or(err, writeBackupFrame(w, backupFrameFileStart, []byte(datadir.LaneName(id)))); err != nil {
+// backUpLane brings a lane's file up to the lane's current state.
+func (r *backupRun) backUpLane(ctx context.Context, id uint64) error {
+	c, err := r.capture(ctx, id, r.broker.snapshotLane)
+	if err != nil {
 		return err
+	}
+	return r.write(ctx, c)
+}
+
+// A capturedLane is a snapshot of a lane whose data has yet to be written.
+type capturedLane struct {
+	laneBackup
+	snapshot *wal.Snapshot // has only the generations of shards that moved names
+	moved    movedShards
+	buffered bytes.Buffer // the frames that were fetched before backupRun.write
+}
+
+// A snapshotSource is Broker.snapshotLane or Broker.snapshotConfirmedLane.
+type snapshotSource func(ctx context.Context, id uint64) (*wal.Snapshot, cluster.RangeFetcher, error)
+
+// capture takes the snapshot of a lane. It writes nothing.
+func (r *backupRun) capture(ctx context.Context, id uint64, source snapshotSource) (*capturedLane, error) {
+	moved := movedShards(r.broker.catalog.MovedShards())
+	snapshot, fetch, err := r.guard.snapshotLane(ctx, id, source)
+	if err != nil {
+		return nil, err
 	}
 	snapshot.Shards = slices.DeleteFunc(snapshot.Shards, moved.isOtherGeneration)
-	backup := laneBackup{
-		w: w, id: id, fetch: fetch, shardName: b.catalog.LogShardName, starts: make(map[uint64]record.Offset),
-		compacted: b.compactedShards(snapshot),
+	snapshot.Members = nil
+	c := &capturedLane{snapshot: snapshot, moved: moved}
+	c.laneBackup = laneBackup{
+		w: &c.buffered, id: id, fetch: fetch, shardName: r.broker.catalog.LogShardName,
+		starts: make(map[uint64]record.Offset),
 	}
-	if err := backup.writeData(ctx, snapshot, b.catalog.IsChangelog); err != nil {
+	if previous := r.snapshots[id]; r.mayResume && previous != nil && continuesLog(snapshot, previous) {
+		c.present = make(map[uint64]wal.SnapshotShard, len(previous.Shards))
+		for _, s := range previous.Shards {
+			c.present[s.ID] = s
+		}
+	}
+	return c, nil
+}
+
+// continuesLog reports whether later includes the last entry of earlier. A recovery from one replica can lose that entry.
+func continuesLog(later, earlier *wal.Snapshot) bool {
+	last := earlier.LastEntry()
+	includesLast := func(end wal.EntryID) bool { return end.Term == last.Term && end.Index >= last.Index }
+	return last.Index == 0 || slices.ContainsFunc(later.TermEnds, includesLast)
+}
+
+// write sends the data that the lane's file lacks, and then the snapshot.
+func (r *backupRun) write(ctx context.Context, c *capturedLane) error {
+	opening := byte(backupFrameFileResume)
+	if c.present == nil {
+		opening = backupFrameFileStart
+		delete(r.snapshots, c.id)
+	}
+	if err := writeBackupFrame(r.w, opening, []byte(datadir.LaneName(c.id))); err != nil {
 		return err
 	}
-	if len(backup.starts) > 0 {
-		current, _, err := b.snapshotLane(ctx, id)
+	if _, err := c.buffered.WriteTo(r.w); err != nil {
+		return err
+	}
+	c.w = r.w
+	c.compacted = r.broker.compactedShards(c.snapshot)
+	if err := c.writeData(ctx, c.snapshot, r.broker.catalog.IsChangelog); err != nil {
+		return err
+	}
+	if len(c.starts) > 0 {
+		current, _, err := r.broker.snapshotLane(ctx, c.id)
 		if err != nil {
 			return err
 		}
-		if err := backup.acceptTrims(snapshot, current); err != nil {
+		if err := c.acceptTrims(c.snapshot, current); err != nil {
 			return err
 		}
 	}
-	snapshot.Members = nil
-	return writeBackupFrame(w, backupFrameSnapshot, snapshot.Append(nil))
+	r.snapshots[c.id] = c.snapshot
+	r.written.add(c.id, c.moved)
+	return writeBackupFrame(r.w, backupFrameSnapshot, c.snapshot.Append(nil))
 }
 
 // A laneBackup writes the data frames of one lane.
@@ -279,18 +361,25 @@ type laneBackup struct {
 	// starts has an entry for each stream shard of which the lane no longer had some records. The
 	// value is the offset after the last such record.
 	starts map[uint64]record.Offset
+	// present lists the data that the file already has, by storage ID. It is nil for a new file.
+	present        map[uint64]wal.SnapshotShard
+	hasStreamSlots bool
 }
 
 // writeData writes the data that snapshot lists. It sends the shortest-lived data first: snapshot
 // slots, then the changelogs of caches and consumer groups, then the streams that are compacted by key,
 // and then the other streams. Each of these is read in log order.
 func (lb *laneBackup) writeData(ctx context.Context, snapshot *wal.Snapshot, isChangelog func(uint64) bool) error {
-	var streamSlots, changelogSlots, changelogs, compacted, streams []wal.MissingRange
+	if err := lb.writeStreamSlots(ctx, snapshot, isChangelog); err != nil {
+		return err
+	}
+	var changelogSlots, changelogs, compacted, streams []wal.MissingRange
 	var bounds []wal.Batch
 	for _, s := range snapshot.Shards {
-		slots, records := &streamSlots, &streams
+		records := &streams
 		if isChangelog(s.ID) {
-			slots, records = &changelogSlots, &changelogs
+			records = &changelogs
+			changelogSlots = lb.appendMissingSlots(changelogSlots, s)
 		} else if lb.compacted[s.ID&^model.LogIDBits] {
 			records = &compacted
 		}
@@ -298,16 +387,13 @@ func (lb *laneBackup) writeData(ctx context.Context, snapshot *wal.Snapshot, isC
 			if history.IsBoundSlot(slot) {
 				bounds = append(bounds,
 					wal.Batch{Kind: wal.KindSnapshotSlot, Shard: s.ID, Slot: slot.Slot, Base: slot.Offset})
-				continue
 			}
-			*slots = append(*slots, wal.MissingRange{Shard: s.ID, From: slot.Offset, Slot: slot.Slot})
 		}
-		if s.Start < s.End {
-			*records = append(*records, wal.MissingRange{Shard: s.ID, From: s.Start, To: s.End})
+		if from := max(s.Start, lb.present[s.ID].End); from < s.End {
+			*records = append(*records, wal.MissingRange{Shard: s.ID, From: from, To: s.End})
 		}
 	}
-	// The slots of streams go first, because pausing compaction protects only those of changelogs.
-	for _, ranges := range [][]wal.MissingRange{streamSlots, changelogSlots, changelogs} {
+	for _, ranges := range [][]wal.MissingRange{changelogSlots, changelogs} {
 		if err := lb.writeRanges(ctx, ranges, lostToCompaction); err != nil {
 			return err
 		}
@@ -321,6 +407,32 @@ func (lb *laneBackup) writeData(ctx context.Context, snapshot *wal.Snapshot, isC
 		}
 	}
 	return lb.writeRanges(ctx, streams, lostToTrims)
+}
+
+// writeStreamSlots writes the slots of all logs except changelogs, unless it has already done so. They must be read soon
+// after the snapshot, because pausing compaction does not protect them.
+func (lb *laneBackup) writeStreamSlots(ctx context.Context, snapshot *wal.Snapshot, isChangelog func(uint64) bool) error {
+	if lb.hasStreamSlots {
+		return nil
+	}
+	lb.hasStreamSlots = true
+	var slots []wal.MissingRange
+	for _, s := range snapshot.Shards {
+		if !isChangelog(s.ID) {
+			slots = lb.appendMissingSlots(slots, s)
+		}
+	}
+	return lb.writeRanges(ctx, slots, lostToCompaction)
+}
+
+// appendMissingSlots appends the slots of s whose values must be fetched.
+func (lb *laneBackup) appendMissingSlots(dst []wal.MissingRange, s wal.SnapshotShard) []wal.MissingRange {
+	for _, slot := range s.Slots {
+		if !history.IsBoundSlot(slot) && !slices.Contains(lb.present[s.ID].Slots, slot) {
+			dst = append(dst, wal.MissingRange{Shard: s.ID, From: slot.Offset, Slot: slot.Slot})
+		}
+	}
+	return dst
 }
 
 // lossCauses is the set of reasons for which data can disappear before the backup reads it.
@@ -409,8 +521,9 @@ func SaveBackup(dir string, r io.Reader) (_ *BackupManifest, err error) {
 		return nil, err
 	}
 	m := &BackupManifest{Format: backupFormatVersion, CreatedAt: time.Now().UTC()}
-	sum := sha256.New()
-	var file *os.File // the file that is being written
+	sums := map[string]hash.Hash{} // by file name
+	var file *os.File              // the file that is being written
+	var f *BackupFile              // its entry in m
 	defer func() {
 		file.Close()
 		if err != nil {
@@ -430,13 +543,23 @@ func SaveBackup(dir string, r io.Reader) (_ *BackupManifest, err error) {
 			m.Files = append(slices.DeleteFunc(m.Files, func(f BackupFile) bool { return f.Name == name }),
 				BackupFile{Name: name})
 			file.Close()
-			sum.Reset()
+			f = &m.Files[len(m.Files)-1]
+			sums[name] = sha256.New()
 			file, err = os.OpenFile(filepath.Join(dir, name), os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
+			return err
+		case kind == backupFrameFileResume:
+			i := slices.IndexFunc(m.Files, func(f BackupFile) bool { return f.Name == string(body) })
+			if i < 0 {
+				return fmt.Errorf("invalid backup stream: it continues the file %q, which it has not started", body)
+			}
+			file.Close()
+			f = &m.Files[i]
+			file, err = os.OpenFile(filepath.Join(dir, f.Name), os.O_WRONLY|os.O_APPEND, 0)
 			return err
 		case file == nil:
 			return errors.New("invalid backup stream: it does not start with a file frame")
 		}
-		f := &m.Files[len(m.Files)-1]
+		sum := sums[f.Name]
 		f.Bytes += int64(backupFrameHeaderBytes + len(body))
 		if err := writeBackupFrame(io.MultiWriter(file, sum), kind, body); err != nil || kind == backupFrameData {
 			return err
@@ -470,6 +593,7 @@ func (f *BackupFile) setCountsFromSnapshot(snapshot []byte) error {
 		return err
 	}
 	f.CommitIndex = all.LastEntry().Index
+	f.Records = 0
 	for _, t := range all.Shards {
 		f.Records += uint64(t.End - t.Start)
 	}

@@ -76,10 +76,12 @@ func (g *historyGuard) renewPauses(ctx context.Context) {
 	g.renewAt = g.broker.uptime() + pauseRenewalInterval
 }
 
-// snapshotLane is like Broker.snapshotLane for a lane that is about to be written.
-func (g *historyGuard) snapshotLane(ctx context.Context, id uint64) (*wal.Snapshot, cluster.RangeFetcher, error) {
+// snapshotLane calls source for a lane that is about to be written.
+func (g *historyGuard) snapshotLane(
+	ctx context.Context, id uint64, source snapshotSource,
+) (*wal.Snapshot, cluster.RangeFetcher, error) {
 	g.renewPauses(ctx)
-	snapshot, fetch, err := g.broker.snapshotLane(ctx, id)
+	snapshot, fetch, err := source(ctx, id)
 	if err != nil {
 		return nil, nil, err
 	}

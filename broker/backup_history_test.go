@@ -124,7 +124,7 @@ func TestBackupGuardsHistoriesOfGrownStream(t *testing.T) {
 		err   error
 		lanes int
 	}{{nil, 1}, {shard.ErrHistoryPaused, 0}} {
-		_, _, err := guard.snapshotLane(ctx, 0)
+		_, _, err := guard.snapshotLane(ctx, 0, r.snapshotLane)
 		r.must(err)
 		err = r.compact()
 		if changed := guard.changedLanes(ctx); !errors.Is(err, want.err) || len(changed) != want.lanes {

@@ -264,8 +264,9 @@ func (n *Node) markUnrecoverable(lane *placement.Lane, generation, localIndex, p
 
 // FetchSnapshot requests the snapshot of a lane from the lane's leader. It also returns a function
 // that fetches the records listed in the snapshot from that leader. A lane that was removed has an
-// empty snapshot and no such function.
-func (n *Node) FetchSnapshot(ctx context.Context, id uint64) (*wal.Snapshot, RangeFetcher, error) {
+// empty snapshot and no such function. With confirmLeader, which requires compat.Transactions, the snapshot includes every
+// write that was acknowledged before the call.
+func (n *Node) FetchSnapshot(ctx context.Context, id uint64, confirmLeader bool) (*wal.Snapshot, RangeFetcher, error) {
 	v := n.View()
 	if v.Lane(id) == nil {
 		return new(wal.Snapshot), nil, nil
@@ -274,7 +275,7 @@ func (n *Node) FetchSnapshot(ctx context.Context, id uint64) (*wal.Snapshot, Ran
 	if from == 0 {
 		return nil, nil, fmt.Errorf("lane %d: %w", id, route.ErrNoLeader)
 	}
-	encoded, err := n.call(ctx, from, rpcRequest{SnapshotOfLane: &id}, nil)
+	encoded, err := n.call(ctx, from, rpcRequest{SnapshotOfLane: &id, ConfirmLeader: confirmLeader}, nil)
 	if err != nil {
 		return nil, nil, fmt.Errorf("lane %d (%w): %w", id, err, route.ErrNoLeader)
 	}
@@ -290,6 +291,20 @@ func (n *Node) FetchSnapshot(ctx context.Context, id uint64) (*wal.Snapshot, Ran
 		}
 		return chunk, err
 	}, err
+}
+
+// encodeSnapshot is the leader's side of FetchSnapshot.
+func (n *Node) encodeSnapshot(ctx context.Context, id uint64, confirmLeader bool) ([]byte, error) {
+	log := n.laneLog(id)
+	if lane := (*shardDirectory)(n).Lane(id); lane != nil && confirmLeader {
+		if err := lane.ConfirmLeaderOffCore(ctx); err != nil {
+			return nil, err
+		}
+	}
+	if err := awaitApplied(ctx, log); err != nil {
+		return nil, err
+	}
+	return log.SnapshotOffCore().Append(nil), nil
 }
 
 // A RangeFetcher reads the next chunk of at most MaxRangesPerFetch ranges from a lane's leader, as

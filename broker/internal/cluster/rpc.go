@@ -39,6 +39,8 @@ type rpcRequest struct {
 	FetchRecords *fetchRequest `json:"fetch,omitempty"`
 	// SnapshotOfLane requests the wal.Snapshot of the lane with this ID, as the payload.
 	SnapshotOfLane *uint64 `json:"snapshot_of_lane,omitempty"`
+	// ConfirmLeader makes SnapshotOfLane fail unless a quorum confirms that the node leads the lane.
+	ConfirmLeader bool `json:"confirm_leader,omitzero"`
 	// ConfirmCopies runs Node.confirmCopies. The result is an array of storage IDs.
 	ConfirmCopies *confirmRequest `json:"confirm_copies,omitempty"`
 	// ListCopies runs Node.listCopies. The result is an array of storedCopy.
@@ -214,9 +216,7 @@ func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) (result any, payloa
 		payload, err = log.FetchOffCore(r.FetchRecords.Ranges)
 		result = [2]uint64{from, log.AppliedIndexOffCore()}
 	case r.SnapshotOfLane != nil:
-		log := n.laneLog(*r.SnapshotOfLane)
-		err = awaitApplied(ctx, log)
-		payload = log.SnapshotOffCore().Append(nil)
+		payload, err = n.encodeSnapshot(ctx, *r.SnapshotOfLane, r.ConfirmLeader)
 	case r.ConfirmCopies != nil:
 		result = n.confirmCopies(r.ConfirmCopies)
 	case r.ListCopies != nil:

@@ -75,15 +75,17 @@ func (s *Shard) readLinearizable(ctx context.Context, read func() record.Offset)
 	}); err != nil {
 		return 0, err
 	}
-	select {
-	case ok := <-done:
-		if !ok {
-			err = model.ErrNotLeader
-		}
-		return end, err
-	case <-ctx.Done():
-		return 0, ctx.Err()
+	return end, done.await(ctx)
+}
+
+// ConfirmLeaderOffCore blocks until a quorum has confirmed that this node leads the lane. Otherwise it returns
+// model.ErrNotLeader or the error of ctx.
+func (ln *Lane) ConfirmLeaderOffCore(ctx context.Context) error {
+	done := make(leadershipChan, 1)
+	if err := ln.host.RunOffCore(func(l *core.Loop) { ln.CheckLeadership(l, ln.Term(), done) }); err != nil {
+		return err
 	}
+	return done.await(ctx)
 }
 
 // A leadershipChan receives the result of one leadership check. It must have capacity 1 so that a
@@ -91,3 +93,15 @@ func (s *Shard) readLinearizable(ctx context.Context, read func() record.Offset)
 type leadershipChan chan bool
 
 func (c leadershipChan) OnLeadershipChecked(_ *core.Loop, ok bool) { c <- ok }
+
+func (c leadershipChan) await(ctx context.Context) error {
+	select {
+	case ok := <-c:
+		if !ok {
+			return model.ErrNotLeader
+		}
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}

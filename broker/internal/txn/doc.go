@@ -45,6 +45,6 @@
 //
 // # Backups
 //
-// A backup holds new decisions to commit, waits for the markers of the earlier ones, and then takes the snapshots of all
-// lanes. Each transaction is thus either complete in the backup or undecided. A restore aborts the undecided transactions.
+// A backup holds new decisions to commit, waits for the markers of the earlier ones, and then takes its last snapshot of each
+// lane. Each transaction is thus either complete in the backup or undecided. A restore aborts the undecided transactions.
 package txn

@@ -1,0 +1,100 @@
+package broker
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+
+	"felix/broker/internal/cluster"
+	"felix/broker/internal/model"
+	"felix/wal"
+)
+
+// A cut has one snapshot of each lane, and contains each transaction either completely or as undecided; see package txn.
+// A backup first copies the lanes independently, and then adds the data up to a cut. If it took the cut first, the data of
+// the last lane would have to stay readable for hours, and every failover or move would restart the whole backup.
+
+// errNoCut reports that the coordinators did not hold their commits during all snapshots.
+var errNoCut = errors.New("the backup could not pause the commits of transactions; " +
+	"check `felix cluster status` and `felix transaction list`, and try again")
+
+// advanceToCut brings the files of all lanes up to a new cut, unless transactions have never been used. The catalog must
+// have caught up after the files were written, and has done so again when the call succeeds.
+func (r *backupRun) advanceToCut(ctx context.Context) error {
+	if !r.broker.transactions.IsInUse() {
+		return nil
+	}
+	r.mayResume = true
+	release, err := r.broker.transactions.HoldCommits(ctx)
+	if err != nil {
+		return fmt.Errorf("%w: %w", errNoCut, err)
+	}
+	cut, err := r.captureAllLanes(ctx)
+	if interruption := release(context.WithoutCancel(ctx)); interruption != nil {
+		err = cmp.Or(err, fmt.Errorf("%w: %w", errNoCut, interruption))
+	}
+	if err != nil {
+		return err
+	}
+	for _, c := range cut {
+		if err := r.write(ctx, c); err != nil {
+			return err
+		}
+		if err := c.checkTrims(); err != nil {
+			return err
+		}
+	}
+	return r.broker.catalog.CatchUp(ctx)
+}
+
+// captureAllLanes runs while commits are held, so it neither sleeps nor waits for the receiver of the backup. It buffers the
+// slots that have changed since the lanes were copied, whose size is limited by the state that the brokers keep in memory.
+func (r *backupRun) captureAllLanes(ctx context.Context) ([]*capturedLane, error) {
+	var cut []*capturedLane
+	for _, id := range r.broker.dataLaneIDs() {
+		c, err := r.captureWithSlots(ctx, id)
+		for attempt := 1; errors.Is(err, errBackupDataUnavailable) && attempt < maxBackupAttempts; attempt++ {
+			c, err = r.captureWithSlots(ctx, id)
+		}
+		if err != nil {
+			return nil, err
+		}
+		cut = append(cut, c)
+	}
+	return cut, nil
+}
+
+func (r *backupRun) captureWithSlots(ctx context.Context, id uint64) (*capturedLane, error) {
+	c, err := r.capture(ctx, id, r.broker.snapshotConfirmedLane)
+	if err != nil {
+		return nil, err
+	}
+	if len(c.snapshot.Shards) > 0 {
+		if _, err := c.fetch(nil, true); err != nil { // pauses compaction
+			return nil, err
+		}
+	}
+	return c, c.writeStreamSlots(ctx, c.snapshot, r.broker.catalog.IsChangelog)
+}
+
+// snapshotConfirmedLane is like snapshotLane, but never returns the outdated snapshot of a deposed leader.
+func (b *Broker) snapshotConfirmedLane(ctx context.Context, id uint64) (*wal.Snapshot, cluster.RangeFetcher, error) {
+	if n := b.membership.Node(); n != nil {
+		return n.FetchSnapshot(ctx, id, true)
+	}
+	return b.snapshotLane(ctx, id)
+}
+
+// checkTrims returns an error if a shard with transactions was trimmed before its records were written. The restored shard
+// could need those records to find its open and aborted transactions.
+func (c *capturedLane) checkTrims() error {
+	for _, s := range c.snapshot.Shards {
+		_, hasSnapshot := model.FindSlot(s, model.SlotTransactions)
+		_, hasReplayOffset := model.FindSlot(s, model.SlotTransactions+1)
+		if _, wasTrimmed := c.starts[s.ID]; wasTrimmed && (hasSnapshot || hasReplayOffset) {
+			return c.unavailable(s.ID)
+		}
+	}
+	return nil
+}
