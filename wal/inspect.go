@@ -272,6 +272,8 @@ type dumpLine struct {
 	Producer         uint64 `json:"producer,omitempty"`
 	ProducerSequence uint64 `json:"producer_sequence,omitempty"`
 	Backfilled       bool   `json:"backfilled,omitempty"`
+	IsTransactional  bool   `json:"transactional,omitempty"`
+	IsMarker         bool   `json:"marker,omitempty"`
 	DecodedBytes     int    `json:"decoded_bytes,omitempty"` // omitted unless the batch is opaque
 	Corruption       string `json:"bad,omitempty"`
 	Records          []byte `json:"records,omitempty"`
@@ -343,6 +345,7 @@ func Dump(fsys FS, dir string, w io.Writer, o DumpOptions) error {
 					b.Kind.String(), b.Shard, uint64(b.Base), b.Count, int(at.size)
 				d.Time = time.UnixMicro(b.Time).UTC().Format(time.RFC3339Nano)
 				d.Producer, d.ProducerSequence, d.Backfilled = b.Producer, b.Sequence, b.backfilled
+				d.IsTransactional, d.IsMarker = b.IsTransactional, b.IsMarker
 				if b.IsOpaque {
 					d.DecodedBytes = b.DecodedBytes()
 				}
