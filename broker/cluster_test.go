@@ -370,7 +370,7 @@ func TestInvalidJoinsAreRejected(t *testing.T) {
 	f.wantError(f.runCommand((*placement.View).DrainNode, "z"), `"z"`, "the nodes are a, b")
 
 	hidden := (*joinHandler)(m).HandleJoin(f.ctx, "", "key", "192.0.2.7:40000",
-		[]byte(`{"version":14,"Node":{"name":"far","addr":"127.0.0.1:5100","cores":1}}`))
+		fmt.Appendf(nil, `{"version":%d,"Node":{"name":"far","addr":"127.0.0.1:5100","cores":1}}`, thisBuild.Versions.Max))
 	f.wantError(errors.New(hidden.(*joinResponse).RejectionReason), "127.0.0.1:5100", "--listen")
 	f.config("twin").Cluster.Name = "b"
 	f.wantError(f.join("twin", f.invite()), "node b is already running at", "--node-name")
