@@ -283,8 +283,12 @@ type capturedLane struct {
 	laneBackup
 	snapshot *wal.Snapshot // has only the generations of shards that moved names
 	moved    movedShards
-	buffered bytes.Buffer // the frames that were fetched before backupRun.write
+	// changelogs holds the IDs of the changelogs in snapshot. The catalog forgets them when a cache is deleted.
+	changelogs map[uint64]bool
+	buffered   bytes.Buffer // the frames that were fetched before backupRun.write
 }
+
+func (c *capturedLane) isChangelog(id uint64) bool { return c.changelogs[id] }
 
 // A snapshotSource is Broker.snapshotLane or Broker.snapshotConfirmedLane.
 type snapshotSource func(ctx context.Context, id uint64) (*wal.Snapshot, cluster.RangeFetcher, error)
@@ -298,7 +302,10 @@ func (r *backupRun) capture(ctx context.Context, id uint64, source snapshotSourc
 	}
 	snapshot.Shards = slices.DeleteFunc(snapshot.Shards, moved.isOtherGeneration)
 	snapshot.Members = nil
-	c := &capturedLane{snapshot: snapshot, moved: moved}
+	c := &capturedLane{snapshot: snapshot, moved: moved, changelogs: map[uint64]bool{}}
+	for _, s := range snapshot.Shards {
+		c.changelogs[s.ID] = r.broker.catalog.IsChangelog(s.ID)
+	}
 	c.laneBackup = laneBackup{
 		w: &c.buffered, id: id, fetch: fetch, shardName: r.broker.catalog.LogShardName,
 		starts: make(map[uint64]record.Offset),
@@ -334,7 +341,7 @@ func (r *backupRun) write(ctx context.Context, c *capturedLane) error {
 	}
 	c.w = r.w
 	c.compacted = r.broker.compactedShards(c.snapshot)
-	if err := c.writeData(ctx, c.snapshot, r.broker.catalog.IsChangelog); err != nil {
+	if err := c.writeData(ctx, c.snapshot, c.isChangelog); err != nil {
 		return err
 	}
 	if len(c.starts) > 0 {

@@ -37,7 +37,26 @@ func (r *backupRun) advanceToCut(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	for _, c := range cut {
+	if err := r.writeCut(ctx, cut); err != nil {
+		return err
+	}
+	return r.broker.catalog.CatchUp(ctx)
+}
+
+// writeCut writes the lanes one after another, and keeps compaction paused in the lanes that wait for their turn.
+func (r *backupRun) writeCut(ctx context.Context, cut []*capturedLane) error {
+	renewAt := r.broker.uptime() + pauseRenewalInterval
+	for i, c := range cut {
+		fetch := c.fetch
+		c.fetch = func(ranges []wal.MissingRange, pauseCompaction bool) ([]byte, error) {
+			if now := r.broker.uptime(); now >= renewAt {
+				renewAt = now + pauseRenewalInterval
+				for _, waiting := range cut[i+1:] {
+					_ = waiting.pauseCompaction() // The lane's own write reports any data that it loses.
+				}
+			}
+			return fetch(ranges, pauseCompaction)
+		}
 		if err := r.write(ctx, c); err != nil {
 			return err
 		}
@@ -45,7 +64,15 @@ func (r *backupRun) advanceToCut(ctx context.Context) error {
 			return err
 		}
 	}
-	return r.broker.catalog.CatchUp(ctx)
+	return nil
+}
+
+func (c *capturedLane) pauseCompaction() error {
+	if len(c.snapshot.Shards) == 0 {
+		return nil // A removed lane has no fetch function.
+	}
+	_, err := c.fetch(nil, true)
+	return err
 }
 
 // captureAllLanes runs while commits are held, so it neither sleeps nor waits for the receiver of the backup. It buffers the
@@ -70,12 +97,10 @@ func (r *backupRun) captureWithSlots(ctx context.Context, id uint64) (*capturedL
 	if err != nil {
 		return nil, err
 	}
-	if len(c.snapshot.Shards) > 0 {
-		if _, err := c.fetch(nil, true); err != nil { // pauses compaction
-			return nil, err
-		}
+	if err := c.pauseCompaction(); err != nil {
+		return nil, err
 	}
-	return c, c.writeStreamSlots(ctx, c.snapshot, r.broker.catalog.IsChangelog)
+	return c, c.writeStreamSlots(ctx, c.snapshot, c.isChangelog)
 }
 
 // snapshotConfirmedLane is like snapshotLane, but never returns the outdated snapshot of a deposed leader.

@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -58,6 +60,24 @@ func TestRestoreShowsOnlyWholeTransactions(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestCacheThatIsDeletedAfterTheCutLeavesNoMissingSlot(t *testing.T) {
+	t.Parallel()
+	r, ctx := newResizedBroker(t), t.Context()
+	r.restart(1)
+	r.must(mustDial(t, r.Broker).Cache("c").Put(ctx, "k", []byte("v"), 0))
+	var sent bytes.Buffer
+	run := r.newBackupRun(&sent)
+	c, err := run.captureWithSlots(ctx, 0)
+	r.must(err)
+	r.must(r.catalog.Caches().DeleteStream(ctx, DefaultName, DefaultName, "c"))
+	if err := run.write(ctx, c); errors.Is(err, errBackupDataUnavailable) {
+		return // The backup would take another cut.
+	}
+	file := filepath.Join(t.TempDir(), "lane")
+	r.must(os.WriteFile(file, sent.Bytes(), 0o600))
+	r.must(errorOf(restoreLane(file, c.snapshot.Append(nil), t.TempDir(), 0)))
 }
 
 func TestCutRejectsTrimsOfShardsWithTransactions(t *testing.T) {
