@@ -118,7 +118,7 @@ broker/api:            broker/rbac broker/health
                        broker/rbac broker/health ~model ~fair ~quota ~dedup ~route ~logread ~shard ~inspect
                        ~catalog ~cluster ~coordinator/classic ~coordinator/consumer ~coordinator ~service core/compat
                        ~txn ~txnindex ~txnshard ~txncoord
-~admin:                affinity/platform affinity/machine core wal/record wal netio/wire netio/sockets
+~admin:                affinity/platform affinity/machine core/pace core wal/record wal netio/wire netio/sockets
                        netio/flow fanout replicate replicate/placement broker/rbac broker/health broker/api
                        ~model ~fair ~quota ~auth ~auth/jwks ~queue ~route ~logread ~shard ~inspect ~kv ~groups
                        ~catalog ~mover ~cluster ~service core/compat ~txn ~txncoord

@@ -66,6 +66,12 @@ func testOperatorAbortsOpenTransaction(t *testing.T) {
 	if offset := lastStable(); offset == nil || *offset != 0 {
 		t.Errorf("the last stable offset is %v, want 0", offset)
 	}
+	trim := func(request api.TrimRequest) error {
+		return f.call("c", "", http.MethodPost, namespace+"/streams/orders/trim", request, nil)
+	}
+	for _, request := range []api.TrimRequest{{All: true}, {BeforeOffset: new(uint64(1))}, {BeforeTime: new(time.Unix(1<<33, 0))}} {
+		f.wantError(trim(request), "nothing was deleted", "felix transaction ls")
+	}
 	var shown api.Transaction
 	get("/transactions/shop%2F1", &shown)
 	if shown.State != "Ongoing" || fmt.Sprint(shown.Participants) != "[{records orders 0 } {records orders 1 }]" {
@@ -92,6 +98,7 @@ func testOperatorAbortsOpenTransaction(t *testing.T) {
 	f.must(abort(id.Number))
 	f.must(abort(id.Number))
 	f.await("the readers are released", func() bool { return lastStable() == nil && !hasProblem() })
+	f.must(trim(api.TrimRequest{All: true}))
 
 	f.abandonTransaction("shop/2", "orders")
 	var unfinished, first, second api.List[api.Transaction]

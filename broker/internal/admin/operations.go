@@ -290,7 +290,7 @@ var operationGroups = []operationGroup{{
 	}},
 }, {
 	title: "Transactions",
-	introduction: `Any broker answers for the whole cluster. An ID of the Go client needs the permission on the
+	introduction: `Any broker responds for the whole cluster. An ID of the Go client needs the permission on the
 		whole namespace.`,
 	operations: []operation{{
 		route:   "GET " + namespacePath + "/transactions",

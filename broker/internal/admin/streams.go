@@ -15,6 +15,7 @@ import (
 	"felix/broker/internal/inspect"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
+	"felix/core/pace"
 	"felix/fanout"
 	"felix/wal"
 	"felix/wal/record"
@@ -141,6 +142,12 @@ func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
 			return
 		}
 	}
+	if stream.Config.Durable && s.config.Service.Transactions.IsInUse() {
+		if err := awaitTransactionsBeforeTrim(ctx, shards, below, micros); err != nil {
+			writeFailure(w, err)
+			return
+		}
+	}
 	if body.BeforeOffset != nil {
 		if err := checkTrimOffset(ctx, shards, below); err != nil {
 			writeFailure(w, err)
@@ -157,6 +164,52 @@ func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
 		}
 	}
 	writeJSON(w, http.StatusOK, s.streamWithStatsJSON(ctx, stream))
+}
+
+// A trim checks for the end of open transactions at trimRetryInterval, at most maxTrimRetries times.
+const trimRetryInterval, maxTrimRetries = 50 * time.Millisecond, 40
+
+// awaitTransactionsBeforeTrim waits until no transaction protects records that a trim should delete. A shard keeps those
+// records, so the trim would otherwise succeed without deleting them. It does not wait for later transactions.
+func awaitTransactionsBeforeTrim(ctx context.Context, shards []*shard.Shard, below record.Offset, micros int64) error {
+	ends := make([]record.Offset, len(shards))
+	for i, sh := range shards {
+		end, err := trimEnd(ctx, sh, below, micros)
+		if err != nil {
+			return err
+		}
+		ends[i] = end
+	}
+	retries := 0
+	for i, sh := range shards {
+		for {
+			stable, err := inspect.End(ctx, sh)
+			if err != nil {
+				return err
+			}
+			if stable >= ends[i] {
+				break
+			}
+			retries++
+			if retries > maxTrimRetries || !pace.Sleep(ctx, trimRetryInterval) {
+				return fmt.Errorf("%w: the oldest open transaction of shard %d protects the records from offset %d on, "+
+					"and nothing was deleted; wait for it, or find it with `felix transaction ls` and abort it",
+					catalog.ErrInvalid, sh.Index(), stable)
+			}
+		}
+	}
+	return nil
+}
+
+// trimEnd returns an upper bound of the offsets that a trim should delete, including those of open transactions.
+func trimEnd(ctx context.Context, sh *shard.Shard, below record.Offset, micros int64) (record.Offset, error) {
+	if micros != shard.AnyTime {
+		if first, isFound, err := inspect.OffsetForTime(ctx, sh, micros); err != nil || isFound {
+			return first, err
+		}
+	}
+	contents, err := inspect.Contents(ctx, sh)
+	return min(below, contents.End), err
 }
 
 // checkTrimOffset rejects an offset beyond the end of any of the shards, so that a mistyped offset deletes nothing.

@@ -16,7 +16,7 @@
 //  1. The coordinator stores each Participant before that participant stores anything for the transaction.
 //  2. A participant syncs each write before it acknowledges it, whatever the stream's fsync mode. The acknowledgement is
 //     its vote: from then on it can apply either decision, and it never decides by itself.
-//  3. The coordinator stores the decision, and then answers the client.
+//  3. The coordinator stores the decision, and then responds to the client.
 //  4. The coordinator sends a Marker to every participant until all have stored it. A new coordinator repeats this step.
 //  5. Only then may the coordinator forget the transaction, or begin the next one with the same Key.
 //

@@ -104,11 +104,11 @@ type Enlistment struct {
 // A Coordinator decides transactions. Its methods may be called on any broker and are safe for concurrent use. They block
 // for a limited time, so they must not be called on an event loop. The caller has authorized the client.
 type Coordinator interface {
-	// Enlist returns the ID of the open transaction once all participants are stored as part of it. The answer is
+	// Enlist returns the ID of the open transaction once all participants are stored as part of it. The result is
 	// linearizable, so it never comes from a deposed coordinator.
 	Enlist(ctx context.Context, e Enlistment) (ID, error)
 	// Resolve returns the decision that p must apply, or Undecided while t is open. It returns Abort if t has been forgotten
-	// or does not include p. The answer is linearizable.
+	// or does not include p. The result is linearizable.
 	Resolve(ctx context.Context, t Transaction, p Participant) (Decision, error)
 }
 

@@ -25,7 +25,7 @@
 // # Invariants
 //
 //  1. A table equals the stored state plus its submitted writes and completions. It is dropped if a write fails.
-//  2. Every answer, even a rejection, waits for the table's earlier writes and for a quorum. The exceptions are
+//  2. Every response, even a rejection, waits for the table's earlier writes and for a quorum. The exceptions are
 //     txn.ErrUnavailable and txn.ErrStillEnding, which imply nothing about the outcome.
 //  3. No marker is sent before its decision is committed, and a decision never changes.
 //  4. Whenever the coordinator aborts a transaction by itself, it also replaces the producer. The client therefore

@@ -128,7 +128,7 @@ func (e *entry) attempt(a Attempt) (none beginResult, _ error) {
 }
 
 // settle prevents further attempts at a sequence that has not committed. On a full disk, that is possible once after each
-// transaction, so that the client gets a definite answer but cannot use up the reserve.
+// transaction, so that the client gets a definite result but cannot use up the reserve.
 func (e *entry) settle(sequence uint64) error {
 	switch {
 	case !e.isSettled:

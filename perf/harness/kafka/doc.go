@@ -17,7 +17,7 @@
 //
 // The scenario transactions has two workloads. In "Small transactions", one producer writes a record to each
 // of three partitions, waits for the acknowledgements, and commits. Both systems write their markers after
-// they have answered the commit, which can delay the next transaction, so the table also has the time of
+// they have acknowledged the commit, which can delay the next transaction, so the table also has the time of
 // the whole transaction. With -pause, the markers have time to finish. In "Bulk transactions", each producer
 // flushes and commits every 100 ms, and the baseline is the same system without transactions. Kafka "with
 // fsync" also has flush.messages=1 on its transaction log. felix always syncs transactions.
