@@ -194,7 +194,8 @@ func (c *Coordinator) serveAbort(ctx context.Context, s *shard.Shard, target txn
 		case e == nil:
 			return notFound(target.Key)
 		case e.id != target.ID, e.state.isIdle() && e.state != CompleteCommit && !e.wasForced:
-			return fmt.Errorf("%w: the transaction of %q has ended", txn.ErrNotOpen, e.key)
+			return fmt.Errorf("%w: transaction %d of %q has ended or has not begun; the latest number is %d",
+				txn.ErrNotOpen, target.ID.Number, e.key, e.id.Number)
 		case e.state.decision() == txn.Commit:
 			return fmt.Errorf("%w: %q", ErrCommitted, e.key)
 		case e.state == Ongoing:

@@ -328,7 +328,19 @@ func (e *entry) abortIfDue() {
 		e.forceAbort(false)
 	case e.age() >= e.timeout:
 		e.table.coordinator.timedOut.Add(1)
+		e.logTimeout()
 		e.forceAbort(true)
+	}
+}
+
+// logTimeout explains a timeout, which most Kafka clients report as fencing by another instance. Each table logs at most
+// one timeout per second.
+func (e *entry) logTimeout() {
+	t := e.table
+	if now := t.config.Elapsed(); now >= t.nextTimeoutLog {
+		t.nextTimeoutLog = now + time.Second
+		t.config.Log.Info("a transaction has exceeded its timeout; aborting it and fencing its producer",
+			"transactional_id", e.key.String(), "principal", e.principal, "timeout", e.timeout)
 	}
 }
 

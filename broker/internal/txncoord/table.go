@@ -39,6 +39,8 @@ type table struct {
 	holds       map[uint64]*hold    // by token
 	lastWrite   *kv.ExclusiveWrite
 	nextSweep   time.Duration
+
+	nextTimeoutLog time.Duration // see entry.logTimeout
 }
 
 // LockIfValid implements tableset.Table.
