@@ -61,6 +61,9 @@ func testOperatorAbortsOpenTransaction(t *testing.T) {
 	lastStable := func() *uint64 {
 		var info api.Stream
 		get("/streams/orders", &info)
+		if total := info.Contents.Bytes; total <= info.ShardContents[1].Bytes {
+			t.Errorf("the size of %d bytes omits a shard without readable records", total)
+		}
 		return info.ShardContents[1].LastStableOffset
 	}
 	if offset := lastStable(); offset == nil || *offset != 0 {

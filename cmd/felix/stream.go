@@ -401,7 +401,7 @@ func streamContentsCells(h *api.StreamContents) []string {
 	switch {
 	case h == nil:
 		return []string{"-", "-", "-", "-", "-", "-"}
-	case h.Records == 0:
+	case h.Records == 0 && h.Bytes == 0:
 		return []string{"0", "0 B", "-", "-", "-", "-"}
 	}
 	return []string{humanize.Comma(int64(h.Records)), formatBytes(h.Bytes), strconv.FormatUint(h.FirstOffset, 10),

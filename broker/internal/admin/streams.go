@@ -142,7 +142,7 @@ func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
 			return
 		}
 	}
-	if stream.Config.Durable && s.config.Service.Transactions.IsInUse() {
+	if stream.Config.Durable && s.hasTransactions() {
 		if err := awaitTransactionsBeforeTrim(ctx, shards, below, micros); err != nil {
 			writeFailure(w, err)
 			return
@@ -517,12 +517,12 @@ func (s *Server) streamWithStatsJSON(ctx context.Context, stream *shard.Stream) 
 		}
 		response.ShardContents = append(response.ShardContents, h)
 		all := response.Contents
-		if all == nil || all.Records == 0 {
+		if all == nil || all.Records == 0 && all.Bytes == 0 {
 			first := h
 			response.Contents = &first
 			continue
 		}
-		if h.Records == 0 {
+		if h.Records == 0 && h.Bytes == 0 { // Open and aborted transactions have only bytes.
 			continue
 		}
 		all.Records += h.Records
@@ -548,9 +548,15 @@ func (s *Server) streamWithStatsJSON(ctx context.Context, stream *shard.Stream) 
 	return response
 }
 
+// hasTransactions reports whether the cluster has ever used transactions.
+func (s *Server) hasTransactions() bool {
+	c := s.config.Service.Transactions
+	return c != nil && c.IsInUse()
+}
+
 // addLastStableOffsets completes the contents of the shards that have an open transaction.
 func (s *Server) addLastStableOffsets(ctx context.Context, stream *shard.Stream, contents []api.StreamContents) error {
-	if c := s.config.Service.Transactions; c == nil || !c.IsInUse() {
+	if !s.hasTransactions() {
 		return nil
 	}
 	for i := range contents {
