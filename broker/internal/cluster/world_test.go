@@ -237,6 +237,9 @@ func (w *world) boot(m *machine) *process {
 	}
 	state, err := catalog.Replay(m.journal)
 	w.must(err)
+	if len(m.journal) == 0 {
+		state.StartAt(thisVersion)
+	}
 	var lanes []catalog.Lane
 	for i := 0; i < m.cores && state.Layout() == nil; i++ {
 		log, recovered, err := wal.Open(cluster.LaneDir("lanes", uint64(i)), p.options(m.disk)(uint64(i), p.hosts[i]))

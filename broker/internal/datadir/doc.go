@@ -60,6 +60,7 @@
 //	meta/catalog.journal      rejected  rejected  rejected  rejected  rejected
 //	meta/history              intact    intact    intact    intact    intact
 //	meta/catalog.end          intact    rejected  rejected  rejected  intact
+//	meta/version              intact    intact    intact    intact    intact
 //	lanes                     rejected  rejected  -         -         rejected
 //	lanes/lane-0              rejected  rejected  -         -         rejected
 //	lanes/lane-0/LOCK         intact    intact    intact    intact    intact
