@@ -14,11 +14,14 @@ import (
 	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/disktest"
 	"felix/broker/internal/shard/shardtest"
 	"felix/core"
 	"felix/core/await"
 	"felix/fanout"
 	"felix/netio/kafkabatch"
+	"felix/wal"
+	"felix/wal/faultfs"
 	"felix/wal/record"
 )
 
@@ -202,6 +205,28 @@ func TestDeadlinesNeedNoWrites(t *testing.T) {
 	tb.awaitOffsets("[2 3]")
 	tb.Advance(25 * time.Hour)
 	tb.awaitOffsets("[2]")
+}
+
+func TestWaitingRetentionReadsNoChunkAgain(t *testing.T) {
+	tb := newTable(t, model.Compaction{Policy: model.CleanupCompact}, 1<<20)
+	tb.Advance(time.Hour)
+	tb.put(kafkabatch.CodecNone, "a", "expired value")
+	tb.compact()
+	log := tb.shard.Log()
+	now := time.UnixMicro(log.AppendMicros(0)).Add(time.Hour)
+	wantStart := func(maxAge time.Duration, want record.Offset) {
+		t.Helper()
+		start, err := log.RetentionStart(wal.Retention{MaxAge: maxAge}, now)
+		if start != want || err != nil {
+			t.Errorf("a retention of %v starts at %d, want %d (error: %v)", maxAge, start, want, err)
+		}
+	}
+	wantStart(time.Minute, 1)
+	wantStart(2*time.Hour, 0)
+	disk := tb.disk.WAL.FS.(*faultfs.Disk)
+	disk.InjectFaults(disktest.FailReads)
+	wantStart(time.Minute, 1)
+	disk.InjectFaults(nil)
 }
 
 func TestRetentionAndSearchesIncludeTheHistory(t *testing.T) {

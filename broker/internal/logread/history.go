@@ -23,6 +23,7 @@ type HistoryCache struct {
 	history.Cache
 	// firstRecord is a lower bound of the append times from an offset on, which spares retention a disk read.
 	firstRecord atomic.Pointer[model.Record]
+	lastExpiry  atomic.Pointer[expiry]
 	// appendTimes holds the latest results of Log.AppendMicros, oldest first. A stored slice is never modified.
 	appendTimes atomic.Pointer[[]appendTime]
 }
@@ -337,6 +338,13 @@ func (log Log) firstInHistory(micros int64) (model.Record, error) {
 	return model.Record{}, history.ErrChanging
 }
 
+// An expiry is a result of RetentionStart for one revision of the directory. The records below end are older than cutoff.
+type expiry struct {
+	revision uint64
+	cutoff   time.Time
+	end      record.Offset
+}
+
 // RetentionStart is like wal.Lane.RetentionStartOffCore, but includes the history, of which a size limit deletes whole
 // chunks. The result may be below the shard's start. The caller must have a turn.
 func (log Log) RetentionStart(r wal.Retention, now time.Time) (record.Offset, error) {
@@ -366,6 +374,11 @@ func (log Log) RetentionStart(r wal.Retention, now time.Time) (record.Offset, er
 		return start, nil
 	}
 	cutoff := now.Add(-r.MaxAge)
+	// Retention can wait for the cleaner for minutes, and must not decode a chunk in each check meanwhile.
+	last := log.History.lastExpiry.Load()
+	if last != nil && last.revision == bounds.Revision && last.end > start && !cutoff.Before(last.cutoff) {
+		return last.end, nil
+	}
 	known := log.History.firstRecord.Load()
 	if known == nil || known.AppendMicros < cutoff.Add(-r.Slack()).UnixMicro() || known.Offset > start {
 		first, err := log.firstInHistory(cutoff.UnixMicro())
@@ -375,6 +388,7 @@ func (log Log) RetentionStart(r wal.Retention, now time.Time) (record.Offset, er
 		// A start that advanced only over removed offsets would look like a loss to the readers there.
 		if oldest, err := log.firstInHistory(0); err == nil && oldest.Offset < first.Offset {
 			start = max(start, first.Offset)
+			log.History.lastExpiry.Store(&expiry{revision: bounds.Revision, cutoff: cutoff, end: first.Offset})
 		}
 		log.History.firstRecord.Store(&model.Record{Offset: start, AppendMicros: first.AppendMicros})
 	}
