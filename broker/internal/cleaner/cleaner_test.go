@@ -21,7 +21,6 @@ import (
 	"felix/fanout"
 	"felix/netio/kafkabatch"
 	"felix/wal"
-	"felix/wal/faultfs"
 	"felix/wal/record"
 )
 
@@ -223,10 +222,9 @@ func TestWaitingRetentionReadsNoChunkAgain(t *testing.T) {
 	}
 	wantStart(time.Minute, 1)
 	wantStart(2*time.Hour, 0)
-	disk := tb.disk.WAL.FS.(*faultfs.Disk)
-	disk.InjectFaults(disktest.FailReads)
+	tb.files().InjectFaults(disktest.FailReads)
 	wantStart(time.Minute, 1)
-	disk.InjectFaults(nil)
+	tb.files().InjectFaults(nil)
 }
 
 func TestRetentionAndSearchesIncludeTheHistory(t *testing.T) {
