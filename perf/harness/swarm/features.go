@@ -9,6 +9,8 @@ type feature struct {
 	summary string
 	// chance is the probability that a plan has the feature. Zero means the share that the seed has drawn.
 	chance float64
+	// drawnWith names a feature that needs this one. A seed that draws that feature also draws this one.
+	drawnWith string
 	// settings returns values for the broker's settings, by key.
 	settings func(random) settings
 	// At most one of the following applications is set. The trial starts it under the feature's name.
@@ -136,7 +138,8 @@ var applicationFeatures = []feature{
 	{name: "named-subscriber", summary: "Go: a named subscription", reader: subscribeByName},
 	{name: "pattern-subscriber", summary: "Go: one subscription to all streams", reader: subscribeByPattern},
 	{name: "page-reader", summary: "Go: ReadPage and OffsetForTime", reader: readPages},
-	{name: "worker-pool", summary: "Go: a group with Group.Run", reader: runWorkerPools, chance: 0.5},
+	{name: "worker-pool", summary: "Go: a group with Group.Run", reader: runWorkerPools, chance: 0.5,
+		drawnWith: "transactional-acks"},
 	{name: "consumer", summary: "Go: a group with Group.Messages", reader: runConsumers},
 	{name: "kafka-consumer", summary: "franz-go without a group", reader: consumeWithKafka},
 	{name: "kafka-classic-group", summary: "franz-go in a classic group", reader: consumeInClassicGroup},

@@ -52,8 +52,12 @@ type choice struct {
 func (c choice) plan(seed uint64) plan {
 	p := plan{seed: seed}
 	share := 0.15 + 0.4*p.random("share").Float64()
+	drawn := make(map[string]bool)
 	for _, f := range features {
-		isDrawn := !c.isFixed && p.random("use "+f.name).chance(cmp.Or(f.chance, share))
+		drawn[f.name] = !c.isFixed && p.random("use "+f.name).chance(cmp.Or(f.chance, share))
+	}
+	for _, f := range features {
+		isDrawn := drawn[f.name] || drawn[f.drawnWith]
 		if (isDrawn || slices.Contains(c.required, f.name)) && !slices.Contains(c.omitted, f.name) {
 			p.features = append(p.features, f.name)
 		}

@@ -37,8 +37,9 @@ type workQueue struct {
 	group     string
 	isOrdered bool
 	// isRedriving makes all jobs succeed, and ends the checks of their order.
-	isRedriving atomic.Bool
-	transacted  sync.Map // has the positions of the jobs that transactions have acknowledged
+	isRedriving  atomic.Bool
+	transacted   sync.Map     // has the positions of the jobs that transactions have acknowledged
+	finishedJobs atomic.Int64 // counted only while transactions are possible
 
 	mu           sync.Mutex
 	acknowledged map[position]bool   // the broker has confirmed an ack

@@ -132,14 +132,24 @@ func (a *app) commit(ctx context.Context, c *client.Client, x *transaction, jobs
 	return err
 }
 
-// wantsTransaction decides whether a job is acknowledged in a transaction, which publishes further jobs.
+// wantsTransaction decides whether a job is acknowledged in a transaction. The first jobs always are, because a late
+// consumer may receive few jobs during the activity.
 func (q *workQueue) wantsTransaction() bool {
-	return q.has("transactional-acks") && q.canTransact() && q.activity.Err() == nil && q.chance(0.1)
+	const firstJobs = 10
+	if !q.has("transactional-acks") || !q.canTransact() {
+		return false
+	}
+	return q.finishedJobs.Add(1) <= firstJobs || q.activity.Err() == nil && q.chance(0.1)
 }
 
-// ackInTransaction acknowledges a job and publishes its results. Only one transaction may succeed for a job.
+// ackInTransaction acknowledges a job. During the activity, it also publishes further jobs. Only one transaction may
+// succeed for a job.
 func (q *workQueue) ackInTransaction(ctx context.Context, c *client.Client, job client.Claim) error {
-	if err := q.commit(ctx, c, q.newTransaction(0, abilities{}), job); err != nil {
+	x := new(transaction)
+	if q.activity.Err() == nil {
+		x = q.newTransaction(0, abilities{})
+	}
+	if err := q.commit(ctx, c, x, job); err != nil {
 		return err
 	}
 	at := position{job.Shard, uint64(job.Offset)}
