@@ -124,7 +124,18 @@ func kafkaLogOptions(name string) []kgo.Opt {
 		return nil
 	}
 	prefix := func() string { return time.Now().Format("15:04:05.000 ") + name + " " }
-	return []kgo.Opt{kgo.WithLogger(kgo.BasicLogger(os.Stderr, kgo.LogLevelInfo, prefix))}
+	logger := kgo.BasicLogger(os.Stderr, kgo.LogLevelInfo, prefix)
+	return []kgo.Opt{kgo.WithLogger(logger), kgo.WithHooks(metadataLog{logger})}
+}
+
+// A metadataLog logs each attempt of a Metadata request, because a producer pauses until one succeeds.
+type metadataLog struct{ logger kgo.Logger }
+
+// OnBrokerE2E implements kgo.HookBrokerE2E.
+func (l metadataLog) OnBrokerE2E(broker kgo.BrokerMetadata, key int16, result kgo.BrokerE2E) {
+	if key == kmsg.Metadata.Int16() {
+		l.logger.Log(kgo.LogLevelInfo, "Metadata request", "broker", broker.NodeID, "err", result.Err())
+	}
 }
 
 // newClient returns a client that detects failures and retries much sooner than by default.
