@@ -69,6 +69,8 @@ broker/api:            broker/rbac broker/health
 ~clocks:               wal/record
 ~lane:                 core wal/record wal replicate ~model
 ~route:                core/poison core/pace core wal/record wal fanout replicate ~model ~lane
+~objstore:
+~bucket:
 ~history:              wal/record wal ~model
 ~logread:              core/intrusive core wal/record wal netio/kafkabatch netio/flow fanout ~model ~fair ~quota
                        ~history ~txn ~txnindex

@@ -17,8 +17,14 @@ const WithTransactions Version = 15
 // Transactions covers transactional batches, markers, the state of their coordinator, and the related peer messages.
 var Transactions = Feature{Name: "transactions", Since: WithTransactions}
 
+// WithObjectStorage is the version that adds ObjectStorage.
+const WithObjectStorage Version = 16
+
+// ObjectStorage covers the continuous backup, tiered streams, their objects, and the related peer messages.
+var ObjectStorage = Feature{Name: "object storage", Since: WithObjectStorage}
+
 // Supported returns the versions of this build.
-func Supported() Range { return Range{Min: First, Max: WithTransactions} }
+func Supported() Range { return Range{Min: First, Max: WithObjectStorage} }
 
 // A Range holds the versions that a build supports. It includes both limits.
 type Range struct{ Min, Max Version }

@@ -157,6 +157,7 @@ type StreamConfig struct {
 	LogAppendTime   bool        `json:"log_append_time,omitempty"`
 	Compression     Compression `json:"compression,omitempty"`
 	Compaction      Compaction  `json:"compaction,omitzero"`
+	Tiering         Tiering     `json:"tiering,omitzero"`
 }
 
 // Settings holds the fields of a StreamConfig that can be changed after creation. The catalog
@@ -185,6 +186,7 @@ type Settings struct {
 	// timestamp. A change affects only later appends.
 	LogAppendTime bool       `json:"log_append_time,omitempty"`
 	Compaction    Compaction `json:"compaction,omitzero"`
+	Tiering       Tiering    `json:"tiering,omitzero"`
 }
 
 // Settings returns the initial settings of a stream created with c.
@@ -195,5 +197,6 @@ func (c *StreamConfig) Settings() Settings {
 		LogAppendTime: c.LogAppendTime,
 		Compression:   c.Compression,
 		Compaction:    c.Compaction,
+		Tiering:       c.Tiering,
 	}
 }

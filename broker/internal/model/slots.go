@@ -28,6 +28,8 @@ const (
 	SlotMessageIDs = 9
 	// SlotTransactions holds a snapshot of the open and the aborted transactions. Slot 11 holds its replay offset.
 	SlotTransactions = 10
+	// SlotTierDirectory locates the records in the object store; see package tier. Its offset is a revision number.
+	SlotTierDirectory = 251
 	// These slots describe the records that were compacted by key; see package history.
 	SlotHistoryStart, SlotHistoryDirectory, SlotHistoryEnd = 252, 253, 254
 	// SlotGrowthMarks locates the growths of the stream in the shard's log. Its offset is a version number.

@@ -1,0 +1,23 @@
+package model
+
+import (
+	"fmt"
+	"time"
+)
+
+// Tiering configures the upload of a durable stream's records to the object store. Retention then limits all records,
+// and the local limits apply to the copies of uploaded records on the brokers' disks.
+type Tiering struct {
+	IsEnabled bool `json:"enabled,omitempty"`
+	// LocalMaxAge is the age at which an uploaded record leaves the disks. Zero means no limit.
+	LocalMaxAge time.Duration `json:"local_max_age_ns,omitempty"`
+	// LocalMaxBytes is the stored size of each shard beyond which uploaded records leave the disks. Zero means no limit.
+	LocalMaxBytes int64 `json:"local_max_bytes,omitempty"`
+}
+
+// A Timeline identifies the history of one cluster in an object store; see package bucket. The high 24 bits count the
+// owners of the prefix from 1, and the low 40 bits are random. The zero value means none.
+type Timeline uint64
+
+// String returns the 16 hexadecimal digits that keys contain.
+func (t Timeline) String() string { return fmt.Sprintf("%016x", uint64(t)) }
