@@ -72,6 +72,7 @@ broker/api:            broker/rbac broker/health
 ~objstore:
 ~bucket:
 ~history:              wal/record wal ~model
+~backup:               core/compat wal/record wal ~model ~objstore ~bucket ~history
 ~logread:              core/intrusive core wal/record wal netio/kafkabatch netio/flow fanout ~model ~fair ~quota
                        ~history ~txn ~txnindex
 ~changelog:            core/poison core wal/record wal ~model ~clocks ~lane ~logread

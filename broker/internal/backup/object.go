@@ -1,0 +1,175 @@
+package backup
+
+import (
+	"bytes"
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"iter"
+	"runtime"
+	"slices"
+	"sync"
+
+	"github.com/klauspost/compress/s2"
+
+	"felix/broker/internal/objstore"
+	"felix/wal/record"
+)
+
+const (
+	objectMagic   = "FXB"
+	objectVersion = 1
+	headerBytes   = len(objectMagic) + 1
+	// blockBytes limits the input of one call of the compressor, which is assembly code that Go cannot preempt.
+	blockBytes = 256 << 10
+	// MaxContentBytes limits the content of an object. It is twice the largest batch that a lane can store.
+	MaxContentBytes = 512 << 20
+	// maxObjectBytes leaves space for the headers of incompressible blocks.
+	maxObjectBytes = MaxContentBytes + 1<<20
+)
+
+// ErrCorrupt reports that the store has returned an object that is not valid under its key.
+var ErrCorrupt = errors.New("the object is corrupt")
+
+var castagnoli = crc32.MakeTable(crc32.Castagnoli)
+
+func checksum(key string, data []byte) uint32 {
+	return crc32.Update(crc32.Checksum([]byte(key), castagnoli), castagnoli, data)
+}
+
+// Encode returns the object that stores content under key, in a new slice. It yields the processor after each block.
+func Encode(key string, content []byte) []byte {
+	const blockOverheadBytes = 16
+	object := make([]byte, 0, len(content)+(len(content)/blockBytes+2)*blockOverheadBytes)
+	object = append(object, objectMagic...)
+	object = append(object, objectVersion)
+	scratch := make([]byte, s2.MaxEncodedLen(min(len(content), blockBytes)))
+	for block := range slices.Chunk(content, blockBytes) {
+		object = record.AppendBytes(object, s2.Encode(scratch, block))
+		runtime.Gosched()
+	}
+	return binary.LittleEndian.AppendUint32(object, checksum(key, object))
+}
+
+// Decode reverses Encode. Its errors wrap ErrCorrupt, or record.ErrUnknownFormat for an object of a later build.
+func Decode(key string, object []byte) ([]byte, error) {
+	end := len(object) - crc32.Size
+	if end < headerBytes || !bytes.HasPrefix(object, []byte(objectMagic)) ||
+		binary.LittleEndian.Uint32(object[end:]) != checksum(key, object[:end]) {
+		return nil, fmt.Errorf("%w: its %d bytes have a wrong checksum", ErrCorrupt, len(object))
+	}
+	if version := object[headerBytes-1]; version != objectVersion {
+		return nil, fmt.Errorf("the object has version %d: %w", version, record.ErrUnknownFormat)
+	}
+	content := make([]byte, 0, end)
+	for rest := object[headerBytes:end]; len(rest) > 0; {
+		length, n := binary.Uvarint(rest)
+		if n <= 0 || length > uint64(len(rest)-n) {
+			return nil, fmt.Errorf("%w: a block is incomplete", ErrCorrupt)
+		}
+		block := rest[n : n+int(length)]
+		rest = rest[n+len(block):]
+		size, err := s2.DecodedLen(block)
+		if err != nil || size > min(blockBytes, MaxContentBytes-len(content)) {
+			return nil, fmt.Errorf("%w: a block has the invalid size %d", ErrCorrupt, size)
+		}
+		start := len(content)
+		content = slices.Grow(content, size)[:start+size]
+		if _, err := s2.Decode(content[start:], block); err != nil {
+			return nil, fmt.Errorf("%w: %w", ErrCorrupt, err)
+		}
+	}
+	return content, nil
+}
+
+// Put encodes and uploads content, and returns the size of the object. The caller may reuse content even after an error.
+func Put(ctx context.Context, store objstore.Store, key string, content []byte) (storedBytes int64, err error) {
+	if len(content) > MaxContentBytes {
+		return 0, fmt.Errorf("upload %s: its %d bytes exceed the limit of %d", key, len(content), MaxContentBytes)
+	}
+	object := Encode(key, content)
+	if err := store.Put(ctx, key, object); err != nil {
+		return 0, err
+	}
+	return int64(len(object)), nil
+}
+
+// Get downloads an object and returns its content. Its errors name the key, and wrap those of the store and of Decode.
+func Get(ctx context.Context, store objstore.Store, key string) (content []byte, err error) {
+	object, err := store.Get(ctx, key, 0, maxObjectBytes)
+	if err == nil {
+		content, err = Decode(key, object)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("read %s: %w", key, err)
+	}
+	return content, nil
+}
+
+// GetAll passes the contents of objects to handle, in the order of keys and on the caller's goroutine. At most parallel
+// objects are in flight or in memory. It stops at the first error, and returns after all its requests have ended.
+func GetAll(
+	ctx context.Context, store objstore.Store, keys iter.Seq[string], parallel int,
+	handle func(key string, content []byte) error,
+) error {
+	type download struct {
+		key     string
+		content []byte
+		err     error
+	}
+	var requests sync.WaitGroup
+	defer requests.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	var window []chan download
+	shrinkWindowTo := func(size int) error {
+		for ; len(window) > size; window = window[1:] {
+			d := <-window[0]
+			if d.err != nil {
+				return d.err
+			}
+			if err := handle(d.key, d.content); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
+	for key := range keys {
+		done := make(chan download, 1)
+		window = append(window, done)
+		requests.Go(func() {
+			content, err := Get(ctx, store, key)
+			done <- download{key, content, err}
+		})
+		if err := shrinkWindowTo(parallel - 1); err != nil {
+			return err
+		}
+	}
+	return shrinkWindowTo(0)
+}
+
+// getLastFrame returns the body of the last frame of a kind in an object.
+func getLastFrame(ctx context.Context, store objstore.Store, key string, want byte) (last []byte, err error) {
+	frames, err := Get(ctx, store, key)
+	if err != nil {
+		return nil, err
+	}
+	err = ForEachFrameIn(frames, func(kind byte, body []byte) error {
+		if kind == want {
+			last = body
+		} else if kind != FrameData {
+			return CheckUnknownFrame(kind)
+		}
+		return nil
+	})
+	if err != nil {
+		return nil, fmt.Errorf("read %s: %w", key, err)
+	}
+	if last == nil {
+		return nil, fmt.Errorf("read %s: %w: it has no frame of kind %d", key, ErrCorrupt, want)
+	}
+	return last, nil
+}
