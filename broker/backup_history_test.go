@@ -149,7 +149,10 @@ func TestCorruptChunkIsReportedInOffsetsOfItsShard(t *testing.T) {
 	r.must(file.Close())
 
 	poller := await.Poller{Interval: 10 * time.Millisecond, Timeout: testTimeout}
-	poller.Until(t, "the scrubber finds the chunk", func() bool { return len(r.store.Corruptions()) > 0 })
+	// A read in the background can report the chunk first.
+	poller.Until(t, "the scrubber finds the chunk", func() bool {
+		return strings.Contains(fmt.Sprint(r.store.Corruptions()), "found by the scrubber")
+	})
 	_, _, err = r.table().Log().Read(0, 0, 0, 0)
 	r.put("d", "1")
 	if texts := fmt.Sprint(r.store.Corruptions()); err == nil || strings.Count(texts, "--before 3") != 2 {

@@ -138,6 +138,14 @@ func (b *broker) advance(d time.Duration) {
 	}
 }
 
+// rereadWallClock makes later records of s get the current value of HostConfig.NowMicros. A loop caches that value
+// until a pass begins at a new time, and the pass in progress could still accept a publish.
+func (b *broker) rereadWallClock(s *Shard) {
+	b.t.Helper()
+	b.advance(1)
+	b.on(s, func(*core.Loop) {})
+}
+
 // on runs f on the loop of s and waits for the end of that loop pass, so that records appended by f
 // have been delivered.
 func (b *broker) on(s *Shard, f func(l *core.Loop)) {

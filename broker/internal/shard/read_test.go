@@ -249,7 +249,7 @@ func TestLogRetention(t *testing.T) {
 			for n := range record.Offset(120) { // 3.8 MiB
 				batch(n)
 				now.Add(time.Minute.Microseconds())
-				b.advance(1) // records get the timestamp of their loop pass
+				b.rereadWallClock(s)
 			}
 			start := func() (start record.Offset) {
 				b.on(s, func(*core.Loop) { start, _ = s.Bounds() })
@@ -377,8 +377,8 @@ func TestOffsetForTime(t *testing.T) {
 	}
 	for i := range record.Offset(10) {
 		now.Store(1000 + int64(i)*10)
+		b.rereadWallClock(s)
 		b.publish(s, &Append{Records: records(2*i, 2), RecordCount: 2})
-		b.advance(1) // records get the timestamp of their loop pass
 	}
 	for micros, want := range map[int64]record.Offset{0: 0, 1000: 0, 1001: 2, 1010: 2, 1085: 18} {
 		if o, ok, err := s.Log().OffsetForTime(micros); o != want || !ok || err != nil {
