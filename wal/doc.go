@@ -23,6 +23,7 @@
 //	remove.go           the gradual removal of large files
 //	durable_end.go      the END file
 //	compact*.go         compaction and purging; reserve.go keeps disk space for them
+//	pin*.go             snapshots whose data stays readable, for the continuous backup
 //	scrub*.go           the background verification of all segments
 //	format.go           the on-disk format, with batch.go and checkpoint.go
 //
@@ -263,6 +264,19 @@
 // Purging removes files; it does not overwrite the device's blocks. It waits while the disk is too
 // full to copy the live data, and it cannot free a segment that holds corrupt live data. Trimmed records
 // in an opaque body stay on the disk until the last record of that body is trimmed.
+//
+// # Pins
+//
+// A Pin is a Snapshot with a copy of the extents and slot locations that an earlier snapshot lacks, and with a
+// reference to their segments, like that of a read in progress. Trims, compaction and the release of segments continue,
+// and only the removal or reuse of a released file waits. Nothing about a pin is stored, so a restart ends it.
+//
+// The index is copied in small steps, between which the writer continues. A shard that is about to change is copied
+// first, so the result still describes a single entry (pin_capture.go).
+//
+// A pin expires unless it is used within PinLease. It loses a released segment earlier if that segment's purge is due,
+// or if the disk has no space for two more segments. The pin then reads the data at its current location, and fails
+// only if the data is dead.
 //
 // # Torn writes and corruption
 //

@@ -31,6 +31,9 @@ type index struct {
 	corruptRanges  []corruptRange  // found by readers and the scrubber, which lock mu to add a range
 	// rolledBackFrom has the first offset that was rolled back after a segment's seal. See recover_replaced.go.
 	rolledBackFrom map[segmentShard]record.Offset
+
+	capture      *capture // the pin that is being created, or nil
+	captureCount uint64
 }
 
 // A shardIndex is the index of a single shard.
@@ -49,6 +52,7 @@ type shardIndex struct {
 	slots             []slotLocation
 	lastListedInGroup uint64 // sequence of the last group whose shard ends list this shard
 	lastPendingGroup  uint64 // sequence of the last group whose pendingEntry lists this shard
+	lastCapture       uint64 // number of the last capture that has copied this shard, or that preceded it
 
 	// estimatedAt has an offset of each extent whose size is an estimate, in ascending order.
 	estimatedAt []record.Offset
@@ -64,20 +68,22 @@ func newIndex() *index {
 		rolledBackFrom: map[segmentShard]record.Offset{}}
 }
 
-// ensureShard returns the index of shard id, creating it if necessary. The caller holds x.mu for
-// writing.
+// ensureShard returns the index of shard id for a change, creating it if necessary. The caller holds
+// x.mu for writing.
 func (x *index) ensureShard(id uint64) *shardIndex {
 	s := x.shards[id]
 	if s == nil {
-		s = &shardIndex{id: id}
+		s = &shardIndex{id: id, lastCapture: x.captureCount}
 		x.shards[id] = s
 	}
+	x.beforeChange(s)
 	return s
 }
 
 // deleteShard removes a shard, which makes all its data dead. The caller holds x.mu for writing.
 func (x *index) deleteShard(id uint64) {
 	if s := x.shards[id]; s != nil {
+		x.beforeChange(s)
 		s.truncateExtents(0)
 		s.clearSlots()
 	}

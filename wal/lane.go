@@ -72,6 +72,7 @@ type Lane struct {
 	scrubber   scrubber
 	remover    remover
 	reserve    spaceReserve
+	pins       pinSet
 	idx        *index
 	writer     writer
 	manager    segmentManager
@@ -554,6 +555,9 @@ func (l *Lane) Close() error {
 	close(l.toWriter)
 	close(l.stop)
 	l.goroutines.Wait()
+	for _, p := range l.pins.list() {
+		p.Release()
+	}
 	l.remover.removeDeferredFiles()
 	if l.Err() == nil {
 		_ = l.manager.storeIndexFiles() // a missing file is rebuilt after the next Open

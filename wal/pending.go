@@ -206,21 +206,28 @@ func (x *index) becomeReplica(self uint64, term Term, members []byte) {
 func (x *index) snapshot() *Snapshot {
 	all := &Snapshot{TermEnds: slices.Clone(x.termEnds), Members: x.members}
 	for _, id := range slices.Sorted(maps.Keys(x.shards)) {
-		t := x.shardSnapshot(x.shards[id], 0)
-		if end, ok := x.endBeforePending(id, 0); ok && end == 0 {
-			if len(t.Slots) == 0 {
-				continue // an uncommitted entry has created the shard
-			}
-			t.Start, t.End = 0, 0
+		if t, ok := x.shards[id].committedSnapshot(x.endBeforePending(id, 0)); ok {
+			all.Shards = append(all.Shards, t)
 		}
-		all.Shards = append(all.Shards, t)
 	}
 	return all
 }
 
-// shardSnapshot returns the metadata of shard s. Its End includes pending entries up to index.
-func (x *index) shardSnapshot(s *shardIndex, index uint64) SnapshotShard {
-	t := SnapshotShard{ID: s.id, Start: s.start, End: x.shardEndAtIndex(s, index), LastTimeMicros: s.lastAppendMicros}
+// committedSnapshot returns the metadata of the shard without its pending entries. The arguments are the results of
+// endBeforePending. ok is false if an uncommitted entry has created the shard.
+func (s *shardIndex) committedSnapshot(end record.Offset, hasPending bool) (t SnapshotShard, ok bool) {
+	switch {
+	case !hasPending:
+		return s.snapshot(s.start, s.end), true
+	case end == 0:
+		return s.snapshot(0, 0), len(s.slots) > 0
+	}
+	return s.snapshot(s.start, max(s.start, end)), true
+}
+
+// snapshot returns the metadata of the shard with the given offsets.
+func (s *shardIndex) snapshot(start, end record.Offset) SnapshotShard {
+	t := SnapshotShard{ID: s.id, Start: start, End: end, LastTimeMicros: s.lastAppendMicros}
 	for _, r := range s.slots {
 		t.Slots = append(t.Slots, SnapshotSlot{r.slot, r.offset})
 	}

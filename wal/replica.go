@@ -381,7 +381,7 @@ func (l *Lane) ShardSnapshotOffCore(id uint64) (t SnapshotShard, ok bool) {
 	if s == nil {
 		return t, false
 	}
-	return l.idx.shardSnapshot(s, l.idx.commitIndex.Load()), true
+	return s.snapshot(s.start, l.idx.visibleEnd(s)), true
 }
 
 // offlineStoreTimeout is how long StoreOffline waits for a busy lane before it fails.

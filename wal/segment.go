@@ -55,7 +55,7 @@ type segment struct {
 	// The compactor owns these fields: liveBytes at its last survey, and the time of the last change.
 	surveyedLiveBytes, changedMicros int64
 
-	// refCount counts one reference for each read in progress, and one for the lane until it
+	// refCount counts one reference for each read in progress and each pin, and one for the lane until it
 	// releases the segment. The segment is recycled only after the count reaches zero.
 	refCount   atomic.Int32
 	onReleased func(*segment) // called once, when refCount reaches zero
@@ -74,7 +74,8 @@ func newSegment(h segmentHeader, name string, f *pooledFile) *segment {
 
 // acquire adds a reference, which prevents the segment from being closed or recycled. The caller
 // must know that the lane's own reference still exists: it found s in the index while holding
-// index.mu, or in a list of the segment manager while holding the manager's lock.
+// index.mu, or in a list of the segment manager while holding the manager's lock. A pin's
+// reference serves the same purpose while the caller holds pinSet.mu.
 func (s *segment) acquire() { s.refCount.Add(1) }
 
 // release drops a reference, and calls onReleased if it was the last.

@@ -233,6 +233,7 @@ func (k *segmentManager) maintainSegments() time.Duration {
 		}
 		k.recycleSegments()
 	}
+	retryAfter(k.revokePins())
 	k.logFailureOnce("reserve", k.refillReserve())
 	if k.needsNextSegment() {
 		k.recycleSegments() // free a next segment that was too small
