@@ -54,6 +54,7 @@ type StreamConfig struct {
 
 	Retention  Retention
 	Compaction Compaction
+	Tiering    Tiering
 	// Compression is the form in which a durable stream stores new records: "producer" (the default),
 	// "uncompressed", "zstd", "lz4", "snappy" or "gzip".
 	Compression string
@@ -96,6 +97,16 @@ type Compaction struct {
 	MinDirtyRatio float64
 }
 
+// Tiering configures the upload of a durable stream to the object store, which docs/object-storage.md describes.
+// Retention limits all records of a tiered stream. The local limits apply to uploaded records on the brokers' disks.
+type Tiering struct {
+	Enabled bool
+	// LocalMaxAge is the age, at least one second, at which an uploaded record leaves the disks. Zero means no limit.
+	LocalMaxAge time.Duration
+	// LocalMaxBytes is the size of each shard beyond which uploaded records leave the disks. Zero means no limit.
+	LocalMaxBytes int64
+}
+
 // CreateStream creates a stream, and its tenant and namespace if they do not exist. It succeeds if the
 // stream already exists with the same configuration.
 func (b *Broker) CreateStream(ctx context.Context, config StreamConfig) error {
@@ -129,6 +140,11 @@ func (c StreamConfig) toModel() model.StreamConfig {
 			MaxLag:          c.Compaction.MaxLag,
 			DeleteRetention: c.Compaction.DeleteRetention,
 			MinDirtyRatio:   c.Compaction.MinDirtyRatio,
+		},
+		Tiering: model.Tiering{
+			IsEnabled:     c.Tiering.Enabled,
+			LocalMaxAge:   c.Tiering.LocalMaxAge,
+			LocalMaxBytes: c.Tiering.LocalMaxBytes,
 		},
 	}
 }

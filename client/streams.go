@@ -376,6 +376,14 @@ type StreamOptions struct {
 	// DeleteRetention is how long a tombstone stays after it was first compacted. A reader that lags by more can
 	// miss the deletion. 0 means 24 h.
 	DeleteRetention time.Duration
+
+	// Tiered uploads the records of a durable stream to the cluster's object store, from which they stay readable
+	// until MaxAge or MaxBytes deletes them. It cannot be combined with Compact.
+	Tiered bool
+	// LocalMaxAge is the age, at least 1 s, at which an uploaded record leaves the brokers' disks. LocalMaxBytes is
+	// the size per shard beyond which uploaded records leave them. 0 means no limit other than the size of the disks.
+	LocalMaxAge   time.Duration
+	LocalMaxBytes int64
 }
 
 // CreateStream creates a stream in the client's namespace, and blocks until the broker responds or
@@ -390,6 +398,7 @@ func (c *Client) CreateStream(ctx context.Context, stream string, o StreamOption
 		MaxAgeNanos: uint64(o.MaxAge), MaxBytes: uint64(o.MaxBytes), DedupWindowNanos: uint64(o.DedupWindow),
 		Compression: o.Compression, Compact: o.Compact, DeleteRetentionNanos: uint64(o.DeleteRetention),
 		MinCompactionLagNanos: uint64(o.MinCompactionLag), MaxCompactionLagNanos: uint64(o.MaxCompactionLag),
+		Tiered: o.Tiered, LocalMaxAgeNanos: uint64(o.LocalMaxAge), LocalMaxBytes: uint64(o.LocalMaxBytes),
 	})
 }
 

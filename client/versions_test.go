@@ -98,3 +98,14 @@ func TestTransactionNeedsItsNamedFeature(t *testing.T) {
 		t.Errorf("got %v, want ErrUnsupported with the remedy", err)
 	}
 }
+
+func TestTieredStreamNeedsItsNamedFeature(t *testing.T) {
+	b := newFakeBroker(t)
+	respondTo(b, wire.TypeStreamCreate, &wire.OK{})
+	c := b.dial()
+	err := c.CreateStream(within(t), "events", StreamOptions{Tiered: true})
+	if !errors.Is(err, ErrUnsupported) || !strings.Contains(err.Error(), "upgrade the broker to use tiered streams") {
+		t.Errorf("got %v, want ErrUnsupported with the remedy", err)
+	}
+	check(t, c.CreateStream(within(t), "events", StreamOptions{}))
+}

@@ -28,6 +28,8 @@ type Stream struct {
 	Compression string `json:"compression,omitempty"`
 	// Compaction has the effective settings of compaction by key. It is omitted if the stream has set none.
 	Compaction *KeyCompaction `json:"compaction,omitempty"`
+	// Tiering has the settings of a tiered stream. It is omitted for other streams.
+	Tiering *Tiering `json:"tiering,omitempty"`
 	// MaxMessageBytes is the Kafka topic setting max.message.bytes. It does not limit native publishes.
 	MaxMessageBytes int `json:"max_message_bytes,omitempty"`
 	// LogAppendTime is true if Kafka clients see the append time of new records as their timestamp.
@@ -54,6 +56,8 @@ type StreamContents struct {
 	Bytes int64 `json:"bytes"`
 	// SavedBytes is about how much larger the records would be without compression.
 	SavedBytes int64 `json:"saved_bytes,omitempty"`
+	// TieredBytes is the part of Bytes that is only in the object store.
+	TieredBytes int64 `json:"tiered_bytes,omitempty"`
 	// UncompactedBytes is the size of the records of a compacted stream that no pass has covered yet.
 	UncompactedBytes int64 `json:"uncompacted_bytes,omitempty"`
 	// LastCompaction is the end of the last pass of compaction by key. For several shards it is the latest.
@@ -127,6 +131,21 @@ type StreamRequest struct {
 	Compression *string `json:"compression,omitempty"`
 	// Compaction configures compaction by key. A PATCH changes only the fields that it includes.
 	Compaction *KeyCompaction `json:"compaction,omitempty"`
+	// Tiering configures the upload to the object store. A PATCH changes only the fields that it includes.
+	Tiering *Tiering `json:"tiering,omitzero"`
+}
+
+// Tiering holds the settings with which a durable stream keeps its older records in the object store. [Retention]
+// then limits all records, and the local limits apply to uploaded records on the brokers' disks. A response has all fields.
+type Tiering struct {
+	// Enabled turns the upload on. It requires an object store, and excludes compaction by key.
+	// The value false also removes the local limits.
+	Enabled *bool `json:"enabled,omitzero"`
+	// LocalMaxAgeSeconds is the age at which an uploaded record leaves the disks. Zero, the default, means no limit.
+	LocalMaxAgeSeconds *uint64 `json:"local_max_age_seconds,omitzero"`
+	// LocalMaxSizeBytes is the size of each shard beyond which uploaded records leave the disks. Zero, the default,
+	// means no limit.
+	LocalMaxSizeBytes *uint64 `json:"local_max_size_bytes,omitzero"`
 }
 
 // KeyCompaction holds the settings with which a durable stream keeps only the latest record of each key. They

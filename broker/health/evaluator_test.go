@@ -140,6 +140,18 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 		CompactionStalled: {1, 0, "storage compact orders", func(s *Status, _ *Broker, _ float64) {
 			s.Streams[0].CompactionStall = CompactionStall{ShardCount: 1, Cause: StallFailing}
 		}},
+		BucketFailing: {15, 0, "disk of c is full in 2 d", func(s *Status, b *Broker, x float64) {
+			b.Bucket = Bucket{FailingFor: Seconds(x), RequestError: "timeout"}
+			b.Disk.TimeUntilFull = 3 * day
+			s.Brokers[2].Disk.TimeUntilFull = 2 * day
+		}},
+		BucketNotOwned: {1, 0, "1 broker cannot", func(_ *Status, b *Broker, _ float64) { b.Bucket.NotOwned = "foreign" }},
+		ObjectCorrupt:  {1, 0, "--base", func(_ *Status, b *Broker, _ float64) { b.Bucket.BackupCorruption = "missing" }},
+		BackupStale:    {60, 0, "1 min behind", func(_ *Status, b *Broker, x float64) { b.Bucket.BackupAge = Seconds(x) }},
+		SweepFailing:   {1, 0, "bucket check", func(_ *Status, b *Broker, _ float64) { b.Bucket.SweepError = "denied" }},
+		TieringStalled: {1, 0, "2.0 MiB are waiting", func(_ *Status, b *Broker, _ float64) {
+			b.Bucket = Bucket{PendingBytes: 2 << 20, UploadError: "denied"}
+		}},
 		UpgradeUnfinalized: {7, 6, "upgrade --finalize", func(s *Status, b *Broker, x float64) {
 			s.Upgrade.CanFinalize = true
 			b.Uptime = Seconds(x) * day

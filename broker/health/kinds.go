@@ -42,6 +42,12 @@ const (
 	RetentionOverrun   Code = "retention-overrun"
 	RetentionPinned    Code = "retention-pinned"
 	CompactionStalled  Code = "compaction-stalled"
+	BucketFailing      Code = "bucket-failing"
+	BucketNotOwned     Code = "bucket-not-owned"
+	ObjectCorrupt      Code = "object-corrupt"
+	BackupStale        Code = "backup-stale"
+	TieringStalled     Code = "tiering-stalled"
+	SweepFailing       Code = "sweep-failing"
 	ScrubFailing       Code = "scrub-failing"
 	AuditBacklog       Code = "audit-backlog"
 	AuthDisabled       Code = "auth-disabled"
@@ -164,6 +170,44 @@ standalone broker, restore the file from a backup or discard the records with
 After a failed write or sync, the lane stops and acknowledges nothing more.
 Check the kernel log, repair or replace the disk, and restart the broker.`,
 	check: perBrokerRule(checkDiskCorrupt),
+}, {
+	Code:                    BucketFailing,
+	Title:                   "Requests to the object store fail",
+	Severity:                SeveritySoon,
+	EscalationConditionText: "a disk is full within 1 h",
+	RaiseConditionText:      "a broker's requests fail or time out for 15 s",
+	ClearConditionText:      "they succeed again",
+	ClearAfter:              debouncePeriod,
+	Remediation:             "check the store, the network and the credentials with `felix bucket check`",
+	Help: `Publishes and reads of local records do not use the object store. The continuous
+backup falls behind, and reads of records that have left the disks wait or fail.
+Everything resumes by itself when the store responds.
+
+A record of a tiered stream stays on disk until it is uploaded, so the disks fill
+during an outage. The problem gives the time that is left. If that is too short,
+enlarge the disks or slow down the publishers.`,
+	check: checkBucketFailing,
+}, {
+	Code:                    BucketNotOwned,
+	Title:                   "A broker cannot write to the bucket",
+	Severity:                SeveritySoon,
+	EscalationConditionText: "the cause is neither a restore nor an upgrade, or a disk is full within 1 h",
+	RaiseConditionText:      "the cluster does not own its prefix, or a broker's object_store is missing or differs",
+	ClearConditionText:      "every broker has confirmed the ownership",
+	Remediation:             "follow the instructions of `felix bucket status`",
+	Help: `A prefix belongs to one cluster, and only that cluster writes to it.
+
+A restored cluster does not own the prefix, so that a drill cannot harm
+production. If it replaces the original cluster, run "felix bucket take-over".
+After an upgrade, run "felix cluster upgrade --finalize".
+
+A broker that starts with an empty disk finds the prefix owned by its former
+cluster. Do not take the prefix over if you need that cluster's data. Stop the
+broker and use "felix restore".
+
+If the bucket was deleted or emptied, recover its objects. If that is impossible,
+"felix bucket take-over --force" starts again with the data on the disks.`,
+	check: checkBucketNotOwned,
 }, {
 	Code:               DiskFull,
 	Title:              "A disk is full",
@@ -645,6 +689,66 @@ or cleaner_memory_bytes for a shard with millions of keys, or allow a longer lag
 
 The times start again when the shard gets a new leader.`,
 	check: checkCompactionStalled,
+}, {
+	Code:                    ObjectCorrupt,
+	Title:                   "An object in the bucket is missing or corrupt",
+	Severity:                SeveritySoon,
+	EscalationConditionText: "the object belongs to a tiered stream",
+	RaiseConditionText:      "a read, a check of the backup or a sweep finds such an object",
+	ClearConditionText:      "the object is recovered or no longer needed, and reads have stopped failing",
+	Remediation:             "recover the object, and remove any lifecycle rule that expires or archives objects",
+	Help: `Only felix may change the objects below its prefix. Look for a lifecycle rule or
+another program that deletes them.
+
+If the newest restore point needs the object, the brokers upload a new base from
+their disks. The earlier points that need the object stay unusable.
+
+The object of a tiered stream may hold the only copy of its records. Readers get
+an error and never skip them. Recover the object if the store keeps versions.
+Otherwise move the readers past it, or use "felix stream trim", which also deletes
+all earlier records of the shard.`,
+	check: checkObjectCorrupt,
+}, {
+	Code:                    BackupStale,
+	Title:                   "The continuous backup is behind",
+	Severity:                SeveritySoon,
+	EscalationConditionText: "it is 15 min behind",
+	RaiseConditionText:      "the newest restore point is older than both 1 min and 4 times backup_interval",
+	ClearConditionText:      "a recent point is stored",
+	PossibleCauses:          []Code{DiskCorrupt, BucketFailing, BucketNotOwned, NoQuorum},
+	Remediation:             "run `felix bucket backup`, and fix the error that it reports",
+	Help: `A restore point needs the object store and a leader for every lane. The first
+point also needs an upload of all local data, which can take hours on a large
+cluster. The backup also falls behind if clients publish faster than the brokers
+can upload. In the meantime, "felix backup" can write a backup to a directory.`,
+	check: checkBackupStale,
+}, {
+	Code:               TieringStalled,
+	Title:              "Uploads of tiered streams fail",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "uploads fail for 1 min",
+	ClearConditionText: "they succeed again",
+	RaiseAfter:         time.Minute,
+	ClearAfter:         debouncePeriod,
+	PossibleCauses:     []Code{DiskCorrupt, BucketFailing, BucketNotOwned, NoQuorum},
+	Remediation:        "fix the cause of the error that the problem names",
+	Help: `A shard's leader reads the records from its disk, uploads them, and commits their
+location with a quorum. Until all three steps succeed, the records stay on the
+disks, whatever the local limits are. The stream's total retention still applies.`,
+	check: checkTieringStalled,
+}, {
+	Code:               SweepFailing,
+	Title:              "Unused objects are not being deleted",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "a sweep fails, and none succeeds for 10 min",
+	ClearConditionText: "a sweep succeeds",
+	RaiseAfter:         10 * time.Minute,
+	PossibleCauses:     []Code{BucketFailing, NoQuorum, ObjectCorrupt},
+	Remediation:        "fix the cause of the error that the problem names",
+	Help: `A sweep deletes the objects that no stream and no restore point refers to. It keeps
+an object whenever it cannot establish that, for example because a lane has no
+leader. The brokers need permission to list and to delete below the prefix.`,
+	check: checkSweepFailing,
 }, {
 	Code:               ScrubFailing,
 	Title:              "The scrubber cannot check a file",

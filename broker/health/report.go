@@ -54,6 +54,8 @@ type Traffic struct {
 	StoredBytes int64   `json:"stored_bytes"` // size of a single replica
 	// SavedBytes is about how much larger StoredBytes would be without compression.
 	SavedBytes int64 `json:"saved_bytes,omitempty"`
+	// TieredBytes is the part of StoredBytes that is only in the object store.
+	TieredBytes int64 `json:"tiered_bytes,omitempty"`
 	// UncompactedBytes is the size of the records of a compacted stream that no pass has covered yet.
 	UncompactedBytes int64 `json:"uncompacted_bytes,omitempty"`
 	// LastCompaction is the end of the last pass of compaction by key. For several shards it is the latest.
@@ -72,6 +74,7 @@ func (t *Traffic) Add(o Traffic) {
 	t.OutRecordsPerSec += o.OutRecordsPerSec
 	t.StoredBytes += o.StoredBytes
 	t.SavedBytes += o.SavedBytes
+	t.TieredBytes += o.TieredBytes
 	t.UncompactedBytes += o.UncompactedBytes
 	if o.LastCompaction.After(t.LastCompaction) {
 		t.LastCompaction = o.LastCompaction
@@ -91,6 +94,10 @@ type Stream struct {
 	Compression string `json:"compression,omitempty"`
 	// CleanupPolicy is "compact" or "compact,delete" for a stream that is compacted by key, and otherwise empty.
 	CleanupPolicy string `json:"cleanup_policy,omitempty"`
+	// IsTiered is set if the stream uploads its records to the object store.
+	IsTiered            bool    `json:"tiered,omitempty"`
+	LocalRetention      Seconds `json:"local_retention_seconds,omitempty"` // 0 means unlimited
+	LocalRetentionBytes int64   `json:"local_retention_bytes,omitempty"`   // per shard; 0 means unlimited
 	// OpenTransaction is set if a transaction has held back the readers of a shard for a minute.
 	OpenTransaction OpenTransaction `json:"open_transaction,omitzero"`
 	// CompactionStall is set if the compaction of a shard has stalled.
@@ -204,6 +211,7 @@ type Broker struct {
 	CoreLoads        []float64         `json:"core_loads"` // busy fraction of each core
 	Metrics          Metrics           `json:"metrics"`
 	Disk             Disk              `json:"disk"`
+	Bucket           Bucket            `json:"bucket,omitzero"`
 	Memory           Memory            `json:"memory"`
 	CPU              CPU               `json:"cpu"`
 	UDP              UDP               `json:"udp"`

@@ -121,6 +121,12 @@ var RouteRequirements = map[string]Requirement{
 	"GET /v1/storage":          {Actions: NodeView, ObjectKind: "cluster"},
 	"POST /v1/storage/compact": {Actions: NodeManage, ObjectKind: "cluster"},
 
+	"GET /v1/bucket":            {Actions: NodeView, ObjectKind: "cluster"},
+	"POST /v1/bucket/check":     {Actions: NodeManage, ObjectKind: "cluster"},
+	"POST /v1/bucket/backup":    {Actions: NodeManage, ObjectKind: "cluster"},
+	"POST /v1/bucket/take-over": {Actions: ClusterManage, ObjectKind: "cluster"},
+	"POST /v1/bucket/release":   {Actions: ClusterManage, ObjectKind: "cluster"},
+
 	"POST /v1/cluster/upgrade":       {Actions: ClusterManage, ObjectKind: "cluster"},
 	"POST /v1/cluster/rotate-secret": {Actions: ClusterManage, ObjectKind: "cluster"},
 

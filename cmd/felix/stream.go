@@ -60,6 +60,7 @@ type streamSettingFlags struct {
 	timestampType                                        string
 	compression                                          string
 	compaction                                           compactionFlags
+	tiering                                              tieringFlags
 }
 
 func (p *streamSettingFlags) addFlags(cmd *cobra.Command) {
@@ -83,6 +84,7 @@ func (p *streamSettingFlags) addFlags(cmd *cobra.Command) {
 	flags.StringVar(&p.timestampType, "timestamp-type", "",
 		"timestamp that Kafka clients see for new records: CreateTime (the default) or LogAppendTime")
 	p.compaction.addFlags(cmd)
+	p.tiering.addFlags(cmd)
 }
 
 // addToRequest validates the flags that were set and adds them to a request body. The API replaces
@@ -146,6 +148,9 @@ func (p *streamSettingFlags) addToRequest(
 	if err := p.compaction.addToRequest(cmd, body, setsLimit); err != nil {
 		return err
 	}
+	if err := p.tiering.addToRequest(cmd, body); err != nil {
+		return err
+	}
 	if p.retentionBytes == "" && p.retentionAge == "" && p.retainUntilSettledBy == "" {
 		return nil
 	}
@@ -205,6 +210,7 @@ An in-memory stream keeps only the most recent records of each shard. The broker
 replay_ring_max_bytes limits their memory.`,
 		Example: "  felix stream create orders --shards 8 --retention 7d\n" +
 			"  felix stream create users --compact\n" +
+			"  felix stream create events --tiered --local-max-age 6h --retention 365d\n" +
 			"  felix stream create prices --shards 8 --memory --on-slow drop_old",
 		Args:        requireArgCount(1, 1, "the name of a stream"),
 		Annotations: map[string]string{outputFormatsAnnotation: "table json yaml"},
@@ -329,7 +335,7 @@ func (a *app) streamInfoCommand() *cobra.Command {
 			{"max lag", effectiveMaxLag(s).String()},
 			{"dedup", cmp.Or(health.Seconds(s.DedupWindowSeconds), defaultDedupWindow).String()},
 			{"codec", formatCompression(s)},
-		}, append(cleanupRows(s), topicSettingRows(s)...)...))
+		}, slices.Concat(cleanupRows(s), tieringRows(s), topicSettingRows(s))...))
 		if err != nil || s.Contents == nil {
 			return err
 		}
@@ -433,10 +439,10 @@ func (a *app) streamSetCommand() *cobra.Command {
 	var shards uint32
 	cmd := a.streamSubcommand("set NAME", "Change a stream's settings", func(cmd *cobra.Command, name string) error {
 		setsShards := cmd.Flags().Changed("shards")
-		if p == (streamSettingFlags{}) && !setsShards && !cmd.Flags().Changed("compact") {
+		if p == (streamSettingFlags{}) && !setsShards && !cmd.Flags().Changed("compact") && !cmd.Flags().Changed("tiered") {
 			return usageError(cmd, "no setting to change; specify --fsync, --on-slow, --max-lag, --retention, "+
 				"--retention-bytes, --retention-settled, --dedup-window, --compression, --compact, "+
-				"--timestamp-type or --shards")
+				"--tiered, --timestamp-type or --shards")
 		}
 		c := a.newAdminClient(cmd, writeAccess)
 		body := map[string]any{}
@@ -674,6 +680,9 @@ func (a *app) listResourceNames(ctx context.Context, c *adminClient, kind string
 }
 
 func storageKind(s api.Stream) string {
+	if isTiered(s) {
+		return "tiered"
+	}
 	if s.Durable {
 		return "disk"
 	}
@@ -692,6 +701,9 @@ func formatStorage(s api.Stream) string {
 	}
 	if policy := cleanupPolicy(s); policy != policyDelete {
 		text += ", policy " + policy
+	}
+	if isTiered(s) {
+		text += ", tiered"
 	}
 	return text + ", fsync " + s.FsyncMode
 }

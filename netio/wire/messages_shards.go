@@ -20,6 +20,10 @@ type StreamCreate struct {
 	Compact bool
 	// The following durations configure compaction; 0 selects the default.
 	MinCompactionLagNanos, MaxCompactionLagNanos, DeleteRetentionNanos uint64
+	// Tiered uploads the records to the object store. It and the local limits require NamedTiering.
+	Tiered bool
+	// LocalMaxAgeNanos and LocalMaxBytes limit the uploaded records that each shard keeps on disk; 0 sets no limit.
+	LocalMaxAgeNanos, LocalMaxBytes uint64
 }
 
 func (m *StreamCreate) MessageType() string { return TypeStreamCreate }
@@ -37,6 +41,9 @@ func (m *StreamCreate) encodeOrDecode(f *fieldCodec) {
 	omitZeroUintField(f, "min_compaction_lag_nanos", &m.MinCompactionLagNanos)
 	omitZeroUintField(f, "max_compaction_lag_nanos", &m.MaxCompactionLagNanos)
 	omitZeroUintField(f, "delete_retention_nanos", &m.DeleteRetentionNanos)
+	f.optionalBoolField("tiered", &m.Tiered)
+	omitZeroUintField(f, "local_max_age_nanos", &m.LocalMaxAgeNanos)
+	omitZeroUintField(f, "local_max_bytes", &m.LocalMaxBytes)
 }
 
 // StreamGrow raises the shard count of a stream. It is a felix extension.

@@ -6,11 +6,15 @@ import "slices"
 // full. The bits are never sent.
 type NamedFeatures uint32
 
-// NamedTransactions enables Transact.
-const NamedTransactions NamedFeatures = 1 << 0
+const (
+	// NamedTransactions enables Transact.
+	NamedTransactions NamedFeatures = 1 << iota
+	// NamedTiering enables StreamCreate.Tiered and the local limits.
+	NamedTiering
+)
 
 // featureNames holds the name of each bit of NamedFeatures, starting with the lowest bit.
-var featureNames = []string{"transactions"}
+var featureNames = []string{"transactions", "tiering"}
 
 // maxFeatureNames limits the names in one handshake message.
 const maxFeatureNames = 256

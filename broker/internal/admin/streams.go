@@ -269,6 +269,10 @@ func parseStreamConfig(b *api.StreamRequest) (model.StreamConfig, error) {
 		checkCompaction(b.Compaction, reject)
 		mergeCompaction(&c.Compaction, b.Compaction)
 	}
+	if b.Tiering != nil {
+		checkTiering(b.Tiering, reject)
+		mergeTiering(&c.Tiering, b.Tiering)
+	}
 	if b.Region != nil {
 		c.Region = *b.Region
 	}
@@ -321,10 +325,19 @@ func parseStreamPatch(b *api.StreamRequest, current *shard.Stream) (catalog.Patc
 	patch.Compression = (*model.Compression)(b.Compression)
 	if b.Compaction != nil {
 		checkCompaction(b.Compaction, reject)
-		patch.Update = func(settings *model.Settings) error {
+	}
+	if b.Tiering != nil {
+		checkTiering(b.Tiering, reject)
+	}
+	patch.Update = func(settings *model.Settings) error {
+		if b.Compaction != nil {
 			mergeCompaction(&settings.Compaction, b.Compaction)
-			return nil
 		}
+		if b.Tiering != nil {
+			mergeTiering(&settings.Tiering, b.Tiering)
+			settings.TopicConfig = withoutTieringValues(settings.TopicConfig)
+		}
+		return nil
 	}
 	if b.Consistency != nil {
 		patch.Consistency = new(model.Consistency)
@@ -414,11 +427,17 @@ func parseInMemorySlowPolicy(name string) (fanout.Policy, bool) {
 	return policy, ok && policy != fanout.CatchUp
 }
 
+// The largest retention limits. They keep sums and conversions from overflowing.
+const (
+	maxRetentionSeconds = 100 * 365 * 24 * 3600
+	maxRetentionBytes   = 1 << 50
+)
+
 // parseRetention validates and converts retention limits. Zero is rejected because it could mean
 // either "keep nothing" or "keep everything".
 func parseRetention(r *api.RetentionRequest, reject func(string, ...any)) (retention model.Retention) {
 	if r.MaxAgeSeconds != nil {
-		const limit = 100 * 365 * 24 * 3600
+		const limit = maxRetentionSeconds
 		if n := *r.MaxAgeSeconds; n == 0 || n > limit {
 			reject("retention.max_age_seconds is %d; give a number from 1 to %d, "+
 				"or leave it out for the broker's setting", n, limit)
@@ -427,7 +446,7 @@ func parseRetention(r *api.RetentionRequest, reject func(string, ...any)) (reten
 		}
 	}
 	if r.MaxSizeBytes != nil {
-		const limit = 1 << 50
+		const limit = maxRetentionBytes
 		if n := *r.MaxSizeBytes; n == 0 || n > limit {
 			reject("retention.max_size_bytes is %d; give a number from 1 to %d, "+
 				"or leave it out for the broker's setting", n, limit)
@@ -468,6 +487,7 @@ func (s *Server) streamJSON(stream *shard.Stream) api.Stream {
 	response.DedupWindowSeconds = uint32(settings.DedupWindow / time.Second)
 	response.Compression = string(settings.Compression)
 	response.Compaction = compactionJSON(settings.Compaction)
+	response.Tiering = tieringJSON(settings.Tiering)
 	response.MaxMessageBytes = settings.MaxMessageBytes
 	response.LogAppendTime = settings.LogAppendTime
 	response.TopicConfig = strings.Fields(string(settings.TopicConfig))

@@ -251,7 +251,7 @@ func (a *authenticator) reject(code wire.Code, format string, args ...any) *reje
 func (a *authenticator) newAuthOK(auth *wire.Auth) *wire.AuthOK {
 	server := a.stream.conn.server
 	m := &wire.AuthOK{ServerFlags: serverFlags & auth.ClientFlags}
-	m.NamedFeatures = wire.NamedTransactions & auth.NamedFeatures
+	m.NamedFeatures = (wire.NamedTransactions | wire.NamedTiering) & auth.NamedFeatures
 	if server.advertisesCorePorts() {
 		m.ListenerPorts = server.listener.DedicatedPorts()
 	}

@@ -26,6 +26,9 @@ func (h *metadataHandler) createStream(m *wire.StreamCreate) error {
 		Retention:   model.Retention{MaxAge: time.Duration(m.MaxAgeNanos), MaxSizeBytes: int64(m.MaxBytes)},
 		DedupWindow: time.Duration(m.DedupWindowNanos),
 		Compaction:  compactionOf(m),
+		Tiering: model.Tiering{
+			IsEnabled: m.Tiered, LocalMaxAge: time.Duration(m.LocalMaxAgeNanos), LocalMaxBytes: int64(m.LocalMaxBytes),
+		},
 	}))
 }
 

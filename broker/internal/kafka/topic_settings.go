@@ -28,8 +28,11 @@ const (
 	settingCompressionType   = "compression.type"
 	settingFlushMessages     = "flush.messages"
 	settingFlushMillis       = "flush.ms"
+	settingLocalBytes        = "local.retention.bytes"
+	settingLocalMillis       = "local.retention.ms"
 	settingMaxMessageBytes   = "max.message.bytes"
 	settingMinInSyncReplicas = "min.insync.replicas"
+	settingRemoteStorage     = "remote.storage.enable"
 	settingRetentionBytes    = "retention.bytes"
 	settingRetentionMillis   = "retention.ms"
 	settingTimestampType     = "message.timestamp.type"
@@ -93,8 +96,8 @@ var topicSettings = []topicSetting{
 	textSetting("follower.replication.throttled.replicas", kmsg.ConfigTypeList, "", `\*|\d+:\d+`),
 	intSetting("index.interval.bytes", "4096", 0, math.MaxInt32),
 	textSetting("leader.replication.throttled.replicas", kmsg.ConfigTypeList, "", `\*|\d+:\d+`),
-	longSetting("local.retention.bytes", "-2", -2),
-	longSetting("local.retention.ms", "-2", -2),
+	longSetting(settingLocalBytes, "-2", -2),
+	longSetting(settingLocalMillis, "-2", -2),
 	longSetting(catalog.SettingMaxCompactionLag, maxLongText, 1),
 	intSetting("max.decompressed.message.bytes", "2147483639", 1, 2147483639),
 	intSetting(settingMaxMessageBytes, "", 0, math.MaxInt32),
@@ -110,7 +113,7 @@ var topicSettings = []topicSetting{
 	longSetting("remote.copy.lag.ms", "0", -1),
 	boolSetting("remote.log.copy.disable"),
 	boolSetting("remote.log.delete.on.disable"),
-	boolSetting("remote.storage.enable").fixedBecause("felix has no tiered storage"),
+	boolSetting(settingRemoteStorage),
 	longSetting(settingRetentionBytes, "", math.MinInt64),
 	longSetting(settingRetentionMillis, "", -1),
 	intSetting("segment.bytes", "1073741824", 1<<20, math.MaxInt32),
@@ -294,6 +297,7 @@ func (v topicValues) storeIn(settings *model.Settings) error {
 		delete(stored, settingRetentionMillis)
 		delete(stored, settingRetentionBytes)
 	}
+	settings.Tiering = stored.extractTiering()
 	settings.MaxMessageBytes = 0
 	if size, isSet := v.integer(settingMaxMessageBytes); isSet {
 		settings.MaxMessageBytes = int(max(size, 1))
@@ -316,6 +320,38 @@ func (v topicValues) storeIn(settings *model.Settings) error {
 	return nil
 }
 
+// extractTiering returns the tiering that v describes, and removes the values that addTiering restores. As in Kafka, the
+// local limits have no effect without remote storage. Both -1 and -2 set no limit beyond the total retention.
+func (v topicValues) extractTiering() model.Tiering {
+	if v[settingRemoteStorage] != "true" {
+		return model.Tiering{}
+	}
+	t := model.Tiering{IsEnabled: true}
+	delete(v, settingRemoteStorage)
+	if millis, isSet := v.integer(settingLocalMillis); isSet && millis >= 0 && millis <= maxRetentionAge.Milliseconds() {
+		t.LocalMaxAge = max(time.Duration(millis)*time.Millisecond, time.Second)
+		delete(v, settingLocalMillis)
+	}
+	if size, isSet := v.integer(settingLocalBytes); isSet && size >= 0 {
+		t.LocalMaxBytes = max(size, 1)
+		delete(v, settingLocalBytes)
+	}
+	return t
+}
+
+// addTiering is the inverse of extractTiering.
+func (v topicValues) addTiering(t model.Tiering) {
+	if t.IsEnabled {
+		v[settingRemoteStorage] = "true"
+	}
+	if t.LocalMaxAge > 0 {
+		v[settingLocalMillis] = strconv.FormatInt(t.LocalMaxAge.Milliseconds(), 10)
+	}
+	if t.LocalMaxBytes > 0 {
+		v[settingLocalBytes] = strconv.FormatInt(t.LocalMaxBytes, 10)
+	}
+}
+
 // topicValuesOf is the inverse of topicValues.storeIn. If a native client has changed the retention or the
 // fsync mode since, the result describes the change and not the values that were stored.
 func topicValuesOf(settings model.Settings) topicValues {
@@ -325,6 +361,7 @@ func topicValuesOf(settings model.Settings) topicValues {
 			v[name] = cmp.Or(v[name], value)
 		}
 	}
+	v.addTiering(settings.Tiering)
 	if settings.MaxMessageBytes > 0 {
 		v[settingMaxMessageBytes] = strconv.Itoa(settings.MaxMessageBytes)
 	}

@@ -248,7 +248,7 @@ func (c *conn) newTopicConfig(topic *kmsg.CreateTopicsRequestTopic) (config mode
 		Namespace: c.namespace, Name: topic.Topic, Shards: uint32(partitions), Durable: true,
 		Retention: settings.Retention, MaxMessageBytes: settings.MaxMessageBytes, TopicConfig: settings.TopicConfig,
 		FsyncMode: settings.FsyncMode, HasFsyncMode: values.requestsFsync(), LogAppendTime: settings.LogAppendTime,
-		Compression: settings.Compression, Compaction: settings.Compaction,
+		Compression: settings.Compression, Compaction: settings.Compaction, Tiering: settings.Tiering,
 	}, nil
 }
 

@@ -1,0 +1,38 @@
+package health
+
+import (
+	"slices"
+	"testing"
+	"time"
+)
+
+func TestSeverityOfBucketProblems(t *testing.T) {
+	for _, test := range []struct {
+		code   Code
+		bucket Bucket
+		fullIn Seconds
+		want   Severity // empty if there is no problem
+	}{
+		{BucketFailing, Bucket{FailingFor: 14, RequestError: "timeout"}, minute, ""},
+		{BucketFailing, Bucket{FailingFor: hour, RequestError: "timeout"}, 2 * hour, SeveritySoon},
+		{BucketFailing, Bucket{FailingFor: 15, RequestError: "timeout"}, minute, SeverityActNow},
+		{BucketNotOwned, Bucket{NotOwned: "restored", IsPlanned: true}, 0, SeveritySoon},
+		{BucketNotOwned, Bucket{NotOwned: "superseded"}, 0, SeverityActNow},
+		{BackupStale, Bucket{BackupAge: hour, BackupInterval: hour}, 0, ""},
+		{BackupStale, Bucket{BackupAge: 14 * minute, BackupInterval: 8}, 0, SeveritySoon},
+		{BackupStale, Bucket{BackupAge: 15 * minute, BackupInterval: 8}, 0, SeverityActNow},
+		{ObjectCorrupt, Bucket{TierCorruption: "missing"}, 0, SeverityActNow},
+		{TieringStalled, Bucket{UploadError: "a single timeout"}, minute, ""},
+	} {
+		s := new(testEvaluator).run(10*time.Second, func(s *Status) {
+			for i := range s.Brokers {
+				s.Brokers[i].Bucket = test.bucket
+			}
+			s.Brokers[2].Disk.TimeUntilFull = test.fullIn
+		})
+		got := slices.DeleteFunc(s.Problems, func(p Problem) bool { return p.Code != test.code })
+		if test.want == "" && len(got) > 0 || test.want != "" && (len(got) != 1 || got[0].Severity != test.want) {
+			t.Errorf("%+v: got %#v", test, got)
+		}
+	}
+}
