@@ -70,7 +70,13 @@ broker/api:            broker/rbac broker/health
 ~lane:                 core wal/record wal replicate ~model
 ~route:                core/poison core/pace core wal/record wal fanout replicate ~model ~lane
 ~objstore:
-~bucket:
+~objstore/dirstore:    ~objstore
+~objstore/httpstore:
+~objstore/s3store:     ~objstore ~objstore/httpstore
+~objstore/azurestore:  ~objstore ~objstore/httpstore
+~objstore/backends:    ~objstore ~objstore/dirstore ~objstore/s3store ~objstore/azurestore
+~objstore/storetest:   core/pace ~objstore ~objstore/dirstore
+~bucket:               core/compat core/pace ~objstore
 ~history:              wal/record wal ~model
 ~backup:               core/compat wal/record wal ~model ~objstore ~bucket ~history
 ~logread:              core/intrusive core wal/record wal netio/kafkabatch netio/flow fanout ~model ~fair ~quota
@@ -173,7 +179,8 @@ docs:
 
 // clockAllowed lists the packages that may read the clock. Other packages receive a clock as an
 // argument. A name that ends in "/..." includes all packages below it.
-const clockAllowed = "core/await broker/internal/shard/shardtest netio/memnet broker client/... perf/... cmd/..."
+const clockAllowed = "core/await broker/internal/shard/shardtest netio/memnet broker client/... perf/... cmd/... " +
+	"broker/internal/objstore/storetest"
 
 // repositoryRoot is the root of the module, relative to this package.
 const repositoryRoot = ".."
