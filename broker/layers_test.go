@@ -77,6 +77,8 @@ broker/api:            broker/rbac broker/health
 ~objstore/backends:    ~objstore ~objstore/dirstore ~objstore/s3store ~objstore/azurestore
 ~objstore/storetest:   core/pace ~objstore ~objstore/dirstore
 ~bucket:               core/compat core/pace ~objstore
+~tier:                 wal/record wal ~model ~txn ~txnindex ~objstore ~bucket
+~tiercache:            core/intrusive wal/record ~objstore ~tier
 ~history:              wal/record wal ~model
 ~backup:               core/compat wal/record wal ~model ~objstore ~bucket ~history
 ~logread:              core/intrusive core wal/record wal netio/kafkabatch netio/flow fanout ~model ~fair ~quota

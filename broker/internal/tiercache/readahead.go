@@ -1,0 +1,103 @@
+package tiercache
+
+import (
+	"path"
+
+	"felix/broker/internal/tier"
+	"felix/wal/record"
+)
+
+const (
+	// maxReadAheadBytes limits the read-ahead of one run. It sustains 100 MB/s at a latency of up to 160 ms.
+	maxReadAheadBytes = 16 << 20
+	// maxReadAheadNodes limits the read-ahead among small objects.
+	maxReadAheadNodes = 32
+	// spareRequests is the part of a tenant's share of requests that read-ahead leaves to waiting readers.
+	spareRequests = 8
+)
+
+// A runEnd identifies a run by the offset at which it would continue.
+type runEnd struct {
+	shardPrefix string // of the keys
+	offset      record.Offset
+}
+
+// A run is a sequence of consecutive blocks that lookups have returned.
+type run struct {
+	last        tier.Ref
+	passedBytes int64 // of the blocks before the last; it decays by a third per tick
+	usedAt      ticks
+}
+
+// continueRun records that a block has been returned. If the block extends a run, it returns the run's passed bytes.
+func (c *Cache) continueRun(block tier.Entry) (passedBytes int64) {
+	prefix, _ := path.Split(block.Key())
+	from, to := runEnd{prefix, block.From}, runEnd{prefix, block.To}
+	if previous, ok := c.runs[from]; ok {
+		delete(c.runs, from)
+		passedBytes = previous.passedBytes + previous.last.Length
+		if n := c.nodes[previous.last]; n != nil && n.state == active {
+			c.setState(n, finished)
+		}
+	}
+	c.runs[to] = run{last: block.Ref, passedBytes: max(passedBytes, c.runs[to].passedBytes), usedAt: c.tick}
+	return passedBytes
+}
+
+// ageRuns lets the runs decay, so that a steady reader's window covers at most 1.5 s of its reading.
+func (c *Cache) ageRuns() {
+	for end, r := range c.runs {
+		if c.tick-r.usedAt >= idleTicks {
+			delete(c.runs, end)
+			continue
+		}
+		r.passedBytes -= r.passedBytes / 3
+		c.runs[end] = r
+	}
+}
+
+// A window is the remaining allowance of one call of readAhead.
+type window struct {
+	tenant   *tenant
+	from, to record.Offset
+	bytes    int64
+	nodes    int
+}
+
+// readAhead requests the absent nodes of a window below the given entries. It reports whether the window extends further.
+func (c *Cache) readAhead(w *window, entries []tier.Entry) bool {
+	for _, e := range tier.EntriesFrom(entries, w.from) {
+		if e.From >= w.to || e.Length > w.bytes || w.nodes == 0 {
+			return false
+		}
+		n := c.nodes[e.Ref]
+		if n == nil {
+			if !c.mayReadAhead(w.tenant, c.charge(e)) {
+				return false
+			}
+			n = c.add(w.tenant, e)
+			n.isSpeculative = true
+			c.start(n)
+		}
+		if n.state == failed {
+			return false
+		}
+		n.usedAt = c.tick
+		if n.entries == nil {
+			// A list that is still loading counts with all of its blocks, so small objects are read in parallel.
+			w.bytes -= e.StoredBytes
+			w.nodes--
+		} else if !c.readAhead(w, n.entries) {
+			return false
+		}
+	}
+	return true
+}
+
+// mayReadAhead reports whether a tenant can request a node and leave room for another, without delaying a reader.
+func (c *Cache) mayReadAhead(t *tenant, bytes int64) bool {
+	if next := c.nextTenant(); t.queue.Len() > 0 || next != nil && next.heldBytes <= t.heldBytes {
+		return false
+	}
+	return c.hasRequests(t, 1+spareRequests) && c.hasMemory(t, 2*bytes)
+}
