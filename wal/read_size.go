@@ -151,3 +151,41 @@ func (l *Lane) RangeBytesOffCore(shard uint64, from, to record.Offset, limit int
 	}
 	return bytes
 }
+
+// EstimateBytesOffCore returns the approximate size of the offsets [from, to) of a shard. It assumes that the shard's
+// records in one segment have equal sizes, and does not access the disk.
+func (l *Lane) EstimateBytesOffCore(shard uint64, from, to record.Offset) (bytes int64) {
+	l.idx.mu.RLock()
+	defer l.idx.mu.RUnlock()
+	s := l.idx.shards[shard]
+	if s == nil || from >= to {
+		return 0
+	}
+	for _, e := range s.overlappingExtents(from, to) {
+		overlap := min(to, e.to()) - max(from, e.from)
+		bytes += int64(e.bytes) * int64(overlap) / int64(e.to()-e.from)
+	}
+	return bytes
+}
+
+// MeasureBytesOffCore is like EstimateBytesOffCore, but measures the batches of the first segment in its index, which
+// may block on the disk.
+func (l *Lane) MeasureBytesOffCore(shard uint64, from, to record.Offset) (bytes int64, err error) {
+	var e extent
+	l.idx.mu.RLock()
+	if s := l.idx.shards[shard]; s != nil {
+		e, _ = s.extentAtOrAfter(from)
+	}
+	if e.seg == nil || max(from, e.from) >= to {
+		l.idx.mu.RUnlock()
+		return 0, nil
+	}
+	e.seg.acquire()
+	l.idx.mu.RUnlock()
+	defer e.seg.release()
+	err = l.visitRefs(e.seg, shard, max(from, e.from), min(to, e.to()), func(ref batchRef) bool {
+		bytes += int64(ref.size)
+		return true
+	})
+	return bytes + l.EstimateBytesOffCore(shard, e.to(), to), err
+}

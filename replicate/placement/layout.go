@@ -297,6 +297,8 @@ type NodeStatus struct {
 	CannotLeadReason string `json:"no_lead_reason,omitempty"`
 	// NoNewReplicaReason explains why the node accepts no new replica. It is empty if the node does.
 	NoNewReplicaReason string `json:"no_replica_reason,omitempty"`
+	// DiskPressurePercent asks the leaders of the node's lanes to drop that share of their uploaded records.
+	DiskPressurePercent int `json:"disk_pressure,omitempty"`
 	// ClockTrusted is set if the node's wall clock agrees with the clocks of a majority of the nodes.
 	ClockTrusted bool `json:"clock_trusted,omitempty"`
 	// Replicas holds the status of each replica on the node, by lane ID.

@@ -180,6 +180,13 @@ func auditSettings(cfg *model.StreamConfig, s model.Settings) map[string]any {
 			"min_dirty_ratio":     c.EffectiveMinDirtyRatio(),
 		}
 	}
+	if t := s.Tiering; t != (model.Tiering{}) {
+		all["tiering"] = map[string]any{
+			"enabled":               t.IsEnabled,
+			"local_max_age_seconds": int64(t.LocalMaxAge.Seconds()),
+			"local_max_size_bytes":  t.LocalMaxBytes,
+		}
+	}
 	if s.TopicConfig != "" {
 		all["topic_config"] = s.TopicConfig.Map()
 	}

@@ -41,6 +41,8 @@ type Config struct {
 	// RequireVersion, if not nil, is called before the journal receives an entry that raises compat.State.Required.
 	// It may block on the disk. Its error rejects the entry.
 	RequireVersion func(compat.Version) error
+	// LacksObjectStore rejects the commands that enable tiering.
+	LacksObjectStore bool
 	// RecoveryProgress is passed to shard.Recover, and may be nil. If it returns an error, New stops
 	// early and sets RecoveryErr.
 	RecoveryProgress func(done, total int) error

@@ -1,7 +1,9 @@
 package catalog
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -366,7 +368,8 @@ func (c *Catalog) PatchStream(ctx context.Context, tenant, namespace, name strin
 		}
 	}
 	var s *stream
-	revision, err := c.execute(ctx, func() (e *entry, err error) {
+	var admitted *shard.Stream // has passed admitTiering
+	plan := func() (e *entry, err error) {
 		s, err = c.state.findStream(c.kind, tenant, namespace, name)
 		if err != nil {
 			return nil, err
@@ -410,6 +413,7 @@ func (c *Catalog) PatchStream(ctx context.Context, tenant, namespace, name strin
 		if settings.Compaction != s.Compaction() {
 			settings.TopicConfig = withoutStaleValues(settings.TopicConfig, settings.Compaction)
 		}
+		settings.Tiering.WasEnabled = s.Tiering().IsUsed() && !settings.Tiering.IsEnabled
 		changesShards := p.Shards != nil && *p.Shards != s.ShardCount()
 		if settings == s.Settings() && !changesShards {
 			return nil, nil
@@ -423,11 +427,22 @@ func (c *Catalog) PatchStream(ctx context.Context, tenant, namespace, name strin
 		if err := checkSettings(&s.Config, settings); err != nil {
 			return nil, err
 		}
+		if settings.Tiering.IsEnabled && !s.Tiering().IsEnabled && s.Stream != admitted {
+			return nil, cmp.Or(c.checkObjectStore(&s.Config), c.checkGates(e), errTieringNotAdmitted)
+		}
 		if p.ValidateOnly {
 			return nil, c.checkGates(e)
 		}
 		return e, nil
-	}, nil)
+	}
+	revision, err := c.execute(ctx, plan, nil)
+	if errors.Is(err, errTieringNotAdmitted) {
+		if err := admitTiering(ctx, s.Stream); err != nil {
+			return nil, err
+		}
+		admitted = s.Stream
+		revision, err = c.execute(ctx, plan, nil)
+	}
 	switch {
 	case err != nil:
 		return nil, err

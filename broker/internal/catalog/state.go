@@ -143,6 +143,7 @@ func (s *stream) currentConfig() model.StreamConfig {
 	cfg.MaxMessageBytes = settings.MaxMessageBytes
 	cfg.Compression = settings.Compression
 	cfg.Compaction = settings.Compaction
+	cfg.Tiering = settings.Tiering
 	cfg.TopicConfig = settings.TopicConfig
 	cfg.LogAppendTime = settings.LogAppendTime
 	if settings.Consistency != "" {

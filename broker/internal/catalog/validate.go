@@ -90,6 +90,9 @@ func (c *Catalog) normalizeStreamConfig(cfg *model.StreamConfig) error {
 		reject("durable is true, but this broker has no write-ahead log; " +
 			"set durable to false to keep the records in memory")
 	}
+	if cfg.Tiering.IsEnabled {
+		errs = append(errs, c.checkObjectStore(cfg))
+	}
 	errs = append(errs, checkTextField("region", cfg.Region, maxRegionBytes))
 	errs = append(errs, checkSettings(cfg, cfg.Settings()))
 	return errors.Join(errs...)
@@ -141,6 +144,7 @@ func checkSettings(cfg *model.StreamConfig, settings model.Settings) error {
 		reject("compression is %s, but only durable streams are compressed; omit it, or create a durable stream", c)
 	}
 	checkCompaction(cfg, settings, reject)
+	checkTiering(cfg, settings, reject)
 	if r.MaxSizeBytes < 0 {
 		reject("retention max size is %d bytes; use at least 1, or omit it", r.MaxSizeBytes)
 	}
@@ -168,7 +172,8 @@ func checkSettings(cfg *model.StreamConfig, settings model.Settings) error {
 // checkConfigConflict compares the configuration of an existing stream with a requested
 // configuration. It returns a *ConflictError for the first field that differs, or nil if they
 // match. A zero MaxLag, DedupWindow, Compression, LogAppendTime or DisplayName in the request matches any value.
-// So does a zero field of Compaction, except for the policy, which decides whether records are deleted.
+// So does a zero field of Compaction, except for the policy, which decides whether records are deleted,
+// and a zero field of Tiering.
 func checkConfigConflict(object string, existing, requested model.StreamConfig) error {
 	window := cmp.Or(existing.DedupWindow, shard.DefaultDedupWindow)
 	has, wants := existing.Compaction, requested.Compaction
@@ -177,6 +182,7 @@ func checkConfigConflict(object string, existing, requested model.StreamConfig) 
 	if has.Policy == model.CleanupCompact {
 		requested.Retention = existing.Retention // "unlimited" and "the broker's default" have the same effect
 	}
+	tiering := existing.Tiering
 	for _, f := range []struct {
 		name                string
 		existing, requested any
@@ -195,6 +201,9 @@ func checkConfigConflict(object string, existing, requested model.StreamConfig) 
 		{"max age", existing.Retention.MaxAge, requested.Retention.MaxAge},
 		{"max size", existing.Retention.MaxSizeBytes, requested.Retention.MaxSizeBytes},
 		{"retention settled", existing.Retention.SettledGroups, requested.Retention.SettledGroups},
+		{"tiering", tiering.IsEnabled, requested.Tiering.IsEnabled || tiering.IsEnabled},
+		{"local max age", tiering.LocalMaxAge, cmp.Or(requested.Tiering.LocalMaxAge, tiering.LocalMaxAge)},
+		{"local max size", tiering.LocalMaxBytes, cmp.Or(requested.Tiering.LocalMaxBytes, tiering.LocalMaxBytes)},
 		{"consistency", existing.Consistency, requested.Consistency},
 		{"delivery", existing.Delivery, requested.Delivery},
 		{"region", existing.Region, requested.Region},

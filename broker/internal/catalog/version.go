@@ -28,6 +28,7 @@ type gate struct {
 // ThisBuild describes this program. It needs a gate for every op, key and value that was added after compat.First.
 func ThisBuild() Build {
 	return Build{Versions: compat.Supported(), gates: []gate{
+		{feature: compat.ObjectStorage, isUsedBy: (*entry).setsTiering},
 		{feature: compat.Transactions, isUsedBy: (*entry).grantsTransactions},
 		{feature: compat.Transactions, isUsedBy: (*entry).limitsTransactions},
 	}}

@@ -117,6 +117,23 @@ func (n *Node) Faults() (faults []health.Fault) {
 	return faults
 }
 
+// PeerDiskPressure returns the highest placement.NodeStatus.DiskPressurePercent of the other reachable nodes that have
+// a replica of a lane.
+func (n *Node) PeerDiskPressure(laneID uint64) (percent int) {
+	lane := n.Catalog.Layout().Lane(laneID)
+	if lane == nil {
+		return 0
+	}
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	for id, p := range n.peers {
+		if id != n.Self && n.isReachable(p) && lane.ReplicaOn(id) != nil {
+			percent = max(percent, p.status.DiskPressurePercent)
+		}
+	}
+	return percent
+}
+
 // ClientAddr returns the client address from a node's latest heartbeat, or "" if the node has sent
 // none.
 func (n *Node) ClientAddr(id NodeID) string {

@@ -61,6 +61,8 @@ type Config struct {
 	RecoveryProgress func(lane uint64, done, total int) error
 	// LowOnDisk reports whether the disk is too full to accept another replica.
 	LowOnDisk func() bool
+	// DiskPressure returns the value for placement.NodeStatus.DiskPressurePercent. It may be nil.
+	DiskPressure func() int
 	// RepairBytesPerSec returns the rate limit for fetching missing records. It must be positive.
 	RepairBytesPerSec func() int64
 	// Rejoin marks all local replicas as lost. It is for a disk that was restored from an old image.
@@ -103,6 +105,7 @@ type Node struct {
 
 	stopping             atomic.Bool                   // TransferLeadership was called
 	lowOnDisk            atomic.Bool                   // latest result of Config.LowOnDisk
+	diskPressure         atomic.Int32                  // latest result of Config.DiskPressure
 	removed              atomic.Bool                   // a peer has reported that this node was removed
 	outdated             atomic.Bool                   // see IsOutdated
 	recovering           atomic.Bool                   // Recover is running

@@ -180,6 +180,7 @@ func (n *Node) buildOwnStatus(v *placement.View, clock clockCheckResult) *placem
 		Zone: n.Zone, Cores: len(n.Hosts), ClockTrusted: clock.trusted, AcceptsKafkaBatches: true,
 		KafkaAddr:   *cmp.Or(n.kafkaAddr.Load(), new("")),
 		ClientAddrs: *cmp.Or(n.clientAddrs.Load(), new([]string)), Replicas: map[uint64]placement.ReplicaStatus{},
+		DiskPressurePercent: int(n.diskPressure.Load()),
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()

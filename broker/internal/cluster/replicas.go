@@ -77,6 +77,9 @@ func (n *Node) syncReplicas() {
 	n.replicaFilesLock <- struct{}{}
 	defer func() { <-n.replicaFilesLock }()
 	n.lowOnDisk.Store(n.LowOnDisk())
+	if n.DiskPressure != nil {
+		n.diskPressure.Store(int32(n.DiskPressure()))
+	}
 	v := n.View()
 	n.forgetRemovedLanes(v.Layout)
 	for _, lane := range slices.Backward(v.Lanes) {

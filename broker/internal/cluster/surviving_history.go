@@ -11,7 +11,7 @@ import (
 
 // This file extends surviving_copies.go to shards that are compacted by key. A directory is valid only with the
 // cleaned log of the same copy, so a recovery takes a history whole or not at all. Without its history, a shard starts
-// at its live log as it does after a trim, which revives no key.
+// at its live log as it does after a trim, which revives no key. A tiered history consists only of its slots.
 
 // end returns the offset up to which the copy has got. A move copies the history before the live log.
 func (c *storedCopy) end() record.Offset { return max(c.records.End, history.BoundsOf(c.records).End) }
@@ -19,7 +19,7 @@ func (c *storedCopy) end() record.Offset { return max(c.records.End, history.Bou
 // historySurvives reports whether the copies together have the directory and all chunks of c, if it has a history.
 func (c *storedCopy) historySurvives(copies ...storedCopy) bool {
 	bounds := history.BoundsOf(c.records)
-	directory := wal.SnapshotSlot{Slot: model.SlotHistoryDirectory, Offset: record.Offset(bounds.Revision)}
+	directory := wal.SnapshotSlot{Slot: bounds.DirectorySlot(), Offset: record.Offset(bounds.Revision)}
 	hasDirectory := false
 	var logs []storedCopy
 	for _, other := range copies {

@@ -76,6 +76,9 @@ func (s *Store) appendScrubFindings(known []corruption) []corruption {
 				text := fmt.Sprintf("%s: the directory of the compacted records is corrupt %s, "+
 					"or run `felix storage compact` to write it again", name, where)
 				known = append(known, corruption{description: text})
+			case f.Slot == model.SlotTierDirectory:
+				text := fmt.Sprintf("%s: the directory of the tiered records is corrupt %s", name, where)
+				known = append(known, corruption{description: text})
 			case f.Shard&model.CleanedLogIDBit != 0:
 				affected[0].From = f.From
 				text := fmt.Sprintf("%s are corrupt %s", name, where)

@@ -16,12 +16,23 @@ type Bounds struct {
 	Start, End record.Offset // Start is also the shard's oldest retained offset
 	LiveStart  record.Offset // at most End
 	Revision   uint64        // of the latest directory, even if that is void; 0 if there has never been one
+	// IsTiered is set if the latest directory locates records in the object store, even if that directory is void.
+	IsTiered bool
+}
+
+// DirectorySlot returns the number of the snapshot slot that holds the directory.
+func (b Bounds) DirectorySlot() uint8 {
+	if b.IsTiered {
+		return model.SlotTierDirectory
+	}
+	return model.SlotHistoryDirectory
 }
 
 // BoundsOf returns the bounds that a live log describes.
 func BoundsOf(live wal.SnapshotShard) Bounds {
 	b := Bounds{Start: live.Start, End: live.Start, LiveStart: live.Start}
-	b.Revision, _ = model.FindSlot(live, model.SlotHistoryDirectory)
+	_, b.IsTiered = model.FindSlot(live, model.SlotTierDirectory)
+	b.Revision, _ = model.FindSlot(live, b.DirectorySlot())
 	start, _ := model.FindSlot(live, model.SlotHistoryStart)
 	end, hasEnd := model.FindSlot(live, model.SlotHistoryEnd)
 	if hasEnd && live.Start <= record.Offset(end) {
@@ -39,7 +50,7 @@ func ReadBounds(lane *wal.Lane, id uint64) Bounds {
 
 // IsSlot reports whether a snapshot slot describes a history.
 func IsSlot(slot wal.SnapshotSlot) bool {
-	return IsBoundSlot(slot) || slot.Slot == model.SlotHistoryDirectory
+	return IsBoundSlot(slot) || slot.Slot == model.SlotHistoryDirectory || slot.Slot == model.SlotTierDirectory
 }
 
 // IsBoundSlot reports whether a snapshot slot holds a bound of a history. Such a slot has no value, so it can be

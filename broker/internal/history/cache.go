@@ -29,13 +29,13 @@ type cachedDirectory struct {
 	revision uint64
 }
 
-// Load returns the current bounds and directory of a shard. Without a history, the directory is empty. It blocks on
+// Load returns the current bounds and directory of a shard. Without chunks, the directory is empty. It blocks on
 // the disk if the directory has changed. The error is a *wal.CorruptionError for the whole history, an I/O error,
 // record.ErrUnknownFormat or ErrChanging. The bounds are valid even then.
 func (c *Cache) Load(lane *wal.Lane, id uint64) (b Bounds, _ *Directory, _ error) {
 	for range MaxAttempts {
 		b = ReadBounds(lane, id)
-		if !b.Exists {
+		if !b.Exists || b.IsTiered {
 			c.Clear()
 			return b, NewDirectory(nil, b.End, 0), nil
 		}

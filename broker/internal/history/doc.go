@@ -22,12 +22,18 @@
 // The first and the last have no value, so an event loop can read them, and a trim does not rewrite the directory.
 // The lane is the only authority. A follower keeps no directory in memory, and a Cache merely saves disk reads.
 //
+// # Tiered shards
+//
+// The history of a tiered shard is in the object store (package tier), and has no gaps. It has the same bounds, but
+// SlotTierDirectory replaces SlotHistoryDirectory. The live log keeps the newest uploaded records, so it can start anywhere
+// from Bounds.Start to Bounds.End. No shard has both kinds of history.
+//
 // # Invariants
 //
 //  1. A commit writes the chunks, the three slots in the order above, and then the starts of the two logs. Every
 //     prefix of these writes is a valid state. Where the history and the live log overlap, either may be read.
 //  2. If the live log starts after SlotHistoryEnd, a trim has deleted the whole history, and the slots are void.
-//  3. The history has at most one record of each key.
+//  3. A compacted history has at most one record of each key.
 //  4. Chunks are immutable, and neither a position nor a revision is used twice.
 //
 // # Formats

@@ -21,6 +21,7 @@ import (
 // A HistoryCache holds what the readers of one shard have learned about its history. It is safe for concurrent use.
 type HistoryCache struct {
 	history.Cache
+	tierRoot atomic.Pointer[tierRoot]
 	// firstRecord is a lower bound of the append times from an offset on, which spares retention a disk read.
 	firstRecord atomic.Pointer[model.Record]
 	lastExpiry  atomic.Pointer[expiry]
@@ -355,6 +356,8 @@ func (log Log) RetentionStart(r wal.Retention, now time.Time) (record.Offset, er
 	// The bounds are read afterwards, so that a trim by the cleaner is never mistaken for expiry.
 	if bounds := log.HistoryBounds(); !bounds.Exists || start > bounds.End {
 		return start, nil
+	} else if bounds.IsTiered {
+		return log.tieredRetentionStart(r, now, start)
 	}
 	bounds, d, err := log.Directory()
 	if err != nil {

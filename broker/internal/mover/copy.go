@@ -145,6 +145,7 @@ func (c *Copy) copyRound(ctx context.Context, step string, pace func(bytes int) 
 
 // copyHistory copies the records that were compacted by key, in the order in which the cleaner commits them. A copy that
 // a recovery cuts off then never has a live log without its history, or a directory without its chunks.
+// Of a tiered history it copies only the slots.
 func (c *Copy) copyHistory(ctx context.Context, logs []wal.SnapshotShard, pace func(int) error) error {
 	var live wal.SnapshotShard
 	for _, log := range logs {
@@ -157,7 +158,8 @@ func (c *Copy) copyHistory(ctx context.Context, logs []wal.SnapshotShard, pace f
 			}
 		}
 	}
-	for _, number := range []uint8{model.SlotHistoryStart, model.SlotHistoryDirectory, model.SlotHistoryEnd} {
+	directorySlot := history.BoundsOf(live).DirectorySlot()
+	for _, number := range []uint8{model.SlotHistoryStart, directorySlot, model.SlotHistoryEnd} {
 		i := slices.IndexFunc(live.Slots, func(slot wal.SnapshotSlot) bool { return slot.Slot == number })
 		if i < 0 || slices.Contains(c.copyOf(live.ID).Slots, live.Slots[i]) {
 			continue
@@ -244,6 +246,9 @@ func (c *Copy) gapError(gap wal.MissingRange) error {
 	err := fmt.Errorf("offset %d is unreadable in lane %d", gap.From, c.source.Lane().ID())
 	if gap.Shard&model.CleanedLogIDBit != 0 || gap.Slot == model.SlotHistoryDirectory {
 		err = fmt.Errorf("compacted records are unreadable in lane %d", c.source.Lane().ID())
+	}
+	if gap.Slot == model.SlotTierDirectory {
+		err = fmt.Errorf("the directory of the tiered records is unreadable in lane %d", c.source.Lane().ID())
 	}
 	if gap == c.lastGap {
 		return fmt.Errorf("%w: %w; see `felix doctor` for the corruption and its remedy", ErrCannotCopy, err)

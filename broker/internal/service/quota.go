@@ -229,8 +229,10 @@ func (s *Service) Quota(tenant string) QuotaReport {
 	return report
 }
 
-// addStorageUsage adds the bytes that each tenant in usage stores on this broker to its entry.
-func (s *Service) addStorageUsage(usage map[string]*Usage) {
+// addStorageUsage adds the bytes that each tenant in usage stores in the shards that this broker serves to its entry.
+// It returns the part of them that the object store has, and that therefore needs no space on the disk.
+func (s *Service) addStorageUsage(usage map[string]*Usage) (uploadedBytes map[string]int64) {
+	uploadedBytes = make(map[string]int64)
 	for tenant, used := range usage {
 		used.StoredBytes += s.config.Tenants.Tenant(tenant).Used(quota.StoredBytes) // its Kafka groups
 	}
@@ -239,11 +241,17 @@ func (s *Service) addStorageUsage(usage map[string]*Usage) {
 			if used := usage[stream.Config.Tenant]; used != nil {
 				for _, sh := range stream.Shards() {
 					used.StoredBytes += inspect.StoredBytes(sh) + sh.KeyedStateBytesOffCore()
+					if stream.Tiering().IsUsed() && sh.ServedLocally() {
+						tiering := inspect.LocalTiering(sh)
+						used.StoredBytes += tiering.RemoteBytes
+						uploadedBytes[stream.Config.Tenant] += tiering.RemoteBytes + tiering.DroppableBytes
+					}
 				}
 			}
 			return true
 		})
 	}
+	return uploadedBytes
 }
 
 // MeasureUsage samples the rates of all tenants and checks their storage quotas. The broker calls it
@@ -296,7 +304,7 @@ func (s *Service) updateStorageQuotaState(accounts ...*Account) {
 	for _, a := range accounts {
 		usage[a.tenant] = new(Usage)
 	}
-	s.addStorageUsage(usage)
+	uploadedBytes := s.addStorageUsage(usage)
 	var freeBytes int64
 	var freeIsKnown bool
 	if s.config.FreeDiskBytes != nil {
@@ -318,7 +326,7 @@ func (s *Service) updateStorageQuotaState(accounts ...*Account) {
 		if freeIsKnown && a.hasDiskShare() {
 			shareBytes = max(freeBytes, minDiskShareBytes)
 		}
-		a.diskShareReached.Store(shareBytes > 0 && local > shareBytes)
+		a.diskShareReached.Store(shareBytes > 0 && local-uploadedBytes[a.tenant] > shareBytes)
 		a.Usage.SetLimit(quota.DeadLetterBytes, shareBytes)
 	}
 }

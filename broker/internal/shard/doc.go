@@ -17,6 +17,7 @@
 //	message IDs                   message_ids.go
 //	reads and retention           read.go (see package logread), retention.go, trim.go
 //	compaction by key             history.go; see packages history and cleaner
+//	tiering                       tiering.go; see packages tier and offload
 //	the log of groups and caches  changelog.go
 //	key order across growths      grow.go
 //	memory and quotas of tenants  usage.go

@@ -19,7 +19,11 @@ import (
 var ErrHistoryPaused = errors.New("a backup or a move is copying the shard")
 
 // ErrHistoryTrimmed is returned for a directory whose offsets a trim has deleted.
-var ErrHistoryTrimmed = errors.New("the records were trimmed during their compaction")
+var ErrHistoryTrimmed = errors.New("the records were trimmed during their compaction or upload")
+
+// ErrMixedHistory is returned for a write that would make a shard both tiered and compacted by key. The catalog
+// rejects such settings, so only a change of settings that overlaps a pass can cause it.
+var ErrMixedHistory = errors.New("a shard cannot be both tiered and compacted by key; disable the newer setting")
 
 // A Cleaner compacts shards by key.
 type Cleaner interface {
@@ -60,7 +64,7 @@ func (s *Shard) HistoryWriter(l *core.Loop) HistoryWriter {
 // HistoryEnd returns the offset below which compaction by key may have removed records, or 0. It runs on the
 // shard's loop.
 func (s *Shard) HistoryEnd() record.Offset {
-	if s.log == nil {
+	if s.log == nil || s.log.isTiered {
 		return 0
 	}
 	return s.log.historyEnd
@@ -68,7 +72,7 @@ func (s *Shard) HistoryEnd() record.Offset {
 
 // needsCleaner reports whether s must be offered to the host's Cleaner.
 func (s *Shard) needsCleaner() bool {
-	if s.log == nil || s.UnavailableErr() != nil || s.appended == 0 {
+	if s.log == nil || s.UnavailableErr() != nil || s.appended == 0 || s.log.isTiered {
 		return false
 	}
 	return s.log.hasCleanedLog || s.stream.Compaction().IsEnabled()
@@ -76,17 +80,38 @@ func (s *Shard) needsCleaner() bool {
 
 // write runs step as a lane.Write, unless the shard must not be changed.
 func (w *HistoryWriter) write(ctx context.Context, step func(*core.Loop, *lane.Write) error) error {
-	s, period := w.Shard, w.period
+	s := w.Shard
+	return s.writeInPeriod(ctx, w.period, func(l *core.Loop, write *lane.Write) error {
+		switch {
+		case s.log.isTiered:
+			return ErrMixedHistory
+		case s.isBeingCopied():
+			return ErrHistoryPaused
+		}
+		return step(l, write)
+	})
+}
+
+// isBeingCopied reports whether a backup, a repair or a move is reading the logs of a durable shard.
+func (s *Shard) isBeingCopied() bool {
+	move := s.Move.Progress.Load()
+	return s.log.lane.Log().CompactionPaused() || move != nil && !s.Move.HasEnded(move.Generation)
+}
+
+// checkPeriod returns an error unless the shard is still served in the given ServingPeriod.
+func (s *Shard) checkPeriod(period uint32) error {
+	if err := s.UnavailableErr(); err != nil || s.ServingPeriod.Load() == period {
+		return err
+	}
+	return model.ErrNotLeader
+}
+
+// writeInPeriod runs step as a lane.Write if checkPeriod allows it, and blocks until its writes are visible.
+func (s *Shard) writeInPeriod(ctx context.Context, period uint32, step func(*core.Loop, *lane.Write) error) error {
 	ln := s.log.lane
 	err := ln.WriteOffCore(ctx, func(l *core.Loop, write *lane.Write) error {
-		move := s.Move.Progress.Load()
-		switch {
-		case s.UnavailableErr() != nil:
-			return s.UnavailableErr()
-		case s.ServingPeriod.Load() != period:
-			return model.ErrNotLeader
-		case ln.Log().CompactionPaused() || move != nil && !s.Move.HasEnded(move.Generation):
-			return ErrHistoryPaused
+		if err := s.checkPeriod(period); err != nil {
+			return err
 		}
 		return step(l, write)
 	}, nil)
@@ -226,6 +251,7 @@ func (log *shardLog) releaseReplaced(write *lane.Write, d *history.Directory) er
 		if err := write.SetStart(log.id, log.historyEnd); err != nil {
 			return err
 		}
+		log.liveStart = log.historyEnd
 		log.shard.ring.EvictBefore(log.historyEnd, AnyTime)
 	}
 	cleanedID := log.id | model.CleanedLogIDBit
@@ -238,16 +264,27 @@ func (log *shardLog) releaseReplaced(write *lane.Write, d *history.Directory) er
 
 // writeStart writes a new oldest retained offset to the lane. It may be repeated after an error.
 func (log *shardLog) writeStart(start record.Offset, mode wal.Mode) error {
+	if start > log.historyEnd || log.isTiered && start > log.liveStart {
+		if err := log.writer.SetStart(log.id, start, mode); err != nil {
+			return err
+		}
+		log.liveStart = start
+	}
 	if start <= log.historyEnd {
 		return log.writeSlot(model.SlotHistoryStart, start, nil, mode)
 	}
-	return log.writer.SetStart(log.id, start, mode)
+	return nil
 }
 
 // applyStart updates the bounds for a committed batch of the live log on a follower.
 func (log *shardLog) applyStart(b *wal.Batch) {
 	isSlot := b.Kind == wal.KindSnapshotSlot
+	if b.IsSetStart() {
+		log.liveStart = b.Base
+	}
 	switch {
+	case isSlot && b.Slot == model.SlotTierDirectory:
+		log.isTiered = true
 	case isSlot && b.Slot == model.SlotHistoryEnd:
 		log.historyEnd = b.Base
 	case isSlot && b.Slot == model.SlotHistoryStart, b.IsSetStart() && b.Base > log.historyEnd:

@@ -89,6 +89,8 @@ type Host struct {
 	Changelogs *changelog.Scheduler
 	// Cleaner compacts the host's shards by key. Any goroutine may set it.
 	Cleaner atomic.Pointer[Cleaner]
+	// Offloader uploads the host's tiered shards. Any goroutine may set it.
+	Offloader atomic.Pointer[Offloader]
 	// Coordinator lets the handlers of package txncoord find their broker's state. It is set before the loop starts.
 	Coordinator txn.Coordinator
 

@@ -16,10 +16,10 @@ const retentionInterval = time.Second
 
 // needsPeriodicCheck reports whether the retentionChecker has work for s. It also frees the rings of durable shards.
 func (s *Shard) needsPeriodicCheck() bool {
-	if s.log != nil && s.transactions.NeedsCheck(max(s.log.startOffset, s.log.historyEnd)) {
+	if s.log != nil && s.transactions.NeedsCheck(max(s.log.startOffset, s.HistoryEnd(), s.LiveStart())) {
 		return true
 	}
-	return s.log != nil && s.ring.MemoryBytes() > 0 || s.needsRetentionCheck() || s.needsCleaner()
+	return s.log != nil && s.ring.MemoryBytes() > 0 || s.needsRetentionCheck() || s.needsCleaner() || s.needsOffloader()
 }
 
 // needsRetentionCheck reports whether s needs periodic retention checks. A non-empty durable shard
@@ -91,6 +91,7 @@ func (c *retentionChecker) check(l *core.Loop) {
 	now, kept := c.host.AppendMicros(l), c.shards[:0]
 	var logs []retentionCheck
 	var compacted []HistoryWriter
+	var tiered []TierWriter
 	for _, s := range c.shards {
 		if s.log == nil {
 			s.ring.Trim(now)
@@ -107,6 +108,9 @@ func (c *retentionChecker) check(l *core.Loop) {
 		kept = append(kept, s)
 		if s.needsCleaner() {
 			compacted = append(compacted, s.HistoryWriter(l))
+		}
+		if s.needsOffloader() {
+			tiered = append(tiered, s.TierWriter(l))
 		}
 		if s.log != nil && !c.isTrimming && s.needsRetentionCheck() {
 			retention := s.Retention()
@@ -128,6 +132,9 @@ func (c *retentionChecker) check(l *core.Loop) {
 	}
 	if cleaner := c.host.Cleaner.Load(); cleaner != nil && len(compacted) > 0 {
 		(*cleaner).Offer(c.host, compacted)
+	}
+	if offloader := c.host.Offloader.Load(); offloader != nil && len(tiered) > 0 {
+		(*offloader).Offer(c.host, tiered)
 	}
 	clear(c.shards[len(kept):])
 	c.shards = kept

@@ -23,7 +23,8 @@ type shardLog struct {
 	writer lane.Writer
 
 	startOffset   record.Offset // oldest retained offset
-	historyEnd    record.Offset // see Shard.HistoryEnd
+	historyEnd    record.Offset // the latest value of model.SlotHistoryEnd, or 0
+	liveStart     record.Offset // the offset to which the live log has been trimmed
 	comparedEnd   record.Offset // see HistoryWriter.AllowRetentionOffCore
 	requestedTrim record.Offset // see ShardStats.RequestedTrim
 	durableOffset record.Offset // end of the records that the lane has reported as durable
@@ -35,6 +36,7 @@ type shardLog struct {
 
 	failed            bool // a write failed; no further record becomes durable before a restart
 	hasCleanedLog     bool
+	isTiered          bool // see history.Bounds
 	isRetentionHeld   bool // the last retention check stopped at comparedEnd
 	blockedByBusyLane bool // the shard is in lane.blockedShards
 
@@ -77,7 +79,10 @@ func (log *shardLog) setBounds(start, end record.Offset) {
 	stored := log.lane.Log()
 	_, _, log.hasCleanedLog = stored.RangeOffCore(log.id | model.CleanedLogIDBit)
 	log.historyEnd, log.comparedEnd = 0, 0
-	if bounds := history.ReadBounds(stored, log.id); bounds.Exists {
+	log.liveStart = start
+	bounds := history.ReadBounds(stored, log.id)
+	log.isTiered = bounds.IsTiered
+	if bounds.Exists {
 		start, log.historyEnd = bounds.Start, bounds.End
 	}
 	first := log.shard.stream.FirstOffset()
@@ -103,10 +108,8 @@ func (log *shardLog) advanceStartOffset(l *core.Loop, start record.Offset, mode 
 	if !s.ServedLocally() {
 		return model.ErrNotLeader
 	}
-	for _, snapshotter := range log.allSnapshotters() {
-		if !snapshotter.SaveBeforeTrim(start) {
-			return wal.ErrBusy
-		}
+	if !log.saveBeforeTrim(start) {
+		return wal.ErrBusy
 	}
 	if err := log.writeStart(start, mode); err != nil {
 		return err
@@ -117,6 +120,16 @@ func (log *shardLog) advanceStartOffset(l *core.Loop, start record.Offset, mode 
 	s.notify(l, StartAdvanced)
 	s.host.scheduleCommit(l)
 	return nil
+}
+
+// saveBeforeTrim saves the state that must outlive the records below start. It returns false if the lane is busy.
+func (log *shardLog) saveBeforeTrim(start record.Offset) bool {
+	for _, snapshotter := range log.allSnapshotters() {
+		if !snapshotter.SaveBeforeTrim(start) {
+			return false
+		}
+	}
+	return true
 }
 
 // close deletes the log of a deleted stream. Appends that wait for the disk fail with

@@ -185,6 +185,9 @@ func (s *Stream) Compression() model.Compression { return s.settings.Load().Comp
 // Compaction returns the current settings of compaction by key. Any goroutine may call it.
 func (s *Stream) Compaction() model.Compaction { return s.settings.Load().Compaction }
 
+// Tiering returns the current settings of tiering. Any goroutine may call it.
+func (s *Stream) Tiering() model.Tiering { return s.settings.Load().Tiering }
+
 // Deleted reports whether the stream was deleted. Its shards are closed shortly afterwards, each on
 // its loop.
 func (s *Stream) Deleted() bool { return s.deleted.Load() }

@@ -41,7 +41,8 @@ func (l *Local) CompactKeys(ctx context.Context, step Step) (LaneCoverage, error
 		for _, s := range stream.Shards() {
 			isServed := s.ServedLocally()
 			// The history of a stream that is no longer compacted may still hold trimmed records.
-			if isServed && (isEnabled || s.Log().HistoryBounds().Revision > 0) {
+			bounds := s.Log().HistoryBounds()
+			if isServed && (isEnabled || bounds.Revision > 0 && !bounds.IsTiered) {
 				shards = append(shards, s)
 			}
 			if isEnabled {

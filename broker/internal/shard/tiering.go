@@ -1,0 +1,171 @@
+package shard
+
+import (
+	"context"
+	"fmt"
+
+	"felix/broker/internal/history"
+	"felix/broker/internal/lane"
+	"felix/broker/internal/model"
+	"felix/core"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// This file lets package offload replace the start of the live log with records in the object store; see "Tiered
+// shards" in package history.
+
+// An Offloader uploads tiered shards.
+type Offloader interface {
+	// Offer is called on the host's loop about once a second, if the host serves tiered shards that have records. It
+	// takes ownership of the slice, and must not block.
+	Offer(*Host, []TierWriter)
+}
+
+// A TierWriter changes the tiered history of a durable shard for as long as this broker serves it without interruption.
+// Only one goroutine at a time may call the methods that end in OffCore for a shard. They block until their writes are
+// committed and visible. All methods return ErrHistoryPaused, ErrMixedHistory, the errors of Shard.UnavailableErr, and
+// those of the log.
+type TierWriter struct {
+	Shard     *Shard
+	NowMicros int64 // when the writer was created
+	// IsUrgent lets the writer proceed while the shard is being copied. The copy then has to repeat some work.
+	IsUrgent bool
+
+	period uint32 // see Shard.ServingPeriod
+}
+
+// TierWriter returns a writer for a durable shard of a stream. It runs on the shard's loop.
+func (s *Shard) TierWriter(l *core.Loop) TierWriter {
+	return TierWriter{Shard: s, NowMicros: s.host.AppendMicros(l), period: s.ServingPeriod.Load()}
+}
+
+// LiveStart returns the offset below which the records are only in the object store, or 0 if the shard has never
+// uploaded any. It runs on the shard's loop.
+func (s *Shard) LiveStart() record.Offset {
+	if s.log == nil || !s.log.isTiered {
+		return 0
+	}
+	return s.log.liveStart
+}
+
+// needsOffloader reports whether s must be offered to the host's Offloader.
+func (s *Shard) needsOffloader() bool {
+	log := s.log
+	if log == nil || s.UnavailableErr() != nil || log.startOffset == s.appended {
+		return false
+	}
+	return s.stream.Tiering().IsEnabled || log.isTiered && log.startOffset < log.historyEnd
+}
+
+// check returns the reason why the writer must not change the shard now, or nil.
+func (w TierWriter) check() error {
+	switch err := w.Shard.checkPeriod(w.period); {
+	case err != nil:
+		return err
+	case w.Shard.log.hasCleanedLog || w.Shard.HistoryEnd() > 0:
+		return ErrMixedHistory
+	case !w.IsUrgent && w.Shard.isBeingCopied():
+		return ErrHistoryPaused
+	}
+	return nil
+}
+
+func (w TierWriter) write(ctx context.Context, step func(*lane.Write) error) error {
+	return w.Shard.writeInPeriod(ctx, w.period, func(_ *core.Loop, write *lane.Write) error {
+		if err := w.check(); err != nil {
+			return err
+		}
+		return step(write)
+	})
+}
+
+// LimitOffCore waits for all earlier writes to the history, and returns the end of the records that may be uploaded.
+func (w TierWriter) LimitOffCore(ctx context.Context) (record.Offset, error) {
+	var limit record.Offset
+	err := w.write(ctx, func(*lane.Write) error {
+		limit = w.Shard.delivered
+		return nil
+	})
+	if err != nil {
+		return 0, err
+	}
+	return limit, nil
+}
+
+// CommitOffCore stores the encoded directory of the offsets [from, to). It returns ErrHistoryTrimmed if the shard
+// retains none of them. No write begins after ctx has ended. After an error, the directory may still take effect.
+func (w TierWriter) CommitOffCore(ctx context.Context, directory []byte, from, to record.Offset) error {
+	log := w.Shard.log
+	slot := wal.Batch{
+		Kind: wal.KindSnapshotSlot, Shard: log.id, Slot: model.SlotTierDirectory, Records: directory,
+		Base: record.Offset(history.ReadBounds(log.lane.Log(), log.id).Revision + 1),
+	}
+	copies := 0 // of the directory; a step that is repeated for a busy log continues the count
+	return w.write(ctx, func(write *lane.Write) error {
+		switch {
+		case ctx.Err() != nil:
+			return ctx.Err()
+		case log.startOffset >= to:
+			return ErrHistoryTrimmed
+		case from > log.startOffset || to < log.historyEnd:
+			return fmt.Errorf("a directory of offsets [%d, %d) cannot replace that of [%d, %d)",
+				from, to, log.startOffset, log.historyEnd)
+		}
+		if err := write.SetSlot(log.id, model.SlotHistoryStart, uint64(log.startOffset)); err != nil {
+			return err
+		}
+		for ; copies < history.BoundWrites; copies++ {
+			if err := write.Append(&slot); err != nil {
+				return err
+			}
+			log.isTiered = true
+			log.lane.AppendedBytes += uint64(len(directory))
+		}
+		return log.writeUploadedEnd(write, to)
+	})
+}
+
+func (log *shardLog) writeUploadedEnd(write *lane.Write, end record.Offset) error {
+	for range history.BoundWrites {
+		if err := write.SetSlot(log.id, model.SlotHistoryEnd, uint64(end)); err != nil {
+			return err
+		}
+		log.historyEnd = end
+	}
+	return nil
+}
+
+// ForgetUploadsOffCore makes all records count as not uploaded. It fails if the live log lacks a retained record.
+func (w TierWriter) ForgetUploadsOffCore(ctx context.Context) error {
+	log := w.Shard.log
+	return w.write(ctx, func(write *lane.Write) error {
+		switch {
+		case log.startOffset < log.liveStart:
+			return fmt.Errorf("offsets [%d, %d) have no local copy", log.startOffset, log.liveStart)
+		case log.startOffset > log.historyEnd:
+			return nil
+		}
+		return log.writeUploadedEnd(write, log.startOffset)
+	})
+}
+
+// DropLocal deletes the local copies of the uploaded records below end, on all replicas, and returns the new start of the
+// live log. It keeps the records from which message IDs are restored. It runs on the shard's loop and does not wait for
+// the lane. It also works on a full disk.
+func (w TierWriter) DropLocal(l *core.Loop, end record.Offset) (record.Offset, error) {
+	s, log := w.Shard, w.Shard.log
+	end = min(end, log.historyEnd, s.ids.Table.Floor())
+	if err := w.check(); err != nil || end <= log.liveStart {
+		return log.liveStart, err
+	}
+	defer s.host.scheduleCommit(l)
+	if !log.saveBeforeTrim(end) {
+		return log.liveStart, wal.ErrBusy
+	}
+	if err := log.writer.SetStart(log.id, end, wal.Periodic); err != nil {
+		return log.liveStart, err
+	}
+	log.liveStart = end
+	return end, nil
+}
