@@ -109,6 +109,10 @@ const (
 	// NotInTransaction means that the shard has not joined the batch's transaction under its current leader, or that the
 	// transaction has ended. Nothing was appended.
 	NotInTransaction Outcome = 36
+	// TierUnavailable means that the request needs a tiered record, and has failed with ErrTierUnavailable.
+	TierUnavailable Outcome = 37
+	// TierLost means that the request needs a tiered record, and has failed with ErrTierLost.
+	TierLost Outcome = 38
 )
 
 // NumOutcomes is the number of outcomes. Every lower value is valid.
@@ -121,7 +125,7 @@ var outcomeNames = [...]string{
 	"offset_out_of_range", "not_delivered", "stale_claim", "dead_letter_not_found", "too_many_groups",
 	"dead_letters_full", "not_leader", "no_leader", "leader_lost", "forbidden", "group_not_found",
 	"key_quota_reached", "group_quota_reached", "group_memory_full", "moved", "group_busy",
-	"id_memory_full", "stale_epoch", "not_in_transaction",
+	"id_memory_full", "stale_epoch", "not_in_transaction", "tier_unavailable", "tier_lost",
 }
 
 // String returns the outcome's name for log lines.
@@ -130,6 +134,16 @@ func (o Outcome) String() string { return record.EnumName(outcomeNames[:], o) }
 // ErrNotLeader reports that this broker does not serve the shard, because another node leads its
 // lane or the lane has no leader.
 var ErrNotLeader = errors.New("this broker is not the shard's leader")
+
+// The errors of reads of tiered records. A reader must not skip the records after either of them.
+var (
+	// ErrTierUnavailable reports that the object store has not delivered the records yet. The read may be retried.
+	ErrTierUnavailable = errors.New("the object store has not delivered the tiered records; " +
+		"retry, and check `felix bucket status`")
+	// ErrTierLost reports a failure that lasts until an operator intervenes, such as a missing or corrupt object.
+	ErrTierLost = errors.New("the tiered records are unreadable; check `felix bucket status`, " +
+		"and then restore their object, continue at a later offset, or trim the stream")
+)
 
 // A RejectedError carries the Outcome of a write that was rejected before it reached the log.
 type RejectedError struct{ Outcome Outcome }

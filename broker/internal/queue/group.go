@@ -279,6 +279,8 @@ type Poll struct {
 	MaxInFlight       int           // limit on Group.Delivered
 	ReclaimMemberID   uint32        // a member whose existing leases are delivered first, or 0
 	HoldsOtherRecords bool          // the consumer cannot take a record that must be delivered alone
+	// ReadableOffset excludes the records below it, unless the changelog has their copies. They stay available.
+	ReadableOffset record.Offset
 }
 
 // SoloDeliveryCount returns the number of available records that are on their last attempt. Such a
@@ -331,6 +333,9 @@ func (g *Group) NextLeaseOfOtherDelivery(from, to record.Offset, deliveryID uint
 func (g *Group) SelectRecords(dst []RecordRange, p Poll) []RecordRange {
 	firstRun := len(dst)
 	add := func(e entry) (more bool) {
+		if e.offset < p.ReadableOffset && e.changelogCopyOffset == 0 {
+			return true
+		}
 		attempts := e.attempts + 1
 		last := attempts > 1 && attempts >= g.MaxAttempts()
 		if last && len(dst) > firstRun {
@@ -378,7 +383,7 @@ func (g *Group) SelectRecords(dst []RecordRange, p Poll) []RecordRange {
 			}
 		}
 	}
-	if n := min(p.MaxRecords, capacity); n > 0 && g.NextOffset < p.EndOffset {
+	if n := min(p.MaxRecords, capacity); n > 0 && p.ReadableOffset <= g.NextOffset && g.NextOffset < p.EndOffset {
 		to := min(p.EndOffset, g.NextOffset+record.Offset(n))
 		dst = append(dst, RecordRange{From: g.NextOffset, To: to, Attempts: 1, LostBefore: g.LostBeforeNext})
 	}

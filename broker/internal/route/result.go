@@ -30,6 +30,9 @@ const (
 	codeNotLeader = 3
 	codeNoLeader  = 4
 	codeDeleted   = 5
+
+	codeTierUnavailable = 6
+	codeTierLost        = 7
 )
 
 // codedErrors lists the errors that errors.Is also finds on the calling node.
@@ -37,6 +40,9 @@ var codedErrors = [...]error{
 	codeNotLeader: model.ErrNotLeader,
 	codeNoLeader:  ErrNoLeader,
 	codeDeleted:   fanout.ErrDeleted,
+
+	codeTierUnavailable: model.ErrTierUnavailable,
+	codeTierLost:        model.ErrTierLost,
 }
 
 // A remoteError is an error of another node. Its message is only for people.
