@@ -5,29 +5,25 @@ import (
 	"encoding/json"
 	"fmt"
 	"iter"
-	"strconv"
 	"strings"
 	"time"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/bucket"
 	"felix/broker/internal/objstore"
 	"felix/core/compat"
 	"felix/wal"
 	"felix/wal/record"
 )
 
-// keyTimeLayout is the basic format of ISO 8601, which has neither colons nor hyphens.
-const keyTimeLayout = "20060102T150405.000Z"
-
 // A Point is the manifest of a restore point. All of its objects belong to its timeline.
 type Point struct {
-	Timeline model.Timeline `json:"timeline"`
+	Timeline bucket.Timeline `json:"timeline"`
 	// Sequence increases with each point of a timeline. A deposed writer may repeat a number.
 	Sequence uint64 `json:"sequence"`
 	// Time precedes the snapshots, so the point has every durable write that was acknowledged before it.
 	Time           time.Time      `json:"time"`
 	ClusterVersion compat.Version `json:"cluster_version"`
-	Catalog        string         `json:"catalog"` // a result of CatalogKey
+	Catalog        string         `json:"catalog"` // the key of the snapshot
 	Lanes          []Lane         `json:"lanes"`
 }
 
@@ -59,23 +55,6 @@ type Run struct {
 	Bytes   int64  `json:"bytes"`   // the stored size of these objects
 }
 
-// ObjectKey returns the key of an object in a run.
-func ObjectKey(timeline model.Timeline, lane, run uint64, number int) string {
-	return fmt.Sprintf("%s%010d", RunPrefix(timeline, lane, run), number)
-}
-
-// RunPrefix returns the common prefix of the keys in a run.
-func RunPrefix(timeline model.Timeline, lane, run uint64) string {
-	return fmt.Sprintf("data/%s/lanes/%d/%016x/", timeline, lane, run)
-}
-
-// CatalogKey returns the key for a snapshot of the catalog.
-func CatalogKey(timeline model.Timeline, random uint64) string {
-	return fmt.Sprintf("data/%s/catalogs/%016x", timeline, random)
-}
-
-func pointsPrefix(timeline model.Timeline) string { return fmt.Sprintf("data/%s/points/", timeline) }
-
 // Bytes returns the stored size of the chain's objects.
 func (c Chain) Bytes() (total int64) {
 	for _, run := range c.Runs {
@@ -85,11 +64,11 @@ func (c Chain) Bytes() (total int64) {
 }
 
 // Keys yields the keys of the chain's objects in their order.
-func (c Chain) Keys(timeline model.Timeline, lane uint64) iter.Seq[string] {
+func (c Chain) Keys(timeline bucket.Timeline, lane uint64) iter.Seq[string] {
 	return func(yield func(string) bool) {
 		for _, run := range c.Runs {
 			for number := range run.Objects {
-				if !yield(ObjectKey(timeline, lane, run.ID, number)) {
+				if !yield(timeline.LaneKey(lane, run.ID, uint64(number))) {
 					return
 				}
 			}
@@ -127,7 +106,7 @@ func (p *Point) Lane(id uint64) Lane {
 
 // PutPoint uploads a manifest and returns its key. All objects that p names must have been stored.
 func PutPoint(ctx context.Context, store objstore.Store, p *Point, random uint64) (key string, err error) {
-	key = fmt.Sprintf("%s%016x-%s-%016x", pointsPrefix(p.Timeline), p.Sequence, p.Time.UTC().Format(keyTimeLayout), random)
+	key = p.Timeline.PointKey(p.Sequence, p.Time, random)
 	text, err := json.Marshal(storedPoint{FormatVersion, *p})
 	if err == nil {
 		_, err = Put(ctx, store, key, text)
@@ -153,7 +132,7 @@ func ParsePoint(key string, text []byte) (*Point, error) {
 		return nil, fmt.Errorf("read %s: the manifest has format %d: %w", key, stored.Format, record.ErrUnknownFormat)
 	case err != nil:
 		return nil, fmt.Errorf("read %s: %w: %w", key, ErrCorrupt, err)
-	case stored.Format != FormatVersion || !strings.HasPrefix(key, pointsPrefix(stored.Timeline)):
+	case stored.Format != FormatVersion || !strings.HasPrefix(key, stored.Timeline.PointsPrefix()):
 		return nil, fmt.Errorf("read %s: %w: it has format %d and timeline %s", key, ErrCorrupt, stored.Format, stored.Timeline)
 	}
 	return &stored.Point, nil
@@ -162,38 +141,27 @@ func ParsePoint(key string, text []byte) (*Point, error) {
 // A PointInfo describes a point as far as a listing does.
 type PointInfo struct {
 	Key      string
-	Timeline model.Timeline
+	Timeline bucket.Timeline
 	Sequence uint64
-	Time     time.Time // Point.Time, rounded down to milliseconds
+	Time     time.Time // Point.Time, rounded down to microseconds
 	Modified time.Time // on the store's clock
 }
 
 // ListPoints yields the points of a timeline, oldest first, and ends after an error. It skips objects whose keys PutPoint
 // cannot have produced, such as the directory markers of tools that copy buckets.
-func ListPoints(ctx context.Context, store objstore.Store, timeline model.Timeline) iter.Seq2[PointInfo, error] {
+func ListPoints(ctx context.Context, store objstore.Store, timeline bucket.Timeline) iter.Seq2[PointInfo, error] {
 	return func(yield func(PointInfo, error) bool) {
-		for object, err := range store.List(ctx, pointsPrefix(timeline)) {
+		for object, err := range store.List(ctx, timeline.PointsPrefix()) {
 			if err != nil {
 				yield(PointInfo{}, err)
 				return
 			}
-			if info, ok := parsePointKey(timeline, object); ok && !yield(info, nil) {
+			key, ok := bucket.ParseKey(object.Key)
+			if ok && !yield(PointInfo{object.Key, timeline, key.Sequence, key.Time, object.Modified}, nil) {
 				return
 			}
 		}
 	}
-}
-
-func parsePointKey(timeline model.Timeline, object objstore.Object) (PointInfo, bool) {
-	fields := strings.Split(strings.TrimPrefix(object.Key, pointsPrefix(timeline)), "-")
-	if len(fields) != 3 {
-		return PointInfo{}, false
-	}
-	sequence, sequenceErr := strconv.ParseUint(fields[0], 16, 64)
-	at, timeErr := time.Parse(keyTimeLayout, fields[1])
-	_, randomErr := strconv.ParseUint(fields[2], 16, 64)
-	info := PointInfo{Key: object.Key, Timeline: timeline, Sequence: sequence, Time: at, Modified: object.Modified}
-	return info, sequenceErr == nil && timeErr == nil && randomErr == nil
 }
 
 // PutCatalog uploads a snapshot of the catalog, and returns the size of the object.
@@ -208,11 +176,11 @@ func GetCatalog(ctx context.Context, store objstore.Store, key string) ([]byte, 
 
 // LastSnapshot downloads the last object of lane.Chain, and returns the snapshot with which it ends. The snapshot of an
 // empty chain is empty. It has the errors of Get.
-func LastSnapshot(ctx context.Context, store objstore.Store, timeline model.Timeline, lane Lane) (*wal.Snapshot, error) {
+func LastSnapshot(ctx context.Context, store objstore.Store, timeline bucket.Timeline, lane Lane) (*wal.Snapshot, error) {
 	key := ""
 	for _, run := range lane.Chain.Runs {
 		if run.Objects > 0 {
-			key = ObjectKey(timeline, lane.ID, run.ID, run.Objects-1)
+			key = timeline.LaneKey(lane.ID, run.ID, uint64(run.Objects-1))
 		}
 	}
 	if key == "" {
