@@ -82,15 +82,16 @@ broker/api:            broker/rbac broker/health
 ~history:              wal/record wal ~model
 ~backup:               core/compat wal/record wal ~model ~objstore ~bucket ~history
 ~logread:              core/intrusive core wal/record wal netio/kafkabatch netio/flow fanout ~model ~fair ~quota
-                       ~history ~txn ~txnindex ~tier
+                       ~history ~txn ~txnindex ~tier ~tiercache
 ~changelog:            core/poison core wal/record wal ~model ~clocks ~lane ~logread
 ~derived:              core/poison core wal/record wal ~model ~quota ~dedup ~lane ~logread ~changelog ~txnindex
 ~route/routetest:      core/golden ~route
 ~shard:                core/poison core wal/record wal netio/flow fanout replicate ~model ~quota ~meter ~dedup
                        ~clocks ~lane ~route ~logread ~changelog ~derived netio/kafkabatch ~history ~txn ~txnindex
+                       ~tiercache
 ~cleaner:              core/pace core wal/record wal netio/kafkabatch netio/flow ~model ~fair ~history ~logread
                        ~route ~shard
-~inspect:              core wal/record wal fanout ~model ~meter ~route ~shard
+~inspect:              core wal/record wal fanout ~model ~meter ~route ~logread ~shard
 ~shard/disktest:       wal/faultfs
 ~kv:                   core/poison core wal/record wal netio/flow fanout ~model ~quota ~cache ~dedup ~route
                        ~logread ~changelog ~shard ~inspect

@@ -14,6 +14,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/internal/auth"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/model"
 	"felix/broker/internal/route"
 	"felix/broker/internal/service"
 	"felix/broker/rbac"
@@ -164,6 +165,8 @@ func writeFailure(w http.ResponseWriter, err error) {
 		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, strings.TrimPrefix(err.Error(), "invalid: "))
 	case errors.Is(err, rbac.ErrForbidden):
 		writeError(w, http.StatusForbidden, api.CodeForbidden, err.Error())
+	case errors.Is(err, model.ErrTierUnavailable):
+		writeError(w, http.StatusServiceUnavailable, api.CodeBusy, err.Error())
 	case errors.Is(err, errBusy), errors.Is(err, auth.ErrBusy): // may also wrap auth.ErrSessionExpired
 		writeError(w, http.StatusServiceUnavailable, api.CodeBusy, err.Error())
 	case errors.Is(err, auth.ErrUnauthenticated), errors.Is(err, auth.ErrRevoked),

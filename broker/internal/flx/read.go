@@ -58,6 +58,10 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 	if m.HasEnd && m.End <= m.From {
 		return st.outbox.reply(response)
 	}
+	// The wait for the object store must not occupy a share of the page reads.
+	if err := sh.Log().AwaitCached(st.send.Context(), sh.SkipHidden(m.From)); err != nil {
+		return h.replyFailure(sh, err)
+	}
 	server := st.conn.server
 	limits := server.service.Limits()
 	maxRecords, maxBytes := limits.ReadRecords, min(logread.MaxPageBytes, limits.FrameBytes)
@@ -230,12 +234,12 @@ func (h *readHandler) replyFailure(shard *shard.Shard, err error) error {
 	return st.outbox.rejectWith(logReadRejection(err))
 }
 
-// logReadRejection converts an error from reading the log. Corruption is fatal, and other errors
+// logReadRejection converts an error from reading the log. Corruption and lost objects are fatal, and other errors
 // may be retried.
 func logReadRejection(err error) *rejection {
 	r := &rejection{code: wire.CodeStorage, retryOverride: wire.RetryRetry,
 		message: "the log cannot be read: " + strings.TrimPrefix(err.Error(), "wal: ")}
-	if errors.As(err, new(*wal.CorruptionError)) {
+	if errors.As(err, new(*wal.CorruptionError)) || errors.Is(err, model.ErrTierLost) {
 		r.retryOverride = wire.RetryFatal
 	}
 	return r

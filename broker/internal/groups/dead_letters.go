@@ -1,6 +1,7 @@
 package groups
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"time"
@@ -157,7 +158,9 @@ func (gs *consumerGroups) startDeadLetterRead(q *deadLetterQueue, r *Settle) {
 			q.runningReads--
 			q.uncommittedBytes += r.deadLetterBytes
 			gs.service.startDeadLetterReads(s.Tenant())
-			gs.submitDeadLetter(l, r)
+			if !gs.awaitDeadRecord(l, r) {
+				gs.submitDeadLetter(l, r)
+			}
 		}))
 	})
 }
@@ -244,7 +247,7 @@ func (gs *consumerGroups) deadLetterChange(l *core.Loop, g *queue.Group, r *Sett
 		r.Outcome = model.Overloaded
 		return nil
 	case d == nil:
-		r.Outcome = model.StorageFailed
+		r.Outcome = cmp.Or(tierOutcome(r.readErr), model.StorageFailed)
 		return nil
 	}
 	d.Attempts, d.DeadLetteredMicros = attempts, now

@@ -14,6 +14,7 @@
 //	key order and delayed records   admission.go, scan.go
 //	key order across added shards   handover.go, handover_source.go
 //	records removed by compaction   sweep.go
+//	records in the object store     tier.go
 //	claims in transactions          prepare.go, claims.go
 //	limits, quotas and retention    limits.go, quota.go, retention.go
 //	listings and monitoring         inspect.go, sample.go
@@ -65,6 +66,16 @@
 //
 // A record that a consumer has received keeps its lease, because the key's next record must wait for that consumer.
 // Existing dead letters have their own copies, which compaction does not affect.
+//
+// # Tiered shards
+//
+// A record that is only in the object store is offered and leased only once it is cached. The store's latency therefore
+// uses up neither leases nor attempts, and does not delay a consumer's other shards. The group waits for its next record,
+// which preserves the order of deliveries. After logread.MaxTierWait, polls that do not wait fail with TierUnavailable,
+// and local records may overtake a tiered record that is due for delivery. The order of a key is unaffected.
+//
+// A missing or corrupt object fails the group's polls with TierLost. Unlike local corruption, it is never skipped, because
+// an operator may be able to restore the object. A seek or a trim passes it.
 //
 // # Transactions
 //

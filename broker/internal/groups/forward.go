@@ -201,7 +201,8 @@ func (in *inbound) readRecordsOffCore(poll *Poll) {
 	var err error
 	poll.forwardedRecords, err = poll.RecordsOffCore(nil, poll.byteLimit(), 0)
 	if err != nil {
-		poll.Outcome = model.StorageFailed
+		poll.Outcome = cmp.Or(tierOutcome(err), model.StorageFailed)
+		poll.RejectedOffset = poll.Claims[0].From
 		if !poll.shard.ServedLocally() {
 			poll.Outcome = model.NotLeader
 		}

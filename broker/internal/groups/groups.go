@@ -56,6 +56,9 @@ type consumerGroups struct {
 	sweep               *sweep                // nil unless a sweep is running
 	compactions         uint32                // counts the events shard.Compacted
 
+	tierWaits      map[string]record.Offset // the tiered record that each group waits for
+	tierFailsUntil time.Duration            // loop time; see tierFailureMemory
+
 	expiryTimer    core.Timer
 	timerDueMicros int64            // when expiryTimer fires, on the clock of nowMicros
 	onTimer        func(*core.Loop) // expireLeases, stored to avoid an allocation

@@ -80,8 +80,9 @@ type PollResult struct {
 	// not in memory. MemoryBytes is an upper bound on the size of the records that are in memory.
 	NeedsDiskRead bool
 	MemoryBytes   int
-	// HasRemovedRecords is set by RecordsOffCore if compaction by key has removed claimed records. An empty
-	// result then does not mean that the group has no records, so the caller should poll again.
+	// HasRemovedRecords is set by RecordsOffCore if compaction by key has removed claimed records, or if tiered
+	// records have left the cache. An empty result then does not mean that the group has no records, so the caller should
+	// poll again.
 	HasRemovedRecords bool
 
 	historyEnd  record.Offset // Shard.HistoryEnd at the time of the claim
@@ -156,11 +157,18 @@ func (r *Poll) onFinished(_ *core.Loop, o model.Outcome) {
 func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *Poll, limit int) bool {
 	s, limits := gs.shard, gs.service.limits.Load()
 	maxInFlight := gs.admittedInFlight(l, g)
-	if r.MaxRecords == 0 && g.AvailableCount(gs.deliverableEnd(g), maxInFlight, r.HoldsOtherRecords) > 0 {
+	p := queue.Poll{
+		StartOffset: gs.startOffset(), EndOffset: gs.deliverableEnd(g),
+		MaxInFlight: maxInFlight, HoldsOtherRecords: r.HoldsOtherRecords,
+	}
+	if r.MaxRecords == 0 && gs.mayOffer(l, g, p) {
 		r.OfferedRecords = limit
 		gs.offeredRecordCounts[r.Group] += limit
 		r.finish(l, model.Succeeded)
 		return true
+	}
+	if _, awaitsTier := gs.tierWaits[r.Group]; awaitsTier && r.MaxRecords == 0 {
+		return false
 	}
 	gs.releaseOffer(r.Group, r.ClaimedOffer)
 	r.SoloDeliveryPending = r.HoldsOtherRecords && g.SoloDeliveryCount() > 0
@@ -175,8 +183,7 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *Poll, limit 
 	if mean := int(s.MeanRecordBytes()); mean > 0 {
 		limit = min(limit, r.byteLimit()/mean+1)
 	}
-	p := queue.Poll{MaxRecords: min(limit, r.MaxRecords, MaxPollRecords), EndOffset: gs.deliverableEnd(g),
-		StartOffset: gs.startOffset(), MaxInFlight: maxInFlight, HoldsOtherRecords: r.HoldsOtherRecords}
+	p.MaxRecords = min(limit, r.MaxRecords, MaxPollRecords)
 	if r.ReclaimLeases && r.MemberID != 0 {
 		r.ReclaimLeases = false
 		m := groupMember{record.KeyHash([]byte(r.Group)), r.MemberID}
@@ -188,7 +195,7 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *Poll, limit 
 			p.ReclaimMemberID = r.MemberID
 		}
 	}
-	r.Claims = g.SelectRecords(r.Claims[:0], p)
+	r.Claims = gs.selectReadable(l, g, r.Claims[:0], p)
 	if len(r.Claims) == 0 {
 		if g.NextOffset < gs.endOffset() && p.MaxRecords > 0 && g.Delivered() >= maxInFlight {
 			gs.service.counters.PollsAtInFlightLimit.Add(1)

@@ -90,11 +90,15 @@ func (r *Poll) RecordsOffCore(dst []Record, maxBytes, recordBytes int) (records 
 		_ = submitOffCore(r.shard, r.newFollowUp(skipLost, lost))
 	}
 	if len(removed) > 0 {
-		r.skipRemovedOffCore(removed)
+		r.followUpBeforeNextPoll(skipRemoved, removed) // If it fails, the next delivery repeats it.
 	}
 	if r.isUncounted {
 		r.isUncounted = false
 		serviceOf(r.shard.Host()).countDeliveries(claimsOf(dst[first:]))
+	}
+	if errors.Is(err, model.ErrTierUnavailable) { // The next poll waits for the records, without a lease.
+		r.followUpBeforeNextPoll(ReturnClaims, unsent)
+		return dst, nil
 	}
 	r.returnOffCore(unsent)
 	if len(dst) > 0 || r.shard.Log().RemovalErr() != nil {
@@ -111,11 +115,11 @@ func appendRange(ranges []queue.RecordRange, from, to record.Offset) []queue.Rec
 	return append(ranges, queue.RecordRange{From: from, To: to})
 }
 
-// skipRemovedOffCore settles the claims that compaction by key has removed. It waits until the shard has the request,
-// so that the caller's next poll cannot overtake it. If the request fails, the next delivery repeats it.
-func (r *Poll) skipRemovedOffCore(claims []queue.RecordRange) {
+// followUpBeforeNextPoll applies op to claims that have no records, and asks the caller to poll again. It blocks until
+// the shard has the request, so that this poll cannot overtake it.
+func (r *Poll) followUpBeforeNextPoll(op MemberOp, claims []queue.RecordRange) {
 	r.HasRemovedRecords = true
-	s, followUp := r.shard, r.newFollowUp(skipRemoved, claims)
+	s, followUp := r.shard, r.newFollowUp(op, claims)
 	_ = s.Host().RunOffCore(func(l *core.Loop) { Submit(l, s, followUp) })
 }
 

@@ -53,7 +53,8 @@ type Header struct {
 type Status struct {
 	// Outcome is the result. The group is unchanged unless it is Succeeded, OutcomeUnknown or LeaderLost.
 	Outcome model.Outcome `json:"outcome,omitzero"`
-	// RejectedOffset is set with OffsetOutOfRange, NotDelivered, StaleClaim and DeadLetterNotFound.
+	// RejectedOffset is set with OffsetOutOfRange, NotDelivered, StaleClaim, DeadLetterNotFound, TierUnavailable and
+	// TierLost.
 	RejectedOffset record.Offset `json:"rejected_offset,omitzero"`
 	// StaleDelivery is set with StaleClaim. It is the delivery ID or attempt number that the request named.
 	StaleDelivery uint64 `json:"stale_delivery,omitzero"`

@@ -117,9 +117,13 @@ func addGroupsOfOtherShards(shards []*shard.Shard, readings []TrafficSample) {
 // ReadyMicrosOffCore reads one page of the records in [from, to) from the local log. It returns the earliest
 // time at which a group may receive one of them, in Unix microseconds, and the offset after the page. It
 // returns 0 and from if the read fails. The time is also 0 if the range has no record. It blocks on the disk.
+// Records that are only in the object store are not read, and count as ready since their estimated append time.
 func ReadyMicrosOffCore(s *shard.Shard, from, to record.Offset) (earliest int64, next record.Offset) {
 	const maxPageBytes = 256 << 10
-	page, next, err := s.Log().Read(from, to, MaxPollRecords, maxPageBytes)
+	if remoteEnd := s.Log().RemoteEnd(); from < min(remoteEnd, to) {
+		return s.Log().AppendMicros(from), min(remoteEnd, to)
+	}
+	page, next, err := s.Log().TryRead(from, to, MaxPollRecords, maxPageBytes)
 	if err != nil {
 		return 0, from
 	}

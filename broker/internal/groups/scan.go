@@ -48,7 +48,8 @@ func (gs *consumerGroups) scanOf(g *queue.Group) *groupScan {
 // isScanning reports whether the named group may soon have more records although none is published.
 func (gs *consumerGroups) isScanning(name string) bool {
 	scan := gs.scans[name]
-	return scan != nil && scan.isPending
+	_, awaitsTier := gs.tierWaits[name]
+	return awaitsTier || scan != nil && scan.isPending
 }
 
 // next returns the records in [g.NextOffset, to), as far as they are known. If that range is empty, the scan
@@ -178,6 +179,8 @@ func (scan *groupScan) startRead(g *queue.Group) {
 		_ = s.Host().Loop().PostOffCore(core.Func(func(l *core.Loop) {
 			switch {
 			case !scan.isCurrent():
+			case tierOutcome(err) != model.Pending:
+				s.Log().AfterMiss(l, err, func(l *core.Loop, err error) { scan.onTierResult(l, from, err) })
 			case err != nil:
 				scan.onReadError(l, from, err)
 			default:
@@ -249,7 +252,7 @@ func (scan *groupScan) resume(l *core.Loop) {
 		return
 	}
 	scan.groups.servePolls(l, scan.name)
-	if !scan.isPending {
+	if !scan.groups.isScanning(scan.name) {
 		scan.groups.finishImmediatePolls(l, scan.name)
 	}
 }

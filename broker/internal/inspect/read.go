@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/route"
 	"felix/broker/internal/shard"
@@ -67,27 +68,45 @@ type readResult struct {
 }
 
 // Read runs logread.Log.Read on the shard's leader. It blocks on the disk or the leader, and must not be
-// called on an event loop. ctx limits the wait for the leader.
+// called on an event loop. ctx limits the waits for the leader and the object store.
 func Read(
 	ctx context.Context, s *shard.Shard, from, end record.Offset, maxRecords, maxBytes int,
 ) (page []model.Record, next record.Offset, err error) {
+	q := readRequest{From: from, To: end, MaxRecords: maxRecords, MaxBytes: maxBytes}
 	if s.ServedLocally() {
-		page, next, err = s.Log().Read(from, end, maxRecords, maxBytes)
+		r, err := serveRead(ctx, s, q)
 		if !errors.Is(err, model.ErrNotLeader) {
-			return page, next, err
+			return r.Page, r.Next, err
 		}
 	}
-	q := readRequest{From: from, To: end, MaxRecords: maxRecords, MaxBytes: maxBytes}
 	resp, err := readCall.Call(ctx, s.Target(), q)
 	return resp.Page, resp.Next, err
 }
 
-func serveRead(_ context.Context, s *shard.Shard, q readRequest) (r readResult, err error) {
-	r.Page, r.Next, err = s.Log().Read(q.From, q.To, q.MaxRecords, q.MaxBytes)
+func serveRead(ctx context.Context, s *shard.Shard, q readRequest) (r readResult, err error) {
 	if q.TimesOnly {
-		for i, found := range r.Page {
-			r.Page[i] = model.Record{Offset: found.Offset, AppendMicros: found.AppendMicros}
+		return readTimes(s.Log(), q)
+	}
+	err = logread.AwaitTier(ctx, func() error {
+		r.Page, r.Next, err = s.Log().TryRead(q.From, q.To, q.MaxRecords, q.MaxBytes)
+		return err
+	})
+	return r, err
+}
+
+// readTimes serves a request with TimesOnly. For tiered records it estimates the first time, so that listings do not
+// depend on the object store.
+func readTimes(log logread.Log, q readRequest) (r readResult, err error) {
+	if q.From < log.RemoteEnd() {
+		if micros := log.AppendMicros(q.From); micros != 0 {
+			r.Page = []model.Record{{Offset: q.From, AppendMicros: micros}}
 		}
+		r.Next = q.From + record.Offset(len(r.Page))
+		return r, nil
+	}
+	r.Page, r.Next, err = log.TryRead(q.From, q.To, q.MaxRecords, q.MaxBytes)
+	for i, found := range r.Page {
+		r.Page[i] = model.Record{Offset: found.Offset, AppendMicros: found.AppendMicros}
 	}
 	return r, err
 }

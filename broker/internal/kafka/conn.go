@@ -61,6 +61,8 @@ type conn struct {
 	topicScratch   []byte // the name of the topic that was looked up last
 	lastRegexMatch regexMatch
 	fetchSession   *fetchSession // nil unless the client has opened one
+	// tierMissTime is the time of the last Fetch if that lacked tiered records, and otherwise 0; see Server.now.
+	tierMissTime time.Duration
 
 	reading, writing timedTransfer
 	// handlerStart is the time at which the current request was dispatched. It is 0 between requests

@@ -35,6 +35,10 @@ const (
 	// fetchRetryPause delays a request that cannot wait for records, so that its client does not retry in a busy
 	// loop.
 	fetchRetryPause = 100 * time.Millisecond
+	// slowFetchInterval is the time between two requests from which on the cache may drop the tiered records that the
+	// first one has asked for. The second one then waits for them for up to maxTierFetchWait, which is the default of
+	// Kafka's remote.fetch.max.wait.ms.
+	slowFetchInterval, maxTierFetchWait = 3 * time.Second, 500 * time.Millisecond
 )
 
 // consumeRequirement is the permission for Fetch, ListOffsets and OffsetForLeaderEpoch.
@@ -148,8 +152,18 @@ func (c *conn) fetch(ctx context.Context, r *request) error {
 	f.hasErrors = f.session.resolve(c)
 	f.prepare()
 	defer f.session.endRequest()
+	isSlow := c.tierMissTime != 0 && c.server.now()-c.tierMissTime >= slowFetchInterval
 	if err := f.awaitRecords(ctx, maxWait); err != nil {
 		return err
+	}
+	if isSlow { // Busy local partitions would otherwise starve the client's tiered partitions.
+		if err := f.shards.AwaitTierOffCore(ctx, maxTierFetchWait); err != nil {
+			return err
+		}
+	}
+	c.tierMissTime = 0
+	if f.shards.LacksTieredRecords() {
+		c.tierMissTime = max(c.server.now(), 1)
 	}
 	return f.respond(ctx)
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"felix/broker/internal/logread"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/wal/record"
 )
@@ -42,6 +43,7 @@ type offsetQuery struct {
 	shard       *shard.Shard
 	leaderEpoch int32
 	result      *kmsg.ListOffsetsResponseTopicPartition
+	start, end  record.Offset // the range of a search by time
 }
 
 func (q *offsetQuery) needsScan() bool { return q.timestamp >= 0 || q.timestamp == maxTimestamp }
@@ -83,14 +85,21 @@ func (c *conn) listOffsets(ctx context.Context, req *kmsg.ListOffsetsRequest) (*
 			q.result.ErrorCode = readErrorCode(q.shard, bounds[i].Err)
 		case q.timestamp == latestTimestamp:
 			q.result.Offset = int64(end)
-		case q.timestamp == earliestTimestamp, q.timestamp == earliestLocalTimestamp:
+		case q.timestamp == earliestTimestamp:
 			q.result.Offset = int64(bounds[i].Start)
-		case q.timestamp == latestTieredTimestamp: // there is no tiered storage
-		case delay > 0, searcher.isExhausted():
+		case q.timestamp == earliestLocalTimestamp:
+			q.result.Offset = int64(max(bounds[i].Start, q.shard.Log().RemoteEnd()))
+		case q.timestamp == latestTieredTimestamp:
+			q.result.Offset = lastTieredOffset(q.shard)
+		case delay > 0:
 			q.result.ErrorCode = codeRequestTimedOut
 		default:
-			searcher.search(ctx, q, bounds[i].Start, end)
+			q.start, q.end = bounds[i].Start, end
+			searcher.pending = append(searcher.pending, q)
 		}
+	}
+	_ = logread.AwaitTier(ctx, func() error { return searcher.searchPending(ctx) }) // the results have the errors
+	for _, q := range queries {
 		if q.result.Offset >= 0 {
 			q.result.LeaderEpoch = q.leaderEpoch
 		}
@@ -99,6 +108,17 @@ func (c *conn) listOffsets(ctx context.Context, req *kmsg.ListOffsetsRequest) (*
 		response.ThrottleMillis = deliveryThrottleMillis(c.session.ChargeDelivery(0))
 	}
 	return response, ctx.Err()
+}
+
+// lastTieredOffset returns the highest offset that the object store has, or -1.
+func lastTieredOffset(s *shard.Shard) int64 {
+	if !s.Stream().Config.Durable {
+		return -1
+	}
+	if bounds := s.Log().HistoryBounds(); bounds.IsTiered && bounds.Start < bounds.End {
+		return int64(bounds.End) - 1
+	}
+	return -1
 }
 
 // resolveOffsetQueries adds all partitions of req to response, and returns the partitions that have no error yet.
@@ -143,7 +163,7 @@ func (c *conn) resolveOffsetQueries(
 				found, epoch, result.ErrorCode = resolver.shardToRead(stream, wanted.Partition, wanted.CurrentLeaderEpoch)
 			}
 			if found != nil {
-				queries = append(queries, offsetQuery{wanted.Timestamp, found, epoch, result})
+				queries = append(queries, offsetQuery{timestamp: wanted.Timestamp, shard: found, leaderEpoch: epoch, result: result})
 			}
 		}
 	}
@@ -155,16 +175,33 @@ var errScanLimit = errors.New("the request has reached the limit for searches by
 // A timeSearcher runs the searches by timestamp of one request.
 type timeSearcher struct {
 	conn         *conn
+	pending      []offsetQuery
 	scannedBytes int
 }
 
 func (s *timeSearcher) isExhausted() bool { return s.scannedBytes >= maxRequestScanBytes }
 
-// search sets the result of q from the records in [start, end). It blocks on the disk.
-func (s *timeSearcher) search(ctx context.Context, q offsetQuery, start, end record.Offset) {
-	match, err := s.find(ctx, q, start, end)
+// searchPending sets the results of the pending queries. Those that need the object store stay pending, so their requests
+// run in parallel. The error is that of the first such query. It blocks on the disk.
+func (s *timeSearcher) searchPending(ctx context.Context) (firstMiss error) {
+	queries := s.pending
+	s.pending = nil
+	for _, q := range queries {
+		match, err := s.find(ctx, q)
+		q.setMatch(match, err)
+		if errors.Is(err, model.ErrTierUnavailable) {
+			s.pending = append(s.pending, q)
+			firstMiss = cmp.Or(firstMiss, err)
+		}
+	}
+	return firstMiss
+}
+
+// setMatch stores the result of a search.
+func (q *offsetQuery) setMatch(match *logread.TimestampMatch, err error) {
+	q.result.ErrorCode = codeNone
 	switch {
-	case errors.Is(err, errScanLimit):
+	case errors.Is(err, errScanLimit), errors.Is(err, model.ErrTierUnavailable):
 		q.result.ErrorCode = codeRequestTimedOut
 	case err != nil:
 		q.result.ErrorCode = readErrorCode(q.shard, err)
@@ -173,15 +210,16 @@ func (s *timeSearcher) search(ctx context.Context, q offsetQuery, start, end rec
 	}
 }
 
-func (s *timeSearcher) find(
-	ctx context.Context, q offsetQuery, start, end record.Offset,
-) (*logread.TimestampMatch, error) {
+func (s *timeSearcher) find(ctx context.Context, q offsetQuery) (*logread.TimestampMatch, error) {
+	if s.isExhausted() {
+		return nil, errScanLimit
+	}
 	reads := s.conn.shares.PageReads
 	if err := reads.Reserve(ctx, 1); err != nil {
 		return nil, err
 	}
 	defer reads.Release(1)
-	search := logread.TimestampSearch{Log: q.shard.Log(), Start: start, End: end}
+	search := logread.TimestampSearch{Log: q.shard.Log(), Start: q.start, End: q.end}
 	search.Charge = func(bytes int) error { return cmp.Or(s.charge(bytes), ctx.Err()) }
 	if q.timestamp == maxTimestamp {
 		return search.Largest()

@@ -8,6 +8,7 @@ import (
 
 	"felix/broker/internal/history"
 	"felix/broker/internal/model"
+	"felix/broker/internal/tier"
 	"felix/broker/internal/txnindex"
 	"felix/fanout"
 	"felix/netio/kafkabatch"
@@ -32,7 +33,8 @@ type Batch struct {
 	frame  *fanout.Frame
 	stored *wal.Batch
 
-	view *txnindex.View // has classified stored
+	view  *txnindex.View // has classified stored
+	block *tier.Block    // replaces view for a tiered batch
 }
 
 // All yields the offset and the payload of each record.
@@ -108,6 +110,10 @@ type Cursor struct {
 	chunks         *chunkReader     // nil until the cursor reads the history
 	chunkCodec     kafkabatch.Codec // of the chunk that loaded comes from
 	hasReadHistory bool             // the last Load has consulted the history
+
+	block          *tier.Block // nil unless the last Load has read tiered records
+	blockBatches   []wal.Batch
+	skipsReadAhead bool // Load requests only the block that it needs
 }
 
 // OpenFrames returns a cursor over the records of frames that are in [from, to). The frames must be
@@ -141,8 +147,8 @@ func (log Log) open(from record.Offset, isPooled bool) Cursor {
 // cursor to that offset. It stops at the last stable offset. Among hidden offsets, it may also advance without a record
 // and stop before limits.To.
 //
-// The caller must have a turn. Load blocks on the Budget and on the disk. The error wraps
-// ErrNoRecord or is a result of Log.ReadError.
+// The caller must have a turn. Load blocks on the Budget and on the disk, but not on the object store. The error wraps
+// ErrNoRecord, model.ErrTierUnavailable or model.ErrTierLost, or is a result of Log.ReadError.
 func (c *Cursor) Load(limits wal.ReadLimits) error {
 	c.dropDecoded()
 	c.hiddenBytes, c.hiddenBatches = 0, 0
@@ -165,6 +171,7 @@ func (c *Cursor) Load(limits wal.ReadLimits) error {
 // loadFromEitherLog reads the live log or, below its start, the history.
 func (c *Cursor) loadFromEitherLog(limits wal.ReadLimits) (err error) {
 	c.hasReadHistory = false
+	c.block = nil
 	for range history.MaxAttempts {
 		c.chunkCodec = kafkabatch.CodecNone
 		err = c.loadLive(limits)
@@ -173,6 +180,12 @@ func (c *Cursor) loadFromEitherLog(limits wal.ReadLimits) (err error) {
 		}
 		if _, isTrimmed := errors.AsType[*wal.TrimmedError](err); !isTrimmed || c.log.History == nil {
 			return err
+		}
+		if bounds := c.log.HistoryBounds(); bounds.IsTiered {
+			if c.Offset() >= bounds.End {
+				return err
+			}
+			return c.loadTiered(limits)
 		}
 		c.hasReadHistory = true
 		err = c.loadHistory(limits)
@@ -209,7 +222,7 @@ func (c *Cursor) Batches(yield func(Batch) bool) {
 		stored := &c.loaded[i]
 		b := Batch{
 			Base: stored.Base, Count: stored.Count, Records: stored.Records, AppendMicros: stored.Time, stored: stored,
-			view: c.view,
+			view: c.view, block: c.block,
 		}
 		_, b.HasAttributes = stored.Extension(wal.ExtAttributes)
 		b.Codec = cmp.Or(c.chunkCodec, codecOf(stored))
@@ -283,7 +296,7 @@ func (c *Cursor) Suspend() {
 	if c.chunks != nil {
 		c.log.Scheduler.idleReaders.putOffCore(c.lane, c.log.CleanedID(), c.chunks.reader)
 		c.chunks = nil
-	} else {
+	} else if c.block == nil {
 		c.log.Scheduler.idleReaders.putOffCore(c.lane, c.log.ID, c.reader)
 		c.reader = nil
 	}
@@ -300,5 +313,6 @@ func (c *Cursor) Close() {
 		c.chunks.reader.Recycle()
 	}
 	c.reader, c.chunks, c.loaded = nil, nil, nil
+	c.block, c.blockBatches = nil, nil
 	c.ReleaseBudget()
 }

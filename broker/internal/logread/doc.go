@@ -46,6 +46,14 @@
 // Below the start of the live log, Cursor.Load reads the shard's history (history.go). Every offset that a successful
 // Load passes without a record was removed by compaction or is hidden. Trimmed and corrupt records are always errors.
 //
+// # Tiered shards
+//
+// Below the start of a tiered shard's live log, Cursor.Load reads a block from the broker's tiercache.Cache (tier.go). It
+// never waits for the object store. If the block is not cached, Load requests it and fails with model.ErrTierUnavailable.
+// The reader then releases its turn, waits, and reads again (tier_wait.go). A goroutine uses AwaitTier for this, and an event
+// loop uses Log.AfterMiss. A Fetch treats such a shard as empty meanwhile (fetch_tier.go). A missing or corrupt object
+// causes model.ErrTierLost. Counts and times for monitoring need no request (tier_directory.go).
+//
 // # Transactions
 //
 // Cursor.Load stops at the last stable offset, and omits markers and aborted batches before it decodes anything
@@ -77,7 +85,7 @@
 //
 //  1. A goroutine has at most one turn, and holds a part of the Budget only during that turn. It releases that
 //     part before it waits for a larger one. Reads therefore cannot deadlock.
-//  2. No turn lasts while the broker waits for a client.
+//  2. No turn lasts while the broker waits for a client or for the object store.
 //  3. One tenant can take neither all turns of a class nor all turns to exceed the Budget.
 //  4. A submitted job has no goroutine until it has a turn.
 package logread

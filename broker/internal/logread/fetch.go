@@ -35,6 +35,9 @@ type Fetch struct {
 	// positive.
 	missingBytes atomic.Int64
 	woken        chan struct{} // capacity 1
+
+	miss          *missError // of the last round's first part that waits for the object store, or nil
+	hasCachedPart bool       // the last round has found tiered records
 }
 
 // A FetchSource is a shard of a stream that a Fetch reads. Any goroutine may call Log, ServedLocally and Fetches.
@@ -60,8 +63,9 @@ type FetchPart struct {
 	MaxBytes int // approximate limit of the records in their stored encoding
 	Owner    any // for the use of the caller
 
-	// Err is fanout.ErrDeleted, model.ErrNotLeader or a *fanout.CursorError. A CursorError is reported only after a
-	// quorum has confirmed the leader, because readers react to it by giving up their position.
+	// Err is fanout.ErrDeleted, model.ErrNotLeader or a *fanout.CursorError, or wraps model.ErrTierLost. A CursorError is
+	// reported only after a quorum has confirmed the leader, because readers react to it by giving up their
+	// position.
 	Err error
 	// Start is the oldest retained offset and End the high watermark. They are also set with a CursorError.
 	Start, End record.Offset
@@ -75,6 +79,7 @@ type FetchPart struct {
 	confirmation <-chan bool     // set with a CursorError until the leader is confirmed
 
 	exceedsSizeBound bool
+	skipsReadAhead   bool
 
 	isSelected, isRemoved bool
 	isChanged             bool // the part is in Fetch.changed
@@ -139,8 +144,11 @@ func (f *Fetch) CollectOffCore(ctx context.Context, minBytes, maxBytes int, maxW
 		if timeout == nil {
 			timeout = time.After(maxWait)
 		}
+		ready, retry := f.miss.signals()
 		select {
 		case <-f.woken:
+		case <-ready:
+		case <-retry:
 		case <-timeout:
 			f.mayWait = false
 		case <-ctx.Done():
@@ -178,11 +186,7 @@ func (f *Fetch) runRound(minBytes int) (err error) {
 		}
 	}
 	f.running.Wait()
-	for _, p := range f.parts {
-		if p.logEnd != 0 {
-			f.countFoundBytes(p.measureLogBytes())
-		}
-	}
+	f.measureParts()
 	return err
 }
 

@@ -119,6 +119,7 @@ func (p *FetchPart) readLog(maxBytes int, keepCompressed func([]byte) bool, take
 	defer c.Close()
 	c.KeepCompressed = keepCompressed
 	c.showsTransactions = true
+	c.skipsReadAhead = p.skipsReadAhead
 	limits := wal.ReadLimits{Records: math.MaxInt32, To: p.logEnd, WholeBatches: true}
 	next := p.From
 	var isInHistory, hasExpanded, hasTransactions bool
@@ -147,7 +148,8 @@ func (p *FetchPart) readLog(maxBytes int, keepCompressed func([]byte) bool, take
 		hasExpanded = hasExpanded || c.decodedBytes > 0 && c.chunks == nil
 		maxBytes -= bytes
 		isInHistory = c.chunks != nil && c.loaded[0].Base < log.HistoryBounds().LiveStart
-		hasSpace := maxBytes >= fetchStepBytes || isInHistory && maxBytes > 0
+		endsBlock := c.block != nil && next == c.block.To
+		hasSpace := maxBytes >= fetchStepBytes || (isInHistory || endsBlock) && maxBytes > 0
 		if !wantsMore || !hasSpace || next >= p.logEnd {
 			break
 		}
@@ -167,6 +169,9 @@ func (p *FetchPart) logError(err error) error {
 	}
 	if _, isTrimmed := errors.AsType[*wal.TrimmedError](err); isTrimmed {
 		return nil // the next fetch gets a CursorError from a confirmed leader
+	}
+	if errors.Is(err, model.ErrTierUnavailable) {
+		return nil // clients pause all partitions after an error, and the next fetch waits for the records
 	}
 	return err
 }

@@ -41,11 +41,15 @@ type appendTime struct {
 
 // AppendMicros returns the append time, in Unix microseconds, of a durable shard's first record from an offset on.
 // It returns 0 if there is no such record or it is unreadable, and may block on the disk. Results from the history are
-// cached, because monitoring repeats its requests, and each would read a whole chunk.
+// cached, because monitoring repeats its requests, and each would read a whole chunk. Below RemoteEnd, the result is an
+// estimate, which needs no request to the object store.
 func (log Log) AppendMicros(from record.Offset) int64 {
 	from = max(from, log.Contents().Start)
 	bounds := log.HistoryBounds()
-	if log.History == nil || !bounds.Exists || from >= bounds.End {
+	if from < remoteEnd(bounds) {
+		return log.estimateAppendMicros(from)
+	}
+	if log.History == nil || !bounds.Exists || bounds.IsTiered || from >= bounds.End {
 		return log.readAppendMicros(from)
 	}
 	var known []appendTime
@@ -153,6 +157,10 @@ func (log Log) peekDirectory() *history.Directory {
 func (log Log) addHistory(c *wal.ShardContents) {
 	bounds := log.HistoryBounds()
 	if !bounds.Exists {
+		return
+	}
+	if bounds.IsTiered {
+		log.addRemote(c, bounds)
 		return
 	}
 	cleaned := log.WAL().ContentsOffCore(log.CleanedID())
@@ -403,7 +411,12 @@ func (log Log) probeTimestamps(probe *record.TimestampProbe) error {
 	initial := *probe
 	err := log.WAL().ProbeTimestampsOffCore(log.ID, probe)
 	// The bounds are read afterwards, because the lane skips the records that have just moved into the history.
-	if bounds := log.HistoryBounds(); !bounds.Exists || initial.From >= bounds.End {
+	bounds := log.HistoryBounds()
+	if initial.From < remoteEnd(bounds) {
+		*probe = initial
+		return log.probeTiered(probe)
+	}
+	if !bounds.Exists || bounds.IsTiered || initial.From >= bounds.End {
 		return err
 	}
 	*probe = initial

@@ -68,7 +68,7 @@ func (log Log) Name() string {
 
 // Contents returns the lane's summary of a durable shard, without accessing the disk. A shard that has not been
 // written yet is empty at its first offset, which the lane learns only with the first write. End is the high watermark,
-// whereas RecordCount counts only the records that native readers can see.
+// whereas RecordCount counts only the records that native readers can see. Bytes omits the records below RemoteEnd.
 func (log Log) Contents() wal.ShardContents {
 	c := log.WAL().ContentsOffCore(log.ID)
 	if view := log.transactions(); view != nil {
@@ -128,10 +128,20 @@ func (log Log) ReadRecord(at record.Offset) ([]byte, error) {
 
 // OffsetForTime returns the offset of the first committed record appended at or after micros, a Unix time in
 // microseconds. ok is false if there is no such record yet. It blocks on a turn and the disk, or on the loop.
+// It waits for the object store like Read.
 func (log Log) OffsetForTime(micros int64) (offset record.Offset, ok bool, err error) {
 	if log.WAL() == nil {
 		return log.ringOffsetForTime(micros)
 	}
+	err = AwaitTier(log.Scheduler.untilClosed, func() error {
+		offset, ok, err = log.storedOffsetForTime(micros)
+		return err
+	})
+	return offset, ok, err
+}
+
+// storedOffsetForTime makes one attempt of OffsetForTime for a durable shard.
+func (log Log) storedOffsetForTime(micros int64) (offset record.Offset, ok bool, err error) {
 	release := log.Acquire(Small)
 	defer release()
 	lane := log.WAL()
@@ -147,7 +157,13 @@ func (log Log) OffsetForTime(micros int64) (offset record.Offset, ok bool, err e
 		return 0, false, err
 	}
 	// The history is searched afterwards, because records may have moved there meanwhile.
-	if bounds := log.HistoryBounds(); bounds.Exists && offset <= bounds.End {
+	switch bounds := log.HistoryBounds(); {
+	case remoteEnd(bounds) > 0 && offset <= bounds.LiveStart:
+		offset, err = log.firstTiered(micros)
+		if err != nil {
+			return 0, false, err
+		}
+	case bounds.Exists && !bounds.IsTiered && offset <= bounds.End:
 		first, err := log.firstInHistory(micros)
 		if err != nil {
 			return 0, false, err

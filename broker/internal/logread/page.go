@@ -26,8 +26,20 @@ const (
 // last stable offset. It does not wait for new records, but it blocks on a turn and the disk, or on the loop.
 //
 // It returns a *fanout.CursorError if from is below the shard's start or beyond its high watermark. The other
-// errors are those of ReadError.
+// errors are those of ReadError. For tiered records it also waits as AwaitTier does, and its error may wrap
+// model.ErrTierUnavailable or model.ErrTierLost.
 func (log Log) Read(
+	from, end record.Offset, maxRecords, maxBytes int,
+) (page []model.Record, next record.Offset, err error) {
+	err = AwaitTier(log.Scheduler.untilClosed, func() error {
+		page, next, err = log.TryRead(from, end, maxRecords, maxBytes)
+		return err
+	})
+	return page, next, err
+}
+
+// TryRead is like Read, but does not wait for the object store.
+func (log Log) TryRead(
 	from, end record.Offset, maxRecords, maxBytes int,
 ) (page []model.Record, next record.Offset, err error) {
 	if maxRecords <= 0 || maxRecords > MaxPageRecords {
@@ -48,7 +60,7 @@ func (log Log) Read(
 	return log.ReadPage(from, end, maxRecords, maxBytes)
 }
 
-// ReadPage is like Read for a caller that has a turn. The log must be durable, and the limits positive.
+// ReadPage is like TryRead for a caller that has a turn. The log must be durable, and the limits positive.
 func (log Log) ReadPage(
 	from, end record.Offset, maxRecords, maxBytes int,
 ) (page []model.Record, next record.Offset, err error) {
@@ -104,7 +116,7 @@ func (log Log) NewestRange(from, end record.Offset, maxRecords int) (start, stop
 		return start, end, nil
 	}
 	bounds := log.HistoryBounds()
-	if !bounds.Exists || end <= bounds.Start {
+	if !bounds.Exists || bounds.IsTiered || end <= bounds.Start {
 		return start, end, nil
 	}
 	if end > bounds.End {

@@ -55,7 +55,7 @@ func (read *pageRead) covers(offset record.Offset) bool {
 func (a *ReadAhead) Invalidate() { a.generation.Add(1) }
 
 // Read reads records in [from, to) through the read-ahead cache. The page is shared and must not be modified.
-// Otherwise the results are those of Log.Read, and it blocks in the same way.
+// Otherwise the results are those of Log.TryRead, and it blocks in the same way.
 func (a *ReadAhead) Read(log Log, from, to record.Offset) (page []model.Record, next record.Offset, err error) {
 	for {
 		read, started := a.find(from, to)

@@ -1,8 +1,10 @@
 package logread
 
 import (
+	"errors"
 	"slices"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal"
@@ -21,7 +23,7 @@ type replay struct {
 }
 
 // Read runs log.EncodeFrames off the loop, and passes the result to done on the loop. The result is empty if the
-// tenant exceeds its memory limit.
+// tenant exceeds its memory limit, and after a wait for the object store.
 func (rs *Replays) Read(
 	log Log, from, to record.Offset, format fanout.Format, maxFrames, maxBytes int,
 	done func(*core.Loop, []*fanout.Frame, error),
@@ -42,14 +44,24 @@ func (rs *Replays) Read(
 		if !cfg.Tenants.MemoryLimit.IsExceeded(log.Tenant.Memory) {
 			frames, err = log.EncodeFrames(from, to, format, maxFrames, maxBytes)
 		}
-		if cfg.Loop.PostOffCore(core.Func(func(l *core.Loop) { rs.onRead(l, r, frames, err) })) != nil {
+		if cfg.Loop.PostOffCore(core.Func(func(l *core.Loop) { rs.onRead(l, log, r, frames, err) })) != nil {
 			fanout.ReleaseAll(frames)
 		}
 	})
 }
 
-// onRead passes the result of r to every subscription that waits for it.
-func (rs *Replays) onRead(l *core.Loop, r *replay, frames []*fanout.Frame, err error) {
+// onRead finishes r, after waiting for the object store if necessary. The subscriptions then repeat their read, so they
+// outlast an outage.
+func (rs *Replays) onRead(l *core.Loop, log Log, r *replay, frames []*fanout.Frame, err error) {
+	if !errors.Is(err, model.ErrTierUnavailable) {
+		rs.finish(l, r, frames, err)
+		return
+	}
+	log.AfterMiss(l, err, func(l *core.Loop, _ error) { rs.finish(l, r, nil, nil) })
+}
+
+// finish passes the result of r to every subscription that waits for it.
+func (rs *Replays) finish(l *core.Loop, r *replay, frames []*fanout.Frame, err error) {
 	*rs = slices.DeleteFunc(*rs, func(other *replay) bool { return other == r })
 	for _, done := range r.done[1:] {
 		for _, f := range frames {
@@ -62,7 +74,7 @@ func (rs *Replays) onRead(l *core.Loop, r *replay, frames []*fanout.Frame, err e
 
 // EncodeFrames reads records in [from, to) from a durable log, and encodes them as at least one frame. The frames
 // report hidden offsets and those that compaction by key has removed. If the read ends with such offsets, the last frame
-// has no records. The caller must have a turn. It blocks on the disk, and has the errors of Read.
+// has no records. The caller must have a turn. It blocks on the disk, and has the errors of TryRead.
 func (log Log) EncodeFrames(
 	from, to record.Offset, format fanout.Format, maxFrames, maxBytes int,
 ) ([]*fanout.Frame, error) {
@@ -71,7 +83,8 @@ func (log Log) EncodeFrames(
 	c := log.Open(from)
 	defer c.Close()
 	readLimits := wal.ReadLimits{Bytes: maxBytes, Records: maxFrames * limits.FrameRecords, To: to}
-	isHistory := log.History != nil && from < log.HistoryBounds().End
+	bounds := log.HistoryBounds()
+	isHistory := log.History != nil && !bounds.IsTiered && from < bounds.End
 	if isHistory {
 		readLimits.Records = maxFrames // each record may need its own frame
 	}

@@ -1,10 +1,12 @@
 package logread
 
 import (
+	"context"
 	"sync"
 
 	"felix/broker/internal/fair"
 	"felix/broker/internal/quota"
+	"felix/broker/internal/tiercache"
 	"felix/core"
 	"felix/fanout"
 )
@@ -63,6 +65,7 @@ type Config struct {
 	Fanout   *fanout.CoreState // supplies the memory and the limits of frames
 	Tenants  *quota.Table      // is charged for idle readers
 	Budget   *Budget           // nil means no limit
+	Tier     *tiercache.Cache  // nil without an object store
 }
 
 // A Scheduler admits the disk reads of one core. Within a class, tenants take turns. Within a tenant,
@@ -76,6 +79,10 @@ type Scheduler struct {
 	idleReaders readerCache
 	decoded     decodeCache
 	corruptions corruptionList
+
+	untilClosed context.Context // limits the waits for the object store
+	cancel      context.CancelFunc
+	tierWaiters int // the goroutines of Log.WhenCached; owned by the loop
 
 	mu    sync.Mutex // held during all calls of the semaphores, and therefore during their callbacks
 	turns [len(concurrency)]*fair.Semaphore
@@ -102,6 +109,7 @@ type read struct {
 // NewScheduler returns the scheduler for the core of cfg.Loop.
 func NewScheduler(cfg Config) *Scheduler {
 	s := &Scheduler{cfg: cfg, waiting: make(map[queueKey][]*read)}
+	s.untilClosed, s.cancel = context.WithCancel(context.Background())
 	s.idleReaders = readerCache{loop: cfg.Loop, memory: cfg.Tenants.Memory, limit: cfg.Tenants.MemoryLimit}
 	s.decoded = decodeCache{
 		loop: cfg.Loop, memory: cfg.Tenants.Memory, limit: cfg.Tenants.MemoryLimit,
@@ -208,6 +216,7 @@ func (s *Scheduler) Close() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.closed = true
+	s.cancel()
 	for _, queue := range s.waiting {
 		for _, r := range queue {
 			if r.start != nil {

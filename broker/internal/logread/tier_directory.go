@@ -1,6 +1,7 @@
 package logread
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"math"
@@ -18,6 +19,8 @@ import (
 // ErrTierDirectory reports that the local replica has no usable directory of a shard's tiered records. It is not a
 // *wal.CorruptionError, which would make readers skip records that the store still has.
 var ErrTierDirectory = errors.New("the directory of the tiered records is unreadable")
+
+var errBeingRepaired = errors.New("it is being repaired from another replica, so retry")
 
 // A tierRoot is the decoded value of model.SlotTierDirectory.
 type tierRoot struct {
@@ -44,8 +47,8 @@ func (log Log) TierDirectory() (bounds history.Bounds, _ *tier.Directory, _ erro
 			log.History.tierRoot.Store(nil)
 			return bounds, new(tier.Directory), log.RemovalErr()
 		}
-		if root := log.History.tierRoot.Load(); root != nil && root.lane == lane && root.revision == bounds.Revision {
-			return bounds, root.Directory, log.RemovalErr()
+		if d := log.cachedTierDirectory(bounds); d != nil {
+			return bounds, d, log.RemovalErr()
 		}
 		d, err := readTierRoot(lane, log.ID, bounds)
 		if history.ReadBounds(lane, log.ID).Revision != bounds.Revision {
@@ -58,6 +61,15 @@ func (log Log) TierDirectory() (bounds history.Bounds, _ *tier.Directory, _ erro
 		return bounds, d, log.RemovalErr()
 	}
 	return bounds, nil, history.ErrChanging
+}
+
+// cachedTierDirectory returns the directory that belongs to bounds, or nil if it has not been loaded.
+func (log Log) cachedTierDirectory(bounds history.Bounds) *tier.Directory {
+	root := log.History.tierRoot.Load()
+	if root == nil || root.lane != log.WAL() || root.revision != bounds.Revision {
+		return nil
+	}
+	return root.Directory
 }
 
 func readTierRoot(lane *wal.Lane, id uint64, bounds history.Bounds) (*tier.Directory, error) {
@@ -88,7 +100,7 @@ func (log Log) tierRootError(bounds history.Bounds, cause error) error {
 	case errors.Is(cause, record.ErrUnknownFormat):
 		return err
 	case log.RequestRepair():
-		return fmt.Errorf("%w; it is being repaired from another replica, so retry", err)
+		return fmt.Errorf("%w; %w", err, errBeingRepaired)
 	}
 	return fmt.Errorf("%w; restore the broker from its backup, or discard those records by trimming the shard to "+
 		"offset %d", err, bounds.LiveStart)
@@ -129,4 +141,43 @@ func (log Log) tieredRetentionStart(r wal.Retention, now time.Time, ofLiveLog re
 		keepBytes = r.MaxBytes - pendingBytes
 	}
 	return min(d.RetentionStart(cutoffMicros, keepBytes), bounds.LiveStart), nil
+}
+
+// RemoteEnd returns the offset below which the shard's records are only in the object store, or 0 if there are no such
+// records. It does not block.
+func (log Log) RemoteEnd() record.Offset {
+	if log.History == nil {
+		return 0
+	}
+	return remoteEnd(log.HistoryBounds())
+}
+
+func remoteEnd(bounds history.Bounds) record.Offset {
+	if !bounds.IsTiered || bounds.Start >= bounds.LiveStart {
+		return 0
+	}
+	return bounds.LiveStart
+}
+
+// addRemote extends the summary of a live log by the records that are only in the object store, except for their size.
+func (log Log) addRemote(c *wal.ShardContents, bounds history.Bounds) {
+	if bounds.Start >= c.Start {
+		return
+	}
+	c.RecordCount += log.RecordsBetween(bounds.Start, c.Start)
+	c.Start = bounds.Start
+	c.FirstTimeMicros = 0
+	if d := log.PeekTierDirectory(); d != nil && c.Start < d.End() {
+		c.FirstTimeMicros = d.EstimateAppendMicros(c.Start)
+		c.LastTimeMicros = cmp.Or(c.LastTimeMicros, d.Entries[len(d.Entries)-1].LastAppendMicros)
+	}
+}
+
+// estimateAppendMicros implements AppendMicros for an offset below RemoteEnd.
+func (log Log) estimateAppendMicros(from record.Offset) int64 {
+	_, d, err := log.TierDirectory()
+	if err != nil {
+		return 0
+	}
+	return d.EstimateAppendMicros(from)
 }

@@ -32,7 +32,7 @@ type TimestampMatch struct {
 // records can match.
 //
 // Its methods block on turns and the disk, or on the loop. Their errors are model.ErrNotLeader and those of
-// Log.ReadError and Charge.
+// Log.ReadError and Charge. They do not wait for the object store; see AwaitTier.
 type TimestampSearch struct {
 	Log        Log
 	Start, End record.Offset
@@ -78,6 +78,9 @@ func (s *TimestampSearch) runPass(minMillis int64) (searchPass, error) {
 	}
 	for p.next < p.end {
 		bytes, err := step(s.Log)
+		if errors.Is(err, model.ErrTierUnavailable) {
+			return p, err // only the attempt that succeeds is charged
+		}
 		chargeErr := s.Charge(bytes)
 		if p.match != nil {
 			break

@@ -130,7 +130,7 @@ func (c *Cursor) classify(b *wal.Batch) (txnindex.Visibility, error) {
 	return txnindex.Visible, err
 }
 
-// IsTransactional reports whether the batch is in the live log and belongs to a transaction.
+// IsTransactional reports whether the batch belongs to a transaction, and has not been compacted by key.
 func (b *Batch) IsTransactional() bool { return b.stored != nil && b.stored.IsTransactional }
 
 // Transaction describes a batch of a FetchPart for which IsTransactional is true.
@@ -142,6 +142,9 @@ func (b *Batch) Transaction() txn.BatchInfo {
 // AbortedFrom returns the first offset of the batch's transaction if that was aborted. The batch must be transactional
 // and below the last stable offset.
 func (b *Batch) AbortedFrom() (first record.Offset, isAborted bool) {
+	if b.block != nil {
+		return b.block.AbortedFrom(b.Base)
+	}
 	if b.view.CountHidden(b.Base, b.Base+1) == 0 {
 		return 0, false
 	}

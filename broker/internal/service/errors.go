@@ -178,6 +178,10 @@ func GroupError(s *shard.Shard, group string, r *groups.Status) error {
 	case model.GroupBusy:
 		return fail(KindInvalid, "the ordering cannot change to key while records are in flight or delayed; "+
 			"let the consumers finish these records and stop, or seek the group, and then try again")
+	case model.TierUnavailable:
+		return fail(KindStorageFailed, "offset %d: %v", r.RejectedOffset, model.ErrTierUnavailable)
+	case model.TierLost:
+		return fail(KindDataLost, "offset %d: %v", r.RejectedOffset, model.ErrTierLost)
 	case model.DeadLetterNotFound:
 		return fail(KindInvalid, "offset %d is not a dead letter; list the dead letters first", r.RejectedOffset)
 	case model.TooManyGroups:

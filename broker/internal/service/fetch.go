@@ -28,7 +28,7 @@ func FetchError(s *shard.Shard, err error) error {
 		return ShardError(model.StreamDeleted, s)
 	case errors.Is(err, model.ErrNotLeader) || !s.ServedLocally():
 		return ShardError(model.NotLeader, s)
-	case isCorruption:
+	case isCorruption || errors.Is(err, model.ErrTierLost):
 		return errorf(KindDataLost, "%v", err)
 	}
 	return errorf(KindStorageFailed, "read %s: %v", shardName(s), err)

@@ -17,6 +17,7 @@ import (
 	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/route"
+	"felix/broker/internal/tiercache"
 	"felix/broker/internal/txn"
 	"felix/core"
 	"felix/core/poison"
@@ -33,6 +34,8 @@ type HostConfig struct {
 	Tenants *quota.Table
 	// Reads limits the memory of disk reads. All hosts of a broker share it. Nil means no limit.
 	Reads *logread.Budget
+	// Tier caches tiered records. All hosts of a broker share it. It is nil without an object store.
+	Tier *tiercache.Cache
 	// Limits holds the size limits of rings and topics.
 	Limits fanout.Limits
 	// Pacer wakes the writers of this core's subscriptions in slices. The caller closes it. If it is
@@ -160,7 +163,7 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 	h.Fanout.SetPacer(cfg.Pacer)
 	h.flowCore = flow.Core{Index: int(l.ID()), Count: l.Cores()}
 	h.reads = logread.NewScheduler(logread.Config{
-		Loop: l, RunTasks: h.RunTasks, Fanout: h.Fanout, Tenants: cfg.Tenants, Budget: cfg.Reads,
+		Loop: l, RunTasks: h.RunTasks, Fanout: h.Fanout, Tenants: cfg.Tenants, Budget: cfg.Reads, Tier: cfg.Tier,
 	})
 	h.retention = retentionChecker{host: h, checkFn: h.retention.check}
 	h.expireBlockedAppendsFn = h.expireBlockedAppends

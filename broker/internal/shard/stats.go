@@ -96,10 +96,14 @@ func (s *Shard) LogContentsOffCore() wal.ShardContents {
 	if c.FirstTimeMicros != 0 || c.Start == c.End {
 		return c
 	}
+	if c.Start < s.Log().RemoteEnd() {
+		c.FirstTimeMicros = s.Log().AppendMicros(c.Start)
+		return c
+	}
 	first := s.log.oldestRecord.Load()
 	revision := s.Log().HistoryBounds().Revision
 	if first == nil || first.start != c.Start || first.historyRevision != revision {
-		page, _, err := s.Log().Read(c.Start, 0, 1, 1)
+		page, _, err := s.Log().TryRead(c.Start, 0, 1, 1)
 		if err != nil || len(page) == 0 {
 			return c // the record is corrupt or has just been trimmed
 		}
