@@ -28,6 +28,7 @@ import (
 	"felix/broker/internal/auth"
 	"felix/broker/internal/auth/jwks"
 	"felix/broker/internal/balancer"
+	"felix/broker/internal/bucket"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cleaner"
 	"felix/broker/internal/clocks"
@@ -111,6 +112,7 @@ type Broker struct {
 	mover        *mover.Mover
 	cleaner      *cleaner.Cleaner
 	storage      *storage.Manager
+	bucket       *bucket.Bucket // nil without an object store
 
 	authDisabled    atomic.Bool // any token is accepted until the first identity is created
 	sessions        *auth.Sessions
@@ -183,6 +185,9 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		return err
 	}
 	b.tenants = quota.NewTable(b.memoryBudget)
+	if err := b.openBucket(); err != nil {
+		return err
+	}
 	if err := b.createCores(); err != nil {
 		return err
 	}
@@ -265,6 +270,9 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	if err := b.openCatalog(state); err != nil {
 		return err
 	}
+	if b.bucket != nil {
+		b.bucket.Attach(b.catalog)
+	}
 	if err := b.store.AttachCatalog(b.catalog); err != nil {
 		return err
 	}
@@ -345,6 +353,9 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	b.backgroundTasks.Go(b.auditLoop)
 	b.backgroundTasks.Go(b.laneRemovalLoop)
 	b.runUntilQuit(b.store.ScrubMetaFiles)
+	if b.bucket != nil {
+		b.runUntilQuit(b.bucket.Run)
+	}
 	b.runUntilQuit(b.mover.Run)
 	b.runUntilQuit(b.cleaner.Run)
 	b.runUntilQuit(b.kafkaGroups.Run)
@@ -777,6 +788,9 @@ func (b *Broker) Close() error {
 				b.closeErr = errors.Join(b.closeErr, b.store.Close())
 			}
 			b.cores.Close()
+		}
+		if b.bucket != nil {
+			b.bucket.Store().Close()
 		}
 		for _, pacer := range b.pacers {
 			b.closeErr = errors.Join(b.closeErr, pacer.Close())

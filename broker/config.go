@@ -321,6 +321,8 @@ type Config struct {
 	Groups GroupLimits
 	// Log configures the storage of durable streams.
 	Log LogConfig
+	// ObjectStore configures the continuous backup and tiered streams, which are disabled by default.
+	ObjectStore ObjectStoreConfig
 	// AutoCreateMemory makes auto-created streams in-memory instead of durable
 	// [auto_create_memory].
 	AutoCreateMemory bool
@@ -447,7 +449,7 @@ func (c Config) check() (checkedConfig, error) {
 		addProblem("sub_queue_policy is %s, which in-memory streams cannot have; "+
 			"give drop_new, drop_old or block", c.SubQueuePolicy)
 	}
-	problems = append(problems, c.Quotas.Validate(), c.Cluster.check(), checked.checkConflictingLimits())
+	problems = append(problems, c.Quotas.Validate(), c.Cluster.check(), c.ObjectStore.check(), checked.checkConflictingLimits())
 	return checked, errors.Join(problems...)
 }
 

@@ -102,6 +102,7 @@ broker/api:            broker/rbac broker/health
 ~groups/groupstest:    core ~shard ~groups
 ~catalog:              core/compat core/intrusive core/pace core wal/record wal netio/flow fanout replicate
                        replicate/placement broker/rbac broker/health ~model ~fair ~quota ~shard ~inspect ~kv
+                       ~bucket
 ~txnshard:             core wal/record fanout ~model ~txn ~txnindex ~lane ~route ~shard ~catalog
 ~cleaner/cleanertest:  wal/record ~txn ~shard ~shard/shardtest ~cleaner ~txnshard
 ~mover:                core/pace core wal netio/flow ~model ~lane ~route ~shard ~catalog ~history
@@ -150,6 +151,7 @@ broker:                core/compat affinity/platform affinity affinity/machine c
                        broker/health broker/api ~model ~quota ~auth ~auth/jwks ~clocks ~route ~logread ~shard
                        ~kv ~groups ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka
                        ~admin ~monitor ~storage ~cleaner ~history broker/unstable ~txn ~txnshard ~txncoord
+                       ~objstore ~objstore/backends ~bucket
 broker/brokertest:     netio/sockets broker
 client/clienttest:     affinity/platform netio/memnet client broker broker/brokertest
 client/examples:

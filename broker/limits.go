@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"felix/broker/internal/auth"
+	"felix/broker/internal/bucket"
 	"felix/broker/internal/coordinator"
 	"felix/broker/internal/flx"
 	"felix/broker/internal/groups"
@@ -34,6 +35,7 @@ type configLimit struct {
 	Unit       string // unit of Min, Max and the setting; "us", "ms" or "s" for a time.Duration
 	Min, Max   int64  // valid range; a zero field always selects the default
 	CanDisable bool   // -1 in the field, or 0 in the setting, disables the limit
+	HasSoftMin bool   // Config accepts any positive value below Min, which only tests need
 	Default    string // text of a computed default; see DefaultText
 
 	Description string // the quantity that is limited
@@ -378,6 +380,32 @@ var allLimits = []configLimit{
 		Description: "how long the transactional ID of a Kafka client is kept after its last transaction",
 		AtLimit:     "its producer gets INVALID_PRODUCER_ID_MAPPING and must initialize the ID again"},
 
+	{section: "Object storage",
+		Field: "ObjectStore.BackupInterval", Key: "backup_interval", Unit: "s", Min: 1, Max: 24 * 3600, HasSoftMin: true,
+		Description: "time between two restore points of the continuous backup",
+		AtLimit:     "the next round of uploads starts"},
+	{Field: "ObjectStore.BackupRetention", Key: "backup_retention", Unit: "s", Min: 1, Max: 365 * 24 * 3600, HasSoftMin: true,
+		Description: "how far back a restore from the object store can go",
+		AtLimit:     "older restore points are deleted, except for the newest point"},
+	{Field: "ObjectStore.Grace", Key: "object_store_grace", Unit: "s", Min: 1, Max: 30 * 24 * 3600, HasSoftMin: true,
+		Description: "age below which an object is never deleted; an upload may take half of this time",
+		AtLimit:     "an object that nothing refers to can be deleted"},
+	{Field: "ObjectStore.SweepInterval", Key: "object_store_sweep_interval",
+		Unit: "s", Min: 1, Max: 30 * 24 * 3600, HasSoftMin: true,
+		Description: "time between two searches for objects that can be deleted",
+		AtLimit:     "the next search starts"},
+	{Field: "ObjectStore.TierObjectBytes", Key: "tier_object_bytes",
+		Unit: unitBytes, Min: 4 << 10, Max: 256 << 20, HasSoftMin: true,
+		Description: "size at which the new records of a tiered shard are uploaded",
+		AtLimit:     "the records become one object"},
+	{Field: "ObjectStore.TierUploadAfter", Key: "tier_upload_after", Unit: "s", Min: 1, Max: 30 * 24 * 3600, HasSoftMin: true,
+		Description: "age at which the new records of a tiered shard are uploaded, whatever their size",
+		AtLimit:     "the records become one object"},
+	{Field: "ObjectStore.CacheBytes", Key: "tier_cache_bytes", Unit: unitBytes, Min: 1 << 20, Max: 1 << 40,
+		Default:     "a share of memory_budget",
+		Description: "memory for reads of tiered records",
+		AtLimit:     "cached records are evicted, and reads wait"},
+
 	{section: "Default quotas with more than one tenant",
 		Field: "Quotas.Shared.Connections", Key: "tenant_max_connections", Reloadable: true,
 		Unit: "connections", Min: 1, Max: 1 << 30, CanDisable: true,
@@ -494,6 +522,7 @@ var defaultConfig = Config{
 		CatalogChangesPerSec: 100,
 	}},
 	Transactions: txncoord.DefaultSettings(),
+	ObjectStore:  ObjectStoreConfig(bucket.Settings{}.WithDefaults()),
 }
 
 // durationUnits maps the Unit of a time.Duration field to its length.
@@ -524,6 +553,7 @@ func (l configLimit) validateOrSetDefault(c *Config) error {
 			v.Set(l.configField(&defaultConfig))
 		}
 	case l.CanDisable && n == -1:
+	case l.HasSoftMin && n > 0 && n < l.Min*l.unitMultiplier():
 	case n < l.Min*l.unitMultiplier() || n > l.Max*l.unitMultiplier():
 		name, given := l.Field, fmt.Sprint(v) // prints a time.Duration with its unit
 		if l.Key != "" {

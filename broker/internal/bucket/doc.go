@@ -32,6 +32,14 @@
 // A restored cluster has no timeline. It reads tiered records and writes nothing, so a drill cannot harm production.
 // `felix bucket take-over` starts the next timeline. The objects of earlier timelines are kept until `felix bucket release`.
 //
+// The catalog's leader makes the first claim in three steps, which it resumes after a crash: it commits a pending timeline,
+// stores the claim, and commits the result. A standalone broker waits until it has data, because an empty broker may still
+// join a cluster. A rebuilt catalog has no timeline, and so needs a forced take-over, which keeps the old points.
+// A copy of a data directory has the original's timeline, and must never run with the same URL.
+//
+// An outage leaves the last result of a confirmation in place. A missing claim or another URL than the catalog's is no
+// outage: uploaded records may be gone, so the broker keeps their local copies. State lists all cases.
+//
 // # Continuous backup
 //
 // The catalog's leader runs a round about every 8 s:

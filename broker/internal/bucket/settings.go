@@ -5,6 +5,9 @@ import (
 	"time"
 )
 
+// Off is the URL of a broker that intentionally has no object store, although its cluster has used one.
+const Off = "off"
+
 // Settings configures the use of the object store. WithDefaults replaces zero fields.
 type Settings struct {
 	// URL names the bucket and the prefix. If it is empty, the broker uses no object store.

@@ -136,6 +136,9 @@ type sharedState struct {
 
 	movesChanged chan struct{} // capacity 1; see MovesChanged
 
+	bucketView    atomic.Pointer[bucketView]
+	bucketChanged chan struct{} // capacity 1; see BucketChanged
+
 	streamChanges streamChangeSignals // see StreamsChanged
 
 	// The remaining fields are used only in a cluster; see cluster.go.
@@ -171,6 +174,8 @@ func New(cfg Config) *Catalog {
 		c.cfg.Build = ThisBuild()
 	}
 	c.version.Store(new(c.state.version))
+	c.bucketChanged = make(chan struct{}, 1)
+	c.publishBucketView()
 	c.state.accessIsShared = true
 	c.state.moves.unannounced = nil // the shards are opened with the results of these moves
 	c.movesChanged = make(chan struct{}, 1)
@@ -312,6 +317,7 @@ func (c *Catalog) writeAndApply(e *entry) (deleted []*shard.Stream, err error) {
 	wasShared := c.state.isShared()
 	created, deleted, err := c.state.apply(e)
 	c.version.Store(new(c.state.version))
+	c.publishBucketView()
 	c.applyToQuotas(e, deleted, wasShared)
 	c.stateMu.Unlock()
 	if err != nil {

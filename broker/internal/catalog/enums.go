@@ -20,7 +20,7 @@ func (e *entry) checkEnums() error {
 	switch e.Op {
 	case opSetVersion, opSetLanes, opCreateTenant, opDeleteTenant, opCreateNamespace, opDeleteNamespace,
 		opCreateStream, opPatchStream, opDeleteStream, opStartMove, opFinishMove, opChangeAccess, opChangeLayout,
-		opSnapshot, opSnapshotPart, opDeletedNames, opAccessState, opAudit:
+		opSnapshot, opSnapshotPart, opDeletedNames, opAccessState, opAudit, opSetBucket:
 	default:
 		return fmt.Errorf("unknown op %q", e.Op)
 	}

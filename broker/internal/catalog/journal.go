@@ -9,6 +9,7 @@ import (
 	"maps"
 	"slices"
 
+	"felix/broker/internal/bucket"
 	"felix/broker/internal/model"
 	"felix/broker/rbac"
 	"felix/core/compat"
@@ -54,6 +55,7 @@ var ErrJournalWrite = errors.New("catalog journal write failed")
 // caches.
 const (
 	opSetVersion      = "set_version" // finalizes the version of a standalone broker
+	opSetBucket       = "set_bucket"  // claims or releases a timeline in the object store
 	opSetLanes        = "set_lanes"
 	opCreateTenant    = "create_tenant"
 	opDeleteTenant    = "delete_tenant"
@@ -121,6 +123,8 @@ type entry struct {
 	DeletedNames    []string                 `json:"deleted_names,omitempty"`
 	NextBaseOffsets map[string]record.Offset `json:"next_bases,omitempty"`
 	NextEpochs      map[string]uint64        `json:"next_epochs,omitempty"`
+
+	Bucket bucket.Record `json:"bucket,omitzero"` // set_bucket
 
 	// Version is the active cluster version in set_version and set_lanes. It is omitted for compat.First.
 	Version compat.Version `json:"version,omitempty"`
@@ -350,6 +354,9 @@ func (st *State) snapshot() *entry {
 	}}
 	if st.layout != nil {
 		all = append(all, entry{Op: opChangeLayout, LayoutStep: &placement.Step{Layout: *st.layout}})
+	}
+	if st.bucket != (bucket.Record{}) {
+		all = append(all, entry{Op: opSetBucket, Bucket: st.bucket})
 	}
 	for _, tenant := range st.tenants.names {
 		t := st.tenants.byName[tenant]

@@ -6,6 +6,7 @@ import (
 	"iter"
 	"strings"
 
+	"felix/broker/internal/bucket"
 	"felix/broker/internal/fair"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
@@ -55,6 +56,7 @@ func (l Lane) HashSeed() uint64 { return cmp.Or(l.HashSeedOverride, l.LogID) }
 type State struct {
 	revision uint64
 	version  compat.State
+	bucket   bucket.Record
 	lanes    []Lane            // standalone lanes, in the order of their assignment to cores
 	layout   *placement.Layout // supersedes lanes in a cluster; nil if standalone
 	tenants  sortedMap[*tenant]
@@ -237,6 +239,8 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 	st.version = e.raiseVersion(st.version)
 	switch e.Op {
 	case opAudit, opSetVersion:
+	case opSetBucket:
+		st.bucket = e.Bucket
 	case opChangeLayout:
 		st.renewRolledBackOrigins(e.LayoutStep)
 		st.rollBackMovesOfRecoveredLanes(e.LayoutStep)

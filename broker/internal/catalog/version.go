@@ -31,6 +31,7 @@ func ThisBuild() Build {
 		{feature: compat.ObjectStorage, isUsedBy: (*entry).setsTiering},
 		{feature: compat.Transactions, isUsedBy: (*entry).grantsTransactions},
 		{feature: compat.Transactions, isUsedBy: (*entry).limitsTransactions},
+		{feature: compat.ObjectStorage, isUsedBy: func(e *entry) bool { return e.Op == opSetBucket }},
 	}}
 }
 

@@ -131,6 +131,10 @@ func buildSettings() []Setting {
 		stringSetting("kafka_namespace", "default/default", "tenant/namespace",
 			"namespace of the Kafka clients that do not name one when they authenticate",
 			func(c *broker.Config) *string { return &c.Kafka.Namespace }),
+		stringSetting("object_store", "", "URL or off",
+			"bucket for the continuous backup and tiered streams: s3://BUCKET/PREFIX, "+
+				"azblob://CONTAINER/PREFIX?account=NAME or file:///DIRECTORY; credentials come from the environment",
+			func(c *broker.Config) *string { return &c.ObjectStore.URL }),
 		number("core_shards"),
 		{Key: "core_cpus", Default: "all allowed CPUs", AllowedValues: "0 to 4095 each",
 			Help:        "CPUs to which the cores are pinned, in order, such as 0-3,8",

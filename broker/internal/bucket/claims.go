@@ -1,0 +1,194 @@
+package bucket
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"felix/broker/internal/objstore"
+)
+
+const (
+	// claimText is the content of every claim. It is meant for people; only the key has a meaning.
+	claimText = "A felix cluster uses this prefix. Deleting this object stops its backups.\n"
+	// maxClaims limits a listing of claims. Each take-over adds one claim.
+	maxClaims = 10_000
+	// aliveIntervals is the number of backup intervals without a point after which an owner counts as stopped.
+	aliveIntervals = 4
+)
+
+// ErrRejected is wrapped by the error of a take-over or a release that is unsafe or impossible.
+var ErrRejected = errors.New("rejected")
+
+// Claims returns the timelines that have claimed the prefix, oldest first. The last of them owns the prefix.
+// The error wraps objstore.ErrNotFound if the bucket does not exist.
+func Claims(ctx context.Context, store objstore.Store) (claims []Timeline, err error) {
+	for object, err := range store.List(ctx, ClaimsPrefix) {
+		if err != nil {
+			return nil, err
+		}
+		if strings.HasPrefix(object.Key, ClaimsPrefix+".") {
+			continue // file managers and NFS create hidden files
+		}
+		key, ok := ParseKey(object.Key)
+		if !ok {
+			return nil, fmt.Errorf("object %q is not a claim; remove it, or use a prefix that only felix uses", object.Key)
+		}
+		if len(claims) == maxClaims {
+			return nil, fmt.Errorf("the prefix has more than %d claims; delete the oldest objects in %s", maxClaims, ClaimsPrefix)
+		}
+		claims = append(claims, key.Timeline)
+	}
+	return claims, nil
+}
+
+// ownerOf returns the last of the claims, or zero.
+func ownerOf(claims []Timeline) Timeline {
+	if len(claims) == 0 {
+		return Timeline{}
+	}
+	return claims[len(claims)-1]
+}
+
+func putClaim(ctx context.Context, store objstore.Store, t Timeline) error {
+	return store.Put(ctx, t.ClaimKey(), []byte(claimText))
+}
+
+// Probe puts, gets, lists and deletes a small object, and returns the store's time of the put. After an error, the
+// object may remain until the sweeper deletes it.
+func Probe(ctx context.Context, store objstore.Store) (storeNow time.Time, err error) {
+	key := Key{Kind: KindProbe, Random: Random()}.String()
+	content := []byte(key)
+	if err := store.Put(ctx, key, content); err != nil {
+		return time.Time{}, err
+	}
+	want := content[1 : len(content)-1]
+	got, err := store.Get(ctx, key, 1, int64(len(want)))
+	if err != nil {
+		return time.Time{}, err
+	}
+	if !bytes.Equal(got, want) {
+		return time.Time{}, fmt.Errorf("get %s: got %q instead of %q; check the store and any proxy", key, got, want)
+	}
+	storeNow, err = lastModified(ctx, store, key)
+	if err != nil {
+		return time.Time{}, err
+	}
+	if storeNow.IsZero() {
+		return time.Time{}, fmt.Errorf("list %s: the new object is missing; use a strongly consistent store", key)
+	}
+	return storeNow, store.Delete(ctx, key)
+}
+
+// lastModified returns the store's time of the newest object with the prefix, or zero if there is none.
+func lastModified(ctx context.Context, store objstore.Store, prefix string) (last time.Time, err error) {
+	for object, err := range store.List(ctx, prefix) {
+		if err != nil {
+			return time.Time{}, err
+		}
+		if object.Modified.After(last) {
+			last = object.Modified
+		}
+	}
+	return last, nil
+}
+
+// TakeOverOptions configures a take-over.
+type TakeOverOptions struct {
+	// Force skips all checks except for the test of access.
+	Force bool
+	// BackupInterval is the setting of the current owner. Zero means the default.
+	BackupInterval time.Duration
+}
+
+// CheckTakeOver returns the error with which TakeOver would reject the cluster that has r.
+func CheckTakeOver(ctx context.Context, store *objstore.Client, r Record, options TakeOverOptions) error {
+	_, err := planTakeOver(ctx, store, r, options)
+	return err
+}
+
+// TakeOver claims the prefix with a new timeline, and returns the record that must replace r in the catalog.
+// The previous owner stops writing within a minute.
+//
+// Without Force, the owner must be the timeline from which the cluster was restored, and must have stopped.
+func TakeOver(ctx context.Context, store *objstore.Client, r Record, options TakeOverOptions) (Record, error) {
+	next, err := planTakeOver(ctx, store, r, options)
+	if err != nil {
+		return Record{}, err
+	}
+	if err := putClaim(ctx, store, next.Timeline); err != nil {
+		return Record{}, err
+	}
+	return next, nil
+}
+
+func planTakeOver(ctx context.Context, store *objstore.Client, r Record, options TakeOverOptions) (Record, error) {
+	storeNow, err := Probe(ctx, store)
+	if err != nil {
+		return Record{}, err
+	}
+	claims, err := Claims(ctx, store)
+	if err != nil {
+		return Record{}, err
+	}
+	if !options.Force {
+		interval := Settings{BackupInterval: options.BackupInterval}.WithDefaults().BackupInterval
+		risk, err := takeOverRisk(ctx, store, r, claims, storeNow, aliveIntervals*interval)
+		if err != nil {
+			return Record{}, err
+		}
+		if risk != "" {
+			return Record{}, fmt.Errorf("take over %s: %w: %s, or add --force", store.Location(), ErrRejected, risk)
+		}
+	}
+	// The number also exceeds those of lost claims, because tiered shards may still refer to their timelines.
+	last := max(ownerOf(claims).Number, r.Timeline.Number, r.RestoredFrom.Number)
+	next := Record{Timeline: Timeline{last + 1, Random()}, Location: store.Location().String(), RestoredFrom: r.RestoredFrom}
+	if slices.Contains(claims, r.Released) {
+		next.Released = r.Released // in any other prefix, the earlier timelines belong to other clusters
+	}
+	return next, nil
+}
+
+// takeOverRisk returns the reason against a take-over with a remedy, or "" if the take-over is safe.
+func takeOverRisk(
+	ctx context.Context, store *objstore.Client, r Record, claims []Timeline, storeNow time.Time, quiet time.Duration,
+) (string, error) {
+	if r.isElsewhere(store.Location().String()) {
+		return fmt.Sprintf("the cluster uses %s, and would lose the objects that have not been copied from there; "+
+			"correct object_store", r.Location), nil
+	}
+	r = r.Restored()
+	for _, t := range slices.Backward(claims) {
+		lastWrite, err := lastModified(ctx, store, t.PointsPrefix())
+		if err == nil && lastWrite.IsZero() {
+			lastWrite, err = lastModified(ctx, store, t.Prefix()) // the first base may be in progress
+		}
+		hasData := !lastWrite.IsZero()
+		if err == nil && !hasData {
+			lastWrite, err = lastModified(ctx, store, t.ClaimKey())
+		}
+		switch age := max(storeNow.Sub(lastWrite), 0); {
+		case err != nil:
+			return "", err
+		case hasData && t != r.RestoredFrom:
+			return fmt.Sprintf("the prefix belongs to timeline %s, from which this cluster was not restored; "+
+				"restore that timeline, use another prefix", t), nil
+		case age < quiet:
+			return fmt.Sprintf("the cluster with timeline %s wrote to the prefix %v ago, and may still be running; "+
+				"stop it and wait until it has been quiet for %v", t, age.Round(time.Second), quiet), nil
+		case t == r.RestoredFrom:
+			return "", nil
+		}
+		// An interrupted take-over has left this claim, so the previous claim decides.
+	}
+	if !r.RestoredFrom.IsZero() {
+		return fmt.Sprintf("the prefix lacks timeline %s, so the records that were tiered to %s would stay unreadable; "+
+			"correct object_store", r.RestoredFrom, r.Location), nil
+	}
+	return "", nil
+}

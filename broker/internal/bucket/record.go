@@ -1,0 +1,36 @@
+package bucket
+
+import "cmp"
+
+// A Record is the catalog's knowledge of the bucket. It is zero until the cluster first claims a prefix.
+type Record struct {
+	// Timeline is zero after a restore.
+	Timeline Timeline `json:"timeline,omitzero"`
+	// Location is the objstore.Location at which the last timeline was claimed.
+	Location string `json:"location,omitzero"`
+	// Pending means that the first claim may not be stored yet. Because the catalog gets the timeline first, a cluster
+	// recognizes its own claim after a crash.
+	Pending bool `json:"pending,omitzero"`
+	// RestoredFrom is the timeline of the cluster from whose backup this cluster was restored.
+	RestoredFrom Timeline `json:"restored_from,omitzero"`
+	// Released is the timeline in which an operator last gave up all earlier timelines.
+	Released Timeline `json:"released,omitzero"`
+}
+
+// Restored returns the record of a cluster that is restored from a backup with r.
+func (r Record) Restored() Record {
+	return Record{Location: r.Location, RestoredFrom: cmp.Or(r.Timeline, r.RestoredFrom), Released: r.Released}
+}
+
+// MaySweep reports whether the owner may delete the objects of t that nothing refers to.
+func (r Record) MaySweep(t Timeline) bool {
+	return !r.Timeline.IsZero() && (t == r.Timeline || t.Compare(r.Released) < 0)
+}
+
+// isElsewhere reports whether the cluster has claimed another location.
+func (r Record) isElsewhere(location string) bool {
+	return !r.isNew() && !r.Timeline.IsZero() && r.Location != location
+}
+
+// isNew reports whether the cluster has never completed a claim, and does not descend from a cluster with a timeline.
+func (r Record) isNew() bool { return r.Pending || r == Record{} }

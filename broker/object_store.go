@@ -1,0 +1,82 @@
+package broker
+
+import (
+	"fmt"
+	"time"
+
+	"felix/broker/internal/bucket"
+	"felix/broker/internal/objstore"
+	"felix/broker/internal/objstore/backends"
+)
+
+// ObjectStoreConfig configures the object store that holds the continuous backup and the history of tiered streams. It
+// requires cluster version 16, and should be the same on all brokers. See docs/object-storage.md.
+type ObjectStoreConfig struct {
+	// URL names an existing bucket or directory, and a prefix that no other cluster uses [object_store]:
+	//
+	//	s3://BUCKET/PREFIX[?region=REGION][&endpoint=URL]
+	//	azblob://CONTAINER/PREFIX?account=NAME[&endpoint=URL]
+	//	file:///DIRECTORY
+	//
+	// Credentials come from the environment or from the machine's identity. By default there is no store, which is
+	// reported as a problem if the cluster has used one. The value "off" states that this is intended.
+	URL string
+	// BackupInterval is the time between two restore points [backup_interval]. The default is 8 s.
+	BackupInterval time.Duration
+	// BackupRetention is how far back a restore can go [backup_retention]. The default is 24 h.
+	BackupRetention time.Duration
+	// Grace is the age below which an object is never deleted [object_store_grace]. An upload may take half of
+	// this time. The default is 1 h.
+	Grace time.Duration
+	// SweepInterval is the time between two searches for objects that can be deleted
+	// [object_store_sweep_interval]. The default is 1 h.
+	SweepInterval time.Duration
+	// TierObjectBytes is the size at which a tiered shard's new records are uploaded [tier_object_bytes]. The default
+	// is 32 MiB.
+	TierObjectBytes int64
+	// TierUploadAfter is the age at which a tiered shard's new records are uploaded, whatever their size
+	// [tier_upload_after]. The default is 1 h.
+	TierUploadAfter time.Duration
+	// CacheBytes limits the memory for reads of tiered records [tier_cache_bytes]. The default is a share of
+	// Config.MemoryBudget.
+	CacheBytes int64
+}
+
+func (c ObjectStoreConfig) isEnabled() bool { return c.URL != "" && c.URL != bucket.Off }
+
+func (c ObjectStoreConfig) check() error {
+	if !c.isEnabled() {
+		return nil
+	}
+	if _, err := objstore.ParseURL(c.URL); err != nil {
+		return fmt.Errorf("object_store is invalid: %w", err)
+	}
+	return nil
+}
+
+// openBucket sets b.bucket if the broker has an object store. It makes no request.
+func (b *Broker) openBucket() error {
+	c := b.config.ObjectStore
+	if !c.isEnabled() {
+		return nil
+	}
+	store, err := backends.Open(c.URL, b.uptime)
+	if err != nil {
+		return err
+	}
+	b.bucket = bucket.New(bucket.Config{
+		Store: store, Settings: bucket.Settings(c), Random: bucket.Random, Elapsed: b.uptime, Log: b.log,
+	})
+	return nil
+}
+
+// bucketStatus also describes a broker without an object store. It does not block.
+func (b *Broker) bucketStatus() bucket.Status {
+	switch {
+	case b.bucket != nil:
+		return b.bucket.Status()
+	case b.config.ObjectStore.URL == bucket.Off:
+		return bucket.Status{State: bucket.StateDisabled}
+	}
+	return bucket.StatusWithoutStore(b.catalog.Bucket())
+}
