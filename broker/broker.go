@@ -43,6 +43,7 @@ import (
 	"felix/broker/internal/model"
 	"felix/broker/internal/monitor"
 	"felix/broker/internal/mover"
+	"felix/broker/internal/offload"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
@@ -111,6 +112,7 @@ type Broker struct {
 	monitor      *monitor.Monitor
 	mover        *mover.Mover
 	cleaner      *cleaner.Cleaner
+	offloader    *offload.Offloader // nil without an object store
 	storage      *storage.Manager
 	bucket       *bucket.Bucket // nil without an object store
 
@@ -322,6 +324,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		Elapsed:     b.uptime,
 		Log:         b.log,
 	})
+	b.offloader = b.newOffloader()
 	b.cleaner = cleaner.New(cleaner.Config{
 		Hosts: b.shardHosts,
 		MemoryBytes: func() int64 {
@@ -355,6 +358,9 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	b.runUntilQuit(b.store.ScrubMetaFiles)
 	if b.bucket != nil {
 		b.runUntilQuit(b.bucket.Run)
+	}
+	if b.offloader != nil {
+		b.runUntilQuit(b.offloader.Run)
 	}
 	b.runUntilQuit(b.mover.Run)
 	b.runUntilQuit(b.cleaner.Run)
@@ -633,6 +639,7 @@ func (b *Broker) openCatalog(state *catalog.State) error {
 		Journal:                b.store.Journal(),
 		Build:                  c.effectiveBuild(),
 		RequireVersion:         b.dir.RequireVersion,
+		LacksObjectStore:       b.bucket == nil,
 		RecoveryProgress:       b.startup.reportShards,
 		AutoCreate:             c.autoCreate,
 		AutoCreateShards:       uint32(c.DevShards),

@@ -91,6 +91,8 @@ broker/api:            broker/rbac broker/health
                        ~tiercache
 ~cleaner:              core/pace core wal/record wal netio/kafkabatch netio/flow ~model ~fair ~history ~logread
                        ~route ~shard
+~offload:              core/pace core wal/record wal netio/flow ~model ~fair ~objstore ~bucket ~tier ~history ~logread
+                       ~shard
 ~inspect:              core wal/record wal fanout ~model ~meter ~route ~logread ~shard
 ~shard/disktest:       wal/faultfs
 ~kv:                   core/poison core wal/record wal netio/flow fanout ~model ~quota ~cache ~dedup ~route
@@ -148,7 +150,7 @@ broker/api:            broker/rbac broker/health
 broker/unstable:       affinity/platform netio ~model ~catalog ~datadir ~service
 broker:                core/compat affinity/platform affinity affinity/machine core/pace core wal/record wal netio/udp
                        netio/sockets netio/flow netio fanout replicate/placement replicate/peer broker/rbac
-                       broker/health broker/api ~model ~quota ~auth ~auth/jwks ~clocks ~route ~logread ~shard
+                       broker/health broker/api ~model ~quota ~auth ~auth/jwks ~clocks ~route ~logread ~shard ~offload
                        ~kv ~groups ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka
                        ~admin ~monitor ~storage ~cleaner ~history broker/unstable ~txn ~txnshard ~txncoord
                        ~objstore ~objstore/backends ~bucket

@@ -359,6 +359,7 @@ func (m *membership) newNode() *cluster.Node {
 		Elapsed:            b.uptime,
 		Log:                b.log,
 		HandleQuery:        b.handlePeerQuery,
+		DiskPressure:       b.newDiskPressureGauge(),
 		LowOnDisk: func() bool { // more than 80 % full
 			disk, err := b.diskForPlacement()
 			return err == nil && disk.UsedBytes > 4*disk.FreeBytes

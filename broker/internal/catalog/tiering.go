@@ -23,13 +23,14 @@ func (e *entry) setsTiering() bool {
 	return e.Config != nil && e.Config.Tiering != unset || e.Settings != nil && e.Settings.Tiering != unset
 }
 
-// checkTiering calls reject for each problem with the tiering settings of a stream. As in Kafka, local limits may be
-// set while tiering is disabled.
+// checkTiering calls reject for each problem with the tiering settings of a stream.
 func checkTiering(cfg *model.StreamConfig, settings model.Settings, reject func(string, ...any)) {
 	t, policy := settings.Tiering, settings.Compaction.Policy
 	switch {
 	case t != (model.Tiering{}) && (!cfg.Durable || cfg.Kind == model.KindCache):
 		reject("only durable streams can be tiered; omit the settings of tiering, or create a durable stream")
+	case !t.IsEnabled && (t.LocalMaxAge != 0 || t.LocalMaxBytes != 0):
+		reject("local retention applies only to a tiered stream; enable tiering, or omit the local limits")
 	case t.IsEnabled && settings.Compaction.IsEnabled():
 		reject(`the cleanup policy is %q, but a tiered stream cannot be compacted; use the policy "delete"`, policy)
 	case t.WasEnabled && settings.Compaction.IsEnabled():

@@ -1,0 +1,131 @@
+package offload
+
+import (
+	"cmp"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"felix/broker/internal/bucket"
+	"felix/broker/internal/history"
+	"felix/broker/internal/logread"
+	"felix/broker/internal/model"
+	"felix/broker/internal/shard"
+	"felix/broker/internal/tier"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// A stream's local limits hasten its uploads down to these values.
+const (
+	minObjectBytes = 1 << 20
+	minUploadAfter = time.Minute
+)
+
+// A plan is a snapshot of a tiered shard. Its methods may block on the disk, but do not access the store.
+type plan struct {
+	shard.TierWriter
+	log      logread.Log
+	settings model.Tiering
+	bounds   history.Bounds
+	// directory is nil if directoryErr is set.
+	directory    *tier.Directory
+	directoryErr error
+
+	// The records in [from, to) can be uploaded, and have about pendingBytes.
+	from, to     record.Offset
+	pendingBytes int64
+	// An upload is due at this size or age.
+	objectBytes int64
+	uploadAfter time.Duration
+}
+
+func newPlan(w shard.TierWriter, s bucket.Settings) plan {
+	p := plan{TierWriter: w, log: w.Shard.Log(), settings: w.Shard.Stream().Tiering()}
+	p.objectBytes = min(s.TierObjectBytes, max(cmp.Or(p.settings.LocalMaxBytes, math.MaxInt64), minObjectBytes))
+	p.uploadAfter = min(s.TierUploadAfter, max(cmp.Or(p.settings.LocalMaxAge, math.MaxInt64), minUploadAfter))
+	p.bounds, p.directory, p.directoryErr = p.log.TierDirectory()
+	p.from = max(p.bounds.End, p.log.FirstOffset())
+	if p.directoryErr == nil {
+		p.from = max(p.from, p.directory.End())
+	}
+	if p.settings.IsEnabled {
+		p.to = p.log.StableEnd()
+		p.pendingBytes = p.bytesBetween(p.from, p.to)
+	}
+	return p
+}
+
+// bytesBetween estimates the local size of a range of offsets.
+func (p *plan) bytesBetween(from, to record.Offset) int64 {
+	return p.log.WAL().EstimateBytesOffCore(p.log.ID, from, to)
+}
+
+// hasLocalCopies reports whether local retention applies to any record.
+func (p *plan) hasLocalCopies() bool {
+	return p.settings.IsEnabled && p.bounds.IsTiered && p.bounds.LiveStart < p.bounds.End
+}
+
+// isUploadDue reports whether the pending records are old enough or large enough, or have reached earlyBytes.
+func (p *plan) isUploadDue(earlyBytes int64) bool {
+	switch entries := p.directory.Entries; {
+	case p.from >= p.to:
+		return false
+	case p.pendingBytes >= min(p.objectBytes, earlyBytes):
+		return true
+	case len(entries) > 0: // No pending record is older than the last uploaded record.
+		return p.NowMicros-entries[len(entries)-1].LastAppendMicros >= p.uploadAfter.Microseconds()
+	}
+	return p.startFor(wal.Retention{MaxAge: p.uploadAfter}) > p.from
+}
+
+// startFor returns where the live log would start under the given limits. After an error of the disk it returns the
+// current start, and the next plan tries again.
+func (p *plan) startFor(limits wal.Retention) record.Offset {
+	start, _ := p.log.WAL().RetentionStartOffCore(p.log.ID, limits, time.UnixMicro(p.NowMicros))
+	return max(start, p.bounds.LiveStart)
+}
+
+// dropEnd returns the offset below which the local copies should be dropped now. That includes the given share of them.
+func (p *plan) dropEnd(percent int) record.Offset {
+	byLimits := p.startFor(wal.Retention{MaxAge: p.settings.LocalMaxAge, MaxBytes: p.settings.LocalMaxBytes})
+	kept := (p.bounds.End - p.bounds.LiveStart) * record.Offset(100-percent) / 100
+	return max(min(byLimits, p.bounds.End), p.bounds.End-kept)
+}
+
+// hasOnlyOwnCopies reports whether the root proves that the given timeline has uploaded all local copies. Timelines
+// follow each other, and a page is written together with its last object, so one earlier entry is sufficient.
+func (p *plan) hasOnlyOwnCopies(timeline bucket.Timeline) bool {
+	start := max(p.bounds.LiveStart, p.directory.Start())
+	return slices.ContainsFunc(p.directory.Entries, func(e tier.Entry) bool {
+		return (e.To <= start || e.From <= start && e.Level == tier.LevelObject) && belongsTo(e, timeline)
+	})
+}
+
+func belongsTo(e tier.Entry, timeline bucket.Timeline) bool {
+	return strings.HasPrefix(e.Key(), timeline.Prefix())
+}
+
+// A laneSurvey holds the facts about a lane that the plans of its shards share.
+type laneSurvey struct {
+	pressure    int
+	dropPercent int // the share of the local copies to drop now
+	// earlyBytes is the pending size from which a shard uploads because of the pressure.
+	earlyBytes int64
+	// corruptDirectories holds the storage IDs of the shards whose stored directory is corrupt.
+	corruptDirectories []uint64
+}
+
+// earlyUploadBytes returns the mean pending size of a lane's shards, if their uploads would free a noticeable part of
+// the lane. A disk that other streams have filled therefore causes no flood of small objects.
+func earlyUploadBytes(plans []plan, laneBytes, objectBytes int64) int64 {
+	var total int64
+	for i := range plans {
+		total += plans[i].pendingBytes
+	}
+	if total < max(laneBytes/16, objectBytes/8) {
+		return math.MaxInt64
+	}
+	return total / int64(len(plans))
+}

@@ -1,0 +1,189 @@
+package offload
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"runtime"
+
+	"felix/broker/internal/bucket"
+	"felix/broker/internal/fair"
+	"felix/broker/internal/logread"
+	"felix/broker/internal/shard"
+	"felix/broker/internal/tier"
+	"felix/netio/flow"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// readBytes limits one read of the live log, and thereby how long an upload computes without yielding the processor.
+const readBytes = 256 << 10
+
+// A job is a kind of task.
+type job uint8
+
+const (
+	jobNone    job = iota
+	jobUpload      // uploads and commits one object
+	jobVerify      // looks for the objects of earlier timelines that have local copies
+	jobRewrite     // commits the directory again, after an interrupted commit or corruption
+	jobPrune       // removes the trimmed entries from the directory, and unfolds its first page
+)
+
+// A task is one attempt at a job. It belongs to its own goroutine while it runs, and otherwise to that of Run.
+type task struct {
+	job      job
+	writer   shard.TierWriter
+	timeline bucket.Timeline
+	turn     fair.Ticket
+
+	// These fields are the result.
+	err          error
+	isFullObject bool
+}
+
+// errNothingPending ends an upload whose records were trimmed, or have not been delivered yet.
+var errNothingPending = errors.New("the shard has no records to upload")
+
+// A storeError is a failed upload, which the uploads of other shards are likely to repeat.
+type storeError struct{ error }
+
+func (e storeError) Unwrap() error { return e.error }
+
+// perform does the job of t, and blocks on the store and on the lane.
+func (o *Offloader) perform(ctx context.Context, t *task) error {
+	limit, err := t.writer.LimitOffCore(ctx)
+	if err != nil {
+		return err
+	}
+	p := newPlan(t.writer, o.config.Settings)
+	p.to = min(p.to, limit)
+	switch {
+	case errors.Is(p.directoryErr, logread.ErrTierDirectory):
+		return p.startOver(ctx, p.directoryErr)
+	case p.directoryErr != nil:
+		return p.directoryErr
+	case t.job == jobUpload:
+		t.isFullObject = p.pendingBytes >= p.objectBytes
+		return o.upload(ctx, &p)
+	case t.job == jobVerify:
+		return p.verify(ctx, tier.StoreLoader(ctx, o.config.Store), t.timeline)
+	case t.job == jobPrune:
+		return p.prune(ctx, tier.StoreLoader(ctx, o.config.Store))
+	}
+	return p.commit(ctx, p.directory)
+}
+
+func (p *plan) commit(ctx context.Context, d *tier.Directory) error {
+	return p.CommitOffCore(ctx, d.Append(nil), d.Start(), d.End())
+}
+
+func (o *Offloader) upload(ctx context.Context, p *plan) error {
+	if p.from >= p.to {
+		return errNothingPending
+	}
+	timeline, err := o.config.Bucket.Writable()
+	if err != nil {
+		return err
+	}
+	// The margin covers the last read and the index, so that the buffer is rarely copied.
+	bufferBytes := min(p.pendingBytes, o.config.Settings.TierObjectBytes)
+	bufferBytes += min(bufferBytes, 2*readBytes)
+	memory := p.Shard.Host().Config().Tenants.Memory
+	memory.Add(flow.MemoryCleaner, bufferBytes)
+	defer memory.Add(flow.MemoryCleaner, -bufferBytes)
+
+	var b tier.Builder
+	b.Grow(int(bufferBytes))
+	// The records before an error are uploaded, and the next task meets the error again.
+	if err := p.readPending(&b, int(o.config.Settings.TierObjectBytes)); b.Len() == 0 {
+		return err
+	}
+	bytes := b.Len()
+
+	ctx, cancel := context.WithTimeout(ctx, o.config.Settings.Grace/2)
+	defer cancel()
+	w := tier.Writer{Store: o.config.Store, Timeline: timeline, Shard: p.log.ID, Random: o.config.Random}
+	d, err := w.Upload(ctx, p.directory.Drop(max(p.bounds.Start, p.log.FirstOffset())), &b)
+	if err != nil {
+		return storeError{err}
+	}
+	if current := o.config.Bucket.Record().Timeline; current != timeline {
+		return fmt.Errorf("the timeline has changed from %v to %v during an upload", timeline, current)
+	}
+	if err := p.commit(ctx, d); err != nil {
+		return err
+	}
+	o.uploadedObjects.Add(1)
+	o.uploadedBytes.Add(uint64(bytes))
+	return nil
+}
+
+// readPending adds pending records to b until it has maxBytes. Retention deletes whole objects, so it also stops when the
+// records span a sixteenth of their maximum age.
+func (p *plan) readPending(b *tier.Builder, maxBytes int) error {
+	var maxSpanMicros, firstMicros int64 = math.MaxInt64, 0
+	if maxAge := p.Shard.Retention().MaxAge; maxAge > 0 {
+		maxSpanMicros = max(maxAge/16, p.uploadAfter).Microseconds()
+	}
+	reader := p.log.WAL().BorrowReaderOffCore(p.log.ID, p.from)
+	defer reader.Recycle()
+	limits := wal.ReadLimits{Bytes: min(readBytes, maxBytes), Records: math.MaxInt32, To: p.to, WholeBatches: true}
+	for b.Len() < maxBytes && reader.Offset() < p.to {
+		view := p.Shard.Transactions()
+		release := p.log.Acquire(logread.Bulk)
+		batches, err := reader.Read(limits)
+		release()
+		if err == nil && len(batches) == 0 {
+			err = logread.ErrNoRecord
+		}
+		if err != nil {
+			return p.log.ReadError(err)
+		}
+		if b.Len() == 0 {
+			firstMicros = batches[0].Time
+		}
+		for i := range batches {
+			if batches[i].Time-firstMicros > maxSpanMicros {
+				return nil
+			}
+			if err := b.Add(&batches[i], view); err != nil {
+				return err
+			}
+		}
+		runtime.Gosched()
+	}
+	return nil
+}
+
+// verify reads the index of each object that has a local copy and does not belong to the given timeline.
+func (p *plan) verify(ctx context.Context, load tier.Loader, timeline bucket.Timeline) error {
+	err := p.directory.Walk(load, p.bounds.LiveStart, func(e tier.Entry) (err error) {
+		if e.Level == tier.LevelObject && !belongsTo(e, timeline) {
+			_, err = load(e)
+		}
+		return err
+	})
+	if !tier.IsPermanent(err) {
+		return err
+	}
+	return p.startOver(ctx, fmt.Errorf("%w; the records from offset %d on are still on the disks, and are uploaded "+
+		"again after a trim of the shard to that offset", err, p.bounds.LiveStart))
+}
+
+// startOver abandons an unusable history if the live log has all of its records. Otherwise it returns cause.
+func (p *plan) startOver(ctx context.Context, cause error) error {
+	if p.bounds.Start < p.bounds.LiveStart || errors.Is(cause, record.ErrUnknownFormat) {
+		return cause
+	}
+	return p.ForgetUploadsOffCore(ctx)
+}
+
+func (p *plan) prune(ctx context.Context, load tier.Loader) error {
+	d, err := p.directory.Prune(load, p.bounds.Start)
+	if err != nil {
+		return err
+	}
+	return p.commit(ctx, d)
+}

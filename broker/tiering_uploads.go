@@ -1,0 +1,74 @@
+package broker
+
+import (
+	"sync"
+	"time"
+
+	"felix/affinity/platform"
+	"felix/broker/internal/bucket"
+	"felix/broker/internal/offload"
+)
+
+const (
+	// uploadMemoryDivisor gives the share of the memory budget for the tiered objects that are being uploaded.
+	uploadMemoryDivisor = 16
+	// diskPressureLifetime is how long a measurement of the disk is reused. A measurement visits every segment.
+	diskPressureLifetime = 100 * time.Millisecond
+)
+
+// newOffloader returns the uploader of tiered streams, or nil without an object store.
+func (b *Broker) newOffloader() *offload.Offloader {
+	if b.bucket == nil {
+		return nil
+	}
+	ownPressure := b.newDiskPressureGauge()
+	return offload.New(offload.Config{
+		Hosts:       b.shardHosts,
+		Bucket:      b.bucket,
+		Store:       b.bucket.Store(),
+		Settings:    b.bucket.Settings(),
+		MemoryBytes: b.memoryBudget / uploadMemoryDivisor,
+		Pressure: func(lane uint64) int {
+			if node := b.membership.Node(); node != nil {
+				return max(ownPressure(), node.PeerDiskPressure(lane))
+			}
+			return ownPressure()
+		},
+		Elapsed: b.uptime,
+		Random:  bucket.Random,
+		Log:     b.log,
+	})
+}
+
+// newDiskPressureGauge returns a function that gives a recent offload.Disk.Pressure of this broker, and is safe for
+// concurrent use. It returns nil without an object store.
+func (b *Broker) newDiskPressureGauge() func() int {
+	if b.bucket == nil {
+		return nil
+	}
+	var mu sync.Mutex
+	var pressure int
+	var expiresAt time.Duration
+	return func() int {
+		mu.Lock()
+		defer mu.Unlock()
+		if now := b.uptime(); now >= expiresAt {
+			pressure = b.measureDiskPressure()
+			expiresAt = now + diskPressureLifetime
+		}
+		return pressure
+	}
+}
+
+func (b *Broker) measureDiskPressure() int {
+	usage, err := platform.StatDisk(b.dir.Path())
+	if err != nil {
+		return 0 // the lanes report a failed disk
+	}
+	lanes := b.store.Stats()
+	disk := offload.Disk{CapacityBytes: withoutOtherFiles(usage, lanes).TotalBytes(), FreeBytes: usage.FreeBytes}
+	for _, lane := range lanes {
+		disk.ReclaimableBytes += lane.ReclaimableBytes
+	}
+	return disk.Pressure()
+}
