@@ -48,6 +48,7 @@ import (
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/storage"
+	"felix/broker/internal/sweeper"
 	"felix/broker/internal/txncoord"
 	"felix/core"
 	"felix/fanout"
@@ -114,7 +115,8 @@ type Broker struct {
 	cleaner      *cleaner.Cleaner
 	offloader    *offload.Offloader // nil without an object store
 	storage      *storage.Manager
-	bucket       *bucket.Bucket // nil without an object store
+	sweeper      *sweeper.Sweeper // nil without an object store
+	bucket       *bucket.Bucket   // nil without an object store
 
 	authDisabled    atomic.Bool // any token is accepted until the first identity is created
 	sessions        *auth.Sessions
@@ -279,6 +281,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		return err
 	}
 	b.balancer = b.newBalancer()
+	b.sweeper = b.newSweeper()
 	b.service, err = service.New(service.Config{
 		AutoCreateOnRead: b.config.AutoCreateOnRead,
 		Cores:            b.cores,
@@ -358,6 +361,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	b.runUntilQuit(b.store.ScrubMetaFiles)
 	if b.bucket != nil {
 		b.runUntilQuit(b.bucket.Run)
+		b.runUntilQuit(b.sweeper.Run)
 	}
 	if b.offloader != nil {
 		b.runUntilQuit(b.offloader.Run)

@@ -83,6 +83,7 @@ broker/api:            broker/rbac broker/health
 ~backup:               core/compat wal/record wal ~model ~objstore ~bucket ~history
 ~logread:              core/intrusive core wal/record wal netio/kafkabatch netio/flow fanout ~model ~fair ~quota
                        ~history ~txn ~txnindex ~tier ~tiercache
+~sweeper:              core/pace wal/record wal ~model ~objstore ~bucket ~tier ~history ~backup
 ~changelog:            core/poison core wal/record wal ~model ~clocks ~lane ~logread
 ~derived:              core/poison core wal/record wal ~model ~quota ~dedup ~lane ~logread ~changelog ~txnindex
 ~route/routetest:      core/golden ~route
@@ -153,7 +154,7 @@ broker:                core/compat affinity/platform affinity affinity/machine c
                        broker/health broker/api ~model ~quota ~auth ~auth/jwks ~clocks ~route ~logread ~shard ~offload
                        ~kv ~groups ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka
                        ~admin ~monitor ~storage ~cleaner ~history broker/unstable ~txn ~txnshard ~txncoord
-                       ~objstore ~objstore/backends ~bucket
+                       ~objstore ~objstore/backends ~bucket ~sweeper
 broker/brokertest:     netio/sockets broker
 client/clienttest:     affinity/platform netio/memnet client broker broker/brokertest
 client/examples:

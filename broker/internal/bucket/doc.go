@@ -20,6 +20,7 @@
 //	data/TIMELINE/catalogs/RANDOM               a snapshot of the catalog, which consecutive points can share
 //	data/TIMELINE/lanes/LANE/RUN/NUMBER         backup frames
 //	data/TIMELINE/tier/STREAM/SHARD/RANDOM      records of a tiered shard, or a page of its directory
+//	data/TIMELINE/garbage/RANDOM                tiered objects that only older restore points can refer to
 //	probes/RANDOM                               tests access, and reads the store's clock
 //
 // # Timelines

@@ -119,6 +119,14 @@ func (t Timeline) TierKey(stream uint64, shard uint32, random uint64) string {
 	return fmt.Sprintf("%s%016x", t.ShardPrefix(stream, shard), random)
 }
 
+// GarbagePrefix returns the prefix of the sweeper's lists.
+func (t Timeline) GarbagePrefix() string { return t.Prefix() + "garbage/" }
+
+// GarbageKey returns the key of a list of objects that await their deletion.
+func (t Timeline) GarbageKey(random uint64) string {
+	return fmt.Sprintf("%s%016x", t.GarbagePrefix(), random)
+}
+
 // A Kind is the purpose of an object.
 type Kind uint8
 
@@ -130,6 +138,7 @@ const (
 	KindLane                    // Timeline, Lane, Run, Number
 	KindTier                    // Timeline, Stream, Shard, Random
 	KindProbe                   // Random
+	KindGarbage                 // Timeline, Random
 )
 
 // A Key is the parsed key of an object.
@@ -157,6 +166,8 @@ func (k Key) String() string {
 		return k.Timeline.LaneKey(k.Lane, k.Run, k.Number)
 	case KindTier:
 		return k.Timeline.TierKey(k.Stream, k.Shard, k.Random)
+	case KindGarbage:
+		return k.Timeline.GarbageKey(k.Random)
 	case KindProbe:
 		return fmt.Sprintf("%s%016x", ProbesPrefix, k.Random)
 	}
@@ -184,6 +195,9 @@ func ParseKey(key string) (k Key, ok bool) {
 		k.Random = parseNumber(random, 16)
 	case parts[2] == "catalogs":
 		k.Kind = KindCatalog
+		k.Random = parseNumber(parts[3], 16)
+	case parts[2] == "garbage":
+		k.Kind = KindGarbage
 		k.Random = parseNumber(parts[3], 16)
 	case parts[2] == "lanes":
 		k.Kind = KindLane

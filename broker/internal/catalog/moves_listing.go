@@ -56,6 +56,22 @@ func (c *Catalog) MovedShards() map[uint64]ShardLocation {
 	return moved
 }
 
+// DurableShardLanes returns the lane of the current copy of each durable shard, by storage ID.
+func (c *Catalog) DurableShardLanes() map[uint64]uint64 {
+	c.listingMu.RLock()
+	defer c.listingMu.RUnlock()
+	lanes := make(map[uint64]uint64)
+	for id, s := range c.state.streams {
+		if !s.Config.Durable {
+			continue
+		}
+		for index := range uint32(len(s.shardLaneIDs)) {
+			lanes[model.StorageID(id, index, s.placements[index].Generation)] = s.shardLaneIDs[index]
+		}
+	}
+	return lanes
+}
+
 // IsObsoleteCopy reports whether a storage ID belongs to a copy that a move of an existing stream has left behind.
 func (c *Catalog) IsObsoleteCopy(id uint64) bool {
 	c.listingMu.RLock()

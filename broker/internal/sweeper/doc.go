@@ -1,0 +1,56 @@
+// Package sweeper deletes the objects in the bucket that nothing refers to, and reports the referenced objects that are
+// missing. Package bucket gives the overall design.
+//
+// # Steps of a sweep
+//
+// The catalog's leader sweeps soon after its election, and then once per Settings.SweepInterval:
+//
+//  1. It lists the restore points, reads the new manifests, and deletes the expired manifests (points.go). A point
+//     expires when a later point is older than Settings.BackupRetention, so a restore can go back that far.
+//  2. It fetches the directory of each tiered shard from the lane's leader (directories.go), and compares it with a
+//     listing of the shard's objects (tiered.go).
+//  3. It lists the whole prefix for all other objects, such as chains, catalogs and those of deleted streams.
+//  4. It stores the newly unreferenced objects of tiered shards as a garbage list (garbage.go).
+//
+// A sweep can be interrupted or repeated at any step, and a deposed leader's sweep may overlap with its successor's.
+//
+// # Garbage lists
+//
+// A retained point can refer to a tiered object that retention or a deletion has since removed from the live directory.
+// The point's directories are scattered over its chains, which are too large to read. The sweeper instead uses the fact
+// that no directory gains a reference to an old object. If such an object is unreferenced now, then only the points up to
+// now can need it. It enters a garbage list, and is deleted once every retained point is Settings.Grace younger than the
+// list. That margin covers a point whose snapshots precede the list and whose manifest follows it.
+//
+// Losing a list only delays deletions. The recovery of a lane from an outdated replica can bring references back. A
+// sweep that finds such a reference discards the list.
+//
+// A list is an object of package backup. Its content is the version 1 as a byte, followed by the first 8 bytes of the
+// SHA-256 of each key. The directory testdata has a golden file.
+//
+// # Time
+//
+// All ages are differences between modification times in the store, and the newest point defines the present. The
+// brokers' clocks therefore do not matter, and a full bucket can be swept. Deletion stands still while the backup does,
+// which also protects the uploads of a backup that is catching up. If the store's clock jumps forward, points expire
+// early, but the remaining points and the directories stay complete.
+//
+// DeletionTime states when deleted data has left the bucket. The setting purge_after covers only the brokers' disks,
+// because a backup exists to undo deletions. To meet a deadline, both times must be below it.
+//
+// # Invariants
+//
+//  1. An object that a live directory or a retained point refers to is never deleted. That includes unfinished bases.
+//  2. An object younger than Settings.Grace is never deleted, and neither is a key that this build would not write.
+//  3. Doubt deletes nothing. Without a readable newest point, there is no sweep. Another unreadable manifest protects all
+//     chains and catalogs until it expires. An unreadable directory or page protects its shard.
+//  4. Earlier timelines are swept only after their release, and later timelines never.
+//  5. The ownership of the prefix is confirmed before each batch of deletions.
+//
+// # Limits
+//
+// A sweep holds 8 bytes for each object of one shard, which is 25 MB if that shard has 100 TB in objects of 32 MiB. It
+// also holds 16 bytes for each entry of the garbage lists, up to maxGarbageObjects, and about 200 bytes for each shard
+// and each point. Only the keys of the points and of their runs stay in memory between sweeps. A sweep lists tiered
+// objects twice and reads every page once, with at most eight requests in flight. It downloads no records.
+package sweeper
