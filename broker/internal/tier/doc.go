@@ -37,7 +37,9 @@
 //
 // # Limits
 //
-// A directory has fewer than 96 entries of each level. TestHundredTerabytes reports the sizes for a long history.
+// A directory has fewer than 96 entries of each level. BenchmarkHundredTerabytes gives these figures for one shard that
+// grows to 100 TB in objects of 32 MiB. Its directory peaks at 127 entries, which take 7.4 kB in the slot and 25 kB in
+// memory. The bucket has 96,000 pages with 177 MB, and a read with an empty cache needs six requests in sequence.
 //
 // # Formats
 //

@@ -114,8 +114,12 @@ func (c *Cache) Loader(tenant string) tier.Loader {
 	return func(e tier.Entry) ([]tier.Entry, error) {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		found, err := c.lookUp(tenant, e)
-		return found.entries, err
+		n, err := c.lookUp(tenant, e)
+		if err != nil {
+			return nil, err
+		}
+		c.dispatch()
+		return n.entries, nil
 	}
 }
 
@@ -128,31 +132,33 @@ func (c *Cache) Block(tenant string, d *tier.Directory, offset, readAheadTo reco
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	found, err := c.lookUp(tenant, e)
+	n, err := c.lookUp(tenant, e)
 	if err != nil {
 		return nil, err
 	}
 	c.status.Hits++
-	if readAheadTo > e.To {
+	passedBytes := c.continueRun(n)
+	c.dispatch()
+	if passedBytes > 0 {
 		w := window{tenant: c.tenant(tenant), from: e.To, to: readAheadTo, nodes: maxReadAheadNodes}
-		w.bytes = min(c.continueRun(e)/2, maxReadAheadBytes)
+		w.bytes = min(passedBytes/2, maxReadAheadBytes)
 		c.readAhead(&w, d.Entries)
 	}
-	return found.block, nil
+	return n.block, nil
 }
 
-// lookUp returns the content of a node, and requests it if necessary. Like all unexported methods other than load and
-// onTick, it needs c.mu.
-func (c *Cache) lookUp(tenant string, e tier.Entry) (content, error) {
+// lookUp returns a loaded node, or requests it. Its tenant no longer holds a returned node, so dispatch must follow.
+// Like all unexported methods other than load and onTick, lookUp needs c.mu.
+func (c *Cache) lookUp(tenant string, e tier.Entry) (*node, error) {
 	if c.isClosed {
-		return content{}, ErrClosed
+		return nil, ErrClosed
 	}
 	n := c.nodes[e.Ref]
 	if n == nil {
 		c.activate()
 		t := c.tenant(tenant)
 		if t.queue.Len()+t.failed >= maxUnchargedNodes {
-			return content{}, ErrBusy
+			return nil, ErrBusy
 		}
 		n = c.add(t, e)
 		c.dispatch()
@@ -161,13 +167,11 @@ func (c *Cache) lookUp(tenant string, e tier.Entry) (content, error) {
 	n.isSpeculative = false
 	switch n.state {
 	case queued, loading:
-		return content{}, n.pending()
+		return nil, n.pending()
 	case failed:
 		n.isReported = true
-		return content{}, n.err
-	case unread:
-		defer c.dispatch()
+		return nil, n.err
 	}
 	c.setState(n, active)
-	return n.content, nil
+	return n, nil
 }

@@ -13,6 +13,7 @@
 //	loading   its request is in flight
 //	unread    is protected from eviction for one or two seconds, so that its reader finds it
 //	active    has been looked up, and is evicted in the order of last use
+//	inRun     is active, and is the current block of a sequential reader
 //	finished  its reader has continued with the next block, so it is evicted before any active node
 //	failed    returns its error at least once and for at least a second, which paces retries
 //
@@ -27,7 +28,8 @@
 // A lookup of a block that follows a recently returned block continues a run, so readers need no state. The cache reads
 // ahead by half of the bytes that the run has passed. A reader that stops has thus caused at most 1.5 times the bytes of
 // the blocks that it has seen. Passed bytes count less with every second, so that a slow reader does not fetch blocks that
-// would expire unread. Read-ahead never queues, and leaves a part of the tenant's share to its waiting readers.
+// would expire unread. Read-ahead never queues, and leaves a part of the tenant's share to its waiting readers. It
+// shrinks as readers are added. With more concurrent readers than the cache has blocks, blocks are fetched repeatedly.
 //
 // # Invariants
 //

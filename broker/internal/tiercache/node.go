@@ -31,6 +31,7 @@ const (
 	loading
 	unread
 	active
+	inRun
 	finished
 	failed
 )
@@ -126,7 +127,7 @@ func (c *Cache) listOf(n *node) *intrusive.List[node] {
 	switch n.state {
 	case queued:
 		return &n.tenant.queue
-	case active:
+	case active, inRun:
 		return &c.active
 	case finished:
 		return &c.finished
@@ -142,6 +143,9 @@ func (c *Cache) account(n *node, sign int) {
 		c.status.Queued += sign
 	case failed:
 		n.tenant.failed += sign
+	case inRun:
+		n.tenant.runBytes += bytes
+		c.status.UsedBytes += bytes
 	case loading:
 		c.status.InFlight += sign
 		n.tenant.inFlight += sign

@@ -30,17 +30,21 @@ type run struct {
 }
 
 // continueRun records that a block has been returned. If the block extends a run, it returns the run's passed bytes.
-func (c *Cache) continueRun(block tier.Entry) (passedBytes int64) {
+func (c *Cache) continueRun(n *node) (passedBytes int64) {
+	block := &n.entry
 	prefix, _ := path.Split(block.Key())
 	from, to := runEnd{prefix, block.From}, runEnd{prefix, block.To}
 	if previous, ok := c.runs[from]; ok {
 		delete(c.runs, from)
 		passedBytes = previous.passedBytes + previous.last.Length
-		if n := c.nodes[previous.last]; n != nil && n.state == active {
-			c.setState(n, finished)
+		if last := c.nodes[previous.last]; last != nil && last.block != nil {
+			c.setState(last, finished)
 		}
 	}
 	c.runs[to] = run{last: block.Ref, passedBytes: max(passedBytes, c.runs[to].passedBytes), usedAt: c.tick}
+	if c.runs[to].passedBytes > 0 {
+		c.setState(n, inRun)
+	}
 	return passedBytes
 }
 
@@ -97,6 +101,10 @@ func (c *Cache) readAhead(w *window, entries []tier.Entry) bool {
 // mayReadAhead reports whether a tenant can request a node and leave room for another, without delaying a reader.
 func (c *Cache) mayReadAhead(t *tenant, bytes int64) bool {
 	if next := c.nextTenant(); t.queue.Len() > 0 || next != nil && next.heldBytes <= t.heldBytes {
+		return false
+	}
+	// Beyond this size, read-ahead would evict blocks that the tenant's readers have not finished.
+	if t.heldBytes+t.runBytes+bytes > c.status.LimitBytes*3/4/int64(len(c.tenants)) {
 		return false
 	}
 	return c.hasRequests(t, 1+spareRequests) && c.hasMemory(t, 2*bytes)

@@ -20,6 +20,7 @@ const (
 // A tenant holds the totals of one tenant's nodes.
 type tenant struct {
 	heldBytes        int64 // of loading and unread nodes
+	runBytes         int64 // of the nodes in the state inRun
 	inFlight, failed int
 	queue            intrusive.List[node]
 	link             intrusive.Link[tenant] // in Cache.waiting
