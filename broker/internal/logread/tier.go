@@ -122,6 +122,9 @@ func (c *Cursor) loadTiered(limits wal.ReadLimits) (err error) {
 	if err != nil {
 		return err
 	}
+	if c.block.IsLost() {
+		return &wal.CorruptionError{Shard: c.log.ID, From: from, To: c.block.To, Reason: "they were lost before their upload"}
+	}
 	for len(c.loaded) == 0 && c.Offset() < min(end, c.block.To) {
 		c.readBlock(limits)
 	}

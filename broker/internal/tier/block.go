@@ -28,6 +28,9 @@ type Block struct {
 	hasAborted bool
 }
 
+// IsLost reports whether the block has no batches, because they were lost before the upload; see Builder.AddLost.
+func (k *Block) IsLost() bool { return len(k.data) == 0 }
+
 // A mark is the state that is needed to decode a block from one of its batches on.
 type mark struct {
 	position       int
@@ -101,7 +104,7 @@ func parseBlock(e Entry, data []byte) (*Block, error) {
 		}
 		k.hasAborted = k.hasAborted || b.isAborted
 	}
-	if at.base != e.To {
+	if at.base != e.To && !k.IsLost() {
 		return nil, fmt.Errorf("%w: a block ends at offset %d instead of %d", ErrCorrupt, at.base, e.To)
 	}
 	return k, nil

@@ -194,6 +194,21 @@ func TestGapsAndOpenTransactionsAreRejected(t *testing.T) {
 	check(t, "a gap between objects is rejected", err != nil, true)
 }
 
+func TestLostOffsetsHaveTheirOwnBlocks(t *testing.T) {
+	var b Builder
+	must(t, errors.Join(b.AddLost(0, 2), b.Add(new(plainBatch(2, 1)), nil), b.AddLost(3, 5)))
+	check(t, "a gap is rejected", b.AddLost(6, 7) != nil, true)
+	w := newWriter(storetest.Memory(t))
+	d, err := w.Upload(t.Context(), &Directory{}, &b)
+	must(t, err)
+	check(t, "append time", d.EstimateAppendMicros(0), startMicros)
+	for offset := range record.Offset(5) {
+		block, err := blockAt(t, w.Store, d, offset)
+		must(t, err)
+		check(t, "lost", block.IsLost(), offset != 2)
+	}
+}
+
 func TestEveryCorruptByteIsDetected(t *testing.T) {
 	store, log := storetest.Memory(t), mixedLog()
 	d := upload(t, newWriter(store), &Directory{}, 0, viewOf(log), log[:5]...)
@@ -247,7 +262,7 @@ func FuzzBlock(f *testing.F) {
 	f.Add(builder.data, uint8(14), 20, 3)
 	f.Fuzz(func(t *testing.T, data []byte, offsets uint8, maxBytes, maxRecords int) {
 		block, err := parseBlock(Entry{From: 10, To: 10 + record.Offset(offsets)}, data)
-		if err != nil {
+		if err != nil || block.IsLost() {
 			return
 		}
 		for next := block.From; next < block.To; {

@@ -29,7 +29,7 @@
 // # Invariants
 //
 //  1. The entries of a list, and the batches of a block, cover consecutive offsets. Markers and aborted batches are
-//     stored too, so a missing offset always means corruption.
+//     stored too, so a missing offset always means corruption. Offsets that were already lost have an empty block.
 //  2. Every stored transaction has ended. Each batch of an aborted transaction names that transaction's first offset,
 //     so a reader needs no state besides the block.
 //  3. The entries of a node are exactly one level below it, so every descent ends.
@@ -46,7 +46,7 @@
 // Numbers are unsigned varints, and differences wrap around. Checksums are CRC-32C. Golden files are in testdata.
 //
 //	object  block+, list
-//	block   version, batch+
+//	block   version, batch*
 //	batch   flags, count, append time in us since the previous batch, [skip], [producer, sequence],
 //	        [offsets since the start of the aborted transaction], length and bytes of the extensions,
 //	        length and bytes of the records

@@ -1,6 +1,7 @@
 package tier
 
 import (
+	"cmp"
 	"fmt"
 	"hash/crc32"
 	"math"
@@ -66,7 +67,7 @@ func newRef(key string, object []byte, position int) Ref {
 type Entry struct {
 	From, To record.Offset
 	Size
-	FirstAppendMicros, LastAppendMicros int64
+	FirstAppendMicros, LastAppendMicros int64 // 0 if all offsets are lost
 	MaxTimestampMillis                  int64 // an upper bound; see record.Timestamps
 	Level                               Level
 	Ref
@@ -76,6 +77,7 @@ type Entry struct {
 func (e *Entry) extend(next Entry) {
 	e.To = next.To
 	e.add(next.Size)
+	e.FirstAppendMicros = cmp.Or(e.FirstAppendMicros, next.FirstAppendMicros)
 	e.LastAppendMicros = max(e.LastAppendMicros, next.LastAppendMicros)
 	e.MaxTimestampMillis = max(e.MaxTimestampMillis, next.MaxTimestampMillis)
 }

@@ -35,6 +35,7 @@ type Builder struct {
 	blocks         []Entry // without keys; the last block is still open, and has no Ref
 	blockPosition  int     // of the open block
 	previousMicros int64   // of the open block's last batch
+	hasBatch       bool    // in the open block
 }
 
 // Grow reserves memory for another n bytes, including the index.
@@ -62,6 +63,17 @@ func (b *Builder) Add(batch *wal.Batch, view *txnindex.View) error {
 		return fmt.Errorf("tier the batch at offset %d: %w", batch.Base, err)
 	}
 	b.add(&stored)
+	return nil
+}
+
+// AddLost records that corruption had destroyed the offsets [from, to) in the live log, so that later records can still
+// be uploaded. The caller must be sure that no repair is possible. It fails unless the range follows the previous batch.
+func (b *Builder) AddLost(from, to record.Offset) error {
+	if from >= to || len(b.blocks) > 0 && from != b.End() {
+		return fmt.Errorf("tier the lost offsets [%d, %d): the previous batch ends at %d", from, to, b.End())
+	}
+	b.openBlock(from)
+	b.blocks[len(b.blocks)-1].To = to
 	return nil
 }
 
@@ -98,13 +110,15 @@ func (b *Builder) add(batch *storedBatch) {
 	const maxHeaderBytes = 64 // the varints of a batch
 	previousLen := len(b.data)
 	neededBytes := previousLen - b.blockPosition + maxHeaderBytes + len(batch.Extensions) + len(batch.Records)
-	if len(b.blocks) == 0 || neededBytes > cmp.Or(b.BlockBytes, defaultBlockBytes) {
-		b.openBlock(&batch.Batch)
+	if !b.hasBatch || neededBytes > cmp.Or(b.BlockBytes, defaultBlockBytes) {
+		b.openBlock(batch.Base)
 	}
 	b.data = batch.append(b.data, b.previousMicros)
 	b.previousMicros = batch.Time
+	b.hasBatch = true
 
-	added := Entry{To: batch.End(), LastAppendMicros: batch.Time, MaxTimestampMillis: maxTimestampMillis(&batch.Batch)}
+	added := Entry{To: batch.End(), FirstAppendMicros: batch.Time, LastAppendMicros: batch.Time}
+	added.MaxTimestampMillis = maxTimestampMillis(&batch.Batch)
 	added.StoredBytes = int64(len(b.data) - previousLen)
 	added.DecodedBytes = int64(batch.DecodedBytes())
 	if !batch.IsMarker && !batch.isAborted {
@@ -113,13 +127,14 @@ func (b *Builder) add(batch *storedBatch) {
 	b.blocks[len(b.blocks)-1].extend(added)
 }
 
-func (b *Builder) openBlock(first *wal.Batch) {
+func (b *Builder) openBlock(from record.Offset) {
 	if len(b.blocks) > 0 {
 		b.closeBlock()
 	}
-	b.blocks = append(b.blocks, Entry{From: first.Base, FirstAppendMicros: first.Time, MaxTimestampMillis: math.MinInt64})
+	b.blocks = append(b.blocks, Entry{From: from, MaxTimestampMillis: math.MinInt64})
 	b.blockPosition = len(b.data)
 	b.previousMicros = 0
+	b.hasBatch = false
 	b.data = append(b.data, formatVersion)
 }
 
