@@ -49,6 +49,7 @@ import (
 	"felix/broker/internal/shard"
 	"felix/broker/internal/storage"
 	"felix/broker/internal/sweeper"
+	"felix/broker/internal/tiercache"
 	"felix/broker/internal/txncoord"
 	"felix/core"
 	"felix/fanout"
@@ -114,6 +115,7 @@ type Broker struct {
 	mover        *mover.Mover
 	cleaner      *cleaner.Cleaner
 	offloader    *offload.Offloader // nil without an object store
+	tierCache    *tiercache.Cache   // nil without an object store
 	storage      *storage.Manager
 	sweeper      *sweeper.Sweeper // nil without an object store
 	bucket       *bucket.Bucket   // nil without an object store
@@ -575,6 +577,7 @@ func (b *Broker) createCores() (err error) {
 	b.slabs = fanout.NewSlabPool(fanout.SlabPoolConfig{
 		PoolBytes: min(b.memoryBudget/8, maxSlabPoolBytes), Limit: b.tenants.MemoryLimit,
 	})
+	b.createTierCache()
 	reads := logread.NewBudget(b.memoryBudget / readBudgetDivisor)
 	for _, loop := range b.cores.Loops() {
 		pacer, err := fanout.NewPacer(b.cores.NowOffCore)
@@ -589,6 +592,7 @@ func (b *Broker) createCores() (err error) {
 			Slabs:        b.slabs,
 			Tenants:      b.tenants,
 			Reads:        reads,
+			Tier:         b.tierCache,
 			Warn:         func(message string) { b.log.Warn(message) },
 			Limits:       delivery,
 			Pacer:        pacer,
@@ -799,6 +803,9 @@ func (b *Broker) Close() error {
 				b.closeErr = errors.Join(b.closeErr, b.store.Close())
 			}
 			b.cores.Close()
+		}
+		if b.tierCache != nil {
+			b.tierCache.Close()
 		}
 		if b.bucket != nil {
 			b.bucket.Store().Close()

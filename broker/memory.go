@@ -69,5 +69,6 @@ func resolveMemoryBudget(configured, ingressBytes, cleanerBytes int64) (int64, e
 // included.
 func (b *Broker) GoMemoryLimit() int64 {
 	lanes := int64(max(b.dir.CountLanes(), 1))
-	return b.memoryBudget/4*5 + fixedOverheadBytes + lanes*(b.config.Log.IndexCacheBytes+laneBufferBytes)
+	return b.memoryBudget/4*5 + fixedOverheadBytes + b.tierCacheBytes() +
+		lanes*(b.config.Log.IndexCacheBytes+laneBufferBytes)
 }

@@ -156,14 +156,8 @@ func (c *conn) fetch(ctx context.Context, r *request) error {
 	if err := f.awaitRecords(ctx, maxWait); err != nil {
 		return err
 	}
-	if isSlow { // Busy local partitions would otherwise starve the client's tiered partitions.
-		if err := f.shards.AwaitTierOffCore(ctx, maxTierFetchWait); err != nil {
-			return err
-		}
-	}
-	c.tierMissTime = 0
-	if f.shards.LacksTieredRecords() {
-		c.tierMissTime = max(c.server.now(), 1)
+	if err := f.awaitTier(ctx, maxWait, isSlow); err != nil {
+		return err
 	}
 	return f.respond(ctx)
 }
@@ -311,6 +305,21 @@ func (f *fetchCall) awaitRecords(ctx context.Context, maxWait time.Duration) err
 		return ctx.Err()
 	}
 	return f.collect(ctx)
+}
+
+// awaitTier extends the wait of a request that lacks tiered records in two cases. Busy local partitions must not starve
+// the tiered partitions of a slow client. And a request that does not wait for new records still expects the stored
+// records, provided that it has no local partition to delay.
+func (f *fetchCall) awaitTier(ctx context.Context, maxWait time.Duration, isSlow bool) (err error) {
+	isImmediate := maxWait <= 0 || f.message.MinBytes <= 0
+	if f.shards.LacksTieredRecords() && (isSlow || isImmediate && f.shards.RemoteParts() == len(f.session.partitions)) {
+		err = f.shards.AwaitTierOffCore(ctx, maxTierFetchWait)
+	}
+	f.conn.tierMissTime = 0
+	if f.shards.LacksTieredRecords() {
+		f.conn.tierMissTime = max(f.conn.server.now(), 1)
+	}
+	return err
 }
 
 // collect gets the current records and offsets of the partitions, without waiting for further records.

@@ -37,6 +37,7 @@ type Fetch struct {
 	woken        chan struct{} // capacity 1
 
 	miss          *missError // of the last round's first part that waits for the object store, or nil
+	remoteParts   int        // see RemoteParts
 	hasCachedPart bool       // the last round has found tiered records
 }
 

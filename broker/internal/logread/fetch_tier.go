@@ -30,6 +30,7 @@ func (f *Fetch) measureParts() {
 			f.countFoundBytes(p.measureLogBytes())
 		}
 	}
+	f.remoteParts = len(remote)
 	requested := 0
 	for _, p := range remote {
 		p.skipsReadAhead = len(remote) > maxReadAheadParts
@@ -67,6 +68,9 @@ func (f *Fetch) requestBlock(p *FetchPart) {
 		f.miss = miss
 	}
 }
+
+// RemoteParts returns the number of the last round's parts whose next record is only in the object store.
+func (f *Fetch) RemoteParts() int { return f.remoteParts }
 
 // LacksTieredRecords reports whether the last round has requested tiered records, and has found none in the cache.
 func (f *Fetch) LacksTieredRecords() bool { return f.miss != nil && !f.hasCachedPart }
