@@ -25,6 +25,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/health"
 	"felix/broker/internal/admin"
+	"felix/broker/internal/archiver"
 	"felix/broker/internal/auth"
 	"felix/broker/internal/auth/jwks"
 	"felix/broker/internal/balancer"
@@ -110,6 +111,7 @@ type Broker struct {
 	kafkaGroups  *coordinator.Coordinator
 	transactions *txncoord.Coordinator
 	admin        *admin.Server
+	archiver     *archiver.Archiver // nil without an object store
 	balancer     *balancer.Balancer
 	monitor      *monitor.Monitor
 	mover        *mover.Mover
@@ -301,6 +303,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	}
 	b.transactions = b.newTransactionCoordinator()
 	b.service.Transactions = b.transactions
+	b.archiver = b.newArchiver()
 	b.flx = flx.New(flx.Config{
 		Group:       b.cores,
 		Service:     b.service,
@@ -372,6 +375,9 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	b.runUntilQuit(b.cleaner.Run)
 	b.runUntilQuit(b.kafkaGroups.Run)
 	b.runUntilQuit(b.transactions.Run)
+	if b.archiver != nil {
+		b.runUntilQuit(b.archiver.Run)
+	}
 	b.monitor.Start()
 	b.runUntilQuit(b.service.Budgets().Run)
 	b.flx.Start()
@@ -735,18 +741,27 @@ func (b *Broker) readiness() api.Readiness {
 // lanes to other brokers. It then rejects new requests, completes those already accepted, and
 // closes all client connections. It returns an error if ctx ends or Config.DrainTimeout expires
 // first. The admin listener keeps running, and the caller must still call Close.
+//
+// With an object store, Drain ends with a backup, for which it reserves a quarter of the time. It
+// returns an error if that backup fails.
 func (b *Broker) Drain(ctx context.Context) error {
 	if !b.advanceState(stateDraining) {
 		return ErrClosed
 	}
-	limit := b.currentConfig().DrainTimeout
+	start := b.uptime()
+	err := b.drainAndBackUp(ctx, b.currentConfig().DrainTimeout)
+	b.drainDurationMillis.Store(max(1, (b.uptime() - start).Milliseconds()))
+	return err
+}
+
+// drainWithin transfers the leadership and drains the clients.
+func (b *Broker) drainWithin(ctx context.Context, limit time.Duration) error {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	start := b.uptime()
 	b.membership.transferLeadership(ctx)
 	b.forwardKafkaBatches(ctx, limit/2-(b.uptime()-start))
 	err := b.drainClients(ctx)
-	b.drainDurationMillis.Store(max(1, (b.uptime() - start).Milliseconds()))
 	if errors.Is(err, context.DeadlineExceeded) {
 		return fmt.Errorf("draining did not finish within %v (shutdown_drain_timeout_ms); "+
 			"the remaining connections are closed", limit)

@@ -112,6 +112,8 @@ broker/api:            broker/rbac broker/health
 ~mover/movetest:       core ~model ~shard ~shard/shardtest ~catalog ~mover
 ~cluster:              core/compat core/pace wal/record wal netio/flow replicate replicate/placement replicate/peer
                        broker/health broker/api ~model ~clocks ~route ~shard ~catalog ~mover ~history
+~archiver:             core/compat core/pace wal replicate ~model ~route ~objstore ~bucket ~history ~backup ~catalog
+                       ~cluster
 ~balancer:             wal/record replicate/placement replicate/balance broker/health ~shard ~inspect ~catalog
                        ~cluster
 ~datadir:              core/compat affinity/platform core/pace core wal/record wal replicate broker/health ~model ~meter
@@ -151,7 +153,7 @@ broker/api:            broker/rbac broker/health
 broker/unstable:       affinity/platform netio ~model ~catalog ~datadir ~service
 broker:                core/compat affinity/platform affinity affinity/machine core/pace core wal/record wal netio/udp
                        netio/sockets netio/flow netio fanout replicate/placement replicate/peer broker/rbac
-                       broker/health broker/api ~model ~quota ~auth ~auth/jwks ~clocks ~route ~logread ~shard ~offload
+                       broker/health broker/api ~archiver ~model ~quota ~auth ~auth/jwks ~clocks ~route ~logread ~shard ~offload
                        ~kv ~groups ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka
                        ~admin ~monitor ~storage ~cleaner ~history broker/unstable ~txn ~txnshard ~txncoord
                        ~objstore ~objstore/backends ~bucket ~sweeper

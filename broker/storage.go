@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 
+	"felix/broker/internal/archiver"
 	"felix/broker/internal/balancer"
 	"felix/broker/internal/storage"
 )
@@ -29,6 +30,7 @@ type balancerQuery = balancer.Query
 type peerQuery struct {
 	balancerQuery
 	storage.Query
+	archiver.PeerQuery
 	Invitations *invitationQuery `json:"invitations,omitempty"`
 }
 
@@ -43,6 +45,9 @@ func (b *Broker) handlePeerQuery(ctx context.Context, body json.RawMessage) (any
 	}
 	if query.MeasureShards {
 		return b.balancer.Measure()
+	}
+	if query.Archiver != nil {
+		return b.handleArchiverQuery(ctx, *query.Archiver)
 	}
 	if query.Storage != nil {
 		return b.storage.Handle(ctx, *query.Storage)

@@ -41,16 +41,52 @@ func checksum(key string, data []byte) uint32 {
 
 // Encode returns the object that stores content under key, in a new slice. It yields the processor after each block.
 func Encode(key string, content []byte) []byte {
-	const blockOverheadBytes = 16
-	object := make([]byte, 0, len(content)+(len(content)/blockBytes+2)*blockOverheadBytes)
-	object = append(object, objectMagic...)
-	object = append(object, objectVersion)
-	scratch := make([]byte, s2.MaxEncodedLen(min(len(content), blockBytes)))
-	for block := range slices.Chunk(content, blockBytes) {
-		object = record.AppendBytes(object, s2.Encode(scratch, block))
+	var e Encoder
+	e.add(content)
+	return e.Finish(key)
+}
+
+// An Encoder builds one object, and keeps only the compressed content in memory. It yields the processor after each block,
+// and never copies more than a block at once. The zero value is ready for use.
+type Encoder struct {
+	blocks       [][]byte
+	scratch      []byte
+	contentBytes int
+	storedBytes  int
+}
+
+// AddFrame adds a frame to the content. It does not retain body.
+func (e *Encoder) AddFrame(kind byte, body []byte) {
+	e.add(appendFrameHeader(nil, kind, body))
+	e.add(body)
+}
+
+func (e *Encoder) add(content []byte) {
+	e.contentBytes += len(content)
+	for plain := range slices.Chunk(content, blockBytes) {
+		e.scratch = s2.Encode(e.scratch[:cap(e.scratch)], plain)
+		block := record.AppendBytes(nil, e.scratch)
+		e.blocks = append(e.blocks, block)
+		e.storedBytes += len(block)
 		runtime.Gosched()
 	}
-	return binary.LittleEndian.AppendUint32(object, checksum(key, object))
+}
+
+// ContentBytes returns the size of the content so far, which the caller must keep within MaxContentBytes.
+func (e *Encoder) ContentBytes() int { return e.contentBytes }
+
+// Finish returns the object that stores the content under key.
+func (e *Encoder) Finish(key string) []byte {
+	object := make([]byte, 0, headerBytes+e.storedBytes+crc32.Size)
+	object = append(object, objectMagic...)
+	object = append(object, objectVersion)
+	sum := checksum(key, object)
+	for _, block := range e.blocks {
+		object = append(object, block...)
+		sum = crc32.Update(sum, castagnoli, block)
+		runtime.Gosched()
+	}
+	return binary.LittleEndian.AppendUint32(object, sum)
 }
 
 // Decode reverses Encode. Its errors wrap ErrCorrupt, or record.ErrUnknownFormat for an object of a later build.

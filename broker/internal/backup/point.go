@@ -106,12 +106,18 @@ func (p *Point) Lane(id uint64) Lane {
 
 // PutPoint uploads a manifest and returns its key. All objects that p names must have been stored.
 func PutPoint(ctx context.Context, store objstore.Store, p *Point, random uint64) (key string, err error) {
+	key, object, err := EncodePoint(p, random)
+	if err != nil {
+		return key, err
+	}
+	return key, store.Put(ctx, key, object)
+}
+
+// EncodePoint returns the key and the object that PutPoint uploads.
+func EncodePoint(p *Point, random uint64) (key string, object []byte, err error) {
 	key = p.Timeline.PointKey(p.Sequence, p.Time, random)
 	text, err := json.Marshal(storedPoint{FormatVersion, *p})
-	if err == nil {
-		_, err = Put(ctx, store, key, text)
-	}
-	return key, err
+	return key, Encode(key, text), err
 }
 
 // GetPoint downloads a manifest. It has the errors of Get.

@@ -1,0 +1,59 @@
+package broker
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"felix/broker/internal/archiver"
+	"felix/broker/internal/bucket"
+)
+
+const (
+	// backupObjectDivisor makes the four objects in flight take at most an eighth of the memory budget.
+	backupObjectDivisor  = 32
+	minBackupObjectBytes = 1 << 20
+	maxBackupObjectBytes = 32 << 20
+	// finalBackupDivisor reserves a quarter of Config.DrainTimeout for the final backup, even if clients do not leave.
+	finalBackupDivisor = 4
+)
+
+// newArchiver returns the broker's part of the continuous backup, or nil without an object store.
+func (b *Broker) newArchiver() *archiver.Archiver {
+	if b.bucket == nil {
+		return nil
+	}
+	return archiver.New(archiver.Config{
+		Settings:    b.bucket.Settings(),
+		Store:       b.bucket.Store(),
+		Ownership:   b.bucket,
+		Catalog:     b.catalog,
+		Node:        b.membership.Node,
+		Standalone:  b.store,
+		HoldCommits: b.transactions.HoldCommits,
+		ObjectBytes: int(min(max(b.memoryBudget/backupObjectDivisor, minBackupObjectBytes), maxBackupObjectBytes)),
+		Random:      bucket.Random,
+		Now:         b.clusterNow,
+		Elapsed:     b.uptime,
+		Log:         b.log,
+	})
+}
+
+func (b *Broker) handleArchiverQuery(ctx context.Context, r archiver.Request) (archiver.Response, error) {
+	if b.archiver == nil {
+		return archiver.Response{Error: "it has no object store; start every broker with the same object_store"}, nil
+	}
+	return b.archiver.Handle(ctx, r)
+}
+
+// drainAndBackUp drains the broker within limit, and ends with a round of the continuous backup if there is one.
+func (b *Broker) drainAndBackUp(ctx context.Context, limit time.Duration) error {
+	if b.archiver == nil {
+		return b.drainWithin(ctx, limit)
+	}
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	b.archiver.BeginDrain()
+	err := b.drainWithin(ctx, limit-limit/finalBackupDivisor)
+	return errors.Join(err, b.archiver.FinishDrain(ctx))
+}

@@ -1,0 +1,52 @@
+// Package archiver runs the continuous backup. Package bucket has the overall design, and package backup has the formats.
+//
+// Every broker with an object store has an Archiver, which has two roles. The uploader (uploader.go) copies the lanes that
+// the broker leads. The coordinator (coordinator.go) runs on the catalog's leader, and decides what is uploaded. Neither role
+// stores anything locally: a new coordinator reads the newest point, and a new uploader reads the last object of a chain.
+//
+// # Steps
+//
+// All data is uploaded in steps. A step pins a lane, uploads the data that a chain lacks, and appends a snapshot. If time
+// runs out or the pin is revoked, that snapshot lists only the data that the chain has so far, and the next step continues
+// from it. The first backup, a later base and the backlog of an outage therefore need no pin that lasts for hours, and a
+// failover loses at most one step.
+//
+// # Rounds
+//
+// A round (round.go) runs one step on every lane, and stores a point if all steps were complete:
+//
+//	prepare  each leader loads the snapshot at the end of its chain
+//	pin      each leader pins its lane, while commits of transactions are held
+//	check    the coordinator reads the catalog, and starts again if the pins do not fit it
+//	upload   the leaders upload their steps, and then the coordinator uploads the catalog and the manifest
+//
+// An unchanged lane or catalog is not uploaded. A manifest always is, because it proves how recent the backup is.
+//
+// # Bases
+//
+// A new base (base.go) is built beside the old chain, which it replaces once it has caught up. Each broker uploads one such
+// base at a time. If a chain has a missing or corrupt object (verify.go), or if its lane has lost entries, the chain is
+// abandoned instead, and no point is stored until the new base is complete.
+//
+// # Shutdown
+//
+// A draining broker requests a round after its clients have left (drain.go). It then waits for the rounds of the other
+// draining brokers, which need it for their quorums.
+//
+// # Invariants
+//
+//  1. A point has every durable write that was acknowledged before its time, and no part of an undecided transaction
+//     is visible after a restore.
+//  2. A chain has all data that its last snapshot lists.
+//  3. Only the process that has started a run extends it, and never after a failed step. No key is therefore used twice.
+//  4. No request to the store is made while commits are held.
+//  5. An object that a later point will name is named by the newest point, or was uploaded at most half of the grace period
+//     before that point. The sweeper keeps both kinds, however long no point can be stored.
+//
+// # Decisions
+//
+//   - A lane without a leader, or with records that no replica can read, stops the points of all lanes. A point that
+//     omitted the lane could tear a transaction or lose a moved shard.
+//   - Chains include the unfinished copies of moves, which a restore drops. Otherwise the end of a large move would stop
+//     the points until the whole shard had been uploaded.
+package archiver

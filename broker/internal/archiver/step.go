@@ -1,0 +1,239 @@
+package archiver
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"felix/broker/internal/backup"
+	"felix/broker/internal/cluster"
+	"felix/core/pace"
+	"felix/wal"
+)
+
+const (
+	// maxStepDuration is the time after which a step starts no further object. It limits the disk space that a pin retains.
+	maxStepDuration = 20 * time.Second
+	// maxPutAttempts limits the uploads of one object. A retry is cheaper than a failed step, which also ends its run.
+	maxPutAttempts = 3
+)
+
+// A step extends a chain towards one snapshot of its lane. One goroutine uses it at a time.
+type step struct {
+	stepRequest
+	uploader *uploader
+	parkedAt time.Duration
+	previous *wal.Snapshot // the last snapshot of Chain
+
+	log      *wal.Lane
+	pin      *wal.Pin
+	snapshot *wal.Snapshot
+	missing  []wal.MissingRange // the data of snapshot that has not been read yet
+}
+
+func (s *step) abandonChain() {
+	s.Chain = backup.Chain{}
+	s.previous = new(wal.Snapshot)
+}
+
+func (s *step) release() {
+	if s.pin != nil {
+		s.pin.Release()
+		s.pin = nil
+	}
+}
+
+// pinLog pins the data that the chain lacks. It starts a new chain if the log has lost entries that the chain has.
+func (s *step) pinLog(log *wal.Lane) (err error) {
+	s.release()
+	s.log = log
+	s.pin, err = log.PinOffCore(s.previous)
+	if err != nil {
+		return temporaryError{fmt.Errorf("pin lane %d: %w", s.Lane, err)}
+	}
+	s.snapshot = s.pin.Snapshot()
+	s.snapshot.Members = nil
+	if extends(s.snapshot, s.previous) {
+		return nil
+	}
+	s.uploader.config.Log.Warn("backup: a lane no longer continues its backup, so it gets a new base", "lane", s.Lane)
+	s.abandonChain()
+	return s.pinLog(log)
+}
+
+func (s *step) upload(ctx context.Context) (stepResult, error) {
+	if s.pin == nil {
+		return stepResult{}, errors.New("the lane is not pinned")
+	}
+	u := s.uploader
+	chain := s.Chain
+	if len(chain.Runs) == 0 {
+		chain.StartedAt = u.config.Now().UTC()
+	}
+	if len(chain.Runs) == 0 || !bytes.Equal(s.snapshot.Append(nil), s.previous.Append(nil)) {
+		chain.Runs = slices.Clone(chain.Runs)
+		if !u.claimRun(s.track, lastRun(chain)) {
+			chain.Runs = append(chain.Runs, backup.Run{ID: u.config.Random()})
+		}
+		s.missing = missingRanges(s.snapshot, s.previous)
+		if err := s.extendRun(ctx, &chain.Runs[len(chain.Runs)-1]); err != nil {
+			return stepResult{}, err
+		}
+		u.setTip(s.track, tip{run: lastRun(chain), snapshot: s.snapshot, isOpen: true})
+	}
+	isComplete := len(s.missing) == 0
+	if isComplete && chain.BaseBytes == 0 {
+		chain.BaseBytes = chain.Bytes()
+		u.status.bases.Add(1)
+	}
+	return stepResult{
+		Chain: chain, IsComplete: isComplete, Index: s.snapshot.LastEntry().Index, LiveBytes: s.log.StatsOffCore().LiveBytes,
+	}, nil
+}
+
+// extendRun adds at least one object to run. It builds the next object while the earlier objects are in flight.
+func (s *step) extendRun(ctx context.Context, run *backup.Run) error {
+	u := s.uploader
+	deadline := u.config.Elapsed() + min(maxStepDuration, u.config.Settings.Grace/8)
+	ctx, fail := context.WithCancelCause(ctx)
+	defer fail(nil)
+	var puts sync.WaitGroup
+	for u.objects.acquire(ctx) == nil {
+		key := s.Timeline.LaneKey(s.Lane, run.ID, uint64(run.Objects))
+		object, isLast, err := s.buildObject(ctx, key, deadline)
+		if err != nil {
+			u.objects.release()
+			fail(err)
+			break
+		}
+		run.Objects++
+		run.Bytes += int64(len(object))
+		puts.Go(func() {
+			defer u.objects.release()
+			if err := u.put(ctx, key, object); err != nil {
+				fail(err)
+			}
+		})
+		if isLast {
+			break
+		}
+	}
+	s.release() // A slow store must not retain disk space.
+	puts.Wait()
+	return context.Cause(ctx)
+}
+
+// buildObject returns the next object. The last object of the step ends with the snapshot of the data that was read.
+func (s *step) buildObject(ctx context.Context, key string, deadline time.Duration) (object []byte, isLast bool, err error) {
+	config := s.uploader.config
+	var encoder backup.Encoder
+	for err == nil && len(s.missing) > 0 && encoder.ContentBytes() < config.ObjectBytes {
+		err = s.copyFrame(ctx, &encoder)
+	}
+	hasLostPin := errors.Is(err, wal.ErrPinRevoked) || errors.Is(err, wal.ErrPinExpired)
+	if err != nil && !hasLostPin {
+		return nil, false, err
+	}
+	isLast = len(s.missing) == 0 || hasLostPin || config.Elapsed() >= deadline
+	if isLast {
+		removeRanges(s.snapshot, s.missing)
+		encoder.AddFrame(backup.FrameSnapshot, s.snapshot.Append(nil))
+	}
+	return encoder.Finish(key), isLast, nil
+}
+
+// copyFrame reads about one commit group of the missing data.
+func (s *step) copyFrame(ctx context.Context, to *backup.Encoder) error {
+	u := s.uploader
+	if err := u.workers.acquire(ctx); err != nil {
+		return err
+	}
+	defer u.workers.release()
+	ranges := s.missing[:min(len(s.missing), cluster.MaxRangesPerFetch)]
+	data, err := s.pin.Fetch(ranges)
+	if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok {
+		return fmt.Errorf("read %s: %w; run `felix doctor`, and use `felix stream trim` if no replica has these records",
+			u.config.Catalog.LogShardName(corrupt.Shard), err)
+	}
+	if err != nil {
+		return temporaryError{err} // Another replica takes over from a closed or failed log.
+	}
+	remaining, gaps := cluster.RemainingRanges(ranges, data)
+	if len(gaps) > 0 || slices.Equal(remaining, ranges) {
+		return fmt.Errorf("the log has skipped pinned data near %+v; run `felix doctor`", ranges[0])
+	}
+	s.missing = s.missing[len(ranges)-len(remaining):]
+	copy(s.missing, remaining)
+	to.AddFrame(backup.FrameData, data)
+	return nil
+}
+
+// put uploads an object. It repeats a failed request, which is safe because the content stays the same.
+func (u *uploader) put(ctx context.Context, key string, object []byte) error {
+	var pause time.Duration
+	for attempt := 1; ; attempt++ {
+		err := u.config.Store.Put(ctx, key, object)
+		if err == nil {
+			u.status.countUpload(int64(len(object)))
+			return nil
+		}
+		pause = retryBackoff.Next(pause)
+		if attempt == maxPutAttempts || !pace.Sleep(ctx, pause) {
+			return err
+		}
+	}
+}
+
+// findShard returns the entry of a storage ID, or nil.
+func findShard(s *wal.Snapshot, id uint64) *wal.SnapshotShard {
+	i, found := slices.BinarySearchFunc(s.Shards, id, func(t wal.SnapshotShard, id uint64) int { return cmp.Compare(t.ID, id) })
+	if !found {
+		return nil
+	}
+	return &s.Shards[i]
+}
+
+// extends reports whether later is a later state of the same log. It also compares the offsets, because a log that
+// replaces a lost log can repeat its terms.
+func extends(later, earlier *wal.Snapshot) bool {
+	hasMovedBack := func(old wal.SnapshotShard) bool {
+		s := findShard(later, old.ID)
+		return s != nil && (s.Start < old.Start || s.End < old.End)
+	}
+	return backup.ContinuesLog(later, earlier) && !slices.ContainsFunc(earlier.Shards, hasMovedBack)
+}
+
+// missingRanges returns the data of snapshot that previous lacks. Slots come first, because they are replaced soonest.
+func missingRanges(snapshot, previous *wal.Snapshot) []wal.MissingRange {
+	var slots, records []wal.MissingRange
+	var absent wal.SnapshotShard
+	for _, s := range snapshot.Shards {
+		old := cmp.Or(findShard(previous, s.ID), &absent)
+		for _, slot := range s.Slots {
+			if !slices.Contains(old.Slots, slot) {
+				slots = append(slots, wal.MissingRange{Shard: s.ID, From: slot.Offset, Slot: slot.Slot})
+			}
+		}
+		if from := max(s.Start, old.End); from < s.End {
+			records = append(records, wal.MissingRange{Shard: s.ID, From: from, To: s.End})
+		}
+	}
+	return append(slots, records...)
+}
+
+// removeRanges removes the unread rest of missingRanges from snapshot.
+func removeRanges(snapshot *wal.Snapshot, ranges []wal.MissingRange) {
+	for _, r := range ranges {
+		s := findShard(snapshot, r.Shard)
+		if r.Slot == 0 {
+			s.End = r.From
+		} else {
+			s.Slots = slices.DeleteFunc(s.Slots, func(slot wal.SnapshotSlot) bool { return slot.Slot == r.Slot })
+		}
+	}
+}
