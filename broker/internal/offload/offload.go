@@ -73,6 +73,7 @@ type Offloader struct {
 	wake     chan struct{}
 	granted  chan *task // has space for the tasks of all slots
 	finished chan *task
+	flushes  chan flushStep
 
 	status                         atomic.Pointer[Status]
 	uploadedObjects, uploadedBytes atomic.Uint64
@@ -92,6 +93,7 @@ type shardState struct {
 	offeredAt, busyUntil time.Duration
 	hasTask              bool
 	lastJob              job
+	flushEnd             record.Offset // the records below it are due at once
 	// verifiedIn is the timeline in which the objects of all local copies are known to exist.
 	verifiedIn bucket.Timeline
 
@@ -112,7 +114,8 @@ func New(config Config) *Offloader {
 	o := &Offloader{
 		config: config, turns: fair.NewSemaphore(fair.Limits{Slots: slots}),
 		wake: make(chan struct{}, 1), granted: make(chan *task, slots), finished: make(chan *task),
-		offers: make(map[*shard.Host][]shard.TierWriter), shards: make(map[*shard.Shard]*shardState),
+		flushes: make(chan flushStep),
+		offers:  make(map[*shard.Host][]shard.TierWriter), shards: make(map[*shard.Shard]*shardState),
 	}
 	for _, h := range config.Hosts {
 		h.Offloader.Store(new(shard.Offloader(o)))
@@ -155,6 +158,8 @@ func (o *Offloader) Run(ctx context.Context) {
 			tasks.Go(func() { o.runTask(ctx, t) })
 		case t := <-o.finished:
 			o.finish(t)
+		case step := <-o.flushes:
+			step.result <- o.flush(step)
 		}
 	}
 }
@@ -168,17 +173,22 @@ func (o *Offloader) takeOffers() (writers []shard.TierWriter) {
 	for _, h := range o.config.Hosts {
 		writers = append(writers, offers[h]...)
 	}
-	now := o.config.Elapsed()
 	for _, w := range writers {
-		state := o.shards[w.Shard]
-		if state == nil {
-			state = new(shardState)
-			o.shards[w.Shard] = state
-		}
-		state.writer = w
-		state.offeredAt = now
+		o.track(w)
 	}
 	return writers
+}
+
+// track records the offer of a shard, and returns its state.
+func (o *Offloader) track(w shard.TierWriter) *shardState {
+	state := o.shards[w.Shard]
+	if state == nil {
+		state = new(shardState)
+		o.shards[w.Shard] = state
+	}
+	state.writer = w
+	state.offeredAt = o.config.Elapsed()
+	return state
 }
 
 func (o *Offloader) forgetShards() {
@@ -295,7 +305,7 @@ func (state *shardState) dueJob(p *plan, lane *laneSurvey, timeline bucket.Timel
 	case p.directory.NeedsPrune(p.bounds.Start) && state.lastJob != jobPrune && state.err == nil:
 		// Prunes and uploads alternate, so that neither starves the other.
 		return jobPrune
-	case p.isUploadDue(lane.earlyBytes):
+	case p.isUploadDue(lane.earlyBytes), p.from < min(p.to, state.flushEnd):
 		return jobUpload
 	case p.directory.End() > 0 && slices.Contains(lane.corruptDirectories, p.log.ID):
 		return jobRewrite

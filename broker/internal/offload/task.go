@@ -139,7 +139,7 @@ func (p *plan) readPending(b *tier.Builder, maxBytes int) error {
 			err = logread.ErrNoRecord
 		}
 		if err != nil {
-			return p.log.ReadError(err)
+			return p.addIfLost(b, reader.Offset(), p.log.ReadError(err))
 		}
 		if b.Len() == 0 {
 			firstMicros = batches[0].Time
@@ -155,6 +155,16 @@ func (p *plan) readPending(b *tier.Builder, maxBytes int) error {
 		runtime.Gosched()
 	}
 	return nil
+}
+
+// addIfLost returns err, which is a result of logread.Log.ReadError for the given offset, unless no replica can repair
+// those records. It then records their loss in b, because they would otherwise stop the uploads forever. The lost
+// range gets an object of its own, so that it does not distort the estimates for other records.
+func (p *plan) addIfLost(b *tier.Builder, from record.Offset, err error) error {
+	if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok && b.Len() == 0 {
+		return b.AddLost(from, min(corrupt.To, p.to))
+	}
+	return err
 }
 
 // verify reads the index of each object that has a local copy and does not belong to the given timeline.
