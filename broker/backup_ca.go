@@ -19,7 +19,11 @@ import (
 // A BackupOption changes the behaviour of [Broker.Backup] and [Restore].
 type BackupOption func(*backupOptions)
 
-type backupOptions struct{ withCA bool }
+type backupOptions struct {
+	withCA          bool
+	at              time.Time
+	takeOver, force bool
+}
 
 // WithCA makes [Broker.Backup] include the cluster's certificate authority, or the generated certificate of a standalone
 // broker, and makes [Restore] keep it. Clients then need no new CA file. The backup contains the private key, with which
@@ -36,7 +40,7 @@ func applyBackupOptions(options []BackupOption) (o backupOptions) {
 	return o
 }
 
-// exportCA returns the body of a backupFrameCA.
+// exportCA returns the body of a backup.FrameCA.
 func (m *membership) exportCA() ([]byte, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -2,18 +2,20 @@ package broker
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
-	"os"
-	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
+	"time"
 
+	"felix/broker/internal/backup"
 	"felix/broker/internal/model"
+	"felix/broker/internal/restore"
 	"felix/client"
 	"felix/netio/memnet"
 	"felix/wal"
-	"felix/wal/record"
 )
 
 // A transaction commits whenever the backup turns to another lane. The first of them is the cluster's first transaction.
@@ -62,35 +64,43 @@ func TestRestoreShowsOnlyWholeTransactions(t *testing.T) {
 	}
 }
 
+// A scriptedCut makes a backup take a cut, and calls its functions before and after the snapshots.
+type scriptedCut struct{ before, after func() error }
+
+func (scriptedCut) IsInUse() bool { return true }
+
+func (c scriptedCut) HoldCommits(context.Context) (func(context.Context) error, error) {
+	return func(context.Context) error { return c.after() }, c.before()
+}
+
 func TestCacheThatIsDeletedAfterTheCutLeavesNoMissingSlot(t *testing.T) {
 	t.Parallel()
 	r, ctx := newResizedBroker(t), t.Context()
 	r.restart(1)
-	r.must(mustDial(t, r.Broker).Cache("c").Put(ctx, "k", []byte("v"), 0))
+	source := r.backupSource()
+	source.Transactions = scriptedCut{
+		before: sync.OnceValue(func() error { return mustDial(t, r.Broker).Cache("c").Put(ctx, "k", []byte("v"), 0) }),
+		after:  sync.OnceValue(func() error { return r.catalog.Caches().DeleteStream(ctx, DefaultName, DefaultName, "c") }),
+	}
 	var sent bytes.Buffer
-	run := r.newBackupRun(&sent)
-	c, err := run.captureWithSlots(ctx, 0)
-	r.must(err)
-	r.must(r.catalog.Caches().DeleteStream(ctx, DefaultName, DefaultName, "c"))
-	if err := run.write(ctx, c); errors.Is(err, errBackupDataUnavailable) {
-		return // The backup would take another cut.
-	}
-	file := filepath.Join(t.TempDir(), "lane")
-	r.must(os.WriteFile(file, sent.Bytes(), 0o600))
-	r.must(errorOf(restoreLane(file, c.snapshot.Append(nil), t.TempDir(), 0)))
-}
+	r.must(source.Send(ctx, &sent, false))
 
-func TestCutRejectsTrimsOfShardsWithTransactions(t *testing.T) {
-	t.Parallel()
-	for slot, want := range map[uint8]error{model.SlotProducers: nil, model.SlotTransactions + 1: errBackupDataUnavailable} {
-		c := capturedLane{
-			laneBackup: laneBackup{starts: map[uint64]record.Offset{1: 5}, shardName: func(uint64) string { return "s" }},
-			snapshot:   &wal.Snapshot{Shards: []wal.SnapshotShard{{ID: 1, Slots: []wal.SnapshotSlot{{Slot: slot}}}}},
+	// Restore would drop the deleted cache, so the test restores all logs of the lane.
+	var lane restore.Lane
+	var frames []byte
+	r.must(backup.ForEachFrame(&sent, func(kind byte, body []byte) (err error) {
+		switch kind {
+		case backup.FrameData:
+			frames = backup.AppendFrame(frames, kind, body)
+		case backup.FrameSnapshot:
+			lane.Snapshot, err = wal.ParseSnapshot(body)
 		}
-		if err := c.checkTrims(); !errors.Is(err, want) {
-			t.Errorf("slot %d: got %v, want %v", slot, err, want)
-		}
+		return err
+	}))
+	lane.Frames = func(_ context.Context, handle backup.FrameHandler) error {
+		return backup.ForEachFrameIn(frames, handle)
 	}
+	r.must(errorOf(lane.Create(ctx, t.TempDir(), time.Now)))
 }
 
 func TestOnlyTheLeaderConfirmsASnapshot(t *testing.T) {

@@ -2,6 +2,7 @@ package broker
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -10,8 +11,10 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/backup"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cleaner/cleanertest"
+	"felix/broker/internal/cluster"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/broker/unstable"
@@ -103,33 +106,28 @@ func TestBackupDuringCompactionRestoresEveryKey(t *testing.T) {
 	}
 }
 
-func TestBackupRejectsReplacedChunks(t *testing.T) {
-	t.Parallel()
-	backup := newCountedLane(t, 1, 1).newBackup(new(bytes.Buffer), new(int))
-	backup.starts[model.CleanedLogIDBit] = 2
-	current := &wal.Snapshot{Shards: []wal.SnapshotShard{{ID: model.CleanedLogIDBit, Start: 2, End: 4}}}
-	if err := backup.acceptTrims(new(wal.Snapshot), current); !errors.Is(err, errBackupDataUnavailable) {
-		t.Errorf("the backup ends with %v", err)
-	}
-}
-
 func TestBackupGuardsHistoriesOfGrownStream(t *testing.T) {
 	t.Parallel()
 	r, ctx := newTableBroker(t), t.Context()
 	r.put("a", "1")
 	r.must(errorOf(r.catalog.PatchStream(ctx, "t", "n", "table", catalog.Patch{Shards: new(uint32(2))})))
-	guard := newHistoryGuard(r.Broker)
-	guard.renewAt = time.Hour // a pause has ended early
-	for _, want := range []struct {
-		err   error
-		lanes int
-	}{{nil, 1}, {shard.ErrHistoryPaused, 0}} {
-		_, _, err := guard.snapshotLane(ctx, 0, r.snapshotLane)
-		r.must(err)
-		err = r.compact()
-		if changed := guard.changedLanes(ctx); !errors.Is(err, want.err) || len(changed) != want.lanes {
-			t.Errorf("the pass returns %v and changes the lanes %v, want %v", err, changed, want)
+	var passes []error // one for each time that the lane is written
+	source := r.backupSource()
+	source.Snapshot = func(ctx context.Context, id uint64, confirm bool) (*wal.Snapshot, cluster.RangeFetcher, error) {
+		snapshot, fetch, err := r.snapshotLane(ctx, id, confirm)
+		return snapshot, func(ranges []wal.MissingRange, pause bool) ([]byte, error) {
+			// Only the guard's pauses take effect, except for the first, which ends early.
+			return fetch(ranges, pause && ranges == nil && len(passes) > 0)
+		}, err
+	}
+	r.must(source.Send(ctx, writerFunc(func(b []byte) (int, error) {
+		if len(b) == backup.FrameHeaderBytes && b[0] == backup.FrameSnapshot {
+			passes = append(passes, r.compact())
 		}
+		return len(b), nil
+	}), false))
+	if len(passes) != 2 || passes[0] != nil || !errors.Is(passes[1], shard.ErrHistoryPaused) {
+		t.Errorf("the passes return %v, want a success that repeats the lane, and then a pause", passes)
 	}
 }
 

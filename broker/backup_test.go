@@ -8,6 +8,7 @@ import (
 	"slices"
 	"testing"
 
+	"felix/broker/internal/backup"
 	"felix/client"
 )
 
@@ -27,7 +28,7 @@ func TestVerificationRejectsBackupThatCannotBeRestored(t *testing.T) {
 		partial.Files = slices.Delete(slices.Clone(complete.Files), i, i+1)
 		text, err := json.Marshal(partial)
 		f.must(err)
-		f.must(os.WriteFile(filepath.Join(dir, backupManifestFile), text, 0o600))
+		f.must(os.WriteFile(filepath.Join(dir, backup.ManifestFile), text, 0o600))
 		f.wantError(errorOf(Restore(dir, "")), "lacks "+missing.Name)
 	}
 }

@@ -20,6 +20,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/admin"
+	"felix/broker/internal/backup"
 	"felix/broker/rbac"
 	"felix/client"
 	"felix/core/await"
@@ -711,7 +712,7 @@ func TestBackupAndRestore(t *testing.T) {
 		f.wantError(errorOf(Restore(dir, "")), m.Files[0].Name, "does not match the manifest")
 		m.Files = slices.Delete(m.Files, 0, 1)
 		text, _ := json.Marshal(m)
-		f.must(os.WriteFile(filepath.Join(dir, backupManifestFile), text, 0o600))
+		f.must(os.WriteFile(filepath.Join(dir, backup.ManifestFile), text, 0o600))
 		f.wantError(errorOf(Restore(dir, t.TempDir())), "lacks lane-0")
 	}
 }

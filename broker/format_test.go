@@ -16,6 +16,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/backup"
 	"felix/broker/internal/datadir"
 	"felix/broker/unstable"
 	"felix/core/golden"
@@ -86,7 +87,7 @@ func TestJSONFormatsMatchGoldenFiles(t *testing.T) {
 		"catalog_request.json":  &catalogRequest{NodeID: 2, senderVersions: senderVersions{Max: 4}, MinRevision: 7},
 		"catalog_response.json": &catalogResponse{Catalog: snapshot, Error: "error", ErrorIsPermanent: true},
 		"backup_manifest.json": &BackupManifest{
-			Format: backupFormatVersion, CreatedAt: time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC),
+			Format: backup.FormatVersion, CreatedAt: time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC),
 			Files: []BackupFile{{Name: "lane-0", Bytes: 10, SHA256: "00ff", CommitIndex: 3, Records: 4}},
 		},
 		"ready.json": &ReadyInfo{
@@ -116,15 +117,15 @@ func TestJoinTokenMatchesGoldenFile(t *testing.T) {
 
 func TestBackupFramesMatchGoldenFile(t *testing.T) {
 	want := map[byte]string{
-		backupFrameFileStart: "file", backupFrameData: "data", backupFrameSnapshot: "snapshot", backupFrameCatalog: "catalog", backupFrameFailure: "failure",
+		backup.FrameFileStart: "file", backup.FrameData: "data", backup.FrameSnapshot: "snapshot", backup.FrameCatalog: "catalog", backup.FrameFailure: "failure",
 	}
 	var encoded bytes.Buffer
 	for _, kind := range slices.Sorted(maps.Keys(want)) {
-		writeBackupFrame(&encoded, kind, []byte(want[kind]))
+		backup.WriteFrame(&encoded, kind, []byte(want[kind]))
 	}
 	got := map[byte]string{}
 	stored := golden.Check(t, "testdata/backup_frames.bin", encoded.Bytes())
-	err := forEachBackupFrame(bytes.NewReader(stored), func(kind byte, body []byte) error {
+	err := backup.ForEachFrame(bytes.NewReader(stored), func(kind byte, body []byte) error {
 		got[kind] = string(body)
 		return nil
 	})
@@ -134,11 +135,11 @@ func TestBackupFramesMatchGoldenFile(t *testing.T) {
 }
 
 func TestOlderBackupIsRejected(t *testing.T) {
-	backup := t.TempDir()
-	if err := os.WriteFile(filepath.Join(backup, backupManifestFile), []byte(`{"format":1}`), 0o600); err != nil {
+	saved := t.TempDir()
+	if err := os.WriteFile(filepath.Join(saved, backup.ManifestFile), []byte(`{"format":1}`), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := Restore(backup, ""); err == nil || !strings.Contains(err.Error(), "has format 1") {
+	if _, err := Restore(saved, ""); err == nil || !strings.Contains(err.Error(), "has format 1") {
 		t.Errorf("got %v, want an error about the format", err)
 	}
 }

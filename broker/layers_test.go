@@ -118,6 +118,9 @@ broker/api:            broker/rbac broker/health
                        ~cluster
 ~datadir:              core/compat affinity/platform core/pace core wal/record wal replicate broker/health ~model ~meter
                        ~shard ~catalog ~history
+~fullbackup:           core/compat core/pace wal/record wal ~model ~route ~history ~backup ~catalog ~cluster ~datadir
+~restore:              core/compat core/pace wal/record wal ~model ~objstore ~bucket ~history ~backup ~tier ~catalog
+                       ~datadir
 ~tableset:             ~model ~fair ~shard ~catalog
 ~txncoord:             core/compat core/pace wal/record netio/flow ~model ~txn ~quota ~cache ~route ~shard ~kv
                        ~catalog ~tableset
@@ -156,7 +159,7 @@ broker:                core/compat affinity/platform affinity affinity/machine c
                        broker/health broker/api ~archiver ~model ~quota ~auth ~auth/jwks ~clocks ~route ~logread ~shard ~offload
                        ~kv ~groups ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka
                        ~admin ~monitor ~storage ~cleaner ~history broker/unstable ~txn ~txnshard ~txncoord
-                       ~objstore ~objstore/backends ~bucket ~sweeper
+                       ~objstore ~objstore/backends ~bucket ~sweeper ~backup ~fullbackup ~restore
 broker/brokertest:     netio/sockets broker
 client/clienttest:     affinity/platform netio/memnet client broker broker/brokertest
 client/examples:

@@ -17,6 +17,7 @@ import (
 	"testing"
 
 	"felix/broker/api"
+	"felix/broker/internal/backup"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/datadir"
 	"felix/client"
@@ -37,11 +38,11 @@ func (f *testCluster) saveBackupOf(name string, options ...BackupOption) string 
 }
 
 // startRestored restores a backup as broker a of another cluster on the same host, and returns the restore's notes.
-func (f *testCluster) startRestored(backup string, options ...BackupOption) (g *testCluster, notes string) {
+func (f *testCluster) startRestored(saved string, options ...BackupOption) (g *testCluster, notes string) {
 	f.t.Helper()
 	g = newTestCluster(f.t)
 	g.host = f.host
-	result, err := Restore(backup, g.config("a").DataDir, options...)
+	result, err := Restore(saved, g.config("a").DataDir, options...)
 	f.must(err)
 	g.addNodes("a")
 	return g, strings.Join(result.Notes, "\n")
@@ -56,8 +57,8 @@ func (f *testCluster) connectTrusting(name, caFile string) error {
 	return err
 }
 
-func (f *testCluster) editManifest(backup string, edit func(manifest map[string]any)) {
-	path := filepath.Join(backup, backupManifestFile)
+func (f *testCluster) editManifest(saved string, edit func(manifest map[string]any)) {
+	path := filepath.Join(saved, backup.ManifestFile)
 	text, err := os.ReadFile(path)
 	f.must(err)
 	var manifest map[string]any
@@ -69,10 +70,10 @@ func (f *testCluster) editManifest(backup string, edit func(manifest map[string]
 }
 
 // wantRestoreRejected checks that a restore fails without creating its data directory.
-func (f *testCluster) wantRestoreRejected(backup string, supported compat.Range, words ...string) {
+func (f *testCluster) wantRestoreRejected(saved string, supported compat.Range, words ...string) {
 	f.t.Helper()
 	data := filepath.Join(f.t.TempDir(), "data")
-	f.wantError(errorOf(restore(backup, data, supported, backupOptions{})), words...)
+	f.wantError(errorOf(restoreBackup(f.ctx, saved, data, supported, backupOptions{})), words...)
 	if _, err := os.Stat(data); !errors.Is(err, fs.ErrNotExist) {
 		f.t.Errorf("the data directory was created (%v)", err)
 	}
@@ -146,8 +147,8 @@ func TestRestoreKeepsCA(t *testing.T) {
 				caFiles[0] = currentFile() // the rotation has discarded the standalone certificate
 			}
 			f.wantError(errorOf(Restore(f.saveBackupOf("a"), "", WithCA())), "has no CA")
-			backup := f.saveBackupOf("a", WithCA())
-			g, _ := f.startRestored(backup)
+			saved := f.saveBackupOf("a", WithCA())
+			g, _ := f.startRestored(saved)
 			f.wantError(g.connectTrusting("a", caFiles[0]), "certificate")
 
 			wantTrusted := func() {
@@ -158,13 +159,13 @@ func TestRestoreKeepsCA(t *testing.T) {
 					}
 				}
 			}
-			g, _ = f.startRestored(backup, WithCA())
+			g, _ = f.startRestored(saved, WithCA())
 			g.stop("a")
 			g.addNodes("a")
 			wantTrusted()
 			g, _ = f.startRestored(g.saveBackupOf("a", WithCA()), WithCA())
 			keyFile := filepath.Join(g.config("a").DataDir, "tls", "restored-ca")
-			for _, file := range []string{keyFile, filepath.Join(backup, backupCAFile)} {
+			for _, file := range []string{keyFile, filepath.Join(saved, backup.CAFile)} {
 				if info, err := os.Stat(file); err != nil || info.Mode() != 0o600 {
 					t.Errorf("%s is not private: %v, %v", file, info, err)
 				}
@@ -185,12 +186,12 @@ func TestRestoredCADoesNotAdmitOldMembers(t *testing.T) {
 func testRestoredCADoesNotAdmitOldMembers(t *testing.T) {
 	f := newTestCluster(t, "a", "b")
 	caFile := f.writeTempFile(string(f.brokers["a"].CertificatePEM()))
-	backup, token := f.saveBackupOf("b", WithCA()), f.invite()
+	saved, token := f.saveBackupOf("b", WithCA()), f.invite()
 	old := f.brokers["a"].membership.currentIdentity()
 	g := newTestCluster(t) // the standalone certificate does not cover its host
 	g.config("a").Cluster.Listen = f.brokers["a"].membership.advertisedPeerAddr
 	f.stop("a")
-	g.must(errorOf(Restore(backup, g.config("a").DataDir, WithCA())))
+	g.must(errorOf(Restore(saved, g.config("a").DataDir, WithCA())))
 	g.addNodes("a")
 	g.must(g.connectTrusting("a", caFile))
 	g.addNodes("b")
@@ -212,10 +213,10 @@ func TestRestoreKeepsClusterVersion(t *testing.T) { memnet.Test(t, testRestoreKe
 
 func testRestoreKeepsClusterVersion(t *testing.T) {
 	this, next := catalog.ThisBuild(), catalog.NextBuild()
-	restoreWith := func(build catalog.Build, backup string, want compat.Version) *testCluster {
+	restoreWith := func(build catalog.Build, saved string, want compat.Version) *testCluster {
 		t.Helper()
 		g := newTestCluster(t)
-		result, err := restore(backup, g.config("a").DataDir, build.Versions, backupOptions{})
+		result, err := restoreBackup(g.ctx, saved, g.config("a").DataDir, build.Versions, backupOptions{})
 		g.must(err)
 		g.config("a").build = &build
 		g.addNodes("a")
@@ -255,15 +256,15 @@ func testRestoreKeepsClusterVersion(t *testing.T) {
 	f.await("the version is active", func() bool { return f.brokers["a"].catalog.Version().Active == next.Versions.Max })
 	finalized := f.saveBackupOf("a")
 	standalone := restoreWith(next, finalized, next.Versions.Max).saveBackupOf("a")
-	for _, backup := range []string{finalized, standalone} {
-		f.wantRestoreRejected(backup, this.Versions, backup, "install a newer release")
-		f.editManifest(backup, func(m map[string]any) {
+	for _, saved := range []string{finalized, standalone} {
+		f.wantRestoreRejected(saved, this.Versions, saved, "install a newer release")
+		f.editManifest(saved, func(m map[string]any) {
 			if m["cluster_version"] != float64(next.Versions.Max) {
 				t.Errorf("the manifest has version %v", m["cluster_version"])
 			}
 			delete(m, "cluster_version")
 		})
-		f.wantRestoreRejected(backup, this.Versions, backup, "install a newer release")
+		f.wantRestoreRejected(saved, this.Versions, saved, "install a newer release")
 	}
 }
 
@@ -276,28 +277,28 @@ func TestRestoreSkipsOnlyOptionalAdditions(t *testing.T) {
 	extended := func(addedKind byte) io.Reader {
 		var sent, out bytes.Buffer
 		f.must(f.brokers["a"].Backup(f.ctx, &sent))
-		f.must(writeSingleFrameFile(&out, "later", addedKind, []byte("later")))
-		f.must(forEachBackupFrame(&sent, func(kind byte, body []byte) error {
-			return errors.Join(writeBackupFrame(&out, addedKind, []byte("later")), writeBackupFrame(&out, kind, body))
+		f.must(backup.WriteSingleFrameFile(&out, "later", addedKind, []byte("later")))
+		f.must(backup.ForEachFrame(&sent, func(kind byte, body []byte) error {
+			return errors.Join(backup.WriteFrame(&out, addedKind, []byte("later")), backup.WriteFrame(&out, kind, body))
 		}))
 		return &out
 	}
-	backup := t.TempDir()
-	f.wantError(errorOf(SaveBackup(backup, extended(required))), "unknown kind 100")
-	f.must(errorOf(SaveBackup(backup, extended(optional))))
-	f.editManifest(backup, func(m map[string]any) { m["later"] = true })
-	g, _ := f.startRestored(backup)
+	saved := t.TempDir()
+	f.wantError(errorOf(SaveBackup(saved, extended(required))), "unknown kind 100")
+	f.must(errorOf(SaveBackup(saved, extended(optional))))
+	f.editManifest(saved, func(m map[string]any) { m["later"] = true })
+	g, _ := f.startRestored(saved)
 	g.wantRecords(g.dial("a"), 3)
 
 	frame := []byte{required, 0, 0, 0, 0}
-	f.must(os.WriteFile(filepath.Join(backup, "later"), frame, 0o600))
-	f.editManifest(backup, func(m map[string]any) {
+	f.must(os.WriteFile(filepath.Join(saved, "later"), frame, 0o600))
+	f.editManifest(saved, func(m map[string]any) {
 		m["files"].([]any)[0] = BackupFile{Name: "later", SHA256: fmt.Sprintf("%x", sha256.Sum256(frame))}
 	})
-	f.wantRestoreRejected(backup, compat.Supported(), "unknown kind 100")
-	for _, format := range []int{backupFormatVersion - 1, backupFormatVersion + 1} {
-		f.editManifest(backup, func(m map[string]any) { m["format"] = format })
-		f.wantRestoreRejected(backup, compat.Supported(), fmt.Sprint("has format ", format))
+	f.wantRestoreRejected(saved, compat.Supported(), "unknown kind 100")
+	for _, format := range []int{backup.FormatVersion - 1, backup.FormatVersion + 1} {
+		f.editManifest(saved, func(m map[string]any) { m["format"] = format })
+		f.wantRestoreRejected(saved, compat.Supported(), fmt.Sprint("has format ", format))
 	}
 }
 
@@ -306,6 +307,6 @@ func TestBackupCAMatchesGoldenFile(t *testing.T) {
 		CACert: []byte("cert"), CAKey: []byte("key"), CrossCerts: [][]byte{[]byte("cross")}, PreClusterCertPEM: []byte("pem"),
 	})
 	var encoded bytes.Buffer
-	writeSingleFrameFile(&encoded, backupCAFile, backupFrameCA, body)
+	backup.WriteSingleFrameFile(&encoded, backup.CAFile, backup.FrameCA, body)
 	golden.Check(t, "testdata/backup_ca.bin", encoded.Bytes())
 }

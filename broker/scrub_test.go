@@ -146,7 +146,7 @@ func TestCorruptCacheIsNamedWithoutAdviceToTrim(t *testing.T) {
 		<-time.After(10 * time.Millisecond)
 	}
 	reports := map[string]any{"scrubber": r.store.Corruptions()}
-	reports["backup"] = r.newBackupRun(io.Discard).backUpLane(ctx, 0)
+	reports["backup"] = r.Backup(ctx, io.Discard)
 	r.restart(1)
 	reports["keys"] = nil
 	for _, err := range mustDial(t, r.Broker).Cache("c").Keys(ctx, "") {

@@ -40,7 +40,7 @@ func (l sweptLanes) Locations(ctx context.Context) (map[uint64]uint64, error) {
 }
 
 func (l sweptLanes) Snapshot(ctx context.Context, lane uint64) (*wal.Snapshot, sweeper.Fetch, error) {
-	snapshot, fetch, err := l.broker.snapshotConfirmedLane(ctx, lane)
+	snapshot, fetch, err := l.broker.snapshotLane(ctx, lane, true)
 	return snapshot, func(ranges []wal.MissingRange) ([]byte, error) { return fetch(ranges, false) }, err
 }
 

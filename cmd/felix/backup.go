@@ -37,52 +37,11 @@ func (a *app) backupCommand() *cobra.Command {
 				return &userError{exitFailure, args[0] + " has all data, but not the CA",
 					"the broker does not support --include-ca", "upgrade the broker, and take another backup"}
 			}
-			return a.printDataOrText(m, "%s contains %s\n%s", args[0], formatBackupManifest(m), warning)
+			return a.printDataOrText(m, "%s contains %s\n%s%s", args[0], formatBackupManifest(m), describeExcludedRecords(m), warning)
 		})
 	cmd.Flags().BoolVar(&includeCA, "include-ca", false,
 		"include the certificate authority and its private key, for restore --keep-ca")
 	return cmd
-}
-
-func (a *app) restoreCommand() *cobra.Command {
-	var keepCA bool
-	cmd := simpleCommand("restore DIR [DATA]",
-		"Verify the backup in DIR and, if DATA is given, restore it into that new data directory", 1,
-		func(_ *cobra.Command, args []string) error {
-			data := append(args, "")[1]
-			var options []broker.BackupOption
-			if keepCA {
-				options = append(options, broker.WithCA())
-			}
-			r, err := broker.Restore(args[0], data, options...)
-			if err != nil {
-				return errorWithHint("nothing was restored", err)
-			}
-			contents := formatBackupManifest(&r.BackupManifest)
-			notes := strings.Join(append(r.Notes, describeRestoredCA(r.HasCA, keepCA)), "\n")
-			if data == "" {
-				return a.printDataOrText(r, "%s is intact: %s\n%s\nTo restore it, also specify a data directory.\n",
-					args[0], contents, notes)
-			}
-			return a.printDataOrText(r, "%s contains %s\n"+
-				"Start a standalone broker with `felixd --data %[1]s`; other brokers can then join it.\n%[3]s\n"+
-				"API keys remain valid, but tokens do not.\n"+
-				"Restart all clients, because their offsets may be beyond the restored data.\n",
-				data, contents, notes)
-		})
-	cmd.Flags().BoolVar(&keepCA, "keep-ca", false,
-		"keep the certificate authority, so that clients need no new CA file; needs backup --include-ca")
-	return cmd
-}
-
-func describeRestoredCA(isIncluded, isKept bool) string {
-	switch {
-	case isKept:
-		return "The restore keeps the CA. The backup and the disks of the old brokers also have its private key."
-	case isIncluded:
-		return "The backup includes the CA, but without --keep-ca clients need the new tls/cert.pem."
-	}
-	return "The backup has no CA, so clients need the new tls/cert.pem unless you set tls_cert."
 }
 
 // errorWithHint converts an error of the form "cause; hint" to a *userError.
@@ -103,4 +62,21 @@ func formatBackupManifest(m *broker.BackupManifest) string {
 	contents := pluralizeIrregular(records, "record or change", "records and changes")
 	return fmt.Sprintf("%s in %s, %s, cluster version %d, as of %s", contents, pluralize(lanes, "lane"),
 		formatBytes(bytes), m.ClusterVersion, formatExpiry(m.CreatedAt))
+}
+
+func countTieredRecords(m *broker.BackupManifest) (records int) {
+	for _, f := range m.Files {
+		records += int(f.TieredRecords)
+	}
+	return records
+}
+
+// describeExcludedRecords returns a line about the tiered records that a full backup lacks, or "" if there are none.
+func describeExcludedRecords(m *broker.BackupManifest) string {
+	records := countTieredRecords(m)
+	if records == 0 {
+		return ""
+	}
+	return fmt.Sprintf("The backup excludes %s. A restored broker needs the object store for those, "+
+		"and the backup does not protect them from deletion.\n", pluralize(records, "tiered record"))
 }

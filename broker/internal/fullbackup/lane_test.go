@@ -1,16 +1,18 @@
-package broker
+package fullbackup
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
-	"os"
-	"path/filepath"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"felix/broker/internal/backup"
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/model"
+	"felix/broker/internal/restore"
 	"felix/wal"
 	"felix/wal/faultfs"
 	"felix/wal/record"
@@ -132,12 +134,11 @@ func TestBackupReadsTheLaneOnce(t *testing.T) {
 			if shards != records {
 				return
 			}
-			// restoreLane fails if any record or slot is missing.
-			file := filepath.Join(t.TempDir(), "backup")
-			if err := os.WriteFile(file, out.Bytes(), 0o600); err != nil {
-				t.Fatal(err)
-			}
-			if _, err := restoreLane(file, snapshot.Append(nil), t.TempDir(), 1); err != nil {
+			// Create fails if any record or slot is missing.
+			restored := restore.Lane{ID: 1, Snapshot: snapshot, Frames: func(_ context.Context, handle backup.FrameHandler) error {
+				return backup.ForEachFrame(&out, handle)
+			}}
+			if _, err := restored.Create(t.Context(), t.TempDir(), time.Now); err != nil {
 				t.Fatal(err)
 			}
 		})
@@ -154,23 +155,46 @@ func TestBackupAcceptsOnlyTrimmedGaps(t *testing.T) {
 	}
 	lane.sync()
 
-	backup := lane.newBackup(new(bytes.Buffer), new(int))
-	err := backup.writeData(t.Context(), snapshot, func(uint64) bool { return true })
-	if !errors.Is(err, errBackupDataUnavailable) {
+	lb := lane.newBackup(new(bytes.Buffer), new(int))
+	err := lb.writeData(t.Context(), snapshot, func(uint64) bool { return true })
+	if !errors.Is(err, errDataUnavailable) {
 		t.Errorf("backup of trimmed changelogs: %v", err)
 	}
-	if err := backup.writeData(t.Context(), snapshot, noChangelogs); err != nil {
+	if err := lb.writeData(t.Context(), snapshot, noChangelogs); err != nil {
 		t.Fatal(err)
 	}
-	if err := backup.acceptTrims(snapshot, stale); !errors.Is(err, errBackupDataUnavailable) {
+	if err := lb.acceptTrims(snapshot, stale); !errors.Is(err, errDataUnavailable) {
 		t.Errorf("gaps without a trim: %v", err)
 	}
-	if err := backup.acceptTrims(snapshot, lane.SnapshotOffCore()); err != nil {
+	if err := lb.acceptTrims(snapshot, lane.SnapshotOffCore()); err != nil {
 		t.Fatal(err)
 	}
 	for _, s := range snapshot.Shards {
 		if s.Start != starts[s.ID] {
 			t.Errorf("shard %d starts at %d, want %d", s.ID, s.Start, starts[s.ID])
+		}
+	}
+}
+
+func TestBackupRejectsReplacedChunks(t *testing.T) {
+	t.Parallel()
+	lb := newCountedLane(t, 1, 1).newBackup(new(bytes.Buffer), new(int))
+	lb.starts[model.CleanedLogIDBit] = 2
+	current := &wal.Snapshot{Shards: []wal.SnapshotShard{{ID: model.CleanedLogIDBit, Start: 2, End: 4}}}
+	if err := lb.acceptTrims(new(wal.Snapshot), current); !errors.Is(err, errDataUnavailable) {
+		t.Errorf("the backup ends with %v", err)
+	}
+}
+
+func TestCutRejectsTrimsOfShardsWithTransactions(t *testing.T) {
+	t.Parallel()
+	for slot, want := range map[uint8]error{model.SlotProducers: nil, model.SlotTransactions + 1: errDataUnavailable} {
+		c := capturedLane{
+			laneBackup: laneBackup{starts: map[uint64]record.Offset{1: 5}, shardName: func(uint64) string { return "s" }},
+			snapshot:   &wal.Snapshot{Shards: []wal.SnapshotShard{{ID: 1, Slots: []wal.SnapshotSlot{{Slot: slot}}}}},
+		}
+		if err := c.checkTrims(); !errors.Is(err, want) {
+			t.Errorf("slot %d: got %v, want %v", slot, err, want)
 		}
 	}
 }

@@ -1,4 +1,4 @@
-package broker
+package fullbackup
 
 import (
 	"cmp"
@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 
-	"felix/broker/internal/cluster"
 	"felix/broker/internal/model"
 	"felix/wal"
 )
@@ -22,11 +21,11 @@ var errNoCut = errors.New("the backup could not pause the commits of transaction
 // advanceToCut brings the files of all lanes up to a new cut, unless transactions have never been used. The catalog must
 // have caught up after the files were written, and has done so again when the call succeeds.
 func (r *backupRun) advanceToCut(ctx context.Context) error {
-	if !r.broker.transactions.IsInUse() {
+	if !r.source.Transactions.IsInUse() {
 		return nil
 	}
 	r.mayResume = true
-	release, err := r.broker.transactions.HoldCommits(ctx)
+	release, err := r.source.Transactions.HoldCommits(ctx)
 	if err != nil {
 		return fmt.Errorf("%w: %w", errNoCut, err)
 	}
@@ -40,16 +39,16 @@ func (r *backupRun) advanceToCut(ctx context.Context) error {
 	if err := r.writeCut(ctx, cut); err != nil {
 		return err
 	}
-	return r.broker.catalog.CatchUp(ctx)
+	return r.source.Catalog.CatchUp(ctx)
 }
 
 // writeCut writes the lanes one after another, and keeps compaction paused in the lanes that wait for their turn.
 func (r *backupRun) writeCut(ctx context.Context, cut []*capturedLane) error {
-	renewAt := r.broker.uptime() + pauseRenewalInterval
+	renewAt := r.source.Elapsed() + pauseRenewalInterval
 	for i, c := range cut {
 		fetch := c.fetch
 		c.fetch = func(ranges []wal.MissingRange, pauseCompaction bool) ([]byte, error) {
-			if now := r.broker.uptime(); now >= renewAt {
+			if now := r.source.Elapsed(); now >= renewAt {
 				renewAt = now + pauseRenewalInterval
 				for _, waiting := range cut[i+1:] {
 					_ = waiting.pauseCompaction() // The lane's own write reports any data that it loses.
@@ -79,9 +78,9 @@ func (c *capturedLane) pauseCompaction() error {
 // slots that have changed since the lanes were copied, whose size is limited by the state that the brokers keep in memory.
 func (r *backupRun) captureAllLanes(ctx context.Context) ([]*capturedLane, error) {
 	var cut []*capturedLane
-	for _, id := range r.broker.dataLaneIDs() {
+	for _, id := range r.source.LaneIDs() {
 		c, err := r.captureWithSlots(ctx, id)
-		for attempt := 1; errors.Is(err, errBackupDataUnavailable) && attempt < maxBackupAttempts; attempt++ {
+		for attempt := 1; errors.Is(err, errDataUnavailable) && attempt < maxAttempts; attempt++ {
 			c, err = r.captureWithSlots(ctx, id)
 		}
 		if err != nil {
@@ -93,7 +92,7 @@ func (r *backupRun) captureAllLanes(ctx context.Context) ([]*capturedLane, error
 }
 
 func (r *backupRun) captureWithSlots(ctx context.Context, id uint64) (*capturedLane, error) {
-	c, err := r.capture(ctx, id, r.broker.snapshotConfirmedLane)
+	c, err := r.capture(ctx, id, true)
 	if err != nil {
 		return nil, err
 	}
@@ -101,14 +100,6 @@ func (r *backupRun) captureWithSlots(ctx context.Context, id uint64) (*capturedL
 		return nil, err
 	}
 	return c, c.writeStreamSlots(ctx, c.snapshot, c.isChangelog)
-}
-
-// snapshotConfirmedLane is like snapshotLane, but never returns the outdated snapshot of a deposed leader.
-func (b *Broker) snapshotConfirmedLane(ctx context.Context, id uint64) (*wal.Snapshot, cluster.RangeFetcher, error) {
-	if n := b.membership.Node(); n != nil {
-		return n.FetchSnapshot(ctx, id, true)
-	}
-	return b.snapshotLane(ctx, id)
 }
 
 // checkTrims returns an error if a shard with transactions was trimmed before its records were written. The restored shard

@@ -1,4 +1,4 @@
-package broker
+package fullbackup
 
 import (
 	"context"
@@ -18,9 +18,9 @@ import (
 const pauseRenewalInterval = 10 * time.Second
 
 // compactedShards returns the storage IDs of the shards in snapshot whose logs the cleaner may trim.
-func (b *Broker) compactedShards(snapshot *wal.Snapshot) map[uint64]bool {
+func (src *Source) compactedShards(snapshot *wal.Snapshot) map[uint64]bool {
 	streams, shards := map[uint64]bool{}, map[uint64]bool{}
-	for stream := range b.catalog.EachStream {
+	for stream := range src.Catalog.EachStream {
 		streams[stream.ID] = stream.Compaction().IsEnabled()
 	}
 	for _, log := range snapshot.Shards {
@@ -37,19 +37,19 @@ func (b *Broker) compactedShards(snapshot *wal.Snapshot) map[uint64]bool {
 // a key or revive it. The guard pauses compaction in their lanes. A failover or a full disk ends a pause, so the guard
 // also checks afterwards that the histories have not changed.
 type historyGuard struct {
-	broker  *Broker
-	renewAt time.Duration     // a reading of Broker.uptime
+	source  *Source
+	renewAt time.Duration     // a reading of Source.Elapsed
 	written map[uint64]uint64 // the revisions of the directories in the backup, by storage ID
 }
 
-func newHistoryGuard(b *Broker) *historyGuard {
-	return &historyGuard{broker: b, written: map[uint64]uint64{}}
+func newHistoryGuard(src *Source) *historyGuard {
+	return &historyGuard{source: src, written: map[uint64]uint64{}}
 }
 
 // shardsByLane returns the storage IDs of the guarded shards.
 func (g *historyGuard) shardsByLane() map[uint64]map[uint64]bool {
 	lanes := map[uint64]map[uint64]bool{}
-	for stream := range g.broker.catalog.EachStream {
+	for stream := range g.source.Catalog.EachStream {
 		if !stream.Compaction().IsEnabled() || len(stream.KeyHistory().Growths) == 0 {
 			continue
 		}
@@ -65,23 +65,23 @@ func (g *historyGuard) shardsByLane() map[uint64]map[uint64]bool {
 
 // renewPauses pauses the lanes unless it has done so recently. It ignores errors, which changedLanes makes harmless.
 func (g *historyGuard) renewPauses(ctx context.Context) {
-	if g.broker.uptime() < g.renewAt {
+	if g.source.Elapsed() < g.renewAt {
 		return
 	}
 	for id := range g.shardsByLane() {
-		if _, fetch, err := g.broker.snapshotLane(ctx, id); err == nil && fetch != nil {
+		if _, fetch, err := g.source.Snapshot(ctx, id, false); err == nil && fetch != nil {
 			_, _ = fetch(nil, true)
 		}
 	}
-	g.renewAt = g.broker.uptime() + pauseRenewalInterval
+	g.renewAt = g.source.Elapsed() + pauseRenewalInterval
 }
 
-// snapshotLane calls source for a lane that is about to be written.
+// snapshotLane calls Source.Snapshot for a lane that is about to be written.
 func (g *historyGuard) snapshotLane(
-	ctx context.Context, id uint64, source snapshotSource,
+	ctx context.Context, id uint64, confirm bool,
 ) (*wal.Snapshot, cluster.RangeFetcher, error) {
 	g.renewPauses(ctx)
-	snapshot, fetch, err := source(ctx, id)
+	snapshot, fetch, err := g.source.Snapshot(ctx, id, confirm)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -101,7 +101,7 @@ func (g *historyGuard) changedLanes(ctx context.Context) (ids []uint64) {
 		hasChanged := func(log wal.SnapshotShard) bool {
 			return lanes[id][log.ID] && history.BoundsOf(log).Revision != g.written[log.ID]
 		}
-		current, _, err := g.broker.snapshotLane(ctx, id)
+		current, _, err := g.source.Snapshot(ctx, id, false)
 		if err != nil || slices.ContainsFunc(current.Shards, hasChanged) {
 			ids = append(ids, id)
 			g.renewAt = 0

@@ -1,4 +1,4 @@
-package broker
+package fullbackup
 
 import (
 	"fmt"
@@ -13,9 +13,9 @@ import (
 // moved shard only if the shard had been switched to that lane before the lane was read. The backup
 // therefore reads a lane again if a shard has moved into it since.
 
-// errShardsKeepMoving ends a backup after maxBackupAttempts rounds.
+// errShardsKeepMoving ends a backup after maxAttempts rounds.
 var errShardsKeepMoving = fmt.Errorf("shards moved into lanes that had already been copied, %d times in a row; "+
-	"try again when `felix shard moves` lists no running move, or turn the setting balancer off first", maxBackupAttempts)
+	"try again when `felix shard moves` lists no running move, or turn the setting balancer off first", maxAttempts)
 
 // movedShards is a result of catalog.Catalog.MovedShards.
 type movedShards map[uint64]catalog.ShardLocation

@@ -1,0 +1,144 @@
+package restore
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"iter"
+	"time"
+
+	"felix/broker/internal/backup"
+	"felix/broker/internal/bucket"
+	"felix/broker/internal/datadir"
+	"felix/broker/internal/objstore"
+	"felix/core/compat"
+	"felix/wal/record"
+)
+
+// parallelRequests limits the requests in flight. At 50 ms each, the 10,800 small objects that a lane uploads in a day take 34 s.
+const parallelRequests = 16
+
+// ListPoints returns the points of all timelines in the order in which they were written, and the timeline that owns the prefix.
+func ListPoints(ctx context.Context, store objstore.Store) (points []backup.PointInfo, owner bucket.Timeline, err error) {
+	timelines, err := bucket.Claims(ctx, store) // not retried, so that a wrong URL or credential is reported at once
+	if err != nil {
+		return nil, owner, err
+	}
+	for _, timeline := range timelines {
+		owner = timeline
+		for info, err := range backup.ListPoints(ctx, retryingStore{store}, timeline) {
+			if err != nil {
+				return nil, owner, err
+			}
+			points = append(points, info)
+		}
+	}
+	return points, owner, nil
+}
+
+// selectPoint returns the point with the latest time that is not after at. If at is zero, it returns the last point, whatever
+// the clock of its writer showed.
+func selectPoint(points []backup.PointInfo, at time.Time) (selected backup.PointInfo, err error) {
+	if len(points) == 0 {
+		return selected, errors.New("the prefix has no restore point; use the URL in the brokers' setting object_store")
+	}
+	if at.IsZero() {
+		return points[len(points)-1], nil
+	}
+	for _, p := range points {
+		if !p.Time.After(at) && !p.Time.Before(selected.Time) {
+			selected = p
+		}
+	}
+	if selected.Key == "" {
+		return selected, fmt.Errorf("%s is before the oldest restore point, %s; select a time that --list shows",
+			formatTime(at), formatTime(points[0].Time))
+	}
+	return selected, nil
+}
+
+func formatTime(t time.Time) string { return t.UTC().Format(time.RFC3339Nano) }
+
+// OpenPoint opens the latest point that is not after at, or the newest point if at is zero. It downloads the catalog and the
+// last object of each lane, and fails unless supported includes the point's cluster version.
+func OpenPoint(ctx context.Context, store objstore.Store, at time.Time, supported compat.Range) (*Backup, error) {
+	points, owner, err := ListPoints(ctx, store)
+	if err != nil {
+		return nil, err
+	}
+	info, err := selectPoint(points, at)
+	if err != nil {
+		return nil, err
+	}
+	b := &Backup{
+		Manifest: backup.Manifest{Format: backup.FormatVersion, CreatedAt: info.Time},
+		name:     formatTime(info.Time), supported: supported, store: retryingStore{store}, lanes: map[string]*Lane{},
+	}
+	if info.Timeline != owner {
+		b.addNote("The point belongs to the earlier timeline %s. It has no writes of the cluster that took over as timeline %s.",
+			info.Timeline, owner)
+	}
+	if newest := points[len(points)-1]; newest.Key != info.Key {
+		b.addNote("The newest restore point is %s.", formatTime(newest.Time))
+	}
+	return b, b.addRemedy(b.loadPoint(ctx, info.Key))
+}
+
+func (b *Backup) loadPoint(ctx context.Context, key string) error {
+	point, err := backup.GetPoint(ctx, b.store, key)
+	if err != nil {
+		return err
+	}
+	if err := b.checkVersion(point.ClusterVersion); err != nil {
+		return err
+	}
+	b.catalog, err = backup.GetCatalog(ctx, b.store, point.Catalog)
+	if err != nil {
+		return err
+	}
+	for _, lane := range point.Lanes {
+		if len(lane.Chain.Runs) == 0 {
+			continue
+		}
+		snapshot, err := backup.LastSnapshot(ctx, b.store, point.Timeline, lane)
+		if err != nil {
+			return err
+		}
+		frames := func(ctx context.Context, handle backup.FrameHandler) error {
+			return b.readObjects(ctx, lane.Chain.Keys(point.Timeline, lane.ID), handle)
+		}
+		b.lanes[datadir.LaneName(lane.ID)] = &Lane{Snapshot: snapshot, Frames: frames}
+	}
+	if err := b.loadCatalog(); err != nil {
+		return err
+	}
+	for _, lane := range point.Lanes {
+		f := backup.File{Name: datadir.LaneName(lane.ID), Bytes: lane.Chain.Bytes()}
+		if restored := b.lanes[f.Name]; restored != nil {
+			backup.SetCounts(&f, restored.Snapshot)
+			b.Manifest.Files = append(b.Manifest.Files, f)
+		}
+	}
+	return nil
+}
+
+func (b *Backup) readObjects(ctx context.Context, keys iter.Seq[string], handle backup.FrameHandler) error {
+	err := backup.GetAll(ctx, b.store, keys, parallelRequests, func(key string, frames []byte) error {
+		if err := backup.ForEachFrameIn(frames, handle); err != nil {
+			return fmt.Errorf("restore %s: %w", key, err)
+		}
+		return nil
+	})
+	return b.addRemedy(err)
+}
+
+// addRemedy adds the next step to an error that a repeated restore would not resolve.
+func (b *Backup) addRemedy(err error) error {
+	switch {
+	case errors.Is(err, objstore.ErrNotFound), errors.Is(err, backup.ErrCorrupt):
+		return fmt.Errorf("restore point %s: %w; recover that object, or select another point with --list and --at", b.name, err)
+	case errors.Is(err, record.ErrUnknownFormat):
+		return fmt.Errorf("restore point %s: %w; install a newer release of felix", b.name, err)
+	}
+	return err
+}

@@ -1,0 +1,124 @@
+package restore
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"path"
+	"slices"
+	"sync"
+
+	"felix/broker/internal/history"
+	"felix/broker/internal/model"
+	"felix/broker/internal/objstore"
+	"felix/broker/internal/tier"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// maxShardNotes limits the shards with missing objects that the notes name. Further shards are only counted.
+const maxShardNotes = 10
+
+// A tieredShard is a restored shard whose objects are being checked.
+type tieredShard struct {
+	log       wal.SnapshotShard
+	directory []byte
+
+	missing      int           // the number of missing or corrupt objects
+	firstMissing tier.Entry    // valid if missing > 0
+	missingEnd   record.Offset // the end of the last such object
+}
+
+// checkTieredObjects sets b.MissingObjects, and adds notes about them. The lanes must have been read. It fails if the store
+// does not respond, and does nothing for a directory.
+func (b *Backup) checkTieredObjects(ctx context.Context) error {
+	if b.store == nil {
+		return nil
+	}
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	shards := b.tieredShards()
+	var workers sync.WaitGroup
+	for first := range min(parallelRequests, len(shards)) {
+		workers.Go(func() {
+			for i := first; i < len(shards) && ctx.Err() == nil; i += parallelRequests {
+				if err := shards[i].check(ctx, b.store); err != nil {
+					cancel(fmt.Errorf("check the tiered records of %s: %w", b.State.LogShardName(shards[i].log.ID), err))
+				}
+			}
+		})
+	}
+	workers.Wait()
+	if err := context.Cause(ctx); err != nil {
+		return err
+	}
+
+	affected := slices.DeleteFunc(shards, func(s *tieredShard) bool { return s.missing == 0 })
+	for i, s := range affected {
+		b.MissingObjects += s.missing
+		if i < maxShardNotes {
+			_, index, _ := model.ParseStorageID(s.log.ID)
+			b.addNote("Tiered objects (%d) of %s are missing or corrupt between the offsets %d and %d, starting with %s. "+
+				"Recover them, or delete these and all earlier records with `felix stream trim STREAM --shard %d --before %[4]d`.",
+				s.missing, b.State.LogShardName(s.log.ID), s.firstMissing.From, s.missingEnd, s.firstMissing.Key(), index)
+		}
+	}
+	if len(affected) > maxShardNotes {
+		b.addNote("Further shards (%d) also have missing or corrupt objects.", len(affected)-maxShardNotes)
+	}
+	return nil
+}
+
+// tieredShards returns the shards that refer to objects, ordered by their storage IDs.
+func (b *Backup) tieredShards() (shards []*tieredShard) {
+	for _, lane := range b.lanes {
+		for _, log := range lane.Snapshot.Shards {
+			if bounds := history.BoundsOf(log); bounds.IsTiered && bounds.Exists {
+				shards = append(shards, &tieredShard{log: log, directory: lane.tierDirectories[log.ID]})
+			}
+		}
+	}
+	slices.SortFunc(shards, func(a, b *tieredShard) int { return cmp.Compare(a.log.ID, b.log.ID) })
+	return shards
+}
+
+// check compares the shard's directory with listings of its objects. It downloads only the pages of the directory.
+func (s *tieredShard) check(ctx context.Context, store objstore.Store) error {
+	directory, err := tier.ParseDirectory(s.directory)
+	if err != nil {
+		return err
+	}
+	loadPage := func(page tier.Entry) ([]tier.Entry, error) {
+		entries, err := tier.StoreLoader(ctx, store)(page)
+		if tier.IsPermanent(err) {
+			s.addMissing(page)
+			return nil, nil
+		}
+		return entries, err
+	}
+	isListed := map[string]bool{} // by prefix, of which the shard has one in each timeline
+	sizes := map[string]int64{}   // by key
+	return directory.Walk(loadPage, history.BoundsOf(s.log).Start, func(e tier.Entry) error {
+		if prefix, _ := path.Split(e.Key()); !isListed[prefix] {
+			isListed[prefix] = true
+			for object, err := range store.List(ctx, prefix) {
+				if err != nil {
+					return err
+				}
+				sizes[object.Key] = object.Bytes
+			}
+		}
+		if e.Level < tier.LevelPage && sizes[e.Key()] != e.ObjectBytes() {
+			s.addMissing(e)
+		}
+		return nil
+	})
+}
+
+func (s *tieredShard) addMissing(e tier.Entry) {
+	if s.missing == 0 {
+		s.firstMissing = e
+	}
+	s.missing++
+	s.missingEnd = e.To
+}

@@ -1,0 +1,150 @@
+package main
+
+import (
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"felix/broker"
+)
+
+// pointTimeLayout has the full precision of a restore point, so that --at selects the point whose time was printed.
+const pointTimeLayout = "2006-01-02T15:04:05.000000Z07:00"
+
+type restoreFlags struct {
+	at                            string
+	list, keepCA, takeOver, force bool
+}
+
+func (a *app) restoreCommand() *cobra.Command {
+	var f restoreFlags
+	cmd := simpleCommand("restore SOURCE [DATA]",
+		"Verify the backup in a directory or at an object store's URL and, if DATA is given, restore it into that new data directory", 1,
+		func(cmd *cobra.Command, args []string) error {
+			source, data := args[0], append(args, "")[1]
+			switch {
+			case f.list && (data != "" || f != restoreFlags{list: true}):
+				return usageError(cmd, "--list takes only the URL of an object store")
+			case f.force && !f.takeOver:
+				return usageError(cmd, "--force needs --take-over")
+			case f.at == "" && cmd.Flags().Changed("at"): // such as an unset variable in a script
+				return usageError(cmd, "--at needs a time")
+			case f.list:
+				return a.listRestorePoints(cmd, source)
+			}
+			return a.restore(cmd, source, data, f)
+		})
+	flags := cmd.Flags()
+	flags.BoolVar(&f.keepCA, "keep-ca", false,
+		"keep the certificate authority, so that clients need no new CA file; needs backup --include-ca")
+	flags.BoolVar(&f.list, "list", false, "list the restore points in the object store")
+	flags.StringVar(&f.at, "at", "",
+		"use the latest restore point up to this `TIME`, such as 02:50 (UTC), -20m or a time from --list (default: the newest)")
+	flags.BoolVar(&f.takeOver, "take-over", false,
+		"make the restored broker the owner of the object store's prefix, so that backups and uploads continue")
+	flags.BoolVar(&f.force, "force", false, "take over even if the owner appears to be running, or did not write the restore point")
+	return cmd
+}
+
+func (a *app) listRestorePoints(cmd *cobra.Command, url string) error {
+	points, err := broker.ListRestorePoints(cmd.Context(), url)
+	if err != nil {
+		return errorWithHint("cannot list the restore points", err)
+	}
+	now := time.Now()
+	return printSanitizedList(a, cmd, points, "The prefix has no restore points.", "TIME AGE TIMELINE",
+		func(p broker.RestorePoint) []string {
+			return []string{p.Time.Format(pointTimeLayout), now.Sub(p.Time).Round(time.Second).String(), p.Timeline}
+		})
+}
+
+func (f restoreFlags) options(now time.Time) (options []broker.BackupOption, err error) {
+	if f.keepCA {
+		options = append(options, broker.WithCA())
+	}
+	if f.takeOver {
+		options = append(options, broker.WithTakeOver(f.force))
+	}
+	if f.at == "" {
+		return options, nil
+	}
+	at, err := time.Parse(time.RFC3339, f.at) // A listed time can be ahead of this machine's clock.
+	if err != nil {
+		at, err = parsePastTime(f.at, now)
+	}
+	return append(options, broker.WithRestoreTime(at)), err
+}
+
+func (a *app) restore(cmd *cobra.Command, source, data string, f restoreFlags) error {
+	start := time.Now()
+	options, err := f.options(start)
+	if err != nil {
+		return usageError(cmd, err.Error())
+	}
+	r, err := broker.RestoreContext(cmd.Context(), source, data, options...)
+	if err != nil {
+		return errorWithHint("nothing was restored", err)
+	}
+	contents := formatBackupManifest(&r.BackupManifest)
+	notes := describeCompleteness(r, start) + strings.Join(append(r.Notes, describeRestoredCA(r.HasCA, f.keepCA)), "\n")
+	switch {
+	case data != "":
+		return a.printDataOrText(r, "%s contains %s\n%s\n%s\n"+
+			"API keys remain valid, but tokens do not.\n"+
+			"Restart all clients, because their offsets may be beyond the restored data.\n",
+			data, contents, describeFirstStart(r, data, f.takeOver), notes)
+	case r.MissingObjects == 0:
+		return a.printDataOrText(r, "%s is intact: %s\n%s\nTo restore it, also specify a data directory.\n",
+			source, contents, notes)
+	}
+	if err := a.printDataOrText(r, "%s contains %s\n%s\n", source, contents, notes); err != nil {
+		return err
+	}
+	return &userError{exitFailure, "the backup is incomplete", "it lacks " + pluralize(r.MissingObjects, "tiered object"),
+		"recover the objects, or specify a data directory to restore all other data"}
+}
+
+// describeCompleteness returns lines about the data that a restore lacks.
+func describeCompleteness(r *broker.RestoreResult, start time.Time) string {
+	if r.ObjectStore == "" {
+		return describeExcludedRecords(&r.BackupManifest)
+	}
+	age := formatDuration(start.Sub(r.CreatedAt)) + " before this command started"
+	if r.CreatedAt.After(start) {
+		age = "which is ahead of this machine's clock"
+	}
+	subject := "The data"
+	if r.MissingObjects > 0 {
+		subject = "Apart from the missing objects, the data"
+	}
+	text := fmt.Sprintf("%s is complete up to %s, %s. A restore loses later writes, and reuses their offsets.\n",
+		subject, r.CreatedAt.Format(pointTimeLayout), age)
+	if records := countTieredRecords(&r.BackupManifest); records > 0 {
+		text += fmt.Sprintf("The object store keeps %s, which this command did not download.\n", pluralize(records, "tiered record"))
+	}
+	return text
+}
+
+func describeFirstStart(r *broker.RestoreResult, data string, hasTakenOver bool) string {
+	const start = "Start a standalone broker with `felixd --data %s`; other brokers can then join it."
+	if r.ObjectStore == "" {
+		return fmt.Sprintf(start, data)
+	}
+	text := fmt.Sprintf(start, data+" --object-store "+shellQuote(r.ObjectStore))
+	if hasTakenOver {
+		return text + "\nIt owns the prefix. When you no longer need the earlier restore points, run `felix bucket release`."
+	}
+	return text + "\nIt only reads the object store, and has no continuous backup until you run `felix bucket take-over`."
+}
+
+func describeRestoredCA(isIncluded, isKept bool) string {
+	switch {
+	case isKept:
+		return "The restore keeps the CA. The backup and the disks of the old brokers also have its private key."
+	case isIncluded:
+		return "The backup includes the CA, but without --keep-ca clients need the new tls/cert.pem."
+	}
+	return "The backup has no CA, so clients need the new tls/cert.pem unless you set tls_cert."
+}
