@@ -219,7 +219,7 @@ func (c *adminClient) unreachableError(ctx context.Context, err error) error {
 	case errors.As(err, &operation):
 		why = rootCause(operation).Error()
 	case errors.As(err, &timeout) && timeout.Timeout():
-		why = fmt.Sprintf("no response within %v", adminRequestTimeout)
+		why = fmt.Sprintf("no response within %v", cmp.Or(c.client.Timeout, adminRequestTimeout))
 	}
 	return &userError{
 		exitUnavailable, summaryAdminUnreachable, c.endpoint + ": " + why,

@@ -51,6 +51,7 @@ type diagnosis struct {
 	Problems      []health.Problem `json:"problems"` // null if unknown
 	Storage       []diskUsage      `json:"storage,omitempty"`
 	NetworkChecks []machine.Check  `json:"network,omitempty"`
+	BucketChecks  []machine.Check  `json:"bucket,omitempty"`
 	BrokerMachine *machine.Report  `json:"machine,omitempty"` // host checks run by the broker
 	// LocalMachine holds the checks of this machine, which are run if the broker does not respond.
 	LocalMachine *machine.Report `json:"local_machine,omitempty"`
@@ -90,8 +91,8 @@ func (a *app) doctorCommand() *cobra.Command {
 	cmd := simpleCommand("doctor", "Diagnose problems and suggest how to fix them", 0, d.run)
 	cmd.SuggestFor = []string{"status", "health"}
 	cmd.Long = "List the cluster's problems, test TCP and UDP connectivity from this machine, and check the\n" +
-		"broker's host. Exits with 1 if a problem has severity \"act now\", and with 5 if the broker does\n" +
-		"not respond or is still starting."
+		"broker's host and its access to the object store. Exits with 1 if a problem has severity \"act now\"\n" +
+		"or that access fails, and with 5 if the broker does not respond or is still starting."
 	cmd.Example = "  felix doctor\n  felix doctor --only subscriber-lag -o json\n  felix doctor --bundle felix-bundle.tar.gz"
 	cmd.Annotations[outputFormatsAnnotation] = "table wide json yaml"
 	flags := cmd.Flags()
@@ -181,6 +182,7 @@ func (d *doctor) runChecks(ctx context.Context) {
 		d.Storage = diskUsages(d.status)
 		_, err := d.brokerAdmin.do(ctx, http.MethodGet, "/v1/machine", nil, &d.BrokerMachine)
 		d.recordSkippedCheck("the broker's machine", err)
+		d.checkBucket(ctx)
 	case d.Problems == nil:
 		d.LocalMachine = d.inspectLocalMachine(d.dataDir)
 		if history, err := readHealthHistory(d.dataDir); err == nil {
@@ -189,6 +191,26 @@ func (d *doctor) runChecks(ctx context.Context) {
 		} else {
 			d.recordSkippedCheck("earlier problems", err)
 		}
+	}
+}
+
+// checkBucket makes the broker test its access to the object store, if it has one.
+func (d *doctor) checkBucket(ctx context.Context) {
+	i := slices.IndexFunc(d.status.Brokers, func(b health.Broker) bool { return b.Name == d.BrokerName })
+	if i < 0 || d.status.Brokers[i].Bucket.Location == "" {
+		return
+	}
+	check := machine.Check{
+		Name: "access", Observed: d.status.Brokers[i].Bucket.Location, Recommended: "write, read, list, delete",
+	}
+	_, err := d.brokerAdmin.do(ctx, http.MethodPost, "/v1/bucket/check", nil, nil)
+	switch r, isRejection := errors.AsType[*api.Error](err); {
+	case err == nil:
+		d.BucketChecks = []machine.Check{check.Evaluate(true, "")}
+	case isRejection && (r.Code == api.CodeUnavailable || r.Code == api.CodeConflict):
+		d.BucketChecks = []machine.Check{check.Evaluate(false, r.Message)}
+	default:
+		d.recordSkippedCheck("the object store", err)
 	}
 }
 
@@ -225,6 +247,11 @@ func (d *doctor) exitError() error {
 			health.Sanitize(urgent[0].Description),
 			"follow the advice for the first problem above; for details, run `felix explain " +
 				string(d.Problems[0].Code) + "`",
+		}
+	case len(d.BucketChecks) > 0 && d.BucketChecks[0].Status == machine.Warn:
+		return &userError{
+			exitFailure, "the broker cannot use the object store", health.Sanitize(d.BucketChecks[0].Remedy),
+			"fix the cause, then run `felix bucket check`",
 		}
 	case d.brokerAdmin.resolveErr != nil && d.adminAddr == "" && d.serverAddrList == "":
 		return &userError{
@@ -267,6 +294,7 @@ func (d *doctor) formatDiagnosis(t top.Terminal) []string {
 		lines = append(lines, "")
 	}
 	lines = append(lines, d.formatChecks(t, "Connectivity to the broker", d.NetworkChecks)...)
+	lines = append(lines, d.formatChecks(t, "Object store of broker "+d.BrokerName, d.BucketChecks)...)
 	if m := d.BrokerMachine; m != nil {
 		lines = append(lines, d.formatChecks(t, "Machine of broker "+d.BrokerName+", host "+m.Host, m.Checks)...)
 	}

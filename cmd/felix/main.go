@@ -170,7 +170,7 @@ func (a *app) rootCommand() *cobra.Command {
 		a.benchCommand(), a.benchBrokerCommand(), a.benchSubscribersCommand(), a.versionCommand(), a.contextCommand(),
 		a.loginCommand(), a.whoamiCommand(), a.keyCommand(), a.accessCommand(), a.tenantCommand(),
 		a.issuerCommand(), a.auditCommand(), a.clusterCommand(), a.backupCommand(), a.restoreCommand(),
-		a.shardCommand(), a.storageCommand(), a.topCommand(), a.doctorCommand(), a.explainCommand(),
+		a.shardCommand(), a.storageCommand(), a.bucketCommand(), a.topCommand(), a.doctorCommand(), a.explainCommand(),
 		a.transactionCommand(),
 	)
 	a.rootCmd = root

@@ -584,7 +584,7 @@ func (a *app) trimStream(cmd *cobra.Command, c *adminClient, name string, body m
 func (a *app) confirmRemoval(cmd *cobra.Command, name, target string) error {
 	if !a.interactive {
 		p := usageError(cmd, "this command deletes data and needs confirmation, but standard input is not a terminal")
-		p.hint = fmt.Sprintf("`%s %s --yes`", cmd.CommandPath(), strings.Join(cmd.Flags().Args(), " "))
+		p.hint = fmt.Sprintf("`%s --yes`", strings.Join(append([]string{cmd.CommandPath()}, cmd.Flags().Args()...), " "))
 		return p
 	}
 	typed := a.prompt(fmt.Sprintf("This removes %s. Type its name to confirm: ", target))

@@ -99,6 +99,7 @@ type Config struct {
 	Diagnostics    Diagnostics
 	Configuration  Configuration
 	Storage        Storage
+	Bucket         Bucket
 	// WriteBackup writes a backup to the writer. If the backup fails, it also writes the error
 	// there.
 	WriteBackup func(ctx context.Context, w io.Writer, withCA bool) error
@@ -309,6 +310,7 @@ func (s *Server) registerRoutes() {
 	s.registerRoute("GET /v1/audit", s.listAudit)
 	s.registerSettingsRoutes()
 	s.registerStorageRoutes()
+	s.registerBucketRoutes()
 	s.registerDiagnosticsRoutes()
 	s.registerClusterRoutes()
 	s.registerStatusRoutes()

@@ -36,7 +36,7 @@ func (s *Server) newAuditEvent(r *http.Request, action string) catalog.AuditEven
 // audit log.
 type auditWriter struct {
 	http.ResponseWriter
-	isRead bool // the request is a GET, which changes nothing
+	isRead bool // the request changes nothing
 	// errorStatus is the HTTP status of the error response, or 0 if there was no error.
 	errorStatus int
 	errorBody   api.Error

@@ -42,6 +42,7 @@
 //	/v1/reload                    POST reloads the configuration; GET is a dry run
 //	/v1/storage                   GET; POST .../compact starts a forced compaction
 //	/v1/backup                    GET; streams a backup
+//	/v1/bucket                    GET; POST .../check, /backup, /take-over and /release
 //	/v1/cluster[/lanes/L]         GET; the cluster as this broker sees it
 //	/v1/cluster/invitations[/I]   GET, POST; GET, PATCH and DELETE for one invitation
 //	/v1/cluster/upgrade           GET; POST finalizes a cluster version

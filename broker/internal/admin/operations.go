@@ -808,6 +808,48 @@ var operationGroups = []operationGroup{{
 		response:    jsonObject{},
 	}},
 }, {
+	title: "Object storage",
+	introduction: `These operations supply ~felix bucket~. On a broker without an object store, every
+		POST fails with ~conflict~. A failure of the store causes ~unavailable~.`,
+	operations: []operation{{
+		route:   "GET /v1/bucket",
+		summary: "Get the state of the bucket",
+		description: `Returns the ownership of the prefix, the age of the continuous backup and the errors
+			of all brokers. It sends no request to the store, and needs no quorum.`,
+		response: api.Bucket{},
+	}, {
+		route:   "POST /v1/bucket/check",
+		summary: "Test access to the bucket",
+		description: `Makes this broker write, read, list and delete a small object within 8 s. It fails
+			with ~conflict~ if an unrelated cluster owns the prefix.`,
+		idempotence: idempotent,
+		response:    api.Bucket{},
+	}, {
+		route:   "POST /v1/bucket/backup",
+		summary: "Store a restore point",
+		description: `Responds once the bucket has every write that was acknowledged before the request.
+			It waits for at most an hour, and fails with ~conflict~ unless the cluster owns the prefix.`,
+		idempotence: "A repeated request stores another point.",
+		request:     api.BucketBackupRequest{},
+		response:    api.Bucket{},
+	}, {
+		route:   "POST /v1/bucket/take-over",
+		summary: "Take over the prefix",
+		description: `Makes this cluster the owner of the prefix, which ends the backups and uploads of the
+			previous owner. Without ~force~, it fails with ~conflict~ if that owner is still running, or
+			if this cluster was not restored from it.`,
+		idempotence: idempotent,
+		request:     api.BucketTakeOverRequest{},
+		response:    api.Bucket{},
+	}, {
+		route:   "POST /v1/bucket/release",
+		summary: "Release the earlier timelines",
+		description: `Allows the deletion of the backups of earlier owners, and of their tiered records that
+			this cluster does not refer to. It cannot be undone.`,
+		idempotence: idempotent,
+		response:    api.Bucket{},
+	}},
+}, {
 	title: "Cluster",
 	introduction: `These operations supply ~felix cluster~. A node is a broker in a cluster. A
 		lane is a log that many shards share, and it is the unit of replication and leadership.`,

@@ -17,6 +17,7 @@ var routesWithoutQuorum = map[string]bool{
 	"POST /debug/pprof/":                                               true,
 	"POST /console/session":                                            true,
 	"POST /v1/reload":                                                  true,
+	"POST /v1/bucket/check":                                            true,
 	"POST /v1/udp-probes":                                              true,
 	"POST /v1/cluster/recover":                                         true,
 	"POST /v1/cluster/local-denylist":                                  true,

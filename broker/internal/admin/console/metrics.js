@@ -234,6 +234,19 @@ export const compactionFacts = (status, s) =>
       ]
     : []
 
+// tieringFacts returns the rows that describe a stream with records in the object store.
+export function tieringFacts(s) {
+  if (!s.tiered && !s.tiered_bytes) return []
+  const limits = [
+    s.local_retention_seconds && formatDuration(s.local_retention_seconds),
+    s.local_retention_bytes && `${formatBytes(s.local_retention_bytes)} per shard`,
+  ]
+  return [
+    ['Local retention', limits.filter(Boolean).join(', ') || 'unlimited'],
+    ['Only in the bucket', formatBytes(s.tiered_bytes ?? 0)],
+  ]
+}
+
 const compactionColumns = status => [
   ['Uncompacted', 'medium', s => (s.broker ? withUnit(formatBytes(s.uncompacted_bytes ?? 0)) : emptyCell())],
   ['Last pass', 'medium', s => (s.broker ? lastPass(status, s) : emptyCell())],

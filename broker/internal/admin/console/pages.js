@@ -11,6 +11,7 @@ import {
   storedSize,
   streamTable,
   subscriberTable,
+  tieringFacts,
 } from './metrics.js'
 import {problemGroups, problemList, problemSummary} from './problems.js'
 import {
@@ -152,6 +153,7 @@ export const stream = {
         ['Compression', compressionLabel(s)],
         ['Retention', retentionLabel(s)],
         ...compactionFacts(status, s),
+        ...tieringFacts(s),
       ]),
       h('p.row', link('messages', {stream}, 'Messages'), link('messages', {stream, live: 1}, 'Live tail')),
       heading('h2', 'Subscribers', formatNumber(status.subscriber_count)),
@@ -175,7 +177,7 @@ export const subscribers = {
   ],
 }
 
-const brokerDetails = ({disk, cpu, udp, certificate, ...b}) =>
+const brokerDetails = ({disk, cpu, udp, certificate, bucket, ...b}) =>
   definitionList([
     ['version', `${b.version}, process ${b.pid}`],
     ['cores', b.core_loads?.map(formatPercent).join(', ')],
@@ -196,6 +198,9 @@ const brokerDetails = ({disk, cpu, udp, certificate, ...b}) =>
       'largest streams',
       disk.largest?.map(usage => `${streamName(usage)} ${formatBytes(usage.bytes)}`).join(', '),
     ],
+    ['object store', bucket && `${bucket.location ?? 'none'}, ${bucket.state}`],
+    ['backup', bucket?.backup_age_seconds && `${formatDuration(bucket.backup_age_seconds)} behind`],
+    ['awaiting upload', bucket?.pending_bytes && formatBytes(bucket.pending_bytes)],
     ['UDP', `${formatPercent(udp.dropped)} dropped, buffers of ${formatBytes(udp.buffer_bytes)}`],
     ['certificate', certificate.expires && `${certificate.file}, until ${certificate.expires.slice(0, 10)}`],
     ...(b.limits ?? []).map(limit => [
