@@ -470,6 +470,7 @@ func (b *Broker) adminConfig() admin.Config {
 		Cluster:             &b.membership,
 		Configuration:       b,
 		Storage:             b.storage,
+		Bucket:              bucketAdmin{b},
 		WriteBackup:         b.writeBackup,
 		StandaloneNode:      b.describeNode,
 		Diagnostics:         b.newDoctorConfig(),

@@ -142,12 +142,12 @@ broker/api:            broker/rbac broker/health
 ~admin:                affinity/platform affinity/machine core/pace core wal/record wal netio/wire netio/sockets
                        netio/flow fanout replicate replicate/placement broker/rbac broker/health broker/api
                        ~model ~fair ~quota ~auth ~auth/jwks ~queue ~route ~logread ~shard ~inspect ~kv ~groups
-                       ~catalog ~mover ~cluster ~service core/compat ~txn ~txncoord
+                       ~catalog ~mover ~cluster ~service core/compat ~txn ~txncoord ~bucket
 ~upgrade:              core/compat replicate/placement broker/api
 ~monitor:              affinity/platform affinity/machine core wal/record wal netio/udp netio/sockets netio
                        fanout replicate/placement broker/health ~quota ~meter ~shard ~inspect ~kv ~groups
                        ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka ~cleaner
-                       broker/api ~upgrade ~txn ~txnshard ~txncoord
+                       broker/api ~upgrade ~txn ~txnshard ~txncoord ~objstore ~bucket ~archiver ~offload ~tiercache ~sweeper
 ~admin/printopenapi:   ~admin
 ~requestfuzz:
 ~frozen:

@@ -103,10 +103,18 @@ func collectAllSamples(t *testing.T) (set monitor.SampleSet) {
 	}))
 	eventually(t, "a measurement", func() bool { return b.monitor.Collect()["felix_stream_uncompacted_bytes"] != nil })
 	f.must(b.Drain(f.ctx))
+	withStore, err := startInTestMode(f.ctx, Config{Cores: 1, ObjectStore: ObjectStoreConfig{
+		URL: "file://" + t.TempDir(), SweepInterval: time.Second,
+	}})
+	f.must(err)
+	defer withStore.Close()
+	f.must(withStore.CreateStream(f.ctx, StreamConfig{Name: "orders", Durable: true}))
 	eventually(t, "an unhealthy stream and a complete scrape", func() bool {
-		set = f.brokers["a"].monitor.Collect()
+		set = withStore.monitor.Collect()
+		maps.Copy(set, f.brokers["a"].monitor.Collect())
 		maps.Copy(set, b.monitor.Collect())
-		return set["felix_cluster_stream_unhealthy_shards"] != nil && set["felix_cache_bytes"] != nil
+		return set["felix_cluster_stream_unhealthy_shards"] != nil && set["felix_cache_bytes"] != nil &&
+			set["felix_bucket_bytes"] != nil
 	})
 	return set
 }

@@ -131,6 +131,7 @@ func (b *Broker) newMonitor() *monitor.Monitor {
 		Logger:            b.log,
 		Node:              b.membership.Node,
 		State:             b.monitorState,
+		Bucket:            b.monitorBucket,
 		Faults:            b.currentFaults,
 		OnStall:           b.config.OnStall,
 		Now:               b.config.Now,

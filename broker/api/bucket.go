@@ -54,7 +54,7 @@ type BucketBackup struct {
 
 // A BucketSweep describes the contents of the prefix after a search for objects that can be deleted.
 type BucketSweep struct {
-	Time           time.Time `json:"time"`                      // when the search ended
+	Time           time.Time `json:"time"`                      // when the search began
 	Objects        int64     `json:"objects"`                   // the number of objects
 	Bytes          int64     `json:"bytes"`                     // the size of all objects
 	InheritedBytes int64     `json:"inherited_bytes,omitempty"` // the size of the objects of earlier timelines

@@ -28,7 +28,7 @@ type Stream struct {
 	Compression string `json:"compression,omitempty"`
 	// Compaction has the effective settings of compaction by key. It is omitted if the stream has set none.
 	Compaction *KeyCompaction `json:"compaction,omitempty"`
-	// Tiering has the settings of a tiered stream. It is omitted for other streams.
+	// Tiering has the settings of a tiered stream. It is omitted for a stream that was never tiered.
 	Tiering *Tiering `json:"tiering,omitempty"`
 	// MaxMessageBytes is the Kafka topic setting max.message.bytes. It does not limit native publishes.
 	MaxMessageBytes int `json:"max_message_bytes,omitempty"`
@@ -56,7 +56,7 @@ type StreamContents struct {
 	Bytes int64 `json:"bytes"`
 	// SavedBytes is about how much larger the records would be without compression.
 	SavedBytes int64 `json:"saved_bytes,omitempty"`
-	// TieredBytes is the part of Bytes that is only in the object store.
+	// TieredBytes is the approximate size of the records that are only in the object store. Bytes excludes them.
 	TieredBytes int64 `json:"tiered_bytes,omitempty"`
 	// UncompactedBytes is the size of the records of a compacted stream that no pass has covered yet.
 	UncompactedBytes int64 `json:"uncompacted_bytes,omitempty"`

@@ -695,7 +695,7 @@ The times start again when the shard gets a new leader.`,
 	Severity:                SeveritySoon,
 	EscalationConditionText: "the object belongs to a tiered stream",
 	RaiseConditionText:      "a read, a check of the backup or a sweep finds such an object",
-	ClearConditionText:      "the object is recovered or no longer needed, and reads have stopped failing",
+	ClearConditionText:      "the object is recovered or no longer needed; the report can remain for another hour",
 	Remediation:             "recover the object, and remove any lifecycle rule that expires or archives objects",
 	Help: `Only felix may change the objects below its prefix. Look for a lifecycle rule or
 another program that deletes them.

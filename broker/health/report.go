@@ -54,7 +54,7 @@ type Traffic struct {
 	StoredBytes int64   `json:"stored_bytes"` // size of a single replica
 	// SavedBytes is about how much larger StoredBytes would be without compression.
 	SavedBytes int64 `json:"saved_bytes,omitempty"`
-	// TieredBytes is the part of StoredBytes that is only in the object store.
+	// TieredBytes is the size of the records that are only in the object store. StoredBytes excludes them.
 	TieredBytes int64 `json:"tiered_bytes,omitempty"`
 	// UncompactedBytes is the size of the records of a compacted stream that no pass has covered yet.
 	UncompactedBytes int64 `json:"uncompacted_bytes,omitempty"`

@@ -163,7 +163,7 @@ func checkObjectCorrupt(c *ruleEvaluation) {
 			Description:      "an object of the continuous backup is missing or corrupt",
 			Evidence:         evidence,
 			Impact:           "The restore points that need the object cannot be restored.",
-			Advice:           "Find out what has changed the bucket. To store a point that needs no earlier backup, run:",
+			Advice:           "Find out what has changed the bucket. If more objects may be affected, upload all local data again:",
 			SuggestedCommand: "felix bucket backup --base",
 		})
 	}

@@ -121,8 +121,8 @@ func (a *app) bucketCheckCommand() *cobra.Command {
 		}
 		return a.printDataOrText(report, "the broker can write, read, list and delete in %s\n", health.Sanitize(report.Location))
 	})
-	cmd.Long = `Make one broker write, read, list and delete a small object with its own credentials. The command also
-fails if an unrelated cluster owns the prefix. Select each broker with --admin to test them all.`
+	cmd.Long = `Make one broker write, read, list and delete a small object with its own credentials. The command fails
+without writing if another cluster owns the prefix. Select each broker with --admin to test them all.`
 	return cmd
 }
 

@@ -200,14 +200,13 @@ func (d *doctor) checkBucket(ctx context.Context) {
 	if i < 0 || d.status.Brokers[i].Bucket.Location == "" {
 		return
 	}
-	check := machine.Check{
-		Name: "access", Observed: d.status.Brokers[i].Bucket.Location, Recommended: "write, read, list, delete",
-	}
+	bucket := &d.status.Brokers[i].Bucket
+	check := machine.Check{Name: "access", Observed: bucket.Location, Recommended: "write, read, list, delete"}
 	_, err := d.brokerAdmin.do(ctx, http.MethodPost, "/v1/bucket/check", nil, nil)
 	switch r, isRejection := errors.AsType[*api.Error](err); {
 	case err == nil:
 		d.BucketChecks = []machine.Check{check.Evaluate(true, "")}
-	case isRejection && (r.Code == api.CodeUnavailable || r.Code == api.CodeConflict):
+	case isRejection && (r.Code == api.CodeUnavailable || r.Code == api.CodeConflict && !bucket.IsPlanned):
 		d.BucketChecks = []machine.Check{check.Evaluate(false, r.Message)}
 	default:
 		d.recordSkippedCheck("the object store", err)

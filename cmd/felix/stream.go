@@ -410,7 +410,7 @@ func streamContentsCells(h *api.StreamContents) []string {
 	case h.Records == 0 && h.Bytes == 0:
 		return []string{"0", "0 B", "-", "-", "-", "-"}
 	}
-	return []string{humanize.Comma(int64(h.Records)), formatBytes(h.Bytes), strconv.FormatUint(h.FirstOffset, 10),
+	return []string{humanize.Comma(int64(h.Records)), formatBytes(h.Bytes + h.TieredBytes), strconv.FormatUint(h.FirstOffset, 10),
 		strconv.FormatUint(h.NextOffset-1, 10), formatAppendTime(h.FirstTime), formatAppendTime(h.LastTime)}
 }
 

@@ -71,7 +71,7 @@ func tieringRows(s api.Stream) (rows [][]string) {
 	}
 	if c := s.Contents; c != nil && (isTiered(s) || c.TieredBytes > 0) {
 		rows = append(rows, []string{"location", fmt.Sprintf("%s on disk, %s only in the object store",
-			formatBytes(c.Bytes-c.TieredBytes), formatBytes(c.TieredBytes))})
+			formatBytes(c.Bytes), formatBytes(c.TieredBytes))})
 	}
 	return rows
 }

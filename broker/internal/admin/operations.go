@@ -821,7 +821,7 @@ var operationGroups = []operationGroup{{
 		route:   "POST /v1/bucket/check",
 		summary: "Test access to the bucket",
 		description: `Makes this broker write, read, list and delete a small object within 8 s. It fails
-			with ~conflict~ if an unrelated cluster owns the prefix.`,
+			with ~conflict~ if another cluster owns the prefix.`,
 		idempotence: idempotent,
 		response:    api.Bucket{},
 	}, {

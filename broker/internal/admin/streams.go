@@ -565,6 +565,11 @@ func (s *Server) streamWithStatsJSON(ctx context.Context, stream *shard.Stream) 
 			return s.streamJSON(stream)
 		}
 	}
+	if stream.Tiering().IsUsed() {
+		if err := addTieredBytes(ctx, stream, &response); err != nil {
+			return s.streamJSON(stream)
+		}
+	}
 	return response
 }
 

@@ -1,12 +1,15 @@
 package admin
 
 import (
+	"context"
 	"maps"
 	"strings"
 	"time"
 
 	"felix/broker/api"
+	"felix/broker/internal/inspect"
 	"felix/broker/internal/model"
+	"felix/broker/internal/shard"
 )
 
 // checkTiering rejects the values that mergeTiering cannot convert. The catalog validates the merged settings.
@@ -55,4 +58,17 @@ func tieringJSON(t model.Tiering) *api.Tiering {
 		LocalMaxAgeSeconds: new(uint64(t.LocalMaxAge / time.Second)),
 		LocalMaxSizeBytes:  new(uint64(t.LocalMaxBytes)),
 	}
+}
+
+// addTieredBytes completes the contents of a stream that can have records in the object store.
+func addTieredBytes(ctx context.Context, stream *shard.Stream, response *api.Stream) error {
+	for i := range response.ShardContents {
+		progress, err := inspect.Tiering(ctx, stream.Shards()[i])
+		if err != nil {
+			return err
+		}
+		response.ShardContents[i].TieredBytes = progress.RemoteBytes
+		response.Contents.TieredBytes += progress.RemoteBytes
+	}
+	return nil
 }

@@ -77,6 +77,7 @@ func (h *hostSampler) sample(t *trafficSnapshot) health.Broker {
 		Uptime:                 health.SecondsOf(h.sampleTime),
 		Metrics:                h.brokerMetrics(t, memory.UsedBytes),
 		Memory:                 memory,
+		Bucket:                 config.Bucket().healthReport(),
 		CPU:                    h.sampleCPU(),
 		WallClockJump:          health.SecondsOf(config.SystemNow().Round(0).Sub(config.Now())),
 		AuthRejections:         config.Service.Rejections(),

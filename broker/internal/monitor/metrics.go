@@ -111,6 +111,7 @@ func (m *Monitor) Collect() SampleSet {
 	config.Cleaner.Counters.EmitMetrics(emit)
 	emitTransactionMetrics(config.Service.Transactions.Stats(), m.latestTraffic.Load().oldestTransactionAge, emit)
 	config.Balancer.EmitMetrics(emit)
+	config.Bucket().emitMetrics(emit)
 	config.Catalog.Counts().EmitMetrics(emit)
 	emitQuotaMetrics(config.Service.Tenants(), emit)
 	for _, host := range config.Hosts {

@@ -70,6 +70,8 @@ type Config struct {
 	Node func() *cluster.Node
 	// State returns the broker's current state. It must not block.
 	State func() BrokerState
+	// Bucket returns the state of the object store. It must not block.
+	Bucket func() BucketStatus
 	// Faults returns the broker's faults in configuration, authentication and auditing.
 	Faults func() []health.Fault
 	// OnStall is called when an event loop or a disk stalls. It must not block.

@@ -216,6 +216,12 @@ func (s *trafficSampler) describeStream(
 	if c := stream.Compaction(); c.IsEnabled() {
 		result.CleanupPolicy = string(c.Policy)
 	}
+	tiering := stream.Tiering()
+	if tiering.IsEnabled {
+		result.IsTiered = true
+		result.LocalRetention = health.SecondsOf(tiering.LocalMaxAge)
+		result.LocalRetentionBytes = tiering.LocalMaxBytes
+	}
 	for i, sample := range samples {
 		shard, entry := stream.Shards()[i], &result.Shards[i]
 		entry.InRecordsPerSec = float64(sample.Records) / intervalSeconds
@@ -226,6 +232,9 @@ func (s *trafficSampler) describeStream(
 			entry.Broker = s.config.NodeName
 			entry.Core = int(shard.Owner())
 			entry.StoredBytes = sample.Contents.Bytes
+			if tiering.IsUsed() {
+				entry.TieredBytes = inspect.LocalTiering(shard).RemoteBytes
+			}
 			entry.SavedBytes = sample.Contents.SavedBytes
 			result.RetentionPin.Add(s.findRetentionPin(shard, &samples[i]))
 			if result.CleanupPolicy != "" {

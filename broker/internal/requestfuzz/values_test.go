@@ -185,7 +185,7 @@ var validValues = map[string]any{
 	"HasAttributes": false, "MustExist": false, "InMemory": false, "Delete": false, "Resent": false,
 	"DedupWindowNanos": 0, "Compression": "zstd", "Compact": false, "MinCompactionLagNanos": 0,
 	"MaxAgeNanos": 0, "MaxBytes": 0, "HeldRecords": 0, "Attempts": 0, "ClusterID": "", "InstanceID": "",
-	"SessionSecret": "", "HasHeartbeatMillis": false,
+	"SessionSecret": "", "HasHeartbeatMillis": false, "Tiered": false, "LocalMaxAgeNanos": 0, "LocalMaxBytes": 0,
 
 	"namespace": namespace, "stream": streamName, "cache": cacheName, "group": groupName, "shard": 0, "offset": 0,
 	"core": 0, "policy": "delete", "version": int(compat.First),

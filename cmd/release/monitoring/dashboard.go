@@ -82,6 +82,11 @@ var dashboardRows = []struct {
 			perBrokerRateQuery("felix_storage_compaction_written_bytes_total")},
 		{"Index rebuilds", units.CountsPerSecond, brokerLegend, perBrokerRateQuery("felix_storage_index_rebuilds_total")},
 	}},
+	{"Object storage: empty without a store", []panel{
+		{"Age of the backup, up to a day", units.Seconds, brokerLegend, "clamp_max(" + metricSelector("felix_backup_age_seconds") + ", 86400)"},
+		{"Awaiting upload", units.BytesIEC, brokerLegend, metricSelector("felix_tier_pending_bytes")},
+		{"Failed requests", units.CountsPerSecond, brokerLegend, perBrokerRateQuery("felix_bucket_request_failures_total")},
+	}},
 	{"Cluster: empty for a standalone broker", []panel{
 		{"Lanes led", units.Short, "{{node}}", "max by (node) (" + metricSelector("felix_cluster_node_led_lanes") + ")"},
 		{"Unhealthy lanes", units.Short, "{{health}}",

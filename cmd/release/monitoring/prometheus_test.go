@@ -20,8 +20,9 @@ import (
 
 // startCluster starts three brokers that each accept at most maxClients connections.
 func startCluster(t *testing.T, maxClients int) (brokers []*broker.Broker) {
+	store := broker.ObjectStoreConfig{URL: "file://" + t.TempDir()}
 	for i := range 3 {
-		config := broker.Config{Cores: 1, DataDir: t.TempDir(), Admin: "127.0.0.1:0"}
+		config := broker.Config{Cores: 1, DataDir: t.TempDir(), Admin: "127.0.0.1:0", ObjectStore: store}
 		config.Log.SegmentBytes, config.Limits.Connections = 1<<20, maxClients
 		if i > 0 {
 			token, err := brokers[0].Invite()
