@@ -36,7 +36,8 @@
 // early, but the remaining points and the directories stay complete.
 //
 // DeletionTime states when deleted data has left the bucket. The setting purge_after covers only the brokers' disks,
-// because a backup exists to undo deletions. To meet a deadline, both times must be below it.
+// because a backup exists to undo deletions. A cache retains a replaced value in its changelog for up to purge_after, so
+// the two times add up for such values.
 //
 // # Invariants
 //
