@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"sync"
 )
 
 // A locatedRange is a snapshot slot, or the first part of a range of records, with a reference to its segment.
@@ -30,7 +31,9 @@ func (p *Pin) Fetch(ranges []MissingRange) ([]byte, error) {
 		return nil, err
 	}
 	slices.SortStableFunc(located, func(a, b locatedRange) int { return cmp.Compare(a.seg.logOrder(), b.seg.logOrder()) })
-	f := pinnedFetch{lane: p.lane}
+	f := pooledFetches.Get().(*pinnedFetch)
+	f.lane = p.lane
+	defer f.recycle()
 	for rest := located; len(rest) > 0 && !f.isFull(); {
 		n := 1
 		for n < len(rest) && rest[n].seg == rest[0].seg {
@@ -137,6 +140,19 @@ type pinnedFetch struct {
 	result         groupBuffer
 }
 
+var pooledFetches = sync.Pool{New: func() any { return new(pinnedFetch) }}
+
+// recycle keeps the buffers for another fetch, unless they are unusually large.
+func (f *pinnedFetch) recycle() {
+	if cap(f.buf.data) > maxPooledBufferBytes {
+		return
+	}
+	f.result.reset(f.lane.opts.MaxGroupBytes)
+	f.lane = nil
+	f.bytes, f.batches = 0, 0
+	pooledFetches.Put(f)
+}
+
 func (f *pinnedFetch) isFull() bool {
 	return f.bytes >= f.lane.opts.MaxGroupBytes || f.batches == maxGroupBatches
 }
@@ -152,7 +168,6 @@ func (f *pinnedFetch) readSegment(seg *segment, ranges []locatedRange) error {
 	}
 	slices.SortFunc(f.refs, func(a, b batchRef) int { return cmp.Compare(a.pos, b.pos) })
 	f.buf.reset()
-	f.buf.batches = slices.Grow(f.buf.batches, len(f.refs))
 	if err := seg.file.withFile(func(file File) error { return f.buf.load(seg, file, f.refs) }); err != nil {
 		f.lane.scrubber.markIfUnreadable(seg, err)
 		return err
@@ -162,7 +177,6 @@ func (f *pinnedFetch) readSegment(seg *segment, ranges []locatedRange) error {
 		return cmp.Or(cmp.Compare(a.shard, b.shard), cmp.Compare(a.from, b.from))
 	})
 	f.result.body = slices.Grow(f.result.body, len(f.buf.data))
-	f.result.directory = slices.Grow(f.result.directory, len(f.refs))
 	for i := range f.buf.batches {
 		at := &f.buf.batches[i]
 		var b Batch

@@ -124,7 +124,8 @@ func TestPinOutlastsChangesOfLane(t *testing.T) {
 		s.restart() // finds released segments from before several checkpoints
 		p.wantError(wal.ErrClosed)
 		s.check()
-		if files := s.filesWith(marker(1, 0), ".seg"); len(files) > 0 && s.lane.StatsOffCore().RecycledSegments == 0 {
+		s.compact()
+		if files := s.filesWith(shardMarker(1), ""); len(files) > 0 {
 			t.Errorf("the deleted shard is still in %v", files)
 		}
 	})
