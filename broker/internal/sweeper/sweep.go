@@ -135,7 +135,7 @@ func (w *sweep) maySweep(key bucket.Key) bool {
 // reportMissing records count missing objects, the first of which has the given key.
 func (w *sweep) reportMissing(key string, count int) {
 	w.inventory.MissingObjects += count
-	w.inventory.FirstMissing = min(cmp.Or(w.inventory.FirstMissing, key), key)
+	w.inventory.FirstMissing = cmp.Or(w.inventory.FirstMissing, key)
 }
 
 // delete queues an object for deletion, and flushes a full queue.

@@ -50,7 +50,7 @@ type Inventory struct {
 	Points         int
 	OldestPoint    time.Time
 	MissingObjects int    // objects that a directory or a retained point refers to
-	FirstMissing   string // the key of one of them
+	FirstMissing   string // the key of one of them; tiered objects come first
 }
 
 // Counters holds totals since the start of the broker. Sweeps includes FailedSweeps.

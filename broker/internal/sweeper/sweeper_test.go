@@ -289,7 +289,7 @@ func TestMissingObjectsAreReported(t *testing.T) {
 		for i, key := range missing {
 			w.remove(key)
 			w.must(w.Sweep(t.Context()))
-			if s := w.Status(); s.MissingObjects != i+1 || s.FirstMissing != key {
+			if s := w.Status(); s.MissingObjects != i+1 || s.FirstMissing != missing[0] {
 				t.Errorf("without %s, the status is %+v", key, s)
 			}
 		}
