@@ -22,10 +22,10 @@ const (
 // timeLayout is the basic format of ISO 8601, which has no character that a file name or a URL would have to escape.
 const timeLayout = "20060102T150405.000000Z"
 
-// A Timeline identifies the history of one cluster. The zero value means none.
+// A Timeline identifies the history of one cluster. The zero value means none. In JSON, it is the result of String.
 type Timeline struct {
-	Number uint32 // starts at 1, and rises with each take-over
-	Random uint64 // distinguishes clusters that claim the same number
+	Number uint32 `json:"-"` // starts at 1, and rises with each take-over
+	Random uint64 `json:"-"` // distinguishes clusters that claim the same number
 }
 
 // Random returns a number that makes a key unique.

@@ -174,7 +174,11 @@ func Load(in Input) (*LoadResult, error) {
 				"store it in a file and give its path", s.Key, value.Origin))
 			value.Text = "(not shown)"
 		}
-		result.Values = append(result.Values, value)
+		shown := value
+		if s.Key == "object_store" && value.Origin != OriginDefault && !isValidObjectStore(value.Text) {
+			shown.Text = "(not shown)" // an invalid URL may contain credentials
+		}
+		result.Values = append(result.Values, shown)
 		if value.Origin == OriginDefault && !s.setsDefaultExplicitly {
 			continue
 		}
@@ -191,6 +195,10 @@ func Load(in Input) (*LoadResult, error) {
 	result.Warnings = unusedEnvWarnings(environ)
 	errs = append(errs, result.Config.Validate())
 	return result, errors.Join(errs...)
+}
+
+func isValidObjectStore(url string) bool {
+	return broker.Config{ObjectStore: broker.ObjectStoreConfig{URL: url}}.Validate() == nil
 }
 
 // felixEnvVars returns the environment variables whose names start with FELIX_. A blank variable
