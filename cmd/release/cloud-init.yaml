@@ -1,6 +1,6 @@
 ## template: jinja
 #cloud-config
-# A storage VM for felix 0.0.0-dev, on Debian or Ubuntu. Fill in the four values, and give all VMs the same file.
+# A storage VM for felix 0.0.0-dev, on Debian or Ubuntu. Fill in the five values, and give all VMs the same file.
 
 # Where the .deb of this release can be fetched.
 {% set url = "https://example.org/felix" %}
@@ -10,6 +10,9 @@
 {% set secret = "" %}
 # The local disks, as "lsblk -o NAME,MODEL" shows them: a regular expression. The default matches Azure, AWS and Google.
 {% set model = "^(Microsoft NVMe Direct Disk.*|Amazon EC2 NVMe Instance Storage|nvme_card[0-9]*)$" %}
+# The bucket for the continuous backup and tiered streams: s3://BUCKET/PREFIX or azblob://CONTAINER/PREFIX?account=NAME.
+# The brokers use the VM's role or managed identity. Empty for none, in which case the local disks hold the only data.
+{% set object_store = "" %}
 
 packages: [curl, mdadm, xfsprogs]
 
@@ -28,6 +31,9 @@ write_files:
 {% set zone = (v1.cloud_name == "azure" and ds.meta_data.imds.compute.zone) or v1.availability_zone %}
 {% if zone %}
       zone: "{{ zone }}"
+{% endif %}
+{% if object_store %}
+      object_store: "{{ object_store }}"
 {% endif %}
 {% if peers %}
       cluster_peers: {{ peers }}

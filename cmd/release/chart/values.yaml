@@ -24,6 +24,16 @@ settings: {}
 kafka:
   enabled: false
 
+# The bucket for the continuous backup and tiered streams. It must exist, and no other cluster may use the prefix.
+objectStore:
+  url: "" # s3://BUCKET/PREFIX or azblob://CONTAINER/PREFIX?account=NAME
+  # A Secret whose keys become environment variables: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AZURE_STORAGE_KEY.
+  # Empty: the brokers use the cloud identity of serviceAccountName, or that of their machine.
+  credentialsSecret: ""
+
+# An existing ServiceAccount. On AKS, its identity also needs azure.workload.identity/use: "true" in podLabels.
+serviceAccountName: ""
+
 # A Secret with cluster-secret and admin-key. Empty: the chart creates and keeps one.
 # Argo CD and "helm template" cannot read the generated Secret back, so they need your own.
 existingSecret: ""
@@ -38,3 +48,4 @@ spread: DoNotSchedule
 nodeSelector: {}
 tolerations: []
 podAnnotations: {}
+podLabels: {}

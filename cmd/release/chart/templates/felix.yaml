@@ -21,6 +21,9 @@
 {{- if .Values.kafka.enabled }}
   {{- $settings = set $settings "kafka_listen" "0.0.0.0:9092" }}
 {{- end }}
+{{- with .Values.objectStore.url }}
+  {{- $settings = set $settings "object_store" . }}
+{{- end }}
 {{- if or (hasKey .Values.settings "kafka_listen") (hasKey .Values.settings "kafka_advertise") }}
   {{- fail "the chart sets kafka_listen and kafka_advertise; leave them out and set kafka.enabled" }}
 {{- end }}
@@ -87,9 +90,12 @@ spec:
   minReadySeconds: 10
   template:
     metadata:
-      labels: {{ $labels }}
+      labels: {{ merge (fromJson $labels) .Values.podLabels | toJson }}
       annotations: {{ merge (dict "felix/settings" (toJson $settings | sha256sum)) .Values.podAnnotations | toJson }}
     spec:
+      {{- with .Values.serviceAccountName }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
       automountServiceAccountToken: false
       enableServiceLinks: false # they would add FELIX_ variables that are not settings
       # The wait of preStop, the drain, and 15 s to close the log.
@@ -119,6 +125,9 @@ spec:
       containers:
         - name: felixd
           image: {{ $image }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+          {{- with .Values.objectStore.credentialsSecret }}
+          envFrom: [{secretRef: {name: {{ quote . }}}}]
+          {{- end }}
           env:
             - {name: FELIX_NODE_ID, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - name: FELIX_NODE_ZONE # Kubernetes copies this label from the machine since 1.35; before, it is empty
