@@ -44,6 +44,8 @@
 //
 // A failed task is repeated after a pause, and Status reports its error. If the directory is unreadable, or an object of
 // an earlier timeline is missing, the shard keeps its local copies. It uploads them again once they are all that it
-// retains, which an operator can bring about with a trim. A directory that the scrubber has found corrupt is written
-// again from memory. Pending records that are corrupt beyond repair are recorded as lost, and reading them stays an error.
+// retains, which an operator can bring about with a trim.
+//
+// A standalone broker writes a directory that the scrubber has found corrupt again from memory, and drops corrupt local
+// copies. Pending records that are corrupt beyond repair are recorded as lost, and reading them stays an error.
 package offload

@@ -252,7 +252,7 @@ func (o *Offloader) examineLane(plans []plan, isOffer bool) {
 			continue
 		}
 		state.droppableBytes = max(p.log.WAL().ContentsOffCore(p.log.ID).Bytes-p.pendingBytes, 0)
-		if end := p.dropEnd(lane.dropPercent); end > p.bounds.LiveStart {
+		if end := p.dropEnd(&lane); end > p.bounds.LiveStart {
 			drops = append(drops, drop{p, end, p.bytesBetween(p.bounds.LiveStart, end)})
 		}
 	}
@@ -277,10 +277,8 @@ func (o *Offloader) survey(plans []plan, isOffer bool) laneSurvey {
 	if lane.pressure >= highPressure {
 		lane.earlyBytes = earlyUploadBytes(plans, log.StatsOffCore().LiveBytes, o.config.Settings.TierObjectBytes)
 	}
-	for _, finding := range log.ScrubFindingsOffCore() {
-		if finding.Slot == model.SlotTierDirectory {
-			lane.corruptDirectories = append(lane.corruptDirectories, finding.Shard)
-		}
+	if log.IsStandaloneOffCore() {
+		lane.corruptions = log.ScrubFindingsOffCore()
 	}
 	return lane
 }
@@ -307,7 +305,7 @@ func (state *shardState) dueJob(p *plan, lane *laneSurvey, timeline bucket.Timel
 		return jobPrune
 	case p.isUploadDue(lane.earlyBytes), p.from < min(p.to, state.flushEnd):
 		return jobUpload
-	case p.directory.End() > 0 && slices.Contains(lane.corruptDirectories, p.log.ID):
+	case p.directory.End() > 0 && p.hasCorruptDirectory(lane):
 		return jobRewrite
 	case p.directory.NeedsPrune(p.bounds.Start):
 		return jobPrune

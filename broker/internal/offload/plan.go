@@ -87,11 +87,31 @@ func (p *plan) startFor(limits wal.Retention) record.Offset {
 	return max(start, p.bounds.LiveStart)
 }
 
-// dropEnd returns the offset below which the local copies should be dropped now. That includes the given share of them.
-func (p *plan) dropEnd(percent int) record.Offset {
+// dropEnd returns the offset below which the local copies should be dropped now. That includes corrupt copies,
+// so that their records are read from the store.
+func (p *plan) dropEnd(lane *laneSurvey) record.Offset {
 	byLimits := p.startFor(wal.Retention{MaxAge: p.settings.LocalMaxAge, MaxBytes: p.settings.LocalMaxBytes})
-	kept := (p.bounds.End - p.bounds.LiveStart) * record.Offset(100-percent) / 100
-	return max(min(byLimits, p.bounds.End), p.bounds.End-kept)
+	kept := (p.bounds.End - p.bounds.LiveStart) * record.Offset(100-lane.dropPercent) / 100
+	end := max(byLimits, p.bounds.End-kept)
+	for _, corrupt := range lane.corruptions {
+		if corrupt.Shard == p.log.ID && corrupt.Slot == 0 && p.mayHaveUploaded(corrupt.From) {
+			end = max(end, corrupt.To)
+		}
+	}
+	return min(end, p.bounds.End)
+}
+
+// mayHaveUploaded reports whether the directory covers an offset, and does not show that its record is lost.
+func (p *plan) mayHaveUploaded(offset record.Offset) bool {
+	entries := tier.EntriesFrom(p.directory.Entries, offset)
+	return len(entries) > 0 && entries[0].StoredBytes > 0
+}
+
+// hasCorruptDirectory reports whether the directory is intact only in memory.
+func (p *plan) hasCorruptDirectory(lane *laneSurvey) bool {
+	return slices.ContainsFunc(lane.corruptions, func(corrupt wal.ScrubFinding) bool {
+		return corrupt.Shard == p.log.ID && corrupt.Slot == model.SlotTierDirectory
+	})
 }
 
 // hasOnlyOwnCopies reports whether the root proves that the given timeline has uploaded all local copies. Timelines
@@ -113,8 +133,8 @@ type laneSurvey struct {
 	dropPercent int // the share of the local copies to drop now
 	// earlyBytes is the pending size from which a shard uploads because of the pressure.
 	earlyBytes int64
-	// corruptDirectories holds the storage IDs of the shards whose stored directory is corrupt.
-	corruptDirectories []uint64
+	// corruptions is empty in a cluster, whose replicas repair each other.
+	corruptions []wal.ScrubFinding
 }
 
 // earlyUploadBytes returns the mean pending size of a lane's shards, if their uploads would free a noticeable part of
