@@ -122,6 +122,7 @@ func (b *Broker) newMonitor() *monitor.Monitor {
 		Service:           b.service,
 		Mover:             b.mover,
 		Cleaner:           b.cleaner,
+		Uploads:           b.uploadState,
 		Listener:          b.listener,
 		FLX:               b.flx,
 		Network:           b.network,

@@ -6,6 +6,7 @@ import (
 
 	"felix/affinity/platform"
 	"felix/broker/internal/bucket"
+	"felix/broker/internal/monitor"
 	"felix/broker/internal/offload"
 )
 
@@ -38,6 +39,19 @@ func (b *Broker) newOffloader() *offload.Offloader {
 		Random:  bucket.Random,
 		Log:     b.log,
 	})
+}
+
+// uploadState implements monitor.Config.Uploads. A follower uploads nothing, so it relies on its other requests.
+func (b *Broker) uploadState() monitor.Uploads {
+	if b.offloader == nil {
+		return monitor.Uploads{}
+	}
+	_, err := b.bucket.Writable()
+	return monitor.Uploads{
+		MayDropLocal: b.bucket.MayDropLocal() == nil,
+		AreFailing:   err != nil || b.offloader.Status().Err != nil || b.bucket.Store().Stats().FailingFor > 0,
+		ObjectBytes:  b.bucket.Settings().TierObjectBytes,
+	}
 }
 
 // newDiskPressureGauge returns a function that gives a recent offload.Disk.Pressure of this broker, and is safe for

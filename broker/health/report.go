@@ -239,6 +239,8 @@ type Disk struct {
 	ReclaimableBytes int64 `json:"reclaimable_bytes"`
 	// ReservedBytes is the space that the lanes allocate in advance for new writes and for compaction.
 	ReservedBytes int64 `json:"reserved_bytes"`
+	// DroppableBytes is the part of LiveBytes that the object store also has, and that leaves the disk as it fills.
+	DroppableBytes int64 `json:"droppable_bytes,omitempty"`
 
 	SyncP99             Seconds `json:"sync_p99_seconds"`
 	BaselineSyncLatency Seconds `json:"baseline_sync_seconds"` // typical SyncP99; 0 until known

@@ -152,9 +152,9 @@ func (d *Disk) DescribeUsage() string {
 		formatBytes(d.otherBytes()), formatBytes(d.FreeBytes))
 }
 
-// availableBytes returns the space that new data can use. It includes the reclaimable bytes, because
-// compaction frees them as the disk fills.
-func (d *Disk) availableBytes() int64 { return d.FreeBytes + d.ReclaimableBytes }
+// availableBytes returns the space that new data can use. It includes the reclaimable and the droppable bytes,
+// because the broker frees them as the disk fills.
+func (d *Disk) availableBytes() int64 { return d.FreeBytes + d.ReclaimableBytes + d.DroppableBytes }
 
 // IsSlow reports whether the disk's sync latency is high enough to raise a DiskSlow problem.
 func (d *Disk) IsSlow() bool {

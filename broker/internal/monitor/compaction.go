@@ -34,6 +34,7 @@ func (s *trafficSampler) addCompaction(stream *health.Stream, sh *shard.Shard) {
 type sizeHistory struct {
 	trend
 	peakBytes, ceilingBytes int64
+	pending                 trend // of the records of a tiered stream that await their upload
 }
 
 // compactionHeadroom records the size of a compacted stream, and returns its expected further growth in bytes.

@@ -169,6 +169,7 @@ func (h *hostSampler) sampleDisk(t *trafficSnapshot, lanes []datadir.LaneStats, 
 	d := health.Disk{
 		Path:           h.config.Dir.Path(),
 		LargestStreams: t.largestStreams,
+		DroppableBytes: t.droppableBytes,
 		Hung:           h.monitor.watchdog.longestStall(health.DiskSlow) > watchdogInterval,
 	}
 	var writtenBytes, syncs, logBytes float64

@@ -66,6 +66,9 @@ type Config struct {
 	Cleaner     *cleaner.Cleaner
 	Coordinator *coordinator.Coordinator
 
+	// Uploads returns the current state of the uploads of tiered streams. It does not block.
+	Uploads func() Uploads
+
 	// Node returns the broker's cluster node, or nil while the broker is standalone.
 	Node func() *cluster.Node
 	// State returns the broker's current state. It must not block.

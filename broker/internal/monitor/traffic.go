@@ -43,6 +43,7 @@ type trafficSnapshot struct {
 	ackLatencies   meter.LatencyHistogram
 	growingStreams []health.StreamUsage // durable streams that will take more disk space
 	largestStreams []health.StreamUsage // in descending order of size
+	droppableBytes int64                // see health.Disk
 	catalogLimits  []health.ResourceLimit
 
 	oldestTransactionAge time.Duration // among the open transactions of the local shards
@@ -278,6 +279,9 @@ func (s *trafficSampler) addDiskUsage(
 	}
 	s.streamSizeTrends[stream.ID] = sizes
 	u.GrowthBytesPerSec = sizes.add(s.sampleTime, float64(u.Bytes))
+	if stream.Tiering().IsEnabled {
+		s.forecastTiered(t, stream, &u, sizes)
+	}
 	u.NewestRecordAge = s.ageOf(newestMicros)
 	retention := samples[0].Retention
 	if retention.MaxAge > 0 {
