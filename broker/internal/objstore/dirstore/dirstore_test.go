@@ -1,0 +1,49 @@
+package dirstore
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"sync"
+	"testing"
+	"time"
+)
+
+// The tests of package backends check the contract of objstore.Store.
+
+func TestPutsSurviveTheRemovalOfEmptyDirectories(t *testing.T) {
+	s := New(t.TempDir())
+	var writers sync.WaitGroup
+	for i := range 4 {
+		writers.Go(func() {
+			key := fmt.Sprint("a/b/c/", i)
+			for range 10 {
+				if err := errors.Join(s.Put(t.Context(), key, nil), s.Delete(t.Context(), key)); err != nil {
+					t.Error(err)
+				}
+			}
+		})
+	}
+	writers.Wait()
+	if entries, err := os.ReadDir(s.root); len(entries) != 1 {
+		t.Errorf("the root has %v, %v; want only %s", entries, err, tempDir)
+	}
+}
+
+func TestOldTemporaryFilesAreRemoved(t *testing.T) {
+	s := New(t.TempDir())
+	old, recent := s.path(tempDir+"/old"), s.path(tempDir+"/recent")
+	err := errors.Join(s.makeDirs(tempDir), os.WriteFile(old, nil, 0o600), os.WriteFile(recent, nil, 0o600),
+		os.Chtimes(old, time.Time{}, time.Now().Add(-2*maxTempAge)), s.Put(t.Context(), "key", nil))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if entries, err := os.ReadDir(s.path(tempDir)); len(entries) != 1 || entries[0].Name() != "recent" {
+		t.Errorf("got %v, %v; want only the recent file", entries, err)
+	}
+	for object, err := range s.List(t.Context(), "") {
+		if object.Key != "key" {
+			t.Errorf("the listing has %v, %v", object, err)
+		}
+	}
+}
