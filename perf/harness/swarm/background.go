@@ -217,26 +217,37 @@ func restartBroker(a *app) {
 // restart stops the broker with the signal, starts it again, and waits until the brokers are stable.
 func (n *node) restart(a *app, signal syscall.Signal) {
 	a.checkScrubbers() // A restart resets the counters.
-	if a.ctx.Err() == nil && a.must("stop broker "+n.name, n.Stop(signal)) && n.start(a) {
+	stop := func() error { return n.Stop(signal) }
+	if a.ctx.Err() == nil && a.must("stop broker "+n.name, a.withStore(stop)) && n.start(a) {
 		a.madeProgress()
 		a.brokers.awaitStability(a)
 	}
 }
 
+// knownRecords describes the records that every later backup must have.
+type knownRecords struct {
+	at       time.Time
+	ends     map[*stream]map[uint32]uint64
+	required map[*stream]map[position]bool // only for streams with transactions
+}
+
+func (t *trial) knownRecords() knownRecords {
+	known := knownRecords{time.Now(), make(map[*stream]map[uint32]uint64), make(map[*stream]map[position]bool)}
+	for _, s := range t.streams {
+		if s.isDurable {
+			known.ends[s] = s.history.ends()
+		}
+		if s.history.hasTransactions {
+			known.required[s] = s.history.positions()
+		}
+	}
+	return known
+}
+
 // backUp takes a backup and restores it into a new broker, which must have every record that was known before.
 func backUp(a *app) {
 	scenario.Sleep(a.activity, a.upTo(a.budgetPeriod()))
-	state := &snapshot{name: "the restored backup", startedAt: time.Now(), replays: make(map[*stream]replay)}
-	required := make(map[*stream]map[position]bool)
-	ends := make(map[*stream]map[uint32]uint64)
-	for _, s := range a.streams {
-		if s.isDurable {
-			ends[s] = s.history.ends()
-		}
-		if s.history.hasTransactions {
-			required[s] = s.history.positions()
-		}
-	}
+	known := a.knownRecords()
 	backup := filepath.Join(a.dir, "backup")
 	// The certificate of a standalone broker does not cover the host of the restored broker.
 	keepsCA := a.env.canBackUpCA && a.has("cluster")
@@ -250,6 +261,11 @@ func backUp(a *app) {
 		!a.must("restore", a.runCLI("restore", backup, restored.Config.DataDir, fmt.Sprint("--keep-ca=", keepsCA))) {
 		return
 	}
+	a.auditRestored(restored, keepsCA, known)
+}
+
+// auditRestored starts a restored broker, checks its streams, and stops it.
+func (a *app) auditRestored(restored *node, keepsCA bool, known knownRecords) {
 	a.madeProgress()
 	if !restored.start(a) {
 		return
@@ -265,16 +281,19 @@ func backUp(a *app) {
 	}
 	defer c.Close()
 	a.awaitTransactions(restored)
-	defer a.restored.Store(state) // The audit knows the outcomes of all transactions.
-	for s, shards := range ends {
+	state := snapshot{name: "broker " + restored.name, startedAt: known.at, replays: make(map[*stream]replay)}
+	a.mu.Lock()
+	a.trial.restored = append(a.trial.restored, state) // The audit knows the outcomes of all transactions.
+	a.mu.Unlock()
+	for s, shards := range known.ends {
 		var current api.Stream
 		_, err := restored.admin.Do(a.ctx, http.MethodGet, s.path(), nil, &current)
 		a.must("describe the restored stream "+s.name, err)
 		if s.history.table != nil {
-			state.replays[s] = a.replayTable(c, s, int(current.Shards), required[s])
+			state.replays[s] = a.replayTable(c, s, int(current.Shards), known.required[s])
 		} else {
 			state.replays[s] = a.readStream(c, s, int(current.Shards))
-			a.must("restored stream "+s.name, state.replays[s].checkContains(required[s]))
+			a.must("restored stream "+s.name, state.replays[s].checkContains(known.required[s]))
 		}
 		extents := maps.Collect(slices.All(state.replays[s].shards))
 		for shard, end := range shards {

@@ -104,6 +104,9 @@ func (d *deployment) newNode(name string) *node {
 		// These waits are shortened to fit into a trial.
 		"kafka_group_session_ms": 10_000, "group_handover_window_ms": handoverWindow.Milliseconds(),
 	}
+	if t.has(storeFeatures...) {
+		maps.Copy(values, t.storeSettings())
+	}
 	for _, f := range features {
 		if f.settings != nil && t.has(f.name) {
 			maps.Copy(values, f.settings(t.plan.random(f.name)))

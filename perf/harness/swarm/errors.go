@@ -6,6 +6,7 @@ import (
 	"io"
 	"net"
 	"slices"
+	"strings"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 
@@ -31,6 +32,8 @@ func (t *trial) temporaryKind(err error) string {
 		return "unavailable"
 	case errors.Is(err, client.ErrOutcomeUnknown):
 		return "outcome unknown"
+	case t.has("store-faults") && strings.Contains(err.Error(), storeOutageText):
+		return "store unavailable"
 	case isREST && slices.Contains(temporaryRESTCodes, rest.Code),
 		isREST && rest.Code == api.CodeQuotaReached && t.has("quotas"),
 		isREST && rest.Code == api.CodeStarting && t.has("restarts"):

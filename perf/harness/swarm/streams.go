@@ -107,6 +107,8 @@ func (a *app) createStream(name string, isDurable bool) {
 	s.history.hasTransactions = isDurable && a.has(transactionFeatures...)
 	if a.isCompacted(name) {
 		s.history.table = a.enableCompaction(&request)
+	} else if isDurable && a.has("tiered-streams") {
+		request.Tiering = a.newTiering(name)
 	}
 	a.mustRequest(http.MethodPost, namespacePath+"/streams", request, nil)
 	s.shards.Store(int32(shards))
@@ -219,8 +221,11 @@ func (a *app) audit() {
 		a.must("stream "+s.name, s.history.checkDuplicates())
 	}
 	a.checkTransactions(final)
-	if restored := a.restored.Load(); restored != nil {
-		a.checkTransactions(*restored)
+	for _, restored := range a.restored {
+		a.checkTransactions(restored)
+	}
+	if a.has("tiered-streams") {
+		a.countTieredReads()
 	}
 	if a.has("fast-scrub") {
 		a.awaitScrubbers()

@@ -53,8 +53,11 @@ type trial struct {
 	compactedRecords atomic.Int64
 
 	transactions transactionLog
-	isFinalized  atomic.Bool              // an upgrade has activated the cluster version of the working tree
-	restored     atomic.Pointer[snapshot] // nil unless a backup was restored
+	isFinalized  atomic.Bool // an upgrade has activated the cluster version of the working tree
+	restored     []snapshot  // of the restored brokers; guarded by mu until the writers have finished
+
+	storeUsers      sync.RWMutex // see withStore
+	tieredReadBytes atomic.Int64
 }
 
 // A result is the outcome of a trial.
@@ -118,6 +121,9 @@ func (a *app) setUp() {
 		_, err := a.env.python()
 		a.must("install the Python client", err)
 		a.setRunning(a, true)
+	}
+	if a.has(storeFeatures...) {
+		a.must("create the object store", a.createStore())
 	}
 	if a.must("start the brokers", a.brokers.start(a)) {
 		a.createStreams()
@@ -213,6 +219,9 @@ func (t *trial) startReader(name string, run func(*app)) {
 		if t.has("late-readers") {
 			scenario.Sleep(t.activity, t.plan.random("late "+name).upTo(*activityTime))
 		}
+		if t.has("tiered-streams") && t.plan.random("tiered "+name).chance(0.5) {
+			scenario.Sleep(t.activity, tieringDelay)
+		}
 		run(a)
 		t.logVerbosely("%s has finished", name)
 		a.hasReturned.Store(true)
@@ -268,6 +277,9 @@ func (t *trial) summarize(elapsed time.Duration) string {
 		}
 		summary += fmt.Sprintf(", %d transactions committed, %d aborted and %d unknown",
 			counts[committed], counts[aborted], counts[unknown])
+	}
+	if t.has("tiered-streams") {
+		summary += fmt.Sprintf(", %d KiB read from the store", t.tieredReadBytes.Load()>>10)
 	}
 	if t.has("compacted-streams") {
 		summary += fmt.Sprintf(", %d records compacted away", t.compactedRecords.Load())

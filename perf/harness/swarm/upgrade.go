@@ -31,12 +31,13 @@ type upgradePath struct{ old, current string }
 func runUpgrades(r *scenario.Run) {
 	env := newEnvironment(r, releases.Next(r, "cmd/felixd"), releases.Next(r, "cmd/felix"))
 	env.upgrade = &upgradePath{old: releases.Old(r, "cmd/felixd"), current: r.Executable("felixd")}
+	env.missingFeatures = storeFeatures // The old build rejects their settings.
 	runTrials(r, env)
 }
 
 func runOldBrokers(r *scenario.Run) {
 	env := newEnvironment(r, releases.Old(r, "cmd/felixd"), r.Executable("felix"))
-	env.missingFeatures = transactionFeatures
+	env.missingFeatures = slices.Concat(transactionFeatures, storeFeatures)
 	runTrials(r, env)
 }
 
