@@ -159,7 +159,7 @@ broker:                core/compat affinity/platform affinity affinity/machine c
                        broker/health broker/api ~archiver ~model ~quota ~auth ~auth/jwks ~clocks ~route ~logread ~shard ~offload
                        ~kv ~groups ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka
                        ~admin ~monitor ~storage ~cleaner ~history broker/unstable ~txn ~txnshard ~txncoord
-                       ~objstore ~objstore/backends ~bucket ~sweeper ~backup ~fullbackup ~restore
+                       ~objstore ~objstore/backends ~bucket ~sweeper ~backup ~fullbackup ~restore ~tiercache
 broker/brokertest:     netio/sockets broker
 client/clienttest:     affinity/platform netio/memnet client broker broker/brokertest
 client/examples:

@@ -195,6 +195,8 @@ func explainClientError(err error) *userError {
 	case errors.Is(err, client.ErrOutcomeUnknown):
 		p.exitCode = exitUnavailable
 		p.hint = "check whether the record was stored with `felix sub " + clientErr.Stream + " --from earliest`"
+	case errors.Is(err, client.ErrStorage) && strings.Contains(err.Error(), "tiered records"):
+		p.hint = "`felix bucket status`"
 	case errors.Is(err, client.ErrStorage):
 		p.hint = "check the broker's log and /ready; after stopping the broker, " +
 			"run `felix wal verify DATA`, where DATA is its data directory"

@@ -176,7 +176,9 @@ func (c *recordScan) run(ctx context.Context) error {
 			key, headers, payload := splitRecord(&p.pendingMatches[0])
 			c.pageBytes += len(key) + len(headers) + min(len(payload), maxPayloadBytes)
 			p.pendingMatches = p.pendingMatches[1:]
-		} else if err := c.readShard(ctx, p); err != nil {
+		} else if err := c.readShard(ctx, p); errors.Is(err, model.ErrTierUnavailable) && len(c.page.Items) > 0 {
+			break // The next page reports the outage.
+		} else if err != nil {
 			return err
 		}
 	}
@@ -276,7 +278,7 @@ func (c *recordScan) prepareRead(ctx context.Context, p *shardScan) (from record
 	switch {
 	case c.forward:
 		return p.unreadStart, nil
-	case p.hasGaps:
+	case p.hasGaps || p.Stream().Tiering().IsUsed():
 		from, p.unreadEnd, err = inspect.NewestRange(ctx, p.Shard, p.unreadStart, p.unreadEnd, p.recordsPerRead)
 		return from, err
 	}

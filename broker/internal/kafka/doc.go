@@ -74,6 +74,12 @@
 // transactions never share a batch. The list of aborted transactions names those that have a batch in the response, and
 // counts towards its limits. Committed records that have survived compaction by key are plain records.
 //
+// # Tiered topics
+//
+// A partition whose next record is only in the object store has no records in a response until that record is cached. Its
+// arrival ends a long poll. An outage of the store causes no error, because an error would end the long poll of the
+// client's other partitions. A missing or corrupt object causes KAFKA_STORAGE_ERROR, like local corruption.
+//
 // # Reused offsets
 //
 // A topic that is recreated, restored or recovered from one replica starts a new history, which may reuse offsets.

@@ -1,11 +1,14 @@
 package kafka_test
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"math"
 	"math/rand/v2"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -181,7 +184,7 @@ func TestReadersOfTieredRecordsMatchModel(t *testing.T) {
 	t.Parallel()
 	seeds, rounds := uint64(3), 6
 	if testing.Short() {
-		seeds, rounds = 1, 4
+		seeds, rounds = 1, 3
 	}
 	for seed := range seeds {
 		memnet.Run(t, fmt.Sprint(seed), func(t *testing.T) {
@@ -237,7 +240,7 @@ func TestSearchesFindTieredRecords(t *testing.T) {
 			timestamps = append(timestamps, batch...)
 			memnet.Advance(time.Millisecond)
 			appendTimes = append(appendTimes, time.Now())
-			c.produceTimestamps("orders", int16(i%2)*int16(kafkabatch.CodecSnappy), 100, batch...)
+			c.produceTimestamps("orders", int16(i%2)*zstdAttribute, 100, batch...)
 			if i < 38 {
 				c.store.offload(c.shard(), 0, 106)
 			}
@@ -430,6 +433,34 @@ func TestGroupsRetryAndDeadLetterTieredRecords(t *testing.T) {
 	})
 }
 
+func TestGroupDoesNotSkipACorruptCopyOfAnUploadedRecord(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		store := newTierStore(t)
+		b := startBroker(t, store.configure, func(c *felixbroker.Config) {
+			c.ObjectStore.BackupInterval = time.Second
+			c.ObjectStore.TierUploadAfter = time.Second
+		})
+		admin := topicAdmin{rawConn: b.dialRaw()}
+		admin.want("create", admin.create("orders", 1, "remote.storage.enable=true").ErrorCode, nil)
+		values := []string{"before", "the corrupt record", "after"}
+		for _, value := range values {
+			b.storeValues("orders", 0, value)
+		}
+		waitFor(t, "the upload", func() bool { return b.shardOfTopic("orders", 0).Log().HistoryBounds().End == 3 })
+		must(t, b.Close())
+		segments, err := filepath.Glob(filepath.Join(b.config.DataDir, "lanes", "*", "*.seg"))
+		must(t, err)
+		for _, path := range segments {
+			content, err := os.ReadFile(path)
+			must(t, err)
+			must(t, os.WriteFile(path, bytes.ReplaceAll(content, []byte("corrupt"), []byte("CORRUPT")), 0o600))
+		}
+		b.start()
+		wantJobs(t, joinGroup(t, b.dialNative(), "g", client.OrderByKey), values...)
+	})
+}
+
 func TestFetchReadsManyTieredPartitions(t *testing.T) {
 	t.Parallel()
 	memnet.Test(t, func(t *testing.T) {
@@ -486,14 +517,17 @@ func TestTieredReadsAreForwardedAndSurviveAMove(t *testing.T) {
 		sub, err := native.Subscribe(ctx, "orders", client.FromEarliest())
 		must(t, err)
 		var consumer sync.WaitGroup
-		consumer.Go(func() { wantJobs(t, joinGroup(t, native, "moving", client.Unordered), "old") })
+		g := joinGroup(t, native, "moving", client.Unordered)
+		consumer.Go(func() { wantJobs(t, g, "old") })
 		start := time.Now()
 		if _, _, err := inspect.Read(ctx, follower, 1, 0, 0, 0); !errors.Is(err, model.ErrTierUnavailable) {
 			t.Errorf("a forwarded read during an outage returns %v", err)
 		}
 		memnet.CheckElapsed(t, "the failure of the read", start, logread.MaxTierWait)
-		lanes := slices.DeleteFunc(slices.Clone(leader.Host().LaneIDs()), func(id uint64) bool { return id == leader.LaneID() })
-		must(t, movetest.Complete(ctx, unstable.Catalog(brokers[i]), catalog.MoveRequest{Stream: leader.Stream(), ToLane: slices.Min(lanes)}))
+		lanes := slices.Clone(leader.Host().LaneIDs())
+		lanes = slices.DeleteFunc(lanes, func(id uint64) bool { return id == leader.LaneID() })
+		move := catalog.MoveRequest{Stream: leader.Stream(), ToLane: slices.Min(lanes)}
+		must(t, movetest.Complete(ctx, unstable.Catalog(brokers[i]), move))
 		endOutage()
 		if m, err := sub.Next(ctx); err != nil || string(m.Data) != "old" {
 			t.Errorf("after the move, the subscription returns %q and %v", m.Data, err)

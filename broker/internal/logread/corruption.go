@@ -50,7 +50,8 @@ func (s *Scheduler) Corruptions() (list []*wal.CorruptionError) {
 		stored, known := d.lane.ShardSnapshotOffCore(d.Shard)
 		bounds := history.BoundsOf(stored)
 		isRebuilt := d.Reason == history.UnreadableDirectory && bounds.Revision != d.revision
-		return !known || bounds.Start >= d.To || isRebuilt
+		isDropped := d.Reason != lostBeforeUpload && remoteEnd(bounds) >= d.To
+		return !known || bounds.Start >= d.To || isRebuilt || isDropped
 	})
 	for _, d := range r.ranges {
 		list = append(list, d.CorruptionError)

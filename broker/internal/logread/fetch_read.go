@@ -171,7 +171,7 @@ func (p *FetchPart) logError(err error) error {
 		return nil // the next fetch gets a CursorError from a confirmed leader
 	}
 	if errors.Is(err, model.ErrTierUnavailable) {
-		return nil // clients pause all partitions after an error, and the next fetch waits for the records
+		return nil // the next fetch waits for the records
 	}
 	return err
 }

@@ -85,8 +85,8 @@ func (log Log) Contents() wal.ShardContents {
 }
 
 // ReadError converts the lane's error for a read into the error for the caller. RemovalErr takes precedence.
-// Corruption that another replica may repair becomes a retryable error. Other corruption is recorded and stays a
-// *wal.CorruptionError, which callers treat as permanent loss. Other errors, such as a *wal.TrimmedError, are
+// Corruption that another replica or the object store may repair becomes a retryable error. Other corruption is recorded
+// and stays a *wal.CorruptionError, which callers treat as permanent loss. Other errors, such as a *wal.TrimmedError, are
 // returned unchanged.
 func (log Log) ReadError(err error) error {
 	if removed := log.RemovalErr(); removed != nil {
@@ -96,13 +96,17 @@ func (log Log) ReadError(err error) error {
 	if !ok {
 		return err
 	}
-	if log.RequestRepair() {
+	if found.Reason != lostBeforeUpload && log.RequestRepair() {
 		return fmt.Errorf(
 			"%s: offsets [%d, %d) are corrupt on this broker and are being repaired from another replica; retry",
 			log.Name(), found.From, found.To)
 	}
 	found.NoTrim = log.IsChangelog
 	log.Scheduler.corruptions.add(log.WAL(), found, log.Name())
+	if found.Reason != lostBeforeUpload && log.hasUploaded(found.From) {
+		return fmt.Errorf("%s: offsets [%d, %d) are corrupt on this broker, and will be read from the object store once "+
+			"tiering has dropped their local copy; retry", log.Name(), found.From, found.To)
+	}
 	return found
 }
 

@@ -116,6 +116,9 @@ func (log Log) NewestRange(from, end record.Offset, maxRecords int) (start, stop
 		return start, end, nil
 	}
 	bounds := log.HistoryBounds()
+	if bounds.IsTiered && end > bounds.LiveStart { // The local records must not wait for the object store.
+		return max(start, bounds.LiveStart), end, nil
+	}
 	if !bounds.Exists || bounds.IsTiered || end <= bounds.Start {
 		return start, end, nil
 	}

@@ -16,6 +16,9 @@ import (
 // This file reads tiered records from the cache; see "Tiered shards" in the package documentation. Nothing here waits
 // for the object store.
 
+// lostBeforeUpload is the reason in the *wal.CorruptionError for offsets that were uploaded without their records.
+const lostBeforeUpload = "they were lost before their upload"
+
 var errNoStore = errors.New("this broker has no object store; set object_store")
 
 // A missError reports that the cache lacks tiered records. Its text omits the cause, because it is sent to tenants and
@@ -123,7 +126,7 @@ func (c *Cursor) loadTiered(limits wal.ReadLimits) (err error) {
 		return err
 	}
 	if c.block.IsLost() {
-		return &wal.CorruptionError{Shard: c.log.ID, From: from, To: c.block.To, Reason: "they were lost before their upload"}
+		return &wal.CorruptionError{Shard: c.log.ID, From: from, To: c.block.To, Reason: lostBeforeUpload}
 	}
 	for len(c.loaded) == 0 && c.Offset() < min(end, c.block.To) {
 		c.readBlock(limits)

@@ -181,3 +181,20 @@ func (log Log) estimateAppendMicros(from record.Offset) int64 {
 	}
 	return d.EstimateAppendMicros(from)
 }
+
+// hasUploaded reports whether the object store probably has the record at an offset. It does not block.
+func (log Log) hasUploaded(offset record.Offset) bool {
+	if log.History == nil {
+		return false
+	}
+	bounds := log.HistoryBounds()
+	if !bounds.IsTiered || offset >= bounds.End {
+		return false
+	}
+	d := log.cachedTierDirectory(bounds)
+	if d == nil {
+		return true // the leader loads the directory within a second
+	}
+	entries := tier.EntriesFrom(d.Entries, offset)
+	return len(entries) > 0 && entries[0].StoredBytes > 0
+}

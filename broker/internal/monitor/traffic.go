@@ -532,6 +532,9 @@ func (s *subscriberSample) forecastRetentionLoss(lagGrowth float64) {
 	if retention.MaxAge > 0 && (lagGrowth > 0.05 || overtaken) {
 		secondsByAge = (retention.MaxAge.Seconds() - float64(s.Lag)) / min(max(lagGrowth, 0.05), 1)
 	}
+	if s.shard.Stream().Tiering().IsUsed() {
+		contents.Bytes += inspect.LocalTiering(s.shard.Shard).RemoteBytes
+	}
 	recordBytes := float64(contents.Bytes) / float64(max(contents.RecordCount, 1))
 	unreadBytes := recordBytes * float64(s.LagRecords)
 	growthBytesPerSec := recordBytes * (s.PublishedRecordsPerSec - s.ReadRecordsPerSec)
