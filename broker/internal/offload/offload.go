@@ -280,6 +280,10 @@ func (o *Offloader) survey(plans []plan, isOffer bool) laneSurvey {
 	if log.IsStandaloneOffCore() {
 		lane.corruptions = log.ScrubFindingsOffCore()
 	}
+	for _, read := range plans[0].log.Scheduler.Corruptions() {
+		missing := wal.MissingRange{Shard: read.Shard, From: read.From, To: read.To}
+		lane.corruptions = append(lane.corruptions, wal.ScrubFinding{MissingRange: missing})
+	}
 	return lane
 }
 

@@ -133,7 +133,7 @@ type laneSurvey struct {
 	dropPercent int // the share of the local copies to drop now
 	// earlyBytes is the pending size from which a shard uploads because of the pressure.
 	earlyBytes int64
-	// corruptions is empty in a cluster, whose replicas repair each other.
+	// corruptions lists the corruption that no other replica can repair.
 	corruptions []wal.ScrubFinding
 }
 
