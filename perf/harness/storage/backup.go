@@ -81,7 +81,7 @@ func (n *node) measureNewReplica(s *stream) {
 func (n *node) addMember(name string) *node {
 	token := filepath.Join(n.TempDir(), "felix.join")
 	n.cli("cluster", "invite", token, "--auto", "--no-wait")
-	member := n.startNode(append(n.memberArgs(name), "--join", token)...)
+	member := n.startNodeWith(n.store, append(n.memberArgs(name), "--join", token)...)
 	n.awaitCluster("broker "+name+" is in sync", func(report *api.ClusterReport) bool {
 		return slices.ContainsFunc(firstLane(report).Replicas, func(r api.ReplicaReport) bool {
 			return r.Node == name && r.State == api.ReplicaInSync && r.MissingRecords == 0

@@ -25,7 +25,12 @@
 //  5. -scale multiplies the amount of data. Below 1 it also shrinks the segments, and so the fixed
 //     reserve, which would otherwise hide a miss. It scales the compactor's memory in keys/distinct.
 //
-// The brokers keep their data in $TMPDIR, which must be on a disk and have 4 GB free, or 30 GB for
-// the large scenario. The scenarios full-disk and large need root. -programs selects other
+// The brokers keep their data in $TMPDIR, which must be on a disk and have 15 GB free, or 30 GB for
+// the large scenario. The scenarios full-disk, bucket/small-disk and large need root. -programs selects other
 // executables, for example those of an earlier commit.
+//
+// # Object stores
+//
+// The scenarios in bucket/ install SeaweedFS with micromamba and Azurite with npm into the user's cache directory, and
+// run them on loopback. The two that measure speed use a minimal S3 server in memory. -store selects another server.
 package main

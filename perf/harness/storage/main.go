@@ -56,6 +56,13 @@ func main() {
 			row("keys/distinct", "compaction of 20 million distinct keys with 64 MiB", runDistinctKeys),
 			row("keys/writes", "bytes that compaction by key writes on each of three replicas", runKeyWrites),
 			row("keys/latency", "effect of compaction by key on another stream", runKeyLatency),
+			row("bucket/erase-s3", "restore of a loaded cluster from S3 after the loss of all disks", eraseAllDisks(seaweedFS)),
+			row("bucket/erase-azure", "the same with Azure Blob Storage", eraseAllDisks(azurite)),
+			row("bucket/small-disk", "5 GB through a disk of 1 GiB", runSmallDisk),
+			row("bucket/latency", "publish latency during uploads, and while the store hangs", runUploadLatency),
+			row("bucket/read", "one reader of tiered records, with 50 ms per request", runRemoteRead),
+			row("bucket/uploads", "number of uploads for the backup of 10,000 shards", runUploadCount),
+			row("bucket/replace", "bytes copied to a new broker if 95 % of the data is tiered", runReplaceTiered),
 			large,
 		},
 	}.Main())

@@ -29,6 +29,7 @@ type node struct {
 	*scenario.Node
 	segmentBytes int64
 	client       *client.Client // connected to the current process
+	store        *objectStore   // may be nil
 }
 
 // newNode returns a node that is not running yet. Its broker is killed when the scenario ends.
@@ -42,12 +43,7 @@ func (r *run) newNode(dataDir string, segmentBytes int64) *node {
 }
 
 // startNode starts a broker with an empty data directory and a segment size that follows -scale.
-func (r *run) startNode(args ...string) *node {
-	n := r.newNode(r.TempDir(), scaledSegmentBytes(defaultSegmentBytes))
-	n.Config.Args = append(n.Config.Args, args...)
-	n.start()
-	return n
-}
+func (r *run) startNode(args ...string) *node { return r.startNodeWith(nil, args...) }
 
 // start starts the broker and connects the client.
 func (n *node) start() {
@@ -78,14 +74,17 @@ func (n *node) awaitIdle() {
 	}
 }
 
-// cli runs the felix command against this broker.
-func (n *node) cli(args ...string) {
+// cli runs the felix command against this broker, and returns its output.
+func (n *node) cli(args ...string) []byte {
 	cmd := exec.CommandContext(n.Context(), n.Executable("felix"), args...)
 	home := n.TempDir()
 	cmd.Env = []string{"HOME=" + home, "XDG_CONFIG_HOME=" + home, "FELIX_ADMIN=" + n.AdminSocket}
-	if output, err := cmd.CombinedOutput(); err != nil {
+	cmd.Env = append(cmd.Env, n.Config.Env...)
+	output, err := cmd.CombinedOutput()
+	if err != nil {
 		n.Fatalf("felix %s: %v: %s", strings.Join(args, " "), err, output)
 	}
+	return output
 }
 
 // storedRecords returns the number of records that a stream retains.
