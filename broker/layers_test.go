@@ -330,6 +330,31 @@ func layerViolations(files []sourceFile) []string {
 	return violations
 }
 
+// TestClientLinksFewLibraries keeps the broker's libraries, such as those of the clouds, out of applications.
+func TestClientLinksFewLibraries(t *testing.T) {
+	const allowed = "github.com/klauspost/compress/... github.com/pierrec/lz4/... github.com/quic-go/quic-go/... " +
+		"golang.org/x/net/... golang.org/x/sys/..."
+	files := readModule(t)
+	linked := []string{"client"}
+	for i := 0; i < len(linked); i++ {
+		for _, f := range files {
+			if f.isTest() || f.pkg() != linked[i] {
+				continue
+			}
+			for _, spec := range f.syntax.Imports {
+				name, _ := strconv.Unquote(spec.Path.Value)
+				pkg, isOwn := strings.CutPrefix(name, module+"/")
+				if isOwn && !slices.Contains(linked, pkg) {
+					linked = append(linked, pkg)
+				}
+				if !isOwn && strings.Contains(name, ".") && !matches(allowed, name) {
+					t.Errorf("%s imports %s, which every program with a client would link", f.path, name)
+				}
+			}
+		}
+	}
+}
+
 // TestPackageComments checks that each package has exactly one package comment. It belongs in doc.go,
 // in doc_test.go if the package has only tests, or in the package's only file.
 func TestPackageComments(t *testing.T) {

@@ -122,7 +122,8 @@ func (l *listing) evaluate(location string) (State, string) {
 		return StateUnclaimed, location + " is not claimed yet; a standalone broker claims it once it has a stream or an identity"
 	case r.isNew():
 		return StateForeign, fmt.Sprintf("%s belongs to another cluster (timeline %s); use another prefix, recover that "+
-			"cluster with `felix restore`, or replace it with `felix bucket take-over --force`", location, owner)
+			"cluster with `felix restore`, or run `felix bucket take-over --force` to replace it or after a rebuild of the catalog",
+			location, owner)
 	case r.Timeline.IsZero():
 		return StateRestored, restoredReason
 	case owner == r.Timeline:

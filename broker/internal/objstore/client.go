@@ -62,8 +62,8 @@ type OpStats struct {
 // Stats describes the use and the health of a store.
 type Stats struct {
 	Put, Get, List, Delete OpStats
-	// FailingFor is the longest time for which all requests of an operation have failed. LastError is the latest error
-	// of that operation, and is empty if the store works.
+	// FailingFor is the longest time for which all requests of an operation have failed, up to its last failure.
+	// LastError is the latest error of that operation, and is empty if the store works.
 	FailingFor time.Duration
 	LastError  string
 }
@@ -269,11 +269,10 @@ func (c *Client) count(op *operation, start time.Duration, r response) {
 func (c *Client) Stats() Stats {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	now := c.elapsed()
 	var s Stats
 	read := func(op *operation) OpStats {
-		if op.err != nil && now-op.firstFailure >= s.FailingFor {
-			s.FailingFor = now - op.firstFailure
+		if op.err != nil && op.lastFailure-op.firstFailure >= s.FailingFor {
+			s.FailingFor = op.lastFailure - op.firstFailure
 			s.LastError = op.err.Error()
 		}
 		op.stats.InFlight = int64(len(op.slots))

@@ -64,7 +64,7 @@ func TestStuckRequestsMeetTheirDeadlinesAndDoNotAccumulate(t *testing.T) {
 		if took := time.Since(start); took != (8*20+2)*time.Second || store.Count(0) != 64+3*16 {
 			t.Errorf("%d requests reached the backend in %v", store.Count(0), took)
 		}
-		if s := c.Stats(); s.Get.InFlight != 64 || s.Put.Failures != 200 || s.FailingFor != time.Since(start) {
+		if s := c.Stats(); s.Get.InFlight != 64 || s.Put.Failures != 200 || s.FailingFor != 5*20*time.Second {
 			t.Errorf("got %+v", s)
 		}
 		close(resume)
@@ -140,7 +140,7 @@ func TestHealthFollowsEachOperation(t *testing.T) {
 			<-time.After(30 * time.Second)
 			wantError(t, get(t.Context(), c), objstore.ErrNotFound)
 		}
-		if s := c.Stats(); s.FailingFor != 2*time.Minute || !strings.HasPrefix(s.LastError, "put test://") || s.Get.Failures > 0 {
+		if s := c.Stats(); s.FailingFor != 90*time.Second || !strings.HasPrefix(s.LastError, "put test://") || s.Get.Failures > 0 {
 			t.Errorf("while only puts fail: got %+v", s)
 		}
 		<-time.After(time.Minute)

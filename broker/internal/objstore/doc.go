@@ -19,6 +19,12 @@
 //  4. A listing that ends without an error is complete.
 //  5. Credentials come from the environment. A URL that contains any is rejected, and is not quoted in the error.
 //
+// # Tests
+//
+// This command checks an empty prefix on a real server:
+//
+//	go test -tags system ./broker/internal/objstore/backends -run Server -store URL
+//
 // # Decisions
 //
 // An object is uploaded in one request. Multipart uploads would leave invisible parts after a crash.

@@ -44,6 +44,16 @@ func writeFile(t *testing.T, content string) string {
 	return file
 }
 
+func TestObjectStoreIsShownOnlyIfItIsValid(t *testing.T) {
+	for url, want := range map[string]string{"s3://b/p": "s3://b/p", "off": "off", "s3://id:hidden@b/p": "(not shown)"} {
+		s, err := load([]string{"FELIX_OBJECT_STORE=" + url}, nil)
+		got := findValue(t, s, "object_store").Text
+		if got != want || (err == nil) != (url == want) || strings.Contains(fmt.Sprint(err), "hidden") {
+			t.Errorf("%s: got %q, %v", url, got, err)
+		}
+	}
+}
+
 func TestSettingsPrecedence(t *testing.T) {
 	file := writeFile(t, "# where clients connect\nlisten: 127.0.0.1:7001\ndev_shards: 3\nlistener_ports: [7002, 7003]\nlisteners: 2\n")
 	environ := []string{"FELIX_QUIC_BIND=127.0.0.1:7101", "FELIX_DEV_SHARDS=4", "FELIX_TLS_CERT=", "PATH=/bin"}

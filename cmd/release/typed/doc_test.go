@@ -131,6 +131,17 @@ func TestChartHasNoKafkaPortByDefault(t *testing.T) {
 	}
 }
 
+func TestChartWithAnObjectStore(t *testing.T) {
+	objects := render(t, `{image: {repository: r}, objectStore: {url: "s3://b/p?region=r", credentialsSecret: keys},
+		serviceAccountName: account, podLabels: {a: b}}`)
+	pod := objects["StatefulSet"].(*apps.StatefulSet).Spec.Template
+	settings := objects["ConfigMap"].(*core.ConfigMap).Data["felix.yaml"]
+	if !strings.Contains(settings, "object_store: s3://b/p?region=r\n") || pod.Spec.ServiceAccountName != "account" ||
+		pod.Spec.Containers[0].EnvFrom[0].SecretRef.Name != "keys" || pod.Labels["a"] != "b" {
+		t.Errorf("got the settings\n%s\nand the pod %v", settings, &pod)
+	}
+}
+
 func TestChartRejectsInvalidValues(t *testing.T) {
 	for values, want := range map[string]string{
 		"{}":                                    "image.repository is empty",
