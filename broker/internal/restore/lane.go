@@ -35,7 +35,8 @@ type Lane struct {
 
 // Create writes the lane into dir, and returns the ID of its log. It fails if the frames lack any data of the snapshot.
 func (l *Lane) Create(ctx context.Context, dir string, now func() time.Time) (logID uint64, err error) {
-	opts := wal.Options{Lane: l.ID, Now: now, ZeroAheadBytes: -1}
+	// Each write is awaited, so io_uring would gain nothing.
+	opts := wal.Options{Lane: l.ID, Now: now, ZeroAheadBytes: -1, Backend: wal.BackendSync}
 	if l.Snapshot != nil {
 		install := &wal.RaftWrite{Term: l.Snapshot.LastEntry().Term, Snapshot: l.Snapshot.Append(nil)}
 		if err := wal.StoreOffline(dir, opts, install); err != nil {
