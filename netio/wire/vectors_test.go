@@ -530,6 +530,13 @@ func TestExtensionMessages(t *testing.T) {
 		`{"type":"stream_create","tenant_id":"t1","namespace":"default","stream":"updates","shards":8,"in_memory":true,` +
 			`"max_age_nanos":3,"max_bytes":4}`: &StreamCreate{Scope: updates, Shards: 8, InMemory: true,
 			MaxAgeNanos: 3, MaxBytes: 4},
+		`{"type":"stream_create","tenant_id":"t1","namespace":"default","stream":"updates","tiered":true,` +
+			`"local_max_age_nanos":3,"local_max_bytes":4}`: &StreamCreate{
+			Scope: updates, Tiered: true, LocalMaxAgeNanos: 3, LocalMaxBytes: 4,
+		},
+		`{"type":"auth","tenant_id":"t1","token":"","felix_features":["transactions","tiering"]}`: &Auth{
+			TenantID: "t1", NamedFeatures: NamedTransactions | NamedTiering,
+		},
 		`{"type":"auth","tenant_id":"t1","token":"","felix_features":["transactions"]}`: &Auth{
 			TenantID: "t1", NamedFeatures: NamedTransactions,
 		},

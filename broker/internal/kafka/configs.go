@@ -3,6 +3,7 @@ package kafka
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"net"
@@ -264,7 +265,16 @@ func (a *adminRequest) alterResource(
 		return nil
 	}
 	patch := catalog.Patch{Update: update, ValidateOnly: validateOnly}
-	return c.session.PatchTopic(&manageRequirement, c.namespace, resource.name, patch)
+	return asConfigError(c.session.PatchTopic(&manageRequirement, c.namespace, resource.name, patch))
+}
+
+// asConfigError gives the code INVALID_CONFIG to the catalog's rejection of a topic's settings, such as tiering without an
+// object store. It returns other errors, and nil, unchanged.
+func asConfigError(err error) error {
+	if errors.Is(err, catalog.ErrInvalid) {
+		return adminErrorf(codeInvalidConfig, "%v", err)
+	}
+	return err
 }
 
 // checkSettingChanges does the checks that do not depend on a topic's current settings. These checks also limit the

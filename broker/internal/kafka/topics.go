@@ -204,7 +204,7 @@ func (a *adminRequest) createTopic(
 		err = topicExistsError(topic.Topic)
 	}
 	if err != nil || validateOnly {
-		return config, id, err
+		return config, id, asConfigError(err)
 	}
 	a.awaitLeaders(stream)
 	return config, topicID(stream), nil
