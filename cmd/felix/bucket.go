@@ -92,7 +92,7 @@ func bucketFacts(r *api.Bucket) (rows [][]string) {
 	if b := r.Backup; b.Time.IsZero() {
 		add("backup", "no restore point is known")
 	} else {
-		add("backup", fmt.Sprintf("complete up to %s (%v ago), %s", formatExpiry(b.Time), b.Age, formatBytes(b.Bytes)))
+		add("backup", fmt.Sprintf("complete up to %s (%v ago), %s", formatAppendTime(b.Time), b.Age, formatBytes(b.Bytes)))
 	}
 	if n := r.Backup.BasesInProgress; n > 0 {
 		add("base", "uploading all data of "+pluralize(n, "lane"))
@@ -100,11 +100,11 @@ func bucketFacts(r *api.Bucket) (rows [][]string) {
 	if s := r.Sweep; s != nil {
 		add("contents", fmt.Sprintf("%s in %s at %s", formatBytes(s.Bytes), pluralize(int(s.Objects), "object"), formatExpiry(s.Time)))
 		if s.Points > 0 {
-			add("oldest point", formatExpiry(s.OldestPoint))
+			add("oldest point", formatAppendTime(s.OldestPoint))
 		}
 	}
 	if r.State == api.BucketOwner {
-		add("schedule", fmt.Sprintf("a restore point every %v, kept for %v", r.Backup.Interval, r.Backup.Retention))
+		add("retention", fmt.Sprintf("restore points are kept for %v", r.Backup.Retention))
 		add("deletion", fmt.Sprintf("deleted data leaves this timeline within %v", r.DeletionTime))
 	}
 	return rows

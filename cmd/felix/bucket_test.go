@@ -48,7 +48,6 @@ func TestBucketChangesItsOwner(t *testing.T) {
 	second.wantResult("bucket status", exitOK, "kept until")
 	second.wantResult("bucket release", exitUsage, "release --yes")
 	second.wantResult("bucket release --yes", exitOK, "released")
-	second.wantResult("audit --all", exitOK, "change_bucket")
 	if status := second.mustRun("", "bucket", "status"); strings.Contains(status, "inherited") {
 		t.Errorf("the status after the release is:\n%s", status)
 	}

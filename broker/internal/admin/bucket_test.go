@@ -2,6 +2,7 @@ package admin_test
 
 import (
 	"bytes"
+	"slices"
 	"testing"
 	"time"
 
@@ -37,8 +38,17 @@ func TestBucketOperationsAreAuthorizedAndAudited(t *testing.T) {
 		s.want(test.operatorStatus, test.route, "", operator...)
 		s.want(200, test.route, "")
 	}
-	if events := s.want(200, "GET /v1/audit", ""); !bytes.Contains(events, []byte(`"back_up_to_bucket"`)) {
-		t.Errorf("the audit log lacks the backup: %s", events)
+	check(t, store.Delete(t.Context(), store.Keys("claims/")[0]))
+	s.want(409, "POST /v1/bucket/take-over", `{}`)
+	timeline := decode[api.Bucket](t, s.want(200, "POST /v1/bucket/take-over", `{"force":true}`)).Timeline
+	s.want(200, "POST /v1/bucket/backup", `{"base":true}`)
+	events := decode[api.List[api.AuditEvent]](t, s.want(200, "GET /v1/audit", "")).Items
+	for action, detail := range map[string]string{"back_up_to_bucket": "base", "change_bucket": timeline} {
+		if !slices.ContainsFunc(events, func(e api.AuditEvent) bool {
+			return e.Action == action && e.RemoteAddr != "" && bytes.Contains(e.After, []byte(detail))
+		}) {
+			t.Errorf("the audit log lacks %s with %s: %+v", action, detail, events)
+		}
 	}
 
 	store.Inject(storetest.Fault{Ops: storetest.Delete, Effect: storetest.Fail})
