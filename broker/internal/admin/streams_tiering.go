@@ -43,7 +43,7 @@ func mergeTiering(t *model.Tiering, r *api.Tiering) {
 func withoutTieringValues(config model.TopicConfig) model.TopicConfig {
 	values := config.Map()
 	maps.DeleteFunc(values, func(name, _ string) bool {
-		return name == "remote.storage.enable" || strings.HasPrefix(name, "local.retention.")
+		return strings.HasPrefix(name, "remote.") || strings.HasPrefix(name, "local.retention.")
 	})
 	return model.NewTopicConfig(values)
 }

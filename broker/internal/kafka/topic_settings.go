@@ -32,6 +32,8 @@ const (
 	settingLocalMillis       = "local.retention.ms"
 	settingMaxMessageBytes   = "max.message.bytes"
 	settingMinInSyncReplicas = "min.insync.replicas"
+	settingRemoteDelete      = "remote.log.delete.on.disable"
+	settingRemoteNoCopy      = "remote.log.copy.disable"
 	settingRemoteStorage     = "remote.storage.enable"
 	settingRetentionBytes    = "retention.bytes"
 	settingRetentionMillis   = "retention.ms"
@@ -111,8 +113,8 @@ var topicSettings = []topicSetting{
 	boolSetting("preallocate"),
 	longSetting("remote.copy.lag.bytes", "-1", -1),
 	longSetting("remote.copy.lag.ms", "0", -1),
-	boolSetting("remote.log.copy.disable"),
-	boolSetting("remote.log.delete.on.disable"),
+	boolSetting(settingRemoteNoCopy),
+	boolSetting(settingRemoteDelete),
 	boolSetting(settingRemoteStorage),
 	longSetting(settingRetentionBytes, "", math.MinInt64),
 	longSetting(settingRetentionMillis, "", -1),
@@ -297,6 +299,9 @@ func (v topicValues) storeIn(settings *model.Settings) error {
 		delete(stored, settingRetentionMillis)
 		delete(stored, settingRetentionBytes)
 	}
+	if err := v.checkTiering(settings.Tiering); err != nil {
+		return err
+	}
 	settings.Tiering = stored.extractTiering()
 	settings.MaxMessageBytes = 0
 	if size, isSet := v.integer(settingMaxMessageBytes); isSet {
@@ -316,6 +321,21 @@ func (v topicValues) storeIn(settings *model.Settings) error {
 	if size := len(settings.TopicConfig); size > model.MaxTopicConfigBytes {
 		return fmt.Errorf("%w: the settings have %d bytes together; use at most %d",
 			errInvalidConfig, size, model.MaxTopicConfigBytes)
+	}
+	return nil
+}
+
+// checkTiering rejects Kafka's two ways to end tiering, where ignoring them would upload or keep records against the
+// client's request. current is the topic's tiering before the change.
+func (v topicValues) checkTiering(current model.Tiering) error {
+	isEnabled := v[settingRemoteStorage] == "true"
+	switch {
+	case isEnabled && v[settingRemoteNoCopy] == "true":
+		return fmt.Errorf("%w %s=true: set %s=false instead, which stops the uploads and keeps the records readable",
+			errInvalidConfig, settingRemoteNoCopy, settingRemoteStorage)
+	case (isEnabled || current.IsUsed()) && v[settingRemoteDelete] == "true":
+		return fmt.Errorf("%w %s=true: felix keeps uploaded records when tiering ends; omit the setting, and use DeleteRecords",
+			errInvalidConfig, settingRemoteDelete)
 	}
 	return nil
 }

@@ -21,6 +21,8 @@ func TestTieringSettings(t *testing.T) {
 	a.want("tiered and compacted", a.create("c", 1, on, "cleanup.policy=compact").ErrorCode, kerr.InvalidConfig)
 	a.want("create", a.create("new", 1, on).ErrorCode, nil)
 	a.wantSettings("new", on)
+	a.want("stop copying", a.alter("new", set, "remote.log.copy.disable=true"), kerr.InvalidConfig)
+	a.want("delete on disable", a.alter("new", set, off, "remote.log.delete.on.disable=true"), kerr.InvalidConfig)
 	a.want("create", a.create("t", 1).ErrorCode, nil)
 	for _, test := range []struct {
 		size, millis, remote string
