@@ -403,7 +403,7 @@ var allLimits = []configLimit{
 		AtLimit:     "the records become one object"},
 	{Field: "ObjectStore.CacheBytes", Key: "tier_cache_bytes", Unit: unitBytes, Min: 1 << 20, Max: 1 << 40,
 		Default:     "1/16 of memory_budget, from 32 to 512 MiB",
-		Description: "memory for reads of tiered records, in addition to memory_budget",
+		Description: "memory for reads of tiered records; not part of memory_budget, in addition to memory_budget",
 		AtLimit:     "cached records are evicted, and reads wait"},
 
 	{section: "Default quotas with more than one tenant",

@@ -49,7 +49,7 @@ func (b *Broker) uploadState() monitor.Uploads {
 	_, err := b.bucket.Writable()
 	return monitor.Uploads{
 		MayDropLocal: b.bucket.MayDropLocal() == nil,
-		AreFailing:   err != nil || b.offloader.Status().Err != nil || b.bucket.Store().Stats().FailingFor > 0,
+		AreFailing:   err != nil || b.offloader.Status().Err != nil || b.bucket.Store().Stats().LastError != "",
 		ObjectBytes:  b.bucket.Settings().TierObjectBytes,
 	}
 }

@@ -269,6 +269,15 @@ func TestSettingsTakeEffect(t *testing.T) {
 		"cleaner_bytes_per_sec": {"9 MiB", func(c broker.Config) bool { return c.Log.CleanerBytesPerSec == 9<<20 }},
 		"move_bytes_per_sec":    {"9 MiB", func(c broker.Config) bool { return c.Log.MoveBytesPerSec == 9<<20 }},
 		"balancer":              {"false", func(c broker.Config) bool { return c.DisableBalancer }},
+
+		"object_store":                {"s3://b/p", func(c broker.Config) bool { return c.ObjectStore.URL == "s3://b/p" }},
+		"backup_interval":             {"60", func(c broker.Config) bool { return c.ObjectStore.BackupInterval == time.Minute }},
+		"backup_retention":            {"60", func(c broker.Config) bool { return c.ObjectStore.BackupRetention == time.Minute }},
+		"object_store_grace":          {"60", func(c broker.Config) bool { return c.ObjectStore.Grace == time.Minute }},
+		"object_store_sweep_interval": {"60", func(c broker.Config) bool { return c.ObjectStore.SweepInterval == time.Minute }},
+		"tier_object_bytes":           {"9 MiB", func(c broker.Config) bool { return c.ObjectStore.TierObjectBytes == 9<<20 }},
+		"tier_upload_after":           {"60", func(c broker.Config) bool { return c.ObjectStore.TierUploadAfter == time.Minute }},
+		"tier_cache_bytes":            {"9 MiB", func(c broker.Config) bool { return c.ObjectStore.CacheBytes == 9<<20 }},
 	}
 	for _, s := range allSettings {
 		test, ok := tests[s.Key]
