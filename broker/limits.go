@@ -402,8 +402,9 @@ var allLimits = []configLimit{
 		Description: "age at which the new records of a tiered shard are uploaded, whatever their size",
 		AtLimit:     "the records become one object"},
 	{Field: "ObjectStore.CacheBytes", Key: "tier_cache_bytes", Unit: unitBytes, Min: 1 << 20, Max: 1 << 40,
-		Default:     "1/16 of memory_budget, from 32 to 512 MiB",
-		Description: "memory for reads of tiered records; not part of memory_budget, in addition to memory_budget",
+		Default: fmt.Sprintf("1/%d of memory_budget, from %s to %s",
+			tierCacheDivisor, formatSize(minTierCacheBytes), formatSize(maxTierCacheBytes)),
+		Description: "memory for reads of tiered records, in addition to memory_budget",
 		AtLimit:     "cached records are evicted, and reads wait"},
 
 	{section: "Default quotas with more than one tenant",

@@ -2,6 +2,7 @@ package broker
 
 import (
 	"fmt"
+	"strings"
 	"time"
 
 	"felix/broker/internal/bucket"
@@ -48,10 +49,14 @@ func (c ObjectStoreConfig) check() error {
 	if !c.isEnabled() {
 		return nil
 	}
-	if _, err := objstore.ParseURL(c.URL); err != nil {
-		return fmt.Errorf("object_store is invalid: %w", err)
+	switch _, err := objstore.ParseURL(c.URL); {
+	case err == nil:
+		return nil
+	case strings.ContainsAny(c.URL, "@?#="): // the URL may contain credentials
+		return fmt.Errorf("object_store is invalid; %w", err)
+	default:
+		return fmt.Errorf("object_store is %q; %w", c.URL, err)
 	}
-	return nil
 }
 
 // openBucket sets b.bucket if the broker has an object store. It makes no request.
