@@ -12,7 +12,6 @@ import (
 const (
 	// backupObjectDivisor makes the four objects in flight take at most an eighth of the memory budget.
 	backupObjectDivisor  = 32
-	minBackupObjectBytes = 1 << 20
 	maxBackupObjectBytes = 32 << 20
 	// finalBackupDivisor reserves a quarter of Config.DrainTimeout for the final backup, even if clients do not leave.
 	finalBackupDivisor = 4
@@ -23,7 +22,11 @@ func (b *Broker) newArchiver() *archiver.Archiver {
 	if b.bucket == nil {
 		return nil
 	}
-	return archiver.New(archiver.Config{
+	return archiver.New(b.archiverConfig())
+}
+
+func (b *Broker) archiverConfig() archiver.Config {
+	return archiver.Config{
 		Settings:    b.bucket.Settings(),
 		Store:       b.bucket.Store(),
 		Ownership:   b.bucket,
@@ -31,12 +34,12 @@ func (b *Broker) newArchiver() *archiver.Archiver {
 		Node:        b.membership.Node,
 		Standalone:  b.store,
 		HoldCommits: b.transactions.HoldCommits,
-		ObjectBytes: int(min(max(b.memoryBudget/backupObjectDivisor, minBackupObjectBytes), maxBackupObjectBytes)),
+		ObjectBytes: int(min(b.memoryBudget/backupObjectDivisor, maxBackupObjectBytes)),
 		Random:      bucket.Random,
 		Now:         b.clusterNow,
 		Elapsed:     b.uptime,
 		Log:         b.log,
-	})
+	}
 }
 
 func (b *Broker) handleArchiverQuery(ctx context.Context, r archiver.Request) (archiver.Response, error) {

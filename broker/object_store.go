@@ -22,7 +22,8 @@ type ObjectStoreConfig struct {
 	// Credentials come from the environment or from the machine's identity. By default there is no store, which is
 	// reported as a problem if the cluster has used one. The value "off" states that this is intended.
 	URL string
-	// BackupInterval is the time between two restore points [backup_interval]. The default is 8 s.
+	// BackupInterval is the time between two restore points [backup_interval]. The default is 8 s,
+	// and grows to at most 12.5 s with fewer than four lanes, which limits the number of uploads.
 	BackupInterval time.Duration
 	// BackupRetention is how far back a restore can go [backup_retention]. The default is 24 h.
 	BackupRetention time.Duration

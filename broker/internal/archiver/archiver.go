@@ -69,7 +69,7 @@ type Archiver struct {
 	isDraining  atomic.Bool // true from BeginDrain until the final round has ended
 }
 
-// New returns an Archiver, which does nothing until Run is called.
+// New returns an Archiver, which does nothing until Run is called. Call it before the lanes accept writes.
 func New(config Config) *Archiver {
 	a := &Archiver{config: config, wake: newSignal()}
 	a.status.elapsed = config.Elapsed

@@ -58,7 +58,7 @@ func (s *step) pinLog(log *wal.Lane) (err error) {
 	}
 	s.snapshot = s.pin.Snapshot()
 	s.snapshot.Members = nil
-	if extends(s.snapshot, s.previous) {
+	if extends(s.snapshot, s.previous) && !s.uploader.wasRolledBack(s.track, s.previous) {
 		return nil
 	}
 	s.uploader.config.Log.Warn("backup: a lane no longer continues its backup, so it gets a new base", "lane", s.Lane)

@@ -34,6 +34,8 @@ type uploader struct {
 	mu    sync.Mutex
 	steps map[track]*step // the steps that wait for their next request
 	tips  map[track]tip
+	// atStartup holds the terms with which a standalone lane was opened, until this process has finished a step of the track.
+	atStartup map[track][]wal.EntryID
 }
 
 // A tip caches the end of a chain.
@@ -45,11 +47,29 @@ type tip struct {
 }
 
 func newUploader(config *Config, status *statusTracker) *uploader {
-	return &uploader{
+	u := &uploader{
 		config: config, status: status, steps: map[track]*step{}, tips: map[track]tip{},
-		objects: make(semaphore, maxObjectsInFlight),
-		workers: make(semaphore, max(1, runtime.GOMAXPROCS(0)/processorsPerWorker)),
+		objects:   make(semaphore, maxObjectsInFlight),
+		workers:   make(semaphore, max(1, runtime.GOMAXPROCS(0)/processorsPerWorker)),
+		atStartup: map[track][]wal.EntryID{},
 	}
+	if config.Standalone != nil {
+		for _, id := range config.Standalone.StandaloneLaneIDs() {
+			terms := config.Standalone.StandaloneLane(id).SnapshotOffCore().TermEnds
+			u.atStartup[track{Lane: id}] = terms
+			u.atStartup[track{Lane: id, IsBase: true}] = terms
+		}
+	}
+	return u
+}
+
+// wasRolledBack reports whether a standalone lane lacked the last entry of its chain when it was opened. A lane from
+// an older copy of the data directory repeats terms, so its later snapshots can appear to continue that chain.
+func (u *uploader) wasRolledBack(k track, last *wal.Snapshot) bool {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	terms, ok := u.atStartup[k]
+	return ok && u.config.Catalog.Layout() == nil && !backup.ContinuesLog(&wal.Snapshot{TermEnds: terms}, last)
 }
 
 // prepare creates a step, and does the work that could delay its pin. It replaces a waiting step of the same track.
@@ -171,6 +191,9 @@ func (u *uploader) upload(ctx context.Context, id stepID) (stepResult, error) {
 	if err != nil {
 		return stepResult{}, fmt.Errorf("back up lane %d: %w", id.Lane, err)
 	}
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	delete(u.atStartup, id.track)
 	return result, nil
 }
 

@@ -1,0 +1,143 @@
+package archiver
+
+import (
+	"context"
+	"encoding/json"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"felix/broker/internal/backup"
+	"felix/broker/internal/bucket"
+	"felix/core/golden"
+	"felix/wal"
+)
+
+var (
+	testTimeline = bucket.Timeline{Number: 1, Random: 2}
+	testTime     = time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
+)
+
+func TestPeerFormat(t *testing.T) {
+	id := stepID{track: track{Lane: 1, IsBase: true}, Token: 2}
+	chain := backup.Chain{StartedAt: testTime, BaseBytes: 3, Runs: []backup.Run{{ID: 4, Objects: 5, Bytes: 6}}}
+	r := report{
+		Timeline: testTimeline, Term: 7, Number: 8, Age: time.Second, Bases: 9, Error: "e", Corruption: "c", Repaired: "r",
+		Point: pointSummary{Key: "k", Time: testTime, ChainBytes: 10, CatalogRevision: 11, Indexes: map[uint64]uint64{1: 12}},
+	}
+	golden.JSON(t, "testdata/query.json", PeerQuery{&Request{
+		ID: 13, Poll: true, Prepare: &stepRequest{id, testTimeline, chain}, Pin: &id, Upload: &id, Release: &id,
+		Histories: &historyRequest{Lane: 1, Streams: []uint64{14}, PauseCompaction: true},
+		Point:     &pointRequest{Verify: true, Base: true}, Report: &r, IsDraining: true,
+	}})
+	golden.JSON(t, "testdata/response.json", Response{
+		IsRunning: true, Error: "e", IsTemporary: true, Corruption: "c", Revisions: 15, Report: r, IsDraining: true,
+		Step: stepResult{Chain: chain, IsComplete: true, Index: 16, LiveBytes: 17},
+	})
+}
+
+func TestUnknownRequestIsRejected(t *testing.T) {
+	var r Request
+	if err := json.Unmarshal([]byte(`{"id":1,"later":{}}`), &r); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := New(Config{}).execute(t.Context(), r); !isLasting(err) {
+		t.Errorf("got %v", err)
+	}
+}
+
+func TestPartialSnapshotLeavesExactlyTheUnreadRanges(t *testing.T) {
+	previous := &wal.Snapshot{Shards: []wal.SnapshotShard{
+		{ID: 1, End: 5, Slots: []wal.SnapshotSlot{{Slot: 1, Offset: 2}, {Slot: 3}}}, {ID: 2, End: 9}, {ID: 3, End: 4},
+	}}
+	current := func() *wal.Snapshot {
+		return &wal.Snapshot{Shards: []wal.SnapshotShard{
+			{ID: 1, Start: 1, End: 8, Slots: []wal.SnapshotSlot{{Slot: 1, Offset: 7}, {Slot: 3}}},
+			{ID: 3, Start: 6, End: 9}, {ID: 4, End: 2},
+		}}
+	}
+	all := []wal.MissingRange{{Shard: 1, From: 7, Slot: 1}, {Shard: 1, From: 5, To: 8}, {Shard: 3, From: 6, To: 9}, {Shard: 4, To: 2}}
+	if got := missingRanges(current(), previous); !slices.Equal(got, all) || extends(previous, current()) {
+		t.Fatalf("got %v, want %v", got, all)
+	}
+	for read := range len(all) + 1 {
+		partial := current()
+		removeRanges(partial, all[read:])
+		if got := missingRanges(current(), partial); !slices.Equal(got, all[read:]) || !extends(current(), partial) {
+			t.Errorf("after %d ranges: got %v, want %v", read, got, all[read:])
+		}
+	}
+}
+
+func TestReasonsForABase(t *testing.T) {
+	for name, test := range map[string]struct {
+		age  time.Duration
+		runs []backup.Run
+		want bool
+	}{
+		"a day of rounds":       {23 * time.Hour, []backup.Run{{Objects: 10_000, Bytes: 3 << 30}}, false},
+		"older than retention":  {25 * time.Hour, nil, true},
+		"started in the future": {-25 * time.Hour, nil, true},
+		"many runs":             {0, make([]backup.Run, maxRuns+1), true},
+		"many small objects":    {0, []backup.Run{{Objects: 20_000}}, true},
+		"mostly dead":           {0, []backup.Run{{Bytes: 4 << 30}}, true},
+	} {
+		l := laneState{liveBytes: 1 << 30, chain: backup.Chain{StartedAt: testTime, Runs: test.runs}}
+		if got := l.needsBase(bucket.Settings{}.WithDefaults(), testTime.Add(test.age)); got != test.want {
+			t.Errorf("%s: got %v", name, got)
+		}
+	}
+}
+
+func TestAgeSurvivesChangesOfTheCoordinator(t *testing.T) {
+	var now time.Duration
+	tracker := statusTracker{elapsed: func() time.Duration { return now }}
+	tracker.setTimeline(testTimeline)
+	for _, step := range []struct {
+		name         string
+		term         wal.Term
+		key          string
+		age, wantAge time.Duration
+	}{
+		{"no point yet", 1, "", 0, 10},
+		{"first point", 1, "a", 1, 1},
+		{"successor during an outage", 2, "", 0, 11},
+		{"successor with a wrong clock", 2, "a", 999, 21},
+		{"deposed coordinator", 1, "b", 0, 31},
+		{"next point", 2, "c", 2, 2},
+	} {
+		now += 10
+		tracker.accept(report{Timeline: testTimeline, Term: step.term, Point: pointSummary{Key: step.key}, Age: step.age})
+		if got := tracker.report().Age; got != step.wantAge {
+			t.Errorf("%s: the age is %d, want %d", step.name, got, step.wantAge)
+		}
+	}
+}
+
+func TestRequestIsCancelledOnlyWhenPollingStops(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		start := time.Now()
+		table := callTable{elapsed: func() time.Duration { return time.Since(start) }}
+		table.open(t.Context())
+		err := table.start(1, func(ctx context.Context) Response {
+			<-ctx.Done()
+			return Response{}
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		for time.Since(start) < 2*callLease {
+			table.expire()
+			if response, err := table.poll(t.Context(), 1); !response.IsRunning {
+				t.Fatalf("the request has ended: %v", err)
+			}
+		}
+		<-time.After(callLease)
+		table.expire()
+		if _, err := table.poll(t.Context(), 1); err == nil {
+			t.Error("the request is still known")
+		}
+		table.close()
+	})
+}
