@@ -33,6 +33,7 @@ const onlyOnRequest = 10 * time.Minute
 type archivedCluster struct {
 	*testCluster
 	store    *storetest.Store
+	objects  *writeOnceStore    // the backend of store
 	archiver *archiver.Archiver // of broker a
 }
 
@@ -52,8 +53,9 @@ func (s *writeOnceStore) Put(ctx context.Context, key string, data []byte) error
 }
 
 func newArchivedCluster(t *testing.T, interval time.Duration, cores int, names ...string) *archivedCluster {
-	store := storetest.Named(t, "archive", &writeOnceStore{Store: storetest.NewMemory(time.Now), t: t})
-	f := &archivedCluster{testCluster: newTestCluster(t), store: store}
+	objects := &writeOnceStore{Store: storetest.NewMemory(time.Now), t: t}
+	store := storetest.Named(t, "archive", objects)
+	f := &archivedCluster{testCluster: newTestCluster(t), store: store, objects: objects}
 	for _, name := range names {
 		f.config(name).Cores = cores
 		f.config(name).ObjectStore = ObjectStoreConfig{URL: store.URL(), BackupInterval: interval}
@@ -151,7 +153,10 @@ func TestArchiverReplacesMissingAndCorruptObjects(t *testing.T) {
 		faster := func(c *archiver.Config) { c.Settings.BackupInterval = 100 * time.Millisecond }
 		stop := f.replaceArchiver(faster)
 		remove := func(key string) { f.must(f.store.Backend().Delete(f.ctx, key)) }
-		corrupt := func(key string) { f.store.CorruptObject(key) }
+		corrupt := func(key string) {
+			f.objects.sums.Delete(key)
+			f.store.CorruptObject(key)
+		}
 		const manifest, lastObject, catalogObject, firstObject = -2, -1, 0, 1
 		tests := []struct {
 			object               int
@@ -282,6 +287,7 @@ func TestArchiverUploadsBacklogsAndBasesInSteps(t *testing.T) {
 			}
 		}
 		known := f.newestPoint()
+		f.store.Inject(storetest.Fault{Ops: storetest.Put, Key: "/lanes/", Latency: 20 * time.Millisecond})
 		stop := f.replaceArchiver(oneFramePerStep)
 		f.await("a step is incomplete", func() bool { return strings.Contains(f.archiver.Status().LastError, "backlog") })
 		if p := f.newestPoint(); p.Sequence != known.Sequence {
@@ -291,7 +297,7 @@ func TestArchiverUploadsBacklogsAndBasesInSteps(t *testing.T) {
 		wantAllRecords(0)
 
 		// The base is interrupted after its first step, and the next coordinator resumes it.
-		ctx, cancel := context.WithTimeout(f.ctx, 10*time.Millisecond)
+		ctx, cancel := context.WithTimeout(f.ctx, 60*time.Millisecond)
 		defer cancel()
 		if s, err := f.archiver.BackUp(ctx, true); !errors.Is(err, context.DeadlineExceeded) || s.BasesInProgress != 1 {
 			t.Fatalf("got %+v and the error %v", s, err)
@@ -307,7 +313,7 @@ func TestArchiverUploadsBacklogsAndBasesInSteps(t *testing.T) {
 		}
 		wantAllRecords(trimmed)
 
-		f.backUp()
+		f.store.Clear()
 		f.store.Inject(storetest.Fault{Ops: storetest.Put, Key: "/lanes/", Effect: storetest.Fail})
 		f.wantError(errorOf(f.archiver.BackUp(f.ctx, true)), "back up lane 0")
 	})
@@ -504,6 +510,36 @@ func TestArchiverDrainsTheLastBrokers(t *testing.T) {
 			f.wantRecords(f.restored(), 2)
 		})
 	}
+}
+
+func TestArchiverFollowsGrowthAndRecoveryOfTheCluster(t *testing.T) {
+	t.Parallel()
+	if testing.Short() {
+		t.Skip("forms and recovers a cluster")
+	}
+	memnet.Test(t, func(t *testing.T) {
+		f := newArchivedCluster(t, time.Second, 1, "a")
+		standalone := f.newestPoint()
+		f.config("b").ObjectStore = f.config("a").ObjectStore
+		f.config("c").ObjectStore = f.config("a").ObjectStore
+		f.addNodes("b", "c")
+		if p := f.backUp(); firstRunID(p) != firstRunID(standalone) || len(p.Lanes) <= len(standalone.Lanes) {
+			t.Errorf("%+v does not extend %+v", p, standalone)
+		}
+		f.moveLeadersTo("a")
+		f.stop("c")
+		f.must(errorOf(f.dial("a").Publish(f.ctx, "orders", []byte("lost"), client.ToShard(0))))
+		f.backUp()
+		f.stop("a", "b")
+		f.must(f.start("c"))
+		f.recover("c", "a", "b")
+		f.archiver = f.brokers["c"].archiver
+		f.await("the recovered broker stores a point", func() bool { return errorOf(f.archiver.BackUp(f.ctx, false)) == nil })
+		f.awaitLog("no longer continues its backup")
+		f.publishRange(f.dial("c"), 1, 3)
+		f.backUp()
+		f.wantRecords(f.restored(), 3)
+	})
 }
 
 // BenchmarkArchiverRound measures a round in which each of 10,000 shards has eight new records of 100 bytes.

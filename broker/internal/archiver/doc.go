@@ -9,7 +9,7 @@
 // All data is uploaded in steps. A step pins a lane, uploads the data that a chain lacks, and appends a snapshot. If time
 // runs out or the pin is revoked, that snapshot lists only the data that the chain has so far, and the next step continues
 // from it. The first backup, a later base and the backlog of an outage therefore need no pin that lasts for hours, and a
-// failover loses at most one step.
+// failover of the lane loses at most one step. A failover of the catalog loses the steps since the newest point.
 //
 // # Rounds
 //
@@ -42,6 +42,11 @@
 //  4. No request to the store is made while commits are held.
 //  5. An object that a later point will name is named by the newest point, or was uploaded at most half of the grace period
 //     before that point. The sweeper keeps both kinds, however long no point can be stored.
+//
+// # Limits
+//
+// Listings find a missing object within minutes. Reading back covers about 90 GB or 40,000 objects a day, so a larger
+// chain can be replaced before all its checksums were checked. `felix restore URL` checks them all.
 //
 // # Decisions
 //

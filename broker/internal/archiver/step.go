@@ -21,6 +21,9 @@ const (
 	maxStepDuration = 20 * time.Second
 	// maxPutAttempts limits the uploads of one object. A retry is cheaper than a failed step, which also ends its run.
 	maxPutAttempts = 3
+	// maxFramePause limits the pause after a frame, which otherwise lasts as long as the frame's work. Merely yielding the
+	// processor is not enough, because Go's scheduler prefers a runnable goroutine to polling the clients' sockets.
+	maxFramePause = 2 * time.Millisecond
 )
 
 // A step extends a chain towards one snapshot of its lane. One goroutine uses it at a time.
@@ -103,7 +106,8 @@ func (s *step) extendRun(ctx context.Context, run *backup.Run) error {
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
 	var puts sync.WaitGroup
-	for u.objects.acquire(ctx) == nil {
+	window := make(semaphore, maxObjectsInFlight-1) // A base must not make the rounds wait for its uploads.
+	for window.acquire(ctx) == nil && u.objects.acquire(ctx) == nil {
 		key := s.Timeline.LaneKey(s.Lane, run.ID, uint64(run.Objects))
 		object, isLast, err := s.buildObject(ctx, key, deadline)
 		if err != nil {
@@ -114,6 +118,7 @@ func (s *step) extendRun(ctx context.Context, run *backup.Run) error {
 		run.Objects++
 		run.Bytes += int64(len(object))
 		puts.Go(func() {
+			defer window.release()
 			defer u.objects.release()
 			if err := u.put(ctx, key, object); err != nil {
 				fail(err)
@@ -154,6 +159,7 @@ func (s *step) copyFrame(ctx context.Context, to *backup.Encoder) error {
 		return err
 	}
 	defer u.workers.release()
+	start := u.config.Elapsed()
 	ranges := s.missing[:min(len(s.missing), cluster.MaxRangesPerFetch)]
 	data, err := s.pin.Fetch(ranges)
 	if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok {
@@ -170,6 +176,7 @@ func (s *step) copyFrame(ctx context.Context, to *backup.Encoder) error {
 	s.missing = s.missing[len(ranges)-len(remaining):]
 	copy(s.missing, remaining)
 	to.AddFrame(backup.FrameData, data)
+	pace.Sleep(ctx, min(u.config.Elapsed()-start, maxFramePause))
 	return nil
 }
 
