@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"felix/broker/internal/balancer"
-	"felix/broker/internal/cluster"
 	"felix/broker/internal/model"
 	"felix/replicate/placement"
 	"felix/wal/faultfs"
@@ -33,14 +32,7 @@ func (p *process) newBalancer(disk *faultfs.Disk) *balancer.Balancer {
 	return balancer.New(balancer.Config{
 		Catalog: p.catalog,
 		Hosts:   p.hosts,
-		Node: func() *cluster.Node {
-			select {
-			case <-p.started:
-				return p.node
-			default:
-				return nil
-			}
-		},
+		Node:    p.startedNode,
 		Disk: func() (freeBytes, totalBytes int64, err error) {
 			freeBytes, err = disk.FreeBytes("")
 			return freeBytes, diskBytes, err

@@ -208,6 +208,7 @@ const doomedPayload = "doomed record"
 // deleter repeatedly creates the stream "doomed", publishes to it and deletes it. Any step may fail.
 func (b *history) deleter() {
 	config := model.StreamConfig{Tenant: "t", Namespace: "n", Name: "doomed", Durable: true}
+	config.Tiering.IsEnabled = b.w.store != nil
 	b.runClient(func(p *process, rng *rand.Rand) bool {
 		ctx, cancel := context.WithTimeout(p.ctx, time.Second+1)
 		defer cancel()

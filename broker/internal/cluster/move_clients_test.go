@@ -80,6 +80,9 @@ func (p *process) moveRandomShard(rng *rand.Rand) {
 	names := []string{
 		"long", "long", "long", "short", "cache", "doomed", "memory", jobStream, jobStream, tableStream, tableStream,
 	}
+	if p.w.store != nil {
+		names = []string{trimmedStream, trimmedStream, limitedStream, tableStream, "cache", "doomed"}
+	}
 	stream := p.stream(names[rng.IntN(len(names))])
 	if stream == nil {
 		return

@@ -30,7 +30,7 @@ import (
 // This file holds simulations with scripted faults.
 
 // runScenario runs a scenario on a stable cluster with the given number of nodes.
-func runScenario(t *testing.T, nodes int, scenario func(*world, *history)) {
+func runScenario(t *testing.T, nodes int, scenario func(*world, *history), options ...func(*world)) {
 	simulate(t, *firstSeed, func(w *world, b *history) {
 		w.bootstrap(w.machines[0])
 		for i := 1; i < nodes; i++ {
@@ -38,7 +38,7 @@ func runScenario(t *testing.T, nodes int, scenario func(*world, *history)) {
 		}
 		w.awaitStable()
 		scenario(w, b)
-	})
+	}, options...)
 }
 
 // roles divides the running machines into the leader of a stream's first shard, its followers, and

@@ -85,6 +85,17 @@ func randomFaults(w *world, b *history) {
 	jobs := b.startJobs()
 	table := b.startTable()
 	b.startShardChanges()
+	w.growWithFaults(b)
+	b.stopClientsAndVerify()
+	jobs.verify()
+	table.awaitCompacted()
+	b.verifyPurged()
+	table.verifyPurged()
+	b.verifyShardsChanged()
+}
+
+// growWithFaults turns the first machine into a cluster, and then injects and undoes random faults.
+func (w *world) growWithFaults(b *history) {
 	w.waitUpTo(time.Second)
 	b.pickMachineDuringMove()
 	w.bootstrap(w.machines[0])
@@ -122,12 +133,6 @@ func randomFaults(w *world, b *history) {
 			w.waitUpTo(time.Second)
 		}
 	}
-	b.stopClientsAndVerify()
-	jobs.verify()
-	table.awaitCompacted()
-	b.verifyPurged()
-	table.verifyPurged()
-	b.verifyShardsChanged()
 }
 
 func (b *history) startClients() {

@@ -17,6 +17,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/archiver"
 	"felix/broker/internal/balancer"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cleaner"
@@ -62,6 +63,7 @@ type world struct {
 
 	scrubInterval time.Duration  // see withScrubber
 	clientNetwork *clientNetwork // see withListeners
+	store         *simStore      // see withObjectStore
 	commitDelay   time.Duration  // see lane.Core.SetCommitDelay
 
 	compactions atomic.Int64 // compacted segments that the machines have indexed
@@ -121,6 +123,7 @@ type process struct {
 
 	coordinator *coordinator.Coordinator // see kafkaGroups
 	listeners   *listeners               // see withListeners
+	storeUsers                           // see withObjectStore
 
 	links map[cluster.NodeID]*link // guarded by world.mu
 }
@@ -224,10 +227,11 @@ func (w *world) boot(m *machine) *process {
 	if w.clientNetwork != nil {
 		tenants = quota.NewTable(0)
 	}
+	p.openStore()
 	for _, loop := range p.group.Loops() {
 		h := shard.NewHost(loop, shard.HostConfig{
 			Slabs: slabs, PurgeAfter: 4 * time.Second, NowMicros: func() int64 { return p.now().UnixMicro() },
-			Clocks: p.clocks, Tenants: tenants,
+			Clocks: p.clocks, Tenants: tenants, Tier: p.tierCache,
 		})
 		h.SetCommitDelay(w.commitDelay)
 		kv.Register(h)
@@ -245,6 +249,7 @@ func (w *world) boot(m *machine) *process {
 		log, recovered, err := wal.Open(cluster.LaneDir("lanes", uint64(i)), p.options(m.disk)(uint64(i), p.hosts[i]))
 		w.must(err)
 		p.hosts[i].AddLane(uint64(i), log, recovered)
+		p.standaloneLogs = append(p.standaloneLogs, log)
 		lanes = append(lanes, catalog.Lane{ID: uint64(i), LogID: recovered.LogID})
 	}
 	p.catalog = catalog.New(catalog.Config{
@@ -258,20 +263,21 @@ func (w *world) boot(m *machine) *process {
 	}
 	p.balancer = p.newBalancer(m.disk)
 	w.locked(func() { w.balancers = append(w.balancers, p.balancer) })
+	storeTasks := p.newStoreUsers()
 	p.group.Start()
 	if lanes != nil {
 		w.must(p.catalog.SetLanes(p.ctx, lanes))
 	} else {
 		p.startNode(func() {})
 	}
-	p.startMover()
+	p.startMover(storeTasks...)
 	w.locked(func() { m.process = p })
 	return p
 }
 
-// startMover runs the balancer, a cleaner and a mover. The mover copies at the lowest permitted rate, which makes the
-// copies long enough to be interrupted.
-func (p *process) startMover() {
+// startMover runs the balancer, a cleaner, a mover and the other tasks. The mover copies at the lowest permitted rate,
+// which makes the copies long enough to be interrupted.
+func (p *process) startMover(otherTasks ...func(context.Context)) {
 	start, isStandalone := time.Now(), p.node == nil
 	m := mover.New(mover.Config{
 		Catalog: p.catalog, Hosts: p.hosts, BytesPerSec: func() int64 { return 4 << 20 },
@@ -283,7 +289,7 @@ func (p *process) startMover() {
 		BytesPerSec: func() int64 { return 200 << 10 },
 		Elapsed:     func() time.Duration { return time.Since(start) + 1 },
 	})
-	for _, run := range []func(context.Context){m.Run, p.balancer.Run, p.cleaner.Run} {
+	for _, run := range append(otherTasks, m.Run, p.balancer.Run, p.cleaner.Run) {
 		p.movers.Go(func() {
 			if !isStandalone {
 				<-p.started
@@ -317,12 +323,6 @@ func (p *process) startNode(first func()) {
 	for _, other := range w.machines[:min(3, len(w.machines))] {
 		seeds = append(seeds, other.addr)
 	}
-	withoutTime := func(_ []string, a slog.Attr) slog.Attr {
-		if a.Key == slog.TimeKey {
-			return slog.String("at", m.name)
-		}
-		return a
-	}
 	node := cluster.New(cluster.Config{
 		Self: m.id, ProcessID: w.rng.Uint64(), Addr: m.addr,
 		SeedAddrs: seeds, Zone: m.zone, Hosts: p.hosts, Clocks: p.clocks,
@@ -332,8 +332,8 @@ func (p *process) startNode(first func()) {
 		AuthorizeForwarded: func(caller []byte, _ *shard.Stream, _ model.Access) bool {
 			return string(caller) != "mallory"
 		},
-		HandleQuery: func(context.Context, json.RawMessage) (any, error) { return p.balancer.Measure() },
-		Log:         slog.New(slog.NewTextHandler(w, &slog.HandlerOptions{ReplaceAttr: withoutTime})),
+		HandleQuery: p.handleQuery,
+		Log:         p.logger(),
 	})
 	first()
 	w.locked(func() { p.node, m.rejoin = node, false })
@@ -346,6 +346,34 @@ func (p *process) startNode(first func()) {
 		}
 		close(p.started)
 	})
+}
+
+func (p *process) logger() *slog.Logger {
+	withoutTime := func(_ []string, a slog.Attr) slog.Attr {
+		if a.Key == slog.TimeKey {
+			return slog.String("at", p.m.name)
+		}
+		return a
+	}
+	return slog.New(slog.NewTextHandler(p.w, &slog.HandlerOptions{ReplaceAttr: withoutTime}))
+}
+
+// startedNode returns the cluster node, or nil before it has started.
+func (p *process) startedNode() *cluster.Node {
+	select {
+	case <-p.started:
+		return p.node
+	default:
+		return nil
+	}
+}
+
+func (p *process) handleQuery(ctx context.Context, body json.RawMessage) (any, error) {
+	var query archiver.PeerQuery
+	if json.Unmarshal(body, &query) == nil && query.Archiver != nil {
+		return p.archiver.Handle(ctx, *query.Archiver)
+	}
+	return p.balancer.Measure()
 }
 
 // bootstrap turns a standalone machine into a cluster of one node.

@@ -1,0 +1,303 @@
+package cluster_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"sort"
+	"strings"
+	"time"
+
+	"felix/broker/internal/backup"
+	"felix/broker/internal/catalog"
+	shardhistory "felix/broker/internal/history"
+	"felix/broker/internal/logread"
+	"felix/broker/internal/model"
+	"felix/broker/internal/restore"
+	"felix/broker/internal/shard"
+	"felix/broker/internal/tier"
+	"felix/core/compat"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// This file holds the model of a tiered stream, and the checks of the bucket.
+
+// The oldest records of these streams are deleted by a client and by retention, respectively.
+const trimmedStream, limitedStream = "trimmed", "limited"
+
+// tieredBatchRecords is the number of records in each batch of a tieredLog.
+const tieredBatchRecords = 3
+
+// A tieredLog is a tiered stream with one idempotent producer, whose payloads follow from their offsets.
+type tieredLog struct {
+	*history
+	name      string
+	id        uint64
+	retention model.Retention
+
+	// history.mu guards these fields.
+	ackedAt   []time.Time   // by batch
+	trimmedTo record.Offset // the highest requested trim
+}
+
+func (b *history) newTieredLog(name string, retention model.Retention) *tieredLog {
+	p := b.w.running()[0]
+	b.w.eventually("the prefix is claimed", func() bool {
+		_, err := p.bucket.Writable()
+		return err == nil
+	})
+	b.w.must(p.catalog.CreateStreamWithParents(p.ctx, model.StreamConfig{
+		Tenant: "t", Namespace: "n", Name: name, Durable: true, Retention: retention,
+		Tiering: model.Tiering{IsEnabled: true, LocalMaxAge: time.Second},
+	}))
+	sleep(100 * time.Millisecond)
+	return &tieredLog{history: b, name: name, id: p.stream(name).ID, retention: retention}
+}
+
+func (tl *tieredLog) payload(offset record.Offset) string {
+	padding := []int{0, 10, 10, 200, 200, 1500}[model.Mix64(uint64(offset))%6]
+	return fmt.Sprint(tl.name, offset, strings.Repeat(".", padding))
+}
+
+// ackedBefore returns the end of the records that were acknowledged before the given time.
+func (tl *tieredLog) ackedBefore(t time.Time) record.Offset {
+	tl.mu.Lock()
+	defer tl.mu.Unlock()
+	batches := sort.Search(len(tl.ackedAt), func(i int) bool { return !tl.ackedAt[i].Before(t) })
+	return record.Offset(batches * tieredBatchRecords)
+}
+
+func (tl *tieredLog) end() record.Offset { return tl.ackedBefore(time.Now().Add(1)) }
+
+// send makes one attempt to publish the next batch.
+func (tl *tieredLog) send(p *process) bool {
+	base := tl.end()
+	a := &shard.Append{RecordCount: tieredBatchRecords}
+	a.Idempotent, a.ProducerID, a.Sequence = true, 13, uint64(base/tieredBatchRecords)
+	for i := range record.Offset(tieredBatchRecords) {
+		a.Records = record.Append(a.Records, []byte(tl.payload(base+i)))
+	}
+	if a.Sequence%4 == 3 {
+		compress(a)
+	}
+	switch outcome := p.publish(p.shard(tl.name, 0), a)[0]; outcome {
+	case model.Appended, model.Duplicate:
+		if a.BaseOffset != base {
+			tl.w.t.Errorf("a batch of %s has offset %d, want %d", tl.name, a.BaseOffset, base)
+		}
+		tl.locked(func() { tl.ackedAt = append(tl.ackedAt, time.Now()) })
+		return true
+	case model.SequenceGap, model.UnknownProducer, model.SequenceExpired, model.SequenceReused:
+		tl.w.t.Errorf("the producer of %s got %v at offset %d", tl.name, outcome, base)
+	}
+	return false
+}
+
+func (tl *tieredLog) fill(via *machine, batches int) {
+	for range batches {
+		tl.w.eventually("a batch is published", func() bool { return tl.send(via.process) })
+	}
+}
+
+func (tl *tieredLog) trim(p *process, before record.Offset) error {
+	tl.locked(func() { tl.trimmedTo = max(tl.trimmedTo, before) })
+	ctx, cancel := context.WithTimeout(p.ctx, time.Second+1)
+	defer cancel()
+	return p.shard(tl.name, 0).TrimOffCore(ctx, before, shard.AnyTime)
+}
+
+// start starts a producer, a reader and, unless the stream has a retention limit, occasional trims.
+func (tl *tieredLog) start() *tieredLog {
+	tl.runClient(func(p *process, _ *rand.Rand) bool { return tl.send(p) && tl.send(p) })
+	tl.runClient(func(p *process, rng *rand.Rand) bool {
+		s, end := p.shard(tl.name, 0), tl.end()
+		from := record.Offset(rng.IntN(int(end) + 1))
+		if tl.retention == (model.Retention{}) && rng.IntN(20) == 0 {
+			_ = tl.trim(p, []record.Offset{from / 2, from / 2, from, end}[rng.IntN(4)])
+		}
+		if s.ServedLocally() {
+			err := tl.read(p, from, min(from+20, end))
+			if errors.Is(err, model.ErrTierLost) && s.ServedLocally() && p.ctx.Err() == nil {
+				tl.w.t.Errorf("%s: %v", p.m.name, err)
+			}
+		}
+		return true
+	})
+	return tl
+}
+
+// read reads the retained records of a range from the replica of p, and fails the test if any is wrong or skipped.
+func (tl *tieredLog) read(p *process, from, to record.Offset) error {
+	log := p.shard(tl.name, 0).Log()
+	readPage := func() error {
+		defer log.Acquire(logread.Bulk)()
+		cursor := log.Open(from)
+		defer cursor.Close()
+		err := cursor.Load(wal.ReadLimits{To: to})
+		for batch := range cursor.Batches {
+			for offset, payload := range batch.All {
+				if offset != from || string(payload) != tl.payload(from) {
+					return fmt.Errorf("%w: got %.20q at offset %d, want offset %d", errWrongRecord, payload, offset, from)
+				}
+				from++
+			}
+		}
+		if err == nil && cursor.Offset() != from {
+			return fmt.Errorf("%w: the cursor skips from %d to %d", errWrongRecord, from, cursor.Offset())
+		}
+		return err
+	}
+	for from < to {
+		err := logread.AwaitTier(p.ctx, readPage)
+		if errors.Is(err, errWrongRecord) {
+			tl.w.t.Errorf("%s on %s: %v", tl.name, p.m.name, err)
+		}
+		if trimmed, ok := errors.AsType[*wal.TrimmedError](err); ok {
+			tl.checkStart(p.m.name, trimmed.Start)
+			from = trimmed.Start
+		} else if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+var errWrongRecord = errors.New("wrong record")
+
+// checkStart fails the test unless a trim or retention explains the oldest retained offset.
+func (tl *tieredLog) checkStart(where string, start record.Offset) {
+	var allowed record.Offset
+	tl.locked(func() { allowed = tl.trimmedTo })
+	if tl.retention.MaxAge > 0 {
+		allowed = max(allowed, tl.ackedBefore(time.Now().Add(-tl.retention.MaxAge/2))) // the clocks are skewed
+	}
+	if left := tl.retention.MaxSizeBytes; left > 0 {
+		const maxOverheadBytes = 64 // per record
+		for allowed = tl.end() + tieredBatchRecords; allowed > 0 && left > 0; allowed-- {
+			left -= int64(len(tl.payload(allowed-1)) + maxOverheadBytes)
+		}
+	}
+	if start > allowed {
+		tl.w.t.Errorf("%s starts at %d in %s, want at most %d", tl.name, start, where, allowed)
+	}
+}
+
+// awaitOffloaded waits until every replica has dropped all local records, and can read them from the store.
+func (tl *tieredLog) awaitOffloaded() {
+	w := tl.w
+	w.t.Helper()
+	for _, p := range w.running() {
+		w.eventually(fmt.Sprintf("%s reads %s from the store", p.m.name, tl.name), func() bool {
+			s := p.shard(tl.name, 0)
+			hasReplica := p.catalog.Layout().Lane(s.LaneID()).ReplicaOn(p.m.id) != nil
+			return !hasReplica || s.Log().HistoryBounds().LiveStart == tl.end() && tl.read(p, 0, tl.end()) == nil
+		})
+	}
+}
+
+func (tl *tieredLog) awaitLeader() (leader *machine, followers []*machine) {
+	tl.w.eventually(tl.name+" has a leader", func() bool {
+		leader, followers, _ = tl.w.roles(tl.name)
+		return leader != nil
+	})
+	return leader, followers
+}
+
+// neededKeys returns the keys to which the leader's directory refers.
+func (tl *tieredLog) neededKeys() (keys []string) {
+	leader, _ := tl.awaitLeader()
+	bounds, d, err := leader.process.shard(tl.name, 0).Log().TierDirectory()
+	tl.w.must(err)
+	tl.w.must(d.Walk(tier.StoreLoader(tl.w.t.Context(), tl.w.store), bounds.Start, func(e tier.Entry) error {
+		keys = append(keys, e.Key())
+		return nil
+	}))
+	return keys
+}
+
+func (w *world) tieredKeys() []string {
+	return w.store.Keys(w.running()[0].bucket.Record().Timeline.TierPrefix())
+}
+
+// verifyBucket waits until the streams are in the store and in a new point, and until no other tiered object is left.
+func (w *world) verifyBucket(logs ...*tieredLog) {
+	w.t.Helper()
+	for _, tl := range logs {
+		tl.awaitOffloaded()
+	}
+	offloadedAt := time.Now()
+	w.eventually("a new point exists", func() bool { return w.running()[0].archiver.Status().PointTime.After(offloadedAt) })
+	w.eventually("the bucket has exactly the needed tiered objects", func() bool {
+		var needed []string
+		for _, tl := range logs {
+			needed = append(needed, tl.neededKeys()...)
+		}
+		slices.Sort(needed)
+		return slices.Equal(needed, w.tieredKeys())
+	})
+	w.checkPoints(logs)
+}
+
+// checkPoints fails the test unless the oldest and the newest point can be restored. It takes no simulated time.
+func (w *world) checkPoints(logs []*tieredLog) {
+	points, _, _ := restore.ListPoints(w.t.Context(), w.store) // this view of the store never fails
+	if len(points) == 0 {
+		return
+	}
+	for _, info := range []backup.PointInfo{points[0], points[len(points)-1]} {
+		if err := w.checkPoint(w.t.Context(), info, logs); err != nil {
+			w.t.Errorf("at %v, point %s: %v", time.Since(w.startedAt), info.Key, err)
+		}
+	}
+}
+
+func (w *world) checkPoint(ctx context.Context, info backup.PointInfo, logs []*tieredLog) error {
+	opened, err := restore.OpenPoint(ctx, w.store, info.Time, compat.Supported())
+	if err != nil {
+		return err
+	}
+	if err := opened.Verify(ctx); err != nil {
+		return err
+	}
+	if opened.MissingObjects > 0 {
+		return fmt.Errorf("tiered objects are missing: %v", opened.Notes)
+	}
+	point, err := backup.GetPoint(ctx, w.store, info.Key)
+	if err != nil {
+		return err
+	}
+	var stored []wal.SnapshotShard
+	for _, lane := range point.Lanes {
+		if len(lane.Chain.Runs) == 0 {
+			continue
+		}
+		snapshot, err := backup.LastSnapshot(ctx, w.store, point.Timeline, lane)
+		if err != nil {
+			return err
+		}
+		stored = append(stored, snapshot.Shards...)
+	}
+	for _, tl := range logs {
+		err = errors.Join(err, tl.checkInPoint(point.Time, opened.State, stored))
+	}
+	return err
+}
+
+// checkInPoint checks that a point has the retained records that were acknowledged before its time.
+func (tl *tieredLog) checkInPoint(at time.Time, state *catalog.State, stored []wal.SnapshotShard) error {
+	want := tl.ackedBefore(at)
+	if want == 0 {
+		return nil
+	}
+	id := model.StorageID(tl.id, 0, state.PlacementOf(tl.id, 0).Generation)
+	for _, log := range stored {
+		if log.ID == id && log.End >= want {
+			tl.checkStart("a point", shardhistory.BoundsOf(log).Start)
+			return nil
+		}
+	}
+	return fmt.Errorf("%s (log %d) lacks acknowledged offsets below %d: %+v", tl.name, id, want, stored)
+}
