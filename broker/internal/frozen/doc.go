@@ -16,6 +16,9 @@
 // Each archive also contains notes.json, with the credentials that the brokers issued, and with the
 // records and REST responses that they served before they stopped. The keys protect nothing else.
 //
+// From version 16 on, each archive has the objects of its store in the directory bucket. The backup
+// is restored both from its files and from the newest restore point among those objects.
+//
 // # The test
 //
 // TestFrozenData starts brokers on each archive twice. Each round compares the brokers' responses

@@ -18,6 +18,7 @@ import (
 	"felix/broker"
 	"felix/broker/api"
 	"felix/broker/brokertest"
+	"felix/broker/internal/objstore/storetest"
 	"felix/client"
 	"felix/core/await"
 	"felix/netio/memnet"
@@ -37,6 +38,7 @@ type fixture struct {
 	cores   int
 	round   int // the number of earlier rounds of the test
 	brokers map[string]*broker.Broker
+	store   *storetest.Store
 }
 
 // runFixture runs a subtest with a new fixture in its own bubble.
@@ -50,6 +52,7 @@ func runFixture(t *testing.T, archive string, test func(*fixture)) {
 		f := &fixture{
 			t: t, ctx: ctx, root: t.TempDir(), archive: archive, cores: 2,
 			brokers: map[string]*broker.Broker{},
+			store:   storetest.Named(t, "frozen", storetest.NewMemory(time.Now)),
 		}
 		t.Cleanup(f.stopAll)
 		test(f)
@@ -82,6 +85,7 @@ func (f *fixture) config(name string) broker.Config {
 		Cluster: broker.ClusterConfig{Name: name, Zone: "zone-" + name},
 		Logger:  f.logger().With("broker", name),
 	}
+	c.ObjectStore = f.objectStoreConfig()
 	c.Kafka.Groups.ConsumerSessionTimeout = kafkaSessionTimeout
 	return c
 }

@@ -29,6 +29,7 @@ type feature struct {
 // versions, so add an entry instead of extending an existing entry.
 var features = []feature{
 	{14, writeQuota, nil},
+	{16, writeTieredStream, checkTieredStream},
 	{14, writeRecords, nil},
 	{14, writeCodecs, nil},
 	{14, writeStreamSettings, nil},
@@ -82,13 +83,23 @@ func TestFrozenData(t *testing.T) {
 	for v := compat.First; v <= compat.Supported().Max; v++ {
 		t.Run(fmt.Sprint("v", v), func(t *testing.T) {
 			for _, archive := range archiveNames {
-				runFixture(t, archive, func(f *fixture) { f.checkArchive(v) })
+				runFixture(t, archive, func(f *fixture) { f.checkArchive(v, (*fixture).restoreFromDirectory) })
+			}
+			if v >= compat.ObjectStorage.Since && !testing.Short() {
+				t.Run("continuous", func(t *testing.T) {
+					runFixture(t, backup, func(f *fixture) { f.checkArchive(v, (*fixture).restoreFromBucket) })
+				})
 			}
 		})
 	}
 }
 
-func (f *fixture) checkArchive(v compat.Version) {
+func (f *fixture) restoreFromDirectory() {
+	f.must(errorOf(broker.Restore(filepath.Join(f.root, backup), filepath.Join(f.root, "a"), broker.WithCA())))
+}
+
+// checkArchive runs both rounds. It calls restore if the archive is a backup.
+func (f *fixture) checkArchive(v compat.Version, restore func(*fixture)) {
 	unpack(f.t, v, f.archive, func(name string, content []byte) {
 		if name == notesFile {
 			f.must(json.Unmarshal(content, &f.notes))
@@ -100,6 +111,7 @@ func (f *fixture) checkArchive(v compat.Version) {
 		f.t.Fatalf("the notes have version %d and %d tenants", f.notes.Version, len(f.notes.Tenants))
 	}
 	memnet.Advance(time.Until(f.notes.Time) + time.Second)
+	f.loadBucket()
 	names := []string{"a"}
 	switch f.archive {
 	case standalone:
@@ -110,7 +122,7 @@ func (f *fixture) checkArchive(v compat.Version) {
 		names = []string{"a", "b", "c"}
 		f.verifyLanes()
 	case backup:
-		f.must(errorOf(broker.Restore(filepath.Join(f.root, backup), filepath.Join(f.root, "a"), broker.WithCA())))
+		restore(f)
 	}
 
 	f.start(names...)

@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"flag"
+	"math"
 	"os"
 	"path/filepath"
 	"strings"
@@ -82,6 +83,7 @@ func (f *fixture) writeEarlyTenant() {
 	}
 	f.compactStorage()
 	f.request("POST /v1/cluster/rotate-secret", "{}")
+	f.backUpToBucket()
 }
 
 func (f *fixture) hasCatalogSnapshot() bool {
@@ -145,6 +147,7 @@ func (f *fixture) generateCluster() (directories, backupFiles tree) {
 	f.request(command, `{"verb": "pause"}`)
 	f.awaitStable()
 
+	f.backUpToBucket()
 	var stream bytes.Buffer
 	f.must(f.brokers["a"].Backup(f.ctx, &stream, broker.WithCA()))
 	dir := f.t.TempDir()
@@ -160,10 +163,15 @@ func (f *fixture) generateCluster() (directories, backupFiles tree) {
 	return f.capture(f.root), backupFiles
 }
 
-// capture returns the notes, and the files in dir as a crash of the brokers would leave them.
+// capture returns the notes, the objects, and the files in dir as a crash of the brokers would leave them.
 func (f *fixture) capture(dir string) tree {
 	synctest.Wait()
 	files := readTree(f.t, dir)
+	for _, key := range f.store.Keys("") {
+		object, err := f.store.Get(f.ctx, key, 0, math.MaxInt32)
+		f.must(err)
+		files[bucketDir+"/"+key] = object
+	}
 	f.notes.Time = time.Now().UTC()
 	f.notes.CA = string(f.brokers["a"].CertificatePEM())
 	encoded, err := json.MarshalIndent(f.notes, "", "\t")
