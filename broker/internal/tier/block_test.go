@@ -138,6 +138,12 @@ func TestBatchesAndOutcomesSurviveEverySplit(t *testing.T) {
 	}
 }
 
+func TestBlocksConsiderEveryFieldOfABatch(t *testing.T) {
+	if count := reflect.TypeFor[wal.Batch]().NumField(); count != 16 {
+		t.Errorf("wal.Batch has %d fields; store a new field in blocks if readers need it, and update this test", count)
+	}
+}
+
 func TestReadAppliesLimits(t *testing.T) {
 	w := newWriter(storetest.Memory(t))
 	d := upload(t, w, &Directory{}, 0, nil, plainBatch(0, 6, 6, 6), opaqueBatch(3, 4), plainBatch(7, 6, 996), plainBatch(9, 1))
