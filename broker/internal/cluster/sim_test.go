@@ -86,6 +86,7 @@ func randomFaults(w *world, b *history) {
 	table := b.startTable()
 	b.startShardChanges()
 	w.growWithFaults(b)
+	w.injectFaults(b, 4)
 	b.stopClientsAndVerify()
 	jobs.verify()
 	table.awaitCompacted()
@@ -94,7 +95,7 @@ func randomFaults(w *world, b *history) {
 	b.verifyShardsChanged()
 }
 
-// growWithFaults turns the first machine into a cluster, and then injects and undoes random faults.
+// growWithFaults turns the first machine into a cluster, with power cuts in between.
 func (w *world) growWithFaults(b *history) {
 	w.waitUpTo(time.Second)
 	b.pickMachineDuringMove()
@@ -107,7 +108,11 @@ func (w *world) growWithFaults(b *history) {
 		}
 	}
 	w.awaitStable()
-	for range 4 {
+}
+
+// injectFaults injects and undoes random faults, up to three in each round.
+func (w *world) injectFaults(b *history, rounds int) {
+	for range rounds {
 		if w.rng.IntN(3) == 0 {
 			losses := []func(*history, *machine){
 				w.restoreOldImage, w.corruptSegments, w.emptyDisk, w.clone, w.setClockYearAhead,

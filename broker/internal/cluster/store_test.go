@@ -1,6 +1,7 @@
 package cluster_test
 
 import (
+	"flag"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -11,12 +12,16 @@ import (
 	"felix/broker/internal/objstore/storetest"
 )
 
+var storeSeeds = flag.Uint64("store-seeds", 1, "how many seeds the simulation runs with an object store")
+
 func TestObjectStoreUnderRandomFaults(t *testing.T) {
 	if testing.Short() {
 		t.Skip("the scripted scenarios cover the object store")
 	}
-	for seed := *firstSeed; seed < *firstSeed+*seeds; seed++ {
-		t.Run(fmt.Sprint(seed), func(t *testing.T) { simulate(t, seed, randomStoreFaults, withObjectStore, withScrubber) })
+	for seed := *firstSeed; seed < *firstSeed+*storeSeeds; seed++ {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			simulate(t, seed, randomStoreFaults, withObjectStore(3*time.Second), withScrubber)
+		})
 	}
 }
 
@@ -35,10 +40,12 @@ func randomStoreFaults(w *world, b *history) {
 	b.startStoreFaults()
 	b.runClient(func(*process, *rand.Rand) bool {
 		w.checkPoints(logs)
-		sleep(simStoreSettings.BackupInterval)
+		sleep(time.Second)
 		return true
 	})
 	w.growWithFaults(b)
+	w.injectFaults(b, 7)
+	w.logf("%d tiered objects were swept during the faults", w.store.sweptObjects.Load())
 	b.stopClientsAndVerify()
 	table.awaitCompacted()
 	b.verifyPurged()
@@ -121,5 +128,5 @@ func TestOvertakenUploadsLeaveNoGapAndNoObject(t *testing.T) {
 
 		w.checkPoints([]*tieredLog{tl})
 		w.verifyBucket(tl)
-	}, withObjectStore)
+	}, withObjectStore(10*time.Second))
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"math"
 	"math/rand/v2"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -21,19 +22,24 @@ import (
 
 // This file adds an object store to the simulation, together with the components that package broker runs for it.
 
-// simStoreSettings are so short that points expire, bases start and objects are deleted during the faults.
-var simStoreSettings = bucket.Settings{
-	BackupInterval: 2 * time.Second, BackupRetention: 6 * time.Second, Grace: 10 * time.Second,
-	SweepInterval: 4 * time.Second, TierObjectBytes: 1 << 10, TierUploadAfter: time.Second,
-}
-
 // A simStore gives the checks access to the objects, without faults or latency.
 type simStore struct {
 	*storetest.Store
+	settings     bucket.Settings
+	sweptObjects atomic.Int64 // requests to delete tiered objects
 	diskPressure atomic.Int64 // of all machines, in percent
 }
 
-func withObjectStore(w *world) { w.store = &simStore{Store: storetest.Memory(w.t)} }
+// withObjectStore derives its times from the grace period. With a few seconds, points expire, bases start and objects
+// are deleted during the faults.
+func withObjectStore(grace time.Duration) func(*world) {
+	return func(w *world) {
+		w.store = &simStore{Store: storetest.Memory(w.t), settings: bucket.Settings{
+			Grace: grace, BackupInterval: grace / 4, BackupRetention: grace, SweepInterval: grace / 2,
+			TierObjectBytes: 1 << 10, TierUploadAfter: time.Second,
+		}}
+	}
+}
 
 // storeUsers holds the components of a process that use the object store. They are nil in a world without a store.
 type storeUsers struct {
@@ -59,12 +65,15 @@ func (p *process) openStore() {
 		return
 	}
 	p.storeView = w.store.View(w.t)
-	p.storeView.Intercept(func(ctx context.Context, _ storetest.Op, key string) error {
+	p.storeView.Intercept(func(ctx context.Context, op storetest.Op, key string) error {
+		if op == storetest.Delete && strings.Contains(key, "/tier/") {
+			w.store.sweptObjects.Add(1)
+		}
 		pace.Sleep(ctx, time.Millisecond+w.jitter(p.m.name+key, 20*time.Millisecond))
 		return cmp.Or(ctx.Err(), p.ctx.Err())
 	})
 	p.bucket = bucket.New(bucket.Config{
-		Store: p.storeView.Client(), Settings: simStoreSettings, Random: p.newRandom("bucket"),
+		Store: p.storeView.Client(), Settings: w.store.settings, Random: p.newRandom("bucket"),
 		Elapsed: p.group.NowOffCore, Log: p.logger(),
 	})
 	p.tierCache = tiercache.New(p.bucket.Store(), 256<<10, p.now)
