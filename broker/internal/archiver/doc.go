@@ -54,4 +54,8 @@
 //     omitted the lane could tear a transaction or lose a moved shard.
 //   - Chains include the unfinished copies of moves, which a restore drops. Otherwise the end of a large move would stop
 //     the points until the whole shard had been uploaded.
+//   - A chain identifies the version of a slot by its offset, as a lagging replica does; see wal.SnapshotSlot. Where a
+//     writer repeats an offset, the earlier value is a valid substitute. A snapshot or a checkpoint partition covers the
+//     same records, a description is rewritten at startup, an old SlotMessageIDs only replays expired IDs, and an old
+//     SlotOldestDeletion only shifts the time of a purge.
 package archiver
