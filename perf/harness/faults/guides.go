@@ -54,13 +54,56 @@ func runBackupGuide(sc *scenario.Run) {
 	first := t.machines["fx-1"]
 	first.mustRun("felix cluster pause && felix cluster replication-factor 5")
 	first.mustRun("seq 1000 | felix pub orders --key-file ann.key")
-	t.runGuide("backup.md")
+	_, rest := cutSection(t.readGuide("backup.md"), bucketRestoreHeading)
+	t.runCommands("backup.md", rest)
 	t.runCommands("the state after both restores", "```console"+`
 fx-2$ felix cluster status -o yaml | sort
 paused: true
 replication_factor: 5
 fx-1$ felix sub orders --until-end --key-file ann.key | wc -l
 1001`)
+}
+
+const bucketRestoreHeading = "Restore from the object store"
+
+// runBucketRestoreGuide kills all brokers, erases their disks, and follows the guide.
+func runBucketRestoreGuide(sc *scenario.Run) {
+	const (
+		maxLostTime = 15 * time.Second
+		quietTime   = time.Minute // after which a take-over needs no --force
+	)
+	t := newTestbed(sc)
+	brokers := []*machine{t.machines["fx-1"], t.machines["fx-2"], t.machines["fx-3"]}
+	shared := filepath.Join(t.dir, "shared")
+	t.Must(os.Mkdir(shared, 0o755))
+	for _, m := range brokers {
+		m.mustRun("mount --bind " + shared + " /mnt && install -d -m 777 /mnt/felix")
+	}
+	t.installCluster("object_store: file:///mnt/felix", "tier_upload_after: 1")
+	first := brokers[0]
+	first.mustRun("felix stream create events --shards 1 --tiered --local-max-age 1s")
+	first.mustRun("seq 100000 | felix pub events --key-file ann.key")
+	first.mustRun("seq 1000 | felix pub orders --key-file ann.key")
+	time.Sleep(maxLostTime)
+	for _, m := range brokers {
+		t.Must(m.brokers[""].Kill())
+	}
+	t.Logf("killed all brokers at %s", time.Now().UTC().Format(time.RFC3339Nano))
+	for _, m := range brokers {
+		<-m.brokers[""].exited
+		m.mustRun("rm -r /var/lib/felix/data")
+	}
+	time.Sleep(quietTime)
+
+	section, _ := cutSection(t.readGuide("backup.md"), bucketRestoreHeading)
+	t.runCommands("backup.md", section)
+	t.runCommands("the state after the restore", "```console"+`
+fx-1$ felix sub orders --until-end --key-file ann.key | wc -l
+1001
+fx-1$ felix sub events --until-end --key-file ann.key | cmp - <(seq 100000)
+fx-2$ felix bucket check
+fx-2$ felix restore file:///mnt/felix
+The object store keeps ... tiered records, ...`)
 }
 
 func upgradeToNextVersion(sc *scenario.Run) {
@@ -171,10 +214,30 @@ func (c *guideCommand) checkOutput(output string) error {
 }
 
 // runGuide runs the commands of a page in docs.
-func (t *testbed) runGuide(name string) {
+func (t *testbed) runGuide(name string) { t.runCommands(name, t.readGuide(name)) }
+
+func (t *testbed) readGuide(name string) string {
 	page, err := os.ReadFile(filepath.Join(t.RepoRoot(), "docs", name))
 	t.Must(err)
-	t.runCommands(name, string(page))
+	return string(page)
+}
+
+// cutSection separates a second-level section from the rest of a page. Both results keep the page's line numbers.
+func cutSection(page, heading string) (section, rest string) {
+	isInside := false
+	for line := range strings.Lines(page) {
+		if strings.HasPrefix(line, "## ") {
+			isInside = line == "## "+heading+"\n"
+		}
+		if isInside {
+			section += line
+			rest += "\n"
+		} else {
+			section += "\n"
+			rest += line
+		}
+	}
+	return section, rest
 }
 
 // runCommands runs the commands of a page. A wrong output fails the scenario, and a wrong exit
@@ -231,11 +294,15 @@ func (t *testbed) runGuideCommand(c *guideCommand) (output string, err error) {
 
 // installCluster sets up the cluster that operations.md and backup.md assume: three brokers that
 // were installed from the package, an administrator's key, and the stream orders with one record.
-func (t *testbed) installCluster() {
+// Each setting is a further line of the configuration files.
+func (t *testbed) installCluster(settings ...string) {
 	first := t.machines["fx-1"]
 	for _, name := range []string{"fx-1", "fx-2", "fx-3"} {
 		m := t.machines[name]
 		m.mustRun(installPackageScript)
+		for _, setting := range settings {
+			m.mustRun("echo '" + setting + "' >>/etc/felix/felix.yaml")
+		}
 		if m != first {
 			first.mustRun("felix cluster invite --auto --no-wait && scp felix.join " + name + ":")
 			m.mustRun("install -o felix -m 600 felix.join /etc/felix/felix.join")

@@ -33,6 +33,7 @@ func main() {
 			{Name: "operations/security", Summary: "run the commands of docs/security.md", Run: runSecurityGuide},
 			{Name: "operations/routine", Summary: "run the commands of docs/operations.md", Run: runOperationsGuide},
 			{Name: "operations/backup", Summary: "run the commands of docs/backup.md", Run: runBackupGuide},
+			{Name: "operations/bucket", Summary: "erase all disks, and restore as in docs/backup.md", Run: runBucketRestoreGuide},
 			{Name: "operations/upgrade", Summary: "run the commands of docs/upgrades.md", Run: upgradeToNextVersion},
 			{Name: "operations/upgrade-from-old", Summary: "the same from -old to the working tree", Run: upgradeFromOldRelease},
 			{Name: "operations/loopback", Summary: "follow the advice of the loopback warning", Run: checkLoopbackRemedy},
