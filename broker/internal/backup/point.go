@@ -170,11 +170,6 @@ func ListPoints(ctx context.Context, store objstore.Store, timeline bucket.Timel
 	}
 }
 
-// PutCatalog uploads a snapshot of the catalog, and returns the size of the object.
-func PutCatalog(ctx context.Context, store objstore.Store, key string, snapshot []byte) (storedBytes int64, err error) {
-	return Put(ctx, store, key, AppendFrame(nil, FrameCatalog, snapshot))
-}
-
 // GetCatalog downloads a snapshot of the catalog. It has the errors of Get.
 func GetCatalog(ctx context.Context, store objstore.Store, key string) ([]byte, error) {
 	return getLastFrame(ctx, store, key, FrameCatalog)
