@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"hash/crc32"
 	"os"
+	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -24,6 +26,7 @@ import (
 	"felix/broker/internal/shard"
 	"felix/client"
 	"felix/netio/memnet"
+	"felix/wal"
 )
 
 // onlyOnRequest is a backup interval that no test reaches.
@@ -110,6 +113,9 @@ func firstRunID(p *backup.Point) uint64 { return p.Lanes[0].Chain.Runs[0].ID }
 
 func TestArchiverKeepsUploadsFewAndReplacesOldChains(t *testing.T) {
 	t.Parallel()
+	if testing.Short() {
+		t.Skip("runs for minutes of simulated time")
+	}
 	memnet.Test(t, func(t *testing.T) {
 		f := newArchivedCluster(t, onlyOnRequest, 1, "a")
 		f.replaceArchiver(func(c *archiver.Config) {
@@ -255,6 +261,9 @@ func TestArchiverOutlastsFailuresOfTheStore(t *testing.T) {
 
 func TestArchiverUploadsBacklogsAndBasesInSteps(t *testing.T) {
 	t.Parallel()
+	if testing.Short() {
+		t.Skip("restores several megabytes twice")
+	}
 	memnet.Test(t, func(t *testing.T) {
 		const records, trimmed = 24, 2
 		f := newArchivedCluster(t, onlyOnRequest, 1, "a")
@@ -399,6 +408,9 @@ func TestArchiverRepeatsSpoiledCuts(t *testing.T) {
 
 func TestArchiverAbandonsTheChainOfALogThatLostEntries(t *testing.T) {
 	t.Parallel()
+	if testing.Short() {
+		t.Skip("starts four brokers")
+	}
 	memnet.Test(t, func(t *testing.T) {
 		f := newArchivedCluster(t, onlyOnRequest, 1, "a")
 		older := t.TempDir()
@@ -540,6 +552,102 @@ func TestArchiverFollowsGrowthAndRecoveryOfTheCluster(t *testing.T) {
 		f.backUp()
 		f.wantRecords(f.restored(), 3)
 	})
+}
+
+func TestArchiverContinuesAfterLocalDataIsLost(t *testing.T) {
+	t.Parallel()
+	if testing.Short() {
+		t.Skip("restarts and restores a broker for each kind of loss")
+	}
+	for _, loss := range []string{"nothing", "new record", "uploaded record", "tail", "lane"} {
+		memnet.Run(t, loss, func(t *testing.T) {
+			f := newArchivedCluster(t, onlyOnRequest, 1, "a")
+			f.stop("a")
+			f.config("a").Log.FsyncMode = Periodic
+			lane, older := filepath.Join(f.config("a").DataDir, "lanes", "lane-0"), map[string][]byte{}
+			editSegments := func(edit func(path string, data []byte) []byte) {
+				paths, err := filepath.Glob(filepath.Join(lane, "*.seg"))
+				f.must(err)
+				for _, path := range paths {
+					data, err := os.ReadFile(path)
+					f.must(err)
+					if changed := edit(path, data); !bytes.Equal(changed, data) {
+						f.must(os.WriteFile(path, changed, 0o600))
+					}
+				}
+			}
+			var c *client.Client
+			start := func() {
+				f.must(f.start("a"))
+				f.archiver, c = f.brokers["a"].archiver, f.dial("a")
+				f.backUp()
+				memnet.Advance(0)
+			}
+			offsets := map[string]client.Offset{}
+			publish := func(text string) {
+				ack, err := c.Publish(f.ctx, "periodic", []byte(text))
+				f.must(err)
+				offsets[text] = ack.Offset
+			}
+			start()
+			f.must(c.CreateStream(f.ctx, "periodic", client.StreamOptions{Shards: 1}))
+			publish("first")
+			memnet.Advance(time.Second)
+			editSegments(func(path string, data []byte) []byte {
+				older[path] = data
+				return data
+			})
+			publish("the victim")
+			if loss != "new record" {
+				f.backUp()
+			}
+			memnet.Advance(time.Second)
+
+			switch loss {
+			case "new record", "uploaded record":
+				editSegments(func(_ string, data []byte) []byte { return bytes.ReplaceAll(data, []byte("victim"), []byte("VICTIM")) })
+			case "tail":
+				f.stop("a")
+				editSegments(func(path string, _ []byte) []byte { return older[path] })
+				start()
+			case "lane":
+				f.stop("a")
+				f.must(os.RemoveAll(lane))
+				advice := regexp.MustCompile(`--accept-lost-lane ([0-9a-f:]+)`).FindStringSubmatch(fmt.Sprint(f.start("a")))
+				f.config("a").Log.AcceptLostLane = advice[1]
+				start()
+				clear(offsets)
+			}
+			publish("later")
+			if loss == "tail" && offsets["later"] < wal.LostOffsets {
+				t.Fatalf("no offsets were skipped: %v", offsets)
+			}
+			if _, err := f.archiver.BackUp(f.ctx, true); loss == "uploaded record" {
+				f.wantError(err, "only intact copy")
+			} else {
+				f.must(err)
+			}
+			publish("not synced")
+			f.must(f.archiver.FinishDrain(f.ctx))
+
+			g, notes := f.startRestored(f.store.URL())
+			hasHole := loss == "new record" || loss == "tail"
+			if strings.Contains(notes, "corrupt or lost") != hasHole {
+				t.Errorf("the notes are %q", notes)
+			}
+			reader := g.dial("a")
+			for text, offset := range offsets {
+				page, err := reader.ReadPage(f.ctx, "periodic", 0, offset, client.ReadOptions{MaxRecords: 1})
+				if hasHole && text == "the victim" {
+					if err == nil {
+						t.Errorf("a lost record was skipped silently: %+v", page)
+					}
+				} else if err != nil || len(page.Records) == 0 || string(page.Records[0].Data) != text {
+					t.Errorf("read %q at %d: got %+v and the error %v", text, offset, page, err)
+				}
+			}
+		})
+	}
 }
 
 // BenchmarkArchiverRound measures a round in which each of 10,000 shards has eight new records of 100 bytes.

@@ -22,12 +22,13 @@ var (
 func TestPeerFormat(t *testing.T) {
 	id := stepID{track: track{Lane: 1, IsBase: true}, Token: 2}
 	chain := backup.Chain{StartedAt: testTime, BaseBytes: 3, Runs: []backup.Run{{ID: 4, Objects: 5, Bytes: 6}}}
+	chain.Lost = []wal.MissingRange{{Shard: 18, From: 19, To: 20}}
 	r := report{
 		Timeline: testTimeline, Term: 7, Number: 8, Age: time.Second, Bases: 9, Error: "e", Corruption: "c", Repaired: "r",
 		Point: pointSummary{Key: "k", Time: testTime, ChainBytes: 10, CatalogRevision: 11, Indexes: map[uint64]uint64{1: 12}},
 	}
 	golden.JSON(t, "testdata/query.json", PeerQuery{&Request{
-		ID: 13, Poll: true, Prepare: &stepRequest{id, testTimeline, chain}, Pin: &id, Upload: &id, Release: &id,
+		ID: 13, Poll: true, Prepare: &stepRequest{id, testTimeline, chain, chain.Lost}, Pin: &id, Upload: &id, Release: &id,
 		Histories: &historyRequest{Lane: 1, Streams: []uint64{14}, PauseCompaction: true},
 		Point:     &pointRequest{Verify: true, Base: true}, Report: &r, IsDraining: true,
 	}})

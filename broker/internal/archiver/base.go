@@ -27,7 +27,7 @@ const (
 )
 
 // baseRetryRounds is the number of backup intervals for which a failed base leaves its broker to the other lanes.
-const baseRetryRounds = 4
+const baseRetryRounds = 16
 
 // A laneState is the coordinator's knowledge of one lane. coordinator.mu guards it.
 type laneState struct {
@@ -125,6 +125,7 @@ func (c *coordinator) buildBase(ctx context.Context, id uint64, l *laneState) {
 func (c *coordinator) extendBase(ctx context.Context, id uint64, l *laneState) error {
 	c.mu.Lock()
 	s := c.newStep(track{Lane: id, IsBase: true}, l.leader, l.pending)
+	s.LostInOldChain = l.chain.Lost
 	c.mu.Unlock()
 	for _, phase := range []func(context.Context, *laneStep) error{c.prepare, c.pin, c.upload} {
 		if err := phase(ctx, s); err != nil {

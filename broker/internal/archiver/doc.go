@@ -37,7 +37,7 @@
 //
 //  1. A point has every durable write that was acknowledged before its time, and no part of an undecided transaction
 //     is visible after a restore.
-//  2. A chain has all data that its last snapshot lists.
+//  2. A chain has all data that its last snapshot lists, except for the records that it names as lost (lost.go).
 //  3. Only the process that has started a run extends it, and never after a failed step. No key is therefore used twice.
 //  4. No request to the store is made while commits are held.
 //  5. An object that a later point will name is named by the newest point, or was uploaded at most half of the grace period
@@ -50,7 +50,7 @@
 //
 // # Decisions
 //
-//   - A lane without a leader, or with records that no replica can read, stops the points of all lanes. A point that
+//   - A lane without a leader, or with a slot that no replica can read, stops the points of all lanes. A point that
 //     omitted the lane could tear a transaction or lose a moved shard.
 //   - Chains include the unfinished copies of moves, which a restore drops. Otherwise the end of a large move would stop
 //     the points until the whole shard had been uploaded.

@@ -11,6 +11,7 @@ import (
 	"felix/broker/internal/bucket"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/route"
+	"felix/wal"
 )
 
 // An upload can take longer than route.CallTimeout. A request therefore runs in the background, and its sender polls it.
@@ -76,6 +77,8 @@ type stepRequest struct {
 	stepID
 	Timeline bucket.Timeline `json:"timeline"`
 	Chain    backup.Chain    `json:"chain"`
+	// LostInOldChain lists the only records that a new base may lack.
+	LostInOldChain []wal.MissingRange `json:"lost_in_old_chain,omitempty"`
 }
 
 type stepResult struct {

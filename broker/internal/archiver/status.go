@@ -20,6 +20,8 @@ type Status struct {
 	PointTime time.Time
 	// Age is the time since PointTime on a monotonic clock. Without a point, it is the time since IsActive was set.
 	Age time.Duration
+	// Interval is the time between two rounds. Its default depends on the number of lanes.
+	Interval time.Duration
 	// ChainBytes is the size of the chains that a restore of the newest point downloads.
 	ChainBytes int64
 	// BasesInProgress is the number of lanes whose new base is due or unfinished.
@@ -41,6 +43,7 @@ func (a *Archiver) Status() Status {
 	r := t.report()
 	return Status{
 		IsActive: !r.Timeline.IsZero(), IsCoordinator: a.coordinator.Load() != nil,
+		Interval: roundInterval(a.config.Settings, len(a.config.laneIDs())),
 		PointKey: r.Point.Key, PointTime: r.Point.Time, Age: r.Age, ChainBytes: r.Point.ChainBytes,
 		BasesInProgress: r.Bases, LastError: r.Error, Corruption: r.Corruption, RepairedCorruption: r.Repaired,
 		Rounds: t.rounds.Load(), FailedRounds: t.failedRounds.Load(), Bases: t.bases.Load(),

@@ -83,10 +83,12 @@ func (s *step) upload(ctx context.Context) (stepResult, error) {
 		if !u.claimRun(s.track, lastRun(chain)) {
 			chain.Runs = append(chain.Runs, backup.Run{ID: u.config.Random()})
 		}
+		s.Chain.Lost = lostWithin(s.snapshot, chain.Lost)
 		s.missing = missingRanges(s.snapshot, s.previous)
 		if err := s.extendRun(ctx, &chain.Runs[len(chain.Runs)-1]); err != nil {
 			return stepResult{}, err
 		}
+		chain.Lost = lostWithin(s.snapshot, s.Chain.Lost)
 		u.setTip(s.track, tip{run: lastRun(chain), snapshot: s.snapshot, isOpen: true})
 	}
 	isComplete := len(s.missing) == 0
@@ -163,8 +165,7 @@ func (s *step) copyFrame(ctx context.Context, to *backup.Encoder) error {
 	ranges := s.missing[:min(len(s.missing), cluster.MaxRangesPerFetch)]
 	data, err := s.pin.Fetch(ranges)
 	if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok {
-		return fmt.Errorf("read %s: %w; run `felix doctor`, and use `felix stream trim` if no replica has these records",
-			u.config.Catalog.LogShardName(corrupt.Shard), err)
+		return s.skipLost(corrupt)
 	}
 	if err != nil {
 		return temporaryError{err} // Another replica takes over from a closed or failed log.
@@ -238,7 +239,7 @@ func removeRanges(snapshot *wal.Snapshot, ranges []wal.MissingRange) {
 	for _, r := range ranges {
 		s := findShard(snapshot, r.Shard)
 		if r.Slot == 0 {
-			s.End = r.From
+			s.End = min(s.End, r.From)
 		} else {
 			s.Slots = slices.DeleteFunc(s.Slots, func(slot wal.SnapshotSlot) bool { return slot.Slot == r.Slot })
 		}

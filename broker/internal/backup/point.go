@@ -46,6 +46,8 @@ type Chain struct {
 	StartedAt time.Time `json:"started_at"`
 	BaseBytes int64     `json:"base_bytes"` // the value of Bytes when the base was complete
 	Runs      []Run     `json:"runs"`
+	// Lost lists the records of the last snapshot that no replica could read, and that the chain therefore lacks.
+	Lost []wal.MissingRange `json:"lost,omitempty"`
 }
 
 // A Run is the part of a chain that one writer has uploaded.

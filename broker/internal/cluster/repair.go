@@ -262,6 +262,14 @@ func (n *Node) markUnrecoverable(lane *placement.Lane, generation, localIndex, p
 	}
 }
 
+// IsUnrecoverable reports whether the local replica of a lane has given up on repairing the first record of a range.
+func (n *Node) IsUnrecoverable(lane uint64, r wal.MissingRange) bool {
+	c, _ := n.lookupLocalReplica(lane)
+	return c.unrecoverable && slices.ContainsFunc(c.missingRanges, func(k wal.MissingRange) bool {
+		return k.Shard == r.Shard && k.From <= r.From && r.From < k.To
+	})
+}
+
 // FetchSnapshot requests the snapshot of a lane from the lane's leader. It also returns a function
 // that fetches the records listed in the snapshot from that leader. A lane that was removed has an
 // empty snapshot and no such function. With confirmLeader, which requires compat.Transactions, the snapshot includes every

@@ -37,7 +37,7 @@ func (s BucketStatus) healthReport() health.Bucket {
 		Location:         s.Location,
 		FailingFor:       health.SecondsOf(s.Store.FailingFor),
 		RequestError:     s.Store.LastError,
-		BackupInterval:   health.SecondsOf(s.Settings.BackupInterval),
+		BackupInterval:   health.SecondsOf(s.Backup.Interval),
 		BackupCorruption: s.Backup.Corruption,
 		PendingBytes:     s.Uploads.PendingBytes,
 	}
@@ -119,7 +119,7 @@ func (s BucketStatus) apiReport() api.Bucket {
 		Backup: api.BucketBackup{
 			Time:            s.Backup.PointTime.UTC(),
 			Age:             health.SecondsOf(s.Backup.Age),
-			Interval:        health.SecondsOf(s.Settings.BackupInterval),
+			Interval:        health.SecondsOf(s.Backup.Interval),
 			Retention:       health.SecondsOf(s.Settings.BackupRetention),
 			Bytes:           s.Backup.ChainBytes,
 			BasesInProgress: s.Backup.BasesInProgress,

@@ -27,6 +27,8 @@ type Lane struct {
 	ID uint64
 	// Snapshot lists the data to restore. It is nil for a lane that starts empty.
 	Snapshot *wal.Snapshot
+	// Lost lists the records that the frames may lack. Reads of them fail in the restored lane.
+	Lost []wal.MissingRange
 	// Frames calls handle for each frame of the lane.
 	Frames func(ctx context.Context, handle backup.FrameHandler) error
 
@@ -54,8 +56,10 @@ func (l *Lane) Create(ctx context.Context, dir string, now func() time.Time) (lo
 	if err == nil {
 		err = w.flush(ctx)
 	}
-	if missing := log.MissingRangesOffCore(); err == nil && len(missing) > 0 {
-		err = l.missingDataError(missing[0].Shard, missing[0].From)
+	for _, missing := range log.MissingRangesOffCore() {
+		if err == nil && (missing.Slot != 0 || !l.isLost(missing.Shard, hole{missing.From, missing.To})) {
+			err = l.missingDataError(missing.Shard, missing.From)
+		}
 	}
 	return found.LogID, errors.Join(err, log.Close())
 }
@@ -94,7 +98,9 @@ func (l *Lane) readLiveBatches(ctx context.Context, use func(*wal.Batch) error) 
 		return err
 	}
 	for _, s := range l.Snapshot.Shards {
-		switch log := logs[s.ID]; {
+		log := logs[s.ID]
+		log.holes = slices.DeleteFunc(log.holes, func(h hole) bool { return l.isLost(s.ID, h) })
+		switch {
 		case len(log.missingSlots) > 0:
 			return l.missingDataError(s.ID, log.missingSlots[0].Offset)
 		case len(log.holes) > 0:
@@ -102,6 +108,18 @@ func (l *Lane) readLiveBatches(ctx context.Context, use func(*wal.Batch) error) 
 		}
 	}
 	return nil
+}
+
+// isLost reports whether the lost ranges cover a hole in a log.
+func (l *Lane) isLost(log uint64, h hole) bool {
+	for h.from < h.to {
+		i := slices.IndexFunc(l.Lost, func(r wal.MissingRange) bool { return r.Shard == log && r.From <= h.from && h.from < r.To })
+		if i < 0 {
+			return false
+		}
+		h.from = l.Lost[i].To
+	}
+	return true
 }
 
 func (l *Lane) missingDataError(log uint64, offset record.Offset) error {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"iter"
+	"slices"
 	"time"
 
 	"felix/broker/internal/backup"
@@ -12,6 +13,7 @@ import (
 	"felix/broker/internal/datadir"
 	"felix/broker/internal/objstore"
 	"felix/core/compat"
+	"felix/wal"
 	"felix/wal/record"
 )
 
@@ -107,7 +109,7 @@ func (b *Backup) loadPoint(ctx context.Context, key string) error {
 		frames := func(ctx context.Context, handle backup.FrameHandler) error {
 			return b.readObjects(ctx, lane.Chain.Keys(point.Timeline, lane.ID), handle)
 		}
-		b.lanes[datadir.LaneName(lane.ID)] = &Lane{Snapshot: snapshot, Frames: frames}
+		b.lanes[datadir.LaneName(lane.ID)] = &Lane{Snapshot: snapshot, Lost: lane.Chain.Lost, Frames: frames}
 	}
 	if err := b.loadCatalog(); err != nil {
 		return err
@@ -116,6 +118,7 @@ func (b *Backup) loadPoint(ctx context.Context, key string) error {
 		f := backup.File{Name: datadir.LaneName(lane.ID), Bytes: lane.Chain.Bytes()}
 		if restored := b.lanes[f.Name]; restored != nil {
 			backup.SetCounts(&f, restored.Snapshot)
+			b.noteLostRecords(&f, restored)
 			b.Manifest.Files = append(b.Manifest.Files, f)
 		}
 	}
@@ -141,4 +144,19 @@ func (b *Backup) addRemedy(err error) error {
 		return fmt.Errorf("restore point %s: %w; install a newer release of felix", b.name, err)
 	}
 	return err
+}
+
+// noteLostRecords reports the lost records of a lane, and removes them from the count in f.
+func (b *Backup) noteLostRecords(f *backup.File, l *Lane) {
+	ranges := 0
+	for _, r := range l.Lost {
+		if slices.ContainsFunc(l.Snapshot.Shards, func(s wal.SnapshotShard) bool { return s.ID == r.Shard }) {
+			f.Records -= min(f.Records, uint64(r.To-r.From))
+			ranges++
+		}
+	}
+	if ranges > 0 {
+		b.addNote("Ranges of offsets (%d) in %s were corrupt or lost on the brokers before this point, and reads of them will fail. "+
+			"An earlier point may have their records.", ranges, f.Name)
+	}
 }
